@@ -9,22 +9,22 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// What a peer says of itself decides for which addresses this host answers, and whose connections it
-// ends. So what is not believed goes no further than here, and costs that peer alone.
+// A peer's report decides which addresses this host answers from, and whose connections it ends. So
+// implausible claims are filtered out here, where they affect only the peer that made them.
 
 const (
-	// maxPeers is how many hosts this one knows, and maxAliases at how many addresses of theirs it
-	// answers: the kernel's side has room for 4096 of each, plain servers among them.
+	// maxPeers limits the hosts that this one knows, and maxAliases the peer addresses that it answers
+	// from. The kernel's maps have room for 4096 of each, including plain servers.
 	maxPeers   = 3072
 	maxAliases = 3072
 )
 
-// believe returns the peers that can be where they say, with the addresses that they may speak for.
+// believe returns the peers whose reports are plausible, each with only the addresses that it may claim.
 func (n *Node) believe(s *setup, said map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
 	peers := make(map[string]loadinfo.Member, len(said))
 	for id, m := range said {
 		if why := s.doubt(&m); why != "" {
-			n.cfg.Logger.Warn("a peer cannot be what it says and gets no connections", "peer", id, "node", m.Node, "why", why)
+			n.cfg.Logger.Warn("a peer's report is invalid, so it gets no connections", "peer", id, "node", m.Node, "why", why)
 			continue
 		}
 		peers[id] = m
@@ -32,8 +32,8 @@ func (n *Node) believe(s *setup, said map[string]loadinfo.Member) (map[string]lo
 	return peers, n.limitAliases(s, peers)
 }
 
-// limitAliases leaves to each peer those addresses alone from which this host may answer for it, and
-// which are none that this host is dialled at, too.
+// limitAliases reduces each peer's addresses to those that this host may answer from on its behalf. It
+// also removes addresses that this host is dialled at itself.
 func (n *Node) limitAliases(s *setup, peers map[string]loadinfo.Member) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
@@ -54,7 +54,7 @@ func (n *Node) limitAliases(s *setup, peers map[string]loadinfo.Member) error {
 			}
 			why := n.doubtAlias(s, &m, a)
 			if _, found := slices.BinarySearchFunc(foreign, a, netip.Addr.Compare); why == "" && (!found || nodes[a] != "" && nodes[a] != id) {
-				why = "it is another host's"
+				why = "it belongs to another host"
 			}
 			if why != "" {
 				doubts = append(doubts, fmt.Sprintf("%v: %s", a, why))
@@ -62,38 +62,38 @@ func (n *Node) limitAliases(s *setup, peers map[string]loadinfo.Member) error {
 			return why != ""
 		})
 		if peers[id] = m; len(doubts) > 0 {
-			n.cfg.Logger.Warn("connections that were dialled at addresses of a peer cannot be served here", "peer", id, "addrs", doubts)
+			n.cfg.Logger.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", doubts)
 		}
 	}
 	return nil
 }
 
-// doubt returns why a host cannot be where it says, or nothing.
+// doubt returns why a host cannot be a peer, or "" if it can.
 func (s *setup) doubt(m *loadinfo.Member) string {
 	at := m.Node.Addr()
 	switch {
 	case !unicast(at) || at.IsLoopback() || at.Is4() != s.Addr.Unmap().Is4() || at == s.Addr.Unmap():
-		return "no host can be reached there from here"
+		return "its address is not usable from this host"
 	case m.Node.Port() != s.TunnelPort:
-		return "TunnelPort is not the same as here"
+		return "its TunnelPort differs from this host's"
 	case slices.ContainsFunc(s.Servers, func(o Server) bool { return o.ID == m.ID }):
-		return "one of Servers has its ID: give it another"
+		return "an entry in Servers has the same ID: rename one of them"
 	}
 	return ""
 }
 
-// doubtAlias returns why this host does not answer from an address for a peer, or nothing. Where that
-// peer is has been proven.
+// doubtAlias returns why this host must not answer from a peer's address, or "" if it may. The peer's
+// node address has already been verified.
 func (n *Node) doubtAlias(s *setup, m *loadinfo.Member, a netip.Addr) string {
 	switch {
 	case !a.IsGlobalUnicast():
 		return "no client can dial it"
 	case len(s.AliasPrefixes) > 0:
 		if !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
-			return "it is outside of AliasPrefixes"
+			return "it is outside AliasPrefixes"
 		}
 	case a != m.Node.Addr() && !n.host.Network(a).IsValid():
-		return "it is on none of the networks that this host is dialled on: name its network in AliasPrefixes"
+		return "it is not on a network of this host's services: add its network to AliasPrefixes"
 	}
 	return ""
 }

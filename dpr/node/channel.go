@@ -13,19 +13,19 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// What hosts ask each other over the control channel.
+// The requests of the control channel.
 const (
-	askLife   = "/life"   // in which of its lives is the host that you are
-	askLives  = "/lives"  // which of these connections do you serve
-	askServed = "/served" // which do you serve that were dialled at these addresses
-	askHolds  = "/holds"  // what do you hold
-	askTaken  = "/taken"  // whose are the addresses of others that you answer at
-	askLeave  = "/leave"  // end what was dialled at the host that asks
-	// askProgram is before the paths of Config.Answer.
+	askLife   = "/life"   // when did your router start, and is it pinned?
+	askLives  = "/lives"  // which of these connections do you serve?
+	askServed = "/served" // which of your connections were dialled at these addresses?
+	askHolds  = "/holds"  // which objects do you hold?
+	askTaken  = "/taken"  // which hosts have you taken over?
+	askLeave  = "/leave"  // end the connections that were dialled at the sender
+	// askProgram is the prefix of the paths of Config.Answer.
 	askProgram = "/program"
 )
 
-// A life is that of a router, as it is told to others.
+// A life describes one run of a router to its peers.
 type life struct {
 	Boot uint64 `json:"boot"`
 	// Pinned says that the connections that the host serves for others outlive the router.
@@ -54,14 +54,14 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	})
 }
 
-// known reports whether a peer may ask from the address. One that this host has yet to ask may:
-// else two could wait for each other.
+// known reports whether requests from the address are allowed. Hosts that are still being verified may
+// ask, too: otherwise two new hosts could wait for each other.
 func (n *Node) known(from netip.Addr) bool {
 	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
 	return n.board.At(node) != "" || n.claims.from(node)
 }
 
-// answer makes a function from question to answer a handler.
+// answer turns f into a handler that reads and writes JSON.
 func answer[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var q Q
@@ -75,19 +75,19 @@ func answer[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 			return
 		}
 		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(a) // who does not hear it asks again
+		_ = json.NewEncoder(w).Encode(a) // if the answer is lost, the peer asks again
 	}
 }
 
-// ask puts a question to a peer.
+// ask sends a request to a peer.
 func (n *Node) ask(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error {
 	return n.channel.Ask(ctx, control.Peer{ID: m.ID, Addr: m.Node}, path, question, answer)
 }
 
-// Ask puts a question to the Config.Answer of another host, by POST, and waits for the answer, for 10
-// seconds at most. Question and answer travel as JSON; answer is a pointer, or nil if only the success
-// matters. What the other side says with http.Error comes back in the error. A question may arrive
-// twice. What comes back is as true as the host that says it.
+// Ask posts a question to another host's Config.Answer, and waits up to 10 seconds for the answer. Both
+// are sent as JSON; answer is a pointer, or nil if only success matters. If the handler calls
+// http.Error, the returned error contains its text. A question may arrive twice. The answer is only as
+// trustworthy as the host that sent it.
 func (n *Node) Ask(ctx context.Context, host, path string, question, answer any) error {
 	m := n.board.Member(host, time.Now())
 	if m.ID == "" || m.Local || !m.Node.IsValid() {
@@ -96,8 +96,8 @@ func (n *Node) Ask(ctx context.Context, host, path string, question, answer any)
 	return n.ask(ctx, &m, askProgram+path, question, answer)
 }
 
-// Asker returns the ID of the host that asks Config.Answer. It is proved by the cluster's key; without
-// Config.Keys anybody who can send from a peer's address can claim it.
+// Asker returns the ID of the host that sent a request to Config.Answer. The cluster's key authenticates
+// it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
 func Asker(r *http.Request) string { return control.From(r) }
 
 // A servedFlow is a connection in the answer to askServed.
@@ -108,8 +108,8 @@ type servedFlow struct {
 	State   dpr.State      `json:"state"`
 }
 
-// serves returns the connections that this host serves and that were dialled at addresses of
-// peers.
+// serves returns the connections that this host serves and that were dialled at the given peer
+// addresses.
 func (n *Node) serves(dialled []netip.Addr) (list []servedFlow, err error) {
 	flows, err := n.host.Served(dialled, nil)
 	for _, f := range flows {

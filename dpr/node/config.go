@@ -20,8 +20,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 
-// A Service is something that this host and its peers serve. Its server needs no change,
-// wherever it listens.
+// A Service is something that this host and its peers serve. Its server needs no changes, whichever
+// address it listens on.
 type Service struct {
 	// Name is the service's name, the same on all hosts. Required.
 	Name string
@@ -30,59 +30,57 @@ type Service struct {
 	// Port is the port that clients dial and that the server listens on. If the service has
 	// a range of ports, PortEnd is the last of them.
 	Port, PortEnd uint16
-	// Addrs are the addresses at which this host is dialled for the service. The
-	// default is Config.Addr. One may stand for a whole /64, see dpr.Service: its packets are
-	// routed to Config.Addr, the kernel must take them, and peers must name it in AliasPrefixes.
+	// Addrs are the addresses that clients dial to reach the service on this host. The default is
+	// Config.Addr. An address may stand for a whole /64 (see dpr.Service). That prefix must be routed to
+	// Config.Addr, the kernel must accept its packets, and peers must list it in AliasPrefixes.
 	Addrs []netip.Addr
 	// Policy chooses who serves a new connection. The default is policies.HomeOrOther.
 	Policy lb.Policy
-	// Weight is this host's capacity for the service; 0 means Config.Weight, a
-	// negative one that it gets no new connections.
+	// Weight is this host's capacity for the service. 0 means Config.Weight; a negative weight means no
+	// new connections.
 	Weight int
-	// Requests counts the service's requests, for policies that need their number or the
-	// latency. The server, in this process, calls its Begin. Nil means that nothing is known.
+	// Requests counts the service's requests, for policies that need their number or latency. The server
+	// must run in this process and call Begin. If it is nil, neither is reported.
 	Requests *loadinfo.Requests
-	// Check returns a function that asks whether a server is well. It is called with the
-	// address of this host's own server, which is the first of Addrs and Port, and with those of
-	// Config.Servers, when the node starts and after each Reconfigure.
+	// Check returns the health check for the server at an address. It is called when the node starts and
+	// after each Reconfigure: for this host's own server (the first of Addrs, at Port), and for each
+	// endpoint of Config.Servers.
 	//
-	// The function that it returns is called once a second, and has half a second to answer.
-	// Calls for different addresses may run at the same time. While a server is not well, its
-	// host gets no new connections, and its flows of UDP go elsewhere. See health.Service for
-	// how many failures that takes.
+	// The health check runs once a second, with a timeout of half a second. Checks of different
+	// addresses may run concurrently. While a server is unhealthy, its host gets no new connections, and
+	// its UDP flows move elsewhere. See health.Service for how many failures that takes.
 	//
-	// If Check is nil or returns nil, this host's server is well while a socket has the port. One
-	// of Servers is well while it accepts connections; for UDP it always is.
+	// If Check is nil or returns nil, this host's server is healthy while a socket listens on the port.
+	// One of Servers is healthy while it accepts connections; for UDP it always is.
 	Check func(at netip.AddrPort) health.Check
 }
 
 // Config configures a Node. Zero fields take the defaults stated.
 type Config struct {
-	// ID names this host among its peers and over its restarts. The default is
-	// the host's name.
+	// ID identifies this host among its peers and across restarts. The default is the hostname.
 	ID string
 	// Addr is this host's own address. Peers reach it there. So do clients, unless a service
 	// has other Addrs. Required.
 	Addr netip.Addr
 	// Services are what this host serves. At least one.
 	Services []Service
-	// Servers are hosts that serve, too, but run no node.
+	// Servers are additional serving hosts that run no node.
 	Servers []Server
-	// NAT says how this host connects to Servers. By default it does so from Addr, and for the
-	// other family from the first address of Services in it.
+	// NAT says how this host connects to Servers. The default source is Addr; for the other address
+	// family it is the first address of that family in Services.
 	NAT hostnet.NAT
 	// Report lists where reports of this host's load go: each peer's report
 	// address, or a broadcast address that reaches all of them. Port 0
 	// means ReportPort. This host's own address may be among them, so that all hosts can have
 	// the same list. It is required unless there is a Transport.
 	Report []netip.AddrPort
-	// Transport makes what carries reports between the hosts, if they are not sent to Report. For
-	// clusters beyond one network that is a gossip.Gossip. It is called once, when everything else
-	// is open, with the board and the keyring, which is nil without Keys. The transport closes its
-	// sockets when its Run ends. On an error it must leave none open.
+	// Transport creates a transport for reports, to be used instead of Report. Clusters that span
+	// several networks use a gossip.Gossip. It is called once, after everything else is open, with the
+	// board and the keyring, which is nil without Keys. The transport closes its sockets when its Run
+	// ends. On an error it must leave none open.
 	Transport func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error)
-	// Resources are measured every two seconds, or once in a longer Period, and reported to the
-	// peers. Nil means that none are.
+	// Resources are measured every two seconds, or once per Period if that is longer, and reported to
+	// the peers. If it is nil, nothing is measured.
 	Resources *resource.Registry
 	// Keys are the cluster's keys. What this host sends is signed with the first one; what it
 	// receives may be signed with any of them. Without keys anybody who can send packets to this
@@ -91,56 +89,54 @@ type Config struct {
 	// Weight is this host's capacity relative to its peers. The default is 100; a
 	// negative one means no new connections.
 	Weight int
-	// Period is the time between two reports, which must be the same on all hosts.
-	// Default 500 ms. Shorter balances short connections better and costs a
-	// datagram of about a hundred bytes each.
+	// Period is the time between two reports, and must be the same on all hosts. The default is 500 ms.
+	// A shorter period balances short connections better. Each report is a datagram of about a hundred
+	// bytes.
 	Period time.Duration
-	// TunnelPort and ReportPort are the UDP ports of the tunnel (GUE) and of the
-	// reports, the same on all hosts. Default 6080, the port IANA gave GUE, and 6082.
-	// Hosts ask each other questions at TunnelPort of TCP.
+	// TunnelPort and ReportPort are the UDP ports for the tunnel (GUE) and for reports, and must be the
+	// same on all hosts. The defaults are 6080, which IANA assigned to GUE, and 6082. The control
+	// channel uses TunnelPort over TCP.
 	TunnelPort, ReportPort uint16
 	// Interface is the network interface that clients and peers are on. The default
 	// is the one that has Addr.
 	Interface string
-	// Interfaces are those that clients' packets arrive on. The default is Interface,
-	// or else those that have the services' addresses.
+	// Interfaces are the interfaces that clients' packets arrive on. The default is Interface if that is
+	// set, and otherwise those that have the services' addresses.
 	Interfaces []string
 	// AliasPrefixes are the networks in which this host may use addresses of its peers, to answer
 	// clients that dialled them. Others are refused, and logged. The default is each peer's Addr,
 	// and the networks of this host's own Services.
 	AliasPrefixes []netip.Prefix
-	// NoPathCheck keeps this host from probing its peers: it hands connections to each peer that
-	// says that it is well. By default, and with CAP_NET_RAW, a host sends a SYN to each service of each peer once a
-	// second, and hands nothing over until that is answered as a client would be.
+	// NoPathCheck turns off probing: this host hands connections to every peer that reports itself
+	// healthy. By default, and with CAP_NET_RAW, a host sends a SYN to each service of each peer once a
+	// second, and hands nothing over until it gets the answer that a client would need.
 	NoPathCheck bool
 	// MaxFlows bounds the flow table; see dpr.Config.
 	MaxFlows int
-	// Timeouts are the flow table's; see dpr.Config.
+	// Timeouts are the flow table's timeouts; see dpr.Config.
 	Timeouts dpr.Timeouts
-	// SYNRate is how many new TCP connections a second can be handed over. The rest are served
-	// here. See hostnet.Config, also for the default.
+	// SYNRate is how many new TCP connections can be handed over per second. The rest are served here.
+	// See hostnet.Config for details and the default.
 	SYNRate int
-	// Pin is a folder in a BPF file system, such as /sys/fs/bpf/carom, that no other program uses.
-	// With it, connections that were handed over go on when this process ends, and the next one
-	// takes care of them. Without it they end with this process, and are reset when it has been away
-	// for 30 s. The default is none.
+	// Pin is a folder in a BPF file system, such as /sys/fs/bpf/carom, that no other program uses. With
+	// it, connections that were handed over survive this process, and the next one adopts them. Without
+	// it they end with this process, and are reset once it has been down for 30 s. The default is none.
 	Pin string
-	// NoTakeover keeps this host from answering at the addresses of a host that is missing. By
-	// default another host on the same network does that until the missing one is back. Without
-	// Keys it does so only at addresses within AliasPrefixes.
+	// NoTakeover keeps this host from taking over the addresses of a missing host. By default, another
+	// host on the same network answers at them until their owner is back. Without Keys, only addresses
+	// within AliasPrefixes are taken over.
 	NoTakeover bool
-	// Move brings an address to this host, where that takes more than telling the neighbours: a call
-	// to a cloud provider, for example. It is called on the host that is to have the address. That is
-	// the one that answers for a missing host, and later the missing host itself when it is back. If
-	// it returns an error, that is logged, and Move is called again after five seconds. Its context
-	// is done when the address is to go elsewhere. With Move, hosts on different networks can answer
-	// for each other.
+	// Move routes an address to this host, in networks where announcing it to the neighbours is not
+	// enough. It might call a cloud provider, for example. It runs on the host that should get the
+	// address: first the one that takes over, and later the owner when it is back. If it fails, the
+	// error is logged, and Move is called again after five seconds. Its context is cancelled when the
+	// address should go elsewhere. With Move, takeover works between hosts on different networks.
 	Move func(ctx context.Context, addr netip.Addr) error
-	// Answer handles the requests that programs on peers make with Node.Ask. Asker says which peer it
-	// is. A request has 10 seconds, and an answer at most 8 MiB. A peer that asks for too much has to
-	// wait. Reconfigure does not change Answer. Nil refuses all requests.
+	// Answer handles the requests that programs on peers make with Node.Ask. Asker identifies the peer.
+	// A request is limited to 10 seconds, and an answer to 8 MiB. A peer that asks for too much is
+	// throttled. Reconfigure does not change Answer. Nil refuses all requests.
 	Answer http.Handler
-	// Logger gets what operators should know. The default is slog.Default().
+	// Logger receives messages for operators. The default is slog.Default().
 	Logger *slog.Logger
 }
 
@@ -201,8 +197,8 @@ func (s Service) withDefaults(addr netip.Addr) Service {
 	return s
 }
 
-// targets returns where reports go: to Report without this host's own address, so that it does
-// not wake for its own reports.
+// targets returns the destinations of reports. It leaves out this host's own address, so that the node
+// is not woken by its own reports.
 func (c *Config) targets() []netip.AddrPort {
 	own := netip.AddrPortFrom(c.Addr.Unmap(), c.ReportPort)
 	others := slices.DeleteFunc(slices.Clone(c.Report), func(a netip.AddrPort) bool {
@@ -214,7 +210,7 @@ func (c *Config) targets() []netip.AddrPort {
 	return others
 }
 
-// dialled returns the addresses at which this host is dialled, each once.
+// dialled returns the addresses at which this host is dialled, without duplicates.
 func (c *Config) dialled() []netip.Addr {
 	var list []netip.Addr
 	for _, s := range c.Services {

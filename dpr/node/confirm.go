@@ -13,17 +13,17 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// ConfirmStats counts connections that hosts have asked each other about. What is asked again
-// counts again.
+// ConfirmStats counts the connections that hosts have asked each other about. A connection counts each
+// time it is asked about.
 type ConfirmStats struct {
-	// Asked were put to peers, Told are those of which they said something, Gone those of which
-	// they said that they are not there.
+	// Asked counts the connections that this host asked its peers about, Told those whose state a peer
+	// reported, and Gone those that it reported as gone.
 	Asked, Told, Gone uint64
-	// Answered are those that peers have asked about.
+	// Answered counts the connections that peers asked this host about.
 	Answered uint64
 }
 
-// A confirmer asks peers which of the connections that they were handed are still there.
+// A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
 	asked, told, gone, answered atomic.Uint64
 
@@ -35,8 +35,8 @@ func (c *confirmer) stats() ConfirmStats {
 	return ConfirmStats{Asked: c.asked.Load(), Told: c.told.Load(), Gone: c.gone.Load(), Answered: c.answered.Load()}
 }
 
-// begin notes that a peer is being asked, unless it is already: one that is slow gets no more
-// questions meanwhile.
+// begin marks a request to the peer as pending. It returns false if one already is, so that requests to
+// a slow peer do not pile up.
 func (c *confirmer) begin(peer dpr.PeerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -53,10 +53,10 @@ func (c *confirmer) end(peer dpr.PeerID) {
 	delete(c.asking, peer)
 }
 
-// confirmLimit is how long a peer may take to answer: later the engine asks again.
+// confirmLimit is how long a peer may take to answer. After that the engine asks again.
 const confirmLimit = 5 * time.Second
 
-// confirm brings the engine's questions to the peers, and their answers back, until ctx is done.
+// confirm relays the engine's questions to the peers, and their answers back, until ctx is done.
 func (n *Node) confirm(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -92,7 +92,7 @@ func byPeer(list []dpr.Question) map[dpr.PeerID][]dpr.Question {
 	return by
 }
 
-// membersByPeer returns the members by the numbers that they have as the engine's peers.
+// membersByPeer returns the members by their peer ID in the engine.
 func (n *Node) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 	by := make(map[dpr.PeerID]loadinfo.Member)
 	for _, m := range n.board.Members(time.Now()) {
@@ -103,7 +103,7 @@ func (n *Node) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 	return by
 }
 
-// A question names connections: pairs of a client and what it dialled.
+// A question lists connections, each as the client's address and the dialled one.
 type question [][2]netip.AddrPort
 
 // confirmWith asks one peer.
@@ -116,7 +116,7 @@ func (n *Node) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.
 	defer cancel()
 	n.confirmer.asked.Add(uint64(len(flows)))
 	if err := n.ask(ctx, m, askLives, q, &lives); err != nil || len(lives) != len(flows) {
-		return // like an answer that is lost
+		return // treated as a lost answer
 	}
 	for i := range flows {
 		n.engine.Answer(&flows[i], lives[i], time.Now())
@@ -129,10 +129,10 @@ func (n *Node) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.
 	}
 }
 
-// maxQuestions bounds what one question may ask: as much as an engine has at once.
+// maxQuestions limits the connections in one request. An engine never asks about more at once.
 const maxQuestions = 4096
 
-// lives looks at this host's sockets for a peer.
+// lives answers a peer's question from this host's sockets.
 func (n *Node) lives(q question) ([]dpr.Life, error) {
 	if len(q) > maxQuestions {
 		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQuestions)
@@ -142,7 +142,7 @@ func (n *Node) lives(q question) ([]dpr.Life, error) {
 		flows[i] = dpr.Question{Client: q[i][0], Dialled: q[i][1]}
 	}
 	if err := n.host.Lives(flows, lives); err != nil {
-		n.cfg.Logger.Warn("cannot tell a peer which connections are there", "err", err)
+		n.cfg.Logger.Warn("cannot tell a peer which connections still exist", "err", err)
 		return nil, err
 	}
 	n.confirmer.answered.Add(uint64(len(q)))

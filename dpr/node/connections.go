@@ -10,10 +10,11 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Connections iterates over the connections and UDP flows of this host's services that it knows now, in
-// no order: those that it serves, wherever they were dialled, whose Peer is empty, and those that were
-// dialled here and that peers serve. What a kernel cannot tell, or a host without one, is missing; the
-// error is the kernel's. To look at all sockets of a busy host takes a tenth of a second.
+// Connections iterates over the current connections and UDP flows of this host's services, in no
+// particular order. It yields those that this host serves, wherever they were dialled (their Peer is
+// empty), and those that were dialled here and that peers serve. Connections that the Kernel cannot list
+// are left out, and any error comes from the Kernel. Reading all sockets of a busy host takes a tenth of
+// a second.
 func (n *Node) Connections() (iter.Seq[dpr.Flow], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
@@ -31,7 +32,7 @@ func (n *Node) Connections() (iter.Seq[dpr.Flow], error) {
 			f := &served[i]
 			service := s.serviceAt(f.Proto, f.Dialled.Port())
 			if f.Proto != dpr.TCP || service == "" {
-				continue // the engine knows those of UDP
+				continue // UDP flows come from the engine, below
 			}
 			if !yield(dpr.Flow{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State}) {
 				return
@@ -39,7 +40,7 @@ func (n *Node) Connections() (iter.Seq[dpr.Flow], error) {
 		}
 		for f := range n.engine.Flows(time.Now()) {
 			if f.Proto == dpr.TCP && f.Peer == "" && !f.Lost {
-				continue // its socket was seen
+				continue // already listed with the sockets
 			}
 			if !yield(f) {
 				return
@@ -48,7 +49,7 @@ func (n *Node) Connections() (iter.Seq[dpr.Flow], error) {
 	}, nil
 }
 
-// serviceAt returns the name of the service that has a port, "" if none has.
+// serviceAt returns the name of the service on a port, or "" if there is none.
 func (s *setup) serviceAt(proto dpr.Proto, port uint16) string {
 	for _, list := range [][]Service{s.Services, s.former} {
 		for i := range list {
@@ -60,7 +61,7 @@ func (s *setup) serviceAt(proto dpr.Proto, port uint16) string {
 	return ""
 }
 
-// Hash returns what the policies of all hosts see of a connection.
+// Hash returns a connection as policies see it. The result is the same on all hosts.
 func (n *Node) Hash(proto dpr.Proto, client, dialled netip.AddrPort) lb.Flow {
 	return n.engine.Hash(cmp.Or(proto, dpr.TCP), client, dialled)
 }

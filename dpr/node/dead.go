@@ -11,10 +11,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// abandon ends the connections that this host serves and that were dialled at peers which are no
-// longer among the next ones, and at whose addresses nobody answers in their place. What their clients
-// send goes nowhere, so they would hang until TCP gives up. It comes before the shadow addresses go:
-// without its address no socket can send a reset.
+// abandon resets the connections served here whose entry host is gone: it is not in next, and nobody has
+// taken over its addresses. Their clients' packets go nowhere, so they would hang until TCP gives up.
+// Call it before removing the shadow addresses: a socket cannot send a reset without its address.
 func (n *Node) abandon(next map[string]loadinfo.Member) {
 	var peers []string
 	var addrs []netip.Addr
@@ -32,14 +31,14 @@ func (n *Node) abandon(next map[string]loadinfo.Member) {
 	n.aborted.Add(uint64(ended))
 	switch {
 	case err != nil:
-		n.cfg.Logger.Warn("cannot end connections that were dialled at a peer that is gone: their clients wait until TCP gives up",
+		n.cfg.Logger.Warn("cannot reset connections whose entry host is gone: their clients will wait until TCP gives up",
 			"peers", peers, "ended", ended, "err", err)
 	case ended > 0:
-		n.cfg.Logger.Warn("connections that were dialled at a peer that is gone have been ended with a reset", "peers", peers, "ended", ended)
+		n.cfg.Logger.Warn("connections were reset because their entry host is gone", "peers", peers, "ended", ended)
 	}
 }
 
-// leaves ends those of a peer that says that it leaves for good.
+// leaves resets the connections that were dialled at a peer that is leaving for good.
 func (n *Node) leaves(peer string) {
 	n.wiring.Lock()
 	defer n.wiring.Unlock()
@@ -48,13 +47,12 @@ func (n *Node) leaves(peer string) {
 	n.abandon(others)
 }
 
-// rouse has clients whose serving host has died say something, from which the engine can
-// make a reset: one that only reads would wait for its keepalive, or for ever. A segment
-// whose sequence number lies outside of a client's window must be answered with an ACK
-// (RFC 9293, section 3.10.7.4). Where the window lies is not known, but of two numbers
-// half of all numbers apart it has at most one. It must come after the peer is gone from
-// the engine. A client's firewall may keep it from the client, which then finds out as it
-// would without.
+// rouse provokes a packet from each client whose serving host has died, so that the engine can answer
+// with a reset. Otherwise a client that only reads would wait for its keepalive, or for ever. A client
+// must acknowledge a segment that is outside its window (RFC 9293, section 3.10.7.4). The window is
+// unknown, but it cannot contain two sequence numbers that are 2^31 apart, so rouse sends both. Call it
+// after removing the peer from the engine. If a firewall drops the segments, the client is no worse off
+// than without them.
 func (n *Node) rouse(now time.Time) {
 	var lost [][2]netip.AddrPort
 	for f := range n.engine.Flows(now) {
@@ -68,25 +66,26 @@ func (n *Node) rouse(now time.Time) {
 	n.rouseAll(lost)
 }
 
-// rouseAll rouses the clients of connections: pairs of a client and what it dialled.
+// rouseAll rouses the clients of the connections, each given as the client's address and the dialled
+// one.
 func (n *Node) rouseAll(flows [][2]netip.AddrPort) {
 	for some := range slices.Chunk(flows, rouseBatch/2) {
 		var batch []dpr.Packet
 		for _, f := range some {
 			batch = append(batch, bare(f[1], f[0], header.ACK, 0), bare(f[1], f[0], header.ACK, 1<<31))
 		}
-		_, _ = n.host.Replies.Write(batch) // the router reports what is gone
+		_, _ = n.host.Replies.Write(batch) // if the device is gone, the router reports it
 	}
 }
 
 const (
-	// maxRoused is how many clients are roused of one death: so many take less than a
-	// second, in which membership is not followed.
+	// maxRoused limits the clients roused after one death. This many take less than a second, during
+	// which membership changes have to wait.
 	maxRoused  = 1 << 16
 	rouseBatch = 64
 )
 
-// isOpen reports whether a client may wait for data.
+// isOpen reports whether a client may be waiting for data.
 func isOpen(s dpr.State) bool {
 	return s == dpr.Established || s == dpr.Unconfirmed || s == dpr.Closing
 }

@@ -7,8 +7,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Drain says what a host should no longer do. It is a sum of the constants; 0 means that it does
-// everything.
+// A Drain is a set of flags that say what a host should stop doing. 0 means normal operation.
 type Drain uint32
 
 const (
@@ -21,13 +20,13 @@ const (
 	HandNothing
 )
 
-// String says it in words.
+// String describes the flags in words.
 func (d Drain) String() string {
 	return [...]string{"nothing", "take nothing", "hand nothing", "take and hand nothing"}[d&(TakeNothing|HandNothing)]
 }
 
-// Drain sets what this host should no longer do. Its connections go on. With Config.Pin this is
-// remembered until the host restarts, even if the router does before.
+// Drain sets what this host should stop doing. Existing connections continue. With Config.Pin the
+// setting survives a restart of the router, but not a reboot.
 func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -45,10 +44,10 @@ func (n *Node) Drain(what Drain) {
 // Needs counts the connections that need this host. If Config.Pin is set, none of them needs its
 // router.
 type Needs struct {
-	// Serves are those that this host serves: they end with it.
+	// Serves counts the connections that this host serves. They end if it goes down.
 	Serves int
-	// Enters are those that were dialled here and that peers serve. They go on without this host if
-	// another one may answer at its addresses; see Config.NoTakeover.
+	// Enters counts the connections that were dialled here and that peers serve. They survive this host
+	// if another one may take over its addresses; see Config.NoTakeover.
 	Enters int
 }
 
@@ -62,12 +61,12 @@ func (n *Node) Needs() (needs Needs) {
 	return needs
 }
 
-// drainedEvery is how often Drained looks. The engine updates its counts as often.
+// drainedEvery is how often Drained polls. The engine updates its counts at the same rate.
 const drainedEvery = 100 * time.Millisecond
 
-// Drained waits until no connection needs this host any more, and for at least two report periods,
-// so that the peers know. If ctx is done before, it returns ctx's error. Node and server must go on
-// meanwhile. The server should end connections that are merely kept open, as an http.Server does
+// Drained waits until no connection needs this host any more. It waits for at least two report periods,
+// so that the peers learn of the drain. If ctx is done first, it returns ctx's error. The node and the
+// server must keep running meanwhile. The server should close idle connections, as an http.Server does
 // after SetKeepAlivesEnabled(false).
 //
 // If clients still dial this host, that can take for ever: take its address out of the DNS first.

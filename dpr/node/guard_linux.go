@@ -6,11 +6,11 @@ import (
 	"time"
 )
 
-// Guard has this host refuse no connection that it does not know, for at most so long, until its
-// node runs: peers may serve it. It is for the time after a restart of the host, when its kernel
-// answers before there is a node, and returns at once. Run it before the network is up, with the
-// node's configuration; Config.Pin is required, since what it sets up stays. Privileges and errors
-// are those of Open. It fails while a node runs.
+// Guard keeps this host from resetting unknown connections, which peers may be serving, until its node
+// runs or limit has passed. It covers the time after a reboot when the kernel already answers but there
+// is no node yet. Call it with the node's configuration before the network is up. It returns at once and
+// leaves its setup in the kernel, so Config.Pin is required. It needs the same privileges and returns
+// the same errors as Open, and fails while a node is running.
 func Guard(cfg Config, limit time.Duration) error {
 	cfg, err := cfg.withDefaults()
 	if err == nil {
@@ -20,7 +20,7 @@ func Guard(cfg Config, limit time.Duration) error {
 		return err
 	}
 	if cfg.Pin == "" {
-		return errors.New("node: Guard without Pin: give a folder of a BPF file system, or nothing outlives this process")
+		return errors.New("node: Guard without Pin: give a folder in a BPF file system, or nothing outlives this process")
 	}
 	l := &linux{cfg: cfg}
 	l.host.Kernel = l

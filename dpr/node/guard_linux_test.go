@@ -52,7 +52,7 @@ func TestGuardRefuses(t *testing.T) {
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()
-	require.ErrorContains(t, a.guard(cfg), "Guard without Pin: give a folder of a BPF file system")
+	require.ErrorContains(t, a.guard(cfg), "Guard without Pin: give a folder in a BPF file system")
 	cfg.Pin = t.TempDir()
 	require.ErrorContains(t, a.guard(cfg), "is in no BPF file system")
 	cfg.Pin = pinFolder(t)

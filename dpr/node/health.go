@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// watchServers keeps connections away from servers that are not well: this host's own, of which
-// the peers are told, and those of hosts that run no node.
+// watchServers keeps connections away from unhealthy servers. It checks plain servers, and this host's
+// own servers, whose health is reported to the peers.
 func (n *Node) watchServers(ctx context.Context) error {
 	for ctx.Err() == nil {
 		setup := n.current.Load()
@@ -40,7 +40,7 @@ func (n *Node) watchServers(ctx context.Context) error {
 	return nil
 }
 
-// check returns the check of a server that Service.Check gives, nil if it gives none.
+// check returns the health check that Service.Check provides for a server, or nil.
 func (s *Service) check(at netip.AddrPort) health.Check {
 	if s.Check == nil {
 		return nil
@@ -48,8 +48,8 @@ func (s *Service) check(at netip.AddrPort) health.Check {
 	return s.Check(at)
 }
 
-// ownChecks returns the checks of this host's own servers, by the names of their services. Those
-// without one are believed to be well.
+// ownChecks returns the checks of this host's own servers, named after their services. A server that
+// cannot be checked is assumed to be healthy.
 func (n *Node) ownChecks(services []Service) (list []health.Service) {
 	for i := range services {
 		s := &services[i]
@@ -58,7 +58,7 @@ func (n *Node) ownChecks(services []Service) (list []health.Service) {
 		} else if n.seesServers(s.Proto) {
 			list = append(list, health.Service{
 				Name: s.Name, Check: func(context.Context) error { return n.listening(s) },
-				Fall: 1, Rise: 1, // the kernel knows, and nothing is lost on the way
+				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
 			})
 		} else {
 			n.heardOfOwn(s.Name, true) // it may have had a check before
@@ -67,11 +67,11 @@ func (n *Node) ownChecks(services []Service) (list []health.Service) {
 	return list
 }
 
-// seesServers reports whether the kernel can tell whether a server is there.
+// seesServers reports whether the kernel can tell if a server is listening.
 func (n *Node) seesServers(proto dpr.Proto) bool {
 	_, err := n.host.Listening(proto, netip.IPv6Unspecified(), 1)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		n.cfg.Logger.Warn("cannot see whether servers are there: they are believed to be, unless they have a check", "protocol", proto, "err", err)
+		n.cfg.Logger.Warn("cannot see whether servers are listening: those without a check are assumed to be healthy", "protocol", proto, "err", err)
 	}
 	return err == nil
 }
@@ -87,11 +87,11 @@ func (n *Node) listening(s *Service) error {
 			return nil
 		}
 	}
-	return errors.New("no server listens: start it, until then peers hand this host no connections")
+	return errors.New("no server listens: peers hand this host no connections until you start it")
 }
 
-// heardOfOwn notes whether the server of a service of this host is well. Who follows the board
-// need not wake for what is as it was.
+// heardOfOwn records the health of one of this host's servers. It updates the board only on a change, to
+// avoid waking its subscribers.
 func (n *Node) heardOfOwn(service string, well bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -107,7 +107,7 @@ func (n *Node) healthyNow(service string) bool {
 	return healthy || !known
 }
 
-// serverCheck names an endpoint whose health is checked, in the log, too.
+// serverCheck returns the name of an endpoint's health check. The name appears in the log.
 func serverCheck(id, service string, at netip.AddrPort) string {
 	return fmt.Sprintf("%s at %s %v", service, id, at)
 }
@@ -129,8 +129,8 @@ func (s *Server) checks(services []Service) (list []health.Service) {
 	return list
 }
 
-// failed is since when an endpoint answers that has failed its check. Of one that has not been asked
-// yet nothing is known, which is the zero time.
+// failed marks an endpoint in Node.answering that has failed its check. The zero time marks one that has
+// not been checked yet.
 var failed = time.Unix(0, 0)
 
 // heardOf notes whether an endpoint of a plain server answers.
@@ -143,7 +143,7 @@ func (n *Node) heardOf(check string, answers bool) {
 	}
 }
 
-// forgetChecks forgets all endpoints but those that are checked.
+// forgetChecks forgets the endpoints that are no longer checked.
 func (n *Node) forgetChecks(checked []health.Service) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -159,9 +159,9 @@ func (n *Node) forgetChecks(checked []health.Service) {
 	}
 }
 
-// failing returns the hosts whose servers of a UDP service are known to fail, by what they report or
-// by their checks: flows there have to be chosen for anew, since no client of UDP is told that its
-// server is gone. Silence alone means nothing: a router may be restarting while its server works.
+// failing returns the hosts whose server for a UDP service is known to have failed, from reports or
+// checks. Their flows must be reassigned, because nothing tells a UDP client that its server is gone.
+// Silence alone means nothing: a router may be restarting while its server works.
 func (n *Node) failing(reported []lb.Host, snap *lb.Snapshot, service string) (hosts []string) {
 	another := slices.ContainsFunc(snap.Hosts, func(h lb.Host) bool { return h.Eligible() })
 	for _, h := range reported {
@@ -169,7 +169,7 @@ func (n *Node) failing(reported []lb.Host, snap *lb.Snapshot, service string) (h
 		case h.Flags&lb.Unhealthy == 0:
 		case h.Flags&lb.Local == 0:
 			hosts = append(hosts, h.ID)
-		case another: // else it serves all the same
+		case another: // with no alternative, this host keeps its flows
 			hosts = append(hosts, "")
 		}
 	}
@@ -191,7 +191,7 @@ func (n *Node) hasFailed(s *Server, service string) bool {
 	})
 }
 
-// broken returns the peers that have been asked by all ways and do not answer.
+// broken returns the peers whose probes for the service have failed.
 func (p *prober) broken(service string) (peers []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -9,13 +9,13 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
-// port returns the port of the nth client that there is not. It is another one's again after
-// more than two minutes, when no firewall on the way remembers it any more.
+// port returns the source port of the nth probe. A port is reused only after more than two minutes, when
+// firewalls on the path have forgotten it.
 func (t *try) port(n uint32) uint16 {
 	return hostnet.ProbePort + uint16(n<<2|uint32(t.way))%hostnet.ProbePorts
 }
 
-// packet returns a segment of such a client.
+// packet returns a probe segment from the given port.
 func (x *path) packet(t *try, port uint16, flags uint8, seq uint32) probe {
 	p := bare(netip.AddrPortFrom(x.from, port), x.key.dialled, flags, seq)
 	p.Peer, p.Verdict = x.peer, dpr.Forward
@@ -42,7 +42,7 @@ func bare(from, to netip.AddrPort, flags uint8, seq uint32) dpr.Packet {
 	return p
 }
 
-// A hearing takes the answers to probes out of what a device delivers.
+// A hearing is a device that filters out the answers to probes.
 type hearing struct {
 	dpr.Device
 	node *Node
@@ -65,8 +65,8 @@ func (h hearing) Read(pkts []dpr.Packet) (int, error) {
 	}
 }
 
-// heard takes an answer to a probe. It comes from this host's own address; what clients send to
-// a service on such a port does not.
+// heard consumes p if it answers a probe, and reports whether it did. Answers come from this host's own
+// address, which tells them apart from client packets for a service on a probe port.
 func (n *Node) heard(p *dpr.Packet) bool {
 	var h header.Packet
 	if h.Parse(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !hostnet.IsProbe(h.DstPort) || !n.current.Load().dialledAt(h.Source().Addr()) {
@@ -78,8 +78,8 @@ func (n *Node) heard(p *dpr.Packet) bool {
 	return true
 }
 
-// answered takes an answer. It returns what ends the connection that a peer waits for, if
-// there is one.
+// answered records the answer to a probe. If that left a half-open connection on the peer, it returns
+// the reset that closes it.
 func (p *prober) answered(h *header.Packet, log func(*path)) (end *probe) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -101,7 +101,7 @@ func (p *prober) answered(h *header.Packet, log func(*path)) (end *probe) {
 		return nil
 	}
 	if t == x.used {
-		x.lost &= x.lost - 1 // the latest that had no answer
+		x.lost &= x.lost - 1 // clears the most recent loss
 	}
 	t.open, t.ok = 0, true
 	x.refused = end == nil && !x.lenient

@@ -15,14 +15,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Host is what a node needs of the machine that it runs on. New returns an error that names what is
-// missing.
+// A Host is what a node needs from the machine that it runs on. If a field is missing, New returns an
+// error that names it.
 type Host struct {
 	Kernel
-	// Device brings the packets for services that belong to no connection of this host's own, and takes
-	// those that its servers are to get.
+	// Device delivers the services' packets that belong to no local connection, and accepts packets for
+	// this host's servers.
 	Device dpr.Device
-	// Replies sends packets as the host's own; see dpr.Router.
+	// Replies sends packets as if they came from the host's own stack; see dpr.Router.
 	Replies dpr.Writer
 	// Tunnel leads to the peers.
 	Tunnel Tunnel
@@ -45,73 +45,74 @@ type Tunnel interface {
 	Stats() gue.Stats
 }
 
-// A Kernel brings a host's packets and connections together with its node. Embed [BareKernel] and write
-// only the methods that have something to do. A host that serves for its peers needs at least SetPeers.
-// Several goroutines may call the methods at once.
+// A Kernel gives a node access to its host's packets and connections. Embed [BareKernel] and implement
+// only the methods that you need. A host that serves for its peers needs at least SetPeers. The methods
+// may be called concurrently.
 type Kernel interface {
-	// SetPeers replaces the peers: the host accepts packets for their addresses from Device, and answers
-	// from these. The ways to the peers are for Offload.
+	// SetPeers replaces the peers. The host accepts packets for their addresses from Device, and answers
+	// from those addresses. Only Offload needs the ways to the peers.
 	SetPeers([]hostnet.Peer) error
-	// SetServices replaces the endpoints whose packets come to Device. They are this host's, with those
-	// that are Former.
+	// SetServices replaces the endpoints whose packets go to Device. These are this host's own
+	// endpoints, including Former ones.
 	SetServices([]dpr.Service) error
-	// Foreign returns those of the addresses, in their order, that are neither this host's own nor its
-	// gateways'. Only these can be a peer's.
+	// Foreign returns the addresses that belong neither to this host nor to its gateways, in their
+	// original order. Only these can belong to a peer.
 	Foreign([]netip.Addr) ([]netip.Addr, error)
-	// Run does what there is to do while the node works, until ctx is done.
+	// Run does the kernel's background work until ctx is done.
 	Run(context.Context) error
-	// Stats returns the counters of what brings packets to Device.
+	// Stats returns the packet capture counters.
 	Stats() (hostnet.Stats, error)
-	// Unpinned returns nil if what Config.Pin asks for is so: connections that peers have handed over go on
-	// when this process ends. If not, peers reset them when there has been no new process for 60 report periods.
+	// Unpinned returns nil if Config.Pin is in effect, so that connections handed over by peers survive
+	// this process. Otherwise peers reset them after 60 report periods without a new process.
 	Unpinned() error
-	// Close undoes what was changed on the host. It comes before all else, so that no packet is led
-	// to a router that has stopped.
+	// Close undoes the changes to the host. It is called before the other parts are closed, so that no
+	// packet goes to a router that has stopped.
 	Close() error
 
-	// Sockets returns where the service's connections are counted. If that is nowhere, Node.Wrap counts.
+	// Sockets returns the service's connection counters. If there are none, Node.Wrap does the counting.
 	Sockets(service string) dpr.Sockets
-	// Listening reports whether a server's socket takes what comes for an address and a port. An error
-	// says that it is not known; it is errors.ErrUnsupported where it never is.
+	// Listening reports whether a server listens at an address and a port. An error means that this is
+	// unknown; a kernel that can never tell returns errors.ErrUnsupported.
 	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
-	// Lives sets lives[i] to what the sockets know of flows[i], which a peer has handed over.
+	// Lives sets lives[i] to the socket state of flows[i], which a peer has handed over.
 	Lives(flows []dpr.Question, lives []dpr.Life) error
 	// Served returns the connections that this host serves: those that were dialled at the given
 	// addresses of peers, and all TCP connections at the given addresses of its own. It fills in their
 	// Proto, Client, Dialled and State.
 	Served(peers, own []netip.Addr) ([]dpr.Carried, error)
-	// Abort resets the TCP connections of this host that were dialled at one of the addresses, and
-	// returns how many they were. It may take a second for ten thousand. It is called when a peer is
-	// dead, before SetPeers takes its addresses away. Without it they end by TCP's timeouts.
+	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
+	// their number. Ten thousand may take a second. It is called when a peer is dead, before SetPeers
+	// removes its addresses. Without Abort, these connections time out.
 	Abort([]netip.Addr) (int, error)
-	// Hold drops packets for the addresses, for at most that time, if they belong to a connection that
-	// nobody here knows. Otherwise the kernel would refuse it; now the sender repeats the packet, when
-	// it may be known who serves it. 0 ends that.
+	// Hold drops packets of unknown connections to the addresses, for at most the given time. The kernel
+	// would otherwise reset these connections. Instead the sender retransmits, and by then the serving
+	// host may be known. A duration of 0 ends the hold.
 	Hold([]netip.Addr, time.Duration) error
-	// Held returns, and forgets, the connections whose packets were dropped so: the client and what it
-	// dialled. Without it clients that only read do not learn that their connection is gone.
+	// Held returns and forgets the connections whose packets Hold has dropped, each as the client's
+	// address and the dialled one. Without Held, clients that only read do not learn that their
+	// connection is gone.
 	Held([]netip.Addr) [][2]netip.AddrPort
 
 	Link
 	datapath
 }
 
-// A datapath is what *hostnet.Net does besides: it carries flows without the router. No other kernel needs it.
+// A datapath carries flows without the router, as *hostnet.Net does. Other kernels do not need it.
 type datapath interface {
 	// Offload carries flows without the engine; see dpr.Config. It may be nil.
 	Offload() dpr.Offload
-	// SendProbe sends a packet to its Peer by one of the ways of Offload, as hostnet.Net.SendProbe does.
+	// SendProbe sends a packet to its Peer in the given way, as hostnet.Net.SendProbe does.
 	SendProbe(p *dpr.Packet, by hostnet.Way, mtu int) error
 	// PathMTU returns the length of the longest packet that fits the path to an address now, in bytes. It
 	// is called about twice a second for each peer.
 	PathMTU(netip.Addr) (int, error)
-	// SetKeys replaces the keys of the ways of Offload.
+	// SetKeys replaces the tunnel keys that Offload uses.
 	SetKeys([]gue.Key) error
 	// Beat is called four times a second while the router works.
 	Beat()
-	// SaveNote saves a number for the next node: what Drain was told.
+	// SaveNote saves a number for the next node: the Drain flags.
 	SaveNote(uint32)
-	// Note returns what the last node has saved.
+	// Note returns the number that the previous node saved.
 	Note() uint32
 }
 
@@ -120,7 +121,7 @@ type BareKernel = bareKernel
 
 type bareKernel struct{}
 
-// etherMTU is what paths take of which nothing else is known, in bytes.
+// etherMTU is the MTU assumed for unknown paths, in bytes.
 const etherMTU = 1500
 
 func (bareKernel) SetPeers([]hostnet.Peer) error                  { return nil }
@@ -170,8 +171,8 @@ func (h *Host) validate(cfg *Config) error {
 	return cfg.canTranslate(h)
 }
 
-// close gives back what there is of the host. The kernel comes first: see Kernel.Close. Of the others some
-// may be closed already.
+// close closes the parts that the host has, starting with the kernel; see Kernel.Close. Some of the
+// others may already be closed.
 func (h *Host) close() (err error) {
 	if h.Kernel != nil {
 		err = h.Kernel.Close()

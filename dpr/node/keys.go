@@ -11,10 +11,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// seed derives the seed of the flow hashes, which all hosts must share, from the
-// cluster's key. It is not the key: who learns it can predict choices, not forge.
-// While keys are rotated hosts may differ in it, which only costs consistent
-// policies their agreement.
+// seed derives the flow hash seed, which all hosts must share, from the cluster's key. Knowing the seed
+// lets an attacker predict choices, but not forge anything. During key rotation hosts may have different
+// seeds; the only effect is that consistent policies disagree.
 func (c *Config) seed() (seed [16]byte) {
 	if len(c.Keys) > 0 {
 		sum := sha256.Sum256(append([]byte("carom flow hash seed\x00"), c.Keys[0].Secret...))
@@ -51,7 +50,7 @@ func (c *Config) keyring() (*loadinfo.Keyring, error) {
 	return ring, nil
 }
 
-// transport returns what sends this host's reports and receives those of others.
+// transport creates the transport that sends and receives reports.
 func (n *Node) transport() (loadinfo.Transport, error) {
 	ring, err := n.cfg.keyring()
 	if err != nil {
@@ -60,7 +59,7 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 	if n.cfg.Transport != nil {
 		t, err := n.cfg.Transport(n.board, ring)
 		if err == nil && t == nil {
-			err = errors.New("node: Transport returned nil and no error: return what carries reports")
+			err = errors.New("node: Transport returned nil and no error: return a transport")
 		}
 		return t, err
 	}
@@ -74,18 +73,17 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 	})
 }
 
-// keysFollow reports why a cluster cannot change from the old keys to these while it
-// runs, one host at a time; nil if it can: what this host sends must be understood
-// by hosts that have the old keys, and what those send must be understood here.
+// keysFollow returns an error unless a running cluster can switch from the old keys to these one host at
+// a time. For that, this host and those that still have the old keys must accept each other's messages.
 func (c *Config) keysFollow(old *Config) error {
 	switch {
 	case len(c.Keys) == 0 && len(old.Keys) == 0:
 		return nil
 	case len(c.Keys) == 0 || len(old.Keys) == 0:
-		return errors.New("node: Keys: whether there are any cannot change while the node runs: restart all nodes of the cluster")
+		return errors.New("node: Keys: cannot be turned on or off while the node runs: restart all nodes of the cluster")
 	case !contains(old.Keys, c.Keys[0]) || !contains(c.Keys, old.Keys[0]):
-		return fmt.Errorf("node: Keys: from key %d to key %d in one step would cut off the hosts that are not there yet: "+
-			"add the new key behind the old one on all hosts, then put it first on all, then remove the old one",
+		return fmt.Errorf("node: Keys: switching from key %d to key %d in one step would cut off the hosts that have not switched yet: "+
+			"add the new key after the old one on all hosts, then put it first on all, then remove the old one",
 			old.Keys[0].ID, c.Keys[0].ID)
 	}
 	return nil

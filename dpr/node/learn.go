@@ -10,10 +10,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Reports are short: they tell that there is something to learn, and then the host is asked.
+// Reports are short. They only signal that there is news; the details come over the control channel.
 
-// learn asks the hosts whose reports tell of something that this one does not know yet. It does not wait
-// for their answers.
+// learn fetches the details that reports refer to and this host lacks. It does not wait for the answers.
 func (n *Node) learn(ctx context.Context, asking *sync.WaitGroup, members []loadinfo.Member) {
 	for i := range members {
 		m := &members[i]
@@ -31,7 +30,8 @@ func (n *Node) learn(ctx context.Context, asking *sync.WaitGroup, members []load
 	}
 }
 
-// learnFrom puts one question to a host at a time. A question without an answer is put again.
+// learnFrom sends a request to a host, unless the same one is pending. If it fails, the next call
+// retries.
 func (n *Node) learnFrom(ctx context.Context, asking *sync.WaitGroup, m *loadinfo.Member, path string, answer any, take func()) {
 	key := [2]string{m.ID, path}
 	if _, busy := n.learning.LoadOrStore(key, true); busy {
@@ -55,8 +55,8 @@ func all[T any](list []T, is func(T) bool) bool {
 	return !slices.ContainsFunc(list, func(x T) bool { return !is(x) })
 }
 
-// A silentHost is one at whose addresses another host answers, as that one remembers it. Who has started
-// since has never heard it, and yet serves connections that were dialled there.
+// A silentHost describes a missing host, as remembered by the host that took it over. A node that
+// started later has never heard from it, but may still serve connections that were dialled there.
 type silentHost struct {
 	ID      string         `json:"id"`
 	Boot    uint64         `json:"boot"`
@@ -66,7 +66,7 @@ type silentHost struct {
 	Dead    bool           `json:"dead"`
 }
 
-// silentHosts returns those at whose addresses this host answers.
+// silentHosts returns the hosts that this one has taken over.
 func (n *Node) silentHosts() (list []silentHost) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -78,8 +78,8 @@ func (n *Node) silentHosts() (list []silentHost) {
 	return list
 }
 
-// hearOf takes what a host says of those at whose addresses it answers, as if their last reports had come
-// here. It speaks of no others, and of none that this host has heard itself.
+// hearOf adds the hosts that a peer has taken over to the board, as if their last reports had arrived
+// here. It ignores hosts that are already known, or that the peer's report does not list as taken over.
 func (n *Node) hearOf(by *loadinfo.Member, list []silentHost) {
 	now := time.Now()
 	for _, h := range list {

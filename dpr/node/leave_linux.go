@@ -13,11 +13,10 @@ import (
 	"github.com/carom-dpr/carom/internal/ownport"
 )
 
-// Leave has the peers end the connections that were dialled at this host and that they serve: they cannot
-// know that nothing carries these any more, and would keep them for as long as their servers do. It is for
-// a host that leaves for good: call it with the node's configuration once the node has ended, and then
-// hostnet.Remove. It takes 10 seconds at most. The error names the peers that could not be told; all
-// others have been.
+// Leave tells the peers to reset the connections that they serve for this host. They cannot know that
+// nothing forwards these any more, and would keep them until their servers close them. Use it when a
+// host leaves for good: stop the node, call Leave with its configuration, and then call hostnet.Remove.
+// It takes at most 10 seconds. The error names the peers that could not be told; all others were.
 func Leave(cfg Config) error {
 	cfg, err := cfg.withDefaults()
 	if err != nil {

@@ -17,11 +17,11 @@ import (
 	"github.com/carom-dpr/carom/internal/subnet"
 )
 
-// A link is this host's place among its neighbours.
+// A link implements Link with ARP and neighbour discovery.
 type link struct {
 	net      *hostnet.Net
 	addr     netip.Addr
-	networks map[netip.Prefix]string // the interface that each is on
+	networks map[netip.Prefix]string // the interface of each network
 
 	mu       sync.Mutex
 	speakers map[string]*neighbour.Speaker // by interface
@@ -30,7 +30,7 @@ type link struct {
 	answered []netip.Addr
 }
 
-// openLink opens what speaks with the neighbours on each network that clients come by.
+// openLink opens a neighbour.Speaker on each network that clients' packets arrive from.
 func (l *linux) openLink() error {
 	l.link = &link{
 		net: l.Net, addr: l.cfg.Addr, services: captured(l.endpoints()),
@@ -48,11 +48,11 @@ func (l *linux) openLink() error {
 	return nil
 }
 
-// join finds the network that an own address is on.
+// join finds the network of one of this host's addresses, and opens a speaker there.
 func (l *link) join(own netip.Addr) error {
 	ifi, err := interfaceOf("", own)
 	if err != nil || ifi.Flags&net.FlagLoopback != 0 || ifi.Flags&net.FlagBroadcast == 0 {
-		return nil // nobody answers for it there
+		return nil // such an interface has no neighbours
 	}
 	addrs, err := ifi.Addrs()
 	if err != nil {
@@ -74,8 +74,8 @@ func (l *link) join(own netip.Addr) error {
 	return nil
 }
 
-// run answers the neighbours until ctx is done. An interface that goes down, or away, is spoken on
-// again when it is back.
+// run answers the neighbours until ctx is done. If an interface goes down or disappears, run resumes
+// when it is back.
 func (l *link) run(ctx context.Context) error {
 	var running sync.WaitGroup
 	for name := range l.speakers {
@@ -95,7 +95,7 @@ func (l *link) speaker(name string) *neighbour.Speaker {
 	return l.speakers[name]
 }
 
-// speakAgain opens another speaker, with what the last one answered for.
+// speakAgain replaces an interface's speaker with a new one that answers for the same addresses.
 func (l *link) speakAgain(ctx context.Context, name string) {
 	for ctx.Err() == nil {
 		var s *neighbour.Speaker
@@ -107,14 +107,14 @@ func (l *link) speakAgain(ctx context.Context, name string) {
 			l.mu.Lock()
 			defer l.mu.Unlock()
 			l.speakers[name] = s
-			_ = s.Answer(l.on(name, l.answered)) // what it cannot say yet it repeats
+			_ = s.Answer(l.on(name, l.answered)) // the speaker repeats announcements that fail
 			return
 		}
 		pause(ctx, speakEvery)
 	}
 }
 
-// speakEvery is how often an interface that is away is looked for.
+// speakEvery is how often speakAgain checks whether the interface is back.
 const speakEvery = 200 * time.Millisecond
 
 // on returns the addresses that are on the networks of an interface.
@@ -148,7 +148,7 @@ func (l *link) setServices(list []hostnet.Service) error {
 	return nil
 }
 
-// withAddrs returns the services at further addresses.
+// withAddrs returns a copy of the services with the addresses added.
 func withAddrs(services []hostnet.Service, addrs []netip.Addr) []hostnet.Service {
 	list := slices.Clone(services)
 	for i := range list {
@@ -218,7 +218,7 @@ func (l *link) Announce(addrs []netip.Addr) error {
 }
 
 const (
-	// aloneLimit is how long a gateway has to answer, takenLimit how long a host of the network.
+	// aloneLimit is how long to wait for a gateway's answer, and takenLimit for a neighbour's.
 	aloneLimit = 300 * time.Millisecond
 	takenLimit = 200 * time.Millisecond
 )
@@ -235,7 +235,7 @@ func (l *link) Taken(ctx context.Context, a netip.Addr) bool {
 	return err == nil
 }
 
-// Alone implements Kernel: whoever has a gateway that answers is on the network.
+// Alone implements Kernel. A host whose gateway answers is not alone.
 func (l *link) Alone(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
 	defer cancel()

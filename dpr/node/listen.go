@@ -12,22 +12,21 @@ import (
 // A Listener accepts the connections that this host serves. See [Listen].
 type Listener struct {
 	net.Listener
-	node  *Node         // nil where this host serves alone
-	stop  func()        // ends node
-	ended chan struct{} // closed when node has given back what it had
+	node  *Node         // nil if Open failed
+	stop  func()        // stops node
+	ended chan struct{} // closed when node has released its resources
 }
 
-// Listen listens on the port of the first of Services, at all addresses of this host, and
-// shares what comes there with the peers: a new connection goes to a host that has clearly
-// fewer. Sharing needs Linux, and root or the capabilities of [Open]. Only one program on each
-// host can share.
+// Listen listens on the first service's port, at all addresses of this host, and shares incoming
+// connections with the peers: a new connection goes to a host that has clearly fewer. Sharing needs
+// Linux, and root or the capabilities listed at [Open]. Only one program per host can share.
 //
-// If connections cannot be shared, or no longer, the listener is a plain one: this host serves
-// all who dial it, and Config.Logger gets one line that says why. Listen returns an error only
-// where [net.Listen] does, such as for port 80 without privileges, and if Config names no host
-// or no service with one TCP port.
+// If sharing is impossible, or fails later, the listener acts as a plain one: this host serves all its
+// own clients, and Config.Logger gets one line that says why. Listen fails only where [net.Listen]
+// would, such as on port 80 without privileges, or if Config does not describe a host and a service with
+// a single TCP port.
 //
-// Before the program ends, call Drain, so that no connection breaks. Close ends the sharing.
+// Call Drain before the program exits, so that no connection breaks. Close ends the sharing.
 func Listen(cfg Config) (*Listener, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -35,9 +34,9 @@ func Listen(cfg Config) (*Listener, error) {
 	}
 	service := cfg.Services[0]
 	if service.Proto != dpr.TCP || service.PortEnd > service.Port {
-		return nil, fmt.Errorf("node: Services[0] %q: Listen takes a service of one TCP port: use Open for others", service.Name)
+		return nil, fmt.Errorf("node: Services[0] %q: Listen needs a service with one TCP port: use Open for others", service.Name)
 	}
-	// At all addresses, since peers hand over what was dialled at theirs.
+	// Listen at all addresses, because connections from peers were dialled at the peers' addresses.
 	ln, err := net.Listen("tcp", fmt.Sprintf(":%d", service.Port))
 	if err != nil {
 		return nil, fmt.Errorf("node: Services[0] %q: %w", service.Name, err)
@@ -65,17 +64,17 @@ func Listen(cfg Config) (*Listener, error) {
 // call Open.
 func alone(cfg *Config, err error) {
 	why, _, _ := strings.Cut(err.Error(), "\n")
-	cfg.Logger.Warn("connections are not shared with the peers: this host serves all who dial it", "service", cfg.Services[0].Name, "why", why)
+	cfg.Logger.Warn("connections are not shared with the peers: this host serves all its own clients", "service", cfg.Services[0].Name, "why", why)
 }
 
 // Node returns the node that shares the connections, nil if there is none. It is for its
 // Status and Board; the Listener runs and ends it.
 func (l *Listener) Node() *Node { return l.node }
 
-// Drain has the peers take the new connections, and returns when those that this host has
-// are over, or with ctx's error when that is done before. The server goes on meanwhile. It
-// should end connections that are merely kept open, as an http.Server does after
-// SetKeepAlivesEnabled(false). Where nothing is shared Drain returns at once.
+// Drain sends new connections to the peers, and waits until this host's existing ones have ended. If ctx
+// is done first, it returns ctx's error. The server must keep running meanwhile. It should close idle
+// connections, as an http.Server does after SetKeepAlivesEnabled(false). If connections are not being
+// shared, Drain returns at once.
 func (l *Listener) Drain(ctx context.Context) error {
 	if l.node == nil {
 		return nil
@@ -96,9 +95,8 @@ func (l *Listener) Drain(ctx context.Context) error {
 	return nil
 }
 
-// Close stops listening and sharing. It returns when everything that was changed on the host
-// is undone. Connections that peers have handed over, or serve for this host, do not outlive
-// it; see Drain.
+// Close stops listening and sharing. It returns when all changes to the host are undone. Connections
+// that were handed over, to or from this host, do not survive it; see Drain.
 func (l *Listener) Close() error {
 	err := l.Listener.Close()
 	l.stop()

@@ -42,7 +42,7 @@ func TestListenOutlivesItsRouter(t *testing.T) {
 	second, said := listen(port + 1)
 	require.Nil(t, second.Node())
 	requireServes(t, second, dial(port+1))
-	require.Contains(t, said.String(), "run the command carom with a service for each")
+	require.Contains(t, said.String(), "run the carom command with a service for each")
 	require.NoError(t, second.Close())
 
 	client := dial(port)
@@ -60,7 +60,7 @@ func TestListenOutlivesItsRouter(t *testing.T) {
 			require.NoError(t, a.Netlink().LinkDel(l))
 		}
 	}
-	eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all who dial it") })
+	eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
 	requireServes(t, first, dial(port))
 	require.NoError(t, first.Drain(t.Context()))
 	require.NoError(t, first.Close())

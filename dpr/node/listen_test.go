@@ -76,7 +76,7 @@ func TestListenWithoutARouter(t *testing.T) {
 	require.NoError(t, ln.Drain(t.Context()))
 	require.NoError(t, ln.Close())
 	require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
-	require.Contains(t, log.String(), "this host serves all who dial it")
+	require.Contains(t, log.String(), "this host serves all its own clients")
 }
 
 func TestListenRefuses(t *testing.T) {

@@ -10,25 +10,25 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// Wrap counts the connections that ln accepts as ones that this host serves, from
-// Accept to Close. It is for nodes that [New] has made; [Listen] does it by itself. Where
-// the kernel counts connections as they come and go, Wrap returns ln.
+// Wrap counts the connections that ln accepts as this host's load, from Accept to Close. Use it with
+// nodes from [New]; [Listen] calls it for you. If the kernel already counts connections as they open and
+// close, Wrap returns ln.
 //
-// ln must listen at all addresses of the host, as net.Listen("tcp", ":80") does, since
-// connections that peers hand over were dialled at theirs. Wrap all listeners of a service
-// before they accept. If there is no TCP service of that name, Wrap logs that and returns ln.
+// ln must listen at all addresses of the host, as net.Listen("tcp", ":80") does, because connections
+// from peers were dialled at the peers' addresses. Wrap all listeners of a service before they accept.
+// If no TCP service has that name, Wrap logs a warning and returns ln.
 func (n *Node) Wrap(service string, ln net.Listener) net.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	sockets, known := n.sockets[service]
 	switch {
 	case !known:
-		n.cfg.Logger.Warn("connections of a listener are not counted: no TCP service has this name, wrap it as one of Config.Services",
+		n.cfg.Logger.Warn("a listener's connections are not counted: no TCP service has this name; pass Wrap a name from Config.Services",
 			"service", service)
 		return ln
 	case n.host.Sockets(service).Opened != nil: // the kernel counts them as they come and go
 		return ln
-	case sockets.Opened == nil: // the kernel's polled count gives way
+	case sockets.Opened == nil: // replace the kernel's polled count
 		sockets = dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
 		if n.engine.SetSockets(service, sockets) != nil {
 			return ln // the service is gone

@@ -12,16 +12,16 @@ import (
 	"github.com/carom-dpr/carom/internal/subnet"
 )
 
-// A lookout sees which connections this host's sockets have.
+// A lookout looks up connections in this host's socket table.
 type lookout struct {
 	diag *sockdiag.Socket
-	// tracked knows the connections of containers; nil where nothing is tracked.
+	// tracked finds the connections of containers; nil without connection tracking.
 	tracked *conntrack.Socket
-	// shadow returns the address that stands for a peer's, which those sockets have as
-	// their own that serve connections dialled there.
+	// shadow returns the shadow of a peer's address. That is the local address of the sockets whose
+	// connections were dialled there.
 	shadow func(netip.Addr) netip.Addr
-	// flows are those of dpr.Offload, where UDP flows are that peers have handed over; nil if
-	// there is none.
+	// flows lists the flows of dpr.Offload, which include the UDP flows that peers have handed over; nil
+	// without an Offload.
 	flows func() iter.Seq[dpr.Carried]
 }
 
@@ -32,7 +32,7 @@ func openLookout(shadow func(netip.Addr) netip.Addr) (*lookout, error) {
 	}
 	tracked, err := conntrack.Open()
 	if err != nil {
-		tracked = nil // then no port is translated, either
+		tracked = nil // without tracking there is no port translation either
 	}
 	return &lookout{diag: diag, tracked: tracked, shadow: shadow}, nil
 }
@@ -44,7 +44,7 @@ func (l *lookout) close() error {
 	return errors.Join(l.tracked.Close(), l.diag.Close())
 }
 
-// Lives says what the sockets know of connections that peers have redirected.
+// Lives looks up the socket state of connections that peers have handed over.
 func (l *lookout) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	pairs, states := make([]sockdiag.Pair, len(flows)), make([]sockdiag.State, len(flows))
 	for i, f := range flows {
@@ -70,8 +70,8 @@ func (l *lookout) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	return nil
 }
 
-// Abort ends the connections that were dialled at one of the addresses. Only an address that this
-// host answers from for a peer has a shadow, and only services are reached at that.
+// Abort resets the connections that were dialled at one of the addresses. It cannot hit any others: only
+// peer addresses that this host answers from have a shadow, and only services are reachable there.
 func (l *lookout) Abort(dialled []netip.Addr) (int, error) {
 	var shadows []netip.Addr
 	for _, a := range dialled {
@@ -82,10 +82,10 @@ func (l *lookout) Abort(dialled []netip.Addr) (int, error) {
 	return l.diag.Abort(func(p sockdiag.Pair) bool { return covered(shadows, p.Local.Addr()) })
 }
 
-// Served returns the connections and UDP flows that this host serves and that were dialled at one
-// of these addresses of peers, and the connections at its own. Their services are not named.
+// Served returns the connections and UDP flows served here that were dialled at the given peer
+// addresses, and the connections at the addresses in own. It does not fill in service names.
 func (l *lookout) Served(dialled, own []netip.Addr) (list []dpr.Carried, err error) {
-	dialled = slices.DeleteFunc(slices.Clone(dialled), func(a netip.Addr) bool { return l.shadow(a) == a }) // no peer's
+	dialled = slices.DeleteFunc(slices.Clone(dialled), func(a netip.Addr) bool { return l.shadow(a) == a }) // not a peer's
 	real := make(map[netip.Addr]netip.Addr, len(dialled)+len(own))
 	for _, a := range dialled {
 		real[l.shadow(a)] = a
@@ -119,8 +119,8 @@ func (l *lookout) Served(dialled, own []netip.Addr) (list []dpr.Carried, err err
 	return list, nil
 }
 
-// stateOf returns the state of an open connection by what its client has said, which is all that
-// the host sees that it was dialled at.
+// stateOf returns the state of an open connection as its entry host sees it, that is, from the client's
+// packets only.
 func stateOf(s sockdiag.State) dpr.State {
 	switch s {
 	case sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing:

@@ -23,12 +23,12 @@ import (
 // A Node is one host of a cluster. Its methods may be called from several
 // goroutines.
 type Node struct {
-	cfg       Config // as it was opened, for what Reconfigure cannot change
-	boot      uint64 // orders the lives of this host
+	cfg       Config // the initial configuration, for fields that Reconfigure cannot change
+	boot      uint64 // the start time, which orders this host's restarts
 	host      Host
 	engine    *dpr.Engine
 	board     *loadinfo.Board
-	learning  sync.Map // which hosts are being asked what
+	learning  sync.Map // pending requests of learnFrom, by host and path
 	reports   loadinfo.Transport
 	channel   *control.Channel
 	claims    *claims
@@ -37,41 +37,40 @@ type Node struct {
 	prober    *prober
 	aborted   atomic.Uint64 // see abandon
 	started   atomic.Bool   // Run was called
-	faults    once.Memory   // of policies
-	// serversChanged has watchServers look at the configuration again.
+	faults    once.Memory   // policy errors that were already logged
+	// serversChanged tells watchServers to reread the configuration.
 	serversChanged chan struct{}
-	// current is the configuration in force. Whoever changes it, or makes the parts
-	// follow it, holds wiring.
+	// current is the active configuration. Hold wiring to change it, or to apply it to the parts.
 	current atomic.Pointer[setup]
 	wiring  sync.Mutex
-	ended   bool                       // Run is giving back what it has; under wiring
-	served  []dpr.Service              // the endpoints that the host was told last
+	ended   bool                       // Run is shutting down; guarded by wiring
+	served  []dpr.Service              // the endpoints last passed to the host
 	said    map[string]loadinfo.Member // the peers, as they describe themselves
-	told    map[string]standing        // what operators know of the others
-	peers   map[string]loadinfo.Member // those that the engine and the host know, as far as they are believed
+	told    map[string]standing        // the last logged standing of each host
+	peers   map[string]loadinfo.Member // said, filtered by believe, as passed to the engine and the host
 
 	mu      sync.Mutex
-	sockets map[string]dpr.Sockets // the counts of own connections, by service
+	sockets map[string]dpr.Sockets // local connection counters, by service
 	state   loadinfo.State
 	drain   Drain
-	mute    map[string]time.Time // hosts that answer no question, since when; zero: operators know
-	lost    []netip.Addr         // of this host's service addresses, which it has no more
+	mute    map[string]time.Time // when each host stopped answering requests; zero once logged
+	lost    []netip.Addr         // service addresses that this host no longer has
 	healthy map[string]bool      // by service
-	// answering is since when endpoints of plain servers answer, zero if they do not.
+	// answering holds when each endpoint of a plain server began to answer; see also failed.
 	answering map[string]time.Time
-	ways      map[string]way      // to the peers; changes under wiring, too
-	takeovers map[string]*standIn // by the missing host's ID; of guard alone but for their number
+	ways      map[string]way      // by peer; writers hold wiring, too
+	takeovers map[string]*standIn // by the missing host's ID; only guard writes it
 
-	lasting map[stayKey]*stay // how long connections stay; under wiring
+	lasting map[stayKey]*stay // how long connections last; guarded by wiring
 
-	// Of guard alone.
-	moves   map[string][]time.Time            // of each missing host's addresses
-	leading map[netip.Addr]context.CancelFunc // of Config.Move, which moving is for
+	// Only guard uses these.
+	moves   map[string][]time.Time            // when each host's addresses were taken over
+	leading map[netip.Addr]context.CancelFunc // cancels the calls of Config.Move, which moving waits for
 	moving  sync.WaitGroup
 }
 
-// New returns a node on the host. From then on the host is the node's: Run closes it, and so does
-// New if it fails.
+// New returns a node on the host. The node takes ownership of the host: Run closes it, and so does New
+// if it fails.
 func New(cfg Config, host Host) (*Node, error) {
 	n, err := assemble(cfg, host)
 	if err != nil {
@@ -129,7 +128,7 @@ func assemble(cfg Config, host Host) (*Node, error) {
 	return n, nil
 }
 
-// equip makes what surrounds the engine.
+// equip creates the parts around the engine.
 func (n *Node) equip(first *setup) error {
 	if err := n.countSockets(first); err != nil {
 		return err
@@ -153,14 +152,14 @@ func (n *Node) equip(first *setup) error {
 	return err
 }
 
-// countSockets tells the engine who counts the connections of TCP services: the host's kernel, or
-// the listeners of Wrap. A service keeps its count for life.
+// countSockets gives the engine the connection counters of each TCP service. The host's kernel or Wrap's
+// listeners update them. A service keeps its counters across reconfigurations.
 func (n *Node) countSockets(s *setup) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, service := range s.Services {
 		if service.Proto != dpr.TCP {
-			continue // no socket knows a UDP flow, but the engine does
+			continue // UDP flows have no sockets; the engine counts them
 		}
 		sockets, known := n.sockets[service.Name]
 		if !known {
@@ -191,9 +190,9 @@ func (n *Node) introduce(s *setup) error {
 	return n.board.SetSelf(self)
 }
 
-// Run works until ctx is done, which is no error, or until a part fails. It returns when all
-// goroutines have ended and everything that was changed on the host is undone. A node runs once: a
-// second call returns an error and does nothing.
+// Run runs the node until a part fails or ctx is done; the latter is not an error. It returns when all
+// goroutines have ended and all changes to the host are undone. A node runs only once: a second call
+// returns an error and does nothing.
 func (n *Node) Run(ctx context.Context) error {
 	if n.started.Swap(true) {
 		return errRan
@@ -202,7 +201,7 @@ func (n *Node) Run(ctx context.Context) error {
 	defer cancel(nil)
 	var router, others sync.WaitGroup
 	fail := func(err error) {
-		if err != nil && ctx.Err() == nil { // who stops may take the network away too
+		if err != nil && ctx.Err() == nil { // during shutdown the network may already be gone
 			cancel(err)
 		}
 	}
@@ -213,7 +212,7 @@ func (n *Node) Run(ctx context.Context) error {
 	<-working.Done()
 	others.Wait()
 	n.retire()
-	err := n.host.close() // which ends the router
+	err := n.host.close() // this stops the router
 	router.Wait()
 	err = errors.Join(err, n.engine.Close())
 	if cause := context.Cause(working); cause != context.Cause(ctx) {
@@ -224,8 +223,8 @@ func (n *Node) Run(ctx context.Context) error {
 
 var errRan = errors.New("node: Run was called already: make another node")
 
-// Close gives back what a node has that never ran. If Run was called, Close does nothing, since Run gives
-// everything back.
+// Close releases the resources of a node that never ran. If Run was called, Close does nothing, because
+// Run releases them.
 func (n *Node) Close() error {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -235,7 +234,7 @@ func (n *Node) Close() error {
 	return nil
 }
 
-// retire keeps Reconfigure from touching what Run gives back.
+// retire keeps Reconfigure from using the parts that Run is about to close.
 func (n *Node) retire() {
 	n.wiring.Lock()
 	defer n.wiring.Unlock()
@@ -250,8 +249,8 @@ func (n *Node) sample(ctx context.Context) error {
 	return n.cfg.Resources.Run(ctx, n.board, max(n.cfg.Period, sampleEvery))
 }
 
-// sampleEvery is the least time between two samples of resources. To read them costs more than
-// everything else that an idle node does, and what is used in less time says little.
+// sampleEvery is the minimum time between two resource samples. Sampling costs more than everything else
+// that an idle node does, and usage over shorter intervals says little.
 const sampleEvery = 2 * time.Second
 
 // runRouter moves packets until a device is closed, which is an error unless the node has ended.
@@ -263,22 +262,21 @@ func (n *Node) runRouter() error {
 		Replies: n.host.Replies,
 		Beat:    func(time.Time) { n.host.Beat() },
 	}
-	return cmp.Or(router.Run(context.Background()), errors.New("node: a device was closed while the node works"))
+	return cmp.Or(router.Run(context.Background()), errors.New("node: a device was closed while the node was running"))
 }
 
-// refreshEvery is the least time between two rebuilds of the pickers. In a large cluster something
+// refreshEvery is the minimum time between two rebuilds of the pickers. In a large cluster something
 // changes all the time.
 const refreshEvery = 10 * time.Millisecond
 
 // nextRefresh returns when the next refresh may begin. The pause is nine times as long as the last
-// refresh took, so that refreshing takes a tenth of the time at most, but no longer than two periods.
+// refresh, so that refreshing takes at most a tenth of the time. It is capped at two periods.
 func (n *Node) nextRefresh(began time.Time) time.Time {
 	took := time.Since(began)
 	return began.Add(max(refreshEvery, took+min(9*took, 2*n.cfg.Period)))
 }
 
-// follow brings what the board knows into the engine and the host until ctx is
-// done.
+// follow keeps the engine and the host in sync with the board until ctx is done.
 func (n *Node) follow(ctx context.Context) error {
 	changes, cancel := n.board.Subscribe()
 	defer cancel()
@@ -310,7 +308,7 @@ func (n *Node) follow(ctx context.Context) error {
 	}
 }
 
-// pause waits for as long, or until ctx is done.
+// pause waits for d, or until ctx is done.
 func pause(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
@@ -318,11 +316,11 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// joinPeriods is how many report periods a node listens before it takes part. In the first one every
-// peer reports; the second is there in case that a report is lost.
+// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the
+// first; the second allows for a lost report.
 const joinPeriods = 2
 
-// refresh makes the engine and the host follow the board as of now.
+// refresh updates the engine and the host from the board.
 func (n *Node) refresh(now time.Time) {
 	n.wiring.Lock()
 	defer n.wiring.Unlock()
@@ -331,7 +329,7 @@ func (n *Node) refresh(now time.Time) {
 	members := n.board.Members(now)
 	n.notice(members, now)
 	if err := n.followPeers(members); err != nil {
-		n.cfg.Logger.Error("cannot follow the cluster's membership", "err", err)
+		n.cfg.Logger.Error("cannot apply a change in the cluster's membership", "err", err)
 	}
 	n.choose(now)
 }
@@ -357,17 +355,17 @@ func (n *Node) choose(now time.Time) {
 			failing = append(failing, n.failing(reported, snap, s.Name)...)
 		}
 		if err := n.engine.SetFailing(s.Name, failing); err != nil {
-			n.cfg.Logger.Error("cannot choose anew for flows whose server is gone", "service", s.Name, "err", err)
+			n.cfg.Logger.Error("cannot reassign flows whose server is gone", "service", s.Name, "err", err)
 		}
 		snap.Taken = n.engine.Clock(now)
 		if err := n.engine.SetSnapshot(s.Name, policy, snap); err != nil && n.faults.New(err.Error(), now) {
-			n.cfg.Logger.Error("cannot follow the cluster's load", "service", s.Name, "err", err)
+			n.cfg.Logger.Error("cannot update the policy with the cluster's load", "service", s.Name, "err", err)
 		}
 	}
 }
 
-// followPeers tells engine, uplink and host about the members, if these have changed since it last
-// succeeded.
+// followPeers passes the members to the engine, the uplink and the host, if they have changed since the
+// last successful call.
 func (n *Node) followPeers(members []loadinfo.Member) error {
 	next, died := make(map[string]loadinfo.Member), false
 	for _, m := range members {
@@ -397,15 +395,15 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 	return nil
 }
 
-// stays reports whether a member is a peer. A silent host is one until it is known to be dead, and
-// after that as long as another host answers at its addresses, since connections that were dialled
-// there go on. It sets the member's State to Down only if it is dead.
+// stays reports whether a member counts as a peer. A silent host does until it is known to be dead. Even
+// then it stays during a takeover of its addresses, because connections that were dialled there
+// continue. stays sets the member's State to Down only if it is dead.
 func (n *Node) stays(m *loadinfo.Member, known bool, members []loadinfo.Member) bool {
 	dead := n.signs.dead(m.ID)
 	switch {
 	case m.Local || !m.Node.IsValid():
 		return false
-	case dead, m.State == loadinfo.Down && !known: // this host has heard of it, and not it
+	case dead, m.State == loadinfo.Down && !known: // known only second-hand
 		m.State = loadinfo.Down
 		return n.signs.represented(m.ID, n.represented(m.ID, members), 2*turnPeriods*n.cfg.Period)
 	}
@@ -413,14 +411,13 @@ func (n *Node) stays(m *loadinfo.Member, known bool, members []loadinfo.Member) 
 	return true
 }
 
-// sameWiring reports whether nothing has to be told about a peer that has changed. That is so after a
-// restart, too: if only its router has restarted, the flows go on; if the host has, its kernel resets
-// them.
+// sameWiring reports whether the parts need no update when a peer changes from a to b. A restart needs
+// none: if only the router restarted, the flows continue; if the host rebooted, its kernel resets them.
 func sameWiring(a, b loadinfo.Member) bool {
 	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Dialled, b.Dialled)
 }
 
-// wire tells the parts of the peers.
+// wire passes the peers to all parts.
 func (n *Node) wire(s *setup, peers map[string]loadinfo.Member) error {
 	var aliases []netip.Addr
 	for _, m := range peers {
@@ -437,7 +434,7 @@ func (n *Node) wire(s *setup, peers map[string]loadinfo.Member) error {
 	return nil
 }
 
-// unique sorts the addresses and removes what is there twice.
+// unique sorts the addresses and removes duplicates.
 func unique(list []netip.Addr) []netip.Addr {
 	slices.SortFunc(list, netip.Addr.Compare)
 	return slices.Compact(list)

@@ -11,10 +11,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Operators are told once when another host joins, leaves, falls silent, is dead, or comes back. If the same
-// happens to several hosts at the same time, they share a line.
+// The log gets one line when another host joins, leaves, falls silent, dies, or comes back. If the same
+// thing happens to several hosts at once, they share a line.
 
-// A standing is what operators were last told of a host.
+// A standing is a host's state as it was last logged.
 type standing uint8
 
 const (
@@ -25,7 +25,7 @@ const (
 	dead
 )
 
-// tidings are the changes that there is something to say about.
+// tidings are the transitions that are logged.
 var tidings = []struct {
 	event, text string
 	grave       bool
@@ -35,15 +35,15 @@ var tidings = []struct {
 	{"host-joined", "a host has joined", false, here, []standing{unheard, left}},
 	{"host-back", "a host is back", false, here, []standing{silent, dead}},
 	{"host-left", "a host has left", false, left, []standing{here, silent}},
-	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is away", true, silent, []standing{here}},
+	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is down", true, silent, []standing{here}},
 	{"host-dead", "a host is dead: connections that it served are reset", true, dead, []standing{here, silent}},
 }
 
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
 const silentPeriods = 3
 
-// standingOf returns how a host stands now. It is unheard if it was never there. A host that leaves says at
-// last that it drains.
+// standingOf returns a host's current standing, which is unheard if it was never up. A host counts as
+// having left if its last report said that it was draining.
 func (n *Node) standingOf(m *loadinfo.Member, was standing) standing {
 	quiet := m.Age > silentPeriods*max(m.Period, n.cfg.Period)
 	switch {
@@ -59,8 +59,8 @@ func (n *Node) standingOf(m *loadinfo.Member, was standing) standing {
 	return was
 }
 
-// notice tells operators what has become of the other hosts. A host that has just started first waits until
-// it has heard them. The caller holds wiring.
+// notice logs changes in the standing of other hosts. It logs nothing while this node is joining, since
+// it may not have heard from all of them yet. The caller holds wiring.
 func (n *Node) notice(members []loadinfo.Member, now time.Time) {
 	if n.State() == loadinfo.Joining {
 		return
@@ -94,20 +94,20 @@ func (n *Node) notice(members []loadinfo.Member, now time.Time) {
 	n.told = next
 }
 
-// expectedWithin is how long after the start each peer of Config.Report should have been heard.
+// expectedWithin is how soon after startup each peer in Config.Report should have reported.
 const expectedWithin = 10 * time.Second
 
-// missPeers tells operators of the peers from which nothing has come since the start.
+// missPeers logs the peers that have not reported since startup.
 func (n *Node) missPeers() {
 	current := n.current.Load()
 	if silent := unheardOf(current.targets(), n.board.Members(time.Now()), interfacePrefixes()); len(silent) > 0 {
-		n.cfg.Logger.Warn("nothing was heard of some peers: they do not run, a firewall stops their reports, or this host refuses these, as the log says then",
+		n.cfg.Logger.Warn("no reports from some peers: they are not running, a firewall blocks their reports, or this host rejects them (which is logged separately)",
 			"event", "peers-unheard", "peers", silent, "open", fmt.Sprintf("UDP port %d", current.ReportPort))
 	}
 }
 
-// unheardOf returns where reports go and none come from. A broadcast address is there if nobody at all was
-// heard.
+// unheardOf returns the targets that no report has come from. It includes a broadcast address only if no
+// peer has reported at all.
 func unheardOf(targets []netip.AddrPort, members []loadinfo.Member, networks []netip.Prefix) (silent []netip.Addr) {
 	members = slices.DeleteFunc(members, func(m loadinfo.Member) bool { return m.Local })
 	for _, to := range targets {
@@ -122,7 +122,7 @@ func unheardOf(targets []netip.AddrPort, members []loadinfo.Member, networks []n
 	return silent
 }
 
-// isBroadcast reports whether the address is that of all hosts of one of the networks.
+// isBroadcast reports whether a is a broadcast address on one of the networks.
 func isBroadcast(a netip.Addr, networks []netip.Prefix) bool {
 	if !a.Is4() {
 		return false
@@ -144,17 +144,17 @@ func interfacePrefixes() (list []netip.Prefix) {
 	return list
 }
 
-// logPath tells operators that a path is broken, or works again. If the host is silent, they know already.
+// logPath logs that a path is broken, or works again. It skips silent hosts, which notice has logged.
 func (n *Node) logPath(x *path) {
 	if x.why == "" && x.told {
 		x.told = false
-		n.cfg.Logger.Info("a peer answers again what is handed to it", "event", "path-works",
+		n.cfg.Logger.Info("a peer answers probes again", "event", "path-works",
 			"peer", x.key.peer, "service", x.key.service, "dialled", x.key.dialled, "way", x.way())
 	}
 	if x.why == "" || x.why == whyTried {
 		return
 	}
 	x.told = true
-	n.cfg.Logger.Warn("a peer does not answer what is handed to it; it gets no connections", "event", "path-broken",
+	n.cfg.Logger.Warn("probes to a peer fail, so it gets no connections", "event", "path-broken",
 		"peer", x.key.peer, "service", x.key.service, "dialled", x.key.dialled, "why", x.why)
 }

@@ -22,10 +22,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/sockmeter"
 )
 
-// Open makes a node for this host. It is for a router beside other servers; a program that serves
-// itself calls [Listen]. Open creates a TUN interface, captures the services' packets, opens the
-// tunnel and the socket for reports, and counts connections in the kernel. Call Run then; at its end
-// it undoes what Open did.
+// Open creates a node for this host. Use it for a router that runs next to separate servers; a program
+// that is itself the server calls [Listen]. Open creates a TUN interface, captures the services'
+// packets, opens the tunnel and the socket for reports, and counts connections in the kernel. Call Run
+// next, which undoes all this before it returns.
 //
 // Open needs CAP_NET_ADMIN, CAP_BPF and CAP_PERFMON (on some systems CAP_SYS_ADMIN). The error names
 // what is missing. If Open fails, nothing on the host has changed.
@@ -44,17 +44,17 @@ func Open(cfg Config) (*Node, error) {
 	return New(cfg, l.host)
 }
 
-// linux is the Kernel of this system.
+// linux implements Kernel on Linux.
 type linux struct {
 	cfg  Config
-	host Host // that it is opened for
+	host Host // the Host that this kernel belongs to
 	*hostnet.Net
 	*lookout
 	*link
 	meter *sockmeter.Meter
 
-	runs   []func(context.Context) error // what the parts do meanwhile
-	closes []func() error                // what they give back, in the order in which they were opened
+	runs   []func(context.Context) error // the parts' background work
+	closes []func() error                // the parts' Close functions, in opening order
 }
 
 func (l *linux) open() error {
@@ -85,16 +85,16 @@ func (l *linux) openTunnel() error {
 	return nil
 }
 
-// remedy says what to do about a port that another process has.
+// remedy returns advice if err means that the port is in use.
 func remedy(err error) string {
 	if !errors.Is(err, unix.EADDRINUSE) {
 		return ""
 	}
-	return ": another process has it; if that is a router, it can serve for all programs of this host: " +
-		"run the command carom with a service for each, and let the programs just listen; if not, choose another port on all hosts"
+	return ": another process is using it; if that is a router, all programs on this host can share one: " +
+		"run the carom command with a service for each, and let the programs just listen; if not, choose another port on all hosts"
 }
 
-// openChannel opens the control channel. It has the tunnel's port, of TCP.
+// openChannel opens the control channel, on the TCP port with the tunnel's number.
 func (l *linux) openChannel() error {
 	at := netip.AddrPortFrom(l.cfg.Addr, l.cfg.TunnelPort)
 	ln, err := ownport.ListenTCP(at)
@@ -120,7 +120,7 @@ func (l *linux) openChannel() error {
 	return nil
 }
 
-// dialer returns what connects to the control channels of peers.
+// dialer returns a function that connects to a peer's control channel.
 func (c *Config) dialer() func(context.Context, netip.AddrPort) (net.Conn, error) {
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: c.Addr.AsSlice()}, Control: shortSegments}
 	return func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
@@ -128,8 +128,8 @@ func (c *Config) dialer() func(context.Context, netip.AddrPort) (net.Conn, error
 	}
 }
 
-// shortSegments has a socket of the control channel use segments that fit every path that IPv6 does
-// (1280 bytes): hosts have to hear each other where long packets are lost and nobody says so.
+// shortSegments limits a control channel socket to IPv6's minimum MTU of 1280 bytes. Hosts must reach
+// each other even over paths that silently drop long packets.
 func shortSegments(_, _ string, c syscall.RawConn) (err error) {
 	const longest = 1280 - header.IPv6Len - header.TCPLen
 	if cerr := c.Control(func(fd uintptr) {
@@ -140,13 +140,12 @@ func shortSegments(_, _ string, c syscall.RawConn) (err error) {
 	return err
 }
 
-// interfaceOf returns the interface with the name, or with the address if there is
-// no name.
+// interfaceOf finds an interface by name or, if name is empty, by address.
 func interfaceOf(name string, addr netip.Addr) (*net.Interface, error) {
 	if name != "" {
 		ifi, err := net.InterfaceByName(name)
 		if err != nil {
-			return nil, fmt.Errorf("Interface %q: %w: give one of this host's, or none for the one with Addr", name, err)
+			return nil, fmt.Errorf("Interface %q: %w: give an interface of this host, or leave it empty to use the one with Addr", name, err)
 		}
 		return ifi, nil
 	}
@@ -160,7 +159,7 @@ func interfaceOf(name string, addr netip.Addr) (*net.Interface, error) {
 			return &all[i], nil
 		}
 	}
-	return nil, fmt.Errorf("Addr %v is on no interface of this host: give one of its own addresses", addr)
+	return nil, fmt.Errorf("Addr %v is not on any interface of this host: give one of its own addresses", addr)
 }
 
 func isAddr(a net.Addr, addr netip.Addr) bool {
@@ -174,7 +173,7 @@ func isAddr(a net.Addr, addr netip.Addr) bool {
 
 func (l *linux) openReports() error {
 	if l.cfg.Transport != nil {
-		return nil // it brings its own
+		return nil // the transport has its own sockets
 	}
 	at := netip.AddrPortFrom(reportAddr(l.cfg.Addr), l.cfg.ReportPort)
 	conn, err := loadinfo.Listen(at)
@@ -208,7 +207,7 @@ func (l *linux) openNet() error {
 	if err != nil {
 		return err
 	}
-	l.host.Device, l.host.Replies = t, t // the kernel's side sends them on
+	l.host.Device, l.host.Replies = t, t // the BPF program forwards replies
 	if l.Net, err = hostnet.Open(hostnet.Config{
 		TUN:        t.Name,
 		Interfaces: l.cfg.Interfaces,
@@ -224,11 +223,11 @@ func (l *linux) openNet() error {
 		return err
 	}
 	l.runs, l.closes = append(l.runs, l.Net.Run), append(l.closes, l.Net.Close)
-	l.Offload() // from here on the engine has no flows of its own, and Hold may hold back what nobody knows
+	l.Offload() // from now on the kernel has all flows, so Hold can tell which are unknown
 	return nil
 }
 
-// openSockets has the kernel count connections, and tell of them.
+// openSockets sets up counting and looking up connections in the kernel.
 func (l *linux) openSockets() (err error) {
 	if l.meter, err = sockmeter.Open(sockmeter.Config{Services: metered(l.endpoints()), Arrivals: l.Arrivals(), Logger: l.cfg.Logger}); err != nil {
 		return err
@@ -271,7 +270,7 @@ func (l *linux) SetServices(list []dpr.Service) error {
 	return l.link.setServices(captured(list))
 }
 
-// Run runs all parts until all have ended. The first that ends, ends the others.
+// Run runs all parts and waits for them. When one returns, the others are stopped.
 func (l *linux) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -287,7 +286,7 @@ func (l *linux) Run(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Close closes all parts, the last one first.
+// Close closes all parts in reverse order.
 func (l *linux) Close() error {
 	var errs []error
 	for _, c := range slices.Backward(l.closes) {

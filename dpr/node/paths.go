@@ -14,18 +14,18 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// pathsEvery is how often a node asks for the MTUs of the paths to its peers. A path
-// that becomes narrower swallows long packets until then. Linux repeats a segment 0.2,
-// 0.6 and 1.4 s after the first time on a short path: the second comes through.
+// pathsEvery is how often a node reads the path MTUs to its peers. If an MTU shrinks, long packets are
+// lost until the next reading. On a short path Linux retransmits a segment after 0.2, 0.6 and 1.4 s, so
+// the second retransmission gets through.
 const pathsEvery = 500 * time.Millisecond
 
-// A way is what is known of the path to a peer.
+// A way describes how packets reach a peer.
 type way struct {
 	mtu int // the length of the longest packet that the tunnel carries, in bytes
 	by  hostnet.Way
 }
 
-// followPaths makes engine and uplink follow the paths to the peers.
+// followPaths updates the engine and the uplink if the path to a peer has changed.
 func (n *Node) followPaths() error {
 	n.wiring.Lock()
 	defer n.wiring.Unlock()
@@ -39,7 +39,7 @@ func (n *Node) followPaths() error {
 
 func (n *Node) mustFollowPaths() {
 	if err := n.followPaths(); err != nil {
-		n.cfg.Logger.Error("cannot follow the paths to the peers", "err", err)
+		n.cfg.Logger.Error("cannot update the paths to the peers", "err", err)
 	}
 }
 
@@ -55,7 +55,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 		ways[id] = way{mtu, by}
 	}
 	for _, server := range n.plain(s, peers) {
-		least := dpr.MaxPacket // that fits the paths to all of its endpoints
+		least := dpr.MaxPacket // the smallest MTU among its endpoints
 		for _, list := range server.Services {
 			for _, at := range list {
 				least = min(least, n.pathMTU(at.Addr()))
@@ -74,15 +74,15 @@ func (n *Node) pathMTU(to netip.Addr) int {
 	return etherMTU // nothing gets there anyway
 }
 
-// minPathMTU leaves in every tunnel room for what IPv4 guarantees, 68 bytes.
+// minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
 const minPathMTU = 68 + 64
 
-// setPeers tells engine, kernel and tunnel of the peers and of the ways to them.
+// setPeers passes the peers, and the ways to them, to the engine, the kernel and the tunnel.
 func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[string]way) error {
 	list, carried := make([]dpr.Peer, 0, len(peers)), make([]hostnet.Peer, 0, len(peers))
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		if peers[id].State == loadinfo.Down {
-			continue // it serves nothing any more
+			continue // it no longer serves anything
 		}
 		own := unique(append(slices.Clone(peers[id].Dialled), peers[id].Node.Addr()))
 		list = append(list, dpr.Peer{ID: id, MTU: ways[id].mtu, Addrs: own})

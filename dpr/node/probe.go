@@ -19,46 +19,45 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Path is what became of the probes that went the way of clients' packets: to a peer, and
-// back from there by the address that was dialled.
+// A Path is the result of probing the route that a client's packets take: to a peer, and back from the
+// dialled address.
 type Path struct {
-	// Service is what was dialled.
+	// Service is the name of the probed service.
 	Service string
-	// Dialled is where: an address of this host.
+	// Dialled is the probed endpoint, at one of this host's addresses.
 	Dialled netip.AddrPort
-	// OK says that the peer answers. Until it does it gets no connections of the
-	// service.
+	// OK says that the peer answers. Until it does, it gets no connections for the service.
 	OK bool
-	// Way is the best by which it answers.
+	// Way is the best way that works.
 	Way hostnet.Way
-	// Why says what is wrong, for people; it is empty if OK.
+	// Why describes the problem in words; it is empty if OK.
 	Why string
 }
 
 const (
-	// probeEvery is the time between two probes of a path: a peer that answers no
-	// more is noticed in three times as long.
+	// probeEvery is the time between two probes of a path. It takes three times as long to notice that a
+	// peer has stopped answering.
 	probeEvery = time.Second
-	// probeSoon is that time for a path of which nothing is known, at first: soon
-	// enough to be ready when the peer has joined.
+	// probeSoon is the shorter interval for a new path, so that the result is ready when the peer has
+	// joined.
 	probeSoon = 100 * time.Millisecond
-	// soonProbes is how many go out so soon.
+	// soonProbes is how many probes are sent at that interval.
 	soonProbes = 20
 	// probeFall is how many probes in a row are lost before the path counts as broken.
 	probeFall = 3
 	// probeSpacing bounds what a large cluster's probes cost: 100 a second.
 	probeSpacing = 10 * time.Millisecond
-	// probeLosses is how many of a path's last 16 probes are lost until it gets no connections.
-	// Then none of the last 16 may be lost before it gets some again.
+	// probeLosses is how many of its last 16 probes a path must lose to get no more connections. It gets
+	// them again after 16 probes without a loss.
 	probeLosses = 4
 )
 
 // Why a path is not OK.
 const (
-	whyTried      = "the host is new or was away, and is being tried"
-	whyUnanswered = "no answer comes from the dialled address: the way there or back is closed, or the peer does not answer for it"
-	whyLossy      = "it answers some connections, and not others: its table of tracked connections may be full (nf_conntrack_max), or the server's queue"
-	whyRefused    = "the peer answers for the dialled address, and no server of its listens there"
+	whyTried      = "the host is new or was silent, and is being probed"
+	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address"
+	whyLossy      = "the peer answers only some connections: its connection tracking table (nf_conntrack_max) or the server's queue may be full"
+	whyRefused    = "the peer answers for the dialled address, but no server listens there"
 )
 
 // A pathKey names a path.
@@ -67,41 +66,42 @@ type pathKey struct {
 	dialled       netip.AddrPort
 }
 
-// A path is one that is probed, by each way that may be better than the one that is known.
+// A path is the state of probing one peer for one endpoint. Probes test the way in use and all better
+// ones.
 type path struct {
 	key     pathKey
 	peer    dpr.PeerID
-	from    netip.Addr // an address of this host, where the answer comes
-	lenient bool       // a refusal is an answer, too: the server may have another port
-	away    bool       // the peer is not heard: then it is no news that it does not answer
-	tries   []try      // by way, the best first
-	used    *try       // the best that is answered
-	sent    int        // rounds of probes, as long as nothing is known
-	client  uint32     // the number of the next one: each probe comes from another port
-	lost    uint16     // which of the last probes by the way that is used, the latest in the lowest bit
+	from    netip.Addr // the probes' source, an address of this host
+	lenient bool       // a reset counts as success: the server may use another port
+	away    bool       // the peer is silent, so lost probes are expected
+	tries   []try      // one per way, best first
+	used    *try       // the best one that works
+	sent    int        // rounds of probes sent; matters only until settled
+	client  uint32     // numbers the probes, so that each has a new source port
+	lost    uint16     // a bit per recent probe on the way in use, set if lost; bit 0 is the latest
 	lossy   bool
 	refused bool
 	why     string // what is wrong; empty if nothing is
-	settled bool   // it was answered once, or given up for now
-	told    bool   // operators know that something is wrong
+	settled bool   // the first result is in, good or bad
+	told    bool   // the problem was logged
 }
 
-// A try is what is known of a path by one way.
+// A try is the state of one way on a path.
 type try struct {
 	way  hostnet.Way
-	mtu  int    // the length of its packets, if the way is not known to take less
-	seq  uint32 // the SYN's sequence number, by which the answer is known
+	mtu  int    // the probes' length, unless the way's MTU is known to be smaller
+	seq  uint32 // the SYN's sequence number, which identifies the answer
 	open int    // probes that were not answered
 	ok   bool
 }
 
-// A prober probes the paths to the peers: a SYN from a client that there is not must bring
-// a SYN-ACK from the address that was dialled. A reset then ends it. No server notices.
+// A prober tests the paths to the peers. It sends a SYN from a made-up client, expects a SYN-ACK from
+// the dialled address, and then resets the connection. Servers never see it.
 type prober struct {
 	on      bool
-	untried hostnet.Way   // what is believed to be open without probes
-	changed chan struct{} // holds a value when a path has changed
-	peers   chan struct{} // holds a value when peers have come or gone
+	untried hostnet.Way   // the way that is assumed to work if probing is off
+	changed chan struct{} // signalled when a path has changed
+	peers   chan struct{} // signalled when peers have come or gone
 
 	mu    sync.Mutex
 	paths map[pathKey]*path
@@ -110,14 +110,15 @@ type prober struct {
 	round time.Time // when all paths are probed next
 }
 
-// ways are those of Kernel.SendProbe, the best first. A path may be narrower than anybody says: if no
-// way takes the longest packets, it has to do with those that each takes.
+// ways lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
+// carries full-size packets, the prober falls back to the minimum MTU.
 var ways = [...]try{
 	{way: hostnet.ByLink, mtu: dpr.MaxPacket}, {way: hostnet.ByTunnel, mtu: dpr.MaxPacket}, {way: hostnet.AndBack, mtu: dpr.MaxPacket},
 	{way: hostnet.ByLink, mtu: header.IPv6MinMTU}, {way: hostnet.ByTunnel, mtu: header.IPv6MinMTU}, {way: hostnet.AndBack, mtu: header.IPv6MinMTU},
 }
 
-// newProber returns one for a kernel that carries flows to the peers, or does not: then all go through the tunnel.
+// newProber returns a prober. carries says whether the kernel forwards flows to the peers; if not, they
+// all use the tunnel.
 func newProber(carries, check bool) *prober {
 	untried := hostnet.ByTunnel
 	if carries {
@@ -152,21 +153,20 @@ func (n *Node) probe(ctx context.Context) error {
 	}
 }
 
-// A probe is a segment, its way, and how long it is made; 0 leaves it as it is.
+// A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
 type probe struct {
 	dpr.Packet
 	way hostnet.Way
 	mtu int
 }
 
-// send sends a probe. What fails is like a probe that is lost.
+// send sends a probe. A failure counts as a lost probe.
 func (n *Node) send(p *probe) {
 	_ = n.host.SendProbe(&p.Packet, p.way, p.mtu)
 }
 
-// targets returns the paths that there are to probe: to each peer, for each service that it
-// serves and each family that this host is dialled in. A closed port answers a SYN, too, so
-// this tells of services of UDP whether the way is open.
+// targets returns the paths to probe: one for each peer, each service that it serves, and each address
+// family that clients dial here. A closed port answers a SYN, too, so this also works for UDP services.
 func (n *Node) targets() (list []path) {
 	s := n.current.Load()
 	for _, m := range n.board.Members(time.Now()) {
@@ -191,7 +191,7 @@ func (n *Node) targets() (list []path) {
 	return list
 }
 
-// serves reports whether the member says that its server answers.
+// serves reports whether the member says that its server is healthy.
 func serves(m *loadinfo.Member, service string) bool {
 	id := loadinfo.HashService(service)
 	return slices.ContainsFunc(m.Services, func(s loadinfo.ServiceReport) bool { return s.ID == id && s.Healthy })
@@ -207,8 +207,8 @@ func firstOfEach(addrs []netip.Addr) (list []netip.Addr) {
 	return list
 }
 
-// client returns the address of this host that a probe comes from: where peers reach
-// it, or else the dialled one itself. The peer's kernel takes that for a client, too.
+// client returns the source address for a probe: the node address or, in the other family, the dialled
+// address itself. The peer's kernel accepts either as a client.
 func (c *Config) client(dialled netip.Addr) netip.Addr {
 	if c.Addr.Is4() == dialled.Is4() {
 		return c.Addr
@@ -216,7 +216,7 @@ func (c *Config) client(dialled netip.Addr) netip.Addr {
 	return dialled
 }
 
-// follow takes on the paths that are new, and forgets those that are not in the list.
+// follow adds the new paths in the list, and forgets those that are not in it.
 func (p *prober) follow(list []path) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -225,7 +225,7 @@ func (p *prober) follow(list []path) {
 		keep[x.key] = true
 		if have := p.paths[x.key]; have != nil {
 			if have.away && !x.away && have.best() == nil {
-				have.settled, have.sent = false, 0 // it is as new
+				have.settled, have.sent = false, 0 // treat it as new
 			}
 			have.peer, have.from, have.lenient, have.away = x.peer, x.from, x.lenient, x.away
 			continue
@@ -254,11 +254,11 @@ func (p *prober) follow(list []path) {
 	}
 }
 
-// next judges the probes that went out, and returns those that are due and how long
-// to wait for the ones after them. It tells log of paths that break.
+// next evaluates the probes sent so far. It returns those that are due now, and how long to wait for the
+// next round. It calls log for paths whose state changes.
 //
-// Paths of which nothing is known do not make the others' probes come faster: those
-// would be taken for lost before their answers could be there.
+// New paths do not speed up the probing of the others, whose probes would then count as lost before
+// their answers could arrive.
 func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -286,8 +286,8 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 	return probes, wait
 }
 
-// probe adds a probe by each way up to the best that is known, and by the others as soon as that one
-// may have failed.
+// probe appends a probe for the way in use and for each better one. If the last probe on the way in use
+// is unanswered, it probes the worse ways, too.
 func (x *path) probe(probes []probe) []probe {
 	for i := range x.tries {
 		t := &x.tries[i]
@@ -306,8 +306,8 @@ func (x *path) probe(probes []probe) []probe {
 	return probes
 }
 
-// weigh notes whether so many of the last probes were lost that clients would suffer. What a host loses
-// that is away says nothing of what it does once it is back.
+// weigh records whether enough recent probes were lost for clients to suffer. Losses while a host is
+// silent are ignored: they say nothing about the path once it is back.
 func (x *path) weigh() {
 	if x.away {
 		x.lost = 0
@@ -320,7 +320,7 @@ func (x *path) weigh() {
 	}
 }
 
-// judge says what is known of a path after another round, or an answer.
+// judge updates a path's state after a round of probes, or an answer.
 func (p *prober) judge(x *path, log func(*path)) {
 	for i := range x.tries {
 		x.tries[i].ok = x.tries[i].ok && x.tries[i].open < probeFall
@@ -339,7 +339,7 @@ func (p *prober) judge(x *path, log func(*path)) {
 	case x.lossy:
 		why = whyLossy
 	}
-	if best != x.used { // the losses were the other way's
+	if best != x.used { // the losses belong to the previous way
 		x.used, x.lost = best, x.lost&1
 		signal(p.changed)
 	}
@@ -350,15 +350,15 @@ func (p *prober) judge(x *path, log func(*path)) {
 	}
 }
 
-// distrust has the ways that are worse than one show anew that they work when they are needed: they are
-// not probed meanwhile.
+// distrust marks all ways worse than the given one as untested. They are no longer probed, so they must
+// prove themselves again when they are needed.
 func (x *path) distrust(than *try) {
 	for i := len(x.tries) - 1; &x.tries[i] != than; i-- {
 		x.tries[i].ok = false
 	}
 }
 
-// best returns the best way by which the path is answered, nil if none is.
+// best returns the best way that works, or nil.
 func (x *path) best() *try {
 	for i := range x.tries {
 		if x.tries[i].ok {
@@ -375,16 +375,16 @@ func (x *path) way() hostnet.Way {
 	return hostnet.Unreached
 }
 
-// signal has the channel hold a value.
+// signal wakes the channel's receiver without blocking.
 func signal(to chan struct{}) {
 	select {
 	case to <- struct{}{}:
-	default: // it does already
+	default: // a signal is already pending
 	}
 }
 
-// mark keeps new connections of a service from hosts that do not answer, or have not been
-// asked yet.
+// mark keeps a service's new connections away from hosts that fail their probes, or have not been probed
+// yet.
 func (p *prober) mark(s *lb.Snapshot, service string) {
 	if !p.on {
 		return
@@ -405,8 +405,8 @@ func (p *prober) mark(s *lb.Snapshot, service string) {
 	}
 }
 
-// wayTo returns the best way by which all is answered that a peer answers, and how long packets
-// may be on it, headers of a tunnel among them, as far as probes tell.
+// wayTo returns the best way that suits all working paths to a peer, and its MTU according to the
+// probes. The MTU includes tunnel headers.
 func (p *prober) wayTo(peer string) (way hostnet.Way, mtu int) {
 	mtu = dpr.MaxPacket
 	if !p.on {
@@ -422,7 +422,7 @@ func (p *prober) wayTo(peer string) (way hostnet.Way, mtu int) {
 	return way, mtu
 }
 
-// all returns the paths by peer, in order.
+// all returns each peer's paths, sorted.
 func (p *prober) all() map[string][]Path {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -68,7 +68,7 @@ func pathThatIsRefused(t *testing.T, v6 bool) {
 	b.open(t, b.role("").config())
 	a.open(t, a.role("b").config())
 	w.await(t)
-	a.requireBroken(t, b, "no server of its listens there")
+	a.requireBroken(t, b, "no server listens there")
 
 	accept()
 	a.requireWorking(t, b)
@@ -92,7 +92,7 @@ func pathThatLoses(t *testing.T, v6 bool) {
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte{0, 0}},
 		&expr.Verdict{Kind: expr.VerdictDrop},
 	)
-	a.awaitPath(t, "b", false, "it answers some connections, and not others")
+	a.awaitPath(t, "b", false, "the peer answers only some connections")
 }
 
 // refuseForeign has the host's firewall reset TCP that is not for the host's own address, until

@@ -11,21 +11,21 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A report shows that somebody had the cluster's key once: it can have been recorded, and its host
-// be gone, at another address or in another life by now. So a host is asked, at the address that its
-// report names, before that report begins anything.
+// A report only proves that somebody once had the cluster's key. It may be a replay, and its host may
+// since have left, moved or restarted. So a report of a new host, address or restart counts only after
+// the host at that address has confirmed it over the control channel.
 
 const (
 	// maxClaims bounds how many hosts are asked at once; others wait for their next report.
 	maxClaims = 1024
-	// proveEvery is the time between two questions to a host that does not answer: it may not have
-	// heard of this one yet.
+	// proveEvery is the retry interval for a host that does not answer. It may not have heard of this
+	// one yet.
 	proveEvery = 100 * time.Millisecond
-	// warnEvery is the least time between two lines in the log of hosts that do not.
+	// warnEvery is the minimum time between two warnings about unconfirmed reports.
 	warnEvery = time.Minute
 )
 
-// A claim is what a report says of who is where, and since when.
+// A claim is the part of a report that needs confirming: the host's ID, address and start time.
 type claim struct {
 	id   string
 	node netip.AddrPort
@@ -34,27 +34,27 @@ type claim struct {
 
 func claimOf(r *loadinfo.Report) claim { return claim{r.ID, r.Node, r.Boot} }
 
-// A saying is a report, and when it came.
+// A saying is a report and its arrival time.
 type saying struct {
 	loadinfo.Report
 	at time.Time
 }
 
-// claims are those that their hosts have yet to confirm.
+// claims holds the claims that await confirmation.
 type claims struct {
 	added chan saying
 
 	mu   sync.Mutex
 	open map[claim]bool
-	told time.Time // when the log was told last that one is not true
+	told time.Time // the time of the last warning
 }
 
 func newClaims() *claims {
 	return &claims{added: make(chan saying, maxClaims), open: make(map[claim]bool)}
 }
 
-// add takes a claim, unless its host is being asked already or nobody can be; it fails if too many
-// are.
+// add queues a claim, unless it is already pending or has no address to ask. It returns false if too
+// many are pending.
 func (c *claims) add(r loadinfo.Report, now time.Time) (room bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -66,7 +66,7 @@ func (c *claims) add(r loadinfo.Report, now time.Time) (room bool) {
 		return false
 	}
 	c.open[key] = true
-	c.added <- saying{r, now} // there is room for as many as are open
+	c.added <- saying{r, now} // never blocks: the channel has room for all open claims
 	return true
 }
 
@@ -76,7 +76,7 @@ func (c *claims) end(r *loadinfo.Report) {
 	delete(c.open, claimOf(r))
 }
 
-// from reports whether a host is being asked that says to be there.
+// from reports whether a pending claim names this address.
 func (c *claims) from(node netip.AddrPort) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -88,14 +88,14 @@ func (c *claims) from(node netip.AddrPort) bool {
 	return false
 }
 
-// none reports whether nobody is being asked.
+// none reports whether no claims are pending.
 func (c *claims) none() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.open) == 0
 }
 
-// tell reports whether the log is to be told of another one that is not true.
+// tell reports whether another warning may be logged now.
 func (c *claims) tell(now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -106,7 +106,7 @@ func (c *claims) tell(now time.Time) bool {
 	return tell
 }
 
-// prove asks the hosts whose reports begin something until ctx is done.
+// prove verifies claims until ctx is done.
 func (n *Node) prove(ctx context.Context) error {
 	var asking sync.WaitGroup
 	defer asking.Wait()
@@ -123,8 +123,8 @@ func (n *Node) prove(ctx context.Context) error {
 	}
 }
 
-// proveOne asks one host in which life it is, and takes its report if it is that one. What is not
-// true, or not answered, is not asked about again for a while.
+// proveOne asks a host for its start time, and accepts the report if that matches. A false or unanswered
+// claim stays pending until the timeout, which limits how often it is checked.
 func (n *Node) proveOne(ctx context.Context, r *saying) {
 	asking, cancel := context.WithTimeout(ctx, joinPeriods*n.cfg.Period)
 	defer cancel()
@@ -135,20 +135,20 @@ func (n *Node) proveOne(ctx context.Context, r *saying) {
 		switch {
 		case err == nil && now.Boot == r.Boot:
 			n.signs.setFrail(r.ID, !now.Pinned)
-			_ = n.board.ReceiveProven(r.Report, r.at) // what is wrong with it is wrong with the next one
+			_ = n.board.ReceiveProven(r.Report, r.at) // any error recurs with the next report
 			return
 		case err == nil:
 			why = errFormerLife
 			<-asking.Done()
 		default:
-			why = cmp.Or(why, err) // the last one may be that the time is over
+			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
 			pause(asking, proveEvery)
 		}
 	}
 	if ctx.Err() == nil && n.claims.tell(time.Now()) {
-		n.cfg.Logger.Warn("a report is not confirmed by the host that it names, which gets no connections: can it be reached by TCP at that port?",
+		n.cfg.Logger.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
 			"host", r.ID, "node", r.Node, "err", why)
 	}
 }
 
-var errFormerLife = errors.New("the report is from another life of that host")
+var errFormerLife = errors.New("the report is from a different run of that host's router")

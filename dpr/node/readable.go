@@ -9,15 +9,15 @@ import (
 	"time"
 )
 
-// MarshalJSON writes the status for people: states, reasons and times are words, and lists that
-// are empty are left out.
+// MarshalJSON writes the status in readable form: states, reasons and times are text, and empty lists
+// are omitted.
 func (s Status) MarshalJSON() ([]byte, error) {
 	type fields Status // without this method
 	return readable(reflect.ValueOf(fields(s)))
 }
 
-// readable is json.Marshal, but what has a String method is written as that says. The types
-// themselves stay numbers in JSON, as which some of them travel between hosts.
+// readable is like json.Marshal, but uses a value's String method if it has one. The types themselves
+// must still marshal as numbers, because hosts exchange some of them in that form.
 func readable(v reflect.Value) ([]byte, error) {
 	switch said := v.Interface().(type) {
 	case time.Time:
@@ -31,7 +31,7 @@ func readable(v reflect.Value) ([]byte, error) {
 	add := func(name string, of reflect.Value) error {
 		text, err := readable(of)
 		if v.Kind() != reflect.Slice {
-			key, _ := json.Marshal(name) // a string always can be
+			key, _ := json.Marshal(name) // cannot fail for a string
 			text = append(append(key, ':'), text...)
 		}
 		items = append(items, string(text))

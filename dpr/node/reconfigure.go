@@ -13,29 +13,27 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Reconfigure changes the configuration of a node, usually while it runs, and
-// breaks no connection; after Run has ended it is an error. When it returns, new connections follow the new
-// configuration. On an error the old one stays in force as a whole.
+// Reconfigure changes a node's configuration, usually while it runs, without breaking connections. When
+// it returns, new connections follow the new configuration. On an error the old one stays fully in
+// effect. It fails after Run has returned.
 //
-// Services and Servers can come, go and change, as can Report, Keys, Weight, AliasPrefixes and
-// Timeouts. All else must be as it was, or the error names the field; Logger is not
-// looked at, nor Resources. A state that Drain has set stays. What Transport has
-// made goes on as it is, with the new Keys.
+// Services and Servers can be added, removed and changed. Report, Keys, Weight, AliasPrefixes and
+// Timeouts can change, too. Logger and Resources are ignored. Any other change is an error that names
+// the field. The Drain setting is kept. A custom Transport keeps running, with the new Keys.
 //
-// Servers that go keep their connections until these have ended.
+// Removed servers keep their existing connections.
 //
-// A service is known by its name. One that goes, or gives up ports or addresses,
-// stays captured until its last connection has ended; new ones to what was given up
-// are not redirected. A service cannot take over endpoints of another that peers
-// still serve connections of, nor change its protocol: that would break connections.
+// Services are identified by name. If a service, port or address is removed, its packets are still
+// captured until the service's last connection has ended, but new connections to it are not handed over.
+// A service cannot change its protocol, or take endpoints from a service whose connections peers still
+// serve: that would break connections.
 //
-// Keys change in steps, each on all hosts before the next: add the new key behind
-// the old one, put it first, remove the old one. Consistent policies go by a seed
-// that is derived from the first key when a node is opened: hosts opened with
-// different ones agree on fewer choices until they are restarted.
+// Rotate keys in three steps, and finish each on all hosts before the next: add the new key after the
+// old one, move it to the front, remove the old one. Consistent policies use a seed that is derived from
+// the first key when a node is opened. Hosts with different seeds agree on fewer choices until they are
+// restarted.
 //
-// On Linux, a node that Open has made must be reconfigured in the network namespace
-// that it was opened in.
+// On Linux, a node from Open must be reconfigured in the network namespace that it was opened in.
 func (n *Node) Reconfigure(cfg Config) error {
 	cfg.Logger = n.cfg.Logger
 	if len(cfg.NAT.Sources) == 0 {
@@ -64,8 +62,8 @@ func (n *Node) Reconfigure(cfg Config) error {
 	return n.replace(old, next)
 }
 
-// Validate reports what is wrong with the configuration, as far as that can be known
-// without opening a node: not whether ports are free or interfaces exist.
+// Validate checks the configuration as far as possible without opening a node. It does not check that
+// ports are free or that interfaces exist.
 func (c Config) Validate() error {
 	c, err := c.withDefaults()
 	if err != nil {
@@ -75,7 +73,7 @@ func (c Config) Validate() error {
 	case len(c.Report) == 0 && c.Transport == nil:
 		return errors.New("node: Report is empty: give the peers' addresses and report ports, or a broadcast address and port")
 	case len(c.Report) > 0 && c.Transport != nil:
-		return errors.New("node: Report is for broadcast, and Transport is in its place: give one of both")
+		return errors.New("node: Report and Transport are both set: give only one")
 	}
 	if _, err := c.keyring(); err != nil {
 		return err
@@ -87,8 +85,7 @@ func (c Config) Validate() error {
 	return loadinfo.NewBoard(loadinfo.BoardConfig{}).SetSelf(s.self())
 }
 
-// follows reports why a running node cannot change from the old configuration to
-// this one, nil if it can.
+// follows returns an error if a running node cannot switch from the old configuration to this one.
 func (c *Config) follows(old *Config) error {
 	for _, f := range []struct {
 		name     string
@@ -117,24 +114,24 @@ func (c *Config) follows(old *Config) error {
 	return c.keysFollow(old)
 }
 
-// natPorts writes a range of ports.
+// natPorts formats the NAT port range.
 func natPorts(n hostnet.NAT) string {
 	first, last := n.Ports()
 	return fmt.Sprintf("%d-%d", first, last)
 }
 
-// carrier says in words what carries reports.
+// carrier names the report transport, for error messages.
 func (c *Config) carrier() string {
 	if c.Transport != nil {
-		return "one of its own"
+		return "custom"
 	}
 	return "broadcast"
 }
 
-// successor returns the setup that follows old when cfg comes into force.
+// successor returns the setup that replaces old when cfg takes effect.
 func (n *Node) successor(old *setup, cfg Config) (*setup, error) {
 	next := &setup{Config: cfg}
-	n.engine.Tick(time.Now()) // its counts of connections are then right
+	n.engine.Tick(time.Now()) // updates its connection counts
 	next.gone = n.goneServers(old, cfg.Servers)
 	for _, was := range slices.Concat(old.former, old.Services) {
 		for i := range cfg.Services {
@@ -150,8 +147,7 @@ func (n *Node) successor(old *setup, cfg Config) (*setup, error) {
 	return next, nil
 }
 
-// succeeds reports why a service cannot be configured while another one has
-// connections, nil if it can.
+// succeeds returns an error if configuring the new service would break connections of the old one.
 func (n *Node) succeeds(was, is *Service) error {
 	if was.Name == is.Name && was.Proto != is.Proto {
 		return fmt.Errorf("node: service %q cannot change from %v to %v while the node runs: give it another name, or restart",
@@ -161,8 +157,8 @@ func (n *Node) succeeds(was, is *Service) error {
 	if was.Name == is.Name || shared == 0 || n.handedOver(was.Name) == 0 {
 		return nil
 	}
-	return fmt.Errorf("node: service %q would take %v port %d from %q, of which peers serve %d connections:"+
-		" keep the name, or give the port up first and wait until they have ended",
+	return fmt.Errorf("node: service %q would take %v port %d from %q, which still has %d connections on peers:"+
+		" keep the name, or remove the port first and wait until they have ended",
 		is.Name, is.Proto, shared, was.Name, n.handedOver(was.Name))
 }
 
@@ -192,8 +188,8 @@ func (n *Node) handedOver(service string) int {
 	return servedBy(n.board.Members(time.Now()), n.engine.Stats().Open, service)
 }
 
-// servedBy returns how many of the open connections the hosts still serve. A host that drains until it
-// has none may end before it is asked about the last ones, and then nobody says that they are gone.
+// servedBy returns how many of the open connections the hosts still serve. It skips draining hosts that
+// report none: such a host may exit before it has confirmed that its last connections are gone.
 func servedBy(members []loadinfo.Member, open map[string]map[string]int, service string) (sum int) {
 	for _, services := range open {
 		sum += services[service]
@@ -208,7 +204,7 @@ func servedBy(members []loadinfo.Member, open map[string]map[string]int, service
 	return sum
 }
 
-// replace makes all parts follow the next setup, or the old one if any refuses.
+// replace applies the next setup, and rolls back to the old one if any part rejects it.
 func (n *Node) replace(old, next *setup) error {
 	if err := n.apply(next); err != nil {
 		return errors.Join(err, n.apply(old))
@@ -219,8 +215,8 @@ func (n *Node) replace(old, next *setup) error {
 	return nil
 }
 
-// apply makes all parts follow a setup. It may be repeated. What can fail comes
-// before what peers see of it.
+// apply passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
+// can see.
 func (n *Node) apply(s *setup) error {
 	if err := n.setServices(s.endpoints(nil)); err != nil {
 		return err
@@ -249,7 +245,7 @@ func (n *Node) apply(s *setup) error {
 	return n.introduce(s)
 }
 
-// setServices tells the host, unless it knows already, whose packets to bring.
+// setServices tells the host which services to capture, if they have changed.
 func (n *Node) setServices(list []dpr.Service) error {
 	if reflect.DeepEqual(list, n.served) {
 		return nil
@@ -281,7 +277,7 @@ func (n *Node) forget() {
 	if len(old.former) == 0 && len(old.gone) == 0 {
 		return
 	}
-	n.engine.Tick(time.Now()) // its counts of connections are then right
+	n.engine.Tick(time.Now()) // updates its connection counts
 	next := &setup{Config: old.Config, gone: n.goneServers(old, old.Servers)}
 	for _, was := range old.former {
 		if n.busy(was.Name) {
@@ -292,6 +288,6 @@ func (n *Node) forget() {
 		return
 	}
 	if err := n.replace(old, next); err != nil {
-		n.cfg.Logger.Error("cannot give up former services and servers", "err", err)
+		n.cfg.Logger.Error("cannot remove former services and servers", "err", err)
 	}
 }

@@ -322,13 +322,13 @@ func TestReconfigureRefuses(t *testing.T) {
 		"MaxFlows cannot change from 0 to 9":  func(c *node.Config) { c.MaxFlows = 9 },
 		"Services is empty":                   func(c *node.Config) { c.Services = nil },
 		"Report is empty":                     func(c *node.Config) { c.Report = nil },
-		"whether there are any cannot change": func(c *node.Config) { c.Keys = nil },
+		"cannot be turned on or off":          func(c *node.Config) { c.Keys = nil },
 		"from key 1 to key 2 in one step":     func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },
-		"add the new key behind the old one":  func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
+		"add the new key after the old one":   func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
 		"fewer than 16":                       func(c *node.Config) { c.Keys = append(c.Keys, loadinfo.Key{ID: 2}) },
 		"Timeouts.closing is -1ns":            func(c *node.Config) { c.Timeouts.Closing = -1 },
 		"give it another name, or restart":    func(c *node.Config) { c.Services[0].Proto = dpr.UDP },
-		`"www" would take tcp port 80 from "web", of which peers serve`: func(c *node.Config) {
+		`"www" would take tcp port 80 from "web", which still has`: func(c *node.Config) {
 			c.Services[0].Name = "www"
 		},
 	} {

@@ -14,15 +14,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Server is a host that runs no node: its connections are translated (NAT), so that
-// it needs nothing but its server. It says nothing of itself, so each node goes by the
-// connections that it has given it, and by whether it answers.
+// A Server is a host that runs no node. It is reached by NAT, so it needs nothing but its server
+// program. It sends no reports, so each node relies on health checks and on its own count of the
+// connections that it has sent there.
 type Server struct {
-	// ID names the host, as a peer's does. No peer may have the same.
+	// ID names the host. It must differ from the IDs of all peers.
 	ID string
-	// Services are the endpoints that its servers listen on, by the names of
-	// Config.Services: one of IPv4, one of IPv6, or both. Connections of other services
-	// and families it does not get.
+	// Services maps names from Config.Services to the endpoints that the host listens on: one for IPv4,
+	// one for IPv6, or both. The host gets no connections for other services or address families.
 	Services map[string][]netip.AddrPort
 	// Weight is the host's capacity relative to its peers. The default is 100; a
 	// negative one means no new connections.
@@ -31,7 +30,7 @@ type Server struct {
 
 const defaultServerWeight = 100
 
-// cloneServers copies the servers: what the caller has is his to change.
+// cloneServers makes a deep copy, so that the caller may change the original.
 func cloneServers(list []Server) []Server {
 	list = slices.Clone(list)
 	for i := range list {
@@ -43,7 +42,7 @@ func cloneServers(list []Server) []Server {
 	return list
 }
 
-// weight is that of snapshots.
+// weight returns the weight to use in snapshots.
 func (s *Server) weight() uint16 {
 	switch {
 	case s.Weight == 0:
@@ -71,8 +70,8 @@ func (n *Node) answersSince(s *Server, service string) (since time.Time, ok bool
 	return since, true
 }
 
-// addServers adds the plain servers of the service to a snapshot. Their loads are those
-// that this host has given them.
+// addServers adds the service's plain servers to a snapshot. Their load is the number of connections
+// that they have from this host.
 func (n *Node) addServers(snap *lb.Snapshot, service string, now time.Time) {
 	servers := n.current.Load().Servers
 	for i := range servers {
@@ -100,8 +99,8 @@ func (n *Node) addServers(snap *lb.Snapshot, service string, now time.Time) {
 	snap.Members = lb.HashMembers(snap.Hosts)
 }
 
-// plain returns the servers that the engine is to know: those that are configured, and
-// those that were and have connections; none of which a peer has the ID.
+// plain returns the servers that the engine must know: configured ones, and removed ones that still have
+// connections. It skips any that share an ID with a peer.
 func (n *Node) plain(s *setup, peers map[string]loadinfo.Member) (list []Server) {
 	for _, server := range slices.Concat(s.Servers, s.gone) {
 		if _, taken := peers[server.ID]; !taken {
@@ -111,7 +110,7 @@ func (n *Node) plain(s *setup, peers map[string]loadinfo.Member) (list []Server)
 	return list
 }
 
-// goneServers returns the servers that go, or are gone, and have connections.
+// goneServers returns the servers that are not in next but still have connections.
 func (n *Node) goneServers(was *setup, next []Server) (gone []Server) {
 	for _, s := range slices.Concat(was.Servers, was.gone) {
 		stays := slices.ContainsFunc(next, func(o Server) bool { return o.ID == s.ID })
@@ -131,7 +130,7 @@ func (n *Node) hasServer(id string) bool {
 	return false
 }
 
-// proto returns the protocol of a service that is there or was.
+// proto returns the protocol of a current or former service.
 func (s *setup) proto(service string) dpr.Proto {
 	for _, known := range slices.Concat(s.Services, s.former) {
 		if known.Name == service {
@@ -141,9 +140,8 @@ func (s *setup) proto(service string) dpr.Proto {
 	return 0
 }
 
-// natSources are the addresses that connections to plain servers leave from, unless the
-// configuration names others: the node's own, and of the other family the first that
-// clients dial.
+// natSources returns the default source addresses for connections to plain servers: the node address,
+// and the first service address of the other family.
 func (c *Config) natSources() []netip.Addr {
 	list := []netip.Addr{c.Addr}
 	for _, s := range c.Services {
@@ -165,20 +163,20 @@ func (c *Config) validateServers() error {
 	return c.validateNAT()
 }
 
-// canTranslate reports why the host can have no plain servers, nil if it can.
+// canTranslate returns an error if there are plain servers and the host cannot do NAT.
 func (c *Config) canTranslate(h *Host) error {
 	if len(c.Servers) > 0 && h.Offload() == nil {
-		return errors.New("node: Servers: nothing here translates their connections: give the host an Offload that does, or no Servers")
+		return errors.New("node: Servers: this host cannot do NAT: give it an Offload that can, or remove Servers")
 	}
 	return nil
 }
 
-// validateNAT refuses ports for plain servers that something else has.
+// validateNAT rejects a NAT port range that overlaps other configured ports.
 func (c *Config) validateNAT() error {
 	first, last := c.NAT.Ports()
 	within := func(first2, last2 uint16) bool { return len(c.Servers) > 0 && first2 <= last && last2 >= first }
 	taken := func(by string) error {
-		return fmt.Errorf("NAT: connections to Servers leave from ports %d to %d, which are %s's, too: give others", first, last, by)
+		return fmt.Errorf("NAT: connections to Servers use source ports %d to %d, which overlap with %s: give another range", first, last, by)
 	}
 	switch {
 	case within(c.TunnelPort, c.TunnelPort):
@@ -203,7 +201,7 @@ func (c *Config) validateServer(i int) error {
 	case s.ID == c.ID:
 		return errors.New("ID is this host's own: give another")
 	case slices.ContainsFunc(c.Servers[:i], func(o Server) bool { return o.ID == s.ID }):
-		return errors.New("ID is there twice: give each server its own")
+		return errors.New("ID is used twice: give each server its own")
 	case s.Weight > maxWeight:
 		return fmt.Errorf("Weight %d: give at most %d", s.Weight, maxWeight)
 	case len(s.Services) == 0:
@@ -223,7 +221,7 @@ func (c *Config) validateServer(i int) error {
 	return nil
 }
 
-// shared returns an endpoint that both lists have, or the zero one.
+// shared returns an endpoint that is in both lists, or the zero value.
 func shared(a, b []netip.AddrPort) (at netip.AddrPort) {
 	for _, x := range a {
 		for _, y := range b {
@@ -237,7 +235,7 @@ func shared(a, b []netip.AddrPort) (at netip.AddrPort) {
 
 func (c *Config) validateEndpoints(name string, list []netip.AddrPort) error {
 	if !slices.ContainsFunc(c.Services, func(s Service) bool { return s.Name == name }) {
-		return errors.New("is none of Services: give the name of one")
+		return errors.New("is not in Services: give the name of one")
 	}
 	if len(list) == 0 {
 		return errors.New("has no endpoint: give an address and a port")
@@ -253,7 +251,7 @@ func (c *Config) validateEndpoints(name string, list []netip.AddrPort) error {
 		case !slices.ContainsFunc(c.NAT.Sources, func(a netip.Addr) bool { return a.Unmap().Is4() == is4 }):
 			return fmt.Errorf("%v: this host has no address of its family to connect from: give one to a service in Addrs", at)
 		case slices.ContainsFunc(list[:i], func(o netip.AddrPort) bool { return o.Addr().Unmap().Is4() == is4 }):
-			return fmt.Errorf("%v: there is another of its family: give one of each", at)
+			return fmt.Errorf("%v: another endpoint has the same address family: give at most one per family", at)
 		}
 	}
 	return nil
@@ -261,19 +259,19 @@ func (c *Config) validateEndpoints(name string, list []netip.AddrPort) error {
 
 // ServerStatus is the state of a plain server, as this host sees it.
 type ServerStatus struct {
-	// ID is the host's.
+	// ID identifies the server.
 	ID string
 	// Weight is its capacity.
 	Weight uint16
-	// Services is by name.
+	// Services holds its services, by name.
 	Services map[string]ServerService
 }
 
-// ServerService is what a plain server has of one service.
+// ServerService is the state of one service on a plain server.
 type ServerService struct {
 	// Proto is the service's protocol.
 	Proto dpr.Proto
-	// Endpoints are those of its server.
+	// Endpoints are the addresses that the server listens on.
 	Endpoints []netip.AddrPort
 	// Healthy says that they answer.
 	Healthy bool
@@ -281,8 +279,8 @@ type ServerService struct {
 	Conns int
 }
 
-// serverStatus returns the state of all plain servers, those that are gone but for
-// their connections among them.
+// serverStatus returns the state of all plain servers, including removed ones that still have
+// connections.
 func (n *Node) serverStatus() (list []ServerStatus) {
 	current := n.current.Load()
 	for _, s := range n.plain(current, nil) {

@@ -20,10 +20,10 @@ func TestServerErrors(t *testing.T) {
 	for want, list := range map[string][]node.Server{
 		`Servers[0] "": ID: give 1 to`:           {{Services: at("192.0.2.3:8080")}},
 		`"a": ID is this host's own`:             {{ID: "a", Services: at("192.0.2.3:8080")}},
-		`Servers[1] "c": ID is there twice`:      {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
+		`Servers[1] "c": ID is used twice`:       {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
 		"Weight 65536: give at most 65535":       {{ID: "c", Weight: 65536, Services: at("192.0.2.3:8080")}},
 		"Services is empty":                      {{ID: "c"}},
-		`service "other": is none of Services`:   {{ID: "c", Services: map[string][]netip.AddrPort{"other": {netip.MustParseAddrPort("192.0.2.3:8080")}}}},
+		`service "other": is not in Services`:    {{ID: "c", Services: map[string][]netip.AddrPort{"other": {netip.MustParseAddrPort("192.0.2.3:8080")}}}},
 		`service "web": has no endpoint`:         {{ID: "c", Services: at()}},
 		"192.0.2.3:0: give the unicast address":  {{ID: "c", Services: at("192.0.2.3:0")}},
 		"127.0.0.1:80: give the unicast address": {{ID: "c", Services: at("127.0.0.1:80")}},
@@ -32,7 +32,7 @@ func TestServerErrors(t *testing.T) {
 		`Servers[1] "d": service "web": 192.0.2.3:8080 is an endpoint of "c", too`: {
 			{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "d", Services: at("192.0.2.3:8080")},
 		},
-		"there is another of its family": {{ID: "c", Services: at("192.0.2.3:8080", "192.0.2.3:8081")}},
+		"another endpoint has the same address family": {{ID: "c", Services: at("192.0.2.3:8080", "192.0.2.3:8081")}},
 	} {
 		cfg := node.Config{
 			ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), Services: []node.Service{{Name: "web", Port: 80}},
@@ -44,12 +44,12 @@ func TestServerErrors(t *testing.T) {
 		ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), Services: []node.Service{{Name: "web", Port: 60000, PortEnd: 62000}},
 		Report: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:6082")}, Servers: []node.Server{{ID: "c", Services: at("192.0.2.3:8080")}},
 	}
-	require.ErrorContains(t, cfg.Validate(), `NAT: connections to Servers leave from ports 61000 to 65535, which are service "web"'s, too: give others`)
+	require.ErrorContains(t, cfg.Validate(), `NAT: connections to Servers use source ports 61000 to 65535, which overlap with service "web": give another range`)
 	cfg.NAT.First = 62001
 	require.NoError(t, cfg.Validate())
 	_, host := alone()
 	_, err := node.New(cfg, host)
-	require.ErrorContains(t, err, "give the host an Offload")
+	require.ErrorContains(t, err, "give it an Offload")
 	cfg.NAT.Last = 62000
 	require.ErrorContains(t, cfg.Validate(), "NAT.First 62001 lies behind Last 62000")
 }

@@ -10,10 +10,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/sockmeter"
 )
 
-// endpoints are those that the node is opened with.
+// endpoints returns the endpoints of the initial configuration.
 func (l *linux) endpoints() []dpr.Service { return (&setup{Config: l.cfg}).endpoints(nil) }
 
-// captured returns the services in the form that the capture of packets needs.
+// captured converts the services for hostnet, which captures their packets.
 func captured(services []dpr.Service) []hostnet.Service {
 	list := make([]hostnet.Service, len(services))
 	for i, s := range services {
@@ -22,8 +22,8 @@ func captured(services []dpr.Service) []hostnet.Service {
 	return list
 }
 
-// metered returns the TCP services whose sockets are counted, each once: with its
-// current ports, or with former ones if it has no others and nobody else has them.
+// metered returns the TCP services whose sockets are counted. Each appears once, with its current ports.
+// A removed service keeps its former ports, unless another service now uses them.
 func metered(services []dpr.Service) (list []sockmeter.Service) {
 	for _, s := range services { // current ones come first
 		m := sockmeter.Service{Name: s.Name, Port: s.Port, PortEnd: max(s.Port, s.PortEnd)}
@@ -37,11 +37,11 @@ func metered(services []dpr.Service) (list []sockmeter.Service) {
 	return list
 }
 
-// checkInterfaces refuses addresses whose packets nobody would capture: the
-// interfaces are chosen when the node is opened.
+// checkInterfaces rejects addresses whose packets would not be captured. The set of interfaces is fixed
+// when the node is opened.
 func (l *linux) checkInterfaces(services []dpr.Service) error {
 	if len(l.cfg.Interfaces) > 0 {
-		return nil // as the operator says
+		return nil // trust the operator's list
 	}
 	have := make(map[int]bool)
 	for _, s := range l.endpoints() {
@@ -55,7 +55,7 @@ func (l *linux) checkInterfaces(services []dpr.Service) error {
 		for _, a := range s.Addrs {
 			ifi, err := interfaceOf("", a)
 			switch {
-			case s.Former, subnet.Is(a): // that is on no interface
+			case s.Former, subnet.Is(a): // these need not be on an interface
 			case err != nil:
 				return fmt.Errorf("service %q: %w", s.Name, err)
 			case !have[ifi.Index]:

@@ -12,22 +12,21 @@ import (
 // It is immutable.
 type setup struct {
 	Config
-	// former are services as they were configured before, with connections that
-	// must go on. Some of their endpoints may be those of current services.
+	// former holds earlier versions of services that still have connections. Their endpoints may overlap
+	// those of current services.
 	former []Service
-	// gone are servers that were configured before, with connections that must go on.
+	// gone holds removed servers that still have connections.
 	gone []Server
 }
 
-// endpoints returns all endpoints in the form that the engine needs: current ones
-// at the addresses of this host and the given ones of peers, and former ones as far
-// as they are not current.
+// endpoints returns all endpoints in the form that the engine needs, at this host's addresses and at the
+// given peer addresses. Former endpoints are included unless a current one covers them.
 func (s *setup) endpoints(peers []netip.Addr) []dpr.Service {
 	list := make([]dpr.Service, 0, len(s.Services)+len(s.former))
 	for i := range s.Services {
 		theirs := peers
 		if s.Services[i].sharesPort(s.Services[:i]) {
-			theirs = nil // which of the services is dialled there nobody says
+			theirs = nil // reports do not say which service a peer's address belongs to
 		}
 		list = append(list, s.Services[i].endpoints(theirs))
 	}
@@ -57,7 +56,7 @@ func (s *Service) endpoints(peers []netip.Addr) dpr.Service {
 	}
 }
 
-// without returns the endpoints of s that none of the list has, as former ones.
+// without returns the endpoints of s that are not in the list, marked as Former.
 func without(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 	for _, a := range s.Addrs {
 		ranges := [][2]uint16{{s.Port, max(s.Port, s.PortEnd)}}
@@ -92,7 +91,7 @@ func cut(ranges [][2]uint16, first, last uint16) (rest [][2]uint16) {
 	return rest
 }
 
-// addEndpoint adds s to the list: its address to those of the same ports, if any.
+// addEndpoint adds s to the list, merging it into an entry with the same ports if there is one.
 func addEndpoint(list []dpr.Service, s dpr.Service) []dpr.Service {
 	for i := range list {
 		if list[i].Port == s.Port && list[i].PortEnd == s.PortEnd {
@@ -103,8 +102,8 @@ func addEndpoint(list []dpr.Service, s dpr.Service) []dpr.Service {
 	return append(list, s)
 }
 
-// dialled returns the addresses at which this host is dialled, each once. Peers must
-// answer from former ones, too, while connections to those go on.
+// dialled returns the addresses at which this host is dialled, without duplicates. It includes former
+// ones, because peers must answer from them while their connections last.
 func (s *setup) dialled() []netip.Addr {
 	list := s.Config.dialled()
 	for _, service := range s.former {
@@ -113,7 +112,7 @@ func (s *setup) dialled() []netip.Addr {
 	return unique(list)
 }
 
-// self is what this host says of itself, but for what changes by itself.
+// self returns the part of this host's report that comes from the configuration.
 func (s *setup) self() loadinfo.Self {
 	self := loadinfo.Self{
 		ID:      s.ID,

@@ -11,44 +11,44 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A host whose reports stay away gets nothing new. That it is dead is another matter: its router
-// may have stopped, or hang, or the network between the hosts may be away, while its clients still
-// reach it. So it is asked, by the control channel, which its kernel answers whatever its router
-// does.
+// A host whose reports stop gets no new connections, but it need not be dead. Its router may have
+// stopped or hung, or the network between the hosts may be down, while its clients still reach it. So
+// this host sends it a question: it connects to the control channel's port, where the kernel answers
+// whatever state the router is in.
 
 const (
-	// lostQuestions in a row without an answer mean that a host is missing: others may answer at its
-	// addresses. What is lost by chance is not lost three times.
+	// lostQuestions is how many unanswered questions in a row make a host missing, which allows a
+	// takeover. Random loss is unlikely to hit three in a row.
 	lostQuestions = 3
-	// deadPeriods is for how many report periods a host must have shown no sign of life to be taken
-	// for dead, so that its connections end: 30 s by default, in which a switch has started again.
+	// deadPeriods is how many report periods without a sign of life make a host dead, which ends its
+	// connections. That is 30 s by default, long enough for a switch to reboot.
 	deadPeriods = 60
-	// pausePeriods is after how many a process that should have looked at its peers must have been
-	// stopped itself. What it did not hear meanwhile proves nothing.
+	// pausePeriods is the longest normal gap between two checks of the peers, in report periods. After a
+	// longer one this process must have been suspended, so the peers' silence proves nothing.
 	pausePeriods = 4
 )
 
-// A sign is what a host has shown of life, but for its reports.
+// A sign records a host's signs of life, other than its reports.
 type sign struct {
-	last     time.Time // when it answered a question last
+	last     time.Time // when it last answered a question
 	back     time.Time // when it answered again after it had been missing
-	answered bool      // it has: one that never did proves nothing by its silence
+	answered bool      // it has answered at least once; otherwise its silence proves nothing
 	lost     int       // questions in a row that it did not answer
 	asked    bool      // it is being asked
 	frail    bool      // the connections that it serves for others end with its router
-	ended    time.Time // since when that is so: its kernel answers, and no router
-	dead     bool      // it was silent for too long, or its router away
-	stoodFor time.Time // when another host answered at its addresses last
+	ended    time.Time // when a frail host was first found without a router
+	dead     bool      // it was silent, or frail and without a router, for too long
+	stoodFor time.Time // when a takeover of its addresses was last seen
 }
 
 type signs struct {
-	changed chan struct{} // holds a value when a host is missing, or answers again
+	changed chan struct{} // signalled when a host goes missing, or answers again
 
 	mu     sync.Mutex
 	of     map[string]*sign
-	looked time.Time // when peers were looked at last
-	since  time.Time // when this host began to listen, or to listen again
-	off    bool      // the network is away
+	looked time.Time // when the peers were last checked
+	since  time.Time // when this host started or resumed listening
+	off    bool      // the network is down
 }
 
 func newSigns() *signs {
@@ -92,7 +92,7 @@ func (s *signs) setFrail(id string, frail bool) {
 	s.sign(id).frail = frail
 }
 
-// missed notes what others know of a host that was missing before this one began to listen.
+// missed records what a peer says about a host that went missing before this node started.
 func (s *signs) missed(id string, dead bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -100,7 +100,7 @@ func (s *signs) missed(id string, dead bool) {
 	x.answered, x.lost, x.dead = true, lostQuestions, dead
 }
 
-// silent notes that a host has not answered a question, and reports whether it is missing from now on.
+// silent notes an unanswered question, and reports whether the host has just become missing.
 func (s *signs) silent(id string) (missing bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,8 +118,8 @@ func (s *signs) sign(id string) *sign {
 	return s.of[id]
 }
 
-// look notes that peers are looked at, and whether this process was stopped for so long that it has
-// to listen again before it judges.
+// look notes that the peers are being checked. If this process was suspended since the last check, it
+// must listen again before it judges them.
 func (s *signs) look(now time.Time, period time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -129,7 +129,7 @@ func (s *signs) look(now time.Time, period time.Duration) {
 	s.looked = now
 }
 
-// listenAnew has silence count from now on only.
+// listenAnew disregards all silence before now.
 func (s *signs) listenAnew(now time.Time) {
 	s.since = now
 	for _, x := range s.of {
@@ -137,7 +137,7 @@ func (s *signs) listenAnew(now time.Time) {
 	}
 }
 
-// begin reports whether the caller may ask a host: one goroutine does at a time, until it calls end.
+// begin reports whether the caller may ask a host. Only one goroutine may at a time; it must call end.
 func (s *signs) begin(id string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -153,7 +153,7 @@ func (s *signs) end(id string) {
 	s.sign(id).asked = false
 }
 
-// missing reports whether a host answers nothing that it used to answer.
+// missing reports whether a host that used to answer has stopped.
 func (s *signs) missing(id string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -161,8 +161,9 @@ func (s *signs) missing(id string) bool {
 	return x.answered && x.lost >= lostQuestions
 }
 
-// bury notes that a host is dead if it has shown no sign of life for so long, while this one listened,
-// or if nobody has started its router again for as long, and its connections ended with that.
+// bury marks a host as dead if it has shown no sign of life for the given time, while this one was
+// listening. A frail host is also dead after that long without a router, since its connections ended
+// with the router.
 func (s *signs) bury(m *loadinfo.Member, after time.Duration, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -175,8 +176,8 @@ func (s *signs) bury(m *loadinfo.Member, after time.Duration, now time.Time) {
 	x.dead = x.dead || silent || ended
 }
 
-// represented notes whether a host answers at the addresses of another, and reports whether any did of
-// late: if the router of that host starts again, somebody takes over from it.
+// represented records whether a host is taken over now, and reports whether it was recently. The grace
+// period lets a third host step in if the router that took over restarts.
 func (s *signs) represented(id string, now bool, late time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -187,7 +188,7 @@ func (s *signs) represented(id string, now bool, late time.Duration) bool {
 	return time.Since(x.stoodFor) < late
 }
 
-// rest has the time until now not count as a pause: this process worked.
+// rest keeps the time since look from counting as a suspension: this process was busy.
 func (s *signs) rest(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -200,7 +201,7 @@ func (s *signs) dead(id string) bool {
 	return s.sign(id).dead
 }
 
-// inquire has the peers asked that are late, each until it is heard again.
+// inquire starts questioning each peer whose report is late.
 func (n *Node) inquire(ctx context.Context, asking *sync.WaitGroup, members []loadinfo.Member, now time.Time) {
 	n.signs.look(now, n.cfg.Period)
 	for _, m := range members {
@@ -217,8 +218,8 @@ func (n *Node) late(m *loadinfo.Member) bool {
 	return !m.Local && m.Node.IsValid() && m.Age > loadinfo.LateAfter(max(m.Period, n.cfg.Period))
 }
 
-// inquireOf asks a peer twice a period until it is heard again: its kernel takes a connection or
-// refuses it, whatever its router does.
+// inquireOf asks a peer twice per period until its reports resume. Its kernel accepts or refuses the
+// connection, whatever state its router is in.
 func (n *Node) inquireOf(ctx context.Context, m loadinfo.Member) {
 	tick := time.NewTicker(n.cfg.Period / 2)
 	defer tick.Stop()
@@ -248,8 +249,8 @@ func (n *Node) inquireOf(ctx context.Context, m loadinfo.Member) {
 	n.signs.heard(m.ID, time.Now())
 }
 
-// reach connects to a host's channel. That needs a new connection: an old one tells a router that
-// hangs from a host that is gone only after minutes.
+// reach connects to a host's control channel. It needs a new connection: on an existing one, it takes
+// minutes to tell a hung router from a dead host.
 func (n *Node) reach(ctx context.Context, node netip.AddrPort) error {
 	conn, err := n.host.Dial(ctx, node)
 	if err == nil {
@@ -258,9 +259,9 @@ func (n *Node) reach(ctx context.Context, node netip.AddrPort) error {
 	return err
 }
 
-// judge decides which of the missing hosts are dead. If as many are missing as are heard, the
-// network is away and not they: each side goes on, and nobody acts for the other. Of two hosts, the
-// one whose gateway still answers may act.
+// judge decides which missing hosts are dead. If at least half of the hosts are missing, it blames the
+// network: each side carries on, and neither acts for the other. In a cluster of two, the host whose
+// gateway still answers may act.
 func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
 	missing, heard := 0, 0
 	for i := range members {
@@ -282,7 +283,7 @@ func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
 	}
 }
 
-// setOff notes whether the network is away. What is not heard meanwhile proves nothing.
+// setOff notes whether the network is down. Silence during that time proves nothing.
 func (s *signs) setOff(off bool, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -291,25 +292,26 @@ func (s *signs) setOff(off bool, now time.Time) {
 	}
 }
 
-// cutOff reports whether the network is away, as far as is known.
+// cutOff reports whether the network seems to be down.
 func (s *signs) cutOff() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.off
 }
 
-// lives reports whether a host that was missing has answered for so long, though it sends no reports:
-// its kernel is there, and no router begins to run. One that has just started waits for that.
+// lives reports whether a host that was missing has been answering for the given time without sending
+// reports. Then its kernel is up, but no router is starting. The delay gives a host that has just booted
+// time to start one.
 func (s *signs) lives(id string, long time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.sign(id)
-	recent := time.Since(x.last) < long // lost says nothing while the network is away
+	recent := time.Since(x.last) < long // lost is meaningless while the network is down
 	return recent && x.lost == 0 && x.last.Sub(x.back) > long && !x.back.IsZero()
 }
 
-// alive reports whether a host has answered since it was last asked in vain: its router may be away for days,
-// and what its kernel serves goes on.
+// alive reports whether a host answered its latest question. Its router may be down for days while its
+// kernel keeps serving connections.
 func (s *signs) alive(id string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

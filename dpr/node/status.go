@@ -11,14 +11,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// State returns what this host says of itself: joining, up or draining.
+// State returns the state that this host reports: joining, up or draining.
 func (n *Node) State() loadinfo.State {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.state
 }
 
-// setState changes the state from one to another; any other state stays.
+// setState makes a transition. It does nothing if the node is in any other state than from.
 func (n *Node) setState(from, to loadinfo.State) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -28,50 +28,49 @@ func (n *Node) setState(from, to loadinfo.State) {
 	}
 }
 
-// A Status is the state of a node for programs and people, who can read its JSON.
+// A Status is a snapshot of a node's state. It marshals to human-readable JSON.
 type Status struct {
-	// ID is this host's.
+	// ID identifies this host.
 	ID string
-	// State is what this host says of itself: joining, up or draining.
+	// State is the state that this host reports: joining, up or draining.
 	State loadinfo.State
 	// Drain is what this host no longer does.
 	Drain Drain
-	// Needs counts the connections that need it.
+	// Needs counts the connections that need this host.
 	Needs Needs
 	// Members are all hosts that this one knows of, itself included.
 	Members []loadinfo.Member
 	// Servers are the hosts that run no node.
 	Servers []ServerStatus
-	// Services are this host's, by name.
+	// Services holds this host's services, by name.
 	Services map[string]ServiceStatus
 	// Engine counts packets and flows.
 	Engine dpr.Stats
 	// Reports counts load reports.
 	Reports loadinfo.Stats
-	// Confirm counts what peers were asked about the connections that they serve.
+	// Confirm counts the questions to serving hosts about their connections.
 	Confirm ConfirmStats
-	// Lost are addresses of Services that this host has no more.
+	// Lost lists the service addresses that this host no longer has.
 	Lost []netip.Addr
-	// Mute are hosts that report but answer no question: a firewall may close their TCP port.
+	// Mute lists the hosts that send reports but do not answer on the control channel. A firewall may be
+	// blocking their TCP port.
 	Mute []string
-	// Missing are hosts that no longer report, nor answer questions. Dead are those that have shown no
-	// sign of life for so long that their connections are ended.
+	// Missing lists the hosts that neither report nor answer questions. Dead lists those that have been
+	// silent for so long that their connections are reset.
 	Missing, Dead []string
-	// Takeovers are the missing hosts at whose addresses others answer.
+	// Takeovers lists the missing hosts whose addresses have been taken over.
 	Takeovers []Takeover
-	// Aborted counts connections that this host has reset because they were dialled at a peer that is
-	// dead.
+	// Aborted counts the connections that this host has reset because their entry host died.
 	Aborted uint64
-	// Capture counts the packets that came to this host, before the engine. It is zero
-	// where the host does not count them, and once Run has ended.
+	// Capture counts incoming packets before they reach the engine. It is zero if the host does not
+	// count them, and after Run has returned.
 	Capture hostnet.Stats
 	// Tunnel counts the packets between the hosts that the kernel does not carry.
 	Tunnel TunnelStats
 	// MTU is the length of the longest packet that fits the tunnel to each peer, in
 	// bytes, by the peer's ID.
 	MTU map[string]int
-	// Paths are those to the peers that were probed, by the peer's ID; see
-	// Config.NoPathCheck.
+	// Paths holds the probe results, by the peer's ID; see Config.NoPathCheck.
 	Paths map[string][]Path
 }
 
@@ -95,11 +94,11 @@ func tunnelStats(s gue.Stats) TunnelStats {
 type ServiceStatus struct {
 	// Conns is the number of established connections that this host serves.
 	Conns int
-	// Healthy says that the server is well; see Service.Check.
+	// Healthy says that the server passes its check; see Service.Check.
 	Healthy bool
 }
 
-// Status returns the state as it is now.
+// Status returns the node's current state.
 func (n *Node) Status() Status {
 	s := Status{
 		ID:       n.cfg.ID,
@@ -142,8 +141,8 @@ func (n *Node) Status() Status {
 	return s
 }
 
-// Board returns the node's board, for what answers questions about the cluster, such as an
-// rrdns.Server. Do not set on it what this host says of itself: the node does that.
+// Board returns the node's board, for code that needs the cluster's state, such as an rrdns.Server. Do
+// not change this host's own entry: the node maintains it.
 func (n *Node) Board() *loadinfo.Board { return n.board }
 
 // Engine returns the node's engine, for its flows and counters.

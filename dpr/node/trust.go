@@ -6,54 +6,55 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A server that fails at once has few connections, always, and so looks like the one with the most
-// room: it would draw all new ones to it. So each host compares how long the connections stay that
-// it has handed to another, and those that it serves itself. Counts are enough for that: the time
-// that all connections together spend with a host, by how many came, is what one stays (Little).
+// A server that fails at once always has few connections. It looks idle, and would attract all new ones.
+// So each host compares how long connections last on the hosts it hands them to with how long they last
+// locally. Counts are enough for that: by Little's law, the mean duration is the total time that
+// connections spend on a host, divided by the number of arrivals.
 
 const (
-	// stayWindow is how far back connections are looked at, twice at most.
+	// stayWindow is the length of a measurement window. The current and the previous one are used.
 	stayWindow = 10 * time.Second
-	// quickEnds is how many connections a host must have been given to be judged, and freshHere how
-	// many must have come here meanwhile to judge it by.
+	// A host is judged only after it has been handed quickEnds connections, and freshHere have arrived
+	// here to compare with.
 	quickEnds, freshHere = 10, 3
-	// muchSooner is how many times as long connections must stay here: hosts differ, and one
-	// that is busy is slower than one that is not.
+	// muchSooner is how many times longer connections must last here for a host to be distrusted. It is
+	// large because hosts differ, and a busy one is slower than an idle one.
 	muchSooner = 16
-	// distrustFor is how long a host gets no connections then. After that it is tried again.
+	// distrustFor is how long a distrusted host gets no connections. Then it is tried again.
 	distrustFor = 30 * time.Second
-	// unseen is what connections may have spent with a host between the moments at which they were
-	// counted, twice a second or so.
+	// unseen allows for connection time that falls between samples, which are taken about twice a
+	// second.
 	unseen = 2 * time.Second
-	// compareFor is how long at most it gets none so that some come here to judge it by.
+	// compareFor limits how long a suspect host is skipped so that this one gets connections to compare
+	// with.
 	compareFor = 5 * time.Second
 )
 
 // A stayKey names a host and a service.
 type stayKey struct{ host, service string }
 
-// A stay is how long connections stay with a host.
+// A stay measures how long connections last on a host.
 type stay struct {
 	now, before stayed
-	live        int32     // connections that are there
-	came        uint32    // how many came in all
-	at          time.Time // of both
-	until       time.Time // the host gets none
-	comparing   bool      // since it is not known yet how long those stay that come here
+	live        int32     // open connections
+	came        uint32    // total arrivals
+	at          time.Time // when live and came were sampled
+	until       time.Time // the host gets no connections until then
+	comparing   bool      // it is skipped only to measure local connections
 }
 
-// stayed is what one window shows.
+// stayed holds the measurements of one window.
 type stayed struct {
 	began  time.Time
-	lasted time.Duration // once it is over
-	spent  time.Duration // of all connections together
-	least  int32         // connections that were there all the time
+	lasted time.Duration // set when the window ends
+	spent  time.Duration // summed over all connections
+	least  int32         // the minimum number of open connections
 	came   uint32
 }
 
-// note takes counts into account: how many connections are there, and how many came in all.
+// note adds a sample: the number of open connections, and the total arrivals.
 func (s *stay) note(live int32, came uint32, now time.Time) {
-	if s.at.IsZero() || now.Sub(s.at) > stayWindow { // or this process was stopped
+	if s.at.IsZero() || now.Sub(s.at) > stayWindow { // the first sample, or this process was suspended
 		*s = stay{live: live, came: came, at: now, until: s.until, now: stayed{began: now, least: live}}
 		return
 	}
@@ -67,28 +68,28 @@ func (s *stay) note(live int32, came uint32, now time.Time) {
 	}
 }
 
-// lately returns how many connections came of late.
+// lately returns the number of recent arrivals.
 func (s *stay) lately() uint32 { return s.now.came + s.before.came }
 
-// atMost returns how long a connection stays at most.
+// atMost returns an upper bound for the mean duration of connections.
 func (s *stay) atMost() time.Duration {
 	return (s.now.spent + s.before.spent + unseen) / time.Duration(max(s.lately(), 1))
 }
 
-// atLeast returns how long a connection stays at least that came of late. Those that are always
-// there, for hours perhaps, do not speak for others.
+// atLeast returns a lower bound for the mean duration of recent connections. It leaves out those that
+// were open throughout, perhaps for hours, because they are not typical.
 func (s *stay) atLeast() time.Duration {
 	always := time.Duration(s.now.least)*s.at.Sub(s.now.began) + time.Duration(s.before.least)*s.before.lasted
 	return (s.now.spent + s.before.spent - always) / time.Duration(s.lately()+1)
 }
 
-// judge decides whether the host gets connections, by how long they stay there and here, and reports
-// whether it begins to be distrusted. It may have drawn all to it, and then some have to come here
+// judge compares the durations on the host and here to decide whether it gets connections, and reports
+// whether it has just become distrusted. If it has attracted all connections, some must be served here
 // first.
 func (s *stay) judge(here *stay, now time.Time) (distrusted bool) {
 	fresh := here.lately() >= freshHere
 	switch {
-	case s.comparing && !now.Before(s.until): // nothing came here, or it ended as soon
+	case s.comparing && !now.Before(s.until): // no connections arrived here, or they were just as short
 		*s = stay{}
 		return false
 	case now.Before(s.until) && !s.comparing, s.lately() < quickEnds:
@@ -99,12 +100,12 @@ func (s *stay) judge(here *stay, now time.Time) (distrusted bool) {
 	if !fresh || s.atMost()*muchSooner >= here.atLeast() {
 		return false
 	}
-	*s = stay{until: now.Add(distrustFor)} // what it does next counts anew
+	*s = stay{until: now.Add(distrustFor)} // measure it from scratch afterwards
 	return true
 }
 
-// distrust keeps new connections of a service for a while from hosts where they end much sooner than
-// here, as long as this host can serve them.
+// distrust temporarily keeps a service's new connections away from hosts where they end much sooner than
+// here, provided that this host can serve them.
 func (n *Node) distrust(snap *lb.Snapshot, service string, now time.Time) {
 	if snap.Self < 0 || !snap.Hosts[snap.Self].Eligible() {
 		return
@@ -127,7 +128,7 @@ func (n *Node) distrust(snap *lb.Snapshot, service string, now time.Time) {
 			s.note(present(h), n.engine.Handed(h.ID, service), now)
 		}
 		if s.judge(here, now) {
-			n.cfg.Logger.Warn("connections end much sooner at a host than here: it gets none for a while; see whether its server is well",
+			n.cfg.Logger.Warn("connections end much sooner at a host than here: it gets none for a while; check its server",
 				"host", h.ID, "service", service, "for", distrustFor)
 		}
 		if now.Before(s.until) {
@@ -136,9 +137,9 @@ func (n *Node) distrust(snap *lb.Snapshot, service string, now time.Time) {
 	}
 }
 
-// present returns how many connections that this host has handed to another are there: as many as
-// have shown no end, and no more than the other says that it has, and those that it cannot have
-// counted yet. A client that was reset shows no end.
+// present estimates how many connections handed to a host are still open. The entry host does not see a
+// server's resets, so its own count may be too high. It is capped at the host's reported count plus the
+// change since that report.
 func present(h *lb.Host) int32 {
 	live := h.Live.Load()
 	return max(min(live, int32(min(h.Conns, 1<<30))+live-h.LiveThen), 0)

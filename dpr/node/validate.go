@@ -15,17 +15,16 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// What the fields of a Config may be at most.
+// Limits for the fields of a Config.
 const (
-	minPeriod = loadinfo.DefaultMinInterval // a host sends no more reports than that
-	maxPeriod = time.Minute                 // beyond, a dead host is noticed after ten minutes
-	maxWeight = 1<<16 - 1                   // 16 bits of a report
+	minPeriod = loadinfo.DefaultMinInterval // a host never reports more often
+	maxPeriod = time.Minute                 // any longer, and noticing a dead host takes over ten minutes
+	maxWeight = 1<<16 - 1                   // reports have 16 bits for it
 )
 
-// validate returns an error that names the field that cannot be and the remedy. It
-// is asked before anything is opened, and knows what the parts will refuse, so that
-// errors speak of the fields of this package. Limits of the flow table are left to
-// dpr, whose fields have the same names.
+// validate returns an error that names the invalid field and how to fix it. It runs before anything is
+// opened, and anticipates the parts' own checks, so that errors refer to this package's fields. The flow
+// table's limits are left to dpr, whose fields have the same names.
 func (c *Config) validate() error {
 	for _, check := range []func() error{c.validateSelf, c.validateNetwork, c.validateKeys, c.validateServices, c.validateServers} {
 		if err := check(); err != nil {
@@ -54,7 +53,7 @@ func (c *Config) validateSelf() error {
 // unicast reports whether other hosts can send to the address.
 func unicast(a netip.Addr) bool {
 	a = a.Unmap()
-	oneLink := a.Is6() && a.IsLinkLocalUnicast() // which is nothing without a zone
+	oneLink := a.Is6() && a.IsLinkLocalUnicast() // unusable without a zone
 	return a.IsValid() && a.Zone() == "" && !a.IsUnspecified() && !a.IsMulticast() && !oneLink
 }
 
@@ -69,8 +68,8 @@ func (c *Config) validateNetwork() error {
 		if to.Addr().IsMulticast() {
 			return fmt.Errorf("Report[%d] is %v, a multicast group, which no host joins: give the address of each peer, or a broadcast address", i, to)
 		}
-		if c.Addr.Unmap().Is4() && to.Addr().Unmap().Is6() { // reports leave by a socket of Addr's family
-			return fmt.Errorf("Report[%d] %v is IPv6 and Addr %v is not: give IPv4 addresses, or an Addr of IPv6", i, to, c.Addr)
+		if c.Addr.Unmap().Is4() && to.Addr().Unmap().Is6() { // reports are sent from a socket of Addr's family
+			return fmt.Errorf("Report[%d] %v is IPv6 and Addr %v is not: give IPv4 addresses, or an IPv6 Addr", i, to, c.Addr)
 		}
 	}
 	for i, p := range c.AliasPrefixes {
@@ -92,14 +91,14 @@ func (c *Config) validateInterfaces() error {
 		case !isLinkName(name):
 			return fmt.Errorf("Interfaces[%d] %q: give the name of a network interface", i, name)
 		case slices.Contains(c.Interfaces[:i], name):
-			return fmt.Errorf("Interfaces[%d] %q is there twice: remove one", i, name)
+			return fmt.Errorf("Interfaces[%d] %q is listed twice: remove one", i, name)
 		}
 	}
 	return nil
 }
 
-// maxLinkName is how long the name of an interface may be on Linux, in bytes:
-// IFNAMSIZ less the zero byte.
+// maxLinkName is the maximum length of an interface name on Linux, in bytes: IFNAMSIZ minus the
+// terminating zero.
 const maxLinkName = 15
 
 // isLinkName reports whether an interface can have the name.
@@ -125,7 +124,7 @@ func (c *Config) validateServices() error {
 		return fmt.Errorf("Services: there are %d: give at most %d", n, loadinfo.MaxServices)
 	}
 	if n := len(c.dialled()); n > loadinfo.MaxDialled {
-		return fmt.Errorf("Services: their Addrs are %d addresses: give at most %d", n, loadinfo.MaxDialled)
+		return fmt.Errorf("Services: their Addrs contain %d addresses: give at most %d", n, loadinfo.MaxDialled)
 	}
 	for i := range c.Services {
 		err := c.validateService(&c.Services[i])
@@ -139,8 +138,8 @@ func (c *Config) validateServices() error {
 	return nil
 }
 
-// maxServiceName is how long the name of a service may be, in bytes: as a label of DNS,
-// and short enough for the lines of a log.
+// maxServiceName is the maximum length of a service name, in bytes. It matches a DNS label, and keeps
+// log lines short.
 const maxServiceName = 63
 
 func (c *Config) validateService(s *Service) error {
@@ -154,10 +153,10 @@ func (c *Config) validateService(s *Service) error {
 	case s.Port == 0:
 		return errors.New("Port is 0: give the port that clients dial")
 	case s.PortEnd != 0 && s.PortEnd < s.Port:
-		return fmt.Errorf("PortEnd %d lies before Port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
+		return fmt.Errorf("PortEnd %d is less than Port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
 	case s.Weight > maxWeight:
 		return fmt.Errorf("Weight %d: give at most %d", s.Weight, maxWeight)
-	case s.has(c.TunnelPort): // the tunnel's of UDP, and the control channel's of TCP
+	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
 		return fmt.Errorf("TunnelPort %d is one of its ports: give others", c.TunnelPort)
 	case s.Proto == dpr.UDP && s.has(c.ReportPort):
 		return fmt.Errorf("ReportPort %d is one of its ports: give others", c.ReportPort)
@@ -176,17 +175,17 @@ func (c *Config) validateService(s *Service) error {
 // has reports whether the port is one of the service's.
 func (s *Service) has(port uint16) bool { return s.Port <= port && port <= max(s.Port, s.PortEnd) }
 
-// conflict says why the services cannot both be. TCP connections are counted by
-// port, whatever their address; datagrams are not.
+// conflict returns an error if the services cannot coexist. TCP services cannot share a port even at
+// different addresses, because connections are counted by port. UDP services can.
 func (s *Service) conflict(o *Service) error {
 	port := max(s.Port, o.Port)
 	switch {
 	case s.Name == o.Name:
-		return errors.New("the name is there twice: give each service its own")
+		return errors.New("the name is used twice: give each service its own")
 	case s.Proto == dpr.TCP && o.Proto == dpr.TCP && s.has(port) && o.has(port):
-		return fmt.Errorf("port %d is one of %q, too: give each TCP service its own ports", port, o.Name)
+		return fmt.Errorf("port %d is also used by %q: give each TCP service its own ports", port, o.Name)
 	case s.Proto == o.Proto && s.has(port) && o.has(port) && s.sharesAddr(o):
-		return fmt.Errorf("port %d is one of %q at the same address, too: give others", port, o.Name)
+		return fmt.Errorf("port %d is also used by %q at the same address: give another port", port, o.Name)
 	}
 	return nil
 }

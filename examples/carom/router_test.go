@@ -121,12 +121,12 @@ func TestBadReloadChangesNothing(t *testing.T) {
 		{"syn_rate: 20000", "interface: eth7", ":12: interface cannot change"},
 		{"syn_rate: 20000", "interfaces: [eth7]", ":12: interfaces cannot change"},
 		{"port: 80", "port: 80\n    protocol: udp", "cannot change from tcp to udp"},
-		{"syn_rate: 20000", "transport: gossip", ":12: transport cannot change from broadcast to one of its own"},
+		{"syn_rate: 20000", "transport: gossip", ":12: transport cannot change from broadcast to custom"},
 		{"syn_rate: 20000", "dns: {name: www.example.org}", ":12: dns: cannot change while the router runs"},
 		{"syn_rate: 20000", "takeover: no", ":12: takeover: cannot change while the router runs"},
 		{"syn_rate: 20000", "move: /bin/sh", ":12: move: cannot change while the router runs"},
 		{"{id: 1, ", "{id: 2, ", ":7: keys: from key 1 to key 2 in one step"},
-		{"keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", "whether there are any cannot change"},
+		{"keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", "cannot be turned on or off"},
 	} {
 		r.write(string(bad(t, tt.old, tt.new)))
 		require.ErrorContains(t, r.reload(), tt.says)

@@ -216,7 +216,7 @@ func events() []object {
 	event := func(ago time.Duration, host, level, name, text, about string) object {
 		return object{"time": now.Add(-ago), "host": host, "level": level, "event": name, "text": text, "about": about}
 	}
-	silent := "a host is silent and gets no new connections: its router, the host or the network is away (hosts h3, since 01:30:57)"
+	silent := "a host is silent and gets no new connections: its router, the host or the network is down (hosts h3, since 01:30:57)"
 	return []object{
 		event(50*time.Hour, "h1", "info", "host-joined", "a host has joined (hosts h4)", "h4"),
 		event(50*time.Hour, "h2", "info", "host-joined", "a host has joined (hosts h4)", "h4"),
