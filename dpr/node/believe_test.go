@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// onNetwork is the kernel of a host on a network, with these addresses of its own.
+// onNetwork is the kernel of a host that is on a network and has the given addresses.
 type onNetwork struct {
 	BareKernel
 	netip.Prefix
@@ -30,12 +30,11 @@ func (l onNetwork) Network(a netip.Addr) (p netip.Prefix) {
 	return p
 }
 
-// A peer speaks for its own address, and for others that this host was told of: by AliasPrefixes, or by
-// being on their network.
+// A peer may claim its node address, and others that are in AliasPrefixes or on this host's network.
 func TestWhomAPeerSpeaksFor(t *testing.T) {
 	own, network := netip.MustParseAddr("192.0.2.1"), netip.MustParsePrefix("192.0.2.0/24")
 	all6 := netip.MustParsePrefix("2001:db8::/32")
-	management := netip.MustParseAddr("192.0.2.250") // this host's, too
+	management := netip.MustParseAddr("192.0.2.250") // another address of this host
 	for name, tt := range map[string]struct {
 		node, dialled string
 		prefixes      []netip.Prefix
@@ -75,8 +74,7 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 	}
 }
 
-// Who says to be where no peer can be is left out, and so is who has the ID of a server that the
-// operator has named.
+// A host is not a peer if it reports an impossible address, or has the ID of a configured server.
 func TestWhoCannotBeAPeer(t *testing.T) {
 	cfg := Config{
 		Addr: netip.MustParseAddr("192.0.2.1"), TunnelPort: 6080, Logger: slog.New(slog.DiscardHandler),

@@ -16,8 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
-// live returns the memory that this process holds on to, in bytes, without its tables
-// of fixed size and without what the race detector takes.
+// live returns this process's live memory in bytes, excluding fixed-size tables and the race detector.
 func live() int {
 	runtime.GC()
 	var m runtime.MemStats
@@ -27,8 +26,8 @@ func live() int {
 
 var pairs = flag.Int("pairs", 50_000, "how many connections TestBlindAttacks pretends; above twice the 20,000 of its table")
 
-// Who can send from any address, and see nothing, harms no connection: not with
-// packets of others' connections, and not with many that he pretends.
+// An off-path attacker who can spoof any address harms no connection, either by forging its packets or
+// by faking many new connections.
 func TestBlindAttacks(t *testing.T) {
 	skip.Long(t, "it sends a hundred thousand packets")
 	if !ownProcess(t, fmt.Sprint("-pairs=", *pairs)) {
@@ -80,7 +79,7 @@ func TestBlindAttacks(t *testing.T) {
 			seq := rand.Uint32()
 			require.NoError(t, w.evil.Send(dprtest.TCP(from, a.at(port), dprtest.Options{Flags: dprtest.SYN, Seq: seq})))
 			require.NoError(t, w.evil.Send(dprtest.TCP(from, a.at(port), dprtest.Options{Flags: dprtest.ACK, Seq: seq + 1, Ack: 1})))
-			if i == *pairs/2 { // the table is full, and all that grows with it has grown
+			if i == *pairs/2 { // the table is full, so memory should stop growing
 				before = live()
 			}
 			if i%(*pairs/10) == 0 {
@@ -97,8 +96,8 @@ func TestBlindAttacks(t *testing.T) {
 	})
 }
 
-// Nor does he harm connections of containers, which no socket of the host knows: neither those
-// that came there directly nor those that were handed over.
+// The same holds for connections to containers, which have no socket on the host, whether they arrived
+// directly or were handed over.
 func TestBlindAttacksOnContainers(t *testing.T) {
 	skip.Long(t, "it needs worlds of containers")
 	t.Parallel()

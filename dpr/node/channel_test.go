@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// A peer was asked about some addresses, and is believed about no others.
+// A peer's answer counts only for the addresses that it was asked about.
 func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	own, other := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{own, other}}}})
@@ -42,7 +42,7 @@ type looking struct {
 
 func (l *looking) Lives(flows []dpr.Question, _ []dpr.Life) error { l.at += len(flows); return nil }
 
-// Nobody has this host look at more connections than an engine has to ask about at once.
+// A request cannot name more connections than an engine asks about at once.
 func TestQuestionsAreBounded(t *testing.T) {
 	kernel := new(looking)
 	n := &Node{host: Host{Kernel: kernel}}

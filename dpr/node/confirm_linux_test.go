@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// abort resets the server's connections, as a server does that is killed.
+// abort resets the server's connections, as if it had been killed.
 func (s *server) abort(t *testing.T) {
 	t.Helper()
 	s.mu.Lock()
@@ -39,8 +39,8 @@ func redirecting(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a 
 
 func (h *host) flows(state dpr.State) int { return h.node.Status().Engine.Flows[state] }
 
-// A connection is known to be there soon after its handshake, and known to be gone
-// soon after its server ended it with a reset, which passes the entry host by.
+// The entry host learns that a connection exists soon after its handshake. It learns that it is gone
+// soon after the server's reset, even though that bypasses the entry host.
 func TestConnectionsAreConfirmed(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -62,7 +62,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 	})
 }
 
-// So is one whose server is bound to its host's own address, over tunnels at another port.
+// Confirmation also works with a server bound to its host's address, and a non-default tunnel port.
 func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -25,7 +25,7 @@ func withChild(t *testing.T) (w *world, a, b *host, process *os.Process) {
 	return w, a, b, process
 }
 
-// kill ends a process as nothing can be caught.
+// kill ends a process with SIGKILL.
 func kill(t *testing.T, p *os.Process) {
 	t.Helper()
 	require.NoError(t, p.Kill())
@@ -56,8 +56,7 @@ func TestKilledRouter(t *testing.T) {
 	requireSame(t, beforeKill, dump(t, b.Host), "the peer did not have to change")
 }
 
-// requireReset requires that a connection ends with a reset as soon as its client
-// says something.
+// requireReset requires that a connection is reset as soon as its client sends data.
 func requireReset(t *testing.T, c *conn) {
 	t.Helper()
 	began := time.Now()
@@ -66,8 +65,8 @@ func requireReset(t *testing.T, c *conn) {
 	require.True(t, errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE), "%v", err)
 }
 
-// Connections that end with a host's router, since nothing of it is pinned, are reset once it stays away,
-// though the host's kernel still answers: their clients would hang.
+// Without pinning, connections end with the serving host's router. If it stays down they are reset, even
+// though its kernel still answers: otherwise their clients would hang.
 func TestRouterThatStaysAway(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
@@ -103,7 +102,7 @@ func TestStartAfterKill(t *testing.T) {
 	requireSame(t, before, dump(t, a.Host))
 }
 
-// A router that hangs lets its host serve; when it goes on it takes part again.
+// While a router hangs, its host serves locally. When it resumes, it takes part again.
 func TestStoppedRouter(t *testing.T) {
 	t.Parallel()
 	w, a, _, process := withChild(t)
@@ -120,8 +119,8 @@ func TestStoppedRouter(t *testing.T) {
 	require.NoError(t, redirected.echo())
 }
 
-// When the router of a serving host is killed, what it served for a peer waits until there is one
-// again: the host is not dead.
+// When a serving host's router is killed, its connections wait for the next router: the host is not
+// dead.
 func TestKilledServingRouter(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")

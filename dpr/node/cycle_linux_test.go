@@ -22,9 +22,8 @@ import (
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
-// A node that starts and stops again and again leaves nothing, wherever its start
-// fails. Each step of it that takes a descriptor fails in turn, since there is one
-// less than it needs; the way back has to do without new ones.
+// Starting and stopping a node leaks nothing, wherever the start fails. A descriptor limit makes each
+// step fail in turn, and the cleanup has to work without new descriptors.
 func TestStartAndStopLeaveNothing(t *testing.T) {
 	skip.Long(t, "it starts and stops hundreds of routers")
 	if !ownProcess(t, fmt.Sprint("-cycles=", *cycles)) {
@@ -35,7 +34,7 @@ func TestStartAndStopLeaveNothing(t *testing.T) {
 	h.serve(t, port)
 	cfg := h.role("").config()
 	cfg.Keys = nil
-	require.NoError(t, startAndStop(h.Host, cfg, plenty)) // what is made once for the process
+	require.NoError(t, startAndStop(h.Host, cfg, plenty)) // triggers one-time initialisation
 	before, descriptors := traces(t, h.Host), len(openDescriptors(t))
 
 	failed, spare := 0, 0
@@ -43,12 +42,12 @@ func TestStartAndStopLeaveNothing(t *testing.T) {
 		err := startAndStop(h.Host, cfg, spare)
 		open := len(openDescriptors(t))
 		require.LessOrEqual(t, open, descriptors, "after a start with %d descriptors to spare: %v", spare, err)
-		descriptors = open // connections of tests before may still end
+		descriptors = open // connections of earlier tests may still be closing
 		if err == nil {
-			spare = 0 // enough; begin anew
+			spare = 0 // that was enough; start over
 			continue
 		}
-		if !errors.Is(err, ebpf.ErrNotSupported) { // it takes for missing what it had no descriptor to try
+		if !errors.Is(err, ebpf.ErrNotSupported) { // ebpf reports a feature as missing if it had no descriptor to test it
 			require.ErrorIs(t, err, unix.EMFILE)
 		}
 		failed++
@@ -63,7 +62,7 @@ func TestStartAndStopLeaveNothing(t *testing.T) {
 // ownVariable tells a process that it runs one test alone.
 const ownVariable = "CAROM_NODE_ALONE"
 
-// ownProcess has a test that measures its process run in one of its own, beside the others, and
+// ownProcess reruns a test that measures its process in a separate one, in parallel with other tests. It
 // reports whether this is that process.
 func ownProcess(t *testing.T, args ...string) bool {
 	t.Helper()
@@ -80,14 +79,13 @@ func ownProcess(t *testing.T, args ...string) bool {
 	return false
 }
 
-// cycles are about two rounds of the steps of a start.
+// cycles is enough to fail each step of a start about twice.
 var cycles = flag.Int("cycles", 50, "how often TestStartAndStopLeaveNothing starts a node")
 
 // plenty is more descriptors than a node needs.
 const plenty = 1000
 
-// startAndStop opens a node in a process that may open only so many descriptors, and
-// closes it.
+// startAndStop opens and closes a node with a limited number of free descriptors.
 func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 	return h.Do(func() error {
 		n, err := scarce(spare, func() (*node.Node, error) { return node.Open(cfg) })
@@ -98,7 +96,7 @@ func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 	})
 }
 
-// scarce calls f while the process may open only so many descriptors.
+// scarce calls f with a limited number of free descriptors.
 func scarce(spare int, f func() (*node.Node, error)) (*node.Node, error) {
 	var was unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &was); err != nil {
@@ -115,7 +113,7 @@ func scarce(spare int, f func() (*node.Node, error)) (*node.Node, error) {
 	return n, errors.Join(err, unix.Setrlimit(unix.RLIMIT_NOFILE, &was))
 }
 
-// limitFor returns the limit below which so many numbers of descriptors are free.
+// limitFor returns the limit that leaves the given number of descriptors free.
 func limitFor(spare int) (limit uint64, err error) {
 	used := make(map[int]bool)
 	entries, err := os.ReadDir("/proc/self/fd")
@@ -124,7 +122,7 @@ func limitFor(spare int) (limit uint64, err error) {
 	}
 	for _, e := range entries {
 		fd, err := strconv.Atoi(e.Name())
-		if err == nil && unix.Fstat(fd, new(unix.Stat_t)) == nil { // but for that of the directory
+		if err == nil && unix.Fstat(fd, new(unix.Stat_t)) == nil { // skips the directory's own descriptor
 			used[fd] = true
 		}
 	}
@@ -143,7 +141,7 @@ func openDescriptors(t *testing.T) []os.DirEntry {
 	return list
 }
 
-// traces writes down what a node makes in its host's network.
+// traces lists what a node creates in its host's network.
 func traces(t *testing.T, h *lab.Host) (all []string) {
 	t.Helper()
 	nl := h.Netlink()

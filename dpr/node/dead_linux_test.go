@@ -22,8 +22,8 @@ func (h *host) unplug(t *testing.T) {
 
 func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE) }
 
-// A host is cut off in the middle of transfers: the clients of what it served are reset once it is
-// shown to be dead, though they say nothing, and nobody else notices anything.
+// A host is cut off during transfers. Once it is declared dead its clients are reset, even silent ones.
+// Other connections are unaffected.
 func TestDeadHost(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -39,7 +39,7 @@ func TestDeadHost(t *testing.T) {
 		served := w.transfer(t, a, "b", opUpload)
 		idle := servedBy(t, w.client, a.at(port), "b")
 		require.NoError(t, idle.echo())
-		waiting := servedBy(t, w.client, a.at(port), "b") // says nothing
+		waiting := servedBy(t, w.client, a.at(port), "b") // stays silent
 		others := []*conn{
 			servedBy(t, w.client, b.at(port), "c"),
 			servedBy(t, w.client, w.hosts["c"].at(port), "a"), // neither enters nor is served there
@@ -63,8 +63,8 @@ func TestDeadHost(t *testing.T) {
 	})
 }
 
-// Where nobody may answer at a dead host's addresses, the connections end that were dialled there
-// and that others serve, also by servers that are bound to their hosts' own addresses.
+// Without a takeover, serving hosts end the connections whose entry host is dead. That includes servers
+// bound to their host's own address.
 func TestDeadHostWithoutTakeover(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -104,7 +104,7 @@ type transfer struct {
 	done  chan error
 }
 
-// transfer connects to a host, of which another one serves, and loads up or down.
+// transfer dials one host, is served by another, and starts uploading or downloading.
 func (w *world) transfer(t *testing.T, to *host, served string, op byte) *transfer {
 	t.Helper()
 	x := &transfer{conn: servedBy(t, w.client, to.at(port), served), done: make(chan error, 1)}
@@ -136,7 +136,7 @@ func (x *transfer) run(op byte) error {
 	return nil
 }
 
-// pace moves a mebibyte so slowly that many transfers leave the machine time.
+// pace moves a mebibyte slowly, so that many transfers do not saturate the machine.
 func (x *transfer) pace(to io.Writer, from io.Reader) error {
 	const chunk = 32 << 10
 	tick := time.NewTicker(5 * time.Millisecond)
@@ -152,7 +152,7 @@ func (x *transfer) pace(to io.Writer, from io.Reader) error {
 	return nil
 }
 
-// finish requires that a transfer goes on, and ends it.
+// finish requires that a transfer is still running, and ends it.
 func (x *transfer) finish(t *testing.T) {
 	t.Helper()
 	was := x.moved.Load()
@@ -161,8 +161,8 @@ func (x *transfer) finish(t *testing.T) {
 	require.NoError(t, <-x.done)
 }
 
-// A router is killed through which connections came that others serve: they are reset,
-// and what the peers serve otherwise goes on.
+// When an entry host's router is killed, the connections that it handed over are reset. The peers' other
+// connections continue.
 func TestDeadEntryHost(t *testing.T) {
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]

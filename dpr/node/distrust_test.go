@@ -8,10 +8,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// conns are the connections of a host, which stay for so long.
+// conns models a host's connections, which last a fixed time.
 type conns struct {
 	stay   time.Duration
-	always int32 // that are there, too
+	always int32 // additional permanent connections
 	came   uint32
 	ends   []time.Duration
 }
@@ -31,7 +31,7 @@ func TestDistrust(t *testing.T) {
 	for name, tt := range map[string]struct {
 		rate        int // connections a second
 		here, there conns
-		even        bool // both get as many, else the other one gets all that it may
+		even        bool // split evenly; otherwise the peer gets all while it is eligible
 		want        bool
 	}{
 		"it fails at once":              {rate: 50, here: conns{stay: time.Minute}, even: true, want: true},

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// Whatever a host leaves off, it leaves off nothing else. Of two hosts, a hands all to b.
+// Each Drain flag stops only what it names. Host a hands everything to b.
 func TestDrainLeavesOff(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
@@ -18,7 +18,7 @@ func TestDrainLeavesOff(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
 		a, b   node.Drain
-		served string // who serves those that dial a
+		served string // the host that serves a's clients
 	}{
 		{"b takes nothing", 0, node.TakeNothing, "a"},
 		{"b hands nothing", 0, node.HandNothing, "b"},

@@ -17,9 +17,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// dump writes down what a node could change in a host's namespace: interfaces and
-// what is attached to them, addresses, rules, routes of all tables, neighbours that
-// somebody configured, settings, and sockets other than TCP connections.
+// dump lists everything that a node could change in a host's namespace: interfaces and their
+// attachments, addresses, rules, routes in all tables, static neighbours, sysctls, and sockets other
+// than TCP connections.
 func dump(t *testing.T, h *lab.Host) (all []string) {
 	t.Helper()
 	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }

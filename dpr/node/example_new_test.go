@@ -17,9 +17,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Nodes made of parts: a TCP stack in memory for the kernel, and links in memory for
-// the network. It runs on any system and without privileges. Clients dial one of two
-// hosts only, and stay connected.
+// This example builds nodes from parts: an in-memory TCP stack replaces the kernel, and in-memory links
+// replace the network. It runs on any system, without privileges. Clients dial only one of the two
+// hosts, and stay connected.
 func ExampleNew() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	network := dprtest.NewNetwork(1)
@@ -65,7 +65,7 @@ type memoryHost struct {
 	node  *node.Node
 }
 
-// SetPeers has the host serve for its peers.
+// SetPeers lets the host serve for its peers.
 func (h *memoryHost) SetPeers(peers []hostnet.Peer) error {
 	var dialled []netip.Addr
 	for _, p := range peers {
@@ -78,7 +78,7 @@ func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, err
 	return h.stack.Dial(ctx, netip.AddrPort{}, to)
 }
 
-// newMemoryHost makes a host whose server says the host's name, one letter.
+// newMemoryHost creates a host whose server sends the host's one-letter name.
 func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHost {
 	addr := netip.AddrFrom4([4]byte{198, 18, 0, number})
 	stack := newStack(network, name, addr, func(pkt []byte) bool { return true })
@@ -145,7 +145,7 @@ func (h *memoryHost) run(ctx context.Context) error {
 			go func() {
 				defer c.Close()
 				io.WriteString(c, h.node.Status().ID)
-				io.Copy(io.Discard, c) // until the client ends
+				io.Copy(io.Discard, c) // until the client closes
 			}()
 		}
 	}()

@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A host of a cluster with two services and a key, beside or around their servers.
-// It needs Linux and its capabilities.
+// A cluster host with two services and a key. The servers may run in this process or in others. It needs
+// Linux and the capabilities listed at Open.
 func ExampleOpen() {
 	ctx := context.Background()
 	n, err := node.Open(node.Config{
@@ -24,7 +24,7 @@ func ExampleOpen() {
 		},
 		Report: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.255:6082")}, // a broadcast address
 		Keys:   []loadinfo.Key{{ID: 1, Secret: []byte("thirty-two bytes of randomness..")}},
-		// Only these can become addresses that this host answers from.
+		// This host answers only from peer addresses in these networks.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
 	})
 	if err != nil {
@@ -35,8 +35,8 @@ func ExampleOpen() {
 	}
 }
 
-// A web server that shares its connections with one on another host, and that ends
-// without breaking any.
+// A web server that shares its connections with a server on another host, and shuts down without
+// breaking any.
 func ExampleListen() {
 	ln, err := node.Listen(node.Config{
 		Addr:     netip.MustParseAddr("10.0.0.1"),
@@ -49,7 +49,7 @@ func ExampleListen() {
 	server := &http.Server{}
 	go server.Serve(ln)
 
-	// When it is time to end:
+	// To shut down:
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	server.SetKeepAlivesEnabled(false)

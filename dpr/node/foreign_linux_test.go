@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 )
 
-// Where the network lets no host send from an address of another, answers return through the
-// entry host, and only those of connections that it has redirected.
+// If the network drops foreign source addresses, answers return through the entry host. It forwards them
+// only for connections that it has handed over.
 func TestNetworkForbidsForeignSources(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -35,8 +35,8 @@ func TestNetworkForbidsForeignSources(t *testing.T) {
 	})
 }
 
-// loadFirewall replaces all rules of the host by some that let in the service and datagrams from
-// eth0, and what belongs to connections.
+// loadFirewall replaces the host's rules with ones that admit the service and datagrams from eth0, and
+// packets of existing connections.
 func (h *host) loadFirewall(t *testing.T) {
 	t.Helper()
 	drop := nftables.ChainPolicyDrop
@@ -75,8 +75,8 @@ func (h *host) loadFirewall(t *testing.T) {
 	}))
 }
 
-// The strictest host needs no rule or setting for carom, and what others do to its firewall and
-// to the kernel's table of connections breaks nothing.
+// Even a strictly configured host needs no rule or setting for carom. Changes to its firewall or its
+// connection tracking table break nothing.
 func TestStrictHosts(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")

@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Who does not know the key cannot become a member, nor speak for one.
+// Without the key, an attacker can neither become a member nor impersonate one.
 func TestForgedReports(t *testing.T) {
 	t.Parallel()
 	w := cluster(t, false, map[string]string{"a": "", "b": ""})
@@ -29,7 +29,7 @@ func TestForgedReports(t *testing.T) {
 		Dialled:  []netip.Addr{w.evil.Addr4()},
 		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Weight: 100, Healthy: true}},
 	}
-	drained := mallory // in the name of b, which would get no more connections
+	drained := mallory // impersonates b, which would get no more connections
 	drained.ID, drained.Node, drained.State = "b", b.at(gue.Port), loadinfo.Draining
 	old := drained
 	old.Boot = 1
@@ -74,12 +74,11 @@ func sendUDP(t *testing.T, from *lab.Host, to netip.AddrPort, msg []byte) {
 	require.NoError(t, err)
 }
 
-// sshPort stands for what a host serves to itself, and a firewall would keep from
-// the network.
+// sshPort stands for a private service that a firewall would hide from the network.
 const sshPort = 22
 
-// Who does not know the key gets nothing through the tunnel, even from a peer's
-// address, and who does, only to the services.
+// Without the key nothing gets through the tunnel, even from a peer's address. With the key, only the
+// services are reachable.
 func TestForgedTunnelPackets(t *testing.T) {
 	t.Parallel()
 	w := cluster(t, false, map[string]string{"a": "", "b": ""})
@@ -108,7 +107,7 @@ func TestForgedTunnelPackets(t *testing.T) {
 		{"right key, echo request", []gue.Key{right}, peer, dprtest.ICMP(w.client.Addr4(), b.addr, 8, 0, 0, dprtest.Options{}), notService},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			eventually(t, "the kernel has not got it", func() bool { // but what hosts ask each other meanwhile
+			eventually(t, "the kernel has not got it", func() bool { // apart from control channel traffic
 				before, heard := a.node.Status(), tcpReceived(t, a.Host)
 				w.forge(t, tunnelled(t, c.from, a.at(gue.Port), c.packet, c.keys...))
 				eventually(t, "it is counted", func() bool { return c.count(a.node.Status()) > c.count(before) })
@@ -144,7 +143,7 @@ func tunnelled(t *testing.T, from, to netip.AddrPort, packet []byte, keys ...gue
 	return dprtest.UDP(from, to, dprtest.Options{Payload: sent})
 }
 
-// A datagram keeps what is sent.
+// A datagram records what is sent.
 type datagram []byte
 
 func (d *datagram) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {

@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// echoPort is the UDP port that tests of datagrams ask.
+// echoPort is the port of the UDP echo server.
 const echoPort = 7
 
 // echoUDP answers each datagram with its bytes in reverse, from the address that it
@@ -51,7 +51,7 @@ func (h *host) echoUDP(t *testing.T) {
 			if err != nil {
 				return
 			}
-			// An error is that of an earlier answer that was too long for its path.
+			// Any error refers to an earlier answer that was too long for its path.
 			_, _, _ = conn.WriteMsgUDPAddrPort(reversed(in[:n]), sourceOf(control[:c]), from)
 		}
 	}()
@@ -69,7 +69,7 @@ func reversed(b []byte) []byte {
 	return r
 }
 
-// believed has a host that has no server be as well as others.
+// believed makes a host without a server count as healthy.
 func believed(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
 
 // newEchoWorld is a world whose host a sends all datagrams to b. Neither ever sees
@@ -92,8 +92,8 @@ func newEchoWorld(t *testing.T, v6, guarded bool) *world {
 	}
 	w.await(t)
 	w.hosts["a"].awaitWay(t, "b", waysBack[guarded])
-	// What a knows of b is in force once b has answered; an answer is the question
-	// in reverse. A host without a server refuses.
+	// Once b has answered, a is known to hand over to it. An answer is the request reversed. A host
+	// without a server refuses.
 	eventually(t, "b answers", func() bool {
 		c := w.dialEcho(t)
 		if _, err := c.Write([]byte("ab")); err != nil {
@@ -107,9 +107,9 @@ func newEchoWorld(t *testing.T, v6, guarded bool) *world {
 	return w
 }
 
-// mustAsk sends a datagram, by the function, and returns the answer, which must come
-// from the address that was asked: c is connected. It asks again, as clients do: the first
-// answer is lost that is too long for its way and must not be cut on it.
+// mustAsk sends a datagram with the given function, and returns the answer. Since c is connected, that
+// must come from the dialled address. It retries as clients do, because the first answer is lost if it
+// exceeds the path MTU and may not be fragmented.
 func mustAsk(t *testing.T, c net.Conn, send func()) []byte {
 	t.Helper()
 	answer := make([]byte, dpr.MaxPacket)
@@ -132,8 +132,8 @@ func (w *world) dialEcho(t *testing.T) net.Conn {
 	return c
 }
 
-// A datagram of 3,000 bytes reaches a host that it is redirected to in whatever order
-// its fragments come, and so does its answer.
+// A redirected datagram of 3,000 bytes reaches the serving host whatever the order of its fragments, and
+// its answer reaches the client.
 func TestFragmentedDatagram(t *testing.T) {
 	t.Parallel()
 	eachWayBack(t, func(t *testing.T, v6, guarded bool) {
@@ -168,8 +168,8 @@ func TestFragmentedDatagram(t *testing.T) {
 	})
 }
 
-// The kernel's own datagrams come through, too. IPv4's without DF are fragmented for a
-// tunnel; others are too long for it at first, until the entry host has said so.
+// Long datagrams from ordinary sockets get through, too. IPv4 without DF is fragmented for the tunnel.
+// Others are lost until the entry host has told the client the MTU.
 func TestLongDatagrams(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
@@ -196,7 +196,7 @@ func TestLongDatagrams(t *testing.T) {
 				_, err := io.ReadFull(stream(int64(tt.size)), want)
 				require.NoError(t, err)
 				entry := w.hosts["a"]
-				if tt.df && guarded { // what goes by the link needs to be no shorter
+				if tt.df && guarded { // only the tunnel reduces the MTU
 					before := tooBigs(t, w.client, tt.v6) // a host without a server may have refused
 					_, err := c.Write(want)
 					require.NoError(t, err)
@@ -234,7 +234,7 @@ func pendingError(t *testing.T, c *net.UDPConn) error {
 	return unix.Errno(errno)
 }
 
-// setDF has the kernel set the DF bit of a socket's packets, or leave it clear.
+// setDF sets or clears the DF bit on a socket's packets.
 func setDF(t *testing.T, c *net.UDPConn, df bool) {
 	t.Helper()
 	mode := unix.IP_PMTUDISC_DONT

@@ -27,9 +27,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// FuzzMember lets a member of the cluster, which knows its key, say whatever it likes: in its reports, in
-// what it asks, and in what it answers. The host must go on, and must never end connections at, answer for,
-// or take packets of an address that no peer may speak for.
+// FuzzMember lets a member that knows the cluster's key send arbitrary reports, requests and answers.
+// The host must keep running. If no peer may claim an address, the host must never end its connections,
+// answer for it, or accept its packets.
 func FuzzMember(f *testing.F) {
 	for seed := range uint64(12) {
 		random, script := rand.New(rand.NewPCG(seed, 0)), make([]byte, 400)
@@ -46,9 +46,9 @@ func FuzzMember(f *testing.F) {
 var (
 	memberAddr = netip.MustParseAddr("192.0.2.66")
 	hearerAddr = netip.MustParseAddr("192.0.2.1")
-	// untouchable are the other addresses of the host that hears, and its gateway's.
+	// untouchable lists the other addresses of the host under test, and its gateway's.
 	untouchable = []netip.Addr{hearerAddr, netip.MustParseAddr("192.0.2.250"), netip.MustParseAddr("192.0.2.254")}
-	// saidAddrs are those that the member speaks of.
+	// saidAddrs are the addresses that the member mentions.
 	saidAddrs = append([]netip.Addr{
 		{}, memberAddr, netip.MustParseAddr("192.0.2.67"), netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("198.51.100.1"),
 		netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("::1"), netip.MustParseAddr("0.0.0.0"), netip.MustParseAddr("224.0.0.1"),
@@ -91,7 +91,8 @@ func (m *talker) end() netip.AddrPort {
 
 func (m *talker) id() string { return []string{"member", "member", "other", "hearer", ""}[m.pick(5)] }
 
-// report returns one that is true in half of its fields or so: others are refused at once.
+// report returns a report with about half of its fields correct. A fully random one would be rejected at
+// once.
 func (m *talker) report() (r loadinfo.Report) {
 	m.seq++
 	r = claims(m.id(), netip.AddrPortFrom(memberAddr, 6080), memberAddr)
@@ -110,7 +111,7 @@ func (m *talker) report() (r loadinfo.Report) {
 	return r
 }
 
-// words returns JSON that fits a question or an answer of some kind, or does not.
+// words returns JSON that may or may not be a valid request or answer.
 func (m *talker) words() any {
 	switch m.pick(7) {
 	case 0:
@@ -141,17 +142,17 @@ func (m *talker) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_ = json.NewEncoder(w).Encode(m.words())
 }
 
-// A hearer is a host that does nothing, and notes what it must not be told to do.
+// A hearer is a host that does nothing but record forbidden calls.
 type hearer struct {
 	node.BareKernel
 	reports         chan []byte
-	context.Context // of its life
+	context.Context // its lifetime
 
 	mu     sync.Mutex
 	faults []string
 }
 
-// spare notes addresses among these that are not a peer's to speak for.
+// spare records any of the addresses that a peer may not claim.
 func (h *hearer) spare(what string, addrs []netip.Addr) {
 	for _, a := range addrs {
 		if !a.IsGlobalUnicast() || slices.Contains(untouchable, a.Unmap()) || !onlyNetwork.Contains(a) {
@@ -189,7 +190,7 @@ func (h *hearer) Foreign(list []netip.Addr) ([]netip.Addr, error) {
 	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(untouchable, a) }), nil
 }
 
-// Announce and Hold are for the host's own address, too.
+// Announce and Hold may also be called with the host's own address.
 func (h *hearer) Announce(list []netip.Addr) error { return h.Hold(list, 0) }
 
 func (h *hearer) Hold(list []netip.Addr, _ time.Duration) error {
@@ -209,7 +210,7 @@ func (h *hearer) Abort(list []netip.Addr) (int, error) {
 	return 0, nil
 }
 
-// A callee is called by whoever dials it.
+// A callee is an in-memory listener.
 type callee struct {
 	addr  netip.AddrPort
 	calls chan net.Conn

@@ -9,13 +9,13 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// guard has a host refuse nothing that it does not know, as after a restart.
+// guard calls node.Guard on the host, as after a reboot.
 func (h *host) guard(cfg node.Config) error {
 	return h.Do(func() error { return node.Guard(cfg, time.Hour) })
 }
 
-// A host loses its power and is back, its kernel before its router. A connection that was dialled
-// there, and that a peer serves, goes on, whether the host's own server listens by then or not.
+// A host reboots after a power cut, and its kernel is up before its router. A connection that it had
+// handed to a peer survives, whether or not the host's own server is listening yet.
 func TestGuard(t *testing.T) {
 	t.Parallel()
 	each(t, map[string]bool{"with a server": true, "without": false}, func(t *testing.T, listens bool) {

@@ -11,8 +11,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A server that takes connections and is not well gets none from peers, by the check that its own
-// host was given.
+// A server that accepts connections but fails its own host's check gets none from peers.
 func TestServerIsNotWell(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
@@ -38,7 +37,7 @@ func TestServerIsNotWell(t *testing.T) {
 	servedBy(t, w.client, at, "b")
 }
 
-// One that takes connections and closes them at once has the fewest, and yet does not draw all.
+// A server that closes connections at once has the fewest, but must not attract them all.
 func TestServerFailsAtOnce(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
@@ -70,7 +69,7 @@ func TestServerFailsAtOnce(t *testing.T) {
 	t.Logf("%d failed", failed)
 }
 
-// serveNobody has a server take connections and close them, until the test ends.
+// serveNobody accepts connections and closes them, until the test ends.
 func (h *host) serveNobody(t *testing.T) {
 	t.Helper()
 	ln, err := h.Listen("tcp", h.at(port).String())

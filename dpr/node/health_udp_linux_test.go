@@ -38,13 +38,13 @@ func awaitName(t *testing.T, c net.Conn, name string) {
 	eventually(t, name+" answers", func() bool { return served(c) == name })
 }
 
-// No client of UDP is told that its server is gone, or the way to it. So a flow that goes on gets
-// another one, as do new flows.
+// Nothing tells a UDP client that its server, or the path to it, is gone. So existing flows move to
+// another server, just like new ones.
 func TestDatagramsFindAnotherServer(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		from, to string
-		policy   lb.Policy // of a
+		policy   lb.Policy // a's policy
 		lose     func(t *testing.T, w *world, closeServer map[string]func())
 	}{
 		"a peer's server is gone": {"b", "a", sendTo("b"), func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["b"]() }},
@@ -89,16 +89,16 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 	}
 }
 
-// served sends a datagram and returns who answers soon, if anybody does.
+// served sends a datagram and returns the name of the host that answers promptly, if any.
 func served(c net.Conn) string {
 	b := make([]byte, 10)
-	_, _ = c.Write([]byte("?")) // an error is about the datagram before
+	_, _ = c.Write([]byte("?")) // any error refers to the previous datagram
 	_ = c.SetReadDeadline(time.Now().Add(20 * poll))
 	n, _ := c.Read(b)
 	return string(b[:n])
 }
 
-// datagramConfig is a configuration whose only service is of UDP.
+// datagramConfig returns a configuration with a single UDP service.
 func (h *host) datagramConfig(policy lb.Policy) node.Config {
 	cfg := h.role("").config()
 	cfg.Services = []node.Service{{Name: "datagrams", Proto: dpr.UDP, Port: onHost.datagram, Policy: policy}}

@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// trio is three hosts in memory and a client. a hands all to b, b to c, and c to a.
+// trio is three in-memory hosts and a client. a hands everything to b, b to c, and c to a.
 type trio struct {
 	t       *testing.T
 	network *dprtest.Network
@@ -76,14 +76,14 @@ func (p *trio) settle() {
 	}
 }
 
-// loaded is a connection whose client sends all the time, and gets all back.
+// loaded is a connection whose client keeps sending, and reads the echo.
 type loaded struct {
 	*connection
 	rounds chan struct{}
 	failed chan error
 }
 
-// load opens a connection to a host, and loads it in both directions.
+// load connects to a host, and sends traffic in both directions.
 func (p *trio) load(to, served string) *loaded {
 	c := &loaded{p.dial(p.hosts[to]), make(chan struct{}, 1), make(chan error, 1)}
 	require.Equal(p.t, served, c.served)
@@ -91,7 +91,7 @@ func (p *trio) load(to, served string) *loaded {
 	return c
 }
 
-// read opens connections whose clients say nothing and wait.
+// read opens connections whose clients only read.
 func (p *trio) read(to, served string) (list []*loaded) {
 	for range 2 {
 		c := &loaded{connection: p.dial(p.hosts[to]), failed: make(chan error, 1)}
@@ -102,7 +102,7 @@ func (p *trio) read(to, served string) (list []*loaded) {
 	return list
 }
 
-// run sends and gets rounds of 64 KiB until that fails. It leaves the machine time.
+// run sends and receives rounds of 64 KiB until that fails. It pauses so as not to saturate the machine.
 func (c *loaded) run() error {
 	sent, got := make([]byte, 64<<10), make([]byte, 64<<10)
 	tick := time.NewTicker(5 * time.Millisecond)
@@ -126,8 +126,8 @@ func (c *loaded) run() error {
 	return nil
 }
 
-// A host falls off the network in the midst of transfers. The clients of what it served
-// are reset, and those of what others serve for it; the others notice nothing.
+// A host drops off the network during transfers. Connections are reset if it was their serving host or
+// their entry host. The others are unaffected.
 func TestKilledHost(t *testing.T) {
 	t.Parallel()
 	p := newTrio(t)
@@ -165,8 +165,8 @@ func TestKilledHost(t *testing.T) {
 	}
 }
 
-// A host that hears nobody for a while takes it for the network's fault: what it serves
-// for others goes on when it hears them again.
+// A host that hears nobody for a while blames the network. The connections that it serves for others
+// continue once it hears them again.
 func TestDeafHost(t *testing.T) {
 	t.Parallel()
 	p := newTrio(t)

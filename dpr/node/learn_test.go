@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// What a host holds is known to the others a moment later, also ten thousand objects, and after a
-// restart of who has to know it.
+// Peers quickly learn which objects a host holds, even ten thousand, and learn them again after a
+// restart.
 func TestHoldsSpread(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(3)

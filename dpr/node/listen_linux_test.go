@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// A program goes on when its router fails, and beside another program that has one.
+// A program keeps serving when its router fails, or when another program already runs one.
 func TestListenOutlivesItsRouter(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")

@@ -37,7 +37,7 @@ func (l *logbook) String() string {
 	return l.text.String()
 }
 
-// freePort returns a TCP port that no socket has.
+// freePort returns an unused TCP port.
 func freePort(t *testing.T) uint16 {
 	ln, err := net.Listen("tcp", ":0")
 	require.NoError(t, err)
@@ -45,7 +45,7 @@ func freePort(t *testing.T) uint16 {
 	return ln.Addr().(*net.TCPAddr).AddrPort().Port()
 }
 
-// requireServes requires that what a client says is accepted and read.
+// requireServes requires that ln accepts the client's connection and reads its data.
 func requireServes(t *testing.T, ln net.Listener, client net.Conn) {
 	t.Helper()
 	c, err := ln.Accept()
@@ -58,12 +58,12 @@ func requireServes(t *testing.T, ln net.Listener, client net.Conn) {
 	require.NoError(t, client.Close())
 }
 
-// Where there can be no router the program listens and serves, and one line says why.
+// If no router can run, the program still listens and serves, and one log line says why.
 func TestListenWithoutARouter(t *testing.T) {
 	var log logbook
 	port := freePort(t)
 	ln, err := node.Listen(node.Config{
-		Addr:     netip.MustParseAddr("198.18.0.1"), // on no interface here
+		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
 		Services: []node.Service{{Name: "web", Port: port}},
 		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
@@ -98,7 +98,7 @@ func TestListenRefuses(t *testing.T) {
 	}
 }
 
-// A peer that does not run, or that a firewall keeps away, is named soon after the start.
+// A peer that is not running, or is blocked by a firewall, is logged soon after startup.
 func TestPeersThatNobodyHears(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log logbook

@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// nowhere is a tunnel, and whatever else to which nothing ever comes.
+// nowhere is a tunnel, or any other part, that never receives anything.
 type nowhere struct{ closed chan struct{} }
 
 func (n nowhere) Read([]dpr.Packet) (int, error)       { <-n.closed; return 0, os.ErrClosed }
@@ -48,10 +48,10 @@ func (n nowhere) Close() error {
 	return nil
 }
 
-// shortPeriod is how often a node reports to nobody.
+// shortPeriod is the report period of a node without peers.
 const shortPeriod = 50 * time.Millisecond
 
-// alone is what a node without peers is made of.
+// alone returns the parts of a node without peers.
 func alone() (node.Config, node.Host) {
 	n := nowhere{make(chan struct{})}
 	return node.Config{
@@ -120,7 +120,7 @@ func TestWrapCountsWhereTheKernelDoesNot(t *testing.T) {
 	}
 }
 
-// A name that is mistyped is told: its connections would be missed by all peers.
+// A mistyped service name is logged, because peers would not see that listener's load.
 func TestWrapSaysWhatIsNotCounted(t *testing.T) {
 	var log bytes.Buffer
 	cfg, host := alone()
@@ -136,7 +136,7 @@ func TestWrapSaysWhatIsNotCounted(t *testing.T) {
 	require.NoError(t, errors.Join(n.Run(ended), plain.Close()))
 }
 
-// What servers do with a *net.TCPConn they can do with a connection that is counted.
+// A counted connection keeps the methods of *net.TCPConn that servers use.
 func TestWrappedConnection(t *testing.T) {
 	n := lonely(t, dpr.Sockets{})
 	plain, err := net.Listen("tcp", "127.0.0.1:0")

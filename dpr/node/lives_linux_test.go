@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// A host knows what it serves for a peer's address: by its sockets, containers' connections, and
+// A host finds what it serves for a peer's address in its sockets, its containers' connections, and its
 // UDP flows.
 func TestServed(t *testing.T) {
 	lab.Require(t)
@@ -25,7 +25,7 @@ func TestServed(t *testing.T) {
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	client, err := l.AddHost("client", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64"))
 	require.NoError(t, err)
-	shadows := map[netip.Addr]netip.Addr{ // any others of the host do for this
+	shadows := map[netip.Addr]netip.Addr{ // any other local addresses will do
 		netip.MustParseAddr("10.1.0.9"): netip.MustParseAddr("10.1.0.3"),
 		netip.MustParseAddr("fd01::9"):  netip.MustParseAddr("fd01::3"),
 	}
@@ -62,7 +62,7 @@ func TestServed(t *testing.T) {
 		accept := func() net.Conn {
 			s, err := server.Accept()
 			require.NoError(t, err)
-			t.Cleanup(func() { s.Close() }) // and not before, when nobody needs it any more
+			t.Cleanup(func() { s.Close() }) // also keeps the garbage collector from closing it early
 			return s
 		}
 		accept()
@@ -73,9 +73,9 @@ func TestServed(t *testing.T) {
 		require.ErrorIs(t, err, io.EOF)
 		want = append(want, carried(ended, a, 80, dpr.Closing))
 	}
-	connect(host.Addr4(), 80) // which is not for a peer
+	connect(host.Addr4(), 80) // not served for a peer
 	tracked := look.tracked
-	look.tracked = nil // as where nothing is tracked
+	look.tracked = nil // as on a host without connection tracking
 	requireServed(t, look, dialled, want)
 	look.tracked = tracked
 

@@ -36,7 +36,7 @@ type machine struct {
 	addr   netip.Addr // where other hosts reach it
 	web    netip.Addr // where clients dial it, and where others may answer in its place
 
-	life     atomic.Int32 // how often it was switched on; negative while it is off
+	life     atomic.Int32 // counts its boots; negative while it is off
 	endpoint atomic.Pointer[dprtest.Endpoint]
 	stack    *netstack.Host
 	off      func() // ends the kernel
@@ -77,7 +77,7 @@ func (m *machine) boot() {
 	m.own(m, m.web, false)
 }
 
-// die takes the power away.
+// die cuts the power.
 func (m *machine) die() {
 	m.endpoint.Load().Close()
 	m.life.Store(-m.life.Load())
@@ -85,8 +85,8 @@ func (m *machine) die() {
 	m.off()
 }
 
-// serve says to each client which machine it is, and in which life, and then what the client says;
-// or, to one that says nothing more, a byte a second.
+// serve sends each client the machine's number and boot count, and then echoes its data. A client that
+// only reads gets a byte a second.
 func (m *machine) serve(ln net.Listener) {
 	var serving sync.WaitGroup
 	defer serving.Wait()
@@ -125,7 +125,7 @@ func (m *machine) talk(conn net.Conn) {
 	}
 }
 
-// captures takes what is for the service, at an own address or that of a missing host.
+// captures selects packets for the service, at the machine's own address or one that it has taken over.
 func (m *machine) captures(pkt []byte) bool {
 	var h header.Packet
 	if h.Parse(pkt) != header.OK || h.Proto != header.ProtoTCP || h.DstPort != 80 {
@@ -137,8 +137,8 @@ func (m *machine) captures(pkt []byte) bool {
 	return dst == m.web || slices.Contains(m.accepted, dst)
 }
 
-// lead brings captured packets to the router. While none works new connections stay here, and what
-// is of connections that the stack does not have waits.
+// lead passes captured packets to the router. Without a working router, new connections stay here, and
+// packets of connections unknown to the stack are held back.
 func (m *machine) lead() {
 	tun := m.stack.TUN()
 	for {
@@ -203,7 +203,7 @@ func (l *lead) Read(pkts []dpr.Packet) (int, error) {
 func (l *lead) Write(pkts []dpr.Packet) (int, error) {
 	for i := range pkts {
 		if !l.holdBack(pkts[i].Bytes()) {
-			l.stack.TUN().Write(pkts[i : i+1]) // after the stack's end nobody misses it
+			l.stack.TUN().Write(pkts[i : i+1]) // errors do not matter once the stack is closed
 		}
 	}
 	return len(pkts), nil
@@ -214,7 +214,7 @@ func (l *lead) Close() error {
 	return nil
 }
 
-// holdBack reports whether a packet waits, and notes its connection.
+// holdBack reports whether a packet is held back, and records its connection.
 func (m *machine) holdBack(pkt []byte) bool {
 	flow, opens := tcpFlow(pkt)
 	if opens || m.stack.Connected(flow[1], flow[0]) {
@@ -254,7 +254,7 @@ func (m *machine) Held(addrs []netip.Addr) (list [][2]netip.AddrPort) {
 	return list
 }
 
-// startRouter starts another router, which knows nothing.
+// startRouter starts a new router with no saved state.
 func (m *machine) startRouter() {
 	at := netip.AddrPortFrom(m.addr, gue.Port)
 	tunnel, err := m.stack.ListenPacket(at)
@@ -277,7 +277,7 @@ func (m *machine) startRouter() {
 	m.router, m.node, m.stop = device, n, func() { cancel(); <-ended }
 }
 
-// listen listens for peers. The port may still have connections of the router before.
+// listen listens for peers. The previous router's connections may still occupy the port.
 func (m *machine) listen() net.Listener {
 	for {
 		ln, err := m.stack.Listen(gue.Port)
@@ -333,7 +333,7 @@ func (m *machine) stopRouter() {
 	}
 }
 
-// freeze has the router hang until thaw.
+// freeze makes the router hang until thaw.
 func (m *machine) freeze() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -388,7 +388,7 @@ func (m *machine) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 	return slowConn{conn, m}, nil
 }
 
-// What a router that hangs does not do: its kernel goes on.
+// These operations block while the router hangs. Its kernel keeps working.
 type (
 	slowUplink struct {
 		*gue.Uplink
@@ -439,7 +439,7 @@ func (s slowConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Unpinned implements node.Kernel: what a stack serves goes on without a router.
+// Unpinned implements node.Kernel: a stack's connections survive without a router.
 func (m *machine) Unpinned() error { return nil }
 
 // Abort implements node.Kernel.

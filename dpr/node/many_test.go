@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// What a host does for its peers every now and then costs as much for each, however many somebody
-// has invented. Where it was quadratic this took five minutes; it takes a second.
+// Periodic work is linear in the number of peers, however many an attacker invents. This test takes a
+// second; with quadratic code it took five minutes.
 func TestManyPeers(t *testing.T) {
 	const hosts, addrs, limit = 3000, 10, 30 * time.Second
 	caller := netip.MustParseAddrPort("192.0.2.2:6080")

@@ -20,20 +20,20 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// A site is where a server is: its ports on its host.
+// A site is a server's ports on its host.
 type site struct {
 	name                  string
 	stream, web, datagram uint16
 }
 
-// Servers are not prepared for what is done with them: on the host one is bound to the host's
-// own address, and none cares from which address its datagrams leave.
+// The servers are not adapted to carom: one is bound to its host's own address, and none sets the source
+// address of its datagrams.
 var (
 	onHost      = site{"host", port, 8080, 5000}
 	inContainer = site{"container", 81, 8081, 5001}
 )
 
-// services are those of a host, which b serves.
+// services returns a host's services, which b serves.
 func (s site) services(h *host) []node.Service {
 	policy, both := sendTo("b"), []netip.Addr{h.Addr4(), h.Addr6()}
 	return []node.Service{
@@ -43,12 +43,12 @@ func (s site) services(h *host) []node.Service {
 	}
 }
 
-// Each way serves HTTP, long transfers and long datagrams.
+// HTTP, long transfers and long datagrams work over every way.
 func TestEveryWay(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name    string
-		place   byte // of b
+		place   byte // b's network
 		guarded bool
 		way     hostnet.Way
 	}{
@@ -93,7 +93,7 @@ func (w *world) serveSites(t *testing.T) []*lab.Host {
 	container := &host{Host: inner, w: w, addr: b.addr}
 	for _, h := range []*host{w.hosts["a"], b, container} {
 		h.serve(t, onHost.stream)
-		h.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), onHost.web)) // of both families
+		h.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), onHost.web)) // dual-stack
 		h.serveDatagrams(t, onHost.datagram)
 	}
 	for _, h := range w.hosts {
@@ -111,8 +111,8 @@ func (s site) requireServed(t *testing.T, client *lab.Host, a *host, size int64)
 	s.requireServedBy(t, "b", client, a, size)
 }
 
-// requireServedBy asks until the host serves that is named: on a busy machine a's router may be
-// late, and a host whose router is serves.
+// requireServedBy retries until the named host serves. On a busy machine a's router may be late, and
+// then a serves the connection itself.
 func (s site) requireServedBy(t *testing.T, name string, client *lab.Host, a *host, size int64) {
 	t.Helper()
 	for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
@@ -124,8 +124,8 @@ func (s site) requireServedBy(t *testing.T, name string, client *lab.Host, a *ho
 	c.download(t, size)
 }
 
-// requireServedWithoutICMP requires that TCP finds out by itself what fits a path whose routers
-// do not say it. The client is one of whose path nobody knows anything yet.
+// requireServedWithoutICMP requires that TCP finds the path MTU without ICMP from routers. It uses a
+// client whose path MTU nobody has cached.
 func (w *world) requireServedWithoutICMP(t *testing.T, servers []*lab.Host) {
 	t.Helper()
 	client := w.addAt(t, remote, "uninformed", 103)
@@ -146,7 +146,7 @@ func (w *world) requireServedWithoutICMP(t *testing.T, servers []*lab.Host) {
 	}
 }
 
-// silence has a router say nothing to those whose packets are too long.
+// silence stops a router from reporting packets that are too long.
 func silence(t *testing.T, router *lab.Host) {
 	t.Helper()
 	require.NoError(t, router.Do(func() error {
@@ -187,7 +187,7 @@ func (h *host) serveHTTP(t *testing.T, at netip.AddrPort) {
 	})
 }
 
-// get returns what is served, nothing if that fails.
+// get returns the response, or nothing if the request fails.
 func get(from *lab.Host, to netip.AddrPort) string {
 	client := http.Client{
 		Transport: &http.Transport{DialContext: from.DialContext, DisableKeepAlives: true},
@@ -202,11 +202,11 @@ func get(from *lab.Host, to netip.AddrPort) string {
 	return string(body)
 }
 
-// serveDatagrams answers each datagram with its bytes in reverse, on a socket that is on
-// all addresses and never asks which of them the datagram came to.
+// serveDatagrams answers each datagram with its bytes reversed. It uses a wildcard socket, and ignores
+// the datagram's destination address.
 func (h *host) serveDatagrams(t *testing.T, port uint16) {
 	t.Helper()
-	h.serveDatagramsAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), port)) // of both families
+	h.serveDatagramsAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), port)) // dual-stack
 }
 
 func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {

@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// What would panic once the node runs is refused when it is made.
+// New rejects arguments that would make the running node panic.
 func TestNewRefuses(t *testing.T) {
 	tests := map[string]struct {
 		spoil func(*node.Config, *node.Host)

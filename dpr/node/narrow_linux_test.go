@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
-// Where a path takes less than its hosts believe, and nobody says so, probes find it out for each
-// way. TCP's own search for black holes is off, as it is by default.
+// If a path silently drops long packets, probes detect that on each way. TCP's own black hole detection
+// is off, as it is by default.
 func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 	t.Parallel()
 	onLink := func(t *testing.T, v6 bool) *world {
@@ -46,7 +46,7 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 				eventually(t, "the node knows", func() bool { return a.node.Status().MTU["b"] == want })
 				c := servedBy(t, w.client, a.at(port), "b")
 				c.upload(t, mebibyte)
-				if path.way == hostnet.AndBack { // else the answers leave by another path
+				if path.way == hostnet.AndBack { // otherwise the answers take another path
 					c.download(t, mebibyte)
 				}
 			})
@@ -54,8 +54,8 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 	}
 }
 
-// Where the network forbids one host alone to send from foreign addresses, the ways there and back
-// differ, and so does what they take.
+// If the network drops foreign source addresses from only one host, the two directions use different
+// ways, with different MTUs.
 func TestOneHostIsGuarded(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -83,7 +83,7 @@ func TestOneHostIsGuarded(t *testing.T) {
 	})
 }
 
-// A service may have a port that probes come from, and clients, too.
+// Services and clients may use the probes' source ports.
 func TestServiceOnProbePort(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a")

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A host that has ended answers no question, so its last word is what shows that nothing is left there.
+// A host that has exited cannot be asked, so its last report must show that it has no connections left.
 func TestServedBy(t *testing.T) {
 	web := loadinfo.HashService("web")
 	tests := []struct {

@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// A host whose interface is deleted and made again hands over what it is dialled for as
-// before, and serves what it is handed.
+// After its interface is deleted and recreated, a host still works as an entry host and as a serving
+// host.
 func TestInterfaceMadeAgain(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -19,7 +19,7 @@ func TestInterfaceMadeAgain(t *testing.T) {
 		a, b := w.hosts["a"], w.hosts["b"]
 		for _, h := range []*host{a, b} {
 			h.serve(t, port)
-			h.open(t, h.role("b").config()) // everything is b's
+			h.open(t, h.role("b").config()) // b serves everything
 		}
 		w.await(t)
 		for _, h := range []*host{a, b} {

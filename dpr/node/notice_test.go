@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// Each host says once what becomes of another one.
+// Each host logs a change in another host's state once.
 func TestNews(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(4)
@@ -33,7 +33,7 @@ func TestNews(t *testing.T) {
 			{"it starts", d.startRouter, 5 * time.Second, []string{"host-joined [d]"}},
 		}
 		got := make([][]string, len(steps))
-		c.run(func() { // without an end the test would hang, so nothing is required in here
+		c.run(func() { // no require in here: skipping the shutdown would hang the test
 			for i := range steps {
 				steps[i].happens()
 				<-time.After(steps[i].lasts)
@@ -48,7 +48,7 @@ func TestNews(t *testing.T) {
 	})
 }
 
-// news returns what a machine has said of others since it was asked last.
+// news returns what a machine has logged about others since the last call.
 func (c *testbed) news(on string) (list []string) {
 	c.log.mu.Lock()
 	defer c.log.mu.Unlock()
@@ -60,7 +60,7 @@ func (c *testbed) news(on string) (list []string) {
 	return list
 }
 
-// Programs ask each other by the nodes' channel, which says who asks.
+// Programs can send requests over the control channel, which identifies the sender.
 func TestAsk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, said, errs := newTestbed(3), "", make(map[string]error)
@@ -79,8 +79,8 @@ func TestAsk(t *testing.T) {
 	})
 }
 
-// The host that was dialled and the one that serves know a connection by the same hash; together they
-// know them all.
+// The entry host and the serving host compute the same hash for a connection. Together they list all
+// connections.
 func TestConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(3)

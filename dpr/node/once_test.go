@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// used counts what a kernel is told.
+// used counts the calls to a kernel.
 type used struct {
 	node.BareKernel
 	closed, changed int
@@ -20,7 +20,7 @@ type used struct {
 func (u *used) Close() error                    { u.closed++; return nil }
 func (u *used) SetServices([]dpr.Service) error { u.changed++; return nil }
 
-// A host is given back once, however often Run is called, and is left alone from then on.
+// A host is closed once, however often Run is called, and is not used afterwards.
 func TestRunsOnce(t *testing.T) {
 	cfg, host := alone()
 	kernel := new(used)

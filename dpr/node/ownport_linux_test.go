@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Whoever binds the ports of the tunnel and of reports first does not keep the node from them.
+// A user who binds the tunnel and report ports first cannot keep the node from using them.
 func TestUserBindsPorts(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := newWorld(t, v6, "a", "b")

@@ -35,8 +35,8 @@ func headers(v6 bool) int {
 
 const ethernet = 1500
 
-// Networks of a world with routers. All hosts are near otherwise; the path to those that are
-// remote takes no more than narrow bytes.
+// The networks of a world with routers. Hosts are near by default. The path to remote hosts has an MTU
+// of narrow bytes.
 const (
 	near   byte = 1
 	middle byte = 2
@@ -57,8 +57,8 @@ func at(network, last byte) []netip.Prefix {
 
 func segment(network byte) string { return "net" + strconv.Itoa(int(network)) }
 
-// newRoutedWorld makes a world of a client and the hosts a and b, which are on the networks
-// that are named, or near, with routers in between.
+// newRoutedWorld creates a client and the hosts a and b, with routers between them. Each is on the given
+// network, or on near by default.
 func newRoutedWorld(t *testing.T, v6 bool, places map[string]byte) *world {
 	t.Helper()
 	lab.Require(t)
@@ -97,7 +97,7 @@ func (w *world) addAt(t *testing.T, network byte, name string, last byte) *lab.H
 
 var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
 
-// guard has the network drop what the cluster's hosts send from addresses that are not theirs.
+// guard makes the network drop the hosts' packets that have a foreign source address.
 func (w *world) guard(t *testing.T) {
 	t.Helper()
 	for _, h := range w.hosts {
@@ -116,8 +116,8 @@ func limitRoute(t *testing.T, h *lab.Host, to netip.Addr, mtu int) {
 	}))
 }
 
-// redirecting starts servers and nodes on a and b; a sends all its connections to b, by the
-// way that is named. It returns b's server.
+// redirecting starts servers and nodes on a and b; a hands all its connections to b in the given way. It
+// returns b's server.
 func (w *world) redirecting(t *testing.T, way hostnet.Way) *server {
 	t.Helper()
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -142,9 +142,8 @@ func (h *host) reaches(peer string, way hostnet.Way) bool {
 	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.Path) bool { return !p.OK || p.Way != way })
 }
 
-// servedOver returns a connection to the host that the peer serves, and that began while both took the
-// way between them for that one, for packets so long. Where the machine is busy, the answers to probes
-// are late, and another way may be taken for the best for a while.
+// servedOver returns a connection to the host that the peer serves, opened while both used the given way
+// and MTU. On a busy machine answers to probes are late, so another way may be chosen for a while.
 func (h *host) servedOver(t *testing.T, peer string, way hostnet.Way, mtu int) *conn {
 	t.Helper()
 	other := h.w.hosts[peer]
@@ -159,8 +158,8 @@ func (h *host) servedOver(t *testing.T, peer string, way hostnet.Way, mtu int) *
 	}
 }
 
-// awaitMTU returns when the host takes the way to a peer for so wide. A narrow probe may be answered
-// before a wide one.
+// awaitMTU waits until the host uses the given MTU for a peer. A short probe may be answered before a
+// long one.
 func (h *host) awaitMTU(t *testing.T, peer string, mtu int) {
 	t.Helper()
 	eventually(t, fmt.Sprintf("the way takes %d bytes", mtu), func() bool { return h.node.Status().MTU[peer] == mtu })
@@ -180,7 +179,7 @@ func (s *server) end(t *testing.T, c *conn) *conn {
 	return nil
 }
 
-// pathMTU is what the kernel of this end takes for the MTU of the path to the other.
+// pathMTU returns the path MTU according to this end's kernel.
 func (c *conn) pathMTU(t *testing.T, v6 bool) (mtu int) {
 	t.Helper()
 	raw, err := c.SyscallConn()
@@ -195,8 +194,8 @@ func (c *conn) pathMTU(t *testing.T, v6 bool) (mtu int) {
 	return mtu
 }
 
-// requireFits requires that this end knows how long packets to the other may be. It need not if the other
-// has announced segments that fit: a peer's engine has it do so, its programs in the kernel do not.
+// requireFits requires that this end knows the path MTU, unless the other end has advertised an MSS that
+// fits. A peer's engine arranges that; its BPF programs do not.
 func (c *conn) requireFits(t *testing.T, v6 bool, mtu int) {
 	t.Helper()
 	const timestamps = 12
@@ -206,8 +205,8 @@ func (c *conn) requireFits(t *testing.T, v6 bool, mtu int) {
 	}
 }
 
-// tooBigs returns how many ICMP errors about a packet's length the host has received;
-// those of IPv4 are not told from other unreachable destinations.
+// tooBigs returns how many ICMP "too big" errors the host has received. For IPv4 the count includes all
+// other "destination unreachable" errors.
 func tooBigs(t *testing.T, h *lab.Host, v6 bool) (n uint64) {
 	t.Helper()
 	if !v6 {
@@ -224,7 +223,7 @@ func tooBigs(t *testing.T, h *lab.Host, v6 bool) (n uint64) {
 	return 0
 }
 
-// snmp returns a counter of the host's IPv4.
+// snmp returns one of the host's IPv4 counters.
 func snmp(t *testing.T, h *lab.Host, group, name string) uint64 {
 	t.Helper()
 	var names []string
@@ -245,8 +244,8 @@ func snmp(t *testing.T, h *lab.Host, group, name string) uint64 {
 	return 0
 }
 
-// maxStall is how long a transfer may stand still: far longer than it takes to notice a
-// path, and less than until the eighth repetition of a packet that does not fit it.
+// maxStall is how long a transfer may stall. It is far longer than detecting a path's MTU takes, and
+// ends before the eighth retransmission of a packet that does not fit.
 const maxStall = 20 * time.Second
 
 // Redirected transfers over paths of all kinds arrive intact and do not stall.
@@ -257,11 +256,10 @@ func TestPaths(t *testing.T) {
 		make    func(t *testing.T, v6 bool) *world
 		guarded bool
 		way     hostnet.Way
-		// By v6: the MTU of the way, and what the client and the serving host take for that
-		// of the path to the other at last.
+		// By v6: the MTU of the way, and the path MTUs that the client and the serving host end up with.
 		mtu, upload, download func(v6 bool) int
-		// The client hears of the path from the entry host, as the serving host does not know
-		// it, or from a router.
+		// The client learns the MTU from the entry host, since the serving host does not know it, or
+		// from a router.
 		told, routed bool
 	}{
 		"1500 everywhere": {
@@ -324,7 +322,7 @@ func TestPaths(t *testing.T) {
 				var c *conn
 				if path.told {
 					c = servedBy(t, w.client, a.at(port), "b")
-				} else { // hosts announce segments that fit, once they know
+				} else { // hosts advertise an MSS that fits, once they know the MTU
 					c = a.servedOver(t, "b", path.way, path.mtu(v6))
 				}
 				end := server.end(t, c)
@@ -370,8 +368,7 @@ func eachWayBack(t *testing.T, test func(t *testing.T, v6, guarded bool)) {
 	}
 }
 
-// A path that becomes narrower under a connection does not stop it, and the tunnel
-// becomes as wide again as the path does.
+// A connection survives a drop in the path MTU, and the tunnel's MTU recovers when the path's does.
 func TestPathChanges(t *testing.T) {
 	t.Parallel()
 	const size = 8 * mebibyte
@@ -391,8 +388,8 @@ func TestPathChanges(t *testing.T) {
 	})
 }
 
-// A host that comes back in another network, with the address that it has there, is found by the
-// way that leads to it now, and has its connections still.
+// A host that comes back on another network, with a new address, is reached by the way that works now,
+// and keeps its connections.
 func TestPeerMoves(t *testing.T) {
 	t.Parallel()
 	w := newRoutedWorld(t, false, nil)
@@ -428,7 +425,7 @@ func logTransfer(t *testing.T, what string, size int, took, stalled time.Duratio
 	require.Less(t, stalled, maxStall)
 }
 
-// downloadWatched is download. It returns the longest time that it stood still.
+// downloadWatched is like download, but returns the longest stall.
 func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 	t.Helper()
 	require.NoError(t, c.ask(opDownload, size))
@@ -439,8 +436,8 @@ func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 	return in.longest
 }
 
-// The serving host advertises segments that fit the way to it, and its own clients full
-// ones.
+// The serving host advertises an MSS that fits the way from the entry host. Its own clients get the full
+// MSS.
 func TestAdvertisedMSS(t *testing.T) {
 	t.Parallel()
 	eachWayBack(t, func(t *testing.T, v6, guarded bool) {

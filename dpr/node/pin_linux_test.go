@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// pinFolder returns a folder of a BPF file system that ends with the test.
+// pinFolder returns a temporary folder in a BPF file system.
 func pinFolder(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -20,7 +20,7 @@ func pinFolder(t *testing.T) string {
 	return filepath.Join(dir, "carom")
 }
 
-// What a host is to leave off it leaves off after a restart of its router, if that keeps anything.
+// With pinning, the Drain setting survives a restart of the router.
 func TestDrainOutlivesTheRouter(t *testing.T) {
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]

@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 )
 
-// A service has a /64 at each host, and all hosts serve for all of them. Connections there are known
-// again after a restart, like any other, and go on when their host is away.
+// A service has a /64 at each host, and every host serves for all of them. Like any others, these
+// connections are recovered after a restart, and survive the loss of their entry host.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, true, "a", "b", "c")

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// awaitPath waits until the host knows that its path to a peer is so, and why.
+// awaitPath waits until the host's path to a peer has the given state and reason.
 func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 	t.Helper()
 	var paths []node.Path
@@ -25,8 +25,8 @@ func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 	require.Equal(t, h.at(port), paths[0].Dialled)
 }
 
-// A peer whose server listens, and which answers those who dial it, but not those who
-// dialled this host, gets no connections from here, and the reason is told.
+// A peer that answers its own clients, but not this host's, gets no connections from here, and the
+// reason is reported.
 func TestPathCheck(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -57,8 +57,7 @@ func pathWithoutAlias(t *testing.T, v6 bool) {
 	a.requireWorking(t, b)
 }
 
-// pathThatIsRefused has a firewall that knows nothing of addresses like those by which the peer's
-// servers are reached for others.
+// pathThatIsRefused gives the peer a firewall that does not allow for shadow addresses.
 func pathThatIsRefused(t *testing.T, v6 bool) {
 	w := newWorld(t, v6, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -74,8 +73,8 @@ func pathThatIsRefused(t *testing.T, v6 bool) {
 	a.requireWorking(t, b)
 }
 
-// pathThatLoses has a host lose half of all new connections, as one whose table of tracked
-// connections is full does. What it knows already goes on.
+// pathThatLoses makes a host drop half of all new connections, as if its connection tracking table were
+// full. Existing connections continue.
 func pathThatLoses(t *testing.T, v6 bool) {
 	w := newWorld(t, v6, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -95,8 +94,8 @@ func pathThatLoses(t *testing.T, v6 bool) {
 	a.awaitPath(t, "b", false, "the peer answers only some connections")
 }
 
-// refuseForeign has the host's firewall reset TCP that is not for the host's own address, until
-// accept is called.
+// refuseForeign makes the host's firewall reset TCP connections to any address but its own, until accept
+// is called.
 func (h *host) refuseForeign(t *testing.T) (accept func()) {
 	t.Helper()
 	offset := uint32(16)
@@ -110,7 +109,7 @@ func (h *host) refuseForeign(t *testing.T) (accept func()) {
 	)
 }
 
-// filter has the host's firewall apply a rule to all TCP that comes in, until accept is called.
+// filter applies a firewall rule to all the host's incoming TCP, until accept is called.
 func (h *host) filter(t *testing.T, rule ...expr.Any) (accept func()) {
 	t.Helper()
 	var conn *nftables.Conn
@@ -138,7 +137,7 @@ func (h *host) filter(t *testing.T, rule ...expr.Any) (accept func()) {
 	}
 }
 
-// requireBroken requires that the peer is well but for the path to it.
+// requireBroken requires that the peer is healthy, but the path to it is broken.
 func (h *host) requireBroken(t *testing.T, peer *host, why string) {
 	t.Helper()
 	h.awaitPath(t, peer.Name(), false, why)
@@ -147,7 +146,7 @@ func (h *host) requireBroken(t *testing.T, peer *host, why string) {
 	require.Equal(t, h.Name(), mustDial(t, h.w.client, h.at(port)).served, "it gets nothing")
 }
 
-// requireWorking requires that the peer gets connections, and that probes are none.
+// requireWorking requires that the peer gets connections, and that probes do not count as connections.
 func (h *host) requireWorking(t *testing.T, peer *host) {
 	t.Helper()
 	h.awaitPath(t, peer.Name(), true, "")

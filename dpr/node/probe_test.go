@@ -30,8 +30,8 @@ func pathsTo(away bool, peers ...string) (list []path) {
 	return list
 }
 
-// A peer that joins is probed often. Those that are known keep their own pace, or a
-// round trip would be enough to take them for broken.
+// A new peer is probed often. Known peers keep their own pace; otherwise one round trip would be long
+// enough to mark them as broken.
 func TestPeerThatJoinsHurriesNoOther(t *testing.T) {
 	p := probed("old", "new")
 	old := p.paths[pathKey{"old", "web", netip.MustParseAddrPort("192.0.2.1:80")}]
@@ -68,7 +68,7 @@ func TestProbesOfManyPeersAreBounded(t *testing.T) {
 	require.NotZero(t, sent)
 }
 
-// answer has a peer answer a probe's SYN.
+// answer simulates a peer's answer to a probe's SYN.
 func (p *prober) answer(t *testing.T, syn *probe) {
 	t.Helper()
 	var h header.Packet
@@ -78,11 +78,12 @@ func (p *prober) answer(t *testing.T, syn *probe) {
 	require.NotNil(t, p.answered(&h, func(*path) {}), "a reset follows")
 }
 
-// A host that loses a quarter of its new connections, and none that it knows, gets no more of them
-// until it loses none: each probe is a client of its own, as long as anybody remembers the last one.
+// A host that drops a quarter of its new connections, but no existing ones, gets no more until the
+// losses stop. To detect that, each probe must look like a new client for as long as earlier ones are
+// tracked.
 func TestProbesAreNewClients(t *testing.T) {
 	p, now := probed("b"), time.Now()
-	const memory = 2 * time.Minute // what Linux remembers a SYN for
+	const memory = 2 * time.Minute // how long Linux tracks a SYN
 	x := p.paths[pathKey{"b", "web", netip.MustParseAddrPort("192.0.2.1:80")}]
 	seen := map[uint16]time.Duration{}
 	for at, round := time.Duration(0), 0; round < 400; {
@@ -112,8 +113,8 @@ func TestProbesAreNewClients(t *testing.T) {
 	}
 }
 
-// Of a host that was away nobody says that it loses connections, however often it was: it is as new, and
-// gets some again as soon as it answers. No other way to it is believed to work meanwhile.
+// Silence never marks a host as lossy, however often it happens. The host counts as new, and gets
+// connections as soon as it answers. Meanwhile no other way to it is assumed to work.
 func TestHostThatWasAway(t *testing.T) {
 	p, now := probed("b"), time.Now()
 	x := p.paths[pathKey{"b", "web", netip.MustParseAddrPort("192.0.2.1:80")}]

@@ -41,11 +41,11 @@ func (i sameHost) Pick(lb.Flow, time.Duration) lb.Choice {
 	return lb.Choice{Do: lb.Send, Host: int(i)}
 }
 
-// changingPeriod is so short that dead hosts are known to be dead after 12 seconds.
+// changingPeriod is short enough for a host to be declared dead after 12 seconds.
 const changingPeriod = 200 * time.Millisecond
 
-// A changing host is a node in memory whose host captures what SetServices said
-// last. It has two addresses.
+// A changing is an in-memory node with two addresses. Its host captures the services last passed to
+// SetServices.
 type changing struct {
 	*memoryHost
 	cfg   node.Config
@@ -53,10 +53,10 @@ type changing struct {
 
 	mu     sync.Mutex
 	served []dpr.Service
-	refuse error // of the next SetServices
+	refuse error // returned by the next SetServices
 }
 
-// newChanging makes the host of that number among so many.
+// newChanging creates one numbered host of a cluster of the given size.
 func newChanging(t *testing.T, network *dprtest.Network, name string, number, hosts byte) *changing {
 	t.Helper()
 	c := &changing{addrs: [2]netip.Addr{{}, netip.AddrFrom4([4]byte{198, 18, 2, number})}}
@@ -78,7 +78,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 		NAT:      hostnet.NAT{Sources: c.addrs[:1]},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		Period:   changingPeriod,
-		// Its second address is none that others reach it at.
+		// Peers do not reach it at its second address.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")},
 	}
 	for n := range hosts {
@@ -115,7 +115,7 @@ func (c *changing) SetServices(list []dpr.Service) error {
 	defer c.mu.Unlock()
 	err := c.refuse
 	c.refuse = nil
-	c.served = list // in part, where an error tells
+	c.served = list // even a failed call has an effect
 	return err
 }
 
@@ -136,7 +136,7 @@ func (c *changing) captures(pkt []byte) bool {
 	})
 }
 
-// echo serves ports until the test ends: the host's name, then what the client says.
+// echo serves ports until the test ends. It sends the host's name, and then echoes the client's data.
 func (c *changing) echo(t *testing.T, ports ...uint16) {
 	for _, port := range ports {
 		ln, err := c.stack.Listen(port)
@@ -159,7 +159,7 @@ func (c *changing) echo(t *testing.T, ports ...uint16) {
 	}
 }
 
-// pair is two hosts, of which a hands all to b, and a client.
+// pair is two hosts and a client. a hands everything to b.
 type pair struct {
 	t       *testing.T
 	a, b    *changing
@@ -207,7 +207,7 @@ func (p *pair) reconfigure(c *changing) {
 	require.NoError(p.t, c.node.Reconfigure(c.cfg))
 }
 
-// connection is one that is open, and who serves it.
+// connection is an open connection and its serving host.
 type connection struct {
 	net.Conn
 	t      *testing.T
@@ -226,7 +226,7 @@ func (p *pair) connect(to netip.Addr, port uint16) *connection {
 	return &connection{conn, p.t, string(name)}
 }
 
-// redirected connects to a, again and again until b serves.
+// redirected dials a until b serves the connection.
 func (p *pair) redirected(port uint16) (c *connection) {
 	p.t.Helper()
 	p.await("served by b", func() bool {
@@ -249,12 +249,12 @@ func (c *connection) works() {
 	require.Equal(c.t, "hello", string(got))
 }
 
-// Each change is made on both hosts while a redirected connection is open, which
-// goes on; what was given up is forgotten when it ends.
+// Each change is made on both hosts while a redirected connection is open. The connection survives, and
+// removed endpoints are forgotten when it ends.
 func TestReconfigureKeepsConnections(t *testing.T) {
 	for name, tt := range map[string]struct {
 		change func(c *changing)
-		given  bool // port 80 is given up
+		given  bool // port 80 is removed
 	}{
 		"port moves":          {func(c *changing) { c.cfg.Services[0].Port, c.cfg.Services[0].PortEnd = 443, 0 }, true},
 		"range shrinks":       {func(c *changing) { c.cfg.Services[0].Port = 81 }, true},
@@ -343,7 +343,7 @@ func TestReconfigureRefuses(t *testing.T) {
 	}
 }
 
-// When the host refuses halfway, all goes back to what was.
+// If the host fails halfway through, everything is rolled back.
 func TestReconfigureIsAllOrNothing(t *testing.T) {
 	p := newPair(t)
 	was := p.a.services()
@@ -400,7 +400,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 	require.Zero(t, p.a.node.Status().Reports.UnknownKey)
 }
 
-// A peer whose address is outside of the prefixes is followed all the same.
+// A host whose address is outside the prefixes is still a peer.
 func TestAliasPrefixesChange(t *testing.T) {
 	p := newPair(t)
 	p.b.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}

@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// A configuration that cannot work is refused in words that name the field and what
-// to do, and the host stays as it was.
+// An invalid configuration gets an error that names the field and the fix, and leaves the host
+// unchanged.
 func TestOpenRefuses(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a")
@@ -82,7 +82,7 @@ func TestOpenRefuses(t *testing.T) {
 				n, err = node.Open(cfg)
 				return err
 			})
-			if n != nil { // Run is what takes it away
+			if n != nil { // Run cleans it up
 				ctx, cancel := context.WithCancel(t.Context())
 				cancel()
 				require.NoError(t, n.Run(ctx))
@@ -97,8 +97,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 }
 
-// Where this process lacks a capability Open says which one, and what works without
-// it; where it can do without, it does.
+// If a capability is missing, Open names it and says what depends on it. It needs no more than those.
 func TestOpenWithoutCapabilities(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a")

@@ -23,9 +23,8 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// The protocol between the tests' clients and servers: a server says its name, one
-// byte, as soon as it has accepted. A client then asks again and again: an
-// operation, one byte, and a size of eight.
+// The protocol between the tests' clients and servers: the server sends its one-byte name as soon as it
+// has accepted. The client then sends requests, each a one-byte operation and an eight-byte size.
 const (
 	opDownload = 'D' // size bytes of stream follow, then their SHA-256 as sent
 	opUpload   = 'U' // the client sends size bytes, the server their SHA-256 as received
@@ -33,7 +32,7 @@ const (
 	nameLen    = 1
 )
 
-// stream returns size bytes that no two places of are alike.
+// stream returns size bytes with no repeating pattern.
 func stream(size int64) io.Reader {
 	return io.LimitReader(rand.NewChaCha8([32]byte{1, 2, 3}), size)
 }
@@ -42,7 +41,7 @@ func stream(size int64) io.Reader {
 type server struct {
 	listener net.Listener
 	accepted atomic.Int64
-	stalled  atomic.Int64 // the longest time that an upload stood still, in ns
+	stalled  atomic.Int64 // the longest stall of an upload, in ns
 	wg       sync.WaitGroup
 
 	mu    sync.Mutex
@@ -141,7 +140,7 @@ type conn struct {
 	served string // the name of the host that serves it
 }
 
-// dial connects and hears who serves.
+// dial connects and reads the name of the serving host.
 func dial(from *lab.Host, to netip.AddrPort) (*conn, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
@@ -150,7 +149,7 @@ func dial(from *lab.Host, to netip.AddrPort) (*conn, error) {
 		return nil, err
 	}
 	var name [nameLen]byte
-	err = c.SetDeadline(time.Now().Add(5 * limit)) // a transfer under the race detector takes its time
+	err = c.SetDeadline(time.Now().Add(5 * limit)) // transfers are slow under the race detector
 	if err == nil {
 		_, err = io.ReadFull(c, name[:])
 	}
@@ -160,7 +159,7 @@ func dial(from *lab.Host, to netip.AddrPort) (*conn, error) {
 	return &conn{c.(*net.TCPConn), string(name[:])}, nil
 }
 
-// mustDial is a dial that succeeds. The connection lasts until the test ends.
+// mustDial is like dial, but fails the test on an error. The connection lasts until the test ends.
 func mustDial(t *testing.T, from *lab.Host, to netip.AddrPort) *conn {
 	t.Helper()
 	c, err := dial(from, to)
@@ -194,7 +193,7 @@ func (c *conn) ask(op byte, size int64) error {
 	return err
 }
 
-// download asks for size bytes and requires them to be those that were sent.
+// download requests size bytes and requires that they arrive intact.
 func (c *conn) download(t *testing.T, size int64) {
 	t.Helper()
 	require.NoError(t, c.ask(opDownload, size))
@@ -204,7 +203,7 @@ func (c *conn) download(t *testing.T, size int64) {
 	c.requireSum(t, sum.Sum(nil))
 }
 
-// upload sends size bytes and requires them to be those that were received.
+// upload sends size bytes and requires that they arrive intact.
 func (c *conn) upload(t *testing.T, size int64) {
 	t.Helper()
 	require.NoError(t, c.ask(opUpload, size))
@@ -257,7 +256,7 @@ func (c *conn) info(t *testing.T) *unix.TCPInfo {
 
 func (c *conn) local() netip.AddrPort { return c.LocalAddr().(*net.TCPAddr).AddrPort() }
 
-// readNetwork returns a file of /proc/net as the host has it.
+// readNetwork reads a file in the host's /proc/net.
 func readNetwork(t *testing.T, h *lab.Host, name string) string {
 	t.Helper()
 	var b []byte
@@ -268,7 +267,7 @@ func readNetwork(t *testing.T, h *lab.Host, name string) string {
 	return string(b)
 }
 
-// A watched reader knows for how long it has stood still.
+// A watched reader records how long it has stalled.
 type watched struct {
 	io.Reader
 	last    time.Time
@@ -284,7 +283,7 @@ func (w *watched) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Servers that are bound to their host's own address serve what was dialled at a peer's.
+// A server bound to its host's own address still gets connections that were dialled at a peer.
 func TestBoundServers(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {

@@ -15,16 +15,16 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A plainWorld is one of host a, which serves and gives all to b, and of b, which runs no
-// node and has servers on ports of its own.
+// A plainWorld has two hosts. a serves, but hands everything to b. b runs no node, and its servers
+// listen on different ports.
 type plainWorld struct {
 	*world
 	a, b *host
-	cfg  node.Config // of a
-	down atomic.Bool // what checks of b say
+	cfg  node.Config // a's configuration
+	down atomic.Bool // makes b's checks fail
 }
 
-// plainPort returns where b listens for what is dialled at a port.
+// plainPort returns b's port for a dialled port.
 func plainPort(port uint16) uint16 { return port + 1000 }
 
 func newPlainWorld(t *testing.T, v6 bool) *plainWorld { return plainIn(t, newWorld(t, v6, "a", "b")) }
@@ -46,7 +46,7 @@ func plainIn(t *testing.T, in *world) *plainWorld {
 	return w
 }
 
-// check returns the check of a server of b.
+// check returns the health check for one of b's servers.
 func (w *plainWorld) check(at netip.AddrPort) health.Check {
 	if at.Addr() != w.b.Addr4() && at.Addr() != w.b.Addr6() {
 		return nil
@@ -54,7 +54,7 @@ func (w *plainWorld) check(at netip.AddrPort) health.Check {
 	return downIf(&w.down)
 }
 
-// downIf returns a check that fails if so.
+// downIf returns a check that fails while the flag is set.
 func downIf(down *atomic.Bool) health.Check {
 	return func(context.Context) error {
 		if down.Load() {
@@ -86,7 +86,7 @@ func (w *plainWorld) reconfigure(t *testing.T) {
 	require.NoError(t, w.a.Do(func() error { return w.a.node.Reconfigure(w.cfg) }))
 }
 
-// A host without a router serves all that others do, for itself, too.
+// A host without a router serves everything that a peer can, and still serves its own clients.
 func TestPlainServer(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -113,7 +113,7 @@ func TestNarrowPathToPlainServer(t *testing.T) {
 	})
 }
 
-// One that does not answer gets no new connections, and what it has goes on.
+// A server that fails its check gets no new connections, but keeps its existing ones.
 func TestPlainServerIsDown(t *testing.T) {
 	t.Parallel()
 	w := newPlainWorld(t, false)
@@ -131,7 +131,7 @@ func TestPlainServerIsDown(t *testing.T) {
 	require.NoError(t, servedBy(t, w.client, at, "b").echo())
 }
 
-// So it is with one that is taken out of the configuration, until its last connection ends.
+// The same holds for a server that is removed from the configuration, until its last connection ends.
 func TestReconfigureServers(t *testing.T) {
 	t.Parallel()
 	w := newPlainWorld(t, false)

@@ -24,7 +24,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		policy lb.Policy
-		served string // who serves those that dial the host; nobody if empty
+		served string // the host that serves this one's clients; empty for none
 	}{
 		{policies.Stay{}, ""},
 		{policies.HomeOrOther{}, "a"},
@@ -81,7 +81,7 @@ func TestDrain(t *testing.T) {
 
 	a.node.Drain(node.TakeNothing)
 	eventually(t, "b knows", func() bool { return member(b.node, "a").State == loadinfo.Draining })
-	eventually(t, "b keeps its connections", func() bool { // its picker follows what it knows
+	eventually(t, "b keeps its connections", func() bool { // its picker is updated a moment later
 		for range 10 {
 			if c := mustDial(t, w.client, b.at(port)); c.served != "b" {
 				c.Close() // or it would be left at a
@@ -114,7 +114,7 @@ func member(n *node.Node, id string) loadinfo.Member {
 	return loadinfo.Member{}
 }
 
-// Services differ in protocol, ports and policy, and each goes its own way.
+// Services with different protocols, ports and policies are balanced independently.
 func TestSeveralServices(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -195,8 +195,8 @@ func (h *host) serveUDP(t *testing.T, port uint16) {
 	})
 }
 
-// sourceOf makes what says where a datagram came to into what says where its answer
-// comes from: by any interface.
+// sourceOf turns the control message with a datagram's destination into one that sets the answer's
+// source, on any interface.
 func sourceOf(control []byte) []byte {
 	hdr, data, _, err := unix.ParseOneSocketControlMessage(control)
 	if err != nil {

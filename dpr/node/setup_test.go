@@ -81,7 +81,8 @@ func TestEndpointsOfFormerServices(t *testing.T) {
 	require.NoError(t, dpr.Config{Services: s.endpoints([]netip.Addr{peer})}.Validate())
 }
 
-// Two services of UDP may have one port at different addresses. An address of a peer is one service's.
+// Two UDP services may share a port at different addresses. A peer's address belongs to only one of
+// them.
 func TestEndpointsOfServicesWithOnePort(t *testing.T) {
 	first, second, peer := netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("10.0.0.3")
 	s := &setup{Config: Config{Services: []Service{

@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// gateway is the kernel of a host of which only the gateway counts.
+// gateway is a kernel that only simulates whether its gateway answers.
 type gateway struct {
 	BareKernel
 	answers bool
@@ -20,12 +20,12 @@ type gateway struct {
 
 func (g gateway) Alone(context.Context) bool { return !g.answers }
 
-// Who is dead follows from who else is silent: if half of the hosts are, it is the network.
+// Whether a host is dead depends on how many others are silent: if half are, the network is to blame.
 func TestWhoIsDead(t *testing.T) {
 	const period = time.Second
 	long, short := 61*period, 10*period
 	for name, tt := range map[string]struct {
-		silent []time.Duration // of the peers, for how long
+		silent []time.Duration // how long each peer has been silent
 		change func(n *Node)
 		dead   []bool
 	}{

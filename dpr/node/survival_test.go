@@ -17,8 +17,8 @@ import (
 //
 //	go test ./dpr/node -run TestSurvival -timeout 0 -rapid.checks=3600
 //
-// A failure says with which seed the same sequences come again. Goroutines take turns as they like,
-// so it may take some runs until it shows.
+// A failure prints the seed that reproduces the sequences. Goroutine scheduling varies, so it may take
+// several runs to fail again.
 func TestSurvival(t *testing.T) {
 	playFew(t)
 	rapid.Check(t, func(rt *rapid.T) {
@@ -39,8 +39,8 @@ func TestSurvival(t *testing.T) {
 	})
 }
 
-// few is how many sequences are played unless the command line says how many, always the same ones:
-// random ones are for who looks for faults. Each takes about a second of processor time.
+// few is the number of sequences unless the command line sets it. They are always the same; random ones
+// are for bug hunting. Each takes about a second of processor time.
 const few = 5
 
 func playFew(t *testing.T) {
@@ -57,7 +57,7 @@ func playFew(t *testing.T) {
 	}
 }
 
-// A kind is one of faults.
+// A kind is a type of fault.
 type kind int
 
 const (
@@ -77,13 +77,13 @@ func (k kind) String() string {
 	return [...]string{"router stops", "router hangs", "host dies", "link lost", "parted", "reports lost", "deaf", "lossy"}[k]
 }
 
-// An event is a fault that lasts for some seconds. The next one comes some seconds after its end. A
-// host that has died stays so until its next event of that kind, which switches it on again. Halfway
-// through, the next host's router may fail, too; it is back a little later than all else.
+// An event is a fault that lasts for some seconds. The next one starts some seconds after its end. A
+// dead host stays dead until its next event of that kind, which switches it on again. Halfway through,
+// the next host's router may fail, too; it recovers a little after everything else.
 type event struct {
 	Kind        kind
 	Host        int
-	Sides       int // of the network: a bit for each host
+	Sides       int // the partition: one bit per host
 	Lasts, Then int
 	Also        kind
 }
@@ -103,7 +103,7 @@ func (e event) String() string {
 	return fmt.Sprintf("{%v%s for %d s%s, %d s}", e.Kind, where, e.Lasts, also, e.Then)
 }
 
-// loses reports whether the network loses a packet between two hosts; -1 are the clients.
+// loses reports whether the network drops a packet between two hosts; -1 stands for the clients.
 func (e *event) loses(from, to int, pkt []byte) bool {
 	switch e.Kind {
 	case linkLost:
@@ -118,7 +118,7 @@ func (e *event) loses(from, to int, pkt []byte) bool {
 	return false
 }
 
-// play plays events in a bubble, and returns what they broke and all that happened.
+// play runs events in a synctest bubble, and returns what they broke and the full timeline.
 func play(t *testing.T, hosts int, events []event) (faults []string, log string) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(hosts)
@@ -138,9 +138,9 @@ func play(t *testing.T, hosts int, events []event) (faults []string, log string)
 	return faults, log
 }
 
-// dial has clients connect to each host, and gives them a second: if a link is lost in the very
-// moment of a handshake, the host there has half a connection, by which it refuses what another one
-// has served meanwhile.
+// dial connects clients to each host, and gives them a second. If a link failed during a handshake, its
+// host would keep a half-open socket, and later reset the connection that another host had served
+// meanwhile.
 func (c *testbed) dial() {
 	for _, m := range c.machines {
 		c.open(m, 'e')
@@ -149,7 +149,7 @@ func (c *testbed) dial() {
 	<-time.After(time.Second)
 }
 
-// suffer plays an event, if it can be.
+// suffer plays an event, if it is allowed now.
 func (c *testbed) suffer(e *event) {
 	m := c.machines[e.Host]
 	if !c.may(e.Kind, m) {
@@ -160,7 +160,7 @@ func (c *testbed) suffer(e *event) {
 	half := time.Duration(e.Lasts) * time.Second / 2
 	<-time.After(half)
 	also := func() {}
-	// A router that starts with nothing pinned asks all that serve, so these must be there then.
+	// A router that starts with nothing pinned asks all serving hosts, so they must be reachable.
 	starts := e.Kind == routerStops || e.Kind == hostDies
 	if next := c.machines[(e.Host+1)%len(c.machines)]; e.Also != none && !starts && c.may(e.Also, next) {
 		also = c.begin(&event{Kind: e.Also}, next)
@@ -175,9 +175,9 @@ func (c *testbed) suffer(e *event) {
 
 const alsoLater = 3 * time.Second
 
-// may reports whether a fault can be now. Not all can: if half of the hosts are silent, it is the
-// network for the others, unless there are but two; and who starts while the only other host is dead has
-// nobody to ask whose addresses are whose.
+// may reports whether a fault is allowed now. If half of the hosts are silent, the others blame the
+// network, except in a cluster of two. And a host that starts while its only peer is dead cannot ask
+// anybody who owns which address.
 func (c *testbed) may(k kind, m *machine) bool {
 	dead := 0
 	for _, o := range c.machines {
@@ -195,7 +195,7 @@ func (c *testbed) may(k kind, m *machine) bool {
 	}
 }
 
-// begin returns what ends the event.
+// begin starts the event, and returns a function that ends it.
 func (c *testbed) begin(e *event, m *machine) (end func()) {
 	switch e.Kind {
 	case routerStops:
@@ -221,11 +221,11 @@ func (c *testbed) begin(e *event, m *machine) (end func()) {
 	return func() { c.fault.Store(nil) }
 }
 
-// standstill is how long a connection may stand still while there is nothing in its way.
+// standstill is how long a connection may stall when there is no fault.
 const standstill = 45 * time.Second
 
-// calm waits for as long as any connection may take to go on: TCP repeats itself after a while twice as
-// long as the one before, and if only the acknowledgement was lost, that goes on though data came.
+// calm waits as long as any connection may need to resume. TCP doubles its retransmission timeout each
+// time. If only the ACK was lost, the backoff continues even though data arrived.
 func (c *testbed) calm() {
 	c.log.note("calm")
 	calm := time.Now()
@@ -236,7 +236,7 @@ func (c *testbed) calm() {
 	}
 }
 
-// waits reports whether a connection has still time to go on, and has not yet.
+// waits reports whether a connection has not resumed yet, but still has time to.
 func (s *session) waits(calm time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -261,7 +261,7 @@ func (c *testbed) verdict() (faults []string) {
 	return faults
 }
 
-// String describes a session, whose lock is held.
+// String describes a session. The caller holds its lock.
 func (s *session) String() string {
 	return fmt.Sprintf("%c-connection to %s, served by %s: %s", s.kind, s.dialled.name(), s.by.name(), s.broken)
 }

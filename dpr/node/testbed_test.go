@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
-// A testbed is machines on one network, and clients. It lives in a bubble of testing/synctest.
+// A testbed is a network of machines and clients. It runs in a testing/synctest bubble.
 type testbed struct {
 	network  *dprtest.Network
 	machines []*machine
@@ -24,20 +24,20 @@ type testbed struct {
 	log      timeline
 	running  sync.WaitGroup
 	sessions []*session
-	fault    atomic.Pointer[event] // of the network, nil if it has none
+	fault    atomic.Pointer[event] // the current network fault, or nil
 
 	mu sync.Mutex // held while an address moves
 }
 
-// A timeline is what happened, each line with its time.
+// A timeline is a log of what happened, with timestamps.
 type timeline struct {
 	mu    sync.Mutex
 	begin time.Time
 	text  bytes.Buffer
-	read  int // how much of it was looked at
+	read  int // how much of it has been read
 }
 
-// Write implements io.Writer for what hosts log: the time that they name is the bubble's.
+// Write implements io.Writer for the hosts' logs, whose timestamps are in the bubble's time.
 func (l *timeline) Write(line []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -71,10 +71,10 @@ func newTestbed(hosts int) *testbed {
 	return c
 }
 
-// cable is that of each machine.
+// cable describes each machine's link.
 var cable = dprtest.Link{Delay: 50 * time.Microsecond}
 
-// join adds a stack to the network, at no address yet.
+// join adds a stack to the network, without an address.
 func (c *testbed) join(name string, capture func([]byte) bool, own ...netip.Addr) (*dprtest.Endpoint, *netstack.Host) {
 	wire, err := c.network.Join(cable)
 	must(err)
@@ -117,7 +117,7 @@ func (c *testbed) failed(m *machine, err error) {
 	}
 }
 
-// own leads packets for an address to a machine. Who does not insist leaves it to one that has it.
+// own routes an address to a machine. Unless the caller insists, a machine that has it keeps it.
 func (c *testbed) own(m *machine, a netip.Addr, insist bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -144,7 +144,7 @@ func (m *machine) Accept(addrs []netip.Addr) error {
 	return nil
 }
 
-// Answer implements node.Kernel. What is answered for no more goes to its owner.
+// Answer implements node.Kernel. Addresses that are no longer listed return to their owners.
 func (m *machine) Answer(addrs []netip.Addr) error {
 	m.mu.Lock()
 	before := m.answered
@@ -208,20 +208,20 @@ func (c *testbed) numberOf(e *dprtest.Endpoint) int {
 	return slices.IndexFunc(c.machines, func(m *machine) bool { return m.endpoint.Load() == e })
 }
 
-// A session is a connection of a client's, on which something comes each second.
+// A session is a client connection that receives data every second.
 type session struct {
 	*testbed
 	dialled *machine
-	kind    byte // 'e': the client speaks, 's': it only reads
+	kind    byte // 'e': the client sends, 's': it only reads
 	stop    context.CancelFunc
 	ended   chan struct{}
 
 	mu     sync.Mutex
-	by     *machine // who serves it, nil until it is open
-	life   int32    // of by
+	by     *machine // the serving host, nil until the connection is open
+	life   int32    // by's boot count
 	last   time.Time
-	gap    time.Duration // the longest without progress
-	broken string        // why, unless it is open
+	gap    time.Duration // the longest time without progress
+	broken string        // why it ended; empty while it is open
 }
 
 // dialFor is how long a client tries to connect.
@@ -294,7 +294,8 @@ func (s *session) progress(by *machine, life int32) {
 	}
 }
 
-// broke notes an end. It is a fault only if the connection was open, and its server lives.
+// broke records that the connection ended. That is a failure only if it was open and its server is
+// alive.
 func (s *session) broke(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -18,8 +18,8 @@ import (
 
 const mebibyte = 1 << 20
 
-// long is the size of a transfer that shows what a connection costs: smaller where CI looks
-// for races.
+// long returns a transfer size that is large enough to show a connection's cost. It is smaller when CI
+// runs the race detector.
 func long() int64 {
 	if skip.Short() {
 		return 8 * mebibyte
@@ -35,7 +35,7 @@ type traffic struct {
 	capture hostnet.Stats
 }
 
-// since returns what the host has counted since it had the status before.
+// since returns what the host has counted since the given status.
 func (h *host) since(before node.Status) traffic {
 	now := h.node.Status()
 	d := traffic{
@@ -60,7 +60,7 @@ func (h *host) since(before node.Status) traffic {
 	return d
 }
 
-// fragments returns how many packets the host's kernel has cut, or put together.
+// fragments returns how many packets the host's kernel has fragmented or reassembled.
 func fragments(t *testing.T, h *lab.Host) (n uint64) {
 	t.Helper()
 	var names []string
@@ -94,8 +94,8 @@ func fragmentCount(t *testing.T, name, value string) uint64 {
 	return n
 }
 
-// A redirected transfer arrives intact at an MTU of 1500, without a fragment, and
-// it passes no engine, nor do the answers pass the entry host.
+// A redirected transfer arrives intact and unfragmented at an MTU of 1500. It bypasses the engines, and
+// the answers bypass the entry host.
 func TestRedirectedTransfer(t *testing.T) {
 	sizes := map[bool]int64{false: 4 * long(), true: long() / 2} // by v6
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -146,8 +146,7 @@ func report(t *testing.T, what string, size int64, took time.Duration, entry, se
 		took.Round(time.Millisecond), float64(size)*8/1e9/took.Seconds(), entry.engine, serving.engine)
 }
 
-// After its SYN, a connection that stays costs no user space, and a SYN that
-// somebody else sends in its name does nothing to it.
+// After its SYN, a local connection never passes through the router, and a spoofed SYN does not harm it.
 func TestLocalConnection(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := cluster(t, v6, map[string]string{"a": ""})
@@ -175,7 +174,7 @@ func TestLocalConnection(t *testing.T) {
 	})
 }
 
-// A SYN in the name of a redirected connection does nothing to that either.
+// A spoofed SYN does not harm a redirected connection either.
 func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
@@ -190,8 +189,8 @@ func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 
 const forgedSYNs = 64
 
-// forgeSYNs sends SYNs from the evil host that seem to come from c's client, with
-// sequence numbers from all over.
+// forgeSYNs sends SYNs from the evil host that seem to come from c's client, with widely spread sequence
+// numbers.
 func forgeSYNs(t *testing.T, w *world, c *conn, to *host) {
 	t.Helper()
 	for i := range uint32(forgedSYNs) {
@@ -199,7 +198,7 @@ func forgeSYNs(t *testing.T, w *world, c *conn, to *host) {
 	}
 }
 
-// forge sends an IP packet from the evil host, whatever its source says.
+// forge sends an IP packet with any source address from the evil host.
 func (w *world) forge(t *testing.T, packet []byte) {
 	t.Helper()
 	require.NoError(t, w.evil.Send(packet))

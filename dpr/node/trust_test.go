@@ -22,8 +22,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// An insider is at an address on the hosts' network and knows the cluster's key. It says what it
-// likes, and proves to be whom it likes.
+// An insider is on the hosts' network and knows the cluster's key. It can send anything, and
+// authenticate as any host.
 type insider struct {
 	t     *testing.T
 	addr  netip.Addr
@@ -55,7 +55,7 @@ func (x *insider) run(part func(context.Context) error) {
 
 const lifeOfInsider = 7
 
-// prove has the insider answer at a port as the host with that ID.
+// prove makes the insider answer at a port as the host with that ID.
 func (x *insider) prove(id string, port uint16) {
 	x.t.Helper()
 	ln, err := x.stack.Listen(port)
@@ -71,7 +71,7 @@ func (x *insider) prove(id string, port uint16) {
 	x.run(c.Run)
 }
 
-// claims returns what a host at an address would say that has much room.
+// claims returns the report of a host at the address with plenty of spare capacity.
 func claims(id string, at netip.AddrPort, dialled ...netip.Addr) loadinfo.Report {
 	return loadinfo.Report{
 		ID: id, Boot: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Dialled: dialled, Resources: loadinfo.Unknown,
@@ -87,7 +87,7 @@ func (x *insider) say(r loadinfo.Report, to *changing) {
 	require.NoError(x.t, err)
 }
 
-// A recorded report makes nobody a member, and ends no life: its host is asked.
+// A replayed report neither adds a member nor fakes a restart, because its host must confirm it.
 func TestRecordedReports(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
@@ -125,7 +125,7 @@ func memberOf(h *changing, id string) loadinfo.Member {
 	return loadinfo.Member{}
 }
 
-// What a peer says of itself that cannot be keeps this host from no other peer.
+// An invalid report from one peer does not affect the other peers.
 func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)

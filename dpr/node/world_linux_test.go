@@ -37,7 +37,7 @@ func TestMain(m *testing.M) {
 	if spec := os.Getenv(childVariable); spec != "" {
 		os.Exit(runChild(spec))
 	}
-	_ = flag.Set("test.parallel", "6") // unless told: those that run side by side mostly wait
+	_ = flag.Set("test.parallel", "6") // only a default: the parallel tests mostly wait
 	goleak.VerifyTestMain(m)
 }
 
@@ -46,26 +46,24 @@ const (
 	port    = 80
 	// limit ends a test that hangs; no result depends on it.
 	limit = time.Minute
-	// poll is how often a condition is looked at.
+	// poll is how often a condition is checked.
 	poll = 5 * time.Millisecond
-	// period is short, so that nodes join soon, and dead hosts are known to be dead after
-	// 12 seconds.
+	// period is short, so that nodes join quickly, and a host is declared dead after 12 seconds.
 	period = 200 * time.Millisecond
 )
 
 var secret = []byte("0123456789abcdef0123456789abcdef")
 
-// world is a cluster and its clients on one segment. The evil host is no member,
-// and knows no key.
+// world is a cluster and its clients on one segment. The evil host is not a member, and has no key.
 type world struct {
 	lab          *lab.Lab
 	client, evil *lab.Host
-	routers      [2]*lab.Host // of a world that has any
+	routers      [2]*lab.Host // only in a routed world
 	hosts        map[string]*host
 	reports      []netip.AddrPort
 }
 
-// host is a member of the cluster. What it is depends on open, start and serve.
+// host is a member of the cluster. What runs on it depends on open, start and serve.
 type host struct {
 	*lab.Host
 	w    *world
@@ -78,8 +76,8 @@ type host struct {
 // families are the versions of IP, by name.
 var families = map[string]bool{"IPv4": false, "IPv6": true}
 
-// eachFamily runs a test over both versions of IP, or over one of them in a short run: half of the tests
-// over each.
+// eachFamily runs a test over IPv4 and IPv6. In a short run, half of the tests use one and half the
+// other.
 func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
 	some := families
 	if skip.Short() {
@@ -95,8 +93,8 @@ func each(t *testing.T, families map[string]bool, test func(t *testing.T, v6 boo
 	}
 }
 
-// newWorld makes hosts of the given names, on which nothing runs yet. All have
-// addresses of both families; v6 says which one host.addr is of.
+// newWorld creates hosts with the given names, on which nothing runs yet. All have addresses of both
+// families; v6 selects the family of host.addr.
 func newWorld(t *testing.T, v6 bool, names ...string) *world {
 	t.Helper()
 	lab.Require(t)
@@ -116,7 +114,7 @@ func newWorld(t *testing.T, v6 bool, names ...string) *world {
 	return w
 }
 
-// addHost makes a member of the cluster of a host.
+// addHost makes a host a member of the cluster.
 func (w *world) addHost(h *lab.Host, v6 bool) {
 	addr := h.Addr4()
 	if v6 {
@@ -133,7 +131,7 @@ type role struct {
 	Report []netip.AddrPort
 	// SendTo is the host that gets all new connections; without it they stay.
 	SendTo string
-	Level  slog.Level // of what is logged
+	Level  slog.Level // the log level
 }
 
 func (h *host) role(sendTo string) role {
@@ -148,7 +146,7 @@ func (r role) config() node.Config {
 		Report:   r.Report,
 		Keys:     []loadinfo.Key{{ID: 1, Secret: secret}},
 		Period:   period,
-		MaxFlows: 4096, // room for a million takes longer to make than most tests
+		MaxFlows: 4096, // allocating a million takes longer than most tests
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: r.Level})),
 	}
 }
@@ -160,8 +158,7 @@ func (r role) policy() lb.Policy {
 	return sendTo(r.SendTo)
 }
 
-// sendTo is a policy that sends every connection to the host of that name, as long
-// as that may get any.
+// sendTo is a policy that sends every connection to the named host, as long as it is eligible.
 type sendTo string
 
 func (p sendTo) Build(s *lb.Snapshot) lb.Picker {
@@ -305,8 +302,8 @@ func child(t *testing.T, r role) *exec.Cmd {
 	return cmd
 }
 
-// unprivileged runs a child as an ordinary user that has only those capabilities
-// until it is ready or has failed, and returns what it says, logs included.
+// unprivileged runs a child as an ordinary user with only the given capabilities, until it is ready or
+// has failed. It returns the child's output, including logs.
 func (h *host) unprivileged(t *testing.T, caps []uintptr) string {
 	t.Helper()
 	const nobody = 65534
@@ -331,7 +328,7 @@ func (h *host) unprivileged(t *testing.T, caps []uintptr) string {
 			_ = cmd.Process.Signal(unix.SIGTERM)
 		}
 	}
-	_ = cmd.Wait() // it may have failed, as it says
+	_ = cmd.Wait() // a failure shows in the output
 	return said.String()
 }
 
