@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"strings"
+	"sync/atomic"
 
 	"github.com/carom-dpr/carom/dpr"
 )
@@ -12,9 +13,9 @@ import (
 // A Listener accepts the connections that this host serves. See [Listen].
 type Listener struct {
 	net.Listener
-	node  *Node         // nil if Open failed
-	stop  func()        // stops node
-	ended chan struct{} // closed when node has released its resources
+	node  atomic.Pointer[Node] // nil unless it is running
+	stop  func()               // stops node
+	ended chan struct{}        // closed when node has released its resources
 }
 
 // Listen listens on the first service's port, at all addresses of this host, and shares incoming
@@ -48,35 +49,40 @@ func Listen(cfg Config) (*Listener, error) {
 		alone(&cfg, err)
 		return l, nil
 	}
-	l.node, l.Listener = node, node.Wrap(service.Name, ln)
+	l.node.Store(node)
+	l.Listener = node.Wrap(service.Name, ln)
 	ctx, cancel := context.WithCancel(context.Background())
 	l.stop = cancel
 	go func() {
 		defer close(l.ended)
-		if err := node.Run(ctx); err != nil {
+		err := node.Run(ctx)
+		l.node.Store(nil)
+		if err != nil {
 			alone(&cfg, err)
 		}
 	}()
 	return l, nil
 }
 
-// alone tells operators why this host serves alone. What else an error says is for those who
-// call Open.
+// alone logs why this host serves alone. It keeps only the error's first line; the details are for
+// callers of Open.
 func alone(cfg *Config, err error) {
 	why, _, _ := strings.Cut(err.Error(), "\n")
 	cfg.Logger.Warn("connections are not shared with the peers: this host serves all its own clients", "service", cfg.Services[0].Name, "why", why)
 }
 
-// Node returns the node that shares the connections, nil if there is none. It is for its
-// Status and Board; the Listener runs and ends it.
-func (l *Listener) Node() *Node { return l.node }
+// Node returns the node that shares the connections, for its Status and Board. The Listener runs and
+// stops it. Node returns nil if connections are not being shared: the node could not be opened, it has
+// failed, or the Listener is closed. A node can fail at any time, so check the result of every call.
+func (l *Listener) Node() *Node { return l.node.Load() }
 
 // Drain sends new connections to the peers, and waits until this host's existing ones have ended. If ctx
 // is done first, it returns ctx's error. The server must keep running meanwhile. It should close idle
 // connections, as an http.Server does after SetKeepAlivesEnabled(false). If connections are not being
 // shared, Drain returns at once.
 func (l *Listener) Drain(ctx context.Context) error {
-	if l.node == nil {
+	node := l.Node()
+	if node == nil {
 		return nil
 	}
 	draining, cancel := context.WithCancel(ctx)
@@ -88,8 +94,8 @@ func (l *Listener) Drain(ctx context.Context) error {
 		case <-draining.Done():
 		}
 	}()
-	l.node.Drain(TakeNothing)
-	if err := l.node.Drained(draining); ctx.Err() != nil {
+	node.Drain(TakeNothing)
+	if err := node.Drained(draining); ctx.Err() != nil {
 		return err
 	}
 	return nil

@@ -61,6 +61,7 @@ func TestListenOutlivesItsRouter(t *testing.T) {
 		}
 	}
 	eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
+	require.True(t, first.Node() == nil, "a failed node would still report that it is up")
 	requireServes(t, first, dial(port))
 	require.NoError(t, first.Drain(t.Context()))
 	require.NoError(t, first.Close())
