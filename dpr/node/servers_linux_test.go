@@ -86,7 +86,7 @@ func (w *plainWorld) reconfigure(t *testing.T) {
 	require.NoError(t, w.a.Do(func() error { return w.a.node.Reconfigure(w.cfg) }))
 }
 
-// A host without a router serves everything that a peer can, and still serves its own clients.
+// A host without a router serves everything that a peer can, even when it is the client itself.
 func TestPlainServer(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
