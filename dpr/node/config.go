@@ -108,7 +108,7 @@ type Config struct {
 	// and the networks of this host's own Services.
 	AliasPrefixes []netip.Prefix
 	// NoPathCheck turns off probing: this host hands connections to every peer that reports itself
-	// healthy. By default, and with CAP_NET_RAW, a host sends a SYN to each service of each peer once a
+	// healthy. By default, a host sends a SYN to each service of each peer once a
 	// second, and hands nothing over until it gets the answer that a client would need.
 	NoPathCheck bool
 	// MaxFlows bounds the flow table; see dpr.Config.

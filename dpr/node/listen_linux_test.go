@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
 )
@@ -65,4 +66,54 @@ func TestListenOutlivesItsRouter(t *testing.T) {
 	requireServes(t, first, dial(port))
 	require.NoError(t, first.Drain(t.Context()))
 	require.NoError(t, first.Close())
+}
+
+// The one log line names all missing capabilities, so that nobody has to find them by trial and error.
+func TestListenNamesMissingCapabilities(t *testing.T) {
+	if !ownProcess(t) { // ebpf caches the results of feature probes, which fail here
+		return
+	}
+	a := newWorld(t, false, "a").hosts["a"]
+	for _, c := range []struct {
+		name, missing string
+		caps          uint64
+	}{
+		{"none", "CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON", 0},
+		{"only CAP_NET_ADMIN", "CAP_NET_RAW, CAP_BPF, CAP_PERFMON", 1 << unix.CAP_NET_ADMIN},
+		{"only CAP_BPF", "CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON", 1 << unix.CAP_BPF},
+		{"all but CAP_NET_RAW", "CAP_NET_RAW", 1<<unix.CAP_NET_ADMIN | 1<<unix.CAP_BPF | 1<<unix.CAP_PERFMON},
+		{"CAP_SYS_ADMIN covers BPF", "CAP_NET_ADMIN, CAP_NET_RAW", 1 << unix.CAP_SYS_ADMIN},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var log logbook
+			cfg := a.role("").config()
+			cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+			require.NoError(t, a.withCapabilities(c.caps|1<<unix.CAP_NET_BIND_SERVICE, func() error {
+				ln, err := node.Listen(cfg)
+				if err != nil {
+					return err
+				}
+				return ln.Close()
+			}))
+			require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
+			require.Contains(t, log.String(), "(this process lacks "+c.missing+")")
+		})
+	}
+}
+
+// withCapabilities calls f on the host, on a thread that has only the given capabilities.
+func (h *host) withCapabilities(caps uint64, f func() error) error {
+	return h.Do(func() error {
+		header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+		var all [2]unix.CapUserData
+		if err := unix.Capget(&header, &all[0]); err != nil {
+			return err
+		}
+		few := all
+		few[0].Effective, few[1].Effective = uint32(caps), uint32(caps>>32)
+		if err := unix.Capset(&header, &few[0]); err != nil {
+			return err
+		}
+		return errors.Join(f(), unix.Capset(&header, &all[0]))
+	})
 }

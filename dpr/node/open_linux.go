@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"strings"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -27,8 +28,8 @@ import (
 // packets, opens the tunnel and the socket for reports, and counts connections in the kernel. Call Run
 // next, which undoes all this before it returns.
 //
-// Open needs CAP_NET_ADMIN, CAP_BPF and CAP_PERFMON (on some systems CAP_SYS_ADMIN). The error names
-// what is missing. If Open fails, nothing on the host has changed.
+// Open needs CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF and CAP_PERFMON (on some systems CAP_SYS_ADMIN). The
+// error names all that are missing. If Open fails, nothing on the host has changed.
 func Open(cfg Config) (*Node, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -39,9 +40,37 @@ func Open(cfg Config) (*Node, error) {
 	}
 	l := &linux{cfg: cfg}
 	if err := l.open(); err != nil {
-		return nil, errors.Join(err, l.host.close(), hostnet.Probe())
+		return nil, errors.Join(withMissingCapabilities(err), l.host.close(), hostnet.Probe())
 	}
 	return New(cfg, l.host)
+}
+
+// withMissingCapabilities adds all missing capabilities to a permission error, which by itself covers
+// only the first step that failed. They go on the same line, because Listen logs only that.
+func withMissingCapabilities(err error) error {
+	var sets [2]unix.CapUserData
+	if !errors.Is(err, os.ErrPermission) || unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &sets[0]) != nil {
+		return err
+	}
+	have := uint64(sets[1].Effective)<<32 | uint64(sets[0].Effective)
+	var missing []string
+	for _, c := range []struct {
+		name  string
+		anyOf uint64
+	}{
+		{"CAP_NET_ADMIN", 1 << unix.CAP_NET_ADMIN},
+		{"CAP_NET_RAW", 1 << unix.CAP_NET_RAW},
+		{"CAP_BPF", 1<<unix.CAP_BPF | 1<<unix.CAP_SYS_ADMIN},
+		{"CAP_PERFMON", 1<<unix.CAP_PERFMON | 1<<unix.CAP_SYS_ADMIN},
+	} {
+		if have&c.anyOf == 0 {
+			missing = append(missing, c.name)
+		}
+	}
+	if len(missing) == 0 {
+		return err
+	}
+	return fmt.Errorf("%w (this process lacks %s)", err, strings.Join(missing, ", "))
 }
 
 // linux implements Kernel on Linux.

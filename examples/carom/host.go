@@ -59,7 +59,7 @@ func (s *settings) ready(out io.Writer) error {
 func mayProbe() error {
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
-		return fmt.Errorf("packet sockets (CAP_NET_RAW): %w; without them this host does not probe its peers, and assumes that they answer", err)
+		return fmt.Errorf("packet sockets (CAP_NET_RAW): %w; without them the router does not start", err)
 	}
 	return unix.Close(fd)
 }
