@@ -33,6 +33,9 @@ type target struct {
 	peer    dpr.PeerID
 	service string
 	is6     bool
+	// recalled is for flows that the peer serves already. They have nowhere else to go, so they are
+	// carried even while no probe reaches the peer.
+	recalled bool
 }
 
 // A slotHost is what a slot of the peers' map stands for: a host, or a server of a host
@@ -92,7 +95,10 @@ func (m *flowMap) Carry(f *dpr.Carried) (known, ok bool) {
 	defer m.mu.RUnlock()
 	slot, reached := m.slots[target{peer: f.Peer}]
 	if !reached {
-		slot, reached = m.slots[target{f.Peer, f.Service, f.Dialled.Addr().Is6()}]
+		slot, reached = m.slots[target{peer: f.Peer, service: f.Service, is6: f.Dialled.Addr().Is6()}]
+	}
+	if !reached && stateOf(f.State) != flowOpening {
+		slot, reached = m.slots[target{peer: f.Peer, recalled: true}]
 	}
 	if !reached {
 		return false, false

@@ -59,6 +59,17 @@ func TestHold(t *testing.T) {
 	})
 }
 
+// A router that starts replaces the guard's programs before it calls Offload or Beat. Packets that
+// came in between used to be refused.
+func TestHoldWhileRouterStarts(t *testing.T) {
+	k := newKernel(t, 0)
+	s := k.see(0)
+	require.NoError(t, k.Hold(addrs(k.host), time.Hour))
+	k.beat.setForwards(true)
+	atomic.StoreUint64(&k.beat.shared.Beat, 0)
+	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
+}
+
 // A flow is carried and counted in the state that it is reported in.
 func TestCarriedStates(t *testing.T) {
 	k := newKernel(t, 0)

@@ -89,6 +89,7 @@ func (n *Net) syncPeers() error {
 		if err != nil {
 			return err
 		}
+		reached[target{peer: p.ID, recalled: true}] = slot
 		if p.Way != Unreached {
 			reached[target{peer: p.ID}] = slot
 		}
@@ -178,7 +179,7 @@ func (n *Net) addServers(want *cast, p *Peer, reached map[target]uint32) error {
 			}
 			want.peers[slot] = n.datapath.peers[slot]
 			if d, ok := n.wayToServer(p.Name, at); ok {
-				want.peers[slot], reached[target{p.ID, service, at.Addr().Is6()}] = d, slot
+				want.peers[slot], reached[target{peer: p.ID, service: service, is6: at.Addr().Is6()}] = d, slot
 			}
 		}
 	}

@@ -531,7 +531,8 @@ static __always_inline int decide(struct __sk_buff *skb, struct packet *p, struc
 {
 	int forwards = r && r->forwards; /* then the engine may know the flow */
 
-	if (!forwards && held(skb, p, local, &s->until))
+	/* An engine that has not started yet knows nothing. */
+	if (!(forwards && r->beat) && held(skb, p, local, &s->until))
 		return hold_back(skb, p, local);
 	if (deserted(skb, p, local, s, r))
 		return drop(HELD);
