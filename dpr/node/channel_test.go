@@ -18,17 +18,17 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	require.NoError(t, err)
 	defer engine.Close()
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{ID: "b"}}))
-	n := &Node{engine: engine}
+	r := newRecaller(&Node{engine: engine})
 	client := netip.MustParseAddrPort("203.0.113.1:1")
 	flow := func(a netip.Addr, port uint16, s dpr.State) servedFlow {
 		return servedFlow{Proto: dpr.TCP, Client: client, Dialled: netip.AddrPortFrom(a, port), State: s}
 	}
-	n.enter("b", []servedFlow{
+	r.enter("b", []servedFlow{
 		flow(other, 80, dpr.Established), flow(own, 81, dpr.Established), flow(own, 80, dpr.Embryonic), flow(own, 80, 99),
 		{Proto: dpr.TCP, State: dpr.Established},
 	}, []netip.Addr{own})
 	require.Empty(t, slices.Collect(engine.Flows(time.Now())))
-	n.enter("b", []servedFlow{flow(own, 80, dpr.Established)}, []netip.Addr{own})
+	r.enter("b", []servedFlow{flow(own, 80, dpr.Established)}, []netip.Addr{own})
 	flows := slices.Collect(engine.Flows(time.Now()))
 	require.Len(t, flows, 1)
 	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Dialled, flows[0].Peer})

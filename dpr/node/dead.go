@@ -40,6 +40,7 @@ func (n *Node) abandon(next map[string]loadinfo.Member) {
 
 // leaves resets the connections that were dialled at a peer that is leaving for good.
 func (n *Node) leaves(peer string) {
+	n.signs.leave(peer)
 	n.wiring.Lock()
 	defer n.wiring.Unlock()
 	others := maps.Clone(n.peers)

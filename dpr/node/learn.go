@@ -68,9 +68,7 @@ type silentHost struct {
 
 // silentHosts returns the hosts that this one has taken over.
 func (n *Node) silentHosts() (list []silentHost) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for id := range n.takeovers {
+	for _, id := range n.failover.hosts() {
 		if m := n.board.Member(id, time.Now()); m.ID != "" {
 			list = append(list, silentHost{id, m.Boot, m.Node, m.Dialled, m.Age, n.signs.dead(id)})
 		}

@@ -370,6 +370,9 @@ func (m *machine) Lives(flows []dpr.Question, lives []dpr.Life) error {
 
 // Served implements node.Kernel.
 func (m *machine) Served(peers, own []netip.Addr) (list []dpr.Carried, err error) {
+	if m.busy.Load() {
+		return nil, syscall.EBUSY
+	}
 	for _, c := range m.stack.Connections(slices.Concat(peers, own)) {
 		list = append(list, dpr.Carried{Proto: dpr.TCP, Client: c[0], Dialled: c[1], State: dpr.Established})
 	}

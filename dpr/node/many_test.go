@@ -47,12 +47,12 @@ func TestManyPeers(t *testing.T) {
 		ended, end := context.WithCancel(ctx)
 		end()
 		for name, work := range map[string]func(){
-			"refresh":  func() { n.refresh(time.Now()) },
-			"probe":    func() { n.prober.follow(n.targets()) },
-			"paths":    n.mustFollowPaths,
-			"confirm":  func() { n.membersByPeer() },
-			"remember": func() { n.remember(ended, n.board.Members(time.Now()), make(roll)) },
-			"status":   func() { n.Status() },
+			"refresh": func() { n.refresh(time.Now()) },
+			"probe":   func() { n.prober.follow(n.targets()) },
+			"paths":   n.mustFollowPaths,
+			"confirm": func() { n.membersByPeer() },
+			"reclaim": func() { n.failover.reclaim(ended, roster{n.board.Members(time.Now()), time.Now()}, false) },
+			"status":  func() { n.Status() },
 			"inquire": func() {
 				for i := range hosts {
 					n.board.Member(fmt.Sprint("x", i), time.Now())

@@ -35,6 +35,7 @@ type Node struct {
 	confirmer confirmer
 	signs     *signs
 	prober    *prober
+	failover  *failover
 	aborted   atomic.Uint64 // see abandon
 	started   atomic.Bool   // Run was called
 	faults    once.Memory   // policy errors that were already logged
@@ -53,20 +54,12 @@ type Node struct {
 	sockets map[string]dpr.Sockets // local connection counters, by service
 	state   loadinfo.State
 	drain   Drain
-	mute    map[string]time.Time // when each host stopped answering requests; zero once logged
-	lost    []netip.Addr         // service addresses that this host no longer has
-	healthy map[string]bool      // by service
+	healthy map[string]bool // by service
 	// answering holds when each endpoint of a plain server began to answer; see also failed.
 	answering map[string]time.Time
-	ways      map[string]way      // by peer; writers hold wiring, too
-	takeovers map[string]*standIn // by the missing host's ID; only guard writes it
+	ways      map[string]way // by peer; writers hold wiring, too
 
 	lasting map[stayKey]*stay // how long connections last; guarded by wiring
-
-	// Only guard uses these.
-	moves   map[string][]time.Time            // when each host's addresses were taken over
-	leading map[netip.Addr]context.CancelFunc // cancels the calls of Config.Move, which moving waits for
-	moving  sync.WaitGroup
 }
 
 // New returns a node on the host. The node takes ownership of the host: Run closes it, and so does New
@@ -97,10 +90,6 @@ func assemble(cfg Config, host Host) (*Node, error) {
 		signs:          newSigns(),
 		claims:         newClaims(),
 		confirmer:      confirmer{asking: make(map[dpr.PeerID]bool)},
-		takeovers:      make(map[string]*standIn),
-		mute:           make(map[string]time.Time),
-		moves:          make(map[string][]time.Time),
-		leading:        make(map[netip.Addr]context.CancelFunc),
 		peers:          make(map[string]loadinfo.Member),
 		healthy:        make(map[string]bool),
 		answering:      make(map[string]time.Time),
@@ -108,6 +97,7 @@ func assemble(cfg Config, host Host) (*Node, error) {
 		serversChanged: make(chan struct{}, 1),
 		sockets:        make(map[string]dpr.Sockets),
 	}
+	n.failover = newFailover(n)
 	n.current.Store(first)
 	if n.drain = Drain(host.Note()); n.drain&TakeNothing != 0 {
 		n.state = loadinfo.Draining
@@ -147,7 +137,7 @@ func (n *Node) equip(first *setup) error {
 		return err
 	}
 	if n.channel, err = n.newChannel(); err == nil {
-		n.hold(first.dialled(), holdPeriods*n.cfg.Period)
+		n.failover.holdUnknown()
 	}
 	return err
 }
@@ -206,7 +196,7 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 	}
 	router.Go(func() { fail(n.runRouter()) })
-	for _, run := range []func(context.Context) error{n.reports.Run, n.sample, n.follow, n.watchServers, n.channel.Run, n.prove, n.confirm, n.guard, n.probe, n.host.Run} {
+	for _, run := range []func(context.Context) error{n.reports.Run, n.sample, n.follow, n.watchServers, n.channel.Run, n.prove, n.confirm, n.failover.run, n.probe, n.host.Run} {
 		others.Go(func() { fail(run(working)) })
 	}
 	<-working.Done()
@@ -405,7 +395,7 @@ func (n *Node) stays(m *loadinfo.Member, known bool, members []loadinfo.Member) 
 		return false
 	case dead, m.State == loadinfo.Down && !known: // known only second-hand
 		m.State = loadinfo.Down
-		return n.signs.represented(m.ID, n.represented(m.ID, members), 2*turnPeriods*n.cfg.Period)
+		return n.signs.represented(m.ID, n.failover.represented(m.ID, members), 2*turnPeriods*n.cfg.Period)
 	}
 	m.State = loadinfo.Up
 	return true

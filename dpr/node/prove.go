@@ -134,7 +134,7 @@ func (n *Node) proveOne(ctx context.Context, r *saying) {
 		err := n.ask(asking, &host, askLife, nil, &now)
 		switch {
 		case err == nil && now.Boot == r.Boot:
-			n.signs.setFrail(r.ID, !now.Pinned)
+			n.signs.started(r.ID, !now.Pinned)
 			_ = n.board.ReceiveProven(r.Report, r.at) // any error recurs with the next report
 			return
 		case err == nil:

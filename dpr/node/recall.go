@@ -2,170 +2,176 @@ package node
 
 import (
 	"context"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A host that has lost its memory, was cut off, or answers for another one does not know all
-// connections that are dialled at its addresses. Their serving hosts do, by their sockets. So each
-// host that appears is asked for them; until all have been asked, packets of connections that
-// nobody knows wait instead of being refused: their senders repeat them.
+// A host does not know all connections at its addresses after it has started, after it was cut off,
+// or when it takes over from another. The serving hosts know them by their sockets, so it queries
+// them. There is one rule: an answer counts only if it is newer than the last moment at which a
+// connection could begin unnoticed. Until all peers have given such an answer, packets of unknown
+// connections are held instead of refused, and their senders repeat them.
 
 const (
-	// holdPeriods bounds, in report periods, how long packets of unknown connections wait after a
-	// start: for hosts that do not answer they would wait for ever.
+	// holdPeriods is how many report periods packets are held for a peer that reports but does not
+	// answer queries.
 	holdPeriods = 20
-	// recallLimit is how long a host may take to say what it serves: some ten thousand connections
-	// take a tenth of a second.
+	// recallLimit is how long one query may take. Ten thousand connections take a tenth of a second.
 	recallLimit = 2 * time.Second
 )
 
-// recall asks the hosts for the connections that they serve and that were dialled at the
-// addresses, and has the engine hand them on. It returns the hosts that answered.
-func (n *Node) recall(ctx context.Context, hosts []loadinfo.Member, dialled []netip.Addr) (answered []string) {
-	ctx, cancel := context.WithTimeout(ctx, recallLimit)
-	defer cancel()
-	var mu sync.Mutex
-	var asking sync.WaitGroup
-	for i := range hosts {
-		m := &hosts[i]
-		asking.Go(func() {
-			var flows []servedFlow
-			if err := n.ask(ctx, m, askServed, dialled, &flows); err != nil {
-				return
-			}
-			n.enter(m.ID, flows, dialled)
-			mu.Lock()
-			defer mu.Unlock()
-			answered = append(answered, m.ID)
-		})
-	}
-	asking.Wait()
-	return answered
+// patience is holdPeriods as a time. However short the period is, it leaves room for several queries.
+func (c *Config) patience() time.Duration { return max(holdPeriods*c.Period, 5*recallLimit) }
+
+// A recaller recovers connections from the peers that serve them. Only muteHosts may be called from
+// other goroutines.
+type recaller struct {
+	n        *Node
+	doubt    time.Time // when a connection could last begin unnoticed, on any peer
+	returned bool      // a peer that is new, or was silent, has answered; the caller resets it
+
+	mu sync.Mutex
+	of map[string]query // by host ID
 }
 
-// enter has the engine hand on what a peer serves. It was asked about some addresses, and speaks
-// of no others.
-func (n *Node) enter(host string, flows []servedFlow, dialled []netip.Addr) {
-	peer, now := n.engine.PeerID(host), time.Now()
+// A query is the state of the queries to one peer.
+type query struct {
+	answered time.Time // when the last query that succeeded was sent
+	failing  time.Time // since when queries fail; zero if they do not
+	mute     bool      // they have failed for so long that nothing waits for them
+}
+
+func newRecaller(n *Node) *recaller { return &recaller{n: n, of: make(map[string]query)} }
+
+// A roster is the cluster's members at one moment.
+type roster struct {
+	members []loadinfo.Member
+	at      time.Time
+}
+
+// steady returns since when a member's reports have come without a gap. Before that it may have
+// answered at this host's addresses.
+func (c roster) steady(m *loadinfo.Member) time.Time { return c.at.Add(-m.Steady) }
+
+// deadlines returns the two times after which a peer must be queried. The second query finds
+// connections that were under way during the first.
+func (r *recaller) deadlines(c roster, m *loadinfo.Member) (first, second time.Time) {
+	if first = c.steady(m); r.doubt.After(first) {
+		first = r.doubt
+	}
+	return first, first.Add(joinPeriods * r.n.cfg.Period)
+}
+
+// awaited reports whether packets are held for a member as long as its answer is missing.
+func (r *recaller) awaited(m *loadinfo.Member) bool {
+	return !m.Local && m.Node.IsValid() && !r.of[m.ID].mute && (!r.n.late(m) || r.n.signs.expected(m.ID))
+}
+
+// complete reports whether no peer can serve a connection that this host does not know.
+func (r *recaller) complete(c roster) bool {
+	return !slices.ContainsFunc(c.members, func(m loadinfo.Member) bool {
+		_, second := r.deadlines(c, &m)
+		return r.awaited(&m) && (r.n.late(&m) || r.of[m.ID].answered.Before(second))
+	})
+}
+
+// answeredSince reports whether all peers have answered a query since a time.
+func (r *recaller) answeredSince(c roster, t time.Time) bool {
+	return !slices.ContainsFunc(c.members, func(m loadinfo.Member) bool { return r.awaited(&m) && r.of[m.ID].answered.Before(t) })
+}
+
+// recall queries the peers that are due for the connections that were dialled at the addresses, and
+// waits for their answers.
+func (r *recaller) recall(ctx context.Context, c roster, dialled []netip.Addr) {
+	ctx, cancel := context.WithTimeout(ctx, recallLimit)
+	defer cancel()
+	now, next := time.Now(), make([]query, len(c.members))
+	var asking sync.WaitGroup
+	for i := range c.members {
+		m, q := &c.members[i], &next[i]
+		*q = r.of[m.ID]
+		switch first, second := r.deadlines(c, m); {
+		case m.Local || !m.Node.IsValid() || r.n.late(m):
+			q.failing = time.Time{}
+		case q.answered.Before(first), q.answered.Before(second) && !now.Before(second):
+			asking.Go(func() { r.record(q, m, now, r.ask(ctx, m, dialled)) })
+		}
+	}
+	asking.Wait()
+	of := make(map[string]query, len(next))
+	for i, q := range next {
+		m := &c.members[i]
+		r.returned = r.returned || r.of[m.ID].answered.Before(c.steady(m)) && !q.answered.Before(c.steady(m))
+		of[m.ID] = q
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.of = of
+}
+
+// ask queries one peer, and reports whether the engine has its connections now.
+func (r *recaller) ask(ctx context.Context, m *loadinfo.Member, dialled []netip.Addr) bool {
+	var flows []servedFlow
+	if r.n.ask(ctx, m, askServed, dialled, &flows) != nil {
+		return false
+	}
+	r.n.signs.heard(m.ID, time.Now())
+	return r.enter(m.ID, flows, dialled) || len(flows) == 0
+}
+
+// enter gives the engine the flows that a peer serves, but only those at the addresses that the peer
+// was asked about. It fails if the engine does not know the peer yet.
+func (r *recaller) enter(host string, flows []servedFlow, dialled []netip.Addr) bool {
+	r.n.wiring.Lock() // so that the kernel knows each peer that the engine knows
+	defer r.n.wiring.Unlock()
+	peer, now := r.n.engine.PeerID(host), time.Now()
 	for _, f := range flows {
 		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
 		if open && covered(dialled, f.Dialled.Addr()) {
-			n.engine.Enter(&dpr.Carried{Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
+			r.n.engine.Enter(&dpr.Carried{Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
 		}
 	}
+	return peer != 0
 }
 
-// covered reports whether an address is in a list, by itself or by what stands for its /64.
+// covered reports whether a list has an address or its /64.
 func covered(list []netip.Addr, a netip.Addr) bool {
 	return slices.ContainsFunc(list, func(b netip.Addr) bool { return subnet.Covers(b, a) })
 }
 
-// reachable reports whether connections can be handed to a peer by now.
-func (n *Node) reachable(id string) bool {
-	way, _ := n.prober.wayTo(id)
-	return n.engine.PeerID(id) != 0 && way != hostnet.Unreached
-}
-
-// A roll has the hosts that were asked for the connections that were dialled here: when, and whether
-// they were asked again. Another host may have answered at this one's addresses until it was back, so
-// a moment later there are more.
-type roll map[string]*call
-
-type call struct {
-	first time.Time // zero while the host is silent
-	again bool
-}
-
-// away reports whether any host is silent, or was, since it was asked: it may answer at this host's
-// addresses meanwhile, and has to be asked for what it took when it is back.
-func (n *Node) away(members []loadinfo.Member, called roll) (any bool) {
-	for i := range members {
-		m := &members[i]
-		switch c := called[m.ID]; {
-		case c == nil || !n.late(m) && (c.first.IsZero() || time.Since(c.first) <= m.Steady):
-		case n.signs.dead(m.ID):
-			delete(called, m.ID)
-		default:
-			*c, any = call{}, true
+// record notes the result of a query, and logs when a peer becomes mute or answers again.
+func (r *recaller) record(q *query, m *loadinfo.Member, sent time.Time, ok bool) {
+	switch {
+	case ok:
+		if q.mute {
+			r.n.cfg.Logger.Info("a peer answers queries again", "peer", m.ID)
 		}
-	}
-	return any
-}
-
-// remember asks the hosts that have appeared, each twice, and returns whether any is new, and whether
-// nobody is left to be asked. A host that knows no other has yet to hear them.
-func (n *Node) remember(ctx context.Context, members []loadinfo.Member, called roll) (news, all bool) {
-	var next []loadinfo.Member
-	all = len(members) > 1 && n.claims.none()
-	for _, m := range members {
-		c := called[m.ID]
-		if c != nil && c.first.IsZero() {
-			c = nil
-		}
-		switch {
-		case m.Local || !m.Node.IsValid() || n.late(&m):
-		case c != nil && c.again:
-		case c == nil && n.reachable(m.ID), c != nil && time.Since(c.first) > joinPeriods*n.cfg.Period:
-			next = append(next, m)
-		default:
-			all = false
-		}
-	}
-	if len(next) == 0 {
-		return false, all
-	}
-	answered := n.recall(ctx, next, append(n.current.Load().dialled(), n.taken()...))
-	for _, id := range answered {
-		n.signs.heard(id, time.Now())
-		if c := called[id]; c != nil && !c.first.IsZero() {
-			c.again = true
-		} else {
-			called[id], news, all = &call{first: time.Now()}, true, false
-		}
-	}
-	n.noteMute(next, answered)
-	return news, all && len(answered) == len(next)
-}
-
-// noteMute tells operators of hosts that report and answer no question.
-func (n *Node) noteMute(asked []loadinfo.Member, answered []string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for _, id := range answered {
-		if since, was := n.mute[id]; was && since.IsZero() {
-			n.cfg.Logger.Info("a peer answers questions again", "peer", id)
-		}
-		delete(n.mute, id)
-	}
-	for _, m := range asked {
-		since, known := n.mute[m.ID]
-		switch {
-		case slices.Contains(answered, m.ID) || known && since.IsZero():
-		case !known:
-			n.mute[m.ID] = time.Now()
-		case time.Since(since) > holdPeriods*n.cfg.Period:
-			n.mute[m.ID] = time.Time{} // it has been told of
-			n.cfg.Logger.Warn("a peer reports and answers no questions, so connections that it serves may be refused here after a restart: open its TCP port",
-				"peer", m.ID, "at", m.Node)
-		}
+		*q = query{answered: sent}
+	case q.failing.IsZero():
+		q.failing = sent
+	case !q.mute && time.Since(q.failing) > r.n.cfg.patience():
+		q.mute = true
+		r.n.cfg.Logger.Warn("a peer reports but does not answer queries, so this host may reset connections that it serves: open its TCP port",
+			"peer", m.ID, "at", m.Node)
 	}
 }
 
-// muteHosts returns the IDs of hosts that report and answer no question.
-func (n *Node) muteHosts() (list []string) {
-	for id, since := range n.mute {
-		if since.IsZero() {
+// muteHosts returns the IDs of the hosts that report but do not answer queries.
+func (r *recaller) muteHosts() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var list []string
+	for _, id := range slices.Sorted(maps.Keys(r.of)) {
+		if r.of[id].mute {
 			list = append(list, id)
 		}
 	}
-	slices.Sort(list)
 	return list
 }

@@ -38,6 +38,7 @@ type sign struct {
 	frail    bool      // the connections that it serves for others end with its router
 	ended    time.Time // when a frail host was first found without a router
 	dead     bool      // it was silent, or frail and without a router, for too long
+	left     bool      // it has said that it leaves for good
 	stoodFor time.Time // when a takeover of its addresses was last seen
 }
 
@@ -85,11 +86,30 @@ func (s *signs) answer(id string, now time.Time) *sign {
 	return x
 }
 
-// setFrail notes whether the connections that a host serves for others end with its router.
-func (s *signs) setFrail(id string, frail bool) {
+// started notes that a host's new router has answered, and whether the connections that the host
+// serves for others end with that router.
+func (s *signs) started(id string, frail bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.sign(id).frail = frail
+	x := s.sign(id)
+	x.answered, x.frail, x.left = true, frail, false
+}
+
+// leave notes that a host has left the cluster for good.
+func (s *signs) leave(id string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if x := s.of[id]; x != nil {
+		x.left = true
+	}
+}
+
+// expected reports whether a silent host may come back with connections that it serves.
+func (s *signs) expected(id string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	x := s.sign(id)
+	return x.answered && !x.dead && !x.left
 }
 
 // missed records what a peer says about a host that went missing before this node started.

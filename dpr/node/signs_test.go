@@ -40,12 +40,12 @@ func TestWhoIsDead(t *testing.T) {
 		"one that never answered anything": {[]time.Duration{long, 0, 0}, func(n *Node) { n.signs.of["0"].answered = false }, []bool{false, false, false}},
 		"one whose kernel answers":         {[]time.Duration{long, 0, 0}, func(n *Node) { n.signs.heard("0", time.Now()) }, []bool{false, false, false}},
 		"one whose connections ended with its router": {[]time.Duration{long, 0, 0}, func(n *Node) {
-			n.signs.setFrail("0", true)
+			n.signs.started("0", true)
 			n.signs.refused("0", time.Now().Add(-long))
 			n.signs.refused("0", time.Now())
 		}, []bool{true, false, false}},
 		"one whose router may start again": {[]time.Duration{long, 0, 0}, func(n *Node) {
-			n.signs.setFrail("0", true)
+			n.signs.started("0", true)
 			n.signs.refused("0", time.Now().Add(-short))
 		}, []bool{false, false, false}},
 		"one whose connections outlive its router": {[]time.Duration{long, 0, 0}, func(n *Node) {

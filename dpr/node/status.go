@@ -2,7 +2,6 @@ package node
 
 import (
 	"net/netip"
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -110,7 +109,7 @@ func (n *Node) Status() Status {
 		Confirm:  n.confirmer.stats(),
 		Aborted:  n.aborted.Load(),
 	}
-	s.Takeovers = n.takeoverStatus(s.Members)
+	n.failover.describe(&s)
 	for i := range s.Members {
 		switch id := s.Members[i].ID; {
 		case s.Members[i].Local:
@@ -127,7 +126,7 @@ func (n *Node) Status() Status {
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	s.Drain, s.Lost, s.Mute = n.drain, slices.Clone(n.lost), n.muteHosts()
+	s.Drain = n.drain
 	s.MTU = make(map[string]int, len(n.ways))
 	for id, w := range n.ways {
 		s.MTU[id] = w.mtu

@@ -14,86 +14,99 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// When a host is missing, another one answers at its addresses: it hands on what the missing host
-// had handed to others, and chooses for new connections. What the missing host served itself waits
-// until that is back, or is shown to be dead, and is reset then.
+// When a host is missing, another one takes over its addresses. It forwards the connections that the
+// missing host had handed to others, and decides about new ones. Connections that the missing host
+// served itself wait until it is back, and are reset if it turns out to be dead.
 
-// A Link is what a host needs to stand in for others at their addresses.
+// A Link is what a host needs to take over the addresses of others.
 type Link interface {
-	// Network returns the network of this host's that an address is on, the zero Prefix if it is on
-	// none. A host on no network stands in for nobody, and answers for a peer where that is reached, or
-	// as Config.AliasPrefixes says.
+	// Network returns this host's network that contains an address, or the zero Prefix. A host without
+	// networks takes over nothing. It serves for a peer only at the peer's node address, or as
+	// Config.AliasPrefixes allows.
 	Network(netip.Addr) netip.Prefix
-	// Accept replaces the addresses of peers whose packets this host takes as if they were its own.
+	// Accept sets the addresses of peers whose packets this host treats as its own.
 	Accept([]netip.Addr) error
-	// Answer replaces those for which it answers its neighbours, so that the packets come here: some
-	// of the accepted ones.
+	// Answer sets the accepted addresses for which this host answers ARP and neighbour discovery.
 	Answer([]netip.Addr) error
-	// Lost returns those of the addresses that this host has on no interface.
+	// Lost returns those of the addresses that are on none of this host's interfaces.
 	Lost([]netip.Addr) []netip.Addr
 	// Announce tells the neighbours that addresses are here: this host's own, or accepted ones.
 	Announce([]netip.Addr) error
 	// Taken reports whether any neighbour answers at an address.
 	Taken(context.Context, netip.Addr) bool
-	// Alone reports whether nobody at all answers this host, not even its gateway.
+	// Alone reports whether nobody answers this host, not even its gateway.
 	Alone(context.Context) bool
 }
 
 const (
-	// A host whose link comes and goes is stood in for twice in movesTime at most: each move costs
-	// its connections a moment.
+	// If a host's link flaps, its addresses are taken over at most twice in movesTime, since each move
+	// stalls its connections for a moment.
 	maxMoves  = 2
 	movesTime = 3 * time.Minute
+	// turnPeriods is how many report periods a host has to take over before it is the next one's turn.
+	// The first may not be allowed to.
+	turnPeriods = 4
 )
 
-// A Takeover is how one host stands in for another.
+// A Takeover says which host answers at the addresses of a missing one.
 type Takeover struct {
-	// Host is the missing host's ID, By that of the one that answers in its place.
+	// Host is the ID of the missing host, By that of the host that answers in its place.
 	Host, By string
-	// Addrs are the addresses that it answers at, as far as this host knows: it is By.
+	// Addrs are the addresses. They are set only in the status of By.
 	Addrs []netip.Addr
-	// Since is when it began, as far as this host knows.
+	// Since is when the takeover began. It is set only in the status of By.
 	Since time.Time
-	// Why says why, for people.
+	// Why gives the reason, for people.
 	Why string
 }
 
-// A standIn is a takeover by this host.
-type standIn struct {
+// A takeover is a Takeover by this host.
+type takeover struct {
 	addrs []netip.Addr
 	since time.Time
-	dead  bool // it is not coming back: nothing waits for it
-	// contested says that another host answered there, too, a moment ago.
-	contested bool
+	dead  bool // the owner is dead, and packets no longer wait for it
 }
 
-// guard keeps the connections that are dialled at this host's addresses, and at those of missing
-// hosts, until ctx is done.
-func (n *Node) guard(ctx context.Context) error {
-	called, held := make(roll), time.Now()
+// A failover keeps connections alive at this host's addresses, and at those of missing hosts.
+type failover struct {
+	n         *Node
+	recaller  *recaller
+	mover     *mover
+	moves     map[string][]time.Time // recent takeovers, by the missing host's ID
+	holding   bool                   // packets of unknown connections are held
+	contested bool                   // in the last round another host answered at an address of this one
+
+	// Only run changes the rest. Others read it under mu.
+	mu        sync.Mutex
+	takeovers map[string]*takeover // by the missing host's ID
+	lost      []netip.Addr         // addresses of services that are no longer on this host
+}
+
+func newFailover(n *Node) *failover {
+	return &failover{
+		n: n, recaller: newRecaller(n), mover: newMover(&n.cfg),
+		moves: make(map[string][]time.Time), takeovers: make(map[string]*takeover),
+	}
+}
+
+// run makes a round each period, and whenever a host goes missing or returns, until ctx is done.
+func (f *failover) run(ctx context.Context) error {
+	n, started := f.n, time.Now()
 	every := time.NewTicker(n.cfg.Period)
 	defer every.Stop()
 	var asking sync.WaitGroup
 	defer asking.Wait()
 	for ctx.Err() == nil {
-		members := n.board.Members(time.Now())
-		n.inquire(ctx, &asking, members, time.Now())
-		n.learn(ctx, &asking, members)
-		away := n.away(members, called)
-		news, all := n.remember(ctx, members, called)
-		if !away && !held.IsZero() && (all && n.State() != loadinfo.Joining || time.Since(held) > holdPeriods*n.cfg.Period) {
-			held = time.Time{}
-			n.release(n.settled())
-		} else if news || away {
-			held = time.Now()
-			n.hold(n.settled(), holdPeriods*n.cfg.Period)
-		}
-		if news {
-			n.comeBack(ctx)
-		}
-		n.checkAddrs()
-		n.judge(ctx, members)
-		n.standIn(ctx, members)
+		now := time.Now()
+		c := roster{n.board.Members(now), now}
+		n.inquire(ctx, &asking, c.members, now)
+		n.learn(ctx, &asking, c.members)
+		// A host that has just started may not have heard of all peers yet.
+		joining := len(c.members) < 2 || !n.claims.none() || n.State() == loadinfo.Joining
+		f.reclaim(ctx, c, joining && now.Sub(started) < n.cfg.patience())
+		f.checkAddrs()
+		n.judge(ctx, c.members)
+		f.decide(ctx, c)
 		n.signs.rest(time.Now())
 		select {
 		case <-ctx.Done():
@@ -101,15 +114,89 @@ func (n *Node) guard(ctx context.Context) error {
 		case <-every.C:
 		}
 	}
-	n.moving.Wait()
-	return n.letGo()
+	f.mover.running.Wait()
+	if err := n.host.Answer(nil); err != nil {
+		return fmt.Errorf("node: addresses of missing hosts: %w", err)
+	}
+	return nil
 }
 
-// settled returns the addresses at which this host refuses what is of no connection, once it has
-// asked: its own, and those that it has taken from hosts that are dead.
-func (n *Node) settled() []netip.Addr {
-	list := n.current.Load().dialled()
-	for _, t := range n.takeovers {
+// reclaim recalls connections that this host may not know, and holds their packets meanwhile. Then it
+// announces its addresses, if another host may have answered at them.
+func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
+	was := f.contested
+	f.contested = f.rivalled(c.members)
+	if was || f.contested {
+		f.recaller.doubt = c.at
+	}
+	if joining || !f.recaller.complete(c) {
+		f.holdUnknown()
+	}
+	f.recaller.recall(ctx, c, f.addrs())
+	if f.holding && !joining && f.recaller.complete(c) {
+		f.holding = false
+		f.release(f.settled())
+	}
+	if f.recaller.returned || was || f.contested {
+		if err := f.n.host.Announce(f.addrs()); err != nil {
+			f.n.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", f.addrs(), "err", err)
+		}
+	}
+	if f.recaller.returned {
+		f.recaller.returned = false
+		f.mover.want(ctx, nil) // so that all are moved again
+		f.mover.want(ctx, f.addrs())
+	}
+}
+
+// rivalled reports whether another host says that it answers for this one, or for one that this host
+// has taken over.
+func (f *failover) rivalled(members []loadinfo.Member) bool {
+	ours := []loadinfo.HostID{loadinfo.HashHost(f.n.cfg.ID)}
+	for id := range f.takeovers {
+		ours = append(ours, loadinfo.HashHost(id))
+	}
+	return slices.ContainsFunc(members, func(m loadinfo.Member) bool {
+		claims := slices.ContainsFunc(m.Takeovers, func(id loadinfo.HostID) bool { return slices.Contains(ours, id) })
+		return claims && !m.Local && !f.n.signs.missing(m.ID) && !f.n.signs.dead(m.ID)
+	})
+}
+
+// holdUnknown holds packets of unknown connections until a later round releases them. If this process
+// ends first, the hold ends by itself.
+func (f *failover) holdUnknown() {
+	f.holding = true
+	f.hold(f.settled(), f.n.cfg.patience())
+}
+
+func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
+	if err := f.n.host.Hold(addrs, d); err != nil {
+		f.n.cfg.Logger.Warn("cannot hold packets of unknown connections, so these may be reset", "err", err)
+	}
+}
+
+// release lets the kernel refuse unknown connections again. It prompts the clients whose packets were
+// held, since their next retransmission may be half a minute away.
+func (f *failover) release(addrs []netip.Addr) {
+	f.hold(addrs, 0)
+	f.n.rouseAll(f.n.host.Held(addrs))
+}
+
+// taken returns the addresses that this host has taken over.
+func (f *failover) taken() (list []netip.Addr) {
+	for _, t := range f.takeovers {
+		list = append(list, t.addrs...)
+	}
+	return unique(list)
+}
+
+// addrs returns all addresses at which this host answers.
+func (f *failover) addrs() []netip.Addr { return append(f.n.current.Load().dialled(), f.taken()...) }
+
+// settled returns the addresses whose packets wait for no owner: this host's, and those of dead hosts.
+func (f *failover) settled() []netip.Addr {
+	list := f.n.current.Load().dialled()
+	for _, t := range f.takeovers {
 		if t.dead {
 			list = append(list, t.addrs...)
 		}
@@ -117,103 +204,64 @@ func (n *Node) settled() []netip.Addr {
 	return list
 }
 
-// announce tells the neighbours that addresses are here.
-func (n *Node) announce(addrs []netip.Addr) {
-	if err := n.host.Announce(addrs); err != nil {
-		n.cfg.Logger.Warn("cannot tell the neighbours where addresses are", "addrs", addrs, "err", err)
-	}
-}
-
-// comeBack has the addresses lead here at which this host answers, its own and those of missing hosts:
-// another one may have answered at them.
-func (n *Node) comeBack(ctx context.Context) {
-	here := append(n.current.Load().dialled(), n.taken()...)
-	n.announce(here)
-	for _, a := range here {
-		if stop := n.leading[a]; stop != nil {
-			stop()
-			delete(n.leading, a) // it may have been elsewhere since
-		}
-	}
-	n.lead(ctx, n.taken())
-}
-
-// checkAddrs tells operators when an address that clients dial is gone from this host, or back.
-func (n *Node) checkAddrs() {
-	lost := n.host.Lost(n.current.Load().dialled())
-	n.mu.Lock()
-	defer n.mu.Unlock()
+// checkAddrs logs when an address of a service disappears from this host, or comes back.
+func (f *failover) checkAddrs() {
+	lost := f.n.host.Lost(f.n.current.Load().dialled())
 	switch {
-	case slices.Equal(lost, n.lost):
+	case slices.Equal(lost, f.lost):
 		return
 	case len(lost) > 0:
-		n.cfg.Logger.Warn("this host has no more addresses that its services are dialled at: give them back, or change the configuration", "event", "address-gone", "addrs", lost)
+		f.n.cfg.Logger.Warn("addresses of services are no longer on this host: restore them, or change the configuration", "event", "address-gone", "addrs", lost)
 	default:
-		n.cfg.Logger.Info("this host has all addresses again that its services are dialled at", "event", "address-back")
+		f.n.cfg.Logger.Info("all addresses of services are on this host again", "event", "address-back")
 	}
-	n.lost = lost
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.lost = lost
 }
 
-// hold has packets of unknown connections to the addresses wait.
-func (n *Node) hold(addrs []netip.Addr, d time.Duration) {
-	if err := n.host.Hold(addrs, d); err != nil {
-		n.cfg.Logger.Warn("cannot keep connections that nobody knows yet from being refused", "err", err)
-	}
-}
-
-// release has them refused from now on, and the clients of those that waited say something, so that
-// they are told: their next repetition may be half a minute away.
-func (n *Node) release(addrs []netip.Addr) {
-	n.hold(addrs, 0)
-	n.rouseAll(n.host.Held(addrs))
-}
-
-// standIn begins and ends takeovers.
-func (n *Node) standIn(ctx context.Context, members []loadinfo.Member) {
+// decide begins and ends takeovers.
+func (f *failover) decide(ctx context.Context, c roster) {
+	n := f.n
 	if n.cfg.NoTakeover {
 		return
 	}
-	for i := range members {
-		m := &members[i]
-		if m.Local || !n.late(m) && n.takeovers[m.ID] == nil {
+	for i := range c.members {
+		m := &c.members[i]
+		mine := f.takeovers[m.ID]
+		if !n.late(m) && mine == nil {
 			continue
 		}
-		mine, contested := n.takeovers[m.ID], n.contested(m.ID, members)
 		heard := !n.late(m) || n.signs.lives(m.ID, holdPeriods*n.cfg.Period)
-		switch want := !heard && n.chosen(m, members); {
+		switch want := !heard && f.chosen(m, c.members); {
 		case mine == nil && want && n.signs.missing(m.ID) && !n.signs.cutOff():
-			n.takeOver(ctx, m, members)
+			f.takeOver(ctx, m, c)
 		case mine == nil:
 		case !want:
-			n.giveBack(ctx, m.ID)
-			n.cfg.Logger.Info("this host answers no more at the addresses of another", "event", "address-returned", "host", m.ID, "back", heard)
-		case contested || mine.contested: // the neighbours may have heard the other one last, and been served
-			mine.contested = contested
-			n.recall(ctx, n.others(members), mine.addrs)
-			n.announce(mine.addrs)
-		case !mine.dead && n.signs.dead(m.ID):
+			f.giveBack(ctx, m.ID)
+			n.cfg.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", m.ID, "back", heard)
+		case mine.dead:
+		case n.signs.dead(m.ID) && f.recaller.answeredSince(c, mine.since):
 			mine.dead = true
-			n.release(mine.addrs)
+			f.release(mine.addrs)
+		default:
+			f.hold(mine.addrs, deadPeriods*n.cfg.Period)
 		}
 	}
 }
 
-// turnPeriods is for how many report periods a host that is to stand in for another has its turn,
-// before the next one does it: the first may not be allowed to.
-const turnPeriods = 4
-
-// chosen reports whether this host is the one to answer at the addresses of another.
-func (n *Node) chosen(m *loadinfo.Member, members []loadinfo.Member) bool {
-	id, before := loadinfo.HashHost(m.ID), 0
-	self := n.takeovers[m.ID] != nil
+// chosen reports whether this host is the one to take over from another.
+func (f *failover) chosen(m *loadinfo.Member, members []loadinfo.Member) bool {
+	n, id, before := f.n, loadinfo.HashHost(m.ID), 0
+	self := f.takeovers[m.ID] != nil
 	for i := range members {
 		o := &members[i]
-		if o.Local || n.signs.missing(o.ID) || !n.neighbours(m, o) {
+		if o.Local || n.signs.missing(o.ID) || !f.neighbours(m, o) {
 			continue
 		}
-		answers := o.Age < turnPeriods*max(o.Period, n.cfg.Period) // without its router it does not
-		switch stands, first := answers && slices.Contains(o.Takeovers, id), rank(m.ID, o.ID) > rank(m.ID, n.cfg.ID); {
-		case stands && (first || !self): // who began stays; of two that did, the first
+		running := o.Age < turnPeriods*max(o.Period, n.cfg.Period) // only a router answers for others
+		switch has, first := running && slices.Contains(o.Takeovers, id), rank(m.ID, o.ID) > rank(m.ID, n.cfg.ID); {
+		case has && (first || !self): // the host that has the addresses keeps them; if two do, rank decides
 			return false
 		case first && !n.late(o):
 			before++
@@ -223,74 +271,54 @@ func (n *Node) chosen(m *loadinfo.Member, members []loadinfo.Member) bool {
 	return self || m.Age > loadinfo.LateAfter(max(m.Period, n.cfg.Period))+turn
 }
 
-// others returns the hosts that can be asked.
-func (n *Node) others(members []loadinfo.Member) []loadinfo.Member {
-	return slices.DeleteFunc(slices.Clone(members), func(o loadinfo.Member) bool { return o.Local || n.late(&o) })
-}
-
-// contested reports whether another host answers at the addresses that this one has taken.
-func (n *Node) contested(id string, members []loadinfo.Member) bool {
-	others := slices.DeleteFunc(slices.Clone(members), func(o loadinfo.Member) bool { return o.Local || n.signs.missing(o.ID) })
-	return n.represented(id, others)
-}
-
-// represented reports whether any host answers at the addresses of another. One that is silent by
-// now may still, or else somebody takes over from it.
-func (n *Node) represented(id string, members []loadinfo.Member) bool {
-	return slices.ContainsFunc(members, func(o loadinfo.Member) bool {
-		return !n.signs.dead(o.ID) && slices.Contains(o.Takeovers, loadinfo.HashHost(id))
-	})
-}
-
-// rank orders the hosts that may stand in for another, so that all agree and each stands in for
-// some (rendezvous hashing, Thaler and Ravishankar 1998).
+// rank orders the hosts that may take over from another. All hosts agree on the order, and it differs
+// for each missing host (rendezvous hashing, Thaler and Ravishankar 1998).
 func rank(missing, host string) uint64 {
 	return siphash.Sum64(siphash.Key{}, []byte(missing+"\x00"+host))
 }
 
-// neighbours reports whether a host has an address on a network of a missing one's, as far as this
-// host is on it, too.
-func (n *Node) neighbours(missing, host *loadinfo.Member) bool {
-	for _, a := range missing.Dialled {
-		network := n.host.Network(a)
-		if n.cfg.Move != nil || network.IsValid() && (host.Local || network.Contains(host.Node.Addr()) || slices.ContainsFunc(host.Dialled, network.Contains)) {
-			return true
-		}
-	}
-	return false
+// neighbours reports whether another host shares one of this host's networks with a missing one.
+func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
+	return slices.ContainsFunc(missing.Dialled, func(a netip.Addr) bool {
+		network := f.n.host.Network(a)
+		return f.n.cfg.Move != nil || network.Contains(host.Node.Addr()) || slices.ContainsFunc(host.Dialled, network.Contains)
+	})
 }
 
-// takeOver has this host answer at the addresses of a missing one. The order matters: the hosts are
-// asked and know before a packet comes.
-func (n *Node) takeOver(ctx context.Context, m *loadinfo.Member, members []loadinfo.Member) {
-	addrs := n.mayTake(m, members)
+// takeOver makes this host answer at the addresses of a missing one. The order matters: it holds
+// packets and recalls connections before it attracts them.
+func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
+	n, addrs := f.n, f.mayTake(m, c.members)
 	if slices.ContainsFunc(addrs, func(a netip.Addr) bool { return n.host.Taken(ctx, a) }) {
 		n.signs.heard(m.ID, time.Now()) // its kernel is there, though nothing else gets through
 		return
 	}
-	if len(addrs) == 0 || !n.movesLeft(m.ID) && m.Age < holdPeriods*n.cfg.Period {
-		return // one that stays away is stood in for all the same, or all that was dialled there ends
-	}
-	now := time.Now()
-	n.setTakeover(m.ID, &standIn{addrs: addrs, since: now})
-	if err := n.host.Accept(n.taken()); err != nil {
-		n.cfg.Logger.Error("cannot take packets for the addresses of a missing host", "host", m.ID, "err", err)
-		n.setTakeover(m.ID, nil)
+	// The limit on moves does not apply to a host that stays away, or all connections at its addresses would end.
+	if len(addrs) == 0 || !f.countMove(m.ID) && m.Age < holdPeriods*n.cfg.Period {
 		return
 	}
-	n.hold(addrs, 2*deadPeriods*n.cfg.Period)
-	n.recall(ctx, n.others(members), addrs)
-	n.answerFor(ctx)
-	n.cfg.Logger.Warn("a host is missing: this one answers at its addresses", "event", "address-taken", "host", m.ID, "addrs", addrs, "silent", time.Since(now.Add(-m.Age)).Round(time.Millisecond))
+	now := time.Now()
+	f.set(m.ID, &takeover{addrs: addrs, since: now})
+	if err := n.host.Accept(f.taken()); err != nil {
+		n.cfg.Logger.Error("cannot accept packets for the addresses of a missing host", "host", m.ID, "err", err)
+		f.set(m.ID, nil)
+		return
+	}
+	f.hold(addrs, deadPeriods*n.cfg.Period)
+	f.recaller.doubt = now
+	f.recaller.recall(ctx, c, f.addrs()) // later rounds repeat queries that fail
+	f.answer(ctx)
+	n.cfg.Logger.Warn("a host is missing: this one answers at its addresses", "event", "address-taken", "host", m.ID, "addrs", addrs,
+		"silent", (m.Age + time.Since(c.at)).Round(time.Millisecond))
 }
 
-// mayTake returns the addresses of a missing host at which this one may answer: none that another
-// host has, too, and without a key none that the configuration does not name.
-func (n *Node) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list []netip.Addr) {
-	s := n.current.Load()
+// mayTake returns the addresses of a missing host that this one may take over. No other host may have
+// them, and without a key the configuration must name them.
+func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list []netip.Addr) {
+	n, s := f.n, f.n.current.Load()
 	missing := map[string]loadinfo.Member{m.ID: *m}
 	if err := n.limitAliases(s, missing); err != nil {
-		n.cfg.Logger.Error("cannot find out at which addresses of a missing host this one may answer", "host", m.ID, "err", err)
+		n.cfg.Logger.Error("cannot find out which addresses of a missing host may be taken over", "host", m.ID, "err", err)
 		return nil
 	}
 	for _, a := range missing[m.ID].Dialled {
@@ -309,122 +337,80 @@ func (n *Node) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list []ne
 	return list
 }
 
-// movesLeft counts another move of a host's addresses, unless there were too many of late.
-func (n *Node) movesLeft(id string) bool {
-	recent := slices.DeleteFunc(n.moves[id], func(t time.Time) bool { return time.Since(t) > movesTime })
-	if len(recent) < maxMoves {
-		recent = append(recent, time.Now())
-		n.moves[id] = recent
-		return true
+// countMove counts a move of a host's addresses. It fails if there were too many recently.
+func (f *failover) countMove(id string) bool {
+	f.moves[id] = slices.DeleteFunc(f.moves[id], func(t time.Time) bool { return time.Since(t) > movesTime })
+	if len(f.moves[id]) >= maxMoves {
+		return false
 	}
-	n.moves[id] = recent
-	return false
+	f.moves[id] = append(f.moves[id], time.Now())
+	return true
 }
 
-func (n *Node) setTakeover(id string, t *standIn) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if t == nil {
-		delete(n.takeovers, id)
-	} else {
-		n.takeovers[id] = t
-	}
-}
-
-// taken returns the addresses of missing hosts that this one has taken.
-func (n *Node) taken() (list []netip.Addr) {
-	for _, t := range n.takeovers {
-		list = append(list, t.addrs...)
-	}
-	return unique(list)
-}
-
-// answerFor answers the neighbours for what is taken, and says so in the reports.
-func (n *Node) answerFor(ctx context.Context) {
-	n.board.SetTakeovers(slices.Sorted(maps.Keys(n.takeovers)))
-	if err := n.host.Answer(n.taken()); err != nil {
-		n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
-	}
-	n.lead(ctx, n.taken())
-}
-
-// moveAgain is the time between two calls of Config.Move that fail.
-const moveAgain = 5 * time.Second
-
-// lead has Config.Move lead to this host what is for its own addresses, and for those that it has
-// taken.
-func (n *Node) lead(ctx context.Context, taken []netip.Addr) {
-	if n.cfg.Move == nil {
-		return
-	}
-	want := append(n.current.Load().dialled(), taken...)
-	for a, stop := range n.leading {
-		if !slices.Contains(want, a) {
-			stop()
-			delete(n.leading, a)
-		}
-	}
-	for _, a := range want {
-		if n.leading[a] == nil {
-			moving, stop := context.WithCancel(ctx)
-			n.leading[a] = stop
-			n.moving.Go(func() { n.move(moving, a) })
-		}
+// giveBack ends a takeover. Some packets still arrive here until the neighbours have heard the owner.
+// New connections among them are served here, as if the owner had handed them over. The rest is held.
+func (f *failover) giveBack(ctx context.Context, id string) {
+	f.holdUnknown()
+	f.set(id, nil)
+	f.answer(ctx)
+	if err := f.n.host.Accept(f.taken()); err != nil {
+		f.n.cfg.Logger.Error("cannot stop accepting packets for the addresses of another host", "host", id, "err", err)
 	}
 }
 
-// move calls Config.Move until it succeeds.
-func (n *Node) move(ctx context.Context, a netip.Addr) {
-	for {
-		err := n.cfg.Move(ctx, a)
-		if err == nil || ctx.Err() != nil {
-			return
-		}
-		n.cfg.Logger.Warn("an address cannot be moved to this host yet", "addr", a, "err", err)
-		pause(ctx, moveAgain)
+// set records a takeover, or its end if t is nil.
+func (f *failover) set(id string, t *takeover) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.takeovers[id] = t; t == nil {
+		delete(f.takeovers, id)
 	}
 }
 
-// giveBack ends a takeover. What still comes for the address is served here, if it opens something:
-// the owner hands over connections in the same way. All else waits until it goes to the owner.
-func (n *Node) giveBack(ctx context.Context, host string) {
-	n.setTakeover(host, nil)
-	n.answerFor(ctx)
-	if err := n.host.Accept(n.taken()); err != nil {
-		n.cfg.Logger.Error("cannot give up packets for the addresses of a host", "host", host, "err", err)
+// answer attracts packets for the addresses that this host has taken over, and says so in its reports.
+func (f *failover) answer(ctx context.Context) {
+	f.n.board.SetTakeovers(f.hosts())
+	if err := f.n.host.Answer(f.taken()); err != nil {
+		f.n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
+	f.mover.want(ctx, f.addrs())
 }
 
-// letGo gives all addresses back.
-func (n *Node) letGo() error {
-	if err := n.host.Answer(nil); err != nil {
-		return fmt.Errorf("node: addresses of missing hosts: %w", err)
-	}
-	return nil
+// hosts returns the IDs of the hosts that this one has taken over from.
+func (f *failover) hosts() []string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return slices.Sorted(maps.Keys(f.takeovers))
 }
 
-// takeoverStatus returns who answers for whom.
-func (n *Node) takeoverStatus(members []loadinfo.Member) (list []Takeover) {
-	for _, missing := range members {
+// represented reports whether any host answers at the addresses of another. That includes a host that
+// is silent by now: it may still answer, or else another one takes over from it.
+func (f *failover) represented(id string, members []loadinfo.Member) bool {
+	return slices.ContainsFunc(members, func(o loadinfo.Member) bool {
+		return !f.n.signs.dead(o.ID) && slices.Contains(o.Takeovers, loadinfo.HashHost(id))
+	})
+}
+
+// describe fills in Takeovers, Lost and Mute of a status that has its Members.
+func (f *failover) describe(s *Status) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	s.Lost, s.Mute = slices.Clone(f.lost), f.recaller.muteHosts()
+	for _, missing := range s.Members {
 		id := loadinfo.HashHost(missing.ID)
-		for i := range members {
-			if by := &members[i]; slices.Contains(by.Takeovers, id) && !n.late(by) {
-				list = append(list, n.takeoverOf(&missing, by))
+		for i := range s.Members {
+			by := &s.Members[i]
+			if !slices.Contains(by.Takeovers, id) || f.n.late(by) {
+				continue
 			}
+			t := Takeover{Host: missing.ID, By: by.ID, Why: fmt.Sprintf("silent for %v", missing.Age.Round(time.Second))}
+			if f.n.signs.dead(missing.ID) {
+				t.Why = "dead: " + t.Why
+			}
+			if mine := f.takeovers[missing.ID]; by.Local && mine != nil {
+				t.Addrs, t.Since = mine.addrs, mine.since
+			}
+			s.Takeovers = append(s.Takeovers, t)
 		}
 	}
-	return list
-}
-
-func (n *Node) takeoverOf(missing, by *loadinfo.Member) Takeover {
-	t := Takeover{Host: missing.ID, By: by.ID, Why: fmt.Sprintf("silent for %v", missing.Age.Round(time.Second))}
-	if n.signs.dead(missing.ID) {
-		t.Why = "dead: " + t.Why
-	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if mine := n.takeovers[missing.ID]; by.Local && mine != nil {
-		t.Addrs, t.Since = mine.addrs, mine.since
-	}
-	return t
 }

@@ -9,8 +9,8 @@ import (
 // redirected counts the connections that a host has handed over.
 func (h *host) redirected() uint64 { return h.node.Status().Engine.Services[service].RedirectedOut }
 
-// A host's cable is out for a while. Others serve at its address meanwhile, what it had handed to
-// one of them goes on all the time, and what it serves itself when it is back.
+// A host is unplugged for a while. Others serve at its address, and connections that it had handed
+// over go on. Those that it serves itself go on when it is back.
 func TestTakeover(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -50,4 +50,22 @@ func TestTakeover(t *testing.T) {
 		up.finish(t)
 		down.finish(t)
 	})
+}
+
+// A router that has lost its flows gets them back, even from a peer that probes do not reach. That is
+// so for a moment after any outage, and for good if the peer's server has closed its listener.
+func TestRecallWithoutProbes(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	server := b.serve(t, port)
+	a.open(t, a.role("b").config())
+	b.open(t, b.role("").config())
+	c := servedBy(t, w.client, a.at(port), "b")
+	require.NoError(t, server.listener.Close())
+	eventually(t, "b takes nothing new", func() bool { return !b.node.Status().Services[service].Healthy })
+	a.stop()
+	a.open(t, a.role("b").config())
+	require.NoError(t, c.echo())
 }

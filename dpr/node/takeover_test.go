@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// neighbours is the kernel of a host on a network that all hosts are on, which notes for whom it answers.
+// neighbours is the kernel of a host that shares its network with all others. It records for whom it answers.
 type neighbours struct {
 	BareKernel
 	answered []netip.Addr
@@ -81,10 +81,10 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		"it never answered":      {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.of["missing"].answered = false }, false},
 		"on another network":     {func(_ *Config, _ *Node, m []loadinfo.Member) { m[1].Dialled = m[2].Dialled }, false},
 		"it comes and goes": {func(_ *Config, n *Node, _ []loadinfo.Member) {
-			n.moves["missing"] = []time.Time{time.Now(), time.Now()}
+			n.failover.moves["missing"] = []time.Time{time.Now(), time.Now()}
 		}, false},
 		"it came and went long ago": {func(_ *Config, n *Node, _ []loadinfo.Member) {
-			n.moves["missing"] = []time.Time{time.Now().Add(-movesTime), time.Now().Add(-movesTime)}
+			n.failover.moves["missing"] = []time.Time{time.Now().Add(-movesTime), time.Now().Add(-movesTime)}
 		}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -92,8 +92,8 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 			cfg := Config{ID: "own", Period: period, Keys: []loadinfo.Key{{ID: 1}}, Logger: slog.New(slog.DiscardHandler)}
 			n := &Node{
 				signs: newSigns(), host: Host{Kernel: link}, channel: mute(t), board: loadinfo.NewBoard(loadinfo.BoardConfig{}),
-				takeovers: make(map[string]*standIn), moves: make(map[string][]time.Time),
 			}
+			n.failover = newFailover(n)
 			members := []loadinfo.Member{
 				{ID: "own", Local: true, Node: netip.MustParseAddrPort("192.0.2.1:1")},
 				{ID: "missing", Age: 10 * period, Node: netip.AddrPortFrom(missing, 1), Dialled: []netip.Addr{missing}},
@@ -107,10 +107,10 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 			n.cfg = cfg
 			n.current.Store(&setup{Config: cfg})
 			n.judge(t.Context(), members)
-			n.standIn(t.Context(), members)
+			n.failover.decide(t.Context(), roster{members, time.Now()})
 			if tt.taken {
 				require.Equal(t, []netip.Addr{missing}, link.answered)
-				require.Contains(t, n.takeovers, "missing")
+				require.Contains(t, n.failover.hosts(), "missing")
 			} else {
 				require.Empty(t, link.answered)
 			}
@@ -118,14 +118,13 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 	}
 }
 
-// What moves an address elsewhere is called until it succeeds, or until the address is to go back.
+// Config.Move is called until it succeeds, or until the address is no longer wanted.
 func TestMove(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		calls, ended := 0, false
-		n := &Node{leading: make(map[netip.Addr]context.CancelFunc), cfg: Config{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
-		n.current.Store(new(setup))
-		n.cfg.Move = func(ctx context.Context, a netip.Addr) error {
+		m := newMover(&Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		m.cfg.Move = func(ctx context.Context, a netip.Addr) error {
 			require.Equal(t, missing, a)
 			if calls++; calls < 3 {
 				return errors.New("the provider is busy")
@@ -134,17 +133,39 @@ func TestMove(t *testing.T) {
 			ended = true
 			return ctx.Err()
 		}
-		n.lead(t.Context(), []netip.Addr{missing})
+		m.want(t.Context(), []netip.Addr{missing})
 		<-time.After(2*moveAgain + time.Second)
 		synctest.Wait()
 		require.Equal(t, 3, calls)
 		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
 		require.False(t, ended)
-		n.lead(t.Context(), []netip.Addr{missing})
+		m.want(t.Context(), []netip.Addr{missing})
 		require.False(t, ended, "it is still to be here")
-		n.lead(t.Context(), nil)
-		n.moving.Wait()
+		m.want(t.Context(), nil)
+		m.running.Wait()
 		require.True(t, ended)
 		require.Equal(t, 3, calls)
 	})
+}
+
+// Packets are held for a silent peer only if it can come back. Otherwise they would be held for ever.
+func TestWhoIsAwaited(t *testing.T) {
+	for name, tt := range map[string]struct {
+		past    func(n *Node)
+		awaited bool
+	}{
+		"never answered":        {func(*Node) {}, false},
+		"silent before a query": {func(n *Node) { n.signs.started("b", false) }, true},
+		"dead":                  {func(n *Node) { n.signs.missed("b", true) }, false},
+		"left":                  {func(n *Node) { n.signs.started("b", false); n.leaves("b") }, false},
+		"left and joined again": {func(n *Node) { n.signs.started("b", false); n.leaves("b"); n.signs.started("b", false) }, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := &Node{cfg: Config{Period: time.Second}, signs: newSigns()}
+			n.current.Store(new(setup))
+			tt.past(n)
+			silent := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(missing, 1), Age: time.Minute}
+			require.Equal(t, tt.awaited, !newRecaller(n).complete(roster{[]loadinfo.Member{silent}, time.Now()}))
+		})
+	}
 }

@@ -25,6 +25,7 @@ type testbed struct {
 	running  sync.WaitGroup
 	sessions []*session
 	fault    atomic.Pointer[event] // the current network fault, or nil
+	busy     atomic.Bool           // kernels fail to list their connections
 
 	mu sync.Mutex // held while an address moves
 }

@@ -1,0 +1,55 @@
+package node
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+)
+
+// moveAgain is the time after which a failed call of Config.Move is repeated.
+const moveAgain = 5 * time.Second
+
+// A mover calls Config.Move for the addresses that should lead to this host.
+type mover struct {
+	cfg     *Config
+	cancel  map[netip.Addr]context.CancelFunc
+	running sync.WaitGroup
+}
+
+func newMover(cfg *Config) *mover {
+	return &mover{cfg: cfg, cancel: make(map[netip.Addr]context.CancelFunc)}
+}
+
+// want starts to move the addresses that are new in the list, and stops moving those that have left it.
+func (m *mover) want(ctx context.Context, addrs []netip.Addr) {
+	if m.cfg.Move == nil {
+		return
+	}
+	for a, cancel := range m.cancel {
+		if !slices.Contains(addrs, a) {
+			cancel()
+			delete(m.cancel, a)
+		}
+	}
+	for _, a := range addrs {
+		if m.cancel[a] == nil {
+			moving, cancel := context.WithCancel(ctx)
+			m.cancel[a] = cancel
+			m.running.Go(func() { m.move(moving, a) })
+		}
+	}
+}
+
+// move calls Config.Move until it succeeds.
+func (m *mover) move(ctx context.Context, a netip.Addr) {
+	for ctx.Err() == nil {
+		err := m.cfg.Move(ctx, a)
+		if err == nil || ctx.Err() != nil {
+			return
+		}
+		m.cfg.Logger.Warn("an address cannot be moved to this host yet", "addr", a, "err", err)
+		pause(ctx, moveAgain)
+	}
+}
