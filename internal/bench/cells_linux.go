@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"math"
+	"os"
 	"os/exec"
 	"regexp"
 	"strconv"
@@ -157,7 +157,7 @@ var (
 
 // wrk runs the program wrk in the client.
 func (w *world) wrk(seconds float64, headers ...string) (*wrkSum, error) {
-	whole := strconv.Itoa(max(1, int(math.Round(seconds))))
+	whole := strconv.Itoa(int(seconds) + 1)
 	args := []string{"-t" + strconv.Itoa(max(1, w.threads)), "-c" + strconv.Itoa(wrkConnections), "-d" + whole + "s"}
 	for _, h := range headers {
 		args = append(args, "-H", h)
@@ -168,6 +168,8 @@ func (w *world) wrk(seconds float64, headers ...string) (*wrkSum, error) {
 	if err := w.client.Start(cmd); err != nil {
 		return nil, err
 	}
+	// wrk takes whole seconds only, but it also prints its results if it is interrupted.
+	defer time.AfterFunc(time.Duration(seconds*float64(time.Second)), func() { cmd.Process.Signal(os.Interrupt) }).Stop()
 	if err := cmd.Wait(); err != nil {
 		return nil, fmt.Errorf("wrk: %w: %s", err, out.Bytes())
 	}

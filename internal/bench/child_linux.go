@@ -3,6 +3,7 @@ package main
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -20,7 +21,7 @@ import (
 // starts itself again in a host's namespace.
 const roleVariable = "CAROM_BENCH_ROLE"
 
-// A role is what a child process does; one of its fields is set.
+// A role is what a child process does; one of its pointers is set.
 type role struct {
 	Server *serverRole `json:",omitempty"`
 	Router *routerRole `json:",omitempty"`
@@ -28,6 +29,8 @@ type role struct {
 	Client *clientRole `json:",omitempty"`
 	Flood  *floodRole  `json:",omitempty"`
 	Web    *webRole    `json:",omitempty"`
+
+	Cgroup string `json:",omitempty"` // the folder of its host's control group, if there is one
 }
 
 // A message is a line that a child prints.
@@ -43,6 +46,9 @@ type message struct {
 func play(ctx context.Context, spec string) int {
 	var r role
 	err := json.Unmarshal([]byte(spec), &r)
+	if err == nil && r.Cgroup != "" {
+		err = mountAsRoot(r.Cgroup)
+	}
 	switch {
 	case err != nil:
 	case r.Server != nil:
@@ -99,6 +105,14 @@ func startRole(h *lab.Host, what string, r role) (*child, error) {
 	}
 	cmd := exec.Command(self)
 	cmd.Env = append(os.Environ(), roleVariable+"="+string(b))
+	if r.Cgroup != "" {
+		group, err := os.Open(r.Cgroup)
+		if err != nil {
+			return nil, err
+		}
+		defer group.Close()
+		confine(cmd, group)
+	}
 	return startChild(h, what, cmd)
 }
 
@@ -107,7 +121,8 @@ func startChild(h *lab.Host, what string, cmd *exec.Cmd) (*child, error) {
 	c.wait = sync.OnceValue(cmd.Wait)
 	cmd.Stderr = &c.errs
 	// Ctrl-C must reach only the parent, which stops the children.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, new(syscall.SysProcAttr))
+	cmd.SysProcAttr.Setpgid = true
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return nil, err

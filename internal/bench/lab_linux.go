@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"time"
@@ -101,8 +102,8 @@ func (l *labRun) tables() {
 	l.report.Notes = append(l.report.Notes,
 		fmt.Sprintf("%d rounds of %v s each, every other one in the opposite order; medians, and ratios in targets are medians of the rounds' ratios. %d connections carry a transfer, %d are those of wrk, which has %d threads.",
 			l.o.rounds, l.o.seconds, streams, wrkConnections, l.o.threads),
-		fmt.Sprintf("Where a target is so near to 1 that few rounds do not tell it from noise, its two columns were measured %d times more, in turn; the targets are medians of these pairs' ratios.",
-			l.o.rounds*duelsPerRound),
+		fmt.Sprintf("Where a target is so near to 1 that few rounds do not tell it from noise, its two columns were measured %d times more, in turn; the targets are medians of these pairs' ratios, with confidence intervals of 95 %%.",
+			l.o.pairs),
 		"CPU is what the whole machine did meanwhile by /proc/stat, interrupts, client and server included: nothing else runs.",
 		"Client, entry host and server share the machine's cores. Every connection is redirected, but for “"+caromLocal+"”.")
 	var rows, columns []string
@@ -195,9 +196,6 @@ var duels = []duel{
 	{"download", rowDownload, caromBack, direct, 0.8, false},
 }
 
-// duelsPerRound is the number of duels per round of the lab.
-const duelsPerRound = 4
-
 // duels measures pairs of forwarders alternately, each time in reverse order.
 func (l *labRun) duels() (targets []target) {
 	for _, d := range duels {
@@ -207,7 +205,7 @@ func (l *labRun) duels() (targets []target) {
 			continue
 		}
 		t := newTable("", []string{d.row}, []string{d.what, d.over})
-		for round := range l.o.rounds * duelsPerRound {
+		for round := range l.o.pairs {
 			for _, w := range pair {
 				if l.ctx.Err() == nil {
 					l.cell(t, round, l.cells[i], w)
@@ -219,7 +217,12 @@ func (l *labRun) duels() (targets []target) {
 		if d.most {
 			judge = atMost
 		}
-		targets = append(targets, judge(fmt.Sprintf("%s: %s ÷ %s", d.row, d.what, d.over), t.ratio(d.row, d.what, d.over), d.limit))
+		ratios := t.ratios(d.row, d.what, d.over)
+		result := judge(fmt.Sprintf("%s: %s ÷ %s", d.row, d.what, d.over), ratios.median(), d.limit)
+		if low, high := ratios.interval(); !math.IsNaN(low) {
+			result.Got = fmt.Sprintf("%.3f (%.3f to %.3f)", result.Value, low, high)
+		}
+		targets = append(targets, result)
 	}
 	return targets
 }
@@ -240,10 +243,10 @@ func (l *labRun) cell(t *table, round int, c *cell, w *world) {
 	l.settle()
 }
 
-// settle gives the kernel time to clean up after a measurement.
+// settle gives the kernel time to clean up after a measurement. A short one leaves less.
 func (l *labRun) settle() {
 	select {
-	case <-time.After(settleTime):
+	case <-time.After(min(settleTime, time.Duration(l.o.seconds*float64(time.Second))/10)):
 	case <-l.ctx.Done():
 	}
 }

@@ -26,11 +26,18 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
+func requireLab(t *testing.T) {
+	lab.Require(t)
+	group, err := newCgroup()
+	skip.Missing(t, err)
+	require.NoError(t, os.Remove(group))
+}
+
 func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 	skip.Long(t, "it measures with each forwarder")
-	lab.Require(t)
+	requireLab(t)
 	t.Setenv("TMPDIR", t.TempDir())
-	o := &options{rounds: 2, seconds: 0.1, only: "upload,download1g,latency,udp", forwarders: []string{direct, carom}}
+	o := &options{rounds: 2, pairs: 6, seconds: 0.1, only: "upload,download1g,latency,udp", forwarders: []string{direct, carom}}
 	r, err := runLab(t.Context(), o)
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
@@ -47,7 +54,7 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 }
 
 func TestLabStopsWhenInterrupted(t *testing.T) {
-	lab.Require(t)
+	requireLab(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, err := runLab(ctx, &options{rounds: 1, seconds: 0.1, forwarders: []string{direct}})

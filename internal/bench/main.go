@@ -32,7 +32,7 @@ type options struct {
 	micro, lab, soak, faults bool
 	web                      bool
 	scenarios, out, from     string
-	rounds, threads          int
+	rounds, pairs, threads   int
 	seconds                  float64
 	idle                     time.Duration
 	only                     string
@@ -55,6 +55,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.out, "out", "docs", "folder for the evaluation of the web clusters")
 	flag.StringVar(&o.from, "from", "", "write the evaluation of the web clusters again, from this file of an earlier -json")
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians")
+	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for ratios of the lab that are close to 1")
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab takes")
 	flag.IntVar(&o.threads, "threads", 1, "threads of wrk in the lab; with one for each processor, no processor is ever idle")
 	flag.DurationVar(&o.idle, "idle", time.Minute, "how long the lab watches an idle router")

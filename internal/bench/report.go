@@ -75,16 +75,30 @@ func (t *table) median(row, column string) float64 { return t.samples(row, colum
 
 // ratio returns the median of the ratios of two columns in each round. If the machine is slower for a
 // while, that affects both. It returns NaN if a round is missing.
-func (t *table) ratio(row, column, over string) float64 {
+func (t *table) ratio(row, column, over string) float64 { return t.ratios(row, column, over).median() }
+
+func (t *table) ratios(row, column, over string) (ratios samples) {
 	is, base := t.samples(row, column), t.samples(row, over)
 	if len(is) != len(base) {
-		return math.NaN()
+		return nil
 	}
-	ratios := make(samples, len(is))
 	for i := range is {
-		ratios[i] = is[i] / base[i]
+		ratios = append(ratios, is[i]/base[i])
 	}
-	return ratios.median()
+	return ratios
+}
+
+// interval returns a confidence interval of about 95 % for the median. It assumes nothing about the
+// distribution, since the number of samples below the median is binomial (Conover, Practical
+// Nonparametric Statistics, section 3.2). It needs at least six samples.
+func (s samples) interval() (low, high float64) {
+	n := float64(len(s))
+	rank := int(math.Round(n/2 - 0.98*math.Sqrt(n)))
+	if rank < 1 {
+		return math.NaN(), math.NaN()
+	}
+	sorted := slices.Sorted(slices.Values(s))
+	return sorted[rank-1], sorted[len(s)-rank]
 }
 
 func (s samples) median() float64 {

@@ -107,3 +107,17 @@ func TestWhatIsWanted(t *testing.T) {
 		require.Equal(t, c.adopted, c.f.meets(true), "%+v", c.f)
 	}
 }
+
+// The ranks are those of the tables for the sign test.
+func TestIntervalOfTheMedian(t *testing.T) {
+	for n, want := range map[int][2]float64{6: {1, 6}, 20: {6, 15}, 100: {40, 61}} {
+		var s samples
+		for i := range n {
+			s = append(s, float64(n-i))
+		}
+		low, high := s.interval()
+		require.Equal(t, want, [2]float64{low, high}, n)
+	}
+	low, _ := samples{1, 2, 3, 4, 5}.interval()
+	require.True(t, math.IsNaN(low))
+}

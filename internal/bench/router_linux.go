@@ -180,8 +180,7 @@ type to int
 func (t to) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.Send, Host: int(t)} }
 
 // addCarom adds carom as a world's forwarder, with a router on the entry host and one on the server's. The
-// latter serves all connections. Without away the entry host serves, and has the only router: all hosts
-// of the lab share a kernel, in which the programs of each router run for the sockets of all.
+// latter serves all connections. Without away the entry host serves, and has the only router.
 func addCarom(w *world, away bool, maxFlows int) error {
 	hosts := []*host{w.entry, w.server}
 	if !away {
@@ -192,7 +191,7 @@ func addCarom(w *world, away bool, maxFlows int) error {
 		reports = append(reports, netip.AddrPortFrom(h.Addr4(), reportPort))
 	}
 	for i, h := range hosts {
-		c, err := startRole(h.Host, "carom", role{Router: &routerRole{
+		c, err := startRole(h.Host, "carom", role{Cgroup: h.cgroup, Router: &routerRole{
 			ID: fmt.Sprintf("h%d", i+1), Addr: h.Addr4(), Peers: reports, Away: away && i == 0, MaxFlows: maxFlows,
 		}})
 		if err != nil {

@@ -115,7 +115,7 @@ func (c *cluster) contain(h *host) (*host, error) {
 	box, err := c.lab.AddContainer(h.Host, fmt.Sprintf("%s-%d", h.Name(), c.boxes),
 		lab.Published{Network: "tcp", Port: httpPort, To: httpPort}, lab.Published{Network: "tcp", Port: bulkPort, To: bulkPort},
 		lab.Published{Network: "udp", Port: udpPort, To: udpPort})
-	return &host{box}, err
+	return &host{Host: box}, err
 }
 
 // nginxWeb has nginx be one process, which a host without power takes along.

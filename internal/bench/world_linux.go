@@ -35,7 +35,10 @@ type world struct {
 	threads   int // wrk's
 }
 
-type host struct{ *lab.Host }
+type host struct {
+	*lab.Host
+	cgroup string // see newCgroup; empty if it has none
+}
 
 // A forwarder is a way from the client to the server.
 type forwarder struct {
@@ -81,6 +84,11 @@ func (w *world) build(f *forwarder) (err error) {
 			network = 1
 		}
 		if *h, err = w.addHost([]string{"client", "entry", "server"}[i], network, i+1); err != nil {
+			return err
+		}
+	}
+	for _, h := range []*host{w.entry, w.server} {
+		if h.cgroup, err = newCgroup(); err != nil {
 			return err
 		}
 	}
@@ -146,11 +154,11 @@ func (w *world) addHost(name string, network byte, i int) (*host, error) {
 			return nil, err
 		}
 	}
-	return &host{h}, nil
+	return &host{Host: h}, nil
 }
 
 func (w *world) serve(h *host, r serverRole) error {
-	c, err := startRole(h.Host, "server", role{Server: &r})
+	c, err := startRole(h.Host, "server", role{Server: &r, Cgroup: h.cgroup})
 	if err != nil {
 		return err
 	}
@@ -266,6 +274,11 @@ func (w *world) close() error {
 	}
 	if w.lab != nil {
 		errs = append(errs, w.lab.Close())
+	}
+	for _, h := range []*host{w.entry, w.server} {
+		if h != nil && h.cgroup != "" {
+			errs = append(errs, os.Remove(h.cgroup))
+		}
 	}
 	return errors.Join(append(errs, os.RemoveAll(w.dir))...)
 }
