@@ -31,8 +31,8 @@ func newServing(t *testing.T) *bench {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
 	require.NoError(t, e.SetPeers([]dpr.Peer{
-		{ID: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
-		{ID: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},
+		{Name: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
+		{Name: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},
 	}))
 	return &bench{t: t, Engine: e, now: time.Now()}
 }
@@ -147,7 +147,7 @@ func TestEntryHostTransmitsAnswers(t *testing.T) {
 func TestAnswersEndAtTheEntryHost(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		b := newBench(t, dpr.Config{})
-		require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2"}, {ID: "h3", Addrs: []netip.Addr{own, own6}}}))
+		require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{own, own6}}}))
 		b.from(tcpFrom(x.client, syn, 1000, 0))
 		last := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, TTL: 1})
 		p := b.fromPeer("h2", last)
@@ -238,7 +238,7 @@ func TestFragmentsBetweenHosts(t *testing.T) {
 			require.NoError(t, b.SetServices([]dpr.Service{
 				{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{x.dialled, x.peer}},
 			}))
-			require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2"}, {ID: "h3", Addrs: []netip.Addr{x.peer}}}))
+			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{x.peer}}}))
 			question := dprtest.UDP(netip.AddrPortFrom(x.peer, 999), netip.AddrPortFrom(x.dialled, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
 			for _, f := range dprtest.Fragment(question, 1300) {
 				b.requireForward(b.from(f), "h2")
@@ -318,7 +318,7 @@ func TestSegmentSizes(t *testing.T) {
 				b.requireForwardRaw(p, "entry")
 				require.Empty(t, dprtest.Diff(build(x.tcp, x.client, syn|ack, 63, tt.want), p.Bytes()), "SYN-ACK, %s", name)
 
-				require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "entry", MTU: tunnelMTU}}))
+				require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "entry", MTU: tunnelMTU}}))
 				in := build(x.client, x.tcp, syn, 64, tt.options)
 				p = b.fromPeer("entry", in)
 				require.Equal(t, in, p.Bytes(), "the answers do not pass the tunnel")

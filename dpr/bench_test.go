@@ -26,7 +26,7 @@ func benchEngine(b *testing.B, maxFlows int) *dpr.Engine {
 	if err != nil {
 		b.Fatal(err)
 	}
-	if err := e.SetPeers([]dpr.Peer{{ID: "h2"}}); err != nil {
+	if err := e.SetPeers([]dpr.Peer{{Name: "h2"}}); err != nil {
 		b.Fatal(err)
 	}
 	for _, service := range []string{"web", "dns"} {

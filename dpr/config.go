@@ -74,7 +74,7 @@ type Config struct {
 	// Timeouts are the idle times after which flows are forgotten.
 	Timeouts Timeouts
 	// Confirm makes the engine ask peers about redirected flows that have been silent: see
-	// Questions and Answer. Leave it off if nobody takes the questions.
+	// Questions and SetLife. Leave it off if nobody takes the questions.
 	Confirm bool
 	// Offload carries flows outside of the engine. Optional.
 	Offload Offload

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"net/netip"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
@@ -61,20 +60,6 @@ const (
 	maxQuestions = 4096
 )
 
-// look returns the time after which a peer is asked about a flow in this state; 0 means
-// never.
-func (s State) look() time.Duration {
-	switch s {
-	case Embryonic, Unconfirmed:
-		return lookSoon
-	case Established, Closing:
-		return lookLater
-	case Closed:
-		return lookLast
-	}
-	return 0
-}
-
 // A watch says when flows of each state are checked, and how often before they expire.
 type watch struct {
 	every  [numStates]time.Duration
@@ -106,16 +91,6 @@ func (q *questions) room() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return maxQuestions - len(q.list)
-}
-
-// A listener tracks whether a peer answers. waiting is the time since the engine's epoch
-// from which on all questions have gone unanswered; 0 if none has.
-type listener struct{ waiting atomic.Int64 }
-
-// answers reports whether the peer, as far as is known, answers questions about flows.
-func (p *peer) answers(now time.Duration) bool {
-	since := p.listener.waiting.Load()
-	return !p.mute && (since == 0 || int64(now)-since < int64(silence))
 }
 
 // idle decides about an entry that had no packet for another round, or that is still
@@ -182,12 +157,12 @@ func (e *Engine) Questions(list []Question) []Question {
 	return list
 }
 
-// Answer tells the engine how the peer answered a question. An answer changes nothing if
+// SetLife tells the engine how the peer answered a question. An answer changes nothing if
 // the flow is unknown or belongs to another peer by now. Gone takes the flow out of the
 // counts and lets it expire soon, but its packets still go to the peer. A packet that opens
 // or continues a connection brings the flow back, since it may have been on its way when
 // the peer answered.
-func (e *Engine) Answer(q *Question, life Life, now time.Time) {
+func (e *Engine) SetLife(q *Question, life Life, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
 	if p == nil || life == Unsaid {
@@ -202,28 +177,8 @@ func (e *Engine) Answer(q *Question, life Life, now time.Time) {
 	defer shard.Unlock()
 	switch {
 	case entry != nil && PeerID(entry.Peer()) == q.Peer:
-		e.answered(v, shard, entry, life, e.millis(now))
+		e.applyLife(v, shard, entry, life, e.millis(now))
 	case entry == nil && life == Gone && e.cfg.Offload != nil:
 		e.cfg.Offload.Forget(&Carried{Proto: TCP, Client: q.Client, Dialled: q.Dialled, Peer: q.Peer, Mark: q.mark})
-	}
-}
-
-// answered applies the serving host's answer to an entry.
-func (e *Engine) answered(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life Life, now uint32) {
-	state := State(entry.Class())
-	switch {
-	case state.look() == 0: // not asked about: the answer is late
-	case state == Closed && (life == Gone || entry.Flags()&denied != 0): // already known
-	case life == Gone:
-		v.end(entry)
-		entry.Mark(denied)
-		shard.Move(entry, flowtable.Class(Closed), now)
-	case life != Open:
-	case state == Embryonic || state == Unconfirmed || state == Closed:
-		entry.Unmark(late)
-		v.begin(entry)
-		shard.Move(entry, flowtable.Class(Established), now)
-	case entry.Waits() > e.watch.Load().rounds[state]/4:
-		entry.SetWaits(0) // alive, however long it has been silent
 	}
 }

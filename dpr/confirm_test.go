@@ -36,7 +36,7 @@ func (c *confirmer) live(d time.Duration) {
 				life = dpr.Gone
 			}
 			if !c.mute {
-				c.Answer(&q, life, c.now)
+				c.SetLife(&q, life, c.now)
 			}
 		}
 	}
@@ -306,7 +306,7 @@ func TestMutePeer(t *testing.T) {
 	c.from(tcpFrom(clientPort(1), syn, 1, 0))
 	c.from(tcpFrom(clientPort(1), ack, 2, 0))
 	require.Equal(t, "unconfirmed", c.state(clientPort(1)))
-	require.NoError(t, c.SetPeers([]dpr.Peer{{ID: "h2", Mute: true}}))
+	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Mute: true}}))
 	c.from(tcpFrom(clientPort(2), syn, 1, 0))
 	c.from(tcpFrom(clientPort(2), ack, 2, 0))
 	require.Equal(t, "established", c.state(clientPort(2)))
@@ -336,15 +336,15 @@ func TestAnswersThatAreNotTrue(t *testing.T) {
 	} {
 		lie := q
 		change(&lie)
-		c.Answer(&lie, dpr.Gone, c.now)
+		c.SetLife(&lie, dpr.Gone, c.now)
 		require.Equal(t, "established", c.state(client), name)
 	}
-	c.Answer(&q, dpr.Unsaid, c.now)
+	c.SetLife(&q, dpr.Unsaid, c.now)
 	require.Equal(t, "established", c.state(client))
-	c.Answer(&q, dpr.Gone, c.now)
-	c.Answer(&q, dpr.Gone, c.now)
+	c.SetLife(&q, dpr.Gone, c.now)
+	c.SetLife(&q, dpr.Gone, c.now)
 	require.Zero(t, c.Live("h2", "web").Load(), "counted once")
-	c.Answer(&q, dpr.Open, c.now)
+	c.SetLife(&q, dpr.Open, c.now)
 	require.Equal(t, "closed", c.state(client), "a late answer")
 }
 

@@ -27,6 +27,16 @@
 // again, so no packet can loop. From an uplink, only packets for a service's own addresses
 // and ports are accepted, so the tunnel is no way around the host's firewall.
 //
+// In the source, a packet passes these stages, and none calls an earlier one:
+//
+//	process.go  batch     parses packets and looks up their flows
+//	decide.go   decider   packets for a service; asks the policy about new flows
+//	follow.go   follower  or else: servers' answers, ICMP errors, fragments
+//	track.go    tracker   updates the flow's state
+//	send.go     sender    gives the verdict, and rewrites the packet
+//
+// All of them read services and peers from a view (view.go).
+//
 // The method, its one-way view of a connection (the entry host sees only the
 // client's half) and its use of connection counts are those of Bestavros,
 // Crovella, Liu and Martin, "Distributed Packet Rewriting and its Application to

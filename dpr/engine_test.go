@@ -76,7 +76,7 @@ func newBench(t *testing.T, cfg dpr.Config) *bench {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
 	b := &bench{t: t, Engine: e, now: time.Now(), policy: sendTo("h2")}
-	require.NoError(t, e.SetPeers([]dpr.Peer{{ID: "h2"}, {ID: "h3"}}))
+	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
 			Self: 0,
@@ -268,7 +268,7 @@ func TestRepeatedSYNKeepsItsHost(t *testing.T) {
 	b.requireForward(b.from(tcp(syn, 1000, 0)), "h2")
 	require.Equal(t, 1, b.open("h2", "web"))
 	// When the first host goes, the flow moves, and so does the count.
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
 	b.pass(2 * time.Second)
 	b.requireForward(b.from(tcp(syn, 1000, 0)), "h3")
 	require.Equal(t, 1, b.flows())
@@ -351,12 +351,12 @@ func TestPeerGone(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	b.from(tcp(syn, 1000, 0))
 	b.from(tcp(ack, 1001, 0))
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
 	require.Equal(t, dpr.Reply, b.from(tcp(ack, 1001, 10)).Verdict)
 	require.Equal(t, uint64(1), b.Stats().PeerGone)
 	require.Zero(t, b.flows())
 	// The host comes back, but the flow does not: the slot has a new generation.
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2"}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	require.Equal(t, dpr.Local, b.from(tcp(ack, 1001, 10)).Verdict)
 	b.requireForward(b.from(tcp(syn, 5000, 0)), "h2")
 	require.Equal(t, 1, b.open("h2", "web"))

@@ -37,7 +37,7 @@ func ExampleEngine() {
 	judge(1002, 25, dprtest.SYN) // not a service, so the kernel handles it
 
 	// An idle peer joins.
-	err = engine.SetPeers([]dpr.Peer{{ID: "idle"}})
+	err = engine.SetPeers([]dpr.Peer{{Name: "idle"}})
 	if err != nil {
 		panic(err)
 	}
@@ -90,7 +90,7 @@ func ExampleRouter() {
 		panic(err)
 	}
 	defer engine.Close()
-	if err := engine.SetPeers([]dpr.Peer{{ID: "peer"}}); err != nil {
+	if err := engine.SetPeers([]dpr.Peer{{Name: "peer"}}); err != nil {
 		panic(err)
 	}
 	hosts := []lb.Host{{ID: "peer", Weight: 1}, {ID: "self", Flags: lb.Local | lb.Draining}}

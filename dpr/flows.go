@@ -62,19 +62,6 @@ func (v *view) carried(f *Carried) Flow {
 	return flow
 }
 
-// words returns an address as the flow table stores it; addrOf and bytes16 convert it back.
-func words(a *[16]byte) [2]uint64 { return [2]uint64{be.Uint64(a[:]), be.Uint64(a[8:])} }
-
-func bytes16(w [2]uint64) (a [16]byte) {
-	be.PutUint64(a[:], w[0])
-	be.PutUint64(a[8:], w[1])
-	return a
-}
-
-func addrOf(w [2]uint64) netip.Addr { return netip.AddrFrom16(bytes16(w)).Unmap() }
-
-func tableClass(s State) flowtable.Class { return flowtable.Class(s) }
-
 // flow describes an entry. It fails for fragments, and for flows of removed services.
 func (v *view) flow(e *flowtable.Entry, now uint32) (Flow, bool) {
 	index := int(e.Key.Service)
@@ -95,4 +82,42 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (Flow, bool) {
 		f.Lost = e.Peer() != 0
 	}
 	return f, true
+}
+
+// Enter adds a flow that f.Peer says it serves for this host. This host has lost its own
+// record of it, or answers for the host that handed it over. Set Proto, Client, Dialled and
+// State of f, too. A known flow stays as it is, unless no peer has confirmed it yet: if the
+// peer lost the client's SYN, the client may have come in by another host since. Enter
+// fails if there is no such service or peer, or no room.
+func (e *Engine) Enter(f *Carried, now time.Time) (ok bool) {
+	v := e.view.Load()
+	key, service := v.keyOf(f.Proto, f.Client, f.Dialled)
+	if service == nil || v.peer(f.Peer) == nil {
+		return false
+	}
+	f.Service = service.Name
+	if e.cfg.Offload != nil {
+		_, ok = e.cfg.Offload.Carry(f)
+		return ok
+	}
+	shard, entry := e.table.Find(&key)
+	defer shard.Unlock()
+	if entry != nil && (PeerID(entry.Peer()) == f.Peer || State(entry.Class()).confirmed()) {
+		return true
+	}
+	if entry != nil {
+		shard.Delete(entry)
+	}
+	// The next sequence number is unknown, so only the serving host can say when the flow
+	// ends.
+	start := flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: leapt}
+	if entry = shard.Insert(&key, e.table.Hash(&key), e.millis(now), &start); entry != nil {
+		v.begin(entry)
+	}
+	return entry != nil
+}
+
+// confirmed reports whether the host that serves a flow is known to have it.
+func (s State) confirmed() bool {
+	return s == Established || s == Closing || s == UDPFlow
 }

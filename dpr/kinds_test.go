@@ -209,7 +209,7 @@ func TestPartialChecksums(t *testing.T) {
 
 func TestTooBigNeverSaysTooLittle(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: 1000}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1000}, {Name: "h3"}}))
 	b.from(tcpFrom(client6, syn, 1000, 0))
 	p := b.from(tcpFrom(client6, ack, 1001, 1300))
 	require.Equal(t, dpr.Reply, p.Verdict)
@@ -230,7 +230,7 @@ func TestMTUOfPeerChanges(t *testing.T) {
 		mtu  int
 		want dpr.Verdict // for a packet of 1,400 bytes
 	}{{0, dpr.Forward}, {1399, dpr.Reply}, {1400, dpr.Forward}, {0, dpr.Forward}} {
-		require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: tt.mtu}, {ID: "h3"}}))
+		require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: tt.mtu}, {Name: "h3"}}))
 		require.Equal(t, id, b.PeerID("h2"))
 		require.Equal(t, tt.want, b.from(tcp(ack, 1001, 1360)).Verdict, "MTU %d", tt.mtu)
 	}
@@ -241,7 +241,7 @@ func TestLongestPackets(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		for _, n := range []int{9014, dpr.MaxPacket} {
 			b := newBench(t, dpr.Config{})
-			require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: dpr.MaxPacket}, {ID: "h3"}}))
+			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: dpr.MaxPacket}, {Name: "h3"}}))
 			b.from(tcpFrom(from, syn, 1, 0))
 			in := tcpFrom(from, ack, 2, n-len(tcpFrom(from, ack, 2, 0)))
 			p := b.from(in)
@@ -321,7 +321,7 @@ func TestHeldFragmentsAreCountedWhenTheyAreLost(t *testing.T) {
 // 2.4).
 func TestNoErrorAboutAnError(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: 500}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 500}, {Name: "h3"}}))
 	b.from(tcp(syn, 1000, 0))
 	b.from(tcpFrom(client6, syn, 1000, 0))
 	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})

@@ -13,9 +13,9 @@ import (
 // new peer.
 func TestFlowYoungerThanTheBatch(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 	late := b.Late(b.now)
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2"}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	b.choose("h3")
 	b.requireForward(b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN, Seq: 1})), "h3")
 	pkts := []dpr.Packet{packet(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.ACK, Seq: 2}))}

@@ -271,7 +271,7 @@ func (m *machine) reply(t *rapid.T) {
 			peer = h
 		}
 	}
-	m.bench.Answer(&q, life, m.bench.now)
+	m.bench.SetLife(&q, life, m.bench.now)
 	m.answer(q, life, peer, m.bench.now)
 	if rapid.Bool().Draw(t, "forget") {
 		m.questions = slices.Delete(m.questions, i, i+1)
@@ -287,7 +287,7 @@ func (m *machine) members(t *rapid.T) {
 func (m *machine) join(t require.TestingT) {
 	var peers []dpr.Peer
 	for _, h := range m.hosts {
-		peers = append(peers, dpr.Peer{ID: h})
+		peers = append(peers, dpr.Peer{Name: h})
 	}
 	// If a host leaves and comes back, its old flows stay lost.
 	for from, f := range m.flows {

@@ -2,7 +2,6 @@ package dpr
 
 import (
 	"iter"
-	"math"
 	"math/bits"
 	"net/netip"
 	"slices"
@@ -58,11 +57,6 @@ type Counters struct {
 	Kept, KeepUntil atomic.Uint32
 }
 
-// keep lets the Offload leave the next n connections to this host.
-func (c *Counters) keep(n int) {
-	c.KeepUntil.Store(c.Kept.Load() + uint32(min(max(n, 0), math.MaxInt32)))
-}
-
 // A Carried is a flow that an Offload carries, or is about to carry.
 type Carried struct {
 	// Service is the service's name.
@@ -83,30 +77,6 @@ type Carried struct {
 	Age, Idle time.Duration
 	// Mark distinguishes the flow from later ones on the same ports.
 	Mark uint32
-}
-
-// carriable describes a packet's flow for Config.Offload.
-func carriable(j *job) Carried {
-	h := j.hdr
-	return Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq}
-}
-
-// offload hands a new flow to Config.Offload, if there is one, and returns its first packet
-// to the device. It returns who serves the flow, whether the flow was known, and whether it
-// is carried. TCP flows that this host serves need no Offload.
-func (b *batch) offload(p *Packet, j *job, peer PeerID) (serves PeerID, known, ok bool) {
-	o := b.engine.cfg.Offload
-	if o == nil || peer == 0 && Proto(j.hdr.Proto) == TCP {
-		return peer, false, false
-	}
-	f := carriable(j)
-	f.Peer = peer
-	if known, ok = o.Carry(&f); !ok {
-		b.count[tableFull]++
-		return 0, false, false
-	}
-	b.hand(p, j, f.Peer)
-	return f.Peer, known, true
 }
 
 const (

@@ -152,7 +152,7 @@ func TestOffload(t *testing.T) {
 		require.EqualValues(t, 2, c.Stats().Services["web"].Served)
 	})
 	t.Run("to its own client", func(t *testing.T) {
-		require.NoError(t, c.SetPeers([]dpr.Peer{{ID: "h2"}, {ID: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))
+		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))
 		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(5), syn, 1, 0)).Verdict)
 		require.EqualValues(t, 1, c.Stats().TableFull, "nobody asked the kernel")
 	})
@@ -201,7 +201,7 @@ func TestOffloadTimeouts(t *testing.T) {
 	}
 	t.Run("a mute peer", func(t *testing.T) {
 		c := newCarrying(t)
-		require.NoError(t, c.SetPeers([]dpr.Peer{{ID: "h2", Mute: true}}))
+		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Mute: true}}))
 		c.from(tcpFrom(clientPort(1), syn, 1, 0))
 		c.live(59 * time.Second)
 		require.Len(t, c.kernel.flows, 1)
@@ -211,7 +211,7 @@ func TestOffloadTimeouts(t *testing.T) {
 	})
 	t.Run("a client that tries again and again", func(t *testing.T) {
 		c := newCarrying(t)
-		require.NoError(t, c.SetPeers([]dpr.Peer{{ID: "h2", Mute: true}}))
+		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Mute: true}}))
 		c.from(tcpFrom(clientPort(1), syn, 1, 0))
 		flow := c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}]
 		for range 61 {
@@ -236,7 +236,7 @@ func TestOffloadTimeouts(t *testing.T) {
 func TestOffloadPeerGone(t *testing.T) {
 	c := newCarrying(t)
 	c.from(tcpFrom(clientPort(1), syn, 1, 0))
-	require.NoError(t, c.SetPeers([]dpr.Peer{{ID: "h3"}}))
+	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h3"}}))
 	for f := range c.Flows(c.now) {
 		require.True(t, f.Lost)
 	}

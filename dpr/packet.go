@@ -1,6 +1,10 @@
 package dpr
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/carom-dpr/carom/internal/header"
+)
 
 // A Packet is one IP packet, or one super-frame that stands for several, in a buffer that
 // has room to grow at both ends.
@@ -121,4 +125,26 @@ func (v Verdict) String() string {
 		return fmt.Sprintf("verdict %d", uint8(v))
 	}
 	return [...]string{"drop", "pass", "local", "forward", "reply", "transmit", "hold"}[v]
+}
+
+// opens reports whether the packet is the first of a TCP connection.
+func opens(h *header.Packet) bool {
+	return h.Proto == header.ProtoTCP && h.TCPFlags&(header.SYN|header.ACK) == header.SYN
+}
+
+// segmentLen returns how many sequence numbers the packet takes.
+func segmentLen(h *header.Packet) uint32 {
+	n := uint32(h.PayloadLen)
+	if h.TCPFlags&header.FIN != 0 {
+		n++
+	}
+	if h.TCPFlags&header.SYN != 0 {
+		n++
+	}
+	return n
+}
+
+// turned swaps the source and destination of a packet's flow.
+func turned(h *header.Packet) *header.Packet {
+	return &header.Packet{Src: h.Dst, Dst: h.Src, SrcPort: h.DstPort, DstPort: h.SrcPort, Proto: h.Proto}
 }

@@ -211,7 +211,7 @@ func TestFragmentationKeepsWhatItMust(t *testing.T) {
 
 func TestNoErrorAboutALaterFragment(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: 1280}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1280}, {Name: "h3"}}))
 	frags := dprtest.Fragment(datagram(client6, 3000, dprtest.Options{}), 1500)
 	require.Equal(t, dpr.Reply, b.from(frags[0]).Verdict)
 	require.Equal(t, dpr.Hold, b.from(frags[1]).Verdict)
@@ -244,7 +244,7 @@ func TestNoErrorToWhoCannotBeAnswered(t *testing.T) { // RFC 1122, section 3.2.2
 
 func TestSuperFramesAreJudgedByTheirSegments(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: 1466}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1466}, {Name: "h3"}}))
 	b.from(tcp(syn, 1000, 0))
 	super := func(size uint16) dpr.Packet {
 		p := packet(dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 20036), DF: true}))
@@ -263,7 +263,7 @@ func TestSuperFramesAreJudgedByTheirSegments(t *testing.T) {
 // into datagrams, which the uplink then fragments.
 func TestSuperFramesThatMayBeFragmented(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2", MTU: 1466}, {ID: "h3"}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1466}, {Name: "h3"}}))
 	b.from(tcp(syn, 1000, 0))
 	o := dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 20036)}
 	for _, c := range []struct {

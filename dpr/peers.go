@@ -4,9 +4,33 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-
-	"github.com/carom-dpr/carom/internal/subnet"
 )
+
+// A Peer is a host that flows may be handed to.
+type Peer struct {
+	// Name is the host's ID in the snapshots. Engine.PeerID returns its number in packets.
+	Name string
+	// MTU is the length of the longest packet, in bytes, that fits the tunnel to the peer:
+	// the path's MTU less the overhead of the forwarding method. Default 1452: 1500 less
+	// 48, for an outer IPv6 header and UDP. Tunnels of package gue need more, see
+	// gue.Overhead. IPv6 packets of up to 1280 bytes go to
+	// the uplink even if the MTU is less, since every link must carry them, in fragments if
+	// need be (RFC 8200, section 5).
+	MTU int
+	// Addrs are the addresses at which clients dial the peer. If answers that this host's
+	// servers send from there reach the engine, they go back to the peer. To make them fit,
+	// the engine lowers the MSS that such clients announce to what the tunnel carries. If
+	// answers do not reach the engine, give no addresses, or segments are short for
+	// nothing. None may be an address of this host. If several peers share an address, one
+	// of them gets it. No flow goes to the host that it comes from.
+	Addrs []netip.Addr
+	// Mute says that the peer answers no questions (see Config.Confirm), so none are asked,
+	// and its flows end by the timeouts alone.
+	Mute bool
+}
+
+// defaultPeerMTU is that of IPv6 and UDP on Ethernet: 1500 - 40 - 8.
+const defaultPeerMTU = 1452
 
 // SetPeers replaces the set of peers that flows may be handed to. A peer that is left out
 // is gone: the next packet of each flow that it served is answered with a reset or, if it
@@ -15,13 +39,13 @@ import (
 func (e *Engine) SetPeers(peers []Peer) error {
 	names := make(map[string]Peer, len(peers))
 	for _, p := range peers {
-		if _, twice := names[p.ID]; twice || p.ID == "" {
-			return fmt.Errorf("dpr: peer %q: IDs must be unique and not empty", p.ID)
+		if _, twice := names[p.Name]; twice || p.Name == "" {
+			return fmt.Errorf("dpr: peer %q: names must be unique and not empty", p.Name)
 		}
 		if p.MTU != 0 && (p.MTU < minMTU || p.MTU > MaxPacket) {
-			return fmt.Errorf("dpr: peer %q: MTU %d: must be between %d and %d", p.ID, p.MTU, minMTU, MaxPacket)
+			return fmt.Errorf("dpr: peer %q: MTU %d: must be between %d and %d", p.Name, p.MTU, minMTU, MaxPacket)
 		}
-		names[p.ID] = p
+		names[p.Name] = p
 	}
 	if len(names) > maxPeers {
 		return fmt.Errorf("dpr: %d peers: at most %d", len(names), maxPeers)
@@ -30,9 +54,9 @@ func (e *Engine) SetPeers(peers []Peer) error {
 	defer e.mu.Unlock()
 	next := *e.view.Load()
 	next.peers = slices.Clone(next.peers)
-	e.keepPeers(&next, names)
+	e.updatePeers(&next, names)
 	for _, p := range peers {
-		if _, isNew := names[p.ID]; isNew {
+		if _, isNew := names[p.Name]; isNew {
 			e.addPeer(&next, p)
 		}
 	}
@@ -52,9 +76,9 @@ func (e *Engine) SetPeers(peers []Peer) error {
 // minMTU is the least that a tunnel must carry: the minimum of IPv4.
 const minMTU = 68
 
-// keepPeers updates those peers of v that are in names, removes them from names, and frees
+// updatePeers updates those peers of v that are in names, removes them from names, and frees
 // the slots of the others.
-func (e *Engine) keepPeers(v *view, names map[string]Peer) {
+func (e *Engine) updatePeers(v *view, names map[string]Peer) {
 	for slot := 1; slot < len(v.peers); slot++ {
 		p := &v.peers[slot]
 		if p.id == 0 {
@@ -87,17 +111,12 @@ func (e *Engine) addPeer(v *view, p Peer) {
 	e.generation++
 	v.peers[slot] = peer{
 		id:       PeerID(e.generation)<<slotBits | PeerID(slot),
-		name:     p.ID,
+		name:     p.Name,
 		mtu:      peerMTU(p),
 		addrs:    slices.Clone(p.Addrs),
 		mute:     p.Mute,
 		listener: new(listener),
 	}
-}
-
-// has reports whether clients dial the peer at the address.
-func (p *peer) has(a netip.Addr) bool {
-	return slices.ContainsFunc(p.addrs, func(own netip.Addr) bool { return subnet.Covers(own, a) })
 }
 
 // findOwners finds the peer that has each address.
@@ -110,4 +129,10 @@ func (e *Engine) findOwners(v *view) {
 			}
 		}
 	}
+}
+
+// PeerID returns the peer's ID, as uplinks use it. It changes when a peer goes and comes
+// back. It is 0 if the host is not a peer.
+func (e *Engine) PeerID(host string) PeerID {
+	return e.view.Load().ids[host]
 }

@@ -35,7 +35,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 					if b == other {
 						mtu += options
 					}
-					list = append(list, dpr.Peer{ID: name, MTU: mtu})
+					list = append(list, dpr.Peer{Name: name, MTU: mtu})
 				}
 				require.NoError(t, b.SetPeers(list))
 			}
@@ -152,7 +152,7 @@ func TestPredictionFromSeveralGoroutines(t *testing.T) {
 					b.Tick(now)
 				}
 				if worker == 0 && i%50 == 0 {
-					peers := []dpr.Peer{{ID: "h2"}, {ID: "h3"}, {ID: "h4"}}
+					peers := []dpr.Peer{{Name: "h2"}, {Name: "h3"}, {Name: "h4"}}
 					failed.Add(count(b.SetPeers(peers)) + count(b.SetPeers(peers[:2])))
 				}
 			}

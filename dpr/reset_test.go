@@ -40,7 +40,7 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 				b := newBench(t, dpr.Config{})
 				b.from(tcpFrom(ends[0], syn, 1000, 0))
 				b.from(tcpFrom(ends[0], ack, 1001, 0))
-				require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h3"}}))
+				require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
 				p := b.from(dprtest.TCP(ends[0], ends[1], tt.in))
 				require.Equal(t, tt.want.verdict, p.Verdict)
 				require.Zero(t, b.flows(), "nothing is remembered")

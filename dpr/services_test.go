@@ -79,7 +79,7 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 			}
 			late := b.Late(b.now)
 			require.NoError(t, b.SetPeers(nil))
-			require.NoError(t, b.SetPeers([]dpr.Peer{{ID: "h2"}}))
+			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 			late([]dpr.Packet{packet(tt.late)})
 			require.Zero(t, b.open("h2", "web"))
 			require.Zero(t, b.Open("h2", "web"))

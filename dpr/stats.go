@@ -3,6 +3,7 @@ package dpr
 import (
 	"sync/atomic"
 
+	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
 )
 
@@ -99,16 +100,6 @@ func (t *tally) of(counter int) (sum uint64) {
 	return sum
 }
 
-// flush adds what a batch counted to the engine's counters.
-func (b *batch) flush() {
-	for i, n := range b.count {
-		if n != 0 {
-			b.stats[i].Add(uint64(n))
-			b.count[i] = 0
-		}
-	}
-}
-
 // serviceCounters counts decisions, each once per flow.
 type serviceCounters struct {
 	served, out, in, refused atomic.Uint64
@@ -173,7 +164,7 @@ func (e *Engine) Stats() Stats {
 		s.Drops[r] = e.stats.of(firstReason + int(r))
 	}
 	for state := range numStates {
-		s.Flows[state] = e.table.Count(tableClass(state)) + int(e.carried.last[state].Load())
+		s.Flows[state] = e.table.Count(flowtable.Class(state)) + int(e.carried.last[state].Load())
 	}
 	e.view.Load().addTo(&s)
 	return s

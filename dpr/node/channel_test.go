@@ -17,7 +17,7 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{own, other}}}})
 	require.NoError(t, err)
 	defer engine.Close()
-	require.NoError(t, engine.SetPeers([]dpr.Peer{{ID: "b"}}))
+	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
 	r := newRecaller(&Node{engine: engine})
 	client := netip.MustParseAddrPort("203.0.113.1:1")
 	flow := func(a netip.Addr, port uint16, s dpr.State) servedFlow {

@@ -119,7 +119,7 @@ func (n *Node) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.
 		return // treated as a lost answer
 	}
 	for i := range flows {
-		n.engine.Answer(&flows[i], lives[i], time.Now())
+		n.engine.SetLife(&flows[i], lives[i], time.Now())
 		if lives[i] != dpr.Unsaid {
 			n.confirmer.told.Add(1)
 		}

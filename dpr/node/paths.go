@@ -85,11 +85,11 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 			continue // it no longer serves anything
 		}
 		own := unique(append(slices.Clone(peers[id].Dialled), peers[id].Node.Addr()))
-		list = append(list, dpr.Peer{ID: id, MTU: ways[id].mtu, Addrs: own})
+		list = append(list, dpr.Peer{Name: id, MTU: ways[id].mtu, Addrs: own})
 	}
 	servers := n.plain(s, peers)
 	for i := range servers {
-		list = append(list, dpr.Peer{ID: servers[i].ID, MTU: ways[servers[i].ID].mtu, Mute: true})
+		list = append(list, dpr.Peer{Name: servers[i].ID, MTU: ways[servers[i].ID].mtu, Mute: true})
 	}
 	if err := n.engine.SetPeers(list); err != nil {
 		return err

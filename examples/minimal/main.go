@@ -113,7 +113,7 @@ func newEngine(service netip.Addr) (*dpr.Engine, error) {
 	}
 	hosts := []lb.Host{{ID: "here", Flags: lb.Local | lb.Draining}, {ID: "peer", Weight: 1}}
 	err = errors.Join(
-		engine.SetPeers([]dpr.Peer{{ID: "peer"}}),
+		engine.SetPeers([]dpr.Peer{{Name: "peer"}}),
 		engine.SetSnapshot("web", policies.HomeOrOther{}, &lb.Snapshot{Hosts: hosts}),
 	)
 	return engine, err

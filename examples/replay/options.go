@@ -76,7 +76,7 @@ func (o *options) check(policy string) (err error) {
 
 func (o *options) known(id string) bool {
 	for i := range o.peers {
-		if o.peers[i].ID == id {
+		if o.peers[i].Name == id {
 			return true
 		}
 	}
@@ -135,7 +135,7 @@ func (o *options) addPeer(arg string) error {
 		return err
 	}
 	o.hosts = append(o.hosts, h)
-	o.peers = append(o.peers, dpr.Peer{ID: h.ID, MTU: mtu})
+	o.peers = append(o.peers, dpr.Peer{Name: h.ID, MTU: mtu})
 	return nil
 }
 

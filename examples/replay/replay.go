@@ -165,8 +165,8 @@ func (r *replay) write(at time.Time, p *dpr.Packet, comment string) error {
 
 func (r *replay) peerName(id dpr.PeerID) string {
 	for i := range r.peers {
-		if r.engine.PeerID(r.peers[i].ID) == id {
-			return r.peers[i].ID
+		if r.engine.PeerID(r.peers[i].Name) == id {
+			return r.peers[i].Name
 		}
 	}
 	return "?"

@@ -238,7 +238,7 @@ func TestWhatCannotBeRead(t *testing.T) {
 		"unexpected EOF":          {cut},
 		"link type":               {pcap(t, layers.LinkTypeFDDI, frame{0, make([]byte, 60)})},
 		"must be between 68":      {"-peer", "h2,mtu=10", cut},
-		"IDs must be unique":      {"-peer", "h2", "-peer", "h2", cut},
+		"names must be unique":    {"-peer", "h2", "-peer", "h2", cut},
 	} {
 		var out, problems strings.Builder
 		args = append([]string{"-service", "web=tcp:80@198.51.100.1"}, args...)

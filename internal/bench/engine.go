@@ -49,7 +49,7 @@ func newEngine(room int, policy lb.Policy) (*engine, error) {
 	var peers []dpr.Peer
 	snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "h0", Weight: 1, Flags: lb.Local}}}
 	for _, name := range peerNames {
-		peers = append(peers, dpr.Peer{ID: name})
+		peers = append(peers, dpr.Peer{Name: name})
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	if err := e.SetPeers(peers); err != nil {

@@ -74,7 +74,7 @@ func newSoak() (*soak, error) {
 func (s *soak) setPeers(names ...string) error {
 	var peers []dpr.Peer
 	for _, name := range names {
-		peers = append(peers, dpr.Peer{ID: name})
+		peers = append(peers, dpr.Peer{Name: name})
 	}
 	if err := s.engine.SetPeers(peers); err != nil {
 		return err
@@ -151,7 +151,7 @@ func (s *soak) tick(step int) {
 			life = dpr.Gone
 			s.denied++
 		}
-		s.engine.Answer(q, life, s.now)
+		s.engine.SetLife(q, life, s.now)
 	}
 }
 

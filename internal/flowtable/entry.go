@@ -114,7 +114,7 @@ func (s Status) Class() Class { return Class(s >> classBits) }
 // Flags returns the caller's flags.
 func (s Status) Flags() uint8 { return uint8(s >> flagsBits) }
 
-// Waits returns the value of SetWaits: how often, for the caller, Config.Keep has kept the
+// Waits returns the value of SetWaits: how often, for the caller, Config.Renew has renewed the
 // entry.
 func (s Status) Waits() uint16 { return uint16(s >> waitsBits) }
 

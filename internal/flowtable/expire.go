@@ -38,7 +38,7 @@ func (s *Shard) expire(now uint32, max int) (seen, removed int) {
 				break
 			}
 			seen++
-			if s.kept(e, now) {
+			if s.renewed(e, now) {
 				continue
 			}
 			s.remove(e, Expired)
@@ -49,12 +49,12 @@ func (s *Shard) expire(now uint32, max int) (seen, removed int) {
 	return seen, removed
 }
 
-// kept asks whether an entry should stay, and if so touches it.
-func (s *Shard) kept(e *Entry, now uint32) bool {
-	if s.table.keep == nil {
+// renewed asks whether an entry should stay, and if so touches it.
+func (s *Shard) renewed(e *Entry, now uint32) bool {
+	if s.table.renew == nil {
 		return false
 	}
-	class, stays := s.table.keep(e)
+	class, stays := s.table.renew(e)
 	if stays {
 		s.move(e, class, now)
 	}

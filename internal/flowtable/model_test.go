@@ -108,7 +108,7 @@ func (o *oracle) expire(now uint64, limit int) (removed int) {
 				break
 			}
 			limit--
-			if next, stays := o.cfg.Keep(&Entry{Key: r.key, status: Status(class)}); stays {
+			if next, stays := o.cfg.Renew(&Entry{Key: r.key, status: Status(class)}); stays {
 				o.touch(r, next, now)
 				continue
 			}
@@ -138,7 +138,7 @@ func newMachine(t *rapid.T) *machine {
 		Evict:    classes.Draw(t, "evict"),
 		// Flows on port 1 also exist elsewhere, and so are kept. Those on port 2 get a
 		// longer time.
-		Keep: func(e *Entry) (Class, bool) {
+		Renew: func(e *Entry) (Class, bool) {
 			if e.Key.ClientPort == 2 {
 				return Classes - 1, e.Class() != Classes-1
 			}

@@ -58,10 +58,10 @@ type Config struct {
 	// OnRemove, if not nil, is called for each entry just before it leaves the table. It
 	// runs under the shard's lock and must not call back into the table.
 	OnRemove func(*Entry, Cause)
-	// Keep, if not nil, is called before an entry expires. It returns whether the entry
+	// Renew, if not nil, is called before an entry expires. It returns whether the entry
 	// stays, as if just touched, and in which class. It runs under the shard's lock and
 	// must not call back into the table.
-	Keep func(*Entry) (c Class, stays bool)
+	Renew func(*Entry) (c Class, stays bool)
 }
 
 // A Cause says why an entry left the table.
@@ -96,7 +96,7 @@ type Table struct {
 	grains   [Classes]atomic.Int32 // shortest time between touches that have an effect, in milliseconds
 	evict    []Class
 	onRemove func(*Entry, Cause)
-	keep     func(*Entry) (Class, bool)
+	renew    func(*Entry) (Class, bool)
 	slab     slab
 	entries  []Entry
 	buckets  []bucket
@@ -127,7 +127,7 @@ func New(cfg Config) (*Table, error) {
 		max:      int64(cfg.MaxFlows),
 		evict:    slices.Clone(cfg.Evict),
 		onRemove: cfg.OnRemove,
-		keep:     cfg.Keep,
+		renew:    cfg.Renew,
 	}
 	for c, d := range cfg.Timeouts {
 		t.SetTimeout(Class(c), d)

@@ -190,12 +190,12 @@ func TestFrequentTouchesCountOnceAGrain(t *testing.T) {
 	}
 }
 
-func TestKeepPutsExpiryOff(t *testing.T) {
+func TestRenewPutsExpiryOff(t *testing.T) {
 	alive := true
 	tab := newTable(t, Config{
 		MaxFlows: 1, Shards: 1,
 		Timeouts: [Classes]time.Duration{established: 10 * time.Millisecond},
-		Keep:     func(e *Entry) (Class, bool) { return e.Class(), alive && e.Key == key(1) },
+		Renew:    func(e *Entry) (Class, bool) { return e.Class(), alive && e.Key == key(1) },
 	})
 	insert(tab, key(1), established, 0)
 	require.Zero(t, tab.Expire(15, 10))

@@ -6,6 +6,72 @@ import (
 	"time"
 )
 
+// Live returns the number of the service's flows that this engine has handed to the host,
+// less those that it has seen end. Point lb.Host.Live of a peer to it. Only differences
+// mean something: flows that time out, or whose peer leaves, are never subtracted. Use
+// [Engine.Open] for a count that returns to 0. The pointer stays the same for the engine's
+// life.
+func (e *Engine) Live(host, service string) *atomic.Int32 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return &e.counters(host, service).Live
+}
+
+// Handed returns how many flows of the service this engine has handed to the host. Only
+// differences mean something; it may wrap.
+func (e *Engine) Handed(host, service string) uint32 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.counters(host, service).Entered.Load()
+}
+
+// Open returns the number of the service's flows that were handed to the host, are still
+// open and are in the table; 0 if the host is not a peer.
+func (e *Engine) Open(host, service string) int {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	v := e.view.Load()
+	p := v.peer(v.ids[host])
+	index, known := e.serviceIndex[service]
+	if p == nil || !known || int(index) >= len(p.count) { // or the service was refused
+		return 0
+	}
+	return int(p.count[index].total())
+}
+
+// growCounters gives each peer of v counters for each service name. Counters belong to one
+// PeerID: batches that still know an earlier peer of the same name do not count in them.
+func (e *Engine) growCounters(v *view) {
+	for slot := range v.peers {
+		p := &v.peers[slot]
+		if p.id == 0 || len(p.count) == len(e.serviceIndex) {
+			continue
+		}
+		count := make([]*flowCounters, len(e.serviceIndex))
+		copy(count, p.count)
+		for name, index := range e.serviceIndex {
+			if count[index] == nil {
+				count[index] = &flowCounters{Counters: e.counters(p.name, name)}
+			}
+		}
+		p.count = count
+	}
+}
+
+type hostService struct{ host, service string }
+
+// counters returns the counters of one service on one host. An empty host is this one.
+func (e *Engine) counters(host, service string) *Counters {
+	if e.cfg.Offload != nil {
+		return e.cfg.Offload.Counters(host, service)
+	}
+	key := hostService{host, service}
+	if e.counted[key] == nil {
+		e.counted[key] = new(Counters)
+	}
+	return e.counted[key]
+}
+
 // Sockets are the counts of this host's own sockets of a service, as kept by the kernel or
 // by a wrapped listener.
 type Sockets struct {

@@ -8,11 +8,85 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
+// A sender is the last stage. It gives a packet its verdict, makes it fit the path to its
+// peer, or turns it into a reply.
+type sender struct{ *call }
+
+// hand gives a packet to the peer, or to this host if peer is 0 or gone. Packets for
+// Config.Offload go back to this host's device.
+func (s sender) hand(p *Packet, j *job, peer PeerID) {
+	to := s.view.peer(peer)
+	switch {
+	case to == nil:
+		p.Verdict = Local
+	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1:
+		s.forward(p, j.hdr, to)
+	case s.fits(p, j.hdr, to):
+		p.Verdict, p.Peer = Local, to.id // for later fragments
+	}
+}
+
+// forward sends a packet to a peer through the uplink.
+func (s sender) forward(p *Packet, h *header.Packet, to *peer) {
+	if s.fits(p, h, to) && s.hop(p, h) {
+		p.Verdict, p.Peer = Forward, to.id
+	}
+}
+
+// transmit sends a packet on towards its client, with this host as one hop. If the hop
+// limit is used up, the packet is dropped without an ICMP error, since it came from a peer.
+func (s sender) transmit(p *Packet, h *header.Packet) {
+	if h.HopLimit <= 1 {
+		s.drop(p, HopLimit)
+		return
+	}
+	s.hop(p, h)
+	p.Verdict = Transmit
+}
+
+// notOurs gives a packet that is for no service back to the kernel. If a peer sent it, it
+// is dropped.
+func (s sender) notOurs(p *Packet) {
+	if p.Peer != 0 {
+		s.drop(p, NotService)
+		return
+	}
+	p.Verdict = Pass
+}
+
+func (s sender) drop(p *Packet, r Reason) {
+	p.Verdict = Drop
+	s.count[firstReason+int(r)]++
+}
+
+// hop lowers the packet's TTL or hop limit, the last guard against loops.
+func (s sender) hop(p *Packet, h *header.Packet) bool {
+	if h.HopLimit <= 1 {
+		s.expired(p, h)
+		return false
+	}
+	if h.Version == 4 {
+		header.IPv4(p.Bytes()).DecrementTTL()
+	} else {
+		header.IPv6(p.Bytes()).SetHopLimit(h.HopLimit - 1)
+	}
+	return true
+}
+
+// clamp lowers the MSS that either end of a connection announces to what fits the tunnel to
+// the peer that is dialled at the address. The client's packets pass here on their way in,
+// and the server's on their way back.
+func (s sender) clamp(p *Packet, h *header.Packet, addr uint16) {
+	if entry := s.view.peer(s.view.owner[addr]); entry != nil {
+		h.ClampMSS(p.Bytes(), entry.mtu, p.GSO.NeedsCsum)
+	}
+}
+
 // fits reports whether the packet, or each of its segments, fits the path to the peer. An
 // IPv4 packet that is too long but may be fragmented is fragmented, or cut into shorter
 // segments. Others become an ICMP error that says what would fit (RFC 1191, RFC 8201). IPv6
 // packets of up to 1280 bytes fit every tunnel.
-func (b *batch) fits(p *Packet, h *header.Packet, to *peer) bool {
+func (s sender) fits(p *Packet, h *header.Packet, to *peer) bool {
 	mtu := to.mtu
 	if h.Version == 6 {
 		mtu = max(mtu, header.IPv6MinMTU)
@@ -23,7 +97,7 @@ func (b *batch) fits(p *Packet, h *header.Packet, to *peer) bool {
 	switch room := mtu - (p.Len - h.PayloadLen); {
 	case h.DF || room <= 0:
 	case p.GSO.Size == 0:
-		b.split(p, h, to)
+		s.split(p, h, to)
 		return true
 	case h.Proto == header.ProtoTCP:
 		p.GSO.Size = uint16(room) // with shorter segments, nothing needs to be fragmented
@@ -31,26 +105,54 @@ func (b *batch) fits(p *Packet, h *header.Packet, to *peer) bool {
 	default: // the uplink fragments the datagrams
 		return true
 	}
-	b.tooBig(p, h, mtu)
+	s.tooBig(p, h, mtu)
 	return false
 }
 
+// split fragments an IPv4 packet that is too long for the path (RFC 791, section 3.2). The
+// first fragment stays in p; the others become extras.
+func (s sender) split(p *Packet, h *header.Packet, to *peer) {
+	if p.GSO.NeedsCsum {
+		header.PutChecksum(p.Bytes()[h.L4:], h.Proto, &h.Src, &h.Dst)
+		p.GSO = GSO{}
+	}
+	ip := header.IPv4(p.Bytes())
+	length, room := len(ip.Payload()), header.FragmentRoom(ip, to.mtu)
+	x := &s.engine.extra
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for at := room; at < length; at += room {
+		slot := x.add(nil)
+		if slot == nil {
+			s.count[firstReason+int(FragmentLost)]++
+			break
+		}
+		slot.data = header.AppendFragment(slot.data, ip, at, room)
+		slot.ready, slot.to = true, to.id
+		x.ready.Add(1)
+	}
+	p.Len = ip.HeaderLen() + room
+	ip.SetTotalLen(p.Len)
+	ip.SetFragment(false, true, int(h.FragOffset))
+	ip.ComputeChecksum()
+}
+
 // tooBig tells the sender how long the packet may be.
-func (b *batch) tooBig(p *Packet, h *header.Packet, mtu int) {
+func (s sender) tooBig(p *Packet, h *header.Packet, mtu int) {
 	f := header.ICMPFields{Type: header.ICMPUnreachable, Code: header.ICMPCodeFragNeed, Rest: uint32(mtu)}
 	if h.Version == 6 {
 		f = header.ICMPFields{Type: header.ICMPv6TooBig, Rest: uint32(mtu)}
 	}
-	b.icmpError(p, h, TooBig, f)
+	s.icmpError(p, h, TooBig, f)
 }
 
 // expired tells the sender that the packet's TTL or hop limit is used up.
-func (b *batch) expired(p *Packet, h *header.Packet) {
+func (s sender) expired(p *Packet, h *header.Packet) {
 	f := header.ICMPFields{Type: header.ICMPTimeExceeded}
 	if h.Version == 6 {
 		f.Type = header.ICMPv6TimeExceeded
 	}
-	b.icmpError(p, h, HopLimit, f)
+	s.icmpError(p, h, HopLimit, f)
 }
 
 // The most that an ICMP error quotes of a packet, in bytes. It keeps the error within 576
@@ -63,9 +165,9 @@ const (
 // icmpError turns the packet into an ICMP error about itself, in place: the quoted part
 // stays where it is and the new headers go into the headroom. If too many errors were sent
 // already, or the packet must not be answered, it is dropped for the given reason.
-func (b *batch) icmpError(p *Packet, h *header.Packet, reason Reason, f header.ICMPFields) {
-	if h.FragOffset > 0 || h.IsICMPError() || !b.mayAnswer(h) {
-		b.drop(p, reason)
+func (s sender) icmpError(p *Packet, h *header.Packet, reason Reason, f header.ICMPFields) {
+	if h.FragOffset > 0 || h.IsICMPError() || !s.mayReply(h) {
+		s.drop(p, reason)
 		return
 	}
 	quote, proto, ip := maxQuote4, uint8(header.ProtoICMP), header.IPv4Len
@@ -73,7 +175,7 @@ func (b *batch) icmpError(p *Packet, h *header.Packet, reason Reason, f header.I
 		quote, proto, ip = maxQuote6, header.ProtoICMPv6, header.IPv6Len
 	}
 	if p.Off < ip+header.ICMPLen { // the caller left no headroom
-		b.drop(p, reason)
+		s.drop(p, reason)
 		return
 	}
 	body := header.ICMPLen + min(p.Len, quote)
@@ -82,34 +184,34 @@ func (b *batch) icmpError(p *Packet, h *header.Packet, reason Reason, f header.I
 	message := p.Bytes()[ip:]
 	header.PutICMP(message, &f)
 	header.PutChecksum(message, proto, &h.Dst, &h.Src)
-	b.reply(p, h, proto)
+	s.reply(p, h, proto)
 }
 
 // refuse answers a SYN with a reset, and drops all other packets.
-func (b *batch) refuse(p *Packet, h *header.Packet) {
-	if !opens(h) || !b.mayAnswer(h) {
-		b.drop(p, Refused)
+func (s sender) refuse(p *Packet, h *header.Packet) {
+	if !opens(h) || !s.mayReply(h) {
+		s.drop(p, Refused)
 		return
 	}
-	b.reset(p, h)
+	s.reset(p, h)
 }
 
 // disown resets a connection whose peer is gone, so that its client connects again at once.
 // The reset takes its sequence number from the client's ACK, so the client accepts it. If
 // the packet must not be answered, or too many were, it goes to the local stack, which does
 // not know the connection either.
-func (b *batch) disown(p *Packet, h *header.Packet) {
-	if h.TCPFlags&header.RST != 0 || !b.mayAnswer(h) {
+func (s sender) disown(p *Packet, h *header.Packet) {
+	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
 		p.Verdict = Local
 		return
 	}
-	b.count[resetsSent]++
-	b.reset(p, h)
+	s.count[resetsSent]++
+	s.reset(p, h)
 }
 
 // reset turns a segment into the reset with which a host answers if it does not know the
 // connection (RFC 9293, section 3.10.7.1).
-func (b *batch) reset(p *Packet, h *header.Packet) {
+func (s sender) reset(p *Packet, h *header.Packet) {
 	ip := header.IPv4Len
 	if h.Version == 6 {
 		ip = header.IPv6Len
@@ -122,7 +224,7 @@ func (b *batch) reset(p *Packet, h *header.Packet) {
 	segment := p.Bytes()[ip:]
 	header.PutTCP(segment, &f)
 	header.PutChecksum(segment, header.ProtoTCP, &h.Dst, &h.Src)
-	b.reply(p, h, header.ProtoTCP)
+	s.reply(p, h, header.ProtoTCP)
 }
 
 // replyTTL is the initial TTL or hop limit of packets that the engine makes. Most hosts use
@@ -131,11 +233,11 @@ const replyTTL = 64
 
 // reply puts an IP header before a message that answers packet h. The source is the address
 // that h was sent to.
-func (b *batch) reply(p *Packet, h *header.Packet, proto uint8) {
+func (s sender) reply(p *Packet, h *header.Packet, proto uint8) {
 	if h.Version == 4 {
 		header.PutIPv4(p.Bytes(), &header.IPv4Fields{
 			TotalLen: p.Len, TTL: replyTTL, Protocol: proto, Src: h.Dst, Dst: h.Src,
-			ID: uint16(b.engine.stats.of(errorsSent)) + uint16(b.count[errorsSent]),
+			ID: uint16(s.engine.stats.of(errorsSent)) + uint16(s.count[errorsSent]),
 		})
 	} else {
 		header.PutIPv6(p.Bytes(), &header.IPv6Fields{
@@ -143,18 +245,18 @@ func (b *batch) reply(p *Packet, h *header.Packet, proto uint8) {
 		})
 	}
 	p.GSO, p.Verdict = GSO{}, Reply
-	b.count[errorsSent]++
+	s.count[errorsSent]++
 }
 
-// mayAnswer reports whether the packet's sender may be answered and the rate limit allows
+// mayReply reports whether the packet's sender may be answered and the rate limit allows
 // it. Answers to multicast or unspecified addresses could be used against third parties
 // (RFC 1122, section 3.2.2; RFC 4443, section 2.4).
-func (b *batch) mayAnswer(h *header.Packet) bool {
+func (s sender) mayReply(h *header.Packet) bool {
 	src := netip.AddrFrom16(h.Src).Unmap()
 	if src.IsUnspecified() || src.IsMulticast() || src.IsLoopback() || src == broadcast {
 		return false
 	}
-	return b.engine.errors.allow(b.now)
+	return s.engine.errors.allow(s.now)
 }
 
 var broadcast = netip.AddrFrom4([4]byte{255, 255, 255, 255})

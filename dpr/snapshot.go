@@ -3,21 +3,13 @@ package dpr
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
-	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/lb"
 )
-
-// A choice is a snapshot and the picker built from it. peers has the peer of each host in
-// the snapshot, and 0 for this host and for hosts that are not peers.
-type choice struct {
-	snap   *lb.Snapshot
-	picker lb.Picker
-	peers  []PeerID
-	failed atomic.Pointer[string] // what the policy did wrong
-}
 
 // SetSnapshot gives the policy a new snapshot, from which it chooses who serves new flows
 // of the service. It calls policy.Build. A service without a snapshot is served on this
@@ -56,40 +48,10 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) e
 	return errors.Join(last.err(name), next.err(name))
 }
 
-// keep lets Config.Offload leave connections to this host without asking: as many as the
-// policy is sure about, if SetSockets counts them. The connection that was just left here
-// is not counted yet.
-func (s *serviceState) keep() {
-	c := s.choice.Load()
-	if c == nil || s.own.sockets.Load() == nil {
-		return
-	}
-	k, sure := c.picker.(lb.Keeper)
-	if !sure {
-		return
-	}
-	c.ask(func() { s.here.keep(k.Keep() - 1) })
-	if s.choice.Load() != c {
-		s.here.keep(0) // the snapshot was old
-	}
-}
-
 // stay serves all connections on this host.
 type stay struct{}
 
 func (stay) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
-
-// ask runs the policy's code. Users write policies, and their mistakes must not stop the
-// server.
-func (c *choice) ask(policy func()) {
-	defer func() {
-		if p := recover(); p != nil {
-			what := fmt.Sprint(p)
-			c.failed.CompareAndSwap(nil, &what)
-		}
-	}()
-	policy()
-}
 
 // err returns what was wrong with the policy, and clears it.
 func (c *choice) err(service string) error {
@@ -100,22 +62,6 @@ func (c *choice) err(service string) error {
 		return fmt.Errorf("dpr: service %q: its policy has a fault, and connections are served here: %s", service, *what)
 	}
 	return nil
-}
-
-// pick returns the peer that is to serve the flow, 0 for this host.
-func (b *batch) pick(c *choice, flow lb.Flow) (peer PeerID, refused bool) {
-	c.ask(func() {
-		switch answer := c.picker.Pick(flow, b.now); answer.Do {
-		case lb.Refuse:
-			refused = true
-		case lb.Send:
-			peer = c.peers[answer.Host]
-		}
-	})
-	if b.view.peer(peer) == nil {
-		peer = 0
-	}
-	return peer, refused
 }
 
 // SetFailing names the hosts whose servers of a service fail; "" is this host. Within about
@@ -140,18 +86,6 @@ func (e *Engine) SetFailing(service string, hosts []string) error {
 	return nil
 }
 
-// fails reports whether the server of the peer's flows is known to be down.
-func (s *serviceState) fails(v *view, peer PeerID) bool {
-	hosts, name := s.failing.Load(), ""
-	if hosts == nil {
-		return false
-	}
-	if p := v.peer(peer); p != nil {
-		name = p.name
-	}
-	return slices.Contains(*hosts, name)
-}
-
 // routes returns the peer of each host of the snapshot.
 func routes(snap *lb.Snapshot, ids map[string]PeerID) []PeerID {
 	peers := make([]PeerID, len(snap.Hosts))
@@ -173,4 +107,14 @@ func (v *view) relink() {
 			s.choice.Store(&choice{snap: c.snap, picker: c.picker, peers: routes(c.snap, v.ids)})
 		}
 	}
+}
+
+// Hash returns what policies see of a flow. It is the same on all hosts that have the same
+// Config.Seed.
+func (e *Engine) Hash(proto Proto, client, dialled netip.AddrPort) lb.Flow {
+	src, dst := header.Addr(client.Addr().As16()), header.Addr(dialled.Addr().As16())
+	f := e.hash(proto, &src, &dst, client.Port(), dialled.Port())
+	s, _ := e.view.Load().lookup(proto, (*[16]byte)(&dst), dialled.Port())
+	f.Object = s.object(&dst, dialled.Port())
+	return f
 }

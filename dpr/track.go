@@ -2,6 +2,7 @@ package dpr
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
@@ -64,45 +65,37 @@ const (
 	dataWindow = 16 << 20
 )
 
-// reopens reports whether a packet of a known flow starts a new connection on its ports: a
-// SYN with a new sequence number, after the old connection has ended or the kernel has
-// taken it over. Before that, a SYN is a retransmission, or the server must decide.
-func (b *batch) reopens(entry *flowtable.Entry, h *header.Packet) bool {
-	switch State(entry.Class()) {
-	case Closing, Closed, Handover:
-		return opens(h) && h.Seq != entry.ISN
-	}
-	return false
-}
+// A tracker updates the states of known flows. Its callers hold the lock of the flow's shard.
+type tracker struct{ *call }
 
 // track updates the flow's state and restarts its idle timeout.
-func (b *batch) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
+func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
 	state := UDPFlow
 	if h.Proto == header.ProtoTCP {
-		state = b.tcpState(entry, h)
+		state = t.tcpState(entry, h)
 	}
 	if state == Unconfirmed && State(entry.Class()) == Unconfirmed {
 		entry.Mark(heard)
 		return
 	}
-	shard.Move(entry, flowtable.Class(state), b.millis)
+	shard.Move(entry, flowtable.Class(state), t.millis)
 }
 
 // tcpState returns the state after one more packet from the client, and updates the
 // expected sequence number and the counts.
-func (b *batch) tcpState(entry *flowtable.Entry, h *header.Packet) State {
+func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) State {
 	state, bound := State(entry.Class()), entry.Binding()
 	seq := bound.Seq()
 	switch {
 	case state == Handover:
 		return state
 	case opens(h):
-		return b.repeatedSYN(entry, h, state)
+		return t.repeatedSYN(entry, h, state)
 	case h.TCPFlags&header.RST != 0:
 		if entry.Flags()&leapt != 0 || !near(h.Seq, seq, endWindow) {
 			return state
 		}
-		b.view.end(entry)
+		t.view.end(entry)
 		entry.Unmark(late | denied)
 		return Closed
 	case h.TCPFlags&header.ACK == 0:
@@ -121,12 +114,12 @@ func (b *batch) tcpState(entry *flowtable.Entry, h *header.Packet) State {
 	}
 	ends := h.TCPFlags&header.FIN != 0 && entry.Flags()&leapt == 0 && near(h.Seq, seq, endWindow)
 	ahead := int32(h.Seq + segmentLen(h) - seq)
-	next := b.revive(entry, state, ahead, h.Seq == seq)
+	next := t.revive(entry, state, ahead, h.Seq == seq)
 	if ahead > 0 {
 		entry.Advance(bound, uint32(ahead))
 	}
 	if ends {
-		b.view.end(entry)
+		t.view.end(entry)
 		return Closing
 	}
 	return next
@@ -134,10 +127,10 @@ func (b *batch) tcpState(entry *flowtable.Entry, h *header.Packet) State {
 
 // repeatedSYN keeps the choice. A flow that is not open takes the sequence number of the
 // client's latest SYN. An open one keeps its own until that SYN's ACK.
-func (b *batch) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state State) State {
+func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state State) State {
 	if state == Closed && entry.Flags()&denied != 0 {
 		entry.Unmark(denied | leapt) // the first SYN was lost, or its socket did not exist yet
-		b.view.begin(entry)
+		t.view.begin(entry)
 		state = Embryonic
 	}
 	if state == Embryonic {
@@ -153,12 +146,12 @@ func (b *batch) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state Stat
 // may be older than the end. If new data follows a FIN or RST, that was forged, since a
 // client sends no data after its end. An ACK without data, at exactly the RST's number,
 // proves the same the second time.
-func (b *batch) revive(entry *flowtable.Entry, state State, ahead int32, exact bool) State {
+func (t tracker) revive(entry *flowtable.Entry, state State, ahead int32, exact bool) State {
 	switch {
 	case state == Established || state == Unconfirmed:
 		return state
 	case state == Embryonic:
-		return b.opened(entry)
+		return t.opened(entry)
 	case ahead > 0 || entry.Flags()&denied != 0:
 	case state == Closed && exact && entry.Flags()&late != 0:
 	case state == Closed && exact:
@@ -168,29 +161,17 @@ func (b *batch) revive(entry *flowtable.Entry, state State, ahead int32, exact b
 		return state
 	}
 	entry.Unmark(denied)
-	b.view.begin(entry)
-	return b.opened(entry)
+	t.view.begin(entry)
+	return t.opened(entry)
 }
 
 // opened returns the state of a flow that is open according to its client.
-func (b *batch) opened(entry *flowtable.Entry) State {
-	p := b.view.peer(PeerID(entry.Peer()))
-	if b.engine.cfg.Confirm && p != nil && p.answers(b.now) {
+func (t tracker) opened(entry *flowtable.Entry) State {
+	p := t.view.peer(PeerID(entry.Peer()))
+	if t.engine.cfg.Confirm && p != nil && p.answers(t.now) {
 		return Unconfirmed
 	}
 	return Established
-}
-
-// segmentLen returns how many sequence numbers the packet takes.
-func segmentLen(h *header.Packet) uint32 {
-	n := uint32(h.PayloadLen)
-	if h.TCPFlags&header.FIN != 0 {
-		n++
-	}
-	if h.TCPFlags&header.SYN != 0 {
-		n++
-	}
-	return n
 }
 
 // near reports whether two sequence numbers are at most window apart.
@@ -212,4 +193,63 @@ func (v *view) end(entry *flowtable.Entry) {
 		entry.Unmark(counted)
 		c.add(-1)
 	}
+}
+
+// trackServer follows a flow by the server's packets. Data and a FIN prove that there is a
+// connection. An ACK does not, since it may answer one that was forged during the
+// handshake. A reset says that there is no connection, just as a serving host's answer to a
+// question would. It may belong to an earlier connection, so the client's packets can
+// revert it.
+func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
+	state := State(entry.Class())
+	switch {
+	case h.Proto != header.ProtoTCP:
+		state = UDPFlow
+	case state.look() == 0, h.TCPFlags&header.SYN != 0:
+		return
+	case h.TCPFlags&header.RST != 0:
+		if h.TCPFlags&header.ACK == 0 || near(h.Ack, entry.Seq(), endWindow) {
+			t.engine.applyLife(t.view, shard, entry, Gone, t.millis)
+		}
+		return
+	case state == Unconfirmed && (h.PayloadLen > 0 || h.TCPFlags&header.FIN != 0):
+		state = Established
+	case state != Established && state != Closing:
+		return
+	}
+	shard.Move(entry, flowtable.Class(state), t.millis)
+}
+
+// applyLife applies the serving host's answer to an entry.
+func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life Life, now uint32) {
+	state := State(entry.Class())
+	switch {
+	case state.look() == 0: // not asked about: the answer is late
+	case state == Closed && (life == Gone || entry.Flags()&denied != 0): // already known
+	case life == Gone:
+		v.end(entry)
+		entry.Mark(denied)
+		shard.Move(entry, flowtable.Class(Closed), now)
+	case life != Open:
+	case state == Embryonic || state == Unconfirmed || state == Closed:
+		entry.Unmark(late)
+		v.begin(entry)
+		shard.Move(entry, flowtable.Class(Established), now)
+	case entry.Waits() > e.watch.Load().rounds[state]/4:
+		entry.SetWaits(0) // alive, however long it has been silent
+	}
+}
+
+// look returns the time after which a peer is asked about a flow in this state; 0 means
+// never.
+func (s State) look() time.Duration {
+	switch s {
+	case Embryonic, Unconfirmed:
+		return lookSoon
+	case Established, Closing:
+		return lookLater
+	case Closed:
+		return lookLast
+	}
+	return 0
 }

@@ -1,0 +1,287 @@
+package dpr
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math"
+	"net/netip"
+	"sync/atomic"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/siphash"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A decider decides about packets for a service. Those of a known flow go where the flow is
+// bound. For a new flow it asks the policy, and binds the flow to the host that was chosen.
+type decider struct {
+	*call
+	tracker tracker
+	out     sender
+}
+
+// decide gives the packet its verdict by its flow's entry. The shard is locked.
+func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
+	if p.Peer != 0 {
+		d.served(p, j, shard, entry)
+		return
+	}
+	gone := entry != nil && d.lost(PeerID(entry.Peer()))
+	if entry != nil && !gone && !reopens(entry, j.hdr) && !d.stuck(j, entry) {
+		d.tracker.track(shard, entry, j.hdr)
+		d.out.hand(p, j, PeerID(entry.Peer()))
+		return
+	}
+	if entry != nil {
+		shard.Delete(entry)
+	}
+	if gone {
+		d.count[peerGone]++
+	}
+	switch {
+	case j.hdr.Proto != header.ProtoTCP || opens(j.hdr):
+		d.open(p, j, shard)
+	case gone:
+		d.out.disown(p, j.hdr)
+	default:
+		d.unknown(p, j)
+	}
+}
+
+// lost reports whether a peer is gone. The flow may be newer than this batch's view of the
+// peers.
+func (d *decider) lost(peer PeerID) bool {
+	if peer != 0 && d.view.peer(peer) == nil {
+		d.view = d.engine.view.Load()
+	}
+	return peer != 0 && d.view.peer(peer) == nil
+}
+
+// reopens reports whether a packet of a known flow starts a new connection on its ports: a
+// SYN with a new sequence number, after the old connection has ended or the kernel has
+// taken it over. Before that, a SYN is a retransmission, or the server must decide.
+func reopens(entry *flowtable.Entry, h *header.Packet) bool {
+	switch State(entry.Class()) {
+	case Closing, Closed, Handover:
+		return opens(h) && h.Seq != entry.ISN
+	}
+	return false
+}
+
+// stuck reports whether the flow's server fails while the flow can still move to another
+// host.
+func (d *decider) stuck(j *job, entry *flowtable.Entry) bool {
+	moves := j.hdr.Proto == header.ProtoUDP || State(entry.Class()) == Embryonic && opens(j.hdr)
+	return moves && j.service.fails(d.view, PeerID(entry.Peer()))
+}
+
+// served serves a UDP packet that a peer redirected, like redirectedIn. UDP flows have an
+// entry, since no socket tells how many there are.
+func (d *decider) served(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
+	p.Verdict = Local
+	if entry != nil {
+		d.tracker.track(shard, entry, j.hdr)
+		return
+	}
+	j.service.count.in.Add(1)
+	d.bind(j, shard, 0)
+}
+
+// unknown decides about a TCP packet that opens no connection and has no entry. Unless
+// Config.Offload knows the flow, the packet goes to the local stack, which answers with a
+// reset.
+func (d *decider) unknown(p *Packet, j *job) {
+	if o := d.engine.cfg.Offload; o != nil {
+		if f := carriable(j); o.Find(&f) {
+			d.out.hand(p, j, f.Peer)
+			return
+		}
+	}
+	d.count[unknownFlow]++
+	p.Verdict = Local
+}
+
+// open asks the policy about a new flow and binds the flow to the answer. If there is no
+// room for an entry, this host serves the flow.
+func (d *decider) open(p *Packet, j *job, shard *flowtable.Shard) {
+	peer, refused := PeerID(0), false
+	if c := j.service.choice.Load(); c != nil && !j.service.Former {
+		j.service.refreshServing(d.now)
+		peer, refused = d.pick(c, d.flow(j.hdr, j.service))
+		if to := d.view.peer(peer); to != nil && to.has(j.hdr.Source().Addr()) {
+			peer = 0 // a host takes packets from its own address for forged ones
+		}
+	}
+	if refused {
+		j.service.count.refused.Add(1)
+		d.out.refuse(p, j.hdr)
+		return
+	}
+	peer, known, carried := d.offload(p, j, peer)
+	if !carried {
+		if !d.bind(j, shard, peer) {
+			d.count[tableFull]++
+			peer = 0
+		}
+		d.out.hand(p, j, peer)
+	}
+	switch {
+	case known:
+	case peer == 0:
+		j.service.count.served.Add(1)
+		j.service.keep()
+	default:
+		j.service.count.out.Add(1)
+		if c := d.view.counts(j.key.Service, peer); c != nil {
+			c.Entered.Add(1)
+		}
+	}
+}
+
+// flow returns what a policy sees of a new flow.
+func (d *decider) flow(h *header.Packet, s *service) lb.Flow {
+	f := d.engine.hash(Proto(h.Proto), &h.Src, &h.Dst, h.SrcPort, h.DstPort)
+	f.Object = s.object(&h.Dst, h.DstPort)
+	return f
+}
+
+// hash hashes a connection and its client with the cluster's seed. The bytes are in network order,
+// so the hash does not depend on the machine: destination and source address (IPv4 as IPv6-mapped),
+// destination and source port, protocol.
+func (e *Engine) hash(proto Proto, src, dst *header.Addr, srcPort, dstPort uint16) lb.Flow {
+	var buf [37]byte
+	copy(buf[0:], dst[:])
+	copy(buf[16:], src[:])
+	binary.BigEndian.PutUint16(buf[32:], dstPort)
+	binary.BigEndian.PutUint16(buf[34:], srcPort)
+	buf[36] = byte(proto)
+	return lb.Flow{
+		Conn:   siphash.Sum64(e.seed, buf[:]),
+		Client: siphash.Sum64(e.seed, src[:]),
+	}
+}
+
+// object returns what tells apart the things that a service serves: the port, or the lower
+// half of an IPv6 address; see lb.Flow. A nil service has one port.
+func (s *service) object(dst *header.Addr, port uint16) uint64 {
+	if netip.AddrFrom16(*dst).Is4In6() || s != nil && s.last() > s.Port {
+		return uint64(port)
+	}
+	return binary.BigEndian.Uint64(dst[8:])
+}
+
+// A choice is a snapshot and the picker built from it. peers has the peer of each host in
+// the snapshot, and 0 for this host and for hosts that are not peers.
+type choice struct {
+	snap   *lb.Snapshot
+	picker lb.Picker
+	peers  []PeerID
+	failed atomic.Pointer[string] // what the policy did wrong
+}
+
+// pick returns the peer that is to serve the flow, 0 for this host.
+func (d *decider) pick(c *choice, flow lb.Flow) (peer PeerID, refused bool) {
+	c.ask(func() {
+		switch chosen := c.picker.Pick(flow, d.now); chosen.Do {
+		case lb.Refuse:
+			refused = true
+		case lb.Send:
+			peer = c.peers[chosen.Host]
+		}
+	})
+	if d.view.peer(peer) == nil {
+		peer = 0
+	}
+	return peer, refused
+}
+
+// ask runs the policy's code. Users write policies, and their mistakes must not stop the
+// server.
+func (c *choice) ask(policy func()) {
+	defer func() {
+		if p := recover(); p != nil {
+			what := fmt.Sprint(p)
+			c.failed.CompareAndSwap(nil, &what)
+		}
+	}()
+	policy()
+}
+
+// offload hands a new flow to Config.Offload, if there is one, and returns its first packet
+// to the device. It returns who serves the flow, whether the flow was known, and whether it
+// is carried. TCP flows that this host serves need no Offload.
+func (d *decider) offload(p *Packet, j *job, peer PeerID) (serves PeerID, known, ok bool) {
+	o := d.engine.cfg.Offload
+	if o == nil || peer == 0 && Proto(j.hdr.Proto) == TCP {
+		return peer, false, false
+	}
+	f := carriable(j)
+	f.Peer = peer
+	if known, ok = o.Carry(&f); !ok {
+		d.count[tableFull]++
+		return 0, false, false
+	}
+	d.out.hand(p, j, f.Peer)
+	return f.Peer, known, true
+}
+
+// carriable describes a packet's flow for Config.Offload.
+func carriable(j *job) Carried {
+	h := j.hdr
+	return Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq}
+}
+
+// bind adds the flow to the table. It fails if the table is full.
+func (d *decider) bind(j *job, shard *flowtable.Shard, peer PeerID) bool {
+	state, counts := d.firstState(j.hdr, peer), d.view.counts(j.key.Service, peer)
+	start := flowtable.Start{
+		Class: flowtable.Class(state), Peer: uint32(peer), ISN: j.hdr.Seq, Seq: j.hdr.Seq + segmentLen(j.hdr),
+	}
+	if counts != nil {
+		start.Flags = counted
+	}
+	entry := shard.Insert(j.key, *j.hash, d.millis, &start)
+	if entry == nil {
+		return false
+	}
+	counts.add(1)
+	if state == Embryonic && !opens(j.hdr) { // once the entry is bound, others may read it without the lock
+		shard.Move(entry, flowtable.Class(d.tracker.opened(entry)), d.millis)
+	}
+	return true
+}
+
+// firstState returns the state of a flow that begins with this packet.
+func (d *decider) firstState(h *header.Packet, peer PeerID) State {
+	switch {
+	case h.Proto != header.ProtoTCP:
+		return UDPNew
+	case peer == 0 && !d.engine.cfg.TrackLocal:
+		return Handover
+	}
+	return Embryonic
+}
+
+// keep lets Config.Offload leave connections to this host without asking: as many as the
+// policy is sure about, if SetSockets counts them. The connection that was just left here
+// is not counted yet.
+func (s *serviceState) keep() {
+	c := s.choice.Load()
+	if c == nil || s.own.sockets.Load() == nil {
+		return
+	}
+	k, sure := c.picker.(lb.Keeper)
+	if !sure {
+		return
+	}
+	c.ask(func() { s.here.keep(k.Keep() - 1) })
+	if s.choice.Load() != c {
+		s.here.keep(0) // the snapshot was old
+	}
+}
+
+// keep lets the Offload leave the next n connections to this host.
+func (c *Counters) keep(n int) {
+	c.KeepUntil.Store(c.Kept.Load() + uint32(min(max(n, 0), math.MaxInt32)))
+}

@@ -1,0 +1,112 @@
+package dpr
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+)
+
+// These limit the fragments that wait for their first one. A sender of nothing but later
+// fragments can make the engine keep 64 packets for a second.
+const (
+	maxHeld = 64
+	// holdTime is far longer than any reordering, and shorter than the time after which a
+	// sender repeats a lost datagram (RFC 6298, section 2.1: 1 s).
+	holdTime = time.Second
+)
+
+// extras are packets that leave the engine later than the call of Process that they came in
+// with: fragments that wait for the first one of their datagram, and the later pieces of
+// packets that had to be fragmented.
+type extras struct {
+	ready atomic.Int32 // packets that can go
+	held  atomic.Int32 // packets that wait for their first fragment
+	mu    sync.Mutex
+	list  []extra // buffers are reused
+	n     int     // list[:n] are in use
+}
+
+// An extra is one packet that waits.
+type extra struct {
+	data    []byte
+	key     flowtable.Key
+	from    PeerID
+	to      PeerID // as returned by firstWent
+	ready   bool
+	expires time.Duration
+}
+
+// add returns room for one more packet, or nil if too many wait already.
+func (x *extras) add(data []byte) *extra {
+	if x.n == maxHeld {
+		return nil
+	}
+	if x.n == len(x.list) {
+		x.list = append(x.list, extra{})
+	}
+	slot := &x.list[x.n]
+	*slot = extra{data: append(slot.data[:0], data...)}
+	x.n++
+	return slot
+}
+
+func (x *extras) remove(i int) {
+	x.n--
+	x.list[i], x.list[x.n] = x.list[x.n], x.list[i]
+}
+
+// expire drops the fragments that waited in vain and returns their number.
+func (x *extras) expire(now time.Duration) (lost int) {
+	if x.held.Load() == 0 {
+		return 0
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for i := x.n - 1; i >= 0; i-- {
+		if s := &x.list[i]; !s.ready && s.expires <= now {
+			x.remove(i)
+			x.held.Add(-1)
+			lost++
+		}
+	}
+	return lost
+}
+
+// release lets the packets go that waited for the key.
+func (x *extras) release(key flowtable.Key, to PeerID, now time.Duration) {
+	if x.held.Load() == 0 {
+		return
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for i := range x.list[:x.n] {
+		if s := &x.list[i]; !s.ready && s.key == key && s.expires > now {
+			s.ready, s.to = true, to
+			x.held.Add(-1)
+			x.ready.Add(1)
+		}
+	}
+}
+
+// take copies a packet that can go into p, and says where it goes. It fails if there is
+// none.
+func (x *extras) take(p *Packet, to *PeerID) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for i := x.n - 1; i >= 0; i-- {
+		s := &x.list[i]
+		if !s.ready {
+			continue
+		}
+		p.Off, p.Len, p.GSO, p.Peer, *to = Headroom, 0, GSO{}, s.from, s.to
+		if Headroom+len(s.data) <= len(p.Buf) {
+			p.Len = copy(p.Buf[Headroom:], s.data)
+		}
+		x.remove(i)
+		x.ready.Add(-1)
+		return true
+	}
+	return false
+}

@@ -1,0 +1,279 @@
+package dpr
+
+import (
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+)
+
+// A follower handles packets that open no flow, but must follow one: the answers of servers,
+// ICMP errors, and fragments.
+type follower struct {
+	*call
+	tracker tracker
+	out     sender
+}
+
+// Some networks let no host send from another host's address. There, answers go back the
+// way that their flow came, through the engines of both hosts. The serving host's engine
+// reads them from its device. Their source address is one at which a peer is dialled, so
+// they go to that peer, and no entry is needed. The entry host's engine gets them from an
+// uplink, and transmits only those of flows that it handed to that peer.
+
+// answer decides about a packet that is not addressed to a service, but may come from one.
+func (f *follower) answer(p *Packet, j *job) {
+	h := j.hdr
+	s, addr := f.view.lookup(Proto(h.Proto), &h.Src, h.SrcPort)
+	switch {
+	case s == nil:
+		f.out.notOurs(p)
+	case p.Peer == 0:
+		f.toEntry(p, j, addr)
+	default:
+		f.toClient(p, h, flowKey(s, addr, turned(h)))
+	}
+}
+
+// toEntry hands a packet that this host's kernel sends from a peer's address to that peer,
+// which entered the flow. If something is wrong with the packet, the kernel is told, as by
+// a router on the path.
+func (f *follower) toEntry(p *Packet, j *job, addr uint16) {
+	entry := f.view.peer(f.view.owner[addr])
+	if entry == nil {
+		f.out.notOurs(p)
+		return
+	}
+	f.out.clamp(p, j.hdr, addr)
+	f.out.forward(p, j.hdr, entry)
+	if p.Verdict == Reply {
+		p.Verdict = Local
+	}
+}
+
+// toClient transmits an answer if the peer that sent it serves the flow for this host.
+func (f *follower) toClient(p *Packet, h *header.Packet, key flowtable.Key) {
+	shard, entry := f.engine.table.Find(&key)
+	defer shard.Unlock()
+	switch {
+	case entry != nil && PeerID(entry.Peer()) == p.Peer:
+		f.tracker.trackServer(shard, entry, h)
+		f.out.transmit(p, h)
+	case entry == nil && f.carriedBy(p.Peer, h):
+		f.out.transmit(p, h)
+	default:
+		f.out.drop(p, Unsolicited)
+	}
+}
+
+// carriedBy reports whether Config.Offload carries the flow of an answer to the peer. Such
+// answers reach the engine only if the tunnel's packets were fragmented.
+func (f *follower) carriedBy(peer PeerID, h *header.Packet) bool {
+	flow := Carried{Proto: Proto(h.Proto), Client: h.Destination(), Dialled: h.Source()}
+	o := f.engine.cfg.Offload
+	return o != nil && o.Find(&flow) && flow.Peer == peer
+}
+
+// aboutFlow sends an ICMP error to the host that serves the flow of the quoted packet.
+// Eight quoted bytes of the transport header are enough, since they hold the ports. The
+// server sent the quoted packet, so with source and destination swapped it looks like one
+// of the client's.
+func (f *follower) aboutFlow(p *Packet, j *job) {
+	var quote header.Packet
+	body := header.ICMP(p.Bytes()[j.hdr.L4:]).Body()
+	if quote.ParseQuote(body) != header.OK || quote.FragOffset > 0 {
+		f.out.notOurs(p)
+		return
+	}
+	service, addr := f.view.lookup(Proto(quote.Proto), &quote.Src, quote.SrcPort)
+	if service == nil {
+		f.aboutClient(p, j, &quote)
+		return
+	}
+	f.follow(p, j, f.owner(service, addr, turned(&quote)))
+}
+
+// aboutClient handles an ICMP error that quotes a client's packet to the server. It takes
+// the same path as an answer.
+func (f *follower) aboutClient(p *Packet, j *job, quote *header.Packet) {
+	s, addr := f.view.lookup(Proto(quote.Proto), &quote.Dst, quote.DstPort)
+	switch {
+	case s == nil || j.hdr.Src != quote.Dst || j.hdr.Dst != quote.Src || f.view.arrives(j.hdr, p.Peer):
+		f.out.notOurs(p)
+	case p.Peer == 0:
+		f.toEntry(p, j, addr)
+	case f.owner(s, addr, quote) == p.Peer:
+		f.out.transmit(p, j.hdr)
+	default:
+		f.out.drop(p, Unsolicited)
+	}
+}
+
+// owner returns the peer that serves the flow of a client's packet; 0, this host, if it is
+// unknown.
+func (f *follower) owner(s *service, addr uint16, h *header.Packet) PeerID {
+	key := flowKey(s, addr, h)
+	shard, entry := f.engine.table.Find(&key)
+	defer shard.Unlock()
+	if entry != nil {
+		return PeerID(entry.Peer())
+	}
+	return 0
+}
+
+// fragmentService marks the keys of fragments in the flow table: the low byte is the
+// protocol. Service indexes stay below it.
+const fragmentService = 0xff00
+
+// fragmentKey is the key of all fragments of one datagram: addresses, protocol and
+// identification (RFC 791; RFC 8200, section 4.5).
+func fragmentKey(h *header.Packet, addr uint16) flowtable.Key {
+	return flowtable.Key{
+		Client:     words(&h.Src),
+		Dialled:    be.Uint64(h.Dst[8:]),
+		ClientPort: uint16(h.FragID >> 16),
+		Port:       uint16(h.FragID),
+		Service:    fragmentService | uint16(h.FragProto),
+		Addr:       addr,
+	}
+}
+
+// answerFragments marks the keys of answers' fragments in the same way.
+const answerFragments = 0xfe00
+
+// turnedFragmentKey is the key of all fragments of a datagram that a server sends.
+func turnedFragmentKey(h *header.Packet, addr uint16) flowtable.Key {
+	key := fragmentKey(h, addr)
+	key.Client, key.Dialled, key.Service = words(&h.Dst), be.Uint64(h.Src[8:]), answerFragments|uint16(h.FragProto)
+	return key
+}
+
+// fragment decides about a fragment that has no ports, or whose ports belong to no service.
+func (f *follower) fragment(p *Packet, j *job) {
+	if f.answerFragment(p, j) {
+		return
+	}
+	addr, ok := f.view.dialled(&j.hdr.Dst)
+	switch {
+	case ok && j.hdr.FragOffset > 0:
+		f.laterFragment(p, j, fragmentKey(j.hdr, addr))
+	case j.hdr.IsICMPError():
+		f.aboutFlow(p, j)
+	default:
+		f.out.notOurs(p)
+	}
+}
+
+// answerFragment decides about a fragment that comes from a service's address, with or
+// without ports, and reports whether it was one. Fragments that this host's kernel sends
+// from a peer's address go to that peer.
+func (f *follower) answerFragment(p *Packet, j *job) bool {
+	h := j.hdr
+	from, ok := f.view.dialled(&h.Src)
+	switch {
+	case !ok || p.Peer == 0 && f.view.owner[from] == 0 || f.view.arrives(h, p.Peer):
+		return false
+	case h.FragOffset == 0:
+		f.answer(p, j)
+	case p.Peer == 0:
+		f.toEntry(p, j, from)
+	default:
+		f.laterFragment(p, j, turnedFragmentKey(h, from))
+	}
+	return true
+}
+
+// laterFragment sends a fragment without ports where the first one went, or holds it until
+// the first one comes.
+func (f *follower) laterFragment(p *Packet, j *job, key flowtable.Key) {
+	peer, known := f.firstWent(&key)
+	if known {
+		f.follow(p, j, peer)
+		return
+	}
+	f.hold(p, key)
+	if peer, known = f.firstWent(&key); known { // it came on another queue in the meantime
+		f.engine.extra.release(key, peer, f.now)
+	}
+}
+
+// firstWent returns where the first fragment of a datagram went.
+func (f *follower) firstWent(key *flowtable.Key) (peer PeerID, known bool) {
+	shard, entry := f.engine.table.Find(key)
+	defer shard.Unlock()
+	if entry == nil {
+		return 0, false
+	}
+	shard.Move(entry, flowtable.Class(Fragment), f.millis)
+	return PeerID(entry.Peer()), true
+}
+
+// In the entries of datagrams, kernel stands for the peer if they are for no service, and
+// network if they are answers that are transmitted. No peer has their slot.
+const (
+	kernel  PeerID = 1 << slotBits
+	network PeerID = 2 << slotBits
+)
+
+// follow sends a packet without ports where its flow goes. Without a flow, or if a peer
+// sent the packet, it goes to this host.
+func (f *follower) follow(p *Packet, j *job, peer PeerID) {
+	switch {
+	case peer == kernel:
+		f.out.notOurs(p)
+	case peer == network:
+		f.out.transmit(p, j.hdr)
+	case p.Peer != 0:
+		p.Verdict = Local
+	default:
+		f.out.hand(p, j, peer)
+	}
+}
+
+// firstFragment remembers where the first fragment of a datagram went, to or from a
+// service's address, and releases the fragments that came before it. If it was for no
+// service, neither are they.
+func (f *follower) firstFragment(p *Packet, h *header.Packet) {
+	addr, ok := f.view.dialled(&h.Dst)
+	key, peer := fragmentKey(h, addr), PeerID(0)
+	switch p.Verdict {
+	case Local:
+		if f.engine.cfg.Offload != nil {
+			peer = p.Peer
+		}
+	case Pass:
+		peer = kernel
+	case Forward:
+		peer = p.Peer
+	case Transmit: // an answer
+		addr, ok = f.view.dialled(&h.Src)
+		key, peer = turnedFragmentKey(h, addr), network
+	default:
+		return
+	}
+	if !ok {
+		return
+	}
+	hash := f.engine.table.Hash(&key)
+	shard := f.engine.table.Lock(hash)
+	if entry := shard.Lookup(&key, hash); entry != nil {
+		shard.Delete(entry)
+	}
+	shard.Insert(&key, hash, f.millis, &flowtable.Start{Class: flowtable.Class(Fragment), Peer: uint32(peer)})
+	shard.Unlock()
+	f.engine.extra.release(key, peer, f.now)
+}
+
+// hold keeps a copy of a fragment until its first one comes.
+func (f *follower) hold(p *Packet, key flowtable.Key) {
+	x := &f.engine.extra
+	f.count[firstReason+int(FragmentLost)] += uint32(x.expire(f.now))
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	slot := x.add(p.Bytes())
+	if slot == nil {
+		f.out.drop(p, FragmentLost)
+		return
+	}
+	slot.key, slot.from, slot.expires = key, p.Peer, f.now+holdTime
+	x.held.Add(1)
+	p.Verdict = Hold
+}

@@ -1,0 +1,178 @@
+package dpr
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+)
+
+// SetServices replaces the services. Flows are kept if a service with the same name stays.
+// If it goes, its flows expire by their timeouts, and their packets pass to the kernel. A
+// service that comes back needs SetSnapshot and SetSockets again. On an error nothing
+// changes.
+func (e *Engine) SetServices(services []Service) error {
+	if err := validateServices(services); err != nil {
+		return err
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.reclaimAddrs(services)
+	next := *e.view.Load()
+	next.peers = slices.Clone(next.peers) // growCounters writes to them
+	next.services = make([]*service, len(e.states), len(e.states)+len(services))
+	next.ports = [2]portMap{}
+	for _, s := range services {
+		if err := e.addService(&next, s); err != nil {
+			return err
+		}
+	}
+	next.states, next.addrs = e.states, e.addrs
+	e.findOwners(&next)
+	e.growCounters(&next)
+	e.view.Store(&next)
+	for i, s := range next.services {
+		if s == nil {
+			next.states[i].leave()
+		}
+	}
+	return nil
+}
+
+// leave clears what has to be set again if the service comes back.
+func (s *serviceState) leave() {
+	s.choice.Store(nil)
+	s.own.sockets.Store(nil)
+	s.failing.Store(nil)
+}
+
+// addService puts s into v, with its earlier state. Each name keeps its index for the
+// engine's life.
+func (e *Engine) addService(v *view, s Service) error {
+	index, known := e.serviceIndex[s.Name]
+	if !known {
+		if len(e.serviceIndex) > maxServices {
+			return fmt.Errorf("dpr: service %q: an engine knows at most %d names in its life", s.Name, maxServices)
+		}
+		index = uint16(len(e.serviceIndex))
+		e.serviceIndex[s.Name] = index
+		e.states = append(e.states, &serviceState{here: flowCounters{Counters: e.counters("", s.Name)}})
+		v.services = append(v.services, nil)
+	}
+	next := &service{Service: s, index: index, next: v.services[index], serviceState: e.states[index]}
+	if err := e.internAddrs(next); err != nil {
+		return err
+	}
+	v.services[index] = next
+	for p := int(s.Port); p <= int(s.last()); p++ {
+		v.ports[protoIndex(s.Proto)].add(uint16(p), next)
+	}
+	return nil
+}
+
+func (m *portMap) add(port uint16, s *service) {
+	if m.index == nil {
+		m.index, m.lists = make([]uint16, 1<<16), make([][]*service, 1)
+	}
+	list := m.lists[m.index[port]]
+	m.index[port] = m.number(append(list[:len(list):len(list)], s))
+}
+
+// number returns the number of the list. Equal lists are stored once, for services with
+// port ranges.
+func (m *portMap) number(list []*service) uint16 {
+	for n, have := range m.lists {
+		if slices.Equal(have, list) {
+			return uint16(n)
+		}
+	}
+	m.lists = append(m.lists, list)
+	return uint16(len(m.lists) - 1)
+}
+
+const (
+	maxServices = answerFragments - 1 // indexes are 16 bits; the last ones mark fragments
+	maxAddrs    = 1<<16 - 1
+)
+
+// internAddrs gives each address of s an index.
+func (e *Engine) internAddrs(s *service) error {
+	for _, a := range s.Addrs {
+		index, err := e.internAddr(a)
+		if err != nil {
+			return err
+		}
+		s.addrs.few = append(s.addrs.few, addrIndex{a.As16(), index})
+	}
+	if len(s.addrs.few) > fewAddrs {
+		s.addrs.many = make(map[[16]byte]uint16, len(s.addrs.few))
+		for _, a := range s.addrs.few {
+			s.addrs.many[a.addr] = a.index
+		}
+	}
+	return nil
+}
+
+// internAddr returns the index of an address. The address keeps it as long as a service or
+// a flow uses it.
+func (e *Engine) internAddr(a netip.Addr) (uint16, error) {
+	index, known := e.addrIndex[a.As16()]
+	last := len(e.freeAddrs) - 1
+	switch {
+	case known:
+		return index, nil
+	case last >= 0:
+		index, e.freeAddrs = e.freeAddrs[last], e.freeAddrs[:last]
+		e.addrs[index] = a.Unmap()
+	case len(e.addrs) < maxAddrs:
+		index = uint16(len(e.addrs))
+		e.addrs = append(e.addrs, a.Unmap())
+	default:
+		return 0, errors.New("dpr: services and flows have more than 65,535 addresses")
+	}
+	e.addrIndex[a.As16()] = index
+	return index, nil
+}
+
+// reclaimAddrs frees unused indexes if there are too few for the addresses of services.
+// Otherwise they would run out, since peers may keep coming with new addresses.
+func (e *Engine) reclaimAddrs(services []Service) {
+	fresh, used := 0, make([]bool, maxAddrs)
+	for i := range services {
+		for _, a := range services[i].Addrs {
+			if index, known := e.addrIndex[a.As16()]; known {
+				used[index] = true
+			} else {
+				fresh++
+			}
+		}
+	}
+	if fresh > len(e.freeAddrs)+maxAddrs-len(e.addrs) && e.table != nil {
+		e.freeAddrs = e.unusedAddrs(used)
+	}
+	if len(e.freeAddrs) > 0 {
+		e.addrs = slices.Clone(e.addrs) // the view still uses the old slice
+	}
+}
+
+// unusedAddrs removes the addresses that are not marked as used, and that neither the view
+// nor a flow uses, and returns their indexes.
+func (e *Engine) unusedAddrs(used []bool) (free []uint16) {
+	for _, s := range e.view.Load().services {
+		for ; s != nil; s = s.next {
+			for _, a := range s.addrs.few {
+				used[a.index] = true
+			}
+		}
+	}
+	for entry := range e.table.All() {
+		used[entry.Key.Addr] = true
+	}
+	for index := range e.addrs {
+		if !used[index] {
+			free = append(free, uint16(index))
+			delete(e.addrIndex, e.addrs[index].As16())
+		}
+	}
+	return free
+}
