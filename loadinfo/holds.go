@@ -79,14 +79,3 @@ func (b *Board) SetHoldings(host string, h Holdings) {
 		b.notify()
 	}
 }
-
-// held returns what the host holds of a service, as far as known: nil for everything.
-func (r *record) held(id ServiceID) []uint64 {
-	switch {
-	case r.report.Holds == 0:
-		return nil
-	case r.holds.Version == 0:
-		return []uint64{} // nothing, until it has been asked
-	}
-	return r.holds.Objects[id]
-}

@@ -129,10 +129,6 @@ type Member struct {
 	Services []ServiceReport
 }
 
-// LateAfter returns the time after which a host's next report is late, if the host sends
-// one each period: it was lost, or never sent.
-func LateAfter(period time.Duration) time.Duration { return period * 3 / 2 }
-
 // Members returns all hosts that the board has not forgotten, sorted by ID, including this
 // host and those that are down.
 func (b *Board) Members(now time.Time) []Member {
@@ -178,4 +174,54 @@ func (r *record) member(s State, now time.Time) Member {
 		Boot: said.Boot, Weight: said.Weight, Age: age(r.heard, now), Steady: age(r.steady, now), Period: said.Period,
 		Resources: said.Resources, Named: said.Named, Services: said.Services, Takeovers: said.Takeovers,
 	}
+}
+
+// held returns what the host holds of a service, as far as known: nil for everything.
+func (r *record) held(id ServiceID) []uint64 {
+	switch {
+	case r.report.Holds == 0:
+		return nil
+	case r.holds.Version == 0:
+		return []uint64{} // nothing, until it has been asked
+	}
+	return r.holds.Objects[id]
+}
+
+// flags converts what a host says about itself, word, and its state into flags for new
+// connections.
+func (p pool) flags(word, state State) (f lb.Flags) {
+	if word == Draining {
+		f = lb.Draining
+	}
+	if word == Joining || state == Joining {
+		f |= lb.Unhealthy // it does not serve yet
+	}
+	if state == Stale && !p.doubt() && !p.empty() {
+		f |= lb.Stale
+	}
+	return f
+}
+
+// host returns this host as its own policies see it. Its count is always exact.
+func (o *own) host(id ServiceID, now time.Time) (lb.Host, bool) {
+	s := o.service(id)
+	if s == nil {
+		return lb.Host{}, false
+	}
+	said := s.report(now)
+	h := lb.Host{
+		ID:       o.ID,
+		Weight:   s.weight,
+		Load:     o.resources,
+		Live:     s.conns,
+		InFlight: said.InFlight,
+		Latency:  said.Latency,
+		Since:    said.Since,
+		Holds:    o.holds.Objects[id],
+		Flags:    lb.Local | pool{}.flags(o.state, o.state),
+	}
+	if !s.healthy {
+		h.Flags |= lb.Unhealthy
+	}
+	return h, true
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/bits"
 	"net/netip"
 	"time"
 
@@ -357,4 +358,58 @@ func (r *Report) parseNamed(v []byte) bool {
 		v = x[namedLen:]
 	}
 	return true
+}
+
+// A share of a resource is encoded in 16 bits: 0 is none, 65534 all, 65535 unknown.
+const (
+	fullShare    = 65534
+	unknownShare = 65535
+)
+
+func encodeShare(x float32) uint16 {
+	if !(x >= 0) { // NaN too
+		return unknownShare
+	}
+	return uint16(math.Round(float64(min(x, 1)) * fullShare))
+}
+
+func decodeShare(n uint16) float32 {
+	if n == unknownShare {
+		return -1
+	}
+	return float32(n) / fullShare
+}
+
+// A quantity is encoded in 16 bits: 5 for the exponent, 11 for the mantissa. It is exact up
+// to 2047, has an error of at most 1 in 2000 up to 4e12, and is limited to that.
+const mantissa = 11
+
+func encodeQuantity(x uint64) uint16 {
+	exp := max(bits.Len64(x)-mantissa, 0)
+	if exp > 0 {
+		if x += 1 << (exp - 1); bits.Len64(x)-mantissa != exp { // rounding reached a power of two
+			exp++
+		}
+	}
+	if exp >= 32 {
+		return math.MaxUint16
+	}
+	return uint16(exp<<mantissa) | uint16(x>>exp)
+}
+
+func decodeQuantity(n uint16) uint64 {
+	return uint64(n&(1<<mantissa-1)) << (n >> mantissa)
+}
+
+// encodeTime encodes a duration in units. Only 0 is encoded as 0.
+func encodeTime(d, unit time.Duration) uint16 {
+	if d <= 0 {
+		return 0
+	}
+	return encodeQuantity(max(uint64((d+unit/2)/unit), 1))
+}
+
+// decodeTime reverses encodeTime. Even the largest number of milliseconds fits a Duration.
+func decodeTime(n uint16, unit time.Duration) time.Duration {
+	return time.Duration(decodeQuantity(n)) * unit
 }

@@ -1,10 +1,6 @@
 package loadinfo
 
-import (
-	"time"
-
-	"github.com/carom-dpr/carom/lb"
-)
+import "time"
 
 // pool counts the hosts that serve one service and accept connections, this host included,
 // by whether they are heard. It keeps a bad network from emptying the cluster: a silent
@@ -22,21 +18,6 @@ func (p pool) doubt() bool { return p.silent > p.heard }
 
 // empty says that there is no host left, heard or silent.
 func (p pool) empty() bool { return p.heard+p.silent == 0 }
-
-// flags converts what a host says about itself, word, and its state into flags for new
-// connections.
-func (p pool) flags(word, state State) (f lb.Flags) {
-	if word == Draining {
-		f = lb.Draining
-	}
-	if word == Joining || state == Joining {
-		f |= lb.Unhealthy // it does not serve yet
-	}
-	if state == Stale && !p.doubt() && !p.empty() {
-		f |= lb.Stale
-	}
-	return f
-}
 
 // pool counts the hosts of one service.
 func (b *Board) pool(id ServiceID, now time.Time) (p pool) {
@@ -91,24 +72,6 @@ func (p *pool) add(rec *record, s *ServiceReport, now time.Time) {
 type limits struct {
 	stale, down time.Duration
 	blackout    bool
-}
-
-func (b *Board) limits(rec *record) limits {
-	patience := b.patience(rec)
-	times := func(d time.Duration) time.Duration { return time.Duration(patience * float64(d)) }
-	return limits{
-		stale: times(b.cfg.staleAfter), down: times(b.cfg.downAfter),
-		blackout: b.cfg.Blackout > 0 &&
-			(rec.times < blackoutReports || rec.heard.Sub(rec.since) < times(b.cfg.Blackout)),
-	}
-}
-
-// patience is a factor for the board's times. It is above 1 for a host whose period is
-// longer than the board's. It is limited, so that no host can keep itself from being
-// forgotten.
-func (b *Board) patience(rec *record) float64 {
-	most := float64(b.cfg.forgetAfter) / float64(b.cfg.downAfter)
-	return min(max(float64(rec.report.Period)/float64(b.cfg.Period), 1), most)
 }
 
 // dead reports whether the host has been silent for so long, or another host said that it
@@ -169,3 +132,7 @@ func (b *Board) stateAt(rec *record, pools map[ServiceID]pool, now time.Time) St
 	}
 	return state
 }
+
+// LateAfter returns the time after which a host's next report is late, if the host sends
+// one each period: it was lost, or never sent.
+func LateAfter(period time.Duration) time.Duration { return period * 3 / 2 }
