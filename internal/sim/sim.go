@@ -151,17 +151,18 @@ func (s *simulation) makeChoosers() {
 		if s.sc.Routers > 0 {
 			c.home = none
 		}
-		if s.sc.Known > 0 || keepsState(common) {
+		if s.sc.Known > 0 || !onlyTable(common) {
 			c.policy, _ = s.sc.policy()
 		}
 	}
 }
 
-// keepsState reports whether each chooser needs its own instance of a policy, because the
-// policy remembers more than a table that depends only on the hosts.
-func keepsState(p lb.Policy) bool {
+// onlyTable reports whether all that a policy remembers is a large table that depends on the
+// hosts alone. Choosers share such a policy, to save memory and time. A policy that is
+// missing here is still simulated correctly, since each chooser gets its own.
+func onlyTable(p lb.Policy) bool {
 	switch p.(type) {
-	case *policies.RoundRobin, *policies.SmoothRoundRobin, *policies.BoundedLoad, *policies.PeakEWMA, *policies.SlowStart:
+	case *policies.Affinity, *policies.Geometric, *policies.Maglev, *policies.Ring:
 		return true
 	}
 	return false
