@@ -132,15 +132,15 @@ func (o *outlook) note(service string, now time.Time, conns int) {
 	}
 	if step := now.Truncate(outlookStep); step != p.step {
 		if p.count > 0 {
-			o.keep(p, float64(p.sum)/float64(p.count))
+			o.record(p, float64(p.sum)/float64(p.count))
 		}
 		p.step, p.sum, p.count = step, 0, 0
 	}
 	p.sum, p.count = p.sum+conns, p.count+1
 }
 
-// keep adds the mean of a step to the past, in memory and on disk.
-func (o *outlook) keep(p *prospect, mean float64) {
+// record adds the mean of a step to the past, in memory and on disk.
+func (o *outlook) record(p *prospect, mean float64) {
 	if p.series.Add(p.step, mean) != nil || p.file == "" {
 		return // the clock has gone back by weeks, or there is no file
 	}

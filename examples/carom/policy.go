@@ -48,16 +48,16 @@ func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return c
 }
 
-// keptPolicy is a policy in use, and the text that it was parsed from.
-type keptPolicy struct {
+// parsedPolicy is a policy in use, and the text that it was parsed from.
+type parsedPolicy struct {
 	spec   string
 	policy lb.Policy
 }
 
 // watch wraps the policies of the settings in watched ones. It keeps the policies in use whose
 // text has not changed, since some have a memory.
-func (r *router) watch(s *settings) map[string]keptPolicy {
-	next := make(map[string]keptPolicy)
+func (r *router) watch(s *settings) map[string]parsedPolicy {
+	next := make(map[string]parsedPolicy)
 	for i := range s.Services {
 		service := &s.Services[i]
 		kept, known := r.policies[service.Name]
@@ -66,7 +66,7 @@ func (r *router) watch(s *settings) map[string]keptPolicy {
 			if policy == nil {
 				policy = policies.HomeOrOther{}
 			}
-			kept = keptPolicy{spec, watched{policy, service.Name, &r.choices, &r.history.timing}}
+			kept = parsedPolicy{spec, watched{policy, service.Name, &r.choices, &r.history.timing}}
 		}
 		next[service.Name] = kept
 		service.Policy = kept.policy

@@ -37,7 +37,7 @@ type router struct {
 	refusing atomic.Bool
 
 	reloading sync.Mutex
-	policies  map[string]keptPolicy
+	policies  map[string]parsedPolicy
 }
 
 const (

@@ -34,7 +34,7 @@ type Affinity struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept kept[*ring]
+	kept cache[*ring]
 }
 
 const affinityPoints = 32

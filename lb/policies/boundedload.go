@@ -31,7 +31,7 @@ type BoundedLoad struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept     kept[*ring]
+	kept     cache[*ring]
 	mu       sync.Mutex
 	capacity float64 // per weight, frozen; 0 at first
 }

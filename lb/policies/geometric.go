@@ -34,7 +34,7 @@ type Geometric struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept kept[regions]
+	kept cache[regions]
 }
 
 // A Space is where [Geometric] places the hosts.

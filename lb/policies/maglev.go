@@ -24,7 +24,7 @@ type Maglev struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept kept[maglev]
+	kept cache[maglev]
 }
 
 // maglevSize is the small size of the paper, enough for some 650 hosts.

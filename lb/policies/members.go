@@ -38,20 +38,20 @@ func (m members) equal(o members) bool {
 	return m.heaviest == o.heaviest && slices.Equal(m.list, o.list)
 }
 
-// kept caches what a policy last built from the members, since most snapshots differ from
+// A cache holds what a policy last built from the members, since most snapshots differ from
 // the one before only in their loads.
-type kept[T any] struct {
+type cache[T any] struct {
 	mu    sync.Mutex
 	from  members
 	built T
 	some  bool
 }
 
-func (k *kept[T]) get(from members, build func(members) T) T {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if !k.some || !k.from.equal(from) {
-		k.from, k.built, k.some = from, build(from), true
+func (c *cache[T]) get(from members, build func(members) T) T {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.some || !c.from.equal(from) {
+		c.from, c.built, c.some = from, build(from), true
 	}
-	return k.built
+	return c.built
 }

@@ -28,7 +28,7 @@ type Ring struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept kept[*ring]
+	kept cache[*ring]
 }
 
 // ringPoints keeps the standard deviation of hosts' shares at 10 %.
