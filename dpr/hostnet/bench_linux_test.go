@@ -44,7 +44,7 @@ func BenchmarkCapture(b *testing.B) {
 				d, err := openDatapath(settings{synRate: defaultSYNRate, maxFlows: 1})
 				require.NoError(b, err)
 				defer d.close()
-				require.NoError(b, d.setServices([]Service{{Protocol: protocolTCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}))
+				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}))
 				var beat heart
 				require.NoError(b, beat.open(d.objects.Routers))
 				beat.setForwards(true)

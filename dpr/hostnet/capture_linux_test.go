@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
@@ -323,10 +324,10 @@ func TestSetServices(t *testing.T) {
 	}
 	require.True(t, captured(80))
 	require.False(t, captured(81))
-	require.NoError(t, e.net.SetServices([]Service{{Protocol: protocolTCP, Port: 81, Addrs: addrs(w.a)}}))
+	require.NoError(t, e.net.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
 	require.False(t, captured(80))
 	require.True(t, captured(81))
-	err := e.net.SetServices([]Service{{Protocol: protocolTCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
+	err := e.net.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
 	require.ErrorContains(t, err, "Services[0]: ports 82 to 81")
 	require.True(t, captured(81), "a refused set changes nothing")
 }

@@ -24,7 +24,13 @@ type Config struct {
 	// the interfaces that have the services' addresses.
 	Interfaces []string
 	// Services are the endpoints whose packets go to the engine; SetServices replaces them.
-	Services []Service
+	//
+	// Their Addrs are those that clients dial on this host. They may include addresses of a
+	// missing peer (see Peer.Dialled) for which this host answers; the caller must direct
+	// their packets here. An address that stands for a /64 is on no interface: its packets
+	// are routed here, and the kernel must accept them, as after "ip -6 route add local
+	// PREFIX dev lo".
+	Services []dpr.Service
 	// Node is the address and UDP port of this host's end of the tunnels to its peers.
 	Node netip.AddrPort
 	// Keys are the tunnels' keys; see gue.Config. SetKeys replaces them.
@@ -49,22 +55,6 @@ type Config struct {
 	Log *slog.Logger
 
 	noTCX bool // for tests: attach as on a kernel before 6.6
-}
-
-// Service is a set of endpoints of this host: each address with each port.
-type Service struct {
-	// Name is the service's name for [dpr.Offload].
-	Name string
-	// Protocol is 6 for TCP or 17 for UDP.
-	Protocol uint8
-	// Port is the first port, PortEnd the last one. A zero PortEnd means Port.
-	Port, PortEnd uint16
-	// Addrs are the addresses that clients dial on this host. They may include addresses of
-	// a missing peer (see Peer.Dialled) for which this host answers; the caller must direct
-	// their packets here. An address that stands for a /64 (see dpr.Service) is on no
-	// interface: its packets are routed here, and the kernel must accept them, as after "ip
-	// -6 route add local PREFIX dev lo".
-	Addrs []netip.Addr
 }
 
 // A Way is how packets reach a peer, and how its answers reach the client.
@@ -113,6 +103,14 @@ type Peer struct {
 	// each address family. Both addresses of packets to them are translated (NAT), so such
 	// a peer has only ID and Name besides.
 	Servers map[string][]netip.AddrPort
+}
+
+// Dialled returns the addresses at which clients dial any of the peers.
+func Dialled(peers []Peer) (all []netip.Addr) {
+	for _, p := range peers {
+		all = append(all, p.Dialled...)
+	}
+	return all
 }
 
 // NAT configures how flows reach servers whose hosts run no router. Such a server sees this
@@ -265,7 +263,7 @@ func (c Config) withDefaults() (Config, error) {
 		return c, fmt.Errorf("hostnet: %w", err)
 	}
 	for i, s := range c.Services {
-		if err := s.validate(); err != nil {
+		if err := validateService(s); err != nil {
 			return c, fmt.Errorf("hostnet: Services[%d]: %w", i, err)
 		}
 	}
@@ -275,9 +273,9 @@ func (c Config) withDefaults() (Config, error) {
 	return c, nil
 }
 
-func (s Service) validate() error {
-	if s.Protocol != protocolTCP && s.Protocol != protocolUDP {
-		return fmt.Errorf("protocol %d is neither TCP (6) nor UDP (17)", s.Protocol)
+func validateService(s dpr.Service) error {
+	if s.Proto != dpr.TCP && s.Proto != dpr.UDP {
+		return fmt.Errorf("protocol %d is neither TCP (6) nor UDP (17)", s.Proto)
 	}
 	if s.Port == 0 || s.PortEnd != 0 && s.PortEnd < s.Port {
 		return fmt.Errorf("ports %d to %d are not a range", s.Port, s.PortEnd)
@@ -293,7 +291,7 @@ func (s Service) validate() error {
 	return nil
 }
 
-func (s Service) lastPort() uint16 { return max(s.Port, s.PortEnd) }
+func lastPort(s dpr.Service) uint16 { return max(s.Port, s.PortEnd) }
 
 // endpoint is one key of the datapath's map of services.
 type endpoint struct {
@@ -305,20 +303,20 @@ type endpoint struct {
 
 // endpoints returns the services' names by endpoint, including the endpoints for their
 // fragments.
-func endpoints(services []Service) (map[endpoint]string, error) {
+func endpoints(services []dpr.Service) (map[endpoint]string, error) {
 	set := map[endpoint]string{}
 	for i, s := range services {
-		if err := s.validate(); err != nil {
+		if err := validateService(s); err != nil {
 			return nil, fmt.Errorf("hostnet: Services[%d]: %w", i, err)
 		}
 		for _, a := range s.Addrs {
 			a = a.Unmap()
-			set[endpoint{a, s.Protocol, 0, true}] = s.Name
+			set[endpoint{a, uint8(s.Proto), 0, true}] = s.Name
 			if a.Is6() { // the transport header may come after this one
 				set[endpoint{a, protocolDestOpts, 0, true}] = s.Name
 			}
-			for port := int(s.Port); port <= int(s.lastPort()); port++ {
-				set[endpoint{a, s.Protocol, uint16(port), false}] = s.Name
+			for port := int(s.Port); port <= int(lastPort(s)); port++ {
+				set[endpoint{a, uint8(s.Proto), uint16(port), false}] = s.Name
 			}
 		}
 		if len(set) > maxEndpoints {

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 func TestConfigErrors(t *testing.T) {
@@ -22,7 +24,7 @@ func TestConfigErrors(t *testing.T) {
 		{"NAT.First 2000 lies behind Last 1000", func(c *Config) { c.NAT = NAT{First: 2000, Last: 1000} }},
 		{"NAT.Sources: 192.0.2.1: give one address of each family", func(c *Config) { c.NAT.Sources = append(one, one...) }},
 		{"NAT.Sources: 0.0.0.0: must be a unicast address", func(c *Config) { c.NAT.Sources = []netip.Addr{netip.IPv4Unspecified()} }},
-		{"Services[0]: protocol 1 is neither", func(c *Config) { c.Services[0].Protocol = 1 }},
+		{"Services[0]: protocol 1 is neither", func(c *Config) { c.Services[0].Proto = 1 }},
 		{"Services[0]: ports 0 to 0", func(c *Config) { c.Services[0].Port = 0 }},
 		{"Services[0]: ports 80 to 79", func(c *Config) { c.Services[0].PortEnd = 79 }},
 		{"Services[0]: port 80: Addrs is empty", func(c *Config) { c.Services[0].Addrs = nil }},
@@ -30,7 +32,7 @@ func TestConfigErrors(t *testing.T) {
 		{"address fe80::1%eth0", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} }},
 		{"address 0.0.0.0", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv4Unspecified()} }},
 	} {
-		cfg := Config{TUN: "carom0", Services: []Service{{Protocol: protocolTCP, Port: 80, Addrs: one}}}
+		cfg := Config{TUN: "carom0", Services: []dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: one}}}
 		c.change(&cfg)
 		got, err := cfg.withDefaults()
 		if c.err != "" {
@@ -44,9 +46,9 @@ func TestConfigErrors(t *testing.T) {
 
 func TestEndpoints(t *testing.T) {
 	v4, v6 := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")
-	set, err := endpoints([]Service{
-		{Name: "web", Protocol: protocolTCP, Port: 80, PortEnd: 81, Addrs: []netip.Addr{netip.MustParseAddr("::ffff:192.0.2.1"), v6}},
-		{Name: "game", Protocol: protocolUDP, Port: 65535, Addrs: []netip.Addr{v4}},
+	set, err := endpoints([]dpr.Service{
+		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: []netip.Addr{netip.MustParseAddr("::ffff:192.0.2.1"), v6}},
+		{Name: "game", Proto: dpr.UDP, Port: 65535, Addrs: []netip.Addr{v4}},
 	})
 	require.NoError(t, err)
 	require.Equal(t, map[endpoint]string{
@@ -57,6 +59,6 @@ func TestEndpoints(t *testing.T) {
 		{v6, protocolTCP, 0, true}: "web", {v6, protocolDestOpts, 0, true}: "web",
 	}, set)
 
-	_, err = endpoints([]Service{{Protocol: protocolTCP, Port: 1, PortEnd: 65535, Addrs: []netip.Addr{v4, v6}}, {Protocol: protocolUDP, Port: 1, PortEnd: 2000, Addrs: []netip.Addr{v4}}})
+	_, err = endpoints([]dpr.Service{{Proto: dpr.TCP, Port: 1, PortEnd: 65535, Addrs: []netip.Addr{v4, v6}}, {Proto: dpr.UDP, Port: 1, PortEnd: 2000, Addrs: []netip.Addr{v4}}})
 	require.ErrorContains(t, err, "Services[1]: more than 132096 endpoints")
 }

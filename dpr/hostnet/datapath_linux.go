@@ -13,6 +13,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cgroup"
 	"github.com/carom-dpr/carom/internal/kerneltypes"
 )
@@ -142,7 +143,7 @@ func (d *datapath) quiet() error {
 
 // setServices updates the datapath's maps for the services. Entries that stay are not
 // touched.
-func (d *datapath) setServices(services []Service) error {
+func (d *datapath) setServices(services []dpr.Service) error {
 	want, err := endpoints(services)
 	if err != nil {
 		return err
@@ -192,7 +193,7 @@ func (d *datapath) isDialled(a datapathAddr) bool {
 
 // served returns, by port, what the datapath needs to know about services when peers hand
 // packets over.
-func (d *datapath) served(services []Service) map[datapathPort]datapathServed {
+func (d *datapath) served(services []dpr.Service) map[datapathPort]datapathServed {
 	ports := map[datapathPort]datapathServed{}
 	for _, s := range services {
 		v := datapathServed{Counter: d.counters.number("", s.Name)}
@@ -205,15 +206,15 @@ func (d *datapath) served(services []Service) map[datapathPort]datapathServed {
 				*own = wordsOf(a)
 			}
 		}
-		for port := int(s.Port); port <= int(s.lastPort()); port++ {
-			ports[datapathPort{Port: netOrder(uint16(port)), Protocol: s.Protocol}] = v
+		for port := int(s.Port); port <= int(lastPort(s)); port++ {
+			ports[datapathPort{Port: netOrder(uint16(port)), Protocol: uint8(s.Proto)}] = v
 			// Probes are TCP, even for a UDP service. The host answers them by refusing the
 			// connection.
 			if probed := (datapathPort{Port: netOrder(uint16(port)), Protocol: protocolTCP}); ports[probed] == (datapathServed{}) {
 				ports[probed] = v
 			}
 		}
-		ports[datapathPort{Protocol: s.Protocol, Fragment: 1}] = v
+		ports[datapathPort{Protocol: uint8(s.Proto), Fragment: 1}] = v
 		ports[datapathPort{Protocol: protocolDestOpts, Fragment: 1}] = v
 	}
 	return ports

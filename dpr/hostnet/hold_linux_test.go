@@ -99,7 +99,7 @@ func TestCarriedStates(t *testing.T) {
 }
 
 // at returns a host's services as they are dialled at other addresses.
-func at(h *lab.Host, others []netip.Addr) []Service {
+func at(h *lab.Host, others []netip.Addr) []dpr.Service {
 	list := services(h)
 	for i := range list {
 		list[i].Addrs = slices.Concat(others, list[i].Addrs)

@@ -37,7 +37,7 @@ type Net struct {
 
 	mu       sync.Mutex
 	nics     []*nic
-	services []Service
+	services []dpr.Service
 	keys     []gue.Key
 	datapath *datapath
 	flows    *flowMap
@@ -90,7 +90,7 @@ func (n *Net) Beat() { n.beat.beat() }
 // SetServices replaces the services. Connections of services that stay are not touched. The
 // interfaces stay the same. At a peer's address that this host answers for, packets of
 // unknown flows wait until Hold ends that.
-func (n *Net) SetServices(services []Service) error {
+func (n *Net) SetServices(services []dpr.Service) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
@@ -186,7 +186,7 @@ func (n *Net) findInterfaces() (err error) {
 		}
 	}
 	if n.cfg.Node.IsValid() { // packets from peers arrive there
-		peers, err := n.interfacesOf([]Service{{Addrs: []netip.Addr{n.cfg.Node.Addr()}}})
+		peers, err := n.interfacesOf([]dpr.Service{{Addrs: []netip.Addr{n.cfg.Node.Addr()}}})
 		if err != nil && len(n.cfg.Interfaces) == 0 { // otherwise the address may come later, as at boot
 			return fmt.Errorf("Node: %w", err)
 		}
@@ -211,7 +211,7 @@ func (n *Net) findInterfaces() (err error) {
 }
 
 // interfacesOf returns the names of the interfaces that carry the services' addresses.
-func (n *Net) interfacesOf(services []Service) ([]string, error) {
+func (n *Net) interfacesOf(services []dpr.Service) ([]string, error) {
 	addrs, err := n.addrs(nil, netlink.FAMILY_ALL)
 	if err != nil {
 		return nil, err

@@ -363,7 +363,7 @@ func (n *Net) adoptFlows(dir string) error {
 // serviceAt returns the name of the service that has a port, "" if there is none.
 func (n *Net) serviceAt(protocol uint8, port uint16) string {
 	for _, s := range n.services {
-		if s.Protocol == protocol && s.Port <= port && port <= s.lastPort() {
+		if uint8(s.Proto) == protocol && s.Port <= port && port <= lastPort(s) {
 			return s.Name
 		}
 	}

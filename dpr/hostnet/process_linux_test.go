@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -41,7 +42,7 @@ func runChild() {
 	fail(err)
 	n, err := Open(Config{
 		TUN: "carom0", noTCX: l.NoTCX, Pin: l.Pin, Node: netip.AddrPortFrom(l.Own, 6080),
-		Services: []Service{{Name: "web", Protocol: protocolTCP, Port: port, Addrs: []netip.Addr{l.Own}}},
+		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: port, Addrs: []netip.Addr{l.Own}}},
 	})
 	fail(err)
 	n.beat.origin += uint64(l.Lead)

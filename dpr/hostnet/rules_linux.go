@@ -8,6 +8,8 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 // ruleProtocol marks the routing rules of this package: "ip rule show protocol 108".
@@ -60,7 +62,7 @@ func (n *Net) ruleLike(rules []netlink.Rule, family int) *netlink.Rule {
 }
 
 func (n *Net) isDialledWithin(network *net.IPNet) bool {
-	return slices.ContainsFunc(n.services, func(s Service) bool {
+	return slices.ContainsFunc(n.services, func(s dpr.Service) bool {
 		return slices.ContainsFunc(s.Addrs, func(a netip.Addr) bool { return network.Contains(a.Unmap().AsSlice()) })
 	})
 }

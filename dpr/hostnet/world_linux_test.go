@@ -71,10 +71,10 @@ func newWorld(t *testing.T) *world {
 func addrs(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
 
 // services returns TCP on port 80 and a range of UDP ports, on the host's addresses.
-func services(h *lab.Host) []Service {
-	return []Service{
-		{Name: "web", Protocol: protocolTCP, Port: port, Addrs: addrs(h)},
-		{Name: "game", Protocol: protocolUDP, Port: 1000, PortEnd: 1009, Addrs: addrs(h)},
+func services(h *lab.Host) []dpr.Service {
+	return []dpr.Service{
+		{Name: "web", Proto: dpr.TCP, Port: port, Addrs: addrs(h)},
+		{Name: "game", Proto: dpr.UDP, Port: 1000, PortEnd: 1009, Addrs: addrs(h)},
 	}
 }
 

@@ -67,11 +67,7 @@ type memoryHost struct {
 
 // SetPeers lets the host serve for its peers.
 func (h *memoryHost) SetPeers(peers []hostnet.Peer) error {
-	var dialled []netip.Addr
-	for _, p := range peers {
-		dialled = append(dialled, p.Dialled...)
-	}
-	return h.stack.SetAliases(dialled)
+	return h.stack.SetAliases(hostnet.Dialled(peers))
 }
 
 func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/vishvananda/netlink"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/neighbour"
 	"github.com/carom-dpr/carom/internal/subnet"
@@ -25,7 +26,7 @@ type link struct {
 
 	mu       sync.Mutex
 	speakers map[string]*neighbour.Speaker // by interface
-	services []hostnet.Service             // this host's own
+	services []dpr.Service                 // this host's own
 	accepted []netip.Addr
 	answered []netip.Addr
 }
@@ -33,7 +34,7 @@ type link struct {
 // openLink opens a neighbour.Speaker on each network that clients' packets arrive from.
 func (l *linux) openLink() error {
 	l.link = &link{
-		net: l.Net, addr: l.cfg.Addr, services: captured(l.endpoints()),
+		net: l.Net, addr: l.cfg.Addr, services: l.endpoints(),
 		speakers: make(map[string]*neighbour.Speaker), networks: make(map[netip.Prefix]string),
 	}
 	for _, s := range l.link.services {
@@ -138,7 +139,7 @@ func (l *link) close() error {
 }
 
 // setServices replaces this host's own services.
-func (l *link) setServices(list []hostnet.Service) error {
+func (l *link) setServices(list []dpr.Service) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err := l.net.SetServices(withAddrs(list, l.accepted)); err != nil {
@@ -149,7 +150,7 @@ func (l *link) setServices(list []hostnet.Service) error {
 }
 
 // withAddrs returns a copy of the services with the addresses added.
-func withAddrs(services []hostnet.Service, addrs []netip.Addr) []hostnet.Service {
+func withAddrs(services []dpr.Service, addrs []netip.Addr) []dpr.Service {
 	list := slices.Clone(services)
 	for i := range list {
 		list[i].Addrs = slices.Concat(list[i].Addrs, addrs)

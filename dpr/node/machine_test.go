@@ -314,11 +314,7 @@ func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 
 // SetPeers implements node.Kernel.
 func (m *machine) SetPeers(peers []hostnet.Peer) error {
-	var dialled []netip.Addr
-	for _, p := range peers {
-		dialled = append(dialled, p.Dialled...)
-	}
-	return m.stack.SetAliases(dialled)
+	return m.stack.SetAliases(hostnet.Dialled(peers))
 }
 
 // stopRouter ends the router, if there is one.

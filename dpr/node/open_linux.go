@@ -11,8 +11,6 @@ import (
 	"strings"
 	"syscall"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/hostnet"
@@ -21,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/ownport"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/sockmeter"
+	"golang.org/x/sys/unix"
 )
 
 // Open creates a node for this host. Use it for a router that runs next to separate servers; a program
@@ -240,7 +239,7 @@ func (l *linux) openNet() error {
 	if l.Net, err = hostnet.Open(hostnet.Config{
 		TUN:        t.Name,
 		Interfaces: l.cfg.Interfaces,
-		Services:   captured(l.endpoints()),
+		Services:   l.endpoints(),
 		Node:       netip.AddrPortFrom(l.cfg.Addr, l.cfg.TunnelPort),
 		Keys:       tunnelKeys(l.cfg.Keys),
 		NAT:        l.cfg.NAT,
@@ -296,7 +295,7 @@ func (l *linux) SetServices(list []dpr.Service) error {
 	if err := l.meter.SetServices(metered(list)); err != nil {
 		return err
 	}
-	return l.link.setServices(captured(list))
+	return l.link.setServices(slices.Clone(list))
 }
 
 // Run runs all parts and waits for them. When one returns, the others are stopped.

@@ -5,22 +5,12 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo/sockmeter"
 )
 
 // endpoints returns the endpoints of the initial configuration.
 func (l *linux) endpoints() []dpr.Service { return (&setup{Config: l.cfg}).endpoints(nil) }
-
-// captured converts the services for hostnet, which captures their packets.
-func captured(services []dpr.Service) []hostnet.Service {
-	list := make([]hostnet.Service, len(services))
-	for i, s := range services {
-		list[i] = hostnet.Service{Name: s.Name, Protocol: uint8(s.Proto), Port: s.Port, PortEnd: s.PortEnd, Addrs: s.Addrs}
-	}
-	return list
-}
 
 // metered returns the TCP services whose sockets are counted. Each appears once, with its current ports.
 // A removed service keeps its former ports, unless another service now uses them.

@@ -179,11 +179,7 @@ type kernel struct {
 
 // SetPeers implements node.Kernel.
 func (k kernel) SetPeers(peers []hostnet.Peer) error {
-	var dialled []netip.Addr
-	for _, p := range peers {
-		dialled = append(dialled, p.Dialled...)
-	}
-	return k.stack.SetAliases(dialled)
+	return k.stack.SetAliases(hostnet.Dialled(peers))
 }
 
 // transport returns the transport for reports, or nil for broadcast.
