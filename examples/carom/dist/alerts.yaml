@@ -1,5 +1,5 @@
 # Alerts for Prometheus, which must scrape all hosts as the job "carom". docs/OPERATING.md says what
-# to do about each, under "The 3 a.m. questions".
+# to do about each, under "Alerts".
 groups:
   - name: carom
     rules:
