@@ -12,9 +12,9 @@ import (
 // Port is the UDP port that IANA assigned to GUE.
 const Port = 6080
 
-// HopLimit is the highest hop count that is accepted. A host that turns out not to serve
+// maxHops is the highest hop count that is accepted. A host that turns out not to serve
 // the flow may pass the packet on once, and the next host once more.
-const HopLimit = 2
+const maxHops = 2
 
 const (
 	baseLen    = 4  // of GUE's own fields, in bytes
@@ -61,7 +61,7 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	if r.send != 0 && be.Uint64(b[8:]) != r.keys[b[5]].Cookie(src, dst) {
 		return nil, BadCookie
 	}
-	if b[4] > HopLimit {
+	if b[4] > maxHops {
 		return nil, TooManyHops
 	}
 	inner, ok := segment.Whole(b[headerLen:])
@@ -87,7 +87,7 @@ const (
 	// BadHeader: the GUE header is of an unknown variant, or has fields that this
 	// package does not know.
 	BadHeader
-	// TooManyHops: the hop count is above HopLimit.
+	// TooManyHops: the hop count is above 2.
 	TooManyHops
 	// NoCookie: there are keys, and the datagram has no cookie.
 	NoCookie
