@@ -55,7 +55,10 @@ func receiver(d *ast.FuncDecl) (of string, ok bool) {
 	if star, ok := expr.(*ast.StarExpr); ok {
 		expr = star.X
 	}
-	if generic, ok := expr.(*ast.IndexExpr); ok {
+	switch generic := expr.(type) {
+	case *ast.IndexExpr:
+		expr = generic.X
+	case *ast.IndexListExpr:
 		expr = generic.X
 	}
 	name, ok := expr.(*ast.Ident)

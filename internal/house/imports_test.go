@@ -92,15 +92,12 @@ var rules = []rule{
 	},
 }
 
-// planned lists packages that rules already mention but that do not exist yet.
-var planned = patterns{"./dpr/gue", "./dpr/hostnet", "./dpr/node", "./dpr/tun"}
-
 func TestImports(t *testing.T) {
 	g := readTree(t)
 	report(t, violations(g, rules))
 	for _, r := range rules {
 		for _, p := range r.pkgs {
-			require.True(t, g.has(p) || planned.match(p), "a rule binds %s, which does not exist: was it renamed?", p)
+			require.True(t, g.has(p), "a rule binds %s, which does not exist: was it renamed?", p)
 		}
 	}
 }

@@ -69,6 +69,9 @@ func modulePath(t *testing.T) string {
 	return strings.TrimSpace(path)
 }
 
+// positions has the lines of the files that eachFile has parsed.
+var positions = token.NewFileSet()
+
 // eachFile parses the Go files of the tree, without tests, for all platforms. It calls fn
 // with each file and its package.
 func eachFile(t *testing.T, mode parser.Mode, fn func(pkg string, f *ast.File)) {
@@ -82,7 +85,7 @@ func eachFile(t *testing.T, mode parser.Mode, fn func(pkg string, f *ast.File)) 
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go"):
 			return nil
 		}
-		f, err := parser.ParseFile(token.NewFileSet(), path, nil, mode|parser.SkipObjectResolution)
+		f, err := parser.ParseFile(positions, path, nil, mode|parser.SkipObjectResolution)
 		if err != nil {
 			return err
 		}
