@@ -20,27 +20,27 @@ const (
 )
 
 // believe returns the peers whose reports are plausible, each with only the addresses that it may claim.
-func (n *Node) believe(s *setup, said map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
+func (s *setup) believe(kernel Kernel, said map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
 	peers := make(map[string]loadinfo.Member, len(said))
 	for id, m := range said {
 		if why := s.doubt(&m); why != "" {
-			n.cfg.Logger.Warn("a peer's report is invalid, so it gets no connections", "peer", id, "node", m.Node, "why", why)
+			s.Logger.Warn("a peer's report is invalid, so it gets no connections", "peer", id, "node", m.Node, "why", why)
 			continue
 		}
 		peers[id] = m
 	}
-	return peers, n.limitAliases(s, peers)
+	return peers, s.limitAliases(kernel, peers)
 }
 
 // limitAliases reduces each peer's addresses to those that this host may answer from on its behalf. It
 // also removes addresses that this host is dialled at itself.
-func (n *Node) limitAliases(s *setup, peers map[string]loadinfo.Member) error {
+func (s *setup) limitAliases(kernel Kernel, peers map[string]loadinfo.Member) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
 	for id, m := range peers {
 		all, nodes[m.Node.Addr()] = append(all, m.Dialled...), id
 	}
-	foreign, err := n.host.Foreign(unique(all))
+	foreign, err := kernel.Foreign(unique(all))
 	if err != nil {
 		return fmt.Errorf("addresses of peers: %w", err)
 	}
@@ -52,7 +52,7 @@ func (n *Node) limitAliases(s *setup, peers map[string]loadinfo.Member) error {
 			if covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
 				return true
 			}
-			why := n.doubtAlias(s, &m, a)
+			why := s.doubtAlias(kernel, &m, a)
 			if _, found := slices.BinarySearchFunc(foreign, a, netip.Addr.Compare); why == "" && (!found || nodes[a] != "" && nodes[a] != id) {
 				why = "it belongs to another host"
 			}
@@ -62,7 +62,7 @@ func (n *Node) limitAliases(s *setup, peers map[string]loadinfo.Member) error {
 			return why != ""
 		})
 		if peers[id] = m; len(doubts) > 0 {
-			n.cfg.Logger.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", doubts)
+			s.Logger.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", doubts)
 		}
 	}
 	return nil
@@ -84,7 +84,7 @@ func (s *setup) doubt(m *loadinfo.Member) string {
 
 // doubtAlias returns why this host must not answer from a peer's address, or "" if it may. The peer's
 // node address has already been verified.
-func (n *Node) doubtAlias(s *setup, m *loadinfo.Member, a netip.Addr) string {
+func (s *setup) doubtAlias(kernel Kernel, m *loadinfo.Member, a netip.Addr) string {
 	switch {
 	case !a.IsGlobalUnicast():
 		return "no client can dial it"
@@ -92,7 +92,7 @@ func (n *Node) doubtAlias(s *setup, m *loadinfo.Member, a netip.Addr) string {
 		if !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return "it is outside AliasPrefixes"
 		}
-	case a != m.Node.Addr() && !n.host.Network(a).IsValid():
+	case a != m.Node.Addr() && !kernel.Network(a).IsValid():
 		return "it is not on a network of this host's services: add its network to AliasPrefixes"
 	}
 	return ""

@@ -61,9 +61,9 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 				Addr: own, TunnelPort: 6080, AliasPrefixes: tt.prefixes, Logger: slog.New(slog.DiscardHandler),
 				Services: []Service{{Name: "web", Port: 80, Addrs: []netip.Addr{own, netip.MustParseAddr("2001:db8:1::"), netip.MustParseAddr("2001:db8:3::1")}}},
 			}
-			n := &Node{cfg: cfg, host: Host{Kernel: onNetwork{Prefix: network, own: []netip.Addr{own, management}}}}
+			kernel := onNetwork{Prefix: network, own: []netip.Addr{own, management}}
 			addr := netip.MustParseAddr(tt.dialled)
-			peers, err := n.believe(&setup{Config: cfg}, map[string]loadinfo.Member{
+			peers, err := (&setup{Config: cfg}).believe(kernel, map[string]loadinfo.Member{
 				"peer":  {ID: "peer", Node: netip.AddrPortFrom(netip.MustParseAddr(tt.node), 6080), Dialled: []netip.Addr{addr}},
 				"other": {ID: "other", Node: netip.MustParseAddrPort("192.0.2.9:6080")},
 			})
@@ -88,7 +88,7 @@ func TestWhoCannotBeAPeer(t *testing.T) {
 		said[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
 	said["plain"] = loadinfo.Member{ID: "plain", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
-	peers, err := (&Node{cfg: cfg, host: Host{Kernel: BareKernel{}}}).believe(&setup{Config: cfg}, said)
+	peers, err := (&setup{Config: cfg}).believe(BareKernel{}, said)
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))
 }

@@ -36,7 +36,7 @@ type life struct {
 func (n *Node) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST "+askLife, answer(func(struct{}) (life, error) { return life{n.boot, n.cfg.Pin != "" && n.host.Unpinned() == nil}, nil }))
-	mux.HandleFunc("POST "+askLives, answer(n.lives))
+	mux.HandleFunc("POST "+askLives, answer(n.confirmer.lives))
 	mux.HandleFunc("POST "+askServed, answer(n.serves))
 	mux.HandleFunc("POST "+askHolds, answer(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
 	mux.HandleFunc("POST "+askTaken, answer(func(struct{}) ([]silentHost, error) { return n.silentHosts(), nil }))
@@ -78,6 +78,9 @@ func answer[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 		_ = json.NewEncoder(w).Encode(a) // if the answer is lost, the peer asks again
 	}
 }
+
+// An askFunc is Node.ask, for parts that know nothing else of the control channel.
+type askFunc func(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error
 
 // ask sends a request to a peer.
 func (n *Node) ask(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error {

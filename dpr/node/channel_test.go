@@ -45,11 +45,11 @@ func (l *looking) Lives(flows []dpr.Question, _ []dpr.Life) error { l.at += len(
 // A request cannot name more connections than an engine asks about at once.
 func TestQuestionsAreBounded(t *testing.T) {
 	kernel := new(looking)
-	n := &Node{host: Host{Kernel: kernel}}
-	_, err := n.lives(make(question, maxQuestions+1))
+	c := &confirmer{kernel: kernel}
+	_, err := c.lives(make(question, maxQuestions+1))
 	require.EqualError(t, err, "4097 connections: ask about 4096 at most")
 	require.Zero(t, kernel.at)
-	lives, err := n.lives(make(question, maxQuestions))
+	lives, err := c.lives(make(question, maxQuestions))
 	require.NoError(t, err)
 	require.Len(t, lives, maxQuestions)
 }

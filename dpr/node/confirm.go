@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -25,10 +26,20 @@ type ConfirmStats struct {
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
+	kernel Kernel
+	engine *dpr.Engine
+	board  *loadinfo.Board
+	ask    askFunc
+	log    *slog.Logger
+
 	asked, told, gone, answered atomic.Uint64
 
 	mu     sync.Mutex
 	asking map[dpr.PeerID]bool
+}
+
+func newConfirmer(n *Node) *confirmer {
+	return &confirmer{kernel: n.host.Kernel, engine: n.engine, board: n.board, ask: n.ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {
@@ -56,8 +67,8 @@ func (c *confirmer) end(peer dpr.PeerID) {
 // confirmLimit is how long a peer may take to answer. After that the engine asks again.
 const confirmLimit = 5 * time.Second
 
-// confirm relays the engine's questions to the peers, and their answers back, until ctx is done.
-func (n *Node) confirm(ctx context.Context) error {
+// run relays the engine's questions to the peers, and their answers back, until ctx is done.
+func (c *confirmer) run(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	for {
@@ -66,19 +77,19 @@ func (n *Node) confirm(ctx context.Context) error {
 			return nil
 		case <-time.After(beat.Wait(time.Now(), beat.Period)):
 		}
-		questions := byPeer(n.engine.Questions(nil))
+		questions := byPeer(c.engine.Questions(nil))
 		if len(questions) == 0 {
 			continue
 		}
-		members := n.membersByPeer()
+		members := c.membersByPeer()
 		for peer, flows := range questions {
 			m, there := members[peer]
-			if !there || !n.confirmer.begin(peer) {
+			if !there || !c.begin(peer) {
 				continue // the engine asks again
 			}
 			running.Go(func() {
-				defer n.confirmer.end(peer)
-				n.confirmWith(ctx, &m, flows)
+				defer c.end(peer)
+				c.confirmWith(ctx, &m, flows)
 			})
 		}
 	}
@@ -93,10 +104,10 @@ func byPeer(list []dpr.Question) map[dpr.PeerID][]dpr.Question {
 }
 
 // membersByPeer returns the members by their peer ID in the engine.
-func (n *Node) membersByPeer() map[dpr.PeerID]loadinfo.Member {
+func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 	by := make(map[dpr.PeerID]loadinfo.Member)
-	for _, m := range n.board.Members(time.Now()) {
-		if id := n.engine.PeerID(m.ID); id != 0 && !m.Local {
+	for _, m := range c.board.Members(time.Now()) {
+		if id := c.engine.PeerID(m.ID); id != 0 && !m.Local {
 			by[id] = m
 		}
 	}
@@ -107,24 +118,24 @@ func (n *Node) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 type question [][2]netip.AddrPort
 
 // confirmWith asks one peer.
-func (n *Node) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.Question) {
+func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.Question) {
 	q, lives := make(question, len(flows)), []dpr.Life(nil)
 	for i, f := range flows {
 		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
 	}
 	ctx, cancel := context.WithTimeout(ctx, confirmLimit)
 	defer cancel()
-	n.confirmer.asked.Add(uint64(len(flows)))
-	if err := n.ask(ctx, m, askLives, q, &lives); err != nil || len(lives) != len(flows) {
+	c.asked.Add(uint64(len(flows)))
+	if err := c.ask(ctx, m, askLives, q, &lives); err != nil || len(lives) != len(flows) {
 		return // treated as a lost answer
 	}
 	for i := range flows {
-		n.engine.SetLife(&flows[i], lives[i], time.Now())
+		c.engine.SetLife(&flows[i], lives[i], time.Now())
 		if lives[i] != dpr.Unsaid {
-			n.confirmer.told.Add(1)
+			c.told.Add(1)
 		}
 		if lives[i] == dpr.Gone {
-			n.confirmer.gone.Add(1)
+			c.gone.Add(1)
 		}
 	}
 }
@@ -133,7 +144,7 @@ func (n *Node) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.
 const maxQuestions = 4096
 
 // lives answers a peer's question from this host's sockets.
-func (n *Node) lives(q question) ([]dpr.Life, error) {
+func (c *confirmer) lives(q question) ([]dpr.Life, error) {
 	if len(q) > maxQuestions {
 		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQuestions)
 	}
@@ -141,10 +152,10 @@ func (n *Node) lives(q question) ([]dpr.Life, error) {
 	for i := range q {
 		flows[i] = dpr.Question{Client: q[i][0], Dialled: q[i][1]}
 	}
-	if err := n.host.Lives(flows, lives); err != nil {
-		n.cfg.Logger.Warn("cannot tell a peer which connections still exist", "err", err)
+	if err := c.kernel.Lives(flows, lives); err != nil {
+		c.log.Warn("cannot tell a peer which connections still exist", "err", err)
 		return nil, err
 	}
-	n.confirmer.answered.Add(uint64(len(q)))
+	c.answered.Add(uint64(len(q)))
 	return lives, nil
 }

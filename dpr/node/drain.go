@@ -55,8 +55,8 @@ type Needs struct {
 func (n *Node) Needs() (needs Needs) {
 	n.engine.Count(time.Now())
 	for _, s := range n.current.Load().Services {
-		needs.Serves += n.conns(s.Name)
-		needs.Enters += n.handedOver(s.Name)
+		needs.Serves += n.usage.conns(s.Name)
+		needs.Enters += n.usage.handedOver(s.Name)
 	}
 	return needs
 }

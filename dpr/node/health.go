@@ -4,33 +4,60 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// watchServers keeps connections away from unhealthy servers. It checks plain servers, and this host's
+// A monitor knows which servers are healthy: this host's own, and plain ones.
+type monitor struct {
+	kernel  Kernel
+	engine  *dpr.Engine
+	board   *loadinfo.Board
+	current *atomic.Pointer[setup]
+	log     *slog.Logger
+	changed chan struct{} // tells run to reread the configuration
+
+	mu      sync.Mutex      // taken after Node.mu
+	healthy map[string]bool // by service
+	// answering holds when each endpoint of a plain server began to answer; see also failed.
+	answering map[string]time.Time
+}
+
+func newMonitor(n *Node) *monitor {
+	return &monitor{
+		kernel: n.host.Kernel, engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
+		changed: make(chan struct{}, 1), healthy: make(map[string]bool), answering: make(map[string]time.Time),
+	}
+}
+
+// run keeps connections away from unhealthy servers. It checks plain servers, and this host's
 // own servers, whose health is reported to the peers.
-func (n *Node) watchServers(ctx context.Context) error {
+func (m *monitor) run(ctx context.Context) error {
 	for ctx.Err() == nil {
-		setup := n.current.Load()
-		own := health.Checker{Services: n.ownChecks(setup.Services), Report: n.heardOfOwn, Logger: n.cfg.Logger}
-		others := health.Checker{Report: n.heardOf, Logger: n.cfg.Logger}
+		setup := m.current.Load()
+		own := health.Checker{Services: m.ownChecks(setup.Services), Report: m.heardOfOwn, Logger: m.log}
+		others := health.Checker{Report: m.heardOf, Logger: m.log}
 		for i := range setup.Servers {
 			others.Services = append(others.Services, setup.Servers[i].checks(setup.Services)...)
 		}
-		n.forgetChecks(others.Services)
+		m.forgetChecks(others.Services)
 		working, stop := context.WithCancel(ctx)
 		ended := make(chan error, 2)
 		go func() { ended <- own.Run(working) }()
 		go func() { ended <- others.Run(working) }()
 		select {
 		case <-ctx.Done():
-		case <-n.serversChanged:
+		case <-m.changed:
 		}
 		stop()
 		if err := errors.Join(<-ended, <-ended); err != nil {
@@ -50,36 +77,36 @@ func (s *Service) check(at netip.AddrPort) health.Check {
 
 // ownChecks returns the checks of this host's own servers, named after their services. A server that
 // cannot be checked is assumed to be healthy.
-func (n *Node) ownChecks(services []Service) (list []health.Service) {
+func (m *monitor) ownChecks(services []Service) (list []health.Service) {
 	for i := range services {
 		s := &services[i]
 		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
 			list = append(list, health.Service{Name: s.Name, Check: check})
-		} else if n.seesServers(s.Proto) {
+		} else if m.seesServers(s.Proto) {
 			list = append(list, health.Service{
-				Name: s.Name, Check: func(context.Context) error { return n.listening(s) },
+				Name: s.Name, Check: func(context.Context) error { return m.listening(s) },
 				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
 			})
 		} else {
-			n.heardOfOwn(s.Name, true) // it may have had a check before
+			m.heardOfOwn(s.Name, true) // it may have had a check before
 		}
 	}
 	return list
 }
 
 // seesServers reports whether the kernel can tell if a server is listening.
-func (n *Node) seesServers(proto dpr.Proto) bool {
-	_, err := n.host.Listening(proto, netip.IPv6Unspecified(), 1)
+func (m *monitor) seesServers(proto dpr.Proto) bool {
+	_, err := m.kernel.Listening(proto, netip.IPv6Unspecified(), 1)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		n.cfg.Logger.Warn("cannot see whether servers are listening: those without a check are assumed to be healthy", "protocol", proto, "err", err)
+		m.log.Warn("cannot see whether servers are listening: those without a check are assumed to be healthy", "protocol", proto, "err", err)
 	}
 	return err == nil
 }
 
 // listening returns nil if a server listens on any port of the service.
-func (n *Node) listening(s *Service) error {
+func (m *monitor) listening(s *Service) error {
 	for port := int(s.Port); port <= max(int(s.Port), int(s.PortEnd)); port++ {
-		ok, err := n.host.Listening(s.Proto, s.Addrs[0], uint16(port))
+		ok, err := m.kernel.Listening(s.Proto, s.Addrs[0], uint16(port))
 		if err != nil {
 			return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(s.Addrs[0], uint16(port)), err)
 		}
@@ -92,18 +119,36 @@ func (n *Node) listening(s *Service) error {
 
 // heardOfOwn records the health of one of this host's servers. It updates the board only on a change, to
 // avoid waking its subscribers.
-func (n *Node) heardOfOwn(service string, well bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	changed := n.healthyNow(service) != well
-	n.healthy[service] = well
+func (m *monitor) heardOfOwn(service string, well bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	changed := m.healthyLocked(service) != well
+	m.healthy[service] = well
 	if changed {
-		n.board.SetHealthy(service, well)
+		m.board.SetHealthy(service, well)
 	}
 }
 
-func (n *Node) healthyNow(service string) bool {
-	healthy, known := n.healthy[service]
+// setSelf puts this host on the board, with the health of its servers. The lock keeps it from
+// overwriting a newer result.
+func (m *monitor) setSelf(self loadinfo.Self) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for i := range self.Services {
+		self.Services[i].Unhealthy = !m.healthyLocked(self.Services[i].Name)
+	}
+	return m.board.SetSelf(self)
+}
+
+// isHealthy reports whether this host's server passes its check, or has not been checked yet.
+func (m *monitor) isHealthy(service string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.healthyLocked(service)
+}
+
+func (m *monitor) healthyLocked(service string) bool {
+	healthy, known := m.healthy[service]
 	return healthy || !known
 }
 
@@ -129,32 +174,32 @@ func (s *Server) checks(services []Service) (list []health.Service) {
 	return list
 }
 
-// failed marks an endpoint in Node.answering that has failed its check. The zero time marks one that has
+// failed marks an endpoint in monitor.answering that has failed its check. The zero time marks one that has
 // not been checked yet.
 var failed = time.Unix(0, 0)
 
 // heardOf notes whether an endpoint of a plain server answers.
-func (n *Node) heardOf(check string, answers bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.answering[check] = failed
+func (m *monitor) heardOf(check string, answers bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.answering[check] = failed
 	if answers {
-		n.answering[check] = time.Now()
+		m.answering[check] = time.Now()
 	}
 }
 
 // forgetChecks forgets the endpoints that are no longer checked.
-func (n *Node) forgetChecks(checked []health.Service) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for name := range n.answering {
+func (m *monitor) forgetChecks(checked []health.Service) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for name := range m.answering {
 		if !slices.ContainsFunc(checked, func(s health.Service) bool { return s.Name == name }) {
-			delete(n.answering, name)
+			delete(m.answering, name)
 		}
 	}
 	for _, s := range checked {
-		if _, known := n.answering[s.Name]; !known {
-			n.answering[s.Name] = time.Time{}
+		if _, known := m.answering[s.Name]; !known {
+			m.answering[s.Name] = time.Time{}
 		}
 	}
 }
@@ -162,7 +207,7 @@ func (n *Node) forgetChecks(checked []health.Service) {
 // failing returns the hosts whose server for a UDP service is known to have failed, from reports or
 // checks. Their flows must be reassigned, because nothing tells a UDP client that its server is gone.
 // Silence alone means nothing: a router may be restarting while its server works.
-func (n *Node) failing(reported []lb.Host, snap *lb.Snapshot, service string) (hosts []string) {
+func (m *monitor) failing(reported []lb.Host, snap *lb.Snapshot, service string) (hosts []string) {
 	another := slices.ContainsFunc(snap.Hosts, func(h lb.Host) bool { return h.Eligible() })
 	for _, h := range reported {
 		switch {
@@ -173,9 +218,9 @@ func (n *Node) failing(reported []lb.Host, snap *lb.Snapshot, service string) (h
 			hosts = append(hosts, "")
 		}
 	}
-	servers := n.current.Load().Servers
+	servers := m.current.Load().Servers
 	for i := range servers {
-		if n.hasFailed(&servers[i], service) {
+		if m.hasFailed(&servers[i], service) {
 			hosts = append(hosts, servers[i].ID)
 		}
 	}
@@ -183,22 +228,74 @@ func (n *Node) failing(reported []lb.Host, snap *lb.Snapshot, service string) (h
 }
 
 // hasFailed reports whether an endpoint of a plain server has failed its check.
-func (n *Node) hasFailed(s *Server, service string) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+func (m *monitor) hasFailed(s *Server, service string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	return slices.ContainsFunc(s.Services[service], func(at netip.AddrPort) bool {
-		return n.answering[serverCheck(s.ID, service, at)].Equal(failed)
+		return m.answering[serverCheck(s.ID, service, at)].Equal(failed)
 	})
 }
 
-// broken returns the peers whose probes for the service have failed.
-func (p *prober) broken(service string) (peers []string) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for key, x := range p.paths {
-		if key.service == service && x.settled && x.why != "" {
-			peers = append(peers, key.peer)
+// answersSince returns when all endpoints of the server for the service began to
+// answer, as far as is known; ok is false if one does not.
+func (m *monitor) answersSince(s *Server, service string) (since time.Time, ok bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, at := range s.Services[service] {
+		from, checked := m.answering[serverCheck(s.ID, service, at)]
+		if checked && (from.IsZero() || from.Equal(failed)) {
+			return since, false
+		}
+		if from.After(since) {
+			since = from
 		}
 	}
-	return peers
+	return since, true
+}
+
+// addServers adds the service's plain servers to a snapshot. Their load is the number of connections
+// that they have from this host.
+func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
+	servers := m.current.Load().Servers
+	for i := range servers {
+		s := &servers[i]
+		same := func(h lb.Host) bool { return h.ID == s.ID }
+		snap.Hosts = slices.DeleteFunc(snap.Hosts, same) // see believe
+		if len(s.Services[service]) == 0 {
+			continue
+		}
+		live := m.engine.Live(s.ID, service)
+		h := lb.Host{
+			ID: s.ID, Weight: s.weight(), Live: live, LiveThen: live.Load(),
+			Conns: uint32(max(live.Load(), 0)), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1},
+		}
+		since, answers := m.answersSince(s, service)
+		if !answers {
+			h.Flags |= lb.Unhealthy
+		} else if !since.IsZero() {
+			h.Since = max(now.Sub(since), 1)
+		}
+		snap.Hosts = append(snap.Hosts, h)
+	}
+	slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
+	snap.Self = slices.IndexFunc(snap.Hosts, func(h lb.Host) bool { return h.Flags&lb.Local != 0 })
+	snap.Members = lb.HashMembers(snap.Hosts)
+}
+
+// serverStatus returns the state of all plain servers, including removed ones that still have
+// connections.
+func (m *monitor) serverStatus() (list []ServerStatus) {
+	current := m.current.Load()
+	for _, s := range current.plain(nil) {
+		status := ServerStatus{ID: s.ID, Weight: s.weight(), Services: make(map[string]ServerService)}
+		if slices.ContainsFunc(current.gone, func(o Server) bool { return o.ID == s.ID }) {
+			status.Weight = 0
+		}
+		for name, at := range s.Services {
+			_, answers := m.answersSince(&s, name)
+			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: m.engine.Open(s.ID, name)}
+		}
+		list = append(list, status)
+	}
+	return list
 }

@@ -48,9 +48,9 @@ func TestManyPeers(t *testing.T) {
 		end()
 		for name, work := range map[string]func(){
 			"refresh": func() { n.refresh(time.Now()) },
-			"probe":   func() { n.prober.follow(n.targets()) },
+			"probe":   func() { n.prober.follow(n.probeLoop.targets()) },
 			"paths":   n.mustFollowPaths,
-			"confirm": func() { n.membersByPeer() },
+			"confirm": func() { n.confirmer.membersByPeer() },
 			"reclaim": func() { n.failover.reclaim(ended, roster{n.board.Members(time.Now()), time.Now()}, false) },
 			"status":  func() { n.Status() },
 			"inquire": func() {

@@ -32,34 +32,32 @@ type Node struct {
 	reports   loadinfo.Transport
 	channel   *control.Channel
 	claims    *claims
-	confirmer confirmer
+	prover    *prover
+	confirmer *confirmer
+	monitor   *monitor
+	usage     usage
 	signs     *signs
 	prober    *prober
+	probeLoop *probeLoop
 	failover  *failover
 	aborted   atomic.Uint64 // see abandon
 	started   atomic.Bool   // Run was called
 	faults    once.Memory   // policy errors that were already logged
-	// serversChanged tells watchServers to reread the configuration.
-	serversChanged chan struct{}
 	// current is the active configuration. Hold wiring to change it, or to apply it to the parts.
 	current atomic.Pointer[setup]
-	wiring  sync.Mutex
-	ended   bool                       // Run is shutting down; guarded by wiring
+	wiring  sync.Mutex // also guards the fields up to mu
+	trust   trust
+	notices notices
+	ended   bool                       // Run is shutting down
 	served  []dpr.Service              // the endpoints last passed to the host
 	said    map[string]loadinfo.Member // the peers, as they describe themselves
-	told    map[string]standing        // the last logged standing of each host
 	peers   map[string]loadinfo.Member // said, filtered by believe, as passed to the engine and the host
 
 	mu      sync.Mutex
 	sockets map[string]dpr.Sockets // local connection counters, by service
 	state   loadinfo.State
 	drain   Drain
-	healthy map[string]bool // by service
-	// answering holds when each endpoint of a plain server began to answer; see also failed.
-	answering map[string]time.Time
-	ways      map[string]way // by peer; writers hold wiring, too
-
-	lasting map[stayKey]*stay // how long connections last; guarded by wiring
+	ways    map[string]way // by peer; writers hold wiring, too
 }
 
 // New returns a node on the host. The node takes ownership of the host: Run closes it, and so does New
@@ -83,19 +81,14 @@ func assemble(cfg Config, host Host) (*Node, error) {
 	first := &setup{Config: cfg}
 	n := &Node{
 		cfg: cfg, host: host,
-		boot:           uint64(time.Now().UnixNano()),
-		served:         first.endpoints(nil),
-		state:          loadinfo.Joining,
-		prober:         newProber(host.Offload() != nil, !cfg.NoPathCheck),
-		signs:          newSigns(),
-		claims:         newClaims(),
-		confirmer:      confirmer{asking: make(map[dpr.PeerID]bool)},
-		peers:          make(map[string]loadinfo.Member),
-		healthy:        make(map[string]bool),
-		answering:      make(map[string]time.Time),
-		lasting:        make(map[stayKey]*stay),
-		serversChanged: make(chan struct{}, 1),
-		sockets:        make(map[string]dpr.Sockets),
+		boot:    uint64(time.Now().UnixNano()),
+		served:  first.endpoints(nil),
+		state:   loadinfo.Joining,
+		prober:  newProber(host.Offload() != nil, !cfg.NoPathCheck),
+		signs:   newSigns(),
+		claims:  newClaims(),
+		peers:   make(map[string]loadinfo.Member),
+		sockets: make(map[string]dpr.Sockets),
 	}
 	n.failover = newFailover(n)
 	n.current.Store(first)
@@ -126,6 +119,12 @@ func (n *Node) equip(first *setup) error {
 	n.board = loadinfo.NewBoard(loadinfo.BoardConfig{
 		Period: n.cfg.Period, Live: n.engine.Live, Count: n.engine.Count, MaxHosts: maxPeers, Alive: n.signs.alive, Prove: n.claims.add,
 	})
+	log := n.cfg.Logger
+	n.monitor, n.confirmer, n.usage = newMonitor(n), newConfirmer(n), usage{n.engine, n.board}
+	n.prover = &prover{claims: n.claims, board: n.board, signs: n.signs, ask: n.ask, period: n.cfg.Period, log: log}
+	n.probeLoop = &probeLoop{prober: n.prober, kernel: n.host.Kernel, engine: n.engine, board: n.board, current: &n.current, log: log}
+	n.trust = trust{engine: n.engine, log: log, lasting: make(map[stayKey]*stay)}
+	n.notices = notices{signs: n.signs, period: n.cfg.Period, log: log}
 	if err := n.introduce(first); err != nil {
 		return err
 	}
@@ -175,9 +174,8 @@ func (n *Node) introduce(s *setup) error {
 	for i := range self.Services {
 		service := &self.Services[i]
 		service.Conns = n.engine.Serving(service.Name)
-		service.Unhealthy = !n.healthyNow(service.Name)
 	}
-	return n.board.SetSelf(self)
+	return n.monitor.setSelf(self)
 }
 
 // Run runs the node until a part fails or ctx is done; the latter is not an error. It returns when all
@@ -196,7 +194,10 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 	}
 	router.Go(func() { fail(n.runRouter()) })
-	for _, run := range []func(context.Context) error{n.reports.Run, n.sample, n.follow, n.watchServers, n.channel.Run, n.prove, n.confirm, n.failover.run, n.probe, n.host.Run} {
+	for _, run := range []func(context.Context) error{
+		n.reports.Run, n.sample, n.follow, n.monitor.run, n.channel.Run,
+		n.prover.run, n.confirmer.run, n.failover.run, n.probeLoop.run, n.host.Run,
+	} {
 		others.Go(func() { fail(run(working)) })
 	}
 	<-working.Done()
@@ -247,7 +248,7 @@ const sampleEvery = 2 * time.Second
 func (n *Node) runRouter() error {
 	router := &dpr.Router{
 		Engine:  n.engine,
-		Devices: []dpr.Device{hearing{n.host.Device, n}},
+		Devices: []dpr.Device{hearing{n.host.Device, n.probeLoop}},
 		Uplinks: []dpr.Device{n.host.Tunnel},
 		Replies: n.host.Replies,
 		Beat:    func(time.Time) { n.host.Beat() },
@@ -317,7 +318,9 @@ func (n *Node) refresh(now time.Time) {
 	n.forget()
 	n.board.Tick(now)
 	members := n.board.Members(now)
-	n.notice(members, now)
+	if n.State() != loadinfo.Joining { // until then it may not have heard from all hosts
+		n.notices.update(members, now)
+	}
 	if err := n.followPeers(members); err != nil {
 		n.cfg.Logger.Error("cannot apply a change in the cluster's membership", "err", err)
 	}
@@ -337,12 +340,15 @@ func (n *Node) choose(now time.Time) {
 		snap := n.board.Snapshot(s.Name, now)
 		reported := slices.Clone(snap.Hosts)
 		n.prober.mark(snap, s.Name)
-		n.addServers(snap, s.Name, now)
+		n.monitor.addServers(snap, s.Name, now)
 		failing := n.prober.broken(s.Name)
 		if s.Proto == dpr.TCP {
-			n.distrust(snap, s.Name, now)
+			n.mu.Lock()
+			own := n.sockets[s.Name]
+			n.mu.Unlock()
+			n.trust.mark(snap, s.Name, own, now)
 		} else {
-			failing = append(failing, n.failing(reported, snap, s.Name)...)
+			failing = append(failing, n.monitor.failing(reported, snap, s.Name)...)
 		}
 		if err := n.engine.SetFailing(s.Name, failing); err != nil {
 			n.cfg.Logger.Error("cannot reassign flows whose server is gone", "service", s.Name, "err", err)
@@ -370,7 +376,7 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 		return nil
 	}
 	current := n.current.Load()
-	peers, err := n.believe(current, next)
+	peers, err := current.believe(n.host.Kernel, next)
 	if err != nil {
 		return err
 	}

@@ -3,6 +3,7 @@ package node
 import (
 	"encoding/binary"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
@@ -42,10 +43,18 @@ var tidings = []struct {
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
 const silentPeriods = 3
 
+// notices logs what happens to other hosts.
+type notices struct {
+	signs  *signs
+	period time.Duration
+	log    *slog.Logger
+	told   map[string]standing // the last logged standing of each host
+}
+
 // standingOf returns a host's current standing, which is unheard if it was never up. A host counts as
 // having left if its last report said that it was draining.
-func (n *Node) standingOf(m *loadinfo.Member, was standing) standing {
-	quiet := m.Age > silentPeriods*max(m.Period, n.cfg.Period)
+func (n *notices) standingOf(m *loadinfo.Member, was standing) standing {
+	quiet := m.Age > silentPeriods*max(m.Period, n.period)
 	switch {
 	case was != unheard && n.signs.dead(m.ID):
 		return dead
@@ -59,12 +68,8 @@ func (n *Node) standingOf(m *loadinfo.Member, was standing) standing {
 	return was
 }
 
-// notice logs changes in the standing of other hosts. It logs nothing while this node is joining, since
-// it may not have heard from all of them yet. The caller holds wiring.
-func (n *Node) notice(members []loadinfo.Member, now time.Time) {
-	if n.State() == loadinfo.Joining {
-		return
-	}
+// update logs changes in the standing of other hosts.
+func (n *notices) update(members []loadinfo.Member, now time.Time) {
 	next, news := make(map[string]standing, len(members)), make(map[standing][]loadinfo.Member)
 	for _, m := range members {
 		if m.Local {
@@ -86,9 +91,9 @@ func (n *Node) notice(members []loadinfo.Member, now time.Time) {
 		switch {
 		case len(hosts) == 0:
 		case t.grave:
-			n.cfg.Logger.Warn(t.text, "event", t.event, "hosts", hosts, "since", now.Add(-oldest).Format(time.TimeOnly))
+			n.log.Warn(t.text, "event", t.event, "hosts", hosts, "since", now.Add(-oldest).Format(time.TimeOnly))
 		default:
-			n.cfg.Logger.Info(t.text, "event", t.event, "hosts", hosts)
+			n.log.Info(t.text, "event", t.event, "hosts", hosts)
 		}
 	}
 	n.told = next
@@ -142,19 +147,4 @@ func interfacePrefixes() (list []netip.Prefix) {
 		}
 	}
 	return list
-}
-
-// logPath logs that a path is broken, or works again. It skips silent hosts, which notice has logged.
-func (n *Node) logPath(x *path) {
-	if x.why == "" && x.told {
-		x.told = false
-		n.cfg.Logger.Info("a peer answers probes again", "event", "path-works",
-			"peer", x.key.peer, "service", x.key.service, "dialled", x.key.dialled, "way", x.way())
-	}
-	if x.why == "" || x.why == whyTried {
-		return
-	}
-	x.told = true
-	n.cfg.Logger.Warn("probes to a peer fail, so it gets no connections", "event", "path-broken",
-		"peer", x.key.peer, "service", x.key.service, "dialled", x.key.dialled, "why", x.why)
 }

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/hostnet"
@@ -19,7 +21,6 @@ import (
 	"github.com/carom-dpr/carom/internal/ownport"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/sockmeter"
-	"golang.org/x/sys/unix"
 )
 
 // Open creates a node for this host. Use it for a router that runs next to separate servers; a program

@@ -54,7 +54,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 		}
 		ways[id] = way{mtu, by}
 	}
-	for _, server := range n.plain(s, peers) {
+	for _, server := range s.plain(peers) {
 		least := dpr.MaxPacket // the smallest MTU among its endpoints
 		for _, list := range server.Services {
 			for _, at := range list {
@@ -87,7 +87,7 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 		own := unique(append(slices.Clone(peers[id].Dialled), peers[id].Node.Addr()))
 		list = append(list, dpr.Peer{Name: id, MTU: ways[id].mtu, Addrs: own})
 	}
-	servers := n.plain(s, peers)
+	servers := s.plain(peers)
 	for i := range servers {
 		list = append(list, dpr.Peer{Name: servers[i].ID, MTU: ways[servers[i].ID].mtu, Mute: true})
 	}

@@ -2,7 +2,6 @@ package node
 
 import (
 	"cmp"
-	"context"
 	"math/bits"
 	"math/rand/v2"
 	"net/netip"
@@ -16,7 +15,6 @@ import (
 	"github.com/carom-dpr/carom/internal/beat"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A Path is the result of probing the route that a client's packets take: to a peer, and back from the
@@ -130,90 +128,11 @@ func newProber(carries, check bool) *prober {
 	}
 }
 
-// probe probes the paths to the peers until ctx is done.
-func (n *Node) probe(ctx context.Context) error {
-	if !n.prober.on {
-		return nil
-	}
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-timer.C:
-		case <-n.prober.peers:
-		}
-		n.prober.follow(n.targets())
-		probes, wait := n.prober.next(time.Now(), n.logPath)
-		for i := range probes {
-			n.send(&probes[i])
-		}
-		timer.Reset(wait)
-	}
-}
-
 // A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
 type probe struct {
 	dpr.Packet
 	way hostnet.Way
 	mtu int
-}
-
-// send sends a probe. A failure counts as a lost probe.
-func (n *Node) send(p *probe) {
-	_ = n.host.SendProbe(&p.Packet, p.way, p.mtu)
-}
-
-// targets returns the paths to probe: one for each peer, each service that it serves, and each address
-// family that clients dial here. A closed port answers a SYN, too, so this also works for UDP services.
-func (n *Node) targets() (list []path) {
-	s := n.current.Load()
-	for _, m := range n.board.Members(time.Now()) {
-		peer := n.engine.PeerID(m.ID)
-		if m.Local || peer == 0 {
-			continue
-		}
-		for i := range s.Services {
-			service := &s.Services[i]
-			if !serves(&m, service.Name) {
-				continue
-			}
-			for _, dialled := range firstOfEach(service.Addrs) {
-				list = append(list, path{
-					key:  pathKey{m.ID, service.Name, netip.AddrPortFrom(dialled, service.Port)},
-					peer: peer, from: s.client(dialled), away: m.State == loadinfo.Stale || m.State == loadinfo.Down,
-					lenient: service.PortEnd > service.Port || service.Proto == dpr.UDP,
-				})
-			}
-		}
-	}
-	return list
-}
-
-// serves reports whether the member says that its server is healthy.
-func serves(m *loadinfo.Member, service string) bool {
-	id := loadinfo.HashService(service)
-	return slices.ContainsFunc(m.Services, func(s loadinfo.ServiceReport) bool { return s.ID == id && s.Healthy })
-}
-
-// firstOfEach returns the first address of each family.
-func firstOfEach(addrs []netip.Addr) (list []netip.Addr) {
-	for _, a := range addrs {
-		if !slices.ContainsFunc(list, func(b netip.Addr) bool { return a.Is4() == b.Is4() }) {
-			list = append(list, a)
-		}
-	}
-	return list
-}
-
-// client returns the source address for a probe: the node address or, in the other family, the dialled
-// address itself. The peer's kernel accepts either as a client.
-func (c *Config) client(dialled netip.Addr) netip.Addr {
-	if c.Addr.Is4() == dialled.Is4() {
-		return c.Addr
-	}
-	return dialled
 }
 
 // follow adds the new paths in the list, and forgets those that are not in it.
@@ -436,4 +355,60 @@ func (p *prober) all() map[string][]Path {
 		})
 	}
 	return list
+}
+
+// broken returns the peers whose probes for the service have failed.
+func (p *prober) broken(service string) (peers []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for key, x := range p.paths {
+		if key.service == service && x.settled && x.why != "" {
+			peers = append(peers, key.peer)
+		}
+	}
+	return peers
+}
+
+// port returns the source port of the nth probe. A port is reused only after more than two minutes, when
+// firewalls on the path have forgotten it.
+func (t *try) port(n uint32) uint16 {
+	return hostnet.ProbePort + uint16(n<<2|uint32(t.way))%hostnet.ProbePorts
+}
+
+// packet returns a probe segment from the given port.
+func (x *path) packet(t *try, port uint16, flags uint8, seq uint32) probe {
+	p := bare(netip.AddrPortFrom(x.from, port), x.key.dialled, flags, seq)
+	p.Peer, p.Verdict = x.peer, dpr.Forward
+	return probe{Packet: p, way: t.way}
+}
+
+// answered records the answer to a probe. If that left a half-open connection on the peer, it returns
+// the reset that closes it.
+func (p *prober) answered(h *header.Packet, log func(*path)) (end *probe) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	x := p.bySeq[h.Ack-1]
+	if x == nil {
+		return nil
+	}
+	t := &x.tries[slices.IndexFunc(x.tries, func(t try) bool { return t.seq == h.Ack-1 })]
+	if h.Source() != x.key.dialled || h.Destination().Addr() != x.from {
+		return nil
+	}
+	flags := h.TCPFlags & (header.SYN | header.ACK | header.RST)
+	switch flags {
+	case header.SYN | header.ACK:
+		reset := x.packet(t, h.DstPort, header.RST, t.seq+1)
+		end = &reset
+	case header.RST | header.ACK:
+	default:
+		return nil
+	}
+	if t == x.used {
+		x.lost &= x.lost - 1 // clears the most recent loss
+	}
+	t.open, t.ok = 0, true
+	x.refused = end == nil && !x.lenient
+	p.judge(x, log)
+	return end
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"net/netip"
 	"sync"
 	"time"
@@ -106,18 +107,28 @@ func (c *claims) tell(now time.Time) bool {
 	return tell
 }
 
-// prove verifies claims until ctx is done.
-func (n *Node) prove(ctx context.Context) error {
+// A prover asks hosts about their claims, and puts the true ones on the board.
+type prover struct {
+	claims *claims
+	board  *loadinfo.Board
+	signs  *signs
+	ask    askFunc
+	period time.Duration
+	log    *slog.Logger
+}
+
+// run verifies claims until ctx is done.
+func (p *prover) run(ctx context.Context) error {
 	var asking sync.WaitGroup
 	defer asking.Wait()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case r := <-n.claims.added:
+		case r := <-p.claims.added:
 			asking.Go(func() {
-				defer n.claims.end(&r.Report)
-				n.proveOne(ctx, &r)
+				defer p.claims.end(&r.Report)
+				p.proveOne(ctx, &r)
 			})
 		}
 	}
@@ -125,17 +136,17 @@ func (n *Node) prove(ctx context.Context) error {
 
 // proveOne asks a host for its start time, and accepts the report if that matches. A false or unanswered
 // claim stays pending until the timeout, which limits how often it is checked.
-func (n *Node) proveOne(ctx context.Context, r *saying) {
-	asking, cancel := context.WithTimeout(ctx, joinPeriods*n.cfg.Period)
+func (p *prover) proveOne(ctx context.Context, r *saying) {
+	asking, cancel := context.WithTimeout(ctx, joinPeriods*p.period)
 	defer cancel()
 	host, why := loadinfo.Member{ID: r.ID, Node: r.Node}, error(nil)
 	for asking.Err() == nil {
 		var now life
-		err := n.ask(asking, &host, askLife, nil, &now)
+		err := p.ask(asking, &host, askLife, nil, &now)
 		switch {
 		case err == nil && now.Boot == r.Boot:
-			n.signs.started(r.ID, !now.Pinned)
-			_ = n.board.ReceiveProven(r.Report, r.at) // any error recurs with the next report
+			p.signs.started(r.ID, !now.Pinned)
+			_ = p.board.ReceiveProven(r.Report, r.at) // any error recurs with the next report
 			return
 		case err == nil:
 			why = errFormerLife
@@ -145,8 +156,8 @@ func (n *Node) proveOne(ctx context.Context, r *saying) {
 			pause(asking, proveEvery)
 		}
 	}
-	if ctx.Err() == nil && n.claims.tell(time.Now()) {
-		n.cfg.Logger.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
+	if ctx.Err() == nil && p.claims.tell(time.Now()) {
+		p.log.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
 			"host", r.ID, "node", r.Node, "err", why)
 	}
 }

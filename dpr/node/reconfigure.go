@@ -3,9 +3,7 @@ package node
 import (
 	"errors"
 	"fmt"
-	"net/netip"
 	"reflect"
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -55,7 +53,7 @@ func (n *Node) Reconfigure(cfg Config) error {
 	if err := errors.Join(cfg.follows(&old.Config), cfg.canTranslate(&n.host)); err != nil {
 		return err
 	}
-	next, err := n.successor(old, cfg)
+	next, err := n.usage.successor(old, cfg)
 	if err != nil {
 		return err
 	}
@@ -128,89 +126,13 @@ func (c *Config) carrier() string {
 	return "broadcast"
 }
 
-// successor returns the setup that replaces old when cfg takes effect.
-func (n *Node) successor(old *setup, cfg Config) (*setup, error) {
-	next := &setup{Config: cfg}
-	n.engine.Tick(time.Now()) // updates its connection counts
-	next.gone = n.goneServers(old, cfg.Servers)
-	for _, was := range slices.Concat(old.former, old.Services) {
-		for i := range cfg.Services {
-			if err := n.succeeds(&was, &cfg.Services[i]); err != nil {
-				return nil, err
-			}
-		}
-		rest := without(was.endpoints(nil), next.endpoints(nil))
-		if len(rest) > 0 && n.busy(was.Name) {
-			next.former = append(next.former, was)
-		}
-	}
-	return next, nil
-}
-
-// succeeds returns an error if configuring the new service would break connections of the old one.
-func (n *Node) succeeds(was, is *Service) error {
-	if was.Name == is.Name && was.Proto != is.Proto {
-		return fmt.Errorf("node: service %q cannot change from %v to %v while the node runs: give it another name, or restart",
-			is.Name, was.Proto, is.Proto)
-	}
-	shared := overlap(was, is)
-	if was.Name == is.Name || shared == 0 || n.handedOver(was.Name) == 0 {
-		return nil
-	}
-	return fmt.Errorf("node: service %q would take %v port %d from %q, which still has %d connections on peers:"+
-		" keep the name, or remove the port first and wait until they have ended",
-		is.Name, is.Proto, shared, was.Name, n.handedOver(was.Name))
-}
-
-// overlap returns a port that both services have at the same address, or 0.
-func overlap(a, b *Service) uint16 {
-	same := func(x netip.Addr) bool { return slices.Contains(b.Addrs, x) }
-	first, last := max(a.Port, b.Port), min(max(a.Port, a.PortEnd), max(b.Port, b.PortEnd))
-	if a.Proto != b.Proto || first > last || !slices.ContainsFunc(a.Addrs, same) {
-		return 0
-	}
-	return first
-}
-
-// busy reports whether the service has connections, served here or by peers.
-func (n *Node) busy(service string) bool { return n.conns(service) > 0 || n.handedOver(service) > 0 }
-
-// conns returns the number of the service's connections that this host serves.
-func (n *Node) conns(service string) int {
-	if c := n.engine.Serving(service); c != nil {
-		return int(c.Load())
-	}
-	return 0
-}
-
-// handedOver returns the number of the service's connections that peers serve.
-func (n *Node) handedOver(service string) int {
-	return servedBy(n.board.Members(time.Now()), n.engine.Stats().Open, service)
-}
-
-// servedBy returns how many of the open connections the hosts still serve. It skips draining hosts that
-// report none: such a host may exit before it has confirmed that its last connections are gone.
-func servedBy(members []loadinfo.Member, open map[string]map[string]int, service string) (sum int) {
-	for _, services := range open {
-		sum += services[service]
-	}
-	id := loadinfo.HashService(service)
-	for _, m := range members {
-		has := func(s loadinfo.ServiceReport) bool { return s.ID == id && s.Conns > 0 }
-		if m.Word == loadinfo.Draining && !slices.ContainsFunc(m.Services, has) {
-			sum -= open[m.ID][service]
-		}
-	}
-	return sum
-}
-
 // replace applies the next setup, and rolls back to the old one if any part rejects it.
 func (n *Node) replace(old, next *setup) error {
 	if err := n.apply(next); err != nil {
 		return errors.Join(err, n.apply(old))
 	}
 	n.current.Store(next)
-	signal(n.serversChanged)
+	signal(n.monitor.changed)
 	n.choose(time.Now())
 	return nil
 }
@@ -221,7 +143,7 @@ func (n *Node) apply(s *setup) error {
 	if err := n.setServices(s.endpoints(nil)); err != nil {
 		return err
 	}
-	peers, err := n.believe(s, n.said)
+	peers, err := s.believe(n.host.Kernel, n.said)
 	if err != nil {
 		return err
 	}
@@ -278,9 +200,9 @@ func (n *Node) forget() {
 		return
 	}
 	n.engine.Tick(time.Now()) // updates its connection counts
-	next := &setup{Config: old.Config, gone: n.goneServers(old, old.Servers)}
+	next := &setup{Config: old.Config, gone: n.usage.goneServers(old, old.Servers)}
 	for _, was := range old.former {
-		if n.busy(was.Name) {
+		if n.usage.busy(was.Name) {
 			next.former = append(next.former, was)
 		}
 	}

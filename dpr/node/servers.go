@@ -6,11 +6,8 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"strings"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -53,81 +50,15 @@ func (s *Server) weight() uint16 {
 	return uint16(s.Weight)
 }
 
-// answersSince returns when all endpoints of the server for the service began to
-// answer, as far as is known; ok is false if one does not.
-func (n *Node) answersSince(s *Server, service string) (since time.Time, ok bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for _, at := range s.Services[service] {
-		from, checked := n.answering[serverCheck(s.ID, service, at)]
-		if checked && (from.IsZero() || from.Equal(failed)) {
-			return since, false
-		}
-		if from.After(since) {
-			since = from
-		}
-	}
-	return since, true
-}
-
-// addServers adds the service's plain servers to a snapshot. Their load is the number of connections
-// that they have from this host.
-func (n *Node) addServers(snap *lb.Snapshot, service string, now time.Time) {
-	servers := n.current.Load().Servers
-	for i := range servers {
-		s := &servers[i]
-		same := func(h lb.Host) bool { return h.ID == s.ID }
-		snap.Hosts = slices.DeleteFunc(snap.Hosts, same) // see believe
-		if len(s.Services[service]) == 0 {
-			continue
-		}
-		live := n.engine.Live(s.ID, service)
-		h := lb.Host{
-			ID: s.ID, Weight: s.weight(), Live: live, LiveThen: live.Load(),
-			Conns: uint32(max(live.Load(), 0)), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1},
-		}
-		since, answers := n.answersSince(s, service)
-		if !answers {
-			h.Flags |= lb.Unhealthy
-		} else if !since.IsZero() {
-			h.Since = max(now.Sub(since), 1)
-		}
-		snap.Hosts = append(snap.Hosts, h)
-	}
-	slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-	snap.Self = slices.IndexFunc(snap.Hosts, func(h lb.Host) bool { return h.Flags&lb.Local != 0 })
-	snap.Members = lb.HashMembers(snap.Hosts)
-}
-
 // plain returns the servers that the engine must know: configured ones, and removed ones that still have
 // connections. It skips any that share an ID with a peer.
-func (n *Node) plain(s *setup, peers map[string]loadinfo.Member) (list []Server) {
+func (s *setup) plain(peers map[string]loadinfo.Member) (list []Server) {
 	for _, server := range slices.Concat(s.Servers, s.gone) {
 		if _, taken := peers[server.ID]; !taken {
 			list = append(list, server)
 		}
 	}
 	return list
-}
-
-// goneServers returns the servers that are not in next but still have connections.
-func (n *Node) goneServers(was *setup, next []Server) (gone []Server) {
-	for _, s := range slices.Concat(was.Servers, was.gone) {
-		stays := slices.ContainsFunc(next, func(o Server) bool { return o.ID == s.ID })
-		if !stays && n.hasServer(s.ID) {
-			gone = append(gone, s)
-		}
-	}
-	return gone
-}
-
-func (n *Node) hasServer(id string) bool {
-	for _, open := range n.engine.Stats().Open[id] {
-		if open > 0 {
-			return true
-		}
-	}
-	return false
 }
 
 // proto returns the protocol of a current or former service.
@@ -277,22 +208,4 @@ type ServerService struct {
 	Healthy bool
 	// Conns is the number of connections that this host has given it.
 	Conns int
-}
-
-// serverStatus returns the state of all plain servers, including removed ones that still have
-// connections.
-func (n *Node) serverStatus() (list []ServerStatus) {
-	current := n.current.Load()
-	for _, s := range n.plain(current, nil) {
-		status := ServerStatus{ID: s.ID, Weight: s.weight(), Services: make(map[string]ServerService)}
-		if slices.ContainsFunc(current.gone, func(o Server) bool { return o.ID == s.ID }) {
-			status.Weight = 0
-		}
-		for name, at := range s.Services {
-			_, answers := n.answersSince(&s, name)
-			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: n.engine.Open(s.ID, name)}
-		}
-		list = append(list, status)
-	}
-	return list
 }

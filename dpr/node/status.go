@@ -121,7 +121,7 @@ func (n *Node) Status() Status {
 	}
 	s.Needs = n.Needs()
 	s.Paths = n.prober.all()
-	s.Servers = n.serverStatus()
+	s.Servers = n.monitor.serverStatus()
 	s.Capture, _ = n.host.Stats() // the only error is that the host is closed
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
 	n.mu.Lock()
@@ -133,8 +133,8 @@ func (n *Node) Status() Status {
 	}
 	for _, service := range n.current.Load().Services {
 		s.Services[service.Name] = ServiceStatus{
-			Conns:   n.conns(service.Name),
-			Healthy: n.healthyNow(service.Name),
+			Conns:   n.usage.conns(service.Name),
+			Healthy: n.monitor.isHealthy(service.Name),
 		}
 	}
 	return s

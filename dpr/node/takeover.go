@@ -317,7 +317,7 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list []netip.Addr) {
 	n, s := f.n, f.n.current.Load()
 	missing := map[string]loadinfo.Member{m.ID: *m}
-	if err := n.limitAliases(s, missing); err != nil {
+	if err := s.limitAliases(n.host.Kernel, missing); err != nil {
 		n.cfg.Logger.Error("cannot find out which addresses of a missing host may be taken over", "host", m.ID, "err", err)
 		return nil
 	}

@@ -1,8 +1,10 @@
 package node
 
 import (
+	"log/slog"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -104,31 +106,35 @@ func (s *stay) judge(here *stay, now time.Time) (distrusted bool) {
 	return true
 }
 
-// distrust temporarily keeps a service's new connections away from hosts where they end much sooner than
+// trust holds how long connections last on each host.
+type trust struct {
+	engine  *dpr.Engine
+	log     *slog.Logger
+	lasting map[stayKey]*stay
+}
+
+// mark temporarily keeps a service's new connections away from hosts where they end much sooner than
 // here, provided that this host can serve them.
-func (n *Node) distrust(snap *lb.Snapshot, service string, now time.Time) {
+func (t *trust) mark(snap *lb.Snapshot, service string, own dpr.Sockets, now time.Time) {
 	if snap.Self < 0 || !snap.Hosts[snap.Self].Eligible() {
 		return
 	}
-	n.mu.Lock()
-	own := n.sockets[service]
-	n.mu.Unlock()
 	if own.Opened == nil {
 		return
 	}
-	here := n.stayOf(snap.Hosts[snap.Self].ID, service)
+	here := t.stayOf(snap.Hosts[snap.Self].ID, service)
 	here.note(own.Live.Load(), own.Opened.Load(), now)
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
 		if i == snap.Self || h.Live == nil {
 			continue
 		}
-		s := n.stayOf(h.ID, service)
+		s := t.stayOf(h.ID, service)
 		if !s.comparing {
-			s.note(present(h), n.engine.Handed(h.ID, service), now)
+			s.note(present(h), t.engine.Handed(h.ID, service), now)
 		}
 		if s.judge(here, now) {
-			n.cfg.Logger.Warn("connections end much sooner at a host than here: it gets none for a while; check its server",
+			t.log.Warn("connections end much sooner at a host than here: it gets none for a while; check its server",
 				"host", h.ID, "service", service, "for", distrustFor)
 		}
 		if now.Before(s.until) {
@@ -145,10 +151,10 @@ func present(h *lb.Host) int32 {
 	return max(min(live, int32(min(h.Conns, 1<<30))+live-h.LiveThen), 0)
 }
 
-func (n *Node) stayOf(host, service string) *stay {
+func (t *trust) stayOf(host, service string) *stay {
 	key := stayKey{host, service}
-	if n.lasting[key] == nil {
-		n.lasting[key] = new(stay)
+	if t.lasting[key] == nil {
+		t.lasting[key] = new(stay)
 	}
-	return n.lasting[key]
+	return t.lasting[key]
 }

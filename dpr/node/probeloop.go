@@ -1,0 +1,175 @@
+package node
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A probeLoop does a prober's I/O: it sends the probes, and passes on their answers.
+type probeLoop struct {
+	prober  *prober
+	kernel  Kernel
+	engine  *dpr.Engine
+	board   *loadinfo.Board
+	current *atomic.Pointer[setup]
+	log     *slog.Logger
+}
+
+// run probes the paths to the peers until ctx is done.
+func (l *probeLoop) run(ctx context.Context) error {
+	if !l.prober.on {
+		return nil
+	}
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-timer.C:
+		case <-l.prober.peers:
+		}
+		l.prober.follow(l.targets())
+		probes, wait := l.prober.next(time.Now(), l.logPath)
+		for i := range probes {
+			l.send(&probes[i])
+		}
+		timer.Reset(wait)
+	}
+}
+
+// targets returns the paths to probe: one for each peer, each service that it serves, and each address
+// family that clients dial here. A closed port answers a SYN, too, so this also works for UDP services.
+func (l *probeLoop) targets() (list []path) {
+	s := l.current.Load()
+	for _, m := range l.board.Members(time.Now()) {
+		peer := l.engine.PeerID(m.ID)
+		if m.Local || peer == 0 {
+			continue
+		}
+		for i := range s.Services {
+			service := &s.Services[i]
+			if !serves(&m, service.Name) {
+				continue
+			}
+			for _, dialled := range firstOfEach(service.Addrs) {
+				list = append(list, path{
+					key:  pathKey{m.ID, service.Name, netip.AddrPortFrom(dialled, service.Port)},
+					peer: peer, from: s.client(dialled), away: m.State == loadinfo.Stale || m.State == loadinfo.Down,
+					lenient: service.PortEnd > service.Port || service.Proto == dpr.UDP,
+				})
+			}
+		}
+	}
+	return list
+}
+
+// serves reports whether the member says that its server is healthy.
+func serves(m *loadinfo.Member, service string) bool {
+	id := loadinfo.HashService(service)
+	return slices.ContainsFunc(m.Services, func(s loadinfo.ServiceReport) bool { return s.ID == id && s.Healthy })
+}
+
+// firstOfEach returns the first address of each family.
+func firstOfEach(addrs []netip.Addr) (list []netip.Addr) {
+	for _, a := range addrs {
+		if !slices.ContainsFunc(list, func(b netip.Addr) bool { return a.Is4() == b.Is4() }) {
+			list = append(list, a)
+		}
+	}
+	return list
+}
+
+// client returns the source address for a probe: the node address or, in the other family, the dialled
+// address itself. The peer's kernel accepts either as a client.
+func (c *Config) client(dialled netip.Addr) netip.Addr {
+	if c.Addr.Is4() == dialled.Is4() {
+		return c.Addr
+	}
+	return dialled
+}
+
+// send sends a probe. A failure counts as a lost probe.
+func (l *probeLoop) send(p *probe) {
+	_ = l.kernel.SendProbe(&p.Packet, p.way, p.mtu)
+}
+
+// logPath logs that a path is broken, or works again. It skips silent hosts, which notices has logged.
+func (l *probeLoop) logPath(x *path) {
+	if x.why == "" && x.told {
+		x.told = false
+		l.log.Info("a peer answers probes again", "event", "path-works",
+			"peer", x.key.peer, "service", x.key.service, "dialled", x.key.dialled, "way", x.way())
+	}
+	if x.why == "" || x.why == whyTried {
+		return
+	}
+	x.told = true
+	l.log.Warn("probes to a peer fail, so it gets no connections", "event", "path-broken",
+		"peer", x.key.peer, "service", x.key.service, "dialled", x.key.dialled, "why", x.why)
+}
+
+// bare returns a TCP segment without data.
+func bare(from, to netip.AddrPort, flags uint8, seq uint32) dpr.Packet {
+	ip := header.IPv4Len
+	if to.Addr().Is6() {
+		ip = header.IPv6Len
+	}
+	p := dpr.Packet{Buf: make([]byte, dpr.Headroom+ip+header.TCPLen), Off: dpr.Headroom, Len: ip + header.TCPLen}
+	src, dst := header.Addr(from.Addr().As16()), header.Addr(to.Addr().As16())
+	b := p.Bytes()
+	header.PutTCP(b[ip:], &header.TCPFields{SrcPort: from.Port(), DstPort: to.Port(), Seq: seq, Flags: flags, Window: 1024})
+	header.PutChecksum(b[ip:], header.ProtoTCP, &src, &dst)
+	const ttl = 64
+	if to.Addr().Is6() {
+		header.PutIPv6(b, &header.IPv6Fields{PayloadLen: header.TCPLen, NextHeader: header.ProtoTCP, HopLimit: ttl, Src: src, Dst: dst})
+	} else {
+		header.PutIPv4(b, &header.IPv4Fields{TotalLen: len(b), DF: true, TTL: ttl, Protocol: header.ProtoTCP, Src: src, Dst: dst})
+	}
+	return p
+}
+
+// A hearing is a device that filters out the answers to probes.
+type hearing struct {
+	dpr.Device
+	loop *probeLoop
+}
+
+// Read implements dpr.Device.
+func (h hearing) Read(pkts []dpr.Packet) (int, error) {
+	for {
+		n, err := h.Device.Read(pkts)
+		rest := 0
+		for i := range pkts[:n] {
+			if !h.loop.heard(&pkts[i]) {
+				pkts[rest], pkts[i] = pkts[i], pkts[rest]
+				rest++
+			}
+		}
+		if rest > 0 || err != nil {
+			return rest, err
+		}
+	}
+}
+
+// heard consumes p if it answers a probe, and reports whether it did. Answers come from this host's own
+// address, which tells them apart from client packets for a service on a probe port.
+func (l *probeLoop) heard(p *dpr.Packet) bool {
+	var h header.Packet
+	if h.Parse(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !hostnet.IsProbe(h.DstPort) || !l.current.Load().dialledAt(h.Source().Addr()) {
+		return false
+	}
+	if end := l.prober.answered(&h, l.logPath); end != nil {
+		l.send(end)
+	}
+	return true
+}
