@@ -198,6 +198,3 @@ func (r *Report) service(id ServiceID) *ServiceReport {
 	}
 	return nil
 }
-
-// age is the time from then to now, 0 if the clock went back.
-func age(then, now time.Time) time.Duration { return max(now.Sub(then), 0) }

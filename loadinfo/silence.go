@@ -1,6 +1,9 @@
 package loadinfo
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // pool counts the hosts that serve one service and accept connections, this host included,
 // by whether they are heard. It keeps a bad network from emptying the cluster: a silent
@@ -26,7 +29,7 @@ func (b *Board) pool(id ServiceID, now time.Time) (p pool) {
 			p.add(rec, s, now)
 		}
 	}
-	if s := b.self.service(id); s != nil && !s.since.IsZero() {
+	if slices.ContainsFunc(b.self.services, func(s ownService) bool { return s.id == id && !s.since.IsZero() }) {
 		p.heard++
 	}
 	return p
@@ -136,3 +139,6 @@ func (b *Board) stateAt(rec *record, pools map[ServiceID]pool, now time.Time) St
 // LateAfter returns the time after which a host's next report is late, if the host sends
 // one each period: it was lost, or never sent.
 func LateAfter(period time.Duration) time.Duration { return period * 3 / 2 }
+
+// age is the time from then to now, 0 if the clock went back.
+func age(then, now time.Time) time.Duration { return max(now.Sub(then), 0) }
