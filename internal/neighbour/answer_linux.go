@@ -17,7 +17,7 @@ func (s *Speaker) Answer(addrs []netip.Addr) error {
 	defer s.kernel.Unlock()
 	answers, groups, err := s.join(addrs)
 	added := s.replace(answers)
-	return errors.Join(err, s.leave(groups), s.Announce(added))
+	return errors.Join(err, s.leave(groups), s.tap(), s.Announce(added))
 }
 
 // join joins the multicast groups that receive solicitations for the addresses. It returns

@@ -339,3 +339,28 @@ func TestGroups(t *testing.T) {
 	require.NoError(t, w.adopter.Netlink().LinkSetDown(w.link(w.adopter)))
 	require.ErrorIs(t, <-ended, unix.ENETDOWN)
 }
+
+// A socket for all protocols slows down every packet, so there is one only while IPv6 needs it.
+func TestTapsOnlyWhileNeeded(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	s := w.speak(w.adopter, nil)
+	taps := func() bool {
+		var sockets []byte
+		require.NoError(t, w.adopter.Do(func() (err error) {
+			sockets, err = os.ReadFile("/proc/thread-self/net/packet")
+			return err
+		}))
+		return strings.Contains(string(sockets), " 0003 ") // ETH_P_ALL
+	}
+	require.NoError(t, s.Answer([]netip.Addr{netip.MustParseAddr("10.1.0.9")}))
+	require.False(t, taps())
+	require.NoError(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::9")}))
+	require.True(t, taps())
+	require.NoError(t, s.Answer(nil))
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	_, err := s.Resolve(ctx, w.owner.Addr6())
+	require.NoError(t, err)
+	require.False(t, taps())
+}

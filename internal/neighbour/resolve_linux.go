@@ -36,9 +36,13 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr) (net.HardwareAdd
 	if err != nil {
 		return nil, err
 	}
-	ask := s.askNDP
-	if addr.Is4() {
-		ask = s.askARP
+	ask := s.askARP
+	if addr.Is6() {
+		ask = s.askNDP
+		defer s.countResolving(-1) // if that fails, the next call tries again
+		if err := s.countResolving(1); err != nil {
+			return nil, err
+		}
 	}
 	answer := make(chan net.HardwareAddr, 1)
 	s.mu.Lock()
@@ -61,6 +65,13 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr) (net.HardwareAdd
 		case <-time.After(interval):
 		}
 	}
+}
+
+func (s *Speaker) countResolving(change int) error {
+	s.kernel.Lock()
+	defer s.kernel.Unlock()
+	s.resolving += change
+	return s.tap()
 }
 
 // sender returns the address of this interface to ask from. For IPv4 it is one in the same

@@ -58,10 +58,12 @@ type Speaker struct {
 	repeats   map[netip.Addr]int                     // how many more announcements each address needs
 	questions map[chan<- net.HardwareAddr]netip.Addr // those that still wait for an answer
 
-	kernel  sync.Mutex      // guards the rest; taken before mu
-	nl      *netlink.Handle // for the interface's own addresses, which may change
-	members *ndp.Conn       // holds the memberships of multicast groups; nil without IPv6
-	groups  map[netip.Addr]bool
+	kernel    sync.Mutex      // guards the rest; taken before mu
+	nl        *netlink.Handle // for the interface's own addresses, which may change
+	members   *ndp.Conn       // holds the memberships of multicast groups; nil without IPv6
+	groups    map[netip.Addr]bool
+	tapped    uint16 // the protocol that ndp receives; see tap
+	resolving int    // calls of Resolve that wait for neighbour discovery
 }
 
 // Open opens the sockets of a Speaker, which needs CAP_NET_RAW. It answers only while Run
@@ -95,11 +97,8 @@ func (s *Speaker) open() (err error) {
 	if s.ndp, err = listen(s.ifi, unix.ETH_P_IPV6, neighbourDiscovery); err != nil {
 		return err
 	}
-	if err = hearFirst(s.ndp.(*packet.Conn), s.ifi); err != nil {
-		return err
-	}
 	s.members = joiner(s.ifi)
-	return nil
+	return s.tap()
 }
 
 // listen opens a socket for the frames of a protocol that a program accepts. The sockets of
@@ -124,23 +123,37 @@ func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.Pa
 	return conn, nil
 }
 
-// hearFirst makes a socket receive frames before the interface's BPF programs do, like
-// sockets for all protocols. A later socket would share each frame with the kernel's IPv6
-// stack, which then works on a copy. That copy lacks the server's socket that a program may
-// have chosen.
-func hearFirst(conn *packet.Conn, ifi *net.Interface) error {
-	raw, err := conn.SyscallConn()
+// idleProtocol is what the socket for neighbour discovery is bound to while it is not needed. Such frames
+// are rare, and its filter drops them.
+const idleProtocol = unix.ETH_P_LOOP
+
+// tap lets the socket for neighbour discovery see frames only while there is an IPv6 address to answer or
+// to ask for, since that slows down every packet of the interface. The caller holds kernel.
+//
+// The socket taps all protocols, and so comes before the interface's BPF programs. A socket for IPv6 would
+// share each frame with the kernel's stack, which then works on a copy. That copy lacks the server's
+// socket that a program may have chosen.
+func (s *Speaker) tap() error {
+	protocol := uint16(idleProtocol)
+	if len(s.groups) > 0 || s.resolving > 0 {
+		protocol = unix.ETH_P_ALL
+	}
+	if protocol == s.tapped || s.closed.Load() {
+		return nil
+	}
+	raw, err := s.ndp.(*packet.Conn).SyscallConn()
 	if err != nil {
 		return err
 	}
-	all := binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, unix.ETH_P_ALL))
+	at := &unix.SockaddrLinklayer{Protocol: binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, protocol)), Ifindex: s.ifi.Index}
 	var bound error
 	err = raw.Control(func(fd uintptr) {
-		if bound = unix.SetsockoptInt(int(fd), unix.SOL_PACKET, unix.PACKET_IGNORE_OUTGOING, 1); bound == nil {
-			bound = unix.Bind(int(fd), &unix.SockaddrLinklayer{Protocol: all, Ifindex: ifi.Index})
-		}
+		bound = errors.Join(unix.SetsockoptInt(int(fd), unix.SOL_PACKET, unix.PACKET_IGNORE_OUTGOING, 1), unix.Bind(int(fd), at))
 	})
-	return errors.Join(err, bound)
+	if err = errors.Join(err, bound); err == nil {
+		s.tapped = protocol
+	}
+	return err
 }
 
 // Close ends Run and stops answering for all addresses. It may be called more than once.
