@@ -67,6 +67,11 @@ type datapathEndpoint struct {
 	Fragment uint8
 }
 
+type datapathFilter struct {
+	_     structs.HostLayout
+	Flows [16384]uint32
+}
+
 type datapathFlow struct {
 	_       structs.HostLayout
 	Isn     uint32
@@ -135,9 +140,10 @@ type datapathServed struct {
 }
 
 type datapathService struct {
-	_       structs.HostLayout
-	Until   uint32
-	Counter uint32
+	_        structs.HostLayout
+	Until    uint32
+	Counter  uint32
+	Shadowed uint32
 }
 
 type datapathSessionKey struct {
@@ -163,6 +169,7 @@ const (
 	datapathMapArrivals      = "arrivals"
 	datapathMapCounters      = "counters"
 	datapathMapEngine        = "engine"
+	datapathMapFlowFilter    = "flow_filter"
 	datapathMapFlows         = "flows"
 	datapathMapFragments     = "fragments"
 	datapathMapOutcomes      = "outcomes"
@@ -255,23 +262,24 @@ type datapathProgramSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathMapSpecs struct {
-	Answers   *ebpf.MapSpec `ebpf:"answers"`
-	Arrivals  *ebpf.MapSpec `ebpf:"arrivals"`
-	Counters  *ebpf.MapSpec `ebpf:"counters"`
-	Engine    *ebpf.MapSpec `ebpf:"engine"`
-	Flows     *ebpf.MapSpec `ebpf:"flows"`
-	Fragments *ebpf.MapSpec `ebpf:"fragments"`
-	Outcomes  *ebpf.MapSpec `ebpf:"outcomes"`
-	Peers     *ebpf.MapSpec `ebpf:"peers"`
-	Ports     *ebpf.MapSpec `ebpf:"ports"`
-	Returning *ebpf.MapSpec `ebpf:"returning"`
-	Routers   *ebpf.MapSpec `ebpf:"routers"`
-	Services  *ebpf.MapSpec `ebpf:"services"`
-	Sessions  *ebpf.MapSpec `ebpf:"sessions"`
-	Shadowed  *ebpf.MapSpec `ebpf:"shadowed"`
-	Shadows   *ebpf.MapSpec `ebpf:"shadows"`
-	Sources   *ebpf.MapSpec `ebpf:"sources"`
-	SynBucket *ebpf.MapSpec `ebpf:"syn_bucket"`
+	Answers    *ebpf.MapSpec `ebpf:"answers"`
+	Arrivals   *ebpf.MapSpec `ebpf:"arrivals"`
+	Counters   *ebpf.MapSpec `ebpf:"counters"`
+	Engine     *ebpf.MapSpec `ebpf:"engine"`
+	FlowFilter *ebpf.MapSpec `ebpf:"flow_filter"`
+	Flows      *ebpf.MapSpec `ebpf:"flows"`
+	Fragments  *ebpf.MapSpec `ebpf:"fragments"`
+	Outcomes   *ebpf.MapSpec `ebpf:"outcomes"`
+	Peers      *ebpf.MapSpec `ebpf:"peers"`
+	Ports      *ebpf.MapSpec `ebpf:"ports"`
+	Returning  *ebpf.MapSpec `ebpf:"returning"`
+	Routers    *ebpf.MapSpec `ebpf:"routers"`
+	Services   *ebpf.MapSpec `ebpf:"services"`
+	Sessions   *ebpf.MapSpec `ebpf:"sessions"`
+	Shadowed   *ebpf.MapSpec `ebpf:"shadowed"`
+	Shadows    *ebpf.MapSpec `ebpf:"shadows"`
+	Sources    *ebpf.MapSpec `ebpf:"sources"`
+	SynBucket  *ebpf.MapSpec `ebpf:"syn_bucket"`
 }
 
 // datapathVariableSpecs contains global variables before they are loaded into the kernel.
@@ -313,23 +321,24 @@ func (o *datapathObjects) Close() error {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathMaps struct {
-	Answers   *ebpf.Map `ebpf:"answers"`
-	Arrivals  *ebpf.Map `ebpf:"arrivals"`
-	Counters  *ebpf.Map `ebpf:"counters"`
-	Engine    *ebpf.Map `ebpf:"engine"`
-	Flows     *ebpf.Map `ebpf:"flows"`
-	Fragments *ebpf.Map `ebpf:"fragments"`
-	Outcomes  *ebpf.Map `ebpf:"outcomes"`
-	Peers     *ebpf.Map `ebpf:"peers"`
-	Ports     *ebpf.Map `ebpf:"ports"`
-	Returning *ebpf.Map `ebpf:"returning"`
-	Routers   *ebpf.Map `ebpf:"routers"`
-	Services  *ebpf.Map `ebpf:"services"`
-	Sessions  *ebpf.Map `ebpf:"sessions"`
-	Shadowed  *ebpf.Map `ebpf:"shadowed"`
-	Shadows   *ebpf.Map `ebpf:"shadows"`
-	Sources   *ebpf.Map `ebpf:"sources"`
-	SynBucket *ebpf.Map `ebpf:"syn_bucket"`
+	Answers    *ebpf.Map `ebpf:"answers"`
+	Arrivals   *ebpf.Map `ebpf:"arrivals"`
+	Counters   *ebpf.Map `ebpf:"counters"`
+	Engine     *ebpf.Map `ebpf:"engine"`
+	FlowFilter *ebpf.Map `ebpf:"flow_filter"`
+	Flows      *ebpf.Map `ebpf:"flows"`
+	Fragments  *ebpf.Map `ebpf:"fragments"`
+	Outcomes   *ebpf.Map `ebpf:"outcomes"`
+	Peers      *ebpf.Map `ebpf:"peers"`
+	Ports      *ebpf.Map `ebpf:"ports"`
+	Returning  *ebpf.Map `ebpf:"returning"`
+	Routers    *ebpf.Map `ebpf:"routers"`
+	Services   *ebpf.Map `ebpf:"services"`
+	Sessions   *ebpf.Map `ebpf:"sessions"`
+	Shadowed   *ebpf.Map `ebpf:"shadowed"`
+	Shadows    *ebpf.Map `ebpf:"shadows"`
+	Sources    *ebpf.Map `ebpf:"sources"`
+	SynBucket  *ebpf.Map `ebpf:"syn_bucket"`
 }
 
 func (m *datapathMaps) Close() error {
@@ -338,6 +347,7 @@ func (m *datapathMaps) Close() error {
 		m.Arrivals,
 		m.Counters,
 		m.Engine,
+		m.FlowFilter,
 		m.Flows,
 		m.Fragments,
 		m.Outcomes,

@@ -27,6 +27,7 @@ import (
 type datapath struct {
 	objects  datapathObjects
 	counters *counterMemory
+	flows    *flowTable
 	pins     *pins // nil if everything ends with this process
 	noTCX    bool
 	detach   []func() error // from the TUN and the cgroups
@@ -128,6 +129,9 @@ func (d *datapath) open() (err error) {
 	if err := d.objects.Engine.Put(uint32(0), d.objects.IntoTun); err != nil {
 		return fmt.Errorf("datapath: way to the engine: %w", err)
 	}
+	if d.flows, err = openFlowTable(d.objects.Flows, d.objects.FlowFilter); err != nil {
+		return err
+	}
 	d.counters, err = mapCounters(d.objects.Counters)
 	return err
 }
@@ -158,9 +162,21 @@ func (d *datapath) setServices(services []dpr.Service) error {
 		here[e.key()] = s
 	}
 	return errors.Join(
-		reconcile(d.objects.Services, d.services, here),
+		d.putServices(here),
 		reconcile(d.objects.Ports, d.ports, d.served(services)),
 	)
+}
+
+// putServices makes the map of services equal to want, after marking those at peers' addresses.
+func (d *datapath) putServices(want map[datapathEndpoint]datapathService) error {
+	for e, s := range want {
+		s.Shadowed = 0
+		if _, peers := find(d.shadows, e.Addr.addr()); peers {
+			s.Shadowed = 1
+		}
+		want[e] = s
+	}
+	return reconcile(d.objects.Services, d.services, want)
 }
 
 // reconcile makes a map equal to want, and updates have, which mirrors the map.

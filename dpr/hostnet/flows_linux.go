@@ -17,7 +17,7 @@ import (
 // A flowMap is the engine's view of the kernel's map of flows. Flows are stored only there;
 // this type gives names to the numbers in the map.
 type flowMap struct {
-	flows    *ebpf.Map
+	flows    *flowTable
 	sessions *sessions
 	counters *counterMemory
 	seconds  func() uint32 // the current time, in the unit of flows
@@ -63,7 +63,7 @@ const (
 
 var states = [...]dpr.State{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
 
-func newFlowMap(flows *ebpf.Map, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
+func newFlowMap(flows *flowTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
 	m := &flowMap{flows: flows, sessions: sessions, counters: counters, seconds: seconds}
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
 	return m
@@ -135,7 +135,7 @@ func stateOf(s dpr.State) uint32 {
 // a flow that a serving host reports replaces one whose handshake is not complete.
 func (m *flowMap) enter(f *dpr.Carried, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
 	var have datapathFlow
-	if m.flows.Lookup(key, &have) == nil {
+	if m.flows.find(key, &have) {
 		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowOver && !told {
 			f.Peer = m.hosts[have.Peer].id
 			return true, nil
@@ -148,7 +148,7 @@ func (m *flowMap) enter(f *dpr.Carried, key *datapathFlowKey, next *datapathFlow
 			return false, err
 		}
 	}
-	if err = m.flows.Put(key, next); err != nil && next.Port != 0 { // the map is full
+	if err = m.flows.add(key, next); err != nil && next.Port != 0 { // the map is full
 		m.sessions.release(server, key.Protocol, next.Port)
 	}
 	return false, err
@@ -160,7 +160,7 @@ func (m *flowMap) Find(f *dpr.Carried) bool {
 	defer m.mu.RUnlock()
 	var have datapathFlow
 	key := keyOf(f)
-	if m.slots == nil || m.flows.Lookup(&key, &have) != nil {
+	if m.slots == nil || !m.flows.find(&key, &have) {
 		return false
 	}
 	f.Peer = m.hosts[have.Peer].id
@@ -173,13 +173,13 @@ func (m *flowMap) Forget(f *dpr.Carried) {
 	defer m.mu.RUnlock()
 	var have datapathFlow
 	key := keyOf(f)
-	if m.slots != nil && m.flows.Lookup(&key, &have) == nil && have.Since == f.Mark {
+	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Mark {
 		m.forget(&key, &have)
 	}
 }
 
 func (m *flowMap) forget(key *datapathFlowKey, have *datapathFlow) {
-	if m.flows.Delete(key) != nil {
+	if m.flows.remove(key) != nil {
 		return
 	}
 	m.counters.forget(have)
@@ -194,6 +194,9 @@ const flowBatch = 1024
 // Flows implements dpr.Offload.
 func (m *flowMap) Flows() iter.Seq[dpr.Carried] {
 	return func(yield func(dpr.Carried) bool) {
+		if m.flows.empty() {
+			return // the kernel would visit a million empty buckets
+		}
 		cursor, keys, values := new(ebpf.MapBatchCursor), make([]datapathFlowKey, flowBatch), make([]datapathFlow, flowBatch)
 		for {
 			n, err := m.read(cursor, keys, values)
@@ -216,7 +219,7 @@ func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, valu
 	if m.slots == nil {
 		return 0, os.ErrClosed
 	}
-	return m.flows.BatchLookup(cursor, keys, values, nil)
+	return m.flows.entries.BatchLookup(cursor, keys, values, nil)
 }
 
 // carried converts a flow of the map for the engine. It fails if the engine does not know

@@ -86,5 +86,5 @@ func (d *datapath) hold(addrs []netip.Addr, until uint32) error {
 			return fmt.Errorf("address %v belongs to no service: name it in Services first", a)
 		}
 	}
-	return reconcile(d.objects.Services, d.services, want)
+	return d.putServices(want)
 }

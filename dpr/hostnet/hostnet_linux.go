@@ -284,7 +284,7 @@ func (n *Net) startDatapath() (err error) {
 	n.datapath.pins, n.datapath.noTCX = p, n.cfg.noTCX
 	first, last := n.cfg.NAT.Ports()
 	ports := &sessions{entries: n.datapath.objects.Sessions, first: first, last: last, seconds: n.beat.seconds}
-	n.flows = newFlowMap(n.datapath.objects.Flows, ports, n.datapath.counters, n.beat.seconds)
+	n.flows = newFlowMap(n.datapath.flows, ports, n.datapath.counters, n.beat.seconds)
 	if err := n.beat.open(n.datapath.objects.Routers); err != nil {
 		return err
 	}
@@ -304,7 +304,7 @@ func (n *Net) startDatapath() (err error) {
 		n.cfg.Log.Warn("hostnet: servers see a shadow address as their own, instead of the one that a peer's client dialled,"+
 			" and UDP servers must answer from the address that received the request", "err", err)
 	}
-	return n.datapath.keep()
+	return n.datapath.pinMaps()
 }
 
 // settings are the constants of the datapath's programs.

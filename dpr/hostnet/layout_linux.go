@@ -55,8 +55,8 @@ func rawSlice(size uint32) reflect.Value {
 	return reflect.MakeSlice(reflect.SliceOf(reflect.ArrayOf(int(size), reflect.TypeFor[byte]())), batch, batch)
 }
 
-// keepTypes pins the description of the maps' types.
-func keepTypes(path string) error {
+// pinTypes pins the description of the maps' types.
+func pinTypes(path string) error {
 	object, err := elf.NewFile(bytes.NewReader(_DatapathBytes))
 	if err != nil {
 		return err
@@ -75,7 +75,7 @@ func keepTypes(path string) error {
 	return errors.Join(m.Pin(path), m.Close())
 }
 
-// readTypes reads what keepTypes has pinned.
+// readTypes reads what pinTypes has pinned.
 func readTypes(path string) (*btf.Spec, error) {
 	m, err := ebpf.LoadPinnedMap(path, nil)
 	if err != nil {

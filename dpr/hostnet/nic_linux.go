@@ -32,6 +32,9 @@ func (n *Net) captureOn(c *nic) (err error) {
 	if c.link == nil {
 		return nil
 	}
+	if kind := c.link.Attrs().EncapType; kind != "ether" && kind != "loopback" {
+		return fmt.Errorf("interface %s has no Ethernet headers, which the datapath needs: give clients and peers an address on another one", c.name)
+	}
 	c.detach, err = n.datapath.attachTo(n.nl, c.link)
 	return err
 }

@@ -58,7 +58,7 @@ func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 	return func() {
 		for i := range flows {
 			key := keyOf(&flows[i])
-			require.NoError(t, k.datapath.objects.Flows.Delete(&key))
+			require.NoError(t, k.datapath.flows.remove(&key))
 		}
 	}
 }

@@ -322,6 +322,7 @@ func (d *datapath) setCast(want *cast) error {
 	return errors.Join(
 		reconcile(d.objects.Shadowed, d.shadowed, want.shadowed),
 		reconcile(d.objects.Shadows, d.shadows, want.shadows),
+		d.putServices(maps.Clone(d.services)),
 		reconcile(d.objects.Sources, d.sources, want.sources),
 		reconcile(d.objects.Peers, d.peers, want.peers),
 	)
@@ -358,14 +359,14 @@ func (n *Net) SendProbe(p *dpr.Packet, by Way, mtu int, tun dpr.Writer) error {
 	// The kernel handles the packet during the write, so this entry is needed only until
 	// then.
 	key := keyOf(&dpr.Carried{Proto: dpr.TCP, Client: h.Source(), Dialled: h.Destination()})
-	err := errors.Join(
-		n.datapath.objects.Peers.Put(uint32(probeSlot), &way),
-		n.datapath.objects.Flows.Put(&key, &datapathFlow{Peer: probeSlot, State: flowOpen}),
-	)
+	if err := n.datapath.flows.add(&key, &datapathFlow{Peer: probeSlot, State: flowOpen}); err != nil {
+		return wrap(err, "hostnet: SendProbe")
+	}
+	err := n.datapath.objects.Peers.Put(uint32(probeSlot), &way)
 	if err == nil {
 		_, err = tun.Write([]dpr.Packet{long})
 	}
-	return wrap(errors.Join(err, n.datapath.objects.Flows.Delete(&key)), "hostnet: SendProbe")
+	return wrap(errors.Join(err, n.datapath.flows.remove(&key)), "hostnet: SendProbe")
 }
 
 // padded returns the packet with the padding that SendProbe describes, and raises the way's

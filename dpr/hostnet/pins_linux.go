@@ -234,13 +234,13 @@ func readPinned[K, V any](dir, name, key, value string, each func(*K, *V)) error
 	return readMap(m, types, key, value, each)
 }
 
-// keep pins the maps that a successor will take over, in place of the old ones.
-func (d *datapath) keep() error {
+// pinMaps pins the maps that a successor will take over, in place of the old ones.
+func (d *datapath) pinMaps() error {
 	if d.pins == nil {
 		return nil
 	}
 	next, now := filepath.Join(d.pins.dir, nextMaps), filepath.Join(d.pins.dir, pinnedMaps)
-	if err := errors.Join(os.RemoveAll(next), os.Mkdir(next, 0o700), keepTypes(filepath.Join(next, pinnedTypes))); err != nil {
+	if err := errors.Join(os.RemoveAll(next), os.Mkdir(next, 0o700), pinTypes(filepath.Join(next, pinnedTypes))); err != nil {
 		return err
 	}
 	for name, m := range map[string]*ebpf.Map{
@@ -307,7 +307,7 @@ func (n *Net) adoptServices(dir string) error {
 			want[*e] = s
 		}
 	})
-	return errors.Join(ignore(err, fs.ErrNotExist), reconcile(n.datapath.objects.Services, n.datapath.services, want))
+	return errors.Join(ignore(err, fs.ErrNotExist), n.datapath.putServices(want))
 }
 
 // adoptNote copies the number that SaveNote stored.
@@ -347,7 +347,7 @@ func (n *Net) adoptFlows(dir string) error {
 	var failed error
 	err := readPinned(dir, datapathMapFlows, "flow_key", "flow", func(k *datapathFlowKey, f *datapathFlow) {
 		f.Counter = n.datapath.counters.number(n.hosts[f.Peer].name, n.serviceAt(k.Protocol, netOrder(k.Port)))
-		if err := n.datapath.objects.Flows.Put(k, f); err != nil {
+		if err := n.datapath.flows.add(k, f); err != nil {
 			failed = err
 			return
 		}

@@ -21,7 +21,7 @@ func Probe() error {
 		without    string
 	}{
 		{"BPF program for tc (CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, Linux 5.10)", probeProgram,
-			"no packet is captured, so this host redirects nothing; it can still serve what peers redirect to it"},
+			"nothing can be captured, or served for peers"},
 		{"routing rules and addresses (CAP_NET_ADMIN)", probeAdmin,
 			"nothing can be captured, or served for peers"},
 		{"TUN interfaces (/dev/net/tun)", probeTUN,

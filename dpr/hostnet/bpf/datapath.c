@@ -213,22 +213,21 @@ static __always_inline void follow_server(struct packet *p, struct flow *f)
 /* hop lowers the hop limit, the last guard against loops. It returns 0 on success. */
 static __always_inline long hop(struct __sk_buff *skb, struct packet *p)
 {
-	const __u32 ttl = offsetof(struct iphdr, ttl), limit = offsetof(struct ipv6hdr, hop_limit);
-	__be16 was, is;
-	__u8 left;
+	const __u32 ttl = offsetof(struct iphdr, ttl), limit = offsetof(struct ipv6hdr, payload_len);
+	struct { __u8 ttl, protocol; __be16 check; } v4 __attribute__((aligned(4)));
+	struct { __be16 length; __u8 next, limit; } v6 __attribute__((aligned(4)));
+	__u32 check;
 
 	if (!p->ipv4) {
-		if (load(skb, limit, &left, sizeof(left)) || left <= 1)
+		if (load_words(skb, limit, &v6, sizeof(v6)) || v6.limit-- <= 1)
 			return -1;
-		left--;
-		return bpf_skb_store_bytes(skb, ETH_HLEN + limit, &left, sizeof(left), 0);
+		return bpf_skb_store_bytes(skb, ETH_HLEN + limit, &v6, sizeof(v6), 0);
 	}
-	/* Includes the protocol, since the checksum is updated by words. */
-	if (load(skb, ttl, &was, sizeof(was)) || bpf_ntohs(was) < 0x200)
+	if (load_words(skb, ttl, &v4, sizeof(v4)) || v4.ttl-- <= 1)
 		return -1;
-	is = was - bpf_htons(0x100);
-	return bpf_l3_csum_replace(skb, ETH_HLEN + offsetof(struct iphdr, check), was, is, sizeof(is)) ?:
-	       bpf_skb_store_bytes(skb, ETH_HLEN + ttl, &is, sizeof(is), 0);
+	check = v4.check + bpf_htons(0x100); /* RFC 1624 */
+	v4.check = check + (check >= 0xffff);
+	return bpf_skb_store_bytes(skb, ETH_HLEN + ttl, &v4, sizeof(v4), 0);
 }
 
 /* fragment_of names the datagram that a packet is a fragment of. */
@@ -308,7 +307,7 @@ static __always_inline int sent(struct __sk_buff *skb, struct packet *p, int *ve
 			return 0;
 		slot = *at;
 	} else {
-		f = bpf_map_lookup_elem(&flows, &p->flow);
+		f = find_flow(&p->flow);
 		if (!f || !follow(p, f, seconds()))
 			return 0;
 		slot = f->peer;
@@ -373,9 +372,9 @@ static __always_inline void enter(struct packet *p, struct addr *shadow, __u32 k
 	__sync_fetch_and_add(&c->entered, 1);
 }
 
-/* hold counts a flow that a program adds to the map or removes from it. The router's
+/* tally_open counts a flow that a program adds to the map or removes from it. The router's
  * process counts all others. */
-static __always_inline void hold(__u32 key, __s32 change)
+static __always_inline void tally_open(__u32 key, __s32 change)
 {
 	struct counter *c = bpf_map_lookup_elem(&counters, &key);
 
@@ -391,10 +390,10 @@ static __always_inline void admit(struct packet *p, struct addr *shadow, __u32 c
 
 	if (f)
 		f->seen = first.seen;
-	else if (!bpf_map_update_elem(&flows, &p->flow, &first, BPF_NOEXIST)) {
+	else if (add_flow(&p->flow, &first)) {
 		enter(p, shadow, counter);
 		tally(counter, 1);
-		hold(counter, 1);
+		tally_open(counter, 1);
 	}
 }
 
@@ -513,10 +512,10 @@ static __always_inline int to_engine(struct __sk_buff *skb, struct packet *p, st
  * router and its server are up. */
 static __always_inline int deserted(struct __sk_buff *skb, struct packet *p, struct addr *local, struct service *s, struct router *r)
 {
-	return p->flow.protocol == IPPROTO_TCP && opens(p) && !lives(r, STALE_NS) && waits(&s->until) && !listens(skb, p, local);
+	return p->flow.protocol == IPPROTO_TCP && opens(p) && waits(&s->until) && !lives(r, STALE_NS) && !listens(skb, p, local);
 }
 
-/* stays tells whether the kernel keeps a packet whose flow is not in the map. */
+/* stays tells whether a packet whose flow is not in the map goes straight to the stack. */
 static __always_inline int stays(struct __sk_buff *skb, struct packet *p, struct addr *local, int forwards)
 {
 	if (p->flow.protocol != IPPROTO_TCP || p->fragment)
@@ -617,7 +616,7 @@ static __always_inline int from_peer(struct __sk_buff *skb, struct packet *p, __
 	struct addr local;
 
 	p->handed = 1;
-	return local_of(skb, &p->flow.dialled, &local) ? shadow_it(skb, p, &local, TC_ACT_SHOT) : transmit(skb, p, sender);
+	return local_of(skb, 0, &p->flow.dialled, &local) ? shadow_it(skb, p, &local, TC_ACT_SHOT) : transmit(skb, p, sender);
 }
 
 /* endpoint_of returns the endpoint that a packet is for. */
@@ -631,8 +630,8 @@ static __always_inline struct endpoint endpoint_of(struct packet *p)
 	return to;
 }
 
-/* keep leaves packets to the stack that the engine has given back. */
-static __always_inline int keep(struct __sk_buff *skb, struct packet *p)
+/* given_back leaves packets to the stack that the engine has given back. */
+static __always_inline int given_back(struct __sk_buff *skb, struct packet *p)
 {
 	struct endpoint to;
 	struct addr local;
@@ -645,7 +644,7 @@ static __always_inline int keep(struct __sk_buff *skb, struct packet *p)
 		return TC_ACT_UNSPEC;
 	to = endpoint_of(p);
 	s = find(&services, &to.addr);
-	shadow = local_of(skb, &p->flow.dialled, &local);
+	shadow = local_of(skb, s, &p->flow.dialled, &local);
 	if (s && held(skb, p, &local, &s->until))
 		return hold_back(skb, p, &local);
 	return shadow ? shadow_it(skb, p, &local, TC_ACT_UNSPEC) : TC_ACT_UNSPEC;
@@ -666,7 +665,7 @@ int ingress(struct __sk_buff *skb)
 	int verdict, alone, shadow;
 
 	if (skb->mark == GIVEN_BACK)
-		return keep(skb, &p);
+		return given_back(skb, &p);
 	/* Frames for other hosts are seen here too. */
 	if (skb->pkt_type != PACKET_HOST)
 		return TC_ACT_UNSPEC;
@@ -689,7 +688,7 @@ int ingress(struct __sk_buff *skb)
 		return verdict;
 	to = endpoint_of(&p);
 	s = find(&services, &to.addr);
-	shadow = local_of(skb, &p.flow.dialled, &local);
+	shadow = local_of(skb, s, &p.flow.dialled, &local);
 	if (s) {
 		if (!alone || !sent(skb, &p, &verdict))
 			verdict = decide(skb, &p, &local, s, r);
@@ -733,9 +732,9 @@ static __always_inline int late(struct __sk_buff *skb, struct packet *p, struct 
 		return 1;
 	if (f->state <= OPEN)
 		tally(f->counter, -1);
-	hold(f->counter, -1);
+	tally_open(f->counter, -1);
 	vacate(p, f);
-	bpf_map_delete_elem(&flows, &p->flow);
+	remove_flow(&p->flow);
 	return 1;
 }
 
@@ -755,8 +754,8 @@ int returned(struct __sk_buff *skb)
 	int verdict;
 
 	/* From here on it is a frame like any other. */
-	if (!parse(skb, &p) || bpf_skb_change_head(skb, ETH_HLEN, 0) ||
-	    bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0))
+	if (bpf_skb_change_head(skb, ETH_HLEN, 0) ||
+	    bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0) || !parse(skb, &p))
 		return TC_ACT_SHOT;
 	if (from_service(&p)) {
 		k = turned(&p.flow);
@@ -764,7 +763,7 @@ int returned(struct __sk_buff *skb)
 	}
 	arrival_of(&from, &p);
 	a = bpf_map_lookup_elem(&arrivals, &from);
-	local_of(skb, &p.flow.dialled, &local);
+	local_of(skb, 0, &p.flow.dialled, &local);
 	if (!late(skb, &p, &local) && sent(skb, &p, &verdict) && verdict != TC_ACT_UNSPEC) {
 		if (a)
 			a->port = 0; /* no server here has it */
@@ -804,9 +803,9 @@ int egress(struct __sk_buff *skb)
 	if (skb->protocol == bpf_htons(ETH_P_ARP))
 		return introduce(skb);
 	if (skb->protocol == bpf_htons(ETH_P_IP))
-		load(skb, offsetof(struct iphdr, saddr), &first, sizeof(first));
+		load_words(skb, offsetof(struct iphdr, saddr), &first, sizeof(first));
 	else if (skb->protocol == bpf_htons(ETH_P_IPV6))
-		load(skb, offsetof(struct ipv6hdr, saddr), &first, sizeof(first));
+		load_words(skb, offsetof(struct ipv6hdr, saddr), &first, sizeof(first));
 	if (skb->protocol == bpf_htons(ETH_P_IP) ? !is_shadow4(first) : first != shadow_prefix)
 		return TC_ACT_UNSPEC;
 	parse(skb, &p); /* what it sent is the flow's client here */

@@ -42,6 +42,7 @@ struct endpoint {
 struct service {
 	__u32 until;   /* packets of unknown flows wait until then, in the unit of struct flow; or 0 */
 	__u32 counter; /* of the flows that this host serves; 0 if it is not known yet */
+	__u32 shadowed; /* whether the address is a peer's; if not, that saves a lookup in shadows */
 };
 
 struct {
@@ -99,6 +100,61 @@ struct {
 	__type(key, struct flow_key);
 	__type(value, struct flow);
 } flows SEC(".maps");
+
+/* A counting Bloom filter with one hash function, the client's port (Fan et al., Summary Cache,
+ * 2000). It fits into the processor's cache, unlike the buckets of flows, so packets of this host's
+ * own connections usually do not wait for memory. A count must never be too low: it is raised before
+ * a flow is added, and lowered after the flow is removed. */
+#define FILTER_SIZE 16384
+
+struct filter {
+	__u32 flows[FILTER_SIZE];
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(map_flags, BPF_F_MMAPABLE);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct filter);
+} flow_filter SEC(".maps");
+
+static __always_inline __u32 *filter_count(struct flow_key *k)
+{
+	__u32 zero = 0;
+	struct filter *f = bpf_map_lookup_elem(&flow_filter, &zero);
+
+	return f ? &f->flows[bpf_ntohs(k->client_port) % FILTER_SIZE] : 0;
+}
+
+static __always_inline struct flow *find_flow(struct flow_key *k)
+{
+	__u32 *n = filter_count(k);
+
+	return n && *n ? bpf_map_lookup_elem(&flows, k) : 0;
+}
+
+/* add_flow tells whether it has added the flow. */
+static __always_inline int add_flow(struct flow_key *k, struct flow *f)
+{
+	__u32 *n = filter_count(k);
+
+	if (!n)
+		return 0;
+	__sync_fetch_and_add(n, 1);
+	if (!bpf_map_update_elem(&flows, k, f, BPF_NOEXIST))
+		return 1;
+	__sync_fetch_and_add(n, -1);
+	return 0;
+}
+
+static __always_inline void remove_flow(struct flow_key *k)
+{
+	__u32 *n = filter_count(k);
+
+	if (n && !bpf_map_delete_elem(&flows, k))
+		__sync_fetch_and_add(n, -1);
+}
 
 /* How packets reach a peer, and how its answers reach the client. */
 enum way {
@@ -198,10 +254,10 @@ static __always_inline void one(struct addr *of, struct addr *like)
 }
 
 /* local_of finds the address that the stack here has for one that was dialled: the shadow address
- * of a peer's, or the same. It tells whether it is a shadow. */
-static __always_inline int local_of(struct __sk_buff *skb, struct addr *dialled, struct addr *local)
+ * of a peer's, or the same. It tells whether it is a shadow. s is the service there, if it is known. */
+static __always_inline int local_of(struct __sk_buff *skb, struct service *s, struct addr *dialled, struct addr *local)
 {
-	struct addr *shadow = find(&shadows, dialled);
+	struct addr *shadow = s && !s->shadowed ? 0 : find(&shadows, dialled);
 	int is = 0;
 
 	*local = *dialled;

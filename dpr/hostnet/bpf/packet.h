@@ -49,12 +49,29 @@ struct packet {
 	__u8 handed; /* a peer handed it over */
 };
 
-/* load copies bytes of the packet, counted from its IP header, wherever they are stored:
- * the headers of a super-frame may be outside of its linear part. It returns 0 on
- * success. */
+/* load copies bytes of a frame, counted from its IP header, wherever they are stored: a network
+ * card may leave headers outside of the linear part. It returns 0 on success. */
 static __always_inline long load(struct __sk_buff *skb, __u32 off, void *to, __u32 len)
 {
-	return bpf_skb_load_bytes_relative(skb, off, to, len, BPF_HDR_START_NET);
+	return bpf_skb_load_bytes(skb, ETH_HLEN + off, to, len);
+}
+
+/* load_words does the same for whole words at a constant offset. It is for the headers of every
+ * packet, and needs no call if they are in the linear part. */
+static __always_inline long load_words(struct __sk_buff *skb, const __u32 off, void *to, const __u32 len)
+{
+	__u32 *from, *end;
+
+	/* In assembly, or the compiler computes with the fields' addresses, which the kernel forbids. */
+	asm volatile("%[from] = *(u32 *)(%[skb] + %[data])\n"
+		     "%[end] = *(u32 *)(%[skb] + %[data_end])"
+		     : [from] "=&r"(from), [end] "=r"(end)
+		     : [skb] "r"(skb), [data] "i"(offsetof(struct __sk_buff, data)), [data_end] "i"(offsetof(struct __sk_buff, data_end)));
+	from = (void *)from + ETH_HLEN + off;
+	if ((void *)from + len > (void *)end)
+		return load(skb, off, to, len);
+	__builtin_memcpy((__u32 *)to, from, len);
+	return 0;
 }
 
 static __always_inline void map_ipv4(struct addr *to, __be32 addr)
@@ -65,20 +82,21 @@ static __always_inline void map_ipv4(struct addr *to, __be32 addr)
 	to->word[3] = addr;
 }
 
-/* parse_transport reads the ports, and returns whether there are any. */
-static __always_inline int parse_transport(struct __sk_buff *skb, struct packet *p, __u8 protocol, __u32 off)
+/* parse_transport reads the ports, and returns whether there are any. usual is their offset in
+ * packets without options. */
+static __always_inline int parse_transport(struct __sk_buff *skb, struct packet *p, __u8 protocol, __u32 off, const __u32 usual)
 {
-	struct udphdr udp;
+	struct udphdr udp __attribute__((aligned(4)));
 
 	p->flow.protocol = protocol;
 	if (protocol == IPPROTO_TCP) {
-		if (load(skb, off, &p->tcp, sizeof(p->tcp)))
+		if (off == usual ? load_words(skb, usual, &p->tcp, sizeof(p->tcp)) : load(skb, off, &p->tcp, sizeof(p->tcp)))
 			return 0;
 		p->flow.client_port = p->tcp.source;
 		p->flow.port = p->tcp.dest;
 		return 1;
 	}
-	if (protocol != IPPROTO_UDP || load(skb, off, &udp, sizeof(udp)))
+	if (protocol != IPPROTO_UDP || (off == usual ? load_words(skb, usual, &udp, sizeof(udp)) : load(skb, off, &udp, sizeof(udp))))
 		return 0;
 	p->flow.client_port = udp.source;
 	p->flow.port = udp.dest;
@@ -152,7 +170,7 @@ static __always_inline int parse_ipv4(struct __sk_buff *skb, struct packet *p)
 {
 	struct iphdr ip;
 
-	if (load(skb, 0, &ip, sizeof(ip)) || ip.ihl < 5)
+	if (load_words(skb, 0, &ip, sizeof(ip)) || ip.ihl < 5)
 		return 0;
 	p->ipv4 = 1;
 	map_ipv4(&p->flow.dialled, ip.daddr);
@@ -168,7 +186,7 @@ static __always_inline int parse_ipv4(struct __sk_buff *skb, struct packet *p)
 	p->transport = ip.ihl * 4;
 	if (ip.protocol == IPPROTO_ICMP)
 		return parse_icmp(skb, p, p->transport);
-	return parse_transport(skb, p, ip.protocol, p->transport);
+	return parse_transport(skb, p, ip.protocol, p->transport, sizeof(ip));
 }
 
 static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
@@ -179,7 +197,7 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 	struct ipv6hdr ip;
 	__u8 next;
 
-	if (load(skb, 0, &ip, sizeof(ip)))
+	if (load_words(skb, 0, &ip, sizeof(ip)))
 		return 0;
 	__builtin_memcpy(&p->flow.dialled, &ip.daddr, sizeof(p->flow.dialled));
 	__builtin_memcpy(&p->flow.client, &ip.saddr, sizeof(p->flow.client));
@@ -213,7 +231,7 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 	p->transport = off;
 	if (next == IPPROTO_ICMPV6)
 		return parse_icmpv6(skb, p, off);
-	return parse_transport(skb, p, next, off);
+	return parse_transport(skb, p, next, off, sizeof(ip));
 }
 
 /* forget returns the number, of which the verifier then knows nothing. It follows all that comes
