@@ -12,7 +12,6 @@ import (
 
 // The filter hides no flow that shares its count with others, whoever adds or removes these.
 func TestFlowsThatShareACount(t *testing.T) {
-	t.Parallel()
 	k := newKernel(t, 0)
 	table, s, other := k.datapath.flows, k.see(0), k.see(0)
 	other.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+uint16(len(table.filter)))

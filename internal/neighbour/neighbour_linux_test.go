@@ -267,6 +267,7 @@ func TestReachabilityIsConfirmed(t *testing.T) {
 	a := netip.MustParseAddr("fd01::77")
 	require.NoError(t, s.Answer([]netip.Addr{a}))
 	answer := make(chan net.HardwareAddr, 1)
+	require.NoError(t, asker.countResolving(1))
 	asker.mu.Lock()
 	asker.questions[answer] = a
 	asker.mu.Unlock()
@@ -342,7 +343,6 @@ func TestGroups(t *testing.T) {
 
 // A socket for all protocols slows down every packet, so there is one only while IPv6 needs it.
 func TestTapsOnlyWhileNeeded(t *testing.T) {
-	t.Parallel()
 	w := newWorld(t)
 	s := w.speak(w.adopter, nil)
 	taps := func() bool {
