@@ -19,6 +19,7 @@ const (
 	carom      = "carom"
 	caromLocal = "carom, local"
 	caromFlood = "carom, flood"
+	oneHop     = "one more hop"
 
 	// The server is behind a router, or on a network that does not let hosts send from others' addresses.
 	routed      = "none, routed"
@@ -29,7 +30,7 @@ const (
 // forwarders are the forwarders that the lab compares, in the order of the table.
 var forwarders = []forwarder{
 	{name: direct, set: func(w *world) error { w.target = w.server.Addr4(); return nil }},
-	{name: "kernel routing", set: setRouting},
+	{name: oneHop, set: setOneHop},
 	{name: nftables, missing: lacks("nft"), set: setDNAT},
 	{name: haproxy, missing: lacks("haproxy"), set: setHAProxy, noUDP: true},
 	{name: "nginx stream", missing: lacksNginx, set: setNginx},
@@ -81,13 +82,11 @@ func lacksNginx() string {
 	return ""
 }
 
-// setRouting makes the entry host an ordinary router.
-func setRouting(w *world) error {
+// setOneHop makes the entry host an ordinary router for the client's packets, and the server answers
+// directly. These are the paths of a redirected connection, without any balancer.
+func setOneHop(w *world) error {
 	w.target = w.server.Addr4()
-	if err := w.client.AddRoute(netip.PrefixFrom(w.target, 32), w.entry.Addr4()); err != nil {
-		return err
-	}
-	return w.returnThroughEntry()
+	return errors.Join(w.entry.SetSysctl("net.ipv4.ip_forward", "1"), w.client.AddRoute(netip.PrefixFrom(w.target, 32), w.entry.Addr4()))
 }
 
 // returnThroughEntry routes the server's answers through the entry host.

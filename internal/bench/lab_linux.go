@@ -170,7 +170,7 @@ func (l *labRun) round(round int) {
 }
 
 // A duel is a target for the ratio of two forwarders in a row, which is close to 1: a minimum, or a maximum
-// if less is better.
+// if less is better. Without a limit the ratio is only reported.
 type duel struct {
 	cell, row, what, over string
 	limit                 float64
@@ -181,6 +181,7 @@ var duels = []duel{
 	{"upload", rowUpload, carom, direct, 0.92, false},
 	{"download", rowDownload, carom, direct, 0.92, false},
 	{"http", rowHTTP, carom, direct, 0.95, false},
+	{"http", rowHTTP, oneHop, direct, 0, false},
 	{"upload", rowUpload, carom, nftables, 0.97, false},
 	{"conn", rowHTTPConn, carom, nftables, 0.97, false},
 	{"udp", rowUDP, carom, nftables, 0.97, false},
@@ -219,6 +220,9 @@ func (l *labRun) duels() (targets []target) {
 		}
 		ratios := t.ratios(d.row, d.what, d.over)
 		result := judge(fmt.Sprintf("%s: %s ÷ %s", d.row, d.what, d.over), ratios.median(), d.limit)
+		if d.limit == 0 {
+			result = reported(result.What, result.Value)
+		}
 		if low, high := ratios.interval(); !math.IsNaN(low) {
 			result.Got = fmt.Sprintf("%.3f (%.3f to %.3f)", result.Value, low, high)
 		}
