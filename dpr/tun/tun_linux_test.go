@@ -274,11 +274,7 @@ func TestCloseWakesReadAndLeaksNothing(t *testing.T) {
 	inNamespace(t, func() {
 		pkts := dpr.NewPackets(1, dpr.MaxPacket)
 		before := descriptors(t)
-		cycles := 50
-		if !skip.Short() {
-			cycles = 200 // A deletion takes the kernel 30 ms.
-		}
-		for range cycles {
+		for range skip.Size(5, 200) { // a deletion takes the kernel 30 ms
 			i, err := Open(Config{Name: "cycle0"}) // the name is free again each time
 			require.NoError(t, err)
 			got := make(chan error)

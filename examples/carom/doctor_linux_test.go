@@ -14,10 +14,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // The doctor finds problems between hosts, and says how to fix them.
 func TestDoctor(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c", "d")
 	a, b, c, d := s.hosts[0], s.hosts[1], s.hosts[2], s.hosts[3]
@@ -53,6 +55,7 @@ func TestDoctor(t *testing.T) {
 
 // If two hosts have the same ID, each names the other, and reports no further problems.
 func TestDoctorOfClones(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c")
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
@@ -77,6 +80,7 @@ func TestDoctorOfClones(t *testing.T) {
 
 // If only a host's router is gone, all say so, and that the host still serves its clients.
 func TestNoRouterThere(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]

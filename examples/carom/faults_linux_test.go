@@ -281,12 +281,10 @@ func (c *cluster) neighbours(from *siteHost, to []*siteHost) (list []*netlink.Ne
 // Soon after any fault of a host or the network, all hosts see the same cluster again, without a
 // restart of their routers. Connections that do not involve the fault never break.
 func TestFaults(t *testing.T) {
+	skip.Long(t, "five hosts wait for eight faults in turn")
 	t.Parallel()
 	for _, transport := range []string{byGossip, byBroadcast} {
 		t.Run(transport, func(t *testing.T) {
-			if transport == byBroadcast {
-				skip.Long(t, "the other transport is enough for a short run")
-			}
 			t.Parallel() // most of it is waiting
 			c := newCluster(t, transport)
 			c.killAndRestart()

@@ -13,6 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // gossiping returns the host's configuration with gossip instead of broadcast, with the first host as
@@ -25,6 +27,7 @@ func (h *siteHost) gossiping(more string) string {
 // With transport: gossip, the routers find each other, and clients find them by name on any host. This
 // works even if users have bound the routers' ports.
 func TestGossipAndDNS(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]

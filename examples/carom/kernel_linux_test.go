@@ -272,6 +272,7 @@ func TestBesideNginx(t *testing.T) {
 // The time from the start of the program to the first connection that it handles, and its use of
 // processor time and memory when idle.
 func TestStartAndIdle(t *testing.T) {
+	skip.Long(t, "it measures, so nothing can run beside it")
 	s := newSite(t)
 	a := s.hosts[0]
 	began := time.Now()

@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // docs/OPERATING.md shows what the commands print on four hosts with nginx. After a change to their output,
@@ -110,6 +112,7 @@ func (h *siteHost) command(args string) string {
 }
 
 func TestOperating(t *testing.T) {
+	skip.Long(t, "it runs each documented command on four hosts")
 	t.Parallel()
 	s := newFour(t)
 	s.scene()

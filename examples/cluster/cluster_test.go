@@ -70,14 +70,12 @@ func requireBalanced(t *testing.T, r *result, requests int) {
 
 // requests returns the number of requests in a run. Short runs have fewer.
 func requests() int {
-	if skip.Short() {
-		return 400
-	}
-	return 1600
+	return skip.Size(200, 1600)
 }
 
 func TestMemoryEntryOne(t *testing.T) {
-	for _, family := range []string{"-6=false", "-6"} {
+	t.Parallel()
+	for _, family := range skip.Variants(t, "-6=false", "-6") {
 		n := requests()
 		r := runCluster(t, perfectLink, "-net=memory", "-entry=one", fmt.Sprint("-requests=", n), family)
 		requireBalanced(t, r, n)
@@ -86,7 +84,8 @@ func TestMemoryEntryOne(t *testing.T) {
 }
 
 func TestMemoryEntryAll(t *testing.T) {
-	n := requests()
+	t.Parallel()
+	n := max(requests(), 400) // fewer would not spread evenly
 	r := runCluster(t, perfectLink, "-net=memory", "-entry=all", fmt.Sprint("-requests=", n))
 	requireBalanced(t, r, n)
 	for _, h := range r.Hosts {
@@ -96,6 +95,7 @@ func TestMemoryEntryAll(t *testing.T) {
 
 // If more clients dial a host than it can serve, they wait. With carom the other hosts serve them.
 func TestStory(t *testing.T) {
+	skip.Long(t, "clients queue in real time")
 	args := []string{"-net=memory", "-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
 	without := runCluster(t, perfectLink, append(args, "-policy=stay")...)
 	with := runCluster(t, perfectLink, args...)
@@ -148,14 +148,17 @@ func TestRuns(t *testing.T) {
 }
 
 func TestMemoryStay(t *testing.T) {
-	r := runCluster(t, perfectLink, "-net=memory", "-entry=one", "-policy=stay", "-requests=300")
-	require.Equal(t, 300, r.Hosts[0].Served)
+	t.Parallel()
+	n := skip.Size(100, 300)
+	r := runCluster(t, perfectLink, "-net=memory", "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
+	require.Equal(t, n, r.Hosts[0].Served)
 	require.Zero(t, r.Failed, r.firstError)
 }
 
 // Packets get lost, reordered and duplicated, between clients and hosts and inside tunnels. Every
 // connection must still succeed.
 func TestMemoryBadNetwork(t *testing.T) {
+	skip.Long(t, "lost packets are repeated in real time")
 	bad := dprtest.Link{
 		MTU: mtu, Queue: 4096,
 		Loss: 0.01, Duplicate: 0.01, Delay: 200 * time.Microsecond, Jitter: time.Millisecond,
@@ -175,8 +178,8 @@ func TestMemoryBadNetwork(t *testing.T) {
 func TestKernelEntryOne(t *testing.T) {
 	lab.Require(t)
 	t.Parallel()
-	for _, server := range []string{"builtin", "container"} {
-		for _, family := range []string{"-6=false", "-6"} {
+	for _, server := range skip.Variants(t, "builtin", "container") {
+		for _, family := range skip.Variants(t, "-6=false", "-6") {
 			t.Run(server+family, func(t *testing.T) {
 				t.Parallel()
 				n := requests()

@@ -8,10 +8,13 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // The forecast is as good as the reference, and its bands contain the promised share of values.
 func TestNASA(t *testing.T) {
+	skip.Long(t, "it learns five models from two months of data")
 	var out strings.Builder
 	picture := filepath.Join(t.TempDir(), "forecast.svg")
 	require.NoError(t, run(t.Context(), "", picture, true, &out))
@@ -25,6 +28,21 @@ func TestNASA(t *testing.T) {
 	require.Less(t, r.MAE.GP, r.MAE.LastWeek)
 	require.InDelta(t, 0.81, r.Inside.In80, 0.06)
 	require.InDelta(t, 0.95, r.Inside.In95, 0.03)
+}
+
+// Sixteen days of a user's file are enough for a forecast and its picture.
+func TestOwnFile(t *testing.T) {
+	file, picture := filepath.Join(t.TempDir(), "load.csv"), filepath.Join(t.TempDir(), "forecast.svg")
+	days, _, found := strings.Cut(string(nasa), "1995-07-17")
+	require.True(t, found)
+	require.NoError(t, os.WriteFile(file, []byte(days), 0o600))
+	var out strings.Builder
+	require.NoError(t, run(t.Context(), file, picture, true, &out))
+	require.FileExists(t, picture)
+	var r result
+	require.NoError(t, json.Unmarshal([]byte(out.String()), &r))
+	require.Positive(t, r.MAE.GP)
+	require.Greater(t, r.Inside.In95, 0.75)
 }
 
 func TestBadFiles(t *testing.T) {

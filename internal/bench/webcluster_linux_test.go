@@ -14,6 +14,7 @@ import (
 // A real cluster gets the requests of the simulator's by each way, serves all of them, and
 // leaves nothing.
 func TestWebCluster(t *testing.T) {
+	skip.Long(t, "it plays a scenario in real time with each balancer")
 	lab.Require(t)
 	skip.Without(t, "haproxy")
 	t.Setenv("TMPDIR", t.TempDir())

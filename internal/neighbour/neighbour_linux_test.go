@@ -37,6 +37,7 @@ type world struct {
 
 func newWorld(t *testing.T) world {
 	lab.Require(t)
+	t.Parallel() // tests mostly wait for the kernel
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
@@ -245,6 +246,7 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	a := netip.MustParseAddr("fd01::77")
 	require.NoError(t, w.speak(w.adopter, nil).Answer([]netip.Addr{a}))
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.accept_dad", "1"))
+	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.router_solicitation_delay", "0")) // start at once
 	link := w.link(w.owner)
 	require.NoError(t, w.owner.Netlink().AddrAdd(link, &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(64, 128)}}))
 	flags := 0

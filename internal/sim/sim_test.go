@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func run(t testing.TB, sc Scenario) Result {
@@ -89,13 +91,13 @@ func TestErlangLoss(t *testing.T) {
 // TestLittle checks L = λW in all kinds of clusters. Connections that cross the borders of
 // the counted time make a small difference.
 func TestLittle(t *testing.T) {
-	for _, sc := range []Scenario{
+	for _, sc := range skip.Variants(t, []Scenario{
 		{Hosts: 10, Period: 1},
 		{Hosts: 10, Period: 5, Policy: "least", Sync: true, View: "shared"},
 		{Hosts: 20, Period: 1, Sharing: true, Speeds: []float64{1, 2}, Entry: "zipf"},
 		{Hosts: 20, Period: 1, Slots: 4, Loss: 0.2, Delay: 0.1, Jitter: 0.1, Unseen: 0.5},
 		{Hosts: 20, Period: 2, Known: 4, Service: "bimodal"},
-	} {
+	}...) {
 		sc.Length, sc.Load = 1_000, 0.8
 		r := run(t, sc)
 		counted := r.Scenario.Length - r.Scenario.Warm
@@ -131,7 +133,7 @@ func TestSameConnections(t *testing.T) {
 // one. If no reports are lost, both must agree, except in the first periods, in which a
 // board does not trust its peers yet.
 func TestViewsAgree(t *testing.T) {
-	for _, policy := range []string{"home-or-other:gain=1", "least", "stale-load:period={period}"} {
+	for _, policy := range skip.Variants(t, "home-or-other:gain=1", "least", "stale-load:period={period}") {
 		for _, sync := range []bool{true, false} {
 			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards"}
 			boards := run(t, sc)

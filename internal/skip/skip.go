@@ -4,6 +4,7 @@ package skip
 
 import (
 	"fmt"
+	"hash/crc32"
 	"os"
 	"os/exec"
 )
@@ -11,6 +12,7 @@ import (
 // TB is the part of testing.TB that this package needs.
 type TB interface {
 	Helper()
+	Name() string
 	Skip(args ...any)
 	Fatal(args ...any)
 }
@@ -52,3 +54,19 @@ func Long(t TB, why string) {
 
 // Short reports whether long tests are not requested. Tests then check less.
 func Short() bool { return os.Getenv("CAROM_LONG") != "1" }
+
+// Size returns a count, size or duration for this kind of run.
+func Size[T any](short, long T) T {
+	if Short() {
+		return short
+	}
+	return long
+}
+
+// Variants returns the variants of a test that should run: all of them, or one in a short
+// run. The test's name decides which, so that tests with the same variants cover them
+// together, and each run is like the last.
+func Variants[T any](t TB, all ...T) []T {
+	i := crc32.ChecksumIEEE([]byte(t.Name())) % uint32(len(all))
+	return Size(all[i:i+1], all)
+}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -284,7 +285,7 @@ func TestWeightsChangeWhileChoosing(t *testing.T) {
 					}
 				}()
 			}
-			for range 200 {
+			for range skip.Size(50, 200) {
 				set(0, 0)
 				set(0)
 				set()

@@ -74,7 +74,7 @@ func TestNearestAgainstOracle(t *testing.T) {
 				s := named(n, int(space))
 				g := (&Geometric{Space: space, Points: points}).regions(membersOf(s))
 				rnd := seeded(50)
-				for range 300 {
+				for range skip.Size(30, 300) {
 					p := rnd.Uint64()
 					want, _ := slowNearest(s, space, points, p)
 					require.EqualValues(t, want, g.owner[g.space.nearest(p)], "space %d, %d hosts", space, n)
@@ -185,6 +185,7 @@ func TestGeometricTiesAreBetweenHosts(t *testing.T) {
 // The share of trials in which the fullest of 256 hosts has 3 of 256 connections, for each
 // rule for ties.
 func TestGeometricTieRules(t *testing.T) {
+	skip.Long(t, "it needs thousands of trials")
 	const trials = 1000
 	for ties, want := range map[Ties]float64{ToSmaller: 0.75, ToLeft: 0.53, ToAny: 0.26, ToLarger: 0.05} {
 		three, rnd := 0, seeded(54)

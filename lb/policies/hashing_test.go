@@ -151,7 +151,7 @@ func TestKeysAreByConnectionOrClient(t *testing.T) {
 func TestCandidatesHaveTheChoice(t *testing.T) {
 	for policy, p := range every() {
 		rnd := seeded(33)
-		for range 100 {
+		for range skip.Size(20, 100) {
 			s := somewhere(rnd)
 			finder, ok := p.Build(s).(Finder)
 			if !ok {

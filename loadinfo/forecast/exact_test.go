@@ -8,11 +8,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"gonum.org/v1/gonum/mat"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // The reference is a Gaussian process without a grid, in O(n³).
 func TestExact(t *testing.T) {
-	const n, span = 2000, 28.
+	const span = 28.
+	n := skip.Size(500, 2000)
 	m := &Model{kernel: Web(), variances: []float64{0.2, 0.3, 0.2, 0.05, 0.1, 0.2, 0.09}}
 	s, err := NewSeries(monday, 10*time.Minute, span*144)
 	require.NoError(t, err)

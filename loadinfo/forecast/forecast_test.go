@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 var monday = time.Date(2024, 1, 1, 0, 0, 0, 0, time.UTC)
@@ -84,7 +86,7 @@ func TestForecast(t *testing.T) {
 		{"always the same", time.Hour, func(float64) float64 { return 7 }, 0.7},
 		{"never any", time.Hour, func(float64) float64 { return 0 }, 1e-3},
 	}
-	for _, tt := range tests {
+	for _, tt := range skip.Size(tests[1:2], tests) { // long steps are the fastest to learn
 		t.Run(tt.name, func(t *testing.T) {
 			f := learn(t, tt.step, func(d float64) float64 { return tt.load(d) * (1 + 0.1*rng.NormFloat64()) })
 			sum, n := 0.0, 0.0
@@ -129,7 +131,8 @@ func TestQuestions(t *testing.T) {
 		rng := rand.New(rand.NewPCG(1, 2))
 		return func(d float64) float64 { return unit * (100 + 50*rhythm(d) + 5*rng.NormFloat64()) }
 	}
-	f, g := learn(t, time.Hour, load(1)), learn(t, time.Hour, load(1e6))
+	step := skip.Size(3*time.Hour, time.Hour)
+	f, g := learn(t, step, load(1)), learn(t, step, load(1e6))
 	noon := monday.Add(35*day + 12*time.Hour)
 	p := f.At(noon)
 	require.InEpsilon(t, p.Mean, g.At(noon).Mean/1e6, 1e-4)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -141,7 +142,7 @@ func TestPartitionHeals(t *testing.T) {
 				n.setCut(func(_ bool, from, to netip.AddrPort) bool {
 					return side[from.Addr().As4()[3]] != side[to.Addr().As4()[3]]
 				})
-				pass(10 * time.Minute)
+				pass(skip.Size(2*time.Minute, 10*time.Minute))
 				require.Contains(t, hosts[0].states(), "down")
 				n.setCut(nil)
 				took := within(t, time.Minute, func() bool { return agree(hosts, allUp(1, 5)) })
@@ -209,7 +210,7 @@ func TestOneWayLossOfDatagrams(t *testing.T) {
 				})
 				pass(30 * time.Second)
 				was, changes := map[string]string{}, map[string]int{}
-				for range 1800 { // three minutes
+				for range skip.Size(600, 1800) { // one minute, or three
 					pass(100 * time.Millisecond)
 					for i, h := range hosts {
 						for _, verdict := range strings.Fields(h.states()) {

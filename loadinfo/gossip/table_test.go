@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -99,7 +100,7 @@ func TestNothingIsKept(t *testing.T) {
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
-	for i := range 100_000 {
+	for i := range skip.Size(20_000, 100_000) {
 		r := loadinfo.Report{ID: fmt.Sprint("u", i), Boot: uint64(i)}
 		table.put(&r, make([]byte, 60), now, false)
 		if i%1000 == 0 { // exchanges of everything happen all the time

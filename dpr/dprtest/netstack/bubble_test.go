@@ -11,9 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
-// Connections work in a bubble, and an hour passes at once.
+// Connections work in a bubble, and minutes pass at once.
 func TestBubble(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network := dprtest.NewNetwork(1)
@@ -41,7 +42,7 @@ func TestBubble(t *testing.T) {
 		}()
 		c, err := hosts[1].Dial(t.Context(), netip.AddrPort{}, netip.MustParseAddrPort("198.18.0.1:80"))
 		require.NoError(t, err)
-		for range 60 {
+		for range skip.Size(5, 60) {
 			<-time.After(time.Minute)
 			_, err = io.WriteString(c, "hello")
 			require.NoError(t, err)

@@ -9,6 +9,8 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A stop is a position of a head, and the time from which on it is there.
@@ -119,6 +121,7 @@ func testAbsence(t *testing.T, b *browser) {
 
 // The console also works with the browser's own camera.
 func TestCamera(t *testing.T) {
+	skip.Long(t, "a browser takes seconds to start")
 	t.Parallel()
 	file := t.TempDir() + "/film.mjpeg"
 	(&film{seconds: 5, across: 6, down: 6, aim: leaning([]stop{{1.5, .5, 0}})}).write(t, file)
@@ -130,6 +133,7 @@ func TestCamera(t *testing.T) {
 
 // If the user refuses the camera, the page says what to do, and all other inputs work.
 func TestCameraRefused(t *testing.T) {
+	skip.Long(t, "a browser takes seconds to start")
 	t.Parallel()
 	b := newBrowser(t, chromedp.Flag("use-fake-ui-for-media-stream", "deny"), chromedp.Flag("use-fake-device-for-media-stream", true))
 	tab := b.console(t, "steps", "{scan: 300}")
