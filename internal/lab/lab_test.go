@@ -86,6 +86,8 @@ func TestHostsReachEachOther(t *testing.T) {
 	require.ErrorContains(t, err, "unable to parse IP")
 }
 
+// Both ends of the narrow link are routers. A host with a larger MTU on that link would lose
+// its long frames, and nobody would tell it.
 func TestRouterWithSmallerMTU(t *testing.T) {
 	l := newLab(t, Config{})
 	prefix := netip.MustParsePrefix
@@ -93,9 +95,13 @@ func TestRouterWithSmallerMTU(t *testing.T) {
 	require.NoError(t, err)
 	server, err := l.AddHost("server", prefix("10.1.0.1/24"), prefix("fd01::1/64"))
 	require.NoError(t, err)
-	router, err := l.AddRouter("router",
-		Port{Addrs: []netip.Prefix{prefix("10.1.0.254/24"), prefix("fd01::fe/64")}, MTU: 1400},
-		Port{Addrs: []netip.Prefix{prefix("10.2.0.254/24"), prefix("fd02::fe/64")}, Segment: "out"})
+	inner, err := l.AddRouter("inner",
+		Port{Addrs: []netip.Prefix{prefix("10.1.0.254/24"), prefix("fd01::fe/64")}},
+		Port{Addrs: []netip.Prefix{prefix("10.3.0.1/24"), prefix("fd03::1/64")}, Segment: "narrow", MTU: 1400})
+	require.NoError(t, err)
+	outer, err := l.AddRouter("outer",
+		Port{Addrs: []netip.Prefix{prefix("10.2.0.254/24"), prefix("fd02::fe/64")}, Segment: "out"},
+		Port{Addrs: []netip.Prefix{prefix("10.3.0.2/24"), prefix("fd03::2/64")}, Segment: "narrow", MTU: 1400})
 	require.NoError(t, err)
 	for _, r := range []struct {
 		h        *Host
@@ -103,16 +109,18 @@ func TestRouterWithSmallerMTU(t *testing.T) {
 	}{
 		{client, "0.0.0.0/0", "10.2.0.254"}, {client, "::/0", "fd02::fe"},
 		{server, "0.0.0.0/0", "10.1.0.254"}, {server, "::/0", "fd01::fe"},
+		{inner, "0.0.0.0/0", "10.3.0.2"}, {inner, "::/0", "fd03::2"},
+		{outer, "0.0.0.0/0", "10.3.0.1"}, {outer, "::/0", "fd03::1"},
 	} {
 		require.NoError(t, r.h.AddRoute(prefix(r.dst), netip.MustParseAddr(r.via)))
 	}
-	link, err := router.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
-	require.Equal(t, 1400, link.Attrs().MTU)
 	for _, addr := range []netip.Addr{server.Addr4(), server.Addr6()} {
 		address := netip.AddrPortFrom(addr, 80).String()
 		echoOnce(t, server, address)
 		require.Equal(t, 100_000, ask(t, client, address, 100_000))
+		routes, err := client.Netlink().RouteGet(addr.AsSlice())
+		require.NoError(t, err)
+		require.Equal(t, 1400, routes[0].MTU, "the client has learnt the path's MTU")
 	}
 }
 
