@@ -119,7 +119,6 @@ func TestAdoptedAddress(t *testing.T) {
 		require.NoError(t, k.SetServices(at(k.host, adopted)))
 		defer func() { require.NoError(t, k.SetServices(services(k.host))) }()
 
-		awaitLocal(t, k.host, shadow.Addr())
 		serveEcho(t, k.host, shadow.String())
 		itself := netip.AddrPortFrom(shadow.Addr(), addrPort(dial(t, k.host, shadow).LocalAddr()).Port())
 		socket := dprtest.TCP(itself, web, data)
@@ -184,8 +183,6 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	serveEcho(t, w.b, ":80")
 	for _, addr := range dead {
 		sendTo(t, w.client, addr, w.a)
-		awaitLocal(t, w.b, b.net.Shadow(addr))
-		awaitLocal(t, w.a, a.net.Shadow(addr))
 		to := netip.AddrPortFrom(addr, port)
 		require.NoError(t, a.net.Hold(dead, time.Hour))
 		hands.Store(false)

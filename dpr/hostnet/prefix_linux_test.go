@@ -49,7 +49,6 @@ func TestPrefix(t *testing.T) {
 			if way == AndBack {
 				require.NoError(t, w.lab.GuardSources(w.b))
 			}
-			awaitLocal(t, w.b, engines[1].net.Shadow(prefixes[0].Next()))
 
 			ln, err := w.b.Listen("tcp", ":80")
 			require.NoError(t, err)

@@ -10,7 +10,6 @@ import (
 	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
@@ -32,18 +31,7 @@ func redirecting(t *testing.T, way Way) (w *world, a, b *engine) {
 	if way == AndBack {
 		require.NoError(t, w.lab.GuardSources(w.b))
 	}
-	awaitLocal(t, w.b, b.net.Shadow(w.a.Addr6()))
 	return w, a, b
-}
-
-// awaitLocal waits until a host accepts packets for one of its IPv6 addresses: the kernel
-// adds the route with a delay.
-func awaitLocal(t *testing.T, h *lab.Host, a netip.Addr) {
-	t.Helper()
-	require.Eventually(t, func() bool {
-		routes, err := h.Netlink().RouteGet(a.AsSlice())
-		return err == nil && len(routes) == 1 && routes[0].Type == unix.RTN_LOCAL
-	}, limit, time.Millisecond)
 }
 
 // handOver makes the datapath carry a packet's flow to peer 1.

@@ -61,7 +61,7 @@ func (n *Net) syncLoopback() error {
 		if !there[w] {
 			err = n.nl.AddrAdd(n.lo, shadowAddr(w.addr()))
 		}
-		if err == nil && subnet.Is(w.addr()) {
+		if err == nil && (subnet.Is(w.addr()) || w.addr().Is6() && !there[w]) {
 			err = n.nl.RouteReplace(shadowRoute(n.lo, w.addr()))
 		}
 		if err != nil {
@@ -71,10 +71,16 @@ func (n *Net) syncLoopback() error {
 	return nil
 }
 
-// shadowRoute makes all addresses of a shadow's /64 this host's own.
+// shadowRoute makes an IPv6 shadow address this host's own, or the whole /64 that it stands
+// for. The kernel adds a route for a single address too, but later, from a work queue. Until
+// then it would tell clients that the network is unreachable.
 func shadowRoute(lo netlink.Link, a netip.Addr) *netlink.Route {
+	dst := hostNet(a)
+	if subnet.Is(a) {
+		dst.Mask = net.CIDRMask(64, 128)
+	}
 	return &netlink.Route{
-		LinkIndex: lo.Attrs().Index, Dst: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(64, 128)},
+		LinkIndex: lo.Attrs().Index, Dst: dst,
 		Type: unix.RTN_LOCAL, Table: unix.RT_TABLE_LOCAL, Protocol: ruleProtocol,
 	}
 }
@@ -107,7 +113,7 @@ func removeShadow(nl *netlink.Handle, a netip.Addr) error {
 	if err != nil {
 		return err
 	}
-	if subnet.Is(a) {
+	if a.Is6() {
 		err = ignore(nl.RouteDel(shadowRoute(lo, a)), unix.ESRCH)
 	}
 	return wrap(errors.Join(err, ignore(nl.AddrDel(lo, shadowAddr(a)), unix.EADDRNOTAVAIL)), "remove the shadow address %v", a)

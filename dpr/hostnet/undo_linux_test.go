@@ -285,7 +285,11 @@ func TestRunRepairs(t *testing.T) {
 	w := newWorld(t)
 	e := startEngine(t, w.a, w.config(w.a, false), nil)
 	require.NoError(t, e.net.SetPeers([]Peer{peerAt(w.b, ByLink)}))
-	awaitLocal(t, w.a, e.net.Shadow(w.b.Addr6()))
+	require.Eventually(t, func() bool {
+		own := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Protocol: unix.RTPROT_KERNEL, Dst: hostNet(e.net.Shadow(w.b.Addr6()))}
+		routes, err := w.a.Netlink().RouteListFiltered(netlink.FAMILY_V6, own, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_PROTOCOL|netlink.RT_FILTER_DST)
+		return err == nil && len(routes) > 0
+	}, limit, time.Millisecond, "the kernel has added its own route, which is part of the dump")
 	want := dump(t, w.a)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
