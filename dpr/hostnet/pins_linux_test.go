@@ -41,7 +41,7 @@ func eachHook(t *testing.T, test func(t *testing.T, noTCX bool)) {
 // them over.
 func TestConnectionsOutliveTheirRouter(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
-		w := newWorld(t)
+		w := newWorldAlone(t)
 		pin := pinFolder(t)
 		b := startEngine(t, w.b, w.config(w.b, false), nil)
 		require.NoError(t, b.net.SetPeers([]Peer{peerAt(w.a, ByLink)}))
@@ -82,7 +82,7 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 // Remove also removes what a killed router without a folder leaves.
 func TestRemoveWithoutPins(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
-		w := newWorld(t)
+		w := newWorldAlone(t)
 		before := dump(t, w.a)
 		child := startChild(t, w.a, life{NoTCX: noTCX})
 		require.NoError(t, child.Process.Kill())

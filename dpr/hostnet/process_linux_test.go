@@ -79,7 +79,7 @@ func startChild(t *testing.T, h *lab.Host, l life) *exec.Cmd {
 // A stopped process still holds the TUN and the program. Only the missing heartbeat shows
 // that it is stopped.
 func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
-	w := newWorld(t)
+	w := newWorldAlone(t)
 	serveEcho(t, w.a, ":80")
 	child := startChild(t, w.a, life{})
 	require.NoError(t, child.Process.Signal(unix.SIGSTOP))
@@ -93,7 +93,7 @@ func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
 func TestStartAfterKill(t *testing.T) {
 	for _, noTCX := range []bool{false, true} {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
-			w := newWorld(t)
+			w := newWorldAlone(t)
 			before := dump(t, w.a)
 			child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead})
 			require.NoError(t, child.Process.Kill())

@@ -45,8 +45,16 @@ type world struct {
 
 func newWorld(t *testing.T) *world {
 	t.Helper()
-	lab.Require(t)
 	t.Parallel() // half of each test is waiting for the kernel
+	return newWorldAlone(t)
+}
+
+// newWorldAlone is for tests that start a process, and so must not run beside others.
+// Between fork and exec a child holds all descriptors of this process. A TUN or BPF link
+// that another test closes then would outlive its Close.
+func newWorldAlone(t *testing.T) *world {
+	t.Helper()
+	lab.Require(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })

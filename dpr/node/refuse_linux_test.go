@@ -19,7 +19,9 @@ import (
 // An invalid configuration gets an error that names the field and the fix, and leaves the host
 // unchanged.
 func TestOpenRefuses(t *testing.T) {
-	t.Parallel()
+	if !ownProcess(t) { // another test's child would hold the closed TUN between fork and exec
+		return
+	}
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	foreign := netip.MustParseAddr("192.0.2.1")
