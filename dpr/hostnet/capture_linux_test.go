@@ -16,22 +16,25 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // eachFamily runs a test over IPv4 and IPv6, attached by TCX and by clsact.
 func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, client netip.Addr)) {
-	for _, how := range []struct {
-		name  string
-		noTCX bool
-	}{{"tcx", false}, {"clsact", true}} {
-		for i, family := range []string{"IPv4", "IPv6"} {
-			t.Run(how.name+"/"+family, func(t *testing.T) {
-				w := newWorld(t)
-				e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: how.noTCX}, nil)
-				e.net.Beat()
-				test(t, w, e, addrs(w.a)[i], addrs(w.client)[i])
-			})
-		}
+	t.Parallel()
+	type variant struct {
+		name   string
+		noTCX  bool
+		family int
+	}
+	all := []variant{{"tcx/IPv4", false, 0}, {"tcx/IPv6", false, 1}, {"clsact/IPv4", true, 0}, {"clsact/IPv6", true, 1}}
+	for _, v := range skip.Variants(t, all...) {
+		t.Run(v.name, func(t *testing.T) {
+			w := newWorld(t)
+			e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: v.noTCX}, nil)
+			e.net.Beat()
+			test(t, w, e, addrs(w.a)[v.family], addrs(w.client)[v.family])
+		})
 	}
 }
 

@@ -72,6 +72,7 @@ func TestHoldWhileRouterStarts(t *testing.T) {
 
 // A flow is carried and counted in the state that it is reported in.
 func TestCarriedStates(t *testing.T) {
+	t.Parallel()
 	k := newKernel(t, 0)
 	s := k.see(0)
 	for _, c := range []struct {
@@ -276,6 +277,7 @@ func sendTo(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
 
 // A flow that a serving host reports replaces one whose SYN nobody has answered.
 func TestCarriedElsewhere(t *testing.T) {
+	t.Parallel()
 	k := newKernel(t, 0)
 	s := k.see(0)
 	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}

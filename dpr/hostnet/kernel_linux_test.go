@@ -62,7 +62,7 @@ func newKernel(t testing.TB, family int) *kernel {
 	openTUN(t, k.host, "carom0")
 	k.Net, err = open(k.host, Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
-		Keys: []gue.Key{testKey}, SYNRate: -1, NAT: NAT{Sources: addrs(k.host)},
+		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: NAT{Sources: addrs(k.host)},
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, k.Close()) })

@@ -17,6 +17,7 @@ import (
 // Deleting an interface removes the program and all settings with it. When it is created
 // again with the same name, packets are captured on it as before.
 func TestInterfaceMadeAgain(t *testing.T) {
+	t.Parallel()
 	for name, noTCX := range map[string]bool{"tcx": false, "clsact": true} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A passage is one packet's run through a program.
@@ -65,8 +66,9 @@ func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 
 // eachKernel runs a test over both families, with tunnels over both.
 func eachKernel(t *testing.T, test func(t *testing.T, k *kernel, s sight)) {
-	for outer, tunnels := range []string{"tunnels over IPv4", "tunnels over IPv6"} {
-		t.Run(tunnels, func(t *testing.T) {
+	t.Parallel()
+	for _, outer := range skip.Variants(t, 0, 1) {
+		t.Run([]string{"tunnels over IPv4", "tunnels over IPv6"}[outer], func(t *testing.T) {
 			k := newKernel(t, outer)
 			for i, family := range []string{"IPv4", "IPv6"} {
 				t.Run(family, func(t *testing.T) { test(t, k, k.see(i)) })

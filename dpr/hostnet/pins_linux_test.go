@@ -32,8 +32,8 @@ func pinFolder(t *testing.T) string {
 
 // eachHook runs a test with both ways to attach programs.
 func eachHook(t *testing.T, test func(t *testing.T, noTCX bool)) {
-	for name, noTCX := range map[string]bool{"tcx": false, "clsact": true} {
-		t.Run(name, func(t *testing.T) { test(t, noTCX) })
+	for _, name := range skip.Variants(t, "tcx", "clsact") {
+		t.Run(name, func(t *testing.T) { test(t, name == "clsact") })
 	}
 }
 

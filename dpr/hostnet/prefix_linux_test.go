@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // ownPrefix makes a host accept all packets for a /64 that the client routes to it. It
@@ -26,7 +27,8 @@ func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
 // A client is served at each address of a prefix, by this host or by a peer. The server
 // sees the address that was dialled.
 func TestPrefix(t *testing.T) {
-	for _, way := range []Way{ByLink, ByTunnel, AndBack} {
+	t.Parallel()
+	for _, way := range skip.Variants(t, ByLink, ByTunnel, AndBack) {
 		t.Run(way.String(), func(t *testing.T) {
 			w := newWorld(t)
 			prefixes := []netip.Addr{ownPrefix(t, w, w.a, "2001:db8:a::/64"), ownPrefix(t, w, w.b, "2001:db8:b::/64")}

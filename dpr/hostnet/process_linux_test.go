@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // lifeEnv makes a process of this test run a life instead of the tests.
@@ -79,6 +80,7 @@ func startChild(t *testing.T, h *lab.Host, l life) *exec.Cmd {
 // A stopped process still holds the TUN and the program. Only the missing heartbeat shows
 // that it is stopped.
 func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
+	skip.Long(t, "it waits for a repeated SYN, and nothing can run beside it")
 	w := newWorldAlone(t)
 	serveEcho(t, w.a, ":80")
 	child := startChild(t, w.a, life{})
@@ -91,7 +93,7 @@ func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
 }
 
 func TestStartAfterKill(t *testing.T) {
-	for _, noTCX := range []bool{false, true} {
+	for _, noTCX := range skip.Variants(t, false, true) {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
 			w := newWorldAlone(t)
 			before := dump(t, w.a)

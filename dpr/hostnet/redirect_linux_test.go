@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // redirecting returns a world whose host a hands all new flows to b.
@@ -46,9 +47,10 @@ func handOver(e *engine, packet []byte) {
 
 // eachWay runs a test for all ways between two hosts, over both address families.
 func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way Way, i int)) {
+	t.Parallel()
 	for _, way := range []Way{ByLink, ByTunnel, AndBack} {
-		for i, family := range []string{"IPv4", "IPv6"} {
-			t.Run(way.String()+"/"+family, func(t *testing.T) {
+		for _, i := range skip.Variants(t, 0, 1) {
+			t.Run(way.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
 				w, a, b := redirecting(t, way)
 				test(t, w, a, b, way, i)
 			})

@@ -127,6 +127,7 @@ func open(h *lab.Host, cfg Config) (n *Net, err error) {
 }
 
 func TestCloseRestoresEverything(t *testing.T) {
+	t.Parallel()
 	for _, noTCX := range []bool{false, true} {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
 			w := newWorld(t)
@@ -188,7 +189,7 @@ func TestOpenUndoesEachStep(t *testing.T) {
 	w := newWorld(t)
 	openTUN(t, w.a, "carom0")
 	before := dump(t, w.a)
-	cfg, err := Config{TUN: "carom0", Services: services(w.a)}.withDefaults()
+	cfg, err := Config{TUN: "carom0", Services: services(w.a), MaxFlows: fewFlows}.withDefaults()
 	require.NoError(t, err)
 	for done := range len((&Net{}).steps()) + 1 {
 		n := newNet(cfg)
@@ -206,6 +207,7 @@ func TestOpenUndoesEachStep(t *testing.T) {
 
 // Open fails at its last step, when one interface already has the programs.
 func TestOpenUndoesHalfACapture(t *testing.T) {
+	t.Parallel()
 	eachHook(t, func(t *testing.T, noTCX bool) {
 		w := newWorld(t)
 		openTUN(t, w.a, "carom0")
@@ -250,6 +252,7 @@ func TestCloseAfterTheTUN(t *testing.T) {
 }
 
 func TestOpenRefuses(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		name, err string
 		change    func(t *testing.T, h *lab.Host, cfg *Config)

@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -119,7 +120,7 @@ func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, p
 			return err
 		}
 		e.queue = dev
-		cfg.TUN = dev.Name
+		cfg.TUN, cfg.MaxFlows = dev.Name, cmp.Or(cfg.MaxFlows, fewFlows)
 		e.net, err = Open(cfg)
 		if err != nil {
 			return errors.Join(err, dev.Close())
