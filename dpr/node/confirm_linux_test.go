@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"errors"
 	"net"
 	"testing"
 
@@ -13,12 +14,13 @@ import (
 // abort resets the server's connections, as if it had been killed.
 func (s *server) abort(t *testing.T) {
 	t.Helper()
+	var errs []error
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	for c := range s.conns {
-		require.NoError(t, c.(*net.TCPConn).SetLinger(0))
-		require.NoError(t, c.Close())
+		errs = append(errs, c.(*net.TCPConn).SetLinger(0), c.Close())
 	}
+	s.mu.Unlock()
+	require.NoError(t, errors.Join(errs...))
 }
 
 // redirecting is a cluster in which a hands everything to b, with b's server.

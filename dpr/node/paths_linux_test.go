@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -169,8 +170,9 @@ func (h *host) awaitMTU(t *testing.T, peer string, mtu int) {
 func (s *server) end(t *testing.T, c *conn) *conn {
 	t.Helper()
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	for served := range s.conns {
+	conns := maps.Clone(s.conns)
+	s.mu.Unlock()
+	for served := range conns {
 		if served.RemoteAddr().String() == c.LocalAddr().String() {
 			return &conn{TCPConn: served.(*net.TCPConn)}
 		}

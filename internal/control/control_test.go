@@ -229,17 +229,13 @@ func TestSilentConnections(t *testing.T) {
 					defer c.Close()
 				}
 				require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil))
-				b.mu.Lock()
-				for from, list := range b.guests {
-					require.LessOrEqual(t, len(list), maxConns, from)
+				for from, n := range b.countGuests() {
+					require.LessOrEqual(t, n, maxConns, from)
 				}
-				b.mu.Unlock()
 				<-time.After(handshakeTime)
 				synctest.Wait()
-				b.mu.Lock()
-				defer b.mu.Unlock()
-				require.Len(t, b.guests[addr(1).Addr()], 1)
-				require.Empty(t, b.guests[addr(3).Addr()], "only who has asked is still there")
+				require.Equal(t, 1, b.countGuests()[addr(1).Addr()])
+				require.Zero(t, b.countGuests()[addr(3).Addr()], "only who has asked is still there")
 			})
 		})
 	}
@@ -278,4 +274,15 @@ func TestLongHeader(t *testing.T) {
 		err := a.Ask(t.Context(), Peer{"b", addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
 		require.ErrorContains(t, err, "431 Request Header Fields Too Large")
 	})
+}
+
+// countGuests returns the number of connections from each address.
+func (c *Channel) countGuests() map[netip.Addr]int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	counts := map[netip.Addr]int{}
+	for from, list := range c.guests {
+		counts[from] = len(list)
+	}
+	return counts
 }

@@ -221,8 +221,9 @@ func TestWhatIsNotAnswered(t *testing.T) {
 		}
 	}
 	s.mu.Lock()
-	require.NotContains(t, s.repeats, a4, "a host that checks an address must not hear an announcement")
+	_, repeated := s.repeats[a4]
 	s.mu.Unlock()
+	require.False(t, repeated, "a host that checks an address must not hear an announcement")
 
 	tap = w.tap(w.client, unix.ETH_P_IPV6)
 	require.NoError(t, asker.askNDP(netip.IPv6Unspecified(), a6))
