@@ -66,6 +66,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 
 // Confirmation also works with a server bound to its host's address, and a non-default tunnel port.
 func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -68,6 +69,7 @@ func requireReset(t *testing.T, c *conn) {
 // Without pinning, connections end with the serving host's router. If it stays down they are reset, even
 // though its kernel still answers: otherwise their clients would hang.
 func TestRouterThatStaysAway(t *testing.T) {
+	skip.Long(t, "it waits 12 seconds for a host to be given up")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
@@ -85,6 +87,7 @@ func TestRouterThatStaysAway(t *testing.T) {
 
 // Nothing of a killed router is left once its successor has ended.
 func TestStartAfterKill(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -12,6 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // unplug takes a host off the network, as a power cut does.
@@ -25,6 +27,7 @@ func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.
 // A host is cut off during transfers. Once it is declared dead its clients are reset, even silent ones.
 // Other connections are unaffected.
 func TestDeadHost(t *testing.T) {
+	skip.Long(t, "it waits 12 seconds for a host to be given up")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -66,6 +69,7 @@ func TestDeadHost(t *testing.T) {
 // Without a takeover, serving hosts end the connections whose entry host is dead. That includes servers
 // bound to their host's own address.
 func TestDeadHostWithoutTakeover(t *testing.T) {
+	skip.Long(t, "it waits 12 seconds for a host to be given up")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -164,6 +168,7 @@ func (x *transfer) finish(t *testing.T) {
 // When an entry host's router is killed, the connections that it handed over are reset. The peers' other
 // connections continue.
 func TestDeadEntryHost(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
 	for _, h := range w.hosts {

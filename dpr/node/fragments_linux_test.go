@@ -5,8 +5,10 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -16,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -172,7 +175,7 @@ func TestFragmentedDatagram(t *testing.T) {
 // Others are lost until the entry host has told the client the MTU.
 func TestLongDatagrams(t *testing.T) {
 	t.Parallel()
-	for name, tt := range map[string]struct {
+	cases := map[string]struct {
 		v6, df bool
 		size   int
 	}{
@@ -183,7 +186,9 @@ func TestLongDatagrams(t *testing.T) {
 		"IPv6, one packet":     {true, true, ethernet - 48},
 		"IPv6, fragments":      {true, true, 3000},
 		"IPv6, very many":      {true, true, 40_000},
-	} {
+	}
+	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
+		tt := cases[name]
 		for guarded, way := range waysBack {
 			t.Run(name+", "+way.String(), func(t *testing.T) {
 				t.Parallel()

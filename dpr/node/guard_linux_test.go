@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // guard calls node.Guard on the host, as after a reboot.
@@ -17,6 +18,7 @@ func (h *host) guard(cfg node.Config) error {
 // A host reboots after a power cut, and its kernel is up before its router. A connection that it had
 // handed to a peer survives, whether or not the host's own server is listening yet.
 func TestGuard(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	each(t, map[string]bool{"with a server": true, "without": false}, func(t *testing.T, listens bool) {
 		t.Parallel() // most of it is waiting

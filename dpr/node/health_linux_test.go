@@ -7,12 +7,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 // A server that accepts connections but fails its own host's check gets none from peers.
 func TestServerIsNotWell(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	var down atomic.Bool

@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -105,7 +106,7 @@ func (p *trio) read(to, served string) (list []*loaded) {
 // run sends and receives rounds of 64 KiB until that fails. It pauses so as not to saturate the machine.
 func (c *loaded) run() error {
 	sent, got := make([]byte, 64<<10), make([]byte, 64<<10)
-	tick := time.NewTicker(5 * time.Millisecond)
+	tick := time.NewTicker(skip.Size(200*time.Millisecond, 5*time.Millisecond))
 	defer tick.Stop()
 	for range tick.C {
 		written := make(chan error, 1)

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A site is a server's ports on its host.
@@ -45,6 +46,7 @@ func (s site) services(h *host) []node.Service {
 
 // HTTP, long transfers and long datagrams work over every way.
 func TestEveryWay(t *testing.T) {
+	skip.Long(t, "it builds eight routed networks with containers")
 	t.Parallel()
 	for _, tt := range []struct {
 		name    string

@@ -9,11 +9,13 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // If a path silently drops long packets, probes detect that on each way. TCP's own black hole detection
 // is off, as it is by default.
 func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	onLink := func(t *testing.T, v6 bool) *world {
 		w := oneLink(t, v6)
@@ -57,6 +59,7 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 // If the network drops foreign source addresses from only one host, the two directions use different
 // ways, with different MTUs.
 func TestOneHostIsGuarded(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := oneLink(t, v6)

@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // overhead is what the tunnels of a world add to a packet: its cluster has a key.
@@ -254,7 +255,7 @@ const maxStall = 20 * time.Second
 func TestPaths(t *testing.T) {
 	t.Parallel()
 	const size = 8 * mebibyte
-	for name, path := range map[string]struct {
+	cases := map[string]struct {
 		make    func(t *testing.T, v6 bool) *world
 		guarded bool
 		way     hostnet.Way
@@ -310,7 +311,9 @@ func TestPaths(t *testing.T) {
 			make: routed("b", remote), guarded: true, way: hostnet.AndBack,
 			mtu: less(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
-	} {
+	}
+	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
+		path := cases[name]
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			eachFamily(t, func(t *testing.T, v6 bool) {
@@ -363,8 +366,8 @@ var waysBack = map[bool]hostnet.Way{false: hostnet.ByLink, true: hostnet.AndBack
 // eachWayBack runs a test in each family for answers that leave directly, and for those that
 // return through the entry host.
 func eachWayBack(t *testing.T, test func(t *testing.T, v6, guarded bool)) {
-	for guarded, way := range waysBack {
-		t.Run(way.String(), func(t *testing.T) {
+	for _, guarded := range skip.Variants(t, false, true) {
+		t.Run(waysBack[guarded].String(), func(t *testing.T) {
 			eachFamily(t, func(t *testing.T, v6 bool) { test(t, v6, guarded) })
 		})
 	}

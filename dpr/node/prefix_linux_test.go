@@ -9,11 +9,13 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A service has a /64 at each host, and every host serves for all of them. Like any others, these
 // connections are recovered after a restart, and survive the loss of their entry host.
 func TestPrefix(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	w := newWorld(t, true, "a", "b", "c")
 	prefixes := map[string]netip.Prefix{

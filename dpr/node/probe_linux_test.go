@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // awaitPath waits until the host's path to a peer has the given state and reason.
@@ -28,6 +29,7 @@ func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 // A peer that answers its own clients, but not this host's, gets no connections from here, and the
 // reason is reported.
 func TestPathCheck(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

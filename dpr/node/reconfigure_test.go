@@ -305,6 +305,7 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 }
 
 func TestReconfigureRefuses(t *testing.T) {
+	t.Parallel()
 	p := newPair(t)
 	open := p.redirected(80)
 	was := p.a.services()
@@ -345,6 +346,7 @@ func TestReconfigureRefuses(t *testing.T) {
 
 // If the host fails halfway through, everything is rolled back.
 func TestReconfigureIsAllOrNothing(t *testing.T) {
+	t.Parallel()
 	p := newPair(t)
 	was := p.a.services()
 	refused := errors.New("no room")
@@ -362,6 +364,7 @@ func TestReconfigureIsAllOrNothing(t *testing.T) {
 
 // Drain outlasts a change of the configuration; weights and keys reach their users.
 func TestReconfigureTellsTheCluster(t *testing.T) {
+	t.Parallel()
 	p := newPair(t)
 	p.b.node.Drain(node.TakeNothing)
 	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = 5, 7
@@ -402,6 +405,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 
 // A host whose address is outside the prefixes is still a peer.
 func TestAliasPrefixesChange(t *testing.T) {
+	t.Parallel()
 	p := newPair(t)
 	p.b.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
 	p.reconfigure(p.b)

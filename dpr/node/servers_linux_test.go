@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -115,6 +116,7 @@ func TestNarrowPathToPlainServer(t *testing.T) {
 
 // A server that fails its check gets no new connections, but keeps its existing ones.
 func TestPlainServerIsDown(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	w := newPlainWorld(t, false)
 	at, name := w.a.at(onHost.stream), onHost.services(w.a)[0].Name

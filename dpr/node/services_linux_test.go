@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -21,6 +22,7 @@ import (
 
 // A host whose server does not listen gets no connections from peers, until it does.
 func TestServerThatDoesNotListen(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	for _, c := range []struct {
 		policy lb.Policy

@@ -10,6 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // Only the death of the serving host breaks a connection: random sequences of faults are played on
@@ -41,7 +43,7 @@ func TestSurvival(t *testing.T) {
 
 // few is the number of sequences unless the command line sets it. They are always the same; random ones
 // are for bug hunting. Each takes about a second of processor time.
-const few = 5
+var few = skip.Size(1, 5)
 
 func playFew(t *testing.T) {
 	given := false

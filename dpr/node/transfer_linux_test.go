@@ -21,10 +21,7 @@ const mebibyte = 1 << 20
 // long returns a transfer size that is large enough to show a connection's cost. It is smaller when CI
 // runs the race detector.
 func long() int64 {
-	if skip.Short() {
-		return 8 * mebibyte
-	}
-	return 64 * mebibyte
+	return skip.Size[int64](8, 64) * mebibyte
 }
 
 // traffic is what a host has counted between two moments.
@@ -176,6 +173,7 @@ func TestLocalConnection(t *testing.T) {
 
 // A spoofed SYN does not harm a redirected connection either.
 func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
+	t.Parallel()
 	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
 	c := servedBy(t, w.client, a.at(port), "b")

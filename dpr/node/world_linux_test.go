@@ -7,7 +7,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"hash/crc32"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -37,7 +36,7 @@ func TestMain(m *testing.M) {
 	if spec := os.Getenv(childVariable); spec != "" {
 		os.Exit(runChild(spec))
 	}
-	_ = flag.Set("test.parallel", "6") // only a default: the parallel tests mostly wait
+	_ = flag.Set("test.parallel", skip.Size("10", "6")) // only a default: the parallel tests mostly wait
 	goleak.VerifyTestMain(m)
 }
 
@@ -79,12 +78,9 @@ var families = map[string]bool{"IPv4": false, "IPv6": true}
 // eachFamily runs a test over IPv4 and IPv6. In a short run, half of the tests use one and half the
 // other.
 func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
-	some := families
-	if skip.Short() {
-		odd := crc32.ChecksumIEEE([]byte(t.Name()))%2 == 1
-		some = map[string]bool{map[bool]string{false: "IPv4", true: "IPv6"}[odd]: odd}
+	for _, name := range skip.Variants(t, "IPv4", "IPv6") {
+		t.Run(name, func(t *testing.T) { test(t, families[name]) })
 	}
-	each(t, some, test)
 }
 
 func each(t *testing.T, families map[string]bool, test func(t *testing.T, v6 bool)) {
