@@ -38,10 +38,7 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 	} {
 		for _, confirm := range []bool{false, true} {
 			t.Run(name, func(t *testing.T) {
-				trials := 1 << 17 // of which about 4 succeed
-				if skip.Short() {
-					trials = 1 << 14 // enough to find an attack that works
-				}
+				trials := skip.Size(1<<12, 1<<17) // few find an attack that works; of many, about 4 succeed
 				b := newBench(t, dpr.Config{MaxFlows: trials + trials/4, Confirm: confirm})
 				dice := rand.New(rand.NewPCG(1, 2))
 				pkts := dpr.NewPackets(2+len(attack), 128)

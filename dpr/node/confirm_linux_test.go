@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // abort resets the server's connections, as if it had been killed.
@@ -66,6 +67,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 
 // Confirmation also works with a server bound to its host's address, and a non-default tunnel port.
 func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
+	skip.Long(t, "it waits for questions about idle connections")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -51,6 +51,7 @@ func TestGuard(t *testing.T) {
 }
 
 func TestGuardRefuses(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()

@@ -106,7 +106,7 @@ func (p *trio) read(to, served string) (list []*loaded) {
 // run sends and receives rounds of 64 KiB until that fails. It pauses so as not to saturate the machine.
 func (c *loaded) run() error {
 	sent, got := make([]byte, 64<<10), make([]byte, 64<<10)
-	tick := time.NewTicker(skip.Size(200*time.Millisecond, 5*time.Millisecond))
+	tick := time.NewTicker(skip.Size(100*time.Millisecond, 5*time.Millisecond))
 	defer tick.Stop()
 	for range tick.C {
 		written := make(chan error, 1)
@@ -130,6 +130,7 @@ func (c *loaded) run() error {
 // A host drops off the network during transfers. Connections are reset if it was their serving host or
 // their entry host. The others are unaffected.
 func TestKilledHost(t *testing.T) {
+	skip.Long(t, "it waits 12 seconds for a host to be given up")
 	t.Parallel()
 	p := newTrio(t)
 	var served, entered, others []*loaded

@@ -13,12 +13,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // Periodic work is linear in the number of peers, however many an attacker invents. This test takes a
 // second; with quadratic code it took five minutes.
 func TestManyPeers(t *testing.T) {
+	skip.Long(t, "only thousands of peers show the cost")
 	const hosts, addrs, limit = 3000, 10, 30 * time.Second
 	caller := netip.MustParseAddrPort("192.0.2.2:6080")
 	n, err := New(Config{

@@ -7,11 +7,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // After its interface is deleted and recreated, a host still works as an entry host and as a serving
 // host.
 func TestInterfaceMadeAgain(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()

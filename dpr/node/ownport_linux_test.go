@@ -8,6 +8,7 @@ import (
 
 // A user who binds the tunnel and report ports first cannot keep the node from using them.
 func TestUserBindsPorts(t *testing.T) {
+	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := newWorld(t, v6, "a", "b")
 		for name, h := range w.hosts {

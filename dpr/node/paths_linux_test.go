@@ -375,6 +375,7 @@ func eachWayBack(t *testing.T, test func(t *testing.T, v6, guarded bool)) {
 
 // A connection survives a drop in the path MTU, and the tunnel's MTU recovers when the path's does.
 func TestPathChanges(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	const size = 8 * mebibyte
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -396,6 +397,7 @@ func TestPathChanges(t *testing.T) {
 // A host that comes back on another network, with a new address, is reached by the way that works now,
 // and keeps its connections.
 func TestPeerMoves(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	w := newRoutedWorld(t, false, nil)
 	a, b, there := w.hosts["a"], w.hosts["b"], at(far, 2)

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -22,6 +23,7 @@ func pinFolder(t *testing.T) string {
 
 // With pinning, the Drain setting survives a restart of the router.
 func TestDrainOutlivesTheRouter(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()

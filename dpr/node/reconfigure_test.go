@@ -252,6 +252,7 @@ func (c *connection) works() {
 // Each change is made on both hosts while a redirected connection is open. The connection survives, and
 // removed endpoints are forgotten when it ends.
 func TestReconfigureKeepsConnections(t *testing.T) {
+	t.Parallel()
 	for name, tt := range map[string]struct {
 		change func(c *changing)
 		given  bool // port 80 is removed

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // An invalid configuration gets an error that names the field and the fix, and leaves the host
@@ -101,6 +102,7 @@ func TestOpenRefuses(t *testing.T) {
 
 // If a capability is missing, Open names it and says what depends on it. It needs no more than those.
 func TestOpenWithoutCapabilities(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]

@@ -100,6 +100,7 @@ func TestPlainServer(t *testing.T) {
 
 // Where routers on the path drop long packets and say nothing, clients send shorter ones.
 func TestNarrowPathToPlainServer(t *testing.T) {
+	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()

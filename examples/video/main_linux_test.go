@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func TestMain(m *testing.M) {
@@ -28,6 +29,7 @@ const limit = time.Minute
 // A popular film is copied while people watch it, and marked once another is popular. Each film can
 // be watched from any host at any time.
 func TestFilmsFollowDemand(t *testing.T) {
+	skip.Long(t, "demand shifts in real time")
 	for name, begin := range map[string]starter{"memory": inMemory, "namespaces": inNamespaces} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -168,7 +168,7 @@ func TestPartitionHealsWithoutSeed(t *testing.T) {
 		n.setCut(func(_ bool, from, to netip.AddrPort) bool {
 			return (from.Addr().As4()[3] < 3) != (to.Addr().As4()[3] < 3)
 		})
-		pass(10 * time.Minute)
+		pass(skip.Size(2*time.Minute, 10*time.Minute))
 		require.Equal(t, "h1:down h2:down h3:up h4:up h5:up h6:down", hosts[4].states())
 		n.setCut(nil)
 		took := within(t, time.Minute, func() bool { return agree(hosts, allUp(1, 5)+" h6:down") })

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -40,7 +41,7 @@ func TestRestartWithAnEarlierClock(t *testing.T) {
 				})
 				t.Log("up again after", took)
 				began := time.Now()
-				for range 1200 {
+				for range skip.Size(300, 1200) {
 					pass(100 * time.Millisecond)
 					for _, h := range rest {
 						require.Equal(t, allUp(1, 5), h.states(), "host %d, %v later", h.i, time.Since(began))

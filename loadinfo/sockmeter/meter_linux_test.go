@@ -14,6 +14,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -47,7 +49,7 @@ func web(port uint16) []Service { return []Service{{Name: "web", Port: port}} }
 func TestExactCountsEveryEnding(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.open(Config{Mode: Exact})
-	for _, f := range families {
+	for _, f := range skip.Variants(t, families...) {
 		for _, e := range endings {
 			t.Run(f.name+"/"+e.name, func(t *testing.T) {
 				l := ns.listen(f.network, f.addr)
@@ -79,7 +81,8 @@ func TestExactCountsTheAcceptQueue(t *testing.T) {
 // Thousands of connections come and go at random while audits run without pause. No audit
 // may find anything to correct.
 func TestExactUnderLoadBesideAudits(t *testing.T) {
-	const workers, rounds, alive = 4, 600, 16
+	const workers, alive = 4, 16
+	rounds := skip.Size(150, 600)
 	ns := newNamespace(t)
 	l := ns.listen("tcp", "[::]:0")
 	port := portOf(l)
@@ -202,7 +205,7 @@ func TestNamespacesAreToldApart(t *testing.T) {
 }
 
 func TestConnectionsFromBefore(t *testing.T) {
-	for _, f := range families {
+	for _, f := range skip.Variants(t, families...) {
 		t.Run(f.name, func(t *testing.T) {
 			ns := newNamespace(t)
 			l := ns.listen(f.network, f.addr)
