@@ -248,6 +248,8 @@ func TestRotation(t *testing.T) {
 		n.mu.Unlock()
 		hosts[2].stop() // it is off during the change
 		rest := []*station{hosts[0], hosts[1], hosts[3], hosts[4]}
+		// Now and then a host misses the news of the leave, and needs the silence to notice it.
+		within(t, time.Minute, func() bool { return agree(rest, "h1:up h2:up h3:down h4:up h5:up") })
 		for _, step := range [][]uint8{{1, 2}, {2, 1}, {2}} {
 			for _, h := range rest {
 				h.g.SetKeys(ring(t, step...))
