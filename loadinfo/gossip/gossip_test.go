@@ -33,6 +33,7 @@ func TestCluster(t *testing.T) {
 					require.Less(t, seen().Age, 5*time.Second)
 					require.Empty(t, h.log.String())
 				}
+				pass(time.Minute) // only hosts that know it as a member notice its leave
 				hosts[1].stop()
 				synctest.Wait()
 				require.Equal(t, "h1:up h2:down h3:up h4:up h5:up", hosts[4].states(), "it took leave")
