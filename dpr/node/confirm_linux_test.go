@@ -45,6 +45,7 @@ func (h *host) flows(state dpr.State) int { return h.node.Status().Engine.Flows[
 // The entry host learns that a connection exists soon after its handshake. It learns that it is gone
 // soon after the server's reset, even though that bypasses the entry host.
 func TestConnectionsAreConfirmed(t *testing.T) {
+	skip.Long(t, "it waits for questions about idle connections")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

@@ -125,6 +125,7 @@ func TestStoppedRouter(t *testing.T) {
 // When a serving host's router is killed, its connections wait for the next router: the host is not
 // dead.
 func TestKilledServingRouter(t *testing.T) {
+	skip.Long(t, "TestKilledRouter is enough for a short run")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

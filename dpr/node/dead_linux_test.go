@@ -168,6 +168,7 @@ func (x *transfer) finish(t *testing.T) {
 // When an entry host's router is killed, the connections that it handed over are reset. The peers' other
 // connections continue.
 func TestDeadEntryHost(t *testing.T) {
+	skip.Long(t, "TestKilledRouter is enough for a short run")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]

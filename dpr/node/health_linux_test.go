@@ -41,6 +41,7 @@ func TestServerIsNotWell(t *testing.T) {
 
 // A server that closes connections at once has the fewest, but must not attract them all.
 func TestServerFailsAtOnce(t *testing.T) {
+	skip.Long(t, "it needs many connections to judge a server")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	for name, h := range w.hosts {

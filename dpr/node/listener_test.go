@@ -165,6 +165,7 @@ func accept(t *testing.T, ln net.Listener) (c, client net.Conn) {
 }
 
 func TestDrainedWaitsForConnections(t *testing.T) {
+	t.Parallel()
 	n := lonely(t, dpr.Sockets{})
 	plain, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

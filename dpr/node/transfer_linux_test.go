@@ -94,6 +94,7 @@ func fragmentCount(t *testing.T, name, value string) uint64 {
 // A redirected transfer arrives intact and unfragmented at an MTU of 1500. It bypasses the engines, and
 // the answers bypass the entry host.
 func TestRedirectedTransfer(t *testing.T) {
+	t.Parallel()
 	sizes := map[bool]int64{false: 4 * long(), true: long() / 2} // by v6
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := cluster(t, v6, map[string]string{"a": "b", "b": ""})
@@ -145,6 +146,7 @@ func report(t *testing.T, what string, size int64, took time.Duration, entry, se
 
 // After its SYN, a local connection never passes through the router, and a spoofed SYN does not harm it.
 func TestLocalConnection(t *testing.T) {
+	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := cluster(t, v6, map[string]string{"a": ""})
 		a := w.hosts["a"]

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"io"
 	"os"
@@ -25,6 +26,7 @@ func TestMain(m *testing.M) {
 	if role := os.Getenv(roleVariable); role != "" { // a child of a kernel cluster
 		os.Exit(play(context.Background(), role))
 	}
+	_ = flag.Set("test.parallel", skip.Size("4", "2")) // only a default: short runs mostly wait
 	goleak.VerifyTestMain(m)
 }
 

@@ -9,6 +9,7 @@ import (
 // TestOneQueue checks the single queue against a formula, and against a single host with as
 // many slots, which is equivalent.
 func TestOneQueue(t *testing.T) {
+	t.Parallel()
 	sc := Scenario{Hosts: 5, Slots: 4, Load: 0.9, Length: 30_000}
 	r, err := OneQueue(sc)
 	require.NoError(t, err)

@@ -46,6 +46,7 @@ func erlangB(n int, a float64) float64 {
 
 // TestClosedForms checks the simulator against queues with known solutions.
 func TestClosedForms(t *testing.T) {
+	t.Parallel()
 	alone := Scenario{Hosts: 1, Policy: "stay", Length: 100_000, Warm: 2000, Seed: 3}
 	tests := []struct {
 		name string
@@ -91,6 +92,7 @@ func TestErlangLoss(t *testing.T) {
 // TestLittle checks L = λW in all kinds of clusters. Connections that cross the borders of
 // the counted time make a small difference.
 func TestLittle(t *testing.T) {
+	t.Parallel()
 	for _, sc := range skip.Variants(t, []Scenario{
 		{Hosts: 10, Period: 1},
 		{Hosts: 10, Period: 5, Policy: "least", Sync: true, View: "shared"},
@@ -133,6 +135,7 @@ func TestSameConnections(t *testing.T) {
 // one. If no reports are lost, both must agree, except in the first periods, in which a
 // board does not trust its peers yet.
 func TestViewsAgree(t *testing.T) {
+	t.Parallel()
 	for _, policy := range skip.Variants(t, "home-or-other:gain=1", "least", "stale-load:period={period}") {
 		for _, sync := range []bool{true, false} {
 			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards"}

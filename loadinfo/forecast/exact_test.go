@@ -14,6 +14,7 @@ import (
 
 // The reference is a Gaussian process without a grid, in O(n³).
 func TestExact(t *testing.T) {
+	t.Parallel()
 	const span = 28.
 	n := skip.Size(500, 2000)
 	m := &Model{kernel: Web(), variances: []float64{0.2, 0.3, 0.2, 0.05, 0.1, 0.2, 0.09}}

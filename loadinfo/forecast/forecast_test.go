@@ -59,6 +59,7 @@ func learn(t *testing.T, step time.Duration, load func(days float64) float64) *F
 }
 
 func TestForecast(t *testing.T) {
+	t.Parallel()
 	rng := rand.New(rand.NewPCG(1, 2))
 	tests := []struct {
 		name string
@@ -106,6 +107,7 @@ func TestForecast(t *testing.T) {
 // agrees with its bands. A series that begins long before its first observation gives the
 // same forecast as one that begins with it.
 func TestEmptyBeginning(t *testing.T) {
+	t.Parallel()
 	bands := func(start time.Time) Prediction {
 		s, err := NewSeries(start, time.Hour, 8*7*24)
 		require.NoError(t, err)
@@ -127,6 +129,7 @@ func TestEmptyBeginning(t *testing.T) {
 }
 
 func TestQuestions(t *testing.T) {
+	t.Parallel()
 	load := func(unit float64) func(float64) float64 {
 		rng := rand.New(rand.NewPCG(1, 2))
 		return func(d float64) float64 { return unit * (100 + 50*rhythm(d) + 5*rng.NormFloat64()) }
