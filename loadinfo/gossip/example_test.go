@@ -18,8 +18,6 @@ func Example() {
 	if err != nil {
 		panic(err)
 	}
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
 	var seeds []string
 	var boards []*loadinfo.Board
 	for _, id := range []string{"web-1", "web-2"} {
@@ -36,6 +34,10 @@ func Example() {
 		if err != nil {
 			panic(err)
 		}
+		ctx, cancel := context.WithCancel(context.Background())
+		var running sync.WaitGroup
+		defer running.Wait() // the hosts leave in turn, so that the first has somebody to tell
+		defer cancel()
 		running.Go(func() {
 			if err := g.Run(ctx); err != nil {
 				panic(err)
@@ -54,7 +56,5 @@ func Example() {
 			break
 		}
 	}
-	cancel()
-	running.Wait()
 	// Output: web-1 has 3 connections
 }
