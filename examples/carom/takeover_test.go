@@ -29,7 +29,6 @@ func moveOf(t *testing.T, text string) func(context.Context, netip.Addr) error {
 }
 
 func TestMove(t *testing.T) {
-	t.Parallel()
 	require.NoError(t, moveOf(t, `test "$*" = 192.0.2.11`)(t.Context(), ownAddr))
 	require.NoError(t, moveOf(t, "sleep 2 &")(t.Context(), ownAddr), "background processes may continue")
 	err := moveOf(t, "seq 1000; echo no rights >&2; exit 3")(t.Context(), ownAddr)
