@@ -11,10 +11,12 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // The datapath does what the model says, for packets of all kinds.
 func TestModel(t *testing.T) {
+	skip.Long(t, "the seeds of FuzzDatapath are enough for a short run")
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		for _, b := range seeds(k, s) {
 			for peer := range back + 1 {

@@ -20,6 +20,7 @@ import (
 // An invalid configuration gets an error that names the field and the fix, and leaves the host
 // unchanged.
 func TestOpenRefuses(t *testing.T) {
+	skip.Long(t, "it compares the whole host after each of thirty attempts")
 	if !ownProcess(t) { // another test's child would hold the closed TUN between fork and exec
 		return
 	}

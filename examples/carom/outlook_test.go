@@ -13,11 +13,14 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // After two weeks a router can forecast a service's daily peak, and warns before it. It still can after a
 // restart.
 func TestOutlook(t *testing.T) {
+	skip.Long(t, "it learns from two weeks of load")
 	t.Parallel()
 	var said bytes.Buffer
 	log := slog.New(slog.NewTextHandler(&said, nil))
