@@ -45,7 +45,9 @@ func topNames(t *testing.T) (names []string) {
 	entries, err := os.ReadDir(root)
 	require.NoError(t, err)
 	for _, e := range entries {
-		names = append(names, e.Name())
+		if e.Name() != ".git" { // git refuses to read a clone of another user
+			names = append(names, e.Name())
+		}
 	}
 	return names
 }
