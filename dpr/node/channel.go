@@ -103,20 +103,30 @@ func (n *Node) Ask(ctx context.Context, host, path string, question, answer any)
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
 func Asker(r *http.Request) string { return control.From(r) }
 
-// A servedFlow is a connection in the answer to askServed.
-type servedFlow struct {
+// servedFlows are connections in the answer to askServed that differ only in their clients. Grouped
+// like this, 300,000 connections over IPv4 fit into an answer, or half as many over IPv6.
+type servedFlows struct {
+	servedAt
+	Clients []netip.AddrPort `json:"clients"`
+}
+
+type servedAt struct {
 	Proto   dpr.Proto      `json:"proto"`
-	Client  netip.AddrPort `json:"client"`
 	Dialled netip.AddrPort `json:"dialled"`
 	State   dpr.State      `json:"state"`
 }
 
 // serves returns the connections that this host serves and that were dialled at the given peer
 // addresses.
-func (n *Node) serves(dialled []netip.Addr) (list []servedFlow, err error) {
+func (n *Node) serves(dialled []netip.Addr) (list []servedFlows, err error) {
 	flows, err := n.host.Served(dialled, nil)
+	groups := make(map[servedAt][]netip.AddrPort)
 	for _, f := range flows {
-		list = append(list, servedFlow{f.Proto, f.Client, f.Dialled, f.State})
+		at := servedAt{f.Proto, f.Dialled, f.State}
+		groups[at] = append(groups[at], f.Client)
+	}
+	for at, clients := range groups {
+		list = append(list, servedFlows{at, clients})
 	}
 	return list, err
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"encoding/json"
 	"net/netip"
 	"slices"
 	"testing"
@@ -20,15 +21,15 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
 	r := newRecaller(&Node{engine: engine})
 	client := netip.MustParseAddrPort("203.0.113.1:1")
-	flow := func(a netip.Addr, port uint16, s dpr.State) servedFlow {
-		return servedFlow{Proto: dpr.TCP, Client: client, Dialled: netip.AddrPortFrom(a, port), State: s}
+	flow := func(a netip.Addr, port uint16, s dpr.State) servedFlows {
+		return servedFlows{servedAt{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
 	}
-	r.enter("b", []servedFlow{
+	r.enter("b", []servedFlows{
 		flow(other, 80, dpr.Established), flow(own, 81, dpr.Established), flow(own, 80, dpr.Embryonic), flow(own, 80, 99),
-		{Proto: dpr.TCP, State: dpr.Established},
+		{servedAt{Proto: dpr.TCP, State: dpr.Established}, []netip.AddrPort{{}}},
 	}, []netip.Addr{own})
 	require.Empty(t, slices.Collect(engine.Flows(time.Now())))
-	r.enter("b", []servedFlow{flow(own, 80, dpr.Established)}, []netip.Addr{own})
+	r.enter("b", []servedFlows{flow(own, 80, dpr.Established)}, []netip.Addr{own})
 	flows := slices.Collect(engine.Flows(time.Now()))
 	require.Len(t, flows, 1)
 	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Dialled, flows[0].Peer})
@@ -52,4 +53,26 @@ func TestQuestionsAreBounded(t *testing.T) {
 	lives, err := c.lives(make(question, maxQuestions))
 	require.NoError(t, err)
 	require.Len(t, lives, maxQuestions)
+}
+
+// crowded is a kernel that serves a thousand connections of one client address.
+type crowded struct {
+	BareKernel
+	client netip.AddrPort
+}
+
+func (c crowded) Served(_, _ []netip.Addr) ([]dpr.Carried, error) {
+	return slices.Repeat([]dpr.Carried{{Proto: dpr.TCP, Client: c.client, Dialled: c.client, State: dpr.Established}}, 1000), nil
+}
+
+// An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
+func TestManyConnectionsFitIntoAnAnswer(t *testing.T) {
+	for client, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
+		list, err := (&Node{host: Host{Kernel: crowded{client: netip.MustParseAddrPort(client)}}}).serves(nil)
+		require.NoError(t, err)
+		require.Len(t, list[0].Clients, 1000)
+		text, err := json.Marshal(list)
+		require.NoError(t, err)
+		require.Less(t, thousands*len(text), 8<<20)
+	}
 }

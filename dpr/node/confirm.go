@@ -39,7 +39,14 @@ type confirmer struct {
 }
 
 func newConfirmer(n *Node) *confirmer {
-	return &confirmer{kernel: n.host.Kernel, engine: n.engine, board: n.board, ask: n.ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
+	ask := func(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error {
+		err := n.ask(ctx, m, path, question, answer)
+		if err != nil {
+			n.failover.recaller.suspect(m.ID)
+		}
+		return err
+	}
+	return &confirmer{kernel: n.host.Kernel, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {

@@ -122,8 +122,8 @@ func (m *talker) words() any {
 		return [][2]netip.AddrPort{{m.end(), m.end()}, {m.end(), m.end()}}
 	case 3:
 		return []map[string]any{
-			{"proto": m.pick(256), "client": m.end(), "dialled": m.end(), "state": m.pick(256)},
-			{"proto": dpr.TCP, "client": "192.0.2.99:1024", "dialled": "192.0.2.1:80", "state": dpr.Established},
+			{"proto": m.pick(256), "clients": []netip.AddrPort{m.end()}, "dialled": m.end(), "state": m.pick(256)},
+			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "dialled": "192.0.2.1:80", "state": dpr.Established},
 		}
 	case 4:
 		return map[string]any{"web": []uint64{1, 2, uint64(m.pick(256)) << 56}}

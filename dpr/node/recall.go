@@ -30,12 +30,14 @@ const (
 // patience is holdPeriods as a time. However short the period is, it leaves room for several queries.
 func (c *Config) patience() time.Duration { return max(holdPeriods*c.Period, 5*recallLimit) }
 
-// A recaller recovers connections from the peers that serve them. Only muteHosts may be called from
-// other goroutines.
+// A recaller recovers connections from the peers that serve them. Only muteHosts and suspect may be
+// called from other goroutines.
 type recaller struct {
 	n        *Node
 	doubt    time.Time // when a connection could last begin unnoticed, on any peer
 	returned bool      // a peer that is new, or was silent, has answered; the caller resets it
+
+	suspects sync.Map // by host ID
 
 	mu sync.Mutex
 	of map[string]query // by host ID
@@ -97,10 +99,11 @@ func (r *recaller) recall(ctx context.Context, c roster, dialled []netip.Addr) {
 	for i := range c.members {
 		m, q := &c.members[i], &next[i]
 		*q = r.of[m.ID]
+		_, suspect := r.suspects.LoadAndDelete(m.ID)
 		switch first, second := r.deadlines(c, m); {
 		case m.Local || !m.Node.IsValid() || r.n.late(m):
 			q.failing = time.Time{}
-		case q.answered.Before(first), q.answered.Before(second) && !now.Before(second):
+		case suspect, q.mute, !q.failing.IsZero(), q.answered.Before(first), q.answered.Before(second) && !now.Before(second):
 			asking.Go(func() { r.record(q, m, now, r.ask(ctx, m, dialled)) })
 		}
 	}
@@ -118,7 +121,7 @@ func (r *recaller) recall(ctx context.Context, c roster, dialled []netip.Addr) {
 
 // ask queries one peer, and reports whether the engine has its connections now.
 func (r *recaller) ask(ctx context.Context, m *loadinfo.Member, dialled []netip.Addr) bool {
-	var flows []servedFlow
+	var flows []servedFlows
 	if r.n.ask(ctx, m, askServed, dialled, &flows) != nil {
 		return false
 	}
@@ -128,14 +131,17 @@ func (r *recaller) ask(ctx context.Context, m *loadinfo.Member, dialled []netip.
 
 // enter gives the engine the flows that a peer serves, but only those at the addresses that the peer
 // was asked about. It fails if the engine does not know the peer yet.
-func (r *recaller) enter(host string, flows []servedFlow, dialled []netip.Addr) bool {
+func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr) bool {
 	r.n.wiring.Lock() // so that the kernel knows each peer that the engine knows
 	defer r.n.wiring.Unlock()
 	peer, now := r.n.engine.PeerID(host), time.Now()
 	for _, f := range flows {
 		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
-		if open && covered(dialled, f.Dialled.Addr()) {
-			r.n.engine.Enter(&dpr.Carried{Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
+		if !open || !covered(dialled, f.Dialled.Addr()) {
+			continue
+		}
+		for _, client := range f.Clients {
+			r.n.engine.Enter(&dpr.Carried{Proto: f.Proto, Client: client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
 		}
 	}
 	return peer != 0
@@ -162,6 +168,10 @@ func (r *recaller) record(q *query, m *loadinfo.Member, sent time.Time, ok bool)
 			"peer", m.ID, "at", m.Node)
 	}
 }
+
+// suspect notes that another request to a peer has failed. The peer is then queried until it answers,
+// so that operators learn of a closed port before a failover needs it.
+func (r *recaller) suspect(id string) { r.suspects.Store(id, true) }
 
 // muteHosts returns the IDs of the hosts that report but do not answer queries.
 func (r *recaller) muteHosts() []string {

@@ -11,7 +11,7 @@ import (
 
 // survives runs a story on three hosts in virtual time, and requires that it breaks no connection
 // whose serving host lives.
-func survives(t *testing.T, story func(c *testbed, first *machine)) {
+func survives(t *testing.T, story func(c *testbed, first *machine)) (log string) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var faults []string
@@ -22,8 +22,10 @@ func survives(t *testing.T, story func(c *testbed, first *machine)) {
 			c.calm()
 			faults = c.verdict()
 		})
-		require.Empty(t, strings.Join(faults, "\n"), c.log.text.String())
+		log = c.log.text.String()
+		require.Empty(t, strings.Join(faults, "\n"), log)
 	})
+	return log
 }
 
 // servedBy dials a machine until each of the servers has a connection. A story that cannot get there
@@ -107,4 +109,22 @@ func TestMissingForLong(t *testing.T) {
 		<-time.After(110 * time.Second)
 		end()
 	})
+}
+
+// A firewall that closes the control channel breaks nothing at first. The status and the log name the
+// host, until the port is open again.
+func TestClosedChannelIsNamed(t *testing.T) {
+	var during, after []string
+	log := survives(t, func(c *testbed, a *machine) {
+		c.servedBy(a, c.machines[1])
+		end := c.begin(&event{Kind: channelClosed, Host: 1}, nil)
+		<-time.After(30 * time.Second)
+		during = a.node.Status().Mute
+		end()
+		<-time.After(5 * time.Second)
+		after = a.node.Status().Mute
+	})
+	require.Equal(t, []string{"b"}, during)
+	require.Empty(t, after)
+	require.Contains(t, log, `open its TCP port" on=a peer=b`)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
+	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -73,6 +74,7 @@ const (
 	deaf        // one host gets no reports
 	lossy       // 3 % of what a host sends and gets is lost
 	kinds
+	channelClosed // a firewall closes one host's control channel; not among the random faults
 )
 
 func (k kind) String() string {
@@ -114,6 +116,9 @@ func (e *event) loses(from, to int, pkt []byte) bool {
 		return from >= 0 && to >= 0 && e.Sides>>from&1 != e.Sides>>to&1
 	case reportsLost:
 		return isReport(pkt)
+	case channelClosed:
+		flow, _ := tcpFlow(pkt)
+		return to == e.Host && flow[1].Port() == gue.Port
 	case deaf:
 		return to == e.Host && isReport(pkt)
 	}

@@ -3,9 +3,13 @@ package main
 import (
 	"errors"
 	"fmt"
+	"net"
 	"syscall"
 	"time"
 
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/relayout"
 )
@@ -50,10 +54,18 @@ var events = []event{
 	}},
 	{name: "clock", what: "the first host's clock, an hour ahead, corrected before its router crashes", do: (*cluster).setClockRight},
 	{name: "dead", what: "the first host loses power for good", short: true, adopted: true, do: dead(0)},
-	{name: "reboot", what: "the first host without power for 20 s, its router started 3 s after its kernel", do: (*cluster).reboot},
+	reboot(1), reboot(20), reboot(70),
 	{name: "dead2", what: "the first of two hosts loses power for good", hosts: 2, adopted: true, do: dead(0)},
 	{name: "dead5", what: "the first two of five hosts lose power for good", hosts: 5, adopted: true, do: dead(0, 1)},
 	{name: "server", what: "a host that no client dials loses power for good", adopted: true, do: dead(3)},
+	{name: "removed", what: "the first host's address removed", adopted: true, do: (*cluster).removeAddress},
+	{name: "changed", what: "the first host's address replaced by another", adopted: true, do: func(c *cluster) error {
+		return errors.Join(c.removeAddress(), c.address(c.hosts[0].Netlink().AddrAdd, 100))
+	}},
+	{name: "ports", what: "the second host's tunnel and channel ports closed for 40 s", do: func(c *cluster) error {
+		to := c.powered()[1:2]
+		return c.lose(40, lab.Loss{UDPPort: gue.Port, To: to}, lab.Loss{TCPPort: gue.Port, To: to})
+	}},
 }
 
 func inTurn(do func(*cluster, int) error) func(*cluster) error {
@@ -147,15 +159,40 @@ func dead(hosts ...int) func(*cluster) error {
 	}
 }
 
-func (c *cluster) reboot() error {
-	for _, step := range []func() error{
-		func() error { return c.powerOff(0) }, c.after(20),
-		func() error { return c.boot(0) }, c.after(3),
-		func() error { return c.startHost(0) },
-	} {
-		if err := step(); err != nil {
-			return err
-		}
+// reboot switches the first host off and on again. After one second its address is just moving, after 20 it
+// is missing, and after 70 dead.
+func reboot(seconds int) event {
+	return event{
+		name: fmt.Sprintf("reboot%d", seconds), what: fmt.Sprintf("the first host without power for %d s, its router 3 s after its kernel", seconds),
+		do: func(c *cluster) error {
+			for _, step := range []func() error{
+				func() error { return c.powerOff(0) }, c.after(seconds),
+				func() error { return c.boot(0) }, c.after(3),
+				func() error { return c.startHost(0) },
+			} {
+				if err := step(); err != nil {
+					return err
+				}
+			}
+			return c.awaitRouter(0)
+		},
 	}
-	return c.awaitRouter(0)
+}
+
+// removeAddress removes the first host's address. For the connections that it serves, that is its death.
+func (c *cluster) removeAddress() error {
+	c.deaths[nameOf(0)] = time.Now()
+	return c.address(c.hosts[0].Netlink().AddrDel, 1)
+}
+
+// address adds or deletes the addresses with a number on the first host.
+func (c *cluster) address(change func(netlink.Link, *netlink.Addr) error, number int) error {
+	link, err := c.hosts[0].Netlink().LinkByName("eth0")
+	if err != nil {
+		return err
+	}
+	for _, p := range port(0, number).Addrs {
+		err = errors.Join(err, change(link, &netlink.Addr{IPNet: &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}}))
+	}
+	return err
 }

@@ -52,6 +52,7 @@ func (l *Lab) PowerOff(h *Host) error {
 type Loss struct {
 	From, To []*Host // only frames from one of these and to one of those; none means all
 	UDPPort  uint16  // only datagrams to this port, unless it is 0
+	TCPPort  uint16  // the same for TCP; give at most one of the two
 	OneIn    uint32  // only one in so many, at random, unless it is 0
 }
 
@@ -89,6 +90,9 @@ func (f firewall) lose(loss Loss) error {
 	var what []expr.Any
 	if loss.UDPPort != 0 {
 		what = port("udp", loss.UDPPort)
+	}
+	if loss.TCPPort != 0 {
+		what = port("tcp", loss.TCPPort)
 	}
 	if loss.OneIn != 0 {
 		what = append(what, &expr.Numgen{Register: reg, Modulus: loss.OneIn, Type: unix.NFT_NG_RANDOM},
