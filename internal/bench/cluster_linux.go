@@ -68,11 +68,11 @@ func (c *cluster) build() (err error) {
 	if c.lab, err = lab.New(lab.Config{}); err != nil {
 		return err
 	}
-	if c.client, err = c.addHost("client", 0, gateway); err != nil {
+	if c.client, err = c.addHost("client", port(0, gateway)); err != nil {
 		return err
 	}
 	for i := range c.hosts {
-		if err := c.powerOn(i); err != nil {
+		if err := c.powerOn(i, false); err != nil {
 			return err
 		}
 	}
@@ -102,8 +102,10 @@ func (c *cluster) mount() error {
 }
 
 // powerOn adds the i-th host, on which only the kernel runs.
-func (c *cluster) powerOn(i int) error {
-	h, err := c.addHost(fmt.Sprintf("h%d", i+1), 0, i+1)
+func (c *cluster) powerOn(i int, unplugged bool) error {
+	p := port(0, i+1)
+	p.Unplugged = unplugged
+	h, err := c.addHost(fmt.Sprintf("h%d", i+1), p)
 	if err != nil {
 		return err
 	}
@@ -145,14 +147,11 @@ func (c *cluster) startRouter(i int) (err error) {
 // boot switches the i-th host on again. Before its network is up it gets a guard, so that it resets no
 // unknown connections until its router runs.
 func (c *cluster) boot(i int) error {
-	if err := c.powerOn(i); err != nil {
+	if err := c.powerOn(i, true); err != nil {
 		return err
 	}
 	h, r := c.hosts[i].Host, c.router(i)
 	r.Guard = true
-	if err := c.lab.SetLink(h, false); err != nil {
-		return err
-	}
 	guard, err := startRole(h, "guard", role{Router: r})
 	if err != nil {
 		return err

@@ -204,7 +204,7 @@ func setFlood(w *world) error {
 	if err := w.serve(w.entry, serverRole{Name: atEntry}); err != nil {
 		return err
 	}
-	flooder, err := w.addHost("flooder", 0, 4)
+	flooder, err := w.addHost("flooder", port(0, 4))
 	if err != nil {
 		return err
 	}

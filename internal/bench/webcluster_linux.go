@@ -61,7 +61,7 @@ func (c *webCluster) build() (err error) {
 	if c.lab, err = lab.New(lab.Config{}); err != nil {
 		return err
 	}
-	if c.client, err = c.addHost("client", 0, 200); err != nil {
+	if c.client, err = c.addHost("client", port(0, 200)); err != nil {
 		return err
 	}
 	for i := range c.sc.Hosts {
@@ -85,7 +85,7 @@ func (c *webCluster) build() (err error) {
 }
 
 func (c *webCluster) addServer(i int) error {
-	h, err := c.addHost(fmt.Sprintf("h%d", i+1), 0, i+1)
+	h, err := c.addHost(fmt.Sprintf("h%d", i+1), port(0, i+1))
 	if err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func (c *webCluster) router(i int) *routerRole {
 
 // startBalancer starts what one would buy instead: a host before the others.
 func (c *webCluster) startBalancer() (err error) {
-	if c.balancer, err = c.addHost("balancer", 0, 201); err != nil {
+	if c.balancer, err = c.addHost("balancer", port(0, 201)); err != nil {
 		return err
 	}
 	var conf strings.Builder

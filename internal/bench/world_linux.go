@@ -83,7 +83,7 @@ func (w *world) build(f *forwarder) (err error) {
 		if f.routed && h == &w.server {
 			network = 1
 		}
-		if *h, err = w.addHost([]string{"client", "entry", "server"}[i], network, i+1); err != nil {
+		if *h, err = w.addHost([]string{"client", "entry", "server"}[i], port(network, i+1)); err != nil {
 			return err
 		}
 	}
@@ -135,8 +135,8 @@ func (w *world) addRouter() error {
 	return nil
 }
 
-func (w *world) addHost(name string, network byte, i int) (*host, error) {
-	h, err := w.lab.AddNode(name, port(network, i))
+func (w *world) addHost(name string, p lab.Port) (*host, error) {
+	h, err := w.lab.AddNode(name, p)
 	if err != nil {
 		return nil, err
 	}

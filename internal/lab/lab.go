@@ -60,6 +60,8 @@ type Port struct {
 	Addrs []netip.Prefix
 	// MAC is the interface's MAC address. By default the kernel chooses one.
 	MAC net.HardwareAddr
+	// Unplugged leaves the cable out until Lab.SetLink.
+	Unplugged bool
 }
 
 // segmentsName is the host name of the namespace that holds the bridges.
@@ -235,9 +237,12 @@ func (l *Lab) plug(at *Host, bridge netlink.Link, h *Host, i int, p Port) error 
 			h.addrs = append(h.addrs, a.Addr())
 		}
 	}
+	err = errors.Join(at.nl.LinkSetMTU(port, maxMTU), at.nl.LinkSetMaster(port, bridge))
+	if p.Unplugged {
+		return errors.Join(err, h.configure(veth.PeerName, p))
+	}
 	return errors.Join(
-		at.nl.LinkSetMTU(port, maxMTU),
-		at.nl.LinkSetMaster(port, bridge),
+		err,
 		at.nl.LinkSetUp(port),
 		h.configure(veth.PeerName, p),
 		at.awaitCarrier(attrs.Name),
