@@ -12,14 +12,17 @@ import (
 )
 
 // abandon resets the connections served here whose entry host is gone: it is not in next, and nobody has
-// taken over its addresses. Their clients' packets go nowhere, so they would hang until TCP gives up.
+// taken over its addresses. The same goes for an address that its host no longer lists in said.
+// Their clients' packets go nowhere, so they would hang until TCP gives up.
 // Call it before removing the shadow addresses: a socket cannot send a reset without its address.
-func (n *Node) abandon(next map[string]loadinfo.Member) {
+func (n *Node) abandon(next, said map[string]loadinfo.Member) {
 	var peers []string
 	var addrs []netip.Addr
 	for id, m := range n.peers {
-		if _, stays := next[id]; !stays {
-			peers, addrs = append(peers, id), append(addrs, m.Dialled...)
+		_, stays := next[id]
+		gone := slices.DeleteFunc(slices.Clone(m.Dialled), func(a netip.Addr) bool { return stays && slices.Contains(said[id].Dialled, a) })
+		if len(gone) > 0 {
+			peers, addrs = append(peers, id), append(addrs, gone...)
 		}
 	}
 	own := n.current.Load().dialled()
@@ -45,7 +48,7 @@ func (n *Node) leaves(peer string) {
 	defer n.wiring.Unlock()
 	others := maps.Clone(n.peers)
 	delete(others, peer)
-	n.abandon(others)
+	n.abandon(others, n.said)
 }
 
 // rouse provokes a packet from each client whose serving host has died, so that the engine can answer

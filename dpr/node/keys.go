@@ -65,7 +65,7 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 	}
 	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
 		Board:  n.board,
-		Conn:   n.host.Reports,
+		Conn:   reportSocket{n.host.Reports, n.failover},
 		To:     n.cfg.targets(),
 		Period: n.cfg.Period,
 		Keys:   ring,

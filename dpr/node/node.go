@@ -380,7 +380,7 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 	if err != nil {
 		return err
 	}
-	n.abandon(peers)
+	n.abandon(peers, next)
 	if err := n.wire(current, peers); err != nil {
 		return err
 	}

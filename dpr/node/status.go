@@ -49,7 +49,7 @@ type Status struct {
 	Reports loadinfo.Stats
 	// Confirm counts the questions to serving hosts about their connections.
 	Confirm ConfirmStats
-	// Lost lists the service addresses that this host no longer has.
+	// Lost lists the addresses of the configuration that this host no longer has.
 	Lost []netip.Addr
 	// Mute lists the hosts that send reports but do not answer on the control channel. A firewall may be
 	// blocking their TCP port.

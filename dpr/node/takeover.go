@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/siphash"
@@ -79,7 +80,7 @@ type failover struct {
 	// Only run changes the rest. Others read it under mu.
 	mu        sync.Mutex
 	takeovers map[string]*takeover // by the missing host's ID
-	lost      []netip.Addr         // addresses of services that are no longer on this host
+	lost      []netip.Addr         // configured addresses that are no longer on this host
 }
 
 func newFailover(n *Node) *failover {
@@ -204,20 +205,37 @@ func (f *failover) settled() []netip.Addr {
 	return list
 }
 
-// checkAddrs logs when an address of a service disappears from this host, or comes back.
+// checkAddrs logs when a configured address disappears from this host, or comes back.
 func (f *failover) checkAddrs() {
-	lost := f.n.host.Lost(f.n.current.Load().dialled())
+	lost := f.n.host.Lost(unique(append(f.n.current.Load().dialled(), f.n.cfg.Addr)))
 	switch {
 	case slices.Equal(lost, f.lost):
 		return
 	case len(lost) > 0:
-		f.n.cfg.Logger.Warn("addresses of services are no longer on this host: restore them, or change the configuration", "event", "address-gone", "addrs", lost)
+		f.n.cfg.Logger.Warn("configured addresses are no longer on this host: restore them, or change the configuration", "event", "address-gone", "addrs", lost)
 	default:
-		f.n.cfg.Logger.Info("all addresses of services are on this host again", "event", "address-back")
+		f.n.cfg.Logger.Info("all configured addresses are on this host again", "event", "address-back")
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.lost = lost
+}
+
+// A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
+// source, and peers would never take over from a host that they cannot reach.
+type reportSocket struct {
+	loadinfo.PacketConn
+	f *failover
+}
+
+func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	s.f.mu.Lock()
+	lost := slices.Contains(s.f.lost, s.f.n.cfg.Addr)
+	s.f.mu.Unlock()
+	if lost {
+		return 0, syscall.EADDRNOTAVAIL
+	}
+	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }
 
 // decide begins and ends takeovers.

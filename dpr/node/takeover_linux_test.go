@@ -1,9 +1,14 @@
 package node_test
 
 import (
+	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // redirected counts the connections that a host has handed over.
@@ -55,7 +60,9 @@ func TestTakeover(t *testing.T) {
 // A router that has lost its flows gets them back, even from a peer that probes do not reach. That is
 // so for a moment after any outage, and for good if the peer's server has closed its listener.
 func TestRecallWithoutProbes(t *testing.T) {
-	t.Parallel()
+	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
+		return
+	}
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)
@@ -68,4 +75,38 @@ func TestRecallWithoutProbes(t *testing.T) {
 	a.stop()
 	a.open(t, a.role("b").config())
 	require.NoError(t, c.echo())
+}
+
+// A host whose address was replaced used to go on reporting from the new one, so nobody took over. And
+// when its router then started with the new address, connections at the old one hung.
+func TestAddressReplaced(t *testing.T) {
+	skip.Long(t, "it waits for a takeover and a restart")
+	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
+		return
+	}
+	w := cluster(t, false, map[string]string{"a": "b", "b": "", "c": ""})
+	a, next := w.hosts["a"], netip.MustParseAddr("10.1.0.50")
+	c := servedBy(t, w.client, a.at(port), "b")
+	eth0, err := a.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	onLink := func(a netip.Addr) *netlink.Addr {
+		addr, err := netlink.ParseAddr(a.String() + "/24")
+		require.NoError(t, err)
+		return addr
+	}
+	require.NoError(t, a.Netlink().AddrDel(eth0, onLink(a.addr)))
+	require.NoError(t, a.Netlink().AddrAdd(eth0, onLink(next)))
+	eventually(t, "somebody takes over", func() bool { return len(w.hosts["b"].node.Status().Takeovers) > 0 })
+	require.Equal(t, []netip.Addr{a.addr}, a.node.Status().Lost)
+	require.NoError(t, c.echo())
+
+	a.stop()
+	a.addr, w.reports = next, append(w.reports, netip.AddrPortFrom(next, 6082))
+	cfg := w.hosts["b"].role("").config()
+	cfg.NoPathCheck = true
+	require.NoError(t, w.hosts["b"].node.Reconfigure(cfg))
+	a.open(t, a.role("").config())
+	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+	_, err = c.Read(make([]byte, 1))
+	require.True(t, isReset(err), err)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -63,7 +64,7 @@ func (r *router) health(s *node.Status) (string, error) {
 		return "", fmt.Errorf("no packets are captured on %s until there is an interface with that name again", strings.Join(gone, ", "))
 	}
 	if len(s.Lost) > 0 {
-		return "", fmt.Errorf("this host has lost the addresses %v, which clients dial: add them again, or change the configuration", s.Lost)
+		return "", fmt.Errorf("this host has lost the addresses %v: add them again, or change the configuration", s.Lost)
 	}
 	others := 0
 	for i := range s.Members {
@@ -83,5 +84,24 @@ func (r *router) health(s *node.Status) (string, error) {
 			lines = append(lines, fmt.Sprintf("service %s: %s", name, notWell))
 		}
 	}
-	return strings.Join(lines, "\n"), nil
+	return strings.Join(append(lines, blockedPeers(s)...), "\n"), nil
 }
+
+// blockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
+func blockedPeers(s *node.Status) (lines []string) {
+	for _, m := range s.Members {
+		if m.State != loadinfo.Up {
+			continue
+		}
+		if slices.Contains(s.Mute, m.ID) {
+			lines = append(lines, fmt.Sprintf("peer %s: it does not answer on TCP port %d", m.ID, m.Node.Port()))
+		}
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.Steady > probedWithin {
+			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
+		}
+	}
+	return lines
+}
+
+// probedWithin is how long the first probes of a peer may take.
+const probedWithin = 5 * time.Second
