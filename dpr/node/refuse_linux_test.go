@@ -123,7 +123,7 @@ func TestOpenWithoutCapabilities(t *testing.T) {
 		words []string
 	}{
 		{"none", nil, none},
-		{"no CAP_BPF", []uintptr{files, unix.CAP_NET_ADMIN}, []string{"CAP_BPF", "without it no packet is captured"}},
+		{"no CAP_BPF", []uintptr{files, unix.CAP_NET_ADMIN}, []string{"CAP_BPF", "without it nothing can be captured"}},
 		{"no CAP_NET_ADMIN", []uintptr{files, unix.CAP_BPF}, []string{"CAP_NET_ADMIN", "without it nothing can be captured"}},
 		{"no CAP_NET_RAW", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_BPF, unix.CAP_PERFMON}, []string{"CAP_NET_RAW"}},
 		{"enough", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_NET_RAW, unix.CAP_BPF, unix.CAP_PERFMON}, []string{ready}},
