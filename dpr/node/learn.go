@@ -79,6 +79,8 @@ func (n *Node) silentHosts() (list []silentHost) {
 // hearOf adds the hosts that a peer has taken over to the board, as if their last reports had arrived
 // here. It ignores hosts that are already known, or that the peer's report does not list as taken over.
 func (n *Node) hearOf(by *loadinfo.Member, list []silentHost) {
+	n.wiring.Lock() // so that nobody sees such a host on the board before its signs are known
+	defer n.wiring.Unlock()
 	now := time.Now()
 	for _, h := range list {
 		known := n.board.Member(h.ID, now).ID != "" || n.board.At(h.Node) != ""
@@ -87,7 +89,7 @@ func (n *Node) hearOf(by *loadinfo.Member, list []silentHost) {
 		}
 		last := loadinfo.Report{ID: h.ID, Boot: h.Boot, Node: h.Node, Dialled: h.Dialled, Resources: loadinfo.Unknown}
 		if n.board.ReceiveProven(last, now.Add(-h.Silent)) == nil {
-			n.signs.missed(h.ID, h.Dead)
+			n.signs.secondHand(h.ID, h.Dead)
 		}
 	}
 }

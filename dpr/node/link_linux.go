@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -79,7 +80,7 @@ func (l *link) join(own netip.Addr) error {
 // when it is back.
 func (l *link) run(ctx context.Context) error {
 	var running sync.WaitGroup
-	for name := range l.speakers {
+	for _, name := range slices.Collect(maps.Keys(l.speakers)) { // the goroutines write to the map
 		running.Go(func() {
 			for l.speaker(name).Run(ctx); ctx.Err() == nil; l.speaker(name).Run(ctx) {
 				l.speakAgain(ctx, name)
@@ -191,9 +192,22 @@ func (l *link) speak(addrs []netip.Addr, f func(s *neighbour.Speaker, addrs []ne
 // Answer implements Kernel.
 func (l *link) Answer(addrs []netip.Addr) error {
 	l.mu.Lock()
-	defer l.mu.Unlock()
+	before := l.answered
 	l.answered = addrs
-	return l.speak(addrs, (*neighbour.Speaker).Answer)
+	err := l.speak(addrs, (*neighbour.Speaker).Answer)
+	l.mu.Unlock()
+	// An owner without a router announces nothing. Neighbours would go on sending here for as long as
+	// any of their connections gets answers.
+	ctx, cancel := context.WithTimeout(context.Background(), takenLimit)
+	defer cancel()
+	var referring sync.WaitGroup
+	for _, a := range before {
+		if s := l.speaker(l.networks[l.Network(a)]); s != nil && !slices.Contains(addrs, a) {
+			referring.Go(func() { _ = s.Refer(ctx, a) }) // it fails if nobody has the address
+		}
+	}
+	referring.Wait()
+	return err
 }
 
 // Lost implements Kernel.

@@ -386,20 +386,20 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 	}
 	n.said = next
 	if died {
-		n.rouse(time.Now())
+		n.provoke(time.Now())
 	}
 	return nil
 }
 
-// stays reports whether a member counts as a peer. A silent host does until it is known to be dead. Even
+// stays reports whether a member counts as a peer. A silent host does until it is dead or has left. Even
 // then it stays during a takeover of its addresses, because connections that were dialled there
-// continue. stays sets the member's State to Down only if it is dead.
+// continue. stays sets the member's State to Down only if it serves nothing any more.
 func (n *Node) stays(m *loadinfo.Member, known bool, members []loadinfo.Member) bool {
-	dead := n.signs.dead(m.ID)
+	dead := n.signs.dead(m.ID) || n.signs.left(m.ID) && n.late(m)
 	switch {
 	case m.Local || !m.Node.IsValid():
 		return false
-	case dead, m.State == loadinfo.Down && !known: // known only second-hand
+	case dead, m.State == loadinfo.Down && !known && !n.signs.expected(m.ID): // known only second-hand
 		m.State = loadinfo.Down
 		return n.signs.represented(m.ID, n.failover.represented(m.ID, members), 2*turnPeriods*n.cfg.Period)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"sync"
 	"time"
@@ -45,13 +46,14 @@ type saying struct {
 type claims struct {
 	added chan saying
 
-	mu   sync.Mutex
-	open map[claim]bool
-	told time.Time // the time of the last warning
+	mu         sync.Mutex
+	open       map[claim]bool
+	unanswered map[string]streak // by host ID
+	told       time.Time         // the time of the last warning
 }
 
 func newClaims() *claims {
-	return &claims{added: make(chan saying, maxClaims), open: make(map[claim]bool)}
+	return &claims{added: make(chan saying, maxClaims), open: make(map[claim]bool), unanswered: make(map[string]streak)}
 }
 
 // add queues a claim, unless it is already pending or has no address to ask. It returns false if too
@@ -94,6 +96,38 @@ func (c *claims) none() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.open) == 0
+}
+
+// A streak counts the claims in a row that a host has not answered. It expires if no more come.
+type streak struct {
+	claims  int
+	expires time.Time
+}
+
+// noteAnswer records whether a host has answered about a claim, and remembers a failure for that long.
+func (c *claims) noteAnswer(id string, answered bool, remember time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now, before := time.Now(), c.unanswered[id]
+	maps.DeleteFunc(c.unanswered, func(of string, s streak) bool { return of == id || now.After(s.expires) })
+	if now.After(before.expires) {
+		before.claims = 0
+	}
+	if !answered && len(c.unanswered) < maxClaims {
+		c.unanswered[id] = streak{before.claims + 1, now.Add(remember)}
+	}
+}
+
+// muteHosts returns the IDs of the hosts that keep reporting, but cannot join because they do not answer.
+func (c *claims) muteHosts() (list []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for id, s := range c.unanswered {
+		if s.claims >= lostQuestions && time.Now().Before(s.expires) {
+			list = append(list, id)
+		}
+	}
+	return list
 }
 
 // tell reports whether another warning may be logged now.
@@ -145,6 +179,7 @@ func (p *prover) proveOne(ctx context.Context, r *saying) {
 		err := p.ask(asking, &host, askLife, nil, &now)
 		switch {
 		case err == nil && now.Boot == r.Boot:
+			p.claims.noteAnswer(r.ID, true, 0)
 			p.signs.started(r.ID, !now.Pinned)
 			_ = p.board.ReceiveProven(r.Report, r.at) // any error recurs with the next report
 			return
@@ -156,6 +191,7 @@ func (p *prover) proveOne(ctx context.Context, r *saying) {
 			pause(asking, proveEvery)
 		}
 	}
+	p.claims.noteAnswer(r.ID, errors.Is(why, errFormerLife), holdPeriods*p.period)
 	if ctx.Err() == nil && p.claims.tell(time.Now()) {
 		p.log.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
 			"host", r.ID, "node", r.Node, "err", why)

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -102,7 +101,7 @@ func (r *recaller) recall(ctx context.Context, c roster, dialled []netip.Addr) {
 		_, suspect := r.suspects.LoadAndDelete(m.ID)
 		switch first, second := r.deadlines(c, m); {
 		case m.Local || !m.Node.IsValid() || r.n.late(m):
-			q.failing = time.Time{}
+			q.failing, q.mute = time.Time{}, q.mute && !r.n.signs.missing(m.ID)
 		case suspect, q.mute, !q.failing.IsZero(), q.answered.Before(first), q.answered.Before(second) && !now.Before(second):
 			asking.Go(func() { r.record(q, m, now, r.ask(ctx, m, dialled)) })
 		}
@@ -178,8 +177,8 @@ func (r *recaller) muteHosts() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var list []string
-	for _, id := range slices.Sorted(maps.Keys(r.of)) {
-		if r.of[id].mute {
+	for id, q := range r.of {
+		if q.mute {
 			list = append(list, id)
 		}
 	}

@@ -114,17 +114,23 @@ func TestMissingForLong(t *testing.T) {
 // A firewall that closes the control channel breaks nothing at first. The status and the log name the
 // host, until the port is open again.
 func TestClosedChannelIsNamed(t *testing.T) {
-	var during, after []string
+	var during, restarted, after []string
 	log := survives(t, func(c *testbed, a *machine) {
 		c.servedBy(a, c.machines[1])
 		end := c.begin(&event{Kind: channelClosed, Host: 1}, nil)
 		<-time.After(30 * time.Second)
 		during = a.node.Status().Mute
+		other := c.machines[2] // a new router never gets as far as a query
+		other.stopRouter()
+		other.startRouter()
+		<-time.After(6 * time.Second)
+		restarted = other.node.Status().Mute
 		end()
 		<-time.After(5 * time.Second)
-		after = a.node.Status().Mute
+		after = append(a.node.Status().Mute, other.node.Status().Mute...)
 	})
 	require.Equal(t, []string{"b"}, during)
+	require.Equal(t, []string{"b"}, restarted)
 	require.Empty(t, after)
 	require.Contains(t, log, `open its TCP port" on=a peer=b`)
 }

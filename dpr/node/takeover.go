@@ -27,7 +27,8 @@ type Link interface {
 	Network(netip.Addr) netip.Prefix
 	// Accept sets the addresses of peers whose packets this host treats as its own.
 	Accept([]netip.Addr) error
-	// Answer sets the accepted addresses for which this host answers ARP and neighbour discovery.
+	// Answer sets the accepted addresses for which this host answers ARP and neighbour discovery. It
+	// tells the neighbours who has those that it gives up.
 	Answer([]netip.Addr) error
 	// Lost returns those of the addresses that are on none of this host's interfaces.
 	Lost([]netip.Addr) []netip.Addr
@@ -102,13 +103,13 @@ func (f *failover) run(ctx context.Context) error {
 		c := roster{n.board.Members(now), now}
 		n.inquire(ctx, &asking, c.members, now)
 		n.learn(ctx, &asking, c.members)
+		f.checkAddrs()
 		// A host that has just started may not have heard of all peers yet.
 		joining := len(c.members) < 2 || !n.claims.none() || n.State() == loadinfo.Joining
 		f.reclaim(ctx, c, joining && now.Sub(started) < n.cfg.patience())
-		f.checkAddrs()
 		n.judge(ctx, c.members)
 		f.decide(ctx, c)
-		n.signs.rest(time.Now())
+		n.signs.worked(time.Now())
 		select {
 		case <-ctx.Done():
 		case <-n.signs.changed:
@@ -133,20 +134,22 @@ func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
 	if joining || !f.recaller.complete(c) {
 		f.holdUnknown()
 	}
-	f.recaller.recall(ctx, c, f.addrs())
+	if !slices.Contains(f.lost, f.n.cfg.Addr) { // or all queries would fail, and the peers get the blame
+		f.recaller.recall(ctx, c, f.addrs())
+	}
 	if f.holding && !joining && f.recaller.complete(c) {
 		f.holding = false
 		f.release(f.settled())
 	}
 	if f.recaller.returned || was || f.contested {
-		if err := f.n.host.Announce(f.addrs()); err != nil {
-			f.n.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", f.addrs(), "err", err)
+		if err := f.n.host.Announce(f.present()); err != nil {
+			f.n.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", f.present(), "err", err)
 		}
 	}
 	if f.recaller.returned {
 		f.recaller.returned = false
 		f.mover.want(ctx, nil) // so that all are moved again
-		f.mover.want(ctx, f.addrs())
+		f.mover.want(ctx, f.present())
 	}
 }
 
@@ -180,7 +183,7 @@ func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
 // held, since their next retransmission may be half a minute away.
 func (f *failover) release(addrs []netip.Addr) {
 	f.hold(addrs, 0)
-	f.n.rouseAll(f.n.host.Held(addrs))
+	f.n.provokeAll(f.n.host.Held(addrs))
 }
 
 // taken returns the addresses that this host has taken over.
@@ -193,6 +196,11 @@ func (f *failover) taken() (list []netip.Addr) {
 
 // addrs returns all addresses at which this host answers.
 func (f *failover) addrs() []netip.Addr { return append(f.n.current.Load().dialled(), f.taken()...) }
+
+// present leaves out the addresses that this host has lost. It must not attract their packets.
+func (f *failover) present() []netip.Addr {
+	return slices.DeleteFunc(f.addrs(), func(a netip.Addr) bool { return slices.Contains(f.lost, a) })
+}
 
 // settled returns the addresses whose packets wait for no owner: this host's, and those of dead hosts.
 func (f *failover) settled() []netip.Addr {
@@ -250,7 +258,7 @@ func (f *failover) decide(ctx context.Context, c roster) {
 		if !n.late(m) && mine == nil {
 			continue
 		}
-		heard := !n.late(m) || n.signs.lives(m.ID, holdPeriods*n.cfg.Period)
+		heard := !n.late(m) || n.signs.backWithoutRouter(m.ID, holdPeriods*n.cfg.Period)
 		switch want := !heard && f.chosen(m, c.members); {
 		case mine == nil && want && n.signs.missing(m.ID) && !n.signs.cutOff():
 			f.takeOver(ctx, m, c)
@@ -286,7 +294,7 @@ func (f *failover) chosen(m *loadinfo.Member, members []loadinfo.Member) bool {
 		}
 	}
 	turn := time.Duration(before*turnPeriods) * max(m.Period, n.cfg.Period)
-	return self || m.Age > loadinfo.LateAfter(max(m.Period, n.cfg.Period))+turn
+	return self || n.signs.silence(m) > loadinfo.LateAfter(max(m.Period, n.cfg.Period))+turn
 }
 
 // rank orders the hosts that may take over from another. All hosts agree on the order, and it differs
@@ -391,7 +399,7 @@ func (f *failover) answer(ctx context.Context) {
 	if err := f.n.host.Answer(f.taken()); err != nil {
 		f.n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
-	f.mover.want(ctx, f.addrs())
+	f.mover.want(ctx, f.present())
 }
 
 // hosts returns the IDs of the hosts that this one has taken over from.
@@ -413,7 +421,9 @@ func (f *failover) represented(id string, members []loadinfo.Member) bool {
 func (f *failover) describe(s *Status) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	s.Lost, s.Mute = slices.Clone(f.lost), f.recaller.muteHosts()
+	mute := append(f.recaller.muteHosts(), f.n.claims.muteHosts()...)
+	slices.Sort(mute)
+	s.Lost, s.Mute = slices.Clone(f.lost), slices.Compact(mute)
 	for _, missing := range s.Members {
 		id := loadinfo.HashHost(missing.ID)
 		for i := range s.Members {

@@ -21,8 +21,8 @@ import (
 // neighbours is the kernel of a host that shares its network with all others. It records for whom it answers.
 type neighbours struct {
 	BareKernel
-	answered []netip.Addr
-	taken    bool // its owner answers at the address
+	answered, announced, lost []netip.Addr
+	taken                     bool // its owner answers at the address
 }
 
 var (
@@ -39,6 +39,8 @@ func (*neighbours) Network(a netip.Addr) (p netip.Prefix) {
 func (*neighbours) Accept([]netip.Addr) error         { return nil }
 func (l *neighbours) Answer(addrs []netip.Addr) error { l.answered = addrs; return nil }
 
+func (l *neighbours) Lost([]netip.Addr) []netip.Addr         { return l.lost }
+func (l *neighbours) Announce(addrs []netip.Addr) error      { l.announced = addrs; return nil }
 func (l *neighbours) Taken(context.Context, netip.Addr) bool { return l.taken }
 
 // mute returns a channel whose questions nobody answers.
@@ -76,10 +78,11 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 			m[2].Age = m[1].Age
 			n.signs.heard("another", time.Now().Add(-m[2].Age))
 		}, false},
-		"its kernel answers":     {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.heard("missing", time.Now()) }, false},
-		"its neighbours hear it": {func(_ *Config, n *Node, _ []loadinfo.Member) { n.host.Kernel.(*neighbours).taken = true }, false},
-		"it never answered":      {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.of["missing"].answered = false }, false},
-		"on another network":     {func(_ *Config, _ *Node, m []loadinfo.Member) { m[1].Dialled = m[2].Dialled }, false},
+		"its kernel answers":               {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.heard("missing", time.Now()) }, false},
+		"its neighbours hear it":           {func(_ *Config, n *Node, _ []loadinfo.Member) { n.host.Kernel.(*neighbours).taken = true }, false},
+		"its kernel answered a moment ago": {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.of["missing"].last = time.Now() }, false},
+		"it never answered":                {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.of["missing"].answered = false }, false},
+		"on another network":               {func(_ *Config, _ *Node, m []loadinfo.Member) { m[1].Dialled = m[2].Dialled }, false},
 		"it comes and goes": {func(_ *Config, n *Node, _ []loadinfo.Member) {
 			n.failover.moves["missing"] = []time.Time{time.Now(), time.Now()}
 		}, false},
@@ -156,7 +159,7 @@ func TestWhoIsAwaited(t *testing.T) {
 	}{
 		"never answered":        {func(*Node) {}, false},
 		"silent before a query": {func(n *Node) { n.signs.started("b", false) }, true},
-		"dead":                  {func(n *Node) { n.signs.missed("b", true) }, false},
+		"dead":                  {func(n *Node) { n.signs.secondHand("b", true) }, false},
 		"left":                  {func(n *Node) { n.signs.started("b", false); n.leaves("b") }, false},
 		"left and joined again": {func(n *Node) { n.signs.started("b", false); n.leaves("b"); n.signs.started("b", false) }, true},
 	} {
@@ -168,4 +171,31 @@ func TestWhoIsAwaited(t *testing.T) {
 			require.Equal(t, tt.awaited, !newRecaller(n).complete(roster{[]loadinfo.Member{silent}, time.Now()}))
 		})
 	}
+}
+
+// A host that has lost an address does not compete for it with the one that has taken over.
+func TestLostAddressIsNotAnnounced(t *testing.T) {
+	kept, link := missing.Next(), &neighbours{lost: []netip.Addr{missing}}
+	cfg := Config{ID: "own", Addr: missing, Period: time.Second, Services: []Service{{Addrs: []netip.Addr{missing, kept}}}, Logger: slog.New(slog.DiscardHandler)}
+	n := &Node{cfg: cfg, signs: newSigns(), host: Host{Kernel: link}}
+	n.current.Store(&setup{Config: cfg})
+	f := newFailover(n)
+	f.checkAddrs()
+	standby := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(kept.Next(), 1), Takeovers: []loadinfo.HostID{loadinfo.HashHost("own")}}
+	f.reclaim(t.Context(), roster{[]loadinfo.Member{standby}, time.Now()}, false)
+	require.Equal(t, []netip.Addr{kept}, link.announced)
+}
+
+// A host that is known only from a peer's takeover gets its 30 s, however old its last report is. It
+// serves connections until then, unless it leaves for good.
+func TestHostKnownSecondHand(t *testing.T) {
+	n := &Node{cfg: Config{Period: time.Second}, signs: newSigns()}
+	n.failover, n.signs.since = newFailover(n), time.Now().Add(-time.Hour)
+	m := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(missing, 1), Age: time.Hour, State: loadinfo.Down}
+	n.signs.secondHand("b", false)
+	n.signs.bury(&m, 30*time.Second, time.Now())
+	require.True(t, n.stays(&m, false, nil))
+	require.Equal(t, loadinfo.Up, m.State)
+	n.signs.leave("b")
+	require.False(t, n.stays(&m, true, nil))
 }

@@ -185,7 +185,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	case text == alone:
 		f.add("other hosts", "", "note", fmt.Sprintf("this host receives no reports from others: if there are others, open UDP port %d between them", r.opened.reportPort()))
 		text = ""
-	case !strings.Contains(text, notWell):
+	case !strings.Contains(text, notWell) && len(s.Mute) == 0:
 		text = ""
 	}
 	f.add("health", "", "bad", text)

@@ -147,7 +147,7 @@ func TestHealthInWords(t *testing.T) {
 		{ID: "b", State: loadinfo.Up, Node: netip.AddrPortFrom(ownAddr, 6080)},
 		{ID: "c", State: loadinfo.Up, Steady: time.Hour}, {ID: "d", State: loadinfo.Down, Steady: time.Hour},
 	}
-	blocked.Mute = []string{"b", "d"}
+	blocked.Mute = []string{"b"}
 	blocked.Paths = map[string][]node.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
 	ill.Services = map[string]node.ServiceStatus{"web": {}, "game": {Healthy: true}}
@@ -161,7 +161,7 @@ func TestHealthInWords(t *testing.T) {
 		{apart, false, "alone", ""},
 		{apart, true, "", "this host cannot join the others: this host refuses reports"},
 		{lost, false, "", "this host has lost the addresses [192.0.2.11]"},
-		{blocked, false, "up\npeer b: it does not answer on TCP port 6080\npeer c: the path is blocked", ""},
+		{blocked, false, "up\npeer b: " + noChannel + "\npeer c: the path is blocked", ""},
 		{ill, false, "up\nservice web: its server is unhealthy", ""},
 	} {
 		r := new(router)

@@ -51,8 +51,9 @@ func (r *router) notify(what ...string) {
 }
 
 const (
-	alone   = "alone"
-	notWell = "its server is unhealthy"
+	alone     = "alone"
+	noChannel = "it reports, but does not answer on the control channel: open its TCP port (tunnel_port, by default 6080)"
+	notWell   = "its server is unhealthy"
 )
 
 // health describes the router's state in words. It returns an error if the router does not do its work.
@@ -89,12 +90,12 @@ func (r *router) health(s *node.Status) (string, error) {
 
 // blockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
 func blockedPeers(s *node.Status) (lines []string) {
+	for _, id := range s.Mute {
+		lines = append(lines, fmt.Sprintf("peer %s: %s", id, noChannel))
+	}
 	for _, m := range s.Members {
 		if m.State != loadinfo.Up {
 			continue
-		}
-		if slices.Contains(s.Mute, m.ID) {
-			lines = append(lines, fmt.Sprintf("peer %s: it does not answer on TCP port %d", m.ID, m.Node.Port()))
 		}
 		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.Steady > probedWithin {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))

@@ -25,26 +25,26 @@ func (s *Speaker) hearARP(frame []byte, from net.HardwareAddr) {
 	case arp.OperationRequest:
 		// A request for the sender's own address is an announcement.
 		if p.SenderIP != p.TargetIP && s.asks(p.SenderIP, p.TargetIP) {
-			_ = s.sendARP(arp.OperationReply, p.TargetIP, p.SenderIP, from) // a host that misses it asks again
+			_ = s.sendARP(arp.OperationReply, s.ifi.HardwareAddr, p.TargetIP, p.SenderIP, from) // a host that misses it asks again
 		}
 	}
 }
 
 // announceARP sends both a request and a reply, since some hosts only notice one of them.
-func (s *Speaker) announceARP(a netip.Addr) error {
-	err := s.sendARP(arp.OperationRequest, a, a, broadcast)
+func (s *Speaker) announceARP(a netip.Addr, at net.HardwareAddr) error {
+	err := s.sendARP(arp.OperationRequest, at, a, a, broadcast)
 	if err != nil {
 		return err
 	}
-	return s.sendARP(arp.OperationReply, a, a, broadcast)
+	return s.sendARP(arp.OperationReply, at, a, a, broadcast)
 }
 
 func (s *Speaker) askARP(sender, addr netip.Addr) error {
-	return s.sendARP(arp.OperationRequest, sender, addr, broadcast)
+	return s.sendARP(arp.OperationRequest, s.ifi.HardwareAddr, sender, addr, broadcast)
 }
 
-func (s *Speaker) sendARP(op arp.Operation, sender, target netip.Addr, to net.HardwareAddr) error {
-	p, err := arp.NewPacket(op, s.ifi.HardwareAddr, sender, to, target)
+func (s *Speaker) sendARP(op arp.Operation, from net.HardwareAddr, sender, target netip.Addr, to net.HardwareAddr) error {
+	p, err := arp.NewPacket(op, from, sender, to, target)
 	if err != nil {
 		return err
 	}

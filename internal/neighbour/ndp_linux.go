@@ -62,7 +62,7 @@ func (s *Speaker) hearNDP(frame []byte, from net.HardwareAddr) {
 		if s.asks(sender, m.TargetAddress) {
 			// Without the override flag, as required of a host that answers for others (RFC
 			// 4861, section 7.2.4). Then the owner's answer counts, whichever comes first.
-			na := s.advertise(m.TargetAddress)
+			na := advertise(m.TargetAddress, s.ifi.HardwareAddr)
 			na.Solicited = true
 			_ = s.sendNDP(na, m.TargetAddress, sender, from) // a host that misses it asks again
 		}
@@ -86,16 +86,16 @@ func target(na *ndp.NeighborAdvertisement, from net.HardwareAddr) net.HardwareAd
 	return from
 }
 
-func (s *Speaker) advertise(a netip.Addr) *ndp.NeighborAdvertisement {
-	return &ndp.NeighborAdvertisement{TargetAddress: a, Options: s.linkLayer(ndp.Target)}
+func advertise(a netip.Addr, at net.HardwareAddr) *ndp.NeighborAdvertisement {
+	return &ndp.NeighborAdvertisement{TargetAddress: a, Options: linkLayer(ndp.Target, at)}
 }
 
-func (s *Speaker) linkLayer(d ndp.Direction) []ndp.Option {
-	return []ndp.Option{&ndp.LinkLayerAddress{Direction: d, Addr: s.ifi.HardwareAddr}}
+func linkLayer(d ndp.Direction, at net.HardwareAddr) []ndp.Option {
+	return []ndp.Option{&ndp.LinkLayerAddress{Direction: d, Addr: at}}
 }
 
-func (s *Speaker) announceNDP(a netip.Addr) error {
-	na := s.advertise(a)
+func (s *Speaker) announceNDP(a netip.Addr, at net.HardwareAddr) error {
+	na := advertise(a, at)
 	na.Override = true
 	all := netip.IPv6LinkLocalAllNodes()
 	return s.sendNDP(na, a, all, groupMAC(all))
@@ -106,7 +106,7 @@ func (s *Speaker) askNDP(sender, addr netip.Addr) error {
 	if err != nil {
 		return err
 	}
-	ns := &ndp.NeighborSolicitation{TargetAddress: addr, Options: s.linkLayer(ndp.Source)}
+	ns := &ndp.NeighborSolicitation{TargetAddress: addr, Options: linkLayer(ndp.Source, s.ifi.HardwareAddr)}
 	return s.sendNDP(ns, sender, group, groupMAC(group))
 }
 

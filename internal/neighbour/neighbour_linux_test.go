@@ -208,7 +208,7 @@ func TestWhatIsNotAnswered(t *testing.T) {
 
 	tap := w.tap(w.client, unix.ETH_P_ARP)
 	require.NoError(t, asker.askARP(netip.IPv4Unspecified(), a4))
-	require.NoError(t, asker.sendARP(arp.OperationRequest, netip.MustParseAddr("10.1.0.78"), a4, other))
+	require.NoError(t, asker.sendARP(arp.OperationRequest, asker.ifi.HardwareAddr, netip.MustParseAddr("10.1.0.78"), a4, other))
 	require.NoError(t, asker.askARP(w.client.Addr4(), a4))
 	for b := make([]byte, maxFrame); ; {
 		n, _, err := tap.ReadFrom(b)
@@ -366,4 +366,19 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	_, err := s.Resolve(ctx, w.owner.Addr6())
 	require.NoError(t, err)
 	require.False(t, taps())
+}
+
+// Neighbours return to an owner that says nothing by itself.
+func TestRefer(t *testing.T) {
+	w := newWorld(t)
+	s := w.speak(w.adopter, nil)
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	for _, a := range []netip.Addr{w.owner.Addr4(), w.owner.Addr6()} {
+		require.NoError(t, w.client.Netlink().NeighSet(&netlink.Neigh{
+			LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(w.adopter), State: netlink.NUD_REACHABLE,
+		}))
+		require.NoError(t, s.Refer(ctx, a))
+		w.awaitNeighbour(a, w.owner)
+	}
 }

@@ -64,8 +64,8 @@ func FuzzHear(f *testing.F) {
 	require.NoError(f, s.askARP(netip.MustParseAddr("10.1.0.1"), a4))
 	require.NoError(f, s.askNDP(netip.MustParseAddr("fd01::1"), a6))
 	require.NoError(f, s.askNDP(netip.IPv6Unspecified(), a6))
-	require.NoError(f, s.announceARP(a4))
-	require.NoError(f, s.announceNDP(a6))
+	require.NoError(f, s.announceARP(a4, s.ifi.HardwareAddr))
+	require.NoError(f, s.announceNDP(a6, s.ifi.HardwareAddr))
 	for _, frame := range r.frames {
 		f.Add(frame)
 	}

@@ -221,7 +221,7 @@ func (s *Speaker) Announce(addrs []netip.Addr) error {
 		if err == nil {
 			s.mu.Lock()
 			s.repeats[a] = announcements - 1
-			err = s.announce(a)
+			err = s.announce(a, s.ifi.HardwareAddr)
 			s.mu.Unlock()
 		}
 		if err != nil {
@@ -235,11 +235,21 @@ func (s *Speaker) Announce(addrs []netip.Addr) error {
 	return errors.Join(errs...)
 }
 
-func (s *Speaker) announce(a netip.Addr) error {
-	if a.Is4() {
-		return s.announceARP(a)
+// Refer finds out who has an address, as [Speaker.Resolve] does, and announces that in its place. Use it
+// for an address that this host has stopped answering for.
+func (s *Speaker) Refer(ctx context.Context, a netip.Addr) error {
+	owner, err := s.Resolve(ctx, a)
+	if err != nil {
+		return err
 	}
-	return s.announceNDP(a)
+	return s.announce(a, owner)
+}
+
+func (s *Speaker) announce(a netip.Addr, at net.HardwareAddr) error {
+	if a.Is4() {
+		return s.announceARP(a, at)
+	}
+	return s.announceNDP(a, at)
 }
 
 // repeat repeats announcements until the context is done.
@@ -267,7 +277,7 @@ func (s *Speaker) announceAgain() (more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for a := range s.repeats {
-		_ = s.announce(a) // if the link is broken, Run ends
+		_ = s.announce(a, s.ifi.HardwareAddr) // if the link is broken, Run ends
 		if s.repeats[a]--; s.repeats[a] == 0 {
 			delete(s.repeats, a)
 		}

@@ -35,9 +35,9 @@ type sign struct {
 	answered bool      // it has answered at least once; otherwise its silence proves nothing
 	lost     int       // questions in a row that it did not answer
 	asked    bool      // it is being asked
-	frail    bool      // the connections that it serves for others end with its router
-	ended    time.Time // when a frail host was first found without a router
-	dead     bool      // it was silent, or frail and without a router, for too long
+	unpinned bool      // the connections that it serves for others end with its router
+	ended    time.Time // when an unpinned host was first found without a router
+	dead     bool      // it was silent, or unpinned and without a router, for too long
 	left     bool      // it has said that it leaves for good
 	stoodFor time.Time // when a takeover of its addresses was last seen
 }
@@ -69,7 +69,7 @@ func (s *signs) refused(id string, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch x := s.answer(id, now); {
-	case !x.frail:
+	case !x.unpinned:
 		x.dead = false
 	case x.ended.IsZero():
 		x.ended = now
@@ -88,11 +88,11 @@ func (s *signs) answer(id string, now time.Time) *sign {
 
 // started notes that a host's new router has answered, and whether the connections that the host
 // serves for others end with that router.
-func (s *signs) started(id string, frail bool) {
+func (s *signs) started(id string, unpinned bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.sign(id)
-	x.answered, x.frail, x.left = true, frail, false
+	x.answered, x.unpinned, x.left = true, unpinned, false
 }
 
 // leave notes that a host has left the cluster for good.
@@ -104,6 +104,19 @@ func (s *signs) leave(id string) {
 	}
 }
 
+func (s *signs) left(id string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.sign(id).left
+}
+
+// silence returns the time since a host last reported or answered.
+func (s *signs) silence(m *loadinfo.Member) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return min(m.Age, time.Since(s.sign(m.ID).last))
+}
+
 // expected reports whether a silent host may come back with connections that it serves.
 func (s *signs) expected(id string) bool {
 	s.mu.Lock()
@@ -112,12 +125,13 @@ func (s *signs) expected(id string) bool {
 	return x.answered && !x.dead && !x.left
 }
 
-// missed records what a peer says about a host that went missing before this node started.
-func (s *signs) missed(id string, dead bool) {
+// secondHand records what a peer says about a host that went missing before this node started.
+func (s *signs) secondHand(id string, dead bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.sign(id)
 	x.answered, x.lost, x.dead = true, lostQuestions, dead
+	x.last = time.Now() // its kernel may have answered long after its last report
 }
 
 // silent notes an unanswered question, and reports whether the host has just become missing.
@@ -182,7 +196,7 @@ func (s *signs) missing(id string) bool {
 }
 
 // bury marks a host as dead if it has shown no sign of life for the given time, while this one was
-// listening. A frail host is also dead after that long without a router, since its connections ended
+// listening. A unpinned host is also dead after that long without a router, since its connections ended
 // with the router.
 func (s *signs) bury(m *loadinfo.Member, after time.Duration, now time.Time) {
 	s.mu.Lock()
@@ -208,8 +222,8 @@ func (s *signs) represented(id string, now bool, late time.Duration) bool {
 	return time.Since(x.stoodFor) < late
 }
 
-// rest keeps the time since look from counting as a suspension: this process was busy.
-func (s *signs) rest(now time.Time) {
+// worked keeps the time since look from counting as a suspension: this process was busy.
+func (s *signs) worked(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.looked = now
@@ -287,7 +301,7 @@ func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
 	for i := range members {
 		switch m := &members[i]; {
 		case !m.Node.IsValid() || n.signs.dead(m.ID):
-		case n.late(m) && !n.signs.fresh(m.ID, n.cfg.Period):
+		case n.late(m) && !n.signs.justAnswered(m.ID, n.cfg.Period):
 			missing++
 		default:
 			heard++
@@ -319,10 +333,10 @@ func (s *signs) cutOff() bool {
 	return s.off
 }
 
-// lives reports whether a host that was missing has been answering for the given time without sending
+// backWithoutRouter reports whether a host that was missing has been answering for the given time without sending
 // reports. Then its kernel is up, but no router is starting. The delay gives a host that has just booted
 // time to start one.
-func (s *signs) lives(id string, long time.Duration) bool {
+func (s *signs) backWithoutRouter(id string, long time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.sign(id)
@@ -339,8 +353,8 @@ func (s *signs) alive(id string) bool {
 	return x != nil && x.answered && x.lost == 0 && !x.dead
 }
 
-// fresh reports whether a late host has answered a question within a period or so.
-func (s *signs) fresh(id string, period time.Duration) bool {
+// justAnswered reports whether a late host has answered a question within a period or so.
+func (s *signs) justAnswered(id string, period time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return time.Since(s.sign(id).last) < loadinfo.LateAfter(period)

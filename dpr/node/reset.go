@@ -51,29 +51,29 @@ func (n *Node) leaves(peer string) {
 	n.abandon(others, n.said)
 }
 
-// rouse provokes a packet from each client whose serving host has died, so that the engine can answer
+// provoke draws a packet from each client whose serving host has died, so that the engine can answer
 // with a reset. Otherwise a client that only reads would wait for its keepalive, or for ever. A client
 // must acknowledge a segment that is outside its window (RFC 9293, section 3.10.7.4). The window is
-// unknown, but it cannot contain two sequence numbers that are 2^31 apart, so rouse sends both. Call it
+// unknown, but it cannot contain two sequence numbers that are 2^31 apart, so provoke sends both. Call it
 // after removing the peer from the engine. If a firewall drops the segments, the client is no worse off
 // than without them.
-func (n *Node) rouse(now time.Time) {
+func (n *Node) provoke(now time.Time) {
 	var lost [][2]netip.AddrPort
 	for f := range n.engine.Flows(now) {
 		if f.Lost && isOpen(f.State) {
 			lost = append(lost, [2]netip.AddrPort{f.Client, f.Dialled})
 		}
-		if len(lost) == maxRoused {
+		if len(lost) == maxProvoked {
 			break
 		}
 	}
-	n.rouseAll(lost)
+	n.provokeAll(lost)
 }
 
-// rouseAll rouses the clients of the connections, each given as the client's address and the dialled
+// provokeAll does so for the clients of the connections, each given as the client's address and the dialled
 // one.
-func (n *Node) rouseAll(flows [][2]netip.AddrPort) {
-	for some := range slices.Chunk(flows, rouseBatch/2) {
+func (n *Node) provokeAll(flows [][2]netip.AddrPort) {
+	for some := range slices.Chunk(flows, provokeBatch/2) {
 		var batch []dpr.Packet
 		for _, f := range some {
 			batch = append(batch, bare(f[1], f[0], header.ACK, 0), bare(f[1], f[0], header.ACK, 1<<31))
@@ -83,10 +83,10 @@ func (n *Node) rouseAll(flows [][2]netip.AddrPort) {
 }
 
 const (
-	// maxRoused limits the clients roused after one death. This many take less than a second, during
+	// maxProvoked limits the clients provoked after one death. This many take less than a second, during
 	// which membership changes have to wait.
-	maxRoused  = 1 << 16
-	rouseBatch = 64
+	maxProvoked  = 1 << 16
+	provokeBatch = 64
 )
 
 // isOpen reports whether a client may be waiting for data.
