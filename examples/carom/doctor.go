@@ -187,6 +187,8 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 		text = ""
 	case !strings.Contains(text, notWell) && len(s.Mute) == 0:
 		text = ""
+	default:
+		text = strings.Join(strings.Split(text, "\n")[1:], "; ") // the first line is only the state
 	}
 	f.add("health", "", "bad", text)
 	return f.list, nil
