@@ -26,13 +26,14 @@ func AppendFragment(dst []byte, packet IPv4, at, room int) []byte {
 func FragmentRoom(packet IPv4, mtu int) int { return (mtu - packet.HeaderLen()) &^ 7 }
 
 // appendLaterHeader appends the header of all fragments but the first: it keeps only
-// options with the copied flag.
+// options with the copied flag. Like Parse, it stops at the end of the list: the bytes after
+// that are unchecked.
 func appendLaterHeader(dst []byte, ip IPv4) []byte {
 	begin := len(dst)
 	dst = append(dst, ip[:IPv4Len]...)
-	for opts := ip[IPv4Len:ip.HeaderLen()]; len(opts) > 0; {
+	for opts := ip[IPv4Len:ip.HeaderLen()]; len(opts) > 0 && opts[0] != ipv4OptEnd; {
 		n := 1
-		if opts[0] > 1 { // end of list and no operation are one byte long
+		if opts[0] != ipv4OptNop {
 			n = int(opts[1])
 		}
 		if opts[0]&copied != 0 {

@@ -37,4 +37,19 @@ func TestAppendFragment(t *testing.T) {
 	require.Equal(t, []byte(packet.Payload()), got)
 	packet.SetFragment(false, false, 0)
 	require.False(t, IPv4(AppendFragment(nil, packet, 32, room)).More())
+	require.True(t, IPv4(AppendFragment(nil, packet, 16, room)).More())
+}
+
+// Parse does not look beyond the end of the list of options, so anything may be there.
+func TestFragmentsIgnoreBytesAfterTheLastOption(t *testing.T) {
+	for name, options := range map[string][]byte{
+		"too long": {0, 0x82, 255, 0}, "length 0": {0, 7, 0, 0}, "no length": {0, 0, 0, 7},
+	} {
+		packet := IPv4(make([]byte, IPv4Len+4+16))
+		PutIPv4(packet, &IPv4Fields{TotalLen: len(packet), TTL: 64, Protocol: ProtoIPIP})
+		packet[0]++
+		copy(packet[IPv4Len:], options)
+		require.Equal(t, OK, new(Packet).Parse(packet), name)
+		require.Equal(t, IPv4Len, IPv4(AppendFragment(nil, packet, 8, 8)).HeaderLen(), name)
+	}
 }

@@ -49,6 +49,9 @@ func FuzzParse(f *testing.F) {
 			require.LessOrEqual(t, int(p.L4)+header.TCP(b[p.L4:]).HeaderLen()+p.PayloadLen, p.Len)
 			header.FindMSS(b[p.L4:p.Len])
 		}
+		if p.Version == 4 && p.Len > int(p.L4)+8 {
+			require.True(t, header.IPv4(header.AppendFragment(nil, b[:p.Len], 8, 8)).ChecksumOK())
+		}
 
 		require.Equal(t, header.OK, q.Parse(slices.Clip(b[:p.Len])), "padding must not matter")
 		require.Equal(t, p, q)
