@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -96,10 +97,12 @@ func TestSuperFrame(t *testing.T) {
 
 func TestDropsByReason(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{})
-	n, err := a.Write([]dpr.Packet{packet(inner4, 99), packet([]byte("no IP"), peerB)})
+	badFrame := packet(inner4, peerB)
+	badFrame.GSO.Type = dpr.GSOTCP6
+	n, err := a.Write([]dpr.Packet{packet(inner4, 99), packet([]byte("no IP"), peerB), badFrame})
 	require.NoError(t, err)
 	require.Zero(t, n)
-	require.Equal(t, Stats{Dropped: [NumReasons]uint64{NoPeer: 1, Malformed: 1}}, a.Stats())
+	require.Equal(t, Stats{Dropped: [NumReasons]uint64{NoPeer: 1, Malformed: 2}}, a.Stats())
 
 	a.conn = refusing{a.conn}
 	n, err = a.Write([]dpr.Packet{packet(inner4, peerB)})
@@ -115,6 +118,57 @@ type refusing struct{ Conn }
 
 func (refusing) WriteToUDPAddrPort([]byte, netip.AddrPort) (int, error) {
 	return 0, errors.New("message too long")
+}
+
+// An echo is a Conn whose datagrams come back from where they were sent.
+type echo struct {
+	queue  [][]byte
+	to     netip.AddrPort
+	closes int
+}
+
+func (e *echo) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	e.queue, e.to = append(e.queue, slices.Clone(b)), to
+	return len(b), nil
+}
+
+func (e *echo) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+	n := copy(b, e.queue[0])
+	e.queue = e.queue[1:]
+	return n, e.to, nil
+}
+
+func (e *echo) Close() error { e.closes++; return nil }
+
+func TestUseOfTheConn(t *testing.T) {
+	conn := &echo{queue: [][]byte{{3}}}
+	u, err := Open(Config{Addr: server4, Conn: conn})
+	require.NoError(t, err)
+	u.Write([]dpr.Packet{packet(inner4, peerA)}) // before there are peers
+	require.NoError(t, u.SetPeers([]Peer{{ID: peerA, Addr: netip.AddrPortFrom(hostA4, 0)}}))
+	u.Write([]dpr.Packet{packet(inner4, peerA)})
+	require.EqualValues(t, Port, conn.to.Port())
+	require.Equal(t, inner4, conn.queue[1][headerLen:])
+
+	n, err := u.Read(nil)
+	require.NoError(t, err)
+	require.Zero(t, n)
+	require.Equal(t, inner4, read(t, u), "the short datagram is skipped")
+	require.Equal(t, Stats{Sent: 1, Received: 1, Dropped: [NumReasons]uint64{NoPeer: 1, Short: 1}}, u.Stats())
+	require.NoError(t, u.Close())
+	require.Equal(t, 1, conn.closes)
+}
+
+func TestOwnSocket(t *testing.T) {
+	a, _ := pair(t, "127.0.0.1", Config{})
+	free := a.conn.(*net.UDPConn).LocalAddr().(*net.UDPAddr).AddrPort()
+	require.NoError(t, a.Close())
+	u, err := Open(Config{Addr: free})
+	require.NoError(t, err)
+	defer u.Close()
+	require.NoError(t, u.SetPeers([]Peer{{ID: peerA, Addr: free}}))
+	u.Write([]dpr.Packet{packet(inner4, peerA)})
+	require.Equal(t, inner4, read(t, u))
 }
 
 // Keys are changed one host at a time, and nothing is lost.

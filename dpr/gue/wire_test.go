@@ -1,6 +1,7 @@
 package gue
 
 import (
+	"bytes"
 	"encoding/hex"
 	"net/netip"
 	"strings"
@@ -36,7 +37,7 @@ func ring(t testing.TB, keys ...Key) *keyring {
 
 // datagram returns the datagram that a host with this keyring sends for a packet.
 func (r *keyring) datagram(inner []byte, src, dst netip.Addr) []byte {
-	b := append(make([]byte, headerLen), inner...)
+	b := append(bytes.Repeat([]byte{0xff}, headerLen), inner...) // buffers are reused
 	r.put(b, src, dst)
 	return b
 }
@@ -66,6 +67,11 @@ func TestWire(t *testing.T) {
 	}
 }
 
+func TestOverhead(t *testing.T) {
+	require.Equal(t, 44, Overhead(false))
+	require.Equal(t, 64, Overhead(true))
+}
+
 func TestOpenRefuses(t *testing.T) {
 	const (
 		gue4    = "\x03\x04\x00\x00" // GUE's own fields before an IPv4 packet
@@ -91,6 +97,8 @@ func TestOpenRefuses(t *testing.T) {
 		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, nil, BadHeader},
 		"reserved bits":             {gue4 + "\x00\x00\x00\x01" + private[4:] + good, nil, BadHeader},
 		"no IP inside":              {"\x03\x06\x00\x00" + private + good, nil, BadHeader},
+		"last hop":                  {gue4 + "\x02\x00\x00\x00" + private[4:] + good, nil, OK},
+		"plain GUE header alone":    {"\x00\x04\x00\x00", nil, BadHeader},
 		"hops":                      {gue4 + "\x03\x00\x00\x00" + private[4:] + good, nil, TooManyHops},
 		"IPv6 said, IPv4 inside":    {"\x03\x29\x00\x00" + private + good, nil, BadInner},
 		"inner cut":                 {gue4 + private + good[:len(good)-1], nil, BadInner},
@@ -129,7 +137,7 @@ func TestKeys(t *testing.T) {
 		"Keys[1].ID 1":   {keyOne, {ID: 1, Secret: keyTwo.Secret}},
 		"Keys[1].Secret": {keyOne, {ID: 3}},
 	} {
-		_, err := newKeyring(keys)
+		_, err := Open(Config{Addr: server4, Keys: keys})
 		require.ErrorContains(t, err, says)
 	}
 }

@@ -38,8 +38,7 @@ func Sum(b []byte, initial uint32) uint32 {
 		b = b[8:]
 	}
 	acc, carry = bits.Add64(acc, tail(b), carry)
-	acc, carry = bits.Add64(acc, 0, carry)
-	acc += carry // cannot overflow: the addition before left 0 if it carried
+	acc += carry // cannot overflow: the tail has at most 56 bits, so acc is small if it carried
 
 	acc = acc>>32 + acc&0xffffffff
 	acc = acc>>32 + acc&0xffffffff

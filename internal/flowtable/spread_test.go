@@ -1,6 +1,7 @@
 package flowtable
 
 import (
+	"math/big"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -47,4 +48,25 @@ func TestKeysInARowSpread(t *testing.T) {
 			require.LessOrEqual(t, fullest, 50)
 		})
 	}
+}
+
+// The proof that clients cannot choose collisions holds only for the exact formula.
+func TestHashAgainstDefinition(t *testing.T) {
+	wide := func(lo, hi uint64) *big.Int {
+		n := new(big.Int).SetUint64(hi)
+		return n.Lsh(n, 64).Add(n, new(big.Int).SetUint64(lo))
+	}
+	word := func(n *big.Int, i uint) *big.Int { return new(big.Int).Mod(new(big.Int).Rsh(n, 64*i), wide(0, 1)) }
+	add := func(a, b *big.Int) *big.Int { return a.Add(a, b) }
+	mul := func(a, b *big.Int) *big.Int { return a.Mul(a, b) }
+	for n := range 100 {
+		h, k := newHash(), key(n)
+		term := func(i int) *big.Int { return wide(k.words()[i]+h.nh[i], 0) }
+		nh := add(mul(term(0), term(1)), mul(term(2), term(3)))
+		product := mul(add(wide(h.a0, h.a1), word(nh, 0)), add(wide(h.b0, h.b1), word(nh, 1)))
+		var got [1]uint64
+		h.sum([]Key{k}, got[:])
+		require.Equal(t, mix(word(add(product, wide(h.add0, h.add1)), 1).Uint64()), got[0])
+	}
+	require.Equal(t, uint64(0xe220a8397b1dcdaf), mix(0x9e3779b97f4a7c15), "the first number of SplitMix64")
 }

@@ -72,6 +72,7 @@ func TestNewRefuses(t *testing.T) {
 		{"negative size", Config{MaxFlows: -1}, "MaxFlows is -1"},
 		{"huge", Config{MaxFlows: math.MaxInt}, "MaxFlows is"},
 		{"odd shards", Config{MaxFlows: 1, Shards: 3}, "Shards is 3"},
+		{"too many shards", Config{MaxFlows: 1, Shards: 2 * maxShards}, "Shards is 8192"},
 		{"negative shards", Config{MaxFlows: 1, Shards: -2}, "Shards is -2"},
 		{"negative timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{2: -1}}, "Timeouts[2]"},
 		{"long timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{MaxTimeout + 1}}, "Timeouts[0]"},
@@ -84,6 +85,12 @@ func TestNewRefuses(t *testing.T) {
 		})
 	}
 }
+
+func TestLimitsAreValid(t *testing.T) {
+	require.NoError(t, (&Config{MaxFlows: MaxFlows, Shards: maxShards}).validate())
+}
+
+func TestUnknownCauseHasAName(t *testing.T) { require.Equal(t, "cause 4", causes.String()) }
 
 func TestDefaultShards(t *testing.T) {
 	n := len(newTable(t, Config{MaxFlows: 1}).shards)

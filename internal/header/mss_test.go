@@ -184,3 +184,13 @@ func TestSetMSS(t *testing.T) {
 		})
 	}
 }
+
+func TestFindMSSTakesNothingElse(t *testing.T) {
+	for name, h := range map[string][]byte{
+		"header cut before its length": syn4()[:12],
+		"another option of four bytes": segment(client4, vip4, header.TCPFields{Options: unhex("1c04 05b4")}, ""),
+	} {
+		_, _, ok := header.FindMSS(h)
+		require.False(t, ok, name)
+	}
+}

@@ -75,7 +75,7 @@ func (p *Packet) Destination() netip.AddrPort {
 // quotes from offset L4 + ICMPLen on. A later fragment is not.
 func (p *Packet) IsICMPError() bool {
 	switch {
-	case p.Fragment && p.FragOffset > 0:
+	case p.FragOffset > 0:
 		return false
 	case p.Version == 4 && p.Proto == ProtoICMP:
 		switch p.ICMPType {

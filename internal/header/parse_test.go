@@ -122,6 +122,9 @@ func TestParseIPv6Extensions(t *testing.T) {
 			ip6(43, ext("06", "02 00 01 00000000"), vip6[:], data6()), fields{proto: 6, l4: 64, port: 80, route: true}},
 		"routing header that is done": {
 			ip6(43, ext("06", "02 00 00 00000000"), vip6[:], data6()), fields{proto: 6, l4: 64, port: 80}},
+		"segments left in the first of two routing headers": {
+			ip6(43, ext("2b", "00 00 01 00000000"), ext("06", "00 00 00 00000000"), data6()), fields{proto: 6, l4: 56, port: 80, route: true}},
+		"longest chain": {ip6(60, ext("06", "1f"), make([]byte, 254), data6()), fields{proto: 6, l4: 296, port: 80}},
 		"authentication header": {
 			ip6(51, ext("06", "04 0000 00000001 00000001"), make([]byte, 12), data6()), fields{proto: 6, l4: 64, port: 80, a: true}},
 		"no next header": {ip6(59), fields{proto: 59, l4: 40}},
@@ -175,6 +178,7 @@ func TestParseRefuses(t *testing.T) {
 		{"one long extension header", ip6(60, options(200)), header.ExtLimit},
 		{"extension header beyond the packet", ip6(60, []byte{6, 2, 0, 0, 0, 0, 0, 0}), header.Short},
 		{"extension header cut in its first bytes", ip6(60, []byte{6, 0, 0}), header.Short},
+		{"fragment header cut", ip6(44, []byte{6, 0, 0}), header.Short},
 		{"chain cut in a first fragment", frag6("3c", fragFirst, []byte{6, 2, 0, 0, 0, 0, 0, 0}), header.FirstFragmentShort},
 		{"tcp header cut", ip4(header.IPv4Fields{Protocol: 6}, tcp(client4, vip4)[:19]), header.Short},
 		{"udp header cut", ip4(header.IPv4Fields{Protocol: 17}, make([]byte, 7)), header.Short},
@@ -241,6 +245,16 @@ func TestParseFrameTakesLengthFromFrame(t *testing.T) {
 
 	require.Equal(t, header.OK, p.ParseFrame(append(tcp4(), 0)), "a length that is there counts")
 	require.Equal(t, len(tcp4()), p.Len)
+	require.Equal(t, header.OK, p.ParseFrame(append(tcp6(), 0)))
+	require.Equal(t, len(tcp6()), p.Len)
+}
+
+func TestShortestValidParts(t *testing.T) {
+	var p header.Packet
+	require.Equal(t, header.OK, p.Parse(ip4Options(6, "01 01 1e02", syn4())), "an option without data")
+	require.Equal(t, header.OK, p.Parse(ip6(17, datagram(client6, vip6, 5000, 53, ""))), "an empty datagram")
+	require.Equal(t, header.OK, p.ParseQuote(ip4(header.IPv4Fields{Protocol: 1}, unhex("0304 0000 00000000"))[:22]))
+	require.Equal(t, []uint8{3, 4}, []uint8{p.ICMPType, p.ICMPCode}, "a quote of two ICMP bytes")
 }
 
 func TestLongestPackets(t *testing.T) {
@@ -277,6 +291,8 @@ func TestParseQuote(t *testing.T) {
 		"behind an extension header": {hopByHop()[:56], fields{v6 + "40000", "[2001:db8:f::1]:80", 1001, 0, 0, 0, 56}},
 		"later fragment": {ip4(header.IPv4Fields{Protocol: 17, FragOffset: 1480, More: true}, make([]byte, 1480))[:28],
 			fields{v4 + "0", "198.51.100.1:0", 0, 0, 0, 8, 28}},
+		"later fragment, only its header": {ip4(header.IPv4Fields{Protocol: 17, FragOffset: 8}, make([]byte, 8))[:20],
+			fields{v4 + "0", "198.51.100.1:0", 0, 0, 0, 0, 20}},
 		"echo request, two bytes": {ip4(header.IPv4Fields{Protocol: 1}, make([]byte, 64))[:22],
 			fields{v4 + "0", "198.51.100.1:0", 0, 0, 0, 0, 22}},
 	} {
@@ -293,7 +309,8 @@ func TestParseQuoteRefuses(t *testing.T) {
 	var p header.Packet
 	for name, quote := range map[string][]byte{
 		"nothing": nil, "no ports": tcp4()[:23], "half an ip header": tcp6()[:39],
-		"half of the options": ip4Options(6, "01010101 01010101", syn4())[:24], "no icmp type": ip4(header.IPv4Fields{Protocol: 1}, make([]byte, 8))[:21],
+		"first fragment without icmp type": ip4(header.IPv4Fields{Protocol: 1, More: true}, make([]byte, 8))[:21],
+		"half of the options":              ip4Options(6, "01010101 01010101", syn4())[:24], "no icmp type": ip4(header.IPv4Fields{Protocol: 1}, make([]byte, 8))[:21],
 	} {
 		require.Equal(t, header.Short, p.ParseQuote(slices.Clip(quote)), name)
 	}
@@ -344,6 +361,9 @@ func TestIsICMPError(t *testing.T) {
 		"udp v6":             {udp6(), false},
 		"icmp in ipv6":       {ip6(1, []byte{3, 0, 0, 0, 0, 0, 5, 0}), false},
 		"later fragment":     {ip4(header.IPv4Fields{Protocol: 1, FragOffset: 8}, make([]byte, 8)), false},
+		"later fragment v6":  {ip6(44, unhex("3a"+fragLater), make([]byte, 8)), false},
+		"first fragment":     {ip4(header.IPv4Fields{Protocol: 1, More: true}, icmp4(3)[20:]), true},
+		"icmpv6 in ipv4":     {ip4(header.IPv4Fields{Protocol: 58}, make([]byte, 8)), false},
 		"no quote at all":    {crafted()["nothing quoted"].pkt, true},
 		"parameter problem6": {crafted()["incomplete chain"].pkt, true},
 	} {
@@ -390,11 +410,12 @@ func TestCaptures(t *testing.T) {
 
 func TestReasonsHaveNames(t *testing.T) {
 	seen := map[string]bool{}
-	for r := range header.NumReasons {
+	for r := range header.NumReasons + 1 {
 		require.NotEmpty(t, r.String())
 		require.False(t, seen[r.String()], r.String())
 		seen[r.String()] = true
 	}
+	require.Equal(t, "short", header.Short.String())
 	require.Equal(t, "reason 99", header.Reason(99).String())
 }
 

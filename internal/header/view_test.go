@@ -1,6 +1,7 @@
 package header_test
 
 import (
+	"bytes"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -178,4 +179,25 @@ func TestChecksumsOfCaptures(t *testing.T) {
 		}
 		require.Equal(t, right, header.ChecksumOK(pkt[p.L4:p.Len], p.Proto, &p.Src, &p.Dst), path)
 	}
+}
+
+func TestNothingHasNoVersion(t *testing.T) { require.Zero(t, header.Version(nil)) }
+
+func TestHeadersOverwriteUsedBuffers(t *testing.T) {
+	for want, put := range map[string]func([]byte){
+		"0000 0000 00000000 00000000 6000 0000 0000 0000 01000000": func(b []byte) { header.PutTCP(b, &header.TCPFields{Options: []byte{1}}) },
+		"0000 0000 0008 0000": func(b []byte) { header.PutUDP(b, &header.UDPFields{Length: 8}) },
+		"0300 0000 00000000":  func(b []byte) { header.PutICMP(b, &header.ICMPFields{Type: 3}) },
+	} {
+		b := bytes.Repeat([]byte{0xff}, len(unhex(want)))
+		put(b)
+		require.Equal(t, unhex(want), b)
+	}
+}
+
+// These bytes add up to 0xffff with their pseudo-header, but contain no checksum.
+func TestMissingChecksumIsNotRight(t *testing.T) {
+	var zero header.Addr
+	require.False(t, header.ChecksumOK(unhex("ffde 0000 0008 0000"), header.ProtoUDP, &zero, &zero))
+	require.False(t, header.ChecksumOK(unhex("fff9"), header.ProtoIPIP, &zero, &zero))
 }

@@ -40,6 +40,8 @@ func TestSplit(t *testing.T) {
 		"tcp4, equal segments":          {tcp4(4 * 1000), 1000},
 		"tcp4, one segment":             {tcp4(100), 1448},
 		"tcp4, no payload":              {tcp4(0), 1448},
+		"tcp4, shortest header alone":   {with(tcp4(0), func(s *spec) { s.tcpOpts = nil }), 1448},
+		"udp4, no payload":              {udp4(0), 1200},
 		"tcp4, odd size":                {tcp4(1001), 333},
 		"tcp4, 64 KiB":                  {tcp4(65535 - 52), 1448},
 		"tcp4, one byte each":           {tcp4(50), 1},
@@ -90,12 +92,20 @@ func TestSplitRefuses(t *testing.T) {
 		"TCP header beyond the packet": func(p *dpr.Packet) {
 			p.Len = 50
 		},
-		"empty": func(p *dpr.Packet) { p.Len = 0 },
+		"empty":                            func(p *dpr.Packet) { p.Len = 0 },
+		"TCP header cut before its length": func(p *dpr.Packet) { p.Len = 30 },
+		"too long":                         func(p *dpr.Packet) { p.Buf, p.Len = append(p.Buf, 0), dpr.MaxPacket+1 },
+		"short IPv4 header":                func(p *dpr.Packet) { *p = udp4(100).super(10); p.Bytes()[0], p.GSO.CsumStart = 0x44, 16 },
+		"UDP inside the IPv6 header":       func(p *dpr.Packet) { *p = udp6(100).super(10); p.GSO.CsumStart = 32 },
+		"UDP without IP":                   func(p *dpr.Packet) { *p = udp6(100).super(10); p.Bytes()[0] = 0x90 },
+		"ordinary and empty":               func(p *dpr.Packet) { p.Len, p.GSO = 0, dpr.GSO{} },
+		"ordinary, checksum outside":       func(p *dpr.Packet) { p.GSO.Type, p.GSO.CsumStart = dpr.GSONone, 65000 },
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := tcp4(100).super(10)
-			spoil(&p)
 			var s segment.Splitter
+			require.True(t, s.Start(&p))
+			spoil(&p)
 			require.False(t, s.Start(&p))
 			require.Zero(t, s.Left())
 		})
@@ -115,6 +125,25 @@ func TestSplitShortBufferLosesNothing(t *testing.T) {
 	require.True(t, ok)
 	require.Equal(t, 2, n)
 	require.Equal(t, tcp4(250).segments(100)[2], dst[1].Bytes())
+}
+
+func TestSplitNeedsNoSpareRoom(t *testing.T) {
+	p := udp4(150).super(100)
+	var s segment.Splitter
+	require.True(t, s.Start(&p))
+	require.Equal(t, 128, s.MaxLen())
+	n, _ := s.Next([]dpr.Packet{{Buf: make([]byte, dpr.Headroom+128)}, {Buf: make([]byte, dpr.Headroom+78)}})
+	require.Equal(t, 2, n)
+}
+
+func TestOrdinaryPacketIsItsOnlySegment(t *testing.T) {
+	want := tcp4(10).bytes(false)
+	for name, p := range map[string]dpr.Packet{
+		"complete checksum": packet(want, dpr.GSO{}),
+		"partial checksum":  packet(tcp4(10).bytes(true), dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 16}),
+	} {
+		require.Equal(t, [][]byte{want}, split(t, &p, 2), name)
+	}
 }
 
 func TestSplitKeepsWrongChecksumsWrong(t *testing.T) {
@@ -164,6 +193,10 @@ func TestWhole(t *testing.T) {
 		"v6 padded":              {append(tcp6(10).bytes(false), pad...), 82},
 		"v6 cut":                 {tcp6(10).bytes(false)[:81], 0},
 		"v6 shorter than header": {tcp6(0).bytes(false)[:39], 0},
+		"v4 cut in its length":   {[]byte{0x45, 0, 0}, 0},
+		"v6 cut in its length":   {[]byte{0x60, 0, 0, 0, 0}, 0},
+		"v4 header alone":        {tcp4(0).network(0), 20},
+		"v6 header alone":        {tcp6(0).network(0), 40},
 		"neither":                {append([]byte{0x10}, make([]byte, 60)...), 0},
 		"empty":                  {nil, 0},
 	} {
