@@ -1,0 +1,119 @@
+//go:build linux
+
+// Mutate measures how many small changes to a package its tests notice.
+//
+//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-slow 1s] PACKAGE...
+//
+// It prints the changes (mutants) that no test notices, and a table. Each package is
+// compiled only once, with all mutants in it; a variable in the environment turns one on.
+// The tree is not changed.
+//
+// Changed code may do anything, so tests run as the user nobody, in a network namespace of
+// their own. Setting that up needs root.
+package main
+
+import (
+	"flag"
+	"fmt"
+	"io"
+	"log"
+	"math/rand/v2"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+)
+
+// A selection says which mutants to try, and with which tests.
+type selection struct {
+	match regexp.Regexp
+	again string // the output of an earlier run
+	n     int
+	seed  uint64
+	slow  time.Duration
+}
+
+func main() {
+	var s selection
+	flag.TextVar(&s.match, "match", regexp.MustCompile(""), "try only mutants whose line of output matches this `regexp`")
+	flag.Func("again", "try only the mutants in this `file`, the output of an earlier run", func(name string) error {
+		text, err := os.ReadFile(name)
+		s.again = "\n" + string(text)
+		return err
+	})
+	flag.IntVar(&s.n, "n", 0, "the size of a random sample from all packages together; 0 tries all mutants")
+	flag.Uint64Var(&s.seed, "seed", 1, "the seed of the sample")
+	flag.DurationVar(&s.slow, "slow", time.Minute, "leave out tests that need more processor time than this")
+	flag.Parse()
+	log.SetFlags(0)
+	if err := run(os.Stdout, flag.Args(), &s); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func run(out io.Writer, patterns []string, s *selection) error {
+	pkgs, err := load(patterns)
+	if err != nil {
+		return err
+	}
+	if err := leaveNetwork(); err != nil {
+		return err
+	}
+	s.apply(pkgs)
+	table := "\nmutants noticed\n"
+	for _, p := range pkgs {
+		if len(p.mutants) == 0 {
+			continue
+		}
+		noticed, err := try(out, p, s.slow)
+		if err != nil {
+			return fmt.Errorf("%s: %w", p.ImportPath, err)
+		}
+		table += fmt.Sprintf("%7d %7d  %s\n", len(p.mutants), noticed, p.ImportPath)
+	}
+	_, err = io.WriteString(out, table)
+	return err
+}
+
+// apply removes the mutants that are not selected.
+func (s *selection) apply(pkgs []*pkg) {
+	var all []*mutant
+	for _, p := range pkgs {
+		for _, m := range p.mutants {
+			// Earlier output is compared without places, since edits move lines.
+			if s.match.MatchString(m.String()) && (s.again == "" || strings.Contains(s.again, " "+m.change+"\n")) {
+				all = append(all, m)
+			}
+		}
+	}
+	if 0 < s.n && s.n < len(all) {
+		log.Printf("trying %d of %d mutants", s.n, len(all))
+		rand.New(rand.NewPCG(s.seed, 0)).Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+		all = all[:s.n]
+	}
+	for _, p := range pkgs {
+		p.mutants = slices.DeleteFunc(p.mutants, func(m *mutant) bool { return !slices.Contains(all, m) })
+	}
+}
+
+// try prints the mutants of p that no test notices, and counts the others.
+func try(out io.Writer, p *pkg, slow time.Duration) (noticed int, err error) {
+	tmp, err := os.MkdirTemp("", "mutate")
+	if err != nil {
+		return 0, err
+	}
+	defer os.RemoveAll(tmp)
+	s, err := newSuite(p, tmp, slow)
+	if err != nil {
+		return 0, err
+	}
+	for id, m := range p.mutants {
+		if s.notices(id) {
+			noticed++
+		} else {
+			fmt.Fprintln(out, m)
+		}
+	}
+	return noticed, nil
+}

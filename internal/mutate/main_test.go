@@ -1,0 +1,70 @@
+//go:build linux
+
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+const (
+	subject = `package p
+
+var calls int
+
+func Next(n int) int {
+	calls++
+	if n < 0 || n >= 10 {
+		return 0
+	}
+	return n + 1
+}
+
+func Count(n int) (i int) {
+	for i != n {
+		i++
+	}
+	return i
+}
+`
+	subjectTests = `package p
+
+import "testing"
+
+func TestWeak(t *testing.T) {
+	if Next(0) != 1 || Next(20) != 0 || Count(2) != 2 {
+		t.Fail()
+	}
+}
+
+func TestBroken(t *testing.T) { t.Error(Next(-5), Next(10)) }
+`
+)
+
+// A failure and an endless loop count as noticed. A test that always fails notices nothing.
+func TestSurvivorsAreListed(t *testing.T) {
+	skip.Long(t, "it compiles a package, and lets a mutant loop")
+	skip.Missing(t, leaveNetwork())
+	dir, err := os.MkdirTemp("", "p") // the user nobody cannot enter t.TempDir
+	require.NoError(t, err)
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	require.NoError(t, os.Chmod(dir, 0o755))
+	t.Chdir(dir)
+	for name, text := range map[string]string{"go.mod": "module p\ngo 1.24\n", "p.go": subject, "p_test.go": subjectTests} {
+		require.NoError(t, os.WriteFile(name, []byte(text), 0o644))
+	}
+	var out strings.Builder
+	require.NoError(t, run(&out, []string{"."}, &selection{match: *regexp.MustCompile(""), slow: time.Minute}))
+	require.Equal(t, "p.go:6: Next: drop `calls++`\n"+
+		"p.go:7: Next: never `n < 0`\n"+
+		"p.go:7: Next: move the boundary of `n >= 10`\n"+
+		"\nmutants noticed\n      9       6  p\n", strings.ReplaceAll(out.String(), filepath.Base(dir)+"/", ""))
+}

@@ -1,0 +1,181 @@
+//go:build linux
+
+package main
+
+import (
+	"fmt"
+	"go/ast"
+	"go/token"
+	"go/types"
+	"path/filepath"
+	"regexp"
+	"strings"
+)
+
+// switches is added to each package. CAROM_MUTANT is the ID of the mutant that is on. With
+// "trace", none is on, and each prints its ID when it would first have made a difference.
+const switches = `package %s
+
+import ("cmp"; "os"; "strconv")
+
+var _trace = os.Getenv("CAROM_MUTANT") == "trace"
+
+var _armed = func() (armed [%d]bool) {
+	on, err := strconv.Atoi(os.Getenv("CAROM_MUTANT"))
+	for id := range armed { armed[id] = _trace || err == nil && id == on }
+	return armed
+}()
+
+//go:noinline
+func _reached(id int) bool {
+	if _trace { _armed[id] = false; println("reached mutant", id) }
+	return !_trace
+}
+
+func _on(id int) bool { return _armed[id] && _reached(id) }
+func _not(id int, v bool) bool { return v != _on(id) }
+func _less[T cmp.Ordered](id int, orEqual bool, a, b T) bool { return a < b || a == b && orEqual != _on(id) }
+func _more[T cmp.Ordered](id int, orEqual bool, a, b T) bool { return a > b || a == b && orEqual != _on(id) }
+func _next[T ~int | ~int8 | ~int16 | ~int32 | ~int64 | ~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64 | ~uintptr](id int, v T) T {
+	if _on(id) { v++ }
+	return v
+}
+`
+
+// A mutant is one small change.
+type mutant struct {
+	place  token.Position
+	change string
+	edits  []edit
+}
+
+func (m *mutant) String() string {
+	dir, file := filepath.Split(m.place.Filename)
+	return fmt.Sprintf("%s/%s:%d: %s", filepath.Base(dir), file, m.place.Line, m.change)
+}
+
+// An edit replaces cut bytes at an offset with text, in which ID stands for the mutant's.
+type edit struct {
+	at, cut int
+	order   int // among edits at the same offset, so that brackets nest
+	text    string
+}
+
+// A finder adds mutants to a package. It must visit outer nodes before inner ones.
+type finder struct {
+	*pkg
+	fset     *token.FileSet
+	info     types.Info
+	function string
+}
+
+func (f *finder) visit(n ast.Node) bool {
+	if e, ok := n.(ast.Expr); ok && f.info.Types[e].Value != nil {
+		return false // constants must stay constant
+	}
+	switch n := n.(type) {
+	case *ast.FuncDecl:
+		f.function = n.Name.Name
+		if n.Body != nil {
+			ast.Inspect(n.Body, f.visit)
+		}
+		f.function = ""
+		return false
+	case *ast.BlockStmt:
+		f.statements(n.List)
+	case *ast.CaseClause:
+		f.statements(n.Body)
+	case *ast.CommClause:
+		f.statements(n.Body)
+	case *ast.IfStmt:
+		f.conditions(n.Cond)
+	case *ast.SwitchStmt:
+		if n.Tag == nil {
+			for _, c := range n.Body.List {
+				f.conditions(c.(*ast.CaseClause).List...)
+			}
+		}
+	case *ast.BinaryExpr:
+		f.operator(n)
+	}
+	return true
+}
+
+// kept matches statements that are never dropped. Without a panic a function may not
+// compile, and dropping one half of a lock is noticed too easily to count.
+var kept = regexp.MustCompile(`^panic\(|^_ = [\w.]+\[|\.R?(Lock|Unlock)\(\)$`)
+
+func (f *finder) statements(list []ast.Stmt) {
+	for _, s := range list {
+		switch s.(type) {
+		case *ast.AssignStmt, *ast.ExprStmt, *ast.IncDecStmt, *ast.SendStmt, *ast.DeferStmt, *ast.GoStmt:
+			if a, ok := s.(*ast.AssignStmt); (!ok || a.Tok != token.DEFINE) && !kept.MatchString(f.text(s)) {
+				f.wrap(s, "drop", "if !_on(ID) { ", " }")
+			}
+		}
+	}
+}
+
+func (f *finder) conditions(list ...ast.Expr) {
+	for _, e := range list {
+		f.wrap(e, "negate", "_not(ID, ", ")")
+		f.never(e)
+	}
+}
+
+func (f *finder) never(e ast.Expr)  { f.wrap(e, "never", "((", ") && !_on(ID))") }
+func (f *finder) always(e ast.Expr) { f.wrap(e, "always", "((", ") || _on(ID))") }
+
+var comparisons = map[token.Token]string{
+	token.LSS: "_less(ID, false, ", token.LEQ: "_less(ID, true, ",
+	token.GTR: "_more(ID, false, ", token.GEQ: "_more(ID, true, ",
+}
+
+func (f *finder) operator(e *ast.BinaryExpr) {
+	switch {
+	case e.Op == token.LAND:
+		operands(e, f.always)
+	case e.Op == token.LOR:
+		operands(e, f.never)
+	case strings.Contains(f.text(e), "<<"):
+		// 1<<n takes its type from its context, which it would lose as an argument.
+	case comparisons[e.Op] != "":
+		m := f.wrap(e, "move the boundary of", comparisons[e.Op], ")")
+		m.edits = append(m.edits, edit{at: f.offset(e.OpPos), cut: len(e.Op.String()), text: ","})
+	case e.Op == token.ADD || e.Op == token.SUB:
+		// A nanosecond more changes nothing.
+		t := f.info.TypeOf(e)
+		if b, ok := t.Underlying().(*types.Basic); ok && b.Info()&types.IsInteger != 0 && t.String() != "time.Duration" {
+			f.wrap(e, "add 1 to", "_next(ID, ", ")")
+		}
+	}
+}
+
+// operands calls fn for the operands of e, except those that continue a chain like a && b && c.
+func operands(e *ast.BinaryExpr, fn func(ast.Expr)) {
+	for _, x := range []ast.Expr{e.X, e.Y} {
+		if b, ok := x.(*ast.BinaryExpr); !ok || b.Op != e.Op {
+			fn(x)
+		}
+	}
+}
+
+// wrap adds a mutant that puts text before and after a node.
+func (f *finder) wrap(n ast.Node, verb, before, after string) *mutant {
+	order := len(f.mutants) + 1
+	m := &mutant{
+		place:  f.fset.Position(n.Pos()),
+		change: fmt.Sprintf("%s: %s `%.100s`", f.function, verb, f.text(n)),
+		edits:  []edit{{at: f.offset(n.Pos()), order: order, text: before}, {at: f.offset(n.End()), order: -order, text: after}},
+	}
+	f.mutants = append(f.mutants, m)
+	return m
+}
+
+func (f *finder) offset(p token.Pos) int { return f.fset.Position(p).Offset }
+
+// text returns the source of a node on one line.
+func (f *finder) text(n ast.Node) string {
+	src := f.sources[f.fset.File(n.Pos()).Name()]
+	return strings.Join(strings.Fields(src[f.offset(n.Pos()):f.offset(n.End())]), " ")
+}
