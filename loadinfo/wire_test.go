@@ -215,6 +215,42 @@ func TestKeyringKeepsItsOwnSecret(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// Hosts of different versions must derive the same secrets. These were computed with another
+// implementation of HKDF.
+func TestDerivedSecrets(t *testing.T) {
+	require.Equal(t, "[464047934f6ead87c462e255420dba796d0a02876ab7e577b3f6d303f17d7506 "+
+		"2d2ba492417c5dd11574af3cf7bec34be15fce0619a8e9d3c956afac91b57316]", fmt.Sprintf("%x", ring(t, 2, 1).Derive("test")))
+	require.Empty(t, (*Keyring)(nil).Derive("test"))
+}
+
+func TestAnyKnownWorkIsSent(t *testing.T) {
+	for _, s := range []ServiceReport{{InFlight: 1}, {Latency: time.Millisecond}, {Since: time.Second}} {
+		r := Report{ID: "a", Services: []ServiceReport{s, {ID: 1}}}
+		got, err := ParseReport(encode(t, r, nil), nil)
+		require.NoError(t, err)
+		require.Equal(t, r, got)
+	}
+}
+
+func TestLimitsOfLength(t *testing.T) {
+	ofLength := func(n int) []byte { // five unknown fields fill it
+		return retag(header, appendList([]byte{fieldID, 1, 'a'}, 200, make([]byte, n-len(header)-3-5*2-crcLen), 1))
+	}
+	for name, tt := range map[string]struct {
+		b    []byte
+		want error
+	}{
+		"the longest":       {ofLength(MaxReport), nil},
+		"too long":          {ofLength(MaxReport + 1), ErrTruncated},
+		"two foreign bytes": {[]byte("hi"), ErrVersion},
+	} {
+		_, err := ParseReport(tt.b, nil)
+		require.ErrorIs(t, err, tt.want, name)
+	}
+	_, err := ParseReport(retag(header[:fixed], nil), nil)
+	require.ErrorContains(t, err, "malformed: seq")
+}
+
 // retag makes a report from a header and fields, with the right length and CRC, so that a
 // test gets past these checks.
 func retag(head, fields []byte) []byte {
@@ -260,10 +296,12 @@ func TestFields(t *testing.T) {
 		{"resources cut", with(fieldResources, 7, 0, 0, 0, 0, 0, 0, 0), false},
 		{"node", with(fieldNode, 6, 10, 0, 0, 1, 0, 80), true},
 		{"node of 5 bytes", with(fieldNode, 5, 10, 0, 0, 1, 0), false},
+		{"node of 1 byte", with(fieldNode, 1, 10), false},
 		{"node twice", with(fieldNode, 6, 10, 0, 0, 1, 0, 80, fieldNode, 6, 10, 0, 0, 1, 0, 80), false},
 		{"node as IPv4 in IPv6", with(fieldNode, 18, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1, 0, 80), false},
 		{"dialled", list(fieldDialled4, MaxDialled, 4), true},
 		{"dialled too many", list(fieldDialled4, MaxDialled+1, 4), false},
+		{"dialled as IPv4 in IPv6", with(fieldDialled6, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1), false},
 		{"dialled cut", with(fieldDialled4, 5, 1, 2, 3, 4, 5), false},
 		{"dialled 6 cut", with(fieldDialled6, 4, 1, 2, 3, 4), false},
 		{"services", list(fieldServices, MaxServices, serviceLen), true},
@@ -331,8 +369,12 @@ func TestValidate(t *testing.T) {
 		"Dialled":     func(r *Report) { r.Dialled = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
 		"Dialled:":    func(r *Report) { r.Dialled = make([]netip.Addr, MaxDialled+1) },
 		"Services":    func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
-		"Named:":      func(r *Report) { r.Named = make([]NamedResource, MaxNamed+1) },
+		"Named: 9":    func(r *Report) { r.Named = make([]NamedResource, MaxNamed+1) },
 		"Named: \"\"": func(r *Report) { r.Named = make([]NamedResource, 1) },
+		"Takeovers":   func(r *Report) { r.Takeovers = make([]HostID, maxTakeovers+1) },
+		"invalid IP":  func(r *Report) { r.Dialled = make([]netip.Addr, 1) },
+		"UTF-8":       func(r *Report) { r.Named = []NamedResource{{Name: "\xff"}} },
+		"16 bytes":    func(r *Report) { r.Named = []NamedResource{{Name: strings.Repeat("x", MaxResourceName+1)}} },
 		"twice":       func(r *Report) { r.Services = make([]ServiceReport, 2) },
 	} {
 		r := small()
@@ -362,6 +404,7 @@ func TestQuantities(t *testing.T) {
 	for _, x := range []uint64{2049, 4095, 65535, 1e6 + 1, 1e9 + 1, 1e12 + 1} {
 		require.InEpsilon(t, x, decodeQuantity(encodeQuantity(x)), 1./2048, x)
 	}
+	require.EqualValues(t, 4100, decodeQuantity(encodeQuantity(4099)), "rounded to the nearest")
 	for _, x := range []uint64{2048 << 31, 1 << 63, math.MaxUint64} {
 		require.Equal(t, uint64(2047<<31), decodeQuantity(encodeQuantity(x)), "cut")
 	}

@@ -86,6 +86,18 @@ func TestParseErrors(t *testing.T) {
 	}
 }
 
+func TestParseChecksRanges(t *testing.T) {
+	for spec, valid := range map[string]bool{
+		"prequal:q=0.009": false, "prequal:q=0.01": true, "prequal:q=1": true, "prequal:q=1.1": false,
+		"peak-ewma:tau=1ms": true, "peak-ewma:tau=1h": true, "peak-ewma:tau=61m": false,
+		// 0 is valid for these, but nonsense does not mean 0.
+		"stale-load:k=x": false, "resource:cpu=x": false, "stay:slow-start=x": false,
+	} {
+		_, err := Parse(spec)
+		require.Equal(t, valid, err == nil, spec)
+	}
+}
+
 func TestParseKnowsEveryName(t *testing.T) {
 	for _, name := range Names() {
 		p, err := Parse(name)

@@ -1,0 +1,115 @@
+package gossip
+
+import (
+	"bytes"
+	"encoding/binary"
+	"io"
+	"net"
+	"os"
+	"testing"
+	"testing/iotest"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+func TestLastMessageEndsWithItsList(t *testing.T) {
+	for list, want := range map[string]string{"\x00\x00": "", "\x00\x02ab": "ab"} {
+		msg, rest, ok := nextMessage([]byte(list))
+		require.True(t, ok)
+		require.Equal(t, want, string(msg))
+		require.Empty(t, rest)
+	}
+}
+
+func TestMemberNamesNeedAnID(t *testing.T) {
+	for name, want := range map[string]bool{"a@1f": true, "@1f": false, "1f": false} {
+		_, _, ok := parseMemberName(name)
+		require.Equal(t, want, ok, name)
+	}
+}
+
+func TestAgesOutOfRange(t *testing.T) {
+	const oldest = uint64(tooOld / time.Millisecond)
+	for msg, valid := range map[string]bool{
+		"":     false,
+		"\x80": false,
+		string(binary.AppendUvarint(nil, oldest)):   true,
+		string(binary.AppendUvarint(nil, oldest+1)): false,
+	} {
+		_, _, err := parseAge([]byte(msg), time.Time{})
+		require.Equal(t, valid, err == nil, "%q", msg)
+	}
+}
+
+func TestFirstTokenOfEachRange(t *testing.T) {
+	for first, want := range map[byte][3]int{0x80: {0, 0, 2}, 0x90: {0, 0, 1}, 0xa0: {}, 0xc0: {}, 0xe0: {}} {
+		width, size, children := token(first)
+		require.Equal(t, want, [3]int{width, size, children}, "%#x", first)
+	}
+}
+
+func TestBoundedEntersArraysButNotStrings(t *testing.T) {
+	const longString = 0xbf // of 31 bytes
+	require.False(t, bounded([]byte{0x91, longString}))
+	require.True(t, bounded([]byte{0xa1, longString}))
+}
+
+func TestAdmit(t *testing.T) {
+	plain := &transport{ring: new(memberlist.Keyring)}
+	keyed := &transport{ring: new(memberlist.Keyring)}
+	require.NoError(t, keyed.ring.AddKey(make([]byte, 32)))
+	for name, tt := range map[string]struct {
+		to   *transport
+		b    []byte
+		want error
+	}{
+		"sealed":              {plain, seal([]byte{pingMsg, 0x80}), nil},
+		"no CRC":              {plain, []byte{pingMsg, 1, 2, 3, 4, 5}, loadinfo.ErrMalformed},
+		"only a CRC":          {plain, seal(nil), loadinfo.ErrMalformed},
+		"only an empty label": {keyed, []byte{labelMsg, 0}, loadinfo.ErrTruncated},
+		"encrypted":           {keyed, []byte{gcm, 7}, nil},
+		"with padding":        {keyed, []byte{0, 7}, loadinfo.ErrKey},
+	} {
+		require.Equal(t, tt.want, tt.to.admit(tt.b), name)
+	}
+}
+
+func TestIntakeHasOneLimitForAllParts(t *testing.T) {
+	for n, want := range map[uint16]error{perStream - 4: nil, perStream - 3: errTooLong} {
+		array := binary.BigEndian.AppendUint16([]byte{pingMsg, 0xdc}, n)
+		if want == nil { // otherwise it is refused before its elements come
+			array = append(array, make([]byte, n)...)
+		}
+		require.Equal(t, want, newIntake(bytes.NewReader(array), 0).message(false), n)
+	}
+}
+
+func TestIntakeSaysWhatWentWrong(t *testing.T) {
+	for _, b := range [][]byte{nil, {encryptMsg}, {encryptMsg, 0, 0}} {
+		require.Equal(t, loadinfo.ErrTruncated, newIntake(bytes.NewReader(b), 1).message(true))
+	}
+	require.ErrorIs(t, newIntake(iotest.ErrReader(os.ErrDeadlineExceeded), 1).message(true), os.ErrDeadlineExceeded)
+	negative := exchange(t, header{UserStateLen: -1}, 0, nil)
+	require.Equal(t, loadinfo.ErrMalformed, newIntake(bytes.NewReader(negative), 1).message(false), "no advice to raise MaxHosts")
+}
+
+func TestStreamCarriesOneMessageAndPaysForIt(t *testing.T) {
+	here, there := net.Pipe()
+	defer there.Close()
+	tr := &transport{ring: new(memberlist.Keyring), budget: &budget{perSecond: 100}}
+	ping, sent := []byte{pingMsg, 0x80}, make(chan error, 1)
+	go func() {
+		defer here.Close()
+		_, err := (&stream{Conn: here, t: tr}).Write(ping)
+		sent <- err
+	}()
+	got, err := io.ReadAll(iotest.OneByteReader(&stream{Conn: there, t: tr}))
+	require.NoError(t, err)
+	require.Equal(t, ping, got)
+	require.NoError(t, <-sent)
+	require.EqualValues(t, 100-len(ping), tr.budget.left)
+}
