@@ -316,7 +316,7 @@ func (m *machine) check(t *rapid.T) {
 // end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		b := newBench(t, dpr.Config{Confirm: true, ErrorsPerSecond: 1_000_000_000})
+		b := newBench(t, dpr.Config{MaxFlows: 1000, Confirm: true, ErrorsPerSecond: 1_000_000_000})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
 			"send": m.send, "sent": m.send, "sand": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,
