@@ -241,14 +241,10 @@ func (d *decider) bind(j *job, shard *flowtable.Shard, peer PeerID) bool {
 	if counts != nil {
 		start.Flags = counted
 	}
-	entry := shard.Insert(j.key, *j.hash, d.millis, &start)
-	if entry == nil {
+	if shard.Insert(j.key, *j.hash, d.millis, &start) == nil {
 		return false
 	}
 	counts.add(1)
-	if state == Embryonic && !opens(j.hdr) { // once the entry is bound, others may read it without the lock
-		shard.Move(entry, flowtable.Class(d.tracker.opened(entry)), d.millis)
-	}
 	return true
 }
 

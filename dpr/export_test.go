@@ -11,3 +11,12 @@ func (e *Engine) Late(now time.Time) func([]Packet) {
 		e.finish(b)
 	}
 }
+
+// Predicts processes a packet, and reports whether that needed neither the parser nor a lock.
+func (e *Engine) Predicts(p Packet, now time.Time) bool {
+	b := e.start(now)
+	defer e.finish(b)
+	b.hdrs[0].Version = 0
+	b.run([]Packet{p})
+	return b.hdrs[0].Version == 0
+}

@@ -22,3 +22,15 @@ func TestFlowYoungerThanTheBatch(t *testing.T) {
 	late(pkts)
 	b.requireForward(pkts[0], "h3")
 }
+
+// The SYN is served here, so the rest of its connection must not go to the new peer.
+func TestChosenPeerYoungerThanTheBatch(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetPeers(nil))
+	late := b.Late(b.now)
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
+	pkts := []dpr.Packet{packet(tcp(syn, 0, 0))}
+	late(pkts)
+	require.Equal(t, dpr.Local, pkts[0].Verdict)
+	require.Equal(t, dpr.Local, b.from(tcp(ack, 1, 0)).Verdict)
+}

@@ -17,6 +17,8 @@ func TestUnknownNames(t *testing.T) {
 		"life 9":      dpr.Life(9),
 		"reason 99":   dpr.Reason(99),
 		"protocol 99": dpr.Proto(99),
+		"gone":        dpr.Gone,
+		"state 9":     dpr.Unconfirmed + 1,
 		"state 99":    dpr.State(99),
 	} {
 		require.Equal(t, want, value.String())

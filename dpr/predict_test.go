@@ -199,3 +199,31 @@ func (b *bench) table() map[netip.AddrPort]dpr.Flow {
 	}
 	return all
 }
+
+// Prediction changes no verdict, so nothing else shows that it happens.
+func TestWhatIsPredicted(t *testing.T) {
+	with := func(at int, value byte) []byte {
+		data := tcp(ack, 1, 20)
+		data[at] = value
+		return data
+	}
+	for name, tt := range map[string]struct {
+		data []byte
+		want bool
+	}{
+		"a bare ACK":         {tcp(ack, 1, 0), true},
+		"a full segment":     {tcp(ack, 1, 1412), true},
+		"after a loss":       {tcp(ack, 1+endWindow, 0), true},
+		"the oldest data":    {tcp(ack, 1<<32+1-dataWindow, 0), true},
+		"older data":         {tcp(ack, 1<<32-dataWindow, 0), false},
+		"IP options":         {with(0, 0x46), false},
+		"a first fragment":   {with(6, 0x20), false},
+		"a later fragment":   {with(7, 9), false},
+		"UDP":                {with(9, 17), false},
+		"a short TCP header": {with(32, 0x40), false},
+	} {
+		b := newBench(t, small)
+		b.connect()
+		require.Equal(t, tt.want, b.Predicts(packet(tt.data), b.now), name)
+	}
+}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/songgao/water"
@@ -122,6 +123,59 @@ func TestRouterEndsWithAFailingDevice(t *testing.T) {
 	require.True(t, uplink.closed.Load())
 }
 
+// A broken writer fails, after a second.
+type broken struct{}
+
+func (broken) Write([]dpr.Packet) (int, error) {
+	<-time.After(time.Second)
+	return 0, io.ErrShortWrite
+}
+
+func TestRouterEndsWithAFailingWriter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, device, uplink := newBench(t, small), newPipe(), newPipe()
+		b.connect()
+		for _, data := range [][]byte{tcpFrom(client6, syn, 0, 0), dprtest.TCP(vip, client, dprtest.Options{Flags: ack})} {
+			p := packet(data)
+			p.Peer = b.PeerID("h2")
+			uplink.in <- p
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: broken{}}
+		require.ErrorIs(t, r.Run(ctx), io.ErrShortWrite)
+		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit], "only the answer needed the writer")
+	})
+}
+
+// The engine may be closed as soon as Run returns.
+func TestRouterWaitsForItsGoroutines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, device := newBench(t, small), newPipe()
+		b.choose("")
+		device.in <- packet(tcp(syn, 0, 0))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Replies: broken{}}).Run(ctx))
+		require.Equal(t, time.Second, time.Since(b.now))
+	})
+}
+
+func TestRouterWithOnlyADevice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		here, there := net.Pipe()
+		b, device := newBench(t, small), dpr.FromReadWriter(here)
+		go func() {
+			there.Write(tcp(syn, 0, 0))
+			there.Write(tcp(rst, 1, 0))
+		}()
+		time.AfterFunc(11*time.Second, func() { device.Close() })
+		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}}).Run(t.Context()), "closing is no failure")
+		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Forward], "a buffer's last peer is not the next packet's sender")
+		require.Zero(t, b.flows(), "the router lets flows expire")
+	})
+}
+
 func TestRouterNeedsItsParts(t *testing.T) {
 	require.ErrorContains(t, (&dpr.Router{}).Run(t.Context()), "Router.Engine is nil")
 	b := newBench(t, dpr.Config{})
@@ -150,6 +204,16 @@ func TestFromReadWriter(t *testing.T) {
 	require.ErrorIs(t, err, os.ErrClosed)
 	_, err = d.Write(pkts[:1])
 	require.ErrorIs(t, err, os.ErrClosed)
+}
+
+func TestFileThatEndsIsNotClosed(t *testing.T) {
+	file, err := os.Open(os.DevNull)
+	require.NoError(t, err)
+	d := dpr.FromReadWriter(file)
+	_, err = d.Read(dpr.NewPackets(1, 1))
+	require.Equal(t, io.EOF, err)
+	require.NoError(t, d.Close())
+	require.NoError(t, d.Close(), "a file itself refuses that")
 }
 
 // FromReadWriter is for interfaces like these.

@@ -1,0 +1,122 @@
+package dpr_test
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// enter lets the kernel carry a connection to h2.
+func (c *carrying) enter(port int, state dpr.State) {
+	f := dpr.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: c.PeerID("h2")}
+	require.True(c.t, c.Enter(&f, c.now))
+	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, dpr.Open
+}
+
+func TestCarriedFlowsAreListed(t *testing.T) {
+	c := newCarrying(t)
+	c.enter(1, dpr.Established)
+	c.enter(2, dpr.Established)
+	require.Equal(t, 2, c.flows())
+	for f := range c.Flows(c.now) {
+		if f.Service == "web" {
+			return
+		}
+	}
+	require.Fail(t, "the flows do not name their service")
+}
+
+func TestCarriedFlowsAreCountedOnceASecond(t *testing.T) {
+	c := newCarrying(t)
+	c.pass(time.Second)
+	c.enter(1, dpr.Established)
+	for want := range 2 {
+		c.pass(time.Second / 2)
+		require.Equal(t, want, c.Stats().Flows[dpr.Established])
+	}
+}
+
+func TestRepeatedSYNOfACarriedFlowCountsOnce(t *testing.T) {
+	c := newCarrying(t)
+	c.send(tcp(syn, 0, 0), tcp(syn, 0, 0))
+	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
+}
+
+func TestDatagramsServedHereAreCarried(t *testing.T) {
+	c := newCarrying(t)
+	c.choose("self")
+	c.send(datagram(client, 1, dprtest.Options{}))
+	c.live(2 * time.Second)
+	require.Len(t, c.kernel.flows, 1)
+}
+
+func TestPacketsOfCarriedFlowsThatNeedTheEngine(t *testing.T) {
+	c := newCarrying(t)
+	first, second := halves(client, dns, 1)
+	c.send(first)
+	require.Equal(t, c.PeerID("h2"), c.from(second).Peer)
+	require.Equal(t, dpr.Reply, c.from(datagram(client, 1, dprtest.Options{TTL: 1})).Verdict)
+}
+
+func TestCarriedFlowsLeaveAFailingServerIfTheyCan(t *testing.T) {
+	c := newCarrying(t)
+	c.enter(1, dpr.Established)
+	c.enter(2, dpr.Embryonic)
+	c.send(datagram(client, 1, dprtest.Options{}))
+	require.NoError(t, c.SetFailing("dns", []string{"h2"}))
+	c.live(time.Second)
+	require.Equal(t, 2, c.flows())
+	require.NoError(t, c.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
+	c.live(time.Second)
+	require.NoError(t, c.SetFailing("web", []string{"h2"}))
+	c.live(time.Second)
+	require.Equal(t, dpr.Established, c.only().State)
+}
+
+func TestCarriedFlowsTimeOutWithoutConfirm(t *testing.T) {
+	k := newKernel()
+	b := newBench(t, dpr.Config{MaxFlows: 1, Offload: k})
+	b.send(tcp(syn, 0, 0))
+	k.now = k.now.Add(time.Minute)
+	b.pass(time.Minute)
+	require.Empty(t, k.flows)
+}
+
+func TestSweepPausesWhileQuestionsAreFull(t *testing.T) {
+	c := newCarrying(t)
+	c.kernel.room = 4100
+	for port := range c.kernel.room {
+		c.enter(1+port, dpr.Closing)
+	}
+	c.live(time.Second)
+	require.Equal(t, 4096, c.asked)
+	c.live(time.Second / 2)
+	require.Equal(t, 4100, c.asked)
+	c.live(time.Second / 2) // Close must end this round, or TestMain finds its goroutine
+}
+
+// A keeper is a policy that serves all here. It calls itself to say how many may follow.
+type keeper func() int
+
+func (k keeper) Build(*lb.Snapshot) lb.Picker        { return k }
+func (keeper) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
+func (k keeper) Keep() int                           { return k() }
+
+func TestReplacedPolicyKeepsNothing(t *testing.T) {
+	c := newCarrying(t)
+	require.NoError(t, c.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	var err error
+	require.NoError(t, c.SetSnapshot("web", keeper(func() int {
+		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{})
+		return 9
+	}), &lb.Snapshot{}))
+	c.send(tcp(syn, 0, 0))
+	require.NoError(t, err)
+	require.Zero(t, c.kernel.Counters("", "web").KeepUntil.Load())
+}

@@ -1,0 +1,94 @@
+package dpr_test
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/lb"
+)
+
+func TestFlowsNameTheirPeer(t *testing.T) {
+	b := newBench(t, small)
+	b.connect()
+	require.Equal(t, "h2", b.only().Peer)
+	require.NoError(t, b.SetPeers(nil))
+	require.True(t, b.only().Lost)
+	require.NoError(t, b.SetServices(nil))
+	require.Zero(t, b.flows())
+}
+
+func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
+	for _, tt := range []struct {
+		was      dpr.State
+		by, want string
+		state    dpr.State
+	}{
+		{dpr.Embryonic, "h3", "h3", dpr.Established},
+		{dpr.Embryonic, "h2", "h2", dpr.Embryonic},
+		{dpr.Closing, "h3", "h2", dpr.Closing},
+		{dpr.UDPFlow, "h3", "h2", dpr.UDPFlow},
+	} {
+		b := newBench(t, small)
+		f := dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: tt.was}
+		if tt.was == dpr.UDPFlow {
+			f.Proto, f.Dialled = dpr.UDP, dns
+		}
+		require.True(t, b.Enter(&f, b.now))
+		f.Peer, f.State = b.PeerID(tt.by), dpr.Established
+		require.True(t, b.Enter(&f, b.now))
+		require.Equal(t, tt.want, b.only().Peer, tt)
+		require.Equal(t, tt.state, b.only().State, tt)
+	}
+}
+
+func TestCountsOfAPeerOutlastChangesOfServices(t *testing.T) {
+	b := newBench(t, small)
+	b.connect()
+	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr()), service("mail", 25, vip.Addr())}))
+	require.Equal(t, map[string]int{"web": 1, "mail": 0}, b.Stats().Open["h2"])
+	require.Equal(t, 1, b.Open("h2", "web"))
+	require.EqualValues(t, 1, b.Handed("h2", "web"))
+	require.Zero(t, b.Open("h2", "unknown"))
+	require.Zero(t, b.Open("unknown", "web"))
+	require.Zero(t, b.Stats().PeerGone)
+}
+
+func TestServingIsTheCountOfSockets(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetServices([]dpr.Service{service("new", 80, vip.Addr())}))
+	var live atomic.Int32
+	live.Store(7)
+	require.NoError(t, b.SetSockets("new", dpr.Sockets{Live: &live}))
+	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
+	b.Count(b.now)
+	require.EqualValues(t, 7, b.Serving("new").Load())
+}
+
+func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
+	b := newBench(t, small)
+	var opened atomic.Uint32
+	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32), Opened: &opened}))
+	serving := func(syns int, after time.Duration) int {
+		for range syns {
+			b.fromPeer("h2", tcp(syn, 0, 0))
+		}
+		b.pass(after)
+		return int(b.Serving("web").Load())
+	}
+	require.Equal(t, 5, serving(5, 2*time.Second))
+	opened.Add(1)
+	require.Equal(t, 4, serving(0, 0))
+	require.Equal(t, 3, serving(3, 2*time.Second), "the four are given up")
+}
+
+func TestPolicyNeedNotKeep(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	b.choose("self")
+	b.connect()
+	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "that is no fault")
+}

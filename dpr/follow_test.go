@@ -1,0 +1,127 @@
+package dpr_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+)
+
+// halves returns the two fragments of a datagram.
+func halves(from, to netip.AddrPort, id uint16) (first, second []byte) {
+	frags := dprtest.Fragment(dprtest.UDP(from, to, dprtest.Options{ID: id, Payload: make([]byte, 2000)}), 1300)
+	return frags[0], frags[1]
+}
+
+func TestFirstFragmentReleasesOnlyItsOwn(t *testing.T) {
+	b := newBench(t, small)
+	firstA, secondA := halves(client, dns, 1)
+	firstB, secondB := halves(client, dns, 2)
+	b.send(secondA, secondB)
+	for _, first := range [][]byte{firstA, firstB} {
+		b.send(first, first) // the network may duplicate it
+		got := b.extra()
+		require.Len(t, got, 1)
+		require.Equal(t, first[4:6], got[0].Bytes()[4:6], "the identification")
+	}
+}
+
+func TestHeldFragmentsExpireWithoutTicks(t *testing.T) {
+	b := newBench(t, small)
+	firstA, secondA := halves(client, dns, 1)
+	firstB, secondB := halves(client, dns, 2)
+	_, secondC := halves(client, dns, 3)
+	b.send(secondA, secondB, firstA)
+	b.now = b.now.Add(time.Second)
+	b.send(firstB, secondC)
+	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost], "B came too late")
+	require.Len(t, b.extra(), 1, "A was ready in time")
+}
+
+func TestExtraFillsOnlyWhatItGets(t *testing.T) {
+	b := newBench(t, small)
+	first, second := halves(client, dns, 1)
+	b.send(second, second, first)
+	for length, want := range map[int]dpr.Verdict{len(second): dpr.Forward, len(second) - 1: dpr.Drop} {
+		pkts := dpr.NewPackets(1, length)
+		pkts[0].Verdict = dpr.Local // of the buffer's last packet
+		require.Equal(t, 1, b.Extra(pkts, b.now))
+		require.Equal(t, want, pkts[0].Verdict)
+	}
+}
+
+func TestEachFragmentKeepsItsDatagramKnown(t *testing.T) {
+	b := newBench(t, small)
+	first, second := halves(client, dns, 1)
+	b.send(first)
+	for range 2 {
+		b.pass(10 * time.Second)
+		b.requireForward(b.from(second), "h2")
+	}
+}
+
+func TestIdentificationIsUsedAgain(t *testing.T) {
+	b := newBench(t, small)
+	for port, peer := range []string{"h2", "h3"} {
+		b.choose(peer)
+		first, second := halves(clientPort(1+port), dns, 1)
+		b.send(first)
+		b.requireForward(b.from(second), peer)
+	}
+}
+
+func TestLaterFragmentFromAPeerDivertsNoOthers(t *testing.T) {
+	b := newBench(t, small)
+	first, second := halves(client, dns, 1)
+	b.send(first)
+	require.Equal(t, dpr.Local, b.fromPeer("h3", second).Verdict)
+	b.requireForward(b.from(second), "h2")
+}
+
+func TestFragmentsOfAnswersReachOnlyTheirClient(t *testing.T) {
+	b := newBench(t, small)
+	b.send(datagram(client6, 1, dprtest.Options{}))
+	first, _ := halves(dns6, client6, 1)
+	_, stray := halves(dns6, netip.MustParseAddrPort("[2001:db8:d::10]:40000"), 1)
+	copy(stray[44:48], first[44:48]) // the identification
+	require.Equal(t, dpr.Transmit, b.fromPeer("h2", first).Verdict)
+	require.Equal(t, dpr.Hold, b.fromPeer("h2", stray).Verdict)
+}
+
+func TestFragmentsThatAreNoAnswers(t *testing.T) {
+	b, ownDNS := newServing(t), netip.AddrPortFrom(own, 53)
+	first, second := halves(ownDNS, dns, 1)
+	require.Equal(t, b.from(first).Verdict, b.from(second).Verdict, "this host is the client")
+
+	first, second = halves(vip, ownDNS, 2)
+	b.fromPeer("other", first)
+	require.Equal(t, dpr.Local, b.fromPeer("other", second).Verdict, "a peer is the client")
+
+	_, second = halves(client, netip.AddrPortFrom(router, 53), 3)
+	require.Equal(t, dpr.Drop, b.fromPeer("other", second).Verdict, "between strangers")
+}
+
+func TestErrorsThatAreNoAnswers(t *testing.T) {
+	b := newServing(t)
+	query := dprtest.UDP(netip.AddrPortFrom(own, 4000), dns, dprtest.Options{})
+	require.Equal(t, dpr.Pass, b.from(dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "this host is the client")
+
+	stray := dprtest.ICMP(vip.Addr(), router, 3, 3, 0, dprtest.Options{Payload: datagram(client, 0, dprtest.Options{})})
+	require.Equal(t, dpr.Pass, b.from(stray).Verdict, "it does not go to the client")
+
+	query = dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 54), dprtest.Options{})
+	require.Equal(t, dpr.Drop, b.fromPeer("entry", dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "no service")
+}
+
+func TestFragmentedErrorFollowsItsFlow(t *testing.T) {
+	b := newBench(t, small)
+	b.connect()
+	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 500)})
+	for _, piece := range dprtest.Fragment(dprtest.TooBig(router, answer, 300, 500), 300) {
+		b.requireForward(b.from(piece), "h2")
+	}
+}

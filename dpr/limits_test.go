@@ -1,0 +1,153 @@
+package dpr_test
+
+import (
+	"net/netip"
+	"strconv"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/lb"
+)
+
+func service(name string, port uint16, addrs ...netip.Addr) dpr.Service {
+	return dpr.Service{Name: name, Proto: dpr.TCP, Port: port, Addrs: addrs}
+}
+
+func TestLimitsOfConfig(t *testing.T) {
+	const week = 7 * 24 * time.Hour
+	with := func(s ...dpr.Service) dpr.Config { return dpr.Config{Services: s} }
+	web, former := service("web", 80, own), service("web", 81, own)
+	former.Former = true
+	for name, tt := range map[string]struct {
+		cfg   dpr.Config
+		valid bool
+	}{
+		"most flows":          {dpr.Config{MaxFlows: flowtable.MaxFlows}, true},
+		"longest timeout":     {dpr.Config{Timeouts: dpr.Timeouts{UDP: week}}, true},
+		"longer timeout":      {dpr.Config{Timeouts: dpr.Timeouts{UDP: week + 1}}, false},
+		"a range of one port": {with(dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 80, Addrs: web.Addrs}), true},
+		"TCP and UDP":         {with(web, dpr.Service{Name: "quic", Proto: dpr.UDP, Port: 80, Addrs: web.Addrs}), true},
+		"a name twice":        {with(web, former, service("web", 82, own)), false},
+		"a zone":              {with(service("web", 80, own6.WithZone("eth0"))), false},
+		"multicast":           {with(service("web", 80, netip.IPv6LinkLocalAllNodes())), false},
+		"any address":         {with(service("web", 80, netip.IPv4Unspecified())), false},
+	} {
+		require.Equal(t, tt.valid, tt.cfg.Validate() == nil, name)
+	}
+}
+
+func TestLimitsOfPeers(t *testing.T) {
+	b := newBench(t, small)
+	crowd := make([]dpr.Peer, 1<<16)
+	for i := range crowd {
+		crowd[i].Name = strconv.Itoa(i)
+	}
+	for want, peers := range map[string][]dpr.Peer{
+		"not empty":   {{}},
+		"unique":      {{Name: "a"}, {Name: "a"}},
+		"MTU 67":      {{Name: "a", MTU: 67}},
+		"MTU 65536":   {{Name: "a", MTU: 65536}},
+		"65536 peers": crowd,
+	} {
+		require.ErrorContains(t, b.SetPeers(peers), want)
+	}
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
+	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
+	require.False(t, b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: 3}, b.now), "a slot after the last")
+}
+
+func TestServicesWithAllPorts(t *testing.T) {
+	one, other := service("one", 1, own), service("other", 1, own6)
+	one.PortEnd, other.PortEnd = 65535, 65535
+	b := newBench(t, dpr.Config{MaxFlows: 1, Services: []dpr.Service{one, other}})
+	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 1), dprtest.Options{Flags: syn}))
+	require.Equal(t, "other", b.only().Service)
+}
+
+func TestServiceMayGetAnAddressAfterItsPeer(t *testing.T) {
+	b, addr := newServing(t), netip.MustParseAddrPort("198.51.100.3:80")
+	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, addr.Addr())}))
+	b.requireForward(b.from(dprtest.TCP(addr, client, dprtest.Options{Flags: ack})), "other")
+}
+
+func TestServiceComesBackWithoutSocketsAndFailures(t *testing.T) {
+	b := newBench(t, small)
+	b.send(tcp(syn, 0, 0))
+	var live atomic.Int32
+	live.Store(7)
+	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: &live}))
+	require.NoError(t, b.SetFailing("web", []string{"h2"}))
+	require.NoError(t, b.SetServices(nil))
+	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
+	b.requireForward(b.from(tcp(syn, 0, 0)), "h2")
+	b.Count(b.now)
+	require.Zero(t, b.Serving("web").Load())
+}
+
+func TestSetFailingKeepsACopyOfTheLastList(t *testing.T) {
+	b := newBench(t, small)
+	b.send(tcp(syn, 0, 0))
+	b.choose("h3")
+	hosts := []string{"h2"}
+	require.NoError(t, b.SetFailing("web", hosts))
+	require.NoError(t, b.SetFailing("web", nil))
+	b.requireForward(b.from(tcp(syn, 0, 0)), "h2")
+	require.NoError(t, b.SetFailing("web", hosts))
+	clear(hosts)
+	b.requireForward(b.from(tcp(syn, 0, 0)), "h3")
+}
+
+const maxAddrs = 1<<16 - 1
+
+// manyAddrs returns the first n addresses of 10.network.0.0/16.
+func manyAddrs(network byte, n int) []netip.Addr {
+	list := make([]netip.Addr, n)
+	for i := range list {
+		list[i] = netip.AddrFrom4([4]byte{10, network, byte(i >> 8), byte(i)})
+	}
+	return list
+}
+
+func (b *bench) webAt(addrs ...netip.Addr) error {
+	return b.SetServices([]dpr.Service{service("web", 80, addrs...)})
+}
+
+func TestTooManyAddresses(t *testing.T) {
+	tooMany := []dpr.Service{service("new", 80, manyAddrs(1, maxAddrs+1)...)}
+	_, err := dpr.New(dpr.Config{Services: tooMany})
+	require.ErrorContains(t, err, "65,535 addresses")
+
+	b := newBench(t, small)
+	require.Error(t, b.SetServices(tooMany))
+	require.Zero(t, b.Open("h2", "new"))
+	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}))
+	require.NoError(t, b.webAt(own6), "refused addresses make room")
+	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 80), dprtest.Options{Flags: syn}))
+	require.Equal(t, own6, b.only().Dialled.Addr())
+}
+
+func TestAddressesInUseAreNotForgotten(t *testing.T) {
+	b := newBench(t, small)
+	b.connect()
+	require.NoError(t, b.webAt(own))
+	// A flow uses vip, the old service own, and the new one vip6.
+	require.Error(t, b.webAt(append(manyAddrs(1, maxAddrs-2), vip6.Addr())...))
+	require.NoError(t, b.webAt(append(manyAddrs(2, maxAddrs-3), vip6.Addr())...))
+}
+
+func TestAddressThatCameBackKeepsItsFlows(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.webAt(manyAddrs(1, maxAddrs-2)...))
+	require.NoError(t, b.webAt(manyAddrs(1, 1)...))
+	require.NoError(t, b.webAt(own))        // frees nearly all indexes
+	require.NoError(t, b.webAt(vip.Addr())) // vip gets another index, and its first stays free
+	b.connect()
+	require.NoError(t, b.webAt(append(manyAddrs(2, maxAddrs-2), vip.Addr())...))
+	b.requireForward(b.from(tcp(ack, 1, 0)), "h2")
+}

@@ -1,0 +1,69 @@
+package dpr_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// roundsAsked lets n rounds pass, with the client's packets before each. It returns the
+// rounds that brought a question, and answers each with life.
+func (b *bench) roundsAsked(n int, round time.Duration, life dpr.Life, pkts ...[]byte) (rounds []int) {
+	for i := range n {
+		b.send(pkts...)
+		b.pass(round)
+		for _, q := range b.Questions(nil) {
+			rounds = append(rounds, i+1)
+			b.SetLife(&q, life, b.now)
+		}
+	}
+	return rounds
+}
+
+func TestNewFlowsAreAskedAboutEveryFewSeconds(t *testing.T) {
+	for name, pkts := range map[string][][]byte{"silent": nil, "busy": {tcp(ack, 1, 0)}} {
+		c := newConfirmer(t, small)
+		c.connect()
+		require.Equal(t, []int{1, 2, 4, 8, 12, 16}, c.roundsAsked(16, time.Second, dpr.Opening, pkts...), name)
+	}
+}
+
+func TestSilentFlowsAreAskedAboutRarelyUntilTheyNearTheirEnd(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.connect()
+	c.roundsAsked(1, time.Second, dpr.Open)
+	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 272, 288}, c.roundsAsked(300, 15*time.Second, dpr.Unsaid))
+	require.Equal(t, 300*15*time.Second, c.only().Idle)
+}
+
+func TestDeniedFlowIsAskedAboutOnlyIfItComesBack(t *testing.T) {
+	for name, pkts := range map[string][][]byte{"silence": nil, "SYN": {tcp(syn, 0, 0)}, "ACK": {tcp(ack, 1, 0)}} {
+		c := newConfirmer(t, small)
+		c.connect()
+		c.roundsAsked(1, time.Second, dpr.Gone)
+		c.send(pkts...)
+		require.Len(t, c.roundsAsked(9, time.Second, dpr.Open), len(pkts), name)
+	}
+}
+
+func TestPeerThatCannotTellCountsAsSilent(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.connect()
+	c.roundsAsked(30, time.Second, dpr.Unsaid)
+	require.Equal(t, dpr.Unconfirmed, c.only().State, "an idle flow may still be evicted")
+	c.roundsAsked(30, time.Second, dpr.Unsaid)
+	require.Equal(t, dpr.Established, c.only().State)
+}
+
+func TestNewTimeoutsHoldWithQuestions(t *testing.T) {
+	c := newConfirmer(t, small)
+	require.NoError(t, c.SetTimeouts(dpr.Timeouts{Closed: time.Second}))
+	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0), tcpFrom(client6, syn, 0, 0))
+	c.pass(time.Second)
+	require.Equal(t, client6, c.only().Client, "a timeout may be shorter than a round")
+	c.roundsAsked(59, time.Second, dpr.Opening)
+	require.Zero(t, c.flows(), "other timeouts have their defaults")
+}

@@ -1,0 +1,137 @@
+package dpr_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+)
+
+// How far an end and data may be from the expected sequence number.
+const endWindow, dataWindow = 64 << 10, 16 << 20
+
+// small is for tests with few flows: a small table is ready sooner.
+var small = dpr.Config{MaxFlows: 100}
+
+// send passes packets from the network to the engine, one at a time.
+func (b *bench) send(pkts ...[]byte) {
+	for _, data := range pkts {
+		b.from(data)
+	}
+}
+
+// connect opens the client's connection. Its next sequence number is 1.
+func (b *bench) connect() { b.send(tcp(syn, 0, 0), tcp(ack, 1, 0)) }
+
+// answer passes a segment from the server on h2 to the engine.
+func (b *bench) answer(o dprtest.Options) { b.fromPeer("h2", dprtest.TCP(vip, client, o)) }
+
+// only returns the only flow.
+func (b *bench) only() dpr.Flow {
+	b.t.Helper()
+	flows := slices.Collect(b.Flows(b.now))
+	require.Len(b.t, flows, 1)
+	return flows[0]
+}
+
+// requireNext requires that the flow expects exactly this sequence number, and ends it.
+func (b *bench) requireNext(seq uint32) {
+	b.t.Helper()
+	b.answer(dprtest.Options{Flags: rstAck, Ack: seq - endWindow - 1})
+	require.NotEqual(b.t, dpr.Closed, b.only().State, "it expects less")
+	b.answer(dprtest.Options{Flags: rstAck, Ack: seq - endWindow})
+	require.Equal(b.t, dpr.Closed, b.only().State, "it expects more, or far less")
+}
+
+func TestExpectedSequenceNumber(t *testing.T) {
+	const far = 1 << 30
+	for name, tt := range map[string]struct {
+		pkts [][]byte // after a SYN with the number 0
+		want uint32
+	}{
+		"data":                          {[][]byte{tcp(ack, 1, 10), tcp(ack, 11, 10), tcp(ack, 21, 10)}, 31},
+		"data far away":                 {[][]byte{tcp(ack, 1, 0), tcp(ack, far, 10)}, 1},
+		"another SYN":                   {[][]byte{tcp(syn, far, 0)}, far + 1},
+		"a new connection over the old": {[][]byte{tcp(ack, 1, 0), tcp(syn, far, 0), tcp(ack, far+1, 10)}, far + 11},
+		"one with lower numbers":        {[][]byte{tcp(ack, 1, 0), tcp(syn, 3*far, 0), tcp(ack, 3*far+1, 10)}, 3*far + 11},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for _, b := range []*bench{newBench(t, small), newConfirmer(t, small).bench} {
+				b.send(tcp(syn, 0, 0))
+				b.send(tt.pkts...)
+				b.requireNext(tt.want)
+			}
+		})
+	}
+}
+
+func TestEndsThatHold(t *testing.T) {
+	var upload [][]byte
+	for seq := uint32(1); seq <= 1+dataWindow; seq += endWindow {
+		upload = append(upload, tcp(ack, seq, 0))
+	}
+	reset, idle := tcp(rst, 1, 0), tcp(ack, 1, 0)
+	for name, tt := range map[string]struct {
+		pkts [][]byte
+		want dpr.State
+	}{
+		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, dpr.Closing},
+		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, dpr.Closed},
+		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, dpr.Closed},
+		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
+		"the first data again":            {append(upload, tcp(finAck, 1+dataWindow, 0), tcp(ack, 1, 10)), dpr.Closing},
+	} {
+		b := newBench(t, small)
+		b.connect()
+		b.send(tt.pkts...)
+		require.Equal(t, tt.want, b.only().State, name)
+	}
+}
+
+func TestServersACKsKeepOnlyOpenFlowsAlive(t *testing.T) {
+	for last, idle := range map[dprtest.Flags]time.Duration{syn: 5 * time.Second, ack: 0, finAck: 0, rst: 5 * time.Second} {
+		b := newBench(t, small)
+		b.send(tcp(syn, 0, 0), tcp(last, 1, 0))
+		b.pass(5 * time.Second)
+		b.answer(dprtest.Options{Flags: ack})
+		require.Equal(t, idle, b.only().Idle, b.only().State)
+	}
+}
+
+func TestServersSYNConfirmsNothing(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.connect()
+	c.answer(dprtest.Options{Flags: syn | ack, Payload: []byte("fast open")})
+	require.Equal(t, dpr.Unconfirmed, c.only().State)
+}
+
+func TestServersResetNeedsNoACK(t *testing.T) {
+	b := newBench(t, small)
+	b.send(tcp(syn, 1<<30, 0))
+	b.answer(dprtest.Options{Flags: rst})
+	require.Equal(t, dpr.Closed, b.only().State)
+}
+
+func TestCompleteHandshakeStaysOnAFailingServer(t *testing.T) {
+	b := newBench(t, small)
+	b.send(tcp(syn, 0, 0))
+	require.NoError(t, b.SetFailing("web", []string{"h2"}))
+	b.requireForward(b.from(tcp(ack, 1, 0)), "h2")
+}
+
+func TestFlowsServedHereAreTracked(t *testing.T) {
+	b := newBench(t, small)
+	for range 2 {
+		b.fromPeer("h2", datagram(client, 1, dprtest.Options{}))
+	}
+	require.Equal(t, dpr.UDPFlow, b.only().State)
+
+	b = newBench(t, dpr.Config{MaxFlows: 1, TrackLocal: true})
+	b.choose("self")
+	b.connect()
+	require.Equal(t, dpr.Established, b.only().State)
+}

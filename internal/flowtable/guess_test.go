@@ -1,0 +1,58 @@
+package flowtable
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// A wrong guess only costs a lock, so nothing else shows whether guesses are right.
+func TestTouchGuessesEachEntryOfABucket(t *testing.T) {
+	tab := newTable(t, Config{MaxFlows: 100, Shards: 1})
+	var hashes []uint64
+	for i := range bucketLinks {
+		// One bucket and one quarter of it, with different tags.
+		k, h := key(i), uint64(i)<<32
+		s := tab.Lock(h)
+		s.Insert(&k, h, 0, &Start{})
+		s.Unlock()
+		hashes = append(hashes, h)
+	}
+	tab.hash = hash{} // all keys hash to 0, so Close finds them in that bucket
+	guesses := make([]uint32, bucketLinks+1)
+	tab.Touch(append(hashes, 99<<32), guesses)
+	for i := range bucketLinks {
+		require.Equal(t, key(i), tab.Entry(guesses[i]).Key)
+	}
+	require.Zero(t, guesses[bucketLinks], "no entry has that tag")
+}
+
+// The index of the last entry has all bits of the mask.
+func TestLastEntryIsFound(t *testing.T) {
+	const flows = 16 - Classes
+	tab := newTable(t, Config{MaxFlows: flows, Shards: 1})
+	for i := range flows {
+		require.True(t, insert(tab, key(i), closed, 0))
+	}
+	require.True(t, has(tab, key(flows-1)))
+	hashes, guesses := make([]uint64, 1), make([]uint32, 1)
+	tab.Hashes([]Key{key(flows - 1)}, hashes)
+	tab.Touch(hashes, guesses)
+	require.Equal(t, tab.mask, guesses[0])
+}
+
+func TestChangedEntryNoLongerHolds(t *testing.T) {
+	for name, change := range map[string]func(*Shard, *Entry){
+		"deleted":  (*Shard).Delete,
+		"advanced": func(_ *Shard, e *Entry) { e.SetSeq(1) },
+	} {
+		tab, k := newTable(t, Config{MaxFlows: 1}), key(1)
+		insert(tab, k, established, 0)
+		var e *Entry
+		with(tab, k, func(_ *Shard, found *Entry) { e = found })
+		status, bound := e.Status(), e.Binding()
+		require.True(t, e.Holds(&k, status, bound))
+		with(tab, k, change)
+		require.False(t, e.Holds(&k, status, bound), name)
+	}
+}
