@@ -3,6 +3,7 @@ package dpr
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 )
@@ -168,10 +169,10 @@ func (e *Engine) unusedAddrs(used []bool) (free []uint16) {
 	for entry := range e.table.All() {
 		used[entry.Key.Addr] = true
 	}
+	maps.DeleteFunc(e.addrIndex, func(_ [16]byte, index uint16) bool { return !used[index] })
 	for index := range e.addrs {
 		if !used[index] {
 			free = append(free, uint16(index))
-			delete(e.addrIndex, e.addrs[index].As16())
 		}
 	}
 	return free
