@@ -120,3 +120,14 @@ func TestReplacedPolicyKeepsNothing(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, c.kernel.Counters("", "web").KeepUntil.Load())
 }
+
+// No timeout ends a carried flow while its peer answers questions.
+func TestCarriedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
+	c := newCarrying(t)
+	c.enter(1, dpr.Established)
+	c.enter(2, dpr.Established)
+	require.NoError(t, c.SetServices(nil))
+	c.alive[clientPort(1)] = dpr.Gone
+	c.live(3 * time.Second)
+	require.Equal(t, clientPort(2), c.only().Client)
+}

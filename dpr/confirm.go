@@ -169,16 +169,14 @@ func (e *Engine) SetLife(q *Question, life Life, now time.Time) {
 		return
 	}
 	p.listener.waiting.Store(0)
-	key, service := v.keyOf(TCP, q.Client, q.Dialled)
-	if service == nil {
-		return
+	if key, service := v.keyOf(TCP, q.Client, q.Dialled); service != nil {
+		shard, entry := e.table.Find(&key)
+		defer shard.Unlock()
+		if entry != nil && PeerID(entry.Peer()) == q.Peer {
+			e.applyLife(v, shard, entry, life, e.millis(now))
+		}
 	}
-	shard, entry := e.table.Find(&key)
-	defer shard.Unlock()
-	switch {
-	case entry != nil && PeerID(entry.Peer()) == q.Peer:
-		e.applyLife(v, shard, entry, life, e.millis(now))
-	case entry == nil && life == Gone && e.cfg.Offload != nil:
+	if life == Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
 		e.cfg.Offload.Forget(&Carried{Proto: TCP, Client: q.Client, Dialled: q.Dialled, Peer: q.Peer, Mark: q.mark})
 	}
 }
