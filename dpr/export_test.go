@@ -1,6 +1,9 @@
 package dpr
 
-import "time"
+import (
+	"strconv"
+	"time"
+)
 
 // Late begins a call of Process. The returned function finishes it with the services and
 // peers as they are now, even if they change in between.
@@ -20,3 +23,13 @@ func (e *Engine) Predicts(p Packet, now time.Time) bool {
 	b.run([]Packet{p})
 	return b.hdrs[0].Version == 0
 }
+
+// UseNames pretends that the engine has had n services in its life.
+func (e *Engine) UseNames(n int) {
+	for i := len(e.serviceIndex); i < n; i++ {
+		e.serviceIndex[strconv.Itoa(i)] = uint16(i)
+	}
+}
+
+// Waiting returns the counts of held packets, which let most calls skip a lock.
+func (e *Engine) Waiting() [2]int32 { return [2]int32{e.extra.held.Load(), e.extra.ready.Load()} }

@@ -40,6 +40,7 @@ func TestHeldFragmentsExpireWithoutTicks(t *testing.T) {
 	b.send(firstB, secondC)
 	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost], "B came too late")
 	require.Len(t, b.extra(), 1, "A was ready in time")
+	require.Equal(t, [2]int32{1, 0}, b.Waiting(), "only C is left")
 }
 
 func TestExtraFillsOnlyWhatItGets(t *testing.T) {

@@ -103,6 +103,13 @@ func TestSetFailingKeepsACopyOfTheLastList(t *testing.T) {
 	b.requireForward(b.from(tcp(syn, 0, 0)), "h3")
 }
 
+// Higher indexes would be taken for those of fragments.
+func TestTooManyNames(t *testing.T) {
+	b := newBench(t, small)
+	b.UseNames(0xfe00)
+	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "names in its life")
+}
+
 const maxAddrs = 1<<16 - 1
 
 // manyAddrs returns the first n addresses of 10.network.0.0/16.
@@ -127,7 +134,7 @@ func TestTooManyAddresses(t *testing.T) {
 	require.Error(t, b.SetServices(tooMany))
 	require.Zero(t, b.Open("h2", "new"))
 	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}))
-	require.NoError(t, b.webAt(own6), "refused addresses make room")
+	require.NoError(t, b.webAt(own6, own), "refused addresses make room")
 	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 80), dprtest.Options{Flags: syn}))
 	require.Equal(t, own6, b.only().Dialled.Addr())
 }
@@ -139,6 +146,12 @@ func TestAddressesInUseAreNotForgotten(t *testing.T) {
 	// A flow uses vip, the old service own, and the new one vip6.
 	require.Error(t, b.webAt(append(manyAddrs(1, maxAddrs-2), vip6.Addr())...))
 	require.NoError(t, b.webAt(append(manyAddrs(2, maxAddrs-3), vip6.Addr())...))
+	b.send(tcpFrom(client6, syn, 0, 0))
+	var dialled []netip.AddrPort
+	for f := range b.Flows(b.now) {
+		dialled = append(dialled, f.Dialled)
+	}
+	require.ElementsMatch(t, []netip.AddrPort{vip, vip6}, dialled)
 }
 
 func TestAddressThatCameBackKeepsItsFlows(t *testing.T) {

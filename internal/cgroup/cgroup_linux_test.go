@@ -19,6 +19,7 @@ func TestFind(t *testing.T) {
 		{"the root wins", sub + root, "/sys/fs/cgroup/unified"},
 		{"a subtree alone", v1 + sub, "/mnt/sub"},
 		{"escapes", blank, `/mnt/a b\c`},
+		{"escapes in a row, one of them wrong", `1 1 0:1 / /\xyz\040\040 - cgroup2 none`, `/\xyz  `},
 		{"none", v1, ""},
 		{"garbage", "cgroup2 - cgroup2 cgroup2\n\n", ""},
 	} {

@@ -1,8 +1,10 @@
 package sockdiag
 
 import (
+	"encoding/binary"
 	"net"
 	"net/netip"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -120,4 +122,32 @@ func TestCloseTwice(t *testing.T) {
 	require.NoError(t, s.Close())
 	require.Error(t, s.States(make([]Pair, 1), make([]State, 1)))
 	require.NoError(t, other.States([]Pair{{netip.MustParseAddrPort("127.0.0.1:1"), netip.MustParseAddrPort("127.0.0.1:2")}}, make([]State, 1)))
+}
+
+func TestParseTakesOnlyWholeAnswersToItsRequests(t *testing.T) {
+	message := func(seq uint32, body int) []byte {
+		b := make([]byte, 16+body)
+		binary.NativeEndian.PutUint32(b, uint32(len(b)))
+		binary.NativeEndian.PutUint16(b[4:], sockDiagFamily)
+		binary.NativeEndian.PutUint32(b[8:], seq)
+		return b
+	}
+	good := message(7, sizeofMsg)
+	for name, tt := range map[string]struct {
+		b    []byte
+		want int
+		err  error
+	}{
+		"among others": {slices.Concat(message(6, 0), good, message(8, 0)), 1, nil},
+		"cut":          {good[:len(good)-1], 0, errShort},
+		"length 0":     {make([]byte, 16), 0, errShort},
+		"short socket": {message(7, sizeofMsg-1), 1, errShort},
+	} {
+		got, err := parse(tt.b, 7, 1, func(_ int, kind uint16, body []byte) error {
+			_, err := parseState(kind, body)
+			return err
+		})
+		require.Equal(t, tt.err, err, name)
+		require.Equal(t, tt.want, got, name)
+	}
 }

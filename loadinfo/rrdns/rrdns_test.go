@@ -129,6 +129,7 @@ func TestAnswers(t *testing.T) {
 		{"example.org.", dns.TypeA, dns.RcodeRefused, ""},
 		{"notwww.example.org.", dns.TypeA, dns.RcodeRefused, ""},
 		{".", dns.TypeNS, dns.RcodeRefused, ""},
+		{zone, dns.TypeIXFR, dns.RcodeRefused, ""},
 		{zone, dns.TypeAXFR, dns.RcodeRefused, ""},
 	} {
 		t.Run(fmt.Sprint(tt.name, dns.TypeToString[tt.kind]), func(t *testing.T) {
@@ -150,7 +151,7 @@ func TestAnswers(t *testing.T) {
 	}
 	ns := ask(t, s, question(zone, dns.TypeNS), byUDP)
 	require.Len(t, ns.Extra, 2, "with its addresses")
-	require.Equal(t, Stats{Answered: 9, Empty: 3, Refused: 4}, s.Stats())
+	require.Equal(t, Stats{Answered: 9, Empty: 3, Refused: 5}, s.Stats())
 }
 
 func TestOddQueries(t *testing.T) {
@@ -284,6 +285,8 @@ func TestWhoIsNamed(t *testing.T) {
 				require.Equal(t, want, addrs(m))
 				if want == nil {
 					require.Equal(t, dns.RcodeServerFailure, m.Rcode)
+					require.False(t, m.Authoritative)
+					require.EqualValues(t, 1, s.Stats().Failed)
 					require.Empty(t, m.Ns, "nothing to keep")
 				}
 			})
@@ -442,6 +445,7 @@ func TestLimit(t *testing.T) {
 				case m == nil:
 					silent++
 				case m.Truncated:
+					require.True(t, m.Response)
 					short++
 				default:
 					answered++

@@ -42,6 +42,7 @@ func TestParse(t *testing.T) {
 	v4, v6 := netip.MustParseAddrPort("192.0.2.1:80"), netip.MustParseAddrPort("[2001:db8::1]:443")
 	mapped := netip.MustParseAddrPort("[::ffff:192.0.2.1]:80")
 	done := message(unix.NLMSG_DONE, 1, 0, 0, 0, 0)
+	empty := binary.NativeEndian.AppendUint16(binary.NativeEndian.AppendUint16(nil, 4), attrV6Only)
 	good := message(sockDiagFamily, 1, diagBody(v4)...)
 	for _, c := range []struct {
 		name string
@@ -62,6 +63,10 @@ func TestParse(t *testing.T) {
 		{name: "short socket", in: message(sockDiagFamily, 1, 1, 2, 3), err: errShort},
 		{name: "short message", in: good[:len(good)-1], err: errShort},
 		{name: "length 0", in: make([]byte, unix.SizeofNlMsghdr), err: errShort},
+		{name: "done, without a body", in: message(unix.NLMSG_DONE, 1), done: true},
+		{name: "short attribute", in: message(sockDiagFamily, 1, diagBody(v6, attr(8, 1)[:4]...)...), err: errShort},
+		{name: "another attribute", in: message(sockDiagFamily, 1, diagBody(v6, attr(8, 1)...)...), want: []socket{{v6.Addr(), 443, false}}},
+		{name: "empty attribute", in: message(sockDiagFamily, 1, diagBody(v6, empty...)...), want: []socket{{v6.Addr(), 443, false}}},
 		{name: "attribute of length 0", in: message(sockDiagFamily, 1, diagBody(v4, 0, 0, 0, 0)...), err: errShort},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -1,0 +1,100 @@
+package neighbour
+
+import (
+	"net"
+	"net/netip"
+	"slices"
+	"testing"
+
+	"github.com/mdlayher/arp"
+	"github.com/mdlayher/ndp"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/header"
+)
+
+var otherMAC, thirdMAC = net.HardwareAddr{2, 0, 0, 0, 0, 2}, net.HardwareAddr{2, 0, 0, 0, 0, 3}
+
+// A reaction is what a frame makes a Speaker do.
+type reaction struct {
+	replies           [][]byte
+	claimed, resolved net.HardwareAddr
+}
+
+// react gives a frame from otherMAC to a Speaker that answers for an address and asks for it.
+func react(hear func(*Speaker, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) (got reaction) {
+	s, r, _, _ := record()
+	answer := make(chan net.HardwareAddr, 1)
+	s.questions = map[chan<- net.HardwareAddr]netip.Addr{answer: addr}
+	s.cfg.Claimed = func(_ netip.Addr, by net.HardwareAddr) { got.claimed = by }
+	hear(s, frame, otherMAC)
+	close(answer)
+	got.replies, got.resolved = r.frames, <-answer
+	return got
+}
+
+func TestReactionsToARP(t *testing.T) {
+	s, _, addr, _ := record()
+	own, other := s.ifi.HardwareAddr, addr.Next()
+	frame := func(op arp.Operation, from net.HardwareAddr, sender netip.Addr, to net.HardwareAddr, target netip.Addr) []byte {
+		p, err := arp.NewPacket(op, from, sender, to, target)
+		require.NoError(t, err)
+		b, err := p.MarshalBinary()
+		require.NoError(t, err)
+		return b
+	}
+	const request, reply = arp.OperationRequest, arp.OperationReply
+	long := make(net.HardwareAddr, 20)
+	for name, tt := range map[string]struct {
+		frame []byte
+		want  reaction
+	}{
+		"request":             {frame(request, otherMAC, other, broadcast, addr), reaction{replies: [][]byte{frame(reply, own, addr, otherMAC, other)}}},
+		"request for another": {frame(request, otherMAC, other, broadcast, other.Next()), reaction{}},
+		"announcement":        {frame(request, otherMAC, addr, broadcast, addr), reaction{claimed: otherMAC}},
+		"reply":               {frame(reply, otherMAC, addr, own, other), reaction{claimed: otherMAC, resolved: otherMAC}},
+		"reply to all":        {frame(reply, otherMAC, addr, broadcast, other), reaction{claimed: otherMAC}},
+		"not Ethernet":        {frame(request, long, addr, long, addr), reaction{}},
+	} {
+		require.Equal(t, tt.want, react((*Speaker).hearARP, addr, tt.frame), name)
+	}
+}
+
+func TestARPClaimsNoIPv6Address(t *testing.T) {
+	_, _, _, addr := record()
+	frame := slices.Concat([]byte{0, 1, 8, 0, 6, 16, 0, 1}, otherMAC, addr.AsSlice(), broadcast, addr.AsSlice())
+	require.Zero(t, react((*Speaker).hearARP, addr, frame))
+}
+
+func TestReactionsToNeighbourDiscovery(t *testing.T) {
+	s, r, _, addr := record()
+	other := addr.Next()
+	frame := func(m ndp.Message, src, dst netip.Addr) []byte {
+		require.NoError(t, s.sendNDP(m, src, dst, nil))
+		return r.frames[len(r.frames)-1]
+	}
+	advert := func(solicited bool, options ...ndp.Option) []byte {
+		return frame(&ndp.NeighborAdvertisement{TargetAddress: addr, Solicited: solicited, Options: options}, addr, other)
+	}
+	request := frame(&ndp.NeighborSolicitation{TargetAddress: addr}, other, addr)
+	damaged := slices.Clone(request)
+	damaged[header.IPv6Len+2]++
+	cut := slices.Clone(request)
+	cut[6], cut[40], cut[41] = header.ProtoDestOpts, header.ProtoICMPv6, 9
+	fragment := slices.Insert(slices.Clone(request), header.IPv6Len, header.ProtoICMPv6, 0, 0, 1, 0, 0, 0, 0)
+	fragment[5], fragment[6] = fragment[5]+8, header.ProtoFragment
+	for name, tt := range map[string]struct {
+		frame []byte
+		want  reaction
+	}{
+		"request":              {request, reaction{replies: [][]byte{advert(true, s.linkLayer(ndp.Target)...)}}},
+		"request of the owner": {frame(&ndp.NeighborSolicitation{TargetAddress: other}, addr, other), reaction{claimed: otherMAC}},
+		"announcement":         {advert(false, ndp.NewMTU(1500), &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{claimed: otherMAC}},
+		"reply for a third":    {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: thirdMAC}), reaction{claimed: thirdMAC, resolved: thirdMAC}},
+		"cut in an extension":  {cut, reaction{}},
+		"wrong checksum":       {damaged, reaction{}},
+		"fragment (RFC 6980)":  {fragment, reaction{}},
+	} {
+		require.Equal(t, tt.want, react((*Speaker).hearNDP, addr, tt.frame), name)
+	}
+}
