@@ -62,3 +62,18 @@ func TestHashMembers(t *testing.T) {
 		require.NotEqual(t, of("a", "b"), other, name)
 	}
 }
+
+type plain struct{ Policy }
+
+type wrapper struct{ Policy }
+
+func (w wrapper) Validate() error { return Validate(w.Policy) }
+
+func TestValidateFindsMissingPolicies(t *testing.T) {
+	for _, p := range []Policy{plain{}, &plain{}, wrapper{plain{}}} {
+		require.NoError(t, Validate(p))
+	}
+	for _, p := range []Policy{nil, (*plain)(nil), wrapper{}} {
+		require.ErrorContains(t, Validate(p), "nil")
+	}
+}

@@ -110,6 +110,7 @@ func TestBadInput(t *testing.T) {
 		{"objects[1].ID", []Object{{ID: 4}, {ID: 4}}, host, Options{}},
 		{"hosts[0].Room", one, Host{Conns: 1, Holds: []uint64{1}}, Options{}},
 		{"hosts[0].Conns", one, Host{Room: 1, Conns: math.NaN()}, Options{}},
+		{"hosts[0].Conns", one, Host{Room: 1, Conns: math.Inf(1)}, Options{}},
 		{"hosts[0].Conns", one, Host{Room: 1}, Options{}},
 		{"hosts[0].Holds: 2 is not", one, Host{Room: 1, Conns: 1, Holds: []uint64{2}}, Options{}},
 		{"hosts[0].Holds: 1 is there twice", one, Host{Room: 2, Conns: 1, Holds: []uint64{1, 1}}, Options{}},

@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"math"
 	"slices"
 )
@@ -69,7 +70,7 @@ func (p *plan) spread() {
 			p.hosts[s.host].load -= s.load
 		}
 		slices.SortFunc(list, func(a, b share) int {
-			return compare(p.hosts[a.host].use(), p.hosts[b.host].use(), a.host, b.host)
+			return cmp.Or(cmp.Compare(p.hosts[a.host].use(), p.hosts[b.host].use()), a.host-b.host)
 		})
 		level := p.level(list, p.objects[v].Demand)
 		for k := range list {
@@ -78,16 +79,6 @@ func (p *plan) spread() {
 			h.load += list[k].load
 		}
 	}
-}
-
-func compare(a, b float64, i, j int) int {
-	switch {
-	case a < b:
-		return -1
-	case a > b:
-		return 1
-	}
-	return i - j
 }
 
 // level returns how much holders are used after a demand is spread over them, beginning

@@ -33,7 +33,6 @@ type Holders struct {
 
 // Build implements [lb.Policy].
 func (p Holders) Build(s *lb.Snapshot) lb.Picker {
-	p.Load.D = EveryHost
 	return &holders{p.Load.Build(s).(*resourceLoad), p.Then.Build(s), s.Self}
 }
 

@@ -40,6 +40,8 @@ func TestHolders(t *testing.T) {
 		{"holders are full: fetch elsewhere", library(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Do: lb.Send, Host: 2, Fetch: true}, 7},
 		{"nobody holds it: fetch here", library(0, [3]float32{.1, .5, .5}, []uint64{}, []uint64{}, []uint64{}), lb.Choice{Fetch: true}, 7},
 		{"all are full", library(0, [3]float32{1, 1, 1}, []uint64{7}, []uint64{7}, []uint64{}), lb.Choice{Do: lb.Refuse}, 7},
+		{"only this host holds it, and is full", library(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Do: lb.Send, Host: 1, Fetch: true}, 7},
+		{"what is refused is not fetched", library(0, [3]float32{1, 1, 1}, []uint64{}, nil, nil), lb.Choice{Do: lb.Refuse}, 7},
 		{"a router that serves nothing", library(-1, [3]float32{.1, .5, .5}, []uint64{1}, []uint64{7}, []uint64{1}), lb.Choice{Do: lb.Send, Host: 1}, 7},
 	}
 	for _, tt := range tests {

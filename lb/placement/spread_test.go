@@ -1,0 +1,68 @@
+package placement
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// The worths are computed by hand: connections that move, times the difference in price.
+func TestWorthOfCopies(t *testing.T) {
+	objects := []Object{{ID: 1, Demand: 10}, {ID: 2, Demand: 2}, {ID: 3}}
+	holding := func(ids ...uint64) Host { return Host{Room: max(len(ids), 1), Conns: 10, Holds: ids} }
+	half := 5 * (1 - price(.25))
+	for name, tt := range map[string]struct {
+		objects []Object
+		hosts   []Host
+		o       Options
+		want    Steps
+	}{
+		"half, then a third": {objects[:1], []Host{holding(1), holding(), holding()}, Options{},
+			Steps{Copies: []Copy{{1, 1, half}, {1, 2, 10. / 3 * (price(.5) - price(1./6))}}}},
+		"just worth it":     {objects[:1], []Host{holding(1), holding()}, Options{Gain: half}, Steps{Copies: []Copy{{1, 1, half}}}},
+		"a last copy stays": {objects, []Host{holding(1), holding(2)}, Options{}, Steps{}},
+		"unless it has an origin": {objects, []Host{holding(1), holding(2)}, Options{Origin: true, Copies: 1},
+			Steps{[]Copy{{1, 1, 4*(1-price(.4)) - 2*(1-price(.2))}}, []Copy{{2, 1, 0}, {1, 0, 5 * (1 - price(.5))}}}},
+		"a second copy goes": {[]Object{{ID: 3}, objects[0]}, []Host{holding(1, 3), holding(3)}, Options{},
+			Steps{[]Copy{{1, 1, half}}, []Copy{{3, 1, 0}}}},
+		"two share the load": {objects[1:2], []Host{holding(2), {Room: 1, Conns: 30, Holds: []uint64{2}}}, Options{},
+			Steps{Spare: []Copy{{2, 0, .5 * (price(2./30) - price(.05))}}}},
+	} {
+		got, err := Plan(tt.objects, tt.hosts, tt.o)
+		require.NoError(t, err)
+		require.Equal(t, fmt.Sprintf("%.6v", tt.want), fmt.Sprintf("%.6v", got), name)
+	}
+}
+
+func TestDemandGoesToTheLeastUsedHolders(t *testing.T) {
+	r := rand.New(rand.NewPCG(3, 4))
+	for range 100 {
+		objects, hosts := somewhere(r)
+		p, err := newPlan(objects, hosts, Options{})
+		require.NoError(t, err)
+		last := len(objects) - 1 // nothing has moved since it was spread
+		left := objects[last].Demand
+		for _, s := range p.holders[last] {
+			left -= s.load
+			for _, other := range p.holders[last] {
+				require.True(t, s.load < 1e-9 || p.hosts[s.host].use() <= p.hosts[other.host].use()+1e-9)
+			}
+		}
+		if len(p.holders[last]) > 0 {
+			require.InDelta(t, 0, left, 1e-9)
+		}
+	}
+}
+
+func TestPlannedCopyIsNeitherDroppedNorReliedOn(t *testing.T) {
+	for host, origin := range []bool{false, true} {
+		p, err := newPlan([]Object{{}}, []Host{{Room: 1, Conns: 1, Holds: []uint64{0}}, {Room: 1, Conns: 1}}, Options{Origin: origin})
+		require.NoError(t, err)
+		p.add(0, 1)
+		p.fresh[place{0, 1}] = true
+		_, victim := p.cheapest(host)
+		require.Equal(t, -1, victim)
+	}
+}

@@ -1,0 +1,96 @@
+package policies
+
+import (
+	"fmt"
+	"math"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
+	s := table(0, 0, 0)
+	s.Hosts[0].Live = new(atomic.Int32)
+	s.Hosts[0].Live.Store(7)
+	Prequal{}.Build(s)
+	require.EqualValues(t, 7, s.Hosts[0].Estimate())
+}
+
+func TestUnusableNumbersAreReplaced(t *testing.T) {
+	s := saying(table(0, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10))
+	require.Equal(t, Prequal{D: MaxD}.Build(s), Prequal{D: 99, Q: math.NaN()}.Build(s))
+}
+
+// Hosts of different versions must agree on the table.
+func TestMaglevTableDoesNotChange(t *testing.T) {
+	s := table(-1, 0, 0, 0)
+	s.Hosts[0].Weight = 5
+	require.Equal(t, "[2 2 1 2 0 1 2 0 1 1 2 1 0 0 1 1 2 1 0 2 2 1 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
+}
+
+func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {
+	s, ring, geo := table(-1, 0, 0, 0), new(Ring), new(Geometric)
+	s.Hosts[0].Flags = lb.Draining
+	ring.Build(s)
+	before := geo.Build(s).(*geometric)
+	s.Hosts[0].Weight = 100
+	require.Equal(t, owners(new(Ring), s, 100), owners(ring, s, 100))
+	require.Same(t, &before.owner[0], &geo.Build(s).(*geometric).owner[0], "it is not built again")
+}
+
+func TestPeakEWMACountsEachReportOnce(t *testing.T) {
+	var e ewma
+	for _, made := range []time.Duration{-time.Second, time.Minute} {
+		for _, age := range []time.Duration{2 * time.Second, 3 * time.Second} {
+			e.report(&lb.Host{Latency: 1000, Age: age}, made+age, time.Second)
+			require.InDelta(t, 1000*math.Exp(-age.Seconds()), e.cost, 1e-6)
+		}
+	}
+}
+
+func TestFullHostLooksAtAllOthers(t *testing.T) {
+	s := library(0, [3]float32{1, 1, 0}, nil, nil, nil)
+	require.Equal(t, lb.Choice{Do: lb.Send, Host: 2}, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0))
+}
+
+func TestSlowStartChecksBothPolicies(t *testing.T) {
+	require.NoError(t, lb.Validate(&SlowStart{Policy: Stay{}}))
+	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, Settled: (*Ring)(nil)}), "SlowStart.Settled")
+}
+
+func TestNewHostKeepsItsOwnKeys(t *testing.T) {
+	s := table(0, 0, 0, 0)
+	s.Hosts[0].Since = 1
+	require.Equal(t, shares(t, Rendezvous{}, s, 100, 1), shares(t, &SlowStart{Policy: Rendezvous{}}, s, 100, 1))
+}
+
+func TestBisectorThroughCorners(t *testing.T) {
+	diamond := polygon{{1, -1}, {2, 0}, {1, 1}, {0, 0}}
+	require.Equal(t, polygon{{1, -1}, {1, 1}, {0, 0}}, diamond.clip(vector{2, 0}))
+}
+
+func TestSitesAroundACell(t *testing.T) {
+	space := newTorus(membersOf(table(-1, 0)), 200, false).space.(*torus)
+	for _, r := range []int{5, space.m / 2} {
+		near := func(a, b uint32) bool {
+			d := (space.column(a) - space.column(b) + space.m) % space.m
+			return min(d, space.m-d) <= r
+		}
+		for _, at := range space.sites {
+			want, got := make([]byte, len(space.sites)), make([]byte, len(space.sites))
+			for i, s := range space.sites {
+				if near(at.x, s.x) && near(at.y, s.y) {
+					want[i] = 1
+				}
+			}
+			for _, s := range space.around(at, r, nil) {
+				got[s.site]++
+			}
+			require.Equal(t, want, got)
+		}
+	}
+}

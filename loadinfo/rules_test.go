@@ -1,0 +1,214 @@
+package loadinfo
+
+import (
+	"context"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+var servesWWW = Self{ID: "me", Boot: 5, Node: node(9), Services: []OwnService{{Name: "www"}}}
+
+func TestChangesThatAreReportedEarly(t *testing.T) {
+	was := says("a", 1, 1, 1, 0)
+	require.False(t, largeChange(&was, says("a", 1, 2, 1, 7)))
+	for name, change := range map[string]func(*Report){
+		"ID":               func(r *Report) { r.ID = "b" },
+		"boot":             func(r *Report) { r.Boot++ },
+		"state":            func(r *Report) { r.State = Draining },
+		"weight":           func(r *Report) { r.Weight++ },
+		"node":             func(r *Report) { r.Node = node(2) },
+		"dialled":          func(r *Report) { r.Dialled = []netip.Addr{node(2).Addr()} },
+		"no service":       func(r *Report) { r.Services = nil },
+		"another service":  func(r *Report) { r.Services[0].ID++ },
+		"service's weight": func(r *Report) { r.Services[0].Weight++ },
+		"health":           func(r *Report) { r.Services[0].Healthy = false },
+		"requests":         func(r *Report) { r.Services[0].InFlight = largeCount },
+	} {
+		is := says("a", 1, 1, 1, 0)
+		change(&is)
+		require.True(t, largeChange(&was, is), name)
+	}
+}
+
+func TestChangingCountsAreWatchedClosely(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var b *Board
+		b = withSelf(t, BoardConfig{Count: func(time.Time) { b.Counter("www").Add(1) }}, servesWWW)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
+		require.GreaterOrEqual(t, b.Counter("www").Load(), int32(time.Second/DefaultMinInterval))
+	})
+}
+
+func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
+	b := withSelf(t, BoardConfig{}, servesWWW)
+	named := large().Named
+	require.NoError(t, b.SetNamed(named, at(0)))
+	require.ErrorContains(t, b.SetNamed(append(named, NamedResource{Name: "z"}), at(0)), "at most 8")
+	require.ErrorContains(t, b.SetNamed([]NamedResource{{}}, at(0)), "UTF-8")
+	b.SetTakeovers([]string{"a"})
+	changes, cancel := b.Subscribe()
+	defer cancel()
+	require.NoError(t, b.SetSelf(Self{ID: "me", Boot: 6}))
+	require.Len(t, changes, 1)
+
+	m := b.Members(at(time.Minute))[0]
+	require.True(t, m.Local)
+	require.EqualValues(t, 6, m.Boot)
+	require.Equal(t, []HostID{HashHost("a")}, m.Takeovers)
+	require.Equal(t, named[0].Age+time.Minute, m.Named[0].Age)
+}
+
+func TestHostThatThisOneAnswersForIsRemembered(t *testing.T) {
+	b := withSelf(t, BoardConfig{}, servesWWW)
+	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(says("b", 1, 1, 2, 0), at(0)))
+	b.SetTakeovers([]string{"a"})
+	b.Tick(at(2 * time.Hour))
+	require.Equal(t, Down, b.Member("a", at(2*time.Hour)).State)
+	require.Zero(t, b.Member("b", at(2*time.Hour)))
+}
+
+func TestTickReportsEachChangeOnce(t *testing.T) {
+	b := withSelf(t, BoardConfig{}, servesWWW)
+	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(says("b", 1, 1, 2, 0), at(time.Second)))
+	changes, cancel := b.Subscribe()
+	defer cancel()
+	b.Tick(at(time.Second))
+	require.Empty(t, changes)
+	b.Tick(at(2 * time.Second))
+	require.Len(t, changes, 1, "a is down")
+}
+
+// The host "dead" has been silent for a minute. It stays a last resort, and so only stale,
+// unless another host can serve.
+func TestWhoReplacesADeadHost(t *testing.T) {
+	for name, tt := range map[string]struct {
+		change func(self *Self, dead, other *Report)
+		want   string
+	}{
+		"a new host":          {func(*Self, *Report, *Report) {}, "dead:down other:up"},
+		"not a draining one":  {func(_ *Self, _, o *Report) { o.State = Draining }, "dead:stale other:draining"},
+		"not a sick one":      {func(_ *Self, _, o *Report) { o.Services[0].Healthy = false }, "dead:stale other:up"},
+		"not one of weight 0": {func(_ *Self, _, o *Report) { o.Services[0].Weight = 0 }, "dead:stale other:up"},
+		"not a mere router":   {func(_ *Self, _, o *Report) { o.Services = nil }, "dead:stale other:joining"},
+		"it said goodbye":     {func(_ *Self, d, o *Report) { d.State, o.Services = Draining, nil }, "dead:down other:joining"},
+		"this host":           {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = 1, Draining }, "dead:down other:draining"},
+	} {
+		self := Self{ID: "self", Services: []OwnService{{Name: "www", Weight: NoWeight}, {Name: "mail"}}}
+		dead, other, now := says("dead", 1, 1, 1, 0), says("other", 1, 1, 2, 0), at(time.Minute)
+		tt.change(&self, &dead, &other)
+		b := withSelf(t, BoardConfig{}, self)
+		require.NoError(t, b.Receive(dead, at(0)))
+		require.NoError(t, b.Receive(other, now))
+		require.Equal(t, tt.want+" self:up", states(b, now), name)
+		require.Equal(t, b.Members(now)[0], b.Member("dead", now), name)
+	}
+}
+
+// hear gives the board reports from the host a, at times in milliseconds.
+func hear(t *testing.T, b *Board, since time.Duration, times ...int) (last time.Time) {
+	t.Helper()
+	for _, ms := range times {
+		r := says("a", 1, uint64(1+ms), 1, 0)
+		r.Services[0].Since, last = since, at(time.Duration(ms)*time.Millisecond)
+		require.NoError(t, b.Receive(r, last))
+	}
+	return last
+}
+
+func TestBlackoutNeedsTimeWithoutGaps(t *testing.T) {
+	for _, tt := range []struct {
+		times []int
+		want  string
+	}{{[]int{0, 500, 1000}, "a:up"}, {[]int{0, 1, 2}, "a:joining"}, {[]int{0, 500, 2000}, "a:joining"}} {
+		b := withSelf(t, BoardConfig{}, servesWWW)
+		require.Equal(t, tt.want+" me:up", states(b, hear(t, b, 0, tt.times...)), tt.times)
+	}
+}
+
+func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
+	b, r := NewBoard(BoardConfig{Blackout: NoBlackout}), says("a", 1, 1, 1, 0)
+	r.State = Joining
+	require.NoError(t, b.Receive(r, at(0)))
+	require.Equal(t, "a:stale", states(b, at(2*time.Second)))
+}
+
+func TestLateReportEndsSteadiness(t *testing.T) {
+	b := NewBoard(BoardConfig{})
+	require.Equal(t, 750*time.Millisecond, b.Member("a", hear(t, b, 0, 0, 750)).Steady)
+	require.Zero(t, b.Member("a", hear(t, b, 0, 1501)).Steady)
+}
+
+func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
+	for says, want := range map[time.Duration]time.Duration{0: time.Second, time.Hour: time.Second, time.Millisecond: time.Millisecond} {
+		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, servesWWW)
+		b.Fail("a", 1, hear(t, b, says, 0))
+		s := b.Snapshot("www", hear(t, b, says, 100, 1100))
+		require.Equal(t, "a me", ids(s))
+		require.Equal(t, want, s.Hosts[0].Since)
+	}
+}
+
+func TestOnlyPlausibleNewsNeedsProof(t *testing.T) {
+	b := withSelf(t, BoardConfig{Prove: func(Report, time.Time) (room bool) { return false }}, servesWWW)
+	require.NoError(t, b.ReceiveProven(says("a", 1, 5, 1, 0), at(0)))
+	require.ErrorIs(t, b.Receive(says("a", 1, 6, 2, 0), at(0)), ErrFull, "a move")
+	require.ErrorIs(t, b.Receive(says("a", 1, 5, 2, 0), at(0)), ErrReplayed, "an old address")
+	require.ErrorIs(t, b.Receive(says("a", 2, 1, 2, 0), at(0)), ErrConflict, "a twin")
+	require.ErrorIs(t, b.Receive(says("me", 6, 1, 9, 0), at(0)), ErrConflict, "a twin of this host")
+}
+
+func TestOtherHoldingsHaveAnotherVersion(t *testing.T) {
+	version := hashObjects(map[ServiceID][]uint64{1: {7}})
+	require.NotEqual(t, version, hashObjects(map[ServiceID][]uint64{1: {8}}))
+	require.NotEqual(t, version, hashObjects(map[ServiceID][]uint64{2: {7}}))
+}
+
+func TestHoldingsOfPeersAreSorted(t *testing.T) {
+	b, r := NewBoard(BoardConfig{}), says("a", 1, 1, 1, 0)
+	r.Holds = 1
+	require.NoError(t, b.Receive(r, at(0)))
+	b.SetHoldings("a", Holdings{1, map[ServiceID][]uint64{HashService("www"): {9, 7}}})
+	require.Equal(t, []uint64{7, 9}, b.Snapshot("www", at(0)).Hosts[0].Holds)
+}
+
+func TestLatencyIsTheMedianAtTheSameLoad(t *testing.T) {
+	var q Requests
+	for _, took := range []time.Duration{3, 1, 2} {
+		q.Begin(at(0)).End(at(took))
+	}
+	require.EqualValues(t, 2, q.Latency())
+	for _, took := range []time.Duration{100, 200} {
+		other := q.Begin(at(0))
+		for range nearestSamples {
+			q.Begin(at(0)).End(at(took))
+		}
+		require.Equal(t, took, q.Latency())
+		if took == 200 {
+			other.End(at(100))
+			require.EqualValues(t, 100, q.Latency())
+		}
+	}
+}
+
+func TestBroadcasterWithTheLeastSettings(t *testing.T) {
+	n := newNetwork()
+	to := []netip.AddrPort{netip.AddrPortFrom(netip.AddrFrom16(all.Addr().As16()), all.Port())}
+	b, err := NewBroadcaster(BroadcasterConfig{Board: NewBoard(BoardConfig{}), Conn: n.listen(1), To: to, Period: DefaultMinInterval})
+	require.NoError(t, err)
+	require.NotNil(t, b.cfg.Logger)
+	to[0] = netip.AddrPortFrom(netip.Addr{}, 1)
+	require.Error(t, b.SetTargets(to))
+	b.send(&Report{ID: "a"})
+	require.EqualValues(t, 1, b.Stats().Sent, "to its own copy of the address, as IPv4")
+	b.cfg.Conn.Close()
+	require.Error(t, b.receive())
+	require.Zero(t, b.Stats().ReadErrors, "a closed socket is not tried again")
+}
