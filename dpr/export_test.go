@@ -33,3 +33,9 @@ func (e *Engine) UseNames(n int) {
 
 // Waiting returns the counts of held packets, which let most calls skip a lock.
 func (e *Engine) Waiting() [2]int32 { return [2]int32{e.extra.held.Load(), e.extra.ready.Load()} }
+
+// BlockHolding makes calls of Process wait before they hold a fragment.
+func (e *Engine) BlockHolding() (unblock func()) {
+	e.extra.mu.Lock()
+	return e.extra.mu.Unlock
+}

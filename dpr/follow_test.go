@@ -1,7 +1,10 @@
 package dpr_test
 
 import (
+	"bytes"
 	"net/netip"
+	"runtime"
+	"sync"
 	"testing"
 	"time"
 
@@ -28,6 +31,31 @@ func TestFirstFragmentReleasesOnlyItsOwn(t *testing.T) {
 		require.Len(t, got, 1)
 		require.Equal(t, first[4:6], got[0].Bytes()[4:6], "the identification")
 	}
+}
+
+func TestFirstFragmentPassesOnAnotherQueueMeanwhile(t *testing.T) {
+	b := newBench(t, small)
+	first, second := halves(client, dns, 1)
+	unblock := b.BlockHolding()
+	var queue sync.WaitGroup
+	queue.Go(func() { b.send(second) })
+	stacks := make([]byte, 1<<20)
+	require.Eventually(t, func() bool {
+		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte(".hold("))
+	}, time.Minute, time.Millisecond)
+	b.send(first)
+	unblock()
+	queue.Wait()
+	require.Len(t, b.extra(), 1)
+}
+
+func TestHeldFragmentOfAnAnswerNeedsNoRoomInTheTable(t *testing.T) {
+	b, query := newBench(t, dpr.Config{MaxFlows: 1}), datagram(client, 1, dprtest.Options{})
+	b.send(query, query)
+	first, second := halves(dns, client, 1)
+	b.fromPeer("h2", second)
+	b.fromPeer("h2", first)
+	require.Equal(t, dpr.Transmit, b.extra()[0].Verdict)
 }
 
 func TestHeldFragmentsExpireWithoutTicks(t *testing.T) {

@@ -1,6 +1,8 @@
 package flowtable
 
 import (
+	"runtime"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -55,4 +57,19 @@ func TestChangedEntryNoLongerHolds(t *testing.T) {
 		with(tab, k, change)
 		require.False(t, e.Holds(&k, status, bound), name)
 	}
+}
+
+func TestLockExcludes(t *testing.T) {
+	tab, count := newTable(t, Config{MaxFlows: 1}), 0
+	var wg sync.WaitGroup
+	for range 8 {
+		wg.Go(func() {
+			defer tab.Lock(0).Unlock()
+			was := count
+			runtime.Gosched()
+			count = was + 1
+		})
+	}
+	wg.Wait()
+	require.Equal(t, 8, count)
 }
