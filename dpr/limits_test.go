@@ -164,3 +164,12 @@ func TestAddressThatCameBackKeepsItsFlows(t *testing.T) {
 	require.NoError(t, b.webAt(append(manyAddrs(2, maxAddrs-2), vip.Addr())...))
 	b.requireForward(b.from(tcp(ack, 1, 0)), "h2")
 }
+
+func TestForgottenAddressGetsANewIndex(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.webAt(manyAddrs(1, maxAddrs-2)...))
+	require.NoError(t, b.webAt(own)) // takes the index of vip6
+	require.NoError(t, b.webAt(vip6.Addr()))
+	b.send(tcpFrom(client6, syn, 0, 0))
+	require.Equal(t, vip6, b.only().Dialled)
+}

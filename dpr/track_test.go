@@ -69,7 +69,7 @@ func TestExpectedSequenceNumber(t *testing.T) {
 	}
 }
 
-func TestEndsThatHold(t *testing.T) {
+func TestWhatEndsAFlow(t *testing.T) {
 	var upload [][]byte
 	for seq := uint32(1); seq <= 1+dataWindow; seq += endWindow {
 		upload = append(upload, tcp(ack, seq, 0))
@@ -80,6 +80,7 @@ func TestEndsThatHold(t *testing.T) {
 		want dpr.State
 	}{
 		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, dpr.Closing},
+		"a FIN behind the window":         {[][]byte{tcp(finAck, 1<<32-endWindow, 0)}, dpr.Established},
 		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, dpr.Closed},
 		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, dpr.Closed},
 		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
