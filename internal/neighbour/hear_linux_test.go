@@ -87,7 +87,7 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 		frame []byte
 		want  reaction
 	}{
-		"request":              {request, reaction{replies: [][]byte{advert(true, s.linkLayer(ndp.Target)...)}}},
+		"request":              {request, reaction{replies: [][]byte{advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: s.ifi.HardwareAddr})}}},
 		"request of the owner": {frame(&ndp.NeighborSolicitation{TargetAddress: other}, addr, other), reaction{claimed: otherMAC}},
 		"announcement":         {advert(false, ndp.NewMTU(1500), &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{claimed: otherMAC}},
 		"reply for a third":    {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: thirdMAC}), reaction{claimed: thirdMAC, resolved: thirdMAC}},
