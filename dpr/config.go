@@ -207,7 +207,7 @@ func validateServices(services []Service) error {
 			return fmt.Errorf("dpr: service %q: %w", s.Name, err)
 		}
 		if names[s.Name] && !s.Former {
-			return fmt.Errorf("dpr: service %q is there twice: names must differ", s.Name)
+			return fmt.Errorf("dpr: service %q appears twice: names must differ", s.Name)
 		}
 		names[s.Name] = names[s.Name] || !s.Former
 		if p, known := protos[s.Name]; known && p != s.Proto {
@@ -233,7 +233,7 @@ func (s *Service) validate() error {
 	case s.Port == 0:
 		return errors.New("Port is 0: give the port that clients dial")
 	case s.PortEnd != 0 && s.PortEnd < s.Port:
-		return fmt.Errorf("PortEnd %d lies before Port %d", s.PortEnd, s.Port)
+		return fmt.Errorf("PortEnd %d is less than Port %d", s.PortEnd, s.Port)
 	case len(s.Addrs) == 0:
 		return errors.New("Addrs is empty: give the addresses that clients dial")
 	}

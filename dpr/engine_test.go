@@ -525,10 +525,10 @@ func TestConfigErrors(t *testing.T) {
 		"Name is empty":             {Services: []dpr.Service{{Proto: dpr.TCP, Port: 1, Addrs: addr}}},
 		"Proto is 0":                {Services: []dpr.Service{{Name: "a", Port: 1, Addrs: addr}}},
 		"Port is 0":                 {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Addrs: addr}}},
-		"PortEnd 2 lies before":     {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3, PortEnd: 2, Addrs: addr}}},
+		"PortEnd 2 is less than":    {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3, PortEnd: 2, Addrs: addr}}},
 		"Addrs is empty":            {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3}}},
 		"must be a unicast address": {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3, Addrs: []netip.Addr{{}}}}},
-		"is there twice": {Services: []dpr.Service{
+		"appears twice": {Services: []dpr.Service{
 			{Name: "a", Proto: dpr.TCP, Port: 3, Addrs: addr}, {Name: "a", Proto: dpr.TCP, Port: 4, Addrs: addr}}},
 		"both claim tcp port 3": {Services: []dpr.Service{
 			{Name: "a", Proto: dpr.TCP, Port: 1, PortEnd: 5, Addrs: addr}, {Name: "b", Proto: dpr.TCP, Port: 3, Addrs: addr}}},

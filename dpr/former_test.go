@@ -60,7 +60,7 @@ func TestConfigValidate(t *testing.T) {
 	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr()}}
 	require.NoError(t, dpr.Config{Services: []dpr.Service{web}}.Validate())
 	require.ErrorContains(t, dpr.Config{MaxFlows: -1}.Validate(), "MaxFlows is -1")
-	require.ErrorContains(t, dpr.Config{Services: []dpr.Service{web, web}}.Validate(), "is there twice")
+	require.ErrorContains(t, dpr.Config{Services: []dpr.Service{web, web}}.Validate(), "appears twice")
 	udp := web
 	udp.Proto, udp.Former = dpr.UDP, true
 	require.ErrorContains(t, dpr.Config{Services: []dpr.Service{web, udp}}.Validate(), "both tcp and udp")

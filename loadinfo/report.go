@@ -171,7 +171,7 @@ func (r *Report) validate() error {
 	}
 	for i := range r.Services {
 		if id := r.Services[i].ID; r.service(id) != &r.Services[i] {
-			return fmt.Errorf("loadinfo: Services: %#x is there twice", uint32(id))
+			return fmt.Errorf("loadinfo: Services: %#x appears twice", uint32(id))
 		}
 	}
 	return validNamed(r.Named)
@@ -183,7 +183,7 @@ func validNamed(list []NamedResource) error {
 			return fmt.Errorf("loadinfo: Named: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceName)
 		}
 		if slices.ContainsFunc(list[:i], func(y NamedResource) bool { return y.Name == x.Name }) {
-			return fmt.Errorf("loadinfo: Named: %q is there twice", x.Name)
+			return fmt.Errorf("loadinfo: Named: %q appears twice", x.Name)
 		}
 	}
 	return nil

@@ -110,7 +110,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 			return nil, fmt.Errorf("placement: objects[%d].Demand is %g: give a number from 0", v, x.Demand)
 		}
 		if _, twice := p.index[x.ID]; twice {
-			return nil, fmt.Errorf("placement: objects[%d].ID: %d is there twice", v, x.ID)
+			return nil, fmt.Errorf("placement: objects[%d].ID: %d appears twice", v, x.ID)
 		}
 		p.index[x.ID] = v
 	}
@@ -129,7 +129,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d is not among the objects", i, id)
 			}
 			if p.at(v, i) != nil {
-				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d is there twice", i, id)
+				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d appears twice", i, id)
 			}
 			p.add(v, i)
 		}

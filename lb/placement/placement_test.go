@@ -113,7 +113,7 @@ func TestBadInput(t *testing.T) {
 		{"hosts[0].Conns", one, Host{Room: 1, Conns: math.Inf(1)}, Options{}},
 		{"hosts[0].Conns", one, Host{Room: 1}, Options{}},
 		{"hosts[0].Holds: 2 is not", one, Host{Room: 1, Conns: 1, Holds: []uint64{2}}, Options{}},
-		{"hosts[0].Holds: 1 is there twice", one, Host{Room: 2, Conns: 1, Holds: []uint64{1, 1}}, Options{}},
+		{"hosts[0].Holds: 1 appears twice", one, Host{Room: 2, Conns: 1, Holds: []uint64{1, 1}}, Options{}},
 	}
 	for _, tt := range tests {
 		_, err := Plan(tt.objects, []Host{tt.host}, tt.o)

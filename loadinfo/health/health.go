@@ -143,7 +143,7 @@ func (c *Checker) complete() ([]Service, error) {
 		case s.Name == "":
 			return nil, errors.New("health: Checker.Services: a service without a Name")
 		case names[s.Name]:
-			return nil, fmt.Errorf("health: Checker.Services: %q is there twice", s.Name)
+			return nil, fmt.Errorf("health: Checker.Services: %q appears twice", s.Name)
 		case s.Check == nil:
 			return nil, fmt.Errorf("health: Check of service %q is nil", s.Name)
 		case s.Timeout > s.Period:

@@ -184,7 +184,7 @@ func TestErrors(t *testing.T) {
 	for want, c := range map[string]Checker{
 		"Report is nil":                     {},
 		"without a Name":                    {Report: report, Services: []Service{{Check: check}}},
-		`"www" is there twice`:              {Report: report, Services: []Service{{Name: "www", Check: check}, {Name: "www", Check: check}}},
+		`"www" appears twice`:               {Report: report, Services: []Service{{Name: "www", Check: check}, {Name: "www", Check: check}}},
 		`Check of service "www" is nil`:     {Report: report, Services: []Service{{Name: "www"}}},
 		`Timeout 2s of service "www" is ab`: {Report: report, Services: []Service{{Name: "www", Check: check, Timeout: 2 * time.Second}}},
 	} {

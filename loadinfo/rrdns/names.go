@@ -29,7 +29,7 @@ func (c *Config) validNames() error {
 		name = dns.CanonicalName(name)
 		switch {
 		case seen[name]:
-			return fmt.Errorf("rrdns: Config.NameServers: %q is there twice", name)
+			return fmt.Errorf("rrdns: Config.NameServers: %q appears twice", name)
 		case dns.IsSubDomain(zone, name) && name != zone && name != serverOf+zone:
 			return fmt.Errorf("rrdns: Config.NameServers: %q is under the name itself, where only %q has an address", name, serverOf+zone)
 		}

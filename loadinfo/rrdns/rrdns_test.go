@@ -485,7 +485,7 @@ func TestConfigErrors(t *testing.T) {
 		`"bücher.example" is not`:           func(c *Config) { c.Name = "bücher.example" },
 		`"10.0.0.1" is an address`:          func(c *Config) { c.NameServers = []string{"10.0.0.1"} },
 		`"ns1.a.example." is under`:         func(c *Config) { c.NameServers = []string{"ns1.A.example"} },
-		`"ns.b.example." is there twice`:    func(c *Config) { c.NameServers = []string{"ns.b.example", "NS.b.example."} },
+		`"ns.b.example." appears twice`:     func(c *Config) { c.NameServers = []string{"ns.b.example", "NS.b.example."} },
 		"a dot instead of the @":            func(c *Config) { c.Hostmaster = "me@a.example" },
 		"Config.TTL 500ms":                  func(c *Config) { c.TTL = time.Second / 2 },
 		"Config.Max -1":                     func(c *Config) { c.Max = -1 },
