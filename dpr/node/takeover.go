@@ -78,6 +78,9 @@ type failover struct {
 	holding   bool                   // packets of unknown connections are held
 	contested bool                   // in the last round another host answered at an address of this one
 
+	provoked   [][2]netip.AddrPort // see provokeAgain
+	provokedAt time.Time
+
 	// Only run changes the rest. Others read it under mu.
 	mu        sync.Mutex
 	takeovers map[string]*takeover // by the missing host's ID
@@ -103,6 +106,7 @@ func (f *failover) run(ctx context.Context) error {
 		c := roster{n.board.Members(now), now}
 		n.inquire(ctx, &asking, c.members, now)
 		n.learn(ctx, &asking, c.members)
+		f.provokeAgain(now)
 		f.checkAddrs()
 		// A host that has just started may not have heard of all peers yet.
 		joining := len(c.members) < 2 || !n.claims.none() || n.State() == loadinfo.Joining
@@ -179,11 +183,22 @@ func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
 	}
 }
 
-// release lets the kernel refuse unknown connections again. It prompts the clients whose packets were
+// release lets the kernel refuse unknown connections again. It provokes the clients whose packets were
 // held, since their next retransmission may be half a minute away.
 func (f *failover) release(addrs []netip.Addr) {
 	f.hold(addrs, 0)
-	f.n.provokeAll(f.n.host.Held(addrs))
+	held := f.n.host.Held(addrs)
+	f.n.provokeAll(held)
+	f.provoked, f.provokedAt = append(f.provoked, held...), time.Now()
+}
+
+// provokeAgain repeats the packets of release once. They may be lost, and Linux ignores them for half a
+// second after it has answered a similar packet, such as a keepalive (tcp_invalid_ratelimit).
+func (f *failover) provokeAgain(now time.Time) {
+	if now.Sub(f.provokedAt) > time.Second/2 {
+		f.n.provokeAll(f.provoked)
+		f.provoked = nil
+	}
 }
 
 // taken returns the addresses that this host has taken over.

@@ -28,7 +28,7 @@ type Config struct {
 	Conn loadinfo.PacketConn
 	// Listener is the socket for streams, on the same port. Required. Run closes it.
 	Listener net.Listener
-	// Dial opens a stream to a peer; nil means by TCP.
+	// Dial opens a stream to a peer; nil means by TCP, from the address of Listener.
 	Dial func(ctx context.Context, addr netip.AddrPort) (net.Conn, error)
 	// Advertise is the address at which peers reach this host. The zero AddrPort means
 	// Listener's address, which must then not be the unspecified one.
@@ -98,7 +98,7 @@ func (c Config) withDefaults() (Config, error) {
 		c.Logger = slog.Default()
 	}
 	if c.Dial == nil {
-		c.Dial = dialTCP
+		c.Dial = dialFrom(c.Listener)
 	}
 	if err := c.validate(); err != nil {
 		return c, err
@@ -178,8 +178,16 @@ func (c *Config) advertise() error {
 	return nil
 }
 
-func dialTCP(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
-	return (&net.Dialer{}).DialContext(ctx, "tcp", addr.String())
+// dialFrom dials from a listener's address. A host that has lost this address must fall silent, or peers
+// would never learn that they cannot reach it.
+func dialFrom(ln net.Listener) func(context.Context, netip.AddrPort) (net.Conn, error) {
+	return func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+		var d net.Dialer
+		if own, ok := ln.Addr().(*net.TCPAddr); ok && !own.IP.IsUnspecified() {
+			d.LocalAddr = &net.TCPAddr{IP: own.IP, Zone: own.Zone}
+		}
+		return d.DialContext(ctx, "tcp", to.String())
+	}
 }
 
 // Listen opens the two sockets of a Gossip on one address. Port 0 picks a free port.
