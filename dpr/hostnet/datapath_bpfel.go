@@ -23,7 +23,7 @@ type datapathArrival struct {
 	Shadow  datapathAddr
 	Ifindex uint32
 	Port    uint16
-	Held    uint16
+	Zero    uint16
 }
 
 type datapathArrivalKey struct {

@@ -40,6 +40,9 @@ func (n *Net) Hold(addrs []netip.Addr, d time.Duration) error {
 	return wrap(n.datapath.hold(addrs, until), "hostnet: Hold")
 }
 
+// heldTCP is HELD_TCP of maps.h.
+const heldTCP = 0x100 | uint16(protocolTCP)
+
 // Held returns the client and the dialled end of the TCP flows whose packets were held at
 // the addresses, as far as there was room to remember them. It then forgets them.
 func (n *Net) Held(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
@@ -52,7 +55,7 @@ func (n *Net) Held(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	var value datapathArrival
 	arrivals := n.datapath.objects.Arrivals
 	for each := arrivals.Iterate(); each.Next(&key, &value); {
-		if value.Held == 0 {
+		if key.Protocol != heldTCP {
 			continue
 		}
 		dialled := value.Shadow.addr()
@@ -64,7 +67,7 @@ func (n *Net) Held(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 		}
 	}
 	for _, f := range flows {
-		_ = arrivals.Delete(&datapathArrivalKey{Client: wordsOf(f[0].Addr()), Port: netOrder(f[0].Port()), Protocol: protocolTCP})
+		_ = arrivals.Delete(&datapathArrivalKey{Client: wordsOf(f[0].Addr()), Port: netOrder(f[0].Port()), Protocol: heldTCP})
 	}
 	return flows
 }

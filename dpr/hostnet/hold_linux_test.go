@@ -45,6 +45,7 @@ func TestHold(t *testing.T) {
 		})
 		require.NoError(t, k.SetServices(k.services))
 		passes("segment", "drop, held")
+		k.run(t, k.datapath.objects.Ingress, dprtest.TCP(s.client, s.peer[ByLink], syn)) // another connection from that port
 		require.Contains(t, k.Held(all), [2]netip.AddrPort{s.client, s.own})
 		require.Empty(t, k.Held(all), "once is enough")
 		require.NoError(t, k.Hold(all, 0))

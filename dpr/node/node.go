@@ -40,6 +40,7 @@ type Node struct {
 	prober    *prober
 	probeLoop *probeLoop
 	failover  *failover
+	provoker  provoker
 	aborted   atomic.Uint64 // see abandon
 	started   atomic.Bool   // Run was called
 	faults    once.Memory   // policy errors that were already logged
@@ -80,7 +81,7 @@ func assemble(cfg Config, host Host) (*Node, error) {
 	}
 	first := &setup{Config: cfg}
 	n := &Node{
-		cfg: cfg, host: host,
+		cfg: cfg, host: host, provoker: provoker{replies: host.Replies},
 		boot:    uint64(time.Now().UnixNano()),
 		served:  first.endpoints(nil),
 		state:   loadinfo.Joining,
@@ -380,14 +381,16 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 	if err != nil {
 		return err
 	}
+	var doomed [][2]netip.AddrPort
+	if died {
+		doomed = n.doomed(peers)
+	}
 	n.abandon(peers, next)
 	if err := n.wire(current, peers); err != nil {
 		return err
 	}
 	n.said = next
-	if died {
-		n.provoke(time.Now())
-	}
+	n.provoker.provoke(doomed)
 	return nil
 }
 

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -51,34 +52,62 @@ func (n *Node) leaves(peer string) {
 	n.abandon(others, n.said)
 }
 
-// provoke draws a packet from each client whose serving host has died, so that the engine can answer
-// with a reset. Otherwise a client that only reads would wait for its keepalive, or for ever. A client
-// must acknowledge a segment that is outside its window (RFC 9293, section 3.10.7.4). The window is
-// unknown, but it cannot contain two sequence numbers that are 2^31 apart, so provoke sends both. Call it
-// after removing the peer from the engine. If a firewall drops the segments, the client is no worse off
-// than without them.
-func (n *Node) provoke(now time.Time) {
-	var lost [][2]netip.AddrPort
-	for f := range n.engine.Flows(now) {
-		if f.Lost && isOpen(f.State) {
-			lost = append(lost, [2]netip.AddrPort{f.Client, f.Dialled})
+// doomed returns the open connections whose serving host is dead or gone in next, each as the client's
+// address and the dialled one. Call it while the engine still knows these hosts: after that it may forget
+// their flows at any moment.
+func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPort) {
+	for f := range n.engine.Flows(time.Now()) {
+		_, was := n.peers[f.Peer]
+		if m, stays := next[f.Peer]; was && (!stays || m.State == loadinfo.Down) && isOpen(f.State) {
+			flows = append(flows, [2]netip.AddrPort{f.Client, f.Dialled})
 		}
-		if len(lost) == maxProvoked {
+		if len(flows) == maxProvoked {
 			break
 		}
 	}
-	n.provokeAll(lost)
+	return flows
 }
 
-// provokeAll does so for the clients of the connections, each given as the client's address and the dialled
-// one.
-func (n *Node) provokeAll(flows [][2]netip.AddrPort) {
+// A provoker draws a packet from clients whose connection is gone, so that they get a reset. Otherwise a
+// client that only reads would wait for its keepalive, or for ever. A client must acknowledge a segment
+// that is outside its window (RFC 9293, section 3.10.7.4). The window is unknown, but it cannot contain
+// two sequence numbers that are 2^31 apart, so each client gets both.
+type provoker struct {
+	replies dpr.Writer
+
+	mu    sync.Mutex
+	again [][2]netip.AddrPort
+	last  time.Time
+}
+
+func (p *provoker) provoke(flows [][2]netip.AddrPort) {
+	if len(flows) == 0 {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.send(flows)
+	p.again, p.last = append(p.again, flows[:min(len(flows), maxProvoked-len(p.again))]...), time.Now()
+}
+
+// repeat sends the segments once more, when it is time. They may be lost, and Linux ignores them for half
+// a second after it has answered a similar one, such as a keepalive (tcp_invalid_ratelimit).
+func (p *provoker) repeat(now time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if now.Sub(p.last) > time.Second/2 {
+		p.send(p.again)
+		p.again = nil
+	}
+}
+
+func (p *provoker) send(flows [][2]netip.AddrPort) {
 	for some := range slices.Chunk(flows, provokeBatch/2) {
 		var batch []dpr.Packet
 		for _, f := range some {
 			batch = append(batch, bare(f[1], f[0], header.ACK, 0), bare(f[1], f[0], header.ACK, 1<<31))
 		}
-		_, _ = n.host.Replies.Write(batch) // if the device is gone, the router reports it
+		_, _ = p.replies.Write(batch) // if the device is gone, the router reports it
 	}
 }
 

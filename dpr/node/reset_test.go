@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // oneHeld is a kernel that has held one connection, and counts the packets for its client.
@@ -25,12 +26,31 @@ func (k *oneHeld) Write(pkts []dpr.Packet) (int, error) { k.sent += len(pkts); r
 // A client that ignores the first two ACKs gets two more, after its rate limit has passed.
 func TestHeldClientsAreProvokedTwice(t *testing.T) {
 	k := new(oneHeld)
-	f := newFailover(&Node{host: Host{Kernel: k, Replies: k}})
+	f := newFailover(&Node{host: Host{Kernel: k}, provoker: provoker{replies: k}})
 	f.release(nil)
 	var sent []int
 	for _, after := range []time.Duration{time.Second / 2, time.Second, 2 * time.Second} {
-		f.provokeAgain(f.provokedAt.Add(after))
+		f.n.provoker.repeat(f.n.provoker.last.Add(after))
 		sent = append(sent, k.sent)
 	}
 	require.Equal(t, []int{2, 4, 4}, sent)
+}
+
+// The clients of a dead host are found before the engine hears of the death. Afterwards, its sweep was
+// sometimes faster, and they were never told.
+func TestDoomedConnections(t *testing.T) {
+	web := netip.AddrPortFrom(missing, 80)
+	engine, err := dpr.New(dpr.Config{MaxFlows: 1024, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{missing}}}})
+	require.NoError(t, err)
+	defer engine.Close()
+	peers := []dpr.Peer{{Name: "gone"}, {Name: "dead"}, {Name: "well"}, {Name: "plain server"}}
+	require.NoError(t, engine.SetPeers(peers))
+	var flows [][2]netip.AddrPort
+	for i, p := range peers {
+		client := netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), uint16(1024+i))
+		flows = append(flows, [2]netip.AddrPort{client, web})
+		require.True(t, engine.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: web, State: dpr.Established, Peer: engine.PeerID(p.Name)}, time.Now()))
+	}
+	n := &Node{engine: engine, peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}
+	require.ElementsMatch(t, flows[:2], n.doomed(map[string]loadinfo.Member{"dead": {State: loadinfo.Down}, "well": {State: loadinfo.Up}}))
 }

@@ -78,9 +78,6 @@ type failover struct {
 	holding   bool                   // packets of unknown connections are held
 	contested bool                   // in the last round another host answered at an address of this one
 
-	provoked   [][2]netip.AddrPort // see provokeAgain
-	provokedAt time.Time
-
 	// Only run changes the rest. Others read it under mu.
 	mu        sync.Mutex
 	takeovers map[string]*takeover // by the missing host's ID
@@ -106,7 +103,7 @@ func (f *failover) run(ctx context.Context) error {
 		c := roster{n.board.Members(now), now}
 		n.inquire(ctx, &asking, c.members, now)
 		n.learn(ctx, &asking, c.members)
-		f.provokeAgain(now)
+		n.provoker.repeat(now)
 		f.checkAddrs()
 		// A host that has just started may not have heard of all peers yet.
 		joining := len(c.members) < 2 || !n.claims.none() || n.State() == loadinfo.Joining
@@ -187,18 +184,7 @@ func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
 // held, since their next retransmission may be half a minute away.
 func (f *failover) release(addrs []netip.Addr) {
 	f.hold(addrs, 0)
-	held := f.n.host.Held(addrs)
-	f.n.provokeAll(held)
-	f.provoked, f.provokedAt = append(f.provoked, held...), time.Now()
-}
-
-// provokeAgain repeats the packets of release once. They may be lost, and Linux ignores them for half a
-// second after it has answered a similar packet, such as a keepalive (tcp_invalid_ratelimit).
-func (f *failover) provokeAgain(now time.Time) {
-	if now.Sub(f.provokedAt) > time.Second/2 {
-		f.n.provokeAll(f.provoked)
-		f.provoked = nil
-	}
+	f.n.provoker.provoke(f.n.host.Held(addrs))
 }
 
 // taken returns the addresses that this host has taken over.

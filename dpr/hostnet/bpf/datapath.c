@@ -421,10 +421,11 @@ static __always_inline int held(struct __sk_buff *skb, struct packet *p, struct 
  * is gone, its client may have nothing left to repeat, and has to be told. */
 static __always_inline int hold_back(struct __sk_buff *skb, struct packet *p, struct addr *local)
 {
-	struct arrival now = {.shadow = *local, .ifindex = skb->ifindex, .port = p->flow.port, .held = 1};
+	struct arrival now = {.shadow = *local, .ifindex = skb->ifindex, .port = p->flow.port};
 	struct arrival_key key = {};
 
 	arrival_of(&key, p);
+	key.protocol = HELD_TCP;
 	bpf_map_update_elem(&arrivals, &key, &now, 0);
 	return drop(HELD);
 }

@@ -327,8 +327,12 @@ struct arrival {
 	struct addr shadow; /* the shadow address that it got, if any */
 	__u32 ifindex;
 	__be16 port; /* the port that was dialled; 0 if a peer serves it */
-	__u16 held;  /* its flow was unknown, and shadow is the address that a server here would have */
+	__u16 zero;
 };
+
+/* The protocol in the key of a packet that was held, whose shadow is the address that a server here
+ * would have. So a new connection from the same port does not replace the entry. */
+#define HELD_TCP (0x100 | IPPROTO_TCP)
 
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
