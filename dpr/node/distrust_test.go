@@ -2,10 +2,13 @@ package node
 
 import (
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 // conns models a host's connections, which last a fixed time.
@@ -67,4 +70,39 @@ func TestDistrust(t *testing.T) {
 			require.Equal(t, tt.want, distrusted)
 		})
 	}
+}
+
+func TestBoundsOfDurations(t *testing.T) {
+	var s stay
+	for i, live := range []int32{4, 2, 6, 3} {
+		s.note(live, uint32(100+3*i), time.Unix(int64(5*i), 0))
+	}
+	// 9 connections came, and all spent 60 s here. Two were open for the first 10 s, three for the last 5 s.
+	require.Equal(t, (60*time.Second+unseen)/9, s.atMost())
+	require.Equal(t, (60-20-15)*time.Second/(9+1), s.atLeast())
+	s.note(3, 200, time.Unix(26, 0))
+	require.Zero(t, s.lately(), "after a suspension it starts again")
+}
+
+func TestDistrustedHostIsTriedAgain(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		own := n.sockets["web"]
+		own.Live.Store(1)
+		usable := func(second int64, ownWeight uint16) bool {
+			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Weight: ownWeight}, {ID: "b", Weight: 1, Live: new(atomic.Int32)}, {ID: "c"}}}
+			n.trust.mark(snap, "web", own, time.Unix(second, 0))
+			return snap.Hosts[1].Eligible()
+		}
+		require.True(t, usable(0, 1))
+		own.Live.Add(freshHere)
+		own.Opened.Add(freshHere)
+		n.trust.stayOf("b", "web").now.came = quickEnds
+		require.True(t, usable(1, 1))
+		require.False(t, usable(9, 1))
+		require.Contains(t, s.logged(), "host=b")
+		require.True(t, usable(10, 0), "this host cannot serve instead")
+		require.False(t, usable(38, 1))
+		require.True(t, usable(39, 1))
+		require.Empty(t, s.logged())
+	})
 }

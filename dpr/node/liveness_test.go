@@ -79,3 +79,36 @@ func TestWhoIsDead(t *testing.T) {
 		})
 	}
 }
+
+func TestSignsOfLife(t *testing.T) {
+	s, now := newSigns(), time.Now()
+	lose := func() { s.silent("b") }
+	for _, step := range []struct {
+		name                              string
+		do                                func()
+		alive, missing, expected, changed bool
+	}{
+		{name: "unknown", do: func() {}},
+		{name: "never answered", do: func() { s.look(now, time.Second) }},
+		{name: "started", do: func() { s.started("b", false) }, alive: true, expected: true},
+		{name: "one question lost", do: lose, expected: true},
+		{name: "two lost", do: lose, expected: true},
+		{name: "three lost", do: lose, missing: true, expected: true, changed: true},
+		{name: "four lost", do: lose, missing: true, expected: true},
+		{name: "a short pause", do: func() { s.look(now.Add(pausePeriods*time.Second), time.Second) }, missing: true, expected: true},
+		{name: "long work", do: func() { s.worked(now.Add(time.Minute)); s.look(now.Add(time.Minute), time.Second) }, missing: true, expected: true},
+		{name: "a suspension", do: func() { s.look(now.Add(time.Hour), time.Second) }, alive: true, expected: true},
+		{name: "dead", do: func() { s.secondHand("b", true) }, missing: true},
+		{name: "its kernel answers", do: func() { s.refused("b", now) }, alive: true, expected: true, changed: true},
+		{name: "left", do: func() { s.leave("b") }, alive: true},
+		{name: "started unpinned", do: func() { s.started("b", true) }, alive: true, expected: true},
+		{name: "dead again", do: func() { s.secondHand("b", true) }, missing: true},
+		{name: "only its kernel answers", do: func() { s.refused("b", now) }, changed: true},
+		{name: "its router answers", do: func() { s.heard("b", now) }, alive: true, expected: true},
+	} {
+		s.changed = make(chan struct{}, 1)
+		step.do()
+		require.Equal(t, []bool{step.alive, step.missing, step.expected, step.changed},
+			[]bool{s.alive("b"), s.missing("b"), s.expected("b"), len(s.changed) == 1}, step.name)
+	}
+}

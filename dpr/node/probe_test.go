@@ -1,16 +1,20 @@
 package node
 
 import (
+	"context"
 	"encoding/binary"
 	"net/netip"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/beat"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/lb"
 )
 
 // probed returns a prober that knows a path to each of the peers.
@@ -135,4 +139,116 @@ func TestHostThatWasAway(t *testing.T) {
 		require.Empty(t, x.why)
 		require.Equal(t, hostnet.ByLink, x.way())
 	}
+}
+
+// replyTo returns a peer's answer to a SYN.
+func replyTo(t *testing.T, syn dpr.Packet, flags uint8) dpr.Packet {
+	h := parsed(t, syn)
+	p := bare(h.Destination(), h.Source(), flags, 0)
+	binary.BigEndian.PutUint32(p.Bytes()[p.Len-header.TCPLen+8:], h.Seq+1)
+	return p
+}
+
+func TestWhatAnswersAProbe(t *testing.T) {
+	for name, tt := range map[string]struct {
+		flags   uint8
+		lenient bool
+		change  func(*header.Packet)
+		why     string
+	}{
+		"accepted":               {flags: header.SYN},
+		"refused":                {flags: header.RST, why: whyRefused},
+		"refused, on many ports": {flags: header.RST, lenient: true},
+		"a bare ACK":             {why: whyUnanswered},
+		"another number":         {flags: header.SYN, change: func(h *header.Packet) { h.Ack++ }, why: whyUnanswered},
+		"from another port":      {flags: header.SYN, change: func(h *header.Packet) { h.SrcPort++ }, why: whyUnanswered},
+		"to another address":     {flags: header.SYN, change: func(h *header.Packet) { h.Dst[15]++ }, why: whyUnanswered},
+	} {
+		t.Run(name, func(t *testing.T) {
+			p, list := probed("b"), pathsTo(false, "b")
+			list[0].lenient = tt.lenient
+			p.follow(list)
+			for round := range int64(soonProbes + 1) {
+				require.Empty(t, p.broken("web"), "it is too early to tell")
+				probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
+				h := parsed(t, replyTo(t, probes[0].Packet, tt.flags|header.ACK))
+				if tt.change != nil {
+					tt.change(&h)
+				}
+				p.answered(&h, func(*path) {})
+			}
+			require.Equal(t, tt.why, p.all()["b"][0].Why)
+			require.Equal(t, tt.why == "", p.all()["b"][0].OK)
+			require.Equal(t, tt.why == "", p.broken("web") == nil)
+			require.Empty(t, p.broken("mail"))
+			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a"}, {ID: "b"}, {ID: "unprobed"}}}
+			p.mark(snap, "web")
+			for i, usable := range []bool{true, tt.why == "", false} {
+				require.Equal(t, usable, snap.Hosts[i].Flags == 0, i)
+			}
+			p.mark(snap, "mail")
+			require.Equal(t, lb.Unhealthy, snap.Hosts[1].Flags)
+		})
+	}
+}
+
+func TestBestWayThatWorksIsUsed(t *testing.T) {
+	p, now := probed("b"), time.Unix(0, 0)
+	for _, best := range []int{0, 1, 5, 3, 2, 0} {
+		var probes []probe
+		for range probeFall + 1 {
+			now = now.Add(2 * probeEvery)
+			probes, _ = p.next(now, func(*path) {})
+			for i := best; i < len(probes); i++ {
+				p.answer(t, &probes[i])
+			}
+		}
+		way, mtu := p.wayTo("b")
+		require.Equal(t, ways[best], try{way: way, mtu: mtu})
+		require.Len(t, probes, best+1, "worse ways are not probed")
+		require.Equal(t, mtu, probes[best].mtu)
+		require.Len(t, p.changed, 1)
+		<-p.changed
+	}
+	p.follow(nil)
+	require.Empty(t, p.all())
+	require.Empty(t, p.bySeq)
+}
+
+func TestProbesOfBothFamilies(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		cfg, l := n.current.Load(), n.probeLoop
+		cfg.Services[0].Addrs = ips("2001:db8::1", "192.0.2.7", "192.0.2.8")
+		cfg.Services = append(cfg.Services, Service{Name: "not on b", Port: 25, Addrs: ips("192.0.2.7")})
+		l.prober.follow(l.targets())
+		var probes []probe
+		for range soonProbes + 1 {
+			probes, _ = l.prober.next(time.Now(), l.logPath)
+		}
+		require.Equal(t, 2, strings.Count(s.logged(), "path-broken"))
+		for i, p := range probes {
+			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet, header.SYN|header.ACK)
+			require.Contains(t, ips("192.0.2.1", "2001:db8::1"), syn.Source().Addr())
+			require.Equal(t, n.engine.PeerID("b"), p.Peer)
+			require.False(t, l.heard(&p.Packet))
+			require.True(t, l.heard(&reply))
+			require.Equal(t, bare(syn.Source(), syn.Destination(), header.RST, syn.Seq+1).Buf, s.sent[i].Buf)
+		}
+		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
+		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
+		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, hostnet.ByLink, ""}, {"web", at[1], true, hostnet.ByLink, ""}}}, n.Status().Paths)
+		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), hostnet.ProbePort), header.SYN, 0)
+		require.False(t, l.heard(&client))
+	})
+}
+
+func TestNewPathIsProbedOften(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		n.prober.on = true
+		ctx, cancel := context.WithTimeout(t.Context(), 5*probeSoon/2)
+		defer cancel()
+		<-n.prober.peers
+		require.NoError(t, n.probeLoop.run(ctx))
+		require.Len(t, s.sent, 3*len(ways))
+	})
 }

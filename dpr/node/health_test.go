@@ -1,0 +1,92 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/health"
+)
+
+// runUntilEnd runs a part of a node until the test ends.
+func runUntilEnd(t *testing.T, run func(context.Context) error) {
+	ended := make(chan error)
+	go func() { ended <- run(t.Context()) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	synctest.Wait()
+}
+
+func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		n.setState(loadinfo.Joining, loadinfo.Up)
+		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
+		check := n.monitor.ownChecks(services)[0].Check
+		for port, want := range map[uint16]bool{79: false, 80: true, 82: true, 83: false} {
+			s.port = port
+			require.Equal(t, want, check(t.Context()) == nil, port)
+		}
+		for err, warns := range map[error]bool{errors.ErrUnsupported: false, errors.New("no netlink"): true} {
+			require.Empty(t, s.logged())
+			s.err = err
+			require.ErrorIs(t, check(t.Context()), err)
+			n.monitor.heardOfOwn("web", false)
+			require.NoError(t, n.introduce(n.current.Load()))
+			require.False(t, n.board.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0)
+			require.Empty(t, n.monitor.ownChecks(services))
+			require.True(t, n.board.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0, "it cannot be checked")
+			require.Equal(t, warns, s.logged() != "")
+		}
+	})
+}
+
+func TestPlainServersInSnapshots(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		cfg, m := n.current.Load(), n.monitor
+		cfg.Servers = []Server{webServer("0", "192.0.2.9:80"), webServer("1", "192.0.2.9:81"), webServer("2", "192.0.2.9:82"), {ID: "b"}}
+		cfg.Servers[1].Weight, cfg.Servers[2].Weight = 7, -1
+		cfg.gone = []Server{webServer("removed", "192.0.2.9:83")}
+		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
+			return func(ctx context.Context) error {
+				if at.Port() == 82 {
+					<-ctx.Done() // no result yet
+				}
+				return map[uint16]error{81: errors.New("refused")}[at.Port()]
+			}
+		}
+		runUntilEnd(t, m.run)
+		snap := n.board.Snapshot("web", time.Now())
+		m.addServers(snap, "web", time.Now().Add(time.Minute))
+		require.Len(t, snap.Hosts, 4, "a server hides a peer with its ID")
+		require.Equal(t, 3, snap.Self)
+		require.Equal(t, lb.HashMembers(snap.Hosts), snap.Members)
+		require.Equal(t, time.Minute, snap.Hosts[0].Since)
+		status := n.Status().Servers
+		for i, weight := range []uint16{100, 7, 0} {
+			require.Equal(t, weight, snap.Hosts[i].Weight)
+			require.Equal(t, i > 0, snap.Hosts[i].Flags&lb.Unhealthy != 0)
+			require.Equal(t, weight, status[i].Weight)
+			require.Equal(t, ServerService{Proto: dpr.TCP, Endpoints: cfg.Servers[i].Services["web"], Healthy: i == 0}, status[i].Services["web"])
+		}
+		require.Zero(t, status[4].Weight, "it was removed")
+
+		reported := []lb.Host{{ID: "a", Flags: lb.Local | lb.Unhealthy}, {ID: "c", Flags: lb.Unhealthy}, {ID: "d", Flags: lb.Stale}}
+		m.forgetChecks(cfg.Servers[1].checks(cfg.Services))
+		require.Equal(t, []string{"", "c", "1"}, m.failing(reported, snap, "web"))
+		m.forgetChecks(nil)
+		require.Equal(t, []string{"c"}, m.failing(reported, new(lb.Snapshot), "web"), "with no alternative this host keeps its flows")
+	})
+}
+
+func TestOnlyTCPHasADefaultCheck(t *testing.T) {
+	s := webServer("s", "192.0.2.9:80")
+	require.Len(t, s.checks([]Service{{Name: "web", Proto: dpr.TCP}}), 1)
+	require.Empty(t, s.checks([]Service{{Name: "web", Proto: dpr.UDP}}))
+}

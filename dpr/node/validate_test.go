@@ -1,0 +1,157 @@
+package node
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+func ips(list ...string) (addrs []netip.Addr) {
+	for _, s := range list {
+		addrs = append(addrs, netip.MustParseAddr(s))
+	}
+	return addrs
+}
+
+func addrPorts(list ...string) (addrs []netip.AddrPort) {
+	for _, s := range list {
+		addrs = append(addrs, netip.MustParseAddrPort(s))
+	}
+	return addrs
+}
+
+func smallConfig() Config {
+	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Report: addrPorts("192.0.2.2:0")}
+}
+
+func webServer(id string, at ...string) Server {
+	return Server{ID: id, Services: map[string][]netip.AddrPort{"web": addrPorts(at...)}}
+}
+
+// requireRange checks that a field accepts the good values, and that the errors for the bad ones name it.
+func requireRange[T any](t *testing.T, field string, set func(*Config, T), good []T, bad ...T) {
+	t.Helper()
+	for i, value := range slices.Concat(good, bad) {
+		cfg := smallConfig()
+		cfg.Servers = []Server{webServer("s", "192.0.2.9:80")}
+		set(&cfg, value)
+		if _, err := cfg.withDefaults(); i < len(good) {
+			require.NoError(t, err, "%s %v", field, value)
+		} else {
+			require.ErrorContains(t, err, field, "%v", value)
+		}
+	}
+}
+
+func letters(n int) string { return strings.Repeat("x", n) }
+
+func TestLimitsOfAHost(t *testing.T) {
+	requireRange(t, "ID", func(c *Config, s string) { c.ID = s }, []string{letters(64)}, letters(65), "\xff")
+	addr := func(c *Config, a netip.Addr) { c.Addr, c.Servers = a, nil }
+	requireRange(t, "Addr is missing", addr, nil, netip.Addr{})
+	requireRange(t, "node: Addr", addr, ips("169.254.0.1", "2001:db8::1"),
+		ips("127.0.0.1", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1", "2001:db8::1%eth0")...)
+	requireRange(t, "Weight", func(c *Config, n int) { c.Weight = n }, []int{-1, 65535}, 65536)
+	requireRange(t, "Period", func(c *Config, d time.Duration) { c.Period = d }, []time.Duration{minPeriod, maxPeriod}, minPeriod-1, maxPeriod+1)
+	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 60999}, 80, defaultReportPort, 61000, 65535)
+	requireRange(t, "ReportPort", func(c *Config, p uint16) { c.ReportPort = p }, []uint16{80, 60999}, 61000)
+	requireRange(t, "Report[0]", func(c *Config, to netip.AddrPort) { c.Report[0] = to }, addrPorts("255.255.255.255:1"),
+		append(addrPorts("0.0.0.0:1", "224.0.0.1:1", "[2001:db8::2]:1"), netip.AddrPort{})...)
+	requireRange(t, "Report[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Report = addrPorts("[2001:db8::2]:1") }, ips("2001:db8::1"))
+	requireRange(t, "AliasPrefixes[0]", func(c *Config, bits int) { c.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(c.Addr, bits)} }, []int{32}, 33)
+	requireRange(t, `Interface "`, func(c *Config, s string) { c.Interface = s }, []string{letters(15)}, letters(16), "a/b", "a b")
+	requireRange(t, "Interfaces[1]", func(c *Config, s string) { c.Interfaces = []string{"eth0", s} }, []string{"eth1"}, "", "a/b", "eth0")
+	requireRange(t, "Keys", func(c *Config, n int) { c.Keys = []loadinfo.Key{{ID: 1, Secret: make([]byte, n)}} }, []int{32}, 1)
+}
+
+func TestLimitsOfServices(t *testing.T) {
+	requireRange(t, "node: Services", func(c *Config, n uint16) {
+		c.Services, c.Servers = nil, nil
+		for i := range n {
+			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
+		}
+	}, []uint16{loadinfo.MaxServices}, 0, loadinfo.MaxServices+1)
+	requireRange(t, "their Addrs", func(c *Config, n byte) {
+		for i := range n {
+			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
+		}
+	}, []byte{loadinfo.MaxDialled}, loadinfo.MaxDialled+1)
+	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name, c.Servers = s, nil }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
+	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
+	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)
+	requireRange(t, "Weight", func(c *Config, n int) { c.Services[0].Weight = n }, []int{65535}, 65536)
+	requireRange(t, "Addrs[0]", func(c *Config, a netip.Addr) { c.Services[0].Addrs = []netip.Addr{a} }, ips("2001:db8::1"), netip.Addr{})
+	other := ips("192.0.2.7")
+	requireRange(t, "Services[2]", func(c *Config, s Service) {
+		c.Services = append(c.Services, Service{Name: "dns", Proto: dpr.UDP, Port: 53}, s)
+	}, []Service{
+		{Name: "TCP on a UDP port", Port: 53},
+		{Name: "UDP on a TCP port", Proto: dpr.UDP, Port: 80},
+		{Name: "UDP at another address", Proto: dpr.UDP, Port: 53, Addrs: other},
+		{Name: "a lower UDP port", Proto: dpr.UDP, Port: 52},
+		{Name: "a NAT port at another address", Port: 61000, Addrs: other},
+	}, []Service{
+		{Name: "web", Port: 81},
+		{Name: "no port"},
+		{Name: "TCP at another address", Port: 79, PortEnd: 80, Addrs: other},
+		{Name: "UDP at the same address", Proto: dpr.UDP, Port: 53},
+		{Name: "the port of reports", Proto: dpr.UDP, Port: defaultReportPort},
+	}...)
+}
+
+func TestLimitsOfServers(t *testing.T) {
+	requireRange(t, "ID", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65))
+	requireRange(t, "Weight", func(c *Config, n int) { c.Servers[0].Weight = n }, []int{65535}, 65536)
+	requireRange(t, "NAT", func(c *Config, n int) { c.Servers, c.TunnelPort = c.Servers[:n], 61000 }, []int{0}, 1)
+	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)
+	requireRange(t, "Servers[1]", func(c *Config, at string) {
+		c.Services[0].Addrs = ips("192.0.2.7", "2001:db8::1")
+		c.Servers = append(c.Servers, webServer("t", at))
+	}, []string{"192.0.2.9:81", "192.0.2.8:80", "[2001:db8::9]:80"}, "[::ffff:192.0.2.9]:80", "224.0.0.1:80", "192.0.2.7:80")
+}
+
+func TestConfigIsCopied(t *testing.T) {
+	given := smallConfig()
+	given.Interface, given.Servers = "eth0", []Server{webServer("s", "192.0.2.9:80")}
+	cfg, err := given.withDefaults()
+	require.NoError(t, err)
+	clear(given.Servers[0].Services["web"])
+	clear(given.Report)
+	require.Equal(t, []Server{webServer("s", "192.0.2.9:80")}, cfg.Servers)
+	require.EqualValues(t, defaultReportPort, cfg.Report[0].Port())
+	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
+}
+
+func TestKeyChanges(t *testing.T) {
+	type keys = []loadinfo.Key
+	a, b := loadinfo.Key{ID: 1, Secret: []byte("a")}, loadinfo.Key{ID: 2, Secret: []byte("b")}
+	for name, tt := range map[string]struct {
+		from, to keys
+		ok       bool
+	}{
+		"add":               {keys{a}, keys{a, b}, true},
+		"swap":              {keys{a, b}, keys{b, a}, true},
+		"remove":            {keys{b, a}, keys{b}, true},
+		"turn on":           {nil, keys{a}, false},
+		"turn off":          {keys{a}, nil, false},
+		"add and swap":      {keys{a}, keys{b, a}, false},
+		"swap and remove":   {keys{a, b}, keys{b}, false},
+		"change the ID":     {keys{a}, keys{{ID: 2, Secret: a.Secret}}, false},
+		"change the secret": {keys{a}, keys{{ID: 1, Secret: b.Secret}}, false},
+	} {
+		require.Equal(t, tt.ok, (&Config{Keys: tt.to}).keysFollow(&Config{Keys: tt.from}) == nil, name)
+	}
+	tunnel := tunnelKeys(keys{a, b})
+	derived := map[[16]byte]bool{
+		tunnel[0].Secret: true, tunnel[1].Secret: true, (&Config{Keys: keys{a}}).seed(): true, (&Config{Keys: keys{b}}).seed(): true,
+	}
+	require.Len(t, derived, 4, "each key and each purpose has its own secret")
+}

@@ -1,0 +1,241 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A stub is the kernel, the reply device and the log of a node that does not run. The test calls the
+// node's steps itself.
+type stub struct {
+	BareKernel
+	log     bytes.Buffer
+	err     error // what its operations return
+	note    uint32
+	mtu     int
+	port    uint16 // where a server listens
+	peers   []hostnet.Peer
+	aborted []netip.Addr
+	sent    []dpr.Packet
+}
+
+func (s *stub) Note() uint32                           { return s.note }
+func (s *stub) SaveNote(note uint32)                   { s.note = note }
+func (s *stub) PathMTU(netip.Addr) (int, error)        { return s.mtu, nil }
+func (s *stub) SetPeers(p []hostnet.Peer) error        { s.peers = p; return s.err }
+func (s *stub) Abort(a []netip.Addr) (int, error)      { s.aborted = a; return len(a), s.err }
+func (s *stub) Lives([]dpr.Question, []dpr.Life) error { return s.err }
+func (s *stub) Write(p []dpr.Packet) (int, error)      { s.sent = append(s.sent, p...); return len(p), nil }
+
+func (s *stub) SendProbe(p *dpr.Packet, _ hostnet.Way, _ int) error {
+	s.sent = append(s.sent, *p)
+	return nil
+}
+
+func (s *stub) Listening(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
+	return port == s.port, s.err
+}
+
+// logged returns what was logged since the last call.
+func (s *stub) logged() string { return string(s.log.Next(s.log.Len())) }
+
+type stubTunnel struct{ Tunnel }
+
+func (stubTunnel) SetPeers([]gue.Peer) error { return nil }
+func (stubTunnel) SetKeys(...gue.Key) error  { return nil }
+func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
+
+func (s *stub) node(t *testing.T) *Node {
+	cfg := smallConfig()
+	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1024
+	n, err := assemble(cfg, Host{
+		Kernel: s, Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
+	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, n.engine.Close()) })
+	return n
+}
+
+// withPeer runs a test, on a fake clock, with a node "a" that has one peer, "b".
+func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
+	synctest.Test(t, func(t *testing.T) {
+		s := new(stub)
+		n := s.node(t)
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{
+			ID: "b", Boot: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.2"),
+			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1}},
+		}, time.Now()))
+		n.refresh(time.Now())
+		require.Empty(t, s.logged())
+		test(t, n, s)
+	})
+}
+
+// handToPeer makes an established connection that "b" serves.
+func handToPeer(n *Node, client string) dpr.Question {
+	q := dpr.Question{Peer: n.engine.PeerID("b"), Client: addrPorts(client)[0], Dialled: addrPorts("192.0.2.1:80")[0]}
+	n.engine.Enter(&dpr.Carried{Proto: dpr.TCP, Client: q.Client, Dialled: q.Dialled, State: dpr.Established, Peer: q.Peer}, time.Now())
+	return q
+}
+
+func parsed(t *testing.T, p dpr.Packet) (h header.Packet) {
+	t.Helper()
+	require.Equal(t, header.OK, h.Parse(p.Bytes()))
+	return h
+}
+
+func TestDrainSurvivesARestart(t *testing.T) {
+	s := new(stub)
+	n := s.node(t)
+	n.Drain(HandNothing)
+	require.Equal(t, loadinfo.Joining, n.State())
+	n.Drain(TakeNothing)
+	n = s.node(t)
+	n.setState(loadinfo.Joining, loadinfo.Up)
+	require.Equal(t, loadinfo.Draining, n.State())
+	require.Equal(t, TakeNothing, n.Status().Drain)
+	n.Drain(0)
+	require.Equal(t, loadinfo.Up, n.board.Member("a", time.Now()).Word)
+}
+
+func TestMTUsFollowThePath(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		n.current.Load().Servers = []Server{webServer("s", "192.0.2.9:80")}
+		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: etherMTU} {
+			s.mtu = path
+			n.mustFollowPaths()
+			require.Equal(t, map[string]int{"b": want - gue.Overhead(false), "s": want}, n.Status().MTU)
+			require.Len(t, s.peers, 2)
+			require.NotZero(t, s.peers[1].ID)
+		}
+		s.err = errors.New("map is full")
+		n.mustFollowPaths()
+		require.Empty(t, s.logged(), "without a change the kernel is left alone")
+		s.mtu, n.prober.untried = 1400, hostnet.ByLink
+		n.mustFollowPaths()
+		require.Contains(t, s.logged(), "map is full")
+		s.err = nil
+		n.mustFollowPaths()
+		require.Equal(t, 1400, n.Status().MTU["b"], "the link needs no tunnel header")
+	})
+}
+
+func TestDeadPeerEndsConnections(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		flow := handToPeer(n, "203.0.113.1:1")
+		n.signs.secondHand("b", false)
+		n.refresh(time.Now())
+		require.Equal(t, []string{"b"}, n.Status().Missing)
+		require.Empty(t, s.aborted)
+		require.Empty(t, s.sent)
+
+		n.signs.secondHand("b", true)
+		n.refresh(time.Now())
+		require.Equal(t, []string{"b"}, n.Status().Dead)
+		require.Equal(t, ips("192.0.2.2"), s.aborted)
+		require.EqualValues(t, 1, n.Status().Aborted)
+		require.Contains(t, s.logged(), "peers=[b] ended=1")
+		require.Len(t, s.sent, 2)
+		first, second := parsed(t, s.sent[0]), parsed(t, s.sent[1])
+		require.Equal(t, flow.Client, first.Destination())
+		require.Equal(t, uint32(1<<31), second.Seq-first.Seq)
+	})
+}
+
+func TestPeerLeavesForGood(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		s.err = errors.New("not permitted")
+		n.leaves("stranger")
+		require.Empty(t, s.logged())
+		n.leaves("b")
+		require.Equal(t, ips("192.0.2.2"), s.aborted)
+		require.Contains(t, s.logged(), "not permitted")
+		n.refresh(time.Now())
+		require.Len(t, s.peers, 1, "it still reports")
+		for range 2 { // a change that has failed is tried again
+			n.refresh(time.Now().Add(time.Second))
+			require.Empty(t, s.peers)
+			require.Contains(t, s.logged(), "cannot apply a change")
+		}
+	})
+}
+
+func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		c := n.confirmer
+		flows := []dpr.Question{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
+		for _, lives := range [][]dpr.Life{{dpr.Gone}, {dpr.Unsaid, dpr.Open, dpr.Gone}} { // the first is too short
+			c.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
+				require.Equal(t, flows[2].Client, q.(question)[2][0])
+				*answer.(*[]dpr.Life) = lives
+				return nil
+			}
+			c.confirmWith(t.Context(), nil, flows)
+		}
+		for _, s.err = range []error{nil, errors.New("no netlink")} {
+			_, err := c.lives(make(question, 4))
+			require.Equal(t, s.err, err)
+		}
+		require.Contains(t, s.logged(), "no netlink")
+		require.Equal(t, ConfirmStats{Asked: 6, Told: 2, Gone: 1, Answered: 4}, n.Status().Confirm)
+		require.Equal(t, []bool{true, false, true}, []bool{c.begin(1), c.begin(1), c.begin(2)}, "one request per peer")
+		c.end(1)
+		require.True(t, c.begin(1))
+	})
+}
+
+func TestOnlyPlausibleTakeoversAreLearned(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		free, used := addrPorts("192.0.2.3:6080")[0], addrPorts("192.0.2.2:6080")[0]
+		by := &loadinfo.Member{Takeovers: []loadinfo.HostID{loadinfo.HashHost("b"), loadinfo.HashHost("c")}}
+		for name, h := range map[string]silentHost{
+			"known ID":        {ID: "b", Boot: 2, Node: free},
+			"known address":   {ID: "c", Boot: 2, Node: used},
+			"no address":      {ID: "c", Boot: 2},
+			"from the future": {ID: "c", Boot: 2, Node: free, Silent: -1},
+			"not taken over":  {ID: "d", Boot: 2, Node: free},
+		} {
+			n.hearOf(by, []silentHost{h})
+			require.Empty(t, n.Status().Missing, name)
+		}
+		n.hearOf(by, []silentHost{{ID: "c", Boot: 2, Node: free}})
+		require.Equal(t, []string{"c"}, n.Status().Missing)
+	})
+}
+
+func TestRemovedServiceStaysForItsConnections(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		cfg := smallConfig()
+		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []Service{{Name: "mail", Port: 25}}
+		n.sockets["web"].Live.Store(1)
+		require.NoError(t, n.Reconfigure(cfg))
+		require.Len(t, n.monitor.changed, 1)
+		n.forget()
+		require.Len(t, n.served, 2)
+		n.sockets["web"].Live.Store(0)
+		<-time.After(time.Second)
+		s.err = errors.New("map is full")
+		n.forget()
+		require.Contains(t, s.logged(), "map is full")
+		require.Len(t, n.served, 2)
+		s.err = nil
+		n.refresh(time.Now())
+		require.Len(t, n.served, 1)
+	})
+}
