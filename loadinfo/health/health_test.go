@@ -1,6 +1,7 @@
 package health
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"log/slog"
@@ -192,4 +193,46 @@ func TestErrors(t *testing.T) {
 		require.ErrorContains(t, err, want)
 		require.True(t, strings.HasPrefix(err.Error(), "health: "))
 	}
+}
+
+func TestChangesAreLoggedWithTheirReason(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		calls, ended := 0, false
+		check := func(context.Context) error {
+			switch calls++; calls {
+			case 1:
+				return errors.New("refused")
+			case 3:
+				cancel()
+				<-time.After(time.Second)
+				ended = true
+			}
+			return nil
+		}
+		c := Checker{
+			Services: []Service{{Name: "www", Check: check, Rise: 1, Timeout: defaultPeriod}},
+			Report:   func(string, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+		}
+		require.NoError(t, c.Run(ctx))
+		require.True(t, ended, "Run waits for its checks")
+		require.Regexp(t, `^.*WARN.*service=www err=refused\n.*INFO.*service=www\n$`, log.String())
+
+		ctx, cancel = context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		c.Logger = nil
+		require.NoError(t, c.Run(ctx), "the logger is optional")
+	})
+}
+
+func TestHTTPNeedsAWholeAnswer(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Length", r.URL.RawQuery)
+		w.WriteHeader(399)
+	}))
+	defer server.Close()
+	require.NoError(t, HTTP(server.URL+"?0")(t.Context()))
+	require.ErrorContains(t, HTTP(server.URL+"?1")(t.Context()), "unexpected EOF")
 }

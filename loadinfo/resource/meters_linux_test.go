@@ -1,8 +1,10 @@
 package resource
 
 import (
+	"bytes"
 	"io/fs"
 	"os"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/fstest"
@@ -226,5 +228,60 @@ func FuzzMeters(f *testing.F) {
 				require.InDelta(t, -1, x.Share(), 0)
 			}
 		}
+	})
+}
+
+func TestHostFiles(t *testing.T) {
+	dir, want := t.TempDir(), bytes.Repeat([]byte("longer than a page "), 500)
+	require.NoError(t, os.WriteFile(dir+"/file", want, 0o600))
+	got, err := fs.ReadFile(root(), dir[1:]+"/file")
+	require.NoError(t, err)
+	require.Equal(t, want, got)
+	_, err = fs.ReadFile(root(), dir[1:]+"/missing")
+	require.ErrorIs(t, err, fs.ErrNotExist)
+	_, err = fs.ReadFile(root(), dir[1:])
+	require.ErrorContains(t, err, "is a directory")
+}
+
+func TestMissingFilesAreErrors(t *testing.T) {
+	for _, m := range []Meter{&cpus{root: files(nil)}, memory{files(nil)}, &disk{root: files(nil)}} {
+		_, err := m.Measure(at(0))
+		require.ErrorIs(t, err, fs.ErrNotExist)
+	}
+}
+
+func TestRateNeedsTime(t *testing.T) {
+	_, err := (&rate{at: at(0), some: true}).per(1, at(0))
+	require.ErrorContains(t, err, "no time has passed")
+}
+
+func TestCapacityOfCPUs(t *testing.T) {
+	own := float64(runtime.NumCPU())
+	check(t, func(root fs.FS) Meter { return &cpus{root: root} }, map[string]string{
+		"sys/fs/cgroup/a/b/c/cpu.max": "3 1", "sys/fs/cgroup/a/b/cpu.max": "1 1", "sys/fs/cgroup/a/cpu.max": "2 1", "sys/fs/cgroup/cpu.max": "0 1",
+		"sys/fs/cgroup/a/b/cpu.stat": "usage_usec 0",
+	}, []step{
+		{files: map[string]string{"proc/stat": "cpu 0 0 0 0 0\n"}, err: "second sample"},
+		{files: map[string]string{"proc/stat": "cpu 1 0 0 1 0\n" + strings.Repeat("cpu0\n", 37)}, want: Use{18.5, 37}},
+		{files: map[string]string{"proc/stat": "cpu 2 0 0 2 0\ncpu"}, want: Use{own / 2, own}}, // none is listed
+		{files: map[string]string{"proc/stat": "cpu 3 0 0 3 0\n", "proc/self/cgroup": "0::/a/b/c"}, err: "second sample"},
+		{files: map[string]string{"proc/stat": "cpu 4 0 0 4 0\n", "sys/fs/cgroup/a/b/cpu.stat": "usage_usec 900000"}, want: Use{0.9, 1}},
+	})
+}
+
+func TestDefaultRouteMoves(t *testing.T) {
+	via := func(name, received, sent string) map[string]string {
+		dir := "sys/class/net/" + name + "/statistics/"
+		return map[string]string{
+			"proc/net/route": "vpn 00000000 0 0 0 0 0 00000080\n" + name + " 00000000 0 0 0 0 0 00000000\n",
+			dir + "rx_bytes": received, dir + "tx_bytes": sent,
+		}
+	}
+	check(t, func(root fs.FS) Meter { return &network{root: root, capacity: 100} }, nil, []step{
+		{files: via("eth0", "0", "0"), err: "second sample"},
+		{files: via("eth1", "50", "50"), err: "second sample"},
+		{files: via("eth1", "60", "50"), want: Use{10, 100}},
+		{files: via("eth1", "", "50"), err: "no statistics"},
+		{files: via("eth1", "60", ""), err: "no statistics"},
 	})
 }

@@ -118,3 +118,15 @@ func TestAR1NeedsSamples(t *testing.T) {
 	mean, _ = still.Forecast(at(1))
 	require.InDelta(t, 4, mean, 0)
 }
+
+func TestDefaultMemory(t *testing.T) {
+	forecast := func(m Model) [2]float64 {
+		for i := range leastSamples {
+			m.Observe(float64(i*i), at(i))
+		}
+		mean, deviation := m.Forecast(at(leastSamples))
+		return [2]float64{mean, deviation}
+	}
+	require.Equal(t, forecast(&EWMA{Memory: ewmaMemory}), forecast(new(EWMA)))
+	require.Equal(t, forecast(&AR1{Memory: 200}), forecast(new(AR1)))
+}

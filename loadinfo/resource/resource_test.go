@@ -1,8 +1,11 @@
 package resource
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"fmt"
+	"log"
 	"math"
 	"strings"
 	"sync/atomic"
@@ -164,4 +167,55 @@ func TestPublish(t *testing.T) {
 		cancel()
 		require.NoError(t, <-done)
 	})
+}
+
+func TestUnknownShares(t *testing.T) {
+	for _, r := range []Reading{{Use: Use{1, 2}, Err: errFirst}, {Use: Use{1, 2}, Forecast: math.NaN()}, {Forecast: 1}} {
+		require.Equal(t, -1.0, r.Share(), "%+v", r)
+	}
+}
+
+func TestFullRegistry(t *testing.T) {
+	r, board := NewRegistry(), loadinfo.NewBoard(loadinfo.BoardConfig{})
+	require.Error(t, r.Add(Resource{Name: "\xff", Meter: new(gauge)}))
+	for i := range loadinfo.MaxNamed {
+		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", loadinfo.MaxResourceName, i), Meter: new(gauge)}))
+	}
+	for i, name := range []string{CPU, Memory, Disk, Network} {
+		require.NoError(t, r.Add(Resource{Name: name, Meter: &gauge{Use: Use{float64(i), 2}}}), "it has its own field")
+	}
+	r.Sample(at(0))
+	require.Zero(t, r.Readings(at(1))[0].Age, "it has no valid sample")
+	require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self"}))
+	require.NoError(t, r.Publish(board, at(0)))
+	said, _ := board.Report(at(0))
+	require.Equal(t, lb.Resources{CPU: 0, Memory: 0.5, Disk: 1, Network: 1.5}, said.Resources)
+
+	demand := map[string]float64{Network: 1}
+	require.NoError(t, r.SetService(Service{Name: "www", Demand: demand}))
+	clear(demand) // the registry has a copy
+	factor, _ := r.LoadFactor("www", at(0))
+	require.Equal(t, math.Inf(1), factor)
+}
+
+func TestEachOutageIsLoggedOnce(t *testing.T) {
+	var logged bytes.Buffer
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		r, began := NewRegistry(), time.Now()
+		results := []error{errFirst, nil, errors.New("one"), errors.New("still"), nil, errors.New("two")}
+		require.NoError(t, r.Add(Resource{Name: CPU, Meter: MeterFunc(func(time.Time) (Use, error) {
+			err := results[0]
+			if results = results[1:]; len(results) == 0 {
+				cancel()
+			}
+			return Use{1, 2}, err
+		})}))
+		require.NoError(t, r.Run(ctx, loadinfo.NewBoard(loadinfo.BoardConfig{}), 0))
+		require.Greater(t, time.Since(began), loadinfo.DefaultPeriod)
+	})
+	require.Regexp(t, `^.*err=one\n.*err=two\n$`, logged.String())
 }

@@ -1,0 +1,141 @@
+package forecast
+
+import (
+	"context"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// seriesOf returns a series with one observation in the middle of each cell. NaN leaves a gap.
+func seriesOf(t *testing.T, step time.Duration, loads ...float64) *Series {
+	s, err := NewSeries(monday, step, len(loads))
+	require.NoError(t, err)
+	for i, v := range loads {
+		if !math.IsNaN(v) {
+			require.NoError(t, s.Add(s.time(i).Add(step/2), v))
+		}
+	}
+	return s
+}
+
+func TestWholeHours(t *testing.T) {
+	gap := math.NaN()
+	d := seriesOf(t, 30*time.Minute, gap, 1, 2, 4, gap, 8, 9, 12).data(8)
+	require.InDelta(t, 6.0/3, d.unit, 1e-12)
+	require.InDelta(t, 0, d.to(1)+d.to(2)+d.to(4)+d.to(8)+d.to(9)+d.to(12), 1e-12)
+	require.Zero(t, d.cells[3])
+	want := []float64{(d.to(2) + d.to(4)) / 2, d.to(8), (d.to(9) + d.to(12)) / 2}
+	means, next := d.hours()
+	require.InDeltaSlice(t, want, means, 1e-12)
+	require.Equal(t, 4, next)
+	means, _ = seriesOf(t, 30*time.Minute, 0, 0, 0).data(3).hours()
+	require.Equal(t, []float64{0}, means)
+}
+
+func TestRescaleMatchesScaledObservations(t *testing.T) {
+	s := scale{unit: 30, mean: 1.45}
+	var got, want cell
+	for x, y := range map[float64]float64{0.2: 99, 0.9: 101} {
+		got.add(x, y)
+		want.add(x, s.to(y))
+	}
+	got.rescale(s)
+	scaleBy(want.x[:], 0.5)
+	scaleBy(want.xy[:], 0.5)
+	require.InEpsilonSlice(t, want.x[:], got.x[:], 1e-12)
+	require.InEpsilonSlice(t, want.xy[:], got.xy[:], 0.01)
+	require.InEpsilon(t, want.yy/2, got.yy, 0.01)
+}
+
+func TestCovarianceOfAPart(t *testing.T) {
+	p := part{period: 7, rough: 0.5, decay: 14}
+	require.InDelta(t, math.Exp(-1), p.covariance(-14), 1e-12)
+	require.InDelta(t, math.Exp(-0.25-8), p.covariance(3.5), 1e-12)
+}
+
+// The matrix is the sum of its parts, so the shares must add up to x'My.
+func TestSharesAddUp(t *testing.T) {
+	s := seriesOf(t, time.Hour, 1, 5, 2, 7, 3)
+	r := newRegression(s.cells)
+	require.Equal(t, []float64{5, 88}, []float64{r.n, r.yy})
+	parts, v := Web()[2:4].spectra(len(r.b), s.axis), randomSigns(3, len(r.b))
+	require.Subset(t, []float64{-1, 1}, v[0])
+	for _, variances := range [][]float64{{1, 2, 3}, {5, 1, 2}} {
+		r.set(parts, variances)
+		r.mul(v[2], v[1])
+		require.InDelta(t, dot(v[0], v[2]), dot(variances, r.shares(parts, v[0], v[1])), 1e-9)
+		x := slices.Clone(v[0])
+		r.solve(x, v[2], 1e-12)
+		require.InDeltaSlice(t, v[1], x, 1e-9)
+	}
+}
+
+func TestNoiseIsLearned(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	d := &data{axis: axis{monday, time.Hour}, cells: make([]cell, 60)}
+	for i := range 1200 {
+		x := rng.Float64()
+		d.cells[i%60].add(x, 2*rhythm((float64(i%60)+x)/24)+0.5*rng.NormFloat64())
+	}
+	m := &Model{kernel: Kernel{{1, 2, 400}, {0, 1, 0.15}}}
+	require.NoError(t, m.vary(t.Context(), d))
+	require.InEpsilon(t, 0.25, m.noise(), 0.1)
+	require.Greater(t, m.variances[0], 1.0, "there is a daily rhythm")
+	require.Less(t, m.variances[1], 0.02, "there are no fluctuations")
+}
+
+func TestBandsWouldHaveHeld(t *testing.T) {
+	rng, loads := rand.New(rand.NewPCG(1, 2)), make([]float64, 64)
+	for i := range loads {
+		loads[i] = 20 + 10*rhythm(float64(i)/8) + rng.NormFloat64()
+	}
+	loads[50] = math.NaN()
+	s, m := seriesOf(t, 3*time.Hour, loads...), &Model{kernel: Web()[:1], variances: []float64{0.1, 0.01}, weight: -1}
+	require.NoError(t, m.calibrate(t.Context(), s, 4))
+	require.GreaterOrEqual(t, m.weight, 0.0)
+	var within [2]int
+	for end := 32; end < 64; end += 8 {
+		f := m.fit(s, end)
+		for i := end; i < end+8; i++ {
+			for band, chance := range []float64{0.1999, 0.0499} {
+				if f.Surprise(s.time(i), loads[i]) > chance {
+					within[band]++
+				}
+			}
+		}
+	}
+	require.Equal(t, [2]int{26, 30}, within, "just over 80 and 95 percent of 31")
+	require.NoError(t, m.calibrate(t.Context(), s, 0))
+	require.Equal(t, normal, m.bands, "there is nothing to go by")
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.ErrorIs(t, m.calibrate(ctx, s, 1), context.Canceled)
+	require.ErrorIs(t, m.vary(ctx, s.data(8)), context.Canceled)
+}
+
+func TestBestWeight(t *testing.T) {
+	require.Equal(t, 0.5, bestWeight(nil))
+	for truth, want := range map[float64]float64{0.5: 0, 1.3: 0.25, 1.7: 0.75, 3: 1} {
+		require.Equal(t, want, bestWeight([]trial{{smoothing: 1, process: 2, truth: truth, scale: scale{unit: 1}}}))
+	}
+}
+
+func TestSmoothingRepeatsItsSecondWeek(t *testing.T) {
+	f := &Forecast{axis: axis{monday, 30 * time.Minute}, next: 10, hours: []float64{1, 2, 3, 4, 5, 6}}
+	for i, want := range []float64{1, 1, 2, 3, 4, 5, 6, 4, 5, 6, 4} {
+		require.Equal(t, want, f.smoothed(2*(9+i)))
+	}
+}
+
+func TestOldCellsAreForgotten(t *testing.T) {
+	s := seriesOf(t, time.Hour, 1, 2)
+	require.NoError(t, s.Add(s.time(3), 5))
+	d := s.data(s.end)
+	require.Equal(t, 3, d.first)
+	require.InDelta(t, 5, d.from(d.means[0]), 1e-12)
+}
