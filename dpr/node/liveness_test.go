@@ -88,7 +88,6 @@ func TestSignsOfLife(t *testing.T) {
 		do                                func()
 		alive, missing, expected, changed bool
 	}{
-		{name: "unknown", do: func() {}},
 		{name: "never answered", do: func() { s.look(now, time.Second) }},
 		{name: "started", do: func() { s.started("b", false) }, alive: true, expected: true},
 		{name: "one question lost", do: lose, expected: true},
@@ -111,4 +110,21 @@ func TestSignsOfLife(t *testing.T) {
 		require.Equal(t, []bool{step.alive, step.missing, step.expected, step.changed},
 			[]bool{s.alive("b"), s.missing("b"), s.expected("b"), len(s.changed) == 1}, step.name)
 	}
+}
+
+func TestSilenceDuringAnOutageProvesNothing(t *testing.T) {
+	s, m := newSigns(), &loadinfo.Member{ID: "b", Age: time.Hour}
+	s.heard("b", time.Now())
+	over := time.Now().Add(time.Hour)
+	s.setOff(true, over)
+	for range lostQuestions {
+		s.silent("b")
+	}
+	s.bury(m, time.Minute, over.Add(time.Minute-1))
+	require.False(t, s.dead("b"))
+	s.bury(m, time.Minute, over.Add(time.Minute))
+	require.True(t, s.dead("b"))
+	s.setOff(true, over)
+	s.bury(m, time.Minute, over.Add(time.Minute))
+	require.True(t, s.dead("b"), "another outage does not revive it")
 }

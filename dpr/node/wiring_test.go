@@ -239,3 +239,50 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		require.Len(t, n.served, 1)
 	})
 }
+
+func TestKernelHearsOnlyOfChanges(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		b := n.peers["b"]
+		passedOn := func() bool {
+			s.peers = nil
+			require.NoError(t, n.followPeers([]loadinfo.Member{b}))
+			return s.peers != nil
+		}
+		b.Boot++
+		require.False(t, passedOn())
+		b.Dialled = ips("192.0.2.2", "203.0.113.2")
+		require.True(t, passedOn())
+		require.Contains(t, s.logged(), "203.0.113.2: it is not on a network")
+		require.Empty(t, s.aborted)
+		b.Node = addrPorts("192.0.2.3:6080")[0]
+		require.True(t, passedOn())
+		b.Node = addrPorts("192.0.2.3:1")[0]
+		require.True(t, passedOn())
+		require.Contains(t, s.logged(), "TunnelPort differs")
+	})
+}
+
+func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		began := time.Now()
+		require.NoError(t, n.Drained(t.Context()))
+		require.Equal(t, joinPeriods*n.cfg.Period, time.Since(began))
+		handToPeer(n, "203.0.113.1:1")
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		require.ErrorIs(t, n.Drained(ctx), context.DeadlineExceeded)
+	})
+}
+
+func TestPathsAreReadAgain(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		runUntilEnd(t, n.follow)
+		for _, mtu := range []int{1400, 1300} {
+			n.wiring.Lock()
+			s.mtu = mtu
+			n.wiring.Unlock()
+			<-time.After(2 * pathsEvery)
+			require.Equal(t, mtu-gue.Overhead(false), n.Status().MTU["b"])
+		}
+	})
+}

@@ -1,0 +1,143 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A linkRecorder lists what a failover asks of the kernel.
+type linkRecorder struct {
+	neighbours
+	calls   []string
+	failing string // the operation that fails
+}
+
+func (l *linkRecorder) call(name string, addrs []netip.Addr) error {
+	if l.calls = append(l.calls, fmt.Sprint(name, addrs)); name == l.failing {
+		return errors.New(name + " failed")
+	}
+	return nil
+}
+
+func (l *linkRecorder) Accept(a []netip.Addr) error   { return l.call("accept", a) }
+func (l *linkRecorder) Answer(a []netip.Addr) error   { return l.call("answer", a) }
+func (l *linkRecorder) Announce(a []netip.Addr) error { return l.call("announce", a) }
+
+func (l *linkRecorder) Hold(a []netip.Addr, d time.Duration) error {
+	if d == 0 {
+		return l.call("release", a)
+	}
+	return l.call("hold", a)
+}
+
+func (l *linkRecorder) Held(a []netip.Addr) [][2]netip.AddrPort {
+	return [][2]netip.AddrPort{{addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(a[0], 80)}}
+}
+
+// decide lets the node decide about takeovers, and returns the calls that this caused.
+func (l *linkRecorder) decide(t *testing.T, n *Node) string {
+	l.calls = nil
+	n.failover.decide(t.Context(), roster{n.board.Members(time.Now()), time.Now()})
+	return strings.Join(l.calls, " ")
+}
+
+// losePeer makes "b" go missing.
+func losePeer(n *Node) *linkRecorder {
+	link := new(linkRecorder)
+	n.host.Kernel, n.current.Load().AliasPrefixes = link, []netip.Prefix{onLink}
+	n.signs.secondHand("b", false)
+	<-time.After(2 * time.Second)
+	return link
+}
+
+func TestStepsOfATakeover(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		link, f := losePeer(n), n.failover
+		require.Equal(t, "accept[192.0.2.2] hold[192.0.2.2] answer[192.0.2.2]", link.decide(t, n))
+		require.Regexp(t, `^.*address-taken.*\n$`, s.logged())
+		require.Equal(t, []Takeover{{"b", "a", ips("192.0.2.2"), time.Now(), "silent for 2s"}}, n.Status().Takeovers)
+		require.Equal(t, "b", n.silentHosts()[0].ID)
+		require.Equal(t, "hold[192.0.2.2]", link.decide(t, n))
+		require.Equal(t, ips("192.0.2.1"), f.settled())
+
+		n.signs.secondHand("b", true)
+		require.Equal(t, "release[192.0.2.2]", link.decide(t, n))
+		require.Empty(t, link.decide(t, n))
+		require.Equal(t, "dead: silent for 2s", n.Status().Takeovers[0].Why)
+		for i, sent := range []int{2, 2, 4, 4} { // the held client is provoked now, and once more later
+			n.provoker.repeat(time.Now().Add(time.Duration(i) * time.Second / 2))
+			require.Len(t, s.sent, sent)
+		}
+		n.refresh(time.Now())
+		require.Contains(t, n.peers, "b", "connections that were dialled there continue")
+		require.Zero(t, n.engine.PeerID("b"), "it serves nothing")
+
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "b", Boot: 2, Node: n.peers["b"].Node}, time.Now()))
+		require.Equal(t, "hold[192.0.2.1 192.0.2.2] answer[] accept[]", link.decide(t, n))
+		require.Regexp(t, `^.*address-returned.*\n$`, s.logged())
+		require.Empty(t, n.Status().Takeovers)
+	})
+}
+
+func TestKernelErrorsInATakeover(t *testing.T) {
+	for failing, takeovers := range map[string]int{"accept": 0, "hold": 1, "answer": 1} {
+		withPeer(t, func(t *testing.T, n *Node, s *stub) {
+			link := losePeer(n)
+			link.failing = failing
+			link.decide(t, n)
+			require.Contains(t, s.logged(), failing+" failed")
+			require.Len(t, n.failover.hosts(), takeovers, failing)
+		})
+	}
+}
+
+func TestWhoseTurnItIs(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		losePeer(n)
+		ids := make(map[bool]string) // by whether they rank above this host
+		for i := 0; len(ids) < 2; i++ {
+			ids[rank("b", fmt.Sprint(i)) > rank("b", "a")] = fmt.Sprint(i)
+		}
+		b, claim := n.board.Member("b", time.Now()), []loadinfo.HostID{loadinfo.HashHost("b")}
+		near, far := addrPorts("192.0.2.3:1")[0], addrPorts("203.0.113.3:1")[0]
+		for name, tt := range map[string]struct {
+			other        loadinfo.Member
+			takes, keeps bool
+		}{
+			"lower":                  {loadinfo.Member{ID: ids[false], Node: near}, true, true},
+			"lower, has taken over":  {loadinfo.Member{ID: ids[false], Node: near, Takeovers: claim}, false, true},
+			"higher":                 {loadinfo.Member{ID: ids[true], Node: near}, false, true},
+			"higher, has taken over": {loadinfo.Member{ID: ids[true], Node: near, Takeovers: claim}, false, false},
+			"higher, no router":      {loadinfo.Member{ID: ids[true], Node: near, Takeovers: claim, Age: turnPeriods * n.cfg.Period}, true, true},
+			"higher, elsewhere":      {loadinfo.Member{ID: ids[true], Node: far}, true, true},
+			"higher, dialled here":   {loadinfo.Member{ID: ids[true], Node: far, Dialled: ips("192.0.2.3")}, false, true},
+		} {
+			members := []loadinfo.Member{tt.other}
+			n.failover.set("b", nil)
+			require.Equal(t, tt.takes, n.failover.chosen(&b, members), name)
+			require.False(t, n.failover.rivalled(members), name)
+			n.failover.set("b", new(takeover))
+			require.Equal(t, tt.keeps, n.failover.chosen(&b, members), name)
+			require.Equal(t, tt.other.Takeovers != nil, n.failover.rivalled(members), name)
+		}
+	})
+}
+
+func TestLostAddressIsLoggedOnce(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		link := losePeer(n)
+		for _, link.lost = range [][]netip.Addr{nil, {n.cfg.Addr}, {n.cfg.Addr}, nil} {
+			n.failover.checkAddrs()
+			require.Equal(t, link.lost, n.Status().Lost)
+		}
+		require.Regexp(t, `^.*address-gone.*\n.*address-back\n$`, s.logged())
+	})
+}
