@@ -141,3 +141,15 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 		require.Regexp(t, `^.*address-gone.*\n.*address-back\n$`, s.logged())
 	})
 }
+
+// Connections that were under way during the first query are found only by the second.
+func TestRecallNeedsASecondAnswer(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		require.True(t, n.failover.holding, "a new node knows no connections")
+		r, now, gap := n.failover.recaller, time.Now(), joinPeriods*n.cfg.Period
+		for after, want := range map[time.Duration]bool{0: false, gap - 1: false, gap: true} {
+			r.of["b"] = query{answered: now.Add(after)}
+			require.Equal(t, want, r.complete(roster{n.board.Members(now), now}), after)
+		}
+	})
+}

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -286,3 +287,23 @@ func TestPathsAreReadAgain(t *testing.T) {
 		}
 	})
 }
+
+func TestCountersSurviveReconfigure(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		cfg, web := n.cfg, n.sockets["web"]
+		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}, {Name: "web", Port: 80}, {Name: "mail", Port: 25}}
+		counted := countingKernel{sockets: dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
+		n.host.Kernel = counted
+		require.NoError(t, n.Reconfigure(cfg))
+		require.NotContains(t, n.sockets, "dns")
+		require.Same(t, web.Live, n.sockets["web"].Live)
+		require.Same(t, counted.sockets.Live, n.sockets["mail"].Live)
+	})
+}
+
+type countingKernel struct {
+	BareKernel
+	sockets dpr.Sockets
+}
+
+func (k countingKernel) Sockets(string) dpr.Sockets { return k.sockets }
