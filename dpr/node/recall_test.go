@@ -12,7 +12,6 @@ import (
 // survives runs a story on three hosts in virtual time, and requires that it breaks no connection
 // whose serving host lives.
 func survives(t *testing.T, story func(c *testbed, first *machine)) (log string) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var faults []string
 		c := newTestbed(3)
