@@ -104,10 +104,11 @@ func TestNarrowPathToPlainServer(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()
-		w := plainIn(t, routed("b", remote)(t, v6))
-		for _, r := range w.routers {
+		network := routed("b", remote)(t, v6)
+		for _, r := range network.routers { // before the first ping, or the kernel learns the MTU and not the node
 			silence(t, r)
 		}
+		w := plainIn(t, network)
 		eventually(t, "the node knows", func() bool { return w.a.node.Status().MTU["b"] == narrow })
 		c := servedBy(t, w.client, w.a.at(onHost.stream), "b")
 		c.upload(t, mebibyte)
