@@ -70,19 +70,6 @@ func TestFailedQueryIsRepeated(t *testing.T) {
 	})
 }
 
-// A host's death does not show that an unknown connection was its own, until all others were queried.
-func TestDeathWaitsForQueries(t *testing.T) {
-	survives(t, func(c *testbed, a *machine) {
-		server := c.machines[2]
-		c.servedBy(a, server)
-		server.stopRouter()
-		a.die()
-		<-time.After(40 * time.Second)
-		c.standby()
-		server.startRouter()
-	})
-}
-
 // A standby that does not hear the owner's return goes on accepting connections at its address.
 func TestLateFailback(t *testing.T) {
 	survives(t, func(c *testbed, a *machine) {

@@ -199,3 +199,22 @@ func TestHostKnownSecondHand(t *testing.T) {
 	n.signs.leave("b")
 	require.False(t, n.stays(&m, true, nil))
 }
+
+// A host's death does not show that an unknown connection was its own, until all others were queried.
+func TestDeathWaitsForQueries(t *testing.T) {
+	n := &Node{cfg: Config{ID: "own", Period: time.Second}, signs: newSigns(), host: Host{Kernel: new(neighbours)}}
+	f, now := newFailover(n), time.Now()
+	n.current.Store(new(setup))
+	n.signs.secondHand("dead", true)
+	f.set("dead", &takeover{addrs: []netip.Addr{missing}, since: now})
+	c := roster{[]loadinfo.Member{
+		{ID: "dead", Node: netip.AddrPortFrom(missing, 1), Age: time.Minute},
+		{ID: "server", Node: netip.AddrPortFrom(missing.Next(), 1)},
+	}, now}
+	f.recaller.of["server"] = query{answered: now.Add(-time.Second)}
+	f.decide(t.Context(), c)
+	require.Empty(t, f.settled(), "its answer is older than the takeover")
+	f.recaller.of["server"] = query{answered: now}
+	f.decide(t.Context(), c)
+	require.Equal(t, []netip.Addr{missing}, f.settled())
+}
