@@ -155,7 +155,6 @@ func (w *world) runFlood(r floodRole) error {
 func labTargets(main, aside *table) []target {
 	of := func(row string) float64 { return aside.median(row, asideColumn) }
 	return []target{
-		atMost("latency added, p50, ÷ nftables DNAT's", main.median(rowP50Added, carom)/main.median(rowP50Added, nftables), 1.5),
 		atLeast("new redirected connections/s ÷ HAProxy's", main.ratio(rowHTTPConn, carom, haproxy), 1),
 		atMost("router idle, % of a core", of(rowIdle), 0.5),
 		atLeast("transfers at 200 Mbit/s under a SYN flood ÷ quiet", of(rowFloodShare), 0.9),

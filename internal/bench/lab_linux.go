@@ -46,7 +46,6 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted")
 	}
-	l.derive()
 	l.report.Targets = append(duels, labTargets(l.main, l.aside)...)
 	if o.only != "" || len(o.forwarders) > 0 {
 		l.report.Targets = slices.DeleteFunc(l.report.Targets, func(t target) bool { return !t.Known })
@@ -109,9 +108,6 @@ func (l *labRun) tables() {
 	var rows, columns []string
 	for _, c := range l.cells {
 		rows = append(rows, c.rows...)
-		if c.name == "latency" {
-			rows = append(rows, rowP50Added, rowP99Added)
-		}
 	}
 	for _, w := range l.worlds {
 		if !w.aside {
@@ -130,26 +126,6 @@ func (l *labRun) tables() {
 	l.report.Tables = []*table{l.main}
 	if len(rows) > 0 {
 		l.report.Tables = append(l.report.Tables, l.aside)
-	}
-}
-
-// The rows that are computed from others: the cost of a forwarder compared with no forwarder.
-const (
-	rowP50Added = "latency added, p50, µs"
-	rowP99Added = "latency added, p99, µs"
-)
-
-func (l *labRun) derive() {
-	if !slices.Contains(l.main.Rows, rowP50) {
-		return
-	}
-	for _, d := range [][2]string{{rowP50, rowP50Added}, {rowP99, rowP99Added}} {
-		for _, column := range l.main.Columns {
-			added := l.main.median(d[0], column) - l.main.median(d[0], direct)
-			if added == added {
-				l.main.add(d[1], column, added)
-			}
-		}
 	}
 }
 
@@ -179,6 +155,7 @@ type duel struct {
 
 var duels = []duel{
 	{"upload", rowUpload, carom, direct, 0.92, false},
+	{"upload", rowUpload, oneHop, direct, 0, false},
 	{"download", rowDownload, carom, direct, 0.92, false},
 	{"http", rowHTTP, carom, direct, 0.95, false},
 	{"http", rowHTTP, oneHop, direct, 0, false},
@@ -197,22 +174,12 @@ var duels = []duel{
 	{"download", rowDownload, caromBack, direct, 0.8, false},
 }
 
-// duels measures pairs of forwarders alternately, each time in reverse order.
+// duels measures the targets that need many pairs.
 func (l *labRun) duels() (targets []target) {
 	for _, d := range duels {
-		pair := []*world{l.world(d.what), l.world(d.over)}
-		i := slices.IndexFunc(l.cells, func(c *cell) bool { return c.name == d.cell })
-		if i < 0 || slices.Contains(pair, nil) {
+		t := l.alternate(d.cell, d.row, d.what, d.over)
+		if t == nil {
 			continue
-		}
-		t := newTable("", []string{d.row}, []string{d.what, d.over})
-		for round := range l.o.pairs {
-			for _, w := range pair {
-				if l.ctx.Err() == nil {
-					l.cell(t, round, l.cells[i], w)
-				}
-			}
-			slices.Reverse(pair)
 		}
 		judge := atLeast
 		if d.most {
@@ -223,12 +190,61 @@ func (l *labRun) duels() (targets []target) {
 		if d.limit == 0 {
 			result = reported(result.What, result.Value)
 		}
-		if low, high := ratios.interval(); !math.IsNaN(low) {
-			result.Got = fmt.Sprintf("%.3f (%.3f to %.3f)", result.Value, low, high)
-		}
-		targets = append(targets, result)
+		targets = append(targets, result.withInterval(ratios))
 	}
-	return targets
+	return append(targets, l.addedLatency()...)
+}
+
+// alternate measures a row in several worlds in turn, each time in reverse order. It returns nil if the
+// options leave any of it out.
+func (l *labRun) alternate(name, row string, columns ...string) *table {
+	var worlds []*world
+	for _, column := range columns {
+		worlds = append(worlds, l.world(column))
+	}
+	i := slices.IndexFunc(l.cells, func(c *cell) bool { return c.name == name })
+	if i < 0 || slices.Contains(worlds, nil) {
+		return nil
+	}
+	t := newTable("", []string{row}, columns)
+	for round := range l.o.pairs {
+		for _, w := range worlds {
+			if l.ctx.Err() == nil {
+				l.cell(t, round, l.cells[i], w)
+			}
+		}
+		slices.Reverse(worlds)
+	}
+	return t
+}
+
+// addedLatency compares what carom and DNAT add to a round trip. Both add less than the machine's speed
+// drifts, so only differences within one round mean anything.
+func (l *labRun) addedLatency() (targets []target) {
+	t := l.alternate("latency", rowP50, carom, direct, nftables)
+	if t == nil {
+		return nil
+	}
+	for _, column := range []string{carom, nftables} {
+		added := t.ratios(rowP50, column, direct)
+		for i, ratio := range added {
+			added[i] = (ratio - 1) * t.samples(rowP50, direct)[i]
+		}
+		targets = append(targets, reported("latency added, p50, µs: "+column, added.median()).withInterval(added))
+	}
+	ratio := math.NaN()
+	if targets[1].Value > 0 { // otherwise it is all noise
+		ratio = targets[0].Value / targets[1].Value
+	}
+	return append(targets, atMost("latency added, p50, ÷ nftables DNAT's", ratio, 1.5))
+}
+
+// withInterval adds the confidence interval of the samples whose median is the target's value.
+func (t target) withInterval(of samples) target {
+	if low, high := of.interval(); !math.IsNaN(low) {
+		t.Got = fmt.Sprintf("%.3f (%.3f to %.3f)", t.Value, low, high)
+	}
+	return t
 }
 
 // cell runs a cell, and adds the values to the table if it has such rows.

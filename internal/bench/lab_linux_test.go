@@ -47,7 +47,6 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 			require.Positive(t, tab.median(row, column), "%s, %s", row, column)
 		}
 	}
-	require.InDelta(t, tab.median(rowP50, carom)-tab.median(rowP50, direct), tab.median(rowP50Added, carom), 1e-9)
 	left, err := os.ReadDir(os.TempDir())
 	require.NoError(t, err)
 	require.Empty(t, left)
