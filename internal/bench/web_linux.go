@@ -1,7 +1,7 @@
 package main
 
 import (
-	"bytes"
+	"bufio"
 	"errors"
 	"fmt"
 	"io"
@@ -52,18 +52,18 @@ func (s *session) request(path string) (byte, error) {
 	if _, err := fmt.Fprintf(s.conn, "GET %s HTTP/1.1\r\nHost: carom\r\n%s\r\n", path, upgrade); err != nil {
 		return 0, err
 	}
-	var head []byte // read single bytes, since the data after the header belongs to others
-	for b := make([]byte, 1); !bytes.HasSuffix(head, []byte("\r\n\r\n")); head = append(head, b[0]) {
-		if _, err := io.ReadFull(s.conn, b); err != nil {
-			return 0, err
-		}
-	}
-	body := make([]byte, length)
-	if _, err := io.ReadFull(s.conn, body); err != nil {
+	// A buffer takes nothing from later readers, since the server sends only when it is asked.
+	answer, err := http.ReadResponse(bufio.NewReaderSize(s.conn, 512), nil)
+	if err != nil {
 		return 0, err
 	}
-	_, name, found := bytes.Cut(head, []byte("\r\nServed-By: "))
-	if !found || string(body) != path[:length] {
+	defer answer.Body.Close()
+	body, err := io.ReadAll(answer.Body)
+	if err != nil {
+		return 0, err
+	}
+	name := answer.Header.Get("Served-By")
+	if name == "" || string(body) != path[:length] {
 		return 0, errWrongBytes
 	}
 	return name[0], nil
