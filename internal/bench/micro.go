@@ -37,6 +37,7 @@ const gvisorMost = 100_000
 // runMicro measures the engine's time per packet, and that of reference code.
 func runMicro(ctx context.Context, o *options) (*report, error) {
 	r := newReport("micro")
+	r.brief = true
 	r.Notes = []string{
 		fmt.Sprintf("Packets of 64 bytes of TCP over IPv4, flows in random order; %d rounds in the order ABC CBA, medians.", o.rounds),
 		"Everything but the floor and the loads makes each packet by a copy of 64 bytes first.",

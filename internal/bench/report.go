@@ -26,6 +26,8 @@ type report struct {
 	Faults  []fault  `json:"faults,omitempty"`
 	// Failures are the measurements that failed.
 	Failures []string `json:"failures,omitempty"`
+
+	brief bool // the targets say enough, so a document gets neither notes nor tables
 }
 
 func newReport(name string) *report {
@@ -276,8 +278,12 @@ func (r *report) into(doc []byte) ([]byte, error) {
 	if !ok {
 		return nil, fmt.Errorf("there is no line %q", strings.TrimSpace(end))
 	}
+	section := *r
+	if r.brief {
+		section.Notes, section.Tables = nil, nil
+	}
 	var b bytes.Buffer
-	if err := r.write(&b); err != nil {
+	if err := section.write(&b); err != nil {
 		return nil, err
 	}
 	return slices.Concat(head, []byte(begin+"\n"), b.Bytes(), []byte("\n"+end), tail), nil

@@ -67,6 +67,12 @@ func TestReportGoesIntoItsSection(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, bytes.Equal(doc, again), "writing it twice changes nothing")
 
+	r.brief = true
+	doc, err = r.into(doc)
+	require.NoError(t, err)
+	require.NotContains(t, string(doc), "upload")
+	require.Contains(t, string(doc), "| met |")
+
 	_, err = r.into([]byte("<!-- lab: begin -->\n"))
 	require.ErrorContains(t, err, "lab: end")
 	_, err = r.into(nil)

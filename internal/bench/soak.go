@@ -250,6 +250,7 @@ func runSoak(ctx context.Context, o *options) (*report, error) {
 	}
 	late := settledMemory()
 	r := newReport("soak")
+	r.brief = true
 	r.Notes = append(r.Notes, fmt.Sprintf("%d connections of %d kinds in %.0f s, %.0f days of simulated time; a peer left %d times.",
 		connections, len(s.kinds), time.Since(start).Seconds(), float64(connections)*soakStep.Hours()/24, s.gone))
 	stats := s.engine.Stats()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/sim"
@@ -14,34 +13,28 @@ import (
 
 const evaluationHead = `# Evaluation
 
-Response times and throughput of web clusters on real kernels, with carom and with its alternatives. This document is written by
+Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-    %s
-
-which builds the clusters in network namespaces. It needs root on Linux, HAProxy, and an otherwise idle machine. %s, %v
-
-- Each host serves eight requests at a time, and further ones wait. A request takes 100 ms on average. Servers only sleep for that time, so that the machine's speed does not matter. Each request has its own connection, and starts on schedule, even if earlier ones are slow.
-- **Round-robin DNS alone**: each host serves the clients that dial it. **HAProxy**: one more host, with ` + "`balance leastconn`" + `, between the clients and the same hosts. **carom**: with default settings, unless a section says otherwise. **One queue for all**: calculated for the same requests, and close to the best possible.
-- The scenario files, ` + "`examples/simulate/scenarios/web-*.json`" + `, also run in the simulator: ` + "`go run ./examples/simulate FILE`" + `. It uses exactly the same requests. Its results are in parentheses, and dashed in plots.
-- CPU is the processor time per request of clients, servers and everything in between, including the kernel's work for their packets. Routers also do some work without requests, which matters more if a host has few of them. So one section measures [hosts with many requests](#many-requests-per-host).
-- HAProxy always knows how many connections each host has. carom's hosts learn it from each other's reports every 500 ms, the time of five requests. This affects the median more than the 99th percentile, and matters little if hosts serve [many requests at a time](#many-requests-per-host).
-- Clients dial the address that their DNS resolver has cached; see [which hosts clients dial](#which-hosts-clients-dial).
+Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and always knows the load. carom learns it every 500 ms, which worsens the median unless hosts serve many requests at a time. One queue for all is calculated, and close to the best possible.
 
 `
 
-const evaluationTail = `## Differences between simulation and measurement
+const evaluationResults = `## Results
 
-- On a real machine, connecting and answering take a few tenths of a millisecond, and timers are late by about as much. The simulator has neither, so its times are slightly shorter at low load.
-- Hosts report at different moments than in the simulator. With one report per five lifetimes, this changes carom's median by a few per cent in runs as short as these.
-- A real router notices the end of a connection that it has handed over only when it next checks the kernel's flows; in the simulator it knows at once. This matters most beyond saturation, where hosts differ by only a few of many connections.
-- The simulated HAProxy knows all counts exactly, and takes no time.
+CPU time includes clients, servers and idle routers. The scenarios are described below the tables.
+
+`
+
+const evaluationTail = `## The simulator
+
+` + "`go run ./examples/simulate FILE`" + ` runs the same requests, from ` + "`examples/simulate/scenarios/web-*.json`" + `; its curves are dashed. Its times are slightly shorter, since it has no network delays or late timers, and its routers notice at once when a connection ends. Its hosts also report at other moments, which moves the median by a few per cent.
 
 ## Sources
 
-1. M. Colajanni, P. S. Yu, D. M. Dias: *Analysis of task assignment policies in scalable distributed web-server systems*, IEEE Transactions on Parallel and Distributed Systems 9(6), 1998: client domains whose sizes follow Zipf's law, each with a cached address.
-2. G. Huston, APNIC Labs: *The resolvers we use*: shares of the world's users by resolver, measured with advertisements.
-3. H. A. Alzoubi, M. Rabinovich, O. Spatscheck: *The anatomy of LDNS clusters: findings and implications for web content delivery*, WWW 2013.
-4. D. Stenberg: a test of resolver functions, 2005: getaddrinfo nearly always returned the same address first, because of RFC 3484, section 6, rule 9.
+1. Colajanni, Yu, Dias: *Analysis of task assignment policies in scalable distributed web-server systems*, IEEE TPDS 9(6), 1998.
+2. Huston: *The resolvers we use*, APNIC Labs.
+3. Alzoubi, Rabinovich, Spatscheck: *The anatomy of LDNS clusters*, WWW 2013.
+4. Stenberg's test of getaddrinfo, 2005; RFC 3484, section 6, rule 9.
 `
 
 // An evaluation has all measurements of web clusters.
@@ -99,8 +92,13 @@ func (e *evaluation) write(out string) error {
 		b.WriteString("## Summary\n\n")
 		writeTargets(&b, targets)
 	}
+	b.WriteString(evaluationResults)
+	ways := []string{byDNS, byBalancer, byCarom, byOneQueue}
+	e.writeResults(&b, "median, ms", ways, responseTimes(medianOf))
+	e.writeResults(&b, "99th percentile, ms", ways, responseTimes(p99Of))
+	e.writeResults(&b, "CPU per request, µs", ways[:3], func(c *webCell, way string) samples { return c.CPU[way] })
 	for i := range studies {
-		if err := studies[i].write(&b, out); err != nil {
+		if err := studies[i].describe(&b, out); err != nil {
 			return err
 		}
 	}
@@ -139,50 +137,57 @@ func ratios(is, base samples) float64 {
 	return t.ratio("", "is", "base")
 }
 
-// write writes the study's section, and if the load is swept a plot into the folder.
-func (s *webStudy) write(b *bytes.Buffer, out string) error {
-	fmt.Fprintf(b, "## %s\n\n%s\n\n", s.Title, s.Note)
-	cells := s.Cells
-	if s.sweeps("load") {
-		file := "evaluation-" + s.Name + ".svg"
-		if err := s.plot(out, file); err != nil {
-			return err
-		}
-		fmt.Fprintf(b, "![%s](%s)\n\n", s.Title, file)
-		cells = slices.DeleteFunc(slices.Clone(cells), func(c *webCell) bool { return c.Scenario.Load != 0.9 })
+// describe writes the study's paragraph, and if the load is swept a plot into the folder.
+func (s *webStudy) describe(b *bytes.Buffer, out string) error {
+	fmt.Fprintf(b, "**%s.** %s\n\n", s.Title, s.Note)
+	if !s.sweeps("load") {
+		return nil
 	}
-	lines := [][]string{{"", "median, ms", "99th percentile, ms", "served, share of capacity", "CPU, µs"}}
-	for _, c := range cells {
-		for _, w := range []string{byDNS, byBalancer, byCarom, byOneQueue} {
-			lines = append(lines, append([]string{s.label(c) + w}, c.row(w)...))
+	file := "evaluation-" + s.Name + ".svg"
+	fmt.Fprintf(b, "![Response time and throughput against the load](%s)\n\n", file)
+	return s.plot(out, file)
+}
+
+// writeResults writes a table of one figure for all studies. One load is enough, since the plot has
+// the others.
+func (e *evaluation) writeResults(b *bytes.Buffer, title string, ways []string, of func(*webCell, string) samples) {
+	lines := [][]string{append([]string{title}, ways...)}
+	for _, s := range e.Studies {
+		for _, c := range s.Cells {
+			if s.sweeps("load") && c.Scenario.Load != 0.9 {
+				continue
+			}
+			line := []string{s.label(c)}
+			for _, way := range ways {
+				line = append(line, figure(of(c, way).median()))
+			}
+			lines = append(lines, line)
 		}
 	}
 	writeLines(b, lines)
-	return nil
 }
 
-// label returns the values in which a cell differs from others of its study.
-func (s *webStudy) label(c *webCell) (label string) {
+// label returns the study's title, and the values in which a cell differs from its others.
+func (s *webStudy) label(c *webCell) string {
+	label := s.Title
 	for _, a := range s.Sweep {
 		switch value := c.Scenario.Get(a.Field); a.Field {
 		case "seed":
 		case "hosts", "load":
-			label += value + " " + a.Field + ", "
+			label += ", " + value + " " + a.Field
 		default:
-			label += value + ", "
+			label += ", " + value
 		}
 	}
 	return label
 }
 
-// row returns the measured values, with the simulated ones in parentheses.
-func (cell *webCell) row(way string) (row []string) {
-	for _, of := range []func(sim.Result) float64{medianOf, p99Of, servedOf} {
-		text := "(" + figure(figures(cell.Simulated[way], of).median()) + ")"
-		if got := cell.Got[way]; got != nil {
-			text = figure(figures(got, of).median()) + " " + text
+// responseTimes selects the measured times or, for the single queue, the calculated ones.
+func responseTimes(of func(sim.Result) float64) func(*webCell, string) samples {
+	return func(c *webCell, way string) samples {
+		if way == byOneQueue {
+			return figures(c.Simulated[way], of)
 		}
-		row = append(row, text)
+		return figures(c.Got[way], of)
 	}
-	return append(row, figure(cell.CPU[way].median()))
 }

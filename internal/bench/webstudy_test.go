@@ -64,7 +64,7 @@ func testEvaluation(t *testing.T, short bool) {
 	text, err := os.ReadFile(filepath.Join(out, "EVALUATION.md"))
 	require.NoError(t, err)
 	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")
-	require.Regexp(t, `8 hosts, 0.9 load, carom +\| +70.0 \(70.0\) \| +500 \(500\)`, string(text))
+	require.Regexp(t, `(?s)8 hosts, 0.9 load +\|( +70.0 \|){4}.*8 hosts, 0.9 load +\|( +500 \|){4}`, string(text))
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation-web-1-load.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))
