@@ -78,7 +78,7 @@ var (
 	descDecided = newDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
 		"service", "outcome")
 	descOpen      = newDesc("redirected_flows", "Open flows that the peer serves for this host.", "service", "peer")
-	descFlows     = newDesc("flows", "Entries of the flow table.", "state")
+	descFlows     = newDesc("flows", "Entries of the engine's table, without the flows that the kernel forwards.", "state")
 	descTableFull = newDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, such as for a full flow table.")
 	descPeerGone  = newDesc("flows_lost_total", "Flows whose next packet came after their peer was gone.")
 

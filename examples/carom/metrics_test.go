@@ -387,13 +387,13 @@ func TestEveryCounterMoves(t *testing.T) {
 	})
 }
 
-// METRICS.md lists exactly the existing metrics.
-func TestMetricsAreListed(t *testing.T) {
-	text, err := os.ReadFile("../../docs/METRICS.md")
-	require.NoError(t, err)
-	listed := make(map[string]bool)
-	for _, row := range regexp.MustCompile("(?m)^\\| `(carom_[a-z_]+)`").FindAllSubmatch(text, -1) {
-		listed[string(row[1])] = true
+// Each metric explains itself, and operators are told only of metrics that exist.
+func TestMetricsAreExplained(t *testing.T) {
+	metric := regexp.MustCompile("carom_[a-z_]+")
+	var exist []string
+	// Only hosts that probe, translate, or have run for days have these.
+	for _, d := range []*prometheus.Desc{descPath, descServerUp, descExpected, descFull} {
+		exist = append(exist, metric.FindString(d.String()))
 	}
 	play(t, func(s *scene) {
 		s.metrics.registry.MustRegister(dnsCollector(func() (_ rrdns.Stats) { return }))
@@ -401,20 +401,19 @@ func TestMetricsAreListed(t *testing.T) {
 		families, err := s.metrics.registry.Gather()
 		require.NoError(t, err)
 		for _, f := range families {
-			if name := f.GetName(); strings.HasPrefix(name, "carom_") {
-				require.True(t, listed[name], "%s is not listed", name)
-				delete(listed, name)
-			}
+			require.NotEmpty(t, f.GetHelp(), f.GetName())
+			exist = append(exist, f.GetName())
 		}
 	})
-	delete(listed, "carom_peer_path_ok")                               // of hosts that can probe
-	delete(listed, "carom_server_healthy")                             // of hosts that can translate
-	for _, later := range []*prometheus.Desc{descExpected, descFull} { // of hosts that have run for days
-		name := regexp.MustCompile("carom_[a-z_]+").FindString(later.String())
-		require.True(t, listed[name], "%s is not listed", name)
-		delete(listed, name)
+	for _, file := range []string{"../../docs/OPERATING.md", "dist/alerts.yaml", "dist/dashboard.json"} {
+		text, err := os.ReadFile(file)
+		require.NoError(t, err)
+		names := metric.FindAllString(string(text), -1)
+		require.NotEmpty(t, names, file)
+		for _, name := range names {
+			require.Contains(t, exist, strings.TrimSuffix(name, "_bucket"), file)
+		}
 	}
-	require.Empty(t, listed, "no such metrics")
 }
 
 // OPERATING.md says what to do about each alert.

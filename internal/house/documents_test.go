@@ -3,6 +3,7 @@ package house
 import (
 	"go/ast"
 	"go/parser"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -73,15 +74,52 @@ func TestDocuments(t *testing.T) {
 	for _, f := range found {
 		documents = append(documents, "docs/"+f.Name())
 	}
-	link := regexp.MustCompile(`\]\(([^)#:]+)(?:#[^)]*)?\)`)
+	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
 	for _, name := range documents {
 		text := read(t, name)
 		for _, m := range link.FindAllStringSubmatch(text, -1) {
-			_, err := os.Stat(filepath.Join(root, filepath.Dir(name), m[1]))
+			target := name
+			if m[1] != "" {
+				target = filepath.Join(filepath.Dir(name), m[1])
+			}
+			_, err := os.Stat(filepath.Join(root, target))
 			require.NoError(t, err, "%s links to %s", name, m[1])
+			if m[2] != "" {
+				heading := regexp.MustCompile(`(?mi)^#+ ` + strings.ReplaceAll(m[2], "-", `\W+`) + `\??$`)
+				require.True(t, heading.MatchString(read(t, target)), "%s links to %s#%s", name, target, m[2])
+			}
 		}
 		for _, place := range []string{"home", "root", "tmp"} {
 			require.NotContains(t, text, "/"+place+"/", name)
+		}
+	}
+}
+
+// A document that cites a test or a source file must not outlive it.
+func TestCitationsExist(t *testing.T) {
+	var tree strings.Builder
+	var documents []string
+	require.NoError(t, fs.WalkDir(os.DirFS(root), ".", func(name string, d fs.DirEntry, err error) error {
+		if err == nil && d.IsDir() && name != "." && name[0] == '.' {
+			return fs.SkipDir
+		}
+		tree.WriteString("/" + name + "\n")
+		switch {
+		case strings.HasSuffix(name, "_test.go"):
+			tree.WriteString(read(t, name))
+		case strings.HasSuffix(name, ".md"):
+			documents = append(documents, name)
+		}
+		return err
+	}))
+	citation := regexp.MustCompile("`(?:((?:Test|Fuzz)\\w+)|([\\w/]+\\.(?:go|c)))`")
+	for _, name := range documents {
+		for _, m := range citation.FindAllStringSubmatch(read(t, name), -1) {
+			want := "func " + m[1] + "("
+			if m[2] != "" {
+				want = "/" + m[2] + "\n"
+			}
+			require.True(t, strings.Contains(tree.String(), want), "%s cites %s, which does not exist", name, m[0])
 		}
 	}
 }

@@ -2,24 +2,25 @@ package policies
 
 import (
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
-// The table of parameters in the documentation matches what Parse accepts.
-func TestParametersAreDocumented(t *testing.T) {
+// The guide names every policy, and Parse accepts what it recommends.
+func TestPoliciesAreDocumented(t *testing.T) {
 	doc, err := os.ReadFile("../../docs/POLICIES.md")
 	require.NoError(t, err)
-	for _, policy := range policies {
-		p := params{given: map[string]string{}}
-		policy.build(&p)
-		usage := strings.Join(p.usage, "; ")
-		if usage == "" {
-			usage = "none"
-		}
-		row := "| `" + policy.name + "` | " + usage + " |"
-		require.Contains(t, string(doc), row)
+	for _, name := range Names() {
+		require.Regexp(t, "`"+name+"[`:]", string(doc))
+	}
+	rows := regexp.MustCompile(`(?m)^\|.*`).FindAllString(string(doc), -1)
+	specs := regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(strings.Join(rows, "\n"), -1)
+	require.NotEmpty(t, specs)
+	for _, spec := range specs {
+		_, err := Parse(spec[1])
+		require.NoError(t, err)
 	}
 }

@@ -108,8 +108,8 @@ func Names() []string {
 // error lists the valid ones. Every policy also takes slow-start, which is the Window of a
 // [SlowStart] around it; 0, the default, means none.
 //
-// docs/POLICIES.md has a table of all names and parameters. Most parameters are fields of
-// the policy's type.
+// Most parameters are fields of the policy's type. For [ResourceLoad], the four shares are
+// Demand, at is DemandAt, and full is WhenFull.
 //
 // Each call returns a new policy, which shares no state with others.
 func Parse(spec string) (lb.Policy, error) {
