@@ -98,8 +98,8 @@ const (
 // that it reported, plus the connections that this chooser has handed to it since, less
 // those of them that have ended. It is never negative.
 //
-// To count only what was handed over since the report would be wrong as soon as the report
-// is older than connections last.
+// Counting only what was handed over would be wrong once the report is older than a typical
+// connection.
 func (h *Host) Estimate() int64 {
 	return max(int64(h.Conns)+h.Change(), 0)
 }

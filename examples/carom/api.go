@@ -40,7 +40,7 @@ func (r *router) knows(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		given := req.Header.Get("Authorization")
 		if given != "" && subtle.ConstantTimeCompare([]byte(given), []byte("Bearer "+r.secret)) != 1 {
-			refuse(w, http.StatusUnauthorized, errors.New("the secret is not that of the running router: run \"carom page\" again"))
+			refuse(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
 			return
 		}
 		h.ServeHTTP(w, req)

@@ -170,7 +170,7 @@ func eventsCommand() *cobra.Command {
 		Long: fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", keptEvents),
 	}
 	ask, asJSON := clientFlag(cmd), jsonFlag(cmd)
-	since := cmd.Flags().Duration("since", 24*time.Hour, "show only the events of this `time`, such as 90m for the last 90 minutes")
+	since := cmd.Flags().Duration("since", 24*time.Hour, "show only events newer than this `duration`, such as 90m")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		begin := time.Now().Add(-*since).UTC().Format(time.RFC3339Nano)
 		in, err := ask().open(cmd.Context(), "GET", "/api/events?since="+begin, nil)
@@ -265,7 +265,7 @@ func leftOver(h *hostView) string {
 }
 
 const (
-	// heardAfter is how long it takes at most until all other hosts know that a host drains.
+	// heardAfter is the longest time that other hosts take to learn that a host is draining.
 	heardAfter = 2 * time.Second
 	drainEvery = time.Second
 )

@@ -51,7 +51,7 @@ func (c *asker) open(ctx context.Context, method, path string, body any) (io.Rea
 	defer res.Body.Close()
 	var said struct{ Error string }
 	if err := json.NewDecoder(res.Body).Decode(&said); err != nil || said.Error == "" {
-		return nil, fmt.Errorf("%w: %s returns %s: the router may be of another version than this program: restart it", errUnasked, path, res.Status)
+		return nil, fmt.Errorf("%w: %s returns %s: the router may be a different version from this program: restart it", errUnasked, path, res.Status)
 	}
 	if res.StatusCode == http.StatusBadRequest || res.StatusCode == http.StatusNotFound {
 		return nil, fmt.Errorf("%w: %s", errUsage, said.Error)
@@ -59,7 +59,7 @@ func (c *asker) open(ctx context.Context, method, path string, body any) (io.Rea
 	return nil, errors.New(said.Error)
 }
 
-// unasked adds to an error of the socket what to do about it.
+// unasked adds advice to a socket error.
 func (c *asker) unasked(err error) error {
 	switch {
 	case errors.Is(err, os.ErrNotExist), errors.Is(err, syscall.ECONNREFUSED):

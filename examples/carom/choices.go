@@ -76,7 +76,7 @@ func rank(s *lb.Snapshot, i int32) int {
 	}
 }
 
-// add remembers a choice in the place of the oldest. It neither waits nor allocates: if that entry is
+// add remembers a choice in place of the oldest. It neither waits nor allocates: if that entry is
 // being read, the new choice is dropped.
 func (c *choices) add(x *scenery, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice) {
 	entry := &c.ring[c.next.Add(1)%keptChoices]

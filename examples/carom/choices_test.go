@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// snapshotOf has hosts with so many connections each; the first one is this host.
+// snapshotOf returns hosts with the given connection counts; the first one is this host.
 func snapshotOf(conns ...int32) *lb.Snapshot {
 	s := new(lb.Snapshot)
 	for i, n := range conns {

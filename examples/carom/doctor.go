@@ -143,7 +143,7 @@ func compareName(name string, found []netip.Addr, members []loadinfo.Member) err
 	return errors.New(strings.Join(errs, "; "))
 }
 
-// someAddresses is from how many addresses on an answer may be incomplete.
+// someAddresses is the smallest number of addresses at which an answer may be incomplete.
 const someAddresses = 8
 
 // examine checks this host, and its paths to others.

@@ -87,7 +87,7 @@ func listenSocket(path string) (net.Listener, error) {
 		}
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		return nil, fmt.Errorf("%w: make the folder, as RuntimeDirectory=carom of systemd does, or choose another path", err)
+		return nil, fmt.Errorf("%w: make the folder, as systemd's RuntimeDirectory=carom does, or choose another path", err)
 	}
 	ln, err := net.Listen("unix", path)
 	if err != nil {

@@ -49,7 +49,7 @@ type siteHost struct {
 
 const keys = "keys: [{id: 1, secret: 00112233445566778899aabbccddeeff}]\n"
 
-// settings returns a configuration of the host, with more in its service.
+// settings returns a configuration of the host, with extra settings for its service.
 func (h *siteHost) settings(more string) string {
 	return fmt.Sprintf(`id: %s
 addr: %v

@@ -113,7 +113,7 @@ func values(list []*int) (v []any) {
 	return v
 }
 
-// systemd hears that the router is ready, how it is, and that it ends.
+// systemd is told when the router is ready, what its status is, and when it stops.
 func TestNotify(t *testing.T) {
 	path := t.TempDir() + "/n"
 	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})

@@ -127,7 +127,7 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 	})
 }
 
-// A machine takes what it is told, and says what the test has it say.
+// A machine is a fake host: it accepts all settings, and the test controls its answers.
 
 func (m *machine) Lives(_ []dpr.Question, lives []dpr.Life) error {
 	for i := range lives {

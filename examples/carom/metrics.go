@@ -27,7 +27,7 @@ func newMetrics() *metrics {
 		decisions: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "carom_decision_duration_seconds",
 			Help: "Time that the policy took to choose a host, measured for one new connection in 16.",
-			// From a policy that compares two hosts to one that compares a thousand. More means that something is wrong.
+			// The buckets cover policies that compare two to a thousand hosts. Anything slower is a fault.
 			Buckets: []float64{50e-9, 100e-9, 200e-9, 500e-9, 1e-6, 2e-6, 5e-6, 10e-6, 100e-6, 1e-3},
 		}),
 		reloads: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -79,7 +79,7 @@ var (
 		"service", "outcome")
 	descOpen      = newDesc("redirected_flows", "Open flows that the peer serves for this host.", "service", "peer")
 	descFlows     = newDesc("flows", "Entries of the engine's table, without the flows that the kernel forwards.", "state")
-	descTableFull = newDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, such as for a full flow table.")
+	descTableFull = newDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, for example because the flow table was full.")
 	descPeerGone  = newDesc("flows_lost_total", "Flows whose next packet came after their peer was gone.")
 
 	descReset = newDesc("connections_reset_total", "Connections that were reset because the peer that served them was gone.")

@@ -75,7 +75,7 @@ func (s *scene) from(addr netip.Addr) netip.AddrPort {
 	return netip.AddrPortFrom(addr, 1024+s.port)
 }
 
-// get has a packet come from the kernel, fromPeer from the tunnel.
+// get injects a packet from the kernel, fromPeer from the tunnel.
 func (s *scene) get(pkt []byte) {
 	s.kernel.in <- dpr.Packet{Buf: pkt}
 	synctest.Wait()
@@ -91,7 +91,7 @@ func (s *scene) hear(msg []byte) {
 	synctest.Wait()
 }
 
-// decide has the policy do something with every new connection.
+// decide sets the policy's answer for every new connection.
 func (s *scene) decide(do lb.Action) { s.do.Store(int32(do)) }
 
 func (s *scene) syn(from netip.AddrPort) []byte {
@@ -193,8 +193,8 @@ type cause struct {
 	happens func(s *scene)
 }
 
-// causes says for each counter what makes it move. The order matters: the last ones
-// leave the node in no good state.
+// causes says for each counter what makes it move. The order matters: the last ones leave
+// the node broken.
 var causes = []cause{
 	{"carom_flows_decided_total redirected web", func(s *scene) { s.handed(s.from(client)) }},
 	{"carom_packets_total forward", func(s *scene) { s.handed(s.from(client)) }},

@@ -27,21 +27,21 @@ const (
 	outlookPast   = 8 * 7 * 24 * time.Hour
 	// outlookHours is the number of hours in a forecast. All must fit on a small screen.
 	outlookHours = 5
-	// fullChance is the probability of too many connections within a day from which on the log warns.
+	// The log warns when the probability of an overload within a day reaches fullChance.
 	fullChance = 0.05
 )
 
 var (
 	descExpected = newDesc("expected_connections", "Forecast of the average number of connections in this hour: the mean, and the limits of the 80 % and 95 % bands.",
 		"service", "value")
-	descFull = newDesc("capacity_reached_timestamp_seconds", "Time from which on the connections exceed this host's capacity with a probability of 5 %; missing if not within a day.", "service")
+	descFull = newDesc("capacity_reached_timestamp_seconds", "Time when the chance of exceeding this host's capacity reaches 5 %; absent if that is over a day away.", "service")
 )
 
 // A forecastView is a host's forecast for a service.
 type forecastView struct {
 	// Capacity is how many connections the host can serve; 0 if unknown.
 	Capacity int `json:"capacity"`
-	// Full is the time from which on there are more with a probability of 5 %; missing if not within a day.
+	// Full is when the chance of exceeding Capacity reaches 5 %; omitted if that is over a day away.
 	Full  time.Time  `json:"full,omitzero"`
 	Hours []hourView `json:"hours,omitempty"` // beginning with the current one; none for the first days
 }
@@ -54,7 +54,7 @@ type hourView struct {
 	Band95 [2]float64 `json:"band95"`
 }
 
-// An outlook predicts the load of this host's services from their past.
+// An outlook predicts the load of this host's services from their history.
 type outlook struct {
 	folder string // where the past is stored; empty: only in memory
 	log    *slog.Logger
@@ -64,7 +64,7 @@ type outlook struct {
 	services map[string]*prospect
 }
 
-// A prospect is the past of a service, which only run uses, and the forecast.
+// A prospect holds a service's history, which only run uses, and its forecast.
 type prospect struct {
 	series     *forecast.Series
 	file       string // empty for none
@@ -139,7 +139,7 @@ func (o *outlook) note(service string, now time.Time, conns int) {
 	p.sum, p.count = p.sum+conns, p.count+1
 }
 
-// record adds the mean of a step to the past, in memory and on disk.
+// record adds the mean of a step to the history, in memory and on disk.
 func (o *outlook) record(p *prospect, mean float64) {
 	if p.series.Add(p.step, mean) != nil || p.file == "" {
 		return // the clock has gone back by weeks, or there is no file
@@ -154,7 +154,7 @@ func (o *outlook) record(p *prospect, mean float64) {
 	o.inMemory(p, err)
 }
 
-// inMemory stops using the file of a past if there was an error, and logs it.
+// inMemory logs an error with a history file, and stops using that file.
 func (o *outlook) inMemory(p *prospect, err error) {
 	if err != nil {
 		o.log.Warn("the load history of a service is kept only in memory until the router restarts", "file", p.file, "err", err)
@@ -162,7 +162,7 @@ func (o *outlook) inMemory(p *prospect, err error) {
 	}
 }
 
-// recall reads the past of a service from its file, and removes from it what is too old.
+// recall reads a service's history from its file, and removes old entries.
 func (o *outlook) recall(service string, now time.Time) *prospect {
 	series, err := forecast.NewSeries(now.Add(-outlookPast).Truncate(time.Hour), time.Hour, int(outlookPast/time.Hour)+1)
 	if err != nil {

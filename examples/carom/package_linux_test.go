@@ -17,8 +17,8 @@ import (
 	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
-// boot starts systemd in a folder that has a Debian: $1, with its processes in the control group $2. What
-// it mounts is its own. systemd-sysctl would set what all hosts of a test share.
+// boot starts systemd in a folder with a Debian system: $1, with its processes in the control group $2.
+// Its mounts are private. systemd-sysctl would change settings that all hosts of a test share.
 const boot = `set -e
 mkdir "$2"
 echo $$ >"$2/cgroup.procs"
@@ -94,7 +94,7 @@ func (d *debian) try(command ...string) (string, error) {
 	return string(out), err
 }
 
-// do runs a command of the Debian's as root, and returns what it prints.
+// do runs a command in the Debian system as root, and returns what it prints.
 func (d *debian) do(command ...string) string {
 	d.t.Helper()
 	out, err := d.try(command...)
@@ -112,7 +112,7 @@ func (d *debian) install(file string) {
 	require.NoError(d.t, os.Remove(filepath.Join(d.root, "carom.deb")))
 }
 
-// files are all that the Debian has, but for what dpkg and systemd note of their own work.
+// files lists the system's files, except the records of dpkg and systemd.
 func (d *debian) files() (all []string) {
 	d.t.Helper()
 	require.NoError(d.t, filepath.WalkDir(d.root, func(path string, e fs.DirEntry, err error) error {

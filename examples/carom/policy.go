@@ -55,7 +55,7 @@ type parsedPolicy struct {
 }
 
 // watch wraps the policies of the settings in watched ones. It keeps the policies in use whose
-// text has not changed, since some have a memory.
+// text has not changed, since some keep state.
 func (r *router) watch(s *settings) map[string]parsedPolicy {
 	next := make(map[string]parsedPolicy)
 	for i := range s.Services {

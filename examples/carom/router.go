@@ -41,7 +41,7 @@ type router struct {
 }
 
 const (
-	// shutdownTime is how long running requests may take at the end.
+	// shutdownTime is how long running requests get to finish at shutdown.
 	shutdownTime = time.Second
 	// maxConns and idleTime limit the memory for HTTP clients: each connection takes about
 	// 30 KB.

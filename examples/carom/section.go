@@ -67,7 +67,7 @@ type section struct {
 	gone   map[string]string // why a field of earlier versions is gone, and what to do
 }
 
-// section returns the mapping at n. If n is no mapping, it has no fields.
+// section returns the mapping at n. If n is not a mapping, it has no fields.
 func (d *document) section(path string, n *yaml.Node) *section {
 	n = resolve(n)
 	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node), gone: make(map[string]string)}
@@ -214,7 +214,7 @@ func (s *section) duration(key string, to *time.Duration) {
 	})
 }
 
-// yes reads a field that is yes or no; true and false are taken as well, as YAML has them.
+// yes reads a field that is yes or no; true and false are accepted too, as in YAML.
 func (s *section) yes(key string, to *bool) {
 	s.scalar(key, func(text string) error {
 		*to = text == "yes" || text == "true"

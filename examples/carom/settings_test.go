@@ -129,7 +129,7 @@ dns: {name: www.example.org, listen: "192.0.2.1:5353", ttl: 10s, max: 3, rate: 7
 	}}, s.dns)
 }
 
-// goodSettings is a configuration that each of badSettings makes a mistake in.
+// goodSettings is a valid configuration. Each of badSettings adds one mistake to it.
 const goodSettings = `id: a
 addr: 192.0.2.11
 services:
@@ -219,7 +219,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a range for servers that is taken", "syn_rate: 20000", "nat_ports: 70-90\nservers: [{id: c, services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: nat_ports", `service "web"`, "give another range"},
 	{"a range for servers on the tunnel's port", "syn_rate: 20000", "nat_ports: 6000-7000\nservers: [{id: c, services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: nat_ports", "tunnel_port", "give another range"},
 	{"a transport", "period: 500ms", "transport: pigeon", "f:10: transport", `"pigeon"`, "give broadcast or gossip"},
-	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "no host", "give those of some hosts"},
+	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "not a host's address", "give the addresses of some hosts"},
 	{"a port of no host", "192.0.2.255:6082", "www.example.org:66082\ntransport: gossip", "f:6: peers", `"www.example.org:66082"`, "give one from 1 to 65535"},
 	{"a name to send to", "192.0.2.255:6082", "www.example.org:6082", "f:6: peers", `"www.example.org:6082"`, "give an address"},
 	{"an unknown field of dns", "syn_rate: 20000", "dns: {name: www.example.org, zone: x}", "f:12: dns.zone", "no such field", "give one of name, listen"},

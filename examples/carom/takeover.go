@@ -27,7 +27,7 @@ func (s *settings) readTakeover(top *section) {
 	})
 }
 
-// isProgram returns an error unless the path is that of an executable program.
+// isProgram returns an error unless the path names an executable program.
 func isProgram(path string) error {
 	if !filepath.IsAbs(path) {
 		return errors.New("give the absolute path of a program, such as /etc/carom/move")
@@ -89,8 +89,8 @@ func (e ending) lines() string {
 	return strings.Join(lines[max(0, len(lines)-saidLines):], "; ")
 }
 
-// follows returns an error if these settings differ from the old ones where a running router cannot
-// change. The node checks its own settings.
+// follows returns an error if these settings change something that needs a restart. The node checks
+// its own settings.
 func (s *settings) follows(old *settings) error {
 	for _, f := range []struct {
 		name     string

@@ -19,8 +19,8 @@ import (
 // dialer opens a connection from a client.
 type dialer func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 
-// work is the share of one client in the requests. The simulator generates them, and the
-// clients take them in turn.
+// work is one client's share of the requests. The simulator generates them, and the clients
+// take them in turn.
 type work struct {
 	Scenario        sim.Scenario
 	Lifetime        time.Duration // the simulator's unit of time

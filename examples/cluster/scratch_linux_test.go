@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// What a killed run left is removed by the next one; what a running one needs stays.
+// The next run removes a killed run's files, but not those of one that is still running.
 func TestScratch(t *testing.T) {
 	parent := t.TempDir()
 	killed := filepath.Join(parent, scratchPattern+"1")

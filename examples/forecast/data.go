@@ -20,7 +20,7 @@ var layouts = []string{
 	time.RFC3339, "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateTime, "2006-01-02 15:04", time.DateOnly,
 }
 
-// read returns the observations of a CSV file in the order of time.
+// read returns the observations of a CSV file in chronological order.
 func read(r io.Reader) (seen []observation, err error) {
 	records := csv.NewReader(r)
 	for line := 1; ; line++ {
@@ -54,7 +54,7 @@ func parse(fields []string) (o observation, err error) {
 	return o, fmt.Errorf("time %q: write it as %s", fields[0], layouts[2])
 }
 
-// stepOf returns an hour, or the usual distance of observations if that is longer.
+// stepOf returns an hour, or the usual interval between observations if that is longer.
 func stepOf(seen []observation) (time.Duration, error) {
 	var gaps []time.Duration
 	for i := range seen[1:] {
@@ -66,5 +66,5 @@ func stepOf(seen []observation) (time.Duration, error) {
 			return step, nil
 		}
 	}
-	return 0, fmt.Errorf("observations are %v apart: there must be one a day at least", gaps[len(gaps)/2])
+	return 0, fmt.Errorf("observations are %v apart: there must be at least one a day", gaps[len(gaps)/2])
 }

@@ -122,7 +122,7 @@ func TestFragments(t *testing.T) {
 	requireWords(t, lines[1], "2 ", "forward h2", "udp-new", "| ttl")
 	requireWords(t, lines[2], "+", "forward h2", "fragment at 1280")
 	requireWords(t, lines[3], "3 ", "forward h2", "fragment at 2560")
-	// Towards a peer with a short MTU the first one is cut in two.
+	// Towards a peer with a small MTU the first one is cut in two.
 	lines = replayed(t, "-policy", "send-to h3", pcap(t, layers.LinkTypeRaw, frame{0, frags[0]}))
 	requireWords(t, lines[0], "forward h3", "| length", "ttl", "last")
 	requireWords(t, lines[1], "+", "forward h3")

@@ -45,7 +45,7 @@ func main() {
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// memory is the use of memory, in bytes, above which garbage is collected more often.
+// memory is the memory use, in bytes, above which garbage is collected more often.
 const memory = 6 << 30
 
 func run(ctx context.Context, args []string, out, log io.Writer) int {

@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// The range of the scaling experiment: 2^leastBits to 2^mostBits hosts, with equally many
+// The range of the scaling experiment: 2^leastBits to 2^mostBits hosts, with as many
 // connections, and 1 to mostChoices choices.
 const (
 	leastBits   = 8

@@ -1,5 +1,5 @@
 // Command webserver is a web server that balances its load with its siblings on other hosts.
-// Clients may dial any of them. The dialled server hands the connection to a sibling if that
+// Clients may dial any of them. The dialled server hands the connection to a sibling that
 // has clearly fewer. Run this on each host, as root:
 //
 //	webserver -addr 10.0.0.1 -peer 10.0.0.2 -peer 10.0.0.3

@@ -52,7 +52,7 @@ func (c *Channel) Ask(ctx context.Context, to Peer, path string, question, answe
 }
 
 // Renew makes the next questions use new connections. Call it after a peer was silent: old
-// connections may be dead without a sign of it.
+// connections may be dead without showing it.
 func (c *Channel) Renew() {
 	if k := c.keys.Load(); k.client != nil {
 		k.client.CloseIdleConnections()
@@ -127,8 +127,8 @@ func (c *Channel) connect(ctx context.Context, k *keys, to Peer) (net.Conn, erro
 }
 
 // connects reports whether the host's kernel answers an attempt to connect. A failed
-// question does not tell: over an old connection no answer comes if the host is gone, and
-// also if only its process hangs.
+// question cannot tell: an old connection is silent whether the host is gone or only its
+// process hangs.
 func (c *Channel) connects(ctx context.Context, to netip.AddrPort) bool {
 	conn, err := c.cfg.Dial(ctx, to)
 	if err != nil {

@@ -63,8 +63,8 @@ const (
 	// idleTime is how long the asked host keeps a connection without questions. The caller
 	// closes it earlier, so that questions seldom arrive just as it ends.
 	idleTime = time.Minute
-	// maxHeader and maxBody are in bytes. A body has room for a list of some ten
-	// thousand connections.
+	// maxHeader and maxBody are in bytes. A body has room for a list of tens of thousands of
+	// connections.
 	maxHeader = 4 << 10
 	maxBody   = 8 << 20
 	// maxConns limits the connections from one host to another, in each direction. With

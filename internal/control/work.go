@@ -10,20 +10,19 @@ import (
 
 const (
 	// On average, an address may use a tenth of a processor, and longAtOnce at once: a host
-	// that has lost its memory asks a lot in its first moments.
+	// that has lost its state asks many questions at first.
 	restFactor = 10
 	longAtOnce = time.Second
-	// The minimum cost of connections and questions: otherwise somebody could ask nothing
-	// thousands of times a second.
+	// The minimum cost of connections and questions: otherwise somebody could send thousands
+	// of empty questions a second.
 	handshakeWork = time.Millisecond
 	questionWork  = 100 * time.Microsecond
-	// manyDebtors is the number of addresses at which those that need not wait any more are
-	// forgotten.
+	// With manyDebtors addresses, those that no longer have to wait are forgotten.
 	manyDebtors = 1024
 )
 
-// work limits how much processor time each address can use. For each address it stores the
-// time from which on it owes nothing.
+// work limits how much processor time each address can use. For each address it stores when
+// its debt will be paid off.
 type work struct {
 	mu     sync.Mutex
 	rested map[netip.Addr]time.Time

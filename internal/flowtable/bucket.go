@@ -32,8 +32,8 @@ func tag(hash, mask uint32) uint32 { return hash * (mask + 1) }
 // home returns the first link of the quarter of its bucket that a hash chooses.
 func home(h uint64) int { return int(h % 4 * quarterLinks) }
 
-// guess writes to guesses, for each hash, the entry that most likely has it, or 0. guesses
-// contains the hashes' buckets before. It needs no lock. The loop over the quarter is
+// guess writes to guesses, for each hash, the entry that most likely has it, or 0. On
+// entry, guesses holds the hashes' buckets. It needs no lock. The loop over the quarter is
 // unrolled, since a loop would double the cost.
 func (t *Table) guess(hashes []uint64, guesses []uint32) {
 	buckets, mask := t.buckets, t.mask

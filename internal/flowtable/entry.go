@@ -175,7 +175,7 @@ func (e *Entry) Seq() uint32 { return e.Binding().Seq() }
 // SetSeq sets what Seq returns.
 func (e *Entry) SetSeq(seq uint32) { e.setBinding(bind(e.Peer(), seq)) }
 
-// Advance adds n to the sequence number, unless the binding has changed since it was was.
+// Advance adds n to the sequence number, unless the binding no longer equals the argument was.
 func (e *Entry) Advance(was Binding, n uint32) {
 	atomic.CompareAndSwapUint64((*uint64)(&e.bound), uint64(was), uint64(bind(was.Peer(), was.Seq()+n)))
 }

@@ -46,9 +46,9 @@ func (h *hash) sum(keys []Key, sums []uint64) {
 	}
 }
 
-// mix scatters sums at equal distances, as consecutive keys have them: with one secret in
-// some hundreds they would crowd together. It is one-to-one, so it adds no collisions. The
-// numbers are David Stafford's ("Better Bit Mixing", 2011, variant 13).
+// mix scatters the evenly spaced sums of consecutive keys, which would cluster for one
+// secret in a few hundred. It is one-to-one, so it adds no collisions. The numbers are
+// David Stafford's ("Better Bit Mixing", 2011, variant 13).
 func mix(x uint64) uint64 {
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb

@@ -7,7 +7,7 @@ import (
 	"unsafe"
 )
 
-// prefetch loads the 64-byte lines with these numbers, from base on. A loop that does
+// prefetch loads the 64-byte lines with these numbers, counted from base. A loop that does
 // nothing else has as many loads in progress at once as the processor allows.
 func prefetch(base unsafe.Pointer, lines []uint32) {
 	for _, i := range lines {

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hugePage is the size of a huge page, in bytes, on common machines. For less it is not
-// worth asking.
+// hugePage is the size of a huge page, in bytes, on common machines. Smaller tables do not
+// ask for them.
 const hugePage = 2 << 20
 
 // A slab is the memory of all shards: an anonymous mapping, whose pages the kernel

@@ -251,8 +251,8 @@ func (t *Table) shardOf(h uint64) int {
 	return int(h >> 1 >> (t.shift & 63)) // a shift by 64 gives 0, for a single shard; the mask costs nothing
 }
 
-// lockTries is how often to try a lock before waiting for the mutex, which waits for longer
-// at a time than most batches hold it.
+// lockTries is how often to try a lock before blocking, which takes longer than most
+// batches hold the lock.
 const lockTries = 200
 
 // Lock locks the hash's shard, waiting if necessary, and returns it. Unlock a shard before

@@ -21,14 +21,14 @@ var (
 	hop6  = netip.MustParseAddr("2001:db8:c::fe")
 )
 
-// A sample is a packet of one kind, and what the parser says of it.
+// A sample is a packet of one kind, and the parser's expected result.
 type sample struct {
 	pkt  []byte
 	want header.Reason
 }
 
-// crafted returns a packet of each kind that real captures show. They are the seeds
-// of the fuzz targets, and what the parser is compared with its oracle on.
+// crafted returns a packet of each kind that real captures show. They seed the fuzz targets
+// and the comparison with the oracle.
 func crafted() map[string]sample {
 	type options = dprtest.Options
 	all := map[string]sample{

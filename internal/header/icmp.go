@@ -1,6 +1,6 @@
 package header
 
-// Types and codes of ICMP (RFC 792) that a router of flows knows.
+// Types and codes of ICMP (RFC 792) that the router handles.
 const (
 	ICMPEchoReply     = 0
 	ICMPUnreachable   = 3

@@ -18,7 +18,7 @@ func (h IPv4) HeaderLen() int { return int(h[0]&0xf) * 4 }
 // TOS returns the byte of DSCP and ECN.
 func (h IPv4) TOS() uint8 { return h[1] }
 
-// TotalLen returns the length of the packet, in bytes, by its header.
+// TotalLen returns the length of the packet, in bytes, according to its header.
 func (h IPv4) TotalLen() int { return int(be.Uint16(h[2:])) }
 
 // ID returns the identification that the fragments of a packet share.
@@ -30,7 +30,7 @@ func (h IPv4) DF() bool { return h[6]&(ipv4DF>>8) != 0 }
 // More reports whether more fragments follow this one.
 func (h IPv4) More() bool { return h[6]&(ipv4MF>>8) != 0 }
 
-// FragOffset returns the place of the fragment's payload in the whole, in bytes.
+// FragOffset returns the offset of the fragment's payload in the original packet, in bytes.
 func (h IPv4) FragOffset() int { return int(be.Uint16(h[6:])&ipv4OffsetMask) * 8 }
 
 // TTL returns the hop limit.
@@ -60,8 +60,8 @@ func (h IPv4) SetTotalLen(n int) { be.PutUint16(h[2:], uint16(n)) }
 // SetID stores the identification; the checksum is left to the caller.
 func (h IPv4) SetID(id uint16) { be.PutUint16(h[4:], id) }
 
-// SetFragment stores the three fields of fragmentation; offset is in bytes, a
-// multiple of eight. The checksum is left to the caller.
+// SetFragment stores the three fragmentation fields; offset is in bytes, a multiple of
+// eight. The checksum is left to the caller.
 func (h IPv4) SetFragment(df, more bool, offset int) {
 	word := uint16(offset/8) & ipv4OffsetMask
 	if df {
@@ -79,7 +79,7 @@ func (h IPv4) SetTTL(ttl uint8) { h[8] = ttl }
 // SetChecksum stores the checksum field.
 func (h IPv4) SetChecksum(sum uint16) { be.PutUint16(h[10:], sum) }
 
-// ComputeChecksum computes the header's checksum from zero and stores it.
+// ComputeChecksum computes the header's checksum from scratch and stores it.
 func (h IPv4) ComputeChecksum() {
 	h.SetChecksum(0)
 	h.SetChecksum(^checksum.Fold(checksum.Sum(h[:h.HeaderLen()], 0)))

@@ -9,7 +9,7 @@ func (h IPv6) TOS() uint8 { return h[0]<<4 | h[1]>>4 }
 // FlowLabel returns the flow label, 20 bits.
 func (h IPv6) FlowLabel() uint32 { return be.Uint32(h) & 0xfffff }
 
-// PayloadLen returns the number of bytes after the fixed header, by that header.
+// PayloadLen returns the number of bytes after the fixed header, according to that header.
 func (h IPv6) PayloadLen() int { return int(be.Uint16(h[4:])) }
 
 // NextHeader returns the number of the header that follows.

@@ -1,8 +1,8 @@
 package header
 
-// Limits for the chain of IPv6 extension headers. Honest packets have one or two, a few
+// Limits for the chain of IPv6 extension headers. Legitimate packets have one or two, a few
 // dozen bytes in all. RFC 8883 lets a node have its own limits, and RFC 8504, section 5.3,
-// suggests eight as a number of options.
+// suggests a limit of eight options.
 const (
 	MaxExtHeaders = 8
 	MaxExtBytes   = 256

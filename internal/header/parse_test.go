@@ -12,8 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
-// with returns a copy of a packet in which the bytes from an offset on are
-// replaced.
+// with returns a copy of a packet in which the bytes at an offset are replaced.
 func with(b []byte, offset int, replacement ...byte) []byte {
 	return append(append(slices.Clone(b[:offset]), replacement...), b[offset+len(replacement):]...)
 }

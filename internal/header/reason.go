@@ -26,8 +26,8 @@ const (
 	// BadExtension: an IPv6 extension header is in a wrong place: hop-by-hop options that
 	// are not first, or a fragment header inside a fragment.
 	BadExtension
-	// ExtLimit: more IPv6 extension headers, in number or in bytes, than honest
-	// packets have; see MaxExtHeaders and MaxExtBytes.
+	// ExtLimit: more IPv6 extension headers, in number or in bytes, than legitimate packets
+	// have; see MaxExtHeaders and MaxExtBytes.
 	ExtLimit
 	// BadFragment: a fragment ends beyond 65,535 bytes, is empty, overwrites a TCP header
 	// (RFC 1858, section 4.2), or is not the last one although its length is not a multiple
@@ -61,8 +61,8 @@ var reasonNames = [NumReasons]string{
 	BadUDPLen:          "bad-udp-length",
 }
 
-// String returns the reason in lower-case words joined by hyphens, for use as a label of
-// metrics.
+// String returns the reason in lower-case words joined by hyphens, for use as a metric
+// label.
 func (r Reason) String() string {
 	if r < NumReasons {
 		return reasonNames[r]

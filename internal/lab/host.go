@@ -353,8 +353,8 @@ func ipNet(p netip.Prefix) *net.IPNet {
 	return &net.IPNet{IP: p.Masked().Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }
 
-// kill ends the host's processes and waits for their end. It leaves alone those that have
-// already been waited for.
+// kill ends the host's processes and waits for them to exit. It leaves alone those that
+// have already been waited for.
 func (h *Host) kill() {
 	h.mu.Lock()
 	for _, p := range h.children {

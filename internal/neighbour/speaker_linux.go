@@ -102,12 +102,12 @@ func (s *Speaker) open() (err error) {
 }
 
 // listen opens a socket for the frames of a protocol that a program accepts. The sockets of
-// packages arp and ndp do not work here. The one needs an IPv4 address. The other receives
-// only packets for this host's own addresses, and so misses neighbours' checks whether an
-// adopted address is still reachable.
+// packages arp and ndp do not work here. The first needs an IPv4 address. The second
+// receives only packets for this host's own addresses, and so misses neighbours' checks
+// whether an adopted address is still reachable.
 func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.PacketConn, error) {
-	// On a promiscuous interface, frames for other hosts arrive, too. To answer them would
-	// mean to answer in the name of a living host.
+	// On a promiscuous interface, frames for other hosts arrive, too. Answering them would
+	// impersonate a live host.
 	filter, err := bpf.Assemble(slices.Concat([]bpf.Instruction{
 		bpf.LoadExtension{Num: bpf.ExtType},
 		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.PACKET_OTHERHOST, SkipTrue: 1},

@@ -8,7 +8,7 @@ import (
 )
 
 const (
-	// quiet is how long something must not have happened to count as new again.
+	// quiet is how long an event must be absent before it counts as new again.
 	quiet = time.Minute
 	// maxKinds limits the memory, since others determine how many kinds there are.
 	maxKinds = 256

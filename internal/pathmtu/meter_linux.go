@@ -1,7 +1,7 @@
-// Package pathmtu measures how long packets to hosts without a router of ours may be. It
-// pings them with long packets (ICMP echo), since routers that drop long packets may not
-// report it (RFC 2923, section 2.1). With IPv6 the answers have to fit as well; with IPv4
-// they may be fragmented.
+// Package pathmtu measures the path MTU to hosts that do not run carom. It pings them with
+// long packets (ICMP echo), since routers that drop long packets may not report it (RFC
+// 2923, section 2.1). With IPv6 the answers have to fit as well; with IPv4 they may be
+// fragmented.
 package pathmtu
 
 import (
@@ -117,8 +117,8 @@ func (m *Meter) Close() error {
 	return errors.Join(errs...)
 }
 
-// MTU returns the length in bytes of the longest packet that reaches a host. It is at most
-// most, which is what the kernel believes. For a new host, or one that answers no pings, it
+// MTU returns the length in bytes of the longest packet that reaches a host. The upper
+// limit is most, the kernel's estimate. For a new host, or one that answers no pings, it
 // returns most. MTU itself sends the pings, so call it now and then. A nil Meter believes
 // the kernel.
 func (m *Meter) MTU(to netip.Addr, most int) int {

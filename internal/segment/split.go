@@ -11,7 +11,7 @@ import (
 //
 // Every segment gets the headers of the super-frame with its own lengths, sequence number
 // and complete checksum. IPv4 identifications count up from the super-frame's. FIN and PSH
-// stay on the last segment and CWR on the first, as network cards do it. IPv4 and transport
+// stay on the last segment and CWR on the first, as network cards do. IPv4 and transport
 // checksums are derived from those of the super-frame, so that a wrong checksum stays
 // wrong.
 type Splitter struct {

@@ -124,7 +124,7 @@ func readTrace(file string) (service, error) {
 	return replay(times, sum/float64(len(times))), nil
 }
 
-// replay returns the times in order, from a random place on, in units of their mean.
+// replay returns the times in order, starting at a random place, in units of their mean.
 func replay(times []float64, mean float64) service {
 	at := -1
 	return func(r *rand.Rand) float64 {

@@ -77,16 +77,16 @@ type Scenario struct {
 	// Period is the time between two reports of a host. 0 means that choosers always see
 	// the current counts.
 	Period float64 `json:"period,omitempty"`
-	// Least is the least time between two reports of a host. A host reports early if its
+	// Least is the minimum time between two reports of a host. A host reports early if its
 	// count has changed a lot, as loadinfo's transports do; 0 means that it never does.
 	Least float64 `json:"least,omitempty"`
 	// Sync makes all hosts report at the same moments, instead of each with its own phase.
 	Sync bool `json:"sync,omitempty"`
-	// Rebuild is the least time between two snapshots of a chooser; 0 means a new one for
+	// Rebuild is the minimum time between two snapshots of a chooser; 0 means a new one for
 	// each connection, if there is news.
 	Rebuild float64 `json:"rebuild,omitempty"`
 	// Loss is the probability that a report does not reach a chooser. Delay is how long a
-	// report takes, and Jitter the mean of a random time in addition.
+	// report takes, and Jitter the mean of an additional random delay.
 	Loss   float64 `json:"loss,omitempty"`
 	Delay  float64 `json:"delay,omitempty"`
 	Jitter float64 `json:"jitter,omitempty"`
@@ -106,9 +106,9 @@ type Scenario struct {
 	Samples int `json:"samples,omitempty"`
 }
 
-// A Crowd is a flash crowd: from At on and for the time of For, Times as many clients as
-// usual come. The additional ones all dial the first host, as if everybody had the same
-// cached DNS answer. Zero Times means no crowd.
+// A Crowd is a flash crowd: it starts at At, lasts For, and multiplies the number of
+// clients by Times. The additional ones all dial the first host, as if everybody had the
+// same cached DNS answer. Zero Times means no crowd.
 type Crowd struct {
 	// At is when the crowd begins, For how long it lasts.
 	At  float64 `json:"at"`

@@ -63,8 +63,8 @@ var epoch = time.Now()
 // clock converts a time for boards.
 func clock(now time.Duration) time.Time { return epoch.Add(origin + now) }
 
-// Run simulates a scenario. It calls progress, if not nil, at least some hundred times,
-// with the part of the time that has passed. If ctx is done, it returns early with the
+// Run simulates a scenario. It calls progress, if not nil, at least a few hundred times,
+// with the fraction of the time that has passed. If ctx is done, it returns early with the
 // context's error.
 func Run(ctx context.Context, sc Scenario, progress func(done float64)) (Result, error) {
 	s, err := newSimulation(sc)

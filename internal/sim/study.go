@@ -15,8 +15,8 @@ type Study struct {
 	Note  string `json:"note,omitempty"`
 	// Scenario is what all runs have in common.
 	Scenario Scenario `json:"scenario"`
-	// Conns is how many connections each run has, instead of Scenario.Length, and Periods
-	// the least number of report periods that it lasts.
+	// Conns is how many connections each run has, instead of Scenario.Length, and Periods the
+	// minimum number of report periods that it lasts.
 	Conns   float64 `json:"conns,omitempty"`
 	Periods float64 `json:"periods,omitempty"`
 	// Sweep lists what differs: the runs combine every value of each field with every value

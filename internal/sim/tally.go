@@ -166,8 +166,8 @@ func (t *tally) shares() []float64 {
 	return shares
 }
 
-// histogram counts times in buckets that are as wide as a 256th of the power of two
-// below them: quantiles are right to 0.4 %.
+// histogram counts times in buckets that are as wide as a 256th of the power of two below
+// them: quantiles are accurate to 0.4 %.
 type histogram struct {
 	buckets []uint64
 	n       uint64

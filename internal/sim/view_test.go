@@ -35,8 +35,8 @@ func (p *spy) look(c *chooser) {
 	}
 }
 
-// TestEstimates checks after every event what all choosers see, in both views that
-// go by reports, against the books of a spy.
+// TestEstimates checks after every event what all choosers see, in both views that rely on
+// reports, against a spy's records.
 func TestEstimates(t *testing.T) {
 	for _, sc := range []Scenario{
 		{View: "shared", Period: 2, Sync: true},

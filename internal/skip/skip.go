@@ -44,7 +44,7 @@ func Without(t TB, command string) string {
 	return path
 }
 
-// Long skips a test that takes long, for the reason why, unless CAROM_LONG=1 is set.
+// Long skips a slow test unless CAROM_LONG=1 is set. The argument why says what makes it slow.
 func Long(t TB, why string) {
 	t.Helper()
 	if Short() {

@@ -90,7 +90,7 @@ func (s *Socket) Close() error {
 }
 
 // States fills states, which must be as long as pairs, with the states of their sockets. It
-// takes some microseconds for each. IPv6 sockets that carry IPv4 are found by their IPv4
+// takes a few microseconds for each. IPv6 sockets that carry IPv4 are found by their IPv4
 // addresses.
 func (s *Socket) States(pairs []Pair, states []State) error {
 	s.mu.Lock()
@@ -142,8 +142,8 @@ func (s *Socket) send() error {
 	return os.NewSyscallError("sendto", err)
 }
 
-// receive reads one datagram, and passes on the messages that answer the n requests from a
-// sequence number on. It returns how many there were.
+// receive reads one datagram, and passes on the messages that answer the n requests
+// starting at a sequence number. It returns how many there were.
 func (s *Socket) receive(first uint32, n int, take func(i int, kind uint16, body []byte) error) (got int, err error) {
 	for {
 		size, _, err := unix.Recvfrom(s.fd, s.in, 0)
@@ -190,8 +190,8 @@ func appendRequest(b []byte, seq uint32, p *Pair) []byte {
 
 var errShort = errors.New("truncated netlink message")
 
-// parse passes on the messages of a datagram that answer the n requests from the sequence
-// number first on, and returns how many there were.
+// parse passes on the messages of a datagram that answer the n requests starting at the
+// sequence number first, and returns how many there were.
 func parse(b []byte, first uint32, n int, take func(i int, kind uint16, body []byte) error) (got int, err error) {
 	ne := binary.NativeEndian
 	for len(b) >= unix.SizeofNlMsghdr {

@@ -39,7 +39,7 @@ type Host struct {
 
 // Options say which copies are worth making. Zero fields take the defaults stated.
 type Options struct {
-	// Copies is the greatest number of copies to make; 0 means one for each host.
+	// Copies is the maximum number of copies to make; 0 means one for each host.
 	Copies int
 	// Gain is how many of the expected simultaneous connections a copy must save from being
 	// refused; 0 means a fifth.
@@ -61,17 +61,17 @@ type Copy struct {
 
 // Steps are the result of a Plan.
 type Steps struct {
-	// Copies should be made, the most urgent first. A host without room first drops the
-	// least worthy of Spare.
+	// Copies lists the copies to make, the most urgent first. A host without room first drops
+	// the least valuable of Spare.
 	Copies []Copy
-	// Spare lists what hosts may drop when they need room, the least worthy first. Even if
-	// all of it were dropped at once, there would still be a copy of each object that is
-	// held now, unless there is an Origin.
+	// Spare lists what hosts may drop when they need room, the least valuable first. Even if
+	// all of it were dropped at once, there would still be a copy of each object that is held
+	// now, unless there is an Origin.
 	Spare []Copy
 }
 
-// Plan decides what to copy where, and what may be dropped. For each copy it takes a time
-// in proportion to objects times hosts. An error names the invalid field.
+// Plan decides what to copy where, and what may be dropped. Each copy takes time
+// proportional to objects times hosts. An error names the invalid field.
 func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 	p, err := newPlan(objects, hosts, o)
 	if err != nil {
@@ -143,8 +143,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 // gone is the worth of copies that make room for something better.
 const gone = -1
 
-// spare lists what may be dropped. Of each object one existing copy stays, the one with the
-// highest worth.
+// spare lists what may be dropped. The most valuable copy of each object stays.
 func (p *plan) spare(hosts []Host) (list []Copy) {
 	kept := make(map[int]Copy)
 	for i, h := range hosts {

@@ -97,8 +97,8 @@ type lightest struct {
 }
 
 // offer stores host i if it has less load than the stored one. Of k equal hosts each is
-// kept with probability 1/k (reservoir sampling). So it is not always the first or last of
-// several idle hosts that gets everything.
+// kept with probability 1/k (reservoir sampling). Otherwise the first or last of several
+// idle hosts would get everything.
 func (l *lightest) offer(i int, h *lb.Host, d *draws) { l.take(i, h.Estimate(), h, d) }
 
 // offerAll offers several hosts. It reads all counts before it compares any: with many

@@ -72,7 +72,7 @@ func (p *holders) score(i int, object uint64) float64 {
 	return p.resourceLoad.score(i, object)
 }
 
-// holds reports whether the host holds an object, as far as known.
+// holds reports whether the host holds an object, as far as the chooser knows.
 func holds(h *lb.Host, object uint64) bool {
 	if h.Holds == nil {
 		return true

@@ -24,9 +24,9 @@ import (
 // table gives 3.4, 10.2 and 18.6, and never redirecting 10.1. It hands over a quarter of
 // the connections.
 //
-// With a D of 3 it is better while reports are younger than some five lifetimes (2.8
-// service times instead of 3.2 at one lifetime), and hands over more. With older
-// reports and a large D many choosers agree on the same host.
+// With a D of 3 it is better while reports are younger than about five lifetimes (2.8
+// service times instead of 3.2 at one lifetime), and hands over more. With older reports
+// and a large D many choosers agree on the same host.
 //
 // [LeastConnections] is better if reports are fresh and hosts few, since HomeOrOther finds
 // an idle peer only by luck. Hashing is better if servers keep caches.
@@ -34,10 +34,10 @@ type HomeOrOther struct {
 	// D is the number of hosts compared, including this host; 0 means 2. More than MaxD
 	// counts as MaxD, and more than there are hosts counts as all.
 	D int
-	// Gain is how many connections fewer another host must have at least. Weights count,
-	// and a part of a connection counts as a whole one. 1 means any gain. 0 means 2, which
-	// saves three redirects in ten and costs 5 % of mean response time (ten hosts, load
-	// 0.9, reports five lifetimes apart).
+	// Gain is the minimum difference in connections for handing one over. Weights count, and a
+	// fraction of a connection counts as a whole one. 1 means any gain. 0 means 2, which saves
+	// three redirects in ten and costs 5 % of mean response time (ten hosts, load 0.9, reports
+	// five lifetimes apart).
 	Gain int
 }
 

@@ -19,9 +19,9 @@ import (
 // response is 2.5 service times, where [HomeOrOther] gives 3.1.
 //
 // Do not use it when reports are older, or with many hosts: all choosers see the same
-// lowest host, and send their connections there. At 5 lifetimes the mean response is
-// 4.8; with a hundred hosts it is 13.2, which is worse than never to redirect. A Gain of
-// 3 repairs much of that.
+// lowest host, and send their connections there. At 5 lifetimes the mean response is 4.8;
+// with a hundred hosts it is 13.2, which is worse than never redirecting. A Gain of 3
+// repairs much of that.
 type LeastConnections struct {
 	// Gain is the same as in [HomeOrOther], but 0 means 1, which is the rule of the paper:
 	// any gain is enough, and in a tie the connection stays.

@@ -112,8 +112,8 @@ func (w *walk) free(table maglev) uint64 {
 	return w.at
 }
 
-// nextPrime returns the least prime that is not below n, at least 3 so that a walk
-// can have steps.
+// nextPrime returns the smallest prime that is not below n, at least 3 so that a walk can
+// have steps.
 func nextPrime(n int) int {
 	for n = max(n, 3); !prime(n); n++ {
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// members is what the tables of policies that hash are made from.
+// members is the input for the tables of hashing policies.
 type members struct {
 	list []member
 	// heaviest is the greatest weight of all hosts, including ineligible ones. Weights are

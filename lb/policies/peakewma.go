@@ -22,7 +22,7 @@ import (
 // requests in flight.
 //
 // Do not use it if latency says little about load, as when requests are very different, or
-// if reports are older than a host's trouble lasts.
+// if a host's trouble is over before it is reported.
 type PeakEWMA struct {
 	// Tau is the time after which a latency's influence has fallen to 1/e. 0 means 10 s.
 	Tau time.Duration

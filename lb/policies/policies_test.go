@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// odds are the result of the slow reference: for each host the exact probability to get the
-// connection.
+// odds are the result of the slow reference: for each host the exact probability of getting
+// the connection.
 type odds []*big.Rat
 
 // among is the reference for policies that compare, in exact fractions: of the candidate

@@ -22,9 +22,9 @@ import (
 // Use it if the speeds of hosts differ and change, as on machines that are shared with
 // others. The slowest responses take half as long as with weighted round robin.
 //
-// Do not use it if reports are older than latencies last. A server that fails fast misleads
-// it, so check its health. If you know how fast your hosts are, [HomeOrOther] with weights
-// is as good.
+// Do not use it if latencies change faster than they are reported. A server that fails fast
+// misleads it, so check its health. If you know how fast your hosts are, [HomeOrOther] with
+// weights is as good.
 type Prequal struct {
 	// Q is the quantile, from 0 to 1; useful from 0.6 to 0.9. 0, like NaN, means 0.84,
 	// which is 2^-0.25. A negative Q makes nearly all hosts hot, so that only the requests

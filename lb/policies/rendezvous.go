@@ -13,7 +13,7 @@ import (
 // IEEE/ACM ToN 6(1), 1998; weights as in Schindelhauer and Schomaker, "Weighted
 // Distributed Hash Tables", SPAA 2005.
 //
-// Use it if the same client should meet the same server, and hosts come and go. If a host
+// Use it if the same client should reach the same server, and hosts come and go. If a host
 // goes, only its own keys move, in equal parts to all others. There is no table.
 //
 // Do not use it with many hosts, since each pick looks at all of them. Like all policies

@@ -12,9 +12,9 @@ import (
 // for one more connection gets none. If no host has room, the connection is refused or
 // served here, as WhenFull says.
 //
-// What is free is 1 less the reported share and Headroom, and less Demand for each
-// connection that this chooser has handed over since the report. If a host does not
-// report a resource, the average of the others counts.
+// The free share is 1 minus the reported share and Headroom, and minus Demand for each
+// connection that this chooser has handed over since the report. If a host does not report
+// a resource, the average of the others counts.
 //
 // Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
 // Servers", ICDCS 1997.
@@ -41,8 +41,8 @@ type ResourceLoad struct {
 	WhenFull lb.Action
 }
 
-// EveryHost, as a ResourceLoad's D, compares all hosts, as the paper has it. Every
-// negative D means the same.
+// EveryHost, as a ResourceLoad's D, compares all hosts, as in the paper. Every negative D
+// means the same.
 const EveryHost = -1
 
 // defaultDemand is so small that the most used resource decides.

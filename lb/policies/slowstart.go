@@ -13,22 +13,22 @@ import (
 // host gets only a part of what the policy would give it, and the other hosts get the rest.
 // Use it by pointer: it remembers which hosts are new.
 //
-// A host is new for the time of Window. After that it still counts as new until it has as
+// A host is new until Window has passed. After that it still counts as new until it has as
 // many connections for its weight as the average host. Otherwise a policy that prefers the
 // fewest connections would flood it at the end of the window.
 //
-// A new host gets at most Share times its part by weight, times a factor that grows from
+// A new host gets at most Share times its weighted share, times a factor that grows from
 // Floor to 1 over Window. Clients that dial the host itself are served there in any case.
-// With policies that hash, the factor is the part of the host's keys that have moved to it:
-// each key moves once, and all choosers agree. The factor is relative to the average of all
-// hosts, so a cluster that starts as a whole has no slow start.
+// With policies that hash, the factor is the fraction of the host's keys that have moved to
+// it: each key moves once, and all choosers agree. The factor is relative to the average of
+// all hosts, so a cluster that starts as a whole has no slow start.
 //
 // Source: Envoy's slow start mode, for the factor. Used only as a weight, it does not hold
 // back a policy that compares counts (envoyproxy/envoy 11050, 26290). So there is also a
 // limit, by the generic cell rate algorithm of ITU-T I.371.
 //
-// Use it if servers start cold: caches, compilers at run time, pools of connections.
-// Elsewhere it only keeps a host idle that could help.
+// Use it if servers start cold: caches, JIT compilers, connection pools. Elsewhere it only
+// keeps a useful host idle.
 type SlowStart struct {
 	// Policy chooses. Required; see [lb.Validate].
 	Policy lb.Policy
@@ -43,8 +43,8 @@ type SlowStart struct {
 	Aggression float64
 	// Floor is where the ramp starts, from 0 to 1. 0 means 0.1.
 	Floor float64
-	// Share limits what a new host gets, as a multiple of its part by weight. 0 means 2,
-	// which is the most that two random choices would give it.
+	// Share limits what a new host gets, as a multiple of its weighted share. 0 means 2, which
+	// is the most that two random choices would give it.
 	Share float64
 
 	mu    sync.Mutex

@@ -282,8 +282,8 @@ func (p *staleLoad) alike() (l levels, of []int32) {
 	return l, of
 }
 
-// levels are hosts as vessels of different width and filling, the lowest first, into which
-// connections are poured. Equal vessels can share a level: ten thousand hosts have a few
+// levels models hosts as vessels of different widths, into which connections are poured.
+// The lowest comes first. Equal vessels can share a level: ten thousand hosts have a few
 // dozen.
 type levels []level
 

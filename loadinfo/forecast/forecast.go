@@ -30,8 +30,8 @@ type Prediction struct {
 	Band80, Band95 [2]float64
 }
 
-// Fit returns the forecast that follows from a series. It takes some hundredths of a second
-// for a thousand cells.
+// Fit returns the forecast that follows from a series. It takes a few hundredths of a
+// second for a thousand cells.
 func (m *Model) Fit(s *Series) (*Forecast, error) {
 	if s.end == 0 {
 		return nil, errors.New("series: it has no observations")

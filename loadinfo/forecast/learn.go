@@ -51,9 +51,9 @@ type Model struct {
 	bands     [2]float64 // half the widths of the 80 and 95 % bands, in standard deviations
 }
 
-var errShort = errors.New("series: learning takes observations of four days at least")
+var errShort = errors.New("series: learning needs at least four days of observations")
 
-// Learn learns the components of a series, which takes seconds for some thousand cells. It
+// Learn learns the components of a series, which takes seconds for a few thousand cells. It
 // returns an error if the series is shorter than four days, or if ctx ends.
 func (k Kernel) Learn(ctx context.Context, s *Series) (*Model, error) {
 	days := (s.end - s.seen()) / s.perDay()

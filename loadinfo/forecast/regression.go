@@ -48,7 +48,7 @@ func newRegression(cells []cell) *regression {
 }
 
 // factorize turns W'W into L and W'y into L⁻¹W'y. Without observations in some cells W'W is
-// singular. Adding a tiny amount everywhere makes it regular, and changes nothing.
+// singular. Adding a tiny amount everywhere makes it invertible, and changes nothing.
 func (r *regression) factorize() {
 	trace := 1e-9 * (r.n/float64(len(r.b)) + 1e-3)
 	for i := range r.b {

@@ -70,7 +70,7 @@ func NewSeries(start time.Time, step time.Duration, cells int) (*Series, error) 
 }
 
 // Add adds an observation. Order and gaps do not matter. It refuses observations that are
-// older than the series reaches back, and values that are not a load.
+// too old for the series, and values that are not a load.
 func (s *Series) Add(at time.Time, value float64) error {
 	if !(value >= 0 && value <= math.MaxFloat32) {
 		return fmt.Errorf("value %v at %v: a load is a number from 0 to %g", value, at, math.MaxFloat32)

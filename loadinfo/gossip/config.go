@@ -152,7 +152,7 @@ func ValidateSeed(seed string) error {
 		return fmt.Errorf("port %d: give one from 1 to %d", n, math.MaxUint16)
 	}
 	if a, err := netip.ParseAddr(host); err == nil && !oneHost(a) {
-		return errors.New("that is no host's address: give those of some hosts, or a name")
+		return errors.New("that is not a host's address: give the addresses of some hosts, or a name")
 	}
 	return nil
 }

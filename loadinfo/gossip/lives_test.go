@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// booted makes a host report another boot time than its clock's.
+// booted makes a host report a boot time that differs from its clock's.
 func booted(boot uint64, id string, addr int) func(c *Config) {
 	return func(c *Config) {
 		_ = c.Board.SetSelf(loadinfo.Self{

@@ -4,7 +4,7 @@ import "encoding/binary"
 
 // bounded reports whether a MessagePack message is long enough for each length that it
 // states. memberlist's decoder believes these lengths, and allocates up to 4 GB for a
-// string of which not a byte need exist.
+// string that may not be there at all.
 func bounded(b []byte) bool {
 	for len(b) > 0 {
 		width, size, children := token(b[0])

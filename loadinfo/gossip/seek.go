@@ -45,7 +45,7 @@ func (l *lost) found(a netip.AddrPort) {
 	delete(l.addrs, a)
 }
 
-// left removes a member whose message that it stops arrived after the news of its end.
+// left removes a member whose farewell arrived after it was declared dead.
 func (l *lost) left(name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

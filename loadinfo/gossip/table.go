@@ -37,7 +37,7 @@ type entry struct {
 // lost one. With 4 copies to random hosts one host in 55 gets none, with 12 one in 160,000.
 const lastWord = 8
 
-// keepPeriods is for how many of its sender's periods a report is relayed: twice as long as
+// keepPeriods is how long a report is relayed, in its sender's periods: twice as long as
 // boards take to consider the sender dead.
 const keepPeriods = 20
 

@@ -44,7 +44,7 @@ type transport struct {
 	readers sync.WaitGroup
 }
 
-// receiveQueue is how many datagrams may wait for memberlist: some MB.
+// receiveQueue is how many datagrams may wait for memberlist: a few MB.
 const receiveQueue = 1024
 
 func newTransport(g *Gossip, broken func(error)) *transport {

@@ -82,7 +82,7 @@ func (m *EWMA) Forecast(time.Time) (mean, deviation float64) {
 // of LastValue times sqrt((1+r)/2): a large gain if r is small, none if it is near 1.
 type AR1 struct {
 	// Memory is the number of samples after which a sample's weight is 1/e; 0 means 200. It
-	// takes some hundred samples to estimate a correlation.
+	// takes a few hundred samples to estimate a correlation.
 	Memory float64
 
 	n              float64 // number of samples, faded

@@ -90,7 +90,7 @@ type Service struct {
 	// Name is the service's name, the same on all hosts.
 	Name string
 	// Demand is what a connection needs of each resource, by the resource's name and in its
-	// unit. It needs nothing of resources that are missing here.
+	// unit. Resources that are not listed are not needed.
 	Demand map[string]float64
 	// Healthy is true if the server answers.
 	Healthy bool
@@ -330,4 +330,4 @@ func (r *Registry) Run(ctx context.Context, b *loadinfo.Board, period time.Durat
 }
 
 // errFirst is the first result of meters that measure a change.
-var errFirst = errors.New("resource: a change is known only from the second sample on")
+var errFirst = errors.New("resource: measuring a change needs a second sample")

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
-// A stop is a position of a head, and the time from which on it is there.
+// A stop is a position of the head, and the time when it gets there.
 type stop struct{ at, u, v float64 }
 
 // along moves a head from stop to stop, each time within a third of a second.

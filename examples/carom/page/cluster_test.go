@@ -84,7 +84,7 @@ func (c *cluster) serve(guarded bool, fn func(*http.Request) any) http.HandlerFu
 		switch given := r.Header.Get("Authorization"); {
 		case given != "" && !allowed(r):
 			w.WriteHeader(http.StatusUnauthorized)
-			_ = enc.Encode(object{"error": "the secret is not that of the running router"})
+			_ = enc.Encode(object{"error": "the secret does not match the running router's"})
 			return
 		case guarded && !allowed(r):
 			w.WriteHeader(http.StatusForbidden)

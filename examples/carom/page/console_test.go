@@ -31,7 +31,7 @@ func (t *tab) title(text string) {
 
 func quote(text string) string { return "`" + text + "`" }
 
-// drainByKeyboard needs four choices. The last one is in another place than the one before.
+// drainByKeyboard needs four choices. The last one is in a different place from the one before.
 func testConsoleKeyboard(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
 	press := func(keys string) { tab.do(chromedp.KeyEvent(keys), chromedp.KeyEvent(kb.Enter)) }

@@ -12,7 +12,7 @@ import (
 
 var look = flag.String("look", "", "folder for pictures of the pages, by day and by night, for people to look at")
 
-// On a phone and on a desktop, nothing on a page is wider than its place.
+// On a phone and on a desktop, nothing on a page is wider than its container.
 func testSizes(t *testing.T, b *browser) {
 	for _, size := range []struct {
 		name          string

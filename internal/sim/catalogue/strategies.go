@@ -104,13 +104,13 @@ func (w *world) choose(dialled, title int) int {
 	return dialled
 }
 
-// full reports whether a host cannot serve a title, or has no room for it, as far as known.
+// full reports whether a host cannot serve a title, or has no room for it, as far as the chooser knows.
 func (w *world) full(h *lb.Host, title int) bool {
 	_, holds := slices.BinarySearch(h.Holds, uint64(title))
 	return h.Estimate() >= int64(h.Weight) || !holds && h.Load.Disk >= 1
 }
 
-// lru deletes the title first whose last viewer began the longest time ago.
+// lru deletes the least recently requested title first.
 func lru(h *host, title int) { h.titles[title].worth = h.titles[title].used }
 
 // learn moves the estimated rates of viewers per minute towards those seen since the last

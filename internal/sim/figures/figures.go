@@ -45,7 +45,7 @@ func (l Line) String() string {
 type check interface {
 	// label describes it.
 	label() string
-	// run makes the experiment for one seed, or reuses the result from another check.
+	// run runs the experiment for one seed, or reuses the result from another check.
 	run(ctx context.Context, of *runs, seed uint64) (measured, error)
 	// judge compares the results with what is expected. There is one measured for each
 	// seed.
@@ -59,10 +59,10 @@ type measured struct {
 	maxLoads []int
 }
 
-// Check makes all experiments whose label only matches, or all if only is nil, for the
-// given number of seeds. It writes a line for each expected figure to w, in order, as soon
-// as it is known, and returns the number of lines and how many were wrong. It reports
-// progress like sim.Sweep.
+// Check runs the experiments whose label matches the pattern only, or all if only is nil,
+// for the given number of seeds. It writes a line for each expected figure to w, in order,
+// as soon as it is known, and returns the number of lines and how many were wrong. It
+// reports progress like sim.Sweep.
 func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, progress func(done float64)) (lines, wrong int, err error) {
 	j := &judge{w: w, checks: checks(only), seeds: seeds, progress: progress}
 	j.all = make([][]measured, len(j.checks))
@@ -97,8 +97,8 @@ func all() (list []check) {
 	return append(list, queueFigures()...)
 }
 
-// near is the verdict for numbers: all within a share of what is wanted, or within
-// least of it where that is more.
+// near accepts numbers that differ from the expected ones by at most a share or least,
+// whichever is larger.
 func near(source, what string, want, share, least float64, got []float64) Line {
 	tolerance := max(math.Abs(want)*share, least)
 	l := Line{Source: source, What: what, Want: figure(want), Tolerance: figure(tolerance), OK: true}

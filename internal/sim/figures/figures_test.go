@@ -54,8 +54,7 @@ func TestNear(t *testing.T) {
 	require.Contains(t, near("", "", 2, 0.1, 0, []float64{3}).String(), "WRONG")
 }
 
-// TestSmallChecks makes the quick experiments, with what is expected of them and
-// with what is not.
+// TestSmallChecks runs the quick experiments, with right and with wrong expectations.
 func TestSmallChecks(t *testing.T) {
 	judge := func(c check) Line {
 		m, err := c.run(context.Background(), new(runs), 1)

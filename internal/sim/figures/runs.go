@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-// runs makes each experiment once: several figures in different tables may come from the
+// runs performs each experiment once: several figures in different tables may come from the
 // same one.
 type runs struct {
 	mu   sync.Mutex
