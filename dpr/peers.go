@@ -6,10 +6,19 @@ import (
 	"slices"
 )
 
-// A Peer is a host that flows may be handed to.
+// A Peer is a host that flows may be handed to. The engine, the tunnel and the kernel all
+// take this type. The engine needs only Name, and ignores ID, Way and Servers.
 type Peer struct {
-	// Name is the host's ID in the snapshots. Engine.PeerID returns its number in packets.
+	// Name is the host's ID in the snapshots.
 	Name string
+	// ID is the peer's number in packets, from Engine.PeerID. It is 0 for a dead peer whose
+	// addresses another host has taken over: the kernel still replies from them.
+	ID PeerID
+	// Node is the peer's end of the tunnel. The engine treats its address like one of Addrs.
+	Node netip.AddrPort
+	// Way is how an Offload reaches the peer. If it is Unreached, the peer gets no new flows
+	// from the Offload, and those that it has go on as before.
+	Way Way
 	// MTU is the length of the longest packet, in bytes, that fits the tunnel to the peer:
 	// the path's MTU less the overhead of the forwarding method. Default 1452: 1500 less
 	// 48, for an outer IPv6 header and UDP. Tunnels of package gue need more, see
@@ -27,6 +36,42 @@ type Peer struct {
 	// Mute says that the peer answers no questions (see Config.Confirm), so none are asked,
 	// and its flows end by the timeouts alone.
 	Mute bool
+	// Servers are the servers of a peer that runs no router, by service: at most one of
+	// each address family. An Offload translates both addresses of packets to them (NAT).
+	// Such a peer is Mute, and has no Node, Way or Addrs.
+	Servers map[string][]netip.AddrPort
+}
+
+// allAddrs returns a new list of the peer's addresses, including that of Node.
+func (p *Peer) allAddrs() []netip.Addr {
+	list := slices.Clone(p.Addrs)
+	if a := p.Node.Addr(); a.IsValid() && !slices.Contains(list, a) {
+		list = append(list, a)
+	}
+	return list
+}
+
+// A Way is how packets reach a peer, and how its answers reach the client.
+type Way uint8
+
+// The ways, from best to worst.
+const (
+	Unreached Way = iota
+	// ByLink: packets go to the peer's MAC address, and answers directly to the client.
+	ByLink
+	// ByTunnel: packets go inside UDP, and answers directly to the client.
+	ByTunnel
+	// AndBack: packets go inside UDP, and so do answers, to the host that was dialled. This
+	// is for peers whose network forbids foreign source addresses.
+	AndBack
+)
+
+// String returns the way in words.
+func (w Way) String() string {
+	if w > AndBack {
+		return fmt.Sprintf("way %d", uint8(w))
+	}
+	return [...]string{"unreached", "by link", "by tunnel", "by tunnel and back"}[w]
 }
 
 // defaultPeerMTU is that of IPv6 and UDP on Ethernet: 1500 - 40 - 8.
@@ -85,7 +130,7 @@ func (e *Engine) updatePeers(v *view, names map[string]Peer) {
 			continue
 		}
 		if want, stays := names[p.name]; stays {
-			p.mtu, p.addrs, p.mute = peerMTU(want), slices.Clone(want.Addrs), want.Mute
+			p.mtu, p.addrs, p.mute = peerMTU(want), want.allAddrs(), want.Mute
 			delete(names, p.name)
 			continue
 		}
@@ -113,7 +158,7 @@ func (e *Engine) addPeer(v *view, p Peer) {
 		id:       PeerID(e.generation)<<slotBits | PeerID(slot),
 		name:     p.Name,
 		mtu:      peerMTU(p),
-		addrs:    slices.Clone(p.Addrs),
+		addrs:    p.allAddrs(),
 		mute:     p.Mute,
 		listener: new(listener),
 	}

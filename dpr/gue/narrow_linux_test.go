@@ -30,8 +30,8 @@ func TestNarrowPath(t *testing.T) {
 	}
 	hostA, a := open("a", "10.0.0.1/24")
 	_, b := open("b", "10.0.0.2/24")
-	require.NoError(t, a.SetPeers([]Peer{{ID: peerB, Addr: netip.AddrPortFrom(b.addr, 0)}}))
-	require.NoError(t, b.SetPeers([]Peer{{ID: peerA, Addr: netip.AddrPortFrom(a.addr, 0)}}))
+	require.NoError(t, a.SetPeers([]dpr.Peer{{ID: peerB, Node: netip.AddrPortFrom(b.addr, 0)}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: peerA, Node: netip.AddrPortFrom(a.addr, 0)}}))
 	links, err := hostA.Netlink().LinkList()
 	require.NoError(t, err)
 	for _, link := range links {

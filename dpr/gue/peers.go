@@ -7,16 +7,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// A Peer is a host to exchange packets with.
-type Peer struct {
-	// ID is the peer's number in packets, dpr.Packet.Peer.
-	ID dpr.PeerID
-	// Addr is where the peer listens, in the family of Config.Addr. No two peers may share
-	// an address, since a received packet's peer is identified by it. Port 0 is replaced by
-	// [Port].
-	Addr netip.AddrPort
-}
-
 // peers is an immutable set of peers.
 type peers struct {
 	byID   map[dpr.PeerID]*peer
@@ -29,20 +19,23 @@ type peer struct {
 }
 
 // SetPeers replaces all peers at once. On an error they stay as they were.
-func (u *Uplink) SetPeers(list []Peer) error {
+//
+// It uses each peer's ID and Node, which must be in the family of Config.Addr. Port 0 means
+// [Port]. No two peers may share an address, since it identifies the sender of a packet.
+func (u *Uplink) SetPeers(list []dpr.Peer) error {
 	next := &peers{make(map[dpr.PeerID]*peer, len(list)), make(map[netip.Addr]*peer, len(list))}
 	for _, p := range list {
-		to := &peer{p.ID, withPort(p.Addr)}
+		to := &peer{p.ID, withPort(p.Node)}
 		addr := to.addr.Addr()
 		switch {
 		case p.ID == 0:
-			return fmt.Errorf("gue: peer %v: ID 0 is no peer", p.Addr)
+			return fmt.Errorf("gue: peer %v: ID 0 is no peer", p.Node)
 		case !isHost(addr):
-			return fmt.Errorf("gue: peer %d: %v must be a unicast address without a zone", p.ID, p.Addr)
+			return fmt.Errorf("gue: peer %d: %v must be a unicast address without a zone", p.ID, p.Node)
 		case addr.Is4() != u.addr.Is4():
 			return fmt.Errorf("gue: peer %d: %v must be of the same family as this host's %v", p.ID, addr, u.addr)
 		case next.byID[p.ID] != nil:
-			return fmt.Errorf("gue: peer %v: ID %d belongs to %v, too", p.Addr, p.ID, next.byID[p.ID].addr)
+			return fmt.Errorf("gue: peer %v: ID %d belongs to %v, too", p.Node, p.ID, next.byID[p.ID].addr)
 		case next.byAddr[addr] != nil:
 			return fmt.Errorf("gue: peers %d and %d have the same address, %v", next.byAddr[addr].id, p.ID, addr)
 		}

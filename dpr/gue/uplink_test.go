@@ -37,8 +37,8 @@ func pair(t *testing.T, addr string, cfg Config) (a, b *Uplink) {
 	}
 	a, atA := open()
 	b, atB := open()
-	require.NoError(t, a.SetPeers([]Peer{{ID: peerB, Addr: atB}}))
-	require.NoError(t, b.SetPeers([]Peer{{ID: peerA, Addr: atA}}))
+	require.NoError(t, a.SetPeers([]dpr.Peer{{ID: peerB, Node: atB}}))
+	require.NoError(t, b.SetPeers([]dpr.Peer{{ID: peerA, Node: atA}}))
 	return a, b
 }
 
@@ -145,7 +145,7 @@ func TestUseOfTheConn(t *testing.T) {
 	u, err := Open(Config{Addr: server4, Conn: conn})
 	require.NoError(t, err)
 	u.Write([]dpr.Packet{packet(inner4, peerA)}) // before there are peers
-	require.NoError(t, u.SetPeers([]Peer{{ID: peerA, Addr: netip.AddrPortFrom(hostA4, 0)}}))
+	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: netip.AddrPortFrom(hostA4, 0)}}))
 	u.Write([]dpr.Packet{packet(inner4, peerA)})
 	require.EqualValues(t, Port, conn.to.Port())
 	require.Equal(t, inner4, conn.queue[1][headerLen:])
@@ -166,7 +166,7 @@ func TestOwnSocket(t *testing.T) {
 	u, err := Open(Config{Addr: free})
 	require.NoError(t, err)
 	defer u.Close()
-	require.NoError(t, u.SetPeers([]Peer{{ID: peerA, Addr: free}}))
+	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: free}}))
 	u.Write([]dpr.Packet{packet(inner4, peerA)})
 	require.Equal(t, inner4, read(t, u))
 }
@@ -219,12 +219,12 @@ func TestSetPeersRefuses(t *testing.T) {
 	a, _ := pair(t, "127.0.0.1", Config{})
 	before := a.peers.Load()
 	one, other := netip.MustParseAddrPort("10.0.0.1:0"), netip.MustParseAddrPort("10.0.0.2:0")
-	for says, peers := range map[string][]Peer{
-		"ID 0":         {{Addr: one}},
-		"unicast":      {{ID: 1, Addr: netip.MustParseAddrPort("224.0.0.1:1")}},
-		"family":       {{ID: 1, Addr: netip.MustParseAddrPort("[fd00::1]:1")}},
-		"ID 1 belongs": {{ID: 1, Addr: one}, {ID: 1, Addr: other}},
-		"same address": {{ID: 1, Addr: one}, {ID: 2, Addr: one}},
+	for says, peers := range map[string][]dpr.Peer{
+		"ID 0":         {{Node: one}},
+		"unicast":      {{ID: 1, Node: netip.MustParseAddrPort("224.0.0.1:1")}},
+		"family":       {{ID: 1, Node: netip.MustParseAddrPort("[fd00::1]:1")}},
+		"ID 1 belongs": {{ID: 1, Node: one}, {ID: 1, Node: other}},
+		"same address": {{ID: 1, Node: one}, {ID: 2, Node: one}},
 	} {
 		require.ErrorContains(t, a.SetPeers(peers), says)
 	}

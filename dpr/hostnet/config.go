@@ -26,7 +26,7 @@ type Config struct {
 	// Services are the endpoints whose packets go to the engine; SetServices replaces them.
 	//
 	// Their Addrs are those that clients dial on this host. They may include addresses of a
-	// missing peer (see Peer.Dialled) for which this host answers; the caller must direct
+	// missing peer (see dpr.Peer.Addrs) for which this host answers; the caller must direct
 	// their packets here. An address that stands for a /64 is on no interface: its packets
 	// are routed here, and the kernel must accept them, as after "ip -6 route add local
 	// PREFIX dev lo".
@@ -35,7 +35,7 @@ type Config struct {
 	Node netip.AddrPort
 	// Keys are the tunnels' keys; see gue.Config. SetKeys replaces them.
 	Keys []gue.Key
-	// NAT configures how flows reach Peer.Servers.
+	// NAT configures how flows reach dpr.Peer.Servers.
 	NAT NAT
 	// SYNRate limits how many TCP connection requests a second go to the engine, on average
 	// over 50 ms. The kernel keeps the rest: if it has a listener, that answers, in a flood
@@ -57,58 +57,13 @@ type Config struct {
 	noTCX bool // for tests: attach as on a kernel before 6.6
 }
 
-// A Way is how packets reach a peer, and how its answers reach the client.
-type Way uint8
-
-// The ways, from best to worst.
-const (
-	Unreached Way = iota
-	// ByLink: packets go to the peer's MAC address, and answers directly to the client.
-	ByLink
-	// ByTunnel: packets go inside UDP, and answers directly to the client.
-	ByTunnel
-	// AndBack: packets go inside UDP, and so do answers, to the host that was dialled. This
-	// is for peers whose network forbids foreign source addresses.
-	AndBack
-
-	translated = iota // for Peer.Servers
-)
-
-// String returns the way in words.
-func (w Way) String() string {
-	if w > AndBack {
-		return fmt.Sprintf("way %d", uint8(w))
-	}
-	return [...]string{"unreached", "by link", "by tunnel", "by tunnel and back"}[w]
-}
-
-// A Peer is a host that flows may be handed to.
-type Peer struct {
-	// ID is the engine's number for the peer. It is 0 for a dead peer: it serves nothing
-	// any more, but this host keeps answering from its addresses, since another host has
-	// taken them over.
-	ID dpr.PeerID
-	// Name is the peer's ID in the cluster.
-	Name string
-	// Node is the peer's end of the tunnel.
-	Node netip.Addr
-	// Dialled are the addresses at which clients dial the peer.
-	Dialled []netip.Addr
-	// Way is how flows reach the peer. If it is Unreached, the peer gets no new flows, and
-	// those that it has go on as before.
-	Way Way
-	// MTU is the length of the longest packet that fits the tunnel, in bytes.
-	MTU int
-	// Servers are the servers of a peer that runs no router, by service: at most one of
-	// each address family. Both addresses of packets to them are translated (NAT), so such
-	// a peer has only ID and Name besides.
-	Servers map[string][]netip.AddrPort
-}
+// translated is the datapath's way to dpr.Peer.Servers.
+const translated = uint32(dpr.AndBack) + 1
 
 // Dialled returns the addresses at which clients dial any of the peers.
-func Dialled(peers []Peer) (all []netip.Addr) {
+func Dialled(peers []dpr.Peer) (all []netip.Addr) {
 	for _, p := range peers {
-		all = append(all, p.Dialled...)
+		all = append(all, p.Addrs...)
 	}
 	return all
 }
@@ -168,7 +123,7 @@ func dialable(a netip.Addr) bool {
 
 // ProbePort is the first of the ports that probes come from. A probe is a SYN by which a
 // host tests whether connections that it hands to a peer are answered. The two lowest bits
-// of the port are the probe's [Way]. Clients use these ports, too, but a probe's source
+// of the port are the probe's [dpr.Way]. Clients use these ports, too, but a probe's source
 // address is its host's own.
 const ProbePort, ProbePorts = 4096, 4096
 

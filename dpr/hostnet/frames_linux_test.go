@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 )
@@ -20,7 +21,7 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 	own, peer := netip.AddrPortFrom(w.a.Addr4(), gue.Port), netip.AddrPortFrom(w.b.Addr4(), gue.Port)
 	cfg := w.config(w.a, false)
 	cfg.Node, cfg.Keys = own, []gue.Key{testKey}
-	require.NoError(t, startEngine(t, w.a, cfg, nil).net.SetPeers([]Peer{peerAt(w.b, ByTunnel)}))
+	require.NoError(t, startEngine(t, w.a, cfg, nil).net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
 	server, err := w.a.ListenPacket("udp4", ":1000")
 	require.NoError(t, err)
 	defer server.Close()

@@ -112,11 +112,11 @@ func (k *kernel) forgetFragments(t *testing.T) {
 // seeds returns packets of all kinds that the datapath distinguishes.
 func seeds(k *kernel, s sight) (all [][]byte) {
 	long := dprtest.Options{ID: 7, Payload: make([]byte, 3000)}
-	for way := ByLink; way <= AndBack; way++ {
+	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 		own, peer := k.ends(dpr.PeerID(way))
 		for _, to := range []dprtest.Options{syn, data, options(s, data)} {
 			inner := dprtest.TCP(s.client, s.peer[way], to)
-			all = append(all, inner, enclosed(peer, own, inner, way == AndBack), dprtest.TCP(s.shadow[way], s.client, to))
+			all = append(all, inner, enclosed(peer, own, inner, way == dpr.AndBack), dprtest.TCP(s.shadow[way], s.client, to))
 		}
 		all = append(all, dprtest.Fragment(dprtest.UDP(s.shadow[way], s.client, long), 1280)...)
 		for _, b := range dprtest.Fragment(dprtest.UDP(s.game, s.client, long), 1280) {
@@ -134,13 +134,13 @@ func seeds(k *kernel, s sight) (all [][]byte) {
 }
 
 // probes returns answers to probes, and answers to clients that use the same ports.
-func probes(k *kernel, s sight, way Way) (all [][]byte) {
+func probes(k *kernel, s sight, way dpr.Way) (all [][]byte) {
 	own, peer := k.ends(dpr.PeerID(way))
 	for _, client := range []netip.Addr{s.client.Addr(), s.peer[way].Addr(), peer.Addr(), s.own.Addr(), own.Addr()} {
 		if client.Is4() != s.client.Addr().Is4() {
 			continue
 		}
-		for by := ByLink; by <= AndBack; by++ {
+		for by := dpr.ByLink; by <= dpr.AndBack; by++ {
 			to := netip.AddrPortFrom(client, ProbePort+1000+uint16(by))
 			answer := dprtest.TCP(s.own, to, data)
 			all = append(all, dprtest.TCP(s.shadow[way], to, syn), answer, enclosed(peer, own, answer, false))

@@ -45,7 +45,7 @@ func TestHold(t *testing.T) {
 		})
 		require.NoError(t, k.SetServices(k.services))
 		passes("segment", "drop, held")
-		k.run(t, k.datapath.objects.Ingress, dprtest.TCP(s.client, s.peer[ByLink], syn)) // another connection from that port
+		k.run(t, k.datapath.objects.Ingress, dprtest.TCP(s.client, s.peer[dpr.ByLink], syn)) // another connection from that port
 		require.Contains(t, k.Held(all), [2]netip.AddrPort{s.client, s.own})
 		require.Empty(t, k.Held(all), "once is enough")
 		require.NoError(t, k.Hold(all, 0))
@@ -115,7 +115,7 @@ func TestAdoptedAddress(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		adopted := peerAddrs(back)
 		own, peer := k.ends(back)
-		web, shadow := s.peer[AndBack], s.shadow[AndBack]
+		web, shadow := s.peer[dpr.AndBack], s.shadow[dpr.AndBack]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
 		k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
 		require.NoError(t, k.SetServices(at(k.host, adopted)))
@@ -164,7 +164,7 @@ func TestAdoptedAddress(t *testing.T) {
 func TestAnsweringForADeadHost(t *testing.T) {
 	w := newWorld(t)
 	dead := []netip.Addr{netip.MustParseAddr("10.1.0.9"), netip.MustParseAddr("fd01::9")}
-	gone := Peer{ID: 2, Name: "dead", Node: dead[0], Dialled: dead, MTU: 1500}
+	gone := dpr.Peer{ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead[0], 6080), Addrs: dead, MTU: 1500}
 	var hands atomic.Bool
 	a := startEngine(t, w.a, w.config(w.a, false), func(e *engine, packet []byte) {
 		if hands.Load() {
@@ -172,10 +172,10 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		}
 	})
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
-	require.NoError(t, a.net.SetPeers([]Peer{peerAt(w.b, ByLink), gone}))
-	require.NoError(t, b.net.SetPeers([]Peer{peerAt(w.a, ByLink), gone}))
+	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
 	require.NoError(t, a.net.SetServices(at(w.a, dead)))
-	require.NoError(t, a.net.SetPeers([]Peer{peerAt(w.b, ByLink)})) // the dead one is left out
+	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)})) // the dead one is left out
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
 	for _, e := range []*engine{a, b} {
 		e.net.Offload()
@@ -220,7 +220,7 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 	pin, dead := pinFolder(t), netip.MustParseAddr("10.1.0.9")
 	sendTo(t, w.client, dead, w.a)
 	a, _ := pinned(t, w, w.a, pin)
-	require.NoError(t, a.net.SetPeers([]Peer{{ID: 2, Name: "dead", Node: dead, Dialled: []netip.Addr{dead}}}))
+	require.NoError(t, a.net.SetPeers([]dpr.Peer{{ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}}}))
 	require.NoError(t, a.net.SetServices(at(w.a, []netip.Addr{dead})))
 	require.NoError(t, a.net.SetPeers(nil))
 	require.NoError(t, a.net.Hold([]netip.Addr{dead}, time.Hour))

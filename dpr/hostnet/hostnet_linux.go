@@ -41,7 +41,7 @@ type Net struct {
 	keys     []gue.Key
 	datapath *datapath
 	flows    *flowMap
-	peers    []Peer
+	peers    []dpr.Peer
 	hosts    map[uint32]slotHost // by slot in the datapath
 	lastSlot uint32              // the last one assigned
 	left     map[uint32]bool     // slots that an earlier process has left

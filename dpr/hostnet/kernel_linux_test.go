@@ -31,9 +31,9 @@ type kernel struct {
 
 // The peers of a kernel, named after the way to each.
 const (
-	linked    = dpr.PeerID(ByLink)
-	tunnelled = dpr.PeerID(ByTunnel)
-	back      = dpr.PeerID(AndBack)
+	linked    = dpr.PeerID(dpr.ByLink)
+	tunnelled = dpr.PeerID(dpr.ByTunnel)
+	back      = dpr.PeerID(dpr.AndBack)
 )
 
 // plain runs no router.
@@ -69,13 +69,13 @@ func newKernel(t testing.TB, family int) *kernel {
 	k.beat.origin += uint64(lead)
 	k.Beat()
 	k.Offload()
-	var peers []Peer
+	var peers []dpr.Peer
 	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
 		p := peerAddrs(id)
-		peers = append(peers, Peer{ID: id, Name: fmt.Sprint(id), Node: p[family], Dialled: p, Way: Way(id), MTU: 1500})
+		peers = append(peers, dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Way: dpr.Way(id), MTU: 1500})
 	}
 	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
-	peers = append(peers, Peer{ID: plain, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
+	peers = append(peers, dpr.Peer{ID: plain, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
 	require.NoError(t, k.SetPeers(peers))
 	link, err := k.host.Netlink().LinkByName("eth0")
 	require.NoError(t, err)

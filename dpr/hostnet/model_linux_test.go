@@ -232,17 +232,17 @@ func (m *model) entered(g *glance) (verdict string, out []byte) {
 }
 
 func (m *model) carried(g *glance) (verdict string, out []byte) {
-	way := Way(m.peer)
+	way := dpr.Way(m.peer)
 	if len(g.b) > m.mtu(way) || g.hops() <= 1 {
 		return "redirect, captured other", g.b
 	}
 	b := g.onward()
-	if way == AndBack && g.syn {
+	if way == dpr.AndBack && g.syn {
 		g.clamp(b, m.mtu(way))
 	}
-	if way != ByLink {
+	if way != dpr.ByLink {
 		own, peer := m.ends(m.peer)
-		b = ofClass(enclosed(own, peer, b, way == AndBack), g.class())
+		b = ofClass(enclosed(own, peer, b, way == dpr.AndBack), g.class())
 	}
 	return "redirect, carried", b
 }
@@ -404,13 +404,13 @@ func (m *model) egress(b []byte, is4 bool) (verdict string, out []byte) {
 		return "drop", nil
 	}
 	b = g.readdressed(dialled, g.is4Offset(12, 8), g.is4Offset(16, 24))
-	inside, mtu := id == back, m.mtu(Way(id))
+	inside, mtu := id == back, m.mtu(dpr.Way(id))
 	own, peer := m.ends(id)
 	if isProbe(g.proto, g.to, dialled, peer.Addr()) {
-		inside = Way(g.to.Port()%4) == AndBack
+		inside = dpr.Way(g.to.Port()%4) == dpr.AndBack
 	}
 	if inside {
-		mtu = m.mtu(AndBack)
+		mtu = m.mtu(dpr.AndBack)
 	}
 	if g.syn {
 		g.clamp(b, mtu)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -25,7 +26,7 @@ func TestInterfaceMadeAgain(t *testing.T) {
 			cfg := w.config(w.a, noTCX)
 			cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 			e := startEngine(t, w.a, cfg, nil)
-			require.NoError(t, e.net.SetPeers([]Peer{peerAt(w.b, ByLink)}))
+			require.NoError(t, e.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 			e.net.Beat()
 			to := netip.AddrPortFrom(w.a.Addr4(), port)
 			serveEcho(t, w.a, to.String())
@@ -38,7 +39,7 @@ func TestInterfaceMadeAgain(t *testing.T) {
 			}})
 			require.NoError(t, err)
 			require.Eventually(t, func() bool { return slices.Equal(e.missing(t), []string{"eth0"}) }, limit, time.Millisecond)
-			require.NoError(t, e.net.SetPeers([]Peer{peerAt(w.b, ByLink)}), "what is known of peers stays")
+			require.NoError(t, e.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}), "what is known of peers stays")
 			require.NoError(t, plug())
 			require.Eventually(t, func() bool { return e.missing(t) == nil }, limit, time.Millisecond)
 

@@ -28,15 +28,15 @@ type passage struct {
 
 // A sight has the addresses for packets of one family.
 type sight struct {
-	client, own, game netip.AddrPort              // services are dialled at own and game here
-	peer, shadow      [AndBack + 1]netip.AddrPort // by the way to the peer
+	client, own, game netip.AddrPort                  // services are dialled at own and game here
+	peer, shadow      [dpr.AndBack + 1]netip.AddrPort // by the way to the peer
 }
 
 func (k *kernel) see(i int) (s sight) {
 	s.client = netip.AddrPortFrom([]netip.Addr{netip.MustParseAddr("192.0.2.7"), netip.MustParseAddr("2001:db8::7")}[i], 40000)
 	s.own = netip.AddrPortFrom(addrs(k.host)[i], port)
 	s.game = netip.AddrPortFrom(addrs(k.host)[i], 1000)
-	for way := ByLink; way <= AndBack; way++ {
+	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 		a := peerAddrs(dpr.PeerID(way))[i]
 		s.peer[way] = netip.AddrPortFrom(a, port)
 		s.shadow[way] = netip.AddrPortFrom(k.Shadow(a), port)
@@ -134,7 +134,7 @@ func fragments(s sight) [][]byte {
 
 // errorAbout returns an ICMP error from a router that quotes the least that it must.
 func errorAbout(s sight, b []byte) []byte {
-	return dprtest.TooBig(s.peer[ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote)
+	return dprtest.TooBig(s.peer[dpr.ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote)
 }
 
 // options adds extension headers that change nothing.
@@ -146,19 +146,19 @@ func options(s sight, o dprtest.Options) dprtest.Options {
 
 func TestPacketsToPeers(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		for way := ByLink; way <= AndBack; way++ {
+		for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 			t.Run(way.String(), func(t *testing.T) {
 				defer k.carry(t, s, dpr.PeerID(way))()
 				on := func(b []byte) []byte { // after one more hop
-					if way == ByLink {
+					if way == dpr.ByLink {
 						return b
 					}
 					from, to := k.ends(dpr.PeerID(way))
-					return enclosed(from, to, b, way == AndBack)
+					return enclosed(from, to, b, way == dpr.AndBack)
 				}
 				clamped, last, marked := syn, data, data
-				if way == AndBack {
-					clamped.MSS = k.segmentSize(s, AndBack)
+				if way == dpr.AndBack {
+					clamped.MSS = k.segmentSize(s, dpr.AndBack)
 				}
 				last.TTL = 1
 				marked.TOS = 0xb9 // expedited, and ECN-capable
@@ -231,7 +231,7 @@ func TestErrorsToPeers(t *testing.T) {
 
 // aboutFragment is errorAbout for packets that may have a fragment header.
 func aboutFragment(s sight, b []byte) []byte {
-	return dprtest.TooBig(s.peer[ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote+header.IPv6FragmentLen)
+	return dprtest.TooBig(s.peer[dpr.ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote+header.IPv6FragmentLen)
 }
 
 // options4 returns options without extension headers, behind which no quoted ports are
@@ -275,7 +275,7 @@ func TestSegmentSizes(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		defer k.carry(t, s, back)()
 		from, to := k.ends(back)
-		fits := k.segmentSize(s, AndBack)
+		fits := k.segmentSize(s, dpr.AndBack)
 		size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
 		stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
 		pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }
@@ -316,15 +316,15 @@ func TestSegmentSizes(t *testing.T) {
 }
 
 // mtu returns the MTU of a way.
-func (k *kernel) mtu(way Way) int {
-	if way == ByLink {
+func (k *kernel) mtu(way dpr.Way) int {
+	if way == dpr.ByLink {
 		return 1500
 	}
 	return 1500 - gue.Overhead(k.cfg.Node.Addr().Is6())
 }
 
 // segmentSize returns the MSS that fits a way.
-func (k *kernel) segmentSize(s sight, way Way) uint16 {
+func (k *kernel) segmentSize(s sight, way dpr.Way) uint16 {
 	return uint16(k.mtu(way) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 }
 

@@ -37,7 +37,7 @@ func newCast() cast {
 // has left keep their flows until SetPeers has named them once.
 //
 // A peer's addresses that are also this host's own or a gateway's are ignored, and logged.
-func (n *Net) SetPeers(peers []Peer) error {
+func (n *Net) SetPeers(peers []dpr.Peer) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
@@ -49,7 +49,7 @@ func (n *Net) SetPeers(peers []Peer) error {
 
 // openPings prepares to measure the paths to plain servers, if there are any.
 func (n *Net) openPings() error {
-	if n.pings != nil || !slices.ContainsFunc(n.peers, func(p Peer) bool { return len(p.Servers) > 0 }) {
+	if n.pings != nil || !slices.ContainsFunc(n.peers, func(p dpr.Peer) bool { return len(p.Servers) > 0 }) {
 		return nil
 	}
 	return n.InNamespace(func() (err error) {
@@ -90,16 +90,16 @@ func (n *Net) syncPeers() error {
 			return err
 		}
 		reached[target{peer: p.ID, recalled: true}] = slot
-		if p.Way != Unreached {
+		if p.Way != dpr.Unreached {
 			reached[target{peer: p.ID}] = slot
 		}
 		if p.ID == 0 {
 			want.peers[slot] = datapathPeer{Name: n.datapath.peers[slot].Name}
 		} else {
 			want.peers[slot] = n.bestWay(p, slot)
-			want.sources[wordsOf(p.Node)] = n.sourceOf(p, slot)
+			want.sources[wordsOf(p.Node.Addr())] = n.sourceOf(p, slot)
 		}
-		for _, a := range p.Dialled {
+		for _, a := range p.Addrs {
 			n.addShadow(&want, a.Unmap(), slot, taken)
 		}
 	}
@@ -121,7 +121,7 @@ func (n *Net) syncPeers() error {
 func (n *Net) leftCast(taken map[netip.Addr]string) cast {
 	c, have := newCast(), &n.datapath.cast
 	for slot := range n.left {
-		if slices.ContainsFunc(n.peers, func(p Peer) bool { return p.Name == n.hosts[slot].name }) {
+		if slices.ContainsFunc(n.peers, func(p dpr.Peer) bool { return p.Name == n.hosts[slot].name }) {
 			delete(n.left, slot)
 		}
 	}
@@ -160,7 +160,7 @@ func (n *Net) slotOf(h slotHost) (uint32, error) {
 	for range probeSlot - 1 {
 		n.lastSlot = n.lastSlot%(probeSlot-1) + 1
 		name := n.hosts[n.lastSlot].name
-		if !n.left[n.lastSlot] && !slices.ContainsFunc(n.peers, func(p Peer) bool { return p.Name == name }) {
+		if !n.left[n.lastSlot] && !slices.ContainsFunc(n.peers, func(p dpr.Peer) bool { return p.Name == name }) {
 			n.hosts[n.lastSlot] = h
 			return n.lastSlot, nil
 		}
@@ -169,7 +169,7 @@ func (n *Net) slotOf(h slotHost) (uint32, error) {
 }
 
 // addServers adds the servers of a host that runs no router.
-func (n *Net) addServers(want *cast, p *Peer, reached map[target]uint32) error {
+func (n *Net) addServers(want *cast, p *dpr.Peer, reached map[target]uint32) error {
 	for service, list := range p.Servers {
 		for _, at := range list {
 			at = netip.AddrPortFrom(at.Addr().Unmap(), at.Port())
@@ -204,12 +204,12 @@ func (n *Net) wayToServer(name string, at netip.AddrPort) (d datapathPeer, ok bo
 // bestWay returns how the datapath reaches a peer. If the link cannot be used, it is the
 // tunnel. If nothing can be used, or no way is known, it is the previous one. If there was
 // none, it is the tunnel, since answers to the peer's probes may have to return through it.
-func (n *Net) bestWay(p *Peer, slot uint32) datapathPeer {
+func (n *Net) bestWay(p *dpr.Peer, slot uint32) datapathPeer {
 	have, way := n.datapath.peers[slot], p.Way
-	if way == Unreached && have.Way == uint32(Unreached) {
-		way = ByTunnel
+	if way == dpr.Unreached && have.Way == uint32(dpr.Unreached) {
+		way = dpr.ByTunnel
 	}
-	for ; ByLink <= way && way <= AndBack; way++ {
+	for ; dpr.ByLink <= way && way <= dpr.AndBack; way++ {
 		if d, ok := n.wayTo(p, way); ok {
 			return d
 		}
@@ -218,28 +218,28 @@ func (n *Net) bestWay(p *Peer, slot uint32) datapathPeer {
 }
 
 // wayTo returns how the datapath reaches a peer in a given way, and whether it can.
-func (n *Net) wayTo(p *Peer, by Way) (d datapathPeer, ok bool) {
-	link, mtu, direct := n.routeTo(p.Node)
-	if link == nil || by == ByLink && !direct {
+func (n *Net) wayTo(p *dpr.Peer, by dpr.Way) (d datapathPeer, ok bool) {
+	link, mtu, direct := n.routeTo(p.Node.Addr())
+	if link == nil || by == dpr.ByLink && !direct {
 		return d, false
 	}
-	d = datapathPeer{Way: uint32(by), Ifindex: uint32(link.Attrs().Index), Node: wordsOf(p.Node)}
+	d = datapathPeer{Way: uint32(by), Ifindex: uint32(link.Attrs().Index), Node: wordsOf(p.Node.Addr())}
 	copy(d.Name[:], p.Name)
 	if len(n.keys) > 0 {
-		d.Cookie = wire(n.keys[0].Cookie(n.cfg.Node.Addr(), p.Node))
+		d.Cookie = wire(n.keys[0].Cookie(n.cfg.Node.Addr(), p.Node.Addr()))
 	}
-	if by == ByLink {
+	if by == dpr.ByLink {
 		n.neighbours(&d, p)
 	} else {
-		mtu -= gue.Overhead(!p.Node.Unmap().Is4())
+		mtu -= gue.Overhead(!p.Node.Addr().Unmap().Is4())
 	}
 	d.Mtu = uint32(min(p.MTU, mtu))
 	return d, true
 }
 
 // neighbours finds the peer's first address of each family on the link.
-func (n *Net) neighbours(d *datapathPeer, p *Peer) {
-	for _, a := range slices.Insert(slices.Clone(p.Dialled), 0, p.Node) {
+func (n *Net) neighbours(d *datapathPeer, p *dpr.Peer) {
+	for _, a := range slices.Insert(slices.Clone(p.Addrs), 0, p.Node.Addr()) {
 		link, _, direct := n.routeTo(a)
 		if !direct || uint32(link.Attrs().Index) != d.Ifindex {
 			continue
@@ -291,7 +291,7 @@ func (n *Net) PathMTU(to netip.Addr) (int, error) {
 }
 
 func (n *Net) isServer(a netip.Addr) bool {
-	return slices.ContainsFunc(n.peers, func(p Peer) bool {
+	return slices.ContainsFunc(n.peers, func(p dpr.Peer) bool {
 		for _, list := range p.Servers {
 			if slices.ContainsFunc(list, func(at netip.AddrPort) bool { return at.Addr().Unmap() == a.Unmap() }) {
 				return true
@@ -302,11 +302,11 @@ func (n *Net) isServer(a netip.Addr) bool {
 }
 
 // sourceOf returns what the peer's packets inside UDP must look like.
-func (n *Net) sourceOf(p *Peer, slot uint32) datapathSource {
+func (n *Net) sourceOf(p *dpr.Peer, slot uint32) datapathSource {
 	s := datapathSource{Peer: slot}
 	for i := range s.Cookies {
 		if len(n.keys) > 0 { // a cookie of 0 is for clusters without a key
-			s.Cookies[i] = wire(n.keys[min(i, len(n.keys)-1)].Cookie(p.Node, n.cfg.Node.Addr()))
+			s.Cookies[i] = wire(n.keys[min(i, len(n.keys)-1)].Cookie(p.Node.Addr(), n.cfg.Node.Addr()))
 		}
 	}
 	return s
@@ -335,7 +335,7 @@ func (d *datapath) setCast(want *cast) error {
 // peer's stack removes the padding. The packet becomes as long as the longest that fits the
 // way, as far as the kernel knows, but on the wire no longer than mtu, including a tunnel's
 // headers. If mtu is 0, it is not padded.
-func (n *Net) SendProbe(p *dpr.Packet, by Way, mtu int, tun dpr.Writer) error {
+func (n *Net) SendProbe(p *dpr.Packet, by dpr.Way, mtu int, tun dpr.Writer) error {
 	var h header.Packet
 	if h.Parse(p.Bytes()) != header.OK {
 		return errors.New("hostnet: SendProbe: not an IP packet")
@@ -345,7 +345,7 @@ func (n *Net) SendProbe(p *dpr.Packet, by Way, mtu int, tun dpr.Writer) error {
 	if n.closed {
 		return fmt.Errorf("hostnet: SendProbe: %w", os.ErrClosed)
 	}
-	i := slices.IndexFunc(n.peers, func(peer Peer) bool { return peer.ID == p.Peer })
+	i := slices.IndexFunc(n.peers, func(peer dpr.Peer) bool { return peer.ID == p.Peer })
 	if i < 0 {
 		return errors.New("hostnet: SendProbe: there is no such peer")
 	}
@@ -375,7 +375,7 @@ func padded(p *dpr.Packet, way *datapathPeer, mtu int) dpr.Packet {
 	if mtu == 0 {
 		return *p
 	}
-	if Way(way.Way) != ByLink {
+	if dpr.Way(way.Way) != dpr.ByLink {
 		mtu -= gue.Overhead(!way.Node.addr().Is4())
 	}
 	length := max(p.Len, min(mtu, int(way.Mtu)))

@@ -13,6 +13,7 @@ import (
 	"github.com/cilium/ebpf/link"
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
@@ -24,7 +25,7 @@ func TestAddressesOfPeers(t *testing.T) {
 	cfg := w.config(w.b, false)
 	cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 	n := startEngine(t, w.b, cfg, nil).net
-	peer := peerAt(w.a, ByLink)
+	peer := peerAt(w.a, dpr.ByLink)
 	for _, c := range []struct{ addr, reason string }{
 		{"10.1.9.9", ""},
 		{"fd01::9", ""},
@@ -38,14 +39,14 @@ func TestAddressesOfPeers(t *testing.T) {
 	} {
 		log.Reset()
 		a := netip.MustParseAddr(c.addr)
-		peer.Dialled = append(addrs(w.a), a)
+		peer.Addrs = append(addrs(w.a), a)
 		for range 2 { // it is logged once
-			require.NoError(t, n.SetPeers([]Peer{peer}))
+			require.NoError(t, n.SetPeers([]dpr.Peer{peer}))
 		}
 		require.Equal(t, c.reason == "", n.Shadow(a) != a, c.addr)
 		require.Equal(t, min(1, len(c.reason)), strings.Count(log.String(), "does not serve connections"), c.addr)
 		require.Contains(t, log.String(), c.reason)
-		foreign, err := n.Foreign(peer.Dialled)
+		foreign, err := n.Foreign(peer.Addrs)
 		require.NoError(t, err)
 		require.Equal(t, c.reason == "", slices.Contains(foreign, a), c.addr)
 		require.True(t, isShadow(n.Shadow(w.a.Addr4())), "the others are set")
@@ -54,7 +55,7 @@ func TestAddressesOfPeers(t *testing.T) {
 
 // Flows to a peer that is left out end, and others go on.
 func TestPeerLeftOut(t *testing.T) {
-	w, a, _ := redirecting(t, ByLink)
+	w, a, _ := redirecting(t, dpr.ByLink)
 	ln, err := w.b.Listen("tcp", ":80")
 	require.NoError(t, err)
 	defer ln.Close()

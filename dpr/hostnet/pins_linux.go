@@ -16,6 +16,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 )
 
@@ -170,9 +171,9 @@ func Remove(folder string) error {
 	return errors.Join(append(errs, removeShadows(nl), removeFilters(nl), removeRules(nl))...)
 }
 
-// Left returns the peers, with Name and Node, that routers have left in a folder of a BPF
+// Left returns the peers, with Name and Node (port 0), that routers have left in a folder of a BPF
 // file system, or none if folder is ""; see Config.Pin.
-func Left(folder string) (peers []Peer, err error) {
+func Left(folder string) (peers []dpr.Peer, err error) {
 	if folder == "" {
 		return nil, nil
 	}
@@ -180,7 +181,7 @@ func Left(folder string) (peers []Peer, err error) {
 	for _, dir := range dirs {
 		err = errors.Join(err, readPinned(filepath.Dir(dir), datapathMapPeers, "", "peer", func(slot *uint32, p *datapathPeer) {
 			if p.Way != 0 && p.Way != translated && *slot != probeSlot {
-				peers = append(peers, Peer{Name: p.name(), Node: p.Node.addr()})
+				peers = append(peers, dpr.Peer{Name: p.name(), Node: netip.AddrPortFrom(p.Node.addr(), 0)})
 			}
 		}))
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
 )
@@ -28,7 +29,7 @@ func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
 // sees the address that was dialled.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
-	for _, way := range skip.Variants(t, ByLink, ByTunnel, AndBack) {
+	for _, way := range skip.Variants(t, dpr.ByLink, dpr.ByTunnel, dpr.AndBack) {
 		t.Run(way.String(), func(t *testing.T) {
 			w := newWorld(t)
 			prefixes := []netip.Addr{ownPrefix(t, w, w.a, "2001:db8:a::/64"), ownPrefix(t, w, w.b, "2001:db8:b::/64")}
@@ -43,12 +44,12 @@ func TestPrefix(t *testing.T) {
 			}
 			for i, h := range []*lab.Host{w.b, w.a} {
 				peer := peerAt(h, way)
-				peer.Dialled = append(peer.Dialled, prefixes[1-i])
-				require.NoError(t, engines[i].net.SetPeers([]Peer{peer}))
+				peer.Addrs = append(peer.Addrs, prefixes[1-i])
+				require.NoError(t, engines[i].net.SetPeers([]dpr.Peer{peer}))
 				engines[i].net.Offload()
 				engines[i].net.Beat()
 			}
-			if way == AndBack {
+			if way == dpr.AndBack {
 				require.NoError(t, w.lab.GuardSources(w.b))
 			}
 
@@ -61,7 +62,7 @@ func TestPrefix(t *testing.T) {
 					c.Close()
 				}
 			}()
-			if way == AndBack {
+			if way == dpr.AndBack {
 				prefixes = prefixes[:1] // the network lets b send only from its own addresses
 			}
 			for _, prefix := range prefixes {

@@ -18,18 +18,18 @@ import (
 )
 
 // redirecting returns a world whose host a hands all new flows to b.
-func redirecting(t *testing.T, way Way) (w *world, a, b *engine) {
+func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
 	t.Helper()
 	w = newWorld(t)
 	b = startEngine(t, w.b, w.config(w.b, false), nil)
 	a = startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, b.net.SetPeers([]Peer{peerAt(w.a, way)}))
-	require.NoError(t, a.net.SetPeers([]Peer{peerAt(w.b, way)}))
+	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, way)}))
+	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, way)}))
 	for _, e := range []*engine{a, b} {
 		e.net.Offload()
 		e.net.Beat()
 	}
-	if way == AndBack {
+	if way == dpr.AndBack {
 		require.NoError(t, w.lab.GuardSources(w.b))
 	}
 	return w, a, b
@@ -46,9 +46,9 @@ func handOver(e *engine, packet []byte) {
 }
 
 // eachWay runs a test for all ways between two hosts, over both address families.
-func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way Way, i int)) {
+func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int)) {
 	t.Parallel()
-	for _, way := range []Way{ByLink, ByTunnel, AndBack} {
+	for _, way := range []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack} {
 		for _, i := range skip.Variants(t, 0, 1) {
 			t.Run(way.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
 				w, a, b := redirecting(t, way)
@@ -59,7 +59,7 @@ func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way W
 }
 
 func TestConnectionsAreRedirected(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, a, b *engine, way Way, i int) {
+	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
 		ln, err := w.b.Listen("tcp", ":80")
 		require.NoError(t, err)
 		defer ln.Close()
@@ -85,7 +85,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, a, b *engine, way Way, i int) {
+	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
 		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for at, sizes := range map[string][]int{
 			":1000": {10, 1400, 4000},
@@ -98,7 +98,7 @@ func TestDatagramsAreRedirected(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 			for _, size := range sizes {
-				if size > 1500 && way != ByLink {
+				if size > 1500 && way != dpr.ByLink {
 					continue // the engine handles packets that are too long for a tunnel
 				}
 				_, err = c.Write(make([]byte, size))
@@ -122,7 +122,7 @@ func TestDatagramsAreRedirected(t *testing.T) {
 // Nobody else sees shadow addresses: neighbours do not learn them, and this host's own
 // connections do not use them.
 func TestShadowsStayAtHome(t *testing.T) {
-	w, _, b := redirecting(t, ByLink)
+	w, _, b := redirecting(t, dpr.ByLink)
 	for i, a := range addrs(w.a) {
 		shadow := b.net.Shadow(a)
 		require.True(t, isShadow(shadow))

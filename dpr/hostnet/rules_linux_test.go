@@ -7,6 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 // On a host that routes by source, answers for peers take the route of answers from its own
@@ -27,11 +29,11 @@ func TestAnswersFollowRoutesBySource(t *testing.T) {
 	}
 	before := dump(t, w.b)
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, a.net.SetPeers([]Peer{peerAt(w.b, ByLink)}))
+	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	a.net.Offload()
 	a.net.Beat()
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
-	require.NoError(t, b.net.SetPeers([]Peer{peerAt(w.a, ByLink)}))
+	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
 	serveEcho(t, w.b, ":80")
 	for _, own := range addrs(w.a) {
 		c := dial(t, w.client, netip.AddrPortFrom(own, port))

@@ -40,7 +40,7 @@ func quoting(b []byte, was, is netip.AddrPort) []byte {
 // Packets that peers hand over get the shadow address, whichever way they come.
 func TestPacketsFromPeers(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		for way := ByLink; way <= AndBack; way++ {
+		for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 			own, peer := k.ends(dpr.PeerID(way))
 			at, shadow := s.peer[way], s.shadow[way]
 			game := netip.AddrPortFrom(at.Addr(), 1000)
@@ -83,7 +83,7 @@ func TestPacketsInsideUDP(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		own, peer := k.ends(tunnelled)
 		_, other := k.ends(linked)
-		at, shadow := s.peer[ByTunnel], s.shadow[ByTunnel]
+		at, shadow := s.peer[dpr.ByTunnel], s.shadow[dpr.ByTunnel]
 		inner := dprtest.TCP(s.client, at, data)
 		capable := data
 		capable.TOS = 2 // ECN-capable (RFC 3168)
@@ -142,14 +142,14 @@ func TestAnswersFromPeers(t *testing.T) {
 // Answers from shadow addresses leave from the address that was dialled.
 func TestAnswersToPeers(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		for way := ByLink; way <= AndBack; way++ {
+		for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 			at, shadow := s.peer[way], s.shadow[way]
 			own, peer := k.ends(dpr.PeerID(way))
 			accepted := accept
 			accepted.MSS = min(accepted.MSS, k.segmentSize(s, way))
 			reach := func(inside bool, b []byte) []byte {
 				if inside {
-					return enclosed(own, peer, b, way == AndBack)
+					return enclosed(own, peer, b, way == dpr.AndBack)
 				}
 				return b
 			}

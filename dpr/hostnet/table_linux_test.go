@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
@@ -32,7 +33,7 @@ func TestFlowsThatShareACount(t *testing.T) {
 	forget()
 	require.True(t, table.empty())
 
-	k.run(t, k.datapath.objects.Ingress, dprtest.UDP(s.client, netip.AddrPortFrom(s.peer[ByLink].Addr(), s.game.Port()), data))
+	k.run(t, k.datapath.objects.Ingress, dprtest.UDP(s.client, netip.AddrPortFrom(s.peer[dpr.ByLink].Addr(), s.game.Port()), data))
 	admitted := slices.Collect(k.flows.Flows())
 	require.Len(t, admitted, 1)
 	k.flows.Forget(&admitted[0])

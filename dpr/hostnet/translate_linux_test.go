@@ -33,10 +33,10 @@ func TestTranslatedPackets(t *testing.T) {
 		require.GreaterOrEqual(t, own.Port(), uint16(defaultNATFirst))
 		unsummed, last := data, data
 		unsummed.Checksum, last.TTL = dprtest.None, 1
-		inner := k.segmentSize(s, ByLink)
+		inner := k.segmentSize(s, dpr.ByLink)
 		clamped := syn
 		clamped.MSS = min(syn.MSS, inner)
-		router := s.peer[ByLink].Addr()
+		router := s.peer[dpr.ByLink].Addr()
 
 		list := []passage{
 			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, next(clamped))},

@@ -136,7 +136,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 			before := dump(t, w.a)
 			n, err := open(w.a, w.config(w.a, noTCX))
 			require.NoError(t, err)
-			require.NoError(t, n.SetPeers([]Peer{peerAt(w.b, ByTunnel)}))
+			require.NoError(t, n.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
 			require.NotEqual(t, before, dump(t, w.a))
 			require.NoError(t, n.Close())
 			require.NoError(t, n.Close())
@@ -157,7 +157,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 	openTUN(t, w.a, "carom0")
 	n, err := open(w.a, w.config(w.a, false))
 	require.NoError(t, err)
-	require.NoError(t, n.SetPeers([]Peer{peerAt(w.b, ByLink)}))
+	require.NoError(t, n.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	o, f := n.Offload(), dpr.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.7:1"), Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 1}
 	carried, done := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -244,7 +244,7 @@ func TestCloseAfterTheTUN(t *testing.T) {
 		require.NoError(t, err)
 		n, err = Open(Config{TUN: "carom0", Services: services(w.a)})
 		require.NoError(t, err)
-		require.NoError(t, n.SetPeers([]Peer{peerAt(w.b, ByLink)}))
+		require.NoError(t, n.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 		return dev.Close()
 	}))
 	require.NoError(t, n.Close())
@@ -287,7 +287,7 @@ func TestRunRepairs(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t)
 	e := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, e.net.SetPeers([]Peer{peerAt(w.b, ByLink)}))
+	require.NoError(t, e.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	require.Eventually(t, func() bool {
 		own := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Protocol: unix.RTPROT_KERNEL, Dst: hostNet(e.net.Shadow(w.b.Addr6()))}
 		routes, err := w.a.Netlink().RouteListFiltered(netlink.FAMILY_V6, own, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_PROTOCOL|netlink.RT_FILTER_DST)

@@ -93,8 +93,8 @@ func (w *world) config(h *lab.Host, noTCX bool) Config {
 }
 
 // peerAt describes a host as the only peer of another.
-func peerAt(h *lab.Host, way Way) Peer {
-	return Peer{ID: 1, Name: h.Name(), Node: h.Addr4(), Dialled: addrs(h), Way: way, MTU: 1500}
+func peerAt(h *lab.Host, way dpr.Way) dpr.Peer {
+	return dpr.Peer{ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Addrs: addrs(h), Way: way, MTU: 1500}
 }
 
 // An engine stands in for the real one: it records what it reads from the TUN and writes it

@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -66,7 +67,7 @@ type memoryHost struct {
 }
 
 // SetPeers lets the host serve for its peers.
-func (h *memoryHost) SetPeers(peers []hostnet.Peer) error {
+func (h *memoryHost) SetPeers(peers []dpr.Peer) error {
 	return h.stack.SetAliases(hostnet.Dialled(peers))
 }
 

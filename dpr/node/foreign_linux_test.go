@@ -10,8 +10,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 )
 
 // If the network drops foreign source addresses, answers return through the entry host. It forwards them
@@ -22,7 +22,7 @@ func TestNetworkForbidsForeignSources(t *testing.T) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
 		w.guard(t)
-		w.redirecting(t, hostnet.AndBack)
+		w.redirecting(t, dpr.AndBack)
 		a := w.hosts["a"]
 		c := servedBy(t, w.client, a.at(port), "b")
 		before := a.node.Status()
@@ -87,7 +87,7 @@ func TestStrictHosts(t *testing.T) {
 			require.NoError(t, h.SetSysctl("net."+key, value))
 		}
 	}
-	w.redirecting(t, hostnet.ByLink)
+	w.redirecting(t, dpr.ByLink)
 	c := servedBy(t, w.client, a.at(port), "b")
 	for _, h := range []*host{a, b} {
 		h.loadFirewall(t)

@@ -135,7 +135,7 @@ func tunnelled(t *testing.T, from, to netip.AddrPort, packet []byte, keys ...gue
 	var sent datagram
 	u, err := gue.Open(gue.Config{Addr: from, Keys: keys, Conn: &sent})
 	require.NoError(t, err)
-	require.NoError(t, u.SetPeers([]gue.Peer{{ID: 1, Addr: to}}))
+	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: 1, Node: to}}))
 	p := dpr.Packet{Buf: append(make([]byte, dpr.Headroom), packet...), Off: dpr.Headroom, Len: len(packet), Peer: 1}
 	n, err := u.Write([]dpr.Packet{p})
 	require.NoError(t, err)

@@ -21,7 +21,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -198,9 +197,9 @@ func (h *hearer) Hold(list []netip.Addr, _ time.Duration) error {
 	return nil
 }
 
-func (h *hearer) SetPeers(peers []hostnet.Peer) error {
+func (h *hearer) SetPeers(peers []dpr.Peer) error {
 	for _, p := range peers {
-		h.spare("answer for "+p.Name, append(p.Dialled, p.Node))
+		h.spare("answer for "+p.Name, append(p.Addrs, p.Node.Addr()))
 	}
 	return nil
 }

@@ -38,7 +38,7 @@ type Host struct {
 type Tunnel interface {
 	dpr.Device
 	// SetPeers replaces the peers.
-	SetPeers([]gue.Peer) error
+	SetPeers([]dpr.Peer) error
 	// SetKeys replaces the keys. There are none before the first call.
 	SetKeys(...gue.Key) error
 	// Stats returns the counters.
@@ -51,7 +51,7 @@ type Tunnel interface {
 type Kernel interface {
 	// SetPeers replaces the peers. The host accepts packets for their addresses from Device, and answers
 	// from those addresses. Only Offload needs the ways to the peers.
-	SetPeers([]hostnet.Peer) error
+	SetPeers([]dpr.Peer) error
 	// SetServices replaces the endpoints whose packets go to Device. These are this host's own
 	// endpoints, including Former ones.
 	SetServices([]dpr.Service) error
@@ -102,7 +102,7 @@ type datapath interface {
 	// Offload carries flows without the engine; see dpr.Config. It may be nil.
 	Offload() dpr.Offload
 	// SendProbe sends a packet to its Peer in the given way, as hostnet.Net.SendProbe does.
-	SendProbe(p *dpr.Packet, by hostnet.Way, mtu int) error
+	SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error
 	// PathMTU returns the length of the longest packet that fits the path to an address now, in bytes. It
 	// is called about twice a second for each peer.
 	PathMTU(netip.Addr) (int, error)
@@ -124,7 +124,7 @@ type bareKernel struct{}
 // etherMTU is the MTU assumed for unknown paths, in bytes.
 const etherMTU = 1500
 
-func (bareKernel) SetPeers([]hostnet.Peer) error                  { return nil }
+func (bareKernel) SetPeers([]dpr.Peer) error                      { return nil }
 func (bareKernel) SetServices([]dpr.Service) error                { return nil }
 func (bareKernel) Foreign(all []netip.Addr) ([]netip.Addr, error) { return all, nil }
 func (bareKernel) Run(context.Context) error                      { return nil }
@@ -148,7 +148,7 @@ func (bareKernel) Lost([]netip.Addr) []netip.Addr                  { return nil 
 func (bareKernel) Taken(context.Context, netip.Addr) bool          { return false }
 func (bareKernel) Alone(context.Context) bool                      { return true }
 func (bareKernel) Offload() dpr.Offload                            { return nil }
-func (bareKernel) SendProbe(*dpr.Packet, hostnet.Way, int) error   { return errors.ErrUnsupported }
+func (bareKernel) SendProbe(*dpr.Packet, dpr.Way, int) error       { return errors.ErrUnsupported }
 func (bareKernel) PathMTU(netip.Addr) (int, error)                 { return etherMTU, nil }
 func (bareKernel) SetKeys([]gue.Key) error                         { return nil }
 func (bareKernel) Beat()                                           {}

@@ -313,7 +313,7 @@ func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 }
 
 // SetPeers implements node.Kernel.
-func (m *machine) SetPeers(peers []hostnet.Peer) error {
+func (m *machine) SetPeers(peers []dpr.Peer) error {
 	return m.stack.SetAliases(hostnet.Dialled(peers))
 }
 

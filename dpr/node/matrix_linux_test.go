@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -52,12 +51,12 @@ func TestEveryWay(t *testing.T) {
 		name    string
 		place   byte // b's network
 		guarded bool
-		way     hostnet.Way
+		way     dpr.Way
 	}{
-		{"same link, direct", near, false, hostnet.ByLink},
-		{"same link, through the entry host", near, true, hostnet.AndBack},
-		{"routed, direct", far, false, hostnet.ByTunnel},
-		{"routed, through the entry host", far, true, hostnet.AndBack},
+		{"same link, direct", near, false, dpr.ByLink},
+		{"same link, through the entry host", near, true, dpr.AndBack},
+		{"routed, direct", far, false, dpr.ByTunnel},
+		{"routed, through the entry host", far, true, dpr.AndBack},
 	} {
 		for family, v6 := range families {
 			t.Run(tt.name+", "+family, func(t *testing.T) {

@@ -23,19 +23,19 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 		return w
 	}
 	for _, path := range []struct {
-		way  hostnet.Way
+		way  dpr.Way
 		make func(t *testing.T, v6 bool) *world
-	}{{hostnet.ByLink, onLink}, {hostnet.ByTunnel, routed("b", remote)}, {hostnet.AndBack, routed("b", remote)}} {
+	}{{dpr.ByLink, onLink}, {dpr.ByTunnel, routed("b", remote)}, {dpr.AndBack, routed("b", remote)}} {
 		t.Run(path.way.String(), func(t *testing.T) {
 			t.Parallel()
 			eachFamily(t, func(t *testing.T, v6 bool) {
 				t.Parallel()
 				w := path.make(t, v6)
 				want := header.IPv6MinMTU
-				if path.way != hostnet.ByLink {
+				if path.way != dpr.ByLink {
 					want -= overhead(v6)
 				}
-				if path.way == hostnet.AndBack {
+				if path.way == dpr.AndBack {
 					w.guard(t)
 				}
 				for _, r := range w.routers {
@@ -48,7 +48,7 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 				eventually(t, "the node knows", func() bool { return a.node.Status().MTU["b"] == want })
 				c := servedBy(t, w.client, a.at(port), "b")
 				c.upload(t, mebibyte)
-				if path.way == hostnet.AndBack { // otherwise the answers take another path
+				if path.way == dpr.AndBack { // otherwise the answers take another path
 					c.download(t, mebibyte)
 				}
 			})
@@ -75,8 +75,8 @@ func TestOneHostIsGuarded(t *testing.T) {
 		}
 		w.await(t)
 		a, b := w.hosts["a"], w.hosts["b"]
-		a.awaitWay(t, "b", hostnet.AndBack)
-		b.awaitWay(t, "a", hostnet.ByLink)
+		a.awaitWay(t, "b", dpr.AndBack)
+		b.awaitWay(t, "a", dpr.ByLink)
 		b.awaitMTU(t, "a", ethernet)
 		c := servedBy(t, w.client, a.at(port), "b")
 		c.upload(t, mebibyte)

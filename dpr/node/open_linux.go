@@ -271,7 +271,7 @@ func (l *linux) openSockets() (err error) {
 }
 
 // SendProbe implements Kernel.
-func (l *linux) SendProbe(p *dpr.Packet, by hostnet.Way, mtu int) error {
+func (l *linux) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
 	return l.Net.SendProbe(p, by, mtu, l.host.Device)
 }
 

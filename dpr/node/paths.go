@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -22,7 +21,7 @@ const pathsEvery = 500 * time.Millisecond
 // A way describes how packets reach a peer.
 type way struct {
 	mtu int // the length of the longest packet that the tunnel carries, in bytes
-	by  hostnet.Way
+	by  dpr.Way
 }
 
 // followPaths updates the engine and the uplink if the path to a peer has changed.
@@ -49,7 +48,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 	for id, m := range peers {
 		by, mtu := n.prober.wayTo(id)
 		mtu = min(mtu, n.pathMTU(m.Node.Addr()))
-		if by != hostnet.ByLink {
+		if by != dpr.ByLink {
 			mtu -= gue.Overhead(m.Node.Addr().Is6())
 		}
 		ways[id] = way{mtu, by}
@@ -79,32 +78,26 @@ const minPathMTU = 68 + 64
 
 // setPeers passes the peers, and the ways to them, to the engine, the kernel and the tunnel.
 func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[string]way) error {
-	list, carried := make([]dpr.Peer, 0, len(peers)), make([]hostnet.Peer, 0, len(peers))
+	var routers, servers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
+		p := dpr.Peer{Name: id, Node: peers[id].Node, Addrs: peers[id].Dialled, MTU: ways[id].mtu, Way: ways[id].by}
 		if peers[id].State == loadinfo.Down {
-			continue // it no longer serves anything
+			dead = append(dead, p)
+		} else {
+			routers = append(routers, p)
 		}
-		own := unique(append(slices.Clone(peers[id].Dialled), peers[id].Node.Addr()))
-		list = append(list, dpr.Peer{Name: id, MTU: ways[id].mtu, Addrs: own})
 	}
-	servers := s.plain(peers)
-	for i := range servers {
-		list = append(list, dpr.Peer{Name: servers[i].ID, MTU: ways[servers[i].ID].mtu, Mute: true})
+	for _, server := range s.plain(peers) {
+		servers = append(servers, dpr.Peer{Name: server.ID, MTU: ways[server.ID].mtu, Mute: true, Servers: server.Services})
 	}
-	if err := n.engine.SetPeers(list); err != nil {
+	if err := n.engine.SetPeers(slices.Concat(routers, servers)); err != nil {
 		return err
 	}
-	var tunnelled []gue.Peer
-	for id, m := range peers {
-		p := hostnet.Peer{ID: n.engine.PeerID(id), Name: id, Node: m.Node.Addr(), MTU: ways[id].mtu, Dialled: m.Dialled, Way: ways[id].by}
-		if carried = append(carried, p); p.ID != 0 {
-			tunnelled = append(tunnelled, gue.Peer{ID: p.ID, Addr: m.Node})
-		}
+	all := slices.Concat(routers, dead, servers)
+	for i := range all {
+		all[i].ID = n.engine.PeerID(all[i].Name)
 	}
-	for i := range servers {
-		carried = append(carried, hostnet.Peer{ID: n.engine.PeerID(servers[i].ID), Name: servers[i].ID, Servers: servers[i].Services})
-	}
-	if err := errors.Join(n.host.SetPeers(carried), n.host.Tunnel.SetPeers(tunnelled)); err != nil {
+	if err := errors.Join(n.host.SetPeers(all), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
 		return fmt.Errorf("tunnels to peers: %w", err)
 	}
 	n.mu.Lock()

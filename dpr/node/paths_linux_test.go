@@ -17,8 +17,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -120,7 +120,7 @@ func limitRoute(t *testing.T, h *lab.Host, to netip.Addr, mtu int) {
 
 // redirecting starts servers and nodes on a and b; a hands all its connections to b in the given way. It
 // returns b's server.
-func (w *world) redirecting(t *testing.T, way hostnet.Way) *server {
+func (w *world) redirecting(t *testing.T, way dpr.Way) *server {
 	t.Helper()
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)
@@ -133,20 +133,20 @@ func (w *world) redirecting(t *testing.T, way hostnet.Way) *server {
 }
 
 // awaitWay returns when the host reaches a peer by that way.
-func (h *host) awaitWay(t *testing.T, peer string, way hostnet.Way) {
+func (h *host) awaitWay(t *testing.T, peer string, way dpr.Way) {
 	t.Helper()
 	eventually(t, "the way is "+way.String(), func() bool { return h.reaches(peer, way) })
 }
 
 // reaches reports whether the host reaches a peer by that way.
-func (h *host) reaches(peer string, way hostnet.Way) bool {
+func (h *host) reaches(peer string, way dpr.Way) bool {
 	paths := h.node.Status().Paths[peer]
 	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.Path) bool { return !p.OK || p.Way != way })
 }
 
 // servedOver returns a connection to the host that the peer serves, opened while both used the given way
 // and MTU. On a busy machine answers to probes are late, so another way may be chosen for a while.
-func (h *host) servedOver(t *testing.T, peer string, way hostnet.Way, mtu int) *conn {
+func (h *host) servedOver(t *testing.T, peer string, way dpr.Way, mtu int) *conn {
 	t.Helper()
 	other := h.w.hosts[peer]
 	known := func() bool {
@@ -258,7 +258,7 @@ func TestPaths(t *testing.T) {
 	cases := map[string]struct {
 		make    func(t *testing.T, v6 bool) *world
 		guarded bool
-		way     hostnet.Way
+		way     dpr.Way
 		// By v6: the MTU of the way, and the path MTUs that the client and the serving host end up with.
 		mtu, upload, download func(v6 bool) int
 		// The client learns the MTU from the entry host, since the serving host does not know it, or
@@ -266,11 +266,11 @@ func TestPaths(t *testing.T) {
 		told, routed bool
 	}{
 		"1500 everywhere": {
-			make: oneLink, way: hostnet.ByLink,
+			make: oneLink, way: dpr.ByLink,
 			mtu: exactly(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"1500 everywhere, and back": {
-			make: oneLink, guarded: true, way: hostnet.AndBack,
+			make: oneLink, guarded: true, way: dpr.AndBack,
 			mtu: less(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"serving host on 1280": {
@@ -280,7 +280,7 @@ func TestPaths(t *testing.T) {
 				limitRoute(t, w.hosts["a"].Host, w.hosts["b"].addr, 1280)
 				return w
 			},
-			way: hostnet.ByLink,
+			way: dpr.ByLink,
 			mtu: exactly(1280), upload: exactly(ethernet), download: exactly(1280),
 		},
 		"route to the peer of 1280": {
@@ -289,26 +289,26 @@ func TestPaths(t *testing.T) {
 				limitRoute(t, w.hosts["a"].Host, w.hosts["b"].addr, 1280)
 				return w
 			},
-			way: hostnet.ByLink,
+			way: dpr.ByLink,
 			mtu: exactly(1280), upload: exactly(1280), download: exactly(ethernet),
 			told: true,
 		},
 		"remote client": {
-			make: routed("client", remote), way: hostnet.ByLink,
+			make: routed("client", remote), way: dpr.ByLink,
 			mtu: exactly(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
 		"remote client, and back": {
-			make: routed("client", remote), guarded: true, way: hostnet.AndBack,
+			make: routed("client", remote), guarded: true, way: dpr.AndBack,
 			mtu: less(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
 		"remote serving host": {
-			make: routed("b", remote), way: hostnet.ByTunnel,
+			make: routed("b", remote), way: dpr.ByTunnel,
 			mtu: less(narrow), upload: exactly(ethernet), download: exactly(narrow),
 		},
 		"remote serving host, and back": {
-			make: routed("b", remote), guarded: true, way: hostnet.AndBack,
+			make: routed("b", remote), guarded: true, way: dpr.AndBack,
 			mtu: less(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 	}
@@ -361,7 +361,7 @@ func routed(name string, network byte) func(*testing.T, bool) *world {
 }
 
 // waysBack are the best ways on one link, by whether it forbids foreign sources.
-var waysBack = map[bool]hostnet.Way{false: hostnet.ByLink, true: hostnet.AndBack}
+var waysBack = map[bool]dpr.Way{false: dpr.ByLink, true: dpr.AndBack}
 
 // eachWayBack runs a test in each family for answers that leave directly, and for those that
 // return through the entry host.
@@ -381,7 +381,7 @@ func TestPathChanges(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
-		server := w.redirecting(t, hostnet.ByLink)
+		server := w.redirecting(t, dpr.ByLink)
 		a, b := w.hosts["a"], w.hosts["b"]
 		c := servedBy(t, w.client, a.at(port), "b")
 		for _, mtu := range []int{1300, 1280, ethernet} {
@@ -402,7 +402,7 @@ func TestPeerMoves(t *testing.T) {
 	w := newRoutedWorld(t, false, nil)
 	a, b, there := w.hosts["a"], w.hosts["b"], at(far, 2)
 	w.reports = append(w.reports, netip.AddrPortFrom(there[0].Addr(), 6082))
-	w.redirecting(t, hostnet.ByLink)
+	w.redirecting(t, dpr.ByLink)
 	c := servedBy(t, w.client, a.at(port), "b")
 	b.stop()
 	plug, err := w.lab.Unplug(b.Host, 0, lab.Port{Segment: segment(far), Addrs: there})
@@ -414,7 +414,7 @@ func TestPeerMoves(t *testing.T) {
 	b.addr = there[0].Addr()
 	b.open(t, b.role("").config())
 	require.NoError(t, c.echo())
-	a.awaitWay(t, "b", hostnet.ByTunnel)
+	a.awaitWay(t, "b", dpr.ByTunnel)
 	c.download(t, mebibyte)
 	servedBy(t, w.client, a.at(port), "b").upload(t, mebibyte)
 }

@@ -8,7 +8,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -39,7 +38,7 @@ func TestPrefix(t *testing.T) {
 	}
 	w.await(t)
 	a := w.hosts["a"]
-	a.awaitWay(t, "b", hostnet.ByLink)
+	a.awaitWay(t, "b", dpr.ByLink)
 	film := netip.AddrPortFrom(netip.MustParseAddr("2001:db8:a::1:0:0:7"), port)
 	c := servedBy(t, w.client, film, "b")
 	require.NoError(t, c.echo())

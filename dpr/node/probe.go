@@ -27,7 +27,7 @@ type Path struct {
 	// OK says that the peer answers. Until it does, it gets no connections for the service.
 	OK bool
 	// Way is the best way that works.
-	Way hostnet.Way
+	Way dpr.Way
 	// Why describes the problem in words; it is empty if OK.
 	Why string
 }
@@ -86,7 +86,7 @@ type path struct {
 
 // A try is the state of one way on a path.
 type try struct {
-	way  hostnet.Way
+	way  dpr.Way
 	mtu  int    // the probes' length, unless the way's MTU is known to be smaller
 	seq  uint32 // the SYN's sequence number, which identifies the answer
 	open int    // probes that were not answered
@@ -97,7 +97,7 @@ type try struct {
 // the dialled address, and then resets the connection. Servers never see it.
 type prober struct {
 	on      bool
-	untried hostnet.Way   // the way that is assumed to work if probing is off
+	untried dpr.Way       // the way that is assumed to work if probing is off
 	changed chan struct{} // signalled when a path has changed
 	peers   chan struct{} // signalled when peers have come or gone
 
@@ -111,16 +111,16 @@ type prober struct {
 // ways lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
 // carries full-size packets, the prober falls back to the minimum MTU.
 var ways = [...]try{
-	{way: hostnet.ByLink, mtu: dpr.MaxPacket}, {way: hostnet.ByTunnel, mtu: dpr.MaxPacket}, {way: hostnet.AndBack, mtu: dpr.MaxPacket},
-	{way: hostnet.ByLink, mtu: header.IPv6MinMTU}, {way: hostnet.ByTunnel, mtu: header.IPv6MinMTU}, {way: hostnet.AndBack, mtu: header.IPv6MinMTU},
+	{way: dpr.ByLink, mtu: dpr.MaxPacket}, {way: dpr.ByTunnel, mtu: dpr.MaxPacket}, {way: dpr.AndBack, mtu: dpr.MaxPacket},
+	{way: dpr.ByLink, mtu: header.IPv6MinMTU}, {way: dpr.ByTunnel, mtu: header.IPv6MinMTU}, {way: dpr.AndBack, mtu: header.IPv6MinMTU},
 }
 
 // newProber returns a prober. carries says whether the kernel forwards flows to the peers; if not, they
 // all use the tunnel.
 func newProber(carries, check bool) *prober {
-	untried := hostnet.ByTunnel
+	untried := dpr.ByTunnel
 	if carries {
-		untried = hostnet.ByLink
+		untried = dpr.ByLink
 	}
 	return &prober{
 		on: carries && check, untried: untried, changed: make(chan struct{}, 1), peers: make(chan struct{}, 1),
@@ -131,7 +131,7 @@ func newProber(carries, check bool) *prober {
 // A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
 type probe struct {
 	dpr.Packet
-	way hostnet.Way
+	way dpr.Way
 	mtu int
 }
 
@@ -287,11 +287,11 @@ func (x *path) best() *try {
 	return nil
 }
 
-func (x *path) way() hostnet.Way {
+func (x *path) way() dpr.Way {
 	if t := x.best(); t != nil {
 		return t.way
 	}
-	return hostnet.Unreached
+	return dpr.Unreached
 }
 
 // signal wakes the channel's receiver without blocking.
@@ -326,7 +326,7 @@ func (p *prober) mark(s *lb.Snapshot, service string) {
 
 // wayTo returns the best way that suits all working paths to a peer, and its MTU according to the
 // probes. The MTU includes tunnel headers.
-func (p *prober) wayTo(peer string) (way hostnet.Way, mtu int) {
+func (p *prober) wayTo(peer string) (way dpr.Way, mtu int) {
 	mtu = dpr.MaxPacket
 	if !p.on {
 		return p.untried, mtu

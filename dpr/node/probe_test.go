@@ -102,7 +102,7 @@ func TestProbesAreNewClients(t *testing.T) {
 			last, known := seen[from]
 			require.False(t, known && at-last < memory, "port %d after %v", from, at-last)
 			require.True(t, hostnet.IsProbe(from))
-			require.Equal(t, probes[i].way, hostnet.Way(from%4))
+			require.Equal(t, probes[i].way, dpr.Way(from%4))
 			seen[from] = at
 		}
 		switch lossy := 100 <= round && round < 200; {
@@ -130,14 +130,14 @@ func TestHostThatWasAway(t *testing.T) {
 		at += wait
 		if silent {
 			require.Contains(t, []string{"", whyTried}, x.why)
-			require.Contains(t, []hostnet.Way{hostnet.ByLink, hostnet.Unreached}, x.way())
+			require.Contains(t, []dpr.Way{dpr.ByLink, dpr.Unreached}, x.way())
 			continue
 		}
 		for i := range probes {
 			p.answer(t, &probes[i])
 		}
 		require.Empty(t, x.why)
-		require.Equal(t, hostnet.ByLink, x.way())
+		require.Equal(t, dpr.ByLink, x.way())
 	}
 }
 
@@ -236,7 +236,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
-		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, hostnet.ByLink, ""}, {"web", at[1], true, hostnet.ByLink, ""}}}, n.Status().Paths)
+		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""}}}, n.Status().Paths)
 		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), hostnet.ProbePort), header.SYN, 0)
 		require.False(t, l.heard(&client))
 	})

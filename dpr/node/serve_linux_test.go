@@ -19,7 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -298,7 +298,7 @@ func TestBoundServers(t *testing.T) {
 			cfg.Services = onHost.services(h)
 			h.open(t, cfg)
 		}
-		a.awaitWay(t, "b", hostnet.ByLink)
+		a.awaitWay(t, "b", dpr.ByLink)
 		c := servedBy(t, w.client, a.at(onHost.stream), "b")
 		c.upload(t, mebibyte)
 		c.download(t, mebibyte)

@@ -16,7 +16,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -30,7 +29,7 @@ type stub struct {
 	note    uint32
 	mtu     int
 	port    uint16 // where a server listens
-	peers   []hostnet.Peer
+	peers   []dpr.Peer
 	aborted []netip.Addr
 	sent    []dpr.Packet
 }
@@ -38,12 +37,12 @@ type stub struct {
 func (s *stub) Note() uint32                           { return s.note }
 func (s *stub) SaveNote(note uint32)                   { s.note = note }
 func (s *stub) PathMTU(netip.Addr) (int, error)        { return s.mtu, nil }
-func (s *stub) SetPeers(p []hostnet.Peer) error        { s.peers = p; return s.err }
+func (s *stub) SetPeers(p []dpr.Peer) error            { s.peers = p; return s.err }
 func (s *stub) Abort(a []netip.Addr) (int, error)      { s.aborted = a; return len(a), s.err }
 func (s *stub) Lives([]dpr.Question, []dpr.Life) error { return s.err }
 func (s *stub) Write(p []dpr.Packet) (int, error)      { s.sent = append(s.sent, p...); return len(p), nil }
 
-func (s *stub) SendProbe(p *dpr.Packet, _ hostnet.Way, _ int) error {
+func (s *stub) SendProbe(p *dpr.Packet, _ dpr.Way, _ int) error {
 	s.sent = append(s.sent, *p)
 	return nil
 }
@@ -57,7 +56,7 @@ func (s *stub) logged() string { return string(s.log.Next(s.log.Len())) }
 
 type stubTunnel struct{ Tunnel }
 
-func (stubTunnel) SetPeers([]gue.Peer) error { return nil }
+func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
 func (stubTunnel) SetKeys(...gue.Key) error  { return nil }
 func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 
@@ -128,7 +127,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 		s.err = errors.New("map is full")
 		n.mustFollowPaths()
 		require.Empty(t, s.logged(), "without a change the kernel is left alone")
-		s.mtu, n.prober.untried = 1400, hostnet.ByLink
+		s.mtu, n.prober.untried = 1400, dpr.ByLink
 		n.mustFollowPaths()
 		require.Contains(t, s.logged(), "map is full")
 		s.err = nil

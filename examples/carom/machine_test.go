@@ -157,7 +157,7 @@ type tunnel struct {
 
 func (t tunnel) SetKeys(...gue.Key) error { return nil }
 
-func (t tunnel) SetPeers(peers []gue.Peer) error {
+func (t tunnel) SetPeers(peers []dpr.Peer) error {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	for _, p := range peers {

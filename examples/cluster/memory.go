@@ -178,7 +178,7 @@ type kernel struct {
 }
 
 // SetPeers implements node.Kernel.
-func (k kernel) SetPeers(peers []hostnet.Peer) error {
+func (k kernel) SetPeers(peers []dpr.Peer) error {
 	return k.stack.SetAliases(hostnet.Dialled(peers))
 }
 

@@ -88,7 +88,7 @@ func run(ctx context.Context, addr, peer, service netip.Addr) error {
 		return err
 	}
 	defer uplink.Close()
-	err = uplink.SetPeers([]gue.Peer{{ID: engine.PeerID("peer"), Addr: netip.AddrPortFrom(peer, gue.Port)}})
+	err = uplink.SetPeers([]dpr.Peer{{ID: engine.PeerID("peer"), Node: netip.AddrPortFrom(peer, gue.Port)}})
 	if err != nil {
 		return err
 	}

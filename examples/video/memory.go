@@ -12,6 +12,7 @@ import (
 
 	gvisorlog "gvisor.dev/gvisor/pkg/log"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -101,7 +102,7 @@ type kernel struct {
 }
 
 // SetPeers implements node.Kernel.
-func (k kernel) SetPeers(peers []hostnet.Peer) error {
+func (k kernel) SetPeers(peers []dpr.Peer) error {
 	return k.stack.SetAliases(hostnet.Dialled(peers))
 }
 
