@@ -60,8 +60,8 @@ func withSelf(t *testing.T, cfg BoardConfig, s Self) *Board {
 func TestSnapshot(t *testing.T) {
 	mine := new(atomic.Int32)
 	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{
-		ID: "b", Boot: 5, Node: node(2), Weight: 30,
-		Services: []OwnService{{Name: "www", Conns: mine}, {Name: "mail", Weight: 7}},
+		ID: "b", Boot: 5, Node: node(2), Weight: new(30),
+		Services: []OwnService{{Name: "www", Conns: mine}, {Name: "mail", Weight: new(7)}},
 	})
 	c := says("c", 1, 1, 3, 44)
 	c.Resources = lb.Resources{CPU: 0.25, Memory: -1, Disk: -1, Network: 1}

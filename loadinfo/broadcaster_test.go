@@ -162,7 +162,7 @@ func TestOwnStateIsSentEarly(t *testing.T) {
 		"drain":     func(b *Board) { b.SetState(Draining) },
 		"unhealthy": func(b *Board) { b.SetHealthy("www", false) },
 		"weight": func(b *Board) {
-			_ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: NoWeight}}})
+			_ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: new(0)}}})
 		},
 		"services": func(b *Board) { _ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1)}) },
 	} {

@@ -99,9 +99,9 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 		"not one of weight 0": {func(_ *Self, _, o *Report) { o.Services[0].Weight = 0 }, "dead:stale other:up"},
 		"not a mere router":   {func(_ *Self, _, o *Report) { o.Services = nil }, "dead:stale other:joining"},
 		"it said goodbye":     {func(_ *Self, d, o *Report) { d.State, o.Services = Draining, nil }, "dead:down other:joining"},
-		"this host":           {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = 1, Draining }, "dead:down other:draining"},
+		"this host":           {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = new(1), Draining }, "dead:down other:draining"},
 	} {
-		self := Self{ID: "self", Services: []OwnService{{Name: "www", Weight: NoWeight}, {Name: "mail"}}}
+		self := Self{ID: "self", Services: []OwnService{{Name: "www", Weight: new(0)}, {Name: "mail"}}}
 		dead, other, now := says("dead", 1, 1, 1, 0), says("other", 1, 1, 2, 0), at(time.Minute)
 		tt.change(&self, &dead, &other)
 		b := withSelf(t, BoardConfig{}, self)

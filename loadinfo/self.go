@@ -15,11 +15,6 @@ import (
 // set to be a little smaller.
 const defaultWeight = 100
 
-// NoWeight, as a Weight of Self or OwnService, means no new connections, as does any
-// negative weight. In these settings a Weight of 0 means the default. In reports, 0 itself
-// means no new connections.
-const NoWeight = -1
-
 // Self describes this host. The slices are copied.
 type Self struct {
 	// ID identifies the host among its peers and across restarts. Required.
@@ -31,9 +26,9 @@ type Self struct {
 	Node netip.AddrPort
 	// Dialled lists the addresses at which clients dial this host.
 	Dialled []netip.Addr
-	// Weight is the host's capacity relative to its peers, up to 65535. 0 means 100, and
-	// any negative number means NoWeight.
-	Weight int
+	// Weight is the host's capacity relative to its peers, up to 65535. Nil means 100.
+	// With 0 the host gets no new connections for any service.
+	Weight *int
 	// State is Up, Joining or Draining.
 	State State
 	// Services lists what this host serves; a host that only routes has none.
@@ -47,9 +42,9 @@ type OwnService struct {
 	// Conns is the number of established connections of the service that this host serves.
 	// Whoever counts them owns it. If it is nil the board makes one: see Board.Counter.
 	Conns *atomic.Int32
-	// Weight is the host's capacity for this service, up to 65535. 0 means the host's
-	// Weight, and any negative number means NoWeight.
-	Weight int
+	// Weight is the host's capacity for this service, up to 65535. Nil means the host's
+	// Weight, and 0 no new connections.
+	Weight *int
 	// Requests measures the service's requests, for policies that need their number or
 	// latency. Nil means that both are unknown.
 	Requests *Requests
@@ -133,14 +128,14 @@ func (s OwnService) build(host uint16) (ownService, error) {
 	return o, nil
 }
 
-func weight(w int, def uint16) (uint16, error) {
+func weight(w *int, def uint16) (uint16, error) {
 	switch {
-	case w > math.MaxUint16:
-		return 0, fmt.Errorf("%d is above %d", w, math.MaxUint16)
-	case w == 0:
+	case w == nil:
 		return def, nil
+	case *w < 0 || *w > math.MaxUint16:
+		return 0, fmt.Errorf("%d is outside 0 to %d", *w, math.MaxUint16)
 	}
-	return uint16(max(w, 0)), nil
+	return uint16(*w), nil
 }
 
 // SetState sets whether this host accepts connections: Up, Joining or Draining. Any other

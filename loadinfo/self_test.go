@@ -19,7 +19,7 @@ func TestOwnReport(t *testing.T) {
 	require.False(t, ok, "before SetSelf there is nothing to say")
 	require.NoError(t, b.SetSelf(Self{
 		ID: "h1", Boot: 5, Node: node(1), Dialled: []netip.Addr{node(1).Addr()},
-		Services: []OwnService{{Name: "www"}, {Name: "mail", Weight: NoWeight, Unhealthy: true}},
+		Services: []OwnService{{Name: "www"}, {Name: "mail", Weight: new(0), Unhealthy: true}},
 	}))
 	b.Counter("www").Store(12)
 	b.Counter("mail").Store(-3)
@@ -65,17 +65,17 @@ func TestBootFromClock(t *testing.T) {
 
 func TestWeights(t *testing.T) {
 	for _, tt := range []struct {
-		host, service int
+		host, service *int
 		want          uint16
 	}{
-		{0, 0, defaultWeight},
-		{1, 0, 1},
-		{40, 0, 40},
-		{40, 3, 3},
-		{40, NoWeight, 0},
-		{NoWeight, 0, 0},
-		{NoWeight, 3, 0},
-		{65535, 65535, 65535},
+		{nil, nil, defaultWeight},
+		{new(1), nil, 1},
+		{new(40), nil, 40},
+		{new(40), new(3), 3},
+		{new(40), new(0), 0},
+		{new(0), nil, 0},
+		{new(0), new(3), 0},
+		{new(65535), new(65535), 65535},
 	} {
 		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{
 			ID: "a", Weight: tt.host, Services: []OwnService{{Name: "www", Weight: tt.service}},
@@ -86,10 +86,10 @@ func TestWeights(t *testing.T) {
 
 func TestSetSelfErrors(t *testing.T) {
 	for want, self := range map[string]Self{
-		"ID":                                {},
-		"State stale":                       {ID: "a", State: Stale},
-		"Self.Weight: 65536 is above 65535": {ID: "a", Weight: 65536},
-		`weight of service "www": 70000 is above`:     {ID: "a", Services: []OwnService{{Name: "www", Weight: 70000}}},
+		"ID":          {},
+		"State stale": {ID: "a", State: Stale},
+		"Self.Weight: 65536 is outside 0 to 65535":    {ID: "a", Weight: new(65536)},
+		`weight of service "www": -1 is outside`:      {ID: "a", Services: []OwnService{{Name: "www", Weight: new(-1)}}},
 		"a service without a name":                    {ID: "a", Services: []OwnService{{}}},
 		`services "www" and "www" have the same`:      {ID: "a", Services: []OwnService{{Name: "www"}, {Name: "www"}}},
 		`services "costarring" and "liquid" have the`: {ID: "a", Services: []OwnService{{Name: "costarring"}, {Name: "liquid"}}},

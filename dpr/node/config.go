@@ -36,9 +36,8 @@ type Service struct {
 	Addrs []netip.Addr
 	// Policy chooses who serves a new connection. The default is policies.HomeOrOther.
 	Policy lb.Policy
-	// Weight is this host's capacity for the service. 0 means Config.Weight; a negative weight means no
-	// new connections.
-	Weight int
+	// Weight is this host's capacity for the service. Nil means Config.Weight, and 0 no new connections.
+	Weight *int
 	// Requests counts the service's requests, for policies that need their number or latency. The server
 	// must run in this process and call Begin. If it is nil, neither is reported.
 	Requests *loadinfo.Requests
@@ -86,9 +85,9 @@ type Config struct {
 	// receives may be signed with any of them. Without keys anybody who can send packets to this
 	// host can take part; see SECURITY.md.
 	Keys []loadinfo.Key
-	// Weight is this host's capacity relative to its peers. The default is 100; a
-	// negative one means no new connections.
-	Weight int
+	// Weight is this host's capacity relative to its peers, such as new(50). Nil means 100, and 0 no new
+	// connections.
+	Weight *int
 	// Period is the time between two reports, and must be the same on all hosts. The default is 500 ms.
 	// A shorter period balances short connections better. Each report is a datagram of about a hundred
 	// bytes.
@@ -169,7 +168,7 @@ func (c Config) withDefaults() (Config, error) {
 	if len(c.Interfaces) == 0 && c.Interface != "" {
 		c.Interfaces = []string{c.Interface}
 	}
-	c.Report = slices.Clone(c.Report)
+	c.Weight, c.Report = cloneWeight(c.Weight), slices.Clone(c.Report)
 	for i, to := range c.Report {
 		c.Report[i] = netip.AddrPortFrom(to.Addr(), cmp.Or(to.Port(), c.ReportPort))
 	}
@@ -194,7 +193,16 @@ func (s Service) withDefaults(addr netip.Addr) Service {
 	if s.Policy == nil {
 		s.Policy = policies.HomeOrOther{}
 	}
+	s.Weight = cloneWeight(s.Weight)
 	return s
+}
+
+// cloneWeight makes a copy, so that the caller may change the original.
+func cloneWeight(w *int) *int {
+	if w == nil {
+		return nil
+	}
+	return new(*w)
 }
 
 // targets returns the destinations of reports. It leaves out this host's own address, so that the node

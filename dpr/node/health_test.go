@@ -51,7 +51,7 @@ func TestPlainServersInSnapshots(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, m := n.current.Load(), n.monitor
 		cfg.Servers = []Server{webServer("0", "192.0.2.9:80"), webServer("1", "192.0.2.9:81"), webServer("2", "192.0.2.9:82"), {ID: "b"}}
-		cfg.Servers[1].Weight, cfg.Servers[2].Weight = 7, -1
+		cfg.Servers[1].Weight, cfg.Servers[2].Weight = new(7), new(0)
 		cfg.gone = []Server{webServer("removed", "192.0.2.9:83")}
 		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
 			return func(ctx context.Context) error {

@@ -265,8 +265,8 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		"service goes":        {func(c *changing) { c.cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: c.addrs[:1]}} }, true},
 		"service comes":       {func(c *changing) { c.cfg.Services = append(c.cfg.Services, node.Service{Name: "b", Port: 443}) }, false},
 		"policy changes":      {func(c *changing) { c.cfg.Services[0].Policy = policies.Stay{} }, false},
-		"weight":              {func(c *changing) { c.cfg.Weight = -1 }, false},
-		"weight of a service": {func(c *changing) { c.cfg.Services[0].Weight = 7 }, false},
+		"weight":              {func(c *changing) { c.cfg.Weight = new(0) }, false},
+		"weight of a service": {func(c *changing) { c.cfg.Services[0].Weight = new(7) }, false},
 		"timeouts":            {func(c *changing) { c.cfg.Timeouts.Established = time.Hour }, false},
 		"reports": {func(c *changing) {
 			c.cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
@@ -368,7 +368,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	p.b.node.Drain(node.TakeNothing)
-	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = 5, 7
+	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
 	p.reconfigure(p.b)
 	require.Equal(t, loadinfo.Draining, p.b.node.State())
 	seen := func() loadinfo.Member {

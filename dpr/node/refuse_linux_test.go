@@ -52,7 +52,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"foreign address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{foreign} }), []string{"192.0.2.1", "Interface"}},
 		{"group as address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{netip.MustParseAddr("224.0.0.1")} }),
 			[]string{"web", "224.0.0.1", "unicast"}},
-		{"weight of a service", svc(func(s *node.Service) { s.Weight = 1 << 16 }), []string{"web", "Weight 65536", "65535"}},
+		{"weight of a service", svc(func(s *node.Service) { s.Weight = new(1 << 16) }), []string{"web", "Weight 65536", "65535"}},
 		{"two services of one name", func(c *node.Config) {
 			c.Services = append(c.Services, node.Service{Name: service, Port: 81})
 		}, []string{"web", "twice"}},
@@ -71,7 +71,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"key 0", func(c *node.Config) { c.Keys[0].ID = 0 }, []string{"Keys", "ID 0", "use 1 to 255"}},
 		{"one key twice", func(c *node.Config) { c.Keys = append(c.Keys, c.Keys[0]) }, []string{"Keys", "two keys", "ID 1"}},
 		{"period", func(c *node.Config) { c.Period = time.Millisecond }, []string{"Period 1ms", "50ms"}},
-		{"weight", func(c *node.Config) { c.Weight = 1 << 16 }, []string{"Weight 65536", "65535"}},
+		{"weight", func(c *node.Config) { c.Weight = new(1 << 16) }, []string{"Weight 65536", "65535"}},
 		{"flows", func(c *node.Config) { c.MaxFlows = -1 }, []string{"MaxFlows", "1 to "}},
 		{"timeouts", func(c *node.Config) { c.Timeouts.UDP = -1 }, []string{"Timeouts", "udp", "between"}},
 		{"interface", func(c *node.Config) { c.Interface = "nosuch" }, []string{"Interface", "nosuch", "give"}},

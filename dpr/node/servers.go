@@ -20,9 +20,9 @@ type Server struct {
 	// Services maps names from Config.Services to the endpoints that the host listens on: one for IPv4,
 	// one for IPv6, or both. The host gets no connections for other services or address families.
 	Services map[string][]netip.AddrPort
-	// Weight is the host's capacity relative to its peers. The default is 100; a
-	// negative one means no new connections.
-	Weight int
+	// Weight is the host's capacity relative to its peers, such as new(50). Nil means 100, and 0 no new
+	// connections.
+	Weight *int
 }
 
 const defaultServerWeight = 100
@@ -31,7 +31,7 @@ const defaultServerWeight = 100
 func cloneServers(list []Server) []Server {
 	list = slices.Clone(list)
 	for i := range list {
-		list[i].Services = maps.Clone(list[i].Services)
+		list[i].Weight, list[i].Services = cloneWeight(list[i].Weight), maps.Clone(list[i].Services)
 		for name, at := range list[i].Services {
 			list[i].Services[name] = slices.Clone(at)
 		}
@@ -41,13 +41,10 @@ func cloneServers(list []Server) []Server {
 
 // weight returns the weight to use in snapshots.
 func (s *Server) weight() uint16 {
-	switch {
-	case s.Weight == 0:
+	if s.Weight == nil {
 		return defaultServerWeight
-	case s.Weight < 0:
-		return 0
 	}
-	return uint16(s.Weight)
+	return uint16(*s.Weight)
 }
 
 // plain returns the servers that the engine must know: configured ones, and removed ones that still have
@@ -133,8 +130,8 @@ func (c *Config) validateServer(i int) error {
 		return errors.New("ID is this host's own: give another")
 	case slices.ContainsFunc(c.Servers[:i], func(o Server) bool { return o.ID == s.ID }):
 		return errors.New("ID is used twice: give each server its own")
-	case s.Weight > maxWeight:
-		return fmt.Errorf("Weight %d: give at most %d", s.Weight, maxWeight)
+	case !validWeight(s.Weight):
+		return fmt.Errorf("Weight %d: give 0 to %d", *s.Weight, maxWeight)
 	case len(s.Services) == 0:
 		return errors.New("Services is empty: give the endpoints of at least one service")
 	}

@@ -150,7 +150,7 @@ func TestReconfigureServers(t *testing.T) {
 	w.reconfigure(t)
 	require.NoError(t, open.echo())
 	require.NoError(t, servedBy(t, w.client, at, "b").echo())
-	w.cfg.Servers[0].Weight = -1
+	w.cfg.Servers[0].Weight = new(0)
 	w.reconfigure(t)
 	require.NoError(t, servedBy(t, w.client, at, "a").echo())
 	require.Zero(t, w.a.node.Status().Servers[0].Weight)

@@ -21,7 +21,7 @@ func TestServerErrors(t *testing.T) {
 		`Servers[0] "": ID: give 1 to`:           {{Services: at("192.0.2.3:8080")}},
 		`"a": ID is this host's own`:             {{ID: "a", Services: at("192.0.2.3:8080")}},
 		`Servers[1] "c": ID is used twice`:       {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
-		"Weight 65536: give at most 65535":       {{ID: "c", Weight: 65536, Services: at("192.0.2.3:8080")}},
+		"Weight 65536: give 0 to 65535":          {{ID: "c", Weight: new(65536), Services: at("192.0.2.3:8080")}},
 		"Services is empty":                      {{ID: "c"}},
 		`service "other": is not in Services`:    {{ID: "c", Services: map[string][]netip.AddrPort{"other": {netip.MustParseAddrPort("192.0.2.3:8080")}}}},
 		`service "web": has no endpoint`:         {{ID: "c", Services: at()}},

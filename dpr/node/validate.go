@@ -42,8 +42,8 @@ func (c *Config) validateSelf() error {
 		return errors.New("Addr is missing: give the unicast address at which peers reach this host")
 	case !unicast(c.Addr) || c.Addr.IsLoopback():
 		return fmt.Errorf("Addr %v: give the unicast address at which peers reach this host", c.Addr)
-	case c.Weight > maxWeight:
-		return fmt.Errorf("Weight %d: give at most %d", c.Weight, maxWeight)
+	case !validWeight(c.Weight):
+		return fmt.Errorf("Weight %d: give 0 to %d", *c.Weight, maxWeight)
 	case c.Period < minPeriod || c.Period > maxPeriod:
 		return fmt.Errorf("Period %v: give %v to %v", c.Period, minPeriod, maxPeriod)
 	}
@@ -154,8 +154,8 @@ func (c *Config) validateService(s *Service) error {
 		return errors.New("Port is 0: give the port that clients dial")
 	case s.PortEnd != 0 && s.PortEnd < s.Port:
 		return fmt.Errorf("PortEnd %d is less than Port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
-	case s.Weight > maxWeight:
-		return fmt.Errorf("Weight %d: give at most %d", s.Weight, maxWeight)
+	case !validWeight(s.Weight):
+		return fmt.Errorf("Weight %d: give 0 to %d", *s.Weight, maxWeight)
 	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
 		return fmt.Errorf("TunnelPort %d is one of its ports: give others", c.TunnelPort)
 	case s.Proto == dpr.UDP && s.has(c.ReportPort):
@@ -195,3 +195,5 @@ func (s *Service) sharesAddr(o *Service) bool {
 		return slices.ContainsFunc(o.Addrs, func(b netip.Addr) bool { return a.Unmap() == b.Unmap() })
 	})
 }
+
+func validWeight(w *int) bool { return w == nil || 0 <= *w && *w <= maxWeight }

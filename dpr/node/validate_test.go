@@ -59,7 +59,7 @@ func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, "Addr is missing", addr, nil, netip.Addr{})
 	requireRange(t, "node: Addr", addr, ips("169.254.0.1", "2001:db8::1"),
 		ips("127.0.0.1", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1", "2001:db8::1%eth0")...)
-	requireRange(t, "Weight", func(c *Config, n int) { c.Weight = n }, []int{-1, 65535}, 65536)
+	requireRange(t, "Weight", func(c *Config, n int) { c.Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "Period", func(c *Config, d time.Duration) { c.Period = d }, []time.Duration{minPeriod, maxPeriod}, minPeriod-1, maxPeriod+1)
 	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 60999}, 80, defaultReportPort, 61000, 65535)
 	requireRange(t, "ReportPort", func(c *Config, p uint16) { c.ReportPort = p }, []uint16{80, 60999}, 61000)
@@ -87,7 +87,7 @@ func TestLimitsOfServices(t *testing.T) {
 	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name, c.Servers = s, nil }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
 	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
 	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)
-	requireRange(t, "Weight", func(c *Config, n int) { c.Services[0].Weight = n }, []int{65535}, 65536)
+	requireRange(t, "Weight", func(c *Config, n int) { c.Services[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "Addrs[0]", func(c *Config, a netip.Addr) { c.Services[0].Addrs = []netip.Addr{a} }, ips("2001:db8::1"), netip.Addr{})
 	other := ips("192.0.2.7")
 	requireRange(t, "Services[2]", func(c *Config, s Service) {
@@ -109,7 +109,7 @@ func TestLimitsOfServices(t *testing.T) {
 
 func TestLimitsOfServers(t *testing.T) {
 	requireRange(t, "ID", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65))
-	requireRange(t, "Weight", func(c *Config, n int) { c.Servers[0].Weight = n }, []int{65535}, 65536)
+	requireRange(t, "Weight", func(c *Config, n int) { c.Servers[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "NAT", func(c *Config, n int) { c.Servers, c.TunnelPort = c.Servers[:n], 61000 }, []int{0}, 1)
 	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)
 	requireRange(t, "Servers[1]", func(c *Config, at string) {

@@ -99,7 +99,7 @@ func (s *settings) read(top *section) {
 	if len(s.Keys) == 0 {
 		top.doc.warn(top.node, "keys", "there are none, so anybody who can reach this host's ports can join the cluster: make one with \"openssl rand -hex 32\"")
 	}
-	readWeight(top, &s.Weight)
+	s.Weight = readWeight(top)
 	items(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
@@ -155,7 +155,7 @@ func (s *settings) readService(f *section) {
 		service.Policy, err = policies.Parse(text)
 		return err
 	})
-	readWeight(f, &service.Weight)
+	service.Weight = readWeight(f)
 	f.scalar("check", func(text string) (err error) { service.Check, err = parseCheck(text); return err })
 	capacity := 0
 	f.number("capacity", &capacity, 1, 1<<30)
@@ -180,7 +180,7 @@ func (s *settings) readServer(f *section) {
 		}
 		server.Services[name] = at
 	})
-	readWeight(f, &server.Weight)
+	server.Weight = readWeight(f)
 	f.done()
 	s.Servers = append(s.Servers, server)
 }
@@ -193,18 +193,13 @@ func parseEndpoint(text string) (netip.AddrPort, error) {
 	return a, nil
 }
 
-// readWeight reads a weight. A weight of 0 differs from a missing field.
-func readWeight(f *section, to *int) {
-	const none = -1
-	n := none
-	f.number("weight", &n, 0, 65535)
-	switch n {
-	case none:
-	case 0:
-		*to = loadinfo.NoWeight
-	default:
-		*to = n
+// readWeight returns the weight, or nil if the field is missing.
+func readWeight(f *section) *int {
+	n := -1
+	if f.number("weight", &n, 0, 65535); n < 0 {
+		return nil
 	}
+	return &n
 }
 
 func parsePorts(text string) (first, last uint16, err error) {

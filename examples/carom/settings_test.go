@@ -83,9 +83,9 @@ pin: /sys/fs/bpf/x
 `))
 	require.NoError(t, err)
 	require.Equal(t, node.Config{
-		ID: "x", Addr: netip.MustParseAddr("2001:db8::1"), Interfaces: []string{"eth7"}, Weight: 5, MaxFlows: 10, Pin: "/sys/fs/bpf/x",
+		ID: "x", Addr: netip.MustParseAddr("2001:db8::1"), Interfaces: []string{"eth7"}, Weight: new(5), MaxFlows: 10, Pin: "/sys/fs/bpf/x",
 		Services: []node.Service{
-			{Name: "a", Port: 1, PortEnd: 1, Weight: loadinfo.NoWeight, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")},
+			{Name: "a", Port: 1, PortEnd: 1, Weight: new(0), Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")},
 				Policy: policies.LeastConnections{Gain: 4}},
 			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}},
 		},
@@ -93,7 +93,7 @@ pin: /sys/fs/bpf/x
 		Keys:     []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
 		Timeouts: dpr.Timeouts{UDPNew: 90 * time.Second},
 		Servers: []node.Server{{
-			ID: "c", Weight: loadinfo.NoWeight,
+			ID: "c", Weight: new(0),
 			Services: map[string][]netip.AddrPort{"a": {netip.MustParseAddrPort("192.0.2.31:81")}},
 		}},
 		NAT: hostnet.NAT{First: 40000, Last: 50000}, NoTakeover: true,

@@ -32,7 +32,7 @@ type routerRole struct {
 	Gossip   bool             `json:",omitempty"` // reports travel by gossip
 	Guard    bool             `json:",omitempty"` // only run the guard for a booting host
 	Policy   string           `json:",omitempty"` // as in policies.Parse, instead of Away and Spread
-	Weight   int              `json:",omitempty"`
+	Weight   *int             `json:",omitempty"`
 	Period   time.Duration    `json:",omitempty"`
 }
 

@@ -105,7 +105,7 @@ func (c *webCluster) addServer(i int) error {
 
 func (c *webCluster) router(i int) *routerRole {
 	r := &routerRole{
-		ID: c.hosts[i].Name(), Addr: c.hosts[i].Addr4(), Policy: c.sc.Policy, Weight: c.sc.WeightOf(i),
+		ID: c.hosts[i].Name(), Addr: c.hosts[i].Addr4(), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
 		Period: inReal(time.Duration(c.sc.Period * float64(time.Second))),
 	}
 	for _, h := range c.hosts {

@@ -126,12 +126,8 @@ func (s *simulation) newBoard(n int32, cfg loadinfo.BoardConfig) *loadinfo.Board
 	h := &s.hosts[n]
 	cfg.Period = s.period()
 	b := loadinfo.NewBoard(cfg)
-	weight := s.sc.WeightOf(int(n))
-	if weight == 0 {
-		weight = loadinfo.NoWeight
-	}
 	err := b.SetSelf(loadinfo.Self{
-		ID: h.id, Boot: uint64(h.life) + 1, Weight: weight,
+		ID: h.id, Boot: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
 		Services: []loadinfo.OwnService{{Name: serviceName, Conns: &h.conns, Requests: h.meter}},
 	})
 	if err != nil {
