@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // A Router reads packets from devices, lets an engine decide about them, and writes them
@@ -33,7 +33,7 @@ type Router struct {
 
 // tickPeriod is much shorter than every timeout, and than the 500 ms after which a capture
 // program considers a silent router dead.
-const tickPeriod = beat.Period
+const tickPeriod = cadence.Period
 
 // Run moves packets until ctx is done, which is not an error, or until a device fails. Then
 // it closes all devices, and returns when its last goroutine has ended.
@@ -81,7 +81,7 @@ func (r *Router) tick(ctx context.Context) {
 			r.Beat(now)
 		}
 		select {
-		case <-time.After(beat.Wait(time.Now(), tickPeriod)):
+		case <-time.After(cadence.Wait(time.Now(), tickPeriod)):
 		case <-ctx.Done():
 			return
 		}

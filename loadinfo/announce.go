@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // A Transport carries this host's reports to its peers, and theirs to the board that it was
@@ -23,13 +23,6 @@ type Transport interface {
 
 // DefaultMinInterval limits the reports of a host to 20 per second.
 const DefaultMinInterval = 50 * time.Millisecond
-
-// A change is large if a count has moved by at least this many connections and by this
-// share. Smaller changes wait for the next regular report.
-const (
-	largeCount = 8
-	largeShare = 4 // a quarter
-)
 
 // Announce calls send with this host's report whenever one is due. That is once per period,
 // give or take a tenth, together with the process's other periodic work if possible. It is
@@ -67,7 +60,7 @@ func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Du
 			}
 			rest, seen = max(rest, least), is
 			now = time.Now()
-			wake.Reset(min(due.Sub(now), max(beat.Wait(now, rest), least)))
+			wake.Reset(min(due.Sub(now), max(cadence.Wait(now, rest), least)))
 		}
 	}
 }
@@ -85,7 +78,7 @@ func (b *Board) farewell(send func(r *Report)) {
 // beat. Beats differ between processes, so hosts do not fall into step.
 func next(now time.Time, period time.Duration) time.Duration {
 	tenth := period / 10
-	return max(beat.Wait(now, period+tenth), period-tenth)
+	return max(cadence.Wait(now, period+tenth), period-tenth)
 }
 
 // largeChange says whether peers should hear of the change from was to is before the next
@@ -98,16 +91,9 @@ func largeChange(was *Report, is Report) bool {
 	for i, s := range is.Services {
 		old := was.Services[i]
 		if s.ID != old.ID || s.Weight != old.Weight || s.Healthy != old.Healthy ||
-			LargeMove(s.Conns, old.Conns) || LargeMove(s.InFlight, old.InFlight) {
+			cadence.LargeMove(s.Conns, old.Conns) || cadence.LargeMove(s.InFlight, old.InFlight) {
 			return true
 		}
 	}
 	return false
-}
-
-// LargeMove reports whether a number of connections has changed so much since the last
-// report that peers are told before the next regular one.
-func LargeMove(is, was uint32) bool {
-	moved := max(is, was) - min(is, was)
-	return moved >= max(largeCount, was/largeShare)
 }

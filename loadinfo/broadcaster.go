@@ -218,23 +218,13 @@ func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 	if err == nil {
 		err = b.cfg.Board.Receive(r, now)
 	}
-	b.count(func(s *Stats) { s.Count(err) })
-	if Actionable(err) && b.warned.New(from.Addr().String()+err.Error(), now) {
+	var actionable bool
+	b.count(func(s *Stats) { actionable = s.Count(err) })
+	if actionable && b.warned.New(from.Addr().String()+err.Error(), now) {
 		if errors.Is(err, ErrTag) && b.keys.Load() != nil {
 			err = fmt.Errorf("%w: its key and ours of the same ID differ: give all hosts the same key", err)
 		}
 		from = netip.AddrPortFrom(from.Addr().Unmap(), from.Port())
 		b.cfg.Logger.Warn("report refused; the host is not heard", "event", "report-refused", "from", from, "id", r.ID, "err", err)
 	}
-}
-
-// Actionable reports whether an operator can fix the cause of a refused report: a key, a
-// version or a name. Other causes are normal on networks.
-func Actionable(err error) bool {
-	for _, e := range []error{ErrKey, ErrTag, ErrVersion, ErrConflict, ErrFull} {
-		if errors.Is(err, e) {
-			return true
-		}
-	}
-	return false
 }

@@ -17,7 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 func TestBroadcast(t *testing.T) {
@@ -115,7 +115,7 @@ func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 		early := func(at time.Time) bool { return at.Before(quiet) }
 		woke, sent = slices.DeleteFunc(woke, early), slices.DeleteFunc(sent[:len(sent)-1], early) // the last is the farewell
 		for _, at := range woke {
-			require.Zero(t, at.Sub(woke[0])%beat.Period)
+			require.Zero(t, at.Sub(woke[0])%cadence.Period)
 		}
 		for i, at := range sent[1:] {
 			require.Equal(t, DefaultPeriod, at.Sub(sent[i]))

@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // The reasons for refusing a report.
@@ -51,7 +53,7 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 	} else if rec.limits.blackout && rec.stale(now) {
 		rec.since, rec.times = now, 0
 	}
-	if age(rec.heard, now) > LateAfter(max(r.Period, b.cfg.Period)) {
+	if age(rec.heard, now) > cadence.LateAfter(max(r.Period, b.cfg.Period)) {
 		rec.steady = now
 	}
 	if now.After(rec.failed) {

@@ -26,7 +26,7 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 		"another service":  func(r *Report) { r.Services[0].ID++ },
 		"service's weight": func(r *Report) { r.Services[0].Weight++ },
 		"health":           func(r *Report) { r.Services[0].Healthy = false },
-		"requests":         func(r *Report) { r.Services[0].InFlight = largeCount },
+		"requests":         func(r *Report) { r.Services[0].InFlight = 8 },
 	} {
 		is := says("a", 1, 1, 1, 0)
 		change(&is)

@@ -136,9 +136,5 @@ func (b *Board) stateAt(rec *record, pools map[ServiceID]pool, now time.Time) St
 	return state
 }
 
-// LateAfter returns the time after which a host's next report is late, if the host sends
-// one each period: it was lost, or never sent.
-func LateAfter(period time.Duration) time.Duration { return period * 3 / 2 }
-
 // age is the time from then to now, 0 if the clock went back.
 func age(then, now time.Time) time.Duration { return max(now.Sub(then), 0) }

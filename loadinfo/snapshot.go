@@ -116,7 +116,7 @@ type Member struct {
 	Weight uint16
 	// Age is the age of the last report, 0 for this host.
 	Age time.Duration
-	// Steady is how long its reports have come without one being late; see LateAfter.
+	// Steady is how long its reports have come without one being half a period late.
 	Steady time.Duration
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration

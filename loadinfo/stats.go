@@ -25,9 +25,14 @@ type Stats struct {
 
 // Count counts a received report by the error that ParseReport or Board.Receive returned
 // for it. Nil means that the board accepted it.
-func (s *Stats) Count(err error) {
+//
+// It reports whether an operator can fix the cause: a key, a version or a name. Other causes
+// are normal on networks.
+func (s *Stats) Count(err error) (actionable bool) {
+	count := s.of(err)
 	s.Received++
-	*s.of(err)++
+	*count++
+	return count == &s.UnknownKey || count == &s.BadTag || count == &s.BadVersion || count == &s.Conflicts || count == &s.Full
 }
 
 func (s *Stats) of(err error) *uint64 {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -399,10 +400,10 @@ func TestAnswersToProbes(t *testing.T) {
 			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Seq: 1, Ack: 1, SYN: true, ACK: true})
 		}
 		send(t, w.client,
-			answer(client, port, ProbePort), // not from an address of a service
-			answer(a, port+1, ProbePort),
-			answer(a, port, ProbePort+ProbePorts))
-		want := answer(a, port, ProbePort)
+			answer(client, port, probeport.First), // not from an address of a service
+			answer(a, port+1, probeport.First),
+			answer(a, port, probeport.First+probeport.Count))
+		want := answer(a, port, probeport.First)
 		send(t, w.client, want)
 		got := e.await(t, 1)
 		require.Len(t, got, 1)

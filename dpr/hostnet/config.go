@@ -121,15 +121,6 @@ func dialable(a netip.Addr) bool {
 	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == ""
 }
 
-// ProbePort is the first of the ports that probes come from. A probe is a SYN by which a
-// host tests whether connections that it hands to a peer are answered. The two lowest bits
-// of the port are the probe's [dpr.Way]. Clients use these ports, too, but a probe's source
-// address is its host's own.
-const ProbePort, ProbePorts = 4096, 4096
-
-// IsProbe reports whether probes come from the port.
-func IsProbe(port uint16) bool { return ProbePort <= port && port < ProbePort+ProbePorts }
-
 // Stats counts the packets that the datapath has seen since Open, by what happened to them.
 // A super-frame counts as one packet.
 type Stats struct {

@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cgroup"
 	"github.com/carom-dpr/carom/internal/kerneltypes"
+	"github.com/carom-dpr/carom/internal/probeport"
 )
 
 // The object files are the same on whatever machine they are built: debug information is
@@ -89,8 +90,8 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 		datapathVarLastPort:     last,
 		datapathVarTunIfindex:   uint32(s.tun),
 		datapathVarNicIfindex:   uint32(s.nic),
-		datapathVarProbePort:    uint16(ProbePort),
-		datapathVarProbePorts:   uint16(ProbePorts),
+		datapathVarProbePort:    uint16(probeport.First),
+		datapathVarProbePorts:   uint16(probeport.Count),
 		datapathVarTunnelPort:   s.node.Port(),
 		datapathVarKeyId:        s.key,
 		datapathVarShadowPrefix: wordsOf(shadow6(netip.IPv6Unspecified(), 0)).Word[0],

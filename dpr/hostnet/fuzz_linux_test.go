@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -141,7 +142,7 @@ func probes(k *kernel, s sight, way dpr.Way) (all [][]byte) {
 			continue
 		}
 		for by := dpr.ByLink; by <= dpr.AndBack; by++ {
-			to := netip.AddrPortFrom(client, ProbePort+1000+uint16(by))
+			to := netip.AddrPortFrom(client, probeport.First+1000+uint16(by))
 			answer := dprtest.TCP(s.own, to, data)
 			all = append(all, dprtest.TCP(s.shadow[way], to, syn), answer, enclosed(peer, own, answer, false))
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/checksum"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
 )
 
 // A glance is what the datapath needs to know about a packet, read in the simplest way.
@@ -155,7 +156,7 @@ func isService(proto uint8, port uint16) bool {
 // isProbe tells whether a client is probing paths. It uses a port for probes, and its
 // address is one at which its host is dialled, or its node address.
 func isProbe(proto uint8, client netip.AddrPort, dialled, node netip.Addr) bool {
-	return proto == header.ProtoTCP && IsProbe(client.Port()) && (client.Addr() == dialled || client.Addr() == node)
+	return proto == header.ProtoTCP && probeport.Is(client.Port()) && (client.Addr() == dialled || client.Addr() == node)
 }
 
 // forService tells whether the packet may be for a service. The port of a fragment is

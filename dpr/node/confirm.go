@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -82,7 +82,7 @@ func (c *confirmer) run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(beat.Wait(time.Now(), beat.Period)):
+		case <-time.After(cadence.Wait(time.Now(), cadence.Period)):
 		}
 		questions := byPeer(c.engine.Questions(nil))
 		if len(questions) == 0 {

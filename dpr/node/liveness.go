@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -249,7 +250,7 @@ func (n *Node) inquire(ctx context.Context, asking *sync.WaitGroup, members []lo
 }
 
 func (n *Node) late(m *loadinfo.Member) bool {
-	return !m.Local && m.Node.IsValid() && m.Age > loadinfo.LateAfter(max(m.Period, n.cfg.Period))
+	return !m.Local && m.Node.IsValid() && m.Age > cadence.LateAfter(max(m.Period, n.cfg.Period))
 }
 
 // inquireOf asks a peer twice per period until its reports resume. Its kernel accepts or refuses the
@@ -357,5 +358,5 @@ func (s *signs) alive(id string) bool {
 func (s *signs) justAnswered(id string, period time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return time.Since(s.sign(id).last) < loadinfo.LateAfter(period)
+	return time.Since(s.sign(id).last) < cadence.LateAfter(period)
 }

@@ -6,9 +6,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -90,7 +90,7 @@ func TestOneHostIsGuarded(t *testing.T) {
 func TestServiceOnProbePort(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a")
-	a, port := w.hosts["a"], uint16(hostnet.ProbePort+1)
+	a, port := w.hosts["a"], uint16(probeport.First+1)
 	a.serve(t, port)
 	cfg := a.role("").config()
 	cfg.Services[0].Port = port

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -273,7 +273,7 @@ func (n *Node) follow(ctx context.Context) error {
 	changes, cancel := n.board.Subscribe()
 	defer cancel()
 	every := min(n.cfg.Period, pathsEvery)
-	tick := time.NewTimer(beat.Wait(time.Now(), every))
+	tick := time.NewTimer(cadence.Wait(time.Now(), every))
 	defer tick.Stop()
 	joined := time.After(joinPeriods * n.cfg.Period)
 	expected := time.After(expectedWithin)
@@ -290,7 +290,7 @@ func (n *Node) follow(ctx context.Context) error {
 			pause(ctx, time.Until(next))
 			n.mustFollowPaths()
 		case <-tick.C:
-			tick.Reset(beat.Wait(time.Now(), every))
+			tick.Reset(cadence.Wait(time.Now(), every))
 			n.mustFollowPaths()
 		case <-joined:
 			n.setState(loadinfo.Joining, loadinfo.Up)

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -196,7 +196,7 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 		}
 	}
 	if all {
-		p.round = now.Add(max(beat.Wait(now, probeEvery), time.Duration(len(probes))*probeSpacing))
+		p.round = now.Add(max(cadence.Wait(now, probeEvery), time.Duration(len(probes))*probeSpacing))
 	}
 	wait = p.round.Sub(now)
 	if unknown > 0 {
@@ -372,7 +372,7 @@ func (p *prober) broken(service string) (peers []string) {
 // port returns the source port of the nth probe. A port is reused only after more than two minutes, when
 // firewalls on the path have forgotten it.
 func (t *try) port(n uint32) uint16 {
-	return hostnet.ProbePort + uint16(n<<2|uint32(t.way))%hostnet.ProbePorts
+	return probeport.First + uint16(n<<2|uint32(t.way))%probeport.Count
 }
 
 // packet returns a probe segment from the given port.

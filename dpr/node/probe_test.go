@@ -11,9 +11,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -42,7 +42,7 @@ func TestPeerThatJoinsHurriesNoOther(t *testing.T) {
 	old.tries[0].ok = true
 	p.judge(old, func(*path) {})
 	now := time.Now()
-	now = now.Add(beat.Wait(now, probeEvery)) // whole rounds
+	now = now.Add(cadence.Wait(now, probeEvery)) // whole rounds
 	var broken []time.Duration
 	for at := time.Duration(0); at < 5*time.Second; {
 		_, wait := p.next(now.Add(at), func(x *path) {
@@ -101,7 +101,7 @@ func TestProbesAreNewClients(t *testing.T) {
 			from := binary.BigEndian.Uint16(probes[i].Bytes()[header.IPv4Len:])
 			last, known := seen[from]
 			require.False(t, known && at-last < memory, "port %d after %v", from, at-last)
-			require.True(t, hostnet.IsProbe(from))
+			require.True(t, probeport.Is(from))
 			require.Equal(t, probes[i].way, dpr.Way(from%4))
 			seen[from] = at
 		}
@@ -237,7 +237,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""}}}, n.Status().Paths)
-		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), hostnet.ProbePort), header.SYN, 0)
+		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.heard(&client))
 	})
 }

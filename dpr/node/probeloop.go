@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -165,7 +165,7 @@ func (h hearing) Read(pkts []dpr.Packet) (int, error) {
 // address, which tells them apart from client packets for a service on a probe port.
 func (l *probeLoop) heard(p *dpr.Packet) bool {
 	var h header.Packet
-	if h.Parse(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !hostnet.IsProbe(h.DstPort) || !l.current.Load().dialledAt(h.Source().Addr()) {
+	if h.Parse(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !probeport.Is(h.DstPort) || !l.current.Load().dialledAt(h.Source().Addr()) {
 		return false
 	}
 	if end := l.prober.answered(&h, l.logPath); end != nil {

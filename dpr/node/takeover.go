@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/siphash"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -295,7 +296,7 @@ func (f *failover) chosen(m *loadinfo.Member, members []loadinfo.Member) bool {
 		}
 	}
 	turn := time.Duration(before*turnPeriods) * max(m.Period, n.cfg.Period)
-	return self || n.signs.silence(m) > loadinfo.LateAfter(max(m.Period, n.cfg.Period))+turn
+	return self || n.signs.silence(m) > cadence.LateAfter(max(m.Period, n.cfg.Period))+turn
 }
 
 // rank orders the hosts that may take over from another. All hosts agree on the order, and it differs

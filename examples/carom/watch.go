@@ -11,7 +11,7 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -38,7 +38,7 @@ func (r *router) look(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(max(beat.Wait(time.Now(), historyStep), historyStep/4)):
+		case <-time.After(max(cadence.Wait(time.Now(), historyStep), historyStep/4)):
 		}
 	}
 }

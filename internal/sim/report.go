@@ -3,6 +3,7 @@ package sim
 import (
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -84,7 +85,7 @@ func (s *simulation) send(n int32) {
 // counted lets a host report early if its count has changed a lot.
 func (s *simulation) counted(n int32) {
 	h := &s.hosts[n]
-	if s.sc.Least > 0 && s.now-h.saidAt >= lifetimes(s.sc.Least) && loadinfo.LargeMove(uint32(h.conns.Load()), h.said) {
+	if s.sc.Least > 0 && s.now-h.saidAt >= lifetimes(s.sc.Least) && cadence.LargeMove(uint32(h.conns.Load()), h.said) {
 		s.send(n)
 	}
 }

@@ -260,8 +260,9 @@ func (g *Gossip) receive(msg []byte, now time.Time) {
 			g.lost.left(memberName(r.ID, r.Boot))
 		}
 	}
-	g.count(func(s *loadinfo.Stats) { s.Count(err) })
-	if loadinfo.Actionable(err) {
+	var actionable bool
+	g.count(func(s *loadinfo.Stats) { actionable = s.Count(err) })
+	if actionable {
 		g.warn("report of "+r.ID, "gossip: report refused; the host is not heard", "event", "report-refused", "id", r.ID, "node", r.Node, "err", err)
 	}
 }

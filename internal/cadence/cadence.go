@@ -1,14 +1,16 @@
-// Package beat makes the periodic work of a process happen at the same moments. For an idle
+// Package cadence says when periodic work and load reports are due.
+//
+// It makes the periodic work of a process happen at the same moments. For an idle
 // process waking up is the largest cost, whatever it then does: 0.2 to 0.3 ms of processor
-// time on a virtual machine. Loops that wait for a common beat share that cost.
-package beat
+// time on a virtual machine. Loops that wait for a common tick share that cost.
+package cadence
 
 import (
 	"math/rand/v2"
 	"time"
 )
 
-// Period is the time between two beats. Two of them make a default report period, and are
+// Period is the time between two ticks. Two of them make a default report period, and are
 // the time after which a capture program considers a router silent.
 const Period = 250 * time.Millisecond
 
@@ -16,8 +18,8 @@ const Period = 250 * time.Millisecond
 // step.
 var phase = rand.N(Period)
 
-// Wait returns the time from now to the last beat within d. That is more than d - Period,
-// or d if there is no beat. It uses the wall clock. If that is set, the beats of all loops
+// Wait returns the time from now to the last tick within d. That is more than d - Period,
+// or d if there is no tick. It uses the wall clock. If that is set, the ticks of all loops
 // move alike.
 func Wait(now time.Time, d time.Duration) time.Duration {
 	since := (time.Duration(now.UnixNano()%int64(Period)) + phase) % Period

@@ -1,4 +1,4 @@
-package beat
+package cadence
 
 import (
 	"testing"
@@ -8,7 +8,7 @@ import (
 )
 
 func TestWait(t *testing.T) {
-	beat := time.Unix(1_700_000_000, 0).Add(-phase) // the time of a beat
+	tick := time.Unix(1_700_000_000, 0).Add(-phase) // the time of a tick
 	const ms = time.Millisecond
 	for _, tt := range []struct{ since, d, want time.Duration }{
 		{0, Period, Period},
@@ -24,7 +24,7 @@ func TestWait(t *testing.T) {
 		{199 * ms, 50 * ms, 50 * ms},
 		{210 * ms, 50 * ms, 40 * ms},
 	} {
-		require.Equal(t, tt.want, Wait(beat.Add(tt.since), tt.d), "%v after a beat, at most %v", tt.since, tt.d)
+		require.Equal(t, tt.want, Wait(tick.Add(tt.since), tt.d), "%v after a tick, at most %v", tt.since, tt.d)
 	}
 }
 
@@ -39,4 +39,13 @@ func TestLoopsFallTogether(t *testing.T) {
 		}
 	}
 	require.Zero(t, at[1].Sub(at[0])%Period)
+}
+
+func TestLargeMove(t *testing.T) {
+	for was, least := range map[uint32]uint32{10: 8, 100: 25} {
+		require.True(t, LargeMove(was+least, was))
+		require.True(t, LargeMove(was-least, was))
+		require.False(t, LargeMove(was+least-1, was))
+		require.False(t, LargeMove(was-least+1, was))
+	}
 }

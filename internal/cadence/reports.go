@@ -1,0 +1,21 @@
+package cadence
+
+import "time"
+
+// A change is large if a count has moved by at least this many connections and by this
+// share. Smaller changes wait for the next regular report.
+const (
+	largeCount = 8
+	largeShare = 4 // a quarter
+)
+
+// LargeMove reports whether a number of connections has changed so much since the last
+// report that peers are told before the next regular one.
+func LargeMove(is, was uint32) bool {
+	moved := max(is, was) - min(is, was)
+	return moved >= max(largeCount, was/largeShare)
+}
+
+// LateAfter returns the time after which a host's next report is late, if the host sends
+// one each period: it was lost, or never sent.
+func LateAfter(period time.Duration) time.Duration { return period * 3 / 2 }

@@ -1,0 +1,13 @@
+// Package probeport defines the source ports of probes, on which the node and the BPF programs
+// must agree.
+//
+// A probe is a SYN by which a host tests whether connections that it hands to a peer are
+// answered. The two lowest bits of its port are its dpr.Way. Clients use these ports, too, but
+// a probe's source address is its host's own.
+package probeport
+
+// First is the first of the ports, and Count is their number.
+const First, Count = 4096, 4096
+
+// Is reports whether probes come from the port.
+func Is(port uint16) bool { return First <= port && port < First+Count }
