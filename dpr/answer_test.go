@@ -167,7 +167,7 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 		answer := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
 			return b.fromPeer("h2", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: flags, Seq: 10, Ack: toSeq, Payload: make([]byte, n)}))
 		}
-		in := func(s dpr.State) int { return b.Stats().Flows[s] }
+		in := func(s dpr.FlowState) int { return b.Stats().Flows[s] }
 		b.from(tcpFrom(x.client, syn, 1000, 0))
 		answer(syn|ack, 1001, 0)
 		require.Equal(t, 1, in(dpr.Embryonic))

@@ -30,7 +30,7 @@ func opening(proto dpr.Proto, src, dst string, seq uint32) []byte {
 	return dprtest.TCP(from, to, dprtest.Options{Flags: syn, Seq: seq})
 }
 
-type states = map[dpr.State]int
+type states = map[dpr.FlowState]int
 
 // captureRuns lists the expected results for each capture, by file name.
 func captureRuns() map[string][]captureRun {

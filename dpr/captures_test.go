@@ -37,7 +37,7 @@ type captureRun struct {
 	verdicts string
 	extra    string // the verdicts of packets that were held
 	drops    map[dpr.Reason]uint64
-	states   map[dpr.State]int
+	states   map[dpr.FlowState]int
 	unknown  uint64
 	out, in  uint64 // flows redirected
 	open     int    // flows that h2 has at the end
@@ -175,7 +175,7 @@ func (r *captureRun) process(b *bench, data []byte) dpr.Packet {
 
 func (r *captureRun) requireStats(t *testing.T, b *bench) {
 	s := b.Stats()
-	drops, states := map[dpr.Reason]uint64{}, map[dpr.State]int{}
+	drops, states := map[dpr.Reason]uint64{}, map[dpr.FlowState]int{}
 	for reason, n := range s.Drops {
 		if n > 0 {
 			drops[reason] = n
@@ -190,7 +190,7 @@ func (r *captureRun) requireStats(t *testing.T, b *bench) {
 		r.drops = map[dpr.Reason]uint64{}
 	}
 	if r.states == nil {
-		r.states = map[dpr.State]int{}
+		r.states = map[dpr.FlowState]int{}
 	}
 	require.Equal(t, r.drops, drops)
 	require.Equal(t, r.states, states)

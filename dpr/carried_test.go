@@ -13,7 +13,7 @@ import (
 )
 
 // enter lets the kernel carry a connection to h2.
-func (c *carrying) enter(port int, state dpr.State) {
+func (c *carrying) enter(port int, state dpr.FlowState) {
 	f := dpr.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: c.PeerID("h2")}
 	require.True(c.t, c.Enter(&f, c.now))
 	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, dpr.Open

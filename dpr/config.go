@@ -33,7 +33,7 @@ func (p Proto) String() string {
 // A Service is something that clients dial: a protocol, a port or a range of
 // ports, and the addresses at which all hosts of the cluster are dialled.
 type Service struct {
-	// Name identifies the service on all hosts. It must be unique, except among Former
+	// Name identifies the service on all hosts. It must be unique, except among Removed
 	// endpoints.
 	Name string
 	// Proto is TCP or UDP.
@@ -47,9 +47,9 @@ type Service struct {
 	// serves, see lb.Flow. Packets for this host's own addresses arrive from the network,
 	// packets for a peer's addresses from that peer.
 	Addrs []netip.Addr
-	// Former marks endpoints that the service no longer has. Flows that peers serve go on,
+	// Removed marks endpoints that the service no longer has. Flows that peers serve go on,
 	// and new ones are served here, whatever the policy says.
-	Former bool
+	Removed bool
 }
 
 // last returns the last port of the range.
@@ -177,7 +177,7 @@ const maxTimeout = 7 * 24 * time.Hour
 func (t *Timeouts) validate() error {
 	for class, d := range t.byClass() {
 		if d < 0 || d > maxTimeout {
-			return fmt.Errorf("dpr: Timeouts.%v is %v: must be between 0 and %v", State(class), d, maxTimeout)
+			return fmt.Errorf("dpr: Timeouts.%v is %v: must be between 0 and %v", FlowState(class), d, maxTimeout)
 		}
 	}
 	return nil
@@ -206,10 +206,10 @@ func validateServices(services []Service) error {
 		if err := s.validate(); err != nil {
 			return fmt.Errorf("dpr: service %q: %w", s.Name, err)
 		}
-		if names[s.Name] && !s.Former {
+		if names[s.Name] && !s.Removed {
 			return fmt.Errorf("dpr: service %q appears twice: names must differ", s.Name)
 		}
-		names[s.Name] = names[s.Name] || !s.Former
+		names[s.Name] = names[s.Name] || !s.Removed
 		if p, known := protos[s.Name]; known && p != s.Proto {
 			return fmt.Errorf("dpr: service %q is both %v and %v: give each protocol a name of its own", s.Name, p, s.Proto)
 		}

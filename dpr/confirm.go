@@ -72,7 +72,7 @@ func newWatch(t *Timeouts, confirm bool) *watch {
 	w := &watch{every: t.byClass(), limit: t.byClass()}
 	for state, limit := range w.every {
 		w.rounds[state] = 1
-		if look := State(state).look(); confirm && look > 0 && limit > look {
+		if look := FlowState(state).look(); confirm && look > 0 && limit > look {
 			w.every[state] = look
 			w.rounds[state] = uint16((limit + look - 1) / look)
 		}
@@ -97,7 +97,7 @@ func (q *questions) room() int {
 // unconfirmed after one.
 func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
 	w, now := e.watch.Load(), time.Duration(e.ticked.Load())
-	p, state := e.view.Load().peer(PeerID(entry.Peer())), State(entry.Class())
+	p, state := e.view.Load().peer(PeerID(entry.Peer())), FlowState(entry.Class())
 	busy := state == Unconfirmed && entry.Flags()&heard != 0
 	entry.Unmark(heard)
 	if busy && entry.Waits() > 8 {
@@ -120,7 +120,7 @@ func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
 // due reports whether to ask about a flow that was idle for so many rounds: whenever the
 // number has doubled, and often enough before the flow expires that lost answers do no
 // harm.
-func (s State) due(rounds uint16) bool {
+func (s FlowState) due(rounds uint16) bool {
 	if s.look() == lookSoon {
 		return rounds <= 2 || rounds%4 == 0
 	}

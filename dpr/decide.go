@@ -6,6 +6,7 @@ import (
 	"math"
 	"net/netip"
 	"sync/atomic"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
@@ -62,7 +63,7 @@ func (d *decider) lost(peer PeerID) bool {
 // SYN with a new sequence number, after the old connection has ended or the kernel has
 // taken it over. Before that, a SYN is a retransmission, or the server must decide.
 func reopens(entry *flowtable.Entry, h *header.Packet) bool {
-	switch State(entry.Class()) {
+	switch FlowState(entry.Class()) {
 	case Closing, Closed, Handover:
 		return opens(h) && h.Seq != entry.ISN
 	}
@@ -72,7 +73,7 @@ func reopens(entry *flowtable.Entry, h *header.Packet) bool {
 // stuck reports whether the flow's server fails while the flow can still move to another
 // host.
 func (d *decider) stuck(j *job, entry *flowtable.Entry) bool {
-	moves := j.hdr.Proto == header.ProtoUDP || State(entry.Class()) == Embryonic && opens(j.hdr)
+	moves := j.hdr.Proto == header.ProtoUDP || FlowState(entry.Class()) == Embryonic && opens(j.hdr)
 	return moves && j.service.fails(d.view, PeerID(entry.Peer()))
 }
 
@@ -102,32 +103,27 @@ func (d *decider) unknown(p *Packet, j *job) {
 	p.Verdict = Local
 }
 
-// open asks the policy about a new flow and binds the flow to the answer. If there is no
-// room for an entry, this host serves the flow.
+// open decides about a SYN, or the first datagram of a UDP flow. It asks the policy and binds
+// the flow to the chosen host. If there is no room for an entry, this host serves the flow.
 func (d *decider) open(p *Packet, j *job, shard *flowtable.Shard) {
-	peer, refused := PeerID(0), false
-	if c := j.service.choice.Load(); c != nil && !j.service.Former {
-		j.service.refreshServing(d.now)
-		peer, refused = d.pick(c, d.flow(j.hdr, j.service))
-		if to := d.view.peer(peer); to != nil && to.has(j.hdr.Source().Addr()) {
-			peer = 0 // a host takes packets from its own address for forged ones
-		}
-	}
+	peer, refused := d.choose(j)
 	if refused {
 		j.service.count.refused.Add(1)
 		d.out.refuse(p, j.hdr)
 		return
 	}
-	peer, known, carried := d.offload(p, j, peer)
-	if !carried {
-		if !d.bind(j, shard, peer) {
-			d.count[tableFull]++
-			peer = 0
-		}
-		d.out.hand(p, j, peer)
+	var repeated, bound bool
+	// TCP flows that this host serves need no Offload: the kernel has their sockets.
+	if d.engine.cfg.Offload != nil && (peer != 0 || j.hdr.Proto != header.ProtoTCP) {
+		peer, repeated, bound = d.bindInKernel(j, peer)
 	}
+	if !bound && !d.bind(j, shard, peer) {
+		d.count[tableFull]++
+		peer = 0
+	}
+	d.out.hand(p, j, peer)
 	switch {
-	case known:
+	case repeated: // the flow was counted at its first packet
 	case peer == 0:
 		j.service.count.served.Add(1)
 		j.service.keep()
@@ -137,6 +133,21 @@ func (d *decider) open(p *Packet, j *job, shard *flowtable.Shard) {
 			c.Entered.Add(1)
 		}
 	}
+}
+
+// choose returns the peer that is to serve a new flow, 0 for this host.
+func (d *decider) choose(j *job) (peer PeerID, refused bool) {
+	c := j.service.choice.Load()
+	if c == nil || j.service.Removed { // a removed endpoint only waits for its old flows to end
+		return 0, false
+	}
+	j.service.refreshServing(d.now)
+	peer, refused = c.pick(d.flow(j.hdr, j.service), d.now)
+	// A peer would take packets from its own address for forged ones.
+	if to := d.view.peer(peer); to == nil || to.has(j.hdr.Source().Addr()) {
+		peer = 0
+	}
+	return peer, refused
 }
 
 // flow returns what a policy sees of a new flow.
@@ -180,50 +191,36 @@ type choice struct {
 	failed atomic.Pointer[string] // what the policy did wrong
 }
 
-// pick returns the peer that is to serve the flow, 0 for this host.
-func (d *decider) pick(c *choice, flow lb.Flow) (peer PeerID, refused bool) {
-	c.ask(func() {
-		switch chosen := c.picker.Pick(flow, d.now); chosen.Do {
-		case lb.Refuse:
-			refused = true
-		case lb.Send:
-			peer = c.peers[chosen.Host]
-		}
-	})
-	if d.view.peer(peer) == nil {
-		peer = 0
+// pick asks the policy. If that fails, this host serves the flow.
+func (c *choice) pick(flow lb.Flow, now time.Duration) (peer PeerID, refused bool) {
+	defer c.survive()
+	chosen := c.picker.Pick(flow, now)
+	if chosen.Do == lb.Send {
+		return c.peers[chosen.Host], false
 	}
-	return peer, refused
+	return 0, chosen.Do == lb.Refuse
 }
 
-// ask runs the policy's code. Users write policies, and their mistakes must not stop the
-// server.
-func (c *choice) ask(policy func()) {
-	defer func() {
-		if p := recover(); p != nil {
-			what := fmt.Sprint(p)
-			c.failed.CompareAndSwap(nil, &what)
-		}
-	}()
-	policy()
+// survive must be deferred wherever the policy's code runs. Users write policies, and their
+// mistakes must not stop the server.
+func (c *choice) survive() {
+	if p := recover(); p != nil {
+		what := fmt.Sprint(p)
+		c.failed.CompareAndSwap(nil, &what)
+	}
 }
 
-// offload hands a new flow to Config.Offload, if there is one, and returns its first packet
-// to the device. It returns who serves the flow, whether the flow was known, and whether it
-// is carried. TCP flows that this host serves need no Offload.
-func (d *decider) offload(p *Packet, j *job, peer PeerID) (serves PeerID, known, ok bool) {
-	o := d.engine.cfg.Offload
-	if o == nil || peer == 0 && Proto(j.hdr.Proto) == TCP {
-		return peer, false, false
-	}
+// bindInKernel gives a new flow to Config.Offload, and returns who serves it. If the packet is
+// repeated, the Offload has the flow already, and the earlier choice stands. It fails if the
+// Offload is full.
+func (d *decider) bindInKernel(j *job, peer PeerID) (serves PeerID, repeated, ok bool) {
 	f := carriable(j)
 	f.Peer = peer
-	if known, ok = o.Carry(&f); !ok {
+	if repeated, ok = d.engine.cfg.Offload.Carry(&f); !ok {
 		d.count[tableFull]++
 		return 0, false, false
 	}
-	d.out.hand(p, j, f.Peer)
-	return f.Peer, known, true
+	return f.Peer, repeated, true
 }
 
 // carriable describes a packet's flow for Config.Offload.
@@ -249,7 +246,7 @@ func (d *decider) bind(j *job, shard *flowtable.Shard, peer PeerID) bool {
 }
 
 // firstState returns the state of a flow that begins with this packet.
-func (d *decider) firstState(h *header.Packet, peer PeerID) State {
+func (d *decider) firstState(h *header.Packet, peer PeerID) FlowState {
 	switch {
 	case h.Proto != header.ProtoTCP:
 		return UDPNew
@@ -271,7 +268,8 @@ func (s *serviceState) keep() {
 	if !sure {
 		return
 	}
-	c.ask(func() { s.here.keep(k.Keep() - 1) })
+	defer c.survive()
+	s.here.keep(k.Keep() - 1)
 	if s.choice.Load() != c {
 		s.here.keep(0) // the snapshot was old
 	}

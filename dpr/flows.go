@@ -8,8 +8,8 @@ import (
 	"github.com/carom-dpr/carom/internal/flowtable"
 )
 
-// A Flow describes one flow for people to look at.
-type Flow struct {
+// A FlowInfo describes one flow for people to look at.
+type FlowInfo struct {
 	// Service is the service's name.
 	Service string
 	// Proto is the service's protocol.
@@ -18,7 +18,7 @@ type Flow struct {
 	// dialled.
 	Client, Dialled netip.AddrPort
 	// State is how far the flow has come.
-	State State
+	State FlowState
 	// Peer is the host that serves it; empty for this host.
 	Peer string
 	// Lost means that the host that served the flow is no longer a peer, so the flow's next
@@ -31,8 +31,8 @@ type Flow struct {
 // Flows iterates over the flow table and the flows that Config.Offload carries, in no
 // order. Packets are processed meanwhile: a flow that comes or goes may be seen or not, and
 // one that stays is seen once. The loop's body may take its time, since no lock is held.
-func (e *Engine) Flows(now time.Time) iter.Seq[Flow] {
-	return func(yield func(Flow) bool) {
+func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
+	return func(yield func(FlowInfo) bool) {
 		v, w := e.view.Load(), e.watch.Load()
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
@@ -52,8 +52,8 @@ func (e *Engine) Flows(now time.Time) iter.Seq[Flow] {
 }
 
 // carried describes a flow that Config.Offload has.
-func (v *view) carried(f *Carried) Flow {
-	flow := Flow{Service: f.Service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Idle: f.Idle}
+func (v *view) carried(f *Carried) FlowInfo {
+	flow := FlowInfo{Service: f.Service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Idle: f.Idle}
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
 	} else {
@@ -63,17 +63,17 @@ func (v *view) carried(f *Carried) Flow {
 }
 
 // flow describes an entry. It fails for fragments, and for flows of removed services.
-func (v *view) flow(e *flowtable.Entry, now uint32) (Flow, bool) {
+func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	index := int(e.Key.Service)
 	if index >= len(v.services) || v.services[index] == nil {
-		return Flow{}, false
+		return FlowInfo{}, false
 	}
-	f := Flow{
+	f := FlowInfo{
 		Service: v.services[index].Name,
 		Proto:   v.services[index].Proto,
 		Client:  netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort),
 		Dialled: v.at(&e.Key),
-		State:   State(e.Class()),
+		State:   FlowState(e.Class()),
 		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
 	if p := v.peer(PeerID(e.Peer())); p != nil {
@@ -102,7 +102,7 @@ func (e *Engine) Enter(f *Carried, now time.Time) (ok bool) {
 	}
 	shard, entry := e.table.Find(&key)
 	defer shard.Unlock()
-	if entry != nil && (PeerID(entry.Peer()) == f.Peer || State(entry.Class()).confirmed()) {
+	if entry != nil && (PeerID(entry.Peer()) == f.Peer || FlowState(entry.Class()).confirmed()) {
 		return true
 	}
 	if entry != nil {
@@ -118,6 +118,6 @@ func (e *Engine) Enter(f *Carried, now time.Time) (ok bool) {
 }
 
 // confirmed reports whether the host that serves a flow is known to have it.
-func (s State) confirmed() bool {
+func (s FlowState) confirmed() bool {
 	return s == Established || s == Closing || s == UDPFlow
 }

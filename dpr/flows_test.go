@@ -23,9 +23,9 @@ func TestFlowsNameTheirPeer(t *testing.T) {
 
 func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 	for _, tt := range []struct {
-		was      dpr.State
+		was      dpr.FlowState
 		by, want string
-		state    dpr.State
+		state    dpr.FlowState
 	}{
 		{dpr.Embryonic, "h3", "h3", dpr.Established},
 		{dpr.Embryonic, "h2", "h2", dpr.Embryonic},

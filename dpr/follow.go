@@ -19,8 +19,8 @@ type follower struct {
 // they go to that peer, and no entry is needed. The entry host's engine gets them from an
 // uplink, and transmits only those of flows that it handed to that peer.
 
-// answer decides about a packet that is not addressed to a service, but may come from one.
-func (f *follower) answer(p *Packet, j *job) {
+// reply decides about a packet that is not addressed to a service, but may come from one.
+func (f *follower) reply(p *Packet, j *job) {
 	h := j.hdr
 	s, addr := f.view.lookup(Proto(h.Proto), &h.Src, h.SrcPort)
 	switch {
@@ -148,7 +148,7 @@ func turnedFragmentKey(h *header.Packet, addr uint16) flowtable.Key {
 
 // fragment decides about a fragment that has no ports, or whose ports belong to no service.
 func (f *follower) fragment(p *Packet, j *job) {
-	if f.answerFragment(p, j) {
+	if f.replyFragment(p, j) {
 		return
 	}
 	addr, ok := f.view.dialled(&j.hdr.Dst)
@@ -162,17 +162,17 @@ func (f *follower) fragment(p *Packet, j *job) {
 	}
 }
 
-// answerFragment decides about a fragment that comes from a service's address, with or
+// replyFragment decides about a fragment that comes from a service's address, with or
 // without ports, and reports whether it was one. Fragments that this host's kernel sends
 // from a peer's address go to that peer.
-func (f *follower) answerFragment(p *Packet, j *job) bool {
+func (f *follower) replyFragment(p *Packet, j *job) bool {
 	h := j.hdr
 	from, ok := f.view.dialled(&h.Src)
 	switch {
 	case !ok || p.Peer == 0 && f.view.owner[from] == 0 || f.view.arrives(h, p.Peer):
 		return false
 	case h.FragOffset == 0:
-		f.answer(p, j)
+		f.reply(p, j)
 	case p.Peer == 0:
 		f.toEntry(p, j, from)
 	default:

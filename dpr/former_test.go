@@ -15,7 +15,7 @@ func TestFormerEndpoints(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	addrs := []netip.Addr{vip.Addr(), vip6.Addr()}
 	dns := dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: addrs}
-	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs, Former: true}
+	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs, Removed: true}
 	b.from(tcp(syn, 1, 0))
 	b.from(tcp(ack, 2, 0))
 	other := netip.AddrPortFrom(client.Addr(), 4321)
@@ -62,6 +62,6 @@ func TestConfigValidate(t *testing.T) {
 	require.ErrorContains(t, dpr.Config{MaxFlows: -1}.Validate(), "MaxFlows is -1")
 	require.ErrorContains(t, dpr.Config{Services: []dpr.Service{web, web}}.Validate(), "appears twice")
 	udp := web
-	udp.Proto, udp.Former = dpr.UDP, true
+	udp.Proto, udp.Removed = dpr.UDP, true
 	require.ErrorContains(t, dpr.Config{Services: []dpr.Service{web, udp}}.Validate(), "both tcp and udp")
 }

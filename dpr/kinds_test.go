@@ -26,7 +26,7 @@ func TestKindsOfConnections(t *testing.T) {
 	sack := []byte{1, 1, 5, 10, 0, 0, 0, 1, 0, 0, 0, 9}
 	for name, tt := range map[string]struct {
 		pkts  [][]byte
-		state dpr.State
+		state dpr.FlowState
 	}{
 		"SYNs with many numbers, then a connection": {append(isns, segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001, 0)), dpr.Closing},
 		"SYNs with many numbers":                    {isns, dpr.Embryonic},

@@ -23,7 +23,7 @@ func TestLimitsOfConfig(t *testing.T) {
 	const week = 7 * 24 * time.Hour
 	with := func(s ...dpr.Service) dpr.Config { return dpr.Config{Services: s} }
 	web, former := service("web", 80, own), service("web", 81, own)
-	former.Former = true
+	former.Removed = true
 	for name, tt := range map[string]struct {
 		cfg   dpr.Config
 		valid bool

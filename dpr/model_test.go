@@ -237,7 +237,7 @@ func (m *machine) wait(t *rapid.T) {
 // flow was forgotten too early, or kept much too long.
 func (m *machine) sync(t *rapid.T) {
 	b := m.bench
-	there := map[netip.AddrPort]dpr.Flow{}
+	there := map[netip.AddrPort]dpr.FlowInfo{}
 	for f := range b.Flows(b.now) {
 		there[f.Client] = f
 	}

@@ -19,7 +19,7 @@ func TestUnknownNames(t *testing.T) {
 		"protocol 99": dpr.Proto(99),
 		"gone":        dpr.Gone,
 		"state 9":     dpr.Unconfirmed + 1,
-		"state 99":    dpr.State(99),
+		"state 99":    dpr.FlowState(99),
 	} {
 		require.Equal(t, want, value.String())
 	}

@@ -71,7 +71,7 @@ type Carried struct {
 	// ISN is the sequence number of the client's SYN.
 	ISN uint32
 	// State is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
-	State State
+	State FlowState
 	// Age is the time since the flow entered its state, Idle the time since its last
 	// packet, both to the second.
 	Age, Idle time.Duration
@@ -157,7 +157,7 @@ func (v *view) failed(f *Carried) bool {
 // ended are asked about sooner: most are gone by then, and their clients may want to use
 // the ports again. For a new flow, the SYN may have been lost, and its repetition may still
 // be under way.
-func (s State) firstLook() time.Duration {
+func (s FlowState) firstLook() time.Duration {
 	if s == Closing {
 		return lookSoon
 	}

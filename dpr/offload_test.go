@@ -125,7 +125,7 @@ func TestOffload(t *testing.T) {
 	require.Equal(t, 1, c.open("h2", "web"))
 	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
 	for f := range c.Flows(c.now) {
-		require.Equal(t, dpr.Flow{Service: "web", Proto: dpr.TCP, Client: clientPort(1), Dialled: vip, State: dpr.Embryonic, Peer: "h2"}, f)
+		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, Client: clientPort(1), Dialled: vip, State: dpr.Embryonic, Peer: "h2"}, f)
 	}
 
 	t.Run("an answer in fragments of the tunnel", func(t *testing.T) {

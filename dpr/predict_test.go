@@ -192,8 +192,8 @@ func (b *bench) name(id dpr.PeerID) string {
 }
 
 // table returns the flows by client.
-func (b *bench) table() map[netip.AddrPort]dpr.Flow {
-	all := map[netip.AddrPort]dpr.Flow{}
+func (b *bench) table() map[netip.AddrPort]dpr.FlowInfo {
+	all := map[netip.AddrPort]dpr.FlowInfo{}
 	for f := range b.Flows(b.now) {
 		all[f.Client] = f
 	}

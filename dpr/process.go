@@ -173,7 +173,7 @@ func (b *batch) classify(p *Packet, j *job) {
 	case h.IsICMPError():
 		b.follower.aboutFlow(p, j)
 	default:
-		b.follower.answer(p, j)
+		b.follower.reply(p, j)
 	}
 }
 
@@ -267,7 +267,7 @@ func (b *batch) dials(addr uint32, port uint16) bool {
 // as having come just before.
 func (b *batch) expected(p *Packet, j *job, entry *flowtable.Entry) bool {
 	status := entry.Status()
-	switch state := State(status.Class()); {
+	switch state := FlowState(status.Class()); {
 	case state == Established:
 		if status.Waits() != 0 || !b.engine.table.Fresh(status, b.millis) {
 			return false
@@ -316,7 +316,7 @@ func (e *Engine) Extra(pkts []Packet, now time.Time) int {
 		switch {
 		case p.Len == 0 || j.hdr.Parse(p.Bytes()) != header.OK:
 			b.out.drop(p, FragmentLost) // the buffer is shorter than the packet
-		case p.Peer == 0 && b.follower.answerFragment(p, j):
+		case p.Peer == 0 && b.follower.replyFragment(p, j):
 		default:
 			b.follower.follow(p, j, to)
 		}

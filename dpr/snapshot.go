@@ -26,15 +26,8 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) e
 	if snap == nil {
 		return fmt.Errorf("dpr: service %q: the snapshot is nil: give one, whose Hosts may be none", name)
 	}
-	next := &choice{snap: snap}
-	next.ask(func() {
-		if next.picker = policy.Build(snap); next.picker == nil {
-			panic("Build returned no picker")
-		}
-	})
-	if next.picker == nil {
-		next.picker = stay{}
-	}
+	next := &choice{snap: snap, picker: stay{}}
+	next.build(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()
@@ -46,6 +39,16 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) e
 	last := s.choice.Swap(next)
 	s.here.keep(0) // withdraws what the last picker allowed
 	return errors.Join(last.err(name), next.err(name))
+}
+
+// build replaces the picker, unless the policy fails.
+func (c *choice) build(policy lb.Policy) {
+	defer c.survive()
+	picker := policy.Build(c.snap)
+	if picker == nil {
+		panic("Build returned no picker")
+	}
+	c.picker = picker
 }
 
 // stay serves all connections on this host.

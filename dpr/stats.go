@@ -124,7 +124,7 @@ type Stats struct {
 	Errors, Resets uint64
 	// Flows counts flows by state. The numbers for flows that Config.Offload carries are a
 	// second old or more.
-	Flows map[State]int
+	Flows map[FlowState]int
 	// Services counts decisions by service name.
 	Services map[string]ServiceStats
 	// Open counts the open flows that were handed to each peer, by host ID and service
@@ -153,7 +153,7 @@ func (e *Engine) Stats() Stats {
 		Unknown:   e.stats.of(unknownFlow),
 		Errors:    e.stats.of(errorsSent),
 		Resets:    e.stats.of(resetsSent),
-		Flows:     make(map[State]int, numStates),
+		Flows:     make(map[FlowState]int, numStates),
 		Services:  make(map[string]ServiceStats),
 		Open:      make(map[string]map[string]int),
 	}

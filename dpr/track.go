@@ -10,25 +10,25 @@ import (
 
 // State is how far a flow has come, as the entry host sees it. Servers answer clients
 // directly, so only the client's packets pass, and the states follow the client alone.
-type State uint8
+type FlowState uint8
 
 // The states of a flow. Each has its own idle timeout; see Timeouts.
 const (
-	Embryonic   State = iota // a SYN, and nothing after it
-	Established              // an ACK, and no sign of an end
-	Closing                  // the client's FIN
-	Closed                   // the client's RST
-	UDPNew                   // one datagram
-	UDPFlow                  // more than one
-	Fragment                 // not a flow, but the fragments of one datagram
-	Handover                 // a TCP flow that the kernel takes over once it has a socket
-	Unconfirmed              // an ACK, but the serving host has not confirmed the connection
+	Embryonic   FlowState = iota // a SYN, and nothing after it
+	Established                  // an ACK, and no sign of an end
+	Closing                      // the client's FIN
+	Closed                       // the client's RST
+	UDPNew                       // one datagram
+	UDPFlow                      // more than one
+	Fragment                     // not a flow, but the fragments of one datagram
+	Handover                     // a TCP flow that the kernel takes over once it has a socket
+	Unconfirmed                  // an ACK, but the serving host has not confirmed the connection
 
 	numStates
 )
 
 // String returns the state's name in lower case.
-func (s State) String() string {
+func (s FlowState) String() string {
 	if s >= numStates {
 		return fmt.Sprintf("state %d", uint8(s))
 	}
@@ -74,7 +74,7 @@ func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header
 	if h.Proto == header.ProtoTCP {
 		state = t.tcpState(entry, h)
 	}
-	if state == Unconfirmed && State(entry.Class()) == Unconfirmed {
+	if state == Unconfirmed && FlowState(entry.Class()) == Unconfirmed {
 		entry.Mark(heard)
 		return
 	}
@@ -83,8 +83,8 @@ func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header
 
 // tcpState returns the state after one more packet from the client, and updates the
 // expected sequence number and the counts.
-func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) State {
-	state, bound := State(entry.Class()), entry.Binding()
+func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
+	state, bound := FlowState(entry.Class()), entry.Binding()
 	seq := bound.Seq()
 	switch {
 	case state == Handover:
@@ -127,7 +127,7 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) State {
 
 // repeatedSYN keeps the choice. A flow that is not open takes the sequence number of the
 // client's latest SYN. An open one keeps its own until that SYN's ACK.
-func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state State) State {
+func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
 	if state == Closed && entry.Flags()&denied != 0 {
 		entry.Unmark(denied | leapt) // the first SYN was lost, or its socket did not exist yet
 		t.view.begin(entry)
@@ -146,7 +146,7 @@ func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state Sta
 // may be older than the end. If new data follows a FIN or RST, that was forged, since a
 // client sends no data after its end. An ACK without data, at exactly the RST's number,
 // proves the same the second time.
-func (t tracker) revive(entry *flowtable.Entry, state State, ahead int32, exact bool) State {
+func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, exact bool) FlowState {
 	switch {
 	case state == Established || state == Unconfirmed:
 		return state
@@ -166,7 +166,7 @@ func (t tracker) revive(entry *flowtable.Entry, state State, ahead int32, exact 
 }
 
 // opened returns the state of a flow that is open according to its client.
-func (t tracker) opened(entry *flowtable.Entry) State {
+func (t tracker) opened(entry *flowtable.Entry) FlowState {
 	p := t.view.peer(PeerID(entry.Peer()))
 	if t.engine.cfg.Confirm && p != nil && p.answers(t.now) {
 		return Unconfirmed
@@ -201,7 +201,7 @@ func (v *view) end(entry *flowtable.Entry) {
 // question would. It may belong to an earlier connection, so the client's packets can
 // revert it.
 func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
-	state := State(entry.Class())
+	state := FlowState(entry.Class())
 	switch {
 	case h.Proto != header.ProtoTCP:
 		state = UDPFlow
@@ -222,7 +222,7 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 
 // applyLife applies the serving host's answer to an entry.
 func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life Life, now uint32) {
-	state := State(entry.Class())
+	state := FlowState(entry.Class())
 	switch {
 	case state.look() == 0: // not asked about: the answer is late
 	case state == Closed && (life == Gone || entry.Flags()&denied != 0): // already known
@@ -242,7 +242,7 @@ func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Ent
 
 // look returns the time after which a peer is asked about a flow in this state; 0 means
 // never.
-func (s State) look() time.Duration {
+func (s FlowState) look() time.Duration {
 	switch s {
 	case Embryonic, Unconfirmed:
 		return lookSoon

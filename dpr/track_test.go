@@ -31,7 +31,7 @@ func (b *bench) connect() { b.send(tcp(syn, 0, 0), tcp(ack, 1, 0)) }
 func (b *bench) answer(o dprtest.Options) { b.fromPeer("h2", dprtest.TCP(vip, client, o)) }
 
 // only returns the only flow.
-func (b *bench) only() dpr.Flow {
+func (b *bench) only() dpr.FlowInfo {
 	b.t.Helper()
 	flows := slices.Collect(b.Flows(b.now))
 	require.Len(b.t, flows, 1)
@@ -77,7 +77,7 @@ func TestWhatEndsAFlow(t *testing.T) {
 	reset, idle := tcp(rst, 1, 0), tcp(ack, 1, 0)
 	for name, tt := range map[string]struct {
 		pkts [][]byte
-		want dpr.State
+		want dpr.FlowState
 	}{
 		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, dpr.Closing},
 		"a FIN behind the window":         {[][]byte{tcp(finAck, 1<<32-endWindow, 0)}, dpr.Established},

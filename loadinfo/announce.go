@@ -74,8 +74,8 @@ func (b *Board) farewell(send func(r *Report)) {
 }
 
 // next returns the time until the next report is due: a period, give or take a tenth. It
-// picks a beat in that range if there is one, and otherwise the time closest to the next
-// beat. Beats differ between processes, so hosts do not fall into step.
+// picks a tick in that range if there is one, and otherwise the time closest to the next
+// tick. Ticks differ between processes, so hosts do not fall into step.
 func next(now time.Time, period time.Duration) time.Duration {
 	tenth := period / 10
 	return max(cadence.Wait(now, period+tenth), period-tenth)

@@ -61,7 +61,7 @@ const (
 	flowOver
 )
 
-var states = [...]dpr.State{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
+var states = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
 
 func newFlowMap(flows *flowTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
 	m := &flowMap{flows: flows, sessions: sessions, counters: counters, seconds: seconds}
@@ -120,7 +120,7 @@ func (m *flowMap) Carry(f *dpr.Carried) (known, ok bool) {
 // stateOf returns the state with which a flow enters the map. If a peer reported the flow,
 // it may have been open for long. Then its sequence numbers are unknown, and need not
 // follow a SYN.
-func stateOf(s dpr.State) uint32 {
+func stateOf(s dpr.FlowState) uint32 {
 	switch s {
 	case dpr.Established, dpr.UDPFlow:
 		return flowOpen

@@ -78,7 +78,7 @@ func TestCarriedStates(t *testing.T) {
 	s := k.see(0)
 	for _, c := range []struct {
 		proto      dpr.Proto
-		state      dpr.State
+		state      dpr.FlowState
 		live, open int32
 	}{
 		{dpr.TCP, dpr.Embryonic, 1, 1},

@@ -21,7 +21,7 @@ const (
 	askHolds  = "/holds"  // which objects do you hold?
 	askTaken  = "/taken"  // which hosts have you taken over?
 	askLeave  = "/leave"  // end the connections that were dialled at the sender
-	// askProgram is the prefix of the paths of Config.Answer.
+	// askProgram is the prefix of the paths of Config.Handler.
 	askProgram = "/program"
 )
 
@@ -35,14 +35,14 @@ type life struct {
 // newChannel returns the control channel.
 func (n *Node) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST "+askLife, answer(func(struct{}) (life, error) { return life{n.boot, n.cfg.Pin != "" && n.host.Unpinned() == nil}, nil }))
-	mux.HandleFunc("POST "+askLives, answer(n.confirmer.lives))
-	mux.HandleFunc("POST "+askServed, answer(n.serves))
-	mux.HandleFunc("POST "+askHolds, answer(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
-	mux.HandleFunc("POST "+askTaken, answer(func(struct{}) ([]silentHost, error) { return n.silentHosts(), nil }))
+	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.cfg.Pin != "" && n.host.Unpinned() == nil}, nil }))
+	mux.HandleFunc("POST "+askLives, handleJSON(n.confirmer.lives))
+	mux.HandleFunc("POST "+askServed, handleJSON(n.serves))
+	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
+	mux.HandleFunc("POST "+askTaken, handleJSON(func(struct{}) ([]silentHost, error) { return n.silentHosts(), nil }))
 	mux.HandleFunc("POST "+askLeave, func(_ http.ResponseWriter, r *http.Request) { n.leaves(control.From(r)) })
-	if n.cfg.Answer != nil {
-		mux.Handle("POST "+askProgram+"/", http.StripPrefix(askProgram, n.cfg.Answer))
+	if n.cfg.Handler != nil {
+		mux.Handle("POST "+askProgram+"/", http.StripPrefix(askProgram, n.cfg.Handler))
 	}
 	ring, err := n.cfg.keyring()
 	if err != nil {
@@ -61,8 +61,8 @@ func (n *Node) known(from netip.Addr) bool {
 	return n.board.At(node) != "" || n.claims.from(node)
 }
 
-// answer turns f into a handler that reads and writes JSON.
-func answer[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
+// handleJSON turns f into a handler that reads and writes JSON.
+func handleJSON[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var q Q
 		if err := json.NewDecoder(r.Body).Decode(&q); err != nil {
@@ -84,10 +84,10 @@ type askFunc func(ctx context.Context, m *loadinfo.Member, path string, question
 
 // ask sends a request to a peer.
 func (n *Node) ask(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error {
-	return n.channel.Ask(ctx, control.Peer{ID: m.ID, Addr: m.Node}, path, question, answer)
+	return n.channel.Ask(ctx, control.Target{ID: m.ID, Addr: m.Node}, path, question, answer)
 }
 
-// Ask posts a question to another host's Config.Answer, and waits up to 10 seconds for the answer. Both
+// Ask posts a question to another host's Config.Handler, and waits up to 10 seconds for the answer. Both
 // are sent as JSON; answer is a pointer, or nil if only success matters. If the handler calls
 // http.Error, the returned error contains its text. A question may arrive twice. The answer is only as
 // trustworthy as the host that sent it.
@@ -99,7 +99,7 @@ func (n *Node) Ask(ctx context.Context, host, path string, question, answer any)
 	return n.ask(ctx, &m, askProgram+path, question, answer)
 }
 
-// Asker returns the ID of the host that sent a request to Config.Answer. The cluster's key authenticates
+// Asker returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
 func Asker(r *http.Request) string { return control.From(r) }
 
@@ -113,7 +113,7 @@ type servedFlows struct {
 type servedAt struct {
 	Proto   dpr.Proto      `json:"proto"`
 	Dialled netip.AddrPort `json:"dialled"`
-	State   dpr.State      `json:"state"`
+	State   dpr.FlowState  `json:"state"`
 }
 
 // serves returns the connections that this host serves and that were dialled at the given peer

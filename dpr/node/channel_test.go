@@ -21,7 +21,7 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
 	r := newRecaller(&Node{engine: engine})
 	client := netip.MustParseAddrPort("203.0.113.1:1")
-	flow := func(a netip.Addr, port uint16, s dpr.State) servedFlows {
+	flow := func(a netip.Addr, port uint16, s dpr.FlowState) servedFlows {
 		return servedFlows{servedAt{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
 	}
 	r.enter("b", []servedFlows{

@@ -47,7 +47,7 @@ type Service struct {
 	//
 	// The health check runs once a second, with a timeout of half a second. Checks of different
 	// addresses may run concurrently. While a server is unhealthy, its host gets no new connections, and
-	// its UDP flows move elsewhere. See health.Service for how many failures that takes.
+	// its UDP flows move elsewhere. See health.Target for how many failures that takes.
 	//
 	// If Check is nil or returns nil, this host's server is healthy while a socket listens on the port.
 	// One of Servers is healthy while it accepts connections; for UDP it always is.
@@ -131,10 +131,10 @@ type Config struct {
 	// error is logged, and Move is called again after five seconds. Its context is cancelled when the
 	// address should go elsewhere. With Move, takeover works between hosts on different networks.
 	Move func(ctx context.Context, addr netip.Addr) error
-	// Answer handles the requests that programs on peers make with Node.Ask. Asker identifies the peer.
+	// Handler handles the requests that programs on peers make with Node.Ask. Asker identifies the peer.
 	// A request is limited to 10 seconds, and an answer to 8 MiB. A peer that asks for too much is
-	// throttled. Reconfigure does not change Answer. Nil refuses all requests.
-	Answer http.Handler
+	// throttled. Reconfigure does not change Handler. Nil refuses all requests.
+	Handler http.Handler
 	// Logger receives messages for operators. The default is slog.Default().
 	Logger *slog.Logger
 }

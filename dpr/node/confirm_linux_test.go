@@ -40,7 +40,7 @@ func redirecting(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a 
 	return w, a, served
 }
 
-func (h *host) flows(state dpr.State) int { return h.node.Status().Engine.Flows[state] }
+func (h *host) flows(state dpr.FlowState) int { return h.node.Status().Engine.Flows[state] }
 
 // The entry host learns that a connection exists soon after its handshake. It learns that it is gone
 // soon after the server's reset, even though that bypasses the entry host.

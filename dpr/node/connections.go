@@ -15,7 +15,7 @@ import (
 // empty), and those that were dialled here and that peers serve. Connections that the Kernel cannot list
 // are left out, and any error comes from the Kernel. Reading all sockets of a busy host takes a tenth of
 // a second.
-func (n *Node) Connections() (iter.Seq[dpr.Flow], error) {
+func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
 	for _, m := range n.board.Members(time.Now()) {
@@ -27,14 +27,14 @@ func (n *Node) Connections() (iter.Seq[dpr.Flow], error) {
 	if err != nil {
 		return nil, err
 	}
-	return func(yield func(dpr.Flow) bool) {
+	return func(yield func(dpr.FlowInfo) bool) {
 		for i := range served {
 			f := &served[i]
 			service := s.serviceAt(f.Proto, f.Dialled.Port())
 			if f.Proto != dpr.TCP || service == "" {
 				continue // UDP flows come from the engine, below
 			}
-			if !yield(dpr.Flow{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State}) {
+			if !yield(dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State}) {
 				return
 			}
 		}

@@ -301,7 +301,7 @@ func hearMember(t *testing.T, script []byte) {
 			}
 			path := []string{"/life", "/lives", "/served", "/holds", "/program/x"}[m.pick(5)]
 			asking, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Ask(asking, control.Peer{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
+			_ = channel.Ask(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
 			done()
 		default:
 			r := m.report()

@@ -77,13 +77,13 @@ func (s *Service) check(at netip.AddrPort) health.Check {
 
 // ownChecks returns the checks of this host's own servers, named after their services. A server that
 // cannot be checked is assumed to be healthy.
-func (m *monitor) ownChecks(services []Service) (list []health.Service) {
+func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 	for i := range services {
 		s := &services[i]
 		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
-			list = append(list, health.Service{Name: s.Name, Check: check})
+			list = append(list, health.Target{Name: s.Name, Check: check})
 		} else if m.seesServers(s.Proto) {
-			list = append(list, health.Service{
+			list = append(list, health.Target{
 				Name: s.Name, Check: func(context.Context) error { return m.listening(s) },
 				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
 			})
@@ -158,7 +158,7 @@ func serverCheck(id, service string, at netip.AddrPort) string {
 }
 
 // checks returns the checks of a plain server's endpoints.
-func (s *Server) checks(services []Service) (list []health.Service) {
+func (s *Server) checks(services []Service) (list []health.Target) {
 	for i := range services {
 		service := &services[i]
 		for _, at := range s.Services[service.Name] {
@@ -167,7 +167,7 @@ func (s *Server) checks(services []Service) (list []health.Service) {
 				check = health.TCP(at.String())
 			}
 			if check != nil {
-				list = append(list, health.Service{Name: serverCheck(s.ID, service.Name, at), Check: check})
+				list = append(list, health.Target{Name: serverCheck(s.ID, service.Name, at), Check: check})
 			}
 		}
 	}
@@ -189,11 +189,11 @@ func (m *monitor) heardOf(check string, answers bool) {
 }
 
 // forgetChecks forgets the endpoints that are no longer checked.
-func (m *monitor) forgetChecks(checked []health.Service) {
+func (m *monitor) forgetChecks(checked []health.Target) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for name := range m.answering {
-		if !slices.ContainsFunc(checked, func(s health.Service) bool { return s.Name == name }) {
+		if !slices.ContainsFunc(checked, func(s health.Target) bool { return s.Name == name }) {
 			delete(m.answering, name)
 		}
 	}

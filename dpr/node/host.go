@@ -53,7 +53,7 @@ type Kernel interface {
 	// from those addresses. Only Offload needs the ways to the peers.
 	SetPeers([]dpr.Peer) error
 	// SetServices replaces the endpoints whose packets go to Device. These are this host's own
-	// endpoints, including Former ones.
+	// endpoints, including Removed ones.
 	SetServices([]dpr.Service) error
 	// Foreign returns the addresses that belong neither to this host nor to its gateways, in their
 	// original order. Only these can belong to a peer.

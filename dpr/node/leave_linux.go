@@ -46,7 +46,7 @@ func Leave(cfg Config) error {
 	errs, telling := make([]error, len(peers)), sync.WaitGroup{}
 	for i, p := range peers {
 		telling.Go(func() {
-			to := control.Peer{ID: p.Name, Addr: netip.AddrPortFrom(p.Node.Addr(), cfg.TunnelPort)}
+			to := control.Target{ID: p.Name, Addr: netip.AddrPortFrom(p.Node.Addr(), cfg.TunnelPort)}
 			errs[i] = channel.Ask(context.Background(), to, askLeave, nil, nil)
 		})
 	}

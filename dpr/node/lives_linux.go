@@ -93,7 +93,7 @@ func (l *lookout) Served(dialled, own []netip.Addr) (list []dpr.Carried, err err
 	for _, a := range own {
 		real[a] = a
 	}
-	add := func(client, local netip.AddrPort, state dpr.State) {
+	add := func(client, local netip.AddrPort, state dpr.FlowState) {
 		a, wanted := real[local.Addr()]
 		if !wanted {
 			a, wanted = real[subnet.Of(local.Addr())]
@@ -105,7 +105,7 @@ func (l *lookout) Served(dialled, own []netip.Addr) (list []dpr.Carried, err err
 	err = l.diag.Connections(func(p sockdiag.Pair, s sockdiag.State) { add(p.Remote, p.Local, stateOf(s)) })
 	if err == nil && l.tracked != nil && l.tracked.Any() {
 		err = l.tracked.Connections(func(client, local netip.AddrPort, closing bool) {
-			add(client, local, map[bool]dpr.State{false: dpr.Established, true: dpr.Closing}[closing])
+			add(client, local, map[bool]dpr.FlowState{false: dpr.Established, true: dpr.Closing}[closing])
 		})
 	}
 	if err != nil || l.flows == nil {
@@ -121,7 +121,7 @@ func (l *lookout) Served(dialled, own []netip.Addr) (list []dpr.Carried, err err
 
 // stateOf returns the state of an open connection as its entry host sees it, that is, from the client's
 // packets only.
-func stateOf(s sockdiag.State) dpr.State {
+func stateOf(s sockdiag.State) dpr.FlowState {
 	switch s {
 	case sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing:
 		return dpr.Closing

@@ -53,7 +53,7 @@ func TestServed(t *testing.T) {
 		t.Cleanup(func() { c.Close() })
 		return c.(*net.TCPConn)
 	}
-	carried := func(c *net.TCPConn, a netip.Addr, port uint16, s dpr.State) dpr.Carried {
+	carried := func(c *net.TCPConn, a netip.Addr, port uint16, s dpr.FlowState) dpr.Carried {
 		return dpr.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort(c.LocalAddr().String()), Dialled: netip.AddrPortFrom(a, port), State: s}
 	}
 	for a, shadow := range shadows {

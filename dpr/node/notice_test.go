@@ -84,7 +84,7 @@ func TestAsk(t *testing.T) {
 func TestConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(3)
-		known := make(map[string][]dpr.Flow)
+		known := make(map[string][]dpr.FlowInfo)
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			for range 10 {

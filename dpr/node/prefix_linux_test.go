@@ -45,7 +45,7 @@ func TestPrefix(t *testing.T) {
 	for _, h := range []*host{a, w.hosts["b"]} {
 		all, err := h.node.Connections()
 		require.NoError(t, err)
-		require.True(t, slices.ContainsFunc(slices.Collect(all), func(f dpr.Flow) bool { return f.Dialled == film }), h.Name())
+		require.True(t, slices.ContainsFunc(slices.Collect(all), func(f dpr.FlowInfo) bool { return f.Dialled == film }), h.Name())
 	}
 
 	a.stop()

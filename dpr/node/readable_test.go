@@ -22,7 +22,7 @@ func TestStatusIsReadable(t *testing.T) {
 		Drain:     node.TakeNothing,
 		Members:   []loadinfo.Member{{ID: "b", Node: netip.MustParseAddrPort("10.0.0.2:6080"), Age: 394335564}},
 		Servers:   []node.ServerStatus{{}},
-		Engine:    dpr.Stats{Flows: map[dpr.State]int{dpr.Established: 3}},
+		Engine:    dpr.Stats{Flows: map[dpr.FlowState]int{dpr.Established: 3}},
 		Takeovers: []node.Takeover{{}},
 		Capture:   hostnet.Stats{Missing: []string{"eth1"}},
 		MTU:       map[string]int{"b": 1456},

@@ -284,7 +284,7 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 				open.works()
 			}
 			former := func(c *changing) bool {
-				return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Former })
+				return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Removed })
 			}
 			require.Equal(t, tt.given, former(p.a) && former(p.b))
 			if name == "weight" || name == "policy changes" || tt.given {

@@ -119,7 +119,7 @@ const (
 )
 
 // isOpen reports whether a client may be waiting for data.
-func isOpen(s dpr.State) bool {
+func isOpen(s dpr.FlowState) bool {
 	return s == dpr.Established || s == dpr.Unconfirmed || s == dpr.Closing
 }
 

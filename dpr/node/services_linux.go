@@ -20,7 +20,7 @@ func metered(services []dpr.Service) (list []sockmeter.Service) {
 		clash := func(o sockmeter.Service) bool {
 			return o.Name == m.Name || o.Port <= m.PortEnd && m.Port <= o.PortEnd
 		}
-		if s.Name != "" && s.Proto == dpr.TCP && !(s.Former && slices.ContainsFunc(list, clash)) {
+		if s.Name != "" && s.Proto == dpr.TCP && !(s.Removed && slices.ContainsFunc(list, clash)) {
 			list = append(list, m)
 		}
 	}
@@ -45,7 +45,7 @@ func (l *linux) checkInterfaces(services []dpr.Service) error {
 		for _, a := range s.Addrs {
 			ifi, err := interfaceOf("", a)
 			switch {
-			case s.Former, subnet.Is(a): // these need not be on an interface
+			case s.Removed, subnet.Is(a): // these need not be on an interface
 			case err != nil:
 				return fmt.Errorf("service %q: %w", s.Name, err)
 			case !have[ifi.Index]:

@@ -20,7 +20,7 @@ type setup struct {
 }
 
 // endpoints returns all endpoints in the form that the engine needs, at this host's addresses and at the
-// given peer addresses. Former endpoints are included unless a current one covers them.
+// given peer addresses. Removed endpoints are included unless a current one covers them.
 func (s *setup) endpoints(peers []netip.Addr) []dpr.Service {
 	list := make([]dpr.Service, 0, len(s.Services)+len(s.former))
 	for i := range s.Services {
@@ -56,7 +56,7 @@ func (s *Service) endpoints(peers []netip.Addr) dpr.Service {
 	}
 }
 
-// without returns the endpoints of s that are not in the list, marked as Former.
+// without returns the endpoints of s that are not in the list, marked as Removed.
 func without(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 	for _, a := range s.Addrs {
 		ranges := [][2]uint16{{s.Port, max(s.Port, s.PortEnd)}}
@@ -67,7 +67,7 @@ func without(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 		}
 		for _, r := range ranges {
 			rest = addEndpoint(rest, dpr.Service{
-				Name: s.Name, Proto: s.Proto, Port: r[0], PortEnd: r[1], Addrs: []netip.Addr{a}, Former: true,
+				Name: s.Name, Proto: s.Proto, Port: r[0], PortEnd: r[1], Addrs: []netip.Addr{a}, Removed: true,
 			})
 		}
 	}

@@ -53,7 +53,7 @@ func TestWithout(t *testing.T) {
 		require.Equal(t, want, endpointSet(rest), "%v without %v", s, list)
 		sum := 0
 		for _, r := range rest {
-			require.True(t, r.Former && r.Name == "old" && r.Proto == s.Proto)
+			require.True(t, r.Removed && r.Name == "old" && r.Proto == s.Proto)
 			sum += len(endpointSet([]dpr.Service{r}))
 		}
 		require.Equal(t, len(want), sum, "each once")
@@ -75,8 +75,8 @@ func TestEndpointsOfFormerServices(t *testing.T) {
 	s := &setup{Config: Config{Services: []Service{web(85, 95, own)}}, former: []Service{web(80, 90, own), web(88, 99, own)}}
 	require.Equal(t, []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: 85, PortEnd: 95, Addrs: []netip.Addr{own, peer}},
-		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own, peer}, Former: true},
-		{Name: "web", Proto: dpr.TCP, Port: 96, PortEnd: 99, Addrs: []netip.Addr{own, peer}, Former: true},
+		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own, peer}, Removed: true},
+		{Name: "web", Proto: dpr.TCP, Port: 96, PortEnd: 99, Addrs: []netip.Addr{own, peer}, Removed: true},
 	}, s.endpoints([]netip.Addr{peer}))
 	require.NoError(t, dpr.Config{Services: s.endpoints([]netip.Addr{peer})}.Validate())
 }

@@ -24,7 +24,7 @@ type flowFilter struct {
 	Port    uint16     `json:"port,omitempty"` // the client's
 }
 
-func (f *flowFilter) takes(x *dpr.Flow) bool {
+func (f *flowFilter) takes(x *dpr.FlowInfo) bool {
 	return (f.Service == "" || f.Service == x.Service) && (!f.Client.IsValid() || f.Client == x.Client.Addr()) &&
 		(f.Port == 0 || f.Port == x.Client.Port())
 }

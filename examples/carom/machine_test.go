@@ -238,7 +238,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 		var question, lives json.RawMessage
 		err := json.NewDecoder(r.Body).Decode(&question)
 		if err == nil {
-			err = peer.Ask(r.Context(), control.Peer{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
+			err = peer.Ask(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)

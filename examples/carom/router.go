@@ -77,7 +77,7 @@ func newRouter(config string, open opener, log *slog.Logger) (_ *router, err err
 	r.log = slog.New(diarist{log.Handler(), &r.diary})
 	r.history.timing.Observer = r.metrics.decisions
 	s.warn(r.log)
-	s.Logger, s.Resources, s.Answer = r.log, resources(), r.peerHandler()
+	s.Logger, s.Resources, s.Handler = r.log, resources(), r.peerHandler()
 	r.policies = r.watch(s)
 	if r.doors, err = s.openDoors(); err != nil {
 		return nil, s.locate(err)

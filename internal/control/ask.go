@@ -18,8 +18,8 @@ import (
 	"time"
 )
 
-// A Peer is a host to ask: its address, and the ID that it must have.
-type Peer struct {
+// A Target is a host to ask: its address, and the ID that it must have.
+type Target struct {
 	ID   string
 	Addr netip.AddrPort
 }
@@ -30,7 +30,7 @@ type Peer struct {
 //
 // A question may arrive twice, if a kept connection turns out to be dead. So it must do no
 // harm to ask twice.
-func (c *Channel) Ask(ctx context.Context, to Peer, path string, question, answer any) error {
+func (c *Channel) Ask(ctx context.Context, to Target, path string, question, answer any) error {
 	body, err := json.Marshal(question)
 	if err != nil {
 		return fmt.Errorf("control: the question %s for host %s: %w", path, to.ID, err)
@@ -61,7 +61,7 @@ func (c *Channel) Renew() {
 
 // exchange returns the peer's answer. It leaves some time to find out whether the host is
 // there if no answer comes.
-func (c *Channel) exchange(ctx context.Context, to Peer, path string, body []byte) (status int, said []byte, err error) {
+func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte) (status int, said []byte, err error) {
 	k := c.keys.Load()
 	if k.client == nil {
 		return 0, nil, net.ErrClosed
@@ -93,7 +93,7 @@ type connectKey struct{}
 // send returns the start of the peer's answer. It asks again as long as kept connections
 // turn out to be dead. The HTTP transport would do so, too, but not after part of a long
 // question has been written.
-func (c *Channel) send(ctx context.Context, k *keys, to Peer, path string, body []byte) (*http.Response, error) {
+func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, body []byte) (*http.Response, error) {
 	kept := false
 	asking := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) { kept = i.Reused }})
 	asking = context.WithValue(asking, connectKey{}, func() (net.Conn, error) { return c.connect(ctx, k, to) })
@@ -111,7 +111,7 @@ func (c *Channel) send(ctx context.Context, k *keys, to Peer, path string, body 
 	}
 }
 
-func (c *Channel) connect(ctx context.Context, k *keys, to Peer) (net.Conn, error) {
+func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, error) {
 	raw, err := c.cfg.Dial(ctx, to.Addr)
 	if err != nil {
 		return nil, err
@@ -140,7 +140,7 @@ func (c *Channel) connects(ctx context.Context, to netip.AddrPort) bool {
 
 // failure is an error of Ask.
 type failure struct {
-	to    Peer
+	to    Target
 	err   error
 	heard bool
 }

@@ -25,13 +25,13 @@ func TestAsk(t *testing.T) {
 		run(t, n.config("b", 2, ring(t, 1)))
 		for range 3 {
 			var answer []any
-			require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/greet", "hello", &answer))
+			require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/greet", "hello", &answer))
 			require.Equal(t, []any{"a", "/greet", "hello"}, answer)
 		}
-		require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/greet", nil, nil))
+		require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 1, n.dialled(), "the connection is kept")
 		<-time.After(2 * idleTime)
-		require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/greet", nil, nil))
+		require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 2, n.dialled(), "but not for long")
 	})
 }
@@ -39,13 +39,13 @@ func TestAsk(t *testing.T) {
 // Uses the kernel's TCP. A peer answers, also right after a restart. While it is down,
 // connections are refused.
 func TestTCP(t *testing.T) {
-	start := func(id, at string) (*Channel, Peer, func()) {
+	start := func(id, at string) (*Channel, Target, func()) {
 		l, err := net.Listen("tcp", at)
 		require.NoError(t, err)
 		c, stop := run(t, Config{
 			ID: id, Listener: l, Known: netip.Addr.IsLoopback, Handler: http.HandlerFunc(greet), Log: slog.New(slog.DiscardHandler),
 		})
-		return c, Peer{id, netip.MustParseAddrPort(l.Addr().String())}, stop
+		return c, Target{id, netip.MustParseAddrPort(l.Addr().String())}, stop
 	}
 	a, _, _ := start("a", "127.0.0.1:0")
 	_, b, stop := start("b", "127.0.0.1:0")
@@ -100,7 +100,7 @@ func TestHandlerErrors(t *testing.T) {
 			{"/text", nil, "control: host b at 203.0.113.2:6081: invalid character 'h' looking for beginning of value"},
 			{"/read", strings.Repeat("x", maxBody), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
 		} {
-			err := a.Ask(t.Context(), Peer{"b", addr(2)}, tt.path, tt.question, new(any))
+			err := a.Ask(t.Context(), Target{"b", addr(2)}, tt.path, tt.question, new(any))
 			require.EqualError(t, err, tt.want)
 			require.True(t, Heard(err), tt.path)
 		}
@@ -144,7 +144,7 @@ func TestHeard(t *testing.T) {
 				n := newNetwork()
 				a, _ := run(t, n.config("a", 1, ring(t, 1)))
 				tt.there(t, n)
-				err := a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil)
+				err := a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
 				require.ErrorContains(t, err, tt.want)
 				require.Equal(t, tt.heard, Heard(err))
 			})
@@ -171,10 +171,10 @@ func TestHeardAfterAnAnswer(t *testing.T) {
 					greet(w, r)
 				})
 				run(t, cfg)
-				require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil))
+				require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
 				hangs.Store(true)
 				n.lost[addr(2)] = gone
-				err := a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil)
+				err := a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				require.Equal(t, !gone, Heard(err))
 			})
@@ -188,7 +188,7 @@ func TestRestart(t *testing.T) {
 		a, _ := run(t, n.config("a", 1, nil))
 		for range 3 {
 			_, stop := run(t, n.config("b", 2, nil))
-			require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil))
+			require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
 			stop()
 		}
 	})
@@ -200,9 +200,9 @@ func TestAskAfterRun(t *testing.T) {
 		run(t, n.config("b", 2, nil))
 		a, stop := run(t, n.config("a", 1, nil))
 		stop()
-		require.ErrorIs(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil), net.ErrClosed)
+		require.ErrorIs(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil), net.ErrClosed)
 		require.NoError(t, a.SetKeys(nil))
-		require.ErrorIs(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil), net.ErrClosed)
+		require.ErrorIs(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil), net.ErrClosed)
 	})
 }
 
@@ -228,7 +228,7 @@ func TestSilentConnections(t *testing.T) {
 					require.NoError(t, err)
 					defer c.Close()
 				}
-				require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil))
+				require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
 				for from, n := range b.countGuests() {
 					require.LessOrEqual(t, n, maxConns, from)
 				}
@@ -257,7 +257,7 @@ func TestManyQuestions(t *testing.T) {
 		run(t, cfg)
 		errs := make(chan error)
 		for range 8 {
-			go func() { errs <- a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil) }()
+			go func() { errs <- a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil) }()
 		}
 		for range 8 {
 			require.NoError(t, <-errs)
@@ -271,7 +271,7 @@ func TestLongHeader(t *testing.T) {
 		n := newNetwork()
 		a, _ := run(t, n.config("a", 1, nil))
 		run(t, n.config("b", 2, nil))
-		err := a.Ask(t.Context(), Peer{"b", addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
+		err := a.Ask(t.Context(), Target{"b", addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
 		require.ErrorContains(t, err, "431 Request Header Fields Too Large")
 	})
 }

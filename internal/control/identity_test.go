@@ -39,7 +39,7 @@ func TestRelay(t *testing.T) {
 					hosts[id], _ = run(t, cfg)
 				}
 				n.relay(t, 2, addr(tt.to))
-				err := hosts["a"].Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil)
+				err := hosts["a"].Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
 				if tt.want == "" {
 					require.NoError(t, err)
 					return
@@ -101,8 +101,8 @@ func TestRotation(t *testing.T) {
 			t.Helper()
 			before := n.dialled()
 			for range 2 {
-				require.NoError(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil))
-				require.NoError(t, b.Ask(t.Context(), Peer{"a", addr(1)}, "/", nil, nil))
+				require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
+				require.NoError(t, b.Ask(t.Context(), Target{"a", addr(1)}, "/", nil, nil))
 			}
 			require.Equal(t, 2, n.dialled()-before, "connections under the former keys have ended")
 		}
@@ -114,7 +114,7 @@ func TestRotation(t *testing.T) {
 			ask()
 		}
 		require.NoError(t, a.SetKeys(steps[0]))
-		require.Error(t, a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil), "the first key is worth nothing any more")
+		require.Error(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil), "the first key is worth nothing any more")
 	})
 }
 
@@ -135,8 +135,8 @@ func TestRotationMeanwhile(t *testing.T) {
 					greet(w, r)
 				})
 				hosts["asked"], _ = run(t, cfg)
-				require.NoError(t, hosts["caller"].Ask(t.Context(), Peer{"b", addr(2)}, "/rotate", nil, nil))
-				require.NoError(t, hosts["caller"].Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil))
+				require.NoError(t, hosts["caller"].Ask(t.Context(), Target{"b", addr(2)}, "/rotate", nil, nil))
+				require.NoError(t, hosts["caller"].Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
 				require.Equal(t, 2, n.dialled())
 			})
 		})

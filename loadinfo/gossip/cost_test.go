@@ -37,7 +37,7 @@ func TestCost(t *testing.T) {
 				var measured rates
 				measured, length = measureCost(t, n)
 				computed := expectedCost(n, length)
-				// Hosts in one process report at the same beats, so some rounds have
+				// Hosts in one process report at the same ticks, so some rounds have
 				// nothing to send.
 				require.InEpsilon(t, computed.packets, measured.packets, 0.15)
 				require.InEpsilon(t, computed.bytes, measured.bytes, 0.3)

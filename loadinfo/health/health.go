@@ -6,7 +6,7 @@
 // lost packet does not make a service unhealthy, and one lucky answer does not make it
 // healthy:
 //
-//	c := health.Checker{Services: []health.Service{
+//	c := health.Checker{Services: []health.Target{
 //		{Name: "www", Check: health.HTTP("http://127.0.0.1:80/healthz")},
 //		{Name: "db", Check: health.TCP("127.0.0.1:5432")},
 //	}, Report: board.SetHealthy}
@@ -76,8 +76,8 @@ func HTTP(url string, statuses ...int) Check {
 	}
 }
 
-// A Service is a service to check. Zero fields take the defaults stated.
-type Service struct {
+// A Target is a service to check. Zero fields take the defaults stated.
+type Target struct {
 	// Name is the service's name. Required.
 	Name string
 	// Check checks its server. Required.
@@ -101,7 +101,7 @@ const (
 // A Checker checks services. Do not change its fields after calling Run.
 type Checker struct {
 	// Services lists what to check.
-	Services []Service
+	Services []Target
 	// Report is called with each new verdict: the first one, and each change. Several
 	// goroutines call it, but for one service only one at a time. A board's
 	// (*loadinfo.Board).SetHealthy fits. Required.
@@ -128,12 +128,12 @@ func (c *Checker) Run(ctx context.Context) error {
 }
 
 // complete returns the services with their defaults.
-func (c *Checker) complete() ([]Service, error) {
+func (c *Checker) complete() ([]Target, error) {
 	if c.Report == nil {
 		return nil, errors.New("health: Checker.Report is nil: want a function such as a board's SetHealthy")
 	}
 	names := map[string]bool{}
-	var list []Service
+	var list []Target
 	for _, s := range c.Services {
 		orElse(&s.Period, defaultPeriod)
 		orElse(&s.Timeout, s.Period/2)
@@ -162,7 +162,7 @@ func orElse[T ~int | ~int64](field *T, def T) {
 }
 
 // watch checks one service until the context is done.
-func (c *Checker) watch(ctx context.Context, s Service) {
+func (c *Checker) watch(ctx context.Context, s Target) {
 	logger := c.Logger
 	if logger == nil {
 		logger = slog.Default()
@@ -193,7 +193,7 @@ func (c *Checker) watch(ctx context.Context, s Service) {
 }
 
 // run makes one check, within its timeout.
-func (s *Service) run(ctx context.Context) error {
+func (s *Target) run(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
 	if err := s.Check(ctx); err != nil {

@@ -62,7 +62,7 @@ func TestChecker(t *testing.T) {
 		var down, hang atomic.Bool
 		var mu sync.Mutex
 		var times []time.Time
-		c := Checker{Report: board.SetHealthy, Logger: quiet(), Services: []Service{{Name: "www", Check: func(ctx context.Context) error {
+		c := Checker{Report: board.SetHealthy, Logger: quiet(), Services: []Target{{Name: "www", Check: func(ctx context.Context) error {
 			mu.Lock()
 			times = append(times, time.Now())
 			mu.Unlock()
@@ -118,7 +118,7 @@ func TestNothingToCheck(t *testing.T) {
 
 func TestBrokenOffCheckIsNoVerdict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := Checker{Logger: quiet(), Report: func(string, bool) { t.Error("a verdict") }, Services: []Service{{
+		c := Checker{Logger: quiet(), Report: func(string, bool) { t.Error("a verdict") }, Services: []Target{{
 			Name: "www", Check: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() },
 		}}}
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
@@ -184,10 +184,10 @@ func TestErrors(t *testing.T) {
 	report := func(string, bool) {}
 	for want, c := range map[string]Checker{
 		"Report is nil":                     {},
-		"without a Name":                    {Report: report, Services: []Service{{Check: check}}},
-		`"www" appears twice`:               {Report: report, Services: []Service{{Name: "www", Check: check}, {Name: "www", Check: check}}},
-		`Check of service "www" is nil`:     {Report: report, Services: []Service{{Name: "www"}}},
-		`Timeout 2s of service "www" is ab`: {Report: report, Services: []Service{{Name: "www", Check: check, Timeout: 2 * time.Second}}},
+		"without a Name":                    {Report: report, Services: []Target{{Check: check}}},
+		`"www" appears twice`:               {Report: report, Services: []Target{{Name: "www", Check: check}, {Name: "www", Check: check}}},
+		`Check of service "www" is nil`:     {Report: report, Services: []Target{{Name: "www"}}},
+		`Timeout 2s of service "www" is ab`: {Report: report, Services: []Target{{Name: "www", Check: check, Timeout: 2 * time.Second}}},
 	} {
 		err := c.Run(t.Context())
 		require.ErrorContains(t, err, want)
@@ -213,7 +213,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 			return nil
 		}
 		c := Checker{
-			Services: []Service{{Name: "www", Check: check, Rise: 1, Timeout: defaultPeriod}},
+			Services: []Target{{Name: "www", Check: check, Rise: 1, Timeout: defaultPeriod}},
 			Report:   func(string, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		}
 		require.NoError(t, c.Run(ctx))
