@@ -60,14 +60,6 @@ type Config struct {
 // translated is the datapath's way to dpr.Peer.Servers.
 const translated = uint32(dpr.AndBack) + 1
 
-// Dialled returns the addresses at which clients dial any of the peers.
-func Dialled(peers []dpr.Peer) (all []netip.Addr) {
-	for _, p := range peers {
-		all = append(all, p.Addrs...)
-	}
-	return all
-}
-
 // NAT configures how flows reach servers whose hosts run no router. Such a server sees this
 // host as its client, and answers to it.
 type NAT struct {

@@ -9,12 +9,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // onNetwork is the kernel of a host that is on a network and has the given addresses.
 type onNetwork struct {
-	BareKernel
+	native.None
 	netip.Prefix
 	own []netip.Addr
 }
@@ -88,7 +89,7 @@ func TestWhoCannotBeAPeer(t *testing.T) {
 		said[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
 	said["plain"] = loadinfo.Member{ID: "plain", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
-	peers, err := (&setup{Config: cfg}).believe(BareKernel{}, said)
+	peers, err := (&setup{Config: cfg}).believe(native.None{}, said)
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))
 }

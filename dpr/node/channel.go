@@ -35,7 +35,7 @@ type life struct {
 // newChannel returns the control channel.
 func (n *Node) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.cfg.Pin != "" && n.host.Unpinned() == nil}, nil }))
+	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.host.Pinned}, nil }))
 	mux.HandleFunc("POST "+askLives, handleJSON(n.confirmer.lives))
 	mux.HandleFunc("POST "+askServed, handleJSON(n.serves))
 	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
@@ -119,7 +119,7 @@ type servedAt struct {
 // serves returns the connections that this host serves and that were dialled at the given peer
 // addresses.
 func (n *Node) serves(dialled []netip.Addr) (list []servedFlows, err error) {
-	flows, err := n.host.Served(dialled, nil)
+	flows, err := n.host.sockets().Served(dialled, nil)
 	groups := make(map[servedAt][]netip.AddrPort)
 	for _, f := range flows {
 		at := servedAt{f.Proto, f.Dialled, f.State}

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/native"
 )
 
 // A peer's answer counts only for the addresses that it was asked about.
@@ -37,7 +38,7 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 
 // looking counts the connections that a kernel is asked about.
 type looking struct {
-	BareKernel
+	native.None
 	at int
 }
 
@@ -57,7 +58,7 @@ func TestQuestionsAreBounded(t *testing.T) {
 
 // crowded is a kernel that serves a thousand connections of one client address.
 type crowded struct {
-	BareKernel
+	native.None
 	client netip.AddrPort
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -26,7 +27,7 @@ type ConfirmStats struct {
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
-	kernel Kernel
+	kernel native.Sockets
 	engine *dpr.Engine
 	board  *loadinfo.Board
 	ask    askFunc
@@ -46,7 +47,7 @@ func newConfirmer(n *Node) *confirmer {
 		}
 		return err
 	}
-	return &confirmer{kernel: n.host.Kernel, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
+	return &confirmer{kernel: n.host.sockets(), engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {

@@ -31,7 +31,7 @@ func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.drain = what
-	n.host.SaveNote(uint32(what))
+	n.host.datapath().SaveNote(uint32(what))
 	switch {
 	case what&TakeNothing != 0:
 		n.state = loadinfo.Draining

@@ -9,11 +9,9 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -59,16 +57,10 @@ func ExampleNew() {
 	// <nil>
 }
 
-// A memoryHost is the kernel's side of its node.
+// A memoryHost is a stack and its node.
 type memoryHost struct {
-	node.BareKernel
 	stack *netstack.Host
 	node  *node.Node
-}
-
-// SetPeers lets the host serve for its peers.
-func (h *memoryHost) SetPeers(peers []dpr.Peer) error {
-	return h.stack.SetAliases(hostnet.Dialled(peers))
 }
 
 func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
@@ -103,7 +95,8 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
 		Period:   100 * time.Millisecond,
 	}, node.Host{
-		Kernel: h, Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: h.dial,
+		Kernel: node.AliasFunc(stack.SetAliases), // lets the stack serve for peers
+		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: h.dial,
 	})
 	if err != nil {
 		panic(err)

@@ -23,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -143,7 +144,7 @@ func (m *talker) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // A hearer is a host that does nothing but record forbidden calls.
 type hearer struct {
-	node.BareKernel
+	native.None
 	reports         chan []byte
 	context.Context // its lifetime
 

@@ -2,23 +2,22 @@ package node
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/netip"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A Host is what a node needs from the machine that it runs on. If a field is missing, New returns an
 // error that names it.
 type Host struct {
-	Kernel
+	// Kernel is the host's network stack.
+	Kernel Kernel
 	// Device delivers the services' packets that belong to no local connection, and accepts packets for
 	// this host's servers.
 	Device dpr.Device
@@ -32,6 +31,13 @@ type Host struct {
 	Listener net.Listener
 	// Dial connects to a peer's Listener.
 	Dial func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
+	// Pinned says that connections handed over by peers survive this process, as with Config.Pin.
+	// Otherwise peers reset them within 60 report periods without a new process.
+	Pinned bool
+
+	// Only Open sets these.
+	offload dpr.Offload
+	runs    []func(context.Context) error // the kernel's background work
 }
 
 // A Tunnel leads to the peers. *gue.Uplink is one.
@@ -45,115 +51,50 @@ type Tunnel interface {
 	Stats() gue.Stats
 }
 
-// A Kernel gives a node access to its host's packets and connections. Embed [BareKernel] and implement
-// only the methods that you need. A host that serves for its peers needs at least SetPeers. The methods
-// may be called concurrently.
+// A Kernel is the host's network stack. For most, an [AliasFunc] is enough. The kernel that Open makes
+// does more: it carries flows, counts and resets connections, and takes over missing hosts.
 type Kernel interface {
 	// SetPeers replaces the peers. The host accepts packets for their addresses from Device, and answers
-	// from those addresses. Only Offload needs the ways to the peers.
+	// from those addresses.
 	SetPeers([]dpr.Peer) error
 	// SetServices replaces the endpoints whose packets go to Device. These are this host's own
 	// endpoints, including Removed ones.
 	SetServices([]dpr.Service) error
-	// Foreign returns the addresses that belong neither to this host nor to its gateways, in their
-	// original order. Only these can belong to a peer.
-	Foreign([]netip.Addr) ([]netip.Addr, error)
-	// Run does the kernel's background work until ctx is done.
-	Run(context.Context) error
-	// Stats returns the packet capture counters.
-	Stats() (hostnet.Stats, error)
-	// Unpinned returns nil if Config.Pin is in effect, so that connections handed over by peers survive
-	// this process. Otherwise peers reset them after 60 report periods without a new process.
-	Unpinned() error
 	// Close undoes the changes to the host. It is called before the other parts are closed, so that no
 	// packet goes to a router that has stopped.
 	Close() error
-
-	// Sockets returns the service's connection counters. If there are none, Node.Wrap does the counting.
-	Sockets(service string) dpr.Sockets
-	// Listening reports whether a server listens at an address and a port. An error means that this is
-	// unknown; a kernel that can never tell returns errors.ErrUnsupported.
-	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
-	// Lives sets lives[i] to the socket state of flows[i], which a peer has handed over.
-	Lives(flows []dpr.Question, lives []dpr.Life) error
-	// Served returns the connections that this host serves: those that were dialled at the given
-	// addresses of peers, and all TCP connections at the given addresses of its own. It fills in their
-	// Proto, Client, Dialled and State.
-	Served(peers, own []netip.Addr) ([]dpr.Carried, error)
-	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
-	// their number. Ten thousand may take a second. It is called when a peer is dead, before SetPeers
-	// removes its addresses. Without Abort, these connections time out.
-	Abort([]netip.Addr) (int, error)
-	// Hold drops packets of unknown connections to the addresses, for at most the given time. The kernel
-	// would otherwise reset these connections. Instead the sender retransmits, and by then the serving
-	// host may be known. A duration of 0 ends the hold.
-	Hold([]netip.Addr, time.Duration) error
-	// Held returns and forgets the connections whose packets Hold has dropped, each as the client's
-	// address and the dialled one. Without Held, clients that only read do not learn that their
-	// connection is gone.
-	Held([]netip.Addr) [][2]netip.AddrPort
-
-	Link
-	datapath
 }
 
-// A datapath carries flows without the router, as *hostnet.Net does. Other kernels do not need it.
-type datapath interface {
-	// Offload carries flows without the engine; see dpr.Config. It may be nil.
-	Offload() dpr.Offload
-	// SendProbe sends a packet to its Peer in the given way, as hostnet.Net.SendProbe does.
-	SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error
-	// PathMTU returns the length of the longest packet that fits the path to an address now, in bytes. It
-	// is called about twice a second for each peer.
-	PathMTU(netip.Addr) (int, error)
-	// SetKeys replaces the tunnel keys that Offload uses.
-	SetKeys([]gue.Key) error
-	// Beat is called four times a second while the router works.
-	Beat()
-	// SaveNote saves a number for the next node: the Drain flags.
-	SaveNote(uint32)
-	// Note returns the number that the previous node saved.
-	Note() uint32
+// An AliasFunc is the simplest Kernel, for a host whose Device already delivers the services' packets.
+// It is called with the addresses of all peers; see Kernel.SetPeers.
+type AliasFunc func([]netip.Addr) error
+
+// SetPeers calls f.
+func (f AliasFunc) SetPeers(peers []dpr.Peer) error {
+	var all []netip.Addr
+	for _, p := range peers {
+		all = append(all, p.Addrs...)
+	}
+	return f(all)
 }
 
-// BareKernel is a Kernel that does nothing and knows nothing. Embed it in one that does something.
-type BareKernel = bareKernel
+// SetServices does nothing.
+func (AliasFunc) SetServices([]dpr.Service) error { return nil }
 
-type bareKernel struct{}
+// Close does nothing.
+func (AliasFunc) Close() error { return nil }
 
-// etherMTU is the MTU assumed for unknown paths, in bytes.
-const etherMTU = 1500
+func (h *Host) sockets() native.Sockets   { return optional[native.Sockets](h.Kernel, native.None{}) }
+func (h *Host) link() native.Link         { return optional[native.Link](h.Kernel, native.None{}) }
+func (h *Host) datapath() native.Datapath { return optional[native.Datapath](h.Kernel, native.None{}) }
 
-func (bareKernel) SetPeers([]dpr.Peer) error                      { return nil }
-func (bareKernel) SetServices([]dpr.Service) error                { return nil }
-func (bareKernel) Foreign(all []netip.Addr) ([]netip.Addr, error) { return all, nil }
-func (bareKernel) Run(context.Context) error                      { return nil }
-func (bareKernel) Stats() (s hostnet.Stats, err error)            { return s, nil }
-func (bareKernel) Unpinned() error                                { return errors.ErrUnsupported }
-func (bareKernel) Close() error                                   { return nil }
-func (bareKernel) Sockets(string) (none dpr.Sockets)              { return none }
-func (bareKernel) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
-	return false, errors.ErrUnsupported
+// optional returns the kernel as a T if it is one.
+func optional[T any](k Kernel, otherwise T) T {
+	if t, ok := k.(T); ok {
+		return t
+	}
+	return otherwise
 }
-func (bareKernel) Lives([]dpr.Question, []dpr.Life) error          { return nil }
-func (bareKernel) Served(_, _ []netip.Addr) ([]dpr.Carried, error) { return nil, nil }
-func (bareKernel) Abort([]netip.Addr) (int, error)                 { return 0, nil }
-func (bareKernel) Hold([]netip.Addr, time.Duration) error          { return nil }
-func (bareKernel) Held([]netip.Addr) [][2]netip.AddrPort           { return nil }
-func (bareKernel) Network(netip.Addr) (none netip.Prefix)          { return none }
-func (bareKernel) Accept([]netip.Addr) error                       { return errors.ErrUnsupported }
-func (bareKernel) Answer([]netip.Addr) error                       { return nil }
-func (bareKernel) Announce([]netip.Addr) error                     { return nil }
-func (bareKernel) Lost([]netip.Addr) []netip.Addr                  { return nil }
-func (bareKernel) Taken(context.Context, netip.Addr) bool          { return false }
-func (bareKernel) Alone(context.Context) bool                      { return true }
-func (bareKernel) Offload() dpr.Offload                            { return nil }
-func (bareKernel) SendProbe(*dpr.Packet, dpr.Way, int) error       { return errors.ErrUnsupported }
-func (bareKernel) PathMTU(netip.Addr) (int, error)                 { return etherMTU, nil }
-func (bareKernel) SetKeys([]gue.Key) error                         { return nil }
-func (bareKernel) Beat()                                           {}
-func (bareKernel) SaveNote(uint32)                                 {}
-func (bareKernel) Note() uint32                                    { return 0 }
 
 // validate returns an error that names what is missing.
 func (h *Host) validate(cfg *Config) error {

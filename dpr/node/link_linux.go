@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/subnet"
 )
 
-// A link implements Link with ARP and neighbour discovery.
+// A link implements native.Link with ARP and neighbour discovery.
 type link struct {
 	net      *hostnet.Net
 	addr     netip.Addr
@@ -45,7 +45,7 @@ func (l *linux) openLink() error {
 			}
 		}
 	}
-	l.runs = append(l.runs, l.link.run)
+	l.host.runs = append(l.host.runs, l.link.run)
 	l.closes = append(l.closes, l.link.close)
 	return nil
 }
@@ -159,7 +159,7 @@ func withAddrs(services []dpr.Service, addrs []netip.Addr) []dpr.Service {
 	return list
 }
 
-// Network implements Kernel.
+// Network implements native.Link.
 func (l *link) Network(a netip.Addr) netip.Prefix {
 	for p := range l.networks {
 		if p.Contains(a.Unmap()) {
@@ -169,7 +169,7 @@ func (l *link) Network(a netip.Addr) netip.Prefix {
 	return netip.Prefix{}
 }
 
-// Accept implements Kernel.
+// Accept implements native.Link.
 func (l *link) Accept(addrs []netip.Addr) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -189,7 +189,7 @@ func (l *link) speak(addrs []netip.Addr, f func(s *neighbour.Speaker, addrs []ne
 	return errors.Join(errs...)
 }
 
-// Answer implements Kernel.
+// Answer implements native.Link.
 func (l *link) Answer(addrs []netip.Addr) error {
 	l.mu.Lock()
 	before := l.answered
@@ -210,7 +210,7 @@ func (l *link) Answer(addrs []netip.Addr) error {
 	return err
 }
 
-// Lost implements Kernel.
+// Lost implements native.Link.
 func (l *link) Lost(addrs []netip.Addr) (lost []netip.Addr) {
 	var have []net.Addr
 	err := l.net.InNamespace(func() (err error) {
@@ -225,7 +225,7 @@ func (l *link) Lost(addrs []netip.Addr) (lost []netip.Addr) {
 	return lost
 }
 
-// Announce implements Kernel.
+// Announce implements native.Link.
 func (l *link) Announce(addrs []netip.Addr) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -238,7 +238,7 @@ const (
 	takenLimit = 200 * time.Millisecond
 )
 
-// Taken implements Kernel.
+// Taken implements native.Link.
 func (l *link) Taken(ctx context.Context, a netip.Addr) bool {
 	s := l.speaker(l.networks[l.Network(a)])
 	if s == nil {
@@ -250,7 +250,7 @@ func (l *link) Taken(ctx context.Context, a netip.Addr) bool {
 	return err == nil
 }
 
-// Alone implements Kernel. A host whose gateway answers is not alone.
+// Alone implements native.Link. A host whose gateway answers is not alone.
 func (l *link) Alone(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
 	defer cancel()

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/native"
 )
 
 // nowhere is a tunnel, or any other part, that never receives anything.
@@ -61,13 +62,13 @@ func alone() (node.Config, node.Host) {
 			Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
 			Period:   shortPeriod,
 		}, node.Host{
-			Kernel: node.BareKernel{}, Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
+			Kernel: native.None{}, Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
 		}
 }
 
 // counting is a kernel that counts connections.
 type counting struct {
-	node.BareKernel
+	native.None
 	sockets dpr.Sockets
 }
 

@@ -9,12 +9,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // gateway is a kernel that only simulates whether its gateway answers.
 type gateway struct {
-	BareKernel
+	native.None
 	answers bool
 }
 
@@ -58,7 +59,7 @@ func TestWhoIsDead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			now := time.Now()
-			n := &Node{cfg: Config{Period: period}, signs: newSigns(), host: Host{Kernel: BareKernel{}}}
+			n := &Node{cfg: Config{Period: period}, signs: newSigns(), host: Host{Kernel: native.None{}}}
 			n.signs.since = now.Add(-time.Hour)
 			members := []loadinfo.Member{{ID: "own", Local: true, Node: netip.MustParseAddrPort("192.0.2.1:1")}}
 			for i, age := range tt.silent {

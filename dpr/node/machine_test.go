@@ -20,9 +20,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -30,7 +30,7 @@ import (
 // A machine is a host in a cluster: its kernel and its server, which live until it dies, and a
 // router, which may stop and start again, or hang.
 type machine struct {
-	node.BareKernel
+	native.None
 	*testbed
 	number int
 	addr   netip.Addr // where other hosts reach it
@@ -231,7 +231,7 @@ func (m *machine) holdBack(pkt []byte) bool {
 	return false
 }
 
-// Hold implements node.Kernel.
+// Hold implements native.Link.
 func (m *machine) Hold(addrs []netip.Addr, d time.Duration) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -241,7 +241,7 @@ func (m *machine) Hold(addrs []netip.Addr, d time.Duration) error {
 	return nil
 }
 
-// Held implements node.Kernel.
+// Held implements native.Link.
 func (m *machine) Held(addrs []netip.Addr) (list [][2]netip.AddrPort) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -267,6 +267,7 @@ func (m *machine) startRouter() {
 	n, err := node.New(m.config(), node.Host{
 		Kernel: m, Device: device, Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
+		Pinned: true, // a stack's connections survive without a router
 	})
 	must(err)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -314,7 +315,7 @@ func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 
 // SetPeers implements node.Kernel.
 func (m *machine) SetPeers(peers []dpr.Peer) error {
-	return m.stack.SetAliases(hostnet.Dialled(peers))
+	return node.AliasFunc(m.stack.SetAliases).SetPeers(peers)
 }
 
 // stopRouter ends the router, if there is one.
@@ -354,7 +355,7 @@ func (m *machine) hangs() {
 	<-thawed
 }
 
-// Lives implements node.Kernel.
+// Lives implements native.Sockets.
 func (m *machine) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	for i, f := range flows {
 		if lives[i] = dpr.Gone; m.stack.Connected(f.Dialled, f.Client) {
@@ -364,7 +365,7 @@ func (m *machine) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	return nil
 }
 
-// Served implements node.Kernel.
+// Served implements native.Sockets.
 func (m *machine) Served(peers, own []netip.Addr) (list []dpr.Carried, err error) {
 	if m.busy.Load() {
 		return nil, syscall.EBUSY
@@ -438,11 +439,8 @@ func (s slowConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Unpinned implements node.Kernel: a stack's connections survive without a router.
-func (m *machine) Unpinned() error { return nil }
-
-// Abort implements node.Kernel.
+// Abort implements native.Sockets.
 func (m *machine) Abort(lost []netip.Addr) (int, error) { return m.stack.Abort(lost), nil }
 
-// Sockets implements node.Kernel.
+// Sockets implements native.Sockets.
 func (m *machine) Sockets(string) dpr.Sockets { return m.sockets }

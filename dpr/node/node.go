@@ -85,7 +85,7 @@ func assemble(cfg Config, host Host) (*Node, error) {
 		boot:    uint64(time.Now().UnixNano()),
 		served:  first.endpoints(nil),
 		state:   loadinfo.Joining,
-		prober:  newProber(host.Offload() != nil, !cfg.NoPathCheck),
+		prober:  newProber(host.offload != nil, !cfg.NoPathCheck),
 		signs:   newSigns(),
 		claims:  newClaims(),
 		peers:   make(map[string]loadinfo.Member),
@@ -93,7 +93,7 @@ func assemble(cfg Config, host Host) (*Node, error) {
 	}
 	n.failover = newFailover(n)
 	n.current.Store(first)
-	if n.drain = Drain(host.Note()); n.drain&TakeNothing != 0 {
+	if n.drain = Drain(host.datapath().Note()); n.drain&TakeNothing != 0 {
 		n.state = loadinfo.Draining
 	}
 	if n.engine, err = dpr.New(dpr.Config{
@@ -101,7 +101,7 @@ func assemble(cfg Config, host Host) (*Node, error) {
 		Seed:     cfg.seed(),
 		MaxFlows: cfg.MaxFlows,
 		Timeouts: cfg.Timeouts,
-		Offload:  host.Offload(),
+		Offload:  host.offload,
 		Confirm:  true,
 	}); err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ func (n *Node) equip(first *setup) error {
 	log := n.cfg.Logger
 	n.monitor, n.confirmer, n.usage = newMonitor(n), newConfirmer(n), usage{n.engine, n.board}
 	n.prover = &prover{claims: n.claims, board: n.board, signs: n.signs, ask: n.ask, period: n.cfg.Period, log: log}
-	n.probeLoop = &probeLoop{prober: n.prober, kernel: n.host.Kernel, engine: n.engine, board: n.board, current: &n.current, log: log}
+	n.probeLoop = &probeLoop{prober: n.prober, kernel: n.host.datapath(), engine: n.engine, board: n.board, current: &n.current, log: log}
 	n.trust = trust{engine: n.engine, log: log, lasting: make(map[stayKey]*stay)}
 	n.notices = notices{signs: n.signs, period: n.cfg.Period, log: log}
 	if err := n.introduce(first); err != nil {
@@ -153,7 +153,7 @@ func (n *Node) countSockets(s *setup) error {
 		}
 		sockets, known := n.sockets[service.Name]
 		if !known {
-			sockets = n.host.Sockets(service.Name)
+			sockets = n.host.sockets().Sockets(service.Name)
 		}
 		if sockets.Live == nil {
 			sockets = dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
@@ -195,10 +195,10 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 	}
 	router.Go(func() { fail(n.runRouter()) })
-	for _, run := range []func(context.Context) error{
+	for _, run := range append([]func(context.Context) error{
 		n.reports.Run, n.sample, n.follow, n.monitor.run, n.channel.Run,
-		n.prover.run, n.confirmer.run, n.failover.run, n.probeLoop.run, n.host.Run,
-	} {
+		n.prover.run, n.confirmer.run, n.failover.run, n.probeLoop.run,
+	}, n.host.runs...) {
 		others.Go(func() { fail(run(working)) })
 	}
 	<-working.Done()
@@ -252,7 +252,7 @@ func (n *Node) runRouter() error {
 		Devices: []dpr.Device{hearing{n.host.Device, n.probeLoop}},
 		Uplinks: []dpr.Device{n.host.Tunnel},
 		Replies: n.host.Replies,
-		Beat:    func(time.Time) { n.host.Beat() },
+		Beat:    func(time.Time) { n.host.datapath().Beat() },
 	}
 	return cmp.Or(router.Run(context.Background()), errors.New("node: a device was closed while the node was running"))
 }
@@ -377,7 +377,7 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 		return nil
 	}
 	current := n.current.Load()
-	peers, err := current.believe(n.host.Kernel, next)
+	peers, err := current.believe(n.host.link(), next)
 	if err != nil {
 		return err
 	}

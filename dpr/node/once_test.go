@@ -9,11 +9,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/native"
 )
 
 // used counts the calls to a kernel.
 type used struct {
-	node.BareKernel
+	native.None
 	closed, changed int
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/ownport"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/sockmeter"
@@ -82,9 +83,14 @@ type linux struct {
 	*link
 	meter *sockmeter.Meter
 
-	runs   []func(context.Context) error // the parts' background work
-	closes []func() error                // the parts' Close functions, in opening order
+	closes []func() error // the parts' Close functions, in opening order
 }
+
+var _ interface {
+	native.Sockets
+	native.Link
+	native.Datapath
+} = (*linux)(nil)
 
 func (l *linux) open() error {
 	l.host.Kernel = l
@@ -251,8 +257,9 @@ func (l *linux) openNet() error {
 	}); err != nil {
 		return err
 	}
-	l.runs, l.closes = append(l.runs, l.Net.Run), append(l.closes, l.Net.Close)
-	l.Offload() // from now on the kernel has all flows, so Hold can tell which are unknown
+	l.host.runs, l.closes = append(l.host.runs, l.Net.Run), append(l.closes, l.Net.Close)
+	l.host.Pinned = l.cfg.Pin != "" && l.Unpinned() == nil
+	l.host.offload = l.Offload() // from now on the kernel has all flows, so Hold can tell which are unknown
 	return nil
 }
 
@@ -261,26 +268,26 @@ func (l *linux) openSockets() (err error) {
 	if l.meter, err = sockmeter.Open(sockmeter.Config{Services: metered(l.endpoints()), Arrivals: l.Arrivals(), Logger: l.cfg.Logger}); err != nil {
 		return err
 	}
-	l.runs, l.closes = append(l.runs, l.meter.Run), append(l.closes, l.meter.Close)
+	l.host.runs, l.closes = append(l.host.runs, l.meter.Run), append(l.closes, l.meter.Close)
 	if l.lookout, err = openLookout(l.Shadow); err != nil {
 		return err
 	}
-	l.flows = l.Offload().Flows
+	l.flows = l.host.offload.Flows
 	l.closes = append(l.closes, l.lookout.close)
 	return nil
 }
 
-// SendProbe implements Kernel.
+// SendProbe implements native.Datapath.
 func (l *linux) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
 	return l.Net.SendProbe(p, by, mtu, l.host.Device)
 }
 
-// Sockets implements Kernel.
+// Sockets implements native.Sockets.
 func (l *linux) Sockets(service string) dpr.Sockets {
 	return dpr.Sockets{Live: l.meter.Counter(service), Opened: l.meter.Opened(service)}
 }
 
-// Listening implements Kernel.
+// Listening implements native.Sockets.
 func (l *linux) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
 	if proto == dpr.UDP {
 		return l.meter.Bound(a, port)
@@ -297,22 +304,6 @@ func (l *linux) SetServices(list []dpr.Service) error {
 		return err
 	}
 	return l.link.setServices(slices.Clone(list))
-}
-
-// Run runs all parts and waits for them. When one returns, the others are stopped.
-func (l *linux) Run(ctx context.Context) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	ended := make(chan error)
-	for _, run := range l.runs {
-		go func() { ended <- run(ctx) }()
-	}
-	var errs []error
-	for range l.runs {
-		errs = append(errs, <-ended)
-		cancel()
-	}
-	return errors.Join(errs...)
 }
 
 // Close closes all parts in reverse order.

@@ -67,11 +67,14 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 
 // pathMTU returns the length of the longest packet that fits the path to an address, in bytes.
 func (n *Node) pathMTU(to netip.Addr) int {
-	if mtu, err := n.host.PathMTU(to); err == nil && mtu >= minPathMTU {
+	if mtu, err := n.host.datapath().PathMTU(to); err == nil && mtu >= minPathMTU {
 		return mtu
 	}
 	return etherMTU // nothing gets there anyway
 }
+
+// etherMTU is the MTU assumed for unknown paths, in bytes.
+const etherMTU = 1500
 
 // minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
 const minPathMTU = 68 + 64
@@ -97,7 +100,7 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 	for i := range all {
 		all[i].ID = n.engine.PeerID(all[i].Name)
 	}
-	if err := errors.Join(n.host.SetPeers(all), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
+	if err := errors.Join(n.host.Kernel.SetPeers(all), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
 		return fmt.Errorf("tunnels to peers: %w", err)
 	}
 	n.mu.Lock()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -17,7 +18,7 @@ import (
 // A probeLoop does a prober's I/O: it sends the probes, and passes on their answers.
 type probeLoop struct {
 	prober  *prober
-	kernel  Kernel
+	kernel  native.Datapath
 	engine  *dpr.Engine
 	board   *loadinfo.Board
 	current *atomic.Pointer[setup]

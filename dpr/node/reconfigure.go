@@ -143,7 +143,7 @@ func (n *Node) apply(s *setup) error {
 	if err := n.setServices(s.endpoints(nil)); err != nil {
 		return err
 	}
-	peers, err := s.believe(n.host.Kernel, n.said)
+	peers, err := s.believe(n.host.link(), n.said)
 	if err != nil {
 		return err
 	}
@@ -173,7 +173,7 @@ func (n *Node) setServices(list []dpr.Service) error {
 		return nil
 	}
 	n.served = nil // unknown, if this fails
-	if err := n.host.SetServices(list); err != nil {
+	if err := n.host.Kernel.SetServices(list); err != nil {
 		return fmt.Errorf("node: Services: %w", err)
 	}
 	n.served = list
@@ -186,7 +186,7 @@ func (n *Node) setKeys(s *setup) error {
 		return err
 	}
 	keys := tunnelKeys(s.Keys)
-	if err := errors.Join(n.host.SetKeys(keys), n.host.Tunnel.SetKeys(keys...)); err != nil {
+	if err := errors.Join(n.host.datapath().SetKeys(keys), n.host.Tunnel.SetKeys(keys...)); err != nil {
 		return fmt.Errorf("node: Keys: %w", err)
 	}
 	n.reports.SetKeys(ring)

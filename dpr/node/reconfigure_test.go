@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -47,6 +48,7 @@ const changingPeriod = 200 * time.Millisecond
 // A changing is an in-memory node with two addresses. Its host captures the services last passed to
 // SetServices.
 type changing struct {
+	native.None
 	*memoryHost
 	cfg   node.Config
 	addrs [2]netip.Addr
@@ -96,7 +98,12 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 	return c
 }
 
-// Lives implements node.Kernel.
+// SetPeers implements node.Kernel.
+func (c *changing) SetPeers(peers []dpr.Peer) error {
+	return node.AliasFunc(c.stack.SetAliases).SetPeers(peers)
+}
+
+// Lives implements native.Sockets.
 func (c *changing) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	for i, f := range flows {
 		if lives[i] = dpr.Gone; c.stack.Connected(f.Dialled, f.Client) {
@@ -106,7 +113,7 @@ func (c *changing) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	return nil
 }
 
-// Abort implements node.Kernel.
+// Abort implements native.Sockets.
 func (c *changing) Abort(lost []netip.Addr) (int, error) { return c.stack.Abort(lost), nil }
 
 // SetServices implements node.Kernel.

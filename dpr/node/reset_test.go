@@ -8,12 +8,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // oneHeld is a kernel that has held one connection, and counts the packets for its client.
 type oneHeld struct {
-	BareKernel
+	native.None
 	sent int
 }
 

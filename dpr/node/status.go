@@ -122,7 +122,7 @@ func (n *Node) Status() Status {
 	s.Needs = n.Needs()
 	s.Paths = n.prober.all()
 	s.Servers = n.monitor.serverStatus()
-	s.Capture, _ = n.host.Stats() // the only error is that the host is closed
+	s.Capture, _ = n.host.datapath().Stats() // the only error is that the host is closed
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
 	n.mu.Lock()
 	defer n.mu.Unlock()

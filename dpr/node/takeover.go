@@ -20,27 +20,6 @@ import (
 // missing host had handed to others, and decides about new ones. Connections that the missing host
 // served itself wait until it is back, and are reset if it turns out to be dead.
 
-// A Link is what a host needs to take over the addresses of others.
-type Link interface {
-	// Network returns this host's network that contains an address, or the zero Prefix. A host without
-	// networks takes over nothing. It serves for a peer only at the peer's node address, or as
-	// Config.AliasPrefixes allows.
-	Network(netip.Addr) netip.Prefix
-	// Accept sets the addresses of peers whose packets this host treats as its own.
-	Accept([]netip.Addr) error
-	// Answer sets the accepted addresses for which this host answers ARP and neighbour discovery. It
-	// tells the neighbours who has those that it gives up.
-	Answer([]netip.Addr) error
-	// Lost returns those of the addresses that are on none of this host's interfaces.
-	Lost([]netip.Addr) []netip.Addr
-	// Announce tells the neighbours that addresses are here: this host's own, or accepted ones.
-	Announce([]netip.Addr) error
-	// Taken reports whether any neighbour answers at an address.
-	Taken(context.Context, netip.Addr) bool
-	// Alone reports whether nobody answers this host, not even its gateway.
-	Alone(context.Context) bool
-}
-
 const (
 	// If a host's link flaps, its addresses are taken over at most twice in movesTime, since each move
 	// stalls its connections for a moment.
@@ -119,7 +98,7 @@ func (f *failover) run(ctx context.Context) error {
 		}
 	}
 	f.mover.running.Wait()
-	if err := n.host.Answer(nil); err != nil {
+	if err := n.host.link().Answer(nil); err != nil {
 		return fmt.Errorf("node: addresses of missing hosts: %w", err)
 	}
 	return nil
@@ -144,7 +123,7 @@ func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
 		f.release(f.settled())
 	}
 	if f.recaller.returned || was || f.contested {
-		if err := f.n.host.Announce(f.present()); err != nil {
+		if err := f.n.host.link().Announce(f.present()); err != nil {
 			f.n.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", f.present(), "err", err)
 		}
 	}
@@ -176,7 +155,7 @@ func (f *failover) holdUnknown() {
 }
 
 func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
-	if err := f.n.host.Hold(addrs, d); err != nil {
+	if err := f.n.host.link().Hold(addrs, d); err != nil {
 		f.n.cfg.Logger.Warn("cannot hold packets of unknown connections, so these may be reset", "err", err)
 	}
 }
@@ -185,7 +164,7 @@ func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
 // held, since their next retransmission may be half a minute away.
 func (f *failover) release(addrs []netip.Addr) {
 	f.hold(addrs, 0)
-	f.n.provoker.provoke(f.n.host.Held(addrs))
+	f.n.provoker.provoke(f.n.host.link().Held(addrs))
 }
 
 // taken returns the addresses that this host has taken over.
@@ -217,7 +196,7 @@ func (f *failover) settled() []netip.Addr {
 
 // checkAddrs logs when a configured address disappears from this host, or comes back.
 func (f *failover) checkAddrs() {
-	lost := f.n.host.Lost(unique(append(f.n.current.Load().dialled(), f.n.cfg.Addr)))
+	lost := f.n.host.link().Lost(unique(append(f.n.current.Load().dialled(), f.n.cfg.Addr)))
 	switch {
 	case slices.Equal(lost, f.lost):
 		return
@@ -308,7 +287,7 @@ func rank(missing, host string) uint64 {
 // neighbours reports whether another host shares one of this host's networks with a missing one.
 func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
 	return slices.ContainsFunc(missing.Dialled, func(a netip.Addr) bool {
-		network := f.n.host.Network(a)
+		network := f.n.host.link().Network(a)
 		return f.n.cfg.Move != nil || network.Contains(host.Node.Addr()) || slices.ContainsFunc(host.Dialled, network.Contains)
 	})
 }
@@ -317,7 +296,7 @@ func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
 // packets and recalls connections before it attracts them.
 func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 	n, addrs := f.n, f.mayTake(m, c.members)
-	if slices.ContainsFunc(addrs, func(a netip.Addr) bool { return n.host.Taken(ctx, a) }) {
+	if slices.ContainsFunc(addrs, func(a netip.Addr) bool { return n.host.link().Taken(ctx, a) }) {
 		n.signs.heard(m.ID, time.Now()) // its kernel is there, though nothing else gets through
 		return
 	}
@@ -327,7 +306,7 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 	}
 	now := time.Now()
 	f.set(m.ID, &takeover{addrs: addrs, since: now})
-	if err := n.host.Accept(f.taken()); err != nil {
+	if err := n.host.link().Accept(f.taken()); err != nil {
 		n.cfg.Logger.Error("cannot accept packets for the addresses of a missing host", "host", m.ID, "err", err)
 		f.set(m.ID, nil)
 		return
@@ -345,7 +324,7 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list []netip.Addr) {
 	n, s := f.n, f.n.current.Load()
 	missing := map[string]loadinfo.Member{m.ID: *m}
-	if err := s.limitAliases(n.host.Kernel, missing); err != nil {
+	if err := s.limitAliases(n.host.link(), missing); err != nil {
 		n.cfg.Logger.Error("cannot find out which addresses of a missing host may be taken over", "host", m.ID, "err", err)
 		return nil
 	}
@@ -357,7 +336,7 @@ func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list 
 		if subnet.Is(a) {
 			by = m.Node.Addr() // a prefix is routed to its host
 		}
-		here := n.cfg.Move != nil || n.host.Network(by).IsValid()
+		here := n.cfg.Move != nil || n.host.link().Network(by).IsValid()
 		if !shared && here && (len(s.Keys) > 0 || len(s.AliasPrefixes) > 0) {
 			list = append(list, a)
 		}
@@ -381,7 +360,7 @@ func (f *failover) giveBack(ctx context.Context, id string) {
 	f.holdUnknown()
 	f.set(id, nil)
 	f.answer(ctx)
-	if err := f.n.host.Accept(f.taken()); err != nil {
+	if err := f.n.host.link().Accept(f.taken()); err != nil {
 		f.n.cfg.Logger.Error("cannot stop accepting packets for the addresses of another host", "host", id, "err", err)
 	}
 }
@@ -398,7 +377,7 @@ func (f *failover) set(id string, t *takeover) {
 // answer attracts packets for the addresses that this host has taken over, and says so in its reports.
 func (f *failover) answer(ctx context.Context) {
 	f.n.board.SetTakeovers(f.hosts())
-	if err := f.n.host.Answer(f.taken()); err != nil {
+	if err := f.n.host.link().Answer(f.taken()); err != nil {
 		f.n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	f.mover.want(ctx, f.present())

@@ -15,12 +15,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // neighbours is the kernel of a host that shares its network with all others. It records for whom it answers.
 type neighbours struct {
-	BareKernel
+	native.None
 	answered, announced, lost []netip.Addr
 	taken                     bool // its owner answers at the address
 }

@@ -134,10 +134,10 @@ func (c *testbed) own(m *machine, a netip.Addr, insist bool) {
 	_ = m.endpoint.Load().Add(a) // fails if the machine has died meanwhile
 }
 
-// Network implements node.Kernel.
+// Network implements native.Link.
 func (m *machine) Network(netip.Addr) netip.Prefix { return netip.MustParsePrefix("198.18.0.0/16") }
 
-// Accept implements node.Kernel.
+// Accept implements native.Link.
 func (m *machine) Accept(addrs []netip.Addr) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -145,7 +145,7 @@ func (m *machine) Accept(addrs []netip.Addr) error {
 	return nil
 }
 
-// Answer implements node.Kernel. Addresses that are no longer listed return to their owners.
+// Answer implements native.Link. Addresses that are no longer listed return to their owners.
 func (m *machine) Answer(addrs []netip.Addr) error {
 	m.mu.Lock()
 	before := m.answered
@@ -168,7 +168,7 @@ func (m *machine) Answer(addrs []netip.Addr) error {
 	return nil
 }
 
-// Announce implements node.Kernel.
+// Announce implements native.Link.
 func (m *machine) Announce(addrs []netip.Addr) error {
 	for _, a := range addrs {
 		if !m.cut(m) {
@@ -178,7 +178,7 @@ func (m *machine) Announce(addrs []netip.Addr) error {
 	return nil
 }
 
-// Alone implements node.Kernel. A router that hangs does not ask.
+// Alone implements native.Link. A router that hangs does not ask.
 func (m *machine) Alone(context.Context) bool { return m.cut(m) || m.working() == nil }
 
 // cut reports whether a machine's link is down.

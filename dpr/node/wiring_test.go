@@ -17,13 +17,14 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A stub is the kernel, the reply device and the log of a node that does not run. The test calls the
 // node's steps itself.
 type stub struct {
-	BareKernel
+	native.None
 	log     bytes.Buffer
 	err     error // what its operations return
 	note    uint32
@@ -301,7 +302,7 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 }
 
 type countingKernel struct {
-	BareKernel
+	native.None
 	sockets dpr.Sockets
 }
 

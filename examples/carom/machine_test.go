@@ -25,6 +25,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -97,7 +98,7 @@ var (
 
 // A machine is a host in memory that a node runs on.
 type machine struct {
-	node.BareKernel
+	native.None
 	kernel, uplink *pipe
 	reports        *reportPipe
 	calls          callers       // from the peer

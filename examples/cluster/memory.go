@@ -19,7 +19,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -157,7 +156,7 @@ func (c *memoryCluster) addHost(i int, reports []netip.AddrPort) error {
 		Report:   to, Transport: transport,
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, node.Host{
-		Kernel: kernel{stack: stack}, Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
+		Kernel: node.AliasFunc(stack.SetAliases), Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
 		Reports: conn, Listener: channel, Dial: dialFrom(stack),
 	})
 	if err != nil {
@@ -169,17 +168,6 @@ func (c *memoryCluster) addHost(i int, reports []netip.AddrPort) error {
 		return err
 	}
 	return c.serve(h, stack)
-}
-
-// A kernel lets a stack serve for its host's peers.
-type kernel struct {
-	node.BareKernel
-	stack *netstack.Host
-}
-
-// SetPeers implements node.Kernel.
-func (k kernel) SetPeers(peers []dpr.Peer) error {
-	return k.stack.SetAliases(hostnet.Dialled(peers))
 }
 
 // transport returns the transport for reports, or nil for broadcast.

@@ -12,11 +12,9 @@ import (
 
 	gvisorlog "gvisor.dev/gvisor/pkg/log"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -95,17 +93,6 @@ func (m *memory) isFilm(pkt []byte) bool {
 	return h.Parse(pkt) == header.OK && h.Proto == header.ProtoTCP && h.DstPort >= firstPort && int(h.DstPort) < firstPort+len(m.films)
 }
 
-// kernel has a stack serve for its host's peers.
-type kernel struct {
-	node.BareKernel
-	stack *netstack.Host
-}
-
-// SetPeers implements node.Kernel.
-func (k kernel) SetPeers(peers []dpr.Peer) error {
-	return k.stack.SetAliases(hostnet.Dialled(peers))
-}
-
 func (m *memory) add(i int) error {
 	addr := hostAddr(i)
 	stack, err := m.stack(hostName(i), addr, gue.Overhead(false))
@@ -133,7 +120,7 @@ func (m *memory) add(i int) error {
 	cfg := s.config(addr, reportAddrs())
 	cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
 	s.node, err = node.New(cfg, node.Host{
-		Kernel: kernel{stack: stack}, Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
+		Kernel: node.AliasFunc(stack.SetAliases), Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
 		Reports: reports, Listener: channel, Dial: dialFrom(stack),
 	})
 	if err != nil {

@@ -3,6 +3,7 @@ package house
 import (
 	"encoding/json"
 	"errors"
+	"flag"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -21,7 +22,9 @@ import (
 )
 
 // root is the top of the tree, seen from this package.
-const root = "../.."
+var root = "../.."
+
+func init() { flag.StringVar(&root, "tree", root, "the checkout to examine") }
 
 // A graph maps each package to its imports. Packages of this module are written as "./lb",
 // and their imports are those of all platforms together. Packages of the standard library
