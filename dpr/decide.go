@@ -144,7 +144,7 @@ func (d *decider) choose(j *job) (peer PeerID, refused bool) {
 	j.service.refreshServing(d.now)
 	peer, refused = c.pick(d.flow(j.hdr, j.service), d.now)
 	// A peer would take packets from its own address for forged ones.
-	if to := d.view.peer(peer); to == nil || to.has(j.hdr.Source().Addr()) {
+	if to := d.view.peer(peer); to == nil || to.has(netip.AddrFrom16(j.hdr.Src)) {
 		peer = 0
 	}
 	return peer, refused

@@ -9,6 +9,9 @@ import "sync/atomic"
 // quarter if there is room, and otherwise in another. If the whole bucket is full, further
 // entries form a list that begins at the last link's entry. So if there is a list, all
 // links are in use.
+//
+// The entries of all other links need no Entry.next. They keep the position of their link there,
+// counted through all buckets, so that removing them takes neither a hash nor a search.
 type bucket [bucketLinks]uint32
 
 const (
@@ -78,11 +81,15 @@ func (s *Shard) rest(b *bucket) uint32 {
 
 // place links entry i, whose hash is h, into its bucket, in its quarter if possible.
 func (s *Shard) place(i uint32, e *Entry, h uint64) {
-	b, at := &s.buckets[bucketOf(s.buckets, hashOf(h))], home(h)
+	index := bucketOf(s.buckets, hashOf(h))
+	b, at := &s.buckets[index], home(h)
 	e.next = 0
 	for n := range bucketLinks {
 		if link := &b[n^at]; *link == 0 {
 			atomic.StoreUint32(link, tag(hashOf(h), s.mask)|i)
+			if n^at != lastLink {
+				e.next = index*bucketLinks + uint32(n^at)
+			}
 			return
 		}
 	}
@@ -90,15 +97,19 @@ func (s *Shard) place(i uint32, e *Entry, h uint64) {
 	e.next, last.next = last.next, i
 }
 
-// displace removes entry i from its bucket. The cache line has no room for the hash next to
-// the key, and hashing again costs less than another line.
+// displace removes entry i from its bucket.
 func (s *Shard) displace(i uint32, e *Entry) {
-	b := &s.buckets[bucketOf(s.buckets, hashOf(s.table.Hash(&e.Key)))]
-	for n, link := range b {
-		if link&s.mask == i {
-			s.refill(b, n)
-			return
-		}
+	// If next is no position, it may point anywhere, even into another shard. Only one link leads to i.
+	index, n := e.next/bucketLinks, e.next%bucketLinks
+	if int(index) < len(s.buckets) && atomic.LoadUint32(&s.buckets[index][n])&s.mask == i {
+		s.refill(index, n)
+		return
+	}
+	index = bucketOf(s.buckets, hashOf(s.table.Hash(&e.Key))) // an entry has no room for its hash
+	b := &s.buckets[index]
+	if b[lastLink]&s.mask == i {
+		s.refill(index, lastLink)
+		return
 	}
 	at := &s.entries[b[lastLink]&s.mask]
 	for at.next != i {
@@ -109,7 +120,8 @@ func (s *Shard) displace(i uint32, e *Entry) {
 
 // refill puts the first entry of the list, if there is one, in the place of a link. If that
 // is the last link, the list continues from there.
-func (s *Shard) refill(b *bucket, n int) {
+func (s *Shard) refill(index, n uint32) {
+	b := &s.buckets[index]
 	first := s.rest(b)
 	if first == 0 {
 		atomic.StoreUint32(&b[n], 0)
@@ -117,7 +129,7 @@ func (s *Shard) refill(b *bucket, n int) {
 	}
 	e := &s.entries[first]
 	if n != lastLink {
-		s.entries[b[lastLink]&s.mask].next, e.next = e.next, 0
+		s.entries[b[lastLink]&s.mask].next, e.next = e.next, index*bucketLinks+n
 	}
 	atomic.StoreUint32(&b[n], tag(hashOf(s.table.Hash(&e.Key)), s.mask)|first)
 }

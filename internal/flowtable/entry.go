@@ -51,7 +51,7 @@ type Entry struct {
 	// Key is the flow's key.
 	Key Key
 
-	next       uint32 // next entry of the bucket's list or of the free list; 0 at the end
+	next       uint32 // next entry of the bucket's list or of the free list, 0 at the end; or see bucket
 	prev, succ uint32 // neighbours in the class's ring: touched earlier, touched later
 
 	// ISN is the client's initial sequence number. The caller may read and write it.

@@ -78,7 +78,8 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 
 // reserve claims room for one more entry in the table and in the shard.
 func (s *Shard) reserve() bool {
-	if s.free == 0 && s.used == s.end {
+	// In a flood the table stays full. The load then saves two writes to a line that all shards share.
+	if s.free == 0 && s.used == s.end || s.table.live.Load() >= s.table.max {
 		return false
 	}
 	if s.table.live.Add(1) <= s.table.max {
