@@ -217,12 +217,3 @@ func (c *Config) targets() []netip.AddrPort {
 	}
 	return others
 }
-
-// dialled returns the addresses at which this host is dialled, without duplicates.
-func (c *Config) dialled() []netip.Addr {
-	var list []netip.Addr
-	for _, s := range c.Services {
-		list = append(list, s.Addrs...)
-	}
-	return unique(list)
-}

@@ -432,9 +432,3 @@ func (n *Node) wire(s *setup, peers map[string]loadinfo.Member) error {
 	n.peers = peers
 	return nil
 }
-
-// unique sorts the addresses and removes duplicates.
-func unique(list []netip.Addr) []netip.Addr {
-	slices.SortFunc(list, netip.Addr.Compare)
-	return slices.Compact(list)
-}

@@ -49,7 +49,7 @@ func TestServerErrors(t *testing.T) {
 	require.NoError(t, cfg.Validate())
 	_, host := alone()
 	_, err := node.New(cfg, host)
-	require.ErrorContains(t, err, "give it an Offload")
+	require.ErrorContains(t, err, "use Open")
 	cfg.NAT.Last = 62000
 	require.ErrorContains(t, cfg.Validate(), "NAT.First 62001 lies behind Last 62000")
 }

@@ -245,9 +245,9 @@ func TestKernelHearsOnlyOfChanges(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		b := n.peers["b"]
 		passedOn := func() bool {
-			s.peers = nil
+			s.peers = []dpr.Peer{{Name: "untouched"}}
 			require.NoError(t, n.followPeers([]loadinfo.Member{b}))
-			return s.peers != nil
+			return len(s.peers) == 0 || s.peers[0].Name != "untouched"
 		}
 		b.Boot++
 		require.False(t, passedOn())
