@@ -17,7 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 func TestBroadcast(t *testing.T) {
@@ -115,7 +115,7 @@ func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 		early := func(at time.Time) bool { return at.Before(quiet) }
 		woke, sent = slices.DeleteFunc(woke, early), slices.DeleteFunc(sent[:len(sent)-1], early) // the last is the farewell
 		for _, at := range woke {
-			require.Zero(t, at.Sub(woke[0])%beat.Period)
+			require.Zero(t, at.Sub(woke[0])%cadence.Period)
 		}
 		for i, at := range sent[1:] {
 			require.Equal(t, DefaultPeriod, at.Sub(sent[i]))
@@ -162,7 +162,7 @@ func TestOwnStateIsSentEarly(t *testing.T) {
 		"drain":     func(b *Board) { b.SetState(Draining) },
 		"unhealthy": func(b *Board) { b.SetHealthy("www", false) },
 		"weight": func(b *Board) {
-			_ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: NoWeight}}})
+			_ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: new(0)}}})
 		},
 		"services": func(b *Board) { _ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1)}) },
 	} {

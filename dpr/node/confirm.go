@@ -10,7 +10,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/beat"
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -26,7 +27,7 @@ type ConfirmStats struct {
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
-	kernel Kernel
+	kernel native.Sockets
 	engine *dpr.Engine
 	board  *loadinfo.Board
 	ask    askFunc
@@ -46,7 +47,7 @@ func newConfirmer(n *Node) *confirmer {
 		}
 		return err
 	}
-	return &confirmer{kernel: n.host.Kernel, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
+	return &confirmer{kernel: n.host.sockets(), engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {
@@ -82,7 +83,7 @@ func (c *confirmer) run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(beat.Wait(time.Now(), beat.Period)):
+		case <-time.After(cadence.Wait(time.Now(), cadence.Period)):
 		}
 		questions := byPeer(c.engine.Questions(nil))
 		if len(questions) == 0 {

@@ -21,9 +21,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -144,7 +144,7 @@ func (m *talker) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // A hearer is a host that does nothing but record forbidden calls.
 type hearer struct {
-	node.BareKernel
+	native.None
 	reports         chan []byte
 	context.Context // its lifetime
 
@@ -198,9 +198,9 @@ func (h *hearer) Hold(list []netip.Addr, _ time.Duration) error {
 	return nil
 }
 
-func (h *hearer) SetPeers(peers []hostnet.Peer) error {
+func (h *hearer) SetPeers(peers []dpr.Peer) error {
 	for _, p := range peers {
-		h.spare("answer for "+p.Name, append(p.Dialled, p.Node))
+		h.spare("answer for "+p.Name, append(p.Addrs, p.Node.Addr()))
 	}
 	return nil
 }
@@ -302,7 +302,7 @@ func hearMember(t *testing.T, script []byte) {
 			}
 			path := []string{"/life", "/lives", "/served", "/holds", "/program/x"}[m.pick(5)]
 			asking, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Ask(asking, control.Peer{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
+			_ = channel.Ask(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
 			done()
 		default:
 			r := m.report()

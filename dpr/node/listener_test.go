@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/native"
 )
 
 // nowhere is a tunnel, or any other part, that never receives anything.
@@ -34,7 +35,7 @@ func (n nowhere) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { r
 
 func (n nowhere) Accept() (net.Conn, error)                              { <-n.closed; return nil, net.ErrClosed }
 func (n nowhere) Addr() net.Addr                                         { return new(net.TCPAddr) }
-func (n nowhere) SetPeers([]gue.Peer) error                              { return nil }
+func (n nowhere) SetPeers([]dpr.Peer) error                              { return nil }
 func (n nowhere) SetKeys(...gue.Key) error                               { return nil }
 func (n nowhere) Stats() (none gue.Stats)                                { return none }
 func (n nowhere) dial(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed }
@@ -61,13 +62,13 @@ func alone() (node.Config, node.Host) {
 			Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
 			Period:   shortPeriod,
 		}, node.Host{
-			Kernel: node.BareKernel{}, Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
+			Kernel: native.None{}, Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
 		}
 }
 
 // counting is a kernel that counts connections.
 type counting struct {
-	node.BareKernel
+	native.None
 	sockets dpr.Sockets
 }
 

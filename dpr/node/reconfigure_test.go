@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -47,6 +48,7 @@ const changingPeriod = 200 * time.Millisecond
 // A changing is an in-memory node with two addresses. Its host captures the services last passed to
 // SetServices.
 type changing struct {
+	native.None
 	*memoryHost
 	cfg   node.Config
 	addrs [2]netip.Addr
@@ -96,7 +98,12 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 	return c
 }
 
-// Lives implements node.Kernel.
+// SetPeers implements node.Kernel.
+func (c *changing) SetPeers(peers []dpr.Peer) error {
+	return node.AliasFunc(c.stack.SetAliases).SetPeers(peers)
+}
+
+// Lives implements native.Sockets.
 func (c *changing) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	for i, f := range flows {
 		if lives[i] = dpr.Gone; c.stack.Connected(f.Dialled, f.Client) {
@@ -106,7 +113,7 @@ func (c *changing) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	return nil
 }
 
-// Abort implements node.Kernel.
+// Abort implements native.Sockets.
 func (c *changing) Abort(lost []netip.Addr) (int, error) { return c.stack.Abort(lost), nil }
 
 // SetServices implements node.Kernel.
@@ -265,8 +272,8 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		"service goes":        {func(c *changing) { c.cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: c.addrs[:1]}} }, true},
 		"service comes":       {func(c *changing) { c.cfg.Services = append(c.cfg.Services, node.Service{Name: "b", Port: 443}) }, false},
 		"policy changes":      {func(c *changing) { c.cfg.Services[0].Policy = policies.Stay{} }, false},
-		"weight":              {func(c *changing) { c.cfg.Weight = -1 }, false},
-		"weight of a service": {func(c *changing) { c.cfg.Services[0].Weight = 7 }, false},
+		"weight":              {func(c *changing) { c.cfg.Weight = new(0) }, false},
+		"weight of a service": {func(c *changing) { c.cfg.Services[0].Weight = new(7) }, false},
 		"timeouts":            {func(c *changing) { c.cfg.Timeouts.Established = time.Hour }, false},
 		"reports": {func(c *changing) {
 			c.cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
@@ -284,7 +291,7 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 				open.works()
 			}
 			former := func(c *changing) bool {
-				return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Former })
+				return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Removed })
 			}
 			require.Equal(t, tt.given, former(p.a) && former(p.b))
 			if name == "weight" || name == "policy changes" || tt.given {
@@ -368,7 +375,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	p.b.node.Drain(node.TakeNothing)
-	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = 5, 7
+	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
 	p.reconfigure(p.b)
 	require.Equal(t, loadinfo.Draining, p.b.node.State())
 	seen := func() loadinfo.Member {

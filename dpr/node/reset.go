@@ -31,7 +31,7 @@ func (n *Node) abandon(next, said map[string]loadinfo.Member) {
 	if len(addrs) == 0 {
 		return
 	}
-	ended, err := n.host.Abort(addrs)
+	ended, err := n.host.sockets().Abort(addrs)
 	n.aborted.Add(uint64(ended))
 	switch {
 	case err != nil:
@@ -119,7 +119,7 @@ const (
 )
 
 // isOpen reports whether a client may be waiting for data.
-func isOpen(s dpr.State) bool {
+func isOpen(s dpr.FlowState) bool {
 	return s == dpr.Established || s == dpr.Unconfirmed || s == dpr.Closing
 }
 

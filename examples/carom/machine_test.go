@@ -25,6 +25,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -97,7 +98,7 @@ var (
 
 // A machine is a host in memory that a node runs on.
 type machine struct {
-	node.BareKernel
+	native.None
 	kernel, uplink *pipe
 	reports        *reportPipe
 	calls          callers       // from the peer
@@ -157,7 +158,7 @@ type tunnel struct {
 
 func (t tunnel) SetKeys(...gue.Key) error { return nil }
 
-func (t tunnel) SetPeers(peers []gue.Peer) error {
+func (t tunnel) SetPeers(peers []dpr.Peer) error {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	for _, p := range peers {
@@ -238,7 +239,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 		var question, lives json.RawMessage
 		err := json.NewDecoder(r.Body).Decode(&question)
 		if err == nil {
-			err = peer.Ask(r.Context(), control.Peer{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
+			err = peer.Ask(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)

@@ -3,6 +3,7 @@ package sim
 import (
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -84,7 +85,7 @@ func (s *simulation) send(n int32) {
 // counted lets a host report early if its count has changed a lot.
 func (s *simulation) counted(n int32) {
 	h := &s.hosts[n]
-	if s.sc.Least > 0 && s.now-h.saidAt >= lifetimes(s.sc.Least) && loadinfo.LargeMove(uint32(h.conns.Load()), h.said) {
+	if s.sc.Least > 0 && s.now-h.saidAt >= lifetimes(s.sc.Least) && cadence.LargeMove(uint32(h.conns.Load()), h.said) {
 		s.send(n)
 	}
 }
@@ -126,12 +127,8 @@ func (s *simulation) newBoard(n int32, cfg loadinfo.BoardConfig) *loadinfo.Board
 	h := &s.hosts[n]
 	cfg.Period = s.period()
 	b := loadinfo.NewBoard(cfg)
-	weight := s.sc.WeightOf(int(n))
-	if weight == 0 {
-		weight = loadinfo.NoWeight
-	}
 	err := b.SetSelf(loadinfo.Self{
-		ID: h.id, Boot: uint64(h.life) + 1, Weight: weight,
+		ID: h.id, Boot: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
 		Services: []loadinfo.OwnService{{Name: serviceName, Conns: &h.conns, Requests: h.meter}},
 	})
 	if err != nil {
