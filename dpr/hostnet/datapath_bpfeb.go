@@ -144,6 +144,10 @@ type datapathService struct {
 	Until    uint32
 	Counter  uint32
 	Shadowed uint32
+	Lost     uint32
+	Ifindex  uint32
+	Mask     uint32
+	Gateway  uint32
 }
 
 type datapathSessionKey struct {

@@ -1,9 +1,11 @@
 package hostnet
 
 import (
+	"encoding/binary"
 	"fmt"
 	"maps"
 	"math"
+	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -38,6 +40,48 @@ func (n *Net) Hold(addrs []netip.Addr, d time.Duration) error {
 	// another host by then.
 	atomic.StoreUint32(&n.beat.shared.Held, max(until, atomic.LoadUint32(&n.beat.shared.Held)))
 	return wrap(n.datapath.hold(addrs, until), "hostnet: Hold")
+}
+
+// A LostAddr is an address of a service that was removed from this host.
+type LostAddr struct {
+	// Addr is the address.
+	Addr netip.Addr
+	// Interface is the index of the interface that had it, or 0. If no route leads there any more, packets
+	// from Addr leave by it all the same.
+	Interface int
+	// Network is where clients are reached directly.
+	Network netip.Prefix
+	// Gateway leads to all other clients. Only IPv4 needs it: IPv6 keeps such routes without an address.
+	Gateway netip.Addr
+}
+
+// SetLost sets the addresses at which all TCP segments for services go to the TUN interface, even those of
+// known connections. Only resets pass. It has no effect without heartbeats, or in the next process.
+func (n *Net) SetLost(list []LostAddr) error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.closed {
+		return fmt.Errorf("hostnet: SetLost: %w", os.ErrClosed)
+	}
+	lost := make(map[netip.Addr]datapathService)
+	for _, a := range list {
+		s := datapathService{Lost: 1}
+		if link, _, _ := n.routeTo(a.Addr); link == nil || link.Attrs().Index != a.Interface {
+			s.Ifindex = uint32(a.Interface)
+		}
+		if a.Gateway.Is4() && a.Network.Addr().Is4() {
+			s.Gateway, s.Mask = wordsOf(a.Gateway).Word[3], binary.NativeEndian.Uint32(net.CIDRMask(a.Network.Bits(), 32))
+		}
+		lost[a.Addr] = s
+	}
+	want := maps.Clone(n.datapath.services)
+	for e, s := range want {
+		if x := lost[e.Addr.addr()]; e.Protocol == protocolTCP {
+			s.Lost, s.Ifindex, s.Gateway, s.Mask = x.Lost, x.Ifindex, x.Gateway, x.Mask
+			want[e] = s
+		}
+	}
+	return wrap(n.datapath.putServices(want), "hostnet: SetLost")
 }
 
 // heldTCP is HELD_TCP of maps.h.

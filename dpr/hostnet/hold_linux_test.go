@@ -60,6 +60,27 @@ func TestHold(t *testing.T) {
 	})
 }
 
+func TestSetLost(t *testing.T) {
+	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+		reset := data
+		reset.Flags = dprtest.RST
+		passes := func(name, verdict string) {
+			k.pass(t, k.datapath.objects.Ingress, []passage{
+				{name, dprtest.TCP(s.client, s.own, data), verdict, nil},
+				{"reset", dprtest.TCP(s.client, s.own, reset), "pass, local", nil},
+			})
+		}
+		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr()}}))
+		require.NoError(t, k.SetServices(k.services))
+		passes("at the address", "redirect, captured other")
+		beat := atomic.SwapUint64(&k.beat.shared.Beat, 0)
+		passes("without a router", "pass, local")
+		atomic.StoreUint64(&k.beat.shared.Beat, beat)
+		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.client.Addr()}}))
+		passes("at another address", "pass, local")
+	})
+}
+
 // A router that starts replaces the guard's programs before it calls Offload or Beat. Packets that
 // came in between used to be refused.
 func TestHoldWhileRouterStarts(t *testing.T) {

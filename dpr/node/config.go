@@ -119,7 +119,7 @@ type Config struct {
 	SYNRate int
 	// Pin is a folder in a BPF file system, such as /sys/fs/bpf/carom, that no other program uses. With
 	// it, connections that were handed over survive this process, and the next one adopts them. Without
-	// it they end with this process, and are reset once it has been down for 30 s. The default is none.
+	// it they end with this process, and are reset within 30 s if it stays down. The default is none.
 	Pin string
 	// NoTakeover keeps this host from taking over the addresses of a missing host. By default, another
 	// host on the same network answers at them until their owner is back. Without Keys, only addresses

@@ -27,7 +27,7 @@ func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.
 // A host is cut off during transfers. Once it is declared dead its clients are reset, even silent ones.
 // Other connections are unaffected.
 func TestDeadHost(t *testing.T) {
-	skip.Long(t, "it waits 12 seconds for a host to be given up")
+	skip.Long(t, "it waits 11 seconds for a host to be given up")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -69,7 +69,7 @@ func TestDeadHost(t *testing.T) {
 // Without a takeover, serving hosts end the connections whose entry host is dead. That includes servers
 // bound to their host's own address.
 func TestDeadHostWithoutTakeover(t *testing.T) {
-	skip.Long(t, "it waits 12 seconds for a host to be given up")
+	skip.Long(t, "it waits 11 seconds for a host to be given up")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

@@ -3,13 +3,16 @@ package node
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -28,6 +31,7 @@ func (l *linkRecorder) call(name string, addrs []netip.Addr) error {
 }
 
 func (l *linkRecorder) Accept(a []netip.Addr) error   { return l.call("accept", a) }
+func (l *linkRecorder) Divert(a []netip.Addr) error   { return l.call("divert", a) }
 func (l *linkRecorder) Answer(a []netip.Addr) error   { return l.call("answer", a) }
 func (l *linkRecorder) Announce(a []netip.Addr) error { return l.call("announce", a) }
 
@@ -135,10 +139,65 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		link := losePeer(n)
 		for _, link.lost = range [][]netip.Addr{nil, {n.cfg.Addr}, {n.cfg.Addr}, nil} {
-			n.failover.checkAddrs()
+			n.failover.checkAddrs(t.Context(), time.Now())
 			require.Equal(t, link.lost, n.Status().Lost)
 		}
 		require.Regexp(t, `^.*address-gone.*\n.*address-back\n$`, s.logged())
+	})
+}
+
+func TestWhenALostAddressDies(t *testing.T) {
+	second := ips("192.0.2.7")
+	for name, c := range map[string]struct {
+		link  linkRecorder
+		lost  []netip.Addr
+		calls string // each with the number of periods since the loss
+	}{
+		"removed":               {linkRecorder{}, second, "55[divert[192.0.2.7] answer[192.0.2.7]] 61[answer[]] 70[divert[]] "},
+		"moved to another":      {linkRecorder{neighbours: neighbours{taken: true}}, second, "55[divert[192.0.2.7]] 70[divert[]] "},
+		"its link is down":      {linkRecorder{failing: "divert"}, second, "55[divert[192.0.2.7]] "},
+		"only ever routed here": {linkRecorder{neighbours: neighbours{lost: second}}, second, ""},
+		"with the node address": {linkRecorder{}, ips("192.0.2.1", "192.0.2.7"), ""},
+	} {
+		n, link, calls, start := new(stub).node(t), &c.link, "", time.Now()
+		n.host.Kernel, n.current.Load().Services[0].Addrs = link, second
+		for i := range 71 {
+			if n.failover.checkAddrs(t.Context(), start.Add(time.Duration(i)*n.cfg.Period)); link.calls != nil {
+				calls += fmt.Sprintf("%d%v ", i, link.calls)
+			}
+			if link.calls, link.lost = nil, c.lost; i == 69 {
+				link.lost = nil
+			}
+		}
+		require.Equal(t, c.calls, calls, name)
+	}
+}
+
+// A flowList is an Offload that only lists and forgets flows.
+type flowList struct {
+	dpr.Offload
+	flows, forgotten []dpr.Carried
+}
+
+func (l *flowList) Flows() iter.Seq[dpr.Carried] { return slices.Values(l.flows) }
+func (l *flowList) Forget(f *dpr.Carried)        { l.forgotten = append(l.forgotten, *f) }
+
+func TestWhatAPeerMayGiveUp(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		b, at := n.engine.PeerID("b"), addrPorts("192.0.2.1:80", "203.0.113.1:1", "203.0.113.1:2")
+		list := &flowList{flows: []dpr.Carried{
+			{Proto: dpr.TCP, Client: at[1], Dialled: at[0], Peer: b},
+			{Proto: dpr.TCP, Client: at[2], Dialled: at[0], Peer: b},
+			{Proto: dpr.UDP, Client: at[1], Dialled: at[0], Peer: b},
+			{Proto: dpr.TCP, Client: at[1], Dialled: at[0], Peer: b + 1},
+			{Proto: dpr.TCP, Client: at[1], Dialled: at[0]},
+		}}
+		n.host.offload = list
+		for _, by := range []string{"stranger", "b"} {
+			n.failover.own.givenUp(by, question{{at[1], at[0]}})
+		}
+		require.Equal(t, list.flows[:1], list.forgotten)
+		require.Len(t, s.sent, 2, "its client is provoked")
 	})
 }
 

@@ -300,7 +300,7 @@ func hearMember(t *testing.T, script []byte) {
 			if channel == nil {
 				break
 			}
-			path := []string{"/life", "/lives", "/served", "/holds", "/program/x"}[m.pick(5)]
+			path := []string{"/life", "/lives", "/served", "/holds", "/program/x", "/reset"}[m.pick(6)]
 			asking, done := context.WithTimeout(ctx, time.Second)
 			_ = channel.Ask(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
 			done()

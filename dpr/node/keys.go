@@ -65,7 +65,7 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 	}
 	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
 		Board:  n.board,
-		Conn:   reportSocket{n.host.Reports, n.failover},
+		Conn:   reportSocket{n.host.Reports, n.failover.own},
 		To:     n.cfg.targets(),
 		Period: n.cfg.Period,
 		Keys:   ring,

@@ -23,7 +23,8 @@ import (
 type link struct {
 	net      *hostnet.Net
 	addr     netip.Addr
-	networks map[netip.Prefix]string // the interface of each network
+	networks map[netip.Prefix]string     // the interface of each network
+	gateways map[netip.Prefix]netip.Addr // as they were at the start: routes vanish with an address
 
 	mu       sync.Mutex
 	speakers map[string]*neighbour.Speaker // by interface
@@ -36,7 +37,7 @@ type link struct {
 func (l *linux) openLink() error {
 	l.link = &link{
 		net: l.Net, addr: l.cfg.Addr, services: l.endpoints(),
-		speakers: make(map[string]*neighbour.Speaker), networks: make(map[netip.Prefix]string),
+		speakers: make(map[string]*neighbour.Speaker), networks: make(map[netip.Prefix]string), gateways: make(map[netip.Prefix]netip.Addr),
 	}
 	for _, s := range l.link.services {
 		for _, a := range s.Addrs {
@@ -62,7 +63,7 @@ func (l *link) join(own netip.Addr) error {
 	}
 	for _, a := range addrs {
 		if p, err := netip.ParsePrefix(a.String()); err == nil && p.Addr().Unmap() == own && !p.IsSingleIP() {
-			l.networks[p.Masked()] = ifi.Name
+			l.networks[p.Masked()], l.gateways[p.Masked()] = ifi.Name, gatewayOn(p)
 		}
 	}
 	if l.speakers[ifi.Name] != nil {
@@ -74,6 +75,26 @@ func (l *link) join(own netip.Addr) error {
 	}
 	l.speakers[ifi.Name] = s
 	return nil
+}
+
+// gatewayOn returns the gateway of the widest route through an IPv4 network, in any table, or the zero Addr.
+func gatewayOn(network netip.Prefix) (best netip.Addr) {
+	if !network.Addr().Is4() {
+		return best
+	}
+	widest := 8*net.IPv4len + 1
+	// Without a gateway, only clients on the link are told when an address is lost.
+	_ = netlink.RouteListFilteredIter(netlink.FAMILY_V4, new(netlink.Route), netlink.RT_FILTER_TABLE, func(r netlink.Route) bool {
+		bits := 0
+		if r.Dst != nil {
+			bits, _ = r.Dst.Mask.Size()
+		}
+		if gateway, _ := netip.AddrFromSlice(r.Gw.To4()); network.Contains(gateway) && bits < widest {
+			best, widest = gateway, bits
+		}
+		return widest > 0
+	})
+	return best
 }
 
 // run answers the neighbours until ctx is done. If an interface goes down or disappears, run resumes
@@ -223,6 +244,29 @@ func (l *link) Lost(addrs []netip.Addr) (lost []netip.Addr) {
 		}
 	}
 	return lost
+}
+
+// Divert implements native.Link. It fails while an address's link is down: network managers remove
+// addresses then, and restore them afterwards. Connections can survive that.
+func (l *link) Divert(addrs []netip.Addr) error {
+	var lost []hostnet.LostAddr
+	err := l.net.InNamespace(func() error {
+		for _, a := range addrs {
+			network := l.Network(a)
+			x := hostnet.LostAddr{Addr: a, Network: network, Gateway: l.gateways[network]}
+			if ifi, err := net.InterfaceByName(l.networks[network]); err == nil {
+				if x.Interface = ifi.Index; ifi.Flags&net.FlagRunning == 0 {
+					return fmt.Errorf("%s is down", ifi.Name)
+				}
+			}
+			lost = append(lost, x)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return l.net.SetLost(lost)
 }
 
 // Announce implements native.Link.

@@ -22,8 +22,8 @@ const (
 	// takeover. Random loss is unlikely to hit three in a row.
 	lostQuestions = 3
 	// deadPeriods is how many report periods without a sign of life make a host dead, which ends its
-	// connections. That is 30 s by default, long enough for a switch to reboot.
-	deadPeriods = 60
+	// connections. That is 27 s by default, so that clients have their resets within 30 s.
+	deadPeriods = 54
 	// pausePeriods is the longest normal gap between two checks of the peers, in report periods. After a
 	// longer one this process must have been suspended, so the peers' silence proves nothing.
 	pausePeriods = 4

@@ -249,7 +249,7 @@ const sampleEvery = 2 * time.Second
 func (n *Node) runRouter() error {
 	router := &dpr.Router{
 		Engine:  n.engine,
-		Devices: []dpr.Device{hearing{n.host.Device, n.probeLoop}},
+		Devices: []dpr.Device{hearing{n.host.Device, n.probeLoop, n.failover.own}},
 		Uplinks: []dpr.Device{n.host.Tunnel},
 		Replies: n.host.Replies,
 		Beat:    func(time.Time) { n.host.datapath().Beat() },

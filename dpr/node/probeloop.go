@@ -139,10 +139,11 @@ func bare(from, to netip.AddrPort, flags uint8, seq uint32) dpr.Packet {
 	return p
 }
 
-// A hearing is a device that filters out the answers to probes.
+// A hearing is a device that filters out the answers to probes, and segments for dead addresses.
 type hearing struct {
 	dpr.Device
 	loop *probeLoop
+	own  *addrWatch
 }
 
 // Read implements dpr.Device.
@@ -151,7 +152,7 @@ func (h hearing) Read(pkts []dpr.Packet) (int, error) {
 		n, err := h.Device.Read(pkts)
 		rest := 0
 		for i := range pkts[:n] {
-			if !h.loop.heard(&pkts[i]) {
+			if !h.loop.heard(&pkts[i]) && !h.own.refused(&pkts[i]) {
 				pkts[rest], pkts[i] = pkts[i], pkts[rest]
 				rest++
 			}

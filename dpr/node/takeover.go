@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
@@ -54,6 +53,8 @@ type failover struct {
 	n         *Node
 	recaller  *recaller
 	mover     *mover
+	own       *addrWatch
+	farewell  []netip.Addr           // lost addresses at which this host answers for a moment
 	moves     map[string][]time.Time // recent takeovers, by the missing host's ID
 	holding   bool                   // packets of unknown connections are held
 	contested bool                   // in the last round another host answered at an address of this one
@@ -61,12 +62,11 @@ type failover struct {
 	// Only run changes the rest. Others read it under mu.
 	mu        sync.Mutex
 	takeovers map[string]*takeover // by the missing host's ID
-	lost      []netip.Addr         // configured addresses that are no longer on this host
 }
 
 func newFailover(n *Node) *failover {
 	return &failover{
-		n: n, recaller: newRecaller(n), mover: newMover(&n.cfg),
+		n: n, recaller: newRecaller(n), mover: newMover(&n.cfg), own: &addrWatch{n: n, seen: make(map[netip.Addr]time.Time)},
 		moves: make(map[string][]time.Time), takeovers: make(map[string]*takeover),
 	}
 }
@@ -84,7 +84,7 @@ func (f *failover) run(ctx context.Context) error {
 		n.inquire(ctx, &asking, c.members, now)
 		n.learn(ctx, &asking, c.members)
 		n.provoker.repeat(now)
-		f.checkAddrs()
+		f.checkAddrs(ctx, now)
 		// A host that has just started may not have heard of all peers yet.
 		joining := len(c.members) < 2 || !n.claims.none() || n.State() == loadinfo.Joining
 		f.reclaim(ctx, c, joining && now.Sub(started) < n.cfg.patience())
@@ -115,7 +115,7 @@ func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
 	if joining || !f.recaller.complete(c) {
 		f.holdUnknown()
 	}
-	if !slices.Contains(f.lost, f.n.cfg.Addr) { // or all queries would fail, and the peers get the blame
+	if !f.own.lost.has(f.n.cfg.Addr) { // or all queries would fail, and the peers get the blame
 		f.recaller.recall(ctx, c, f.addrs())
 	}
 	if f.holding && !joining && f.recaller.complete(c) {
@@ -180,7 +180,7 @@ func (f *failover) addrs() []netip.Addr { return append(f.n.current.Load().diall
 
 // present leaves out the addresses that this host has lost. It must not attract their packets.
 func (f *failover) present() []netip.Addr {
-	return slices.DeleteFunc(f.addrs(), func(a netip.Addr) bool { return slices.Contains(f.lost, a) })
+	return slices.DeleteFunc(f.addrs(), f.own.lost.has)
 }
 
 // settled returns the addresses whose packets wait for no owner: this host's, and those of dead hosts.
@@ -194,37 +194,13 @@ func (f *failover) settled() []netip.Addr {
 	return list
 }
 
-// checkAddrs logs when a configured address disappears from this host, or comes back.
-func (f *failover) checkAddrs() {
-	lost := f.n.host.link().Lost(unique(append(f.n.current.Load().dialled(), f.n.cfg.Addr)))
-	switch {
-	case slices.Equal(lost, f.lost):
-		return
-	case len(lost) > 0:
-		f.n.cfg.Logger.Warn("configured addresses are no longer on this host: restore them, or change the configuration", "event", "address-gone", "addrs", lost)
-	default:
-		f.n.cfg.Logger.Info("all configured addresses are on this host again", "event", "address-back")
+// checkAddrs deals with addresses that were removed from this host.
+func (f *failover) checkAddrs(ctx context.Context, now time.Time) {
+	f.own.check(now)
+	if farewell := f.own.mourn(ctx, now); !slices.Equal(farewell, f.farewell) {
+		f.farewell = farewell
+		f.answer(ctx)
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.lost = lost
-}
-
-// A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
-// source, and peers would never take over from a host that they cannot reach.
-type reportSocket struct {
-	loadinfo.PacketConn
-	f *failover
-}
-
-func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	s.f.mu.Lock()
-	lost := slices.Contains(s.f.lost, s.f.n.cfg.Addr)
-	s.f.mu.Unlock()
-	if lost {
-		return 0, syscall.EADDRNOTAVAIL
-	}
-	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }
 
 // decide begins and ends takeovers.
@@ -377,7 +353,7 @@ func (f *failover) set(id string, t *takeover) {
 // answer attracts packets for the addresses that this host has taken over, and says so in its reports.
 func (f *failover) answer(ctx context.Context) {
 	f.n.board.SetTakeovers(f.hosts())
-	if err := f.n.host.link().Answer(f.taken()); err != nil {
+	if err := f.n.host.link().Answer(append(f.taken(), f.farewell...)); err != nil {
 		f.n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	f.mover.want(ctx, f.present())
@@ -404,7 +380,7 @@ func (f *failover) describe(s *Status) {
 	defer f.mu.Unlock()
 	mute := append(f.recaller.muteHosts(), f.n.claims.muteHosts()...)
 	slices.Sort(mute)
-	s.Lost, s.Mute = slices.Clone(f.lost), slices.Compact(mute)
+	s.Lost, s.Mute = slices.Clone(f.own.lost.get()), slices.Compact(mute)
 	for _, missing := range s.Members {
 		id := loadinfo.HashHost(missing.ID)
 		for i := range s.Members {

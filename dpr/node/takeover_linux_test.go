@@ -2,13 +2,17 @@ package node_test
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // redirected counts the connections that a host has handed over.
@@ -109,4 +113,70 @@ func TestAddressReplaced(t *testing.T) {
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 	_, err = c.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)
+}
+
+// Connections used to hang if a host lost a dialled address and kept its node address. Here it is the only
+// one of its family, so routes vanish with it.
+func TestServiceAddressRemoved(t *testing.T) {
+	skip.Long(t, "it waits 11 seconds for an address to be given up")
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel() // most of it is waiting
+		w := newWorld(t, !v6, "a", "b")
+		a, b, family := w.hosts["a"], w.hosts["b"], map[bool]int{true: 1}[v6]
+		lost := at(near, 1)[family]
+		atA, atB := netip.AddrPortFrom(lost.Addr(), port), netip.AddrPortFrom(at(near, 2)[family].Addr(), port)
+		clients := []*lab.Host{w.client}
+		if !v6 { // IPv6 keeps its routes through gateways
+			clients = append(clients, w.clientBehindRouter(t))
+		}
+		for _, h := range w.hosts {
+			cfg := h.role("").config()
+			cfg.Services[0].Addrs, cfg.Services[0].Policy = []netip.Addr{h.Addr4(), h.Addr6()}, new(policies.RoundRobin)
+			h.serve(t, port)
+			h.open(t, cfg)
+		}
+		w.await(t)
+		unharmed := []*conn{servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "a"), servedBy(t, w.client, atB, "b")}
+		var doomed []*conn
+		for _, c := range clients {
+			doomed = append(doomed, servedBy(t, c, atA, "b"), servedBy(t, c, atA, "a"), servedBy(t, c, atB, "a"))
+		}
+		eth0, err := a.Netlink().LinkByName("eth0")
+		require.NoError(t, err)
+		addr, err := netlink.ParseAddr(lost.String())
+		require.NoError(t, err)
+		require.NoError(t, a.Netlink().AddrDel(eth0, addr))
+
+		eventually(t, "a takes nothing new", func() bool { return !a.node.Status().Services[service].Healthy })
+		for i, c := range doomed {
+			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+			_, err := c.Read(make([]byte, 1))
+			require.True(t, isReset(err), "%d: %v", i, err)
+		}
+		eventually(t, "the peer's socket is gone, too", func() bool {
+			flows, err := b.node.Connections()
+			return err == nil && !slices.ContainsFunc(slices.Collect(flows), func(f dpr.FlowInfo) bool { return f.Client.String() == doomed[0].LocalAddr().String() })
+		})
+		for _, c := range unharmed {
+			require.NoError(t, c.echo())
+		}
+
+		require.NoError(t, a.Netlink().AddrAdd(eth0, addr))
+		require.NoError(t, servedBy(t, w.client, atA, "a").echo())
+	})
+}
+
+// clientBehindRouter adds a client that the hosts reach by their default route for IPv4.
+func (w *world) clientBehindRouter(t *testing.T) *lab.Host {
+	inside, outside, anywhere := at(near, 254), at(near+1, 254), netip.MustParsePrefix("0.0.0.0/0")
+	_, err := w.lab.AddRouter("router", lab.Port{Addrs: inside}, lab.Port{Segment: "outside", Addrs: outside})
+	require.NoError(t, err)
+	client, err := w.lab.AddNode("distant", lab.Port{Segment: "outside", Addrs: at(near+1, 1)})
+	require.NoError(t, err)
+	require.NoError(t, client.AddRoute(anywhere, outside[0].Addr()))
+	for _, h := range w.hosts {
+		require.NoError(t, h.AddRoute(anywhere, inside[0].Addr()))
+	}
+	return client
 }

@@ -181,13 +181,13 @@ func TestLostAddressIsNotAnnounced(t *testing.T) {
 	n := &Node{cfg: cfg, signs: newSigns(), host: Host{Kernel: link}}
 	n.current.Store(&setup{Config: cfg})
 	f := newFailover(n)
-	f.checkAddrs()
+	f.checkAddrs(t.Context(), time.Now())
 	standby := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(kept.Next(), 1), Takeovers: []loadinfo.HostID{loadinfo.HashHost("own")}}
 	f.reclaim(t.Context(), roster{[]loadinfo.Member{standby}, time.Now()}, false)
 	require.Equal(t, []netip.Addr{kept}, link.announced)
 }
 
-// A host that is known only from a peer's takeover gets its 30 s, however old its last report is. It
+// A host that is known only from a peer's takeover gets its full time, however old its last report is. It
 // serves connections until then, unless it leaves for good.
 func TestHostKnownSecondHand(t *testing.T) {
 	n := &Node{cfg: Config{Period: time.Second}, signs: newSigns()}

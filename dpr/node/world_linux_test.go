@@ -47,7 +47,7 @@ const (
 	limit = time.Minute
 	// poll is how often a condition is checked.
 	poll = 5 * time.Millisecond
-	// period is short, so that nodes join quickly, and a host is declared dead after 12 seconds.
+	// period is short, so that nodes join quickly, and a host is declared dead after 11 seconds.
 	period = 200 * time.Millisecond
 )
 

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -20,11 +22,12 @@ import (
 // turn. Its forwarder is the list of routers, in the order of the hosts.
 type cluster struct {
 	world
-	hosts  []*host            // nil if switched off
-	addrs  []netip.Addr       // what clients dial, in the same order
-	pins   string             // a BPF file system, with a folder for each host
-	deaths map[byte]time.Time // when hosts were switched off, by the names of their servers
-	ahead  time.Duration      // offset of the clock for routers that start now
+	hosts   []*host       // nil if switched off
+	addrs   []netip.Addr  // what clients dial, in the same order
+	pins    string        // a BPF file system, with a folder for each host
+	nodes   []netip.Addr  // the node addresses
+	removed atomic.Bool   // the first of addrs is gone, so new connections dial the others
+	ahead   time.Duration // offset of the clock for routers that start now
 
 	gossip     bool // instead of broadcast reports
 	containers bool // whether servers run in containers
@@ -38,15 +41,20 @@ type cluster struct {
 
 // newCluster creates a cluster, and waits until each host hands connections to all others. After an error
 // nothing is left behind.
-func newCluster(ctx context.Context, o *options, hosts int) (*cluster, error) {
-	c := &cluster{world: world{ctx: ctx}, gossip: o.gossip, containers: o.containers, hosts: make([]*host, hosts), deaths: map[byte]time.Time{}}
+func newCluster(ctx context.Context, o *options, e *event) (*cluster, error) {
+	hosts := cmp.Or(e.hosts, 4)
+	c := &cluster{world: world{ctx: ctx}, gossip: o.gossip, containers: o.containers, hosts: make([]*host, hosts)}
 	c.forwarder = make([]*child, hosts)
+	family, network := 0, byte(0)
+	if o.ipv6 {
+		family = 1
+	}
+	if e.apart {
+		network = 1
+	}
 	for i := range hosts {
-		addr := port(0, i+1).Addrs[0]
-		if o.ipv6 {
-			addr = port(0, i+1).Addrs[1]
-		}
-		c.addrs = append(c.addrs, addr.Addr())
+		c.addrs = append(c.addrs, port(0, i+1).Addrs[family].Addr())
+		c.nodes = append(c.nodes, port(network, i+1).Addrs[family].Addr())
 	}
 	c.stop, c.end = context.WithCancel(context.Background())
 	if err := c.build(); err != nil {
@@ -105,6 +113,9 @@ func (c *cluster) mount() error {
 func (c *cluster) powerOn(i int, unplugged bool) error {
 	p := port(0, i+1)
 	p.Unplugged = unplugged
+	if c.nodes[i] != c.addrs[i] {
+		p.Addrs = append(p.Addrs, port(1, i+1).Addrs...)
+	}
 	h, err := c.addHost(fmt.Sprintf("h%d", i+1), p)
 	if err != nil {
 		return err
@@ -122,8 +133,21 @@ func (c *cluster) powerOn(i int, unplugged bool) error {
 func (c *cluster) powerOff(i int) error {
 	h := c.hosts[i]
 	c.hosts[i] = nil
-	c.deaths[nameOf(i)] = time.Now()
+	c.doom(servedBy(i))
 	return errors.Join(c.lab.PowerOff(h.Host), c.forwarder[i].stop(), os.RemoveAll(c.pin(i)))
+}
+
+// doom notes that some sessions cannot go on, and must be reset.
+func (c *cluster) doom(is func(*session) bool) {
+	for _, s := range c.sessions {
+		if is(s) {
+			s.doomed = time.Now()
+		}
+	}
+}
+
+func servedBy(i int) func(*session) bool {
+	return func(s *session) bool { return s.server == nameOf(i) }
 }
 
 // startHost starts the i-th host's server and router.
@@ -161,8 +185,8 @@ func (c *cluster) boot(i int) error {
 
 // router returns the role of the i-th host's router.
 func (c *cluster) router(i int) *routerRole {
-	r := &routerRole{ID: c.hosts[i].Name(), Addr: c.addrs[i], Spread: true, Pin: c.pin(i), Ahead: c.ahead, Gossip: c.gossip}
-	for _, a := range c.addrs {
+	r := &routerRole{ID: c.hosts[i].Name(), Addr: c.nodes[i], Dialled: c.addrs[i : i+1], Spread: true, Pin: c.pin(i), Ahead: c.ahead, Gossip: c.gossip}
+	for _, a := range c.nodes {
 		r.Peers = append(r.Peers, netip.AddrPortFrom(a, reportPort))
 	}
 	return r
@@ -231,7 +255,7 @@ func (c *cluster) restart(i int, by syscall.Signal, meanwhile func() error) erro
 // dialled returns the address for the i-th connection. Three of four dial the first host. If there are more
 // than two hosts, none dial the last one, which only serves.
 func (c *cluster) dialled(i int) netip.Addr {
-	if i%4 < 3 {
+	if i%4 < 3 && !c.removed.Load() {
 		return c.addrs[0]
 	}
 	others := c.addrs[1:max(2, len(c.addrs)-1)]

@@ -16,12 +16,14 @@ import (
 
 // An event is something that happens to a cluster under load.
 type event struct {
-	name    string // for -events
-	what    string
-	do      func(c *cluster) error
-	hosts   int  // 0 means four
-	short   bool // part of the short form, too
-	adopted bool // hosts stay dead, and the others must take over for them
+	name  string // for -events
+	what  string
+	do    func(c *cluster) error
+	hosts int  // 0 means four
+	short bool // part of the short form, too
+	// resetWithin is set if hosts or addresses are gone for good. It is the time for the resets, in seconds.
+	resetWithin float64
+	apart       bool // the hosts' node addresses are not those that clients dial
 }
 
 var events = []event{
@@ -53,14 +55,21 @@ var events = []event{
 		return c.lose(30, lab.Loss{OneIn: 33})
 	}},
 	{name: "clock", what: "the first host's clock, an hour ahead, corrected before its router crashes", do: (*cluster).setClockRight},
-	{name: "dead", what: "the first host loses power for good", short: true, adopted: true, do: dead(0)},
+	{name: "dead", what: "the first host loses power for good", short: true, resetWithin: 40, do: dead(0)},
 	reboot(1), reboot(20), reboot(70),
-	{name: "dead2", what: "the first of two hosts loses power for good", hosts: 2, adopted: true, do: dead(0)},
-	{name: "dead5", what: "the first two of five hosts lose power for good", hosts: 5, adopted: true, do: dead(0, 1)},
-	{name: "server", what: "a host that no client dials loses power for good", adopted: true, do: dead(3)},
-	{name: "removed", what: "the first host's address removed", adopted: true, do: (*cluster).removeAddress},
-	{name: "changed", what: "the first host's address replaced by another", adopted: true, do: func(c *cluster) error {
+	{name: "dead2", what: "the first of two hosts loses power for good", hosts: 2, resetWithin: 40, do: dead(0)},
+	{name: "dead5", what: "the first two of five hosts lose power for good", hosts: 5, resetWithin: 40, do: dead(0, 1)},
+	{name: "server", what: "a host that no client dials loses power for good", resetWithin: 40, do: dead(3)},
+	{name: "removed", what: "the first host's address removed", resetWithin: 30, do: (*cluster).removeAddress},
+	{name: "changed", what: "the first host's address replaced by another", resetWithin: 30, do: func(c *cluster) error {
 		return errors.Join(c.removeAddress(), c.address(c.hosts[0].Netlink().AddrAdd, 100))
+	}},
+	{name: "service", what: "the first host's address removed, but not its node address", resetWithin: 30, apart: true, do: func(c *cluster) error {
+		c.removed.Store(true)
+		c.doom(func(s *session) bool {
+			return s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap() == c.addrs[0]
+		})
+		return c.address(c.hosts[0].Netlink().AddrDel, 1)
 	}},
 	{name: "ports", what: "the second host's tunnel and channel ports closed for 40 s", do: func(c *cluster) error {
 		to := c.powered()[1:2]
@@ -181,7 +190,7 @@ func reboot(seconds int) event {
 
 // removeAddress removes the first host's address. For the connections that it serves, that is its death.
 func (c *cluster) removeAddress() error {
-	c.deaths[nameOf(0)] = time.Now()
+	c.doom(servedBy(0))
 	return c.address(c.hosts[0].Netlink().AddrDel, 1)
 }
 
@@ -193,6 +202,10 @@ func (c *cluster) address(change func(netlink.Link, *netlink.Addr) error, number
 	}
 	for _, p := range port(0, number).Addrs {
 		err = errors.Join(err, change(link, &netlink.Addr{IPNet: &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}}))
+	}
+	// The client would keep using the host's MAC address as long as it gets answers. A router does not.
+	if link, _ = c.client.Netlink().LinkByName("eth0"); link != nil {
+		_ = c.client.Netlink().NeighDel(&netlink.Neigh{LinkIndex: link.Attrs().Index, IP: c.addrs[0].AsSlice()}) // it may be gone already
 	}
 	return err
 }

@@ -21,13 +21,13 @@ type fault struct {
 
 // meets reports whether the fault meets its target: no connection breaks or hangs, and if other hosts must
 // take over for dead ones, this takes no longer than docs/FAULTS.md says.
-func (f *fault) meets(adopted bool) bool {
-	return f.Broken+f.Hung == 0 && (!adopted || f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4)
+func (f *fault) meets(resetWithin float64) bool {
+	return f.Broken+f.Hung == 0 && (resetWithin == 0 || f.LastReset <= resetWithin && f.Gap <= 5 && f.LastFailed <= 4)
 }
 
 func writeFaults(b *bytes.Buffer, faults []fault) {
 	lines := [][]string{{
-		"event", "broken", "hung", "reset with their host", "last of these, s", "longest gap, s",
+		"event", "broken", "hung", "reset, as they must be", "last of these, s", "longest gap, s",
 		"new ones failed", "last of these, s", "slowest new one, s", "target",
 	}}
 	for _, f := range faults {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -85,7 +84,7 @@ func (r *report) addFaults(chosen []event, together bool, measure func(*event) (
 
 // measure creates a cluster and runs the event on it.
 func (e *event) measure(ctx context.Context, o *options, connections int, after time.Duration) (f *fault, err error) {
-	c, err := newCluster(ctx, o, cmp.Or(e.hosts, 4))
+	c, err := newCluster(ctx, o, e)
 	if err != nil {
 		return nil, err
 	}
@@ -110,8 +109,8 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	c.finish(finishLimit)
-	errs := f.count(c.sessions, c.deaths)
-	f.Met = f.meets(e.adopted)
+	errs := f.count(c.sessions)
+	f.Met = f.meets(e.resetWithin)
 	fmt.Fprintf(os.Stderr, "%s: %+v, errors %v\n", e.name, *f, errs)
 	return f, nil
 }
@@ -143,7 +142,7 @@ func (c *cluster) settle(over, deadline time.Time) error {
 	for {
 		stuck := 0
 		for _, s := range c.sessions {
-			if s.stuck = !s.settled(over, !c.deaths[s.server].IsZero()); s.stuck {
+			if s.stuck = !s.settled(over); s.stuck {
 				stuck++
 			}
 		}
@@ -156,12 +155,12 @@ func (c *cluster) settle(over, deadline time.Time) error {
 	}
 }
 
-func (s *session) settled(over time.Time, dead bool) bool {
+func (s *session) settled(over time.Time) bool {
 	select {
 	case <-s.ended:
 		return true
 	default:
-		return !dead && s.movedSince(over)
+		return s.doomed.IsZero() && s.movedSince(over)
 	}
 }
 
@@ -215,10 +214,10 @@ func (c *cluster) askAnew(ctx context.Context, f *fault) {
 
 // count counts the results of the sessions, and returns how often each error occurred. Sessions of dead
 // hosts should be reset.
-func (f *fault) count(sessions []*session, deaths map[byte]time.Time) map[string]int {
+func (f *fault) count(sessions []*session) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
-		death, dead := deaths[s.server]
+		dead := !s.doomed.IsZero()
 		if !dead {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
@@ -227,7 +226,7 @@ func (f *fault) count(sessions []*session, deaths map[byte]time.Time) map[string
 			f.Hung++
 		case dead && (errors.Is(s.err, syscall.ECONNRESET) || errors.Is(s.err, syscall.EPIPE)):
 			f.Reset++
-			f.LastReset = max(f.LastReset, s.last.Sub(death).Seconds())
+			f.LastReset = max(f.LastReset, s.last.Sub(s.doomed).Seconds())
 		case s.err != nil:
 			f.Broken++
 		}

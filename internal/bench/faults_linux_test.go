@@ -75,10 +75,10 @@ func TestFaultCounts(t *testing.T) {
 		{cmd: cmdSteadyDownload, server: '1', err: errWrongBytes},
 		{cmd: cmdEcho, server: '1', err: os.ErrDeadlineExceeded, progress: progress{gap: time.Minute}},
 		{cmd: cmdEcho, server: '1', stuck: true},
-		{cmd: cmdEcho, server: '2', err: reset, progress: progress{gap: time.Hour, last: death.Add(31 * time.Second)}},
-		{cmd: cmdEcho, server: '2', err: errWrongBytes},
-		{cmd: cmdEcho, server: '2', stuck: true},
-	}, map[byte]time.Time{'2': death})
+		{cmd: cmdEcho, server: '2', doomed: death, err: reset, progress: progress{gap: time.Hour, last: death.Add(31 * time.Second)}},
+		{cmd: cmdEcho, server: '2', doomed: death, err: errWrongBytes},
+		{cmd: cmdEcho, server: '2', doomed: death, stuck: true},
+	})
 	require.Equal(t, fault{Broken: 5, Hung: 3, Reset: 1, LastReset: 31, Gap: 60}, f)
 	require.Equal(t, 2, errs["'e' of '1': connection reset by peer"])
 	require.Equal(t, 1, errs["'D' of '1': wrong bytes"])

@@ -109,8 +109,8 @@ func TestWhatIsWanted(t *testing.T) {
 		{fault{Broken: 1}, false, false},
 		{fault{Hung: 1}, false, false},
 	} {
-		require.Equal(t, c.met, c.f.meets(false), "%+v", c.f)
-		require.Equal(t, c.adopted, c.f.meets(true), "%+v", c.f)
+		require.Equal(t, c.met, c.f.meets(0), "%+v", c.f)
+		require.Equal(t, c.adopted, c.f.meets(40), "%+v", c.f)
 	}
 }
 

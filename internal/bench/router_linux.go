@@ -23,6 +23,7 @@ import (
 type routerRole struct {
 	ID       string
 	Addr     netip.Addr
+	Dialled  []netip.Addr     `json:",omitempty"` // by default Addr
 	Peers    []netip.AddrPort // where reports go
 	Away     bool             // hand all connections to a peer, instead of none
 	MaxFlows int              `json:",omitempty"`
@@ -60,8 +61,8 @@ func (r *routerRole) play(ctx context.Context) error {
 		ID:   r.ID,
 		Addr: r.Addr,
 		Services: []node.Service{
-			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Policy: policy},
-			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Policy: policy},
+			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Dialled, Policy: policy},
+			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Dialled, Policy: policy},
 		},
 		Report:   r.Peers,
 		Keys:     []loadinfo.Key{clusterKey},

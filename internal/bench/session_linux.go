@@ -28,6 +28,7 @@ type session struct {
 	conn   *net.TCPConn
 	cmd    byte          // its command for the server
 	server byte          // the name of its server
+	doomed time.Time     // when its server or its address went away, if at all
 	stuck  bool          // it had not continued when it was told to end
 	ended  chan struct{} // closed when it has
 	err    error         // valid after its end

@@ -50,6 +50,8 @@ type Link interface {
 	Answer([]netip.Addr) error
 	// Lost returns those of the addresses that are on none of this host's interfaces.
 	Lost([]netip.Addr) []netip.Addr
+	// Divert sets the lost addresses whose TCP segments all go to the host's device, except resets.
+	Divert([]netip.Addr) error
 	// Announce tells the neighbours that addresses are here: this host's own, or accepted ones.
 	Announce([]netip.Addr) error
 	// Taken reports whether any neighbour answers at an address.
@@ -110,6 +112,7 @@ func (none) Accept([]netip.Addr) error                       { return errors.Err
 func (none) Answer([]netip.Addr) error                       { return nil }
 func (none) Announce([]netip.Addr) error                     { return nil }
 func (none) Lost([]netip.Addr) []netip.Addr                  { return nil }
+func (none) Divert([]netip.Addr) error                       { return nil }
 func (none) Taken(context.Context, netip.Addr) bool          { return false }
 func (none) Alone(context.Context) bool                      { return true }
 func (none) SendProbe(*dpr.Packet, dpr.Way, int) error       { return errors.ErrUnsupported }

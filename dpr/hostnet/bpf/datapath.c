@@ -560,17 +560,16 @@ static __always_inline int learn(struct __sk_buff *skb, struct packet *p)
 	return 1;
 }
 
-/* from_service tells whether the packet comes from an endpoint of a service of this host,
- * or is an error about a packet to one. UDP services are probed by a SYN, too, which their
- * hosts refuse. */
-static __always_inline int from_service(struct packet *p)
+/* from_service returns the service of this host that the packet comes from, if any. For an
+ * error, it is the one that the quoted packet was for. UDP services are probed by a SYN, too,
+ * which their hosts refuse. */
+static __always_inline struct service *from_service(struct packet *p)
 {
 	struct endpoint from = {.addr = p->flow.client, .port = p->flow.client_port, .protocol = IPPROTO_TCP};
+	struct service *s = find(&services, &from.addr);
 
-	if (find(&services, &from.addr))
-		return 1;
 	from.protocol = IPPROTO_UDP;
-	return !!find(&services, &from.addr);
+	return s ? s : find(&services, &from.addr);
 }
 
 /* answers_probe tells whether the packet answers one of this host's own probes. */
@@ -691,6 +690,8 @@ int ingress(struct __sk_buff *skb)
 	s = find(&services, &to.addr);
 	shadow = local_of(skb, s, &p.flow.dialled, &local);
 	if (s) {
+		if (s->lost && !p.tcp.rst && lives(r, STALE_NS))
+			return skb->vlan_present && bpf_skb_vlan_pop(skb) ? TC_ACT_SHOT : odd(skb);
 		if (!alone || !sent(skb, &p, &verdict))
 			verdict = decide(skb, &p, &local, s, r);
 		if (!shadow || verdict != TC_ACT_UNSPEC)
@@ -739,6 +740,20 @@ static __always_inline int late(struct __sk_buff *skb, struct packet *p, struct 
 	return 1;
 }
 
+/* without_route sends a packet from a lost address to a client, the way that it used to go. */
+static __always_inline int without_route(struct service *s, struct flow_key *k)
+{
+	struct bpf_redir_neigh via = {.nh_family = AF_INET6};
+
+	__builtin_memcpy(via.ipv6_nh, &k->client, sizeof(k->client));
+	if (is_ipv4(&k->client)) {
+		via.nh_family = AF_INET;
+		via.ipv4_nh = (k->client.word[3] ^ k->dialled.word[3]) & s->mask ? s->gateway : k->client.word[3];
+	}
+	count(TO_CLIENT);
+	return bpf_redirect_neigh(s->ifindex, &via, sizeof(via), 0);
+}
+
 /* returned handles packets that the engine writes to the TUN: its own answers, such as ICMP
  * errors and resets; packets of flows that are now in the map; and packets that stay here.
  * Those return to the interface that they came from, as if they had never left, so that
@@ -751,6 +766,7 @@ int returned(struct __sk_buff *skb)
 	struct flow_key k;
 	struct addr local;
 	struct arrival *a;
+	struct service *s;
 	__be16 type = skb->protocol;
 	int verdict;
 
@@ -758,9 +774,10 @@ int returned(struct __sk_buff *skb)
 	if (bpf_skb_change_head(skb, ETH_HLEN, 0) ||
 	    bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0) || !parse(skb, &p))
 		return TC_ACT_SHOT;
-	if (from_service(&p)) {
+	s = from_service(&p);
+	if (s) {
 		k = turned(&p.flow);
-		return to_client(skb, &k);
+		return s->ifindex ? without_route(s, &k) : to_client(skb, &k);
 	}
 	arrival_of(&from, &p);
 	a = bpf_map_lookup_elem(&arrivals, &from);

@@ -43,6 +43,10 @@ struct service {
 	__u32 until;   /* packets of unknown flows wait until then, in the unit of struct flow; or 0 */
 	__u32 counter; /* of the flows that this host serves; 0 if it is not known yet */
 	__u32 shadowed; /* whether the address is a peer's; if not, that saves a lookup in shadows */
+	__u32 lost;     /* whether the address was removed; then the router resets its connections */
+	__u32 ifindex;  /* if not 0, its routes are gone, too, and the resets leave by this interface: */
+	__be32 mask;    /* directly for clients on its IPv4 network, */
+	__be32 gateway; /* and through this gateway for others */
 };
 
 struct {
