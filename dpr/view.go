@@ -206,7 +206,7 @@ func (p *peer) has(a netip.Addr) bool {
 }
 
 // A listener tracks whether a peer answers. waiting is the time since the engine's epoch
-// from which on all questions have gone unanswered; 0 if none has.
+// after which all questions have gone unanswered; 0 if none has.
 type listener struct{ waiting atomic.Int64 }
 
 // answers reports whether the peer, as far as is known, answers questions about flows.

@@ -130,6 +130,7 @@ type datapathRouter struct {
 	Forwards uint64
 	Note     uint32
 	Held     uint32
+	NodeLost uint64
 }
 
 type datapathServed struct {

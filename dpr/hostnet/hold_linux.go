@@ -42,38 +42,43 @@ func (n *Net) Hold(addrs []netip.Addr, d time.Duration) error {
 	return wrap(n.datapath.hold(addrs, until), "hostnet: Hold")
 }
 
-// A LostAddr is an address of a service that was removed from this host.
+// A LostAddr is an address that was removed from this host.
 type LostAddr struct {
 	// Addr is the address.
 	Addr netip.Addr
-	// Interface is the index of the interface that had it, or 0. If no route leads there any more, packets
-	// from Addr leave by it all the same.
+	// Divert sends all TCP segments for services there to the TUN interface, even those of known
+	// connections. Only resets pass. It has no effect without heartbeats.
+	Divert bool
+	// Interface is the index of the interface that had it, or 0. Packets from Addr that are written to the
+	// TUN interface still leave by it, although its routes may be gone.
 	Interface int
-	// Network is where clients are reached directly.
+	// Network is where clients are reached directly. For IPv6 it is taken to be a /64.
 	Network netip.Prefix
 	// Gateway leads to all other clients. Only IPv4 needs it: IPv6 keeps such routes without an address.
 	Gateway netip.Addr
 }
 
-// SetLost sets the addresses at which all TCP segments for services go to the TUN interface, even those of
-// known connections. Only resets pass. It has no effect without heartbeats, or in the next process.
+// SetLost sets the addresses that this host has lost. The next process does not inherit them.
 func (n *Net) SetLost(list []LostAddr) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
 		return fmt.Errorf("hostnet: SetLost: %w", os.ErrClosed)
 	}
-	lost := make(map[netip.Addr]datapathService)
+	lost, nodeLost := make(map[netip.Addr]datapathService), uint64(0)
 	for _, a := range list {
-		s := datapathService{Lost: 1}
-		if link, _, _ := n.routeTo(a.Addr); link == nil || link.Attrs().Index != a.Interface {
-			s.Ifindex = uint32(a.Interface)
+		s := datapathService{Ifindex: uint32(a.Interface)}
+		if a.Divert {
+			s.Lost = 1
 		}
-		if a.Gateway.Is4() && a.Network.Addr().Is4() {
+		if a.Network.Addr().Is4() {
 			s.Gateway, s.Mask = wordsOf(a.Gateway).Word[3], binary.NativeEndian.Uint32(net.CIDRMask(a.Network.Bits(), 32))
 		}
-		lost[a.Addr] = s
+		if lost[a.Addr] = s; a.Addr == n.cfg.Node.Addr() {
+			nodeLost = 1
+		}
 	}
+	atomic.StoreUint64(&n.beat.shared.NodeLost, nodeLost)
 	want := maps.Clone(n.datapath.services)
 	for e, s := range want {
 		if x := lost[e.Addr.addr()]; e.Protocol == protocolTCP {

@@ -70,13 +70,13 @@ func TestSetLost(t *testing.T) {
 				{"reset", dprtest.TCP(s.client, s.own, reset), "pass, local", nil},
 			})
 		}
-		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr()}}))
+		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr(), Divert: true}}))
 		require.NoError(t, k.SetServices(k.services))
 		passes("at the address", "redirect, captured other")
 		beat := atomic.SwapUint64(&k.beat.shared.Beat, 0)
 		passes("without a router", "pass, local")
 		atomic.StoreUint64(&k.beat.shared.Beat, beat)
-		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.client.Addr()}}))
+		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr()}, {Addr: s.client.Addr(), Divert: true}}))
 		passes("at another address", "pass, local")
 	})
 }

@@ -30,7 +30,26 @@ func (s *setup) believe(kernel native.Link, said map[string]loadinfo.Member) (ma
 		}
 		peers[id] = m
 	}
+	s.warnOfShared(peers)
 	return peers, s.limitAliases(kernel, peers)
+}
+
+// warnOfShared names the hosts that are dialled at the same address.
+func (s *setup) warnOfShared(peers map[string]loadinfo.Member) {
+	hosts := make(map[netip.Addr][]string)
+	for _, a := range s.dialled() {
+		hosts[a] = []string{s.ID}
+	}
+	for id, m := range peers {
+		for _, a := range unique(slices.Clone(m.Dialled)) {
+			hosts[a] = append(hosts[a], id)
+		}
+	}
+	for a, ids := range hosts {
+		if slices.Sort(ids); len(ids) > 1 {
+			s.Logger.Warn("several hosts have the same address, so nobody will take it over: give each its own", "addr", a, "hosts", ids)
+		}
+	}
 }
 
 // limitAliases reduces each peer's addresses to those that this host may answer from on its behalf. It

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -31,9 +32,16 @@ func (l *linkRecorder) call(name string, addrs []netip.Addr) error {
 }
 
 func (l *linkRecorder) Accept(a []netip.Addr) error   { return l.call("accept", a) }
-func (l *linkRecorder) Divert(a []netip.Addr) error   { return l.call("divert", a) }
 func (l *linkRecorder) Answer(a []netip.Addr) error   { return l.call("answer", a) }
 func (l *linkRecorder) Announce(a []netip.Addr) error { return l.call("announce", a) }
+
+func (l *linkRecorder) MarkLost(list []native.LostAddr) error {
+	if i := slices.IndexFunc(list, func(a native.LostAddr) bool { return a.Divert }); i >= 0 {
+		return l.call("divert", []netip.Addr{list[i].Addr})
+	}
+	l.calls = append(l.calls, fmt.Sprint(len(list), " lost"))
+	return nil
+}
 
 func (l *linkRecorder) Hold(a []netip.Addr, d time.Duration) error {
 	if d == 0 {
@@ -153,11 +161,11 @@ func TestWhenALostAddressDies(t *testing.T) {
 		lost  []netip.Addr
 		calls string // each with the number of periods since the loss
 	}{
-		"removed":               {linkRecorder{}, second, "55[divert[192.0.2.7] answer[192.0.2.7]] 61[answer[]] 70[divert[]] "},
-		"moved to another":      {linkRecorder{neighbours: neighbours{taken: true}}, second, "55[divert[192.0.2.7]] 70[divert[]] "},
-		"its link is down":      {linkRecorder{failing: "divert"}, second, "55[divert[192.0.2.7]] "},
+		"removed":               {linkRecorder{}, second, "1[1 lost] 55[divert[192.0.2.7] answer[192.0.2.7]] 61[answer[]] 70[0 lost] "},
+		"moved to another":      {linkRecorder{neighbours: neighbours{taken: true}}, second, "1[1 lost] 55[divert[192.0.2.7]] 70[0 lost] "},
+		"its link is down":      {linkRecorder{failing: "divert"}, second, "1[1 lost] 55[divert[192.0.2.7]] 70[0 lost] "},
 		"only ever routed here": {linkRecorder{neighbours: neighbours{lost: second}}, second, ""},
-		"with the node address": {linkRecorder{}, ips("192.0.2.1", "192.0.2.7"), ""},
+		"with the node address": {linkRecorder{}, ips("192.0.2.1", "192.0.2.7"), "1[2 lost] 55[2 lost] 70[0 lost] "},
 	} {
 		n, link, calls, start := new(stub).node(t), &c.link, "", time.Now()
 		n.host.Kernel, n.current.Load().Services[0].Addrs = link, second
@@ -171,6 +179,15 @@ func TestWhenALostAddressDies(t *testing.T) {
 		}
 		require.Equal(t, c.calls, calls, name)
 	}
+}
+
+func TestSharedAddressIsNamed(t *testing.T) {
+	s := new(stub)
+	_, err := s.node(t).current.Load().believe(s, map[string]loadinfo.Member{
+		"b": {ID: "b", Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.1", "192.0.2.2", "192.0.2.2")},
+	})
+	require.NoError(t, err)
+	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, s.logged())
 }
 
 // A flowList is an Offload that only lists and forgets flows.

@@ -83,10 +83,10 @@ func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 	for i := range services {
 		s := &services[i]
 		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
-			list = append(list, health.Target{Name: s.Name, Check: m.own.withRoutes(s, check)})
+			list = append(list, health.Target{Name: s.Name, Check: m.own.onNetwork(s, check)})
 		} else if m.seesServers(s.Proto) {
 			list = append(list, health.Target{
-				Name: s.Name, Check: m.own.withRoutes(s, func(context.Context) error { return m.listening(s) }),
+				Name: s.Name, Check: m.own.onNetwork(s, func(context.Context) error { return m.listening(s) }),
 				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
 			})
 		} else {

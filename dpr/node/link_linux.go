@@ -15,6 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/neighbour"
 	"github.com/carom-dpr/carom/internal/subnet"
 )
@@ -246,16 +247,16 @@ func (l *link) Lost(addrs []netip.Addr) (lost []netip.Addr) {
 	return lost
 }
 
-// Divert implements native.Link. It fails while an address's link is down: network managers remove
+// MarkLost implements native.Link. It fails while a dead address's link is down: network managers remove
 // addresses then, and restore them afterwards. Connections can survive that.
-func (l *link) Divert(addrs []netip.Addr) error {
+func (l *link) MarkLost(addrs []native.LostAddr) error {
 	var lost []hostnet.LostAddr
 	err := l.net.InNamespace(func() error {
 		for _, a := range addrs {
-			network := l.Network(a)
-			x := hostnet.LostAddr{Addr: a, Network: network, Gateway: l.gateways[network]}
+			network := l.Network(a.Addr)
+			x := hostnet.LostAddr{Addr: a.Addr, Divert: a.Divert, Network: network, Gateway: l.gateways[network]}
 			if ifi, err := net.InterfaceByName(l.networks[network]); err == nil {
-				if x.Interface = ifi.Index; ifi.Flags&net.FlagRunning == 0 {
+				if x.Interface = ifi.Index; a.Dead && ifi.Flags&net.FlagRunning == 0 {
 					return fmt.Errorf("%s is down", ifi.Name)
 				}
 			}

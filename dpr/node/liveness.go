@@ -16,6 +16,8 @@ import (
 // stopped or hung, or the network between the hosts may be down, while its clients still reach it. So
 // this host sends it a question: it connects to the control channel's port, where the kernel answers
 // whatever state the router is in.
+//
+// Each report period, inquire starts the questions and judge declares hosts dead.
 
 const (
 	// lostQuestions is how many unanswered questions in a row make a host missing, which allows a
@@ -29,28 +31,111 @@ const (
 	pausePeriods = 4
 )
 
+// inquire starts questioning each peer whose report is late.
+func (n *Node) inquire(ctx context.Context, asking *sync.WaitGroup, members []loadinfo.Member, now time.Time) {
+	n.signs.look(now, n.cfg.Period)
+	for _, m := range members {
+		if n.late(&m) && n.signs.begin(m.ID) {
+			asking.Go(func() {
+				defer n.signs.end(m.ID)
+				n.inquireOf(ctx, m)
+			})
+		}
+	}
+}
+
+func (n *Node) late(m *loadinfo.Member) bool {
+	return !m.Local && m.Node.IsValid() && m.Age > cadence.LateAfter(max(m.Period, n.cfg.Period))
+}
+
+// inquireOf asks a peer twice per period until its reports resume. Its kernel accepts or refuses the
+// connection, whatever state its router is in.
+func (n *Node) inquireOf(ctx context.Context, m loadinfo.Member) {
+	tick := time.NewTicker(n.cfg.Period / 2)
+	defer tick.Stop()
+	for id := m.ID; n.late(&m); {
+		one, cancel := context.WithTimeout(ctx, n.cfg.Period/2)
+		err := n.reach(one, m.Node)
+		cancel()
+		switch {
+		case ctx.Err() != nil:
+			return
+		case err == nil:
+			n.signs.heard(id, time.Now())
+		case errors.Is(err, syscall.ECONNREFUSED):
+			n.signs.refused(id, time.Now())
+		case n.signs.silent(id):
+			n.channel.Renew()
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+		if m = n.board.Member(id, time.Now()); m.ID == "" {
+			return // forgotten
+		}
+	}
+	n.signs.heard(m.ID, time.Now())
+}
+
+// reach connects to a host's control channel. It needs a new connection: on an existing one, it takes
+// minutes to tell a hung router from a dead host.
+func (n *Node) reach(ctx context.Context, node netip.AddrPort) error {
+	conn, err := n.host.Dial(ctx, node)
+	if err == nil {
+		conn.Close()
+	}
+	return err
+}
+
+// judge decides which missing hosts are dead. If at least half of the hosts are missing, it blames the
+// network: each side carries on, and neither acts for the other. In a cluster of two, the host whose
+// gateway still answers may act.
+func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
+	missing, heard := 0, 0
+	for i := range members {
+		switch m := &members[i]; {
+		case !m.Node.IsValid() || n.signs.dead(m.ID):
+		case n.late(m) && !n.signs.justAnswered(m.ID, n.cfg.Period):
+			missing++
+		default:
+			heard++
+		}
+	}
+	off := missing >= heard && (missing+heard > 2 || n.host.link().Alone(ctx))
+	now := time.Now()
+	if n.signs.setOff(off, now, pausePeriods*n.cfg.Period); off {
+		return
+	}
+	for i := range members {
+		n.signs.bury(&members[i], deadPeriods*n.cfg.Period, now)
+	}
+}
+
 // A sign records a host's signs of life, other than its reports.
 type sign struct {
-	last     time.Time // when it last answered a question
-	back     time.Time // when it answered again after it had been missing
-	answered bool      // it has answered at least once; otherwise its silence proves nothing
-	lost     int       // questions in a row that it did not answer
-	asked    bool      // it is being asked
-	unpinned bool      // the connections that it serves for others end with its router
-	ended    time.Time // when an unpinned host was first found without a router
-	dead     bool      // it was silent, or unpinned and without a router, for too long
-	left     bool      // it has said that it leaves for good
-	stoodFor time.Time // when a takeover of its addresses was last seen
+	last      time.Time // when it last answered a question
+	back      time.Time // when it answered again after it had been missing
+	answered  bool      // it has answered at least once; otherwise its silence proves nothing
+	lost      int       // questions in a row that it did not answer
+	asked     bool      // it is being asked
+	unpinned  bool      // the connections that it serves for others end with its router
+	ended     time.Time // when an unpinned host was first found without a router
+	dead      bool      // it was silent, or unpinned and without a router, for too long
+	left      bool      // it has said that it leaves for good
+	takenOver time.Time // when a takeover of its addresses was last seen
 }
 
 type signs struct {
 	changed chan struct{} // signalled when a host goes missing, or answers again
 
-	mu     sync.Mutex
-	of     map[string]*sign
-	looked time.Time // when the peers were last checked
-	since  time.Time // when this host started or resumed listening
-	off    bool      // the network is down
+	mu       sync.Mutex
+	of       map[string]*sign
+	looked   time.Time // when the peers were last checked
+	since    time.Time // when this host started or resumed listening
+	off      bool      // the network is down
+	offSince time.Time // since when
 }
 
 func newSigns() *signs {
@@ -197,7 +282,7 @@ func (s *signs) missing(id string) bool {
 }
 
 // bury marks a host as dead if it has shown no sign of life for the given time, while this one was
-// listening. A unpinned host is also dead after that long without a router, since its connections ended
+// listening. An unpinned host is also dead after that long without a router, since its connections ended
 // with the router.
 func (s *signs) bury(m *loadinfo.Member, after time.Duration, now time.Time) {
 	s.mu.Lock()
@@ -218,9 +303,9 @@ func (s *signs) represented(id string, now bool, late time.Duration) bool {
 	defer s.mu.Unlock()
 	x := s.sign(id)
 	if now {
-		x.stoodFor = time.Now()
+		x.takenOver = time.Now()
 	}
-	return time.Since(x.stoodFor) < late
+	return time.Since(x.takenOver) < late
 }
 
 // worked keeps the time since look from counting as a suspension: this process was busy.
@@ -236,94 +321,20 @@ func (s *signs) dead(id string) bool {
 	return s.sign(id).dead
 }
 
-// inquire starts questioning each peer whose report is late.
-func (n *Node) inquire(ctx context.Context, asking *sync.WaitGroup, members []loadinfo.Member, now time.Time) {
-	n.signs.look(now, n.cfg.Period)
-	for _, m := range members {
-		if n.late(&m) && n.signs.begin(m.ID) {
-			asking.Go(func() {
-				defer n.signs.end(m.ID)
-				n.inquireOf(ctx, m)
-			})
-		}
-	}
-}
-
-func (n *Node) late(m *loadinfo.Member) bool {
-	return !m.Local && m.Node.IsValid() && m.Age > cadence.LateAfter(max(m.Period, n.cfg.Period))
-}
-
-// inquireOf asks a peer twice per period until its reports resume. Its kernel accepts or refuses the
-// connection, whatever state its router is in.
-func (n *Node) inquireOf(ctx context.Context, m loadinfo.Member) {
-	tick := time.NewTicker(n.cfg.Period / 2)
-	defer tick.Stop()
-	for id := m.ID; n.late(&m); {
-		one, cancel := context.WithTimeout(ctx, n.cfg.Period/2)
-		err := n.reach(one, m.Node)
-		cancel()
-		switch {
-		case ctx.Err() != nil:
-			return
-		case err == nil:
-			n.signs.heard(id, time.Now())
-		case errors.Is(err, syscall.ECONNREFUSED):
-			n.signs.refused(id, time.Now())
-		case n.signs.silent(id):
-			n.channel.Renew()
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
-		if m = n.board.Member(id, time.Now()); m.ID == "" {
-			return // forgotten
-		}
-	}
-	n.signs.heard(m.ID, time.Now())
-}
-
-// reach connects to a host's control channel. It needs a new connection: on an existing one, it takes
-// minutes to tell a hung router from a dead host.
-func (n *Node) reach(ctx context.Context, node netip.AddrPort) error {
-	conn, err := n.host.Dial(ctx, node)
-	if err == nil {
-		conn.Close()
-	}
-	return err
-}
-
-// judge decides which missing hosts are dead. If at least half of the hosts are missing, it blames the
-// network: each side carries on, and neither acts for the other. In a cluster of two, the host whose
-// gateway still answers may act.
-func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
-	missing, heard := 0, 0
-	for i := range members {
-		switch m := &members[i]; {
-		case !m.Node.IsValid() || n.signs.dead(m.ID):
-		case n.late(m) && !n.signs.justAnswered(m.ID, n.cfg.Period):
-			missing++
-		default:
-			heard++
-		}
-	}
-	off := missing >= heard && (missing+heard > 2 || n.host.link().Alone(ctx))
-	now := time.Now()
-	if n.signs.setOff(off, now); off {
-		return
-	}
-	for i := range members {
-		n.signs.bury(&members[i], deadPeriods*n.cfg.Period, now)
-	}
-}
-
-// setOff notes whether the network is down. Silence during that time proves nothing.
-func (s *signs) setOff(off bool, now time.Time) {
+// setOff notes whether the network is down. Silence during that time proves nothing. But where nearly half
+// of the hosts are missing, one late report looks the same for a moment, and must not put off their death.
+func (s *signs) setOff(off bool, now time.Time, moment time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.off = off; off {
-		s.listenAnew(now)
+	if !s.off {
+		s.offSince = now
+	}
+	if s.off = off; !off {
+		return
+	}
+	since := s.since
+	if s.listenAnew(now); now.Sub(s.offSince) < moment {
+		s.since = since
 	}
 }
 

@@ -113,11 +113,27 @@ func TestSignsOfLife(t *testing.T) {
 	}
 }
 
+// With two of five hosts missing, one late report of a third used to restart the wait for their death.
+func TestShortDoubtPutsOffNoDeath(t *testing.T) {
+	for lasts, dead := range map[time.Duration]bool{time.Second - 1: true, time.Second: false} {
+		s, now := newSigns(), time.Now().Add(time.Hour)
+		s.heard("b", time.Now())
+		s.setOff(true, now, time.Second)
+		s.setOff(true, now.Add(lasts), time.Second)
+		s.setOff(false, now.Add(lasts), time.Second)
+		for range lostQuestions {
+			s.silent("b")
+		}
+		s.bury(&loadinfo.Member{ID: "b", Age: time.Hour}, time.Minute, now.Add(lasts))
+		require.Equal(t, dead, s.dead("b"), lasts)
+	}
+}
+
 func TestSilenceDuringAnOutageProvesNothing(t *testing.T) {
 	s, m := newSigns(), &loadinfo.Member{ID: "b", Age: time.Hour}
 	s.heard("b", time.Now())
 	over := time.Now().Add(time.Hour)
-	s.setOff(true, over)
+	s.setOff(true, over, 0)
 	for range lostQuestions {
 		s.silent("b")
 	}
@@ -125,7 +141,7 @@ func TestSilenceDuringAnOutageProvesNothing(t *testing.T) {
 	require.False(t, s.dead("b"))
 	s.bury(m, time.Minute, over.Add(time.Minute))
 	require.True(t, s.dead("b"))
-	s.setOff(true, over)
+	s.setOff(true, over, 0)
 	s.bury(m, time.Minute, over.Add(time.Minute))
 	require.True(t, s.dead("b"), "another outage does not revive it")
 }

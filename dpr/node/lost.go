@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -20,21 +21,23 @@ import (
 // and a peer takes over. Any other address gets as much time to return as a missing host. Then this host
 // resets the connections that were dialled there. Its kernel would only drop their packets.
 //
-// Routes vanish with the last address on a network. Then this host cannot answer clients that peers have
-// handed over either. It takes no new ones, and has their entry hosts reset the old ones.
+// With its last address on a network, a host has left that network, and its routes there are gone. So it
+// cannot answer the clients that peers hand over either. It takes no new ones, and has the old ones reset.
 
 // farewellPeriods is how many report periods this host answers at a dead address, so that it gets a packet
 // from each client. Only that tells the sequence number for the reset.
 const farewellPeriods = 6
 
-// An addrWatch follows this host's own addresses. Only one goroutine may call check and mourn.
+// An addrWatch follows this host's own addresses. Only one goroutine may call check and reset.
 type addrWatch struct {
 	n    *Node
 	seen map[netip.Addr]time.Time // when each was last on an interface; some are only routed here
 
-	lost      addrList // configured, but on no interface
-	routeless addrList // lost, with the routes to their network
-	dead      addrList // lost for so long that their connections are reset
+	lost addrList // configured, but on no interface
+	left addrList // lost, and no other is on their network
+	dead addrList // lost for so long that their connections are reset
+
+	told []native.LostAddr // what the kernel knows
 }
 
 // An addrList may be read while it is replaced.
@@ -60,60 +63,73 @@ func (w *addrWatch) check(now time.Time) {
 		w.lost.Store(lost)
 		n.cfg.Logger.Info("all configured addresses are on this host again", "event", "address-back")
 	}
-	var routeless, dead []netip.Addr
+	var left, dead []netip.Addr
 	for _, a := range own {
 		switch last, was := w.seen[a]; {
-		case !w.lost.has(a), was && w.lost.has(n.cfg.Addr):
+		case !w.lost.has(a):
 			w.seen[a] = now
 		case was:
-			if !w.reaches(a) {
-				routeless = append(routeless, a)
+			network := n.host.link().Network(a)
+			if network.IsValid() && !slices.ContainsFunc(own, func(b netip.Addr) bool { return network.Contains(b) && !w.lost.has(b) }) {
+				left = append(left, a)
 			}
 			if now.Sub(last) > deadPeriods*n.cfg.Period {
 				dead = append(dead, a)
 			}
 		}
 	}
-	w.routeless.Store(routeless)
-	if !slices.Equal(dead, w.dead.get()) {
-		w.divert(dead, now)
-	}
+	w.left.Store(left)
+	w.tell(dead, now)
 }
 
-// reaches reports whether this host has a route to an address.
-func (w *addrWatch) reaches(a netip.Addr) bool {
-	_, err := w.n.host.datapath().PathMTU(a)
-	return err == nil
-}
+// silent reports whether the node address is lost. Then a peer answers at the lost addresses.
+func (w *addrWatch) silent() bool { return w.lost.has(w.n.cfg.Addr) }
 
-// withRoutes returns a health check that also fails if the service has lost an address and its routes.
-func (w *addrWatch) withRoutes(s *Service, check health.Check) health.Check {
-	return func(ctx context.Context) error {
-		if i := slices.IndexFunc(s.Addrs, w.routeless.has); i >= 0 {
-			return fmt.Errorf("%v is gone, and so is the route to its clients: restore both", s.Addrs[i])
+// tell passes changes to the kernel. If that fails, the dead addresses get more time.
+func (w *addrWatch) tell(dead []netip.Addr, now time.Time) {
+	var list []native.LostAddr
+	for _, a := range w.lost.get() {
+		if _, was := w.seen[a]; was {
+			is := slices.Contains(dead, a)
+			list = append(list, native.LostAddr{Addr: a, Dead: is, Divert: is && !w.silent()})
 		}
-		return check(ctx)
 	}
-}
-
-// divert makes the packets for dead addresses come to refused. If that fails, the addresses get more time.
-func (w *addrWatch) divert(dead []netip.Addr, now time.Time) {
-	if err := w.n.host.link().Divert(dead); err != nil {
-		w.n.cfg.Logger.Warn("connections at lost addresses are not reset yet", "addrs", dead, "err", err)
+	if slices.Equal(list, w.told) {
+		return
+	}
+	if err := w.n.host.link().MarkLost(list); err != nil {
+		w.n.cfg.Logger.Warn("connections at lost addresses are not reset yet", "addrs", w.lost.get(), "err", err)
 		for _, a := range dead {
 			w.seen[a] = now
 		}
 		return
 	}
+	w.told = list
 	if w.dead.Store(dead); len(dead) > 0 {
 		w.n.cfg.Logger.Warn("addresses have not come back, so their connections are reset", "addrs", dead)
 	}
 }
 
-// mourn provokes the clients at addresses that have just died. It returns those at which this host must
-// answer meanwhile. If an address has moved to another machine, the resets come from there.
-func (w *addrWatch) mourn(ctx context.Context, now time.Time) []netip.Addr {
-	n := w.n
+// onNetwork returns a health check that also fails if this host has left a network of the service.
+func (w *addrWatch) onNetwork(s *Service, check health.Check) health.Check {
+	return func(ctx context.Context) error {
+		if i := slices.IndexFunc(s.Addrs, w.left.has); i >= 0 {
+			return fmt.Errorf("%v is gone: restore it and its routes", s.Addrs[i])
+		}
+		return check(ctx)
+	}
+}
+
+// wanted returns the lost addresses that the configuration still names.
+func (w *addrWatch) wanted() []netip.Addr {
+	named := append(w.n.current.Load().Config.dialled(), w.n.cfg.Addr)
+	return slices.DeleteFunc(slices.Clone(w.lost.get()), func(a netip.Addr) bool { return !slices.Contains(named, a) })
+}
+
+// reset ends the connections that depend on addresses that have just died. It returns those at which this
+// host must answer meanwhile. If another machine answers there, the resets come from that one.
+func (w *addrWatch) reset(ctx context.Context, now time.Time) []netip.Addr {
+	n, link := w.n, w.n.host.link()
 	addrs := slices.DeleteFunc(slices.Clone(w.dead.get()), func(a netip.Addr) bool {
 		return now.Sub(w.seen[a]) > (deadPeriods+farewellPeriods)*n.cfg.Period
 	})
@@ -127,17 +143,33 @@ func (w *addrWatch) mourn(ctx context.Context, now time.Time) []netip.Addr {
 	}
 	var dialledHere, unanswerable question
 	for f := range all {
+		left := func(a netip.Addr) bool { return w.left.has(a) && link.Network(a).Contains(f.Dialled.Addr()) }
 		switch ends := [2]netip.AddrPort{f.Client, f.Dialled}; {
 		case !isOpen(f.State) || len(dialledHere)+len(unanswerable) == maxProvoked:
 		case slices.Contains(addrs, f.Dialled.Addr()):
 			dialledHere = append(dialledHere, ends)
-		case f.Peer == "" && len(w.routeless.get()) > 0 && !w.reaches(f.Client.Addr()):
+		case f.Peer == "" && slices.ContainsFunc(addrs, left):
 			unanswerable = append(unanswerable, ends)
 		}
 	}
 	n.provoker.provoke(dialledHere)
+	if slices.Contains(addrs, n.cfg.Addr) {
+		w.partFromPeers()
+	}
+	if w.silent() {
+		return nil
+	}
 	w.giveUp(ctx, unanswerable)
-	return slices.DeleteFunc(addrs, func(a netip.Addr) bool { return n.host.link().Taken(ctx, a) })
+	return slices.DeleteFunc(addrs, func(a netip.Addr) bool { return link.Taken(ctx, a) })
+}
+
+// partFromPeers resets the connections between this host and its peers. If hosts have a network of their
+// own, the peers cannot tell the loss from a partition, and would wait for ever.
+func (w *addrWatch) partFromPeers() {
+	w.forget(func(f *dpr.Carried) bool { return f.Peer != 0 && !w.lost.has(f.Dialled.Addr()) })
+	w.n.wiring.Lock()
+	defer w.n.wiring.Unlock()
+	w.n.abandon(nil, nil)
 }
 
 // giveUp asks the peers to reset connections that they have handed to this host.
@@ -158,22 +190,28 @@ func (w *addrWatch) giveUp(ctx context.Context, flows question) {
 	asking.Wait()
 }
 
-// givenUp resets the connections that a peer has given up, but only those that it serves. Without their
-// flows, this host's kernel refuses the clients' packets.
+// givenUp resets the connections that a peer has given up, but only those that it serves.
 func (w *addrWatch) givenUp(by string, flows question) {
-	offload, peer := w.n.host.offload, w.n.engine.PeerID(by)
-	if offload == nil || peer == 0 {
-		return
-	}
 	listed := make(map[[2]netip.AddrPort]bool, len(flows))
 	for _, ends := range flows {
 		listed[ends] = true
 	}
+	if peer := w.n.engine.PeerID(by); peer != 0 {
+		w.forget(func(f *dpr.Carried) bool { return f.Peer == peer && listed[[2]netip.AddrPort{f.Client, f.Dialled}] })
+	}
+}
+
+// forget resets carried connections: without their flows, this host's kernel refuses the clients' packets.
+func (w *addrWatch) forget(is func(*dpr.Carried) bool) {
+	offload := w.n.host.offload
+	if offload == nil {
+		return
+	}
 	var forgotten question
 	for f := range offload.Flows() {
-		if ends := [2]netip.AddrPort{f.Client, f.Dialled}; f.Peer == peer && f.Proto == dpr.TCP && listed[ends] {
+		if f.Proto == dpr.TCP && is(&f) {
 			offload.Forget(&f)
-			forgotten = append(forgotten, ends)
+			forgotten = append(forgotten, [2]netip.AddrPort{f.Client, f.Dialled})
 		}
 	}
 	w.n.provoker.provoke(forgotten)
@@ -184,7 +222,7 @@ func (w *addrWatch) givenUp(by string, flows question) {
 // 5961, section 3.2).
 func (w *addrWatch) refused(p *dpr.Packet) bool {
 	var h header.Packet
-	if len(w.dead.get()) == 0 || h.ParseFrame(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !w.dead.has(h.Destination().Addr()) {
+	if len(w.dead.get()) == 0 || w.silent() || h.ParseFrame(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !w.dead.has(h.Destination().Addr()) {
 		return false
 	}
 	client, dialled := h.Source(), h.Destination()
@@ -204,7 +242,7 @@ type reportSocket struct {
 }
 
 func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	if s.own.lost.has(s.own.n.cfg.Addr) {
+	if s.own.silent() {
 		return 0, syscall.EADDRNOTAVAIL
 	}
 	return s.PacketConn.WriteToUDPAddrPort(b, to)

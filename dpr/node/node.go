@@ -356,7 +356,7 @@ func (n *Node) choose(now time.Time) {
 		}
 		snap.Taken = n.engine.Clock(now)
 		if err := n.engine.SetSnapshot(s.Name, policy, snap); err != nil && n.faults.New(err.Error(), now) {
-			n.cfg.Logger.Error("cannot update the policy with the cluster's load", "service", s.Name, "err", err)
+			n.cfg.Logger.Error("a policy has failed", "service", s.Name, "err", err)
 		}
 	}
 }

@@ -69,7 +69,7 @@ func (c Config) Validate() error {
 	}
 	switch {
 	case len(c.Report) == 0 && c.Transport == nil:
-		return errors.New("node: Report is empty: give the peers' addresses and report ports, or a broadcast address and port")
+		return errors.New("node: Report is empty: give the peers' addresses, or a broadcast address")
 	case len(c.Report) > 0 && c.Transport != nil:
 		return errors.New("node: Report and Transport are both set: give only one")
 	}

@@ -115,7 +115,7 @@ func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
 	if joining || !f.recaller.complete(c) {
 		f.holdUnknown()
 	}
-	if !f.own.lost.has(f.n.cfg.Addr) { // or all queries would fail, and the peers get the blame
+	if !f.own.silent() { // or all queries would fail, and the peers get the blame
 		f.recaller.recall(ctx, c, f.addrs())
 	}
 	if f.holding && !joining && f.recaller.complete(c) {
@@ -151,7 +151,12 @@ func (f *failover) rivalled(members []loadinfo.Member) bool {
 // ends first, the hold ends by itself.
 func (f *failover) holdUnknown() {
 	f.holding = true
-	f.hold(f.settled(), f.n.cfg.patience())
+	addrs := f.settled()
+	if f.own.dead.has(f.n.cfg.Addr) { // no peer's answer can come
+		f.release(f.present())
+		addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return !f.own.lost.has(a) })
+	}
+	f.hold(addrs, f.n.cfg.patience())
 }
 
 func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
@@ -197,7 +202,7 @@ func (f *failover) settled() []netip.Addr {
 // checkAddrs deals with addresses that were removed from this host.
 func (f *failover) checkAddrs(ctx context.Context, now time.Time) {
 	f.own.check(now)
-	if farewell := f.own.mourn(ctx, now); !slices.Equal(farewell, f.farewell) {
+	if farewell := f.own.reset(ctx, now); !slices.Equal(farewell, f.farewell) {
 		f.farewell = farewell
 		f.answer(ctx)
 	}
@@ -271,8 +276,11 @@ func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
 // takeOver makes this host answer at the addresses of a missing one. The order matters: it holds
 // packets and recalls connections before it attracts them.
 func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
-	n, addrs := f.n, f.mayTake(m, c.members)
-	if slices.ContainsFunc(addrs, func(a netip.Addr) bool { return n.host.link().Taken(ctx, a) }) {
+	n, link, all := f.n, f.n.host.link(), f.mayTake(m, c.members)
+	addrs := slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool { return link.Taken(ctx, a) })
+	// A host that has lost its node address is missing, even if it keeps others.
+	lostNode := slices.Contains(addrs, m.Node.Addr()) && link.Network(m.Node.Addr()).IsValid()
+	if len(addrs) < len(all) && !lostNode {
 		n.signs.heard(m.ID, time.Now()) // its kernel is there, though nothing else gets through
 		return
 	}
@@ -380,7 +388,7 @@ func (f *failover) describe(s *Status) {
 	defer f.mu.Unlock()
 	mute := append(f.recaller.muteHosts(), f.n.claims.muteHosts()...)
 	slices.Sort(mute)
-	s.Lost, s.Mute = slices.Clone(f.own.lost.get()), slices.Compact(mute)
+	s.Lost, s.Mute = f.own.wanted(), slices.Compact(mute)
 	for _, missing := range s.Members {
 		id := loadinfo.HashHost(missing.ID)
 		for i := range s.Members {

@@ -115,14 +115,20 @@ func TestAddressReplaced(t *testing.T) {
 	require.True(t, isReset(err), err)
 }
 
-// Connections used to hang if a host lost a dialled address and kept its node address. Here it is the only
-// one of its family, so routes vanish with it.
-func TestServiceAddressRemoved(t *testing.T) {
+// Connections used to hang if a host lost one of its addresses. Here it is the only one of its family, so
+// routes vanish with it.
+func TestAddressRemoved(t *testing.T) {
 	skip.Long(t, "it waits 11 seconds for an address to be given up")
 	t.Parallel()
+	t.Run("the node address", func(t *testing.T) { removeAddress(t, true) })
+	t.Run("another", func(t *testing.T) { removeAddress(t, false) })
+}
+
+func removeAddress(t *testing.T, ofNode bool) {
+	t.Parallel() // most of it is waiting
 	eachFamily(t, func(t *testing.T, v6 bool) {
-		t.Parallel() // most of it is waiting
-		w := newWorld(t, !v6, "a", "b")
+		t.Parallel()
+		w := newWorld(t, v6 == ofNode, "a", "b", "c")
 		a, b, family := w.hosts["a"], w.hosts["b"], map[bool]int{true: 1}[v6]
 		lost := at(near, 1)[family]
 		atA, atB := netip.AddrPortFrom(lost.Addr(), port), netip.AddrPortFrom(at(near, 2)[family].Addr(), port)
@@ -137,10 +143,17 @@ func TestServiceAddressRemoved(t *testing.T) {
 			h.open(t, cfg)
 		}
 		w.await(t)
-		unharmed := []*conn{servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "a"), servedBy(t, w.client, atB, "b")}
-		var doomed []*conn
+		kept := netip.AddrPortFrom(at(near, 1)[1-family].Addr(), port)
+		unharmed := []*conn{servedBy(t, w.client, kept, "a"), servedBy(t, w.client, atB, "b")}
+		// Only the node address is taken over, and only with it does a keep its peers.
+		ends, stays := atA, kept
+		if ofNode {
+			ends, stays = kept, atA
+		}
+		unharmed = append(unharmed, servedBy(t, w.client, stays, "b"))
+		doomed := []*conn{servedBy(t, w.client, ends, "b")}
 		for _, c := range clients {
-			doomed = append(doomed, servedBy(t, c, atA, "b"), servedBy(t, c, atA, "a"), servedBy(t, c, atB, "a"))
+			doomed = append(doomed, servedBy(t, c, atA, "a"), servedBy(t, c, atB, "a"))
 		}
 		eth0, err := a.Netlink().LinkByName("eth0")
 		require.NoError(t, err)
@@ -154,9 +167,10 @@ func TestServiceAddressRemoved(t *testing.T) {
 			_, err := c.Read(make([]byte, 1))
 			require.True(t, isReset(err), "%d: %v", i, err)
 		}
-		eventually(t, "the peer's socket is gone, too", func() bool {
+		eventually(t, "a peer that a still reaches has closed its socket", func() bool {
 			flows, err := b.node.Connections()
-			return err == nil && !slices.ContainsFunc(slices.Collect(flows), func(f dpr.FlowInfo) bool { return f.Client.String() == doomed[0].LocalAddr().String() })
+			its := func(f dpr.FlowInfo) bool { return f.Client.String() == doomed[0].LocalAddr().String() }
+			return ofNode || err == nil && !slices.ContainsFunc(slices.Collect(flows), its)
 		})
 		for _, c := range unharmed {
 			require.NoError(t, c.echo())

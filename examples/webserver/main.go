@@ -1,14 +1,14 @@
-// Command webserver is a web server that balances its load with its siblings on other hosts.
-// Clients may dial any of them. The dialled server hands the connection to a sibling that
+// Command webserver is a web server that balances its load with its peers on other hosts.
+// Clients may dial any of them. The dialled server hands the connection to a peer that
 // has clearly fewer. Run this on each host, as root:
 //
 //	webserver -addr 10.0.0.1 -peer 10.0.0.2 -peer 10.0.0.3
 //
-// When you stop it, it drains: new connections go to the siblings, and it waits until its own
+// When you stop it, it drains: new connections go to the peers, and it waits until its own
 // have ended, but at most half a minute.
 //
-// The siblings trust everybody on their network. If there are others, set the same key on all
-// siblings, in node.Config.Keys.
+// The peers trust everybody on their network. If there are others, set the same key on all
+// peers, in node.Config.Keys.
 package main
 
 import (
@@ -28,8 +28,8 @@ import (
 
 func main() {
 	cfg := node.Config{Services: []node.Service{{Name: "web", Port: 80}}}
-	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and siblings")
-	flag.Func("peer", "a sibling's address, once for each", func(s string) error {
+	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and peers")
+	flag.Func("peer", "a peer's address, once for each", func(s string) error {
 		peer, err := netip.ParseAddr(s)
 		cfg.Report = append(cfg.Report, netip.AddrPortFrom(peer, 0))
 		return err
@@ -49,7 +49,7 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	server.SetKeepAlivesEnabled(false)
-	ln.Drain(ctx) // new connections go to the siblings; open ones may finish
+	ln.Drain(ctx) // new connections go to the peers; open ones may finish
 	server.Shutdown(ctx)
 }
 

@@ -80,9 +80,9 @@ func TestSiblings(t *testing.T) {
 }
 
 // start runs the program on a host until the test ends.
-func start(t *testing.T, h, sibling *lab.Host) *exec.Cmd {
+func start(t *testing.T, h, peer *lab.Host) *exec.Cmd {
 	t.Helper()
-	cmd := exec.Command("/proc/self/exe", "-addr", h.Addr4().String(), "-peer", sibling.Addr4().String())
+	cmd := exec.Command("/proc/self/exe", "-addr", h.Addr4().String(), "-peer", peer.Addr4().String())
 	cmd.Env = append(os.Environ(), childVariable+"="+h.Name())
 	cmd.Stderr = os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS}

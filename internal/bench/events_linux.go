@@ -67,7 +67,7 @@ var events = []event{
 	{name: "service", what: "the first host's address removed, but not its node address", resetWithin: 30, apart: true, do: func(c *cluster) error {
 		c.removed.Store(true)
 		c.doom(func(s *session) bool {
-			return s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap() == c.addrs[0]
+			return servedBy(0)(s) || s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap() == c.addrs[0]
 		})
 		return c.address(c.hosts[0].Netlink().AddrDel, 1)
 	}},

@@ -27,8 +27,8 @@ func (f *fault) meets(resetWithin float64) bool {
 
 func writeFaults(b *bytes.Buffer, faults []fault) {
 	lines := [][]string{{
-		"event", "broken", "hung", "reset, as they must be", "last of these, s", "longest gap, s",
-		"new ones failed", "last of these, s", "slowest new one, s", "target",
+		"event", "broken", "hung", "reset, as they must be", "last reset, s", "longest gap, s",
+		"new ones failed", "last failure, s", "slowest new one, s", "target",
 	}}
 	for _, f := range faults {
 		met := "not met"

@@ -33,10 +33,21 @@ type report struct {
 func newReport(name string) *report {
 	return &report{
 		Name:    name,
-		Command: "go run ./internal/bench " + strings.Join(os.Args[1:], " "),
+		Command: "go run ./internal/bench " + quoted(os.Args[1:]),
 		Time:    time.Now().UTC().Format(time.RFC3339),
 		Machine: thisMachine(),
 	}
+}
+
+// quoted returns the arguments as one would type them.
+func quoted(args []string) string {
+	args = slices.Clone(args)
+	for i, a := range args {
+		if strings.Contains(a, " ") {
+			args[i] = "'" + a + "'"
+		}
+	}
+	return strings.Join(args, " ")
 }
 
 // A table has samples for some pairs of a row and a column. It shows their medians.

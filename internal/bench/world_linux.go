@@ -143,6 +143,7 @@ func (w *world) addHost(name string, p lab.Port) (*host, error) {
 	for _, s := range [][2]string{
 		// One connection per request needs a port each.
 		{"net.ipv4.ip_local_port_range", "1024 65535"},
+		{"net.ipv4.ip_local_reserved_ports", "6080-6082,8080"}, // routers and servers that start later need these
 		{"net.ipv4.tcp_tw_reuse", "1"},
 		{"net.core.somaxconn", "4096"},
 		// The table of paths and their round-trip times would carry over from cell to cell.

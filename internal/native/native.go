@@ -34,6 +34,13 @@ type Sockets interface {
 	Abort([]netip.Addr) (int, error)
 }
 
+// A LostAddr is an address that was removed from this host.
+type LostAddr struct {
+	Addr netip.Addr
+	// Dead says that its connections are being reset, Divert that their segments go to the host's device.
+	Dead, Divert bool
+}
+
 // A Link is what a host needs to take over the addresses of others.
 type Link interface {
 	// Foreign returns the addresses that belong neither to this host nor to its gateways, in their
@@ -50,8 +57,8 @@ type Link interface {
 	Answer([]netip.Addr) error
 	// Lost returns those of the addresses that are on none of this host's interfaces.
 	Lost([]netip.Addr) []netip.Addr
-	// Divert sets the lost addresses whose TCP segments all go to the host's device, except resets.
-	Divert([]netip.Addr) error
+	// MarkLost sets the addresses that were removed from this host.
+	MarkLost([]LostAddr) error
 	// Announce tells the neighbours that addresses are here: this host's own, or accepted ones.
 	Announce([]netip.Addr) error
 	// Taken reports whether any neighbour answers at an address.
@@ -112,7 +119,7 @@ func (none) Accept([]netip.Addr) error                       { return errors.Err
 func (none) Answer([]netip.Addr) error                       { return nil }
 func (none) Announce([]netip.Addr) error                     { return nil }
 func (none) Lost([]netip.Addr) []netip.Addr                  { return nil }
-func (none) Divert([]netip.Addr) error                       { return nil }
+func (none) MarkLost([]LostAddr) error                       { return nil }
 func (none) Taken(context.Context, netip.Addr) bool          { return false }
 func (none) Alone(context.Context) bool                      { return true }
 func (none) SendProbe(*dpr.Packet, dpr.Way, int) error       { return errors.ErrUnsupported }

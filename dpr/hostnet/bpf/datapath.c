@@ -741,15 +741,17 @@ static __always_inline int late(struct __sk_buff *skb, struct packet *p, struct 
 }
 
 /* without_route sends a packet from a lost address to a client, the way that it used to go. */
-static __always_inline int without_route(struct service *s, struct flow_key *k)
+static __always_inline int without_route(struct __sk_buff *skb, struct service *s, struct flow_key *k)
 {
-	struct bpf_redir_neigh via = {.nh_family = AF_INET6};
+	struct bpf_redir_neigh via = {.nh_family = is_ipv4(&k->client) ? AF_INET : AF_INET6};
+	__be32 *to = k->client.word, *from = k->dialled.word;
+	int distant = !!((to[0] ^ from[0]) | (to[1] ^ from[1]) | ((to[3] ^ from[3]) & s->mask));
 
-	__builtin_memcpy(via.ipv6_nh, &k->client, sizeof(k->client));
-	if (is_ipv4(&k->client)) {
-		via.nh_family = AF_INET;
-		via.ipv4_nh = (k->client.word[3] ^ k->dialled.word[3]) & s->mask ? s->gateway : k->client.word[3];
-	}
+	if (distant && !s->gateway)
+		return to_client(skb, k);
+	__builtin_memcpy(via.ipv6_nh, to, sizeof(k->client));
+	if (via.nh_family == AF_INET)
+		via.ipv4_nh = distant ? s->gateway : to[3];
 	count(TO_CLIENT);
 	return bpf_redirect_neigh(s->ifindex, &via, sizeof(via), 0);
 }
@@ -777,7 +779,7 @@ int returned(struct __sk_buff *skb)
 	s = from_service(&p);
 	if (s) {
 		k = turned(&p.flow);
-		return s->ifindex ? without_route(s, &k) : to_client(skb, &k);
+		return s->ifindex ? without_route(skb, s, &k) : to_client(skb, &k);
 	}
 	arrival_of(&from, &p);
 	a = bpf_map_lookup_elem(&arrivals, &from);
@@ -795,11 +797,13 @@ int returned(struct __sk_buff *skb)
 static __always_inline int is_shadow4(__be32 a) { return (a & bpf_htonl(0xf0000000)) == bpf_htonl(0xf0000000); }
 
 /* introduce replaces a shadow address as the sender of an ARP request, since others would
- * remember it. The new sender is this host, or nobody (RFC 5227) if it has no IPv4 address. */
+ * remember it. The new sender is this host, or nobody (RFC 5227) if it has no IPv4 address.
+ * A lost one does not count: a peer may answer there by now. */
 static __always_inline int introduce(struct __sk_buff *skb)
 {
 	const __u32 sender = 8 + ETH_ALEN; /* behind the header and its link address (RFC 826) */
-	__be32 from = 0, own = node.word[2] == bpf_htonl(0xffff) ? node.word[3] : 0;
+	struct router *r = router();
+	__be32 from = 0, own = node.word[2] == bpf_htonl(0xffff) && !(r && r->node_lost) ? node.word[3] : 0;
 
 	if (!load(skb, sender, &from, sizeof(from)) && is_shadow4(from))
 		bpf_skb_store_bytes(skb, ETH_HLEN + sender, &own, sizeof(own), 0);

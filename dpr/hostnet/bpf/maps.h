@@ -44,7 +44,7 @@ struct service {
 	__u32 counter; /* of the flows that this host serves; 0 if it is not known yet */
 	__u32 shadowed; /* whether the address is a peer's; if not, that saves a lookup in shadows */
 	__u32 lost;     /* whether the address was removed; then the router resets its connections */
-	__u32 ifindex;  /* if not 0, its routes are gone, too, and the resets leave by this interface: */
+	__u32 ifindex;  /* if not 0, its routes may be gone, too, and the resets leave by this interface: */
 	__be32 mask;    /* directly for clients on its IPv4 network, */
 	__be32 gateway; /* and through this gateway for others */
 };
@@ -351,6 +351,7 @@ struct router {
 	__u64 forwards; /* whether it forwards flows of its own, which are not in the map */
 	__u32 note;     /* a number for the next process */
 	__u32 held;     /* the time until which packets of unknown flows wait if a peer hands them over */
+	__u64 node_lost; /* whether the node address was removed */
 };
 
 struct {
