@@ -201,7 +201,9 @@ func (f *failover) settled() []netip.Addr {
 
 // checkAddrs deals with addresses that were removed from this host.
 func (f *failover) checkAddrs(ctx context.Context, now time.Time) {
-	f.own.check(now)
+	if f.own.check(now); f.holding && f.own.dead.has(f.n.cfg.Addr) {
+		f.holdUnknown() // it holds less now, and must not drop what reset provokes
+	}
 	if farewell := f.own.reset(ctx, now); !slices.Equal(farewell, f.farewell) {
 		f.farewell = farewell
 		f.answer(ctx)
