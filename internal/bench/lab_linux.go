@@ -168,6 +168,7 @@ var duels = []duel{
 	{"download", rowDownload, caromLocal, direct, 0.99, false},
 	{"http", rowHTTP, caromLocal, direct, 0.99, false},
 	{"conn", rowHTTPConn, caromLocal, direct, 0.97, false},
+	{"conn", rowHTTPConn, hooksOnly, direct, 0, false},
 	{"upload", rowUpload, caromRouted, routed, 0.85, false},
 	{"download", rowDownload, caromRouted, routed, 0.92, false},
 	{"upload", rowUpload, caromBack, direct, 0.8, false},
