@@ -272,6 +272,7 @@ func TestSameAddressNewName(t *testing.T) {
 
 	require.ErrorIs(t, b.Receive(says("h2", 5, 2, 2, 100), at(time.Second)), ErrConflict)
 	require.ErrorIs(t, b.Receive(says("h0", 6, 1, 2, 100), at(time.Second)), ErrConflict, "neither is later")
+	require.Regexp(t, `^"h\d" at \S+ and "h0" at `, b.Receive(says("h0", 6, 1, 2, 100), at(time.Second)).Error())
 	require.Equal(t, "h9", ids(b.Snapshot("www", at(time.Second))), "deterministic: the later boot wins")
 	require.NoError(t, b.Receive(says("h2", 5, 3, 2, 100), at(6*time.Second)), "once h9 is down")
 	require.Equal(t, "h2:up", states(b, at(6*time.Second)))

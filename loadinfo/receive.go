@@ -2,6 +2,7 @@ package loadinfo
 
 import (
 	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
 	"time"
@@ -78,7 +79,7 @@ func (b *Board) admit(r *Report, now time.Time, proven bool) error {
 		return b.self.heard(r, now)
 	}
 	if b.self.set && r.Node.IsValid() && r.Node == b.self.Node {
-		return ErrConflict // whatever that host would answer
+		return conflict(r, b.self.ID, b.self.Node) // whatever that host would answer
 	}
 	old, wrong := b.hosts[r.ID], error(nil)
 	if old != nil {
@@ -112,7 +113,12 @@ func (o *own) heard(r *Report, made time.Time) error {
 	case r.Boot < o.Boot && (r.Node == o.Node || made.UnixNano() < int64(o.Boot)):
 		return ErrReplayed // from a former life
 	}
-	return ErrConflict
+	return conflict(r, o.ID, o.Node)
+}
+
+// conflict names both hosts: that of a report, and the one that was there first.
+func conflict(r *Report, id string, node netip.AddrPort) error {
+	return fmt.Errorf("%q at %v and %q at %v: %w", id, node, r.ID, r.Node, ErrConflict)
 }
 
 // begins reports whether next, if it is true, says more than that its host goes on. r is
@@ -131,7 +137,7 @@ func (b *Board) succeeds(old *record, r *Report, now time.Time, proven bool) err
 	case r.Boot != was.Boot && now.Before(old.heard):
 		return ErrReplayed // relayed from a former life, whose clock was ahead of the present one's
 	case r.Boot > was.Boot && r.Node != was.Node && !old.stale(now):
-		return ErrConflict // the host with this ID is still there; a host that moved is silent at its old address
+		return conflict(r, was.ID, was.Node) // the host with this ID is still there; a host that moved is silent at its old address
 	case r.Boot > was.Boot:
 		return nil
 	case r.Boot == was.Boot && r.Seq > was.Seq:
@@ -141,7 +147,7 @@ func (b *Board) succeeds(old *record, r *Report, now time.Time, proven bool) err
 	case old.dead(now):
 		return nil // its clock went back while it was down
 	case r.Node != was.Node:
-		return ErrConflict
+		return conflict(r, was.ID, was.Node)
 	case proven:
 		return nil
 	}
@@ -160,7 +166,7 @@ func (b *Board) claim(r *Report, now time.Time, proven bool) error {
 	}
 	former := b.hosts[name]
 	if r.Boot <= former.report.Boot && !former.dead(now) && !proven {
-		return ErrConflict
+		return conflict(r, name, r.Node)
 	}
 	b.forget(name)
 	return nil

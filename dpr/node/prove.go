@@ -192,7 +192,11 @@ func (p *prover) proveOne(ctx context.Context, r *saying) {
 		}
 	}
 	p.claims.noteAnswer(r.ID, errors.Is(why, errFormerLife), holdPeriods*p.period)
-	if ctx.Err() == nil && p.claims.tell(time.Now()) {
+	switch other := p.board.At(r.Node); {
+	case ctx.Err() != nil || !p.claims.tell(time.Now()):
+	case other != "" && other != r.ID:
+		p.log.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, r.ID}, "node", r.Node)
+	default:
 		p.log.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
 			"host", r.ID, "node", r.Node, "err", why)
 	}
