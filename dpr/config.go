@@ -164,12 +164,12 @@ func (c Config) Validate() error {
 	return validateServices(c.Services)
 }
 
-// handoverTime is how long a flow that is served here is remembered, until its SYN has made
+// stayingTime is how long a flow that is served here is remembered, until its SYN has made
 // a socket. The network may duplicate a SYN. The client repeats it once a second (see
 // Timeouts.Embryonic), perhaps before a host that is short of processor time has looked at
 // the first. All copies must get the same decision. A longer time would only fill the
 // table.
-const handoverTime = 10 * time.Second
+const stayingTime = 10 * time.Second
 
 // maxTimeout keeps idle times well below half the range of the table's clock.
 const maxTimeout = 7 * 24 * time.Hour
@@ -193,7 +193,7 @@ func (t *Timeouts) byClass() [numStates]time.Duration {
 		UDPNew:      t.UDPNew,
 		UDPFlow:     t.UDP,
 		Fragment:    t.Fragment,
-		Handover:    handoverTime,
+		Staying:     stayingTime,
 	}
 }
 
@@ -268,6 +268,6 @@ func (s *Service) overlaps(o *Service) bool {
 // then those that may never open, and last those that are about to end. Established flows
 // are never evicted.
 var evictionOrder = []flowtable.Class{
-	flowtable.Class(Closed), flowtable.Class(Handover), flowtable.Class(Fragment), flowtable.Class(Embryonic), flowtable.Class(UDPNew),
+	flowtable.Class(Closed), flowtable.Class(Staying), flowtable.Class(Fragment), flowtable.Class(Embryonic), flowtable.Class(UDPNew),
 	flowtable.Class(Unconfirmed), flowtable.Class(Closing),
 }

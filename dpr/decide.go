@@ -16,6 +16,9 @@ import (
 
 // A decider decides about packets for a service. Those of a known flow go where the flow is
 // bound. For a new flow it asks the policy, and binds the flow to the host that was chosen.
+//
+// A call is what one call of Process shares, and a job what is known about one packet. The
+// Offload is the kernel's side, which carries a flow once it is bound.
 type decider struct {
 	*call
 	tracker tracker
@@ -64,7 +67,7 @@ func (d *decider) lost(peer PeerID) bool {
 // taken it over. Before that, a SYN is a retransmission, or the server must decide.
 func reopens(entry *flowtable.Entry, h *header.Packet) bool {
 	switch FlowState(entry.Class()) {
-	case Closing, Closed, Handover:
+	case Closing, Closed, Staying:
 		return opens(h) && h.Seq != entry.ISN
 	}
 	return false
@@ -251,7 +254,7 @@ func (d *decider) firstState(h *header.Packet, peer PeerID) FlowState {
 	case h.Proto != header.ProtoTCP:
 		return UDPNew
 	case peer == 0 && !d.engine.cfg.TrackLocal:
-		return Handover
+		return Staying
 	}
 	return Embryonic
 }

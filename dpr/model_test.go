@@ -33,7 +33,7 @@ type modelFlow struct {
 // on, so with questions the model knows only a range.
 var modelLimits = map[string]time.Duration{
 	"embryonic": time.Minute, "unconfirmed": time.Minute, "established": 2*time.Hour + 5*time.Minute,
-	"closing": 4 * time.Minute, "closed": 10 * time.Second, "handover": 10 * time.Second,
+	"closing": 4 * time.Minute, "closed": 10 * time.Second, "staying": 10 * time.Second,
 }
 
 // A model is the table of flows as one would explain it: a map.
@@ -62,7 +62,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			return "reset"
 		}
 	}
-	if f != nil && opens && seq != f.isn && (f.state == "closing" || f.state == "closed" || f.state == "handover") {
+	if f != nil && opens && seq != f.isn && (f.state == "closing" || f.state == "closed" || f.state == "staying") {
 		f = nil
 	}
 	if f == nil {
@@ -70,7 +70,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			return "local"
 		}
 		if !slices.Contains(m.hosts, choice) {
-			m.flows[from] = &modelFlow{state: "handover", host: "local", isn: seq, seen: now}
+			m.flows[from] = &modelFlow{state: "staying", host: "local", isn: seq, seen: now}
 			return "local"
 		}
 		f = &modelFlow{state: "embryonic", host: choice, isn: seq, next: seq + 1 + uint32(payload), seen: now}
@@ -81,7 +81,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 		m.flows[from] = f
 		return f.host
 	}
-	if f.state != "handover" {
+	if f.state != "staying" {
 		f.follow(flags, seq, payload)
 	}
 	f.seen = now

@@ -137,7 +137,7 @@ func TestOffload(t *testing.T) {
 		c.choose("h1")
 		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
-		require.Equal(t, 1, c.Stats().Flows[dpr.Handover], "for a SYN that comes twice")
+		require.Equal(t, 1, c.Stats().Flows[dpr.Staying], "for a SYN that comes twice")
 	})
 	t.Run("what comes up of a known flow", func(t *testing.T) {
 		c.choose("h3")

@@ -21,7 +21,7 @@ const (
 	UDPNew                       // one datagram
 	UDPFlow                      // more than one
 	Fragment                     // not a flow, but the fragments of one datagram
-	Handover                     // a TCP flow that the kernel takes over once it has a socket
+	Staying                      // a TCP flow that the kernel takes over once it has a socket
 	Unconfirmed                  // an ACK, but the serving host has not confirmed the connection
 
 	numStates
@@ -32,7 +32,7 @@ func (s FlowState) String() string {
 	if s >= numStates {
 		return fmt.Sprintf("state %d", uint8(s))
 	}
-	return [...]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "handover", "unconfirmed"}[s]
+	return [...]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "staying", "unconfirmed"}[s]
 }
 
 // The flags of a table entry.
@@ -87,7 +87,7 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 	state, bound := FlowState(entry.Class()), entry.Binding()
 	seq := bound.Seq()
 	switch {
-	case state == Handover:
+	case state == Staying:
 		return state
 	case opens(h):
 		return t.repeatedSYN(entry, h, state)

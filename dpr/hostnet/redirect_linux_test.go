@@ -134,21 +134,25 @@ func TestShadowsStayAtHome(t *testing.T) {
 	}
 	// The kernel asks for the client's MAC address to send an answer from the shadow
 	// address.
-	link := openLink(t, w.client, 0x0806)
 	serveEcho(t, w.b, ":80")
 	echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1)
 	eth0, err := w.b.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
-	require.NoError(t, w.b.Netlink().NeighDel(&netlink.Neigh{LinkIndex: eth0.Attrs().Index, IP: w.client.Addr4().AsSlice()}))
-	echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1)
-	for {
-		arp, ok := link.receive(t).Layer(layers.LayerTypeARP).(*layers.ARP)
-		require.True(t, ok)
-		if net.HardwareAddr(arp.SourceHwAddress).String() == mac(t, w.b) {
-			require.Equal(t, w.b.Addr4().String(), net.IP(arp.SourceProtAddress).String())
-			break
+	sender := func() string {
+		link := openLink(t, w.client, 0x0806)
+		require.NoError(t, w.b.Netlink().NeighDel(&netlink.Neigh{LinkIndex: eth0.Attrs().Index, IP: w.client.Addr4().AsSlice()}))
+		echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1)
+		for {
+			arp, ok := link.receive(t).Layer(layers.LayerTypeARP).(*layers.ARP)
+			require.True(t, ok)
+			if net.HardwareAddr(arp.SourceHwAddress).String() == mac(t, w.b) {
+				return net.IP(arp.SourceProtAddress).String()
+			}
 		}
 	}
+	require.Equal(t, w.b.Addr4().String(), sender())
+	require.NoError(t, b.net.SetLost([]LostAddr{{Addr: w.b.Addr4()}}))
+	require.Equal(t, "0.0.0.0", sender(), "a peer may have taken over the address")
 }
 
 // neighbour returns the MAC address that a host knows for an IP address.
