@@ -164,11 +164,11 @@ func TestWhenALostAddressDies(t *testing.T) {
 		"removed":               {linkRecorder{}, second, "1[1 lost] 55[divert[192.0.2.7] answer[192.0.2.7]] 61[answer[]] 70[0 lost] "},
 		"moved to another":      {linkRecorder{neighbours: neighbours{taken: true}}, second, "1[1 lost] 55[divert[192.0.2.7]] 70[0 lost] "},
 		"its link is down":      {linkRecorder{failing: "divert"}, second, "1[1 lost] 55[divert[192.0.2.7]] 70[0 lost] "},
-		"only ever routed here": {linkRecorder{neighbours: neighbours{lost: second}}, second, ""},
+		"never there":           {linkRecorder{neighbours: neighbours{lost: second}}, second, ""},
 		"with the node address": {linkRecorder{}, ips("192.0.2.1", "192.0.2.7"), "1[2 lost] 55[2 lost] 70[0 lost] "},
 	} {
 		n, link, calls, start := new(stub).node(t), &c.link, "", time.Now()
-		n.host.Kernel, n.current.Load().Services[0].Addrs = link, second
+		n.host.Kernel, n.current.Load().Services[0].Addrs, n.failover.holding = link, second, false
 		for i := range 71 {
 			if n.failover.checkAddrs(t.Context(), start.Add(time.Duration(i)*n.cfg.Period)); link.calls != nil {
 				calls += fmt.Sprintf("%d%v ", i, link.calls)
@@ -179,6 +179,24 @@ func TestWhenALostAddressDies(t *testing.T) {
 		}
 		require.Equal(t, c.calls, calls, name)
 	}
+}
+
+// Peers used to take over an address that was only in a host's configuration.
+func TestOnlyOwnedAddressesAreReported(t *testing.T) {
+	both := ips("192.0.2.1", "192.0.2.77")
+	n, link := new(stub).node(t), &neighbours{lost: both[1:]}
+	n.host.Kernel, n.current.Load().Services[0].Addrs = link, both
+	reported := func() []netip.Addr {
+		n.failover.checkAddrs(t.Context(), time.Now())
+		return n.board.Member("a", time.Now()).Dialled
+	}
+	require.NoError(t, n.introduce(n.current.Load()))
+	require.Equal(t, both[:1], reported())
+	link.lost = nil
+	require.Equal(t, both, reported())
+	link.lost = both[1:]
+	require.NoError(t, n.introduce(n.current.Load()))
+	require.Equal(t, both, reported(), "it may come back")
 }
 
 func TestSharedAddressIsNamed(t *testing.T) {

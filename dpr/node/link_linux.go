@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -234,17 +235,22 @@ func (l *link) Answer(addrs []netip.Addr) error {
 
 // Lost implements native.Link.
 func (l *link) Lost(addrs []netip.Addr) (lost []netip.Addr) {
-	var have []net.Addr
-	err := l.net.InNamespace(func() (err error) {
-		have, err = net.InterfaceAddrs()
-		return err
-	})
-	for _, a := range addrs {
-		if err == nil && !subnet.Is(a) && !slices.ContainsFunc(have, func(h net.Addr) bool { return isAddr(h, a) }) {
-			lost = append(lost, a)
+	_ = l.net.InNamespace(func() error { // after an error nothing is known to be lost
+		have, err := net.InterfaceAddrs()
+		for _, a := range addrs {
+			if err == nil && !subnet.Is(a) && !slices.ContainsFunc(have, func(h net.Addr) bool { return isAddr(h, a) }) && !routedHere(a) {
+				lost = append(lost, a)
+			}
 		}
-	}
+		return nil
+	})
 	return lost
+}
+
+// routedHere reports whether the kernel accepts an address because of a local route, as some clouds set up.
+func routedHere(a netip.Addr) bool {
+	routes, err := netlink.RouteGet(a.AsSlice())
+	return err == nil && len(routes) > 0 && routes[0].Type == syscall.RTN_LOCAL
 }
 
 // MarkLost implements native.Link. It fails while a dead address's link is down: network managers remove

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -31,11 +32,13 @@ const farewellPeriods = 6
 // An addrWatch follows this host's own addresses. Only one goroutine may call check and reset.
 type addrWatch struct {
 	n    *Node
-	seen map[netip.Addr]time.Time // when each was last on an interface; some are only routed here
+	seen map[netip.Addr]time.Time // when each was last on this host
 
-	lost addrList // configured, but on no interface
-	left addrList // lost, and no other is on their network
-	dead addrList // lost for so long that their connections are reset
+	had      addrList // the keys of seen
+	lost     addrList // configured, but not on this host
+	withheld addrList // lost from the start, and so not in reports
+	left     addrList // lost, and no other is on their network
+	dead     addrList // lost for so long that their connections are reset
 
 	told []native.LostAddr // what the kernel knows
 }
@@ -80,6 +83,22 @@ func (w *addrWatch) check(now time.Time) {
 	}
 	w.left.Store(left)
 	w.tell(dead, now)
+	if len(w.seen) > len(w.had.get()) {
+		w.had.Store(slices.Collect(maps.Keys(w.seen)))
+	}
+	if !all(w.withheld.get(), w.lost.has) {
+		n.wiring.Lock()
+		defer n.wiring.Unlock()
+		_ = n.introduce(n.current.Load()) // the setup was valid with all of its addresses
+	}
+}
+
+// owned returns the addresses that reports may list. It leaves out those on this host's networks that it
+// has never had, or a peer would take over a mistyped one. The caller holds wiring.
+func (w *addrWatch) owned(addrs []netip.Addr) []netip.Addr {
+	link := w.n.host.link()
+	w.withheld.Store(slices.DeleteFunc(slices.Clone(link.Lost(addrs)), func(a netip.Addr) bool { return w.had.has(a) || !link.Network(a).IsValid() }))
+	return slices.DeleteFunc(addrs, w.withheld.has)
 }
 
 // silent reports whether the node address is lost. Then a peer answers at the lost addresses.

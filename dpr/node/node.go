@@ -171,7 +171,7 @@ func (n *Node) introduce(s *setup) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	self := s.self()
-	self.Boot, self.State = n.boot, n.state
+	self.Boot, self.State, self.Dialled = n.boot, n.state, n.failover.own.owned(self.Dialled)
 	for i := range self.Services {
 		service := &self.Services[i]
 		service.Conns = n.engine.Serving(service.Name)

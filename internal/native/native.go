@@ -55,7 +55,7 @@ type Link interface {
 	// Answer sets the accepted addresses for which this host answers ARP and neighbour discovery. It
 	// tells the neighbours who has those that it gives up.
 	Answer([]netip.Addr) error
-	// Lost returns those of the addresses that are on none of this host's interfaces.
+	// Lost returns those of the addresses that this host's kernel does not accept.
 	Lost([]netip.Addr) []netip.Addr
 	// MarkLost sets the addresses that were removed from this host.
 	MarkLost([]LostAddr) error
