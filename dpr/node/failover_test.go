@@ -188,7 +188,7 @@ func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	n.host.Kernel, n.current.Load().Services[0].Addrs = link, both
 	reported := func() []netip.Addr {
 		n.failover.checkAddrs(t.Context(), time.Now())
-		return n.board.Member("a", time.Now()).Dialled
+		return n.board.Members(time.Now())[0].Dialled
 	}
 	require.NoError(t, n.introduce(n.current.Load()))
 	require.Equal(t, both[:1], reported())

@@ -112,7 +112,7 @@ func TestDrainSurvivesARestart(t *testing.T) {
 	require.Equal(t, loadinfo.Draining, n.State())
 	require.Equal(t, TakeNothing, n.Status().Drain)
 	n.Drain(0)
-	require.Equal(t, loadinfo.Up, n.board.Member("a", time.Now()).Word)
+	require.Equal(t, loadinfo.Up, n.board.Members(time.Now())[0].Word)
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
