@@ -2,14 +2,15 @@
 
 // Mutate measures how many small changes to a package its tests notice.
 //
-//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-slow 1s] PACKAGE...
+//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-slow 1s] [-exec PROGRAM] PACKAGE...
 //
 // It prints the changes (mutants) that no test notices, and a table. Each package is
 // compiled only once, with all mutants in it; a variable in the environment turns one on.
 // The tree is not changed.
 //
 // Changed code may do anything, so tests run as the user nobody, in a network namespace of
-// their own. Setting that up needs root.
+// their own. Setting that up needs root. With -exec they stay root, and that program must
+// confine them, as confine.sh does.
 package main
 
 import (
@@ -19,6 +20,7 @@ import (
 	"log"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -32,6 +34,7 @@ type selection struct {
 	n     int
 	seed  uint64
 	slow  time.Duration
+	exec  string
 }
 
 func main() {
@@ -45,6 +48,10 @@ func main() {
 	flag.IntVar(&s.n, "n", 0, "the size of a random sample from all packages together; 0 tries all mutants")
 	flag.Uint64Var(&s.seed, "seed", 1, "the seed of the sample")
 	flag.DurationVar(&s.slow, "slow", time.Minute, "leave out tests that need more processor time than this")
+	flag.Func("exec", "run tests as root through this `program`, such as internal/mutate/confine.sh", func(name string) (err error) {
+		s.exec, err = filepath.Abs(name)
+		return err
+	})
 	flag.Parse()
 	log.SetFlags(0)
 	if err := run(os.Stdout, flag.Args(), &s); err != nil {
@@ -66,7 +73,7 @@ func run(out io.Writer, patterns []string, s *selection) error {
 		if len(p.mutants) == 0 {
 			continue
 		}
-		noticed, err := try(out, p, s.slow)
+		noticed, err := try(out, p, s)
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.ImportPath, err)
 		}
@@ -98,13 +105,13 @@ func (s *selection) apply(pkgs []*pkg) {
 }
 
 // try prints the mutants of p that no test notices, and counts the others.
-func try(out io.Writer, p *pkg, slow time.Duration) (noticed int, err error) {
+func try(out io.Writer, p *pkg, sel *selection) (noticed int, err error) {
 	tmp, err := os.MkdirTemp("", "mutate")
 	if err != nil {
 		return 0, err
 	}
 	defer os.RemoveAll(tmp)
-	s, err := newSuite(p, tmp, slow)
+	s, err := newSuite(p, tmp, sel.exec, sel.slow)
 	if err != nil {
 		return 0, err
 	}

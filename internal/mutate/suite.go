@@ -36,6 +36,7 @@ func leaveNetwork() error {
 // A suite is the compiled tests of a package.
 type suite struct {
 	binary, dir, tmp string
+	wrapper          string          // if it is set, it runs the tests as root
 	reaching         map[int][]batch // single tests, by the ID of a mutant that they reach
 	last             string          // the test that noticed a mutant last
 }
@@ -59,7 +60,7 @@ var (
 )
 
 // newSuite compiles the tests, and runs each once to see which mutants it reaches.
-func newSuite(p *pkg, tmp string, slow time.Duration) (*suite, error) {
+func newSuite(p *pkg, tmp, wrapper string, slow time.Duration) (*suite, error) {
 	binary, err := p.build(tmp)
 	if err != nil {
 		return nil, err
@@ -71,7 +72,7 @@ func newSuite(p *pkg, tmp string, slow time.Duration) (*suite, error) {
 	if err := os.Chown(tmp, nobody, nobody); err != nil {
 		return nil, err
 	}
-	s := &suite{binary: binary, dir: p.Dir, tmp: tmp, reaching: map[int][]batch{}}
+	s := &suite{binary: binary, dir: p.Dir, tmp: tmp, wrapper: wrapper, reaching: map[int][]batch{}}
 	for name := range strings.FieldsSeq(string(names)) {
 		r := s.run(batch{[]string{name}, slow, time.Minute}, "trace")
 		if r.cpu > slow {
@@ -113,15 +114,16 @@ func (s *suite) notices(id int) bool {
 }
 
 // fails reports whether a batch fails because of a mutant, not because a test is flaky or
-// the machine is busy: it must fail twice, and pass without the mutant.
+// the machine is busy: it must fail twice, and pass without the mutant in between.
 func (s *suite) fails(b batch, mutant string) bool {
 	r := s.run(b, mutant)
 	if !r.failed {
 		return false
 	}
 	if m := failure.FindStringSubmatch(r.output); m != nil {
-		s.last, b.names = m[1], m[1:] // it has passed on its own in newSuite
-	} else if control := s.run(b, "none"); control.failed || r.hung && control.wall > r.wall/2 {
+		s.last, b.names = m[1], m[1:]
+	}
+	if control := s.run(b, "none"); control.failed || r.hung && control.wall > r.wall/2 {
 		return false
 	}
 	return s.run(b, mutant).failed
@@ -137,6 +139,9 @@ func (s *suite) run(b batch, mutant string) result {
 	// Property tests must do the same in each run, and need not simplify what they find.
 	cmd.Env = append(os.Environ(), "CAROM_MUTANT="+mutant, "TMPDIR="+s.tmp, "RAPID_SEED=1", "RAPID_SHRINKTIME=0s", "RAPID_NOFAILFILE=1")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}, Pdeathsig: syscall.SIGKILL}
+	if s.wrapper != "" {
+		cmd.Args, cmd.SysProcAttr.Credential = slices.Insert(cmd.Args, 3, s.wrapper), nil
+	}
 	start := time.Now()
 	out, err := cmd.CombinedOutput()
 	if cmd.ProcessState == nil {
