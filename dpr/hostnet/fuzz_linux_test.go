@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -78,7 +79,7 @@ func compare(t *testing.T, k *kernel, b []byte, peer dpr.PeerID, leaves bool) {
 		program, expect = k.datapath.objects.Egress, m.egress
 		k.answerBack(t)
 	}
-	k.forgetFragments(t)
+	clearMap[datapathFragmentKey](t, k.datapath.objects.Answers)
 	want, out := expect(slices.Clone(b), is4)
 	verdict, got := k.run(t, program, b)
 	require.Equal(t, want, verdict, dprtest.Describe(b))
@@ -101,12 +102,10 @@ func (k *kernel) answerBack(t *testing.T) {
 	}
 }
 
-// forgetFragments makes the datapath forget where first fragments went.
-func (k *kernel) forgetFragments(t *testing.T) {
+func clearMap[K any](t *testing.T, m *ebpf.Map) {
 	t.Helper()
-	var key datapathFragmentKey
-	for k.datapath.objects.Answers.NextKey(nil, &key) == nil {
-		require.NoError(t, k.datapath.objects.Answers.Delete(&key))
+	for key := new(K); m.NextKey(nil, key) == nil; {
+		require.NoError(t, m.Delete(key))
 	}
 }
 

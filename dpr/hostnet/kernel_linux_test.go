@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -27,6 +28,9 @@ type kernel struct {
 	host *lab.Host
 	head []byte // Ethernet header of packets for the host
 	nic  uint32
+	tun  *tun.Interface
+
+	gsoSize uint32 // if it is not 0, packets are super-frames with segments of this size
 }
 
 // The peers of a kernel, named after the way to each.
@@ -59,7 +63,7 @@ func newKernel(t testing.TB, family int) *kernel {
 	k := &kernel{}
 	k.host, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
-	openTUN(t, k.host, "carom0")
+	k.tun = openTUN(t, k.host, "carom0")
 	k.Net, err = open(k.host, Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
 		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: NAT{Sources: addrs(k.host)},
@@ -107,7 +111,7 @@ func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 	}
 	before := k.counts(t)
 	opts := ebpf.RunOptions{
-		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: &[11]uint32{10: k.nic}, // struct __sk_buff up to ifindex
+		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: &[45]uint32{10: k.nic, 44: k.gsoSize}, // struct __sk_buff
 	}
 	var code uint32
 	require.NoError(t, k.host.Do(func() (err error) {

@@ -24,10 +24,7 @@ func (k *kernel) port(t *testing.T, proto dpr.Proto, client, dialled netip.AddrP
 func TestTranslatedPackets(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		defer k.carry(t, s, plain)()
-		server := netip.MustParseAddrPort("10.1.0.20:8080")
-		if s.own.Addr().Is6() {
-			server = netip.MustParseAddrPort("[fd01::20]:8080")
-		}
+		server := s.server()
 		own := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
 		ownGame := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.UDP, s.client, s.game))
 		require.GreaterOrEqual(t, own.Port(), uint16(defaultNATFirst))
@@ -69,10 +66,7 @@ func TestTranslatedPackets(t *testing.T) {
 func TestRefusedByServer(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		defer k.carry(t, s, plain)()
-		server := netip.MustParseAddrPort("10.1.0.20:8080")
-		if s.own.Addr().Is6() {
-			server = netip.MustParseAddrPort("[fd01::20]:8080")
-		}
+		server := s.server()
 		first := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
 		refusal := dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1001}
 		try := func(seq uint32) []byte {

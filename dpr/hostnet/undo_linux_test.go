@@ -107,15 +107,16 @@ func requireSame(t *testing.T, want, got []string, msgAndArgs ...any) {
 }
 
 // openTUN creates a TUN in a host. It is removed when the test ends.
-func openTUN(t testing.TB, h *lab.Host, name string) {
+func openTUN(t testing.TB, h *lab.Host, name string) (dev *tun.Interface) {
 	t.Helper()
-	require.NoError(t, h.Do(func() error {
-		dev, err := tun.Open(tun.Config{Name: name})
+	require.NoError(t, h.Do(func() (err error) {
+		dev, err = tun.Open(tun.Config{Name: name})
 		if err == nil {
 			t.Cleanup(func() { dev.Close() })
 		}
 		return err
 	}))
+	return dev
 }
 
 func open(h *lab.Host, cfg Config) (n *Net, err error) {

@@ -1,0 +1,371 @@
+package hostnet
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+)
+
+// What the programs remember and count, and packets at the edges of their rules. The parts share a
+// kernel, since loading the programs takes longer than all of them.
+func TestProgramState(t *testing.T) {
+	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+		for _, part := range []struct {
+			name string
+			test func(*testing.T, *kernel, sight)
+		}{
+			{"flow states", flowStates}, {"handed over", handedOver}, {"arrivals", arrivals}, {"heartbeat", heartbeat},
+			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
+			{"ARP", arpSenders}, {"odd packets", oddPackets},
+		} {
+			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
+		}
+	})
+}
+
+// expect gives packets to the ingress program, and checks the verdict for each.
+func (k *kernel) expect(t *testing.T, want string, packets ...[]byte) {
+	t.Helper()
+	for _, b := range packets {
+		verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+		require.Equal(t, want, verdict, dprtest.Describe(b))
+	}
+}
+
+func lookUp[V any](t *testing.T, m *ebpf.Map, key any) (value V) {
+	t.Helper()
+	require.NoError(t, m.Lookup(key, &value))
+	return value
+}
+
+func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
+	return netip.AddrPortFrom(at.Addr(), port)
+}
+
+// server returns the endpoint of the peer plain.
+func (s sight) server() netip.AddrPort {
+	return netip.MustParseAddrPort(map[bool]string{true: "10.1.0.20:8080", false: "[fd01::20]:8080"}[s.own.Addr().Is4()])
+}
+
+// pieces returns a TCP segment in two fragments.
+func pieces(from, to netip.AddrPort, o dprtest.Options) [][]byte {
+	o.ID, o.Payload = 9, make([]byte, 1400)
+	return dprtest.Fragment(dprtest.TCP(from, to, o), 1280)
+}
+
+const (
+	synFlag, ackFlag, finFlag, rstFlag = dprtest.SYN, dprtest.ACK, dprtest.FIN, dprtest.RST
+
+	firstWindow = 1 << 16
+)
+
+// Before each of these segments, the client's last sequence number is 100 and the server's 200.
+var transitions = map[string]map[string]struct {
+	was                  uint32
+	flags                dprtest.Flags
+	seq, ack             uint32
+	is, clients, servers uint32
+}{
+	"to a peer": {
+		"another SYN":       {flowOpening, synFlag, 7, 0, flowOpening, 7, 200},
+		"handshake":         {flowOpening, ackFlag, 101, 9, flowOpen, 100, 200},
+		"end of the window": {flowOpening, ackFlag, 100 + firstWindow, 9, flowOpen, 100, 200},
+		"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100, 200},
+		"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100, 200},
+		"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100, 200},
+		"FIN":               {flowOpen, finFlag, 7, 0, flowEnded, 100, 200},
+		"RST":               {flowOpen, rstFlag, 101, 0, flowEnded, 100, 200},
+		"second FIN":        {flowEnded, finFlag, 7, 0, flowEnded, 100, 200},
+		"last ACK":          {flowEnded, ackFlag, 7, 0, flowEnded, 100, 200},
+		"ports used again":  {flowOver, synFlag, 7, 0, flowOpen, 100, 200},
+	},
+	"to a server": {
+		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
+		"forged handshake": {flowOpening, ackFlag, 101, 202, flowOpening, 100, 201},
+		"ACK":              {flowOpen, ackFlag, 101, 301, flowOpen, 100, 300},
+		"FIN":              {flowOpen, finFlag, 101, 0, flowEnded, 100, 200},
+		"blind FIN":        {flowOpen, finFlag, 101 + firstWindow, 0, flowOpen, 100, 200},
+		"exact RST":        {flowOpen, rstFlag, 101, 0, flowOver, 100, 200},
+		"nearby RST":       {flowOpen, rstFlag, 100 + firstWindow, 0, flowEnded, 100, 200},
+		"second FIN":       {flowEndedByServer, finFlag, 101, 0, flowOver, 100, 200},
+		"last ACK":         {flowOver, ackFlag, 101, 202, flowOver, 100, 201},
+		"ports used again": {flowEnded, synFlag, 7, 0, flowOpen, 100, 200},
+	},
+	"from a server": {
+		"accepted":          {flowOpening, synFlag | ackFlag, 7, 101, flowOpening, 100, 7},
+		"refused":           {flowOpening, rstFlag | ackFlag, 0, 101, flowOver, 100, 200},
+		"another refused":   {flowOpening, rstFlag | ackFlag, 0, 102, flowOpening, 101, 200},
+		"RST without ACK":   {flowOpening, rstFlag, 0, 101, flowOpening, 100, 200},
+		"refused when open": {flowOpen, rstFlag | ackFlag, 0, 101, flowOpen, 100, 200},
+		"ACK":               {flowOpen, ackFlag, 201, 151, flowOpen, 150, 200},
+		"FIN":               {flowOpen, finFlag, 200 + firstWindow, 0, flowEndedByServer, 100, 200},
+		"blind FIN":         {flowOpen, finFlag, 201 + firstWindow, 0, flowOpen, 100, 200},
+		"RST":               {flowOpen, rstFlag, 201, 0, flowOver, 100, 200},
+		"second FIN":        {flowEnded, finFlag, 201, 0, flowOver, 100, 200},
+	},
+}
+
+func flowStates(t *testing.T, k *kernel, s sight) {
+	flows, key := k.datapath.objects.Flows, keyOf(&dpr.Carried{Proto: dpr.TCP, Client: s.client, Dialled: s.own})
+	now, live := uint32(k.beat.shared.Beat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
+	for way, list := range transitions {
+		forget := k.carry(t, s, map[bool]dpr.PeerID{true: linked, false: plain}[way == "to a peer"])
+		from, to := s.client, s.own
+		if way == "from a server" {
+			from, to = s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own))
+		}
+		for name, tt := range list {
+			t.Run(way+", "+name, func(t *testing.T) {
+				f := lookUp[datapathFlow](t, flows, &key)
+				f.State, f.Isn, f.Answer, f.Seen, f.Since = tt.was, 100, 200, 0, 0
+				require.NoError(t, flows.Put(&key, &f))
+				count := &k.datapath.counters.at(f.Counter).Live
+				count.Store(live[tt.was])
+				k.run(t, k.datapath.objects.Ingress, dprtest.TCP(from, to, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
+				f.State, f.Isn, f.Answer, f.Seen = tt.is, tt.clients, tt.servers, now
+				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
+					f.Since = now
+				}
+				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
+				require.Equal(t, live[tt.is], count.Load())
+				require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").Again.Swap(0))
+			})
+		}
+		forget()
+	}
+}
+
+// Connections and UDP flows from peers are counted once, and probes not at all.
+func handedOver(t *testing.T, k *kernel, s sight) {
+	at, game := s.peer[ByLink], withPort(s.peer[ByLink], 1000)
+	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
+	tcp.Entered.Store(0)
+	udp.Entered.Store(0)
+	k.expect(t, "pass, shadowed", dprtest.TCP(s.client, at, data), errorAbout(s, dprtest.UDP(game, s.client, data)),
+		fragments(sight{client: s.client, game: game})[0],
+		dprtest.TCP(withPort(at, ProbePort), at, syn), dprtest.TCP(withPort(at, ProbePort+ProbePorts-1), at, syn))
+	require.Zero(t, tcp.Entered.Load()+udp.Entered.Load())
+	for _, client := range []netip.AddrPort{s.client, withPort(at, ProbePort-1), withPort(at, ProbePort+ProbePorts), withPort(s.peer[AndBack], ProbePort)} {
+		k.expect(t, "pass, shadowed", dprtest.TCP(client, at, syn))
+		require.EqualValues(t, 1, tcp.Entered.Swap(0), client)
+	}
+	flows, key := k.datapath.objects.Flows, keyOf(&dpr.Carried{Proto: dpr.UDP, Client: s.client, Dialled: game})
+	live, open := udp.Live.Load(), udp.Open.Load()
+	for range 2 {
+		k.expect(t, "pass, shadowed", dprtest.UDP(s.client, game, data))
+		f := lookUp[datapathFlow](t, flows, &key)
+		require.EqualValues(t, k.beat.shared.Beat>>30, f.Seen)
+		require.Equal(t, []int32{1, live + 1, open + 1}, []int32{int32(udp.Entered.Load()), udp.Live.Load(), udp.Open.Load()})
+		f.Seen = 0
+		require.NoError(t, flows.Put(&key, &f))
+	}
+}
+
+// The note of how a client's packet came is replaced if anything in it differs.
+func arrivals(t *testing.T, k *kernel, s sight) {
+	m, at := k.datapath.objects.Arrivals, s.peer[ByLink]
+	key := datapathArrivalKey{Client: wordsOf(s.client.Addr()), Port: netOrder(s.client.Port()), Protocol: protocolTCP}
+	want := datapathArrival{Shadow: wordsOf(s.shadow[ByLink].Addr()), Ifindex: k.nic, Port: netOrder(port)}
+	stale := slices.Repeat([]datapathArrival{want}, 5)
+	stale[0].Port++
+	stale[1].Ifindex++
+	stale[2].Shadow.Word[0]++
+	stale[3].Shadow.Word[2]++
+	stale[4].Shadow.Word[3]++
+	noted := [][]byte{dprtest.TCP(s.client, at, syn), pieces(s.client, at, data)[0], errorAbout(s, dprtest.TCP(at, s.client, data))}
+	for i, was := range stale {
+		require.NoError(t, m.Put(&key, &was))
+		k.expect(t, "pass, shadowed", dprtest.TCP(s.client, at, data))
+		require.Equal(t, was, lookUp[datapathArrival](t, m, &key), "ordinary segments cost no lookup")
+		k.expect(t, "pass, shadowed", noted[i%len(noted)])
+		require.Equal(t, want, lookUp[datapathArrival](t, m, &key))
+	}
+	k.beat.setForwards(true)
+	defer k.beat.setForwards(false)
+	k.expect(t, "redirect, captured other", dprtest.TCP(s.client, s.own, data))
+	want.Shadow = datapathAddr{}
+	require.Equal(t, want, lookUp[datapathArrival](t, m, &key))
+}
+
+// An engine that is late gets only segments of flows that it may forward. A dead one gets nothing.
+func heartbeat(t *testing.T, k *kernel, s sight) {
+	segment, count := dprtest.TCP(s.client, s.own, data), k.flows.Counters("", "web")
+	others := [][]byte{
+		dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.UDP(s.game, s.client, data)),
+		pieces(s.client, s.own, syn)[0], errorAbout(s, dprtest.TCP(s.own, s.client, data)),
+	}
+	k.expect(t, "pass, local", others[1])
+	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)...)
+	k.beat.setForwards(true)
+	defer k.beat.setForwards(false)
+	defer k.Beat()
+	count.KeepUntil.Add(1)
+	k.expect(t, "redirect, captured other", append(others, segment)...)
+	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
+	k.setAge(time.Second)
+	k.expect(t, "redirect, captured other", segment)
+	k.expect(t, "pass, fail open", append(others, dprtest.TCP(s.client, s.own, syn))...)
+	k.setAge(11 * time.Second)
+	k.expect(t, "pass, fail open", segment)
+}
+
+// During a hold, a SYN waits only if neither a router nor a server is there.
+func holding(t *testing.T, k *kernel, s sight) {
+	request := dprtest.TCP(s.client, s.own, syn)
+	require.NoError(t, k.Hold(addrs(k.host), time.Hour))
+	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[ByLink], data), pieces(s.client, s.own, data)[0])
+	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)[1])
+	k.expect(t, "redirect, captured SYN", request)
+	k.setAge(time.Second)
+	k.expect(t, "drop, held", request)
+	k.expect(t, "pass, local", errorAbout(s, dprtest.TCP(s.own, s.client, data)))
+	serveEcho(t, k.host, s.own.String())
+	k.expect(t, "pass, fail open", request)
+	k.Beat()
+	require.NoError(t, k.Hold(addrs(k.host), 0))
+	k.beat.shared.Held = 0
+}
+
+func natEdges(t *testing.T, k *kernel, s sight) {
+	ports, first, last := k.flows.sessions, k.flows.sessions.first, k.flows.sessions.last
+	defer func() { ports.first, ports.last = first, last }()
+	defer k.Beat()
+	k.setAge(time.Second) // otherwise fragments go to the engine
+	for _, number := range []uint16{first, last} {
+		clearMap[datapathSessionKey](t, ports.entries)
+		ports.first, ports.last = number, number
+		forget, own := k.carry(t, s, plain), withPort(s.own, number)
+		jumbo, fits := syn, next(syn)
+		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, ByLink)
+		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
+		k.pass(t, k.datapath.objects.Ingress, []passage{
+			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.server(), fits)},
+			{"SYN back", dprtest.TCP(s.server(), own, jumbo), "redirect, to client", dprtest.TCP(s.own, s.client, fits)},
+			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, carried", dprtest.TCP(own, s.server(), next(late))},
+			{"segment back", dprtest.TCP(s.server(), own, late), "redirect, to client", dprtest.TCP(s.own, s.client, next(late))},
+		})
+		want := fragments(sight{client: s.game, game: s.client})
+		for i, b := range fragments(sight{client: s.server(), game: own}) {
+			verdict, out := k.run(t, k.datapath.objects.Ingress, b)
+			require.Equal(t, "redirect, to client", verdict)
+			if s.own.Addr().Is6() {
+				copy(want[i][44:48], b[44:]) // the fragment's ID
+			}
+			require.Empty(t, dprtest.Diff(hopped(want[i]), out))
+		}
+		forget()
+	}
+}
+
+// The engine has decided about a SYN whose connection the kernel has accepted meanwhile.
+func lateSYN(t *testing.T, k *kernel, s sight) {
+	serveEcho(t, k.host, s.own.String())
+	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
+	sessions, count, e := k.datapath.objects.Sessions, k.flows.Counters("plain", "web"), engine{queue: k.tun}
+	clearMap[datapathSessionKey](t, sessions)
+	live := count.Live.Load()
+	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
+	k.flows.Carry(&f)
+	e.write(t, dprtest.TCP(s.client, s.own, data))
+	require.True(t, k.flows.Find(&f))
+	from := datapathArrivalKey{Client: wordsOf(s.client.Addr()), Port: netOrder(s.client.Port()), Protocol: protocolTCP}
+	require.NoError(t, k.datapath.objects.Arrivals.Put(&from, &datapathArrival{Port: 1}))
+	e.write(t, dprtest.TCP(s.client, s.own, data))
+	require.Zero(t, lookUp[datapathArrival](t, k.datapath.objects.Arrivals, &from).Port, "no server here has it")
+
+	before := k.counts(t)
+	e.write(t, dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), data))
+	e.write(t, dprtest.TCP(s.client, s.own, dprtest.Options{TTL: 1}))
+	for outcome, more := range map[string]uint64{"to client": 1, "captured other": 0} { // nothing returns to the engine
+		i := slices.Index(names[:], outcome)
+		require.Equal(t, before[i]+more, k.counts(t)[i], outcome)
+	}
+	e.write(t, dprtest.TCP(s.client, s.own, syn))
+	require.False(t, k.flows.Find(&f))
+	require.Equal(t, live, count.Live.Load())
+	require.ErrorIs(t, sessions.NextKey(nil, new(datapathSessionKey)), ebpf.ErrKeyNotExist, "its port is free")
+}
+
+// A super-frame fits a way if its segments do.
+func superFrames(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, linked)()
+	defer func() { k.gsoSize = 0 }()
+	long := dprtest.Options{Seq: 1, TCPOptions: []byte{1, 1, 1, 1}, Payload: make([]byte, 3000)}
+	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, long), dprtest.UDP(s.client, s.game, long)} {
+		k.gsoSize = uint32(1500 - len(b) + len(long.Payload))
+		k.expect(t, "redirect, carried", b)
+		k.gsoSize++
+		k.expect(t, "redirect, captured other", b)
+	}
+}
+
+// Neighbours never learn a shadow address.
+func arpSenders(t *testing.T, k *kernel, _ sight) {
+	own := map[bool]string{true: "10.1.0.2", false: "0.0.0.0"}[k.cfg.Node.Addr().Is4()]
+	request := func(from string) []byte {
+		return slices.Concat(k.head[:12], []byte{8, 6}, make([]byte, 14), netip.MustParseAddr(from).AsSlice(), make([]byte, 10))
+	}
+	for from, want := range map[string]string{"240.1.2.3": own, "10.9.9.9": "10.9.9.9"} {
+		_, out, err := k.datapath.objects.Egress.Test(request(from))
+		require.NoError(t, err)
+		require.Equal(t, request(want), out)
+	}
+}
+
+// The programs agree with the model about packets that are cut short, or nearly match a rule.
+func oddPackets(t *testing.T, k *kernel, s sight) {
+	own, peer := k.ends(back)
+	answer, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
+	about := errorAbout(s, answer)
+	patched := func(b []byte, at int, with ...byte) []byte { return slices.Concat(b[:at], with, b[at+len(with):]) }
+	headed := func(e ...dprtest.Extension) []byte {
+		return dprtest.TCP(s.client, s.own, dprtest.Options{Seq: 1, Extensions: e})
+	}
+	list := [][]byte{
+		patched(about, len(about)/2, 0x55), patched(about, len(about)/2, 0x44),
+		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: answer[bare-20:]})),
+		enclosed(peer, own, answer[:bare-1], false), enclosed(peer, peer, answer, false), dprtest.TCP(peer, own, data),
+		dprtest.UDP(peer, withPort(own, 9), data), fragments(sight{client: peer, game: own})[0],
+		errorAbout(s, dprtest.TCP(withPort(s.own, ProbePort), s.own, data)), dprtest.UDP(s.game, withPort(s.own, ProbePort), data),
+		dprtest.TCP(s.game, withPort(s.own, ProbePort), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, ProbePort), data),
+		headed(slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 4)...),
+		dprtest.TCP(s.client, s.peer[ByLink], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
+	}
+	for _, kind := range []byte{3, 5, 11, 12, 127, 128} {
+		list = append(list, patched(about, bare-20, kind))
+	}
+	for _, quoted := range [][]byte{dprtest.UDP(withPort(own, 9), peer, data), dprtest.TCP(own, peer, data), dprtest.UDP(peer, own, data), dprtest.UDP(own, withPort(peer, 9), data)} {
+		list = append(list, dprtest.TooBig(peer.Addr(), quoted, 1280, dprtest.ShortQuote))
+	}
+	for i := 0; own.Addr().Is6() && i < 16; i += 4 { // each word of the address counts
+		list = append(list, patched(enclosed(peer, own, answer, false), 24+i, 0x20))
+	}
+	for _, o := range [][]byte{{0, 2, 2, 4, 99, 99}, {30, 1, 2, 4, 99, 99}, {30, 2, 30, 4, 99, 99, 2, 4, 99, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 30, 4, 99, 99, 99, 99, 99, 99}} {
+		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o}))
+	}
+	for _, b := range [][]byte{headed(dprtest.HopByHop(), dprtest.AtomicFragment(1), dprtest.DestOpts(8)), about} {
+		for n := bare - 19; n < len(b); n += 8 {
+			list = append(list, b[:n])
+		}
+	}
+	for _, b := range list {
+		compare(t, k, b, back, false)
+	}
+	fits, shadow := k.mtu(AndBack)-bare, s.shadow[AndBack]
+	for _, b := range [][]byte{
+		dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits)}), dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits+1)}),
+		dprtest.TCP(shadow, s.client, dprtest.Options{MSS: 9000}), pieces(shadow, s.client, data)[1],
+		dprtest.TCP(s.shadow[ByLink], withPort(s.peer[ByLink], ProbePort+uint16(AndBack)), accept),
+		dprtest.TCP(shadow, withPort(s.peer[AndBack], ProbePort+uint16(ByLink)), accept),
+	} {
+		compare(t, k, b, 0, true)
+	}
+}
