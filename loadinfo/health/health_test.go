@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -235,4 +236,32 @@ func TestHTTPNeedsAWholeAnswer(t *testing.T) {
 	defer server.Close()
 	require.NoError(t, HTTP(server.URL+"?0")(t.Context()))
 	require.ErrorContains(t, HTTP(server.URL+"?1")(t.Context()), "unexpected EOF")
+}
+
+func TestDefaultsNeedSeveralResults(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		calls, changes := 0, []int(nil)
+		check := func(context.Context) error {
+			if calls++; calls == 1 || calls > 3 {
+				return io.EOF
+			}
+			return nil
+		}
+		c := Checker{Services: []Service{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool) { changes = append(changes, calls) }}
+		require.NoError(t, c.Run(ctx))
+		require.Equal(t, []int{1, 3, 6}, changes)
+	})
+}
+
+func TestSwitchingProtocolsIsNoSuccess(t *testing.T) {
+	agent := make(chan string, 1)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		agent <- r.UserAgent()
+		w.WriteHeader(http.StatusSwitchingProtocols)
+	}))
+	defer server.Close()
+	require.ErrorContains(t, HTTP(server.URL)(t.Context()), "status 101")
+	require.Equal(t, "carom-health", <-agent)
 }

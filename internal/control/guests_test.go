@@ -1,0 +1,99 @@
+package control
+
+import (
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestWhoMakesRoom(t *testing.T) {
+	b, err := New(newNetwork().config("b", 2, nil))
+	require.NoError(t, err)
+	call := func(from int) *guest {
+		_, there := net.Pipe()
+		return b.admit(conn{there, net.TCPAddrFromAddrPort(addr(from))})
+	}
+	open := func(g *guest) bool { return g.SetDeadline(time.Time{}) == nil }
+	require.Nil(t, call(200), "a stranger")
+	idle, silent := call(1), call(1)
+	idle.state = http.StateIdle
+	call(1).state = http.StateActive
+	require.Equal(t, []bool{true, false}, []bool{open(idle), open(silent)})
+	call(1).state = http.StateActive
+	require.False(t, open(idle))
+	require.Nil(t, call(1), "both connections are in use")
+}
+
+func TestStrangersAreHungUpOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		cfg := n.config("b", 2, nil)
+		cfg.Log = nil
+		run(t, cfg)
+		c, err := n.dial(200)(t.Context(), addr(2))
+		require.NoError(t, err)
+		synctest.Wait()
+		require.ErrorIs(t, c.SetDeadline(time.Time{}), io.ErrClosedPipe)
+	})
+}
+
+func TestEveryQuestionCosts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, err := New(newNetwork().config("b", 2, nil))
+		require.NoError(t, err)
+		b.busy = func(f func()) time.Duration { f(); return 0 }
+		r := httptest.NewRequest("POST", "/", strings.NewReader("1"))
+		b.answer(httptest.NewRecorder(), r)
+		require.Equal(t, restFactor*questionWork, time.Until(b.work.rested[addrOf(r.RemoteAddr)]))
+		b.work.rested[addrOf(r.RemoteAddr)] = time.Now().Add(time.Hour)
+		w := httptest.NewRecorder()
+		b.answer(w, r)
+		require.Equal(t, http.StatusTooManyRequests, w.Code)
+		require.Empty(t, From(httptest.NewRequest("POST", "https://b/", nil)))
+	})
+}
+
+func TestRenewAndBadQuestions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, b := newNetwork(), Peer{"b", addr(2)}
+		a, stop := run(t, n.config("a", 1, nil))
+		run(t, n.config("b", 2, nil))
+		for i := range 2 {
+			require.NoError(t, a.Ask(t.Context(), b, "/", nil, nil))
+			require.Equal(t, i+1, n.dialled())
+			a.Renew()
+		}
+		require.ErrorContains(t, a.Ask(t.Context(), b, "/", func() {}, nil), "unsupported type")
+		require.ErrorContains(t, a.Ask(t.Context(), b, "/%", nil, nil), "invalid URL")
+		stop()
+		a.Renew()
+	})
+}
+
+func TestRunWaitsForHandlers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, ended := newNetwork(), false
+		a, _ := run(t, n.config("a", 1, nil))
+		cfg := n.config("b", 2, nil)
+		cfg.Handler = http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			cfg.Listener.Close()
+			<-r.Context().Done()
+			<-time.After(time.Second)
+			ended = true
+		})
+		b, err := New(cfg)
+		require.NoError(t, err)
+		go a.Ask(t.Context(), Peer{"b", addr(2)}, "/", nil, nil)
+		began := time.Now()
+		require.Error(t, b.Run(t.Context()))
+		require.True(t, ended)
+		require.Less(t, time.Since(began), questionTime/2)
+	})
+}

@@ -1,0 +1,205 @@
+package gossip
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// idle returns a Gossip that does not run, and its log. The test calls its parts.
+func idle(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
+	s, log := newNetwork().listen(addrOf(1)), new(safeBuffer)
+	cfg.Board, cfg.Conn, cfg.Listener = loadinfo.NewBoard(loadinfo.BoardConfig{}), s, s
+	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+	require.NoError(t, cfg.Board.SetSelf(loadinfo.Self{ID: "h1"}))
+	g, err := New(cfg)
+	require.NoError(t, err)
+	return g, log
+}
+
+func TestSettingsReachMemberlist(t *testing.T) {
+	for want, cfg := range map[string]Config{
+		"100ms 3 1s 500ms 695 15s": {},
+		"2s 1 3s 3s 645 15s":       {Fanout: 1, MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second, ProbeTimeout: 3 * time.Second},
+		"1m0s 3 1s 500ms 32495 1s": {Interval: time.Minute, MaxDatagram: 65000, SeedInterval: time.Second, Period: loadinfo.DefaultMinInterval, Cluster: strings.Repeat("x", 255)},
+	} {
+		g, _ := idle(t, cfg)
+		c := g.memberlistConfig(nil)
+		require.Equal(t, want, fmt.Sprint(c.GossipInterval, c.GossipNodes, c.ProbeInterval, c.ProbeTimeout, c.UDPBufferSize, g.cfg.SeedInterval))
+		require.Equal(t, loadinfo.DefaultMinInterval, g.cfg.MinInterval)
+		require.EqualValues(t, DefaultPort, c.AdvertisePort)
+		require.NotNil(t, g.cfg.Dial)
+	}
+	g, log := idle(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
+	require.Equal(t, addrOf(1), g.cfg.Advertise)
+	g.SetKeys(nil)
+	require.Empty(t, log.String())
+	g.SetKeys(ring(t, 1, 2))
+	g.SetKeys(ring(t, 2))
+	require.Equal(t, ring(t, 2).Derive(purpose), g.ring.GetKeys())
+	seeds := []string{"a:1"}
+	require.NoError(t, g.SetSeeds(seeds))
+	seeds[0] = "a:"
+	require.Error(t, g.SetSeeds(seeds))
+	require.Equal(t, []string{"a:1"}, *g.seeds.Load())
+	g.cfg.Logger = nil
+	cfg, _ := g.cfg.withDefaults()
+	require.Same(t, slog.Default(), cfg.Logger)
+}
+
+func TestWhoMayBeAMember(t *testing.T) {
+	for i, change := range []func(*memberlist.Node){
+		func(*memberlist.Node) {}, func(n *memberlist.Node) { n.Name = "b" }, func(n *memberlist.Node) { n.PCur-- },
+		func(n *memberlist.Node) { n.PMin++ }, func(n *memberlist.Node) { n.PMax-- },
+		func(n *memberlist.Node) { n.DMin++ }, func(n *memberlist.Node) { n.DCur++ },
+	} {
+		n := memberlist.Node{Name: "b@1", PMin: protocol, PCur: protocol, PMax: protocol}
+		change(&n)
+		require.Equal(t, i == 0, new(delegate).NotifyAlive(&n) == nil, i)
+	}
+}
+
+func TestWhoIsLookedFor(t *testing.T) {
+	g, _ := idle(t, Config{})
+	d := delegate{g}
+	drains := func(id string) {
+		msg, err := (&loadinfo.Report{ID: id, Boot: 1, Seq: 1, State: loadinfo.Draining}).Append([]byte{0}, nil)
+		require.NoError(t, err)
+		d.NotifyMsg(msg)
+	}
+	drains("b")
+	n := &memberlist.Node{Addr: addrOf(2).Addr().AsSlice(), Port: DefaultPort}
+	for name, want := range map[string]bool{"stranger": false, g.name: false, "b@1": false, "b@2": true, "c@1": true} {
+		n.Name = name
+		d.NotifyLeave(n)
+		require.Equal(t, want, g.lost.has(addrOf(2)), name)
+		d.NotifyJoin(n)
+		require.Empty(t, g.lost.some(1))
+	}
+	require.Equal(t, loadinfo.Down, g.cfg.Board.Member("b", time.Now()).State)
+	g.lost.add(addrOf(3), "d@1")
+	drains("d")
+	require.Empty(t, g.lost.some(1), "its last report came late")
+}
+
+func TestLogOfMemberlist(t *testing.T) {
+	for line, want := range map[string]string{
+		"No installed keys could decrypt": "undecryptable", "it is not encrypted": "undecryptable", "encryption is not configured": "undecryptable",
+		"Decrypt packet failed": "undecryptable", "with unacceptable label": "another cluster",
+		"Ignoring an alive message": "was refused", "ignoring alive message": "was refused",
+	} {
+		g, log := idle(t, Config{})
+		for port := range 2 {
+			fmt.Fprintf(&logWriter{g}, "%s from=10.0.0.2:%d and more", line, port)
+		}
+		fmt.Fprint(&logWriter{g}, "chatter")
+		require.Regexp(t, `^.*WARN.*`+want+`.*\n.*DEBUG.*chatter\n$`, log.String())
+		require.NotZero(t, g.Stats())
+	}
+}
+
+// A flaky socket works every so often, three times.
+type flaky struct {
+	*sock
+	every, calls int
+}
+
+func (f *flaky) err() error {
+	if f.calls++; f.calls%f.every == 0 && f.calls <= 3*f.every {
+		return nil
+	}
+	return io.ErrNoProgress
+}
+
+func (f *flaky) Accept() (net.Conn, error) { return nil, f.err() }
+func (f *flaky) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+	return 0, addrOf(2), f.err()
+}
+func (f *flaky) WriteToUDPAddrPort([]byte, netip.AddrPort) (int, error) { return 0, f.err() }
+
+func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
+	for _, loop := range []func(*transport){(*transport).receive, (*transport).accept} {
+		synctest.Test(t, func(t *testing.T) {
+			g, _ := idle(t, Config{})
+			s, broken := &flaky{every: maxReadErrors + 1}, error(nil)
+			loop(&transport{
+				cfg: &Config{Conn: s}, calls: s, ctx: t.Context(), streams: make(chan net.Conn, 3),
+				count: g.count, refused: g.refused, broken: func(err error) { broken = err },
+			})
+			require.ErrorIs(t, broken, errSocket)
+			require.EqualValues(t, 4*maxReadErrors, g.Stats().ReadErrors)
+		})
+	}
+}
+
+func TestSendingIsCounted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size = 1 + crcLen
+		g, _ := idle(t, Config{MaxRate: 2 * (size + udpOverhead)})
+		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, ring: g.ring, budget: g.budget, count: g.count}
+		g.send(&loadinfo.Report{ID: "h1", Boot: 1})
+		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1"} {
+			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
+			tr.WriteTo([]byte{0}, to)
+		}
+		require.Equal(t, loadinfo.Stats{SendErrors: 1, Sent: 1, SentBytes: size}, g.Stats())
+		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
+		require.Zero(t, g.budget.left)
+		_, err := tr.DialTimeout("nowhere", time.Second)
+		require.Error(t, err)
+	})
+}
+
+// A host that is alone tries its seeds after 0, 1, 3 and 7 seconds: each once, and not too many.
+func TestSeedsAreTriedLessOften(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var all, second atomic.Int32
+		h := run(t, newNetwork(), 1, host{change: func(c *Config) {
+			for i := range 4 * maxSeeds {
+				c.Seeds = append(c.Seeds, addrOf(2+i/2).String())
+			}
+			c.Dial = func(_ context.Context, to netip.AddrPort) (net.Conn, error) {
+				if all.Add(1); to == addrOf(2) {
+					second.Add(1)
+				}
+				return nil, io.EOF
+			}
+		}})
+		pass(10 * time.Second)
+		got := []int32{all.Load(), second.Load()}
+		stopAll(h)
+		require.Equal(t, []int32{4 * maxSeeds, 4}, got)
+	})
+}
+
+func TestSeedsWithNames(t *testing.T) {
+	g, log := idle(t, Config{})
+	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolve(t.Context(), "10.0.0.2:http"))
+	require.Empty(t, log.String())
+	require.Empty(t, g.resolve(t.Context(), "10.0.0.2:no-such-port"))
+	require.Contains(t, log.String(), "no-such-port")
+}
+
+func TestListenNeedsBothPorts(t *testing.T) {
+	conn, ln, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
+	require.NoError(t, err)
+	defer conn.Close()
+	for range 2 {
+		_, _, err = Listen(netip.MustParseAddrPort(ln.Addr().String()))
+		require.Error(t, err)
+		ln.Close()
+	}
+}

@@ -1,0 +1,72 @@
+package rrdns
+
+import (
+	"fmt"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/miekg/dns"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+func TestConfiguredNames(t *testing.T) {
+	s := server(t, Config{
+		Board: board(t, 1, nil), TTL: 24 * time.Hour, Hostmaster: "me.example.net", NameServers: []string{"az-AZ_09.example.net", zone, "ns." + zone},
+	})
+	require.Contains(t, ask(t, s, question(zone, dns.TypeSOA), byTCP).Answer[0].String(), "az-az_09.example.net. me.example.net.")
+	m := ask(t, s, question(zone, dns.TypeNS), byTCP)
+	require.Len(t, m.Answer, 3)
+	require.Empty(t, m.Extra)
+	for ttl, ok := range map[time.Duration]bool{time.Second: true, 24*time.Hour + 1: false} {
+		_, err := New(Config{Board: s.cfg.Board, Name: zone, TTL: ttl})
+		require.Equal(t, ok, err == nil, ttl)
+	}
+	for _, r := range "/:@[`{" {
+		require.Error(t, validHost("Name", "a"+string(r)), string(r))
+	}
+}
+
+func TestNetworksShareALimit(t *testing.T) {
+	l, shared := newLimiter(1), 0
+	allow := func(s string) bool { return l.allow(netip.MustParseAddr(s), l.origin) }
+	require.Equal(t, []bool{true, true, true, false}, []bool{allow("2001:db8::1"), allow("2001:db8::2"), allow("2001:db8::3"), allow("2001:db8:0:ff::1")})
+	for i := range 8 {
+		if !allow(fmt.Sprintf("2001:db8:0:%d00::1", i+1)) {
+			shared++
+		}
+	}
+	require.Less(t, shared, 4, "other networks share its cell only by chance")
+}
+
+func TestQueriesShareAView(t *testing.T) {
+	s, now := server(t, Config{Board: board(t, 1, nil)}), time.Now()
+	first := s.current(now)
+	require.Same(t, first, s.current(now.Add(viewAge-1)))
+	s.refresh.Lock()
+	require.Same(t, first, s.current(now.Add(viewAge)), "no query waits for a new one")
+	s.refresh.Unlock()
+	require.NotSame(t, first, s.current(now.Add(viewAge)))
+}
+
+// A host that cannot be named does not hide those in a worse state.
+func TestUselessHostsDoNotCount(t *testing.T) {
+	for _, change := range []func(int, *loadinfo.Report){
+		func(_ int, r *loadinfo.Report) { r.Weight = 0 }, func(_ int, r *loadinfo.Report) { r.Dialled = nil },
+	} {
+		b := boardOf(t, time.Hour, 2, change)
+		b.SetState(loadinfo.Joining)
+		require.Equal(t, []string{v4(0).String()}, addrs(ask(t, server(t, Config{Board: b}), question(zone, dns.TypeA), byTCP)))
+	}
+}
+
+func TestListenNeedsBothPorts(t *testing.T) {
+	conn, ln, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
+	require.NoError(t, err)
+	defer conn.Close()
+	require.NoError(t, ln.Close())
+	_, _, err = Listen(netip.MustParseAddrPort(ln.Addr().String()))
+	require.Error(t, err)
+}
