@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -14,8 +13,6 @@ import (
 	"net/http/httptrace"
 	"net/netip"
 	"strings"
-	"syscall"
-	"time"
 )
 
 // A Target is a host to ask: its address, and the ID that it must have.
@@ -48,7 +45,7 @@ func (c *Channel) Ask(ctx context.Context, to Target, path string, question, ans
 	if err == nil {
 		return nil
 	}
-	return &failure{to: to, err: err, heard: status != 0 || c.connects(ctx, to.Addr)}
+	return fmt.Errorf("control: host %s at %s: %w", to.ID, to.Addr, err)
 }
 
 // Renew makes the next questions use new connections. Call it after a peer was silent: old
@@ -59,16 +56,12 @@ func (c *Channel) Renew() {
 	}
 }
 
-// exchange returns the peer's answer. It leaves some time to find out whether the host is
-// there if no answer comes.
+// exchange returns the peer's answer.
 func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte) (status int, said []byte, err error) {
 	k := c.keys.Load()
 	if k.client == nil {
 		return 0, nil, net.ErrClosed
 	}
-	end, _ := ctx.Deadline()
-	ctx, cancel := context.WithDeadline(ctx, end.Add(-min(time.Until(end)/4, time.Second)))
-	defer cancel()
 	defer func() {
 		if c.keys.Load() != k { // the keys have changed, and nobody else closes a connection that was just used
 			k.client.CloseIdleConnections()
@@ -124,39 +117,4 @@ func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, er
 		return nil, fmt.Errorf("it accepts connections, but: %w", err)
 	}
 	return conn, nil
-}
-
-// connects reports whether the host's kernel answers an attempt to connect. A failed
-// question cannot tell: an old connection is silent whether the host is gone or only its
-// process hangs.
-func (c *Channel) connects(ctx context.Context, to netip.AddrPort) bool {
-	conn, err := c.cfg.Dial(ctx, to)
-	if err != nil {
-		return errors.Is(err, syscall.ECONNREFUSED)
-	}
-	_ = conn.Close()
-	return true
-}
-
-// failure is an error of Ask.
-type failure struct {
-	to    Target
-	err   error
-	heard bool
-}
-
-func (f *failure) Error() string {
-	return fmt.Sprintf("control: host %s at %s: %v", f.to.ID, f.to.Addr, f.err)
-}
-
-func (f *failure) Unwrap() error { return f.err }
-
-// Heard reports whether an error of Ask still shows that a host is there, perhaps without a
-// router. Either the answer was an error, or the host's kernel accepted or refused a
-// connection after the question had failed. That host need not be the peer, since another
-// one may have its address. False means silence, or that ctx was canceled. On Windows a
-// refusal is not recognized.
-func Heard(err error) bool {
-	f, ok := errors.AsType[*failure](err)
-	return ok && f.heard
 }

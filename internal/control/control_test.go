@@ -2,8 +2,6 @@ package control
 
 import (
 	"bytes"
-	"context"
-	"errors"
 	"io"
 	"log/slog"
 	"net"
@@ -60,7 +58,6 @@ func TestTCP(t *testing.T) {
 	stop()
 	err := a.Ask(t.Context(), b, "/", nil, nil)
 	require.ErrorContains(t, err, "refused")
-	require.True(t, Heard(err))
 }
 
 func TestHandlerErrors(t *testing.T) {
@@ -76,6 +73,7 @@ func TestHandlerErrors(t *testing.T) {
 				panic("oops")
 			case "/slow":
 				<-r.Context().Done()
+				<-time.After(time.Second)
 			case "/long":
 				_, _ = w.Write(make([]byte, maxBody+1))
 			case "/text":
@@ -102,7 +100,6 @@ func TestHandlerErrors(t *testing.T) {
 		} {
 			err := a.Ask(t.Context(), Target{"b", addr(2)}, tt.path, tt.question, new(any))
 			require.EqualError(t, err, tt.want)
-			require.True(t, Heard(err), tt.path)
 		}
 		synctest.Wait()
 		require.Contains(t, log.String(), "path=/panic from=a panic=oops")
@@ -125,19 +122,17 @@ func TestConfig(t *testing.T) {
 	}
 }
 
-// The state of a peer when it is asked, and whether the result shows that its host is
-// there.
-func TestHeard(t *testing.T) {
+// The error says what state the peer is in.
+func TestPeerThatDoesNotAnswer(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		there func(t *testing.T, n *network)
-		heard bool
 		want  string
 	}{
-		{"nobody listens", func(*testing.T, *network) {}, true, "connection refused"},
-		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, true, "it accepts connections, but: context deadline exceeded"},
-		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, true, `says it is "c" and does not prove to be "b"`},
-		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, false, "context deadline exceeded"},
+		{"nobody listens", func(*testing.T, *network) {}, "connection refused"},
+		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded"},
+		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and does not prove to be "b"`},
+		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -146,37 +141,6 @@ func TestHeard(t *testing.T) {
 				tt.there(t, n)
 				err := a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
 				require.ErrorContains(t, err, tt.want)
-				require.Equal(t, tt.heard, Heard(err))
-			})
-		})
-	}
-	require.False(t, Heard(nil))
-	require.False(t, Heard(errors.New("another one")))
-}
-
-// If an old connection falls silent, that proves nothing: the host may be gone, or only its
-// process may hang.
-func TestHeardAfterAnAnswer(t *testing.T) {
-	for name, gone := range map[string]bool{"the process hangs": false, "the host is gone": true} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				a, _ := run(t, n.config("a", 1, nil))
-				cfg := n.config("b", 2, nil)
-				var hangs atomic.Bool
-				cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-					if hangs.Load() {
-						<-r.Context().Done()
-					}
-					greet(w, r)
-				})
-				run(t, cfg)
-				require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
-				hangs.Store(true)
-				n.lost[addr(2)] = gone
-				err := a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
-				require.ErrorIs(t, err, context.DeadlineExceeded)
-				require.Equal(t, !gone, Heard(err))
 			})
 		})
 	}
