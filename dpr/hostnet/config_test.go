@@ -16,6 +16,9 @@ func TestConfigErrors(t *testing.T) {
 		change func(*Config)
 	}{
 		{"", func(*Config) {}},
+		{"", func(c *Config) { c.MaxFlows, c.NAT.First, c.Services[0].PortEnd = maxMaxFlows, defaultNATLast, 80 }},
+		{"MaxFlows 67108865", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
+		{"address ff02::1", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv6LinkLocalAllNodes()} }},
 		{"TUN is missing", func(c *Config) { c.TUN = "" }},
 		{"Services is empty", func(c *Config) { c.Services = nil }},
 		{"SYNRate 1000000001", func(c *Config) { c.SYNRate = 1_000_000_001 }},

@@ -118,6 +118,9 @@ func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 		code, err = p.Run(&opts)
 		return err
 	}))
+	if len(opts.DataOut) > len(opts.Data) { // inside UDP now
+		require.Equal(t, k.cfg.Node.Addr().Is4(), binary.BigEndian.Uint16(opts.DataOut[12:]) == 0x0800, "the frame's type")
+	}
 	words := []string{map[uint32]string{unspec: "pass", shot: "drop", redirect: "redirect"}[code]}
 	for i, n := range k.counts(t) {
 		if n != before[i] {

@@ -1,6 +1,8 @@
 package hostnet
 
 import (
+	"bytes"
+	"net"
 	"net/netip"
 	"slices"
 	"testing"
@@ -11,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/probeport"
 )
 
 // What the programs remember and count, and packets at the edges of their rules. The parts share a
@@ -23,7 +26,8 @@ func TestProgramState(t *testing.T) {
 		}{
 			{"flow states", flowStates}, {"handed over", handedOver}, {"arrivals", arrivals}, {"heartbeat", heartbeat},
 			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
-			{"ARP", arpSenders}, {"odd packets", oddPackets},
+			{"ARP", arpSenders}, {"odd packets", oddPackets}, {"UDP sources", udpSources},
+			{"ways", waysToPeers}, {"flow map", flowMapRules}, {"NAT ports", natPorts},
 		} {
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
 		}
@@ -144,15 +148,15 @@ func flowStates(t *testing.T, k *kernel, s sight) {
 
 // Connections and UDP flows from peers are counted once, and probes not at all.
 func handedOver(t *testing.T, k *kernel, s sight) {
-	at, game := s.peer[ByLink], withPort(s.peer[ByLink], 1000)
+	at, game := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000)
 	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
 	tcp.Entered.Store(0)
 	udp.Entered.Store(0)
 	k.expect(t, "pass, shadowed", dprtest.TCP(s.client, at, data), errorAbout(s, dprtest.UDP(game, s.client, data)),
 		fragments(sight{client: s.client, game: game})[0],
-		dprtest.TCP(withPort(at, ProbePort), at, syn), dprtest.TCP(withPort(at, ProbePort+ProbePorts-1), at, syn))
+		dprtest.TCP(withPort(at, probeport.First), at, syn), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, syn))
 	require.Zero(t, tcp.Entered.Load()+udp.Entered.Load())
-	for _, client := range []netip.AddrPort{s.client, withPort(at, ProbePort-1), withPort(at, ProbePort+ProbePorts), withPort(s.peer[AndBack], ProbePort)} {
+	for _, client := range []netip.AddrPort{s.client, withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count), withPort(s.peer[dpr.AndBack], probeport.First)} {
 		k.expect(t, "pass, shadowed", dprtest.TCP(client, at, syn))
 		require.EqualValues(t, 1, tcp.Entered.Swap(0), client)
 	}
@@ -170,9 +174,9 @@ func handedOver(t *testing.T, k *kernel, s sight) {
 
 // The note of how a client's packet came is replaced if anything in it differs.
 func arrivals(t *testing.T, k *kernel, s sight) {
-	m, at := k.datapath.objects.Arrivals, s.peer[ByLink]
+	m, at := k.datapath.objects.Arrivals, s.peer[dpr.ByLink]
 	key := datapathArrivalKey{Client: wordsOf(s.client.Addr()), Port: netOrder(s.client.Port()), Protocol: protocolTCP}
-	want := datapathArrival{Shadow: wordsOf(s.shadow[ByLink].Addr()), Ifindex: k.nic, Port: netOrder(port)}
+	want := datapathArrival{Shadow: wordsOf(s.shadow[dpr.ByLink].Addr()), Ifindex: k.nic, Port: netOrder(port)}
 	stale := slices.Repeat([]datapathArrival{want}, 5)
 	stale[0].Port++
 	stale[1].Ifindex++
@@ -221,7 +225,7 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 func holding(t *testing.T, k *kernel, s sight) {
 	request := dprtest.TCP(s.client, s.own, syn)
 	require.NoError(t, k.Hold(addrs(k.host), time.Hour))
-	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[ByLink], data), pieces(s.client, s.own, data)[0])
+	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.ByLink], data), pieces(s.client, s.own, data)[0])
 	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)[1])
 	k.expect(t, "redirect, captured SYN", request)
 	k.setAge(time.Second)
@@ -244,7 +248,7 @@ func natEdges(t *testing.T, k *kernel, s sight) {
 		ports.first, ports.last = number, number
 		forget, own := k.carry(t, s, plain), withPort(s.own, number)
 		jumbo, fits := syn, next(syn)
-		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, ByLink)
+		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.ByLink)
 		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
 		k.pass(t, k.datapath.objects.Ingress, []passage{
 			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.server(), fits)},
@@ -261,6 +265,10 @@ func natEdges(t *testing.T, k *kernel, s sight) {
 			}
 			require.Empty(t, dprtest.Diff(hopped(want[i]), out))
 		}
+		if s.own.Addr().Is4() { // there, datagrams of different protocols may have the same ID
+			other := dprtest.TCP(s.server(), own, dprtest.Options{ID: 7, Payload: make([]byte, 1400)})
+			k.expect(t, "pass, fail open", dprtest.Fragment(other, 1280)[1])
+		}
 		forget()
 	}
 }
@@ -271,7 +279,8 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
 	sessions, count, e := k.datapath.objects.Sessions, k.flows.Counters("plain", "web"), engine{queue: k.tun}
 	clearMap[datapathSessionKey](t, sessions)
-	live := count.Live.Load()
+	live, open := count.Live.Load(), count.Open.Load()
+	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
 	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
 	k.flows.Carry(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
@@ -290,7 +299,7 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	}
 	e.write(t, dprtest.TCP(s.client, s.own, syn))
 	require.False(t, k.flows.Find(&f))
-	require.Equal(t, live, count.Live.Load())
+	require.Equal(t, []int32{live, open}, []int32{count.Live.Load(), count.Open.Load()})
 	require.ErrorIs(t, sessions.NextKey(nil, new(datapathSessionKey)), ebpf.ErrKeyNotExist, "its port is free")
 }
 
@@ -334,11 +343,16 @@ func oddPackets(t *testing.T, k *kernel, s sight) {
 		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: answer[bare-20:]})),
 		enclosed(peer, own, answer[:bare-1], false), enclosed(peer, peer, answer, false), dprtest.TCP(peer, own, data),
 		dprtest.UDP(peer, withPort(own, 9), data), fragments(sight{client: peer, game: own})[0],
-		errorAbout(s, dprtest.TCP(withPort(s.own, ProbePort), s.own, data)), dprtest.UDP(s.game, withPort(s.own, ProbePort), data),
-		dprtest.TCP(s.game, withPort(s.own, ProbePort), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, ProbePort), data),
+		errorAbout(s, dprtest.TCP(withPort(s.own, probeport.First), s.own, data)), dprtest.UDP(s.game, withPort(s.own, probeport.First), data),
+		dprtest.TCP(s.game, withPort(s.own, probeport.First), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, probeport.First), data),
 		headed(slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 4)...),
-		dprtest.TCP(s.client, s.peer[ByLink], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
+		dprtest.TCP(s.client, s.peer[dpr.ByLink], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
 	}
+	ports := dprtest.Options{ID: 7, Payload: bytes.Repeat(be.AppendUint16(be.AppendUint16(nil, 1000), s.client.Port()), 500)}
+	list = append(list,
+		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
+		readdressed(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
+		enclosed(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
 	for _, kind := range []byte{3, 5, 11, 12, 127, 128} {
 		list = append(list, patched(about, bare-20, kind))
 	}
@@ -359,13 +373,40 @@ func oddPackets(t *testing.T, k *kernel, s sight) {
 	for _, b := range list {
 		compare(t, k, b, back, false)
 	}
-	fits, shadow := k.mtu(AndBack)-bare, s.shadow[AndBack]
+	fits, shadow := k.mtu(dpr.AndBack)-bare, s.shadow[dpr.AndBack]
 	for _, b := range [][]byte{
 		dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits)}), dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits+1)}),
 		dprtest.TCP(shadow, s.client, dprtest.Options{MSS: 9000}), pieces(shadow, s.client, data)[1],
-		dprtest.TCP(s.shadow[ByLink], withPort(s.peer[ByLink], ProbePort+uint16(AndBack)), accept),
-		dprtest.TCP(shadow, withPort(s.peer[AndBack], ProbePort+uint16(ByLink)), accept),
+		dprtest.TCP(s.shadow[dpr.ByLink], withPort(s.peer[dpr.ByLink], probeport.First+uint16(dpr.AndBack)), accept),
+		dprtest.TCP(shadow, withPort(s.peer[dpr.AndBack], probeport.First+uint16(dpr.ByLink)), accept),
 	} {
 		compare(t, k, b, 0, true)
 	}
+}
+
+// A server's datagram leaves from a shadow address only if it answers one that came to that address.
+func udpSources(t *testing.T, k *kernel, s sight) {
+	listen := func(at string) *net.UDPConn {
+		c, err := k.host.ListenPacket("udp", at)
+		require.NoError(t, err)
+		require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+		t.Cleanup(func() { c.Close() })
+		return c.(*net.UDPConn)
+	}
+	from, peer, shadow := withPort(s.own, 40001), s.peer[dpr.ByLink], s.shadow[dpr.ByLink]
+	client, server := listen(from.String()), listen(":1000")
+	source := func(c *net.UDPConn) netip.Addr {
+		_, err := c.WriteToUDPAddrPort([]byte{1}, from)
+		require.NoError(t, err)
+		_, at, err := client.ReadFromUDPAddrPort(make([]byte, 1))
+		require.NoError(t, err)
+		return at.Addr().Unmap()
+	}
+	k.expect(t, "pass, shadowed", dprtest.UDP(from, withPort(peer, 1000), data))
+	require.Equal(t, shadow.Addr(), source(server))
+	require.Equal(t, s.own.Addr(), source(listen(":1001")))
+	k.expect(t, "redirect, captured other", dprtest.UDP(from, withPort(s.own, 1002), data))
+	bound := listen(withPort(shadow, 1002).String())
+	require.Equal(t, shadow.Addr(), source(bound), "it keeps the source that it chose")
+	require.Equal(t, withPort(peer, 1002).String(), bound.LocalAddr().String())
 }

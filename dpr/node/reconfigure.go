@@ -73,9 +73,6 @@ func (c Config) Validate() error {
 	case len(c.Report) > 0 && c.Transport != nil:
 		return errors.New("node: Report and Transport are both set: give only one")
 	}
-	if _, err := c.keyring(); err != nil {
-		return err
-	}
 	s := &setup{Config: c}
 	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(nil), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
 		return err

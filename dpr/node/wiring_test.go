@@ -61,8 +61,9 @@ func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
 func (stubTunnel) SetKeys(...gue.Key) error  { return nil }
 func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 
-func (s *stub) node(t *testing.T) *Node {
-	cfg := smallConfig()
+func (s *stub) node(t *testing.T) *Node { return s.nodeWith(t, smallConfig()) }
+
+func (s *stub) nodeWith(t *testing.T, cfg Config) *Node {
 	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1024
 	n, err := assemble(cfg, Host{
 		Kernel: s, Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),

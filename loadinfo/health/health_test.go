@@ -249,7 +249,7 @@ func TestDefaultsNeedSeveralResults(t *testing.T) {
 			}
 			return nil
 		}
-		c := Checker{Services: []Service{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool) { changes = append(changes, calls) }}
+		c := Checker{Services: []Target{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool) { changes = append(changes, calls) }}
 		require.NoError(t, c.Run(ctx))
 		require.Equal(t, []int{1, 3, 6}, changes)
 	})

@@ -20,12 +20,10 @@ func (s *Server) ServeDNS(w dns.ResponseWriter, q *dns.Msg) {
 		return
 	}
 	m := s.answer(q)
-	size := dns.MaxMsgSize
+	size := dns.MinMsgSize
 	if opt := q.IsEdns0(); opt != nil {
 		addEDNS(m, opt)
 		size = min(max(int(opt.UDPSize()), dns.MinMsgSize), ednsSize)
-	} else {
-		size = dns.MinMsgSize
 	}
 	if !udp {
 		size = dns.MaxMsgSize

@@ -1,0 +1,244 @@
+package hostnet
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/gue"
+)
+
+// written records the length of the last packet.
+type written int
+
+func (w *written) Write(p []dpr.Packet) (int, error) { *w = written(p[0].Len); return 1, nil }
+
+func waysToPeers(t *testing.T, k *kernel, s sight) {
+	nl, near, far := k.host.Netlink(), s.peer[dpr.ByLink], s.client
+	overhead := gue.Overhead(far.Addr().Is6())
+	best := func(node netip.AddrPort, way dpr.Way, slot uint32) []int {
+		d := k.bestWay(&dpr.Peer{Node: node, Way: way, MTU: 9000}, slot)
+		return []int{int(d.Way), int(d.Mtu)}
+	}
+	used := k.flows.slots[target{peer: linked}]
+	require.Equal(t, []int{int(dpr.ByTunnel), 1500 - overhead}, best(near, dpr.Unreached, 99))
+	require.Equal(t, []int{int(dpr.ByLink), 1500}, best(near, dpr.Unreached, used), "it keeps its way")
+	for _, unreachable := range []netip.AddrPort{far, s.own} {
+		require.Equal(t, []int{0, 0}, best(unreachable, dpr.ByLink, 99))
+		_, err := k.PathMTU(unreachable.Addr())
+		require.ErrorContains(t, err, "no route")
+		_, ok := k.wayToServer("x", unreachable)
+		require.False(t, ok)
+	}
+	route := &netlink.Route{Dst: hostNet(far.Addr()), Gw: near.Addr().Prev().AsSlice(), MTU: 1400}
+	require.NoError(t, nl.RouteAdd(route))
+	defer nl.RouteDel(route)
+	require.Equal(t, []int{int(dpr.ByTunnel), 1400 - overhead}, best(far, dpr.ByLink, 99))
+	mtu, err := k.PathMTU(far.Addr())
+	require.NoError(t, err)
+	require.Equal(t, 1400, mtu)
+	require.Equal(t, []bool{true, false}, []bool{k.isServer(s.server().Addr()), k.isServer(near.Addr())})
+	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(linked)
+	k.neighbours(&d, &dpr.Peer{Node: far, Addrs: []netip.Addr{first[0], first[0].Next(), first[1], first[1].Next()}})
+	require.Equal(t, datapathPeer{Ifindex: k.nic, Via4: wordsOf(first[0]).Word[3], Via6: wordsOf(first[1])}, d)
+
+	var length written
+	b := dprtest.TCP(s.own, s.own, syn)
+	p, least := dpr.Packet{Buf: b, Len: len(b), Peer: linked}, map[bool]int{true: 1280, false: 600}[far.Addr().Is6()]
+	for _, tt := range []struct {
+		by        dpr.Way
+		mtu, want int
+	}{{dpr.ByLink, 0, len(b)}, {dpr.ByLink, 9000, 1500}, {dpr.ByLink, 600, least}, {dpr.ByTunnel, 1400, k.mtu(dpr.ByTunnel) - 100}} {
+		require.NoError(t, k.SendProbe(&p, tt.by, tt.mtu, &length))
+		require.EqualValues(t, tt.want, length)
+		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.datapath.objects.Peers, uint32(probeSlot)).Way)
+	}
+	narrow := datapathPeer{Way: uint32(dpr.ByLink), Mtu: 600}
+	long := padded(&p, &narrow, 1500)
+	require.Equal(t, b, long.Bytes()[:len(b)])
+	require.EqualValues(t, least, narrow.Mtu)
+	for peer, want := range map[dpr.PeerID]string{99: "no such peer", plain: "no way"} {
+		p.Peer = peer
+		require.ErrorContains(t, k.SendProbe(&p, dpr.ByLink, 0, &length), want)
+	}
+	require.ErrorContains(t, k.SendProbe(new(dpr.Packet), dpr.ByLink, 0, &length), "not an IP packet")
+}
+
+func flowMapRules(t *testing.T, k *kernel, s sight) {
+	m, peers := k.flows, k.peers
+	defer k.SetPeers(peers)
+	changed := slices.Clone(peers)
+	changed[0].Way, changed[1].ID = dpr.Unreached, 0
+	require.NoError(t, k.SetPeers(changed))
+	own, dead := k.ends(tunnelled)
+	k.expect(t, "drop, unknown peer", enclosed(dead, own, dprtest.TCP(s.client, s.own, syn), false))
+	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelled}, "the engine may have to forget its flows")
+
+	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
+	_, ok := m.Carry(&f)
+	require.False(t, ok, "no new flows for a peer that probes do not reach")
+	f.State = dpr.Established
+	_, ok = m.Carry(&f)
+	require.True(t, ok)
+	key := keyOf(&f)
+	f.Mark, f.Peer = lookUp[datapathFlow](t, m.flows.entries, &key).Since+1, 0
+	m.Forget(&f)
+	require.True(t, m.Find(&f), "that was about another connection on these ports")
+	require.Equal(t, linked, f.Peer)
+	for range m.Flows() {
+		break
+	}
+	f.Mark--
+	m.Forget(&f)
+	require.False(t, m.Find(&f))
+	_, known := m.carried(&key, &datapathFlow{Peer: 99})
+	require.False(t, known)
+	key.Protocol = protocolUDP
+	c := key.carried(&datapathFlow{Since: 3, Seen: 4}, 0, 10)
+	require.Equal(t, []any{dpr.UDPNew, 7 * flowSecond, 6 * flowSecond}, []any{c.State, c.Age, c.Idle})
+	require.Empty(t, m.counters.service(uint32(len(m.counters.names))))
+}
+
+// The port of a translated TCP flow rests before it is used again.
+func natPorts(t *testing.T, k *kernel, s sight) {
+	m, now := k.flows, uint32(0)
+	defer func(was *sessions) { m.sessions = was }(m.sessions)
+	m.sessions = &sessions{entries: m.sessions.entries, first: 9, last: 9, seconds: func() uint32 { return now }}
+	carries := func(proto dpr.Proto, after uint32) bool {
+		now += after
+		f := dpr.Carried{Service: "web", Proto: proto, Client: s.client, Dialled: s.own, Peer: plain}
+		_, ok := m.Carry(&f)
+		if key := keyOf(&f); ok {
+			require.EqualValues(t, 9, k.port(t, proto, s.client, s.own))
+			m.forget(&key, new(lookUp[datapathFlow](t, m.flows.entries, &key)))
+		}
+		return ok
+	}
+	require.Equal(t, []bool{true, true, true, false, true},
+		[]bool{carries(dpr.UDP, 0), carries(dpr.UDP, 0), carries(dpr.TCP, 0), carries(dpr.TCP, portRest-1), carries(dpr.TCP, 1)})
+}
+
+func TestSlotsAreReusedLast(t *testing.T) {
+	n := newNet(Config{})
+	n.lastSlot, n.left[1], n.hosts[2], n.peers = probeSlot-2, true, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
+	for _, want := range []uint32{probeSlot - 1, 3, 4, 3} {
+		slot, err := n.slotOf(slotHost{name: fmt.Sprint(want)})
+		require.NoError(t, err)
+		require.Equal(t, want, slot)
+	}
+	n.peers = []dpr.Peer{{}, {Name: "b"}, {Name: "3"}, {Name: "4"}, {Name: fmt.Sprint(probeSlot - 1)}}
+	require.ErrorContains(t, n.addServers(nil, &dpr.Peer{Name: "s", Servers: map[string][]netip.AddrPort{"web": {{}}}}, nil), "more than 4094")
+}
+
+func TestWhichRuleIsCopied(t *testing.T) {
+	own := netip.MustParseAddr("10.1.0.2")
+	n := newNet(Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: []netip.Addr{own}}}})
+	n.datapath = &datapath{cast: cast{shadowed: map[datapathAddr]datapathDialled{{}: {}}}}
+	src := hostNet(own)
+	for i, r := range []netlink.Rule{
+		{Src: src}, {}, {Src: hostNet(own.Next())}, {Src: src, Dst: src}, {Src: src, IifName: "x"}, {Src: src, OifName: "x"},
+		{Src: src, Invert: true}, {Src: src, Protocol: ruleProtocol}, {Src: src, Table: unix.RT_TABLE_LOCAL},
+	} {
+		require.Equal(t, i == 0, n.ruleLike([]netlink.Rule{r}, unix.AF_INET) != nil, i)
+	}
+	for port, want := range map[uint16]string{79: "", 80: "web", 81: "web", 82: ""} {
+		require.Equal(t, want, n.serviceAt(protocolTCP, port)+n.serviceAt(protocolUDP, port))
+	}
+}
+
+func TestRepairWaitsForCalm(t *testing.T) {
+	for changes, want := range map[int]time.Duration{0: repairPeriod, 1: settlePeriod, 40: maxSettle} {
+		synctest.Test(t, func(t *testing.T) {
+			changed, began := make(chan struct{}, changes), time.Now()
+			for i := range time.Duration(changes) {
+				time.AfterFunc(i*settlePeriod/2, func() { changed <- struct{}{} })
+			}
+			newNet(Config{}).awaitChange(t.Context(), changed)
+			require.Equal(t, want, time.Since(began))
+		})
+	}
+}
+
+func TestInterruptedListsAreRepeated(t *testing.T) {
+	errs := []error{netlink.ErrDumpInterrupted, io.EOF, nil}
+	_, err := listed(func() ([]int, error) { defer func() { errs = errs[1:] }(); return nil, errs[0] })
+	require.ErrorIs(t, err, io.EOF)
+}
+
+// A new router starts with all that the last one knew. When its maps fail, it says so.
+func TestWhatIsInherited(t *testing.T) {
+	w := newWorld(t)
+	var log bytes.Buffer
+	cfg := w.config(w.a, false)
+	cfg.Pin, cfg.NAT.Sources, cfg.Log = pinFolder(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
+	openTUN(t, w.a, cfg.TUN)
+	old, err := open(w.a, cfg)
+	require.NoError(t, err)
+	defer old.Close()
+	server := netip.AddrPortFrom(w.client.Addr4(), 8080)
+	peers := []dpr.Peer{peerAt(w.b, dpr.ByLink), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
+	require.NoError(t, errors.Join(old.SetPeers(peers), old.Hold(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
+		old.datapath.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
+	old.SaveNote(7)
+	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: server, Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
+	old.flows.Carry(&f)
+	old.flows.sessions.take(server, new(keyOf(&f))) // of an earlier connection on the same ports
+	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")
+	require.NoError(t, old.Close())
+	require.Empty(t, log.String())
+	count := old.flows.Counters("s", "web")
+	require.Equal(t, []int32{1, 1}, []int32{count.Live.Load(), count.Open.Load()}, "counters can still be read")
+	b := dprtest.TCP(server, server, syn)
+	old.repairAfter = 0
+	for _, err := range []error{old.Hold(nil, 0), old.SetLost(nil), old.SendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
+		require.ErrorIs(t, err, os.ErrClosed)
+	}
+	require.False(t, old.home.IsOpen())
+	require.Error(t, old.pings.Close(), "it is closed already")
+	left, err := Left(cfg.Pin)
+	require.NoError(t, err)
+	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, left)
+
+	n, err := open(w.a, cfg)
+	require.NoError(t, err)
+	defer n.Close()
+	d := n.datapath
+	require.Equal(t, old.datapath.cast, d.cast)
+	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "s", server: server}}, n.hosts)
+	require.Equal(t, []uint32{7, 1}, []uint32{n.Note(), lookUp[uint32](t, d.objects.Returning, uint32(1))})
+	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].Until)
+	require.Len(t, n.flows.sessions.resting, 1)
+	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.Sessions, &n.flows.sessions.resting[0].key))
+	require.Contains(t, log.String(), "connections=1")
+	require.Error(t, n.adoptFlows(d.pins.dir), "they are there already")
+	require.NoError(t, errors.Join(n.SetPeers(peers), n.SetPeers(peers[1:])))
+	require.Empty(t, d.sources, "once a peer was named, it can be left out")
+	require.NoError(t, n.SetPeers(peers))
+
+	require.ErrorContains(t, n.SetServices([]dpr.Service{{}}), "Services[0]")
+	require.NoError(t, errors.Join(d.objects.Sources.Close(), d.objects.Services.Close(), d.objects.Outcomes.Close()))
+	require.ErrorContains(t, n.SetPeers(nil), "datapath: remove")
+	require.ErrorContains(t, n.Hold(addrs(w.a), 0), "datapath: add")
+	_, err = n.Stats()
+	require.ErrorContains(t, err, "counters")
+	for _, name := range []string{datapathMapSources, datapathMapPeers} {
+		require.NoError(t, os.Remove(filepath.Join(d.pins.dir, pinnedMaps, name)))
+		require.Equal(t, name == datapathMapSources, errors.Is(n.adopt(), os.ErrNotExist), "without peers nothing was left")
+	}
+}

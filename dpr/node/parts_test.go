@@ -1,0 +1,325 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/health"
+)
+
+// A fussy kernel fails in one operation, once.
+type fussy struct {
+	native.None
+	failing string
+	calls   []string
+}
+
+func (f *fussy) call(name string) error {
+	if f.calls = append(f.calls, name); f.failing != name {
+		return nil
+	}
+	f.failing = ""
+	return errors.New(name + " failed")
+}
+
+func (f *fussy) SetServices([]dpr.Service) error              { return f.call("services") }
+func (f *fussy) SetPeers([]dpr.Peer) error                    { return f.call("peers") }
+func (f *fussy) SetKeys([]gue.Key) error                      { return f.call("keys") }
+func (f *fussy) Answer([]netip.Addr) error                    { return f.call("answer") }
+func (f *fussy) Foreign(a []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
+func (f *fussy) Stats() (hostnet.Stats, error)                { return hostnet.Stats{Held: 7}, nil }
+
+func TestKernelErrorsAreReported(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		k, cfg, old := new(fussy), n.cfg, n.current.Load()
+		n.host.Kernel, cfg.Services = k, []Service{{Name: "mail", Port: 25}}
+		for _, step := range []string{"services", "foreign", "peers", "keys"} {
+			*k = fussy{failing: step}
+			require.ErrorContains(t, n.Reconfigure(cfg), step+" failed")
+			require.Same(t, old, n.current.Load())
+			require.Equal(t, []string{step, "services", "foreign", "peers", "keys"}, k.calls[len(k.calls)-5:], "all is set back")
+		}
+		k.failing = "services"
+		require.NoError(t, n.Reconfigure(n.cfg), "services that stay are not set again")
+		k.failing = "foreign"
+		require.ErrorContains(t, n.followPeers(nil), "foreign failed")
+		k.failing = "foreign"
+		require.Empty(t, n.failover.mayTake(new(loadinfo.Member), nil))
+		require.Contains(t, s.logged(), "foreign failed")
+		n.failover.giveBack(t.Context(), "b")
+		require.Contains(t, s.logged(), "cannot stop accepting")
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		k.failing = "answer"
+		require.ErrorContains(t, n.failover.run(ended), "answer failed")
+		status := n.Status()
+		require.Equal(t, []uint64{7, 1}, []uint64{status.Capture.Held, status.Tunnel.Sent})
+		require.Len(t, status.Tunnel.Dropped, int(gue.NumReasons)-1)
+	})
+}
+
+func TestDefaultsOfAHost(t *testing.T) {
+	cfg := smallConfig()
+	cfg.ID, cfg.Interface, cfg.Interfaces = "", "eth0", []string{"eth1"}
+	cfg, err := cfg.withDefaults()
+	require.NoError(t, err)
+	name, _ := os.Hostname()
+	require.Equal(t, []string{name, "eth1"}, append([]string{cfg.ID}, cfg.Interfaces...))
+	cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) {
+		return new(loadinfo.Broadcaster), nil
+	}
+	require.ErrorContains(t, cfg.Validate(), "give only one")
+	cfg.Report = nil
+	require.NoError(t, cfg.Validate())
+	n := new(stub).nodeWith(t, cfg)
+	n.host.Reports = nil
+	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
+	cfg = n.cfg
+	cfg.Transport, cfg.Report = nil, smallConfig().Report
+	require.ErrorContains(t, n.Reconfigure(cfg), "from custom to broadcast")
+	n.cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) { return nil, io.EOF }
+	require.ErrorIs(t, n.equip(n.current.Load()), io.EOF)
+}
+
+func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		healthy := func() bool { synctest.Wait(); return n.Status().Services["web"].Healthy }
+		require.True(t, healthy(), "until it is checked")
+		runUntilEnd(t, n.monitor.run)
+		require.False(t, healthy())
+		cfg := n.cfg
+		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}
+		require.NoError(t, n.Reconfigure(cfg))
+		require.True(t, healthy())
+		_, ok := n.monitor.answersSince(new(webServer("s", "192.0.2.9:80")), "web")
+		require.True(t, ok, "a server without a check")
+	})
+}
+
+func TestListenerWaitsForItsNode(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		ln := line{calls: make(chan net.Conn, 2), closed: make(chan struct{})}
+		n.sockets["web"] = dpr.Sockets{Live: new(atomic.Int32)}
+		l := &Listener{Listener: n.Wrap("web", ln), ended: make(chan struct{})}
+		l.stop = func() { time.AfterFunc(time.Minute, func() { close(l.ended) }) }
+		l.node.Store(n)
+		ln.calls <- nil
+		l.Accept()
+		require.EqualValues(t, 1, n.sockets["web"].Opened.Load())
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		require.ErrorIs(t, l.Drain(ctx), context.DeadlineExceeded)
+		require.Equal(t, loadinfo.Draining, n.State())
+		require.Equal(t, Needs{Serves: 1}, n.Status().Needs)
+		began := time.Now()
+		require.NoError(t, l.Close())
+		require.Equal(t, time.Minute, time.Since(began))
+		ctx, cancel = context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		require.NoError(t, l.Drain(ctx), "the node has ended")
+	})
+}
+
+func TestWhenASuspectIsSkipped(t *testing.T) {
+	now, quick, long := time.Now(), stayed{came: quickEnds}, stayed{spent: time.Hour}
+	for name, tt := range map[string]struct {
+		there stay
+		here  stayed
+		want  stay
+	}{
+		"too few to judge":     {stay{now: stayed{came: quickEnds - 1}}, long, stay{now: stayed{came: quickEnds - 1}}},
+		"little stays here":    {stay{now: quick}, stayed{spent: time.Second}, stay{now: quick}},
+		"nothing new here":     {stay{now: quick}, long, stay{now: quick, comparing: true, until: now.Add(compareFor)}},
+		"still comparing":      {stay{now: quick, comparing: true, until: now.Add(1)}, long, stay{now: quick, comparing: true, until: now.Add(1)}},
+		"nothing came":         {stay{now: quick, comparing: true, until: now}, long, stay{}},
+		"already distrusted":   {stay{now: quick, until: now.Add(1)}, long, stay{now: quick, until: now.Add(1)}},
+		"new ones are short":   {stay{now: quick}, stayed{spent: time.Hour, came: 1e6}, stay{now: quick}},
+		"new ones last longer": {stay{now: quick}, stayed{spent: time.Hour, came: freshHere}, stay{until: now.Add(distrustFor)}},
+	} {
+		tt.there.judge(&stay{now: tt.here}, now)
+		require.Equal(t, tt.want, tt.there, name)
+	}
+	h := lb.Host{Live: new(atomic.Int32), LiveThen: 90, Conns: 5}
+	h.Live.Store(100)
+	require.EqualValues(t, 15, present(&h))
+}
+
+func TestOneBrokenPathIsEnough(t *testing.T) {
+	p, list := probed(), pathsTo(false, "b", "b")
+	list[1].key.dialled = addrPorts("[2001:db8::1]:80")[0]
+	p.follow(list)
+	x := p.paths[list[0].key]
+	for _, change := range []func(){func() { x.tries[1].ok = true }, func() { x.tries[0].ok = true }, func() { x.lossy = true }, func() { x.lossy = false }} {
+		change()
+		p.judge(x, func(*path) {})
+		require.Len(t, p.changed, 1, "the node hears of a new way, and of a new state")
+		<-p.changed
+	}
+	for range 100 { // in any order of the map
+		snap := &lb.Snapshot{Self: -1, Hosts: []lb.Host{{ID: "b"}}}
+		p.mark(snap, "web")
+		require.Equal(t, lb.Unhealthy, snap.Hosts[0].Flags)
+	}
+	for _, works := range []bool{true, false} { // a broken path starts again when its host is back
+		x.tries[0].ok = works
+		for _, away := range []bool{false, true, true} {
+			p.follow(pathsTo(away, "b"))
+			require.True(t, x.settled)
+		}
+		p.follow(pathsTo(false, "b"))
+		require.Equal(t, works, x.settled)
+	}
+	off := newProber(true, false)
+	way, _ := off.wayTo("b")
+	require.Equal(t, dpr.ByLink, way)
+	require.NoError(t, (&probeLoop{prober: off}).run(t.Context()))
+}
+
+func TestWhatIsProbed(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		l, web := n.probeLoop, &n.current.Load().Services[0]
+		for _, tt := range []struct {
+			proto         dpr.Proto
+			end           uint16
+			after         time.Duration
+			lenient, away bool
+		}{{dpr.TCP, 80, 0, false, false}, {dpr.TCP, 81, 2 * time.Second, true, true}, {dpr.UDP, 0, time.Minute, true, true}} {
+			web.Proto, web.PortEnd = tt.proto, tt.end
+			<-time.After(tt.after)
+			list := l.targets()
+			require.Len(t, list, 1)
+			require.Equal(t, []bool{tt.lenient, tt.away}, []bool{list[0].lenient, list[0].away})
+		}
+		require.NoError(t, n.engine.SetPeers(nil))
+		require.Empty(t, l.targets())
+		require.False(t, serves(&loadinfo.Member{Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}}}, "web"))
+		var x path
+		for _, x.why = range []string{"", whyTried, whyLossy, whyTried, "", ""} {
+			l.logPath(&x)
+		}
+		require.Regexp(t, `^.*path-broken.*\n.*path-works.*\n$`, s.logged())
+	})
+}
+
+// A script is a device that delivers batches of packets, and then fails.
+type script struct {
+	*stub
+	batches [][]dpr.Packet
+}
+
+func (s *script) Read(pkts []dpr.Packet) (int, error) {
+	if len(s.batches) == 0 {
+		return 0, io.EOF
+	}
+	defer func() { s.batches = s.batches[1:] }()
+	return copy(pkts, s.batches[0]), nil
+}
+
+func TestWhatTheEngineDoesNotRead(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		at := addrPorts("203.0.113.1:1", "192.0.2.1:80", "192.0.2.7:80", "224.0.0.1:1")
+		answer, ordinary := bare(at[1], netip.AddrPortFrom(n.cfg.Addr, probeport.First), header.ACK, 0), bare(at[0], at[1], header.ACK, 0)
+		device := &script{new(stub), [][]dpr.Packet{
+			{answer, bare(at[0], at[2], header.SYN, 1), bare(at[3], at[2], header.ACK, 1)}, {bare(at[0], at[2], header.ACK, 7), ordinary},
+		}}
+		n.host.Device = device
+		n.failover.own.dead.Store(ips("192.0.2.7"))
+		h, pkts := hearing{device, n.probeLoop, n.failover.own}, make([]dpr.Packet, 3)
+		count, _ := h.Read(pkts)
+		require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])
+		require.Equal(t, []dpr.Packet{bare(at[2], at[0], header.RST, 0)}, s.sent)
+		require.Equal(t, []dpr.Packet{bare(at[0], at[2], header.RST, 7)}, device.sent)
+		_, err := h.Read(pkts)
+		require.ErrorIs(t, err, io.EOF)
+	})
+}
+
+func TestWhatKeepsATakeoverFromHappening(t *testing.T) {
+	for name, change := range map[string]func(*Node){
+		"the configuration":  func(n *Node) { n.cfg.NoTakeover = true },
+		"the network is off": func(n *Node) { n.signs.off = true },
+		"it is only late":    func(n *Node) { n.signs.of["b"].lost = 1 },
+		"it flaps":           func(n *Node) { n.failover.countMove("b"); n.failover.countMove("b") },
+	} {
+		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+			link := losePeer(n)
+			change(n)
+			require.Empty(t, link.decide(t, n), name)
+			<-time.After(holdPeriods * n.cfg.Period)
+			require.Equal(t, name == "it flaps", link.decide(t, n) != "", name)
+			<-time.After(movesTime)
+			require.True(t, n.failover.countMove("b"))
+		})
+	}
+}
+
+func TestHostIsBackWithoutARouter(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		long := holdPeriods * n.cfg.Period
+		n.signs.refused("b", time.Now())
+		require.False(t, n.signs.backWithoutRouter("b", long), "it was never missing")
+		link := losePeer(n)
+		link.decide(t, n)
+		require.Equal(t, time.Now(), n.failover.recaller.doubt)
+		for _, kept := range []int{1, 1, 0} {
+			n.signs.refused("b", <-time.After(long))
+			link.decide(t, n)
+			require.Len(t, n.failover.hosts(), kept)
+		}
+		n.signs.silent("b")
+		require.False(t, n.signs.backWithoutRouter("b", long))
+		n.signs.refused("b", time.Now())
+		<-time.After(long)
+		require.False(t, n.signs.backWithoutRouter("b", long))
+	})
+}
+
+func TestWhatMayReplaceABusyService(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		old, own := n.current.Load(), ips("192.0.2.1")
+		renamed := Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: own}
+		require.NoError(t, n.usage.succeeds(&old.Services[0], &renamed))
+		handToPeer(n, "203.0.113.1:1")
+		<-time.After(time.Second)
+		_, err := n.usage.successor(old, Config{Services: []Service{renamed}})
+		require.ErrorContains(t, err, "still has 1 connections")
+		for i, s := range []Service{
+			old.Services[0], {Proto: dpr.UDP, Port: 80, Addrs: own}, {Proto: dpr.TCP, Port: 81, Addrs: own}, {Proto: dpr.TCP, Port: 80, Addrs: ips("192.0.2.7")},
+		} {
+			next, err := n.usage.successor(old, Config{Services: []Service{s}})
+			require.NoError(t, err)
+			require.Len(t, next.former, min(i, 1))
+			require.Contains(t, next.dialled(), own[0])
+		}
+		old.Servers = []Server{{ID: "b"}, {ID: "idle"}}
+		require.Empty(t, n.usage.goneServers(old, old.Servers))
+		require.Equal(t, old.Servers[1:], old.plain(n.peers))
+		next, _ := n.usage.successor(old, n.cfg)
+		require.Equal(t, old.Servers[:1], next.gone)
+		next.gone = old.Servers
+		n.current.Store(next)
+		n.forget()
+		kept := n.current.Load()
+		require.Equal(t, old.Servers[:1], kept.gone)
+		n.forget()
+		require.Same(t, kept, n.current.Load())
+	})
+}
