@@ -104,6 +104,9 @@ func usurped(err error, at netip.AddrPort, list func(family uint8) ([]*netlink.S
 			if s.ID.SourcePort != at.Port() || !own.IsUnspecified() && !at.Addr().IsUnspecified() && own.Unmap() != at.Addr() {
 				continue
 			}
+			if s.INode == 0 {
+				continue // what is left of a closed connection has no owner, but is listed as root's
+			}
 			if s.UID == 0 || int(s.UID) == os.Getuid() {
 				return false
 			}

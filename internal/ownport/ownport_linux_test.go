@@ -1,15 +1,18 @@
 package ownport
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/netip"
+	"os"
 	"runtime"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
@@ -130,4 +133,54 @@ func TestOwnPort(t *testing.T) {
 	defer calls.Close()
 	_, err = ListenTCP(at)
 	require.ErrorIs(t, err, unix.EADDRINUSE)
+}
+
+// The kernel lists a connection in TIME_WAIT as root's. That used to let another user keep the port.
+func TestUsurperWithAClosedConnection(t *testing.T) {
+	lab.Require(t)
+	var calls net.Listener
+	var packets net.PacketConn
+	as(t, 65534, func() {
+		calls, _ = net.Listen("tcp", "127.0.0.1:0")
+		packets, _ = net.ListenPacket("udp", "127.0.0.1:0")
+	})
+	defer calls.Close()
+	defer packets.Close()
+	client, err := net.Dial("tcp", calls.Addr().String())
+	require.NoError(t, err)
+	server, err := calls.Accept()
+	require.NoError(t, err)
+	require.NoError(t, errors.Join(server.Close(), client.Close()))
+	tcp, udp := netip.MustParseAddrPort(calls.Addr().String()), netip.MustParseAddrPort(packets.LocalAddr().String())
+	ln, err := ListenTCP(tcp)
+	require.NoError(t, err)
+	defer ln.Close()
+	for _, other := range []string{"127.0.0.1:0", fmt.Sprint("127.0.0.2:", tcp.Port())} {
+		_, err := net.Dial("tcp", other)
+		require.ErrorIs(t, err, unix.ECONNREFUSED, "it takes no other endpoint")
+	}
+	require.NoError(t, lab.Starve(func() (*Copies, error) { return ListenCopies(udp) }))
+	require.NoError(t, lab.Starve(func() (io.Closer, error) { return lead(tcp, unix.IPPROTO_TCP, ln) }))
+}
+
+func TestWhoseSocketItIs(t *testing.T) {
+	at, other := netip.MustParseAddrPort("10.0.0.1:1"), uint32(os.Getuid()+1)
+	for name, tt := range map[string]struct {
+		err        error
+		host, port byte
+		uid        uint32
+		want       bool
+	}{
+		"another user's":  {unix.EADDRINUSE, 1, 1, other, true},
+		"root's":          {unix.EADDRINUSE, 1, 1, 0, false},
+		"this user's":     {unix.EADDRINUSE, 1, 1, other - 1, false},
+		"another address": {unix.EADDRINUSE, 2, 1, other, false},
+		"another port":    {unix.EADDRINUSE, 1, 2, other, false},
+		"another error":   {unix.EACCES, 1, 1, other, false},
+	} {
+		s := &netlink.Socket{ID: netlink.SocketID{Source: net.IP{10, 0, 0, tt.host}, SourcePort: uint16(tt.port)}, UID: tt.uid, INode: 1}
+		list := func(uint8) ([]*netlink.Socket, error) { return []*netlink.Socket{s}, nil }
+		require.Equal(t, tt.want, usurped(tt.err, at, list), name)
+		require.Equal(t, tt.want || tt.host == 2, usurped(tt.err, netip.MustParseAddrPort("0.0.0.0:1"), list), name)
+	}
 }
