@@ -69,7 +69,6 @@ type section struct {
 
 // section returns the mapping at n. If n is not a mapping, it has no fields.
 func (d *document) section(path string, n *yaml.Node) *section {
-	n = resolve(n)
 	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node), gone: make(map[string]string)}
 	if n.Kind != yaml.MappingNode {
 		d.fail(n, path, "%s: give fields of the form name: value", describe(n))
@@ -130,7 +129,7 @@ func (s *section) done() {
 func (s *section) get(key string) *yaml.Node {
 	s.known = append(s.known, key)
 	n := s.fields[key]
-	if n == nil || n.Kind == yaml.ScalarNode && n.Tag == "!!null" {
+	if n == nil || n.Tag == "!!null" {
 		return nil
 	}
 	return n

@@ -255,7 +255,7 @@ func (s *settings) readKey(f *section) {
 		return err
 	})
 	f.done()
-	if f.node.Kind == yaml.MappingNode && id == 0 && f.fields["id"] == nil {
+	if f.node.Kind == yaml.MappingNode && f.fields["id"] == nil {
 		f.doc.fail(f.node, f.at("id"), "is missing: number the cluster's keys from 1")
 	}
 	if f.node.Kind == yaml.MappingNode && f.fields["secret"] == nil && f.fields["file"] == nil {

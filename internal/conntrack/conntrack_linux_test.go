@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink/nl"
 
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -37,6 +38,7 @@ func TestTranslated(t *testing.T) {
 		return err
 	}))
 	defer s.Close()
+	require.NoError(t, host.Do(func() error { return lab.Starve(Open) }))
 	for _, addr := range []netip.Addr{host.Addr4(), host.Addr6()} {
 		for port, want := range map[uint16]bool{80: true, 81: false} {
 			to := netip.AddrPortFrom(addr, port)
@@ -65,5 +67,21 @@ func TestTranslated(t *testing.T) {
 		unknown, err := s.Translated(netip.AddrPortFrom(client.Addr4(), 9), netip.AddrPortFrom(host.Addr4(), 80))
 		require.NoError(t, err)
 		require.False(t, unknown)
+	}
+	require.NoError(t, s.Close())
+	require.True(t, s.Any(), "if it is unknown")
+	require.Error(t, s.Connections(nil))
+	_, err = s.Translated(netip.AddrPort{}, netip.AddrPort{})
+	require.Error(t, err)
+}
+
+func TestWhichEntriesAreOpen(t *testing.T) {
+	status := nl.NewRtAttr(nl.CTA_STATUS, []byte{0, 0, 0, statusDNAT}).Serialize()
+	require.Zero(t, translated(status), "not TCP")
+	for state, want := range map[byte]byte{established - 1: 0, established: established, lastACK: lastACK, lastACK + 1: 0} {
+		info := nl.NewRtAttr(nl.CTA_PROTOINFO, nil)
+		info.AddRtAttr(nl.CTA_PROTOINFO_TCP, nil).AddRtAttr(nl.CTA_PROTOINFO_TCP_STATE, []byte{state})
+		require.Equal(t, want, translated(append(info.Serialize(), status...)))
+		require.Zero(t, translated(info.Serialize()))
 	}
 }

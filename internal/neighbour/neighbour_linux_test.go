@@ -2,6 +2,7 @@ package neighbour
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/netip"
 	"os"
@@ -381,4 +382,39 @@ func TestRefer(t *testing.T) {
 		require.NoError(t, s.Refer(ctx, a))
 		w.awaitNeighbour(a, w.owner)
 	}
+}
+
+func TestSourcesAndFailures(t *testing.T) {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	defer l.Close()
+	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"))
+	require.NoError(t, err)
+	open := func() (*Speaker, error) { return Open(Config{Interface: "eth0"}) }
+	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
+	var s *Speaker
+	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
+	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {
+		from, err := s.sender(netip.MustParseAddr(to))
+		require.NoError(t, err)
+		require.Equal(t, want, from.String())
+	}
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, text := range []string{"::ffff:10.1.0.9", "fe80::1%eth0", "127.0.0.1"} {
+		require.ErrorContains(t, s.Announce([]netip.Addr{netip.MustParseAddr(text)}), "must be a unicast")
+	}
+	require.ErrorContains(t, s.Refer(ended, netip.Addr{}), "must be a unicast")
+	a := netip.MustParseAddr("169.254.0.1")
+	require.NoError(t, errors.Join(s.Answer([]netip.Addr{a}), s.Answer(nil)))
+	require.Empty(t, s.repeats, "an address that was given up is not announced again")
+	require.NoError(t, s.arp.Close())
+	require.Error(t, s.Announce([]netip.Addr{a}))
+	require.NotErrorIs(t, s.Refer(ended, a), context.Canceled)
+	require.Empty(t, s.questions)
+	s.Close()
+	require.ErrorIs(t, s.Refer(ended, a), net.ErrClosed)
+	s.members = nil
+	require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
 }

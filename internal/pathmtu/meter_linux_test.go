@@ -73,3 +73,8 @@ func TestRounds(t *testing.T) {
 		require.Equal(t, 1500, (*Meter)(nil).MTU(to, 1500))
 	})
 }
+
+func TestWithoutDescriptors(t *testing.T) {
+	lab.Require(t)
+	require.NoError(t, lab.Starve(Open))
+}

@@ -95,3 +95,23 @@ func TestAbortSaysWhatTheKernelSays(t *testing.T) {
 	require.NoError(t, parseError(make([]byte, 4)))
 	require.Error(t, parseError(nil))
 }
+
+func TestErrorsArePassedOn(t *testing.T) {
+	require.NoError(t, lab.Starve(Open))
+	s, err := Open()
+	require.NoError(t, err)
+	require.ErrorIs(t, s.dumpFamily(255, nil), unix.EINVAL)
+	require.NoError(t, s.dumpFamily(unix.AF_APPLETALK, nil), "a family that the kernel cannot list")
+	_, err = s.destroy([]identity{{family: 255}})
+	require.ErrorIs(t, err, unix.EINVAL)
+	n, err := s.destroy([]identity{{family: unix.AF_INET}})
+	require.NoError(t, err, "it has ended meanwhile")
+	require.Zero(t, n)
+	require.NoError(t, s.Close())
+	require.ErrorContains(t, s.Connections(nil), "sendto")
+	require.ErrorContains(t, s.States(make([]Pair, 1), make([]State, 1)), "sendto")
+	_, err = s.Abort(nil)
+	require.ErrorIs(t, err, unix.EBADF)
+	_, err = s.receive(0, 1, nil)
+	require.ErrorIs(t, err, unix.EBADF)
+}
