@@ -120,7 +120,7 @@ func usurped(err error, at netip.AddrPort, list func(family uint8) ([]*netlink.S
 type way struct {
 	sockets *ebpf.Map
 	program *ebpf.Program
-	link    link.Link
+	link    *link.NetNsLink
 }
 
 func (w *way) Close() (err error) {
