@@ -35,6 +35,8 @@ func TestWhoIsDead(t *testing.T) {
 		"two of five":                      {[]time.Duration{long, long, 0, 0}, nil, []bool{true, true, false, false}},
 		"two of four: the network":         {[]time.Duration{long, long, 0}, nil, []bool{false, false, false}},
 		"all others: the network":          {[]time.Duration{long, long, long}, nil, []bool{false, false, false}},
+		"all others, gateway there":        {[]time.Duration{long, long}, func(n *Node) { n.host.Kernel = gateway{answers: true} }, []bool{false, false}},
+		"beside one without a router":      {[]time.Duration{long, long}, func(n *Node) { n.signs.heard("1", time.Now().Add(time.Hour)) }, []bool{true, false}},
 		"one of two, gateway there":        {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gateway{answers: true} }, []bool{true}},
 		"one of two, gateway away":         {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gateway{} }, []bool{false}},
 		"one of two, without a gateway":    {[]time.Duration{long}, nil, []bool{false}},

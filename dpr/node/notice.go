@@ -134,7 +134,7 @@ func isBroadcast(a netip.Addr, networks []netip.Prefix) bool {
 	}
 	host := binary.BigEndian.Uint32(a.AsSlice())
 	return ^host == 0 || slices.ContainsFunc(networks, func(p netip.Prefix) bool {
-		return p.Addr().Is4() && p.Contains(a) && p.Bits() < 31 && ^host<<p.Bits() == 0
+		return p.Contains(a) && p.Bits() < 31 && ^host<<p.Bits() == 0
 	})
 }
 

@@ -81,7 +81,7 @@ func (c *Config) validateNetwork() error {
 }
 
 func (c *Config) validateInterfaces() error {
-	if c.Interface != "" && !isLinkName(c.Interface) {
+	if !isLinkName(c.Interface) {
 		return fmt.Errorf("Interface %q: give the name of a network interface", c.Interface)
 	}
 	for i, name := range c.Interfaces {

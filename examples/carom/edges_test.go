@@ -43,7 +43,7 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 		"alias_prefixes: [x, y]":                            "give a prefix.*\n.*give a prefix",
 		"servers: {services: {x: 1}}":                       "no such field",
 		"servers: {services: {at: '192.0.2.2:0'}}":          "address and port",
-		"services: {name: a, port: 1, policy: 'least:d=3'}": `policy: "least:d=3": [^:]*no parameter`,
+		"services: {name: a, port: 1, policy: 'least:d=3'}": `policy: "least:d=3": policy least: no parameter`,
 		"timeouts: {udp_new: 9999h}":                        "timeouts.udp_new",
 	} {
 		if !strings.HasPrefix(fields, "services") {

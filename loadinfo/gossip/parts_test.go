@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -148,14 +149,14 @@ func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
 func TestSendingIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 + crcLen
-		g, _ := idle(t, Config{MaxRate: 2 * (size + udpOverhead)})
+		g, _ := idle(t, Config{MaxRate: 3 * (size + udpOverhead)})
 		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, ring: g.ring, budget: g.budget, count: g.count}
 		g.send(&loadinfo.Report{ID: "h1", Boot: 1})
-		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1"} {
+		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
 			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
 			tr.WriteTo([]byte{0}, to)
 		}
-		require.Equal(t, loadinfo.Stats{SendErrors: 1, Sent: 1, SentBytes: size}, g.Stats())
+		require.Equal(t, loadinfo.Stats{SendErrors: 2, Sent: 1, SentBytes: size}, g.Stats())
 		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
 		require.Zero(t, g.budget.left)
 		_, err := tr.DialTimeout("nowhere", time.Second)
@@ -202,4 +203,42 @@ func TestListenNeedsBothPorts(t *testing.T) {
 		require.Error(t, err)
 		ln.Close()
 	}
+}
+
+func TestStateIsExchanged(t *testing.T) {
+	from, _ := idle(t, Config{})
+	to, _ := idle(t, Config{})
+	from.send(&loadinfo.Report{ID: "b", Boot: 1, Seq: 1})
+	state := (&delegate{from}).LocalState(false)
+	(&delegate{to}).MergeRemoteState(slices.Concat(state, state, []byte{0, 1, 0x80}, state[:3]), false)
+	var want loadinfo.Stats
+	for _, err := range []error{nil, loadinfo.ErrReplayed, errMessage, loadinfo.ErrTruncated} {
+		want.Count(err)
+	}
+	require.Equal(t, want, to.Stats())
+}
+
+// A host that has company tries missing seeds rarely, and members not at all. A closed socket ends it at once.
+func TestHostWithCompany(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		other, s := run(t, n, 2, host{change: func(c *Config) { c.Seeds = nil }}), n.listen(addrOf(1))
+		var missing atomic.Int32
+		g, log := idle(t, Config{Seeds: []string{addrOf(2).String(), addrOf(9).String()}, Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+			if to == addrOf(9) {
+				missing.Add(1)
+				return nil, io.EOF
+			}
+			return s.dial(ctx, to)
+		}})
+		g.cfg.Conn, g.cfg.Listener = s, s
+		time.AfterFunc(20*time.Second, func() { s.Close() })
+		err := g.Run(t.Context())
+		stopAll(other)
+		require.ErrorIs(t, err, errSocket)
+		require.Zero(t, g.Stats().ReadErrors)
+		require.EqualValues(t, 2, missing.Load())
+		require.Equal(t, 1, strings.Count(log.String(), "Initiating push/pull"))
+		require.Equal(t, 1, strings.Count(log.String(), "a seed does not answer"))
+	})
 }
