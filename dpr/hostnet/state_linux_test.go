@@ -92,7 +92,8 @@ var transitions = map[string]map[string]struct {
 	},
 	"to a server": {
 		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
-		"forged handshake": {flowOpening, ackFlag, 101, 202, flowOpening, 100, 201},
+		"forged handshake": {flowOpening, ackFlag, 101, 201 + firstWindow, flowOpening, 100, 200},
+		"early data":       {flowOpening, ackFlag, 101, 301, flowOpen, 100, 300},
 		"ACK":              {flowOpen, ackFlag, 101, 301, flowOpen, 100, 300},
 		"FIN":              {flowOpen, finFlag, 101, 0, flowEnded, 100, 200},
 		"blind FIN":        {flowOpen, finFlag, 101 + firstWindow, 0, flowOpen, 100, 200},

@@ -183,12 +183,12 @@ static __always_inline int follow(struct packet *p, struct flow *f, __u32 now)
 		if (bpf_ntohl(p->tcp.seq) - f->isn - 1 >= FIRST_WINDOW)
 			return 0;
 		/* Both halves of a translated flow pass here, so a forged handshake opens nothing. */
-		if (!f->port || bpf_ntohl(p->tcp.ack_seq) == f->answer + 1)
+		if (!f->port || bpf_ntohl(p->tcp.ack_seq) - f->answer - 1 < FIRST_WINDOW)
 			f->state = OPEN;
 	}
 	if ((p->tcp.fin || p->tcp.rst) && (!f->port || bpf_ntohl(p->tcp.seq) - f->isn - 1 < FIRST_WINDOW))
 		end(f, f->state == ENDED_BY_SERVER || (f->port && p->tcp.rst && bpf_ntohl(p->tcp.seq) == f->isn + 1) ? OVER : ENDED, now);
-	if (f->port && p->tcp.ack)
+	if (f->port && p->tcp.ack && f->state != OPENING)
 		f->answer = bpf_ntohl(p->tcp.ack_seq) - 1;
 	return 1;
 }
