@@ -27,11 +27,8 @@ func (c *nic) release() (err error) {
 	return err
 }
 
-// captureOn attaches the datapath to an interface, if it exists.
+// captureOn attaches the datapath to an interface.
 func (n *Net) captureOn(c *nic) (err error) {
-	if c.link == nil {
-		return nil
-	}
 	if kind := c.link.Attrs().EncapType; kind != "ether" && kind != "loopback" {
 		return fmt.Errorf("interface %s has no Ethernet headers, which the datapath needs: give clients and peers an address on another one", c.name)
 	}

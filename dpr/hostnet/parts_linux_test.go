@@ -22,6 +22,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // written records the length of the last packet.
@@ -231,6 +232,9 @@ func TestWhatIsInherited(t *testing.T) {
 	require.Empty(t, d.sources, "once a peer was named, it can be left out")
 	require.NoError(t, n.SetPeers(peers))
 
+	zero := map[datapathAddr]datapathSource{{}: {}}
+	require.NoError(t, reconcile(d.objects.Sources, map[datapathAddr]datapathSource{}, zero))
+	require.NoError(t, d.objects.Sources.Delete(new(datapathAddr)), "a zero value is stored, too")
 	require.ErrorContains(t, n.SetServices([]dpr.Service{{}}), "Services[0]")
 	require.NoError(t, errors.Join(d.objects.Sources.Close(), d.objects.Services.Close(), d.objects.Outcomes.Close()))
 	require.ErrorContains(t, n.SetPeers(nil), "datapath: remove")
@@ -241,4 +245,48 @@ func TestWhatIsInherited(t *testing.T) {
 		require.NoError(t, os.Remove(filepath.Join(d.pins.dir, pinnedMaps, name)))
 		require.Equal(t, name == datapathMapSources, errors.Is(n.adopt(), os.ErrNotExist), "without peers nothing was left")
 	}
+}
+
+type closeFunc func() error
+
+func (f closeFunc) Close() error { return f() }
+
+func TestStepsBeforeThePrograms(t *testing.T) {
+	w := newWorldAlone(t)
+	cfg := w.config(w.a, false)
+	cfg.Pin = pinFolder(t)
+	openTUN(t, w.a, cfg.TUN)
+	find := func() (*Net, error) {
+		n := newNet(cfg)
+		if err := n.findInterfaces(); err != nil {
+			return nil, errors.Join(err, n.Close())
+		}
+		return n, nil
+	}
+	var n *Net
+	require.NoError(t, w.a.Do(func() (err error) {
+		n, err = find()
+		return errors.Join(err, lab.Starve(find), lab.Starve(func() (io.Closer, error) {
+			p, err := openPins(n.nl, &cfg)
+			return closeFunc(p.close), err
+		}))
+	}))
+	defer n.Close()
+	require.Len(t, n.nics, 1)
+	require.NoError(t, n.raiseTUN())
+	dev, err := n.nl.LinkByName(cfg.TUN)
+	require.NoError(t, err)
+	require.Equal(t, tunQueue, dev.Attrs().TxQLen)
+	require.NoError(t, lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), n.InNamespace(probeTUN) }))
+
+	gateways := []netip.Addr{w.b.Addr4(), w.client.Addr4()}
+	require.NoError(t, n.nl.RouteAdd(&netlink.Route{
+		Dst: hostNet(netip.MustParseAddr("192.0.2.1")), MultiPath: []*netlink.NexthopInfo{{Gw: gateways[0].AsSlice()}, {Gw: gateways[1].AsSlice()}},
+	}))
+	foreign, err := n.Foreign(gateways)
+	require.NoError(t, err)
+	require.Empty(t, foreign)
+
+	cfg.Node = netip.MustParseAddrPort("192.0.2.1:6080")
+	require.ErrorContains(t, w.a.Do(func() error { _, err := find(); return err }), "Node: ")
 }

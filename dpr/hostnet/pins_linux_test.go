@@ -202,6 +202,7 @@ func TestPinCannotBeUsed(t *testing.T) {
 		e, log := pinned(t, w, w.a, folder)
 		require.Contains(t, log.String(), "Pin cannot be used")
 		require.Contains(t, log.String(), reason)
+		require.ErrorContains(t, e.net.Unpinned(), reason)
 		require.ErrorContains(t, w.a.Do(func() error { return Remove(folder) }), reason)
 		require.NoError(t, e.net.Close())
 		require.NoError(t, e.queue.Close())

@@ -4,12 +4,16 @@ import (
 	"cmp"
 	"errors"
 	"io"
+	"log/slog"
 	"net/netip"
+	"os"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 func TestWhichServicesAreMetered(t *testing.T) {
@@ -52,4 +56,47 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	require.Equal(t, io.EOF, withMissingCapabilities(io.EOF))
 	require.Empty(t, remedy(io.EOF))
 	require.Contains(t, interfacePrefixes(), netip.MustParsePrefix("127.0.0.1/8"))
+}
+
+func TestPartsOfALinuxHost(t *testing.T) {
+	lab.Require(t)
+	network, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	defer network.Close()
+	h, err := network.AddHost("a", netip.MustParsePrefix("192.0.2.1/24"), netip.MustParsePrefix("198.18.0.1/24"))
+	require.NoError(t, err)
+	cfg := smallConfig()
+	cfg.Pin, cfg.MaxFlows, cfg.Logger = t.TempDir(), 1024, slog.New(slog.DiscardHandler)
+	cfg, err = cfg.withDefaults()
+	require.NoError(t, err)
+	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}
+	require.NoError(t, h.Do(l.open))
+	defer l.host.close()
+	require.False(t, l.host.Pinned, "the folder is in no BPF file system")
+	for _, step := range []func() error{second.openTunnel, second.openChannel, second.openReports} {
+		require.ErrorIs(t, h.Do(step), syscall.EADDRINUSE)
+	}
+	require.Equal(t, map[netip.Prefix]string{onLink: "eth0"}, l.networks)
+	far := ips("203.0.113.1", "2001:db8::")
+	require.Equal(t, far[:1], l.Lost(append(far, cfg.Addr)))
+	require.False(t, l.Taken(t.Context(), far[0]))
+	require.NoError(t, errors.Join(l.Answer(far), l.Answer(nil)), "addresses on other networks are not announced")
+	require.True(t, l.Alone(t.Context()))
+	require.NoError(t, l.Accept(far[:1]))
+	require.Error(t, l.Accept(ips("224.0.0.1")))
+	require.Equal(t, far[:1], l.accepted)
+	set := func(s dpr.Service) error { return h.Do(func() error { return l.SetServices([]dpr.Service{s}) }) }
+	mail := dpr.Service{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: ips("192.0.2.1")}
+	require.NoError(t, set(mail))
+	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "has no Port": {Name: "x", Proto: dpr.TCP}, "neither TCP": {}} {
+		require.ErrorContains(t, set(s), want)
+	}
+	require.Equal(t, []dpr.Service{mail}, l.link.services)
+	require.NoError(t, l.host.close())
+	require.Error(t, l.Lives(make([]dpr.Question, 1), make([]dpr.Life, 1)))
+	_, err = l.Served(nil, nil)
+	require.Error(t, err)
+	_, err = l.Listening(dpr.TCP, cfg.Addr, 1)
+	require.ErrorIs(t, err, os.ErrClosed)
+	require.Error(t, l.Announce(mail.Addrs))
 }

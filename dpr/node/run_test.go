@@ -198,6 +198,12 @@ func TestDeathDuringATakeover(t *testing.T) {
 		n.failover.describe(&status)
 		require.Equal(t, []Takeover{{Host: "b", By: "c", Why: "dead: silent for 0s"}}, status.Takeovers)
 
+		n.failover.set("b", nil)
+		members[1].Local = true
+		n.failover.describe(&status)
+		require.Empty(t, status.Takeovers[1].Addrs, "it has ended since this host's last report")
+		members[1].Local = false
+
 		require.False(t, n.failover.rivalled([]loadinfo.Member{{Local: true, Takeovers: c.Takeovers}}))
 		for _, *n.signs.sign("c") = range []sign{{answered: true, lost: lostQuestions}, {dead: true}} {
 			require.False(t, n.failover.rivalled(members))

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -273,6 +274,7 @@ func relayTCP(d dpr.Device) (longest int) {
 func TestCloseWakesReadAndLeaksNothing(t *testing.T) {
 	inNamespace(t, func() {
 		pkts := dpr.NewPackets(1, dpr.MaxPacket)
+		require.NoError(t, lab.Starve(func() (*Interface, error) { return Open(Config{}) })) // also starts Go's poller
 		before := descriptors(t)
 		for range skip.Size(5, 200) { // a deletion takes the kernel 30 ms
 			i, err := Open(Config{Name: "cycle0"}) // the name is free again each time
@@ -468,4 +470,10 @@ func FuzzVnet(f *testing.F) {
 		require.True(t, ok)
 		require.Equal(t, g, again)
 	})
+}
+
+func TestMalformedPacketsAreCounted(t *testing.T) {
+	var i Interface
+	require.False(t, i.accept(&dpr.NewPackets(1, 100)[0], 50))
+	require.Equal(t, Stats{Malformed: 1}, i.Stats())
 }

@@ -100,6 +100,7 @@ func TestHandlerErrors(t *testing.T) {
 		} {
 			err := a.Ask(t.Context(), Target{"b", addr(2)}, tt.path, tt.question, new(any))
 			require.EqualError(t, err, tt.want)
+			<-time.After(2 * time.Second) // until its connection is no longer in use
 		}
 		synctest.Wait()
 		require.Contains(t, log.String(), "path=/panic from=a panic=oops")

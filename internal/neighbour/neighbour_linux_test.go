@@ -389,7 +389,7 @@ func TestSourcesAndFailures(t *testing.T) {
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	defer l.Close()
-	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"))
+	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"), netip.MustParsePrefix("169.254.9.1/24"))
 	require.NoError(t, err)
 	open := func() (*Speaker, error) { return Open(Config{Interface: "eth0"}) }
 	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))

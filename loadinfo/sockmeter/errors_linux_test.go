@@ -3,9 +3,13 @@ package sockmeter
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"log/slog"
+	"os"
+	"runtime"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -25,6 +29,9 @@ func TestErrorsArePassedOn(t *testing.T) {
 	require.ErrorIs(t, m.diag.dumpFamily(protoTCP, 255, 0, 0, nil), unix.EINVAL)
 	require.NoError(t, m.diag.dumpFamily(protoTCP, unix.AF_APPLETALK, 0, 0, nil), "a family that the kernel cannot list")
 	require.ErrorIs(t, m.diag.dumpFamily(protoUDP, unix.AF_APPLETALK, 0, 0, nil), unix.ENOENT)
+	late := request(m.diag.seq, protoTCP, 255, 0, 0)
+	require.NoError(t, unix.Sendto(m.diag.fd, late, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}))
+	require.NoError(t, m.poll(), "an answer to an earlier request is skipped")
 	m.diag.buf = m.diag.buf[:1]
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*defaultPoll/2)
@@ -36,4 +43,29 @@ func TestErrorsArePassedOn(t *testing.T) {
 	_, err = m.compare()
 	require.ErrorIs(t, err, unix.EBADF)
 	require.ErrorIs(t, m.start(Config{Mode: Exact}), unix.EBADF)
+}
+
+func TestFailedOpenLeavesNothing(t *testing.T) {
+	ns := newNamespace(t)
+	var log bytes.Buffer
+	m := ns.open(Config{Mode: Exact, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	require.NoError(t, m.SetServices(web(1)))
+	require.Contains(t, log.String(), "audits count the connections", "it was called in another namespace")
+	require.Equal(t, defaultAudit, m.period)
+	require.Nil(t, m.Opened("other"))
+	used := func() []int {
+		maps, _ := os.ReadFile("/proc/self/maps")
+		files, _ := os.ReadDir("/proc/self/fd")
+		return []int{bytes.Count(maps, []byte("bpf-map")), len(files)}
+	}
+	var many []Service
+	for i := range uint16(maxServices + 1) {
+		many = append(many, Service{Name: fmt.Sprint(i), Port: i + 1})
+	}
+	for want, cfg := range map[string]Config{"attach to": {Mode: Exact, Cgroup: "/nowhere"}, "at most 255": {Mode: Exact, Services: many}} {
+		before := used()
+		ns.do(func() { _, err := Open(cfg); require.ErrorContains(t, err, want) })
+		runtime.GC() // the library unmaps its own memory in cleanups
+		require.Eventually(t, func() bool { now := used(); return now[0] <= before[0] && now[1] <= before[1] }, patience, time.Millisecond, want)
+	}
 }

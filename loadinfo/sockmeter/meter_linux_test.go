@@ -247,7 +247,7 @@ func TestWithoutIterator(t *testing.T) {
 		require.NoError(t, m.kernel.iter.Close())
 		m.kernel.iter = nil
 	}
-	require.NoError(t, m.SetServices(web(port)))
+	ns.do(func() { require.NoError(t, m.SetServices(web(port))) })
 	ns.settle(m, "web", port, 1)
 	young, _ := ns.connect(l, "tcp4", "127.0.0.1")
 	ns.settle(m, "web", port, 2)
