@@ -370,8 +370,9 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 			require.Positive(t, got.LimitedSYN)
 			require.LessOrEqual(t, float64(got.CapturedSYN), 1+rate*(took+synBurst).Seconds())
 
-			// However full the bucket is, clients connect, and other packets reach the
-			// engine.
+			// With no token left, clients connect, and other packets reach the engine.
+			bucket, empty := e.net.datapath.objects.SynBucket, datapathBucket{FullAt: 1 << 62}
+			require.NoError(t, bucket.Put(uint32(0), &empty))
 			for range 10 {
 				echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1000)
 			}
@@ -379,6 +380,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 			send(t, w.client, packet(t, client, a, layers.IPProtocolTCP,
 				&layers.TCP{SrcPort: 9999, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
 			require.Contains(t, tcpFlags(t, e.await(t, 1)), "A")
+			require.Equal(t, empty, lookUp[datapathBucket](t, bucket, uint32(0)))
 		})
 	}
 }

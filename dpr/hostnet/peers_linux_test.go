@@ -56,7 +56,7 @@ func TestAddressesOfPeers(t *testing.T) {
 // Flows to a peer that is left out end, and others go on.
 func TestPeerLeftOut(t *testing.T) {
 	w, a, _ := redirecting(t, dpr.ByLink)
-	ln, err := w.b.Listen("tcp", ":80")
+	ln, err := w.b.Listen("tcp", "10.1.0.3:80") // a server need not listen at all addresses
 	require.NoError(t, err)
 	defer ln.Close()
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))

@@ -285,7 +285,8 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
 	k.flows.Carry(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
-	require.True(t, k.flows.Find(&f))
+	e.write(t, pieces(s.client, s.own, syn)[0])
+	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
 	from := datapathArrivalKey{Client: wordsOf(s.client.Addr()), Port: netOrder(s.client.Port()), Protocol: protocolTCP}
 	require.NoError(t, k.datapath.objects.Arrivals.Put(&from, &datapathArrival{Port: 1}))
 	e.write(t, dprtest.TCP(s.client, s.own, data))

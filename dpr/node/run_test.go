@@ -110,7 +110,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		require.False(t, usable())
 		n.sockets["web"] = dpr.Sockets{Live: new(atomic.Int32)}
 		require.True(t, usable(), "without a count of arrivals nothing can be compared")
-		require.Equal(t, 1, strings.Count(s.logged(), "cannot update the policy"))
+		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
 	})
 }
 
@@ -233,42 +233,39 @@ func TestAddressesThatCanBeTakenOver(t *testing.T) {
 	})
 }
 
-// A kernel without routes reaches only one address.
-type withoutRoutes struct {
+// A losing kernel has lost addresses on a second network.
+type losing struct {
 	serving
 	lost []netip.Addr
 }
 
-func (k *withoutRoutes) Lost([]netip.Addr) []netip.Addr { return k.lost }
-func (k *withoutRoutes) Divert([]netip.Addr) error      { return nil }
+func (k *losing) Lost([]netip.Addr) []netip.Addr   { return k.lost }
+func (k *losing) MarkLost([]native.LostAddr) error { return nil }
+func (k *losing) Network(netip.Addr) netip.Prefix  { return netip.MustParsePrefix("198.18.0.0/24") }
 
-func (k *withoutRoutes) PathMTU(a netip.Addr) (int, error) {
-	return etherMTU, map[bool]error{false: syscall.ENETUNREACH}[a == missing]
-}
-
-func TestAddressIsLostWithItsRoutes(t *testing.T) {
+func TestAddressIsLostWithItsNetwork(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *Node, s *stub) {
 		b, _ := answeringPeer(t, a)
-		k, w, web := new(withoutRoutes), a.failover.own, &a.current.Load().Services[0]
-		at := addrPorts("203.0.113.1:1", "192.0.2.7:80", "192.0.2.2:80")
+		k, w, web := new(losing), a.failover.own, &a.current.Load().Services[0]
+		at := addrPorts("203.0.113.1:1", "198.18.0.1:80", "198.18.0.2:80", "192.0.2.2:80")
 		flow := func(client, dialled int, state dpr.FlowState) dpr.Carried {
 			return dpr.Carried{Proto: dpr.TCP, Client: at[client], Dialled: at[dialled], State: state, Peer: b.engine.PeerID("a")}
 		}
-		k.flows = []dpr.Carried{flow(0, 2, dpr.Unconfirmed), flow(2, 2, dpr.Established), flow(0, 1, dpr.Closing), flow(2, 1, dpr.Closed)}
+		k.flows = []dpr.Carried{flow(0, 2, dpr.Unconfirmed), flow(0, 3, dpr.Established), flow(0, 1, dpr.Closing), flow(2, 1, dpr.Closed)}
 		handed := &flowList{flows: k.flows}
-		a.host.Kernel, b.host.offload, web.Addrs = k, handed, ips("192.0.2.7")
-		check := w.withRoutes(web, func(context.Context) error { return nil })
+		a.host.Kernel, b.host.offload, web.Addrs = k, handed, ips("198.18.0.1")
+		check := w.onNetwork(web, func(context.Context) error { return nil })
 		w.check(time.Now())
 		require.NoError(t, check(t.Context()))
 		later := time.Now().Add((deadPeriods + 1) * a.cfg.Period)
 		k.lost = web.Addrs
 		a.failover.checkAddrs(t.Context(), later)
-		require.ErrorContains(t, check(t.Context()), "192.0.2.7 is gone")
+		require.ErrorContains(t, check(t.Context()), "198.18.0.1 is gone")
 		require.Contains(t, s.logged(), "connections are reset")
 		require.Len(t, s.sent, 2)
 		require.Equal(t, k.flows[:1], handed.forgotten)
 		k.err = io.EOF
-		require.Empty(t, w.mourn(t.Context(), later))
+		require.Empty(t, w.reset(t.Context(), later))
 		require.Contains(t, s.logged(), "err=EOF")
 		k.lost = []netip.Addr{a.cfg.Addr}
 		w.check(later)
