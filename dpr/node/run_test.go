@@ -163,6 +163,7 @@ func TestWhenANewHostStopsHolding(t *testing.T) {
 			runUntilEnd(t, n.failover.run)
 			require.Equal(t, name != "ready", n.failover.holding, name)
 			require.Equal(t, ips("192.0.2.7"), n.failover.own.lost.get())
+			n.Status() // its locks order these reads before the next round, for the race detector
 			<-time.After(n.cfg.patience() + time.Second)
 			synctest.Wait()
 			require.Len(t, s.sent, 4, "%s: the held client is provoked twice", name)
