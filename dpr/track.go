@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
-// State is how far a flow has come, as the entry host sees it. Servers answer clients
+// FlowState is how far a flow has come, as the entry host sees it. Servers answer clients
 // directly, so only the client's packets pass, and the states follow the client alone.
 type FlowState uint8
 

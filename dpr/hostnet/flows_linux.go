@@ -3,6 +3,7 @@ package hostnet
 import (
 	"encoding/binary"
 	"iter"
+	"math/rand/v2"
 	"net/netip"
 	"os"
 	"sync"
@@ -106,6 +107,7 @@ func (m *flowMap) Carry(f *dpr.Carried) (known, ok bool) {
 	key, now := keyOf(f), m.seconds()
 	next := datapathFlow{
 		Isn: f.ISN, Seen: now, Since: now, Peer: slot, Counter: m.counters.number(m.hosts[slot].name, f.Service), State: stateOf(f.State),
+		Answer: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
 	}
 	if f.State == dpr.UDPFlow {
 		next.Since -= 2 // so that carried can tell it from a new flow

@@ -92,6 +92,21 @@ func TestHoldWhileRouterStarts(t *testing.T) {
 	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
 }
 
+// The acknowledgement number that a new flow expects used to be 1 until its server had answered.
+func TestExpectedAckCannotBeGuessed(t *testing.T) {
+	t.Parallel()
+	k, seen := newKernel(t, 0), map[uint32]bool{}
+	s := k.see(0)
+	for port := range uint16(3) {
+		f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Dialled: s.own, Peer: linked}
+		k.flows.Carry(&f)
+		var flow datapathFlow
+		require.NoError(t, k.datapath.objects.Flows.Lookup(new(keyOf(&f)), &flow))
+		seen[flow.Answer] = true
+	}
+	require.Greater(t, len(seen), 1)
+}
+
 // A flow is carried and counted in the state that it is reported in.
 func TestCarriedStates(t *testing.T) {
 	t.Parallel()
