@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 
 	"github.com/vishvananda/netlink"
@@ -34,6 +35,9 @@ func (n *Net) refuse(a netip.Addr, taken map[netip.Addr]string) string {
 func (n *Net) Foreign(addrs []netip.Addr) ([]netip.Addr, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	if n.closed { // a closed netlink handle would list the namespace of the calling thread
+		return nil, fmt.Errorf("hostnet: Foreign: %w", os.ErrClosed)
+	}
 	taken, err := n.takenAddrs()
 	if err != nil {
 		return nil, wrap(err, "hostnet: Foreign")

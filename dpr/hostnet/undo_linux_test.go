@@ -148,6 +148,9 @@ func TestCloseRestoresEverything(t *testing.T) {
 			require.ErrorIs(t, n.SetServices(services(w.a)), os.ErrClosed)
 			_, err = n.Stats()
 			require.ErrorIs(t, err, os.ErrClosed)
+			require.ErrorIs(t, n.InNamespace(func() error { return nil }), unix.EBADF)
+			_, err = n.Foreign(addrs(w.a))
+			require.ErrorIs(t, err, os.ErrClosed)
 		})
 	}
 }
