@@ -101,6 +101,7 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 		if _, err := i.file.Write(b); err == nil {
 			sent++
 		} else if err = i.fault("write", err); fatal(err) {
+			i.count.written.Add(uint64(sent))
 			return sent, err
 		} else {
 			i.count.refused.Add(1)

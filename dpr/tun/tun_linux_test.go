@@ -471,9 +471,3 @@ func FuzzVnet(f *testing.F) {
 		require.Equal(t, g, again)
 	})
 }
-
-func TestMalformedPacketsAreCounted(t *testing.T) {
-	var i Interface
-	require.False(t, i.accept(&dpr.NewPackets(1, 100)[0], 50))
-	require.Equal(t, Stats{Malformed: 1}, i.Stats())
-}

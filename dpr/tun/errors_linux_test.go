@@ -1,0 +1,70 @@
+package tun
+
+import (
+	"os"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+func TestReadDropsAndCounts(t *testing.T) {
+	i, far := fake(t)
+	plain, unknown, fits := make([]byte, vnetLen), []byte{1: 99, vnetLen - 1: 0}, udpDatagram(50)
+	for _, frame := range [][]byte{
+		slices.Concat(plain, udpDatagram(51)),
+		plain[:3], slices.Concat(plain, fits[:40]), slices.Concat(unknown, fits),
+		slices.Concat(plain, fits),
+	} {
+		_, err := unix.Write(far, frame)
+		require.NoError(t, err)
+	}
+	n, err := i.Read(nil)
+	require.NoError(t, err)
+	require.Zero(t, n)
+	buf := make([]byte, dpr.Headroom+len(fits))
+	pkts := []dpr.Packet{{Buf: buf, Peer: 7}}
+	n, err = i.Read(pkts)
+	require.NoError(t, err)
+	require.Equal(t, []dpr.Packet{{Buf: buf, Off: dpr.Headroom, Len: len(fits)}}, pkts[:n])
+	require.Equal(t, Stats{Read: 1, Cut: 1, Malformed: 3}, i.Stats())
+}
+
+func TestInterruptedWriteIsCounted(t *testing.T) {
+	r, w, err := os.Pipe()
+	require.NoError(t, err)
+	defer r.Close()
+	i := &Interface{file: w}
+	go func() {
+		r.Read(make([]byte, 1))
+		i.Close()
+	}()
+	// The second packet is longer than the pipe, so it waits for Close.
+	buf := make([]byte, vnetLen+2<<20)
+	n, err := i.Write([]dpr.Packet{{Buf: buf, Off: vnetLen, Len: 1}, {Buf: buf, Off: vnetLen, Len: 2 << 20}})
+	require.ErrorIs(t, err, os.ErrClosed)
+	require.Equal(t, 1, n)
+	require.Equal(t, Stats{Written: 1}, i.Stats())
+}
+
+func TestErrorsOfTheKernel(t *testing.T) {
+	for errno, want := range map[unix.Errno]error{unix.EIO: ErrDown, unix.EBADFD: ErrGone, unix.EFAULT: ErrGone, unix.ENOBUFS: unix.ENOBUFS} {
+		err := new(Interface).fault("write", &os.PathError{Err: errno})
+		require.ErrorIs(t, err, want)
+		require.Equal(t, errno != unix.ENOBUFS, fatal(err), errno)
+	}
+	_, err := attach(-1, "a%d")
+	require.EqualError(t, err, "tun: create an interface: bad file descriptor")
+	inNamespace(t, func() {
+		open(t, Config{Name: "a-name-of-15-by", MTU: maxMTU})
+		for name, want := range map[string]string{"a-name-of-15-by": "another process", "lo": "another kind"} {
+			_, err := Open(Config{Name: name, MTU: minMTU})
+			require.ErrorContains(t, err, want)
+		}
+		require.ErrorContains(t, (&Interface{Name: "nosuch"}).setUp(Config{}), "index")
+		require.ErrorContains(t, (&Interface{Name: "a-name-of-15-by"}).setUp(Config{MTU: 1}), "MTU 1")
+	})
+}
