@@ -5,6 +5,8 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
+	"net/netip"
 	"os"
 	"runtime"
 	"testing"
@@ -67,5 +69,45 @@ func TestFailedOpenLeavesNothing(t *testing.T) {
 		ns.do(func() { _, err := Open(cfg); require.ErrorContains(t, err, want) })
 		runtime.GC() // the library unmaps its own memory in cleanups
 		require.Eventually(t, func() bool { now := used(); return now[0] <= before[0] && now[1] <= before[1] }, patience, time.Millisecond, want)
+	}
+}
+
+func TestCloseReportsTheSocket(t *testing.T) {
+	for _, k := range []*kernel{nil, {}} {
+		m := &Meter{diag: &diag{fd: math.MaxInt32}, kernel: k}
+		require.ErrorIs(t, m.Close(), unix.EBADF, m.Mode())
+		require.NoError(t, m.Close())
+	}
+}
+
+// The test sets the counters in the program's place.
+func TestAuditOfSeveralServices(t *testing.T) {
+	var log bytes.Buffer
+	m := newNamespace(t).open(Config{
+		Mode: Poll, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+		Services: []Service{{Name: "container", Port: 1}, {Name: "high", Port: 2}, {Name: "low", Port: 3}},
+	})
+	m.kernel = new(kernel)
+	m.cells[1].away.Store(4)
+	for i, live := range []int32{4, 2, -1} {
+		m.cells[i+1].live.Store(live)
+		m.cells[i+1].events.Store(100) // changes before the dump excuse nothing
+	}
+	for _, want := range []int{3, 0} {
+		n, err := m.Audit()
+		require.NoError(t, err)
+		require.Equal(t, want, n)
+	}
+	require.Regexp(t, `^.*service=high by=-2\n.*service=low by=1\n$`, log.String())
+
+	require.NoError(t, m.diag.close())
+	for _, m.kernel = range []*kernel{m.kernel, nil} {
+		_, audit := m.Audit()
+		_, listening := m.Listening(netip.Addr{}, 1)
+		_, bound := m.Bound(netip.Addr{}, 1)
+		for _, err := range []error{audit, listening, bound, m.SetServices(m.services)} {
+			require.ErrorIs(t, err, unix.EBADF)
+		}
+		require.EqualValues(t, 4, m.Counter("container").Load(), "a failed dump changes no count")
 	}
 }

@@ -2,6 +2,7 @@ package sockmeter
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -253,7 +254,7 @@ func (m *Meter) Close() error {
 	m.closed = true
 	err := m.diag.close()
 	if m.kernel != nil {
-		err = m.kernel.close()
+		err = errors.Join(err, m.kernel.close())
 	}
 	return err
 }
