@@ -418,3 +418,33 @@ func TestSourcesAndFailures(t *testing.T) {
 	s.members = nil
 	require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
 }
+
+func TestBrokenSocketsOfIPv6(t *testing.T) {
+	w := newWorld(t)
+	var s *Speaker
+	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	defer s.Close()
+	a := w.owner.Addr6()
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+
+	s.ifi.Index += 1000
+	require.ErrorIs(t, s.countResolving(1), unix.ENODEV)
+	require.ErrorIs(t, s.Answer(nil), unix.ENODEV, "the next call tries to tap again")
+	s.ifi.Index -= 1000
+	require.NoError(t, errors.Join(s.countResolving(-1), s.Answer([]netip.Addr{a}), s.members.Close()))
+
+	require.Error(t, s.Answer(nil), "the group cannot be left")
+	require.ErrorContains(t, s.Answer([]netip.Addr{a}), "answer for fd01::2")
+	require.Empty(t, s.answers)
+	require.Empty(t, s.groups)
+
+	require.NoError(t, s.ndp.Close())
+	require.ErrorContains(t, s.Announce([]netip.Addr{a}), "announce fd01::2")
+	err := s.Refer(ended, a)
+	require.Error(t, err)
+	require.NotErrorIs(t, err, context.Canceled)
+	require.Zero(t, s.resolving)
+	require.ErrorContains(t, s.Run(t.Context()), "interface eth0", "one broken socket ends Run")
+	require.ErrorIs(t, s.Close(), net.ErrClosed)
+}

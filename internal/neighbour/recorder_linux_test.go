@@ -77,3 +77,23 @@ func FuzzHear(f *testing.F) {
 		}
 	})
 }
+
+func TestOnlyNewAddressesAreAnnounced(t *testing.T) {
+	s, r, kept, dropped := record()
+	s.tapped, s.repeats = idleProtocol, map[netip.Addr]int{kept: 1, dropped: 1}
+	added := kept.Next()
+	require.ErrorContains(t, s.Answer([]netip.Addr{netip.IPv4Unspecified(), kept, added}), "answer for 0.0.0.0")
+	require.Equal(t, map[netip.Addr]bool{kept: true, added: true}, s.answers)
+	require.Equal(t, map[netip.Addr]int{kept: 1, added: announcements - 1}, s.repeats)
+	require.Len(t, r.frames, 2, "a request and a reply")
+}
+
+func TestEachQuestionGetsItsFirstAnswer(t *testing.T) {
+	s, _, a4, a6 := record()
+	one, two, other := make(chan net.HardwareAddr, 1), make(chan net.HardwareAddr, 1), make(chan net.HardwareAddr, 1)
+	s.questions = map[chan<- net.HardwareAddr]netip.Addr{one: a4, two: a4, other: a6}
+	s.answered(a4, otherMAC)
+	s.answered(a4, thirdMAC)
+	require.Equal(t, []int{1, 1, 0}, []int{len(one), len(two), len(other)})
+	require.Equal(t, []net.HardwareAddr{otherMAC, otherMAC}, []net.HardwareAddr{<-one, <-two})
+}
