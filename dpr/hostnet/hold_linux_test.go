@@ -37,6 +37,7 @@ func TestHold(t *testing.T) {
 		require.NoError(t, k.Hold(all, time.Hour))
 		k.pass(t, k.datapath.objects.Ingress, []passage{
 			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
+			{"reset", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.RST}), "pass, local", nil},
 			{"SYN and ACK", dprtest.TCP(s.client, s.own, accept), "drop, held", nil},
 			{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
 			{"error", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},

@@ -407,12 +407,14 @@ static __always_inline int waits(__u32 *until)
 
 /* held tells whether a packet must wait instead of being refused: it opens no flow and belongs
  * to none that this host knows, and other hosts have yet to be asked. Its sender repeats it.
+ * A reset never waits: nobody answers it, and a client needs it to end an earlier connection in
+ * TIME_WAIT on the same ports (RFC 9293, section 3.5.1).
  *
  * An ACK that completes a handshake by SYN cookie also waits if the listener is bound to
  * another address. So do packets of containers' connections before Linux 5.18. */
 static __always_inline int held(struct __sk_buff *skb, struct packet *p, struct addr *local, __u32 *until)
 {
-	if (p->flow.protocol != IPPROTO_TCP || p->quote || p->fragment == LATER || opens(p))
+	if (p->flow.protocol != IPPROTO_TCP || p->quote || p->fragment == LATER || opens(p) || p->tcp.rst)
 		return 0;
 	return waits(until) && !socket_owns(skb, p, local) && !tracked(skb, p, local);
 }
