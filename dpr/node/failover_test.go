@@ -247,3 +247,21 @@ func TestRecallNeedsASecondAnswer(t *testing.T) {
 		}
 	})
 }
+
+// A host that comes back may take over a dead one's address too briefly for its reports to show it. If its
+// announcement was the last, the address used to lead nowhere. TestSurvival found that (seed 20263129096).
+func TestAddressesAreAnnouncedAgainAfterAPeerReturns(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		answeringPeer(t, n)
+		link, b, back := new(neighbours), n.peers["b"], time.Now()
+		n.host.Kernel = link
+		var announced []bool
+		for range joinPeriods + 2 {
+			link.announced, b.Steady = nil, time.Since(back)
+			n.failover.reclaim(t.Context(), roster{[]loadinfo.Member{b}, time.Now()}, false)
+			announced = append(announced, link.announced != nil)
+			<-time.After(n.cfg.Period)
+		}
+		require.Equal(t, []bool{true, false, true, false}, announced)
+	})
+}

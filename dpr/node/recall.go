@@ -35,6 +35,7 @@ type recaller struct {
 	n        *Node
 	doubt    time.Time // when a connection could last begin unnoticed, on any peer
 	returned bool      // a peer that is new, or was silent, has answered; the caller resets it
+	settled  bool      // such a peer has answered again, after it had time to hear everybody; the caller resets it
 
 	suspects sync.Map // by host ID
 
@@ -110,7 +111,9 @@ func (r *recaller) recall(ctx context.Context, c roster, dialled []netip.Addr) {
 	of := make(map[string]query, len(next))
 	for i, q := range next {
 		m := &c.members[i]
-		r.returned = r.returned || r.of[m.ID].answered.Before(c.steady(m)) && !q.answered.Before(c.steady(m))
+		firstSince := func(t time.Time) bool { return r.of[m.ID].answered.Before(t) && !q.answered.Before(t) }
+		r.returned = r.returned || firstSince(c.steady(m))
+		r.settled = r.settled || firstSince(c.steady(m).Add(joinPeriods*r.n.cfg.Period))
 		of[m.ID] = q
 	}
 	r.mu.Lock()

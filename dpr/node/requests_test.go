@@ -196,7 +196,7 @@ func TestStepsOfReclaiming(t *testing.T) {
 			b.Steady += time.Second
 			return strings.ReplaceAll(strings.Join(link.calls, " "), "[192.0.2.1]", "")
 		}
-		require.Equal(t, []string{"hold announce", "hold release", "", "hold", "release"}, []string{round(false), round(false), round(false), round(true), round(false)})
+		require.Equal(t, []string{"hold announce", "hold release announce", "", "hold", "release"}, []string{round(false), round(false), round(false), round(true), round(false)})
 		b.Takeovers = []loadinfo.HostID{loadinfo.HashHost("a")}
 		require.Equal(t, "hold announce", round(false))
 		b.Takeovers = nil

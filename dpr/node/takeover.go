@@ -122,7 +122,9 @@ func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
 		f.holding = false
 		f.release(f.settled())
 	}
-	if f.recaller.returned || was || f.contested {
+	// A peer that returns may claim an address too briefly for its reports to show it.
+	if f.recaller.returned || f.recaller.settled || was || f.contested {
+		f.recaller.settled = false
 		if err := f.n.host.link().Announce(f.present()); err != nil {
 			f.n.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", f.present(), "err", err)
 		}
