@@ -72,7 +72,7 @@ func TestDoctorOfClones(t *testing.T) {
 					said[f.What] += f.Text
 				}
 			}
-			require.Contains(t, said["keys and IDs"], fmt.Sprintf("(from %v:6082, id a): two hosts claim one id", other.Addr4()))
+			require.Contains(t, said["keys and IDs"], fmt.Sprintf(`"a" at %v:6080 and "a" at %v:6080: two hosts claim one id`, clone.Addr4(), other.Addr4()))
 			require.NotContains(t, fmt.Sprint(said), " port ")
 		}, limit, 200*time.Millisecond)
 	}
