@@ -179,7 +179,23 @@ func (w *addrWatch) reset(ctx context.Context, now time.Time) []netip.Addr {
 		return nil
 	}
 	w.giveUp(ctx, unanswerable)
-	return slices.DeleteFunc(addrs, func(a netip.Addr) bool { return link.Taken(ctx, a) })
+	return vacant(ctx, link, addrs)
+}
+
+// vacant returns the addresses at which no neighbour answers. It asks for all at once, since each of
+// those takes a timeout.
+func vacant(ctx context.Context, link native.Link, addrs []netip.Addr) []netip.Addr {
+	list := make([]netip.Addr, len(addrs))
+	var asking sync.WaitGroup
+	for i, a := range addrs {
+		asking.Go(func() {
+			if !link.Taken(ctx, a) {
+				list[i] = a
+			}
+		})
+	}
+	asking.Wait()
+	return slices.DeleteFunc(list, func(a netip.Addr) bool { return !a.IsValid() })
 }
 
 // partFromPeers resets the connections between this host and its peers. If hosts have a network of their

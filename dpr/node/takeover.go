@@ -281,7 +281,7 @@ func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
 // packets and recalls connections before it attracts them.
 func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 	n, link, all := f.n, f.n.host.link(), f.mayTake(m, c.members)
-	addrs := slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool { return link.Taken(ctx, a) })
+	addrs := vacant(ctx, link, all)
 	// A host that has lost its node address is missing, even if it keeps others.
 	lostNode := slices.Contains(addrs, m.Node.Addr()) && link.Network(m.Node.Addr()).IsValid()
 	if len(addrs) < len(all) && !lostNode {

@@ -219,3 +219,20 @@ func TestDeathWaitsForQueries(t *testing.T) {
 	f.decide(t.Context(), c)
 	require.Equal(t, []netip.Addr{missing}, f.settled())
 }
+
+// On a slowLink, only one address is taken, and every question takes a second.
+type slowLink struct{ native.None }
+
+func (slowLink) Taken(_ context.Context, a netip.Addr) bool {
+	<-time.After(time.Second)
+	return a == missing
+}
+
+// Each address of a missing host used to delay its takeover by one more timeout.
+func TestAddressesAreTriedTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		require.Equal(t, ips("192.0.2.1", "192.0.2.3"), vacant(t.Context(), slowLink{}, ips("192.0.2.1", "192.0.2.2", "192.0.2.3")))
+		require.Equal(t, time.Second, time.Since(began))
+	})
+}
