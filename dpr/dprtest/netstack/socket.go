@@ -75,6 +75,16 @@ func (h *Host) Dial(ctx context.Context, local, remote netip.AddrPort) (net.Conn
 	if local.Addr().IsValid() {
 		bind = fullAddress(local)
 	}
+	// A stack that closes ends only the connections that it already has.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		select {
+		case <-h.closing:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
 	c, err := gonet.DialTCPWithBind(ctx, h.stack, bind, fullAddress(remote), protocolOf(remote.Addr().Unmap()))
 	if err != nil {
 		return nil, h.cfg.errorf("dial %v: %w", remote, err)
