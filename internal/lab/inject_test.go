@@ -1,0 +1,49 @@
+//go:build linux
+
+package lab
+
+import (
+	"fmt"
+	"os"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// complaints records fatal messages without ending the test.
+type complaints struct {
+	*testing.T
+	said []string
+}
+
+func (c *complaints) Fatal(args ...any) { c.said = append(c.said, fmt.Sprint(args...)) }
+
+func TestEachSiteFailsOnce(t *testing.T) {
+	var got []string
+	for in := range Injections(t) {
+		require.NoError(t, in.Do(func() error {
+			got = append(got, fmt.Sprintln(descriptors() > 0, descriptors() > 0, in.Err() != nil, in.Site))
+			_, err := os.ReadDir("/") // the test's own call
+			return err
+		}))
+	}
+	require.Equal(t, []string{"true true false \n", "false true true lab.descriptors os.ReadDir\n", "true false true lab.descriptors os.ReadDir\n"}, got)
+}
+
+func TestInjectionsComplain(t *testing.T) {
+	c := &complaints{T: t}
+	for range Injections(c) {
+	}
+	for in := range Injections(c) {
+		require.NoError(t, in.Do(func() error {
+			descriptors()
+			f, err := os.Open("/")
+			t.Cleanup(func() { f.Close() })
+			return err
+		}))
+	}
+	require.Equal(t, []string{
+		"lab: there was no system call that could fail",
+		"lab: 1 descriptors are left after a failure in lab.descriptors os.ReadDir",
+	}, c.said)
+}
