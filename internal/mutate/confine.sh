@@ -4,9 +4,10 @@
 # This is no defence against malicious code.
 set -eu
 if [ $$ != 1 ]; then
-	group=$(findmnt -nf -t cgroup2 -o TARGET)/carom-mutate
-	mkdir -p "$group"
-	echo $$ >"$group/cgroup.procs"
+	groups=$(findmnt -nf -t cgroup2 -o TARGET)/carom-mutate
+	rmdir "$groups"/*/ 2>/dev/null || true # those that are empty, which may hit another run between its next two steps
+	join() { mkdir -p "$groups/$$" && echo $$ >"$groups/$$/cgroup.procs"; }
+	join || join || join
 	exec unshare --net --mount --cgroup --pid --kill-child --mount-proc "$0" "$@"
 fi
 for disk in $(findmnt -nl --real -O rw -o TARGET); do

@@ -2,11 +2,11 @@
 
 // Mutate measures how many small changes to a package its tests notice.
 //
-//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-slow 1s] [-exec PROGRAM] PACKAGE...
+//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-run REGEXP] [-quick 1s] [-j 2] [-exec PROGRAM] PACKAGE...
 //
-// It prints the changes (mutants) that no test notices, and a table. Each package is
-// compiled only once, with all mutants in it; a variable in the environment turns one on.
-// The tree is not changed.
+// It prints the changes (mutants) that no test notices, beginning with those that no test
+// reaches, and a table. Each package is compiled only once, with all mutants in it; a variable
+// in the environment turns one on. The tree is not changed.
 //
 // Changed code may do anything, so tests run as the user nobody, in a network namespace of
 // their own. Setting that up needs root. With -exec they stay root, and that program must
@@ -33,7 +33,9 @@ type selection struct {
 	again string // the output of an earlier run
 	n     int
 	seed  uint64
-	slow  time.Duration
+	run   string
+	quick time.Duration
+	jobs  int
 	exec  string
 }
 
@@ -47,7 +49,9 @@ func main() {
 	})
 	flag.IntVar(&s.n, "n", 0, "the size of a random sample from all packages together; 0 tries all mutants")
 	flag.Uint64Var(&s.seed, "seed", 1, "the seed of the sample")
-	flag.DurationVar(&s.slow, "slow", time.Minute, "leave out tests that need more processor time than this")
+	flag.StringVar(&s.run, "run", "^(Test|Fuzz|Example)", "use only tests that match this `regexp`")
+	flag.DurationVar(&s.quick, "quick", 0, "spend only this much processor time on a mutant, and trust the first failure: to find gaps, not to count them")
+	flag.IntVar(&s.jobs, "j", 2, "how many tests run at the same time")
 	flag.Func("exec", "run tests as root through this `program`, such as internal/mutate/confine.sh", func(name string) (err error) {
 		s.exec, err = filepath.Abs(name)
 		return err
@@ -62,9 +66,6 @@ func main() {
 func run(out io.Writer, patterns []string, s *selection) error {
 	pkgs, err := load(patterns)
 	if err != nil {
-		return err
-	}
-	if err := leaveNetwork(); err != nil {
 		return err
 	}
 	s.apply(pkgs)
@@ -111,16 +112,28 @@ func try(out io.Writer, p *pkg, sel *selection) (noticed int, err error) {
 		return 0, err
 	}
 	defer os.RemoveAll(tmp)
-	s, err := newSuite(p, tmp, sel.exec, sel.slow)
+	s, err := newSuite(p, tmp, sel)
 	if err != nil {
 		return 0, err
 	}
+	var ids []int
 	for id, m := range p.mutants {
-		if s.notices(id) {
-			noticed++
-		} else {
+		if s.reaching[id] == nil {
 			fmt.Fprintln(out, m)
+		} else {
+			ids = append(ids, id)
 		}
 	}
-	return noticed, nil
+	log.Printf("%s: tests reach %d of %d mutants", p.ImportPath, len(ids), len(p.mutants))
+	err = each(sel.jobs, ids, func(id int) {
+		ok := s.notices(id, p.mutants[id].function)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if ok {
+			noticed++
+		} else {
+			fmt.Fprintln(out, p.mutants[id])
+		}
+	})
+	return noticed, err
 }

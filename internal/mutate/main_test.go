@@ -8,7 +8,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -62,9 +61,9 @@ func TestSurvivorsAreListed(t *testing.T) {
 		require.NoError(t, os.WriteFile(name, []byte(text), 0o644))
 	}
 	var out strings.Builder
-	require.NoError(t, run(&out, []string{"."}, &selection{match: *regexp.MustCompile(""), slow: time.Minute}))
-	require.Equal(t, "p.go:6: Next: drop `calls++`\n"+
-		"p.go:7: Next: never `n < 0`\n"+
+	require.NoError(t, run(&out, []string{"."}, &selection{match: *regexp.MustCompile(""), run: "Test"}))
+	require.Equal(t, "p.go:7: Next: never `n < 0`\n"+
 		"p.go:7: Next: move the boundary of `n >= 10`\n"+
+		"p.go:6: Next: drop `calls++`\n"+
 		"\nmutants noticed\n      9       6  p\n", strings.ReplaceAll(out.String(), filepath.Base(dir)+"/", ""))
 }

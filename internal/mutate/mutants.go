@@ -44,9 +44,10 @@ func _next[T ~int | ~int8 | ~int16 | ~int32 | ~int64 | ~uint | ~uint8 | ~uint16 
 
 // A mutant is one small change.
 type mutant struct {
-	place  token.Position
-	change string
-	edits  []edit
+	place    token.Position
+	function string
+	change   string
+	edits    []edit
 }
 
 func (m *mutant) String() string {
@@ -164,9 +165,10 @@ func operands(e *ast.BinaryExpr, fn func(ast.Expr)) {
 func (f *finder) wrap(n ast.Node, verb, before, after string) *mutant {
 	order := len(f.mutants) + 1
 	m := &mutant{
-		place:  f.fset.Position(n.Pos()),
-		change: fmt.Sprintf("%s: %s `%.100s`", f.function, verb, f.text(n)),
-		edits:  []edit{{at: f.offset(n.Pos()), order: order, text: before}, {at: f.offset(n.End()), order: -order, text: after}},
+		place:    f.fset.Position(n.Pos()),
+		function: f.function,
+		change:   fmt.Sprintf("%s: %s `%.100s`", f.function, verb, f.text(n)),
+		edits:    []edit{{at: f.offset(n.Pos()), order: order, text: before}, {at: f.offset(n.End()), order: -order, text: after}},
 	}
 	f.mutants = append(f.mutants, m)
 	return m

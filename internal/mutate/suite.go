@@ -5,6 +5,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -14,6 +15,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 )
@@ -33,12 +35,37 @@ func leaveNetwork() error {
 	return command("ip", "link", "set", "lo", "up").Run()
 }
 
+// each calls f for all items, from several goroutines that each have a network of their own.
+func each[T any](jobs int, items []T, f func(T)) error {
+	queue := make(chan T, len(items))
+	for _, item := range items {
+		queue <- item
+	}
+	close(queue)
+	var wg sync.WaitGroup
+	errs := make([]error, max(1, jobs))
+	for i := range errs {
+		wg.Go(func() {
+			if errs[i] = leaveNetwork(); errs[i] == nil {
+				for item := range queue {
+					f(item)
+				}
+			}
+		})
+	}
+	wg.Wait()
+	return errors.Join(errs...)
+}
+
 // A suite is the compiled tests of a package.
 type suite struct {
 	binary, dir, tmp string
-	wrapper          string          // if it is set, it runs the tests as root
-	reaching         map[int][]batch // single tests, by the ID of a mutant that they reach
-	last             string          // the test that noticed a mutant last
+	wrapper          string // if it is set, it runs the tests as root
+	quick            time.Duration
+
+	mu       sync.Mutex
+	reaching map[int][]batch   // single tests, by the ID of a mutant that they reach
+	noticed  map[[2]string]int // how many mutants a test has noticed in a function
 }
 
 // A batch is tests that run in one process, and the time that they take without a mutant.
@@ -60,73 +87,84 @@ var (
 )
 
 // newSuite compiles the tests, and runs each once to see which mutants it reaches.
-func newSuite(p *pkg, tmp, wrapper string, slow time.Duration) (*suite, error) {
+func newSuite(p *pkg, tmp string, sel *selection) (*suite, error) {
 	binary, err := p.build(tmp)
 	if err != nil {
 		return nil, err
 	}
-	names, err := command(binary, "-test.list", "^(Test|Fuzz|Example)").Output()
+	names, err := command(binary, "-test.list", sel.run).Output()
 	if err != nil {
 		return nil, err
 	}
 	if err := os.Chown(tmp, nobody, nobody); err != nil {
 		return nil, err
 	}
-	s := &suite{binary: binary, dir: p.Dir, tmp: tmp, wrapper: wrapper, reaching: map[int][]batch{}}
-	for name := range strings.FieldsSeq(string(names)) {
-		r := s.run(batch{[]string{name}, slow, time.Minute}, "trace")
-		if r.cpu > slow {
-			continue
-		}
-		if r.failed {
-			log.Printf("%s is left out, since it fails without a mutant:\n%.1000s", name, strings.TrimSpace(reached.ReplaceAllString(r.output, "")))
-			continue
-		}
-		for _, m := range reached.FindAllStringSubmatch(r.output, -1) {
-			id, _ := strconv.Atoi(m[1])
-			s.reaching[id] = append(s.reaching[id], batch{[]string{name}, r.cpu, r.wall})
-		}
+	s := &suite{
+		binary: binary, dir: p.Dir, tmp: tmp, wrapper: sel.exec, quick: sel.quick,
+		reaching: map[int][]batch{}, noticed: map[[2]string]int{},
 	}
-	return s, nil
+	return s, each(sel.jobs, strings.Fields(string(names)), s.trace)
 }
 
-// notices reports whether a test fails with a mutant. It runs the fastest tests first, in
-// growing batches.
-func (s *suite) notices(id int) bool {
-	cost := func(b batch) time.Duration {
-		if b.names[0] == s.last { // neighbours tend to fail the same test
-			return b.cpu / 20
-		}
-		return b.cpu
+// trace notes which mutants a test reaches.
+func (s *suite) trace(name string) {
+	b := batch{[]string{name}, time.Minute, time.Minute}
+	r := s.run(b, "trace")
+	if r.failed { // perhaps the machine was busy
+		r = s.run(b, "trace")
 	}
+	if r.failed {
+		log.Printf("%s is left out, since it fails without a mutant:\n%.1000s", name, strings.TrimSpace(reached.ReplaceAllString(r.output, "")))
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, m := range reached.FindAllStringSubmatch(r.output, -1) {
+		id, _ := strconv.Atoi(m[1])
+		s.reaching[id] = append(s.reaching[id], batch{b.names, r.cpu, r.wall})
+	}
+}
+
+// notices reports whether a test fails with a mutant. It runs the tests in growing batches,
+// beginning with those that are fast or have noticed other mutants in the same function.
+func (s *suite) notices(id int, function string) bool {
+	cost := func(b batch) time.Duration {
+		return b.cpu / time.Duration(1+10*s.noticed[[2]string{b.names[0], function}])
+	}
+	s.mu.Lock()
 	tests := s.reaching[id]
 	slices.SortFunc(tests, func(a, b batch) int { return cmp.Compare(cost(a), cost(b)) })
-	for budget := time.Duration(0); len(tests) > 0; budget += 50 * time.Millisecond {
+	s.mu.Unlock()
+	for spent := time.Duration(0); len(tests) > 0 && (s.quick == 0 || spent < s.quick); {
 		var b batch
-		for ; len(tests) > 0 && (b.names == nil || b.cpu+tests[0].cpu < budget); tests = tests[1:] {
+		for ; len(tests) > 0 && (b.names == nil || b.cpu+tests[0].cpu < min(2*spent, time.Second)); tests = tests[1:] {
 			b = batch{append(b.names, tests[0].names...), b.cpu + tests[0].cpu, b.wall + tests[0].wall}
 		}
-		if s.fails(b, strconv.Itoa(id)) {
+		if name, ok := s.fails(b, strconv.Itoa(id)); ok {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.noticed[[2]string{name, function}]++
 			return true
 		}
+		spent += b.cpu
 	}
 	return false
 }
 
 // fails reports whether a batch fails because of a mutant, not because a test is flaky or
 // the machine is busy: it must fail twice, and pass without the mutant in between.
-func (s *suite) fails(b batch, mutant string) bool {
+func (s *suite) fails(b batch, mutant string) (test string, ok bool) {
 	r := s.run(b, mutant)
-	if !r.failed {
-		return false
-	}
 	if m := failure.FindStringSubmatch(r.output); m != nil {
-		s.last, b.names = m[1], m[1:]
+		b.names = m[1:]
+	}
+	if !r.failed || s.quick > 0 {
+		return b.names[0], r.failed
 	}
 	if control := s.run(b, "none"); control.failed || r.hung && control.wall > r.wall/2 {
-		return false
+		return "", false
 	}
-	return s.run(b, mutant).failed
+	return b.names[0], s.run(b, mutant).failed
 }
 
 // run runs a batch with limits, since mutants may loop, hang or allocate without end.
