@@ -35,11 +35,13 @@ func (l *linkRecorder) Accept(a []netip.Addr) error   { return l.call("accept", 
 func (l *linkRecorder) Answer(a []netip.Addr) error   { return l.call("answer", a) }
 func (l *linkRecorder) Announce(a []netip.Addr) error { return l.call("announce", a) }
 
-func (l *linkRecorder) MarkLost(list []native.LostAddr) error {
-	if i := slices.IndexFunc(list, func(a native.LostAddr) bool { return a.Divert }); i >= 0 {
-		return l.call("divert", []netip.Addr{list[i].Addr})
+func (l *linkRecorder) MarkLost(losses map[netip.Addr]native.Loss) error {
+	for a, loss := range losses {
+		if loss == native.Diverted {
+			return l.call("divert", []netip.Addr{a})
+		}
 	}
-	l.calls = append(l.calls, fmt.Sprint(len(list), " lost"))
+	l.calls = append(l.calls, fmt.Sprint(len(losses), " lost"))
 	return nil
 }
 

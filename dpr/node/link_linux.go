@@ -255,14 +255,14 @@ func routedHere(a netip.Addr) bool {
 
 // MarkLost implements native.Link. It fails while a dead address's link is down: network managers remove
 // addresses then, and restore them afterwards. Connections can survive that.
-func (l *link) MarkLost(addrs []native.LostAddr) error {
+func (l *link) MarkLost(losses map[netip.Addr]native.Loss) error {
 	var lost []hostnet.LostAddr
 	err := l.net.InNamespace(func() error {
-		for _, a := range addrs {
-			network := l.Network(a.Addr)
-			x := hostnet.LostAddr{Addr: a.Addr, Divert: a.Divert, Network: network, Gateway: l.gateways[network]}
+		for a, loss := range losses {
+			network := l.Network(a)
+			x := hostnet.LostAddr{Addr: a, Divert: loss == native.Diverted, Network: network, Gateway: l.gateways[network]}
 			if ifi, err := net.InterfaceByName(l.networks[network]); err == nil {
-				if x.Interface = ifi.Index; a.Dead && ifi.Flags&net.FlagRunning == 0 {
+				if x.Interface = ifi.Index; loss != native.Awaited && ifi.Flags&net.FlagRunning == 0 {
 					return fmt.Errorf("%s is down", ifi.Name)
 				}
 			}

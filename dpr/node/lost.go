@@ -31,16 +31,11 @@ const farewellPeriods = 6
 
 // An addrWatch follows this host's own addresses. Only one goroutine may call check and reset.
 type addrWatch struct {
-	n    *Node
-	seen map[netip.Addr]time.Time // when each was last on this host
-
-	had      addrList // the keys of seen
-	lost     addrList // configured, but not on this host
-	withheld addrList // lost from the start, and so not in reports
-	left     addrList // lost, and no other is on their network
-	dead     addrList // lost for so long that their connections are reset
-
-	told []native.LostAddr // what the kernel knows
+	n        *Node
+	seen     sync.Map     // the time when each address was last on this host
+	lost     addrList     // configured, but not on this host
+	withheld addrList     // what owned last kept out of the reports
+	told     atomic.Value // see losses
 }
 
 // An addrList may be read while it is replaced.
@@ -53,10 +48,44 @@ func (l *addrList) get() []netip.Addr {
 
 func (l *addrList) has(a netip.Addr) bool { return slices.Contains(l.get(), a) }
 
+// lastSeen returns when an address was last on this host, or the zero Time if it never was.
+func (w *addrWatch) lastSeen(a netip.Addr) time.Time {
+	stored, _ := w.seen.Load(a)
+	last, _ := stored.(time.Time)
+	return last
+}
+
+func (w *addrWatch) had(a netip.Addr) bool { return !w.lastSeen(a).IsZero() }
+
+// losses returns what the kernel knows about the addresses that were removed. The map never changes.
+func (w *addrWatch) losses() map[netip.Addr]native.Loss {
+	losses, _ := w.told.Load().(map[netip.Addr]native.Loss)
+	return losses
+}
+
+// dead reports whether an address has been lost for so long that its connections are reset.
+func (w *addrWatch) dead(a netip.Addr) bool { return w.losses()[a] != native.Awaited }
+
+// deadOf returns the dead addresses in order.
+func deadOf(losses map[netip.Addr]native.Loss) []netip.Addr {
+	return slices.DeleteFunc(unique(slices.Collect(maps.Keys(losses))), func(a netip.Addr) bool { return losses[a] == native.Awaited })
+}
+
+// left reports whether this host has had an address, and now has none on its network.
+func (w *addrWatch) left(a netip.Addr) bool {
+	network := w.n.host.link().Network(a)
+	remains := func(b netip.Addr) bool { return network.Contains(b) && !w.lost.has(b) }
+	return w.had(a) && network.IsValid() && !slices.ContainsFunc(append(w.configured(), a), remains)
+}
+
+// configured returns the addresses that this host should have.
+func (w *addrWatch) configured() []netip.Addr {
+	return unique(append(w.n.current.Load().dialled(), w.n.cfg.Addr))
+}
+
 // check finds out which addresses are lost and which are dead, and logs changes.
 func (w *addrWatch) check(now time.Time) {
-	n := w.n
-	own := unique(append(n.current.Load().dialled(), n.cfg.Addr))
+	n, own := w.n, w.configured()
 	switch lost := n.host.link().Lost(own); {
 	case slices.Equal(lost, w.lost.get()):
 	case len(lost) > 0:
@@ -66,26 +95,21 @@ func (w *addrWatch) check(now time.Time) {
 		w.lost.Store(lost)
 		n.cfg.Logger.Info("all configured addresses are on this host again", "event", "address-back")
 	}
-	var left, dead []netip.Addr
+	losses := make(map[netip.Addr]native.Loss)
 	for _, a := range own {
-		switch last, was := w.seen[a]; {
+		switch {
 		case !w.lost.has(a):
-			w.seen[a] = now
-		case was:
-			network := n.host.link().Network(a)
-			if network.IsValid() && !slices.ContainsFunc(own, func(b netip.Addr) bool { return network.Contains(b) && !w.lost.has(b) }) {
-				left = append(left, a)
-			}
-			if now.Sub(last) > deadPeriods*n.cfg.Period {
-				dead = append(dead, a)
-			}
+			w.seen.Store(a, now)
+		case !w.had(a):
+		case now.Sub(w.lastSeen(a)) <= deadPeriods*n.cfg.Period:
+			losses[a] = native.Awaited
+		case w.silent():
+			losses[a] = native.Dead
+		default:
+			losses[a] = native.Diverted
 		}
 	}
-	w.left.Store(left)
-	w.tell(dead, now)
-	if len(w.seen) > len(w.had.get()) {
-		w.had.Store(slices.Collect(maps.Keys(w.seen)))
-	}
+	w.tell(losses, now)
 	if !all(w.withheld.get(), w.lost.has) {
 		n.wiring.Lock()
 		defer n.wiring.Unlock()
@@ -97,7 +121,7 @@ func (w *addrWatch) check(now time.Time) {
 // has never had, or a peer would take over a mistyped one. The caller holds wiring.
 func (w *addrWatch) owned(addrs []netip.Addr) []netip.Addr {
 	link := w.n.host.link()
-	w.withheld.Store(slices.DeleteFunc(slices.Clone(link.Lost(addrs)), func(a netip.Addr) bool { return w.had.has(a) || !link.Network(a).IsValid() }))
+	w.withheld.Store(slices.DeleteFunc(slices.Clone(link.Lost(addrs)), func(a netip.Addr) bool { return w.had(a) || !link.Network(a).IsValid() }))
 	return slices.DeleteFunc(addrs, w.withheld.has)
 }
 
@@ -105,26 +129,19 @@ func (w *addrWatch) owned(addrs []netip.Addr) []netip.Addr {
 func (w *addrWatch) silent() bool { return w.lost.has(w.n.cfg.Addr) }
 
 // tell passes changes to the kernel. If that fails, the dead addresses get more time.
-func (w *addrWatch) tell(dead []netip.Addr, now time.Time) {
-	var list []native.LostAddr
-	for _, a := range w.lost.get() {
-		if _, was := w.seen[a]; was {
-			is := slices.Contains(dead, a)
-			list = append(list, native.LostAddr{Addr: a, Dead: is, Divert: is && !w.silent()})
-		}
-	}
-	if slices.Equal(list, w.told) {
+func (w *addrWatch) tell(losses map[netip.Addr]native.Loss, now time.Time) {
+	if maps.Equal(losses, w.losses()) {
 		return
 	}
-	if err := w.n.host.link().MarkLost(list); err != nil {
+	dead := deadOf(losses)
+	if err := w.n.host.link().MarkLost(losses); err != nil {
 		w.n.cfg.Logger.Warn("connections at lost addresses are not reset yet", "addrs", w.lost.get(), "err", err)
 		for _, a := range dead {
-			w.seen[a] = now
+			w.seen.Store(a, now)
 		}
 		return
 	}
-	w.told = list
-	if w.dead.Store(dead); len(dead) > 0 {
+	if w.told.Store(losses); len(dead) > 0 {
 		w.n.cfg.Logger.Warn("addresses have not come back, so their connections are reset", "addrs", dead)
 	}
 }
@@ -132,7 +149,7 @@ func (w *addrWatch) tell(dead []netip.Addr, now time.Time) {
 // onNetwork returns a health check that also fails if this host has left a network of the service.
 func (w *addrWatch) onNetwork(s *Service, check health.Check) health.Check {
 	return func(ctx context.Context) error {
-		if i := slices.IndexFunc(s.Addrs, w.left.has); i >= 0 {
+		if i := slices.IndexFunc(s.Addrs, w.left); i >= 0 {
 			return fmt.Errorf("%v is gone: restore it and its routes", s.Addrs[i])
 		}
 		return check(ctx)
@@ -149,8 +166,8 @@ func (w *addrWatch) wanted() []netip.Addr {
 // host must answer meanwhile. If another machine answers there, the resets come from that one.
 func (w *addrWatch) reset(ctx context.Context, now time.Time) []netip.Addr {
 	n, link := w.n, w.n.host.link()
-	addrs := slices.DeleteFunc(slices.Clone(w.dead.get()), func(a netip.Addr) bool {
-		return now.Sub(w.seen[a]) > (deadPeriods+farewellPeriods)*n.cfg.Period
+	addrs := slices.DeleteFunc(deadOf(w.losses()), func(a netip.Addr) bool {
+		return now.Sub(w.lastSeen(a)) > (deadPeriods+farewellPeriods)*n.cfg.Period
 	})
 	if len(addrs) == 0 {
 		return nil
@@ -160,14 +177,15 @@ func (w *addrWatch) reset(ctx context.Context, now time.Time) []netip.Addr {
 		n.cfg.Logger.Warn("cannot list the connections at lost addresses, so idle ones are not reset", "err", err)
 		return nil
 	}
+	left := slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !w.left(a) })
 	var dialledHere, unanswerable question
 	for f := range all {
-		left := func(a netip.Addr) bool { return w.left.has(a) && link.Network(a).Contains(f.Dialled.Addr()) }
+		near := func(a netip.Addr) bool { return link.Network(a).Contains(f.Dialled.Addr()) }
 		switch ends := [2]netip.AddrPort{f.Client, f.Dialled}; {
 		case !isOpen(f.State) || len(dialledHere)+len(unanswerable) == maxProvoked:
 		case slices.Contains(addrs, f.Dialled.Addr()):
 			dialledHere = append(dialledHere, ends)
-		case f.Peer == "" && slices.ContainsFunc(addrs, left):
+		case f.Peer == "" && slices.ContainsFunc(left, near):
 			unanswerable = append(unanswerable, ends)
 		}
 	}
@@ -257,7 +275,7 @@ func (w *addrWatch) forget(is func(*dpr.Carried) bool) {
 // 5961, section 3.2).
 func (w *addrWatch) refused(p *dpr.Packet) bool {
 	var h header.Packet
-	if len(w.dead.get()) == 0 || w.silent() || h.ParseFrame(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !w.dead.has(h.Destination().Addr()) {
+	if len(w.losses()) == 0 || w.silent() || h.ParseFrame(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || !w.dead(h.Destination().Addr()) {
 		return false
 	}
 	client, dialled := h.Source(), h.Destination()

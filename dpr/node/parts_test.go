@@ -241,7 +241,7 @@ func TestWhatTheEngineDoesNotRead(t *testing.T) {
 			{answer, bare(at[0], at[2], header.SYN, 1), bare(at[3], at[2], header.ACK, 1)}, {bare(at[0], at[2], header.ACK, 7), ordinary},
 		}}
 		n.host.Device = device
-		n.failover.own.dead.Store(ips("192.0.2.7"))
+		n.failover.own.tell(map[netip.Addr]native.Loss{at[2].Addr(): native.Diverted}, time.Now())
 		h, pkts := hearing{device, n.probeLoop, n.failover.own}, make([]dpr.Packet, 3)
 		count, _ := h.Read(pkts)
 		require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])

@@ -240,9 +240,8 @@ type losing struct {
 	lost []netip.Addr
 }
 
-func (k *losing) Lost([]netip.Addr) []netip.Addr   { return k.lost }
-func (k *losing) MarkLost([]native.LostAddr) error { return nil }
-func (k *losing) Network(netip.Addr) netip.Prefix  { return netip.MustParsePrefix("198.18.0.0/24") }
+func (k *losing) Lost([]netip.Addr) []netip.Addr  { return k.lost }
+func (k *losing) Network(netip.Addr) netip.Prefix { return netip.MustParsePrefix("198.18.0.0/24") }
 
 func TestAddressIsLostWithItsNetwork(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *Node, s *stub) {

@@ -66,7 +66,7 @@ type failover struct {
 
 func newFailover(n *Node) *failover {
 	return &failover{
-		n: n, recaller: newRecaller(n), mover: newMover(&n.cfg), own: &addrWatch{n: n, seen: make(map[netip.Addr]time.Time)},
+		n: n, recaller: newRecaller(n), mover: newMover(&n.cfg), own: &addrWatch{n: n},
 		moves: make(map[string][]time.Time), takeovers: make(map[string]*takeover),
 	}
 }
@@ -154,7 +154,7 @@ func (f *failover) rivalled(members []loadinfo.Member) bool {
 func (f *failover) holdUnknown() {
 	f.holding = true
 	addrs := f.settled()
-	if f.own.dead.has(f.n.cfg.Addr) { // no peer's answer can come
+	if f.own.dead(f.n.cfg.Addr) { // no peer's answer can come
 		f.release(f.present())
 		addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return !f.own.lost.has(a) })
 	}
@@ -203,7 +203,7 @@ func (f *failover) settled() []netip.Addr {
 
 // checkAddrs deals with addresses that were removed from this host.
 func (f *failover) checkAddrs(ctx context.Context, now time.Time) {
-	if f.own.check(now); f.holding && f.own.dead.has(f.n.cfg.Addr) {
+	if f.own.check(now); f.holding && f.own.dead(f.n.cfg.Addr) {
 		f.holdUnknown() // it holds less now, and must not drop what reset provokes
 	}
 	if farewell := f.own.reset(ctx, now); !slices.Equal(farewell, f.farewell) {

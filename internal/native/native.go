@@ -34,12 +34,17 @@ type Sockets interface {
 	Abort([]netip.Addr) (int, error)
 }
 
-// A LostAddr is an address that was removed from this host.
-type LostAddr struct {
-	Addr netip.Addr
-	// Dead says that its connections are being reset, Divert that their segments go to the host's device.
-	Dead, Divert bool
-}
+// A Loss is the state of an address that was removed from this host.
+type Loss int
+
+const (
+	// Awaited says that it may still come back.
+	Awaited Loss = iota
+	// Dead says that its connections are being reset.
+	Dead
+	// Diverted is like Dead, and their segments go to the host's device.
+	Diverted
+)
 
 // A Link is what a host needs to take over the addresses of others.
 type Link interface {
@@ -58,7 +63,7 @@ type Link interface {
 	// Lost returns those of the addresses that this host's kernel does not accept.
 	Lost([]netip.Addr) []netip.Addr
 	// MarkLost sets the addresses that were removed from this host.
-	MarkLost([]LostAddr) error
+	MarkLost(map[netip.Addr]Loss) error
 	// Announce tells the neighbours that addresses are here: this host's own, or accepted ones.
 	Announce([]netip.Addr) error
 	// Taken reports whether any neighbour answers at an address.
@@ -119,7 +124,7 @@ func (none) Accept([]netip.Addr) error                       { return errors.Err
 func (none) Answer([]netip.Addr) error                       { return nil }
 func (none) Announce([]netip.Addr) error                     { return nil }
 func (none) Lost([]netip.Addr) []netip.Addr                  { return nil }
-func (none) MarkLost([]LostAddr) error                       { return nil }
+func (none) MarkLost(map[netip.Addr]Loss) error              { return nil }
 func (none) Taken(context.Context, netip.Addr) bool          { return false }
 func (none) Alone(context.Context) bool                      { return true }
 func (none) SendProbe(*dpr.Packet, dpr.Way, int) error       { return errors.ErrUnsupported }
