@@ -21,6 +21,9 @@ import (
 	"strings"
 )
 
+// switchFile is the name of the file that is added to each package.
+const switchFile = "mutant_switches.go"
+
 // A pkg is a package as go list describes it, with its mutants.
 type pkg struct {
 	ImportPath, Name, Dir, Export string
@@ -29,6 +32,7 @@ type pkg struct {
 
 	sources map[string]string // by path
 	mutants []*mutant         // the index is a mutant's ID
+	program string            // the path of a BPF program, if the mutants are in it
 }
 
 func command(name string, args ...string) *exec.Cmd {
@@ -88,9 +92,12 @@ func (p *pkg) parse(fset *token.FileSet, imports types.Importer) error {
 
 // build compiles the tests of p, with all its mutants, into the folder tmp.
 func (p *pkg) build(tmp string) (binary string, err error) {
-	files := map[string]string{filepath.Join(p.Dir, "mutant_switches.go"): fmt.Sprintf(switches, p.Name, len(p.mutants))}
+	files := map[string]string{filepath.Join(p.Dir, switchFile): fmt.Sprintf(switches, p.Name, len(p.mutants))}
 	for path := range p.sources {
 		files[path] = p.rewrite(path)
+	}
+	if p.program != "" {
+		p.overlayBPF(files, tmp)
 	}
 	replace := map[string]string{}
 	for path, text := range files {

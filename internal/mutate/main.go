@@ -2,7 +2,7 @@
 
 // Mutate measures how many small changes to a package its tests notice.
 //
-//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-run REGEXP] [-quick 1s] [-j 2] [-exec PROGRAM] PACKAGE...
+//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-run REGEXP] [-quick 1s] [-j 2] [-exec PROGRAM [-bpf]] PACKAGE...
 //
 // It prints the changes (mutants) that no test notices, beginning with those that no test
 // reaches, and a table. Each package is compiled only once, with all mutants in it; a variable
@@ -11,6 +11,9 @@
 // Changed code may do anything, so tests run as the user nobody, in a network namespace of
 // their own. Setting that up needs root. With -exec they stay root, and that program must
 // confine them, as confine.sh does.
+//
+// With -bpf it changes the C program in a package's folder bpf instead of the Go code. That
+// needs clang and -exec. Mutants that the kernel's verifier rejects are counted apart.
 package main
 
 import (
@@ -37,6 +40,7 @@ type selection struct {
 	quick time.Duration
 	jobs  int
 	exec  string
+	bpf   bool
 }
 
 func main() {
@@ -56,6 +60,7 @@ func main() {
 		s.exec, err = filepath.Abs(name)
 		return err
 	})
+	flag.BoolVar(&s.bpf, "bpf", false, "change the packages' BPF programs instead of their Go code; needs -exec")
 	flag.Parse()
 	log.SetFlags(0)
 	if err := run(os.Stdout, flag.Args(), &s); err != nil {
@@ -68,17 +73,27 @@ func run(out io.Writer, patterns []string, s *selection) error {
 	if err != nil {
 		return err
 	}
+	for _, p := range pkgs {
+		if s.bpf {
+			if err := p.parseBPF(); err != nil {
+				return err
+			}
+		}
+	}
 	s.apply(pkgs)
 	table := "\nmutants noticed\n"
 	for _, p := range pkgs {
 		if len(p.mutants) == 0 {
 			continue
 		}
-		noticed, err := try(out, p, s)
+		noticed, rejected, err := try(out, p, s)
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.ImportPath, err)
 		}
-		table += fmt.Sprintf("%7d %7d  %s\n", len(p.mutants), noticed, p.ImportPath)
+		table += fmt.Sprintf("%7d %7d  %s\n", len(p.mutants)-rejected, noticed-rejected, p.ImportPath)
+		if s.bpf {
+			table += fmt.Sprintf("%7d more are rejected by the verifier\n", rejected)
+		}
 	}
 	_, err = io.WriteString(out, table)
 	return err
@@ -105,16 +120,23 @@ func (s *selection) apply(pkgs []*pkg) {
 	}
 }
 
-// try prints the mutants of p that no test notices, and counts the others.
-func try(out io.Writer, p *pkg, sel *selection) (noticed int, err error) {
+// try prints the mutants of p that no test notices, and counts the others, and those of them
+// that the verifier rejects.
+func try(out io.Writer, p *pkg, sel *selection) (noticed, rejected int, err error) {
 	tmp, err := os.MkdirTemp("", "mutate")
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	defer os.RemoveAll(tmp)
 	s, err := newSuite(p, tmp, sel)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
+	}
+	reachable := len(s.reaching)
+	if sel.bpf {
+		if err := s.prepareBPF(p); err != nil {
+			return 0, 0, err
+		}
 	}
 	var ids []int
 	for id, m := range p.mutants {
@@ -124,7 +146,7 @@ func try(out io.Writer, p *pkg, sel *selection) (noticed int, err error) {
 			ids = append(ids, id)
 		}
 	}
-	log.Printf("%s: tests reach %d of %d mutants", p.ImportPath, len(ids), len(p.mutants))
+	log.Printf("%s: tests reach %d of %d mutants", p.ImportPath, reachable, len(p.mutants))
 	err = each(sel.jobs, ids, func(id int) {
 		ok := s.notices(id, p.mutants[id].function)
 		s.mu.Lock()
@@ -135,5 +157,5 @@ func try(out io.Writer, p *pkg, sel *selection) (noticed int, err error) {
 			fmt.Fprintln(out, p.mutants[id])
 		}
 	})
-	return noticed, err
+	return noticed, len(s.rejected), err
 }

@@ -62,10 +62,12 @@ type suite struct {
 	binary, dir, tmp string
 	wrapper          string // if it is set, it runs the tests as root
 	quick            time.Duration
+	bpf              int // the number of mutants, if they are in a BPF program
 
 	mu       sync.Mutex
 	reaching map[int][]batch   // single tests, by the ID of a mutant that they reach
 	noticed  map[[2]string]int // how many mutants a test has noticed in a function
+	rejected map[string]bool   // the mutants with which a BPF program did not load
 }
 
 // A batch is tests that run in one process, and the time that they take without a mutant.
@@ -101,7 +103,13 @@ func newSuite(p *pkg, tmp string, sel *selection) (*suite, error) {
 	}
 	s := &suite{
 		binary: binary, dir: p.Dir, tmp: tmp, wrapper: sel.exec, quick: sel.quick,
-		reaching: map[int][]batch{}, noticed: map[[2]string]int{},
+		reaching: map[int][]batch{}, noticed: map[[2]string]int{}, rejected: map[string]bool{},
+	}
+	if sel.bpf {
+		s.bpf = len(p.mutants)
+		if err := p.compile(tmp, "trace", "_reached[id] = 1, 0"); err != nil {
+			return nil, err
+		}
 	}
 	return s, each(sel.jobs, strings.Fields(string(names)), s.trace)
 }
@@ -109,9 +117,15 @@ func newSuite(p *pkg, tmp string, sel *selection) (*suite, error) {
 // trace notes which mutants a test reaches.
 func (s *suite) trace(name string) {
 	b := batch{[]string{name}, time.Minute, time.Minute}
-	r := s.run(b, "trace")
+	run := func() result {
+		if s.bpf > 0 {
+			return s.traceBPF(b)
+		}
+		return s.run(b, "trace")
+	}
+	r := run()
 	if r.failed { // perhaps the machine was busy
-		r = s.run(b, "trace")
+		r = run()
 	}
 	if r.failed {
 		log.Printf("%s is left out, since it fails without a mutant:\n%.1000s", name, strings.TrimSpace(reached.ReplaceAllString(r.output, "")))
@@ -157,6 +171,12 @@ func (s *suite) fails(b batch, mutant string) (test string, ok bool) {
 	r := s.run(b, mutant)
 	if m := failure.FindStringSubmatch(r.output); m != nil {
 		b.names = m[1:]
+	}
+	if s.bpf > 0 && r.failed && strings.Contains(r.output, ": load program: ") {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.rejected[mutant] = true
+		return "", true
 	}
 	if !r.failed || s.quick > 0 {
 		return b.names[0], r.failed
