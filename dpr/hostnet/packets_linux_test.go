@@ -18,6 +18,24 @@ import (
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
+// What the programs do with single packets. The parts share a kernel, since loading the programs
+// takes longer than all of them.
+func TestPackets(t *testing.T) {
+	onKernels(t, []int{0, 1}, func(t *testing.T, k *kernel, s sight) {
+		for _, part := range []struct {
+			name string
+			test func(*testing.T, *kernel, sight)
+		}{
+			{"of no flow", packetsOfNoFlow}, {"to peers", packetsToPeers}, {"malformed packets", malformedPackets},
+			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
+			{"from peers", packetsFromPeers}, {"inside UDP", packetsInsideUDP}, {"answers from peers", answersFromPeers},
+			{"answers to peers", answersToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByServer},
+		} {
+			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
+		}
+	})
+}
+
 // A passage is one packet's run through a program.
 type passage struct {
 	name    string
@@ -66,8 +84,12 @@ func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 
 // eachKernel runs a test over both families, with tunnels over both.
 func eachKernel(t *testing.T, test func(t *testing.T, k *kernel, s sight)) {
+	onKernels(t, skip.Variants(t, 0, 1), test)
+}
+
+func onKernels(t *testing.T, outers []int, test func(t *testing.T, k *kernel, s sight)) {
 	t.Parallel()
-	for _, outer := range skip.Variants(t, 0, 1) {
+	for _, outer := range outers {
 		t.Run([]string{"tunnels over IPv4", "tunnels over IPv6"}[outer], func(t *testing.T) {
 			k := newKernel(t, outer)
 			for i, family := range []string{"IPv4", "IPv6"} {
@@ -106,25 +128,23 @@ var (
 )
 
 // A packet of an unknown flow goes to the engine if it opens a flow. Otherwise it stays.
-func TestPacketsOfNoFlow(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		var list []passage
-		for _, b := range fragments(s) {
-			list = append(list, passage{"fragment", b, "redirect, captured other", nil})
-		}
-		k.pass(t, k.datapath.objects.Ingress, append(list, []passage{
-			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
-			{"segment", dprtest.TCP(s.client, s.own, data), "pass, local", nil},
-			{"SYN and ACK", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN | dprtest.ACK}), "pass, local", nil},
-			{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
-			{"SYN to another port", dprtest.TCP(s.client, s.game, syn), "pass, not service", nil},
-			{"datagram to another port", dprtest.UDP(s.client, s.own, data), "pass, not service", nil},
-			{"error about another packet", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},
-			{"ping", dprtest.ICMP(s.client.Addr(), s.own.Addr(), map[bool]uint8{true: 8, false: 128}[s.own.Addr().Is4()], 0, 1, data),
-				"pass, not service", nil},
-			{"another protocol", dprtest.IP(s.client.Addr(), s.own.Addr(), 47, data), "pass, not service", nil},
-		}...))
-	})
+func packetsOfNoFlow(t *testing.T, k *kernel, s sight) {
+	var list []passage
+	for _, b := range fragments(s) {
+		list = append(list, passage{"fragment", b, "redirect, captured other", nil})
+	}
+	k.pass(t, k.datapath.objects.Ingress, append(list, []passage{
+		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
+		{"segment", dprtest.TCP(s.client, s.own, data), "pass, local", nil},
+		{"SYN and ACK", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN | dprtest.ACK}), "pass, local", nil},
+		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
+		{"SYN to another port", dprtest.TCP(s.client, s.game, syn), "pass, not service", nil},
+		{"datagram to another port", dprtest.UDP(s.client, s.own, data), "pass, not service", nil},
+		{"error about another packet", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},
+		{"ping", dprtest.ICMP(s.client.Addr(), s.own.Addr(), map[bool]uint8{true: 8, false: 128}[s.own.Addr().Is4()], 0, 1, data),
+			"pass, not service", nil},
+		{"another protocol", dprtest.IP(s.client.Addr(), s.own.Addr(), 47, data), "pass, not service", nil},
+	}...))
 }
 
 // fragments returns the fragments of a long datagram.
@@ -144,89 +164,83 @@ func options(s sight, o dprtest.Options) dprtest.Options {
 	return o
 }
 
-func TestPacketsToPeers(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		for way := dpr.ByLink; way <= dpr.AndBack; way++ {
-			t.Run(way.String(), func(t *testing.T) {
-				defer k.carry(t, s, dpr.PeerID(way))()
-				on := func(b []byte) []byte { // after one more hop
-					if way == dpr.ByLink {
-						return b
-					}
-					from, to := k.ends(dpr.PeerID(way))
-					return enclosed(from, to, b, way == dpr.AndBack)
+func packetsToPeers(t *testing.T, k *kernel, s sight) {
+	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+		t.Run(way.String(), func(t *testing.T) {
+			defer k.carry(t, s, dpr.PeerID(way))()
+			on := func(b []byte) []byte { // after one more hop
+				if way == dpr.ByLink {
+					return b
 				}
-				clamped, last, marked := syn, data, data
-				if way == dpr.AndBack {
-					clamped.MSS = k.segmentSize(s, dpr.AndBack)
-				}
-				last.TTL = 1
-				marked.TOS = 0xb9 // expedited, and ECN-capable
-				long := data
-				long.Payload = make([]byte, k.mtu(way)-len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
-				longer := long
-				longer.Payload = append(longer.Payload, 0)
-				k.pass(t, k.datapath.objects.Ingress, []passage{
-					{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(clamped)))},
-					{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(data)))},
-					{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", on(dprtest.UDP(s.client, s.game, next(data)))},
-					{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried",
-						on(dprtest.TCP(s.client, s.own, options(s, next(data))))},
-					{"class", dprtest.UDP(s.client, s.game, marked), "redirect, carried", ofClass(on(dprtest.UDP(s.client, s.game, next(marked))), marked.TOS)},
-					{"longest", dprtest.TCP(s.client, s.own, long), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(long)))},
-					{"too long", dprtest.TCP(s.client, s.own, longer), "redirect, captured other", nil},
-					{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
-				})
+				from, to := k.ends(dpr.PeerID(way))
+				return enclosed(from, to, b, way == dpr.AndBack)
+			}
+			clamped, last, marked := syn, data, data
+			if way == dpr.AndBack {
+				clamped.MSS = k.segmentSize(s, dpr.AndBack)
+			}
+			last.TTL = 1
+			marked.TOS = 0xb9 // expedited, and ECN-capable
+			long := data
+			long.Payload = make([]byte, k.mtu(way)-len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
+			longer := long
+			longer.Payload = append(longer.Payload, 0)
+			k.pass(t, k.datapath.objects.Ingress, []passage{
+				{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(clamped)))},
+				{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(data)))},
+				{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", on(dprtest.UDP(s.client, s.game, next(data)))},
+				{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried",
+					on(dprtest.TCP(s.client, s.own, options(s, next(data))))},
+				{"class", dprtest.UDP(s.client, s.game, marked), "redirect, carried", ofClass(on(dprtest.UDP(s.client, s.game, next(marked))), marked.TOS)},
+				{"longest", dprtest.TCP(s.client, s.own, long), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(long)))},
+				{"too long", dprtest.TCP(s.client, s.own, longer), "redirect, captured other", nil},
+				{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
 			})
-		}
-	})
+		})
+	}
 }
 
 // Malformed packets and packets for no service are left alone, whatever the map contains.
-func TestMalformedPackets(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		defer k.carry(t, s, back)()
-		whole := dprtest.TCP(s.client, s.own, options4(s, data))
-		about := errorAbout(s, dprtest.TCP(s.own, s.client, data))
-		long := dprtest.TCP(s.client, s.own, dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 5)})
-		var list []passage
-		for name, b := range map[string][]byte{
-			"cut in the TCP header":    cut(whole, len(data.Payload)+1),
-			"cut in the UDP header":    cut(dprtest.UDP(s.client, s.game, dprtest.Options{}), 1),
-			"cut in the ICMP header":   about[:len(about)/2-1],
-			"cut in the quoted header": cut(about, dprtest.ShortQuote+1),
-			"cut in the quoted ports":  cut(about, dprtest.ShortQuote-3),
-		} {
-			list = append(list, passage{name, b, "pass, not service", nil})
-		}
-		if s.own.Addr().Is4() {
-			short := slices.Clone(whole)
-			short[0] = 0x44
-			list = append(list, passage{"header shorter than it is", short, "pass, not service", nil})
-		} else {
-			list = append(list, passage{"more extension headers than the program reads", long, "pass, not service", nil})
-		}
-		k.pass(t, k.datapath.objects.Ingress, list)
-	})
+func malformedPackets(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, back)()
+	whole := dprtest.TCP(s.client, s.own, options4(s, data))
+	about := errorAbout(s, dprtest.TCP(s.own, s.client, data))
+	long := dprtest.TCP(s.client, s.own, dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 5)})
+	var list []passage
+	for name, b := range map[string][]byte{
+		"cut in the TCP header":    cut(whole, len(data.Payload)+1),
+		"cut in the UDP header":    cut(dprtest.UDP(s.client, s.game, dprtest.Options{}), 1),
+		"cut in the ICMP header":   about[:len(about)/2-1],
+		"cut in the quoted header": cut(about, dprtest.ShortQuote+1),
+		"cut in the quoted ports":  cut(about, dprtest.ShortQuote-3),
+	} {
+		list = append(list, passage{name, b, "pass, not service", nil})
+	}
+	if s.own.Addr().Is4() {
+		short := slices.Clone(whole)
+		short[0] = 0x44
+		list = append(list, passage{"header shorter than it is", short, "pass, not service", nil})
+	} else {
+		list = append(list, passage{"more extension headers than the program reads", long, "pass, not service", nil})
+	}
+	k.pass(t, k.datapath.objects.Ingress, list)
 }
 
 func cut(b []byte, n int) []byte { return b[:len(b)-n] }
 
 // ICMP errors about answers follow the flow.
-func TestErrorsToPeers(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		defer k.carry(t, s, linked)()
-		answer, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
-		long := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1500)
-		var list []passage
-		for name, quoted := range map[string][]byte{
-			"segment": answer, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, options4(s, data)), "first fragment": long[0],
-		} {
-			b := aboutFragment(s, quoted)
-			list = append(list, passage{name, b, "redirect, carried", hopped(b)})
-		}
-		k.pass(t, k.datapath.objects.Ingress, append(list, passage{"second fragment", aboutFragment(s, long[1]), "pass, not service", nil}))
-	})
+func errorsToPeers(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, linked)()
+	answer, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
+	long := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1500)
+	var list []passage
+	for name, quoted := range map[string][]byte{
+		"segment": answer, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, options4(s, data)), "first fragment": long[0],
+	} {
+		b := aboutFragment(s, quoted)
+		list = append(list, passage{name, b, "redirect, carried", hopped(b)})
+	}
+	k.pass(t, k.datapath.objects.Ingress, append(list, passage{"second fragment", aboutFragment(s, long[1]), "pass, not service", nil}))
 }
 
 // aboutFragment is errorAbout for packets that may have a fragment header.
@@ -255,64 +269,60 @@ func hopped(b []byte) []byte {
 }
 
 // Without an engine, fragments follow the first one of their datagram.
-func TestFragmentsWithoutEngine(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		defer k.carry(t, s, linked)()
-		defer k.Beat()
-		k.setAge(time.Second)
-		all := fragments(s)
-		k.pass(t, k.datapath.objects.Ingress, []passage{
-			{"before the first", all[1], "pass, fail open", nil},
-			{"first", all[0], "redirect, carried", hopped(all[0])},
-			{"second", all[1], "redirect, carried", hopped(all[1])},
-			{"last", all[2], "redirect, carried", hopped(all[2])},
-		})
+func fragmentsWithoutEngine(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, linked)()
+	defer k.Beat()
+	k.setAge(time.Second)
+	all := fragments(s)
+	k.pass(t, k.datapath.objects.Ingress, []passage{
+		{"before the first", all[1], "pass, fail open", nil},
+		{"first", all[0], "redirect, carried", hopped(all[0])},
+		{"second", all[1], "redirect, carried", hopped(all[1])},
+		{"last", all[2], "redirect, carried", hopped(all[2])},
 	})
 }
 
 // The MSS in a SYN is lowered wherever the option is, and nothing else is changed.
-func TestSegmentSizes(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		defer k.carry(t, s, back)()
-		from, to := k.ends(back)
-		fits := k.segmentSize(s, dpr.AndBack)
-		size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
-		stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
-		pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }
-		var list []passage
-		for _, c := range []struct {
-			name         string
-			before, rest []byte // around what is changed
-			was, is      uint16
-		}{
-			{"first", nil, stamps, 1460, fits},
-			{"odd offset", pad(1), stamps, 1460, fits},
-			{"odd offset and odd size", pad(3), nil, 0xff01, fits},
-			{"behind others", stamps, pad(2), 1460, fits},
-			{"at the end", pad(9), nil, 1460, fits},
-			{"one more than fits", nil, nil, fits + 1, fits},
-			{"fits", nil, nil, fits, fits},
-			{"small", pad(1), nil, 536, 536},
-			{"behind more than the program reads", pad(10), nil, 1460, 1460},
-			{"behind the end of options", []byte{0}, nil, 1460, 1460},
-			{"behind an option without length", []byte{30, 0}, nil, 1460, 1460},
-			{"in an option", []byte{30, 6}, nil, 1460, 1460},
-			{"behind one of a wrong length", []byte{2, 3, 0xff}, nil, 1460, fits},
-		} {
-			was, is := syn, next(syn)
-			was.MSS, is.MSS = 0, 0
-			was.TCPOptions = slices.Concat(c.before, size(c.was), c.rest)
-			is.TCPOptions = slices.Concat(c.before, size(c.is), c.rest)
-			list = append(list, passage{c.name, dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
-		}
-		// The header cuts an option off, and the data looks like the rest of it.
+func segmentSizes(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, back)()
+	from, to := k.ends(back)
+	fits := k.segmentSize(s, dpr.AndBack)
+	size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
+	stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
+	pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }
+	var list []passage
+	for _, c := range []struct {
+		name         string
+		before, rest []byte // around what is changed
+		was, is      uint16
+	}{
+		{"first", nil, stamps, 1460, fits},
+		{"odd offset", pad(1), stamps, 1460, fits},
+		{"odd offset and odd size", pad(3), nil, 0xff01, fits},
+		{"behind others", stamps, pad(2), 1460, fits},
+		{"at the end", pad(9), nil, 1460, fits},
+		{"one more than fits", nil, nil, fits + 1, fits},
+		{"fits", nil, nil, fits, fits},
+		{"small", pad(1), nil, 536, 536},
+		{"behind more than the program reads", pad(10), nil, 1460, 1460},
+		{"behind the end of options", []byte{0}, nil, 1460, 1460},
+		{"behind an option without length", []byte{30, 0}, nil, 1460, 1460},
+		{"in an option", []byte{30, 6}, nil, 1460, 1460},
+		{"behind one of a wrong length", []byte{2, 3, 0xff}, nil, 1460, fits},
+	} {
 		was, is := syn, next(syn)
 		was.MSS, is.MSS = 0, 0
-		was.TCPOptions, was.Payload = []byte{1, 1, 2, 4}, []byte{0xff, 0xff}
-		is.TCPOptions, is.Payload = was.TCPOptions, was.Payload
-		list = append(list, passage{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
-		k.pass(t, k.datapath.objects.Ingress, list)
-	})
+		was.TCPOptions = slices.Concat(c.before, size(c.was), c.rest)
+		is.TCPOptions = slices.Concat(c.before, size(c.is), c.rest)
+		list = append(list, passage{c.name, dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
+	}
+	// The header cuts an option off, and the data looks like the rest of it.
+	was, is := syn, next(syn)
+	was.MSS, is.MSS = 0, 0
+	was.TCPOptions, was.Payload = []byte{1, 1, 2, 4}, []byte{0xff, 0xff}
+	is.TCPOptions, is.Payload = was.TCPOptions, was.Payload
+	list = append(list, passage{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
+	k.pass(t, k.datapath.objects.Ingress, list)
 }
 
 // mtu returns the MTU of a way.

@@ -21,71 +21,67 @@ func (k *kernel) port(t *testing.T, proto dpr.Proto, client, dialled netip.AddrP
 
 // Packets to and from servers whose hosts run no router get other addresses and ports, and
 // are valid afterwards.
-func TestTranslatedPackets(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		defer k.carry(t, s, plain)()
-		server := s.server()
-		own := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
-		ownGame := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.UDP, s.client, s.game))
-		require.GreaterOrEqual(t, own.Port(), uint16(defaultNATFirst))
-		unsummed, last := data, data
-		unsummed.Checksum, last.TTL = dprtest.None, 1
-		inner := k.segmentSize(s, dpr.ByLink)
-		clamped := syn
-		clamped.MSS = min(syn.MSS, inner)
-		router := s.peer[dpr.ByLink].Addr()
+func translatedPackets(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, plain)()
+	server := s.server()
+	own := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
+	ownGame := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.UDP, s.client, s.game))
+	require.GreaterOrEqual(t, own.Port(), uint16(defaultNATFirst))
+	unsummed, last := data, data
+	unsummed.Checksum, last.TTL = dprtest.None, 1
+	inner := k.segmentSize(s, dpr.ByLink)
+	clamped := syn
+	clamped.MSS = min(syn.MSS, inner)
+	router := s.peer[dpr.ByLink].Addr()
 
-		list := []passage{
-			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, next(clamped))},
-			{"SYN and ACK", dprtest.TCP(server, own, accept), "redirect, to client", dprtest.TCP(s.own, s.client, next(dprtest.Options{Flags: accept.Flags, MSS: clamped.MSS}))},
-			{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", dprtest.TCP(own, server, next(data))},
-			{"segment back", dprtest.TCP(server, own, data), "redirect, to client", dprtest.TCP(s.own, s.client, next(data))},
-			{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried", dprtest.TCP(own, server, next(options(s, data)))},
-			{"headers between, back", dprtest.TCP(server, own, options(s, data)), "redirect, to client", dprtest.TCP(s.own, s.client, next(options(s, data)))},
-			{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", dprtest.UDP(ownGame, server, next(data))},
-			{"datagram back", dprtest.UDP(server, ownGame, data), "redirect, to client", dprtest.UDP(s.game, s.client, next(data))},
-			{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
-			{"last hop back", dprtest.TCP(server, own, last), "drop", nil},
-			{"of another server", dprtest.TCP(netip.AddrPortFrom(server.Addr(), 8081), own, data), "pass, not service", nil},
-			{"error about an answer", dprtest.TooBig(router, dprtest.TCP(s.own, s.client, data), 1280, dprtest.ShortQuote),
-				"redirect, carried", hopped(dprtest.TooBig(own.Addr(), dprtest.TCP(server, own, data), 1280, dprtest.ShortQuote))},
-			{"error on the way to the server", dprtest.TooBig(router, dprtest.TCP(own, server, data), 1280, dprtest.ShortQuote),
-				"redirect, to client", hopped(dprtest.TooBig(s.own.Addr(), dprtest.TCP(s.client, s.own, data), 1280, dprtest.ShortQuote))},
-		}
-		if s.own.Addr().Is4() {
-			list = append(list,
-				passage{"without sum", dprtest.UDP(s.client, s.game, unsummed), "redirect, carried", dprtest.UDP(ownGame, server, next(unsummed))},
-				passage{"without sum, back", dprtest.UDP(server, ownGame, unsummed), "redirect, to client", dprtest.UDP(s.game, s.client, next(unsummed))})
-		}
-		k.pass(t, k.datapath.objects.Ingress, list)
-	})
+	list := []passage{
+		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, next(clamped))},
+		{"SYN and ACK", dprtest.TCP(server, own, accept), "redirect, to client", dprtest.TCP(s.own, s.client, next(dprtest.Options{Flags: accept.Flags, MSS: clamped.MSS}))},
+		{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", dprtest.TCP(own, server, next(data))},
+		{"segment back", dprtest.TCP(server, own, data), "redirect, to client", dprtest.TCP(s.own, s.client, next(data))},
+		{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried", dprtest.TCP(own, server, next(options(s, data)))},
+		{"headers between, back", dprtest.TCP(server, own, options(s, data)), "redirect, to client", dprtest.TCP(s.own, s.client, next(options(s, data)))},
+		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", dprtest.UDP(ownGame, server, next(data))},
+		{"datagram back", dprtest.UDP(server, ownGame, data), "redirect, to client", dprtest.UDP(s.game, s.client, next(data))},
+		{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
+		{"last hop back", dprtest.TCP(server, own, last), "drop", nil},
+		{"of another server", dprtest.TCP(netip.AddrPortFrom(server.Addr(), 8081), own, data), "pass, not service", nil},
+		{"error about an answer", dprtest.TooBig(router, dprtest.TCP(s.own, s.client, data), 1280, dprtest.ShortQuote),
+			"redirect, carried", hopped(dprtest.TooBig(own.Addr(), dprtest.TCP(server, own, data), 1280, dprtest.ShortQuote))},
+		{"error on the way to the server", dprtest.TooBig(router, dprtest.TCP(own, server, data), 1280, dprtest.ShortQuote),
+			"redirect, to client", hopped(dprtest.TooBig(s.own.Addr(), dprtest.TCP(s.client, s.own, data), 1280, dprtest.ShortQuote))},
+	}
+	if s.own.Addr().Is4() {
+		list = append(list,
+			passage{"without sum", dprtest.UDP(s.client, s.game, unsummed), "redirect, carried", dprtest.UDP(ownGame, server, next(unsummed))},
+			passage{"without sum, back", dprtest.UDP(server, ownGame, unsummed), "redirect, to client", dprtest.UDP(s.game, s.client, next(unsummed))})
+	}
+	k.pass(t, k.datapath.objects.Ingress, list)
 }
 
 // A client that a server has refused may try again from the same port, and may be sent to
 // another server. Late packets from the first one do not belong to the new connection.
-func TestRefusedByServer(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		defer k.carry(t, s, plain)()
-		server := s.server()
-		first := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
-		refusal := dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1001}
-		try := func(seq uint32) []byte {
-			return dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN, Seq: seq})
-		}
-		run := func(b []byte) string {
-			verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
-			return verdict
-		}
-		require.Equal(t, "redirect, carried", run(try(1000)))
-		require.Equal(t, "redirect, to client", run(dprtest.TCP(server, first, refusal)))
-		require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
+func refusedByServer(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, plain)()
+	server := s.server()
+	first := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
+	refusal := dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1001}
+	try := func(seq uint32) []byte {
+		return dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN, Seq: seq})
+	}
+	run := func(b []byte) string {
+		verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+		return verdict
+	}
+	require.Equal(t, "redirect, carried", run(try(1000)))
+	require.Equal(t, "redirect, to client", run(dprtest.TCP(server, first, refusal)))
+	require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
 
-		f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked, ISN: 5000}
-		known, ok := k.flows.Carry(&f)
-		require.True(t, ok)
-		require.False(t, known)
-		require.Equal(t, linked, f.Peer)
-		require.Equal(t, "redirect, carried", run(try(5000)))
-		require.Equal(t, "pass, not service", run(dprtest.TCP(server, first, refusal)))
-	})
+	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked, ISN: 5000}
+	known, ok := k.flows.Carry(&f)
+	require.True(t, ok)
+	require.False(t, known)
+	require.Equal(t, linked, f.Peer)
+	require.Equal(t, "redirect, carried", run(try(5000)))
+	require.Equal(t, "pass, not service", run(dprtest.TCP(server, first, refusal)))
 }
