@@ -126,6 +126,10 @@ func site(stack string) (names, lines string) {
 	if strings.Contains(stack, "FeatureTest") || strings.Contains(stack, "sync.OnceValue") {
 		return "", ""
 	}
+	// If bind(2) fails there, the netlink library closes its descriptor twice, the second time in a finalizer.
+	if strings.Contains(stack, "/netlink/nl.") && strings.Contains(stack, "unix.Bind(") {
+		return "", ""
+	}
 	for rows := strings.Split(stack, "\n")[1:]; len(rows) >= 2; rows = rows[2:] {
 		function, line := rows[0][:max(0, strings.LastIndex(rows[0], "("))], rows[1]
 		switch {
