@@ -28,12 +28,14 @@ type Net struct {
 	nl      *netlink.Handle
 	changes *nl.NetlinkSocket // the kernel's notices about links, addresses and routes, for Run
 	tun, lo netlink.Link
-	home    netns.NsHandle // the network namespace that all of this is in
 	// unpinned is the reason why Config.Pin cannot be used, nil if it can.
 	unpinned error
 	beat     heart
 	// repairAfter is repairPeriod, except in tests.
 	repairAfter time.Duration
+
+	homeMu sync.Mutex     // InNamespace is called both with and without mu
+	home   netns.NsHandle // the network namespace that all of this is in
 
 	mu       sync.Mutex
 	nics     []*nic
@@ -160,6 +162,8 @@ func (n *Net) Close() error {
 	if n.nl != nil {
 		n.nl.Close()
 	}
+	n.homeMu.Lock()
+	defer n.homeMu.Unlock()
 	if n.home.IsOpen() {
 		n.home.Close()
 	}

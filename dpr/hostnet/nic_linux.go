@@ -70,25 +70,30 @@ func (n *Net) resume(c *nic, link netlink.Link) error {
 // Interface indexes refer to that namespace.
 func (n *Net) InNamespace(f func() error) error {
 	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
 	here, err := netns.Get()
 	if err != nil {
-		runtime.UnlockOSThread()
 		return fmt.Errorf("network namespace: %w", err)
 	}
 	defer here.Close()
-	if here.Equal(n.home) {
-		defer runtime.UnlockOSThread()
-		return f()
-	}
-	if err := netns.Set(n.home); err != nil {
-		runtime.UnlockOSThread()
-		return os.NewSyscallError("setns", err)
+	moved, err := n.goHome(here)
+	if err != nil {
+		return err
 	}
 	defer func() {
-		// A thread that cannot return stays locked, and ends with its goroutine.
-		if netns.Set(here) == nil {
-			runtime.UnlockOSThread()
+		if moved && netns.Set(here) != nil {
+			runtime.LockOSThread() // a thread that cannot return stays locked, and ends with its goroutine
 		}
 	}()
 	return f()
+}
+
+// goHome moves this thread to the Net's namespace. That needs CAP_SYS_ADMIN, unless it is there already.
+func (n *Net) goHome(from netns.NsHandle) (moved bool, err error) {
+	n.homeMu.Lock()
+	defer n.homeMu.Unlock()
+	if from.Equal(n.home) {
+		return false, nil
+	}
+	return true, os.NewSyscallError("setns", netns.Set(n.home))
 }

@@ -277,14 +277,17 @@ func (n *Net) routeTo(a netip.Addr) (link netlink.Link, mtu int, direct bool) {
 // sends pings to measure the path. There is no notice when it changes, so call this now and
 // then.
 func (n *Net) PathMTU(to netip.Addr) (int, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.closed {
+		return 0, fmt.Errorf("hostnet: PathMTU: %w", os.ErrClosed)
+	}
 	link, mtu, _ := n.routeTo(to)
 	if link == nil {
 		return 0, fmt.Errorf("hostnet: no route to %v", to)
 	}
 	mtu = min(mtu, dpr.MaxPacket)
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.closed || !n.isServer(to) {
+	if !n.isServer(to) {
 		return mtu, nil
 	}
 	return n.pings.MTU(to, mtu), nil
