@@ -42,6 +42,10 @@ func (n *Net) followNICs() error {
 	var errs []error
 	for _, c := range n.nics {
 		link, err := n.nl.LinkByName(c.name)
+		if err != nil && !errors.As(err, new(netlink.LinkNotFoundError)) {
+			errs = append(errs, fmt.Errorf("interface %s: %w", c.name, err))
+			continue
+		}
 		if err == nil && c.link != nil && c.link.Attrs().Index == link.Attrs().Index {
 			continue
 		}
