@@ -54,7 +54,8 @@ type Net struct {
 
 // Open sets up the datapath for the services. It works for good on the network namespace of
 // the calling thread. If an earlier instance was killed, Open first removes what it left,
-// or takes it over; see Config.Pin. On error everything is as it was before.
+// or takes it over; see Config.Pin. On error everything is as it was before, except that
+// programs that are pinned by then stay, as after Close.
 //
 // The engine gets nothing until the first [Net.Beat].
 func Open(cfg Config) (*Net, error) {
@@ -293,7 +294,10 @@ func (n *Net) startDatapath() (err error) {
 		return err
 	}
 	n.beat.setForwards(true)
-	if err := errors.Join(n.datapath.setServices(n.services), n.adopt(), n.syncPeers()); err != nil {
+	if err := errors.Join(n.datapath.setServices(n.services), n.adopt()); err != nil {
+		return err // syncPeers would remove shadow addresses that pinned programs still need
+	}
+	if err := n.syncPeers(); err != nil {
 		return err
 	}
 	for _, c := range n.nics {

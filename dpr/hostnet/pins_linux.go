@@ -73,15 +73,18 @@ func (p *pins) claim(cfg *Config, keys []gue.Key) error {
 	if p == nil {
 		return nil
 	}
-	was, first := p.dir, gue.Key{}
+	var first gue.Key
 	if len(keys) > 0 {
 		first = keys[0]
 	}
-	p.dir = p.folder(cfg, first)
-	if was == p.dir || !exists(was) {
-		return nil
+	dir := p.folder(cfg, first)
+	if dir != p.dir && exists(p.dir) {
+		if err := os.Rename(p.dir, dir); err != nil {
+			return err
+		}
 	}
-	return os.Rename(was, p.dir)
+	p.dir = dir
+	return nil
 }
 
 func exists(dir string) bool {
@@ -254,6 +257,10 @@ func (d *datapath) pinMaps() error {
 			return err
 		}
 	}
+	if unix.Renameat2(unix.AT_FDCWD, next, unix.AT_FDCWD, now, unix.RENAME_EXCHANGE) == nil {
+		return os.RemoveAll(next)
+	}
+	// There are no old maps, or the kernel is older than 5.16 and needs two steps.
 	return errors.Join(os.RemoveAll(now), os.Rename(next, now))
 }
 
