@@ -23,7 +23,7 @@ func (n *Net) refuse(a netip.Addr, taken map[netip.Addr]string) string {
 		all = 64
 	}
 	for own, reason := range taken {
-		if own.IsValid() && netip.PrefixFrom(a, all).Contains(own) {
+		if netip.PrefixFrom(a, all).Contains(own) {
 			return reason
 		}
 	}

@@ -44,12 +44,7 @@ func monotonic() (uint64, error) {
 }
 
 // beat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
-func (h *heart) beat() {
-	if h.shared == nil {
-		return // nobody reads it any more
-	}
-	atomic.StoreUint64(&h.shared.Beat, h.now())
-}
+func (h *heart) beat() { atomic.StoreUint64(&h.shared.Beat, h.now()) }
 
 func (h *heart) now() uint64 { return h.origin + uint64(time.Since(h.start)) }
 
@@ -63,9 +58,7 @@ func (h *heart) setForwards(it bool) {
 	if it {
 		value = 1
 	}
-	if atomic.LoadUint64(&h.shared.Forwards) != value {
-		atomic.StoreUint64(&h.shared.Forwards, value)
-	}
+	atomic.StoreUint64(&h.shared.Forwards, value)
 }
 
 // SaveNote stores a number for the next process on this host, if Config.Pin is set.

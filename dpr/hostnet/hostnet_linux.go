@@ -335,7 +335,6 @@ func (n *Net) stopDatapath() error {
 	errs := []error{n.datapath.quiet()}
 	time.Sleep(drainTime)
 	if n.datapath.pins == nil {
-		clear(n.left)
 		clear(n.datapath.services)
 		n.peers = nil
 		errs = append(errs, n.syncPeers())

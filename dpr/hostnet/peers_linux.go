@@ -149,7 +149,7 @@ func (n *Net) leftCast(taken map[netip.Addr]string) cast {
 // after all others, so that no flow refers to it any more.
 func (n *Net) slotOf(h slotHost) (uint32, error) {
 	for slot, have := range n.hosts {
-		if slot != 0 && have.name == h.name && have.server == h.server {
+		if have.name == h.name && have.server == h.server {
 			if h.id == 0 {
 				h.id = have.id // the engine knows flows by this ID, and may have to forget them
 			}

@@ -124,10 +124,8 @@ func removeShadow(nl *netlink.Handle, a netip.Addr) error {
 func (n *Net) Shadow(a netip.Addr) netip.Addr {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.datapath != nil {
-		if s, there := find(n.datapath.shadows, a); there {
-			return subnet.One(s.addr(), a)
-		}
+	if s, there := find(n.datapath.shadows, a); there {
+		return subnet.One(s.addr(), a)
 	}
 	return a
 }
