@@ -213,6 +213,8 @@ func (p *pins) link(name string, program *ebpf.Program, attach func() (link.Link
 		if err := errors.Join(old.Unpin(), old.Close()); err != nil {
 			return nil, err
 		}
+	} else if !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
 	}
 	l, err := attach()
 	if err != nil {

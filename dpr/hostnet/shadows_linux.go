@@ -116,7 +116,10 @@ func removeShadow(nl *netlink.Handle, a netip.Addr) error {
 	if a.Is6() {
 		err = ignore(nl.RouteDel(shadowRoute(lo, a)), unix.ESRCH)
 	}
-	return wrap(errors.Join(err, ignore(nl.AddrDel(lo, shadowAddr(a)), unix.EADDRNOTAVAIL)), "remove the shadow address %v", a)
+	if err == nil { // without the address nobody would try again to remove the route
+		err = ignore(nl.AddrDel(lo, shadowAddr(a)), unix.EADDRNOTAVAIL)
+	}
+	return wrap(err, "remove the shadow address %v", a)
 }
 
 // Shadow returns the address that stands for a peer's address on this host. This host's
