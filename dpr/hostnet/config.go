@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cilium/ebpf"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 )
@@ -54,7 +56,8 @@ type Config struct {
 	// Log gets messages about repairs. The default is slog.Default.
 	Log *slog.Logger
 
-	noTCX bool // for tests: attach as on a kernel before 6.6
+	noTCX bool                       // for tests: attach as on a kernel before 6.6
+	edit  func(*ebpf.CollectionSpec) // for tests: changes programs and maps before they are loaded
 }
 
 // translated is the datapath's way to dpr.Peer.Servers.

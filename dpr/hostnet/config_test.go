@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"cmp"
 	"net/netip"
 	"testing"
 
@@ -17,6 +18,8 @@ func TestConfigErrors(t *testing.T) {
 	}{
 		{"", func(*Config) {}},
 		{"", func(c *Config) { c.MaxFlows, c.NAT.First, c.Services[0].PortEnd = maxMaxFlows, defaultNATLast, 80 }},
+		{"", func(c *Config) { c.Pin, c.Node = "/sys/fs/bpf/carom", netip.AddrPortFrom(one[0], 1) }},
+		{"", func(c *Config) { c.SYNRate = maxSYNRate }},
 		{"MaxFlows 67108865", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
 		{"address ff02::1", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv6LinkLocalAllNodes()} }},
 		{"TUN is missing", func(c *Config) { c.TUN = "" }},
@@ -43,7 +46,9 @@ func TestConfigErrors(t *testing.T) {
 			continue
 		}
 		require.NoError(t, err)
-		require.Equal(t, defaultSYNRate, got.SYNRate)
+		require.Equal(t, cmp.Or(cfg.SYNRate, defaultSYNRate), got.SYNRate)
+		require.Equal(t, cmp.Or(cfg.MaxFlows, defaultMaxFlows), got.MaxFlows)
+		require.NotNil(t, got.Log)
 	}
 }
 
@@ -62,6 +67,10 @@ func TestEndpoints(t *testing.T) {
 		{v6, protocolTCP, 0, true}: "web", {v6, protocolDestOpts, 0, true}: "web",
 	}, set)
 
-	_, err = endpoints([]dpr.Service{{Proto: dpr.TCP, Port: 1, PortEnd: 65535, Addrs: []netip.Addr{v4, v6}}, {Proto: dpr.UDP, Port: 1, PortEnd: 2000, Addrs: []netip.Addr{v4}}})
-	require.ErrorContains(t, err, "Services[1]: more than 132096 endpoints")
+	_, err = endpoints([]dpr.Service{
+		{Proto: dpr.TCP, Port: 1, PortEnd: 65535, Addrs: []netip.Addr{v4, v6}},
+		{Proto: dpr.UDP, Port: 1, PortEnd: 1022, Addrs: []netip.Addr{v4}},
+		{Proto: dpr.UDP, Port: 1023, Addrs: []netip.Addr{v4}},
+	})
+	require.ErrorContains(t, err, "Services[2]: more than 132096 endpoints")
 }

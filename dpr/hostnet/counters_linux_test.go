@@ -1,10 +1,15 @@
 package hostnet
 
 import (
+	"os"
 	"strconv"
 	"testing"
+	"unsafe"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 func TestCountersRunOut(t *testing.T) {
@@ -15,4 +20,12 @@ func TestCountersRunOut(t *testing.T) {
 	require.Zero(t, m.number("1", "game"), "further pairs share a counter")
 	require.EqualValues(t, 7, m.number("7", "web"))
 	require.Equal(t, []string{"", "web", ""}, []string{m.service(0), m.service(maxCounters - 1), m.service(maxCounters)})
+}
+
+func TestCountersThatCannotBeReleased(t *testing.T) {
+	page, err := unix.Mmap(-1, 0, os.Getpagesize(), unix.PROT_READ, unix.MAP_PRIVATE|unix.MAP_ANON)
+	require.NoError(t, err)
+	defer unix.Munmap(page)
+	misaligned := counterMemory{cells: unsafe.Slice((*dpr.Counters)(unsafe.Pointer(&page[8])), 1)}
+	require.ErrorIs(t, misaligned.release(), unix.EINVAL)
 }

@@ -47,6 +47,7 @@ type settings struct {
 	key      uint8          // the number of the tunnels' key
 	nat      NAT
 	maxFlows int
+	edit     func(*ebpf.CollectionSpec)
 }
 
 // openDatapath loads the programs.
@@ -80,6 +81,9 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 	spec.Maps[datapathMapServices].MaxEntries = maxEndpoints
 	spec.Maps[datapathMapFlows].MaxEntries = uint32(s.maxFlows)
 	spec.Maps[datapathMapArrivals].MaxEntries = min(spec.Maps[datapathMapArrivals].MaxEntries, uint32(max(s.maxFlows, minArrivals)))
+	if s.edit != nil {
+		s.edit(spec)
+	}
 	cookie, err := netnsCookie()
 	if err != nil {
 		return err
@@ -282,16 +286,17 @@ func (d *datapath) attachTo(nl *netlink.Handle, nic netlink.Link) (detach func()
 // ends the chain.
 func (d *datapath) attach(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType) (detach func() error, err error) {
 	name := fmt.Sprintf("%s%v_%d", filterPrefix, at, nic.Attrs().Index)
-	if !d.noTCX {
-		detach, err = d.pins.link(name, p, func() (link.Link, error) {
-			return link.AttachTCX(link.TCXOptions{Interface: nic.Attrs().Index, Program: p, Attach: at, Anchor: link.Head()})
-		})
-		if err == nil || !errors.Is(err, ebpf.ErrNotSupported) {
-			return detach, wrap(err, "attach to %s", nic.Attrs().Name)
+	detach, err = d.pins.link(name, p, func() (link.Link, error) {
+		if d.noTCX {
+			return nil, ebpf.ErrNotSupported
 		}
+		return link.AttachTCX(link.TCXOptions{Interface: nic.Attrs().Index, Program: p, Attach: at, Anchor: link.Head()})
+	})
+	if !errors.Is(err, ebpf.ErrNotSupported) {
+		return detach, wrap(err, "attach to %s", nic.Attrs().Name)
 	}
 	detach, err = addFilter(nl, nic, p, at, name)
-	if d.pins != nil && err == nil {
+	if d.pins != nil {
 		detach = func() error { return nil } // it outlives the process anyway
 	}
 	return detach, wrap(err, "attach to %s", nic.Attrs().Name)

@@ -51,6 +51,6 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 	cfg.Interfaces = []string{"vpn0"}
 	openTUN(t, w.a, cfg.TUN)
 	openTUN(t, w.a, "vpn0")
-	_, err := open(w.a, cfg)
+	_, err := open(w.a, hollow(cfg))
 	require.ErrorContains(t, err, "interface vpn0 has no Ethernet headers")
 }

@@ -317,7 +317,10 @@ func (n *Net) startDatapath() (err error) {
 
 // settings are the constants of the datapath's programs.
 func (n *Net) settings() settings {
-	s := settings{tun: n.tun.Attrs().Index, nic: n.nics[0].link.Attrs().Index, synRate: n.cfg.SYNRate, node: n.cfg.Node, nat: n.cfg.NAT, maxFlows: n.cfg.MaxFlows}
+	s := settings{
+		tun: n.tun.Attrs().Index, nic: n.nics[0].link.Attrs().Index,
+		synRate: n.cfg.SYNRate, node: n.cfg.Node, nat: n.cfg.NAT, maxFlows: n.cfg.MaxFlows, edit: n.cfg.edit,
+	}
 	if len(n.keys) > 0 {
 		s.key = n.keys[0].ID
 	}

@@ -1,9 +1,12 @@
 package hostnet
 
 import (
+	"fmt"
 	"net/netip"
+	"reflect"
 	"testing"
 
+	"github.com/cilium/ebpf/btf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -44,4 +47,26 @@ func timeless(n *Net) (all []dpr.Carried) {
 		all = append(all, f)
 	}
 	return all
+}
+
+func TestMovesBetweenLayouts(t *testing.T) {
+	short, long := &btf.Int{Name: "short", Size: 1}, &btf.Int{Name: "long", Size: 2}
+	b, err := btf.NewBuilder([]btf.Type{
+		&btf.Struct{Name: "old", Size: 5, Members: []btf.Member{
+			{Name: "gone", Type: short}, {Name: "was_moved", Type: short, Offset: 8}, {Name: "shrunk", Type: long, Offset: 16}, {Name: "last", Type: short, Offset: 32},
+		}},
+		&btf.Struct{Name: "broken", Members: []btf.Member{{Name: "last", Type: &btf.Fwd{Name: "undefined"}}}},
+	}, nil)
+	require.NoError(t, err)
+	types, err := b.Spec()
+	require.NoError(t, err)
+	var got struct{ WasMoved, Added, Shrunk, Last uint8 }
+	list, err := movesTo(types, "old", reflect.TypeOf(got))
+	require.NoError(t, err)
+	list.apply(reflect.ValueOf(&[5]byte{1, 2, 3, 4, 5}).Elem(), reflect.ValueOf(&got))
+	require.Equal(t, "{2 0 0 5}", fmt.Sprint(got))
+	for name, want := range map[string]string{"unknown": "not found", "short": "no structure short", "broken": "unsized"} {
+		require.ErrorContains(t, readMap[struct{}, struct{}](nil, types, name, "", nil), want)
+		require.ErrorContains(t, readMap[struct{}, struct{}](nil, types, "", name, nil), want)
+	}
 }

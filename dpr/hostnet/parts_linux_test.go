@@ -186,7 +186,7 @@ func TestInterruptedListsAreRepeated(t *testing.T) {
 func TestWhatIsInherited(t *testing.T) {
 	w := newWorld(t)
 	var log bytes.Buffer
-	cfg := w.config(w.a, false)
+	cfg := hollow(w.config(w.a, false))
 	cfg.Pin, cfg.NAT.Sources, cfg.Log = pinFolder(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
 	openTUN(t, w.a, cfg.TUN)
 	old, err := open(w.a, cfg)
@@ -277,7 +277,8 @@ func TestStepsBeforeThePrograms(t *testing.T) {
 	dev, err := n.nl.LinkByName(cfg.TUN)
 	require.NoError(t, err)
 	require.Equal(t, tunQueue, dev.Attrs().TxQLen)
-	require.NoError(t, lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), n.InNamespace(probeTUN) }))
+	require.NotZero(t, dev.Attrs().RawFlags&unix.IFF_UP)
+	require.NoError(t, lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), n.InNamespace(probeAdmin) }))
 
 	gateways := []netip.Addr{w.b.Addr4(), w.client.Addr4()}
 	require.NoError(t, n.nl.RouteAdd(&netlink.Route{

@@ -2,6 +2,8 @@ package hostnet
 
 import (
 	"bytes"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -12,8 +14,11 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
@@ -22,7 +27,7 @@ func TestAddressesOfPeers(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
 	var log bytes.Buffer
-	cfg := w.config(w.b, false)
+	cfg := hollow(w.config(w.b, false))
 	cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 	n := startEngine(t, w.b, cfg, nil).net
 	peer := peerAt(w.a, dpr.ByLink)
@@ -31,6 +36,9 @@ func TestAddressesOfPeers(t *testing.T) {
 		{"fd01::9", ""},
 		{"10.1.0.3", "an address of this host"},
 		{"fd01::3", "an address of this host"},
+		{"fd01::", "an address of this host"},
+		{"fd02::", ""},
+		{"fd01::7%eth0", "not a global unicast address"},
 		{"10.1.0.254", "a gateway"},
 		{"127.0.0.1", "not a global unicast address"},
 		{"fe80::1", "not a global unicast address"},
@@ -74,7 +82,7 @@ func TestPeerLeftOut(t *testing.T) {
 func TestHooksOfSocketsEnd(t *testing.T) {
 	w := newWorld(t)
 	openTUN(t, w.a, "carom0")
-	n, err := open(w.a, w.config(w.a, false))
+	n, err := open(w.a, hollow(w.config(w.a, false)))
 	require.NoError(t, err)
 	info, err := n.datapath.objects.Getsockname4.Info()
 	require.NoError(t, err)
@@ -97,4 +105,95 @@ func TestHooksOfSocketsEnd(t *testing.T) {
 	require.True(t, attached())
 	require.NoError(t, n.Close())
 	require.False(t, attached())
+}
+
+func TestShadowsOfChangingPeers(t *testing.T) {
+	r, p := newRig(t).start(), member(linked)
+	set := func(a ...netip.Addr) {
+		p.Addrs = a
+		require.NoError(t, r.SetPeers([]dpr.Peer{p}))
+	}
+	a, b := netip.MustParseAddr("10.1.16.0"), netip.MustParseAddr("26.0.0.1")
+	first := shadowOf(a, nobody)
+	require.Equal(t, first, shadowOf(b, nobody), "they compete")
+	set(a, b)
+	require.NotEqual(t, r.Shadow(a), r.Shadow(b))
+	set(a)
+	require.Equal(t, first, r.Shadow(a))
+	set(b)
+	require.NotEqual(t, first, r.Shadow(b), "sockets may still have that one")
+
+	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} { // this host answers for b
+		set(b)
+		require.NoError(t, r.SetServices([]dpr.Service{{Proto: proto, Port: port, Addrs: []netip.Addr{b}}}))
+		require.Zero(t, r.datapath.shadowed[wordsOf(r.Shadow(b))].Peer)
+		set()
+		require.NotEqual(t, b, r.Shadow(b))
+
+		own := &netlink.Addr{IPNet: hostNet(b)}
+		require.NoError(t, r.nl.AddrAdd(r.lo, own))
+		set(b)
+		require.Equal(t, b, r.Shadow(b), "it is this host's own now")
+		require.Zero(t, r.datapath.services[endpoint{addr: b, protocol: uint8(proto), port: port}.key()].Shadowed)
+		require.NoError(t, r.nl.AddrDel(r.lo, own))
+	}
+	require.Equal(t, 2, strings.Count(r.log.String(), "does not serve connections"))
+}
+
+func TestRoutesOfShadows(t *testing.T) {
+	p := member(linked)
+	p.Addrs = append(p.Addrs, netip.MustParseAddr("2001:db8::"))
+	r := newRig(t).start(p)
+	for range 2 {
+		require.NoError(t, r.nl.RouteDel(shadowRoute(r.lo, r.Shadow(p.Addrs[2]))))
+		require.NoError(t, r.syncPeers())
+	}
+	routes, err := r.nl.RouteListFiltered(netlink.FAMILY_ALL, shadowRoute(r.lo, p.Addrs[1]), netlink.RT_FILTER_TABLE|netlink.RT_FILTER_PROTOCOL)
+	require.NoError(t, err)
+	var got []string
+	for _, route := range routes {
+		got = append(got, route.Dst.String())
+	}
+	require.ElementsMatch(t, []string{r.Shadow(p.Addrs[1]).String() + "/128", r.Shadow(p.Addrs[2]).String() + "/64"}, got)
+	require.True(t, r.has(fmt.Sprintf("%v/32 on 1 scope %d", r.Shadow(p.Addrs[0]), unix.RT_SCOPE_HOST)))
+}
+
+func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
+	p, server := member(linked), member(plain)
+	r := newRig(t).start(p)
+	require.Nil(t, r.pings, "only plain servers need CAP_NET_RAW")
+	keys, own, node := secrets("new", "old"), r.host.Addr4(), p.Node.Addr()
+	require.NoError(t, r.SetKeys(keys))
+	require.Equal(t, wire(keys[0].Cookie(own, node)), r.datapath.peers[1].Cookie)
+	require.Equal(t, wire(keys[1].Cookie(node, own)), r.datapath.sources[wordsOf(node)].Cookies[1])
+	require.Equal(t, wordsOf(p.Addrs[1]), r.datapath.peers[1].Via6)
+	elsewhere := datapathPeer{Ifindex: 99}
+	r.neighbours(&elsewhere, &p)
+	require.Equal(t, datapathPeer{Ifindex: 99}, elsewhere)
+
+	var length written
+	b := dprtest.TCP(p.Node, p.Node, syn)
+	p.MTU = 1000
+	require.NoError(t, errors.Join(r.SetPeers([]dpr.Peer{p}), r.SendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByLink, 9000, &length)))
+	require.EqualValues(t, 1500, length, "a probe may find a better way")
+
+	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
+	require.NoError(t, r.SetPeers([]dpr.Peer{p, server}))
+	require.Equal(t, datapathPeer{Name: [64]byte{'1'}}, r.datapath.peers[1])
+	require.True(t, r.carries(r.flow(1, plain)))
+	pings, way := r.pings, r.datapath.peers[2]
+	r.cfg.NAT.Sources = nil
+	require.NoError(t, r.SetPeers([]dpr.Peer{server}))
+	require.Same(t, pings, r.pings)
+	require.False(t, r.carries(r.flow(2, plain)), "there is no way for new flows")
+	require.Equal(t, way, r.datapath.peers[2], "old ones keep theirs")
+
+	for slot := range uint32(probeSlot) {
+		r.left[slot] = true
+	}
+	for _, another := range []dpr.Peer{member(back), member(plain)} {
+		another.Name = "another"
+		require.ErrorContains(t, r.SetPeers([]dpr.Peer{another}), "more than 4094")
+	}
+	clear(r.left)
 }

@@ -2,6 +2,7 @@ package hostnet
 
 import (
 	"bytes"
+	"errors"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -207,4 +208,59 @@ func TestPinCannotBeUsed(t *testing.T) {
 		require.NoError(t, e.net.Close())
 		require.NoError(t, e.queue.Close())
 	}
+}
+
+func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
+	r := newRig(t)
+	cfg := &r.config
+	cfg.Pin = filepath.Join(pinFolder(t), "below")
+	reopen := func(keys ...string) *pins {
+		cfg.Keys = secrets(keys...)
+		p, err := openPins(r.host.Netlink(), cfg)
+		require.NoError(t, errors.Join(err, p.close()))
+		require.Equal(t, p.folder(cfg, cfg.Keys[0]), p.dir)
+		return p
+	}
+	require.NoError(t, os.Mkdir(filepath.Join(reopen("a").dir, "mark"), 0o700))
+	require.NoError(t, os.Symlink("elsewhere", filepath.Join(cfg.Pin, "file")))
+	p := reopen("b", "a", "c")
+	require.Empty(t, r.log.String())
+	require.NoError(t, os.Mkdir(p.folder(cfg, secrets("c")[0]), 0o700))
+	require.ErrorIs(t, p.claim(cfg, secrets("c")), os.ErrExist)
+	require.DirExists(t, filepath.Join(p.dir, "mark"))
+	reopen("d")
+	require.NoDirExists(t, p.dir)
+	require.Contains(t, r.log.String(), "removing what a router")
+}
+
+// What a router leaves stays until its successor knows better, even if that fails to start.
+func TestWhatStaysUntilItIsNamed(t *testing.T) {
+	r := newRigAlone(t)
+	r.config.Pin, r.config.noTCX = pinFolder(t), true
+	r.start(member(linked), member(tunnelled), member(plain))
+	adopted := peerAddrs(tunnelled)
+	require.NoError(t, r.SetServices(at(r.host, adopted)))
+	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, plain)))
+	_, err := r.flows.sessions.take(r.config.Node, new(keyOf(r.flow(3, plain))))
+	require.NoError(t, err)
+
+	r.config.Services = r.config.Services[:1]
+	d := r.start().datapath
+	require.Contains(t, d.services, endpoint{addr: adopted[0], protocol: protocolUDP, port: 1000}.key())
+	require.NotContains(t, d.services, endpoint{addr: r.host.Addr4(), protocol: protocolUDP, port: 1000}.key())
+	require.Len(t, r.flows.sessions.resting, 1)
+	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
+	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
+	require.NoError(t, r.Close())
+	require.True(t, r.has("filter eth0"))
+
+	t.Chdir(r.config.Pin)
+	left, err := Left("")
+	require.NoError(t, err)
+	require.Empty(t, left)
+
+	require.NoError(t, os.Remove(filepath.Join(d.pins.dir, pinnedMaps, datapathMapSources)))
+	_, err = open(r.host, r.config)
+	require.ErrorIs(t, err, os.ErrNotExist)
+	require.True(t, r.has(r.Shadow(adopted[0]).String()))
 }

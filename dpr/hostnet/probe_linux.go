@@ -24,7 +24,7 @@ func Probe() error {
 			"nothing can be captured, or served for peers"},
 		{"routing rules and addresses (CAP_NET_ADMIN)", probeAdmin,
 			"nothing can be captured, or served for peers"},
-		{"TUN interfaces (/dev/net/tun)", probeTUN,
+		{"TUN interfaces (/dev/net/tun)", func() error { return probeTUN("/dev/net/tun") },
 			"there is no way to the engine"},
 	} {
 		if err := p.try(); err != nil {
@@ -60,8 +60,8 @@ func probeAdmin() error {
 	return nil
 }
 
-func probeTUN() error {
-	f, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
+func probeTUN(device string) error {
+	f, err := os.OpenFile(device, os.O_RDWR, 0)
 	switch {
 	case err == nil:
 		return f.Close()

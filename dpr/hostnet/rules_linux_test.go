@@ -1,6 +1,8 @@
 package hostnet
 
 import (
+	"errors"
+	"fmt"
 	"net/netip"
 	"testing"
 
@@ -43,4 +45,35 @@ func TestAnswersFollowRoutesBySource(t *testing.T) {
 	require.NoError(t, b.net.Close())
 	require.NoError(t, b.queue.Close())
 	requireSame(t, before, dump(t, w.b))
+}
+
+func TestRulesFollowTheHosts(t *testing.T) {
+	r := newRig(t).start(member(linked))
+	copies := func() (list [][2]int) {
+		rules, err := r.nl.RuleList(unix.AF_INET)
+		require.NoError(t, err)
+		for _, rule := range rules {
+			if rule.Protocol == ruleProtocol {
+				list = append(list, [2]int{rule.Table, rule.Priority})
+			}
+		}
+		return list
+	}
+	for _, want := range [][2]int{{100, 1000}, {100, 1000}, {101, 1000}, {101, 999}} {
+		rule := r.routeBySource(want[0], want[1])
+		require.NoError(t, errors.Join(r.syncRules(), r.nl.RuleDel(rule)))
+		require.Equal(t, [][2]int{want}, copies())
+	}
+	rule := r.routeBySource(101, 999)
+	before, err := r.nl.RuleList(unix.AF_INET)
+	require.NoError(t, errors.Join(err, r.syncRules()))
+	after, err := r.nl.RuleList(unix.AF_INET)
+	require.NoError(t, err)
+	require.Equal(t, before, after, "a copy that is right keeps its place")
+	require.NoError(t, removeRules(r.nl))
+	require.Empty(t, copies())
+	require.NoError(t, r.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: port, Addrs: addrs(r.host)[1:]}}))
+	require.Empty(t, copies(), "no service has that address any more")
+	require.NoError(t, r.nl.RuleDel(rule), "the host's own rule has stayed")
+	require.Equal(t, "240.0.0.0/4 fdca:7203::/32", fmt.Sprint(shadowNet(true), shadowNet(false)))
 }

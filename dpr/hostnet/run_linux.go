@@ -7,7 +7,6 @@ import (
 	"os"
 	"time"
 
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -30,7 +29,7 @@ func (n *Net) Run(ctx context.Context) error {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		hear(n.changes, changed)
+		hear(func() error { _, _, err := n.changes.Receive(); return err }, changed)
 	}()
 	defer func() {
 		n.changes.Close()
@@ -56,10 +55,9 @@ func (n *Net) Run(ctx context.Context) error {
 
 // hear reports the kernel's notices, including lost ones, and finally that the socket is
 // closed: then it returns nothing but errors.
-func hear(s *nl.NetlinkSocket, changed chan<- struct{}) {
+func hear(receive func() error, changed chan<- struct{}) {
 	for failed := 0; failed < 2; {
-		_, _, err := s.Receive()
-		if err == nil || err == unix.ENOBUFS {
+		if err := receive(); err == nil || err == unix.ENOBUFS {
 			failed = 0
 		} else {
 			failed++

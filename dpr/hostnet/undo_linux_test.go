@@ -8,7 +8,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cilium/ebpf/link"
@@ -25,8 +27,8 @@ import (
 
 func payload(b []byte) gopacket.SerializableLayer { return gopacket.Payload(b) }
 
-// dump lists everything that the package could change in a host's namespace.
-func dump(t *testing.T, h *lab.Host) []string {
+// network lists a host's links with their programs, and its addresses, rules and routes.
+func network(t *testing.T, h *lab.Host) []string {
 	t.Helper()
 	var all []string
 	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }
@@ -71,6 +73,14 @@ func dump(t *testing.T, h *lab.Host) []string {
 			add("route %v type %d scope %d proto %d", r, r.Type, r.Scope, r.Protocol)
 		}
 	}
+	slices.Sort(all)
+	return all
+}
+
+// dump lists everything that the package could change in a host's namespace.
+func dump(t *testing.T, h *lab.Host) []string {
+	t.Helper()
+	all := network(t, h)
 	require.NoError(t, h.Do(func() error {
 		for _, pattern := range []string{"/proc/sys/net/ipv4/conf/*/*", "/proc/sys/net/ipv6/conf/*/*"} {
 			files, err := filepath.Glob(pattern)
@@ -78,13 +88,12 @@ func dump(t *testing.T, h *lab.Host) []string {
 			for _, f := range files {
 				b, err := os.ReadFile(f)
 				if err == nil && !strings.Contains(f, "/carom0/") { // some files are write-only, or have no value yet
-					add("%s %s", f, b)
+					all = append(all, f+" "+string(b))
 				}
 			}
 		}
 		return nil
 	}))
-	slices.Sort(all)
 	return all
 }
 
@@ -135,7 +144,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 			openTUN(t, w.a, "carom0")
 			require.NoError(t, w.a.SetSysctl("net.ipv4.conf.eth0.arp_ignore", "0"))
 			before := dump(t, w.a)
-			n, err := open(w.a, w.config(w.a, noTCX))
+			n, err := open(w.a, hollow(w.config(w.a, noTCX)))
 			require.NoError(t, err)
 			require.NoError(t, n.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
 			require.NotEqual(t, before, dump(t, w.a))
@@ -149,6 +158,8 @@ func TestCloseRestoresEverything(t *testing.T) {
 			_, err = n.Stats()
 			require.ErrorIs(t, err, os.ErrClosed)
 			require.ErrorIs(t, n.InNamespace(func() error { return nil }), unix.EBADF)
+			_, err = n.PathMTU(w.b.Addr4())
+			require.ErrorIs(t, err, os.ErrClosed)
 			_, err = n.Foreign(addrs(w.a))
 			require.ErrorIs(t, err, os.ErrClosed)
 		})
@@ -159,7 +170,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 func TestCloseWhileTheEngineWorks(t *testing.T) {
 	w := newWorld(t)
 	openTUN(t, w.a, "carom0")
-	n, err := open(w.a, w.config(w.a, false))
+	n, err := open(w.a, hollow(w.config(w.a, false)))
 	require.NoError(t, err)
 	require.NoError(t, n.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	o, f := n.Offload(), dpr.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.7:1"), Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 1}
@@ -196,7 +207,7 @@ func TestOpenUndoesEachStep(t *testing.T) {
 	cfg, err := Config{TUN: "carom0", Services: services(w.a), MaxFlows: fewFlows}.withDefaults()
 	require.NoError(t, err)
 	for done := range len((&Net{}).steps()) + 1 {
-		n := newNet(cfg)
+		n := newNet(hollow(cfg))
 		require.NoError(t, w.a.Do(func() error {
 			for _, step := range n.steps()[:done] {
 				if err := step(); err != nil {
@@ -220,7 +231,7 @@ func TestOpenUndoesHalfACapture(t *testing.T) {
 		require.NoError(t, w.a.Netlink().LinkAdd(gone))
 		cfg, err := Config{TUN: "carom0", Interfaces: []string{"eth0", "gone"}, Services: services(w.a), noTCX: noTCX}.withDefaults()
 		require.NoError(t, err)
-		n := newNet(cfg)
+		n := newNet(hollow(cfg))
 		steps := n.steps()
 		require.NoError(t, w.a.Do(func() error {
 			for i, step := range steps {
@@ -246,7 +257,7 @@ func TestCloseAfterTheTUN(t *testing.T) {
 	require.NoError(t, w.a.Do(func() error {
 		dev, err := tun.Open(tun.Config{Name: "carom0"})
 		require.NoError(t, err)
-		n, err = Open(Config{TUN: "carom0", Services: services(w.a)})
+		n, err = Open(hollow(Config{TUN: "carom0", Services: services(w.a)}))
 		require.NoError(t, err)
 		require.NoError(t, n.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 		return dev.Close()
@@ -261,6 +272,7 @@ func TestOpenRefuses(t *testing.T) {
 		name, err string
 		change    func(t *testing.T, h *lab.Host, cfg *Config)
 	}{
+		{"invalid", "TUN is missing", func(t *testing.T, h *lab.Host, cfg *Config) { cfg.TUN = "" }},
 		{"unknown TUN", "TUN nosuch", func(t *testing.T, h *lab.Host, cfg *Config) { cfg.TUN = "nosuch" }},
 		{"unknown interface", "interface nosuch", func(t *testing.T, h *lab.Host, cfg *Config) { cfg.Interfaces = []string{"nosuch"} }},
 		{"last interface cannot be attached to", "interface nosuch", func(t *testing.T, h *lab.Host, cfg *Config) {
@@ -290,7 +302,7 @@ func TestOpenRefuses(t *testing.T) {
 func TestRunRepairs(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t)
-	e := startEngine(t, w.a, w.config(w.a, false), nil)
+	e := startEngine(t, w.a, hollow(w.config(w.a, false)), nil)
 	require.NoError(t, e.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	require.Eventually(t, func() bool {
 		own := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Protocol: unix.RTPROT_KERNEL, Dst: hostNet(e.net.Shadow(w.b.Addr6()))}
@@ -309,7 +321,40 @@ func TestRunRepairs(t *testing.T) {
 	require.NoError(t, <-done)
 }
 
-func TestProbe(t *testing.T) {
-	lab.Require(t)
-	require.NoError(t, Probe())
+// Close gives the engine time for its last packets. It leaves alone what others have set up.
+func TestCloseRemovesOnlyItsOwn(t *testing.T) {
+	r := newRig(t)
+	r.config.noTCX = true
+	require.NoError(t, r.host.Netlink().LinkSetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: r.config.TUN}}))
+	r.start(member(linked))
+	require.NoError(t, r.SetServices(at(r.host, peerAddrs(linked))))
+	shadow := r.Shadow(peerAddrs(linked)[0])
+	require.NoError(t, r.nl.FilterAdd(&netlink.BpfFilter{
+		FilterAttrs: netlink.FilterAttrs{LinkIndex: r.nics[0].link.Attrs().Index, Parent: netlink.HANDLE_MIN_EGRESS, Protocol: unix.ETH_P_ALL},
+		Fd:          r.datapath.objects.Egress.FD(), Name: "other",
+	}))
+	require.NoError(t, r.nl.FilterAdd(&netlink.U32{
+		FilterAttrs: netlink.FilterAttrs{LinkIndex: r.nics[0].link.Attrs().Index, Parent: netlink.HANDLE_MIN_EGRESS, Protocol: unix.ETH_P_ALL},
+	}))
+	require.True(t, r.has("filter carom0"))
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		require.NoError(t, r.Close())
+		require.Equal(t, drainTime, time.Since(began))
+	})
+	require.False(t, r.has(shadow.String()))
+	require.NoError(t, r.host.Do(func() error { return Remove("") }))
+	require.True(t, r.has("link carom0 up"))
+	require.True(t, r.has("filter eth0 TCXEgress bpf"))
+}
+
+// The race detector sees if these use what Close releases.
+func TestCloseDuringRequests(t *testing.T) {
+	r := newRig(t).start()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { _, _ = r.PathMTU(peerAddrs(linked)[0]) })
+	wg.Go(func() { _ = r.InNamespace(probeAdmin) })
+	wg.Go(func() { r.Held(nil) })
+	require.NoError(t, r.Close())
 }

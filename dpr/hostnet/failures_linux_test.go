@@ -1,0 +1,232 @@
+package hostnet
+
+import (
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// Whichever system call fails, the caller learns of it, and nothing is left half set up.
+
+func TestFailuresBeforeThePrograms(t *testing.T) {
+	r := newFailingRig(t)
+	for in := range lab.Injections(t) {
+		n := newNet(r.config)
+		r.reports(in, func() error {
+			err := n.findInterfaces()
+			if err == nil {
+				err = n.raiseTUN()
+			}
+			return errors.Join(err, n.Close())
+		})
+	}
+}
+
+func TestFailuresOfStart(t *testing.T) {
+	r := newFailingRig(t)
+	before := network(t, r.host)
+	cfg, err := r.config.withDefaults()
+	require.NoError(t, err)
+	for in := range lab.Injections(t) {
+		n := newNet(cfg)
+		require.NoError(t, r.host.Do(n.findInterfaces))
+		r.log.Reset()
+		r.reports(in, n.startDatapath, "attachToSockets")
+		require.Equal(t, strings.Contains(in.Site, "attachToSockets"), strings.Contains(r.log.String(), lab.ErrInjected.Error()), in.Site)
+		require.NoError(t, n.Close())
+		requireSame(t, before, network(t, r.host), in.Site)
+	}
+}
+
+func TestFailuresOfLoading(t *testing.T) {
+	r := newRig(t)
+	r.config.Pin = pinFolder(t)
+	for want, edit := range map[string]func(*ebpf.CollectionSpec){
+		"map the counters":  func(s *ebpf.CollectionSpec) { s.Maps[datapathMapCounters].Flags = 0 },
+		"map the filter":    func(s *ebpf.CollectionSpec) { s.Maps[datapathMapFlowFilter].Flags = 0 },
+		"map the heartbeat": func(s *ebpf.CollectionSpec) { s.Maps[datapathMapRouters].Flags = 0 },
+		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarKeyId] = s.Variables[datapathVarNode] },
+	} {
+		r.config.edit = func(s *ebpf.CollectionSpec) { hollowOut(s); edit(s) }
+		_, err := open(r.host, r.config)
+		require.ErrorContains(t, err, want)
+	}
+	require.Empty(t, r.log.String(), "each has unlocked the folder")
+}
+
+func TestFailuresOfClose(t *testing.T) {
+	r := newFailingRig(t)
+	r.config.noTCX = true
+	for in := range lab.Injections(t) {
+		require.NoError(t, r.host.Do(func() error { return Remove("") }))
+		require.NoError(t, r.host.Netlink().LinkSetDown(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: r.config.TUN}}))
+		r.reports(in, r.start().Close)
+	}
+}
+
+func TestFailuresOfSetPeers(t *testing.T) {
+	r := newFailingRig(t).start()
+	r.routeBySource(100, 1000)
+	before, peers := network(t, r.host), []dpr.Peer{member(linked)}
+	for in := range lab.Injections(t) {
+		r.reports(in, func() error { return r.SetPeers(peers) }, "routeTo") // the peer keeps its way
+		require.NoError(t, r.SetPeers(peers))
+		require.True(t, r.has(r.Shadow(peers[0].Addrs[1]).String()), in.Site)
+		require.NoError(t, r.SetPeers(nil))
+	}
+	for in := range lab.Injections(t) {
+		require.NoError(t, r.SetPeers(peers))
+		r.reports(in, func() error { return r.SetPeers(nil) })
+		require.NoError(t, r.SetPeers(nil))
+		requireSame(t, before, network(t, r.host), in.Site)
+	}
+}
+
+func TestFailuresOfRequests(t *testing.T) {
+	r := newFailingRig(t).start(member(linked))
+	for in := range lab.Injections(t) {
+		r.reports(in, func() error { _, err := r.Foreign(nil); return err })
+	}
+	b := dprtest.TCP(r.config.Node, r.config.Node, syn)
+	for in := range lab.Injections(t) {
+		err := in.Do(func() error {
+			return r.SendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByTunnel, 0, new(written))
+		})
+		if strings.Contains(in.Site, "routeTo") {
+			require.ErrorContains(t, err, "no way")
+		} else {
+			require.ErrorIs(t, err, in.Err(), in.Site)
+		}
+	}
+}
+
+func TestFailuresOfRepair(t *testing.T) {
+	r := newFailingRig(t)
+	r.config.noTCX = true
+	r.start()
+	for in := range lab.Injections(t) {
+		r.reports(in, r.followNICs)
+		require.True(t, r.has("filter eth0"), "it is not taken to be gone")
+	}
+	for in := range lab.Injections(t) {
+		require.NoError(t, r.nics[0].release())
+		r.reports(in, r.followNICs)
+		require.Equal(t, in.Err() == nil, r.has("qdisc eth0"), in.Site)
+		require.Equal(t, in.Err() == nil, r.nics[0].link != nil, "it will be tried again")
+	}
+}
+
+func TestFailuresOfAdoption(t *testing.T) {
+	r := newFailingRig(t)
+	r.config.Pin = pinFolder(t)
+	r.start(member(linked), member(plain))
+	require.True(t, r.carries(r.flow(1, plain)))
+	require.NoError(t, errors.Join(r.Hold(addrs(r.host), time.Hour), r.datapath.objects.Returning.Put(uint32(1), uint32(1))))
+	pins := r.datapath.pins
+	r.config.Pin = "" // so that the old maps stay
+	d := r.start().datapath
+	d.pins = pins
+	defer func() { d.pins = nil }()
+	for in := range lab.Injections(t) {
+		d.cast = newCast()
+		require.NoError(t, r.Hold(addrs(r.host), 0))
+		_ = d.flows.remove(new(keyOf(r.flow(1, plain))))          // the last round may not have added it
+		r.reports(in, r.adopt, "adoptSessions.func1 ebpf.Lookup") // the port then rests
+	}
+}
+
+// After a failure the next router still finds all that was pinned.
+func TestFailuresOfPinning(t *testing.T) {
+	r := newFailingRig(t)
+	r.config.Pin = pinFolder(t)
+	r.start(member(linked))
+	for in := range lab.Injections(t) {
+		d, err := openDatapath(r.settings())
+		require.NoError(t, errors.Join(err, d.setCast(&r.datapath.cast)))
+		d.pins = r.datapath.pins
+		r.reports(in, d.pinMaps, "Renameat2")
+		left, err := Left(r.config.Pin)
+		require.NoError(t, err)
+		require.Len(t, left, 1, in.Site)
+		d.pins = nil
+		require.NoError(t, d.close())
+	}
+}
+
+func TestFailuresOfPinnedLinks(t *testing.T) {
+	r := newFailingRig(t)
+	r.config.Pin = pinFolder(t)
+	d := r.start().datapath
+	attach := func(to netlink.Link) error {
+		detach, err := d.pins.link("test", d.objects.Ingress, func() (link.Link, error) {
+			return link.AttachTCX(link.TCXOptions{Interface: to.Attrs().Index, Program: d.objects.Ingress, Attach: ebpf.AttachTCXIngress})
+		})
+		if err != nil {
+			return err
+		}
+		return detach()
+	}
+	for in := range lab.Injections(t) {
+		gone, next := r.addLink("gone"), r.addLink("next")
+		require.NoError(t, errors.Join(r.host.Do(func() error { return attach(gone) }), r.nl.LinkDel(gone)))
+		r.reports(in, func() error { return attach(next) }, "Update")
+		require.Equal(t, in.Site == "" || strings.Contains(in.Site, "Update"), r.has("tcx next TCXIngress 1"), in.Site)
+		require.NoError(t, r.nl.LinkDel(next))
+	}
+	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 9999}}) }), unix.ENODEV)
+}
+
+func TestFailuresOfRemoval(t *testing.T) {
+	r := newFailingRig(t)
+	pin := pinFolder(t)
+	r.routeBySource(100, 1000)
+	r.start(member(linked))
+	// leave sets up what a killed router leaves.
+	leave := func() {
+		dir := filepath.Join(pin, "stranger", pinnedMaps)
+		shadowed, err := r.datapath.objects.Shadowed.Clone()
+		require.NoError(t, err)
+		_, err = addFilter(r.nl, r.lo, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
+		require.NoError(t, errors.Join(err, r.syncPeers(), os.RemoveAll(pin), os.MkdirAll(dir, 0o700),
+			pinTypes(filepath.Join(dir, pinnedTypes)), shadowed.Pin(filepath.Join(dir, datapathMapShadowed)), shadowed.Close()))
+	}
+	for _, remove := range []func() error{
+		func() error { return Remove("") },
+		func() error { return Remove(pin) },
+	} {
+		for in := range lab.Injections(t) {
+			leave()
+			r.reports(in, remove)
+		}
+	}
+}
+
+func TestFailuresOfTheFolder(t *testing.T) {
+	r := newFailingRig(t)
+	r.config.Pin = pinFolder(t)
+	for in := range lab.Injections(t) {
+		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(filepath.Join(r.config.Pin, "stranger"), 0o700)))
+		r.reports(in, func() error {
+			p, err := openPins(r.host.Netlink(), &r.config)
+			return errors.Join(err, p.close())
+		})
+	}
+	require.ErrorIs(t, r.host.Do(func() error { return Remove(r.config.Pin + ".d") }), unix.EPERM, "names with dots are reserved there")
+	require.NoError(t, r.host.Do(func() error {
+		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
+	}))
+}

@@ -1,0 +1,93 @@
+package hostnet
+
+import (
+	"slices"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A flow replaces one on the same ports if that is over, or if it corrects a decision that nobody has confirmed.
+func TestWhichFlowGetsThePorts(t *testing.T) {
+	r := newRig(t).start(member(linked), member(tunnelled))
+	for i, tt := range []struct {
+		was      uint32
+		state    dpr.FlowState
+		peer     dpr.PeerID
+		replaces bool
+	}{
+		{flowOpening, dpr.Established, tunnelled, true},
+		{flowOpening, dpr.Established, linked, false},
+		{flowOpening, dpr.Embryonic, tunnelled, false},
+		{flowOpen, dpr.Established, tunnelled, false},
+		{flowOver, dpr.Embryonic, tunnelled, true},
+	} {
+		f := r.flow(uint16(i), tt.peer)
+		f.State = tt.state
+		require.NoError(t, r.datapath.flows.add(new(keyOf(f)), &datapathFlow{State: tt.was, Peer: r.flows.slots[target{peer: linked}]}))
+		known, ok := r.flows.Carry(f)
+		require.Equal(t, []bool{!tt.replaces, true, tt.replaces}, []bool{known, ok, f.Peer == tunnelled}, i)
+	}
+}
+
+func TestFullMapOfFlows(t *testing.T) {
+	r := newRig(t)
+	r.config.MaxFlows = flowBatch + 1
+	r.start(member(linked), member(plain))
+	require.Equal(t, uint32(flowBatch+1), r.datapath.objects.Flows.MaxEntries())
+	for i := range uint16(flowBatch) {
+		require.True(t, r.carries(r.flow(i, linked)))
+	}
+	require.True(t, r.carries(r.flow(flowBatch, 0)))
+	require.False(t, r.flows.Find(r.flow(flowBatch, 0)), "no peer serves it")
+	require.False(t, r.carries(r.flow(9999, linked)))
+	require.False(t, r.carries(r.flow(9999, plain)))
+	require.Len(t, r.flows.sessions.resting, 1, "the port is given back")
+
+	all := slices.Collect(r.flows.Flows())
+	require.Len(t, all, flowBatch+1)
+	for _, f := range all {
+		require.Equal(t, "web", f.Service)
+		have := lookUp[datapathFlow](t, r.datapath.objects.Flows, new(keyOf(&f)))
+		r.flows.Forget(&f)
+		r.flows.forget(new(keyOf(&f)), &have) // as if another goroutine had been faster
+	}
+	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
+	require.Len(t, r.flows.sessions.resting, 1)
+	require.True(t, r.datapath.flows.empty())
+
+	require.True(t, r.carries(r.flow(1, linked)))
+	f := slices.Collect(r.flows.Flows())[0]
+	r.flows.close()
+	require.False(t, r.flows.Find(&f))
+	require.Empty(t, slices.Collect(r.flows.Flows()))
+	r.flows.Forget(&f)
+	require.False(t, r.datapath.flows.empty(), "after close nothing touches the map")
+}
+
+// The map is nil here, so any use of it panics.
+func TestEmptyFilterSavesSystemCalls(t *testing.T) {
+	m := newFlowMap(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil)
+	require.False(t, m.Find(new(dpr.Carried)))
+	require.Empty(t, slices.Collect(m.Flows()))
+}
+
+func TestAllNATPortsAreUsed(t *testing.T) {
+	r := newRig(t)
+	r.config.NAT.First, r.config.NAT.Last = 7, 8
+	s, server := r.start().flows.sessions, r.config.Node
+	var ports []uint16
+	for range 2 {
+		port, err := s.take(server, &datapathFlowKey{Protocol: protocolUDP})
+		require.NoError(t, err)
+		ports = append(ports, netOrder(uint16(port)))
+	}
+	require.ElementsMatch(t, []uint16{7, 8}, ports)
+	_, err := s.take(server, &datapathFlowKey{Protocol: protocolUDP})
+	require.ErrorIs(t, err, errNoPort)
+	s.release(server, protocolUDP, uint32(netOrder(7)))
+	require.Empty(t, s.resting, "a UDP port is free at once")
+}

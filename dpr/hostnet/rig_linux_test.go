@@ -1,0 +1,166 @@
+package hostnet
+
+import (
+	"bytes"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// hollow replaces the programs with ones that let everything pass, and shrinks the maps. Such a
+// datapath loads ten times as fast.
+func hollow(cfg Config) Config {
+	cfg.edit = hollowOut
+	return cfg
+}
+
+func hollowOut(spec *ebpf.CollectionSpec) {
+	for _, p := range spec.Programs {
+		pass := int32(1)
+		if p.Type == ebpf.SchedCLS {
+			pass = -1
+		}
+		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, pass), asm.Return()}
+	}
+	for _, m := range spec.Maps {
+		if m.Key, m.Value = nil, nil; m.Type != ebpf.Array {
+			m.MaxEntries = min(m.MaxEntries, 2*flowBatch)
+		}
+	}
+}
+
+// A rig is a single host for tests that send no packets. It has a Net, which is hollow, after start.
+type rig struct {
+	*Net
+	t      *testing.T
+	host   *lab.Host
+	config Config
+	log    bytes.Buffer
+}
+
+func newRig(t *testing.T) *rig {
+	t.Helper()
+	t.Parallel()
+	return newRigAlone(t)
+}
+
+// newFailingRig is for tests that use lab.Injections.
+func newFailingRig(t *testing.T) *rig {
+	t.Helper()
+	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
+	return newRigAlone(t)
+}
+
+func newRigAlone(t *testing.T) *rig {
+	t.Helper()
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
+	require.NoError(t, err)
+	r := &rig{t: t, host: h}
+	r.config = hollow(Config{
+		TUN: openTUN(t, h, "carom0").Name, Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080),
+		NAT: NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),
+	})
+	return r
+}
+
+// start opens a Net, after closing the last one.
+func (r *rig) start(peers ...dpr.Peer) *rig {
+	r.t.Helper()
+	if r.Net != nil {
+		require.NoError(r.t, r.Close())
+	}
+	n, err := open(r.host, r.config)
+	require.NoError(r.t, err)
+	r.t.Cleanup(func() { require.NoError(r.t, n.Close()) })
+	if r.Net = n; peers != nil {
+		require.NoError(r.t, r.SetPeers(peers))
+	}
+	return r
+}
+
+// reports runs op on the host, and requires that it returns the injected error, or none if the
+// site contains one of the harmless strings.
+func (r *rig) reports(in lab.Injection, op func() error, harmless ...string) {
+	r.t.Helper()
+	want := in.Err()
+	if slices.ContainsFunc(harmless, func(s string) bool { return strings.Contains(in.Site, s) }) {
+		want = nil
+	}
+	require.ErrorIs(r.t, in.Do(func() error { return r.host.Do(op) }), want, in.Site)
+}
+
+// addLink adds an Ethernet interface.
+func (r *rig) addLink(name string, addrs ...netip.Addr) netlink.Link {
+	r.t.Helper()
+	link := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: name}, PeerName: name + "p"}
+	require.NoError(r.t, r.host.Netlink().LinkAdd(link))
+	for _, a := range addrs {
+		require.NoError(r.t, r.host.Netlink().AddrAdd(link, &netlink.Addr{IPNet: hostNet(a)}))
+	}
+	return link
+}
+
+// routeBySource adds a rule for the host's IPv4 address.
+func (r *rig) routeBySource(table, priority int) *netlink.Rule {
+	r.t.Helper()
+	rule := netlink.NewRule()
+	rule.Src, rule.Table, rule.Priority = hostNet(r.host.Addr4()), table, priority
+	require.NoError(r.t, r.host.Netlink().RuleAdd(rule))
+	return rule
+}
+
+// has reports whether the text occurs in the list that network returns.
+func (r *rig) has(text string) bool {
+	return strings.Contains(strings.Join(network(r.t, r.host), "\n"), text)
+}
+
+// flow returns a new connection from a port of a client.
+func (r *rig) flow(from uint16, peer dpr.PeerID) *dpr.Carried {
+	return &dpr.Carried{
+		Service: "web", Proto: dpr.TCP, Peer: peer,
+		Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Dialled: netip.AddrPortFrom(r.host.Addr4(), port),
+	}
+}
+
+func (r *rig) carries(f *dpr.Carried) bool {
+	_, ok := r.flows.Carry(f)
+	return ok
+}
+
+// member returns the peer linked, tunnelled, back or plain.
+func member(id dpr.PeerID) dpr.Peer {
+	a := peerAddrs(id)
+	if id == plain {
+		return dpr.Peer{ID: id, Name: "plain", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
+	}
+	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Way: dpr.Way(id), MTU: 1500}
+}
+
+// dropCapabilities takes all privileges from this thread, which must be locked.
+func dropCapabilities(t *testing.T) (restore func()) {
+	t.Helper()
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var all [2]unix.CapUserData
+	require.NoError(t, unix.Capget(&header, &all[0]))
+	none := all
+	none[0].Effective, none[1].Effective = 0, 0
+	require.NoError(t, unix.Capset(&header, &none[0]))
+	return func() { require.NoError(t, unix.Capset(&header, &all[0])) }
+}
