@@ -1,70 +1,79 @@
 package node
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"reflect"
-	"slices"
 	"strings"
 	"time"
+
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// MarshalJSON writes the status in readable form: states, reasons and times are text, and empty lists
-// are omitted.
+// MarshalJSON writes the status in readable form: states, reasons and times are text, services and hosts
+// have their names, and empty lists and unknown shares are omitted.
 func (s Status) MarshalJSON() ([]byte, error) {
-	type fields Status // without this method
-	return readable(reflect.ValueOf(fields(s)))
+	names := make(map[any]string)
+	for name := range s.Services {
+		names[loadinfo.HashService(name)] = name
+	}
+	for i := range s.Members {
+		names[loadinfo.HashHost(s.Members[i].ID)] = s.Members[i].ID
+	}
+	return json.Marshal(readable(reflect.ValueOf(s), names))
 }
 
-// readable is like json.Marshal, but uses a value's String method if it has one. The types themselves
-// must still marshal as numbers, because hosts exchange some of them in that form.
-func readable(v reflect.Value) ([]byte, error) {
+// readable returns what to marshal in place of v. The types themselves must still marshal as numbers,
+// because hosts exchange some of them in that form.
+func readable(v reflect.Value, names map[any]string) any {
 	switch said := v.Interface().(type) {
 	case time.Time:
-		return json.Marshal(said)
+		return said
 	case time.Duration:
-		return json.Marshal(said.Round(time.Millisecond).String())
+		return said.Round(time.Millisecond).String()
+	case loadinfo.ServiceID, loadinfo.HostID:
+		return cmp.Or(names[said], fmt.Sprintf("#%08x", said))
 	case fmt.Stringer:
-		return json.Marshal(said.String())
-	}
-	var items []string
-	add := func(name string, of reflect.Value) error {
-		text, err := readable(of)
-		if v.Kind() != reflect.Slice {
-			key, _ := json.Marshal(name) // cannot fail for a string
-			text = append(append(key, ':'), text...)
-		}
-		items = append(items, string(text))
-		return err
+		return said.String()
 	}
 	switch v.Kind() {
 	case reflect.Struct:
-		for i := range v.NumField() {
-			f := v.Field(i)
-			if kind := f.Kind(); (kind == reflect.Slice || kind == reflect.Map) && f.Len() == 0 {
-				continue
-			}
-			if err := add(v.Type().Field(i).Name, f); err != nil {
-				return nil, err
+		var fields object
+		for field, f := range v.Fields() {
+			empty := (f.Kind() == reflect.Slice || f.Kind() == reflect.Map) && f.Len() == 0
+			if unknown := f.CanFloat() && f.Float() < 0; !empty && !unknown {
+				fields = append(fields, map[string]any{field.Name: readable(f, names)})
 			}
 		}
+		return fields
 	case reflect.Map:
-		keys := v.MapKeys()
-		slices.SortFunc(keys, func(a, b reflect.Value) int { return strings.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
-		for _, k := range keys {
-			if err := add(fmt.Sprint(k), v.MapIndex(k)); err != nil {
-				return nil, err
-			}
+		items := make(map[string]any)
+		for key, item := range v.Seq2() {
+			items[fmt.Sprint(key)] = readable(item, names)
 		}
+		return items
 	case reflect.Slice:
-		for i := range v.Len() {
-			if err := add("", v.Index(i)); err != nil {
-				return nil, err
-			}
+		items := []any{}
+		for _, item := range v.Seq2() {
+			items = append(items, readable(item, names))
 		}
-		return []byte("[" + strings.Join(items, ",") + "]"), nil
-	default:
-		return json.Marshal(v.Interface())
+		return items
 	}
-	return []byte("{" + strings.Join(items, ",") + "}"), nil
+	return v.Interface()
+}
+
+// An object is a JSON object that keeps its fields in order. Each map holds one of them.
+type object []map[string]any
+
+func (o object) MarshalJSON() ([]byte, error) {
+	var fields []string
+	for _, field := range o {
+		text, err := json.Marshal(field)
+		if err != nil {
+			return nil, err
+		}
+		fields = append(fields, string(text[1:len(text)-1]))
+	}
+	return []byte("{" + strings.Join(fields, ",") + "}"), nil
 }

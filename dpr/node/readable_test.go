@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"encoding/json"
+	"math"
 	"net/netip"
 	"testing"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -47,4 +49,24 @@ func TestStatusIsReadable(t *testing.T) {
 	number, err := json.Marshal(dpr.Established)
 	require.NoError(t, err)
 	require.Regexp(t, `^\d+$`, string(number), "hosts tell each other states as numbers")
+}
+
+func TestStatusHasNamesForHashes(t *testing.T) {
+	s := node.Status{
+		Services: map[string]node.ServiceStatus{"web": {}},
+		Members: []loadinfo.Member{{ID: "b"}, {
+			Takeovers: []loadinfo.HostID{loadinfo.HashHost("b"), 0xabc},
+			Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}},
+			Resources: lb.Resources{CPU: -1, Memory: 0.5, Network: -1},
+		}},
+	}
+	text, err := json.Marshal(s)
+	require.NoError(t, err)
+	require.Contains(t, string(text), `"Takeovers":["b","#00000abc"]`)
+	require.Contains(t, string(text), `"Resources":{"Memory":0.5,"Disk":0},"Services":[{"ID":"web",`)
+	require.NotContains(t, string(text), `"MTU"`)
+
+	s.Members[0].Resources.CPU = float32(math.NaN())
+	_, err = json.Marshal(s)
+	require.ErrorContains(t, err, "NaN")
 }

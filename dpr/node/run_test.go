@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"net/netip"
 	"os"
-	"reflect"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -295,16 +293,4 @@ func TestUnansweredClaimsAreBounded(t *testing.T) {
 		require.Len(t, c.unanswered, 1)
 		require.Empty(t, s.logged(), "a shutdown is not the peer's fault")
 	})
-}
-
-func TestReadableLists(t *testing.T) {
-	type lists struct {
-		Slice []float64
-		Map   map[int][]float64
-	}
-	text, err := readable(reflect.ValueOf([]lists{{}, {Map: map[int][]float64{3: nil, 2: nil, 1: {1}}}}))
-	require.NoError(t, err)
-	require.Equal(t, `[{},{"Map":{"1":[1],"2":[],"3":[]}}]`, string(text))
-	_, err = readable(reflect.ValueOf(lists{Map: map[int][]float64{1: {math.NaN()}}}))
-	require.Error(t, err)
 }
