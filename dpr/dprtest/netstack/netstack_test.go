@@ -221,7 +221,7 @@ func TestLocal(t *testing.T) {
 				require.NoError(t, a.TUN().Close())
 				before := a.Stats().Captured
 				require.Equal(t, "a", post(t, browser(t, c, false), url(f.a, 80, "/"), body), "without a router the stack serves")
-				require.Equal(t, before, a.Stats().Captured)
+				require.LessOrEqual(t, a.Stats().Captured, before+1, "only a packet that was on its way during Close")
 			})
 		}
 	}
