@@ -168,7 +168,12 @@ func (c Config) withDefaults() (Config, error) {
 	if len(c.Interfaces) == 0 && c.Interface != "" {
 		c.Interfaces = []string{c.Interface}
 	}
-	c.Weight, c.Report = cloneWeight(c.Weight), slices.Clone(c.Report)
+	// Callers may change their configuration in place, and pass it to Reconfigure again.
+	c.Weight, c.Report, c.Keys = cloneWeight(c.Weight), slices.Clone(c.Report), slices.Clone(c.Keys)
+	c.Interfaces, c.AliasPrefixes, c.NAT.Sources = slices.Clone(c.Interfaces), slices.Clone(c.AliasPrefixes), slices.Clone(c.NAT.Sources)
+	for i, key := range c.Keys {
+		c.Keys[i].Secret = slices.Clone(key.Secret)
+	}
 	for i, to := range c.Report {
 		c.Report[i] = netip.AddrPortFrom(to.Addr(), cmp.Or(to.Port(), c.ReportPort))
 	}
@@ -193,7 +198,7 @@ func (s Service) withDefaults(addr netip.Addr) Service {
 	if s.Policy == nil {
 		s.Policy = policies.HomeOrOther{}
 	}
-	s.Weight = cloneWeight(s.Weight)
+	s.Weight, s.Addrs = cloneWeight(s.Weight), slices.Clone(s.Addrs)
 	return s
 }
 

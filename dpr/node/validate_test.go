@@ -128,6 +128,17 @@ func TestConfigIsCopied(t *testing.T) {
 	require.Equal(t, []Server{webServer("s", "192.0.2.9:80")}, cfg.Servers)
 	require.EqualValues(t, defaultReportPort, cfg.Report[0].Port())
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
+
+	cfg.Keys, cfg.AliasPrefixes = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, []netip.Prefix{onLink}
+	cfg.Weight, cfg.Services[0].Weight = new(1), new(1)
+	again, err := cfg.withDefaults()
+	require.NoError(t, err)
+	places := func(c Config) []any {
+		return []any{c.Weight, &c.Keys[0].Secret[0], &c.Interfaces[0], &c.AliasPrefixes[0], &c.NAT.Sources[0], c.Services[0].Weight, &c.Services[0].Addrs[0]}
+	}
+	for i, place := range places(cfg) {
+		require.NotSame(t, place, places(again)[i], i)
+	}
 }
 
 func TestKeyChanges(t *testing.T) {
