@@ -364,13 +364,10 @@ func (n *Node) choose(now time.Time) {
 // followPeers passes the members to the engine, the uplink and the host, if they have changed since the
 // last successful call.
 func (n *Node) followPeers(members []loadinfo.Member) error {
-	next, died := make(map[string]loadinfo.Member), false
+	next := make(map[string]loadinfo.Member)
 	for _, m := range members {
-		if was, known := n.said[m.ID]; n.stays(&m, known, members) {
+		if _, known := n.said[m.ID]; n.stays(&m, known, members) {
 			next[m.ID] = m
-			died = died || m.State == loadinfo.Down && was.State != loadinfo.Down
-		} else {
-			died = died || known
 		}
 	}
 	if maps.EqualFunc(n.said, next, sameWiring) {
@@ -381,10 +378,7 @@ func (n *Node) followPeers(members []loadinfo.Member) error {
 	if err != nil {
 		return err
 	}
-	var doomed [][2]netip.AddrPort
-	if died {
-		doomed = n.doomed(peers)
-	}
+	doomed := n.doomed(peers)
 	n.abandon(peers, next)
 	if err := n.wire(current, peers); err != nil {
 		return err

@@ -56,9 +56,17 @@ func (n *Node) leaves(peer string) {
 // address and the dialled one. Call it while the engine still knows these hosts: after that it may forget
 // their flows at any moment.
 func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPort) {
+	gone := make(map[string]bool)
+	for id, was := range n.peers {
+		if m, stays := next[id]; was.State != loadinfo.Down && (!stays || m.State == loadinfo.Down) {
+			gone[id] = true
+		}
+	}
+	if len(gone) == 0 {
+		return nil // reading all flows takes long
+	}
 	for f := range n.engine.Flows(time.Now()) {
-		_, was := n.peers[f.Peer]
-		if m, stays := next[f.Peer]; was && (!stays || m.State == loadinfo.Down) && isOpen(f.State) {
+		if gone[f.Peer] && isOpen(f.State) {
 			flows = append(flows, [2]netip.AddrPort{f.Client, f.Dialled})
 		}
 		if len(flows) == maxProvoked {

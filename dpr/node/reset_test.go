@@ -41,7 +41,7 @@ func TestHeldClientsAreProvokedTwice(t *testing.T) {
 // sometimes faster, and they were never told.
 func TestDoomedConnections(t *testing.T) {
 	web := netip.AddrPortFrom(missing, 80)
-	engine, err := dpr.New(dpr.Config{MaxFlows: 1024, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{missing}}}})
+	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxProvoked, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{missing}}}})
 	require.NoError(t, err)
 	defer engine.Close()
 	peers := []dpr.Peer{{Name: "gone"}, {Name: "dead"}, {Name: "well"}, {Name: "plain server"}}
@@ -52,6 +52,18 @@ func TestDoomedConnections(t *testing.T) {
 		flows = append(flows, [2]netip.AddrPort{client, web})
 		require.True(t, engine.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: web, State: dpr.Established, Peer: engine.PeerID(p.Name)}, time.Now()))
 	}
+	enter := func(client netip.Addr, state dpr.FlowState) {
+		engine.Enter(&dpr.Carried{Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1), Dialled: web, State: state, Peer: engine.PeerID("gone")}, time.Now())
+	}
+	client := netip.MustParseAddr("198.18.0.0")
+	enter(client, dpr.Closed)
 	n := &Node{engine: engine, peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}
 	require.ElementsMatch(t, flows[:2], n.doomed(map[string]loadinfo.Member{"dead": {State: loadinfo.Down}, "well": {State: loadinfo.Up}}))
+	for range maxProvoked {
+		client = client.Next()
+		enter(client, dpr.Established)
+	}
+	require.Equal(t, maxProvoked, len(n.doomed(nil)))
+	n.engine, n.peers["dead"] = nil, loadinfo.Member{State: loadinfo.Down}
+	require.Empty(t, n.doomed(n.peers), "without a new death the flows are not read")
 }

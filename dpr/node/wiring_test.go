@@ -258,9 +258,11 @@ func TestKernelHearsOnlyOfChanges(t *testing.T) {
 		require.Empty(t, s.aborted)
 		b.Node = addrPorts("192.0.2.3:6080")[0]
 		require.True(t, passedOn())
+		handToPeer(n, "203.0.113.1:1")
 		b.Node = addrPorts("192.0.2.3:1")[0]
 		require.True(t, passedOn())
 		require.Contains(t, s.logged(), "TunnelPort differs")
+		require.Len(t, s.sent, 2, "the client of a host that is no longer a peer is provoked")
 	})
 }
 
