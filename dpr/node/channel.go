@@ -97,7 +97,7 @@ func (n *Node) ask(ctx context.Context, m *loadinfo.Member, path string, questio
 // trustworthy as the host that sent it.
 func (n *Node) Ask(ctx context.Context, host, path string, question, answer any) error {
 	m := n.board.Member(host, time.Now())
-	if m.Local || !m.Node.IsValid() {
+	if !m.Node.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
 	}
 	return n.ask(ctx, &m, askProgram+path, question, answer)

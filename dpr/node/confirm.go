@@ -115,7 +115,7 @@ func byPeer(list []dpr.Question) map[dpr.PeerID][]dpr.Question {
 func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 	by := make(map[dpr.PeerID]loadinfo.Member)
 	for _, m := range c.board.Members(time.Now()) {
-		if id := c.engine.PeerID(m.ID); id != 0 && !m.Local {
+		if id := c.engine.PeerID(m.ID); id != 0 {
 			by[id] = m
 		}
 	}

@@ -243,7 +243,7 @@ func (s *signs) sign(id string) *sign {
 func (s *signs) look(now time.Time, period time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.looked.IsZero() && now.Sub(s.looked) > pausePeriods*period {
+	if now.Sub(s.looked) > pausePeriods*period {
 		s.listenAnew(now)
 	}
 	s.looked = now

@@ -54,7 +54,7 @@ func (l *probeLoop) targets() (list []path) {
 	s := l.current.Load()
 	for _, m := range l.board.Members(time.Now()) {
 		peer := l.engine.PeerID(m.ID)
-		if m.Local || peer == 0 {
+		if peer == 0 {
 			continue
 		}
 		for i := range s.Services {

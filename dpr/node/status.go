@@ -112,7 +112,6 @@ func (n *Node) Status() Status {
 	n.failover.describe(&s)
 	for i := range s.Members {
 		switch id := s.Members[i].ID; {
-		case s.Members[i].Local:
 		case n.signs.dead(id):
 			s.Dead = append(s.Dead, id)
 		case n.signs.missing(id):

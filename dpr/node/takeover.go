@@ -221,9 +221,6 @@ func (f *failover) decide(ctx context.Context, c roster) {
 	for i := range c.members {
 		m := &c.members[i]
 		mine := f.takeovers[m.ID]
-		if !n.late(m) && mine == nil {
-			continue
-		}
 		heard := !n.late(m) || n.signs.backWithoutRouter(m.ID, holdPeriods*n.cfg.Period)
 		switch want := !heard && f.chosen(m, c.members); {
 		case mine == nil && want && n.signs.missing(m.ID) && !n.signs.cutOff():

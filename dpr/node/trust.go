@@ -56,7 +56,7 @@ type stayed struct {
 
 // note adds a sample: the number of open connections, and the total arrivals.
 func (s *stay) note(live int32, came uint32, now time.Time) {
-	if s.at.IsZero() || now.Sub(s.at) > stayWindow { // the first sample, or this process was suspended
+	if now.Sub(s.at) > stayWindow { // the first sample, or this process was suspended
 		*s = stay{live: live, came: came, at: now, until: s.until, now: stayed{began: now, least: live}}
 		return
 	}
