@@ -93,3 +93,9 @@ func TestWhoCannotBeAPeer(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))
 }
+
+func TestFirstDoubtIsLogged(t *testing.T) {
+	s, loopback := new(stub), ips("127.0.0.1")
+	require.NoError(t, s.node(t).current.Load().limitAliases(onNetwork{own: loopback}, map[string]loadinfo.Member{"b": {Dialled: loopback}}))
+	require.Contains(t, s.logged(), "no client can dial it")
+}

@@ -89,7 +89,7 @@ func TestDistrustedHostIsTriedAgain(t *testing.T) {
 		own := n.sockets["web"]
 		own.Live.Store(1)
 		usable := func(second int64, ownWeight uint16) bool {
-			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Weight: ownWeight}, {ID: "b", Weight: 1, Live: new(atomic.Int32)}, {ID: "c"}}}
+			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Weight: ownWeight, Live: new(atomic.Int32)}, {ID: "b", Weight: 1, Live: new(atomic.Int32)}, {ID: "c"}}}
 			n.trust.mark(snap, "web", own, time.Unix(second, 0))
 			return snap.Hosts[1].Eligible()
 		}
@@ -103,6 +103,7 @@ func TestDistrustedHostIsTriedAgain(t *testing.T) {
 		require.True(t, usable(10, 0), "this host cannot serve instead")
 		require.False(t, usable(38, 1))
 		require.True(t, usable(39, 1))
+		require.NotPanics(t, func() { n.trust.mark(&lb.Snapshot{Self: -1}, "web", own, time.Now()) })
 		require.Empty(t, s.logged())
 	})
 }

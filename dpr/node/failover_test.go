@@ -142,6 +142,12 @@ func TestWhoseTurnItIs(t *testing.T) {
 			require.Equal(t, tt.keeps, n.failover.chosen(&b, members), name)
 			require.Equal(t, tt.other.Takeovers != nil, n.failover.rivalled(members), name)
 		}
+		n.failover.set("b", nil)
+		*n.signs.sign("missing") = sign{answered: true, lost: lostQuestions}
+		for _, other := range []loadinfo.Member{{ID: "missing"}, {ID: "a", Local: true}} {
+			other.Node, other.Takeovers = near, claim
+			require.True(t, n.failover.chosen(&b, []loadinfo.Member{other}), "the claim of %q is out of date", other.ID)
+		}
 	})
 }
 
@@ -181,6 +187,16 @@ func TestWhenALostAddressDies(t *testing.T) {
 		}
 		require.Equal(t, c.calls, calls, name)
 	}
+}
+
+// Once the node address is dead no peer's answer can come, so packets at other addresses stop waiting for one.
+func TestHoldEndsWithTheNodeAddress(t *testing.T) {
+	n, link, start := new(stub).node(t), new(linkRecorder), time.Now()
+	n.host.Kernel, n.current.Load().Services[0].Addrs = link, ips("192.0.2.1", "192.0.2.7")
+	n.failover.checkAddrs(t.Context(), start)
+	link.lost = ips("192.0.2.1")
+	n.failover.checkAddrs(t.Context(), start.Add(time.Hour))
+	require.Equal(t, []string{"1 lost", "release[192.0.2.7]", "hold[192.0.2.1]"}, link.calls)
 }
 
 // Peers used to take over an address that was only in a host's configuration.

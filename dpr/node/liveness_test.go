@@ -3,7 +3,9 @@ package node
 import (
 	"context"
 	"fmt"
+	"net"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -47,6 +49,8 @@ func TestWhoIsDead(t *testing.T) {
 			n.signs.refused("0", time.Now().Add(-long))
 			n.signs.refused("0", time.Now())
 		}, []bool{true, false, false}},
+		"the same while the network is down":  {[]time.Duration{long, long, 0}, func(n *Node) { n.signs.of["0"].ended = time.Now().Add(-long) }, []bool{false, false, false}},
+		"the same, but it has reported since": {[]time.Duration{short, 0, 0}, func(n *Node) { n.signs.of["0"].ended = time.Now().Add(-long) }, []bool{false, false, false}},
 		"one whose router may start again": {[]time.Duration{long, 0, 0}, func(n *Node) {
 			n.signs.started("0", true)
 			n.signs.refused("0", time.Now().Add(-short))
@@ -63,7 +67,7 @@ func TestWhoIsDead(t *testing.T) {
 			now := time.Now()
 			n := &Node{cfg: Config{Period: period}, signs: newSigns(), host: Host{Kernel: native.None{}}}
 			n.signs.since = now.Add(-time.Hour)
-			members := []loadinfo.Member{{ID: "own", Local: true, Node: netip.MustParseAddrPort("192.0.2.1:1")}}
+			members := []loadinfo.Member{{ID: "own", Local: true, Node: netip.MustParseAddrPort("192.0.2.1:1")}, {ID: "no router, so no vote"}}
 			for i, age := range tt.silent {
 				id := fmt.Sprint(i)
 				members = append(members, loadinfo.Member{ID: id, Age: age, Node: netip.MustParseAddrPort("192.0.2.2:1")})
@@ -92,6 +96,7 @@ func TestSignsOfLife(t *testing.T) {
 		alive, missing, expected, changed bool
 	}{
 		{name: "never answered", do: func() { s.look(now, time.Second) }},
+		{name: "asked", do: func() { s.begin("b") }},
 		{name: "started", do: func() { s.started("b", false) }, alive: true, expected: true},
 		{name: "one question lost", do: lose, expected: true},
 		{name: "two lost", do: lose, expected: true},
@@ -146,4 +151,44 @@ func TestSilenceDuringAnOutageProvesNothing(t *testing.T) {
 	s.setOff(true, over, 0)
 	s.bury(m, time.Minute, over.Add(time.Minute))
 	require.True(t, s.dead("b"), "another outage does not revive it")
+}
+
+// A slowGateway answers after a time that could pass for a suspension.
+type slowGateway struct{ neighbours }
+
+func (*slowGateway) Alone(context.Context) bool {
+	<-time.After((pausePeriods + 1) * loadinfo.DefaultPeriod)
+	return false
+}
+
+func TestSlowRoundsPutOffNoDeath(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		n.host.Kernel, n.current.Load().AliasPrefixes = new(slowGateway), []netip.Prefix{onLink}
+		n.signs.started("b", false)
+		runUntilEnd(t, n.failover.run)
+		<-time.After(35 * time.Second)
+		require.True(t, n.signs.dead("b"))
+		require.Equal(t, []string{"b"}, n.failover.hosts())
+	})
+}
+
+// Connections of the control channel may have broken unnoticed when a host went missing.
+func TestMissingHostRenewsTheChannel(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		var dials atomic.Int32
+		unanswered := n.host.Dial
+		answeringPeer(t, n)
+		dial := n.host.Dial
+		n.host.Dial = func(ctx context.Context, to netip.AddrPort) (net.Conn, error) { dials.Add(1); return dial(ctx, to) }
+		n.channel, _ = n.newChannel()
+		n.host.Dial = unanswered
+		b := n.board.Member("b", <-time.After(time.Second))
+		for _, want := range []int32{1, 1, 2, 2} {
+			once, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			n.inquireOf(once, b)
+			cancel()
+			require.NoError(t, n.ask(t.Context(), &b, askLife, nil, nil))
+			require.Equal(t, want, dials.Load())
+		}
+	})
 }

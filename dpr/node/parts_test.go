@@ -93,6 +93,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 	n.host.Reports = nil
 	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
 	cfg = n.cfg
+	require.NoError(t, n.Reconfigure(cfg), "and its own targets")
 	cfg.Transport, cfg.Report = nil, smallConfig().Report
 	require.ErrorContains(t, n.Reconfigure(cfg), "from custom to broadcast")
 	n.cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) { return nil, io.EOF }
@@ -152,6 +153,7 @@ func TestWhenASuspectIsSkipped(t *testing.T) {
 		"nothing came":         {stay{now: quick, comparing: true, until: now}, long, stay{}},
 		"already distrusted":   {stay{now: quick, until: now.Add(1)}, long, stay{now: quick, until: now.Add(1)}},
 		"new ones are short":   {stay{now: quick}, stayed{spent: time.Hour, came: 1e6}, stay{now: quick}},
+		"found by comparing":   {stay{now: quick, comparing: true, until: now.Add(1)}, stayed{spent: time.Hour, came: freshHere}, stay{until: now.Add(distrustFor)}},
 		"new ones last longer": {stay{now: quick}, stayed{spent: time.Hour, came: freshHere}, stay{until: now.Add(distrustFor)}},
 	} {
 		tt.there.judge(&stay{now: tt.here}, now)
@@ -208,14 +210,18 @@ func TestWhatIsProbed(t *testing.T) {
 			require.Len(t, list, 1)
 			require.Equal(t, []bool{tt.lenient, tt.away}, []bool{list[0].lenient, list[0].away})
 		}
+		// Only while others are heard does the board count "b" as down.
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Services: n.peers["b"].Services}, time.Now()))
+		require.Equal(t, loadinfo.Down, n.board.Member("b", time.Now()).State)
+		require.True(t, l.targets()[0].away)
 		require.NoError(t, n.engine.SetPeers(nil))
 		require.Empty(t, l.targets())
 		require.False(t, serves(&loadinfo.Member{Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}}}, "web"))
 		var x path
-		for _, x.why = range []string{"", whyTried, whyLossy, whyTried, "", ""} {
+		for _, x.why = range []string{"", whyTried, whyLossy, whyTried, whyRefused, "", ""} {
 			l.logPath(&x)
 		}
-		require.Regexp(t, `^.*path-broken.*\n.*path-works.*\n$`, s.logged())
+		require.Regexp(t, `^(.*path-broken.*\n){2}.*path-works.*\n$`, s.logged())
 	})
 }
 

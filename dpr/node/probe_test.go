@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
@@ -129,7 +130,7 @@ func TestHostThatWasAway(t *testing.T) {
 		probes, wait := p.next(now.Add(at), func(*path) {})
 		at += wait
 		if silent {
-			require.Contains(t, []string{"", whyTried}, x.why)
+			require.Equal(t, map[dpr.Way]string{dpr.Unreached: whyTried}[x.way()], x.why)
 			require.Contains(t, []dpr.Way{dpr.ByLink, dpr.Unreached}, x.way())
 			continue
 		}
@@ -199,6 +200,7 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 		for range probeFall + 1 {
 			now = now.Add(2 * probeEvery)
 			probes, _ = p.next(now, func(*path) {})
+			require.Empty(t, p.broken("web"), "the next way is ready when one fails")
 			for i := best; i < len(probes); i++ {
 				p.answer(t, &probes[i])
 			}
@@ -210,6 +212,8 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 		require.Len(t, p.changed, 1)
 		<-p.changed
 	}
+	_, wait := p.next(now, func(*path) {})
+	require.Greater(t, wait, probeSoon, "no path is new")
 	p.follow(nil)
 	require.Empty(t, p.all())
 	require.Empty(t, p.bySeq)
@@ -239,6 +243,11 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""}}}, n.Status().Paths)
 		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.heard(&client))
+		to := netip.AddrPortFrom(n.cfg.Addr, probeport.First)
+		datagram, malformed := dprtest.UDP(at[0], to, dprtest.Options{}), bare(at[0], to, header.ACK, 0)
+		malformed.Bytes()[header.IPv4Len+12] = 0 // the length of the TCP header
+		require.False(t, l.heard(&malformed))
+		require.False(t, l.heard(&dpr.Packet{Buf: datagram, Len: len(datagram)}))
 	})
 }
 

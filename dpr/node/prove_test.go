@@ -64,3 +64,20 @@ func TestReportsNeedConfirming(t *testing.T) {
 		})
 	}
 }
+
+func TestUnconfirmedReportFromAKnownAddress(t *testing.T) {
+	for id, want := range map[string]string{"b": "has not confirmed", "c": `one node address.*\[b c\]`} {
+		withPeer(t, func(t *testing.T, n *Node, s *stub) {
+			n.prover.proveOne(t.Context(), &saying{Report: loadinfo.Report{ID: id, Node: n.peers["b"].Node}})
+			require.Regexp(t, want, s.logged())
+		})
+	}
+}
+
+func TestMuteHostsAreListedOnce(t *testing.T) {
+	n := new(stub).node(t)
+	for _, id := range []string{"b", "c", "d"} {
+		n.failover.recaller.of[id], n.claims.unanswered[id] = query{mute: true}, streak{lostQuestions, time.Now().Add(time.Hour)}
+	}
+	require.Equal(t, []string{"b", "c", "d"}, n.Status().Mute)
+}

@@ -166,7 +166,7 @@ func TestWhoIsQueried(t *testing.T) {
 			if tt.suspect {
 				r.suspect("b")
 			}
-			r.recall(t.Context(), roster{[]loadinfo.Member{tt.member}, now}, nil)
+			r.recall(t.Context(), roster{[]loadinfo.Member{tt.member, {ID: "no router"}}, now}, nil)
 			require.Equal(t, tt.is, r.of["b"], name)
 			require.Equal(t, tt.returned, r.returned, name)
 			require.Equal(t, tt.is.mute, len(r.muteHosts()) == 1, name)
@@ -180,6 +180,13 @@ func TestWhoIsQueried(t *testing.T) {
 		require.True(t, r.ask(t.Context(), &b, nil))
 		kernel.flows = make([]dpr.Carried, 1)
 		require.False(t, r.ask(t.Context(), &b, nil), "the engine cannot take the flows of a peer that it does not know")
+		require.NoError(t, a.engine.SetPeers([]dpr.Peer{{Name: "b"}}))
+		require.True(t, r.ask(t.Context(), &b, nil))
+
+		losePeer(a)
+		r.of["b"] = query{mute: true}
+		r.recall(t.Context(), roster{a.board.Members(time.Now()), time.Now()}, nil)
+		require.Empty(t, r.muteHosts(), "it is missing, so no firewall is to blame")
 	})
 }
 
@@ -190,7 +197,7 @@ func TestStepsOfReclaiming(t *testing.T) {
 		a.host.Kernel, a.cfg.Move = link, func(context.Context, netip.Addr) error { moves++; return nil }
 		round := func(joining bool) string {
 			link.calls = nil
-			f.reclaim(t.Context(), roster{[]loadinfo.Member{b}, time.Now()}, joining)
+			f.reclaim(t.Context(), roster{[]loadinfo.Member{b, {ID: "no router"}}, time.Now()}, joining)
 			f.mover.running.Wait()
 			<-time.After(time.Second)
 			b.Steady += time.Second

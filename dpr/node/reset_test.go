@@ -2,6 +2,7 @@ package node
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -66,4 +67,12 @@ func TestDoomedConnections(t *testing.T) {
 	require.Equal(t, maxProvoked, len(n.doomed(nil)))
 	n.engine, n.peers["dead"] = nil, loadinfo.Member{State: loadinfo.Down}
 	require.Empty(t, n.doomed(n.peers), "without a new death the flows are not read")
+}
+
+func TestRepeatsAreBoundedAndOnTime(t *testing.T) {
+	p := provoker{replies: new(oneHeld), again: make(question, maxProvoked-1)}
+	p.provoke(nil)
+	require.Zero(t, p.last, "only new clients put off the repeat")
+	p.provoke(slices.Repeat(new(oneHeld).Held(nil), 2))
+	require.Equal(t, maxProvoked, len(p.again))
 }

@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -20,20 +22,29 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A quiet is a device and a tunnel where nothing arrives.
+// A quiet is a device and a tunnel where nothing arrives. Its readers take a second to see that it is closed.
 type quiet struct {
 	stubTunnel
-	closed chan struct{}
-	once   sync.Once
+	closed  chan struct{}
+	once    sync.Once
+	readers atomic.Int32
 }
 
-func (q *quiet) Read([]dpr.Packet) (int, error) { <-q.closed; return 0, os.ErrClosed }
-func (q *quiet) Close() error                   { q.once.Do(func() { close(q.closed) }); return nil }
+func (q *quiet) Read([]dpr.Packet) (int, error) {
+	q.readers.Add(1)
+	defer q.readers.Add(-1)
+	<-q.closed
+	<-time.After(time.Second)
+	return 0, os.ErrClosed
+}
+
+func (q *quiet) Close() error { q.once.Do(func() { close(q.closed) }); return nil }
 
 type noReports struct {
 	*loadinfo.Broadcaster
@@ -62,6 +73,7 @@ func TestHowRunEnds(t *testing.T) {
 			h.runs = append(h.runs, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
 			defer cancel()
+			handToPeer(n, "203.0.113.1:1")
 			var err error
 			if end == "Close" {
 				err = n.Close()
@@ -70,10 +82,59 @@ func TestHowRunEnds(t *testing.T) {
 				require.Positive(t, k.beats.Load())
 			}
 			require.True(t, ended, "it waits for all parts")
+			require.Zero(t, q.readers.Load())
+			require.Empty(t, slices.Collect(n.engine.Flows(time.Now())), "the flow table is released")
 			require.ErrorIs(t, err, io.ErrClosedPipe)
 			require.Equal(t, end == "failure", errors.Is(err, io.EOF), "errors during a shutdown do not count")
 		})
 	}
+}
+
+// A part does not repeat work that hangs, and waits for it at the end.
+func TestPartsWaitForSlowWork(t *testing.T) {
+	for _, work := range []string{"confirm", "prove", "inquire", "move"} {
+		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+			var ended atomic.Int32
+			hang := func() error { <-time.After(time.Hour); ended.Add(1); return io.EOF }
+			ask := func(context.Context, *loadinfo.Member, string, any, any) error { return hang() }
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			defer cancel()
+			run := n.failover.run
+			switch work {
+			case "confirm":
+				run, n.confirmer.ask = n.confirmer.run, ask
+				go idleAtPeer(n)
+			case "prove":
+				run, n.prover.ask = n.prover.run, ask
+				n.claims.add(loadinfo.Report{Node: n.peers["b"].Node}, time.Now())
+			case "inquire":
+				n.host.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, hang() }
+				defer func() { require.Zero(t, n.signs.of["b"].lost, "a shutdown is not the peer's fault") }()
+			case "move":
+				n.cfg.Move = func(context.Context, netip.Addr) error { return hang() }
+				n.failover.mover.want(ctx, ips("192.0.2.1"))
+			}
+			require.NoError(t, run(ctx))
+			require.EqualValues(t, 1, ended.Load(), work)
+		})
+	}
+}
+
+// idleAtPeer hands "b" a connection each second for 30 s. They stay silent, so the engine asks about them.
+func idleAtPeer(n *Node) {
+	for i := range 30 {
+		handToPeer(n, fmt.Sprint("203.0.113.1:", i+1))
+		n.engine.Tick(<-time.After(time.Second))
+	}
+}
+
+func TestForgottenHostIsNotAsked(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		n.confirmer.board = loadinfo.NewBoard(loadinfo.BoardConfig{})
+		runUntilEnd(t, n.confirmer.run)
+		idleAtPeer(n)
+		require.Zero(t, n.Status().Confirm.Asked)
+	})
 }
 
 // A spy is a policy that keeps the last snapshot, and has a bug.
@@ -117,13 +178,14 @@ func TestRefreshesAreSpaced(t *testing.T) {
 		policy := new(spy)
 		n.current.Load().Services[0].Policy, s.mtu = policy, 1400
 		n.setState(loadinfo.Joining, loadinfo.Up)
+		n.refresh(<-time.After(cadence.Wait(time.Now(), cadence.Period))) // so that nothing else comes in between
 		runUntilEnd(t, n.follow)
-		for _, change := range []func(){func() { n.board.SetHealthy("web", false) }, func() { signal(n.prober.changed) }} {
+		for _, change := range []func(){func() { signal(n.prober.changed) }, func() { n.board.SetHealthy("web", false) }} {
 			last := policy.last
 			change()
-			<-time.After(5 * refreshEvery)
+			<-time.After(refreshEvery)
 			synctest.Wait()
-			require.NotEqual(t, last.Taken, policy.last.Taken)
+			require.Equal(t, last.Taken+refreshEvery, policy.last.Taken)
 		}
 		require.Equal(t, 1400-gue.Overhead(false), n.Status().MTU["b"])
 	})
@@ -176,6 +238,9 @@ func TestWhichAddressesAreAbandoned(t *testing.T) {
 		n.abandon(next, next)
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")
+		n.host.Kernel = native.None{}
+		n.abandon(next, next)
+		require.Empty(t, s.logged(), "there were no connections")
 	})
 }
 

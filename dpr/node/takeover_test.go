@@ -169,7 +169,9 @@ func TestWhoIsAwaited(t *testing.T) {
 			n.current.Store(new(setup))
 			tt.past(n)
 			silent := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(missing, 1), Age: time.Minute}
-			require.Equal(t, tt.awaited, !newRecaller(n).complete(roster{[]loadinfo.Member{silent}, time.Now()}))
+			r := newRecaller(n)
+			r.of["b"], silent.Steady = query{answered: time.Now()}, time.Hour
+			require.Equal(t, tt.awaited, !r.complete(roster{[]loadinfo.Member{silent}, time.Now()}))
 		})
 	}
 }
@@ -216,6 +218,10 @@ func TestDeathWaitsForQueries(t *testing.T) {
 	f.decide(t.Context(), c)
 	require.Empty(t, f.settled(), "its answer is older than the takeover")
 	f.recaller.of["server"] = query{answered: now}
+	f.recaller.of["dead"], n.signs.of["dead"].dead = query{mute: true}, false
+	f.decide(t.Context(), c)
+	require.Empty(t, f.settled(), "answers are not enough either")
+	n.signs.of["dead"].dead = true
 	f.decide(t.Context(), c)
 	require.Equal(t, []netip.Addr{missing}, f.settled())
 }
@@ -236,3 +242,20 @@ func TestAddressesAreTriedTogether(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(began))
 	})
 }
+
+// A host that still answers at one address is taken over only if it has evidently lost its node address.
+func TestHostThatKeepsAnAddress(t *testing.T) {
+	for node, taken := range map[string]bool{"192.0.2.3": true, "192.0.2.2": false, "203.0.113.2": false} {
+		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+			n.host.Kernel, n.current.Load().Keys = new(oneTaken), make([]loadinfo.Key, 1)
+			n.cfg.Move = func(context.Context, netip.Addr) error { return nil }
+			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Dialled: ips(node, "192.0.2.2", "192.0.2.4")}
+			n.failover.takeOver(t.Context(), &b, roster{})
+			require.Equal(t, taken, len(n.failover.hosts()) == 1, node)
+		})
+	}
+}
+
+type oneTaken struct{ neighbours }
+
+func (*oneTaken) Taken(_ context.Context, a netip.Addr) bool { return a == missing }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -15,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/native"
@@ -186,16 +188,18 @@ func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
 			c.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
 				require.Equal(t, flows[2].Client, q.(question)[2][0])
 				*answer.(*[]dpr.Life) = lives
-				return nil
+				return s.err
 			}
 			c.confirmWith(t.Context(), nil, flows)
 		}
+		s.err = errors.New("a malformed answer")
+		c.confirmWith(t.Context(), nil, flows)
 		for _, s.err = range []error{nil, errors.New("no netlink")} {
 			_, err := c.lives(make(question, 4))
 			require.Equal(t, s.err, err)
 		}
 		require.Contains(t, s.logged(), "no netlink")
-		require.Equal(t, ConfirmStats{Asked: 6, Told: 2, Gone: 1, Answered: 4}, n.Status().Confirm)
+		require.Equal(t, ConfirmStats{Asked: 9, Told: 2, Gone: 1, Answered: 4}, n.Status().Confirm)
 		require.Equal(t, []bool{true, false, true}, []bool{c.begin(1), c.begin(1), c.begin(2)}, "one request per peer")
 		c.end(1)
 		require.True(t, c.begin(1))
@@ -206,6 +210,7 @@ func TestOnlyPlausibleTakeoversAreLearned(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		free, used := addrPorts("192.0.2.3:6080")[0], addrPorts("192.0.2.2:6080")[0]
 		by := &loadinfo.Member{Takeovers: []loadinfo.HostID{loadinfo.HashHost("b"), loadinfo.HashHost("c")}}
+		<-time.After(time.Minute) // now the board would let "b" move
 		for name, h := range map[string]silentHost{
 			"known ID":        {ID: "b", Boot: 2, Node: free},
 			"known address":   {ID: "c", Boot: 2, Node: used},
@@ -310,3 +315,64 @@ type countingKernel struct {
 }
 
 func (k countingKernel) Sockets(string) dpr.Sockets { return k.sockets }
+
+func TestRefreshFollowsTheBoard(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		n.sockets["web"].Live.Store(7)
+		n.setState(loadinfo.Joining, loadinfo.Up)
+		n.refresh(<-time.After(n.cfg.Period))
+		n.missPeers()
+		require.Regexp(t, `^.*host-joined.*\n$`, s.logged())
+		report, _ := n.board.Report(time.Now())
+		require.EqualValues(t, 7, report.Services[0].Conns)
+		n.refresh(<-time.After(48 * time.Hour))
+		require.Empty(t, s.peers, "the silent peer is forgotten")
+	})
+}
+
+func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		cfg, b, at := n.cfg, n.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
+		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
+		require.NoError(t, n.Reconfigure(cfg))
+		n.engine.Enter(&dpr.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: n.engine.PeerID("b")}, time.Now())
+		for i, healthy := range []bool{true, false} {
+			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1}}
+			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Services: services}, time.Now()))
+			n.refresh(time.Now())
+			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
+			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
+			n.engine.Process(pkts, time.Now())
+			require.Equal(t, healthy, pkts[0].Verdict == dpr.Forward)
+		}
+	})
+}
+
+type keylessTunnel struct{ stubTunnel }
+
+func (keylessTunnel) SetKeys(...gue.Key) error { return errors.ErrUnsupported }
+
+// The parts have checks of their own, which Validate may fail to anticipate.
+func TestObjectionsOfPartsArePassedOn(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		for want, spoil := range map[string]func(*setup){
+			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
+			"Timeouts":      func(s *setup) { s.Timeouts.Closing = -1 },
+			"Keys":          func(s *setup) { s.Keys = make([]loadinfo.Key, 1) },
+			"To is empty":   func(s *setup) { s.Report = nil },
+		} {
+			next := &setup{Config: n.cfg}
+			spoil(next)
+			require.ErrorContains(t, n.apply(next), want)
+		}
+		first := n.current.Load()
+		n.host.Tunnel = keylessTunnel{}
+		require.ErrorIs(t, n.equip(first), errors.ErrUnsupported)
+		first.Weight = new(-1)
+		require.ErrorContains(t, n.equip(first), "Weight")
+		first.Services[0].Name = "unknown"
+		require.ErrorContains(t, n.equip(first), "no service")
+		n.choose(time.Now())
+		require.Regexp(t, "cannot reassign.*no service", s.logged())
+	})
+}
