@@ -123,7 +123,7 @@ var receiverAndPath = regexp.MustCompile(`.*/|\(.*\)\.`)
 // site reduces a stack trace to this module's functions and the foreign one that they called. It returns
 // nothing for a test's own calls, and for those whose result is remembered for the whole process.
 func site(stack string) (names, lines string) {
-	if strings.Contains(stack, "FeatureTest") || strings.Contains(stack, "sync.OnceValue") {
+	if strings.Contains(stack, "FeatureTest") || strings.Contains(stack, "sync.OnceValue") || strings.Contains(stack, "time.initLocal") {
 		return "", ""
 	}
 	// If bind(2) fails there, the netlink library closes its descriptor twice, the second time in a finalizer.
