@@ -3,6 +3,7 @@ package hostnet
 import (
 	"os"
 	"strconv"
+	"sync"
 	"testing"
 	"unsafe"
 
@@ -14,6 +15,15 @@ import (
 
 func TestCountersRunOut(t *testing.T) {
 	m := &counterMemory{numbers: map[hostService]uint32{}, names: make([]hostService, 1)}
+	var wg sync.WaitGroup
+	for range 4 { // a pair gets one number, even if several ask at once
+		wg.Go(func() {
+			for i := 1; i < maxCounters; i++ {
+				m.number(strconv.Itoa(i), "web")
+			}
+		})
+	}
+	wg.Wait()
 	for i := 1; i < maxCounters; i++ {
 		require.Equal(t, uint32(i), m.number(strconv.Itoa(i), "web"))
 	}

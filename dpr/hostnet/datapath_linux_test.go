@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -80,4 +81,25 @@ func TestSharedMemoryIsReleased(t *testing.T) {
 		list, err := os.ReadFile("/proc/self/maps")
 		return err == nil && !mapped.Match(list)
 	}, limit, time.Millisecond)
+}
+
+func TestStatsAndClock(t *testing.T) {
+	r := newRig(t).start()
+	for i := range uint32(len(names)) {
+		perCPU := make([]uint64, ebpf.MustPossibleCPU())
+		perCPU[0] = uint64(i)
+		perCPU[len(perCPU)-1]++
+		require.NoError(t, r.datapath.objects.Outcomes.Put(i, perCPU))
+	}
+	got, err := r.Stats()
+	require.NoError(t, err)
+	require.Equal(t, Stats{
+		NotService: 1, Local: 2, Carried: 3, FromPeers: 4, CapturedSYN: 5, CapturedOther: 6, FailOpen: 7, LimitedSYN: 8, Tagged: 9, PeerGone: 10,
+		Dropped: map[string]uint64{"stray-shadow": 11, "unknown-peer": 12, "bad-cookie": 13, "unsolicited": 14}, ToClients: 15, Held: 16,
+	}, got)
+
+	r.Beat()
+	now, err := monotonic()
+	require.NoError(t, err)
+	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
 }

@@ -230,3 +230,13 @@ func TestFailuresOfTheFolder(t *testing.T) {
 		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
 	}))
 }
+
+func TestFailuresOfProbe(t *testing.T) {
+	r := newFailingRig(t)
+	var last string
+	for in := range lab.Injections(t) {
+		r.reports(in, probeProgram)
+		last = in.Site
+	}
+	require.Contains(t, last, "AttachTCX")
+}

@@ -64,10 +64,9 @@ const (
 
 var states = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
 
+// newFlowMap returns a map that carries nothing until setHosts.
 func newFlowMap(flows *flowTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
-	m := &flowMap{flows: flows, sessions: sessions, counters: counters, seconds: seconds}
-	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
-	return m
+	return &flowMap{flows: flows, sessions: sessions, counters: counters, seconds: seconds}
 }
 
 // setHosts sets which host each slot stands for, and which targets the datapath can reach.

@@ -58,8 +58,11 @@ func TestFullMapOfFlows(t *testing.T) {
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
 	require.Len(t, r.flows.sessions.resting, 1)
 	require.True(t, r.datapath.flows.empty())
+	require.True(t, r.carries(r.flow(2, plain)))
+	require.Len(t, r.flows.sessions.resting, 1, "a port that is in use does not rest")
+	sharing := r.flow(2+uint16(len(r.datapath.flows.filter)), linked)
+	require.False(t, r.datapath.flows.find(new(keyOf(sharing)), new(datapathFlow)))
 
-	require.True(t, r.carries(r.flow(1, linked)))
 	f := slices.Collect(r.flows.Flows())[0]
 	r.flows.close()
 	require.False(t, r.flows.Find(&f))
@@ -71,6 +74,7 @@ func TestFullMapOfFlows(t *testing.T) {
 // The map is nil here, so any use of it panics.
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
 	m := newFlowMap(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil)
+	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
 	require.False(t, m.Find(new(dpr.Carried)))
 	require.Empty(t, slices.Collect(m.Flows()))
 }

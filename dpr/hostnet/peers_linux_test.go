@@ -144,6 +144,7 @@ func TestRoutesOfShadows(t *testing.T) {
 	p := member(linked)
 	p.Addrs = append(p.Addrs, netip.MustParseAddr("2001:db8::"))
 	r := newRig(t).start(p)
+	require.Equal(t, r.Shadow(p.Addrs[2]).Next(), r.Shadow(p.Addrs[2].Next()))
 	for range 2 {
 		require.NoError(t, r.nl.RouteDel(shadowRoute(r.lo, r.Shadow(p.Addrs[2]))))
 		require.NoError(t, r.syncPeers())
@@ -196,4 +197,19 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 		require.ErrorContains(t, r.SetPeers([]dpr.Peer{another}), "more than 4094")
 	}
 	clear(r.left)
+}
+
+func TestOnlyServersArePinged(t *testing.T) {
+	r := newRig(t)
+	r.config.NAT.Sources = nil // or SetPeers would ping, too
+	r.start(member(linked), member(plain))
+	for _, id := range []dpr.PeerID{linked, plain} {
+		to := peerAddrs(id)[0]
+		mtu, err := r.PathMTU(to)
+		require.NoError(t, err)
+		require.Equal(t, 1500, mtu)
+		asked, err := r.nl.NeighList(0, netlink.FAMILY_V4)
+		require.NoError(t, err)
+		require.Equal(t, id == plain, slices.ContainsFunc(asked, func(n netlink.Neigh) bool { return addrOf(n.IP) == to }))
+	}
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf/link"
 	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -223,7 +224,8 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	}
 	require.NoError(t, os.Mkdir(filepath.Join(reopen("a").dir, "mark"), 0o700))
 	require.NoError(t, os.Symlink("elsewhere", filepath.Join(cfg.Pin, "file")))
-	p := reopen("b", "a", "c")
+	reopen("b", "a", "c")
+	p := reopen("b")
 	require.Empty(t, r.log.String())
 	require.NoError(t, os.Mkdir(p.folder(cfg, secrets("c")[0]), 0o700))
 	require.ErrorIs(t, p.claim(cfg, secrets("c")), os.ErrExist)
@@ -249,8 +251,13 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.Contains(t, d.services, endpoint{addr: adopted[0], protocol: protocolUDP, port: 1000}.key())
 	require.NotContains(t, d.services, endpoint{addr: r.host.Addr4(), protocol: protocolUDP, port: 1000}.key())
 	require.Len(t, r.flows.sessions.resting, 1)
+	require.Equal(t, r.host.Addr4(), r.flows.sessions.resting[0].key.Server.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
+	require.NoError(t, r.SetServices(at(r.host, peerAddrs(linked))))
+	require.Zero(t, d.shadowed[d.shadows[wordsOf(peerAddrs(linked)[0])]].Peer, "this host answers for it now")
+	require.NoError(t, r.SetPeers([]dpr.Peer{member(linked)}))
+	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))
 
@@ -262,5 +269,25 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.NoError(t, os.Remove(filepath.Join(d.pins.dir, pinnedMaps, datapathMapSources)))
 	_, err = open(r.host, r.config)
 	require.ErrorIs(t, err, os.ErrNotExist)
-	require.True(t, r.has(r.Shadow(adopted[0]).String()))
+	require.True(t, r.has(r.Shadow(peerAddrs(linked)[0]).String()))
+}
+
+// Each router pins its own maps. It keeps the links, so that no packet passes unseen.
+func TestRoutersInSuccession(t *testing.T) {
+	r := newRig(t)
+	r.config.Pin = pinFolder(t)
+	links := map[link.ID]bool{}
+	for i := range uint32(3) {
+		require.Equal(t, i, r.start(member(linked)).Note())
+		r.SaveNote(i + 1)
+		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, "carom_CGroupUDP4Sendmsg"), nil)
+		require.NoError(t, err)
+		info, err := l.Info()
+		require.NoError(t, errors.Join(err, l.Close()))
+		links[info.ID] = true
+	}
+	require.Len(t, links, 1)
+	require.Empty(t, r.log.String())
+	require.NoError(t, errors.Join(r.Close(), removePinned(r.host.Netlink(), r.datapath.pins.dir)))
+	require.False(t, r.has(r.Shadow(peerAddrs(linked)[0]).String()))
 }

@@ -2,7 +2,6 @@ package hostnet
 
 import (
 	"errors"
-	"fmt"
 	"net/netip"
 	"testing"
 
@@ -54,6 +53,7 @@ func TestRulesFollowTheHosts(t *testing.T) {
 		require.NoError(t, err)
 		for _, rule := range rules {
 			if rule.Protocol == ruleProtocol {
+				require.Equal(t, "240.0.0.0/4", rule.Src.String())
 				list = append(list, [2]int{rule.Table, rule.Priority})
 			}
 		}
@@ -75,5 +75,5 @@ func TestRulesFollowTheHosts(t *testing.T) {
 	require.NoError(t, r.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: port, Addrs: addrs(r.host)[1:]}}))
 	require.Empty(t, copies(), "no service has that address any more")
 	require.NoError(t, r.nl.RuleDel(rule), "the host's own rule has stayed")
-	require.Equal(t, "240.0.0.0/4 fdca:7203::/32", fmt.Sprint(shadowNet(true), shadowNet(false)))
+	require.Equal(t, "fdca:7203::/32", shadowNet(false).String())
 }

@@ -2,12 +2,16 @@ package hostnet
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log/slog"
+	"os"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -24,6 +28,7 @@ func TestRunLogsFailedRepairs(t *testing.T) {
 	r.nics, r.repairAfter = append(r.nics, &nic{name: "vpn0"}), time.Hour
 	openTUN(t, r.host, "vpn0")
 	require.NoError(t, r.Run(ctx))
+	require.ErrorContains(t, r.changes.Send(new(nl.NetlinkRequest)), "closed", "nothing listens any more")
 	require.Regexp(t, "repair failed.*no Ethernet headers", r.log.String())
 }
 
@@ -34,4 +39,15 @@ func TestHearingOutlastsErrors(t *testing.T) {
 	hear(func() (err error) { err, errs = errs[0], errs[1:]; return err }, changed)
 	require.Empty(t, errs)
 	require.Len(t, changed, 1)
+}
+
+func TestRunEndsAfterClose(t *testing.T) {
+	r := newRig(t)
+	n := newNet(r.config)
+	require.NoError(t, errors.Join(r.host.Do(n.findInterfaces), n.Close()))
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		require.ErrorIs(t, n.Run(t.Context()), os.ErrClosed)
+		require.Equal(t, settlePeriod, time.Since(began))
+	})
 }

@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"fmt"
 	"net/netip"
 	"slices"
 	"testing"
@@ -79,4 +80,14 @@ func TestShadowsKeepChecksums(t *testing.T) {
 			require.NoError(t, dprtest.Check(b))
 		}
 	})
+}
+
+// Sockets outlive a router, so all versions must choose the same shadows.
+func TestShadowsAreStable(t *testing.T) {
+	for addr, want := range map[string]string{"10.1.0.3": "250.1.16.2 250.2.16.1", "fd01::f000:3": "fdca:7203:0:8d33::f000:3 fdca:7203:1:8d32::f000:3"} {
+		a := netip.MustParseAddr(addr)
+		require.False(t, isShadow(a))
+		first := shadowOf(a, nobody)
+		require.Equal(t, want, fmt.Sprint(first, shadowOf(a, func(s netip.Addr) bool { return s == first })))
+	}
 }
