@@ -219,6 +219,17 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 	require.Empty(t, p.bySeq)
 }
 
+func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {
+	p := probed("b")
+	for round := range int64(probeFall + 2) {
+		probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
+		if way, answers := map[int64]int{0: 0, 2: 1}[round]; answers {
+			p.answer(t, &probes[way])
+		}
+	}
+	require.Equal(t, dpr.ByTunnel, p.all()["b"][0].Way)
+}
+
 func TestProbesOfBothFamilies(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		cfg, l := n.current.Load(), n.probeLoop

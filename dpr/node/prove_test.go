@@ -24,6 +24,9 @@ func TestClaimsAreBounded(t *testing.T) {
 	require.True(t, add(0), "it is already pending")
 	require.False(t, add(maxClaims))
 	require.True(t, c.from(at[0]))
+	n := new(stub).node(t)
+	n.claims = c
+	require.True(t, n.known(at[0].Addr()), "or two new hosts would wait for each other")
 	require.False(t, c.from(at[1]))
 	first := <-c.added
 	c.end(&first.Report)

@@ -52,3 +52,7 @@ func TestTargetsWithoutReports(t *testing.T) {
 	peer := loadinfo.Member{Node: targets[0], Dialled: ips("192.0.2.3")}
 	require.Equal(t, ips("192.0.2.4", "10.0.0.1", "10.0.0.255"), unheardOf(targets, []loadinfo.Member{peer}, networks))
 }
+
+func TestNetworksOfThisHost(t *testing.T) {
+	require.Contains(t, interfacePrefixes(), netip.MustParsePrefix("127.0.0.1/8"))
+}

@@ -128,6 +128,7 @@ func TestConfigIsCopied(t *testing.T) {
 	require.Equal(t, []Server{webServer("s", "192.0.2.9:80")}, cfg.Servers)
 	require.EqualValues(t, defaultReportPort, cfg.Report[0].Port())
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
+	require.NotNil(t, cfg.Logger)
 
 	cfg.Keys, cfg.AliasPrefixes = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, []netip.Prefix{onLink}
 	cfg.Weight, cfg.Services[0].Weight = new(1), new(1)

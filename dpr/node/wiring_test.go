@@ -325,6 +325,8 @@ func TestRefreshFollowsTheBoard(t *testing.T) {
 		require.Regexp(t, `^.*host-joined.*\n$`, s.logged())
 		report, _ := n.board.Report(time.Now())
 		require.EqualValues(t, 7, report.Services[0].Conns)
+		require.Equal(t, loadinfo.Up, report.State)
+		require.True(t, n.engine.Enter(&flowsTo(n.engine.PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
 		n.refresh(<-time.After(48 * time.Hour))
 		require.Empty(t, s.peers, "the silent peer is forgotten")
 	})
