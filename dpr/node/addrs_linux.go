@@ -1,11 +1,14 @@
 package node
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
 	"slices"
 )
+
+var errNotHere = errors.New("not on any interface of this host")
 
 // interfaceOf finds an interface by name or, if name is empty, by address.
 func interfaceOf(name string, addr netip.Addr) (*net.Interface, error) {
@@ -22,11 +25,14 @@ func interfaceOf(name string, addr netip.Addr) (*net.Interface, error) {
 	}
 	for i := range all {
 		addrs, err := all[i].Addrs()
-		if err == nil && slices.ContainsFunc(addrs, func(a net.Addr) bool { return isAddr(a, addr) }) {
+		if err != nil {
+			return nil, err
+		}
+		if slices.ContainsFunc(addrs, func(a net.Addr) bool { return isAddr(a, addr) }) {
 			return &all[i], nil
 		}
 	}
-	return nil, fmt.Errorf("Addr %v is not on any interface of this host: give one of its own addresses", addr)
+	return nil, fmt.Errorf("Addr %v is %w: give one of its own addresses", addr, errNotHere)
 }
 
 func isAddr(a net.Addr, addr netip.Addr) bool {

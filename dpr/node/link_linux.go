@@ -23,7 +23,7 @@ import (
 
 // A link implements native.Link with ARP and neighbour discovery.
 type link struct {
-	net      *hostnet.Net
+	net      linkNet
 	addr     netip.Addr
 	networks map[netip.Prefix]string     // the interface of each network
 	gateways map[netip.Prefix]netip.Addr // as they were at the start: routes vanish with an address
@@ -35,28 +35,39 @@ type link struct {
 	answered []netip.Addr
 }
 
+// A linkNet is what a link needs of a hostnet.Net.
+type linkNet interface {
+	InNamespace(func() error) error
+	SetServices([]dpr.Service) error
+	SetLost([]hostnet.LostAddr) error
+}
+
 // openLink opens a neighbour.Speaker on each network that clients' packets arrive from.
 func (l *linux) openLink() error {
 	l.link = &link{
 		net: l.Net, addr: l.cfg.Addr, services: l.endpoints(),
 		speakers: make(map[string]*neighbour.Speaker), networks: make(map[netip.Prefix]string), gateways: make(map[netip.Prefix]netip.Addr),
 	}
+	l.host.runs, l.closes = append(l.host.runs, l.link.run), append(l.closes, l.link.close)
 	for _, s := range l.link.services {
 		for _, a := range s.Addrs {
 			if err := l.link.join(a); err != nil {
-				return errors.Join(err, l.link.close())
+				return err
 			}
 		}
 	}
-	l.host.runs = append(l.host.runs, l.link.run)
-	l.closes = append(l.closes, l.link.close)
 	return nil
 }
 
 // join finds the network of one of this host's addresses, and opens a speaker there.
 func (l *link) join(own netip.Addr) error {
 	ifi, err := interfaceOf("", own)
-	if err != nil || ifi.Flags&net.FlagLoopback != 0 || ifi.Flags&net.FlagBroadcast == 0 {
+	switch {
+	case errors.Is(err, errNotHere):
+		return nil // it is routed here, or comes later
+	case err != nil:
+		return err
+	case ifi.Flags&net.FlagBroadcast == 0:
 		return nil // such an interface has no neighbours
 	}
 	addrs, err := ifi.Addrs()
@@ -64,7 +75,7 @@ func (l *link) join(own netip.Addr) error {
 		return err
 	}
 	for _, a := range addrs {
-		if p, err := netip.ParsePrefix(a.String()); err == nil && p.Addr().Unmap() == own && !p.IsSingleIP() {
+		if p, _ := netip.ParsePrefix(a.String()); p.Addr().Unmap() == own && !p.IsSingleIP() {
 			l.networks[p.Masked()], l.gateways[p.Masked()] = ifi.Name, gatewayOn(p)
 		}
 	}
@@ -122,7 +133,8 @@ func (l *link) speaker(name string) *neighbour.Speaker {
 
 // speakAgain replaces an interface's speaker with a new one that answers for the same addresses.
 func (l *link) speakAgain(ctx context.Context, name string) {
-	for ctx.Err() == nil {
+	// A speaker opens even while its interface is down, and then ends at once. So the pause comes first.
+	for pause(ctx, speakEvery); ctx.Err() == nil; pause(ctx, speakEvery) {
 		var s *neighbour.Speaker
 		err := l.net.InNamespace(func() (err error) {
 			s, err = neighbour.Open(neighbour.Config{Interface: name})
@@ -135,7 +147,6 @@ func (l *link) speakAgain(ctx context.Context, name string) {
 			_ = s.Answer(l.on(name, l.answered)) // the speaker repeats announcements that fail
 			return
 		}
-		pause(ctx, speakEvery)
 	}
 }
 
@@ -182,14 +193,14 @@ func withAddrs(services []dpr.Service, addrs []netip.Addr) []dpr.Service {
 	return list
 }
 
-// Network implements native.Link.
-func (l *link) Network(a netip.Addr) netip.Prefix {
+// Network implements native.Link. Of overlapping networks it returns the smallest, as routing would.
+func (l *link) Network(a netip.Addr) (best netip.Prefix) {
 	for p := range l.networks {
-		if p.Contains(a.Unmap()) {
-			return p
+		if p.Contains(a.Unmap()) && p.Bits() > best.Bits() {
+			best = p
 		}
 	}
-	return netip.Prefix{}
+	return best
 }
 
 // Accept implements native.Link.
@@ -249,8 +260,8 @@ func (l *link) Lost(addrs []netip.Addr) (lost []netip.Addr) {
 
 // routedHere reports whether the kernel accepts an address because of a local route, as some clouds set up.
 func routedHere(a netip.Addr) bool {
-	routes, err := netlink.RouteGet(a.AsSlice())
-	return err == nil && len(routes) > 0 && routes[0].Type == syscall.RTN_LOCAL
+	routes, _ := netlink.RouteGet(a.AsSlice()) // it fails if there is no route
+	return len(routes) > 0 && routes[0].Type == syscall.RTN_LOCAL
 }
 
 // MarkLost implements native.Link. It fails while a dead address's link is down: network managers remove
@@ -305,27 +316,40 @@ func (l *link) Taken(ctx context.Context, a netip.Addr) bool {
 func (l *link) Alone(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
 	defer cancel()
-	family := netlink.FAMILY_V4
-	if l.addr.Is6() {
-		family = netlink.FAMILY_V6
-	}
-	var routes []netlink.Route
-	if err := l.net.InNamespace(func() (err error) {
-		routes, err = netlink.RouteList(nil, family)
-		return err
-	}); err != nil {
-		return true
-	}
-	for _, r := range routes {
-		gateway, ok := netip.AddrFromSlice(r.Gw)
-		if r.Dst != nil && !r.Dst.IP.IsUnspecified() || !ok {
-			continue
-		}
-		if s := l.speaker(l.networks[l.Network(gateway)]); s != nil {
-			if _, err := s.Resolve(ctx, gateway.Unmap()); err == nil {
+	for name, gateway := range l.defaultGateways {
+		if s := l.speaker(name); s != nil {
+			if _, err := s.Resolve(ctx, gateway); err == nil {
 				return false
 			}
 		}
 	}
 	return true
+}
+
+// defaultGateways yields the gateways for the family of the node address, each with its interface. That
+// is "" if the gateway is on no known network. After an error there are none.
+func (l *link) defaultGateways(yield func(string, netip.Addr) bool) {
+	family := netlink.FAMILY_V4
+	if l.addr.Is6() {
+		family = netlink.FAMILY_V6
+	}
+	_ = l.net.InNamespace(func() error {
+		routes, err := netlink.RouteList(nil, family)
+		for _, r := range routes {
+			if r.Dst != nil && !r.Dst.IP.IsUnspecified() {
+				continue
+			}
+			gateway, _ := netip.AddrFromSlice(r.Gw)
+			name := l.networks[l.Network(gateway)]
+			if gateway.IsLinkLocalUnicast() { // as most are with IPv6
+				if ifi, err := net.InterfaceByIndex(r.LinkIndex); err == nil {
+					name = ifi.Name
+				}
+			}
+			if !yield(name, gateway.Unmap()) {
+				break
+			}
+		}
+		return err
+	})
 }

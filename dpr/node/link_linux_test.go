@@ -1,0 +1,225 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+func emptyLab(t *testing.T) *lab.Lab {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	return l
+}
+
+func portWith(addrs ...string) (p lab.Port) {
+	for _, a := range addrs {
+		p.Addrs = append(p.Addrs, netip.MustParsePrefix(a))
+	}
+	return p
+}
+
+// A bareHost has no datapath. It records what a link asks of one.
+type bareHost struct {
+	*lab.Host
+	entered  atomic.Int64
+	services []dpr.Service
+	lost     []hostnet.LostAddr
+}
+
+func (h *bareHost) InNamespace(f func() error) error      { defer h.entered.Add(1); return h.Do(f) }
+func (h *bareHost) SetServices(list []dpr.Service) error  { h.services = list; return nil }
+func (h *bareHost) SetLost(list []hostnet.LostAddr) error { h.lost = list; return nil }
+
+func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHost {
+	h, err := l.AddNode(name, portWith(addrs...))
+	require.NoError(t, err)
+	return &bareHost{Host: h}
+}
+
+// inject runs f on the host, with a system call that fails.
+func (h *bareHost) inject(in lab.Injection, f func() error) error {
+	return in.Do(func() error { return h.Do(f) })
+}
+
+func (h *bareHost) route(t *testing.T, to, via string) {
+	dst, _ := netlink.ParseIPNet(to)
+	require.NoError(t, h.Netlink().RouteReplace(&netlink.Route{LinkIndex: h.nic(t, "eth0").Attrs().Index, Dst: dst, Gw: net.ParseIP(via)}))
+}
+
+func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
+	nic, err := h.Netlink().LinkByName(name)
+	require.NoError(t, err)
+	return nic
+}
+
+// linuxAt returns a kernel with nothing open yet. The first of its service's addresses is the node address.
+func linuxAt(addrs ...string) *linux {
+	cfg := smallConfig()
+	cfg.Addr, cfg.Services[0].Addrs, cfg.MaxFlows = ips(addrs[0])[0], ips(addrs...), 1024
+	cfg, _ = cfg.withDefaults() // some tests need addresses that it refuses
+	l := &linux{cfg: cfg}
+	l.host.Kernel = l
+	return l
+}
+
+// runLink runs a link for the addresses until the test ends.
+func (h *bareHost) runLink(t *testing.T, addrs ...string) *link {
+	l, ended := linuxAt(addrs...), make(chan error)
+	require.NoError(t, h.Do(l.openLink))
+	l.link.net = h
+	go func() { ended <- errors.Join(l.host.runs[0](t.Context()), l.Close()) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	return l.link
+}
+
+// requireSoon repeats a question to the neighbours, since a busy machine may miss its time limit.
+func requireSoon(t *testing.T, what string, condition func() bool) {
+	t.Helper()
+	require.Eventually(t, condition, time.Minute, time.Millisecond, what)
+}
+
+func TestNetworksOfALink(t *testing.T) {
+	t.Parallel()
+	h := addBareHost(t, emptyLab(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
+	l := h.runLink(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
+	require.Len(t, l.networks, 2)
+	for range 100 { // in any order of the map
+		require.Equal(t, 24, l.Network(ips("198.18.0.2")[0]).Bits())
+		require.Equal(t, 16, l.Network(ips("198.18.1.2")[0]).Bits())
+	}
+	require.NoError(t, l.Accept(ips("198.18.0.2")))
+	require.NoError(t, l.setServices([]dpr.Service{{Addrs: ips("198.18.0.1")}}))
+	require.Equal(t, ips("198.18.0.1", "198.18.0.2"), h.services[0].Addrs)
+	require.Len(t, l.services[0].Addrs, 1)
+}
+
+// A host that could not list its addresses used to start without that network, and never took over there.
+func TestLinkFailsToOpen(t *testing.T) {
+	skip.Long(t, "closing a packet socket takes tens of milliseconds")
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "192.0.2.7/24")
+	for in := range lab.Injections(t) {
+		if strings.Contains(in.Site, "neighbour.open neighbour.") {
+			continue // one failure of neighbour.Open is enough
+		}
+		l := linuxAt("192.0.2.1", "192.0.2.7")
+		err := h.inject(in, l.openLink)
+		require.NoError(t, l.Close())
+		if !strings.Contains(in.Site, "gatewayOn") { // it can do without a gateway
+			require.ErrorIs(t, err, in.Err(), in.Site)
+		}
+	}
+}
+
+func TestWhichAddressesAreLost(t *testing.T) {
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	l := &link{net: h}
+	require.NoError(t, h.AddLocal(netip.MustParsePrefix("fd00::1/128")))
+	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.Lost(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
+	for in := range lab.Injections(t) {
+		var lost []netip.Addr
+		_ = in.Do(func() error { lost = l.Lost(ips("192.0.2.1", "192.0.2.2")); return nil })
+		require.NotContains(t, lost, h.Addr4(), in.Site)
+		if strings.Contains(in.Site, "InterfaceAddrs") {
+			require.Empty(t, lost, "an error proves no loss")
+		}
+	}
+	require.False(t, isAddr(new(net.IPAddr), l.addr))
+}
+
+func TestLostAddressKeepsItsWayOut(t *testing.T) {
+	t.Parallel()
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "198.18.0.1/24")
+	for to, via := range map[string]string{"0.0.0.0/0": "198.18.0.9", "10.0.0.0/16": "192.0.2.8", "11.0.0.0/8": "192.0.2.9", "12.0.0.0/8": "192.0.2.7"} {
+		h.route(t, to, via)
+	}
+	l, eth0 := h.runLink(t, "192.0.2.1"), h.nic(t, "eth0")
+	mark := func(loss native.Loss) error { return l.MarkLost(map[netip.Addr]native.Loss{l.addr: loss}) }
+	require.NoError(t, mark(native.Diverted))
+	want := hostnet.LostAddr{Addr: l.addr, Divert: true, Interface: eth0.Attrs().Index, Network: onLink, Gateway: ips("192.0.2.9")[0]}
+	require.Equal(t, []hostnet.LostAddr{want}, h.lost, "the first of the widest routes")
+	require.NoError(t, h.Netlink().LinkSetDown(eth0))
+	require.NoError(t, mark(native.Awaited))
+	require.ErrorContains(t, mark(native.Dead), "eth0 is down")
+	require.NoError(t, h.Netlink().LinkDel(eth0))
+	require.NoError(t, mark(native.Dead))
+	want.Divert, want.Interface = false, 0
+	require.Equal(t, []hostnet.LostAddr{want}, h.lost)
+}
+
+func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a", "192.0.2.1/24", "198.18.0.1/24", "2001:db8::1/64")
+	addBareHost(t, network, "gateway", "192.0.2.9/24", "198.18.0.9/24", "2001:db8::9/64", "fe80::9/64")
+	v4, v6 := h.runLink(t, "192.0.2.1"), h.runLink(t, "2001:db8::1")
+	h.route(t, "10.0.0.0/8", "192.0.2.9")
+	h.route(t, "0.0.0.0/0", "198.18.0.9")
+	require.True(t, v4.Alone(t.Context()), "no default gateway is on a network of its services")
+	h.route(t, "0.0.0.0/0", "192.0.2.8")
+	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+	defer cancel()
+	require.True(t, v4.Alone(ctx))
+	for _, gateway := range []string{"2001:db8::9", "fe80::9"} {
+		h.route(t, "::/0", gateway)
+		requireSoon(t, gateway, func() bool { return !v6.Alone(t.Context()) })
+	}
+	h.route(t, "0.0.0.0/0", "192.0.2.9")
+	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first answer is enough
+	requireSoon(t, "IPv4", func() bool { return !v4.Alone(t.Context()) })
+}
+
+func TestNeighboursAreReferredToTheOwner(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h, owner := addBareHost(t, network, "a", "192.0.2.1/24"), addBareHost(t, network, "b", "192.0.2.2/24")
+	client, l := addBareHost(t, network, "client", "192.0.2.9/24"), h.runLink(t, "192.0.2.1")
+	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
+	leadsTo := func(h *bareHost) bool {
+		known, _ := client.Netlink().NeighList(0, netlink.FAMILY_V4)
+		return len(known) == 1 && known[0].HardwareAddr.String() == h.nic(t, "eth0").Attrs().HardwareAddr.String()
+	}
+	taken := ips("192.0.2.2", "203.0.113.2") // the second is not announced on this network
+	require.NoError(t, errors.Join(l.Answer(taken), l.Answer(taken)))
+	requireSoon(t, "taken over", func() bool { return leadsTo(h) })
+	asked, _ := owner.Netlink().NeighList(0, netlink.FAMILY_V4)
+	require.Empty(t, asked, "nobody looks for the owner yet")
+	requireSoon(t, "given back", func() bool { return errors.Join(l.Answer(taken), l.Answer(nil)) == nil && leadsTo(owner) })
+	began := time.Now()
+	require.NoError(t, errors.Join(l.Answer(ips("192.0.2.3")), l.Answer(nil)))
+	require.GreaterOrEqual(t, time.Since(began), takenLimit, "a slow owner gets time to answer")
+}
+
+func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a", "192.0.2.1/24")
+	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runLink(t, "192.0.2.3")
+	require.NoError(t, l.Answer(ips("192.0.2.2")))
+	began := time.Now()
+	require.NoError(t, h.Netlink().LinkSetDown(h.nic(t, "eth0")))
+	requireSoon(t, "it tries", func() bool { return h.entered.Load() > 0 })
+	require.GreaterOrEqual(t, time.Since(began), speakEvery, "it must not spin while the interface is down")
+	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
+	require.NoError(t, err)
+	tries := h.entered.Load()
+	requireSoon(t, "it tries without an interface", func() bool { return h.entered.Load() > tries })
+	require.NoError(t, plug())
+	requireSoon(t, "it answers", func() bool { return other.Taken(t.Context(), missing) })
+}
