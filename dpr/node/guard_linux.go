@@ -12,10 +12,7 @@ import (
 // leaves its setup in the kernel, so Config.Pin is required. It needs the same privileges and returns
 // the same errors as Open, and fails while a node is running.
 func Guard(cfg Config, limit time.Duration) error {
-	cfg, err := cfg.withDefaults()
-	if err == nil {
-		err = cfg.Validate()
-	}
+	cfg, err := cfg.complete()
 	if err != nil {
 		return err
 	}

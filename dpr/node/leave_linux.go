@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"sync"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/ownport"
@@ -23,20 +24,27 @@ func Leave(cfg Config) error {
 		return err
 	}
 	peers, err := hostnet.Left(cfg.Pin)
-	if err != nil || len(peers) == 0 {
-		return err
-	}
-	ring, err := cfg.keyring()
 	if err != nil {
 		return err
 	}
-	ln, err := ownport.ListenTCP(netip.AddrPortFrom(cfg.Addr, cfg.TunnelPort)) // so that no node starts meanwhile
+	return cfg.leave(peers)
+}
+
+func (c *Config) leave(peers []dpr.Peer) error {
+	if len(peers) == 0 {
+		return nil
+	}
+	ring, err := c.keyring()
 	if err != nil {
-		return fmt.Errorf("node: TunnelPort %d: %w", cfg.TunnelPort, err)
+		return err
+	}
+	ln, err := ownport.ListenTCP(netip.AddrPortFrom(c.Addr, c.TunnelPort)) // so that no node starts meanwhile
+	if err != nil {
+		return fmt.Errorf("node: TunnelPort %d: %w", c.TunnelPort, err)
 	}
 	defer ln.Close()
 	channel, err := control.New(control.Config{
-		ID: cfg.ID, Keys: ring, Listener: ln, Dial: cfg.dialer(), Log: cfg.Logger,
+		ID: c.ID, Keys: ring, Listener: ln, Dial: c.dialer(), Log: c.Logger,
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
 	if err != nil {
@@ -46,7 +54,7 @@ func Leave(cfg Config) error {
 	errs, telling := make([]error, len(peers)), sync.WaitGroup{}
 	for i, p := range peers {
 		telling.Go(func() {
-			to := control.Target{ID: p.Name, Addr: netip.AddrPortFrom(p.Node.Addr(), cfg.TunnelPort)}
+			to := control.Target{ID: p.Name, Addr: netip.AddrPortFrom(p.Node.Addr(), c.TunnelPort)}
 			errs[i] = channel.Ask(context.Background(), to, askLeave, nil, nil)
 		})
 	}

@@ -30,10 +30,7 @@ func openLookout(shadow func(netip.Addr) netip.Addr) (*lookout, error) {
 	if err != nil {
 		return nil, err
 	}
-	tracked, err := conntrack.Open()
-	if err != nil {
-		tracked = nil // without tracking there is no port translation either
-	}
+	tracked, _ := conntrack.Open() // without tracking there is no port translation either
 	return &lookout{diag: diag, tracked: tracked, shadow: shadow}, nil
 }
 

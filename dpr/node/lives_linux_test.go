@@ -1,6 +1,7 @@
 package node
 
 import (
+	"errors"
 	"io"
 	"iter"
 	"net"
@@ -19,10 +20,7 @@ import (
 // A host finds what it serves for a peer's address in its sockets, its containers' connections, and its
 // UDP flows.
 func TestServed(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := emptyLab(t)
 	client, err := l.AddHost("client", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64"))
 	require.NoError(t, err)
 	shadows := map[netip.Addr]netip.Addr{ // any other local addresses will do
@@ -73,11 +71,16 @@ func TestServed(t *testing.T) {
 		require.ErrorIs(t, err, io.EOF)
 		want = append(want, carried(ended, a, 80, dpr.Closing))
 	}
-	connect(host.Addr4(), 80) // not served for a peer
+	direct := carried(connect(host.Addr4(), 80), host.Addr4(), 80, dpr.Established) // not served for a peer
 	tracked := look.tracked
 	look.tracked = nil // as on a host without connection tracking
 	requireServed(t, look, dialled, want)
+	requireLives(t, look, want)
 	look.tracked = tracked
+
+	for own, want := range map[string]dpr.Carried{"10.1.0.2": direct, "fd01::": carried(connect(host.Addr6(), 80), host.Addr6(), 80, dpr.Established)} {
+		requireSoon(t, own, func() bool { got, _ := look.Served(nil, ips(own)); return slices.Contains(got, want) })
+	}
 
 	container, err := l.AddContainer(host, "container", lab.Published{Network: "tcp", Port: 81, To: 80})
 	require.NoError(t, err)
@@ -89,9 +92,33 @@ func TestServed(t *testing.T) {
 	game := dpr.Carried{Proto: dpr.UDP, Client: netip.MustParseAddrPort("10.1.0.1:1"), Dialled: netip.MustParseAddrPort("10.1.0.9:1000"), State: dpr.UDPFlow}
 	own, there := game, game
 	own.Dialled, there.Peer = netip.MustParseAddrPort("10.1.0.2:1000"), 1
-	look.flows = func() iter.Seq[dpr.Carried] { return slices.Values([]dpr.Carried{own, game, there}) }
+	look.flows = func() iter.Seq[dpr.Carried] { return slices.Values([]dpr.Carried{own, game, there, want[0], want[2]}) }
 	requireServed(t, look, dialled, append(want, game))
 	requireServed(t, look, []netip.Addr{host.Addr4()}, nil)
+	requireLives(t, look, want)
+	for in := range lab.Injections(t) {
+		require.ErrorIs(t, in.Do(func() error {
+			_, err := look.Served(dialled, nil)
+			return errors.Join(err, look.Lives([]dpr.Question{{Client: game.Client, Dialled: game.Dialled}}, make([]dpr.Life, 1)))
+		}), in.Err(), in.Site)
+	}
+}
+
+// requireLives requires that the connections are open, and that the same from another port are not.
+func requireLives(t *testing.T, look *lookout, open []dpr.Carried) {
+	t.Helper()
+	for _, f := range open {
+		lives, other := make([]dpr.Life, 2), netip.AddrPortFrom(f.Client.Addr(), 1)
+		require.NoError(t, look.Lives([]dpr.Question{{Client: f.Client, Dialled: f.Dialled}, {Client: other, Dialled: f.Dialled}}, lives))
+		require.Equal(t, []dpr.Life{dpr.Open, dpr.Gone}, lives)
+	}
+}
+
+func TestLookoutLeavesNothingOpen(t *testing.T) {
+	require.NoError(t, lab.Starve(func() (*linux, error) {
+		look, err := openLookout(nil)
+		return &linux{closes: []func() error{look.close}}, err
+	}))
 }
 
 func listen(t *testing.T, h *lab.Host, at string) net.Listener {
@@ -115,10 +142,7 @@ func requireServed(t *testing.T, look *lookout, dialled []netip.Addr, want []dpr
 // Only connections that were dialled at a peer's address are ended, whatever addresses that peer
 // claimed.
 func TestOwnConnectionsAreNotEnded(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := emptyLab(t)
 	client, err := l.AddHost("client", netip.MustParsePrefix("10.1.0.1/24"))
 	require.NoError(t, err)
 	host, err := l.AddHost("host", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("10.1.0.3/24"))

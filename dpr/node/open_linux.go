@@ -32,11 +32,8 @@ import (
 // Open needs CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF and CAP_PERFMON (on some systems CAP_SYS_ADMIN). The
 // error names all that are missing. If Open fails, nothing on the host has changed.
 func Open(cfg Config) (*Node, error) {
-	cfg, err := cfg.withDefaults()
+	cfg, err := cfg.complete()
 	if err != nil {
-		return nil, err
-	}
-	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	l := &linux{cfg: cfg}
@@ -44,6 +41,14 @@ func Open(cfg Config) (*Node, error) {
 		return nil, errors.Join(withMissingCapabilities(err), l.host.close(), hostnet.Probe())
 	}
 	return New(cfg, l.host)
+}
+
+// complete is withDefaults with all checks of Validate, so that no mistake is found after the host has changed.
+func (c Config) complete() (Config, error) {
+	if err := c.Validate(); err != nil {
+		return c, err
+	}
+	return c.withDefaults()
 }
 
 // withMissingCapabilities adds all missing capabilities to a permission error, which by itself covers

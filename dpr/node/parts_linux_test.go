@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/lab"
 )
 
 func TestWhichServicesAreMetered(t *testing.T) {
@@ -47,6 +46,8 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	require.NoError(t, Leave(cfg), "without Pin nobody has to be told")
 	require.ErrorContains(t, Guard(cfg, 0), "without Pin")
 	require.ErrorContains(t, Leave(Config{}), "Addr is missing")
+	cfg.Pin = "["
+	require.ErrorContains(t, Leave(cfg), "hostnet: Left")
 	cfg.Report = nil
 	for want, cfg := range map[string]Config{"Addr is missing": {}, "Report is empty": cfg} {
 		_, err := Open(cfg)
@@ -59,15 +60,10 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 }
 
 func TestPartsOfALinuxHost(t *testing.T) {
-	lab.Require(t)
-	network, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	defer network.Close()
-	h, err := network.AddHost("a", netip.MustParsePrefix("192.0.2.1/24"), netip.MustParsePrefix("198.18.0.1/24"))
-	require.NoError(t, err)
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	cfg := smallConfig()
 	cfg.Pin, cfg.MaxFlows, cfg.Logger = t.TempDir(), 1024, slog.New(slog.DiscardHandler)
-	cfg, err = cfg.withDefaults()
+	cfg, err := cfg.withDefaults()
 	require.NoError(t, err)
 	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}
 	require.NoError(t, h.Do(l.open))
@@ -76,12 +72,21 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	for _, step := range []func() error{second.openTunnel, second.openChannel, second.openReports} {
 		require.ErrorIs(t, h.Do(step), syscall.EADDRINUSE)
 	}
-	require.Equal(t, map[netip.Prefix]string{onLink: "eth0"}, l.networks)
+	require.ErrorContains(t, h.Do(second.open), "another process is using it")
+	c, err := l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, cfg.TunnelPort))
+	require.NoError(t, err)
+	require.NoError(t, c.Close())
+	_, err = l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, 1))
+	require.ErrorIs(t, err, syscall.ECONNREFUSED)
+	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
+		listens, err := l.Listening(proto, cfg.Addr, cfg.ReportPort)
+		require.NoError(t, err)
+		require.Equal(t, proto == dpr.UDP, listens)
+	}
+	require.NotNil(t, l.flows, "peers ask for UDP flows, too")
+	require.Len(t, l.host.runs, 3)
 	far := ips("203.0.113.1", "2001:db8::")
-	require.Equal(t, far[:1], l.Lost(append(far, cfg.Addr)))
 	require.False(t, l.Taken(t.Context(), far[0]))
-	require.NoError(t, errors.Join(l.Answer(far), l.Answer(nil)), "addresses on other networks are not announced")
-	require.True(t, l.Alone(t.Context()))
 	require.NoError(t, l.Accept(far[:1]))
 	require.Error(t, l.Accept(ips("224.0.0.1")))
 	require.Equal(t, far[:1], l.accepted)

@@ -1,0 +1,224 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"regexp"
+	"runtime"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+func TestPortsFailToOpen(t *testing.T) {
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	free, err := h.Usurp(defaultReportPort)
+	require.NoError(t, err)
+	defer free()
+	for _, step := range []func(*linux) error{(*linux).openTunnel, (*linux).openChannel, (*linux).openReports} {
+		for in := range lab.Injections(t) {
+			if strings.Contains(in.Site, "Usurped") {
+				continue // the port is then simply in use
+			}
+			l := linuxAt("192.0.2.1")
+			require.ErrorIs(t, h.inject(in, func() error { return step(l) }), in.Err(), in.Site)
+			require.True(t, in.Err() != nil || l.host.Tunnel != nil || l.host.Listener != nil || l.host.Reports != nil)
+			require.NoError(t, l.host.close())
+		}
+	}
+}
+
+func TestWhatKeepsAPartFromOpening(t *testing.T) {
+	h, l := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24"), linuxAt("0.0.0.0")
+	defer l.host.close()
+	for name, want := range map[string]string{"": "not on any interface", "eth9": `Interface "eth9"`, "eth0": "give one unicast address"} {
+		l.cfg.Interface = name
+		require.ErrorContains(t, h.Do(l.open), want)
+	}
+	l.cfg = linuxAt("192.0.2.1").cfg
+	l.cfg.Interfaces = []string{"eth9"}
+	require.ErrorContains(t, h.Do(l.openNet), "interface eth9")
+	require.NotNil(t, l.host.Device, "the TUN is closed with the host")
+}
+
+func TestWhereReportsAreReceived(t *testing.T) {
+	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportAddr(missing), reportAddr(netip.IPv6Loopback())})
+	l := new(linux)
+	l.cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) { return nil, nil }
+	require.NoError(t, l.openReports())
+	require.Nil(t, l.host.Reports, "the transport may need the port")
+}
+
+func TestControlChannelSendsShortSegments(t *testing.T) {
+	l := &linux{cfg: Config{Addr: ips("127.0.0.1")[0]}}
+	require.NoError(t, l.openChannel())
+	defer l.host.close()
+	c, err := net.Dial("tcp", l.host.Listener.Addr().String())
+	require.NoError(t, err)
+	raw, err := c.(syscall.Conn).SyscallConn()
+	require.NoError(t, err)
+	var mss int
+	require.NoError(t, raw.Control(func(fd uintptr) { mss, _ = unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_MAXSEG) }))
+	require.Contains(t, []int{1208, 1220}, mss, "with or without timestamps")
+	require.NoError(t, c.Close())
+	require.ErrorIs(t, shortSegments("", "", raw), net.ErrClosed)
+}
+
+func TestOnlyMissingCapabilitiesAreBlamed(t *testing.T) {
+	lab.Require(t)
+	require.Equal(t, os.ErrPermission, withMissingCapabilities(os.ErrPermission))
+	errs := make(chan error)
+	go func() {
+		runtime.LockOSThread()
+		defer runtime.UnlockOSThread()
+		var all, none [2]unix.CapUserData
+		header := &unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+		err := unix.Capget(header, &all[0])
+		none[0].Permitted, none[1].Permitted = all[0].Permitted, all[1].Permitted
+		errs <- errors.Join(err, unix.Capset(header, &none[0]), withMissingCapabilities(io.EOF), withMissingCapabilities(os.ErrPermission), unix.Capset(header, &all[0]))
+	}()
+	require.EqualError(t, <-errs, "EOF\npermission denied (this process lacks CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON)")
+}
+
+// bpfFolder returns a folder for Config.Pin.
+func bpfFolder(t *testing.T) string {
+	dir := t.TempDir()
+	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+	return dir + "/carom"
+}
+
+func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
+	skip.Long(t, "it loads the datapath twice")
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	for _, pin := range []string{"", bpfFolder(t)} {
+		l := linuxAt("192.0.2.1")
+		l.cfg.Pin = pin
+		require.NoError(t, h.Do(l.openNet))
+		require.Equal(t, pin != "", l.host.Pinned)
+		require.NoError(t, l.host.close())
+	}
+}
+
+func TestSocketsFailToOpen(t *testing.T) {
+	skip.Long(t, "it loads the datapath")
+	h, l := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24"), linuxAt("192.0.2.1")
+	require.NoError(t, h.Do(l.openNet))
+	defer l.host.close()
+	require.NoError(t, h.Do(func() error {
+		return lab.Starve(func() (*linux, error) {
+			sockets := &linux{cfg: l.cfg, Net: l.Net, host: l.host}
+			if err := sockets.openSockets(); err != nil {
+				return nil, errors.Join(err, sockets.Close())
+			}
+			return sockets, nil
+		})
+	}))
+}
+
+func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
+	skip.Long(t, "it loads the datapath")
+	h, cfg := addBareHost(t, emptyLab(t), "a"), linuxAt("192.0.2.1").cfg
+	cfg.Pin = bpfFolder(t)
+	limit, sites := time.Duration(0), ""
+	guard := func() error { limit += time.Hour; return Guard(cfg, limit) }
+	for in := range lab.Injections(t) {
+		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|hostnet\.Hold`).MatchString(in.Site) {
+			require.ErrorIs(t, h.inject(in, guard), in.Err(), in.Site)
+		}
+	}
+	require.Contains(t, sites, "hostnet.Hold")
+	cfg.Interfaces = []string{"eth9"}
+	require.ErrorContains(t, h.Do(guard), "interface eth9")
+}
+
+func TestListenerCountsIfTheKernelCannot(t *testing.T) {
+	skip.Long(t, "it starts two routers")
+	h, cfg := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24"), linuxAt("192.0.2.1").cfg
+	var counts []bool
+	for in := range lab.Injections(t) {
+		if regexp.MustCompile(`^$|sockmeter.*link\.AttachCgroup`).MatchString(in.Site) {
+			var ln *Listener
+			require.NoError(t, h.inject(in, func() (err error) { ln, err = Listen(cfg); return err }))
+			_, wrapped := ln.Listener.(*listener)
+			counts = append(counts, wrapped)
+			require.NoError(t, ln.Close())
+		}
+	}
+	require.Equal(t, []bool{false, true}, counts)
+}
+
+func TestOnlyEthernetIsGuarded(t *testing.T) {
+	t.Parallel()
+	h := addBareHost(t, emptyLab(t), "a")
+	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "lo"), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
+	require.NoError(t, h.Do(func() error {
+		device, err := tun.Open(tun.Config{})
+		require.NoError(t, err)
+		defer device.Close()
+		names, err := ethernets()
+		require.Equal(t, []string{"eth0"}, names)
+		return err
+	}))
+}
+
+// A hangUp is a listener that tells when its only connection is closed.
+type hangUp struct {
+	net.Listener
+	closed func()
+}
+
+type hangUpConn struct {
+	net.Conn
+	closed func()
+}
+
+func (l hangUp) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	return hangUpConn{c, l.closed}, err
+}
+func (c hangUpConn) Close() error { c.closed(); return c.Conn.Close() }
+
+func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
+	ln, err := net.Listen("tcp", "127.0.60.2:0")
+	require.NoError(t, err)
+	at, heard := netip.MustParseAddrPort(ln.Addr().String()), make(chan string, 1)
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	b, err := control.New(control.Config{
+		ID: "b", Listener: hangUp{ln, cancel}, Known: netip.Addr.IsLoopback,
+		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { heard <- control.From(r) + r.URL.Path }),
+	})
+	require.NoError(t, err)
+	ended := make(chan error, 1)
+	go func() { ended <- b.Run(ctx) }()
+
+	cfg := Config{Addr: at.Addr(), TunnelPort: at.Port(), Keys: make([]loadinfo.Key, 1)}
+	peers := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}, {Name: "b", Node: at}}
+	require.ErrorContains(t, cfg.leave(peers), "Keys")
+	cfg.Keys = nil
+	require.ErrorIs(t, cfg.leave(peers), syscall.EADDRINUSE, "a node is still running")
+	cfg.Addr = at.Addr().Prev()
+	require.ErrorContains(t, cfg.leave(peers), "ID is empty")
+	cfg.ID = "a"
+	require.ErrorContains(t, cfg.leave(peers), "away")
+	require.Equal(t, "a"+askLeave, <-heard)
+	require.NoError(t, <-ended)
+	require.Equal(t, context.Canceled, ctx.Err(), "no connection stays open")
+}
