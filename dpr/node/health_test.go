@@ -90,3 +90,10 @@ func TestOnlyTCPHasADefaultCheck(t *testing.T) {
 	require.Len(t, s.checks([]Service{{Name: "web", Proto: dpr.TCP}}), 1)
 	require.Empty(t, s.checks([]Service{{Name: "web", Proto: dpr.UDP}}))
 }
+
+func TestMonitorEndsIfItCannotCheck(t *testing.T) {
+	n := new(stub).node(t)
+	n.current.Load().Services[0].Name = ""
+	signal(n.monitor.changed)
+	require.ErrorContains(t, n.monitor.run(t.Context()), "without a Name")
+}

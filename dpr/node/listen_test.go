@@ -64,7 +64,7 @@ func TestListenWithoutARouter(t *testing.T) {
 	port := freePort(t)
 	ln, err := node.Listen(node.Config{
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
-		Services: []node.Service{{Name: "web", Port: port}},
+		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
 		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
 	})

@@ -115,6 +115,8 @@ func TestWrapCountsWhereTheKernelDoesNot(t *testing.T) {
 				n.Engine().Tick(time.Now())
 				require.Zero(t, n.Status().Services["web"].Conns)
 				require.NoError(t, ln.Close())
+				_, err = ln.Accept()
+				require.ErrorIs(t, err, net.ErrClosed)
 			}
 			require.Nil(t, n.Wrap("other", nil), "a service that is not this host's")
 		})
