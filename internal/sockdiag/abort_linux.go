@@ -96,6 +96,7 @@ func (s *Socket) dumpFamily(family byte, each func(msg []byte)) error {
 			switch {
 			case kind == unix.NLMSG_DONE:
 				done = true
+				return parseError(body) // a dump that fails halfway ends like this, too
 			case kind == unix.NLMSG_ERROR:
 				return parseError(body)
 			case kind == sockDiagFamily && len(body) >= sizeofMsg:

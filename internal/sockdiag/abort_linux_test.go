@@ -1,11 +1,14 @@
 package sockdiag
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"net"
 	"net/netip"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -31,15 +34,15 @@ func TestAbort(t *testing.T) {
 	require.NoError(t, host.Do(func() error { s, err = Open(); return err }))
 	defer s.Close()
 	for name, tt := range map[string]struct {
-		listen         string
+		network        string
 		aborted, other netip.Addr
 	}{
-		"IPv4":                        {"0.0.0.0:0", v4.Addr(), second.Addr()},
-		"IPv6":                        {"[::]:0", v6.Addr(), v4.Addr()},
-		"IPv4 of a listener for both": {"[::]:0", v4.Addr(), v6.Addr()},
+		"IPv4":                        {"tcp4", v4.Addr(), second.Addr()},
+		"IPv6":                        {"tcp", v6.Addr(), v4.Addr()},
+		"IPv4 of a listener for both": {"tcp", v4.Addr(), v6.Addr()},
 	} {
 		t.Run(name, func(t *testing.T) {
-			ln, err := host.Listen("tcp", tt.listen)
+			ln, err := host.Listen(tt.network, ":0")
 			require.NoError(t, err)
 			defer ln.Close()
 			dial := func(from *lab.Host, to netip.Addr) (client, server net.Conn) {
@@ -114,4 +117,72 @@ func TestErrorsArePassedOn(t *testing.T) {
 	require.ErrorIs(t, err, unix.EBADF)
 	_, err = s.receive(0, 1, nil)
 	require.ErrorIs(t, err, unix.EBADF)
+}
+
+func TestOpenPassesOnFailures(t *testing.T) {
+	for in := range lab.Injections(t) {
+		require.ErrorIs(t, in.Do(func() error {
+			s, err := Open()
+			if err != nil {
+				return err
+			}
+			return s.Close()
+		}), in.Err(), in.Site)
+	}
+}
+
+// code returns a message that holds an error code.
+func code(kind uint16, seq uint32, errno unix.Errno) []byte {
+	b := message(kind, seq, 4)
+	binary.NativeEndian.PutUint32(b[16:], -uint32(errno))
+	return b
+}
+
+// scripted returns a Socket that receives these datagrams, whatever it asks.
+func scripted(t *testing.T, datagrams ...[]byte) *Socket {
+	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
+	require.NoError(t, err)
+	t.Cleanup(func() { unix.Close(fds[0]); unix.Close(fds[1]) })
+	for _, b := range datagrams {
+		_, err := unix.Write(fds[1], b)
+		require.NoError(t, err)
+	}
+	return &Socket{fd: fds[0], in: make([]byte, bufferLen)}
+}
+
+func TestAbortWithUnusualAnswers(t *testing.T) {
+	done, ack := code(unix.NLMSG_DONE, 1, 0), code(unix.NLMSG_ERROR, 2, 0)
+	for name, tt := range map[string]struct {
+		ipv6, destroyed []byte // after a dump with one socket of IPv4
+		want            int
+		err             error
+	}{
+		"as usual":                     {done, ack, 1, nil},
+		"the dump fails":               {code(unix.NLMSG_DONE, 1, unix.ENOMEM), ack, 0, unix.ENOMEM},
+		"a short socket":               {message(sockDiagFamily, 1, sizeofMsg-1), ack, 0, errShort},
+		"not a socket":                 {message(sockDestroy, 1, sizeofMsg), ack, 0, errShort},
+		"a newer socket has its ports": {done, code(unix.NLMSG_ERROR, 2, unix.ESTALE), 0, nil},
+		"not an acknowledgement":       {done, code(sockDestroy, 2, 0), 0, errShort},
+	} {
+		s := scripted(t, message(sockDiagFamily, 0, sizeofMsg), code(unix.NLMSG_DONE, 0, 0), tt.ipv6, tt.destroyed)
+		n, err := s.Abort(func(Pair) bool { return true })
+		require.ErrorIs(t, err, tt.err, name)
+		require.Equal(t, tt.want, n, name)
+	}
+}
+
+func TestAbortPausesBetweenBatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const count = 2*batch + 1
+		script := [][]byte{bytes.Repeat(message(sockDiagFamily, 0, sizeofMsg), count), code(unix.NLMSG_DONE, 0, 0), code(unix.NLMSG_DONE, 1, 0)}
+		for i := range uint32(count) {
+			script = append(script, code(unix.NLMSG_ERROR, 2+i, 0))
+		}
+		s, began := scripted(t, script...), time.Now()
+		n, err := s.Abort(func(Pair) bool { return true })
+		require.NoError(t, err)
+		require.Equal(t, count, n)
+		require.Equal(t, 2*abortPause, time.Since(began))
+		require.Len(t, s.out, unix.SizeofNlMsghdr+sizeofReq, "earlier requests are not sent again")
+	})
 }

@@ -82,7 +82,7 @@ func (s *Socket) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	fd := s.fd
-	if fd < 0 {
+	if fd == -1 {
 		return nil
 	}
 	s.fd = -1
@@ -200,13 +200,13 @@ func parse(b []byte, first uint32, n int, take func(i int, kind uint16, body []b
 			return got, errShort
 		}
 		body, kind := b[unix.SizeofNlMsghdr:length], ne.Uint16(b[4:])
-		i := int(ne.Uint32(b[8:]) - first)
+		i := ne.Uint32(b[8:]) - first
 		b = b[min((length+3)&^3, len(b)):]
-		if i < 0 || i >= n {
+		if i >= uint32(n) {
 			continue
 		}
 		got++
-		if err = take(i, kind, body); err != nil {
+		if err = take(int(i), kind, body); err != nil {
 			return got, err
 		}
 	}

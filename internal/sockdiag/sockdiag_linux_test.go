@@ -124,24 +124,26 @@ func TestCloseTwice(t *testing.T) {
 	require.NoError(t, other.States([]Pair{{netip.MustParseAddrPort("127.0.0.1:1"), netip.MustParseAddrPort("127.0.0.1:2")}}, make([]State, 1)))
 }
 
+// message returns a netlink message whose body is so many zeros.
+func message(kind uint16, seq uint32, body int) []byte {
+	b := make([]byte, 16+body)
+	binary.NativeEndian.PutUint32(b, uint32(len(b)))
+	binary.NativeEndian.PutUint16(b[4:], kind)
+	binary.NativeEndian.PutUint32(b[8:], seq)
+	return b
+}
+
 func TestParseTakesOnlyWholeAnswersToItsRequests(t *testing.T) {
-	message := func(seq uint32, body int) []byte {
-		b := make([]byte, 16+body)
-		binary.NativeEndian.PutUint32(b, uint32(len(b)))
-		binary.NativeEndian.PutUint16(b[4:], sockDiagFamily)
-		binary.NativeEndian.PutUint32(b[8:], seq)
-		return b
-	}
-	good := message(7, sizeofMsg)
+	good := message(sockDiagFamily, 7, sizeofMsg)
 	for name, tt := range map[string]struct {
 		b    []byte
 		want int
 		err  error
 	}{
-		"among others": {slices.Concat(message(6, 0), good, message(8, 0)), 1, nil},
+		"among others": {slices.Concat(message(sockDiagFamily, 6, 0), good, message(sockDiagFamily, 8, 0)), 1, nil},
 		"cut":          {good[:len(good)-1], 0, errShort},
 		"length 0":     {make([]byte, 16), 0, errShort},
-		"short socket": {message(7, sizeofMsg-1), 1, errShort},
+		"short socket": {message(sockDiagFamily, 7, sizeofMsg-1), 1, errShort},
 	} {
 		got, err := parse(tt.b, 7, 1, func(_ int, kind uint16, body []byte) error {
 			_, err := parseState(kind, body)

@@ -90,7 +90,7 @@ func openDiag() (*diag, error) {
 // belong to another file by then, so only the first call closes it.
 func (d *diag) close() error {
 	fd := d.fd
-	if fd < 0 {
+	if fd == -1 {
 		return nil
 	}
 	d.fd = -1
@@ -174,10 +174,11 @@ func parse(b []byte, seq uint32, visit func(socket)) (done bool, err error) {
 		b = b[min(align4(length), len(b)):]
 		switch {
 		case !mine:
-		case kind == unix.NLMSG_DONE:
+		case kind == unix.NLMSG_DONE && len(body) == 0:
 			return true, nil
-		case kind == unix.NLMSG_ERROR:
-			return false, parseError(body)
+		case kind == unix.NLMSG_DONE, kind == unix.NLMSG_ERROR: // the end of a dump has an error code, too
+			err := parseError(body)
+			return err == nil, err
 		case kind == sockDiagFamily:
 			s, ok := parseSocket(body)
 			if !ok {
@@ -189,11 +190,15 @@ func parse(b []byte, seq uint32, visit func(socket)) (done bool, err error) {
 	return false, nil
 }
 
+// parseError reads an error code, which may mean success.
 func parseError(body []byte) error {
 	if len(body) < 4 {
 		return errShort
 	}
-	return unix.Errno(-int32(binary.NativeEndian.Uint32(body)))
+	if errno := unix.Errno(-int32(binary.NativeEndian.Uint32(body))); errno != 0 {
+		return errno
+	}
+	return nil
 }
 
 // parseSocket parses an inet_diag_msg and the one attribute that matters.

@@ -58,11 +58,9 @@ func (k *kernel) open(cgroup string, arrivals *ebpf.Map, netns uint64) error {
 	if err := k.load(arrivals, netns); err != nil {
 		return err
 	}
-	cells, err := k.mmap("counters")
-	if err != nil {
-		return err
-	}
-	ports, err := k.mmap("ports")
+	cells, errCells := k.mmap("counters")
+	ports, errPorts := k.mmap("ports")
+	err := errors.Join(errCells, errPorts)
 	if err != nil {
 		return err
 	}
@@ -167,10 +165,9 @@ func (k *kernel) close() error {
 	return errors.Join(errs...)
 }
 
-// unmap releases the memory.
+// unmap releases the memory. Call it only once.
 func (k *kernel) unmap() {
 	for _, b := range k.mapped {
 		_ = unix.Munmap(b)
 	}
-	k.mapped = nil
 }

@@ -74,9 +74,7 @@ func Open(c Config) (*Meter, error) {
 
 // start chooses the mode and counts for the first time.
 func (m *Meter) start(c Config) (err error) {
-	if m.netns, err = m.diag.netns(); err != nil && c.Mode == Exact {
-		return err
-	}
+	m.netns, err = m.diag.netns()
 	if c.Mode != Poll && err == nil {
 		m.kernel, err = openKernel(c.Cgroup, c.Arrivals, m.netns)
 	}

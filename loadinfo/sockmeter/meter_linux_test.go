@@ -12,9 +12,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/carom-dpr/carom/internal/kerneltypes"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -76,6 +78,33 @@ func TestExactCountsTheAcceptQueue(t *testing.T) {
 		require.NoError(t, l.Close())
 		ns.settle(m, "web", portOf(l), 0)
 	})
+	require.EqualValues(t, 1, m.Opened("web").Load())
+}
+
+func TestArrivalsAreShared(t *testing.T) {
+	ns := newNamespace(t)
+	spec, err := loadSockmeter()
+	require.NoError(t, err)
+	spec.Maps["arrivals"].MaxEntries = 1000
+	arrivals, err := ebpf.NewMap(spec.Maps["arrivals"])
+	skip.Missing(t, err)
+	defer arrivals.Close()
+	key := make([]byte, arrivals.KeySize())
+	require.NoError(t, arrivals.Put(key, make([]byte, arrivals.ValueSize())))
+	m := ns.open(Config{Mode: Exact, Arrivals: arrivals})
+	require.NoError(t, m.kernel.coll.Maps["arrivals"].Delete(key))
+}
+
+// Without an iterator other tests only skip, so this one requires it where the kernel takes its program.
+func TestIteratorIsUsedIfItLoads(t *testing.T) {
+	m := newNamespace(t).open(Config{Mode: Exact})
+	spec, err := loadSockmeter()
+	require.NoError(t, err)
+	coll, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{Cache: kerneltypes.Cache})
+	if err == nil {
+		coll.Close()
+	}
+	require.Equal(t, err == nil, m.kernel.iter != nil, err)
 }
 
 // Thousands of connections come and go at random while audits run without pause. No audit
@@ -425,6 +454,23 @@ func TestListening(t *testing.T) {
 			check(false, netip.Addr{})
 		})
 	}
+}
+
+func TestListeningAmongSeveral(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.open(Config{Mode: Poll})
+	ns.listen("tcp4", "127.0.0.1:80")
+	ns.listen("tcp4", "127.0.0.2:80")
+	ns.listen("tcp4", "127.0.0.3:81")
+	for text, want := range map[string]bool{"127.0.0.1:80": true, "127.0.0.2:80": true, "127.0.0.3:80": false, "127.0.0.1:0": false} {
+		at := netip.MustParseAddrPort(text)
+		got, err := m.Listening(at.Addr(), at.Port())
+		require.NoError(t, err)
+		require.Equal(t, want, got, at)
+	}
+	var listed []uint16
+	require.NoError(t, m.diag.dump(protoTCP, stateListen, 81, func(s socket) { listed = append(listed, s.port) }))
+	require.Equal(t, []uint16{81}, listed, "the kernel leaves out other ports")
 }
 
 func TestBound(t *testing.T) {

@@ -59,6 +59,7 @@ func TestParse(t *testing.T) {
 			want: []socket{{v6.Addr(), 443, true}}},
 		{name: "another dump", in: message(sockDiagFamily, 2, diagBody(v4)...)},
 		{name: "error", in: message(unix.NLMSG_ERROR, 1, 0xff, 0xff, 0xff, 0xff), err: unix.EPERM},
+		{name: "failed dump", in: message(unix.NLMSG_DONE, 1, 0xff, 0xff, 0xff, 0xff), err: unix.EPERM},
 		{name: "short error", in: message(unix.NLMSG_ERROR, 1), err: errShort},
 		{name: "short socket", in: message(sockDiagFamily, 1, 1, 2, 3), err: errShort},
 		{name: "short message", in: good[:len(good)-1], err: errShort},

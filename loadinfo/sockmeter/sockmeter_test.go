@@ -13,6 +13,8 @@ func TestConfig(t *testing.T) {
 	}{
 		{"nothing", "", Config{}},
 		{"neighbours", "", Config{Services: []Service{{"a", 80, 89}, {"b", 90, 0}, {"c", 65535, 65535}}}},
+		{"descending", "", Config{Services: []Service{{"a", 90, 0}, {"b", 80, 89}}}},
+		{"same port", "share a port", Config{Services: []Service{{"a", 80, 0}, {"b", 80, 0}}}},
 		{"mode", "Config.Mode 9", Config{Mode: 9}},
 		{"period", "Config.Period -1ns", Config{Period: -1}},
 		{"no name", "service 0 has no Name", Config{Services: []Service{{"", 80, 0}}}},
