@@ -17,20 +17,20 @@ var otherMAC, thirdMAC = net.HardwareAddr{2, 0, 0, 0, 0, 2}, net.HardwareAddr{2,
 
 // A reaction is what a frame makes a Speaker do.
 type reaction struct {
-	replies           [][]byte
-	claimed, resolved net.HardwareAddr
+	replies  [][]byte
+	yielded  bool // it has stopped announcing the address
+	resolved net.HardwareAddr
 }
 
 // react gives a frame from otherMAC to a Speaker that answers for an address and asks for it.
-func react(hear func(*Speaker, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) (got reaction) {
+func react(hear func(*Speaker, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) reaction {
 	s, r, _, _ := record()
 	answer := make(chan net.HardwareAddr, 1)
 	s.questions = map[chan<- net.HardwareAddr]netip.Addr{answer: addr}
-	s.cfg.Claimed = func(_ netip.Addr, by net.HardwareAddr) { got.claimed = by }
+	s.repeats[addr] = 1
 	hear(s, frame, otherMAC)
 	close(answer)
-	got.replies, got.resolved = r.frames, <-answer
-	return got
+	return reaction{r.frames, len(s.repeats) == 0, <-answer}
 }
 
 func TestReactionsToARP(t *testing.T) {
@@ -51,9 +51,10 @@ func TestReactionsToARP(t *testing.T) {
 	}{
 		"request":             {frame(request, otherMAC, other, broadcast, addr), reaction{replies: [][]byte{frame(reply, own, addr, otherMAC, other)}}},
 		"request for another": {frame(request, otherMAC, other, broadcast, other.Next()), reaction{}},
-		"announcement":        {frame(request, otherMAC, addr, broadcast, addr), reaction{claimed: otherMAC}},
-		"reply":               {frame(reply, otherMAC, addr, own, other), reaction{claimed: otherMAC, resolved: otherMAC}},
-		"reply to all":        {frame(reply, otherMAC, addr, broadcast, other), reaction{claimed: otherMAC}},
+		"announcement":        {frame(request, otherMAC, addr, broadcast, addr), reaction{yielded: true}},
+		"reply":               {frame(reply, otherMAC, addr, own, other), reaction{yielded: true, resolved: otherMAC}},
+		"reply to all":        {frame(reply, otherMAC, addr, broadcast, other), reaction{yielded: true}},
+		"own announcement":    {frame(request, own, addr, broadcast, addr), reaction{}},
 		"not Ethernet":        {frame(request, long, addr, long, addr), reaction{}},
 	} {
 		require.Equal(t, tt.want, react((*Speaker).hearARP, addr, tt.frame), name)
@@ -79,6 +80,8 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 	request := frame(&ndp.NeighborSolicitation{TargetAddress: addr}, other, addr)
 	damaged := slices.Clone(request)
 	damaged[header.IPv6Len+2]++
+	foreign := slices.Clone(request)
+	foreign[6], foreign[45], foreign[47] = header.ProtoUDP, 24, 17 // with the right length and checksum
 	cut := slices.Clone(request)
 	cut[6], cut[40], cut[41] = header.ProtoDestOpts, header.ProtoICMPv6, 9
 	fragment := slices.Insert(slices.Clone(request), header.IPv6Len, header.ProtoICMPv6, 0, 0, 1, 0, 0, 0, 0)
@@ -88,9 +91,11 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 		want  reaction
 	}{
 		"request":              {request, reaction{replies: [][]byte{advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: s.ifi.HardwareAddr})}}},
-		"request of the owner": {frame(&ndp.NeighborSolicitation{TargetAddress: other}, addr, other), reaction{claimed: otherMAC}},
-		"announcement":         {advert(false, ndp.NewMTU(1500), &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{claimed: otherMAC}},
-		"reply for a third":    {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: thirdMAC}), reaction{claimed: thirdMAC, resolved: thirdMAC}},
+		"request of the owner": {frame(&ndp.NeighborSolicitation{TargetAddress: other}, addr, other), reaction{yielded: true}},
+		"announcement":         {advert(false, ndp.NewMTU(1500), &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{yielded: true}},
+		"reply without a MAC":  {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{yielded: true, resolved: otherMAC}},
+		"another protocol":     {foreign, reaction{}},
+		"reply for a third":    {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: thirdMAC}), reaction{yielded: true, resolved: thirdMAC}},
 		"cut in an extension":  {cut, reaction{}},
 		"wrong checksum":       {damaged, reaction{}},
 		"fragment (RFC 6980)":  {fragment, reaction{}},

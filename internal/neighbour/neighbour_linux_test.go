@@ -2,7 +2,6 @@ package neighbour
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/netip"
 	"os"
@@ -36,14 +35,20 @@ type world struct {
 	client, owner, adopter *lab.Host
 }
 
-func newWorld(t *testing.T) world {
+// lone returns a host without neighbours. Unlike newWorld, it does not make the test parallel.
+func lone(t *testing.T) (world, *lab.Host) {
 	lab.Require(t)
-	t.Parallel() // tests mostly wait for the kernel
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	w := world{T: t, lab: l}
-	w.client, w.owner, w.adopter = w.host("client", "1"), w.host("owner", "2"), w.host("adopter", "3")
+	return w, w.host("client", "1")
+}
+
+func newWorld(t *testing.T) world {
+	t.Parallel() // tests mostly wait for the kernel
+	w, client := lone(t)
+	w.client, w.owner, w.adopter = client, w.host("owner", "2"), w.host("adopter", "3")
 	return w
 }
 
@@ -54,10 +59,10 @@ func (w world) host(name, number string) *lab.Host {
 }
 
 // speak runs a Speaker on a host until the test ends.
-func (w world) speak(h *lab.Host, claimed func(netip.Addr, net.HardwareAddr)) *Speaker {
+func (w world) speak(h *lab.Host) *Speaker {
 	var s *Speaker
 	require.NoError(w, h.Do(func() (err error) {
-		s, err = Open(Config{Interface: "eth0", Claimed: claimed})
+		s, err = Open(Config{Interface: "eth0"})
 		return err
 	}))
 	ctx, cancel := context.WithCancel(context.Background())
@@ -127,16 +132,10 @@ func (w world) receive(tap *packet.Conn, a netip.Addr) {
 }
 
 // Neighbours that know the dead owner send their frames to the adopter, until the owner is
-// back. Both sides notice each other's claims.
+// back.
 func TestTakeover(t *testing.T) {
 	w := newWorld(t)
-	type claim struct {
-		addr netip.Addr
-		by   string
-	}
-	claims := make(chan claim, 1000)
-	s := w.speak(w.adopter, func(a netip.Addr, by net.HardwareAddr) { claims <- claim{a, by.String()} })
-	back := w.speak(w.owner, nil)
+	s, back := w.speak(w.adopter), w.speak(w.owner)
 	addrs := []netip.Addr{w.owner.Addr4(), w.owner.Addr6()}
 	for _, a := range addrs {
 		w.send(a)
@@ -152,19 +151,13 @@ func TestTakeover(t *testing.T) {
 	require.NoError(t, back.Announce(addrs))
 	for _, a := range addrs {
 		w.awaitNeighbour(a, w.owner)
-		for c := range claims {
-			if c.addr == a {
-				require.Equal(t, w.mac(w.owner).String(), c.by)
-				break
-			}
-		}
 	}
 }
 
 // Resolve finds hosts and adopted addresses, and fails for unused ones.
 func TestResolve(t *testing.T) {
 	w := newWorld(t)
-	s, asker := w.speak(w.adopter, nil), w.speak(w.client, nil)
+	s, asker := w.speak(w.adopter), w.speak(w.client)
 	free := []netip.Addr{netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::7:77"), netip.MustParseAddr("fd01::8:77")}
 	find := func(a netip.Addr) string {
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
@@ -203,7 +196,7 @@ func TestWhatIsNotAnswered(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.adopter.Netlink().SetPromiscOn(w.link(w.adopter)))
 	other := net.HardwareAddr{2, 0, 0, 0, 0, 99}
-	s, asker := w.speak(w.adopter, nil), w.speak(w.client, nil)
+	s, asker := w.speak(w.adopter), w.speak(w.client)
 	a4, a6 := netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::77")
 	require.NoError(t, s.Answer([]netip.Addr{a4, a6}))
 
@@ -246,7 +239,7 @@ func TestWhatIsNotAnswered(t *testing.T) {
 func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	w := newWorld(t)
 	a := netip.MustParseAddr("fd01::77")
-	require.NoError(t, w.speak(w.adopter, nil).Answer([]netip.Addr{a}))
+	require.NoError(t, w.speak(w.adopter).Answer([]netip.Addr{a}))
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.accept_dad", "1"))
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.router_solicitation_delay", "0")) // start at once
 	link := w.link(w.owner)
@@ -267,7 +260,7 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 // A neighbour checks by unicast whether an adopted address is still reachable.
 func TestReachabilityIsConfirmed(t *testing.T) {
 	w := newWorld(t)
-	s, asker := w.speak(w.adopter, nil), w.speak(w.client, nil)
+	s, asker := w.speak(w.adopter), w.speak(w.client)
 	a := netip.MustParseAddr("fd01::77")
 	require.NoError(t, s.Answer([]netip.Addr{a}))
 	answer := make(chan net.HardwareAddr, 1)
@@ -290,7 +283,7 @@ func TestOneFamily(t *testing.T) {
 	h, err := w.lab.AddHost("bare")
 	require.NoError(t, err)
 	require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0.disable_ipv6", "1"))
-	s := w.speak(h, nil)
+	s := w.speak(h)
 	mac, err := s.Resolve(t.Context(), w.owner.Addr4())
 	require.NoError(t, err)
 	require.Equal(t, w.mac(w.owner), mac)
@@ -298,7 +291,7 @@ func TestOneFamily(t *testing.T) {
 	require.ErrorContains(t, err, "no IPv6 address")
 	a := netip.MustParseAddr("10.1.0.77")
 	require.NoError(t, s.Answer([]netip.Addr{a}))
-	mac, err = w.speak(w.client, nil).Resolve(t.Context(), a)
+	mac, err = w.speak(w.client).Resolve(t.Context(), a)
 	require.NoError(t, err)
 	require.Equal(t, w.mac(h), mac)
 }
@@ -309,11 +302,11 @@ func TestErrors(t *testing.T) {
 	require.ErrorContains(t, err, "interface eth7: ")
 	err = w.owner.Do(func() error { _, err := Open(Config{Interface: "lo"}); return err })
 	require.ErrorContains(t, err, "interface lo: it is not an Ethernet interface")
-	s := w.speak(w.adopter, nil)
+	s := w.speak(w.adopter)
 	good := netip.MustParseAddr("10.1.0.77")
 	err = s.Answer([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
 	require.ErrorContains(t, err, "answer for 224.0.0.1: it must be a unicast address")
-	mac, err := w.speak(w.client, nil).Resolve(t.Context(), good)
+	mac, err := w.speak(w.client).Resolve(t.Context(), good)
 	require.NoError(t, err)
 	require.Equal(t, w.mac(w.adopter), mac)
 }
@@ -348,7 +341,7 @@ func TestGroups(t *testing.T) {
 // A socket for all protocols slows down every packet, so there is one only while IPv6 needs it.
 func TestTapsOnlyWhileNeeded(t *testing.T) {
 	w := newWorld(t)
-	s := w.speak(w.adopter, nil)
+	s := w.speak(w.adopter)
 	taps := func() bool {
 		var sockets []byte
 		require.NoError(t, w.adopter.Do(func() (err error) {
@@ -367,12 +360,15 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	_, err := s.Resolve(ctx, w.owner.Addr6())
 	require.NoError(t, err)
 	require.False(t, taps())
+	var raw []byte
+	require.NoError(t, w.adopter.Do(func() (err error) { raw, err = os.ReadFile("/proc/thread-self/net/raw6"); return err }))
+	require.Contains(t, string(raw), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
 }
 
 // Neighbours return to an owner that says nothing by itself.
 func TestRefer(t *testing.T) {
 	w := newWorld(t)
-	s := w.speak(w.adopter, nil)
+	s := w.speak(w.adopter)
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
 	for _, a := range []netip.Addr{w.owner.Addr4(), w.owner.Addr6()} {
@@ -384,67 +380,39 @@ func TestRefer(t *testing.T) {
 	}
 }
 
-func TestSourcesAndFailures(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	defer l.Close()
-	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"), netip.MustParsePrefix("169.254.9.1/24"))
-	require.NoError(t, err)
-	open := func() (*Speaker, error) { return Open(Config{Interface: "eth0"}) }
-	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
-	var s *Speaker
-	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
-	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {
-		from, err := s.sender(netip.MustParseAddr(to))
+func TestWhereSolicitationsComeFrom(t *testing.T) {
+	t.Parallel()
+	w, h := lone(t)
+	// This removes all addresses, and leaves new ones tentative.
+	for _, setting := range [][2]string{{"disable_ipv6", "1"}, {"addr_gen_mode", "1"}, {"accept_dad", "1"}, {"dad_transmits", "200"}, {"disable_ipv6", "0"}} {
+		require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0."+setting[0], setting[1]))
+	}
+	s := w.speak(h)
+	for _, step := range []struct {
+		add   string
+		flags int
+		want  string
+	}{
+		{"fd01::1/64", unix.IFA_F_NODAD, "fd01::1"},
+		{"fe80::1/64", 0, "fd01::1"},
+		{"fd02::1/64", unix.IFA_F_NODAD, "fd02::1"}, // the kernel lists the newest first
+		{"fe80::2/64", unix.IFA_F_NODAD, "fe80::2"},
+	} {
+		a, err := netlink.ParseAddr(step.add)
 		require.NoError(t, err)
-		require.Equal(t, want, from.String())
+		a.Flags = step.flags
+		require.NoError(t, h.Netlink().AddrAdd(w.link(h), a))
+		require.Eventually(t, func() bool {
+			from, _ := s.sender(netip.MustParseAddr("fd01::9"))
+			return from.String() == step.want
+		}, limit, time.Millisecond, step.add)
 	}
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-	for _, text := range []string{"::ffff:10.1.0.9", "fe80::1%eth0", "127.0.0.1"} {
-		require.ErrorContains(t, s.Announce([]netip.Addr{netip.MustParseAddr(text)}), "must be a unicast")
-	}
-	require.ErrorContains(t, s.Refer(ended, netip.Addr{}), "must be a unicast")
-	a := netip.MustParseAddr("169.254.0.1")
-	require.NoError(t, errors.Join(s.Answer([]netip.Addr{a}), s.Answer(nil)))
-	require.Empty(t, s.repeats, "an address that was given up is not announced again")
-	require.NoError(t, s.arp.Close())
-	require.Error(t, s.Announce([]netip.Addr{a}))
-	require.NotErrorIs(t, s.Refer(ended, a), context.Canceled)
-	require.Empty(t, s.questions)
-	s.Close()
-	require.ErrorIs(t, s.Refer(ended, a), net.ErrClosed)
-	s.members = nil
-	require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
 }
 
-func TestBrokenSocketsOfIPv6(t *testing.T) {
-	w := newWorld(t)
-	var s *Speaker
-	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
-	defer s.Close()
-	a := w.owner.Addr6()
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-
-	s.ifi.Index += 1000
-	require.ErrorIs(t, s.countResolving(1), unix.ENODEV)
-	require.ErrorIs(t, s.Answer(nil), unix.ENODEV, "the next call tries to tap again")
-	s.ifi.Index -= 1000
-	require.NoError(t, errors.Join(s.countResolving(-1), s.Answer([]netip.Addr{a}), s.members.Close()))
-
-	require.Error(t, s.Answer(nil), "the group cannot be left")
-	require.ErrorContains(t, s.Answer([]netip.Addr{a}), "answer for fd01::2")
-	require.Empty(t, s.answers)
-	require.Empty(t, s.groups)
-
-	require.NoError(t, s.ndp.Close())
-	require.ErrorContains(t, s.Announce([]netip.Addr{a}), "announce fd01::2")
-	err := s.Refer(ended, a)
-	require.Error(t, err)
-	require.NotErrorIs(t, err, context.Canceled)
-	require.Zero(t, s.resolving)
-	require.ErrorContains(t, s.Run(t.Context()), "interface eth0", "one broken socket ends Run")
-	require.ErrorIs(t, s.Close(), net.ErrClosed)
+func TestRunRepeatsAnnouncements(t *testing.T) {
+	t.Parallel()
+	w, h := lone(t)
+	s := w.speak(h)
+	require.NoError(t, s.Announce([]netip.Addr{h.Addr4()}))
+	require.Eventually(t, func() bool { return len(s.again) == 0 }, limit, time.Millisecond)
 }

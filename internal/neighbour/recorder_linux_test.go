@@ -97,3 +97,18 @@ func TestEachQuestionGetsItsFirstAnswer(t *testing.T) {
 	require.Equal(t, []int{1, 1, 0}, []int{len(one), len(two), len(other)})
 	require.Equal(t, []net.HardwareAddr{otherMAC, otherMAC}, []net.HardwareAddr{<-one, <-two})
 }
+
+func TestNothingRepeatsAfterTheLastAnnouncement(t *testing.T) {
+	s, _, a, _ := record()
+	s.repeats[a] = 2
+	require.True(t, s.announceAgain())
+	require.False(t, s.announceAgain())
+}
+
+func TestMalformedMessagesAreNotSent(t *testing.T) {
+	s, r, a4, a6 := record()
+	require.Error(t, s.announce(a4, otherMAC[:5]))
+	require.Error(t, s.announce(a6, otherMAC[:5]))
+	require.Error(t, s.askNDP(a6, a4))
+	require.Empty(t, r.frames)
+}

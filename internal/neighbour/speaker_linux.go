@@ -37,10 +37,6 @@ const (
 type Config struct {
 	// Interface is the name of an Ethernet interface in the current network namespace.
 	Interface string
-	// Claimed is called when another host, with the MAC address by, claims an address that
-	// this host answers for. Run's goroutines call it for each such frame, so it must not
-	// block. It may be nil.
-	Claimed func(addr netip.Addr, by net.HardwareAddr)
 }
 
 // A Speaker answers for addresses on one link. Several goroutines may call its methods at
@@ -301,19 +297,16 @@ func (s *Speaker) asks(sender, addr netip.Addr) bool {
 	return true
 }
 
-// has handles a neighbour's claim that it has an address.
+// has handles a neighbour's claim to an address. If this host only answers for it, the
+// announcements end.
 func (s *Speaker) has(by net.HardwareAddr, addr netip.Addr) {
 	if bytes.Equal(by, s.ifi.HardwareAddr) {
 		return
 	}
 	s.mu.Lock()
-	claimed := s.answers[addr]
-	if claimed {
+	defer s.mu.Unlock()
+	if s.answers[addr] {
 		delete(s.repeats, addr)
-	}
-	s.mu.Unlock()
-	if claimed && s.cfg.Claimed != nil {
-		s.cfg.Claimed(addr, by)
 	}
 }
 
