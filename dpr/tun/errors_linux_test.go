@@ -1,6 +1,8 @@
 package tun
 
 import (
+	"errors"
+	"math"
 	"os"
 	"slices"
 	"testing"
@@ -9,6 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func TestReadDropsAndCounts(t *testing.T) {
@@ -37,7 +41,7 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 	r, w, err := os.Pipe()
 	require.NoError(t, err)
 	defer r.Close()
-	i := &Interface{file: w}
+	i := &Interface{Name: "pipe", file: w}
 	go func() {
 		r.Read(make([]byte, 1))
 		i.Close()
@@ -46,6 +50,7 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 	buf := make([]byte, vnetLen+2<<20)
 	n, err := i.Write([]dpr.Packet{{Buf: buf, Off: vnetLen, Len: 1}, {Buf: buf, Off: vnetLen, Len: 2 << 20}})
 	require.ErrorIs(t, err, os.ErrClosed)
+	require.EqualError(t, err, "tun: write pipe: file already closed")
 	require.Equal(t, 1, n)
 	require.Equal(t, Stats{Written: 1}, i.Stats())
 }
@@ -56,10 +61,16 @@ func TestErrorsOfTheKernel(t *testing.T) {
 		require.ErrorIs(t, err, want)
 		require.Equal(t, errno != unix.ENOBUFS, fatal(err), errno)
 	}
+	require.ErrorIs(t, new(Interface).fault("read", errors.New("not pollable")), ErrGone)
+	require.ErrorIs(t, newInterface(math.MaxInt32, "").Close(), unix.EBADF)
 	_, err := attach(-1, "a%d")
 	require.EqualError(t, err, "tun: create an interface: bad file descriptor")
+	_, err = attach(-1, "a-name-of-16-byt")
+	require.ErrorIs(t, err, unix.EINVAL)
 	inNamespace(t, func() {
-		open(t, Config{Name: "a-name-of-15-by", MTU: maxMTU})
+		i := open(t, Config{Name: "a-name-of-15-by", MTU: maxMTU})
+		require.NoError(t, offload(int(i.file.Fd()), 1<<30), "an offload that this kernel does not know")
+		require.ErrorIs(t, (&Interface{Name: "a-name-of-16-byt"}).setUp(Config{}), unix.EINVAL)
 		for name, want := range map[string]string{"a-name-of-15-by": "another process", "lo": "another kind"} {
 			_, err := Open(Config{Name: name, MTU: minMTU})
 			require.ErrorContains(t, err, want)
@@ -67,4 +78,41 @@ func TestErrorsOfTheKernel(t *testing.T) {
 		require.ErrorContains(t, (&Interface{Name: "nosuch"}).setUp(Config{}), "index")
 		require.ErrorContains(t, (&Interface{Name: "a-name-of-15-by"}).setUp(Config{MTU: 1}), "MTU 1")
 	})
+}
+
+func TestOpenPassesOnFailures(t *testing.T) {
+	skip.Long(t, "the kernel takes 30 ms to delete each interface")
+	inNamespace(t, func() {}) // skips without privileges
+	for in := range lab.Injections(t) {
+		require.ErrorIs(t, in.Do(func() error {
+			if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
+				return err
+			}
+			i, err := Open(Config{Up: true})
+			if err != nil {
+				return err
+			}
+			return i.Close()
+		}), in.Err(), in.Site)
+	}
+}
+
+func TestRemedies(t *testing.T) {
+	for errno, want := range map[unix.Errno]string{
+		unix.EPERM: "CAP_NET_ADMIN", unix.EACCES: "the right to open it", unix.ENOENT: "modprobe", unix.ENODEV: "modprobe",
+	} {
+		require.Contains(t, remedy(errno), want)
+	}
+}
+
+func TestConfig(t *testing.T) {
+	cfg, err := Config{}.withDefaults()
+	require.NoError(t, err)
+	require.Equal(t, Config{Name: "carom%d", MTU: 1500}, cfg)
+	for want, cfg := range map[string]Config{
+		"is longer than": {Name: "a-name-of-16-byt"}, "67 is not within": {MTU: minMTU - 1}, "65536 is not within": {MTU: maxMTU + 1},
+	} {
+		_, err := Open(cfg)
+		require.ErrorContains(t, err, want)
+	}
 }

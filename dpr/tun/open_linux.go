@@ -52,16 +52,21 @@ func attach(fd int, name string) (string, error) {
 	if err := unix.IoctlSetPointerInt(fd, unix.TUNSETVNETHDRSZ, vnetLen); err != nil {
 		return "", fmt.Errorf("tun: interface %q: header size: %w", name, err)
 	}
-	// The flags are passed directly, not through a pointer.
-	const tcp = unix.TUN_F_CSUM | unix.TUN_F_TSO4 | unix.TUN_F_TSO6 | unix.TUN_F_TSO_ECN
-	err = unix.IoctlSetInt(fd, unix.TUNSETOFFLOAD, tcp|unix.TUN_F_USO4|unix.TUN_F_USO6)
-	if errors.Is(err, unix.EINVAL) { // before Linux 6.2
-		err = unix.IoctlSetInt(fd, unix.TUNSETOFFLOAD, tcp)
-	}
-	if err != nil {
+	if err := offload(fd, unix.TUN_F_USO4|unix.TUN_F_USO6); err != nil { // UDP needs Linux 6.2
 		return "", fmt.Errorf("tun: interface %q: offload: %w", name, err)
 	}
 	return name, nil
+}
+
+// offload turns on the offloads of TCP, and the optional ones if the kernel knows them.
+func offload(fd, optional int) error {
+	// The flags are passed directly, not through a pointer.
+	const tcp = unix.TUN_F_CSUM | unix.TUN_F_TSO4 | unix.TUN_F_TSO6 | unix.TUN_F_TSO_ECN
+	err := unix.IoctlSetInt(fd, unix.TUNSETOFFLOAD, tcp|optional)
+	if errors.Is(err, unix.EINVAL) {
+		err = unix.IoctlSetInt(fd, unix.TUNSETOFFLOAD, tcp)
+	}
+	return err
 }
 
 // creating describes the action for errors. Until the kernel has numbered the interface,

@@ -25,6 +25,7 @@ const (
 	tcpCWR     = 0x80
 	tcpFlags   = 13 // offset in the TCP header
 	tcpDataOff = 12
+	tcpMinLen  = 20
 	udpHdrLen  = 8
 )
 
@@ -50,7 +51,7 @@ func parseVnet(h, b []byte) (g dpr.GSO, ok bool) {
 		if h[1]&^vnetGSOECN == vnetGSOTCP6 {
 			g.Type = dpr.GSOTCP6
 		}
-		if hdr+tcpDataOff >= len(b) {
+		if hdr+tcpMinLen > len(b) {
 			return g, false
 		}
 		hdr += int(b[hdr+tcpDataOff]>>4) * 4

@@ -27,6 +27,7 @@ func TestVnetHeaderMustFitItsPacket(t *testing.T) {
 		"headers cut":            {frame(16, 1), 39, false},
 		"cut before the flags":   {frame(6, 1), 33, false},
 		"cut before the length":  {frame(6, 1), 32, false},
+		"cut in a UDP header":    {dpr.GSO{Type: dpr.GSOUDP, NeedsCsum: true, CsumStart: 20, Size: 1}, 27, false},
 		"empty segments":         {frame(16, 0), 40, false},
 		"frame with a whole sum": {dpr.GSO{Type: dpr.GSOUDP, Size: 1}, 40, false},
 	} {
