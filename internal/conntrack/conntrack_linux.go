@@ -1,6 +1,7 @@
 package conntrack
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -41,8 +42,8 @@ func (s *Socket) Close() error {
 // firewall rule needs it.
 func (s *Socket) Any() bool {
 	var b [1]byte
-	_, err := s.count.ReadAt(b[:], 0)
-	return err != nil || b[0] != '0'
+	_, _ = s.count.ReadAt(b[:], 0) // if that fails, there may be some
+	return b[0] != '0'
 }
 
 // The states of an open tracked TCP connection, as in the kernel's nf_conntrack_tcp.h: from
@@ -65,12 +66,16 @@ func (s *Socket) Translated(client, dialled netip.AddrPort) (bool, error) {
 	req.Sockets = map[int]*nl.SocketHandle{unix.NETLINK_NETFILTER: &s.handle}
 	req.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
 	req.AddData(tuple(client, dialled))
-	msgs, err := req.Execute(unix.NETLINK_NETFILTER, 0)
+	return parseAnswer(req.Execute(unix.NETLINK_NETFILTER, 0))
+}
+
+// parseAnswer turns the kernel's answer into the result of Translated.
+func parseAnswer(msgs [][]byte, err error) (bool, error) {
 	if errors.Is(err, unix.ENOENT) {
 		return false, nil
 	}
 	if err != nil || len(msgs) == 0 || len(msgs[0]) < nl.SizeofNfgenmsg {
-		return false, fmt.Errorf("conntrack: %w", errors.Join(err, errShort))
+		return false, fmt.Errorf("conntrack: %w", cmp.Or(err, errShort))
 	}
 	return translated(msgs[0][nl.SizeofNfgenmsg:]) != 0, nil
 }
@@ -140,10 +145,8 @@ func tuple(client, dialled netip.AddrPort) *nl.RtAttr {
 
 // find returns the value of an attribute, nil if it is missing.
 func find(attrs []byte, kind uint16) []byte {
-	list, err := nl.ParseRouteAttr(attrs)
-	if err != nil {
-		return nil
-	}
+	// The library panics if the last attribute lacks its padding. After an error the list is empty.
+	list, _ := nl.ParseRouteAttr(attrs[:len(attrs)&^3])
 	for _, a := range list {
 		if a.Attr.Type&nl.NLA_TYPE_MASK == kind {
 			return a.Value

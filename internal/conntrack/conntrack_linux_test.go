@@ -1,12 +1,15 @@
 package conntrack
 
 import (
+	"errors"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -39,6 +42,21 @@ func TestTranslated(t *testing.T) {
 	}))
 	defer s.Close()
 	require.NoError(t, host.Do(func() error { return lab.Starve(Open) }))
+	require.NoError(t, client.Do(func() error {
+		untracked, err := Open()
+		require.NoError(t, err)
+		require.False(t, untracked.Any(), "this host has no firewall")
+		return untracked.Close()
+	}))
+	for in := range lab.Injections(t) {
+		require.ErrorIs(t, in.Do(func() error {
+			s, err := Open()
+			if err != nil {
+				return err
+			}
+			return s.Close()
+		}), in.Err(), in.Site)
+	}
 	for _, addr := range []netip.Addr{host.Addr4(), host.Addr6()} {
 		for port, want := range map[uint16]bool{80: true, 81: false} {
 			to := netip.AddrPortFrom(addr, port)
@@ -84,4 +102,32 @@ func TestWhichEntriesAreOpen(t *testing.T) {
 		require.Equal(t, want, translated(append(info.Serialize(), status...)))
 		require.Zero(t, translated(info.Serialize()))
 	}
+}
+
+func TestAnswersWithoutAConnection(t *testing.T) {
+	head := make([]byte, nl.SizeofNfgenmsg)
+	for name, tt := range map[string]struct {
+		msgs      [][]byte
+		err, want error
+	}{
+		"unknown":       {nil, unix.ENOENT, nil},
+		"failed":        {[][]byte{head}, unix.EPERM, unix.EPERM},
+		"nothing":       {nil, nil, errShort},
+		"cut":           {[][]byte{head[1:]}, nil, errShort},
+		"no attributes": {[][]byte{head}, nil, nil},
+	} {
+		open, err := parseAnswer(tt.msgs, tt.err)
+		require.Equal(t, tt.want, errors.Unwrap(err), name)
+		require.False(t, open, name)
+	}
+}
+
+func FuzzAttributes(f *testing.F) {
+	at := netip.MustParseAddrPort("192.0.2.1:80")
+	f.Add(tuple(at, at).Serialize())
+	f.Add(nl.NewRtAttr(nl.CTA_STATUS, []byte{1}).Serialize()[:5]) // without its padding
+	f.Fuzz(func(t *testing.T, attrs []byte) {
+		require.LessOrEqual(t, translated(attrs), uint8(lastACK))
+		ends(find(slices.Clone(attrs), nl.CTA_TUPLE_ORIG))
+	})
 }
