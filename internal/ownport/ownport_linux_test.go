@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"runtime"
+	"strings"
 	"testing"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // as runs f as another user.
@@ -24,7 +26,7 @@ func as(t *testing.T, uid int, f func()) {
 	done := make(chan error)
 	go func() {
 		runtime.LockOSThread() // and the thread ends with the goroutine
-		_, _, errno := unix.RawSyscall(unix.SYS_SETRESUID, ^uintptr(0), uintptr(uid), ^uintptr(0))
+		_, _, errno := unix.RawSyscall(unix.SYS_SETRESUID, uintptr(uid), uintptr(uid), ^uintptr(0))
 		if errno == 0 {
 			f()
 			done <- nil
@@ -183,4 +185,104 @@ func TestWhoseSocketItIs(t *testing.T) {
 		require.Equal(t, tt.want, usurped(tt.err, at, list), name)
 		require.Equal(t, tt.want || tt.host == 2, usurped(tt.err, netip.MustParseAddrPort("0.0.0.0:1"), list), name)
 	}
+}
+
+func TestOrdinaryUserRespectsRootAndItself(t *testing.T) {
+	lab.Require(t)
+	got := map[uint32]bool{}
+	as(t, 1, func() {
+		for uid := range uint32(3) {
+			got[uid] = usurped(unix.EADDRINUSE, netip.MustParseAddrPort("0.0.0.0:1"), func(uint8) ([]*netlink.Socket, error) {
+				return []*netlink.Socket{{ID: netlink.SocketID{SourcePort: 1}, UID: uid, INode: 1}}, nil
+			})
+		}
+	})
+	require.Equal(t, map[uint32]bool{0: false, 1: false, 2: true}, got)
+}
+
+func TestWildcardOfIPv6TakesIPv4Too(t *testing.T) {
+	h := usurpedHost(t)
+	var conn *UDPConn
+	require.NoError(t, h.Do(func() (err error) { conn, err = ListenUDP(netip.MustParseAddrPort("[::]:6080")); return err }))
+	defer conn.Close()
+	_, err := conn.WriteToUDPAddrPort([]byte("x"), netip.MustParseAddrPort("127.0.0.1:6080"))
+	require.NoError(t, err)
+	require.NoError(t, conn.SetDeadline(time.Now().Add(time.Minute)))
+	_, err = conn.Read(make([]byte, 1))
+	require.NoError(t, err)
+}
+
+// usurpedHost returns a host on which another user has the port 6080.
+func usurpedHost(t *testing.T) *lab.Host {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	h, err := l.AddHost("host")
+	require.NoError(t, err)
+	free, err := h.Usurp(6080)
+	require.NoError(t, err)
+	t.Cleanup(free)
+	return h
+}
+
+func TestFailuresArePassedOn(t *testing.T) {
+	skip.Long(t, "it attaches and detaches many programs")
+	h, at := usurpedHost(t), netip.MustParseAddrPort("0.0.0.0:6080")
+	for _, listen := range []func() (io.Closer, error){
+		func() (io.Closer, error) { return ListenUDP(at) },
+		func() (io.Closer, error) { return ListenTCP(at) },
+		func() (io.Closer, error) { return ListenCopies(at) },
+	} {
+		cycle := func() error {
+			c, err := listen()
+			if err != nil {
+				return err
+			}
+			return c.Close()
+		}
+		for in := range lab.Injections(t) {
+			want := in.Err()
+			if strings.Contains(in.Site, "usurped") {
+				want = unix.EADDRINUSE // an unknown owner keeps the port
+			}
+			require.ErrorIs(t, in.Do(func() error { return h.Do(cycle) }), want, in.Site)
+		}
+	}
+	_, err := lead(at, unix.IPPROTO_UDP, new(net.UDPConn))
+	require.ErrorIs(t, err, unix.EINVAL)
+}
+
+func TestOtherFamiliesAndPortsAreLeftAlone(t *testing.T) {
+	h := usurpedHost(t)
+	var ln *Listener
+	require.NoError(t, h.Do(func() (err error) { ln, err = ListenTCP(netip.MustParseAddrPort("0.0.0.0:6080")); return err }))
+	defer ln.Close()
+	for _, to := range []string{"[::1]:6080", "127.0.0.1:6081", "127.0.0.1:6080"} {
+		if c, err := h.DialContext(t.Context(), "tcp", to); err == nil {
+			defer c.Close()
+		}
+	}
+	require.NoError(t, ln.SetDeadline(time.Now().Add(time.Minute)))
+	first, err := ln.Accept()
+	require.NoError(t, err)
+	defer first.Close()
+	require.Equal(t, "127.0.0.1:6080", first.LocalAddr().String())
+}
+
+func TestCopiesNeedAWholeHeader(t *testing.T) {
+	var c *Copies
+	require.NoError(t, usurpedHost(t).Do(func() (err error) { c, err = ListenCopies(netip.MustParseAddrPort("0.0.0.0:9")); return err }))
+	for _, datagram := range [][]byte{{0, 1, 0, 9, 0, 8, 0}, {0, 2, 0, 9, 0, 8, 0, 0}} {
+		_, err := c.raw.WriteToIP(datagram, &net.IPAddr{IP: net.IP{127, 0, 0, 1}})
+		require.NoError(t, err)
+	}
+	require.NoError(t, c.raw.SetDeadline(time.Now().Add(time.Minute)))
+	n, from, err := c.ReadFromUDPAddrPort(make([]byte, 1))
+	require.NoError(t, err)
+	require.Zero(t, n)
+	require.EqualValues(t, 2, from.Port())
+	require.NoError(t, c.Close())
+	_, _, err = c.ReadFromUDPAddrPort(nil)
+	require.ErrorIs(t, err, net.ErrClosed)
 }

@@ -97,11 +97,11 @@ func prepare(conn *net.IPConn, six bool) error {
 			unix.SetsockoptInt(int(fd), unix.SOL_RAW, icmpFilter, all),
 		)
 	})
-	if six && err == nil && set == nil {
+	if six {
 		var filter ipv6.ICMPFilter
 		filter.SetAll(true)
 		filter.Accept(ipv6.ICMPTypeEchoReply)
-		err = ipv6.NewPacketConn(conn).SetICMPFilter(&filter)
+		err = errors.Join(err, ipv6.NewPacketConn(conn).SetICMPFilter(&filter))
 	}
 	return errors.Join(err, set)
 }
@@ -204,7 +204,7 @@ func (m *Meter) hear(conn *net.IPConn, headers int) {
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err != nil || n < echoHeader+len(m.token) || !bytes.Equal(b[echoHeader:echoHeader+len(m.token)], m.token[:]) {
+		if err != nil || !bytes.HasPrefix(b[min(echoHeader, n):n], m.token[:]) {
 			continue
 		}
 		addr, _ := netip.AddrFromSlice(from.IP)

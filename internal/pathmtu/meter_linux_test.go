@@ -1,15 +1,22 @@
 package pathmtu
 
 import (
+	"net"
 	"net/netip"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+	"golang.org/x/net/ipv4"
+	"golang.org/x/net/ipv6"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // A link silently drops long packets, and later carries them again. The meter notices both.
 func TestSilentLink(t *testing.T) {
@@ -74,7 +81,76 @@ func TestRounds(t *testing.T) {
 	})
 }
 
-func TestWithoutDescriptors(t *testing.T) {
+func TestOpenPassesOnFailures(t *testing.T) {
 	lab.Require(t)
 	require.NoError(t, lab.Starve(Open))
+	for in := range lab.Injections(t) {
+		require.ErrorIs(t, in.Do(func() error {
+			m, err := Open()
+			if err != nil {
+				return err
+			}
+			return m.Close()
+		}), in.Err(), in.Site)
+	}
+	require.Error(t, prepare(new(net.IPConn), false))
+}
+
+func openMeter(t *testing.T) (m *Meter) {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	h, err := l.AddHost("here")
+	require.NoError(t, err)
+	require.NoError(t, h.Do(func() (err error) { m, err = Open(); return err }))
+	t.Cleanup(func() { require.NoError(t, m.Close()) })
+	return m
+}
+
+// awaitAnswer waits until the longest answer from an address has the given length.
+func awaitAnswer(t *testing.T, m *Meter, from netip.Addr, length int) {
+	t.Helper()
+	answered := func() int {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		return m.paths[from].answered
+	}
+	require.Eventually(t, func() bool { return answered() >= length }, time.Minute, time.Millisecond)
+	require.Equal(t, length, answered())
+}
+
+func TestOnlyRepliesWithTheTokenCount(t *testing.T) {
+	m := openMeter(t)
+	for i, tt := range []struct {
+		addr   string
+		reply  byte
+		header int
+	}{{"127.0.0.1", byte(ipv4.ICMPTypeEchoReply), ipv4.HeaderLen}, {"::1", byte(ipv6.ICMPTypeEchoReply), ipv6.HeaderLen}} {
+		to := netip.MustParseAddr(tt.addr)
+		send := func(kind byte, token [8]byte, length int) {
+			b := append([]byte{kind, echoHeader - 1: 0}, token[:]...)
+			_, err := m.conns[i].WriteTo(append(b, make([]byte, length-tt.header-len(b))...), &net.IPAddr{IP: to.AsSlice()})
+			require.NoError(t, err)
+		}
+		m.MTU(to, 1001)
+		awaitAnswer(t, m, to, 1001)
+		const otherType = 14
+		send(otherType, m.token, 1200)
+		send(tt.reply, [8]byte{}, 1100)
+		send(tt.reply, m.token, 1002)
+		awaitAnswer(t, m, to, 1002)
+	}
+}
+
+// Otherwise the kernel would fragment them, and they would pass any link.
+func TestPingsIgnoreTheKernelsEstimate(t *testing.T) {
+	m := openMeter(t)
+	for i, option := range [][2]int{{unix.IPPROTO_IP, unix.IP_MTU_DISCOVER}, {unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER}} {
+		raw, err := m.conns[i].SyscallConn()
+		require.NoError(t, err)
+		var mode int
+		require.NoError(t, raw.Control(func(fd uintptr) { mode, _ = unix.GetsockoptInt(int(fd), option[0], option[1]) }))
+		require.Equal(t, unix.IP_PMTUDISC_PROBE, mode)
+	}
 }
