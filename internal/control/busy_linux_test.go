@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 )
 
 // Only work counts, not the time spent waiting for an answer.
@@ -15,4 +16,15 @@ func TestBusy(t *testing.T) {
 	}
 	require.GreaterOrEqual(t, busy(work), 2*time.Millisecond)
 	require.Less(t, busy(func() { <-time.After(100 * time.Millisecond) }), 50*time.Millisecond)
+}
+
+// Otherwise the work of other goroutines would count.
+func TestBusyHasItsThreadToItself(t *testing.T) {
+	busy(func() {
+		own, other := unix.Gettid(), make(chan int)
+		for range 10 {
+			go func() { other <- unix.Gettid() }()
+			require.NotEqual(t, own, <-other)
+		}
+	})
 }

@@ -120,7 +120,6 @@ func New(cfg Config) (*Channel, error) {
 // done. After that Ask fails. Run can be called once.
 func (c *Channel) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
 	server := c.server(ctx)
 	context.AfterFunc(ctx, func() { _ = server.Close() })
 	err := server.ServeTLS(door{connlimit.Listener(c.cfg.Listener, maxGuests), c}, "", "")

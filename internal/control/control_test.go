@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func TestAsk(t *testing.T) {
@@ -77,7 +79,7 @@ func TestHandlerErrors(t *testing.T) {
 			case "/long":
 				_, _ = w.Write(make([]byte, maxBody+1))
 			case "/text":
-				_, _ = io.WriteString(w, "hello")
+				_, _ = w.Write(bytes.Repeat([]byte("h"), skip.Size(1, maxBody))) // not too long
 			case "/read":
 				_, err := io.ReadAll(r.Body)
 				http.Error(w, err.Error(), http.StatusRequestEntityTooLarge)

@@ -1,12 +1,17 @@
 package control
 
 import (
+	"context"
 	"crypto/tls"
 	"fmt"
+	"io"
+	"net"
 	"net/http"
+	"net/netip"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -109,6 +114,9 @@ func TestRotation(t *testing.T) {
 		ask()
 		for _, step := range steps[1:] {
 			require.NoError(t, a.SetKeys(step))
+			synctest.Wait()
+			require.Zero(t, a.countGuests()[addr(2).Addr()], "not one more question is answered under the former keys")
+			require.Zero(t, b.countGuests()[addr(1).Addr()])
 			ask()
 			require.NoError(t, b.SetKeys(step))
 			ask()
@@ -141,4 +149,32 @@ func TestRotationMeanwhile(t *testing.T) {
 			})
 		})
 	}
+}
+
+// SetKeys cannot close the connection of a question that has only just chosen its keys.
+func TestQuestionClosesItsOutdatedConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		a, _ := run(t, n.config("a", 1, nil))
+		next, err := newKeys("a", nil)
+		require.NoError(t, err)
+		cfg := n.config("b", 2, nil)
+		cfg.Handler = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { a.keys.Store(next) })
+		b, _ := run(t, cfg)
+		require.NoError(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
+		synctest.Wait()
+		require.Zero(t, b.countGuests()[addr(1).Addr()])
+	})
+}
+
+func TestFailedHandshakeClosesTheConnection(t *testing.T) {
+	here, there := net.Pipe()
+	defer there.Close()
+	go io.Copy(io.Discard, there)
+	go io.WriteString(there, "this is not TLS")
+	cfg := newNetwork().config("a", 1, nil)
+	cfg.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return here, nil }
+	a, _ := run(t, cfg)
+	require.Error(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
+	require.ErrorIs(t, here.SetDeadline(time.Time{}), io.ErrClosedPipe)
 }

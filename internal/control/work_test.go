@@ -78,11 +78,13 @@ func TestWorkForgets(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := work{rested: make(map[netip.Addr]time.Time)}
 		a := netip.MustParseAddr("2001:db8::1")
-		for range 10 * manyDebtors {
+		w.spend(addr(1).Addr(), longAtOnce)
+		for range manyDebtors - 1 {
 			w.spend(a, time.Millisecond)
 			a = a.Next()
-			<-time.After(time.Millisecond)
 		}
-		require.LessOrEqual(t, len(w.rested), manyDebtors)
+		<-time.After(time.Second)
+		w.spend(a, time.Millisecond)
+		require.Len(t, w.rested, 2, "the first and the last")
 	})
 }
