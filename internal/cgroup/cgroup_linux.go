@@ -27,9 +27,9 @@ var errNone = errors.New(`no cgroup v2 hierarchy is mounted: mount one ("mount -
 func find(r io.Reader) (dir string, err error) {
 	sc := bufio.NewScanner(r)
 	for sc.Scan() {
-		mount, fs, ok := strings.Cut(sc.Text(), " - ")
+		mount, fs, _ := strings.Cut(sc.Text(), " - ")
 		fields := strings.Fields(mount)
-		if !ok || len(fields) < 5 || !strings.HasPrefix(fs, "cgroup2 ") {
+		if len(fields) < 5 || !strings.HasPrefix(fs, "cgroup2 ") {
 			continue
 		}
 		root, at := fields[3], unescape(fields[4])

@@ -1,10 +1,15 @@
 package cgroup
 
 import (
+	"errors"
+	"io"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func TestFind(t *testing.T) {
@@ -41,4 +46,13 @@ func FuzzFind(f *testing.F) {
 		dir, err := find(strings.NewReader(s))
 		require.Equal(t, err == nil, dir != "")
 	})
+}
+
+func TestRoot(t *testing.T) {
+	dir, err := Root()
+	if errors.Is(err, errNone) {
+		skip.Missing(t, err)
+	}
+	require.FileExists(t, dir+"/cgroup.controllers")
+	require.NoError(t, lab.Starve(func() (io.Closer, error) { _, err := Root(); return io.NopCloser(nil), err }))
 }

@@ -67,3 +67,12 @@ func TestListener(t *testing.T) {
 		})
 	}
 }
+
+func TestClosedListener(t *testing.T) {
+	inner, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	l := Listener(inner, 1)
+	require.NoError(t, l.Close())
+	_, err = l.Accept()
+	require.ErrorIs(t, err, net.ErrClosed)
+}

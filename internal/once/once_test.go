@@ -26,3 +26,10 @@ func TestNew(t *testing.T) {
 		require.LessOrEqual(t, len(m.last), maxKinds)
 	}
 }
+
+func TestRemembersAsManyKindsAsFit(t *testing.T) {
+	var m Memory
+	for i := range 2 * maxKinds {
+		require.Equal(t, i < maxKinds, m.New(strconv.Itoa(i%maxKinds), time.Time{}), i)
+	}
+}

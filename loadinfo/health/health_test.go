@@ -265,3 +265,10 @@ func TestSwitchingProtocolsIsNoSuccess(t *testing.T) {
 	require.ErrorContains(t, HTTP(server.URL)(t.Context()), "status 101")
 	require.Equal(t, "carom-health", <-agent)
 }
+
+func TestContextEndsWithItsCheck(t *testing.T) {
+	var given context.Context
+	s := Target{Timeout: time.Hour, Check: func(ctx context.Context) error { given = ctx; return nil }}
+	require.NoError(t, s.run(t.Context()))
+	require.ErrorIs(t, given.Err(), context.Canceled)
+}

@@ -126,7 +126,7 @@ func (m *cpus) Measure(now time.Time) (Use, error) {
 		return Use{}, fmt.Errorf("resource: /proc/stat: no ticks have passed")
 	}
 	all := float64(runtime.NumCPU())
-	if n, err := countCPUs(m.root); err == nil {
+	if n := countCPUs(m.root); n > 0 {
 		all = n
 	}
 	host := Use{Used: all * b / (b + i), Capacity: all}
@@ -158,17 +158,15 @@ func (m *cpus) host() (busy, idle float64, err error) {
 	return busy, idle, nil
 }
 
-func countCPUs(root fs.FS) (n float64, err error) {
-	b, err := fs.ReadFile(root, "proc/stat")
+// countCPUs returns the number of the host's processors, or 0 if it is unknown.
+func countCPUs(root fs.FS) (n float64) {
+	b, _ := fs.ReadFile(root, "proc/stat")
 	for line := range strings.Lines(string(b)) {
 		if len(line) > 3 && strings.HasPrefix(line, "cpu") && line[3] != ' ' {
 			n++
 		}
 	}
-	if n == 0 && err == nil {
-		err = errors.New("resource: /proc/stat: no processors")
-	}
-	return n, err
+	return n
 }
 
 // limited returns the use of the tightest limit of the control groups, if there is one.
@@ -422,10 +420,7 @@ func firstLine(root fs.FS, file, key string) (string, error) {
 }
 
 func fields(root fs.FS, file string) []string {
-	b, err := fs.ReadFile(root, file)
-	if err != nil {
-		return nil
-	}
+	b, _ := fs.ReadFile(root, file) // callers check the number of fields
 	return strings.Fields(string(b))
 }
 

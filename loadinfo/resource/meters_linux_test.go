@@ -2,6 +2,8 @@ package resource
 
 import (
 	"bytes"
+	"errors"
+	"io"
 	"io/fs"
 	"os"
 	"runtime"
@@ -11,6 +13,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // files makes a file system from names and contents.
@@ -113,6 +117,9 @@ func TestMemory(t *testing.T) {
 		{files: map[string]string{"sys/fs/cgroup/a/memory.current": "300\n"}, want: Use{600 << 10, 1000 << 10}},
 		{files: map[string]string{"sys/fs/cgroup/a/memory.max": "max\n"}, want: Use{600 << 10, 1000 << 10}},
 	})
+	for _, odd := range [][2]string{{"max", ""}, {"max", "0"}, {"current", ""}, {"current", "650"}} { // the last is as full as the host
+		check(t, mem, group, []step{{files: map[string]string{"sys/fs/cgroup/a/memory." + odd[0]: odd[1]}, want: Use{600 << 10, 1000 << 10}}})
+	}
 	group["proc/self/cgroup"] = "0::/\n" // in a cgroup namespace
 	group["sys/fs/cgroup/memory.max"], group["sys/fs/cgroup/memory.current"] = "100\n", "99\n"
 	check(t, mem, group, []step{{want: Use{99, 100}}})
@@ -120,8 +127,8 @@ func TestMemory(t *testing.T) {
 
 func TestDisk(t *testing.T) {
 	stats := func(sda, sdb, loop string) map[string]string {
-		line := func(name, ms string) string { return "8 0 " + name + " 1 2 3 4 5 6 7 8 0 " + ms + " 99\n" }
-		return map[string]string{"proc/diskstats": line("sda", sda) + line("sda1", "999999") + line("sdb", sdb) + line("loop0", loop) + "junk\n"}
+		line := func(name, ms string) string { return "8 0 " + name + " 1 2 3 4 5 6 7 8 0 " + ms + "\n" }
+		return map[string]string{"proc/diskstats": line("sda", sda+" 99") + line("sda1", "999999") + line("sdb", sdb) + line("loop0", loop) + "junk\n"}
 	}
 	base := map[string]string{"sys/block/sda/size": "1", "sys/block/sdb/size": "1", "sys/block/loop0/size": "1"}
 	busiest := func(root fs.FS) Meter { return &disk{root: root} }
@@ -171,6 +178,7 @@ func TestAcceptQueue(t *testing.T) {
 		{err: "nobody listens"},
 		{files: map[string]string{"proc/net/tcp": head + line("0050", "0A", "00000010") + line("1F90", "0A", "000000FF") + line("0050", "01", "00000099")}, want: Use{16, 4096}},
 		{files: map[string]string{"proc/net/tcp6": head + line("0050", "0A", "00000001")}, want: Use{17, 8192}},
+		{files: map[string]string{"proc/net/tcp6": "cut short\n0: 0:0050 0:0 0A 0:2\n"}, want: Use{18, 8192}},
 		{files: map[string]string{"proc/net/tcp": head + line("0050", "0A", "junk")}, err: "junk"},
 	})
 }
@@ -273,7 +281,7 @@ func TestDefaultRouteMoves(t *testing.T) {
 	via := func(name, received, sent string) map[string]string {
 		dir := "sys/class/net/" + name + "/statistics/"
 		return map[string]string{
-			"proc/net/route": "vpn 00000000 0 0 0 0 0 00000080\n" + name + " 00000000 0 0 0 0 0 00000000\n",
+			"proc/net/route": "vpn 00000000 0 0 0 0 0 00000080\nodd 0000000A 0 0 0 0 0 00000000\n" + name + " 00000000 0 0 0 0 0 00000000\n",
 			dir + "rx_bytes": received, dir + "tx_bytes": sent,
 		}
 	}
@@ -284,4 +292,29 @@ func TestDefaultRouteMoves(t *testing.T) {
 		{files: via("eth1", "", "50"), err: "no statistics"},
 		{files: via("eth1", "60", ""), err: "no statistics"},
 	})
+}
+
+func TestMetersCloseTheirFiles(t *testing.T) {
+	require.NoError(t, lab.Starve(func() (io.Closer, error) {
+		_, errMemory := UsedMemory().Measure(at(0))
+		_, _, errQueue := acceptQueue{root(), 1}.listening("proc/self/comm") // the real list is slow to read
+		return io.NopCloser(nil), errors.Join(errMemory, errQueue)
+	}))
+}
+
+func TestNonsenseIsNoNumber(t *testing.T) {
+	root := files(map[string]string{"proc/self/cgroup": "0::/", "sys/fs/cgroup/cpu.max": "1 0", "tcp": "0: 0:FFFFF 0:0 0A 0:2"})
+	use, err := (&cpus{root: root}).limited(at(0))
+	require.NoError(t, err)
+	require.Zero(t, use)
+	_, sockets, err := acceptQueue{root, 0xffff}.listening("tcp")
+	require.NoError(t, err)
+	require.Zero(t, sockets)
+	require.Negative(t, number("1e999"))
+}
+
+func TestInnermostOfEqualLimitsCounts(t *testing.T) {
+	root := files(map[string]string{"proc/self/cgroup": "0::/a", "sys/fs/cgroup/cpu.max": "1 1", "sys/fs/cgroup/a/cpu.max": "1 1"})
+	_, err := (&cpus{root: root}).limited(at(0))
+	require.ErrorContains(t, err, "a/cpu.stat")
 }

@@ -115,7 +115,8 @@ func TestAR1NeedsSamples(t *testing.T) {
 	for range 20 {
 		still.Observe(4, at(0)) // at the same time
 	}
-	mean, _ = still.Forecast(at(1))
+	mean, deviation := still.Forecast(at(1))
+	require.True(t, math.IsNaN(deviation))
 	require.InDelta(t, 4, mean, 0)
 }
 

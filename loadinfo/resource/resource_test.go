@@ -70,6 +70,9 @@ func TestReadings(t *testing.T) {
 		r.Sample(at(3))
 		x := r.Readings(at(3))[1]
 		require.Error(t, x.Err, name)
+		if g.err != nil {
+			require.ErrorIs(t, x.Err, g.err)
+		}
 		require.InDelta(t, -1, x.Share(), 0, "unknown, never 0: %s", name)
 	}
 	*queue = gauge{Use: Use{6, 12}}
@@ -218,4 +221,21 @@ func TestEachOutageIsLoggedOnce(t *testing.T) {
 		require.Greater(t, time.Since(began), loadinfo.DefaultPeriod)
 	})
 	require.Regexp(t, `^.*err=one\n.*err=two\n$`, logged.String())
+}
+
+func TestServicesAreSorted(t *testing.T) {
+	r, names := NewRegistry(), ""
+	for _, name := range "dcba" {
+		require.NoError(t, r.SetService(Service{Name: string(name)}))
+	}
+	for _, s := range r.Services() {
+		names += s.Name
+	}
+	require.Equal(t, "abcd", names)
+}
+
+func TestRunEndsIfTheBoardRefuses(t *testing.T) {
+	r := registry(t, map[string]*gauge{"queue": {Use: Use{1, 2}}})
+	r.resources["queue"].Name = ""
+	require.Error(t, r.Run(t.Context(), loadinfo.NewBoard(loadinfo.BoardConfig{}), 0))
 }
