@@ -55,13 +55,19 @@ func (k *kernel) open(cgroup string, arrivals *ebpf.Map, netns uint64) error {
 	// Before Linux 5.11 maps count as locked memory. If the limit cannot be raised,
 	// creating the maps fails.
 	_ = rlimit.RemoveMemlock()
+	// Without privileges this fails with EPERM. If the library happened to begin with the map
+	// of marks, it would blame the kernel's version.
+	probe, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.LRUHash, KeySize: 4, ValueSize: 4, MaxEntries: 1})
+	if err != nil {
+		return err
+	}
+	probe.Close()
 	if err := k.load(arrivals, netns); err != nil {
 		return err
 	}
 	cells, errCells := k.mmap("counters")
 	ports, errPorts := k.mmap("ports")
-	err := errors.Join(errCells, errPorts)
-	if err != nil {
+	if err := errors.Join(errCells, errPorts); err != nil {
 		return err
 	}
 	k.cells = unsafe.Slice((*cell)(unsafe.Pointer(unsafe.SliceData(cells))), len(cells)/int(unsafe.Sizeof(cell{})))
