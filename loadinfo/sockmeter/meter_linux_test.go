@@ -93,6 +93,8 @@ func TestArrivalsAreShared(t *testing.T) {
 	require.NoError(t, arrivals.Put(key, make([]byte, arrivals.ValueSize())))
 	m := ns.open(Config{Mode: Exact, Arrivals: arrivals})
 	require.NoError(t, m.kernel.coll.Maps["arrivals"].Delete(key))
+	_, err = Open(Config{Mode: Exact, Arrivals: m.kernel.coll.Maps["ports"]})
+	require.ErrorIs(t, err, ebpf.ErrMapIncompatible)
 }
 
 // Without an iterator other tests only skip, so this one requires it where the kernel takes its program.
