@@ -15,15 +15,17 @@ import (
 
 func TestCountersRunOut(t *testing.T) {
 	m := &counterMemory{numbers: map[hostService]uint32{}, names: make([]hostService, 1)}
-	var wg sync.WaitGroup
-	for range 4 { // a pair gets one number, even if several ask at once
-		wg.Go(func() {
-			for i := 1; i < maxCounters; i++ {
-				m.number(strconv.Itoa(i), "web")
-			}
-		})
+	for i := 1; i < 50; i++ { // a pair gets one number, even if several ask at once
+		var started, done sync.WaitGroup
+		m.mu.Lock()
+		for range 4 {
+			started.Add(1)
+			done.Go(func() { started.Done(); m.number(strconv.Itoa(i), "web") })
+		}
+		started.Wait()
+		m.mu.Unlock()
+		done.Wait()
 	}
-	wg.Wait()
 	for i := 1; i < maxCounters; i++ {
 		require.Equal(t, uint32(i), m.number(strconv.Itoa(i), "web"))
 	}

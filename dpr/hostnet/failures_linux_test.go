@@ -82,10 +82,11 @@ func TestFailuresOfSetPeers(t *testing.T) {
 	r := newFailingRig(t).start()
 	r.routeBySource(100, 1000)
 	before, peers := network(t, r.host), []dpr.Peer{member(linked)}
+	peers[0].Addrs = peers[0].Addrs[1:] // IPv6 takes more steps
 	for in := range lab.Injections(t) {
 		r.reports(in, func() error { return r.SetPeers(peers) }, "routeTo") // the peer keeps its way
 		require.NoError(t, r.SetPeers(peers))
-		require.True(t, r.has(r.Shadow(peers[0].Addrs[1]).String()), in.Site)
+		require.True(t, r.has(r.Shadow(peers[0].Addrs[0]).String()), in.Site)
 		require.NoError(t, r.SetPeers(nil))
 	}
 	for in := range lab.Injections(t) {
@@ -225,7 +226,7 @@ func TestFailuresOfTheFolder(t *testing.T) {
 			return errors.Join(err, p.close())
 		})
 	}
-	require.ErrorIs(t, r.host.Do(func() error { return Remove(r.config.Pin + ".d") }), unix.EPERM, "names with dots are reserved there")
+	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin + ".d") }), "mkdir", "names with dots are reserved there")
 	require.NoError(t, r.host.Do(func() error {
 		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
 	}))

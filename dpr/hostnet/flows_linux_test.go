@@ -62,6 +62,8 @@ func TestFullMapOfFlows(t *testing.T) {
 	require.Len(t, r.flows.sessions.resting, 1, "a port that is in use does not rest")
 	sharing := r.flow(2+uint16(len(r.datapath.flows.filter)), linked)
 	require.False(t, r.datapath.flows.find(new(keyOf(sharing)), new(datapathFlow)))
+	require.False(t, r.flows.Find(sharing))
+	require.Equal(t, linked, sharing.Peer, "it is left as it was")
 
 	f := slices.Collect(r.flows.Flows())[0]
 	r.flows.close()

@@ -256,9 +256,11 @@ func TestStepsBeforeThePrograms(t *testing.T) {
 	cfg := w.config(w.a, false)
 	cfg.Pin = pinFolder(t)
 	openTUN(t, w.a, cfg.TUN)
+	var failures error
 	find := func() (*Net, error) {
 		n := newNet(cfg)
 		if err := n.findInterfaces(); err != nil {
+			failures = errors.Join(failures, err)
 			return nil, errors.Join(err, n.Close())
 		}
 		return n, nil
@@ -273,6 +275,7 @@ func TestStepsBeforeThePrograms(t *testing.T) {
 	}))
 	defer n.Close()
 	require.Len(t, n.nics, 1)
+	require.Regexp(t, "(?s)network namespace: .*netlink: too many.*subscribe: ", failures)
 	require.NoError(t, n.raiseTUN())
 	dev, err := n.nl.LinkByName(cfg.TUN)
 	require.NoError(t, err)

@@ -171,6 +171,9 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	elsewhere := datapathPeer{Ifindex: 99}
 	r.neighbours(&elsewhere, &p)
 	require.Equal(t, datapathPeer{Ifindex: 99}, elsewhere)
+	only6 := datapathPeer{Ifindex: r.datapath.peers[1].Ifindex}
+	r.neighbours(&only6, &dpr.Peer{Node: netip.AddrPortFrom(p.Addrs[1], 6080)})
+	require.Zero(t, only6.Via4)
 
 	var length written
 	b := dprtest.TCP(p.Node, p.Node, syn)

@@ -21,7 +21,7 @@ import (
 )
 
 // hollow replaces the programs with ones that let everything pass, and shrinks the maps. Such a
-// datapath loads ten times as fast.
+// datapath loads several times as fast.
 func hollow(cfg Config) Config {
 	cfg.edit = hollowOut
 	return cfg
