@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -130,4 +131,31 @@ func TestCarriedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 	c.alive[clientPort(1)] = dpr.Gone
 	c.live(3 * time.Second)
 	require.Equal(t, clientPort(2), c.only().Client)
+}
+
+func TestKeeperWithAFault(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSnapshot("web", keeper(func() int { panic("not today") }), &lb.Snapshot{}))
+	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
+	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "not today")
+}
+
+func TestNoPeerAnswersForAFlowThatWasJustLeftHere(t *testing.T) {
+	c := newCarrying(t)
+	c.choose("self")
+	c.send(tcp(syn, 0, 0))
+	c.enter(int(client.Port()), dpr.Established)
+	require.Equal(t, dpr.Drop, c.fromPeer("h2", dprtest.TCP(vip, client, dprtest.Options{Flags: ack})).Verdict)
+}
+
+func TestSweepKeepsFlowsOfPeersThatCameMeanwhile(t *testing.T) {
+	c := newCarrying(t)
+	require.NoError(t, c.SetPeers(nil))
+	c.kernel.listing = sync.OnceFunc(func() {
+		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}}))
+		c.enter(1, dpr.Established)
+	})
+	c.pass(time.Second)
+	require.Len(t, c.kernel.flows, 1)
 }

@@ -33,16 +33,17 @@ type FlowInfo struct {
 // one that stays is seen once. The loop's body may take its time, since no lock is held.
 func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
-		v, w := e.view.Load(), e.watch.Load()
+		// The view is loaded after each flow, whose address or peer may be new.
+		w := e.watch.Load()
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
-				if !yield(v.carried(&f)) {
+				if !yield(e.view.Load().carried(&f)) {
 					return
 				}
 			}
 		}
 		for entry := range e.table.All() {
-			f, ok := v.flow(&entry, e.millis(now))
+			f, ok := e.view.Load().flow(&entry, e.millis(now))
 			f.Idle += time.Duration(entry.Waits()) * w.every[entry.Class()]
 			if ok && !yield(f) {
 				return

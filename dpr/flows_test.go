@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"net/netip"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -91,4 +93,24 @@ func TestPolicyNeedNotKeep(t *testing.T) {
 	b.choose("self")
 	b.connect()
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "that is no fault")
+}
+
+func TestNoFlowGoesToTheNodeThatItComesFrom(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Node: clientPort(6080)}}))
+	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
+}
+
+func TestFlowsYoungerThanTheListing(t *testing.T) {
+	c := newCarrying(t)
+	c.enter(1, dpr.Established)
+	c.choose("self")
+	added := netip.AddrPortFrom(own, 80)
+	var dialled []netip.AddrPort
+	for f := range c.Flows(c.now) { // carried flows come first
+		dialled = append(dialled, f.Dialled)
+		require.NoError(t, c.webAt(vip.Addr(), own))
+		c.send(dprtest.TCP(client, added, dprtest.Options{Flags: syn}))
+	}
+	require.Equal(t, []netip.AddrPort{vip, added}, dialled)
 }

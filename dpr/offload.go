@@ -110,7 +110,7 @@ func (e *Engine) sweep(now time.Duration) {
 		s.before, s.began = s.began, now
 		s.next, s.stop = iter.Pull(e.cfg.Offload.Flows())
 	}
-	v, w := e.view.Load(), e.watch.Load()
+	w := e.watch.Load()
 	for range min(sweepFlows, e.questions.room()) { // when the questions are full, the peers are asked first
 		f, more := s.next()
 		if !more {
@@ -121,7 +121,7 @@ func (e *Engine) sweep(now time.Duration) {
 			return
 		}
 		s.seen[f.State]++
-		e.review(v, w, &f, s.began-s.before)
+		e.review(e.view.Load(), w, &f, s.began-s.before) // an earlier view may not have the flow's peer
 	}
 }
 

@@ -23,6 +23,7 @@ type kernel struct {
 	flows    map[[2]netip.AddrPort]*carriedFlow
 	counters map[[2]string]*dpr.Counters
 	names    map[dpr.PeerID]string
+	listing  func() // if set, it runs before flows are listed
 }
 
 type carriedFlow struct {
@@ -67,6 +68,9 @@ func (k *kernel) Find(f *dpr.Carried) bool {
 
 func (k *kernel) Flows() iter.Seq[dpr.Carried] {
 	return func(yield func(dpr.Carried) bool) {
+		if k.listing != nil {
+			k.listing()
+		}
 		for _, f := range maps.Clone(k.flows) {
 			f.Age, f.Idle = k.now.Sub(f.since), k.now.Sub(f.seen)
 			if !yield(f.Carried) {
