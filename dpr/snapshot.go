@@ -107,7 +107,9 @@ func (v *view) relink() {
 			continue
 		}
 		if c := s.choice.Load(); c != nil {
-			s.choice.Store(&choice{snap: c.snap, picker: c.picker, peers: routes(c.snap, v.ids)})
+			next := &choice{snap: c.snap, picker: c.picker, peers: routes(c.snap, v.ids)}
+			next.failed.Store(c.failed.Load())
+			s.choice.Store(next)
 		}
 	}
 }

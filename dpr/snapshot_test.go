@@ -56,6 +56,7 @@ func TestPolicyWithAFault(t *testing.T) {
 				got := b.from(dprtest.TCP(netip.AddrPortFrom(client.Addr(), 1000+i), vip, dprtest.Options{Flags: dprtest.SYN}))
 				require.Equal(t, dpr.Local, got.Verdict)
 			}
+			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}})) // the fault must outlast this
 			require.ErrorContains(t, errors.Join(first, b.SetSnapshot("web", b.policy, snap)), fault)
 			b.requireForward(b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})), "h2")
 			require.NoError(t, b.SetSnapshot("web", b.policy, snap), "told once")
