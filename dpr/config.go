@@ -157,7 +157,6 @@ func (c *Config) validate() error {
 // Validate returns the error that New would return for the configuration, without reserving
 // memory.
 func (c Config) Validate() error {
-	c.setDefaults()
 	if err := c.validate(); err != nil {
 		return err
 	}

@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -33,4 +34,17 @@ func TestChosenPeerYoungerThanTheBatch(t *testing.T) {
 	late(pkts)
 	require.Equal(t, dpr.Local, pkts[0].Verdict)
 	require.Equal(t, dpr.Local, b.from(tcp(ack, 1, 0)).Verdict)
+}
+
+func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetPeers(nil))
+	late := b.Late(b.now)
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
+	b.connect()
+	reset := packet(dprtest.TCP(vip, client, dprtest.Options{Flags: rst}))
+	reset.Peer = b.PeerID("h2")
+	late([]dpr.Packet{reset})
+	b.pass(time.Minute)
+	require.Zero(t, b.Open("h2", "web"))
 }

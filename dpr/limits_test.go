@@ -60,6 +60,8 @@ func TestLimitsOfPeers(t *testing.T) {
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
 	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
 	require.False(t, b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: 3}, b.now), "a slot after the last")
+	require.NoError(t, b.SetServices(nil)) // saves their counters
+	require.NoError(t, b.SetPeers(crowd[1:]))
 }
 
 func TestServicesWithAllPorts(t *testing.T) {

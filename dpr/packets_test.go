@@ -388,3 +388,9 @@ const (
 	flowVectorConn   = 0x29452a6cfbd2ea27
 	flowVectorClient = 0x84dcfb6bbc87f903
 )
+
+func TestNewPacketsHaveExactlyTheirRoom(t *testing.T) {
+	for _, p := range dpr.NewPackets(3, 100) {
+		require.Len(t, p.Buf[p.Off:cap(p.Buf)], 100)
+	}
+}

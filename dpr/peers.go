@@ -45,7 +45,7 @@ type Peer struct {
 // allAddrs returns a new list of the peer's addresses, including that of Node.
 func (p *Peer) allAddrs() []netip.Addr {
 	list := slices.Clone(p.Addrs)
-	if a := p.Node.Addr(); a.IsValid() && !slices.Contains(list, a) {
+	if a := p.Node.Addr(); a.IsValid() {
 		list = append(list, a)
 	}
 	return list
@@ -100,9 +100,10 @@ func (e *Engine) SetPeers(peers []Peer) error {
 	next := *e.view.Load()
 	next.peers = slices.Clone(next.peers)
 	e.updatePeers(&next, names)
+	slot := 1
 	for _, p := range peers {
 		if _, isNew := names[p.Name]; isNew {
-			e.addPeer(&next, p)
+			slot = e.addPeer(&next, p, slot)
 		}
 	}
 	next.ids = make(map[string]PeerID, len(peers))
@@ -145,8 +146,8 @@ func peerMTU(p Peer) int {
 	return p.MTU
 }
 
-func (e *Engine) addPeer(v *view, p Peer) {
-	slot := 1
+// addPeer puts p into the first free slot from slot on, and returns that.
+func (e *Engine) addPeer(v *view, p Peer, slot int) int {
 	for slot < len(v.peers) && v.peers[slot].id != 0 {
 		slot++
 	}
@@ -162,6 +163,7 @@ func (e *Engine) addPeer(v *view, p Peer) {
 		mute:     p.Mute,
 		listener: new(listener),
 	}
+	return slot
 }
 
 // findOwners finds the peer that has each address.

@@ -314,7 +314,7 @@ func (e *Engine) Extra(pkts []Packet, now time.Time) int {
 	for to := PeerID(0); n < len(pkts) && e.extra.take(&pkts[n], &to); n++ {
 		p, j := &pkts[n], &b.jobs[0]
 		switch {
-		case p.Len == 0 || j.hdr.Parse(p.Bytes()) != header.OK:
+		case j.hdr.Parse(p.Bytes()) != header.OK:
 			b.out.drop(p, FragmentLost) // the buffer is shorter than the packet
 		case p.Peer == 0 && b.follower.replyFragment(p, j):
 		default:

@@ -67,3 +67,27 @@ func TestNewTimeoutsHoldWithQuestions(t *testing.T) {
 	c.roundsAsked(59, time.Second, dpr.Opening)
 	require.Zero(t, c.flows(), "other timeouts have their defaults")
 }
+
+func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.connect()
+	c.roundsAsked(30, time.Second, dpr.Unsaid)
+	c.send(tcp(ack, 1, 10))
+	require.Equal(t, dpr.Unconfirmed, c.only().State)
+	c.pass(time.Second)
+	require.Equal(t, dpr.Established, c.only().State)
+}
+
+func TestAnswerRestartsATimeoutAfterMoreThanAQuarterOfIt(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.send(tcp(syn, 0, 0), tcp(finAck, 1, 0))
+	require.Equal(t, []int{1, 2, 4, 8, 9, 10, 12, 16}, c.roundsAsked(16, 15*time.Second, dpr.Open))
+}
+
+func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
+	b := newBench(t, small)
+	require.True(t, b.Enter(&dpr.Carried{Proto: dpr.UDP, Client: client, Dialled: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
+	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
+	b.SetLife(&dpr.Question{Peer: b.PeerID("h2"), Client: client, Dialled: dns}, dpr.Gone, b.now)
+	require.Equal(t, dpr.UDPFlow, b.only().State)
+}

@@ -214,6 +214,8 @@ func TestFileThatEndsIsNotClosed(t *testing.T) {
 	require.Equal(t, io.EOF, err)
 	require.NoError(t, d.Close())
 	require.NoError(t, d.Close(), "a file itself refuses that")
+	_, err = d.Read(dpr.NewPackets(1, 1))
+	require.IsType(t, &os.PathError{}, err, "the file's own error says enough")
 }
 
 // FromReadWriter is for interfaces like these.

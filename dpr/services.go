@@ -52,7 +52,7 @@ func (s *serviceState) leave() {
 func (e *Engine) addService(v *view, s Service) error {
 	index, known := e.serviceIndex[s.Name]
 	if !known {
-		if len(e.serviceIndex) > maxServices {
+		if len(e.serviceIndex) >= maxServices {
 			return fmt.Errorf("dpr: service %q: an engine knows at most %d names in its life", s.Name, maxServices)
 		}
 		index = uint16(len(e.serviceIndex))
@@ -92,7 +92,7 @@ func (m *portMap) number(list []*service) uint16 {
 }
 
 const (
-	maxServices = answerFragments - 1 // indexes are 16 bits; the last ones mark fragments
+	maxServices = answerFragments // indexes are 16 bits; the last ones mark fragments
 	maxAddrs    = 1<<16 - 1
 )
 
@@ -151,9 +151,7 @@ func (e *Engine) reclaimAddrs(services []Service) {
 	if fresh > len(e.freeAddrs)+maxAddrs-len(e.addrs) && e.table != nil {
 		e.freeAddrs = e.unusedAddrs(used)
 	}
-	if len(e.freeAddrs) > 0 {
-		e.addrs = slices.Clone(e.addrs) // the view still uses the old slice
-	}
+	e.addrs = slices.Clone(e.addrs) // the view still uses the old slice
 }
 
 // unusedAddrs removes the addresses that are not marked as used, and that neither the view

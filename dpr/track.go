@@ -205,7 +205,7 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 	switch {
 	case h.Proto != header.ProtoTCP:
 		state = UDPFlow
-	case state.look() == 0, h.TCPFlags&header.SYN != 0:
+	case h.TCPFlags&header.SYN != 0:
 		return
 	case h.TCPFlags&header.RST != 0:
 		if h.TCPFlags&header.ACK == 0 || near(h.Ack, entry.Seq(), endWindow) {
@@ -232,7 +232,6 @@ func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Ent
 		shard.Move(entry, flowtable.Class(Closed), now)
 	case life != Open:
 	case state == Embryonic || state == Unconfirmed || state == Closed:
-		entry.Unmark(late)
 		v.begin(entry)
 		shard.Move(entry, flowtable.Class(Established), now)
 	case entry.Waits() > e.watch.Load().rounds[state]/4:
