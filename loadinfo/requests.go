@@ -1,6 +1,7 @@
 package loadinfo
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -77,8 +78,8 @@ func (q *Requests) Latency() time.Duration {
 	}
 	now := q.inFlight.Load() + 1 // including the next request
 	distance := func(s requestSample) int32 { return max(s.inFlight, now) - min(s.inFlight, now) }
-	slices.SortFunc(samples, func(a, b requestSample) int { return int(distance(a) - distance(b)) })
+	slices.SortFunc(samples, func(a, b requestSample) int { return cmp.Compare(distance(a), distance(b)) })
 	samples = samples[:min(len(samples), nearestSamples)]
-	slices.SortFunc(samples, func(a, b requestSample) int { return int(a.took - b.took) })
+	slices.SortFunc(samples, func(a, b requestSample) int { return cmp.Compare(a.took, b.took) })
 	return max(samples[len(samples)/2].took, 1) // 0 would mean unknown
 }

@@ -90,3 +90,12 @@ func BenchmarkRequest(b *testing.B) {
 		q.Begin(start).End(start)
 	}
 }
+
+// Their differences do not fit an int of 32 bits.
+func TestMedianOfLongRequests(t *testing.T) {
+	var q Requests
+	for _, took := range []time.Duration{3 << 32, 1 << 32, 2 << 32} {
+		q.Begin(at(0)).End(at(took))
+	}
+	require.Equal(t, time.Duration(2<<32), q.Latency())
+}
