@@ -2,10 +2,13 @@ package flowtable
 
 import (
 	"runtime"
+	"slices"
 	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A wrong guess only costs a lock, so nothing else shows whether guesses are right.
@@ -72,4 +75,53 @@ func TestLockExcludes(t *testing.T) {
 	}
 	wg.Wait()
 	require.Equal(t, 8, count)
+}
+
+func TestEmptyLinksMatchNoTag(t *testing.T) {
+	tab, k, guesses := newTable(t, Config{MaxFlows: 1, Shards: 1}), key(1), make([]uint32, 1)
+	tab.Touch(nil, nil)
+	for tag := range uint64(3) {
+		tab.Touch([]uint64{tag << 32}, guesses)
+		require.Zero(t, guesses[0])
+		require.Nil(t, tab.shards[0].Lookup(&k, tag<<32))
+	}
+}
+
+// The indexes in a bucket's list may look like positions just after the last bucket.
+func TestListOfTheLastBucket(t *testing.T) {
+	const flows = 22 // one bucket in each shard
+	tab := newTable(t, Config{MaxFlows: flows, Shards: 2})
+	var keys []Key
+	for i := 0; len(keys) < flows; i++ {
+		if k := key(i); tab.shardOf(tab.Hash(&k)) == 1 {
+			keys = append(keys, k)
+		}
+	}
+	order := slices.Clone(keys)
+	for range 2 { // the second time, the list gets the lowest indexes
+		for _, k := range keys {
+			require.True(t, insert(tab, k, established, 0))
+		}
+		for _, k := range order {
+			with(tab, k, (*Shard).Delete)
+			require.False(t, has(tab, k))
+		}
+		slices.Reverse(order)
+	}
+}
+
+func TestShardsThatRaceForTheLastRoomLoseNone(t *testing.T) {
+	tab := newTable(t, Config{MaxFlows: 1, Shards: 2})
+	var wg sync.WaitGroup
+	for i := range tab.shards {
+		wg.Go(func() {
+			for range skip.Size(500_000, 10_000_000) {
+				if tab.shards[i].reserve() {
+					tab.live.Add(-1)
+				}
+			}
+		})
+	}
+	wg.Wait()
+	require.Zero(t, tab.live.Load())
 }

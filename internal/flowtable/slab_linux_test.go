@@ -3,6 +3,8 @@
 package flowtable
 
 import (
+	"bytes"
+	"os"
 	"syscall"
 	"testing"
 
@@ -12,4 +14,22 @@ import (
 func TestSlabThatCannotBeMapped(t *testing.T) {
 	_, err := newSlab(-hugePage, 0)
 	require.ErrorIs(t, err, syscall.EINVAL)
+}
+
+func TestOnlyLargeSlabsAskForHugePages(t *testing.T) {
+	if _, err := os.Stat("/sys/kernel/mm/transparent_hugepage"); err != nil {
+		t.Skip(err)
+	}
+	advised := func() int {
+		maps, err := os.ReadFile("/proc/self/smaps")
+		require.NoError(t, err)
+		return bytes.Count(maps, []byte(" hg"))
+	}
+	for want, entries := range []int{1, hugePage / entrySize} {
+		before := advised()
+		s, err := newSlab(entries, 1)
+		require.NoError(t, err)
+		require.Equal(t, want, advised()-before)
+		require.NoError(t, s.release())
+	}
 }

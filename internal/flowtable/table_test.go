@@ -74,6 +74,7 @@ func TestNewRefuses(t *testing.T) {
 		{"odd shards", Config{MaxFlows: 1, Shards: 3}, "Shards is 3"},
 		{"too many shards", Config{MaxFlows: 1, Shards: 2 * maxShards}, "Shards is 8192"},
 		{"negative shards", Config{MaxFlows: 1, Shards: -2}, "Shards is -2"},
+		{"negative shards of one bit", Config{MaxFlows: 1, Shards: math.MinInt}, "Shards is -"},
 		{"negative timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{2: -1}}, "Timeouts[2]"},
 		{"long timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{MaxTimeout + 1}}, "Timeouts[0]"},
 		{"no such class", Config{MaxFlows: 1, Evict: []Class{1, Classes}}, "Evict[1]"},

@@ -194,3 +194,9 @@ func TestFindMSSTakesNothingElse(t *testing.T) {
 		require.False(t, ok, name)
 	}
 }
+
+func TestMSSAtTheEndOfItsBuffer(t *testing.T) {
+	h := header.TCP{20: 2, 4, 0, 0}
+	header.SetMSS(h, 22, 0x1234)
+	require.Equal(t, header.TCP{0x12, 0x34}, h[22:])
+}
