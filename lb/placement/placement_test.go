@@ -119,6 +119,8 @@ func TestBadInput(t *testing.T) {
 		_, err := Plan(tt.objects, []Host{tt.host}, tt.o)
 		require.ErrorContains(t, err, tt.want)
 	}
+	_, err := Plan([]Object{{Demand: math.MaxFloat32}}, []Host{{Conns: math.MaxFloat32}}, Options{})
+	require.NoError(t, err, "the largest numbers")
 }
 
 func BenchmarkPlan(b *testing.B) {

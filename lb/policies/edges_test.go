@@ -30,6 +30,8 @@ func TestMaglevTableDoesNotChange(t *testing.T) {
 	s := table(-1, 0, 0, 0)
 	s.Hosts[0].Weight = 5
 	require.Equal(t, "[2 2 1 2 0 1 2 0 1 1 2 1 0 0 1 1 2 1 0 2 2 1 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
+	s.Hosts[0].Weight = 3
+	require.Equal(t, "[2 1 1 2 0 1 2 2 1 1 2 1 0 0 1 1 2 1 1 2 2 2 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
 }
 
 func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {
@@ -55,6 +57,8 @@ func TestPeakEWMACountsEachReportOnce(t *testing.T) {
 func TestFullHostLooksAtAllOthers(t *testing.T) {
 	s := library(0, [3]float32{1, 1, 0}, nil, nil, nil)
 	require.Equal(t, lb.Choice{Do: lb.Send, Host: 2}, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0))
+	s = library(0, [3]float32{0.5, 1, 0}, nil, nil, nil)
+	require.Zero(t, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0), "one with room does not")
 }
 
 func TestSlowStartChecksBothPolicies(t *testing.T) {
@@ -66,6 +70,8 @@ func TestNewHostKeepsItsOwnKeys(t *testing.T) {
 	s := table(0, 0, 0, 0)
 	s.Hosts[0].Since = 1
 	require.Equal(t, shares(t, Rendezvous{}, s, 100, 1), shares(t, &SlowStart{Policy: Rendezvous{}}, s, 100, 1))
+	s.Hosts[1].Since = 1
+	require.Less(t, shares(t, Rendezvous{}, s, 100, 1)[0], shares(t, &SlowStart{Policy: Rendezvous{}}, s, 100, 1)[0], "and helps another new one")
 }
 
 func TestBisectorThroughCorners(t *testing.T) {

@@ -410,6 +410,7 @@ func TestJumpHash(t *testing.T) {
 	for range 20_000 {
 		key, n := rnd.Uint64(), 1+rnd.IntN(5000)
 		require.EqualValues(t, slowJumpHash(key, int64(n)), jumpHash(key, n))
+		require.EqualValues(t, slowJumpHash(key, 1<<20), jumpHash(key, 1<<20), "long jumps show the last bit")
 	}
 }
 

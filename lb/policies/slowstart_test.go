@@ -258,3 +258,11 @@ func TestSlowStartForgets(t *testing.T) {
 	p.Build(s)
 	require.Empty(t, p.young, "once settled, always")
 }
+
+func TestSlowStartNeedsASettledHost(t *testing.T) {
+	p, s := &SlowStart{Policy: new(RoundRobin)}, table(-1, 0, 9)
+	s.Hosts[0].Since = 1
+	p.Build(s)
+	s.Hosts[0].Since, s.Hosts[1].Since = time.Hour, 1 // the first has not caught up yet
+	require.Equal(t, []int{50, 50}, shares(t, p, s, 100, 1))
+}

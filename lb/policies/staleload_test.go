@@ -208,3 +208,11 @@ func TestStaleLoadWithoutTaken(t *testing.T) {
 		require.Equal(t, 0, picker.Pick(flow(rnd), time.Hour).Host)
 	}
 }
+
+func TestRoundingLeavesOutNoHostAtTheLowestLevel(t *testing.T) {
+	for n := range uint16(30) {
+		s := table(-1, 7, 7*uint32(n+2))
+		s.Hosts[0].Weight, s.Hosts[1].Weight = 1, n+2
+		require.NotContains(t, shares(t, StaleLoad{Rule: AggressiveLI}, s, 300, 1), 0, n)
+	}
+}
