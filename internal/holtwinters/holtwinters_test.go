@@ -23,3 +23,9 @@ func TestErrors(t *testing.T) {
 	require.Equal(t, 14*2., Smoothing{}.errors(values, 3))
 	require.InDeltaSlice(t, []float64{1, 2, 3}, Learn(values, 3).Forecast(values, 3, 3), 0.05)
 }
+
+func TestLastErrorDoesNotCarryOverToTheFirstValue(t *testing.T) {
+	require.Equal(t, 1.+1+2, Smoothing{Error: 1}.errors([]float64{1, 1, 4}, 3))
+	// The level goes from 2 to 1.5 and 2.75, and in the second pass to 1.875 and 3.3125.
+	require.Equal(t, []float64{3.3125 + (3 - 1.875)}, Smoothing{Level: 0.5, Error: 1}.Forecast([]float64{1, 3}, 1, 1))
+}

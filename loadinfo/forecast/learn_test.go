@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // seriesOf returns a series with one observation in the middle of each cell. NaN leaves a gap.
@@ -33,6 +35,8 @@ func TestWholeHours(t *testing.T) {
 	means, next := d.hours()
 	require.InDeltaSlice(t, want, means, 1e-12)
 	require.Equal(t, 4, next)
+	require.Len(t, means, len(want))
+	require.Len(t, d.cells, 7, "from the first observation to the end")
 	means, _ = seriesOf(t, 30*time.Minute, 0, 0, 0).data(3).hours()
 	require.Equal(t, []float64{0}, means)
 }
@@ -110,6 +114,7 @@ func TestBandsWouldHaveHeld(t *testing.T) {
 		}
 	}
 	require.Equal(t, [2]int{26, 30}, within, "just over 80 and 95 percent of 31")
+
 	require.NoError(t, m.calibrate(t.Context(), s, 0))
 	require.Equal(t, normal, m.bands, "there is nothing to go by")
 	ctx, cancel := context.WithCancel(t.Context())
@@ -138,4 +143,49 @@ func TestOldCellsAreForgotten(t *testing.T) {
 	d := s.data(s.end)
 	require.Equal(t, 3, d.first)
 	require.InDelta(t, 5, d.from(d.means[0]), 1e-12)
+}
+
+func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
+	s := seriesOf(t, 6*time.Hour, 1, 9, 4, 2, 2, 8, 5, 3)
+	f, err := (&Model{kernel: Web()[3:4], variances: []float64{1, 1e-6}, weight: 0.25, bands: normal}).Fit(s)
+	require.NoError(t, err)
+	require.InEpsilon(t, 3, f.At(s.time(7)).Mean, 0.15)
+	process, _ := f.process(8)
+	require.InDelta(t, f.from(0.25*process+0.75*f.smoothed(8)), f.At(s.time(8)).Mean, 1e-9)
+	require.LessOrEqual(t, len(f.basis), len(f.weights), "a basis has no more vectors than dimensions")
+	_, ok := f.Reaches(1e30, 0, s.time(9))
+	require.True(t, ok, "anything has a chance of at least 0")
+}
+
+func TestCalibrationLooksOnlyADayAhead(t *testing.T) {
+	s, m := seriesOf(t, day, 1, 9, 4, 5), &Model{kernel: Web()[4:5], variances: []float64{0.1, 0.01}}
+	require.NoError(t, m.calibrate(t.Context(), s, 1))
+	require.InDelta(t, 0.2, m.fit(s, 3).Surprise(s.time(3), 5), 1e-3, "the only error is the edge of the band")
+}
+
+func TestLearningNeedsFourWholeDays(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	for days, want := range map[int]error{3: errShort, 4: context.Canceled} {
+		m, err := Web().Learn(ctx, seriesOf(t, day, make([]float64, days)...))
+		require.ErrorIs(t, err, want)
+		require.Nil(t, m)
+	}
+}
+
+func TestLimitsOfASeries(t *testing.T) {
+	_, err := NewSeries(monday, day, skip.Size(1, maxCells))
+	require.NoError(t, err)
+	s, err := NewSeries(monday, time.Nanosecond, 1)
+	require.NoError(t, err)
+	require.NoError(t, s.Add(s.time(math.MaxInt/2), math.MaxFloat32), "without visiting the cells before")
+}
+
+func TestSolutionForZerosIsZero(t *testing.T) {
+	s := seriesOf(t, time.Hour, 1, 5, 2)
+	r := newRegression(s.cells)
+	r.set(Web()[:1].spectra(len(r.b), s.axis), []float64{1, 1})
+	x := make([]float64, len(r.b))
+	r.solve(x, slices.Clone(x), 1e-3)
+	require.Zero(t, dot(x, x))
 }
