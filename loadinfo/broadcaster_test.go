@@ -317,6 +317,10 @@ func TestWrongTagInTheLog(t *testing.T) {
 			require.Contains(t, log.String(), "from=203.0.113.3:6082 ")
 			require.Contains(t, log.String(), "wrong tag")
 			require.Equal(t, tt.want, strings.Contains(log.String(), "differ: give all hosts the same"), &log)
+			log.Reset()
+			b.take(encode(t, small(), ring(t, 99)), from, time.Now())
+			require.Contains(t, log.String(), "unknown key")
+			require.NotContains(t, log.String(), "differ")
 		})
 	}
 }
@@ -540,4 +544,47 @@ func TestUDP(t *testing.T) {
 func TestListenErrors(t *testing.T) {
 	_, err := Listen(netip.MustParseAddrPort("192.0.2.1:1"))
 	require.ErrorContains(t, err, "listen for reports on 192.0.2.1:1")
+}
+
+func TestSlowSendingDoesNotStretchThePeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+		last, pace := time.Now(), func() (period, least time.Duration) { return time.Second, time.Second }
+		withSelf(t, BoardConfig{}, servesWWW).Announce(ctx, pace, func(*Report) {
+			require.LessOrEqual(t, time.Since(last), 1100*time.Millisecond)
+			last = time.Now()
+			pass(time.Second / 2)
+		})
+	})
+}
+
+// A sluggish socket takes a minute for each read, even if it is closed.
+type sluggish struct{ PacketConn }
+
+func (sluggish) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+	<-time.After(time.Minute)
+	return 0, netip.AddrPort{}, net.ErrClosed
+}
+
+func TestRunWaitsForItsReader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		run(t, newNetwork(), 1, func(c *BroadcasterConfig) { c.Conn = sluggish{c.Conn} }).stop()
+		require.Equal(t, time.Minute, time.Since(began))
+	})
+}
+
+func TestOnlyValidReportsAreSentAndPaidFor(t *testing.T) {
+	var log bytes.Buffer
+	b, err := NewBroadcaster(BroadcasterConfig{
+		Board: NewBoard(BoardConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all},
+		Logger: slog.New(slog.NewTextHandler(&log, nil)), maxRate: 1,
+	})
+	require.NoError(t, err)
+	b.send(&Report{ID: "a"})
+	b.send(&Report{})
+	require.Contains(t, log.String(), "cannot be sent")
+	period, _ := b.pace()
+	require.Equal(t, time.Duration(b.Stats().SentBytes+udpOverhead)*time.Second, period)
 }

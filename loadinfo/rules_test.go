@@ -3,6 +3,7 @@ package loadinfo
 import (
 	"context"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -211,4 +212,21 @@ func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	b.cfg.Conn.Close()
 	require.Error(t, b.receive())
 	require.Zero(t, b.Stats().ReadErrors, "a closed socket is not tried again")
+}
+
+func TestWhatAnOperatorCanFix(t *testing.T) {
+	for err, want := range map[error]bool{
+		ErrKey: true, ErrTag: true, ErrVersion: true, ErrConflict: true, ErrFull: true,
+		nil: false, ErrOwn: false, ErrReplayed: false, ErrTruncated: false, ErrMalformed: false,
+	} {
+		require.Equal(t, want, new(Stats).Count(err), err)
+	}
+}
+
+func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
+	var handed atomic.Int32
+	b := withSelf(t, BoardConfig{Live: func(_, _ string) *atomic.Int32 { return &handed }}, servesWWW)
+	now := hear(t, b, 0, 0)
+	handed.Add(3)
+	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())
 }

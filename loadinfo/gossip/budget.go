@@ -34,10 +34,7 @@ func (b *budget) open(now time.Time) bool {
 }
 
 func (b *budget) refill(now time.Time) {
-	if b.at.IsZero() {
-		b.left = b.perSecond
-	} else if passed := now.Sub(b.at); passed > 0 {
-		b.left = min(b.left+passed.Seconds()*b.perSecond, b.perSecond)
-	}
+	passed := max(now.Sub(b.at), 0) // centuries at first, so a new budget is full
+	b.left = min(b.left+passed.Seconds()*b.perSecond, b.perSecond)
 	b.at = now
 }

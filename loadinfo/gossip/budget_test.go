@@ -11,7 +11,9 @@ import (
 func TestBudgetForgivesDebts(t *testing.T) {
 	b := &budget{perSecond: 1000}
 	require.True(t, b.open(start))
-	b.spend(1500, start)
+	b.spend(1000, start)
+	require.False(t, b.open(start), "nothing is left")
+	b.spend(500, start)
 	require.False(t, b.open(start.Add(400*time.Millisecond)), "what was sent counts")
 	require.True(t, b.open(start.Add(600*time.Millisecond)))
 	b.spend(1_000_000, start.Add(time.Second))

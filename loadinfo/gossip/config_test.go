@@ -2,6 +2,7 @@ package gossip
 
 import (
 	"context"
+	"net"
 	"net/netip"
 	"strings"
 	"sync"
@@ -53,6 +54,7 @@ func TestConfigErrors(t *testing.T) {
 		`Config.Seeds: " 10.0.0.2:6083"`:         seed(" 10.0.0.2:6083"),
 		"Config.Advertise 0.0.0.0:6083":          at("0.0.0.0:6083"),
 		"Config.Advertise 10.0.0.2:0":            at("10.0.0.2:0"),
+		"Config.Advertise invalid":               func(c *Config) { c.Listener = listensAt{addr: &net.TCPAddr{Port: 1}} },
 		"Config.Advertise 224.0.0.1:6083":        at("224.0.0.1:6083"),
 		"Config.Advertise 255.255.255.255:6083":  at("255.255.255.255:6083"),
 		"Config.Advertise [fe80::1%eth0]:6083":   at("[fe80::1%eth0]:6083"),
@@ -126,3 +128,11 @@ func TestOtherCluster(t *testing.T) {
 		stopAll(a, b, c)
 	})
 }
+
+// listensAt is a listener that has only an address.
+type listensAt struct {
+	net.Listener
+	addr net.Addr
+}
+
+func (l listensAt) Addr() net.Addr { return l.addr }

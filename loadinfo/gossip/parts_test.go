@@ -44,6 +44,8 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		require.EqualValues(t, DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
+	keyed, _ := idle(t, Config{Keys: ring(t, 1)})
+	require.Equal(t, ring(t, 1).Derive(purpose), keyed.ring.GetKeys())
 	g, log := idle(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
 	g.SetKeys(nil)
@@ -157,6 +159,7 @@ func TestSendingIsCounted(t *testing.T) {
 			tr.WriteTo([]byte{0}, to)
 		}
 		require.Equal(t, loadinfo.Stats{SendErrors: 2, Sent: 1, SentBytes: size}, g.Stats())
+		g.send(&loadinfo.Report{ID: "h1", Boot: 1})
 		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
 		require.Zero(t, g.budget.left)
 		_, err := tr.DialTimeout("nowhere", time.Second)
@@ -189,6 +192,9 @@ func TestSeedsAreTriedLessOften(t *testing.T) {
 func TestSeedsWithNames(t *testing.T) {
 	g, log := idle(t, Config{})
 	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolve(t.Context(), "10.0.0.2:http"))
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.Empty(t, g.resolve(ended, "10.0.0.2:no-such-port"))
 	require.Empty(t, log.String())
 	require.Empty(t, g.resolve(t.Context(), "10.0.0.2:no-such-port"))
 	require.Contains(t, log.String(), "no-such-port")
@@ -216,6 +222,8 @@ func TestStateIsExchanged(t *testing.T) {
 		want.Count(err)
 	}
 	require.Equal(t, want, to.Stats())
+	(&delegate{to}).MergeRemoteState(nil, false)
+	require.Equal(t, want, to.Stats(), "an empty state is complete")
 }
 
 // A host that has company tries missing seeds rarely, and members not at all. A closed socket ends it at once.
@@ -240,5 +248,95 @@ func TestHostWithCompany(t *testing.T) {
 		require.EqualValues(t, 2, missing.Load())
 		require.Equal(t, 1, strings.Count(log.String(), "Initiating push/pull"))
 		require.Equal(t, 1, strings.Count(log.String(), "a seed does not answer"))
+	})
+}
+
+func TestAnyAddressMayComeFirst(t *testing.T) {
+	first := map[netip.AddrPort]bool{}
+	for range 100 {
+		first[shuffled([]netip.AddrPort{addrOf(1), addrOf(2)})[0]] = true
+	}
+	require.Len(t, first, 2)
+}
+
+func TestInvalidOwnReportIsLogged(t *testing.T) {
+	g, log := idle(t, Config{})
+	g.send(&loadinfo.Report{})
+	require.Contains(t, log.String(), "cannot be sent")
+	require.Empty(t, g.table.hosts)
+}
+
+func TestPeriodGrowsUntilAllReportsFit(t *testing.T) {
+	for room, fit := range map[int]time.Duration{1399: 13, 1400: 14} {
+		g, _ := idle(t, Config{Fanout: 1, MaxDatagram: room + roundOverhead})
+		g.table = filled(13*14, 100-messageOverhead)
+		period, _ := g.pace()
+		require.Equal(t, 13*14/fit*redundancy*defaultInterval, period)
+	}
+}
+
+func TestFailedStartClosesTheSockets(t *testing.T) {
+	g, _ := idle(t, Config{})
+	g.cfg.Cluster = strings.Repeat("x", 256)
+	require.ErrorContains(t, g.Run(t.Context()), "label")
+	_, err := g.cfg.Listener.Accept()
+	require.ErrorIs(t, err, net.ErrClosed)
+}
+
+// A sluggish socket takes a minute for each read, even if it is closed.
+type sluggish struct{ loadinfo.PacketConn }
+
+func (sluggish) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+	<-time.After(time.Minute)
+	return 0, netip.AddrPort{}, io.EOF
+}
+
+func TestRunWaitsForItsGoroutinesWithoutComplaint(t *testing.T) {
+	for _, change := range []func(*Config){
+		func(c *Config) { c.Conn = sluggish{c.Conn} },
+		func(c *Config) {
+			c.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) {
+				<-time.After(time.Minute)
+				return nil, io.EOF
+			}
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			h, began := run(t, newNetwork(), 2, host{change: change}), time.Now()
+			synctest.Wait()
+			h.stop()
+			require.Equal(t, time.Minute, time.Since(began))
+			require.Empty(t, h.log.String())
+			require.Zero(t, h.g.Stats().ReadErrors)
+		})
+	}
+}
+
+func TestLastReportGetsTwoRoundsAndASilentSeedNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h, began := run(t, newNetwork(), 2, host{}), time.Now()
+		synctest.Wait()
+		h.stop()
+		require.Equal(t, 2*defaultInterval, time.Since(began))
+	})
+}
+
+func TestTransportLeavesNothingOpen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var dialling context.Context
+		g, _ := idle(t, Config{Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+			dialling = ctx
+			return nil, io.EOF
+		}})
+		tr := newTransport(g, func(err error) { t.Error(err) })
+		_, err := tr.DialTimeout(addrOf(2).String(), time.Hour)
+		require.ErrorIs(t, err, io.EOF)
+		require.Error(t, dialling.Err())
+		waiting, err := g.cfg.Listener.(*sock).dial(t.Context(), addrOf(1))
+		require.NoError(t, err)
+		synctest.Wait()
+		require.NoError(t, tr.Shutdown())
+		_, err = waiting.Read(make([]byte, 1))
+		require.ErrorIs(t, err, io.EOF)
 	})
 }

@@ -59,8 +59,12 @@ func (l *lost) some(n int) (list []netip.AddrPort) {
 	for a := range l.addrs {
 		list = append(list, a)
 	}
+	return shuffled(list)[:min(n, len(list))]
+}
+
+func shuffled(list []netip.AddrPort) []netip.AddrPort {
 	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
-	return list[:min(n, len(list))]
+	return list
 }
 
 const (
@@ -156,6 +160,5 @@ func (g *Gossip) resolve(ctx context.Context, seed string) (addrs []netip.AddrPo
 	if err != nil && ctx.Err() == nil {
 		g.warn("name "+seed, "gossip: cannot find the address of a seed, and will try again", "seed", seed, "err", err)
 	}
-	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
-	return addrs
+	return shuffled(addrs)
 }

@@ -171,3 +171,21 @@ func TestLargeReportsDelayThemselves(t *testing.T) {
 	require.Equal(t, 100*8, sent, "all that fit, as often as any report")
 	require.Len(t, table.take(start.Add(time.Second), 3, defaultMaxDatagram, 8), 1, "and then the large ones")
 }
+
+func TestSearchForASmallerReportIsLimited(t *testing.T) {
+	for large, want := range map[int]int{maxMisses - 1: 2, maxMisses: 1} {
+		table := filled(large, 100)
+		table.put(&loadinfo.Report{ID: "first"}, []byte("a"), start.Add(time.Second), false)
+		table.put(&loadinfo.Report{ID: "last"}, []byte("z"), start.Add(-time.Second), false)
+		require.Len(t, table.take(start, 0, 100+maxAge, 1), want)
+	}
+}
+
+func TestEachReportIsKeptForItsOwnTime(t *testing.T) {
+	table, end := filled(1, 10), start.Add(keepPeriods*loadinfo.DefaultPeriod)
+	table.put(&loadinfo.Report{ID: "older"}, []byte("x"), start.Add(-1), false)
+	require.NotEmpty(t, table.all(end, nil))
+	require.Equal(t, entries{table.hosts["0"], nil}, table.heap[:2], "nothing refers to the older one")
+	require.Equal(t, 10, table.bytes)
+	require.Len(t, table.take(end, 0, 100, 1), 1)
+}

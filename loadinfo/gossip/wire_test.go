@@ -67,12 +67,15 @@ func TestAdmit(t *testing.T) {
 		b    []byte
 		want error
 	}{
-		"sealed":              {plain, seal([]byte{pingMsg, 0x80}), nil},
-		"no CRC":              {plain, []byte{pingMsg, 1, 2, 3, 4, 5}, loadinfo.ErrMalformed},
-		"only a CRC":          {plain, seal(nil), loadinfo.ErrMalformed},
-		"only an empty label": {keyed, []byte{labelMsg, 0}, loadinfo.ErrTruncated},
-		"encrypted":           {keyed, []byte{gcm, 7}, nil},
-		"with padding":        {keyed, []byte{0, 7}, loadinfo.ErrKey},
+		"sealed":               {plain, seal([]byte{pingMsg, 0x80}), nil},
+		"compressed, labelled": {plain, seal([]byte{labelMsg, 1, 'x', compressMsg}), loadinfo.ErrMalformed},
+		"compressed last part": {plain, seal([]byte{compoundMsg, 2, 0, 1, 0, 1, userMsg, compressMsg}), loadinfo.ErrMalformed},
+		"a labelled report":    {plain, seal([]byte{labelMsg, 1, 'x', userMsg, 0xdb}), nil},
+		"no CRC":               {plain, []byte{pingMsg, 1, 2, 3, 4, 5}, loadinfo.ErrMalformed},
+		"only a CRC":           {plain, seal(nil), loadinfo.ErrMalformed},
+		"only an empty label":  {keyed, []byte{labelMsg, 0}, loadinfo.ErrTruncated},
+		"encrypted":            {keyed, []byte{gcm, 7}, nil},
+		"with padding":         {keyed, []byte{0, 7}, loadinfo.ErrKey},
 	} {
 		require.Equal(t, tt.want, tt.to.admit(tt.b), name)
 	}

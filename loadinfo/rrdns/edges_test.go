@@ -43,7 +43,10 @@ func TestNetworksShareALimit(t *testing.T) {
 
 func TestQueriesShareAView(t *testing.T) {
 	s, now := server(t, Config{Board: board(t, 1, nil)}), time.Now()
+	s.refresh.Lock()
+	go s.refresh.Unlock()
 	first := s.current(now)
+	require.NotNil(t, first, "queries wait for the first one")
 	require.Same(t, first, s.current(now.Add(viewAge-1)))
 	s.refresh.Lock()
 	require.Same(t, first, s.current(now.Add(viewAge)), "no query waits for a new one")

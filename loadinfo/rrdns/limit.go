@@ -30,10 +30,7 @@ func (l *limiter) allow(client netip.Addr, now time.Time) bool {
 	if client.Is6() {
 		bits = 56
 	}
-	network, err := client.Prefix(bits)
-	if err != nil { // without an address nothing can be sent, so there is nothing to limit
-		return true
-	}
+	network, _ := client.Prefix(bits) // fails only for more bits than the address has
 	cell := &l.cells[maphash.Comparable(l.seed, network)%uint64(len(l.cells))]
 	at := int64(now.Sub(l.origin))
 	for {

@@ -2,6 +2,7 @@ package rrdns
 
 import (
 	"context"
+	"io"
 	"net"
 	"net/netip"
 	"os/exec"
@@ -203,6 +204,11 @@ func TestSilentConnections(t *testing.T) {
 		require.Len(t, m.Answer, 3)
 		require.Equal(t, began, time.Now(), "it did not wait for them")
 		cancel()
+		_, err = client.ReadMsg()
+		require.ErrorIs(t, err, io.EOF)
+		require.Equal(t, began, time.Now(), "it hangs up at once")
+		<-time.After(time.Minute)
+		require.Empty(t, done, "it waits for Accept")
 		close(in)
 		require.NoError(t, <-done)
 	})
