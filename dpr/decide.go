@@ -53,15 +53,6 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 	}
 }
 
-// lost reports whether a peer is gone. The flow may be newer than this batch's view of the
-// peers.
-func (d *decider) lost(peer PeerID) bool {
-	if peer != 0 && d.view.peer(peer) == nil {
-		d.view = d.engine.view.Load()
-	}
-	return peer != 0 && d.view.peer(peer) == nil
-}
-
 // reopens reports whether a packet of a known flow starts a new connection on its ports: a
 // SYN with a new sequence number, after the old connection has ended or the kernel has
 // taken it over. Before that, a SYN is a retransmission, or the server must decide.

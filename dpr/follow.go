@@ -221,7 +221,7 @@ func (f *follower) follow(p *Packet, j *job, peer PeerID) {
 		f.out.notOurs(p)
 	case peer == network:
 		f.out.transmit(p, j.hdr)
-	case p.Peer != 0:
+	case p.Peer != 0, f.lost(peer):
 		p.Verdict = Local
 	default:
 		f.out.hand(p, j, peer)

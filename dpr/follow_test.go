@@ -81,6 +81,7 @@ func TestExtraFillsOnlyWhatItGets(t *testing.T) {
 		require.Equal(t, 1, b.Extra(pkts, b.now))
 		require.Equal(t, want, pkts[0].Verdict)
 	}
+	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost])
 }
 
 func TestEachFragmentKeepsItsDatagramKnown(t *testing.T) {

@@ -48,3 +48,15 @@ func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
 	b.pass(time.Minute)
 	require.Zero(t, b.Open("h2", "web"))
 }
+
+func TestDatagramYoungerThanTheBatch(t *testing.T) {
+	b := newBench(t, small)
+	require.NoError(t, b.SetPeers(nil))
+	late := b.Late(b.now)
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
+	first, second := halves(client, dns, 1)
+	b.send(first)
+	pkts := []dpr.Packet{packet(second)}
+	late(pkts)
+	b.requireForward(pkts[0], "h2")
+}

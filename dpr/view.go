@@ -143,6 +143,15 @@ func (v *view) peer(id PeerID) *peer {
 	return &v.peers[slot]
 }
 
+// lost reports whether a peer is gone. The flow may be newer than this batch's view of the
+// peers.
+func (c *call) lost(peer PeerID) bool {
+	if peer != 0 && c.view.peer(peer) == nil {
+		c.view = c.engine.view.Load()
+	}
+	return peer != 0 && c.view.peer(peer) == nil
+}
+
 // A PeerID has the slot in its low bits and the slot's generation above.
 const (
 	slotBits = 16
