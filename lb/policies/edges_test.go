@@ -30,8 +30,8 @@ func TestMaglevTableDoesNotChange(t *testing.T) {
 	s := table(-1, 0, 0, 0)
 	s.Hosts[0].Weight = 5
 	require.Equal(t, "[2 2 1 2 0 1 2 0 1 1 2 1 0 0 1 1 2 1 0 2 2 1 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
-	s.Hosts[0].Weight = 3
-	require.Equal(t, "[2 1 1 2 0 1 2 2 1 1 2 1 0 0 1 1 2 1 1 2 2 2 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
+	inOrder := []walk{{skip: 1, weight: 2}, {skip: 1, weight: 3}}
+	require.Equal(t, maglev{1, 0, 1, 0, 1, 1, 0}, populate(inOrder, 7), "whose turn it is")
 }
 
 func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {

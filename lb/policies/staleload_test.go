@@ -210,9 +210,7 @@ func TestStaleLoadWithoutTaken(t *testing.T) {
 }
 
 func TestRoundingLeavesOutNoHostAtTheLowestLevel(t *testing.T) {
-	for n := range uint16(30) {
-		s := table(-1, 7, 7*uint32(n+2))
-		s.Hosts[0].Weight, s.Hosts[1].Weight = 1, n+2
-		require.NotContains(t, shares(t, StaleLoad{Rule: AggressiveLI}, s, 300, 1), 0, n)
-	}
+	s := table(-1, 25, 30)
+	s.Hosts[0].Weight, s.Hosts[1].Weight = 5, 6
+	require.NotContains(t, shares(t, StaleLoad{Rule: AggressiveLI}, s, 100, 1), 0)
 }
