@@ -80,7 +80,7 @@ func (p *pkg) parse(fset *token.FileSet, imports types.Importer) error {
 		}
 		p.sources[path], files = string(src), append(files, file)
 	}
-	f := finder{pkg: p, fset: fset, info: types.Info{Types: map[ast.Expr]types.TypeAndValue{}}}
+	f := finder{pkg: p, fset: fset, unused: map[ast.Expr]bool{}, info: types.Info{Types: map[ast.Expr]types.TypeAndValue{}}}
 	if _, err := (&types.Config{Importer: imports}).Check(p.ImportPath, fset, files, &f.info); err != nil {
 		return err
 	}
@@ -91,7 +91,7 @@ func (p *pkg) parse(fset *token.FileSet, imports types.Importer) error {
 }
 
 // build compiles the tests of p, with all its mutants, into the folder tmp.
-func (p *pkg) build(tmp string) (binary string, err error) {
+func (p *pkg) build(tmp string, race bool) (binary string, err error) {
 	files := map[string]string{filepath.Join(p.Dir, switchFile): fmt.Sprintf(switches, p.Name, len(p.mutants))}
 	for path := range p.sources {
 		files[path] = p.rewrite(path)
@@ -111,7 +111,7 @@ func (p *pkg) build(tmp string) (binary string, err error) {
 	if err := os.WriteFile(overlay, text, 0o644); err != nil {
 		return "", err
 	}
-	return binary, command("go", "test", "-c", "-vet=off", "-ldflags=-w", "-overlay", overlay, "-o", binary, p.ImportPath).Run()
+	return binary, command("go", "test", "-c", "-vet=off", fmt.Sprint("-race=", race), "-ldflags=-w", "-overlay", overlay, "-o", binary, p.ImportPath).Run()
 }
 
 // rewrite returns a file with the edits of all its mutants.

@@ -2,7 +2,7 @@
 
 // Mutate measures how many small changes to a package its tests notice.
 //
-//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-run REGEXP] [-quick 1s] [-j 2] [-exec PROGRAM [-bpf]] PACKAGE...
+//	mutate [-n 200 -seed 1] [-match REGEXP] [-again FILE] [-run REGEXP] [-quick 1s] [-j 2] [-locks] [-exec PROGRAM [-bpf]] PACKAGE...
 //
 // It prints the changes (mutants) that no test notices, beginning with those that no test
 // reaches, and a table. Each package is compiled only once, with all mutants in it; a variable
@@ -11,6 +11,8 @@
 // Changed code may do anything, so tests run as the user nobody, in a network namespace of
 // their own. Setting that up needs root. With -exec they stay root, and that program must
 // confine them, as confine.sh does.
+//
+// With -locks it removes locks instead, and runs the tests with the race detector.
 //
 // With -bpf it changes the C program in a package's folder bpf instead of the Go code. That
 // needs clang and -exec. Mutants that the kernel's verifier rejects are counted apart.
@@ -41,6 +43,7 @@ type selection struct {
 	jobs  int
 	exec  string
 	bpf   bool
+	locks bool
 }
 
 func main() {
@@ -61,6 +64,7 @@ func main() {
 		return err
 	})
 	flag.BoolVar(&s.bpf, "bpf", false, "change the packages' BPF programs instead of their Go code; needs -exec")
+	flag.BoolVar(&s.locks, "locks", false, "remove locks instead of making other changes, and use the race detector")
 	flag.Parse()
 	log.SetFlags(0)
 	if err := run(os.Stdout, flag.Args(), &s); err != nil {
@@ -105,7 +109,7 @@ func (s *selection) apply(pkgs []*pkg) {
 	for _, p := range pkgs {
 		for _, m := range p.mutants {
 			// Earlier output is compared without places, since edits move lines.
-			if s.match.MatchString(m.String()) && (s.again == "" || strings.Contains(s.again, " "+m.change+"\n")) {
+			if m.lock == s.locks && s.match.MatchString(m.String()) && (s.again == "" || strings.Contains(s.again, " "+m.change+"\n")) {
 				all = append(all, m)
 			}
 		}

@@ -65,5 +65,6 @@ func TestSurvivorsAreListed(t *testing.T) {
 	require.Equal(t, "p.go:7: Next: never `n < 0`\n"+
 		"p.go:7: Next: move the boundary of `n >= 10`\n"+
 		"p.go:6: Next: drop `calls++`\n"+
-		"\nmutants noticed\n      9       6  p\n", strings.ReplaceAll(out.String(), filepath.Base(dir)+"/", ""))
+		"p.go:7: Next: change `10` after `if n < 0 || n >=`\n"+
+		"\nmutants noticed\n     13       9  p\n", strings.ReplaceAll(out.String(), filepath.Base(dir)+"/", ""))
 }

@@ -7,8 +7,10 @@ import (
 	"go/ast"
 	"go/token"
 	"go/types"
+	"maps"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -27,12 +29,15 @@ var _armed = func() (armed [%d]bool) {
 }()
 
 //go:noinline
+//go:norace
 func _reached(id int) bool {
 	if _trace { _armed[id] = false; println("reached mutant", id) }
 	return !_trace
 }
 
+//go:norace
 func _on(id int) bool { return _armed[id] && _reached(id) }
+func _one(id int) uint { if _on(id) { return 1 }; return 0 }
 func _not(id int, v bool) bool { return v != _on(id) }
 func _less[T cmp.Ordered](id int, orEqual bool, a, b T) bool { return a < b || a == b && orEqual != _on(id) }
 func _more[T cmp.Ordered](id int, orEqual bool, a, b T) bool { return a > b || a == b && orEqual != _on(id) }
@@ -48,6 +53,7 @@ type mutant struct {
 	function string
 	change   string
 	edits    []edit
+	lock     bool // it takes the race detector to notice it
 }
 
 func (m *mutant) String() string {
@@ -68,16 +74,32 @@ type finder struct {
 	fset     *token.FileSet
 	info     types.Info
 	function string
+	unused   map[ast.Expr]bool // results beside a failure, which no caller looks at
 }
 
 func (f *finder) visit(n ast.Node) bool {
 	if e, ok := n.(ast.Expr); ok && f.info.Types[e].Value != nil {
-		return false // constants must stay constant
+		f.constant(e)
+		return false
 	}
 	switch n := n.(type) {
+	case *ast.GenDecl:
+		return n.Tok == token.VAR
+	case *ast.ArrayType:
+		return false // its length must stay constant
+	case *ast.KeyValueExpr: // so must an index
+		ast.Inspect(n.Value, f.visit)
+		return false
+	case *ast.ReturnStmt:
+		if last := len(n.Results) - 1; last > 0 && f.isFailure(n.Results[last]) {
+			for _, e := range n.Results[:last] {
+				f.unused[e] = true
+			}
+		}
 	case *ast.FuncDecl:
 		f.function = n.Name.Name
 		if n.Body != nil {
+			f.locks(n.Body)
 			ast.Inspect(n.Body, f.visit)
 		}
 		f.function = ""
@@ -100,6 +122,60 @@ func (f *finder) visit(n ast.Node) bool {
 		f.operator(n)
 	}
 	return true
+}
+
+func (f *finder) isFailure(e ast.Expr) bool {
+	return f.text(e) == "false" || f.info.TypeOf(e).String() == "error"
+}
+
+// constant flips a truth value, doubles a time or a fraction, and adds 1 to another number. Shifts
+// of constants take their type from the context, so the type need not be named.
+func (f *finder) constant(e ast.Expr) {
+	c := f.info.Types[e]
+	b, ok := c.Type.Underlying().(*types.Basic)
+	var after string
+	switch isTime := c.Type.String() == "time.Duration"; {
+	case !ok || f.unused[e] || (isTime || b.Info()&types.IsFloat != 0) && c.Value.String() == "0":
+		return
+	case b.Info()&types.IsBoolean != 0:
+		after = ") != _on(ID))"
+	case isTime:
+		after = ") << _one(ID))"
+	case c.Type.String() == "float64":
+		after = ") * float64(1+_one(ID)))"
+	case b.Info()&types.IsInteger != 0:
+		after = ") + 1>>(1-_one(ID)))"
+	default:
+		return
+	}
+	m := f.wrap(e, "change", "((", after)
+	before := f.sources[m.place.Filename][m.place.Offset-m.place.Column+1 : m.place.Offset]
+	m.change += fmt.Sprintf(" after `%s`", strings.TrimSpace(before[max(0, len(before)-40):]))
+}
+
+var locking = regexp.MustCompile(`^(?:defer )?(\S+)\.R?(?:Lock|Unlock)\(\)$`)
+
+// locks adds a mutant for each mutex that a function locks and unlocks, in which it does neither.
+func (f *finder) locks(body *ast.BlockStmt) {
+	uses := map[string][]ast.Node{}
+	for n := range ast.Preorder(body) {
+		if _, ok := n.(ast.Stmt); ok {
+			if m := locking.FindStringSubmatch(f.text(n)); m != nil {
+				uses[m[1]] = append(uses[m[1]], n)
+			}
+		}
+	}
+	for _, mutex := range slices.Sorted(maps.Keys(uses)) {
+		if list := uses[mutex]; len(list) > 1 {
+			m := f.wrap(list[0], "do without", "if !_on(ID) { ", " }")
+			for _, n := range list[1:] {
+				before, after := m.edits[0], m.edits[1]
+				before.at, after.at = f.offset(n.Pos()), f.offset(n.End())
+				m.edits = append(m.edits, before, after)
+			}
+			m.lock = true
+		}
+	}
 }
 
 // kept matches statements that are never dropped. Without a panic a function may not

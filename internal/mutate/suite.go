@@ -62,6 +62,7 @@ type suite struct {
 	binary, dir, tmp string
 	wrapper          string // if it is set, it runs the tests as root
 	quick            time.Duration
+	race             bool
 	bpf              int // the number of mutants, if they are in a BPF program
 
 	mu       sync.Mutex
@@ -90,7 +91,7 @@ var (
 
 // newSuite compiles the tests, and runs each once to see which mutants it reaches.
 func newSuite(p *pkg, tmp string, sel *selection) (*suite, error) {
-	binary, err := p.build(tmp)
+	binary, err := p.build(tmp, sel.locks)
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +103,7 @@ func newSuite(p *pkg, tmp string, sel *selection) (*suite, error) {
 		return nil, err
 	}
 	s := &suite{
-		binary: binary, dir: p.Dir, tmp: tmp, wrapper: sel.exec, quick: sel.quick,
+		binary: binary, dir: p.Dir, tmp: tmp, wrapper: sel.exec, quick: sel.quick, race: sel.locks,
 		reaching: map[int][]batch{}, noticed: map[[2]string]int{}, rejected: map[string]bool{},
 	}
 	if sel.bpf {
@@ -192,6 +193,9 @@ func (s *suite) run(b batch, mutant string) result {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second+10*b.wall)
 	defer cancel()
 	limits := fmt.Sprintf(`ulimit -t %d && ulimit -d %d && exec "$0" "$@"`, 1+5*b.cpu/time.Second, maxMemory)
+	if s.race { // the detector maps much memory, and crashes in synctest bubbles on several processors
+		limits = `GORACE="halt_on_error=1 atexit_sleep_ms=0" exec "$0" "$@" -test.cpu=1`
+	}
 	cmd := exec.CommandContext(ctx, "sh", "-c", limits, s.binary, "-test.failfast", "-test.run", "^("+strings.Join(b.names, "|")+")$")
 	cmd.Dir, cmd.WaitDelay = s.dir, time.Second
 	// Property tests must do the same in each run, and need not simplify what they find.
