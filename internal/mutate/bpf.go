@@ -198,8 +198,8 @@ func (p *pkg) overlayBPF(files map[string]string, tmp string) {
 
 // compile makes an object from the sources in tmp. The expression on tells whether mutant id is on.
 func (p *pkg) compile(tmp, object, on string) error {
-	// Otherwise the compiler may give a variable the very value whose assignment was dropped.
-	cmd := p.clang("-ftrivial-auto-var-init=pattern", "-xc", "-c", "-", "-o", filepath.Join(tmp, object+".o"))
+	// Otherwise the compiler may undo mutants whose behaviour is undefined, such as a dropped assignment.
+	cmd := p.clang("-ftrivial-auto-var-init=pattern", "-fno-delete-null-pointer-checks", "-xc", "-c", "-", "-o", filepath.Join(tmp, object+".o"))
 	cmd.Stdin = strings.NewReader(fmt.Sprintf(cSwitches, len(p.mutants), on, filepath.Join(tmp, filepath.Base(p.program))))
 	return cmd.Run()
 }
