@@ -110,7 +110,8 @@ static __always_inline void count(__u32 mark, int n)
 // away_slot finds the counter of a socket in another namespace by its client.
 static __always_inline __u32 away_slot(struct bpf_sock_ops *ctx)
 {
-	struct arrival_key key = {.port = ctx->remote_port >> 16, .protocol = IPPROTO_TCP};
+	// remote_port is a 32-bit number in network byte order.
+	struct arrival_key key = {.port = bpf_htons(bpf_ntohl(ctx->remote_port)), .protocol = IPPROTO_TCP};
 	struct arrival *a;
 	__u32 slot;
 
