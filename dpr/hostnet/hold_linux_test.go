@@ -184,15 +184,19 @@ func TestAdoptedAddress(t *testing.T) {
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, shadowed", shadowed(segment, web, shadow)}))
 		require.NoError(t, k.Hold(adopted, time.Hour))
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment that waits", segment, "drop, held", nil}))
+		k.expect(t, "pass, shadowed", enclosed(peer, own, opens, true)) // that no longer counts
 		answer := dprtest.TCP(shadow, s.client, accept)
 		k.pass(t, k.datapath.objects.Egress, []passage{{"answer", answer, "pass", shadowed(answer, shadow, web)}})
 
 		defer k.Beat()
 		k.setAge(time.Second)
+		entered := &k.flows.Counters("", "web").Entered
+		entered.Store(0)
 		k.pass(t, k.datapath.objects.Ingress, []passage{
 			{"SYN without engine", opens, "pass, shadowed, fail open", shadowed(opens, web, shadow)},
 			{"segment without engine", segment, "drop, held", nil},
 		})
+		require.Zero(t, entered.Load(), "no peer has handed it over")
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -31,6 +32,7 @@ type kernel struct {
 	tun  *tun.Interface
 
 	gsoSize uint32 // if it is not 0, packets are super-frames with segments of this size
+	mark    uint32 // of the packets
 }
 
 // The peers of a kernel, named after the way to each.
@@ -105,21 +107,19 @@ const (
 // verdict in words, including what was counted, and the resulting packet.
 func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict string, out []byte) {
 	t.Helper()
-	binary.BigEndian.PutUint16(k.head[12:], 0x0800)
-	if len(packet) > 0 && packet[0]>>4 == 6 {
-		binary.BigEndian.PutUint16(k.head[12:], 0x86dd)
-	}
-	before := k.counts(t)
+	binary.BigEndian.PutUint16(k.head[12:], frameType(packet))
+	before, skb := k.counts(t), &[64]uint32{2: k.mark, 10: k.nic, 44: k.gsoSize} // struct __sk_buff
 	opts := ebpf.RunOptions{
-		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: &[45]uint32{10: k.nic, 44: k.gsoSize}, // struct __sk_buff
+		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: skb, ContextOut: skb,
 	}
 	var code uint32
 	require.NoError(t, k.host.Do(func() (err error) {
 		code, err = p.Run(&opts)
 		return err
 	}))
-	if len(opts.DataOut) > len(opts.Data) { // inside UDP now
-		require.Equal(t, k.cfg.Node.Addr().Is4(), binary.BigEndian.Uint16(opts.DataOut[12:]) == 0x0800, "the frame's type")
+	require.Zero(t, skb[2], "the mark")
+	if out := opts.DataOut[14:]; code != shot && (len(out) > len(packet) || len(out) < len(packet) && dprtest.Check(out) == nil) {
+		require.Equal(t, frameType(out), binary.BigEndian.Uint16(opts.DataOut[12:]), "the frame's type")
 	}
 	words := []string{map[uint32]string{unspec: "pass", shot: "drop", redirect: "redirect"}[code]}
 	for i, n := range k.counts(t) {
@@ -128,6 +128,13 @@ func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 		}
 	}
 	return strings.Join(words, ", "), k.hidePort(opts.DataOut[14:])
+}
+
+func frameType(packet []byte) uint16 {
+	if len(packet) > 0 && packet[0]>>4 == 6 {
+		return 0x86dd
+	}
+	return 0x0800
 }
 
 // hidePort puts the port of this host's end into a packet that it sends inside UDP. The
@@ -157,6 +164,10 @@ func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {
 		}
 	}
 	return all
+}
+
+func (k *kernel) counted(t testing.TB, outcome string) uint64 {
+	return k.counts(t)[slices.Index(names[:], outcome)]
 }
 
 // ends returns both ends of the tunnel between a kernel and a peer.

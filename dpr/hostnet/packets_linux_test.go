@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/checksum"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/skip"
 )
@@ -30,6 +31,7 @@ func TestPackets(t *testing.T) {
 			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
 			{"from peers", packetsFromPeers}, {"inside UDP", packetsInsideUDP}, {"answers from peers", answersFromPeers},
 			{"answers to peers", answersToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByServer},
+			{"checksums", checksumCarries},
 		} {
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
 		}
@@ -200,6 +202,29 @@ func packetsToPeers(t *testing.T, k *kernel, s sight) {
 	}
 }
 
+// The checksums of IPv4 headers are right where a carry causes another one (RFC 1624).
+func checksumCarries(t *testing.T, k *kernel, s sight) {
+	own, peer := k.ends(tunnelled)
+	if s.own.Addr().Is6() || own.Addr().Is6() {
+		return
+	}
+	defer k.carry(t, s, tunnelled)()
+	// lack returns what must be added to a header to make its checksum 0xfeff.
+	lack := func(b []byte) uint16 { return checksum.Fold(checksum.Sum(b[10:12], 0x100)) }
+	o := data
+	o.ID = lack(dprtest.TCP(s.client, s.own, o))
+	b, node := dprtest.TCP(s.client, s.own, o), [4]byte{10, 1}
+	out := func() []byte {
+		return ofClass(readdressed(enclosed(own, peer, hopped(b), false), 0, peer.Addr(), netip.AddrFrom4(node)), 0)
+	}
+	be.PutUint16(node[2:], lack(out()))
+	slot := k.flows.slots[target{peer: tunnelled}]
+	to := lookUp[datapathPeer](t, k.datapath.objects.Peers, slot)
+	to.Node = wordsOf(netip.AddrFrom4(node))
+	put(t, k.datapath.objects.Peers, slot, to)
+	k.pass(t, k.datapath.objects.Ingress, []passage{{"inner and outer", b, "redirect, carried", out()}})
+}
+
 // Malformed packets and packets for no service are left alone, whatever the map contains.
 func malformedPackets(t *testing.T, k *kernel, s sight) {
 	defer k.carry(t, s, back)()
@@ -278,6 +303,7 @@ func fragmentsWithoutEngine(t *testing.T, k *kernel, s sight) {
 		{"before the first", all[1], "pass, fail open", nil},
 		{"first", all[0], "redirect, carried", hopped(all[0])},
 		{"second", all[1], "redirect, carried", hopped(all[1])},
+		{"of another datagram", dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 8, Payload: make([]byte, 2000)}), 1280)[1], "pass, fail open", nil},
 		{"last", all[2], "redirect, carried", hopped(all[2])},
 	})
 }

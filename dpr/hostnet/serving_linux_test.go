@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"encoding/binary"
 	"net/netip"
 	"slices"
 	"testing"
@@ -88,9 +89,9 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 	congested := ofClass(slices.Clone(marked), 3)
 	good := enclosed(peer, own, inner, false)
 	gueAt := len(good) - len(inner) - 16
-	with := func(at int, value byte) []byte {
+	with := func(at int, value ...byte) []byte {
 		b := slices.Clone(good)
-		b[gueAt+at] = value
+		copy(b[gueAt+at:], value)
 		return b
 	}
 	stranger := netip.AddrPortFrom(peer.Addr().Prev().Prev().Prev().Prev(), 6080)
@@ -100,6 +101,8 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 		{"congested, and cannot say so", ofClass(slices.Clone(good), 3), "drop", nil},
 		{"wrong cookie", with(8, good[gueAt+8]+1), "drop, bad cookie", nil},
 		{"another one's cookie", readdressed(good, 0, peer.Addr(), other.Addr()), "drop, bad cookie", nil},
+		{"no cookie", with(8, make([]byte, 8)...), "drop, bad cookie", nil},
+		{"what follows the cookies", with(8, binary.NativeEndian.AppendUint64(nil, uint64(k.flows.slots[target{peer: tunnelled}]))...), "drop, bad cookie", nil},
 		{"no private field", with(0, 0), "drop, bad cookie", nil},
 		{"another version", with(0, 0x43), "drop, bad cookie", nil},
 		{"neither IPv4 nor IPv6", with(1, 6), "drop, bad cookie", nil},
@@ -120,13 +123,14 @@ func answersFromPeers(t *testing.T, k *kernel, s sight) {
 	last.TTL = 1
 	game := dprtest.UDP(s.game, s.client, data)
 	none := dprtest.TCP(s.own, s.game, data)
-	parts := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{ID: 7, Payload: make([]byte, 3000)}), 1280)
+	parts := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1280)
 	k.pass(t, k.datapath.objects.Ingress, []passage{
 		{"segment", enclosed(peer, own, answer, false), "redirect, to client", hopped(answer)},
 		{"datagram", enclosed(peer, own, game, false), "redirect, to client", hopped(game)},
 		{"later fragment", enclosed(peer, own, parts[1], false), "drop, unsolicited", nil},
 		{"first fragment", enclosed(peer, own, parts[0], false), "redirect, to client", hopped(parts[0])},
 		{"later fragment behind it", enclosed(peer, own, parts[1], false), "redirect, to client", hopped(parts[1])},
+		{"no fragment of it", enclosed(peer, own, dprtest.UDP(s.game, withPort(s.client, 9), data), false), "drop, unsolicited", nil},
 		{"last hop", enclosed(peer, own, dprtest.TCP(s.own, s.client, last), false), "drop, unsolicited", nil},
 		{"of no flow", enclosed(peer, own, none, false), "drop, unsolicited", nil},
 		{"of another peer's", enclosed(other, own, answer, false), "drop, unsolicited", nil},

@@ -2,7 +2,6 @@ package hostnet
 
 import (
 	"bytes"
-	"net"
 	"net/netip"
 	"slices"
 	"testing"
@@ -19,7 +18,7 @@ import (
 // What the programs remember and count, and packets at the edges of their rules. The parts share a
 // kernel, since loading the programs takes longer than all of them.
 func TestProgramState(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+	onKernels(t, []int{0, 1}, func(t *testing.T, k *kernel, s sight) {
 		for _, part := range []struct {
 			name string
 			test func(*testing.T, *kernel, sight)
@@ -27,6 +26,7 @@ func TestProgramState(t *testing.T) {
 			{"flow states", flowStates}, {"handed over", handedOver}, {"arrivals", arrivals}, {"heartbeat", heartbeat},
 			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
 			{"ARP", arpSenders}, {"odd packets", oddPackets}, {"UDP sources", udpSources},
+			{"probes", probesFromNodes}, {"given back", givenBack}, {"tracked", trackedConnections}, {"exits", exits}, {"tags", priorityTags},
 			{"ways", waysToPeers}, {"flow map", flowMapRules}, {"NAT ports", natPorts},
 		} {
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
@@ -47,6 +47,25 @@ func lookUp[V any](t *testing.T, m *ebpf.Map, key any) (value V) {
 	t.Helper()
 	require.NoError(t, m.Lookup(key, &value))
 	return value
+}
+
+// put sets an entry of a map until the test ends.
+func put(t *testing.T, m *ebpf.Map, key, value any) {
+	t.Helper()
+	was, err := m.LookupBytes(key)
+	require.NoError(t, err)
+	require.NoError(t, m.Put(key, value))
+	t.Cleanup(func() {
+		if was == nil {
+			require.NoError(t, m.Delete(key))
+		} else {
+			require.NoError(t, m.Put(key, was))
+		}
+	})
+}
+
+func arrivalOf(client netip.AddrPort, protocol uint16) datapathArrivalKey {
+	return datapathArrivalKey{Client: wordsOf(client.Addr()), Port: netOrder(client.Port()), Protocol: protocol}
 }
 
 func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
@@ -93,6 +112,7 @@ var transitions = map[string]map[string]struct {
 	"to a server": {
 		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
 		"forged handshake": {flowOpening, ackFlag, 101, 201 + firstWindow, flowOpening, 100, 200},
+		"ACK of nothing":   {flowOpening, ackFlag, 101, 200, flowOpening, 100, 200},
 		"early data":       {flowOpening, ackFlag, 101, 301, flowOpen, 100, 300},
 		"ACK":              {flowOpen, ackFlag, 101, 301, flowOpen, 100, 300},
 		"FIN":              {flowOpen, finFlag, 101, 0, flowEnded, 100, 200},
@@ -168,15 +188,43 @@ func handedOver(t *testing.T, k *kernel, s sight) {
 		f := lookUp[datapathFlow](t, flows, &key)
 		require.EqualValues(t, k.beat.shared.Beat>>30, f.Seen)
 		require.Equal(t, []int32{1, live + 1, open + 1}, []int32{int32(udp.Entered.Load()), udp.Live.Load(), udp.Open.Load()})
+		require.True(t, k.datapath.flows.find(&key, &f), "the filter knows it")
 		f.Seen = 0
 		require.NoError(t, flows.Put(&key, &f))
 	}
 }
 
+// A host probes from its node address, which need not be the one that is dialled.
+func probesFromNodes(t *testing.T, k *kernel, s sight) {
+	count := &k.flows.Counters("", "web").Entered
+	count.Store(0)
+	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
+	k.expect(t, "pass, shadowed", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], syn))
+	require.Zero(t, count.Load())
+
+	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
+	put(t, k.datapath.objects.Services, endpoint{addr: second.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{})
+	k.expect(t, "redirect, not service", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), accept))
+}
+
+// What the engine has given back is not captured again, and loses its mark.
+func givenBack(t *testing.T, k *kernel, s sight) {
+	k.mark = 0xca803a1d
+	defer func() { k.mark = 0 }()
+	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(s.client, s.peer[dpr.ByLink], data)
+	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
+	k.expect(t, "pass, shadowed", adopted)
+	put(t, k.datapath.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
+	k.expect(t, "drop, held", segment)
+	code, _, err := k.datapath.objects.Returned.Test(make([]byte, 60))
+	require.NoError(t, err)
+	require.EqualValues(t, shot, code, "not a packet")
+}
+
 // The note of how a client's packet came is replaced if anything in it differs.
 func arrivals(t *testing.T, k *kernel, s sight) {
 	m, at := k.datapath.objects.Arrivals, s.peer[dpr.ByLink]
-	key := datapathArrivalKey{Client: wordsOf(s.client.Addr()), Port: netOrder(s.client.Port()), Protocol: protocolTCP}
+	key := arrivalOf(s.client, protocolTCP)
 	want := datapathArrival{Shadow: wordsOf(s.shadow[dpr.ByLink].Addr()), Ifindex: k.nic, Port: netOrder(port)}
 	stale := slices.Repeat([]datapathArrival{want}, 5)
 	stale[0].Port++
@@ -287,7 +335,7 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, pieces(s.client, s.own, syn)[0])
 	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
-	from := datapathArrivalKey{Client: wordsOf(s.client.Addr()), Port: netOrder(s.client.Port()), Protocol: protocolTCP}
+	from := arrivalOf(s.client, protocolTCP)
 	require.NoError(t, k.datapath.objects.Arrivals.Put(&from, &datapathArrival{Port: 1}))
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	require.Zero(t, lookUp[datapathArrival](t, k.datapath.objects.Arrivals, &from).Port, "no server here has it")
@@ -352,6 +400,8 @@ func oddPackets(t *testing.T, k *kernel, s sight) {
 	}
 	ports := dprtest.Options{ID: 7, Payload: bytes.Repeat(be.AppendUint16(be.AppendUint16(nil, 1000), s.client.Port()), 500)}
 	list = append(list,
+		dprtest.Fragment(dprtest.UDP(s.client, s.peer[dpr.ByLink], ports), 1280)[1],
+		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: answer}), patched(answer, 0, 0x44), cut(about, dprtest.ShortQuote-3),
 		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
 		readdressed(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
 		enclosed(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
@@ -367,48 +417,26 @@ func oddPackets(t *testing.T, k *kernel, s sight) {
 	for _, o := range [][]byte{{0, 2, 2, 4, 99, 99}, {30, 1, 2, 4, 99, 99}, {30, 2, 30, 4, 99, 99, 2, 4, 99, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 30, 4, 99, 99, 99, 99, 99, 99}} {
 		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o}))
 	}
-	for _, b := range [][]byte{headed(dprtest.HopByHop(), dprtest.AtomicFragment(1), dprtest.DestOpts(8)), about} {
+	for _, o := range [][]byte{{1, 2, 4, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 2, 3, 99, 99, 99, 99, 99}} { // nearly an MSS
+		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o, Payload: []byte{99}}))
+	}
+	for _, b := range [][]byte{headed(dprtest.HopByHop(), dprtest.AtomicFragment(1), dprtest.DestOpts(8)), about, dprtest.UDP(s.client, s.game, data)} {
 		for n := bare - 19; n < len(b); n += 8 {
 			list = append(list, b[:n])
 		}
 	}
 	for _, b := range list {
 		compare(t, k, b, back, false)
+		compare(t, k, enclosed(peer, own, b, false), 0, false) // here the verdict tells whether it was understood
 	}
 	fits, shadow := k.mtu(dpr.AndBack)-bare, s.shadow[dpr.AndBack]
 	for _, b := range [][]byte{
 		dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits)}), dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits+1)}),
 		dprtest.TCP(shadow, s.client, dprtest.Options{MSS: 9000}), pieces(shadow, s.client, data)[1],
+		cut(dprtest.PortUnreachable(shadow.Addr(), dprtest.UDP(s.client, shadow, data), 0), 1),
 		dprtest.TCP(s.shadow[dpr.ByLink], withPort(s.peer[dpr.ByLink], probeport.First+uint16(dpr.AndBack)), accept),
 		dprtest.TCP(shadow, withPort(s.peer[dpr.AndBack], probeport.First+uint16(dpr.ByLink)), accept),
 	} {
 		compare(t, k, b, 0, true)
 	}
-}
-
-// A server's datagram leaves from a shadow address only if it answers one that came to that address.
-func udpSources(t *testing.T, k *kernel, s sight) {
-	listen := func(at string) *net.UDPConn {
-		c, err := k.host.ListenPacket("udp", at)
-		require.NoError(t, err)
-		require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
-		t.Cleanup(func() { c.Close() })
-		return c.(*net.UDPConn)
-	}
-	from, peer, shadow := withPort(s.own, 40001), s.peer[dpr.ByLink], s.shadow[dpr.ByLink]
-	client, server := listen(from.String()), listen(":1000")
-	source := func(c *net.UDPConn) netip.Addr {
-		_, err := c.WriteToUDPAddrPort([]byte{1}, from)
-		require.NoError(t, err)
-		_, at, err := client.ReadFromUDPAddrPort(make([]byte, 1))
-		require.NoError(t, err)
-		return at.Addr().Unmap()
-	}
-	k.expect(t, "pass, shadowed", dprtest.UDP(from, withPort(peer, 1000), data))
-	require.Equal(t, shadow.Addr(), source(server))
-	require.Equal(t, s.own.Addr(), source(listen(":1001")))
-	k.expect(t, "redirect, captured other", dprtest.UDP(from, withPort(s.own, 1002), data))
-	bound := listen(withPort(shadow, 1002).String())
-	require.Equal(t, shadow.Addr(), source(bound), "it keeps the source that it chose")
-	require.Equal(t, withPort(peer, 1002).String(), bound.LocalAddr().String())
 }

@@ -33,6 +33,9 @@ func translatedPackets(t *testing.T, k *kernel, s sight) {
 	clamped := syn
 	clamped.MSS = min(syn.MSS, inner)
 	router := s.peer[dpr.ByLink].Addr()
+	zero := dprtest.Options{Seq: 1, Payload: []byte{0, 0}} // in TCP, 0 is a checksum like any other
+	b := dprtest.TCP(s.client, s.own, zero)
+	copy(zero.Payload, b[len(b)-6:])
 
 	list := []passage{
 		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, next(clamped))},
@@ -43,6 +46,8 @@ func translatedPackets(t *testing.T, k *kernel, s sight) {
 		{"headers between, back", dprtest.TCP(server, own, options(s, data)), "redirect, to client", dprtest.TCP(s.own, s.client, next(options(s, data)))},
 		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", dprtest.UDP(ownGame, server, next(data))},
 		{"datagram back", dprtest.UDP(server, ownGame, data), "redirect, to client", dprtest.UDP(s.game, s.client, next(data))},
+		{"checksum 0", dprtest.TCP(s.client, s.own, zero), "redirect, carried", dprtest.TCP(own, server, next(zero))},
+		{"fragment back", pieces(server, own, data)[0], "redirect, captured other", nil},
 		{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
 		{"last hop back", dprtest.TCP(server, own, last), "drop", nil},
 		{"of another server", dprtest.TCP(netip.AddrPortFrom(server.Addr(), 8081), own, data), "pass, not service", nil},

@@ -87,6 +87,7 @@ func TestFrames(t *testing.T) {
 		{"two tags", []uint32{serviceTag | 7, customerTag | 8}, false},
 		{"two of one kind", []uint32{customerTag | 7, customerTag | 8}, false},
 		{"priority before a VLAN", []uint32{customerTag | priority, customerTag | 7}, false},
+		{"priority before 802.1ad", []uint32{customerTag | priority, serviceTag | 7}, false},
 		{"two priorities", []uint32{serviceTag | priority, customerTag | priority}, false},
 		{"three tags", []uint32{serviceTag | 7, customerTag | 8, customerTag | 9}, false},
 		{"three priorities", []uint32{customerTag | priority, customerTag | priority, customerTag | priority}, false},
