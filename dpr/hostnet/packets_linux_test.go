@@ -213,7 +213,7 @@ func checksumCarries(t *testing.T, k *kernel, s sight) {
 	lack := func(b []byte) uint16 { return checksum.Fold(checksum.Sum(b[10:12], 0x100)) }
 	o := data
 	o.ID = lack(dprtest.TCP(s.client, s.own, o))
-	b, node := dprtest.TCP(s.client, s.own, o), [4]byte{10, 1}
+	b, node := dprtest.TCP(s.client, s.own, o), [4]byte{10, 255}
 	out := func() []byte {
 		return ofClass(readdressed(enclosed(own, peer, hopped(b), false), 0, peer.Addr(), netip.AddrFrom4(node)), 0)
 	}

@@ -68,3 +68,24 @@ func TestSurvivorsAreListed(t *testing.T) {
 		"p.go:7: Next: change `10` after `if n < 0 || n >=`\n"+
 		"\nmutants noticed\n     13       9  p\n", strings.ReplaceAll(out.String(), filepath.Base(dir)+"/", ""))
 }
+
+// Macros are not entered, and the source with all mutants in it compiles.
+func TestMutantsOfC(t *testing.T) {
+	skip.Long(t, "it runs clang")
+	skip.Without(t, "clang")
+	p := &pkg{Dir: t.TempDir(), sources: map[string]string{}}
+	path := filepath.Join(p.Dir, "bpf", "p.c")
+	require.NoError(t, os.Mkdir(filepath.Dir(path), 0o755))
+	require.NoError(t, os.WriteFile(path, []byte("#define M(x) (x + 1)\nint f(int n) { if (n && n < M((2))) n = n - 1; return n; }\n"), 0o644))
+	require.NoError(t, p.parseBPF())
+	var changes []string
+	for _, m := range p.mutants {
+		changes = append(changes, strings.TrimPrefix(m.String(), "bpf/p.c:2: f: "))
+	}
+	require.ElementsMatch(t, []string{
+		"negate `n && n < M((2))`", "never `n && n < M((2))`", "always `n`", "always `n < M((2))`",
+		"move the boundary of `n < M((2))`", "drop `n = n - 1`", "add 1 to `n - 1`",
+	}, changes)
+	require.NoError(t, os.WriteFile(path, []byte(p.rewrite(path)), 0o644))
+	require.NoError(t, p.compile(filepath.Dir(path), "all", "_mutant == id"))
+}
