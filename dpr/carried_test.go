@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"math"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -55,6 +56,7 @@ func TestDatagramsServedHereAreCarried(t *testing.T) {
 	c.send(datagram(client, 1, dprtest.Options{}))
 	c.live(2 * time.Second)
 	require.Len(t, c.kernel.flows, 1)
+	require.False(t, c.only().Lost)
 }
 
 func TestPacketsOfCarriedFlowsThatNeedTheEngine(t *testing.T) {
@@ -63,6 +65,7 @@ func TestPacketsOfCarriedFlowsThatNeedTheEngine(t *testing.T) {
 	c.send(first)
 	require.Equal(t, c.PeerID("h2"), c.from(second).Peer)
 	require.Equal(t, dpr.Reply, c.from(datagram(client, 1, dprtest.Options{TTL: 1})).Verdict)
+	require.Equal(t, dpr.Local, c.from(datagram(client, 1, dprtest.Options{TTL: 2})).Verdict)
 }
 
 func TestCarriedFlowsLeaveAFailingServerIfTheyCan(t *testing.T) {
@@ -158,4 +161,32 @@ func TestSweepKeepsFlowsOfPeersThatCameMeanwhile(t *testing.T) {
 	})
 	c.pass(time.Second)
 	require.Len(t, c.kernel.flows, 1)
+}
+
+func TestOldCarriedFlowIsAskedAboutAfterASilence(t *testing.T) {
+	c := newCarrying(t)
+	c.enter(1, dpr.Established)
+	for _, f := range c.kernel.flows {
+		f.since = f.since.Add(-time.Hour)
+	}
+	for want := range 2 {
+		c.live(10 * time.Second)
+		require.Equal(t, want, c.asked)
+	}
+}
+
+// The kernel compares counters that wrap, so more would look like less.
+func TestKeeperGetsLessThanHalfOfTheCounter(t *testing.T) {
+	c := newCarrying(t)
+	require.NoError(t, c.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSnapshot("web", keeper(func() int { return math.MaxInt }), &lb.Snapshot{}))
+	c.send(tcp(syn, 0, 0))
+	require.Positive(t, int32(c.kernel.Counters("", "web").KeepUntil.Load()))
+}
+
+func TestPiecesOfAnAnswerBypassTheKernel(t *testing.T) {
+	c := newCarrying(t)
+	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Node: vip}}))
+	c.requireForward(c.from(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 2000)})), "h2")
+	c.requireForward(c.extra()[0], "h2")
 }

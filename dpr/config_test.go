@@ -1,12 +1,14 @@
 package dpr_test
 
 import (
-	"math"
+	"fmt"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flowtable"
 )
 
 // Validate and New refuse the same configurations, with the same words.
@@ -16,9 +18,9 @@ func TestValidateIsNew(t *testing.T) {
 		want string
 	}{
 		"no flows":       {dpr.Config{MaxFlows: -1}, "MaxFlows is -1"},
-		"too many flows": {dpr.Config{MaxFlows: math.MaxInt}, "MaxFlows is"},
+		"too many flows": {dpr.Config{MaxFlows: flowtable.MaxFlows + 1}, fmt.Sprint("give 1 to ", flowtable.MaxFlows)},
 		"errors":         {dpr.Config{ErrorsPerSecond: -1}, "ErrorsPerSecond is -1"},
-		"timeout":        {dpr.Config{Timeouts: dpr.Timeouts{UDP: -1}}, "Timeouts.udp is"},
+		"timeout":        {dpr.Config{Timeouts: dpr.Timeouts{UDP: -1}}, "Timeouts.udp is -1ns: must be between 0 and 168h"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			err := test.cfg.Validate()
@@ -28,4 +30,11 @@ func TestValidateIsNew(t *testing.T) {
 		})
 	}
 	require.NoError(t, dpr.Config{}.Validate())
+}
+
+func TestDocumentedDefaults(t *testing.T) {
+	require.Equal(t, dpr.Config{MaxFlows: 1_048_576, ErrorsPerSecond: 1000, Timeouts: dpr.Timeouts{
+		Embryonic: time.Minute, Unconfirmed: time.Minute, Established: 125 * time.Minute, Closing: 4 * time.Minute,
+		Closed: 10 * time.Second, UDPNew: 30 * time.Second, UDP: 5 * time.Minute, Fragment: 15 * time.Second,
+	}}, dpr.Config{}.WithDefaults())
 }

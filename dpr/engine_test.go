@@ -475,6 +475,7 @@ func TestFullTable(t *testing.T) {
 		}
 	}
 	require.EqualValues(t, 200, b.Stats().TableFull)
+	require.Equal(t, dpr.ServiceStats{Served: 200, RedirectedOut: 100}, b.Stats().Services["web"])
 	require.Equal(t, 100, b.flows())
 }
 
@@ -578,7 +579,7 @@ func TestProcessAllocatesNothing(t *testing.T) {
 func TestReasonsHaveNames(t *testing.T) {
 	seen := map[string]bool{}
 	for _, r := range dpr.Reasons() {
-		require.NotEqual(t, "unknown", r.String(), strconv.Itoa(int(r)))
+		require.NotContains(t, r.String(), strconv.Itoa(int(r)))
 		require.False(t, seen[r.String()], r.String())
 		seen[r.String()] = true
 	}

@@ -155,3 +155,22 @@ func TestFragmentedErrorFollowsItsFlow(t *testing.T) {
 		b.requireForward(b.from(piece), "h2")
 	}
 }
+
+func TestOneBitTellsDatagramsApart(t *testing.T) {
+	for name, tt := range map[string]struct {
+		peer     string
+		from, to netip.AddrPort
+		at       int
+	}{
+		"protocol":                         {"", client, dns, 9},
+		"protocol of an answer":            {"h2", dns, client, 9},
+		"upper half of the identification": {"", client6, dns6, 45},
+	} {
+		b := newBench(t, small)
+		b.send(datagram(client, 1, dprtest.Options{}))
+		first, second := halves(tt.from, tt.to, 1)
+		require.Equal(t, b.fromPeer(tt.peer, first).Verdict, b.fromPeer(tt.peer, second).Verdict, name)
+		second[tt.at] ^= 1
+		require.Equal(t, dpr.Hold, b.fromPeer(tt.peer, second).Verdict, name)
+	}
+}

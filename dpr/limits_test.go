@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"net/netip"
+	"runtime"
 	"strconv"
 	"sync/atomic"
 	"testing"
@@ -49,11 +50,11 @@ func TestLimitsOfPeers(t *testing.T) {
 		crowd[i].Name = strconv.Itoa(i)
 	}
 	for want, peers := range map[string][]dpr.Peer{
-		"not empty":   {{}},
-		"unique":      {{Name: "a"}, {Name: "a"}},
-		"MTU 67":      {{Name: "a", MTU: 67}},
-		"MTU 65536":   {{Name: "a", MTU: 65536}},
-		"65536 peers": crowd,
+		"not empty":            {{}},
+		"unique":               {{Name: "a"}, {Name: "a"}},
+		"between 68 and 65535": {{Name: "a", MTU: 67}},
+		"MTU 65536":            {{Name: "a", MTU: 65536}},
+		"at most 65535":        crowd,
 	} {
 		require.ErrorContains(t, b.SetPeers(peers), want)
 	}
@@ -109,7 +110,7 @@ func TestSetFailingKeepsACopyOfTheLastList(t *testing.T) {
 func TestTooManyNames(t *testing.T) {
 	b := newBench(t, small)
 	b.UseNames(0xfe00)
-	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "names in its life")
+	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "65024 names in its life")
 }
 
 const maxAddrs = 1<<16 - 1
@@ -174,4 +175,33 @@ func TestForgottenAddressGetsANewIndex(t *testing.T) {
 	require.NoError(t, b.webAt(vip6.Addr()))
 	b.send(tcpFrom(client6, syn, 0, 0))
 	require.Equal(t, vip6, b.only().Dialled)
+}
+
+func TestWhichFlowsMakeRoom(t *testing.T) {
+	for state := range dpr.Unconfirmed + 1 {
+		b := newBench(t, dpr.Config{MaxFlows: 1})
+		enter := func(port int) bool {
+			return b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: b.PeerID("h2"), State: state}, b.now)
+		}
+		require.True(t, enter(0))
+		evicted := false
+		for port := range 100 * runtime.GOMAXPROCS(0) { // enough to hit the first flow's shard
+			evicted = evicted || enter(1+port)
+		}
+		require.Equal(t, state != dpr.Established && state != dpr.UDPFlow, evicted, state)
+	}
+}
+
+func TestManyCallsAndLongBatchesAreCounted(t *testing.T) {
+	b := newBench(t, small)
+	var calls [20]func([]dpr.Packet)
+	for i := range calls {
+		calls[i] = b.Late(b.now)
+	}
+	b.Process(dpr.NewPackets(200, 0), b.now)
+	for _, finish := range calls {
+		finish(dpr.NewPackets(1, 0))
+	}
+	require.EqualValues(t, 220, b.Stats().Verdicts[dpr.Drop])
+	require.NotContains(t, b.Stats().Verdicts, dpr.Hold+1)
 }

@@ -81,7 +81,7 @@ func (k *kernel) Flows() iter.Seq[dpr.Carried] {
 }
 
 func (k *kernel) Forget(f *dpr.Carried) {
-	if have := k.flows[ends(f)]; have != nil {
+	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, ends(f))
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
 	}
@@ -154,6 +154,7 @@ func TestOffload(t *testing.T) {
 		require.Len(t, c.kernel.flows, 1)
 		require.EqualValues(t, 1, c.Stats().TableFull)
 		require.EqualValues(t, 2, c.Stats().Services["web"].Served)
+		require.Equal(t, 2, c.Stats().Flows[dpr.Staying])
 	})
 	t.Run("to its own client", func(t *testing.T) {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))

@@ -211,19 +211,48 @@ func TestWhatIsPredicted(t *testing.T) {
 		data []byte
 		want bool
 	}{
-		"a bare ACK":         {tcp(ack, 1, 0), true},
-		"a full segment":     {tcp(ack, 1, 1412), true},
-		"after a loss":       {tcp(ack, 1+endWindow, 0), true},
-		"the oldest data":    {tcp(ack, 1<<32+1-dataWindow, 0), true},
-		"older data":         {tcp(ack, 1<<32-dataWindow, 0), false},
-		"IP options":         {with(0, 0x46), false},
-		"a first fragment":   {with(6, 0x20), false},
-		"a later fragment":   {with(7, 9), false},
-		"UDP":                {with(9, 17), false},
-		"a short TCP header": {with(32, 0x40), false},
+		"a bare ACK":          {tcp(ack, 1, 0), true},
+		"a full segment":      {tcp(ack, 1, 1412), true},
+		"after a loss":        {tcp(ack, 1+endWindow, 0), true},
+		"after a longer loss": {tcp(ack, 2+endWindow, 0), false},
+		"one hop left":        {with(8, 2), true},
+		"the oldest data":     {tcp(ack, 1<<32+1-dataWindow, 0), true},
+		"older data":          {tcp(ack, 1<<32-dataWindow, 0), false},
+		"IP options":          {with(0, 0x46), false},
+		"a first fragment":    {with(6, 0x20), false},
+		"a later fragment":    {with(7, 9), false},
+		"UDP":                 {with(9, 17), false},
+		"a short TCP header":  {with(32, 0x40), false},
 	} {
 		b := newBench(t, small)
 		b.connect()
 		require.Equal(t, tt.want, b.Predicts(packet(tt.data), b.now), name)
+	}
+}
+
+func TestLocalAndUnconfirmedFlowsArePredicted(t *testing.T) {
+	for host, verdict := range map[string]dpr.Verdict{"self": dpr.Local, "h2": dpr.Forward} {
+		c := newConfirmer(t, dpr.Config{MaxFlows: 100, TrackLocal: true})
+		c.choose(host)
+		c.connect()
+		c.send(tcp(ack, 1, 0), tcpFrom(client6, syn, 0, 0)) // the second leaves its key in the batch
+		require.True(t, c.Predicts(packet(tcp(ack, 1, 0)), c.now), host)
+		require.EqualValues(t, 5, c.Stats().Verdicts[verdict], host)
+	}
+}
+
+func TestPredictionTellsSimilarAddressesApart(t *testing.T) {
+	dial := func(addr string, flags dprtest.Flags) []byte {
+		return dprtest.TCP(client, netip.MustParseAddrPort(addr+":80"), dprtest.Options{Flags: flags})
+	}
+	const web = "20.0.0.2"
+	b := newBench(t, small)
+	require.NoError(t, b.webAt(netip.MustParseAddr(web)))
+	b.send(dial(web, syn), dial(web, ack))
+	require.True(t, b.Predicts(packet(dial(web, ack)), b.now))
+	for _, other := range []string{"20.0.0.3", "10.0.0.1", "40.0.0.4"} { // the next, half and twice
+		pkts := []dpr.Packet{packet(dial(web, ack)), packet(dial(other, ack))}
+		b.Process(pkts, b.now)
+		require.Equal(t, dpr.Pass, pkts[1].Verdict, other)
 	}
 }

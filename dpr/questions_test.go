@@ -76,6 +76,7 @@ func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 	require.Equal(t, dpr.Unconfirmed, c.only().State)
 	c.pass(time.Second)
 	require.Equal(t, dpr.Established, c.only().State)
+	require.Zero(t, c.only().Idle)
 }
 
 func TestAnswerRestartsATimeoutAfterMoreThanAQuarterOfIt(t *testing.T) {
@@ -90,4 +91,10 @@ func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
 	b.SetLife(&dpr.Question{Peer: b.PeerID("h2"), Client: client, Dialled: dns}, dpr.Gone, b.now)
 	require.Equal(t, dpr.UDPFlow, b.only().State)
+}
+
+func TestResetFlowIsAskedAboutBeforeItExpires(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0))
+	require.Equal(t, []int{5}, c.roundsAsked(10, time.Second, dpr.Unsaid))
 }

@@ -223,3 +223,14 @@ var (
 	_ io.ReadWriteCloser = (*water.Interface)(nil)
 	_ io.ReadWriteCloser = (*os.File)(nil)
 )
+
+func TestRouterBeatsFourTimesASecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		beats := 0
+		r := &dpr.Router{Engine: newBench(t, small).Engine, Devices: []dpr.Device{newPipe()}, Beat: func(time.Time) { beats++ }}
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		require.NoError(t, r.Run(ctx))
+		require.InDelta(t, 40, beats, 1)
+	})
+}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/header"
 )
 
 // newNarrow returns a bench whose path to h2 carries 48 bytes after an IPv4 header.
@@ -19,8 +20,10 @@ func newNarrow(t *testing.T) *bench {
 func TestNumberOfFragments(t *testing.T) {
 	for _, tt := range []struct{ pieces, extra, lost int }{{2, 1, 0}, {65, 64, 0}, {66, 64, 1}} {
 		b := newNarrow(t)
-		b.send(datagram(client, tt.pieces*48-8, dprtest.Options{}))
+		first := b.from(datagram(client, tt.pieces*48-8, dprtest.Options{}))
+		require.False(t, header.IPv4(first.Bytes()).DF())
 		require.Len(t, b.extra(), tt.extra)
+		require.Zero(t, b.Waiting())
 		require.EqualValues(t, tt.lost, b.Stats().Drops[dpr.FragmentLost])
 	}
 }
@@ -32,8 +35,11 @@ func TestRubbishAfterIPOptionsIsNotCopiedToFragments(t *testing.T) {
 }
 
 func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
-	data := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TCPOptions: make([]byte, 28), Payload: []byte{1}})
-	require.Equal(t, dpr.Reply, newNarrow(t).from(data).Verdict)
+	data := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TCPOptions: make([]byte, 28), Payload: []byte{1, 2}})
+	b := newNarrow(t)
+	require.Equal(t, dpr.Reply, b.from(data).Verdict)
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 69}}))
+	b.requireForward(b.from(data), "h2")
 }
 
 func TestTimeExceededNeedsRoomOnlyForItsHeaders(t *testing.T) {
@@ -51,4 +57,28 @@ func TestLaterFragmentExpiresSilently(t *testing.T) {
 	second[8] = 1 // TTL
 	b.send(first)
 	require.Equal(t, dpr.Drop, b.from(second).Verdict)
+}
+
+func TestOneHopLeftIsEnough(t *testing.T) {
+	b, o := newBench(t, small), dprtest.Options{TTL: 2}
+	b.requireForward(b.from(dprtest.UDP(client, dns, o)), "h2")
+	require.Equal(t, dpr.Transmit, b.fromPeer("h2", dprtest.UDP(dns, client, o)).Verdict)
+}
+
+func TestIPHeadersOfReplies(t *testing.T) {
+	b, o := newBench(t, small), dprtest.Options{TTL: 1}
+	expired, expired6 := datagram(client, 1, o), datagram(client6, 1, o)
+	b.send(expired, expired6)
+	b.choose("")
+	pkts := []dpr.Packet{packet(expired), packet(tcp(syn, 0, 0)), packet(expired6)}
+	b.Process(pkts, b.now)
+	for i, want := range []struct {
+		proto uint8
+		id    uint32
+	}{{1, 2}, {6, 3}, {58, 0}} { // identifications count the replies
+		var h header.Packet
+		require.Equal(t, header.OK, h.Parse(pkts[i].Bytes()))
+		require.Equal(t, []any{want.proto, want.id, uint8(64)}, []any{h.Proto, h.FragID, h.HopLimit})
+	}
+	require.EqualValues(t, 5, b.Stats().Errors)
 }

@@ -55,6 +55,9 @@ func TestExpectedSequenceNumber(t *testing.T) {
 	}{
 		"data":                          {[][]byte{tcp(ack, 1, 10), tcp(ack, 11, 10), tcp(ack, 21, 10)}, 31},
 		"data far away":                 {[][]byte{tcp(ack, 1, 0), tcp(ack, far, 10)}, 1},
+		"data just too far away":        {[][]byte{tcp(ack, 2+dataWindow, 10)}, 1},
+		"a FIN":                         {[][]byte{tcp(finAck, 1, 0)}, 2},
+		"another SYN, with a FIN":       {[][]byte{tcp(syn|dprtest.FIN, far, 0)}, far + 1},
 		"another SYN":                   {[][]byte{tcp(syn, far, 0)}, far + 1},
 		"a new connection over the old": {[][]byte{tcp(ack, 1, 0), tcp(syn, far, 0), tcp(ack, far+1, 10)}, far + 11},
 		"one with lower numbers":        {[][]byte{tcp(ack, 1, 0), tcp(syn, 3*far, 0), tcp(ack, 3*far+1, 10)}, 3*far + 11},
@@ -81,6 +84,9 @@ func TestWhatEndsAFlow(t *testing.T) {
 	}{
 		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, dpr.Closing},
 		"a FIN behind the window":         {[][]byte{tcp(finAck, 1<<32-endWindow, 0)}, dpr.Established},
+		"a reset beyond the window":       {[][]byte{tcp(rst, 2+endWindow, 0)}, dpr.Established},
+		"a FIN after a leap":              {[][]byte{tcp(ack, 2+endWindow, 0), tcp(finAck, 2+endWindow, 0)}, dpr.Established},
+		"one byte after a reset":          {[][]byte{reset, tcp(ack, 1, 1)}, dpr.Established},
 		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, dpr.Closed},
 		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, dpr.Closed},
 		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
@@ -108,13 +114,17 @@ func TestServersSYNConfirmsNothing(t *testing.T) {
 	c.connect()
 	c.answer(dprtest.Options{Flags: syn | ack, Payload: []byte("fast open")})
 	require.Equal(t, dpr.Unconfirmed, c.only().State)
+	c.answer(dprtest.Options{Flags: ack, Payload: []byte{1}})
+	require.Equal(t, dpr.Established, c.only().State, "one byte after it does")
 }
 
 func TestServersResetNeedsNoACK(t *testing.T) {
-	b := newBench(t, small)
-	b.send(tcp(syn, 1<<30, 0))
-	b.answer(dprtest.Options{Flags: rst})
-	require.Equal(t, dpr.Closed, b.only().State)
+	for _, flags := range []dprtest.Flags{rst, rst | dprtest.FIN} {
+		b := newBench(t, small)
+		b.send(tcp(syn, 1<<30, 0))
+		b.answer(dprtest.Options{Flags: flags})
+		require.Equal(t, dpr.Closed, b.only().State)
+	}
 }
 
 func TestCompleteHandshakeStaysOnAFailingServer(t *testing.T) {
@@ -130,9 +140,27 @@ func TestFlowsServedHereAreTracked(t *testing.T) {
 		b.fromPeer("h2", datagram(client, 1, dprtest.Options{}))
 	}
 	require.Equal(t, dpr.UDPFlow, b.only().State)
+	require.False(t, b.only().Lost)
 
 	b = newBench(t, dpr.Config{MaxFlows: 1, TrackLocal: true})
 	b.choose("self")
 	b.connect()
 	require.Equal(t, dpr.Established, b.only().State)
+}
+
+func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
+	for name, revive := range map[string]func(*bench){
+		"data": func(b *bench) { b.send(tcp(ack, 0, 1)) },
+		"its peer": func(b *bench) {
+			b.SetLife(&dpr.Question{Peer: b.PeerID("h2"), Client: client, Dialled: vip}, dpr.Open, b.now)
+		},
+	} {
+		b := newBench(t, small)
+		require.True(t, b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
+		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
+		require.Equal(t, dpr.Closed, b.only().State, "late packets do not")
+		revive(b)
+		require.Equal(t, dpr.Established, b.only().State, name)
+		require.Equal(t, 1, b.open("h2", "web"), name)
+	}
 }

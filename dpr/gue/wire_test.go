@@ -93,6 +93,7 @@ func TestOpenRefuses(t *testing.T) {
 		"variant 1":                 {good, nil, BadHeader},
 		"variant 2":                 {"\x83\x04\x00\x00" + private + good, nil, BadHeader},
 		"flags":                     {"\x03\x04\x00\x01" + private + good, nil, BadHeader},
+		"high flags":                {"\x03\x04\x80\x00" + private + good, nil, BadHeader},
 		"no private field":          {"\x00\x04\x00\x00" + good, nil, BadHeader},
 		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, nil, BadHeader},
 		"reserved bits":             {gue4 + "\x00\x00\x00\x01" + private[4:] + good, nil, BadHeader},

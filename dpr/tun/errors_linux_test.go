@@ -110,7 +110,7 @@ func TestConfig(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, Config{Name: "carom%d", MTU: 1500}, cfg)
 	for want, cfg := range map[string]Config{
-		"is longer than": {Name: "a-name-of-16-byt"}, "67 is not within": {MTU: minMTU - 1}, "65536 is not within": {MTU: maxMTU + 1},
+		"than the 15 bytes": {Name: "a-name-of-16-byt"}, "within 68 to 65535": {MTU: minMTU - 1}, "65536 is not within": {MTU: maxMTU + 1},
 	} {
 		_, err := Open(cfg)
 		require.ErrorContains(t, err, want)

@@ -133,6 +133,7 @@ func echo(t *testing.T, cfg Config, far string) {
 		want = cfg.MTU
 	}
 	require.Equal(t, want, link.MTU)
+	require.NotZero(t, link.Flags&net.FlagMulticast, "bringing it up changes no other flag")
 
 	addr := netip.AddrPortFrom(netip.MustParseAddr(far), 99)
 	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(addr))

@@ -38,3 +38,11 @@ func TestVnetHeaderMustFitItsPacket(t *testing.T) {
 		require.Equal(t, tt.ok, ok, name)
 	}
 }
+
+func TestOnlyCWRMarksAFrameForECN(t *testing.T) {
+	for flags, want := range map[byte]byte{0x7f: 0x04, 0x80: 0x84} {
+		h := make([]byte, vnetLen)
+		putVnet(h, []byte{53: flags}, dpr.GSO{Type: dpr.GSOTCP6, CsumStart: 40})
+		require.Equal(t, want, h[1])
+	}
+}

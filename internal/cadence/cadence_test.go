@@ -49,3 +49,7 @@ func TestLargeMove(t *testing.T) {
 		require.False(t, LargeMove(was-least+1, was))
 	}
 }
+
+func TestReportIsLateHalfAPeriodAfterItWasDue(t *testing.T) {
+	require.Equal(t, 1500*time.Millisecond, LateAfter(time.Second))
+}

@@ -32,18 +32,20 @@ func TestTouchGuessesEachEntryOfABucket(t *testing.T) {
 	require.Zero(t, guesses[bucketLinks], "no entry has that tag")
 }
 
-// The index of the last entry has all bits of the mask.
+// The index of the last entry has all bits of the mask, or is the only one with the highest.
 func TestLastEntryIsFound(t *testing.T) {
-	const flows = 16 - Classes
-	tab := newTable(t, Config{MaxFlows: flows, Shards: 1})
-	for i := range flows {
-		require.True(t, insert(tab, key(i), closed, 0))
+	for _, last := range []int{15, 16} {
+		flows := last + 1 - Classes
+		tab := newTable(t, Config{MaxFlows: flows, Shards: 1})
+		for i := range flows {
+			require.True(t, insert(tab, key(i), closed, 0))
+		}
+		require.True(t, has(tab, key(flows-1)))
+		hashes, guesses := make([]uint64, 1), make([]uint32, 1)
+		tab.Hashes([]Key{key(flows - 1)}, hashes)
+		tab.Touch(hashes, guesses)
+		require.EqualValues(t, last, guesses[0])
 	}
-	require.True(t, has(tab, key(flows-1)))
-	hashes, guesses := make([]uint64, 1), make([]uint32, 1)
-	tab.Hashes([]Key{key(flows - 1)}, hashes)
-	tab.Touch(hashes, guesses)
-	require.Equal(t, tab.mask, guesses[0])
 }
 
 func TestChangedEntryNoLongerHolds(t *testing.T) {
@@ -124,4 +126,15 @@ func TestShardsThatRaceForTheLastRoomLoseNone(t *testing.T) {
 	}
 	wg.Wait()
 	require.Zero(t, tab.live.Load())
+}
+
+func TestHashesReachAllBuckets(t *testing.T) {
+	require.EqualValues(t, 9, bucketOf(make([]bucket, 10), 1<<32-1))
+}
+
+func TestRemovedEntriesFreeTheirLinks(t *testing.T) {
+	tab := newTable(t, Config{MaxFlows: 1, Shards: 1})
+	require.True(t, insert(tab, key(1), closed, 0))
+	with(tab, key(1), (*Shard).Delete)
+	require.Equal(t, []bucket{{}}, tab.buckets)
 }

@@ -7,6 +7,7 @@ import (
 	"os"
 	"syscall"
 	"testing"
+	"unsafe"
 
 	"github.com/stretchr/testify/require"
 )
@@ -32,4 +33,13 @@ func TestOnlyLargeSlabsAskForHugePages(t *testing.T) {
 		require.Equal(t, want, advised()-before)
 		require.NoError(t, s.release())
 	}
+}
+
+// On some processors, atomic operations fail on words that are not aligned.
+func TestSlabIsAligned(t *testing.T) {
+	s, err := newSlab(1, 1)
+	require.NoError(t, err)
+	require.Zero(t, uintptr(unsafe.Pointer(&s.buckets[0]))%hugePage)
+	require.Zero(t, uintptr(unsafe.Pointer(&s.entries[0]))%entrySize)
+	require.NoError(t, s.release())
 }

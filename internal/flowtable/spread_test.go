@@ -2,6 +2,7 @@ package flowtable
 
 import (
 	"math/big"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -69,4 +70,11 @@ func TestHashAgainstDefinition(t *testing.T) {
 		require.Equal(t, mix(word(add(product, wide(h.add0, h.add1)), 1).Uint64()), got[0])
 	}
 	require.Equal(t, uint64(0xe220a8397b1dcdaf), mix(0x9e3779b97f4a7c15), "the first number of SplitMix64")
+}
+
+func TestWordsOfTheSecretDiffer(t *testing.T) {
+	h := newHash()
+	words := append(h.nh[:], h.a0, h.a1, h.b0, h.b1, h.add0, h.add1)
+	slices.Sort(words)
+	require.Len(t, slices.Compact(words), 10)
 }

@@ -1,6 +1,7 @@
 package flowtable
 
 import (
+	"fmt"
 	"maps"
 	"math"
 	"math/rand/v2"
@@ -70,14 +71,14 @@ func TestNewRefuses(t *testing.T) {
 	}{
 		{"no size", Config{}, "MaxFlows is 0"},
 		{"negative size", Config{MaxFlows: -1}, "MaxFlows is -1"},
-		{"huge", Config{MaxFlows: math.MaxInt}, "MaxFlows is"},
+		{"huge", Config{MaxFlows: MaxFlows + 1}, fmt.Sprint("1 to ", MaxFlows)},
 		{"odd shards", Config{MaxFlows: 1, Shards: 3}, "Shards is 3"},
-		{"too many shards", Config{MaxFlows: 1, Shards: 2 * maxShards}, "Shards is 8192"},
+		{"too many shards", Config{MaxFlows: 1, Shards: 2 * maxShards}, "up to 4096"},
 		{"negative shards", Config{MaxFlows: 1, Shards: -2}, "Shards is -2"},
 		{"negative shards of one bit", Config{MaxFlows: 1, Shards: math.MinInt}, "Shards is -"},
 		{"negative timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{2: -1}}, "Timeouts[2]"},
-		{"long timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{MaxTimeout + 1}}, "Timeouts[0]"},
-		{"no such class", Config{MaxFlows: 1, Evict: []Class{1, Classes}}, "Evict[1]"},
+		{"long timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{MaxTimeout + 1}}, "0 to " + MaxTimeout.String()},
+		{"no such class", Config{MaxFlows: 1, Evict: []Class{1, Classes}}, "Evict[1] is class 9; classes are 0 to 8"},
 		{"class twice", Config{MaxFlows: 1, Evict: []Class{1, 1}}, "twice"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -89,6 +90,11 @@ func TestNewRefuses(t *testing.T) {
 
 func TestLimitsAreValid(t *testing.T) {
 	require.NoError(t, (&Config{MaxFlows: MaxFlows, Shards: maxShards}).validate())
+}
+
+func TestTimeoutsAreRoundedUp(t *testing.T) {
+	tab := newTable(t, Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{time.Millisecond + 1}})
+	require.EqualValues(t, 2, tab.timeouts[0].Load())
 }
 
 func TestUnknownCauseHasAName(t *testing.T) { require.Equal(t, "cause 4", causes.String()) }
@@ -105,9 +111,9 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 	k := key(1)
 	h := tab.Hash(&k)
 	s := tab.Lock(h)
-	e := s.Insert(&k, h, 7, &Start{Class: established, Peer: 0xfffffffe, ISN: 1, Seq: 0xfffffffb})
+	e := s.Insert(&k, h, 7, &Start{Class: established, Flags: 2, Peer: 0xfffffffe, ISN: 1, Seq: 0xfffffffb})
 	require.Equal(t, uint32(7), e.Touched())
-	require.Equal(t, [...]uint32{0xfffffffe, 1, 0xfffffffb, 0, 0, uint32(established)}, fields(e))
+	require.Equal(t, [...]uint32{0xfffffffe, 1, 0xfffffffb, 2, 0, uint32(established)}, fields(e))
 	e.SetSeq(2)
 	e.Mark(6)
 	e.SetWaits(7)
@@ -117,6 +123,7 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 		e.Advance(bind(0xfffffffe, 1), 20)
 		e.Advance(bind(0xffffffff, 2), 20)
 		e.Mark(9)
+		require.EqualValues(t, 7, e.Waits())
 		e.Unmark(3)
 		e.SetWaits(0xffff)
 		require.Equal(t, [...]uint32{0xfffffffe, 1, 2, 12, 0xffff, uint32(established)}, fields(e))

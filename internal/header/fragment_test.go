@@ -27,6 +27,7 @@ func TestAppendFragment(t *testing.T) {
 		require.Equal(t, len(piece), piece.TotalLen())
 		require.Equal(t, 800+at, piece.FragOffset())
 		require.True(t, piece.More(), "the packet is not the last fragment itself")
+		require.False(t, piece.DF())
 		want := []byte{0x82, 7, 1, 2, 3, 4, 5, 0}
 		if at == 0 {
 			want = packet[IPv4Len : IPv4Len+options]
@@ -52,4 +53,9 @@ func TestFragmentsIgnoreBytesAfterTheLastOption(t *testing.T) {
 		require.Equal(t, OK, new(Packet).Parse(packet), name)
 		require.Equal(t, IPv4Len, IPv4(AppendFragment(nil, packet, 8, 8)).HeaderLen(), name)
 	}
+}
+
+func TestLaterFragmentsKeepRouterAlert(t *testing.T) {
+	packet := IPv4{0x46, 3: 40, IPv4Len: 0x94, 4, 39: 0}
+	require.Equal(t, IPv4Len+4, IPv4(AppendFragment(nil, packet, 8, 8)).HeaderLen())
 }

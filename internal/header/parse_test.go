@@ -172,7 +172,7 @@ func TestParseRefuses(t *testing.T) {
 		{"strict source route", ip4Options(6, "01 89 07 04 0a000001", syn4()), header.SourceRoute},
 		{"hop-by-hop options that are not first", ip6(60, unhex("00"+padOptions), unhex("06"+padOptions), data6()), header.BadExtension},
 		{"fragment in a fragment", ip6(44, unhex("2c"+fragFirst), unhex("06"+fragFirst), data6()[:32]), header.BadExtension},
-		{"nine extension headers", ip6(60, bytes.Repeat(options(0), 9), make([]byte, 8)), header.ExtLimit},
+		{"nine extension headers", ip6(60, bytes.Repeat(options(0), 8), with(options(0), 0, 59)), header.ExtLimit},
 		{"264 bytes of extension headers", ip6(60, options(15), options(15), options(0), make([]byte, 8)), header.ExtLimit},
 		{"one long extension header", ip6(60, options(200)), header.ExtLimit},
 		{"extension header beyond the packet", ip6(60, []byte{6, 2, 0, 0, 0, 0, 0, 0}), header.Short},
@@ -354,6 +354,7 @@ func TestIsICMPError(t *testing.T) {
 		want bool
 	}{
 		"unreachable": {icmp4(3), true}, "redirect": {icmp4(5), true}, "time exceeded": {icmp4(11), true},
+		"source quench": {icmp4(4), true}, "parameter problem": {icmp4(12), true},
 		"echo": {icmp4(8), false}, "echo reply": {icmp4(0), false}, "tcp": {tcp4(), false},
 		"too big":            {ip6(58, []byte{2, 0, 0, 0, 0, 0, 5, 0}), true},
 		"echo v6":            {ip6(58, []byte{128, 0, 0, 0, 0, 0, 5, 0}), false},

@@ -28,6 +28,8 @@ func TestIPv4View(t *testing.T) {
 	require.True(t, h.ChecksumOK())
 	require.Equal(t, []any{uint8(1), uint16(2), uint8(3), 27, true, false, 0},
 		[]any{h.TOS(), h.ID(), h.TTL(), h.TotalLen(), h.DF(), h.More(), h.FragOffset()})
+	h.SetFragment(false, false, 65528)
+	require.False(t, h.DF() || h.More(), "the offset shares their byte")
 }
 
 func TestDecrementTTL(t *testing.T) {
@@ -57,9 +59,10 @@ func TestIPv4ChecksumMayBeZero(t *testing.T) {
 
 func TestIPv6View(t *testing.T) {
 	h := header.IPv6(udp6())
-	h.SetTOS(0xba)
+	h[1] = 0x1f
+	h.SetTOS(0xac)
 	h.SetHopLimit(7)
-	require.Equal(t, []any{uint8(0xba), uint32(0), 13, uint8(17), uint8(7)},
+	require.Equal(t, []any{uint8(0xac), uint32(0xf0000), 13, uint8(17), uint8(7)},
 		[]any{h.TOS(), h.FlowLabel(), h.PayloadLen(), h.NextHeader(), h.HopLimit()})
 	require.Equal(t, client6[:], h.Src())
 	require.Equal(t, vip6[:], h.Dst())
@@ -102,6 +105,7 @@ func TestTransportViews(t *testing.T) {
 	require.Equal(t, []any{uint8(3), uint8(4), uint32(1480), uint16(1480), 4},
 		[]any{icmp.Type(), icmp.Code(), icmp.Rest(), icmp.NextHopMTU(), len(icmp.Body())})
 	require.True(t, header.ChecksumOK(icmp, header.ProtoICMP, nil, nil))
+	require.Equal(t, ^uint16(0x0304+1480), icmp.Checksum())
 }
 
 func TestChecksums(t *testing.T) {
@@ -187,6 +191,7 @@ func TestHeadersOverwriteUsedBuffers(t *testing.T) {
 	for want, put := range map[string]func([]byte){
 		"0000 0000 00000000 00000000 6000 0000 0000 0000 01000000": func(b []byte) { header.PutTCP(b, &header.TCPFields{Options: []byte{1}}) },
 		"0000 0000 0008 0000": func(b []byte) { header.PutUDP(b, &header.UDPFields{Length: 8}) },
+		"1100 0008 00000001":  func(b []byte) { header.PutIPv6Fragment(b, 17, 8, false, 1) },
 		"0300 0000 00000000":  func(b []byte) { header.PutICMP(b, &header.ICMPFields{Type: 3}) },
 	} {
 		b := bytes.Repeat([]byte{0xff}, len(unhex(want)))
@@ -200,4 +205,9 @@ func TestMissingChecksumIsNotRight(t *testing.T) {
 	var zero header.Addr
 	require.False(t, header.ChecksumOK(unhex("ffde 0000 0008 0000"), header.ProtoUDP, &zero, &zero))
 	require.False(t, header.ChecksumOK(unhex("fff9"), header.ProtoIPIP, &zero, &zero))
+}
+
+func TestAppendingToAnAddressCannotChangeThePacket(t *testing.T) {
+	v4, v6 := header.IPv4(udp4()), header.IPv6(udp6())
+	require.Equal(t, []int{4, 4, 16, 16}, []int{cap(v4.Src()), cap(v4.Dst()), cap(v6.Src()), cap(v6.Dst())})
 }
