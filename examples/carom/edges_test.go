@@ -36,7 +36,10 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 		"weight: &w 65535, max_flows: *w":                   "",
 		"weight: ~, takeover: false":                        "",
 		"queues: 2":                                         "is gone",
+		"move: /nowhere":                                    `move: "/nowhere": stat`,
 		"nat_ports: 1-65536":                                "give a port",
+		"report_port: 7, peers: '192.0.2.2:1'":              "f:1: peers.*different port",
+		"period: 1ns":                                       "f:1: period 1ns",
 		"keys: a":                                           "give fields",
 		"keys: {id: 1, " + secret + "x}":                    "hexadecimal",
 		"keys: [{" + secret + "}, {" + secret + "}]":        "is missing.*\n.*is missing",
@@ -44,7 +47,7 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 		"servers: {services: {x: 1}}":                       "no such field",
 		"servers: {services: {at: '192.0.2.2:0'}}":          "address and port",
 		"services: {name: a, port: 1, policy: 'least:d=3'}": `policy: "least:d=3": policy least: no parameter`,
-		"timeouts: {udp_new: 9999h}":                        "timeouts.udp_new",
+		"timeouts: {udp_new: 9999h}":                        "timeouts.udp_new is",
 	} {
 		if !strings.HasPrefix(fields, "services") {
 			fields += ", services: {name: a, port: 1}"
@@ -60,12 +63,45 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 func TestSettingsOfTheCommand(t *testing.T) {
 	program, err := os.Executable()
 	require.NoError(t, err)
-	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp}\n- {name: b, port: 2}\nmove: "+program))
+	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp, policy: least}\n- {name: b, port: 2}\nmove: "+program))
 	require.NoError(t, err)
 	require.Equal(t, []any{netip.AddrPort{}, defaultSocket, 7, program}, []any{s.http, s.socket, s.capacity["a"], s.move})
+	require.Zero(t, s.capacity["b"])
+	require.False(t, s.NoTakeover)
+	require.NotNil(t, s.Move)
+	require.Equal(t, "least", s.policies["a"])
+	require.EqualError(t, s.locate(errors.New("80 is taken")), "f: 80 is taken")
 	require.NotNil(t, s.Services[0].Check)
 	require.EqualError(t, s.locate(errors.New(`node: service "a" cannot change`)), `f:4: service "a" cannot change`)
 	var log bytes.Buffer
 	s.warn(slog.New(slog.NewTextHandler(&log, nil)))
 	require.Contains(t, log.String(), "keys: there are none")
+}
+
+func TestRangesOfNumbers(t *testing.T) {
+	for fields, want := range map[string]string{
+		"max_flows: x":            "1 to 1073741824",
+		"syn_rate: x":             "1 to 1073741824",
+		"services: {capacity: x}": "1 to 1073741824",
+		"dns: {name: a, rate: x}": "1 to 1073741824",
+		"dns: {name: a, max: x}":  "1 to 1000",
+		"tunnel_port: x":          "1 to 65535",
+	} {
+		_, err := parseSettings("f", []byte(fields))
+		require.ErrorContains(t, err, "give a number from "+want, fields)
+	}
+}
+
+func TestDefaultPeerIsTheBroadcastAddress(t *testing.T) {
+	for addr, want := range map[string]string{"127.0.0.1": "127.255.255.255", "0.0.0.1": "255.255.255.255"} {
+		require.Equal(t, want, broadcastOf(netip.MustParseAddr(addr)).String())
+	}
+}
+
+func TestSettingsFileThatIsMissingOrEmpty(t *testing.T) {
+	for file, want := range map[string]string{"nowhere.yaml": "name a readable file", os.DevNull: "is empty"} {
+		_, err := readSettings(file)
+		require.ErrorIs(t, err, errSettings)
+		require.ErrorContains(t, err, want)
+	}
 }

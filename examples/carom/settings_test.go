@@ -186,6 +186,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"an item of addresses", "    port: 80", "    port: 80\n    addrs:\n      - 192.0.2.11\n      - x", "f:8: services[0].addrs[1]", `"x"`, "give an IPv4 or IPv6 address"},
 	{"a service's weight", "    port: 80", "    port: 80\n    weight: -1", "f:6: services[0].weight", `"-1"`, "give a number from 0 to 65535"},
 	{"a second document", "syn_rate: 20000", "syn_rate: 20000\n---\nwieght: 9", "f:", "a second YAML document", "give only one"},
+	{"a broken second document", "syn_rate: 20000", "---\n[", "f:1:", "a second YAML document", "give only one"},
 	{"a rate of nothing", "syn_rate: 20000", "syn_rate: 0", "f:12: syn_rate", "0", "give"},
 	{"no peers for IPv6", "addr: 192.0.2.11\nservices:\n  - name: web\n    port: 80\npeers: 192.0.2.255:6082\n", "addr: 2001:db8::1\nservices:\n  - name: web\n    port: 80\n", "f: ", "peers is empty", "give"},
 	{"peers that are nobody", "192.0.2.255:6082", "0.0.0.0:6082", "f:6: peers", `"0.0.0.0:6082"`, "give an address"},
@@ -305,7 +306,7 @@ func TestInWords(t *testing.T) {
 
 // Valid but dangerous settings cause a warning.
 func TestSettingsWarn(t *testing.T) {
-	for mode, warned := range map[os.FileMode]bool{0o600: false, 0o640: false, 0o644: runtime.GOOS != "windows"} {
+	for mode, warned := range map[os.FileMode]bool{0o600: false, 0o641: false, 0o644: runtime.GOOS != "windows"} {
 		file := secretFile(t)
 		require.NoError(t, os.Chmod(file, mode))
 		s, err := parseSettings("f", bad(t, "secret: 00112233445566778899aabbccddeeff", "file: "+file))
