@@ -87,6 +87,7 @@ func TestWhatEndsAFlow(t *testing.T) {
 		"a reset beyond the window":       {[][]byte{tcp(rst, 2+endWindow, 0)}, dpr.Established},
 		"a FIN after a leap":              {[][]byte{tcp(ack, 2+endWindow, 0), tcp(finAck, 2+endWindow, 0)}, dpr.Established},
 		"one byte after a reset":          {[][]byte{reset, tcp(ack, 1, 1)}, dpr.Established},
+		"a leap after a reset":            {[][]byte{reset, tcp(ack, 2+endWindow, 0)}, dpr.Established},
 		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, dpr.Closed},
 		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, dpr.Closed},
 		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
@@ -96,6 +97,7 @@ func TestWhatEndsAFlow(t *testing.T) {
 		b.connect()
 		b.send(tt.pkts...)
 		require.Equal(t, tt.want, b.only().State, name)
+		require.Equal(t, tt.want == dpr.Established, b.open("h2", "web") == 1, name)
 	}
 }
 
