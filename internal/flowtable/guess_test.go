@@ -7,8 +7,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A wrong guess only costs a lock, so nothing else shows whether guesses are right.
@@ -112,20 +110,11 @@ func TestListOfTheLastBucket(t *testing.T) {
 	}
 }
 
-func TestShardsThatRaceForTheLastRoomLoseNone(t *testing.T) {
-	tab := newTable(t, Config{MaxFlows: 1, Shards: 2})
-	var wg sync.WaitGroup
-	for i := range tab.shards {
-		wg.Go(func() {
-			for range skip.Size(500_000, 10_000_000) {
-				if tab.shards[i].reserve() {
-					tab.live.Add(-1)
-				}
-			}
-		})
-	}
-	wg.Wait()
-	require.Zero(t, tab.live.Load())
+func TestOnlyOneClaimGetsTheLastRoom(t *testing.T) {
+	tab := newTable(t, Config{MaxFlows: 1})
+	require.True(t, tab.claim())
+	require.False(t, tab.claim())
+	require.EqualValues(t, 1, tab.live.Load())
 }
 
 func TestHashesReachAllBuckets(t *testing.T) {

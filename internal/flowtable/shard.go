@@ -82,10 +82,15 @@ func (s *Shard) reserve() bool {
 	if s.free == 0 && s.used == s.end || s.table.live.Load() >= s.table.max {
 		return false
 	}
-	if s.table.live.Add(1) <= s.table.max {
+	return s.table.claim()
+}
+
+// claim takes room for one entry, unless another shard has just taken the last.
+func (t *Table) claim() bool {
+	if t.live.Add(1) <= t.max {
 		return true
 	}
-	s.table.live.Add(-1)
+	t.live.Add(-1)
 	return false
 }
 
