@@ -101,6 +101,34 @@ func TestStepsOfATakeover(t *testing.T) {
 	})
 }
 
+func TestRecordsOfForgottenHostsExpire(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		for _, id := range []string{"b", "gone"} {
+			n.signs.secondHand(id, true)
+			n.trust.stayOf(id, "web").note(0, 0, time.Now())
+			n.failover.countMove(id)
+		}
+		<-time.After(movesTime) // as if this process were suspended
+		n.signs.started("joining", false)
+		n.trust.stayOf("server", "web").note(0, 0, time.Now())
+		n.trust.stayOf("b", "web").until = time.Now().Add(distrustFor)
+		n.failover.countMove("b")
+
+		now := <-time.After(time.Second)
+		n.inquire(t.Context(), nil, []loadinfo.Member{{ID: "b"}}, now)
+		n.refresh(now)
+		n.failover.countMove("c")
+		require.NotContains(t, n.signs.of, "gone")
+		require.True(t, n.signs.dead("b"))
+		require.True(t, n.signs.expected("joining"))
+		require.NotContains(t, n.trust.lasting, stayKey{"gone", "web"})
+		require.NotZero(t, n.trust.stayOf("server", "web").at)
+		require.NotZero(t, n.trust.stayOf("b", "web").until)
+		require.NotContains(t, n.failover.moves, "gone")
+		require.Contains(t, n.failover.moves, "b")
+	})
+}
+
 func TestKernelErrorsInATakeover(t *testing.T) {
 	for failing, takeovers := range map[string]int{"accept": 0, "hold": 1, "answer": 1} {
 		withPeer(t, func(t *testing.T, n *Node, s *stub) {

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"maps"
 	"net/netip"
 	"sync"
 	"syscall"
@@ -34,6 +35,7 @@ const (
 // inquire starts questioning each peer whose report is late.
 func (n *Node) inquire(ctx context.Context, asking *sync.WaitGroup, members []loadinfo.Member, now time.Time) {
 	n.signs.look(now, n.cfg.Period)
+	n.signs.expire(members, now)
 	for _, m := range members {
 		if n.late(&m) && n.signs.begin(m.ID) {
 			asking.Go(func() {
@@ -125,6 +127,7 @@ type sign struct {
 	dead      bool      // it was silent, or unpinned and without a router, for too long
 	left      bool      // it has said that it leaves for good
 	takenOver time.Time // when a takeover of its addresses was last seen
+	used      time.Time // when this record was last needed
 }
 
 type signs struct {
@@ -235,7 +238,19 @@ func (s *signs) sign(id string) *sign {
 	if s.of[id] == nil {
 		s.of[id] = new(sign)
 	}
+	s.of[id].used = time.Now()
 	return s.of[id]
+}
+
+// expire drops the signs of hosts that the board has forgotten. It does not do so at once, because a new
+// host has a sign before it is a member.
+func (s *signs) expire(members []loadinfo.Member, now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range members {
+		s.sign(members[i].ID) // marks it as used
+	}
+	maps.DeleteFunc(s.of, func(_ string, x *sign) bool { return now.Sub(x.used) > keepUnused })
 }
 
 // look notes that the peers are being checked. If this process was suspended since the last check, it

@@ -312,11 +312,15 @@ func pause(ctx context.Context, d time.Duration) {
 // first; the second allows for a lost report.
 const joinPeriods = 2
 
+// keepUnused is how long an unused record about a host is kept. IDs may never recur, as with containers.
+const keepUnused = time.Minute
+
 // refresh updates the engine and the host from the board.
 func (n *Node) refresh(now time.Time) {
 	n.wiring.Lock()
 	defer n.wiring.Unlock()
 	n.forget()
+	n.trust.expire(now)
 	n.board.Tick(now)
 	members := n.board.Members(now)
 	if n.State() != loadinfo.Joining { // until then it may not have heard from all hosts

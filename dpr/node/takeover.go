@@ -331,7 +331,9 @@ func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list 
 
 // countMove counts a move of a host's addresses. It fails if there were too many recently.
 func (f *failover) countMove(id string) bool {
-	f.moves[id] = slices.DeleteFunc(f.moves[id], func(t time.Time) bool { return time.Since(t) > movesTime })
+	old := func(t time.Time) bool { return time.Since(t) > movesTime }
+	maps.DeleteFunc(f.moves, func(_ string, at []time.Time) bool { return old(at[len(at)-1]) })
+	f.moves[id] = slices.DeleteFunc(f.moves[id], old)
 	if len(f.moves[id]) >= maxMoves {
 		return false
 	}

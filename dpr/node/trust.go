@@ -2,6 +2,7 @@ package node
 
 import (
 	"log/slog"
+	"maps"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -149,6 +150,11 @@ func (t *trust) mark(snap *lb.Snapshot, service string, own dpr.Sockets, now tim
 func present(h *lb.Host) int32 {
 	live := h.Live.Load()
 	return max(min(live, int32(min(h.Conns, 1<<30))+live-h.LiveThen), 0)
+}
+
+// expire drops the records of hosts and services that are neither measured nor distrusted any more.
+func (t *trust) expire(now time.Time) {
+	maps.DeleteFunc(t.lasting, func(_ stayKey, s *stay) bool { return now.Sub(s.at) > keepUnused && now.After(s.until) })
 }
 
 func (t *trust) stayOf(host, service string) *stay {
