@@ -101,6 +101,16 @@ func TestStepsOfATakeover(t *testing.T) {
 	})
 }
 
+func TestHostComesBackWithAnotherID(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+		link, b := losePeer(n), n.peers["b"]
+		link.decide(t, n)
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 2, Node: b.Node, Dialled: b.Dialled}, time.Now()))
+		require.Equal(t, "hold[192.0.2.1] answer[] accept[]", link.decide(t, n))
+		require.Contains(t, s.logged(), "address-returned host=b back=false")
+	})
+}
+
 func TestRecordsOfForgottenHostsExpire(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		for _, id := range []string{"b", "gone"} {

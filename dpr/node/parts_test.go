@@ -64,7 +64,7 @@ func TestKernelErrorsAreReported(t *testing.T) {
 		k.failing = "foreign"
 		require.Empty(t, n.failover.mayTake(new(loadinfo.Member), nil))
 		require.Contains(t, s.logged(), "foreign failed")
-		n.failover.giveBack(t.Context(), "b")
+		n.failover.giveBack(t.Context(), "b", true)
 		require.Contains(t, s.logged(), "cannot stop accepting")
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()

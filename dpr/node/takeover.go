@@ -218,6 +218,12 @@ func (f *failover) decide(ctx context.Context, c roster) {
 	if n.cfg.NoTakeover {
 		return
 	}
+	for id := range f.takeovers {
+		// The board forgets a host at once if it comes back with another ID.
+		if !slices.ContainsFunc(c.members, func(m loadinfo.Member) bool { return m.ID == id }) {
+			f.giveBack(ctx, id, false)
+		}
+	}
 	for i := range c.members {
 		m := &c.members[i]
 		mine := f.takeovers[m.ID]
@@ -227,8 +233,7 @@ func (f *failover) decide(ctx context.Context, c roster) {
 			f.takeOver(ctx, m, c)
 		case mine == nil:
 		case !want:
-			f.giveBack(ctx, m.ID)
-			n.cfg.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", m.ID, "back", heard)
+			f.giveBack(ctx, m.ID, heard)
 		case mine.dead:
 		case n.signs.dead(m.ID) && f.recaller.answeredSince(c, mine.since):
 			mine.dead = true
@@ -343,13 +348,14 @@ func (f *failover) countMove(id string) bool {
 
 // giveBack ends a takeover. Some packets still arrive here until the neighbours have heard the owner.
 // New connections among them are served here, as if the owner had handed them over. The rest is held.
-func (f *failover) giveBack(ctx context.Context, id string) {
+func (f *failover) giveBack(ctx context.Context, id string, back bool) {
 	f.holdUnknown()
 	f.set(id, nil)
 	f.answer(ctx)
 	if err := f.n.host.link().Accept(f.taken()); err != nil {
 		f.n.cfg.Logger.Error("cannot stop accepting packets for the addresses of another host", "host", id, "err", err)
 	}
+	f.n.cfg.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", id, "back", back)
 }
 
 // set records a takeover, or its end if t is nil.
