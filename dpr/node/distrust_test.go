@@ -91,6 +91,7 @@ func TestDistrustedHostIsTriedAgain(t *testing.T) {
 		usable := func(second int64, ownWeight uint16) bool {
 			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Weight: ownWeight, Live: new(atomic.Int32)}, {ID: "b", Weight: 1, Live: new(atomic.Int32)}, {ID: "c"}}}
 			n.trust.mark(snap, "web", own, time.Unix(second, 0))
+			require.Zero(t, snap.Hosts[1].Flags&^lb.Unhealthy)
 			return snap.Hosts[1].Eligible()
 		}
 		require.True(t, usable(0, 1))
@@ -99,7 +100,7 @@ func TestDistrustedHostIsTriedAgain(t *testing.T) {
 		n.trust.stayOf("b", "web").now.came = quickEnds
 		require.True(t, usable(1, 1))
 		require.False(t, usable(9, 1))
-		require.Contains(t, s.logged(), "host=b")
+		require.Contains(t, s.logged(), "host=b service=web for=30s")
 		require.True(t, usable(10, 0), "this host cannot serve instead")
 		require.False(t, usable(38, 1))
 		require.True(t, usable(39, 1))

@@ -28,7 +28,9 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		n.setState(loadinfo.Joining, loadinfo.Up)
 		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
-		check := n.monitor.ownChecks(services)[0].Check
+		target := n.monitor.ownChecks(services)[0]
+		require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is believed at once")
+		check := target.Check
 		for port, want := range map[uint16]bool{79: false, 80: true, 82: true, 83: false} {
 			s.port = port
 			require.Equal(t, want, check(t.Context()) == nil, port)
@@ -68,6 +70,7 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		require.Equal(t, 3, snap.Self)
 		require.Equal(t, lb.HashMembers(snap.Hosts), snap.Members)
 		require.Equal(t, time.Minute, snap.Hosts[0].Since)
+		require.Zero(t, snap.Hosts[0].Conns)
 		status := n.Status().Servers
 		for i, weight := range []uint16{100, 7, 0} {
 			require.Equal(t, weight, snap.Hosts[i].Weight)
@@ -80,6 +83,7 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		reported := []lb.Host{{ID: "a", Flags: lb.Local | lb.Unhealthy}, {ID: "c", Flags: lb.Unhealthy}, {ID: "d", Flags: lb.Stale}}
 		m.forgetChecks(cfg.Servers[1].checks(cfg.Services))
 		require.Equal(t, []string{"", "c", "1"}, m.failing(reported, snap, "web"))
+		require.Equal(t, []string{"1"}, m.failing([]lb.Host{{ID: "a", Flags: lb.Local}}, snap, "web"))
 		m.forgetChecks(nil)
 		require.Equal(t, []string{"c"}, m.failing(reported, new(lb.Snapshot), "web"), "with no alternative this host keeps its flows")
 	})

@@ -15,6 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/sockdiag"
 )
 
 // A host finds what it serves for a peer's address in its sockets, its containers' connections, and its
@@ -92,6 +93,7 @@ func TestServed(t *testing.T) {
 	game := dpr.Carried{Proto: dpr.UDP, Client: netip.MustParseAddrPort("10.1.0.1:1"), Dialled: netip.MustParseAddrPort("10.1.0.9:1000"), State: dpr.UDPFlow}
 	own, there := game, game
 	own.Dialled, there.Peer = netip.MustParseAddrPort("10.1.0.2:1000"), 1
+	there.Client = direct.Client
 	look.flows = func() iter.Seq[dpr.Carried] { return slices.Values([]dpr.Carried{own, game, there, want[0], want[2]}) }
 	requireServed(t, look, dialled, append(want, game))
 	requireServed(t, look, []netip.Addr{host.Addr4()}, nil)
@@ -101,6 +103,21 @@ func TestServed(t *testing.T) {
 			_, err := look.Served(dialled, nil)
 			return errors.Join(err, look.Lives([]dpr.Question{{Client: game.Client, Dialled: game.Dialled}}, make([]dpr.Life, 1)))
 		}), in.Err(), in.Site)
+	}
+}
+
+func TestWhatTheStateOfASocketMeans(t *testing.T) {
+	clientOpen := []sockdiag.State{sockdiag.Established, sockdiag.FinWait1, sockdiag.FinWait2}
+	clientClosed := []sockdiag.State{sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing}
+	for want, states := range map[dpr.Life][]sockdiag.State{
+		dpr.Opening: {sockdiag.SynSent, sockdiag.SynReceived},
+		dpr.Open:    slices.Concat(clientOpen, clientClosed),
+		dpr.Gone:    {sockdiag.None, sockdiag.TimeWait},
+	} {
+		for _, s := range states {
+			require.Equal(t, want, lifeOf(s), s)
+			require.Equal(t, slices.Contains(clientClosed, s), stateOf(s) == dpr.Closing, s)
+		}
 	}
 }
 

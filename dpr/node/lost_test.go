@@ -149,6 +149,14 @@ func TestResetsAtADeadAddressAreBounded(t *testing.T) {
 	})
 }
 
+// writesTo is a device whose packets go to a stub.
+type writesTo struct {
+	dpr.Device
+	stub *stub
+}
+
+func (w writesTo) Write(p []dpr.Packet) (int, error) { return w.stub.Write(p) }
+
 func TestWhichPacketsADeadAddressRefuses(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		k, at := new(multihomed).configure(t, n, "192.0.2.7", "192.0.2.8"), addrPorts("203.0.113.1:1", "192.0.2.7:80", "192.0.2.8:80")
@@ -163,6 +171,9 @@ func TestWhichPacketsADeadAddressRefuses(t *testing.T) {
 		require.False(t, refused(malformed))
 		require.False(t, refused(dprtest.UDP(at[0], at[1], dprtest.Options{})))
 		require.False(t, refused(dprtest.TCP(at[0], at[2], reset)), "this address has only just gone")
+		n.host.Device = writesTo{stub: s}
+		require.True(t, refused(dprtest.TCP(at[0], at[1], dprtest.Options{Flags: dprtest.FIN | dprtest.ACK})))
+		require.Len(t, s.sent, 2, "both ends are reset")
 		k.remove(n, "192.0.2.1")
 		require.False(t, refused(segment), "a peer takes over")
 	})

@@ -83,17 +83,24 @@ func TestControlChannelSendsShortSegments(t *testing.T) {
 func TestOnlyMissingCapabilitiesAreBlamed(t *testing.T) {
 	lab.Require(t)
 	require.Equal(t, os.ErrPermission, withMissingCapabilities(os.ErrPermission))
-	errs := make(chan error)
-	go func() {
-		runtime.LockOSThread()
-		defer runtime.UnlockOSThread()
-		var all, none [2]unix.CapUserData
-		header := &unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
-		err := unix.Capget(header, &all[0])
-		none[0].Permitted, none[1].Permitted = all[0].Permitted, all[1].Permitted
-		errs <- errors.Join(err, unix.Capset(header, &none[0]), withMissingCapabilities(io.EOF), withMissingCapabilities(os.ErrPermission), unix.Capset(header, &all[0]))
-	}()
-	require.EqualError(t, <-errs, "EOF\npermission denied (this process lacks CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON)")
+	for has, lacks := range map[int]string{
+		unix.CAP_CHOWN:     "CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON",
+		unix.CAP_SYS_ADMIN: "CAP_NET_ADMIN, CAP_NET_RAW",
+		unix.CAP_BPF:       "CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON",
+	} {
+		errs := make(chan error)
+		go func() {
+			runtime.LockOSThread()
+			defer runtime.UnlockOSThread()
+			var all, one [2]unix.CapUserData
+			header := &unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+			err := unix.Capget(header, &all[0])
+			one[0].Permitted, one[1].Permitted = all[0].Permitted, all[1].Permitted
+			one[has/32].Effective = 1 << (has % 32)
+			errs <- errors.Join(err, unix.Capset(header, &one[0]), withMissingCapabilities(io.EOF), withMissingCapabilities(os.ErrPermission), unix.Capset(header, &all[0]))
+		}()
+		require.EqualError(t, <-errs, "EOF\npermission denied (this process lacks "+lacks+")")
+	}
 }
 
 // bpfFolder returns a folder for Config.Pin.

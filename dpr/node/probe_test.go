@@ -195,7 +195,7 @@ func TestWhatAnswersAProbe(t *testing.T) {
 
 func TestBestWayThatWorksIsUsed(t *testing.T) {
 	p, now := probed("b"), time.Unix(0, 0)
-	for _, best := range []int{0, 1, 5, 3, 2, 0} {
+	for _, best := range []int{0, 1, 5, 4, 3, 2, 0} {
 		var probes []probe
 		for range probeFall + 1 {
 			now = now.Add(2 * probeEvery)
@@ -206,7 +206,8 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 			}
 		}
 		way, mtu := p.wayTo("b")
-		require.Equal(t, ways[best], try{way: way, mtu: mtu})
+		require.Equal(t, []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack}[best%3], way)
+		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
 		require.Len(t, probes, best+1, "worse ways are not probed")
 		require.Equal(t, mtu, probes[best].mtu)
 		require.Len(t, p.changed, 1)
@@ -245,6 +246,9 @@ func TestProbesOfBothFamilies(t *testing.T) {
 			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet, header.SYN|header.ACK)
 			require.Contains(t, ips("192.0.2.1", "2001:db8::1"), syn.Source().Addr())
 			require.Equal(t, n.engine.PeerID("b"), p.Peer)
+			require.Equal(t, dpr.Forward, p.Verdict)
+			require.EqualValues(t, header.SYN, syn.TCPFlags)
+			require.NoError(t, dprtest.Check(p.Bytes()))
 			require.False(t, l.heard(&p.Packet))
 			require.True(t, l.heard(&reply))
 			require.Equal(t, bare(syn.Source(), syn.Destination(), header.RST, syn.Seq+1).Buf, s.sent[i].Buf)

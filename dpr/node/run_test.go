@@ -149,6 +149,10 @@ func TestWhatPoliciesSee(t *testing.T) {
 		n.choose(time.Now())
 		require.Nil(t, policy.last, "a host that is joining serves its own clients")
 		n.setState(loadinfo.Joining, loadinfo.Up)
+		for _, n.drain = range []Drain{HandNothing, TakeNothing, 0} {
+			n.choose(time.Now())
+			require.Equal(t, n.drain == HandNothing, policy.last == nil)
+		}
 		usable := func() bool {
 			require.NoError(t, n.replace(cfg, cfg))
 			return policy.last.Hosts[1].Flags&lb.Unhealthy == 0

@@ -108,7 +108,7 @@ func TestLimitsOfServices(t *testing.T) {
 }
 
 func TestLimitsOfServers(t *testing.T) {
-	requireRange(t, "ID", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65))
+	requireRange(t, "ID: give 1 to 64 bytes", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65))
 	requireRange(t, "Weight", func(c *Config, n int) { c.Servers[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "NAT", func(c *Config, n int) { c.Servers, c.TunnelPort = c.Servers[:n], 61000 }, []int{0}, 1)
 	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)
@@ -116,6 +116,14 @@ func TestLimitsOfServers(t *testing.T) {
 		c.Services[0].Addrs = ips("192.0.2.7", "2001:db8::1")
 		c.Servers = append(c.Servers, webServer("t", at))
 	}, []string{"192.0.2.9:81", "192.0.2.8:80", "[2001:db8::9]:80"}, "[::ffff:192.0.2.9]:80", "224.0.0.1:80", "192.0.2.7:80")
+}
+
+func TestErrorsStateTheLimits(t *testing.T) {
+	requireRange(t, "1 to 64 bytes", func(c *Config, s string) { c.ID = s }, nil, letters(65))
+	requireRange(t, "1 to 63 bytes", func(c *Config, s string) { c.Services[0].Name = s }, nil, letters(64))
+	requireRange(t, "0 to 65535", func(c *Config, n int) { c.Weight = new(n) }, nil, -1)
+	requireRange(t, "0 to 65535", func(c *Config, n int) { c.Services[0].Weight = new(n) }, nil, -1)
+	requireRange(t, fmt.Sprintf("give %v to 1m0s", minPeriod), func(c *Config, d time.Duration) { c.Period = d }, nil, time.Hour)
 }
 
 func TestConfigIsCopied(t *testing.T) {

@@ -127,6 +127,8 @@ func TestMTUsFollowThePath(t *testing.T) {
 			require.Equal(t, map[string]int{"b": want - gue.Overhead(false), "s": want}, n.Status().MTU)
 			require.Len(t, s.peers, 2)
 			require.NotZero(t, s.peers[1].ID)
+			require.Equal(t, dpr.ByTunnel, s.peers[0].Way)
+			require.True(t, s.peers[1].Mute, "a plain server answers no questions")
 		}
 		s.err = errors.New("map is full")
 		n.mustFollowPaths()
@@ -329,6 +331,14 @@ func TestRefreshFollowsTheBoard(t *testing.T) {
 		require.True(t, n.engine.Enter(&flowsTo(n.engine.PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
 		n.refresh(<-time.After(48 * time.Hour))
 		require.Empty(t, s.peers, "the silent peer is forgotten")
+	})
+}
+
+func TestRefreshingTakesATenthOfTheTime(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		for took, pause := range map[time.Duration]time.Duration{10 * time.Millisecond: 90 * time.Millisecond, time.Minute: 2 * n.cfg.Period} {
+			require.Equal(t, pause, time.Until(n.nextRefresh(time.Now().Add(-took))))
+		}
 	})
 }
 
