@@ -20,13 +20,14 @@ func TestConfigErrors(t *testing.T) {
 		{"", func(c *Config) { c.MaxFlows, c.NAT.First, c.Services[0].PortEnd = maxMaxFlows, defaultNATLast, 80 }},
 		{"", func(c *Config) { c.Pin, c.Node = "/sys/fs/bpf/carom", netip.AddrPortFrom(one[0], 1) }},
 		{"", func(c *Config) { c.SYNRate = maxSYNRate }},
-		{"MaxFlows 67108865", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
+		{"MaxFlows 67108865: give 1 to 67108864", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
 		{"address ff02::1", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv6LinkLocalAllNodes()} }},
 		{"TUN is missing", func(c *Config) { c.TUN = "" }},
 		{"Services is empty", func(c *Config) { c.Services = nil }},
-		{"SYNRate 1000000001", func(c *Config) { c.SYNRate = 1_000_000_001 }},
+		{"SYNRate 1000000001: give at most 1000000000,", func(c *Config) { c.SYNRate = 1_000_000_001 }},
 		{"MaxFlows -1", func(c *Config) { c.MaxFlows = -1 }},
 		{"Node is missing", func(c *Config) { c.Pin = "/sys/fs/bpf/carom" }},
+		{"NAT.First 61000 lies behind Last 1000", func(c *Config) { c.NAT.Last = 1000 }},
 		{"NAT.First 2000 lies behind Last 1000", func(c *Config) { c.NAT = NAT{First: 2000, Last: 1000} }},
 		{"NAT.Sources: 192.0.2.1: give one address of each family", func(c *Config) { c.NAT.Sources = append(one, one...) }},
 		{"NAT.Sources: 0.0.0.0: must be a unicast address", func(c *Config) { c.NAT.Sources = []netip.Addr{netip.IPv4Unspecified()} }},
@@ -46,8 +47,8 @@ func TestConfigErrors(t *testing.T) {
 			continue
 		}
 		require.NoError(t, err)
-		require.Equal(t, cmp.Or(cfg.SYNRate, defaultSYNRate), got.SYNRate)
-		require.Equal(t, cmp.Or(cfg.MaxFlows, defaultMaxFlows), got.MaxFlows)
+		require.Equal(t, cmp.Or(cfg.SYNRate, 20_000), got.SYNRate)
+		require.Equal(t, cmp.Or(cfg.MaxFlows, 1_048_576), got.MaxFlows)
 		require.NotNil(t, got.Log)
 	}
 }

@@ -16,19 +16,25 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/probeport"
 )
 
 func TestSettings(t *testing.T) {
 	spec, err := loadDatapath()
 	require.NoError(t, err)
-	require.NoError(t, (&settings{synRate: 1000, maxFlows: 7}).apply(spec))
+	require.NoError(t, (&settings{synRate: 1, maxFlows: 7}).apply(spec))
 	for name, want := range map[string]uint32{datapathMapServices: maxEndpoints, datapathMapFlows: 7, datapathMapArrivals: minArrivals} {
 		require.Equal(t, want, spec.Maps[name].MaxEntries, name)
 	}
-	for name, want := range map[string]time.Duration{datapathVarSynInterval: time.Millisecond, datapathVarSynBurst: synBurst} {
+	for name, want := range map[string]time.Duration{datapathVarSynInterval: time.Second, datapathVarSynBurst: 50 * time.Millisecond} {
 		var got uint64
 		require.NoError(t, spec.Variables[name].Get(&got))
 		require.EqualValues(t, want, got, name)
+	}
+	for name, want := range map[string]uint16{datapathVarProbePort: probeport.First, datapathVarProbePorts: probeport.Count} {
+		var got uint16
+		require.NoError(t, spec.Variables[name].Get(&got))
+		require.Equal(t, want, got, name)
 	}
 }
 
@@ -59,6 +65,10 @@ func TestHoldsAndLossesOfServices(t *testing.T) {
 	require.NoError(t, r.SetLost([]LostAddr{{Addr: own, Divert: true}}))
 	require.Equal(t, []any{uint32(1), uint64(1)}, []any{web(own).Lost, r.beat.shared.NodeLost})
 	require.Zero(t, r.datapath.services[endpoint{addr: own, protocol: protocolUDP, port: 1000}.key()].Lost)
+
+	require.NoError(t, r.SetLost([]LostAddr{{Addr: adopted[0], Network: netip.PrefixFrom(own, 24), Gateway: own}}))
+	require.Equal(t, wordsOf(netip.MustParseAddr("255.255.255.0")).Word[3], web(adopted[0]).Mask)
+	require.Zero(t, r.beat.shared.NodeLost)
 
 	client := r.flow(0, 0).Client
 	for i, protocol := range []uint16{heldTCP, protocolTCP} {
@@ -102,4 +112,7 @@ func TestStatsAndClock(t *testing.T) {
 	now, err := monotonic()
 	require.NoError(t, err)
 	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
+	require.NotZero(t, r.beat.shared.Forwards)
+	r.Offload()
+	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -96,4 +97,51 @@ func TestAllNATPortsAreUsed(t *testing.T) {
 	require.ErrorIs(t, err, errNoPort)
 	s.release(server, protocolUDP, uint32(netOrder(7)))
 	require.Empty(t, s.resting, "a UDP port is free at once")
+}
+
+func TestStatesAndTimesOfFlows(t *testing.T) {
+	for state, want := range map[uint32]dpr.FlowState{
+		flowOpening: dpr.Embryonic, flowOpen: dpr.Established, flowEndedByServer: dpr.Closing, flowEnded: dpr.Closing,
+		flowOver: dpr.Closed, flowOver + 1: dpr.Closed,
+	} {
+		f := &datapathFlow{State: state, Since: 1, Seen: 3}
+		got := (&datapathFlowKey{Protocol: protocolTCP}).carried(f, 0, 6)
+		require.Equal(t, want, got.State, state)
+		require.Equal(t, []time.Duration{5 << 30, 3 << 30}, []time.Duration{got.Age, got.Idle})
+		m := counterMemory{cells: make([]dpr.Counters, 1)}
+		m.begin(f)
+		require.Equal(t, want == dpr.Embryonic || want == dpr.Established, m.at(0).Live.Load() == 1, state)
+	}
+	for seen, want := range []dpr.FlowState{dpr.UDPNew, dpr.UDPNew, dpr.UDPFlow} {
+		require.Equal(t, want, (&datapathFlowKey{Protocol: protocolUDP}).carried(&datapathFlow{Seen: uint32(seen)}, 0, 6).State, seen)
+	}
+}
+
+func TestFlowsKeepTheirStateAndHost(t *testing.T) {
+	r := newRig(t).start(member(linked))
+	for state, proto := range map[dpr.FlowState]dpr.Proto{
+		dpr.Embryonic: dpr.TCP, dpr.Established: dpr.TCP, dpr.Closing: dpr.TCP, dpr.UDPNew: dpr.UDP, dpr.UDPFlow: dpr.UDP,
+	} {
+		for _, peer := range []dpr.PeerID{0, linked} {
+			f := r.flow(1, peer)
+			f.State, f.Proto = state, proto
+			require.True(t, r.carries(f))
+			have := lookUp[datapathFlow](t, r.datapath.objects.Flows, new(keyOf(f)))
+			require.Equal(t, state == dpr.Embryonic || state == dpr.UDPNew, have.State == flowOpening, state)
+			got, known := r.flows.carried(new(keyOf(f)), &have)
+			require.Equal(t, []any{true, state, peer}, []any{known, got.State, got.Peer})
+			r.flows.Forget(&got)
+		}
+	}
+}
+
+func TestTCPPortsRestForAMinute(t *testing.T) {
+	s, now := newRig(t).start().flows.sessions, uint32(0)
+	s.seconds = func() uint32 { return now }
+	s.rest(datapathSessionKey{Protocol: protocolTCP})
+	for _, now = range []uint32{59, 60} {
+		require.Len(t, s.resting, 1)
+		s.expire()
+	}
+	require.Empty(t, s.resting)
 }

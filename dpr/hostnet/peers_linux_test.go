@@ -26,6 +26,7 @@ import (
 func TestAddressesOfPeers(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
+	require.NoError(t, w.b.Netlink().AddrAdd(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}, &netlink.Addr{IPNet: hostNet(netip.MustParseAddr("fd03::8000:0:0:1"))}))
 	var log bytes.Buffer
 	cfg := hollow(w.config(w.b, false))
 	cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
@@ -38,6 +39,7 @@ func TestAddressesOfPeers(t *testing.T) {
 		{"fd01::3", "an address of this host"},
 		{"fd01::", "an address of this host"},
 		{"fd02::", ""},
+		{"fd03::", "an address of this host"}, // in the upper half of the /64
 		{"fd01::7%eth0", "not a global unicast address"},
 		{"10.1.0.254", "a gateway"},
 		{"127.0.0.1", "not a global unicast address"},
@@ -164,9 +166,15 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	r := newRig(t).start(p)
 	require.Nil(t, r.pings, "only plain servers need CAP_NET_RAW")
 	keys, own, node := secrets("new", "old"), r.host.Addr4(), p.Node.Addr()
-	require.NoError(t, r.SetKeys(keys))
-	require.Equal(t, wire(keys[0].Cookie(own, node)), r.datapath.peers[1].Cookie)
-	require.Equal(t, wire(keys[1].Cookie(node, own)), r.datapath.sources[wordsOf(node)].Cookies[1])
+	for last := range keys {
+		require.NoError(t, r.SetKeys(keys[:last+1]))
+		require.Equal(t, keys[0].ID, r.settings().key)
+		require.Equal(t, wire(keys[0].Cookie(own, node)), r.datapath.peers[1].Cookie)
+		require.Equal(t, wire(keys[last].Cookie(node, own)), r.datapath.sources[wordsOf(node)].Cookies[1])
+	}
+	require.EqualValues(t, dpr.ByLink, r.datapath.peers[1].Way)
+	require.EqualValues(t, dpr.ByTunnel, r.bestWay(&dpr.Peer{Node: p.Node}, 2).Way, "for answers to a new peer's probes")
+	require.Equal(t, wordsOf(node).Word[3], r.datapath.peers[1].Via4)
 	require.Equal(t, wordsOf(p.Addrs[1]), r.datapath.peers[1].Via6)
 	elsewhere := datapathPeer{Ifindex: 99}
 	r.neighbours(&elsewhere, &p)
@@ -184,6 +192,7 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
 	require.NoError(t, r.SetPeers([]dpr.Peer{p, server}))
 	require.Equal(t, datapathPeer{Name: [64]byte{'1'}}, r.datapath.peers[1])
+	require.Equal(t, linked, r.hosts[1].id, "the engine knows its flows by that")
 	require.True(t, r.carries(r.flow(1, plain)))
 	pings, way := r.pings, r.datapath.peers[2]
 	r.cfg.NAT.Sources = nil

@@ -15,6 +15,7 @@ import (
 	"github.com/cilium/ebpf/link"
 	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -240,7 +241,7 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	r := newRigAlone(t)
 	r.config.Pin, r.config.noTCX = pinFolder(t), true
 	r.start(member(linked), member(tunnelled), member(plain))
-	adopted := peerAddrs(tunnelled)
+	adopted, eth0 := peerAddrs(tunnelled), r.nics[0].link
 	require.NoError(t, r.SetServices(at(r.host, adopted)))
 	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, plain)))
 	_, err := r.flows.sessions.take(r.config.Node, new(keyOf(r.flow(3, plain))))
@@ -260,6 +261,11 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))
+	filters, err := r.host.Netlink().FilterList(eth0, netlink.HANDLE_MIN_INGRESS)
+	require.NoError(t, err)
+	require.Len(t, filters, 1)
+	f := filters[0].Attrs()
+	require.Equal(t, []any{uint32(1), uint16(100)}, []any{f.Handle, f.Priority}, "any other version must replace the same filter")
 
 	t.Chdir(r.config.Pin)
 	left, err := Left("")
@@ -287,6 +293,11 @@ func TestRoutersInSuccession(t *testing.T) {
 		links[info.ID] = true
 	}
 	require.Len(t, links, 1)
+	for _, dir := range []string{r.config.Pin, r.datapath.pins.dir, filepath.Join(r.datapath.pins.dir, pinnedMaps)} {
+		info, err := os.Stat(dir)
+		require.NoError(t, err)
+		require.EqualValues(t, 0o700, info.Mode().Perm(), "the maps hold the tunnels' cookies")
+	}
 	require.Empty(t, r.log.String())
 	require.NoError(t, errors.Join(r.Close(), removePinned(r.host.Netlink(), r.datapath.pins.dir)))
 	require.False(t, r.has(r.Shadow(peerAddrs(linked)[0]).String()))

@@ -84,7 +84,12 @@ func TestShadowsKeepChecksums(t *testing.T) {
 
 // Sockets outlive a router, so all versions must choose the same shadows.
 func TestShadowsAreStable(t *testing.T) {
-	for addr, want := range map[string]string{"10.1.0.3": "250.1.16.2 250.2.16.1", "fd01::f000:3": "fdca:7203:0:8d33::f000:3 fdca:7203:1:8d32::f000:3"} {
+	for addr, want := range map[string]string{
+		"10.1.0.3":     "250.1.16.2 250.2.16.1",
+		"192.0.2.1":    "240.12.209.244 240.13.209.243",
+		"fd01::f000:3": "fdca:7203:0:8d33::f000:3 fdca:7203:1:8d32::f000:3",
+		"fd01:0:5::3":  "fdca:7203:5:8d33::3 fdca:7203:6:8d32::3",
+	} {
 		a := netip.MustParseAddr(addr)
 		require.False(t, isShadow(a))
 		first := shadowOf(a, nobody)

@@ -25,6 +25,7 @@ func TestFind(t *testing.T) {
 		{"a subtree alone", v1 + sub, "/mnt/sub"},
 		{"escapes", blank, `/mnt/a b\c`},
 		{"escapes in a row, one of them wrong", `1 1 0:1 / /\xyz\040\040 - cgroup2 none`, `/\xyz  `},
+		{"an escape that is no byte", `1 1 0:1 / /\400 - cgroup2 none`, `/\400`},
 		{"none", v1, ""},
 		{"garbage", "cgroup2 - cgroup2 cgroup2\n\n", ""},
 	} {

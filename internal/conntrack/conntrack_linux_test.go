@@ -95,12 +95,14 @@ func TestTranslated(t *testing.T) {
 
 func TestWhichEntriesAreOpen(t *testing.T) {
 	status := nl.NewRtAttr(nl.CTA_STATUS, []byte{0, 0, 0, statusDNAT}).Serialize()
+	otherBits := nl.NewRtAttr(nl.CTA_STATUS, []byte{0xff, 0xff, 0xff, 0xff &^ statusDNAT}).Serialize()
 	require.Zero(t, translated(status), "not TCP")
 	for state, want := range map[byte]byte{established - 1: 0, established: established, lastACK: lastACK, lastACK + 1: 0} {
 		info := nl.NewRtAttr(nl.CTA_PROTOINFO, nil)
 		info.AddRtAttr(nl.CTA_PROTOINFO_TCP, nil).AddRtAttr(nl.CTA_PROTOINFO_TCP_STATE, []byte{state})
 		require.Equal(t, want, translated(append(info.Serialize(), status...)))
 		require.Zero(t, translated(info.Serialize()))
+		require.Zero(t, translated(append(info.Serialize(), otherBits...)))
 	}
 }
 

@@ -9,6 +9,8 @@ import (
 	"github.com/mdlayher/arp"
 	"github.com/mdlayher/ndp"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/net/bpf"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/header"
 )
@@ -34,7 +36,7 @@ func react(hear func(*Speaker, []byte, net.HardwareAddr), addr netip.Addr, frame
 }
 
 func TestReactionsToARP(t *testing.T) {
-	s, _, addr, _ := record()
+	s, r, addr, _ := record()
 	own, other := s.ifi.HardwareAddr, addr.Next()
 	frame := func(op arp.Operation, from net.HardwareAddr, sender netip.Addr, to net.HardwareAddr, target netip.Addr) []byte {
 		p, err := arp.NewPacket(op, from, sender, to, target)
@@ -44,6 +46,8 @@ func TestReactionsToARP(t *testing.T) {
 		return b
 	}
 	const request, reply = arp.OperationRequest, arp.OperationReply
+	require.NoError(t, s.announceARP(addr, own))
+	require.Equal(t, [][]byte{frame(request, own, addr, broadcast, addr), frame(reply, own, addr, broadcast, addr)}, r.frames)
 	long := make(net.HardwareAddr, 20)
 	for name, tt := range map[string]struct {
 		frame []byte
@@ -102,4 +106,36 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 	} {
 		require.Equal(t, tt.want, react((*Speaker).hearNDP, addr, tt.frame), name)
 	}
+}
+
+func TestFilterOfNeighbourDiscovery(t *testing.T) {
+	for name, tt := range map[string]struct {
+		tagged, protocol uint32
+		next, hops, kind byte
+		accepted         bool
+	}{
+		"solicitation":  {0, unix.ETH_P_IPV6, 58, 255, 135, true},
+		"advertisement": {0, unix.ETH_P_IPV6, 58, 255, 136, true},
+		"another VLAN":  {1, unix.ETH_P_IPV6, 58, 255, 135, false},
+		"IPv4":          {0, unix.ETH_P_IP, 58, 255, 135, false},
+		"UDP":           {0, unix.ETH_P_IPV6, 17, 255, 135, false},
+		"forwarded":     {0, unix.ETH_P_IPV6, 58, 254, 135, false},
+		"redirect":      {0, unix.ETH_P_IPV6, 58, 255, 137, false},
+	} {
+		program := append(slices.Clone(neighbourDiscovery), bpf.RetConstant{Val: maxFrame})
+		for extension, value := range map[bpf.Extension]uint32{bpf.ExtVLANTagPresent: tt.tagged, bpf.ExtProto: tt.protocol} { // only the kernel has these
+			program[slices.Index(program, bpf.Instruction(bpf.LoadExtension{Num: extension}))] = bpf.LoadConstant{Val: value}
+		}
+		vm, err := bpf.NewVM(program)
+		require.NoError(t, err)
+		n, err := vm.Run([]byte{6: tt.next, 7: tt.hops, header.IPv6Len: tt.kind})
+		require.NoError(t, err)
+		require.Equal(t, tt.accepted, n > 0, name)
+	}
+}
+
+// The lab's bridge would deliver frames to any other group, too.
+func TestGroupAddresses(t *testing.T) {
+	require.Equal(t, "ff:ff:ff:ff:ff:ff", broadcast.String())
+	require.Equal(t, "33:33:ff:ab:00:77", groupMAC(netip.MustParseAddr("ff02::1:ffab:77")).String())
 }

@@ -40,9 +40,10 @@ func TestAnnouncementsAreRepeated(t *testing.T) {
 		defer cancel()
 		go s.repeat(ctx)
 		require.NoError(t, s.Announce([]netip.Addr{a6}))
-		<-time.After(time.Hour)
+		<-time.After(2 * time.Second)
 		synctest.Wait() // also orders the reads below after the writes
-		require.Len(t, r.frames, announcements)
+		require.Len(t, r.frames, 3, "one a second, as in RFC 4861")
+		require.Empty(t, s.repeats)
 		for _, owner := range []func(){
 			func() { s.asks(netip.IPv4Unspecified(), a4) },
 			func() { s.has(net.HardwareAddr{2, 0, 0, 0, 0, 2}, a4) },

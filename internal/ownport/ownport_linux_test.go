@@ -63,6 +63,8 @@ func TestUsurpedPort(t *testing.T) {
 				require.NoError(t, err)
 				defer ln.Close()
 				require.Equal(t, at.String(), ln.Addr().String())
+				require.Greater(t, conn.LocalAddr().(*net.UDPAddr).Port, 1023, "the kernel chooses a free port")
+				require.Greater(t, ln.TCPListener.Addr().(*net.TCPAddr).Port, 1023)
 
 				client, err := net.Dial("udp", at.String())
 				require.NoError(t, err)
@@ -104,6 +106,7 @@ func TestCopies(t *testing.T) {
 			c, err := ListenCopies(netip.AddrPortFrom(all, at.Port()))
 			require.NoError(t, err)
 			defer c.Close()
+			require.Greater(t, c.LocalAddr().(*net.UDPAddr).Port, 1023, "the kernel chooses a free port")
 			client, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(at.Addr(), 0)))
 			require.NoError(t, err)
 			defer client.Close()

@@ -55,6 +55,9 @@ func TestStates(t *testing.T) {
 			_, err = server.Read(make([]byte, 1)) // the end
 			require.Error(t, err)
 			require.Equal(t, CloseWait, state())
+			listed := map[Pair]State{}
+			require.NoError(t, s.Connections(func(p Pair, state State) { listed[p] = state }))
+			require.Equal(t, CloseWait, listed[pair])
 			require.NoError(t, server.SetLinger(0))
 			require.NoError(t, server.Close()) // a reset
 			require.Equal(t, None, state())

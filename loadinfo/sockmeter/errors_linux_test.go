@@ -30,6 +30,10 @@ func TestErrorsArePassedOn(t *testing.T) {
 	m, err := Open(cfg)
 	require.NoError(t, err)
 	require.Nil(t, m.Opened("web"), "polling cannot tell")
+	require.Equal(t, 500*time.Millisecond, m.period)
+	timeout, err := unix.GetsockoptTimeval(m.diag.fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO)
+	require.NoError(t, err)
+	require.Positive(t, timeout.Nano(), "a lost answer is an error, too")
 	require.ErrorIs(t, m.diag.dumpFamily(protoTCP, 255, 0, 0, nil), unix.EINVAL)
 	require.NoError(t, m.diag.dumpFamily(protoTCP, unix.AF_APPLETALK, 0, 0, nil), "a family that the kernel cannot list")
 	require.ErrorIs(t, m.diag.dumpFamily(protoUDP, unix.AF_APPLETALK, 0, 0, nil), unix.ENOENT)
@@ -51,6 +55,7 @@ func TestErrorsArePassedOn(t *testing.T) {
 	})
 	require.Regexp(t, `^.*audit failed.*message of \d+ bytes"\n$`, log.String())
 	require.NoError(t, m.Close())
+	require.ErrorIs(t, m.SetServices(nil), os.ErrClosed)
 	_, err = m.compare()
 	require.ErrorIs(t, err, unix.EBADF)
 	require.ErrorIs(t, m.start(Config{Mode: Exact}), unix.EBADF)
@@ -62,7 +67,7 @@ func TestFailedOpenLeavesNothing(t *testing.T) {
 	m := ns.open(Config{Mode: Exact, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 	require.NoError(t, m.SetServices(web(1)))
 	require.Contains(t, log.String(), "audits count the connections", "it was called in another namespace")
-	require.Equal(t, defaultAudit, m.period)
+	require.Equal(t, 10*time.Second, m.period)
 	require.Nil(t, m.Opened("other"))
 	_, err := m.kernel.mmap("arrivals")
 	require.ErrorContains(t, err, "map arrivals: mmap")
@@ -75,6 +80,7 @@ func TestFailedOpenLeavesNothing(t *testing.T) {
 	for i := range uint16(maxServices + 1) {
 		many = append(many, Service{Name: fmt.Sprint(i), Port: i + 1})
 	}
+	require.NoError(t, (&Meter{slots: map[string]uint16{}}).assign(many[:255]))
 	for want, cfg := range map[string]Config{"attach to": {Mode: Exact, Cgroup: "/nowhere"}, "at most 255": {Mode: Exact, Services: many}} {
 		before := used()
 		ns.do(func() { _, err := Open(cfg); require.ErrorContains(t, err, want) })
