@@ -225,3 +225,19 @@ func TestOnlyServersArePinged(t *testing.T) {
 		require.Equal(t, id == plain, slices.ContainsFunc(asked, func(n netlink.Neigh) bool { return addrOf(n.IP) == to }))
 	}
 }
+
+// A watchedTUN calls a function when the kernel would handle a packet.
+type watchedTUN struct{ during func() }
+
+func (w *watchedTUN) Write(p []dpr.Packet) (int, error) { w.during(); return len(p), nil }
+
+func TestProbeIsAFlowWhileItIsWritten(t *testing.T) {
+	r := newRig(t).start(member(linked))
+	f := r.flow(1, linked)
+	b := dprtest.TCP(f.Client, f.Dialled, syn)
+	var got datapathFlow
+	tun := watchedTUN{during: func() { r.datapath.flows.find(new(keyOf(f)), &got) }}
+	require.NoError(t, r.SendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByLink, 0, &tun))
+	require.Equal(t, datapathFlow{Peer: probeSlot, State: flowOpen}, got)
+	require.True(t, r.datapath.flows.empty())
+}
