@@ -276,3 +276,12 @@ func TestNewPathIsProbedOften(t *testing.T) {
 		require.Len(t, s.sent, 3*len(ways))
 	})
 }
+
+func TestPathIsLossyUntilNoLossIsLeft(t *testing.T) {
+	x := path{lossy: true, lost: 1}
+	x.weigh()
+	require.True(t, x.lossy)
+	x.away = true
+	x.weigh()
+	require.False(t, x.lossy, "the losses of a silent host do not count")
+}

@@ -79,7 +79,7 @@ func TestLimitsOfServices(t *testing.T) {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
 	}, []uint16{loadinfo.MaxServices}, 0, loadinfo.MaxServices+1)
-	requireRange(t, "their Addrs", func(c *Config, n byte) {
+	requireRange(t, fmt.Sprintf("their Addrs contain %d addresses: give at most %d", loadinfo.MaxDialled+1, loadinfo.MaxDialled), func(c *Config, n byte) {
 		for i := range n {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 		}

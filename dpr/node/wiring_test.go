@@ -249,6 +249,13 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 	})
 }
 
+func TestRemovedServerIsForgottenOnceIdle(t *testing.T) {
+	n := new(stub).node(t)
+	n.current.Load().gone = []Server{webServer("s", "192.0.2.9:80")}
+	n.forget()
+	require.Empty(t, n.Status().Servers)
+}
+
 func TestKernelHearsOnlyOfChanges(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		b := n.peers["b"]
