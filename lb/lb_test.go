@@ -54,7 +54,7 @@ func TestHashMembers(t *testing.T) {
 		return HashMembers(hosts)
 	}
 	require.Equal(t, uint64(14695981039346656037), of(), "FNV-1a's offset basis")
-	require.Equal(t, of("a", "b"), of("a", "b"))
+	require.Equal(t, uint64(0xab40d7820d408076), of("a", "b"), "hosts of different versions must agree")
 	for name, other := range map[string]uint64{
 		"fewer": of("a"), "more": of("a", "b", "c"), "joined": of("ab"), "order": of("b", "a"),
 		"border moved": of("", "ab"),

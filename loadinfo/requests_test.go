@@ -94,8 +94,18 @@ func BenchmarkRequest(b *testing.B) {
 // Their differences do not fit an int of 32 bits.
 func TestMedianOfLongRequests(t *testing.T) {
 	var q Requests
-	for _, took := range []time.Duration{3 << 32, 1 << 32, 2 << 32} {
+	for _, took := range []time.Duration{3 << 32, 5 << 32, 1 << 32, 4 << 32, 2 << 32} {
 		q.Begin(at(0)).End(at(took))
 	}
-	require.Equal(t, time.Duration(2<<32), q.Latency())
+	require.Equal(t, time.Duration(3<<32), q.Latency())
+}
+
+func TestLatencyForgetsOldRequests(t *testing.T) {
+	var q Requests
+	for _, took := range []time.Duration{time.Second, time.Millisecond} {
+		for range requestSamples {
+			q.Begin(at(0)).End(at(took))
+		}
+		require.Equal(t, took, q.Latency())
+	}
 }

@@ -230,3 +230,9 @@ func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
 	handed.Add(3)
 	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())
 }
+
+func TestMaxHostsHasADefault(t *testing.T) {
+	for given, want := range map[int]int{0: 4096, 1: 1} {
+		require.Equal(t, want, NewBoard(BoardConfig{MaxHosts: given}).MaxHosts())
+	}
+}

@@ -116,3 +116,12 @@ func TestReportsAreCountedFirst(t *testing.T) {
 		require.Equal(t, right, said)
 	})
 }
+
+func TestSettersKeepTheReportValid(t *testing.T) {
+	b := withSelf(t, BoardConfig{}, serving)
+	b.SetState(Down)
+	b.SetTakeovers(make([]string, maxTakeovers+1))
+	r, _ := b.Report(at(0))
+	require.Equal(t, Draining, r.State)
+	require.Len(t, r.Takeovers, maxTakeovers)
+}

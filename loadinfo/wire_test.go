@@ -82,7 +82,7 @@ func reports() map[string]Report {
 	named.Named = []NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
 	return map[string]Report{
 		"small": small(), "large": large(), "two services": two, "busy": busy, "named": named,
-		"least": {ID: "a", Resources: Unknown},
+		"least": {ID: "a", Resources: Unknown}, "one named": {ID: "a", Named: named.Named[:1]},
 	}
 }
 
@@ -123,8 +123,7 @@ func TestGolden(t *testing.T) {
 		"02060a00000117c0" +
 		"0404c6336401" +
 		"0510" + "20010db8000000000000000000000002"
-	got := hex.EncodeToString(encode(t, r, nil))
-	require.Equal(t, fields, got[:len(got)-2*crcLen])
+	require.Equal(t, fields+"61e69b3a", hex.EncodeToString(encode(t, r, nil)))
 	back, err := ParseReport(encode(t, r, nil), nil)
 	require.NoError(t, err)
 	require.Equal(t, r, back)
@@ -196,7 +195,7 @@ func TestKeyringErrors(t *testing.T) {
 		"needs a key":                          nil,
 		"key ID 0 is reserved":                 {{ID: 0, Secret: secret}},
 		"two keys have the ID 4":               {{ID: 4, Secret: secret}, {ID: 4, Secret: secret}},
-		"the secret of key 5 has 15 bytes":     {{ID: 5, Secret: secret[1:]}},
+		"key 5 has 15 bytes, fewer than 16":    {{ID: 5, Secret: secret[1:]}},
 		"the secret of key 6 has 0 bytes, few": {{ID: 5, Secret: secret}, {ID: 6}},
 	} {
 		k, err := NewKeyring(keys...)
@@ -224,7 +223,7 @@ func TestDerivedSecrets(t *testing.T) {
 }
 
 func TestAnyKnownWorkIsSent(t *testing.T) {
-	for _, s := range []ServiceReport{{InFlight: 1}, {Latency: time.Millisecond}, {Since: time.Second}} {
+	for _, s := range []ServiceReport{{InFlight: 1}, {InFlight: math.MaxUint32}, {Latency: time.Millisecond}, {Since: time.Second}} {
 		r := Report{ID: "a", Services: []ServiceReport{s, {ID: 1}}}
 		got, err := ParseReport(encode(t, r, nil), nil)
 		require.NoError(t, err)
@@ -318,6 +317,7 @@ func TestFields(t *testing.T) {
 		{"holdings cut", with(fieldHolds, 3, 1, 2, 3), false},
 		{"takeovers cut", with(fieldTakeovers, 3, 1, 2, 3), false},
 		{"named", with(fieldNamed, 8, 1, 'q', 0, 0, 255, 255, 255, 255), true},
+		{"named with a byte left over", with(fieldNamed, 9, 1, 'q', 0, 0, 0, 0, 0, 0, 0), false},
 		{"named cut", with(fieldNamed, 7, 1, 'q', 0, 0, 255, 255, 255), false},
 		{"named without a name", with(fieldNamed, 7, 0, 0, 0, 0, 0, 0, 0), false},
 		{"named twice", with(fieldNamed, 16, 1, 'q', 0, 0, 0, 0, 0, 0, 1, 'q', 0, 0, 0, 0, 0, 0), false},
@@ -362,20 +362,20 @@ func TestHeader(t *testing.T) {
 
 func TestValidate(t *testing.T) {
 	for want, change := range map[string]func(r *Report){
-		"ID":          func(r *Report) { r.ID = "" },
-		"ID ":         func(r *Report) { r.ID = strings.Repeat("x", MaxID+1) },
-		"State":       func(r *Report) { r.State = Down },
-		"Node":        func(r *Report) { r.Node = netip.MustParseAddrPort("[fe80::1%eth0]:1") },
-		"Dialled":     func(r *Report) { r.Dialled = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
-		"Dialled:":    func(r *Report) { r.Dialled = make([]netip.Addr, MaxDialled+1) },
-		"Services":    func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
-		"Named: 9":    func(r *Report) { r.Named = make([]NamedResource, MaxNamed+1) },
-		"Named: \"\"": func(r *Report) { r.Named = make([]NamedResource, 1) },
-		"Takeovers":   func(r *Report) { r.Takeovers = make([]HostID, maxTakeovers+1) },
-		"invalid IP":  func(r *Report) { r.Dialled = make([]netip.Addr, 1) },
-		"UTF-8":       func(r *Report) { r.Named = []NamedResource{{Name: "\xff"}} },
-		"16 bytes":    func(r *Report) { r.Named = []NamedResource{{Name: strings.Repeat("x", MaxResourceName+1)}} },
-		"twice":       func(r *Report) { r.Services = make([]ServiceReport, 2) },
+		"ID":                     func(r *Report) { r.ID = "" },
+		"1 to 64 bytes":          func(r *Report) { r.ID = strings.Repeat("x", MaxID+1) },
+		"State":                  func(r *Report) { r.State = Down },
+		"Node":                   func(r *Report) { r.Node = netip.MustParseAddrPort("[fe80::1%eth0]:1") },
+		"Dialled":                func(r *Report) { r.Dialled = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
+		"addresses, at most 16":  func(r *Report) { r.Dialled = make([]netip.Addr, MaxDialled+1) },
+		"services, at most 32":   func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
+		"9 resources, at most 8": func(r *Report) { r.Named = make([]NamedResource, MaxNamed+1) },
+		"Named: \"\"":            func(r *Report) { r.Named = make([]NamedResource, 1) },
+		"hosts, at most 8":       func(r *Report) { r.Takeovers = make([]HostID, maxTakeovers+1) },
+		"invalid IP":             func(r *Report) { r.Dialled = make([]netip.Addr, 1) },
+		"UTF-8":                  func(r *Report) { r.Named = []NamedResource{{Name: "\xff"}} },
+		"16 bytes":               func(r *Report) { r.Named = []NamedResource{{Name: strings.Repeat("x", MaxResourceName+1)}} },
+		"twice":                  func(r *Report) { r.Services = make([]ServiceReport, 2) },
 	} {
 		r := small()
 		change(&r)
@@ -405,6 +405,7 @@ func TestQuantities(t *testing.T) {
 		require.InEpsilon(t, x, decodeQuantity(encodeQuantity(x)), 1./2048, x)
 	}
 	require.EqualValues(t, 4100, decodeQuantity(encodeQuantity(4099)), "rounded to the nearest")
+	require.EqualValues(t, 2050, decodeQuantity(encodeQuantity(2049)), "half rounds up")
 	for _, x := range []uint64{2048 << 31, 1 << 63, math.MaxUint64} {
 		require.Equal(t, uint64(2047<<31), decodeQuantity(encodeQuantity(x)), "cut")
 	}
@@ -413,6 +414,7 @@ func TestQuantities(t *testing.T) {
 		require.Equal(t, x, decodeQuantity(encodeQuantity(x)))
 	}
 	require.Equal(t, time.Millisecond, decodeTime(encodeTime(1, time.Millisecond), time.Millisecond), "known stays known")
+	require.EqualValues(t, 2, encodeTime(1500*time.Microsecond, time.Millisecond), "half rounds up")
 	require.Zero(t, encodeTime(-time.Second, time.Millisecond))
 }
 

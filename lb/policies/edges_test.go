@@ -18,11 +18,57 @@ func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 	s.Hosts[0].Live.Store(7)
 	Prequal{}.Build(s)
 	require.EqualValues(t, 7, s.Hosts[0].Estimate())
+	require.Zero(t, reported(s).Hosts[0].Estimate(), "the copy counts from now")
 }
 
 func TestUnusableNumbersAreReplaced(t *testing.T) {
 	s := saying(table(0, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10))
 	require.Equal(t, Prequal{D: MaxD}.Build(s), Prequal{D: 99, Q: math.NaN()}.Build(s))
+	require.Equal(t, (&Affinity{D: MaxD}).Build(s), (&Affinity{D: 99}).Build(s))
+	require.Equal(t, (&Geometric{D: MaxD}).Build(s), (&Geometric{D: 99}).Build(s))
+}
+
+func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
+	s := saying(table(0, 9, 1, 2, 3, 4))
+	for name, zero := range map[string]lb.Policy{
+		"home-or-other": HomeOrOther{}, "least": LeastConnections{}, "ring": new(Ring), "bounded-load": new(BoundedLoad),
+		"geometric": new(Geometric), "affinity": new(Affinity), "stale-load": StaleLoad{}, "prequal": Prequal{},
+	} {
+		p, err := Parse(name)
+		require.NoError(t, err)
+		require.Equal(t, p.Build(s), zero.Build(s), name)
+	}
+	for _, p := range [][2]lb.Policy{{HomeOrOther{Gain: 1}, HomeOrOther{}}, {Prequal{D: 1}, Prequal{}}, {&Geometric{D: 1}, new(Geometric)}} {
+		require.NotEqual(t, p[0].Build(s), p[1].Build(s), "1 is not replaced")
+	}
+}
+
+// Hosts of different versions must agree on where a key belongs.
+func TestPlacesOfKeysDoNotChange(t *testing.T) {
+	s := table(-1, 0, 0, 0, 0, 0)
+	for spec, want := range map[string][]int{
+		"ring":                              {40, 47, 32, 39, 42},
+		"jump":                              {45, 42, 33, 41, 39},
+		"rendezvous":                        {34, 51, 31, 38, 46},
+		"affinity":                          {36, 37, 30, 56, 41},
+		"geometric":                         {37, 47, 54, 25, 37},
+		"geometric:ties=larger":             {128, 16, 51, 2, 3},
+		"geometric:ties=left":               {121, 41, 0, 0, 38},
+		"geometric:space=torus":             {9, 57, 46, 39, 49},
+		"geometric:space=torus,ties=larger": {91, 6, 68, 1, 34},
+	} {
+		p, err := Parse(spec)
+		require.NoError(t, err)
+		require.Equal(t, want, shares(t, p, s, 200, 1), spec)
+	}
+}
+
+func TestAliasTableHasExactShares(t *testing.T) {
+	slots, got := newAlias([]int32{0, 1, 2, 3}, []float64{1, 3, 5, 7}), make([]int, 4)
+	for i := range uint64(16) {
+		got[slots.at(i<<60)]++
+	}
+	require.Equal(t, []int{1, 3, 5, 7}, got)
 }
 
 // Hosts of different versions must agree on the table.

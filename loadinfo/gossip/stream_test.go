@@ -82,6 +82,7 @@ func TestIntake(t *testing.T) {
 		"an extension of 3.4 GB":      {[]byte{pingMsg, 0x81, 0xa1, 'x', 0xc9, 0xcc, 0, 0, 0, 5}, false, errTooLong},
 		"an array of 3.4 billion":     {[]byte{pushPullMsg, 0xdd, 0xcc, 0, 0, 0, 1}, false, errTooLong},
 		"a map of 3.4 billion":        {[]byte{pushPullMsg, 0xdf, 0xcc, 0, 0, 0, 1}, false, errTooLong},
+		"one member too many":         {exchange(t, header{Nodes: hosts*lives + 1}, 0, nil), false, errTooLong},
 		"a million members":           {exchange(t, header{Nodes: 1e6}, 1, nil), false, errTooLong},
 		"members below none":          {exchange(t, header{Nodes: -1}, 1, nil), false, loadinfo.ErrMalformed},
 		"reports of 20 MB":            {exchange(t, header{UserStateLen: 20 << 20}, 0, []byte("x")), false, errTooLong},

@@ -25,6 +25,12 @@ func TestLastMessageEndsWithItsList(t *testing.T) {
 	}
 }
 
+func TestStateThatEndsWithinALengthIsTruncated(t *testing.T) {
+	g := new(Gossip)
+	(&delegate{g}).MergeRemoteState([]byte{0}, false)
+	require.Equal(t, loadinfo.Stats{Received: 1, Truncated: 1}, g.Stats())
+}
+
 func TestMemberNamesNeedAnID(t *testing.T) {
 	for name, want := range map[string]bool{"a@1f": true, "@1f": false, "1f": false} {
 		_, _, ok := parseMemberName(name)
@@ -45,10 +51,38 @@ func TestAgesOutOfRange(t *testing.T) {
 	}
 }
 
+func TestAncientReportsAreSentWithAValidAge(t *testing.T) {
+	_, _, err := parseAge(new(entry).encode(time.Now(), nil), time.Now())
+	require.NoError(t, err)
+}
+
 func TestFirstTokenOfEachRange(t *testing.T) {
 	for first, want := range map[byte][3]int{0x80: {0, 0, 2}, 0x90: {0, 0, 1}, 0xa0: {}, 0xc0: {}, 0xe0: {}} {
 		width, size, children := token(first)
 		require.Equal(t, want, [3]int{width, size, children}, "%#x", first)
+	}
+}
+
+// Each value has one of the formats in MessagePack's specification.
+func TestValuesEndWhereTheirFormatSays(t *testing.T) {
+	for head, rest := range map[string]int{
+		"\x7f": 0, "\x8f": 30, "\x9f": 15, "\xbf": 31, "\xc0": 0, "\xc2": 0, "\xc3": 0, "\xff": 0,
+		"\xc4\x03": 3, "\xc5\x00\x03": 3, "\xc6\x00\x00\x00\x03": 3, // bin
+		"\xc7\x03": 4, "\xc8\x00\x03": 4, "\xc9\x00\x00\x00\x03": 4, // ext
+		"\xca": 4, "\xcb": 8, // float
+		"\xcc": 1, "\xcd": 2, "\xce": 4, "\xcf": 8, // uint
+		"\xd0": 1, "\xd1": 2, "\xd2": 4, "\xd3": 8, // int
+		"\xd4": 2, "\xd5": 3, "\xd6": 5, "\xd7": 9, "\xd8": 17, // fixext
+		"\xd9\x03": 3, "\xda\x00\x03": 3, "\xdb\x00\x00\x00\x03": 3, // str
+		"\xdc\x00\x03": 3, "\xdd\x00\x00\x00\x03": 3, // array
+		"\xde\x00\x03": 6, "\xdf\x00\x00\x00\x03": 6, // map
+	} {
+		value := append([]byte(head), make([]byte, rest)...)
+		require.True(t, bounded(value), "%x", head)
+		require.Equal(t, rest == 0, bounded(value[:len(value)-1]), "%x, cut", head)
+		m := newIntake(bytes.NewReader(append(value, 0)), 0)
+		require.NoError(t, m.value(), "%x", head)
+		require.Equal(t, value, m.taken)
 	}
 }
 
@@ -67,15 +101,18 @@ func TestAdmit(t *testing.T) {
 		b    []byte
 		want error
 	}{
-		"sealed":               {plain, seal([]byte{pingMsg, 0x80}), nil},
-		"compressed, labelled": {plain, seal([]byte{labelMsg, 1, 'x', compressMsg}), loadinfo.ErrMalformed},
-		"compressed last part": {plain, seal([]byte{compoundMsg, 2, 0, 1, 0, 1, userMsg, compressMsg}), loadinfo.ErrMalformed},
-		"a labelled report":    {plain, seal([]byte{labelMsg, 1, 'x', userMsg, 0xdb}), nil},
-		"no CRC":               {plain, []byte{pingMsg, 1, 2, 3, 4, 5}, loadinfo.ErrMalformed},
-		"only a CRC":           {plain, seal(nil), loadinfo.ErrMalformed},
-		"only an empty label":  {keyed, []byte{labelMsg, 0}, loadinfo.ErrTruncated},
-		"encrypted":            {keyed, []byte{gcm, 7}, nil},
-		"with padding":         {keyed, []byte{0, 7}, loadinfo.ErrKey},
+		"sealed":                 {plain, seal([]byte{pingMsg, 0x80}), nil},
+		"compressed, labelled":   {plain, seal([]byte{labelMsg, 1, 'x', compressMsg}), loadinfo.ErrMalformed},
+		"compressed last part":   {plain, seal([]byte{compoundMsg, 2, 0, 1, 0, 1, userMsg, compressMsg}), loadinfo.ErrMalformed},
+		"a labelled report":      {plain, seal([]byte{labelMsg, 1, 'x', userMsg, 0xdb}), nil},
+		"an empty part":          {plain, seal([]byte{compoundMsg, 1, 0, 0}), nil},
+		"no parts":               {plain, seal([]byte{compoundMsg}), nil},
+		"compressed after empty": {plain, seal([]byte{compoundMsg, 3, 0, 0, 0, 0, 0, 1, compressMsg}), loadinfo.ErrMalformed},
+		"no CRC":                 {plain, []byte{pingMsg, 1, 2, 3, 4, 5}, loadinfo.ErrMalformed},
+		"only a CRC":             {plain, seal(nil), loadinfo.ErrMalformed},
+		"only an empty label":    {keyed, []byte{labelMsg, 0}, loadinfo.ErrTruncated},
+		"encrypted":              {keyed, []byte{gcm, 7}, nil},
+		"with padding":           {keyed, []byte{0, 7}, loadinfo.ErrKey},
 	} {
 		require.Equal(t, tt.want, tt.to.admit(tt.b), name)
 	}

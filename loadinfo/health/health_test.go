@@ -146,6 +146,8 @@ func TestHTTP(t *testing.T) {
 			http.Redirect(w, r, "/broken", http.StatusFound)
 		case "/broken":
 			w.WriteHeader(http.StatusServiceUnavailable)
+		case "/bad":
+			w.WriteHeader(http.StatusBadRequest)
 		case "/endless":
 			for r.Context().Err() == nil {
 				if _, err := w.Write(make([]byte, 1<<16)); err != nil {
@@ -161,10 +163,12 @@ func TestHTTP(t *testing.T) {
 	}
 	server.Start()
 	defer server.Close()
-	for path, want := range map[string]string{"/": "", "/moved": "", "/broken": "status 503", "/endless": ""} {
+	for path, want := range map[string]string{"/": "", "/moved": "", "/broken": "status 503", "/bad": "status 400", "/endless": ""} {
 		before := conns.Load()
-		err := HTTP(server.URL + path)(t.Context())
-		require.Equal(t, before+1, conns.Load(), "a connection of its own")
+		check := HTTP(server.URL + path)
+		_ = check(t.Context())
+		err := check(t.Context())
+		require.Equal(t, before+2, conns.Load(), "each has a connection of its own")
 		if want == "" {
 			require.NoError(t, err, path)
 		} else {
@@ -242,8 +246,11 @@ func TestDefaultsNeedSeveralResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		calls, changes := 0, []int(nil)
-		check := func(context.Context) error {
+		calls, changes, timeout := 0, []int(nil), time.Duration(0)
+		check := func(ctx context.Context) error {
+			if end, _ := ctx.Deadline(); calls == 0 {
+				timeout = time.Until(end)
+			}
 			if calls++; calls == 1 || calls > 3 {
 				return io.EOF
 			}
@@ -252,6 +259,7 @@ func TestDefaultsNeedSeveralResults(t *testing.T) {
 		c := Checker{Services: []Target{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool) { changes = append(changes, calls) }}
 		require.NoError(t, c.Run(ctx))
 		require.Equal(t, []int{1, 3, 6}, changes)
+		require.Equal(t, defaultPeriod/2, timeout)
 	})
 }
 

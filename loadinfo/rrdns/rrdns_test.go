@@ -138,6 +138,7 @@ func TestAnswers(t *testing.T) {
 			var got []string
 			for _, rr := range m.Answer {
 				got = append(got, strings.TrimPrefix(rr.String(), rr.Header().String()))
+				require.IsType(t, dns.TypeToRR[rr.Header().Rrtype](), rr)
 				require.Equal(t, uint32(5), rr.Header().Ttl)
 			}
 			slices.Sort(got)
