@@ -26,6 +26,8 @@ func TestUnusableNumbersAreReplaced(t *testing.T) {
 	require.Equal(t, Prequal{D: MaxD}.Build(s), Prequal{D: 99, Q: math.NaN()}.Build(s))
 	require.Equal(t, (&Affinity{D: MaxD}).Build(s), (&Affinity{D: 99}).Build(s))
 	require.Equal(t, (&Geometric{D: MaxD}).Build(s), (&Geometric{D: 99}).Build(s))
+	require.Equal(t, StaleLoad{K: MaxD}.Build(s), StaleLoad{K: MaxD + 1}.Build(s))
+	require.Equal(t, maxPoints, pointsOr(maxPoints+1, 1))
 }
 
 func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
@@ -33,12 +35,16 @@ func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
 	for name, zero := range map[string]lb.Policy{
 		"home-or-other": HomeOrOther{}, "least": LeastConnections{}, "ring": new(Ring), "bounded-load": new(BoundedLoad),
 		"geometric": new(Geometric), "affinity": new(Affinity), "stale-load": StaleLoad{}, "prequal": Prequal{},
+		"resource": ResourceLoad{}, "stale-load:k=2": StaleLoad{K: 2},
 	} {
 		p, err := Parse(name)
 		require.NoError(t, err)
 		require.Equal(t, p.Build(s), zero.Build(s), name)
 	}
-	for _, p := range [][2]lb.Policy{{HomeOrOther{Gain: 1}, HomeOrOther{}}, {Prequal{D: 1}, Prequal{}}, {&Geometric{D: 1}, new(Geometric)}} {
+	for _, p := range [][2]lb.Policy{
+		{HomeOrOther{Gain: 1}, HomeOrOther{}}, {Prequal{D: 1}, Prequal{}}, {&Geometric{D: 1}, new(Geometric)},
+		{&Ring{Points: 1}, new(Ring)}, {ResourceLoad{DemandAt: 1}, ResourceLoad{}},
+	} {
 		require.NotEqual(t, p[0].Build(s), p[1].Build(s), "1 is not replaced")
 	}
 }
@@ -143,6 +149,46 @@ func TestSitesAroundACell(t *testing.T) {
 				got[s.site]++
 			}
 			require.Equal(t, want, got)
+		}
+	}
+}
+
+func TestAveragesOfOneReport(t *testing.T) {
+	s := table(-1, 0)
+	h := &s.Hosts[0]
+	h.Latency, h.Age, h.Load.CPU = 7, time.Second, 0.5
+	require.Equal(t, 7.0, averageLatency(s))
+	require.Equal(t, 0.5, averageUse(s)[0])
+	require.Equal(t, time.Second, StaleLoad{}.prepare(s).age)
+}
+
+func TestLoneHostRefusesOnlyWhenFull(t *testing.T) {
+	s, p := table(0, 0), ResourceLoad{Demand: lb.Resources{CPU: 0.25}, WhenFull: lb.Refuse}
+	for used, want := range map[float32]lb.Choice{0.625: {}, 0.875: {Do: lb.Refuse}} {
+		s.Hosts[0].Load.CPU = used
+		require.Equal(t, want, p.Build(s).Pick(lb.Flow{}, 0), used)
+	}
+}
+
+func TestTinyWeightGetsOnePointAndOneTurn(t *testing.T) {
+	require.Equal(t, 1, pointsOf(1, math.MaxUint16, ringPoints))
+	require.EqualValues(t, 1, turns([]lb.Host{{Weight: 1}, {Weight: math.MaxUint16}}, []int32{0, 1})[0])
+}
+
+func TestStaleLoadWithOneCandidateIgnoresLoad(t *testing.T) {
+	require.InDelta(t, 100, shares(t, StaleLoad{K: 1}, table(-1, 0, 100), 200, 1)[1], 30)
+}
+
+// Within each step it is the basic rule, for the age that reports have in the step's middle.
+func TestAgedRuleFollowsTheTime(t *testing.T) {
+	s := table(-1, 0, 3, 9)
+	s.Taken = time.Hour
+	aged, rnd := StaleLoad{Rule: AgedLI, Period: agedSteps * time.Second}.Build(s), seeded(1)
+	for step := range time.Duration(agedSteps + 1) {
+		basic := StaleLoad{Period: min(step, agedSteps-1)*time.Second + time.Second/2}.Build(s)
+		for range 200 {
+			f := flow(rnd)
+			require.Equal(t, basic.Pick(f, 0), aged.Pick(f, s.Taken+(step+1)*time.Second-1))
 		}
 	}
 }

@@ -190,3 +190,10 @@ func TestBadInput(t *testing.T) {
 	_, err = Web().Learn(ctx, s)
 	require.ErrorIs(t, err, context.Canceled)
 }
+
+func TestStepsDivideDaysAndHours(t *testing.T) {
+	_, err := NewSeries(monday, 2*day, 1)
+	require.ErrorContains(t, err, "a day must be a multiple")
+	require.Equal(t, 1, axis{step: 2 * time.Hour}.perHour())
+	require.Equal(t, 1.0, axis{step: time.Hour}.days(24))
+}
