@@ -2,6 +2,7 @@ package control
 
 import (
 	"bytes"
+	"encoding/json"
 	"io"
 	"log/slog"
 	"net"
@@ -98,7 +99,7 @@ func TestHandlerErrors(t *testing.T) {
 			{"/slow", nil, "control: host b at 203.0.113.2:6081: context deadline exceeded"},
 			{"/long", nil, "control: host b at 203.0.113.2:6081: /long: the answer has more than 8388608 bytes"},
 			{"/text", nil, "control: host b at 203.0.113.2:6081: invalid character 'h' looking for beginning of value"},
-			{"/read", strings.Repeat("x", maxBody), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
+			{"/read", strings.Repeat("x", maxBody+1-len(`""`)), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
 		} {
 			err := a.Ask(t.Context(), Target{"b", addr(2)}, tt.path, tt.question, new(any))
 			require.EqualError(t, err, tt.want)
@@ -107,6 +108,24 @@ func TestHandlerErrors(t *testing.T) {
 		synctest.Wait()
 		require.Contains(t, log.String(), "path=/panic from=a panic=oops")
 		require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
+	})
+}
+
+func TestTimeLimitsFitTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		cfg := n.config("a", 1, nil)
+		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			end, _ := r.Context().Deadline()
+			_ = json.NewEncoder(w).Encode(time.Until(end))
+		})
+		a, _ := run(t, cfg)
+		var left time.Duration
+		require.NoError(t, a.Ask(t.Context(), Target{"a", addr(1)}, "/", nil, &left))
+		require.Equal(t, 10*time.Second, left)
+		s := a.server(t.Context())
+		require.Equal(t, left, max(s.ReadTimeout, s.WriteTimeout), "a slow caller gets no more time than the handler")
+		require.Less(t, a.keys.Load().client.IdleConnTimeout, s.IdleTimeout, "the caller closes first")
 	})
 }
 
@@ -128,22 +147,25 @@ func TestConfig(t *testing.T) {
 // The error says what state the peer is in.
 func TestPeerThatDoesNotAnswer(t *testing.T) {
 	for _, tt := range []struct {
-		name  string
-		there func(t *testing.T, n *network)
-		want  string
+		name   string
+		there  func(t *testing.T, n *network)
+		want   string
+		within time.Duration
 	}{
-		{"nobody listens", func(*testing.T, *network) {}, "connection refused"},
-		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded"},
-		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and does not prove to be "b"`},
-		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded"},
+		{"nobody listens", func(*testing.T, *network) {}, "connection refused", 0},
+		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded", handshakeTime},
+		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and does not prove to be "b"`, handshakeTime},
+		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded", 10 * time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
 				a, _ := run(t, n.config("a", 1, ring(t, 1)))
 				tt.there(t, n)
+				began := time.Now()
 				err := a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
 				require.ErrorContains(t, err, tt.want)
+				require.LessOrEqual(t, time.Since(began), tt.within)
 			})
 		})
 	}

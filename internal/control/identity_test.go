@@ -178,3 +178,10 @@ func TestFailedHandshakeClosesTheConnection(t *testing.T) {
 	require.Error(t, a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil))
 	require.ErrorIs(t, here.SetDeadline(time.Time{}), io.ErrClosedPipe)
 }
+
+// Hosts of different versions must agree on it.
+func TestSecretWithoutAKey(t *testing.T) {
+	k, err := newKeys("a", nil)
+	require.NoError(t, err)
+	require.Equal(t, [][]byte{make([]byte, 32)}, k.secrets)
+}

@@ -88,3 +88,9 @@ func TestWorkForgets(t *testing.T) {
 		require.Len(t, w.rested, 2, "the first and the last")
 	})
 }
+
+func TestOneLongQuestionCausesNoPause(t *testing.T) {
+	w := work{rested: map[netip.Addr]time.Time{}}
+	w.spend(addr(1).Addr(), time.Hour)
+	require.Zero(t, w.pause(addr(1).Addr()))
+}
