@@ -155,10 +155,19 @@ func TestRoutesOfShadows(t *testing.T) {
 	require.NoError(t, err)
 	var got []string
 	for _, route := range routes {
+		require.Equal(t, []int{unix.RTN_LOCAL, unix.RT_TABLE_LOCAL, 108}, []int{route.Type, route.Table, int(route.Protocol)})
 		got = append(got, route.Dst.String())
 	}
 	require.ElementsMatch(t, []string{r.Shadow(p.Addrs[1]).String() + "/128", r.Shadow(p.Addrs[2]).String() + "/64"}, got)
 	require.True(t, r.has(fmt.Sprintf("%v/32 on 1 scope %d", r.Shadow(p.Addrs[0]), unix.RT_SCOPE_HOST)))
+	list, err := r.addrs(r.lo, netlink.FAMILY_V6)
+	require.NoError(t, err)
+	for _, a := range list {
+		require.Equal(t, isShadow(addrOf(a.IP)), a.Flags&unix.IFA_F_DEPRECATED != 0, "no socket chooses a shadow as its source")
+	}
+	for range 2 { // somebody else may have removed it
+		require.NoError(t, removeShadow(r.nl, r.Shadow(p.Addrs[1])))
+	}
 }
 
 func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {

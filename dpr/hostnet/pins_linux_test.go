@@ -261,11 +261,13 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))
-	filters, err := r.host.Netlink().FilterList(eth0, netlink.HANDLE_MIN_INGRESS)
-	require.NoError(t, err)
-	require.Len(t, filters, 1)
-	f := filters[0].Attrs()
-	require.Equal(t, []any{uint32(1), uint16(100)}, []any{f.Handle, f.Priority}, "any other version must replace the same filter")
+	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
+		filters, err := r.host.Netlink().FilterList(eth0, parent)
+		require.NoError(t, err)
+		require.Len(t, filters, 1)
+		f := filters[0].Attrs()
+		require.Equal(t, []any{uint32(1), uint16(100)}, []any{f.Handle, f.Priority}, "any other version must replace the same filter")
+	}
 
 	t.Chdir(r.config.Pin)
 	left, err := Left("")

@@ -70,7 +70,10 @@ func TestRulesFollowTheHosts(t *testing.T) {
 	after, err := r.nl.RuleList(unix.AF_INET)
 	require.NoError(t, err)
 	require.Equal(t, before, after, "a copy that is right keeps its place")
-	require.NoError(t, removeRules(r.nl))
+	six := netlink.NewRule()
+	six.Family, six.Src, six.Table, six.Protocol = unix.AF_INET6, shadowNet(false), 101, ruleProtocol
+	require.NoError(t, errors.Join(r.nl.RuleAdd(six), removeRules(r.nl)))
+	require.ErrorIs(t, r.nl.RuleDel(six), unix.ENOENT)
 	require.Empty(t, copies())
 	require.NoError(t, r.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: port, Addrs: addrs(r.host)[1:]}}))
 	require.Empty(t, copies(), "no service has that address any more")
