@@ -114,8 +114,6 @@ func (n *Net) Unpinned() error { return n.unpinned }
 // peers of [Net.SetPeers]. Without it, all packets of flows without a local socket go to
 // the engine.
 func (n *Net) Offload() dpr.Offload {
-	n.mu.Lock()
-	defer n.mu.Unlock()
 	n.beat.setForwards(false)
 	return n.flows
 }
