@@ -131,3 +131,11 @@ func TestInNamespace(t *testing.T) {
 	require.NoError(t, netns.Set(here))
 	runtime.UnlockOSThread()
 }
+
+func TestCloseAfterTheTUNIsGone(t *testing.T) {
+	r := newRig(t)
+	r.config.noTCX = true
+	r.start()
+	require.NoError(t, r.nl.LinkDel(r.tun))
+	require.NoError(t, r.Close())
+}
