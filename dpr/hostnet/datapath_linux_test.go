@@ -31,6 +31,9 @@ func TestSettings(t *testing.T) {
 		require.NoError(t, spec.Variables[name].Get(&got))
 		require.EqualValues(t, want, got, name)
 	}
+	var prefix [4]byte
+	require.NoError(t, spec.Variables[datapathVarShadowPrefix].Get(&prefix))
+	require.Equal(t, [4]byte{0xfd, 0xca, 0x72, 0x03}, prefix)
 	for name, want := range map[string]uint16{datapathVarProbePort: probeport.First, datapathVarProbePorts: probeport.Count} {
 		var got uint16
 		require.NoError(t, spec.Variables[name].Get(&got))

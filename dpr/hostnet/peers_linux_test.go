@@ -250,3 +250,15 @@ func TestProbeIsAFlowWhileItIsWritten(t *testing.T) {
 	require.Equal(t, datapathFlow{Peer: probeSlot, State: flowOpen}, got)
 	require.True(t, r.datapath.flows.empty())
 }
+
+func TestUnreachedPeerBehindAGateway(t *testing.T) {
+	r, p := newRig(t), member(linked)
+	require.NoError(t, r.host.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
+	p.Node, p.Way = netip.MustParseAddrPort("198.51.100.1:6080"), dpr.Unreached
+	_, ok := r.start(p).wayTo(&p, dpr.ByLink)
+	require.False(t, ok)
+	f := r.flow(1, linked)
+	require.False(t, r.carries(f), "it gets no new flows")
+	f.State = dpr.Established
+	require.True(t, r.carries(f), "those that it serves have nowhere else to go")
+}
