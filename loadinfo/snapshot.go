@@ -105,9 +105,9 @@ type Member struct {
 	// State is what the host says about itself or, if it is silent, what the board
 	// concludes from that.
 	State State
-	// Word is the state that the host last reported. A host that has shut down last
+	// Reported is the state that the host last reported. A host that has shut down last
 	// reported that it drains.
-	Word State
+	Reported State
 	// Local is true for this host.
 	Local bool
 	// Boot orders the lives of a host: the latest has the highest number.
@@ -170,7 +170,7 @@ func (b *Board) Member(id string, now time.Time) Member {
 func (r *record) member(s State, now time.Time) Member {
 	said := &r.report
 	return Member{
-		ID: said.ID, Node: said.Node, Dialled: said.Dialled, State: s, Word: said.State,
+		ID: said.ID, Node: said.Node, Dialled: said.Dialled, State: s, Reported: said.State,
 		Boot: said.Boot, Weight: said.Weight, Age: age(r.heard, now), Steady: age(r.steady, now), Period: said.Period,
 		Resources: said.Resources, Named: said.Named, Services: said.Services, Takeovers: said.Takeovers,
 	}

@@ -67,7 +67,7 @@ func (l *linkRecorder) decide(t *testing.T, n *Node) string {
 func losePeer(n *Node) *linkRecorder {
 	link := new(linkRecorder)
 	n.host.Kernel, n.current.Load().AliasPrefixes = link, []netip.Prefix{onLink}
-	n.signs.secondHand("b", false)
+	n.signs.reportedMissing("b", false)
 	<-time.After(2 * time.Second)
 	return link
 }
@@ -82,7 +82,7 @@ func TestStepsOfATakeover(t *testing.T) {
 		require.Equal(t, "hold[192.0.2.2]", link.decide(t, n))
 		require.Equal(t, ips("192.0.2.1"), f.settled())
 
-		n.signs.secondHand("b", true)
+		n.signs.reportedMissing("b", true)
 		require.Equal(t, "release[192.0.2.2]", link.decide(t, n))
 		require.Empty(t, link.decide(t, n))
 		require.Equal(t, "dead: silent for 2s", n.Status().Takeovers[0].Why)
@@ -114,7 +114,7 @@ func TestHostComesBackWithAnotherID(t *testing.T) {
 func TestRecordsOfForgottenHostsExpire(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		for _, id := range []string{"b", "gone"} {
-			n.signs.secondHand(id, true)
+			n.signs.reportedMissing(id, true)
 			n.trust.stayOf(id, "web").note(0, 0, time.Now())
 			n.failover.countMove(id)
 		}

@@ -89,7 +89,7 @@ func (n *Node) hearOf(by *loadinfo.Member, list []silentHost) {
 		}
 		last := loadinfo.Report{ID: h.ID, Boot: h.Boot, Node: h.Node, Dialled: h.Dialled, Resources: loadinfo.Unknown}
 		if n.board.ReceiveProven(last, now.Add(-h.Silent)) == nil {
-			n.signs.secondHand(h.ID, h.Dead)
+			n.signs.reportedMissing(h.ID, h.Dead)
 		}
 	}
 }

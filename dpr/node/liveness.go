@@ -111,7 +111,7 @@ func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
 		return
 	}
 	for i := range members {
-		n.signs.bury(&members[i], deadPeriods*n.cfg.Period, now)
+		n.signs.markIfDead(&members[i], deadPeriods*n.cfg.Period, now)
 	}
 }
 
@@ -214,8 +214,8 @@ func (s *signs) expected(id string) bool {
 	return x.answered && !x.dead && !x.left
 }
 
-// secondHand records what a peer says about a host that went missing before this node started.
-func (s *signs) secondHand(id string, dead bool) {
+// reportedMissing records what a peer says about a host that went missing before this node started.
+func (s *signs) reportedMissing(id string, dead bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.sign(id)
@@ -296,10 +296,10 @@ func (s *signs) missing(id string) bool {
 	return x.answered && x.lost >= lostQuestions
 }
 
-// bury marks a host as dead if it has shown no sign of life for the given time, while this one was
+// markIfDead marks a host as dead if it has shown no sign of life for the given time, while this one was
 // listening. An unpinned host is also dead after that long without a router, since its connections ended
 // with the router.
-func (s *signs) bury(m *loadinfo.Member, after time.Duration, now time.Time) {
+func (s *signs) markIfDead(m *loadinfo.Member, after time.Duration, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.sign(m.ID)

@@ -105,11 +105,11 @@ func TestSignsOfLife(t *testing.T) {
 		{name: "a short pause", do: func() { s.look(now.Add(pausePeriods*time.Second), time.Second) }, missing: true, expected: true},
 		{name: "long work", do: func() { s.worked(now.Add(time.Minute)); s.look(now.Add(time.Minute), time.Second) }, missing: true, expected: true},
 		{name: "a suspension", do: func() { s.look(now.Add(time.Hour), time.Second) }, alive: true, expected: true},
-		{name: "dead", do: func() { s.secondHand("b", true) }, missing: true},
+		{name: "dead", do: func() { s.reportedMissing("b", true) }, missing: true},
 		{name: "its kernel answers", do: func() { s.refused("b", now) }, alive: true, expected: true, changed: true},
 		{name: "left", do: func() { s.leave("b") }, alive: true},
 		{name: "started unpinned", do: func() { s.started("b", true) }, alive: true, expected: true},
-		{name: "dead again", do: func() { s.secondHand("b", true) }, missing: true},
+		{name: "dead again", do: func() { s.reportedMissing("b", true) }, missing: true},
 		{name: "only its kernel answers", do: func() { s.refused("b", now) }, changed: true},
 		{name: "its router answers", do: func() { s.heard("b", now) }, alive: true, expected: true},
 	} {
@@ -131,7 +131,7 @@ func TestShortDoubtPutsOffNoDeath(t *testing.T) {
 		for range lostQuestions {
 			s.silent("b")
 		}
-		s.bury(&loadinfo.Member{ID: "b", Age: time.Hour}, time.Minute, now.Add(lasts))
+		s.markIfDead(&loadinfo.Member{ID: "b", Age: time.Hour}, time.Minute, now.Add(lasts))
 		require.Equal(t, dead, s.dead("b"), lasts)
 	}
 }
@@ -144,12 +144,12 @@ func TestSilenceDuringAnOutageProvesNothing(t *testing.T) {
 	for range lostQuestions {
 		s.silent("b")
 	}
-	s.bury(m, time.Minute, over.Add(time.Minute-1))
+	s.markIfDead(m, time.Minute, over.Add(time.Minute-1))
 	require.False(t, s.dead("b"))
-	s.bury(m, time.Minute, over.Add(time.Minute))
+	s.markIfDead(m, time.Minute, over.Add(time.Minute))
 	require.True(t, s.dead("b"))
 	s.setOff(true, over, 0)
-	s.bury(m, time.Minute, over.Add(time.Minute))
+	s.markIfDead(m, time.Minute, over.Add(time.Minute))
 	require.True(t, s.dead("b"), "another outage does not revive it")
 }
 

@@ -25,7 +25,7 @@ func TestServedBy(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			members := []loadinfo.Member{{ID: "a", Local: true}, {
-				ID: "b", State: loadinfo.Down, Word: tt.word,
+				ID: "b", State: loadinfo.Down, Reported: tt.word,
 				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("db"), Conns: 7}, {ID: web, Conns: tt.conns}},
 			}}
 			open := map[string]map[string]int{"b": {"web": 3, "db": 7}, "plain server": {"web": 1}}

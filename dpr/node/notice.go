@@ -60,7 +60,7 @@ func (n *notices) standingOf(m *loadinfo.Member, was standing) standing {
 		return dead
 	case m.State != loadinfo.Down && m.State != loadinfo.Stale && !quiet:
 		return here
-	case was == here && m.Word == loadinfo.Draining:
+	case was == here && m.Reported == loadinfo.Draining:
 		return left
 	case was == here && quiet:
 		return silent

@@ -251,7 +251,7 @@ func TestWhichAddressesAreAbandoned(t *testing.T) {
 func TestDeathDuringATakeover(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		handToPeer(n, "203.0.113.1:1")
-		n.signs.secondHand("b", true)
+		n.signs.reportedMissing("b", true)
 		c := loadinfo.Member{ID: "c", Node: addrPorts("192.0.2.3:6080")[0], Takeovers: []loadinfo.HostID{loadinfo.HashHost("b"), loadinfo.HashHost("a")}}
 		members := []loadinfo.Member{n.peers["b"], c, {ID: "no address"}, {ID: "never heard", Node: c.Node, State: loadinfo.Down}}
 		require.NoError(t, n.followPeers(members))

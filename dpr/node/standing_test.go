@@ -24,19 +24,19 @@ func TestEachChangeOfStandingIsLoggedOnce(t *testing.T) {
 			{want: "INFO.*host-joined"},
 			{member: loadinfo.Member{State: loadinfo.Stale, Age: quiet - 1}},
 			{member: loadinfo.Member{Age: quiet}, want: "WARN.*host-silent"},
-			{member: loadinfo.Member{Age: quiet, Word: loadinfo.Draining}},
+			{member: loadinfo.Member{Age: quiet, Reported: loadinfo.Draining}},
 			{dead: true, want: "WARN.*host-dead"},
 			{want: "INFO.*host-back"},
 			{member: loadinfo.Member{Age: quiet}, want: "WARN.*host-silent"},
 			{want: "INFO.*host-back"},
 			{dead: true, want: "WARN.*host-dead"},
 			{want: "INFO.*host-back"},
-			{member: loadinfo.Member{Age: quiet, Word: loadinfo.Draining}, want: "INFO.*host-left"},
+			{member: loadinfo.Member{Age: quiet, Reported: loadinfo.Draining}, want: "INFO.*host-left"},
 			{member: loadinfo.Member{Age: quiet}},
 			{want: "INFO.*host-joined"},
 		} {
 			step.member.ID = "b"
-			n.signs.secondHand("b", step.dead)
+			n.signs.reportedMissing("b", step.dead)
 			for range 2 {
 				n.notices.update([]loadinfo.Member{{ID: "a", Local: true}, step.member}, time.Now())
 			}

@@ -160,7 +160,7 @@ func TestWhoIsAwaited(t *testing.T) {
 	}{
 		"never answered":        {func(*Node) {}, false},
 		"silent before a query": {func(n *Node) { n.signs.started("b", false) }, true},
-		"dead":                  {func(n *Node) { n.signs.secondHand("b", true) }, false},
+		"dead":                  {func(n *Node) { n.signs.reportedMissing("b", true) }, false},
 		"left":                  {func(n *Node) { n.signs.started("b", false); n.leaves("b") }, false},
 		"left and joined again": {func(n *Node) { n.signs.started("b", false); n.leaves("b"); n.signs.started("b", false) }, true},
 	} {
@@ -195,8 +195,8 @@ func TestHostKnownSecondHand(t *testing.T) {
 	n := &Node{cfg: Config{Period: time.Second}, signs: newSigns()}
 	n.failover, n.signs.since = newFailover(n), time.Now().Add(-time.Hour)
 	m := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(missing, 1), Age: time.Hour, State: loadinfo.Down}
-	n.signs.secondHand("b", false)
-	n.signs.bury(&m, 30*time.Second, time.Now())
+	n.signs.reportedMissing("b", false)
+	n.signs.markIfDead(&m, 30*time.Second, time.Now())
 	require.True(t, n.stays(&m, false, nil))
 	require.Equal(t, loadinfo.Up, m.State)
 	n.signs.leave("b")
@@ -208,7 +208,7 @@ func TestDeathWaitsForQueries(t *testing.T) {
 	n := &Node{cfg: Config{ID: "own", Period: time.Second}, signs: newSigns(), host: Host{Kernel: new(neighbours)}}
 	f, now := newFailover(n), time.Now()
 	n.current.Store(new(setup))
-	n.signs.secondHand("dead", true)
+	n.signs.reportedMissing("dead", true)
 	f.set("dead", &takeover{addrs: []netip.Addr{missing}, since: now})
 	c := roster{[]loadinfo.Member{
 		{ID: "dead", Node: netip.AddrPortFrom(missing, 1), Age: time.Minute},

@@ -96,7 +96,7 @@ func servedBy(members []loadinfo.Member, open map[string]map[string]int, service
 	id := loadinfo.HashService(service)
 	for _, m := range members {
 		has := func(s loadinfo.ServiceReport) bool { return s.ID == id && s.Conns > 0 }
-		if m.Word == loadinfo.Draining && !slices.ContainsFunc(m.Services, has) {
+		if m.Reported == loadinfo.Draining && !slices.ContainsFunc(m.Services, has) {
 			sum -= open[m.ID][service]
 		}
 	}

@@ -115,7 +115,7 @@ func TestDrainSurvivesARestart(t *testing.T) {
 	require.Equal(t, loadinfo.Draining, n.State())
 	require.Equal(t, TakeNothing, n.Status().Drain)
 	n.Drain(0)
-	require.Equal(t, loadinfo.Up, n.board.Members(time.Now())[0].Word)
+	require.Equal(t, loadinfo.Up, n.board.Members(time.Now())[0].Reported)
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
@@ -145,13 +145,13 @@ func TestMTUsFollowThePath(t *testing.T) {
 func TestDeadPeerEndsConnections(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		flow := handToPeer(n, "203.0.113.1:1")
-		n.signs.secondHand("b", false)
+		n.signs.reportedMissing("b", false)
 		n.refresh(time.Now())
 		require.Equal(t, []string{"b"}, n.Status().Missing)
 		require.Empty(t, s.aborted)
 		require.Empty(t, s.sent)
 
-		n.signs.secondHand("b", true)
+		n.signs.reportedMissing("b", true)
 		n.refresh(time.Now())
 		require.Equal(t, []string{"b"}, n.Status().Dead)
 		require.Equal(t, ips("192.0.2.2"), s.aborted)

@@ -86,7 +86,7 @@ func (r *router) doctor(ctx context.Context, name string) []finding {
 	members := r.node.Board().Members(time.Now())
 	var ids []string
 	for i := range members {
-		if m := &members[i]; m.State != loadinfo.Down || m.Word != loadinfo.Draining { // otherwise it has left for good
+		if m := &members[i]; m.State != loadinfo.Down || m.Reported != loadinfo.Draining { // otherwise it has left for good
 			ids = append(ids, m.ID)
 		}
 	}
