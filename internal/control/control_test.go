@@ -103,7 +103,9 @@ func TestHandlerErrors(t *testing.T) {
 		} {
 			err := a.Ask(t.Context(), Target{"b", addr(2)}, tt.path, tt.question, new(any))
 			require.EqualError(t, err, tt.want)
-			<-time.After(2 * time.Second) // until its connection is no longer in use
+			// If both ends of a pipe hang up at once, TLS holds a lock for 5 s. Waiting for that lock
+			// would stop the bubble's clock for good.
+			<-time.After(7 * time.Second)
 		}
 		synctest.Wait()
 		require.Contains(t, log.String(), "path=/panic from=a panic=oops")
