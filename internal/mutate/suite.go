@@ -117,7 +117,7 @@ func newSuite(p *pkg, tmp string, sel *selection) (*suite, error) {
 
 // trace notes which mutants a test reaches.
 func (s *suite) trace(name string) {
-	b := batch{[]string{name}, time.Minute, time.Minute}
+	b := batch{[]string{name}, time.Minute, 15 * time.Second}
 	run := func() result {
 		if s.bpf > 0 {
 			return s.traceBPF(b)
@@ -125,7 +125,8 @@ func (s *suite) trace(name string) {
 		return s.run(b, "trace")
 	}
 	r := run()
-	if r.failed { // perhaps the machine was busy
+	if r.failed {
+		log.Printf("%s failed without a mutant, and runs again: it is flaky, or the machine is busy", name)
 		r = run()
 	}
 	if r.failed {
