@@ -20,7 +20,7 @@ type Listener struct {
 
 // Listen listens on the first service's port, at all addresses of this host, and shares incoming
 // connections with the peers: a new connection goes to a host that has clearly fewer. Sharing needs
-// Linux, and root or the capabilities listed at [Open]. Only one program per host can share.
+// Linux, and root or the capabilities listed at [Open]. Only one router per host is supported.
 //
 // If sharing is impossible, or fails later, the listener acts as a plain one: this host serves all its
 // own clients, and Config.Logger gets one line that says why. Listen fails only where [net.Listen]

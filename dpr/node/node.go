@@ -213,7 +213,7 @@ func (n *Node) Run(ctx context.Context) error {
 	return err
 }
 
-var errRan = errors.New("node: Run was called already: make another node")
+var errRan = errors.New("node: Run or Close was called already: make another node")
 
 // Close releases the resources of a node that never ran. If Run was called, Close does nothing, because
 // Run releases them.

@@ -39,7 +39,7 @@ func TestRunsOnce(t *testing.T) {
 	refused := 0
 	for _, err := range append(errs, n.Run(context.Background())) {
 		if err != nil {
-			require.ErrorContains(t, err, "Run was called already")
+			require.ErrorContains(t, err, "Run or Close was called already")
 			refused++
 		}
 	}
