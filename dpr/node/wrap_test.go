@@ -146,7 +146,7 @@ func TestWrappedConnection(t *testing.T) {
 	require.NoError(t, err)
 	ln := n.Wrap("web", plain)
 	c, client := accept(t, ln)
-	file, err := os.Open("listener_test.go")
+	file, err := os.Open("wrap_test.go")
 	require.NoError(t, err)
 	size, err := c.(io.ReaderFrom).ReadFrom(file)
 	require.NoError(t, err)
