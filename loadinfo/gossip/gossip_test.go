@@ -93,7 +93,8 @@ func TestSameNameNewAddress(t *testing.T) {
 func TestLiveConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		// A host that missed a few reports by chance would take the twin for a host that has moved.
+		hosts := five(t, n, host{change: func(c *Config) { c.Fanout = 4 }})
 		pass(time.Second)
 		twin := run(t, n, 6, host{id: "h2"})
 		pass(10 * time.Second)
