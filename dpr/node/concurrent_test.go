@@ -36,6 +36,7 @@ func TestSignsPairwise(t *testing.T) {
 		func() { s.markIfDead(m, 0, now) },
 		func() { s.represented("b", true, 0) },
 		func() { s.worked(now) },
+		func() { s.expire([]loadinfo.Member{*m}, now) },
 		func() { s.dead("b") },
 		func() { s.setOff(true, now, 0) },
 		func() { s.cutOff() },
