@@ -108,23 +108,23 @@ func continuous(sc *sim.Scenario) {
 // queueFigures are the figures that are not the mean of one scenario.
 func queueFigures() []check {
 	return []check{
-		&valueCheck{"figure 14", []value{
+		derivedCheck{expected{"figure 14", []value{
 			{"supermarket d=2 λ=0.5", 1.266, 0.025, 0},
 			{"supermarket d=2 λ=0.9", 2.614, 0.025, 0},
 			{"supermarket d=2 λ=0.95", 3.383, 0.035, 0},
-		}, supermarkets(0.5, 0.9, 0.95)},
-		&valueCheck{"figure 15", []value{
+		}}, supermarkets(0.5, 0.9, 0.95)},
+		derivedCheck{expected{"figure 15", []value{
 			{"supermarket d=2 λ=0.9, share with ≥1 jobs", 0.900, 0, 0.01},
 			{"supermarket d=2 λ=0.9, share with ≥2 jobs", 0.729, 0, 0.01},
 			{"supermarket d=2 λ=0.9, share with ≥3 jobs", 0.478, 0, 0.015},
 			{"supermarket d=2 λ=0.9, share with ≥4 jobs", 0.206, 0, 0.015},
-		}, tail},
-		&valueCheck{"figure 16", []value{{"random λ=0.9", 10.0, 0, 0.2}}, randomSplit},
-		&valueCheck{"figure 25", []value{
+		}}, tail()},
+		derivedCheck{expected{"figure 16", []value{{"random λ=0.9", 10.0, 0, 0.2}}}, randomSplit()},
+		derivedCheck{expected{"figure 25", []value{
 			{"p2 redirected n=10 T=1", 0.415, 0, 0.03},
 			{"p2 redirected n=100 T=10", 0.415, 0, 0.03},
-		}, redirects},
-		&valueCheck{"figure 56", []value{{"p2 / d=2 on the board, n=100 T=10", 3.57 / 5.11, 0.04, 0}}, ownCount},
+		}}, redirects()},
+		derivedCheck{expected{"figure 56", []value{{"p2 / d=2 on the board, n=100 T=10", 3.57 / 5.11, 0.04, 0}}}, ownCount()},
 	}
 }
 
@@ -205,15 +205,15 @@ var jobTables = concat(
 // hashFigures are about the places of hosts, and about keys that move when hosts leave.
 func hashFigures() []check {
 	return []check{
-		&valueCheck{"figure 13", []value{
+		hashCheck{expected{"figure 13", []value{
 			{"longest arc × n, n=2^8", 6.12, 0, 0.4},
 			{"longest arc × n, n=2^12", 8.90, 0, 0.6},
 			{"longest arc × n, n=2^16", 11.67, 0, 1.8},
-		}, longestArcs},
-		&valueCheck{"figure 36", []value{
+		}}, longestArcs},
+		hashCheck{expected{"figure 36", []value{
 			{"Maglev M=65537, n=100, 1 goes: moved", 0.0155, 0.15, 0},
 			{"Maglev M=65537, n=100, 1 goes: needlessly", 0.0055, 0.15, 0},
 			{"Maglev M=65537, n=1000, 10 go: moved", 0.034, 0.15, 0},
-		}, func(_ context.Context, _ *runs, seed uint64) ([]float64, error) { return maglevMoves(seed), nil }},
+		}}, func(_ context.Context, seed uint64) ([]float64, error) { return maglevMoves(seed), nil }},
 	}
 }

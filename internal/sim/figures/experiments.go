@@ -3,78 +3,74 @@ package figures
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/carom-dpr/carom/internal/sim"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
+// An experiment derives values from the results of scenarios. The scenarios are data, so
+// that they can be validated without running them.
+type experiment struct {
+	scenarios []sim.Scenario // the seed of a run is added to theirs
+	values    func([]sim.Result) []float64
+}
+
 // supermarkets are the means for two choices with exact counts of a hundred hosts.
-func supermarkets(loads ...float64) func(context.Context, *runs, uint64) ([]float64, error) {
-	return func(ctx context.Context, of *runs, seed uint64) (means []float64, err error) {
-		for _, load := range loads {
-			sc := methods["d=2"].scenario(100, load, 0, 1)
-			sc.Seed, sc.Length = seed, 10_000
-			r, err := of.queues(ctx, sc)
-			if err != nil {
-				return nil, err
-			}
-			means = append(means, r.Mean)
-		}
-		return means, nil
+func supermarkets(loads ...float64) experiment {
+	e := experiment{values: each(func(r sim.Result) float64 { return r.Mean })}
+	for _, load := range loads {
+		sc := methods["d=2"].scenario(100, load, 0)
+		sc.Length = 10_000
+		e.scenarios = append(e.scenarios, sc)
 	}
+	return e
 }
 
 // tail uses a thousand hosts, since a hundred are too far from the limit.
-func tail(ctx context.Context, of *runs, seed uint64) ([]float64, error) {
-	sc := methods["d=2"].scenario(1000, 0.9, 0, 1)
-	sc.Seed, sc.Length, sc.Samples = seed, 2000, 1000
-	r, err := of.queues(ctx, sc)
-	if err != nil {
-		return nil, err
-	}
-	return append(r.Tail, 0, 0, 0, 0)[1:5], nil
+func tail() experiment {
+	sc := methods["d=2"].scenario(1000, 0.9, 0)
+	sc.Length, sc.Samples = 2000, 1000
+	return experiment{[]sim.Scenario{sc}, func(r []sim.Result) []float64 {
+		return slices.Concat(r[0].Tail, make([]float64, 5))[1:5]
+	}}
 }
 
-func randomSplit(ctx context.Context, of *runs, seed uint64) ([]float64, error) {
-	sc := methods["random"].scenario(100, 0.9, 0, 1)
-	sc.Seed, sc.Length = seed+10, 2*sc.Length // other seeds than for the table's row
-	r, err := of.queues(ctx, sc)
-	return []float64{r.Mean}, err
+func randomSplit() experiment {
+	sc := methods["random"].scenario(100, 0.9, 0)
+	sc.Seed, sc.Length = 10, 2*sc.Length // other seeds than for the table's row
+	return experiment{[]sim.Scenario{sc}, each(func(r sim.Result) float64 { return r.Mean })}
 }
 
-func redirects(ctx context.Context, of *runs, seed uint64) (shares []float64, err error) {
-	for _, sc := range []sim.Scenario{
-		methods["p2"].scenario(10, 0.9, 1, 0), methods["p2"].scenario(100, 0.9, 10, 1),
-	} {
-		sc.Seed = seed
-		r, err := of.queues(ctx, sc)
-		if err != nil {
-			return nil, err
-		}
-		shares = append(shares, r.Share)
+func redirects() experiment {
+	return experiment{
+		[]sim.Scenario{methods["p2"].scenario(10, 0.9, 1), methods["p2"].scenario(100, 0.9, 10)},
+		each(func(r sim.Result) float64 { return r.Share }),
 	}
-	return shares, nil
 }
 
 // ownCount measures how much better two choices get if one of them is the chooser's own
 // host, and its own redirects are counted.
-func ownCount(ctx context.Context, of *runs, seed uint64) ([]float64, error) {
-	var means []float64
-	for _, m := range []string{"p2", "d=2"} {
-		sc := methods[m].scenario(100, 0.9, 10, 1)
-		sc.Seed = seed
-		r, err := of.queues(ctx, sc)
-		if err != nil {
-			return nil, err
-		}
-		means = append(means, r.Mean)
+func ownCount() experiment {
+	return experiment{
+		[]sim.Scenario{methods["p2"].scenario(100, 0.9, 10), methods["d=2"].scenario(100, 0.9, 10)},
+		func(r []sim.Result) []float64 { return []float64{r[0].Mean / r[1].Mean} },
 	}
-	return []float64{means[0] / means[1]}, nil
+}
+
+// each returns a function that takes one value from each result.
+func each(value func(sim.Result) float64) func([]sim.Result) []float64 {
+	return func(results []sim.Result) (values []float64) {
+		for _, r := range results {
+			values = append(values, value(r))
+		}
+		return values
+	}
 }
 
 // longestArcs estimates the longest arc of rings with one point per host, from the
 // share of keys that the host of the longest arc gets.
-func longestArcs(ctx context.Context, _ *runs, seed uint64) (arcs []float64, err error) {
+func longestArcs(ctx context.Context, seed uint64) (arcs []float64, err error) {
 	for _, x := range []struct{ hosts, rings, keys int }{
 		{1 << 8, 200, 400}, {1 << 12, 60, 200}, {1 << 16, 8, 100},
 	} {
@@ -108,20 +104,7 @@ func maglevMoves(seed uint64) []float64 {
 // connections sent since the report, which the figures use, and the change of a live count,
 // which package lb uses.
 func Shipped(ctx context.Context, seed uint64, progress func(float64)) (rows []Difference, err error) {
-	var list []sim.Scenario
-	for _, hosts := range []int{10, 100} {
-		for _, m := range []string{"low+inc", "p2", "p3"} {
-			for _, period := range []float64{1, 5, 10, 50} {
-				sc := methods[m].scenario(hosts, 0.9, period, 1)
-				sc.Seed, sc.Name = seed, m
-				sc.Length = 3e5 / float64(hosts)
-				list = append(list, sc)
-				sc.Correction = "live"
-				list = append(list, sc)
-			}
-		}
-	}
-	results, err := sim.Sweep(ctx, list, progress)
+	results, err := sim.Sweep(ctx, shippedScenarios(seed), progress)
 	if err != nil {
 		return nil, err
 	}
@@ -133,6 +116,23 @@ func Shipped(ctx context.Context, seed uint64, progress func(float64)) (rows []D
 		})
 	}
 	return rows, nil
+}
+
+// shippedScenarios returns pairs of scenarios that differ only in their correction.
+func shippedScenarios(seed uint64) (list []sim.Scenario) {
+	for _, hosts := range []int{10, 100} {
+		for _, m := range []string{"low+inc", "p2", "p3"} {
+			for _, period := range []float64{1, 5, 10, 50} {
+				sc := methods[m].scenario(hosts, 0.9, period)
+				sc.Seed, sc.Name = seed, m
+				sc.Length = 3e5 / float64(hosts)
+				list = append(list, sc)
+				sc.Correction = "live"
+				list = append(list, sc)
+			}
+		}
+	}
+	return list
 }
 
 // A Difference has the results of one scenario with both corrections.

@@ -45,6 +45,8 @@ func (l Line) String() string {
 type check interface {
 	// label describes it.
 	label() string
+	// scenarios returns all scenarios that run simulates.
+	scenarios() []sim.Scenario
 	// run runs the experiment for one seed, or reuses the result from another check.
 	run(ctx context.Context, of *runs, seed uint64) (measured, error)
 	// judge compares the results with what is expected. There is one measured for each
@@ -62,9 +64,12 @@ type measured struct {
 // Check runs the experiments whose label matches the pattern only, or all if only is nil,
 // for the given number of seeds. It writes a line for each expected figure to w, in order,
 // as soon as it is known, and returns the number of lines and how many were wrong. It
-// reports progress like sim.Sweep.
+// reports progress like sim.Sweep. If a scenario is invalid, it runs nothing.
 func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, progress func(done float64)) (lines, wrong int, err error) {
 	j := &judge{w: w, checks: checks(only), seeds: seeds, progress: progress}
+	if err := validate(j.checks); err != nil {
+		return 0, 0, err
+	}
 	j.all = make([][]measured, len(j.checks))
 	j.left = make([]int, len(j.checks))
 	for i := range j.checks {
@@ -79,6 +84,18 @@ func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, pro
 		return err
 	})
 	return j.lines, j.wrong, err
+}
+
+// validate returns an error for the first invalid scenario, and names its check.
+func validate(list []check) error {
+	for _, c := range list {
+		for _, sc := range c.scenarios() {
+			if err := sc.Validate(); err != nil {
+				return fmt.Errorf("%s: %w", c.label(), err)
+			}
+		}
+	}
+	return nil
 }
 
 // checks returns the checks whose label only matches.

@@ -14,14 +14,13 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// TestTables checks that every cell of every table can be read and simulated.
+// TestTables checks that every cell of every table can be read.
 func TestTables(t *testing.T) {
 	list := checks(nil)
 	require.Greater(t, len(list), 200)
 	for _, c := range list {
 		switch c := c.(type) {
 		case *queueCheck:
-			require.NoError(t, c.scenario.Validate(), c.what)
 			require.False(t, math.IsNaN(c.mean), c.what)
 		case jobTable:
 			require.True(t, (c.shares == "") != (c.mean == 0), c.what)
@@ -34,6 +33,40 @@ func TestTables(t *testing.T) {
 			}
 		}
 	}
+}
+
+// TestEveryScenarioRuns simulates a few connections of everything that the full check runs,
+// which takes too long for a test.
+func TestEveryScenarioRuns(t *testing.T) {
+	start := func(label string, scenarios []sim.Scenario) (results []sim.Result) {
+		for _, sc := range scenarios {
+			require.NoError(t, sc.Validate(), label)
+			sc.Length *= 20 / sc.Conns()
+			sc.Samples = 1
+			r, err := sim.Run(t.Context(), sc, nil)
+			require.NoError(t, err, label)
+			results = append(results, r)
+		}
+		return results
+	}
+	for _, c := range checks(nil) {
+		results := start(c.label(), c.scenarios())
+		switch c := c.(type) {
+		case derivedCheck:
+			require.Len(t, c.of.values(results), len(c.values), c.label())
+		case jobTable:
+			c.hosts, c.conns, c.trials = 8, 8, 1
+			m, err := c.run(t.Context(), new(runs), 1)
+			require.NoError(t, err, c.label())
+			require.Positive(t, m.maxLoads[0], c.label())
+		}
+	}
+	start("shipped", shippedScenarios(1))
+}
+
+func TestInvalidScenarioIsNamed(t *testing.T) {
+	c := &queueCheck{source: "figure 1", what: "p2", scenario: methods["p2"].withGain(0).scenario(10, 0.9, 1)}
+	require.ErrorContains(t, validate([]check{c}), "figure 1 p2: policy home-or-other: gain=0")
 }
 
 func TestParseCell(t *testing.T) {
@@ -61,7 +94,7 @@ func TestSmallChecks(t *testing.T) {
 		require.NoError(t, err)
 		return c.judge([]measured{m})[0]
 	}
-	p2 := methods["p2"].scenario(10, 0.9, 5, 1)
+	p2 := methods["p2"].scenario(10, 0.9, 5)
 	p2.Length = 5000
 	require.True(t, judge(&queueCheck{scenario: p2, mean: 3.54, p99: math.NaN(), share: math.NaN(), tolerance: 0.1}).OK)
 	require.False(t, judge(&queueCheck{scenario: p2, mean: 4.41, p99: math.NaN(), share: math.NaN(), tolerance: 0.1}).OK)
@@ -85,7 +118,7 @@ func TestOnly(t *testing.T) {
 // ends first.
 func TestOrder(t *testing.T) {
 	var out bytes.Buffer
-	value := func(name string) check { return &valueCheck{"", []value{{name, 1, 0.1, 0}}, nil} }
+	value := func(name string) check { return hashCheck{expected: expected{"", []value{{name, 1, 0.1, 0}}}} }
 	j := &judge{w: &out, checks: []check{value("first"), value("second")}, seeds: 1}
 	j.all, j.left = [][]measured{make([]measured, 1), make([]measured, 1)}, []int{1, 1}
 	require.NoError(t, j.done(1, 0, measured{values: []float64{2}}))

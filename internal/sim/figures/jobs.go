@@ -76,6 +76,8 @@ func meanJob(source, what string, hosts, conns, trials int, policy func() lb.Pol
 
 func (t jobTable) label() string { return t.source + " " + t.what }
 
+func (jobTable) scenarios() []sim.Scenario { return nil }
+
 func (t jobTable) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
 	j := sim.Jobs{Policy: t.policy, Hosts: t.hosts, Conns: t.conns, Moving: t.moving}
 	return of.jobs(ctx, j, t.trials, seed)

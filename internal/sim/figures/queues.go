@@ -41,9 +41,16 @@ var methods = map[string]method{
 	"p3": {policy: "home-or-other:d=3,gain={gain}", correction: "sent", tolerance: 0.03, share: 0.025},
 }
 
-// scenario simulates in the same way as the figures: all hosts report at the same moments.
-func (m method) scenario(hosts int, load, period float64, gain int) sim.Scenario {
-	policy := strings.NewReplacer("{load}", fmt.Sprint(load), "{gain}", fmt.Sprint(gain)).Replace(m.policy)
+// withGain returns the method with a minimum gain for redirects.
+func (m method) withGain(gain int) method {
+	m.policy = strings.ReplaceAll(m.policy, "{gain}", fmt.Sprint(gain))
+	return m
+}
+
+// scenario simulates in the same way as the figures: all hosts report at the same moments,
+// and any gain is enough, unless withGain has set another.
+func (m method) scenario(hosts int, load, period float64) sim.Scenario {
+	policy := strings.ReplaceAll(m.withGain(1).policy, "{load}", fmt.Sprint(load))
 	sc := sim.Scenario{
 		Hosts: hosts, Routers: m.routers, Policy: policy, Load: load, Correction: m.correction,
 		Period: period, Sync: true, View: "shared", Length: length(hosts, period),
@@ -104,7 +111,7 @@ func (t queueTable) cell(row queueRow, column, text string) check {
 	if !known {
 		panic("figures: there is no method " + name)
 	}
-	sc := m.scenario(t.hosts, t.load, row.period, gain)
+	sc := m.withGain(gain).scenario(t.hosts, t.load, row.period)
 	if t.edit != nil {
 		t.edit(&sc)
 	}
@@ -149,6 +156,8 @@ type queueCheck struct {
 
 func (q *queueCheck) label() string { return q.source + " " + q.what }
 
+func (q *queueCheck) scenarios() []sim.Scenario { return []sim.Scenario{q.scenario} }
+
 func (q *queueCheck) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
 	sc := q.scenario
 	sc.Seed = seed
@@ -173,11 +182,10 @@ func (q *queueCheck) judge(all []measured) (lines []Line) {
 	return lines
 }
 
-// A valueCheck is any experiment that returns numbers, each with its expected value.
-type valueCheck struct {
+// expected are numbers from one source, which the values of one experiment must match.
+type expected struct {
 	source string
 	values []value
-	of     func(ctx context.Context, of *runs, seed uint64) ([]float64, error)
 }
 
 type value struct {
@@ -185,14 +193,9 @@ type value struct {
 	want, tolerance, least float64
 }
 
-func (v *valueCheck) label() string { return v.source + " " + v.values[0].what }
+func (v expected) label() string { return v.source + " " + v.values[0].what }
 
-func (v *valueCheck) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
-	x, err := v.of(ctx, of, seed)
-	return measured{values: x}, err
-}
-
-func (v *valueCheck) judge(all []measured) (lines []Line) {
+func (v expected) judge(all []measured) (lines []Line) {
 	for i, e := range v.values {
 		var got []float64
 		for _, m := range all {
@@ -201,4 +204,38 @@ func (v *valueCheck) judge(all []measured) (lines []Line) {
 		lines = append(lines, near(v.source, e.what, e.want, e.tolerance, e.least, got))
 	}
 	return lines
+}
+
+// A derivedCheck compares values that it derives from the results of scenarios.
+type derivedCheck struct {
+	expected
+	of experiment
+}
+
+func (d derivedCheck) scenarios() []sim.Scenario { return d.of.scenarios }
+
+func (d derivedCheck) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
+	var results []sim.Result
+	for _, sc := range d.of.scenarios {
+		sc.Seed += seed
+		r, err := of.queues(ctx, sc)
+		if err != nil {
+			return measured{}, err
+		}
+		results = append(results, r)
+	}
+	return measured{values: d.of.values(results)}, nil
+}
+
+// A hashCheck compares values that it gets from a policy directly, without a scenario.
+type hashCheck struct {
+	expected
+	of func(ctx context.Context, seed uint64) ([]float64, error)
+}
+
+func (hashCheck) scenarios() []sim.Scenario { return nil }
+
+func (h hashCheck) run(ctx context.Context, _ *runs, seed uint64) (measured, error) {
+	x, err := h.of(ctx, seed)
+	return measured{values: x}, err
 }
