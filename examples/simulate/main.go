@@ -3,15 +3,16 @@
 //
 //	simulate -hosts 100 -period 5 -policy least
 //	simulate -hosts 10 -sweep "period=0.5 1 2 5 10" -sweep "policy=least home-or-other" -x period -plot out.svg
-//	simulate scenarios/changes.json
+//	simulate examples/simulate/scenarios/changes.json
 //	simulate -check
 //	simulate -check -only "figure 1[0-2]"
 //	simulate -scaling scaling.svg
-//	simulate scenarios/placement.json
+//	simulate examples/simulate/scenarios/placement.json
 //
 // Each field of a scenario is a flag; internal/sim's Scenario explains them. The unit of time is
 // the mean service time of a connection. A scenario file has a scenario, the fields to sweep, and
-// the plots. Flags override it.
+// the plots. Flags override it. Some of the supplied files write plots into docs, so run them from
+// the top of the tree.
 //
 // Exit status: 0 for success, 1 for an error or a wrong result of -check, 2 for invalid arguments.
 package main

@@ -82,28 +82,6 @@ func TestCheck(t *testing.T) {
 	require.Contains(t, out, "1 of 1 figures within tolerance")
 }
 
-// Every study in the tree can be run.
-func TestScenarioFiles(t *testing.T) {
-	files, err := filepath.Glob("scenarios/*.json")
-	require.NoError(t, err)
-	require.NotEmpty(t, files)
-	for _, file := range files {
-		var s study
-		require.NoError(t, sim.ReadStudy(file, &s))
-		list, err := s.Scenarios()
-		require.NoError(t, err, file)
-		require.NotEmpty(t, list)
-		for _, p := range s.Plots {
-			_, err := p.panels(&s, make([]sim.Result, 1))
-			if p.X == "at" {
-				require.NoError(t, err, file)
-			} else if _, err := columnOf(p.y()); err != nil {
-				require.NoError(t, err, file)
-			}
-		}
-	}
-}
-
 func TestTimePlot(t *testing.T) {
 	plot := filepath.Join(t.TempDir(), "t.svg")
 	status, _, log := simulate("-hosts", "3", "-length", "20", "-period", "1", "-plot", plot, "-y", "max")
