@@ -3,7 +3,6 @@ package house
 import (
 	"encoding/json"
 	"errors"
-	"flag"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -22,9 +21,7 @@ import (
 )
 
 // root is the top of the tree, seen from this package.
-var root = "../.."
-
-func init() { flag.StringVar(&root, "tree", root, "the checkout to examine") }
+const root = "../.."
 
 // A graph maps each package to its imports. Packages of this module are written as "./lb",
 // and their imports are those of all platforms together. Packages of the standard library
@@ -72,9 +69,6 @@ func modulePath(t *testing.T) string {
 	return strings.TrimSpace(path)
 }
 
-// positions has the lines of the files that eachFile has parsed.
-var positions = token.NewFileSet()
-
 // eachFile parses the Go files of the tree, without tests, for all platforms. It calls fn
 // with each file and its package.
 func eachFile(t *testing.T, mode parser.Mode, fn func(pkg string, f *ast.File)) {
@@ -88,7 +82,7 @@ func eachFile(t *testing.T, mode parser.Mode, fn func(pkg string, f *ast.File)) 
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go"):
 			return nil
 		}
-		f, err := parser.ParseFile(positions, path, nil, mode|parser.SkipObjectResolution)
+		f, err := parser.ParseFile(token.NewFileSet(), path, nil, mode|parser.SkipObjectResolution)
 		if err != nil {
 			return err
 		}
