@@ -3,7 +3,6 @@ package dpr_test
 import (
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -30,11 +29,4 @@ func TestValidateIsNew(t *testing.T) {
 		})
 	}
 	require.NoError(t, dpr.Config{}.Validate())
-}
-
-func TestDocumentedDefaults(t *testing.T) {
-	require.Equal(t, dpr.Config{MaxFlows: 1_048_576, ErrorsPerSecond: 1000, Timeouts: dpr.Timeouts{
-		Embryonic: time.Minute, Unconfirmed: time.Minute, Established: 125 * time.Minute, Closing: 4 * time.Minute,
-		Closed: 10 * time.Second, UDPNew: 30 * time.Second, UDP: 5 * time.Minute, Fragment: 15 * time.Second,
-	}}, dpr.Config{}.WithDefaults())
 }

@@ -39,9 +39,3 @@ func (e *Engine) BlockHolding() (unblock func()) {
 	e.extra.mu.Lock()
 	return e.extra.mu.Unlock
 }
-
-// WithDefaults returns the configuration as New uses it.
-func (c Config) WithDefaults() Config {
-	c.setDefaults()
-	return c
-}

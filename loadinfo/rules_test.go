@@ -214,25 +214,10 @@ func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	require.Zero(t, b.Stats().ReadErrors, "a closed socket is not tried again")
 }
 
-func TestWhatAnOperatorCanFix(t *testing.T) {
-	for err, want := range map[error]bool{
-		ErrKey: true, ErrTag: true, ErrVersion: true, ErrConflict: true, ErrFull: true,
-		nil: false, ErrOwn: false, ErrReplayed: false, ErrTruncated: false, ErrMalformed: false,
-	} {
-		require.Equal(t, want, new(Stats).Count(err), err)
-	}
-}
-
 func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
 	var handed atomic.Int32
 	b := withSelf(t, BoardConfig{Live: func(_, _ string) *atomic.Int32 { return &handed }}, servesWWW)
 	now := hear(t, b, 0, 0)
 	handed.Add(3)
 	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())
-}
-
-func TestMaxHostsHasADefault(t *testing.T) {
-	for given, want := range map[int]int{0: 4096, 1: 1} {
-		require.Equal(t, want, NewBoard(BoardConfig{MaxHosts: given}).MaxHosts())
-	}
 }

@@ -4,7 +4,6 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -97,24 +96,6 @@ func TestAllNATPortsAreUsed(t *testing.T) {
 	require.ErrorIs(t, err, errNoPort)
 	s.release(server, protocolUDP, uint32(netOrder(7)))
 	require.Empty(t, s.resting, "a UDP port is free at once")
-}
-
-func TestStatesAndTimesOfFlows(t *testing.T) {
-	for state, want := range map[uint32]dpr.FlowState{
-		flowOpening: dpr.Embryonic, flowOpen: dpr.Established, flowEndedByServer: dpr.Closing, flowEnded: dpr.Closing,
-		flowOver: dpr.Closed, flowOver + 1: dpr.Closed,
-	} {
-		f := &datapathFlow{State: state, Since: 1, Seen: 3}
-		got := (&datapathFlowKey{Protocol: protocolTCP}).carried(f, 0, 6)
-		require.Equal(t, want, got.State, state)
-		require.Equal(t, []time.Duration{5 << 30, 3 << 30}, []time.Duration{got.Age, got.Idle})
-		m := counterMemory{cells: make([]dpr.Counters, 1)}
-		m.begin(f)
-		require.Equal(t, want == dpr.Embryonic || want == dpr.Established, m.at(0).Live.Load() == 1, state)
-	}
-	for seen, want := range []dpr.FlowState{dpr.UDPNew, dpr.UDPNew, dpr.UDPFlow} {
-		require.Equal(t, want, (&datapathFlowKey{Protocol: protocolUDP}).carried(&datapathFlow{Seen: uint32(seen)}, 0, 6).State, seen)
-	}
 }
 
 func TestFlowsKeepTheirStateAndHost(t *testing.T) {

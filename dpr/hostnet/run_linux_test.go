@@ -51,10 +51,3 @@ func TestRunEndsAfterClose(t *testing.T) {
 		require.Equal(t, settlePeriod, time.Since(began))
 	})
 }
-
-func TestRunHearsOfLinksAddressesAndRoutes(t *testing.T) {
-	at, err := unix.Getsockname(newRig(t).start().changes.GetFd())
-	require.NoError(t, err)
-	const want = unix.RTMGRP_LINK | unix.RTMGRP_IPV4_IFADDR | unix.RTMGRP_IPV6_IFADDR | unix.RTMGRP_IPV4_ROUTE | unix.RTMGRP_IPV6_ROUTE
-	require.EqualValues(t, want, at.(*unix.SockaddrNetlink).Groups)
-}

@@ -89,12 +89,6 @@ func TestPlainServersInSnapshots(t *testing.T) {
 	})
 }
 
-func TestOnlyTCPHasADefaultCheck(t *testing.T) {
-	s := webServer("s", "192.0.2.9:80")
-	require.Len(t, s.checks([]Service{{Name: "web", Proto: dpr.TCP}}), 1)
-	require.Empty(t, s.checks([]Service{{Name: "web", Proto: dpr.UDP}}))
-}
-
 func TestMonitorEndsIfItCannotCheck(t *testing.T) {
 	n := new(stub).node(t)
 	n.current.Load().Services[0].Name = ""

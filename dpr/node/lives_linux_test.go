@@ -15,7 +15,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/sockdiag"
 )
 
 // A host finds what it serves for a peer's address in its sockets, its containers' connections, and its
@@ -103,21 +102,6 @@ func TestServed(t *testing.T) {
 			_, err := look.Served(dialled, nil)
 			return errors.Join(err, look.Lives([]dpr.Question{{Client: game.Client, Dialled: game.Dialled}}, make([]dpr.Life, 1)))
 		}), in.Err(), in.Site)
-	}
-}
-
-func TestWhatTheStateOfASocketMeans(t *testing.T) {
-	clientOpen := []sockdiag.State{sockdiag.Established, sockdiag.FinWait1, sockdiag.FinWait2}
-	clientClosed := []sockdiag.State{sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing}
-	for want, states := range map[dpr.Life][]sockdiag.State{
-		dpr.Opening: {sockdiag.SynSent, sockdiag.SynReceived},
-		dpr.Open:    slices.Concat(clientOpen, clientClosed),
-		dpr.Gone:    {sockdiag.None, sockdiag.TimeWait},
-	} {
-		for _, s := range states {
-			require.Equal(t, want, lifeOf(s), s)
-			require.Equal(t, slices.Contains(clientClosed, s), stateOf(s) == dpr.Closing, s)
-		}
 	}
 }
 

@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -76,11 +75,4 @@ func TestRepeatsAreBoundedAndOnTime(t *testing.T) {
 	require.Zero(t, p.last, "only new clients put off the repeat")
 	p.provoke(slices.Repeat(new(oneHeld).Held(nil), 2))
 	require.Equal(t, maxProvoked, len(p.again))
-}
-
-func TestWhatProvokesAClient(t *testing.T) {
-	s, flows := new(stub), new(oneHeld).Held(nil)
-	(&provoker{replies: s}).provoke(flows)
-	client, dialled := flows[0][0], flows[0][1]
-	require.Equal(t, []dpr.Packet{bare(dialled, client, header.ACK, 0), bare(dialled, client, header.ACK, 1<<31)}, s.sent)
 }

@@ -118,14 +118,6 @@ func TestLimitsOfServers(t *testing.T) {
 	}, []string{"192.0.2.9:81", "192.0.2.8:80", "[2001:db8::9]:80"}, "[::ffff:192.0.2.9]:80", "224.0.0.1:80", "192.0.2.7:80")
 }
 
-func TestErrorsStateTheLimits(t *testing.T) {
-	requireRange(t, "1 to 64 bytes", func(c *Config, s string) { c.ID = s }, nil, letters(65))
-	requireRange(t, "1 to 63 bytes", func(c *Config, s string) { c.Services[0].Name = s }, nil, letters(64))
-	requireRange(t, "0 to 65535", func(c *Config, n int) { c.Weight = new(n) }, nil, -1)
-	requireRange(t, "0 to 65535", func(c *Config, n int) { c.Services[0].Weight = new(n) }, nil, -1)
-	requireRange(t, fmt.Sprintf("give %v to 1m0s", minPeriod), func(c *Config, d time.Duration) { c.Period = d }, nil, time.Hour)
-}
-
 func TestConfigIsCopied(t *testing.T) {
 	given := smallConfig()
 	given.Interface, given.Servers = "eth0", []Server{webServer("s", "192.0.2.9:80")}

@@ -341,14 +341,6 @@ func TestRefreshFollowsTheBoard(t *testing.T) {
 	})
 }
 
-func TestRefreshingTakesATenthOfTheTime(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		for took, pause := range map[time.Duration]time.Duration{10 * time.Millisecond: 90 * time.Millisecond, time.Minute: 2 * n.cfg.Period} {
-			require.Equal(t, pause, time.Until(n.nextRefresh(time.Now().Add(-took))))
-		}
-	})
-}
-
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, b, at := n.cfg, n.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")

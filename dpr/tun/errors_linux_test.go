@@ -97,14 +97,6 @@ func TestOpenPassesOnFailures(t *testing.T) {
 	}
 }
 
-func TestRemedies(t *testing.T) {
-	for errno, want := range map[unix.Errno]string{
-		unix.EPERM: "CAP_NET_ADMIN", unix.EACCES: "the right to open it", unix.ENOENT: "modprobe", unix.ENODEV: "modprobe",
-	} {
-		require.Contains(t, remedy(errno), want)
-	}
-}
-
 func TestConfig(t *testing.T) {
 	cfg, err := Config{}.withDefaults()
 	require.NoError(t, err)

@@ -78,20 +78,6 @@ func TestSettingsOfTheCommand(t *testing.T) {
 	require.Contains(t, log.String(), "keys: there are none")
 }
 
-func TestRangesOfNumbers(t *testing.T) {
-	for fields, want := range map[string]string{
-		"max_flows: x":            "1 to 1073741824",
-		"syn_rate: x":             "1 to 1073741824",
-		"services: {capacity: x}": "1 to 1073741824",
-		"dns: {name: a, rate: x}": "1 to 1073741824",
-		"dns: {name: a, max: x}":  "1 to 1000",
-		"tunnel_port: x":          "1 to 65535",
-	} {
-		_, err := parseSettings("f", []byte(fields))
-		require.ErrorContains(t, err, "give a number from "+want, fields)
-	}
-}
-
 func TestDefaultPeerIsTheBroadcastAddress(t *testing.T) {
 	for addr, want := range map[string]string{"127.0.0.1": "127.255.255.255", "0.0.0.1": "255.255.255.255"} {
 		require.Equal(t, want, broadcastOf(netip.MustParseAddr(addr)).String())

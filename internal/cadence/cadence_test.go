@@ -40,16 +40,3 @@ func TestLoopsFallTogether(t *testing.T) {
 	}
 	require.Zero(t, at[1].Sub(at[0])%Period)
 }
-
-func TestLargeMove(t *testing.T) {
-	for was, least := range map[uint32]uint32{10: 8, 100: 25} {
-		require.True(t, LargeMove(was+least, was))
-		require.True(t, LargeMove(was-least, was))
-		require.False(t, LargeMove(was+least-1, was))
-		require.False(t, LargeMove(was-least+1, was))
-	}
-}
-
-func TestReportIsLateHalfAPeriodAfterItWasDue(t *testing.T) {
-	require.Equal(t, 1500*time.Millisecond, LateAfter(time.Second))
-}

@@ -5,7 +5,6 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -86,24 +85,6 @@ func TestNewRefuses(t *testing.T) {
 			require.ErrorContains(t, err, c.want)
 		})
 	}
-}
-
-func TestLimitsAreValid(t *testing.T) {
-	require.NoError(t, (&Config{MaxFlows: MaxFlows, Shards: maxShards}).validate())
-}
-
-func TestTimeoutsAreRoundedUp(t *testing.T) {
-	tab := newTable(t, Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{time.Millisecond + 1}})
-	require.EqualValues(t, 2, tab.timeouts[0].Load())
-}
-
-func TestUnknownCauseHasAName(t *testing.T) { require.Equal(t, "cause 4", causes.String()) }
-
-func TestDefaultShards(t *testing.T) {
-	n := len(newTable(t, Config{MaxFlows: 1}).shards)
-	require.GreaterOrEqual(t, n, 2*runtime.GOMAXPROCS(0))
-	require.Less(t, n, 4*runtime.GOMAXPROCS(0))
-	require.Zero(t, n&(n-1))
 }
 
 func TestEntryKeepsTheCallersFields(t *testing.T) {

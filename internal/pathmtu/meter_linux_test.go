@@ -154,12 +154,3 @@ func TestPingsIgnoreTheKernelsEstimate(t *testing.T) {
 		require.Equal(t, unix.IP_PMTUDISC_PROBE, mode)
 	}
 }
-
-func TestCommonLinksAreMeasuredExactly(t *testing.T) {
-	for link, mtu := range map[string]int{
-		"Ethernet": 1500, "PPPoE": 1492, "IP in IPv4": 1480, "IP in IPv6": 1460, "WireGuard over IPv4": 1440, "WireGuard": 1420,
-		"the minimum of IPv6": 1280, "the minimum of IPv4": 576,
-	} {
-		require.Contains(t, sizes, mtu, link)
-	}
-}

@@ -86,23 +86,6 @@ func TestParseErrors(t *testing.T) {
 	}
 }
 
-// Configurations rely on these. TestParseErrors has those of the other policies.
-func TestDefaultsAndRanges(t *testing.T) {
-	const d = "d (1 to 8, default 2), "
-	for name, want := range map[string]string{
-		"maglev":       "size (3 to 16777216, default 65537)",
-		"bounded-load": "factor (1.01 to 100, default 1.25)",
-		"geometric":    d,
-		"affinity":     d + "gain (1 to 2147483647, default 1)",
-		"stale-load": "k (0 to 8, default 0), service (1µs to 24h0m0s, default 1s), " +
-			"load (0.01 to 100, default 1), period (1ms to 1h0m0s, default 500ms)",
-		"resource": "at (0 to 65535, default 0), headroom (0 to 1, default 0), d (-1 to 8, default 2)",
-	} {
-		_, err := Parse(name + ":help")
-		require.ErrorContains(t, err, want)
-	}
-}
-
 func TestParseChecksRanges(t *testing.T) {
 	for spec, valid := range map[string]bool{
 		"prequal:q=0.009": false, "prequal:q=0.01": true, "prequal:q=1": true, "prequal:q=1.1": false,

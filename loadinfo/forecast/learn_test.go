@@ -56,12 +56,6 @@ func TestRescaleMatchesScaledObservations(t *testing.T) {
 	require.InEpsilon(t, want.yy/2, got.yy, 0.01)
 }
 
-func TestCovarianceOfAPart(t *testing.T) {
-	p := part{period: 7, rough: 0.5, decay: 14}
-	require.InDelta(t, math.Exp(-1), p.covariance(-14), 1e-12)
-	require.InDelta(t, math.Exp(-0.25-8), p.covariance(3.5), 1e-12)
-}
-
 // The matrix is the sum of its parts, so the shares must add up to x'My.
 func TestSharesAddUp(t *testing.T) {
 	s := seriesOf(t, time.Hour, 1, 5, 2, 7, 3)

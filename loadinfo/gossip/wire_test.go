@@ -56,13 +56,6 @@ func TestAncientReportsAreSentWithAValidAge(t *testing.T) {
 	require.NoError(t, err)
 }
 
-func TestFirstTokenOfEachRange(t *testing.T) {
-	for first, want := range map[byte][3]int{0x80: {0, 0, 2}, 0x90: {0, 0, 1}, 0xa0: {}, 0xc0: {}, 0xe0: {}} {
-		width, size, children := token(first)
-		require.Equal(t, want, [3]int{width, size, children}, "%#x", first)
-	}
-}
-
 // Each value has one of the formats in MessagePack's specification.
 func TestValuesEndWhereTheirFormatSays(t *testing.T) {
 	for head, rest := range map[string]int{

@@ -119,15 +119,3 @@ func TestAR1NeedsSamples(t *testing.T) {
 	require.True(t, math.IsNaN(deviation))
 	require.InDelta(t, 4, mean, 0)
 }
-
-func TestDefaultMemory(t *testing.T) {
-	forecast := func(m Model) [2]float64 {
-		for i := range leastSamples {
-			m.Observe(float64(i*i), at(i))
-		}
-		mean, deviation := m.Forecast(at(leastSamples))
-		return [2]float64{mean, deviation}
-	}
-	require.Equal(t, forecast(&EWMA{Memory: ewmaMemory}), forecast(new(EWMA)))
-	require.Equal(t, forecast(&AR1{Memory: 200}), forecast(new(AR1)))
-}

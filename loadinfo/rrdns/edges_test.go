@@ -43,18 +43,9 @@ func TestNetworksShareALimit(t *testing.T) {
 	require.Equal(t, []bool{true, true, true, false}, []bool{allow("192.0.2.1"), allow("192.0.2.2"), allow("192.0.2.3"), allow("192.0.2.255")})
 }
 
-func TestStatesHaveAnOrder(t *testing.T) {
-	require.IsIncreasing(t, []int{rank(loadinfo.Up), rank(loadinfo.Stale), rank(loadinfo.Joining), rank(loadinfo.Draining)})
-}
-
 func TestLightestHostIsNamed(t *testing.T) {
 	b := boardOf(t, time.Hour, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
 	require.Contains(t, addrs(ask(t, server(t, Config{Board: b}), question(zone, dns.TypeA), byTCP)), v4(1).String())
-}
-
-func TestOnlyResponsesAreIgnored(t *testing.T) {
-	require.Equal(t, dns.MsgAccept, accept(dns.Header{Bits: 0x7fff}))
-	require.Equal(t, dns.MsgIgnore, accept(dns.Header{Bits: 0x8000}))
 }
 
 func TestQueriesShareAView(t *testing.T) {

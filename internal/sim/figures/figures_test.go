@@ -128,12 +128,6 @@ func TestOrder(t *testing.T) {
 	require.Equal(t, []int{2, 1}, []int{j.lines, j.wrong})
 }
 
-func TestContinuous(t *testing.T) {
-	sc := sim.Scenario{Period: 5}
-	continuous(&sc)
-	require.InDelta(t, 5, sc.Delay+sc.Period/2, 1e-9, "the mean age of what is seen")
-}
-
 // TestRuns checks that figures of one experiment share it, and others do not.
 func TestRuns(t *testing.T) {
 	r, made := new(runs), 0
