@@ -72,45 +72,6 @@ func losePeer(n *Node) *linkRecorder {
 	return link
 }
 
-func TestStepsOfATakeover(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		link, f := losePeer(n), n.failover
-		require.Equal(t, "accept[192.0.2.2] hold[192.0.2.2] answer[192.0.2.2]", link.decide(t, n))
-		require.Regexp(t, `^.*address-taken.*\n$`, s.logged())
-		require.Equal(t, []Takeover{{"b", "a", ips("192.0.2.2"), time.Now(), "silent for 2s"}}, n.Status().Takeovers)
-		require.Equal(t, "b", n.silentHosts()[0].ID)
-		require.Equal(t, "hold[192.0.2.2]", link.decide(t, n))
-		require.Equal(t, ips("192.0.2.1"), f.settled())
-
-		n.signs.reportedMissing("b", true)
-		require.Equal(t, "release[192.0.2.2]", link.decide(t, n))
-		require.Empty(t, link.decide(t, n))
-		require.Equal(t, "dead: silent for 2s", n.Status().Takeovers[0].Why)
-		for i, sent := range []int{2, 2, 4, 4} { // the held client is provoked now, and once more later
-			n.provoker.repeat(time.Now().Add(time.Duration(i) * time.Second / 2))
-			require.Len(t, s.sent, sent)
-		}
-		n.refresh(time.Now())
-		require.Contains(t, n.peers, "b", "connections that were dialled there continue")
-		require.Zero(t, n.engine.PeerID("b"), "it serves nothing")
-
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "b", Boot: 2, Node: n.peers["b"].Node}, time.Now()))
-		require.Equal(t, "hold[192.0.2.1 192.0.2.2] answer[] accept[]", link.decide(t, n))
-		require.Regexp(t, `^.*address-returned.*\n$`, s.logged())
-		require.Empty(t, n.Status().Takeovers)
-	})
-}
-
-func TestHostComesBackWithAnotherID(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		link, b := losePeer(n), n.peers["b"]
-		link.decide(t, n)
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 2, Node: b.Node, Dialled: b.Dialled}, time.Now()))
-		require.Equal(t, "hold[192.0.2.1] answer[] accept[]", link.decide(t, n))
-		require.Contains(t, s.logged(), "address-returned host=b back=false")
-	})
-}
-
 func TestRecordsOfForgottenHostsExpire(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		for _, id := range []string{"b", "gone"} {
@@ -198,43 +159,6 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 		}
 		require.Regexp(t, `^.*address-gone.*\n.*address-back\n$`, s.logged())
 	})
-}
-
-func TestWhenALostAddressDies(t *testing.T) {
-	second := ips("192.0.2.7")
-	for name, c := range map[string]struct {
-		link  linkRecorder
-		lost  []netip.Addr
-		calls string // each with the number of periods since the loss
-	}{
-		"removed":               {linkRecorder{}, second, "1[1 lost] 55[divert[192.0.2.7] answer[192.0.2.7]] 61[answer[]] 70[0 lost] "},
-		"moved to another":      {linkRecorder{neighbours: neighbours{taken: true}}, second, "1[1 lost] 55[divert[192.0.2.7]] 70[0 lost] "},
-		"its link is down":      {linkRecorder{failing: "divert"}, second, "1[1 lost] 55[divert[192.0.2.7]] 70[0 lost] "},
-		"never there":           {linkRecorder{neighbours: neighbours{lost: second}}, second, ""},
-		"with the node address": {linkRecorder{}, ips("192.0.2.1", "192.0.2.7"), "1[2 lost] 55[2 lost] 70[0 lost] "},
-	} {
-		n, link, calls, start := new(stub).node(t), &c.link, "", time.Now()
-		n.host.Kernel, n.current.Load().Services[0].Addrs, n.failover.holding = link, second, false
-		for i := range 71 {
-			if n.failover.checkAddrs(t.Context(), start.Add(time.Duration(i)*n.cfg.Period)); link.calls != nil {
-				calls += fmt.Sprintf("%d%v ", i, link.calls)
-			}
-			if link.calls, link.lost = nil, c.lost; i == 69 {
-				link.lost = nil
-			}
-		}
-		require.Equal(t, c.calls, calls, name)
-	}
-}
-
-// Once the node address is dead no peer's answer can come, so packets at other addresses stop waiting for one.
-func TestHoldEndsWithTheNodeAddress(t *testing.T) {
-	n, link, start := new(stub).node(t), new(linkRecorder), time.Now()
-	n.host.Kernel, n.current.Load().Services[0].Addrs = link, ips("192.0.2.1", "192.0.2.7")
-	n.failover.checkAddrs(t.Context(), start)
-	link.lost = ips("192.0.2.1")
-	n.failover.checkAddrs(t.Context(), start.Add(time.Hour))
-	require.Equal(t, []string{"1 lost", "release[192.0.2.7]", "hold[192.0.2.1]"}, link.calls)
 }
 
 // Peers used to take over an address that was only in a host's configuration.

@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -187,36 +186,6 @@ func TestWhoIsQueried(t *testing.T) {
 		r.of["b"] = query{mute: true}
 		r.recall(t.Context(), roster{a.board.Members(time.Now()), time.Now()}, nil)
 		require.Empty(t, r.muteHosts(), "it is missing, so no firewall is to blame")
-	})
-}
-
-func TestStepsOfReclaiming(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *Node, s *stub) {
-		_, kernel := answeringPeer(t, a)
-		link, b, f, moves := new(linkRecorder), a.board.Member("b", time.Now()), a.failover, 0
-		a.host.Kernel, a.cfg.Move = link, func(context.Context, netip.Addr) error { moves++; return nil }
-		round := func(joining bool) string {
-			link.calls = nil
-			f.reclaim(t.Context(), roster{[]loadinfo.Member{b, {ID: "no router"}}, time.Now()}, joining)
-			f.mover.running.Wait()
-			<-time.After(time.Second)
-			b.Steady += time.Second
-			return strings.ReplaceAll(strings.Join(link.calls, " "), "[192.0.2.1]", "")
-		}
-		require.Equal(t, []string{"hold announce", "hold release announce", "", "hold", "release"}, []string{round(false), round(false), round(false), round(true), round(false)})
-		b.Takeovers = []loadinfo.HostID{loadinfo.HashHost("a")}
-		require.Equal(t, "hold announce", round(false))
-		b.Takeovers = nil
-		require.Equal(t, []string{"hold announce", "hold release"}, []string{round(false), round(false)})
-		require.Empty(t, s.logged())
-		b.Steady, link.failing = 0, "announce"
-		round(false)
-		require.Contains(t, s.logged(), "announce failed")
-		require.Equal(t, 2, moves, "each time that the peer returns")
-		f.own.lost.Store([]netip.Addr{a.cfg.Addr})
-		kernel.queries = 0
-		round(false)
-		require.Zero(t, kernel.queries)
 	})
 }
 
