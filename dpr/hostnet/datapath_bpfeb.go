@@ -197,6 +197,7 @@ const (
 	datapathProgSendmsg4     = "sendmsg4"
 	datapathProgSendmsg6     = "sendmsg6"
 	datapathVarFirstPort     = "first_port"
+	datapathVarHasConntrack  = "has_conntrack"
 	datapathVarKeyId         = "key_id"
 	datapathVarLastPort      = "last_port"
 	datapathVarNetnsCookie   = "netns_cookie"
@@ -292,6 +293,7 @@ type datapathMapSpecs struct {
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathVariableSpecs struct {
 	FirstPort    *ebpf.VariableSpec `ebpf:"first_port"`
+	HasConntrack *ebpf.VariableSpec `ebpf:"has_conntrack"`
 	KeyId        *ebpf.VariableSpec `ebpf:"key_id"`
 	LastPort     *ebpf.VariableSpec `ebpf:"last_port"`
 	NetnsCookie  *ebpf.VariableSpec `ebpf:"netns_cookie"`
@@ -374,6 +376,7 @@ func (m *datapathMaps) Close() error {
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathVariables struct {
 	FirstPort    *ebpf.Variable `ebpf:"first_port"`
+	HasConntrack *ebpf.Variable `ebpf:"has_conntrack"`
 	KeyId        *ebpf.Variable `ebpf:"key_id"`
 	LastPort     *ebpf.Variable `ebpf:"last_port"`
 	NetnsCookie  *ebpf.Variable `ebpf:"netns_cookie"`
