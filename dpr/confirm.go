@@ -142,6 +142,7 @@ func (e *Engine) put(p *peer, now time.Duration, q Question) {
 		return
 	}
 	p.listener.waiting.CompareAndSwap(0, max(1, int64(now)))
+	p.listener.queried.Store(int64(now))
 	q.Peer = p.id
 	e.questions.list = append(e.questions.list, q)
 }

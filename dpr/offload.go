@@ -135,15 +135,23 @@ func (s *sweep) end() {
 // review decides about one carried flow. round is the time since the last round.
 func (e *Engine) review(v *view, w *watch, f *Carried, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.ticked.Load())
-	known := e.cfg.Confirm && f.Proto == TCP && p != nil && p.answers(now)
+	canQuery := e.cfg.Confirm && f.Proto == TCP && p != nil
 	idle := f.Idle
 	if f.State == Embryonic { // its client may repeat the SYN for ever, and so is never idle
 		idle = f.Age
 	}
+	var (
+		peerRemoved    = f.Peer != 0 && p == nil
+		serverFailed   = (f.Proto == UDP || f.State == Embryonic) && v.failed(f)
+		timedOut       = idle >= w.limit[f.State]
+		peerResponsive = canQuery && p.answers(now)
+		queryDue       = doubled(f.Age, round, f.State.firstLook()) || doubled(f.Idle, round, lookLater)
+	)
 	switch {
-	case f.Peer != 0 && p == nil, !known && idle >= w.limit[f.State], (f.Proto == UDP || f.State == Embryonic) && v.failed(f):
+	case peerRemoved, serverFailed, timedOut && !peerResponsive:
 		e.cfg.Offload.Forget(f)
-	case known && (doubled(f.Age, round, f.State.firstLook()) || doubled(f.Idle, round, lookLater)):
+	case canQuery && (queryDue || p.owesResponse(now)):
+		// An unresponsive peer is queried, too, since only a response ends that state.
 		e.put(p, now, Question{Client: f.Client, Dialled: f.Dialled, mark: f.Mark})
 	}
 }
