@@ -13,17 +13,17 @@ import (
 
 // A glance is what the datapath needs to know about a packet, read in the simplest way.
 type glance struct {
-	b             []byte
-	is4           bool
-	proto         uint8
-	from, to      netip.AddrPort // for an ICMP error: the ends of the quoted packet, swapped
-	l4            int
-	quote         int // where the quoted packet begins, or 0
-	ports         int // where its ports are
-	fragment      bool
-	later         bool // a fragment, but not the first one
-	syn, ack, end bool // from the packet's own TCP header
-	seq           uint32
+	b                  []byte
+	is4                bool
+	proto              uint8
+	from, to           netip.AddrPort // for an ICMP error: the ends of the quoted packet, swapped
+	l4                 int
+	quote              int // where the quoted packet begins, or 0
+	ports              int // where its ports are
+	fragment           bool
+	later              bool // a fragment, but not the first one
+	rst, syn, ack, end bool // from the packet's own TCP header
+	seq                uint32
 }
 
 var be = binary.BigEndian
@@ -99,7 +99,7 @@ func (g *glance) transport(icmp uint8) bool {
 	case g.proto == icmp:
 		return len(l4) >= 8 && g.quoted(l4[0])
 	case g.proto == header.ProtoTCP && len(l4) >= 20:
-		g.end, g.syn, g.ack = l4[13]&5 != 0, l4[13]&2 != 0, l4[13]&16 != 0
+		g.end, g.rst, g.syn, g.ack = l4[13]&5 != 0, l4[13]&4 != 0, l4[13]&2 != 0, l4[13]&16 != 0
 		g.seq = be.Uint32(l4[4:])
 	case g.proto != header.ProtoUDP || len(l4) < 8:
 		return false
@@ -222,7 +222,7 @@ func (m *model) entered(g *glance) (verdict string, out []byte) {
 	switch {
 	case g.fragment && g.quote == 0:
 		return "redirect, captured other", g.b
-	case !g.fragment && m.peer != 0 && g.from == netip.AddrPortFrom(m.client, 40000) && (g.to.Port() == 80 || g.to.Port() == 1000) && (!own || opens || g.seq-1 < window):
+	case !g.fragment && m.peer != 0 && g.from == netip.AddrPortFrom(m.client, 40000) && (g.to.Port() == 80 || g.to.Port() == 1000) && (!own || opens || g.rst || g.seq-1 < window):
 		return m.carried(g)
 	case opens:
 		return "redirect, captured SYN", g.b
