@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
@@ -26,8 +27,9 @@ type Router struct {
 	// resets, and packets to be transmitted. It must be safe for concurrent use, and accept
 	// super-frames and partial checksums. Nil drops them.
 	Replies Writer
-	// Beat, if not nil, is called four times a second as long as the router works. Use it
-	// to tell others that the router is alive.
+	// Beat, if not nil, is called four times a second as long as the router works: it pauses
+	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
+	// others that the router is alive.
 	Beat func(now time.Time)
 }
 
@@ -44,16 +46,19 @@ func (r *Router) Run(ctx context.Context) error {
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var wg sync.WaitGroup
+	var loops []*progress
 	for _, devices := range [][]Device{r.Devices, r.Uplinks} {
 		for i, d := range devices {
+			batches := new(progress)
+			loops = append(loops, batches)
 			wg.Go(func() {
-				if err := r.loop(d, r.paths(i)); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
+				if err := r.loop(d, r.paths(i), batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
 					cancel(err)
 				}
 			})
 		}
 	}
-	r.tick(working)
+	r.tick(working, loops)
 	r.close()
 	wg.Wait()
 	if err := context.Cause(working); err != context.Cause(ctx) && !errors.Is(err, os.ErrClosed) {
@@ -72,12 +77,30 @@ func (r *Router) validate() error {
 	return nil
 }
 
+// A progress shows whether a loop gets through its batches.
+type progress struct {
+	steps atomic.Uint64 // counts the beginnings and ends of batches, so it is odd during one
+	seen  uint64        // steps at the last check
+	_     [48]byte      // each loop has its own cache line
+}
+
+// checkStuck reports whether the loop is in the same batch as at the last call.
+func (p *progress) checkStuck() bool {
+	before := p.seen
+	p.seen = p.steps.Load()
+	return p.seen%2 == 1 && p.seen == before
+}
+
 // tick calls the engine and Beat until ctx is done.
-func (r *Router) tick(ctx context.Context) {
+func (r *Router) tick(ctx context.Context, loops []*progress) {
 	for {
 		now := time.Now()
 		r.Engine.Tick(now)
-		if r.Beat != nil {
+		stuck := false
+		for _, loop := range loops {
+			stuck = loop.checkStuck() || stuck
+		}
+		if r.Beat != nil && !stuck {
 			r.Beat(now)
 		}
 		select {
@@ -108,7 +131,7 @@ func (r *Router) paths(i int) paths {
 }
 
 // loop reads from one device until it fails.
-func (r *Router) loop(d Device, out paths) error {
+func (r *Router) loop(d Device, out paths, batches *progress) error {
 	pkts := NewPackets(maxBatch, MaxPacket)
 	sorted := make([]Packet, 0, maxBatch)
 	for {
@@ -119,6 +142,7 @@ func (r *Router) loop(d Device, out paths) error {
 		if err != nil {
 			return fmt.Errorf("dpr: reading packets: %w", err)
 		}
+		batches.steps.Add(1)
 		now := time.Now()
 		r.Engine.Process(pkts[:n], now)
 		for n > 0 {
@@ -127,6 +151,7 @@ func (r *Router) loop(d Device, out paths) error {
 			}
 			n = r.Engine.Extra(pkts, now)
 		}
+		batches.steps.Add(1)
 	}
 }
 

@@ -123,6 +123,34 @@ func TestRouterEndsWithAFailingDevice(t *testing.T) {
 	require.True(t, uplink.closed.Load())
 }
 
+// Whoever watches the heartbeat must be able to step in for a router that moves no packets.
+func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		device, uplink := newPipe(), newPipe()
+		uplink.out = make(chan dpr.Packet) // so Write blocks
+		var beats atomic.Int32
+		r := &dpr.Router{
+			Engine: newBench(t, dpr.Config{}).Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink},
+			Beat: func(time.Time) { beats.Add(1) },
+		}
+		go r.Run(t.Context())
+		beatsInASecond := func() int32 {
+			time.Sleep(time.Second / 2)
+			synctest.Wait()
+			beats.Store(0)
+			time.Sleep(time.Second)
+			synctest.Wait()
+			return beats.Load()
+		}
+		require.EqualValues(t, 4, beatsInASecond(), "idle")
+		device.in <- packet(tcp(syn, 1, 0))
+		stuck := beatsInASecond()
+		receive(t, uplink)
+		require.Zero(t, stuck)
+		require.EqualValues(t, 4, beatsInASecond(), "moving again")
+	})
+}
+
 // A broken writer fails, after a second.
 type broken struct{}
 

@@ -251,6 +251,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 			require.NoError(t, dprtest.Check(p.Bytes()))
 			require.False(t, l.heard(&p.Packet))
 			require.True(t, l.heard(&reply))
+			l.handleReply(new(<-l.replies))
 			require.Equal(t, bare(syn.Source(), syn.Destination(), header.RST, syn.Seq+1).Buf, s.sent[i].Buf)
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
