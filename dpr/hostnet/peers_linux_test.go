@@ -22,10 +22,11 @@ import (
 	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
-// This host answers from a peer's address, unless it is its own, a gateway's, or not global.
+// This host answers from a peer's address, unless it is its own, a default gateway's, or not global.
 func TestAddressesOfPeers(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
+	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("10.244.0.0/24"), netip.MustParseAddr("10.1.0.253")))
 	require.NoError(t, w.b.Netlink().AddrAdd(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}, &netlink.Addr{IPNet: hostNet(netip.MustParseAddr("fd03::8000:0:0:1"))}))
 	var log bytes.Buffer
 	cfg := hollow(w.config(w.b, false))
@@ -41,7 +42,8 @@ func TestAddressesOfPeers(t *testing.T) {
 		{"fd02::", ""},
 		{"fd03::", "an address of this host"}, // in the upper half of the /64
 		{"fd01::7%eth0", "not a global unicast address"},
-		{"10.1.0.254", "a gateway"},
+		{"10.1.0.254", "a default gateway"},
+		{"10.1.0.253", ""}, // the next hop of another route
 		{"127.0.0.1", "not a global unicast address"},
 		{"fe80::1", "not a global unicast address"},
 		{"224.0.0.1", "not a global unicast address"},

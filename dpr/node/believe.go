@@ -73,7 +73,12 @@ func (s *setup) limitAliases(kernel native.Link, peers map[string]loadinfo.Membe
 				return true
 			}
 			why := s.doubtAlias(kernel, &m, a)
-			if _, found := slices.BinarySearchFunc(foreign, a, netip.Addr.Compare); why == "" && (!found || nodes[a] != "" && nodes[a] != id) {
+			_, isForeign := slices.BinarySearchFunc(foreign, a, netip.Addr.Compare)
+			switch {
+			case why != "":
+			case !isForeign:
+				why = "it is an address of this host, or its default gateway"
+			case nodes[a] != "" && nodes[a] != id:
 				why = "it belongs to another host"
 			}
 			if why != "" {

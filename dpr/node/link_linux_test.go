@@ -146,14 +146,14 @@ func TestWhichAddressesAreLost(t *testing.T) {
 func TestLostAddressKeepsItsWayOut(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "198.18.0.1/24")
-	for to, via := range map[string]string{"0.0.0.0/0": "198.18.0.9", "10.0.0.0/16": "192.0.2.8", "11.0.0.0/8": "192.0.2.9", "12.0.0.0/8": "192.0.2.7"} {
+	for to, via := range map[string]string{"0.0.0.0/0": "192.0.2.9", "10.0.0.0/16": "192.0.2.8"} {
 		h.route(t, to, via)
 	}
 	l, eth0 := h.runLink(t, "192.0.2.1"), h.nic(t, "eth0")
 	mark := func(loss native.Loss) error { return l.MarkLost(map[netip.Addr]native.Loss{l.addr: loss}) }
 	require.NoError(t, mark(native.Diverted))
 	want := hostnet.LostAddr{Addr: l.addr, Divert: true, Interface: eth0.Attrs().Index, Network: onLink, Gateway: ips("192.0.2.9")[0]}
-	require.Equal(t, []hostnet.LostAddr{want}, h.lost, "the first of the widest routes")
+	require.Equal(t, []hostnet.LostAddr{want}, h.lost)
 	require.NoError(t, h.Netlink().LinkSetDown(eth0))
 	require.NoError(t, mark(native.Awaited))
 	require.ErrorContains(t, mark(native.Dead), "eth0 is down")

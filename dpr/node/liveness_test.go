@@ -15,13 +15,13 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// gateway is a kernel that only simulates whether its gateway answers.
-type gateway struct {
+// A gatewayStub is a kernel that only simulates whether its gateway answers.
+type gatewayStub struct {
 	native.None
 	answers bool
 }
 
-func (g gateway) Alone(context.Context) bool { return !g.answers }
+func (g gatewayStub) Alone(context.Context) bool { return !g.answers }
 
 // Whether a host is dead depends on how many others are silent: if half are, the network is to blame.
 func TestWhoIsDead(t *testing.T) {
@@ -37,10 +37,10 @@ func TestWhoIsDead(t *testing.T) {
 		"two of five":                      {[]time.Duration{long, long, 0, 0}, nil, []bool{true, true, false, false}},
 		"two of four: the network":         {[]time.Duration{long, long, 0}, nil, []bool{false, false, false}},
 		"all others: the network":          {[]time.Duration{long, long, long}, nil, []bool{false, false, false}},
-		"all others, gateway there":        {[]time.Duration{long, long}, func(n *Node) { n.host.Kernel = gateway{answers: true} }, []bool{false, false}},
+		"all others, gateway there":        {[]time.Duration{long, long}, func(n *Node) { n.host.Kernel = gatewayStub{answers: true} }, []bool{false, false}},
 		"beside one without a router":      {[]time.Duration{long, long}, func(n *Node) { n.signs.heard("1", time.Now().Add(time.Hour)) }, []bool{true, false}},
-		"one of two, gateway there":        {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gateway{answers: true} }, []bool{true}},
-		"one of two, gateway away":         {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gateway{} }, []bool{false}},
+		"one of two, gateway there":        {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gatewayStub{answers: true} }, []bool{true}},
+		"one of two, gateway away":         {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gatewayStub{} }, []bool{false}},
 		"one of two, without a gateway":    {[]time.Duration{long}, nil, []bool{false}},
 		"one that never answered anything": {[]time.Duration{long, 0, 0}, func(n *Node) { n.signs.of["0"].answered = false }, []bool{false, false, false}},
 		"one whose kernel answers":         {[]time.Duration{long, 0, 0}, func(n *Node) { n.signs.heard("0", time.Now()) }, []bool{false, false, false}},

@@ -48,7 +48,7 @@ const (
 
 // A Link is what a host needs to take over the addresses of others.
 type Link interface {
-	// Foreign returns the addresses that belong neither to this host nor to its gateways, in their
+	// Foreign returns the addresses that belong neither to this host nor to its default gateways, in their
 	// original order. Only these can belong to a peer.
 	Foreign([]netip.Addr) ([]netip.Addr, error)
 	// Network returns this host's network that contains an address, or the zero Prefix. A host without

@@ -1,0 +1,100 @@
+package gateway
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// A Gateway is a next hop of a default route.
+type Gateway struct {
+	Addr      netip.Addr
+	Interface int // its index
+}
+
+// The kernel finds routes only by destination. So these are addresses that hardly ever have a route of their
+// own: unannounced or unassigned ones, and those for documentation. Nothing is sent there.
+var (
+	far4 = parseAll("25.255.255.1", "192.88.99.1", "203.0.113.1", "192.0.2.1")
+	far6 = parseAll("3fff::1", "2d00::1", "2001:db8::1")
+)
+
+func parseAll(texts ...string) (addrs []netip.Addr) {
+	for _, text := range texts {
+		addrs = append(addrs, netip.MustParseAddr(text))
+	}
+	return addrs
+}
+
+// maxDefaultBits is the longest prefix that counts as a default route. VPNs use 0.0.0.0/1 and
+// 128.0.0.0/1, and some networks 2000::/3.
+const maxDefaultBits = 3
+
+// Defaults returns the gateways of the default routes that are in use: in general, for packets from each
+// of the host's addresses in sources, and through each of the interfaces. It cannot see a spare route
+// that has the same interface as a better one.
+func Defaults(nl *netlink.Handle, sources []netip.Addr, interfaces []int) (gateways []Gateway, err error) {
+	for _, far := range [][]netip.Addr{far4, far6} {
+		queries := []netlink.RouteGetOptions{{}}
+		for _, index := range interfaces {
+			queries = append(queries, netlink.RouteGetOptions{OifIndex: index})
+		}
+		for _, a := range sources {
+			if a.Unmap().Is4() == far[0].Is4() {
+				queries = append(queries, netlink.RouteGetOptions{SrcAddr: a.Unmap().AsSlice()})
+			}
+		}
+		for _, query := range queries {
+			route, err := findDefaultRoute(nl, far, query)
+			if err != nil {
+				return nil, fmt.Errorf("find the default route: %w", err)
+			}
+			gateways = appendGateway(gateways, route.Gw, route.LinkIndex)
+			for _, hop := range route.MultiPath {
+				gateways = appendGateway(gateways, hop.Gw, hop.LinkIndex)
+			}
+		}
+	}
+	return gateways, nil
+}
+
+// noRoute lists how the kernel says that it has no route: none matches; the match is of type unreachable,
+// blackhole or prohibit; the source or the interface is gone; or IPv6 is off.
+var noRoute = []unix.Errno{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EINVAL, unix.EACCES, unix.ENODEV, unix.EAFNOSUPPORT, unix.EOPNOTSUPP}
+
+// findDefaultRoute returns the zero Route if there is none.
+func findDefaultRoute(nl *netlink.Handle, far []netip.Addr, query netlink.RouteGetOptions) (netlink.Route, error) {
+	query.FIBMatch = true // the table's entry, with its prefix and all of its next hops
+	for _, to := range far {
+		routes, err := nl.RouteGetWithOptions(to.AsSlice(), &query)
+		if errno, _ := errors.AsType[unix.Errno](err); err != nil && !slices.Contains(noRoute, errno) {
+			return netlink.Route{}, err
+		}
+		for _, r := range routes {
+			if prefixBits(r.Dst) <= maxDefaultBits {
+				return r, nil
+			}
+		}
+	}
+	return netlink.Route{}, nil
+}
+
+func prefixBits(network *net.IPNet) (bits int) {
+	if network != nil {
+		bits, _ = network.Mask.Size()
+	}
+	return bits
+}
+
+func appendGateway(gateways []Gateway, ip net.IP, index int) []Gateway {
+	addr, valid := netip.AddrFromSlice(ip)
+	if g := (Gateway{addr.Unmap(), index}); valid && !slices.Contains(gateways, g) {
+		return append(gateways, g)
+	}
+	return gateways
+}
