@@ -180,8 +180,10 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 			_, err = c.Read(make([]byte, 1))
 			require.ErrorIs(t, err, io.EOF)
 			require.NoError(t, c.Close())
-			flags := tcpFlags(t, e.await(t, 1))
-			require.Equal(t, "S", flags[0])
+			// The client's FIN goes to the engine, too, and may still be on its way from the first round.
+			for gotSYN := false; !gotSYN; {
+				gotSYN = slices.Contains(tcpFlags(t, e.await(t, 1)), "S")
+			}
 		}
 	})
 }

@@ -22,6 +22,8 @@ type Config struct {
 	// it up once its settings are in place, and Close takes it down again. Nothing else may
 	// use it.
 	TUN string
+	// ID names the router in the TUN's alias, by which [RefuseRunning] finds it.
+	ID string
 	// Interfaces are the network interfaces that clients' packets arrive on. The default is
 	// the interfaces that have the services' addresses.
 	Interfaces []string
@@ -47,11 +49,11 @@ type Config struct {
 	SYNRate int
 	// MaxFlows limits how many flows are carried. The default is 1,048,576.
 	MaxFlows int
-	// Pin is a folder for this router alone in a BPF file system, such as
-	// /sys/fs/bpf/carom. With it, connections that peers serve outlive this process: the
-	// kernel keeps carrying them, and the next [Open] takes them over. [Remove] ends that.
-	// Open removes what routers of another network namespace, address or cluster have left
-	// in the folder. Without Pin, everything ends with the process.
+	// Pin is a folder in a BPF file system, such as /sys/fs/bpf/carom. With it, connections
+	// that peers serve outlive this process: the kernel keeps carrying them, and the next
+	// [Net.Attach] takes them over. [Remove] ends that. Attach removes what routers of another
+	// network namespace, address or cluster have left in the folder, but nothing of other
+	// programs. Without Pin, everything ends with the process.
 	Pin string
 	// Log gets messages about repairs. The default is slog.Default.
 	Log *slog.Logger
@@ -150,6 +152,8 @@ type Stats struct {
 	// Missing names the interfaces that have disappeared since Open. Nothing is captured on
 	// them until they are back.
 	Missing []string
+	// Unpinned is the reason why Config.Pin cannot be used, if there is one.
+	Unpinned string
 }
 
 const (

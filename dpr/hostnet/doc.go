@@ -17,5 +17,5 @@
 // leaves the host's other addresses, routes, firewall and settings alone. [Net.Close]
 // removes everything, unless Config.Pin keeps it for a successor.
 //
-// The package works on Linux only, 5.10 or later; see [Probe] for what it needs.
+// The package works on Linux only, 5.10 or later. It needs CAP_NET_ADMIN, CAP_BPF and CAP_PERFMON.
 package hostnet

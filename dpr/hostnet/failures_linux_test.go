@@ -45,7 +45,12 @@ func TestFailuresOfStart(t *testing.T) {
 		n := newNet(cfg)
 		require.NoError(t, r.host.Do(n.findInterfaces))
 		r.log.Reset()
-		r.reports(in, n.startDatapath, "attachToSockets")
+		r.reports(in, func() error {
+			if err := n.loadDatapath(); err != nil {
+				return err
+			}
+			return n.Attach()
+		}, "attachToSockets")
 		require.Equal(t, strings.Contains(in.Site, "attachToSockets"), strings.Contains(r.log.String(), lab.ErrInjected.Error()), in.Site)
 		require.NoError(t, n.Close())
 		requireSame(t, before, network(t, r.host), in.Site)
@@ -191,6 +196,9 @@ func TestFailuresOfPinnedLinks(t *testing.T) {
 	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 9999}}) }), unix.ENODEV)
 }
 
+// strangersFolder is the name of what a router of another cluster has left.
+const strangersFolder = "1-0123456789abcdef"
+
 func TestFailuresOfRemoval(t *testing.T) {
 	r := newFailingRig(t)
 	pin := pinFolder(t)
@@ -198,7 +206,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 	r.start(member(linked))
 	// leave sets up what a killed router leaves.
 	leave := func() {
-		dir := filepath.Join(pin, "stranger", pinnedMaps)
+		dir := filepath.Join(pin, strangersFolder, pinnedMaps)
 		shadowed, err := r.datapath.objects.Shadowed.Clone()
 		require.NoError(t, err)
 		_, err = addFilter(r.nl, r.lo, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
@@ -220,7 +228,7 @@ func TestFailuresOfTheFolder(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin = pinFolder(t)
 	for in := range lab.Injections(t) {
-		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(filepath.Join(r.config.Pin, "stranger"), 0o700)))
+		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(filepath.Join(r.config.Pin, strangersFolder), 0o700)))
 		r.reports(in, func() error {
 			p, err := openPins(r.host.Netlink(), &r.config)
 			return errors.Join(err, p.close())
@@ -230,14 +238,4 @@ func TestFailuresOfTheFolder(t *testing.T) {
 	require.NoError(t, r.host.Do(func() error {
 		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
 	}))
-}
-
-func TestFailuresOfProbe(t *testing.T) {
-	r := newFailingRig(t)
-	var last string
-	for in := range lab.Injections(t) {
-		r.reports(in, probeProgram)
-		last = in.Site
-	}
-	require.Contains(t, last, "AttachTCX")
 }

@@ -27,10 +27,26 @@ func (c *nic) release() (err error) {
 	return err
 }
 
+func hasEthernetHeaders(link netlink.Link) bool {
+	kind := link.Attrs().EncapType
+	return kind == "ether" || kind == "loopback"
+}
+
+// checkInterface returns an error if the datapath cannot work on an interface.
+func (n *Net) checkInterface(link netlink.Link) error {
+	if !hasEthernetHeaders(link) {
+		return fmt.Errorf("interface %s has no Ethernet headers, which the datapath needs: give clients and peers an address on another one", link.Attrs().Name)
+	}
+	if n.datapath.noTCX {
+		return refuseIngressQdisc(n.nl, link)
+	}
+	return nil
+}
+
 // captureOn attaches the datapath to an interface.
 func (n *Net) captureOn(c *nic) (err error) {
-	if kind := c.link.Attrs().EncapType; kind != "ether" && kind != "loopback" {
-		return fmt.Errorf("interface %s has no Ethernet headers, which the datapath needs: give clients and peers an address on another one", c.name)
+	if err := n.checkInterface(c.link); err != nil {
+		return err
 	}
 	c.detach, err = n.datapath.attachTo(n.nl, c.link)
 	return err

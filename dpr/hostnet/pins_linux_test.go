@@ -212,6 +212,16 @@ func TestPinCannotBeUsed(t *testing.T) {
 	}
 }
 
+// A router that removes the filters of a stranger keeps its own.
+func TestAnotherOwnerOfFilters(t *testing.T) {
+	r := newRig(t)
+	r.config.Pin, r.config.noTCX = pinFolder(t), true
+	before := network(t, r.start().host)
+	r.config.Keys = secrets("two")
+	requireSame(t, before, network(t, r.start().host))
+	require.Contains(t, r.log.String(), "removing what a router")
+}
+
 func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	r := newRig(t)
 	cfg := &r.config

@@ -41,7 +41,7 @@ func runChild() {
 	fail(json.Unmarshal([]byte(os.Getenv(lifeEnv)), &l))
 	dev, err := tun.Open(tun.Config{Name: "carom0"})
 	fail(err)
-	n, err := Open(Config{
+	n, err := openAndAttach(Config{
 		TUN: "carom0", noTCX: l.NoTCX, Pin: l.Pin, Node: netip.AddrPortFrom(l.Own, 6080),
 		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: port, Addrs: []netip.Addr{l.Own}}},
 	})

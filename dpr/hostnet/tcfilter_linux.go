@@ -3,6 +3,7 @@ package hostnet
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/cilium/ebpf"
@@ -13,11 +14,15 @@ import (
 // Before Linux 6.6 programs are attached as filters to an interface's clsact qdisc. They
 // outlive this process.
 
-// filterPrefix begins the names of attached programs.
-const filterPrefix = "carom_"
-
-// filterPriority orders the filters among others on the qdisc: early, but not first.
-const filterPriority = 100
+const (
+	// filterPrefix begins the names of attached programs.
+	filterPrefix = "carom_"
+	// ownQdiscSuffix ends a filter's name if a router has created the qdisc. Whoever removes the last
+	// filter then removes the qdisc, too.
+	ownQdiscSuffix = "_clsact"
+	// filterPriority orders the filters among others on the qdisc: early, but not first.
+	filterPriority = 100
+)
 
 // filterParents are the hooks of a clsact qdisc, by direction.
 var filterParents = map[ebpf.AttachType]uint32{
@@ -25,27 +30,109 @@ var filterParents = map[ebpf.AttachType]uint32{
 	ebpf.AttachTCXEgress:  netlink.HANDLE_MIN_EGRESS,
 }
 
-// addFilter attaches a program as a filter. It replaces a filter with the same name that an
-// earlier process has left.
-func addFilter(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType, name string) (detach func() error, err error) {
-	qdisc := &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{
+func clsactOf(nic netlink.Link) netlink.Qdisc {
+	return &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{
 		LinkIndex: nic.Attrs().Index, Handle: netlink.MakeHandle(0xffff, 0), Parent: netlink.HANDLE_CLSACT,
 	}}
-	if err := ignore(nl.QdiscAdd(qdisc), unix.EEXIST); err != nil {
-		return nil, fmt.Errorf("clsact: %w", err)
+}
+
+// refuseIngressQdisc returns an error if an ingress qdisc has the place of clsact. It would accept the
+// filters of both directions, and put both on its only hook.
+func refuseIngressQdisc(nl *netlink.Handle, nic netlink.Link) error {
+	qdiscs, err := listed(func() ([]netlink.Qdisc, error) { return nl.QdiscList(nic) })
+	if err != nil {
+		return fmt.Errorf("qdiscs of %s: %w", nic.Attrs().Name, err)
+	}
+	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
+		return fmt.Errorf("interface %[1]s has an ingress qdisc, which before Linux 6.6 leaves no room for the datapath: "+
+			"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", nic.Attrs().Name)
+	}
+	return nil
+}
+
+// listFilters returns the filters on both hooks of an interface. One that is gone has none.
+func listFilters(nl *netlink.Handle, nic netlink.Link) (all []netlink.Filter, err error) {
+	for _, parent := range filterParents {
+		filters, err := listed(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
+		if err := ignore(err, unix.ENODEV, unix.ENOENT); err != nil {
+			return nil, fmt.Errorf("filters of %s: %w", nic.Attrs().Name, err)
+		}
+		all = append(all, filters...)
+	}
+	return all, nil
+}
+
+// isOwnFilter reports whether a router has added the filter.
+func isOwnFilter(f netlink.Filter) bool {
+	b, ok := f.(*netlink.BpfFilter)
+	return ok && strings.HasPrefix(b.Name, filterPrefix)
+}
+
+// ownsQdisc reports whether the filter says that a router has created its qdisc.
+func ownsQdisc(f netlink.Filter) bool {
+	return isOwnFilter(f) && strings.HasSuffix(f.(*netlink.BpfFilter).Name, ownQdiscSuffix)
+}
+
+// choosePriority returns the priority of the filter that an earlier process has left on a hook, or else
+// one that no other program uses there.
+func choosePriority(filters []netlink.Filter, parent uint32) uint16 {
+	used := map[uint16]bool{}
+	for _, f := range filters {
+		if f.Attrs().Parent != parent {
+			continue
+		}
+		if isOwnFilter(f) {
+			return f.Attrs().Priority
+		}
+		used[f.Attrs().Priority] = true
+	}
+	priority := uint16(filterPriority)
+	for used[priority] {
+		priority++
+	}
+	return priority
+}
+
+// addFilter attaches a program as a filter. It replaces the one that an earlier process has left.
+func addFilter(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType, name string) (detach func() error, err error) {
+	filters, err := listFilters(nl, nic)
+	if err != nil {
+		return nil, err
+	}
+	err = nl.QdiscAdd(clsactOf(nic))
+	if err := ignore(err, unix.EEXIST); err != nil {
+		return nil, fmt.Errorf("clsact (needs the kernel's module sch_ingress): %w", err)
+	}
+	created := err == nil
+	if created || slices.ContainsFunc(filters, ownsQdisc) {
+		name += ownQdiscSuffix
 	}
 	filter := &netlink.BpfFilter{
 		FilterAttrs: netlink.FilterAttrs{
-			LinkIndex: nic.Attrs().Index, Parent: filterParents[at], Handle: 1, Protocol: unix.ETH_P_ALL, Priority: filterPriority,
+			LinkIndex: nic.Attrs().Index, Parent: filterParents[at], Handle: 1, Protocol: unix.ETH_P_ALL,
+			Priority: choosePriority(filters, filterParents[at]),
 		},
 		Fd: p.FD(), Name: name, DirectAction: true,
 	}
 	if err := nl.FilterReplace(filter); err != nil {
-		return nil, errors.Join(fmt.Errorf("filter: %w", err), removeClsact(nl, nic))
+		if created {
+			err = errors.Join(err, nl.QdiscDel(clsactOf(nic)))
+		}
+		return nil, fmt.Errorf("filter (needs the kernel's module cls_bpf): %w", err)
 	}
-	return func() error {
-		return errors.Join(ignore(nl.FilterDel(filter), unix.ENODEV, unix.ENOENT), removeClsact(nl, nic))
-	}, nil
+	return func() error { return removeFilter(nl, nic, filter) }, nil
+}
+
+// removeFilter removes a router's filter. The last one goes together with its qdisc, if a router has created that.
+func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error {
+	filters, err := listFilters(nl, nic)
+	if err != nil || len(filters) == 0 {
+		return err
+	}
+	if len(filters) == 1 && ownsQdisc(filters[0]) {
+		return ignore(nl.QdiscDel(clsactOf(nic)), unix.ENODEV, unix.ENOENT)
+	}
+	return ignore(nl.FilterDel(f), unix.ENODEV, unix.ENOENT)
 }
 
 // removeFilters removes the filters that routers have left.
@@ -53,30 +140,17 @@ func removeFilters(nl *netlink.Handle) error {
 	links, err := listed(nl.LinkList)
 	errs := []error{err}
 	for _, l := range links {
-		for _, parent := range filterParents {
-			filters, err := listed(func() ([]netlink.Filter, error) { return nl.FilterList(l, parent) })
-			errs = append(errs, ignore(err, unix.ENODEV, unix.ENOENT))
-			for _, f := range filters {
-				if b, ok := f.(*netlink.BpfFilter); ok && strings.HasPrefix(b.Name, filterPrefix) {
-					errs = append(errs, ignore(nl.FilterDel(b), unix.ENODEV, unix.ENOENT), removeClsact(nl, l))
-				}
+		if !hasEthernetHeaders(l) {
+			continue // a filter there is on the TUN of a running process, such as this one
+		}
+		filters, err := listFilters(nl, l)
+		errs = append(errs, err)
+		for _, f := range filters {
+			if isOwnFilter(f) {
+				errs = append(errs, removeFilter(nl, l, f))
 			}
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// removeClsact removes the qdisc if it has no filters: then nobody needs it, whoever
-// created it.
-func removeClsact(nl *netlink.Handle, nic netlink.Link) error {
-	for _, parent := range filterParents {
-		filters, err := listed(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
-		if err != nil || len(filters) > 0 {
-			return ignore(err, unix.ENODEV, unix.ENOENT)
-		}
-	}
-	qdisc := &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{
-		LinkIndex: nic.Attrs().Index, Handle: netlink.MakeHandle(0xffff, 0), Parent: netlink.HANDLE_CLSACT,
-	}}
-	return ignore(nl.QdiscDel(qdisc), unix.ENODEV, unix.ENOENT, unix.EINVAL)
-}

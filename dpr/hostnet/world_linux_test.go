@@ -121,7 +121,7 @@ func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, p
 		}
 		e.queue = dev
 		cfg.TUN, cfg.MaxFlows = dev.Name, cmp.Or(cfg.MaxFlows, fewFlows)
-		e.net, err = Open(cfg)
+		e.net, err = openAndAttach(cfg)
 		if err != nil {
 			return errors.Join(err, dev.Close())
 		}

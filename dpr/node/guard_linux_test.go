@@ -60,5 +60,5 @@ func TestGuardRefuses(t *testing.T) {
 	require.ErrorContains(t, a.guard(cfg), "is in no BPF file system")
 	cfg.Pin = pinFolder(t)
 	a.open(t, cfg)
-	require.ErrorContains(t, a.guard(cfg), "belongs to a router that runs")
+	require.ErrorContains(t, a.guard(cfg), "another router is running")
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"strings"
 	"sync/atomic"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -20,7 +19,7 @@ type Listener struct {
 
 // Listen listens on the first service's port, at all addresses of this host, and shares incoming
 // connections with the peers: a new connection goes to a host that has clearly fewer. Sharing needs
-// Linux, and root or the capabilities listed at [Open]. Only one router per host is supported.
+// Linux, and root or the capabilities listed at [Open]. A host has room for one router.
 //
 // If sharing is impossible, or fails later, the listener acts as a plain one: this host serves all its
 // own clients, and Config.Logger gets one line that says why. Listen fails only where [net.Listen]
@@ -64,11 +63,9 @@ func Listen(cfg Config) (*Listener, error) {
 	return l, nil
 }
 
-// alone logs why this host serves alone. It keeps only the error's first line; the details are for
-// callers of Open.
+// alone logs why this host serves alone.
 func alone(cfg *Config, err error) {
-	why, _, _ := strings.Cut(err.Error(), "\n")
-	cfg.Logger.Warn("connections are not shared with the peers: this host serves all its own clients", "service", cfg.Services[0].Name, "why", why)
+	cfg.Logger.Warn("connections are not shared with the peers: this host serves all its own clients", "service", cfg.Services[0].Name, "why", err)
 }
 
 // Node returns the node that shares the connections, for its Status and Board. The Listener runs and

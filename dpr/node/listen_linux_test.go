@@ -3,9 +3,11 @@ package node_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -13,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
@@ -68,11 +71,29 @@ func TestListenOutlivesItsRouter(t *testing.T) {
 	require.NoError(t, first.Close())
 }
 
+// Two routers on one host would capture each other's packets, whatever their ports.
+func TestSecondRouterIsRefused(t *testing.T) {
+	t.Parallel()
+	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
+	a := w.hosts["a"]
+	redirected := servedBy(t, w.client, a.at(port), "b")
+	for _, h := range w.hosts {
+		cfg := h.role("").config()
+		cfg.ID, cfg.TunnelPort, cfg.ReportPort, cfg.Services[0].Port = "second", 7080, 7082, port+1
+		first := fmt.Sprintf("another router is running on this host (%q, process %d, ", h.Name(), os.Getpid())
+		require.ErrorContains(t, h.Do(func() error { _, err := node.Open(cfg); return err }), first)
+		require.ErrorContains(t, h.Do(func() error { return node.Check(cfg, nil) }), first)
+		require.ErrorContains(t, h.Do(func() error { return hostnet.Remove("") }), first)
+		require.NoError(t, h.Do(func() error { return node.Check(h.role("").config(), []uint16{6080, 6082}) }), "its successor")
+	}
+	require.NoError(t, redirected.echo())
+	require.Equal(t, "b", mustDial(t, w.client, a.at(port)).served)
+	require.Equal(t, "b", mustDial(t, w.client, w.hosts["b"].at(port)).served)
+}
+
 // The one log line names all missing capabilities, so that nobody has to find them by trial and error.
 func TestListenNamesMissingCapabilities(t *testing.T) {
-	if !ownProcess(t) { // ebpf caches the results of feature probes, which fail here
-		return
-	}
+	t.Parallel()
 	a := newWorld(t, false, "a").hosts["a"]
 	for _, c := range []struct {
 		name, missing string
@@ -96,7 +117,7 @@ func TestListenNamesMissingCapabilities(t *testing.T) {
 				return ln.Close()
 			}))
 			require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
-			require.Contains(t, log.String(), "(this process lacks "+c.missing+")")
+			require.Contains(t, log.String(), "this process lacks "+c.missing+": ")
 		})
 	}
 }

@@ -3,13 +3,10 @@ package node
 import (
 	"context"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"net/netip"
-	"os"
 	"regexp"
-	"runtime"
 	"strings"
 	"syscall"
 	"testing"
@@ -44,19 +41,6 @@ func TestPortsFailToOpen(t *testing.T) {
 	}
 }
 
-func TestWhatKeepsAPartFromOpening(t *testing.T) {
-	h, l := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24"), linuxAt("0.0.0.0")
-	defer l.host.close()
-	for name, want := range map[string]string{"": "not on any interface", "eth9": `Interface "eth9"`, "eth0": "give one unicast address"} {
-		l.cfg.Interface = name
-		require.ErrorContains(t, h.Do(l.open), want)
-	}
-	l.cfg = linuxAt("192.0.2.1").cfg
-	l.cfg.Interfaces = []string{"eth9"}
-	require.ErrorContains(t, h.Do(l.openNet), "interface eth9")
-	require.NotNil(t, l.host.Device, "the TUN is closed with the host")
-}
-
 func TestWhereReportsAreReceived(t *testing.T) {
 	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportAddr(missing), reportAddr(netip.IPv6Loopback())})
 	l := new(linux)
@@ -80,29 +64,6 @@ func TestControlChannelSendsShortSegments(t *testing.T) {
 	require.ErrorIs(t, shortSegments("", "", raw), net.ErrClosed)
 }
 
-func TestOnlyMissingCapabilitiesAreBlamed(t *testing.T) {
-	lab.Require(t)
-	require.Equal(t, os.ErrPermission, withMissingCapabilities(os.ErrPermission))
-	for has, lacks := range map[int]string{
-		unix.CAP_CHOWN:     "CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON",
-		unix.CAP_SYS_ADMIN: "CAP_NET_ADMIN, CAP_NET_RAW",
-		unix.CAP_BPF:       "CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON",
-	} {
-		errs := make(chan error)
-		go func() {
-			runtime.LockOSThread()
-			defer runtime.UnlockOSThread()
-			var all, one [2]unix.CapUserData
-			header := &unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
-			err := unix.Capget(header, &all[0])
-			one[0].Permitted, one[1].Permitted = all[0].Permitted, all[1].Permitted
-			one[has/32].Effective = 1 << (has % 32)
-			errs <- errors.Join(err, unix.Capset(header, &one[0]), withMissingCapabilities(io.EOF), withMissingCapabilities(os.ErrPermission), unix.Capset(header, &all[0]))
-		}()
-		require.EqualError(t, <-errs, "EOF\npermission denied (this process lacks "+lacks+")")
-	}
-}
-
 // bpfFolder returns a folder for Config.Pin.
 func bpfFolder(t *testing.T) string {
 	dir := t.TempDir()
@@ -118,6 +79,7 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 		l := linuxAt("192.0.2.1")
 		l.cfg.Pin = pin
 		require.NoError(t, h.Do(l.openNet))
+		require.NoError(t, h.Do(l.attach))
 		require.Equal(t, pin != "", l.host.Pinned)
 		require.NoError(t, l.host.close())
 	}

@@ -4,7 +4,10 @@ package node
 
 import "errors"
 
+var errNotLinux = errors.New("node: Open works on Linux only; use New with a Host of your own")
+
 // Open returns an error on this system; New makes a node from the caller's parts.
-func Open(Config) (*Node, error) {
-	return nil, errors.New("node: Open works on Linux only; use New with a Host of your own")
-}
+func Open(Config) (*Node, error) { return nil, errNotLinux }
+
+// Check returns the error of Open.
+func Check(Config, []uint16) error { return errNotLinux }

@@ -46,7 +46,7 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	require.NoError(t, Leave(cfg), "without Pin nobody has to be told")
 	require.ErrorContains(t, Guard(cfg, 0), "without Pin")
 	require.ErrorContains(t, Leave(Config{}), "Addr is missing")
-	cfg.Pin = "["
+	cfg.Pin = os.DevNull
 	require.ErrorContains(t, Leave(cfg), "hostnet: Left")
 	cfg.Report = nil
 	for want, cfg := range map[string]Config{"Addr is missing": {}, "Report is empty": cfg} {
@@ -54,7 +54,6 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, Guard(cfg, 0), want)
 	}
-	require.Equal(t, io.EOF, withMissingCapabilities(io.EOF))
 	require.Empty(t, remedy(io.EOF))
 	require.Contains(t, interfacePrefixes(), netip.MustParsePrefix("127.0.0.1/8"))
 }
@@ -66,13 +65,12 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	cfg, err := cfg.withDefaults()
 	require.NoError(t, err)
 	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}
-	require.NoError(t, h.Do(l.open))
+	require.NoError(t, h.Do(func() error { return cmp.Or(l.prepare(cfg), l.attach()) }))
 	defer l.host.close()
 	require.False(t, l.host.Pinned, "the folder is in no BPF file system")
 	for _, step := range []func() error{second.openTunnel, second.openChannel, second.openReports} {
 		require.ErrorIs(t, h.Do(step), syscall.EADDRINUSE)
 	}
-	require.ErrorContains(t, h.Do(second.open), "another process is using it")
 	c, err := l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, cfg.TunnelPort))
 	require.NoError(t, err)
 	require.NoError(t, c.Close())

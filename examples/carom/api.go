@@ -26,6 +26,7 @@ import (
 func (r *router) socketHandler() http.Handler {
 	mux := r.handler(func(*http.Request) bool { return true })
 	mux.HandleFunc("GET /api/page", r.servePage)
+	mux.HandleFunc("GET /api/ports", func(w http.ResponseWriter, _ *http.Request) { answer(w, r.opened.ports()) })
 	return mux
 }
 
@@ -192,11 +193,11 @@ func newSecret() string { return rand.Text() }
 
 // servePage answers with the page's URL. The secret is in the fragment, which browsers do not send.
 func (r *router) servePage(w http.ResponseWriter, _ *http.Request) {
-	if r.doors.http == nil {
+	if r.opened.doors.http == nil {
 		refuse(w, http.StatusNotFound, errors.New("http is empty in the configuration: give an address and a port, and restart the router"))
 		return
 	}
-	at := url.URL{Scheme: "http", Host: r.doors.http.Addr().String(), Path: "/", Fragment: "key=" + r.secret}
+	at := url.URL{Scheme: "http", Host: r.opened.doors.http.Addr().String(), Path: "/", Fragment: "key=" + r.secret}
 	answer(w, map[string]string{"url": at.String()})
 }
 

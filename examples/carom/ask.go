@@ -328,7 +328,7 @@ name in DNS. The exit status is 1 if something is wrong. If no router is running
 		err := ask().do(cmd.Context(), "GET", "/api/doctor?name="+url.QueryEscape(*name), nil, &f.list)
 		if errors.Is(err, errUnasked) {
 			if s, wrong := readSettings(*config); wrong == nil {
-				f = s.examineAlone()
+				f = s.examineAlone(cmd.Context())
 			} else {
 				err = errors.Join(err, wrong)
 			}

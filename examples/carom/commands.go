@@ -112,7 +112,9 @@ func checkCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "check", Short: "Check a configuration, and whether this host is ready for it", Args: takes(0, 0),
 		Long: `Check a configuration, and whether a router with this configuration could run on this host as this user.
-The exit status is 2 if the configuration is invalid, and 1 if the host is not ready. Nothing is changed.`,
+It takes the steps of "carom run" up to the first that would affect traffic, and undoes them. Beside a running
+router it is harmless, and says whether a restart would succeed.
+The exit status is 2 if the configuration is invalid, and 1 if the host is not ready.`,
 	}
 	config := configFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -120,10 +122,11 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 		if err != nil {
 			return err
 		}
-		for _, w := range s.doc.warns {
-			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+w)
+		warn := func(text string) { fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+text) }
+		for _, text := range s.doc.warns {
+			warn(text)
 		}
-		if err := s.ready(cmd.ErrOrStderr()); err != nil {
+		if err := s.checkStart(cmd.Context(), warn); err != nil {
 			return err
 		}
 		fmt.Fprintf(cmd.OutOrStdout(), "%s is valid, and this host is ready for it.\n", *config)

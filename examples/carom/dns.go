@@ -93,31 +93,27 @@ func (d *dnsSettings) String() string {
 // A nameServer answers for the cluster's name. A nil one does nothing.
 type nameServer struct {
 	*rrdns.Server
-	cfg  rrdns.Config
 	conn net.PacketConn
 	ln   net.Listener
 }
 
-// openDNS opens the sockets. Queries are answered once run is called.
-func (s *settings) openDNS() (*nameServer, error) {
+func (d *doors) openDNS(at netip.AddrPort) (err error) {
+	if d.dnsUDP, d.dnsTCP, err = rrdns.Listen(at); err != nil {
+		return fmt.Errorf("dns: %w: choose another address or port with listen", err)
+	}
+	d.closers = append(d.closers, d.dnsUDP, d.dnsTCP)
+	return nil
+}
+
+// newNameServer returns one that answers with the hosts of the board, or nil if the settings have none.
+func (s *settings) newNameServer(b *loadinfo.Board) (*nameServer, error) {
 	if s.dns == nil {
 		return nil, nil
 	}
-	conn, ln, err := rrdns.Listen(s.dns.at(s.Addr))
-	if err != nil {
-		return nil, fmt.Errorf("dns: %w: choose another address or port with listen", err)
-	}
-	return &nameServer{cfg: s.dns.Config, conn: conn, ln: ln}, nil
-}
-
-// follow makes it answer with the hosts of the board.
-func (d *nameServer) follow(b *loadinfo.Board) (err error) {
-	if d == nil {
-		return nil
-	}
-	d.cfg.Board = b
-	d.Server, err = rrdns.New(d.cfg)
-	return err
+	cfg := s.dns.Config
+	cfg.Board = b
+	server, err := rrdns.New(cfg)
+	return &nameServer{server, s.doors.dnsUDP, s.doors.dnsTCP}, err
 }
 
 // run answers until ctx is done.
@@ -126,11 +122,4 @@ func (d *nameServer) run(ctx context.Context) error {
 		return nil
 	}
 	return d.Run(ctx, d.conn, d.ln)
-}
-
-func (d *nameServer) close() error {
-	if d == nil {
-		return nil
-	}
-	return errors.Join(d.conn.Close(), d.ln.Close())
 }

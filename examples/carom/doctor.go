@@ -150,9 +150,9 @@ const someAddresses = 8
 func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error) {
 	f := &findings{host: r.id}
 	var trying sync.WaitGroup
-	r.opened.examine(f)
-	f.add("keys and IDs", "", "bad", r.refusal())
 	s := r.node.Status()
+	examineHost(f, &s)
+	f.add("keys and IDs", "", "bad", r.refusal())
 	for _, id := range hosts {
 		if id == r.id {
 			continue

@@ -3,10 +3,13 @@ package main
 import (
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 
 	"github.com/carom-dpr/carom/internal/ownport"
@@ -44,35 +47,80 @@ func (s *settings) readDoors(top *section) {
 	})
 }
 
-// doors are the listeners of the router's API.
+// doors are the listeners that the command has besides those of its node. All but the socket may be nil.
 type doors struct {
-	socket net.Listener
-	http   net.Listener // nil for none
+	socket, http      net.Listener
+	dnsUDP            net.PacketConn
+	gossipUDP         *ownport.UDPConn
+	dnsTCP, gossipTCP net.Listener
+	closers           []io.Closer
 }
 
-func (s *settings) openDoors() (d doors, err error) {
-	if d.socket, err = listenSocket(s.socket); err != nil {
-		return d, fmt.Errorf("socket %s: %w", s.socket, err)
-	}
-	if !s.http.IsValid() {
-		return d, nil
-	}
-	ln, err := ownport.ListenTCP(s.http)
-	if err != nil {
-		d.socket.Close()
-		if errors.Is(err, syscall.EADDRINUSE) {
-			err = fmt.Errorf("%w: another process uses it: if that is a router, wait until it has stopped", syscall.EADDRINUSE)
+// openDoors opens the listeners. replaced has the ports of a running router that a check must leave alone,
+// like its socket. Close the doors after an error, too.
+func (s *settings) openDoors(replaced []uint16) (err error) {
+	d := &s.doors
+	if len(replaced) == 0 {
+		if d.socket, err = listenSocket(s.socket); err != nil {
+			return fmt.Errorf("socket %s: %w", s.socket, err)
 		}
-		return d, fmt.Errorf("http %v: %w, or choose another address or port", s.http, err)
+		d.closers = append(d.closers, d.socket)
 	}
-	d.http = ln
-	return d, nil
+	for _, door := range s.networkDoors() {
+		if slices.Contains(replaced, door.at.Port()) {
+			continue
+		}
+		if err := door.open(d, door.at); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
+// A networkDoor is a port that the settings ask for.
+type networkDoor struct {
+	at   netip.AddrPort
+	open func(*doors, netip.AddrPort) error
+}
+
+func (s *settings) networkDoors() (list []networkDoor) {
+	if s.http.IsValid() {
+		list = append(list, networkDoor{s.http, (*doors).openHTTP})
+	}
+	if s.dns != nil {
+		list = append(list, networkDoor{s.dns.at(s.Addr), (*doors).openDNS})
+	}
+	if s.Transport != nil {
+		list = append(list, networkDoor{netip.AddrPortFrom(s.Addr, s.reportPort()), (*doors).openGossip})
+	}
+	return list
+}
+
+// ports returns the numbers of all ports that a router with these settings has open.
+func (s *settings) ports() []uint16 {
+	ports := []uint16{s.tunnelPort(), s.reportPort()}
+	for _, door := range s.networkDoors() {
+		ports = append(ports, door.at.Port())
+	}
+	return ports
+}
+
+func (d *doors) openHTTP(at netip.AddrPort) error {
+	ln, err := ownport.ListenTCP(at)
+	if errors.Is(err, syscall.EADDRINUSE) {
+		err = fmt.Errorf("%w: another process uses it: stop that process", syscall.EADDRINUSE)
+	}
+	if err != nil {
+		return fmt.Errorf("http %v: %w, or choose another address or port", at, err)
+	}
+	d.http, d.closers = ln, append(d.closers, ln)
+	return nil
+}
+
+// close closes the listeners. Those that served may be closed already.
 func (d *doors) close() {
-	d.socket.Close()
-	if d.http != nil {
-		d.http.Close()
+	for _, c := range d.closers {
+		c.Close()
 	}
 }
 
@@ -86,11 +134,19 @@ func listenSocket(path string) (net.Listener, error) {
 			return nil, fmt.Errorf("an earlier router has left it behind: %w: remove it", err)
 		}
 	}
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+	ln := new(socketListener)
+	for dir := filepath.Dir(path); ; dir = filepath.Dir(dir) {
+		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+			break
+		}
+		ln.folders = append(ln.folders, dir)
+	}
+	err := os.MkdirAll(filepath.Dir(path), 0o755)
+	if err != nil {
 		return nil, fmt.Errorf("%w: make the folder, as systemd's RuntimeDirectory=carom does, or choose another path", err)
 	}
-	ln, err := net.Listen("unix", path)
-	if err != nil {
+	if ln.Listener, err = net.Listen("unix", path); err != nil {
+		ln.removeFolders()
 		return nil, fmt.Errorf("%w: give the router's user the right to write there, or choose another path", err)
 	}
 	if err := os.Chmod(path, socketMode); err != nil {
@@ -98,4 +154,24 @@ func listenSocket(path string) (net.Listener, error) {
 		return nil, err
 	}
 	return ln, nil
+}
+
+// A socketListener takes the folders that were made for it along when it closes.
+type socketListener struct {
+	net.Listener
+	folders []string // the innermost comes first
+}
+
+func (l *socketListener) Close() error {
+	err := l.Listener.Close()
+	if err == nil { // at a second call they may be the next router's
+		l.removeFolders()
+	}
+	return err
+}
+
+func (l *socketListener) removeFolders() {
+	for _, dir := range l.folders {
+		_ = os.Remove(dir) // it fails if others use the folder by now
+	}
 }

@@ -31,7 +31,7 @@ func (s *settings) readPeers(top *section) {
 	})
 	if word == byGossip {
 		items(top, "peers", &s.seeds, s.parseSeed)
-		s.Transport = s.openGossip
+		s.Transport = s.newGossip
 		return
 	}
 	items(top, "peers", &s.Report, s.parsePeer)
@@ -90,22 +90,27 @@ func portError(err error, at netip.AddrPort) error {
 	return fmt.Errorf("gossip: %w: stop the process that uses report_port %d, or choose another port on all hosts", err, at.Port())
 }
 
-// openGossip implements node.Config.Transport.
-func (s *settings) openGossip(b *loadinfo.Board, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
-	at := netip.AddrPortFrom(s.Addr, s.reportPort())
+func (d *doors) openGossip(at netip.AddrPort) error {
 	conn, err := ownport.ListenUDP(at)
 	if err != nil {
-		return nil, portError(err, at)
+		return portError(err, at)
 	}
+	d.gossipUDP, d.closers = conn, append(d.closers, conn)
 	ln, err := ownport.ListenTCP(at)
 	if err != nil {
-		return nil, errors.Join(portError(err, at), conn.Close())
+		return portError(err, at)
 	}
+	d.gossipTCP, d.closers = ln, append(d.closers, ln)
+	return nil
+}
+
+// newGossip implements node.Config.Transport.
+func (s *settings) newGossip(b *loadinfo.Board, ring *loadinfo.Keyring) (_ loadinfo.Transport, err error) {
 	s.gossip, err = gossip.New(gossip.Config{
-		Board: b, Conn: conn, Listener: ln, Seeds: s.seeds, Keys: ring, Period: s.Period, Logger: s.Logger,
+		Board: b, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: ring, Period: s.Period, Logger: s.Logger,
 	})
 	if err != nil {
-		return nil, errors.Join(err, conn.Close(), ln.Close())
+		return nil, err
 	}
 	return s.gossip, nil
 }

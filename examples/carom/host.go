@@ -1,103 +1,72 @@
 package main
 
 import (
-	"errors"
+	"context"
 	"fmt"
-	"io"
-	"net"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"time"
 
-	"golang.org/x/sys/unix"
-
-	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/cgroup"
-	"github.com/carom-dpr/carom/internal/ownport"
 )
 
-// examine checks whether a router with these settings can do its work on this host.
-func (s *settings) examine(f *findings) {
-	f.tried("packet sockets", mayProbe())
-	f.tried("address", s.hasAddr())
-	f.tried("BPF file system", s.mayPin())
-	if _, err := cgroup.Root(); err != nil {
-		f.add("control groups", "", "note", fmt.Sprintf("connections are counted late: %v", err))
+// checkTime limits how long a check waits for a running router to name its ports.
+const checkTime = 10 * time.Second
+
+// checkStart is newRouter without the running: it returns the error with which a router would fail to
+// start, and passes on its warnings. If a router is running, this is about the one that replaces it.
+func (s *settings) checkStart(ctx context.Context, warn func(text string)) error {
+	ctx, cancel := context.WithTimeout(ctx, checkTime)
+	defer cancel()
+	var replaced []uint16
+	// Without an answer there is no router, or one that is in the way; Check and the doors find out which.
+	_ = newAsker(s.socket).do(ctx, "GET", "/api/ports", nil, &replaced)
+	var log diary
+	s.Logger = slog.New(diarist{slog.DiscardHandler, &log})
+	s.BeforeAttach = func() error { return s.openDoors(replaced) }
+	err := node.Check(s.Config, replaced)
+	s.doors.close()
+	for _, e := range log.since(time.Time{}) {
+		if e.Level != "info" {
+			warn(inWords(e.Text))
+		}
 	}
-	f.tried("connection tracking", trackingHasRoom("/proc/sys/net/netfilter"))
+	if err != nil {
+		return s.locate(err)
+	}
+	return nil
 }
 
-// examineAlone does the same if no router is running, and also checks what one needs to start.
-func (s *settings) examineAlone() *findings {
+// examineAlone checks a host on which no router is running.
+func (s *settings) examineAlone(ctx context.Context) *findings {
 	f := &findings{host: s.ID}
-	f.tried("privileges and kernel", hostnet.Probe())
-	s.examine(f)
-	f.tried("ports", s.hasPorts())
+	f.tried("start", s.checkStart(ctx, func(text string) { f.add("start", "", "note", text) }))
+	f.tried("connection tracking", trackingHasRoom(trackingFolder))
 	return f
 }
 
-// ready prints warnings about this host, and returns what keeps a router from working here.
-func (s *settings) ready(out io.Writer) error {
-	f := s.examineAlone()
-	var errs []error
-	for i := range f.list {
-		switch x := &f.list[i]; x.Level {
-		case "bad":
-			errs = append(errs, errors.New(x.Text))
-		case "note":
-			fmt.Fprintln(out, "warning: "+x.Text)
-		}
+// examineHost checks the host of a running router.
+func examineHost(f *findings, s *node.Status) {
+	lost, unpinned := "", ""
+	if len(s.Lost) > 0 {
+		lost = fmt.Sprintf("no interface of this host has %v: restore them, or change the configuration", s.Lost)
 	}
-	if len(errs) == 0 {
-		return nil
+	if s.Capture.Unpinned != "" {
+		unpinned = "connections that peers serve end with this router: pin " + s.Capture.Unpinned
 	}
-	return fmt.Errorf("this host is not ready:\n%w", errors.Join(errs...))
+	f.add("address", "", "bad", lost)
+	f.add("BPF file system", "", "bad", unpinned)
+	if _, err := cgroup.Root(); err != nil {
+		f.add("control groups", "", "note", fmt.Sprintf("connections are counted late: %v", err))
+	}
+	f.tried("connection tracking", trackingHasRoom(trackingFolder))
 }
 
-// mayProbe returns an error if peers cannot be probed.
-func mayProbe() error {
-	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return fmt.Errorf("packet sockets (CAP_NET_RAW): %w; without them the router does not start", err)
-	}
-	return unix.Close(fd)
-}
-
-func (s *settings) hasAddr() error {
-	if !networkOf(s.Addr).IsValid() {
-		return fmt.Errorf("no interface of this host has addr %v: give one of its own addresses", s.Addr)
-	}
-	for _, name := range s.Interfaces {
-		if _, err := net.InterfaceByName(name); err != nil {
-			return fmt.Errorf("interfaces: this host has no interface %s", name)
-		}
-	}
-	return nil
-}
-
-// mayPin returns an error if the router cannot write to the folder of pin.
-func (s *settings) mayPin() error {
-	if s.Pin == "" {
-		return nil
-	}
-	dir := s.Pin
-	if _, err := os.Stat(dir); err != nil {
-		dir = filepath.Dir(dir) // the router makes the folder
-	}
-	var is unix.Statfs_t
-	err := unix.Statfs(dir, &is)
-	if err == nil && uint32(is.Type) != unix.BPF_FS_MAGIC {
-		err = errors.New("no BPF file system is mounted there (mount -t bpf bpf /sys/fs/bpf)")
-	}
-	if err == nil {
-		err = unix.Access(dir, unix.W_OK)
-	}
-	if err != nil {
-		return fmt.Errorf("pin %s: %w: let the router's user write there, or connections that peers serve end with the router", s.Pin, err)
-	}
-	return nil
-}
+const trackingFolder = "/proc/sys/net/netfilter"
 
 // trackingHasRoom returns an error if the kernel's connection tracking table is almost full.
 func trackingHasRoom(folder string) error {
@@ -111,20 +80,4 @@ func trackingHasRoom(folder string) error {
 		return fmt.Errorf("%d of %d entries of the connection tracking table are in use, and the kernel drops new connections when it is full: raise net.netfilter.nf_conntrack_max", count, most)
 	}
 	return nil
-}
-
-// hasPorts returns an error if another process uses the tunnel's port.
-func (s *settings) hasPorts() error {
-	if conn, err := net.Dial("unix", s.socket); err == nil {
-		return conn.Close() // the router itself uses it
-	}
-	at := net.UDPAddr{IP: s.Addr.AsSlice(), Port: int(s.tunnelPort())}
-	conn, err := ownport.ListenUDP(at.AddrPort())
-	switch {
-	case errors.Is(err, unix.EADDRINUSE):
-		return fmt.Errorf("tunnel_port %d: another process uses it: stop that process, or choose another port on all hosts", at.Port)
-	case err != nil:
-		return nil // the other checks report the reason
-	}
-	return conn.Close()
 }

@@ -123,6 +123,11 @@ func newMachine() *machine {
 
 // open is an opener.
 func (m *machine) open(cfg node.Config) (*node.Node, error) {
+	if cfg.BeforeAttach != nil {
+		if err := cfg.BeforeAttach(); err != nil {
+			return nil, err
+		}
+	}
 	return node.New(cfg, node.Host{
 		Kernel: m, Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
 	})

@@ -24,7 +24,6 @@ type router struct {
 	secret  string // gives full access by HTTP
 	log     *slog.Logger
 	opened  *settings // with which the router was started
-	doors   doors
 	node    *node.Node
 	dns     *nameServer
 	metrics *metrics
@@ -68,7 +67,7 @@ func serve(ctx context.Context, config string, open opener, reload <-chan os.Sig
 type opener func(node.Config) (*node.Node, error)
 
 // newRouter returns a router with an open node. After an error nothing stays open.
-func newRouter(config string, open opener, log *slog.Logger) (_ *router, err error) {
+func newRouter(config string, open opener, log *slog.Logger) (*router, error) {
 	s, err := readSettings(config)
 	if err != nil {
 		return nil, err
@@ -79,22 +78,13 @@ func newRouter(config string, open opener, log *slog.Logger) (_ *router, err err
 	s.warn(r.log)
 	s.Logger, s.Resources, s.Handler = r.log, resources(), r.peerHandler()
 	r.policies = r.watch(s)
-	if r.doors, err = s.openDoors(); err != nil {
+	s.BeforeAttach = func() error { return s.openDoors(nil) }
+	if r.node, err = open(s.Config); err != nil {
+		s.doors.close()
 		return nil, s.locate(err)
 	}
-	defer func() {
-		if err != nil {
-			r.doors.close()
-		}
-	}()
-	if r.dns, err = s.openDNS(); err != nil {
-		return nil, err
-	}
-	if r.node, err = open(s.Config); err != nil {
-		return nil, errors.Join(s.locate(err), r.dns.close())
-	}
 	r.id = r.node.Status().ID
-	if err := r.dns.follow(r.node.Board()); err != nil {
+	if r.dns, err = s.newNameServer(r.node.Board()); err != nil {
 		return nil, err // it was validated
 	}
 	r.metrics.reloaded(nil)
@@ -155,9 +145,9 @@ func (r *router) answerAll(running *sync.WaitGroup) (servers []*http.Server) {
 		servers = append(servers, server)
 		running.Go(func() { _ = server.Serve(connlimit.Listener(ln, maxConns)) }) // ends by Shutdown
 	}
-	serve(r.doors.socket, r.socketHandler())
-	if r.doors.http != nil {
-		serve(r.doors.http, r.httpHandler())
+	serve(r.opened.doors.socket, r.socketHandler())
+	if r.opened.doors.http != nil {
+		serve(r.opened.doors.http, r.httpHandler())
 	}
 	return servers
 }

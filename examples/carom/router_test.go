@@ -54,7 +54,7 @@ func start(t *testing.T, settings string) *running {
 	var err error
 	r.router, err = newRouter(path, r.open, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
-	r.url = "http://" + r.doors.http.Addr().String()
+	r.url = "http://" + r.opened.doors.http.Addr().String()
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- r.run(ctx, r.hup) }()

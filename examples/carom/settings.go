@@ -37,6 +37,7 @@ type settings struct {
 	socket   string            // path of the socket for commands
 	capacity map[string]int    // by service: connections that this host can serve; 0 if unknown
 	state    string            // folder for the load history; empty for none
+	doors    doors             // open only in the settings that a router was started with
 	doc      *document
 }
 
