@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -22,9 +23,16 @@ import (
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
+// argsVariable has the arguments of a child process that runs the program.
+const argsVariable = "CAROM_CLUSTER_ARGS"
+
 func TestMain(m *testing.M) {
 	if role := os.Getenv(roleVariable); role != "" { // a child of a kernel cluster
 		os.Exit(play(context.Background(), role))
+	}
+	if args := os.Getenv(argsVariable); args != "" {
+		os.Args = append(os.Args[:1], strings.Fields(args)...)
+		main()
 	}
 	_ = flag.Set("test.parallel", skip.Size("4", "2")) // only a default: short runs mostly wait
 	goleak.VerifyTestMain(m)
@@ -190,6 +198,26 @@ func TestKernelEntryOne(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Namespaces can be made, but routers cannot start in them.
+func TestFallsBackToMemory(t *testing.T) {
+	lab.Require(t)
+	t.Parallel()
+	run := func(args string) (string, error) {
+		self, err := os.Executable()
+		require.NoError(t, err)
+		cmd := exec.Command(skip.Without(t, "setpriv"), "--bounding-set=-net_raw", self)
+		cmd.Env = append(os.Environ(), argsVariable+"=-hosts=2 -requests=20 -service-time=1ms "+args)
+		out, err := cmd.CombinedOutput()
+		return string(out), err
+	}
+	out, err := run("")
+	require.NoError(t, err, out)
+	require.Regexp(t, `(?s)network: in memory, since [^\n]*lacks CAP_NET_RAW.*99th percentile`, out)
+	out, err = run("-net=kernel")
+	require.Error(t, err)
+	require.Contains(t, out, "lacks CAP_NET_RAW")
 }
 
 func TestOptionErrors(t *testing.T) {

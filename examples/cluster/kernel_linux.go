@@ -39,11 +39,15 @@ type kernelHost struct {
 func newKernelCluster(ctx context.Context, o options) (cluster, error) {
 	scratch, err := newScratch(os.TempDir())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w (%w)", errNoKernelCluster, err)
 	}
 	c := &kernelCluster{o: o, scratch: scratch}
 	if err := c.build(ctx); err != nil {
-		return nil, errors.Join(err, c.close())
+		_ = c.close() // it would repeat the error for each child that has failed
+		if ctx.Err() != nil {
+			return nil, errInterrupted
+		}
+		return nil, fmt.Errorf("%w (%w)", errNoKernelCluster, err)
 	}
 	return c, nil
 }

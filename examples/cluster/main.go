@@ -7,7 +7,7 @@
 // router and a web server. This needs permission to create network namespaces. With -net
 // memory the same engines run over links in memory, with gVisor's TCP stacks, on any system
 // and without privileges. By default the program uses the kernel if it can, and says which
-// one it uses.
+// one it uses. If routers cannot start in the kernel's network, it says why, and uses memory.
 //
 // Exit status: 0 if every request was answered from the address that was dialled, 1 if not or
 // if the cluster could not be built, 2 for invalid arguments.
@@ -86,11 +86,18 @@ func drive(ctx context.Context, o options) (last *result, err error) {
 	if o.JSON == "-" {
 		out = os.Stderr
 	}
-	s := newScreen(out)
 	build, err := o.network(out)
 	if err != nil {
 		return nil, err
 	}
+	last, err = newScreen(out).playAll(ctx, build, &o)
+	if errors.Is(err, errNoKernelCluster) && o.mayUseMemory() {
+		return newScreen(out).playAll(ctx, o.fallBack(out, err), &o)
+	}
+	return last, err
+}
+
+func (s *screen) playAll(ctx context.Context, build builder, o *options) (last *result, err error) {
 	runs := o.runs()
 	for i := range runs {
 		if last, err = s.play(ctx, build, &runs[i], last, i == len(runs)-1); err != nil {
@@ -152,7 +159,10 @@ func (s *screen) watch(ctx context.Context, c cluster, o *options) error {
 	}
 }
 
-var errInterrupted = errors.New("interrupted")
+var (
+	errInterrupted     = errors.New("interrupted")
+	errNoKernelCluster = errors.New("the kernel's network cannot be used")
+)
 
 // A builder makes a cluster.
 type builder func(context.Context, options) (cluster, error)
@@ -169,9 +179,17 @@ func (o *options) network(out io.Writer) (builder, error) {
 		fmt.Fprintf(out, "network: the kernel's, one namespace per host; %v\n", o)
 		return newKernelCluster, nil
 	}
-	if o.Net == "kernel" || o.Server != "builtin" {
+	if !o.mayUseMemory() {
 		return nil, fmt.Errorf("-net kernel: %w; -net memory needs no privileges", err)
 	}
-	fmt.Fprintf(out, "network: in memory, since network namespaces are not available (%v); %v\n", err, o)
-	return newMemoryCluster, nil
+	return o.fallBack(out, fmt.Errorf("network namespaces are not available (%w)", err)), nil
+}
+
+// mayUseMemory reports whether the options leave the choice of the network to the program.
+func (o *options) mayUseMemory() bool { return o.Net != "kernel" && o.Server == "builtin" }
+
+// fallBack returns the builder for a cluster in memory, and prints why.
+func (o *options) fallBack(out io.Writer, why error) builder {
+	fmt.Fprintf(out, "network: in memory, since %v; %v\n", why, o)
+	return newMemoryCluster
 }

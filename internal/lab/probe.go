@@ -12,6 +12,9 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/features"
+	"github.com/cilium/ebpf/rlimit"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
@@ -57,11 +60,25 @@ var available = sync.OnceValue(func() error {
 	return errors.Join(ns.Close(), removeNamespace(name))
 })
 
-// Require skips a test if labs cannot be created.
+// Require skips a test if labs cannot be created, or if this machine gives their hosts no TUN or no BPF.
 func Require(t skip.TB) {
 	t.Helper()
 	skip.Missing(t, Available())
+	skip.Missing(t, probeDevices())
 }
+
+var probeDevices = sync.OnceValue(func() error {
+	tun, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
+	if err != nil {
+		return fmt.Errorf("lab: TUN interfaces: %w", err)
+	}
+	tun.Close()
+	_ = rlimit.RemoveMemlock() // before Linux 5.11 programs count as locked memory
+	if err := features.HaveProgramType(ebpf.SchedCLS); err != nil {
+		return fmt.Errorf("lab: BPF programs for tc (need CAP_BPF outside of user namespaces): %w", err)
+	}
+	return nil
+})
 
 // Cleanup removes the namespaces of a lab with this name that a killed process, or one with
 // Keep set, left behind. Do not call it while the lab is in use.
