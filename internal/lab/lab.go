@@ -185,6 +185,13 @@ func (l *Lab) addNamespace(name string) (*Host, error) {
 	return h, nil
 }
 
+// AddPort gives a host one more interface, the i-th; eth0 is 0.
+func (l *Lab) AddPort(h *Host, i int, p Port) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.attach(h, i, p)
+}
+
 // Unplug deletes a host's i-th interface, eth0 being 0. It returns a function that creates
 // it again, with the same IP and MAC addresses.
 func (l *Lab) Unplug(h *Host, i int, p Port) (plug func() error, err error) {

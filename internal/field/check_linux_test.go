@@ -1,0 +1,175 @@
+package field
+
+import (
+	"maps"
+	"path/filepath"
+	"regexp"
+	"testing"
+
+	"github.com/cilium/ebpf/features"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// "carom check" and "carom run" agree about a host, word for word. A refusal is one line that names the
+// cause and the remedy, and leaves the host as it was.
+func TestCheckAgreesWithRun(t *testing.T) {
+	skip.Long(t, "it starts many routers")
+	ingressQdisc := ""
+	if version, _ := features.LinuxVersionCode(); version < 6<<16|6<<8 {
+		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
+	}
+	for _, row := range []struct {
+		name    string
+		arrange func(*host)
+		refusal string // a regular expression; empty if the router runs
+		warning string // what both must say although it runs
+	}{
+		{name: "plain", arrange: func(*host) {}},
+		{
+			name:    "check-says-ready",
+			arrange: func(h *host) { h.config["services"] = "[{name: web, port: 80, addrs: [198.51.100.50]}]" },
+			refusal: `address 198.51.100.50 of a service is on no interface: set interfaces`,
+		},
+		{
+			name:    "foreign-addr",
+			arrange: func(h *host) { h.config["addr"] = "198.51.100.50" },
+			refusal: `198.51.100.50 is not on any interface of this host: give one of its own`,
+		},
+		{
+			name: "no-ethernet",
+			arrange: func(h *host) {
+				h.shell("ip tuntap add vpn0 mode tun; ip addr add 10.66.0.1/24 dev vpn0")
+				h.config["addr"], h.config["services"] = "10.66.0.1", "[{name: web, port: 80, addrs: [198.51.100.1]}]"
+			},
+			refusal: `interface vpn0 has no Ethernet headers.*: give`,
+		},
+		{name: "ingress-qdisc", arrange: func(h *host) { h.shell("tc qdisc add dev eth0 ingress") }, refusal: ingressQdisc},
+		{
+			name:    "no-CAP_NET_RAW",
+			arrange: func(h *host) { h.prefix = "setpriv --bounding-set=-net_raw" },
+			refusal: `lacks CAP_NET_RAW: `,
+		},
+		{
+			name:    "no-CAP_PERFMON",
+			arrange: func(h *host) { h.prefix = "setpriv --bounding-set=-perfmon,-sys_admin" },
+			refusal: `lacks CAP_PERFMON: `,
+		},
+		{name: "control-port-in-use", arrange: func(h *host) { h.occupy("tcp", ":6080") }, refusal: `tunnel_port 6080: .*another process`},
+		{name: "report-port-in-use", arrange: func(h *host) { h.occupy("udp", ":6082") }, refusal: `report_port 6082: .*another process`},
+		{name: "http-port-in-use", arrange: func(h *host) { h.occupy("tcp", ":6090") }, refusal: `http 127.0.0.1:6090: .*another process`},
+		{
+			name: "gossip-port-in-use",
+			arrange: func(h *host) {
+				h.config["transport"], h.config["peers"] = "gossip", "[198.51.100.2]"
+				h.occupy("tcp", ":6082")
+			},
+			refusal: `stop the process that uses report_port 6082`,
+		},
+		{
+			name: "dns-port-in-use",
+			arrange: func(h *host) {
+				h.config["dns"] = "{name: www.example.org}"
+				h.occupy("udp", ":53")
+			},
+			refusal: `dns: .*choose another address or port`,
+		},
+		{
+			name: "second-router",
+			arrange: func(h *host) {
+				first := *h
+				first.config = maps.Clone(h.config)
+				maps.Copy(first.config, map[string]string{
+					"id": "first", "tunnel_port": "7080", "report_port": "7082", "http": `""`, "pin": `""`, "socket": filepath.Join(h.dir, "first"),
+				})
+				require.True(h.t, first.spawnRouter().awaitStart(h.t))
+			},
+			refusal: `another router .*"first".*process \d+.*: `,
+		},
+		{
+			name:    "pin-elsewhere",
+			arrange: func(h *host) { h.config["pin"] = filepath.Join(h.dir, "pins") },
+			warning: "is in no BPF file system",
+		},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			h := newSite(t, 1).host(1)
+			row.arrange(h)
+			before := h.describeSetup()
+			checked, status := h.carom("check")
+			require.Equal(t, before, h.describeSetup(), "after check")
+			r := h.spawnRouter()
+			require.Equal(t, row.refusal == "", r.awaitStart(t), "whether the router runs")
+			require.Equal(t, row.refusal == "", status == 0, "whether check says so:\n%s", checked)
+			if row.refusal == "" {
+				require.Contains(t, checked, row.warning)
+				require.Contains(t, r.logged(), row.warning)
+				return
+			}
+			require.Equal(t, status, r.ProcessState.ExitCode())
+			require.Equal(t, withoutWarnings(checked), withoutWarnings(r.logged()))
+			require.Regexp(t, `^carom: .*`+row.refusal+`.*\n$`, withoutWarnings(checked))
+			require.Equal(t, before, h.describeSetup(), "after run")
+		})
+	}
+}
+
+// Beside a running router, check says what a restart would find: the router's own ports are no obstacle,
+// but those of other programs are.
+func TestCheckBeforeARestart(t *testing.T) {
+	skip.Long(t, "it starts many routers")
+	s := newSite(t, 1)
+	h := s.host(1)
+	h.occupy("udp", ":7000")
+	h.occupy("tcp", ":7001")
+	original := maps.Clone(h.config)
+	for _, row := range []struct {
+		key, value string
+		starts     bool
+	}{
+		{"weight", "50", true},
+		{"tunnel_port", "7080", true},
+		{"transport", "gossip", true},
+		{"tunnel_port", "7001", false},
+		{"report_port", "7000", false},
+		{"http", "127.0.0.1:7001", false},
+		{"interfaces", "[eth9]", false},
+	} {
+		h.config = maps.Clone(original)
+		s.startRouters()
+		h.config[row.key] = row.value
+		checked, status := h.carom("check")
+		require.Equal(t, row.starts, status == 0, "%v: %s", row, checked)
+		s.stopRouters(unix.SIGTERM)
+		r := h.spawnRouter()
+		require.Equal(t, row.starts, r.awaitStart(t), row)
+		r.stop(unix.SIGTERM)
+		require.True(t, row.starts || withoutWarnings(checked) == withoutWarnings(r.logged()), "check: %srun: %s", checked, r.logged())
+	}
+}
+
+// withoutWarnings removes the warnings of check and run, which old kernels cause.
+func withoutWarnings(output string) string {
+	return regexp.MustCompile(`(?m)^(warning: |\S+ level=WARN ).*\n`).ReplaceAllString(output, "")
+}
+
+// occupy binds a port until the test ends, as another program would.
+func (h *host) occupy(network, address string) {
+	var socket interface{ Close() error }
+	var err error
+	if network == "tcp" {
+		socket, err = h.Listen(network, address)
+	} else {
+		socket, err = h.ListenPacket(network, address)
+	}
+	require.NoError(h.t, err)
+	h.t.Cleanup(func() { socket.Close() })
+}
+
+// describeSetup lists what a router might leave behind on a host, or take from others.
+func (h *host) describeSetup() string {
+	all := h.shell("ip -br addr; ip rule; tc qdisc; tc filter show dev eth0 ingress; tc filter show dev eth0 egress; find " + h.dir + " ! -name carom.yaml | sort")
+	return regexp.MustCompile(` refcnt \d+`).ReplaceAllString(all, "")
+}

@@ -1,0 +1,150 @@
+//go:build kernels
+
+package field
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// The tests in this file load kernel modules and take network cards, so only .ci/kernels runs them, in
+// its guests.
+
+// asInTheUnit runs a command with the user's rights, capabilities and limits of carom.service.
+const asInTheUnit = "prlimit --memlock=unlimited setpriv --reuid=65534 --regid=65534 --clear-groups --no-new-privs" +
+	" --bounding-set=-all," + capabilities + " --inh-caps=" + capabilities + " --ambient-caps=" + capabilities
+
+const capabilities = "+net_admin,+net_raw,+bpf,+perfmon"
+
+// Routers load other programs if the module nf_conntrack is there, and if they may look into it.
+func TestGuestStarts(t *testing.T) {
+	const ban = "/run/modprobe.d/carom.conf" // a router's first query would load the module
+	require.NoError(t, os.MkdirAll(filepath.Dir(ban), 0o755))
+	require.NoError(t, os.WriteFile(ban, []byte("install nf_conntrack /bin/false\n"), 0o644))
+	for _, module := range []string{"without-conntrack", "with-conntrack"} {
+		loaded := module == "with-conntrack"
+		if loaded {
+			require.NoDirExists(t, "/sys/module/nf_conntrack", "it was loaded too early")
+			require.NoError(t, os.Remove(ban))
+			require.NoError(t, exec.Command("modprobe", "nf_conntrack").Run())
+		}
+		for _, user := range []struct{ name, prefix string }{{"root", ""}, {"unit", asInTheUnit}} {
+			situation{name: module + "/" + user.name, hosts: 2, noNAT: !loaded, play: restartUnderLoad, arrange: func(s *site) {
+				for _, h := range s.hosts {
+					h.prefix = user.prefix
+				}
+				if loaded {
+					s.shellOnAll(firewall)
+				}
+			}}.run(t)
+		}
+	}
+}
+
+// firewall has the rules of docs/SETUP.md.
+const firewall = `nft 'table inet filter { chain input { type filter hook input priority filter; policy drop
+	ct state established,related accept
+	ct state invalid drop
+	iifname "lo" accept
+	meta l4proto { icmp, ipv6-icmp } accept
+	iifname "eth0" tcp dport { 80, 6080 } accept
+	iifname "eth0" udp dport { 6080, 6082 } accept
+}; }'`
+
+// The hosts' addresses are on other interfaces than the veth devices of all other tests.
+func TestGuestInterfaces(t *testing.T) {
+	for _, row := range []situation{
+		{
+			name: "cards",
+			arrange: func(s *site) {
+				for i, driver := range []string{"virtio_net", "e1000e", "e1000"} {
+					s.hosts[i].moveAddress(s.hosts[i].takeCard(driver))
+				}
+				s.gateway.moveAddress(s.gateway.takeCard("virtio_net"))
+			},
+		},
+		{
+			name: "bond", hosts: 2,
+			arrange: func(s *site) {
+				for _, h := range s.hosts {
+					require.NoError(s.t, s.lab.AddPort(h.Host, 1, lab.Port{}))
+					h.shell(`ip link add bond0 type bond mode active-backup miimon 100
+						for port in eth0 eth1; do ip link set $port down; ip link set $port master bond0; done`)
+					h.moveAddress("bond0")
+				}
+			},
+			play: func(s *site) {
+				holdConnections(s)
+				s.underLoad(func() {
+					for _, h := range s.hosts {
+						h.awaitActivePort("eth0")
+						require.NoError(s.t, s.lab.SetLink(h.Host, false))
+						h.awaitActivePort("eth1")
+						time.Sleep(time.Second) // so that each connection is used
+					}
+				})
+				s.dialMany(s.host(2), 30, s.hold)
+			},
+		},
+		{
+			name: "vlan", hosts: 2,
+			arrange: func(s *site) {
+				for _, m := range []machine{s.gateway, s.host(1).machine, s.host(2).machine} {
+					m.shell("ip link add vlan7 link eth0 type vlan id 7")
+					m.moveAddress("vlan7")
+				}
+			},
+		},
+		{
+			name: "bridge", hosts: 2,
+			arrange: func(s *site) {
+				for _, h := range s.hosts {
+					h.shell("ip link add br0 type bridge; ip link set eth0 master br0")
+					h.moveAddress("br0")
+				}
+			},
+		},
+	} {
+		row.run(t)
+	}
+}
+
+// moveAddress moves the address of eth0 to another interface, with a host's default route.
+func (m machine) moveAddress(to string) {
+	m.shell(fmt.Sprintf("ip -4 addr flush dev eth0; ip link set %[1]s up; ip addr add %[2]v/24 brd + dev %[1]s", to, m.Addr4()))
+	if m.Name() != "gateway" {
+		m.shell("ip route add default via 198.51.100.254")
+	}
+	await(m.t, to+" is up", func() (string, bool) {
+		state := m.shell("ip -br link show " + to)
+		return state, strings.Contains(state, "LOWER_UP")
+	})
+}
+
+// takeCard moves one of the guest's network cards into the machine until the test ends, and returns its name.
+func (m machine) takeCard(driver string) string {
+	require.NoError(m.t, exec.Command("modprobe", driver).Run())
+	cards, err := filepath.Glob("/sys/bus/*/drivers/" + driver + "/*/net/*")
+	require.NoError(m.t, err)
+	require.NotEmpty(m.t, cards, "the guest has no card left for the driver %s: add one to CARDS", driver)
+	card := filepath.Base(cards[0])
+	require.NoError(m.t, exec.Command("ip", "link", "set", card, "netns", m.Namespace(), "name", "card").Run())
+	m.t.Cleanup(func() { m.shell("ip link set card down; ip link set card netns 1 name " + card) })
+	return "card"
+}
+
+func (h *host) awaitActivePort(name string) {
+	await(h.t, "the bond uses "+name, func() (string, bool) {
+		state := h.shell("ip -d link show bond0")
+		return state, strings.Contains(state, "active_slave "+name)
+	})
+}

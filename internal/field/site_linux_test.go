@@ -1,0 +1,168 @@
+package field
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// A site is a cluster with its surroundings:
+//
+//	client ──────── nat ──────────── gateway ──────────── h1, h2, h3
+//	192.168.1.10    203.0.113.10     198.51.100.254       198.51.100.1, .2, .3
+//
+// All interfaces are called eth0, but for those on the left of nat and gateway, which are called eth1.
+type site struct {
+	t                    *testing.T
+	lab                  *lab.Lab
+	control              bool // no router runs
+	client, nat, gateway machine
+	hosts                []*host
+	held                 []*connection
+}
+
+// A machine is a network namespace in which a test runs commands.
+type machine struct {
+	*lab.Host
+	t *testing.T
+}
+
+// A host is a member of the cluster. A situation may change config and prefix before the router starts.
+type host struct {
+	machine
+	number int
+	dir    string            // for its files; the folder bpf in it is a BPF file system
+	config map[string]string // the lines of its configuration, by key
+	prefix string            // a command that runs carom, such as setpriv with its arguments
+	router *router           // nil while none runs
+}
+
+// limit ends a wait that hangs; no result depends on it.
+const limit = time.Minute
+
+func newSite(t *testing.T, hosts int) *site {
+	t.Helper()
+	lab.Require(t)
+	skip.Without(t, "ip")
+	skip.Without(t, "nft")
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	port := func(segment, addr string) lab.Port {
+		return lab.Port{Segment: segment, Addrs: []netip.Prefix{netip.MustParsePrefix(addr)}}
+	}
+	add := func(create func(string, ...lab.Port) (*lab.Host, error), name, gateway string, ports ...lab.Port) machine {
+		h, err := create(name, ports...)
+		require.NoError(t, err)
+		require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr(gateway)))
+		return machine{h, t}
+	}
+	s := &site{
+		t:       t,
+		lab:     l,
+		client:  add(l.AddNode, "client", "192.168.1.1", port("home", "192.168.1.10/24")),
+		nat:     add(l.AddRouter, "nat", "203.0.113.1", port("internet", "203.0.113.10/24"), port("home", "192.168.1.1/24")),
+		gateway: add(l.AddRouter, "gateway", "203.0.113.10", port(lab.LAN, "198.51.100.254/24"), port("internet", "203.0.113.1/24")),
+	}
+	for n := 1; n <= hosts; n++ {
+		m := add(l.AddNode, fmt.Sprint("h", n), "198.51.100.254", port(lab.LAN, fmt.Sprintf("198.51.100.%d/24", n)))
+		s.hosts = append(s.hosts, newHost(m, n))
+	}
+	return s
+}
+
+func newHost(m machine, number int) *host {
+	t := m.t
+	dir, err := os.MkdirTemp("", "field") // t.TempDir is too long for a socket, and closed to other users
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, os.RemoveAll(dir)) })
+	bpf := filepath.Join(dir, "bpf")
+	require.NoError(t, os.Chmod(dir, 0o777))
+	require.NoError(t, os.Mkdir(bpf, 0o755))
+	require.NoError(t, unix.Mount("bpf", bpf, "bpf", 0, ""))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(bpf, unix.MNT_DETACH)) })
+	return &host{machine: m, number: number, dir: dir, config: map[string]string{
+		"id":       m.Name(),
+		"addr":     m.Addr4().String(),
+		"services": "[{name: web, port: 80}]",
+		"keys":     "[{id: 1, secret: 00112233445566778899aabbccddeeff}]",
+		"pin":      filepath.Join(bpf, "carom"),
+		"socket":   filepath.Join(dir, "run", "socket"),
+	}}
+}
+
+// host returns the host with a number, counting from 1.
+func (s *site) host(number int) *host { return s.hosts[number-1] }
+
+// shellOnAll runs a script on each host. An @ in it stands for the host's number.
+func (s *site) shellOnAll(script string) {
+	s.t.Helper()
+	for _, h := range s.hosts {
+		h.shell(h.fillIn(script))
+	}
+}
+
+// configureAll sets a line in the configuration of each host. An @ in it stands for the host's number.
+func (s *site) configureAll(key, value string) {
+	for _, h := range s.hosts {
+		h.config[key] = h.fillIn(value)
+	}
+}
+
+func (h *host) fillIn(text string) string {
+	return strings.ReplaceAll(text, "@", strconv.Itoa(h.number))
+}
+
+// shell runs a script, which must succeed, and returns its output.
+func (m machine) shell(script string) string {
+	m.t.Helper()
+	out, status := m.execute(exec.Command("sh", "-ec", script))
+	require.Zero(m.t, status, "%s: %s\n%s", m.Name(), script, out)
+	return out
+}
+
+// shellInBackground runs a script until the test ends.
+func (m machine) shellInBackground(script string) {
+	m.t.Helper()
+	cmd := exec.Command("sh", "-ec", script)
+	require.NoError(m.t, m.Start(cmd))
+	m.t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+		require.False(m.t, cmd.ProcessState.Exited(), "%s: the script has ended early: %s", m.Name(), script)
+	})
+}
+
+// execute runs a command, and returns its output and its exit status.
+func (m machine) execute(cmd *exec.Cmd) (output string, status int) {
+	m.t.Helper()
+	var out strings.Builder
+	cmd.Stdout, cmd.Stderr = &out, &out
+	require.NoError(m.t, m.Start(cmd))
+	_ = cmd.Wait() // the status tells
+	return out.String(), cmd.ProcessState.ExitCode()
+}
+
+// await waits until a function reports success. What it said last goes into the failure.
+func await(t *testing.T, what string, try func() (said string, ok bool)) {
+	t.Helper()
+	for deadline := time.Now().Add(limit); ; time.Sleep(200 * time.Millisecond) {
+		said, ok := try()
+		if ok {
+			return
+		}
+		require.True(t, time.Now().Before(deadline), "waiting until %s:\n%s", what, said)
+	}
+}
