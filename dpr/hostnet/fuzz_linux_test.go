@@ -8,6 +8,7 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
@@ -69,6 +70,12 @@ func mended(b []byte) []byte {
 func compare(t *testing.T, k *kernel, b []byte, peer dpr.PeerID, leaves bool) {
 	t.Helper()
 	is4 := b[0]>>4 != 6
+	var h header.Packet
+	if h.Parse(b) == header.OK && h.Proto == header.ProtoUDP && h.DstPort == k.cfg.Node.Port() && h.PayloadLen > 1 {
+		if innerIs6 := b[int(h.L4)+header.UDPLen+1] == unix.IPPROTO_IPV6; innerIs6 == is4 {
+			requireMixedTunnels(t)
+		}
+	}
 	s := k.see(map[bool]int{false: 1}[is4])
 	m := model{kernel: k, client: s.client.Addr(), peer: peer}
 	if peer != 0 {

@@ -150,6 +150,7 @@ func at(h *lab.Host, others []netip.Addr) []dpr.Service {
 // stay get the shadow address.
 func TestAdoptedAddress(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+		k.requireTunnel(t, s)
 		adopted := peerAddrs(back)
 		own, peer := k.ends(back)
 		web, shadow := s.peer[dpr.AndBack], s.shadow[dpr.AndBack]

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A kernel runs the datapath's programs on single packets (BPF_PROG_TEST_RUN), which are
@@ -168,6 +169,19 @@ func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {
 
 func (k *kernel) counted(t testing.TB, outcome string) uint64 {
 	return k.counts(t)[slices.Index(names[:], outcome)]
+}
+
+// requireTunnel skips a test if this kernel cannot take the sight's packets out of its tunnels.
+func (k *kernel) requireTunnel(t testing.TB, s sight) {
+	t.Helper()
+	if k.cfg.Node.Addr().Is4() != s.client.Addr().Is4() {
+		requireMixedTunnels(t)
+	}
+}
+
+func requireMixedTunnels(t testing.TB) {
+	t.Helper()
+	skip.BeforeLinux(t, 6, 3, "a tunnel for the other address family")
 }
 
 // ends returns both ends of the tunnel between a kernel and a peer.

@@ -101,7 +101,7 @@ func TestInterfaceReplacedBetweenRepairs(t *testing.T) {
 	require.NoError(t, r.nl.LinkDel(old))
 	old = r.addLink("eth1")
 	require.NoError(t, r.followNICs())
-	require.True(t, r.has("tcx eth1 TCXIngress 1"))
+	require.True(t, r.has("tcx eth1 TCXIngress 1") || r.has("filter eth1 TCXIngress"))
 	require.Regexp(t, "interface is gone.*\n.*interface is back", r.log.String())
 	require.NoError(t, errors.Join(r.nl.LinkDel(old), r.followNICs()))
 	require.Equal(t, []string{"eth1"}, (&engine{net: r.Net}).missing(t))

@@ -31,6 +31,9 @@ func TestPrefix(t *testing.T) {
 	t.Parallel()
 	for _, way := range skip.Variants(t, dpr.ByLink, dpr.ByTunnel, dpr.AndBack) {
 		t.Run(way.String(), func(t *testing.T) {
+			if way != dpr.ByLink {
+				requireMixedTunnels(t)
+			}
 			w := newWorld(t)
 			prefixes := []netip.Addr{ownPrefix(t, w, w.a, "2001:db8:a::/64"), ownPrefix(t, w, w.b, "2001:db8:b::/64")}
 			engines := make([]*engine, 2)
@@ -74,7 +77,7 @@ func TestPrefix(t *testing.T) {
 					said := make([]byte, 100)
 					n, err := c.Read(said)
 					require.NoError(t, err)
-					require.Equal(t, at.String(), string(said[:n]))
+					require.Equal(t, seenByServers(engines[1], at).String(), string(said[:n]))
 					require.NoError(t, c.Close())
 				}
 			}

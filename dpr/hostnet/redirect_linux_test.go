@@ -51,11 +51,23 @@ func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way d
 	for _, way := range []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack} {
 		for _, i := range skip.Variants(t, 0, 1) {
 			t.Run(way.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
+				if way != dpr.ByLink && i == 1 {
+					requireMixedTunnels(t)
+				}
 				w, a, b := redirecting(t, way)
 				test(t, w, a, b, way, i)
 			})
 		}
 	}
+}
+
+// seenByServers returns the address that a server on the engine's host sees: what was dialled, but before
+// Linux 5.14 its shadow.
+func seenByServers(e *engine, dialled netip.AddrPort) netip.AddrPort {
+	if skip.HasLinux(5, 14) {
+		return dialled
+	}
+	return netip.AddrPortFrom(e.net.Shadow(dialled.Addr()), dialled.Port())
 }
 
 func TestConnectionsAreRedirected(t *testing.T) {
@@ -67,7 +79,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 		c := dial(t, w.client, dialled)
 		s, err := ln.Accept()
 		require.NoError(t, err)
-		require.Equal(t, dialled, addrPort(s.LocalAddr()), "the server sees what was dialled")
+		require.Equal(t, seenByServers(b, dialled), addrPort(s.LocalAddr()))
 		require.Equal(t, addrPort(c.LocalAddr()), addrPort(s.RemoteAddr()))
 		done := make(chan struct{})
 		go func() {
@@ -85,6 +97,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
+	skip.BeforeLinux(t, 5, 14, "a UDP reply from the dialled address")
 	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
 		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for at, sizes := range map[string][]int{

@@ -40,6 +40,7 @@ func quoting(b []byte, was, is netip.AddrPort) []byte {
 
 // Packets that peers hand over get the shadow address, whichever way they come.
 func packetsFromPeers(t *testing.T, k *kernel, s sight) {
+	k.requireTunnel(t, s)
 	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 		own, peer := k.ends(dpr.PeerID(way))
 		at, shadow := s.peer[way], s.shadow[way]
@@ -79,6 +80,7 @@ func packetsFromPeers(t *testing.T, k *kernel, s sight) {
 
 // Packets for this host's end of the tunnels are accepted only from members.
 func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
+	k.requireTunnel(t, s)
 	own, peer := k.ends(tunnelled)
 	_, other := k.ends(linked)
 	at, shadow := s.peer[dpr.ByTunnel], s.shadow[dpr.ByTunnel]
@@ -116,6 +118,7 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 // Answers that come back inside UDP go to their clients if the flow was handed to the peer
 // that sends them.
 func answersFromPeers(t *testing.T, k *kernel, s sight) {
+	k.requireTunnel(t, s)
 	defer k.carry(t, s, back)()
 	own, peer := k.ends(back)
 	_, other := k.ends(tunnelled)
@@ -139,6 +142,7 @@ func answersFromPeers(t *testing.T, k *kernel, s sight) {
 
 // Answers from shadow addresses leave from the address that was dialled.
 func answersToPeers(t *testing.T, k *kernel, s sight) {
+	k.requireTunnel(t, s)
 	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 		at, shadow := s.peer[way], s.shadow[way]
 		own, peer := k.ends(dpr.PeerID(way))

@@ -50,6 +50,7 @@ func (k *kernel) track(t *testing.T, s sight, state uint8, answered bool) {
 
 // The open connections of containers are neither held nor moved, although no socket here has them.
 func trackedConnections(t *testing.T, k *kernel, s sight) {
+	skip.BeforeLinux(t, 5, 18, "connection tracking in BPF")
 	const synSent, synReceived, established, lastACK, timeWait = 1, 2, 3, 6, 7
 	const stays, isNew, waits = "pass, local", "redirect, captured SYN", "drop, held"
 	require.NoError(t, k.Hold(addrs(k.host), time.Hour))
@@ -82,6 +83,7 @@ func trackedConnections(t *testing.T, k *kernel, s sight) {
 // A server's datagram leaves from a shadow address only if it answers one that came to that address.
 // Sockets of other namespaces are left alone.
 func udpSources(t *testing.T, k *kernel, s sight) {
+	skip.BeforeLinux(t, 5, 14, "a UDP reply from the dialled address")
 	host := k.host
 	listen := func(at string) *net.UDPConn {
 		c, err := host.ListenPacket("udp", at)

@@ -381,6 +381,7 @@ func arpSenders(t *testing.T, k *kernel, _ sight) {
 
 // The programs agree with the model about packets that are cut short, or nearly match a rule.
 func oddPackets(t *testing.T, k *kernel, s sight) {
+	k.requireTunnel(t, s)
 	own, peer := k.ends(back)
 	answer, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
 	about := errorAbout(s, answer)

@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -57,6 +58,9 @@ func dumpLinks(t *testing.T, nl *netlink.Handle, add func(string, ...any)) {
 		}
 		for _, hook := range []ebpf.AttachType{ebpf.AttachTCXIngress, ebpf.AttachTCXEgress} {
 			programs, err := link.QueryPrograms(link.QueryOptions{Target: l.Attrs().Index, Attach: hook})
+			if errors.Is(err, unix.EINVAL) {
+				break // before Linux 6.6 programs are on a qdisc
+			}
 			require.NoError(t, err)
 			add("tcx %v %s %d programs", hook, l.Attrs().Name, len(programs.Programs))
 		}

@@ -72,6 +72,17 @@ func losePeer(n *Node) *linkRecorder {
 	return link
 }
 
+func TestHostComesBackWithAnotherID(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		link, b := losePeer(n), n.peers["b"]
+		link.decide(t, n)
+		require.Len(t, n.Status().Takeovers, 1)
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 2, Node: b.Node, Dialled: b.Dialled}, time.Now()))
+		link.decide(t, n)
+		require.Empty(t, n.Status().Takeovers)
+	})
+}
+
 func TestRecordsOfForgottenHostsExpire(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		for _, id := range []string{"b", "gone"} {

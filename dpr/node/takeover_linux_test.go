@@ -20,8 +20,8 @@ func (h *host) redirected() uint64 { return h.node.Status().Engine.Services[serv
 
 // A host is unplugged for a while. Others serve at its address, and connections that it had handed
 // over go on. Those that it serves itself go on when it is back.
+// It runs alone, since the host must be back before it counts as dead.
 func TestTakeover(t *testing.T) {
-	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
 		w := newWorld(t, v6, "a", "b", "c")

@@ -162,7 +162,9 @@ func echo(t *testing.T, cfg Config, far string) {
 		back = append(back, buf[:n]...)
 	}
 	require.Equal(t, payload, back)
-	require.Equal(t, 3, <-got, "the super-frame comes whole")
+	if skip.HasLinux(6, 2) { // before, the kernel cuts those of UDP
+		require.Equal(t, 3, <-got, "the super-frame comes whole")
+	}
 	require.NoError(t, i.Close())
 	require.NoError(t, i.Close())
 }

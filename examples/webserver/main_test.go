@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // childVariable makes this test's executable the program, on a host of that name.
@@ -98,7 +99,7 @@ func listens(t *testing.T, client, h *lab.Host) bool {
 	return err == nil
 }
 
-var answer = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked (10\.0\.0\.\d):80, ([ab]) answers\n$`)
+var answer = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked ([\d.]+):80, ([ab]) answers\n$`)
 
 // ask sends a request to a host on a new connection, and returns which host answered. The connection
 // may stay open until the test ends.
@@ -116,6 +117,8 @@ func ask(t *testing.T, client, dialled *lab.Host, open bool) (served string) {
 	require.NoError(t, err)
 	m := answer.FindSubmatch(body)
 	require.NotNil(t, m, "%q", body)
-	require.Equal(t, dialled.Addr4().String(), string(m[1]), "the address that was dialled")
+	if skip.HasLinux(5, 14) { // before, servers see a shadow address
+		require.Equal(t, dialled.Addr4().String(), string(m[1]), "the address that was dialled")
+	}
 	return string(m[2])
 }

@@ -7,6 +7,7 @@ import (
 	"hash/crc32"
 	"os"
 	"os/exec"
+	"slices"
 )
 
 // TB is the part of testing.TB that this package needs.
@@ -42,6 +43,23 @@ func Without(t TB, command string) string {
 		Missing(t, fmt.Errorf("there is no %s: install it", command))
 	}
 	return path
+}
+
+// BeforeLinux skips a test on kernels that are older than the one that brought a feature. On later ones
+// the test runs, and so fails if the feature does not work.
+func BeforeLinux(t TB, major, minor int, feature string) {
+	t.Helper()
+	if !HasLinux(major, minor) {
+		Missing(t, fmt.Errorf("%s needs Linux %d.%d", feature, major, minor))
+	}
+}
+
+// HasLinux reports whether the kernel is Linux of at least a version.
+func HasLinux(major, minor int) bool {
+	release, _ := os.ReadFile("/proc/sys/kernel/osrelease") // other systems have none
+	var have [2]int
+	_, _ = fmt.Sscanf(string(release), "%d.%d", &have[0], &have[1])
+	return slices.Compare(have[:], []int{major, minor}) >= 0
 }
 
 // Long skips a slow test unless CAROM_LONG=1 is set. The argument why says what makes it slow.

@@ -131,9 +131,8 @@ func TestAuditOfSeveralServices(t *testing.T) {
 
 func TestEachFailureIsReturnedOrLogged(t *testing.T) {
 	ns := newNamespace(t)
-	if k := ns.open(Config{Mode: Exact}).kernel; k.iter == nil {
-		t.Skipf("needs a socket iterator: %v", k.noIter)
-	}
+	requireIterator(t)
+	ns.open(Config{Mode: Exact}) // it skips the test without privileges
 	for in := range lab.Injections(t) {
 		var log bytes.Buffer
 		var m *Meter

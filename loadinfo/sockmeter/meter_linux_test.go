@@ -16,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/carom-dpr/carom/internal/kerneltypes"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -95,18 +94,6 @@ func TestArrivalsAreShared(t *testing.T) {
 	require.NoError(t, m.kernel.coll.Maps["arrivals"].Delete(key))
 	_, err = Open(Config{Mode: Exact, Arrivals: m.kernel.coll.Maps["ports"]})
 	require.ErrorIs(t, err, ebpf.ErrMapIncompatible)
-}
-
-// Without an iterator other tests only skip, so this one requires it where the kernel takes its program.
-func TestIteratorIsUsedIfItLoads(t *testing.T) {
-	m := newNamespace(t).open(Config{Mode: Exact})
-	spec, err := loadSockmeter()
-	require.NoError(t, err)
-	coll, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{Cache: kerneltypes.Cache})
-	if err == nil {
-		coll.Close()
-	}
-	require.Equal(t, err == nil, m.kernel.iter != nil, err)
 }
 
 // Thousands of connections come and go at random while audits run without pause. No audit
@@ -215,9 +202,9 @@ func TestNamespacesAreToldApart(t *testing.T) {
 	a, b := newNamespace(t), newNamespace(t)
 	la := a.listen("tcp4", "127.0.0.1:0")
 	lb := b.listen("tcp4", la.Addr().String())
-	before, _ := b.connect(lb, "tcp4", "127.0.0.1")
 	ma := a.open(Config{Mode: Exact, Services: web(portOf(la))})
 	mb := b.open(Config{Mode: Exact, Services: web(portOf(lb))})
+	other, _ := b.connect(lb, "tcp4", "127.0.0.1")
 	require.Zero(t, ma.Counter("web").Load())
 
 	for range 5 {
@@ -225,7 +212,7 @@ func TestNamespacesAreToldApart(t *testing.T) {
 	}
 	a.settle(ma, "web", portOf(la), 5)
 	b.settle(mb, "web", portOf(lb), 1)
-	before.Close()
+	other.Close()
 	b.settle(mb, "web", portOf(lb), 0)
 	a.settle(ma, "web", portOf(la), 5)
 
@@ -233,6 +220,13 @@ func TestNamespacesAreToldApart(t *testing.T) {
 	// one.
 	b.do(func() { require.NoError(t, ma.SetServices([]Service{{Name: "other", Port: portOf(la)}})) })
 	require.EqualValues(t, 5, ma.Counter("other").Load())
+}
+
+func TestOlderConnectionsOfOtherNamespacesDoNotCount(t *testing.T) {
+	a, b := newNamespace(t), newNamespace(t)
+	l := b.listen("tcp4", "127.0.0.1:0")
+	b.connect(l, "tcp4", "127.0.0.1")
+	require.Zero(t, a.open(Config{Mode: Exact, Services: web(portOf(l))}).Counter("web").Load())
 }
 
 func TestConnectionsFromBefore(t *testing.T) {
@@ -245,9 +239,7 @@ func TestConnectionsFromBefore(t *testing.T) {
 			ns.connect(l, f.dial, f.host)
 			m := ns.open(Config{Mode: Exact, Services: web(port)})
 			require.EqualValues(t, 2, m.Counter("web").Load(), "seeded when Open returns")
-			if m.kernel.iter == nil {
-				t.Skipf("needs a socket iterator: %v", m.kernel.noIter)
-			}
+			requireIterator(t)
 
 			old.Close()
 			ns.settle(m, "web", port, 1)
@@ -315,6 +307,11 @@ func TestSetServices(t *testing.T) {
 	require.EqualValues(t, 2, m.Counter("db").Load(), "a port that moved takes its connections along")
 	require.Zero(t, counter.Load())
 	c.Close()
+	if m.kernel.iter == nil { // then only an audit sees the end of a connection that has moved
+		require.Eventually(t, func() bool { return ns.established(portOf(l)) == 1 }, patience, time.Millisecond)
+		_, err := m.Audit()
+		require.NoError(t, err)
+	}
 	ns.settle(m, "db", portOf(l), 1)
 
 	set()
@@ -398,6 +395,7 @@ func TestAutoFallsBack(t *testing.T) {
 	require.Equal(t, Poll, m.Mode())
 	require.EqualValues(t, 1, m.Counter("web").Load())
 
+	skip.BeforeLinux(t, 5, 15, "exact counting")
 	c.Mode = Exact
 	_, err := Open(c)
 	require.ErrorContains(t, err, c.Cgroup)

@@ -73,6 +73,9 @@ func (ns *namespace) do(f func()) {
 // open opens a meter in the namespace.
 func (ns *namespace) open(c Config) (m *Meter) {
 	ns.t.Helper()
+	if c.Mode == Exact {
+		skip.BeforeLinux(ns.t, 5, 15, "exact counting")
+	}
 	var err error
 	ns.do(func() { m, err = Open(c) })
 	if c.Mode == Exact && errors.Is(err, unix.EPERM) {
@@ -81,6 +84,12 @@ func (ns *namespace) open(c Config) (m *Meter) {
 	require.NoError(ns.t, err)
 	ns.t.Cleanup(func() { require.NoError(ns.t, m.Close()) })
 	return m
+}
+
+// requireIterator skips a test that needs connections to be adopted that are older than their meter.
+func requireIterator(t *testing.T) {
+	t.Helper()
+	skip.BeforeLinux(t, 6, 12, "the socket iterator")
 }
 
 // listen listens in the namespace.
@@ -133,7 +142,7 @@ func (ns *namespace) established(port uint16) (n int32) {
 func (ns *namespace) settle(m *Meter, name string, port uint16, want int32) {
 	ns.t.Helper()
 	c := m.Counter(name)
-	for end := time.Now().Add(patience); time.Now().Before(end); runtime.Gosched() {
+	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(time.Millisecond) {
 		if c.Load() == want && ns.established(port) == want {
 			return
 		}

@@ -53,9 +53,7 @@ func TestAdoptionNeedsNoAudit(t *testing.T) {
 	_, server := ns.connect(l, "tcp4", "127.0.0.1")
 	m := ns.open(Config{Mode: Exact, Logger: slog.New(slog.DiscardHandler)})
 	k := m.kernel
-	if k.iter == nil {
-		t.Skipf("needs a socket iterator: %v", k.noIter)
-	}
+	requireIterator(t)
 	adopts := func(slot uint16, live, events int) {
 		t.Helper()
 		m.ports[portOf(l)] = slot
