@@ -133,8 +133,8 @@ services:
 #period: 500ms
 
 # A folder in a BPF file system, only for this router. With it, connections that peers serve
-# continue while the router restarts or is down. "" for none. "carom remove" deletes its
-# content. (restart)
+# continue while the router restarts or is down. "" for none. "carom remove" deletes what
+# routers have put there, and nothing else. (restart)
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes

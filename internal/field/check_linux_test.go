@@ -6,7 +6,6 @@ import (
 	"regexp"
 	"testing"
 
-	"github.com/cilium/ebpf/features"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -18,7 +17,7 @@ import (
 func TestCheckAgreesWithRun(t *testing.T) {
 	skip.Long(t, "it starts many routers")
 	ingressQdisc := ""
-	if version, _ := features.LinuxVersionCode(); version < 6<<16|6<<8 {
+	if !skip.HasLinux(6, 6) {
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
 	}
 	for _, row := range []struct {

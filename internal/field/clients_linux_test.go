@@ -107,20 +107,29 @@ func (c *connection) closeByServer() error {
 	return err
 }
 
-// dialMany makes n connections to a host, one after the other, and uses each. None may fail. With routers
-// some must be redirected, and in the control none.
+// dialMany makes at least n connections to a host, one after the other, and uses each. None may fail. With
+// routers a quarter of n must be redirected, and in the control none.
 func (s *site) dialMany(to *host, n int, use func(*connection) error) {
 	s.t.Helper()
-	served := map[string]int{}
-	for i := range n {
+	served, made := map[string]int{}, 0
+	dialOne := func() {
 		c, err := s.dial(to)
-		require.NoError(s.t, err, "connection %d of %d; the others were served by %v", i+1, n, served)
-		require.NoError(s.t, use(c), "connection %d of %d", i+1, n)
+		require.NoError(s.t, err, "after %d connections, which were served by %v", made, served)
+		require.NoError(s.t, use(c))
 		served[c.server]++
-		time.Sleep(40 * time.Millisecond) // on old kernels a router counts only now and then
+		made++
 	}
-	s.t.Logf("%d of %d connections to %s were redirected: %v", n-served[to.Name()], n, to.Name(), served)
-	require.Equal(s.t, s.control, served[to.Name()] == n, "whether the dialled host served all")
+	for range n {
+		dialOne()
+	}
+	// Before Linux 5.15 a router counts only twice a second, so a whole burst may stay at one host.
+	for !s.control && made-served[to.Name()] < n/4 {
+		require.Less(s.t, made, 3*n, "too few connections are redirected: %v", served)
+		time.Sleep(200 * time.Millisecond)
+		dialOne()
+	}
+	s.t.Logf("%d of %d connections to %s were redirected: %v", made-served[to.Name()], made, to.Name(), served)
+	require.False(s.t, s.control && served[to.Name()] < made, "without routers")
 }
 
 // hold is a use for dialMany: the connection stays open, and must work until the situation ends.
@@ -140,7 +149,7 @@ func (s *site) underLoad(f func()) {
 	repeat := func(i int, work func() error) {
 		clients.Go(func() {
 			for errs[i] = work(); errs[i] == nil && ctx.Err() == nil; errs[i] = work() {
-				time.Sleep(200 * time.Millisecond)
+				time.Sleep(500 * time.Millisecond)
 			}
 		})
 	}

@@ -137,9 +137,11 @@ func (m machine) takeCard(driver string) string {
 	require.NoError(m.t, err)
 	require.NotEmpty(m.t, cards, "the guest has no card left for the driver %s: add one to CARDS", driver)
 	card := filepath.Base(cards[0])
-	require.NoError(m.t, exec.Command("ip", "link", "set", card, "netns", m.Namespace(), "name", "card").Run())
-	m.t.Cleanup(func() { m.shell("ip link set card down; ip link set card netns 1 name " + card) })
-	return "card"
+	name := strings.Replace(card, "eth", "card", 1) // machines have an eth0 of their own
+	require.NoError(m.t, exec.Command("ip", "link", "set", card, "name", name).Run())
+	require.NoError(m.t, exec.Command("ip", "link", "set", name, "netns", m.Namespace()).Run())
+	m.t.Cleanup(func() { m.shell("ip link set " + name + " netns 1") })
+	return name
 }
 
 func (h *host) awaitActivePort(name string) {

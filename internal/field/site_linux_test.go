@@ -158,7 +158,7 @@ func (m machine) execute(cmd *exec.Cmd) (output string, status int) {
 // await waits until a function reports success. What it said last goes into the failure.
 func await(t *testing.T, what string, try func() (said string, ok bool)) {
 	t.Helper()
-	for deadline := time.Now().Add(limit); ; time.Sleep(200 * time.Millisecond) {
+	for deadline := time.Now().Add(limit); ; time.Sleep(400 * time.Millisecond) {
 		said, ok := try()
 		if ok {
 			return

@@ -151,7 +151,7 @@ func holdConnections(s *site) { s.dialMany(s.host(1), 30, s.hold) }
 // the other before, and new connections are redirected again afterwards.
 func restartUnderLoad(s *site) {
 	for _, h := range s.hosts {
-		s.dialMany(h, 16, s.hold)
+		s.dialMany(h, 20, s.hold)
 	}
 	for _, signal := range []unix.Signal{unix.SIGTERM, unix.SIGKILL} {
 		s.underLoad(func() {
