@@ -153,4 +153,3 @@ func removeFilters(nl *netlink.Handle) error {
 	}
 	return errors.Join(errs...)
 }
-

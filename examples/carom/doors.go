@@ -47,7 +47,7 @@ func (s *settings) readDoors(top *section) {
 	})
 }
 
-// doors are the listeners that the command has besides those of its node. All but the socket may be nil.
+// doors are the listeners that the command has besides those of its node. Those that are not needed are nil.
 type doors struct {
 	socket, http      net.Listener
 	dnsUDP            net.PacketConn
@@ -68,7 +68,10 @@ func (s *settings) openDoors(replaced []uint16) (err error) {
 	}
 	for _, door := range s.networkDoors() {
 		if slices.Contains(replaced, door.at.Port()) {
-			continue
+			// Any free port shows whether the address will do. If not, the real one fails as it would in a start.
+			if err := door.open(d, netip.AddrPortFrom(door.at.Addr(), 0)); err == nil {
+				continue
+			}
 		}
 		if err := door.open(d, door.at); err != nil {
 			return err

@@ -134,6 +134,8 @@ func TestCheckBeforeARestart(t *testing.T) {
 		{"tunnel_port", "7001", false},
 		{"report_port", "7000", false},
 		{"http", "127.0.0.1:7001", false},
+		{"http", "0.0.0.0:6090", true},
+		{"http", "198.51.100.50:6090", false},
 		{"interfaces", "[eth9]", false},
 	} {
 		h.config = maps.Clone(original)
