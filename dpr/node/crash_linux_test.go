@@ -48,7 +48,11 @@ func TestKilledRouter(t *testing.T) {
 	fresh := mustDial(t, w.client, a.at(port))
 	t.Logf("killed: a new connection was served after %v", time.Since(began))
 	require.Equal(t, "a", fresh.served)
-	requireReset(t, redirected)
+	if skip.HasLinux(6, 6) {
+		requireReset(t, redirected)
+	} else {
+		require.NoError(t, redirected.echo(), "tc filters outlive their process, even without Pin")
+	}
 
 	a.start(t, a.role("b"))
 	again := servedBy(t, w.client, a.at(port), "b")

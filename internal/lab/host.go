@@ -303,12 +303,18 @@ func (h *Host) awaitIPv6(iface string) error {
 	}
 	for deadline := time.Now().Add(ipv6Limit); ; time.Sleep(time.Millisecond) {
 		addrs, err := h.nl.AddrList(link, netlink.FAMILY_V6)
+		if errors.Is(err, netlink.ErrDumpInterrupted) {
+			continue // the kernel is adding one just now
+		}
 		if err != nil {
 			return err
 		}
 		local := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_LOCAL, LinkIndex: link.Attrs().Index}
 		routes, err := h.nl.RouteListFiltered(netlink.FAMILY_V6, local,
 			netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE|netlink.RT_FILTER_OIF)
+		if errors.Is(err, netlink.ErrDumpInterrupted) {
+			continue
+		}
 		if err != nil || len(routes) >= len(addrs) {
 			return err
 		}
