@@ -234,7 +234,7 @@ func TestFailuresOfTheFolder(t *testing.T) {
 			return errors.Join(err, p.close())
 		})
 	}
-	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin + ".d") }), "mkdir", "names with dots are reserved there")
+	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin + ".d") }), "names with dots")
 	require.NoError(t, r.host.Do(func() error {
 		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
 	}))

@@ -38,7 +38,7 @@ func (n *Net) checkInterface(link netlink.Link) error {
 		return fmt.Errorf("interface %s has no Ethernet headers, which the datapath needs: give clients and peers an address on another one", link.Attrs().Name)
 	}
 	if n.datapath.noTCX {
-		return refuseIngressQdisc(n.nl, link)
+		return checkQdisc(link)
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -36,16 +37,37 @@ func clsactOf(nic netlink.Link) netlink.Qdisc {
 	}}
 }
 
-// refuseIngressQdisc returns an error if an ingress qdisc has the place of clsact. It would accept the
-// filters of both directions, and put both on its only hook.
-func refuseIngressQdisc(nl *netlink.Handle, nic netlink.Link) error {
-	qdiscs, err := listed(func() ([]netlink.Qdisc, error) { return nl.QdiscList(nic) })
+// checkQdisc returns an error if an interface has a qdisc in the place of clsact that will not do. It asks in
+// the calling thread's network namespace, and by hand, since the library does not read egress blocks.
+func checkQdisc(nic netlink.Link) error {
+	name := nic.Attrs().Name
+	messages, err := listed(func() ([][]byte, error) {
+		request := nl.NewNetlinkRequest(unix.RTM_GETQDISC, unix.NLM_F_DUMP)
+		request.AddData(&nl.TcMsg{})
+		return request.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWQDISC)
+	})
 	if err != nil {
-		return fmt.Errorf("qdiscs of %s: %w", nic.Attrs().Name, err)
+		return fmt.Errorf("qdiscs of %s: %w", name, err)
 	}
-	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
-		return fmt.Errorf("interface %[1]s has an ingress qdisc, which before Linux 6.6 leaves no room for the datapath: "+
-			"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", nic.Attrs().Name)
+	for _, m := range messages {
+		if q := nl.DeserializeTcMsg(m); int(q.Ifindex) != nic.Attrs().Index || q.Parent != netlink.HANDLE_CLSACT {
+			continue
+		}
+		attrs, err := nl.ParseRouteAttr(m[nl.SizeofTcMsg:])
+		if err != nil {
+			return fmt.Errorf("qdiscs of %s: %w", name, err)
+		}
+		for _, a := range attrs {
+			switch kind := a.Attr.Type; {
+			case kind == nl.TCA_KIND && unix.ByteSliceToString(a.Value) == "ingress":
+				// It would accept the filters of both directions, and put both on its only hook.
+				return fmt.Errorf("interface %[1]s has an ingress qdisc, which before Linux 6.6 leaves no room for the datapath: "+
+					"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", name)
+			case kind == nl.TCA_INGRESS_BLOCK, kind == nl.TCA_EGRESS_BLOCK:
+				return fmt.Errorf("interface %s shares its filters with others, which before Linux 6.6 leaves no room for the datapath: "+
+					"give it a clsact qdisc without a block", name)
+			}
+		}
 	}
 	return nil
 }

@@ -84,7 +84,7 @@ func TestSecondRouterIsRefused(t *testing.T) {
 		require.ErrorContains(t, h.Do(func() error { _, err := node.Open(cfg); return err }), first)
 		require.ErrorContains(t, h.Do(func() error { return node.Check(cfg, nil) }), first)
 		require.ErrorContains(t, h.Do(func() error { return hostnet.Remove("") }), first)
-		require.NoError(t, h.Do(func() error { return node.Check(h.role("").config(), []uint16{6080, 6082}) }), "its successor")
+		require.NoError(t, h.Do(func() error { return node.Check(h.role("").config(), []netip.AddrPort{h.at(6080), h.at(6082)}) }), "its successor")
 	}
 	require.NoError(t, redirected.echo())
 	require.Equal(t, "b", mustDial(t, w.client, a.at(port)).served)

@@ -2,7 +2,10 @@
 
 package node
 
-import "errors"
+import (
+	"errors"
+	"net/netip"
+)
 
 var errNotLinux = errors.New("node: Open works on Linux only; use New with a Host of your own")
 
@@ -10,4 +13,4 @@ var errNotLinux = errors.New("node: Open works on Linux only; use New with a Hos
 func Open(Config) (*Node, error) { return nil, errNotLinux }
 
 // Check returns the error of Open.
-func Check(Config, []uint16) error { return errNotLinux }
+func Check(Config, []netip.AddrPort) error { return errNotLinux }

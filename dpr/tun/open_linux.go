@@ -114,7 +114,7 @@ func (i *Interface) setUp(cfg Config) error {
 func remedy(err error) string {
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return ": run as root or with CAP_NET_ADMIN"
+		return ": run as root or with CAP_NET_ADMIN, and not in a user namespace that has no network of its own"
 	case errors.Is(err, unix.EACCES):
 		return ": run as root, or give this user the right to open it"
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENODEV):

@@ -26,7 +26,7 @@ import (
 func (r *router) socketHandler() http.Handler {
 	mux := r.handler(func(*http.Request) bool { return true })
 	mux.HandleFunc("GET /api/page", r.servePage)
-	mux.HandleFunc("GET /api/ports", func(w http.ResponseWriter, _ *http.Request) { answer(w, r.opened.ports()) })
+	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) { answer(w, r.opened.listenAddrs()) })
 	return mux
 }
 

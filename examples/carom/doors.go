@@ -9,7 +9,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"syscall"
 
 	"github.com/carom-dpr/carom/internal/ownport"
@@ -56,9 +55,9 @@ type doors struct {
 	closers           []io.Closer
 }
 
-// openDoors opens the listeners. replaced has the ports of a running router that a check must leave alone,
-// like its socket. Close the doors after an error, too.
-func (s *settings) openDoors(replaced []uint16) (err error) {
+// openDoors opens the listeners. replaced has the addresses of a running router that a check must leave
+// alone, like its socket. Close the doors after an error, too.
+func (s *settings) openDoors(replaced []netip.AddrPort) (err error) {
 	d := &s.doors
 	if len(replaced) == 0 {
 		if d.socket, err = listenSocket(s.socket); err != nil {
@@ -67,7 +66,7 @@ func (s *settings) openDoors(replaced []uint16) (err error) {
 		d.closers = append(d.closers, d.socket)
 	}
 	for _, door := range s.networkDoors() {
-		if slices.Contains(replaced, door.at.Port()) {
+		if ownport.Overlaps(door.at, replaced...) {
 			// Any free port shows whether the address will do. If not, the real one fails as it would in a start.
 			if err := door.open(d, netip.AddrPortFrom(door.at.Addr(), 0)); err == nil {
 				continue
@@ -99,13 +98,16 @@ func (s *settings) networkDoors() (list []networkDoor) {
 	return list
 }
 
-// ports returns the numbers of all ports that a router with these settings has open.
-func (s *settings) ports() []uint16 {
-	ports := []uint16{s.tunnelPort(), s.reportPort()}
-	for _, door := range s.networkDoors() {
-		ports = append(ports, door.at.Port())
+// listenAddrs returns the addresses at which a router with these settings has sockets.
+func (s *settings) listenAddrs() []netip.AddrPort {
+	addrs := []netip.AddrPort{netip.AddrPortFrom(s.Addr, s.tunnelPort())}
+	if s.Transport == nil {
+		addrs = append(addrs, netip.AddrPortFrom(netip.IPv6Unspecified(), s.reportPort()))
 	}
-	return ports
+	for _, door := range s.networkDoors() {
+		addrs = append(addrs, door.at)
+	}
+	return addrs
 }
 
 func (d *doors) openHTTP(at netip.AddrPort) error {
@@ -127,15 +129,35 @@ func (d *doors) close() {
 	}
 }
 
-// listenSocket listens on a path. It removes the socket of a router that was killed.
-func listenSocket(path string) (net.Listener, error) {
-	if conn, err := net.Dial("unix", path); err == nil {
+// removeStaleSocket removes the socket of a router that was killed, and refuses all else at its path.
+func removeStaleSocket(path string) error {
+	info, err := os.Lstat(path)
+	if err != nil {
+		return nil // if that is not because there is nothing, listening fails, too
+	}
+	if info.Mode().Type() != fs.ModeSocket {
+		return errors.New("there is a file or folder with that name: choose another path")
+	}
+	conn, err := net.Dial("unix", path)
+	if err == nil {
 		conn.Close()
-		return nil, errors.New("a router is already running: wait until it has stopped, or give this one its own socket")
-	} else if errors.Is(err, syscall.ECONNREFUSED) {
-		if err := os.Remove(path); err != nil {
-			return nil, fmt.Errorf("an earlier router has left it behind: %w: remove it", err)
-		}
+	}
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("%w: it belongs to another user: remove it, or choose another path", err)
+	}
+	if !errors.Is(err, syscall.ECONNREFUSED) {
+		return errors.New("another process listens there: stop it, or choose another path")
+	}
+	if err := os.Remove(path); err != nil {
+		return fmt.Errorf("an earlier router has left it behind: %w: remove it", err)
+	}
+	return nil
+}
+
+// listenSocket listens on a path, and makes the folders for it.
+func listenSocket(path string) (net.Listener, error) {
+	if err := removeStaleSocket(path); err != nil {
+		return nil, err
 	}
 	ln := new(socketListener)
 	for dir := filepath.Dir(path); ; dir = filepath.Dir(dir) {
@@ -150,7 +172,7 @@ func listenSocket(path string) (net.Listener, error) {
 	}
 	if ln.Listener, err = net.Listen("unix", path); err != nil {
 		ln.removeFolders()
-		return nil, fmt.Errorf("%w: give the router's user the right to write there, or choose another path", err)
+		return nil, fmt.Errorf("%w: choose a path of at most 107 bytes where the router's user may write", err)
 	}
 	if err := os.Chmod(path, socketMode); err != nil {
 		ln.Close()

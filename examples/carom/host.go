@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -22,14 +23,16 @@ const checkTime = 10 * time.Second
 func (s *settings) checkStart(ctx context.Context, warn func(text string)) error {
 	ctx, cancel := context.WithTimeout(ctx, checkTime)
 	defer cancel()
-	var replaced []uint16
+	var replaced []netip.AddrPort
 	// Without an answer there is no router, or one that is in the way; Check and the doors find out which.
-	_ = newAsker(s.socket).do(ctx, "GET", "/api/ports", nil, &replaced)
+	_ = newAsker(s.socket).do(ctx, "GET", "/api/listeners", nil, &replaced)
 	var log diary
 	s.Logger = slog.New(diarist{slog.DiscardHandler, &log})
-	s.BeforeAttach = func() error { return s.openDoors(replaced) }
+	s.BeforeAttach = func() error {
+		defer s.doors.close() // a router that starts meanwhile waits only until Check returns
+		return s.openDoors(replaced)
+	}
 	err := node.Check(s.Config, replaced)
-	s.doors.close()
 	for _, e := range log.since(time.Time{}) {
 		if e.Level != "info" {
 			warn(inWords(e.Text))

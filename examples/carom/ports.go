@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/ownport"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -28,8 +29,16 @@ func (s *settings) checkPorts() {
 	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {
 		s.refuse("report_port", "%d is a port of service %q, but gossip needs it for TCP: choose another on all hosts, or change the service's", port, name)
 	}
+	streams := []netip.AddrPort{netip.AddrPortFrom(s.Addr, s.tunnelPort())}
+	if s.Transport != nil {
+		streams = append(streams, netip.AddrPortFrom(s.Addr, port))
+	}
 	if s.dns != nil {
 		s.checkDNSPort(s.dns.at(s.Addr))
+		streams = append(streams, s.dns.at(s.Addr))
+	}
+	if ownport.Overlaps(s.http, streams...) {
+		s.refuse("http", "%v has the port of tunnel_port, report_port or dns: choose another port or address", s.http)
 	}
 }
 

@@ -2,9 +2,11 @@ package field
 
 import (
 	"maps"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -16,9 +18,10 @@ import (
 // cause and the remedy, and leaves the host as it was.
 func TestCheckAgreesWithRun(t *testing.T) {
 	skip.Long(t, "it starts many routers")
-	ingressQdisc := ""
+	var ingressQdisc, sharedBlock string
 	if !skip.HasLinux(6, 6) {
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
+		sharedBlock = `interface eth0 shares its filters.*: `
 	}
 	for _, row := range []struct {
 		name    string
@@ -46,6 +49,7 @@ func TestCheckAgreesWithRun(t *testing.T) {
 			refusal: `interface vpn0 has no Ethernet headers.*: give`,
 		},
 		{name: "ingress-qdisc", arrange: func(h *host) { h.shell("tc qdisc add dev eth0 ingress") }, refusal: ingressQdisc},
+		{name: "shared-block", arrange: func(h *host) { h.shell("tc qdisc add dev eth0 egress_block 7 clsact") }, refusal: sharedBlock},
 		{
 			name:    "no-CAP_NET_RAW",
 			arrange: func(h *host) { h.prefix = "setpriv --bounding-set=-net_raw" },
@@ -88,6 +92,24 @@ func TestCheckAgreesWithRun(t *testing.T) {
 			refusal: `another router .*"first".*process \d+.*: `,
 		},
 		{
+			name:    "foreign-carom0",
+			arrange: func(h *host) { h.shell("ip tuntap add carom0 mode tun") },
+			refusal: `another program has the interface carom0.*: `,
+		},
+		{
+			name: "file-at-socket",
+			arrange: func(h *host) {
+				h.config["socket"] = filepath.Join(h.dir, "notes")
+				h.shell("touch " + h.config["socket"])
+			},
+			refusal: `notes: there is a file or folder with that name: choose`,
+		},
+		{
+			name:    "pin-with-dot",
+			arrange: func(h *host) { h.config["pin"] += ".d" },
+			warning: "names with dots",
+		},
+		{
 			name:    "pin-elsewhere",
 			arrange: func(h *host) { h.config["pin"] = filepath.Join(h.dir, "pins") },
 			warning: "is in no BPF file system",
@@ -123,6 +145,7 @@ func TestCheckBeforeARestart(t *testing.T) {
 	h := s.host(1)
 	h.occupy("udp", ":7000")
 	h.occupy("tcp", ":7001")
+	h.occupy("tcp", "127.0.0.2:6090")
 	original := maps.Clone(h.config)
 	for _, row := range []struct {
 		key, value string
@@ -134,7 +157,9 @@ func TestCheckBeforeARestart(t *testing.T) {
 		{"tunnel_port", "7001", false},
 		{"report_port", "7000", false},
 		{"http", "127.0.0.1:7001", false},
-		{"http", "0.0.0.0:6090", true},
+		{"http", "198.51.100.1:6090", true},
+		{"http", "127.0.0.2:6090", false},
+		{"http", "198.51.100.1:6080", false},
 		{"http", "198.51.100.50:6090", false},
 		{"interfaces", "[eth9]", false},
 	} {
@@ -148,6 +173,28 @@ func TestCheckBeforeARestart(t *testing.T) {
 		require.Equal(t, row.starts, r.awaitStart(t), row)
 		r.stop(unix.SIGTERM)
 		require.True(t, row.starts || withoutWarnings(checked) == withoutWarnings(r.logged()), "check: %srun: %s", checked, r.logged())
+	}
+}
+
+// Monitoring runs checks at any time. They keep neither each other nor a router from starting.
+func TestChecksDuringAStart(t *testing.T) {
+	skip.Long(t, "it starts many routers")
+	h := newSite(t, 1).host(1)
+	startCheck := func() *exec.Cmd {
+		cmd := h.command("check")
+		require.NoError(t, h.Start(cmd))
+		return cmd
+	}
+	for _, check := range []*exec.Cmd{startCheck(), startCheck(), startCheck(), startCheck()} {
+		require.NoError(t, check.Wait())
+	}
+	for lead := range 8 {
+		check := startCheck()
+		time.Sleep(time.Duration(lead) * 20 * time.Millisecond) // so that their steps meet in different ways
+		r := h.spawnRouter()
+		require.True(t, r.awaitStart(t))
+		_ = check.Wait() // it may have found the router in its way
+		r.stop(unix.SIGTERM)
 	}
 }
 

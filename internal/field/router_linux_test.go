@@ -68,7 +68,8 @@ func (h *host) writeConfig() (path string) {
 		fmt.Fprintf(&text, "%s: %s\n", key, h.config[key])
 	}
 	path = filepath.Join(h.dir, "carom.yaml")
-	require.NoError(h.t, os.WriteFile(path, []byte(text.String()), 0o644))
+	require.NoError(h.t, os.WriteFile(path+".new", []byte(text.String()), 0o644))
+	require.NoError(h.t, os.Rename(path+".new", path)) // another command may be reading it
 	return path
 }
 

@@ -37,7 +37,7 @@ const maxDefaultBits = 3
 
 // Defaults returns the gateways of the default routes that are in use: in general, for packets from each
 // of the host's addresses in sources, and through each of the interfaces. It cannot see a spare route
-// that has the same interface as a better one.
+// that has the same interface as a better one, nor one that only marked packets take.
 func Defaults(nl *netlink.Handle, sources []netip.Addr, interfaces []int) (gateways []Gateway, err error) {
 	for _, far := range [][]netip.Addr{far4, far6} {
 		queries := []netlink.RouteGetOptions{{}}
@@ -76,9 +76,18 @@ func findDefaultRoute(nl *netlink.Handle, far []netip.Addr, query netlink.RouteG
 			return netlink.Route{}, err
 		}
 		for _, r := range routes {
-			if prefixBits(r.Dst) <= maxDefaultBits {
+			if prefixBits(r.Dst) > maxDefaultBits {
+				continue
+			}
+			if r.Gw != nil || len(r.MultiPath) > 0 {
 				return r, nil
 			}
+			// The entry may only name a nexthop object. The route for one packet has the gateway.
+			query.FIBMatch = false
+			if routes, err = nl.RouteGetWithOptions(to.AsSlice(), &query); len(routes) == 0 {
+				return netlink.Route{}, err
+			}
+			return routes[0], nil
 		}
 	}
 	return netlink.Route{}, nil

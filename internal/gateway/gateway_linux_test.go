@@ -27,6 +27,7 @@ func TestDefaults(t *testing.T) {
 		{"a better one elsewhere", "route add default via 10.1.0.9; route add default via 10.0.0.9 metric 9", "10.0.0.9 10.1.0.9"},
 		{"by source", "route add default via 10.0.0.9; route add default via 10.0.0.8 table 7; rule add from 10.0.0.1 table 7", "10.0.0.8 10.0.0.9"},
 		{"a VPN", "route add default via 10.0.0.9; route add 0.0.0.0/1 via 10.1.0.9; route add 128.0.0.0/1 via 10.1.0.9", "10.0.0.9 10.1.0.9"},
+		{"a nexthop object", "nexthop add id 1 via 10.0.0.9 dev eth0; route add default nhid 1", "10.0.0.9"},
 		{"without a gateway", "route add default dev eth0; -6 route add unreachable default", ""},
 	} {
 		t.Run(row.name, func(t *testing.T) {
@@ -37,6 +38,7 @@ func TestDefaults(t *testing.T) {
 				lab.Port{Addrs: []netip.Prefix{netip.MustParsePrefix("10.0.0.1/24"), netip.MustParsePrefix("fd00::1/64")}},
 				lab.Port{Addrs: []netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}})
 			require.NoError(t, err)
+			require.NoError(t, h.SetSysctl("net.ipv4.nexthop_compat_mode", "0"))
 			for command := range strings.FieldsFuncSeq(row.commands, func(r rune) bool { return r == ';' }) {
 				cmd := exec.Command(ip, strings.Fields(command)...)
 				require.NoError(t, h.Start(cmd))

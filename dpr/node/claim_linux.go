@@ -1,0 +1,80 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/dpr/tun"
+)
+
+// A router and a check need the same ports, and a check must not keep a router from starting. So each first
+// creates a TUN with its own fixed name, and then looks for the other's. A check that finds a router's gives
+// up; a router that finds a check's waits.
+
+const (
+	checkTUNName = "carom-check"
+	// checkLimit ends the wait for a check that hangs.
+	checkLimit = 30 * time.Second
+)
+
+// claimTUN creates the TUN, unless another router is running that this one is not to replace.
+func (l *linux) claimTUN() (*tun.Interface, error) {
+	if l.tunName != checkTUNName {
+		if err := refuseOtherRouter(); err != nil {
+			return nil, err
+		}
+		t, err := tun.Open(tun.Config{Name: l.tunName})
+		if errors.Is(err, unix.EBUSY) {
+			err = errTUNTaken
+		}
+		return t, err
+	}
+	var t *tun.Interface
+	var err error
+	pollUntil(func() bool {
+		t, err = tun.Open(tun.Config{Name: checkTUNName})
+		return !errors.Is(err, unix.EBUSY)
+	})
+	if err != nil || len(l.replaced) > 0 {
+		return t, err
+	}
+	if err := refuseOtherRouter(); err != nil {
+		return nil, errors.Join(err, t.Close())
+	}
+	return t, nil
+}
+
+var errTUNTaken = errors.New("another program has the interface " + hostnet.TUNName + ", or another router is starting: stop it, or remove the interface")
+
+func refuseOtherRouter() error {
+	if err := hostnet.RefuseRunning(); err != nil {
+		return fmt.Errorf("%w, or let all programs share one: run the carom command with a service for each, and let the programs just listen", err)
+	}
+	if hasInterface(hostnet.TUNName) {
+		return errTUNTaken
+	}
+	return nil
+}
+
+// awaitChecks lets a router wait until no check can have its ports.
+func (l *linux) awaitChecks() error {
+	pollUntil(func() bool { return l.tunName == checkTUNName || !hasInterface(checkTUNName) })
+	return nil
+}
+
+func hasInterface(name string) bool {
+	_, err := net.InterfaceByName(name)
+	return err == nil
+}
+
+// pollUntil calls done until it returns true, for checkLimit at most.
+func pollUntil(done func() bool) {
+	for deadline := time.Now().Add(checkLimit); !done() && time.Now().Before(deadline); {
+		time.Sleep(20 * time.Millisecond)
+	}
+}
