@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
+	"runtime"
 	"strings"
 	"syscall"
 	"testing"
@@ -36,7 +37,11 @@ func TestMain(m *testing.M) {
 	if spec := os.Getenv(childVariable); spec != "" {
 		os.Exit(runChild(spec))
 	}
-	_ = flag.Set("test.parallel", skip.Size("10", "6")) // only a default: the parallel tests mostly wait
+	parallel := skip.Size("10", "6") // the parallel tests mostly wait
+	if runtime.NumCPU() == 1 {
+		parallel = "3" // hosts that starve take each other for dead
+	}
+	_ = flag.Set("test.parallel", parallel) // only a default
 	goleak.VerifyTestMain(m)
 }
 
