@@ -307,7 +307,7 @@ func TestSetServices(t *testing.T) {
 	require.EqualValues(t, 2, m.Counter("db").Load(), "a port that moved takes its connections along")
 	require.Zero(t, counter.Load())
 	c.Close()
-	if m.kernel.iter == nil { // then only an audit sees the end of a connection that has moved
+	if !skip.HasLinux(6, 12) { // then only an audit sees the end of a connection that has moved
 		require.Eventually(t, func() bool { return ns.established(portOf(l)) == 1 }, patience, time.Millisecond)
 		_, err := m.Audit()
 		require.NoError(t, err)

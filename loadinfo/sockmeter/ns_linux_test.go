@@ -89,7 +89,7 @@ func (ns *namespace) open(c Config) (m *Meter) {
 // requireIterator skips a test that needs connections to be adopted that are older than their meter.
 func requireIterator(t *testing.T) {
 	t.Helper()
-	skip.BeforeLinux(t, 6, 12, "the socket iterator")
+	skip.BeforeLinux(t, 6, 12, "adopting older connections")
 }
 
 // listen listens in the namespace.
