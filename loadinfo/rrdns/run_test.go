@@ -203,6 +203,7 @@ func TestSilentConnections(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, m.Answer, 3)
 		require.Equal(t, began, time.Now(), "it did not wait for them")
+		synctest.Wait() // until the server is in Accept again
 		cancel()
 		_, err = client.ReadMsg()
 		require.ErrorIs(t, err, io.EOF)
