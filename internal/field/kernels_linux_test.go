@@ -66,7 +66,9 @@ func TestGuestInterfaces(t *testing.T) {
 		{
 			name: "cards",
 			arrange: func(s *site) {
-				for i, driver := range []string{"virtio_net", "e1000e", "e1000"} {
+				drivers := []string{"virtio_net", "e1000e", "e1000"}
+				s.gateway.shell("modprobe -a " + strings.Join(drivers, " ")) // all at once, so that the cards get different names
+				for i, driver := range drivers {
 					s.hosts[i].moveAddress(s.hosts[i].takeCard(driver))
 				}
 				s.gateway.moveAddress(s.gateway.takeCard("virtio_net"))
@@ -132,7 +134,6 @@ func (m machine) moveAddress(to string) {
 
 // takeCard moves one of the guest's network cards into the machine until the test ends, and returns its name.
 func (m machine) takeCard(driver string) string {
-	require.NoError(m.t, exec.Command("modprobe", driver).Run())
 	cards, err := filepath.Glob("/sys/bus/*/drivers/" + driver + "/*/net/*")
 	require.NoError(m.t, err)
 	require.NotEmpty(m.t, cards, "the guest has no card left for the driver %s: add one to CARDS", driver)
