@@ -159,16 +159,17 @@ func connections(host int, at time.Time) int {
 }
 
 // forecast returns the forecast of a service. h1 will reach its capacity, h2 has no data yet, and h3 has no capacity
-// in its configuration.
+// in its configuration. Its hours always cross midnight, since those of another day take the most room.
 func forecast(host int, now time.Time) object {
+	now = time.Date(now.Year(), now.Month(), now.Day(), 23, 0, 0, 0, time.Local)
 	hours := []object{}
 	for k := range 5 {
 		mean := 52.4 + 8*float64(k)
-		hours = append(hours, object{"start": now.Truncate(time.Hour).Add(time.Duration(k) * time.Hour), "mean": mean,
+		hours = append(hours, object{"start": now.Add(time.Duration(k) * time.Hour), "mean": mean,
 			"band80": []float64{mean - 10, mean + 10}, "band95": []float64{mean - 16, mean + 16}})
 	}
 	return []object{
-		{"capacity": 100, "hours": hours, "full": now.Truncate(time.Hour).Add(4 * time.Hour)},
+		{"capacity": 100, "hours": hours, "full": now.Add(4 * time.Hour)},
 		{"capacity": 100},
 		{"capacity": 0, "hours": hours},
 		{"capacity": 1000, "hours": hours},

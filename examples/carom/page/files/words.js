@@ -66,7 +66,8 @@ export function story(events) {
 // expected shows the forecast for a service: by hour, and when it reaches its capacity.
 export function expected(service, {capacity, full, hours}) {
   if (!hours) return [make('p', {}, `There is no forecast for ${service} yet. The host needs some days of data.`)]
-  const row = h => make('tr', {}, make('th', {scope: 'row'}, clock(h.start, false)), make('td', {}, number(h.mean)), ...[h.band80, h.band95].map(band => make('td', {}, band.map(number).join('–'))))
+  const hour = start => clock(start, false).slice(-5) // with a date, the table would not fit on a phone
+  const row = h => make('tr', {}, make('th', {scope: 'row'}, hour(h.start)), make('td', {}, number(h.mean)), ...[h.band80, h.band95].map(band => make('td', {}, band.map(number).join('–'))))
   const when = full ? `From ${clock(full, false)} the chance of more is 5 %.` : 'The chance of more within a day is below 5 %.'
   return [
     make('table', {}, make('caption', {}, `Expected connections of ${service}`),
