@@ -28,7 +28,6 @@ type role struct {
 	Proxy  *proxyRole  `json:",omitempty"`
 	Client *clientRole `json:",omitempty"`
 	Flood  *floodRole  `json:",omitempty"`
-	Hooks  *hooksRole  `json:",omitempty"`
 	Web    *webRole    `json:",omitempty"`
 
 	Cgroup string `json:",omitempty"` // the folder of its host's control group, if there is one
@@ -62,8 +61,6 @@ func play(ctx context.Context, spec string) int {
 		err = r.Client.play(ctx)
 	case r.Flood != nil:
 		err = r.Flood.play(ctx)
-	case r.Hooks != nil:
-		err = r.Hooks.play(ctx)
 	case r.Web != nil:
 		err = r.Web.play(ctx)
 	}

@@ -20,7 +20,6 @@ const (
 	caromLocal = "carom, local"
 	caromFlood = "carom, flood"
 	oneHop     = "one more hop"
-	hooksOnly  = "counting and empty programs"
 
 	// The server is behind a router, or on a network that does not let hosts send from others' addresses.
 	routed      = "none, routed"
@@ -38,7 +37,6 @@ var forwarders = []forwarder{
 	{name: "Go io.Copy", set: setProxy, noUDP: true},
 	{name: carom, set: func(w *world) error { return addCarom(w, true, 0) }},
 	{name: caromLocal, set: setLocal},
-	{name: hooksOnly, missing: lacksTCX, set: setHooks, aside: true},
 	{name: caromFlood, set: setFlood, aside: true},
 	{name: routed, set: func(w *world) error { w.target = w.server.Addr4(); return nil }, routed: true, aside: true},
 	{name: caromRouted, set: func(w *world) error { return addCarom(w, true, 0) }, routed: true, aside: true},

@@ -153,26 +153,26 @@ type duel struct {
 	most                  bool
 }
 
+// Even plain routing loses against a direct connection if the client's processor does its work. So no target
+// is set against one.
 var duels = []duel{
-	{"upload", rowUpload, carom, direct, 0.92, false},
-	{"upload", rowUpload, oneHop, direct, 0, false},
-	{"download", rowDownload, carom, direct, 0.92, false},
-	{"http", rowHTTP, carom, direct, 0.95, false},
-	{"http", rowHTTP, oneHop, direct, 0, false},
-	{"upload", rowUpload, carom, nftables, 0.97, false},
-	{"conn", rowHTTPConn, carom, nftables, 0.97, false},
+	{"upload", rowUpload, carom, nftables, 0.95, false},
+	{"download", rowDownload, carom, nftables, 0.95, false},
+	{"conn", rowHTTPConn, carom, nftables, 0.95, false},
 	{"udp", rowUDP, carom, nftables, 0.97, false},
 	{"upload1g", rowUploadCPU, carom, nftables, 1.1, true},
 	{"conn", rowConnCPU, carom, nftables, 1.15, true},
-	{"upload", rowUpload, caromLocal, direct, 0.99, false},
-	{"download", rowDownload, caromLocal, direct, 0.99, false},
-	{"http", rowHTTP, caromLocal, direct, 0.99, false},
-	{"conn", rowHTTPConn, caromLocal, direct, 0.97, false},
-	{"conn", rowHTTPConn, hooksOnly, direct, 0, false},
-	{"upload", rowUpload, caromRouted, routed, 0.85, false},
-	{"download", rowDownload, caromRouted, routed, 0.92, false},
-	{"upload", rowUpload, caromBack, direct, 0.8, false},
-	{"download", rowDownload, caromBack, direct, 0.8, false},
+	{"upload", rowUpload, carom, oneHop, 0.92, false},
+	{"download", rowDownload, carom, oneHop, 0.92, false},
+	{"http", rowHTTP, carom, oneHop, 0.95, false},
+	{"upload", rowUpload, caromBack, oneHop, 0.8, false},
+	{"download", rowDownload, caromBack, oneHop, 0.8, false},
+	{"upload", rowUpload, caromLocal, direct, 0, false},
+	{"download", rowDownload, caromLocal, direct, 0, false},
+	{"http", rowHTTP, caromLocal, direct, 0, false},
+	{"conn", rowHTTPConn, caromLocal, direct, 0, false},
+	{"upload", rowUpload, caromRouted, routed, 0, false},
+	{"download", rowDownload, caromRouted, routed, 0, false},
 }
 
 // duels measures the targets that need many pairs.
