@@ -30,7 +30,8 @@ type role struct {
 	Flood  *floodRole  `json:",omitempty"`
 	Web    *webRole    `json:",omitempty"`
 
-	Cgroup string `json:",omitempty"` // the folder of its host's control group, if there is one
+	Cgroup  string `json:",omitempty"` // the folder of its host's control group, if there is one
+	program string // another build that plays the role instead of this one
 }
 
 // A message is a line that a child prints.
@@ -46,9 +47,6 @@ type message struct {
 func play(ctx context.Context, spec string) int {
 	var r role
 	err := json.Unmarshal([]byte(spec), &r)
-	if err == nil && r.Cgroup != "" {
-		err = mountAsRoot(r.Cgroup)
-	}
 	switch {
 	case err != nil:
 	case r.Server != nil:
@@ -103,7 +101,7 @@ func startRole(h *lab.Host, what string, r role) (*child, error) {
 	if err != nil {
 		return nil, err
 	}
-	cmd := exec.Command(self)
+	cmd := exec.Command(cmp.Or(r.program, self))
 	cmd.Env = append(os.Environ(), roleVariable+"="+string(b))
 	if r.Cgroup != "" {
 		group, err := os.Open(r.Cgroup)

@@ -71,14 +71,28 @@ func (l *labRun) build() error {
 				continue
 			}
 		}
-		l.progress("building %s", f.name)
-		w, err := newWorld(l.ctx, f)
-		if err != nil {
+		if err := l.addWorld(f); err != nil {
 			return err
 		}
-		w.aside, w.threads = f.aside, l.o.threads
-		l.worlds = append(l.worlds, w)
+		if l.o.baseline != "" && slices.Contains(caromWorlds, f.name) {
+			old := *f
+			old.name, old.baseline, old.aside = baselineOf(f.name), l.o.baseline, true
+			if err := l.addWorld(&old); err != nil {
+				return err
+			}
+		}
 	}
+	return nil
+}
+
+func (l *labRun) addWorld(f *forwarder) error {
+	l.progress("building %s", f.name)
+	w, err := newWorld(l.ctx, f)
+	if err != nil {
+		return err
+	}
+	w.aside, w.threads = f.aside, l.o.threads
+	l.worlds = append(l.worlds, w)
 	return nil
 }
 
@@ -177,7 +191,7 @@ var duels = []duel{
 
 // duels measures the targets that need many pairs.
 func (l *labRun) duels() (targets []target) {
-	for _, d := range duels {
+	for _, d := range slices.Concat(duels, baselineDuels()) {
 		t := l.alternate(d.cell, d.row, d.what, d.over)
 		if t == nil {
 			continue

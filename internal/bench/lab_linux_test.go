@@ -26,16 +26,9 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-func requireLab(t *testing.T) {
-	lab.Require(t)
-	group, err := newCgroup()
-	skip.Missing(t, err)
-	require.NoError(t, os.Remove(group))
-}
-
 func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 	skip.Long(t, "it measures with each forwarder")
-	requireLab(t)
+	lab.Require(t)
 	t.Setenv("TMPDIR", t.TempDir())
 	o := &options{rounds: 2, pairs: 6, seconds: 0.1, only: "upload,download1g,latency,udp", forwarders: []string{direct, carom}}
 	r, err := runLab(t.Context(), o)
@@ -53,7 +46,7 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 }
 
 func TestLabStopsWhenInterrupted(t *testing.T) {
-	requireLab(t)
+	lab.Require(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, err := runLab(ctx, &options{rounds: 1, seconds: 0.1, forwarders: []string{direct}})

@@ -35,7 +35,7 @@ type options struct {
 	rounds, pairs, threads   int
 	seconds                  float64
 	idle                     time.Duration
-	only                     string
+	only, baseline           string
 	forwarders               []string
 	connections              int
 	events                   string
@@ -64,6 +64,7 @@ func parseOptions() *options {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
+	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab compares its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak or of each fault; 0 means 10,000,000 or 500")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")

@@ -192,7 +192,7 @@ func addCarom(w *world, away bool, maxFlows int) error {
 		reports = append(reports, netip.AddrPortFrom(h.Addr4(), reportPort))
 	}
 	for i, h := range hosts {
-		c, err := startRole(h.Host, "carom", role{Cgroup: h.cgroup, Router: &routerRole{
+		c, err := startRole(h.Host, "carom", role{Cgroup: h.cgroup, program: w.baseline, Router: &routerRole{
 			ID: fmt.Sprintf("h%d", i+1), Addr: h.Addr4(), Peers: reports, Away: away && i == 0, MaxFlows: maxFlows,
 		}})
 		if err != nil {

@@ -32,7 +32,8 @@ type world struct {
 	others    []*child
 	noUDP     bool
 	aside     bool
-	threads   int // wrk's
+	threads   int    // wrk's
+	baseline  string // see forwarder
 }
 
 type host struct {
@@ -52,6 +53,8 @@ type forwarder struct {
 	aside bool
 	// routed puts a router before the server.
 	routed bool
+	// baseline is the program for its routers, if that is not this one.
+	baseline string
 }
 
 // The servers' names.
@@ -67,7 +70,7 @@ func newWorld(ctx context.Context, f *forwarder) (*world, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &world{name: f.name, ctx: ctx, dir: dir, answers: atServer, noUDP: f.noUDP}
+	w := &world{name: f.name, ctx: ctx, dir: dir, answers: atServer, noUDP: f.noUDP, baseline: f.baseline}
 	if err := w.build(f); err != nil {
 		return nil, errors.Join(fmt.Errorf("%s: %w", f.name, err), w.close())
 	}
@@ -87,9 +90,11 @@ func (w *world) build(f *forwarder) (err error) {
 			return err
 		}
 	}
-	for _, h := range []*host{w.entry, w.server} {
-		if h.cgroup, err = newCgroup(); err != nil {
-			return err
+	if f.baseline != "" {
+		for _, h := range []*host{w.entry, w.server} {
+			if h.cgroup, err = newCgroup(); err != nil {
+				return err
+			}
 		}
 	}
 	if f.routed {
