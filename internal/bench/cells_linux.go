@@ -237,24 +237,29 @@ const idleConnections = 2000
 
 // memory measures the memory for idle connections in the forwarder's processes, and in the kernel,
 // including that for client and server.
-func memory(w *world, _ float64) (values []float64, err error) {
-	before, err := w.memory()
-	if err != nil {
-		return nil, err
+func memory(w *world, _ float64) ([]float64, error) {
+	_, each, err := w.perConnection(w.memory)
+	return each, err
+}
+
+// perConnection returns some values before it opens idle connections, and what each connection adds to them.
+func (w *world) perConnection(measure func() ([]float64, error)) (before, each []float64, err error) {
+	if before, err = measure(); err != nil {
+		return nil, nil, err
 	}
 	c, err := startRole(w.client.Host, "idle", role{Client: &clientRole{Do: "idle", To: w.target.String(), Conns: idleConnections}})
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer func() { err = errors.Join(err, c.stop()) }()
 	if err := c.awaitReady(w.ctx); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	after, err := w.memory()
+	after, err := measure()
 	for i := range after {
-		values = append(values, (after[i]-before[i])/idleConnections)
+		each = append(each, (after[i]-before[i])/idleConnections)
 	}
-	return values, err
+	return before, each, err
 }
 
 func (w *world) memory() ([]float64, error) {

@@ -37,6 +37,7 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 	}
 	l.choose()
 	l.tables()
+	mapTargets := l.mapMemory()
 	for round := range o.rounds {
 		l.round(round)
 		l.flood(round)
@@ -46,7 +47,7 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted")
 	}
-	l.report.Targets = append(duels, labTargets(l.main, l.aside)...)
+	l.report.Targets = slices.Concat(duels, mapTargets, labTargets(l.main, l.aside))
 	if o.only != "" || len(o.forwarders) > 0 {
 		l.report.Targets = slices.DeleteFunc(l.report.Targets, func(t target) bool { return !t.Known })
 	}
@@ -137,7 +138,9 @@ func (l *labRun) tables() {
 		rows = append(rows, floodRows...)
 	}
 	l.aside = newTable("carom", rows, []string{asideColumn})
-	l.report.Tables = []*table{l.main}
+	if len(l.cells) > 0 {
+		l.report.Tables = append(l.report.Tables, l.main)
+	}
 	if len(rows) > 0 {
 		l.report.Tables = append(l.report.Tables, l.aside)
 	}

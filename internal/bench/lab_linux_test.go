@@ -45,6 +45,15 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 	require.Empty(t, left)
 }
 
+func TestLabMeasuresMaps(t *testing.T) {
+	skip.Long(t, "it opens thousands of connections")
+	lab.Require(t)
+	r, err := runLab(t.Context(), &options{only: "maps", forwarders: []string{carom}})
+	require.NoError(t, err)
+	require.Empty(t, r.Failures)
+	require.Positive(t, r.Tables[0].median(rowMapsIdle, carom))
+}
+
 func TestLabStopsWhenInterrupted(t *testing.T) {
 	lab.Require(t)
 	ctx, cancel := context.WithCancel(t.Context())

@@ -59,7 +59,7 @@ func parseOptions() *options {
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab takes")
 	flag.IntVar(&o.threads, "threads", 1, "threads of wrk in the lab; with one for each processor, no processor is ever idle")
 	flag.DurationVar(&o.idle, "idle", time.Minute, "how long the lab watches an idle router")
-	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, idle, flood")
+	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, maps, idle, flood")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil

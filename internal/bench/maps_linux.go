@@ -1,0 +1,85 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+)
+
+// The rows of the table of BPF maps.
+const (
+	rowMapsIdle    = "idle router, MB"
+	rowMapsLocal   = "local connection, bytes"
+	rowMapsEntry   = "redirected connection, entry host, bytes"
+	rowMapsServing = "redirected connection, serving host, bytes"
+)
+
+// mapMemory measures the routers' BPF maps, and returns the target for them. It must run before any other
+// measurement, whose entries would expire meanwhile.
+func (l *labRun) mapMemory() []target {
+	if !wants(l.o.only, "maps") || l.world(carom) == nil && l.world(caromLocal) == nil {
+		return nil
+	}
+	t := newTable("memory of BPF maps", []string{rowMapsIdle, rowMapsLocal, rowMapsEntry, rowMapsServing}, []string{carom})
+	if l.o.baseline != "" {
+		t = newTable(t.Title, t.Rows, []string{carom, baselineOf(carom)})
+	}
+	l.report.Tables = append(l.report.Tables, t)
+	l.addMaps(t, carom, l.world(carom), l.world(caromLocal))
+	l.addMaps(t, baselineOf(carom), l.world(baselineOf(carom)), l.world(baselineOf(caromLocal)))
+	more := t.median(rowMapsIdle, carom) - t.median(rowMapsIdle, baselineOf(carom))
+	if math.IsNaN(more) {
+		return nil
+	}
+	return []target{atMost("an idle router's maps, MB more than the baseline's", more, 32)}
+}
+
+// addMaps fills the column of one build. Either world may be nil.
+func (l *labRun) addMaps(t *table, column string, redirected, local *world) {
+	for w, rows := range map[*world][]string{redirected: {rowMapsEntry, rowMapsServing}, local: {rowMapsLocal}} {
+		if w == nil {
+			continue
+		}
+		idle, each, err := w.perConnection(w.mapBytes)
+		if err != nil {
+			l.failed("maps", w, err)
+			continue
+		}
+		if w == redirected {
+			t.add(rowMapsIdle, column, idle[0]/1e6)
+		}
+		for i, row := range rows {
+			t.add(row, column, each[i])
+		}
+	}
+}
+
+// mapInfo matches a BPF map in /proc/PID/fdinfo. Since Linux 6.4, memlock is the memory that it really uses.
+var mapInfo = regexp.MustCompile(`(?s)memlock:\s+(\d+).*map_id:\s+(\d+)`)
+
+// mapBytes returns for each router the memory of the BPF maps that it has open.
+func (w *world) mapBytes() (totals []float64, err error) {
+	for _, router := range w.forwarder {
+		files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fdinfo/*", router.cmd.Process.Pid))
+		total, seen := 0.0, map[string]bool{}
+		for _, file := range files {
+			info, _ := os.ReadFile(file) // empty if it was closed meanwhile
+			m := mapInfo.FindStringSubmatch(string(info))
+			if m == nil || seen[m[2]] {
+				continue
+			}
+			seen[m[2]] = true
+			size, _ := strconv.ParseFloat(m[1], 64) // only digits match
+			total += size
+		}
+		if total == 0 {
+			return nil, errors.New(router.what + " has no BPF maps")
+		}
+		totals = append(totals, total)
+	}
+	return totals, nil
+}
