@@ -137,7 +137,7 @@ func (c *cluster) powerOff(i int) error {
 	return errors.Join(c.lab.PowerOff(h.Host), c.forwarder[i].stop(), os.RemoveAll(c.pin(i)))
 }
 
-// doom notes that some sessions cannot go on, and must be reset.
+// doom notes that some sessions cannot go on.
 func (c *cluster) doom(is func(*session) bool) {
 	for _, s := range c.sessions {
 		if is(s) {

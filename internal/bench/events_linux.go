@@ -16,14 +16,14 @@ import (
 
 // An event is something that happens to a cluster under load.
 type event struct {
-	name  string // for -events
-	what  string
-	do    func(c *cluster) error
-	hosts int  // 0 means four
-	short bool // part of the short form, too
-	// resetWithin is set if hosts or addresses are gone for good. It is the time for the resets, in seconds.
-	resetWithin float64
-	apart       bool // the hosts' node addresses are not those that clients dial
+	name    string // for -events
+	what    string
+	do      func(c *cluster) error
+	hosts   int  // 0 means four
+	short   bool // part of the short form, too
+	forGood bool // hosts or addresses do not return
+	removes bool // an address is removed, and nobody has to reset its connections
+	apart   bool // the hosts' node addresses are not those that clients dial
 }
 
 var events = []event{
@@ -55,16 +55,16 @@ var events = []event{
 		return c.lose(30, lab.Loss{OneIn: 33})
 	}},
 	{name: "clock", what: "the first host's clock, an hour ahead, corrected before its router crashes", do: (*cluster).setClockRight},
-	{name: "dead", what: "the first host loses power for good", short: true, resetWithin: 40, do: dead(0)},
+	{name: "dead", what: "the first host loses power for good", short: true, forGood: true, do: dead(0)},
 	reboot(1), reboot(20), reboot(70),
-	{name: "dead2", what: "the first of two hosts loses power for good", hosts: 2, resetWithin: 40, do: dead(0)},
-	{name: "dead5", what: "the first two of five hosts lose power for good", hosts: 5, resetWithin: 40, do: dead(0, 1)},
-	{name: "server", what: "a host that no client dials loses power for good", resetWithin: 40, do: dead(3)},
-	{name: "removed", what: "the first host's address removed", resetWithin: 30, do: (*cluster).removeAddress},
-	{name: "changed", what: "the first host's address replaced by another", resetWithin: 30, do: func(c *cluster) error {
+	{name: "dead2", what: "the first of two hosts loses power for good", hosts: 2, forGood: true, do: dead(0)},
+	{name: "dead5", what: "the first two of five hosts lose power for good", hosts: 5, forGood: true, do: dead(0, 1)},
+	{name: "server", what: "a host that no client dials loses power for good", forGood: true, do: dead(3)},
+	{name: "removed", what: "the first host's address removed", forGood: true, removes: true, do: (*cluster).removeAddress},
+	{name: "changed", what: "the first host's address replaced by another", forGood: true, removes: true, do: func(c *cluster) error {
 		return errors.Join(c.removeAddress(), c.address(c.hosts[0].Netlink().AddrAdd, 100))
 	}},
-	{name: "service", what: "the first host's address removed, but not its node address", resetWithin: 30, apart: true, do: func(c *cluster) error {
+	{name: "service", what: "the first host's address removed, but not its node address", forGood: true, removes: true, apart: true, do: func(c *cluster) error {
 		c.removed.Store(true)
 		c.doom(func(s *session) bool {
 			return servedBy(0)(s) || s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap() == c.addrs[0]
@@ -188,7 +188,8 @@ func reboot(seconds int) event {
 	}
 }
 
-// removeAddress removes the first host's address. For the connections that it serves, that is its death.
+// removeAddress removes the first host's address. The connections that it serves cannot go on. Those
+// that it has redirected must, since it is the node address and a peer takes it over.
 func (c *cluster) removeAddress() error {
 	c.doom(servedBy(0))
 	return c.address(c.hosts[0].Netlink().AddrDel, 1)

@@ -10,24 +10,25 @@ type fault struct {
 	Event      string  `json:"event"`
 	Broken     int     `json:"broken"`     // connections that got an error or a wrong byte
 	Hung       int     `json:"hung"`       // connections that never continued
+	Expected   int     `json:"expected"`   // connections at a removed address, which may break or hang
 	Reset      int     `json:"reset"`      // connections that were reset because their serving host had died
 	LastReset  float64 `json:"lastReset"`  // the longest time from a host's death to such a reset
-	Gap        float64 `json:"gap"`        // the longest time without data on a connection, except those of dead hosts
+	Gap        float64 `json:"gap"`        // the longest time without data on a connection, except those of dead hosts and removed addresses
 	Failed     int     `json:"failed"`     // new connections that were not answered in time
 	LastFailed float64 `json:"lastFailed"` // when the last of them started, after the start of the event
 	Slowest    float64 `json:"slowest"`    // the longest time until an answer for the others
 	Met        bool    `json:"met"`        // whether the target was met
 }
 
-// meets reports whether the fault meets its target: no connection breaks or hangs, and if other hosts must
-// take over for dead ones, this takes no longer than docs/FAULTS.md says.
-func (f *fault) meets(resetWithin float64) bool {
-	return f.Broken+f.Hung == 0 && (resetWithin == 0 || f.LastReset <= resetWithin && f.Gap <= 5 && f.LastFailed <= 4)
+// meets reports whether the fault meets its target: no connection breaks or hangs, and if a host or an
+// address is gone for good, the recovery takes no longer than docs/FAULTS.md says.
+func (f *fault) meets(forGood bool) bool {
+	return f.Broken+f.Hung == 0 && (!forGood || f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4)
 }
 
 func writeFaults(b *bytes.Buffer, faults []fault) {
 	lines := [][]string{{
-		"event", "broken", "hung", "reset, as they must be", "last reset, s", "longest gap, s",
+		"event", "broken", "hung", "expected to break or hang", "reset, as they must be", "last reset, s", "longest gap, s",
 		"new ones failed", "last failure, s", "slowest new one, s", "target",
 	}}
 	for _, f := range faults {
@@ -36,7 +37,7 @@ func writeFaults(b *bytes.Buffer, faults []fault) {
 			met = "met"
 		}
 		lines = append(lines, []string{
-			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Reset), figure(f.LastReset), figure(f.Gap),
+			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Expected), strconv.Itoa(f.Reset), figure(f.LastReset), figure(f.Gap),
 			strconv.Itoa(f.Failed), figure(f.LastFailed), figure(f.Slowest), met,
 		})
 	}

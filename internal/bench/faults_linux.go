@@ -109,8 +109,8 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	c.finish(finishLimit)
-	errs := f.count(c.sessions)
-	f.Met = f.meets(e.resetWithin)
+	errs := f.count(c.sessions, e.removes)
+	f.Met = f.meets(e.forGood)
 	fmt.Fprintf(os.Stderr, "%s: %+v, errors %v\n", e.name, *f, errs)
 	return f, nil
 }
@@ -213,8 +213,8 @@ func (c *cluster) askAnew(ctx context.Context, f *fault) {
 }
 
 // count counts the results of the sessions, and returns how often each error occurred. Sessions of dead
-// hosts should be reset.
-func (f *fault) count(sessions []*session) map[string]int {
+// hosts should be reset. Those of a removed address may end in any way, but must get no wrong bytes.
+func (f *fault) count(sessions []*session, removed bool) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
 		dead := !s.doomed.IsZero()
@@ -222,6 +222,8 @@ func (f *fault) count(sessions []*session) map[string]int {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
 		switch {
+		case dead && removed && !errors.Is(s.err, errWrongBytes):
+			f.Expected++
 		case s.stuck || s.err != nil && isTimeout(s.err):
 			f.Hung++
 		case dead && (errors.Is(s.err, syscall.ECONNRESET) || errors.Is(s.err, syscall.EPIPE)):

@@ -67,7 +67,7 @@ func TestProgress(t *testing.T) {
 func TestFaultCounts(t *testing.T) {
 	f, death := fault{}, time.Now()
 	reset := os.NewSyscallError("read", syscall.ECONNRESET)
-	errs := f.count([]*session{
+	sessions := []*session{
 		{cmd: cmdEcho, server: '1', progress: progress{gap: time.Second}},
 		{cmd: cmdEcho, server: '1', err: reset},
 		{cmd: cmdEcho, server: '1', err: os.NewSyscallError("write", syscall.ECONNRESET)},
@@ -78,10 +78,15 @@ func TestFaultCounts(t *testing.T) {
 		{cmd: cmdEcho, server: '2', doomed: death, err: reset, progress: progress{gap: time.Hour, last: death.Add(31 * time.Second)}},
 		{cmd: cmdEcho, server: '2', doomed: death, err: errWrongBytes},
 		{cmd: cmdEcho, server: '2', doomed: death, stuck: true},
-	})
+	}
+	errs := f.count(sessions, false)
 	require.Equal(t, fault{Broken: 5, Hung: 3, Reset: 1, LastReset: 31, Gap: 60}, f)
 	require.Equal(t, 2, errs["'e' of '1': connection reset by peer"])
 	require.Equal(t, 1, errs["'D' of '1': wrong bytes"])
+
+	f = fault{}
+	f.count(sessions, true)
+	require.Equal(t, fault{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
 }
 
 type sentReport struct {

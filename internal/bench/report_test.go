@@ -87,13 +87,13 @@ func TestWants(t *testing.T) {
 
 func TestFaultsInReport(t *testing.T) {
 	r := &report{Name: "faults", Faults: []fault{{Event: "none", Gap: 0.1, Met: true}, {
-		Event: "dead", Broken: 12, Hung: 3, Reset: 7, LastReset: 31, Gap: 3.5, Failed: 2, LastFailed: 5, Slowest: 1,
+		Event: "dead", Broken: 12, Hung: 3, Expected: 4, Reset: 7, LastReset: 31, Gap: 3.5, Failed: 2, LastFailed: 5, Slowest: 1,
 	}}}
 	var b bytes.Buffer
 	require.NoError(t, r.write(&b))
 	words := strings.Join(strings.Fields(b.String()), " ")
-	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | met |")
-	require.Contains(t, words, "| dead | 12 | 3 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | not met |")
+	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | met |")
+	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | not met |")
 	require.Equal(t, 1, r.unmet())
 }
 
@@ -109,8 +109,8 @@ func TestWhatIsWanted(t *testing.T) {
 		{fault{Broken: 1}, false, false},
 		{fault{Hung: 1}, false, false},
 	} {
-		require.Equal(t, c.met, c.f.meets(0), "%+v", c.f)
-		require.Equal(t, c.adopted, c.f.meets(40), "%+v", c.f)
+		require.Equal(t, c.met, c.f.meets(false), "%+v", c.f)
+		require.Equal(t, c.adopted, c.f.meets(true), "%+v", c.f)
 	}
 }
 
