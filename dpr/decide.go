@@ -136,13 +136,24 @@ func (d *decider) choose(j *job) (peer PeerID, refused bool) {
 		return 0, false
 	}
 	j.service.refreshServing(d.now)
-	peer, refused = c.pick(d.flow(j.hdr, j.service), d.now)
-	// A peer would take packets from its own address for forged ones.
-	if to := d.view.peer(peer); to == nil || to.has(netip.AddrFrom16(j.hdr.Src)) {
-		peer = 0
+	flow := d.flow(j.hdr, j.service)
+	for range maxPicks {
+		peer, refused = c.pick(flow, d.now)
+		to := d.view.peer(peer)
+		// A peer would take packets from its own address for forged ones.
+		if to == nil || to.has(netip.AddrFrom16(j.hdr.Src)) {
+			return 0, refused
+		}
+		if j.service.serves(to, netip.AddrFrom16(j.hdr.Dst)) {
+			return peer, false
+		}
+		flow.Conn = flow.Conn*0x9e3779b97f4a7c15 + 1 // most policies draw their lots from it
 	}
-	return peer, refused
+	return 0, false
 }
+
+// maxPicks is how often a policy is asked about a flow, while it chooses hosts that cannot serve it.
+const maxPicks = 4
 
 // flow returns what a policy sees of a new flow.
 func (d *decider) flow(h *header.Packet, s *service) lb.Flow {

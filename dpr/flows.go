@@ -17,6 +17,9 @@ type FlowInfo struct {
 	// Client is the client's address and port, Dialled the address and port that it
 	// dialled.
 	Client, Dialled netip.AddrPort
+	// Inner has the ends that the server sees, if this host serves the flow and translates flows;
+	// otherwise it is zero.
+	Inner Ends
 	// State is how far the flow has come.
 	State FlowState
 	// Peer is the host that serves it; empty for this host.

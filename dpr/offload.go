@@ -77,7 +77,12 @@ type Carried struct {
 	Age, Idle time.Duration
 	// Mark distinguishes the flow from later ones on the same ports.
 	Mark uint32
+	// Inner has the ends that the server sees. Only the serving host knows them.
+	Inner Ends
 }
+
+// Ends are the two ends of a flow.
+type Ends struct{ Client, Frontend netip.AddrPort }
 
 const (
 	// sweepFlows limits how many carried flows one Tick looks at. That many take some

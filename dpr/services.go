@@ -45,6 +45,7 @@ func (s *serviceState) leave() {
 	s.choice.Store(nil)
 	s.own.sockets.Store(nil)
 	s.failing.Store(nil)
+	s.unserved.Store(nil)
 }
 
 // addService puts s into v, with its earlier state. Each name keeps its index for the

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -87,6 +88,25 @@ func (e *Engine) SetFailing(service string, hosts []string) error {
 		s.failing.Store(&hosts)
 	}
 	return nil
+}
+
+// SetUnserved names, by host, the addresses of a service whose new flows that host cannot serve. If the
+// policy insists on such a host, the flow is served here. The engine keeps the map: do not change it.
+func (e *Engine) SetUnserved(service string, addrs map[string][]netip.Addr) error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	s := e.view.Load().named(service, e.serviceIndex)
+	if s == nil {
+		return fmt.Errorf("dpr: there is no service %q", service)
+	}
+	s.unserved.Store(&addrs)
+	return nil
+}
+
+// serves reports whether a peer can serve the flows that were dialled at an address.
+func (s *serviceState) serves(p *peer, frontend netip.Addr) bool {
+	unserved := s.unserved.Load()
+	return unserved == nil || !slices.ContainsFunc((*unserved)[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
 }
 
 // routes returns the peer of each host of the snapshot.

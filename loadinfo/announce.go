@@ -55,7 +55,7 @@ func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Du
 			}
 			// Look less often while nothing changes, or an idle host would do little else.
 			rest = min(2*rest, period/2)
-			if !slices.Equal(is.Services, seen.Services) {
+			if !slices.EqualFunc(is.Services, seen.Services, sameReport) {
 				rest = 0
 			}
 			rest, seen = max(rest, least), is
@@ -63,6 +63,10 @@ func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Du
 			wake.Reset(min(due.Sub(now), max(cadence.Wait(now, rest), least)))
 		}
 	}
+}
+
+func sameReport(a, b ServiceReport) bool {
+	return a.sameTerms(&b) && a.Conns == b.Conns && a.InFlight == b.InFlight && a.Latency == b.Latency && a.Since == b.Since
 }
 
 // farewell tells peers to send no new connections here.
@@ -90,8 +94,7 @@ func largeChange(was *Report, is Report) bool {
 	}
 	for i, s := range is.Services {
 		old := was.Services[i]
-		if s.ID != old.ID || s.Weight != old.Weight || s.Healthy != old.Healthy ||
-			cadence.LargeMove(s.Conns, old.Conns) || cadence.LargeMove(s.InFlight, old.InFlight) {
+		if !s.sameTerms(&old) || cadence.LargeMove(s.Conns, old.Conns) || cadence.LargeMove(s.InFlight, old.InFlight) {
 			return true
 		}
 	}

@@ -27,13 +27,15 @@ type own struct {
 }
 
 type ownService struct {
-	name     string
-	id       ServiceID
-	conns    *atomic.Int32
-	requests *Requests // may be nil
-	weight   uint16
-	healthy  bool
-	since    time.Time // when it began to accept connections; zero if it does not
+	name      string
+	id        ServiceID
+	conns     *atomic.Int32
+	requests  *Requests // may be nil
+	weight    uint16
+	healthy   bool
+	full      bool
+	frontends []netip.Addr
+	since     time.Time // when it began to accept connections; zero if it does not
 }
 
 func (o *own) service(id ServiceID) *ownService {
@@ -84,7 +86,7 @@ func (o *own) report(now time.Time) Report {
 func (s *ownService) report(now time.Time) ServiceReport {
 	r := ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy,
-		Since: s.taking(now),
+		Full: s.full, Frontends: s.frontends, Since: s.taking(now),
 	}
 	if s.requests != nil {
 		r.InFlight, r.Latency = s.requests.InFlight(), s.requests.Latency()

@@ -8,6 +8,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -59,6 +60,12 @@ type ServiceReport struct {
 	Weight uint16
 	// Healthy reports whether the server answers.
 	Healthy bool
+	// Full says that the host has no room to record more flows, so peers must redirect none to it.
+	Full bool
+	// Frontends lists those of Report.Dialled at which the host offers the service, in the order of its
+	// configuration; see [Counterpart]. The unspecified address of a family holds the place of one that the
+	// host lacks.
+	Frontends []netip.Addr
 	// InFlight is the number of requests that the server is working on.
 	InFlight uint32
 	// Latency is the recent median duration of a request. 0 means unknown.
@@ -66,6 +73,28 @@ type ServiceReport struct {
 	// Since is how long the host has been accepting connections of the service without a
 	// break. 0 means unknown.
 	Since time.Duration
+}
+
+// Counterpart returns the address in to that corresponds to an address in from: the one of the same family
+// at the same position. Both lists are [ServiceReport.Frontends] of one service. It fails if there is no
+// such address, or if only one of the two stands for a /64.
+func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, ok bool) {
+	otherFamily := func(b netip.Addr) bool { return a.Is4() != b.Is4() }
+	position := slices.Index(slices.DeleteFunc(slices.Clone(from), otherFamily), a)
+	candidates := slices.DeleteFunc(slices.Clone(to), otherFamily)
+	if position < 0 || position >= len(candidates) {
+		return counterpart, false
+	}
+	b := candidates[position]
+	if a.IsUnspecified() || b.IsUnspecified() || subnet.Is(a) != subnet.Is(b) {
+		return counterpart, false
+	}
+	return b, true
+}
+
+// sameTerms reports whether two reports of a service differ at most in its load.
+func (s *ServiceReport) sameTerms(o *ServiceReport) bool {
+	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
 }
 
 // A NamedResource is what a host says about a resource beyond the four of lb.Resources,
@@ -174,7 +203,38 @@ func (r *Report) validate() error {
 			return fmt.Errorf("loadinfo: Services: %#x appears twice", uint32(id))
 		}
 	}
+	if err := r.validateFrontends(); err != nil {
+		return err
+	}
 	return validNamed(r.Named)
+}
+
+// validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
+// MaxServices and MaxDialled.
+func (r *Report) validateFrontends() error {
+	room := (MaxServices-len(r.Services))*(serviceLen+workLen) + MaxDialled*16
+	for _, a := range r.Dialled {
+		room -= a.Unmap().BitLen() / 8
+	}
+	length := 0
+	for i := range r.Services {
+		list := r.Services[i].Frontends
+		if len(list) > MaxDialled {
+			return fmt.Errorf("loadinfo: Frontends: %d addresses, at most %d fit", len(list), MaxDialled)
+		}
+		for _, a := range list {
+			if !a.IsUnspecified() && !slices.Contains(r.Dialled, a) {
+				return fmt.Errorf("loadinfo: Frontends: %v is not in Dialled", a)
+			}
+		}
+		length += 1 + len(list)
+	}
+	const fieldHeads = 3 * 2
+	if length > len(r.Services) && length+fieldHeads > room {
+		return fmt.Errorf("loadinfo: Frontends: %d services with %d addresses in all do not fit in a report: use fewer of either",
+			len(r.Services), length-len(r.Services))
+	}
+	return nil
 }
 
 func validNamed(list []NamedResource) error {

@@ -50,6 +50,9 @@ type OwnService struct {
 	Requests *Requests
 	// Unhealthy means that the server does not answer yet.
 	Unhealthy bool
+	// Full and Frontends are reported as they are; see ServiceReport.
+	Full      bool
+	Frontends []netip.Addr
 }
 
 // SetSelf sets who this host is and what it serves, and replaces the settings of an earlier
@@ -111,6 +114,7 @@ func (s Self) build() (own, error) {
 func (s OwnService) build(host uint16) (ownService, error) {
 	o := ownService{
 		name: s.Name, id: HashService(s.Name), conns: s.Conns, requests: s.Requests, healthy: !s.Unhealthy,
+		full: s.Full, frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {
 		return o, fmt.Errorf("loadinfo: Self.Services: a service without a name")

@@ -7,6 +7,7 @@ import (
 	"math"
 	"math/bits"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -47,10 +48,23 @@ const (
 	fieldNamed     = 9  // entries: length of the name, name, namedLen bytes
 	fieldTakeovers = 10 // hashes of 4 bytes
 	fieldHolds     = 11 // 4 bytes
+	fieldFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
+)
+
+// The indexes of addresses that a host lacks.
+const (
+	lacking4 = 0xfe
+	lacking6 = 0xff
+)
+
+// The flags of a service.
+const (
+	flagHealthy = 1 << iota
+	flagFull
 )
 
 // serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
-// flags, whose lowest bit means healthy.
+// flags.
 const serviceLen = 4 + 4 + 2 + 1
 
 // workLen is the length of the work on one service, in bytes. It has three quantities:
@@ -118,7 +132,31 @@ func (r *Report) appendFields(b []byte) []byte {
 	for _, id := range r.Takeovers {
 		hosts = binary.BigEndian.AppendUint32(hosts, uint32(id))
 	}
-	return r.appendDialled(appendList(b, fieldTakeovers, hosts, 4))
+	return r.appendFrontends(r.appendDialled(appendList(b, fieldTakeovers, hosts, 4)))
+}
+
+// appendFrontends appends the services' addresses, if any has some.
+func (r *Report) appendFrontends(b []byte) []byte {
+	onWire := slices.Clone(r.Dialled)
+	slices.SortStableFunc(onWire, func(a, b netip.Addr) int { return a.Unmap().BitLen() - b.Unmap().BitLen() })
+	var list []byte
+	for _, s := range r.Services {
+		list = append(list, byte(len(s.Frontends)))
+		for _, a := range s.Frontends {
+			switch a {
+			case netip.IPv4Unspecified():
+				list = append(list, lacking4)
+			case netip.IPv6Unspecified():
+				list = append(list, lacking6)
+			default:
+				list = append(list, byte(slices.Index(onWire, a)))
+			}
+		}
+	}
+	if len(list) == len(r.Services) {
+		return b
+	}
+	return appendList(b, fieldFrontends, list, 1)
 }
 
 func (r *Report) appendDialled(b []byte) []byte {
@@ -169,10 +207,14 @@ func appendService(b []byte, s ServiceReport) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
 	b = binary.BigEndian.AppendUint32(b, s.Conns)
 	b = binary.BigEndian.AppendUint16(b, s.Weight)
+	var flags byte
 	if s.Healthy {
-		return append(b, 1)
+		flags |= flagHealthy
 	}
-	return append(b, 0)
+	if s.Full {
+		flags |= flagFull
+	}
+	return append(b, flags)
 }
 
 func appendField(b []byte, kind byte, value []byte) []byte {
@@ -224,7 +266,7 @@ func ParseReport(b []byte, keys *Keyring) (Report, error) {
 }
 
 func (r *Report) parseFields(b []byte) error {
-	var work []byte
+	var work, frontends []byte
 	for len(b) > 0 {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
@@ -233,15 +275,48 @@ func (r *Report) parseFields(b []byte) error {
 		if !r.parseField(kind, value) {
 			return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
 		}
-		if kind == fieldWork {
+		switch kind {
+		case fieldWork:
 			work = append(work, value...)
+		case fieldFrontends:
+			frontends = append(frontends, value...)
 		}
 		b = b[2+len(value):]
 	}
 	if !r.parseWork(work) {
 		return fmt.Errorf("%w: work of %d bytes on %d services", ErrMalformed, len(work), len(r.Services))
 	}
+	if !r.parseFrontends(frontends) {
+		return fmt.Errorf("%w: addresses of %d services in %d bytes", ErrMalformed, len(r.Services), len(frontends))
+	}
 	return nil
+}
+
+// parseFrontends reads the services' addresses. They are present for all services or for none.
+func (r *Report) parseFrontends(v []byte) bool {
+	if len(v) == 0 {
+		return true
+	}
+	for i := range r.Services {
+		if len(v) == 0 || len(v) <= int(v[0]) {
+			return false
+		}
+		s, end := &r.Services[i], 1+int(v[0])
+		for _, index := range v[1:end] {
+			switch {
+			case index == lacking4:
+				s.Frontends = append(s.Frontends, netip.IPv4Unspecified())
+			case index == lacking6:
+				s.Frontends = append(s.Frontends, netip.IPv6Unspecified())
+			case int(index) < len(r.Dialled):
+				s.Frontends = append(s.Frontends, r.Dialled[index])
+			default:
+				return false
+			}
+		}
+		v = v[end:]
+	}
+	return len(v) == 0
 }
 
 // parseField reports whether the field is valid. A field that must be unique is refused the
@@ -319,7 +394,8 @@ func (r *Report) parseServices(v []byte) bool {
 			ID:      ServiceID(binary.BigEndian.Uint32(v)),
 			Conns:   binary.BigEndian.Uint32(v[4:]),
 			Weight:  binary.BigEndian.Uint16(v[8:]),
-			Healthy: v[10]&1 != 0,
+			Healthy: v[10]&flagHealthy != 0,
+			Full:    v[10]&flagFull != 0,
 		})
 	}
 	return len(v) == 0

@@ -47,20 +47,27 @@ type Config struct {
 	// of what one core takes from a TUN, and more connections a second than a small server
 	// can serve. A negative rate sets no limit.
 	SYNRate int
-	// MaxFlows limits how many flows are carried. The default is 1,048,576.
+	// MaxFlows limits how many flows are redirected, and how many that this host serves are recorded. UDP
+	// gets at most half of either. The default is 1,048,576.
 	MaxFlows int
-	// Pin is a folder in a BPF file system, such as /sys/fs/bpf/carom. With it, connections
-	// that peers serve outlive this process: the kernel keeps carrying them, and the next
-	// [Net.Attach] takes them over. [Remove] ends that. Attach removes what routers of another
-	// network namespace, address or cluster have left in the folder, but nothing of other
-	// programs. Without Pin, everything ends with the process.
+	// Pin is a folder in a BPF file system, such as [DefaultPin]. With it, redirected connections
+	// outlive this process: the kernel keeps forwarding and translating them, and the next
+	// [Net.Attach] takes them over. [Remove] ends that. If no connection needs what is pinned, Close
+	// removes it. Routers of several network namespaces may share the folder. Attach removes what a
+	// router of another address or cluster has left for this namespace, but nothing of other programs.
+	// Without Pin, everything ends with the process.
 	Pin string
+	// KeepPinned makes Close leave what is pinned even if no connection needs it, as for [Net.Hold].
+	KeepPinned bool
 	// Log gets messages about repairs. The default is slog.Default.
 	Log *slog.Logger
 
 	noTCX bool                       // for tests: attach as on a kernel before 6.6
 	edit  func(*ebpf.CollectionSpec) // for tests: changes programs and maps before they are loaded
 }
+
+// DefaultPin is in the BPF file system of most Linux distributions.
+const DefaultPin = "/sys/fs/bpf/carom"
 
 // translated is the datapath's way to dpr.Peer.Servers.
 const translated = uint32(dpr.AndBack) + 1
@@ -144,10 +151,14 @@ type Stats struct {
 	PeerGone uint64
 	// Held packets were dropped so that their senders repeat them; see Net.Hold.
 	Held uint64
-	// Dropped packets were invalid. The reasons are stray-shadow: it would have left with a
-	// shadow address that stands for no peer's address; unknown-peer and bad-cookie: it
-	// came inside UDP from a sender that is not a member; unsolicited: it was an answer to
-	// no flow of this host.
+	// TableFull packets found no room for their flow in the NAT table, or no free client port. Those that
+	// needed no translation were served all the same.
+	TableFull uint64
+	// PortsChanged counts the flows that got another client port, since theirs was taken.
+	PortsChanged uint64
+	// Dropped packets were invalid. The reasons are no-nat-entry: it needed translation, and its flow
+	// has no entry; unknown-peer and bad-cookie: it came inside UDP from a sender that is not a
+	// member; unsolicited: it was an answer to no flow of this host.
 	Dropped map[string]uint64
 	// Missing names the interfaces that have disappeared since Open. Nothing is captured on
 	// them until they are back.
@@ -176,6 +187,8 @@ const (
 	// of two addresses, or all ports of one address for two services, and for their
 	// fragments' endpoints.
 	maxEndpoints = 1<<17 + 1<<10
+	// maxServices is MAX_SERVICES of maps.h.
+	maxServices = 32
 	// maxPeers is MAX_PEERS of maps.h. The first slot is for this host, the last for
 	// probes.
 	maxPeers  = 4096

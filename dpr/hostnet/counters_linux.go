@@ -48,15 +48,20 @@ func (m *counterMemory) release() error {
 	for i := range last {
 		last[i] = cell{m.cells[i].Live.Load(), m.cells[i].Open.Load()}
 	}
-	at, size := unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(dpr.Counters{})
-	if _, err := unix.MmapPtr(-1, 0, at, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_FIXED); err != nil {
-		return fmt.Errorf("hostnet: release the counters: %w", os.NewSyscallError("mmap", err))
+	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(dpr.Counters{})); err != nil {
+		return fmt.Errorf("hostnet: release the counters: %w", err)
 	}
 	for i, c := range last {
 		m.cells[i].Live.Store(c.live)
 		m.cells[i].Open.Store(c.open)
 	}
 	return nil
+}
+
+// makePrivate replaces memory that is shared with the kernel by zeroes.
+func makePrivate(at unsafe.Pointer, size uintptr) error {
+	_, err := unix.MmapPtr(-1, 0, at, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_FIXED)
+	return os.NewSyscallError("mmap", err)
 }
 
 // number returns the number of a pair's counter. It stays the same for the memory's life.

@@ -19,11 +19,11 @@ type datapathAddr struct {
 }
 
 type datapathArrival struct {
-	_       structs.HostLayout
-	Shadow  datapathAddr
-	Ifindex uint32
-	Port    uint16
-	Zero    uint16
+	_        structs.HostLayout
+	Frontend datapathAddr
+	Ifindex  uint32
+	Port     uint16
+	Zero     uint16
 }
 
 type datapathArrivalKey struct {
@@ -53,10 +53,18 @@ type datapathCounter struct {
 	KeepUntil uint32
 }
 
-type datapathDialled struct {
-	_    structs.HostLayout
-	Addr datapathAddr
-	Peer uint32
+type datapathCounterpart struct {
+	_         structs.HostLayout
+	Own       datapathAddr
+	FirstPort uint16
+	LastPort  uint16
+	Protocol  uint32
+}
+
+type datapathCounterpartKey struct {
+	_        structs.HostLayout
+	Frontend datapathAddr
+	Index    uint32
 }
 
 type datapathEndpoint struct {
@@ -102,6 +110,46 @@ type datapathFragmentKey struct {
 	Protocol uint32
 }
 
+type datapathInnerEnds struct {
+	_          structs.HostLayout
+	Addr       datapathAddr
+	ClientPort uint16
+	Zero       uint16
+}
+
+type datapathNatEntry struct {
+	_    structs.HostLayout
+	Lock struct {
+		_   structs.HostLayout
+		Val uint32
+	}
+	Flags      uint32
+	Frontend   datapathAddr
+	ClientPort uint16
+	Load       uint16
+	ServerSeq  uint32
+	ServerAck  uint32
+	ClientFin  uint32
+	Since      uint32
+	Seen       uint32
+	Ticket     uint32
+}
+
+type datapathNatSummary struct {
+	_     structs.HostLayout
+	Loads [1024]struct {
+		_           structs.HostLayout
+		Established int32
+		Opened      uint32
+		Service     uint64
+		Unused      [48]uint8
+	}
+	Ports      [65536]uint8
+	Entries    int32
+	AssuredUdp int32
+	Queued     [2]int32
+}
+
 type datapathPeer struct {
 	_       structs.HostLayout
 	Way     uint32
@@ -117,38 +165,21 @@ type datapathPeer struct {
 	Name    [64]uint8
 }
 
-type datapathPort struct {
-	_        structs.HostLayout
-	Port     uint16
-	Protocol uint8
-	Fragment uint8
-}
-
 type datapathRouter struct {
 	_        structs.HostLayout
 	Beat     uint64
 	Forwards uint64
-	Note     uint32
 	Held     uint32
-	NodeLost uint64
-}
-
-type datapathServed struct {
-	_       structs.HostLayout
-	Own4    datapathAddr
-	Own6    datapathAddr
-	Counter uint32
+	Bridged  uint32
 }
 
 type datapathService struct {
-	_        structs.HostLayout
-	Until    uint32
-	Counter  uint32
-	Shadowed uint32
-	Lost     uint32
-	Ifindex  uint32
-	Mask     uint32
-	Gateway  uint32
+	_         structs.HostLayout
+	Until     uint32
+	Counter   uint32
+	Load      uint32
+	Ifindex   uint32
+	TakenOver uint32
 }
 
 type datapathSessionKey struct {
@@ -172,40 +203,42 @@ type datapathSource struct {
 const (
 	datapathMapAnswers       = "answers"
 	datapathMapArrivals      = "arrivals"
+	datapathMapCounterparts  = "counterparts"
 	datapathMapCounters      = "counters"
 	datapathMapEngine        = "engine"
 	datapathMapFlowFilter    = "flow_filter"
 	datapathMapFlows         = "flows"
 	datapathMapFragments     = "fragments"
+	datapathMapNatCheap      = "nat_cheap"
+	datapathMapNatDear       = "nat_dear"
+	datapathMapNatEntries    = "nat_entries"
+	datapathMapNatFragments  = "nat_fragments"
+	datapathMapNatInner      = "nat_inner"
+	datapathMapNatSummaries  = "nat_summaries"
 	datapathMapOutcomes      = "outcomes"
+	datapathMapPeerAddrs     = "peer_addrs"
 	datapathMapPeers         = "peers"
-	datapathMapPorts         = "ports"
 	datapathMapReturning     = "returning"
 	datapathMapRouters       = "routers"
 	datapathMapServices      = "services"
 	datapathMapSessions      = "sessions"
-	datapathMapShadowed      = "shadowed"
-	datapathMapShadows       = "shadows"
 	datapathMapSources       = "sources"
 	datapathMapSynBucket     = "syn_bucket"
 	datapathProgEgress       = "egress"
-	datapathProgGetsockname4 = "getsockname4"
-	datapathProgGetsockname6 = "getsockname6"
+	datapathProgExpire       = "expire"
 	datapathProgIngress      = "ingress"
 	datapathProgIntoTun      = "into_tun"
 	datapathProgReturned     = "returned"
-	datapathProgSendmsg4     = "sendmsg4"
-	datapathProgSendmsg6     = "sendmsg6"
 	datapathVarFirstPort     = "first_port"
-	datapathVarHasConntrack  = "has_conntrack"
 	datapathVarKeyId         = "key_id"
 	datapathVarLastPort      = "last_port"
-	datapathVarNetnsCookie   = "netns_cookie"
+	datapathVarMaxAssuredUdp = "max_assured_udp"
+	datapathVarMaxDirect     = "max_direct"
+	datapathVarMaxQueued     = "max_queued"
 	datapathVarNicIfindex    = "nic_ifindex"
 	datapathVarNode          = "node"
 	datapathVarProbePort     = "probe_port"
 	datapathVarProbePorts    = "probe_ports"
-	datapathVarShadowPrefix  = "shadow_prefix"
 	datapathVarSynBurst      = "syn_burst"
 	datapathVarSynInterval   = "syn_interval"
 	datapathVarTunIfindex    = "tun_ifindex"
@@ -254,58 +287,60 @@ type datapathSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathProgramSpecs struct {
-	Egress       *ebpf.ProgramSpec `ebpf:"egress"`
-	Getsockname4 *ebpf.ProgramSpec `ebpf:"getsockname4"`
-	Getsockname6 *ebpf.ProgramSpec `ebpf:"getsockname6"`
-	Ingress      *ebpf.ProgramSpec `ebpf:"ingress"`
-	IntoTun      *ebpf.ProgramSpec `ebpf:"into_tun"`
-	Returned     *ebpf.ProgramSpec `ebpf:"returned"`
-	Sendmsg4     *ebpf.ProgramSpec `ebpf:"sendmsg4"`
-	Sendmsg6     *ebpf.ProgramSpec `ebpf:"sendmsg6"`
+	Egress   *ebpf.ProgramSpec `ebpf:"egress"`
+	Expire   *ebpf.ProgramSpec `ebpf:"expire"`
+	Ingress  *ebpf.ProgramSpec `ebpf:"ingress"`
+	IntoTun  *ebpf.ProgramSpec `ebpf:"into_tun"`
+	Returned *ebpf.ProgramSpec `ebpf:"returned"`
 }
 
 // datapathMapSpecs contains maps before they are loaded into the kernel.
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathMapSpecs struct {
-	Answers    *ebpf.MapSpec `ebpf:"answers"`
-	Arrivals   *ebpf.MapSpec `ebpf:"arrivals"`
-	Counters   *ebpf.MapSpec `ebpf:"counters"`
-	Engine     *ebpf.MapSpec `ebpf:"engine"`
-	FlowFilter *ebpf.MapSpec `ebpf:"flow_filter"`
-	Flows      *ebpf.MapSpec `ebpf:"flows"`
-	Fragments  *ebpf.MapSpec `ebpf:"fragments"`
-	Outcomes   *ebpf.MapSpec `ebpf:"outcomes"`
-	Peers      *ebpf.MapSpec `ebpf:"peers"`
-	Ports      *ebpf.MapSpec `ebpf:"ports"`
-	Returning  *ebpf.MapSpec `ebpf:"returning"`
-	Routers    *ebpf.MapSpec `ebpf:"routers"`
-	Services   *ebpf.MapSpec `ebpf:"services"`
-	Sessions   *ebpf.MapSpec `ebpf:"sessions"`
-	Shadowed   *ebpf.MapSpec `ebpf:"shadowed"`
-	Shadows    *ebpf.MapSpec `ebpf:"shadows"`
-	Sources    *ebpf.MapSpec `ebpf:"sources"`
-	SynBucket  *ebpf.MapSpec `ebpf:"syn_bucket"`
+	Answers      *ebpf.MapSpec `ebpf:"answers"`
+	Arrivals     *ebpf.MapSpec `ebpf:"arrivals"`
+	Counterparts *ebpf.MapSpec `ebpf:"counterparts"`
+	Counters     *ebpf.MapSpec `ebpf:"counters"`
+	Engine       *ebpf.MapSpec `ebpf:"engine"`
+	FlowFilter   *ebpf.MapSpec `ebpf:"flow_filter"`
+	Flows        *ebpf.MapSpec `ebpf:"flows"`
+	Fragments    *ebpf.MapSpec `ebpf:"fragments"`
+	NatCheap     *ebpf.MapSpec `ebpf:"nat_cheap"`
+	NatDear      *ebpf.MapSpec `ebpf:"nat_dear"`
+	NatEntries   *ebpf.MapSpec `ebpf:"nat_entries"`
+	NatFragments *ebpf.MapSpec `ebpf:"nat_fragments"`
+	NatInner     *ebpf.MapSpec `ebpf:"nat_inner"`
+	NatSummaries *ebpf.MapSpec `ebpf:"nat_summaries"`
+	Outcomes     *ebpf.MapSpec `ebpf:"outcomes"`
+	PeerAddrs    *ebpf.MapSpec `ebpf:"peer_addrs"`
+	Peers        *ebpf.MapSpec `ebpf:"peers"`
+	Returning    *ebpf.MapSpec `ebpf:"returning"`
+	Routers      *ebpf.MapSpec `ebpf:"routers"`
+	Services     *ebpf.MapSpec `ebpf:"services"`
+	Sessions     *ebpf.MapSpec `ebpf:"sessions"`
+	Sources      *ebpf.MapSpec `ebpf:"sources"`
+	SynBucket    *ebpf.MapSpec `ebpf:"syn_bucket"`
 }
 
 // datapathVariableSpecs contains global variables before they are loaded into the kernel.
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathVariableSpecs struct {
-	FirstPort    *ebpf.VariableSpec `ebpf:"first_port"`
-	HasConntrack *ebpf.VariableSpec `ebpf:"has_conntrack"`
-	KeyId        *ebpf.VariableSpec `ebpf:"key_id"`
-	LastPort     *ebpf.VariableSpec `ebpf:"last_port"`
-	NetnsCookie  *ebpf.VariableSpec `ebpf:"netns_cookie"`
-	NicIfindex   *ebpf.VariableSpec `ebpf:"nic_ifindex"`
-	Node         *ebpf.VariableSpec `ebpf:"node"`
-	ProbePort    *ebpf.VariableSpec `ebpf:"probe_port"`
-	ProbePorts   *ebpf.VariableSpec `ebpf:"probe_ports"`
-	ShadowPrefix *ebpf.VariableSpec `ebpf:"shadow_prefix"`
-	SynBurst     *ebpf.VariableSpec `ebpf:"syn_burst"`
-	SynInterval  *ebpf.VariableSpec `ebpf:"syn_interval"`
-	TunIfindex   *ebpf.VariableSpec `ebpf:"tun_ifindex"`
-	TunnelPort   *ebpf.VariableSpec `ebpf:"tunnel_port"`
+	FirstPort     *ebpf.VariableSpec `ebpf:"first_port"`
+	KeyId         *ebpf.VariableSpec `ebpf:"key_id"`
+	LastPort      *ebpf.VariableSpec `ebpf:"last_port"`
+	MaxAssuredUdp *ebpf.VariableSpec `ebpf:"max_assured_udp"`
+	MaxDirect     *ebpf.VariableSpec `ebpf:"max_direct"`
+	MaxQueued     *ebpf.VariableSpec `ebpf:"max_queued"`
+	NicIfindex    *ebpf.VariableSpec `ebpf:"nic_ifindex"`
+	Node          *ebpf.VariableSpec `ebpf:"node"`
+	ProbePort     *ebpf.VariableSpec `ebpf:"probe_port"`
+	ProbePorts    *ebpf.VariableSpec `ebpf:"probe_ports"`
+	SynBurst      *ebpf.VariableSpec `ebpf:"syn_burst"`
+	SynInterval   *ebpf.VariableSpec `ebpf:"syn_interval"`
+	TunIfindex    *ebpf.VariableSpec `ebpf:"tun_ifindex"`
+	TunnelPort    *ebpf.VariableSpec `ebpf:"tunnel_port"`
 }
 
 // datapathObjects contains all objects after they have been loaded into the kernel.
@@ -328,44 +363,54 @@ func (o *datapathObjects) Close() error {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathMaps struct {
-	Answers    *ebpf.Map `ebpf:"answers"`
-	Arrivals   *ebpf.Map `ebpf:"arrivals"`
-	Counters   *ebpf.Map `ebpf:"counters"`
-	Engine     *ebpf.Map `ebpf:"engine"`
-	FlowFilter *ebpf.Map `ebpf:"flow_filter"`
-	Flows      *ebpf.Map `ebpf:"flows"`
-	Fragments  *ebpf.Map `ebpf:"fragments"`
-	Outcomes   *ebpf.Map `ebpf:"outcomes"`
-	Peers      *ebpf.Map `ebpf:"peers"`
-	Ports      *ebpf.Map `ebpf:"ports"`
-	Returning  *ebpf.Map `ebpf:"returning"`
-	Routers    *ebpf.Map `ebpf:"routers"`
-	Services   *ebpf.Map `ebpf:"services"`
-	Sessions   *ebpf.Map `ebpf:"sessions"`
-	Shadowed   *ebpf.Map `ebpf:"shadowed"`
-	Shadows    *ebpf.Map `ebpf:"shadows"`
-	Sources    *ebpf.Map `ebpf:"sources"`
-	SynBucket  *ebpf.Map `ebpf:"syn_bucket"`
+	Answers      *ebpf.Map `ebpf:"answers"`
+	Arrivals     *ebpf.Map `ebpf:"arrivals"`
+	Counterparts *ebpf.Map `ebpf:"counterparts"`
+	Counters     *ebpf.Map `ebpf:"counters"`
+	Engine       *ebpf.Map `ebpf:"engine"`
+	FlowFilter   *ebpf.Map `ebpf:"flow_filter"`
+	Flows        *ebpf.Map `ebpf:"flows"`
+	Fragments    *ebpf.Map `ebpf:"fragments"`
+	NatCheap     *ebpf.Map `ebpf:"nat_cheap"`
+	NatDear      *ebpf.Map `ebpf:"nat_dear"`
+	NatEntries   *ebpf.Map `ebpf:"nat_entries"`
+	NatFragments *ebpf.Map `ebpf:"nat_fragments"`
+	NatInner     *ebpf.Map `ebpf:"nat_inner"`
+	NatSummaries *ebpf.Map `ebpf:"nat_summaries"`
+	Outcomes     *ebpf.Map `ebpf:"outcomes"`
+	PeerAddrs    *ebpf.Map `ebpf:"peer_addrs"`
+	Peers        *ebpf.Map `ebpf:"peers"`
+	Returning    *ebpf.Map `ebpf:"returning"`
+	Routers      *ebpf.Map `ebpf:"routers"`
+	Services     *ebpf.Map `ebpf:"services"`
+	Sessions     *ebpf.Map `ebpf:"sessions"`
+	Sources      *ebpf.Map `ebpf:"sources"`
+	SynBucket    *ebpf.Map `ebpf:"syn_bucket"`
 }
 
 func (m *datapathMaps) Close() error {
 	return _DatapathClose(
 		m.Answers,
 		m.Arrivals,
+		m.Counterparts,
 		m.Counters,
 		m.Engine,
 		m.FlowFilter,
 		m.Flows,
 		m.Fragments,
+		m.NatCheap,
+		m.NatDear,
+		m.NatEntries,
+		m.NatFragments,
+		m.NatInner,
+		m.NatSummaries,
 		m.Outcomes,
+		m.PeerAddrs,
 		m.Peers,
-		m.Ports,
 		m.Returning,
 		m.Routers,
 		m.Services,
 		m.Sessions,
-		m.Shadowed,
-		m.Shadows,
 		m.Sources,
 		m.SynBucket,
 	)
@@ -375,46 +420,40 @@ func (m *datapathMaps) Close() error {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathVariables struct {
-	FirstPort    *ebpf.Variable `ebpf:"first_port"`
-	HasConntrack *ebpf.Variable `ebpf:"has_conntrack"`
-	KeyId        *ebpf.Variable `ebpf:"key_id"`
-	LastPort     *ebpf.Variable `ebpf:"last_port"`
-	NetnsCookie  *ebpf.Variable `ebpf:"netns_cookie"`
-	NicIfindex   *ebpf.Variable `ebpf:"nic_ifindex"`
-	Node         *ebpf.Variable `ebpf:"node"`
-	ProbePort    *ebpf.Variable `ebpf:"probe_port"`
-	ProbePorts   *ebpf.Variable `ebpf:"probe_ports"`
-	ShadowPrefix *ebpf.Variable `ebpf:"shadow_prefix"`
-	SynBurst     *ebpf.Variable `ebpf:"syn_burst"`
-	SynInterval  *ebpf.Variable `ebpf:"syn_interval"`
-	TunIfindex   *ebpf.Variable `ebpf:"tun_ifindex"`
-	TunnelPort   *ebpf.Variable `ebpf:"tunnel_port"`
+	FirstPort     *ebpf.Variable `ebpf:"first_port"`
+	KeyId         *ebpf.Variable `ebpf:"key_id"`
+	LastPort      *ebpf.Variable `ebpf:"last_port"`
+	MaxAssuredUdp *ebpf.Variable `ebpf:"max_assured_udp"`
+	MaxDirect     *ebpf.Variable `ebpf:"max_direct"`
+	MaxQueued     *ebpf.Variable `ebpf:"max_queued"`
+	NicIfindex    *ebpf.Variable `ebpf:"nic_ifindex"`
+	Node          *ebpf.Variable `ebpf:"node"`
+	ProbePort     *ebpf.Variable `ebpf:"probe_port"`
+	ProbePorts    *ebpf.Variable `ebpf:"probe_ports"`
+	SynBurst      *ebpf.Variable `ebpf:"syn_burst"`
+	SynInterval   *ebpf.Variable `ebpf:"syn_interval"`
+	TunIfindex    *ebpf.Variable `ebpf:"tun_ifindex"`
+	TunnelPort    *ebpf.Variable `ebpf:"tunnel_port"`
 }
 
 // datapathPrograms contains all programs after they have been loaded into the kernel.
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathPrograms struct {
-	Egress       *ebpf.Program `ebpf:"egress"`
-	Getsockname4 *ebpf.Program `ebpf:"getsockname4"`
-	Getsockname6 *ebpf.Program `ebpf:"getsockname6"`
-	Ingress      *ebpf.Program `ebpf:"ingress"`
-	IntoTun      *ebpf.Program `ebpf:"into_tun"`
-	Returned     *ebpf.Program `ebpf:"returned"`
-	Sendmsg4     *ebpf.Program `ebpf:"sendmsg4"`
-	Sendmsg6     *ebpf.Program `ebpf:"sendmsg6"`
+	Egress   *ebpf.Program `ebpf:"egress"`
+	Expire   *ebpf.Program `ebpf:"expire"`
+	Ingress  *ebpf.Program `ebpf:"ingress"`
+	IntoTun  *ebpf.Program `ebpf:"into_tun"`
+	Returned *ebpf.Program `ebpf:"returned"`
 }
 
 func (p *datapathPrograms) Close() error {
 	return _DatapathClose(
 		p.Egress,
-		p.Getsockname4,
-		p.Getsockname6,
+		p.Expire,
 		p.Ingress,
 		p.IntoTun,
 		p.Returned,
-		p.Sendmsg4,
-		p.Sendmsg6,
 	)
 }
 

@@ -8,14 +8,15 @@
 // serves it. Neither enters user space. While the engine does not beat, see [Net.Beat], the
 // kernel serves new flows itself.
 //
-// On the serving host, packets for a peer's address, see [Net.SetPeers], get a shadow
-// address instead, which is on the loopback interface. The server's answers leave with the
-// peer's address as their source. The server, too, sees the peer's address as its own.
+// On the serving host, a packet for a peer's address, see [Net.SetPeers], gets this host's
+// counterpart of that address. It reaches the stack on the interface by which the counterpart's
+// clients arrive, so firewalls and servers see a connection that was dialled here. The replies
+// leave with the peer's address as their source. A NAT table records all flows that the host
+// serves, and counts them. If two would have the same ends, the later one gets another client port.
 //
 // Everything is set up through netlink and bpf(2), without running other programs. A [Net]
-// adds shadow addresses and, on hosts that route by source, a routing rule for them. It
-// leaves the host's other addresses, routes, firewall and settings alone. [Net.Close]
-// removes everything, unless Config.Pin keeps it for a successor.
+// leaves the host's addresses, routes, rules, firewall and settings alone. [Net.Close] removes
+// everything, unless connections need it and Config.Pin keeps it for them.
 //
 // The package works on Linux only, 5.10 or later. It needs CAP_NET_ADMIN, CAP_BPF and CAP_PERFMON.
 package hostnet

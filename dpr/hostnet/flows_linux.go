@@ -195,14 +195,30 @@ const flowBatch = 1024
 // Flows implements dpr.Offload.
 func (m *flowMap) Flows() iter.Seq[dpr.Carried] {
 	return func(yield func(dpr.Carried) bool) {
-		if m.flows.empty() {
-			return // the kernel would visit a million empty buckets
+		for key, value := range m.all() {
+			if f, known := m.carried(key, value); known && !yield(f) {
+				return
+			}
 		}
-		cursor, keys, values := new(ebpf.MapBatchCursor), make([]datapathFlowKey, flowBatch), make([]datapathFlow, flowBatch)
+	}
+}
+
+// all iterates over the map, until it is closed.
+func (m *flowMap) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
+	if m.flows.empty() {
+		return func(func(*datapathFlowKey, *datapathFlow) bool) {} // the kernel would visit a million empty buckets
+	}
+	return inBatches(m.read)
+}
+
+// inBatches iterates over a map of flows. read is the map's BatchLookup.
+func inBatches[V any](read func(*ebpf.MapBatchCursor, []datapathFlowKey, []V) (int, error)) iter.Seq2[*datapathFlowKey, *V] {
+	return func(yield func(*datapathFlowKey, *V) bool) {
+		cursor, keys, values := new(ebpf.MapBatchCursor), make([]datapathFlowKey, flowBatch), make([]V, flowBatch)
 		for {
-			n, err := m.read(cursor, keys, values)
-			for i := range keys[:n] {
-				if f, known := m.carried(&keys[i], &values[i]); known && !yield(f) {
+			n, err := read(cursor, keys, values)
+			for i := range n {
+				if !yield(&keys[i], &values[i]) {
 					return
 				}
 			}
@@ -240,7 +256,7 @@ func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c dpr.Carried, k
 // carried converts a flow of the map for the engine.
 func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) dpr.Carried {
 	c := dpr.Carried{
-		Proto: dpr.Proto(k.Protocol), Client: k.Client.port(k.ClientPort), Dialled: k.Dialled.port(k.Port),
+		Proto: dpr.Proto(k.Protocol), Client: k.client(), Dialled: k.frontend(),
 		Peer: peer, ISN: f.Isn, Mark: f.Since,
 		Age: time.Duration(now-f.Since) * flowSecond, Idle: time.Duration(now-f.Seen) * flowSecond,
 		State: states[min(f.State, flowOver)],

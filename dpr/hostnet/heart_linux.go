@@ -61,8 +61,17 @@ func (h *heart) setForwards(it bool) {
 	atomic.StoreUint64(&h.shared.Forwards, value)
 }
 
-// SaveNote stores a number for the next process on this host, if Config.Pin is set.
-func (n *Net) SaveNote(note uint32) { atomic.StoreUint32(&n.beat.shared.Note, note) }
+// setBridged tells the datapath whether one of its interfaces is a bridge.
+func (h *heart) setBridged(is bool) {
+	value := uint32(0)
+	if is {
+		value = 1
+	}
+	atomic.StoreUint32(&h.shared.Bridged, value)
+}
 
-// Note returns the number last given to SaveNote, 0 if there is none.
-func (n *Net) Note() uint32 { return atomic.LoadUint32(&n.beat.shared.Note) }
+// holdRedirected makes packets of unknown flows that peers redirect here wait until a time, in the unit of
+// flows, unless they wait longer already.
+func (h *heart) holdRedirected(until uint32) {
+	atomic.StoreUint32(&h.shared.Held, max(until, atomic.LoadUint32(&h.shared.Held)))
+}

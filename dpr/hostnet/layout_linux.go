@@ -89,6 +89,33 @@ func readTypes(path string) (*btf.Spec, error) {
 	return btf.LoadSpecFromReader(bytes.NewReader(types))
 }
 
+// findStruct returns the structure with a name. All that have it are equal.
+func findStruct(types *btf.Spec, name string) (*btf.Struct, error) {
+	named, err := types.AnyTypesByName(name)
+	if err != nil {
+		return nil, err
+	}
+	for _, t := range named {
+		if s, ok := t.(*btf.Struct); ok {
+			return s, nil
+		}
+	}
+	return nil, fmt.Errorf("there is no structure %s", name)
+}
+
+// sameLayouts reports whether the structures have the same fields at the same places in both versions.
+func sameLayouts(was, is *btf.Spec, names ...string) bool {
+	for _, name := range names {
+		a, errA := findStruct(was, name)
+		b, errB := findStruct(is, name)
+		if errA != nil || errB != nil || a.Size != b.Size ||
+			!slices.EqualFunc(a.Members, b.Members, func(x, y btf.Member) bool { return x.Name == y.Name && x.Offset == y.Offset }) {
+			return false
+		}
+	}
+	return true
+}
+
 // moves copy the fields that two structures have in common.
 type moves []struct{ from, to, size int }
 
@@ -97,15 +124,11 @@ func movesTo(types *btf.Spec, name string, to reflect.Type) (list moves, err err
 	if name == "" {
 		return moves{{size: int(to.Size())}}, nil
 	}
-	named, err := types.AnyTypesByName(name)
+	from, err := findStruct(types, name)
 	if err != nil {
 		return nil, err
 	}
-	i := slices.IndexFunc(named, func(t btf.Type) bool { _, ok := t.(*btf.Struct); return ok })
-	if i < 0 {
-		return nil, fmt.Errorf("there is no structure %s", name)
-	}
-	for _, member := range named[i].(*btf.Struct).Members { // all structures with this name are equal
+	for _, member := range from.Members {
 		wanted := strings.ReplaceAll(member.Name, "_", "")
 		f, there := to.FieldByNameFunc(func(field string) bool { return strings.EqualFold(field, wanted) })
 		size, err := btf.Sizeof(member.Type)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -22,9 +23,14 @@ const (
 
 // Run follows the host's interfaces, addresses and routes until ctx is done, which is not
 // an error. When an interface is deleted and created again with the same name, Run captures
-// on it again. It updates the paths to peers, and restores shadow addresses that others
-// remove. Call it once.
+// on it again. It updates the paths to peers, and removes the NAT entries of flows that
+// are over. Call it once.
 func (n *Net) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var sweeping sync.WaitGroup
+	sweeping.Go(func() { n.sweepTable(ctx) })
+	defer sweeping.Wait()
+	defer cancel()
 	changed := make(chan struct{}, 1)
 	done := make(chan struct{})
 	go func() {

@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"errors"
 	"fmt"
 	"runtime"
 	"sync/atomic"
@@ -15,6 +16,7 @@ import (
 type flowTable struct {
 	entries *ebpf.Map
 	filter  []atomic.Uint32 // shared with the kernel
+	udp     atomic.Int32    // how many flows are UDP
 }
 
 func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
@@ -22,7 +24,7 @@ func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
 	if err != nil {
 		return nil, fmt.Errorf("map the filter of flows: %w", err)
 	}
-	t := &flowTable{entries, unsafe.Slice((*atomic.Uint32)(unsafe.Pointer(&b[0])), len(b)/4)}
+	t := &flowTable{entries: entries, filter: unsafe.Slice((*atomic.Uint32)(unsafe.Pointer(&b[0])), len(b)/4)}
 	runtime.AddCleanup(t, func(b []byte) { _ = unix.Munmap(b) }, b) // the engine may outlive Close
 	return t, nil
 }
@@ -30,6 +32,9 @@ func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
 // count changes the filter's count for a flow, and returns the result.
 func (t *flowTable) count(key *datapathFlowKey, change int32) uint32 {
 	defer runtime.KeepAlive(t)
+	if key.Protocol == protocolUDP && change != 0 { // the programs remove only TCP flows
+		t.udp.Add(change)
+	}
 	return t.filter[int(netOrder(key.ClientPort))%len(t.filter)].Add(uint32(change))
 }
 
@@ -38,8 +43,14 @@ func (t *flowTable) find(key *datapathFlowKey, f *datapathFlow) bool {
 	return t.count(key, 0) != 0 && t.entries.Lookup(key, f) == nil
 }
 
-// add fails if the flow is there already, or if the map is full.
+var errUDPShare = errors.New("hostnet: UDP flows fill their half of the map")
+
+// add fails if the flow is there already, or if the map is full. UDP flows get only half of it, since
+// anybody can forge them.
 func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
+	if key.Protocol == protocolUDP && int(t.udp.Load()) >= max(int(t.entries.MaxEntries())/2, 1) {
+		return errUDPShare
+	}
 	t.count(key, 1)
 	err := t.entries.Update(key, f, ebpf.UpdateNoExist)
 	if err != nil {

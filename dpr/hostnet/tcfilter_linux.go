@@ -157,13 +157,16 @@ func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error 
 	return ignore(nl.FilterDel(f), unix.ENODEV, unix.ENOENT)
 }
 
-// removeFilters removes the filters that routers have left.
-func removeFilters(nl *netlink.Handle) error {
+// removeFilters removes the filters that routers have left, except on some interfaces.
+func removeFilters(nl *netlink.Handle, except []int) error {
 	links, err := listed(nl.LinkList)
 	errs := []error{err}
 	for _, l := range links {
 		if !hasEthernetHeaders(l) {
 			continue // a filter there is on the TUN of a running process, such as this one
+		}
+		if slices.Contains(except, l.Attrs().Index) {
+			continue
 		}
 		filters, err := listFilters(nl, l)
 		errs = append(errs, err)

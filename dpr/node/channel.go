@@ -21,7 +21,7 @@ const (
 	askHolds  = "/holds"  // which objects do you hold?
 	askTaken  = "/taken"  // which hosts have you taken over?
 	askLeave  = "/leave"  // end the connections that were dialled at the sender
-	askReset  = "/reset"  // end these connections, which the sender serves
+	askSettle = "/settle" // query the sender about its connections now, since its router is about to stop
 	// askProgram is the prefix of the paths of Config.Handler.
 	askProgram = "/program"
 )
@@ -42,8 +42,8 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
 	mux.HandleFunc("POST "+askTaken, handleJSON(func(struct{}) ([]silentHost, error) { return n.silentHosts(), nil }))
 	mux.HandleFunc("POST "+askLeave, func(_ http.ResponseWriter, r *http.Request) { n.leaves(control.From(r)) })
-	mux.HandleFunc("POST "+askReset, func(w http.ResponseWriter, r *http.Request) {
-		handleJSON(func(q question) (any, error) { n.failover.own.givenUp(control.From(r), q); return nil, nil })(w, r)
+	mux.HandleFunc("POST "+askSettle, func(_ http.ResponseWriter, r *http.Request) {
+		n.confirmer.settle(r.Context(), n.board.Member(control.From(r), time.Now()))
 	})
 	if n.cfg.Handler != nil {
 		mux.Handle("POST "+askProgram+"/", http.StripPrefix(askProgram, n.cfg.Handler))

@@ -27,11 +27,12 @@ type ConfirmStats struct {
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
-	kernel native.Sockets
-	engine *dpr.Engine
-	board  *loadinfo.Board
-	ask    askFunc
-	log    *slog.Logger
+	kernel  native.Sockets
+	offload dpr.Offload // nil if the engine forwards all flows
+	engine  *dpr.Engine
+	board   *loadinfo.Board
+	ask     askFunc
+	log     *slog.Logger
 
 	asked, told, gone, answered atomic.Uint64
 
@@ -47,7 +48,7 @@ func newConfirmer(n *Node) *confirmer {
 		}
 		return err
 	}
-	return &confirmer{kernel: n.host.sockets(), engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
+	return &confirmer{kernel: n.host.sockets(), offload: n.host.offload, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {
@@ -144,6 +145,58 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 		}
 		if lives[i] == dpr.Gone {
 			c.gone.Add(1)
+		}
+	}
+}
+
+// settleLimit is how long a node that stops waits for its peers.
+const settleLimit = 500 * time.Millisecond
+
+// settleAll finds out which redirected connections have just ended, and lets the peers do the same while
+// this host can still tell them. Otherwise what is pinned would stay for the sake of such connections.
+func (c *confirmer) settleAll(peers []loadinfo.Member) {
+	ctx, cancel := context.WithTimeout(context.Background(), settleLimit)
+	defer cancel()
+	var asking sync.WaitGroup
+	for i := range peers {
+		asking.Go(func() { _ = c.ask(ctx, &peers[i], askSettle, nil, nil) }) // if that fails, more stays pinned there
+	}
+	c.settle(ctx, peers...)
+	asking.Wait()
+}
+
+// settle queries peers about the connections that they serve for this host, and forgets those that are gone.
+func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
+	if c.offload == nil {
+		return
+	}
+	flows := make(map[dpr.PeerID][]dpr.Carried)
+	for f := range c.offload.Flows() {
+		if f.Proto == dpr.TCP && len(flows[f.Peer]) < maxQuestions {
+			flows[f.Peer] = append(flows[f.Peer], f)
+		}
+	}
+	var asking sync.WaitGroup
+	for i := range peers {
+		if id := c.engine.PeerID(peers[i].ID); id != 0 && len(flows[id]) > 0 {
+			asking.Go(func() { c.forgetGone(ctx, &peers[i], flows[id]) })
+		}
+	}
+	asking.Wait()
+}
+
+func (c *confirmer) forgetGone(ctx context.Context, m *loadinfo.Member, flows []dpr.Carried) {
+	q, lives := make(question, len(flows)), []dpr.Life(nil)
+	for i, f := range flows {
+		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
+	}
+	if c.ask(ctx, m, askLives, q, &lives) != nil || len(lives) != len(flows) {
+		return
+	}
+	for i := range flows {
+		// The SYN of a new flow may still be on its way.
+		if lives[i] == dpr.Gone && flows[i].State != dpr.Embryonic {
+			c.offload.Forget(&flows[i])
 		}
 	}
 }

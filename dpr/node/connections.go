@@ -13,8 +13,8 @@ import (
 // Connections iterates over the current connections and UDP flows of this host's services, in no
 // particular order. It yields those that this host serves, wherever they were dialled (their Peer is
 // empty), and those that were dialled here and that peers serve. Connections that the Kernel cannot list
-// are left out, and any error comes from the Kernel. Reading all sockets of a busy host takes a tenth of
-// a second.
+// are left out, and any error comes from the Kernel. On a busy host it takes a tenth of a
+// second.
 func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
@@ -31,16 +31,16 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 		for i := range served {
 			f := &served[i]
 			service := s.serviceAt(f.Proto, f.Dialled.Port())
-			if f.Proto != dpr.TCP || service == "" {
-				continue // UDP flows come from the engine, below
+			if service == "" {
+				continue
 			}
-			if !yield(dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State}) {
+			if !yield(dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, Inner: f.Inner, State: f.State, Idle: f.Idle}) {
 				return
 			}
 		}
 		for f := range n.engine.Flows(time.Now()) {
-			if f.Proto == dpr.TCP && f.Peer == "" && !f.Lost {
-				continue // already listed with the sockets
+			if listed := f.Proto == dpr.TCP || n.host.offload != nil; listed && f.Peer == "" && !f.Lost {
+				continue
 			}
 			if !yield(f) {
 				return

@@ -25,13 +25,12 @@ func (d Drain) String() string {
 	return [...]string{"nothing", "take nothing", "hand nothing", "take and hand nothing"}[d&(TakeNothing|HandNothing)]
 }
 
-// Drain sets what this host should stop doing. Existing connections continue. With Config.Pin the
-// setting survives a restart of the router, but not a reboot.
+// Drain sets what this host should stop doing. Existing connections continue. It may be called
+// before Run. The next node does not inherit the setting.
 func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.drain = what
-	n.host.datapath().SaveNote(uint32(what))
 	switch {
 	case what&TakeNothing != 0:
 		n.state = loadinfo.Draining
@@ -41,7 +40,7 @@ func (n *Node) Drain(what Drain) {
 	n.board.SetState(n.state)
 }
 
-// Needs counts the connections that need this host. If Config.Pin is set, none of them needs its
+// Needs counts the connections that need this host. Unless Config.NoPin is set, none of them needs its
 // router.
 type Needs struct {
 	// Serves counts the connections that this host serves. They end if it goes down.

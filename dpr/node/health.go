@@ -21,7 +21,6 @@ import (
 
 // A monitor knows which servers are healthy: this host's own, and plain ones.
 type monitor struct {
-	own     *addrWatch
 	kernel  native.Sockets
 	engine  *dpr.Engine
 	board   *loadinfo.Board
@@ -37,7 +36,7 @@ type monitor struct {
 
 func newMonitor(n *Node) *monitor {
 	return &monitor{
-		own: n.failover.own, kernel: n.host.sockets(), engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
+		kernel: n.host.sockets(), engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
 		changed: make(chan struct{}, 1), healthy: make(map[string]bool), answering: make(map[string]time.Time),
 	}
 }
@@ -83,10 +82,10 @@ func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 	for i := range services {
 		s := &services[i]
 		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
-			list = append(list, health.Target{Name: s.Name, Check: m.own.onNetwork(s, check)})
+			list = append(list, health.Target{Name: s.Name, Check: check})
 		} else if m.seesServers(s.Proto) {
 			list = append(list, health.Target{
-				Name: s.Name, Check: m.own.onNetwork(s, func(context.Context) error { return m.listening(s) }),
+				Name: s.Name, Check: func(context.Context) error { return m.listening(s) },
 				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
 			})
 		} else {

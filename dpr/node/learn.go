@@ -58,19 +58,20 @@ func all[T any](list []T, is func(T) bool) bool {
 // A silentHost describes a missing host, as remembered by the host that took it over. A node that
 // started later has never heard from it, but may still serve connections that were dialled there.
 type silentHost struct {
-	ID      string         `json:"id"`
-	Boot    uint64         `json:"boot"`
-	Node    netip.AddrPort `json:"node"`
-	Dialled []netip.Addr   `json:"dialled"`
-	Silent  time.Duration  `json:"silent"`
-	Dead    bool           `json:"dead"`
+	ID       string                   `json:"id"`
+	Boot     uint64                   `json:"boot"`
+	Node     netip.AddrPort           `json:"node"`
+	Dialled  []netip.Addr             `json:"dialled"`
+	Silent   time.Duration            `json:"silent"`
+	Dead     bool                     `json:"dead"`
+	Services []loadinfo.ServiceReport `json:"services"` // for their Frontends
 }
 
 // silentHosts returns the hosts that this one has taken over.
 func (n *Node) silentHosts() (list []silentHost) {
 	for _, id := range n.failover.hosts() {
 		if m := n.board.Member(id, time.Now()); m.ID != "" {
-			list = append(list, silentHost{id, m.Boot, m.Node, m.Dialled, m.Age, n.signs.dead(id)})
+			list = append(list, silentHost{id, m.Boot, m.Node, m.Dialled, m.Age, n.signs.dead(id), m.Services})
 		}
 	}
 	return list
@@ -87,7 +88,7 @@ func (n *Node) hearOf(by *loadinfo.Member, list []silentHost) {
 		if known || h.Silent < 0 || !h.Node.IsValid() || !slices.Contains(by.Takeovers, loadinfo.HashHost(h.ID)) {
 			continue
 		}
-		last := loadinfo.Report{ID: h.ID, Boot: h.Boot, Node: h.Node, Dialled: h.Dialled, Resources: loadinfo.Unknown}
+		last := loadinfo.Report{ID: h.ID, Boot: h.Boot, Node: h.Node, Dialled: h.Dialled, Services: h.Services, Resources: loadinfo.Unknown}
 		if n.board.ReceiveProven(last, now.Add(-h.Silent)) == nil {
 			n.signs.reportedMissing(h.ID, h.Dead)
 		}

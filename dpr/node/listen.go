@@ -36,7 +36,6 @@ func Listen(cfg Config) (*Listener, error) {
 	if service.Proto != dpr.TCP || service.PortEnd > service.Port {
 		return nil, fmt.Errorf("node: Services[0] %q: Listen needs a service with one TCP port: use Open for others", service.Name)
 	}
-	// Listen at all addresses, because connections from peers were dialled at the peers' addresses.
 	ln, err := net.Listen("tcp", fmt.Sprintf(":%d", service.Port))
 	if err != nil {
 		return nil, fmt.Errorf("node: Services[0] %q: %w", service.Name, err)
@@ -98,8 +97,8 @@ func (l *Listener) Drain(ctx context.Context) error {
 	return nil
 }
 
-// Close stops listening and sharing. It returns when all changes to the host are undone. Connections
-// that were handed over, to or from this host, do not survive it; see Drain.
+// Close stops listening and sharing. It returns when all changes to the host are undone, except for what
+// redirected connections still need; see Config.Pin and Drain.
 func (l *Listener) Close() error {
 	err := l.Listener.Close()
 	l.stop()

@@ -83,8 +83,9 @@ const minPathMTU = 68 + 64
 func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[string]way) error {
 	var routers, servers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
-		p := dpr.Peer{Name: id, Node: peers[id].Node, Addrs: peers[id].Dialled, MTU: ways[id].mtu, Way: ways[id].by}
-		if peers[id].State == loadinfo.Down {
+		m := peers[id]
+		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Dialled, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Way: ways[id].by}
+		if m.State == loadinfo.Down {
 			dead = append(dead, p)
 		} else {
 			routers = append(routers, p)

@@ -24,7 +24,7 @@ type Path struct {
 	Service string
 	// Dialled is the probed endpoint, at one of this host's addresses.
 	Dialled netip.AddrPort
-	// OK says that the peer answers. Until it does, it gets no connections for the service.
+	// OK says that the peer answers. Until it does, it gets no connections that are dialled there.
 	OK bool
 	// Way is the best way that works.
 	Way dpr.Way
@@ -302,23 +302,22 @@ func signal(to chan struct{}) {
 	}
 }
 
-// mark keeps a service's new connections away from hosts that fail their probes, or have not been probed
-// yet.
+// mark keeps a service's new connections away from hosts that answer no probe for it, or have not been
+// probed yet.
 func (p *prober) mark(s *lb.Snapshot, service string) {
 	if !p.on {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	probed, broken := make(map[string]bool), make(map[string]bool)
+	answers := make(map[string]bool)
 	for key, x := range p.paths {
-		if key.service == service {
-			probed[key.peer] = true
-			broken[key.peer] = broken[key.peer] || x.why != ""
+		if key.service == service && x.why == "" {
+			answers[key.peer] = true
 		}
 	}
 	for i := range s.Hosts {
-		if id := s.Hosts[i].ID; i != s.Self && (!probed[id] || broken[id]) {
+		if i != s.Self && !answers[s.Hosts[i].ID] {
 			s.Hosts[i].Flags |= lb.Unhealthy
 		}
 	}
@@ -357,13 +356,27 @@ func (p *prober) all() map[string][]Path {
 	return list
 }
 
-// broken returns the peers whose probes for the service have failed.
+// blocked returns, by peer, the addresses of a service whose probes are not answered, or not yet.
+func (p *prober) blocked(service string) map[string][]netip.Addr {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	addrs := make(map[string][]netip.Addr)
+	for key, x := range p.paths {
+		if key.service == service && x.why != "" {
+			addrs[key.peer] = append(addrs[key.peer], key.dialled.Addr())
+		}
+	}
+	return addrs
+}
+
+// broken returns the peers whose probes for the service have all failed.
 func (p *prober) broken(service string) (peers []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for key, x := range p.paths {
-		if key.service == service && x.settled && x.why != "" {
-			peers = append(peers, key.peer)
+	for peer, paths := range p.of {
+		paths = slices.DeleteFunc(slices.Clone(paths), func(x *path) bool { return x.key.service != service })
+		if len(paths) > 0 && all(paths, func(x *path) bool { return x.settled && x.why != "" }) {
+			peers = append(peers, peer)
 		}
 	}
 	return peers

@@ -153,6 +153,7 @@ func (n *Node) apply(s *setup) error {
 	if err := n.engine.SetTimeouts(s.Timeouts); err != nil {
 		return err
 	}
+	n.host.datapath().SetTimeouts(s.Timeouts)
 	if err := n.setKeys(s); err != nil {
 		return err
 	}

@@ -15,7 +15,7 @@ import (
 // abandon resets the connections served here whose entry host is gone: it is not in next, and nobody has
 // taken over its addresses. The same goes for an address that its host no longer lists in said.
 // Their clients' packets go nowhere, so they would hang until TCP gives up.
-// Call it before removing the shadow addresses: a socket cannot send a reset without its address.
+// Call it before removing the peers: a reset may have to go back through one.
 func (n *Node) abandon(next, said map[string]loadinfo.Member) {
 	var peers []string
 	var addrs []netip.Addr

@@ -2,30 +2,13 @@ package node
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/subnet"
-	"github.com/carom-dpr/carom/loadinfo/sockmeter"
 )
 
 // endpoints returns the endpoints of the initial configuration.
 func (l *linux) endpoints() []dpr.Service { return (&setup{Config: l.cfg}).endpoints(nil) }
-
-// metered returns the TCP services whose sockets are counted. Each appears once, with its current ports.
-// A removed service keeps its former ports, unless another service now uses them.
-func metered(services []dpr.Service) (list []sockmeter.Service) {
-	for _, s := range services { // current ones come first
-		m := sockmeter.Service{Name: s.Name, Port: s.Port, PortEnd: max(s.Port, s.PortEnd)}
-		clash := func(o sockmeter.Service) bool {
-			return o.Name == m.Name || o.Port <= m.PortEnd && m.Port <= o.PortEnd
-		}
-		if s.Name != "" && s.Proto == dpr.TCP && !(s.Removed && slices.ContainsFunc(list, clash)) {
-			list = append(list, m)
-		}
-	}
-	return list
-}
 
 // checkInterfaces rejects addresses whose packets would not be captured. The set of interfaces is fixed
 // when the node is opened.

@@ -19,21 +19,48 @@ type setup struct {
 	gone []Server
 }
 
-// endpoints returns all endpoints in the form that the engine needs, at this host's addresses and at the
-// given peer addresses. Removed endpoints are included unless a current one covers them.
-func (s *setup) endpoints(peers []netip.Addr) []dpr.Service {
+// endpoints returns all endpoints in the form that the engine needs, at this host's addresses and at those
+// of the peers. Removed endpoints are included unless a current one covers them.
+//
+// The engine gets each port at all of a peer's addresses, since connections may outlast an offer. The
+// kernel knows the offers, and lets no other new flow in.
+func (s *setup) endpoints(peers map[string]loadinfo.Member) []dpr.Service {
+	var all []netip.Addr
+	theirs := make([][]netip.Addr, len(s.Services))
+	for _, m := range peers {
+		all = append(all, m.Dialled...)
+		for i := range s.Services {
+			for _, a := range m.Dialled {
+				if s.claimant(i, &m, a) == i {
+					theirs[i] = append(theirs[i], a)
+				}
+			}
+		}
+	}
 	list := make([]dpr.Service, 0, len(s.Services)+len(s.former))
 	for i := range s.Services {
-		theirs := peers
-		if s.Services[i].sharesPort(s.Services[:i]) {
-			theirs = nil // reports do not say which service a peer's address belongs to
-		}
-		list = append(list, s.Services[i].endpoints(theirs))
+		// Peers that share an address may disagree about its service.
+		addrs := slices.DeleteFunc(unique(theirs[i]), func(a netip.Addr) bool {
+			return slices.ContainsFunc(list, func(o dpr.Service) bool {
+				return s.Services[i].sharesPort(o.Proto, o.Port, o.PortEnd) && slices.Contains(o.Addrs, a)
+			})
+		})
+		list = append(list, s.Services[i].endpoints(addrs))
 	}
 	for i := range s.former {
-		list = append(list, without(s.former[i].endpoints(peers), list)...)
+		list = append(list, without(s.former[i].endpoints(unique(slices.Clone(all))), list)...)
 	}
 	return list
+}
+
+// claimant returns which of the services that share a port with the ith one gets that port at a peer's
+// address: the one that the peer offers there, or else the first.
+func (s *setup) claimant(i int, m *loadinfo.Member, a netip.Addr) int {
+	shares := func(o Service) bool { return s.Services[i].sharesPort(o.Proto, o.Port, o.PortEnd) }
+	if offered := slices.IndexFunc(s.Services, func(o Service) bool { return shares(o) && offers(m, o.Name, a) }); offered >= 0 {
+		return offered
+	}
+	return slices.IndexFunc(s.Services, shares)
 }
 
 // dialledAt reports whether a service is dialled at the address.
@@ -41,12 +68,9 @@ func (s *setup) dialledAt(a netip.Addr) bool {
 	return slices.ContainsFunc(s.Services, func(s Service) bool { return slices.Contains(s.Addrs, a) })
 }
 
-// sharesPort reports whether another service has one of its ports, at other addresses.
-func (s *Service) sharesPort(others []Service) bool {
-	return slices.ContainsFunc(others, func(o Service) bool {
-		port := max(s.Port, o.Port)
-		return s.Proto == o.Proto && s.has(port) && o.has(port)
-	})
+// sharesPort reports whether the service has a port of a range.
+func (s *Service) sharesPort(proto dpr.Proto, port, portEnd uint16) bool {
+	return s.Proto == proto && max(s.Port, port) <= min(max(s.Port, s.PortEnd), max(port, portEnd))
 }
 
 func (s *Service) endpoints(peers []netip.Addr) dpr.Service {
@@ -121,7 +145,9 @@ func (s *setup) self() loadinfo.Self {
 		Weight:  s.Weight,
 	}
 	for _, service := range s.Services {
-		self.Services = append(self.Services, loadinfo.OwnService{Name: service.Name, Weight: service.Weight, Requests: service.Requests})
+		self.Services = append(self.Services, loadinfo.OwnService{
+			Name: service.Name, Weight: service.Weight, Requests: service.Requests, Frontends: service.Addrs,
+		})
 	}
 	return self
 }

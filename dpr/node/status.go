@@ -69,7 +69,7 @@ type Status struct {
 	// MTU is the length of the longest packet that fits the tunnel to each peer, in
 	// bytes, by the peer's ID.
 	MTU map[string]int
-	// Paths holds the probe results, by the peer's ID; see Config.NoPathCheck.
+	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
 	Paths map[string][]Path
 }
 
@@ -120,6 +120,7 @@ func (n *Node) Status() Status {
 	}
 	s.Needs = n.Needs()
 	s.Paths = n.prober.all()
+	n.addRuledOut(&s)
 	s.Servers = n.monitor.serverStatus()
 	s.Capture, _ = n.host.datapath().Stats() // the only error is that the host is closed
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/siphash"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -44,6 +45,7 @@ type Takeover struct {
 // A takeover is a Takeover by this host.
 type takeover struct {
 	addrs []netip.Addr
+	owner loadinfo.Member // as it last described itself
 	since time.Time
 	dead  bool // the owner is dead, and packets no longer wait for it
 }
@@ -54,7 +56,6 @@ type failover struct {
 	recaller  *recaller
 	mover     *mover
 	own       *addrWatch
-	farewell  []netip.Addr           // lost addresses at which this host answers for a moment
 	moves     map[string][]time.Time // recent takeovers, by the missing host's ID
 	holding   bool                   // packets of unknown connections are held
 	contested bool                   // in the last round another host answered at an address of this one
@@ -84,7 +85,7 @@ func (f *failover) run(ctx context.Context) error {
 		n.inquire(ctx, &asking, c.members, now)
 		n.learn(ctx, &asking, c.members)
 		n.provoker.repeat(now)
-		f.checkAddrs(ctx, now)
+		n.checkOffer(now)
 		// A host that has just started may not have heard of all peers yet.
 		joining := len(c.members) < 2 || !n.claims.none() || n.State() == loadinfo.Joining
 		f.reclaim(ctx, c, joining && now.Sub(started) < n.cfg.patience())
@@ -154,7 +155,7 @@ func (f *failover) rivalled(members []loadinfo.Member) bool {
 func (f *failover) holdUnknown() {
 	f.holding = true
 	addrs := f.settled()
-	if f.own.dead(f.n.cfg.Addr) { // no peer's answer can come
+	if f.own.dead() { // no peer's answer can come
 		f.release(f.present())
 		addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return !f.own.lost.has(a) })
 	}
@@ -182,6 +183,34 @@ func (f *failover) taken() (list []netip.Addr) {
 	return unique(list)
 }
 
+// accepted returns the addresses that this host has taken over, by the services that their owners offer
+// there.
+func (f *failover) accepted() map[loadinfo.ServiceID][]netip.Addr {
+	offered := make(map[loadinfo.ServiceID][]netip.Addr)
+	for _, t := range f.takeovers {
+		for _, service := range t.owner.Services {
+			for _, a := range t.addrs {
+				if slices.Contains(service.Frontends, a) {
+					offered[service.ID] = append(offered[service.ID], a)
+				}
+			}
+		}
+	}
+	return offered
+}
+
+// takenFrontends returns a service's frontends on each host that this one has taken over.
+func (f *failover) takenFrontends(service string) (lists [][]netip.Addr) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, t := range f.takeovers {
+		if report := reportOf(&t.owner, service); report != nil {
+			lists = append(lists, report.Frontends)
+		}
+	}
+	return lists
+}
+
 // addrs returns all addresses at which this host answers.
 func (f *failover) addrs() []netip.Addr { return append(f.n.current.Load().dialled(), f.taken()...) }
 
@@ -199,17 +228,6 @@ func (f *failover) settled() []netip.Addr {
 		}
 	}
 	return list
-}
-
-// checkAddrs deals with addresses that were removed from this host.
-func (f *failover) checkAddrs(ctx context.Context, now time.Time) {
-	if f.own.check(now); f.holding && f.own.dead(f.n.cfg.Addr) {
-		f.holdUnknown() // it holds less now, and must not drop what reset provokes
-	}
-	if farewell := f.own.reset(ctx, now); !slices.Equal(farewell, f.farewell) {
-		f.farewell = farewell
-		f.answer(ctx)
-	}
 }
 
 // decide begins and ends takeovers.
@@ -295,8 +313,8 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 		return
 	}
 	now := time.Now()
-	f.set(m.ID, &takeover{addrs: addrs, since: now})
-	if err := n.host.link().Accept(f.taken()); err != nil {
+	f.set(m.ID, &takeover{addrs: addrs, owner: *m, since: now})
+	if err := n.host.link().Accept(f.accepted()); err != nil {
 		n.cfg.Logger.Error("cannot accept packets for the addresses of a missing host", "host", m.ID, "err", err)
 		f.set(m.ID, nil)
 		return
@@ -307,6 +325,22 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 	f.answer(ctx)
 	n.cfg.Logger.Warn("a host is missing: this one answers at its addresses", "event", "address-taken", "host", m.ID, "addrs", addrs,
 		"silent", (m.Age + time.Since(c.at)).Round(time.Millisecond))
+}
+
+// vacant returns the addresses at which no neighbour answers. It asks for all at once, since each of
+// those takes a timeout.
+func vacant(ctx context.Context, link native.Link, addrs []netip.Addr) []netip.Addr {
+	list := make([]netip.Addr, len(addrs))
+	var asking sync.WaitGroup
+	for i, a := range addrs {
+		asking.Go(func() {
+			if !link.Taken(ctx, a) {
+				list[i] = a
+			}
+		})
+	}
+	asking.Wait()
+	return slices.DeleteFunc(list, func(a netip.Addr) bool { return !a.IsValid() })
 }
 
 // mayTake returns the addresses of a missing host that this one may take over. No other host may have
@@ -352,7 +386,7 @@ func (f *failover) giveBack(ctx context.Context, id string, back bool) {
 	f.holdUnknown()
 	f.set(id, nil)
 	f.answer(ctx)
-	if err := f.n.host.link().Accept(f.taken()); err != nil {
+	if err := f.n.host.link().Accept(f.accepted()); err != nil {
 		f.n.cfg.Logger.Error("cannot stop accepting packets for the addresses of another host", "host", id, "err", err)
 	}
 	f.n.cfg.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", id, "back", back)
@@ -370,7 +404,7 @@ func (f *failover) set(id string, t *takeover) {
 // answer attracts packets for the addresses that this host has taken over, and says so in its reports.
 func (f *failover) answer(ctx context.Context) {
 	f.n.board.SetTakeovers(f.hosts())
-	if err := f.n.host.link().Answer(append(f.taken(), f.farewell...)); err != nil {
+	if err := f.n.host.link().Answer(f.taken()); err != nil {
 		f.n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	f.mover.want(ctx, f.present())

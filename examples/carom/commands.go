@@ -138,12 +138,14 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 func removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "remove", Short: "Remove what a stopped router has left in the kernel", Args: takes(0, 0),
-		Long: `Remove what a stopped router has left in the kernel, for good. Connections that it had handed over
-end, also on the hosts that serve them. Before a router is started again this is not necessary.`,
+		Long: `Remove what a stopped router has left in the kernel, for good. Connections that need it end: those that
+were redirected, from this host or to it, and those whose client port was changed. If there are any,
+this takes --force. Before a router is started again it is not necessary.`,
 	}
 	config := configFlag(cmd)
+	force := cmd.Flags().Bool("force", false, "end the connections that need what is removed")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		pin, socket := defaultPin, defaultSocket
+		pin, socket := hostnet.DefaultPin, defaultSocket
 		s, wrong := readSettings(*config) // even without a configuration, the rest can be removed
 		if wrong == nil {
 			pin, socket = s.Pin, s.socket
@@ -152,17 +154,32 @@ end, also on the hosts that serve them. Before a router is started again this is
 			conn.Close()
 			return fmt.Errorf("a router is running, with the socket %s: stop it first", socket)
 		}
-		if _, err := os.Stat(pin); errors.Is(err, os.ErrNotExist) {
-			pin = ""
+		if err := hostnet.RefuseRunning(); err != nil {
+			return err
+		}
+		left, err := hostnet.Left(pin)
+		switch {
+		case *force:
+		case err != nil:
+			return fmt.Errorf("cannot count the connections that this would end (--force does without): %w", err)
+		case left.Connections > 0:
+			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", conns(left.Connections))
 		}
 		if wrong == nil {
-			wrong = node.Leave(s.Config)
+			err = node.Remove(s.Config)
+		} else if err = hostnet.Remove(pin); err == nil && len(left.Peers) > 0 {
+			err = fmt.Errorf("%w: %w", node.ErrPeersNotTold, wrong)
 		}
-		if wrong != nil && pin != "" {
-			fmt.Fprintf(cmd.ErrOrStderr(), "warning: other hosts keep the connections that they serve for this one until their servers close them: %v\n", wrong)
-		}
-		if err := hostnet.Remove(pin); err != nil {
+		if errors.Is(err, node.ErrPeersNotTold) {
+			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+inWords(err.Error()))
+		} else if err != nil {
 			return err
+		}
+		if err := saveDrain(socket, 0); err != nil {
+			return err
+		}
+		if left.Connections > 0 {
+			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", conns(left.Connections))
 		}
 		fmt.Fprintln(cmd.OutOrStdout(), "Nothing is left of a router on this host.")
 		return nil

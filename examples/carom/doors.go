@@ -19,8 +19,6 @@ const (
 	defaultHTTP = "127.0.0.1:6090"
 	// defaultSocket is in a folder that systemd creates for the router.
 	defaultSocket = "/run/carom/carom.sock"
-	// defaultPin is in the BPF file system of most Linux distributions.
-	defaultPin = "/sys/fs/bpf/carom"
 	// socketMode gives full access to the router's user and group, and none to others.
 	socketMode = 0o660
 )

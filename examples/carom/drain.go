@@ -2,6 +2,12 @@ package main
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strconv"
+	"strings"
 
 	"github.com/carom-dpr/carom/dpr/node"
 )
@@ -26,6 +32,9 @@ func (r *router) drain(ctx context.Context, o drainOrder) (hostView, error) {
 		what |= node.HandNothing
 	}
 	r.node.Drain(what)
+	if err := saveDrain(r.opened.socket, what); err != nil {
+		r.log.Warn("the next router will not know of this change", "err", err)
+	}
 	r.log.Info(map[node.Drain]string{
 		0:                                   "this host takes connections again",
 		node.TakeNothing:                    "this host takes no new connections",
@@ -33,4 +42,32 @@ func (r *router) drain(ctx context.Context, o drainOrder) (hostView, error) {
 		node.TakeNothing | node.HandNothing: "this host takes no new connections, and hands none over",
 	}[what], "event", "drain", "by", o.By)
 	return r.describe(ctx, struct{}{})
+}
+
+// drainFile returns where a drain outlives the router. It is beside the socket, usually in /run, so that
+// a reboot ends it.
+func drainFile(socket string) string { return socket + ".drain" }
+
+func saveDrain(socket string, what node.Drain) error {
+	switch {
+	case socket == "":
+		return nil
+	case what != 0:
+		return os.WriteFile(drainFile(socket), fmt.Appendln(nil, uint32(what)), 0o644)
+	}
+	if err := os.Remove(drainFile(socket)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// resumeDrain goes on with the drain of the last router, if there was one.
+func (r *router) resumeDrain() {
+	if r.opened.socket == "" {
+		return
+	}
+	text, _ := os.ReadFile(drainFile(r.opened.socket)) // usually there is none
+	if what, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 32); what != 0 {
+		r.node.Drain(node.Drain(what))
+	}
 }

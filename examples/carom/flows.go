@@ -62,6 +62,7 @@ type flowEntry struct {
 	Service string         `json:"service"`
 	Client  netip.AddrPort `json:"client"`
 	Dialled netip.AddrPort `json:"dialled"`
+	SeenAs  netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if that differs
 	State   string         `json:"state"`
 	Peer    string         `json:"peer,omitempty"` // the one that serves it; empty: this host
 	Lost    bool           `json:"lost,omitempty"` // the host that served it is gone
@@ -90,10 +91,14 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 			continue
 		}
 		if hash := r.node.Hash(f.Proto, f.Client, f.Dialled).Conn; hash > q.After {
-			page.Flows = append(page.Flows, flowEntry{
+			entry := flowEntry{
 				Hash: hash, Service: f.Service, Client: f.Client, Dialled: f.Dialled, State: f.State.String(),
 				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),
-			})
+			}
+			if f.Inner.Client != f.Client {
+				entry.SeenAs = f.Inner.Client
+			}
+			page.Flows = append(page.Flows, entry)
 		}
 		if len(page.Flows) == 4*maxPage {
 			keep()
@@ -121,8 +126,9 @@ type flowView struct {
 	Service   string         `json:"service"`
 	Client    netip.AddrPort `json:"client"`
 	DialledAt netip.AddrPort `json:"dialled_at"`
-	Dialled   string         `json:"dialled"` // the host
-	Served    string         `json:"served"`  // "" if that host is gone
+	Dialled   string         `json:"dialled"`          // the host
+	Served    string         `json:"served"`           // "" if that host is gone
+	SeenAs    netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if its port was changed
 	State     string         `json:"state"`
 	Since     time.Time      `json:"since,omitzero"`
 	Idle      float64        `json:"idle_seconds"`
@@ -242,7 +248,7 @@ func merge(said map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
 		}
 		switch {
 		case f.Peer == "" && !f.Lost:
-			view.Served, view.State = host, f.State
+			view.Served, view.State, view.SeenAs = host, f.State, f.SeenAs
 		case view.Served == "":
 			view.Served = f.Peer
 		}

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
 // checkTime limits how long a check waits for a running router to name its ports.
@@ -59,13 +58,10 @@ func examineHost(f *findings, s *node.Status) {
 		lost = fmt.Sprintf("no interface of this host has %v: restore them, or change the configuration", s.Lost)
 	}
 	if s.Capture.Unpinned != "" {
-		unpinned = "connections that peers serve end with this router: pin " + s.Capture.Unpinned
+		unpinned = "redirected connections end with this router: pin " + s.Capture.Unpinned
 	}
 	f.add("address", "", "bad", lost)
 	f.add("BPF file system", "", "bad", unpinned)
-	if _, err := cgroup.Root(); err != nil {
-		f.add("control groups", "", "note", fmt.Sprintf("connections are counted late: %v", err))
-	}
 	f.tried("connection tracking", trackingHasRoom(trackingFolder))
 }
 

@@ -253,7 +253,7 @@ func captured(s *hostnet.Stats) map[string]uint64 {
 		"captured-syn": s.CapturedSYN, "captured-other": s.CapturedOther,
 		"fail-open": s.FailOpen, "limited-syn": s.LimitedSYN, "tagged": s.Tagged,
 		"carried": s.Carried, "from-peers": s.FromPeers, "to-clients": s.ToClients, "peer-gone": s.PeerGone,
-		"held": s.Held,
+		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
 	}
 	maps.Copy(outcomes, s.Dropped)
 	return outcomes

@@ -84,6 +84,7 @@ func newRouter(config string, open opener, log *slog.Logger) (*router, error) {
 		return nil, s.locate(err)
 	}
 	r.id = r.node.Status().ID
+	r.resumeDrain()
 	if r.dns, err = s.newNameServer(r.node.Board()); err != nil {
 		return nil, err // it was validated
 	}

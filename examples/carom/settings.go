@@ -16,6 +16,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -104,8 +105,9 @@ func (s *settings) read(top *section) {
 	items(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
-	s.Pin = defaultPin
+	s.Pin = hostnet.DefaultPin
 	top.text("pin", &s.Pin)
+	s.NoPin = s.Pin == ""
 	top.text("state", &s.state)
 	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it"
 	top.gone["capture"] = "since BPF captures all packets: remove it"

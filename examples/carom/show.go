@@ -175,6 +175,9 @@ func showExplanation(out io.Writer, x *explanation, now time.Time) error {
 		served = "was served by a host that is gone"
 	}
 	fmt.Fprintf(plain{out}, "%v dialled %s at %v and %s%s: %s.\n", x.Client, orDash(x.Dialled), x.DialledAt, served, since, x.Why.Text)
+	if x.SeenAs.IsValid() {
+		fmt.Fprintf(plain{out}, "Another connection had the same client port there, so the server sees %v.\n", x.SeenAs)
+	}
 	if len(x.Why.Candidates) == 0 {
 		return nil
 	}

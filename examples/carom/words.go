@@ -70,7 +70,7 @@ func fieldNames(structs ...reflect.Type) map[string]string {
 
 // foreign matches what belongs to Go and not to the file: the name of a package before a message, or a
 // possible name of a field. It also matches quoted text, which stays as the user wrote it.
-var foreign = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|(?m:^|\s)(?:(?:node|dpr|loadinfo|hostnet|tun|gue|sockmeter|gossip|rrdns): )+|\b(?:Config\.)?[A-Z]\w*`)
+var foreign = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|(?m:^|\s)(?:(?:node|dpr|loadinfo|hostnet|tun|gue|gossip|rrdns): )+|\b(?:Config\.)?[A-Z]\w*`)
 
 // inWords replaces the names of Go fields in an error by those in the file.
 func inWords(text string) string {

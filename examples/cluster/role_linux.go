@@ -103,6 +103,7 @@ func (r *routerRole) play(ctx context.Context, p *printer) error {
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Policy: policy}},
 		Report:   r.Peers,
+		NoPin:    true, // the namespaces end with the example
 		Keys:     []loadinfo.Key{{ID: 1, Secret: r.Secret}},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}

@@ -78,6 +78,7 @@ func beHost(films []film) (is bool, err error) {
 	defer stop()
 	s := newSite(i, films)
 	cfg := s.config(hostAddr(i), reportAddrs())
+	cfg.NoPin = true // the namespaces end with the example
 	cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
 	if s.node, err = node.Open(cfg); err != nil {
 		return true, err

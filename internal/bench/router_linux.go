@@ -69,7 +69,7 @@ func (r *routerRole) play(ctx context.Context) error {
 		MaxFlows: r.MaxFlows,
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
-	cfg.Pin = r.Pin
+	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
 	if r.Ahead != 0 {
 		cfg.Report, cfg.Transport = nil, r.reportAhead
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // Sockets gives access to the host's sockets.
@@ -24,27 +25,14 @@ type Sockets interface {
 	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has handed over.
 	Lives(flows []dpr.Question, lives []dpr.Life) error
-	// Served returns the connections that this host serves: those that were dialled at the given
-	// addresses of peers, and all TCP connections at the given addresses of its own. It fills in their
-	// Proto, Client, Dialled and State.
+	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
+	// fills in their Proto, Client, Dialled and State, and what else it knows.
 	Served(peers, own []netip.Addr) ([]dpr.Carried, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before SetPeers
 	// removes its addresses. Without Abort, these connections time out.
 	Abort([]netip.Addr) (int, error)
 }
-
-// A Loss is the state of an address that was removed from this host.
-type Loss int
-
-const (
-	// Awaited says that it may still come back.
-	Awaited Loss = iota
-	// Dead says that its connections are being reset.
-	Dead
-	// Diverted is like Dead, and their segments go to the host's device.
-	Diverted
-)
 
 // A Link is what a host needs to take over the addresses of others.
 type Link interface {
@@ -55,15 +43,13 @@ type Link interface {
 	// networks takes over nothing. It serves for a peer only at the peer's node address, or as
 	// Config.AliasPrefixes allows.
 	Network(netip.Addr) netip.Prefix
-	// Accept sets the addresses of peers whose packets this host treats as its own.
-	Accept([]netip.Addr) error
+	// Accept sets the addresses of peers whose packets this host treats as its own, for each service.
+	Accept(map[loadinfo.ServiceID][]netip.Addr) error
 	// Answer sets the accepted addresses for which this host answers ARP and neighbour discovery. It
 	// tells the neighbours who has those that it gives up.
 	Answer([]netip.Addr) error
 	// Lost returns those of the addresses that this host's kernel does not accept.
 	Lost([]netip.Addr) []netip.Addr
-	// MarkLost sets the addresses that were removed from this host.
-	MarkLost(map[netip.Addr]Loss) error
 	// Announce tells the neighbours that addresses are here: this host's own, or accepted ones.
 	Announce([]netip.Addr) error
 	// Taken reports whether any neighbour answers at an address.
@@ -93,10 +79,10 @@ type Datapath interface {
 	SetKeys([]gue.Key) error
 	// Beat is called four times a second while the router works.
 	Beat()
-	// SaveNote saves a number for the next node: the Drain flags.
-	SaveNote(uint32)
-	// Note returns the number that the previous node saved.
-	Note() uint32
+	// SetTimeouts sets how long the flows that this host serves may be idle.
+	SetTimeouts(dpr.Timeouts)
+	// TableFull reports whether peers should redirect no more flows to this host.
+	TableFull() bool
 }
 
 // None implements all these interfaces and node.Kernel. It does nothing and knows nothing. Test
@@ -114,22 +100,21 @@ func (none) Sockets(string) (s dpr.Sockets)                 { return s }
 func (none) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
 	return false, errors.ErrUnsupported
 }
-func (none) Lives([]dpr.Question, []dpr.Life) error          { return nil }
-func (none) Served(_, _ []netip.Addr) ([]dpr.Carried, error) { return nil, nil }
-func (none) Abort([]netip.Addr) (int, error)                 { return 0, nil }
-func (none) Hold([]netip.Addr, time.Duration) error          { return nil }
-func (none) Held([]netip.Addr) [][2]netip.AddrPort           { return nil }
-func (none) Network(netip.Addr) (s netip.Prefix)             { return s }
-func (none) Accept([]netip.Addr) error                       { return errors.ErrUnsupported }
-func (none) Answer([]netip.Addr) error                       { return nil }
-func (none) Announce([]netip.Addr) error                     { return nil }
-func (none) Lost([]netip.Addr) []netip.Addr                  { return nil }
-func (none) MarkLost(map[netip.Addr]Loss) error              { return nil }
-func (none) Taken(context.Context, netip.Addr) bool          { return false }
-func (none) Alone(context.Context) bool                      { return true }
-func (none) SendProbe(*dpr.Packet, dpr.Way, int) error       { return errors.ErrUnsupported }
-func (none) PathMTU(netip.Addr) (int, error)                 { return 0, errors.ErrUnsupported }
-func (none) SetKeys([]gue.Key) error                         { return nil }
-func (none) Beat()                                           {}
-func (none) SaveNote(uint32)                                 {}
-func (none) Note() uint32                                    { return 0 }
+func (none) Lives([]dpr.Question, []dpr.Life) error           { return nil }
+func (none) Served(_, _ []netip.Addr) ([]dpr.Carried, error)  { return nil, nil }
+func (none) Abort([]netip.Addr) (int, error)                  { return 0, nil }
+func (none) Hold([]netip.Addr, time.Duration) error           { return nil }
+func (none) Held([]netip.Addr) [][2]netip.AddrPort            { return nil }
+func (none) Network(netip.Addr) (s netip.Prefix)              { return s }
+func (none) Accept(map[loadinfo.ServiceID][]netip.Addr) error { return errors.ErrUnsupported }
+func (none) Answer([]netip.Addr) error                        { return nil }
+func (none) Announce([]netip.Addr) error                      { return nil }
+func (none) Lost([]netip.Addr) []netip.Addr                   { return nil }
+func (none) Taken(context.Context, netip.Addr) bool           { return false }
+func (none) Alone(context.Context) bool                       { return true }
+func (none) SendProbe(*dpr.Packet, dpr.Way, int) error        { return errors.ErrUnsupported }
+func (none) PathMTU(netip.Addr) (int, error)                  { return 0, errors.ErrUnsupported }
+func (none) SetKeys([]gue.Key) error                          { return nil }
+func (none) Beat()                                            {}
+func (none) SetTimeouts(dpr.Timeouts)                         {}
+func (none) TableFull() bool                                  { return false }

@@ -99,6 +99,9 @@ func replace(path string, was *btf.Spec, types *btf.Builder) error {
 	if err != nil {
 		return err
 	}
+	if info.Type == ebpf.Queue {
+		return nil // nobody converts a queue
+	}
 	key, value, err := layoutsOf(was, filepath.Base(path))
 	if err != nil {
 		return err

@@ -50,7 +50,7 @@ func (s *Socket) Abort(wanted func(Pair) bool) (n int, err error) {
 
 // find returns the wanted open connections.
 func (s *Socket) find(wanted func(Pair) bool) (list []identity, err error) {
-	err = s.dump(func(msg []byte) {
+	err = s.dump(openConnections, func(msg []byte) {
 		if wanted(pairOf(msg)) {
 			list = append(list, identity{msg[0], [sizeofID]byte(msg[offMsgID:])})
 		}
@@ -62,19 +62,28 @@ func (s *Socket) find(wanted func(Pair) bool) (list []identity, err error) {
 // one end has closed. each must not use the socket. This takes about 6 ms for each
 // thousand.
 func (s *Socket) Connections(each func(Pair, State)) error {
-	err := s.dump(func(msg []byte) { each(pairOf(msg), State(msg[1])) })
+	err := s.dump(openConnections, func(msg []byte) { each(pairOf(msg), State(msg[1])) })
 	if err != nil {
 		return fmt.Errorf("sockdiag: listing connections: %w", err)
 	}
 	return nil
 }
 
-// dump calls each with the struct inet_diag_msg of every open connection.
-func (s *Socket) dump(each func(msg []byte)) error {
+// A selection says which sockets a dump lists.
+type selection struct {
+	protocol uint8
+	states   uint32 // a bit for each
+	port     uint16 // the local one; 0 for all
+}
+
+var openConnections = selection{protocol: unix.IPPROTO_TCP, states: open}
+
+// dump calls each with the struct inet_diag_msg of every selected socket, and its attributes.
+func (s *Socket) dump(of selection, each func(msg []byte)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, family := range [...]byte{unix.AF_INET, unix.AF_INET6} {
-		if err := s.dumpFamily(family, each); err != nil {
+		if err := s.dumpFamily(of, family, each); err != nil {
 			return err
 		}
 	}
@@ -82,12 +91,14 @@ func (s *Socket) dump(each func(msg []byte)) error {
 }
 
 // dumpFamily is dump for one family. IPv6 sockets may carry IPv4.
-func (s *Socket) dumpFamily(family byte, each func(msg []byte)) error {
+func (s *Socket) dumpFamily(of selection, family byte, each func(msg []byte)) error {
 	seq := s.seq
 	s.seq++
 	var r []byte
 	s.out, r = appendHead(s.out[:0], seq, sockDiagFamily, unix.NLM_F_DUMP, family)
-	binary.NativeEndian.PutUint32(r[4:], open)
+	r[1] = of.protocol
+	binary.NativeEndian.PutUint32(r[4:], of.states)
+	binary.BigEndian.PutUint16(r[offReqID:], of.port)
 	if err := s.send(); err != nil {
 		return err
 	}
@@ -106,7 +117,8 @@ func (s *Socket) dumpFamily(family byte, each func(msg []byte)) error {
 			}
 			return nil
 		})
-		if errors.Is(err, unix.ENOENT) { // the kernel was built without this family
+		// The kernel was built without this family. For UDP it may be that it cannot list any.
+		if errors.Is(err, unix.ENOENT) && of.protocol == unix.IPPROTO_TCP {
 			return nil
 		}
 		if err != nil {

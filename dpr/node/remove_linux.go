@@ -14,22 +14,31 @@ import (
 	"github.com/carom-dpr/carom/internal/ownport"
 )
 
-// Leave tells the peers to reset the connections that they serve for this host. They cannot know that
-// nothing forwards these any more, and would keep them until their servers close them. Use it when a
-// host leaves for good: stop the node, call Leave with its configuration, and then call hostnet.Remove.
-// It takes at most 10 seconds. The error names the peers that could not be told; all others were.
-func Leave(cfg Config) error {
+// ErrPeersNotTold is in the error of a [Remove] that has done its work on this host.
+var ErrPeersNotTold = errors.New("node: other hosts keep the connections that they serve for this one until their servers close them")
+
+// Remove removes what stopped nodes have left in this host's kernel; see Config.Pin. Use it when a host
+// leaves for good, with the node's configuration. The connections that need it end: Remove resets them
+// here, and tells the peers to do the same, which takes at most 10 seconds. It needs the privileges of
+// [Open], and fails while a node is running.
+func Remove(cfg Config) error {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return err
 	}
-	peers, err := hostnet.Left(cfg.Pin)
-	if err != nil {
+	if err := hostnet.RefuseRunning(); err != nil {
+		return fmt.Errorf("node: %w", err)
+	}
+	left, untold := hostnet.Left(cfg.Pin)
+	untold = errors.Join(untold, cfg.leave(left.Peers))
+	if err := hostnet.Remove(cfg.Pin); err != nil || untold == nil {
 		return err
 	}
-	return cfg.leave(peers)
+	return fmt.Errorf("%w: %w", ErrPeersNotTold, untold)
 }
 
+// leave tells peers to reset the connections that they serve for this host. They cannot know that nothing
+// forwards these any more. The error names the peers that could not be told.
 func (c *Config) leave(peers []dpr.Peer) error {
 	if len(peers) == 0 {
 		return nil

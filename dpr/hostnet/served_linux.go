@@ -1,0 +1,134 @@
+package hostnet
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/subnet"
+)
+
+// useTable calls f while the NAT table and the sockets are open. It does not hold up changes of peers and
+// services, so f may take long.
+func (n *Net) useTable(method string, f func(*natTable) error) error {
+	n.tableMu.RLock()
+	defer n.tableMu.RUnlock()
+	if n.tableClosed {
+		return fmt.Errorf("hostnet: %s: %w", method, os.ErrClosed)
+	}
+	return wrap(f(n.datapath.nat), "hostnet: %s", method)
+}
+
+// Sockets returns the counts of the flows that this host serves of a service, wherever they were
+// dialled: established TCP connections, or UDP flows. With Config.Pin they go on from those of the last
+// process. Connections that come by no interface of the Config, such as those of this host itself, do not
+// count. The counts may be read at any time, also after Close, and must not be written.
+func (n *Net) Sockets(service string) dpr.Sockets {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.datapath.nat.counts(n.datapath.nat.loadOf(service))
+}
+
+// TableFull reports whether this host serves so many flows that peers should redirect no more to it. The
+// table still has room for those that are on their way.
+func (n *Net) TableFull() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	limits, size := divideTable(n.cfg.MaxFlows), n.datapath.nat.size()
+	n.full = size >= limits.full || n.full && size >= limits.relieved
+	return n.full
+}
+
+// Listening reports whether a server of this host gets new connections, or datagrams from any client, at
+// an address and a port. It fails if the kernel cannot list such sockets.
+func (n *Net) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
+	return n.sockets.diag.Listening(uint8(proto), netip.AddrPortFrom(a, port))
+}
+
+// Lives sets lives[i] to the state on this host of the TCP connection flows[i].
+func (n *Net) Lives(flows []dpr.Question, lives []dpr.Life) error {
+	return n.useTable("Lives", func(t *natTable) error {
+		var doubtful []datapathFlowKey
+		var at []int
+		for i, f := range flows {
+			outer := tcpKey(f.Client, f.Dialled)
+			switch inner, e, found := t.find(&outer); {
+			case !found, e.isClosed():
+				lives[i] = dpr.Gone
+			case e.isEstablished():
+				lives[i] = dpr.Open // if its socket is gone, the sweep finds that out
+			default:
+				doubtful, at = append(doubtful, inner), append(at, i)
+			}
+		}
+		states, err := n.sockets.lookUp(doubtful)
+		for i, state := range states {
+			lives[at[i]] = state
+		}
+		return err
+	})
+}
+
+// Served returns the open flows that this host serves: those that were dialled at the given addresses of
+// peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner.
+func (n *Net) Served(peers, own []netip.Addr) (list []dpr.Carried, err error) {
+	err = n.useTable("Served", func(t *natTable) error {
+		now := n.beat.seconds()
+		for inner, e := range t.all() {
+			wanted := peers
+			if e.Frontend == inner.Dialled {
+				wanted = own
+			}
+			outer := e.outer(inner)
+			if state, open := e.state(); open && covered(wanted, outer.Dialled.addr()) {
+				list = append(list, dpr.Carried{
+					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Dialled: outer.frontend(), State: state, Idle: e.idle(now),
+					Inner: dpr.Ends{Client: inner.client(), Frontend: inner.frontend()},
+				})
+			}
+		}
+		return nil
+	})
+	return list, err
+}
+
+// Abort resets this host's TCP connections that were dialled at the addresses of peers, and returns their
+// number. It cannot reach those of containers.
+func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
+	err = n.useTable("Abort", func(t *natTable) error {
+		aborted, err = n.sockets.abort(func(inner datapathFlowKey) bool {
+			var e datapathNatEntry
+			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && covered(frontends, e.Frontend.addr())
+		})
+		return err
+	})
+	return aborted, err
+}
+
+// covered reports whether a list has an address or its /64.
+func covered(list []netip.Addr, a netip.Addr) bool {
+	return slices.ContainsFunc(list, func(b netip.Addr) bool { return subnet.Covers(b, a) })
+}
+
+// recordOlderConnections gives the services' connections an entry if they have none. They began before
+// the programs saw their packets; without an entry they would not count, and a redirected flow could
+// take the ends of a container's connection.
+func (n *Net) recordOlderConnections() error {
+	t, now, limit := n.datapath.nat, n.beat.seconds(), divideTable(n.cfg.MaxFlows).direct
+	var failed error
+	err := n.sockets.list(func(inner datapathFlowKey, closing bool) {
+		s, isService := n.datapath.serviceAt(&inner)
+		if !isService || t.size() >= limit || failed != nil {
+			return
+		}
+		e := datapathNatEntry{Flags: natAssured, Frontend: inner.Dialled, ClientPort: inner.ClientPort, Load: uint16(s.Load), Since: now, Seen: now}
+		if closing {
+			e.Flags |= natServerFIN
+		}
+		failed = t.add(&inner, &e)
+	})
+	return wrap(errors.Join(err, failed), "record the connections that are open already")
+}

@@ -1,0 +1,80 @@
+package hostnet
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+const (
+	// timeWait is how long the entry of a closed connection stays, like its socket.
+	timeWait = time.Minute
+	// A connection can end without a packet, as when its server gives up. So its socket is looked up when it
+	// has been idle for firstLookUp, and then every nextLookUp. Age alone never ends it.
+	firstLookUp = 10 * time.Second
+	nextLookUp  = 30 * time.Second
+	// The pause between two sweeps is sweepCost times as long as the last one took, within these limits.
+	sweepCost                   = 200
+	shortestPause, longestPause = time.Second, 5 * time.Second
+)
+
+// SetTimeouts sets how long the UDP flows that this host serves may be idle.
+func (n *Net) SetTimeouts(t dpr.Timeouts) { n.timeouts.Store(new(t.WithDefaults())) }
+
+// sweepTable removes the entries of flows that are over, until ctx is done.
+func (n *Net) sweepTable(ctx context.Context) {
+	// Without a router the programs have no clock, so idle times count from this one's start.
+	start := n.beat.seconds()
+	for last, pause := start, shortestPause; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pause):
+		}
+		began, now := time.Now(), n.beat.seconds()
+		err := n.useTable("sweep", func(t *natTable) error { return n.sweep(t, start, last, now) })
+		if err != nil && ctx.Err() == nil {
+			n.cfg.Log.Warn("hostnet: cannot remove the NAT entries of flows that are over, will try again", "err", err)
+		}
+		last, pause = now, min(max(sweepCost*time.Since(began), shortestPause), longestPause)
+	}
+}
+
+// sweep looks at each entry once. The times, in the unit of flows, are those of this process's start, of
+// the last sweep, and of this one.
+func (n *Net) sweep(t *natTable, start, last, now uint32) (err error) {
+	running, round, timeouts := time.Duration(now-start)*flowSecond, time.Duration(now-last)*flowSecond, n.timeouts.Load()
+	var keys []datapathFlowKey
+	var entries []datapathNatEntry
+	for inner, e := range t.all() {
+		idle, over := min(e.idle(now), running), false
+		switch {
+		case e.has(natUDP):
+			over = idle >= e.udpTimeout(timeouts)
+		case e.isClosed():
+			over = idle >= timeWait
+		case lookUpsAfter(idle) > lookUpsAfter(idle-round):
+			keys, entries = append(keys, *inner), append(entries, *e)
+		}
+		if over && err == nil {
+			err = t.remove(inner, e)
+		}
+	}
+	lives, failed := n.sockets.lookUp(keys)
+	for i, life := range lives {
+		if life == dpr.Gone && err == nil {
+			err = t.remove(&keys[i], &entries[i])
+		}
+	}
+	return errors.Join(err, failed)
+}
+
+// lookUpsAfter returns how often a connection's socket is looked up while it is idle for so long.
+func lookUpsAfter(idle time.Duration) int {
+	if idle < firstLookUp {
+		return 0
+	}
+	return 1 + int((idle-firstLookUp)/nextLookUp)
+}

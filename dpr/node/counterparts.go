@@ -1,0 +1,157 @@
+package node
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A host serves a flow that was dialled at a peer at its own counterpart of that address: the one with the
+// same service, family and position. Both hosts find it from the same reports, so a flow is redirected
+// only to a host that will serve it.
+
+// reportOf returns what a member says about a service, or nil if it does not have it.
+func reportOf(m *loadinfo.Member, service string) *loadinfo.ServiceReport {
+	id := loadinfo.HashService(service)
+	for i := range m.Services {
+		if m.Services[i].ID == id {
+			return &m.Services[i]
+		}
+	}
+	return nil
+}
+
+// offers reports whether a member offers a service at an address.
+func offers(m *loadinfo.Member, service string, a netip.Addr) bool {
+	report := reportOf(m, service)
+	return report != nil && slices.Contains(report.Frontends, a)
+}
+
+// counterparts pairs a peer's addresses with this host's.
+func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpart) {
+	for i := range s.Services {
+		service := &s.Services[i]
+		report := reportOf(m, service.Name)
+		if report == nil {
+			continue
+		}
+		ours := n.failover.own.frontends(service.Addrs)
+		for _, a := range report.Frontends {
+			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok {
+				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Own: own})
+			}
+		}
+	}
+	return list
+}
+
+const (
+	whyFull          = "the peer's NAT table is full: raise max_flows there"
+	whyNoCounterpart = "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
+		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"
+)
+
+// whyUnserved returns why a peer cannot serve what is dialled at one of a host's frontends, or "".
+func whyUnserved(a netip.Addr, frontends []netip.Addr, peer *loadinfo.ServiceReport) string {
+	if _, ok := loadinfo.Counterpart(a, frontends, peer.Frontends); !ok {
+		return fmt.Sprintf(whyNoCounterpart, a)
+	}
+	if peer.Full {
+		return whyFull
+	}
+	return ""
+}
+
+// pathsTo returns a path for each of a service's addresses that this host has. Why is set if the peer's
+// report rules it out; the others are to be probed. There are none if the peer lacks the service.
+func (w *addrWatch) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) {
+	report := reportOf(m, service.Name)
+	if report == nil {
+		return nil
+	}
+	ours := w.frontends(service.Addrs)
+	for _, a := range ours {
+		if !a.IsUnspecified() {
+			paths = append(paths, Path{Service: service.Name, Dialled: netip.AddrPortFrom(a, service.Port), Why: whyUnserved(a, ours, report)})
+		}
+	}
+	return paths
+}
+
+// addRuledOut adds the paths to a status that reports rule out. A host that wants no connections needs none.
+func (n *Node) addRuledOut(s *Status) {
+	services := n.current.Load().Services
+	for i := range s.Members {
+		m := &s.Members[i]
+		for j := range services {
+			if report := reportOf(m, services[j].Name); m.Local || m.State != loadinfo.Up || report == nil || report.Weight == 0 {
+				continue
+			}
+			for _, p := range n.failover.own.pathsTo(m, &services[j]) {
+				if p.Why != "" {
+					s.Paths[m.ID] = append(s.Paths[m.ID], p)
+				}
+			}
+		}
+	}
+}
+
+// markUnserved returns, by peer, the addresses whose flows of a service must not go there, including
+// addresses that this host has taken over. It marks the peers that can get none at all. Of those it
+// returns the ones that lack every address, so that their UDP flows can move.
+func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[string][]netip.Addr, lacking []string) {
+	unserved = n.prober.blocked(service.Name)
+	lists := append(n.failover.takenFrontends(service.Name), n.failover.own.frontends(service.Addrs))
+	for i := range snap.Hosts {
+		host := &snap.Hosts[i]
+		m := n.peers[host.ID]
+		report := reportOf(&m, service.Name)
+		if report == nil {
+			continue
+		}
+		servesSome := false
+		for _, frontends := range lists {
+			for _, a := range frontends {
+				if whyUnserved(a, frontends, report) == "" {
+					servesSome = true
+				} else {
+					unserved[host.ID] = append(unserved[host.ID], a)
+				}
+			}
+		}
+		if !servesSome {
+			host.Flags |= lb.Unhealthy
+		}
+		if all(report.Frontends, netip.Addr.IsUnspecified) {
+			lacking = append(lacking, host.ID)
+		}
+	}
+	return unserved, lacking
+}
+
+// checkOffer tells the peers and the kernel if this host has lost or regained an address, or room in its
+// NAT table.
+func (n *Node) checkOffer(now time.Time) {
+	addrsChanged, full := n.failover.own.check(now), n.host.datapath().TableFull()
+	wasFull := n.full.Swap(full)
+	switch {
+	case full && !wasFull:
+		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise MaxFlows", "event", "table-full")
+	case !full && wasFull:
+		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
+	case !addrsChanged:
+		return
+	}
+	n.wiring.Lock()
+	defer n.wiring.Unlock()
+	s := n.current.Load()
+	_ = n.introduce(s) // the setup was valid with all of its addresses
+	if err := n.wire(s, n.peers); err != nil {
+		n.cfg.Logger.Error("cannot apply a change of this host's addresses", "err", err)
+	}
+}
