@@ -607,7 +607,17 @@ func TestFailingServer(t *testing.T) {
 	require.ErrorContains(t, b.SetFailing("other", nil), "no service")
 }
 
-// So does a connection whose SYN was not answered, but not an open one.
+// A flow stays here if the policy insists on a host that cannot serve its address.
+func TestUnservedAddress(t *testing.T) {
+	b := newBench(t, dpr.Config{})
+	require.NoError(t, b.SetUnserved("web", map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}))
+	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
+	b.choose("h3")
+	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
+	require.ErrorContains(t, b.SetUnserved("other", nil), "no service")
+}
+
+// A connection whose SYN was not answered also leaves a server that fails, but not an open one.
 func TestFailingServerOfConnections(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	open := clientPort(2)

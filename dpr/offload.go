@@ -82,7 +82,10 @@ type Carried struct {
 }
 
 // Ends are the two ends of a flow.
-type Ends struct{ Client, Frontend netip.AddrPort }
+type Ends struct {
+	// Client is the client's address and port, and Frontend is the service's.
+	Client, Frontend netip.AddrPort
+}
 
 const (
 	// sweepFlows limits how many carried flows one Tick looks at. That many take some

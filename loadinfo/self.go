@@ -50,8 +50,9 @@ type OwnService struct {
 	Requests *Requests
 	// Unhealthy means that the server does not answer yet.
 	Unhealthy bool
-	// Full and Frontends are reported as they are; see ServiceReport.
-	Full      bool
+	// Full means that peers must redirect no more flows to this host.
+	Full bool
+	// Frontends are the service's addresses; see ServiceReport.
 	Frontends []netip.Addr
 }
 

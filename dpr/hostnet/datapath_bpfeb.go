@@ -166,11 +166,13 @@ type datapathPeer struct {
 }
 
 type datapathRouter struct {
-	_        structs.HostLayout
-	Beat     uint64
-	Forwards uint64
-	Held     uint32
-	Bridged  uint32
+	_           structs.HostLayout
+	Beat        uint64
+	Forwards    uint64
+	Held        uint32
+	Bridged     uint32
+	NodeIfindex uint32
+	_           [4]byte
 }
 
 type datapathService struct {

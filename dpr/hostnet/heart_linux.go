@@ -61,13 +61,15 @@ func (h *heart) setForwards(it bool) {
 	atomic.StoreUint64(&h.shared.Forwards, value)
 }
 
-// setBridged tells the datapath whether one of its interfaces is a bridge.
-func (h *heart) setBridged(is bool) {
+// setInterfaces tells the datapath whether one of its interfaces is a bridge, and by which one the packets
+// of peers arrive; 0 stands for any.
+func (h *heart) setInterfaces(bridged bool, node int) {
 	value := uint32(0)
-	if is {
+	if bridged {
 		value = 1
 	}
 	atomic.StoreUint32(&h.shared.Bridged, value)
+	atomic.StoreUint32(&h.shared.NodeIfindex, uint32(node))
 }
 
 // holdRedirected makes packets of unknown flows that peers redirect here wait until a time, in the unit of

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/subnet"
@@ -48,6 +49,9 @@ func (n *Net) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error
 	return n.sockets.diag.Listening(uint8(proto), netip.AddrPortFrom(a, port))
 }
 
+// repeatTime is how long a client may take to repeat its SYN for the first time.
+const repeatTime = 2 * time.Second
+
 // Lives sets lives[i] to the state on this host of the TCP connection flows[i].
 func (n *Net) Lives(flows []dpr.Question, lives []dpr.Life) error {
 	return n.useTable("Lives", func(t *natTable) error {
@@ -56,6 +60,8 @@ func (n *Net) Lives(flows []dpr.Question, lives []dpr.Life) error {
 		for i, f := range flows {
 			outer := tcpKey(f.Client, f.Dialled)
 			switch inner, e, found := t.find(&outer); {
+			case found && !e.has(natAssured) && e.idle(n.beat.seconds()) < repeatTime:
+				lives[i] = dpr.Opening // with or without a socket
 			case !found, e.isClosed():
 				lives[i] = dpr.Gone
 			case e.isEstablished():

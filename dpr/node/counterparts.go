@@ -141,7 +141,7 @@ func (n *Node) checkOffer(now time.Time) {
 	wasFull := n.full.Swap(full)
 	switch {
 	case full && !wasFull:
-		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise MaxFlows", "event", "table-full")
+		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise MaxFlows (max_flows)", "event", "table-full")
 	case !full && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
 	case !addrsChanged:

@@ -176,7 +176,7 @@ func (c *Config) validateService(s *Service) error {
 func (s *Service) has(port uint16) bool { return s.Port <= port && port <= max(s.Port, s.PortEnd) }
 
 // conflict returns an error if the services cannot coexist. TCP services cannot share a port even at
-// different addresses, because connections are counted by port. UDP services can.
+// different addresses, because connections are listed and adopted by port. UDP services can.
 func (s *Service) conflict(o *Service) error {
 	port := max(s.Port, o.Port)
 	switch {

@@ -36,7 +36,8 @@ services:
     # 8000-8010. Two TCP services cannot share a port. Required.
     port: 80
     # The addresses of this host that clients dial, IPv4, IPv6 or both. An address that ends
-    # in four zero groups, such as 2001:db8:1::, stands for its whole /64.
+    # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
+    # on all hosts: what is dialled at one host's second IPv4 address is served at another's second.
     #addrs: [192.0.2.11, "2001:db8::11"]    # example; default: addr
     # Which host serves a new connection:
     #   home-or-other      this host, or a random other one if that has clearly fewer connections
@@ -132,9 +133,9 @@ services:
 # The time between two reports. Must be the same on all hosts. (restart)
 #period: 500ms
 
-# A folder in a BPF file system, only for this router. With it, connections that peers serve
-# continue while the router restarts or is down. "" for none. "carom remove" deletes what
-# routers have put there, and nothing else. (restart)
+# A folder in a BPF file system. With it, redirected connections continue while the router
+# restarts or is down. "" for none. A router that stops leaves nothing there unless connections
+# need it; "carom remove" then deletes it, and nothing else. (restart)
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
@@ -156,8 +157,9 @@ services:
 #tunnel_port: 6080
 #report_port: 6082
 
-# How many flows can be redirected to peers at the same time. Each takes about 130 bytes, once
-# it exists. If there are more, this host serves new ones itself. (restart)
+# How many flows can be redirected to peers at the same time, and how many this host can serve
+# before peers avoid it. UDP gets half at most. Each takes 100 to 300 bytes, once it exists. If
+# there are more, this host still serves its own clients. (restart)
 #max_flows: 1048576
 
 # How many new TCP connections a second the router handles. If there are more, as in a SYN

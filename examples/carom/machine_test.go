@@ -280,7 +280,7 @@ func peerReport(id string, seq uint64) *loadinfo.Report {
 	return &loadinfo.Report{
 		ID: id, Boot: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.Unknown,
 		Dialled:  []netip.Addr{peerTunnel.Addr()},
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3}},
+		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
 	}
 }
 

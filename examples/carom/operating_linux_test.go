@@ -197,6 +197,7 @@ func (s *four) scene() {
 		h1.command("drain " + h.Name())
 	}
 	h1.awaits(`carom_peers{state="draining"}`, 3)
+	s.awaitPolicy("draining")
 	for range 8 {
 		_, served := s.open(h1, 0)
 		require.Equal(s.t, "h1", served)
@@ -206,13 +207,21 @@ func (s *four) scene() {
 		h1.awaits(fmt.Sprintf(`carom_peer_connections{peer=%q,service="web"}`, h.Name()), 2)
 	}
 	h1.awaits(`carom_peers{state="up"}`, 3)
-	require.Eventually(s.t, func() bool { // wait until its policy knows, too
-		conn, _ := s.open(h1, 0)
-		defer conn.Close()
-		return !slices.ContainsFunc(h1.explain(conn).Why.Candidates, func(c candidateView) bool { return c.State != "up" })
-	}, limit, 10*time.Millisecond)
+	s.awaitPolicy("up")
 	_, served := s.open(h1, 50123)
 	require.NotEqual(s.t, "h1", served)
+}
+
+// awaitPolicy waits until the first host's policy sees all others in a state. It learns that later than the
+// metrics do.
+func (s *four) awaitPolicy(state string) {
+	h1 := s.hosts[0]
+	require.Eventually(s.t, func() bool {
+		conn, _ := s.open(h1, 0)
+		defer conn.Close()
+		why := h1.explain(conn).Why
+		return why.Known && !slices.ContainsFunc(why.Candidates, func(c candidateView) bool { return c.ID != h1.Name() && c.State != state })
+	}, limit, 10*time.Millisecond)
 }
 
 // prints returns the output of a command on the first host.

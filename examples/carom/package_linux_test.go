@@ -13,8 +13,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
 // boot starts systemd in a folder with a Debian system: $1, with its processes in the control group $2.
@@ -50,9 +48,9 @@ type debian struct {
 }
 
 func (h *siteHost) boot(root string) *debian {
-	groups, err := cgroup.Root()
-	require.NoError(h.t, err)
-	group := filepath.Join(groups, fmt.Sprint("carom-package-", os.Getpid()))
+	mounts, err := exec.Command("findmnt", "--types=cgroup2", "--first-only", "--noheadings", "--output=target").Output()
+	require.NoError(h.t, err, "systemd needs cgroup v2")
+	group := filepath.Join(strings.TrimSpace(string(mounts)), fmt.Sprint("carom-package-", os.Getpid()))
 	cmd := exec.Command("sh", "-c", boot, "sh", root, group)
 	cmd.Stderr = os.Stderr
 	require.NoError(h.t, h.Start(cmd))

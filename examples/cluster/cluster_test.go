@@ -192,9 +192,6 @@ func TestKernelEntryOne(t *testing.T) {
 		for _, family := range skip.Variants(t, "-6=false", "-6") {
 			t.Run(server+family, func(t *testing.T) {
 				t.Parallel()
-				if server == "container" {
-					skip.BeforeLinux(t, 5, 15, "counting containers' connections")
-				}
 				n := requests()
 				r := runCluster(t, perfectLink, "-net=kernel", "-entry=one", "-server="+server, fmt.Sprint("-requests=", n), family)
 				requireBalanced(t, r, n)

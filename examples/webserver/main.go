@@ -55,5 +55,5 @@ func main() {
 
 func hello(w http.ResponseWriter, r *http.Request) {
 	name, _ := os.Hostname()
-	fmt.Fprintf(w, "%s asked %v, %s answers\n", r.RemoteAddr, r.Context().Value(http.LocalAddrContextKey), name)
+	fmt.Fprintf(w, "%s asked %s, %s answers\n", r.RemoteAddr, r.Host, name)
 }

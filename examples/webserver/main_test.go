@@ -16,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // childVariable makes this test's executable the program, on a host of that name.
@@ -25,6 +24,9 @@ const childVariable = "CAROM_WEBSERVER_CHILD"
 func TestMain(m *testing.M) {
 	if name := os.Getenv(childVariable); name != "" {
 		if err := syscall.Sethostname([]byte(name)); err != nil { // in its own UTS namespace
+			panic(err)
+		}
+		if err := syscall.Mount("bpf", "/sys/fs/bpf", "bpf", 0, ""); err != nil { // and its own mounts
 			panic(err)
 		}
 		main()
@@ -86,7 +88,7 @@ func start(t *testing.T, h, peer *lab.Host) *exec.Cmd {
 	cmd := exec.Command("/proc/self/exe", "-addr", h.Addr4().String(), "-peer", peer.Addr4().String())
 	cmd.Env = append(os.Environ(), childVariable+"="+h.Name())
 	cmd.Stderr = os.Stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}
 	require.NoError(t, h.Start(cmd))
 	return cmd
 }
@@ -99,7 +101,7 @@ func listens(t *testing.T, client, h *lab.Host) bool {
 	return err == nil
 }
 
-var answer = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked ([\d.]+):80, ([ab]) answers\n$`)
+var answer = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked ([\d.]+), ([ab]) answers\n$`)
 
 // ask sends a request to a host on a new connection, and returns which host answered. The connection
 // may stay open until the test ends.
@@ -117,8 +119,6 @@ func ask(t *testing.T, client, dialled *lab.Host, open bool) (served string) {
 	require.NoError(t, err)
 	m := answer.FindSubmatch(body)
 	require.NotNil(t, m, "%q", body)
-	if skip.HasLinux(5, 14) { // before, servers see a shadow address
-		require.Equal(t, dialled.Addr4().String(), string(m[1]), "the address that was dialled")
-	}
+	require.Equal(t, dialled.Addr4().String(), string(m[1]), "the address that was dialled")
 	return string(m[2])
 }

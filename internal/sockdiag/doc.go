@@ -1,3 +1,3 @@
-// Package sockdiag looks up single TCP sockets in the Linux kernel, through netlink
+// Package sockdiag looks up sockets in the Linux kernel, through netlink
 // (sock_diag(7)). It needs no privileges. On other systems it is empty.
 package sockdiag

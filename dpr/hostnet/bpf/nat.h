@@ -26,6 +26,7 @@ enum nat_flag {
 	NAT_MAYBE_RESET = 1 << 7, /* the stack may have accepted the client's reset */
 	NAT_RESET = 1 << 8,
 	NAT_REMOVED = 1 << 9,
+	NAT_SYN_ACKED = 1 << 10,
 };
 
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
@@ -385,7 +386,9 @@ static __always_inline enum fate track_client(struct __sk_buff *skb, struct pack
 		if (e->seen - e->since > 1 && sum->assured_udp < max_assured_udp)
 			set = NAT_ASSURED;
 	} else if (p->tcp.rst) {
-		if (replied && !ahead && !(flags & NAT_ASSURED))
+		/* This ends a probe. A reset before the SYN-ACK has freed the port of an earlier connection's
+		 * TIME_WAIT, so the repeated SYN must get the same one. */
+		if (!ahead && (flags & (NAT_SYN_ACKED | NAT_ASSURED)) == NAT_SYN_ACKED)
 			return GO;
 		if (replied && !ahead)
 			set = NAT_RESET;
@@ -426,6 +429,7 @@ static __always_inline enum fate track_server(struct __sk_buff *skb, struct pack
 	} else if (p->tcp.syn) {
 		if (replied && end == e->server_seq)
 			return STAY; /* repeated */
+		set |= NAT_SYN_ACKED;
 		clear = ~NAT_REMOVED; /* a new connection, whatever was before */
 		e->server_seq = end;
 		e->server_ack = ack;

@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the router does not keep up, and hands nothing over"
       - alert: CaromTableFull
-        expr: increase(carom_flow_table_full_total[5m]) > 0
+        expr: increase(carom_flow_table_full_total[5m]) > 0 or increase(carom_capture_packets_total{outcome="table-full"}[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no room for more redirected connections"

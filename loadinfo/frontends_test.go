@@ -1,0 +1,76 @@
+package loadinfo
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func parseAddrs(text string) (list []netip.Addr) {
+	for _, word := range strings.Fields(text) {
+		list = append(list, netip.MustParseAddr(word))
+	}
+	return list
+}
+
+func TestCounterpart(t *testing.T) {
+	from := parseAddrs("192.0.2.1 2001:db8::1 10.0.0.1 2001:db8:1::")
+	for _, row := range []struct{ name, of, to, want string }{
+		{"by position, not by value", "10.0.0.1", "192.0.2.2 10.0.0.2", "10.0.0.2"},
+		{"each family counts by itself", "2001:db8::1", "2001:db8::2 192.0.2.2", "2001:db8::2"},
+		{"too few", "10.0.0.1", "192.0.2.2 2001:db8::2", ""},
+		{"an address that is lacking", "192.0.2.1", "0.0.0.0 10.0.0.2", ""},
+		{"and keeps its place", "10.0.0.1", "0.0.0.0 10.0.0.2", "10.0.0.2"},
+		{"two prefixes", "2001:db8:1::", "2001:db8::2 2001:db8:2::", "2001:db8:2::"},
+		{"a prefix and an address", "2001:db8:1::", "2001:db8::2 2001:db8::3", ""},
+		{"no frontend", "192.0.2.9", "192.0.2.2", ""},
+	} {
+		got, ok := Counterpart(netip.MustParseAddr(row.of), from, parseAddrs(row.to))
+		require.Equal(t, row.want != "", ok, row.name)
+		if ok {
+			require.Equal(t, row.want, got.String(), row.name)
+		}
+	}
+}
+
+func TestFrontendsKeepTheirOrder(t *testing.T) {
+	r := small()
+	r.Dialled = parseAddrs("2001:db8::1 192.0.2.1 10.0.0.1")
+	r.Services = []ServiceReport{
+		{ID: 1, Frontends: parseAddrs("10.0.0.1 :: 2001:db8::1 0.0.0.0 192.0.2.1"), Full: true},
+		{ID: 2},
+		{ID: 3, Frontends: parseAddrs("192.0.2.1"), Healthy: true},
+	}
+	got, err := ParseReport(encode(t, r, nil), nil)
+	require.NoError(t, err)
+	require.Equal(t, r.Services, got.Services)
+
+	r.Services[1].Frontends = parseAddrs("192.0.2.9")
+	_, err = r.Append(nil, nil)
+	require.ErrorContains(t, err, "192.0.2.9 is not in Dialled")
+}
+
+// A report with as many frontends as are accepted fits, however much else it has.
+func TestFrontendsFitOrAreRefused(t *testing.T) {
+	accepted := 0
+	for services := 1; services <= MaxServices; services++ {
+		for addrs := 1; addrs <= MaxDialled; addrs++ {
+			r := large()
+			r.Services, r.Dialled = r.Services[:services], r.Dialled[:addrs]
+			for i := range r.Services {
+				r.Services[i].Frontends = r.Dialled
+			}
+			b, err := r.Append(nil, ring(t, 1))
+			if err != nil {
+				require.ErrorContains(t, err, "use fewer")
+				require.Greater(t, services*addrs, 100, "%d services at %d addresses", services, addrs)
+				continue
+			}
+			accepted++
+			require.LessOrEqual(t, len(b), MaxReport)
+		}
+	}
+	require.Positive(t, accepted)
+}
