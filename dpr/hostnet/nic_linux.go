@@ -5,17 +5,20 @@ import (
 	"fmt"
 	"os"
 	"runtime"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 )
 
-// A nic is an interface that clients' packets arrive on. It is identified by its name: if
+// A nic is an interface that clients' packets arrive on, or leave by. It is identified by its name: if
 // it is deleted and created again, the new one takes its place.
 type nic struct {
 	name   string
 	link   netlink.Link // nil while there is no interface with the name
 	detach func() error // removes the datapath there; nil if there is none
+	// exitOnly says that it has a default route, and nothing else that concerns the datapath.
+	exitOnly bool
 }
 
 // release removes the datapath from the interface.
@@ -43,12 +46,24 @@ func (n *Net) checkInterface(link netlink.Link) error {
 	return nil
 }
 
+// addExits adds the other interfaces with a default route. Replies may leave there although their requests
+// came by another, and would be neither counted nor translated. One that will not do is no reason to fail.
+func (n *Net) addExits() {
+	view, _ := n.viewNetwork() // Attach reports errors
+	for _, g := range view.gateways {
+		link, err := n.nl.LinkByIndex(g.Interface)
+		if err == nil && !slices.Contains(n.captured(), g.Interface) && n.checkInterface(link) == nil {
+			n.nics = append(n.nics, &nic{name: link.Attrs().Name, link: link, exitOnly: true})
+		}
+	}
+}
+
 // captureOn attaches the datapath to an interface.
 func (n *Net) captureOn(c *nic) (err error) {
 	if err := n.checkInterface(c.link); err != nil {
 		return err
 	}
-	c.detach, err = n.datapath.attachTo(n.nl, c.link)
+	c.detach, err = n.datapath.attachTo(n.nl, c.link, c.exitOnly)
 	return err
 }
 

@@ -142,10 +142,10 @@ func (m *machine) Lives(_ []dpr.Question, lives []dpr.Life) error {
 	return nil
 }
 
-func (m *machine) Abort(lost []netip.Addr) (int, error) { return len(lost), nil }
-func (m *machine) Network(a netip.Addr) netip.Prefix    { p, _ := a.Prefix(24); return p }
-func (m *machine) Accept([]netip.Addr) error            { return nil }
-func (m *machine) Alone(context.Context) bool           { return false }
+func (m *machine) Abort(lost []netip.Addr) (int, error)             { return len(lost), nil }
+func (m *machine) Network(a netip.Addr) netip.Prefix                { p, _ := a.Prefix(24); return p }
+func (m *machine) Accept(map[loadinfo.ServiceID][]netip.Addr) error { return nil }
+func (m *machine) Alone(context.Context) bool                       { return false }
 
 func (m *machine) Stats() (hostnet.Stats, error) {
 	m.mu.Lock()

@@ -286,6 +286,8 @@ var causes = []cause{
 	{"carom_capture_packets_total to-clients", func(s *scene) { s.change(func(m *machine) { m.capture.ToClients++ }) }},
 	{"carom_capture_packets_total peer-gone", func(s *scene) { s.change(func(m *machine) { m.capture.PeerGone++ }) }},
 	{"carom_capture_packets_total held", func(s *scene) { s.change(func(m *machine) { m.capture.Held++ }) }},
+	{"carom_capture_packets_total table-full", func(s *scene) { s.change(func(m *machine) { m.capture.TableFull++ }) }},
+	{"carom_capture_packets_total port-changed", func(s *scene) { s.change(func(m *machine) { m.capture.PortsChanged++ }) }},
 	{"carom_capture_packets_total bad-cookie", func(s *scene) { s.change(func(m *machine) { m.capture.Dropped["bad-cookie"]++ }) }},
 	{"carom_capture_packets_total fail-open", func(s *scene) { s.change(func(m *machine) { m.capture.FailOpen++ }) }},
 	{"carom_tunnel_sent_packets_total", func(s *scene) { s.change(func(m *machine) { m.tunnel.Sent++ }) }},
