@@ -17,7 +17,7 @@ type nic struct {
 	name   string
 	link   netlink.Link // nil while there is no interface with the name
 	detach func() error // removes the datapath there; nil if there is none
-	// exitOnly says that it has a default route, and nothing else that concerns the datapath.
+	// exitOnly says that only replies that leave by it concern the datapath.
 	exitOnly bool
 }
 
@@ -46,13 +46,24 @@ func (n *Net) checkInterface(link netlink.Link) error {
 	return nil
 }
 
-// addExits adds the other interfaces with a default route. Replies may leave there although their requests
-// came by another, and would be neither counted nor translated. One that will not do is no reason to fail.
+// addExits adds the other interfaces that have an address or a default route. Replies may leave there
+// although their requests came by another, and would be neither counted nor translated. One that will not
+// do is no reason to fail.
 func (n *Net) addExits() {
 	view, _ := n.viewNetwork() // Attach reports errors
+	var indexes []int
+	for a, index := range view.own {
+		if a.IsGlobalUnicast() {
+			indexes = append(indexes, index)
+		}
+	}
 	for _, g := range view.gateways {
-		link, err := n.nl.LinkByIndex(g.Interface)
-		if err == nil && !slices.Contains(n.captured(), g.Interface) && n.checkInterface(link) == nil {
+		indexes = append(indexes, g.Interface)
+	}
+	slices.Sort(indexes)
+	for _, index := range slices.Compact(indexes) {
+		link, err := n.nl.LinkByIndex(index)
+		if err == nil && !slices.Contains(n.captured(), index) && receives(link) && n.checkInterface(link) == nil {
 			n.nics = append(n.nics, &nic{name: link.Attrs().Name, link: link, exitOnly: true})
 		}
 	}
@@ -80,8 +91,10 @@ func (n *Net) followNICs() error {
 		if err == nil && c.link != nil && c.link.Attrs().Index == link.Attrs().Index {
 			continue
 		}
-		if c.link != nil {
+		if c.link != nil && !c.exitOnly {
 			n.cfg.Log.Warn("hostnet: the interface is gone, and nothing is captured on it until it is back", "interface", c.name)
+		}
+		if c.link != nil {
 			_ = c.release() // fails, since the interface is gone
 		}
 		if err == nil {

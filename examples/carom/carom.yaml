@@ -135,7 +135,8 @@ services:
 
 # A folder in a BPF file system. With it, redirected connections continue while the router
 # restarts or is down. "" for none. A router that stops leaves nothing there unless connections
-# need it; "carom remove" then deletes it, and nothing else. (restart)
+# need it; "carom remove" then deletes it, and nothing else. Before you change the folder, drain
+# the host: the next router knows nothing of the old one. (restart)
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
