@@ -51,7 +51,7 @@ func TestKilledRouter(t *testing.T) {
 	if skip.HasLinux(6, 6) {
 		requireReset(t, redirected)
 	} else {
-		require.NoError(t, redirected.echo(), "tc filters outlive their process, even without Pin")
+		require.NoError(t, redirected.echo(), "tc filters outlive their process, even with NoPin")
 	}
 
 	a.start(t, a.role("b"))

@@ -3,17 +3,13 @@ package node
 import (
 	"errors"
 	"fmt"
-	"iter"
 	"net/netip"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -31,19 +27,12 @@ func (l *linkRecorder) call(name string, addrs []netip.Addr) error {
 	return nil
 }
 
-func (l *linkRecorder) Accept(a []netip.Addr) error   { return l.call("accept", a) }
+func (l *linkRecorder) Accept(a map[loadinfo.ServiceID][]netip.Addr) error {
+	return l.call("accept", a[loadinfo.HashService("web")])
+}
+
 func (l *linkRecorder) Answer(a []netip.Addr) error   { return l.call("answer", a) }
 func (l *linkRecorder) Announce(a []netip.Addr) error { return l.call("announce", a) }
-
-func (l *linkRecorder) MarkLost(losses map[netip.Addr]native.Loss) error {
-	for a, loss := range losses {
-		if loss == native.Diverted {
-			return l.call("divert", []netip.Addr{a})
-		}
-	}
-	l.calls = append(l.calls, fmt.Sprint(len(losses), " lost"))
-	return nil
-}
 
 func (l *linkRecorder) Hold(a []netip.Addr, d time.Duration) error {
 	if d == 0 {
@@ -165,7 +154,7 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		link := losePeer(n)
 		for _, link.lost = range [][]netip.Addr{nil, {n.cfg.Addr}, {n.cfg.Addr}, nil} {
-			n.failover.checkAddrs(t.Context(), time.Now())
+			n.checkOffer(time.Now())
 			require.Equal(t, link.lost, n.Status().Lost)
 		}
 		require.Regexp(t, `^.*address-gone.*\n.*address-back\n$`, s.logged())
@@ -178,7 +167,7 @@ func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	n, link := new(stub).node(t), &neighbours{lost: both[1:]}
 	n.host.Kernel, n.current.Load().Services[0].Addrs = link, both
 	reported := func() []netip.Addr {
-		n.failover.checkAddrs(t.Context(), time.Now())
+		n.checkOffer(time.Now())
 		return n.board.Members(time.Now())[0].Dialled
 	}
 	require.NoError(t, n.introduce(n.current.Load()))
@@ -197,34 +186,6 @@ func TestSharedAddressIsNamed(t *testing.T) {
 	})
 	require.NoError(t, err)
 	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, s.logged())
-}
-
-// A flowList is an Offload that only lists and forgets flows.
-type flowList struct {
-	dpr.Offload
-	flows, forgotten []dpr.Carried
-}
-
-func (l *flowList) Flows() iter.Seq[dpr.Carried] { return slices.Values(l.flows) }
-func (l *flowList) Forget(f *dpr.Carried)        { l.forgotten = append(l.forgotten, *f) }
-
-func TestWhatAPeerMayGiveUp(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		b, at := n.engine.PeerID("b"), addrPorts("192.0.2.1:80", "203.0.113.1:1", "203.0.113.1:2")
-		list := &flowList{flows: []dpr.Carried{
-			{Proto: dpr.TCP, Client: at[1], Dialled: at[0], Peer: b},
-			{Proto: dpr.TCP, Client: at[2], Dialled: at[0], Peer: b},
-			{Proto: dpr.UDP, Client: at[1], Dialled: at[0], Peer: b},
-			{Proto: dpr.TCP, Client: at[1], Dialled: at[0], Peer: b + 1},
-			{Proto: dpr.TCP, Client: at[1], Dialled: at[0]},
-		}}
-		n.host.offload = list
-		for _, by := range []string{"stranger", "b"} {
-			n.failover.own.givenUp(by, question{{at[1], at[0]}})
-		}
-		require.Equal(t, list.flows[:1], list.forgotten)
-		require.Len(t, s.sent, 2, "its client is provoked")
-	})
 }
 
 // Connections that were under way during the first query are found only by the second.

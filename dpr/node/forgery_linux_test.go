@@ -27,7 +27,7 @@ func TestForgedReports(t *testing.T) {
 		ID: "mallory", Boot: uint64(time.Now().UnixNano()), Seq: 1, Weight: 100,
 		Node:     netip.AddrPortFrom(w.evil.Addr4(), gue.Port),
 		Dialled:  []netip.Addr{w.evil.Addr4()},
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Weight: 100, Healthy: true}},
+		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Weight: 100, Healthy: true, Frontends: []netip.Addr{w.evil.Addr4()}}},
 	}
 	drained := mallory // impersonates b, which would get no more connections
 	drained.ID, drained.Node, drained.State = "b", b.at(gue.Port), loadinfo.Draining

@@ -108,6 +108,7 @@ func (m *talker) report() (r loadinfo.Report) {
 	}
 	r.Holds, r.Period = uint32(m.pick(3)), time.Duration(m.pick(3))*time.Hour
 	r.Services[0].Conns, r.Services[0].Healthy = uint32(m.pick(256))<<24, m.pick(4) > 0
+	r.Services[0].Frontends = r.Dialled
 	return r
 }
 
@@ -182,7 +183,13 @@ func (h *hearer) Network(a netip.Addr) (p netip.Prefix) {
 	return p
 }
 
-func (h *hearer) Accept(list []netip.Addr) error { h.spare("accept", list); return nil }
+func (h *hearer) Accept(addrs map[loadinfo.ServiceID][]netip.Addr) error {
+	for _, list := range addrs {
+		h.spare("accept", list)
+	}
+	return nil
+}
+
 func (h *hearer) Answer(list []netip.Addr) error { h.spare("answer", list); return nil }
 func (h *hearer) Alone(context.Context) bool     { return false }
 

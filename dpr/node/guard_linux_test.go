@@ -36,7 +36,7 @@ func TestGuard(t *testing.T) {
 		require.NoError(t, err)
 		a.Host = again
 		cfg := a.role("b").config()
-		cfg.Pin = pinFolder(t)
+		cfg.Pin, cfg.NoPin = pinFolder(t), false
 		require.NoError(t, a.guard(cfg))
 		if listens {
 			a.serve(t, port)
@@ -55,8 +55,8 @@ func TestGuardRefuses(t *testing.T) {
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()
-	require.ErrorContains(t, a.guard(cfg), "Guard without Pin: give a folder in a BPF file system")
-	cfg.Pin = t.TempDir()
+	require.ErrorContains(t, a.guard(cfg), "Guard with NoPin")
+	cfg.Pin, cfg.NoPin = t.TempDir(), false
 	require.ErrorContains(t, a.guard(cfg), "is in no BPF file system")
 	cfg.Pin = pinFolder(t)
 	a.open(t, cfg)

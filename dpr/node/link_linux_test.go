@@ -14,10 +14,9 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 func emptyLab(t *testing.T) *lab.Lab {
@@ -40,12 +39,10 @@ type bareHost struct {
 	*lab.Host
 	entered  atomic.Int64
 	services []dpr.Service
-	lost     []hostnet.LostAddr
 }
 
-func (h *bareHost) InNamespace(f func() error) error      { defer h.entered.Add(1); return h.Do(f) }
-func (h *bareHost) SetServices(list []dpr.Service) error  { h.services = list; return nil }
-func (h *bareHost) SetLost(list []hostnet.LostAddr) error { h.lost = list; return nil }
+func (h *bareHost) InNamespace(f func() error) error     { defer h.entered.Add(1); return h.Do(f) }
+func (h *bareHost) SetServices(list []dpr.Service) error { h.services = list; return nil }
 
 func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHost {
 	h, err := l.AddNode(name, portWith(addrs...))
@@ -104,9 +101,10 @@ func TestNetworksOfALink(t *testing.T) {
 		require.Equal(t, 24, l.Network(ips("198.18.0.2")[0]).Bits())
 		require.Equal(t, 16, l.Network(ips("198.18.1.2")[0]).Bits())
 	}
-	require.NoError(t, l.Accept(ips("198.18.0.2")))
-	require.NoError(t, l.setServices([]dpr.Service{{Addrs: ips("198.18.0.1")}}))
+	require.NoError(t, l.Accept(map[loadinfo.ServiceID][]netip.Addr{loadinfo.HashService("web"): ips("198.18.0.2")}))
+	require.NoError(t, l.setServices([]dpr.Service{{Name: "web", Addrs: ips("198.18.0.1")}, {Name: "private", Addrs: ips("198.18.0.1")}}))
 	require.Equal(t, ips("198.18.0.1", "198.18.0.2"), h.services[0].Addrs)
+	require.Equal(t, ips("198.18.0.1"), h.services[1].Addrs)
 	require.Len(t, l.services[0].Addrs, 1)
 }
 
@@ -121,9 +119,7 @@ func TestLinkFailsToOpen(t *testing.T) {
 		l := linuxAt("192.0.2.1", "192.0.2.7")
 		err := h.inject(in, l.openLink)
 		require.NoError(t, l.Close())
-		if !strings.Contains(in.Site, "gatewayOn") { // it can do without a gateway
-			require.ErrorIs(t, err, in.Err(), in.Site)
-		}
+		require.ErrorIs(t, err, in.Err(), in.Site)
 	}
 }
 
@@ -141,26 +137,6 @@ func TestWhichAddressesAreLost(t *testing.T) {
 		}
 	}
 	require.False(t, isAddr(new(net.IPAddr), l.addr))
-}
-
-func TestLostAddressKeepsItsWayOut(t *testing.T) {
-	t.Parallel()
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "198.18.0.1/24")
-	for to, via := range map[string]string{"0.0.0.0/0": "192.0.2.9", "10.0.0.0/16": "192.0.2.8"} {
-		h.route(t, to, via)
-	}
-	l, eth0 := h.runLink(t, "192.0.2.1"), h.nic(t, "eth0")
-	mark := func(loss native.Loss) error { return l.MarkLost(map[netip.Addr]native.Loss{l.addr: loss}) }
-	require.NoError(t, mark(native.Diverted))
-	want := hostnet.LostAddr{Addr: l.addr, Divert: true, Interface: eth0.Attrs().Index, Network: onLink, Gateway: ips("192.0.2.9")[0]}
-	require.Equal(t, []hostnet.LostAddr{want}, h.lost)
-	require.NoError(t, h.Netlink().LinkSetDown(eth0))
-	require.NoError(t, mark(native.Awaited))
-	require.ErrorContains(t, mark(native.Dead), "eth0 is down")
-	require.NoError(t, h.Netlink().LinkDel(eth0))
-	require.NoError(t, mark(native.Dead))
-	want.Divert, want.Interface = false, 0
-	require.Equal(t, []hostnet.LostAddr{want}, h.lost)
 }
 
 func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {

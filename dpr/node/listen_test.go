@@ -66,6 +66,7 @@ func TestListenWithoutARouter(t *testing.T) {
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
 		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
 		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
+		NoPin:    true,
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
 	})
 	require.NoError(t, err)

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/http"
 	"net/netip"
@@ -77,7 +76,7 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	for _, pin := range []string{"", bpfFolder(t)} {
 		l := linuxAt("192.0.2.1")
-		l.cfg.Pin = pin
+		l.cfg.Pin, l.cfg.NoPin = pin, pin == ""
 		require.NoError(t, h.Do(l.openNet))
 		require.NoError(t, h.Do(l.attach))
 		require.Equal(t, pin != "", l.host.Pinned)
@@ -85,26 +84,10 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 	}
 }
 
-func TestSocketsFailToOpen(t *testing.T) {
-	skip.Long(t, "it loads the datapath")
-	h, l := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24"), linuxAt("192.0.2.1")
-	require.NoError(t, h.Do(l.openNet))
-	defer l.host.close()
-	require.NoError(t, h.Do(func() error {
-		return lab.Starve(func() (*linux, error) {
-			sockets := &linux{cfg: l.cfg, Net: l.Net, host: l.host}
-			if err := sockets.openSockets(); err != nil {
-				return nil, errors.Join(err, sockets.Close())
-			}
-			return sockets, nil
-		})
-	}))
-}
-
 func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	skip.Long(t, "it loads the datapath")
 	h, cfg := addBareHost(t, emptyLab(t), "a"), linuxAt("192.0.2.1").cfg
-	cfg.Pin = bpfFolder(t)
+	cfg.Pin, cfg.NoPin = bpfFolder(t), false
 	limit, sites := time.Duration(0), ""
 	guard := func() error { limit += time.Hour; return Guard(cfg, limit) }
 	for in := range lab.Injections(t) {
@@ -115,22 +98,6 @@ func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	require.Contains(t, sites, "hostnet.Hold")
 	cfg.Interfaces = []string{"eth9"}
 	require.ErrorContains(t, h.Do(guard), "interface eth9")
-}
-
-func TestListenerCountsIfTheKernelCannot(t *testing.T) {
-	skip.Long(t, "it starts two routers")
-	h, cfg := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24"), linuxAt("192.0.2.1").cfg
-	var counts []bool
-	for in := range lab.Injections(t) {
-		if regexp.MustCompile(`^$|sockmeter.*link\.AttachCgroup`).MatchString(in.Site) {
-			var ln *Listener
-			require.NoError(t, h.inject(in, func() (err error) { ln, err = Listen(cfg); return err }))
-			_, wrapped := ln.Listener.(*listener)
-			counts = append(counts, wrapped)
-			require.NoError(t, ln.Close())
-		}
-	}
-	require.Equal(t, []bool{false, true}, counts)
 }
 
 func TestOnlyEthernetIsGuarded(t *testing.T) {

@@ -13,20 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/loadinfo"
 )
-
-func TestWhichServicesAreMetered(t *testing.T) {
-	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81}
-	for count, list := range map[int][]dpr.Service{
-		1: {{Port: 90}, {Name: "x", Proto: dpr.UDP}, {Name: "web", Port: 90, Removed: true}, {Name: "x", Port: 80, Removed: true}, {Name: "x", Port: 81, Removed: true}},
-		2: {{Name: "x", Port: 80}, {Name: "x", Port: 79, Removed: true}, {Name: "x", Port: 82, Removed: true}},
-	} {
-		for _, s := range list {
-			s.Proto = cmp.Or(s.Proto, dpr.TCP)
-			require.Len(t, metered([]dpr.Service{web, s}), count, s)
-		}
-	}
-}
 
 func TestNewAddressesMustBeCaptured(t *testing.T) {
 	l := new(linux)
@@ -43,11 +31,8 @@ func TestNewAddressesMustBeCaptured(t *testing.T) {
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
-	require.NoError(t, Leave(cfg), "without Pin nobody has to be told")
-	require.ErrorContains(t, Guard(cfg, 0), "without Pin")
-	require.ErrorContains(t, Leave(Config{}), "Addr is missing")
-	cfg.Pin = os.DevNull
-	require.ErrorContains(t, Leave(cfg), "hostnet: Left")
+	require.ErrorContains(t, Guard(cfg, 0), "Guard with NoPin")
+	require.ErrorContains(t, Remove(Config{}), "Addr is missing")
 	cfg.Report = nil
 	for want, cfg := range map[string]Config{"Addr is missing": {}, "Report is empty": cfg} {
 		_, err := Open(cfg)
@@ -61,7 +46,7 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 func TestPartsOfALinuxHost(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	cfg := smallConfig()
-	cfg.Pin, cfg.MaxFlows, cfg.Logger = t.TempDir(), 1024, slog.New(slog.DiscardHandler)
+	cfg.Pin, cfg.NoPin, cfg.MaxFlows, cfg.Logger = t.TempDir(), false, 1024, slog.New(slog.DiscardHandler)
 	cfg, err := cfg.withDefaults()
 	require.NoError(t, err)
 	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}
@@ -81,13 +66,12 @@ func TestPartsOfALinuxHost(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, proto == dpr.UDP, listens)
 	}
-	require.NotNil(t, l.flows, "peers ask for UDP flows, too")
-	require.Len(t, l.host.runs, 3)
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.Taken(t.Context(), far[0]))
-	require.NoError(t, l.Accept(far[:1]))
-	require.Error(t, l.Accept(ips("224.0.0.1")))
-	require.Equal(t, far[:1], l.accepted)
+	web := loadinfo.HashService("web")
+	require.NoError(t, l.Accept(map[loadinfo.ServiceID][]netip.Addr{web: far[:1]}))
+	require.Error(t, l.Accept(map[loadinfo.ServiceID][]netip.Addr{web: ips("224.0.0.1")}))
+	require.Equal(t, far[:1], l.accepted[web])
 	set := func(s dpr.Service) error { return h.Do(func() error { return l.SetServices([]dpr.Service{s}) }) }
 	mail := dpr.Service{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: ips("192.0.2.1")}
 	require.NoError(t, set(mail))

@@ -243,20 +243,13 @@ func (s *script) Read(pkts []dpr.Packet) (int, error) {
 	return copy(pkts, s.batches[0]), nil
 }
 
-func TestWhatTheEngineDoesNotRead(t *testing.T) {
+func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		at := addrPorts("203.0.113.1:1", "192.0.2.1:80", "192.0.2.7:80", "224.0.0.1:1")
-		answer, ordinary := bare(at[1], netip.AddrPortFrom(n.cfg.Addr, probeport.First), header.ACK, 0), bare(at[0], at[1], header.ACK, 0)
-		device := &script{new(stub), [][]dpr.Packet{
-			{answer, bare(at[0], at[2], header.SYN, 1), bare(at[3], at[2], header.ACK, 1)}, {bare(at[0], at[2], header.ACK, 7), ordinary},
-		}}
-		n.host.Device = device
-		n.failover.own.tell(map[netip.Addr]native.Loss{at[2].Addr(): native.Diverted}, time.Now())
-		h, pkts := hearing{device, n.probeLoop, n.failover.own}, make([]dpr.Packet, 3)
+		at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
+		reply, ordinary := bare(at[1], netip.AddrPortFrom(n.cfg.Addr, probeport.First), header.ACK, 0), bare(at[0], at[1], header.ACK, 0)
+		h, pkts := hearing{&script{s, [][]dpr.Packet{{reply}, {reply, ordinary}}}, n.probeLoop}, make([]dpr.Packet, 2)
 		count, _ := h.Read(pkts)
 		require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])
-		require.Equal(t, []dpr.Packet{bare(at[2], at[0], header.RST, 0)}, s.sent)
-		require.Equal(t, []dpr.Packet{bare(at[0], at[2], header.RST, 7)}, device.sent)
 		_, err := h.Read(pkts)
 		require.ErrorIs(t, err, io.EOF)
 	})

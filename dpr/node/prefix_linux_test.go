@@ -24,7 +24,7 @@ func TestPrefix(t *testing.T) {
 	open := func(name, to string) {
 		h := w.hosts[name]
 		cfg := h.role(to).config()
-		cfg.Pin = pins[name]
+		cfg.Pin, cfg.NoPin = pins[name], pins[name] == ""
 		cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("2001:db8::/32"), netip.PrefixFrom(h.addr, 64).Masked()}
 		cfg.Services[0].Addrs = []netip.Addr{h.addr, prefixes[name].Addr()}
 		h.open(t, cfg)

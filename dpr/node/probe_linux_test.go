@@ -59,13 +59,13 @@ func pathWithoutAlias(t *testing.T, v6 bool) {
 	a.requireWorking(t, b)
 }
 
-// pathThatIsRefused gives the peer a firewall that does not allow for shadow addresses.
+// pathThatIsRefused gives the peer a firewall that refuses the probes.
 func pathThatIsRefused(t *testing.T, v6 bool) {
 	w := newWorld(t, v6, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)
 	b.serve(t, port)
-	accept := b.refuseForeign(t)
+	accept := b.refuse(t, a.addr)
 	b.open(t, b.role("").config())
 	a.open(t, a.role("b").config())
 	w.await(t)
@@ -96,17 +96,18 @@ func pathThatLoses(t *testing.T, v6 bool) {
 	a.awaitPath(t, "b", false, "the peer answers only some connections")
 }
 
-// refuseForeign makes the host's firewall reset TCP connections to any address but its own, until accept
-// is called.
-func (h *host) refuseForeign(t *testing.T) (accept func()) {
+// refuse makes the host's firewall reset the service's connections from an address, until accept is called.
+func (h *host) refuse(t *testing.T, from netip.Addr) (accept func()) {
 	t.Helper()
-	offset := uint32(16)
-	if h.addr.Is6() {
-		offset = 24
+	offset := uint32(12)
+	if from.Is6() {
+		offset = 8
 	}
 	return h.filter(t,
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: uint32(h.addr.BitLen() / 8)},
-		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: h.addr.AsSlice()},
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: uint32(from.BitLen() / 8)},
+		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: from.AsSlice()},
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2},
+		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{0, port}},
 		&expr.Reject{Type: unix.NFT_REJECT_TCP_RST},
 	)
 }

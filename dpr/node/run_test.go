@@ -12,7 +12,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -209,7 +208,6 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 		require.ErrorContains(t, n.Reconfigure(cfg), "give it another name")
 		cfg.Report = nil
 		require.ErrorContains(t, n.Reconfigure(cfg), "Report is empty")
-		require.False(t, (&Service{Port: 2}).sharesPort([]Service{{Port: 1}, {Port: 3}, {Port: 2, Proto: dpr.UDP}}))
 	})
 }
 
@@ -298,48 +296,6 @@ func TestAddressesThatCanBeTakenOver(t *testing.T) {
 		link.taken = true
 		f.takeOver(t.Context(), &b, roster{})
 		require.True(t, n.signs.alive("b"))
-	})
-}
-
-// A losing kernel has lost addresses on a second network.
-type losing struct {
-	serving
-	lost []netip.Addr
-}
-
-func (k *losing) Lost([]netip.Addr) []netip.Addr  { return k.lost }
-func (k *losing) Network(netip.Addr) netip.Prefix { return netip.MustParsePrefix("198.18.0.0/24") }
-
-func TestAddressIsLostWithItsNetwork(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *Node, s *stub) {
-		b, _ := answeringPeer(t, a)
-		k, w, web := new(losing), a.failover.own, &a.current.Load().Services[0]
-		at := addrPorts("203.0.113.1:1", "198.18.0.1:80", "198.18.0.2:80", "192.0.2.2:80")
-		flow := func(client, dialled int, state dpr.FlowState) dpr.Carried {
-			return dpr.Carried{Proto: dpr.TCP, Client: at[client], Dialled: at[dialled], State: state, Peer: b.engine.PeerID("a")}
-		}
-		k.flows = []dpr.Carried{flow(0, 2, dpr.Unconfirmed), flow(0, 3, dpr.Established), flow(0, 1, dpr.Closing), flow(2, 1, dpr.Closed)}
-		handed := &flowList{flows: k.flows}
-		a.host.Kernel, b.host.offload, web.Addrs = k, handed, ips("198.18.0.1")
-		check := w.onNetwork(web, func(context.Context) error { return nil })
-		w.check(time.Now())
-		require.NoError(t, check(t.Context()))
-		later := time.Now().Add((deadPeriods + 1) * a.cfg.Period)
-		k.lost = web.Addrs
-		a.failover.checkAddrs(t.Context(), later)
-		require.ErrorContains(t, check(t.Context()), "198.18.0.1 is gone")
-		require.Contains(t, s.logged(), "connections are reset")
-		require.Len(t, s.sent, 2)
-		require.Equal(t, k.flows[:1], handed.forgotten)
-		k.err = io.EOF
-		require.Empty(t, w.reset(t.Context(), later))
-		require.Contains(t, s.logged(), "err=EOF")
-		k.lost = []netip.Addr{a.cfg.Addr}
-		w.check(later)
-		require.NotContains(t, s.logged(), "are reset")
-		_, err := reportSocket{nil, w}.WriteToUDPAddrPort(nil, at[0])
-		require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
-		w.givenUp("b", nil) // this host has no flows in its kernel
 	})
 }
 

@@ -21,7 +21,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // The protocol between the tests' clients and servers: the server sends its one-byte name as soon as it
@@ -303,7 +302,6 @@ func TestBoundServers(t *testing.T) {
 		c := servedBy(t, w.client, a.at(onHost.stream), "b")
 		c.upload(t, mebibyte)
 		c.download(t, mebibyte)
-		skip.BeforeLinux(t, 5, 14, "a UDP reply from the dialled address")
 		before := a.node.Status().Capture.Carried
 		eventually(t, "datagrams", func() bool { return echoes(t, w.client, a.at(onHost.datagram), 1000) })
 		require.Greater(t, a.node.Status().Capture.Carried, before, "b has answered")

@@ -156,8 +156,7 @@ func TestSeveralServices(t *testing.T) {
 	})
 }
 
-// serveUDP answers each datagram with the host's name, from the address that it
-// came to, as node.Service asks of servers.
+// serveUDP answers each datagram with the host's name, from the address that it came to.
 func (h *host) serveUDP(t *testing.T, port uint16) {
 	t.Helper()
 	network, level, option := "udp4", unix.SOL_IP, unix.IP_PKTINFO
@@ -171,9 +170,6 @@ func (h *host) serveUDP(t *testing.T, port uint16) {
 	require.NoError(t, err)
 	require.NoError(t, raw.Control(func(fd uintptr) {
 		err = unix.SetsockoptInt(int(fd), level, option, 1)
-		if err == nil && h.addr.Is6() {
-			err = unix.SetsockoptInt(int(fd), level, unix.IPV6_FREEBIND, 1)
-		}
 	}))
 	require.NoError(t, err)
 	done := make(chan struct{})

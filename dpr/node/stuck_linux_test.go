@@ -89,7 +89,7 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 	t.Parallel()
 	configs := map[string]node.Config{}
 	w, a, _ := redirecting(t, false, func(cfg *node.Config) {
-		cfg.Pin = pinFolder(t)
+		cfg.Pin, cfg.NoPin = pinFolder(t), false
 		configs[cfg.ID] = *cfg
 	})
 	b := w.hosts["b"]

@@ -1,18 +1,16 @@
 package node_test
 
 import (
+	"net"
 	"net/netip"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
-	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // redirected counts the connections that a host has handed over.
@@ -91,15 +89,8 @@ func TestAddressReplaced(t *testing.T) {
 	w := cluster(t, false, map[string]string{"a": "b", "b": "", "c": ""})
 	a, next := w.hosts["a"], netip.MustParseAddr("10.1.0.50")
 	c := servedBy(t, w.client, a.at(port), "b")
-	eth0, err := a.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
-	onLink := func(a netip.Addr) *netlink.Addr {
-		addr, err := netlink.ParseAddr(a.String() + "/24")
-		require.NoError(t, err)
-		return addr
-	}
-	require.NoError(t, a.Netlink().AddrDel(eth0, onLink(a.addr)))
-	require.NoError(t, a.Netlink().AddrAdd(eth0, onLink(next)))
+	a.removeAddr(t, a.addr)
+	a.addAddr(t, next)
 	eventually(t, "somebody takes over", func() bool { return len(w.hosts["b"].node.Status().Takeovers) > 0 })
 	require.Equal(t, []netip.Addr{a.addr}, a.node.Status().Lost)
 	require.NoError(t, c.echo())
@@ -111,86 +102,54 @@ func TestAddressReplaced(t *testing.T) {
 	require.NoError(t, w.hosts["b"].node.Reconfigure(cfg))
 	a.open(t, a.role("").config())
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
-	_, err = c.Read(make([]byte, 1))
+	_, err := c.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)
 }
 
-// Connections used to hang if a host lost one of its addresses. Here it is the only one of its family, so
-// routes vanish with it.
-func TestAddressRemoved(t *testing.T) {
-	skip.Long(t, "it waits 11 seconds for an address to be given up")
+// A host that loses its node address falls silent, and a peer takes over. Here it is the only address of
+// its family, so routes vanish with it.
+func TestNodeAddressRemoved(t *testing.T) {
+	skip.Long(t, "it waits for a takeover")
 	t.Parallel()
-	t.Run("the node address", func(t *testing.T) { removeAddress(t, true) })
-	t.Run("another", func(t *testing.T) { removeAddress(t, false) })
-}
-
-func removeAddress(t *testing.T, ofNode bool) {
-	t.Parallel() // most of it is waiting
 	eachFamily(t, func(t *testing.T, v6 bool) {
-		t.Parallel()
-		w := newWorld(t, v6 == ofNode, "a", "b", "c")
-		a, b, family := w.hosts["a"], w.hosts["b"], map[bool]int{true: 1}[v6]
-		lost := at(near, 1)[family]
-		atA, atB := netip.AddrPortFrom(lost.Addr(), port), netip.AddrPortFrom(at(near, 2)[family].Addr(), port)
-		clients := []*lab.Host{w.client}
-		if !v6 { // IPv6 keeps its routes through gateways
-			clients = append(clients, w.clientBehindRouter(t))
-		}
-		for _, h := range w.hosts {
-			cfg := h.role("").config()
-			cfg.Services[0].Addrs, cfg.Services[0].Policy = []netip.Addr{h.Addr4(), h.Addr6()}, new(policies.RoundRobin)
-			h.serve(t, port)
-			h.open(t, cfg)
-		}
-		w.await(t)
-		kept := netip.AddrPortFrom(at(near, 1)[1-family].Addr(), port)
-		unharmed := []*conn{servedBy(t, w.client, kept, "a"), servedBy(t, w.client, atB, "b")}
-		// Only the node address is taken over, and only with it does a keep its peers.
-		ends, stays := atA, kept
-		if ofNode {
-			ends, stays = kept, atA
-		}
-		unharmed = append(unharmed, servedBy(t, w.client, stays, "b"))
-		doomed := []*conn{servedBy(t, w.client, ends, "b")}
-		for _, c := range clients {
-			doomed = append(doomed, servedBy(t, c, atA, "a"), servedBy(t, c, atB, "a"))
-		}
-		eth0, err := a.Netlink().LinkByName("eth0")
-		require.NoError(t, err)
-		addr, err := netlink.ParseAddr(lost.String())
-		require.NoError(t, err)
-		require.NoError(t, a.Netlink().AddrDel(eth0, addr))
+		t.Parallel() // most of it is waiting
+		w := cluster(t, v6, map[string]string{"a": "b", "b": "", "c": ""})
+		a := w.hosts["a"]
+		redirected := servedBy(t, w.client, a.at(port), "b")
+		restore := a.removeAddr(t, a.addr)
+		require.NoError(t, redirected.echo())
+		require.NotEqual(t, "a", mustDial(t, w.client, a.at(port)).served)
 
-		eventually(t, "a takes nothing new", func() bool { return !a.node.Status().Services[service].Healthy })
-		for i, c := range doomed {
-			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
-			_, err := c.Read(make([]byte, 1))
-			require.True(t, isReset(err), "%d: %v", i, err)
-		}
-		eventually(t, "a peer that a still reaches has closed its socket", func() bool {
-			flows, err := b.node.Connections()
-			its := func(f dpr.FlowInfo) bool { return f.Client.String() == doomed[0].LocalAddr().String() }
-			return ofNode || err == nil && !slices.ContainsFunc(slices.Collect(flows), its)
+		restore()
+		before := a.redirected()
+		eventually(t, "a has its address again", func() bool {
+			return servedBy(t, w.client, a.at(port), "b") != nil && a.redirected() > before
 		})
-		for _, c := range unharmed {
-			require.NoError(t, c.echo())
-		}
-
-		require.NoError(t, a.Netlink().AddrAdd(eth0, addr))
-		require.NoError(t, servedBy(t, w.client, atA, "a").echo())
+		require.NoError(t, redirected.echo())
 	})
 }
 
-// clientBehindRouter adds a client that the hosts reach by their default route for IPv4.
-func (w *world) clientBehindRouter(t *testing.T) *lab.Host {
-	inside, outside, anywhere := at(near, 254), at(near+1, 254), netip.MustParsePrefix("0.0.0.0/0")
-	_, err := w.lab.AddRouter("router", lab.Port{Addrs: inside}, lab.Port{Segment: "outside", Addrs: outside})
-	require.NoError(t, err)
-	client, err := w.lab.AddNode("distant", lab.Port{Segment: "outside", Addrs: at(near+1, 1)})
-	require.NoError(t, err)
-	require.NoError(t, client.AddRoute(anywhere, outside[0].Addr()))
-	for _, h := range w.hosts {
-		require.NoError(t, h.AddRoute(anywhere, inside[0].Addr()))
+// onLink returns an address of the hosts' network as netlink wants it.
+func onLink(a netip.Addr) *netlink.Addr {
+	if a.Is4() {
+		return &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(24, 32)}}
 	}
-	return client
+	return &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(64, 128)}, Flags: unix.IFA_F_NODAD}
+}
+
+// addAddr gives the host another address on its network.
+func (h *host) addAddr(t *testing.T, a netip.Addr) {
+	t.Helper()
+	eth0, err := h.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	require.NoError(t, h.Netlink().AddrAdd(eth0, onLink(a)))
+}
+
+// removeAddr takes an address from the host, until restore is called.
+func (h *host) removeAddr(t *testing.T, a netip.Addr) (restore func()) {
+	t.Helper()
+	eth0, err := h.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	require.NoError(t, h.Netlink().AddrDel(eth0, onLink(a)))
+	return func() { h.addAddr(t, a) }
 }

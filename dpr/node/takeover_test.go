@@ -37,8 +37,8 @@ func (*neighbours) Network(a netip.Addr) (p netip.Prefix) {
 	}
 	return p
 }
-func (*neighbours) Accept([]netip.Addr) error         { return nil }
-func (l *neighbours) Answer(addrs []netip.Addr) error { l.answered = addrs; return nil }
+func (*neighbours) Accept(map[loadinfo.ServiceID][]netip.Addr) error { return nil }
+func (l *neighbours) Answer(addrs []netip.Addr) error                { l.answered = addrs; return nil }
 
 func (l *neighbours) Lost([]netip.Addr) []netip.Addr         { return l.lost }
 func (l *neighbours) Announce(addrs []netip.Addr) error      { l.announced = addrs; return nil }
@@ -183,7 +183,7 @@ func TestLostAddressIsNotAnnounced(t *testing.T) {
 	n := &Node{cfg: cfg, signs: newSigns(), host: Host{Kernel: link}}
 	n.current.Store(&setup{Config: cfg})
 	f := newFailover(n)
-	f.checkAddrs(t.Context(), time.Now())
+	f.own.check(time.Now())
 	standby := loadinfo.Member{ID: "b", Node: netip.AddrPortFrom(kept.Next(), 1), Takeovers: []loadinfo.HostID{loadinfo.HashHost("own")}}
 	f.reclaim(t.Context(), roster{[]loadinfo.Member{standby}, time.Now()}, false)
 	require.Equal(t, []netip.Addr{kept}, link.announced)

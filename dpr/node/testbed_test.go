@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A testbed is a network of machines and clients. It runs in a testing/synctest bubble.
@@ -138,10 +139,10 @@ func (c *testbed) own(m *machine, a netip.Addr, insist bool) {
 func (m *machine) Network(netip.Addr) netip.Prefix { return netip.MustParsePrefix("198.18.0.0/16") }
 
 // Accept implements native.Link.
-func (m *machine) Accept(addrs []netip.Addr) error {
+func (m *machine) Accept(addrs map[loadinfo.ServiceID][]netip.Addr) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.accepted = slices.Clone(addrs)
+	m.accepted = slices.Clone(addrs[loadinfo.HashService("web")])
 	return nil
 }
 

@@ -75,7 +75,7 @@ func (x *insider) prove(id string, port uint16) {
 func claims(id string, at netip.AddrPort, dialled ...netip.Addr) loadinfo.Report {
 	return loadinfo.Report{
 		ID: id, Boot: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Dialled: dialled, Resources: loadinfo.Unknown,
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true}},
+		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true, Frontends: dialled}},
 	}
 }
 

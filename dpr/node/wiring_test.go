@@ -29,7 +29,6 @@ type stub struct {
 	native.None
 	log     bytes.Buffer
 	err     error // what its operations return
-	note    uint32
 	mtu     int
 	port    uint16 // where a server listens
 	peers   []dpr.Peer
@@ -37,8 +36,6 @@ type stub struct {
 	sent    []dpr.Packet
 }
 
-func (s *stub) Note() uint32                           { return s.note }
-func (s *stub) SaveNote(note uint32)                   { s.note = note }
 func (s *stub) PathMTU(netip.Addr) (int, error)        { return s.mtu, nil }
 func (s *stub) SetPeers(p []dpr.Peer) error            { s.peers = p; return s.err }
 func (s *stub) Abort(a []netip.Addr) (int, error)      { s.aborted = a; return len(a), s.err }
@@ -83,7 +80,7 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 		n := s.node(t)
 		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{
 			ID: "b", Boot: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.2"),
-			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1}},
+			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
 		}, time.Now()))
 		n.refresh(time.Now())
 		require.Empty(t, s.logged())
@@ -104,13 +101,11 @@ func parsed(t *testing.T, p dpr.Packet) (h header.Packet) {
 	return h
 }
 
-func TestDrainSurvivesARestart(t *testing.T) {
-	s := new(stub)
-	n := s.node(t)
+func TestDrainBeforeRun(t *testing.T) {
+	n := new(stub).node(t)
 	n.Drain(HandNothing)
 	require.Equal(t, loadinfo.Joining, n.State())
 	n.Drain(TakeNothing)
-	n = s.node(t)
 	n.setState(loadinfo.Joining, loadinfo.Up)
 	require.Equal(t, loadinfo.Draining, n.State())
 	require.Equal(t, TakeNothing, n.Status().Drain)
@@ -312,7 +307,7 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 		counted := countingKernel{sockets: dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
 		n.host.Kernel = counted
 		require.NoError(t, n.Reconfigure(cfg))
-		require.NotContains(t, n.sockets, "dns")
+		require.Same(t, counted.sockets.Live, n.sockets["dns"].Live)
 		require.Same(t, web.Live, n.sockets["web"].Live)
 		require.Same(t, counted.sockets.Live, n.sockets["mail"].Live)
 	})
@@ -348,8 +343,8 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		require.NoError(t, n.Reconfigure(cfg))
 		n.engine.Enter(&dpr.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: n.engine.PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
-			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1}}
-			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Services: services}, time.Now()))
+			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Dialled}}
+			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Dialled: b.Dialled, Services: services}, time.Now()))
 			n.refresh(time.Now())
 			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
 			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}

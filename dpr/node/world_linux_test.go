@@ -147,6 +147,7 @@ func (r role) config() node.Config {
 		Report:   r.Report,
 		Keys:     []loadinfo.Key{{ID: 1, Secret: secret}},
 		Period:   period,
+		NoPin:    true,
 		MaxFlows: 4096, // allocating a million takes longer than most tests
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: r.Level})),
 	}

@@ -1,0 +1,67 @@
+package node
+
+import (
+	"net/netip"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
+type multihomed struct {
+	serving
+	absent []netip.Addr
+}
+
+func (k *multihomed) Lost(addrs []netip.Addr) []netip.Addr {
+	return slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(k.absent, a) })
+}
+
+func (*multihomed) Network(a netip.Addr) (p netip.Prefix) {
+	if a.Is4() {
+		p, _ = a.Prefix(24)
+	}
+	return p
+}
+
+// configure makes k the kernel of a node, whose service gets the addresses.
+func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihomed {
+	cfg := n.cfg
+	n.host.Kernel, cfg.Services = k, []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
+	require.NoError(t, n.Reconfigure(cfg))
+	n.failover.own.check(time.Now())
+	return k
+}
+
+// flowsTo returns an established connection to each address, which the peer serves.
+func flowsTo(peer dpr.PeerID, addrs ...string) (flows []dpr.Carried) {
+	for _, a := range ips(addrs...) {
+		flows = append(flows, dpr.Carried{
+			Proto: dpr.TCP, Client: addrPorts("203.0.113.1:1")[0], Dialled: netip.AddrPortFrom(a, 80), State: dpr.Established, Peer: peer,
+		})
+	}
+	return flows
+}
+
+func TestAddressesThatWereNeverThere(t *testing.T) {
+	n, k := new(stub).node(t), &multihomed{absent: ips("192.0.2.7", "2001:db8::1")}
+	k.configure(t, n, "192.0.2.7", "2001:db8::1")
+	require.Equal(t, k.absent[1:], n.Status().Members[0].Dialled, "no neighbour can take over this one")
+	require.Equal(t, k.absent, n.Status().Lost)
+	require.Equal(t, ips("0.0.0.0", "2001:db8::1"), n.Status().Members[0].Services[0].Frontends, "the second may be routed here")
+	require.NoError(t, n.Reconfigure(n.cfg))
+	require.Empty(t, n.Status().Lost)
+}
+
+func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
+	n := new(stub).node(t)
+	new(multihomed).configure(t, n, "192.0.2.1").absent = ips("192.0.2.1")
+	n.checkOffer(time.Now())
+	_, err := reportSocket{nil, n.failover.own}.WriteToUDPAddrPort(nil, addrPorts("192.0.2.2:6082")[0])
+	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
+}
