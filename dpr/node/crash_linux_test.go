@@ -99,12 +99,14 @@ func TestStartAfterKill(t *testing.T) {
 	b.serve(t, port)
 	before := dump(t, a.Host)
 	b.open(t, b.role("").config())
+	pinned := a.role("b")
+	pinned.Pin = pinFolder(t)
 	for range 2 {
-		kill(t, a.start(t, a.role("b")))
+		kill(t, a.start(t, pinned))
 		require.NotEqual(t, before, dump(t, a.Host), "it had no time to undo anything")
 	}
-	a.start(t, a.role("b"))
-	servedBy(t, w.client, a.at(port), "b")
+	a.start(t, pinned)
+	servedBy(t, w.client, a.at(port), "b").finish(t)
 	a.stop()
 	requireSame(t, before, dump(t, a.Host))
 }
@@ -126,8 +128,7 @@ func TestStoppedRouter(t *testing.T) {
 	require.NoError(t, redirected.echo())
 }
 
-// When a serving host's router is killed, its connections wait for the next router: the host is not
-// dead.
+// When a serving host's router is killed, its connections go on, and the next router counts them.
 func TestKilledServingRouter(t *testing.T) {
 	skip.Long(t, "TestKilledRouter is enough for a short run")
 	t.Parallel()
@@ -136,10 +137,18 @@ func TestKilledServingRouter(t *testing.T) {
 	a.serve(t, port)
 	b.serve(t, port)
 	b.open(t, b.role("a").config())
-	process := a.start(t, a.role(""))
+	pinned := a.role("")
+	pinned.Pin = pinFolder(t)
+	process := a.start(t, pinned)
 	redirected := servedBy(t, w.client, b.at(port), "a")
 	kill(t, process)
 	eventually(t, "b misses a's reports", func() bool { return member(b.node, "a").State != loadinfo.Up })
-	a.start(t, a.role(""))
 	require.NoError(t, redirected.echo())
+	killed := member(b.node, "a").Boot
+	a.start(t, pinned)
+	require.NoError(t, redirected.echo())
+	eventually(t, "the connection counts", func() bool {
+		m := member(b.node, "a")
+		return m.Boot != killed && m.Services[0].Conns == 1
+	})
 }

@@ -75,7 +75,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	set := func(s dpr.Service) error { return h.Do(func() error { return l.SetServices([]dpr.Service{s}) }) }
 	mail := dpr.Service{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: ips("192.0.2.1")}
 	require.NoError(t, set(mail))
-	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "has no Port": {Name: "x", Proto: dpr.TCP}, "neither TCP": {}} {
+	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "not a range": {Name: "x", Proto: dpr.TCP}} {
 		require.ErrorContains(t, set(s), want)
 	}
 	require.Equal(t, []dpr.Service{mail}, l.link.services)

@@ -168,7 +168,7 @@ func TestWhenASuspectIsSkipped(t *testing.T) {
 	require.EqualValues(t, 15, present(&h))
 }
 
-func TestOneBrokenPathIsEnough(t *testing.T) {
+func TestOneWorkingPathIsEnough(t *testing.T) {
 	p, list := probed(), pathsTo(false, "b", "b")
 	list[1].key.dialled = addrPorts("[2001:db8::1]:80")[0]
 	p.follow(list)
@@ -182,8 +182,9 @@ func TestOneBrokenPathIsEnough(t *testing.T) {
 	for range 100 { // in any order of the map
 		snap := &lb.Snapshot{Self: -1, Hosts: []lb.Host{{ID: "b"}}}
 		p.mark(snap, "web")
-		require.Equal(t, lb.Unhealthy, snap.Hosts[0].Flags)
+		require.Zero(t, snap.Hosts[0].Flags)
 	}
+	require.Equal(t, map[string][]netip.Addr{"b": ips("2001:db8::1")}, p.blocked("web"))
 	for _, works := range []bool{true, false} { // a broken path starts again when its host is back
 		x.tries[0].ok = works
 		for _, away := range []bool{false, true, true} {
@@ -215,7 +216,7 @@ func TestWhatIsProbed(t *testing.T) {
 			require.Equal(t, []bool{tt.lenient, tt.away}, []bool{list[0].lenient, list[0].away})
 		}
 		// Only while others are heard does the board count "b" as down.
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Services: n.peers["b"].Services}, time.Now()))
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1}, time.Now()))
 		require.Equal(t, loadinfo.Down, n.board.Member("b", time.Now()).State)
 		require.True(t, l.targets()[0].away)
 		require.NoError(t, n.engine.SetPeers(nil))

@@ -394,8 +394,8 @@ func TestPathChanges(t *testing.T) {
 	})
 }
 
-// A host that comes back on another network, with a new address, is reached by the way that works now,
-// and keeps its connections.
+// A host that comes back on another network, with a new address, is reached by the way that works now.
+// Connections that it served at its old address are reset.
 func TestPeerMoves(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
@@ -413,10 +413,11 @@ func TestPeerMoves(t *testing.T) {
 	}
 	b.addr = there[0].Addr()
 	b.open(t, b.role("").config())
-	require.NoError(t, c.echo())
+	requireReset(t, c)
 	a.awaitWay(t, "b", dpr.ByTunnel)
+	c = servedBy(t, w.client, a.at(port), "b")
 	c.download(t, mebibyte)
-	servedBy(t, w.client, a.at(port), "b").upload(t, mebibyte)
+	c.upload(t, mebibyte)
 }
 
 func less(link int) func(bool) int { return func(v6 bool) int { return link - overhead(v6) } }

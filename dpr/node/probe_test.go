@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // probed returns a prober that knows a path to each of the peers.
@@ -234,7 +235,11 @@ func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {
 func TestProbesOfBothFamilies(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		cfg, l := n.current.Load(), n.probeLoop
-		cfg.Services[0].Addrs = ips("2001:db8::1", "192.0.2.7", "192.0.2.8")
+		cfg.Services[0].Addrs = ips("2001:db8::1", "192.0.2.7")
+		b := n.peers["b"]
+		b.Dialled = ips("192.0.2.2", "2001:db8::2")
+		web := []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: b.Dialled}}
+		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2, Node: b.Node, Dialled: b.Dialled, Services: web}, time.Now()))
 		cfg.Services = append(cfg.Services, Service{Name: "not on b", Port: 25, Addrs: ips("192.0.2.7")})
 		l.prober.follow(l.targets())
 		var probes []probe

@@ -225,7 +225,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		kernel := &serving{flows: []dpr.Carried{{Proto: dpr.TCP, Dialled: at[1]}, {Proto: dpr.TCP, Dialled: at[2]}, {Proto: dpr.UDP, Dialled: at[2]}}}
+		kernel := &serving{flows: []dpr.Carried{{Proto: dpr.TCP, Dialled: at[1]}, {Proto: dpr.TCP, Dialled: at[2]}}}
 		n.host.Kernel = kernel
 		n.failover.recaller.enter("b", []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Closing}, at[:1]}, {servedAt{dpr.UDP, at[2], dpr.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
 		all, err := n.Connections()

@@ -160,7 +160,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		for seq := range uint64(10) { // until the peer has joined
 			now = <-time.After(n.cfg.Period)
 			b := n.peers["b"]
-			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Services: b.Services}, now))
+			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Dialled: b.Dialled, Services: b.Services}, now))
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 3)

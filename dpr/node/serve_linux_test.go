@@ -64,6 +64,11 @@ func (h *host) serveAt(t *testing.T, at netip.AddrPort) *server {
 	t.Helper()
 	ln, err := h.Listen("tcp", at.String())
 	require.NoError(t, err)
+	return h.serveOn(t, ln)
+}
+
+// serveOn starts a server on a listener, until the test ends.
+func (h *host) serveOn(t *testing.T, ln net.Listener) *server {
 	s := &server{listener: ln, conns: make(map[net.Conn]bool)}
 	s.wg.Go(func() { s.run(h.Name()) })
 	t.Cleanup(s.close)

@@ -167,3 +167,13 @@ func TestKeyChanges(t *testing.T) {
 	}
 	require.Len(t, derived, 4, "each key and each purpose has its own secret")
 }
+
+func TestStateIsPinnedByDefault(t *testing.T) {
+	for noPin, want := range map[bool]string{false: "/sys/fs/bpf/carom", true: ""} {
+		cfg := smallConfig()
+		cfg.NoPin = noPin
+		cfg, err := cfg.withDefaults()
+		require.NoError(t, err)
+		require.Equal(t, want, cfg.Pin)
+	}
+}

@@ -133,6 +133,7 @@ type role struct {
 	// SendTo is the host that gets all new connections; without it they stay.
 	SendTo string
 	Level  slog.Level // the log level
+	Pin    string     // without it nothing is pinned
 }
 
 func (h *host) role(sendTo string) role {
@@ -147,7 +148,8 @@ func (r role) config() node.Config {
 		Report:   r.Report,
 		Keys:     []loadinfo.Key{{ID: 1, Secret: secret}},
 		Period:   period,
-		NoPin:    true,
+		Pin:      r.Pin,
+		NoPin:    r.Pin == "",
 		MaxFlows: 4096, // allocating a million takes longer than most tests
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: r.Level})),
 	}
