@@ -30,7 +30,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	return func(yield func(dpr.FlowInfo) bool) {
 		for i := range served {
 			f := &served[i]
-			service := s.serviceAt(f.Proto, f.Dialled.Port())
+			service := s.serviceOf(f)
 			if service == "" {
 				continue
 			}
@@ -49,16 +49,22 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	}, nil
 }
 
-// serviceAt returns the name of the service on a port, or "" if there is none.
-func (s *setup) serviceAt(proto dpr.Proto, port uint16) string {
+// serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
+// services that share its port, the address at which it is served decides.
+func (s *setup) serviceOf(f *dpr.Carried) (name string) {
+	own := cmp.Or(f.Inner.Frontend, f.Dialled).Addr()
 	for _, list := range [][]Service{s.Services, s.former} {
 		for i := range list {
-			if list[i].Proto == proto && list[i].has(port) {
+			if list[i].Proto != f.Proto || !list[i].has(f.Dialled.Port()) {
+				continue
+			}
+			if covered(list[i].Addrs, own) {
 				return list[i].Name
 			}
+			name = cmp.Or(name, list[i].Name)
 		}
 	}
-	return ""
+	return name
 }
 
 // Hash returns a connection as policies see it. The result is the same on all hosts.
