@@ -175,15 +175,12 @@ func (c *Config) validateService(s *Service) error {
 // has reports whether the port is one of the service's.
 func (s *Service) has(port uint16) bool { return s.Port <= port && port <= max(s.Port, s.PortEnd) }
 
-// conflict returns an error if the services cannot coexist. TCP services cannot share a port even at
-// different addresses, because connections are listed and adopted by port. UDP services can.
+// conflict returns an error if the services cannot coexist. They may share a port at different addresses.
 func (s *Service) conflict(o *Service) error {
 	port := max(s.Port, o.Port)
 	switch {
 	case s.Name == o.Name:
 		return errors.New("the name is used twice: give each service its own")
-	case s.Proto == dpr.TCP && o.Proto == dpr.TCP && s.has(port) && o.has(port):
-		return fmt.Errorf("port %d is also used by %q: give each TCP service its own ports", port, o.Name)
 	case s.Proto == o.Proto && s.has(port) && o.has(port) && s.sharesAddr(o):
 		return fmt.Errorf("port %d is also used by %q at the same address: give another port", port, o.Name)
 	}
