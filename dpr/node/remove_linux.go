@@ -4,9 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"net/netip"
+	"runtime"
 	"sync"
+
+	"github.com/vishvananda/netns"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
@@ -52,8 +56,13 @@ func (c *Config) leave(peers []dpr.Peer) error {
 		return fmt.Errorf("node: TunnelPort %d: %w", c.TunnelPort, err)
 	}
 	defer ln.Close()
+	home, err := netns.Get()
+	if err != nil {
+		return fmt.Errorf("node: network namespace: %w", err)
+	}
+	defer home.Close()
 	channel, err := control.New(control.Config{
-		ID: c.ID, Keys: ring, Listener: ln, Dial: c.dialer(), Log: c.Logger,
+		ID: c.ID, Keys: ring, Listener: ln, Dial: dialIn(home, c.dialer()), Log: c.Logger,
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
 	if err != nil {
@@ -69,4 +78,34 @@ func (c *Config) leave(peers []dpr.Peer) error {
 	}
 	telling.Wait()
 	return errors.Join(errs...)
+}
+
+// dialIn makes a dial function use a network namespace, whichever thread it is called on.
+func dialIn(home netns.NsHandle, dial dialFunc) dialFunc {
+	return func(ctx context.Context, to netip.AddrPort) (conn net.Conn, err error) {
+		var dialling sync.WaitGroup
+		dialling.Go(func() {
+			runtime.LockOSThread() // for good: the thread ends with this goroutine
+			if err = enter(home); err == nil {
+				conn, err = dial(ctx, to)
+			}
+		})
+		dialling.Wait()
+		return conn, err
+	}
+}
+
+type dialFunc = func(context.Context, netip.AddrPort) (net.Conn, error)
+
+// enter moves this thread to a network namespace. That needs CAP_SYS_ADMIN, unless it is there already.
+func enter(ns netns.NsHandle) error {
+	here, err := netns.Get()
+	if err != nil {
+		return err
+	}
+	defer here.Close()
+	if here.Equal(ns) {
+		return nil
+	}
+	return netns.Set(ns)
 }
