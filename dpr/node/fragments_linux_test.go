@@ -40,9 +40,6 @@ func (h *host) echoUDP(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, raw.Control(func(fd uintptr) {
 		err = unix.SetsockoptInt(int(fd), level, option, 1)
-		if err == nil && h.addr.Is6() {
-			err = unix.SetsockoptInt(int(fd), level, unix.IPV6_FREEBIND, 1)
-		}
 	}))
 	require.NoError(t, err)
 	done := make(chan struct{})
@@ -211,7 +208,7 @@ func TestLongDatagrams(t *testing.T) {
 					if !tt.v6 { // the application has to send less
 						_, err := c.Write(want)
 						require.ErrorIs(t, err, unix.EMSGSIZE)
-						want = want[:entry.node.Status().MTU["b"]-28]
+						want = want[:ethernet-overhead(false)-28]
 					}
 				}
 				errors := entry.node.Status().Engine.Errors

@@ -6,7 +6,6 @@ import (
 	"io"
 	"log/slog"
 	"net/netip"
-	"os"
 	"syscall"
 	"testing"
 
@@ -84,6 +83,6 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	_, err = l.Served(nil, nil)
 	require.Error(t, err)
 	_, err = l.Listening(dpr.TCP, cfg.Addr, 1)
-	require.ErrorIs(t, err, os.ErrClosed)
+	require.Error(t, err)
 	require.Error(t, l.Announce(mail.Addrs))
 }

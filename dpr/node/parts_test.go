@@ -216,7 +216,7 @@ func TestWhatIsProbed(t *testing.T) {
 			require.Equal(t, []bool{tt.lenient, tt.away}, []bool{list[0].lenient, list[0].away})
 		}
 		// Only while others are heard does the board count "b" as down.
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1}, time.Now()))
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Dialled: n.peers["b"].Dialled, Services: n.peers["b"].Services}, time.Now()))
 		require.Equal(t, loadinfo.Down, n.board.Member("b", time.Now()).State)
 		require.True(t, l.targets()[0].away)
 		require.NoError(t, n.engine.SetPeers(nil))

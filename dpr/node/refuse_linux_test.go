@@ -32,7 +32,8 @@ func TestOpenRefuses(t *testing.T) {
 	taken, err := a.ListenPacket("udp", "10.1.0.1:7000")
 	require.NoError(t, err)
 	defer taken.Close()
-	before := dump(t, a.Host)
+	before, pinned := dump(t, a.Host), a.role("")
+	pinned.Pin = pinFolder(t)
 	for _, c := range []struct {
 		name   string
 		change func(*node.Config)
@@ -77,7 +78,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"alias prefix", func(c *node.Config) { c.AliasPrefixes = []netip.Prefix{{}} }, []string{"AliasPrefixes[0]", "give"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			cfg := a.role("").config()
+			cfg := pinned.config()
 			cfg.Logger = slog.New(slog.DiscardHandler)
 			c.change(&cfg)
 			var n *node.Node
@@ -96,6 +97,7 @@ func TestOpenRefuses(t *testing.T) {
 				require.Contains(t, err.Error(), word)
 			}
 			requireSame(t, before, dump(t, a.Host))
+			require.NoDirExists(t, pinned.Pin)
 		})
 	}
 }

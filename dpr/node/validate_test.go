@@ -96,12 +96,13 @@ func TestLimitsOfServices(t *testing.T) {
 		{Name: "TCP on a UDP port", Port: 53},
 		{Name: "UDP on a TCP port", Proto: dpr.UDP, Port: 80},
 		{Name: "UDP at another address", Proto: dpr.UDP, Port: 53, Addrs: other},
+		{Name: "TCP at another address", Port: 79, PortEnd: 80, Addrs: other},
 		{Name: "a lower UDP port", Proto: dpr.UDP, Port: 52},
 		{Name: "a NAT port at another address", Port: 61000, Addrs: other},
 	}, []Service{
 		{Name: "web", Port: 81},
 		{Name: "no port"},
-		{Name: "TCP at another address", Port: 79, PortEnd: 80, Addrs: other},
+		{Name: "TCP at the same address", Port: 79, PortEnd: 80},
 		{Name: "UDP at the same address", Proto: dpr.UDP, Port: 53},
 		{Name: "the port of reports", Proto: dpr.UDP, Port: defaultReportPort},
 	}...)
