@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -152,6 +153,9 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 // settleLimit is how long a node that stops waits for its peers.
 const settleLimit = 500 * time.Millisecond
 
+// maxSettled is about as many connections as a peer can be queried for in that time.
+const maxSettled = 16 * maxQuestions
+
 // settleAll finds out which redirected connections have just ended, and lets the peers do the same while
 // this host can still tell them. Otherwise what is pinned would stay for the sake of such connections.
 func (c *confirmer) settleAll(peers []loadinfo.Member) {
@@ -172,14 +176,18 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 	}
 	flows := make(map[dpr.PeerID][]dpr.Carried)
 	for f := range c.offload.Flows() {
-		if f.Proto == dpr.TCP && len(flows[f.Peer]) < maxQuestions {
+		if f.Proto == dpr.TCP && f.State != dpr.Closed && len(flows[f.Peer]) < maxSettled {
 			flows[f.Peer] = append(flows[f.Peer], f)
 		}
 	}
 	var asking sync.WaitGroup
 	for i := range peers {
 		if id := c.engine.PeerID(peers[i].ID); id != 0 && len(flows[id]) > 0 {
-			asking.Go(func() { c.forgetGone(ctx, &peers[i], flows[id]) })
+			asking.Go(func() {
+				for some := range slices.Chunk(flows[id], maxQuestions) {
+					c.forgetGone(ctx, &peers[i], some)
+				}
+			})
 		}
 	}
 	asking.Wait()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"iter"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -380,5 +381,30 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 		require.ErrorContains(t, n.equip(first), "no service")
 		n.choose(time.Now())
 		require.Regexp(t, "cannot reassign.*no service", s.logged())
+	})
+}
+
+// A flowList is an Offload that only lists and forgets flows.
+type flowList struct {
+	dpr.Offload
+	flows, forgotten []dpr.Carried
+}
+
+func (l *flowList) Flows() iter.Seq[dpr.Carried] { return slices.Values(l.flows) }
+func (l *flowList) Forget(f *dpr.Carried)        { l.forgotten = append(l.forgotten, *f) }
+
+// A busy host has more connections that have just ended than fit in one query.
+func TestAllEndedFlowsAreSettled(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		closing := dpr.Carried{Proto: dpr.TCP, State: dpr.Closing, Peer: n.engine.PeerID("b")}
+		list := &flowList{flows: slices.Repeat([]dpr.Carried{closing}, 2*maxQuestions+1)}
+		n.confirmer.offload = list
+		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
+			require.LessOrEqual(t, len(q.(question)), maxQuestions)
+			*answer.(*[]dpr.Life) = slices.Repeat([]dpr.Life{dpr.Gone}, len(q.(question)))
+			return nil
+		}
+		n.confirmer.settle(t.Context(), n.peers["b"])
+		require.Equal(t, len(list.flows), len(list.forgotten))
 	})
 }
