@@ -105,8 +105,9 @@ func (n *Node) addRuledOut(s *Status) {
 // addresses that this host has taken over. It marks the peers that can get none at all. Of those it
 // returns the ones that lack every address, so that their UDP flows can move.
 func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[string][]netip.Addr, lacking []string) {
-	unserved = n.prober.blocked(service.Name)
-	lists := append(n.failover.takenFrontends(service.Name), n.failover.own.frontends(service.Addrs))
+	unserved = make(map[string][]netip.Addr)
+	ours, working := n.failover.own.frontends(service.Addrs), n.prober.working(service.Name)
+	lists := append(n.failover.takenFrontends(service.Name), ours)
 	for i := range snap.Hosts {
 		host := &snap.Hosts[i]
 		m := n.peers[host.ID]
@@ -117,7 +118,8 @@ func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[s
 		servesSome := false
 		for _, frontends := range lists {
 			for _, a := range frontends {
-				if whyUnserved(a, frontends, report) == "" {
+				awaitsProbe := n.prober.on && slices.Contains(ours, a) && !slices.Contains(working[host.ID], a)
+				if !awaitsProbe && whyUnserved(a, frontends, report) == "" {
 					servesSome = true
 				} else {
 					unserved[host.ID] = append(unserved[host.ID], a)

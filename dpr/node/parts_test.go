@@ -184,7 +184,7 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 		p.mark(snap, "web")
 		require.Zero(t, snap.Hosts[0].Flags)
 	}
-	require.Equal(t, map[string][]netip.Addr{"b": ips("2001:db8::1")}, p.blocked("web"))
+	require.Equal(t, map[string][]netip.Addr{"b": {list[0].key.dialled.Addr()}}, p.working("web"))
 	for _, works := range []bool{true, false} { // a broken path starts again when its host is back
 		x.tries[0].ok = works
 		for _, away := range []bool{false, true, true} {

@@ -308,16 +308,9 @@ func (p *prober) mark(s *lb.Snapshot, service string) {
 	if !p.on {
 		return
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	answers := make(map[string]bool)
-	for key, x := range p.paths {
-		if key.service == service && x.why == "" {
-			answers[key.peer] = true
-		}
-	}
+	working := p.working(service)
 	for i := range s.Hosts {
-		if i != s.Self && !answers[s.Hosts[i].ID] {
+		if i != s.Self && len(working[s.Hosts[i].ID]) == 0 {
 			s.Hosts[i].Flags |= lb.Unhealthy
 		}
 	}
@@ -356,13 +349,13 @@ func (p *prober) all() map[string][]Path {
 	return list
 }
 
-// blocked returns, by peer, the addresses of a service whose probes are not answered, or not yet.
-func (p *prober) blocked(service string) map[string][]netip.Addr {
+// working returns, by peer, the addresses of a service whose probes are answered.
+func (p *prober) working(service string) map[string][]netip.Addr {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	addrs := make(map[string][]netip.Addr)
 	for key, x := range p.paths {
-		if key.service == service && x.why != "" {
+		if key.service == service && x.why == "" {
 			addrs[key.peer] = append(addrs[key.peer], key.dialled.Addr())
 		}
 	}

@@ -291,3 +291,17 @@ func TestPathIsLossyUntilNoLossIsLeft(t *testing.T) {
 	x.weigh()
 	require.False(t, x.lossy, "the losses of a silent host do not count")
 }
+
+// A peer may refuse a new address, even though it serves for another.
+func TestNewAddressAwaitsItsProbe(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		b, web := n.peers["b"], &n.current.Load().Services[0]
+		b.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Frontends: ips("192.0.2.2", "192.0.2.12")}}
+		n.peers["b"], n.prober.on = b, true
+		n.prober.follow(n.probeLoop.targets())
+		n.prober.of["b"][0].why = ""
+		web.Addrs = ips("192.0.2.1", "192.0.2.11")
+		unserved, _ := n.markUnserved(n.board.Snapshot("web", time.Now()), web)
+		require.Equal(t, map[string][]netip.Addr{"b": web.Addrs[1:]}, unserved)
+	})
+}
