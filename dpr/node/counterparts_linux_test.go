@@ -97,8 +97,11 @@ func (h *host) flowOf(t *testing.T, c net.Conn) dpr.FlowInfo {
 }
 
 // Each of two services on one port is served at its own address, and is counted and listed by its name.
+// That survives restarts: b's with its pins, and a's without.
 func TestServicesThatShareAPort(t *testing.T) {
-	t.Parallel()
+	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
+		return
+	}
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
 		w := newWorld(t, v6, "a", "b")
@@ -106,9 +109,10 @@ func TestServicesThatShareAPort(t *testing.T) {
 		frontends := func(h *host) map[string]netip.AddrPort {
 			return map[string]netip.AddrPort{"first": h.at(port), "second": h.second()}
 		}
+		configs := make(map[*host]node.Config)
 		for _, h := range w.hosts {
 			cfg := h.withSecond(t, "")
-			cfg.Services = nil
+			cfg.Services, cfg.Pin, cfg.NoPin = nil, pinFolder(t), h == a
 			for name, at := range frontends(h) { // in any order
 				h.serveAt(t, at)
 				h.serveDatagramsAt(t, at)
@@ -118,14 +122,28 @@ func TestServicesThatShareAPort(t *testing.T) {
 					})
 				}
 			}
+			configs[h] = cfg
 			h.open(t, cfg)
 		}
+		streams, datagrams := make(map[string]*conn), make(map[string]net.Conn)
 		for name, at := range frontends(a) {
-			for proto, c := range map[dpr.Proto]net.Conn{dpr.TCP: servedBy(t, w.client, at, "b"), dpr.UDP: a.redirectedDatagrams(t, at)} {
-				f := b.flowOf(t, c)
-				require.Equal(t, name+proto.String(), f.Service)
-				require.Equal(t, frontends(b)[name], f.Inner.Frontend)
-				eventually(t, "it counts", func() bool { return b.node.Status().Services[f.Service].Conns == 1 })
+			streams[name], datagrams[name] = servedBy(t, w.client, at, "b"), a.redirectedDatagrams(t, at)
+		}
+		for _, restarted := range []*host{nil, b, a} {
+			if restarted != nil {
+				restarted.stop()
+				restarted.open(t, configs[restarted])
+				w.await(t)
+			}
+			for name, own := range frontends(b) {
+				require.NoError(t, streams[name].echo())
+				require.Equal(t, name+dpr.TCP.String(), a.flowOf(t, streams[name]).Service)
+				for proto, c := range map[dpr.Proto]net.Conn{dpr.TCP: streams[name], dpr.UDP: datagrams[name]} {
+					f := b.flowOf(t, c)
+					require.Equal(t, name+proto.String(), f.Service)
+					require.Equal(t, own, f.Inner.Frontend)
+					eventually(t, "it counts", func() bool { return b.node.Status().Services[f.Service].Conns == 1 })
+				}
 			}
 		}
 	})
