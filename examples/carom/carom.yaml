@@ -33,7 +33,7 @@ services:
     # tcp or udp.
     #protocol: tcp
     # The port that clients dial and that the server listens on, or a range such as
-    # 8000-8010. Two TCP services cannot share a port. Required.
+    # 8000-8010. Services can share a port only at different addrs. Required.
     port: 80
     # The addresses of this host that clients dial, IPv4, IPv6 or both. An address that ends
     # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
