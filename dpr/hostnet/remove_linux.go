@@ -135,6 +135,9 @@ func Remove(folder string) error {
 		d.abort(sockets)
 		return removePinned(nl, dir)
 	})
+	if errors.Is(err, unix.EWOULDBLOCK) { // the filters are those of the router that has the lock
+		return wrap(err, "hostnet: Remove")
+	}
 	if err == nil && folder != "" {
 		err = errors.Join(removeOrphans(folder), removeIfEmpty(folder))
 	}
