@@ -92,18 +92,12 @@ func exits(t *testing.T, k *kernel, s sight) {
 		e.write(t, in)
 		require.Equal(t, want, p.where(t, out, true), dprtest.Describe(in))
 	}
-	gateway, old := s.own.Addr().Next(), s.own.Addr().Next().Next()
-	near := netip.MustParseAddr(map[bool]string{true: "10.1.0.7", false: "fd01::ffff:0:7"}[gateway.Is4()])
-	for name, a := range map[string]netip.Addr{"gate": gateway, "old": old, "near": near} {
-		p.neighbour(t, eth0, a, name)
-	}
+	gateway := s.own.Addr().Next()
+	p.neighbour(t, eth0, gateway, "gate")
 	p.neighbour(t, eth1, s.client.Addr(), "far")
-	for _, route := range []*netlink.Route{
-		{Dst: hostNet(near), Gw: gateway.AsSlice()}, {Dst: hostNet(s.client.Addr()), Gw: gateway.AsSlice()},
-	} {
-		require.NoError(t, nl.RouteAdd(route))
-		defer nl.RouteDel(route)
-	}
+	route := &netlink.Route{Dst: hostNet(s.client.Addr()), Gw: gateway.AsSlice()}
+	require.NoError(t, nl.RouteAdd(route))
+	defer nl.RouteDel(route)
 	tun, err := nl.LinkByName(k.tun.Name)
 	require.NoError(t, err)
 	reset := dprtest.Options{Flags: rstFlag} // which nobody answers
@@ -127,16 +121,6 @@ func exits(t *testing.T, k *kernel, s sight) {
 
 	defer k.carry(t, s, plain)()
 	goes("gate by eth0", dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), reset), hopped(out))
-
-	// From a lost address, routes count only for distant clients without a known gateway.
-	defer k.SetLost(nil)
-	before, toNear := k.counted(t, "to client"), dprtest.TCP(s.own, netip.AddrPortFrom(near, 1), reset)
-	for via, want := range map[netip.Addr]string{{}: "gate", old: map[bool]string{true: "old", false: "gate"}[old.Is4()]} {
-		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr(), Interface: eth0, Network: netip.PrefixFrom(s.own.Addr(), 24), Gateway: via}}))
-		goes("near by eth0", toNear, toNear)
-		goes(want+" by eth0", out, out)
-	}
-	require.Equal(t, before+4, k.counted(t, "to client"))
 }
 
 // A priority tag is removed from all packets that go to a peer or to the engine.
@@ -171,7 +155,4 @@ func sendTagged(t *testing.T, k *kernel, s sight, ingress *ebpf.Program, tags ..
 	p.neighbour(t, int(k.nic), s.peer[dpr.ByLink].Addr(), family)
 	segment := dprtest.TCP(s.client, s.own, data)
 	goes(family+" by eth0", segment, hopped(segment))
-	require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr(), Divert: true}}))
-	defer k.SetLost(nil)
-	goes("engine", segment, segment)
 }

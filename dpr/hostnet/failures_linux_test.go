@@ -4,7 +4,6 @@ import (
 	"errors"
 	"io"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -43,15 +42,13 @@ func TestFailuresOfStart(t *testing.T) {
 	require.NoError(t, err)
 	for in := range lab.Injections(t) {
 		n := newNet(cfg)
-		require.NoError(t, r.host.Do(n.findInterfaces))
-		r.log.Reset()
+		require.NoError(t, errors.Join(r.host.Do(n.findInterfaces), r.host.Do(n.openSockets)))
 		r.reports(in, func() error {
 			if err := n.loadDatapath(); err != nil {
 				return err
 			}
 			return n.Attach()
-		}, "attachToSockets")
-		require.Equal(t, strings.Contains(in.Site, "attachToSockets"), strings.Contains(r.log.String(), lab.ErrInjected.Error()), in.Site)
+		})
 		require.NoError(t, n.Close())
 		requireSame(t, before, network(t, r.host), in.Site)
 	}
@@ -64,6 +61,7 @@ func TestFailuresOfLoading(t *testing.T) {
 		"map the counters":  func(s *ebpf.CollectionSpec) { s.Maps[datapathMapCounters].Flags = 0 },
 		"map the filter":    func(s *ebpf.CollectionSpec) { s.Maps[datapathMapFlowFilter].Flags = 0 },
 		"map the heartbeat": func(s *ebpf.CollectionSpec) { s.Maps[datapathMapRouters].Flags = 0 },
+		"map the summary":   func(s *ebpf.CollectionSpec) { s.Maps[datapathMapNatSummaries].Flags = 0 },
 		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarKeyId] = s.Variables[datapathVarNode] },
 	} {
 		r.config.edit = func(s *ebpf.CollectionSpec) { hollowOut(s); edit(s) }
@@ -84,21 +82,19 @@ func TestFailuresOfClose(t *testing.T) {
 }
 
 func TestFailuresOfSetPeers(t *testing.T) {
-	r := newFailingRig(t).start()
-	r.routeBySource(100, 1000)
-	before, peers := network(t, r.host), []dpr.Peer{member(linked)}
-	peers[0].Addrs = peers[0].Addrs[1:] // IPv6 takes more steps
+	r, peer := newFailingRig(t).start(), member(linked)
+	peer.Counterparts = counterparts(peer.Addrs, addrs(r.host))
 	for in := range lab.Injections(t) {
-		r.reports(in, func() error { return r.SetPeers(peers) }, "routeTo") // the peer keeps its way
-		require.NoError(t, r.SetPeers(peers))
-		require.True(t, r.has(r.Shadow(peers[0].Addrs[0]).String()), in.Site)
+		r.reports(in, func() error { return r.SetPeers([]dpr.Peer{peer}) }, "routeTo") // the peer keeps its way
+		require.NoError(t, r.SetPeers([]dpr.Peer{peer}))
+		require.Equal(t, len(peer.Counterparts), countKeys(t, r.datapath.objects.Counterparts), in.Site)
 		require.NoError(t, r.SetPeers(nil))
 	}
 	for in := range lab.Injections(t) {
-		require.NoError(t, r.SetPeers(peers))
+		require.NoError(t, r.SetPeers([]dpr.Peer{peer}))
 		r.reports(in, func() error { return r.SetPeers(nil) })
 		require.NoError(t, r.SetPeers(nil))
-		requireSame(t, before, network(t, r.host), in.Site)
+		require.Zero(t, countKeys(t, r.datapath.objects.Counterparts)+countKeys(t, r.datapath.objects.PeerAddrs), in.Site)
 	}
 }
 
@@ -138,7 +134,7 @@ func TestFailuresOfRepair(t *testing.T) {
 
 func TestFailuresOfAdoption(t *testing.T) {
 	r := newFailingRig(t)
-	r.config.Pin = pinFolder(t)
+	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
 	r.start(member(linked), member(plain))
 	require.True(t, r.carries(r.flow(1, plain)))
 	require.NoError(t, errors.Join(r.Hold(addrs(r.host), time.Hour), r.datapath.objects.Returning.Put(uint32(1), uint32(1))))
@@ -165,9 +161,7 @@ func TestFailuresOfPinning(t *testing.T) {
 		require.NoError(t, errors.Join(err, d.setCast(&r.datapath.cast)))
 		d.pins = r.datapath.pins
 		r.reports(in, d.pinMaps, "Renameat2")
-		left, err := Left(r.config.Pin)
-		require.NoError(t, err)
-		require.Len(t, left, 1, in.Site)
+		require.Len(t, leftOn(t, r.host, r.config.Pin).Peers, 1, in.Site)
 		d.pins = nil
 		require.NoError(t, d.close())
 	}
@@ -196,30 +190,24 @@ func TestFailuresOfPinnedLinks(t *testing.T) {
 	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 9999}}) }), unix.ENODEV)
 }
 
-// strangersFolder is the name of what a router of another cluster has left.
-const strangersFolder = "1-0123456789abcdef"
+// strangersFolder returns the part of a folder that a router of another cluster has on the rig's host.
+func (r *rig) strangersFolder() string {
+	var p pins
+	require.NoError(r.t, r.host.Do(func() (err error) {
+		p.netns, err = identifyNamespace()
+		return err
+	}))
+	return p.folder(&r.config, secrets("stranger")[0])
+}
 
 func TestFailuresOfRemoval(t *testing.T) {
-	r := newFailingRig(t)
-	pin := pinFolder(t)
-	r.routeBySource(100, 1000)
-	r.start(member(linked))
-	// leave sets up what a killed router leaves.
-	leave := func() {
-		dir := filepath.Join(pin, strangersFolder, pinnedMaps)
-		shadowed, err := r.datapath.objects.Shadowed.Clone()
-		require.NoError(t, err)
-		_, err = addFilter(r.nl, r.lo, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
-		require.NoError(t, errors.Join(err, r.syncPeers(), os.RemoveAll(pin), os.MkdirAll(dir, 0o700),
-			pinTypes(filepath.Join(dir, pinnedTypes)), shadowed.Pin(filepath.Join(dir, datapathMapShadowed)), shadowed.Close()))
-	}
-	for _, remove := range []func() error{
-		func() error { return Remove("") },
-		func() error { return Remove(pin) },
-	} {
+	r := newFailingRig(t).start()
+	r.config.Pin = pinFolder(t)
+	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
-			leave()
-			r.reports(in, remove)
+			_, err := addFilter(r.nl, r.lo, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
+			require.NoError(t, errors.Join(err, os.MkdirAll(r.strangersFolder(), 0o700)))
+			r.reports(in, func() error { return Remove(folder) }, "conntrack.Open", "readPinned") // they only count connections
 		}
 	}
 }
@@ -228,13 +216,12 @@ func TestFailuresOfTheFolder(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin = pinFolder(t)
 	for in := range lab.Injections(t) {
-		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(filepath.Join(r.config.Pin, strangersFolder), 0o700)))
+		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.strangersFolder(), 0o700)))
 		r.reports(in, func() error {
 			p, err := openPins(r.host.Netlink(), &r.config)
 			return errors.Join(err, p.close())
-		})
+		}, "removeOrphans")
 	}
-	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin + ".d") }), "names with dots")
 	require.NoError(t, r.host.Do(func() error {
 		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
 	}))

@@ -66,7 +66,7 @@ func mended(b []byte) []byte {
 }
 
 // compare gives a packet that arrives or leaves to the datapath and its model. A peer
-// serves the client's flows.
+// serves the client's flows; those of replies were dialled at that peer.
 func compare(t *testing.T, k *kernel, b []byte, peer dpr.PeerID, leaves bool) {
 	t.Helper()
 	is4 := b[0]>>4 != 6
@@ -78,6 +78,7 @@ func compare(t *testing.T, k *kernel, b []byte, peer dpr.PeerID, leaves bool) {
 	}
 	s := k.see(map[bool]int{false: 1}[is4])
 	m := model{kernel: k, client: s.client.Addr(), peer: peer}
+	k.clearNAT(t)
 	if peer != 0 {
 		defer k.carry(t, s, peer)()
 	}
@@ -85,6 +86,10 @@ func compare(t *testing.T, k *kernel, b []byte, peer dpr.PeerID, leaves bool) {
 	if leaves {
 		program, expect = k.datapath.objects.Egress, m.egress
 		k.answerBack(t)
+		if g, ok := look(b, is4); ok && m.isReply(&g) {
+			inner := keyOf(&dpr.Carried{Proto: dpr.Proto(g.proto), Client: g.to, Dialled: g.from})
+			require.NoError(t, k.datapath.nat.add(&inner, &datapathNatEntry{Frontend: wordsOf(s.peer[peer].Addr()), ClientPort: inner.ClientPort}))
+		}
 	}
 	clearMap[datapathFragmentKey](t, k.datapath.objects.Answers)
 	want, out := expect(slices.Clone(b), is4)
@@ -123,9 +128,9 @@ func seeds(k *kernel, s sight) (all [][]byte) {
 		own, peer := k.ends(dpr.PeerID(way))
 		for _, to := range []dprtest.Options{syn, data, options(s, data)} {
 			inner := dprtest.TCP(s.client, s.peer[way], to)
-			all = append(all, inner, enclosed(peer, own, inner, way == dpr.AndBack), dprtest.TCP(s.shadow[way], s.client, to))
+			all = append(all, inner, enclosed(peer, own, inner, way == dpr.AndBack), dprtest.TCP(s.own, s.client, to))
 		}
-		all = append(all, dprtest.Fragment(dprtest.UDP(s.shadow[way], s.client, long), 1280)...)
+		all = append(all, dprtest.Fragment(dprtest.UDP(s.game, s.client, long), 1280)...)
 		for _, b := range dprtest.Fragment(dprtest.UDP(s.game, s.client, long), 1280) {
 			all = append(all, enclosed(peer, own, b, false))
 		}
@@ -150,7 +155,7 @@ func probes(k *kernel, s sight, way dpr.Way) (all [][]byte) {
 		for by := dpr.ByLink; by <= dpr.AndBack; by++ {
 			to := netip.AddrPortFrom(client, probeport.First+1000+uint16(by))
 			answer := dprtest.TCP(s.own, to, data)
-			all = append(all, dprtest.TCP(s.shadow[way], to, syn), answer, enclosed(peer, own, answer, false))
+			all = append(all, dprtest.TCP(s.own, to, syn), dprtest.TCP(to, withPort(s.peer[way], 1000), syn), answer, enclosed(peer, own, answer, false))
 		}
 	}
 	return all

@@ -46,7 +46,6 @@ func TestHold(t *testing.T) {
 		})
 		require.NoError(t, k.SetServices(k.services))
 		passes("segment", "drop, held")
-		k.run(t, k.datapath.objects.Ingress, dprtest.TCP(s.client, s.peer[dpr.ByLink], syn)) // another connection from that port
 		require.Contains(t, k.Held(all), [2]netip.AddrPort{s.client, s.own})
 		require.Empty(t, k.Held(all), "once is enough")
 		require.NoError(t, k.Hold(all, 0))
@@ -55,30 +54,9 @@ func TestHold(t *testing.T) {
 		passes("segment when time is up", "pass, local")
 
 		require.NoError(t, k.Hold(all, time.Hour))
-		require.ErrorContains(t, k.Hold([]netip.Addr{all[0], s.client.Addr()}, 0), s.client.Addr().String())
-		passes("segment after an error", "drop, held")
+		require.NoError(t, k.Hold([]netip.Addr{s.client.Addr()}, 0))
+		passes("segment after the end at an unknown address", "drop, held")
 		require.NoError(t, k.Hold(all, 0))
-	})
-}
-
-func TestSetLost(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
-		reset := data
-		reset.Flags = dprtest.RST
-		passes := func(name, verdict string) {
-			k.pass(t, k.datapath.objects.Ingress, []passage{
-				{name, dprtest.TCP(s.client, s.own, data), verdict, nil},
-				{"reset", dprtest.TCP(s.client, s.own, reset), "pass, local", nil},
-			})
-		}
-		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr(), Divert: true}}))
-		require.NoError(t, k.SetServices(k.services))
-		passes("at the address", "redirect, captured other")
-		beat := atomic.SwapUint64(&k.beat.shared.Beat, 0)
-		passes("without a router", "pass, local")
-		atomic.StoreUint64(&k.beat.shared.Beat, beat)
-		require.NoError(t, k.SetLost([]LostAddr{{Addr: s.own.Addr()}, {Addr: s.client.Addr(), Divert: true}}))
-		passes("at another address", "pass, local")
 	})
 }
 
@@ -147,21 +125,20 @@ func at(h *lab.Host, others []netip.Addr) []dpr.Service {
 }
 
 // This host answers for a peer's address as it does for its own, except that packets that
-// stay get the shadow address.
+// stay get this host's address.
 func TestAdoptedAddress(t *testing.T) {
 	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
 		k.requireTunnel(t, s)
 		adopted := peerAddrs(back)
 		own, peer := k.ends(back)
-		web, shadow := s.peer[dpr.AndBack], s.shadow[dpr.AndBack]
+		web := s.peer[dpr.AndBack]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
 		k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
+		k.clearNAT(t)
+		served := k.connection(t, withPort(s.client, 3), web).handshake().client
 		require.NoError(t, k.SetServices(at(k.host, adopted)))
 		defer func() { require.NoError(t, k.SetServices(services(k.host))) }()
 
-		serveEcho(t, k.host, shadow.String())
-		itself := netip.AddrPortFrom(shadow.Addr(), addrPort(dial(t, k.host, shadow).LocalAddr()).Port())
-		socket := dprtest.TCP(itself, web, data)
 		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
 		for _, f := range []dpr.Carried{
 			{Service: "web", Proto: dpr.TCP, Client: carried, Dialled: web, Peer: linked, State: dpr.Established},
@@ -171,31 +148,32 @@ func TestAdoptedAddress(t *testing.T) {
 			require.True(t, ok)
 		}
 		opens, segment, datagram := dprtest.TCP(s.client, web, syn), dprtest.TCP(s.client, web, data), dprtest.UDP(here, game, data)
-		about := dprtest.TooBig(s.client.Addr(), dprtest.TCP(web, s.client, data), 1280, dprtest.ShortQuote)
+
 		always := []passage{
 			{"SYN", opens, "redirect, captured SYN", nil},
 			{"datagram", dprtest.UDP(s.client, game, data), "redirect, captured other", nil},
-			{"datagram of a flow here", datagram, "pass, local, shadowed", shadowed(datagram, web, shadow)},
+			{"datagram of a flow here", datagram, "pass, local, from peer", dprtest.UDP(here, s.game, data)},
 			{"segment of a carried flow", dprtest.TCP(carried, web, data), "redirect, carried", hopped(dprtest.TCP(carried, web, data))},
-			{"segment of a socket", socket, "pass, local, shadowed", dprtest.TCP(itself, shadow, data)},
-			{"error", about, "pass, local, shadowed", quoting(shadowed(about, web, shadow), web, shadow)},
+			{"segment of a connection here", dprtest.TCP(served, web, data), "pass, local, from peer", dprtest.TCP(served, s.own, data)},
+			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
 		}
 		k.pass(t, k.datapath.objects.Ingress, []passage{{"segment before anybody was asked", segment, "drop, held", nil}})
 		require.NoError(t, k.Hold(adopted, 0))
-		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, shadowed", shadowed(segment, web, shadow)}))
+		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
 		require.NoError(t, k.Hold(adopted, time.Hour))
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment that waits", segment, "drop, held", nil}))
-		k.expect(t, "pass, shadowed", enclosed(peer, own, opens, true)) // that no longer counts
-		answer := dprtest.TCP(shadow, s.client, accept)
-		k.pass(t, k.datapath.objects.Egress, []passage{{"answer", answer, "pass", shadowed(answer, shadow, web)}})
+		k.expect(t, "pass, from peer", enclosed(peer, own, opens, true)) // that no longer counts
+		answer := dprtest.TCP(s.own, s.client, accept)
+		k.pass(t, k.datapath.objects.Egress, []passage{{"answer", answer, "pass", dprtest.TCP(web, s.client, accept)}})
 
 		defer k.Beat()
 		k.setAge(time.Second)
+		another := withPort(s.client, 5)
 		entered := &k.flows.Counters("", "web").Entered
 		entered.Store(0)
 		k.pass(t, k.datapath.objects.Ingress, []passage{
-			{"SYN without engine", opens, "pass, shadowed, fail open", shadowed(opens, web, shadow)},
-			{"segment without engine", segment, "drop, held", nil},
+			{"SYN without engine", dprtest.TCP(another, web, syn), "pass, from peer, fail open", dprtest.TCP(another, s.own, syn)},
+			{"segment without engine", dprtest.TCP(withPort(s.client, 4), web, data), "drop, held", nil},
 		})
 		require.Zero(t, entered.Load(), "no peer has handed it over")
 	})
@@ -214,7 +192,9 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		}
 	})
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
+	gone.Counterparts = counterparts(dead, addrs(w.a))
 	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	gone.Counterparts = counterparts(dead, addrs(w.b))
 	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
 	require.NoError(t, a.net.SetServices(at(w.a, dead)))
 	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)})) // the dead one is left out
@@ -262,7 +242,9 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 	pin, dead := pinFolder(t), netip.MustParseAddr("10.1.0.9")
 	sendTo(t, w.client, dead, w.a)
 	a, _ := pinned(t, w, w.a, pin)
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{{ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}}}))
+	require.NoError(t, a.net.SetPeers([]dpr.Peer{{
+		ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}, Counterparts: counterparts([]netip.Addr{dead}, addrs(w.a)),
+	}}))
 	require.NoError(t, a.net.SetServices(at(w.a, []netip.Addr{dead})))
 	require.NoError(t, a.net.SetPeers(nil))
 	require.NoError(t, a.net.Hold([]netip.Addr{dead}, time.Hour))
@@ -285,7 +267,7 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 	}
 	finish(t, c)                                         // otherwise its server would never learn of the end
 	require.NoError(t, a.net.SetServices(services(w.a))) // the address is given back
-	require.Equal(t, dead, a.net.Shadow(dead))
+	require.Empty(t, a.net.datapath.counterparts)
 }
 
 // Packets that come back from the engine wait as well.

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -34,6 +33,8 @@ type kernel struct {
 
 	gsoSize uint32 // if it is not 0, packets are super-frames with segments of this size
 	mark    uint32 // of the packets
+	flags   uint32 // of the test run
+	forged  uint16 // the last port of a flood
 }
 
 // The peers of a kernel, named after the way to each.
@@ -57,7 +58,7 @@ func peerAddrs(id dpr.PeerID) []netip.Addr {
 var testKey = gue.Key{ID: 7, Secret: [16]byte{1, 2, 3}}
 
 // newKernel opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
-func newKernel(t testing.TB, family int) *kernel {
+func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	t.Helper()
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
@@ -67,10 +68,14 @@ func newKernel(t testing.TB, family int) *kernel {
 	k.host, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
 	k.tun = openTUN(t, k.host, "carom0")
-	k.Net, err = open(k.host, Config{
+	cfg := Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
 		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: NAT{Sources: addrs(k.host)},
-	})
+	}
+	for _, change := range changes {
+		change(&cfg)
+	}
+	k.Net, err = open(k.host, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, k.Close()) })
 	k.beat.origin += uint64(lead)
@@ -79,7 +84,9 @@ func newKernel(t testing.TB, family int) *kernel {
 	var peers []dpr.Peer
 	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
 		p := peerAddrs(id)
-		peers = append(peers, dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Way: dpr.Way(id), MTU: 1500})
+		peers = append(peers, dpr.Peer{
+			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Way: dpr.Way(id), MTU: 1500,
+		})
 	}
 	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
 	peers = append(peers, dpr.Peer{ID: plain, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
@@ -93,8 +100,8 @@ func newKernel(t testing.TB, family int) *kernel {
 
 // names are the names of the outcomes, as in maps.h.
 var names = [...]string{
-	"not service", "local", "carried", "shadowed", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
-	"peer gone", "stray shadow", "unknown peer", "bad cookie", "unsolicited", "to client", "held",
+	"not service", "local", "carried", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
+	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
 }
 
 // Verdicts of programs (linux/pkt_cls.h).
@@ -111,14 +118,16 @@ func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 	binary.BigEndian.PutUint16(k.head[12:], frameType(packet))
 	before, skb := k.counts(t), &[64]uint32{2: k.mark, 10: k.nic, 44: k.gsoSize} // struct __sk_buff
 	opts := ebpf.RunOptions{
-		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: skb, ContextOut: skb,
+		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: skb, ContextOut: skb, Flags: k.flags,
 	}
 	var code uint32
 	require.NoError(t, k.host.Do(func() (err error) {
 		code, err = p.Run(&opts)
 		return err
-	}))
-	require.Zero(t, skb[2], "the mark")
+	}), dprtest.Describe(packet))
+	if code != redirect { // then the next program removes it
+		require.Zero(t, skb[2], "the mark")
+	}
 	if out := opts.DataOut[14:]; code != shot && (len(out) > len(packet) || len(out) < len(packet) && dprtest.Check(out) == nil) {
 		require.Equal(t, frameType(out), binary.BigEndian.Uint16(opts.DataOut[12:]), "the frame's type")
 	}
@@ -129,6 +138,17 @@ func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 		}
 	}
 	return strings.Join(words, ", "), k.hidePort(opts.DataOut[14:])
+}
+
+// clearNAT removes all NAT entries, and what is known about fragments.
+func (k *kernel) clearNAT(t *testing.T) {
+	t.Helper()
+	for inner, e := range k.datapath.nat.all() {
+		require.NoError(t, k.datapath.nat.remove(inner, e))
+	}
+	require.Zero(t, k.datapath.nat.size())
+	clearMap[datapathFragmentKey](t, k.datapath.objects.NatFragments)
+	clearMap[datapathFragmentKey](t, k.datapath.objects.Fragments)
 }
 
 func frameType(packet []byte) uint16 {
@@ -165,10 +185,6 @@ func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {
 		}
 	}
 	return all
-}
-
-func (k *kernel) counted(t testing.TB, outcome string) uint64 {
-	return k.counts(t)[slices.Index(names[:], outcome)]
 }
 
 // requireTunnel skips a test if this kernel cannot take the sight's packets out of its tunnels.

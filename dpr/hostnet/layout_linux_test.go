@@ -26,14 +26,13 @@ func TestStateOfAnotherLayout(t *testing.T) {
 	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
 	echo(t, c, 1000)
-	flows, peers, shadow := timeless(a.net), a.net.datapath.peers, a.net.Shadow(w.b.Addr4())
+	flows, peers := timeless(a.net), a.net.datapath.cast
 	require.NoError(t, a.net.Close())
 	require.NoError(t, a.queue.Close())
 
 	require.NoError(t, relayout.Relayout(pin))
 	a, _ = pinned(t, w, w.a, pin)
-	require.Equal(t, peers, a.net.datapath.peers)
-	require.Equal(t, shadow, a.net.Shadow(w.b.Addr4()))
+	require.Equal(t, peers, a.net.datapath.cast)
 	echo(t, c, 1000)
 	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	require.Equal(t, flows, timeless(a.net))

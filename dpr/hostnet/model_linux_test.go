@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"cmp"
 	"encoding/binary"
 	"net/netip"
 	"slices"
@@ -181,7 +182,7 @@ func (m *model) ingress(b []byte, is4 bool) (verdict string, out []byte) {
 	case slices.Contains(addrs(m.host), g.to.Addr()) && g.forService():
 		return m.entered(&g)
 	}
-	if id := m.owner(g.to.Addr()); id != 0 {
+	if m.owner(g.to.Addr()) != 0 {
 		return m.serve(&g)
 	}
 	if m.answersProbe(&g) {
@@ -349,13 +350,17 @@ func (g *glance) congested() bool {
 	return true
 }
 
-// serve replaces a peer's address in a packet with the shadow address.
+// serve replaces a peer's address in a packet with this host's. The NAT table is empty.
 func (m *model) serve(g *glance) (verdict string, out []byte) {
-	port := g.to.Port()
-	if g.later && !g.forService() || !g.later && !isService(g.proto, port) && (g.proto != header.ProtoTCP || !isService(header.ProtoUDP, port)) {
+	_, node := m.ends(m.owner(g.to.Addr()))
+	offered := isService(g.proto, g.to.Port()) || isProbe(g.proto, g.from, g.to.Addr(), node.Addr()) && isService(header.ProtoUDP, g.to.Port())
+	switch {
+	case g.later && !g.forService(), !g.later && !offered:
 		return "pass, not service", g.b
+	case g.quote != 0, g.rst:
+		return "drop, no entry", nil
 	}
-	return "pass, shadowed", g.readdressed(m.Shadow(g.to.Addr()), g.is4Offset(16, 24), g.is4Offset(12, 8))
+	return "pass, from peer", g.translated(addrs(m.host)[g.is4Offset(0, 1)], g.is4Offset(16, 24), g.is4Offset(12, 8))
 }
 
 func (g *glance) is4Offset(four, six int) int {
@@ -365,15 +370,39 @@ func (g *glance) is4Offset(four, six int) int {
 	return six
 }
 
-// readdressed writes an address to one place in the IP header, and to one in the quoted
-// header.
-func (g *glance) readdressed(is netip.Addr, at, quotedAt int) []byte {
-	b := slices.Clone(g.b)
+// translated writes an address to one place in the IP header, and to one in the quoted
+// header. Wrong checksums stay equally wrong.
+func (g *glance) translated(is netip.Addr, at, quotedAt int) []byte {
+	b, size := slices.Clone(g.b), is.BitLen()/8
+	update := func(sum, field int) {
+		be.PutUint16(b[sum:], checksum.Update(be.Uint16(b[sum:]), g.b[field:field+size], is.AsSlice()))
+	}
 	copy(b[at:], is.AsSlice())
+	if g.is4 {
+		update(10, at)
+	}
 	if g.quote != 0 {
 		copy(b[g.quote+quotedAt:], is.AsSlice())
 	}
+	switch {
+	case g.later:
+	case g.quote != 0 && g.is4:
+		update(g.quote+10, g.quote+quotedAt)
+	case g.quote != 0:
+		update(g.l4+2, g.quote+quotedAt)
+		update(g.l4+2, at)
+	case g.proto == header.ProtoTCP:
+		update(g.l4+16, at)
+	case be.Uint16(b[g.l4+6:]) != 0:
+		update(g.l4+6, at)
+		be.PutUint16(b[g.l4+6:], cmp.Or(be.Uint16(b[g.l4+6:]), 0xffff))
+	}
 	return b
+}
+
+// isReply tells whether a packet that leaves belongs to a flow that was dialled at the model's peer.
+func (m *model) isReply(g *glance) bool {
+	return m.peer != 0 && !g.later && g.from.Addr() == addrs(m.host)[g.is4Offset(0, 1)] && g.to.Addr().Is4() == g.from.Addr().Is4()
 }
 
 // transmit decides about a packet that a peer wants sent to a client.
@@ -393,18 +422,12 @@ func (m *model) transmit(g *glance, sender dpr.PeerID) (verdict string, out []by
 
 // egress decides about a packet that leaves. Only peer back wants its answers inside UDP.
 func (m *model) egress(b []byte, is4 bool) (verdict string, out []byte) {
-	g, _ := look(b, is4)
-	if is4 && b[12]>>4 != 15 || !is4 && be.Uint32(b[8:]) != shadowPrefix6 {
+	g, ok := look(b, is4)
+	if !ok || !m.isReply(&g) {
 		return "pass", b
 	}
-	id, dialled := m.dialled(g.from.Addr())
-	if id == 0 {
-		return "drop, stray shadow", nil
-	}
-	if g.quote != 0 && len(b) < g.quote+g.is4Offset(20, 40) {
-		return "drop", nil
-	}
-	b = g.readdressed(dialled, g.is4Offset(12, 8), g.is4Offset(16, 24))
+	id, dialled := m.peer, peerAddrs(m.peer)[g.is4Offset(0, 1)]
+	b = g.translated(dialled, g.is4Offset(12, 8), g.is4Offset(16, 24))
 	inside, mtu := id == back, m.mtu(dpr.Way(id))
 	own, peer := m.ends(id)
 	if isProbe(g.proto, g.to, dialled, peer.Addr()) {
@@ -423,16 +446,4 @@ func (m *model) egress(b []byte, is4 bool) (verdict string, out []byte) {
 		return "redirect, captured other", b
 	}
 	return "redirect", ofClass(enclosed(own, peer, b, id == back), g.class())
-}
-
-// dialled returns the address that a shadow address stands for, and its owner.
-func (m *model) dialled(shadow netip.Addr) (dpr.PeerID, netip.Addr) {
-	for id := linked; id <= back; id++ {
-		for _, a := range peerAddrs(id) {
-			if m.Shadow(a) == shadow {
-				return id, a
-			}
-		}
-	}
-	return 0, netip.Addr{}
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -41,7 +40,7 @@ func (k *kernel) without(t *testing.T, helpers ...asm.BuiltinFunc) (programs dat
 	return programs
 }
 
-// The kernel's helpers may lack memory. Then no packet goes on half changed, and counts stay right.
+// The kernel's helpers may lack memory. Then packets are dropped, and counts stay right.
 func TestKernelHelpersFail(t *testing.T) {
 	skip.Long(t, "it loads the programs several times")
 	t.Parallel()
@@ -49,7 +48,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		k := newKernel(t, family)
 		s := k.see(family)
 		own, peer := k.ends(back)
-		at, answer := s.peer[dpr.AndBack], dprtest.TCP(s.shadow[dpr.AndBack], s.client, data)
+		at, answer := s.peer[dpr.AndBack], dprtest.TCP(s.own, s.client, data)
 		inside := passage{"inside UDP", enclosed(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
 		raw := sight{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.see(0).own}
@@ -63,27 +62,21 @@ func TestKernelHelpersFail(t *testing.T) {
 		}
 
 		p := k.without(t, asm.FnSkbStoreBytes)
-		k.pass(t, p.Ingress, []passage{inside, {"for a peer", dprtest.TCP(s.client, at, data), "drop", nil}})
-		k.pass(t, p.Egress, []passage{{"from a shadow", answer, "drop", nil}})
+		k.pass(t, p.Ingress, []passage{inside})
 		require.EqualValues(t, shot, returns(p.Returned))
 
 		p = k.without(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
 		forget, long := k.carry(t, s, back), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
-		k.answerBack(t)
+		k.expect(t, "pass, from peer", enclosed(peer, own, dprtest.TCP(s.client, at, syn), true))
 		k.pass(t, p.Ingress, []passage{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
-		k.pass(t, p.Egress, []passage{{"back to a peer", dprtest.TCP(s.shadow[dpr.AndBack], s.client, long), "drop", nil}})
+		k.pass(t, p.Egress, []passage{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
 		k.pass(t, p.Returned, []passage{{"from the engine", answer, "drop", nil}})
 		forget()
 
 		p = k.without(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)
 		sendTagged(t, k, s, p.Ingress, priorityTag, nil)
-		k.run(t, p.Ingress, dprtest.UDP(s.client, withPort(at, 1000), data))
-		require.True(t, k.datapath.flows.empty(), "the flow was not added")
-		require.Zero(t, k.flows.Counters("", "game").Live.Load())
-		f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: raw.client, Dialled: raw.own, Peer: linked}
-		k.flows.Carry(&f)
-		k.track(t, raw, nl.TCP_CONNTRACK_ESTABLISHED, true)
-		returns(p.Returned)
-		require.True(t, k.flows.Find(&f), "the flow was not removed")
+		k.clearNAT(t)
+		k.pass(t, p.Ingress, []passage{{"for a peer", dprtest.UDP(s.client, withPort(at, 1000), data), "drop, no entry, table full", nil}})
+		require.Zero(t, k.datapath.nat.size()+k.Sockets("game").Live.Load())
 	}
 }

@@ -31,8 +31,9 @@ func TestPackets(t *testing.T) {
 			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
 			{"from peers", packetsFromPeers}, {"inside UDP", packetsInsideUDP}, {"answers from peers", answersFromPeers},
 			{"answers to peers", answersToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByServer},
-			{"checksums", checksumCarries},
+			{"checksums", checksumCarries}, {"changed ports", changedPorts}, {"sums of network cards", completeChecksums},
 		} {
+			k.clearNAT(t)
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
 		}
 	})
@@ -49,7 +50,7 @@ type passage struct {
 // A sight has the addresses for packets of one family.
 type sight struct {
 	client, own, game netip.AddrPort                  // services are dialled at own and game here
-	peer, shadow      [dpr.AndBack + 1]netip.AddrPort // by the way to the peer
+	peer              [dpr.AndBack + 1]netip.AddrPort // by the way to the peer
 }
 
 func (k *kernel) see(i int) (s sight) {
@@ -59,7 +60,6 @@ func (k *kernel) see(i int) (s sight) {
 	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 		a := peerAddrs(dpr.PeerID(way))[i]
 		s.peer[way] = netip.AddrPortFrom(a, port)
-		s.shadow[way] = netip.AddrPortFrom(k.Shadow(a), port)
 	}
 	return s
 }

@@ -9,7 +9,6 @@ import (
 	"maps"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -147,22 +146,6 @@ func TestSlotsAreReusedLast(t *testing.T) {
 	require.ErrorContains(t, n.addServers(nil, &dpr.Peer{Name: "s", Servers: map[string][]netip.AddrPort{"web": {{}}}}, nil), "more than 4094")
 }
 
-func TestWhichRuleIsCopied(t *testing.T) {
-	own := netip.MustParseAddr("10.1.0.2")
-	n := newNet(Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: []netip.Addr{own}}}})
-	n.datapath = &datapath{cast: cast{shadowed: map[datapathAddr]datapathDialled{{}: {}}}}
-	src := hostNet(own)
-	for i, r := range []netlink.Rule{
-		{Src: src}, {}, {Src: hostNet(own.Next())}, {Src: src, Dst: src}, {Src: src, IifName: "x"}, {Src: src, OifName: "x"},
-		{Src: src, Invert: true}, {Src: src, Protocol: ruleProtocol}, {Src: src, Table: unix.RT_TABLE_LOCAL},
-	} {
-		require.Equal(t, i == 0, n.ruleLike([]netlink.Rule{r}, unix.AF_INET) != nil, i)
-	}
-	for port, want := range map[uint16]string{79: "", 80: "web", 81: "web", 82: ""} {
-		require.Equal(t, want, n.serviceAt(protocolTCP, port)+n.serviceAt(protocolUDP, port))
-	}
-}
-
 func TestRepairWaitsForCalm(t *testing.T) {
 	for changes, want := range map[int]time.Duration{0: repairPeriod, 1: settlePeriod, 40: maxSettle} {
 		synctest.Test(t, func(t *testing.T) {
@@ -188,6 +171,7 @@ func TestWhatIsInherited(t *testing.T) {
 	var log bytes.Buffer
 	cfg := hollow(w.config(w.a, false))
 	cfg.Pin, cfg.NAT.Sources, cfg.Log = pinFolder(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
+	cfg.KeepPinned = true
 	openTUN(t, w.a, cfg.TUN)
 	old, err := open(w.a, cfg)
 	require.NoError(t, err)
@@ -196,7 +180,6 @@ func TestWhatIsInherited(t *testing.T) {
 	peers := []dpr.Peer{peerAt(w.b, dpr.ByLink), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
 	require.NoError(t, errors.Join(old.SetPeers(peers), old.Hold(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
 		old.datapath.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
-	old.SaveNote(7)
 	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: server, Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
 	old.flows.Carry(&f)
 	old.flows.sessions.take(server, new(keyOf(&f))) // of an earlier connection on the same ports
@@ -207,14 +190,12 @@ func TestWhatIsInherited(t *testing.T) {
 	require.Equal(t, []int32{1, 1}, []int32{count.Live.Load(), count.Open.Load()}, "counters can still be read")
 	b := dprtest.TCP(server, server, syn)
 	old.repairAfter = 0
-	for _, err := range []error{old.Hold(nil, 0), old.SetLost(nil), old.SendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
+	for _, err := range []error{old.Hold(nil, 0), old.SendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
 		require.ErrorIs(t, err, os.ErrClosed)
 	}
 	require.False(t, old.home.IsOpen())
 	require.Error(t, old.pings.Close(), "it is closed already")
-	left, err := Left(cfg.Pin)
-	require.NoError(t, err)
-	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, left)
+	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, leftOn(t, w.a, cfg.Pin).Peers)
 
 	n, err := open(w.a, cfg)
 	require.NoError(t, err)
@@ -222,7 +203,7 @@ func TestWhatIsInherited(t *testing.T) {
 	d := n.datapath
 	require.Equal(t, old.datapath.cast, d.cast)
 	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "s", server: server}}, n.hosts)
-	require.Equal(t, []uint32{7, 1}, []uint32{n.Note(), lookUp[uint32](t, d.objects.Returning, uint32(1))})
+	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.Returning, uint32(1)))
 	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].Until)
 	require.Len(t, n.flows.sessions.resting, 1)
 	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.Sessions, &n.flows.sessions.resting[0].key))
@@ -241,10 +222,6 @@ func TestWhatIsInherited(t *testing.T) {
 	require.ErrorContains(t, n.Hold(addrs(w.a), 0), "datapath: add")
 	_, err = n.Stats()
 	require.ErrorContains(t, err, "counters")
-	for _, name := range []string{datapathMapSources, datapathMapPeers} {
-		require.NoError(t, os.Remove(filepath.Join(d.pins.dir, pinnedMaps, name)))
-		require.Equal(t, name == datapathMapSources, errors.Is(n.adopt(), os.ErrNotExist), "without peers nothing was left")
-	}
 }
 
 type closeFunc func() error

@@ -3,23 +3,17 @@ package hostnet
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"log/slog"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/cilium/ebpf"
-	"github.com/cilium/ebpf/link"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/cgroup"
 )
 
 // This host answers from a peer's address, unless it is its own, a default gateway's, or not global.
@@ -47,7 +41,6 @@ func TestAddressesOfPeers(t *testing.T) {
 		{"127.0.0.1", "not a global unicast address"},
 		{"fe80::1", "not a global unicast address"},
 		{"224.0.0.1", "not a global unicast address"},
-		{"240.1.2.3", "not a global unicast address"},
 	} {
 		log.Reset()
 		a := netip.MustParseAddr(c.addr)
@@ -55,13 +48,14 @@ func TestAddressesOfPeers(t *testing.T) {
 		for range 2 { // it is logged once
 			require.NoError(t, n.SetPeers([]dpr.Peer{peer}))
 		}
-		require.Equal(t, c.reason == "", n.Shadow(a) != a, c.addr)
+		_, served := n.datapath.peerAddrs[wordsOf(a)]
+		require.Equal(t, c.reason == "", served, c.addr)
 		require.Equal(t, min(1, len(c.reason)), strings.Count(log.String(), "does not serve connections"), c.addr)
 		require.Contains(t, log.String(), c.reason)
 		foreign, err := n.Foreign(peer.Addrs)
 		require.NoError(t, err)
 		require.Equal(t, c.reason == "", slices.Contains(foreign, a), c.addr)
-		require.True(t, isShadow(n.Shadow(w.a.Addr4())), "the others are set")
+		require.Contains(t, n.datapath.peerAddrs, wordsOf(w.a.Addr4()), "the others are set")
 	}
 }
 
@@ -80,96 +74,6 @@ func TestPeerLeftOut(t *testing.T) {
 	stats, err := a.net.Stats()
 	require.NoError(t, err)
 	require.Positive(t, stats.PeerGone)
-}
-
-// Servers see dialled addresses only while the router runs.
-func TestHooksOfSocketsEnd(t *testing.T) {
-	w := newWorld(t)
-	openTUN(t, w.a, "carom0")
-	n, err := open(w.a, hollow(w.config(w.a, false)))
-	require.NoError(t, err)
-	info, err := n.datapath.objects.Getsockname4.Info()
-	require.NoError(t, err)
-	id, _ := info.ID()
-	root, err := cgroup.Root()
-	require.NoError(t, err)
-	dir, err := os.Open(root)
-	require.NoError(t, err)
-	defer dir.Close()
-	attached := func() bool {
-		programs, err := link.QueryPrograms(link.QueryOptions{Target: int(dir.Fd()), Attach: ebpf.AttachCgroupInet4GetSockname})
-		require.NoError(t, err)
-		for _, p := range programs.Programs {
-			if p.ID == id {
-				return true
-			}
-		}
-		return false
-	}
-	require.True(t, attached())
-	require.NoError(t, n.Close())
-	require.False(t, attached())
-}
-
-func TestShadowsOfChangingPeers(t *testing.T) {
-	r, p := newRig(t).start(), member(linked)
-	set := func(a ...netip.Addr) {
-		p.Addrs = a
-		require.NoError(t, r.SetPeers([]dpr.Peer{p}))
-	}
-	a, b := netip.MustParseAddr("10.1.16.0"), netip.MustParseAddr("26.0.0.1")
-	first := shadowOf(a, nobody)
-	require.Equal(t, first, shadowOf(b, nobody), "they compete")
-	set(a, b)
-	require.NotEqual(t, r.Shadow(a), r.Shadow(b))
-	set(a)
-	require.Equal(t, first, r.Shadow(a))
-	set(b)
-	require.NotEqual(t, first, r.Shadow(b), "sockets may still have that one")
-
-	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} { // this host answers for b
-		set(b)
-		require.NoError(t, r.SetServices([]dpr.Service{{Proto: proto, Port: port, Addrs: []netip.Addr{b}}}))
-		require.Zero(t, r.datapath.shadowed[wordsOf(r.Shadow(b))].Peer)
-		set()
-		require.NotEqual(t, b, r.Shadow(b))
-
-		own := &netlink.Addr{IPNet: hostNet(b)}
-		require.NoError(t, r.nl.AddrAdd(r.lo, own))
-		set(b)
-		require.Equal(t, b, r.Shadow(b), "it is this host's own now")
-		require.Zero(t, r.datapath.services[endpoint{addr: b, protocol: uint8(proto), port: port}.key()].Shadowed)
-		require.NoError(t, r.nl.AddrDel(r.lo, own))
-	}
-	require.Equal(t, 2, strings.Count(r.log.String(), "does not serve connections"))
-}
-
-func TestRoutesOfShadows(t *testing.T) {
-	p := member(linked)
-	p.Addrs = append(p.Addrs, netip.MustParseAddr("2001:db8::"))
-	r := newRig(t).start(p)
-	require.Equal(t, r.Shadow(p.Addrs[2]).Next(), r.Shadow(p.Addrs[2].Next()))
-	for range 2 {
-		require.NoError(t, r.nl.RouteDel(shadowRoute(r.lo, r.Shadow(p.Addrs[2]))))
-		require.NoError(t, r.syncPeers())
-	}
-	routes, err := r.nl.RouteListFiltered(netlink.FAMILY_ALL, shadowRoute(r.lo, p.Addrs[1]), netlink.RT_FILTER_TABLE|netlink.RT_FILTER_PROTOCOL)
-	require.NoError(t, err)
-	var got []string
-	for _, route := range routes {
-		require.Equal(t, []int{unix.RTN_LOCAL, unix.RT_TABLE_LOCAL, 108}, []int{route.Type, route.Table, int(route.Protocol)})
-		got = append(got, route.Dst.String())
-	}
-	require.ElementsMatch(t, []string{r.Shadow(p.Addrs[1]).String() + "/128", r.Shadow(p.Addrs[2]).String() + "/64"}, got)
-	require.True(t, r.has(fmt.Sprintf("%v/32 on 1 scope %d", r.Shadow(p.Addrs[0]), unix.RT_SCOPE_HOST)))
-	list, err := r.addrs(r.lo, netlink.FAMILY_V6)
-	require.NoError(t, err)
-	for _, a := range list {
-		require.Equal(t, isShadow(addrOf(a.IP)), a.Flags&unix.IFA_F_DEPRECATED != 0, "no socket chooses a shadow as its source")
-	}
-	for range 2 { // somebody else may have removed it
-		require.NoError(t, removeShadow(r.nl, r.Shadow(p.Addrs[1])))
-	}
 }
 
 func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {

@@ -4,14 +4,16 @@ import (
 	"bytes"
 	"errors"
 	"log/slog"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
@@ -21,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/relayout"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -90,7 +93,9 @@ func TestRemoveWithoutPins(t *testing.T) {
 		child := startChild(t, w.a, life{NoTCX: noTCX})
 		require.NoError(t, child.Process.Kill())
 		require.Error(t, child.Wait())
-		require.NotEqual(t, before, dump(t, w.a))
+		if noTCX { // links end with their process
+			require.NotEqual(t, before, dump(t, w.a))
+		}
 		require.NoError(t, w.a.Do(func() error { return Remove("") }))
 		require.Eventually(t, func() bool { return slices.Equal(before, dump(t, w.a)) }, limit, time.Millisecond)
 	})
@@ -131,40 +136,89 @@ func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*e
 	var log bytes.Buffer
 	cfg := w.config(h, false)
 	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
-	cfg.Keys = secrets(keys...)
+	cfg.Keys, cfg.KeepPinned = secrets(keys...), true
 	e := startEngine(t, h, cfg, handOver)
 	e.net.Offload()
 	e.net.Beat()
 	return e, &log
 }
 
-// The serving host keeps serving, too: its sockets have shadow addresses.
+// The serving host keeps translating without a router. The next one shares the NAT table or converts it, and
+// goes on counting.
 func TestServersOutliveTheirRouter(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t)
 	require.NoError(t, w.lab.GuardSources(w.b))
-	pin := pinFolder(t)
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
 	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.AndBack)}))
 	a.net.Offload()
 	a.net.Beat()
-	b, _ := pinned(t, w, w.b, pin)
-	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.client, dpr.ByLink), {ID: 2, Name: "a", Node: netip.AddrPortFrom(w.a.Addr4(), 6080), Addrs: addrs(w.a), Way: dpr.AndBack, MTU: 1500}}))
 	serveEcho(t, w.b, ":80")
-	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
-	echo(t, c, 100_000)
-	shadow := b.net.Shadow(w.a.Addr4())
-	for range 2 {
-		require.NoError(t, b.net.Close())
-		require.NoError(t, b.queue.Close())
-		echo(t, c, 100_000)
-		b, _ = pinned(t, w, w.b, pin)
-		echo(t, c, 100_000)
-		require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.AndBack)}))
-		require.Equal(t, shadow, b.net.Shadow(w.a.Addr4()))
-		echo(t, c, 100_000)
+	older := dialFrom(t, w.client, 5000, w.b.Addr4())
+	echo(t, older, 1)
+
+	cfg := w.config(w.b, false)
+	cfg.Pin, cfg.Log = pinFolder(t), slog.New(slog.DiscardHandler)
+	b := startEngine(t, w.b, cfg, nil)
+	require.NoError(t, b.net.SetPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.AndBack)}))
+	all := []*net.TCPConn{ // of each pair, the second gets another port
+		older, dialFrom(t, w.client, 5000, w.a.Addr4()),
+		dialFrom(t, w.client, 5001, w.a.Addr4()), dialFrom(t, w.client, 5001, w.b.Addr4()),
 	}
-	finish(t, c)
+	echoAll := func() {
+		t.Helper()
+		for _, c := range all {
+			echo(t, c, 100_000)
+		}
+	}
+	echoAll()
+	stats, err := b.net.Stats()
+	require.NoError(t, err)
+	require.EqualValues(t, 2, stats.PortsChanged)
+	for _, next := range []struct {
+		relayout bool
+		maxFlows int
+		shares   bool
+	}{{false, fewFlows, true}, {true, fewFlows, false}, {false, fewFlows / 2, false}} {
+		require.NoError(t, errors.Join(b.net.Close(), b.queue.Close()))
+		require.Equal(t, 3, leftOn(t, w.b, cfg.Pin).Connections)
+		echoAll()
+		if next.relayout {
+			require.NoError(t, relayout.Relayout(cfg.Pin))
+		}
+		cfg.MaxFlows = next.maxFlows
+		cfg.Services[0], cfg.Services[1] = cfg.Services[1], cfg.Services[0]
+		b = startEngine(t, w.b, cfg, nil)
+		require.Equal(t, next.shares, b.net.datapath.sharesNAT, next)
+		require.EqualValues(t, []int32{4, 0}, []int32{b.net.Sockets("web").Live.Load(), b.net.Sockets("game").Live.Load()}, next)
+		echoAll()
+		require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.AndBack)}))
+		echoAll()
+	}
+	for _, c := range all {
+		finish(t, c)
+	}
+	require.Zero(t, b.net.Sockets("web").Live.Load())
+	require.Eventually(t, func() bool { return leftOn(t, w.b, cfg.Pin).Connections == 0 }, limit, time.Millisecond, "the last ACKs arrive")
+	require.NoError(t, b.net.Close())
+	require.NoDirExists(t, cfg.Pin)
+}
+
+// dialFrom connects to the service at an address, from a port that other connections may have, too.
+func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
+	t.Helper()
+	d := net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{Port: from}, Control: func(_, _ string, raw syscall.RawConn) (err error) {
+		failed := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
+		return errors.Join(failed, err)
+	}}
+	var c net.Conn
+	require.NoError(t, h.Do(func() (err error) {
+		c, err = d.Dial("tcp", netip.AddrPortFrom(to, port).String())
+		return err
+	}))
+	t.Cleanup(func() { c.Close() })
+	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+	return c.(*net.TCPConn)
 }
 
 // Nobody else takes over what an owner has left.
@@ -174,16 +228,13 @@ func TestAnotherOwner(t *testing.T) {
 	pin := pinFolder(t)
 	first, _ := pinned(t, w, w.a, pin, "one")
 	require.NoError(t, first.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
-	shadow := first.net.Shadow(w.b.Addr4())
 	handOver(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
 	require.Len(t, slices.Collect(first.net.Offload().Flows()), 1)
 	require.NoError(t, first.net.Close())
 	require.NoError(t, first.queue.Close())
-	require.Contains(t, strings.Join(dump(t, w.a), "\n"), shadow.String())
 
 	second, log := pinned(t, w, w.a, pin, "two")
 	require.Contains(t, log.String(), "removing what a router")
-	require.NotContains(t, strings.Join(dump(t, w.a), "\n"), shadow.String())
 	require.NoError(t, second.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	require.Empty(t, slices.Collect(second.net.Offload().Flows()))
 	entries, err := os.ReadDir(pin)
@@ -196,9 +247,8 @@ func TestPinCannotBeUsed(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t)
 	pin := pinFolder(t)
-	pinned(t, w, w.b, pin)
 	for folder, reason := range map[string]string{
-		pin:                  "belongs to a router that runs",
+		pin + ".d":           "names with dots",
 		t.TempDir():          "is in no BPF file system",
 		"/proc/nosuch/carom": "is in no BPF file system",
 	} {
@@ -206,7 +256,6 @@ func TestPinCannotBeUsed(t *testing.T) {
 		require.Contains(t, log.String(), "Pin cannot be used")
 		require.Contains(t, log.String(), reason)
 		require.ErrorContains(t, e.net.Unpinned(), reason)
-		require.ErrorContains(t, w.a.Do(func() error { return Remove(folder) }), reason)
 		require.NoError(t, e.net.Close())
 		require.NoError(t, e.queue.Close())
 	}
@@ -215,7 +264,7 @@ func TestPinCannotBeUsed(t *testing.T) {
 // A router that removes the filters of a stranger keeps its own.
 func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin, r.config.noTCX = pinFolder(t), true
+	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
 	before := network(t, r.start().host)
 	r.config.Keys = secrets("two")
 	requireSame(t, before, network(t, r.start().host))
@@ -246,10 +295,10 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	require.Contains(t, r.log.String(), "removing what a router")
 }
 
-// What a router leaves stays until its successor knows better, even if that fails to start.
+// What a router leaves stays until its successor knows better.
 func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	r := newRigAlone(t)
-	r.config.Pin, r.config.noTCX = pinFolder(t), true
+	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
 	r.start(member(linked), member(tunnelled), member(plain))
 	adopted, eth0 := peerAddrs(tunnelled), r.nics[0].link
 	require.NoError(t, r.SetServices(at(r.host, adopted)))
@@ -266,7 +315,7 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
 	require.NoError(t, r.SetServices(at(r.host, peerAddrs(linked))))
-	require.Zero(t, d.shadowed[d.shadows[wordsOf(peerAddrs(linked)[0])]].Peer, "this host answers for it now")
+	require.Zero(t, d.peerAddrs[wordsOf(peerAddrs(linked)[0])], "this host answers for it now")
 	require.NoError(t, r.SetPeers([]dpr.Peer{member(linked)}))
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
@@ -283,22 +332,17 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	left, err := Left("")
 	require.NoError(t, err)
 	require.Empty(t, left)
-
-	require.NoError(t, os.Remove(filepath.Join(d.pins.dir, pinnedMaps, datapathMapSources)))
-	_, err = open(r.host, r.config)
-	require.ErrorIs(t, err, os.ErrNotExist)
-	require.True(t, r.has(r.Shadow(peerAddrs(linked)[0]).String()))
 }
 
 // Each router pins its own maps. It keeps the links, so that no packet passes unseen.
 func TestRoutersInSuccession(t *testing.T) {
+	skip.BeforeLinux(t, 6, 6, "TCX")
 	r := newRig(t)
-	r.config.Pin = pinFolder(t)
+	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
 	links := map[link.ID]bool{}
-	for i := range uint32(3) {
-		require.Equal(t, i, r.start(member(linked)).Note())
-		r.SaveNote(i + 1)
-		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, "carom_CGroupUDP4Sendmsg"), nil)
+	for range 3 {
+		r.start(member(linked))
+		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.captured()[0])), nil)
 		require.NoError(t, err)
 		info, err := l.Info()
 		require.NoError(t, errors.Join(err, l.Close()))
@@ -311,6 +355,4 @@ func TestRoutersInSuccession(t *testing.T) {
 		require.EqualValues(t, 0o700, info.Mode().Perm(), "the maps hold the tunnels' cookies")
 	}
 	require.Empty(t, r.log.String())
-	require.NoError(t, errors.Join(r.Close(), removePinned(r.host.Netlink(), r.datapath.pins.dir)))
-	require.False(t, r.has(r.Shadow(peerAddrs(linked)[0]).String()))
 }

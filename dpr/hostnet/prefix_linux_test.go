@@ -3,12 +3,10 @@ package hostnet
 import (
 	"fmt"
 	"net/netip"
-	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -26,7 +24,7 @@ func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
 }
 
 // A client is served at each address of a prefix, by this host or by a peer. The server
-// sees the address that was dialled.
+// sees the same address of its own prefix.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
 	for _, way := range skip.Variants(t, dpr.ByLink, dpr.ByTunnel, dpr.AndBack) {
@@ -48,6 +46,7 @@ func TestPrefix(t *testing.T) {
 			for i, h := range []*lab.Host{w.b, w.a} {
 				peer := peerAt(h, way)
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
+				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Own: prefixes[i]})
 				require.NoError(t, engines[i].net.SetPeers([]dpr.Peer{peer}))
 				engines[i].net.Offload()
 				engines[i].net.Beat()
@@ -77,18 +76,13 @@ func TestPrefix(t *testing.T) {
 					said := make([]byte, 100)
 					n, err := c.Read(said)
 					require.NoError(t, err)
-					require.Equal(t, seenByServers(engines[1], at).String(), string(said[:n]))
+					require.Equal(t, strings.Replace(at.String(), "db8:a:", "db8:b:", 1), string(said[:n]))
 					require.NoError(t, c.Close())
 				}
 			}
 			stats, err := engines[0].net.Stats()
 			require.NoError(t, err)
 			require.NotZero(t, stats.Carried)
-			shadow := engines[1].net.Shadow(prefixes[0])
-			require.NoError(t, engines[1].net.SetPeers(nil))
-			routes, err := w.b.Netlink().RouteListFiltered(unix.AF_INET6, &netlink.Route{Table: unix.RT_TABLE_LOCAL}, netlink.RT_FILTER_TABLE)
-			require.NoError(t, err)
-			require.False(t, slices.ContainsFunc(routes, func(r netlink.Route) bool { return r.Dst != nil && r.Dst.Contains(shadow.AsSlice()) }), "nothing is left")
 		})
 	}
 }

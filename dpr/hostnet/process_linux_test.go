@@ -101,9 +101,8 @@ func TestStartAfterKill(t *testing.T) {
 			require.NoError(t, child.Process.Kill())
 			require.Error(t, child.Wait())
 
-			require.NotEqual(t, before, dump(t, w.a), "a killed process leaves shadow addresses behind")
 			// What it left does no harm: the host serves, however late the last heartbeat
-			// was, and reaches the peer that the shadow addresses stand for.
+			// was, and reaches the peer.
 			serveEcho(t, w.a, ":80")
 			serveEcho(t, w.b, ":80")
 			echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1000)

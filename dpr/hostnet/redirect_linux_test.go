@@ -1,15 +1,16 @@
 package hostnet
 
 import (
+	"errors"
 	"io"
 	"net"
 	"net/netip"
 	"testing"
 	"time"
 
-	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
@@ -61,15 +62,6 @@ func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way d
 	}
 }
 
-// seenByServers returns the address that a server on the engine's host sees: what was dialled, but before
-// Linux 5.14 its shadow.
-func seenByServers(e *engine, dialled netip.AddrPort) netip.AddrPort {
-	if skip.HasLinux(5, 14) {
-		return dialled
-	}
-	return netip.AddrPortFrom(e.net.Shadow(dialled.Addr()), dialled.Port())
-}
-
 func TestConnectionsAreRedirected(t *testing.T) {
 	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
 		ln, err := w.b.Listen("tcp", ":80")
@@ -79,7 +71,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 		c := dial(t, w.client, dialled)
 		s, err := ln.Accept()
 		require.NoError(t, err)
-		require.Equal(t, seenByServers(b, dialled), addrPort(s.LocalAddr()))
+		require.Equal(t, netip.AddrPortFrom(addrs(w.b)[i], port), addrPort(s.LocalAddr()))
 		require.Equal(t, addrPort(c.LocalAddr()), addrPort(s.RemoteAddr()))
 		done := make(chan struct{})
 		go func() {
@@ -97,20 +89,16 @@ func TestConnectionsAreRedirected(t *testing.T) {
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	skip.BeforeLinux(t, 5, 14, "a UDP reply from the dialled address")
 	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
 		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
-		for at, sizes := range map[string][]int{
-			":1000": {10, 1400, 4000},
-			netip.AddrPortFrom(addrs(w.b)[i], 1000).String(): {10, 1400}, // fragments go only to sockets on this address
-		} {
+		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
 			server, err := w.b.ListenPacket("udp", at)
 			require.NoError(t, err)
 			require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
 			c, err := w.client.DialContext(t.Context(), "udp", dialled.String())
 			require.NoError(t, err)
 			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
-			for _, size := range sizes {
+			for _, size := range []int{10, 1400, 4000} {
 				if size > 1500 && way != dpr.ByLink {
 					continue // the engine handles packets that are too long for a tunnel
 				}
@@ -132,40 +120,35 @@ func TestDatagramsAreRedirected(t *testing.T) {
 	})
 }
 
-// Nobody else sees shadow addresses: neighbours do not learn them, and this host's own
-// connections do not use them.
-func TestShadowsStayAtHome(t *testing.T) {
-	w, _, b := redirecting(t, dpr.ByLink)
-	for i, a := range addrs(w.a) {
-		shadow := b.net.Shadow(a)
-		require.True(t, isShadow(shadow))
-		owner := netip.AddrPortFrom(a, 8080)
-		serveEcho(t, w.a, owner.String())
-		c := dial(t, w.b, owner)
-		echo(t, c, 1000)
-		require.Equal(t, addrs(w.b)[i], addrPort(c.LocalAddr()).Addr())
+// Nothing arrives on a dummy, so its address is served on the interface with the default route. On any
+// other, the reverse path filter would drop the packets.
+func TestCounterpartOnADummy(t *testing.T) {
+	w := newWorld(t)
+	own, nl := netip.MustParseAddr("10.9.0.3"), w.b.Netlink()
+	var holder netlink.Link = &netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Name: "dummy0", Flags: net.FlagUp}}
+	if err := nl.LinkAdd(holder); err != nil { // this kernel has no dummies, but nothing arrives on lo either
+		require.ErrorIs(t, err, unix.EOPNOTSUPP)
+		holder = &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}
 	}
-	// The kernel asks for the client's MAC address to send an answer from the shadow
-	// address.
-	serveEcho(t, w.b, ":80")
-	echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1)
-	eth0, err := w.b.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
-	sender := func() string {
-		link := openLink(t, w.client, 0x0806)
-		require.NoError(t, w.b.Netlink().NeighDel(&netlink.Neigh{LinkIndex: eth0.Attrs().Index, IP: w.client.Addr4().AsSlice()}))
-		echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1)
-		for {
-			arp, ok := link.receive(t).Layer(layers.LayerTypeARP).(*layers.ARP)
-			require.True(t, ok)
-			if net.HardwareAddr(arp.SourceHwAddress).String() == mac(t, w.b) {
-				return net.IP(arp.SourceProtAddress).String()
-			}
-		}
+	require.NoError(t, errors.Join(
+		nl.AddrAdd(holder, &netlink.Addr{IPNet: hostNet(own)}), w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), w.client.Addr4()),
+		w.client.AddRoute(netip.PrefixFrom(own, 32), w.b.Addr4()),
+		nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1", Flags: net.FlagUp}, PeerName: "cable"})))
+	cfg, peer := w.config(w.b, false), peerAt(w.a, dpr.ByLink)
+	cfg.Services[0].Addrs, peer.Counterparts = []netip.Addr{own}, counterparts(peer.Addrs[:1], []netip.Addr{own})
+	if holder.Type() == "dummy" {
+		byDefault := newNet(Config{TUN: "lo", Services: cfg.Services[:1]})
+		require.NoError(t, errors.Join(w.b.Do(byDefault.findInterfaces), byDefault.Close()))
+		require.Equal(t, "eth0", byDefault.nics[0].name)
 	}
-	require.Equal(t, w.b.Addr4().String(), sender())
-	require.NoError(t, b.net.SetLost([]LostAddr{{Addr: w.b.Addr4()}}))
-	require.Equal(t, "0.0.0.0", sender(), "a peer may have taken over the address")
+
+	cfg.Interfaces = []string{"eth1", holder.Attrs().Name, "eth0"}
+	require.NoError(t, startEngine(t, w.b, cfg, nil).net.SetPeers([]dpr.Peer{peer}))
+	serveEcho(t, w.b, netip.AddrPortFrom(own, port).String())
+	sendTo(t, w.client, w.a.Addr4(), w.b) // as a peer would
+	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
+	echo(t, c, 1000)
+	finish(t, c)
 }
 
 // neighbour returns the MAC address that a host knows for an IP address.

@@ -2,14 +2,12 @@ package hostnet
 
 import (
 	"bytes"
-	"net"
 	"net/netip"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -89,26 +87,4 @@ func TestLateDecision(t *testing.T) {
 	require.Zero(t, count.Live.Load())
 	require.Zero(t, count.Open.Load())
 	echo(t, c, 1000)
-}
-
-// Packets from a lost address need no route: neighbours get them directly, others by the old gateway.
-func TestPacketsFromALostAddress(t *testing.T) {
-	w := newWorld(t)
-	a, own := startEngine(t, w.a, w.config(w.a, false), nil), netip.AddrPortFrom(w.a.Addr4(), port)
-	nic, network := a.net.nics[0].link, netip.MustParsePrefix("10.1.0.0/24")
-	require.NoError(t, w.a.Netlink().RouteDel(&netlink.Route{
-		LinkIndex: nic.Attrs().Index, Scope: netlink.SCOPE_LINK, Dst: &net.IPNet{IP: network.Addr().AsSlice(), Mask: net.CIDRMask(24, 32)},
-	}))
-	for _, c := range []struct {
-		client, gateway netip.Addr
-		at              *lab.Host
-	}{
-		{w.client.Addr4(), netip.Addr{}, w.client}, {w.client.Addr4(), w.b.Addr4(), w.client}, {netip.MustParseAddr("192.0.2.7"), w.b.Addr4(), w.b},
-	} {
-		require.NoError(t, a.net.SetLost([]LostAddr{{Addr: own.Addr(), Interface: nic.Attrs().Index, Network: network, Gateway: c.gateway}}))
-		link, reset := openLink(t, c.at, unix.ETH_P_IP), dprtest.TCP(own, netip.AddrPortFrom(c.client, 1), dprtest.Options{Flags: dprtest.RST})
-		a.write(t, reset)
-		for !bytes.HasPrefix(link.receive(t).LinkLayer().LayerPayload(), reset) {
-		}
-	}
 }

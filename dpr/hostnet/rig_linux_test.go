@@ -29,11 +29,7 @@ func hollow(cfg Config) Config {
 
 func hollowOut(spec *ebpf.CollectionSpec) {
 	for _, p := range spec.Programs {
-		pass := int32(1)
-		if p.Type == ebpf.SchedCLS {
-			pass = -1
-		}
-		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, pass), asm.Return()}
+		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}
 	}
 	for _, m := range spec.Maps {
 		if m.Key, m.Value = nil, nil; m.Type != ebpf.Array {
@@ -115,15 +111,6 @@ func (r *rig) addLink(name string, addrs ...netip.Addr) netlink.Link {
 		require.NoError(r.t, r.host.Netlink().AddrAdd(link, &netlink.Addr{IPNet: hostNet(a)}))
 	}
 	return link
-}
-
-// routeBySource adds a rule for the host's IPv4 address.
-func (r *rig) routeBySource(table, priority int) *netlink.Rule {
-	r.t.Helper()
-	rule := netlink.NewRule()
-	rule.Src, rule.Table, rule.Priority = hostNet(r.host.Addr4()), table, priority
-	require.NoError(r.t, r.host.Netlink().RuleAdd(rule))
-	return rule
 }
 
 // has reports whether the text occurs in the list that network returns.

@@ -5,11 +5,13 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
-
-	"github.com/stretchr/testify/require"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
 )
 
 // readdressed replaces one address with another in the IP header that begins at byte at. It
@@ -26,25 +28,11 @@ func readdressed(b []byte, at int, was, is netip.Addr) []byte {
 	panic("the address is not there")
 }
 
-// shadowed returns a packet for a peer's address as a server gets it, or an answer as it
-// leaves.
-func shadowed(b []byte, was, is netip.AddrPort) []byte {
-	return readdressed(b, 0, was.Addr(), is.Addr())
-}
-
-// quoting readdresses the packet that an ICMP error quotes. That is the second half of the
-// error, if it has no options and is as short as possible.
-func quoting(b []byte, was, is netip.AddrPort) []byte {
-	return readdressed(b, len(b)/2, was.Addr(), is.Addr())
-}
-
-// Packets that peers hand over get the shadow address, whichever way they come.
+// Packets that peers redirect get this host's address, whichever way they come.
 func packetsFromPeers(t *testing.T, k *kernel, s sight) {
 	k.requireTunnel(t, s)
 	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
 		own, peer := k.ends(dpr.PeerID(way))
-		at, shadow := s.peer[way], s.shadow[way]
-		game := netip.AddrPortFrom(at.Addr(), 1000)
 		for _, inside := range []bool{false, true} {
 			come := func(b []byte) []byte {
 				if inside {
@@ -52,30 +40,51 @@ func packetsFromPeers(t *testing.T, k *kernel, s sight) {
 				}
 				return b
 			}
-			var list []passage
-			for name, b := range map[string][]byte{
-				"SYN": dprtest.TCP(s.client, at, syn), "segment": dprtest.TCP(s.client, at, data),
-				"datagram":        dprtest.UDP(s.client, game, data),
-				"without sum":     dprtest.UDP(s.client, game, dprtest.Options{Checksum: dprtest.None}),
-				"headers between": dprtest.TCP(s.client, at, options(s, data)),
-			} {
-				list = append(list, passage{name, come(b), "pass, shadowed", shadowed(b, at, shadow)})
+			list, inner := []passage{}, requests(s.client, s.client, s.own)
+			for i, b := range requests(s.client, s.client, s.peer[way]) {
+				list = append(list, passage{dprtest.Describe(b), come(b), "pass, from peer", inner[i]})
 			}
-			for _, b := range dprtest.Fragment(dprtest.UDP(s.client, game, dprtest.Options{Payload: make([]byte, 3000)}), 1280) {
-				list = append(list, passage{"fragment", come(b), "pass, shadowed", shadowed(b, at, shadow)})
-			}
-			answer := dprtest.TCP(at, s.client, data)
-			about := dprtest.TooBig(s.client.Addr(), answer, 1280, dprtest.ShortQuote)
-			other := dprtest.TCP(s.client, netip.AddrPortFrom(at.Addr(), 81), syn)
-			list = append(list,
-				passage{"error", come(about), "pass, shadowed", quoting(shadowed(about, at, shadow), at, shadow)},
-				passage{"another port", come(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[inside], nil},
-			)
+			other := dprtest.TCP(s.client, withPort(s.peer[way], 81), syn)
+			list = append(list, passage{"another port", come(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[inside], nil})
 			t.Run(way.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
+				k.clearNAT(t)
 				k.pass(t, k.datapath.objects.Ingress, list)
 			})
 		}
 	}
+}
+
+// requests returns packets of all kinds that a client sends to both services at an address.
+func requests(client, udpClient, web netip.AddrPort) [][]byte {
+	game, router := withPort(web, 1000), client.Addr().Next()
+	return append(exchange(client, web, udpClient, game, syn),
+		dprtest.TooBig(router, dprtest.TCP(web, client, data), 1280, dprtest.ShortQuote),
+		dprtest.PortUnreachable(router, dprtest.UDP(game, udpClient, dprtest.Options{Checksum: dprtest.None}), dprtest.ShortQuote))
+}
+
+// replies returns packets of all kinds that both services at an address send to a client.
+func replies(web, client, udpClient netip.AddrPort) [][]byte {
+	game := withPort(web, 1000)
+	return append(exchange(web, client, game, udpClient, dprtest.Options{Flags: synFlag | ackFlag, MSS: 1000}),
+		dprtest.PortUnreachable(web.Addr(), dprtest.TCP(client, web, data), dprtest.ShortQuote),
+		dprtest.PortUnreachable(web.Addr(), dprtest.UDP(udpClient, game, dprtest.Options{Checksum: dprtest.None}), dprtest.ShortQuote))
+}
+
+// exchange returns segments, datagrams and fragments of one direction.
+func exchange(from, to, udpFrom, udpTo netip.AddrPort, first dprtest.Options) [][]byte {
+	all := [][]byte{
+		dprtest.TCP(from, to, first), dprtest.TCP(from, to, data), dprtest.TCP(from, to, options(sight{}, data)), dprtest.UDP(udpFrom, udpTo, data),
+	}
+	if from.Addr().Is4() {
+		all = append(all, dprtest.UDP(udpFrom, udpTo, dprtest.Options{Checksum: dprtest.None}))
+	}
+	for _, b := range fragments(sight{client: udpFrom, game: udpTo}) {
+		if from.Addr().Is6() {
+			copy(b[44:], "same") // the identification, which would depend on the addresses
+		}
+		all = append(all, b)
+	}
+	return all
 }
 
 // Packets for this host's end of the tunnels are accepted only from members.
@@ -83,12 +92,12 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 	k.requireTunnel(t, s)
 	own, peer := k.ends(tunnelled)
 	_, other := k.ends(linked)
-	at, shadow := s.peer[dpr.ByTunnel], s.shadow[dpr.ByTunnel]
+	at := s.peer[dpr.ByTunnel]
 	inner := dprtest.TCP(s.client, at, data)
 	capable := data
 	capable.TOS = 2 // ECN-capable (RFC 3168)
 	marked := dprtest.TCP(s.client, at, capable)
-	congested := ofClass(slices.Clone(marked), 3)
+	congested := ofClass(dprtest.TCP(s.client, s.own, capable), 3)
 	good := enclosed(peer, own, inner, false)
 	gueAt := len(good) - len(inner) - 16
 	with := func(at int, value ...byte) []byte {
@@ -98,8 +107,8 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 	}
 	stranger := netip.AddrPortFrom(peer.Addr().Prev().Prev().Prev().Prev(), 6080)
 	k.pass(t, k.datapath.objects.Ingress, []passage{
-		{"right", good, "pass, shadowed", shadowed(inner, at, shadow)},
-		{"congested on its way", ofClass(enclosed(peer, own, marked, false), 3), "pass, shadowed", shadowed(congested, at, shadow)},
+		{"right", good, "pass, from peer", dprtest.TCP(s.client, s.own, data)},
+		{"congested on its way", ofClass(enclosed(peer, own, marked, false), 3), "pass, from peer", congested},
 		{"congested, and cannot say so", ofClass(slices.Clone(good), 3), "drop", nil},
 		{"wrong cookie", with(8, good[gueAt+8]+1), "drop, bad cookie", nil},
 		{"another one's cookie", readdressed(good, 0, peer.Addr(), other.Addr()), "drop, bad cookie", nil},
@@ -140,46 +149,93 @@ func answersFromPeers(t *testing.T, k *kernel, s sight) {
 	})
 }
 
-// Answers from shadow addresses leave from the address that was dialled.
+// Replies leave from the address that was dialled, and inside UDP if that peer wants it.
 func answersToPeers(t *testing.T, k *kernel, s sight) {
 	k.requireTunnel(t, s)
 	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
-		at, shadow := s.peer[way], s.shadow[way]
+		at := s.peer[way]
 		own, peer := k.ends(dpr.PeerID(way))
 		accepted := accept
 		accepted.MSS = min(accepted.MSS, k.segmentSize(s, way))
-		reach := func(inside bool, b []byte) []byte {
-			if inside {
-				return enclosed(own, peer, b, way == dpr.AndBack)
-			}
-			return b
-		}
 		for _, inside := range []bool{false, true}[:min(2, int(way))] {
-			// The latest SYN decides how answers go back.
-			verdict, _ := k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, at, syn), inside))
-			require.Equal(t, "pass, shadowed", verdict)
-			expected := map[bool]string{false: "pass", true: "redirect"}[inside]
-			var list []passage
-			for name, b := range map[string][]byte{
-				"segment": dprtest.TCP(shadow, s.client, data), "datagram": dprtest.UDP(shadow, s.client, data),
-			} {
-				list = append(list, passage{name, b, expected, reach(inside, shadowed(b, shadow, at))})
+			k.clearNAT(t)
+			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {
+				k.expect(t, "pass, from peer", enclosed(peer, own, b, inside))
 			}
-			question := dprtest.UDP(s.client, shadow, data)
-			about := dprtest.PortUnreachable(shadow.Addr(), question, dprtest.ShortQuote)
-			list = append(list,
-				passage{"SYN and ACK", dprtest.TCP(shadow, s.client, accept), expected, reach(inside, dprtest.TCP(at, s.client, accepted))},
-				passage{"error", about, expected, reach(inside, quoting(shadowed(about, shadow, at), shadow, at))},
-			)
+			var list []passage
+			outer := append(replies(at, s.client, s.client), dprtest.TCP(at, s.client, accepted))
+			for i, b := range append(replies(s.own, s.client, s.client), dprtest.TCP(s.own, s.client, accept)) {
+				p := passage{dprtest.Describe(b), b, "pass", outer[i]}
+				if g, _ := look(b, at.Addr().Is4()); inside && g.fragment {
+					p.verdict = "redirect, captured other"
+				} else if inside {
+					p.verdict, p.out = "redirect", enclosed(own, peer, p.out, way == dpr.AndBack)
+				}
+				list = append(list, p)
+			}
+			list = append(list, passage{"of another flow", dprtest.TCP(s.own, withPort(s.client, 9), accept), "pass", nil})
 			t.Run(way.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
 				k.pass(t, k.datapath.objects.Egress, list)
 			})
 		}
 	}
-	free := netip.AddrPortFrom(shadowOf(s.client.Addr(), func(netip.Addr) bool { return false }), port)
-	k.pass(t, k.datapath.objects.Egress, []passage{
-		{"of nobody's shadow", dprtest.TCP(free, s.client, data), "drop, stray shadow", nil},
-		{"of this host's own", dprtest.TCP(s.own, s.client, syn), "pass", nil},
-		{"for a shadow", dprtest.TCP(s.own, free, syn), "pass", nil},
-	})
+}
+
+// When two flows would have the same inner ends, the later one gets another client port, in packets of all
+// kinds. That may be the one that was dialled here.
+func changedPorts(t *testing.T, k *kernel, s sight) {
+	defer k.Beat()
+	k.setAge(time.Second) // the engine gets nothing
+	for name, frontends := range map[string][2]netip.AddrPort{
+		"redirected after direct": {s.own, s.peer[dpr.ByLink]}, "direct after redirected": {s.peer[dpr.ByLink], s.own},
+		"two peers": {s.peer[dpr.ByTunnel], s.peer[dpr.ByLink]},
+	} {
+		t.Run(name, func(t *testing.T) {
+			k.clearNAT(t)
+			var tcp, udp [2]netip.AddrPort
+			for i, at := range frontends {
+				tcp[i], _ = k.deliver(t, dprtest.TCP(s.client, at, syn))
+				udp[i], _ = k.deliver(t, dprtest.UDP(s.client, withPort(at, 1000), data))
+			}
+			require.Equal(t, []netip.AddrPort{s.client, s.client}, []netip.AddrPort{tcp[0], udp[0]})
+			require.NotContains(t, []netip.AddrPort{tcp[1], udp[1]}, s.client)
+			for i, at := range frontends {
+				k.translates(t, k.datapath.objects.Ingress, requests(s.client, s.client, at), requests(tcp[i], udp[i], s.own))
+				k.translates(t, k.datapath.objects.Egress, replies(s.own, tcp[i], udp[i]), replies(at, s.client, s.client))
+			}
+		})
+	}
+}
+
+// translates requires that a program turns each packet into its counterpart, and lets it pass.
+func (k *kernel) translates(t *testing.T, program *ebpf.Program, packets, want [][]byte) {
+	t.Helper()
+	for i, b := range packets {
+		verdict, out := k.run(t, program, b)
+		require.Regexp(t, "^pass", verdict, dprtest.Describe(b))
+		require.Empty(t, dprtest.Diff(want[i], out), dprtest.Describe(b))
+	}
+}
+
+// A network card may have summed a packet (CHECKSUM_COMPLETE). Such a test run fails unless that sum is
+// right afterwards.
+func completeChecksums(t *testing.T, k *kernel, s sight) {
+	skip.BeforeLinux(t, 6, 11, "a test run that checks a card's sum")
+	k.flags = 1 << 2 // BPF_F_TEST_SKB_CHECKSUM_COMPLETE
+	defer func() { k.flags = 0 }()
+	for _, at := range s.peer[dpr.ByLink:] { // all but the first get another port
+		for _, b := range requests(s.client, s.client, at) {
+			verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+			require.Regexp(t, "^pass, from peer", verdict)
+		}
+	}
+	for _, id := range []dpr.PeerID{linked, plain} {
+		forget, jumbo := k.carry(t, s, id), dprtest.Options{Flags: synFlag, MSS: 9000}
+		k.expect(t, "redirect, carried", dprtest.TCP(s.client, s.own, jumbo), dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.TCP(s.own, s.client, data)))
+		if id == plain {
+			own := withPort(s.own, k.port(t, dpr.TCP, s.client, s.own))
+			k.expect(t, "redirect, to client", dprtest.TCP(s.server(), own, jumbo), errorAbout(s, dprtest.TCP(own, s.server(), data)))
+		}
+		forget()
+	}
 }

@@ -23,12 +23,13 @@ func TestProgramState(t *testing.T) {
 			name string
 			test func(*testing.T, *kernel, sight)
 		}{
-			{"flow states", flowStates}, {"handed over", handedOver}, {"arrivals", arrivals}, {"heartbeat", heartbeat},
+			{"flow states", flowStates}, {"handed over", handedOver}, {"heartbeat", heartbeat},
 			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
-			{"ARP", arpSenders}, {"odd packets", oddPackets}, {"UDP sources", udpSources},
-			{"probes", probesFromNodes}, {"given back", givenBack}, {"tracked", trackedConnections}, {"exits", exits}, {"tags", priorityTags},
+			{"odd packets", oddPackets},
+			{"probes", probesFromNodes}, {"given back", givenBack}, {"exits", exits}, {"tags", priorityTags},
 			{"ways", waysToPeers}, {"flow map", flowMapRules}, {"NAT ports", natPorts},
 		} {
+			k.clearNAT(t)
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
 		}
 	})
@@ -167,31 +168,22 @@ func flowStates(t *testing.T, k *kernel, s sight) {
 	}
 }
 
-// Connections and UDP flows from peers are counted once, and probes not at all.
+// Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
 func handedOver(t *testing.T, k *kernel, s sight) {
 	at, game := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000)
 	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
 	tcp.Entered.Store(0)
 	udp.Entered.Store(0)
-	k.expect(t, "pass, shadowed", dprtest.TCP(s.client, at, data), errorAbout(s, dprtest.UDP(game, s.client, data)),
-		fragments(sight{client: s.client, game: game})[0],
+	k.expect(t, "drop, no entry", errorAbout(s, dprtest.UDP(game, s.client, data)))
+	k.expect(t, "pass, from peer", dprtest.TCP(s.client, at, data),
 		dprtest.TCP(withPort(at, probeport.First), at, syn), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, syn))
 	require.Zero(t, tcp.Entered.Load()+udp.Entered.Load())
 	for _, client := range []netip.AddrPort{s.client, withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count), withPort(s.peer[dpr.AndBack], probeport.First)} {
-		k.expect(t, "pass, shadowed", dprtest.TCP(client, at, syn))
+		k.expect(t, "pass, from peer", dprtest.TCP(client, at, syn))
 		require.EqualValues(t, 1, tcp.Entered.Swap(0), client)
 	}
-	flows, key := k.datapath.objects.Flows, keyOf(&dpr.Carried{Proto: dpr.UDP, Client: s.client, Dialled: game})
-	live, open := udp.Live.Load(), udp.Open.Load()
-	for range 2 {
-		k.expect(t, "pass, shadowed", dprtest.UDP(s.client, game, data))
-		f := lookUp[datapathFlow](t, flows, &key)
-		require.EqualValues(t, k.beat.shared.Beat>>30, f.Seen)
-		require.Equal(t, []int32{1, live + 1, open + 1}, []int32{int32(udp.Entered.Load()), udp.Live.Load(), udp.Open.Load()})
-		require.True(t, k.datapath.flows.find(&key, &f), "the filter knows it")
-		f.Seen = 0
-		require.NoError(t, flows.Put(&key, &f))
-	}
+	k.expect(t, "pass, from peer", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, game, data))
+	require.EqualValues(t, 1, udp.Entered.Load())
 }
 
 // A host probes from its node address, which need not be the one that is dialled.
@@ -199,7 +191,7 @@ func probesFromNodes(t *testing.T, k *kernel, s sight) {
 	count := &k.flows.Counters("", "web").Entered
 	count.Store(0)
 	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
-	k.expect(t, "pass, shadowed", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], syn))
+	k.expect(t, "pass, from peer", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], syn))
 	require.Zero(t, count.Load())
 
 	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
@@ -209,42 +201,16 @@ func probesFromNodes(t *testing.T, k *kernel, s sight) {
 
 // What the engine has given back is not captured again, and loses its mark.
 func givenBack(t *testing.T, k *kernel, s sight) {
-	k.mark = 0xca803a1d
+	k.mark = givenBackMark
 	defer func() { k.mark = 0 }()
-	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(s.client, s.peer[dpr.ByLink], data)
+	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.ByLink], data)
 	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
-	k.expect(t, "pass, shadowed", adopted)
+	k.expect(t, "pass, from peer", adopted)
 	put(t, k.datapath.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
 	k.expect(t, "drop, held", segment)
 	code, _, err := k.datapath.objects.Returned.Test(make([]byte, 60))
 	require.NoError(t, err)
 	require.EqualValues(t, shot, code, "not a packet")
-}
-
-// The note of how a client's packet came is replaced if anything in it differs.
-func arrivals(t *testing.T, k *kernel, s sight) {
-	m, at := k.datapath.objects.Arrivals, s.peer[dpr.ByLink]
-	key := arrivalOf(s.client, protocolTCP)
-	want := datapathArrival{Shadow: wordsOf(s.shadow[dpr.ByLink].Addr()), Ifindex: k.nic, Port: netOrder(port)}
-	stale := slices.Repeat([]datapathArrival{want}, 5)
-	stale[0].Port++
-	stale[1].Ifindex++
-	stale[2].Shadow.Word[0]++
-	stale[3].Shadow.Word[2]++
-	stale[4].Shadow.Word[3]++
-	noted := [][]byte{dprtest.TCP(s.client, at, syn), pieces(s.client, at, data)[0], errorAbout(s, dprtest.TCP(at, s.client, data))}
-	for i, was := range stale {
-		require.NoError(t, m.Put(&key, &was))
-		k.expect(t, "pass, shadowed", dprtest.TCP(s.client, at, data))
-		require.Equal(t, was, lookUp[datapathArrival](t, m, &key), "ordinary segments cost no lookup")
-		k.expect(t, "pass, shadowed", noted[i%len(noted)])
-		require.Equal(t, want, lookUp[datapathArrival](t, m, &key))
-	}
-	k.beat.setForwards(true)
-	defer k.beat.setForwards(false)
-	k.expect(t, "redirect, captured other", dprtest.TCP(s.client, s.own, data))
-	want.Shadow = datapathAddr{}
-	require.Equal(t, want, lookUp[datapathArrival](t, m, &key))
 }
 
 // An engine that is late gets only segments of flows that it may forward. A dead one gets nothing.
@@ -335,10 +301,6 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, pieces(s.client, s.own, syn)[0])
 	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
-	from := arrivalOf(s.client, protocolTCP)
-	require.NoError(t, k.datapath.objects.Arrivals.Put(&from, &datapathArrival{Port: 1}))
-	e.write(t, dprtest.TCP(s.client, s.own, data))
-	require.Zero(t, lookUp[datapathArrival](t, k.datapath.objects.Arrivals, &from).Port, "no server here has it")
 
 	before := k.counts(t)
 	e.write(t, dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), data))
@@ -363,19 +325,6 @@ func superFrames(t *testing.T, k *kernel, s sight) {
 		k.expect(t, "redirect, carried", b)
 		k.gsoSize++
 		k.expect(t, "redirect, captured other", b)
-	}
-}
-
-// Neighbours never learn a shadow address.
-func arpSenders(t *testing.T, k *kernel, _ sight) {
-	own := map[bool]string{true: "10.1.0.2", false: "0.0.0.0"}[k.cfg.Node.Addr().Is4()]
-	request := func(from string) []byte {
-		return slices.Concat(k.head[:12], []byte{8, 6}, make([]byte, 14), netip.MustParseAddr(from).AsSlice(), make([]byte, 10))
-	}
-	for from, want := range map[string]string{"240.1.2.3": own, "10.9.9.9": "10.9.9.9"} {
-		_, out, err := k.datapath.objects.Egress.Test(request(from))
-		require.NoError(t, err)
-		require.Equal(t, request(want), out)
 	}
 }
 
@@ -430,14 +379,15 @@ func oddPackets(t *testing.T, k *kernel, s sight) {
 		compare(t, k, b, back, false)
 		compare(t, k, enclosed(peer, own, b, false), 0, false) // here the verdict tells whether it was understood
 	}
-	fits, shadow := k.mtu(dpr.AndBack)-bare, s.shadow[dpr.AndBack]
+	fits := k.mtu(dpr.AndBack) - bare
 	for _, b := range [][]byte{
-		dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits)}), dprtest.TCP(shadow, s.client, dprtest.Options{Payload: make([]byte, fits+1)}),
-		dprtest.TCP(shadow, s.client, dprtest.Options{MSS: 9000}), pieces(shadow, s.client, data)[1],
-		cut(dprtest.PortUnreachable(shadow.Addr(), dprtest.UDP(s.client, shadow, data), 0), 1),
-		dprtest.TCP(s.shadow[dpr.ByLink], withPort(s.peer[dpr.ByLink], probeport.First+uint16(dpr.AndBack)), accept),
-		dprtest.TCP(shadow, withPort(s.peer[dpr.AndBack], probeport.First+uint16(dpr.ByLink)), accept),
+		dprtest.TCP(s.own, s.client, dprtest.Options{Payload: make([]byte, fits)}), dprtest.TCP(s.own, s.client, dprtest.Options{Payload: make([]byte, fits+1)}),
+		dprtest.TCP(s.own, s.client, dprtest.Options{MSS: 9000}), pieces(s.own, s.client, data)[1],
+		cut(dprtest.PortUnreachable(s.own.Addr(), dprtest.UDP(s.client, s.own, data), 0), 1),
+		dprtest.TCP(s.own, withPort(s.peer[dpr.ByLink], probeport.First+uint16(dpr.AndBack)), accept),
+		dprtest.TCP(s.own, withPort(s.peer[dpr.AndBack], probeport.First+uint16(dpr.ByLink)), accept),
 	} {
-		compare(t, k, b, 0, true)
+		compare(t, k, b, linked, true)
+		compare(t, k, b, back, true)
 	}
 }

@@ -2,12 +2,10 @@ package hostnet
 
 import (
 	"net/netip"
-	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
@@ -31,11 +29,5 @@ func TestFlowsThatShareACount(t *testing.T) {
 	}
 	require.Equal(t, "redirect, carried", verdict(s))
 	forget()
-	require.True(t, table.empty())
-
-	k.run(t, k.datapath.objects.Ingress, dprtest.UDP(s.client, netip.AddrPortFrom(s.peer[dpr.ByLink].Addr(), s.game.Port()), data))
-	admitted := slices.Collect(k.flows.Flows())
-	require.Len(t, admitted, 1)
-	k.flows.Forget(&admitted[0])
 	require.True(t, table.empty())
 }

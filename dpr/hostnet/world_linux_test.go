@@ -92,9 +92,28 @@ func (w *world) config(h *lab.Host, noTCX bool) Config {
 	return Config{TUN: "carom0", Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080), MaxFlows: fewFlows, noTCX: noTCX}
 }
 
-// peerAt describes a host as the only peer of another.
+// peerAt describes host a as the only peer of b, or b as that of a.
 func peerAt(h *lab.Host, way dpr.Way) dpr.Peer {
-	return dpr.Peer{ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Addrs: addrs(h), Way: way, MTU: 1500}
+	step := netip.Addr.Next
+	if h.Name() == "b" {
+		step = netip.Addr.Prev
+	}
+	return dpr.Peer{
+		ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Way: way, MTU: 1500,
+		Addrs: addrs(h), Counterparts: counterparts(addrs(h), []netip.Addr{step(h.Addr4()), step(h.Addr6())}),
+	}
+}
+
+// counterparts pairs a peer's addresses with this host's, for both services.
+func counterparts(frontends, own []netip.Addr) (all []dpr.Counterpart) {
+	for i, a := range frontends {
+		all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Own: own[i]}, dpr.Counterpart{Service: "game", Frontend: a, Own: own[i]})
+	}
+	return all
+}
+
+func hostNet(a netip.Addr) *net.IPNet {
+	return &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen(), a.BitLen())}
 }
 
 // An engine stands in for the real one: it records what it reads from the TUN and writes it
