@@ -69,6 +69,7 @@ static __always_inline void rewrite_ports(struct __sk_buff *skb, struct packet *
 {
 	const __u32 at = ETH_HLEN + (p->quote ? p->quoted_transport : p->transport);
 	__be16 ports[2] = {p->quote ? destination : source, p->quote ? source : destination};
+	__be16 checksum = 1;
 	__be32 was, is;
 
 	if (p->fragment == LATER)
@@ -76,5 +77,8 @@ static __always_inline void rewrite_ports(struct __sk_buff *skb, struct packet *
 	__builtin_memcpy(&is, ports, sizeof(is));
 	bpf_skb_load_bytes(skb, at, &was, sizeof(was));
 	bpf_l4_csum_replace(skb, checksum_at(p), was, is, checksum_flags(p) | sizeof(is));
-	bpf_skb_store_bytes(skb, at, &is, sizeof(is), 0);
+	if (checksum_flags(p))
+		bpf_skb_load_bytes(skb, checksum_at(p), &checksum, sizeof(checksum));
+	/* Without a checksum, nothing makes up for the ports in a card's sum. */
+	bpf_skb_store_bytes(skb, at, &is, sizeof(is), checksum ? 0 : BPF_F_RECOMPUTE_CSUM);
 }
