@@ -304,7 +304,7 @@ func (g *glance) clamp(b []byte, mtu int) {
 // disclose decides about a packet for this host's end of the tunnels.
 func (m *model) disclose(g *glance) (verdict string, out []byte) {
 	head := g.b[g.l4+8:]
-	if len(head) < 16 || head[0]&0x20 != 0 {
+	if len(head) < 16 {
 		return "pass", g.b
 	}
 	id := m.owner(g.from.Addr())
