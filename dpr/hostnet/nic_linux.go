@@ -49,8 +49,8 @@ func (n *Net) checkInterface(link netlink.Link) error {
 // addExits adds the other interfaces that have an address or a default route. Replies may leave there
 // although their requests came by another, and would be neither counted nor translated. One that will not
 // do is no reason to fail.
-func (n *Net) addExits() {
-	view, _ := n.viewNetwork() // Attach reports errors
+func (n *Net) addExits() error {
+	view, err := n.viewNetwork()
 	var indexes []int
 	for a, index := range view.own {
 		if a.IsGlobalUnicast() {
@@ -67,6 +67,7 @@ func (n *Net) addExits() {
 			n.nics = append(n.nics, &nic{name: link.Attrs().Name, link: link, exitOnly: true})
 		}
 	}
+	return err
 }
 
 // captureOn attaches the datapath to an interface.
