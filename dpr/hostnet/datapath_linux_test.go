@@ -93,5 +93,5 @@ func TestStatsAndClock(t *testing.T) {
 	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
 	require.NotZero(t, r.beat.shared.Forwards)
 	r.Offload()
-	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
+	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat, NodeIfindex: uint32(r.captured()[0])}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
 }
