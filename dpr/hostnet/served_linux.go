@@ -45,8 +45,12 @@ func (n *Net) TableFull() bool {
 
 // Listening reports whether a server of this host gets new connections, or datagrams from any client, at
 // an address and a port. It fails if the kernel cannot list such sockets.
-func (n *Net) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
-	return n.sockets.diag.Listening(uint8(proto), netip.AddrPortFrom(a, port))
+func (n *Net) Listening(proto dpr.Proto, a netip.Addr, port uint16) (listening bool, err error) {
+	err = n.useTable("Listening", func(*natTable) error {
+		listening, err = n.sockets.diag.Listening(uint8(proto), netip.AddrPortFrom(a, port))
+		return err
+	})
+	return listening, err
 }
 
 // repeatTime is how long a client may take to repeat its SYN for the first time.

@@ -157,21 +157,18 @@ func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error 
 	return ignore(nl.FilterDel(f), unix.ENODEV, unix.ENOENT)
 }
 
-// removeFilters removes the filters that routers have left, except on some interfaces.
-func removeFilters(nl *netlink.Handle, except []int) error {
+// removeFilters removes the filters that routers have left, except those with the names.
+func removeFilters(nl *netlink.Handle, except []string) error {
 	links, err := listed(nl.LinkList)
 	errs := []error{err}
 	for _, l := range links {
 		if !hasEthernetHeaders(l) {
 			continue // a filter there is on the TUN of a running process, such as this one
 		}
-		if slices.Contains(except, l.Attrs().Index) {
-			continue
-		}
 		filters, err := listFilters(nl, l)
 		errs = append(errs, err)
 		for _, f := range filters {
-			if isOwnFilter(f) {
+			if isOwnFilter(f) && !slices.Contains(except, strings.TrimSuffix(f.(*netlink.BpfFilter).Name, ownQdiscSuffix)) {
 				errs = append(errs, removeFilter(nl, l, f))
 			}
 		}

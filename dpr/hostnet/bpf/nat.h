@@ -271,14 +271,15 @@ static __always_inline int is_socket_in_the_way(struct __sk_buff *skb, struct pa
 	return state != STATE_LISTEN && !(desperate && state == STATE_TIME_WAIT);
 }
 
-/* displace_entry evicts an entry early, or closed and forged flows could take all ports of a client.
+/* displace_entry evicts an entry early, or closed and forged flows could take all ports of a client. One
+ * that has just had a packet may be about to get its socket, so it is spared while there are tries left.
  * Nothing tells a forged UDP flow from a real one, so the last try displaces any. */
 static __always_inline void displace_entry(struct nat_summary *sum, struct flow_key *inner, int last_try)
 {
 	struct nat_entry *e = bpf_map_lookup_elem(&nat_entries, inner);
 	struct flow_key key = *inner;
 
-	if (e)
+	if (e && (last_try || (__s32)(seconds() - e->seen) > 1))
 		remove_entry(sum, &key, e, last_try && key.protocol == IPPROTO_UDP);
 }
 
