@@ -236,6 +236,7 @@ const (
 	datapathVarLastPort      = "last_port"
 	datapathVarMaxAssuredUdp = "max_assured_udp"
 	datapathVarMaxDirect     = "max_direct"
+	datapathVarMaxForeign    = "max_foreign"
 	datapathVarMaxQueued     = "max_queued"
 	datapathVarNicIfindex    = "nic_ifindex"
 	datapathVarNode          = "node"
@@ -334,6 +335,7 @@ type datapathVariableSpecs struct {
 	LastPort      *ebpf.VariableSpec `ebpf:"last_port"`
 	MaxAssuredUdp *ebpf.VariableSpec `ebpf:"max_assured_udp"`
 	MaxDirect     *ebpf.VariableSpec `ebpf:"max_direct"`
+	MaxForeign    *ebpf.VariableSpec `ebpf:"max_foreign"`
 	MaxQueued     *ebpf.VariableSpec `ebpf:"max_queued"`
 	NicIfindex    *ebpf.VariableSpec `ebpf:"nic_ifindex"`
 	Node          *ebpf.VariableSpec `ebpf:"node"`
@@ -427,6 +429,7 @@ type datapathVariables struct {
 	LastPort      *ebpf.Variable `ebpf:"last_port"`
 	MaxAssuredUdp *ebpf.Variable `ebpf:"max_assured_udp"`
 	MaxDirect     *ebpf.Variable `ebpf:"max_direct"`
+	MaxForeign    *ebpf.Variable `ebpf:"max_foreign"`
 	MaxQueued     *ebpf.Variable `ebpf:"max_queued"`
 	NicIfindex    *ebpf.Variable `ebpf:"nic_ifindex"`
 	Node          *ebpf.Variable `ebpf:"node"`

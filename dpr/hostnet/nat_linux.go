@@ -46,6 +46,7 @@ type natLimits struct {
 	queued     int32 // in each of the two queues of entries that may be evicted
 	assuredUDP int32 // further UDP flows may be evicted
 	direct     int32 // beyond this, only translated flows get an entry
+	foreign    int32 // and beyond this, only those that were dialled here and need another port
 	// Peers are told to send nothing from full on, until there are fewer entries than relieved. The rest is
 	// for what is on its way.
 	full, relieved int32
@@ -53,10 +54,10 @@ type natLimits struct {
 
 func divideTable(maxFlows int) natLimits {
 	const longestQueue = 1 << 15 // a second of SYNs from a peer at its limit, and more
-	sixteenths := func(n int) int32 { return int32(max(maxFlows*n/16, 1)) }
+	parts := func(n int) int32 { return int32(max(int64(maxFlows)*int64(n)/32, 1)) }
 	return natLimits{
-		queued: min(sixteenths(2), longestQueue), assuredUDP: sixteenths(8),
-		relieved: sixteenths(13), full: sixteenths(14), direct: sixteenths(15),
+		queued: min(parts(4), longestQueue), assuredUDP: parts(16),
+		relieved: parts(26), full: parts(28), direct: parts(29), foreign: parts(30),
 	}
 }
 

@@ -284,12 +284,20 @@ func fullTable(t *testing.T, k *kernel, s sight) {
 	require.True(t, k.TableFull())
 	fill(limits.direct, s.own)
 	k.pass(t, k.datapath.objects.Ingress, []passage{{"direct", dprtest.TCP(s.client, s.own, data), "pass, local, table full", nil}})
-	fill(smallTable, web)
+	fill(limits.foreign, web)
 	k.expect(t, "drop, no entry, table full", dprtest.TCP(s.client, web, syn))
-	k.expect(t, "drop, local, no entry, table full", dprtest.TCP(all[smallTable-1].client, s.own, data)) // it would reach another flow's socket
-	require.EqualValues(t, smallTable, k.live("web"))
+	redirected := all[limits.direct:]
+	for _, c := range redirected { // the rest is for flows that were dialled here, and collide
+		verdict, _ := k.run(t, k.datapath.objects.Ingress, dprtest.TCP(c.client, s.own, data))
+		require.Equal(t, "pass, local, port changed", verdict)
+	}
+	for i := range int32(len(redirected)) {
+		inner, e, _ := k.datapath.nat.find(new(tcpKey(redirected[i].client, s.own)))
+		require.NoError(t, k.datapath.nat.remove(&inner, &e))
+	}
+	require.Equal(t, limits.foreign, k.live("web"))
 
-	for _, c := range all[:smallTable-limits.relieved+1] {
+	for _, c := range all[:limits.foreign-limits.relieved+1] {
 		require.True(t, k.TableFull())
 		inner, e, _ := k.datapath.nat.find(new(tcpKey(c.client, c.frontend)))
 		require.NoError(t, k.datapath.nat.remove(&inner, &e))

@@ -63,7 +63,13 @@ func (n *Net) addExits() error {
 	slices.Sort(indexes)
 	for _, index := range slices.Compact(indexes) {
 		link, err := n.nl.LinkByIndex(index)
-		if err == nil && !slices.Contains(n.captured(), index) && receives(link) && n.checkInterface(link) == nil {
+		if errors.As(err, new(netlink.LinkNotFoundError)) {
+			continue
+		}
+		if err != nil {
+			return fmt.Errorf("interface %d: %w", index, err)
+		}
+		if !slices.Contains(n.captured(), index) && receives(link) && n.checkInterface(link) == nil {
 			n.nics = append(n.nics, &nic{name: link.Attrs().Name, link: link, exitOnly: true})
 		}
 	}

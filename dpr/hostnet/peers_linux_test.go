@@ -146,17 +146,6 @@ type watchedTUN struct{ during func() }
 
 func (w *watchedTUN) Write(p []dpr.Packet) (int, error) { w.during(); return len(p), nil }
 
-func TestProbeIsAFlowWhileItIsWritten(t *testing.T) {
-	r := newRig(t).start(member(linked))
-	f := r.flow(1, linked)
-	b := dprtest.TCP(f.Client, f.Dialled, syn)
-	var got datapathFlow
-	tun := watchedTUN{during: func() { r.datapath.flows.find(new(keyOf(f)), &got) }}
-	require.NoError(t, r.SendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByLink, 0, &tun))
-	require.Equal(t, datapathFlow{Peer: probeSlot, State: flowOpen}, got)
-	require.True(t, r.datapath.flows.empty())
-}
-
 func TestUnreachedPeerBehindAGateway(t *testing.T) {
 	r, p := newRig(t), member(linked)
 	require.NoError(t, r.host.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))

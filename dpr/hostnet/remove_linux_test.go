@@ -2,7 +2,6 @@ package hostnet
 
 import (
 	"errors"
-	"fmt"
 	"net"
 	"net/netip"
 	"os"
@@ -181,7 +180,8 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 	})
 }
 
-// If a smaller table has no room for all entries, those go that no flow needs.
+// If a smaller table has no room for all entries, those go that no flow needs. If that is not enough,
+// the router does not start, and the connections go on.
 func TestConversionToASmallerTable(t *testing.T) {
 	const translated, direct = 12, 200
 	r := newRig(t)
@@ -194,11 +194,13 @@ func TestConversionToASmallerTable(t *testing.T) {
 		}
 		r.record(r.flow(1+i, 0).Client, frontend, natUDP)
 	}
-	for _, tt := range []struct{ maxFlows, stay int }{{16, translated}, {8, 8}} {
-		r.config.MaxFlows = tt.maxFlows
-		list, err := r.start().Served(peerAddrs(linked), nil)
-		require.NoError(t, err)
-		require.Len(t, list, tt.stay)
-		require.Equal(t, min(1, translated-tt.stay), strings.Count(r.log.String(), fmt.Sprintf(`raise MaxFlows" connections=%d`, translated-tt.stay)), r.log.String())
-	}
+	r.config.MaxFlows = translated
+	list, err := r.start().Served(peerAddrs(linked), nil)
+	require.NoError(t, err)
+	require.Len(t, list, translated)
+
+	require.NoError(t, r.Close())
+	r.config.MaxFlows--
+	_, err = open(r.host, r.config)
+	require.ErrorContains(t, err, "MaxFlows 11: the last router has 12 connections")
 }

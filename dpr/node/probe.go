@@ -70,6 +70,7 @@ type path struct {
 	key     pathKey
 	peer    dpr.PeerID
 	from    netip.Addr // the probes' source, an address of this host
+	apart   bool       // the dialled address is not the node address, and may be on another network
 	lenient bool       // a reset counts as success: the server may use another port
 	away    bool       // the peer is silent, so lost probes are expected
 	tries   []try      // one per way, best first
@@ -91,6 +92,9 @@ type try struct {
 	seq  uint32 // the SYN's sequence number, which identifies the answer
 	open int    // probes that were not answered
 	ok   bool
+	// asClient probes come from the dialled address, and meet the peer's firewall on the interface of its
+	// clients. They are for firewalls that admit the service only there.
+	asClient bool
 }
 
 // A prober tests the paths to the peers. It sends a SYN from a made-up client, expects a SYN-ACK from
@@ -150,6 +154,12 @@ func (p *prober) follow(list []path) {
 			continue
 		}
 		x.why, x.tries, x.client = whyTried, slices.Clone(ways[:]), rand.Uint32()
+		if x.apart {
+			for _, t := range ways {
+				t.asClient = true
+				x.tries = append(x.tries, t)
+			}
+		}
 		for i := range x.tries {
 			seq := rand.Uint32()
 			for p.bySeq[seq] != nil {
@@ -192,7 +202,7 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 		x.sent++
 		probes = x.probe(probes)
 		if !x.settled {
-			unknown += len(ways)
+			unknown += len(x.tries)
 		}
 	}
 	if all {
@@ -375,15 +385,27 @@ func (p *prober) broken(service string) (peers []string) {
 	return peers
 }
 
-// port returns the source port of the nth probe. A port is reused only after more than two minutes, when
+// port returns the source port of the nth probe. A port is reused only after more than a minute, when
 // firewalls on the path have forgotten it.
 func (t *try) port(n uint32) uint16 {
-	return probeport.First + uint16(n<<2|uint32(t.way))%probeport.Count
+	port := uint16(n<<3 | uint32(t.way))
+	if t.asClient {
+		port |= probeport.AsClient
+	}
+	return probeport.First + port%probeport.Count
+}
+
+// source returns the address that a try's probes come from.
+func (x *path) source(t *try) netip.Addr {
+	if t.asClient {
+		return x.key.dialled.Addr()
+	}
+	return x.from
 }
 
 // packet returns a probe segment from the given port.
 func (x *path) packet(t *try, port uint16, flags uint8, seq uint32) probe {
-	p := bare(netip.AddrPortFrom(x.from, port), x.key.dialled, flags, seq)
+	p := bare(netip.AddrPortFrom(x.source(t), port), x.key.dialled, flags, seq)
 	p.Peer, p.Verdict = x.peer, dpr.Forward
 	return probe{Packet: p, way: t.way}
 }
@@ -398,7 +420,7 @@ func (p *prober) answered(h *header.Packet, log func(*path)) (end *probe) {
 		return nil
 	}
 	t := &x.tries[slices.IndexFunc(x.tries, func(t try) bool { return t.seq == h.Ack-1 })]
-	if h.Source() != x.key.dialled || h.Destination().Addr() != x.from {
+	if h.Source() != x.key.dialled || h.Destination().Addr() != x.source(t) {
 		return nil
 	}
 	flags := h.TCPFlags & (header.SYN | header.ACK | header.RST)

@@ -249,7 +249,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		require.Equal(t, 2, strings.Count(s.logged(), "path-broken"))
 		for i, p := range probes {
 			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet, header.SYN|header.ACK)
-			require.Contains(t, ips("192.0.2.1", "2001:db8::1"), syn.Source().Addr())
+			require.Contains(t, []netip.Addr{n.cfg.Addr, syn.Destination().Addr()}, syn.Source().Addr())
 			require.Equal(t, n.engine.PeerID("b"), p.Peer)
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)

@@ -21,12 +21,12 @@ import (
 type flowFilter struct {
 	Service string     `json:"service,omitempty"`
 	Client  netip.Addr `json:"client,omitzero"`
-	Port    uint16     `json:"port,omitempty"` // the client's
+	Port    uint16     `json:"port,omitempty"` // the client's, or the one that the server sees in its place
 }
 
 func (f *flowFilter) takes(x *dpr.FlowInfo) bool {
 	return (f.Service == "" || f.Service == x.Service) && (!f.Client.IsValid() || f.Client == x.Client.Addr()) &&
-		(f.Port == 0 || f.Port == x.Client.Port())
+		(f.Port == 0 || f.Port == x.Client.Port() || f.Port == x.Inner.Client.Port())
 }
 
 // parseClient parses an address with an optional port.

@@ -123,8 +123,9 @@ struct {
 } nat_fragments SEC(".maps");
 
 /* Limits, set by the loader. The queues have some more places, for processors that add at the same
- * time. Flows that are not translated work without an entry, so they leave the last ones to others. */
-const volatile __s32 max_queued = 0, max_direct = 0, max_assured_udp = 0;
+ * time. Flows that are not translated work without an entry, so they leave the last ones to others. The
+ * very last are for flows that were dialled here and need another port. */
+const volatile __s32 max_queued = 0, max_direct = 0, max_foreign = 0, max_assured_udp = 0;
 
 /* How far a FIN's numbers may be from the server's: more than most connections have under way. */
 #define FIN_WINDOW (1 << 24)
@@ -298,7 +299,7 @@ static __always_inline struct nat_entry *add_entry(struct __sk_buff *skb, struct
 	first.since = first.seen = bpf_ktime_get_ns() >> 30;
 	if (!*port_in_use(sum, inner->port))
 		*port_in_use(sum, inner->port) = 1;
-	if (!p->foreign && sum->entries >= max_direct && !bpf_map_lookup_elem(&nat_entries, inner))
+	if (p->foreign ? sum->entries >= max_foreign : sum->entries >= max_direct && !bpf_map_lookup_elem(&nat_entries, inner))
 		return 0;
 	if (!p->foreign || !is_socket_in_the_way(skb, p, inner, 0))
 		err = bpf_map_update_elem(&nat_entries, inner, &first, BPF_NOEXIST);
