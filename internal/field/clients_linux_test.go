@@ -2,7 +2,6 @@ package field
 
 import (
 	"bufio"
-	"bytes"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -10,77 +9,96 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 )
-
-// A server begins with a line that has its host's name. Then it returns all that it gets, unless the
-// first byte is quit: then it closes the connection.
-const quit = 0
-
-// startServer serves port 80 at all addresses until the test ends.
-func (h *host) startServer() {
-	h.t.Helper()
-	ln, err := h.Listen("tcp", ":80")
-	require.NoError(h.t, err)
-	var serving sync.WaitGroup
-	h.t.Cleanup(func() {
-		ln.Close()
-		serving.Wait()
-	})
-	serving.Go(func() {
-		for {
-			c, err := ln.Accept()
-			if err != nil {
-				return
-			}
-			serving.Go(func() { h.serveConnection(c) })
-		}
-	})
-}
-
-func (h *host) serveConnection(c net.Conn) {
-	defer c.Close()
-	defer context.AfterFunc(h.t.Context(), func() { c.Close() })()
-	fmt.Fprintln(c, h.Name())
-	in := bufio.NewReader(c)
-	if first, err := in.Peek(1); err == nil && first[0] != quit {
-		_, _ = io.Copy(c, struct{ io.Reader }{in}) // errors show at the client
-	}
-}
 
 // A connection is the client's end of one.
 type connection struct {
 	net.Conn
-	dialled, server string // the names of hosts
+	dialled, server string         // the names of hosts
+	seen            netip.AddrPort // the client, as the server sees it
 }
 
 // patience is how long a client waits before its connection counts as hung. It is far longer than any
 // pause that carom may cause, and shorter than TIME_WAIT.
 const patience = 25 * time.Second
 
-// dial connects the client to a host.
-func (s *site) dial(to *host) (*connection, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	conn, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(to.Addr4(), 80).String())
-	if err != nil {
+// dial connects the client to a host by TCP.
+func (s *site) dial(to *host) (*connection, error) { return s.dialFrom("tcp", 0, to) }
+
+// dialFrom connects a port of the client to a host. Other connections may have that port too. With 0 the
+// kernel chooses one.
+func (s *site) dialFrom(network string, port int, to *host) (*connection, error) {
+	dialer := net.Dialer{Timeout: patience}
+	if port != 0 {
+		dialer.LocalAddr = map[string]net.Addr{"tcp": &net.TCPAddr{Port: port}, "udp": &net.UDPAddr{Port: port}}[network]
+		dialer.Control = sharePort
+	}
+	c := &connection{dialled: to.Name()}
+	if err := s.client.Do(func() (err error) {
+		c.Conn, err = dialer.Dial(network, netip.AddrPortFrom(to.frontend, 80).String())
+		return err
+	}); err != nil {
 		return nil, err
 	}
-	_ = conn.SetDeadline(time.Now().Add(patience))
-	name, err := bufio.NewReader(conn).ReadString('\n')
-	if err != nil {
-		return nil, errors.Join(err, conn.Close())
+	if err := c.readGreeting(s.request); err != nil {
+		return nil, errors.Join(err, c.Close())
 	}
-	return &connection{conn, to.Name(), strings.TrimSpace(name)}, nil
+	return c, nil
 }
 
-// exchange sends several full-size segments, and compares what comes back.
+func sharePort(_, _ string, socket syscall.RawConn) (err error) {
+	failed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
+	return errors.Join(failed, err)
+}
+
+// readGreeting learns who serves a new connection. A UDP server must be asked first.
+func (c *connection) readGreeting(request string) error {
+	_ = c.SetDeadline(time.Now().Add(patience))
+	if c.isUDP() {
+		request = "hello"
+	}
+	if request != "" {
+		if _, err := io.WriteString(c, request); err != nil {
+			return err
+		}
+	}
+	line, err := bufio.NewReaderSize(c, 128).ReadString('\n')
+	if err != nil {
+		return err
+	}
+	server, seen, _ := strings.Cut(strings.TrimSpace(line), " ")
+	c.server = server
+	if c.seen, err = netip.ParseAddrPort(seen); err != nil {
+		return fmt.Errorf("the wrong server has replied: %q", line)
+	}
+	return nil
+}
+
+func (c *connection) isUDP() bool { return c.LocalAddr().Network() == "udp" }
+
+func (c *connection) isRedirected() bool { return c.server != c.dialled }
+
+// hasOtherPort reports whether the server sees another port than the client's.
+func (c *connection) hasOtherPort() bool {
+	return c.seen.Port() != netip.MustParseAddrPort(c.LocalAddr().String()).Port()
+}
+
+// exchange sends several full-size segments, or a datagram of several fragments, and compares what comes
+// back.
 func (c *connection) exchange() error {
-	sent, got := make([]byte, 20_000), make([]byte, 20_000)
+	size, prefix := 20_000, ""
+	if c.isUDP() {
+		size, prefix = 3000, greeting(c.server, c.seen.String())
+	}
+	sent, got := make([]byte, size), make([]byte, len(prefix)+size)
 	rand.Read(sent)
 	sent[0] = quit + 1
 	_ = c.SetDeadline(time.Now().Add(patience))
@@ -88,11 +106,11 @@ func (c *connection) exchange() error {
 	if err == nil {
 		_, err = io.ReadFull(c, got)
 	}
-	if err == nil && !bytes.Equal(sent, got) {
+	if err == nil && string(got) != prefix+string(sent) {
 		err = errors.New("the data has changed on its way")
 	}
 	if err != nil {
-		return fmt.Errorf("dialled at %s and served by %s: %w", c.dialled, c.server, err)
+		return fmt.Errorf("dialled at %s and served by %s, which sees %v: %w", c.dialled, c.server, c.seen, err)
 	}
 	return nil
 }
@@ -111,25 +129,42 @@ func (c *connection) closeByServer() error {
 // routers a quarter of n must be redirected, and in the control none.
 func (s *site) dialMany(to *host, n int, use func(*connection) error) {
 	s.t.Helper()
-	served, made := map[string]int{}, 0
-	dialOne := func() {
+	redirected := s.countRedirects(to, n, use)
+	if s.control {
+		require.Zero(s.t, redirected, "without routers")
+		return
+	}
+	// A router that is still joining keeps all connections, although "carom status" shows working paths.
+	for more := 0; redirected < n/4; more += n / 4 {
+		require.Less(s.t, more, 2*n, "too few connections are redirected")
+		time.Sleep(500 * time.Millisecond)
+		redirected += s.countRedirects(to, n/4, use)
+	}
+}
+
+// countRedirects makes n connections as dialMany does, and returns how many were redirected.
+func (s *site) countRedirects(to *host, n int, use func(*connection) error) int {
+	s.t.Helper()
+	served := map[string]int{}
+	for made := range n {
 		c, err := s.dial(to)
 		require.NoError(s.t, err, "after %d connections, which were served by %v", made, served)
 		require.NoError(s.t, use(c))
 		served[c.server]++
-		made++
 	}
-	for range n {
-		dialOne()
-	}
-	// Before Linux 5.15 a router counts only twice a second, so a whole burst may stay at one host.
-	for !s.control && made-served[to.Name()] < n/4 {
-		require.Less(s.t, made, 3*n, "too few connections are redirected: %v", served)
-		time.Sleep(200 * time.Millisecond)
-		dialOne()
-	}
-	s.t.Logf("%d of %d connections to %s were redirected: %v", made-served[to.Name()], made, to.Name(), served)
-	require.False(s.t, s.control && served[to.Name()] < made, "without routers")
+	s.t.Logf("%d of %d connections to %v were redirected: %v", n-served[to.Name()], n, to.frontend, served)
+	return n - served[to.Name()]
+}
+
+// awaitRedirect dials a host until a peer serves. No connection may fail.
+func (s *site) awaitRedirect(to *host) {
+	s.t.Helper()
+	await(s.t, to.Name()+" redirects", func() (string, bool) {
+		c, err := s.dial(to)
+		require.NoError(s.t, err)
+		require.NoError(s.t, c.Close())
+		return "", s.control || c.isRedirected()
+	})
 }
 
 // hold is a use for dialMany: the connection stays open, and must work until the situation ends.
@@ -137,6 +172,36 @@ func (s *site) hold(c *connection) error {
 	s.held = append(s.held, c)
 	s.t.Cleanup(func() { c.Close() })
 	return c.exchange()
+}
+
+// forget closes the held connections that need not work any longer.
+func (s *site) forget(which func(*connection) bool) {
+	for _, c := range s.held {
+		if which(c) {
+			c.Close()
+		}
+	}
+	s.held = slices.DeleteFunc(s.held, which)
+}
+
+// exchangeOnAll uses all held connections. None may fail. Only some are used at once, since a UDP server's
+// buffer is small.
+func (s *site) exchangeOnAll() {
+	s.t.Helper()
+	for some := range slices.Chunk(s.held, 9) {
+		require.NoError(s.t, inParallel(len(some), func(i int) error { return some[i].exchange() }))
+	}
+}
+
+// inParallel calls f with the numbers below n at once, and returns all errors.
+func inParallel(n int, f func(i int) error) error {
+	errs := make([]error, n)
+	var calls sync.WaitGroup
+	for i := range n {
+		calls.Go(func() { errs[i] = f(i) })
+	}
+	calls.Wait()
+	return errors.Join(errs...)
 }
 
 // underLoad calls f while all held connections exchange data, and while new ones come and go at each host.

@@ -2,12 +2,16 @@ package field
 
 import (
 	"fmt"
+	"io"
 	"io/fs"
 	"maps"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -49,11 +53,12 @@ var buildCommand = sync.OnceValues(func() (path string, err error) {
 })
 
 // command returns a call of carom with the host's current configuration.
-func (h *host) command(name string) *exec.Cmd {
+func (h *host) command(name string, arguments ...string) *exec.Cmd {
 	h.t.Helper()
 	path, err := buildCommand()
 	require.NoError(h.t, err)
 	args := append(strings.Fields(h.prefix), path, name)
+	args = append(args, arguments...)
 	if slices.Contains([]string{"run", "check", "remove"}, name) {
 		args = append(args, "--config", h.writeConfig())
 	} else {
@@ -74,9 +79,9 @@ func (h *host) writeConfig() (path string) {
 }
 
 // carom runs one of carom's commands, and returns its output and its exit status.
-func (h *host) carom(name string) (output string, status int) {
+func (h *host) carom(name string, arguments ...string) (output string, status int) {
 	h.t.Helper()
-	return h.execute(h.command(name))
+	return h.execute(h.command(name, arguments...))
 }
 
 // A router is a process of "carom run".
@@ -147,6 +152,21 @@ func (s *site) startRouters() {
 	if s.control {
 		return
 	}
+	s.launchRouters()
+	n := len(s.hosts)
+	await(s.t, "all hosts are up and all paths work", func() (string, bool) {
+		out, _ := s.host(1).carom("status")
+		paths := 0 // each pair of hosts has one for each service and family
+		if match := regexp.MustCompile(`Paths between hosts: (\d+) by [a-z ]+\.`).FindStringSubmatch(out); match != nil {
+			paths, _ = strconv.Atoi(match[1])
+		}
+		return out, paths >= n*(n-1) && strings.Count(out, " up ") == n && !strings.Contains(out, "hands no connections")
+	})
+}
+
+// launchRouters starts the routers that do not run, and does not wait until they have found each other.
+func (s *site) launchRouters() {
+	s.t.Helper()
 	for _, h := range s.hosts {
 		if h.router == nil {
 			h.router = h.spawnRouter()
@@ -155,23 +175,56 @@ func (s *site) startRouters() {
 	for _, h := range s.hosts {
 		require.True(s.t, h.router.awaitStart(s.t), "the router of %s does not start", h.Name())
 	}
-	n := len(s.hosts)
-	await(s.t, "all hosts are up and all paths work", func() (string, bool) {
-		out, _ := s.host(1).carom("status")
-		paths := n == 1 || strings.Contains(out, fmt.Sprintf("Paths between hosts: %d by ", n*(n-1)))
-		return out, paths && strings.Count(out, " up ") == n && !strings.Contains(out, "hands no connections")
-	})
 }
 
 // stopRouters ends all routers by a signal.
 func (s *site) stopRouters(by unix.Signal) {
 	s.t.Helper()
 	for _, h := range s.hosts {
-		if h.router == nil {
-			continue
-		}
-		h.router.stop(by)
-		require.True(s.t, by == unix.SIGKILL || h.router.ProcessState.Success(), "the router of %s: %v", h.Name(), h.router.ProcessState)
-		h.router = nil
+		h.stopRouter(by)
 	}
+}
+
+// stopRouter ends the host's router, if there is one.
+func (h *host) stopRouter(by unix.Signal) {
+	h.t.Helper()
+	if h.router == nil {
+		return
+	}
+	h.router.stop(by)
+	require.True(h.t, by == unix.SIGKILL || h.router.ProcessState.Success(), "the router of %s: %v", h.Name(), h.router.ProcessState)
+	h.router = nil
+}
+
+// awaitLog waits until one of the routers has logged a text.
+func (s *site) awaitLog(text string) {
+	s.t.Helper()
+	await(s.t, "a router logs "+text, func() (string, bool) {
+		return "", slices.ContainsFunc(s.hosts, func(h *host) bool { return h.router != nil && strings.Contains(h.router.logged(), text) })
+	})
+}
+
+// failHost ends a host as a power failure does, and waits until a peer has taken over its address.
+func (s *site) failHost(h *host) {
+	s.t.Helper()
+	h.shell("ip link set group default down")
+	h.stopRouter(unix.SIGKILL)
+	s.forget(func(c *connection) bool { return c.server == h.Name() })
+	s.awaitLog("address-taken")
+}
+
+// countConnections returns how many connections of a service the host serves, according to its router.
+func (h *host) countConnections(service string) int {
+	h.t.Helper()
+	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: limit}
+	response, err := client.Get("http://127.0.0.1:6090/metrics")
+	require.NoError(h.t, err)
+	defer response.Body.Close()
+	metrics, err := io.ReadAll(response.Body)
+	require.NoError(h.t, err)
+	match := regexp.MustCompile(`(?m)^carom_connections\{service="` + service + `"\} (\d+)$`).FindSubmatch(metrics)
+	require.NotNil(h.t, match, "%s", metrics)
+	n, err := strconv.Atoi(string(match[1]))
+	require.NoError(h.t, err)
+	return n
 }

@@ -23,7 +23,8 @@ import (
 //	client ──────── nat ──────────── gateway ──────────── h1, h2, h3
 //	192.168.1.10    203.0.113.10     198.51.100.254       198.51.100.1, .2, .3
 //
-// All interfaces are called eth0, but for those on the left of nat and gateway, which are called eth1.
+// All interfaces are called eth0, but for those on the left of nat and gateway, which are called eth1. All
+// have IPv6 addresses too, which nat does not translate.
 type site struct {
 	t                    *testing.T
 	lab                  *lab.Lab
@@ -31,6 +32,7 @@ type site struct {
 	client, nat, gateway machine
 	hosts                []*host
 	held                 []*connection
+	request              string // what clients send first, if the servers are not ours
 }
 
 // A machine is a network namespace in which a test runs commands.
@@ -39,7 +41,7 @@ type machine struct {
 	t *testing.T
 }
 
-// A host is a member of the cluster. A situation may change config and prefix before the router starts.
+// A host is a member of the cluster. A situation may change how its server and its router will start.
 type host struct {
 	machine
 	number int
@@ -47,6 +49,10 @@ type host struct {
 	config map[string]string // the lines of its configuration, by key
 	prefix string            // a command that runs carom, such as setpriv with its arguments
 	router *router           // nil while none runs
+
+	frontend netip.Addr // the address that clients dial
+	backend  machine    // where the server runs: on the host, or in a container
+	listen   string     // the server's address; empty if the situation starts its own
 }
 
 // limit ends a wait that hangs; no result depends on it.
@@ -60,27 +66,34 @@ func newSite(t *testing.T, hosts int) *site {
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	port := func(segment, addr string) lab.Port {
-		return lab.Port{Segment: segment, Addrs: []netip.Prefix{netip.MustParsePrefix(addr)}}
-	}
-	add := func(create func(string, ...lab.Port) (*lab.Host, error), name, gateway string, ports ...lab.Port) machine {
+	add := func(create func(string, ...lab.Port) (*lab.Host, error), name, via4, via6 string, ports ...lab.Port) machine {
 		h, err := create(name, ports...)
 		require.NoError(t, err)
-		require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr(gateway)))
+		require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr(via4)))
+		require.NoError(t, h.AddRoute(netip.MustParsePrefix("::/0"), netip.MustParseAddr(via6)))
 		return machine{h, t}
 	}
-	s := &site{
-		t:       t,
-		lab:     l,
-		client:  add(l.AddNode, "client", "192.168.1.1", port("home", "192.168.1.10/24")),
-		nat:     add(l.AddRouter, "nat", "203.0.113.1", port("internet", "203.0.113.10/24"), port("home", "192.168.1.1/24")),
-		gateway: add(l.AddRouter, "gateway", "203.0.113.10", port(lab.LAN, "198.51.100.254/24"), port("internet", "203.0.113.1/24")),
-	}
+	s := &site{t: t, lab: l}
+	s.client = add(l.AddNode, "client", "192.168.1.1", "2001:db8:3::1", port("home", "192.168.1.10/24", "2001:db8:3::10/64"))
+	s.nat = add(l.AddRouter, "nat", "203.0.113.1", "2001:db8:2::1",
+		port("internet", "203.0.113.10/24", "2001:db8:2::10/64"), port("home", "192.168.1.1/24", "2001:db8:3::1/64"))
+	s.gateway = add(l.AddRouter, "gateway", "203.0.113.10", "2001:db8:2::10",
+		port(lab.LAN, "198.51.100.254/24", "2001:db8:1::254/64"), port("internet", "203.0.113.1/24", "2001:db8:2::1/64"))
+	s.gateway.shell("ip route add blackhole 198.18.0.0/16") // for replies to forged packets
 	for n := 1; n <= hosts; n++ {
-		m := add(l.AddNode, fmt.Sprint("h", n), "198.51.100.254", port(lab.LAN, fmt.Sprintf("198.51.100.%d/24", n)))
+		m := add(l.AddNode, fmt.Sprint("h", n), "198.51.100.254", "2001:db8:1::254",
+			port(lab.LAN, fmt.Sprintf("198.51.100.%d/24", n), fmt.Sprintf("2001:db8:1::%d/64", n)))
 		s.hosts = append(s.hosts, newHost(m, n))
 	}
 	return s
+}
+
+func port(segment string, addrs ...string) lab.Port {
+	p := lab.Port{Segment: segment}
+	for _, addr := range addrs {
+		p.Addrs = append(p.Addrs, netip.MustParsePrefix(addr))
+	}
+	return p
 }
 
 func newHost(m machine, number int) *host {
@@ -93,14 +106,46 @@ func newHost(m machine, number int) *host {
 	require.NoError(t, os.Mkdir(bpf, 0o755))
 	require.NoError(t, unix.Mount("bpf", bpf, "bpf", 0, ""))
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(bpf, unix.MNT_DETACH)) })
-	return &host{machine: m, number: number, dir: dir, config: map[string]string{
-		"id":       m.Name(),
-		"addr":     m.Addr4().String(),
-		"services": "[{name: web, port: 80}]",
-		"keys":     "[{id: 1, secret: 00112233445566778899aabbccddeeff}]",
-		"pin":      filepath.Join(bpf, "carom"),
-		"socket":   filepath.Join(dir, "run", "socket"),
+	return &host{machine: m, number: number, dir: dir, frontend: m.Addr4(), backend: m, listen: ":80", config: map[string]string{
+		"id":        m.Name(),
+		"addr":      m.Addr4().String(),
+		"services":  "[{name: web, port: 80}]",
+		"keys":      "[{id: 1, secret: 00112233445566778899aabbccddeeff}]",
+		"max_flows": "16384", // small tables make a router cheap
+		"pin":       filepath.Join(bpf, "carom"),
+		"socket":    filepath.Join(dir, "run", "socket"),
 	}}
+}
+
+// useDefaultTables gives the routers tables of the size that users have.
+func (s *site) useDefaultTables() {
+	for _, h := range s.hosts {
+		delete(h.config, "max_flows")
+	}
+}
+
+// addPrivateNetwork connects the hosts by a second network: they are 10.0.0.1, .2, .3 on eth1.
+func (s *site) addPrivateNetwork() {
+	for _, h := range s.hosts {
+		require.NoError(s.t, s.lab.AddPort(h.Host, 1, port("private", h.fillIn("10.0.0.@/24"))))
+	}
+}
+
+// addNeighbour adds a machine that is on the hosts' network, but not in the cluster.
+func (s *site) addNeighbour() machine {
+	h, err := s.lab.AddNode("neighbour", port(lab.LAN, "198.51.100.200/24"))
+	require.NoError(s.t, err)
+	return machine{h, s.t}
+}
+
+// useContainers puts each host's server into a container whose port is published as Docker does it.
+func (s *site) useContainers() {
+	for _, h := range s.hosts {
+		c, err := s.lab.AddContainer(h.Host, h.fillIn("container@"),
+			lab.Published{Network: "tcp", Port: 80, To: 8080}, lab.Published{Network: "udp", Port: 80, To: 8080})
+		require.NoError(s.t, err)
+		h.backend, h.listen = machine{c, s.t}, ":8080"
+	}
 }
 
 // host returns the host with a number, counting from 1.

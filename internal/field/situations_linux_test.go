@@ -6,8 +6,10 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -23,12 +25,14 @@ type situation struct {
 	name    string
 	hosts   int         // the default is 3
 	noNAT   bool        // the machine nat only routes, so the kernel need not track connections
+	manual  bool        // play starts the routers
+	heavy   bool        // it keeps the processors busy, so it runs alone
 	arrange func(*site) // prepares machines and configurations, before servers and routers start
 	play    func(*site) // what happens then; by default the client holds 30 connections to h1
 }
 
 var situations = []situation{
-	{name: "plain"},
+	{name: "plain", arrange: (*site).useDefaultTables},
 	{name: "restart", hosts: 2, play: restartUnderLoad},
 	{
 		// Each host is the next hop of a route, as with Calico or flannel's host-gw.
@@ -39,8 +43,9 @@ var situations = []situation{
 	},
 	{
 		// h1 has half a million routes, as beside a BGP daemon, and they change all the time.
-		name: "many-routes",
+		name: "many-routes", heavy: true,
 		arrange: func(s *site) {
+			s.useDefaultTables()
 			s.host(1).shell(`awk 'BEGIN {for (i = 0; i < 500000; i++)
 				printf "route add %d.%d.%d.0/24 via 198.51.100.254\n", 20 + int(i / 65536), int(i / 256) % 256, i % 256}' | ip -batch -`)
 			s.host(1).shellInBackground("while :; do for do in add del; do ip route $do 30.0.0.0/24 via 198.51.100.254; sleep .1; done; done")
@@ -80,7 +85,7 @@ var situations = []situation{
 			s.held = nil // those that were redirected end with the removal
 			s.stopRouters(unix.SIGTERM)
 			if !s.control {
-				out, status := s.host(1).carom("remove")
+				out, status := s.host(1).carom("remove", "--force")
 				require.Zero(s.t, status, out)
 			}
 			pins := s.host(1).shell("cd " + s.host(1).config["pin"] + "; find . -type f ! -name '*.debug' | sort")
@@ -108,8 +113,25 @@ var situations = []situation{
 
 func TestSituations(t *testing.T) {
 	skip.Long(t, "each situation runs a cluster for seconds")
-	for _, row := range situations {
-		row.run(t)
+	// The first rows wait longest.
+	rows := slices.Concat(limitSituations, collisionSituations, stateSituations, serverSituations, firewallSituations, situations)
+	// Rows mostly wait, so more of them run at once than t.Parallel would allow.
+	turns := make(chan struct{}, 4)
+	var running sync.WaitGroup
+	for _, row := range rows {
+		if !row.heavy {
+			turns <- struct{}{}
+			running.Go(func() {
+				defer func() { <-turns }()
+				row.run(t)
+			})
+		}
+	}
+	running.Wait()
+	for _, row := range rows {
+		if row.heavy {
+			row.run(t)
+		}
 	}
 }
 
@@ -126,17 +148,19 @@ func (row situation) run(t *testing.T) {
 				row.arrange(s)
 			}
 			for _, h := range s.hosts {
-				h.startServer()
+				if h.listen != "" {
+					h.backend.startServer(h.Name(), h.listen)
+				}
 			}
-			s.startRouters()
+			if !row.manual {
+				s.startRouters()
+			}
 			if row.play != nil {
 				row.play(s)
 			} else {
 				holdConnections(s)
 			}
-			for _, c := range s.held {
-				require.NoError(t, c.exchange())
-			}
+			s.exchangeOnAll()
 			s.stopRouters(unix.SIGTERM)
 		})
 		if !passed {
@@ -144,6 +168,13 @@ func (row situation) run(t *testing.T) {
 		}
 	}
 }
+
+// Services for situations that need more than the default. With the policy rr peers get their share
+// whatever the counts are.
+const (
+	webInTurn  = "[{name: web, port: 80, policy: rr}]"
+	webAndGame = "[{name: web, port: 80}, {name: game, protocol: udp, port: 80}]"
+)
 
 func holdConnections(s *site) { s.dialMany(s.host(1), 30, s.hold) }
 

@@ -1,0 +1,157 @@
+package field
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"strings"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// In these situations the hosts' firewalls and routes must treat a redirected connection like a direct one.
+// Where they tell clients apart, the machine nat only routes, and is the stranger.
+var firewallSituations = []situation{
+	{
+		// The firewall drops packets for reserved addresses, as many scripts do.
+		name:    "bogon",
+		arrange: func(s *site) { s.filterInput("accept", "ip daddr 240.0.0.0/4 drop") },
+	},
+	{
+		// Port 80 is open only at the host's own address, and all ports are open for the peers.
+		name: "firewall-own-address",
+		arrange: func(s *site) {
+			s.filterInput("drop", "ct state established,related accept", "iifname lo accept",
+				"ip daddr 198.51.100.@ tcp dport 80 accept", "ip saddr 198.51.100.0/24 accept")
+		},
+	},
+	{name: "firewall-bypass", noNAT: true, arrange: trustPrivateNetwork, play: admitOnlyTheClient},
+	{name: "address-on-lo", noNAT: true, arrange: func(s *site) { routeFrontends(s, "lo") }, play: admitOnlyTheClient},
+	{
+		name: "two-nics-rp-filter",
+		arrange: func(s *site) {
+			joinByPrivateNetwork(s)
+			s.shellOnAll("for on in all eth0 eth1; do echo 1 >/proc/sys/net/ipv4/conf/$on/rp_filter; done")
+		},
+	},
+	{
+		// Hosts route by source, since their default route is of no use for replies. systemd-networkd removes
+		// all rules that are not its own.
+		name: "rules-flushed",
+		arrange: func(s *site) {
+			s.addPrivateNetwork()
+			require.NoError(s.t, s.lab.AddPort(s.gateway.Host, 2, port("private", "10.0.0.254/24")))
+			require.NoError(s.t, s.gateway.SetSysctl("net.ipv4.conf.eth2.rp_filter", "1"))
+			s.shellOnAll(`ip route replace default via 10.0.0.254; ip rule add pref 100 from 198.51.100.@ table 7
+				ip route add 198.51.100.0/24 dev eth0 table 7; ip route add default via 198.51.100.254 table 7`)
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			s.shellOnAll(`ip rule | while IFS=: read pref rule; do
+				case $pref$rule in 0*local | 100*198.51.100.@*7 | 32766* | 32767*) ;; *) ip rule del pref $pref ;; esac; done`)
+			holdConnections(s)
+		},
+	},
+	{
+		// The rules name the hosts' network. Neither a banned client nor a neighbour that sends packets for
+		// h1's address to h2 gets round them, or reaches what is no service.
+		name: "shadow-passes-firewall", noNAT: true,
+		arrange: func(s *site) {
+			s.configureAll("services", webInTurn)
+			s.filterInput("accept", "ip daddr 198.51.100.0/24 tcp dport 6379 drop", "ip saddr 203.0.113.10 ip daddr 198.51.100.0/24 drop")
+			for _, address := range []string{":6379", "127.0.0.1:6380", "198.51.100.2:6381"} {
+				s.host(2).occupy("tcp", address)
+			}
+		},
+		play: func(s *site) {
+			admitOnlyTheClient(s)
+			neighbour := s.addNeighbour()
+			neighbour.shell("ip route add 198.51.100.1 via 198.51.100.2")
+			neighbour.requireNoEntry("198.51.100.2:6379", "198.51.100.1:6379", "198.51.100.1:6380", "198.51.100.1:6381", "198.51.100.1:6090")
+		},
+	},
+	{
+		// A database is a service on the private network only, and is bound there. No public address leads to
+		// it, not even one that a peer has taken over.
+		name: "private-service-exposed",
+		arrange: func(s *site) {
+			s.addPrivateNetwork()
+			s.configureAll("services", "[{name: web, port: 80}, {name: db, port: 5432, addrs: [10.0.0.@]}]")
+			for _, h := range s.hosts {
+				h.startServer(h.Name(), h.fillIn("10.0.0.@:5432"))
+			}
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			s.client.requireNoEntry("198.51.100.1:5432")
+			neighbour := s.addNeighbour()
+			neighbour.shell("ip route add 198.51.100.3 via 198.51.100.2")
+			neighbour.requireNoEntry("198.51.100.3:5432")
+			if !s.control {
+				s.failHost(s.host(1))
+				holdConnections(s) // so the address does lead to a peer
+				s.client.requireNoEntry("198.51.100.1:5432")
+			}
+		},
+	},
+}
+
+// filterInput gives all hosts the same firewall. An @ in a rule stands for the host's number.
+func (s *site) filterInput(policy string, rules ...string) {
+	s.shellOnAll(fmt.Sprintf("nft 'table ip filter { chain input { type filter hook input priority filter; policy %s; %s; }; }'",
+		policy, strings.Join(rules, "; ")))
+}
+
+// joinByPrivateNetwork makes the routers talk on a private network, while clients dial the public one.
+func joinByPrivateNetwork(s *site) {
+	s.addPrivateNetwork()
+	s.configureAll("addr", "10.0.0.@")
+	s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: [198.51.100.@]}]")
+}
+
+// trustPrivateNetwork admits everything by the interfaces that do not face clients, and one client by eth0.
+func trustPrivateNetwork(s *site) {
+	joinByPrivateNetwork(s)
+	s.filterInput("drop", "ct state established,related accept", "iifname != eth0 accept", "ip saddr 192.168.1.10 tcp dport 80 accept")
+}
+
+// routeFrontends puts the service's addresses on a trusted interface. The gateway has a route to each.
+func routeFrontends(s *site, device string) {
+	trustPrivateNetwork(s)
+	s.shellOnAll("ip addr add 192.0.2.@/32 dev " + device)
+	s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: [192.0.2.@]}]")
+	s.configureAll("interfaces", "[eth0]")
+	s.configureAll("alias_prefixes", "[192.0.2.0/24]")
+	for _, h := range s.hosts {
+		h.frontend = netip.MustParseAddr(h.fillIn("192.0.2.@"))
+		s.gateway.shell(h.fillIn("ip route add 192.0.2.@ via 198.51.100.@"))
+	}
+}
+
+// admitOnlyTheClient requires that peers serve the client, and that their firewalls stop the stranger.
+func admitOnlyTheClient(s *site) {
+	holdConnections(s)
+	peer := s.host(2)
+	peer.shell("nft 'table ip watch { chain input { type filter hook input priority filter - 1; ip saddr 203.0.113.10 counter; }; }'")
+	await(s.t, "the stranger has met the firewall of a peer", func() (string, bool) {
+		s.nat.requireNoEntry(netip.AddrPortFrom(s.host(1).frontend, 80).String())
+		counter := peer.shell("nft list table ip watch")
+		return counter, s.control || !strings.Contains(counter, "packets 0 ")
+	})
+}
+
+// requireNoEntry dials each address many times. No handshake may succeed.
+func (m machine) requireNoEntry(addresses ...string) {
+	m.t.Helper()
+	ctx, cancel := context.WithTimeout(m.t.Context(), 1500*time.Millisecond) // each SYN is repeated once
+	defer cancel()
+	require.NoError(m.t, inParallel(20*len(addresses), func(i int) error {
+		c, err := m.DialContext(ctx, "tcp", addresses[i%len(addresses)])
+		if err != nil {
+			return nil
+		}
+		defer c.Close()
+		return fmt.Errorf("%s has got in at %v", m.Name(), c.RemoteAddr())
+	}))
+}
