@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -25,29 +26,47 @@ const asInTheUnit = "prlimit --memlock=unlimited setpriv --reuid=65534 --regid=6
 
 const capabilities = "+net_admin,+net_raw,+bpf,+perfmon"
 
-// Routers load other programs if the module nf_conntrack is there, and if they may look into it.
+// Routers work with and without the module nf_conntrack, as root and with the rights of carom.service.
 func TestGuestStarts(t *testing.T) {
 	const ban = "/run/modprobe.d/carom.conf" // a router's first query would load the module
 	require.NoError(t, os.MkdirAll(filepath.Dir(ban), 0o755))
 	require.NoError(t, os.WriteFile(ban, []byte("install nf_conntrack /bin/false\n"), 0o644))
-	for _, module := range []string{"without-conntrack", "with-conntrack"} {
-		loaded := module == "with-conntrack"
-		if loaded {
-			require.NoDirExists(t, "/sys/module/nf_conntrack", "it was loaded too early")
-			require.NoError(t, os.Remove(ban))
-			require.NoError(t, exec.Command("modprobe", "nf_conntrack").Run())
-		}
-		for _, user := range []struct{ name, prefix string }{{"root", ""}, {"unit", asInTheUnit}} {
-			situation{name: module + "/" + user.name, hosts: 2, noNAT: !loaded, play: restartUnderLoad, arrange: func(s *site) {
-				for _, h := range s.hosts {
-					h.prefix = user.prefix
-				}
-				if loaded {
-					s.shellOnAll(firewall)
-				}
-			}}.run(t)
-		}
-	}
+	situation{name: "root-without-conntrack", hosts: 2, noNAT: true, arrange: (*site).useDefaultTables, play: restartUnderLoad}.run(t)
+	require.NoDirExists(t, "/sys/module/nf_conntrack", "it was loaded too early")
+	require.NoError(t, os.Remove(ban))
+
+	// The host has no socket for a container's connection, and with these rights BPF cannot ask the module.
+	// Still h1 must not take its own connections for those of the peer that has left.
+	situation{
+		name: "unit-with-containers", hosts: 2,
+		arrange: func(s *site) {
+			s.useContainers()
+			s.shellOnAll(firewall)
+			for _, h := range s.hosts {
+				h.prefix = asInTheUnit
+			}
+		},
+		play: func(s *site) {
+			s.dialMany(s.host(1), 20, s.hold)
+			if !s.control {
+				s.host(2).stopRouter(unix.SIGTERM)
+				s.awaitLog("a host has left")
+			}
+			s.underLoad(func() { time.Sleep(2 * time.Second) })
+			s.startRouters()
+			restartUnderLoad(s)
+		},
+	}.run(t)
+}
+
+// With br_netfilter a bridge tracks a packet before the router has translated it. A stateful firewall must
+// not find the reply invalid.
+func TestGuestFiltersOnBridge(t *testing.T) {
+	require.NoError(t, exec.Command("modprobe", "br_netfilter").Run())
+	situation{name: "br_netfilter", hosts: 2, arrange: func(s *site) {
+		useBridges(s)
+		s.shellOnAll("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables; " + strings.ReplaceAll(firewall, "eth0", "br0"))
+	}}.run(t)
 }
 
 // firewall has the rules of docs/SETUP.md.
@@ -106,17 +125,23 @@ func TestGuestInterfaces(t *testing.T) {
 				}
 			},
 		},
+		{name: "bridge", hosts: 2, arrange: useBridges},
 		{
-			name: "bridge", hosts: 2,
+			name: "address-on-dummy", hosts: 2, noNAT: true, play: admitOnlyTheClient,
 			arrange: func(s *site) {
-				for _, h := range s.hosts {
-					h.shell("ip link add br0 type bridge; ip link set eth0 master br0")
-					h.moveAddress("br0")
-				}
+				s.shellOnAll("ip link add dummy0 up type dummy")
+				routeFrontends(s, "dummy0")
 			},
 		},
 	} {
 		row.run(t)
+	}
+}
+
+func useBridges(s *site) {
+	for _, h := range s.hosts {
+		h.shell("ip link add br0 type bridge; ip link set eth0 master br0")
+		h.moveAddress("br0")
 	}
 }
 
