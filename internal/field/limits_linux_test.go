@@ -122,9 +122,10 @@ func actAsProxy(s *site) {
 	for _, number := range []int{1, 3, 4} {
 		s.awaitRedirect(s.host(number))
 	}
-	var atH2, otherPorts atomic.Int64
+	var atH2, otherPorts, slow atomic.Int64
 	require.NoError(s.t, inParallel(workers, func(int) error {
 		for i := range total / workers {
+			began := time.Now()
 			c, err := s.dial(s.hosts[i%len(s.hosts)])
 			if err == nil {
 				err = c.closeByServer()
@@ -138,10 +139,13 @@ func actAsProxy(s *site) {
 			if c.hasOtherPort() {
 				otherPorts.Add(1)
 			}
+			if time.Since(began) > time.Second {
+				slow.Add(1)
+			}
 		}
 		return nil
 	}))
-	s.t.Logf("h2 has served %d of %d connections, and %d had another port", atH2.Load(), total, otherPorts.Load())
+	s.t.Logf("h2 has served %d of %d connections; %d had another port, and %d took over a second", atH2.Load(), total, otherPorts.Load(), slow.Load())
 	require.Equal(s.t, !s.control, atH2.Load() > 1<<16, "whether h2 has served more connections than the client has ports")
 	require.Equal(s.t, !s.control, otherPorts.Load() > 0, "whether ports were changed")
 }
