@@ -66,6 +66,7 @@ var limitSituations = []situation{
 			require.Zero(s.t, s.countRedirects(s.host(2), 300, s.hold))
 			if !s.control {
 				s.awaitLog("table is full")
+				require.Positive(s.t, s.host(2).readMetric(`carom_capture_packets_total{outcome="table-full"}`))
 				s.host(1).awaitLine("status", "h2", "full")
 			}
 			require.Zero(s.t, s.countRedirects(s.host(1), 30, s.hold))

@@ -216,13 +216,18 @@ func (s *site) failHost(h *host) {
 // countConnections returns how many connections of a service the host serves, according to its router.
 func (h *host) countConnections(service string) int {
 	h.t.Helper()
+	return h.readMetric(`carom_connections{service="` + service + `"}`)
+}
+
+func (h *host) readMetric(name string) int {
+	h.t.Helper()
 	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: limit}
 	response, err := client.Get("http://127.0.0.1:6090/metrics")
 	require.NoError(h.t, err)
 	defer response.Body.Close()
 	metrics, err := io.ReadAll(response.Body)
 	require.NoError(h.t, err)
-	match := regexp.MustCompile(`(?m)^carom_connections\{service="` + service + `"\} (\d+)$`).FindSubmatch(metrics)
+	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d+)$`).FindSubmatch(metrics)
 	require.NotNil(h.t, match, "%s", metrics)
 	n, err := strconv.Atoi(string(match[1]))
 	require.NoError(h.t, err)
