@@ -153,6 +153,9 @@ func actAsProxy(s *site) {
 
 // flood sends n packets from the internet, slowly enough for most to arrive.
 func (s *site) flood(n int, packet func(i int) []byte) error {
+	if s.control {
+		n /= 10 // there is no table to fill
+	}
 	return s.nat.Do(func() error {
 		sender, err := lab.NewSender()
 		if err != nil {
