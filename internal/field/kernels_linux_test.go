@@ -54,7 +54,7 @@ func TestGuestStarts(t *testing.T) {
 			}
 			s.underLoad(func() { time.Sleep(2 * time.Second) })
 			s.startRouters()
-			restartUnderLoad(s)
+			s.dialMany(s.host(2), 30, s.hold)
 		},
 	}.run(t)
 }
