@@ -181,6 +181,7 @@ type datapathService struct {
 	Counter   uint32
 	Load      uint32
 	Ifindex   uint32
+	OnlyThere uint32
 	TakenOver uint32
 }
 

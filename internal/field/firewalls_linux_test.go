@@ -36,6 +36,43 @@ var firewallSituations = []situation{
 		},
 	},
 	{
+		// The service is open only on the public interface, and the routers' ports only on the private one.
+		name: "firewall-by-interface",
+		arrange: func(s *site) {
+			joinByPrivateNetwork(s)
+			s.filterInput("drop", "ct state established,related accept", "iifname lo accept", "iifname eth0 tcp dport 80 accept",
+				"iifname eth1 meta l4proto { tcp, udp } th dport { 6080, 6082 } accept")
+		},
+	},
+	{
+		// Replies leave by another interface than the one by which requests arrive.
+		name: "asymmetric-routes",
+		arrange: func(s *site) {
+			s.addPrivateNetwork()
+			require.NoError(s.t, s.lab.AddPort(s.gateway.Host, 2, port("private", "10.0.0.254/24")))
+			s.shellOnAll("ip route add 203.0.113.0/24 via 10.0.0.254")
+		},
+	},
+	{
+		// A neighbour on the public network sends packets for h1's private address to h2, whose firewall
+		// trusts the private interface.
+		name: "private-address-from-outside",
+		arrange: func(s *site) {
+			trustPrivateNetwork(s)
+			s.filterInput("drop", "ip saddr 203.0.113.10 tcp dport 80 accept")
+			s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: [198.51.100.@]}, {name: db, port: 5432}]")
+			for _, h := range s.hosts {
+				h.startServer(h.Name(), h.fillIn("10.0.0.@:5432"))
+			}
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			neighbour := s.addNeighbour()
+			neighbour.shell("ip route add 10.0.0.0/24 via 198.51.100.2")
+			neighbour.requireNoEntry("10.0.0.1:5432", "10.0.0.2:5432")
+		},
+	},
+	{
 		// Hosts route by source, since their default route is of no use for replies. systemd-networkd removes
 		// all rules that are not its own.
 		name: "rules-flushed",
