@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"testing"
@@ -139,6 +140,12 @@ func sendTagged(t *testing.T, k *kernel, s sight, ingress *ebpf.Program, tags ..
 		return err
 	}))
 	defer detach()
+	arrive := func(by func(netip.Addr) (int, bool)) {
+		k.datapath.arrival = by
+		require.NoError(t, k.datapath.putServices(maps.Clone(k.datapath.services)))
+	}
+	defer arrive(k.datapath.arrival)
+	arrive(func(netip.Addr) (int, bool) { return p.eth1.Attrs().Index, true })
 	sender := openLink(t, k.host, 0) // a socket does not see its own packets
 	goes := func(want string, in, out []byte) {
 		t.Helper()
