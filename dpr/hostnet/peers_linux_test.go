@@ -141,11 +141,6 @@ func TestOnlyServersArePinged(t *testing.T) {
 	}
 }
 
-// A watchedTUN calls a function when the kernel would handle a packet.
-type watchedTUN struct{ during func() }
-
-func (w *watchedTUN) Write(p []dpr.Packet) (int, error) { w.during(); return len(p), nil }
-
 func TestUnreachedPeerBehindAGateway(t *testing.T) {
 	r, p := newRig(t), member(linked)
 	require.NoError(t, r.host.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))

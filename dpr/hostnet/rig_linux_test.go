@@ -42,6 +42,7 @@ func hollowOut(spec *ebpf.CollectionSpec) {
 type rig struct {
 	*Net
 	t      *testing.T
+	lab    *lab.Lab
 	host   *lab.Host
 	config Config
 	log    bytes.Buffer
@@ -68,7 +69,7 @@ func newRigAlone(t *testing.T) *rig {
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
-	r := &rig{t: t, host: h}
+	r := &rig{t: t, lab: l, host: h}
 	r.config = hollow(Config{
 		TUN: openTUN(t, h, "carom0").Name, Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080),
 		NAT: NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),

@@ -86,7 +86,7 @@ func pathThatLoses(t *testing.T, v6 bool) {
 	a.open(t, a.role("b").config())
 	w.await(t)
 	a.requireWorking(t, b)
-	const half = 4 // one bit of the client's port
+	const half = 8 // one bit of the client's port
 	b.filter(t,
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 0, Len: 2},
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 2, Mask: []byte{0, half}, Xor: []byte{0, 0}},
