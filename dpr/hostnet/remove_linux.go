@@ -169,9 +169,25 @@ func eachOwner(folder string, f func(dir string, d *dependents, sockets *socketT
 	return err
 }
 
-// removePinned removes an owner's datapath, which detaches its links, and its filters.
+// removePinned removes an owner's datapath, with its links and filters.
 func removePinned(nl *netlink.Handle, dir string) error {
-	return errors.Join(removeFilters(nl, nil), os.RemoveAll(dir))
+	return errors.Join(removeFilters(nl, nil), removeLinks(dir, nil), os.RemoveAll(dir))
+}
+
+// removeLinks detaches and removes the links that are pinned in a folder, except those with the given names.
+// Unpinning alone would detach them only some time later.
+func removeLinks(dir string, except []string) error {
+	paths, err := filepath.Glob(filepath.Join(dir, filterPrefix+"*"))
+	for _, path := range paths {
+		if slices.Contains(except, filepath.Base(path)) {
+			continue
+		}
+		if l, notLink := link.LoadPinnedLink(path, nil); notLink == nil {
+			err = errors.Join(err, l.Detach(), l.Close())
+		}
+		err = errors.Join(err, os.Remove(path))
+	}
+	return err
 }
 
 // removeIfEmpty removes a folder, unless others use it, or it is a mount point or was made for this user.

@@ -7,11 +7,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/skip"
-	"github.com/cilium/ebpf"
-	"github.com/stretchr/testify/require"
 )
 
 // readdressed replaces one address with another in the IP header that begins at byte at. It
