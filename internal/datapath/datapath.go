@@ -1,0 +1,89 @@
+// Package datapath says what a node needs from the part that moves its host's packets. There are two
+// such parts: BPF programs in the kernel, and the engine between a TUN interface and raw sockets.
+package datapath
+
+import (
+	"context"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+)
+
+// A State is all that a node wants of its datapath. Nobody changes what its fields refer to, so a
+// datapath may keep them, and compare them with the next.
+type State struct {
+	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this
+	// host's own, and those of missing peers that it has taken over.
+	Services []dpr.Service
+	// Peers are the hosts that flows go to, and from whose addresses this host answers. They include dead
+	// hosts whose addresses somebody has taken over, with ID 0, and hosts without a router, with Servers.
+	// Flows to a peer that is left out end. Peers that an earlier process has left stay until they
+	// have been named once.
+	Peers []dpr.Peer
+	// Keys are the tunnel's keys. The first is one of the previous State's.
+	Keys []gue.Key
+	// Timeouts say how long the flows that this host serves may be idle.
+	Timeouts dpr.Timeouts
+	// Holds say until when packets of unknown connections to addresses of the Services are dropped. The
+	// kernel would reset these connections. Instead the sender retransmits, and by then the serving
+	// host may be known. While any address is held, unknown flows that peers redirect here wait, too.
+	// A time in the past, such as the zero Time, ends a hold. A hold that an earlier process has left
+	// stays until its address is named.
+	Holds map[netip.Addr]time.Time
+}
+
+// A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
+type Datapath interface {
+	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
+	// the state may be in effect, and the next call tries the rest again.
+	Apply(State) error
+	// Run does the background work until ctx is done, which is not an error. Call it once.
+	Run(ctx context.Context) error
+	// Beat is called four times a second while the router works. Without it, the kernel serves new flows.
+	Beat()
+	// SendProbe sends a TCP packet to its Peer in the given way, whatever way the peer's flows take. It
+	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
+	// of 0 it does not pad. It fails at once if the way cannot be used.
+	SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error
+	// Stats returns the counters. It is called once in each report period, and fails after Close.
+	Stats() (Stats, error)
+
+	// Sockets returns a service's connection counters. If there are none, the node does the counting.
+	Sockets(service string) dpr.Sockets
+	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.
+	Lives(flows []dpr.Question, lives []dpr.Life) error
+	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
+	// fills in their Proto, Client, Dialled and State, and what else it knows.
+	Served(peers, own []netip.Addr) ([]dpr.Carried, error)
+	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
+	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply
+	// removes its addresses.
+	Abort([]netip.Addr) (int, error)
+	// Held returns and forgets the connections whose packets a hold has dropped at the addresses, each as
+	// the client's end and the dialled one.
+	Held([]netip.Addr) [][2]netip.AddrPort
+
+	// Close undoes the changes to the host. It is called before the devices are closed, so that no packet
+	// goes to a router that has stopped.
+	Close() error
+}
+
+// Stats are what a datapath counts. Users see them as node.CaptureStats, which explains each field.
+type Stats struct {
+	// These count packets, by what happened to them.
+	NotService, Local, Carried, FromPeers, ToClients, CapturedSYN, CapturedOther uint64
+	// These count packets that were not treated as usual, by the reason.
+	FailOpen, LimitedSYN, Tagged, PeerGone, Held, TableFull uint64
+	// PortsChanged counts the flows that got another client port.
+	PortsChanged uint64
+	// Dropped counts invalid packets, by the reason.
+	Dropped map[string]uint64
+	// Full says that peers should redirect no more flows to this host.
+	Full bool
+	// Missing names the interfaces that have disappeared.
+	Missing []string
+	// Unpinned is the reason why the state cannot be pinned, if there is one.
+	Unpinned string
+}
