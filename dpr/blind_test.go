@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A forged packet belongs to somebody else's connection. It has flags, and a distance from
@@ -39,7 +40,7 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 		for _, confirm := range []bool{false, true} {
 			t.Run(name, func(t *testing.T) {
 				trials := skip.Size(1<<12, 1<<17) // few find an attack that works; of many, about 4 succeed
-				b := newBench(t, dpr.Config{MaxFlows: trials + trials/4, Confirm: confirm})
+				b := newBenchWith(t, dpr.Config{MaxFlows: trials + trials/4}, tracking.Options{Confirm: confirm})
 				dice := rand.New(rand.NewPCG(1, 2))
 				pkts := dpr.NewPackets(2+len(attack), 128)
 				for i := range trials {
@@ -88,7 +89,7 @@ func put(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, seq uint32) {
 func TestFlowThatLeaptEndsByTheServersWord(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.introduce()
-	c.alive[client] = dpr.Open
+	c.alive[client] = tracking.Open
 	c.from(tcp(syn, 1000, 0))
 	c.from(tcp(ack, 1001, 0))
 	c.live(2 * time.Second)

@@ -11,14 +11,15 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
 // enter lets the kernel carry a connection to h2.
 func (c *carrying) enter(port int, state dpr.FlowState) {
-	f := dpr.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: c.PeerID("h2")}
+	f := tracking.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: c.PeerID("h2")}
 	require.True(c.t, c.Enter(&f, c.now))
-	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, dpr.Open
+	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, tracking.Open
 }
 
 func TestCarriedFlowsAreListed(t *testing.T) {
@@ -85,7 +86,7 @@ func TestCarriedFlowsLeaveAFailingServerIfTheyCan(t *testing.T) {
 
 func TestCarriedFlowsTimeOutWithoutConfirm(t *testing.T) {
 	k := newKernel()
-	b := newBench(t, dpr.Config{MaxFlows: 1, Offload: k})
+	b := newBenchWith(t, dpr.Config{MaxFlows: 1}, tracking.Options{Offload: k})
 	b.send(tcp(syn, 0, 0))
 	k.now = k.now.Add(time.Minute)
 	b.pass(time.Minute)
@@ -114,7 +115,7 @@ func (k keeper) Keep() int                           { return k() }
 
 func TestReplacedPolicyKeepsNothing(t *testing.T) {
 	c := newCarrying(t)
-	require.NoError(t, c.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
 	var err error
 	require.NoError(t, c.SetSnapshot("web", keeper(func() int {
 		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{})
@@ -131,14 +132,14 @@ func TestCarriedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 	c.enter(1, dpr.Established)
 	c.enter(2, dpr.Established)
 	require.NoError(t, c.SetServices(nil))
-	c.alive[clientPort(1)] = dpr.Gone
+	c.alive[clientPort(1)] = tracking.Gone
 	c.live(3 * time.Second)
 	require.Equal(t, clientPort(2), c.only().Client)
 }
 
 func TestKeeperWithAFault(t *testing.T) {
 	b := newBench(t, small)
-	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
 	require.NoError(t, b.SetSnapshot("web", keeper(func() int { panic("not today") }), &lb.Snapshot{}))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
 	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "not today")
@@ -178,7 +179,7 @@ func TestOldCarriedFlowIsAskedAboutAfterASilence(t *testing.T) {
 // The kernel compares counters that wrap, so more would look like less.
 func TestKeeperGetsLessThanHalfOfTheCounter(t *testing.T) {
 	c := newCarrying(t)
-	require.NoError(t, c.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
 	require.NoError(t, c.SetSnapshot("web", keeper(func() int { return math.MaxInt }), &lb.Snapshot{}))
 	c.send(tcp(syn, 0, 0))
 	require.Positive(t, int32(c.kernel.Counters("", "web").KeepUntil.Load()))
@@ -201,7 +202,7 @@ func TestSilentPeerIsQueriedAgain(t *testing.T) {
 		c.live(silence)
 		c.mute = false
 		c.enter(2, dpr.Established)
-		c.alive[clientPort(2)] = dpr.Gone
+		c.alive[clientPort(2)] = tracking.Gone
 		c.live(5 * time.Second)
 		require.Equal(t, clientPort(1), c.only().Client, silence)
 	}

@@ -1,42 +1,13 @@
 package dpr
 
 import (
-	"fmt"
 	"net/netip"
 	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
-
-// A Question asks the peer that serves a TCP flow whether the flow is alive.
-type Question struct {
-	// Peer serves the flow.
-	Peer PeerID
-	// Client and Dialled are the flow's ends, as the client sees them.
-	Client, Dialled netip.AddrPort
-
-	mark uint32 // Carried.Mark
-}
-
-// A Life is what the serving host's sockets say about a flow. The zero Life says nothing.
-type Life uint8
-
-// The answers to a Question.
-const (
-	Unsaid  Life = iota // the host cannot tell
-	Opening             // a handshake is under way
-	Open                // the connection exists, half closed or not
-	Gone                // there is no such connection
-)
-
-// String returns the life in lower case.
-func (l Life) String() string {
-	if l > Gone {
-		return fmt.Sprintf("life %d", uint8(l))
-	}
-	return [...]string{"unsaid", "opening", "open", "gone"}[l]
-}
 
 // The entry host sees only what clients send, and a client's ACK proves nothing, since it
 // may be forged. Nor does it see a server's reset. So it asks the serving hosts, which have
@@ -72,7 +43,7 @@ func newWatch(t *Timeouts, confirm bool) *watch {
 	w := &watch{every: t.byClass(), limit: t.byClass()}
 	for state, limit := range w.every {
 		w.rounds[state] = 1
-		if look := FlowState(state).look(); confirm && look > 0 && limit > look {
+		if look := lookEvery(FlowState(state)); confirm && look > 0 && limit > look {
 			w.every[state] = look
 			w.rounds[state] = uint16((limit + look - 1) / look)
 		}
@@ -83,7 +54,7 @@ func newWatch(t *Timeouts, confirm bool) *watch {
 // questions are waiting to be sent to peers.
 type questions struct {
 	mu   sync.Mutex
-	list []Question
+	list []tracking.Question
 }
 
 // room returns how many more questions fit.
@@ -111,7 +82,7 @@ func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
 		return flowtable.Class(Established), true // nobody says otherwise
 	case last:
 		return entry.Class(), false
-	case p != nil && entry.Flags()&denied == 0 && state.due(entry.Waits()):
+	case p != nil && entry.Flags()&denied == 0 && due(state, entry.Waits()):
 		e.ask(p, entry, now)
 	}
 	return entry.Class(), true
@@ -120,22 +91,22 @@ func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
 // due reports whether to ask about a flow that was idle for so many rounds: whenever the
 // number has doubled, and often enough before the flow expires that lost answers do no
 // harm.
-func (s FlowState) due(rounds uint16) bool {
-	if s.look() == lookSoon {
+func due(s FlowState, rounds uint16) bool {
+	if lookEvery(s) == lookSoon {
 		return rounds <= 2 || rounds%4 == 0
 	}
 	return rounds&(rounds-1) == 0 || rounds >= 256 && rounds%16 == 0
 }
 
 func (e *Engine) ask(p *peer, entry *flowtable.Entry, now time.Duration) {
-	e.put(p, now, Question{
+	e.put(p, now, tracking.Question{
 		Client:  netip.AddrPortFrom(addrOf(entry.Key.Client), entry.Key.ClientPort),
 		Dialled: e.view.Load().at(&entry.Key),
 	})
 }
 
 // put adds a question for a peer, unless the list is full or the peer never answers.
-func (e *Engine) put(p *peer, now time.Duration, q Question) {
+func (e *Engine) put(p *peer, now time.Duration, q tracking.Question) {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	if p.mute || len(e.questions.list) == maxQuestions {
@@ -148,9 +119,9 @@ func (e *Engine) put(p *peer, now time.Duration, q Question) {
 }
 
 // Questions appends the questions that are new since the last call to list, and returns it:
-// at most 4096 after each Tick, and none unless Config.Confirm is set. If a question or its
+// at most 4096 after each Tick, and none unless Options.Confirm is set. If a question or its
 // answer gets lost, the question comes again.
-func (e *Engine) Questions(list []Question) []Question {
+func (e control) Questions(list []tracking.Question) []tracking.Question {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	list = append(list, e.questions.list...)
@@ -163,10 +134,10 @@ func (e *Engine) Questions(list []Question) []Question {
 // counts and lets it expire soon, but its packets still go to the peer. A packet that opens
 // or continues a connection brings the flow back, since it may have been on its way when
 // the peer answered.
-func (e *Engine) SetLife(q *Question, life Life, now time.Time) {
+func (e control) SetLife(q *tracking.Question, life tracking.Life, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
-	if p == nil || life == Unsaid {
+	if p == nil || life == tracking.Unsaid {
 		return
 	}
 	p.listener.waiting.Store(0)
@@ -177,7 +148,7 @@ func (e *Engine) SetLife(q *Question, life Life, now time.Time) {
 			e.applyLife(v, shard, entry, life, e.millis(now))
 		}
 	}
-	if life == Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
-		e.cfg.Offload.Forget(&Carried{Proto: TCP, Client: q.Client, Dialled: q.Dialled, Peer: q.Peer, Mark: q.mark})
+	if life == tracking.Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
+		e.cfg.Offload.Forget(&tracking.Carried{Proto: TCP, Client: q.Client, Dialled: q.Dialled, Peer: q.Peer, Mark: q.Mark})
 	}
 }

@@ -8,20 +8,23 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A confirmer is a bench whose peers answer questions as the test tells them.
 type confirmer struct {
 	*bench
-	alive map[netip.AddrPort]dpr.Life // by client; if absent, the connection is gone
-	mute  bool                        // answers get lost
+	alive map[netip.AddrPort]tracking.Life // by client; if absent, the connection is gone
+	mute  bool                             // answers get lost
 	asked int
 }
 
 func newConfirmer(t *testing.T, cfg dpr.Config) *confirmer {
-	cfg.Confirm = true
-	c := &confirmer{bench: newBench(t, cfg), alive: make(map[netip.AddrPort]dpr.Life)}
-	return c
+	return confirming(newBenchWith(t, cfg, tracking.Options{Confirm: true}))
+}
+
+func confirming(b *bench) *confirmer {
+	return &confirmer{bench: b, alive: make(map[netip.AddrPort]tracking.Life)}
 }
 
 // live lets time pass in ticks, and answers questions.
@@ -32,8 +35,8 @@ func (c *confirmer) live(d time.Duration) {
 		for _, q := range c.Questions(nil) {
 			c.asked++
 			life := c.alive[q.Client]
-			if life == dpr.Unsaid {
-				life = dpr.Gone
+			if life == tracking.Unsaid {
+				life = tracking.Gone
 			}
 			if !c.mute {
 				c.SetLife(&q, life, c.now)
@@ -47,7 +50,7 @@ func clientPort(port int) netip.AddrPort { return netip.AddrPortFrom(client.Addr
 // introduce lets h2 answer a question, so that the engine knows that it answers.
 func (c *confirmer) introduce() {
 	from := clientPort(9)
-	c.alive[from] = dpr.Open
+	c.alive[from] = tracking.Open
 	c.from(tcpFrom(from, syn, 1, 0))
 	c.live(2 * time.Second)
 	delete(c.alive, from)
@@ -71,7 +74,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		c := newConfirmer(t, dpr.Config{})
 		c.introduce()
-		c.alive[from] = dpr.Open
+		c.alive[from] = tracking.Open
 		c.from(tcpFrom(from, syn, 1000, 0))
 		c.requireForward(c.from(tcpFrom(from, ack, 1001, 0)), "h2")
 		require.Equal(t, "unconfirmed", c.state(from))
@@ -96,7 +99,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 // A connection whose client is never silent is confirmed as soon as any other. While it is
 // busy, it lives even without confirmation.
 func TestBusyFlowIsConfirmed(t *testing.T) {
-	for _, life := range []dpr.Life{dpr.Open, dpr.Opening} {
+	for _, life := range []tracking.Life{tracking.Open, tracking.Opening} {
 		c := newConfirmer(t, dpr.Config{})
 		c.introduce()
 		c.alive[client] = life
@@ -105,7 +108,7 @@ func TestBusyFlowIsConfirmed(t *testing.T) {
 			c.requireForward(c.from(tcpFrom(client, ack, 1001, 0)), "h2")
 			c.live(200 * time.Millisecond)
 		}
-		if life == dpr.Open {
+		if life == tracking.Open {
 			require.Equal(t, "established", c.state(client))
 			require.Equal(t, 1, c.asked)
 			continue
@@ -164,7 +167,7 @@ func TestRefusedConnectionLeavesAtOnce(t *testing.T) {
 func TestUnconfirmedFlowLivesOneMinute(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.introduce()
-	c.alive[client] = dpr.Opening // the handshake never ends
+	c.alive[client] = tracking.Opening // the handshake never ends
 	c.from(tcp(syn, 1000, 0))
 	c.from(tcp(ack, 1001, 0))
 	c.live(59 * time.Second)
@@ -252,7 +255,7 @@ func TestConfirmationSurvivesLoss(t *testing.T) {
 	for n := range flows {
 		from := clientPort(1000 + n)
 		if n%2 == 0 {
-			c.alive[from] = dpr.Open
+			c.alive[from] = tracking.Open
 		}
 		c.from(tcpFrom(from, syn, 1, 0))
 		c.from(tcpFrom(from, ack, 2, 0))
@@ -276,7 +279,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 	const real = 500
 	for n := range real {
 		from := clientPort(1000 + n)
-		c.alive[from] = dpr.Open
+		c.alive[from] = tracking.Open
 		c.from(tcpFrom(from, syn, 1, 0))
 		c.from(tcpFrom(from, ack, 2, 0))
 	}
@@ -320,31 +323,31 @@ func TestMutePeer(t *testing.T) {
 func TestAnswersThatAreNotTrue(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.introduce()
-	c.alive[client] = dpr.Open
+	c.alive[client] = tracking.Open
 	c.from(tcp(syn, 1000, 0))
 	c.from(tcp(ack, 1001, 0))
 	c.live(2 * time.Second)
-	q := dpr.Question{Peer: c.PeerID("h2"), Client: client, Dialled: vip}
-	for name, change := range map[string]func(*dpr.Question){
-		"another peer's":      func(q *dpr.Question) { q.Peer = c.PeerID("h3") },
-		"no peer's":           func(q *dpr.Question) { q.Peer = 77 },
-		"no flow's":           func(q *dpr.Question) { q.Client = client6 },
-		"no service's":        func(q *dpr.Question) { q.Dialled = netip.AddrPortFrom(vip.Addr(), 81) },
-		"of no address":       func(q *dpr.Question) { q.Dialled = netip.AddrPort{} },
-		"a datagram's":        func(q *dpr.Question) { q.Dialled = dns },
-		"about nobody at all": func(q *dpr.Question) { *q = dpr.Question{} },
+	q := tracking.Question{Peer: c.PeerID("h2"), Client: client, Dialled: vip}
+	for name, change := range map[string]func(*tracking.Question){
+		"another peer's":      func(q *tracking.Question) { q.Peer = c.PeerID("h3") },
+		"no peer's":           func(q *tracking.Question) { q.Peer = 77 },
+		"no flow's":           func(q *tracking.Question) { q.Client = client6 },
+		"no service's":        func(q *tracking.Question) { q.Dialled = netip.AddrPortFrom(vip.Addr(), 81) },
+		"of no address":       func(q *tracking.Question) { q.Dialled = netip.AddrPort{} },
+		"a datagram's":        func(q *tracking.Question) { q.Dialled = dns },
+		"about nobody at all": func(q *tracking.Question) { *q = tracking.Question{} },
 	} {
 		lie := q
 		change(&lie)
-		c.SetLife(&lie, dpr.Gone, c.now)
+		c.SetLife(&lie, tracking.Gone, c.now)
 		require.Equal(t, "established", c.state(client), name)
 	}
-	c.SetLife(&q, dpr.Unsaid, c.now)
+	c.SetLife(&q, tracking.Unsaid, c.now)
 	require.Equal(t, "established", c.state(client))
-	c.SetLife(&q, dpr.Gone, c.now)
-	c.SetLife(&q, dpr.Gone, c.now)
+	c.SetLife(&q, tracking.Gone, c.now)
+	c.SetLife(&q, tracking.Gone, c.now)
 	require.Zero(t, c.Live("h2", "web").Load(), "counted once")
-	c.SetLife(&q, dpr.Open, c.now)
+	c.SetLife(&q, tracking.Open, c.now)
 	require.Equal(t, "closed", c.state(client), "a late answer")
 }
 
@@ -363,15 +366,15 @@ func TestQuestionsAreBounded(t *testing.T) {
 func TestEnteredFlows(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
-	c.alive[client] = dpr.Open
-	f := dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: c.PeerID("h2"), State: dpr.Established}
+	c.alive[client] = tracking.Open
+	f := tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: c.PeerID("h2"), State: dpr.Established}
 	require.True(t, c.Enter(&f, c.now))
 	require.True(t, c.Enter(&f, c.now), "it is there already")
 	require.Equal(t, 1, c.open("h2", "web"))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	c.requireForward(c.from(tcpFrom(client, rst, 7_000_010, 0)), "h2")
 	require.Equal(t, "established", c.state(client), "nobody knows the sequence number, so anybody may have sent the reset")
-	c.alive[client] = dpr.Gone
+	c.alive[client] = tracking.Gone
 	c.live(time.Minute)
 	require.Equal(t, "none", c.state(client))
 	require.Zero(t, c.open("h2", "web"))
@@ -390,7 +393,7 @@ func TestEnteredFlowWasChosenElsewhere(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.choose("h3")
 	c.requireForward(c.from(tcpFrom(client, syn, 1, 0)), "h3")
-	f := dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: c.PeerID("h2"), State: dpr.Established}
 	require.True(t, c.Enter(&f, c.now))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	f.Peer = c.PeerID("h3")
@@ -403,7 +406,7 @@ func TestEnteredFlowWasChosenElsewhere(t *testing.T) {
 func TestResetThatTheServerIgnores(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.introduce()
-	c.alive[client] = dpr.Open
+	c.alive[client] = tracking.Open
 	c.from(tcpFrom(client, syn, 1000, 0))
 	c.from(tcpFrom(client, ack, 1001, 0))
 	c.live(2 * time.Second)
@@ -417,7 +420,7 @@ func TestResetThatTheServerIgnores(t *testing.T) {
 	carried := newCarrying(t)
 	carried.from(tcpFrom(client, syn, 1000, 0))
 	carried.kernel.flows[[2]netip.AddrPort{client, vip}].State = dpr.Closing // as after any reset
-	carried.alive[client] = dpr.Open
+	carried.alive[client] = tracking.Open
 	carried.live(time.Hour)
 	require.Len(t, carried.kernel.flows, 1)
 }

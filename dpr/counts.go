@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"sync/atomic"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Live returns the number of the service's flows that this engine has handed to the host,
@@ -19,7 +21,7 @@ func (e *Engine) Live(host, service string) *atomic.Int32 {
 
 // Handed returns how many flows of the service this engine has handed to the host. Only
 // differences mean something; it may wrap.
-func (e *Engine) Handed(host, service string) uint32 {
+func (e control) Handed(host, service string) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.counters(host, service).Entered.Load()
@@ -27,7 +29,7 @@ func (e *Engine) Handed(host, service string) uint32 {
 
 // Open returns the number of the service's flows that were handed to the host, are still
 // open and are in the table; 0 if the host is not a peer.
-func (e *Engine) Open(host, service string) int {
+func (e control) Open(host, service string) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()
@@ -61,30 +63,20 @@ func (e *Engine) growCounters(v *view) {
 type hostService struct{ host, service string }
 
 // counters returns the counters of one service on one host. An empty host is this one.
-func (e *Engine) counters(host, service string) *Counters {
+func (e *Engine) counters(host, service string) *tracking.Counters {
 	if e.cfg.Offload != nil {
 		return e.cfg.Offload.Counters(host, service)
 	}
 	key := hostService{host, service}
 	if e.counted[key] == nil {
-		e.counted[key] = new(Counters)
+		e.counted[key] = new(tracking.Counters)
 	}
 	return e.counted[key]
 }
 
-// Sockets are the counts of this host's own sockets of a service, as kept by the kernel or
-// by a wrapped listener.
-type Sockets struct {
-	// Live is the number of established connections.
-	Live *atomic.Int32
-	// Opened is the number of connections that have been established so far; it may wrap.
-	// Nil if nobody counts them.
-	Opened *atomic.Uint32
-}
-
 // SetSockets tells the engine where this host's own connections of a TCP service are
 // counted, so that Serving is right.
-func (e *Engine) SetSockets(service string, s Sockets) error {
+func (e control) SetSockets(service string, s tracking.Sockets) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
 			have.own.sockets.Store(&s)
@@ -114,7 +106,7 @@ func (e *Engine) Serving(service string) *atomic.Int32 {
 // ownCount counts what this host serves of a service.
 type ownCount struct {
 	serving atomic.Int32
-	sockets atomic.Pointer[Sockets]
+	sockets atomic.Pointer[tracking.Sockets]
 	// floor and last are the least difference between connections chosen for this host and
 	// connections opened, in this window of time and in the one before. That many will
 	// never open.

@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/siphash"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -84,7 +85,7 @@ func (d *decider) served(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 }
 
 // unknown decides about a TCP packet that opens no connection and has no entry. Unless
-// Config.Offload knows the flow, the packet goes to the local stack, which answers with a
+// the Offload knows the flow, the packet goes to the local stack, which answers with a
 // reset.
 func (d *decider) unknown(p *Packet, j *job) {
 	if o := d.engine.cfg.Offload; o != nil {
@@ -215,7 +216,7 @@ func (c *choice) survive() {
 	}
 }
 
-// bindInKernel gives a new flow to Config.Offload, and returns who serves it. If the packet is
+// bindInKernel gives a new flow to the Offload, and returns who serves it. If the packet is
 // repeated, the Offload has the flow already, and the earlier choice stands. It fails if the
 // Offload is full.
 func (d *decider) bindInKernel(j *job, peer PeerID) (serves PeerID, repeated, ok bool) {
@@ -228,10 +229,10 @@ func (d *decider) bindInKernel(j *job, peer PeerID) (serves PeerID, repeated, ok
 	return f.Peer, repeated, true
 }
 
-// carriable describes a packet's flow for Config.Offload.
-func carriable(j *job) Carried {
+// carriable describes a packet's flow for the Offload.
+func carriable(j *job) tracking.Carried {
 	h := j.hdr
-	return Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq}
+	return tracking.Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq}
 }
 
 // bind adds the flow to the table. It fails if the table is full.
@@ -261,7 +262,7 @@ func (d *decider) firstState(h *header.Packet, peer PeerID) FlowState {
 	return Embryonic
 }
 
-// keep lets Config.Offload leave connections to this host without asking: as many as the
+// keep lets the Offload leave connections to this host without asking: as many as the
 // policy is sure about, if SetSockets counts them. The connection that was just left here
 // is not counted yet.
 func (s *serviceState) keep() {
@@ -281,6 +282,6 @@ func (s *serviceState) keep() {
 }
 
 // keep lets the Offload leave the next n connections to this host.
-func (c *Counters) keep(n int) {
+func (c *flowCounters) keep(n int) {
 	c.KeepUntil.Store(c.Kept.Load() + uint32(min(max(n, 0), math.MaxInt32)))
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -62,20 +63,26 @@ func (t toPicker) Pick(lb.Flow, time.Duration) lb.Choice {
 type bench struct {
 	t *testing.T
 	*dpr.Engine
+	tracking.Control
 	now    time.Time
 	policy to
 }
 
 func newBench(t *testing.T, cfg dpr.Config) *bench {
 	t.Helper()
+	return newBenchWith(t, cfg, tracking.Options{})
+}
+
+func newBenchWith(t *testing.T, cfg dpr.Config, opts tracking.Options) *bench {
+	t.Helper()
 	cfg.Services = append(cfg.Services,
 		dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 		dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 	)
-	e, err := dpr.New(cfg)
+	e, err := tracking.New[*dpr.Engine](cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	b := &bench{t: t, Engine: e, now: time.Now(), policy: sendTo("h2")}
+	b := &bench{t: t, Engine: e, Control: tracking.Of(e), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
@@ -420,8 +427,8 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	var live atomic.Int32
 	var opened atomic.Uint32
-	require.ErrorContains(t, b.SetSockets("nothing", dpr.Sockets{Live: &live}), `no service "nothing"`)
-	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: &live, Opened: &opened}))
+	require.ErrorContains(t, b.SetSockets("nothing", tracking.Sockets{Live: &live}), `no service "nothing"`)
+	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live, Opened: &opened}))
 	serving := b.Serving("web")
 	count := func() int32 { b.Count(b.now); return serving.Load() }
 	b.choose("self")
@@ -445,7 +452,7 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	opened.Add(1)
 	require.Equal(t, int32(1), count())
 	// Without Opened, only the sockets count.
-	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: &live}))
+	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live}))
 	b.from(tcp(syn, 1, 0))
 	require.Equal(t, int32(1), count())
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A FlowInfo describes one flow for people to look at.
@@ -31,7 +32,7 @@ type FlowInfo struct {
 	Idle time.Duration
 }
 
-// Flows iterates over the flow table and the flows that Config.Offload carries, in no
+// Flows iterates over the flow table and the flows that the Offload carries, in no
 // order. Packets are processed meanwhile: a flow that comes or goes may be seen or not, and
 // one that stays is seen once. The loop's body may take its time, since no lock is held.
 func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
@@ -55,8 +56,8 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 	}
 }
 
-// carried describes a flow that Config.Offload has.
-func (v *view) carried(f *Carried) FlowInfo {
+// carried describes a flow that the Offload has.
+func (v *view) carried(f *tracking.Carried) FlowInfo {
 	flow := FlowInfo{Service: f.Service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Idle: f.Idle}
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
@@ -93,7 +94,7 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 // State of f, too. A known flow stays as it is, unless no peer has confirmed it yet: if the
 // peer lost the client's SYN, the client may have come in by another host since. Enter
 // fails if there is no such service or peer, or no room.
-func (e *Engine) Enter(f *Carried, now time.Time) (ok bool) {
+func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.Client, f.Dialled)
 	if service == nil || v.peer(f.Peer) == nil {
@@ -106,7 +107,7 @@ func (e *Engine) Enter(f *Carried, now time.Time) (ok bool) {
 	}
 	shard, entry := e.table.Find(&key)
 	defer shard.Unlock()
-	if entry != nil && (PeerID(entry.Peer()) == f.Peer || FlowState(entry.Class()).confirmed()) {
+	if entry != nil && (PeerID(entry.Peer()) == f.Peer || confirmed(FlowState(entry.Class()))) {
 		return true
 	}
 	if entry != nil {
@@ -122,6 +123,6 @@ func (e *Engine) Enter(f *Carried, now time.Time) (ok bool) {
 }
 
 // confirmed reports whether the host that serves a flow is known to have it.
-func (s FlowState) confirmed() bool {
+func confirmed(s FlowState) bool {
 	return s == Established || s == Closing || s == UDPFlow
 }

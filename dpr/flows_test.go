@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -35,7 +36,7 @@ func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		{dpr.UDPFlow, "h3", "h2", dpr.UDPFlow},
 	} {
 		b := newBench(t, small)
-		f := dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: tt.was}
+		f := tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: tt.was}
 		if tt.was == dpr.UDPFlow {
 			f.Proto, f.Dialled = dpr.UDP, dns
 		}
@@ -64,7 +65,7 @@ func TestServingIsTheCountOfSockets(t *testing.T) {
 	require.NoError(t, b.SetServices([]dpr.Service{service("new", 80, vip.Addr())}))
 	var live atomic.Int32
 	live.Store(7)
-	require.NoError(t, b.SetSockets("new", dpr.Sockets{Live: &live}))
+	require.NoError(t, b.SetSockets("new", tracking.Sockets{Live: &live}))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
 	b.Count(b.now)
 	require.EqualValues(t, 7, b.Serving("new").Load())
@@ -73,7 +74,7 @@ func TestServingIsTheCountOfSockets(t *testing.T) {
 func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 	b := newBench(t, small)
 	var opened atomic.Uint32
-	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32), Opened: &opened}))
+	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32), Opened: &opened}))
 	serving := func(syns int, after time.Duration) int {
 		for range syns {
 			b.fromPeer("h2", tcp(syn, 0, 0))
@@ -89,7 +90,7 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 
 func TestPolicyNeedNotKeep(t *testing.T) {
 	b := newBench(t, small)
-	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
 	b.choose("self")
 	b.connect()
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "that is no fault")

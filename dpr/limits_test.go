@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -60,7 +61,7 @@ func TestLimitsOfPeers(t *testing.T) {
 	}
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
 	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
-	require.False(t, b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: 3}, b.now), "a slot after the last")
+	require.False(t, b.Enter(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: 3}, b.now), "a slot after the last")
 	require.NoError(t, b.SetServices(nil)) // saves their counters
 	require.NoError(t, b.SetPeers(crowd[1:]))
 }
@@ -84,7 +85,7 @@ func TestServiceComesBackWithoutSocketsAndFailures(t *testing.T) {
 	b.send(tcp(syn, 0, 0))
 	var live atomic.Int32
 	live.Store(7)
-	require.NoError(t, b.SetSockets("web", dpr.Sockets{Live: &live}))
+	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live}))
 	require.NoError(t, b.SetFailing("web", []string{"h2"}))
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
@@ -181,7 +182,7 @@ func TestWhichFlowsMakeRoom(t *testing.T) {
 	for state := range dpr.Unconfirmed + 1 {
 		b := newBench(t, dpr.Config{MaxFlows: 1})
 		enter := func(port int) bool {
-			return b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: b.PeerID("h2"), State: state}, b.now)
+			return b.Enter(&tracking.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: b.PeerID("h2"), State: state}, b.now)
 		}
 		require.True(t, enter(0))
 		evicted := false

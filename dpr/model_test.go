@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A modelFlow is what the model knows about a connection: no more than the documents say
@@ -152,16 +153,16 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 }
 
 // answer applies a serving host's answer.
-func (m *model) answer(q dpr.Question, life dpr.Life, peer string, now time.Time) {
+func (m *model) answer(q tracking.Question, life tracking.Life, peer string, now time.Time) {
 	f := m.flows[q.Client]
-	if f == nil || f.host != peer || f.state == "closed" && (life == dpr.Gone || f.denied) {
+	if f == nil || f.host != peer || f.state == "closed" && (life == tracking.Gone || f.denied) {
 		return
 	}
 	switch {
-	case life == dpr.Gone:
+	case life == tracking.Gone:
 		f.state, f.denied, f.seen = "closed", true, now
 		f.end()
-	case life == dpr.Open && (f.state == "embryonic" || f.state == "unconfirmed" || f.state == "closed"):
+	case life == tracking.Open && (f.state == "embryonic" || f.state == "unconfirmed" || f.state == "closed"):
 		f.state, f.late, f.seen = "established", false, now
 		f.begin()
 	}
@@ -180,7 +181,7 @@ func (m *model) count(host string) (n int) {
 // machine runs an engine and the model side by side.
 type machine struct {
 	*model
-	questions []dpr.Question
+	questions []tracking.Question
 }
 
 func modelClient(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(1000+n)) }
@@ -228,7 +229,7 @@ func (m *machine) wait(t *rapid.T) {
 	b.pass(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
 	m.sync(t)
 	m.questions = b.Questions(m.questions)
-	slices.SortFunc(m.questions, func(a, b dpr.Question) int { // the same order in each run
+	slices.SortFunc(m.questions, func(a, b tracking.Question) int { // the same order in each run
 		return cmp.Or(cmp.Compare(a.Peer, b.Peer), a.Client.Compare(b.Client))
 	})
 }
@@ -264,7 +265,7 @@ func (m *machine) reply(t *rapid.T) {
 	}
 	i := rapid.IntRange(0, len(m.questions)-1).Draw(t, "question")
 	q := m.questions[i]
-	life := rapid.SampledFrom([]dpr.Life{dpr.Unsaid, dpr.Opening, dpr.Open, dpr.Gone}).Draw(t, "life")
+	life := rapid.SampledFrom([]tracking.Life{tracking.Unsaid, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "life")
 	peer := ""
 	for _, h := range m.hosts {
 		if m.bench.PeerID(h) == q.Peer {
@@ -316,7 +317,7 @@ func (m *machine) check(t *rapid.T) {
 // end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		b := newBench(t, dpr.Config{MaxFlows: 1000, Confirm: true, ErrorsPerSecond: 1_000_000_000})
+		b := newBenchWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, tracking.Options{Confirm: true})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
 			"send": m.send, "sent": m.send, "sand": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,

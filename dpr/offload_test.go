@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -21,25 +22,25 @@ type kernel struct {
 	now      time.Time
 	room     int
 	flows    map[[2]netip.AddrPort]*carriedFlow
-	counters map[[2]string]*dpr.Counters
+	counters map[[2]string]*tracking.Counters
 	names    map[dpr.PeerID]string
 	listing  func() // if set, it runs before flows are listed
 }
 
 type carriedFlow struct {
-	dpr.Carried
+	tracking.Carried
 	since, seen time.Time
 }
 
 func newKernel() *kernel {
 	return &kernel{
-		room: 1000, flows: map[[2]netip.AddrPort]*carriedFlow{}, counters: map[[2]string]*dpr.Counters{}, names: map[dpr.PeerID]string{},
+		room: 1000, flows: map[[2]netip.AddrPort]*carriedFlow{}, counters: map[[2]string]*tracking.Counters{}, names: map[dpr.PeerID]string{},
 	}
 }
 
-func ends(f *dpr.Carried) [2]netip.AddrPort { return [2]netip.AddrPort{f.Client, f.Dialled} }
+func ends(f *tracking.Carried) [2]netip.AddrPort { return [2]netip.AddrPort{f.Client, f.Dialled} }
 
-func (k *kernel) Carry(f *dpr.Carried) (known, ok bool) {
+func (k *kernel) Carry(f *tracking.Carried) (known, ok bool) {
 	if have := k.flows[ends(f)]; have != nil {
 		f.Peer = have.Peer
 		return true, true
@@ -58,7 +59,7 @@ func (k *kernel) Carry(f *dpr.Carried) (known, ok bool) {
 	return false, true
 }
 
-func (k *kernel) Find(f *dpr.Carried) bool {
+func (k *kernel) Find(f *tracking.Carried) bool {
 	have := k.flows[ends(f)]
 	if have != nil {
 		f.Peer = have.Peer
@@ -66,8 +67,8 @@ func (k *kernel) Find(f *dpr.Carried) bool {
 	return have != nil
 }
 
-func (k *kernel) Flows() iter.Seq[dpr.Carried] {
-	return func(yield func(dpr.Carried) bool) {
+func (k *kernel) Flows() iter.Seq[tracking.Carried] {
+	return func(yield func(tracking.Carried) bool) {
 		if k.listing != nil {
 			k.listing()
 		}
@@ -80,17 +81,17 @@ func (k *kernel) Flows() iter.Seq[dpr.Carried] {
 	}
 }
 
-func (k *kernel) Forget(f *dpr.Carried) {
+func (k *kernel) Forget(f *tracking.Carried) {
 	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, ends(f))
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
 	}
 }
 
-func (k *kernel) Counters(host, service string) *dpr.Counters {
+func (k *kernel) Counters(host, service string) *tracking.Counters {
 	key := [2]string{host, service}
 	if k.counters[key] == nil {
-		k.counters[key] = new(dpr.Counters)
+		k.counters[key] = new(tracking.Counters)
 	}
 	return k.counters[key]
 }
@@ -104,7 +105,7 @@ type carrying struct {
 
 func newCarrying(t *testing.T) *carrying {
 	k := newKernel()
-	c := &carrying{newConfirmer(t, dpr.Config{Offload: k}), k}
+	c := &carrying{confirming(newBenchWith(t, dpr.Config{}, tracking.Options{Confirm: true, Offload: k})), k}
 	k.now = c.now
 	for _, peer := range []string{"h2", "h3"} {
 		k.names[c.PeerID(peer)] = peer
@@ -170,7 +171,7 @@ func TestOffloadAsks(t *testing.T) {
 	c.from(tcpFrom(clientPort(1), syn, 1, 0))
 	flow := c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}]
 	flow.State = dpr.Established
-	c.alive[clientPort(1)] = dpr.Open
+	c.alive[clientPort(1)] = tracking.Open
 
 	c.live(time.Minute)
 	require.Len(t, c.kernel.flows, 1)
@@ -182,7 +183,7 @@ func TestOffloadAsks(t *testing.T) {
 	require.GreaterOrEqual(t, c.asked, 3, "half closed: at 1, 2, 4, 8 s")
 	require.Len(t, c.kernel.flows, 1)
 
-	c.alive[clientPort(1)] = dpr.Gone
+	c.alive[clientPort(1)] = tracking.Gone
 	c.live(8 * time.Second)
 	require.Empty(t, c.kernel.flows)
 	require.Zero(t, c.open("h2", "web"))
@@ -197,7 +198,7 @@ func TestOffloadTimeouts(t *testing.T) {
 			c.mute = mute
 			c.from(tcpFrom(clientPort(1), syn, 1, 0))
 			c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}].State = dpr.Established
-			c.alive[clientPort(1)] = dpr.Open
+			c.alive[clientPort(1)] = tracking.Open
 			c.live(2*time.Hour + time.Minute)
 			require.Len(t, c.kernel.flows, 1)
 			c.live(10 * time.Minute)
@@ -275,7 +276,7 @@ func TestOffloadKeeps(t *testing.T) {
 	snapshot(policies.LeastConnections{}, 9)
 	require.Zero(t, connect())
 	require.Zero(t, left(), "nobody would count them")
-	require.NoError(t, c.SetSockets("web", dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}))
+	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}))
 	require.Zero(t, connect())
 	require.EqualValues(t, 8, left(), "with ten here it is one more than there")
 	own.Kept.Add(8)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -22,10 +23,11 @@ func TestPredictionChangesNothing(t *testing.T) {
 	const options = 4 // bytes
 	rapid.Check(t, func(rt *rapid.T) {
 		cfg := dpr.Config{
-			MaxFlows: 100, Confirm: rapid.Bool().Draw(rt, "confirm"),
+			MaxFlows:        100,
 			ErrorsPerSecond: 1_000_000_000, TrackLocal: rapid.Bool().Draw(rt, "track"),
 		}
-		plain, other := newBench(t, cfg), newBench(t, cfg)
+		opts := tracking.Options{Confirm: rapid.Bool().Draw(rt, "confirm")}
+		plain, other := newBenchWith(t, cfg, opts), newBenchWith(t, cfg, opts)
 		plain.now = other.now // both began at different times
 		peers := func(names []string) {
 			for _, b := range []*bench{plain, other} {
@@ -174,7 +176,7 @@ func count(err error) int64 {
 }
 
 // clients returns the clients of the flows that are asked about.
-func clients(asked []dpr.Question) (all []netip.AddrPort) {
+func clients(asked []tracking.Question) (all []netip.AddrPort) {
 	for _, q := range asked {
 		all = append(all, q.Client)
 	}

@@ -7,11 +7,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // roundsAsked lets n rounds pass, with the client's packets before each. It returns the
 // rounds that brought a question, and answers each with life.
-func (b *bench) roundsAsked(n int, round time.Duration, life dpr.Life, pkts ...[]byte) (rounds []int) {
+func (b *bench) roundsAsked(n int, round time.Duration, life tracking.Life, pkts ...[]byte) (rounds []int) {
 	for i := range n {
 		b.send(pkts...)
 		b.pass(round)
@@ -27,15 +28,15 @@ func TestNewFlowsAreAskedAboutEveryFewSeconds(t *testing.T) {
 	for name, pkts := range map[string][][]byte{"silent": nil, "busy": {tcp(ack, 1, 0)}} {
 		c := newConfirmer(t, small)
 		c.connect()
-		require.Equal(t, []int{1, 2, 4, 8, 12, 16}, c.roundsAsked(16, time.Second, dpr.Opening, pkts...), name)
+		require.Equal(t, []int{1, 2, 4, 8, 12, 16}, c.roundsAsked(16, time.Second, tracking.Opening, pkts...), name)
 	}
 }
 
 func TestSilentFlowsAreAskedAboutRarelyUntilTheyNearTheirEnd(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.connect()
-	c.roundsAsked(1, time.Second, dpr.Open)
-	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 272, 288}, c.roundsAsked(300, 15*time.Second, dpr.Unsaid))
+	c.roundsAsked(1, time.Second, tracking.Open)
+	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 272, 288}, c.roundsAsked(300, 15*time.Second, tracking.Unsaid))
 	require.Equal(t, 300*15*time.Second, c.only().Idle)
 }
 
@@ -43,18 +44,18 @@ func TestDeniedFlowIsAskedAboutOnlyIfItComesBack(t *testing.T) {
 	for name, pkts := range map[string][][]byte{"silence": nil, "SYN": {tcp(syn, 0, 0)}, "ACK": {tcp(ack, 1, 0)}} {
 		c := newConfirmer(t, small)
 		c.connect()
-		c.roundsAsked(1, time.Second, dpr.Gone)
+		c.roundsAsked(1, time.Second, tracking.Gone)
 		c.send(pkts...)
-		require.Len(t, c.roundsAsked(9, time.Second, dpr.Open), len(pkts), name)
+		require.Len(t, c.roundsAsked(9, time.Second, tracking.Open), len(pkts), name)
 	}
 }
 
 func TestPeerThatCannotTellCountsAsSilent(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.connect()
-	c.roundsAsked(30, time.Second, dpr.Unsaid)
+	c.roundsAsked(30, time.Second, tracking.Unsaid)
 	require.Equal(t, dpr.Unconfirmed, c.only().State, "an idle flow may still be evicted")
-	c.roundsAsked(30, time.Second, dpr.Unsaid)
+	c.roundsAsked(30, time.Second, tracking.Unsaid)
 	require.Equal(t, dpr.Established, c.only().State)
 }
 
@@ -64,14 +65,14 @@ func TestNewTimeoutsHoldWithQuestions(t *testing.T) {
 	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0), tcpFrom(client6, syn, 0, 0))
 	c.pass(time.Second)
 	require.Equal(t, client6, c.only().Client, "a timeout may be shorter than a round")
-	c.roundsAsked(59, time.Second, dpr.Opening)
+	c.roundsAsked(59, time.Second, tracking.Opening)
 	require.Zero(t, c.flows(), "other timeouts have their defaults")
 }
 
 func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.connect()
-	c.roundsAsked(30, time.Second, dpr.Unsaid)
+	c.roundsAsked(30, time.Second, tracking.Unsaid)
 	c.send(tcp(ack, 1, 10))
 	require.Equal(t, dpr.Unconfirmed, c.only().State)
 	c.pass(time.Second)
@@ -82,19 +83,19 @@ func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 func TestAnswerRestartsATimeoutAfterMoreThanAQuarterOfIt(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.send(tcp(syn, 0, 0), tcp(finAck, 1, 0))
-	require.Equal(t, []int{1, 2, 4, 8, 9, 10, 12, 16}, c.roundsAsked(16, 15*time.Second, dpr.Open))
+	require.Equal(t, []int{1, 2, 4, 8, 9, 10, 12, 16}, c.roundsAsked(16, 15*time.Second, tracking.Open))
 }
 
 func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newBench(t, small)
-	require.True(t, b.Enter(&dpr.Carried{Proto: dpr.UDP, Client: client, Dialled: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
+	require.True(t, b.Enter(&tracking.Carried{Proto: dpr.UDP, Client: client, Dialled: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
-	b.SetLife(&dpr.Question{Peer: b.PeerID("h2"), Client: client, Dialled: dns}, dpr.Gone, b.now)
+	b.SetLife(&tracking.Question{Peer: b.PeerID("h2"), Client: client, Dialled: dns}, tracking.Gone, b.now)
 	require.Equal(t, dpr.UDPFlow, b.only().State)
 }
 
 func TestResetFlowIsAskedAboutBeforeItExpires(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0))
-	require.Equal(t, []int{5}, c.roundsAsked(10, time.Second, dpr.Unsaid))
+	require.Equal(t, []int{5}, c.roundsAsked(10, time.Second, tracking.Unsaid))
 }

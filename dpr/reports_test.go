@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Half-open flows are evicted first, and soon; those with an ACK stay. Real connections can
@@ -109,7 +110,7 @@ func TestHalfClosedTransfers(t *testing.T) {
 // the table is full, it is evicted before open flows.
 func TestHalfClosedFlowsLeave(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{MaxFlows: 1000})
-	c.alive[client] = dpr.Open
+	c.alive[client] = tracking.Open
 	c.from(tcp(syn, 1000, 0))
 	c.from(tcp(ack, 1001, 0))
 	c.live(2 * time.Second)

@@ -13,7 +13,7 @@ import (
 type sender struct{ *call }
 
 // hand gives a packet to the peer, or to this host if peer is 0 or gone. Packets for
-// Config.Offload go back to this host's device.
+// the Offload go back to this host's device.
 func (s sender) hand(p *Packet, j *job, peer PeerID) {
 	to := s.view.peer(peer)
 	switch {

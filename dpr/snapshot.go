@@ -71,10 +71,10 @@ func (c *choice) err(service string) error {
 // SetFailing names the hosts whose servers of a service fail; "" is this host. Within about
 // a second, the policy is asked again about those of their flows that can still move to
 // another host. These are all UDP flows, whose clients do not learn that their server is
-// gone, and the TCP flows that Config.Offload carries and whose handshake is not complete.
+// gone, and the TCP flows that the Offload carries and whose handshake is not complete.
 // Each call replaces the one before. It is the snapshot that keeps new flows away from such
 // hosts.
-func (e *Engine) SetFailing(service string, hosts []string) error {
+func (e control) SetFailing(service string, hosts []string) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	s := e.view.Load().named(service, e.serviceIndex)
@@ -92,7 +92,7 @@ func (e *Engine) SetFailing(service string, hosts []string) error {
 
 // SetUnserved names, by host, the addresses of a service whose new flows that host cannot serve. If the
 // policy insists on such a host, the flow is served here. The engine keeps the map: do not change it.
-func (e *Engine) SetUnserved(service string, addrs map[string][]netip.Addr) error {
+func (e control) SetUnserved(service string, addrs map[string][]netip.Addr) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	s := e.view.Load().named(service, e.serviceIndex)
@@ -136,7 +136,7 @@ func (v *view) relink() {
 
 // Hash returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
-func (e *Engine) Hash(proto Proto, client, dialled netip.AddrPort) lb.Flow {
+func (e control) Hash(proto Proto, client, dialled netip.AddrPort) lb.Flow {
 	src, dst := header.Addr(client.Addr().As16()), header.Addr(dialled.Addr().As16())
 	f := e.hash(proto, &src, &dst, client.Port(), dialled.Port())
 	s, _ := e.view.Load().lookup(proto, (*[16]byte)(&dst), dialled.Port())

@@ -1,16 +1,16 @@
 package dpr
 
 import (
-	"fmt"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // FlowState is how far a flow has come, as the entry host sees it. Servers answer clients
 // directly, so only the client's packets pass, and the states follow the client alone.
-type FlowState uint8
+type FlowState = tracking.FlowState
 
 // The states of a flow. Each has its own idle timeout; see Timeouts.
 const (
@@ -26,14 +26,6 @@ const (
 
 	numStates
 )
-
-// String returns the state's name in lower case.
-func (s FlowState) String() string {
-	if s >= numStates {
-		return fmt.Sprintf("state %d", uint8(s))
-	}
-	return [...]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "staying", "unconfirmed"}[s]
-}
 
 // The flags of a table entry.
 const (
@@ -209,7 +201,7 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 		return
 	case h.TCPFlags&header.RST != 0:
 		if h.TCPFlags&header.ACK == 0 || near(h.Ack, entry.Seq(), endWindow) {
-			t.engine.applyLife(t.view, shard, entry, Gone, t.millis)
+			t.engine.applyLife(t.view, shard, entry, tracking.Gone, t.millis)
 		}
 		return
 	case state == Unconfirmed && (h.PayloadLen > 0 || h.TCPFlags&header.FIN != 0):
@@ -221,16 +213,16 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 }
 
 // applyLife applies the serving host's answer to an entry.
-func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life Life, now uint32) {
+func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life tracking.Life, now uint32) {
 	state := FlowState(entry.Class())
 	switch {
-	case state.look() == 0: // not asked about: the answer is late
-	case state == Closed && (life == Gone || entry.Flags()&denied != 0): // already known
-	case life == Gone:
+	case lookEvery(state) == 0: // not asked about: the answer is late
+	case state == Closed && (life == tracking.Gone || entry.Flags()&denied != 0): // already known
+	case life == tracking.Gone:
 		v.end(entry)
 		entry.Mark(denied)
 		shard.Move(entry, flowtable.Class(Closed), now)
-	case life != Open:
+	case life != tracking.Open:
 	case state == Embryonic || state == Unconfirmed || state == Closed:
 		v.begin(entry)
 		shard.Move(entry, flowtable.Class(Established), now)
@@ -239,9 +231,9 @@ func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Ent
 	}
 }
 
-// look returns the time after which a peer is asked about a flow in this state; 0 means
+// lookEvery returns the time after which a peer is asked about a flow in this state; 0 means
 // never.
-func (s FlowState) look() time.Duration {
+func lookEvery(s FlowState) time.Duration {
 	switch s {
 	case Embryonic, Unconfirmed:
 		return lookSoon

@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // How far an end and data may be from the expected sequence number.
@@ -154,11 +155,11 @@ func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
 	for name, revive := range map[string]func(*bench){
 		"data": func(b *bench) { b.send(tcp(ack, 0, 1)) },
 		"its peer": func(b *bench) {
-			b.SetLife(&dpr.Question{Peer: b.PeerID("h2"), Client: client, Dialled: vip}, dpr.Open, b.now)
+			b.SetLife(&tracking.Question{Peer: b.PeerID("h2"), Client: client, Dialled: vip}, tracking.Open, b.now)
 		},
 	} {
 		b := newBench(t, small)
-		require.True(t, b.Enter(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
+		require.True(t, b.Enter(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
 		require.Equal(t, dpr.Closed, b.only().State, "late packets do not")
 		revive(b)

@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // BenchmarkCapture measures the program's time per packet, for each way to treat one.
@@ -91,11 +92,11 @@ func BenchmarkFlows(b *testing.B) {
 	require.NoError(b, err)
 	before, _ := empty.Memlock()
 
-	each := func(do func(f *dpr.Carried) bool) time.Duration {
+	each := func(do func(f *tracking.Carried) bool) time.Duration {
 		start := time.Now()
 		for i := range uint32(count) {
 			client := netip.AddrFrom4([4]byte{11, byte(i >> 16), byte(i >> 8), byte(i)})
-			require.True(b, do(&dpr.Carried{
+			require.True(b, do(&tracking.Carried{
 				Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1024), Peer: 2,
 				Dialled: netip.MustParseAddrPort("10.1.0.2:80"),
 			}))
@@ -103,7 +104,7 @@ func BenchmarkFlows(b *testing.B) {
 		return time.Since(start) / time.Duration(count)
 	}
 	for b.Loop() {
-		installed := each(func(f *dpr.Carried) bool {
+		installed := each(func(f *tracking.Carried) bool {
 			_, ok := m.Carry(f)
 			return ok
 		})
@@ -111,7 +112,7 @@ func BenchmarkFlows(b *testing.B) {
 		require.NoError(b, err)
 		after, _ := full.Memlock()
 		found := each(m.Find)
-		each(func(f *dpr.Carried) bool { f.Mark = 1; m.Forget(f); return true })
+		each(func(f *tracking.Carried) bool { f.Mark = 1; m.Forget(f); return true })
 		b.ReportMetric(float64(installed), "ns/installed")
 		b.ReportMetric(float64(found), "ns/found")
 		b.ReportMetric(float64(after-before)/float64(count), "B/flow")

@@ -9,14 +9,14 @@ import (
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A counterMemory is the memory of the datapath's counters. There is one for each pair of a
 // host and a service. The datapath counts the ends of flows as it sees them, so a policy
 // can read the counts without a system call.
 type counterMemory struct {
-	cells []dpr.Counters
+	cells []tracking.Counters
 
 	mu      sync.RWMutex
 	numbers map[hostService]uint32
@@ -30,12 +30,12 @@ type hostService struct{ host, service string }
 const maxCounters = 16384
 
 func mapCounters(m *ebpf.Map) (*counterMemory, error) {
-	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(dpr.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(tracking.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("map the counters: %w", os.NewSyscallError("mmap", err))
 	}
 	return &counterMemory{
-		cells:   unsafe.Slice((*dpr.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
+		cells:   unsafe.Slice((*tracking.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
 		numbers: map[hostService]uint32{}, names: make([]hostService, 1),
 	}, nil
 }
@@ -48,7 +48,7 @@ func (m *counterMemory) release() error {
 	for i := range last {
 		last[i] = cell{m.cells[i].Live.Load(), m.cells[i].Open.Load()}
 	}
-	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(dpr.Counters{})); err != nil {
+	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(tracking.Counters{})); err != nil {
 		return fmt.Errorf("hostnet: release the counters: %w", err)
 	}
 	for i, c := range last {
@@ -93,7 +93,7 @@ func (m *counterMemory) service(number uint32) string {
 	return m.names[number].service
 }
 
-func (m *counterMemory) at(number uint32) *dpr.Counters { return &m.cells[number%maxCounters] }
+func (m *counterMemory) at(number uint32) *tracking.Counters { return &m.cells[number%maxCounters] }
 
 // begin counts a flow that is added to the map, forget one that is removed.
 func (m *counterMemory) begin(f *datapathFlow)  { m.count(f, 1) }

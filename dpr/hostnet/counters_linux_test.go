@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestCountersRunOut(t *testing.T) {
@@ -38,6 +38,6 @@ func TestCountersThatCannotBeReleased(t *testing.T) {
 	page, err := unix.Mmap(-1, 0, os.Getpagesize(), unix.PROT_READ, unix.MAP_PRIVATE|unix.MAP_ANON)
 	require.NoError(t, err)
 	defer unix.Munmap(page)
-	misaligned := counterMemory{cells: unsafe.Slice((*dpr.Counters)(unsafe.Pointer(&page[8])), 1)}
+	misaligned := counterMemory{cells: unsafe.Slice((*tracking.Counters)(unsafe.Pointer(&page[8])), 1)}
 	require.ErrorIs(t, misaligned.release(), unix.EINVAL)
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A flowMap is the engine's view of the kernel's map of flows. Flows are stored only there;
@@ -48,7 +49,7 @@ type slotHost struct {
 	id     dpr.PeerID
 }
 
-var _ dpr.Offload = (*flowMap)(nil)
+var _ tracking.Offload = (*flowMap)(nil)
 
 // flowSecond is the unit of time in the map.
 const flowSecond = time.Duration(1 << 30)
@@ -84,13 +85,13 @@ func (m *flowMap) close() {
 	m.slots = nil
 }
 
-// Counters implements dpr.Offload.
-func (m *flowMap) Counters(host, service string) *dpr.Counters {
+// Counters implements tracking.Offload.
+func (m *flowMap) Counters(host, service string) *tracking.Counters {
 	return m.counters.at(m.counters.number(host, service))
 }
 
-// Carry implements dpr.Offload.
-func (m *flowMap) Carry(f *dpr.Carried) (known, ok bool) {
+// Carry implements tracking.Offload.
+func (m *flowMap) Carry(f *tracking.Carried) (known, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	slot, reached := m.slots[target{peer: f.Peer}]
@@ -134,7 +135,7 @@ func stateOf(s dpr.FlowState) uint32 {
 // enter puts a flow into the map. If a connection with the same ports is there, and nobody
 // has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
 // a flow that a serving host reports replaces one whose handshake is not complete.
-func (m *flowMap) enter(f *dpr.Carried, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
+func (m *flowMap) enter(f *tracking.Carried, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
 	var have datapathFlow
 	if m.flows.find(key, &have) {
 		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowOver && !told {
@@ -155,8 +156,8 @@ func (m *flowMap) enter(f *dpr.Carried, key *datapathFlowKey, next *datapathFlow
 	return false, err
 }
 
-// Find implements dpr.Offload.
-func (m *flowMap) Find(f *dpr.Carried) bool {
+// Find implements tracking.Offload.
+func (m *flowMap) Find(f *tracking.Carried) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -168,8 +169,8 @@ func (m *flowMap) Find(f *dpr.Carried) bool {
 	return f.Peer != 0
 }
 
-// Forget implements dpr.Offload.
-func (m *flowMap) Forget(f *dpr.Carried) {
+// Forget implements tracking.Offload.
+func (m *flowMap) Forget(f *tracking.Carried) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -192,9 +193,9 @@ func (m *flowMap) forget(key *datapathFlowKey, have *datapathFlow) {
 // flowBatch is how many flows are read from the map at once.
 const flowBatch = 1024
 
-// Flows implements dpr.Offload.
-func (m *flowMap) Flows() iter.Seq[dpr.Carried] {
-	return func(yield func(dpr.Carried) bool) {
+// Flows implements tracking.Offload.
+func (m *flowMap) Flows() iter.Seq[tracking.Carried] {
+	return func(yield func(tracking.Carried) bool) {
 		for key, value := range m.all() {
 			if f, known := m.carried(key, value); known && !yield(f) {
 				return
@@ -241,7 +242,7 @@ func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, valu
 
 // carried converts a flow of the map for the engine. It fails if the engine does not know
 // the flow's host yet.
-func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c dpr.Carried, known bool) {
+func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Carried, known bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	host := m.hosts[f.Peer]
@@ -254,8 +255,8 @@ func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c dpr.Carried, k
 }
 
 // carried converts a flow of the map for the engine.
-func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) dpr.Carried {
-	c := dpr.Carried{
+func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Carried {
+	c := tracking.Carried{
 		Proto: dpr.Proto(k.Protocol), Client: k.client(), Dialled: k.frontend(),
 		Peer: peer, ISN: f.Isn, Mark: f.Since,
 		Age: time.Duration(now-f.Since) * flowSecond, Idle: time.Duration(now-f.Seen) * flowSecond,
@@ -270,7 +271,7 @@ func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) 
 	return c
 }
 
-func keyOf(f *dpr.Carried) datapathFlowKey {
+func keyOf(f *tracking.Carried) datapathFlowKey {
 	return datapathFlowKey{
 		Client: wordsOf(f.Client.Addr()), Dialled: wordsOf(f.Dialled.Addr()),
 		ClientPort: netOrder(f.Client.Port()), Port: netOrder(f.Dialled.Port()), Protocol: uint8(f.Proto),

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // The datapath does what the model says, for packets of all kinds.
@@ -87,7 +88,7 @@ func compare(t *testing.T, k *kernel, b []byte, peer dpr.PeerID, leaves bool) {
 		program, expect = k.datapath.objects.Egress, m.egress
 		k.answerBack(t)
 		if g, ok := look(b, is4); ok && m.isReply(&g) {
-			inner := keyOf(&dpr.Carried{Proto: dpr.Proto(g.proto), Client: g.to, Dialled: g.from})
+			inner := keyOf(&tracking.Carried{Proto: dpr.Proto(g.proto), Client: g.to, Dialled: g.from})
 			require.NoError(t, k.datapath.nat.add(&inner, &datapathNatEntry{Frontend: wordsOf(s.peer[peer].Addr()), ClientPort: inner.ClientPort}))
 		}
 	}

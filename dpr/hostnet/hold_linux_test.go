@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A packet of an unknown flow waits for a time, unless it opens one.
@@ -26,7 +27,7 @@ func TestHold(t *testing.T) {
 		socket := dprtest.TCP(addrPort(dial(t, k.host, s.own).LocalAddr()), s.own, data)
 		segment := dprtest.TCP(s.client, s.own, data)
 		other := netip.AddrPortFrom(s.client.Addr(), 1)
-		_, ok := k.flows.Carry(&dpr.Carried{Service: "web", Proto: dpr.TCP, Client: other, Dialled: s.own, Peer: linked, State: dpr.Established})
+		_, ok := k.flows.Carry(&tracking.Carried{Service: "web", Proto: dpr.TCP, Client: other, Dialled: s.own, Peer: linked, State: dpr.Established})
 		require.True(t, ok)
 		far := data
 		far.Seq = 1 << 31
@@ -77,7 +78,7 @@ func TestExpectedAckCannotBeGuessed(t *testing.T) {
 	k, seen := newKernel(t, 0), map[uint32]bool{}
 	s := k.see(0)
 	for port := range uint16(3) {
-		f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Dialled: s.own, Peer: linked}
+		f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Dialled: s.own, Peer: linked}
 		k.flows.Carry(&f)
 		var flow datapathFlow
 		require.NoError(t, k.datapath.objects.Flows.Lookup(new(keyOf(&f)), &flow))
@@ -102,7 +103,7 @@ func TestCarriedStates(t *testing.T) {
 		{dpr.UDP, dpr.UDPNew, 1, 1},
 		{dpr.UDP, dpr.UDPFlow, 1, 1},
 	} {
-		f := dpr.Carried{Service: "web", Proto: c.proto, Client: s.client, Dialled: s.own, Peer: linked, State: c.state}
+		f := tracking.Carried{Service: "web", Proto: c.proto, Client: s.client, Dialled: s.own, Peer: linked, State: c.state}
 		known, ok := k.flows.Carry(&f)
 		require.Equal(t, []bool{false, true}, []bool{known, ok})
 		list := slices.Collect(k.flows.Flows())
@@ -140,7 +141,7 @@ func TestAdoptedAddress(t *testing.T) {
 		defer func() { require.NoError(t, k.SetServices(services(k.host))) }()
 
 		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
-		for _, f := range []dpr.Carried{
+		for _, f := range []tracking.Carried{
 			{Service: "web", Proto: dpr.TCP, Client: carried, Dialled: web, Peer: linked, State: dpr.Established},
 			{Service: "game", Proto: dpr.UDP, Client: here, Dialled: game},
 		} {
@@ -223,7 +224,7 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
-		known := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Dialled: to, Peer: 1, State: dpr.Established}
+		known := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Dialled: to, Peer: 1, State: dpr.Established}
 		_, ok := a.net.Offload().Carry(&known)
 		require.True(t, ok)
 		_, err = there.Read(make([]byte, 1))
@@ -305,7 +306,7 @@ func TestCarriedElsewhere(t *testing.T) {
 	t.Parallel()
 	k := newKernel(t, 0)
 	s := k.see(0)
-	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
 	_, ok := k.flows.Carry(&f)
 	require.True(t, ok)
 	f.Peer, f.State = tunnelled, dpr.Established

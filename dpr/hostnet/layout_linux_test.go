@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/relayout"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // State from another version, whose structures differ, is read by field names.
@@ -40,7 +41,7 @@ func TestStateOfAnotherLayout(t *testing.T) {
 }
 
 // timeless returns a host's flows without their ages.
-func timeless(n *Net) (all []dpr.Carried) {
+func timeless(n *Net) (all []tracking.Carried) {
 	for f := range n.Offload().Flows() {
 		f.Age, f.Idle = 0, 0
 		all = append(all, f)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A natTable is the kernel's table of the flows that this host serves; see bpf/nat.h. Its keys are inner
@@ -93,9 +94,9 @@ func (t *natTable) release() error {
 func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
 
 // counts returns the counts at a place of the summary.
-func (t *natTable) counts(place uint32) dpr.Sockets {
+func (t *natTable) counts(place uint32) tracking.Sockets {
 	load := &t.summary.Loads[place]
-	return dpr.Sockets{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
+	return tracking.Sockets{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
 // loadOf returns a service's place in the summary: the one that it had under an earlier process, or else
@@ -233,5 +234,5 @@ func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.port(k.Cli
 func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.port(k.Port) }
 
 func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
-	return keyOf(&dpr.Carried{Proto: dpr.TCP, Client: client, Dialled: frontend})
+	return keyOf(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: frontend})
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // smallTable is the MaxFlows of TestNATTable.
@@ -366,17 +367,17 @@ func queries(t *testing.T, k *kernel, s sight) {
 	k.connection(t, s.client, s.own).handshake()
 	changed := k.connection(t, s.client, web).handshake()
 	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
-	lives := make([]dpr.Life, 3)
-	require.NoError(t, k.Lives([]dpr.Question{
+	lives := make([]tracking.Life, 3)
+	require.NoError(t, k.Lives([]tracking.Question{
 		{Client: s.client, Dialled: web}, {Client: withPort(s.client, 1), Dialled: web}, {Client: s.client, Dialled: s.peer[dpr.AndBack]},
 	}, lives))
-	require.Equal(t, []dpr.Life{dpr.Open, dpr.Gone, dpr.Gone}, lives)
+	require.Equal(t, []tracking.Life{tracking.Open, tracking.Gone, tracking.Gone}, lives)
 
 	list, err := k.Served([]netip.Addr{web.Addr()}, nil)
 	require.NoError(t, err)
 	require.Len(t, list, 1)
 	list[0].Idle = 0
-	require.Equal(t, dpr.Carried{
+	require.Equal(t, tracking.Carried{
 		Proto: dpr.TCP, Client: s.client, Dialled: web, State: dpr.Established, Inner: dpr.Ends{Client: changed.remote, Frontend: s.own},
 	}, list[0])
 }

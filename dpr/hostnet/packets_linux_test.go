@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/checksum"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // What the programs do with single packets. The parts share a kernel, since loading the programs
@@ -67,7 +68,7 @@ func (k *kernel) see(i int) (s sight) {
 // carry makes a peer serve the client's flows, until the returned function is called.
 func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 	t.Helper()
-	flows := []dpr.Carried{
+	flows := []tracking.Carried{
 		{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: id},
 		{Service: "game", Proto: dpr.UDP, Client: s.client, Dialled: s.game, Peer: id},
 	}

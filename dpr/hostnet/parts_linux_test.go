@@ -22,6 +22,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // written records the length of the last packet.
@@ -90,7 +91,7 @@ func flowMapRules(t *testing.T, k *kernel, s sight) {
 	k.expect(t, "drop, unknown peer", enclosed(dead, own, dprtest.TCP(s.client, s.own, syn), false))
 	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelled}, "the engine may have to forget its flows")
 
-	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
 	_, ok := m.Carry(&f)
 	require.False(t, ok, "no new flows for a peer that probes do not reach")
 	f.State = dpr.Established
@@ -122,7 +123,7 @@ func natPorts(t *testing.T, k *kernel, s sight) {
 	m.sessions = &sessions{entries: m.sessions.entries, first: 9, last: 9, seconds: func() uint32 { return now }}
 	carries := func(proto dpr.Proto, after uint32) bool {
 		now += after
-		f := dpr.Carried{Service: "web", Proto: proto, Client: s.client, Dialled: s.own, Peer: plain}
+		f := tracking.Carried{Service: "web", Proto: proto, Client: s.client, Dialled: s.own, Peer: plain}
 		_, ok := m.Carry(&f)
 		if key := keyOf(&f); ok {
 			require.EqualValues(t, 9, k.port(t, proto, s.client, s.own))
@@ -180,7 +181,7 @@ func TestWhatIsInherited(t *testing.T) {
 	peers := []dpr.Peer{peerAt(w.b, dpr.ByLink), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
 	require.NoError(t, errors.Join(old.SetPeers(peers), old.Hold(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
 		old.datapath.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
-	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: server, Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: server, Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
 	old.flows.Carry(&f)
 	old.flows.sessions.take(server, new(keyOf(&f))) // of an earlier connection on the same ports
 	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")

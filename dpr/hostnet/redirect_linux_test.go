@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // redirecting returns a world whose host a hands all new flows to b.
@@ -40,7 +41,7 @@ func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
 func handOver(e *engine, packet []byte) {
 	var h header.Packet
 	if h.Parse(packet) == header.OK {
-		e.net.flows.Carry(&dpr.Carried{
+		e.net.flows.Carry(&tracking.Carried{
 			Service: "web", Proto: dpr.Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), Peer: 1, ISN: h.Seq,
 		})
 	}

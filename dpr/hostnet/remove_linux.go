@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // dependents are the flows that end if the datapath is removed.
@@ -48,7 +49,7 @@ func (d *dependents) count(sockets *socketTable) (int, error) {
 	lives, err := sockets.lookUp(d.tcp)
 	sum := d.redirected + d.udp
 	for _, life := range lives {
-		if life != dpr.Gone {
+		if life != tracking.Gone {
 			sum++
 		}
 	}

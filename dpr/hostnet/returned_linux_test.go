@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // write makes the engine write a packet to the TUN.
@@ -63,7 +64,7 @@ func TestWhatTheEngineWrites(t *testing.T) {
 			_, from, err := server.ReadFrom(make([]byte, 10))
 			require.NoError(t, err)
 			require.Equal(t, client.String(), from.String())
-			a.net.flows.Carry(&dpr.Carried{Proto: dpr.UDP, Client: client, Dialled: game})
+			a.net.flows.Carry(&tracking.Carried{Proto: dpr.UDP, Client: client, Dialled: game})
 		}
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // hollow replaces the programs with ones that let everything pass, and shrinks the maps. Such a
@@ -120,14 +121,14 @@ func (r *rig) has(text string) bool {
 }
 
 // flow returns a new connection from a port of a client.
-func (r *rig) flow(from uint16, peer dpr.PeerID) *dpr.Carried {
-	return &dpr.Carried{
+func (r *rig) flow(from uint16, peer dpr.PeerID) *tracking.Carried {
+	return &tracking.Carried{
 		Service: "web", Proto: dpr.TCP, Peer: peer,
 		Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Dialled: netip.AddrPortFrom(r.host.Addr4(), port),
 	}
 }
 
-func (r *rig) carries(f *dpr.Carried) bool {
+func (r *rig) carries(f *tracking.Carried) bool {
 	_, ok := r.flows.Carry(f)
 	return ok
 }

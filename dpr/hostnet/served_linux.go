@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // useTable calls f while the NAT table and the sockets are open. It does not hold up changes of peers and
@@ -27,7 +28,7 @@ func (n *Net) useTable(method string, f func(*natTable) error) error {
 // dialled: established TCP connections, or UDP flows. With Config.Pin they go on from those of the last
 // process. Connections that come by no interface of the Config, such as those of this host itself, do not
 // count. The counts may be read at any time, also after Close, and must not be written.
-func (n *Net) Sockets(service string) dpr.Sockets {
+func (n *Net) Sockets(service string) tracking.Sockets {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.datapath.nat.counts(n.datapath.nat.loadOf(service))
@@ -57,7 +58,7 @@ func (n *Net) Listening(proto dpr.Proto, a netip.Addr, port uint16) (listening b
 const repeatTime = 2 * time.Second
 
 // Lives sets lives[i] to the state on this host of the TCP connection flows[i].
-func (n *Net) Lives(flows []dpr.Question, lives []dpr.Life) error {
+func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	return n.useTable("Lives", func(t *natTable) error {
 		var doubtful []datapathFlowKey
 		var at []int
@@ -65,11 +66,11 @@ func (n *Net) Lives(flows []dpr.Question, lives []dpr.Life) error {
 			outer := tcpKey(f.Client, f.Dialled)
 			switch inner, e, found := t.find(&outer); {
 			case found && !e.has(natAssured) && e.idle(n.beat.seconds()) < repeatTime:
-				lives[i] = dpr.Opening // with or without a socket
+				lives[i] = tracking.Opening // with or without a socket
 			case !found, e.isClosed():
-				lives[i] = dpr.Gone
+				lives[i] = tracking.Gone
 			case e.isEstablished():
-				lives[i] = dpr.Open // if its socket is gone, the sweep finds that out
+				lives[i] = tracking.Open // if its socket is gone, the sweep finds that out
 			default:
 				doubtful, at = append(doubtful, inner), append(at, i)
 			}
@@ -84,7 +85,7 @@ func (n *Net) Lives(flows []dpr.Question, lives []dpr.Life) error {
 
 // Served returns the open flows that this host serves: those that were dialled at the given addresses of
 // peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner.
-func (n *Net) Served(peers, own []netip.Addr) (list []dpr.Carried, err error) {
+func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
 	err = n.useTable("Served", func(t *natTable) error {
 		now := n.beat.seconds()
 		for inner, e := range t.all() {
@@ -94,7 +95,7 @@ func (n *Net) Served(peers, own []netip.Addr) (list []dpr.Carried, err error) {
 			}
 			outer := e.outer(inner)
 			if state, open := e.state(); open && covered(wanted, outer.Dialled.addr()) {
-				list = append(list, dpr.Carried{
+				list = append(list, tracking.Carried{
 					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Dialled: outer.frontend(), State: state, Idle: e.idle(now),
 					Inner: dpr.Ends{Client: inner.client(), Frontend: inner.frontend()},
 				})

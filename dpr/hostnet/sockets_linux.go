@@ -4,9 +4,9 @@ import (
 	"errors"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/conntrack"
 	"github.com/carom-dpr/carom/internal/sockdiag"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A socketTable finds this host's TCP connections by their inner ends: in the kernel's sockets, or, for
@@ -35,8 +35,8 @@ func (t *socketTable) close() error {
 func (t *socketTable) tracksAny() bool { return t.tracked != nil && t.tracked.Any() }
 
 // lookUp returns the state of each connection.
-func (t *socketTable) lookUp(keys []datapathFlowKey) ([]dpr.Life, error) {
-	pairs, states, lives := make([]sockdiag.Pair, len(keys)), make([]sockdiag.State, len(keys)), make([]dpr.Life, len(keys))
+func (t *socketTable) lookUp(keys []datapathFlowKey) ([]tracking.Life, error) {
+	pairs, states, lives := make([]sockdiag.Pair, len(keys)), make([]sockdiag.State, len(keys)), make([]tracking.Life, len(keys))
 	for i := range keys {
 		pairs[i] = sockdiag.Pair{Local: keys[i].frontend(), Remote: keys[i].client()}
 	}
@@ -46,7 +46,7 @@ func (t *socketTable) lookUp(keys []datapathFlowKey) ([]dpr.Life, error) {
 	tracks := len(keys) > 0 && t.tracksAny()
 	for i, state := range states {
 		lives[i] = lifeOf(state)
-		if lives[i] != dpr.Gone || !tracks {
+		if lives[i] != tracking.Gone || !tracks {
 			continue
 		}
 		open, err := t.tracked.Translated(pairs[i].Remote, pairs[i].Local)
@@ -54,7 +54,7 @@ func (t *socketTable) lookUp(keys []datapathFlowKey) ([]dpr.Life, error) {
 			return nil, err
 		}
 		if open {
-			lives[i] = dpr.Open
+			lives[i] = tracking.Open
 		}
 	}
 	return lives, nil
@@ -75,12 +75,12 @@ func (t *socketTable) abort(wanted func(inner datapathFlowKey) bool) (int, error
 }
 
 // lifeOf says what a socket's state means for its connection.
-func lifeOf(state sockdiag.State) dpr.Life {
+func lifeOf(state sockdiag.State) tracking.Life {
 	switch state {
 	case sockdiag.SynSent, sockdiag.SynReceived:
-		return dpr.Opening
+		return tracking.Opening
 	case sockdiag.Established, sockdiag.FinWait1, sockdiag.FinWait2, sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing:
-		return dpr.Open
+		return tracking.Open
 	}
-	return dpr.Gone
+	return tracking.Gone
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // What the programs remember and count, and packets at the edges of their rules. The parts share a
@@ -139,7 +140,7 @@ var transitions = map[string]map[string]struct {
 }
 
 func flowStates(t *testing.T, k *kernel, s sight) {
-	flows, key := k.datapath.objects.Flows, keyOf(&dpr.Carried{Proto: dpr.TCP, Client: s.client, Dialled: s.own})
+	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Carried{Proto: dpr.TCP, Client: s.client, Dialled: s.own})
 	now, live := uint32(k.beat.shared.Beat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
 	for way, list := range transitions {
 		forget := k.carry(t, s, map[bool]dpr.PeerID{true: linked, false: plain}[way == "to a peer"])
@@ -296,7 +297,7 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	clearMap[datapathSessionKey](t, sessions)
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
-	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
 	k.flows.Carry(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, pieces(s.client, s.own, syn)[0])

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 const (
@@ -64,7 +65,7 @@ func (n *Net) sweep(t *natTable, start, last, now uint32) (err error) {
 	}
 	lives, failed := n.sockets.lookUp(keys)
 	for i, life := range lives {
-		if life == dpr.Gone && err == nil {
+		if life == tracking.Gone && err == nil {
 			err = t.remove(&keys[i], &entries[i])
 		}
 	}

@@ -8,13 +8,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // port returns the port that stands for a flow.
 func (k *kernel) port(t *testing.T, proto dpr.Proto, client, dialled netip.AddrPort) uint16 {
 	t.Helper()
 	var f datapathFlow
-	key := keyOf(&dpr.Carried{Proto: proto, Client: client, Dialled: dialled})
+	key := keyOf(&tracking.Carried{Proto: proto, Client: client, Dialled: dialled})
 	require.NoError(t, k.datapath.objects.Flows.Lookup(&key, &f))
 	return netOrder(uint16(f.Port))
 }
@@ -82,7 +83,7 @@ func refusedByServer(t *testing.T, k *kernel, s sight) {
 	require.Equal(t, "redirect, to client", run(dprtest.TCP(server, first, refusal)))
 	require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
 
-	f := dpr.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked, ISN: 5000}
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked, ISN: 5000}
 	known, ok := k.flows.Carry(&f)
 	require.True(t, ok)
 	require.False(t, known)

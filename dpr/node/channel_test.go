@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A peer's answer counts only for the addresses that it was asked about.
@@ -42,7 +43,10 @@ type looking struct {
 	at int
 }
 
-func (l *looking) Lives(flows []dpr.Question, _ []dpr.Life) error { l.at += len(flows); return nil }
+func (l *looking) Lives(flows []tracking.Question, _ []tracking.Life) error {
+	l.at += len(flows)
+	return nil
+}
 
 // A request cannot name more connections than an engine asks about at once.
 func TestQuestionsAreBounded(t *testing.T) {
@@ -62,8 +66,8 @@ type crowded struct {
 	client netip.AddrPort
 }
 
-func (c crowded) Served(_, _ []netip.Addr) ([]dpr.Carried, error) {
-	return slices.Repeat([]dpr.Carried{{Proto: dpr.TCP, Client: c.client, Dialled: c.client, State: dpr.Established}}, 1000), nil
+func (c crowded) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
+	return slices.Repeat([]tracking.Carried{{Proto: dpr.TCP, Client: c.client, Dialled: c.client, State: dpr.Established}}, 1000), nil
 }
 
 // An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -29,7 +30,7 @@ type ConfirmStats struct {
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
 	kernel  native.Sockets
-	offload dpr.Offload // nil if the engine forwards all flows
+	offload tracking.Offload // nil if the engine forwards all flows
 	engine  *dpr.Engine
 	board   *loadinfo.Board
 	ask     askFunc
@@ -87,7 +88,7 @@ func (c *confirmer) run(ctx context.Context) error {
 			return nil
 		case <-time.After(cadence.Wait(time.Now(), cadence.Period)):
 		}
-		questions := byPeer(c.engine.Questions(nil))
+		questions := byPeer(tracking.Of(c.engine).Questions(nil))
 		if len(questions) == 0 {
 			continue
 		}
@@ -105,8 +106,8 @@ func (c *confirmer) run(ctx context.Context) error {
 	}
 }
 
-func byPeer(list []dpr.Question) map[dpr.PeerID][]dpr.Question {
-	by := make(map[dpr.PeerID][]dpr.Question)
+func byPeer(list []tracking.Question) map[dpr.PeerID][]tracking.Question {
+	by := make(map[dpr.PeerID][]tracking.Question)
 	for _, q := range list {
 		by[q.Peer] = append(by[q.Peer], q)
 	}
@@ -128,8 +129,8 @@ func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 type question [][2]netip.AddrPort
 
 // confirmWith asks one peer.
-func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []dpr.Question) {
-	q, lives := make(question, len(flows)), []dpr.Life(nil)
+func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) {
+	q, lives := make(question, len(flows)), []tracking.Life(nil)
 	for i, f := range flows {
 		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
 	}
@@ -140,11 +141,11 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 		return // treated as a lost answer
 	}
 	for i := range flows {
-		c.engine.SetLife(&flows[i], lives[i], time.Now())
-		if lives[i] != dpr.Unsaid {
+		tracking.Of(c.engine).SetLife(&flows[i], lives[i], time.Now())
+		if lives[i] != tracking.Unsaid {
 			c.told.Add(1)
 		}
-		if lives[i] == dpr.Gone {
+		if lives[i] == tracking.Gone {
 			c.gone.Add(1)
 		}
 	}
@@ -174,7 +175,7 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 	if c.offload == nil {
 		return
 	}
-	flows := make(map[dpr.PeerID][]dpr.Carried)
+	flows := make(map[dpr.PeerID][]tracking.Carried)
 	for f := range c.offload.Flows() {
 		if f.Proto == dpr.TCP && f.State != dpr.Closed && len(flows[f.Peer]) < maxSettled {
 			flows[f.Peer] = append(flows[f.Peer], f)
@@ -193,8 +194,8 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 	asking.Wait()
 }
 
-func (c *confirmer) forgetGone(ctx context.Context, m *loadinfo.Member, flows []dpr.Carried) {
-	q, lives := make(question, len(flows)), []dpr.Life(nil)
+func (c *confirmer) forgetGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Carried) {
+	q, lives := make(question, len(flows)), []tracking.Life(nil)
 	for i, f := range flows {
 		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
 	}
@@ -203,7 +204,7 @@ func (c *confirmer) forgetGone(ctx context.Context, m *loadinfo.Member, flows []
 	}
 	for i := range flows {
 		// The SYN of a new flow may still be on its way.
-		if lives[i] == dpr.Gone && flows[i].State != dpr.Embryonic {
+		if lives[i] == tracking.Gone && flows[i].State != dpr.Embryonic {
 			c.offload.Forget(&flows[i])
 		}
 	}
@@ -213,13 +214,13 @@ func (c *confirmer) forgetGone(ctx context.Context, m *loadinfo.Member, flows []
 const maxQuestions = 4096
 
 // lives answers a peer's question from this host's sockets.
-func (c *confirmer) lives(q question) ([]dpr.Life, error) {
+func (c *confirmer) lives(q question) ([]tracking.Life, error) {
 	if len(q) > maxQuestions {
 		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQuestions)
 	}
-	flows, lives := make([]dpr.Question, len(q)), make([]dpr.Life, len(q))
+	flows, lives := make([]tracking.Question, len(q)), make([]tracking.Life, len(q))
 	for i := range q {
-		flows[i] = dpr.Question{Client: q[i][0], Dialled: q[i][1]}
+		flows[i] = tracking.Question{Client: q[i][0], Dialled: q[i][1]}
 	}
 	if err := c.kernel.Lives(flows, lives); err != nil {
 		c.log.Warn("cannot tell a peer which connections still exist", "err", err)

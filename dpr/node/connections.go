@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -51,7 +52,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 
 // serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
 // services that share its port, the address at which it is served decides.
-func (s *setup) serviceOf(f *dpr.Carried) (name string) {
+func (s *setup) serviceOf(f *tracking.Carried) (name string) {
 	own := cmp.Or(f.Inner.Frontend, f.Dialled).Addr()
 	for _, list := range [][]Service{s.Services, s.former} {
 		for i := range list {
@@ -69,5 +70,5 @@ func (s *setup) serviceOf(f *dpr.Carried) (name string) {
 
 // Hash returns a connection as policies see it. The result is the same on all hosts.
 func (n *Node) Hash(proto dpr.Proto, client, dialled netip.AddrPort) lb.Flow {
-	return n.engine.Hash(cmp.Or(proto, dpr.TCP), client, dialled)
+	return tracking.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), client, dialled)
 }

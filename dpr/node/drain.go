@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -52,7 +53,7 @@ type Needs struct {
 
 // Needs returns how many connections need this host.
 func (n *Node) Needs() (needs Needs) {
-	n.engine.Count(time.Now())
+	tracking.Of(n.engine).Count(time.Now())
 	for _, s := range n.current.Load().Services {
 		needs.Serves += n.usage.conns(s.Name)
 		needs.Enters += n.usage.handedOver(s.Name)

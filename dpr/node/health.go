@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -294,7 +295,7 @@ func (m *monitor) serverStatus() (list []ServerStatus) {
 		}
 		for name, at := range s.Services {
 			_, answers := m.answersSince(&s, name)
-			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: m.engine.Open(s.ID, name)}
+			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).Open(s.ID, name)}
 		}
 		list = append(list, status)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestAliasFuncGetsTheAddressesOfAllPeers(t *testing.T) {
@@ -22,7 +23,7 @@ func TestAliasFuncGetsTheAddressesOfAllPeers(t *testing.T) {
 func TestServersNeedAHostThatCarriesFlows(t *testing.T) {
 	cfg := Config{Servers: make([]Server, 1)}
 	require.ErrorContains(t, cfg.canTranslate(new(Host)), "cannot do NAT")
-	require.NoError(t, cfg.canTranslate(&Host{offload: struct{ dpr.Offload }{}}))
+	require.NoError(t, cfg.canTranslate(&Host{offload: struct{ tracking.Offload }{}}))
 }
 
 func TestKernelGetsNoPeersThatTheEngineRefuses(t *testing.T) {
@@ -40,7 +41,7 @@ func TestIdleServerIsRemovedAtOnce(t *testing.T) {
 
 func TestListenerOfARemovedServiceIsNotWrapped(t *testing.T) {
 	n := new(stub).node(t)
-	n.sockets["removed"] = dpr.Sockets{Live: new(atomic.Int32)}
+	n.sockets["removed"] = tracking.Sockets{Live: new(atomic.Int32)}
 	require.Nil(t, n.Wrap("removed", nil))
 }
 

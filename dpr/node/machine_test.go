@@ -23,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -40,7 +41,7 @@ type machine struct {
 	endpoint atomic.Pointer[dprtest.Endpoint]
 	stack    *netstack.Host
 	off      func() // ends the kernel
-	sockets  dpr.Sockets
+	sockets  tracking.Sockets
 
 	mu       sync.Mutex
 	router   *lead // nil while none runs
@@ -61,7 +62,7 @@ func (m *machine) boot() {
 	m.held, m.waiting = make(map[netip.Addr]time.Time), make(map[[2]netip.AddrPort]bool)
 	m.accepted, m.answered, m.thawed = nil, nil, make(chan struct{})
 	close(m.thawed)
-	m.sockets = dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
+	m.sockets = tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
 	wire, stack := m.join(m.name(), m.captures, m.addr, m.web)
 	m.endpoint.Store(wire)
 	m.stack = stack
@@ -356,22 +357,22 @@ func (m *machine) hangs() {
 }
 
 // Lives implements native.Sockets.
-func (m *machine) Lives(flows []dpr.Question, lives []dpr.Life) error {
+func (m *machine) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	for i, f := range flows {
-		if lives[i] = dpr.Gone; m.stack.Connected(f.Dialled, f.Client) {
-			lives[i] = dpr.Open
+		if lives[i] = tracking.Gone; m.stack.Connected(f.Dialled, f.Client) {
+			lives[i] = tracking.Open
 		}
 	}
 	return nil
 }
 
 // Served implements native.Sockets.
-func (m *machine) Served(peers, own []netip.Addr) (list []dpr.Carried, err error) {
+func (m *machine) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
 	if m.busy.Load() {
 		return nil, syscall.EBUSY
 	}
 	for _, c := range m.stack.Connections(slices.Concat(peers, own)) {
-		list = append(list, dpr.Carried{Proto: dpr.TCP, Client: c[0], Dialled: c[1], State: dpr.Established})
+		list = append(list, tracking.Carried{Proto: dpr.TCP, Client: c[0], Dialled: c[1], State: dpr.Established})
 	}
 	return list, nil
 }
@@ -443,4 +444,4 @@ func (s slowConn) Read(b []byte) (int, error) {
 func (m *machine) Abort(lost []netip.Addr) (int, error) { return m.stack.Abort(lost), nil }
 
 // Sockets implements native.Sockets.
-func (m *machine) Sockets(string) dpr.Sockets { return m.sockets }
+func (m *machine) Sockets(string) tracking.Sockets { return m.sockets }

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
@@ -39,9 +40,9 @@ func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihom
 }
 
 // flowsTo returns an established connection to each address, which the peer serves.
-func flowsTo(peer dpr.PeerID, addrs ...string) (flows []dpr.Carried) {
+func flowsTo(peer dpr.PeerID, addrs ...string) (flows []tracking.Carried) {
 	for _, a := range ips(addrs...) {
-		flows = append(flows, dpr.Carried{
+		flows = append(flows, tracking.Carried{
 			Proto: dpr.TCP, Client: addrPorts("203.0.113.1:1")[0], Dialled: netip.AddrPortFrom(a, 80), State: dpr.Established, Peer: peer,
 		})
 	}

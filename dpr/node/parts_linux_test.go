@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -79,7 +80,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	}
 	require.Equal(t, []dpr.Service{mail}, l.link.services)
 	require.NoError(t, l.host.close())
-	require.Error(t, l.Lives(make([]dpr.Question, 1), make([]dpr.Life, 1)))
+	require.Error(t, l.Lives(make([]tracking.Question, 1), make([]tracking.Life, 1)))
 	_, err = l.Served(nil, nil)
 	require.Error(t, err)
 	_, err = l.Listening(dpr.TCP, cfg.Addr, 1)

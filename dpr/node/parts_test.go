@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -122,7 +123,7 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 func TestListenerWaitsForItsNode(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		ln := line{calls: make(chan net.Conn, 2), closed: make(chan struct{})}
-		n.sockets["web"] = dpr.Sockets{Live: new(atomic.Int32)}
+		n.sockets["web"] = tracking.Sockets{Live: new(atomic.Int32)}
 		l := &Listener{Listener: n.Wrap("web", ln), ended: make(chan struct{})}
 		l.stop = func() { time.AfterFunc(time.Minute, func() { close(l.ended) }) }
 		l.node.Store(n)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -143,7 +144,7 @@ func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr)
 			continue
 		}
 		for _, client := range f.Clients {
-			r.n.engine.Enter(&dpr.Carried{Proto: f.Proto, Client: client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
+			tracking.Of(r.n.engine).Enter(&tracking.Carried{Proto: f.Proto, Client: client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
 		}
 	}
 	return peer != 0

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -104,10 +105,10 @@ func (c *changing) SetPeers(peers []dpr.Peer) error {
 }
 
 // Lives implements native.Sockets.
-func (c *changing) Lives(flows []dpr.Question, lives []dpr.Life) error {
+func (c *changing) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	for i, f := range flows {
-		if lives[i] = dpr.Gone; c.stack.Connected(f.Dialled, f.Client) {
-			lives[i] = dpr.Open
+		if lives[i] = tracking.Gone; c.stack.Connected(f.Dialled, f.Client) {
+			lives[i] = tracking.Open
 		}
 	}
 	return nil

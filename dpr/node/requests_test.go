@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -52,18 +53,18 @@ func (l line) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 // A serving kernel lists connections, but says that they are gone.
 type serving struct {
 	stub
-	flows   []dpr.Carried
+	flows   []tracking.Carried
 	queries int
-	asked   []dpr.Question
+	asked   []tracking.Question
 }
 
-func (s *serving) Served(_, _ []netip.Addr) ([]dpr.Carried, error) {
+func (s *serving) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
 	s.queries++
 	return s.flows, s.err
 }
 
-func (s *serving) Lives(flows []dpr.Question, lives []dpr.Life) error {
-	s.asked, lives[0] = flows, dpr.Gone
+func (s *serving) Lives(flows []tracking.Question, lives []tracking.Life) error {
+	s.asked, lives[0] = flows, tracking.Gone
 	return s.err
 }
 
@@ -101,7 +102,7 @@ func TestRequestsReachThePeer(t *testing.T) {
 			a.engine.Tick(<-time.After(time.Second))
 		}
 		synctest.Wait()
-		require.Equal(t, []dpr.Question{{Client: flow.Client, Dialled: flow.Dialled}}, kernel.asked)
+		require.Equal(t, []tracking.Question{{Client: flow.Client, Dialled: flow.Dialled}}, kernel.asked)
 		require.Empty(t, slices.Collect(a.engine.Flows(time.Now())), "the peer said that it is gone")
 		require.Empty(t, a.confirmer.asking)
 
@@ -177,7 +178,7 @@ func TestWhoIsQueried(t *testing.T) {
 		kernel.err = nil
 		require.NoError(t, a.engine.SetPeers(nil))
 		require.True(t, r.ask(t.Context(), &b, nil))
-		kernel.flows = make([]dpr.Carried, 1)
+		kernel.flows = make([]tracking.Carried, 1)
 		require.False(t, r.ask(t.Context(), &b, nil), "the engine cannot take the flows of a peer that it does not know")
 		require.NoError(t, a.engine.SetPeers([]dpr.Peer{{Name: "b"}}))
 		require.True(t, r.ask(t.Context(), &b, nil))
@@ -225,7 +226,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		kernel := &serving{flows: []dpr.Carried{{Proto: dpr.TCP, Dialled: at[1]}, {Proto: dpr.TCP, Dialled: at[2]}}}
+		kernel := &serving{flows: []tracking.Carried{{Proto: dpr.TCP, Dialled: at[1]}, {Proto: dpr.TCP, Dialled: at[2]}}}
 		n.host.Kernel = kernel
 		n.failover.recaller.enter("b", []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Closing}, at[:1]}, {servedAt{dpr.UDP, at[2], dpr.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
 		all, err := n.Connections()

@@ -23,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -170,7 +171,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		require.False(t, usable())
 		n.prober.on, n.trust.stayOf("b", "web").until = false, now.Add(1)
 		require.False(t, usable())
-		n.sockets["web"] = dpr.Sockets{Live: new(atomic.Int32)}
+		n.sockets["web"] = tracking.Sockets{Live: new(atomic.Int32)}
 		require.True(t, usable(), "without a count of arrivals nothing can be compared")
 		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
 	})

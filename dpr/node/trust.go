@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -116,7 +117,7 @@ type trust struct {
 
 // mark temporarily keeps a service's new connections away from hosts where they end much sooner than
 // here, provided that this host can serve them.
-func (t *trust) mark(snap *lb.Snapshot, service string, own dpr.Sockets, now time.Time) {
+func (t *trust) mark(snap *lb.Snapshot, service string, own tracking.Sockets, now time.Time) {
 	if snap.Self < 0 || !snap.Hosts[snap.Self].Eligible() {
 		return
 	}
@@ -132,7 +133,7 @@ func (t *trust) mark(snap *lb.Snapshot, service string, own dpr.Sockets, now tim
 		}
 		s := t.stayOf(h.ID, service)
 		if !s.comparing {
-			s.note(present(h), t.engine.Handed(h.ID, service), now)
+			s.note(present(h), tracking.Of(t.engine).Handed(h.ID, service), now)
 		}
 		if s.judge(here, now) {
 			t.log.Warn("connections end much sooner at a host than here: it gets none for a while; check its server",

@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -37,11 +38,11 @@ type stub struct {
 	sent    []dpr.Packet
 }
 
-func (s *stub) PathMTU(netip.Addr) (int, error)        { return s.mtu, nil }
-func (s *stub) SetPeers(p []dpr.Peer) error            { s.peers = p; return s.err }
-func (s *stub) Abort(a []netip.Addr) (int, error)      { s.aborted = a; return len(a), s.err }
-func (s *stub) Lives([]dpr.Question, []dpr.Life) error { return s.err }
-func (s *stub) Write(p []dpr.Packet) (int, error)      { s.sent = append(s.sent, p...); return len(p), nil }
+func (s *stub) PathMTU(netip.Addr) (int, error)                  { return s.mtu, nil }
+func (s *stub) SetPeers(p []dpr.Peer) error                      { s.peers = p; return s.err }
+func (s *stub) Abort(a []netip.Addr) (int, error)                { s.aborted = a; return len(a), s.err }
+func (s *stub) Lives([]tracking.Question, []tracking.Life) error { return s.err }
+func (s *stub) Write(p []dpr.Packet) (int, error)                { s.sent = append(s.sent, p...); return len(p), nil }
 
 func (s *stub) SendProbe(p *dpr.Packet, _ dpr.Way, _ int) error {
 	s.sent = append(s.sent, *p)
@@ -90,9 +91,9 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 }
 
 // handToPeer makes an established connection that "b" serves.
-func handToPeer(n *Node, client string) dpr.Question {
-	q := dpr.Question{Peer: n.engine.PeerID("b"), Client: addrPorts(client)[0], Dialled: addrPorts("192.0.2.1:80")[0]}
-	n.engine.Enter(&dpr.Carried{Proto: dpr.TCP, Client: q.Client, Dialled: q.Dialled, State: dpr.Established, Peer: q.Peer}, time.Now())
+func handToPeer(n *Node, client string) tracking.Question {
+	q := tracking.Question{Peer: n.engine.PeerID("b"), Client: addrPorts(client)[0], Dialled: addrPorts("192.0.2.1:80")[0]}
+	tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: q.Client, Dialled: q.Dialled, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
 }
 
@@ -181,11 +182,11 @@ func TestPeerLeavesForGood(t *testing.T) {
 func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		c := n.confirmer
-		flows := []dpr.Question{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
-		for _, lives := range [][]dpr.Life{{dpr.Gone}, {dpr.Unsaid, dpr.Open, dpr.Gone}} { // the first is too short
+		flows := []tracking.Question{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
+		for _, lives := range [][]tracking.Life{{tracking.Gone}, {tracking.Unsaid, tracking.Open, tracking.Gone}} { // the first is too short
 			c.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
 				require.Equal(t, flows[2].Client, q.(question)[2][0])
-				*answer.(*[]dpr.Life) = lives
+				*answer.(*[]tracking.Life) = lives
 				return s.err
 			}
 			c.confirmWith(t.Context(), nil, flows)
@@ -305,7 +306,7 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, web := n.cfg, n.sockets["web"]
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}, {Name: "web", Port: 80}, {Name: "mail", Port: 25}}
-		counted := countingKernel{sockets: dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
+		counted := countingKernel{sockets: tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
 		n.host.Kernel = counted
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Same(t, counted.sockets.Live, n.sockets["dns"].Live)
@@ -316,10 +317,10 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 
 type countingKernel struct {
 	native.None
-	sockets dpr.Sockets
+	sockets tracking.Sockets
 }
 
-func (k countingKernel) Sockets(string) dpr.Sockets { return k.sockets }
+func (k countingKernel) Sockets(string) tracking.Sockets { return k.sockets }
 
 func TestRefreshFollowsTheBoard(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
@@ -331,7 +332,7 @@ func TestRefreshFollowsTheBoard(t *testing.T) {
 		report, _ := n.board.Report(time.Now())
 		require.EqualValues(t, 7, report.Services[0].Conns)
 		require.Equal(t, loadinfo.Up, report.State)
-		require.True(t, n.engine.Enter(&flowsTo(n.engine.PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
+		require.True(t, tracking.Of(n.engine).Enter(&flowsTo(n.engine.PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
 		n.refresh(<-time.After(48 * time.Hour))
 		require.Empty(t, s.peers, "the silent peer is forgotten")
 	})
@@ -342,7 +343,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		cfg, b, at := n.cfg, n.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		n.engine.Enter(&dpr.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: n.engine.PeerID("b")}, time.Now())
+		tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: n.engine.PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Dialled}}
 			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Dialled: b.Dialled, Services: services}, time.Now()))
@@ -386,22 +387,22 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 
 // A flowList is an Offload that only lists and forgets flows.
 type flowList struct {
-	dpr.Offload
-	flows, forgotten []dpr.Carried
+	tracking.Offload
+	flows, forgotten []tracking.Carried
 }
 
-func (l *flowList) Flows() iter.Seq[dpr.Carried] { return slices.Values(l.flows) }
-func (l *flowList) Forget(f *dpr.Carried)        { l.forgotten = append(l.forgotten, *f) }
+func (l *flowList) Flows() iter.Seq[tracking.Carried] { return slices.Values(l.flows) }
+func (l *flowList) Forget(f *tracking.Carried)        { l.forgotten = append(l.forgotten, *f) }
 
 // A busy host has more connections that have just ended than fit in one query.
 func TestAllEndedFlowsAreSettled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		closing := dpr.Carried{Proto: dpr.TCP, State: dpr.Closing, Peer: n.engine.PeerID("b")}
-		list := &flowList{flows: slices.Repeat([]dpr.Carried{closing}, 2*maxQuestions+1)}
+		closing := tracking.Carried{Proto: dpr.TCP, State: dpr.Closing, Peer: n.engine.PeerID("b")}
+		list := &flowList{flows: slices.Repeat([]tracking.Carried{closing}, 2*maxQuestions+1)}
 		n.confirmer.offload = list
 		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
 			require.LessOrEqual(t, len(q.(question)), maxQuestions)
-			*answer.(*[]dpr.Life) = slices.Repeat([]dpr.Life{dpr.Gone}, len(q.(question)))
+			*answer.(*[]tracking.Life) = slices.Repeat([]tracking.Life{tracking.Gone}, len(q.(question)))
 			return nil
 		}
 		n.confirmer.settle(t.Context(), n.peers["b"])

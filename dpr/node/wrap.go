@@ -7,7 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Wrap counts the connections that ln accepts as this host's load, from Accept to Close. Use it with
@@ -29,8 +29,8 @@ func (n *Node) Wrap(service string, ln net.Listener) net.Listener {
 	case n.host.sockets().Sockets(service).Opened != nil: // the kernel counts them as they come and go
 		return ln
 	case sockets.Opened == nil: // replace the kernel's polled count
-		sockets = dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
-		if n.engine.SetSockets(service, sockets) != nil {
+		sockets = tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
+		if tracking.Of(n.engine).SetSockets(service, sockets) != nil {
 			return ln // the service is gone
 		}
 		n.sockets[service] = sockets
@@ -40,7 +40,7 @@ func (n *Node) Wrap(service string, ln net.Listener) net.Listener {
 
 type listener struct {
 	net.Listener
-	sockets dpr.Sockets
+	sockets tracking.Sockets
 }
 
 func (l *listener) Accept() (net.Conn, error) {

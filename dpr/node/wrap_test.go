@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // nowhere is a tunnel, or any other part, that never receives anything.
@@ -69,13 +70,13 @@ func alone() (node.Config, node.Host) {
 // counting is a kernel that counts connections.
 type counting struct {
 	native.None
-	sockets dpr.Sockets
+	sockets tracking.Sockets
 }
 
-func (c counting) Sockets(string) dpr.Sockets { return c.sockets }
+func (c counting) Sockets(string) tracking.Sockets { return c.sockets }
 
 // lonely is a node whose host counts sockets as given.
-func lonely(t *testing.T, sockets dpr.Sockets) *node.Node {
+func lonely(t *testing.T, sockets tracking.Sockets) *node.Node {
 	t.Helper()
 	cfg, host := alone()
 	host.Kernel = counting{sockets: sockets}
@@ -91,12 +92,12 @@ func lonely(t *testing.T, sockets dpr.Sockets) *node.Node {
 
 func TestWrapCountsWhereTheKernelDoesNot(t *testing.T) {
 	tests := map[string]struct {
-		sockets dpr.Sockets
+		sockets tracking.Sockets
 		wraps   bool
 	}{
-		"no kernel":     {dpr.Sockets{}, true},
-		"kernel polled": {dpr.Sockets{Live: new(atomic.Int32)}, true},
-		"kernel counts": {dpr.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}, false},
+		"no kernel":     {tracking.Sockets{}, true},
+		"kernel polled": {tracking.Sockets{Live: new(atomic.Int32)}, true},
+		"kernel counts": {tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}, false},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -141,7 +142,7 @@ func TestWrapSaysWhatIsNotCounted(t *testing.T) {
 
 // A counted connection keeps the methods of *net.TCPConn that servers use.
 func TestWrappedConnection(t *testing.T) {
-	n := lonely(t, dpr.Sockets{})
+	n := lonely(t, tracking.Sockets{})
 	plain, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	ln := n.Wrap("web", plain)
@@ -169,7 +170,7 @@ func accept(t *testing.T, ln net.Listener) (c, client net.Conn) {
 
 func TestDrainedWaitsForConnections(t *testing.T) {
 	t.Parallel()
-	n := lonely(t, dpr.Sockets{})
+	n := lonely(t, tracking.Sockets{})
 	plain, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	ln := n.Wrap("web", plain)

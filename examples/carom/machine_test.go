@@ -26,6 +26,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -104,7 +105,7 @@ type machine struct {
 	calls          callers       // from the peer
 	peerCalls      callers       // to it
 	quiet          atomic.Bool   // the peer does not answer
-	life           atomic.Uint32 // a dpr.Life, of all connections
+	life           atomic.Uint32 // a tracking.Life, of all connections
 
 	mu      sync.Mutex
 	capture hostnet.Stats
@@ -135,9 +136,9 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 
 // A machine is a fake host: it accepts all settings, and the test controls its answers.
 
-func (m *machine) Lives(_ []dpr.Question, lives []dpr.Life) error {
+func (m *machine) Lives(_ []tracking.Question, lives []tracking.Life) error {
 	for i := range lives {
-		lives[i] = dpr.Life(m.life.Load())
+		lives[i] = tracking.Life(m.life.Load())
 	}
 	return nil
 }

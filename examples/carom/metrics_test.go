@@ -29,6 +29,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -158,7 +159,7 @@ func play(t *testing.T, test func(s *scene), takeover ...netip.Prefix) {
 }
 
 // silent opens a flow that the peer serves and is asked about, since it is silent.
-func silent(life dpr.Life) func(*scene) {
+func silent(life tracking.Life) func(*scene) {
 	return func(s *scene) {
 		s.life.Store(uint32(life))
 		s.handed(s.from(client))
@@ -255,10 +256,10 @@ var causes = []cause{
 		}
 	}},
 
-	{"carom_confirm_asked_connections_total", silent(dpr.Unsaid)},
-	{"carom_confirm_told_connections_total", silent(dpr.Open)},
-	{"carom_confirm_gone_connections_total", silent(dpr.Gone)},
-	{"carom_confirm_answered_connections_total", silent(dpr.Open)},
+	{"carom_confirm_asked_connections_total", silent(tracking.Unsaid)},
+	{"carom_confirm_told_connections_total", silent(tracking.Open)},
+	{"carom_confirm_gone_connections_total", silent(tracking.Gone)},
+	{"carom_confirm_answered_connections_total", silent(tracking.Open)},
 	{"carom_connections_reset_total", func(s *scene) {
 		flow := s.handed(s.from(client))
 		s.quiet.Store(true)
@@ -326,7 +327,7 @@ var causes = []cause{
 			for range sceneFlows {
 				s.handed(s.from(client))
 			}
-			silent(dpr.Open)(s) // established flows do not give way
+			silent(tracking.Open)(s) // established flows do not give way
 		}
 	}},
 	{"carom_flows_lost_total", func(s *scene) {
@@ -435,7 +436,7 @@ func TestAlertsAreListed(t *testing.T) {
 
 func TestGauges(t *testing.T) {
 	play(t, func(s *scene) {
-		silent(dpr.Open)(s)
+		silent(tracking.Open)(s)
 		text := scrape(t, s.metrics)
 		for _, line := range []string{
 			`carom_state{state="up"} 1`, `carom_state{state="draining"} 0`,

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -50,18 +51,17 @@ type soak struct {
 	gone   int // how often a peer has left
 	asked  int // how many questions peers were asked
 	denied int // how often they said that a connection is gone
-	asking []dpr.Question
+	asking []tracking.Question
 }
 
 func newSoak() (*soak, error) {
-	e, err := dpr.New(dpr.Config{
+	e, err := tracking.New[*dpr.Engine](dpr.Config{
 		MaxFlows: soakRoom,
-		Confirm:  true,
 		Services: []dpr.Service{
 			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 		},
-	})
+	}, tracking.Options{Confirm: true})
 	if err != nil {
 		return nil, err
 	}
@@ -140,18 +140,18 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 // tick lets the engine forget, and brings it the peers' answers to what it asks.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
-	s.asking = s.engine.Questions(s.asking[:0])
+	s.asking = tracking.Of(s.engine).Questions(s.asking[:0])
 	for i := range s.asking {
 		q := &s.asking[i]
 		if s.asked++; s.asked%soakLoss == 0 {
 			continue
 		}
-		life := dpr.Open
+		life := tracking.Open
 		if step-connectionOf(q.Client) > soakLife {
-			life = dpr.Gone
+			life = tracking.Gone
 			s.denied++
 		}
-		s.engine.SetLife(q, life, s.now)
+		tracking.Of(s.engine).SetLife(q, life, s.now)
 	}
 }
 

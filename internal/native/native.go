@@ -13,21 +13,22 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // Sockets gives access to the host's sockets.
 type Sockets interface {
 	// Sockets returns the service's connection counters. If there are none, Node.Wrap does the counting.
-	Sockets(service string) dpr.Sockets
+	Sockets(service string) tracking.Sockets
 	// Listening reports whether a server listens at an address and a port. An error means that this is
 	// unknown; a kernel that can never tell returns errors.ErrUnsupported.
 	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has handed over.
-	Lives(flows []dpr.Question, lives []dpr.Life) error
+	Lives(flows []tracking.Question, lives []tracking.Life) error
 	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
 	// fills in their Proto, Client, Dialled and State, and what else it knows.
-	Served(peers, own []netip.Addr) ([]dpr.Carried, error)
+	Served(peers, own []netip.Addr) ([]tracking.Carried, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before SetPeers
 	// removes its addresses. Without Abort, these connections time out.
@@ -96,25 +97,25 @@ func (none) SetServices([]dpr.Service) error                { return nil }
 func (none) Foreign(all []netip.Addr) ([]netip.Addr, error) { return all, nil }
 func (none) Stats() (s hostnet.Stats, err error)            { return s, nil }
 func (none) Close() error                                   { return nil }
-func (none) Sockets(string) (s dpr.Sockets)                 { return s }
+func (none) Sockets(string) (s tracking.Sockets)            { return s }
 func (none) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
 	return false, errors.ErrUnsupported
 }
-func (none) Lives([]dpr.Question, []dpr.Life) error           { return nil }
-func (none) Served(_, _ []netip.Addr) ([]dpr.Carried, error)  { return nil, nil }
-func (none) Abort([]netip.Addr) (int, error)                  { return 0, nil }
-func (none) Hold([]netip.Addr, time.Duration) error           { return nil }
-func (none) Held([]netip.Addr) [][2]netip.AddrPort            { return nil }
-func (none) Network(netip.Addr) (s netip.Prefix)              { return s }
-func (none) Accept(map[loadinfo.ServiceID][]netip.Addr) error { return errors.ErrUnsupported }
-func (none) Answer([]netip.Addr) error                        { return nil }
-func (none) Announce([]netip.Addr) error                      { return nil }
-func (none) Lost([]netip.Addr) []netip.Addr                   { return nil }
-func (none) Taken(context.Context, netip.Addr) bool           { return false }
-func (none) Alone(context.Context) bool                       { return true }
-func (none) SendProbe(*dpr.Packet, dpr.Way, int) error        { return errors.ErrUnsupported }
-func (none) PathMTU(netip.Addr) (int, error)                  { return 0, errors.ErrUnsupported }
-func (none) SetKeys([]gue.Key) error                          { return nil }
-func (none) Beat()                                            {}
-func (none) SetTimeouts(dpr.Timeouts)                         {}
-func (none) TableFull() bool                                  { return false }
+func (none) Lives([]tracking.Question, []tracking.Life) error     { return nil }
+func (none) Served(_, _ []netip.Addr) ([]tracking.Carried, error) { return nil, nil }
+func (none) Abort([]netip.Addr) (int, error)                      { return 0, nil }
+func (none) Hold([]netip.Addr, time.Duration) error               { return nil }
+func (none) Held([]netip.Addr) [][2]netip.AddrPort                { return nil }
+func (none) Network(netip.Addr) (s netip.Prefix)                  { return s }
+func (none) Accept(map[loadinfo.ServiceID][]netip.Addr) error     { return errors.ErrUnsupported }
+func (none) Answer([]netip.Addr) error                            { return nil }
+func (none) Announce([]netip.Addr) error                          { return nil }
+func (none) Lost([]netip.Addr) []netip.Addr                       { return nil }
+func (none) Taken(context.Context, netip.Addr) bool               { return false }
+func (none) Alone(context.Context) bool                           { return true }
+func (none) SendProbe(*dpr.Packet, dpr.Way, int) error            { return errors.ErrUnsupported }
+func (none) PathMTU(netip.Addr) (int, error)                      { return 0, errors.ErrUnsupported }
+func (none) SetKeys([]gue.Key) error                              { return nil }
+func (none) Beat()                                                {}
+func (none) SetTimeouts(dpr.Timeouts)                             {}
+func (none) TableFull() bool                                      { return false }

@@ -1,0 +1,62 @@
+// Package tracking is the side of a dpr.Engine that only the node and the datapaths see: flows
+// that a kernel carries, questions to peers about flows, and the counts of this host's sockets.
+//
+// Package dpr imports this one, so the engine and its configuration cannot be named here. They
+// pass as values of type any, through the hooks that dpr sets.
+package tracking
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Options are the settings of an engine that dpr.Config does not have.
+type Options struct {
+	// Confirm makes the engine ask peers about redirected flows that have been silent: see
+	// Control.Questions and Control.SetLife. Leave it off if nobody takes the questions.
+	Confirm bool
+	// Offload carries flows outside of the engine. Optional.
+	Offload Offload
+}
+
+// Control has the methods of an engine that embedders do not need. They are documented where
+// package dpr implements them. All may be called from several goroutines at once.
+type Control interface {
+	// Enter adds a flow that a peer says it serves for this host.
+	Enter(f *Carried, now time.Time) (ok bool)
+	// Questions appends the questions for peers that are new since the last call.
+	Questions(list []Question) []Question
+	// SetLife tells the engine how a peer answered a question.
+	SetLife(q *Question, life Life, now time.Time)
+	// SetSockets says where this host's own connections of a TCP service are counted.
+	SetSockets(service string, s Sockets) error
+	// SetFailing names the hosts whose servers of a service fail.
+	SetFailing(service string, hosts []string) error
+	// SetUnserved names, by host, the addresses of a service that the host cannot serve.
+	SetUnserved(service string, addrs map[string][]netip.Addr) error
+	// Handed returns how many flows of the service were handed to the host; it may wrap.
+	Handed(host, service string) uint32
+	// Open returns how many of those are still open.
+	Open(host, service string) int
+	// Count updates the counts of the connections that this host serves.
+	Count(now time.Time)
+	// Hash returns what policies see of a flow.
+	Hash(proto Proto, client, dialled netip.AddrPort) lb.Flow
+}
+
+// Hooks are set by package dpr when it is initialised. Use them through New and Of.
+var Hooks struct {
+	New func(cfg any, opts Options) (engine any, err error)
+	Of  func(engine any) Control
+}
+
+// New is dpr.New with options. E must be *dpr.Engine, and cfg a dpr.Config.
+func New[E any](cfg any, opts Options) (E, error) {
+	engine, err := Hooks.New(cfg, opts)
+	return engine.(E), err
+}
+
+// Of returns the Control of a *dpr.Engine. It allocates nothing.
+func Of(engine interface{ Tick(time.Time) }) Control { return Hooks.Of(engine) }
