@@ -20,6 +20,8 @@ type Key struct {
 	Service, Addr uint16
 }
 
+const keySize = 32
+
 // words returns the key as four words.
 func (k *Key) words() *[4]uint64 { return (*[unsafe.Sizeof(*k) / 8]uint64)(unsafe.Pointer(k)) }
 
@@ -78,11 +80,12 @@ type Start struct {
 	Flags    uint8
 	Peer     uint32 // what the flow is bound to
 	ISN, Seq uint32 // the client's first sequence number, and the one expected next
+	Twin     *Key   // see Table.Twin; nil if the entry needs none
 }
 
 // fill makes an unused entry the key's.
 func (e *Entry) fill(k *Key, now uint32, s *Start) {
-	e.setKey(k)
+	e.Key.store(k)
 	e.ISN = s.ISN
 	e.setBinding(bind(s.Peer, s.Seq))
 	e.setStatus(Status(s.Class)<<classBits | Status(s.Flags)<<flagsBits | Status(now)<<touchedBits) // last, see Holds
@@ -187,14 +190,20 @@ func (e *Entry) Holds(k *Key, s Status, bound Binding) bool {
 	return k.equal(e.Key.words()) && e.Status() == s && e.Binding() == bound
 }
 
-// setKey stores a key where Holds may be reading.
-func (e *Entry) setKey(k *Key) {
-	to, from := e.Key.words(), k.words()
-	for i := range to {
-		if to[i] != from[i] {
-			atomic.StoreUint64(&to[i], from[i])
+// store stores a key where others may be reading without a lock.
+func (k *Key) store(from *Key) {
+	to := k.words()
+	for i, word := range from.words() {
+		if to[i] != word {
+			atomic.StoreUint64(&to[i], word)
 		}
 	}
+}
+
+// Load copies a key that may be changing. Entry.Holds tells afterwards whether it was.
+func (k *Key) Load(from *Key) {
+	to, w := k.words(), from.words()
+	to[0], to[1], to[2], to[3] = atomic.LoadUint64(&w[0]), atomic.LoadUint64(&w[1]), atomic.LoadUint64(&w[2]), atomic.LoadUint64(&w[3])
 }
 
 // copy returns a copy.

@@ -38,6 +38,11 @@ func (s *Shard) ring(c Class) uint32 { return s.base + uint32(c) }
 // Unlock unlocks the shard. Entries that it returned must not be used any more.
 func (s *Shard) Unlock() { s.mu.Unlock() }
 
+// Fills reports whether the entries of a class take at least half of the shard's share of the table.
+func (s *Shard) Fills(c Class) bool {
+	return int64(s.count[c])*int64(len(s.table.shards))*2 >= s.table.max
+}
+
 // Lookup returns the entry of a key whose hash is h, or nil if there is none.
 func (s *Shard) Lookup(k *Key, h uint64) *Entry {
 	b := &s.buckets[bucketOf(s.buckets, hashOf(h))]
@@ -69,6 +74,9 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 	}
 	i := s.take()
 	e := &s.entries[i]
+	if start.Twin != nil {
+		s.table.slab.twins[i].store(start.Twin)
+	}
 	e.fill(k, now, start)
 	s.place(i, e, h)
 	s.link(i, e, start.Class, now)

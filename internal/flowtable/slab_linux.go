@@ -17,6 +17,7 @@ const hugePage = 2 << 20
 type slab struct {
 	entries []Entry
 	buckets []bucket
+	twins   []Key
 	mapping []byte
 }
 
@@ -24,7 +25,8 @@ type slab struct {
 // It does not use MAP_NORESERVE: if the administrator forbids overcommitment, a table that
 // does not fit should fail at the start, not under load.
 func newSlab(entries, buckets int) (slab, error) {
-	size := buckets*bucketSize + entries*entrySize
+	twinsAt := buckets*bucketSize + entries*entrySize
+	size := twinsAt + entries*keySize
 	size += 2*hugePage - size%hugePage
 	m, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
@@ -37,6 +39,7 @@ func newSlab(entries, buckets int) (slab, error) {
 	return slab{
 		buckets: unsafe.Slice((*bucket)(unsafe.Pointer(&start[0])), buckets),
 		entries: unsafe.Slice((*Entry)(unsafe.Pointer(&start[buckets*bucketSize])), entries),
+		twins:   unsafe.Slice((*Key)(unsafe.Pointer(&start[twinsAt])), entries),
 		mapping: m,
 	}, nil
 }

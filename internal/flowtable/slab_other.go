@@ -8,10 +8,11 @@ package flowtable
 type slab struct {
 	entries []Entry
 	buckets []bucket
+	twins   []Key
 }
 
 func newSlab(entries, buckets int) (slab, error) {
-	return slab{entries: make([]Entry, entries), buckets: make([]bucket, buckets)}, nil
+	return slab{entries: make([]Entry, entries), buckets: make([]bucket, buckets), twins: make([]Key, entries)}, nil
 }
 
 // release leaves the memory to the garbage collector.

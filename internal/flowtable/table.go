@@ -13,7 +13,7 @@
 // and no scan.
 //
 // The memory is fixed when the table is made. A flow costs 64 bytes for its entry and 6 for
-// its share of the buckets. On Linux the memory is mapped outside of the garbage
+// its share of the buckets, and 32 more if it has a twin. On Linux the memory is mapped outside of the garbage
 // collector's heap, and becomes resident when it is first used. On other systems it is a
 // pair of slices without pointers, which the collector does not scan.
 //
@@ -56,7 +56,7 @@ type Config struct {
 	// full table takes no new flows.
 	Evict []Class
 	// OnRemove, if not nil, is called for each entry just before it leaves the table. It
-	// runs under the shard's lock and must not call back into the table.
+	// runs under the shard's lock and must not call back into the table, except for Twin.
 	OnRemove func(*Entry, Cause)
 	// Renew, if not nil, is called before an entry expires. It returns whether the entry
 	// stays, as if just touched, and in which class. It runs under the shard's lock and
@@ -240,6 +240,39 @@ func (t *Table) Touch(hashes []uint64, guesses []uint32) {
 // Entry returns the entry of a guess from Touch, without a lock.
 func (t *Table) Entry(guess uint32) *Entry { return &t.entries[guess] }
 
+// Twin returns the second key of an entry that was inserted with one, such as the flow's ends after
+// translation. It does not change while the entry lasts. Without the shard's lock, read it by Key.Load.
+func (t *Table) Twin(e *Entry) *Key {
+	return &t.slab.twins[(uintptr(unsafe.Pointer(e))-uintptr(unsafe.Pointer(&t.entries[0])))/entrySize]
+}
+
+// TouchTwins loads the twins of guesses from Touch into the cache. It overwrites lines, which is as long.
+func (t *Table) TouchTwins(guesses, lines []uint32) {
+	for i, guess := range guesses {
+		lines[i] = guess / (entrySize / keySize)
+	}
+	prefetch(unsafe.Pointer(&t.slab.twins[0]), lines[:len(guesses)])
+}
+
+// DeleteIf deletes the entry of a key if the function agrees. The caller holds the lock of one shard, so
+// it gives up if another one is needed and busy.
+func (t *Table) DeleteIf(held *Shard, k *Key, agrees func(*Entry) bool) (deleted bool) {
+	h := t.Hash(k)
+	s := &t.shards[t.shardOf(h)]
+	if s != held {
+		if !s.mu.TryLock() {
+			return false
+		}
+		defer s.Unlock()
+	}
+	e := s.Lookup(k, h)
+	if e == nil || !agrees(e) {
+		return false
+	}
+	s.Delete(e)
+	return true
+}
+
 // Fresh reports whether Move would do nothing for an entry with this status, if the class
 // stays the same.
 func (t *Table) Fresh(s Status, now uint32) bool {
@@ -288,7 +321,7 @@ func (t *Table) Close() error {
 	}
 	t.divide(make([]Entry, Classes*len(t.shards)), make([]bucket, len(t.shards)))
 	freed := t.slab
-	t.slab = slab{}
+	t.slab = slab{twins: make([]Key, len(t.entries))}
 	return freed.release()
 }
 
