@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A State is all that a node wants of its datapath. Nobody changes what its fields refer to, so a
@@ -51,12 +52,12 @@ type Datapath interface {
 	Stats() (Stats, error)
 
 	// Sockets returns a service's connection counters. If there are none, the node does the counting.
-	Sockets(service string) dpr.Sockets
+	Sockets(service string) tracking.Sockets
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.
-	Lives(flows []dpr.Question, lives []dpr.Life) error
+	Lives(flows []tracking.Question, lives []tracking.Life) error
 	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
 	// fills in their Proto, Client, Dialled and State, and what else it knows.
-	Served(peers, own []netip.Addr) ([]dpr.Carried, error)
+	Served(peers, own []netip.Addr) ([]tracking.Carried, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply
 	// removes its addresses.
