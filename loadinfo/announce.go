@@ -2,6 +2,8 @@ package loadinfo
 
 import (
 	"context"
+	"log/slog"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -19,6 +21,20 @@ type Transport interface {
 	SetKeys(k *Keyring)
 	// Stats returns the counts so far.
 	Stats() Stats
+}
+
+// A TransportConfig is what a host tells the function that opens its Transport.
+type TransportConfig struct {
+	// Board makes this host's reports, and gets those of others. Its SetSelf has been called.
+	Board *Board
+	// Keys protect the reports; nil in a cluster without keys.
+	Keys *Keyring
+	// Addr is this host's address, with the port that all hosts use for reports.
+	Addr netip.AddrPort
+	// Period is the time between two reports.
+	Period time.Duration
+	// Logger gets messages for operators.
+	Logger *slog.Logger
 }
 
 // DefaultMinInterval limits the reports of a host to 20 per second.

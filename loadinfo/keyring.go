@@ -3,9 +3,12 @@ package loadinfo
 import (
 	"crypto/hkdf"
 	"crypto/hmac"
+	"crypto/pbkdf2"
 	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"hash/crc32"
+	"strings"
 )
 
 // A Key is a secret that all hosts of a cluster share, and a number that tells in reports
@@ -15,6 +18,29 @@ type Key struct {
 	ID uint8
 	// Secret is 16 random bytes or more.
 	Secret []byte
+}
+
+// KeyFrom returns the keys of a cluster that has one secret, such as from a file or the environment. The
+// key's ID is 1. White space around the secret is ignored.
+//
+// A secret of 32 or more hexadecimal digits, as "openssl rand -hex 32" makes, is decoded. Any other is a
+// passphrase: it is stretched with PBKDF2, which takes some tens of milliseconds. If it has fewer than 16
+// bytes, [NewKeyring] refuses the key.
+func KeyFrom(secret string) []Key {
+	secret = strings.TrimSpace(secret)
+	if decoded, err := hex.DecodeString(secret); err == nil && len(decoded) >= minSecret {
+		return []Key{{ID: 1, Secret: decoded}}
+	}
+	if len(secret) < minSecret {
+		return []Key{{ID: 1, Secret: []byte(secret)}}
+	}
+	// Whoever sees one report can test guesses, so each must cost something.
+	const rounds = 200_000
+	stretched, err := pbkdf2.Key(sha256.New, secret, []byte("carom cluster key"), rounds, sha256.Size)
+	if err != nil {
+		panic(err) // fails only for other lengths of salt and key
+	}
+	return []Key{{ID: 1, Secret: stretched}}
 }
 
 // minSecret is the shortest secret, in bytes: as long as the tag.

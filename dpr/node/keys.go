@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -57,7 +58,9 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 		return nil, err
 	}
 	if n.cfg.Transport != nil {
-		t, err := n.cfg.Transport(n.board, ring)
+		t, err := n.cfg.Transport(loadinfo.TransportConfig{
+			Board: n.board, Keys: ring, Addr: netip.AddrPortFrom(n.cfg.Addr, n.cfg.ReportPort), Period: n.cfg.Period, Logger: n.cfg.Logger,
+		})
 		if err == nil && t == nil {
 			err = errors.New("node: Transport returned nil and no error: return a transport")
 		}

@@ -27,7 +27,7 @@ func TestNewRefuses(t *testing.T) {
 		"no dial":     {func(_ *node.Config, h *node.Host) { h.Dial = nil }, "Host.Dial is nil"},
 		"no transport": {func(c *node.Config, _ *node.Host) {
 			c.Report = nil
-			c.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) { return nil, nil }
+			c.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 		}, "Transport returned nil"},
 		"policy": {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy: SlowStart.Policy"},
 	}

@@ -43,7 +43,7 @@ func TestPortsFailToOpen(t *testing.T) {
 func TestWhereReportsAreReceived(t *testing.T) {
 	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportAddr(missing), reportAddr(netip.IPv6Loopback())})
 	l := new(linux)
-	l.cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) { return nil, nil }
+	l.cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 	require.NoError(t, l.openReports())
 	require.Nil(t, l.host.Reports, "the transport may need the port")
 }

@@ -84,7 +84,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 	require.NoError(t, err)
 	name, _ := os.Hostname()
 	require.Equal(t, []string{name, "eth1"}, append([]string{cfg.ID}, cfg.Interfaces...))
-	cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) {
+	cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) {
 		return new(loadinfo.Broadcaster), nil
 	}
 	require.ErrorContains(t, cfg.Validate(), "give only one")
@@ -101,7 +101,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 	require.NoError(t, n.Reconfigure(cfg), "and its own targets")
 	cfg.Transport, cfg.Report = nil, smallConfig().Report
 	require.ErrorContains(t, n.Reconfigure(cfg), "from custom to broadcast")
-	n.cfg.Transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error) { return nil, io.EOF }
+	n.cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, io.EOF }
 	require.ErrorIs(t, n.equip(n.current.Load()), io.EOF)
 }
 

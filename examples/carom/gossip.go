@@ -104,10 +104,11 @@ func (d *doors) openGossip(at netip.AddrPort) error {
 	return nil
 }
 
-// newGossip implements node.Config.Transport.
-func (s *settings) newGossip(b *loadinfo.Board, ring *loadinfo.Keyring) (_ loadinfo.Transport, err error) {
+// newGossip implements node.Config.Transport. Unlike gossip.Via it uses sockets that are open already, so
+// that "carom check" tests them, and no other user can take their port.
+func (s *settings) newGossip(host loadinfo.TransportConfig) (_ loadinfo.Transport, err error) {
 	s.gossip, err = gossip.New(gossip.Config{
-		Board: b, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: ring, Period: s.Period, Logger: s.Logger,
+		Board: host.Board, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
 	})
 	if err != nil {
 		return nil, err

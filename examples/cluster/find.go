@@ -29,7 +29,7 @@ func seeds(peers []netip.AddrPort) (list []string) {
 }
 
 // A transport is a node.Config.Transport.
-type transport = func(*loadinfo.Board, *loadinfo.Keyring) (loadinfo.Transport, error)
+type transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error)
 
 // A place is the address of a host's gossip or name server. Without sockets, kernel sockets are
 // opened there.

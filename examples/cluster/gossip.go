@@ -5,9 +5,7 @@ package main
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"net"
-	"os"
 
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
@@ -18,24 +16,17 @@ func init() {
 	gossiping, answer = gossipAt, answerAt
 }
 
-// gossipAt returns a gossip transport. It logs only errors, since the first hosts start before
-// their seeds.
+// gossipAt returns a gossip transport on the kernel's sockets, or on those of a host in memory.
 func gossipAt(p place, seeds []string) transport {
-	return func(b *loadinfo.Board, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
-		cfg := gossip.Config{
-			Board: b, Keys: ring, Conn: p.conn, Listener: p.ln, Advertise: p.at, Seeds: seeds, Dial: p.dial,
-			Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
-		}
-		if p.conn == nil {
-			conn, ln, err := gossip.Listen(p.at)
-			if err != nil {
-				return nil, err
-			}
-			cfg.Conn, cfg.Listener = conn, ln
-		}
-		g, err := gossip.New(cfg)
+	if p.conn == nil {
+		return gossip.Via(seeds...)
+	}
+	return func(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
+		g, err := gossip.New(gossip.Config{
+			Board: host.Board, Keys: host.Keys, Logger: host.Logger, Conn: p.conn, Listener: p.ln, Advertise: p.at, Seeds: seeds, Dial: p.dial,
+		})
 		if err != nil {
-			return nil, errors.Join(err, cfg.Conn.Close(), cfg.Listener.Close())
+			return nil, errors.Join(err, p.conn.Close(), p.ln.Close())
 		}
 		return g, nil
 	}

@@ -108,7 +108,7 @@ func (r *routerRole) play(ctx context.Context, p *printer) error {
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
 	if r.Gossip {
-		cfg.Report, cfg.Transport = nil, gossiping(place{at: netip.AddrPortFrom(r.Addr, reportPort)}, seeds(r.Peers))
+		cfg.Report, cfg.Transport = nil, gossiping(place{}, seeds(r.Peers))
 	}
 	n, err := node.Open(cfg)
 	if err != nil {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -74,7 +73,7 @@ func (r *routerRole) play(ctx context.Context) error {
 		cfg.Report, cfg.Transport = nil, r.reportAhead
 	}
 	if r.Gossip {
-		cfg.Report, cfg.Transport = nil, r.reportByGossip
+		cfg.Report, cfg.Transport = nil, gossip.Via(r.seeds()...)
 	}
 	if r.Guard {
 		return node.Guard(cfg, time.Minute)
@@ -119,30 +118,22 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 	}
 }
 
-func (r *routerRole) reportByGossip(board *loadinfo.Board, keys *loadinfo.Keyring) (loadinfo.Transport, error) {
-	conn, ln, err := gossip.Listen(netip.AddrPortFrom(r.Addr, reportPort))
-	if err != nil {
-		return nil, err
-	}
-	var seeds []string
+// seeds returns the hosts through which gossip finds the others: all.
+func (r *routerRole) seeds() (list []string) {
 	for _, p := range r.Peers {
-		seeds = append(seeds, p.String())
+		list = append(list, p.String())
 	}
-	g, err := gossip.New(gossip.Config{Board: board, Conn: conn, Listener: ln, Seeds: seeds, Keys: keys})
-	if err != nil {
-		return nil, errors.Join(err, conn.Close(), ln.Close())
-	}
-	return g, nil
+	return list
 }
 
 // reportAhead sends reports like a host whose clock is ahead. This affects only the boot time in reports.
-func (r *routerRole) reportAhead(board *loadinfo.Board, keys *loadinfo.Keyring) (loadinfo.Transport, error) {
-	conn, err := loadinfo.Listen(netip.AddrPortFrom(r.Addr, reportPort))
+func (r *routerRole) reportAhead(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
+	conn, err := loadinfo.Listen(host.Addr)
 	if err != nil {
 		return nil, err
 	}
 	others := slices.DeleteFunc(slices.Clone(r.Peers), func(p netip.AddrPort) bool { return p.Addr() == r.Addr })
-	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Board: board, Conn: &aheadConn{conn, r.Ahead, keys}, To: others, Keys: keys})
+	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Board: host.Board, Conn: &aheadConn{conn, r.Ahead, host.Keys}, To: others, Keys: host.Keys})
 }
 
 type aheadConn struct {

@@ -4,7 +4,7 @@
 // A [Gossip] replaces a loadinfo.Broadcaster; both are transports of a loadinfo.Board. It
 // uses hashicorp/memberlist to find the cluster's members: the SWIM protocol (Das, Gupta,
 // Motivala, DSN 2002) with Lifeguard's extensions (Dadgar, Phillips, Currey, 2017). Reports
-// travel in its datagrams.
+// travel in its datagrams. With package node it takes one line: see [Via]. Without:
 //
 //	conn, listener, err := gossip.Listen(netip.MustParseAddrPort("10.0.0.1:6083"))
 //	g, err := gossip.New(gossip.Config{
