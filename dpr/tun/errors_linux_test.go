@@ -13,11 +13,12 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/vnet"
 )
 
 func TestReadDropsAndCounts(t *testing.T) {
 	i, far := fake(t)
-	plain, unknown, fits := make([]byte, vnetLen), []byte{1: 99, vnetLen - 1: 0}, udpDatagram(50)
+	plain, unknown, fits := make([]byte, vnet.Len), []byte{1: 99, vnet.Len - 1: 0}, udpDatagram(50)
 	for _, frame := range [][]byte{
 		slices.Concat(plain, udpDatagram(51)),
 		plain[:3], slices.Concat(plain, fits[:40]), slices.Concat(unknown, fits),
@@ -47,8 +48,8 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 		i.Close()
 	}()
 	// The second packet is longer than the pipe, so it waits for Close.
-	buf := make([]byte, vnetLen+2<<20)
-	n, err := i.Write([]dpr.Packet{{Buf: buf, Off: vnetLen, Len: 1}, {Buf: buf, Off: vnetLen, Len: 2 << 20}})
+	buf := make([]byte, vnet.Len+2<<20)
+	n, err := i.Write([]dpr.Packet{{Buf: buf, Off: vnet.Len, Len: 1}, {Buf: buf, Off: vnet.Len, Len: 2 << 20}})
 	require.ErrorIs(t, err, os.ErrClosed)
 	require.EqualError(t, err, "tun: write pipe: file already closed")
 	require.Equal(t, 1, n)

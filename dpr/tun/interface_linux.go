@@ -1,15 +1,18 @@
 package tun
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
 	"sync/atomic"
+	"syscall"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/segment"
+	"github.com/carom-dpr/carom/internal/vnet"
 )
 
 // Interface is a TUN interface.
@@ -24,13 +27,25 @@ type Interface struct {
 	// Index is the interface's index in the kernel.
 	Index int
 
-	file  *os.File
+	file   *os.File
+	conn   syscall.RawConn
+	closed atomic.Bool
+	// reading is the state of the pending Read. A closure with it would be allocated in each.
+	reading struct {
+		try  func(fd uintptr) bool
+		pkts []dpr.Packet
+		n    int
+		err  error
+	}
 	count struct{ read, written, cut, malformed, refused, headless atomic.Uint64 }
 }
 
 // newInterface makes an interface from a non-blocking descriptor, and owns it.
 func newInterface(fd int, name string) *Interface {
-	return &Interface{Name: name, file: os.NewFile(uintptr(fd), "tun "+name)}
+	i := &Interface{Name: name, file: os.NewFile(uintptr(fd), "tun "+name)}
+	i.conn, _ = i.file.SyscallConn() // fails only for a nil file
+	i.reading.try = i.readWaiting
+	return i
 }
 
 // Stats returns the interface's counters. Any goroutine may call it.
@@ -44,28 +59,49 @@ func (i *Interface) Stats() Stats {
 
 // Close unblocks a pending Read and removes the interface. It may be called more than once.
 func (i *Interface) Close() error {
+	i.closed.Store(true)
 	if err := i.file.Close(); !errors.Is(err, os.ErrClosed) {
 		return err
 	}
 	return nil
 }
 
-// Read waits for a packet and returns it in pkts[0], whose buffer must be longer than
-// dpr.Headroom. After Close the error matches os.ErrClosed. If the interface was deleted,
-// it matches [ErrGone].
+// Read waits for a packet, and returns it with those that wait behind it, up to len(pkts). Each
+// buffer must be longer than dpr.Headroom. After Close the error matches os.ErrClosed. If the
+// interface was deleted, it matches [ErrGone].
 func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
-	for len(pkts) > 0 {
-		p := &pkts[0]
-		n, err := i.file.Read(p.Buf[dpr.Headroom-vnetLen:])
-		if err != nil {
-			return 0, i.fault("read", err)
-		}
-		if i.accept(p, n-vnetLen) {
-			i.count.read.Add(1)
-			return 1, nil
+	if len(pkts) == 0 {
+		return 0, nil
+	}
+	r := &i.reading
+	r.pkts, r.n, r.err = pkts, 0, nil
+	err := cmp.Or(i.conn.Read(r.try), r.err)
+	r.pkts = nil
+	if r.n == 0 {
+		return 0, i.fault("read", err)
+	}
+	i.count.read.Add(uint64(r.n))
+	return r.n, nil // an error shows again in the next Read
+}
+
+// readWaiting reads the packets that are waiting, and reports whether Read may return.
+func (i *Interface) readWaiting(fd uintptr) bool {
+	r := &i.reading
+	for r.n < len(r.pkts) {
+		p := &r.pkts[r.n]
+		n, err := unix.Read(int(fd), p.Buf[dpr.Headroom-vnet.Len:])
+		switch {
+		case errors.Is(err, unix.EAGAIN):
+			return r.n > 0
+		case errors.Is(err, unix.EINTR):
+		case err != nil:
+			r.err = err
+			return true
+		case i.accept(p, n-vnet.Len):
+			r.n++
 		}
 	}
-	return 0, nil
+	return true
 }
 
 // accept turns the n bytes that were read into p into a packet, or counts why it cannot.
@@ -78,7 +114,7 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 	}
 	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(b)}
 	if ok {
-		p.GSO, ok = parseVnet(p.Buf[dpr.Headroom-vnetLen:], b)
+		p.GSO, ok = vnet.Parse(p.Buf[dpr.Headroom-vnet.Len:], b, 0)
 	}
 	if !ok {
 		i.count.malformed.Add(1)
@@ -92,12 +128,12 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	for k := range pkts {
 		p := &pkts[k]
-		if p.Off < vnetLen {
+		if p.Off < vnet.Len {
 			i.count.headless.Add(1)
 			continue
 		}
-		b := p.Buf[p.Off-vnetLen : p.Off+p.Len]
-		putVnet(b, p.Bytes(), p.GSO)
+		b := p.Buf[p.Off-vnet.Len : p.Off+p.Len]
+		vnet.Put(b, p.Bytes(), p.GSO, 0)
 		if _, err := i.file.Write(b); err == nil {
 			sent++
 		} else if err = i.fault("write", err); fatal(err) {
@@ -119,7 +155,7 @@ func fatal(err error) bool {
 func (i *Interface) fault(op string, err error) error {
 	var errno unix.Errno
 	switch {
-	case errors.Is(err, os.ErrClosed):
+	case i.closed.Load():
 		err = os.ErrClosed
 	case errors.Is(err, unix.EIO):
 		err = ErrDown

@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/vnet"
 )
 
 const device = "/dev/net/tun"
@@ -49,7 +51,7 @@ func attach(fd int, name string) (string, error) {
 	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, unix.Geteuid()); err != nil {
 		return "", fmt.Errorf("tun: interface %q: owner: %w", name, err)
 	}
-	if err := unix.IoctlSetPointerInt(fd, unix.TUNSETVNETHDRSZ, vnetLen); err != nil {
+	if err := unix.IoctlSetPointerInt(fd, unix.TUNSETVNETHDRSZ, vnet.Len); err != nil {
 		return "", fmt.Errorf("tun: interface %q: header size: %w", name, err)
 	}
 	if err := offload(fd, unix.TUN_F_USO4|unix.TUN_F_USO6); err != nil { // UDP needs Linux 6.2

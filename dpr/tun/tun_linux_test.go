@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/vnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -402,7 +403,7 @@ func TestWriteDropsAndCounts(t *testing.T) {
 	inNamespace(t, func() {
 		i := open(t, Config{Up: true})
 		headless := packet(udpDatagram(5), dpr.GSO{})
-		headless.Off = vnetLen - 1
+		headless.Off = vnet.Len - 1
 		bad := udpSuper(2500, 1000)
 		bad.GSO.CsumStart = 60000
 		n, err := i.Write([]dpr.Packet{headless, bad, packet(udpDatagram(8), dpr.GSO{})})
@@ -416,7 +417,7 @@ func TestWriteDropsAndCounts(t *testing.T) {
 func TestNothingAllocates(t *testing.T) {
 	q, far := fake(t)
 	pkts := dpr.NewPackets(4, dpr.MaxPacket)
-	in := append(make([]byte, vnetLen), udpDatagram(100)...)
+	in := append(make([]byte, vnet.Len), udpDatagram(100)...)
 	out := []dpr.Packet{packet(udpDatagram(100), dpr.GSO{}), udpSuper(3000, 1000)}
 	buf := make([]byte, 70000)
 	require.Zero(t, testing.AllocsPerRun(100, func() {
@@ -429,48 +430,21 @@ func TestNothingAllocates(t *testing.T) {
 	require.Equal(t, uint64(101), q.Stats().Read)
 }
 
-func TestVnetRoundTrip(t *testing.T) {
-	tcp := make([]byte, 300)
-	tcp[20+tcpDataOff], tcp[20+tcpFlags] = 8<<4, tcpCWR
-	tcp[40+tcpDataOff] = 5 << 4
-	for name, g := range map[string]dpr.GSO{
-		"none":    {},
-		"partial": {NeedsCsum: true, CsumStart: 20, CsumOffset: 16},
-		"tcp4":    {Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 52, Size: 100},
-		"tcp6":    {Type: dpr.GSOTCP6, NeedsCsum: true, CsumStart: 40, CsumOffset: 16, HdrLen: 60, Size: 100},
-		"udp":     {Type: dpr.GSOUDP, NeedsCsum: true, CsumStart: 20, CsumOffset: 6, HdrLen: 28, Size: 100},
-	} {
-		t.Run(name, func(t *testing.T) {
-			var h [vnetLen]byte
-			putVnet(h[:], tcp, g)
-			require.Equal(t, name == "tcp4", h[1]&vnetGSOECN != 0)
-			native.PutUint16(h[2:], 9999) // the kernel's header length differs
-			got, ok := parseVnet(h[:], tcp)
-			require.True(t, ok)
-			require.Equal(t, g, got)
-		})
+func TestReadReturnsWhatIsWaiting(t *testing.T) {
+	q, far := fake(t)
+	for i := range 5 {
+		_, err := unix.Write(far, append(make([]byte, vnet.Len), udpDatagram(100+i)...))
+		require.NoError(t, err)
 	}
-}
-
-func FuzzVnet(f *testing.F) {
-	f.Add([]byte{1, 1, 52, 0, 100, 0, 20, 0, 16, 0}, udpDatagram(90))
-	f.Add([]byte{1, 5, 28, 0, 100, 0, 20, 0, 6, 0}, udpDatagram(90))
-	f.Fuzz(func(t *testing.T, h, b []byte) {
-		if len(h) < vnetLen {
-			return
+	pkts, next := dpr.NewPackets(3, dpr.MaxPacket), 100
+	for _, want := range []int{3, 2} {
+		n, err := q.Read(pkts)
+		require.NoError(t, err)
+		require.Equal(t, want, n)
+		for _, p := range pkts[:n] {
+			require.Equal(t, udpDatagram(next), p.Bytes())
+			next++
 		}
-		g, ok := parseVnet(h, b)
-		if !ok {
-			return
-		}
-		require.LessOrEqual(t, int(g.HdrLen), len(b))
-		if g.NeedsCsum {
-			require.LessOrEqual(t, int(g.CsumStart)+int(g.CsumOffset)+2, len(b))
-		}
-		var back [vnetLen]byte
-		putVnet(back[:], b, g)
-		again, ok := parseVnet(back[:], b)
-		require.True(t, ok)
-		require.Equal(t, g, again)
-	})
+	}
+	require.EqualValues(t, 5, q.Stats().Read)
 }

@@ -58,7 +58,7 @@ var rules = []rule{
 		why: "forecasts are arithmetic, which routers get without a library for it",
 	},
 	{
-		pkgs: patterns{"./dpr/tun", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./dpr/hostnet", "./dpr/node"},
+		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./dpr/hostnet", "./dpr/node"},
 		why: "a device carries packets and knows nothing of what is decided about them",
 	},
 	{
@@ -86,7 +86,7 @@ var rules = []rule{
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{
-		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/tun", "./dpr/gue", "./dpr/hostnet", "./internal/control", "./internal/neighbour"},
+		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./dpr/hostnet", "./internal/control", "./internal/neighbour"},
 		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/relayout", "./internal/sim/...", "./dpr/dprtest/..."),
 		why:   "importers of the library must not inherit what only tests and some programs need",
 	},

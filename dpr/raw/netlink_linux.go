@@ -1,0 +1,210 @@
+package raw
+
+import (
+	"encoding/binary"
+	"fmt"
+	"iter"
+	"net/netip"
+	"sync/atomic"
+
+	"golang.org/x/sys/unix"
+)
+
+var native = binary.NativeEndian
+
+// rtnetlink asks the kernel about single routes, interfaces and neighbours. Each new client costs a
+// request, so unlike the usual libraries it does not allocate.
+type rtnetlink struct {
+	fd       int
+	seq      uint32
+	request  []byte
+	response []byte
+	requests *atomic.Uint64
+}
+
+func openRtnetlink(requests *atomic.Uint64) (*rtnetlink, error) {
+	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_ROUTE)
+	if err != nil {
+		return nil, fmt.Errorf("open a netlink socket: %w", err)
+	}
+	return &rtnetlink{fd: fd, request: make([]byte, 256), response: make([]byte, 32<<10), requests: requests}, nil
+}
+
+// begin starts a request, and returns its fixed part, which is zero.
+func (k *rtnetlink) begin(kind, flags uint16, fixed int) []byte {
+	k.seq++
+	k.request = k.request[:unix.SizeofNlMsghdr+fixed]
+	clear(k.request)
+	native.PutUint16(k.request[4:], kind)
+	native.PutUint16(k.request[6:], unix.NLM_F_REQUEST|flags)
+	native.PutUint32(k.request[8:], k.seq)
+	return k.request[unix.SizeofNlMsghdr:]
+}
+
+func (k *rtnetlink) addAttr(kind uint16, value []byte) {
+	k.request = native.AppendUint16(k.request, uint16(unix.SizeofRtAttr+len(value)))
+	k.request = append(native.AppendUint16(k.request, kind), value...)
+	for len(k.request)%unix.RTA_ALIGNTO != 0 {
+		k.request = append(k.request, 0)
+	}
+}
+
+func (k *rtnetlink) addAddr(kind uint16, a netip.Addr) {
+	b := a.As16()
+	k.addAttr(kind, b[16-a.BitLen()/8:])
+}
+
+// exchange sends the request, and returns the response without its netlink header, or nil if the kernel
+// refuses. The kernel responds during the write, so nothing is waited for.
+func (k *rtnetlink) exchange() []byte {
+	k.requests.Add(1)
+	native.PutUint32(k.request, uint32(len(k.request)))
+	if _, err := unix.Write(k.fd, k.request); err != nil {
+		return nil
+	}
+	for {
+		n, err := unix.Read(k.fd, k.response)
+		if err != nil || n < unix.SizeofNlMsghdr+4 {
+			return nil
+		}
+		if native.Uint32(k.response[8:]) != k.seq {
+			continue
+		}
+		body := k.response[unix.SizeofNlMsghdr:n]
+		if native.Uint16(k.response[4:]) == unix.NLMSG_ERROR && native.Uint32(body) != 0 {
+			return nil
+		}
+		return body
+	}
+}
+
+// attrs iterates over the types and values of attributes.
+func attrs(b []byte) iter.Seq2[uint16, []byte] {
+	return func(yield func(uint16, []byte) bool) {
+		for rest := b; len(rest) >= unix.SizeofRtAttr; {
+			n := int(native.Uint16(rest))
+			if n < unix.SizeofRtAttr || n > len(rest) || !yield(native.Uint16(rest[2:])&^unix.NLA_F_NESTED, rest[unix.SizeofRtAttr:n]) {
+				return
+			}
+			rest = rest[min(len(rest), (n+unix.RTA_ALIGNTO-1)&^(unix.RTA_ALIGNTO-1)):]
+		}
+	}
+}
+
+func familyOf(a netip.Addr) byte {
+	if a.Is4() {
+		return unix.AF_INET
+	}
+	return unix.AF_INET6
+}
+
+// A nextHop is a neighbour on an interface.
+type nextHop struct {
+	index int
+	addr  netip.Addr
+}
+
+// A route is the kernel's answer for one destination.
+type route struct {
+	kind   uint8 // RTN_UNICAST, RTN_LOCAL and so on; RTN_UNSPEC if there is no route
+	encap  bool  // the route adds headers of its own
+	next   nextHop
+	source netip.Addr // that it was looked up with, if any
+}
+
+func (k *rtnetlink) getRoute(src, dst netip.Addr, mark uint32) route {
+	msg := k.begin(unix.RTM_GETROUTE, 0, unix.SizeofRtMsg)
+	msg[0], msg[1], msg[2] = familyOf(dst), byte(dst.BitLen()), byte(src.BitLen())
+	k.addAddr(unix.RTA_DST, dst)
+	if src.IsValid() {
+		k.addAddr(unix.RTA_SRC, src)
+	}
+	var number [4]byte
+	k.addAttr(unix.RTA_MARK, native.AppendUint32(number[:0], mark))
+	msg = k.exchange()
+	if len(msg) < unix.SizeofRtMsg {
+		return route{}
+	}
+	r := route{kind: msg[7], next: nextHop{addr: dst}, source: src}
+	for kind, value := range attrs(msg[unix.SizeofRtMsg:]) {
+		switch kind {
+		case unix.RTA_OIF:
+			r.next.index = int(native.Uint32(value))
+		case unix.RTA_GATEWAY:
+			r.next.addr, _ = netip.AddrFromSlice(value)
+		case unix.RTA_VIA: // a gateway of the other family
+			r.next.addr, _ = netip.AddrFromSlice(value[2:])
+		case unix.RTA_ENCAP:
+			r.encap = true
+		}
+	}
+	return r
+}
+
+type macAddr = [6]byte
+
+// A link is an interface. Its index is 0 if there is none.
+type link struct {
+	index, mtu int
+	kind       uint16 // ARPHRD_ETHER and so on
+	mac        macAddr
+}
+
+func (l *link) isEthernet() bool { return l.kind == unix.ARPHRD_ETHER }
+
+// isBare reports whether the interface takes IP packets without a header, as a TUN and WireGuard do.
+func (l *link) isBare() bool {
+	return l.kind == unix.ARPHRD_NONE || l.kind == unix.ARPHRD_RAWIP
+}
+
+// getLink finds an interface by its index or, if that is 0, by its name.
+func (k *rtnetlink) getLink(index int, name string) link {
+	native.PutUint32(k.begin(unix.RTM_GETLINK, 0, unix.SizeofIfInfomsg)[4:], uint32(index))
+	if index == 0 {
+		k.addAttr(unix.IFLA_IFNAME, append([]byte(name), 0))
+	}
+	msg := k.exchange()
+	if len(msg) < unix.SizeofIfInfomsg {
+		return link{}
+	}
+	l := link{index: int(native.Uint32(msg[4:])), kind: native.Uint16(msg[2:])}
+	for kind, value := range attrs(msg[unix.SizeofIfInfomsg:]) {
+		switch kind {
+		case unix.IFLA_MTU:
+			l.mtu = int(native.Uint32(value))
+		case unix.IFLA_ADDRESS:
+			copy(l.mac[:], value)
+		}
+	}
+	return l
+}
+
+func (k *rtnetlink) beginNeighbour(kind, flags uint16, hop nextHop) []byte {
+	msg := k.begin(kind, flags, unix.SizeofNdMsg)
+	msg[0] = familyOf(hop.addr)
+	native.PutUint32(msg[4:], uint32(hop.index))
+	k.addAddr(unix.NDA_DST, hop.addr)
+	return msg
+}
+
+// getNeighbour returns a neighbour's state, which is NUD_NONE if the kernel has no entry.
+func (k *rtnetlink) getNeighbour(hop nextHop) (mac macAddr, state uint16) {
+	k.beginNeighbour(unix.RTM_GETNEIGH, 0, hop)
+	msg := k.exchange()
+	if len(msg) < unix.SizeofNdMsg {
+		return mac, unix.NUD_NONE
+	}
+	for kind, value := range attrs(msg[unix.SizeofNdMsg:]) {
+		if kind == unix.NDA_LLADDR {
+			copy(mac[:], value)
+		}
+	}
+	return mac, native.Uint16(msg[8:])
+}
+
+// useNeighbour makes the kernel resolve or verify a neighbour, as a packet of its own would. It needs
+// CAP_NET_ADMIN, and reports whether it succeeded. It would turn a permanent entry into an ordinary one.
+func (k *rtnetlink) useNeighbour(hop nextHop) bool {
+	k.beginNeighbour(unix.RTM_NEWNEIGH, unix.NLM_F_CREATE|unix.NLM_F_ACK, hop)[10] = unix.NTF_USE
+	return k.exchange() != nil
+}

@@ -1,0 +1,37 @@
+//go:build !linux
+
+package raw
+
+import (
+	"errors"
+	"fmt"
+	"runtime"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A Socket is a set of raw sockets. This system has none that would do.
+type Socket struct{}
+
+var errUnsupported = fmt.Errorf("raw: needs Linux, and this is %s: %w", runtime.GOOS, errors.ErrUnsupported)
+
+// Open returns an error that matches errors.ErrUnsupported.
+func Open(Config) (*Socket, error) { return nil, errUnsupported }
+
+// SetPeers returns an error.
+func (s *Socket) SetPeers([]dpr.Peer) error { return errUnsupported }
+
+// LinkMTU returns 0.
+func (s *Socket) LinkMTU(dpr.PeerID) int { return 0 }
+
+// Read returns an error.
+func (s *Socket) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }
+
+// Write returns an error.
+func (s *Socket) Write([]dpr.Packet) (int, error) { return 0, errUnsupported }
+
+// Close does nothing.
+func (s *Socket) Close() error { return nil }
+
+// Stats returns zeros.
+func (s *Socket) Stats() Stats { return Stats{} }

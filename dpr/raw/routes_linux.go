@@ -1,0 +1,217 @@
+package raw
+
+import (
+	"net/netip"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/segment"
+)
+
+const (
+	// cacheLife is how long the kernel's answers are used, and so how late a change is followed.
+	cacheLife = 500 * time.Millisecond
+	// maxRoutes bounds the cache to a few megabytes. Beyond that many destinations within cacheLife,
+	// some are looked up more often, which takes a few microseconds each time.
+	maxRoutes = 1 << 14
+	// resolveEvery is how often an unresolved neighbour is looked up while there are packets for it.
+	resolveEvery = time.Millisecond
+)
+
+// A path is how one packet leaves.
+type path struct {
+	link   link
+	mac    macAddr    // of the neighbour, on Ethernet
+	framed bool       // a packet socket can send it; otherwise a raw IP socket must
+	to     netip.Addr // what a raw IP socket routes by
+	source netip.Addr // likewise, if valid
+}
+
+// A routeCache finds the paths of packets. It forgets everything at once, when it is old or full: the
+// maps keep their memory, and entries need neither times nor an order.
+type routeCache struct {
+	kernel *rtnetlink
+	mark   uint32
+	source func(netip.Addr) netip.Addr
+	peers  map[dpr.PeerID][]netip.Addr
+
+	now, expires time.Time
+	routes       map[routeKey]route
+	sources      map[netip.Addr]netip.Addr
+	links        map[int]link
+	neighbours   map[nextHop]neighbour
+}
+
+type routeKey struct{ src, dst netip.Addr }
+
+type neighbour struct {
+	mac      macAddr
+	resolved bool
+	asked    time.Time
+}
+
+func openRouteCache(cfg Config, count *counters) (*routeCache, error) {
+	kernel, err := openRtnetlink(&count.lookups)
+	if err != nil {
+		return nil, err
+	}
+	return &routeCache{
+		kernel: kernel, mark: cfg.Mark, source: cfg.Source,
+		routes: map[routeKey]route{}, sources: map[netip.Addr]netip.Addr{}, links: map[int]link{}, neighbours: map[nextHop]neighbour{},
+	}, nil
+}
+
+func (c *routeCache) setTime(now time.Time) {
+	c.now = now
+	if now.After(c.expires) {
+		c.forget()
+	}
+}
+
+func (c *routeCache) forget() {
+	c.expires = c.now.Add(cacheLife)
+	clear(c.routes)
+	clear(c.sources)
+	clear(c.links)
+	clear(c.neighbours)
+}
+
+// setPeers replaces the peers, and starts to resolve new ones, since a padded probe cannot wait for that.
+func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, now time.Time) {
+	old := c.peers
+	c.peers, c.now = peers, now
+	c.forget() // Config.Source probably changes with the peers
+	for id := range peers {
+		if old[id] == nil {
+			c.pathToPeer(id, false)
+			c.pathToPeer(id, true)
+		}
+	}
+}
+
+func (c *routeCache) pathOf(p *dpr.Packet) (path, Reason) {
+	b, ok := segment.Whole(p.Bytes())
+	is6 := ok && header.Version(b) == 6
+	switch {
+	case !ok:
+		return path{}, Malformed
+	case p.Verdict == dpr.Forward:
+		return c.pathToPeer(p.Peer, is6)
+	}
+	src, dst := addrsOf(b)
+	r := c.routeTo(src, dst)
+	if r.kind == unix.RTN_UNSPEC {
+		return path{}, NoRoute
+	}
+	return c.pathAlong(r, dst), OK
+}
+
+// addrsOf returns the addresses of a whole IP packet.
+func addrsOf(b []byte) (src, dst netip.Addr) {
+	if header.Version(b) == 6 {
+		return netip.AddrFrom16([16]byte(header.IPv6(b).Src())), netip.AddrFrom16([16]byte(header.IPv6(b).Dst()))
+	}
+	return netip.AddrFrom4([4]byte(header.IPv4(b).Src())), netip.AddrFrom4([4]byte(header.IPv4(b).Dst()))
+}
+
+// pathToPeer prefers an address of the packet's family, because only then can a raw IP socket stand in.
+func (c *routeCache) pathToPeer(id dpr.PeerID, is6 bool) (path, Reason) {
+	addrs, known := c.peers[id]
+	if !known {
+		return path{}, NoPeer
+	}
+	for _, family6 := range [...]bool{is6, !is6} {
+		for _, a := range addrs {
+			if a.Is6() != family6 {
+				continue
+			}
+			r := c.routeTo(netip.Addr{}, a)
+			if r.kind != unix.RTN_UNICAST || r.encap || r.next.addr != a {
+				continue
+			}
+			if path := c.pathAlong(r, a); path.link.isEthernet() {
+				return path, OK
+			}
+		}
+	}
+	return path{}, NoRoute
+}
+
+func (c *routeCache) pathAlong(r route, to netip.Addr) path {
+	l, known := c.links[r.next.index]
+	if !known {
+		l = c.kernel.getLink(r.next.index, "")
+		c.links[r.next.index] = l
+	}
+	p := path{link: l, to: to, source: r.source}
+	switch {
+	case r.kind != unix.RTN_UNICAST || r.encap:
+	case l.isEthernet():
+		p.mac, p.framed = c.resolve(r.next)
+	default:
+		p.framed = l.isBare()
+	}
+	return p
+}
+
+func (c *routeCache) routeTo(src, dst netip.Addr) route {
+	key := routeKey{src, dst}
+	r, known := c.routes[key]
+	if !known {
+		if len(c.routes) >= maxRoutes {
+			c.forget()
+		}
+		r = c.kernel.getRoute(c.ownSource(src), dst, c.mark)
+		c.routes[key] = r
+	}
+	return r
+}
+
+// ownSource returns the address of this host that stands for a source address, if there is one.
+func (c *routeCache) ownSource(src netip.Addr) netip.Addr {
+	own, known := c.sources[src]
+	if known || !src.IsValid() {
+		return own
+	}
+	own = src
+	isOwn := c.isLocal(own)
+	if !isOwn && c.source != nil {
+		own = c.source(src).Unmap()
+		isOwn = own.BitLen() == src.BitLen() && c.isLocal(own) // it may have been removed
+	}
+	if !isOwn {
+		own = netip.Addr{}
+	}
+	c.sources[src] = own
+	return own
+}
+
+func (c *routeCache) isLocal(a netip.Addr) bool {
+	return c.kernel.getRoute(netip.Addr{}, a, c.mark).kind == unix.RTN_LOCAL
+}
+
+// resolve returns a neighbour's MAC address, if it is known.
+//
+// The kernel verifies only neighbours that it sends to, and does not see what a packet socket sends. So it
+// is told. Without the right to do that, a stale neighbour counts as unresolved, until a packet through the
+// raw IP socket has had the same effect.
+func (c *routeCache) resolve(hop nextHop) (macAddr, bool) {
+	const (
+		usable = unix.NUD_REACHABLE | unix.NUD_DELAY | unix.NUD_PROBE | unix.NUD_PERMANENT | unix.NUD_NOARP
+		busy   = usable | unix.NUD_INCOMPLETE
+	)
+	n := c.neighbours[hop]
+	if n.resolved || c.now.Sub(n.asked) < resolveEvery {
+		return n.mac, n.resolved
+	}
+	mac, state := c.kernel.getNeighbour(hop)
+	if state&busy == 0 && c.kernel.useNeighbour(hop) {
+		mac, state = c.kernel.getNeighbour(hop)
+	}
+	n = neighbour{mac, state&usable != 0, c.now}
+	c.neighbours[hop] = n
+	return n.mac, n.resolved
+}

@@ -1,0 +1,230 @@
+package raw
+
+import (
+	"encoding/binary"
+	"errors"
+	"net/netip"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/mmsg"
+	"github.com/carom-dpr/carom/internal/segment"
+	"github.com/carom-dpr/carom/internal/vnet"
+)
+
+const ethernetLen = 14
+
+// A frameHead has room for all that precedes an IP packet on a packet socket.
+type frameHead [vnet.Len + ethernetLen]byte
+
+// A sender has the sockets that send. Packets that can leave as they are wait in a batch. The others
+// are rare: they are cut up and sent piece by piece.
+type sender struct {
+	frames, ip4, ip6 int // ip6 is -1 on a host without IPv6
+	count            *counters
+
+	batch  *mmsg.Batch
+	queued [batchSize]struct {
+		packet *dpr.Packet
+		path   path
+		head   frameHead
+	}
+
+	piece    *mmsg.Batch // of one message
+	head     frameHead
+	split    segment.Splitter
+	segment  []dpr.Packet // one
+	fragment []byte
+}
+
+func openSender(mark uint32, count *counters) (_ *sender, err error) {
+	s := &sender{
+		ip4: -1, ip6: -1, count: count,
+		batch: mmsg.NewBatch(batchSize), piece: mmsg.NewBatch(1), segment: dpr.NewPackets(1, dpr.MaxPacket),
+	}
+	// With these protocols the sockets receive nothing.
+	if s.frames, err = openSocket(unix.AF_PACKET, 0, mark); err != nil {
+		return nil, err
+	}
+	if s.ip4, err = openSocket(unix.AF_INET, unix.IPPROTO_RAW, mark); err != nil {
+		s.close()
+		return nil, err
+	}
+	if s.ip6, err = openSocket(unix.AF_INET6, unix.IPPROTO_RAW, mark); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
+		s.close()
+		return nil, err
+	}
+	return s, nil
+}
+
+func (s *sender) close() {
+	for _, fd := range [...]int{s.frames, s.ip4, s.ip6} {
+		if fd >= 0 {
+			unix.Close(fd)
+		}
+	}
+}
+
+// send sends a packet, at the latest in the next flush, and counts the result.
+func (s *sender) send(p *dpr.Packet, path *path) {
+	longest := p.Len
+	if p.GSO.Type != dpr.GSONone {
+		if !s.split.Start(p) {
+			s.countResult(Malformed)
+			return
+		}
+		// TCP does not mind where it is cut.
+		if room := path.link.mtu - s.split.HeaderLen(); p.GSO.Type != dpr.GSOUDP && 0 < room && room < int(p.GSO.Size) {
+			p.GSO.Size = uint16(room)
+		}
+		longest = min(p.Len, s.split.HeaderLen()+int(p.GSO.Size))
+	}
+	if !path.framed || longest > path.link.mtu {
+		s.flush() // keeps the order
+		s.countResult(s.sendPieces(p, path))
+		return
+	}
+	q := &s.queued[s.batch.Len()]
+	q.packet, q.path = p, *path
+	addFrame(s.batch, &q.head, p.Bytes(), p.GSO, path)
+	if s.batch.Full() {
+		s.flush()
+	}
+}
+
+func addFrame(batch *mmsg.Batch, head *frameHead, b []byte, gso dpr.GSO, path *path) {
+	etherType, linkLen := uint16(unix.ETH_P_IP), 0
+	if header.Version(b) == 6 {
+		etherType = unix.ETH_P_IPV6
+	}
+	if path.link.isEthernet() {
+		linkLen = ethernetLen
+		ethernet := append(append(head[:vnet.Len], path.mac[:]...), path.link.mac[:]...)
+		binary.BigEndian.PutUint16(head[len(ethernet):], etherType)
+	}
+	vnet.Put(head[:], b, gso, linkLen)
+	batch.Add(head[:vnet.Len+linkLen], b).SetLink(path.link.index, etherType)
+}
+
+func (s *sender) flush() {
+	for at := 0; at < s.batch.Len(); {
+		n, err := s.batch.Send(s.frames, at)
+		if err == nil {
+			s.count.sent.Add(uint64(n))
+			at += n
+			continue
+		}
+		if q := &s.queued[at]; errors.Is(err, unix.EINVAL) && q.packet.GSO.Type != dpr.GSONone {
+			s.countResult(s.sendPieces(q.packet, &q.path)) // UDP needs Linux 6.2
+		} else {
+			s.countResult(reasonOf(err))
+		}
+		at++
+	}
+	s.batch.Reset()
+}
+
+func (s *sender) countResult(why Reason) {
+	if why == OK {
+		s.count.sent.Add(1)
+	} else {
+		s.count.dropped[why].Add(1)
+	}
+}
+
+// sendPieces sends a packet's segments with complete checksums, until one fails.
+func (s *sender) sendPieces(p *dpr.Packet, path *path) Reason {
+	b, _ := segment.Whole(p.Bytes())
+	padded, otherFamily := len(b) < p.Len, path.to.Is6() != (header.Version(b) == 6)
+	switch {
+	case padded && p.Len > path.link.mtu:
+		return TooLong
+	case !path.framed && p.Verdict == dpr.Forward && (padded || otherFamily):
+		return Unresolved
+	}
+	whole := *p
+	whole.Len = len(b)
+	if whole.Len > dpr.MaxPacket || !s.split.Start(&whole) {
+		return Malformed
+	}
+	for s.split.Left() > 0 {
+		s.split.Next(s.segment)
+		if why := s.sendFragments(s.segment[0].Bytes(), path); why != OK {
+			return why
+		}
+	}
+	if !path.framed {
+		s.count.routed.Add(1)
+	}
+	return OK
+}
+
+// sendFragments sends an ordinary packet, in fragments if it needs and allows that.
+func (s *sender) sendFragments(b []byte, path *path) Reason {
+	if len(b) <= path.link.mtu {
+		return s.sendPiece(b, path)
+	}
+	var h header.Packet
+	if h.Parse(b) != header.OK {
+		return Malformed
+	}
+	ip := header.IPv4(b)
+	if h.Version == 6 || h.DF || path.link.mtu < header.IPv4MinMTU {
+		return TooLong
+	}
+	room := header.FragmentRoom(ip, path.link.mtu)
+	for at := 0; at < len(ip.Payload()); at += room {
+		s.fragment = header.AppendFragment(s.fragment[:0], ip, at, room)
+		if why := s.sendPiece(s.fragment, path); why != OK {
+			return why
+		}
+	}
+	return OK
+}
+
+func (s *sender) sendPiece(b []byte, path *path) Reason {
+	s.piece.Reset()
+	fd := s.frames
+	if path.framed {
+		addFrame(s.piece, &s.head, b, dpr.GSO{}, path)
+	} else {
+		fd = s.addRouted(b, path)
+	}
+	_, err := s.piece.Send(fd, 0)
+	return reasonOf(err)
+}
+
+// addRouted prepares a packet for a raw IP socket, which it returns. The kernel routes by the addresses
+// of the message, not by those in the packet.
+func (s *sender) addRouted(b []byte, path *path) (fd int) {
+	m := s.piece.Add(nil, b)
+	m.SetAddr(netip.AddrPortFrom(path.to, 0))
+	source := path.source.As16() // zero lets the kernel choose
+	if path.to.Is6() {
+		copy(m.AddControl(unix.SOL_IPV6, unix.IPV6_PKTINFO, unix.SizeofInet6Pktinfo), source[:])
+		return s.ip6
+	}
+	copy(m.AddControl(unix.SOL_IP, unix.IP_PKTINFO, unix.SizeofInet4Pktinfo)[4:], source[12:])
+	if ip := header.IPv4(b); ip.ID() == 0 && (ip.More() || ip.FragOffset() > 0) {
+		ip.SetID(1 << 15) // the kernel would replace 0, differently in each fragment; it does the checksum
+	}
+	return s.ip4
+}
+
+func reasonOf(err error) Reason {
+	switch {
+	case err == nil:
+		return OK
+	case errors.Is(err, unix.EAGAIN), errors.Is(err, unix.ENOBUFS):
+		return Full
+	case errors.Is(err, unix.EMSGSIZE):
+		return TooLong
+	case errors.Is(err, unix.ENETUNREACH), errors.Is(err, unix.EHOSTUNREACH):
+		return NoRoute
+	case errors.Is(err, unix.EINVAL):
+		return Malformed
+	}
+	return Refused
+}
