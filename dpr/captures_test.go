@@ -160,7 +160,7 @@ func (r *captureRun) bench(t *testing.T) *bench {
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
 	require.NoError(t, e.SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1},
-	}}))
+	}}, time.Now()))
 	return b
 }
 

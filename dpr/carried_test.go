@@ -118,9 +118,9 @@ func TestReplacedPolicyKeepsNothing(t *testing.T) {
 	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
 	var err error
 	require.NoError(t, c.SetSnapshot("web", keeper(func() int {
-		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{})
+		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, c.now)
 		return 9
-	}), &lb.Snapshot{}))
+	}), &lb.Snapshot{}, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.NoError(t, err)
 	require.Zero(t, c.kernel.Counters("", "web").KeepUntil.Load())
@@ -140,9 +140,9 @@ func TestCarriedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 func TestKeeperWithAFault(t *testing.T) {
 	b := newBench(t, small)
 	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
-	require.NoError(t, b.SetSnapshot("web", keeper(func() int { panic("not today") }), &lb.Snapshot{}))
+	require.NoError(t, b.SetSnapshot("web", keeper(func() int { panic("not today") }), &lb.Snapshot{}, b.now))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
-	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "not today")
+	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "not today")
 }
 
 func TestNoPeerAnswersForAFlowThatWasJustLeftHere(t *testing.T) {
@@ -180,7 +180,7 @@ func TestOldCarriedFlowIsAskedAboutAfterASilence(t *testing.T) {
 func TestKeeperGetsLessThanHalfOfTheCounter(t *testing.T) {
 	c := newCarrying(t)
 	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
-	require.NoError(t, c.SetSnapshot("web", keeper(func() int { return math.MaxInt }), &lb.Snapshot{}))
+	require.NoError(t, c.SetSnapshot("web", keeper(func() int { return math.MaxInt }), &lb.Snapshot{}, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.Positive(t, int32(c.kernel.Counters("", "web").KeepUntil.Load()))
 }

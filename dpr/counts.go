@@ -6,17 +6,35 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
 )
 
-// Live returns the number of the service's flows that this engine has handed to the host,
-// less those that it has seen end. Point lb.Host.Live of a peer to it. Only differences
-// mean something: flows that time out, or whose peer leaves, are never subtracted. Use
-// [Engine.Open] for a count that returns to 0. The pointer stays the same for the engine's
-// life.
-func (e *Engine) Live(host, service string) *atomic.Int32 {
+// Live returns a count of the service's flows on a host, for lb.Host.Live. It is always up to
+// date, and stays valid for the engine's life. It may be asked for before the host is a peer, or
+// the service exists.
+//
+// For a peer, it is the number of flows that the engine has handed to it, less those that it has
+// seen end. Only differences mean something: flows that time out, or whose peer leaves, are never
+// subtracted. Stats has counts that return to 0. The method fits loadinfo.BoardConfig.Live.
+//
+// The empty host is this one. Its count is the number of open flows in the table that are served
+// here, whoever was dialled, as loadinfo.OwnService.Conns wants it. A node counts its sockets
+// instead, and has the result in its status.
+func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return &e.counters(host, service).Live
+	if host == "" {
+		return lb.GaugeOf(&e.stateOf(service).here.open)
+	}
+	return lb.GaugeOf(&e.counters(host, service).Live)
+}
+
+// stateOf returns the state of the service with this name, which need not exist yet.
+func (e *Engine) stateOf(service string) *serviceState {
+	if e.stateByName[service] == nil {
+		e.stateByName[service] = &serviceState{here: flowCounters{Counters: e.counters("", service)}}
+	}
+	return e.stateByName[service]
 }
 
 // Handed returns how many flows of the service this engine has handed to the host. Only
@@ -88,19 +106,19 @@ func (e control) SetSockets(service string, s tracking.Sockets) error {
 
 // Serving returns the number of open connections of the service that this host serves.
 // Point lb.Host.Live of this host to it. The engine updates it before each choice, in Count
-// and in Tick. It is nil if there is no such service.
+// and in Tick. It is zero if there is no such service.
 //
 // For a TCP service it is the count of SetSockets. If that includes Opened, connections
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
 // each must see those before it, or the whole burst stays here. For a UDP service, and for
 // TCP without SetSockets, it is the number of the engine's entries.
-func (e *Engine) Serving(service string) *atomic.Int32 {
+func (e control) Serving(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
-			return &s.own.serving
+			return lb.GaugeOf(&s.own.serving)
 		}
 	}
-	return nil
+	return lb.Gauge{}
 }
 
 // ownCount counts what this host serves of a service.

@@ -72,15 +72,22 @@ func (d *decider) stuck(j *job, entry *flowtable.Entry) bool {
 	return moves && j.service.fails(d.view, PeerID(entry.Peer()))
 }
 
-// served serves a UDP packet that a peer redirected, like redirectedIn. UDP flows have an
-// entry, since no socket tells how many there are.
+// served serves a packet that a peer redirected, and follows its flow in order to count it. UDP
+// flows always have an entry, since no socket tells how many there are; for TCP see redirectedIn.
 func (d *decider) served(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
 	p.Verdict = Local
-	if entry != nil {
+	if entry != nil && !reopens(entry, j.hdr) {
 		d.tracker.track(shard, entry, j.hdr)
 		return
 	}
-	j.service.count.in.Add(1)
+	if entry != nil {
+		shard.Delete(entry)
+	}
+	if j.hdr.Proto != header.ProtoTCP {
+		j.service.count.in.Add(1)
+	} else if !opens(j.hdr) {
+		return
+	}
 	d.bind(j, shard, 0)
 }
 
@@ -256,7 +263,7 @@ func (d *decider) firstState(h *header.Packet, peer PeerID) FlowState {
 	switch {
 	case h.Proto != header.ProtoTCP:
 		return UDPNew
-	case peer == 0 && !d.engine.cfg.TrackLocal:
+	case peer == 0 && d.engine.cfg.Offload != nil: // the kernel knows its own sockets better
 		return Staying
 	}
 	return Embryonic

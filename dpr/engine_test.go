@@ -86,13 +86,12 @@ func newBenchWith(t *testing.T, cfg dpr.Config, opts tracking.Options) *bench {
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
-			Self: 0,
 			Hosts: []lb.Host{
 				{ID: "h1", Weight: 1, Flags: lb.Local},
 				{ID: "h2", Weight: 1, Live: e.Live("h2", s)},
 				{ID: "h3", Weight: 1, Live: e.Live("h3", s)},
 			},
-		}))
+		}, time.Now()))
 	}
 	return b
 }
@@ -204,7 +203,7 @@ func TestTTLIsLoweredOnTheWayOut(t *testing.T) {
 }
 
 func TestServedHere(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newBenchWith(t, dpr.Config{}, tracking.Options{Offload: newKernel()})
 	b.choose("self")
 	in := tcp(syn, 1, 0)
 	p := b.from(in)
@@ -213,7 +212,8 @@ func TestServedHere(t *testing.T) {
 	b.choose("h2")
 	require.Equal(t, dpr.Local, b.from(in).Verdict, "the network may double a SYN before it has a socket")
 	require.Equal(t, uint64(1), b.Stats().Services["web"].Served)
-	b.requireForward(b.from(tcp(syn, 5000, 0)), "h2") // another connection
+	b.from(tcp(syn, 5000, 0))
+	require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedOut, "another connection")
 	b.choose("self")
 	b.from(tcpFrom(client6, syn, 1, 0))
 	b.pass(11 * time.Second)
@@ -224,13 +224,14 @@ func TestServedHere(t *testing.T) {
 	require.Equal(t, uint64(1), b.Stats().Unknown)
 }
 
-func TestTrackLocalKeepsTheChoice(t *testing.T) {
-	b := newBench(t, dpr.Config{TrackLocal: true})
+func TestLocalFlowsAreTrackedWithoutOffload(t *testing.T) {
+	b := newBench(t, dpr.Config{})
 	b.choose("self")
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
 	b.choose("h2")
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict, "a repeated SYN")
 	require.Equal(t, dpr.Local, b.from(tcp(ack, 2, 0)).Verdict)
+	b.pass(time.Hour)
 	require.Equal(t, 1, b.flows())
 	require.Equal(t, uint64(1), b.Stats().Services["web"].Served)
 }
@@ -262,7 +263,7 @@ func TestRedirectedInIsServedAndNeverRedirected(t *testing.T) {
 	p := b.fromPeer("h2", in)
 	require.Equal(t, dpr.Local, p.Verdict)
 	require.Equal(t, in, p.Bytes())
-	require.Zero(t, b.flows())
+	require.Equal(t, 1, b.flows(), "it is followed, to be counted")
 	require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedIn)
 	require.Equal(t, uint64(1), b.Stats().FromPeers)
 }
@@ -408,7 +409,7 @@ func TestUDPFlow(t *testing.T) {
 func TestUDPFlowsServedHereAreCounted(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	serving := b.Serving("dns")
-	require.Nil(t, b.Serving("nothing"))
+	require.Zero(t, b.Serving("nothing"))
 	b.choose("self")
 	b.from(datagram(client, 10, dprtest.Options{}))
 	b.Tick(b.now)
@@ -550,7 +551,7 @@ func TestProcessAllocatesNothing(t *testing.T) {
 	if raceDetector {
 		t.Skip("sync.Pool allocates at random under the race detector")
 	}
-	b := newBench(t, dpr.Config{TrackLocal: true})
+	b := newBench(t, dpr.Config{})
 	const n = 32
 	pkts := dpr.NewPackets(n, 2048)
 	run := func(data func(i int) []byte) float64 {

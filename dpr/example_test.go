@@ -18,7 +18,7 @@ import (
 func ExampleEngine() {
 	here := netip.MustParseAddr("192.0.2.1")
 	www := dpr.Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here}}
-	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{www}, TrackLocal: true})
+	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{www}})
 	if err != nil {
 		panic(err)
 	}
@@ -42,11 +42,11 @@ func ExampleEngine() {
 		panic(err)
 	}
 	live := engine.Live("idle", "www")
-	snapshot := &lb.Snapshot{Self: 1, Hosts: []lb.Host{
+	snapshot := &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "idle", Weight: 100, Live: live, LiveThen: live.Load()},
 		{ID: "self", Weight: 100, Conns: 30, Flags: lb.Local},
 	}}
-	if err := engine.SetSnapshot("www", policies.HomeOrOther{}, snapshot); err != nil {
+	if err := engine.SetSnapshot("www", policies.HomeOrOther{}, snapshot, time.Now()); err != nil {
 		panic(err)
 	}
 	judge(1003, 80, dprtest.SYN)
@@ -83,8 +83,7 @@ func ExampleEngine() {
 func ExampleRouter() {
 	here := netip.MustParseAddrPort("192.0.2.1:80")
 	engine, err := dpr.New(dpr.Config{
-		Services:   []dpr.Service{{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here.Addr()}}},
-		TrackLocal: true,
+		Services: []dpr.Service{{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here.Addr()}}},
 	})
 	if err != nil {
 		panic(err)
@@ -94,7 +93,7 @@ func ExampleRouter() {
 		panic(err)
 	}
 	hosts := []lb.Host{{ID: "peer", Weight: 1}, {ID: "self", Flags: lb.Local | lb.Draining}}
-	if err := engine.SetSnapshot("www", policies.HomeOrOther{}, &lb.Snapshot{Self: 1, Hosts: hosts}); err != nil {
+	if err := engine.SetSnapshot("www", policies.HomeOrOther{}, &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {
 		panic(err)
 	}
 

@@ -93,7 +93,7 @@ func TestPolicyNeedNotKeep(t *testing.T) {
 	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
 	b.choose("self")
 	b.connect()
-	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}), "that is no fault")
+	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "that is no fault")
 }
 
 func TestNoFlowGoesToTheNodeThatItComesFrom(t *testing.T) {

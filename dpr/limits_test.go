@@ -137,7 +137,7 @@ func TestTooManyAddresses(t *testing.T) {
 	b := newBench(t, small)
 	require.Error(t, b.SetServices(tooMany))
 	require.Zero(t, b.Open("h2", "new"))
-	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}))
+	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
 	require.NoError(t, b.webAt(own6, own), "refused addresses make room")
 	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 80), dprtest.Options{Flags: syn}))
 	require.Equal(t, own6, b.only().Dialled.Addr())

@@ -34,7 +34,7 @@ type modelFlow struct {
 // on, so with questions the model knows only a range.
 var modelLimits = map[string]time.Duration{
 	"embryonic": time.Minute, "unconfirmed": time.Minute, "established": 2*time.Hour + 5*time.Minute,
-	"closing": 4 * time.Minute, "closed": 10 * time.Second, "staying": 10 * time.Second,
+	"closing": 4 * time.Minute, "closed": 10 * time.Second,
 }
 
 // A model is the table of flows as one would explain it: a map.
@@ -63,7 +63,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			return "reset"
 		}
 	}
-	if f != nil && opens && seq != f.isn && (f.state == "closing" || f.state == "closed" || f.state == "staying") {
+	if f != nil && opens && seq != f.isn && (f.state == "closing" || f.state == "closed") {
 		f = nil
 	}
 	if f == nil {
@@ -71,8 +71,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			return "local"
 		}
 		if !slices.Contains(m.hosts, choice) {
-			m.flows[from] = &modelFlow{state: "staying", host: "local", isn: seq, seen: now}
-			return "local"
+			choice = "local"
 		}
 		f = &modelFlow{state: "embryonic", host: choice, isn: seq, next: seq + 1 + uint32(payload), seen: now}
 		if flags&dprtest.FIN != 0 {
@@ -82,8 +81,9 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 		m.flows[from] = f
 		return f.host
 	}
-	if f.state != "staying" {
-		f.follow(flags, seq, payload)
+	f.follow(flags, seq, payload)
+	if f.host == "local" && f.state == "unconfirmed" { // there is nobody to ask
+		f.state = "established"
 	}
 	f.seen = now
 	return f.host
@@ -310,6 +310,7 @@ func (m *machine) check(t *rapid.T) {
 	for _, host := range m.hosts {
 		require.Equal(t, m.count(host), b.open(host, "web"), "flows of %s", host)
 	}
+	require.EqualValues(t, m.count("local"), b.Live("", "web").Load(), "flows served here")
 }
 
 // Sends random packets of random flows, with answers, membership changes and time. The

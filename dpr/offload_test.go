@@ -261,8 +261,8 @@ func TestOffloadKeeps(t *testing.T) {
 	left := func() int32 { return int32(own.KeepUntil.Load() - own.Kept.Load()) }
 	snapshot := func(policy lb.Policy, peer uint32) {
 		require.NoError(t, c.SetSnapshot("web", policy, &lb.Snapshot{Hosts: []lb.Host{
-			{ID: "h1", Weight: 1, Live: c.Serving("web")}, {ID: "h2", Weight: 1, Conns: peer},
-		}}))
+			{ID: "h1", Weight: 1, Live: c.Serving("web"), Flags: lb.Local}, {ID: "h2", Weight: 1, Conns: peer},
+		}}, c.now))
 		require.Zero(t, left())
 	}
 	next := 0

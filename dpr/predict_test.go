@@ -24,7 +24,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		cfg := dpr.Config{
 			MaxFlows:        100,
-			ErrorsPerSecond: 1_000_000_000, TrackLocal: rapid.Bool().Draw(rt, "track"),
+			ErrorsPerSecond: 1_000_000_000,
 		}
 		opts := tracking.Options{Confirm: rapid.Bool().Draw(rt, "confirm")}
 		plain, other := newBenchWith(t, cfg, opts), newBenchWith(t, cfg, opts)
@@ -122,7 +122,7 @@ func TestPredictionFromSeveralGoroutines(t *testing.T) {
 	for service, peer := range map[string]string{"web": "h2", "other": "h3"} {
 		require.NoError(t, b.SetSnapshot(service, sendTo(peer), &lb.Snapshot{
 			Hosts: []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: peer, Weight: 1}},
-		}))
+		}, b.now))
 	}
 	h2, h3 := b.PeerID("h2"), b.PeerID("h3")
 	const ports, rounds = 15, 3000
@@ -234,7 +234,7 @@ func TestWhatIsPredicted(t *testing.T) {
 
 func TestLocalAndUnconfirmedFlowsArePredicted(t *testing.T) {
 	for host, verdict := range map[string]dpr.Verdict{"self": dpr.Local, "h2": dpr.Forward} {
-		c := newConfirmer(t, dpr.Config{MaxFlows: 100, TrackLocal: true})
+		c := newConfirmer(t, dpr.Config{MaxFlows: 100})
 		c.choose(host)
 		c.connect()
 		c.send(tcp(ack, 1, 0), tcpFrom(client6, syn, 0, 0)) // the second leaves its key in the batch

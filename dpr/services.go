@@ -58,7 +58,7 @@ func (e *Engine) addService(v *view, s Service) error {
 		}
 		index = uint16(len(e.serviceIndex))
 		e.serviceIndex[s.Name] = index
-		e.states = append(e.states, &serviceState{here: flowCounters{Counters: e.counters("", s.Name)}})
+		e.states = append(e.states, e.stateOf(s.Name))
 		v.services = append(v.services, nil)
 	}
 	next := &service{Service: s, index: index, next: v.services[index], serviceState: e.states[index]}

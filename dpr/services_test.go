@@ -25,7 +25,7 @@ func TestFlowsOfAServiceThatComesBack(t *testing.T) {
 		"when they ended": {time.Hour, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{TrackLocal: true})
+			b := newBench(t, dpr.Config{})
 			b.choose("self")
 			require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
 			require.NoError(t, b.SetServices(nil))
@@ -58,11 +58,11 @@ func TestServicesAfterRefusedOnes(t *testing.T) {
 	require.Error(t, b.SetServices([]dpr.Service{bad}))
 	require.Zero(t, b.Open("h2", "new"))
 	b.requireForward(b.from(tcp(syn, 1, 0)), "h2") // nothing changed
-	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}))
-	require.Nil(t, b.Serving("new"))
+	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
+	require.Zero(t, b.Serving("new"))
 	good := dpr.Service{Name: "new", Proto: dpr.TCP, Port: 8080, Addrs: []netip.Addr{vip.Addr()}}
 	require.NoError(t, b.SetServices([]dpr.Service{good}))
-	require.NotNil(t, b.Serving("new"))
+	require.NotZero(t, b.Serving("new"))
 }
 
 // A batch began before its peer went and came back. It must not change the counts of the
@@ -93,7 +93,7 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 // Peers may keep coming with new addresses. Old addresses are forgotten, unless flows use
 // them.
 func TestAddressesThatChangeForEver(t *testing.T) {
-	b := newBench(t, dpr.Config{TrackLocal: true})
+	b := newBench(t, dpr.Config{})
 	b.choose("self")
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
 	was := slices.Collect(b.Flows(b.now))

@@ -13,21 +13,36 @@ import (
 )
 
 // SetSnapshot gives the policy a new snapshot, from which it chooses who serves new flows
-// of the service. It calls policy.Build. A service without a snapshot is served on this
-// host only. It is an error if the policy is missing (see lb.Validate), if the snapshot is
-// nil, or if there is no such service; then nothing changes.
+// of the service. now is when the snapshot was made: policy.Build is called with a copy whose
+// Taken says so. The engine keeps snap.Hosts, which must not be changed afterwards.
+//
+// This host is the one with the flag lb.Local. If there is none, it is no candidate, and serves
+// only the flows for which the policy finds nobody. Flows for a host that is not a peer (see
+// SetPeers) are served here, and so are all flows of a service without a snapshot.
+//
+// It is an error if the policy is missing (see lb.Validate), if the snapshot is nil or has
+// several local hosts, or if there is no such service; then nothing changes.
 //
 // A faulty policy does not stop the server: if it panics, or names a host that is not in
 // the snapshot, the flow is served here. This or the next call of SetSnapshot then returns
 // an error, but still applies the snapshot.
-func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) error {
+func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, now time.Time) error {
 	if err := lb.Validate(policy); err != nil {
 		return fmt.Errorf("dpr: service %q: %w", name, err)
 	}
 	if snap == nil {
 		return fmt.Errorf("dpr: service %q: the snapshot is nil: give one, whose Hosts may be none", name)
 	}
-	next := &choice{snap: snap, picker: stay{}}
+	self := snap.Self()
+	for i := self + 1; i < len(snap.Hosts); i++ {
+		if snap.Hosts[i].IsLocal() {
+			return fmt.Errorf("dpr: service %q: hosts %q and %q both have the flag lb.Local: give it to this host only",
+				name, snap.Hosts[self].ID, snap.Hosts[i].ID)
+		}
+	}
+	dated := *snap
+	dated.Taken = e.clock(now)
+	next := &choice{snap: &dated, picker: stay{}}
 	next.build(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -113,7 +128,7 @@ func (s *serviceState) serves(p *peer, frontend netip.Addr) bool {
 func routes(snap *lb.Snapshot, ids map[string]PeerID) []PeerID {
 	peers := make([]PeerID, len(snap.Hosts))
 	for i := range snap.Hosts {
-		if i != snap.Self {
+		if !snap.Hosts[i].IsLocal() {
 			peers[i] = ids[snap.Hosts[i].ID]
 		}
 	}

@@ -18,10 +18,10 @@ func TestSetSnapshotRefuses(t *testing.T) {
 	e, err := dpr.New(dpr.Config{MaxFlows: 64})
 	require.NoError(t, err)
 	defer e.Close()
-	require.ErrorContains(t, e.SetSnapshot("web", nil, new(lb.Snapshot)), "policy is nil")
-	require.ErrorContains(t, e.SetSnapshot("web", (*policies.Ring)(nil), new(lb.Snapshot)), "nil *policies.Ring")
-	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, nil), "snapshot is nil")
-	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot)), "no service")
+	require.ErrorContains(t, e.SetSnapshot("web", nil, new(lb.Snapshot), time.Now()), "policy is nil")
+	require.ErrorContains(t, e.SetSnapshot("web", (*policies.Ring)(nil), new(lb.Snapshot), time.Now()), "nil *policies.Ring")
+	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, nil, time.Now()), "snapshot is nil")
+	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), time.Now()), "no service")
 }
 
 // A wrong is a faulty policy.
@@ -51,15 +51,75 @@ func TestPolicyWithAFault(t *testing.T) {
 		t.Run(fault, func(t *testing.T) {
 			b := newBench(t, dpr.Config{})
 			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}}}
-			first := b.SetSnapshot("web", policy, snap)
+			first := b.SetSnapshot("web", policy, snap, b.now)
 			for i := range uint16(3) {
 				got := b.from(dprtest.TCP(netip.AddrPortFrom(client.Addr(), 1000+i), vip, dprtest.Options{Flags: dprtest.SYN}))
 				require.Equal(t, dpr.Local, got.Verdict)
 			}
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}})) // the fault must outlast this
-			require.ErrorContains(t, errors.Join(first, b.SetSnapshot("web", b.policy, snap)), fault)
+			require.ErrorContains(t, errors.Join(first, b.SetSnapshot("web", b.policy, snap, b.now)), fault)
 			b.requireForward(b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})), "h2")
-			require.NoError(t, b.SetSnapshot("web", b.policy, snap), "told once")
+			require.NoError(t, b.SetSnapshot("web", b.policy, snap, b.now), "told once")
 		})
 	}
+}
+
+// building is a policy that keeps the snapshot that it was last given.
+type building struct {
+	lb.Policy
+	last *lb.Snapshot
+}
+
+func (p *building) Build(s *lb.Snapshot) lb.Picker {
+	p.last = s
+	return p.Policy.Build(s)
+}
+
+func TestSnapshotIsDated(t *testing.T) {
+	b, snap := newBench(t, dpr.Config{}), &lb.Snapshot{}
+	policy := &building{Policy: b.policy}
+	require.NoError(t, b.SetSnapshot("web", policy, snap, b.now))
+	first := policy.last
+	require.NoError(t, b.SetSnapshot("web", policy, snap, b.now.Add(time.Minute)))
+	require.Equal(t, first.Taken+time.Minute, policy.last.Taken)
+	require.Zero(t, snap.Taken, "the caller's snapshot is not written to")
+}
+
+func TestThisHostIsTheOneWithTheFlag(t *testing.T) {
+	b, port := newBench(t, dpr.Config{}), 0
+	syn := func() dpr.Packet {
+		port++
+		return b.from(dprtest.TCP(clientPort(port), vip, dprtest.Options{Flags: dprtest.SYN}))
+	}
+	set := func(h2, h3 lb.Flags) error {
+		hosts := []lb.Host{{ID: "h2", Weight: 1, Flags: h2}, {ID: "h3", Weight: 1, Conns: 100, Flags: h3}}
+		return b.SetSnapshot("web", policies.LeastConnections{}, &lb.Snapshot{Hosts: hosts}, b.now)
+	}
+	require.NoError(t, set(lb.Local, 0))
+	require.Equal(t, dpr.Local, syn().Verdict)
+	require.NoError(t, set(0, 0))
+	b.requireForward(syn(), "h2") // without a flag, the first host is a peer like any other
+	require.ErrorContains(t, set(lb.Local, lb.Local), `hosts "h2" and "h3" both have the flag lb.Local`)
+	b.requireForward(syn(), "h2")
+}
+
+func TestSetPeersFillsInIDs(t *testing.T) {
+	b, peers := newBench(t, dpr.Config{}), []dpr.Peer{{Name: "new", ID: 7}, {Name: "h2"}}
+	require.NoError(t, b.SetPeers(peers))
+	require.Equal(t, peers[1].ID, b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})).Peer)
+	require.NotContains(t, []dpr.PeerID{0, 7, peers[1].ID}, peers[0].ID)
+}
+
+func TestOwnCountIsAlwaysUpToDate(t *testing.T) {
+	b := newBench(t, dpr.Config{})
+	own := b.Live("", "later")
+	require.NoError(t, b.SetServices([]dpr.Service{{Name: "later", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr()}}}))
+	b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN}))
+	require.EqualValues(t, 1, own.Load())
+	b.fromPeer("h2", dprtest.TCP(clientPort(1), vip, dprtest.Options{Flags: dprtest.SYN}))
+	require.EqualValues(t, 2, own.Load(), "what peers hand over is served here, too")
+	b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
+	require.EqualValues(t, 1, own.Load())
+	b.pass(time.Hour)
+	require.Zero(t, own.Load(), "a flow that times out is no load")
 }

@@ -145,7 +145,7 @@ func TestFlowsServedHereAreTracked(t *testing.T) {
 	require.Equal(t, dpr.UDPFlow, b.only().State)
 	require.False(t, b.only().Lost)
 
-	b = newBench(t, dpr.Config{MaxFlows: 1, TrackLocal: true})
+	b = newBench(t, dpr.Config{MaxFlows: 1})
 	b.choose("self")
 	b.connect()
 	require.Equal(t, dpr.Established, b.only().State)

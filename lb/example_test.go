@@ -15,7 +15,7 @@ type idleFirst struct{}
 func (idleFirst) Build(s *lb.Snapshot) lb.Picker {
 	var idle idlePicker
 	for i := range s.Hosts {
-		if i != s.Self && s.Hosts[i].Eligible() {
+		if !s.Hosts[i].IsLocal() && s.Hosts[i].Eligible() {
 			idle.peers = append(idle.peers, i)
 		}
 	}
@@ -41,7 +41,7 @@ func (p *idlePicker) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 }
 
 func ExamplePolicy() {
-	s := &lb.Snapshot{Self: 0, Hosts: []lb.Host{
+	s := &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "a", Weight: 1, Conns: 7, Flags: lb.Local},
 		{ID: "b", Weight: 1, Conns: 2},
 		{ID: "c", Weight: 1},

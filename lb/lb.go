@@ -45,8 +45,8 @@ type Host struct {
 	// have ended. Only the change since LiveThen means something. It keeps counting after
 	// the snapshot was made, and later snapshots share it. For the chooser's own host it
 	// counts the connections that the host serves, and Conns and LiveThen are 0, so this
-	// count is always exact. Nil means that counts are not corrected.
-	Live *atomic.Int32
+	// count is always exact. With the zero Gauge, counts are not corrected.
+	Live Gauge
 	// LiveThen is the value of Live when the report arrived.
 	LiveThen int32
 	// InFlight is the number of requests that the host's server was working on at the time
@@ -66,6 +66,24 @@ type Host struct {
 	Flags Flags
 }
 
+// A Gauge is a read-only view of a count that somebody else keeps. Copies show the same count,
+// and any goroutine may read it. The zero Gauge has no count, and reads 0.
+type Gauge struct{ n *atomic.Int32 }
+
+// GaugeOf returns a view of the counter, which stays the caller's to change.
+func GaugeOf(counter *atomic.Int32) Gauge { return Gauge{counter} }
+
+// Load returns the count as it is now. It costs one atomic load.
+func (g Gauge) Load() int32 {
+	if g.n == nil {
+		return 0
+	}
+	return g.n.Load()
+}
+
+// IsZero reports whether g is the zero Gauge, which differs from a count of 0.
+func (g Gauge) IsZero() bool { return g.n == nil }
+
 // Resources holds the used shares of a host's resources, from 0 (idle) to 1
 // (exhausted). A negative value means unknown.
 type Resources struct {
@@ -84,7 +102,8 @@ type Flags uint8
 
 // The flags. Any but Local keeps new connections away from the host.
 const (
-	// Local marks the chooser's own host.
+	// Local marks the chooser's own host. A snapshot has at most one such host, and none on a
+	// router that serves nothing itself.
 	Local Flags = 1 << iota
 	// Draining marks a host that only finishes the connections that it has.
 	Draining
@@ -107,11 +126,14 @@ func (h *Host) Estimate() int64 {
 // Change returns by how much the live count has grown since the host's report. It is
 // negative if more connections have ended than were handed over.
 func (h *Host) Change() int64 {
-	if h.Live == nil {
+	if h.Live.n == nil {
 		return 0
 	}
-	return int64(h.Live.Load() - h.LiveThen) // wraps like the counter does
+	return int64(h.Live.n.Load() - h.LiveThen) // wraps like the counter does
 }
+
+// IsLocal reports whether the host is the chooser's own.
+func (h *Host) IsLocal() bool { return h.Flags&Local != 0 }
 
 // Eligible reports whether the host may get a new connection.
 func (h *Host) Eligible() bool {
@@ -124,15 +146,24 @@ func (h *Host) Eligible() bool {
 type Snapshot struct {
 	// Hosts are all members that the chooser knows, eligible or not.
 	Hosts []Host
-	// Self is the index of the chooser's own host, -1 on a router that serves
-	// nothing itself.
-	Self int
 	// Members is a hash of all IDs. It is equal on hosts that know the same members, and
 	// changes when these do.
 	Members uint64
 	// Taken is when the snapshot was made, on the clock of Pick's now. Policies that use
 	// the age of reports need it to know their current age. 0 means unknown.
+	// An engine sets it in the snapshots that it passes to policies.
 	Taken time.Duration
+}
+
+// Self returns the index of the chooser's own host, the one with the flag Local, or -1 if there
+// is none. It searches the hosts, so call it in Build and not in Pick.
+func (s *Snapshot) Self() int {
+	for i := range s.Hosts {
+		if s.Hosts[i].IsLocal() {
+			return i
+		}
+	}
+	return -1
 }
 
 // HashMembers returns the value of Snapshot.Members for hosts that are sorted by ID: FNV-1a

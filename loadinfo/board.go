@@ -5,8 +5,9 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 // DefaultPeriod is the time between two reports of a host. Half a second is well
@@ -35,15 +36,15 @@ type BoardConfig struct {
 	// has room for another report.
 	Prove func(r Report, now time.Time) (room bool)
 	// Live returns the counter of flows that this process has handed to a host for a
-	// service, for lb.Host.Live. Both Live and its result may be nil. The board calls it
-	// once and keeps the counter until it forgets the host. The board is locked during the
-	// call, so Live must not call it.
-	Live func(host, service string) *atomic.Int32
+	// service, for lb.Host.Live, as dpr.Engine.Live does. Live may be nil, and its result zero.
+	// The board calls it once and keeps the counter until it forgets the host. The board is
+	// locked during the call, so Live must not call it.
+	Live func(host, service string) lb.Gauge
 	// Alive reports whether a host that sends no reports is nevertheless running, and so
 	// must not be forgotten. It may be nil, and must not call the board.
 	Alive func(host string) bool
-	// Count, if not nil, brings this host's own counts up to date. Tick calls it, and so it
-	// runs before each report.
+	// Count, if not nil, brings this host's own counts up to date, if they have to be polled.
+	// Tick calls it, and so it runs before each report.
 	Count func(now time.Time)
 
 	// These times are longer for a host that reports a longer period of its own.
@@ -114,7 +115,7 @@ type record struct {
 
 // counter is what this process itself knows about a host and a service.
 type counter struct {
-	live *atomic.Int32
+	live lb.Gauge
 	then int32 // its value when the last report came
 }
 
@@ -156,18 +157,17 @@ func (b *Board) find(id string) (at int, found bool) {
 	})
 }
 
-// live returns the counter for a host and a service: have if it is not nil, otherwise a new
-// one.
-func (b *Board) live(host, service string, have *atomic.Int32) *atomic.Int32 {
-	if have == nil && b.cfg.Live != nil {
+// live returns the counter for a host and a service: have, or a new one if that is zero.
+func (b *Board) live(host, service string, have lb.Gauge) lb.Gauge {
+	if have.IsZero() && b.cfg.Live != nil {
 		return b.cfg.Live(host, service)
 	}
 	return have
 }
 
 // note records the counter's value at the time of a report.
-func (r *record) note(id ServiceID, live *atomic.Int32) {
-	if live != nil {
+func (r *record) note(id ServiceID, live lb.Gauge) {
+	if !live.IsZero() {
 		r.live[id] = counter{live, live.Load()}
 	}
 }

@@ -61,7 +61,7 @@ func TestSnapshot(t *testing.T) {
 	mine := new(atomic.Int32)
 	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{
 		ID: "b", Boot: 5, Node: node(2), Weight: new(30),
-		Services: []OwnService{{Name: "www", Conns: mine}, {Name: "mail", Weight: new(7)}},
+		Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(mine)}, {Name: "mail", Weight: new(7)}},
 	})
 	c := says("c", 1, 1, 3, 44)
 	c.Resources = lb.Resources{CPU: 0.25, Memory: -1, Disk: -1, Network: 1}
@@ -72,10 +72,10 @@ func TestSnapshot(t *testing.T) {
 	s := b.Snapshot("www", at(time.Second))
 	require.Equal(t, []lb.Host{
 		{ID: "a", Weight: 100, Conns: 11, Load: Unknown},
-		{ID: "b", Weight: 30, Load: Unknown, Live: mine, Since: 1, Flags: lb.Local},
+		{ID: "b", Weight: 30, Load: Unknown, Live: lb.GaugeOf(mine), Since: 1, Flags: lb.Local},
 		{ID: "c", Weight: 100, Conns: 44, Load: c.Resources, Age: time.Second},
 	}, s.Hosts)
-	require.Equal(t, 1, s.Self)
+	require.Equal(t, 1, s.Self())
 	require.Equal(t, lb.HashMembers(s.Hosts), s.Members)
 	require.Equal(t, int64(9), s.Hosts[1].Estimate())
 
@@ -84,7 +84,7 @@ func TestSnapshot(t *testing.T) {
 	require.Equal(t, uint16(7), mail.Hosts[0].Weight)
 	none := b.Snapshot("nothing", at(0))
 	require.Empty(t, none.Hosts)
-	require.Equal(t, -1, none.Self)
+	require.Equal(t, -1, none.Self())
 }
 
 func TestSnapshotOfRouter(t *testing.T) {
@@ -96,7 +96,7 @@ func TestSnapshotOfRouter(t *testing.T) {
 			require.NoError(t, b.Receive(says("a", 1, 1, 1, 11), at(0)))
 			s := b.Snapshot("www", at(0))
 			require.Equal(t, "a", ids(s))
-			require.Equal(t, -1, s.Self)
+			require.Equal(t, -1, s.Self())
 		})
 	}
 }
@@ -112,7 +112,7 @@ func TestHostsAgreeOnIndexes(t *testing.T) {
 		}
 		s := b.Snapshot("www", at(0))
 		require.Equal(t, "a b c", ids(s))
-		require.Equal(t, self, s.Hosts[s.Self].ID)
+		require.Equal(t, self, s.Hosts[s.Self()].ID)
 		if want == nil {
 			want = s
 		}
@@ -306,22 +306,22 @@ func TestSelfReplacesItsFormerLife(t *testing.T) {
 
 func TestLive(t *testing.T) {
 	counters, asked := map[string]*atomic.Int32{}, 0
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, Live: func(host, service string) *atomic.Int32 {
+	b := NewBoard(BoardConfig{Blackout: NoBlackout, Live: func(host, service string) lb.Gauge {
 		asked++
 		key := host + "/" + service
 		if host == "n" {
-			return nil
+			return lb.Gauge{}
 		}
 		if counters[key] == nil {
 			counters[key] = new(atomic.Int32)
 		}
-		return counters[key]
+		return lb.GaugeOf(counters[key])
 	}})
 	require.NoError(t, b.Receive(says("a", 1, 1, 1, 10), at(0)))
 	require.Zero(t, asked, "the name of the service is not known yet")
 	s := b.Snapshot("www", at(0))
 	live := counters["a/www"]
-	require.Same(t, live, s.Hosts[0].Live)
+	require.True(t, lb.GaugeOf(live) == s.Hosts[0].Live)
 
 	live.Store(4)
 	require.Equal(t, int64(14), s.Hosts[0].Estimate(), "four handed over since the report")
@@ -335,7 +335,7 @@ func TestLive(t *testing.T) {
 
 	require.NoError(t, b.Receive(says("n", 1, 1, 2, 5), at(1)))
 	n := b.Snapshot("www", at(1)).Hosts[1]
-	require.Nil(t, n.Live)
+	require.True(t, n.Live.IsZero())
 	require.Equal(t, int64(5), n.Estimate())
 }
 
@@ -426,7 +426,7 @@ func TestSubscribe(t *testing.T) {
 
 func TestBoardIsConcurrent(t *testing.T) {
 	live := new(atomic.Int32)
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout, Live: func(string, string) *atomic.Int32 { return live }},
+	b := withSelf(t, BoardConfig{Blackout: NoBlackout, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
 		Self{ID: "s", Services: []OwnService{{Name: "www"}}})
 	var wg sync.WaitGroup
 	for g := range 4 {

@@ -27,7 +27,7 @@ func TestBroadcast(t *testing.T) {
 		for i := range 3 {
 			hosts = append(hosts, run(t, n, i, nil))
 		}
-		hosts[2].board.Counter("www").Store(42)
+		hosts[2].conns.Store(42)
 		pass(600 * time.Millisecond)
 		require.Equal(t, "h0:joining h1:joining h2:up", hosts[2].states(), "not heard for long enough")
 		pass(3 * time.Second)
@@ -142,13 +142,13 @@ func TestLargeChangeIsSentEarly(t *testing.T) {
 				n := newNetwork()
 				times := sent(n)
 				h := run(t, n, 1, nil)
-				h.board.Counter("www").Store(tt.was)
+				h.conns.Store(tt.was)
 				pass(3 * time.Second)
 				for was := len(times()); was == len(times()); {
 					pass(time.Millisecond) // until the next regular one
 				}
 				was := len(times())
-				h.board.Counter("www").Store(tt.becomes)
+				h.conns.Store(tt.becomes)
 				pass(DefaultPeriod / 2)
 				require.Equal(t, tt.early, len(times()) > was)
 				h.stop()
@@ -192,7 +192,7 @@ func TestManyChangesAreBounded(t *testing.T) {
 		times := sent(n)
 		h := run(t, n, 1, nil)
 		for range 1000 {
-			h.board.Counter("www").Add(100)
+			h.conns.Add(100)
 			pass(time.Millisecond)
 		}
 		list := times()
@@ -219,7 +219,7 @@ func TestMaxRate(t *testing.T) {
 		pass(5 * time.Second)
 		before := h.cast.Stats()
 		for range 600 {
-			h.board.Counter("www").Add(100)
+			h.conns.Add(100)
 			pass(100 * time.Millisecond)
 			require.NotContains(t, far.states(), "h1:down")
 		}

@@ -8,13 +8,13 @@
 // host, and makes an [lb.Snapshot] for each service, from which a policy of package lb
 // chooses.
 //
+//	var conns atomic.Int32 // +1 and -1 as connections come and go
 //	board := loadinfo.NewBoard(loadinfo.BoardConfig{})
 //	err := board.SetSelf(loadinfo.Self{
 //		ID:       "web-1",
 //		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
-//		Services: []loadinfo.OwnService{{Name: "www"}},
+//		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}},
 //	})
-//	conns := board.Counter("www") // +1 and -1 as connections come and go
 //
 // Package resource measures what else a host may run out of. Package health checks whether
 // its own servers answer.

@@ -3,6 +3,7 @@ package loadinfo_test
 import (
 	"fmt"
 	"net/netip"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -13,27 +14,28 @@ import (
 // Two hosts, and what a Broadcaster does between them: one host's report is encoded, sent,
 // decoded, and put on the other's board.
 func Example() {
+	var conns [2]atomic.Int32
 	a := loadinfo.NewBoard(loadinfo.BoardConfig{})
 	err := a.SetSelf(loadinfo.Self{
 		ID:       "web-1",
 		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
-		Services: []loadinfo.OwnService{{Name: "www"}},
+		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[0])}},
 	})
 	if err != nil {
 		panic(err)
 	}
-	a.Counter("www").Add(3) // three connections came
+	conns[0].Add(3) // three connections came
 
 	b := loadinfo.NewBoard(loadinfo.BoardConfig{Blackout: loadinfo.NoBlackout})
 	err = b.SetSelf(loadinfo.Self{
 		ID:       "web-2",
 		Node:     netip.MustParseAddrPort("10.0.0.2:6080"),
-		Services: []loadinfo.OwnService{{Name: "www"}},
+		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[1])}},
 	})
 	if err != nil {
 		panic(err)
 	}
-	b.Counter("www").Add(9)
+	conns[1].Add(9)
 
 	keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
 	if err != nil {

@@ -9,11 +9,14 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 // network is a broadcast domain in memory: datagrams to the address all go to every socket,
@@ -104,14 +107,16 @@ func (s *sock) Close() error {
 type station struct {
 	board *Board
 	cast  *Broadcaster
+	conns *atomic.Int32
 	stop  func()
 }
 
 // run starts host i of the network, which is named h<i> and serves www.
 func run(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *station {
 	t.Helper()
+	conns := new(atomic.Int32)
 	board := withSelf(t, BoardConfig{}, Self{
-		ID: fmt.Sprint("h", i), Node: node(i), Services: []OwnService{{Name: "www"}},
+		ID: fmt.Sprint("h", i), Node: node(i), Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	})
 	cfg := BroadcasterConfig{Board: board, Conn: n.listen(i), To: []netip.AddrPort{all}, Logger: slog.New(slog.DiscardHandler)}
 	if change != nil {
@@ -122,7 +127,7 @@ func run(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *stat
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- cast.Run(ctx) }()
-	return &station{board, cast, func() {
+	return &station{board, cast, conns, func() {
 		cancel()
 		require.NoError(t, <-done)
 	}}

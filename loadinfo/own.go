@@ -2,7 +2,6 @@ package loadinfo
 
 import (
 	"net/netip"
-	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -29,7 +28,7 @@ type own struct {
 type ownService struct {
 	name      string
 	id        ServiceID
-	conns     *atomic.Int32
+	conns     lb.Gauge
 	requests  *Requests // may be nil
 	weight    uint16
 	healthy   bool

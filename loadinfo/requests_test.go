@@ -2,10 +2,13 @@ package loadinfo
 
 import (
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 func TestRequests(t *testing.T) {
@@ -50,8 +53,8 @@ func TestRequestsEndOnce(t *testing.T) {
 }
 
 func TestCountsAreNeverNegative(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
-	count := b.Counter("www")
+	var count atomic.Int32
+	b := withSelf(t, BoardConfig{}, Self{ID: "self", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
 	for _, by := range []int32{-1, 1, -1, -1, 1, 1} { // some end out of order, or twice
 		count.Add(by)
 		r, _ := b.Report(at(0))

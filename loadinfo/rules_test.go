@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 var servesWWW = Self{ID: "me", Boot: 5, Node: node(9), Services: []OwnService{{Name: "www"}}}
@@ -37,12 +39,13 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 
 func TestChangingCountsAreWatchedClosely(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var b *Board
-		b = withSelf(t, BoardConfig{Count: func(time.Time) { b.Counter("www").Add(1) }}, servesWWW)
+		var conns atomic.Int32
+		b := withSelf(t, BoardConfig{Count: func(time.Time) { conns.Add(1) }},
+			Self{ID: "me", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
-		require.GreaterOrEqual(t, b.Counter("www").Load(), int32(time.Second/DefaultMinInterval))
+		require.GreaterOrEqual(t, conns.Load(), int32(time.Second/DefaultMinInterval))
 	})
 }
 
@@ -216,7 +219,7 @@ func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 
 func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
 	var handed atomic.Int32
-	b := withSelf(t, BoardConfig{Live: func(_, _ string) *atomic.Int32 { return &handed }}, servesWWW)
+	b := withSelf(t, BoardConfig{Live: func(_, _ string) lb.Gauge { return lb.GaugeOf(&handed) }}, servesWWW)
 	now := hear(t, b, 0, 0)
 	handed.Add(3)
 	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())

@@ -5,7 +5,6 @@ import (
 	"math"
 	"net/netip"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -40,8 +39,9 @@ type OwnService struct {
 	// Name is the service's name, the same on all hosts.
 	Name string
 	// Conns is the number of established connections of the service that this host serves.
-	// Whoever counts them owns it. If it is nil the board makes one: see Board.Counter.
-	Conns *atomic.Int32
+	// It is reported to peers, and is what policies see for this host. Give lb.GaugeOf a counter
+	// of your own, or what dpr.Engine.Live returns for this host. The zero Gauge reports 0.
+	Conns lb.Gauge
 	// Weight is the host's capacity for this service, up to 65535. Nil means the host's
 	// Weight, and 0 no new connections.
 	Weight *int
@@ -120,9 +120,6 @@ func (s OwnService) build(host uint16) (ownService, error) {
 	if s.Name == "" {
 		return o, fmt.Errorf("loadinfo: Self.Services: a service without a name")
 	}
-	if o.conns == nil {
-		o.conns = new(atomic.Int32)
-	}
 	var err error
 	if o.weight, err = weight(s.Weight, host); err != nil {
 		return o, fmt.Errorf("loadinfo: weight of service %q: %w", s.Name, err)
@@ -193,18 +190,6 @@ func (b *Board) change(f func(*own)) {
 		f(&b.self)
 		b.notify()
 	}
-}
-
-// Counter returns the counter of this host's established connections of a service, or nil
-// if it does not serve it. Its value is reported to peers, and is what policies see for
-// this host.
-func (b *Board) Counter(service string) *atomic.Int32 {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if s := b.self.service(HashService(service)); s != nil {
-		return s.conns
-	}
-	return nil
 }
 
 // Report returns this host's report at now, to be sent. Each has the next sequence number.

@@ -17,13 +17,13 @@ func TestOwnReport(t *testing.T) {
 	b := NewBoard(BoardConfig{Blackout: NoBlackout})
 	_, ok := b.Report(at(0))
 	require.False(t, ok, "before SetSelf there is nothing to say")
+	var www, mail atomic.Int32
 	require.NoError(t, b.SetSelf(Self{
 		ID: "h1", Boot: 5, Node: node(1), Dialled: []netip.Addr{node(1).Addr()},
-		Services: []OwnService{{Name: "www"}, {Name: "mail", Weight: new(0), Unhealthy: true}},
+		Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&www)}, {Name: "mail", Conns: lb.GaugeOf(&mail), Weight: new(0), Unhealthy: true}},
 	}))
-	b.Counter("www").Store(12)
-	b.Counter("mail").Store(-3)
-	require.Nil(t, b.Counter("nothing"))
+	www.Store(12)
+	mail.Store(-3)
 	want := Report{
 		ID: "h1", Boot: 5, Seq: 1, Weight: defaultWeight, Node: node(1), Dialled: []netip.Addr{node(1).Addr()},
 		Resources: Unknown,
@@ -106,7 +106,7 @@ func TestReportsAreCountedFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, counted := new(atomic.Int32), uint32(0)
 		b := withSelf(t, BoardConfig{Count: func(time.Time) { counted++; conns.Store(int32(counted)) }},
-			Self{ID: "a", Services: []OwnService{{Name: "www", Conns: conns}}})
+			Self{ID: "a", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}}})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*DefaultPeriod)
 		defer cancel()
 		pace := func() (period, least time.Duration) { return DefaultPeriod, DefaultMinInterval }

@@ -202,7 +202,7 @@ func TestSince(t *testing.T) {
 	b := withSelf(t, BoardConfig{}, serving)
 	own := func(now time.Duration) time.Duration {
 		s := b.Snapshot("www", at(now))
-		return s.Hosts[s.Self].Since
+		return s.Hosts[s.Self()].Since
 	}
 	require.Equal(t, time.Duration(1), own(0))
 	require.Equal(t, time.Minute, own(time.Minute))
@@ -261,7 +261,7 @@ func TestSorted(t *testing.T) {
 		s := b.Snapshot("www", now)
 		require.True(t, slices.IsSortedFunc(s.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) }))
 		if b.self.set {
-			require.Equal(t, b.self.ID, s.Hosts[s.Self].ID)
+			require.Equal(t, b.self.ID, s.Hosts[s.Self()].ID)
 		}
 		seen[len(names)] = true
 	}

@@ -20,12 +20,12 @@ func (b *Board) Snapshot(service string, now time.Time) *lb.Snapshot {
 	id := HashService(service)
 	b.ask(id, service)
 	b.self.touch(now)
-	s := &lb.Snapshot{Self: -1, Hosts: make([]lb.Host, 0, len(b.order)+1)}
-	own, serves := b.self.host(id, now)
+	s := &lb.Snapshot{Hosts: make([]lb.Host, 0, len(b.order)+1)}
+	own, pending := b.self.host(id, now)
 	pool := b.pool(id, now)
 	for _, rec := range b.order {
-		if serves && s.Self < 0 && own.ID < rec.report.ID {
-			s.Self, s.Hosts = len(s.Hosts), append(s.Hosts, own)
+		if pending && own.ID < rec.report.ID {
+			s.Hosts, pending = append(s.Hosts, own), false
 		}
 		if said := rec.report.service(id); said != nil {
 			if state := b.stateIn(pool, rec, now); state != Down {
@@ -33,8 +33,8 @@ func (b *Board) Snapshot(service string, now time.Time) *lb.Snapshot {
 			}
 		}
 	}
-	if serves && s.Self < 0 {
-		s.Self, s.Hosts = len(s.Hosts), append(s.Hosts, own)
+	if pending {
+		s.Hosts = append(s.Hosts, own)
 	}
 	s.Members = lb.HashMembers(s.Hosts)
 	return s
@@ -50,7 +50,7 @@ func (b *Board) ask(id ServiceID, service string) {
 	b.services[id] = service
 	for name, rec := range b.hosts {
 		if rec.report.service(id) != nil {
-			rec.note(id, b.live(name, service, nil))
+			rec.note(id, b.live(name, service, lb.Gauge{}))
 		}
 	}
 }

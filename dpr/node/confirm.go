@@ -118,7 +118,7 @@ func byPeer(list []tracking.Question) map[dpr.PeerID][]tracking.Question {
 func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 	by := make(map[dpr.PeerID]loadinfo.Member)
 	for _, m := range c.board.Members(time.Now()) {
-		if id := c.engine.PeerID(m.ID); id != 0 {
+		if id := tracking.Of(c.engine).PeerID(m.ID); id != 0 {
 			by[id] = m
 		}
 	}
@@ -183,7 +183,7 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 	}
 	var asking sync.WaitGroup
 	for i := range peers {
-		if id := c.engine.PeerID(peers[i].ID); id != 0 && len(flows[id]) > 0 {
+		if id := tracking.Of(c.engine).PeerID(peers[i].ID); id != 0 && len(flows[id]) > 0 {
 			asking.Go(func() {
 				for some := range slices.Chunk(flows[id], maxQuestions) {
 					c.forgetGone(ctx, &peers[i], some)

@@ -88,8 +88,9 @@ func TestDistrustedHostIsTriedAgain(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		own := n.sockets["web"]
 		own.Live.Store(1)
+		none := lb.GaugeOf(new(atomic.Int32))
 		usable := func(second int64, ownWeight uint16) bool {
-			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Weight: ownWeight, Live: new(atomic.Int32)}, {ID: "b", Weight: 1, Live: new(atomic.Int32)}, {ID: "c"}}}
+			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Weight: ownWeight, Live: none, Flags: lb.Local}, {ID: "b", Weight: 1, Live: none}, {ID: "c"}}}
 			n.trust.mark(snap, "web", own, time.Unix(second, 0))
 			require.Zero(t, snap.Hosts[1].Flags&^lb.Unhealthy)
 			return snap.Hosts[1].Eligible()
@@ -104,7 +105,7 @@ func TestDistrustedHostIsTriedAgain(t *testing.T) {
 		require.True(t, usable(10, 0), "this host cannot serve instead")
 		require.False(t, usable(38, 1))
 		require.True(t, usable(39, 1))
-		require.NotPanics(t, func() { n.trust.mark(&lb.Snapshot{Self: -1}, "web", own, time.Now()) })
+		require.NotPanics(t, func() { n.trust.mark(&lb.Snapshot{}, "web", own, time.Now()) })
 		require.Empty(t, s.logged())
 	})
 }

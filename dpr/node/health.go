@@ -214,7 +214,7 @@ func (m *monitor) failing(reported []lb.Host, snap *lb.Snapshot, service string)
 	for _, h := range reported {
 		switch {
 		case h.Flags&lb.Unhealthy == 0:
-		case h.Flags&lb.Local == 0:
+		case !h.IsLocal():
 			hosts = append(hosts, h.ID)
 		case another: // with no alternative, this host keeps its flows
 			hosts = append(hosts, "")
@@ -280,7 +280,6 @@ func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
 		snap.Hosts = append(snap.Hosts, h)
 	}
 	slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-	snap.Self = slices.IndexFunc(snap.Hosts, func(h lb.Host) bool { return h.Flags&lb.Local != 0 })
 	snap.Members = lb.HashMembers(snap.Hosts)
 }
 

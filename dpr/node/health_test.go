@@ -67,7 +67,7 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		snap := n.board.Snapshot("web", time.Now())
 		m.addServers(snap, "web", time.Now().Add(time.Minute))
 		require.Len(t, snap.Hosts, 4, "a server hides a peer with its ID")
-		require.Equal(t, 3, snap.Self)
+		require.Equal(t, 3, snap.Self())
 		require.Equal(t, lb.HashMembers(snap.Hosts), snap.Members)
 		require.Equal(t, time.Minute, snap.Hosts[0].Since)
 		require.Zero(t, snap.Hosts[0].Conns)

@@ -164,8 +164,9 @@ func TestWhenASuspectIsSkipped(t *testing.T) {
 		tt.there.judge(&stay{now: tt.here}, now)
 		require.Equal(t, tt.want, tt.there, name)
 	}
-	h := lb.Host{Live: new(atomic.Int32), LiveThen: 90, Conns: 5}
-	h.Live.Store(100)
+	var live atomic.Int32
+	h := lb.Host{Live: lb.GaugeOf(&live), LiveThen: 90, Conns: 5}
+	live.Store(100)
 	require.EqualValues(t, 15, present(&h))
 }
 
@@ -181,7 +182,7 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 		<-p.changed
 	}
 	for range 100 { // in any order of the map
-		snap := &lb.Snapshot{Self: -1, Hosts: []lb.Host{{ID: "b"}}}
+		snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "b"}}}
 		p.mark(snap, "web")
 		require.Zero(t, snap.Hosts[0].Flags)
 	}

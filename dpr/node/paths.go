@@ -94,13 +94,11 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 	for _, server := range s.plain(peers) {
 		servers = append(servers, dpr.Peer{Name: server.ID, MTU: ways[server.ID].mtu, Mute: true, Servers: server.Services})
 	}
-	if err := n.engine.SetPeers(slices.Concat(routers, servers)); err != nil {
+	live := slices.Concat(routers, servers)
+	if err := n.engine.SetPeers(live); err != nil {
 		return err
 	}
-	all := slices.Concat(routers, dead, servers)
-	for i := range all {
-		all[i].ID = n.engine.PeerID(all[i].Name)
-	}
+	all := slices.Insert(live, len(routers), dead...)
 	if err := errors.Join(n.host.Kernel.SetPeers(all), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
 		return fmt.Errorf("tunnels to peers: %w", err)
 	}

@@ -320,7 +320,7 @@ func (p *prober) mark(s *lb.Snapshot, service string) {
 	}
 	working := p.working(service)
 	for i := range s.Hosts {
-		if i != s.Self && len(working[s.Hosts[i].ID]) == 0 {
+		if !s.Hosts[i].IsLocal() && len(working[s.Hosts[i].ID]) == 0 {
 			s.Hosts[i].Flags |= lb.Unhealthy
 		}
 	}

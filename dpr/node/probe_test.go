@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -183,10 +184,10 @@ func TestWhatAnswersAProbe(t *testing.T) {
 			require.Equal(t, tt.why == "", p.all()["b"][0].OK)
 			require.Equal(t, tt.why == "", p.broken("web") == nil)
 			require.Empty(t, p.broken("mail"))
-			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a"}, {ID: "b"}, {ID: "unprobed"}}}
+			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Flags: lb.Local}, {ID: "b"}, {ID: "unprobed"}}}
 			p.mark(snap, "web")
 			for i, usable := range []bool{true, tt.why == "", false} {
-				require.Equal(t, usable, snap.Hosts[i].Flags == 0, i)
+				require.Equal(t, usable, snap.Hosts[i].Flags&^lb.Local == 0, i)
 			}
 			p.mark(snap, "mail")
 			require.Equal(t, lb.Unhealthy, snap.Hosts[1].Flags)
@@ -250,7 +251,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		for i, p := range probes {
 			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet, header.SYN|header.ACK)
 			require.Contains(t, []netip.Addr{n.cfg.Addr, syn.Destination().Addr()}, syn.Source().Addr())
-			require.Equal(t, n.engine.PeerID("b"), p.Peer)
+			require.Equal(t, tracking.Of(n.engine).PeerID("b"), p.Peer)
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)
 			require.NoError(t, dprtest.Check(p.Bytes()))

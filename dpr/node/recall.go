@@ -137,7 +137,7 @@ func (r *recaller) ask(ctx context.Context, m *loadinfo.Member, dialled []netip.
 func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr) bool {
 	r.n.wiring.Lock() // so that the kernel knows each peer that the engine knows
 	defer r.n.wiring.Unlock()
-	peer, now := r.n.engine.PeerID(host), time.Now()
+	peer, now := tracking.Of(r.n.engine).PeerID(host), time.Now()
 	for _, f := range flows {
 		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
 		if !open || !covered(dialled, f.Dialled.Addr()) {

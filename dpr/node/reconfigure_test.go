@@ -31,7 +31,7 @@ type handTo string
 
 func (p handTo) Build(s *lb.Snapshot) lb.Picker {
 	i := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return h.ID == string(p) && h.Eligible() })
-	if i < 0 || i == s.Self {
+	if i < 0 || s.Hosts[i].IsLocal() {
 		return policies.Stay{}.Build(s)
 	}
 	return sameHost(i)

@@ -165,7 +165,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 3)
-		require.Equal(t, n.engine.Clock(now), policy.last.Taken)
+		require.Equal(t, 10*n.cfg.Period, policy.last.Taken)
 		require.Equal(t, now, n.trust.stayOf("b", "web").at)
 		n.prober.on = true
 		require.False(t, usable())

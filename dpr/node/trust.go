@@ -118,17 +118,18 @@ type trust struct {
 // mark temporarily keeps a service's new connections away from hosts where they end much sooner than
 // here, provided that this host can serve them.
 func (t *trust) mark(snap *lb.Snapshot, service string, own tracking.Sockets, now time.Time) {
-	if snap.Self < 0 || !snap.Hosts[snap.Self].Eligible() {
+	self := snap.Self()
+	if self < 0 || !snap.Hosts[self].Eligible() {
 		return
 	}
 	if own.Opened == nil {
 		return
 	}
-	here := t.stayOf(snap.Hosts[snap.Self].ID, service)
+	here := t.stayOf(snap.Hosts[self].ID, service)
 	here.note(own.Live.Load(), own.Opened.Load(), now)
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		if i == snap.Self || h.Live == nil {
+		if i == self || h.Live.IsZero() {
 			continue
 		}
 		s := t.stayOf(h.ID, service)

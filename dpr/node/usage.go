@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -56,10 +57,7 @@ func (u usage) busy(service string) bool { return u.conns(service) > 0 || u.hand
 
 // conns returns the number of the service's connections that this host serves.
 func (u usage) conns(service string) int {
-	if c := u.engine.Serving(service); c != nil {
-		return int(c.Load())
-	}
-	return 0
+	return int(tracking.Of(u.engine).Serving(service).Load())
 }
 
 // handedOver returns the number of the service's connections that peers serve.

@@ -92,7 +92,7 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 
 // handToPeer makes an established connection that "b" serves.
 func handToPeer(n *Node, client string) tracking.Question {
-	q := tracking.Question{Peer: n.engine.PeerID("b"), Client: addrPorts(client)[0], Dialled: addrPorts("192.0.2.1:80")[0]}
+	q := tracking.Question{Peer: tracking.Of(n.engine).PeerID("b"), Client: addrPorts(client)[0], Dialled: addrPorts("192.0.2.1:80")[0]}
 	tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: q.Client, Dialled: q.Dialled, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
 }
@@ -332,7 +332,7 @@ func TestRefreshFollowsTheBoard(t *testing.T) {
 		report, _ := n.board.Report(time.Now())
 		require.EqualValues(t, 7, report.Services[0].Conns)
 		require.Equal(t, loadinfo.Up, report.State)
-		require.True(t, tracking.Of(n.engine).Enter(&flowsTo(n.engine.PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
+		require.True(t, tracking.Of(n.engine).Enter(&flowsTo(tracking.Of(n.engine).PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
 		n.refresh(<-time.After(48 * time.Hour))
 		require.Empty(t, s.peers, "the silent peer is forgotten")
 	})
@@ -343,7 +343,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		cfg, b, at := n.cfg, n.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: n.engine.PeerID("b")}, time.Now())
+		tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Dialled}}
 			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Dialled: b.Dialled, Services: services}, time.Now()))
@@ -397,7 +397,7 @@ func (l *flowList) Forget(f *tracking.Carried)        { l.forgotten = append(l.f
 // A busy host has more connections that have just ended than fit in one query.
 func TestAllEndedFlowsAreSettled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		closing := tracking.Carried{Proto: dpr.TCP, State: dpr.Closing, Peer: n.engine.PeerID("b")}
+		closing := tracking.Carried{Proto: dpr.TCP, State: dpr.Closing, Peer: tracking.Of(n.engine).PeerID("b")}
 		list := &flowList{flows: slices.Repeat([]tracking.Carried{closing}, 2*maxQuestions+1)}
 		n.confirmer.offload = list
 		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {

@@ -58,7 +58,7 @@ func newScenery(service string, policy lb.Policy, s *lb.Snapshot) *scenery {
 	}
 	for _, i := range x.index {
 		h := s.Hosts[i]
-		h.Live = nil
+		h.Live = lb.Gauge{}
 		x.hosts = append(x.hosts, h)
 	}
 	return x
@@ -67,7 +67,7 @@ func newScenery(service string, policy lb.Policy, s *lb.Snapshot) *scenery {
 // rank sorts this host first, then by connections, and hosts that may get no connections last.
 func rank(s *lb.Snapshot, i int32) int {
 	switch h := &s.Hosts[i]; {
-	case int(i) == s.Self:
+	case s.Hosts[i].IsLocal():
 		return -1
 	case !h.Eligible():
 		return 1<<31 - 1

@@ -18,9 +18,7 @@ import (
 func snapshotOf(conns ...int32) *lb.Snapshot {
 	s := new(lb.Snapshot)
 	for i, n := range conns {
-		live := new(atomic.Int32)
-		live.Store(n)
-		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("h%02d", i+1), Weight: 100, Live: live})
+		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("h%02d", i+1), Weight: 100, Conns: uint32(n)})
 	}
 	s.Hosts[0].Flags = lb.Local
 	return s
@@ -35,12 +33,13 @@ func TestChoicesAreRemembered(t *testing.T) {
 	made := new(choices)
 	s := snapshotOf(14, 10, 3)
 	s.Hosts[2].Flags = lb.Draining
-	s.Taken = time.Minute
+	var handed atomic.Int32
+	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&handed), time.Minute
 	picker := watchedFor(made, policies.HomeOrOther{}).Build(s)
 	for conn := range uint64(keptChoices + 10) {
 		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
 	}
-	s.Hosts[1].Live.Store(99)
+	handed.Store(99)
 	all := made.all()
 	require.Len(t, all, keptChoices)
 	require.NotContains(t, all, uint64(9))
@@ -62,7 +61,7 @@ func TestExplanations(t *testing.T) {
 	drained := snapshotOf(5, 1)
 	drained.Hosts[0].Weight = 0
 	many := snapshotOf(make([]int32, 20)...)
-	many.Hosts[0].Live.Store(50)
+	many.Hosts[0].Conns = 50
 	for _, tt := range []struct {
 		name   string
 		policy lb.Policy

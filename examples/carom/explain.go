@@ -68,7 +68,7 @@ func (c *madeChoice) explain(self string) *whyView {
 			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: flagWords(h.Flags),
 			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Compared: compared[i],
 		})
-		if h.Flags&lb.Local != 0 {
+		if h.IsLocal() {
 			view.Candidates[i].Age = 0
 		}
 	}
@@ -131,7 +131,7 @@ func excuse(v *candidateView) string {
 // by connections and the flow's hash, and have no memory.
 func (c *madeChoice) compared() (list [maxSeen]bool) {
 	x := c.scene
-	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.Flags&lb.Local != 0 })
+	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.IsLocal() })
 	switch x.policy.(type) {
 	case policies.HomeOrOther, policies.LeastConnections:
 	default:
@@ -150,7 +150,7 @@ func (c *madeChoice) compared() (list [maxSeen]bool) {
 			hosts[j].Conns = math.MaxInt32
 		}
 		hosts[i].Conns = 0
-		again := x.policy.Build(&lb.Snapshot{Hosts: hosts, Self: own}).Pick(c.flow, time.Duration(0))
+		again := x.policy.Build(&lb.Snapshot{Hosts: hosts}).Pick(c.flow, time.Duration(0))
 		list[i] = again.Do == lb.Send && again.Host == i
 	}
 	return list

@@ -296,7 +296,7 @@ func encode(t *testing.T, r *loadinfo.Report, keys *loadinfo.Keyring) []byte {
 type switchable struct{ do *atomic.Int32 }
 
 func (p switchable) Build(s *lb.Snapshot) lb.Picker {
-	other := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return h.Flags&lb.Local == 0 && h.Eligible() })
+	other := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return !h.IsLocal() && h.Eligible() })
 	return switchablePicker{p, other}
 }
 

@@ -44,6 +44,7 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
+	"time"
 
 	"github.com/songgao/water"
 
@@ -73,7 +74,8 @@ func main() {
 // run hands all connections from the TUN to the peer, and gives the kernel what the peer hands
 // over, until ctx is done.
 func run(ctx context.Context, addr, peer, service netip.Addr) error {
-	engine, err := newEngine(service)
+	peers := []dpr.Peer{{Name: "peer", Node: netip.AddrPortFrom(peer, gue.Port)}}
+	engine, err := newEngine(service, peers)
 	if err != nil {
 		return err
 	}
@@ -88,7 +90,7 @@ func run(ctx context.Context, addr, peer, service netip.Addr) error {
 		return err
 	}
 	defer uplink.Close()
-	err = uplink.SetPeers([]dpr.Peer{{ID: engine.PeerID("peer"), Node: netip.AddrPortFrom(peer, gue.Port)}})
+	err = uplink.SetPeers(peers)
 	if err != nil {
 		return err
 	}
@@ -103,18 +105,17 @@ func run(ctx context.Context, addr, peer, service netip.Addr) error {
 
 // newEngine returns an engine that hands all connections to the peer, since this host is
 // draining.
-func newEngine(service netip.Addr) (*dpr.Engine, error) {
+func newEngine(service netip.Addr, peers []dpr.Peer) (*dpr.Engine, error) {
 	engine, err := dpr.New(dpr.Config{
-		Services:   []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{service}}},
-		TrackLocal: true, // no BPF program filters out local flows
+		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{service}}},
 	})
 	if err != nil {
 		return nil, err
 	}
 	hosts := []lb.Host{{ID: "here", Flags: lb.Local | lb.Draining}, {ID: "peer", Weight: 1}}
 	err = errors.Join(
-		engine.SetPeers([]dpr.Peer{{Name: "peer"}}),
-		engine.SetSnapshot("web", policies.HomeOrOther{}, &lb.Snapshot{Hosts: hosts}),
+		engine.SetPeers(peers),
+		engine.SetSnapshot("web", policies.HomeOrOther{}, &lb.Snapshot{Hosts: hosts}, time.Now()),
 	)
 	return engine, err
 }

@@ -39,7 +39,7 @@ func (p *packer) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	for i := range p.s.Hosts {
 		switch h := &p.s.Hosts[i]; {
 		case !h.Eligible() || h.Estimate() >= p.full:
-		case i == p.s.Self:
+		case h.IsLocal():
 			return lb.Choice{Do: lb.Serve}
 		default:
 			return lb.Choice{Do: lb.Send, Host: i}
@@ -61,26 +61,26 @@ func main() {
 // second host.
 func day(w io.Writer, policy lb.Policy) {
 	fmt.Fprintln(w, "hour     a    b    c    d")
-	hosts := make([]lb.Host, 4)
+	hosts, conns := make([]lb.Host, 4), make([]atomic.Int32, 4)
 	for i := range hosts {
-		hosts[i] = lb.Host{ID: string(rune('a' + i)), Weight: 1, Live: new(atomic.Int32)}
+		hosts[i] = lb.Host{ID: string(rune('a' + i)), Weight: 1, Live: lb.GaugeOf(&conns[i])}
 	}
 	hosts[1].Flags = lb.Local
-	picker := policy.Build(&lb.Snapshot{Hosts: hosts, Self: 1})
+	picker := policy.Build(&lb.Snapshot{Hosts: hosts})
 	random := rand.New(rand.NewPCG(1, 2))
-	var open []*lb.Host // by connection
+	var open []int // the host of each connection
 	for hour, want := range []int{5, 15, 40, 70, 100, 60, 25, 5} {
 		for len(open) > want { // any of them ends
 			i := random.IntN(len(open))
-			open[i].Live.Add(-1)
+			conns[open[i]].Add(-1)
 			open[i], open = open[len(open)-1], open[:len(open)-1]
 		}
 		for len(open) < want {
-			h := &hosts[1]
+			h := 1
 			if c := picker.Pick(lb.Flow{Conn: random.Uint64()}, 0); c.Do == lb.Send {
-				h = &hosts[c.Host]
+				h = c.Host
 			}
-			h.Live.Add(1)
+			conns[h].Add(1)
 			open = append(open, h)
 		}
 		fmt.Fprintf(w, "%02d:00", 6+2*hour)

@@ -56,9 +56,8 @@ func (r *replay) configure() error {
 			snap.Hosts = append(snap.Hosts, h)
 		}
 		slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-		snap.Self = slices.IndexFunc(snap.Hosts, func(h lb.Host) bool { return h.ID == r.self.ID })
 		snap.Members = lb.HashMembers(snap.Hosts)
-		if err := r.engine.SetSnapshot(s.Name, r.policy, snap); err != nil {
+		if err := r.engine.SetSnapshot(s.Name, r.policy, snap, r.now); err != nil {
 			return err
 		}
 	}
@@ -95,8 +94,8 @@ func (r *replay) packet(data []byte, at time.Time) error {
 	p := dpr.NewPackets(1, max(len(data), headerRoom))[0]
 	p.Len = copy(p.Buf[p.Off:], data)
 	p.GSO = r.superFrame(data)
-	if r.uplink != "" {
-		p.Peer = r.engine.PeerID(r.uplink)
+	if i := slices.IndexFunc(r.peers, func(p dpr.Peer) bool { return p.Name == r.uplink }); i >= 0 {
+		p.Peer = r.peers[i].ID
 	}
 	pkts := []dpr.Packet{p}
 	r.engine.Process(pkts, r.now)
@@ -165,7 +164,7 @@ func (r *replay) write(at time.Time, p *dpr.Packet, comment string) error {
 
 func (r *replay) peerName(id dpr.PeerID) string {
 	for i := range r.peers {
-		if r.engine.PeerID(r.peers[i].Name) == id {
+		if r.peers[i].ID == id {
 			return r.peers[i].Name
 		}
 	}

@@ -55,7 +55,7 @@ func newEngine(room int, policy lb.Policy) (*engine, error) {
 	if err := e.SetPeers(peers); err != nil {
 		return nil, err
 	}
-	if err := e.SetSnapshot("web", policy, snap); err != nil {
+	if err := e.SetSnapshot("web", policy, snap, time.Now()); err != nil {
 		return nil, err
 	}
 	return (&engine{Engine: e, now: time.Now()}).batches(32, dprtest.SYN), nil

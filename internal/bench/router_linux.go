@@ -159,7 +159,7 @@ type away struct{}
 
 func (away) Build(s *lb.Snapshot) lb.Picker {
 	for i := range s.Hosts {
-		if i != s.Self && s.Hosts[i].Eligible() {
+		if !s.Hosts[i].IsLocal() && s.Hosts[i].Eligible() {
 			return to(i)
 		}
 	}

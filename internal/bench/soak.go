@@ -79,13 +79,13 @@ func (s *soak) setPeers(names ...string) error {
 	if err := s.engine.SetPeers(peers); err != nil {
 		return err
 	}
-	s.peer = s.engine.PeerID("h1")
+	s.peer = tracking.Of(s.engine).PeerID("h1")
 	snap := &lb.Snapshot{}
 	for _, name := range []string{"h0", "h1", "h2", "never a peer"} {
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snap.Hosts[0].Flags = lb.Local
-	return errors.Join(s.engine.SetSnapshot("tcp", soakPolicy{}, snap), s.engine.SetSnapshot("udp", soakPolicy{}, snap))
+	return errors.Join(s.engine.SetSnapshot("tcp", soakPolicy{}, snap, time.Now()), s.engine.SetSnapshot("udp", soakPolicy{}, snap, time.Now()))
 }
 
 // soakPolicy gives equal shares of the connections to this host, to two peers and to
@@ -203,7 +203,7 @@ func (s *soak) open() (n int) {
 		}
 	}
 	for _, service := range []string{"tcp", "udp"} {
-		n += abs(int(s.engine.Serving(service).Load()))
+		n += abs(int(tracking.Of(s.engine).Serving(service).Load()))
 	}
 	return n
 }

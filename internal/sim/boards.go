@@ -31,7 +31,7 @@ func newBoards(s *simulation) *boards {
 func (v *boards) config(c *chooser) loadinfo.BoardConfig {
 	return loadinfo.BoardConfig{
 		Period: v.period(), MaxHosts: len(v.hosts),
-		Live: func(host, _ string) *atomic.Int32 { return v.count(c, number(host)) },
+		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(v.count(c, number(host))) },
 	}
 }
 

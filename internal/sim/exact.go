@@ -25,7 +25,7 @@ func (v *exact) moved(int32, state) {
 	v.hosts, v.version = make([]lb.Host, 0, len(v.simulation.hosts)), v.version+1
 	for i := range v.simulation.hosts {
 		h := &v.simulation.hosts[i]
-		x := lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(i)), Live: &h.conns}
+		x := lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(i)), Live: lb.GaugeOf(&h.conns)}
 		switch h.state {
 		case gone:
 			x.Flags = lb.Unhealthy
@@ -37,9 +37,14 @@ func (v *exact) moved(int32, state) {
 }
 
 func (v *exact) pick(c *chooser, f lb.Flow) (int32, bool) {
+	if c.home != none { // all choosers share the hosts, so each marks its own only while it picks
+		own := &v.hosts[c.home]
+		own.Flags |= lb.Local
+		defer func() { own.Flags &^= lb.Local }()
+	}
 	if c.sight.built != v.version {
 		c.snapshot = &lb.Snapshot{
-			Hosts: v.hosts, Self: int(c.home), Members: lb.HashMembers(v.hosts), Taken: origin + v.now,
+			Hosts: v.hosts, Members: lb.HashMembers(v.hosts), Taken: origin + v.now,
 		}
 		c.picker, c.sight.built = c.policy.Build(c.snapshot), v.version
 	}

@@ -48,12 +48,12 @@ type crew struct {
 }
 
 func newCrew(n int, seed uint64, trial int) *crew {
-	c := &crew{snapshot: lb.Snapshot{Hosts: make([]lb.Host, n), Self: none}, counts: make([]atomic.Int32, n)}
+	c := &crew{snapshot: lb.Snapshot{Hosts: make([]lb.Host, n)}, counts: make([]atomic.Int32, n)}
 	prefix := strconv.FormatUint(hash(uint64(trial), seed), 36) + "-"
 	id := []byte(prefix)
 	for i := range c.snapshot.Hosts {
 		id = strconv.AppendInt(id[:len(prefix)], int64(i)+1e8, 10) // all have the same length, so they are sorted
-		c.snapshot.Hosts[i] = lb.Host{ID: string(id), Weight: 1, Live: &c.counts[i]}
+		c.snapshot.Hosts[i] = lb.Host{ID: string(id), Weight: 1, Live: lb.GaugeOf(&c.counts[i])}
 	}
 	c.snapshot.Members = lb.HashMembers(c.snapshot.Hosts)
 	return c
@@ -79,7 +79,7 @@ func LargestShare(p lb.Policy, n, keys int, seed uint64) float64 {
 func Disruption(p lb.Policy, n, removed, keys int, seed uint64) (moved, needless float64) {
 	r := rand.New(rand.NewPCG(seed, 6))
 	c := newCrew(n, seed, 0)
-	left := lb.Snapshot{Hosts: append([]lb.Host(nil), c.snapshot.Hosts...), Self: none}
+	left := lb.Snapshot{Hosts: append([]lb.Host(nil), c.snapshot.Hosts...)}
 	for _, i := range distinct(r, removed, n, none) {
 		left.Hosts[i].Flags = lb.Unhealthy
 	}

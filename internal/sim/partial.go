@@ -40,18 +40,18 @@ func newPartial(s *simulation) *partial {
 func (v *partial) open(c *chooser) {
 	members := slices.Clone(c.sight.peers)
 	own := &c.sight.own
-	*own = lb.Snapshot{Self: -1}
+	*own = lb.Snapshot{}
 	if c.home != none {
-		own.Self, _ = slices.BinarySearch(members, c.home)
-		members = slices.Insert(members, own.Self, c.home)
+		at, _ := slices.BinarySearch(members, c.home)
+		members = slices.Insert(members, at, c.home)
 	}
 	own.Hosts = make([]lb.Host, len(members))
 	c.sight.counts, c.sight.heard = make([]atomic.Int32, len(members)), make([]time.Duration, len(members))
 	for i, n := range members {
 		h := &v.hosts[n]
-		own.Hosts[i] = lb.Host{ID: h.id, Live: &c.sight.counts[i], Flags: lb.Unhealthy}
+		own.Hosts[i] = lb.Host{ID: h.id, Live: lb.GaugeOf(&c.sight.counts[i]), Flags: lb.Unhealthy}
 		if c.sight.heard[i] = never; n == c.home {
-			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: &h.conns, Flags: lb.Local}
+			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: lb.GaugeOf(&h.conns), Flags: lb.Local}
 		}
 	}
 	own.Members = lb.HashMembers(own.Hosts)
@@ -80,7 +80,7 @@ func (v *partial) moved(n int32, to state) {
 		v.open(c)
 		return
 	}
-	c.sight.own.Hosts[c.sight.own.Self].Flags |= lb.Draining
+	c.sight.own.Hosts[v.place(c, n)].Flags |= lb.Draining
 	c.sight.news = true
 }
 

@@ -11,7 +11,8 @@ import (
 // shared is the view of hosts that share one board. A chooser knows two things better than
 // the board: its own count and its own redirects. They are added before it picks and
 // removed afterwards: the hosts of the only snapshot point to counters that hold these
-// differences. So the memory for a chooser is only what it knows itself.
+// differences, and its own host has the flag lb.Local meanwhile. So the memory
+// for a chooser is only what it knows itself.
 type shared struct {
 	*simulation
 	board    *loadinfo.Board
@@ -40,7 +41,7 @@ func newShared(s *simulation) *shared {
 	}
 	v.board = loadinfo.NewBoard(loadinfo.BoardConfig{
 		Period: s.period(), MaxHosts: s.sc.Hosts,
-		Live: func(host, _ string) *atomic.Int32 { return &v.better[number(host)] },
+		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(&v.better[number(host)]) },
 	})
 	v.board.Snapshot(serviceName, clock(0)) // from now on it asks for the counters
 	for i := range s.choosers {
@@ -81,9 +82,7 @@ func (v *shared) pick(c *chooser, f lb.Flow) (int32, bool) {
 	}
 	v.wear(c)
 	if c.picker == nil {
-		c.sight.own = *v.snapshot
-		c.sight.own.Self = int(v.placeOf(c.home))
-		c.snapshot = &c.sight.own
+		c.snapshot = v.snapshot
 		c.picker = c.policy.Build(c.snapshot)
 	}
 	return v.choose(c, f)
@@ -140,9 +139,15 @@ func (v *shared) undress() {
 	if v.worn.home != none {
 		v.better[v.worn.home].Store(0)
 	}
+	if at := v.placeOf(v.worn.home); at != none {
+		v.snapshot.Hosts[at].Flags &^= lb.Local
+	}
 }
 
 func (v *shared) dress(c *chooser) {
+	if at := v.placeOf(c.home); at != none {
+		v.snapshot.Hosts[at].Flags |= lb.Local
+	}
 	for host, x := range c.sight.changes {
 		if x.since != v.heard[host] {
 			delete(c.sight.changes, host) // the latest report includes it

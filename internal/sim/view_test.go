@@ -28,7 +28,7 @@ func (p *spy) look(c *chooser) {
 		want := p.posted[n] + p.mine[[2]int32{c.number, n}] - p.then[[2]int32{c.number, n}]
 		if n == c.home {
 			want = int64(p.s.hosts[n].conns.Load())
-			require.Equal(p.t, i, c.snapshot.Self)
+			require.Equal(p.t, i, c.snapshot.Self())
 		}
 		require.Equal(p.t, max(want, 0), h.Estimate(), "host %d as chooser %d sees it at %v", n, c.number, p.s.now)
 		p.looked++

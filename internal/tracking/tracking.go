@@ -40,6 +40,11 @@ type Control interface {
 	Handed(host, service string) uint32
 	// Open returns how many of those are still open.
 	Open(host, service string) int
+	// PeerID returns the ID of the peer with this name, or 0.
+	PeerID(host string) PeerID
+	// Serving returns the number of connections that this host serves, by its sockets if these
+	// are counted. It is as old as the last choice, Tick or Count.
+	Serving(service string) lb.Gauge
 	// Count updates the counts of the connections that this host serves.
 	Count(now time.Time)
 	// Hash returns what policies see of a flow.

@@ -48,7 +48,7 @@ func (p *Affinity) Build(s *lb.Snapshot) lb.Picker {
 		d = 2
 	}
 	d = min(d, MaxD, len(m.list))
-	return &affinity{ring: r, hosts: s.Hosts, d: d, margin: margin(p.Gain, 1), by: p.By, self: s.Self}
+	return &affinity{ring: r, hosts: s.Hosts, d: d, margin: margin(p.Gain, 1), by: p.By, self: s.Self()}
 }
 
 type affinity struct {

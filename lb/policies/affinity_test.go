@@ -2,7 +2,6 @@ package policies
 
 import (
 	"slices"
-	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -111,7 +110,7 @@ func TestAffinityBalances(t *testing.T) {
 	most := func(p lb.Policy) int {
 		s, rnd := crowd(10), seeded(73)
 		for i := range s.Hosts {
-			s.Hosts[i].Live = new(atomic.Int32)
+			s.Hosts[i].Live = newGauge()
 		}
 		return fill(p, s, 1000, rnd)
 	}

@@ -72,7 +72,7 @@ func TestBoundedLoadAgainstOracle(t *testing.T) {
 // returns the host of each.
 func settleAll(t *testing.T, p *BoundedLoad, s *lb.Snapshot, flows []lb.Flow) (hosts []string) {
 	for i := range s.Hosts {
-		s.Hosts[i].Live = new(atomic.Int32)
+		s.Hosts[i].Live = newGauge()
 	}
 	picker, capacity := p.Build(s), 0.0
 	for k, f := range flows {
@@ -82,7 +82,7 @@ func settleAll(t *testing.T, p *BoundedLoad, s *lb.Snapshot, flows []lb.Flow) (h
 		}
 		h := &s.Hosts[picker.Pick(f, 0).Host]
 		require.Less(t, h.Estimate(), int64(math.Ceil(capacity*float64(h.Weight)*(1-rounding))))
-		h.Live.Add(1)
+		counter(h.Live).Add(1)
 		hosts = append(hosts, h.ID)
 	}
 	return hosts
@@ -113,14 +113,14 @@ func TestBoundedLoadIsBounded(t *testing.T) {
 func insert(s *lb.Snapshot, perWeight float64, flows []lb.Flow) (hosts []string, met int) {
 	live := make([]atomic.Int32, len(s.Hosts))
 	for i := range s.Hosts {
-		s.Hosts[i].Live, s.Hosts[i].LiveThen = &live[i], 0
+		s.Hosts[i].Live, s.Hosts[i].LiveThen = gaugeOf(&live[i]), 0
 	}
 	p := &BoundedLoad{}
 	picker := p.Build(s).(*boundedLoad)
 	picker.capacity = perWeight
 	for _, f := range flows {
 		h := &s.Hosts[picker.Pick(f, 0).Host]
-		h.Live.Add(1)
+		counter(h.Live).Add(1)
 		hosts = append(hosts, h.ID)
 		met += 1
 		d := draws(f.Conn)
@@ -180,11 +180,11 @@ func TestBoundedLoadFreezesItsCapacity(t *testing.T) {
 func TestBoundedLoadAllFull(t *testing.T) {
 	s := crowd(4)
 	for i := range s.Hosts {
-		s.Hosts[i].Live = new(atomic.Int32)
+		s.Hosts[i].Live = newGauge()
 	}
 	picker := new(BoundedLoad).Build(s)
 	for _, f := range randomFlows(4000, 63) {
-		s.Hosts[picker.Pick(f, 0).Host].Live.Add(1)
+		counter(s.Hosts[picker.Pick(f, 0).Host].Live).Add(1)
 	}
 	for _, h := range s.Hosts {
 		require.InDelta(t, 1000, h.Estimate(), 50)

@@ -50,7 +50,7 @@ func (p *BoundedLoad) Build(s *lb.Snapshot) lb.Picker {
 		conns += s.Hosts[h.host].Estimate()
 		weight += int64(h.weight)
 	}
-	b := &boundedLoad{ring: r, hosts: s.Hosts, by: p.By, self: s.Self}
+	b := &boundedLoad{ring: r, hosts: s.Hosts, by: p.By, self: s.Self()}
 	if weight > 0 {
 		b.capacity = p.freeze(float64(conns+1) / float64(weight))
 	}

@@ -11,9 +11,9 @@ import (
 // itself is as old as the snapshot.
 func reported(s *lb.Snapshot) *lb.Snapshot {
 	own := *s
-	if s.Self >= 0 && s.Self < len(s.Hosts) && s.Hosts[s.Self].Live != nil {
+	if self := s.Self(); self >= 0 && !s.Hosts[self].Live.IsZero() {
 		own.Hosts = slices.Clone(s.Hosts)
-		h := &own.Hosts[s.Self]
+		h := &own.Hosts[self]
 		h.LiveThen = h.Live.Load()
 	}
 	return &own

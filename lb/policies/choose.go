@@ -20,7 +20,7 @@ func candidatesOf(s *lb.Snapshot) candidates {
 	for i := range s.Hosts {
 		switch {
 		case !s.Hosts[i].Eligible():
-		case i == s.Self:
+		case s.Hosts[i].IsLocal():
 			c.home = i
 		default:
 			c.peers = append(c.peers, int32(i))

@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -18,7 +19,7 @@ import (
 
 // table returns a snapshot of hosts with weight 10 and the given numbers of connections.
 func table(self int, conns ...uint32) *lb.Snapshot {
-	s := &lb.Snapshot{Self: self}
+	s := &lb.Snapshot{}
 	for i, n := range conns {
 		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("h%03d", i), Weight: 10, Conns: n})
 	}
@@ -26,6 +27,22 @@ func table(self int, conns ...uint32) *lb.Snapshot {
 		s.Hosts[self].Flags |= lb.Local
 	}
 	return s
+}
+
+// counters has the counter behind each gauge that the tests made.
+var counters sync.Map
+
+func gaugeOf(c *atomic.Int32) lb.Gauge {
+	counters.Store(lb.GaugeOf(c), c)
+	return lb.GaugeOf(c)
+}
+
+func newGauge() lb.Gauge { return gaugeOf(new(atomic.Int32)) }
+
+// counter returns what a gauge shows, for the test to change as a router would.
+func counter(g lb.Gauge) *atomic.Int32 {
+	c, _ := counters.Load(g)
+	return c.(*atomic.Int32)
 }
 
 // saying makes all other reported values proportional to the number of connections.
@@ -46,8 +63,8 @@ func served(t *testing.T, s *lb.Snapshot, c lb.Choice) int {
 	t.Helper()
 	switch {
 	case c == lb.Choice{}:
-		return s.Self
-	case c.Do != lb.Send || c.Host == s.Self:
+		return s.Self()
+	case c.Do != lb.Send || c.Host == s.Self():
 		require.Fail(t, "neither serves here nor sends to a peer", "%+v", c)
 	}
 	return c.Host
@@ -186,10 +203,10 @@ func TestNobodyEligible(t *testing.T) {
 		"draining":       away(func(h *lb.Host) { h.Flags |= lb.Draining }),
 		"stale":          away(func(h *lb.Host) { h.Flags |= lb.Stale }),
 		"unhealthy":      away(func(h *lb.Host) { h.Flags |= lb.Unhealthy }),
-		"empty":          {Self: -1},
-		"router, all 0":  {Self: -1, Hosts: []lb.Host{{ID: "a"}, {ID: "b"}}},
+		"empty":          {},
+		"router, all 0":  {Hosts: []lb.Host{{ID: "a"}, {ID: "b"}}},
 		"alone":          table(0, 1000),
-		"alone, weight0": {Self: 0, Hosts: []lb.Host{{ID: "a"}}},
+		"alone, weight0": {Hosts: []lb.Host{{ID: "a", Flags: lb.Local}}},
 	} {
 		for policy, p := range every() {
 			t.Run(name+"/"+policy, func(t *testing.T) {
@@ -298,14 +315,6 @@ func TestWeightsChangeWhileChoosing(t *testing.T) {
 	}
 }
 
-// set() above makes an empty snapshot whose Self is 0: a caller's mistake that
-// must not end the process either.
-func TestEmptySnapshotWithSelf(t *testing.T) {
-	for policy, p := range every() {
-		require.Zero(t, p.Build(&lb.Snapshot{}).Pick(lb.Flow{Conn: 1}, 0), policy)
-	}
-}
-
 func TestWeightZeroGetsNothing(t *testing.T) {
 	for policy, p := range every() {
 		t.Run(policy, func(t *testing.T) {
@@ -344,14 +353,14 @@ func TestNoStampede(t *testing.T) {
 			for self := range hosts {
 				s := table(self, 100, 100, 100, 0, 100, 100, 100, 100, 100, 100)
 				for i := range s.Hosts {
-					s.Hosts[i].Live = new(atomic.Int32)
+					s.Hosts[i].Live = newGauge()
 				}
 				tables, pickers = append(tables, s), append(pickers, tt.policy.Build(s))
 			}
 			for range flows {
 				entry := rnd.IntN(hosts)
 				to := served(t, tables[entry], pickers[entry].Pick(flow(rnd), 0))
-				tables[entry].Hosts[to].Live.Add(1)
+				counter(tables[entry].Hosts[to].Live).Add(1)
 				got[to]++
 			}
 			require.LessOrEqual(t, float64(slices.Max(got)), (tt.share+0.01)*flows, "%v", got)
@@ -375,12 +384,12 @@ func TestOwnRedirectsCountAtOnce(t *testing.T) {
 	s := table(0, 0, 3, 4)
 	own := new(atomic.Int32)
 	own.Store(6)
-	s.Hosts[0].Live = own
-	s.Hosts[1].Live, s.Hosts[2].Live = new(atomic.Int32), new(atomic.Int32)
+	s.Hosts[0].Live = gaugeOf(own)
+	s.Hosts[1].Live, s.Hosts[2].Live = newGauge(), newGauge()
 	picker, got := LeastConnections{}.Build(s), []int{0, 0, 0}
 	for i := range 20 {
 		to := served(t, s, picker.Pick(lb.Flow{Conn: uint64(i)}, 0))
-		s.Hosts[to].Live.Add(1)
+		counter(s.Hosts[to].Live).Add(1)
 		got[to]++
 	}
 	require.Equal(t, []int{5, 8, 7}, got, "20 more than 6, 3 and 4 are 11 each; a tie stays at home")
@@ -408,7 +417,7 @@ func BenchmarkPick(b *testing.B) {
 		s.Taken = time.Hour
 		for i := range s.Hosts {
 			h := &s.Hosts[i]
-			h.Conns, h.Live = uint32(rnd.IntN(50)), new(atomic.Int32)
+			h.Conns, h.Live = uint32(rnd.IntN(50)), newGauge()
 			h.InFlight, h.Latency = uint32(rnd.IntN(50)), time.Duration(rnd.IntN(50))*time.Millisecond
 			h.Load.CPU, h.Age = rnd.Float32(), 250*time.Millisecond
 		}

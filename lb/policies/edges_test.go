@@ -3,7 +3,6 @@ package policies
 import (
 	"fmt"
 	"math"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -14,8 +13,8 @@ import (
 
 func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 	s := table(0, 0, 0)
-	s.Hosts[0].Live = new(atomic.Int32)
-	s.Hosts[0].Live.Store(7)
+	s.Hosts[0].Live = newGauge()
+	counter(s.Hosts[0].Live).Store(7)
 	Prequal{}.Build(s)
 	require.EqualValues(t, 7, s.Hosts[0].Estimate())
 	require.Zero(t, reported(s).Hosts[0].Estimate(), "the copy counts from now")

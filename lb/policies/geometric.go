@@ -85,7 +85,7 @@ func (p *Geometric) Build(s *lb.Snapshot) lb.Picker {
 	}
 	return &geometric{
 		regions: p.kept.get(m, p.regions), hosts: s.Hosts,
-		d: min(d, MaxD), ties: p.Ties, by: p.By, self: s.Self,
+		d: min(d, MaxD), ties: p.Ties, by: p.By, self: s.Self(),
 	}
 }
 

@@ -18,10 +18,10 @@ import (
 
 // named returns n hosts whose places depend on trial.
 func named(n, trial int) *lb.Snapshot {
-	s := &lb.Snapshot{Self: -1}
+	s := &lb.Snapshot{}
 	live := make([]atomic.Int32, n)
 	for i := range n {
-		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("%d/%d", trial, i), Weight: 1, Live: &live[i]})
+		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("%d/%d", trial, i), Weight: 1, Live: gaugeOf(&live[i])})
 	}
 	return s
 }
@@ -30,7 +30,7 @@ func named(n, trial int) *lb.Snapshot {
 func fill(p lb.Policy, s *lb.Snapshot, n int, rnd *rand.Rand) int {
 	picker := p.Build(s)
 	for range n {
-		s.Hosts[picker.Pick(flow(rnd), 0).Host].Live.Add(1)
+		counter(s.Hosts[picker.Pick(flow(rnd), 0).Host].Live).Add(1)
 	}
 	most := int64(0)
 	for i := range s.Hosts {

@@ -40,12 +40,12 @@ func moved(before, after []string, gone ...string) (all, needless int) {
 
 // without returns the snapshot after the host has left.
 func without(s *lb.Snapshot, host int) *lb.Snapshot {
-	return &lb.Snapshot{Self: s.Self, Hosts: slices.Delete(slices.Clone(s.Hosts), host, host+1)}
+	return &lb.Snapshot{Hosts: slices.Delete(slices.Clone(s.Hosts), host, host+1)}
 }
 
 // away returns the snapshot with flags set for a host.
 func away(s *lb.Snapshot, host int, f lb.Flags) *lb.Snapshot {
-	t := &lb.Snapshot{Self: s.Self, Hosts: slices.Clone(s.Hosts)}
+	t := &lb.Snapshot{Hosts: slices.Clone(s.Hosts)}
 	t.Hosts[host].Flags |= f
 	return t
 }
@@ -92,9 +92,7 @@ func TestAllHostsAgree(t *testing.T) {
 			a, rnd := hashing()[policy].Build(s), seeded(31)
 			var others []lb.Picker
 			for self := range s.Hosts {
-				own := *s
-				own.Self = self
-				others = append(others, old.Build(&own))
+				others = append(others, old.Build(away(s, self, lb.Local)))
 			}
 			for range 1000 {
 				f := flow(rnd)
@@ -237,7 +235,7 @@ func TestHashingAgainstOracle(t *testing.T) {
 				picker := tt.policy.Build(s)
 				for range 50 {
 					f := flow(rnd)
-					require.Equal(t, to(tt.oracle(s, f.Conn), s.Self), picker.Pick(f, 0), "%+v", s)
+					require.Equal(t, to(tt.oracle(s, f.Conn), s.Self()), picker.Pick(f, 0), "%+v", s)
 				}
 			}
 		})

@@ -33,7 +33,7 @@ type Holders struct {
 
 // Build implements [lb.Policy].
 func (p Holders) Build(s *lb.Snapshot) lb.Picker {
-	return &holders{p.Load.Build(s).(*resourceLoad), p.Then.Build(s), s.Self}
+	return &holders{p.Load.Build(s).(*resourceLoad), p.Then.Build(s), s.Self()}
 }
 
 // Validate returns an error if Then is missing.

@@ -1,7 +1,6 @@
 package policies
 
 import (
-	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -11,10 +10,10 @@ import (
 
 // library returns three hosts with ten connections each.
 func library(self int, used [3]float32, holds ...[]uint64) *lb.Snapshot {
-	s := &lb.Snapshot{Self: self}
+	s := &lb.Snapshot{}
 	for i, id := range []string{"a", "b", "c"} {
 		s.Hosts = append(s.Hosts, lb.Host{
-			ID: id, Weight: 1, Holds: holds[i], Live: new(atomic.Int32), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: used[i]},
+			ID: id, Weight: 1, Holds: holds[i], Live: newGauge(), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: used[i]},
 		})
 	}
 	if self >= 0 {
@@ -58,7 +57,7 @@ func TestHoldersCount(t *testing.T) {
 	p := policy.Build(s)
 	for range 3 { // one more would leave no room
 		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, p.Pick(lb.Flow{Object: 7}, 0))
-		s.Hosts[1].Live.Add(1)
+		counter(s.Hosts[1].Live).Add(1)
 	}
 	require.Equal(t, lb.Choice{Fetch: true}, p.Pick(lb.Flow{Object: 7}, 0))
 }

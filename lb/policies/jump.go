@@ -28,7 +28,7 @@ func (p Jump) Build(s *lb.Snapshot) lb.Picker {
 			j.accept[i], j.some = uint64(h.Weight), true
 		}
 	}
-	return &placed{j, p.By, s.Self}
+	return &placed{j, p.By, s.Self()}
 }
 
 type jump struct {

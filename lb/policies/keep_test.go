@@ -22,10 +22,10 @@ func TestKeep(t *testing.T) {
 			for range 3000 {
 				s := somewhere(rnd)
 				own := new(atomic.Int32)
-				if s.Self >= 0 {
-					h := &s.Hosts[s.Self]
+				if s.Self() >= 0 {
+					h := &s.Hosts[s.Self()]
 					own.Store(int32(min(h.Conns, 1000)))
-					h.Conns, h.Live = 0, own
+					h.Conns, h.Live = 0, gaugeOf(own)
 				}
 				picker := policy.Build(s).(lb.Keeper)
 				n := picker.Keep()

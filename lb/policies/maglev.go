@@ -38,7 +38,7 @@ func (p *Maglev) Build(s *lb.Snapshot) lb.Picker {
 	table := p.kept.get(membersOf(s), func(m members) maglev {
 		return newMaglev(m, p.Size)
 	})
-	return &placed{table, p.By, s.Self}
+	return &placed{table, p.By, s.Self()}
 }
 
 type maglev []int32 // the hosts

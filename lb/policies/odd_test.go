@@ -80,18 +80,21 @@ func TestOddParameters(t *testing.T) {
 func requireChooses(t *testing.T, p lb.Policy) {
 	t.Helper()
 	for _, n := range []int{0, 1, 3} {
-		s := &lb.Snapshot{Self: n - 1, Taken: time.Second}
+		s := &lb.Snapshot{Taken: time.Second}
 		for i := range n {
 			s.Hosts = append(s.Hosts, lb.Host{
 				ID: string(rune('a' + i)), Weight: uint16(1 + i), Conns: uint32(3 * i), InFlight: uint32(i), Load: lb.Resources{CPU: 0.5},
 				Latency: time.Duration(i) * time.Millisecond, Since: time.Duration(i+1) * time.Second, Age: time.Second,
 			})
 		}
+		if n > 0 {
+			s.Hosts[n-1].Flags = lb.Local
+		}
 		q := p.Build(s)
 		d := draws(n)
 		for range 100 {
 			c := q.Pick(lb.Flow{Conn: d.next(), Client: d.next(), Object: d.next()}, 2*time.Second)
-			require.True(t, c.Do != lb.Send || c.Host >= 0 && c.Host < n && c.Host != s.Self, "%+v of %d", c, n)
+			require.True(t, c.Do != lb.Send || c.Host >= 0 && c.Host < n && c.Host != s.Self(), "%+v of %d", c, n)
 		}
 	}
 }

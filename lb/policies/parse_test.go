@@ -102,7 +102,7 @@ func TestParseKnowsEveryName(t *testing.T) {
 	for _, name := range Names() {
 		p, err := Parse(name)
 		require.NoError(t, err)
-		require.NotNil(t, p.Build(&lb.Snapshot{Self: -1}))
+		require.NotNil(t, p.Build(&lb.Snapshot{}))
 	}
 }
 

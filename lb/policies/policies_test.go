@@ -22,7 +22,7 @@ func among(s *lb.Snapshot, peers []int, margin int64) odds {
 	for i := range out {
 		out[i] = new(big.Rat)
 	}
-	here := s.Self
+	here := s.Self()
 	if here < 0 {
 		here = len(s.Hosts)
 	}
@@ -39,7 +39,7 @@ func among(s *lb.Snapshot, peers []int, margin int64) odds {
 		}
 	}
 	stay := len(best) == 0 ||
-		s.Self >= 0 && s.Hosts[s.Self].Eligible() && load(best[0], 0).Cmp(load(s.Self, margin)) >= 0
+		s.Self() >= 0 && s.Hosts[s.Self()].Eligible() && load(best[0], 0).Cmp(load(s.Self(), margin)) >= 0
 	if stay {
 		best = []int{here}
 	}
@@ -51,7 +51,7 @@ func among(s *lb.Snapshot, peers []int, margin int64) odds {
 
 func eligiblePeers(s *lb.Snapshot) (peers []int) {
 	for i := range s.Hosts {
-		if i != s.Self && s.Hosts[i].Eligible() {
+		if !s.Hosts[i].IsLocal() && s.Hosts[i].Eligible() {
 			peers = append(peers, i)
 		}
 	}
@@ -75,7 +75,7 @@ func combinations(of []int, k int) (all [][]int) {
 // if it may serve.
 func drawn(s *lb.Snapshot, d int, margin int64) odds {
 	peers := eligiblePeers(s)
-	if s.Self >= 0 && s.Hosts[s.Self].Eligible() {
+	if s.Self() >= 0 && s.Hosts[s.Self()].Eligible() {
 		d--
 	}
 	sets := combinations(peers, min(d, len(peers)))
@@ -95,8 +95,8 @@ func drawn(s *lb.Snapshot, d int, margin int64) odds {
 func weighted(s *lb.Snapshot) odds {
 	out, sum := among(s, nil, 0), int64(0)
 	all := eligiblePeers(s)
-	if s.Self >= 0 && s.Hosts[s.Self].Eligible() {
-		all = append(all, s.Self)
+	if s.Self() >= 0 && s.Hosts[s.Self()].Eligible() {
+		all = append(all, s.Self())
 	}
 	for _, i := range all {
 		sum += int64(s.Hosts[i].Weight)
@@ -114,7 +114,7 @@ func weighted(s *lb.Snapshot) odds {
 
 // somewhere returns a small random snapshot in which anything may happen.
 func somewhere(rnd *rand.Rand) *lb.Snapshot {
-	s := &lb.Snapshot{Self: -1}
+	s := &lb.Snapshot{}
 	for i := range rnd.IntN(7) {
 		h := lb.Host{ID: fmt.Sprint(i), Weight: uint16(1 + rnd.IntN(3)), Conns: uint32(rnd.IntN(6))}
 		switch rnd.IntN(8) {
@@ -128,7 +128,9 @@ func somewhere(rnd *rand.Rand) *lb.Snapshot {
 		s.Hosts = append(s.Hosts, h)
 	}
 	if len(s.Hosts) > 0 {
-		s.Self = rnd.IntN(len(s.Hosts)+1) - 1
+		if self := rnd.IntN(len(s.Hosts)+1) - 1; self >= 0 {
+			s.Hosts[self].Flags |= lb.Local
+		}
 	}
 	return s
 }

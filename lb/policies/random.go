@@ -22,7 +22,7 @@ func (Random) Build(s *lb.Snapshot) lb.Picker {
 	for k, i := range all {
 		weights[k] = float64(s.Hosts[i].Weight)
 	}
-	return &random{newAlias(all, weights), s.Self}
+	return &random{newAlias(all, weights), s.Self()}
 }
 
 type random struct {

@@ -6,7 +6,6 @@ import (
 	"math/big"
 	"math/rand/v2"
 	"slices"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,11 +22,11 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 	peers := eligiblePeers(s)
 	if full < 0 {
 		full = len(s.Hosts)
-		if s.Self >= 0 {
-			full = s.Self
+		if s.Self() >= 0 {
+			full = s.Self()
 		}
 	}
-	home := s.Self >= 0 && s.Hosts[s.Self].Eligible()
+	home := s.Self() >= 0 && s.Hosts[s.Self()].Eligible()
 	if draw = min(draw, len(peers)+1); home || draw > len(peers) {
 		draw--
 	}
@@ -39,13 +38,13 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 	for _, set := range sets {
 		best := slices.Clone(set)
 		if home {
-			best = append(best, s.Self)
+			best = append(best, s.Self())
 		}
 		best = slices.DeleteFunc(best, func(i int) bool { return math.IsInf(score(i), 1) })
 		if len(best) == 0 {
 			best = peers
 			if home {
-				best = append(slices.Clone(peers), s.Self)
+				best = append(slices.Clone(peers), s.Self())
 			}
 			best = slices.DeleteFunc(slices.Clone(best), func(i int) bool { return math.IsInf(score(i), 1) })
 		}
@@ -54,8 +53,8 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 			least = min(least, score(i))
 		}
 		best = slices.DeleteFunc(best, func(i int) bool { return score(i) > least })
-		if slices.Contains(best, s.Self) {
-			best = []int{s.Self}
+		if slices.Contains(best, s.Self()) {
+			best = []int{s.Self()}
 		}
 		if len(best) == 0 {
 			best = []int{full}
@@ -74,8 +73,8 @@ func reporting(s *lb.Snapshot, rnd *rand.Rand) {
 		h.InFlight, h.Latency = uint32(rnd.IntN(4)), time.Duration(rnd.IntN(4))*time.Millisecond
 		h.Load = lb.Resources{CPU: 0.25 * float32(rnd.IntN(5)), Memory: 0.25 * float32(rnd.IntN(6)-1), Disk: -1}
 		if rnd.IntN(2) == 0 {
-			h.Live = new(atomic.Int32)
-			h.Live.Store(int32(rnd.IntN(3)))
+			h.Live = newGauge()
+			counter(h.Live).Store(int32(rnd.IntN(3)))
 		}
 	}
 }
@@ -91,12 +90,12 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 	if p.WhenFull == lb.Refuse {
 		full = len(s.Hosts)
 	}
-	if len(eligiblePeers(s)) == 0 && (s.Self < 0 || !s.Hosts[s.Self].Eligible()) {
+	if len(eligiblePeers(s)) == 0 && (s.Self() < 0 || !s.Hosts[s.Self()].Eligible()) {
 		return among(s, nil, 0)
 	}
 	return rated(s, p.D, full, func(i int) float64 {
 		h, sent := &s.Hosts[i], 0.0
-		if i != s.Self && h.Live != nil {
+		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
 			sent = float64(h.Live.Load() - h.LiveThen)
 		}
 		memory := float64(h.Load.Memory)
@@ -115,7 +114,7 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 func (p Prequal) slow(s *lb.Snapshot) odds {
 	flying := func(i int) int64 {
 		h := s.Hosts[i]
-		if i != s.Self && h.Live != nil {
+		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
 			return max(0, int64(h.InFlight)+int64(h.Live.Load()-h.LiveThen))
 		}
 		return int64(h.InFlight)
@@ -145,7 +144,7 @@ func (p Prequal) slow(s *lb.Snapshot) odds {
 func slowPeak(s *lb.Snapshot, d int) odds {
 	return rated(s, d, -1, func(i int) float64 {
 		h, pending := s.Hosts[i], float64(s.Hosts[i].InFlight)
-		if i != s.Self && h.Live != nil {
+		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
 			pending += float64(h.Live.Load() - h.LiveThen)
 		}
 		if h.Latency == 0 && pending > 0 {
@@ -234,15 +233,15 @@ func TestResourceAdmission(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := table(-1, 0)
-			s.Hosts[0].Weight, s.Hosts[0].Load.CPU, s.Hosts[0].Live = tt.weight, 0.5, new(atomic.Int32)
+			s.Hosts[0].Weight, s.Hosts[0].Load.CPU, s.Hosts[0].Live = tt.weight, 0.5, newGauge()
 			tt.policy.Demand = lb.Resources{CPU: 0.1}
 			picker := tt.policy.Build(s)
 			for range tt.admitted {
 				require.Equal(t, lb.Choice{Do: lb.Send}, picker.Pick(lb.Flow{}, 0))
-				s.Hosts[0].Live.Add(1)
+				counter(s.Hosts[0].Live).Add(1)
 			}
 			require.Equal(t, tt.full, picker.Pick(lb.Flow{}, 0))
-			s.Hosts[0].Live.Add(-1)
+			counter(s.Hosts[0].Live).Add(-1)
 			require.Equal(t, lb.Choice{Do: lb.Send}, picker.Pick(lb.Flow{}, 0), "one has ended")
 		})
 	}
@@ -295,7 +294,7 @@ func TestPeakEWMAScore(t *testing.T) {
 func TestPeakEWMAForgetsHostsThatAreGone(t *testing.T) {
 	p := new(PeakEWMA)
 	for i := range 10 {
-		p.Build(&lb.Snapshot{Self: -1, Hosts: []lb.Host{{ID: fmt.Sprint(i), Weight: 1}}})
+		p.Build(&lb.Snapshot{Hosts: []lb.Host{{ID: fmt.Sprint(i), Weight: 1}}})
 	}
 	require.Len(t, p.hosts, 1)
 }

@@ -33,7 +33,7 @@ func (p Rendezvous) Build(s *lb.Snapshot) lb.Picker {
 		r.hosts = append(r.hosts, scored{n.next(), 1 / float64(h.weight), int(h.host)})
 		r.equal = r.equal && h.weight == m.list[0].weight
 	}
-	return &placed{r, p.By, s.Self}
+	return &placed{r, p.By, s.Self()}
 }
 
 type rendezvous struct {

@@ -41,7 +41,7 @@ const maxPoints = 10_000
 func (p *Ring) Build(s *lb.Snapshot) lb.Picker {
 	points := pointsOr(p.Points, ringPoints)
 	r := p.kept.get(membersOf(s), func(m members) *ring { return newRing(m, points) })
-	return &placed{r, p.By, s.Self}
+	return &placed{r, p.By, s.Self()}
 }
 
 func pointsOr(points, def int) int {

@@ -35,9 +35,9 @@ func (p *RoundRobin) Build(s *lb.Snapshot) lb.Picker {
 
 // picker hands out the turns of order, which is one round.
 func (p *RoundRobin) picker(s *lb.Snapshot, order []int32) lb.Picker {
-	r := &roundRobin{turn: &p.turn, self: s.Self, order: order}
-	if s.Self >= 0 && len(order) > 0 {
-		r.start = uint64(len(order) * s.Self / len(s.Hosts))
+	r := &roundRobin{turn: &p.turn, self: s.Self(), order: order}
+	if r.self >= 0 && len(order) > 0 {
+		r.start = uint64(len(order) * r.self / len(s.Hosts))
 	}
 	return r
 }

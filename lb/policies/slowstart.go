@@ -63,7 +63,7 @@ const (
 
 // Build implements [lb.Policy].
 func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
-	q := &slowStart{full: p.Policy.Build(s), picks: &p.picks, self: s.Self}
+	q := &slowStart{full: p.Policy.Build(s), picks: &p.picks, self: s.Self()}
 	keyed, hashes := q.full.(keyer)
 	factors := p.factors(s)
 	if hashes {
@@ -142,7 +142,7 @@ type youngster struct {
 // movers lists the new hosts for policies that hash, nil if there are none.
 func movers(s *lb.Snapshot, factors []float64) (young []youngster) {
 	for _, i := range ready(s) {
-		if factors[i] >= warm || int(i) == s.Self {
+		if factors[i] >= warm || s.Hosts[i].IsLocal() {
 			continue
 		}
 		if young == nil {
@@ -171,7 +171,7 @@ func (p *SlowStart) paced(s *lb.Snapshot, factors []float64) (young []youngster)
 		h := &s.Hosts[i]
 		has, known := p.young[h.ID]
 		behind := float64(h.Estimate())*weight < conns*float64(h.Weight)
-		if int(i) == s.Self || factors[i] >= warm && !(known && behind) {
+		if s.Hosts[i].IsLocal() || factors[i] >= warm && !(known && behind) {
 			continue
 		}
 		if !known {

@@ -59,7 +59,7 @@ type cluster struct {
 
 func (c *cluster) join(conns uint32, came time.Duration) {
 	id := fmt.Sprintf("H%d", 1+len(c.hosts))
-	c.hosts = append(c.hosts, lb.Host{ID: id, Weight: 100, Conns: conns, Live: new(atomic.Int32)})
+	c.hosts = append(c.hosts, lb.Host{ID: id, Weight: 100, Conns: conns, Live: newGauge()})
 	c.came = append(c.came, came)
 }
 
@@ -67,7 +67,7 @@ func (c *cluster) join(conns uint32, came time.Duration) {
 func (c *cluster) second(p lb.Policy) []int {
 	got := make([]int, len(c.hosts))
 	for range 2 {
-		s := &lb.Snapshot{Self: -1, Hosts: slices.Clone(c.hosts), Taken: c.now}
+		s := &lb.Snapshot{Hosts: slices.Clone(c.hosts), Taken: c.now}
 		for i := range s.Hosts {
 			s.Hosts[i].Since = c.now - c.came[i]
 		}
@@ -75,7 +75,7 @@ func (c *cluster) second(p lb.Policy) []int {
 		for range 50 {
 			c.flow++
 			to := picker.Pick(lb.Flow{Conn: scramble(c.flow), Client: scramble(c.flow)}, c.now).Host
-			c.hosts[to].Live.Add(1)
+			counter(c.hosts[to].Live).Add(1)
 			got[to]++
 		}
 		c.now += 500 * time.Millisecond

@@ -78,7 +78,7 @@ func (p StaleLoad) Build(s *lb.Snapshot) lb.Picker {
 		return q
 	}
 	if p.Rule == BasicLI {
-		return &random{q.table(0), s.Self}
+		return &random{q.table(0), s.Self()}
 	}
 	for step := range q.steps {
 		q.steps[step] = q.table((2*time.Duration(step) + 1) * q.period / (2 * agedSteps))
@@ -104,13 +104,13 @@ func (p StaleLoad) prepare(s *lb.Snapshot) *staleLoad {
 		p.Period = stalePeriod
 	}
 	q := &staleLoad{
-		rule: p.Rule, all: ready(s), hosts: s.Hosts, self: s.Self, taken: s.Taken,
+		rule: p.Rule, all: ready(s), hosts: s.Hosts, self: s.Self(), taken: s.Taken,
 		period: p.Period, rate: p.Load / float64(p.Service),
 	}
 	weights, age, peers := 0.0, time.Duration(0), time.Duration(0)
 	for _, i := range q.all {
 		weights += float64(s.Hosts[i].Weight)
-		if int(i) != s.Self {
+		if !s.Hosts[i].IsLocal() {
 			age, peers = age+s.Hosts[i].Age, peers+1
 		}
 	}

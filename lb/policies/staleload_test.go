@@ -102,8 +102,8 @@ func (p StaleLoad) slow(s *lb.Snapshot, since time.Duration) odds {
 	for _, i := range all {
 		age += s.Hosts[i].Age / time.Duration(len(all))
 	}
-	if s.Self >= 0 && s.Hosts[s.Self].Eligible() {
-		all = append(all, s.Self)
+	if s.Self() >= 0 && s.Hosts[s.Self()].Eligible() {
+		all = append(all, s.Self())
 	}
 	if len(all) == 0 {
 		return total
@@ -147,7 +147,7 @@ func TestStaleLoadAgainstOracle(t *testing.T) {
 						// Few enough that shares of fractions of a connection do not
 						// decide.
 						s.Hosts[i].Conns, s.Hosts[i].Weight = s.Hosts[i].Conns%7, s.Hosts[i].Weight%weights
-						if i != s.Self {
+						if !s.Hosts[i].IsLocal() {
 							s.Hosts[i].Age = time.Duration(rnd.IntN(5)) * time.Second
 						}
 					}

@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
@@ -20,9 +22,10 @@ func Example() {
 	}
 	var seeds []string
 	var boards []*loadinfo.Board
-	for _, id := range []string{"web-1", "web-2"} {
+	var conns [2]atomic.Int32
+	for i, id := range []string{"web-1", "web-2"} {
 		board := loadinfo.NewBoard(loadinfo.BoardConfig{})
-		err := board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.OwnService{{Name: "www"}}})
+		err := board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
 		if err != nil {
 			panic(err)
 		}
@@ -45,7 +48,7 @@ func Example() {
 		})
 		seeds, boards = append(seeds, conn.LocalAddr().String()), append(boards, board)
 	}
-	boards[0].Counter("www").Add(3)
+	conns[0].Add(3)
 
 	changes, unsubscribe := boards[1].Subscribe()
 	defer unsubscribe()

@@ -25,7 +25,7 @@ func TestCluster(t *testing.T) {
 					hosts = append(hosts, run(t, n, i, h))
 				}
 				pass(4 * time.Second)
-				hosts[2].board.Counter("www").Store(42)
+				hosts[2].conns.Store(42)
 				for _, h := range hosts {
 					require.Equal(t, allUp(1, 5), h.states())
 					seen := func() *lb.Host { return &h.board.Snapshot("www", time.Now()).Hosts[2] }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -157,6 +158,7 @@ func (n named) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(n.peer) }
 
 // station is a running host.
 type station struct {
+	conns *atomic.Int32
 	i     int
 	sock  *sock
 	board *loadinfo.Board
@@ -198,11 +200,12 @@ func run(t *testing.T, n *network, i int, h host) *station {
 	if h.addr == 0 {
 		h.addr = i
 	}
-	board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+	board, conns := loadinfo.NewBoard(loadinfo.BoardConfig{}), new(atomic.Int32)
 	require.NoError(t, board.SetSelf(loadinfo.Self{
-		ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080), Services: []loadinfo.OwnService{{Name: "www"}},
+		ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
+		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	}))
-	s := &station{i: i, sock: n.listen(addrOf(h.addr)), board: board, log: new(safeBuffer)}
+	s := &station{i: i, sock: n.listen(addrOf(h.addr)), board: board, conns: conns, log: new(safeBuffer)}
 	cfg := Config{
 		Board: board, Conn: s.sock, Listener: s.sock, Dial: s.sock.dial, Keys: h.keys,
 		Seeds: []string{addrOf(1).String()}, Logger: slog.New(slog.NewTextHandler(s.log, nil)),

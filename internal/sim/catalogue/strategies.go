@@ -85,7 +85,7 @@ func (refuse) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.R
 // choose returns the host to which the dialled one sends a viewer, or none if it refuses.
 func (w *world) choose(dialled, title int) int {
 	live := make([]atomic.Int32, len(w.hosts))
-	s := &lb.Snapshot{Self: dialled}
+	s := &lb.Snapshot{}
 	for i := range w.hosts {
 		h := w.hosts[i].seen(dialled, &live[i])
 		if w.strategy.skipFull && w.full(&h, title) {
@@ -93,6 +93,7 @@ func (w *world) choose(dialled, title int) int {
 		}
 		s.Hosts = append(s.Hosts, h)
 	}
+	s.Hosts[dialled].Flags |= lb.Local
 	now := time.Duration(w.now * float64(time.Minute))
 	c := w.strategy.policy.Build(s).Pick(lb.Flow{Conn: w.flows.Uint64(), Object: uint64(title)}, now)
 	switch c.Do {
