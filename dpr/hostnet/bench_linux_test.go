@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -34,11 +35,11 @@ func BenchmarkCapture(b *testing.B) {
 	for _, bench := range []struct {
 		name         string
 		sport, dport uint16
-		count        func(Stats) uint64
+		count        func(datapath.Stats) uint64
 	}{
-		{"not service", 1, 81, func(s Stats) uint64 { return s.NotService }},
-		{"local socket", local, 80, func(s Stats) uint64 { return s.Local }},
-		{"captured", 1, 80, func(s Stats) uint64 { return s.CapturedOther }},
+		{"not service", 1, 81, func(s datapath.Stats) uint64 { return s.NotService }},
+		{"local socket", local, 80, func(s datapath.Stats) uint64 { return s.Local }},
+		{"captured", 1, 80, func(s datapath.Stats) uint64 { return s.CapturedOther }},
 	} {
 		b.Run(bench.name, func(b *testing.B) {
 			require.NoError(b, h.Do(func() error {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/skip"
 )
@@ -41,7 +42,7 @@ func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, cl
 
 // awaitStats waits until so is true of the program's counters, and returns them. Packets
 // from several senders may overtake each other, even from one host.
-func (e *engine) awaitStats(t *testing.T, what string, so func(Stats) bool) (stats Stats) {
+func (e *engine) awaitStats(t *testing.T, what string, so func(datapath.Stats) bool) (stats datapath.Stats) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		var err error
@@ -101,7 +102,7 @@ func TestKeptConnections(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
 		other := services(w.a)[0]
 		other.Name, other.Addrs = "other", []netip.Addr{netip.MustParseAddr("192.0.2.77")}
-		require.NoError(t, e.net.SetServices(append(services(w.a), other)))
+		require.NoError(t, e.net.setServices(append(services(w.a), other)))
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		e.net.Offload().Counters("", "other").KeepUntil.Store(100)
@@ -138,7 +139,7 @@ func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
 		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{
 			SrcPort: layers.TCPPort(addrPort(c.LocalAddr()).Port()), DstPort: port, Seq: 12345, SYN: true, Window: 1000,
 		}))
-		e.awaitStats(t, "it met the socket", func(s Stats) bool { return s.Local > before.Local })
+		e.awaitStats(t, "it met the socket", func(s datapath.Stats) bool { return s.Local > before.Local })
 		echo(t, c, 100_000)
 		after, err := e.net.Stats()
 		require.NoError(t, err)
@@ -204,7 +205,7 @@ func TestUnknownFlowGoesToTheEngine(t *testing.T) {
 		before, err := e.net.Stats()
 		require.NoError(t, err)
 		send(t, w.client, ack)
-		e.awaitStats(t, "the kernel got it", func(s Stats) bool { return s.FailOpen == before.FailOpen+1 })
+		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.FailOpen == before.FailOpen+1 })
 		echo(t, c, 1)
 		require.Empty(t, e.take())
 	})
@@ -330,17 +331,17 @@ func TestSetServices(t *testing.T) {
 	}
 	require.True(t, captured(80))
 	require.False(t, captured(81))
-	require.NoError(t, e.net.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
+	require.NoError(t, e.net.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
 	require.False(t, captured(80))
 	require.True(t, captured(81))
-	err := e.net.SetServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
+	err := e.net.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
 	require.ErrorContains(t, err, "Services[0]: ports 82 to 81")
 	require.True(t, captured(81), "a refused set changes nothing")
 }
 
 // burst sends SYNs to a from unused ports of the client. It returns what the program
 // counted and how long they took.
-func burst(t *testing.T, w *world, e *engine, a, client netip.Addr, syns int) (Stats, time.Duration) {
+func burst(t *testing.T, w *world, e *engine, a, client netip.Addr, syns int) (datapath.Stats, time.Duration) {
 	t.Helper()
 	var packets [][]byte
 	for i := range syns {
@@ -353,10 +354,10 @@ func burst(t *testing.T, w *world, e *engine, a, client netip.Addr, syns int) (S
 	require.NoError(t, err)
 	start := time.Now()
 	send(t, w.client, packets...)
-	after := e.awaitStats(t, "all have come", func(s Stats) bool {
+	after := e.awaitStats(t, "all have come", func(s datapath.Stats) bool {
 		return s.CapturedSYN+s.LimitedSYN-before.CapturedSYN-before.LimitedSYN >= uint64(syns)
 	})
-	return Stats{CapturedSYN: after.CapturedSYN - before.CapturedSYN, LimitedSYN: after.LimitedSYN - before.LimitedSYN}, time.Since(start)
+	return datapath.Stats{CapturedSYN: after.CapturedSYN - before.CapturedSYN, LimitedSYN: after.LimitedSYN - before.LimitedSYN}, time.Since(start)
 }
 
 func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {

@@ -2,6 +2,7 @@ package hostnet
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -24,10 +25,9 @@ type Config struct {
 	TUN string
 	// ID names the router in the TUN's alias, by which [RefuseRunning] finds it.
 	ID string
-	// Interfaces are the network interfaces that clients' packets arrive on. The default is
-	// the interfaces that have the services' addresses.
-	Interfaces []string
-	// Services are the endpoints whose packets go to the engine; SetServices replaces them.
+	// Device writes to the TUN, for [Net.SendProbe].
+	Device dpr.Writer
+	// Services are the endpoints whose packets go to the engine until the first [Net.Apply].
 	//
 	// Their Addrs are those that clients dial on this host. They may include addresses of a
 	// missing peer (see dpr.Peer.Addrs) for which this host answers; the caller must direct
@@ -37,7 +37,7 @@ type Config struct {
 	Services []dpr.Service
 	// Node is the address and UDP port of this host's end of the tunnels to its peers.
 	Node netip.AddrPort
-	// Keys are the tunnels' keys; see gue.Config. SetKeys replaces them.
+	// Keys are the tunnels' keys until then; see gue.Config.
 	Keys []gue.Key
 	// NAT configures how flows reach dpr.Peer.Servers.
 	NAT NAT
@@ -57,7 +57,7 @@ type Config struct {
 	// router of another address or cluster has left for this namespace, but nothing of other programs.
 	// Without Pin, everything ends with the process.
 	Pin string
-	// KeepPinned makes Close leave what is pinned even if no connection needs it, as for [Net.Hold].
+	// KeepPinned makes Close leave what is pinned even if no connection needs it, as for a hold.
 	KeepPinned bool
 	// Log gets messages about repairs. The default is slog.Default.
 	Log *slog.Logger
@@ -125,47 +125,15 @@ func dialable(a netip.Addr) bool {
 	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == ""
 }
 
-// Stats counts the packets that the datapath has seen since Open, by what happened to them.
-// A super-frame counts as one packet.
-type Stats struct {
-	// NotService packets were not for an endpoint of a service.
-	NotService uint64
-	// Local packets are for a service and stayed with the kernel, which knows their flow.
-	Local uint64
-	// Carried packets went to the peer that serves their flow. FromPeers packets were for a
-	// peer's address and went to a server on this host. ToClients packets came back from a
-	// peer inside UDP.
-	Carried, FromPeers, ToClients uint64
-	// CapturedSYN packets are TCP connection requests that went to the engine,
-	// CapturedOther all others that did.
-	CapturedSYN, CapturedOther uint64
-	// FailOpen packets stayed with the kernel because the engine was not beating.
-	FailOpen uint64
-	// LimitedSYN packets are TCP connection requests above Config.SYNRate. They stayed with
-	// the kernel.
-	LimitedSYN uint64
-	// Tagged packets came in a VLAN's frame, or with several tags, and stayed with the
-	// kernel. It passes those of a VLAN on to the VLAN's interface.
-	Tagged uint64
-	// PeerGone packets belonged to flows whose peer is gone. The kernel refused them.
-	PeerGone uint64
-	// Held packets were dropped so that their senders repeat them; see Net.Hold.
-	Held uint64
-	// TableFull packets found no room for their flow in the NAT table, or no free client port. Those that
-	// needed no translation were served all the same.
-	TableFull uint64
-	// PortsChanged counts the flows that got another client port, since theirs was taken.
-	PortsChanged uint64
-	// Dropped packets were invalid. The reasons are no-nat-entry: it needed translation, and its flow
-	// has no entry; unknown-peer and bad-cookie: it came inside UDP from a sender that is not a
-	// member; unsolicited: it was an answer to no flow of this host.
-	Dropped map[string]uint64
-	// Missing names the interfaces that have disappeared since Open. Nothing is captured on
-	// them until they are back.
-	Missing []string
-	// Unpinned is the reason why Config.Pin cannot be used, if there is one.
-	Unpinned string
-}
+// ErrUnavailable is in the error of [Open] if this host cannot have the BPF datapath with any configuration
+// of the same interfaces: this process may not load programs, the kernel cannot run them, or an interface has
+// no Ethernet headers.
+var ErrUnavailable = errors.New("hostnet: the BPF datapath is unavailable")
+
+// unavailable marks an error as ErrUnavailable, and keeps its text.
+type unavailable struct{ error }
+
+func (u unavailable) Unwrap() []error { return []error{u.error, ErrUnavailable} }
 
 const (
 	defaultMaxFlows = 1 << 20

@@ -14,6 +14,7 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/probeport"
 )
 
@@ -42,9 +43,9 @@ func TestHoldsOfServices(t *testing.T) {
 	web := func(a netip.Addr) datapathService {
 		return lookUp[datapathService](t, r.datapath.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
 	}
-	require.NoError(t, r.SetServices(at(r.host, adopted)))
+	require.NoError(t, r.setServices(at(r.host, adopted)))
 	require.EqualValues(t, uint32(math.MaxUint32), web(adopted[0]).Until)
-	require.NoError(t, errors.Join(r.Hold(adopted, time.Hour), r.Hold(adopted, 0), r.SetServices(r.services)))
+	require.NoError(t, errors.Join(r.holdFor(adopted, time.Hour), r.holdFor(adopted, 0), r.setServices(r.state.Services)))
 	require.Zero(t, web(adopted[0]).Until+web(own).Until)
 	require.Greater(t, r.beat.shared.Held, r.beat.seconds())
 
@@ -81,7 +82,7 @@ func TestStatsAndClock(t *testing.T) {
 	}
 	got, err := r.Stats()
 	require.NoError(t, err)
-	require.Equal(t, Stats{
+	require.Equal(t, datapath.Stats{
 		NotService: 1, Local: 2, Carried: 3, FromPeers: 4, CapturedSYN: 5, CapturedOther: 6, FailOpen: 7, LimitedSYN: 8, Tagged: 9, PeerGone: 10,
 		Dropped: map[string]uint64{"no-nat-entry": 11, "unknown-peer": 12, "bad-cookie": 13, "unsolicited": 14}, ToClients: 15, Held: 16,
 		TableFull: 17, PortsChanged: 18,
@@ -93,5 +94,5 @@ func TestStatsAndClock(t *testing.T) {
 	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
 	require.NotZero(t, r.beat.shared.Forwards)
 	r.Offload()
-	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat, NodeIfindex: uint32(r.captured()[0])}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
+	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
 }

@@ -8,7 +8,7 @@
 // serves it. Neither enters user space. While the engine does not beat, see [Net.Beat], the
 // kernel serves new flows itself.
 //
-// On the serving host, a packet for a peer's address, see [Net.SetPeers], gets this host's
+// On the serving host, a packet for a peer's address, see [Net.Apply], gets this host's
 // counterpart of that address. It reaches the stack on the interface by which the counterpart's
 // clients arrive, so firewalls and servers see a connection that was dialled here. The replies
 // leave with the peer's address as their source. A NAT table records all flows that the host

@@ -24,7 +24,7 @@ import (
 func TestFailuresBeforeThePrograms(t *testing.T) {
 	r := newFailingRig(t)
 	for in := range lab.Injections(t) {
-		n := newNet(r.config)
+		n := unopened(t, r.host, r.config)
 		r.reports(in, func() error {
 			err := n.findInterfaces()
 			if err == nil {
@@ -37,12 +37,12 @@ func TestFailuresBeforeThePrograms(t *testing.T) {
 
 func TestFailuresOfStart(t *testing.T) {
 	r := newFailingRig(t)
-	before := network(t, r.host)
+	before := listNetwork(t, r.host)
 	cfg, err := r.config.withDefaults()
 	require.NoError(t, err)
 	for in := range lab.Injections(t) {
-		n := newNet(cfg)
-		require.NoError(t, errors.Join(r.host.Do(n.findInterfaces), r.host.Do(n.openSockets)))
+		n := unopened(t, r.host, cfg)
+		require.NoError(t, r.host.Do(n.findInterfaces))
 		r.reports(in, func() error {
 			if err := n.loadDatapath(); err != nil {
 				return err
@@ -50,7 +50,7 @@ func TestFailuresOfStart(t *testing.T) {
 			return n.Attach()
 		})
 		require.NoError(t, n.Close())
-		requireSame(t, before, network(t, r.host), in.Site)
+		requireSame(t, before, listNetwork(t, r.host), in.Site)
 	}
 }
 
@@ -81,19 +81,19 @@ func TestFailuresOfClose(t *testing.T) {
 	}
 }
 
-func TestFailuresOfSetPeers(t *testing.T) {
+func TestFailuresOfApply(t *testing.T) {
 	r, peer := newFailingRig(t).start(), member(linked)
 	peer.Counterparts = counterparts(peer.Addrs, addrs(r.host))
 	for in := range lab.Injections(t) {
-		r.reports(in, func() error { return r.SetPeers([]dpr.Peer{peer}) }, "routeTo") // the peer keeps its way
-		require.NoError(t, r.SetPeers([]dpr.Peer{peer}))
+		r.reports(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its way
+		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
 		require.Equal(t, len(peer.Counterparts), countKeys(t, r.datapath.objects.Counterparts), in.Site)
-		require.NoError(t, r.SetPeers(nil))
+		require.NoError(t, r.setPeers(nil))
 	}
 	for in := range lab.Injections(t) {
-		require.NoError(t, r.SetPeers([]dpr.Peer{peer}))
-		r.reports(in, func() error { return r.SetPeers(nil) })
-		require.NoError(t, r.SetPeers(nil))
+		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
+		r.reports(in, func() error { return r.setPeers(nil) })
+		require.NoError(t, r.setPeers(nil))
 		require.Zero(t, countKeys(t, r.datapath.objects.Counterparts)+countKeys(t, r.datapath.objects.PeerAddrs), in.Site)
 	}
 }
@@ -101,14 +101,14 @@ func TestFailuresOfSetPeers(t *testing.T) {
 func TestFailuresOfRequests(t *testing.T) {
 	r := newFailingRig(t).start(member(linked))
 	for in := range lab.Injections(t) {
-		r.reports(in, func() error { _, err := r.Foreign(nil); return err })
+		r.reports(in, func() error { _, err := r.network.Foreign(nil, nil); return err })
 	}
 	b := dprtest.TCP(r.config.Node, r.config.Node, syn)
 	for in := range lab.Injections(t) {
 		err := in.Do(func() error {
-			return r.SendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByTunnel, 0, new(written))
+			return r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByTunnel, 0, new(written))
 		})
-		if strings.Contains(in.Site, "routeTo") {
+		if strings.Contains(in.Site, "RouteTo") {
 			require.ErrorContains(t, err, "no way")
 		} else {
 			require.ErrorIs(t, err, in.Err(), in.Site)
@@ -137,7 +137,7 @@ func TestFailuresOfAdoption(t *testing.T) {
 	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
 	r.start(member(linked), member(plain))
 	require.True(t, r.carries(r.flow(1, plain)))
-	require.NoError(t, errors.Join(r.Hold(addrs(r.host), time.Hour), r.datapath.objects.Returning.Put(uint32(1), uint32(1))))
+	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.datapath.objects.Returning.Put(uint32(1), uint32(1))))
 	pins := r.datapath.pins
 	r.config.Pin = "" // so that the old maps stay
 	d := r.start().datapath
@@ -145,7 +145,7 @@ func TestFailuresOfAdoption(t *testing.T) {
 	defer func() { d.pins = nil }()
 	for in := range lab.Injections(t) {
 		d.cast = newCast()
-		require.NoError(t, r.Hold(addrs(r.host), 0))
+		require.NoError(t, r.holdFor(addrs(r.host), 0))
 		_ = d.flows.remove(new(keyOf(r.flow(1, plain))))          // the last round may not have added it
 		r.reports(in, r.adopt, "adoptSessions.func1 ebpf.Lookup") // the port then rests
 	}
@@ -205,7 +205,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 	r.config.Pin = pinFolder(t)
 	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
-			_, err := addFilter(r.nl, r.lo, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
+			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
 			require.NoError(t, errors.Join(err, os.MkdirAll(r.strangersFolder(), 0o700)))
 			r.reports(in, func() error { return Remove(folder) }, "conntrack.Open", "readPinned") // they only count connections
 		}

@@ -21,7 +21,7 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 	own, peer := netip.AddrPortFrom(w.a.Addr4(), gue.Port), netip.AddrPortFrom(w.b.Addr4(), gue.Port)
 	cfg := w.config(w.a, false)
 	cfg.Node, cfg.Keys = own, []gue.Key{testKey}
-	require.NoError(t, startEngine(t, w.a, cfg, nil).net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
+	require.NoError(t, startEngine(t, w.a, cfg, nil).net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
 	server, err := w.a.ListenPacket("udp4", ":1000")
 	require.NoError(t, err)
 	defer server.Close()
@@ -48,9 +48,9 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 func TestInterfaceWithoutEthernet(t *testing.T) {
 	w := newWorld(t)
 	cfg := w.config(w.a, false)
-	cfg.Interfaces = []string{"vpn0"}
 	openTUN(t, w.a, cfg.TUN)
 	openTUN(t, w.a, "vpn0")
-	_, err := open(w.a, hollow(cfg))
+	_, err := open(w.a, hollow(cfg), "vpn0")
+	require.ErrorIs(t, err, ErrUnavailable)
 	require.ErrorContains(t, err, "interface vpn0 has no Ethernet headers")
 }

@@ -35,7 +35,7 @@ func TestHold(t *testing.T) {
 			k.pass(t, k.datapath.objects.Ingress, []passage{{name, segment, verdict, nil}})
 		}
 
-		require.NoError(t, k.Hold(all, time.Hour))
+		require.NoError(t, k.holdFor(all, time.Hour))
 		k.pass(t, k.datapath.objects.Ingress, []passage{
 			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
 			{"reset", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.RST}), "pass, local", nil},
@@ -45,19 +45,19 @@ func TestHold(t *testing.T) {
 			{"segment of a socket", socket, "pass, local", nil},
 			{"segment of a carried flow", dprtest.TCP(other, s.own, far), "redirect, carried", hopped(dprtest.TCP(other, s.own, far))},
 		})
-		require.NoError(t, k.SetServices(k.services))
+		require.NoError(t, k.setServices(k.state.Services))
 		passes("segment", "drop, held")
 		require.Contains(t, k.Held(all), [2]netip.AddrPort{s.client, s.own})
 		require.Empty(t, k.Held(all), "once is enough")
-		require.NoError(t, k.Hold(all, 0))
+		require.NoError(t, k.holdFor(all, 0))
 		passes("segment after the end", "pass, local")
-		require.NoError(t, k.Hold(all, 1))
+		require.NoError(t, k.holdFor(all, 1))
 		passes("segment when time is up", "pass, local")
 
-		require.NoError(t, k.Hold(all, time.Hour))
-		require.NoError(t, k.Hold([]netip.Addr{s.client.Addr()}, 0))
+		require.NoError(t, k.holdFor(all, time.Hour))
+		require.NoError(t, k.holdFor([]netip.Addr{s.client.Addr()}, 0))
 		passes("segment after the end at an unknown address", "drop, held")
-		require.NoError(t, k.Hold(all, 0))
+		require.NoError(t, k.holdFor(all, 0))
 	})
 }
 
@@ -66,7 +66,7 @@ func TestHold(t *testing.T) {
 func TestHoldWhileRouterStarts(t *testing.T) {
 	k := newKernel(t, 0)
 	s := k.see(0)
-	require.NoError(t, k.Hold(addrs(k.host), time.Hour))
+	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
 	k.beat.setForwards(true)
 	atomic.StoreUint64(&k.beat.shared.Beat, 0)
 	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
@@ -137,8 +137,8 @@ func TestAdoptedAddress(t *testing.T) {
 		k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
 		k.clearNAT(t)
 		served := k.connection(t, withPort(s.client, 3), web).handshake().client
-		require.NoError(t, k.SetServices(at(k.host, adopted)))
-		defer func() { require.NoError(t, k.SetServices(services(k.host))) }()
+		require.NoError(t, k.setServices(at(k.host, adopted)))
+		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
 
 		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
 		for _, f := range []tracking.Carried{
@@ -159,9 +159,9 @@ func TestAdoptedAddress(t *testing.T) {
 			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
 		}
 		k.pass(t, k.datapath.objects.Ingress, []passage{{"segment before anybody was asked", segment, "drop, held", nil}})
-		require.NoError(t, k.Hold(adopted, 0))
+		require.NoError(t, k.holdFor(adopted, 0))
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
-		require.NoError(t, k.Hold(adopted, time.Hour))
+		require.NoError(t, k.holdFor(adopted, time.Hour))
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment that waits", segment, "drop, held", nil}))
 		k.expect(t, "pass, from peer", enclosed(peer, own, opens, true)) // that no longer counts
 		answer := dprtest.TCP(s.own, s.client, accept)
@@ -194,11 +194,11 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	})
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
 	gone.Counterparts = counterparts(dead, addrs(w.a))
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
 	gone.Counterparts = counterparts(dead, addrs(w.b))
-	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
-	require.NoError(t, a.net.SetServices(at(w.a, dead)))
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)})) // the dead one is left out
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
+	require.NoError(t, a.net.setServices(at(w.a, dead)))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)})) // the dead one is left out
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
 	for _, e := range []*engine{a, b} {
 		e.net.Offload()
@@ -209,7 +209,7 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	for _, addr := range dead {
 		sendTo(t, w.client, addr, w.a)
 		to := netip.AddrPortFrom(addr, port)
-		require.NoError(t, a.net.Hold(dead, time.Hour))
+		require.NoError(t, a.net.holdFor(dead, time.Hour))
 		hands.Store(false)
 		here := dial(t, w.client, to)
 		echo(t, here, 1<<20)
@@ -243,12 +243,12 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 	pin, dead := pinFolder(t), netip.MustParseAddr("10.1.0.9")
 	sendTo(t, w.client, dead, w.a)
 	a, _ := pinned(t, w, w.a, pin)
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{{
+	require.NoError(t, a.net.setPeers([]dpr.Peer{{
 		ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}, Counterparts: counterparts([]netip.Addr{dead}, addrs(w.a)),
 	}}))
-	require.NoError(t, a.net.SetServices(at(w.a, []netip.Addr{dead})))
-	require.NoError(t, a.net.SetPeers(nil))
-	require.NoError(t, a.net.Hold([]netip.Addr{dead}, time.Hour))
+	require.NoError(t, a.net.setServices(at(w.a, []netip.Addr{dead})))
+	require.NoError(t, a.net.setPeers(nil))
+	require.NoError(t, a.net.holdFor([]netip.Addr{dead}, time.Hour))
 	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String()) // at this address only
 	to := netip.AddrPortFrom(dead, port)
 	c := dial(t, w.client, to)
@@ -258,7 +258,7 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		require.NoError(t, a.queue.Close())
 		echo(t, c, 1000)
 		a, _ = pinned(t, w, w.a, pin)
-		require.NoError(t, a.net.SetPeers(nil))
+		require.NoError(t, a.net.setPeers(nil))
 		echo(t, c, 1000)
 		another := dial(t, w.client, to)
 		echo(t, another, 1000)
@@ -267,7 +267,7 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		require.Eventually(t, func() bool { return a.held(t) == 1 }, limit, time.Millisecond)
 	}
 	finish(t, c)                                         // otherwise its server would never learn of the end
-	require.NoError(t, a.net.SetServices(services(w.a))) // the address is given back
+	require.NoError(t, a.net.setServices(services(w.a))) // the address is given back
 	require.Empty(t, a.net.datapath.counterparts)
 }
 
@@ -275,7 +275,7 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 func TestHoldWhatTheEngineReturns(t *testing.T) {
 	w := newWorld(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.Hold(addrs(w.a), time.Hour))
+	require.NoError(t, a.net.holdFor(addrs(w.a), time.Hour))
 	for i, own := range addrs(w.a) {
 		a.write(t, dprtest.TCP(netip.AddrPortFrom(addrs(w.client)[i], 1), netip.AddrPortFrom(own, port), data))
 		require.Eventually(t, func() bool { return a.held(t) == uint64(i+1) }, limit, time.Millisecond)

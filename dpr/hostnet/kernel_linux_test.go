@@ -25,7 +25,7 @@ import (
 // A kernel runs the datapath's programs on single packets (BPF_PROG_TEST_RUN), which are
 // not sent anywhere.
 type kernel struct {
-	*Net
+	*testNet
 	host *lab.Host
 	head []byte // Ethernet header of packets for the host
 	nic  uint32
@@ -75,7 +75,7 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	for _, change := range changes {
 		change(&cfg)
 	}
-	k.Net, err = open(k.host, cfg)
+	k.testNet, err = open(k.host, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, k.Close()) })
 	k.beat.origin += uint64(lead)
@@ -90,7 +90,7 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	}
 	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
 	peers = append(peers, dpr.Peer{ID: plain, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
-	require.NoError(t, k.SetPeers(peers))
+	require.NoError(t, k.setPeers(peers))
 	link, err := k.host.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
 	k.nic = uint32(link.Attrs().Index)

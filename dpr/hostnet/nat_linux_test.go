@@ -44,7 +44,7 @@ func TestNATTable(t *testing.T) {
 		s := k.see(0)
 		k.deliver(t, dprtest.UDP(s.client, s.game, data))
 		require.EqualValues(t, 1, k.live("game"))
-		k.SetTimeouts(dpr.Timeouts{UDP: 1, UDPNew: 1})
+		k.setTimeouts(dpr.Timeouts{UDP: 1, UDPNew: 1})
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
 		go func() { done <- k.Run(ctx) }()
@@ -65,18 +65,18 @@ func (k *kernel) age(seconds uint32) (now uint32) {
 // offer replaces the counterparts of the peer linked, until the test ends.
 func (k *kernel) offer(t *testing.T, list ...dpr.Counterpart) {
 	t.Helper()
-	was, peers := k.peers, slices.Clone(k.peers)
+	was, peers := k.state.Peers, slices.Clone(k.state.Peers)
 	peers[0].Counterparts = list
-	require.NoError(t, k.SetPeers(peers))
-	t.Cleanup(func() { require.NoError(t, k.SetPeers(was)) })
+	require.NoError(t, k.setPeers(peers))
+	t.Cleanup(func() { require.NoError(t, k.setPeers(was)) })
 }
 
 // addAddress offers both services at a second address, until the test ends.
 func (k *kernel) addAddress(t *testing.T, s sight) netip.Addr {
 	t.Helper()
 	second := s.own.Addr().Next()
-	require.NoError(t, k.SetServices(at(k.host, []netip.Addr{second})))
-	t.Cleanup(func() { require.NoError(t, k.SetServices(services(k.host))) })
+	require.NoError(t, k.setServices(at(k.host, []netip.Addr{second})))
+	t.Cleanup(func() { require.NoError(t, k.setServices(services(k.host))) })
 	return second
 }
 
@@ -90,7 +90,7 @@ func offeredServices(t *testing.T, k *kernel, s sight) {
 	k.expect(t, "pass, not service", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, web, data), dprtest.TCP(s.client, game, syn))
 	k.expect(t, "pass, not service", parts...) // a gateway forwards them
 
-	k.offer(t, append(k.peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Own: second})...)
+	k.offer(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Own: second})...)
 	for _, b := range [][]byte{parts[1], parts[0], parts[2]} { // one overtakes the first
 		_, local := k.deliver(t, b)
 		require.Equal(t, second, local.Addr(), dprtest.Describe(b))
@@ -257,7 +257,7 @@ func floods(t *testing.T, k *kernel, s sight) {
 		k.flood(t, s, dprtest.UDP, game)
 	}
 	require.LessOrEqual(t, k.live("game"), limits.assuredUDP+2*limits.queued)
-	require.False(t, k.TableFull())
+	require.False(t, k.tableFull())
 	require.Equal(t, "223", k.connection(t, withPort(s.client, 2), web).play("cS sSA cA"))
 }
 
@@ -280,9 +280,9 @@ func fullTable(t *testing.T, k *kernel, s sight) {
 		}
 	}
 	fill(limits.full-1, s.own)
-	require.False(t, k.TableFull())
+	require.False(t, k.tableFull())
 	fill(limits.full, s.own)
-	require.True(t, k.TableFull())
+	require.True(t, k.tableFull())
 	fill(limits.direct, s.own)
 	k.pass(t, k.datapath.objects.Ingress, []passage{{"direct", dprtest.TCP(s.client, s.own, data), "pass, local, table full", nil}})
 	fill(limits.foreign, web)
@@ -299,11 +299,11 @@ func fullTable(t *testing.T, k *kernel, s sight) {
 	require.Equal(t, limits.foreign, k.live("web"))
 
 	for _, c := range all[:limits.foreign-limits.relieved+1] {
-		require.True(t, k.TableFull())
+		require.True(t, k.tableFull())
 		inner, e, _ := k.datapath.nat.find(new(tcpKey(c.client, c.frontend)))
 		require.NoError(t, k.datapath.nat.remove(&inner, &e))
 	}
-	require.False(t, k.TableFull())
+	require.False(t, k.tableFull())
 }
 
 // sweepAfter moves the clock ahead, and sweeps as a router does that has been running for long.
@@ -341,7 +341,7 @@ func sweptConnections(t *testing.T, k *kernel, s sight) {
 
 // A UDP flow ends when it has been idle in both directions, and sooner if it was short.
 func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
-	k.SetTimeouts(dpr.Timeouts{UDPNew: 100 * flowSecond, UDP: 1000 * flowSecond})
+	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * flowSecond, UDP: 1000 * flowSecond})
 	game := withPort(s.peer[dpr.ByLink], 1000)
 	k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
 	k.deliver(t, dprtest.UDP(s.client, game, data))

@@ -3,12 +3,8 @@ package hostnet
 import (
 	"errors"
 	"fmt"
-	"os"
-	"runtime"
-	"slices"
 
 	"github.com/vishvananda/netlink"
-	"github.com/vishvananda/netns"
 )
 
 // A nic is an interface that clients' packets arrive on, or leave by. It is identified by its name: if
@@ -30,50 +26,20 @@ func (c *nic) release() (err error) {
 	return err
 }
 
-func hasEthernetHeaders(link netlink.Link) bool {
-	kind := link.Attrs().EncapType
-	return kind == "ether" || kind == "loopback"
+func requireEthernet(link netlink.Link) error {
+	if kind := link.Attrs().EncapType; kind == "ether" || kind == "loopback" {
+		return nil
+	}
+	return unavailable{fmt.Errorf("interface %s has no Ethernet headers, which the BPF datapath needs: use the one in user space, "+
+		"or give clients and peers an address on another interface", link.Attrs().Name)}
 }
 
 // checkInterface returns an error if the datapath cannot work on an interface.
 func (n *Net) checkInterface(link netlink.Link) error {
-	if !hasEthernetHeaders(link) {
-		return fmt.Errorf("interface %s has no Ethernet headers, which the datapath needs: give clients and peers an address on another one", link.Attrs().Name)
+	if err := requireEthernet(link); err != nil || !n.datapath.noTCX {
+		return err
 	}
-	if n.datapath.noTCX {
-		return checkQdisc(link)
-	}
-	return nil
-}
-
-// addExits adds the other interfaces that have an address or a default route. Replies may leave there
-// although their requests came by another, and would be neither counted nor translated. One that will not
-// do is no reason to fail.
-func (n *Net) addExits() error {
-	view, err := n.viewNetwork()
-	var indexes []int
-	for a, index := range view.own {
-		if a.IsGlobalUnicast() {
-			indexes = append(indexes, index)
-		}
-	}
-	for _, g := range view.gateways {
-		indexes = append(indexes, g.Interface)
-	}
-	slices.Sort(indexes)
-	for _, index := range slices.Compact(indexes) {
-		link, err := n.nl.LinkByIndex(index)
-		if errors.As(err, new(netlink.LinkNotFoundError)) {
-			continue
-		}
-		if err != nil {
-			return fmt.Errorf("interface %d: %w", index, err)
-		}
-		if !slices.Contains(n.captured(), index) && receives(link) && n.checkInterface(link) == nil {
-			n.nics = append(n.nics, &nic{name: link.Attrs().Name, link: link, exitOnly: true})
-		}
-	}
-	return err
+	return checkQdisc(link)
 }
 
 // captureOn attaches the datapath to an interface.
@@ -114,41 +80,9 @@ func (n *Net) followNICs() error {
 // resume captures on an interface again.
 func (n *Net) resume(c *nic, link netlink.Link) error {
 	c.link = link
-	if err := n.InNamespace(func() error { return n.captureOn(c) }); err != nil {
+	if err := n.network.InNamespace(func() error { return n.captureOn(c) }); err != nil {
 		return fmt.Errorf("interface %s, which is back: %w", c.name, errors.Join(err, c.release()))
 	}
 	n.cfg.Log.Info("hostnet: the interface is back, and packets are captured on it", "interface", c.name)
 	return nil
-}
-
-// InNamespace calls f on a thread in the network namespace that Open was called in.
-// Interface indexes refer to that namespace.
-func (n *Net) InNamespace(f func() error) error {
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	here, err := netns.Get()
-	if err != nil {
-		return fmt.Errorf("network namespace: %w", err)
-	}
-	defer here.Close()
-	moved, err := n.goHome(here)
-	if err != nil {
-		return err
-	}
-	defer func() {
-		if moved && netns.Set(here) != nil {
-			runtime.LockOSThread() // a thread that cannot return stays locked, and ends with its goroutine
-		}
-	}()
-	return f()
-}
-
-// goHome moves this thread to the Net's namespace. That needs CAP_SYS_ADMIN, unless it is there already.
-func (n *Net) goHome(from netns.NsHandle) (moved bool, err error) {
-	n.homeMu.Lock()
-	defer n.homeMu.Unlock()
-	if from.Equal(n.home) {
-		return false, nil
-	}
-	return true, os.NewSyscallError("setns", netns.Set(n.home))
 }

@@ -11,7 +11,6 @@ import (
 	"os"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -22,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -42,19 +42,18 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 	require.Equal(t, []int{int(dpr.ByLink), 1500}, best(near, dpr.Unreached, used), "it keeps its way")
 	for _, unreachable := range []netip.AddrPort{far, s.own} {
 		require.Equal(t, []int{0, 0}, best(unreachable, dpr.ByLink, 99))
-		_, err := k.PathMTU(unreachable.Addr())
+		_, err := k.network.PathMTU(unreachable.Addr(), false)
 		require.ErrorContains(t, err, "no route")
-		_, ok := k.wayToServer("x", unreachable)
-		require.False(t, ok)
+		_, err = k.wayToServer("x", unreachable)
+		require.ErrorIs(t, err, network.ErrNoRoute)
 	}
 	route := &netlink.Route{Dst: hostNet(far.Addr()), Gw: near.Addr().Prev().AsSlice(), MTU: 1400}
 	require.NoError(t, nl.RouteAdd(route))
 	defer nl.RouteDel(route)
 	require.Equal(t, []int{int(dpr.ByTunnel), 1400 - overhead}, best(far, dpr.ByLink, 99))
-	mtu, err := k.PathMTU(far.Addr())
+	mtu, err := k.network.PathMTU(far.Addr(), false)
 	require.NoError(t, err)
 	require.Equal(t, 1400, mtu)
-	require.Equal(t, []bool{true, false}, []bool{k.isServer(s.server().Addr()), k.isServer(near.Addr())})
 	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(linked)
 	k.neighbours(&d, &dpr.Peer{Node: far, Addrs: []netip.Addr{first[0], first[0].Next(), first[1], first[1].Next()}})
 	require.Equal(t, datapathPeer{Ifindex: k.nic, Via4: wordsOf(first[0]).Word[3], Via6: wordsOf(first[1])}, d)
@@ -66,7 +65,7 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 		by        dpr.Way
 		mtu, want int
 	}{{dpr.ByLink, 0, len(b)}, {dpr.ByLink, 9000, 1500}, {dpr.ByLink, 600, least}, {dpr.ByTunnel, 1400, k.mtu(dpr.ByTunnel) - 100}} {
-		require.NoError(t, k.SendProbe(&p, tt.by, tt.mtu, &length))
+		require.NoError(t, k.sendProbe(&p, tt.by, tt.mtu, &length))
 		require.EqualValues(t, tt.want, length)
 		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.datapath.objects.Peers, uint32(probeSlot)).Way)
 	}
@@ -76,17 +75,17 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 	require.EqualValues(t, least, narrow.Mtu)
 	for peer, want := range map[dpr.PeerID]string{99: "no such peer", plain: "no way"} {
 		p.Peer = peer
-		require.ErrorContains(t, k.SendProbe(&p, dpr.ByLink, 0, &length), want)
+		require.ErrorContains(t, k.sendProbe(&p, dpr.ByLink, 0, &length), want)
 	}
-	require.ErrorContains(t, k.SendProbe(new(dpr.Packet), dpr.ByLink, 0, &length), "not an IP packet")
+	require.ErrorContains(t, k.sendProbe(new(dpr.Packet), dpr.ByLink, 0, &length), "not an IP packet")
 }
 
 func flowMapRules(t *testing.T, k *kernel, s sight) {
-	m, peers := k.flows, k.peers
-	defer k.SetPeers(peers)
+	m, peers := k.flows, k.state.Peers
+	defer k.setPeers(peers)
 	changed := slices.Clone(peers)
 	changed[0].Way, changed[1].ID = dpr.Unreached, 0
-	require.NoError(t, k.SetPeers(changed))
+	require.NoError(t, k.setPeers(changed))
 	own, dead := k.ends(tunnelled)
 	k.expect(t, "drop, unknown peer", enclosed(dead, own, dprtest.TCP(s.client, s.own, syn), false))
 	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelled}, "the engine may have to forget its flows")
@@ -136,34 +135,15 @@ func natPorts(t *testing.T, k *kernel, s sight) {
 }
 
 func TestSlotsAreReusedLast(t *testing.T) {
-	n := newNet(Config{})
-	n.lastSlot, n.left[1], n.hosts[2], n.peers = probeSlot-2, true, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
+	n := newNet(nil, Config{})
+	n.lastSlot, n.left[1], n.hosts[2], n.state.Peers = probeSlot-2, true, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
 	for _, want := range []uint32{probeSlot - 1, 3, 4, 3} {
 		slot, err := n.slotOf(slotHost{name: fmt.Sprint(want)})
 		require.NoError(t, err)
 		require.Equal(t, want, slot)
 	}
-	n.peers = []dpr.Peer{{}, {Name: "b"}, {Name: "3"}, {Name: "4"}, {Name: fmt.Sprint(probeSlot - 1)}}
+	n.state.Peers = []dpr.Peer{{}, {Name: "b"}, {Name: "3"}, {Name: "4"}, {Name: fmt.Sprint(probeSlot - 1)}}
 	require.ErrorContains(t, n.addServers(nil, &dpr.Peer{Name: "s", Servers: map[string][]netip.AddrPort{"web": {{}}}}, nil), "more than 4094")
-}
-
-func TestRepairWaitsForCalm(t *testing.T) {
-	for changes, want := range map[int]time.Duration{0: repairPeriod, 1: settlePeriod, 40: maxSettle} {
-		synctest.Test(t, func(t *testing.T) {
-			changed, began := make(chan struct{}, changes), time.Now()
-			for i := range time.Duration(changes) {
-				time.AfterFunc(i*settlePeriod/2, func() { changed <- struct{}{} })
-			}
-			newNet(Config{}).awaitChange(t.Context(), changed)
-			require.Equal(t, want, time.Since(began))
-		})
-	}
-}
-
-func TestInterruptedListsAreRepeated(t *testing.T) {
-	errs := []error{netlink.ErrDumpInterrupted, io.EOF, nil}
-	_, err := listed(func() ([]int, error) { defer func() { errs = errs[1:] }(); return nil, errs[0] })
-	require.ErrorIs(t, err, io.EOF)
 }
 
 // A new router starts with all that the last one knew. When its maps fail, it says so.
@@ -179,7 +159,7 @@ func TestWhatIsInherited(t *testing.T) {
 	defer old.Close()
 	server := netip.AddrPortFrom(w.client.Addr4(), 8080)
 	peers := []dpr.Peer{peerAt(w.b, dpr.ByLink), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
-	require.NoError(t, errors.Join(old.SetPeers(peers), old.Hold(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
+	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
 		old.datapath.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
 	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: server, Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
 	old.flows.Carry(&f)
@@ -190,12 +170,9 @@ func TestWhatIsInherited(t *testing.T) {
 	count := old.flows.Counters("s", "web")
 	require.Equal(t, []int32{1, 1}, []int32{count.Live.Load(), count.Open.Load()}, "counters can still be read")
 	b := dprtest.TCP(server, server, syn)
-	old.repairAfter = 0
-	for _, err := range []error{old.Hold(nil, 0), old.SendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
+	for _, err := range []error{old.holdFor(nil, 0), old.sendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
 		require.ErrorIs(t, err, os.ErrClosed)
 	}
-	require.False(t, old.home.IsOpen())
-	require.Error(t, old.pings.Close(), "it is closed already")
 	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, leftOn(t, w.a, cfg.Pin).Peers)
 
 	n, err := open(w.a, cfg)
@@ -210,17 +187,17 @@ func TestWhatIsInherited(t *testing.T) {
 	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.Sessions, &n.flows.sessions.resting[0].key))
 	require.Contains(t, log.String(), "connections=1")
 	require.Error(t, n.adoptFlows(d.pins.dir), "they are there already")
-	require.NoError(t, errors.Join(n.SetPeers(peers), n.SetPeers(peers[1:])))
+	require.NoError(t, errors.Join(n.setPeers(peers), n.setPeers(peers[1:])))
 	require.Empty(t, d.sources, "once a peer was named, it can be left out")
-	require.NoError(t, n.SetPeers(peers))
+	require.NoError(t, n.setPeers(peers))
 
 	zero := map[datapathAddr]datapathSource{{}: {}}
 	require.NoError(t, reconcile(d.objects.Sources, map[datapathAddr]datapathSource{}, zero))
 	require.NoError(t, d.objects.Sources.Delete(new(datapathAddr)), "a zero value is stored, too")
-	require.ErrorContains(t, n.SetServices([]dpr.Service{{}}), "Services[0]")
+	require.ErrorContains(t, n.setServices([]dpr.Service{{}}), "Services[0]")
 	require.NoError(t, errors.Join(d.objects.Sources.Close(), d.objects.Services.Close(), d.objects.Outcomes.Close()))
-	require.ErrorContains(t, n.SetPeers(nil), "datapath: remove")
-	require.ErrorContains(t, n.Hold(addrs(w.a), 0), "datapath: add")
+	require.ErrorContains(t, n.setPeers(nil), "datapath: remove")
+	require.ErrorContains(t, n.holdFor(addrs(w.a), 0), "datapath: add")
 	_, err = n.Stats()
 	require.ErrorContains(t, err, "counters")
 }
@@ -234,33 +211,18 @@ func TestStepsBeforeThePrograms(t *testing.T) {
 	cfg := w.config(w.a, false)
 	cfg.Pin = pinFolder(t)
 	openTUN(t, w.a, cfg.TUN)
-	var failures error
-	find := func() (*Net, error) {
-		n := newNet(cfg)
-		if err := n.findInterfaces(); err != nil {
-			failures = errors.Join(failures, err)
-			return nil, errors.Join(err, n.Close())
-		}
-		return n, nil
-	}
-	var n *Net
-	require.NoError(t, w.a.Do(func() (err error) {
-		n, err = find()
-		return errors.Join(err, lab.Starve(find), lab.Starve(func() (io.Closer, error) {
+	n := unopened(t, w.a, cfg)
+	defer n.Close()
+	require.NoError(t, w.a.Do(func() error {
+		return errors.Join(n.findInterfaces(), lab.Starve(func() (io.Closer, error) {
 			p, err := openPins(n.nl, &cfg)
 			return closeFunc(p.close), err
 		}))
 	}))
-	defer n.Close()
 	require.Len(t, n.nics, 1)
-	require.Regexp(t, "(?s)network namespace: .*netlink: too many.*subscribe: ", failures)
 	require.NoError(t, n.raiseTUN())
 	dev, err := n.nl.LinkByName(cfg.TUN)
 	require.NoError(t, err)
 	require.Equal(t, tunQueue, dev.Attrs().TxQLen)
 	require.NotZero(t, dev.Attrs().RawFlags&unix.IFF_UP)
-	require.NoError(t, lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), n.InNamespace(func() error { return nil }) }))
-
-	cfg.Node = netip.MustParseAddrPort("192.0.2.1:6080")
-	require.ErrorContains(t, w.a.Do(func() error { _, err := find(); return err }), "Node: ")
 }

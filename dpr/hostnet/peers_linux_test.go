@@ -46,13 +46,13 @@ func TestAddressesOfPeers(t *testing.T) {
 		a := netip.MustParseAddr(c.addr)
 		peer.Addrs = append(addrs(w.a), a)
 		for range 2 { // it is logged once
-			require.NoError(t, n.SetPeers([]dpr.Peer{peer}))
+			require.NoError(t, n.setPeers([]dpr.Peer{peer}))
 		}
 		_, served := n.datapath.peerAddrs[wordsOf(a)]
 		require.Equal(t, c.reason == "", served, c.addr)
 		require.Equal(t, min(1, len(c.reason)), strings.Count(log.String(), "does not serve connections"), c.addr)
 		require.Contains(t, log.String(), c.reason)
-		foreign, err := n.Foreign(peer.Addrs)
+		foreign, err := n.network.Foreign(peer.Addrs, nil)
 		require.NoError(t, err)
 		require.Equal(t, c.reason == "", slices.Contains(foreign, a), c.addr)
 		require.Contains(t, n.datapath.peerAddrs, wordsOf(w.a.Addr4()), "the others are set")
@@ -66,7 +66,7 @@ func TestPeerLeftOut(t *testing.T) {
 	require.NoError(t, err)
 	defer ln.Close()
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
-	require.NoError(t, a.net.SetPeers(nil))
+	require.NoError(t, a.net.setPeers(nil))
 	_, err = c.Write([]byte("x"))
 	require.NoError(t, err)
 	_, err = c.Read(make([]byte, 1))
@@ -79,10 +79,9 @@ func TestPeerLeftOut(t *testing.T) {
 func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	p, server := member(linked), member(plain)
 	r := newRig(t).start(p)
-	require.Nil(t, r.pings, "only plain servers need CAP_NET_RAW")
 	keys, own, node := secrets("new", "old"), r.host.Addr4(), p.Node.Addr()
 	for last := range keys {
-		require.NoError(t, r.SetKeys(keys[:last+1]))
+		require.NoError(t, r.setKeys(keys[:last+1]))
 		require.Equal(t, keys[0].ID, r.settings().key)
 		require.Equal(t, wire(keys[0].Cookie(own, node)), r.datapath.peers[1].Cookie)
 		require.Equal(t, wire(keys[last].Cookie(node, own)), r.datapath.sources[wordsOf(node)].Cookies[1])
@@ -101,18 +100,17 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	var length written
 	b := dprtest.TCP(p.Node, p.Node, syn)
 	p.MTU = 1000
-	require.NoError(t, errors.Join(r.SetPeers([]dpr.Peer{p}), r.SendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByLink, 9000, &length)))
+	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByLink, 9000, &length)))
 	require.EqualValues(t, 1500, length, "a probe may find a better way")
 
 	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
-	require.NoError(t, r.SetPeers([]dpr.Peer{p, server}))
+	require.NoError(t, r.setPeers([]dpr.Peer{p, server}))
 	require.Equal(t, datapathPeer{Name: [64]byte{'1'}}, r.datapath.peers[1])
 	require.Equal(t, linked, r.hosts[1].id, "the engine knows its flows by that")
 	require.True(t, r.carries(r.flow(1, plain)))
-	pings, way := r.pings, r.datapath.peers[2]
+	way := r.datapath.peers[2]
 	r.cfg.NAT.Sources = nil
-	require.NoError(t, r.SetPeers([]dpr.Peer{server}))
-	require.Same(t, pings, r.pings)
+	require.NoError(t, r.setPeers([]dpr.Peer{server}))
 	require.False(t, r.carries(r.flow(2, plain)), "there is no way for new flows")
 	require.Equal(t, way, r.datapath.peers[2], "old ones keep theirs")
 
@@ -121,24 +119,9 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	}
 	for _, another := range []dpr.Peer{member(back), member(plain)} {
 		another.Name = "another"
-		require.ErrorContains(t, r.SetPeers([]dpr.Peer{another}), "more than 4094")
+		require.ErrorContains(t, r.setPeers([]dpr.Peer{another}), "more than 4094")
 	}
 	clear(r.left)
-}
-
-func TestOnlyServersArePinged(t *testing.T) {
-	r := newRig(t)
-	r.config.NAT.Sources = nil // or SetPeers would ping, too
-	r.start(member(linked), member(plain))
-	for _, id := range []dpr.PeerID{linked, plain} {
-		to := peerAddrs(id)[0]
-		mtu, err := r.PathMTU(to)
-		require.NoError(t, err)
-		require.Equal(t, 1500, mtu)
-		asked, err := r.nl.NeighList(0, netlink.FAMILY_V4)
-		require.NoError(t, err)
-		require.Equal(t, id == plain, slices.ContainsFunc(asked, func(n netlink.Neigh) bool { return addrOf(n.IP) == to }))
-	}
 }
 
 func TestUnreachedPeerBehindAGateway(t *testing.T) {

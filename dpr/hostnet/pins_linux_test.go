@@ -50,7 +50,7 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 		w := newWorldAlone(t)
 		pin := pinFolder(t)
 		b := startEngine(t, w.b, w.config(w.b, false), nil)
-		require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
+		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
 		serveEcho(t, w.b, ":80")
 		before := dump(t, w.a)
 		child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead, Pin: pin})
@@ -66,7 +66,7 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 			cfg.Pin = pin
 			a := startEngine(t, w.a, cfg, nil)
 			echo(t, c, 1000)
-			require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+			require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 			echo(t, c, 1000)
 			flows := slices.Collect(a.net.Offload().Flows())
 			require.Len(t, flows, 1)
@@ -116,15 +116,15 @@ func TestPinsFollowTheKeys(t *testing.T) {
 	w := newWorld(t)
 	pin := pinFolder(t)
 	a, _ := pinned(t, w, w.a, pin, "one")
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	handOver(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
-	require.NoError(t, a.net.SetKeys(secrets("two", "one")))
-	require.NoError(t, a.net.SetKeys(secrets("two")))
+	require.NoError(t, a.net.setKeys(secrets("two", "one")))
+	require.NoError(t, a.net.setKeys(secrets("two")))
 	for _, next := range [][]string{{"two"}, {"three", "two"}, {"three"}} {
 		require.NoError(t, a.net.Close())
 		require.NoError(t, a.queue.Close())
 		a, _ = pinned(t, w, w.a, pin, next...)
-		require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+		require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 		require.Len(t, slices.Collect(a.net.Offload().Flows()), 1, next)
 	}
 }
@@ -150,7 +150,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.lab.GuardSources(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.AndBack)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.AndBack)}))
 	a.net.Offload()
 	a.net.Beat()
 	serveEcho(t, w.b, ":80")
@@ -160,7 +160,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	cfg := w.config(w.b, false)
 	cfg.Pin, cfg.Log = pinFolder(t), slog.New(slog.DiscardHandler)
 	b := startEngine(t, w.b, cfg, nil)
-	require.NoError(t, b.net.SetPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.AndBack)}))
+	require.NoError(t, b.net.setPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.AndBack)}))
 	all := []*net.TCPConn{ // of each pair, the second gets another port
 		older, dialFrom(t, w.client, 5000, w.a.Addr4()),
 		dialFrom(t, w.client, 5001, w.a.Addr4()), dialFrom(t, w.client, 5001, w.b.Addr4()),
@@ -192,7 +192,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 		require.Equal(t, next.shares, b.net.datapath.sharesNAT, next)
 		require.EqualValues(t, []int32{4, 0}, []int32{b.net.Sockets("web").Live.Load(), b.net.Sockets("game").Live.Load()}, next)
 		echoAll()
-		require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, dpr.AndBack)}))
+		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.AndBack)}))
 		echoAll()
 	}
 	for _, c := range all {
@@ -227,7 +227,7 @@ func TestAnotherOwner(t *testing.T) {
 	w := newWorld(t)
 	pin := pinFolder(t)
 	first, _ := pinned(t, w, w.a, pin, "one")
-	require.NoError(t, first.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, first.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	handOver(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
 	require.Len(t, slices.Collect(first.net.Offload().Flows()), 1)
 	require.NoError(t, first.net.Close())
@@ -235,7 +235,7 @@ func TestAnotherOwner(t *testing.T) {
 
 	second, log := pinned(t, w, w.a, pin, "two")
 	require.Contains(t, log.String(), "removing what a router")
-	require.NoError(t, second.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, second.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	require.Empty(t, slices.Collect(second.net.Offload().Flows()))
 	entries, err := os.ReadDir(pin)
 	require.NoError(t, err)
@@ -265,9 +265,9 @@ func TestPinCannotBeUsed(t *testing.T) {
 func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t)
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
-	before := network(t, r.start().host)
+	before := listNetwork(t, r.start().host)
 	r.config.Keys = secrets("two")
-	requireSame(t, before, network(t, r.start().host))
+	requireSame(t, before, listNetwork(t, r.start().host))
 	require.Contains(t, r.log.String(), "removing what a router")
 }
 
@@ -301,7 +301,7 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
 	r.start(member(linked), member(tunnelled), member(plain))
 	adopted, eth0 := peerAddrs(tunnelled), r.nics[0].link
-	require.NoError(t, r.SetServices(at(r.host, adopted)))
+	require.NoError(t, r.setServices(at(r.host, adopted)))
 	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, plain)))
 	_, err := r.flows.sessions.take(r.config.Node, new(keyOf(r.flow(3, plain))))
 	require.NoError(t, err)
@@ -314,9 +314,9 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.Equal(t, r.host.Addr4(), r.flows.sessions.resting[0].key.Server.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
-	require.NoError(t, r.SetServices(at(r.host, peerAddrs(linked))))
+	require.NoError(t, r.setServices(at(r.host, peerAddrs(linked))))
 	require.Zero(t, d.peerAddrs[wordsOf(peerAddrs(linked)[0])], "this host answers for it now")
-	require.NoError(t, r.SetPeers([]dpr.Peer{member(linked)}))
+	require.NoError(t, r.setPeers([]dpr.Peer{member(linked)}))
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))
@@ -342,7 +342,7 @@ func TestRoutersInSuccession(t *testing.T) {
 	links := map[link.ID]bool{}
 	for range 3 {
 		r.start(member(linked))
-		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.captured()[0])), nil)
+		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.nics[0].link.Attrs().Index)), nil)
 		require.NoError(t, err)
 		info, err := l.Info()
 		require.NoError(t, errors.Join(err, l.Close()))

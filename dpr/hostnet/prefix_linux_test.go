@@ -47,7 +47,7 @@ func TestPrefix(t *testing.T) {
 				peer := peerAt(h, way)
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
 				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Own: prefixes[i]})
-				require.NoError(t, engines[i].net.SetPeers([]dpr.Peer{peer}))
+				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
 				engines[i].net.Offload()
 				engines[i].net.Beat()
 			}

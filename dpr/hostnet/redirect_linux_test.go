@@ -25,8 +25,8 @@ func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
 	w = newWorld(t)
 	b = startEngine(t, w.b, w.config(w.b, false), nil)
 	a = startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, b.net.SetPeers([]dpr.Peer{peerAt(w.a, way)}))
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, way)}))
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, way)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, way)}))
 	for _, e := range []*engine{a, b} {
 		e.net.Offload()
 		e.net.Beat()
@@ -138,13 +138,12 @@ func TestCounterpartOnADummy(t *testing.T) {
 	cfg, peer := w.config(w.b, false), peerAt(w.a, dpr.ByLink)
 	cfg.Services[0].Addrs, peer.Counterparts = []netip.Addr{own}, counterparts(peer.Addrs[:1], []netip.Addr{own})
 	if holder.Type() == "dummy" {
-		byDefault := newNet(Config{TUN: "lo", Services: cfg.Services[:1]})
+		byDefault := unopened(t, w.b, Config{TUN: "lo", Services: cfg.Services[:1]})
 		require.NoError(t, errors.Join(w.b.Do(byDefault.findInterfaces), byDefault.Close()))
 		require.Equal(t, "eth0", byDefault.nics[0].name)
 	}
 
-	cfg.Interfaces = []string{"eth1", holder.Attrs().Name, "eth0"}
-	require.NoError(t, startEngine(t, w.b, cfg, nil).net.SetPeers([]dpr.Peer{peer}))
+	require.NoError(t, startEngine(t, w.b, cfg, nil, "eth1", holder.Attrs().Name, "eth0").net.setPeers([]dpr.Peer{peer}))
 	serveEcho(t, w.b, netip.AddrPortFrom(own, port).String())
 	sendTo(t, w.client, w.a.Addr4(), w.b) // as a peer would
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
@@ -158,7 +157,7 @@ func neighbour(t *testing.T, h *lab.Host, a netip.Addr) string {
 	list, err := h.Netlink().NeighList(0, netlink.FAMILY_ALL)
 	require.NoError(t, err)
 	for _, n := range list {
-		if addrOf(n.IP) == a {
+		if n.IP.Equal(a.AsSlice()) {
 			return n.HardwareAddr.String()
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -46,8 +47,8 @@ func (d *dependents) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
 }
 
 // count returns the number of open flows. Connections count only if their sockets are still there.
-func (d *dependents) count(sockets *socketTable) (int, error) {
-	lives, err := sockets.lookUp(d.tcp)
+func (d *dependents) count(sockets *network.Sockets) (int, error) {
+	lives, err := livesOf(sockets, d.tcp)
 	sum := d.redirected + d.udp
 	for _, life := range lives {
 		if life != tracking.Gone {
@@ -59,13 +60,13 @@ func (d *dependents) count(sockets *socketTable) (int, error) {
 
 // abort resets the translated connections, whose clients would hang otherwise. That is a courtesy, which
 // not all kernels allow.
-func (d *dependents) abort(sockets *socketTable) {
+func (d *dependents) abort(sockets *network.Sockets) {
 	translated := make(map[datapathFlowKey]bool, len(d.tcp))
 	for _, inner := range d.tcp {
 		translated[inner] = true
 	}
 	if len(translated) > 0 {
-		_, _ = sockets.abort(func(inner datapathFlowKey) bool { return translated[inner] })
+		_, _ = sockets.Abort(func(c network.Ends) bool { return translated[tcpKey(c.Remote, c.Local)] })
 	}
 }
 
@@ -78,13 +79,13 @@ func (n *Net) leaveNoLitter() error {
 	}
 	pins := n.datapath.pins
 	if pins == nil {
-		d.abort(n.sockets)
+		d.abort(n.network.Sockets)
 		return nil
 	}
 	for _, f := range n.flows.all() {
 		d.addFlow(f)
 	}
-	open, err := d.count(n.sockets)
+	open, err := d.count(n.network.Sockets)
 	if err != nil || open+d.halfClosed > 0 {
 		n.cfg.Log.Info("hostnet: the datapath stays in the kernel, since connections need it: the next router takes it over, "+
 			`or node.Remove ("carom remove") ends them and removes it`, "connections", open+d.halfClosed, "folder", pins.dir)
@@ -103,7 +104,7 @@ type Leftovers struct {
 
 // Left reads what routers have left in a folder of a BPF file system, "" for none; see Config.Pin.
 func Left(folder string) (left Leftovers, err error) {
-	err = eachOwner(folder, func(dir string, d *dependents, sockets *socketTable) error {
+	err = eachOwner(folder, func(dir string, d *dependents, sockets *network.Sockets) error {
 		open, err := d.count(sockets)
 		left.Connections += open
 		return errors.Join(err, ignore(readPinned(dir, datapathMapPeers, "", "peer", func(slot *uint32, p *datapathPeer) {
@@ -128,7 +129,7 @@ func Remove(folder string) error {
 		return fmt.Errorf("hostnet: Remove: %w", err)
 	}
 	defer nl.Close()
-	err = eachOwner(folder, func(dir string, d *dependents, sockets *socketTable) error {
+	err = eachOwner(folder, func(dir string, d *dependents, sockets *network.Sockets) error {
 		lock, err := lockOwner(dir)
 		if err != nil {
 			return err
@@ -148,7 +149,7 @@ func Remove(folder string) error {
 
 // eachOwner calls f for each part of a folder that a router of this network namespace has made, with the
 // flows that depend on it.
-func eachOwner(folder string, f func(dir string, d *dependents, sockets *socketTable) error) error {
+func eachOwner(folder string, f func(dir string, d *dependents, sockets *network.Sockets) error) error {
 	if folder == "" {
 		return nil
 	}
@@ -156,11 +157,11 @@ func eachOwner(folder string, f func(dir string, d *dependents, sockets *socketT
 	if err != nil || len(dirs) == 0 {
 		return err
 	}
-	sockets, err := openSocketTable()
+	sockets, err := network.OpenSockets()
 	if err != nil {
 		return err
 	}
-	defer sockets.close()
+	defer sockets.Close()
 	for _, dir := range dirs {
 		// Maps that are missing or unreadable must not keep anybody from removing them.
 		var d dependents

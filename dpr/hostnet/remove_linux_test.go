@@ -73,19 +73,19 @@ func TestCleanEnd(t *testing.T) {
 			r := newRig(t)
 			serveEcho(t, r.host, ":80")
 			r.config.Pin, r.config.noTCX = pinFolder(t), tt.noTCX
-			before := network(t, r.host)
+			before := listNetwork(t, r.host)
 			tt.flows(r.start(member(linked)))
 			require.NoError(t, r.Close())
 			require.Equal(t, tt.open, leftOn(t, r.host, r.config.Pin).Connections)
 			if tt.stays {
 				require.Regexp(t, "^[^\n]*the datapath stays[^\n]*carom remove[^\n]*connections=1 folder="+r.config.Pin+"[^\n]*\n$", r.log.String())
-				require.NotEqual(t, before, network(t, r.host))
+				require.NotEqual(t, before, listNetwork(t, r.host))
 				require.NoError(t, r.host.Do(func() error { return Remove(r.config.Pin) }))
 			} else {
 				require.Empty(t, r.log.String())
 			}
 			require.NoDirExists(t, r.config.Pin)
-			require.Eventually(t, func() bool { return slices.Equal(before, network(t, r.host)) }, limit, time.Millisecond)
+			require.Eventually(t, func() bool { return slices.Equal(before, listNetwork(t, r.host)) }, limit, time.Millisecond)
 		})
 	}
 }
@@ -123,9 +123,9 @@ func TestTranslatedConnectionsAreReset(t *testing.T) {
 func TestRemoveSparesARunningRouter(t *testing.T) {
 	r := newRig(t)
 	r.config.Pin, r.config.noTCX = pinFolder(t), true
-	before := network(t, r.start().host)
+	before := listNetwork(t, r.start().host)
 	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin) }), "a router that runs")
-	requireSame(t, before, network(t, r.host))
+	requireSame(t, before, listNetwork(t, r.host))
 }
 
 // Routers of several namespaces share a folder. What one has left stays as long as its namespace.
@@ -142,7 +142,7 @@ func TestStateOfOtherNamespaces(t *testing.T) {
 	cfg.KeepPinned = true
 	n, err := open(twin, cfg)
 	require.NoError(t, err)
-	require.NoError(t, errors.Join(n.SetPeers([]dpr.Peer{member(linked)}), n.Close(), dev.Close()))
+	require.NoError(t, errors.Join(n.setPeers([]dpr.Peer{member(linked)}), n.Close(), dev.Close()))
 	unrelated := filepath.Join(pin, "unrelated")
 	require.NoError(t, os.Mkdir(unrelated, 0o700))
 
@@ -166,14 +166,14 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 		r.addLink("eth1")
 		r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, noTCX
 		hasPrograms := func(name string) bool {
-			return slices.ContainsFunc(network(t, r.host), func(s string) bool {
+			return slices.ContainsFunc(listNetwork(t, r.host), func(s string) bool {
 				return strings.HasPrefix(s, "filter "+name) || strings.HasPrefix(s, "tcx "+name) && strings.HasSuffix(s, " 1 programs")
 			})
 		}
-		r.config.Interfaces = []string{"eth0", "eth1"}
+		r.interfaces = []string{"eth0", "eth1"}
 		require.NoError(t, r.start().Close())
 		require.True(t, hasPrograms("eth1"))
-		r.config.Interfaces = nil
+		r.interfaces = nil
 		r.start()
 		require.Eventually(t, func() bool { return !hasPrograms("eth1") }, limit, time.Millisecond)
 		require.True(t, hasPrograms("eth0") && hasPrograms(r.config.TUN))

@@ -29,7 +29,7 @@ func (e *engine) write(t *testing.T, b []byte) {
 func TestWhatTheEngineWrites(t *testing.T) {
 	w := newWorld(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	a.net.Offload()
 	for i, protocol := range []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6} {
 		client, own := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(addrs(w.a)[i], port)
@@ -74,7 +74,7 @@ func TestWhatTheEngineWrites(t *testing.T) {
 func TestLateDecision(t *testing.T) {
 	w := newWorld(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.SetPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
 	to := netip.AddrPortFrom(w.a.Addr4(), port)
 	serveEcho(t, w.a, to.String())
 	c := dial(t, w.client, to)

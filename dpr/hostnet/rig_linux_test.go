@@ -13,7 +13,6 @@ import (
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -41,12 +40,13 @@ func hollowOut(spec *ebpf.CollectionSpec) {
 
 // A rig is a single host for tests that send no packets. It has a Net, which is hollow, after start.
 type rig struct {
-	*Net
-	t      *testing.T
-	lab    *lab.Lab
-	host   *lab.Host
-	config Config
-	log    bytes.Buffer
+	*testNet
+	t          *testing.T
+	lab        *lab.Lab
+	host       *lab.Host
+	config     Config
+	interfaces []string // for clients
+	log        bytes.Buffer
 }
 
 func newRig(t *testing.T) *rig {
@@ -81,14 +81,14 @@ func newRigAlone(t *testing.T) *rig {
 // start opens a Net, after closing the last one.
 func (r *rig) start(peers ...dpr.Peer) *rig {
 	r.t.Helper()
-	if r.Net != nil {
+	if r.testNet != nil {
 		require.NoError(r.t, r.Close())
 	}
-	n, err := open(r.host, r.config)
+	n, err := open(r.host, r.config, r.interfaces...)
 	require.NoError(r.t, err)
 	r.t.Cleanup(func() { require.NoError(r.t, n.Close()) })
-	if r.Net = n; peers != nil {
-		require.NoError(r.t, r.SetPeers(peers))
+	if r.testNet = n; peers != nil {
+		require.NoError(r.t, r.setPeers(peers))
 	}
 	return r
 }
@@ -115,9 +115,9 @@ func (r *rig) addLink(name string, addrs ...netip.Addr) netlink.Link {
 	return link
 }
 
-// has reports whether the text occurs in the list that network returns.
+// has reports whether the text occurs in the list that listNetwork returns.
 func (r *rig) has(text string) bool {
-	return strings.Contains(strings.Join(network(r.t, r.host), "\n"), text)
+	return strings.Contains(strings.Join(listNetwork(r.t, r.host), "\n"), text)
 }
 
 // flow returns a new connection from a port of a client.
@@ -140,16 +140,4 @@ func member(id dpr.PeerID) dpr.Peer {
 		return dpr.Peer{ID: id, Name: "plain", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
 	}
 	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Way: dpr.Way(id), MTU: 1500}
-}
-
-// dropCapabilities takes all privileges from this thread, which must be locked.
-func dropCapabilities(t *testing.T) (restore func()) {
-	t.Helper()
-	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
-	var all [2]unix.CapUserData
-	require.NoError(t, unix.Capget(&header, &all[0]))
-	none := all
-	none[0].Effective, none[1].Effective = 0, 0
-	require.NoError(t, unix.Capset(&header, &none[0]))
-	return func() { require.NoError(t, unix.Capset(&header, &all[0])) }
 }

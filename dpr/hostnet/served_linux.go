@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -34,24 +35,12 @@ func (n *Net) Sockets(service string) tracking.Sockets {
 	return n.datapath.nat.counts(n.datapath.nat.loadOf(service))
 }
 
-// TableFull reports whether this host serves so many flows that peers should redirect no more to it. The
+// isFull reports whether this host serves so many flows that peers should redirect no more to it. The
 // table still has room for those that are on their way.
-func (n *Net) TableFull() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+func (n *Net) isFull() bool {
 	limits, size := divideTable(n.cfg.MaxFlows), n.datapath.nat.size()
 	n.full = size >= limits.full || n.full && size >= limits.relieved
 	return n.full
-}
-
-// Listening reports whether a server of this host gets new connections, or datagrams from any client, at
-// an address and a port. It fails if the kernel cannot list such sockets.
-func (n *Net) Listening(proto dpr.Proto, a netip.Addr, port uint16) (listening bool, err error) {
-	err = n.useTable("Listening", func(*natTable) error {
-		listening, err = n.sockets.diag.Listening(uint8(proto), netip.AddrPortFrom(a, port))
-		return err
-	})
-	return listening, err
 }
 
 // repeatTime is how long a client may take to repeat its SYN for the first time.
@@ -75,7 +64,7 @@ func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
 				doubtful, at = append(doubtful, inner), append(at, i)
 			}
 		}
-		states, err := n.sockets.lookUp(doubtful)
+		states, err := livesOf(n.network.Sockets, doubtful)
 		for i, state := range states {
 			lives[at[i]] = state
 		}
@@ -110,13 +99,23 @@ func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err erro
 // number. It cannot reach those of containers.
 func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
 	err = n.useTable("Abort", func(t *natTable) error {
-		aborted, err = n.sockets.abort(func(inner datapathFlowKey) bool {
+		aborted, err = n.network.Sockets.Abort(func(c network.Ends) bool {
+			inner := tcpKey(c.Remote, c.Local)
 			var e datapathNatEntry
 			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && covered(frontends, e.Frontend.addr())
 		})
 		return err
 	})
 	return aborted, err
+}
+
+// livesOf returns the state of each connection, by its inner ends.
+func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.Life, error) {
+	ends := make([]network.Ends, len(keys))
+	for i := range keys {
+		ends[i] = network.Ends{Local: keys[i].frontend(), Remote: keys[i].client()}
+	}
+	return sockets.LookUp(ends)
 }
 
 // covered reports whether a list has an address or its /64.
@@ -130,7 +129,8 @@ func covered(list []netip.Addr, a netip.Addr) bool {
 func (n *Net) recordOlderConnections() error {
 	t, now, limit := n.datapath.nat, n.beat.seconds(), divideTable(n.cfg.MaxFlows).direct
 	var failed error
-	err := n.sockets.list(func(inner datapathFlowKey, closing bool) {
+	err := n.network.Sockets.List(func(c network.Ends, closing bool) {
+		inner := tcpKey(c.Remote, c.Local)
 		s, isService := n.datapath.serviceAt(&inner)
 		if !isService || t.size() >= limit || failed != nil {
 			return

@@ -240,7 +240,7 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 // During a hold, a SYN waits only if neither a router nor a server is there.
 func holding(t *testing.T, k *kernel, s sight) {
 	request := dprtest.TCP(s.client, s.own, syn)
-	require.NoError(t, k.Hold(addrs(k.host), time.Hour))
+	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
 	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.ByLink], data), pieces(s.client, s.own, data)[0])
 	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)[1])
 	k.expect(t, "redirect, captured SYN", request)
@@ -250,7 +250,7 @@ func holding(t *testing.T, k *kernel, s sight) {
 	serveEcho(t, k.host, s.own.String())
 	k.expect(t, "pass, fail open", request)
 	k.Beat()
-	require.NoError(t, k.Hold(addrs(k.host), 0))
+	require.NoError(t, k.holdFor(addrs(k.host), 0))
 	k.beat.shared.Held = 0
 }
 

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -20,9 +19,6 @@ const (
 	sweepCost                   = 200
 	shortestPause, longestPause = time.Second, 5 * time.Second
 )
-
-// SetTimeouts sets how long the UDP flows that this host serves may be idle.
-func (n *Net) SetTimeouts(t dpr.Timeouts) { n.timeouts.Store(new(t.WithDefaults())) }
 
 // sweepTable removes the entries of flows that are over, until ctx is done.
 func (n *Net) sweepTable(ctx context.Context) {
@@ -63,7 +59,7 @@ func (n *Net) sweep(t *natTable, start, last, now uint32) (err error) {
 			err = t.remove(inner, e)
 		}
 	}
-	lives, failed := n.sockets.lookUp(keys)
+	lives, failed := livesOf(n.network.Sockets, keys)
 	for i, life := range lives {
 		if life == tracking.Gone && err == nil {
 			err = t.remove(&keys[i], &entries[i])

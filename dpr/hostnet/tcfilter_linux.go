@@ -10,6 +10,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/network"
 )
 
 // Before Linux 6.6 programs are attached as filters to an interface's clsact qdisc. They
@@ -41,7 +43,7 @@ func clsactOf(nic netlink.Link) netlink.Qdisc {
 // the calling thread's network namespace, and by hand, since the library does not read egress blocks.
 func checkQdisc(nic netlink.Link) error {
 	name := nic.Attrs().Name
-	messages, err := listed(func() ([][]byte, error) {
+	messages, err := network.Listed(func() ([][]byte, error) {
 		request := nl.NewNetlinkRequest(unix.RTM_GETQDISC, unix.NLM_F_DUMP)
 		request.AddData(&nl.TcMsg{})
 		return request.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWQDISC)
@@ -75,7 +77,7 @@ func checkQdisc(nic netlink.Link) error {
 // listFilters returns the filters on both hooks of an interface. One that is gone has none.
 func listFilters(nl *netlink.Handle, nic netlink.Link) (all []netlink.Filter, err error) {
 	for _, parent := range filterParents {
-		filters, err := listed(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
+		filters, err := network.Listed(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
 		if err := ignore(err, unix.ENODEV, unix.ENOENT); err != nil {
 			return nil, fmt.Errorf("filters of %s: %w", nic.Attrs().Name, err)
 		}
@@ -159,10 +161,10 @@ func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error 
 
 // removeFilters removes the filters that routers have left, except those with the names.
 func removeFilters(nl *netlink.Handle, except []string) error {
-	links, err := listed(nl.LinkList)
+	links, err := network.Listed(nl.LinkList)
 	errs := []error{err}
 	for _, l := range links {
-		if !hasEthernetHeaders(l) {
+		if requireEthernet(l) != nil {
 			continue // a filter there is on the TUN of a running process, such as this one
 		}
 		filters, err := listFilters(nl, l)

@@ -9,6 +9,8 @@ import (
 	"github.com/google/gopacket"
 	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 const (
@@ -105,7 +107,7 @@ func TestFrames(t *testing.T) {
 				tagged++
 			}
 		}
-		stats := e.awaitStats(t, "all have come", func(s Stats) bool { return s.CapturedSYN+s.Tagged >= uint64(len(cases)) })
+		stats := e.awaitStats(t, "all have come", func(s datapath.Stats) bool { return s.CapturedSYN+s.Tagged >= uint64(len(cases)) })
 		f.send(t, 1000, f.other) // packets captured from the frames above would come first
 		require.ElementsMatch(t, append(want, 1000), sourcePorts(t, e.await(t, len(want)+1)))
 		require.EqualValues(t, len(want), stats.CapturedSYN)

@@ -119,7 +119,7 @@ func hostNet(a netip.Addr) *net.IPNet {
 // An engine stands in for the real one: it records what it reads from the TUN and writes it
 // back.
 type engine struct {
-	net    *Net
+	net    *testNet
 	queue  *tun.Interface
 	decide func(e *engine, packet []byte) // called before the packet is written back; may be nil
 
@@ -130,7 +130,7 @@ type engine struct {
 
 // startEngine sets up a host and starts an engine on it. The engine beats only when told
 // to, and each beat is dated an hour ahead, so that no test is too slow for it.
-func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, packet []byte)) *engine {
+func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, packet []byte), interfaces ...string) *engine {
 	t.Helper()
 	e := &engine{decide: decide, got: make(chan struct{}, 1)}
 	require.NoError(t, h.Do(func() error {
@@ -140,7 +140,7 @@ func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, p
 		}
 		e.queue = dev
 		cfg.TUN, cfg.MaxFlows = dev.Name, cmp.Or(cfg.MaxFlows, fewFlows)
-		e.net, err = openAndAttach(cfg)
+		e.net, err = openAndAttach(cfg, interfaces...)
 		if err != nil {
 			return errors.Join(err, dev.Close())
 		}

@@ -9,18 +9,18 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // onNetwork is the kernel of a host that is on a network and has the given addresses.
 type onNetwork struct {
-	native.None
+	datapathtest.Idle
 	netip.Prefix
 	own []netip.Addr
 }
 
-func (l onNetwork) Foreign(list []netip.Addr) ([]netip.Addr, error) {
+func (l onNetwork) Foreign(list, _ []netip.Addr) ([]netip.Addr, error) {
 	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(l.own, a) }), nil
 }
 
@@ -89,7 +89,7 @@ func TestWhoCannotBeAPeer(t *testing.T) {
 		said[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
 	said["plain"] = loadinfo.Member{ID: "plain", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
-	peers, err := (&setup{Config: cfg}).believe(native.None{}, said)
+	peers, err := (&setup{Config: cfg}).believe(datapathtest.Idle{}, said)
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))
 }

@@ -123,7 +123,7 @@ type servedAt struct {
 // serves returns the connections that this host serves and that were dialled at the given peer
 // addresses.
 func (n *Node) serves(dialled []netip.Addr) (list []servedFlows, err error) {
-	flows, err := n.host.sockets().Served(dialled, nil)
+	flows, err := n.host.Datapath.Served(dialled, nil)
 	groups := make(map[servedAt][]netip.AddrPort)
 	for _, f := range flows {
 		at := servedAt{f.Proto, f.Dialled, f.State}

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -39,7 +39,7 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 
 // looking counts the connections that a kernel is asked about.
 type looking struct {
-	native.None
+	datapathtest.Idle
 	at int
 }
 
@@ -62,7 +62,7 @@ func TestQuestionsAreBounded(t *testing.T) {
 
 // crowded is a kernel that serves a thousand connections of one client address.
 type crowded struct {
-	native.None
+	datapathtest.Idle
 	client netip.AddrPort
 }
 
@@ -73,7 +73,7 @@ func (c crowded) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
 // An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
 func TestManyConnectionsFitIntoAnAnswer(t *testing.T) {
 	for client, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
-		list, err := (&Node{host: Host{Kernel: crowded{client: netip.MustParseAddrPort(client)}}}).serves(nil)
+		list, err := (&Node{host: Host{system: systemOf(crowded{client: netip.MustParseAddrPort(client)})}}).serves(nil)
 		require.NoError(t, err)
 		require.Len(t, list[0].Clients, 1000)
 		text, err := json.Marshal(list)

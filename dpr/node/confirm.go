@@ -12,7 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -29,7 +29,7 @@ type ConfirmStats struct {
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
-	kernel  native.Sockets
+	kernel  datapath.Datapath
 	offload tracking.Offload // nil if the engine forwards all flows
 	engine  *dpr.Engine
 	board   *loadinfo.Board
@@ -50,7 +50,7 @@ func newConfirmer(n *Node) *confirmer {
 		}
 		return err
 	}
-	return &confirmer{kernel: n.host.sockets(), offload: n.host.offload, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
+	return &confirmer{kernel: n.host.Datapath, offload: n.host.offload, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {

@@ -24,7 +24,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			peers = append(peers, m.Dialled...)
 		}
 	}
-	served, err := n.host.sockets().Served(unique(peers), s.dialled())
+	served, err := n.host.Datapath.Served(unique(peers), s.dialled())
 	if err != nil {
 		return nil, err
 	}

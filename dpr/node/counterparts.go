@@ -139,7 +139,8 @@ func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[s
 // checkOffer tells the peers and the kernel if this host has lost or regained an address, or room in its
 // NAT table.
 func (n *Node) checkOffer(now time.Time) {
-	addrsChanged, full := n.failover.own.check(now), n.host.datapath().TableFull()
+	stats, err := n.host.Datapath.Stats()
+	addrsChanged, full := n.failover.own.check(now), stats.Full || err != nil && n.full.Load()
 	wasFull := n.full.Swap(full)
 	switch {
 	case full && !wasFull:

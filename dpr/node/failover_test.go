@@ -3,13 +3,16 @@ package node
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -18,6 +21,9 @@ type linkRecorder struct {
 	neighbours
 	calls   []string
 	failing string // the operation that fails
+
+	own, accepted []netip.Addr
+	holds         map[netip.Addr]time.Time
 }
 
 func (l *linkRecorder) call(name string, addrs []netip.Addr) error {
@@ -27,18 +33,42 @@ func (l *linkRecorder) call(name string, addrs []netip.Addr) error {
 	return nil
 }
 
-func (l *linkRecorder) Accept(a map[loadinfo.ServiceID][]netip.Addr) error {
-	return l.call("accept", a[loadinfo.HashService("web")])
-}
-
 func (l *linkRecorder) Answer(a []netip.Addr) error   { return l.call("answer", a) }
 func (l *linkRecorder) Announce(a []netip.Addr) error { return l.call("announce", a) }
 
-func (l *linkRecorder) Hold(a []netip.Addr, d time.Duration) error {
-	if d == 0 {
-		return l.call("release", a)
+// Apply records what has changed.
+func (l *linkRecorder) Apply(s datapath.State) (err error) {
+	if l.own == nil {
+		l.own = s.Services[0].Addrs[:1]
 	}
-	return l.call("hold", a)
+	var accepted, held, released []netip.Addr
+	for _, a := range s.Services[0].Addrs {
+		if !slices.Contains(l.own, a) {
+			accepted = append(accepted, a)
+		}
+	}
+	for _, a := range slices.SortedFunc(maps.Keys(s.Holds), netip.Addr.Compare) {
+		switch was, known := l.holds[a]; {
+		case known && was.Equal(s.Holds[a]):
+		case s.Holds[a].IsZero():
+			released = append(released, a)
+		default:
+			held = append(held, a)
+		}
+	}
+	if !slices.Equal(accepted, l.accepted) {
+		err = l.call("accept", accepted)
+	}
+	if held != nil {
+		err = errors.Join(err, l.call("hold", held))
+	}
+	if released != nil {
+		err = errors.Join(err, l.call("release", released))
+	}
+	if l.holds = s.Holds; err == nil {
+		l.accepted = accepted
+	}
+	return err
 }
 
 func (l *linkRecorder) Held(a []netip.Addr) [][2]netip.AddrPort {
@@ -55,7 +85,7 @@ func (l *linkRecorder) decide(t *testing.T, n *Node) string {
 // losePeer makes "b" go missing.
 func losePeer(n *Node) *linkRecorder {
 	link := new(linkRecorder)
-	n.host.Kernel, n.current.Load().AliasPrefixes = link, []netip.Prefix{onLink}
+	n.host.system, n.current.Load().AliasPrefixes = systemOf(link), []netip.Prefix{onLink}
 	n.signs.reportedMissing("b", false)
 	<-time.After(2 * time.Second)
 	return link
@@ -165,7 +195,7 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	both := ips("192.0.2.1", "192.0.2.77")
 	n, link := new(stub).node(t), &neighbours{lost: both[1:]}
-	n.host.Kernel, n.current.Load().Services[0].Addrs = link, both
+	n.host.system, n.current.Load().Services[0].Addrs = systemOf(link), both
 	reported := func() []netip.Addr {
 		n.checkOffer(time.Now())
 		return n.board.Members(time.Now())[0].Dialled
@@ -206,7 +236,7 @@ func TestAddressesAreAnnouncedAgainAfterAPeerReturns(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		answeringPeer(t, n)
 		link, b, back := new(neighbours), n.peers["b"], time.Now()
-		n.host.Kernel = link
+		n.host.system = systemOf(link)
 		var announced []bool
 		for range joinPeriods + 2 {
 			link.announced, b.Steady = nil, time.Since(back)

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -23,7 +24,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -145,7 +147,7 @@ func (m *talker) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // A hearer is a host that does nothing but record forbidden calls.
 type hearer struct {
-	native.None
+	datapathtest.Idle
 	reports         chan []byte
 	context.Context // its lifetime
 
@@ -183,30 +185,26 @@ func (h *hearer) Network(a netip.Addr) (p netip.Prefix) {
 	return p
 }
 
-func (h *hearer) Accept(addrs map[loadinfo.ServiceID][]netip.Addr) error {
-	for _, list := range addrs {
-		h.spare("accept", list)
-	}
-	return nil
-}
-
 func (h *hearer) Answer(list []netip.Addr) error { h.spare("answer", list); return nil }
 func (h *hearer) Alone(context.Context) bool     { return false }
 
-func (h *hearer) Foreign(list []netip.Addr) ([]netip.Addr, error) {
+func (h *hearer) Foreign(list, _ []netip.Addr) ([]netip.Addr, error) {
 	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(untouchable, a) }), nil
 }
 
 // Announce and Hold may also be called with the host's own address.
-func (h *hearer) Announce(list []netip.Addr) error { return h.Hold(list, 0) }
-
-func (h *hearer) Hold(list []netip.Addr, _ time.Duration) error {
-	h.spare("hold", slices.DeleteFunc(slices.Clone(list), func(a netip.Addr) bool { return a == hearerAddr }))
+func (h *hearer) Announce(list []netip.Addr) error {
+	h.spare("claim", slices.DeleteFunc(slices.Clone(list), func(a netip.Addr) bool { return a == hearerAddr }))
 	return nil
 }
 
-func (h *hearer) SetPeers(peers []dpr.Peer) error {
-	for _, p := range peers {
+func (h *hearer) Apply(s datapath.State) error {
+	claimed := slices.Collect(maps.Keys(s.Holds))
+	for _, service := range s.Services {
+		claimed = append(claimed, service.Addrs...)
+	}
+	_ = h.Announce(claimed)
+	for _, p := range s.Peers {
 		h.spare("answer for "+p.Name, append(p.Addrs, p.Node.Addr()))
 	}
 	return nil
@@ -273,7 +271,7 @@ func hearMember(t *testing.T, script []byte) {
 		ID: "hearer", Addr: hearerAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{hearerAddr}}}, Report: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
 	}, node.Host{
-		Kernel: h, Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: his,
+		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: his,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if m.away.Load() || to != hers.addr {
 				<-ctx.Done()
@@ -281,7 +279,7 @@ func hearMember(t *testing.T, script []byte) {
 			}
 			return hers.call(ctx, hearerAddr)
 		},
-	})
+	}.On(h))
 	require.NoError(t, err)
 	keys, err := loadinfo.NewKeyring(key)
 	require.NoError(t, err)

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -22,7 +22,7 @@ import (
 
 // A monitor knows which servers are healthy: this host's own, and plain ones.
 type monitor struct {
-	kernel  native.Sockets
+	kernel  network.Facts
 	engine  *dpr.Engine
 	board   *loadinfo.Board
 	current *atomic.Pointer[setup]
@@ -37,7 +37,7 @@ type monitor struct {
 
 func newMonitor(n *Node) *monitor {
 	return &monitor{
-		kernel: n.host.sockets(), engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
+		kernel: n.host.Network, engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
 		changed: make(chan struct{}, 1), healthy: make(map[string]bool), answering: make(map[string]time.Time),
 	}
 }

@@ -105,7 +105,7 @@ func (n *Node) judge(ctx context.Context, members []loadinfo.Member) {
 			heard++
 		}
 	}
-	off := missing >= heard && (missing+heard > 2 || n.host.link().Alone(ctx))
+	off := missing >= heard && (missing+heard > 2 || n.host.Network.Alone(ctx))
 	now := time.Now()
 	if n.signs.setOff(off, now, pausePeriods*n.cfg.Period); off {
 		return

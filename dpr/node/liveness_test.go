@@ -11,13 +11,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A gatewayStub is a kernel that only simulates whether its gateway answers.
 type gatewayStub struct {
-	native.None
+	datapathtest.Idle
 	answers bool
 }
 
@@ -37,10 +37,10 @@ func TestWhoIsDead(t *testing.T) {
 		"two of five":                      {[]time.Duration{long, long, 0, 0}, nil, []bool{true, true, false, false}},
 		"two of four: the network":         {[]time.Duration{long, long, 0}, nil, []bool{false, false, false}},
 		"all others: the network":          {[]time.Duration{long, long, long}, nil, []bool{false, false, false}},
-		"all others, gateway there":        {[]time.Duration{long, long}, func(n *Node) { n.host.Kernel = gatewayStub{answers: true} }, []bool{false, false}},
+		"all others, gateway there":        {[]time.Duration{long, long}, func(n *Node) { n.host.system = systemOf(gatewayStub{answers: true}) }, []bool{false, false}},
 		"beside one without a router":      {[]time.Duration{long, long}, func(n *Node) { n.signs.heard("1", time.Now().Add(time.Hour)) }, []bool{true, false}},
-		"one of two, gateway there":        {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gatewayStub{answers: true} }, []bool{true}},
-		"one of two, gateway away":         {[]time.Duration{long}, func(n *Node) { n.host.Kernel = gatewayStub{} }, []bool{false}},
+		"one of two, gateway there":        {[]time.Duration{long}, func(n *Node) { n.host.system = systemOf(gatewayStub{answers: true}) }, []bool{true}},
+		"one of two, gateway away":         {[]time.Duration{long}, func(n *Node) { n.host.system = systemOf(gatewayStub{}) }, []bool{false}},
 		"one of two, without a gateway":    {[]time.Duration{long}, nil, []bool{false}},
 		"one that never answered anything": {[]time.Duration{long, 0, 0}, func(n *Node) { n.signs.of["0"].answered = false }, []bool{false, false, false}},
 		"one whose kernel answers":         {[]time.Duration{long, 0, 0}, func(n *Node) { n.signs.heard("0", time.Now()) }, []bool{false, false, false}},
@@ -65,7 +65,7 @@ func TestWhoIsDead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			now := time.Now()
-			n := &Node{cfg: Config{Period: period}, signs: newSigns(), host: Host{Kernel: native.None{}}}
+			n := &Node{cfg: Config{Period: period}, signs: newSigns(), host: Host{system: systemOf(datapathtest.Idle{})}}
 			n.signs.since = now.Add(-time.Hour)
 			members := []loadinfo.Member{{ID: "own", Local: true, Node: netip.MustParseAddrPort("192.0.2.1:1")}, {ID: "no router, so no vote"}}
 			for i, age := range tt.silent {
@@ -163,7 +163,7 @@ func (*slowGateway) Alone(context.Context) bool {
 
 func TestSlowRoundsPutOffNoDeath(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		n.host.Kernel, n.current.Load().AliasPrefixes = new(slowGateway), []netip.Prefix{onLink}
+		n.host.system, n.current.Load().AliasPrefixes = systemOf(new(slowGateway)), []netip.Prefix{onLink}
 		n.signs.started("b", false)
 		runUntilEnd(t, n.failover.run)
 		<-time.After(35 * time.Second)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"net/netip"
@@ -21,8 +22,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -31,7 +33,8 @@ import (
 // A machine is a host in a cluster: its kernel and its server, which live until it dies, and a
 // router, which may stop and start again, or hang.
 type machine struct {
-	native.None
+	datapathtest.Idle
+	named atomic.Bool // this router has named peers
 	*testbed
 	number int
 	addr   netip.Addr // where other hosts reach it
@@ -232,17 +235,20 @@ func (m *machine) holdBack(pkt []byte) bool {
 	return false
 }
 
-// Hold implements native.Link.
-func (m *machine) Hold(addrs []netip.Addr, d time.Duration) error {
+// Apply implements datapath.Datapath.
+func (m *machine) Apply(s datapath.State) error {
 	m.mu.Lock()
-	defer m.mu.Unlock()
-	for _, a := range addrs {
-		m.held[a] = time.Now().Add(d)
+	maps.Copy(m.held, s.Holds)
+	m.accepted = slices.Clone(s.Services[0].Addrs[1:]) // the first is its own
+	m.mu.Unlock()
+	if s.Peers == nil && !m.named.Load() { // as in a kernel, those of the last router stay for now
+		return nil
 	}
-	return nil
+	m.named.Store(true)
+	return node.AliasFunc(m.stack.SetAliases).SetPeers(s.Peers)
 }
 
-// Held implements native.Link.
+// Held implements datapath.Datapath.
 func (m *machine) Held(addrs []netip.Addr) (list [][2]netip.AddrPort) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -266,10 +272,10 @@ func (m *machine) startRouter() {
 	must(err)
 	device := &lead{machine: m, in: make(chan dpr.Packet, 1024), closed: make(chan struct{})}
 	n, err := node.New(m.config(), node.Host{
-		Kernel: m, Device: device, Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
+		Device: device, Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
 		Pinned: true, // a stack's connections survive without a router
-	})
+	}.On(m))
 	must(err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
@@ -314,16 +320,12 @@ func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprintf(w, "%q", m.name()+" greets "+node.Asker(r))
 }
 
-// SetPeers implements node.Kernel.
-func (m *machine) SetPeers(peers []dpr.Peer) error {
-	return node.AliasFunc(m.stack.SetAliases).SetPeers(peers)
-}
-
 // stopRouter ends the router, if there is one.
 func (m *machine) stopRouter() {
 	m.mu.Lock()
 	stop := m.stop
 	m.router, m.stop = nil, nil
+	defer m.named.Store(false)
 	m.mu.Unlock()
 	m.thaw()
 	if stop != nil {
@@ -356,7 +358,7 @@ func (m *machine) hangs() {
 	<-thawed
 }
 
-// Lives implements native.Sockets.
+// Lives implements datapath.Datapath.
 func (m *machine) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	for i, f := range flows {
 		if lives[i] = tracking.Gone; m.stack.Connected(f.Dialled, f.Client) {
@@ -366,7 +368,7 @@ func (m *machine) Lives(flows []tracking.Question, lives []tracking.Life) error 
 	return nil
 }
 
-// Served implements native.Sockets.
+// Served implements datapath.Datapath.
 func (m *machine) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
 	if m.busy.Load() {
 		return nil, syscall.EBUSY
@@ -440,8 +442,8 @@ func (s slowConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Abort implements native.Sockets.
+// Abort implements datapath.Datapath.
 func (m *machine) Abort(lost []netip.Addr) (int, error) { return m.stack.Abort(lost), nil }
 
-// Sockets implements native.Sockets.
+// Sockets implements datapath.Datapath.
 func (m *machine) Sockets(string) tracking.Sockets { return m.sockets }

@@ -9,15 +9,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/native"
 )
 
 // used counts the calls to a kernel.
 type used struct {
-	native.None
 	closed, changed int
 }
 
+func (u *used) SetPeers([]dpr.Peer) error       { return nil }
 func (u *used) Close() error                    { u.closed++; return nil }
 func (u *used) SetServices([]dpr.Service) error { u.changed++; return nil }
 

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/http"
 	"net/netip"
@@ -77,7 +78,7 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 	for _, pin := range []string{"", bpfFolder(t)} {
 		l := linuxAt("192.0.2.1")
 		l.cfg.Pin, l.cfg.NoPin = pin, pin == ""
-		require.NoError(t, h.Do(l.openNet))
+		require.NoError(t, errors.Join(h.Do(l.openNetwork), h.Do(l.openBPF)))
 		require.NoError(t, h.Do(l.attach))
 		require.Equal(t, pin != "", l.host.Pinned)
 		require.NoError(t, l.host.close())
@@ -91,11 +92,11 @@ func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	limit, sites := time.Duration(0), ""
 	guard := func() error { limit += time.Hour; return Guard(cfg, limit) }
 	for in := range lab.Injections(t) {
-		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|hostnet\.Hold`).MatchString(in.Site) {
+		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|hostnet\.hold`).MatchString(in.Site) {
 			require.ErrorIs(t, h.inject(in, guard), in.Err(), in.Site)
 		}
 	}
-	require.Contains(t, sites, "hostnet.Hold")
+	require.Contains(t, sites, "hostnet.hold")
 	cfg.Interfaces = []string{"eth9"}
 	require.ErrorContains(t, h.Do(guard), "interface eth9")
 }

@@ -46,7 +46,7 @@ func (w *addrWatch) had(a netip.Addr) bool { return !w.lastSeen(a).IsZero() }
 func (w *addrWatch) check(now time.Time) (changed bool) {
 	n := w.n
 	configured := unique(append(n.current.Load().dialled(), n.cfg.Addr))
-	lost := n.host.link().Lost(configured)
+	lost := n.host.Network.Lost(configured)
 	changed = !slices.Equal(lost, w.lost.get())
 	w.lost.Store(lost)
 	switch {
@@ -66,7 +66,7 @@ func (w *addrWatch) check(now time.Time) (changed bool) {
 // owned returns the addresses that reports may list. It leaves out those on this host's networks that it
 // has never had, or a peer would take over a mistyped one. The caller holds wiring.
 func (w *addrWatch) owned(addrs []netip.Addr) []netip.Addr {
-	link := w.n.host.link()
+	link := w.n.host.Network
 	w.withheld.Store(slices.DeleteFunc(slices.Clone(link.Lost(addrs)), func(a netip.Addr) bool { return w.had(a) || !link.Network(a).IsValid() }))
 	return slices.DeleteFunc(addrs, w.withheld.has)
 }

@@ -33,7 +33,7 @@ func (*multihomed) Network(a netip.Addr) (p netip.Prefix) {
 // configure makes k the kernel of a node, whose service gets the addresses.
 func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihomed {
 	cfg := n.cfg
-	n.host.Kernel, cfg.Services = k, []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
+	n.host.system, cfg.Services = systemOf(k), []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
 	require.NoError(t, n.Reconfigure(cfg))
 	n.failover.own.check(time.Now())
 	return k

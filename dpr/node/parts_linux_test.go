@@ -2,7 +2,6 @@ package node
 
 import (
 	"cmp"
-	"errors"
 	"io"
 	"log/slog"
 	"net/netip"
@@ -15,19 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
-
-func TestNewAddressesMustBeCaptured(t *testing.T) {
-	l := new(linux)
-	check := func(addr string, removed bool) error {
-		return l.checkInterfaces([]dpr.Service{{Addrs: ips(addr), Removed: removed}})
-	}
-	require.ErrorContains(t, check("127.0.0.1", false), "nothing is captured")
-	require.ErrorContains(t, check("198.18.9.9", false), "198.18.9.9")
-	l.cfg.Services = []Service{{Addrs: ips("198.18.9.9", "127.0.0.1")}}
-	require.NoError(t, errors.Join(check("127.0.0.1", false), check("198.18.9.9", true), check("2001:db8::", false)))
-	l.cfg.Interfaces = []string{"eth0"}
-	require.NoError(t, check("198.18.9.9", false))
-}
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
@@ -62,28 +48,28 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	_, err = l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, 1))
 	require.ErrorIs(t, err, syscall.ECONNREFUSED)
 	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
-		listens, err := l.Listening(proto, cfg.Addr, cfg.ReportPort)
+		listens, err := l.network.Listening(proto, cfg.Addr, cfg.ReportPort)
 		require.NoError(t, err)
 		require.Equal(t, proto == dpr.UDP, listens)
 	}
 	far := ips("203.0.113.1", "2001:db8::")
-	require.False(t, l.Taken(t.Context(), far[0]))
-	web := loadinfo.HashService("web")
-	require.NoError(t, l.Accept(map[loadinfo.ServiceID][]netip.Addr{web: far[:1]}))
-	require.Error(t, l.Accept(map[loadinfo.ServiceID][]netip.Addr{web: ips("224.0.0.1")}))
-	require.Equal(t, far[:1], l.accepted[web])
-	set := func(s dpr.Service) error { return h.Do(func() error { return l.SetServices([]dpr.Service{s}) }) }
+	require.False(t, l.network.Taken(t.Context(), far[0]))
+	n, web := &Node{host: l.host}, loadinfo.HashService("web")
+	require.NoError(t, n.setServices((&setup{Config: cfg}).endpoints(nil)))
+	require.NoError(t, n.accept(map[loadinfo.ServiceID][]netip.Addr{web: far[:1]}))
+	require.Error(t, n.accept(map[loadinfo.ServiceID][]netip.Addr{web: ips("224.0.0.1")}))
+	require.Equal(t, []netip.Addr{cfg.Addr, far[0]}, n.desired.state.Services[0].Addrs)
 	mail := dpr.Service{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: ips("192.0.2.1")}
-	require.NoError(t, set(mail))
+	require.NoError(t, n.setServices([]dpr.Service{mail}))
 	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "not a range": {Name: "x", Proto: dpr.TCP}} {
-		require.ErrorContains(t, set(s), want)
+		require.ErrorContains(t, n.setServices([]dpr.Service{s}), want)
 	}
-	require.Equal(t, []dpr.Service{mail}, l.link.services)
+	require.Equal(t, []dpr.Service{mail}, n.desired.state.Services, "a peer's address is accepted only for what it offers")
 	require.NoError(t, l.host.close())
-	require.Error(t, l.Lives(make([]tracking.Question, 1), make([]tracking.Life, 1)))
-	_, err = l.Served(nil, nil)
+	require.Error(t, l.host.Datapath.Lives(make([]tracking.Question, 1), make([]tracking.Life, 1)))
+	_, err = l.host.Datapath.Served(nil, nil)
 	require.Error(t, err)
-	_, err = l.Listening(dpr.TCP, cfg.Addr, 1)
+	_, err = l.network.Listening(dpr.TCP, cfg.Addr, 1)
 	require.Error(t, err)
-	require.Error(t, l.Announce(mail.Addrs))
+	require.Error(t, l.network.Announce(mail.Addrs))
 }

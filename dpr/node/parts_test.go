@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -16,9 +17,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -28,45 +29,56 @@ import (
 
 // A fussy kernel fails in one operation, once.
 type fussy struct {
-	native.None
-	failing string
-	calls   []string
+	datapathtest.Idle
+	failing  string
+	calls    []string
+	failedAt int // the number of calls until then
 }
 
 func (f *fussy) call(name string) error {
 	if f.calls = append(f.calls, name); f.failing != name {
 		return nil
 	}
-	f.failing = ""
+	f.failing, f.failedAt = "", len(f.calls)
 	return errors.New(name + " failed")
 }
 
-func (f *fussy) SetServices([]dpr.Service) error              { return f.call("services") }
-func (f *fussy) SetPeers([]dpr.Peer) error                    { return f.call("peers") }
-func (f *fussy) SetKeys([]gue.Key) error                      { return f.call("keys") }
-func (f *fussy) Answer([]netip.Addr) error                    { return f.call("answer") }
-func (f *fussy) Foreign(a []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
-func (f *fussy) Stats() (hostnet.Stats, error)                { return hostnet.Stats{Held: 7}, nil }
+func (f *fussy) CheckServices([]dpr.Service) error               { return f.call("check") }
+func (f *fussy) Answer([]netip.Addr) error                       { return f.call("answer") }
+func (f *fussy) Foreign(a, _ []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
+func (f *fussy) Stats() (datapath.Stats, error)                  { return datapath.Stats{Held: 7}, nil }
+
+// Apply names the call after its place in a reconfiguration.
+func (f *fussy) Apply(datapath.State) error {
+	last := ""
+	if len(f.calls) > f.failedAt {
+		last = f.calls[len(f.calls)-1]
+	}
+	return f.call(cmp.Or(map[string]string{"foreign": "peers", "peers": "keys"}[last], "services"))
+}
 
 func TestKernelErrorsAreReported(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		k, cfg, old := new(fussy), n.cfg, n.current.Load()
-		n.host.Kernel, cfg.Services = k, []Service{{Name: "mail", Port: 25}}
-		for _, step := range []string{"services", "foreign", "peers", "keys"} {
+		n.host.system, cfg.Services = systemOf(k), []Service{{Name: "mail", Port: 25}}
+		for _, step := range []string{"check", "services", "foreign", "peers", "keys"} {
 			*k = fussy{failing: step}
 			require.ErrorContains(t, n.Reconfigure(cfg), step+" failed")
 			require.Same(t, old, n.current.Load())
-			require.Equal(t, []string{step, "services", "foreign", "peers", "keys"}, k.calls[len(k.calls)-5:], "all is set back")
+			require.Equal(t, []string{"services", "foreign", "peers", "keys"}, k.calls[len(k.calls)-4:], "all is set back")
+			require.Equal(t, "web", n.desired.state.Services[0].Name)
 		}
-		k.failing = "services"
-		require.NoError(t, n.Reconfigure(n.cfg), "services that stay are not set again")
+		k.failing = "check"
+		require.NoError(t, n.Reconfigure(n.cfg), "services that stay are not checked again")
 		k.failing = "foreign"
 		require.ErrorContains(t, n.followPeers(nil), "foreign failed")
 		k.failing = "foreign"
 		require.Empty(t, n.failover.mayTake(new(loadinfo.Member), nil))
 		require.Contains(t, s.logged(), "foreign failed")
+		n.host.Datapath, s.err = s, io.EOF
 		n.failover.giveBack(t.Context(), "b", true)
 		require.Contains(t, s.logged(), "cannot stop accepting")
+		n.host.Datapath = k
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
 		k.failing = "answer"

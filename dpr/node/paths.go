@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -47,7 +48,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 	ways := make(map[string]way, len(peers))
 	for id, m := range peers {
 		by, mtu := n.prober.wayTo(id)
-		mtu = min(mtu, n.pathMTU(m.Node.Addr()))
+		mtu = min(mtu, n.pathMTU(m.Node.Addr(), false))
 		if by != dpr.ByLink {
 			mtu -= gue.Overhead(m.Node.Addr().Is6())
 		}
@@ -57,7 +58,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 		least := dpr.MaxPacket // the smallest MTU among its endpoints
 		for _, list := range server.Services {
 			for _, at := range list {
-				least = min(least, n.pathMTU(at.Addr()))
+				least = min(least, n.pathMTU(at.Addr(), true))
 			}
 		}
 		ways[server.ID] = way{mtu: least}
@@ -65,9 +66,10 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 	return ways
 }
 
-// pathMTU returns the length of the longest packet that fits the path to an address, in bytes.
-func (n *Node) pathMTU(to netip.Addr) int {
-	if mtu, err := n.host.datapath().PathMTU(to); err == nil && mtu >= minPathMTU {
+// pathMTU returns the length of the longest packet that fits the path to an address, in bytes. Probes
+// measure the paths to peers; those to plain servers need pings.
+func (n *Node) pathMTU(to netip.Addr, ping bool) int {
+	if mtu, err := n.host.Network.PathMTU(to, ping); err == nil && mtu >= minPathMTU {
 		return mtu
 	}
 	return etherMTU // nothing gets there anyway
@@ -99,7 +101,7 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 		return err
 	}
 	all := slices.Insert(live, len(routers), dead...)
-	if err := errors.Join(n.host.Kernel.SetPeers(all), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
+	if err := errors.Join(n.change(func(s *datapath.State) { s.Peers = all }), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
 		return fmt.Errorf("tunnels to peers: %w", err)
 	}
 	n.mu.Lock()

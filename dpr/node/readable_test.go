@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -26,7 +25,7 @@ func TestStatusIsReadable(t *testing.T) {
 		Servers:   []node.ServerStatus{{}},
 		Engine:    dpr.Stats{Flows: map[dpr.FlowState]int{dpr.Established: 3}},
 		Takeovers: []node.Takeover{{}},
-		Capture:   hostnet.Stats{Missing: []string{"eth1"}},
+		Capture:   node.CaptureStats{Missing: []string{"eth1"}},
 		MTU:       map[string]int{"b": 1456},
 		Paths:     map[string][]node.Path{"b": {{}}},
 	})

@@ -8,6 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -94,6 +95,7 @@ func (c *Config) follows(old *Config) error {
 		{"Interface", old.Interface, c.Interface},
 		{"Interfaces", old.Interfaces, c.Interfaces},
 		{"Period", old.Period, c.Period},
+		{"Datapath", old.Datapath, c.Datapath},
 		{"NoPathCheck", old.NoPathCheck, c.NoPathCheck},
 		{"Pin", old.Pin, c.Pin},
 		{"NoTakeover", old.NoTakeover, c.NoTakeover},
@@ -106,7 +108,15 @@ func (c *Config) follows(old *Config) error {
 			return fmt.Errorf("node: %s cannot change from %v to %v while the node runs: restart it", f.name, f.was, f.now)
 		}
 	}
+	if !sameTUN(old.TUN, c.TUN) {
+		return errors.New("node: TUN cannot change while the node runs: restart it")
+	}
 	return c.keysFollow(old)
+}
+
+// sameTUN compares names, since the values need not be comparable, and are in use.
+func sameTUN(a, b TUN) bool {
+	return a == nil && b == nil || a != nil && b != nil && a.Name() == b.Name()
 }
 
 // natPorts formats the NAT port range.
@@ -140,7 +150,7 @@ func (n *Node) apply(s *setup) error {
 	if err := n.setServices(s.endpoints(nil)); err != nil {
 		return err
 	}
-	peers, err := s.believe(n.host.link(), n.said)
+	peers, err := s.believe(n.host.Network, n.said)
 	if err != nil {
 		return err
 	}
@@ -153,7 +163,6 @@ func (n *Node) apply(s *setup) error {
 	if err := n.engine.SetTimeouts(s.Timeouts); err != nil {
 		return err
 	}
-	n.host.datapath().SetTimeouts(s.Timeouts)
 	if err := n.setKeys(s); err != nil {
 		return err
 	}
@@ -165,26 +174,14 @@ func (n *Node) apply(s *setup) error {
 	return n.introduce(s)
 }
 
-// setServices tells the host which services to capture, if they have changed.
-func (n *Node) setServices(list []dpr.Service) error {
-	if reflect.DeepEqual(list, n.served) {
-		return nil
-	}
-	n.served = nil // unknown, if this fails
-	if err := n.host.Kernel.SetServices(list); err != nil {
-		return fmt.Errorf("node: Services: %w", err)
-	}
-	n.served = list
-	return nil
-}
-
+// setKeys passes the keys to all parts, and with them the timeouts to the datapath.
 func (n *Node) setKeys(s *setup) error {
 	ring, err := s.keyring()
 	if err != nil {
 		return err
 	}
 	keys := tunnelKeys(s.Keys)
-	if err := errors.Join(n.host.datapath().SetKeys(keys), n.host.Tunnel.SetKeys(keys...)); err != nil {
+	if err := errors.Join(n.change(func(d *datapath.State) { d.Keys, d.Timeouts = keys, s.Timeouts }), n.host.Tunnel.SetKeys(keys...)); err != nil {
 		return fmt.Errorf("node: Keys: %w", err)
 	}
 	n.reports.SetKeys(ring)

@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"reflect"
 	"slices"
 	"sync"
 	"testing"
@@ -18,8 +19,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -47,16 +49,16 @@ func (i sameHost) Pick(lb.Flow, time.Duration) lb.Choice {
 const changingPeriod = 200 * time.Millisecond
 
 // A changing is an in-memory node with two addresses. Its host captures the services last passed to
-// SetServices.
+// Apply.
 type changing struct {
-	native.None
+	datapathtest.Idle
 	*memoryHost
 	cfg   node.Config
 	addrs [2]netip.Addr
 
 	mu     sync.Mutex
 	served []dpr.Service
-	refuse error // returned by the next SetServices
+	refuse error // returned by the next change of services
 }
 
 // newChanging creates one numbered host of a cluster of the given size.
@@ -91,20 +93,14 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 	ln, err := stack.Listen(gue.Port)
 	require.NoError(t, err)
 	n, err := node.New(c.cfg, node.Host{
-		Kernel: c, Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: c.dial,
-	})
+		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: c.dial,
+	}.On(c))
 	require.NoError(t, err)
 	c.node = n
-	c.served = []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: c.addrs[:1]}}
 	return c
 }
 
-// SetPeers implements node.Kernel.
-func (c *changing) SetPeers(peers []dpr.Peer) error {
-	return node.AliasFunc(c.stack.SetAliases).SetPeers(peers)
-}
-
-// Lives implements native.Sockets.
+// Lives implements datapath.Datapath.
 func (c *changing) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	for i, f := range flows {
 		if lives[i] = tracking.Gone; c.stack.Connected(f.Dialled, f.Client) {
@@ -114,17 +110,18 @@ func (c *changing) Lives(flows []tracking.Question, lives []tracking.Life) error
 	return nil
 }
 
-// Abort implements native.Sockets.
+// Abort implements datapath.Datapath.
 func (c *changing) Abort(lost []netip.Addr) (int, error) { return c.stack.Abort(lost), nil }
 
-// SetServices implements node.Kernel.
-func (c *changing) SetServices(list []dpr.Service) error {
+// Apply implements datapath.Datapath.
+func (c *changing) Apply(s datapath.State) (err error) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	err := c.refuse
-	c.refuse = nil
-	c.served = list // even a failed call has an effect
-	return err
+	if !reflect.DeepEqual(c.served, s.Services) {
+		err, c.refuse = c.refuse, nil
+	}
+	c.served = s.Services // even a failed call has an effect
+	c.mu.Unlock()
+	return errors.Join(err, node.AliasFunc(c.stack.SetAliases).SetPeers(s.Peers))
 }
 
 func (c *changing) services() []dpr.Service {

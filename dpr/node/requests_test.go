@@ -73,7 +73,7 @@ func answeringPeer(t *testing.T, a *Node) (*Node, *serving) {
 	s, cfg, l := new(serving), smallConfig(), line{calls: make(chan net.Conn, 8), closed: make(chan struct{})}
 	cfg.ID, cfg.Addr = "b", missing
 	b := s.nodeWith(t, cfg)
-	b.host.Kernel, b.confirmer.kernel, b.host.Listener, a.host.Dial = s, s, l, l.dial
+	b.host.system, b.confirmer.kernel, b.host.Listener, a.host.Dial = systemOf(s), s, l, l.dial
 	own, _ := a.board.Report(time.Now())
 	require.NoError(t, b.board.ReceiveProven(own, time.Now()))
 	b.refresh(time.Now())
@@ -227,7 +227,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
 		kernel := &serving{flows: []tracking.Carried{{Proto: dpr.TCP, Dialled: at[1]}, {Proto: dpr.TCP, Dialled: at[2]}}}
-		n.host.Kernel = kernel
+		n.host.system = systemOf(kernel)
 		n.failover.recaller.enter("b", []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Closing}, at[:1]}, {servedAt{dpr.UDP, at[2], dpr.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
 		all, err := n.Connections()
 		require.NoError(t, err)

@@ -31,7 +31,7 @@ func (n *Node) abandon(next, said map[string]loadinfo.Member) {
 	if len(addrs) == 0 {
 		return
 	}
-	ended, err := n.host.sockets().Abort(addrs)
+	ended, err := n.host.Datapath.Abort(addrs)
 	n.aborted.Add(uint64(ended))
 	switch {
 	case err != nil:

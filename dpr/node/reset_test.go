@@ -9,14 +9,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // oneHeld is a kernel that has held one connection, and counts the packets for its client.
 type oneHeld struct {
-	native.None
+	datapathtest.Idle
 	sent int
 }
 
@@ -29,7 +29,7 @@ func (k *oneHeld) Write(pkts []dpr.Packet) (int, error) { k.sent += len(pkts); r
 // A client that ignores the first two ACKs gets two more, after its rate limit has passed.
 func TestHeldClientsAreProvokedTwice(t *testing.T) {
 	k := new(oneHeld)
-	f := newFailover(&Node{host: Host{Kernel: k}, provoker: provoker{replies: k}})
+	f := newFailover(&Node{host: Host{system: systemOf(k)}, provoker: provoker{replies: k}})
 	f.release(nil)
 	var sent []int
 	for _, after := range []time.Duration{time.Second / 2, time.Second, 2 * time.Second} {

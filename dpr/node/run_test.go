@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -56,7 +56,7 @@ func (r *noReports) SetKeys(k *loadinfo.Keyring) { r.keys = k }
 
 // A lively kernel counts heartbeats, and fails to close.
 type lively struct {
-	native.None
+	datapathtest.Idle
 	beats atomic.Int32
 }
 
@@ -67,7 +67,7 @@ func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "Close"} {
 		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 			q, k, h, ended := &quiet{closed: make(chan struct{})}, new(lively), &n.host, false
-			h.Kernel, h.Device, h.Tunnel, h.Reports, h.Listener = k, q, q, nil, line{closed: make(chan struct{})}
+			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, line{closed: make(chan struct{})}
 			n.channel, _ = n.newChannel()
 			n.reports, h.Listener = new(noReports), nil
 			h.runs = append(h.runs, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
@@ -221,7 +221,7 @@ func TestWhenANewHostStopsHolding(t *testing.T) {
 	} {
 		withPeer(t, func(t *testing.T, n *Node, s *stub) {
 			n.state, n.cfg.NoTakeover, n.failover.recaller.of["b"] = loadinfo.Up, true, query{mute: true}
-			n.host.Kernel = &linkRecorder{neighbours: neighbours{lost: ips("192.0.2.7")}}
+			n.host.system = systemOf(&linkRecorder{neighbours: neighbours{lost: ips("192.0.2.7")}})
 			change(n)
 			runUntilEnd(t, n.failover.run)
 			require.Equal(t, name != "ready", n.failover.holding, name)
@@ -241,7 +241,7 @@ func TestWhichAddressesAreAbandoned(t *testing.T) {
 		n.abandon(next, next)
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")
-		n.host.Kernel = native.None{}
+		n.host.system = systemOf(datapathtest.Idle{})
 		n.abandon(next, next)
 		require.Empty(t, s.logged(), "there were no connections")
 	})

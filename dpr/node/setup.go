@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -51,6 +52,11 @@ func (s *setup) endpoints(peers map[string]loadinfo.Member) []dpr.Service {
 		list = append(list, without(s.former[i].endpoints(unique(slices.Clone(all))), list)...)
 	}
 	return list
+}
+
+// initialState returns what the datapath does before any peer is known.
+func (s *setup) initialState() datapath.State {
+	return datapath.State{Services: s.endpoints(nil), Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts}
 }
 
 // claimant returns which of the services that share a port with the ith one gets that port at a peer's

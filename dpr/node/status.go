@@ -6,7 +6,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -33,6 +32,8 @@ type Status struct {
 	ID string
 	// State is the state that this host reports: joining, up or draining.
 	State loadinfo.State
+	// Datapath is BPF or Userspace; it is empty for a node from New.
+	Datapath Datapath
 	// Drain is what this host no longer does.
 	Drain Drain
 	// Needs counts the connections that need this host.
@@ -63,7 +64,7 @@ type Status struct {
 	Aborted uint64
 	// Capture counts incoming packets before they reach the engine. It is zero if the host does not
 	// count them, and after Run has returned.
-	Capture hostnet.Stats
+	Capture CaptureStats
 	// Tunnel counts the packets between the hosts that the kernel does not carry.
 	Tunnel TunnelStats
 	// MTU is the length of the longest packet that fits the tunnel to each peer, in
@@ -71,6 +72,50 @@ type Status struct {
 	MTU map[string]int
 	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
 	Paths map[string][]Path
+}
+
+// CaptureStats counts the packets that the datapath has seen since Open, by what happened to them.
+// A super-frame counts as one packet.
+type CaptureStats struct {
+	// NotService packets were not for an endpoint of a service.
+	NotService uint64
+	// Local packets are for a service and stayed with the kernel, which knows their flow.
+	Local uint64
+	// Carried packets went to the peer that serves their flow. FromPeers packets were for a
+	// peer's address and went to a server on this host. ToClients packets came back from a
+	// peer inside UDP.
+	Carried, FromPeers, ToClients uint64
+	// CapturedSYN packets are TCP connection requests that went to the engine,
+	// CapturedOther all others that did.
+	CapturedSYN, CapturedOther uint64
+	// FailOpen packets stayed with the kernel because the engine was not beating.
+	FailOpen uint64
+	// LimitedSYN packets are TCP connection requests above Config.SYNRate. They stayed with
+	// the kernel.
+	LimitedSYN uint64
+	// Tagged packets came in a VLAN's frame, or with several tags, and stayed with the
+	// kernel. It passes those of a VLAN on to the VLAN's interface.
+	Tagged uint64
+	// PeerGone packets belonged to flows whose peer is gone. The kernel refused them.
+	PeerGone uint64
+	// Held packets were dropped so that their senders repeat them, while their serving host was unknown.
+	Held uint64
+	// TableFull packets found no room for their flow in the NAT table, or no free client port. Those that
+	// needed no translation were served all the same.
+	TableFull uint64
+	// PortsChanged counts the flows that got another client port, since theirs was taken.
+	PortsChanged uint64
+	// Dropped packets were invalid. The reasons are no-nat-entry: it needed translation, and its flow
+	// has no entry; unknown-peer and bad-cookie: it came inside UDP from a sender that is not a
+	// member; unsolicited: it was an answer to no flow of this host.
+	Dropped map[string]uint64
+	// Full says that this host serves so many flows that peers redirect no more to it.
+	Full bool
+	// Missing names the interfaces that have disappeared since Open. Nothing is captured on
+	// them until they are back.
+	Missing []string
+	// Unpinned is the reason why Config.Pin cannot be used, if there is one.
+	Unpinned string
 }
 
 // TunnelStats counts the packets in the tunnels. A super-frame counts as its segments.
@@ -102,6 +147,7 @@ func (n *Node) Status() Status {
 	s := Status{
 		ID:       n.cfg.ID,
 		State:    n.State(),
+		Datapath: n.host.kind,
 		Members:  n.board.Members(time.Now()),
 		Services: make(map[string]ServiceStatus),
 		Engine:   n.engine.Stats(),
@@ -122,7 +168,8 @@ func (n *Node) Status() Status {
 	s.Paths = n.prober.all()
 	n.addRuledOut(&s)
 	s.Servers = n.monitor.serverStatus()
-	s.Capture, _ = n.host.datapath().Stats() // the only error is that the host is closed
+	capture, _ := n.host.Datapath.Stats() // the only error is that the host is closed
+	s.Capture = CaptureStats(capture)
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -10,7 +10,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/siphash"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -99,7 +100,7 @@ func (f *failover) run(ctx context.Context) error {
 		}
 	}
 	f.mover.running.Wait()
-	if err := n.host.link().Answer(nil); err != nil {
+	if err := n.host.Network.Answer(nil); err != nil {
 		return fmt.Errorf("node: addresses of missing hosts: %w", err)
 	}
 	return nil
@@ -126,7 +127,7 @@ func (f *failover) reclaim(ctx context.Context, c roster, joining bool) {
 	// A peer that returns may claim an address too briefly for its reports to show it.
 	if f.recaller.returned || f.recaller.settled || was || f.contested {
 		f.recaller.settled = false
-		if err := f.n.host.link().Announce(f.present()); err != nil {
+		if err := f.n.host.Network.Announce(f.present()); err != nil {
 			f.n.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", f.present(), "err", err)
 		}
 	}
@@ -163,7 +164,7 @@ func (f *failover) holdUnknown() {
 }
 
 func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
-	if err := f.n.host.link().Hold(addrs, d); err != nil {
+	if err := f.n.change(func(s *datapath.State) { s.Holds = withHolds(s.Holds, addrs, d) }); err != nil {
 		f.n.cfg.Logger.Warn("cannot hold packets of unknown connections, so these may be reset", "err", err)
 	}
 }
@@ -172,7 +173,7 @@ func (f *failover) hold(addrs []netip.Addr, d time.Duration) {
 // held, since their next retransmission may be half a minute away.
 func (f *failover) release(addrs []netip.Addr) {
 	f.hold(addrs, 0)
-	f.n.provoker.provoke(f.n.host.link().Held(addrs))
+	f.n.provoker.provoke(f.n.host.Datapath.Held(addrs))
 }
 
 // taken returns the addresses that this host has taken over.
@@ -292,7 +293,7 @@ func rank(missing, host string) uint64 {
 // neighbours reports whether another host shares one of this host's networks with a missing one.
 func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
 	return slices.ContainsFunc(missing.Dialled, func(a netip.Addr) bool {
-		network := f.n.host.link().Network(a)
+		network := f.n.host.Network.Network(a)
 		return f.n.cfg.Move != nil || network.Contains(host.Node.Addr()) || slices.ContainsFunc(host.Dialled, network.Contains)
 	})
 }
@@ -300,7 +301,7 @@ func (f *failover) neighbours(missing, host *loadinfo.Member) bool {
 // takeOver makes this host answer at the addresses of a missing one. The order matters: it holds
 // packets and recalls connections before it attracts them.
 func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
-	n, link, all := f.n, f.n.host.link(), f.mayTake(m, c.members)
+	n, link, all := f.n, f.n.host.Network, f.mayTake(m, c.members)
 	addrs := vacant(ctx, link, all)
 	// A host that has lost its node address is missing, even if it keeps others.
 	lostNode := slices.Contains(addrs, m.Node.Addr()) && link.Network(m.Node.Addr()).IsValid()
@@ -314,7 +315,7 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 	}
 	now := time.Now()
 	f.set(m.ID, &takeover{addrs: addrs, owner: *m, since: now})
-	if err := n.host.link().Accept(f.accepted()); err != nil {
+	if err := n.accept(f.accepted()); err != nil {
 		n.cfg.Logger.Error("cannot accept packets for the addresses of a missing host", "host", m.ID, "err", err)
 		f.set(m.ID, nil)
 		return
@@ -329,7 +330,7 @@ func (f *failover) takeOver(ctx context.Context, m *loadinfo.Member, c roster) {
 
 // vacant returns the addresses at which no neighbour answers. It asks for all at once, since each of
 // those takes a timeout.
-func vacant(ctx context.Context, link native.Link, addrs []netip.Addr) []netip.Addr {
+func vacant(ctx context.Context, link network.Facts, addrs []netip.Addr) []netip.Addr {
 	list := make([]netip.Addr, len(addrs))
 	var asking sync.WaitGroup
 	for i, a := range addrs {
@@ -348,7 +349,7 @@ func vacant(ctx context.Context, link native.Link, addrs []netip.Addr) []netip.A
 func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list []netip.Addr) {
 	n, s := f.n, f.n.current.Load()
 	missing := map[string]loadinfo.Member{m.ID: *m}
-	if err := s.limitAliases(n.host.link(), missing); err != nil {
+	if err := s.limitAliases(n.host.Network, missing); err != nil {
 		n.cfg.Logger.Error("cannot find out which addresses of a missing host may be taken over", "host", m.ID, "err", err)
 		return nil
 	}
@@ -360,7 +361,7 @@ func (f *failover) mayTake(m *loadinfo.Member, members []loadinfo.Member) (list 
 		if subnet.Is(a) {
 			by = m.Node.Addr() // a prefix is routed to its host
 		}
-		here := n.cfg.Move != nil || n.host.link().Network(by).IsValid()
+		here := n.cfg.Move != nil || n.host.Network.Network(by).IsValid()
 		if !shared && here && (len(s.Keys) > 0 || len(s.AliasPrefixes) > 0) {
 			list = append(list, a)
 		}
@@ -386,7 +387,7 @@ func (f *failover) giveBack(ctx context.Context, id string, back bool) {
 	f.holdUnknown()
 	f.set(id, nil)
 	f.answer(ctx)
-	if err := f.n.host.link().Accept(f.accepted()); err != nil {
+	if err := f.n.accept(f.accepted()); err != nil {
 		f.n.cfg.Logger.Error("cannot stop accepting packets for the addresses of another host", "host", id, "err", err)
 	}
 	f.n.cfg.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", id, "back", back)
@@ -404,7 +405,7 @@ func (f *failover) set(id string, t *takeover) {
 // answer attracts packets for the addresses that this host has taken over, and says so in its reports.
 func (f *failover) answer(ctx context.Context) {
 	f.n.board.SetTakeovers(f.hosts())
-	if err := f.n.host.link().Answer(f.taken()); err != nil {
+	if err := f.n.host.Network.Answer(f.taken()); err != nil {
 		f.n.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	f.mover.want(ctx, f.present())

@@ -15,13 +15,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // neighbours is the kernel of a host that shares its network with all others. It records for whom it answers.
 type neighbours struct {
-	native.None
+	datapathtest.Idle
 	answered, announced, lost []netip.Addr
 	taken                     bool // its owner answers at the address
 }
@@ -37,8 +37,7 @@ func (*neighbours) Network(a netip.Addr) (p netip.Prefix) {
 	}
 	return p
 }
-func (*neighbours) Accept(map[loadinfo.ServiceID][]netip.Addr) error { return nil }
-func (l *neighbours) Answer(addrs []netip.Addr) error                { l.answered = addrs; return nil }
+func (l *neighbours) Answer(addrs []netip.Addr) error { l.answered = addrs; return nil }
 
 func (l *neighbours) Lost([]netip.Addr) []netip.Addr         { return l.lost }
 func (l *neighbours) Announce(addrs []netip.Addr) error      { l.announced = addrs; return nil }
@@ -80,7 +79,7 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 			n.signs.heard("another", time.Now().Add(-m[2].Age))
 		}, false},
 		"its kernel answers":               {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.heard("missing", time.Now()) }, false},
-		"its neighbours hear it":           {func(_ *Config, n *Node, _ []loadinfo.Member) { n.host.Kernel.(*neighbours).taken = true }, false},
+		"its neighbours hear it":           {func(_ *Config, n *Node, _ []loadinfo.Member) { n.host.Network.(*neighbours).taken = true }, false},
 		"its kernel answered a moment ago": {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.of["missing"].last = time.Now() }, false},
 		"it never answered":                {func(_ *Config, n *Node, _ []loadinfo.Member) { n.signs.of["missing"].answered = false }, false},
 		"on another network":               {func(_ *Config, _ *Node, m []loadinfo.Member) { m[1].Dialled = m[2].Dialled }, false},
@@ -95,7 +94,7 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 			link := new(neighbours)
 			cfg := Config{ID: "own", Period: period, Keys: []loadinfo.Key{{ID: 1}}, Logger: slog.New(slog.DiscardHandler)}
 			n := &Node{
-				signs: newSigns(), host: Host{Kernel: link}, channel: mute(t), board: loadinfo.NewBoard(loadinfo.BoardConfig{}),
+				signs: newSigns(), host: Host{system: systemOf(link)}, channel: mute(t), board: loadinfo.NewBoard(loadinfo.BoardConfig{}),
 			}
 			n.failover = newFailover(n)
 			members := []loadinfo.Member{
@@ -180,7 +179,7 @@ func TestWhoIsAwaited(t *testing.T) {
 func TestLostAddressIsNotAnnounced(t *testing.T) {
 	kept, link := missing.Next(), &neighbours{lost: []netip.Addr{missing}}
 	cfg := Config{ID: "own", Addr: missing, Period: time.Second, Services: []Service{{Addrs: []netip.Addr{missing, kept}}}, Logger: slog.New(slog.DiscardHandler)}
-	n := &Node{cfg: cfg, signs: newSigns(), host: Host{Kernel: link}}
+	n := &Node{cfg: cfg, signs: newSigns(), host: Host{system: systemOf(link)}}
 	n.current.Store(&setup{Config: cfg})
 	f := newFailover(n)
 	f.own.check(time.Now())
@@ -205,7 +204,7 @@ func TestHostKnownSecondHand(t *testing.T) {
 
 // A host's death does not show that an unknown connection was its own, until all others were queried.
 func TestDeathWaitsForQueries(t *testing.T) {
-	n := &Node{cfg: Config{ID: "own", Period: time.Second}, signs: newSigns(), host: Host{Kernel: new(neighbours)}}
+	n := &Node{cfg: Config{ID: "own", Period: time.Second}, signs: newSigns(), host: Host{system: systemOf(new(neighbours))}}
 	f, now := newFailover(n), time.Now()
 	n.current.Store(new(setup))
 	n.signs.reportedMissing("dead", true)
@@ -227,7 +226,7 @@ func TestDeathWaitsForQueries(t *testing.T) {
 }
 
 // On a slowLink, only one address is taken, and every question takes a second.
-type slowLink struct{ native.None }
+type slowLink struct{ datapathtest.Idle }
 
 func (slowLink) Taken(_ context.Context, a netip.Addr) bool {
 	<-time.After(time.Second)
@@ -247,7 +246,7 @@ func TestAddressesAreTriedTogether(t *testing.T) {
 func TestHostThatKeepsAnAddress(t *testing.T) {
 	for node, taken := range map[string]bool{"192.0.2.3": true, "192.0.2.2": false, "203.0.113.2": false} {
 		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-			n.host.Kernel, n.current.Load().Keys = new(oneTaken), make([]loadinfo.Key, 1)
+			n.host.system, n.current.Load().Keys = systemOf(new(oneTaken)), make([]loadinfo.Key, 1)
 			n.cfg.Move = func(context.Context, netip.Addr) error { return nil }
 			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Dialled: ips(node, "192.0.2.2", "192.0.2.4")}
 			n.failover.takeOver(t.Context(), &b, roster{})

@@ -13,7 +13,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A testbed is a network of machines and clients. It runs in a testing/synctest bubble.
@@ -135,18 +134,10 @@ func (c *testbed) own(m *machine, a netip.Addr, insist bool) {
 	_ = m.endpoint.Load().Add(a) // fails if the machine has died meanwhile
 }
 
-// Network implements native.Link.
+// Network implements network.Facts.
 func (m *machine) Network(netip.Addr) netip.Prefix { return netip.MustParsePrefix("198.18.0.0/16") }
 
-// Accept implements native.Link.
-func (m *machine) Accept(addrs map[loadinfo.ServiceID][]netip.Addr) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.accepted = slices.Clone(addrs[loadinfo.HashService("web")])
-	return nil
-}
-
-// Answer implements native.Link. Addresses that are no longer listed return to their owners.
+// Answer implements network.Facts. Addresses that are no longer listed return to their owners.
 func (m *machine) Answer(addrs []netip.Addr) error {
 	m.mu.Lock()
 	before := m.answered
@@ -169,7 +160,7 @@ func (m *machine) Answer(addrs []netip.Addr) error {
 	return nil
 }
 
-// Announce implements native.Link.
+// Announce implements network.Facts.
 func (m *machine) Announce(addrs []netip.Addr) error {
 	for _, a := range addrs {
 		if !m.cut(m) {
@@ -179,7 +170,7 @@ func (m *machine) Announce(addrs []netip.Addr) error {
 	return nil
 }
 
-// Alone implements native.Link. A router that hangs does not ask.
+// Alone implements network.Facts. A router that hangs does not ask.
 func (m *machine) Alone(context.Context) bool { return m.cut(m) || m.working() == nil }
 
 // cut reports whether a machine's link is down.

@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -29,7 +28,7 @@ type traffic struct {
 	engine  map[dpr.Verdict]uint64
 	total   uint64
 	errors  uint64
-	capture hostnet.Stats
+	capture node.CaptureStats
 }
 
 // since returns what the host has counted since the given status.
@@ -38,7 +37,7 @@ func (h *host) since(before node.Status) traffic {
 	d := traffic{
 		engine: make(map[dpr.Verdict]uint64),
 		errors: now.Engine.Errors - before.Engine.Errors,
-		capture: hostnet.Stats{
+		capture: node.CaptureStats{
 			Local:         now.Capture.Local - before.Capture.Local,
 			CapturedSYN:   now.Capture.CapturedSYN - before.Capture.CapturedSYN,
 			CapturedOther: now.Capture.CapturedOther - before.Capture.CapturedOther,

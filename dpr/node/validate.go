@@ -44,6 +44,10 @@ func (c *Config) validateSelf() error {
 		return fmt.Errorf("Addr %v: give the unicast address at which peers reach this host", c.Addr)
 	case !validWeight(c.Weight):
 		return fmt.Errorf("Weight %d: give 0 to %d", *c.Weight, maxWeight)
+	case c.Datapath != Auto && c.Datapath != BPF && c.Datapath != Userspace:
+		return fmt.Errorf("Datapath %q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
+	case c.Datapath == BPF && c.TUN != nil:
+		return fmt.Errorf("TUN is for the datapath in user space, and Datapath is %s: remove one of them", BPF)
 	case c.Period < minPeriod || c.Period > maxPeriod:
 		return fmt.Errorf("Period %v: give %v to %v", c.Period, minPeriod, maxPeriod)
 	}

@@ -19,8 +19,9 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/native"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -28,7 +29,7 @@ import (
 // A stub is the kernel, the reply device and the log of a node that does not run. The test calls the
 // node's steps itself.
 type stub struct {
-	native.None
+	datapathtest.Idle
 	log     bytes.Buffer
 	err     error // what its operations return
 	mtu     int
@@ -38,8 +39,8 @@ type stub struct {
 	sent    []dpr.Packet
 }
 
-func (s *stub) PathMTU(netip.Addr) (int, error)                  { return s.mtu, nil }
-func (s *stub) SetPeers(p []dpr.Peer) error                      { s.peers = p; return s.err }
+func (s *stub) PathMTU(netip.Addr, bool) (int, error)            { return s.mtu, nil }
+func (s *stub) Apply(d datapath.State) error                     { s.peers = d.Peers; return s.err }
 func (s *stub) Abort(a []netip.Addr) (int, error)                { s.aborted = a; return len(a), s.err }
 func (s *stub) Lives([]tracking.Question, []tracking.Life) error { return s.err }
 func (s *stub) Write(p []dpr.Packet) (int, error)                { s.sent = append(s.sent, p...); return len(p), nil }
@@ -67,7 +68,7 @@ func (s *stub) node(t *testing.T) *Node { return s.nodeWith(t, smallConfig()) }
 func (s *stub) nodeWith(t *testing.T, cfg Config) *Node {
 	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1024
 	n, err := assemble(cfg, Host{
-		Kernel: s, Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
 	require.NoError(t, err)
@@ -233,16 +234,16 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Len(t, n.monitor.changed, 1)
 		n.forget()
-		require.Len(t, n.served, 2)
+		require.Len(t, n.desired.own, 2)
 		n.sockets["web"].Live.Store(0)
 		<-time.After(time.Second)
 		s.err = errors.New("map is full")
 		n.forget()
 		require.Contains(t, s.logged(), "map is full")
-		require.Len(t, n.served, 2)
+		require.Len(t, n.desired.own, 2)
 		s.err = nil
 		n.refresh(time.Now())
-		require.Len(t, n.served, 1)
+		require.Len(t, n.desired.own, 1)
 	})
 }
 
@@ -307,7 +308,7 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 		cfg, web := n.cfg, n.sockets["web"]
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}, {Name: "web", Port: 80}, {Name: "mail", Port: 25}}
 		counted := countingKernel{sockets: tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
-		n.host.Kernel = counted
+		n.host.system = systemOf(counted)
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Same(t, counted.sockets.Live, n.sockets["dns"].Live)
 		require.Same(t, web.Live, n.sockets["web"].Live)
@@ -316,7 +317,7 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 }
 
 type countingKernel struct {
-	native.None
+	datapathtest.Idle
 	sockets tracking.Sockets
 }
 

@@ -26,7 +26,7 @@ func (n *Node) Wrap(service string, ln net.Listener) net.Listener {
 		n.cfg.Logger.Warn("a listener's connections are not counted: no TCP service has this name; pass Wrap a name from Config.Services",
 			"service", service)
 		return ln
-	case n.host.sockets().Sockets(service).Opened != nil: // the kernel counts them as they come and go
+	case n.host.Datapath.Sockets(service).Opened != nil: // the kernel counts them as they come and go
 		return ln
 	case sockets.Opened == nil: // replace the kernel's polled count
 		sockets = tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}

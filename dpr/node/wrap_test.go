@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -63,13 +63,13 @@ func alone() (node.Config, node.Host) {
 			Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
 			Period:   shortPeriod,
 		}, node.Host{
-			Kernel: native.None{}, Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
-		}
+			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
+		}.On(datapathtest.Idle{})
 }
 
 // counting is a kernel that counts connections.
 type counting struct {
-	native.None
+	datapathtest.Idle
 	sockets tracking.Sockets
 }
 
@@ -79,7 +79,7 @@ func (c counting) Sockets(string) tracking.Sockets { return c.sockets }
 func lonely(t *testing.T, sockets tracking.Sockets) *node.Node {
 	t.Helper()
 	cfg, host := alone()
-	host.Kernel = counting{sockets: sockets}
+	host = host.On(counting{sockets: sockets})
 	n, err := node.New(cfg, host)
 	require.NoError(t, err)
 	t.Cleanup(func() {

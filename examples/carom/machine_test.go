@@ -22,10 +22,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/native"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -99,7 +99,7 @@ var (
 
 // A machine is a host in memory that a node runs on.
 type machine struct {
-	native.None
+	datapathtest.Idle
 	kernel, uplink *pipe
 	reports        *reportPipe
 	calls          callers       // from the peer
@@ -108,7 +108,7 @@ type machine struct {
 	life           atomic.Uint32 // a tracking.Life, of all connections
 
 	mu      sync.Mutex
-	capture hostnet.Stats
+	capture node.CaptureStats
 	tunnel  gue.Stats
 	peer    dpr.PeerID
 }
@@ -118,7 +118,7 @@ func newMachine() *machine {
 		kernel: newPipe(), uplink: newPipe(),
 		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
 		calls:   newCallers(ownAddr), peerCalls: newCallers(peerTunnel.Addr()),
-		capture: hostnet.Stats{Dropped: map[string]uint64{"bad-cookie": 0}},
+		capture: node.CaptureStats{Dropped: map[string]uint64{"bad-cookie": 0}},
 	}
 }
 
@@ -129,9 +129,11 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 			return nil, err
 		}
 	}
-	return node.New(cfg, node.Host{
-		Kernel: m, Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
-	})
+	host := node.Host{
+		Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
+	}
+	host.Datapath, host.Network = m, m
+	return node.New(cfg, host)
 }
 
 // A machine is a fake host: it accepts all settings, and the test controls its answers.
@@ -143,17 +145,16 @@ func (m *machine) Lives(_ []tracking.Question, lives []tracking.Life) error {
 	return nil
 }
 
-func (m *machine) Abort(lost []netip.Addr) (int, error)             { return len(lost), nil }
-func (m *machine) Network(a netip.Addr) netip.Prefix                { p, _ := a.Prefix(24); return p }
-func (m *machine) Accept(map[loadinfo.ServiceID][]netip.Addr) error { return nil }
-func (m *machine) Alone(context.Context) bool                       { return false }
+func (m *machine) Abort(lost []netip.Addr) (int, error) { return len(lost), nil }
+func (m *machine) Network(a netip.Addr) netip.Prefix    { p, _ := a.Prefix(24); return p }
+func (m *machine) Alone(context.Context) bool           { return false }
 
-func (m *machine) Stats() (hostnet.Stats, error) {
+func (m *machine) Stats() (datapath.Stats, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	c := m.capture
 	c.Dropped = maps.Clone(c.Dropped)
-	return c, nil
+	return datapath.Stats(c), nil
 }
 
 // A tunnel is a machine's to its peer.

@@ -7,7 +7,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
@@ -247,7 +246,7 @@ func (to sink) network(s *node.Status) {
 }
 
 // captured returns the capture program's counts by outcome.
-func captured(s *hostnet.Stats) map[string]uint64 {
+func captured(s *node.CaptureStats) map[string]uint64 {
 	outcomes := map[string]uint64{
 		"not-service": s.NotService, "local": s.Local,
 		"captured-syn": s.CapturedSYN, "captured-other": s.CapturedOther,

@@ -1,4 +1,4 @@
-package node
+package network
 
 import (
 	"context"
@@ -6,85 +6,15 @@ import (
 	"net"
 	"net/netip"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
-	"github.com/carom-dpr/carom/loadinfo"
 )
-
-func emptyLab(t *testing.T) *lab.Lab {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	return l
-}
-
-func portWith(addrs ...string) (p lab.Port) {
-	for _, a := range addrs {
-		p.Addrs = append(p.Addrs, netip.MustParsePrefix(a))
-	}
-	return p
-}
-
-// A bareHost has no datapath. It records what a link asks of one.
-type bareHost struct {
-	*lab.Host
-	entered  atomic.Int64
-	services []dpr.Service
-}
-
-func (h *bareHost) InNamespace(f func() error) error     { defer h.entered.Add(1); return h.Do(f) }
-func (h *bareHost) SetServices(list []dpr.Service) error { h.services = list; return nil }
-
-func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHost {
-	h, err := l.AddNode(name, portWith(addrs...))
-	require.NoError(t, err)
-	return &bareHost{Host: h}
-}
-
-// inject runs f on the host, with a system call that fails.
-func (h *bareHost) inject(in lab.Injection, f func() error) error {
-	return in.Do(func() error { return h.Do(f) })
-}
-
-func (h *bareHost) route(t *testing.T, to, via string) {
-	dst, _ := netlink.ParseIPNet(to)
-	require.NoError(t, h.Netlink().RouteReplace(&netlink.Route{LinkIndex: h.nic(t, "eth0").Attrs().Index, Dst: dst, Gw: net.ParseIP(via)}))
-}
-
-func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
-	nic, err := h.Netlink().LinkByName(name)
-	require.NoError(t, err)
-	return nic
-}
-
-// linuxAt returns a kernel with nothing open yet. The first of its service's addresses is the node address.
-func linuxAt(addrs ...string) *linux {
-	cfg := smallConfig()
-	cfg.Addr, cfg.Services[0].Addrs, cfg.MaxFlows = ips(addrs[0])[0], ips(addrs...), 1024
-	cfg, _ = cfg.withDefaults() // some tests need addresses that it refuses
-	l := &linux{cfg: cfg}
-	l.host.Kernel = l
-	return l
-}
-
-// runLink runs a link for the addresses until the test ends.
-func (h *bareHost) runLink(t *testing.T, addrs ...string) *link {
-	l, ended := linuxAt(addrs...), make(chan error)
-	require.NoError(t, h.Do(l.openLink))
-	l.link.net = h
-	go func() { ended <- errors.Join(l.host.runs[0](t.Context()), l.Close()) }()
-	t.Cleanup(func() { require.NoError(t, <-ended) })
-	return l.link
-}
 
 // requireSoon repeats a question to the neighbours, since a busy machine may miss its time limit.
 func requireSoon(t *testing.T, what string, condition func() bool) {
@@ -101,11 +31,6 @@ func TestNetworksOfALink(t *testing.T) {
 		require.Equal(t, 24, l.Network(ips("198.18.0.2")[0]).Bits())
 		require.Equal(t, 16, l.Network(ips("198.18.1.2")[0]).Bits())
 	}
-	require.NoError(t, l.Accept(map[loadinfo.ServiceID][]netip.Addr{loadinfo.HashService("web"): ips("198.18.0.2")}))
-	require.NoError(t, l.setServices([]dpr.Service{{Name: "web", Addrs: ips("198.18.0.1")}, {Name: "private", Addrs: ips("198.18.0.1")}}))
-	require.Equal(t, ips("198.18.0.1", "198.18.0.2"), h.services[0].Addrs)
-	require.Equal(t, ips("198.18.0.1"), h.services[1].Addrs)
-	require.Len(t, l.services[0].Addrs, 1)
 }
 
 // A host that could not list its addresses used to start without that network, and never took over there.
@@ -116,8 +41,8 @@ func TestLinkFailsToOpen(t *testing.T) {
 		if strings.Contains(in.Site, "neighbour.open neighbour.") {
 			continue // one failure of neighbour.Open is enough
 		}
-		l := linuxAt("192.0.2.1", "192.0.2.7")
-		err := h.inject(in, l.openLink)
+		l := h.open(t, "192.0.2.1", "192.0.2.7")
+		err := h.inject(in, l.JoinNetworks)
 		require.NoError(t, l.Close())
 		require.ErrorIs(t, err, in.Err(), in.Site)
 	}
@@ -125,7 +50,7 @@ func TestLinkFailsToOpen(t *testing.T) {
 
 func TestWhichAddressesAreLost(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
-	l := &link{net: h}
+	l := h.open(t, "192.0.2.1")
 	require.NoError(t, h.AddLocal(netip.MustParsePrefix("fd00::1/128")))
 	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.Lost(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
 	for in := range lab.Injections(t) {
@@ -136,7 +61,7 @@ func TestWhichAddressesAreLost(t *testing.T) {
 			require.Empty(t, lost, "an error proves no loss")
 		}
 	}
-	require.False(t, isAddr(new(net.IPAddr), l.addr))
+	require.False(t, isAddr(new(net.IPAddr), h.Addr4()))
 }
 
 func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {
@@ -188,14 +113,13 @@ func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
 	h := addBareHost(t, network, "a", "192.0.2.1/24")
 	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runLink(t, "192.0.2.3")
 	require.NoError(t, l.Answer(ips("192.0.2.2")))
-	began := time.Now()
+	began, first := time.Now(), l.speaker("eth0")
 	require.NoError(t, h.Netlink().LinkSetDown(h.nic(t, "eth0")))
-	requireSoon(t, "it tries", func() bool { return h.entered.Load() > 0 })
+	requireSoon(t, "it tries", func() bool { return l.speaker("eth0") != first })
 	require.GreaterOrEqual(t, time.Since(began), speakEvery, "it must not spin while the interface is down")
 	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
 	require.NoError(t, err)
-	tries := h.entered.Load()
-	requireSoon(t, "it tries without an interface", func() bool { return h.entered.Load() > tries })
+	time.Sleep(2 * speakEvery) // so that it is likely to try without an interface, too
 	require.NoError(t, plug())
-	requireSoon(t, "it answers", func() bool { return other.Taken(t.Context(), missing) })
+	requireSoon(t, "it answers", func() bool { return other.Taken(t.Context(), ips("192.0.2.2")[0]) })
 }

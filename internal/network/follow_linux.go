@@ -1,11 +1,9 @@
-package hostnet
+package network
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
-	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -21,40 +19,30 @@ const (
 	maxSettle = time.Second
 )
 
-// Run follows the host's interfaces, addresses and routes until ctx is done, which is not
-// an error. When an interface is deleted and created again with the same name, Run captures
-// on it again. It updates the paths to peers, and removes the NAT entries of flows that
-// are over. Call it once.
-func (n *Net) Run(ctx context.Context) error {
-	ctx, cancel := context.WithCancel(ctx)
-	var sweeping sync.WaitGroup
-	sweeping.Go(func() { n.sweepTable(ctx) })
-	defer sweeping.Wait()
-	defer cancel()
+// Follow calls repair when the host's interfaces, addresses or routes have changed, and every 10 s in any
+// case. It logs repair's errors, and returns when ctx is done, which is not an error, or when repair returns
+// os.ErrClosed. Call it once.
+func (h *Host) Follow(ctx context.Context, repair func() error) error {
 	changed := make(chan struct{}, 1)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		hear(func() error { _, _, err := n.changes.Receive(); return err }, changed)
+		hear(func() error { _, _, err := h.changes.Receive(); return err }, changed)
 	}()
 	defer func() {
-		n.changes.Close()
+		h.changes.Close()
 		<-done
 	}()
 	for {
-		n.awaitChange(ctx, changed)
+		h.awaitChange(ctx, changed)
 		if ctx.Err() != nil {
 			return nil
 		}
-		n.mu.Lock()
-		if n.closed {
-			n.mu.Unlock()
-			return fmt.Errorf("hostnet: Run: %w", os.ErrClosed)
-		}
-		err := errors.Join(n.followNICs(), n.syncPeers())
-		n.mu.Unlock()
-		if err != nil {
-			n.cfg.Log.Warn("hostnet: repair failed, will be tried again", "err", err)
+		switch err := repair(); {
+		case errors.Is(err, os.ErrClosed):
+			return err
+		case err != nil:
+			h.cfg.Log.Warn("the network has changed, and the repair failed: it will be tried again", "err", err)
 		}
 	}
 }
@@ -77,9 +65,9 @@ func hear(receive func() error, changed chan<- struct{}) {
 
 // awaitChange returns when something has changed and settled, when nothing has changed for
 // long, or when ctx is done.
-func (n *Net) awaitChange(ctx context.Context, changed <-chan struct{}) {
+func (h *Host) awaitChange(ctx context.Context, changed <-chan struct{}) {
 	var deadline <-chan time.Time
-	for wait := n.repairAfter; ; wait = settlePeriod {
+	for wait := h.repairAfter; ; wait = settlePeriod {
 		select {
 		case <-ctx.Done():
 			return

@@ -1,0 +1,54 @@
+package node
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+func emptyLab(t *testing.T) *lab.Lab {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	return l
+}
+
+func portWith(addrs ...string) (p lab.Port) {
+	for _, a := range addrs {
+		p.Addrs = append(p.Addrs, netip.MustParsePrefix(a))
+	}
+	return p
+}
+
+// A bareHost has no router.
+type bareHost struct{ *lab.Host }
+
+func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHost {
+	h, err := l.AddNode(name, portWith(addrs...))
+	require.NoError(t, err)
+	return &bareHost{Host: h}
+}
+
+// inject runs f on the host, with a system call that fails.
+func (h *bareHost) inject(in lab.Injection, f func() error) error {
+	return in.Do(func() error { return h.Do(f) })
+}
+
+func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
+	nic, err := h.Netlink().LinkByName(name)
+	require.NoError(t, err)
+	return nic
+}
+
+// linuxAt returns a host with nothing open yet. The first of its service's addresses is the node address.
+func linuxAt(addrs ...string) *linux {
+	cfg := smallConfig()
+	cfg.Addr, cfg.Services[0].Addrs, cfg.MaxFlows = ips(addrs[0])[0], ips(addrs...), 1024
+	cfg, _ = cfg.withDefaults() // some tests need addresses that it refuses
+	return &linux{cfg: cfg}
+}

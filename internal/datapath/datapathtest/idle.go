@@ -1,0 +1,36 @@
+// Package datapathtest helps to write test doubles for the system under a node.
+package datapathtest
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A System is both parts of a node's host in one value.
+type System interface {
+	datapath.Datapath
+	network.Facts
+}
+
+// Idle is a System that does nothing and knows nothing. Doubles embed it.
+type Idle = idle
+
+type idle struct{ network.Unknown }
+
+func (idle) Apply(datapath.State) error                           { return nil }
+func (idle) Run(context.Context) error                            { return nil }
+func (idle) Beat()                                                {}
+func (idle) SendProbe(*dpr.Packet, dpr.Way, int) error            { return errors.ErrUnsupported }
+func (idle) Stats() (s datapath.Stats, err error)                 { return s, nil }
+func (idle) Sockets(string) (s tracking.Sockets)                  { return s }
+func (idle) Lives([]tracking.Question, []tracking.Life) error     { return nil }
+func (idle) Served(_, _ []netip.Addr) ([]tracking.Carried, error) { return nil, nil }
+func (idle) Abort([]netip.Addr) (int, error)                      { return 0, nil }
+func (idle) Held([]netip.Addr) [][2]netip.AddrPort                { return nil }
+func (idle) Close() error                                         { return nil }

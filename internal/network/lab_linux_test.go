@@ -1,0 +1,91 @@
+package network
+
+import (
+	"net"
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+func emptyLab(t *testing.T) *lab.Lab {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	return l
+}
+
+func portWith(addrs ...string) (p lab.Port) {
+	for _, a := range addrs {
+		p.Addrs = append(p.Addrs, netip.MustParsePrefix(a))
+	}
+	return p
+}
+
+// A bareHost has no router.
+type bareHost struct{ *lab.Host }
+
+func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHost {
+	h, err := l.AddNode(name, portWith(addrs...))
+	require.NoError(t, err)
+	return &bareHost{Host: h}
+}
+
+// inject runs f on the host, with a system call that fails.
+func (h *bareHost) inject(in lab.Injection, f func() error) error {
+	return in.Do(func() error { return h.Do(f) })
+}
+
+func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
+	nic, err := h.Netlink().LinkByName(name)
+	require.NoError(t, err)
+	return nic
+}
+
+func (h *bareHost) route(t *testing.T, to, via string) {
+	dst, _ := netlink.ParseIPNet(to)
+	require.NoError(t, h.Netlink().RouteReplace(&netlink.Route{LinkIndex: h.nic(t, "eth0").Attrs().Index, Dst: dst, Gw: net.ParseIP(via)}))
+}
+
+func ips(texts ...string) (addrs []netip.Addr) {
+	for _, text := range texts {
+		addrs = append(addrs, netip.MustParseAddr(text))
+	}
+	return addrs
+}
+
+// open opens the host's network until the test ends. The first of the dialled addresses is the node address.
+func (h *bareHost) open(t *testing.T, dialled ...string) (l *Host) {
+	require.NoError(t, h.Do(func() (err error) {
+		l, err = Open(Config{Node: ips(dialled...)[0], Dialled: ips(dialled...), Interfaces: []string{"eth0"}})
+		return err
+	}))
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	return l
+}
+
+// runLink speaks on the networks of the addresses until the test ends.
+func (h *bareHost) runLink(t *testing.T, addrs ...string) *Host {
+	l, ended := h.open(t, addrs...), make(chan error)
+	require.NoError(t, h.Do(l.JoinNetworks))
+	go func() { ended <- l.Speak(t.Context()) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	return l
+}
+
+// dropCapabilities takes all privileges from this thread, which must be locked.
+func dropCapabilities(t *testing.T) (restore func()) {
+	t.Helper()
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var all [2]unix.CapUserData
+	require.NoError(t, unix.Capget(&header, &all[0]))
+	none := all
+	none[0].Effective, none[1].Effective = 0, 0
+	require.NoError(t, unix.Capset(&header, &none[0]))
+	return func() { require.NoError(t, unix.Capset(&header, &all[0])) }
+}

@@ -1,0 +1,62 @@
+// Package network is what a router knows of its host's network, whichever datapath it has: interfaces,
+// addresses, routes, neighbours and sockets. [Host] has all that on Linux.
+package network
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// Facts are the questions that a node asks about its host's network, and what it tells the neighbours.
+// All methods may be called concurrently.
+type Facts interface {
+	// Foreign returns those of the addresses that can belong to a peer, in their order: not this host's, nor
+	// those of the default gateways that replies from the dialled addresses take.
+	Foreign(addrs, dialled []netip.Addr) ([]netip.Addr, error)
+	// Lost returns those of the addresses that this host's kernel does not accept.
+	Lost([]netip.Addr) []netip.Addr
+	// CheckServices returns an error if the packets of a service would arrive on an interface that the router
+	// does not watch. The set of interfaces is fixed when the node is opened.
+	CheckServices([]dpr.Service) error
+	// PathMTU returns the length of the longest packet that fits the path to an address now, in bytes, as
+	// the interface, the route and routers on the path say (RFC 1191, RFC 8201). With ping, it also sends
+	// echo requests to measure the path. There is no notice of changes, so call it now and then.
+	PathMTU(to netip.Addr, ping bool) (int, error)
+	// Listening reports whether a server gets new connections, or datagrams from any client, at an address
+	// and a port. An error means that this is unknown; errors.ErrUnsupported, that it always will be.
+	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
+
+	// Network returns this host's network that contains an address, or the zero Prefix.
+	Network(netip.Addr) netip.Prefix
+	// Answer sets the addresses of others for which this host answers ARP and neighbour discovery. It
+	// tells the neighbours who has those that it gives up.
+	Answer([]netip.Addr) error
+	// Announce tells the neighbours that addresses are here.
+	Announce([]netip.Addr) error
+	// Taken reports whether any neighbour answers at an address.
+	Taken(context.Context, netip.Addr) bool
+	// Alone reports whether nobody answers this host, not even its gateway.
+	Alone(context.Context) bool
+}
+
+// Unknown is the network of a host that is only devices and sockets, such as one in memory. It has no
+// neighbours, and loses no address.
+type Unknown = unknown
+
+type unknown struct{}
+
+func (unknown) Foreign(addrs, _ []netip.Addr) ([]netip.Addr, error) { return addrs, nil }
+func (unknown) CheckServices([]dpr.Service) error                   { return nil }
+func (unknown) Lost([]netip.Addr) []netip.Addr                      { return nil }
+func (unknown) PathMTU(netip.Addr, bool) (int, error)               { return 0, errors.ErrUnsupported }
+func (unknown) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
+	return false, errors.ErrUnsupported
+}
+func (unknown) Network(netip.Addr) netip.Prefix        { return netip.Prefix{} }
+func (unknown) Answer([]netip.Addr) error              { return nil }
+func (unknown) Announce([]netip.Addr) error            { return nil }
+func (unknown) Taken(context.Context, netip.Addr) bool { return false }
+func (unknown) Alone(context.Context) bool             { return true }
