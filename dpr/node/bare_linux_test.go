@@ -49,6 +49,7 @@ func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
 func linuxAt(addrs ...string) *linux {
 	cfg := smallConfig()
 	cfg.Addr, cfg.Services[0].Addrs, cfg.MaxFlows = ips(addrs[0])[0], ips(addrs...), 1024
+	cfg.Datapath = BPF
 	cfg, _ = cfg.withDefaults() // some tests need addresses that it refuses
 	return &linux{cfg: cfg}
 }

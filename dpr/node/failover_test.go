@@ -84,7 +84,7 @@ func (l *linkRecorder) decide(t *testing.T, n *Node) string {
 
 // losePeer makes "b" go missing.
 func losePeer(n *Node) *linkRecorder {
-	link := new(linkRecorder)
+	link := &linkRecorder{holds: n.desired.state.Holds}
 	n.host.system, n.current.Load().AliasPrefixes = systemOf(link), []netip.Prefix{onLink}
 	n.signs.reportedMissing("b", false)
 	<-time.After(2 * time.Second)

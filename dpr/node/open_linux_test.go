@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/netip"
@@ -158,4 +159,57 @@ func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
 	require.Equal(t, "a"+askLeave, <-heard)
 	require.NoError(t, <-ended)
 	require.Equal(t, context.Canceled, ctx.Err(), "no connection stays open")
+}
+
+func TestAutoFallsBackOnlyWhereBPFCannotBeHad(t *testing.T) {
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	require.NoError(t, h.Do(func() error {
+		vpn, err := tun.Open(tun.Config{Name: "vpn0"})
+		t.Cleanup(func() { vpn.Close() })
+		return err
+	}))
+	for name, tt := range map[string]struct {
+		asked, runs Datapath
+		nic         string
+		lacks       int // a capability, beside CAP_SYS_ADMIN
+		synRate     int
+		why         string // in the log if it falls back, otherwise in the error
+	}{
+		"all is well":         {Auto, BPF, "eth0", 0, 0, ""},
+		"no Ethernet":         {Auto, Userspace, "vpn0", 0, 0, "no Ethernet headers"},
+		"no CAP_PERFMON":      {Auto, Userspace, "eth0", unix.CAP_PERFMON, 0, "lacks CAP_PERFMON"},
+		"a bad configuration": {Auto, BPF, "eth0", 0, 1 << 30, "SYNRate"},
+		"BPF by name":         {BPF, BPF, "vpn0", 0, 0, "no Ethernet headers"},
+		"user space by name":  {Userspace, Userspace, "eth0", 0, 0, ""},
+	} {
+		var log strings.Builder
+		l := linuxAt("192.0.2.1")
+		l.cfg.Datapath, l.cfg.Interfaces, l.cfg.SYNRate, l.cfg.Logger = tt.asked, []string{tt.nic}, tt.synRate, slog.New(slog.NewTextHandler(&log, nil))
+		err := h.Do(func() error {
+			if tt.lacks != 0 {
+				header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+				var all [2]unix.CapUserData
+				require.NoError(t, unix.Capget(&header, &all[0]))
+				fewer := all
+				fewer[0].Effective &^= 1 << unix.CAP_SYS_ADMIN
+				fewer[tt.lacks/32].Effective &^= 1 << (tt.lacks % 32)
+				require.NoError(t, unix.Capset(&header, &fewer[0]))
+				defer func() { require.NoError(t, unix.Capset(&header, &all[0])) }()
+			}
+			require.NoError(t, l.openNetwork(), name)
+			return l.openDatapath()
+		})
+		require.NoError(t, l.host.close(), name)
+		require.Equal(t, tt.runs, l.host.kind, name)
+		fellBack := tt.asked == Auto && tt.runs == Userspace
+		require.Equal(t, fellBack, strings.Contains(log.String(), "BPF datapath cannot be used"), name)
+		switch {
+		case fellBack:
+			require.Contains(t, log.String(), tt.why, name)
+		case tt.why != "":
+			require.ErrorContains(t, err, tt.why, name)
+		case tt.runs == BPF:
+			require.NoError(t, err, name)
+		}
+	}
 }

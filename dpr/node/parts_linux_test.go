@@ -33,6 +33,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	cfg := smallConfig()
 	cfg.Pin, cfg.NoPin, cfg.MaxFlows, cfg.Logger = t.TempDir(), false, 1024, slog.New(slog.DiscardHandler)
+	cfg.Datapath = BPF
 	cfg, err := cfg.withDefaults()
 	require.NoError(t, err)
 	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}

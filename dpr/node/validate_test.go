@@ -178,3 +178,25 @@ func TestStateIsPinnedByDefault(t *testing.T) {
 		require.Equal(t, want, cfg.Pin)
 	}
 }
+
+type namedTUN struct {
+	TUN
+	name string
+}
+
+func (t namedTUN) Name() string { return t.name }
+
+func TestATUNImpliesUserSpace(t *testing.T) {
+	cfg := smallConfig()
+	cfg.TUN = namedTUN{name: "tun0"}
+	old, err := cfg.withDefaults()
+	require.NoError(t, err)
+	require.Equal(t, Userspace, old.Datapath)
+	next := old
+	require.NoError(t, next.follows(&old))
+	for _, next.TUN = range []TUN{nil, namedTUN{name: "tun1"}} {
+		require.ErrorContains(t, next.follows(&old), "TUN cannot change")
+	}
+	cfg.Datapath = BPF
+	require.ErrorContains(t, cfg.Validate(), "TUN is for the datapath in user space")
+}

@@ -143,6 +143,7 @@ func (h *host) role(sendTo string) role {
 func (r role) config() node.Config {
 	return node.Config{
 		ID:       r.ID,
+		Datapath: node.BPF,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: service, Port: port, Policy: r.policy()}},
 		Report:   r.Report,

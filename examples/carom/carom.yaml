@@ -158,6 +158,11 @@ services:
 #tunnel_port: 6080
 #report_port: 6082
 
+# What moves the packets. With bpf the kernel does: that is fastest, and connections depend on no
+# process. With userspace the router does, which needs only CAP_NET_ADMIN and CAP_NET_RAW. With auto
+# it is bpf where that can be had, and otherwise the log says why not. Hosts may differ. (restart)
+#datapath: auto
+
 # How many flows can be redirected to peers at the same time, and how many this host can serve
 # before peers avoid it. UDP gets half at most. Each takes 100 to 300 bytes, once it exists. If
 # there are more, this host still serves its own clients. (restart)

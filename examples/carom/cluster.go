@@ -31,7 +31,8 @@ type hostView struct {
 	State    string                 `json:"state"`
 	Addr     netip.Addr             `json:"addr"`
 	Version  string                 `json:"version"`
-	Since    time.Time              `json:"since"` // when its router started
+	Datapath string                 `json:"datapath"` // bpf or userspace
+	Since    time.Time              `json:"since"`    // when its router started
 	Error    string                 `json:"error,omitempty"`
 	Services map[string]serviceView `json:"services"`
 	Handing  map[string]int         `json:"handing"` // open connections by the peer that serves them
@@ -91,7 +92,7 @@ var askHost = question[struct{}, hostView]{path: "/host", answer: (*router).desc
 func (r *router) describe(context.Context, struct{}) (hostView, error) {
 	s := r.node.Status()
 	view := hostView{
-		ID: s.ID, State: s.State.String(), Addr: r.opened.Addr, Version: version(), Since: r.started,
+		ID: s.ID, State: s.State.String(), Addr: r.opened.Addr, Version: version(), Datapath: string(s.Datapath), Since: r.started,
 		Services: make(map[string]serviceView), Handing: make(map[string]int), Paths: make(map[string][]pathView),
 		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
 		Drain: drainWords(s.Drain), stopView: r.mayStop(&s),

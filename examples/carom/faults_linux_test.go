@@ -85,7 +85,7 @@ func (c *cluster) write(h *siteHost) string {
 		weight = ", weight: 0"
 	}
 	addr := c.nodes[h.Name()]
-	return fmt.Sprintf("id: %s\naddr: %v\nservices: [{name: web, port: 80%s}]\ntransport: %s\npeers: [%s]\nperiod: 250ms\nkeys: [%s]\nsocket: %s\n",
+	return fmt.Sprintf("id: %s\ndatapath: bpf\naddr: %v\nservices: [{name: web, port: 80%s}]\ntransport: %s\npeers: [%s]\nperiod: 250ms\nkeys: [%s]\nsocket: %s\n",
 		c.ids[h.Name()], addr, weight, c.transport, strings.Join(peers, ", "), c.keys[h.Name()], h.socket())
 }
 

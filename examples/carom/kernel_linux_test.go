@@ -52,6 +52,7 @@ const keys = "keys: [{id: 1, secret: 00112233445566778899aabbccddeeff}]\n"
 // settings returns a configuration of the host, with extra settings for its service.
 func (h *siteHost) settings(more string) string {
 	return fmt.Sprintf(`id: %s
+datapath: bpf
 addr: %v
 services:
   - {name: web, port: 80, addrs: [%v, "%v"]%s}

@@ -65,7 +65,7 @@ func newFour(t *testing.T) *four {
 // config returns the three lines that make a host a member, and the settings that must differ because the hosts
 // share a file system.
 func (s *four) config(h *siteHost) string {
-	return fmt.Sprintf("id: %s\npin: %s\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s",
+	return fmt.Sprintf("id: %s\ndatapath: bpf\npin: %s\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s",
 		h.Name(), s.pins+h.Name(), h.socket(), h.Addr4(), keys)
 }
 

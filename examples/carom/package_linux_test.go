@@ -136,14 +136,14 @@ func TestPackage(t *testing.T) {
 	}
 	s := newSite(t)
 	b := s.hosts[1]
-	b.run(fmt.Sprintf("id: b\npin: %q\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s", "", b.socket(), b.Addr4(), keys))
+	b.run(fmt.Sprintf("id: b\ndatapath: bpf\npin: %q\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s", "", b.socket(), b.Addr4(), keys))
 	d := s.hosts[0].boot(filepath.Join(folder, "root"))
 	before := d.files()
 
 	d.install(filepath.Join(folder, "1.deb"))
 	require.Empty(t, d.do("sh", "-c", "systemd-analyze verify --man=no /lib/systemd/system/carom*.service"))
 	require.NoError(t, os.WriteFile(filepath.Join(d.root, "etc/carom/carom.yaml"),
-		fmt.Appendf(nil, "addr: %v\nservices: [{name: web, port: 80}]\n%s", d.Addr4(), keys), 0o644))
+		fmt.Appendf(nil, "datapath: bpf\naddr: %v\nservices: [{name: web, port: 80}]\n%s", d.Addr4(), keys), 0o644))
 	d.do("systemctl", "start", "carom-guard", "carom")
 	d.awaitPeers(1)
 	d.awaits(`carom_peer_path_ok{peer="b",service="web"}`, 1)

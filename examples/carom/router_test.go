@@ -117,6 +117,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 		{"tunnel_port: 6080", "tunnel_port: 7", ":11: tunnel_port cannot change"},
 		{"255:6082\nkeys:", "255:7\nreport_port: 7\nkeys:", ": report_port cannot change"},
 		{"syn_rate: 20000", "syn_rate: 7", ":12: syn_rate cannot change from 20000 to 7"},
+		{"syn_rate: 20000", "datapath: bpf", ":12: datapath cannot change from auto to bpf"},
 		{"syn_rate: 20000", "max_flows: 7", ":12: max_flows cannot change"},
 		{"syn_rate: 20000", "interface: eth7", ":12: interface cannot change"},
 		{"syn_rate: 20000", "interfaces: [eth7]", ":12: interfaces cannot change"},

@@ -105,12 +105,13 @@ func (s *settings) read(top *section) {
 	items(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
+	top.text("datapath", (*string)(&s.Datapath))
 	s.Pin = hostnet.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
 	top.text("state", &s.state)
 	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it"
-	top.gone["capture"] = "since BPF captures all packets: remove it"
+	top.gone["capture"] = "since datapath chooses how packets are captured: remove it"
 	top.gone["queues"] = "since one queue is enough now that the kernel forwards connections: remove it"
 	top.gone["report"] = "since it is now called peers: rename it, or remove it if all hosts are on the network of addr"
 	top.number("max_flows", &s.MaxFlows, 1, 1<<30)

@@ -238,6 +238,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a program that is missing", "syn_rate: 20000", "move: /nowhere", "f:12: move", `"/nowhere": stat /nowhere: no such file`, "name an executable program"},
 	{"a program that is none", "syn_rate: 20000", "move: /etc/passwd", "f:12: move", "permission denied", "name an executable program"},
 	{"a program without its path", "syn_rate: 20000", "move: sh", "f:12: move", `"sh"`, "give the absolute path"},
+	{"a datapath", "syn_rate: 20000", "datapath: xdp", "f:12: datapath", `"xdp"`, "give auto, bpf or userspace"},
 	{"flows", "syn_rate: 20000", "max_flows: 1e6", "f:12: max_flows", `"1e6"`, "give a number from 1"},
 	{"an interface without a name", "syn_rate: 20000", "interfaces: [\"\", eth0]", "f:12: interfaces[0]", "is empty", "give the name"},
 	{"an interface twice", "syn_rate: 20000", "interfaces: [eth0, eth1, eth0]", "f:12: interfaces[2]", `"eth0": it appears twice`, "remove one"},

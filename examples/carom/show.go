@@ -56,7 +56,7 @@ func span(d time.Duration) string {
 // showCluster prints the output of "carom status".
 func showCluster(out io.Writer, v *clusterView) error {
 	table := newTable(out)
-	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tHANDED OVER\tTAKEN\tMAY STOP")
+	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tHANDED OVER\tTAKEN\tMAY STOP")
 	for i := range v.Hosts {
 		showHost(table, &v.Hosts[i], v.Time)
 	}
@@ -107,9 +107,9 @@ func showHost(table io.Writer, h *hostView, now time.Time) {
 	}
 	for i, name := range names {
 		s := h.Services[name]
-		who := []string{h.ID, state, orDash(h.Version), ago(h.Since, now)}
+		who := []string{h.ID, state, orDash(h.Version), orDash(h.Datapath), ago(h.Since, now)}
 		if i > 0 {
-			who, stop = make([]string, 4), ""
+			who, stop = make([]string, len(who)), ""
 		}
 		if !s.Healthy {
 			name += " (unhealthy)"

@@ -100,6 +100,7 @@ func (r *routerRole) play(ctx context.Context, p *printer) error {
 	}
 	cfg := node.Config{
 		ID:       r.ID,
+		Datapath: node.BPF,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Policy: policy}},
 		Report:   r.Peers,

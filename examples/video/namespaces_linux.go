@@ -80,6 +80,7 @@ func beHost(films []film) (is bool, err error) {
 	cfg := s.config(hostAddr(i), reportAddrs())
 	cfg.NoPin = true // the namespaces end with the example
 	cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
+	cfg.Datapath = node.BPF
 	if s.node, err = node.Open(cfg); err != nil {
 		return true, err
 	}

@@ -56,7 +56,7 @@ func (r *routerRole) play(ctx context.Context) error {
 		}
 	}
 	cfg := node.Config{
-		Weight: r.Weight, Period: r.Period,
+		Weight: r.Weight, Period: r.Period, Datapath: node.BPF,
 		ID:   r.ID,
 		Addr: r.Addr,
 		Services: []node.Service{

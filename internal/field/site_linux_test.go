@@ -109,6 +109,7 @@ func newHost(m machine, number int) *host {
 	return &host{machine: m, number: number, dir: dir, frontend: m.Addr4(), backend: m, listen: ":80", config: map[string]string{
 		"id":        m.Name(),
 		"addr":      m.Addr4().String(),
+		"datapath":  datapath,
 		"services":  "[{name: web, port: 80}]",
 		"keys":      "[{id: 1, secret: 00112233445566778899aabbccddeeff}]",
 		"max_flows": "16384", // small tables make a router cheap
@@ -116,6 +117,9 @@ func newHost(m machine, number int) *host {
 		"socket":    filepath.Join(dir, "run", "socket"),
 	}}
 }
+
+// datapath is that of all routers. It is never auto, since a fallback would hide faults.
+var datapath = "bpf"
 
 // useDefaultTables gives the routers tables of the size that users have.
 func (s *site) useDefaultTables() {
