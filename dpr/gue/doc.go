@@ -2,9 +2,9 @@
 // Encapsulation, UDP port 6080.
 //
 // An [Uplink] is a [dpr.Device] over one UDP socket, or over anything that sends and
-// receives datagrams. It is for the rare packets that the kernel's program leaves to the
-// router, and for routers that run completely in user space, on any system. It is simple,
-// not fast.
+// receives datagrams. It is for routers that run in user space, on any system, and for the
+// rare packets that the kernel's program leaves to the router. On Linux it sends and
+// receives in batches; see also [Config.GRO].
 //
 // # On the wire
 //
@@ -15,23 +15,24 @@
 //	+-------+-+-------------+---------------+-------------------------------+
 //	| 0     |C| Hlen = 3    | Proto: 4 or 41| Flags = 0                     |
 //	+---------------+---------------+-------+-------------------------------+
-//	| Hop count     | Key ID        | Back: 0 or 1  | Zero                  |
+//	| Hop count     | Key ID        | Back: 0 or 1  | Zero              | G |
 //	+---------------+---------------+---------------+-----------------------+
 //	| Cookie, 64 bits: 0 if the key ID is 0                                 |
 //	|                                                                       |
 //	+-----------------------------------------------------------------------+
 //
-// Back is 1 if the sender wants answers to its clients back through the tunnel. This
-// package sends 0 and ignores the field on receipt.
+// Back is 1 if the sender wants answers to its clients back through the tunnel. G, the
+// lowest bit, is 1 if the sender reads the tunnel from a socket alone. Only such a host is sent
+// several datagrams as one (UDP GSO), for three seconds after its last datagram: over a virtual
+// link they arrive as one, and the kernel's program cannot cut them.
 //
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their
 // original senders.
 //
-// Outer packets are sent as not ECN-capable, RFC 6040's compatibility mode, and with DSCP
-// 0. So no router can mark them with congestion experienced, and the receiver does not look
-// for such marks. The kernel's program copies both fields (see package hostnet), but sends
-// only to hosts that run it, too.
+// With a *net.UDPConn on Linux, DSCP and ECN are copied to the outer header, and a mark of
+// congestion back to the inner one (RFC 2983, RFC 6040), as by the kernel's program (see package
+// hostnet). Other Conns send both as 0, and see no marks.
 //
 // # Who may send
 //

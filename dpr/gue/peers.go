@@ -3,6 +3,8 @@ package gue
 import (
 	"fmt"
 	"net/netip"
+	"sync/atomic"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 )
@@ -16,6 +18,22 @@ type peers struct {
 type peer struct {
 	id   dpr.PeerID
 	addr netip.AddrPort
+	// groUntil is until when the peer takes UDP GSO, as a time.Duration since Uplink.opened.
+	groUntil atomic.Int64
+}
+
+// groLife is how long a peer's GRO option holds. The peer may be replaced by one that runs the kernel's
+// program, and has nothing to send.
+const groLife = 3 * time.Second
+
+func (p *peer) takesGSO(now time.Duration) bool { return int64(now) < p.groUntil.Load() }
+
+func (p *peer) noteGRO(offered bool, now time.Duration) {
+	var until time.Duration
+	if offered {
+		until = now + groLife
+	}
+	p.groUntil.Store(int64(until))
 }
 
 // SetPeers replaces all peers at once. On an error they stay as they were.
@@ -25,7 +43,7 @@ type peer struct {
 func (u *Uplink) SetPeers(list []dpr.Peer) error {
 	next := &peers{make(map[dpr.PeerID]*peer, len(list)), make(map[netip.Addr]*peer, len(list))}
 	for _, p := range list {
-		to := &peer{p.ID, withPort(p.Node)}
+		to := &peer{id: p.ID, addr: withPort(p.Node)}
 		addr := to.addr.Addr()
 		switch {
 		case p.ID == 0:
@@ -38,6 +56,9 @@ func (u *Uplink) SetPeers(list []dpr.Peer) error {
 			return fmt.Errorf("gue: peer %v: ID %d belongs to %v, too", p.Node, p.ID, next.byID[p.ID].addr)
 		case next.byAddr[addr] != nil:
 			return fmt.Errorf("gue: peers %d and %d have the same address, %v", next.byAddr[addr].id, p.ID, addr)
+		}
+		if old := u.peers.Load().byAddr[addr]; old != nil {
+			to.groUntil.Store(old.groUntil.Load())
 		}
 		next.byID[p.ID], next.byAddr[addr] = to, to
 	}

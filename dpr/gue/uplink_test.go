@@ -51,7 +51,7 @@ func packet(b []byte, to dpr.PeerID) dpr.Packet {
 // read reads one packet, and requires that a sent it.
 func read(t *testing.T, u *Uplink) []byte {
 	t.Helper()
-	pkts := dpr.NewPackets(2, dpr.MaxPacket)
+	pkts := dpr.NewPackets(1, dpr.MaxPacket)
 	n, err := u.Read(pkts)
 	require.NoError(t, err)
 	require.Equal(t, 1, n)
@@ -104,13 +104,13 @@ func TestDropsByReason(t *testing.T) {
 	require.Zero(t, n)
 	require.Equal(t, Stats{Dropped: [NumReasons]uint64{NoPeer: 1, Malformed: 2}}, a.Stats())
 
-	a.conn = refusing{a.conn}
+	a.socket = newSocket(refusing{a.conn}, false)
 	n, err = a.Write([]dpr.Packet{packet(inner4, peerB)})
 	require.NoError(t, err, "the device is not gone")
 	require.Zero(t, n)
 	require.EqualValues(t, 1, a.Stats().Dropped[Refused])
 
-	_, why := b.receive(inner4, nil)
+	_, why := b.openDatagram(inner4, nil, 0)
 	require.Equal(t, UnknownPeer, why)
 }
 

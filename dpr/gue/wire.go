@@ -22,6 +22,10 @@ const (
 	headerLen  = baseLen + privateLen
 
 	hlenMask = 0x1f // header length beyond the base, in words of 4 bytes
+
+	backOffset    = 6
+	optionsOffset = 7
+	optionGRO     = 0x01
 )
 
 var be = binary.BigEndian
@@ -35,11 +39,11 @@ func Overhead(outerIs6 bool) int {
 	return header.IPv4Len + header.UDPLen + headerLen
 }
 
-// put writes the header to the start of b. The packet follows it there.
-func (r *keyring) put(b []byte, src, dst netip.Addr) {
+// put writes the header for a packet of an IP version to the start of b.
+func (r *keyring) put(b []byte, version uint8, src, dst netip.Addr) {
 	clear(b[:headerLen])
 	b[0], b[1], b[5] = privateLen/4, header.ProtoIPIP, r.send
-	if header.Version(b[headerLen:]) == 6 {
+	if version == 6 {
 		b[1] = header.ProtoIPv6
 	}
 	if r.send != 0 {
@@ -52,7 +56,7 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
 		return nil, Short
-	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 || b[2]|b[3]|b[7] != 0:
+	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
 		return nil, BadHeader
 	}
 	if why := r.known(b[5]); why != OK {
@@ -97,6 +101,8 @@ const (
 	BadCookie
 	// BadInner: the tunnel's content is not a complete IP packet.
 	BadInner
+	// Congested: a router marked the datagram, and the packet inside cannot carry the mark.
+	Congested
 
 	// When sending:
 
@@ -120,6 +126,6 @@ func (r Reason) String() string {
 	}
 	return [...]string{
 		"ok", "unknown-peer", "short", "bad-header", "too-many-hops", "no-cookie", "unknown-key",
-		"bad-cookie", "bad-inner-packet", "no-peer", "malformed", "refused",
+		"bad-cookie", "bad-inner-packet", "congested", "no-peer", "malformed", "refused",
 	}[r]
 }

@@ -38,7 +38,7 @@ func ring(t testing.TB, keys ...Key) *keyring {
 // datagram returns the datagram that a host with this keyring sends for a packet.
 func (r *keyring) datagram(inner []byte, src, dst netip.Addr) []byte {
 	b := append(bytes.Repeat([]byte{0xff}, headerLen), inner...) // buffers are reused
-	r.put(b, src, dst)
+	r.put(b, inner[0]>>4, src, dst)
 	return b
 }
 
@@ -96,7 +96,8 @@ func TestOpenRefuses(t *testing.T) {
 		"high flags":                {"\x03\x04\x80\x00" + private + good, nil, BadHeader},
 		"no private field":          {"\x00\x04\x00\x00" + good, nil, BadHeader},
 		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, nil, BadHeader},
-		"reserved bits":             {gue4 + "\x00\x00\x00\x01" + private[4:] + good, nil, BadHeader},
+		"GRO":                       {gue4 + "\x00\x00\x00\x01" + private[4:] + good, nil, OK},
+		"reserved bits":             {gue4 + "\x00\x00\x00\x02" + private[4:] + good, nil, BadHeader},
 		"no IP inside":              {"\x03\x06\x00\x00" + private + good, nil, BadHeader},
 		"last hop":                  {gue4 + "\x02\x00\x00\x00" + private[4:] + good, nil, OK},
 		"plain GUE header alone":    {"\x00\x04\x00\x00", nil, BadHeader},

@@ -1,0 +1,136 @@
+package gue
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/checksum"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/segment"
+)
+
+// Read waits for packets from peers, and returns as many as have arrived together. Their Way is AndBack
+// if the sender wants the replies through the tunnel, and otherwise ByTunnel. They may be super-frames or
+// have partial checksums if Config.GRO is set, or if the kernel's program sent them over a virtual link.
+// Buffers made for [dpr.MaxPacket] bytes hold every packet; longer ones are dropped.
+func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
+	for n == 0 && len(pkts) > 0 {
+		if len(u.unread) == 0 || u.closed.Load() {
+			if u.unread, err = u.socket.receive(); err != nil {
+				return 0, u.fault("read", err)
+			}
+		}
+		n = u.unpack(pkts)
+	}
+	return n, nil
+}
+
+// unpack moves packets from the unread messages to pkts, and returns how many elements it filled.
+func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
+	peers, now := u.peers.Load(), time.Since(u.opened)
+	joinable := false // whether pkts[n-1] came as ordinary packets
+	for len(u.unread) > 0 {
+		m := &u.unread[0]
+		from, datagram := peers.byAddr[m.addr.Addr().Unmap()], m.first()
+		inner, why := u.openDatagram(datagram, from, m.tos)
+		switch {
+		case why != OK:
+		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Way == wayOf(datagram) && segment.Join(&pkts[n-1], inner):
+		case n == len(pkts):
+			return n
+		case len(pkts[n].Buf) < dpr.Headroom+len(inner):
+			why = BadInner
+		default:
+			p := &pkts[n]
+			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Way: wayOf(datagram)}
+			copy(p.Bytes(), inner)
+			p.GSO = offloadOf(inner, m.size)
+			joinable = u.gro && !p.GSO.NeedsCsum
+			n++
+		}
+		if why == OK {
+			u.count.received.Add(1)
+			from.noteGRO(datagram[optionsOffset]&optionGRO != 0, now)
+		} else {
+			u.count.dropped[why].Add(1)
+		}
+		if m.b = m.b[len(datagram):]; len(m.b) == 0 {
+			u.unread = u.unread[1:]
+		}
+	}
+	return n
+}
+
+// first returns the first datagram of a received message.
+func (m *message) first() []byte {
+	if m.size == 0 || len(m.b) <= max(m.size, headerLen) {
+		return m.b
+	}
+	// If the kernel's program sent a super-frame of UDP uncut, the size is that of the inner datagrams.
+	if inner, _ := segment.Whole(m.b[headerLen:]); headerLen+len(inner) == len(m.b) {
+		return m.b
+	}
+	return m.b[:m.size]
+}
+
+func wayOf(datagram []byte) dpr.Way {
+	if datagram[backOffset] != 0 {
+		return dpr.AndBack
+	}
+	return dpr.ByTunnel
+}
+
+// openDatagram returns the packet inside a datagram, which inherits a mark of congestion from the
+// outer header (RFC 6040, section 4.2).
+func (u *Uplink) openDatagram(b []byte, from *peer, outerTOS uint8) (inner []byte, why Reason) {
+	const ce = 3 // both bits of ECN
+	if from == nil {
+		return nil, UnknownPeer
+	}
+	inner, why = u.ring.Load().open(b, from.addr.Addr(), u.addr)
+	if why != OK || outerTOS&ce != ce {
+		return inner, why
+	}
+	switch tos := tosOf(inner); {
+	case tos&ce == 0:
+		return nil, Congested
+	case header.Version(inner) == 6:
+		header.IPv6(inner).SetTOS(tos | ce)
+	default:
+		ip, before := header.IPv4(inner), be.Uint16(inner)
+		ip.SetTOS(tos | ce)
+		ip.SetChecksum(checksum.Update16(ip.Checksum(), before, be.Uint16(inner)))
+	}
+	return inner, OK
+}
+
+// offloadOf returns what a network card would still have had to do with a packet. Over a virtual link, such
+// as veth, what the kernel's program sends meets no card, and a socket does not tell. The sign is a checksum
+// field with the sum of the pseudo-header. If that is the right checksum by chance, completing it changes nothing.
+// udpSize is the segment size that the socket reported.
+func offloadOf(b []byte, udpSize int) dpr.GSO {
+	var h header.Packet
+	if h.Parse(b) != header.OK || h.Fragment || h.Proto != header.ProtoTCP && h.Proto != header.ProtoUDP {
+		return dpr.GSO{}
+	}
+	field, _ := header.ChecksumOffset(h.Proto)
+	src, dst := h.Src[:], h.Dst[:]
+	if h.Version == 4 {
+		src, dst = src[12:], dst[12:]
+	}
+	if be.Uint16(b[int(h.L4)+field:]) != checksum.Fold(checksum.Pseudo(src, dst, h.Proto, uint32(h.Len)-uint32(h.L4))) {
+		return dpr.GSO{}
+	}
+	g := dpr.GSO{NeedsCsum: true, CsumStart: h.L4, CsumOffset: uint16(field)}
+	switch hdr := h.Len - h.PayloadLen; {
+	case h.Proto == header.ProtoUDP && 0 < udpSize && udpSize < h.PayloadLen:
+		g.Type, g.HdrLen, g.Size = dpr.GSOUDP, uint16(hdr), uint16(udpSize)
+	case h.Proto == header.ProtoTCP && h.Len > header.IPv6MinMTU && h.TCPFlags&header.SYN == 0:
+		// The sender's segment size is lost. This one fits nearly every path.
+		g.Type, g.HdrLen, g.Size = dpr.GSOTCP4, uint16(hdr), uint16(header.IPv6MinMTU-hdr)
+		if h.Version == 6 {
+			g.Type = dpr.GSOTCP6
+		}
+	}
+	return g
+}

@@ -1,0 +1,61 @@
+package gue
+
+import (
+	"cmp"
+	"iter"
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A message is one datagram, or several of one length that the system handles as one (UDP GSO and GRO).
+type message struct {
+	b    []byte
+	size int // of each datagram but the last, in bytes; 0 if there is one
+	addr netip.AddrPort
+	tos  uint8 // DSCP and ECN of the outer header
+}
+
+// datagrams iterates over the datagrams.
+func (m *message) datagrams() iter.Seq[[]byte] {
+	return slices.Chunk(m.b, cmp.Or(m.size, len(m.b)))
+}
+
+// A socket is a Conn that takes batches. One goroutine receives while another one sends.
+type socket interface {
+	// receive waits for messages. They are valid until the next call.
+	receive() ([]message, error)
+	// send sends messages from the front, and returns how many. If it is none, the first one failed.
+	send([]message) int
+}
+
+// A plainSocket makes a socket of any Conn.
+type plainSocket struct {
+	conn Conn
+	buf  []byte
+	in   [1]message
+}
+
+func newPlainSocket(conn Conn) *plainSocket {
+	return &plainSocket{conn: conn, buf: make([]byte, dpr.MaxPacket)}
+}
+
+func (s *plainSocket) receive() ([]message, error) {
+	n, from, err := s.conn.ReadFromUDPAddrPort(s.buf)
+	if err != nil {
+		return nil, err
+	}
+	s.in[0] = message{b: s.buf[:n], addr: from}
+	return s.in[:], nil
+}
+
+func (s *plainSocket) send(msgs []message) int {
+	m := &msgs[0]
+	for b := range m.datagrams() {
+		if _, err := s.conn.WriteToUDPAddrPort(b, m.addr); err != nil {
+			return 0
+		}
+	}
+	return 1
+}
