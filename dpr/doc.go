@@ -15,6 +15,15 @@
 //
 // Package dpr/node wires all of this for the usual case.
 //
+// # Embedding
+//
+// An engine has to be told three things, each of which replaces what it was told before:
+// [Engine.SetServices] says what clients dial, [Engine.SetPeers] which hosts there are, and
+// [Engine.SetSnapshot] how loaded they are and which policy chooses among them. It needs
+// [Engine.Process], [Engine.Extra] and [Engine.Tick] to be called, which a Router does. In return
+// [Engine.Live] counts the connections of each host, this one included, in the form that package
+// loadinfo reports. An example of package loadinfo/gossip joins these parts to a cluster.
+//
 // # Life of a packet
 //
 // A packet from a device is parsed once. If it is not for a [Service], it goes back to the

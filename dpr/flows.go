@@ -32,7 +32,7 @@ type FlowInfo struct {
 	Idle time.Duration
 }
 
-// Flows iterates over the flow table and the flows that the Offload carries, in no
+// Flows iterates over the flow table and, in a node, the flows that the kernel carries, in no
 // order. Packets are processed meanwhile: a flow that comes or goes may be seen or not, and
 // one that stays is seen once. The loop's body may take its time, since no lock is held.
 func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {

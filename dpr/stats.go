@@ -122,7 +122,7 @@ type Stats struct {
 	// Errors counts the ICMP errors and resets that the engine made. Resets counts those of
 	// them that ended connections whose peer was gone.
 	Errors, Resets uint64
-	// Flows counts flows by state. The numbers for flows that the Offload carries are a
+	// Flows counts flows by state. The numbers for flows that the kernel carries are a
 	// second old or more.
 	Flows map[FlowState]int
 	// Services counts decisions by service name.

@@ -17,7 +17,7 @@ import (
 
 const (
 	// soakStep is the simulated time between two new connections: so long that at most
-	// 4,000 are in the table at once, where an idle one stays for 2 h 5 min.
+	// 4,000 are in the table at once, where an idle one stays for soakLife steps.
 	soakStep = 200 * time.Millisecond
 	// soakRoom is what the table has room for: more than are ever open.
 	soakRoom = 4096
@@ -57,6 +57,8 @@ type soak struct {
 func newSoak() (*soak, error) {
 	e, err := tracking.New[*dpr.Engine](dpr.Config{
 		MaxFlows: soakRoom,
+		// Nobody is asked about flows that are served here, so only this ends the idle ones.
+		Timeouts: dpr.Timeouts{Established: soakLife * soakStep},
 		Services: []dpr.Service{
 			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
@@ -85,7 +87,7 @@ func (s *soak) setPeers(names ...string) error {
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snap.Hosts[0].Flags = lb.Local
-	return errors.Join(s.engine.SetSnapshot("tcp", soakPolicy{}, snap, time.Now()), s.engine.SetSnapshot("udp", soakPolicy{}, snap, time.Now()))
+	return errors.Join(s.engine.SetSnapshot("tcp", soakPolicy{}, snap, s.now), s.engine.SetSnapshot("udp", soakPolicy{}, snap, s.now))
 }
 
 // soakPolicy gives equal shares of the connections to this host, to two peers and to
