@@ -43,23 +43,29 @@ const DefaultMinInterval = 50 * time.Millisecond
 // Announce calls send with this host's report whenever one is due. That is once per period,
 // give or take a tenth, together with the process's other periodic work if possible. It is
 // also when much has changed since the last report, but not sooner than least after it. A
-// change after a quiet time is noticed within half a period. Before each report Announce
-// calls pace for both times, since they may depend on the number of hosts. It also calls
-// Tick. When the context is done, it calls send once more to say that the host drains, so
+// change after a quiet time is noticed within half a period, and one of state or health at
+// once. Before each report Announce calls pace for both times, since they may depend on the
+// number of hosts. It also calls Tick.
+//
+// When the context is done, it calls send once more to say that the host drains, so
 // that peers need not wait for its silence, and returns. The Run of each Transport uses it.
 func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Duration), send func(r *Report)) {
 	wake := time.NewTimer(0)
 	defer wake.Stop()
 	var last, seen Report
+	var earliest time.Time // of the next look
 	due, rest := time.Now(), time.Duration(0)
 	for {
 		select {
 		case <-ctx.Done():
 			b.farewell(send)
 			return
+		case <-b.urgent:
+			wake.Reset(time.Until(earliest))
 		case now := <-wake.C:
 			b.Tick(now)
 			period, least := pace()
+			earliest = now.Add(least)
 			is := b.draft()
 			if !now.Before(due) || largeChange(&last, is) {
 				if r, ok := b.Report(now); ok {

@@ -87,7 +87,8 @@ func positive(d, def time.Duration) time.Duration {
 // once; none blocks. Pass times from time.Now to methods that take one, for the monotonic
 // clock. A time before an earlier one does no harm.
 type Board struct {
-	cfg BoardConfig
+	cfg    BoardConfig
+	urgent chan struct{} // tells Announce that this host has begun or stopped to accept connections
 
 	mu       sync.Mutex
 	hosts    map[string]*record
@@ -124,6 +125,7 @@ type counter struct {
 func NewBoard(cfg BoardConfig) *Board {
 	return &Board{
 		cfg:      cfg.withDefaults(),
+		urgent:   make(chan struct{}, 1),
 		hosts:    map[string]*record{},
 		nodes:    map[netip.AddrPort]string{},
 		services: map[ServiceID]string{},

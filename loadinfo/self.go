@@ -144,6 +144,7 @@ func weight(w *int, def uint16) (uint16, error) {
 // state counts as Draining. Like the other setters, it has no effect before SetSelf.
 func (b *Board) SetState(s State) {
 	b.change(func(o *own) { o.state = min(s, Draining) })
+	b.hurry()
 }
 
 // SetTakeovers sets the silent hosts for which this one answers at their addresses. Only
@@ -163,6 +164,15 @@ func (b *Board) SetHealthy(service string, healthy bool) {
 			s.healthy = healthy
 		}
 	})
+	b.hurry()
+}
+
+// hurry makes Announce look for a change now. Peers' clients are refused until they know of it.
+func (b *Board) hurry() {
+	select {
+	case b.urgent <- struct{}{}:
+	default:
+	}
 }
 
 // SetResources sets how much of this host's resources is in use.

@@ -26,7 +26,7 @@ func describeRouter(id string) string {
 	return alias[:min(len(alias), longest)]
 }
 
-// RefuseRunning returns an error that names the router that runs in the calling thread's network
+// RefuseRunning returns [ErrRouterRunning] and names the router that runs in the calling thread's network
 // namespace, or nil if there is none. It needs no privileges.
 func RefuseRunning() error {
 	tun, err := netlink.LinkByName(TUNName)
@@ -40,5 +40,5 @@ func RefuseRunning() error {
 	if !isRouter || tun.Attrs().RawFlags&unix.IFF_LOWER_UP == 0 { // a persistent TUN outlives its process
 		return nil
 	}
-	return fmt.Errorf("another router is running on this host (%s): stop it first", who)
+	return fmt.Errorf("%w (%s): stop it first", ErrRouterRunning, who)
 }

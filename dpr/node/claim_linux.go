@@ -49,7 +49,8 @@ func (l *linux) claimTUN() (*tun.Interface, error) {
 	return t, nil
 }
 
-var errTUNTaken = errors.New("another program has the interface " + hostnet.TUNName + ", or another router is starting: stop it, or remove the interface")
+// errTUNTaken also covers a router that is starting or ending, whose interface does not name it.
+var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, hostnet.TUNName)
 
 func refuseOtherRouter() error {
 	if err := hostnet.RefuseRunning(); err != nil {

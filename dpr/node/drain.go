@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -82,4 +83,43 @@ func (n *Node) Drained(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// setClosed keeps a service's new connections away from this host, or lets them come again. For this host's
+// own clients it takes effect before it returns.
+func (n *Node) setClosed(service string, closed bool) {
+	n.wiring.Lock()
+	defer n.wiring.Unlock()
+	if !n.ended && n.monitor.setClosed(service, closed) {
+		n.choose(time.Now())
+	}
+}
+
+// quietTime is how long a flow that is not established must be silent to count as ended. A UDP flow has no other
+// end, and an entry host may learn only much later that a connection has finished closing.
+const quietTime = 2 * time.Second
+
+// redirects reports whether the router forwards or translates any flow that is still in use.
+func (n *Node) redirects() bool {
+	flows, err := n.Connections()
+	if err != nil {
+		return n.Needs() != Needs{}
+	}
+	for f := range flows {
+		translated := f.Inner != dpr.Ends{} && f.Inner != dpr.Ends{Client: f.Client, Frontend: f.Dialled}
+		inUse := f.State == dpr.Established || f.State == dpr.Unconfirmed || f.State != dpr.Closed && f.Idle < quietTime
+		if (f.Peer != "" || translated) && inUse {
+			return true
+		}
+	}
+	return false
+}
+
+// connectionsSurvive reports whether redirected connections would outlast this node, given whether the next
+// one starts at once.
+func (n *Node) connectionsSurvive(succeeded bool) bool {
+	if n.host.kind == Userspace {
+		return succeeded && !n.cfg.NoPin
+	}
+	return n.host.Pinned
 }

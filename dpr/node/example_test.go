@@ -3,8 +3,10 @@ package node_test
 import (
 	"context"
 	"log"
+	"net"
 	"net/http"
 	"net/netip"
+	"os"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
@@ -46,6 +48,7 @@ func ExampleListen() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	defer ln.Member().Close()
 	server := &http.Server{}
 	go server.Serve(ln)
 
@@ -53,6 +56,42 @@ func ExampleListen() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	server.SetKeepAlivesEnabled(false)
-	ln.Drain(ctx)
-	server.Shutdown(ctx)
+	ln.Member().Shutdown(ctx)
+}
+
+// A server with two services. It has inherited the socket of one, from systemd or from the process that it replaces.
+func ExampleJoin() {
+	m, err := node.Join(node.Config{
+		Addr:     netip.MustParseAddr("10.0.0.1"),
+		Services: []node.Service{{Name: "http", Port: 80}, {Name: "https", Port: 443}},
+		Report:   []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
+		Keys:     loadinfo.KeyFrom(os.Getenv("CLUSTER_KEY")),
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer m.Close()
+	plain, err := m.Listen("http")
+	if err != nil {
+		log.Fatal(err)
+	}
+	file := os.NewFile(3, "https")
+	inherited, err := net.FileListener(file)
+	if err != nil {
+		log.Fatal(err)
+	}
+	file.Close()
+	secure, err := m.Adopt("https", inherited)
+	if err != nil {
+		log.Fatal(err)
+	}
+	server := &http.Server{}
+	go server.Serve(plain)
+	go server.ServeTLS(secure, "cert.pem", "key.pem")
+
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	if err := m.Ready(ctx); err != nil {
+		log.Println("serving alone:", err)
+	}
 }

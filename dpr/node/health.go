@@ -31,6 +31,7 @@ type monitor struct {
 
 	mu      sync.Mutex      // taken after Node.mu
 	healthy map[string]bool // by service
+	closed  map[string]bool // the services for which a Member has no socket
 	// answering holds when each endpoint of a plain server began to answer; see also failed.
 	answering map[string]time.Time
 }
@@ -38,7 +39,8 @@ type monitor struct {
 func newMonitor(n *Node) *monitor {
 	return &monitor{
 		kernel: n.host.Network, engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
-		changed: make(chan struct{}, 1), healthy: make(map[string]bool), answering: make(map[string]time.Time),
+		changed: make(chan struct{}, 1),
+		healthy: make(map[string]bool), closed: make(map[string]bool), answering: make(map[string]time.Time),
 	}
 }
 
@@ -82,6 +84,9 @@ func (s *Service) check(at netip.AddrPort) health.Check {
 func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 	for i := range services {
 		s := &services[i]
+		if m.isClosed(s.Name) {
+			continue
+		}
 		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
 			list = append(list, health.Target{Name: s.Name, Check: check})
 		} else if m.seesServers(s.Proto) {
@@ -124,11 +129,34 @@ func (m *monitor) listening(s *Service) error {
 func (m *monitor) heardOfOwn(service string, well bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.closed[service] {
+		return // from a check that was under way
+	}
 	changed := m.healthyLocked(service) != well
 	m.healthy[service] = well
 	if changed {
 		m.board.SetHealthy(service, well)
 	}
+}
+
+// setClosed records whether a service lacks a socket, and reports whether that is news. A closed service is
+// unhealthy without a check. One that opens is healthy until it is checked.
+func (m *monitor) setClosed(service string, closed bool) (changed bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.closed[service] == closed {
+		return false
+	}
+	m.closed[service], m.healthy[service] = closed, !closed
+	m.board.SetHealthy(service, !closed)
+	signal(m.changed)
+	return true
+}
+
+func (m *monitor) isClosed(service string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.closed[service]
 }
 
 // setSelf puts this host on the board, with the health of its servers. The lock keeps it from

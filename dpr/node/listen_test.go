@@ -3,6 +3,7 @@ package node_test
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"log/slog"
 	"net"
@@ -72,10 +73,27 @@ func TestListenWithoutARouter(t *testing.T) {
 	require.NoError(t, err)
 	client, err := net.Dial("tcp", netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), port).String())
 	require.NoError(t, err)
-	requireServes(t, ln, client)
-	require.Nil(t, ln.Node())
-	require.NoError(t, ln.Drain(t.Context()))
-	require.NoError(t, ln.Close())
+	m := ln.Member()
+	require.Nil(t, m.Node())
+	require.Error(t, m.Ready(t.Context()))
+	c, err := ln.Accept()
+	require.NoError(t, err)
+	require.IsType(t, new(net.TCPConn), c)
+	for range 200 { // enough for the closed ones to be forgotten
+		short, err := net.Dial("tcp", client.RemoteAddr().String())
+		require.NoError(t, err)
+		requireServes(t, ln, short)
+	}
+
+	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	defer cancel()
+	require.ErrorIs(t, m.Shutdown(ctx), context.DeadlineExceeded, "a connection is open")
+	_, err = ln.Accept()
+	require.ErrorIs(t, err, net.ErrClosed)
+	require.NoError(t, errors.Join(c.Close(), client.Close()))
+	require.NoError(t, m.Shutdown(t.Context()))
+	_, err = m.Listen("web")
+	require.ErrorIs(t, err, net.ErrClosed)
 	require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
 	require.Contains(t, log.String(), "this host serves all its own clients")
 }
@@ -86,8 +104,8 @@ func TestListenRefuses(t *testing.T) {
 	defer busy.Close()
 	for want, service := range map[string]node.Service{
 		"address already in use": {Port: busy.Addr().(*net.TCPAddr).AddrPort().Port()},
-		"one TCP port":           {Port: 7000, PortEnd: 7001},
-		"use Open":               {Port: 7000, Proto: dpr.UDP},
+		"several ports":          {Port: 7000, PortEnd: 7001},
+		"ListenPacket":           {Port: 7000, Proto: dpr.UDP},
 		"Port":                   {},
 	} {
 		cfg, _ := alone()
@@ -95,8 +113,26 @@ func TestListenRefuses(t *testing.T) {
 		cfg.Services = []node.Service{service}
 		_, err := node.Listen(cfg)
 		require.ErrorContains(t, err, want)
-		require.ErrorContains(t, err, `Services[0] "web"`)
+		require.ErrorContains(t, err, `"web"`)
 	}
+}
+
+func TestAdoptRefuses(t *testing.T) {
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer ln.Close()
+	cfg, _ := alone()
+	cfg.Services, cfg.Logger = []node.Service{{Name: "web", Port: 1}}, slog.New(slog.DiscardHandler)
+	m, err := node.Join(cfg)
+	require.NoError(t, err)
+	_, err = m.Adopt("web", ln)
+	require.ErrorContains(t, err, "does not have the socket's port")
+	_, err = m.Adopt("wbe", ln)
+	require.ErrorContains(t, err, `"wbe" is not in Services`)
+	_, err = m.Adopt("web", struct{ net.Listener }{ln})
+	require.ErrorContains(t, err, "adopt the *net.TCPListener")
+	require.NoError(t, m.Close())
+	require.NoError(t, ln.Close(), "it is still the caller's")
 }
 
 // A peer that is not running, or is blocked by a firewall, is logged soon after startup.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"net"
 	"net/netip"
 	"os"
 	"sync/atomic"
@@ -21,7 +20,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -129,30 +127,6 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		require.True(t, healthy())
 		_, ok := n.monitor.answersSince(new(webServer("s", "192.0.2.9:80")), "web")
 		require.True(t, ok, "a server without a check")
-	})
-}
-
-func TestListenerWaitsForItsNode(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		ln := line{calls: make(chan net.Conn, 2), closed: make(chan struct{})}
-		n.sockets["web"] = tracking.Sockets{Live: new(atomic.Int32)}
-		l := &Listener{Listener: n.Wrap("web", ln), ended: make(chan struct{})}
-		l.stop = func() { time.AfterFunc(time.Minute, func() { close(l.ended) }) }
-		l.node.Store(n)
-		ln.calls <- nil
-		l.Accept()
-		require.EqualValues(t, 1, n.sockets["web"].Opened.Load())
-		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-		defer cancel()
-		require.ErrorIs(t, l.Drain(ctx), context.DeadlineExceeded)
-		require.Equal(t, loadinfo.Draining, n.State())
-		require.Equal(t, Needs{Serves: 1}, n.Status().Needs)
-		began := time.Now()
-		require.NoError(t, l.Close())
-		require.Equal(t, time.Minute, time.Since(began))
-		ctx, cancel = context.WithTimeout(t.Context(), 2*time.Second)
-		defer cancel()
-		require.NoError(t, l.Drain(ctx), "the node has ended")
 	})
 }
 

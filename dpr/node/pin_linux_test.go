@@ -1,7 +1,6 @@
 package node_test
 
 import (
-	"context"
 	"io"
 	"log/slog"
 	"path/filepath"
@@ -15,7 +14,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/skip"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // pinFolder returns a temporary folder in a BPF file system.
@@ -180,20 +178,17 @@ func TestListenIsNotDrainingAfterARestart(t *testing.T) {
 			ln, err = node.Listen(cfg)
 			return err
 		}))
+		t.Cleanup(func() { require.NoError(t, ln.Member().Close()) })
 		a.serveOn(t, ln)
 		return ln
 	}
 	ln := listen()
 	redirected := servedBy(t, w.client, a.at(port), "b")
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-	require.ErrorIs(t, ln.Drain(ended), context.Canceled)
-	require.Equal(t, loadinfo.Draining, ln.Node().State())
-	require.NoError(t, ln.Close())
+	require.NoError(t, ln.Member().Shutdown(limited(t, limit)), "it does not wait for a connection that survives it")
 	require.DirExists(t, cfg.Pin)
 
 	ln = listen()
 	require.NoError(t, servedBy(t, w.client, b.at(port), "a").echo())
-	require.Zero(t, ln.Node().Status().Drain)
+	require.Zero(t, ln.Member().Node().Status().Drain)
 	require.NoError(t, redirected.echo())
 }

@@ -37,6 +37,9 @@ func TestMain(m *testing.M) {
 	if spec := os.Getenv(childVariable); spec != "" {
 		os.Exit(runChild(spec))
 	}
+	if spec := os.Getenv(embedderVariable); spec != "" {
+		os.Exit(runEmbedder(spec))
+	}
 	parallel := skip.Size("10", "6") // the parallel tests mostly wait
 	if runtime.NumCPU() == 1 {
 		parallel = "3" // hosts that starve take each other for dead

@@ -8,7 +8,7 @@
 // have ended, but at most half a minute.
 //
 // The peers trust everybody on their network. If there are others, set the same key on all
-// peers, in node.Config.Keys.
+// peers, with loadinfo.KeyFrom in node.Config.Keys.
 package main
 
 import (
@@ -40,6 +40,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	defer ln.Member().Close()
 	server := &http.Server{Handler: http.HandlerFunc(hello)}
 	go server.Serve(ln)
 
@@ -49,8 +50,7 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	server.SetKeepAlivesEnabled(false)
-	ln.Drain(ctx) // new connections go to the peers; open ones may finish
-	server.Shutdown(ctx)
+	ln.Member().Shutdown(ctx) // new connections go to the peers; open ones may finish
 }
 
 func hello(w http.ResponseWriter, r *http.Request) {

@@ -1,0 +1,317 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/hostnet"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// ErrRouterRunning means that another process has this host's router.
+var ErrRouterRunning = hostnet.ErrRouterRunning
+
+// errLeft is why a Member has no router after Shutdown or Close.
+var errLeft = fmt.Errorf("node: the member has left the cluster: %w", net.ErrClosed)
+
+// A Member is a server program's part in a cluster. It has the program's listeners, and runs the host's
+// router for them whenever it can. Without a router they are plain listeners: the host then *serves alone*,
+// which means that it serves all its own clients and no others.
+//
+// A service gets connections while it has a listener. Closing the last one sends new connections to the
+// peers, and leaves open ones alone. The methods may be called from several goroutines.
+type Member struct {
+	cfg  Config
+	home namespace
+	// endsWithListeners makes the member shut down when its last listener is closed; see Listen.
+	endsWithListeners bool
+
+	stopped context.Context // done when the router must end at once
+	stop    context.CancelFunc
+	leaving context.Context // done when Shutdown or Close was called
+	leave   context.CancelFunc
+	ended   chan struct{} // closed when there is no router, and will be none
+	failure error         // from ending the router; read it after ended
+
+	accepted connSet
+
+	mu      sync.Mutex
+	node    *Node                // nil while the host serves alone
+	why     error                // why it does
+	sockets map[io.Closer]string // the open listeners and packet connections, with their services
+}
+
+// Join makes this host a member of the cluster that cfg describes. Call [Member.Listen] next, and
+// [Member.Shutdown] or [Member.Close] in the end. Join fails only for mistakes in cfg. The member closes
+// Config.TUN when it has no more use for it, and so does Join if it fails.
+//
+// A router needs Linux, and root or the capabilities listed at [Open]. If none can run, or it fails later,
+// the host serves alone, and Config.Logger gets one line that says why. [Member.Ready] tells that, too.
+//
+// A host has room for one router. If another program has it, such as the one that this one replaces, the
+// host serves alone until that router ends; the member then starts its own at once.
+func Join(cfg Config) (*Member, error) {
+	m, err := newMember(cfg)
+	if err != nil {
+		return nil, err
+	}
+	m.start()
+	return m, nil
+}
+
+func newMember(cfg Config) (*Member, error) {
+	err := cfg.Validate()
+	if err == nil {
+		cfg, err = cfg.withDefaults()
+	}
+	if err != nil {
+		cfg.closeTUN()
+		return nil, err
+	}
+	m := &Member{cfg: cfg, ended: make(chan struct{}), sockets: make(map[io.Closer]string)}
+	m.stopped, m.stop = context.WithCancel(context.Background())
+	m.leaving, m.leave = context.WithCancel(m.stopped)
+	return m, nil
+}
+
+// closeTUN closes a TUN that no node has taken.
+func (c *Config) closeTUN() {
+	if c.TUN != nil {
+		c.TUN.Close()
+	}
+}
+
+// start makes the first attempt at a router on the caller's thread, which decides the network namespace.
+func (m *Member) start() {
+	m.home = currentNamespace()
+	n, err := Open(m.cfg)
+	m.setNode(n, err)
+	if err != nil {
+		m.logAlone(err)
+	}
+	go func() {
+		defer close(m.ended)
+		defer m.home.close()
+		if errors.Is(err, ErrRouterRunning) {
+			n = m.succeed()
+		}
+		if n == nil {
+			m.cfg.closeTUN()
+			return
+		}
+		m.run(n)
+	}()
+}
+
+// logAlone logs why this host serves alone.
+func (m *Member) logAlone(why error) {
+	if errors.Is(why, ErrRouterRunning) {
+		m.cfg.Logger.Warn("this program serves without a router, and starts its own when the other one ends", "why", why)
+		return
+	}
+	m.cfg.Logger.Warn("connections are not shared with the peers: this host serves all its own clients", "why", why)
+}
+
+// setNode makes n the member's router, or records why it has none.
+func (m *Member) setNode(n *Node, why error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.node, m.why = n, why
+	for _, s := range m.cfg.Services {
+		m.offerLocked(s.Name)
+	}
+}
+
+const (
+	// memberPoll is how often a member looks at what it waits for.
+	memberPoll = 25 * time.Millisecond
+	// releaseLimit is how long a router that was killed may keep its ports after its interface is gone.
+	releaseLimit = 2 * time.Second
+)
+
+// succeed waits until the host's router has ended, and opens the next one. It returns nil if that fails,
+// or if the member leaves first.
+func (m *Member) succeed() (n *Node) {
+	err := m.home.do(func() (err error) {
+		var place successorPlace
+		defer place.release()
+		for lastRunning := time.Now(); sleep(m.leaving, memberPoll); {
+			if routerRuns() {
+				place.claim()
+				lastRunning = time.Now()
+				continue
+			}
+			n, err = Open(m.cfg)
+			lostRace := errors.Is(err, ErrRouterRunning)
+			if !lostRace && !(portInUse(err) && time.Since(lastRunning) < releaseLimit) {
+				return err
+			}
+		}
+		return errLeft
+	})
+	m.setNode(n, err)
+	switch {
+	case err == nil:
+		m.cfg.Logger.Info("the other router has ended, and this program has started its own")
+	case err != errLeft:
+		m.logAlone(err)
+	}
+	return n
+}
+
+// run runs the router until it fails, the member is closed, or a shutdown no longer needs it.
+func (m *Member) run(n *Node) {
+	running, end := context.WithCancel(m.stopped)
+	var retiring sync.WaitGroup
+	retiring.Go(func() {
+		defer end()
+		select {
+		case <-m.leaving.Done():
+			m.retire(running, n)
+		case <-running.Done():
+		}
+		m.setNode(nil, errLeft)
+	})
+	err := n.Run(running)
+	failed := running.Err() == nil
+	end()
+	retiring.Wait()
+	if failed {
+		err = fmt.Errorf("the router has failed: %w: restart the program, and keep its TUN open while it runs", err)
+		m.setNode(nil, err)
+		m.logAlone(err)
+		return
+	}
+	m.failure = err
+}
+
+// sleep waits for d, and reports whether ctx is still not done.
+func sleep(ctx context.Context, d time.Duration) bool {
+	pause(ctx, d)
+	return ctx.Err() == nil
+}
+
+// Node returns the member's router, for its Status and Board, or nil while the host serves alone. That can
+// change at any time, so check the result of every call. The member runs and stops the node.
+func (m *Member) Node() *Node {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.node
+}
+
+// Ready waits until the router has heard its peers and shares connections with them, which takes two report
+// periods. If the host serves alone for good, Ready returns the reason. If ctx is done first, the error
+// wraps ctx's, and also [ErrRouterRunning] if that is what the member waits for.
+//
+// Listeners work before that. So a program that replaces another tells it to stop first, and then calls Ready.
+func (m *Member) Ready(ctx context.Context) error {
+	for {
+		m.mu.Lock()
+		n, why := m.node, m.why
+		m.mu.Unlock()
+		switch {
+		case m.leaving.Err() != nil:
+			return errLeft
+		case n != nil && n.State() != loadinfo.Joining:
+			return nil
+		case n == nil && why != errLeft && !errors.Is(why, ErrRouterRunning):
+			return why
+		case ctx.Err() != nil:
+			return errors.Join(ctx.Err(), why)
+		}
+		pause(ctx, memberPoll)
+	}
+}
+
+// Shutdown leaves the cluster without breaking a connection. It sends new connections to the peers, closes
+// the listeners once the peers know, and waits until the program has closed all connections that they
+// accepted. Then it waits for those that only pass through the router, unless they survive it (see
+// Config.Pin), ends the router, and closes the packet connections. When it returns nil, the program may exit.
+//
+// The server must keep running meanwhile, and close idle connections, as an http.Server does after
+// SetKeepAlivesEnabled(false). It may also shut down first, as with http.Server.Shutdown; connections that
+// peers have redirected just then are refused.
+//
+// If the next program is waiting for the router, and listens on a shared socket or with SO_REUSEPORT, it
+// gets the router as soon as the listeners are closed, and adopts all connections. With Config.NoPin it
+// cannot, and must wait for the redirected ones.
+//
+// If ctx is done first, Shutdown returns ctx's error, and the shutdown goes on: call it again, or Close.
+func (m *Member) Shutdown(ctx context.Context) error {
+	m.leave()
+	select {
+	case <-m.ended:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	m.closeSockets(isListener)
+	for !m.accepted.empty() && m.stopped.Err() == nil {
+		if !sleep(ctx, memberPoll) {
+			return ctx.Err()
+		}
+	}
+	return m.Close()
+}
+
+// Close closes all listeners and packet connections, and ends the router at once. It returns when all changes
+// to the host are undone, except as Config.Pin says. Accepted connections stay open, but redirected ones
+// break unless they survive the router.
+func (m *Member) Close() error {
+	m.stop()
+	m.closeSockets(func(io.Closer) bool { return true })
+	<-m.ended
+	return m.failure
+}
+
+// lastWords is how long a router that is about to end waits for connections that would survive it. Short
+// ones then need no adoption, and leave nothing pinned.
+const lastWords = 300 * time.Millisecond
+
+// retire drains the host, and returns when the router may end, or ctx is done.
+func (m *Member) retire(ctx context.Context, n *Node) {
+	if ctx.Err() != nil {
+		return
+	}
+	n.Drain(TakeNothing)
+	// A listener that closes resets the connections in its queue, so first none must be on their way here.
+	if m.hasListeners() && !sleep(ctx, joinPeriods*m.cfg.Period) {
+		return
+	}
+	m.closeSockets(isListener)
+	succeeded := m.hasSuccessor(n)
+	for ; !succeeded && !m.accepted.empty(); succeeded = m.hasSuccessor(n) {
+		if !sleep(ctx, drainedEvery) {
+			return
+		}
+	}
+	// As long as clients that dial this host are redirected, some connection will need the router.
+	n.Drain(TakeNothing | HandNothing)
+	for began := time.Now(); sleep(ctx, drainedEvery) && n.redirects(); {
+		if time.Since(began) >= lastWords && n.connectionsSurvive(m.hasSuccessor(n)) {
+			return
+		}
+	}
+}
+
+// hasSuccessor reports whether another program waits for the router, and has a server for one of the services.
+// Neither is enough: the program may have other services, and an init system may hold the socket.
+func (m *Member) hasSuccessor(n *Node) (found bool) {
+	_ = m.home.do(func() error { // if that fails, the shutdown only takes longer
+		found = successorWaits()
+		return nil
+	})
+	if !found {
+		return false
+	}
+	for i := range m.cfg.Services {
+		if n.monitor.listening(&m.cfg.Services[i]) == nil {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,73 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"runtime"
+
+	"github.com/vishvananda/netns"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/tun"
+)
+
+// A namespace is the network namespace in which a member was made.
+type namespace struct {
+	handle netns.NsHandle // not open without /proc; all threads are then taken to be in one namespace
+}
+
+func currentNamespace() namespace {
+	handle, _ := netns.Get()
+	return namespace{handle}
+}
+
+// do calls f on a thread in the namespace.
+func (ns namespace) do(f func() error) error {
+	result := make(chan error)
+	go func() {
+		runtime.LockOSThread()
+		here := currentNamespace()
+		defer here.close()
+		if !ns.handle.IsOpen() || here.handle.Equal(ns.handle) {
+			defer runtime.UnlockOSThread()
+		} else if err := netns.Set(ns.handle); err != nil { // the thread stays locked, and ends with the goroutine
+			result <- fmt.Errorf("node: enter the network namespace in which Join was called: %w", err)
+			return
+		}
+		result <- f()
+	}()
+	return <-result
+}
+
+func (ns namespace) close() {
+	if ns.handle.IsOpen() {
+		ns.handle.Close()
+	}
+}
+
+// routerRuns reports whether a router has this host. It asks the kernel about one interface.
+func routerRuns() bool { return errors.Is(refuseOtherRouter(), ErrRouterRunning) }
+
+func portInUse(err error) bool { return errors.Is(err, unix.EADDRINUSE) }
+
+// successorTUNName is the interface by which a program shows that it waits for the router. As with the
+// router's own, only a privileged process can have it, and the kernel removes it when that process ends.
+const successorTUNName = "carom-next"
+
+// A successorPlace tells the running router that this process will open the next one.
+type successorPlace struct{ tun *tun.Interface }
+
+// claim takes the place if it is free. Without it, the router only takes longer to end.
+func (p *successorPlace) claim() {
+	if p.tun == nil && !successorWaits() {
+		p.tun, _ = tun.Open(tun.Config{Name: successorTUNName})
+	}
+}
+
+func (p *successorPlace) release() {
+	if p.tun != nil {
+		p.tun.Close()
+	}
+}
+
+func successorWaits() bool { return hasInterface(successorTUNName) }
