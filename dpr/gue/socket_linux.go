@@ -3,7 +3,6 @@ package gue
 import (
 	"encoding/binary"
 	"errors"
-	"net"
 	"net/netip"
 	"syscall"
 
@@ -31,7 +30,7 @@ type batchSocket struct {
 }
 
 func newSocket(conn Conn, gro bool) socket {
-	udp, ok := conn.(*net.UDPConn)
+	udp, ok := conn.(syscall.Conn)
 	if !ok {
 		return newPlainSocket(conn)
 	}
