@@ -39,7 +39,7 @@ func BenchmarkCapture(b *testing.B) {
 	}{
 		{"not service", 1, 81, func(s datapath.Stats) uint64 { return s.NotService }},
 		{"local socket", local, 80, func(s datapath.Stats) uint64 { return s.Local }},
-		{"captured", 1, 80, func(s datapath.Stats) uint64 { return s.CapturedOther }},
+		{"no socket", 1, 80, func(s datapath.Stats) uint64 { return s.Local }},
 	} {
 		b.Run(bench.name, func(b *testing.B) {
 			require.NoError(b, h.Do(func() error {
@@ -49,7 +49,6 @@ func BenchmarkCapture(b *testing.B) {
 				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}))
 				var beat heart
 				require.NoError(b, beat.open(d.objects.Routers))
-				beat.setForwards(true)
 				beat.origin += uint64(time.Hour) // more than the benchmark takes
 				beat.beat()
 				_, each, err := d.objects.Ingress.Benchmark(ackFrame(bench.sport, bench.dport), b.N, nil)

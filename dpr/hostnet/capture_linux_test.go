@@ -181,7 +181,6 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 			_, err = c.Read(make([]byte, 1))
 			require.ErrorIs(t, err, io.EOF)
 			require.NoError(t, c.Close())
-			// The client's FIN goes to the engine, too, and may still be on its way from the first round.
 			for gotSYN := false; !gotSYN; {
 				gotSYN = slices.Contains(tcpFlags(t, e.await(t, 1)), "S")
 			}
@@ -189,25 +188,13 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 	})
 }
 
-func TestUnknownFlowGoesToTheEngine(t *testing.T) {
+func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
 		serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
-		ack := packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true})
-		send(t, w.client, ack)
-		require.Equal(t, []string{"A"}, tcpFlags(t, e.await(t, 1)))
-
-		e.net.setAge(time.Second) // too old for new flows, but not for flows that may be redirected
-		send(t, w.client, ack)
-		require.Equal(t, []string{"A"}, tcpFlags(t, e.await(t, 1)))
-
-		e.net.setAge(time.Minute)
-		c := dial(t, w.client, netip.AddrPortFrom(a, port))
-		before, err := e.net.Stats()
-		require.NoError(t, err)
-		send(t, w.client, ack)
-		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.FailOpen == before.FailOpen+1 })
-		echo(t, c, 1)
-		require.Empty(t, e.take())
+		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
+		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.Local == 1 })
+		echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1)
+		e.onlySYN(t)
 	})
 }
 
@@ -286,7 +273,7 @@ func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 	}
 }
 
-func TestOnlyErrorsAboutRedirectedFlowsAreCaptured(t *testing.T) {
+func TestErrorsAreNotCaptured(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
@@ -311,10 +298,9 @@ func TestOnlyErrorsAboutRedirectedFlowsAreCaptured(t *testing.T) {
 			ping,
 			quote(81, 40000), // no service
 			quote(port, addrPort(c.LocalAddr()).Port()), // a local connection
-			quote(port, 40000))                          // may have been redirected
-		got := e.await(t, 1)
-		echo(t, c, 1)
-		require.Len(t, append(got, e.take()...), 1)
+			quote(port, 40000))                          // an unknown one
+		echo(t, dial(t, w.client, to), 1) // its SYN comes after them
+		e.onlySYN(t)
 	})
 }
 
@@ -380,9 +366,8 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 				echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1000)
 			}
 			e.take()
-			send(t, w.client, packet(t, client, a, layers.IPProtocolTCP,
-				&layers.TCP{SrcPort: 9999, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
-			require.Contains(t, tcpFlags(t, e.await(t, 1)), "A")
+			send(t, w.client, packet(t, client, a, layers.IPProtocolUDP, &layers.UDP{SrcPort: 9999, DstPort: 1000}))
+			require.NotNil(t, e.await(t, 1)[0].Layer(layers.LayerTypeUDP))
 			require.Equal(t, empty, lookUp[datapathBucket](t, bucket, uint32(0)))
 		})
 	}

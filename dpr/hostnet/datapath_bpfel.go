@@ -168,7 +168,6 @@ type datapathPeer struct {
 type datapathRouter struct {
 	_           structs.HostLayout
 	Beat        uint64
-	Forwards    uint64
 	Held        uint32
 	Bridged     uint32
 	NodeIfindex uint32

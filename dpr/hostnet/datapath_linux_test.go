@@ -92,7 +92,5 @@ func TestStatsAndClock(t *testing.T) {
 	now, err := monotonic()
 	require.NoError(t, err)
 	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
-	require.NotZero(t, r.beat.shared.Forwards)
-	r.Offload()
 	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
 }

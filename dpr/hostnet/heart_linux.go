@@ -51,16 +51,6 @@ func (h *heart) now() uint64 { return h.origin + uint64(time.Since(h.start)) }
 // seconds returns the current time in the unit of flows.
 func (h *heart) seconds() uint32 { return uint32(h.now() / uint64(flowSecond)) }
 
-// setForwards tells the datapath whether the engine forwards flows that are not in the
-// datapath's map. If so, their packets must go to the engine.
-func (h *heart) setForwards(it bool) {
-	value := uint64(0)
-	if it {
-		value = 1
-	}
-	atomic.StoreUint64(&h.shared.Forwards, value)
-}
-
 // setInterfaces tells the datapath whether one of its interfaces is a bridge, and by which one the packets
 // of peers arrive; 0 stands for any.
 func (h *heart) setInterfaces(bridged bool, node int) {

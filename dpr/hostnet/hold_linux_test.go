@@ -61,13 +61,12 @@ func TestHold(t *testing.T) {
 	})
 }
 
-// A router that starts replaces the guard's programs before it calls Offload or Beat. Packets that
+// A router that starts replaces the guard's programs before it calls Beat. Packets that
 // came in between used to be refused.
 func TestHoldWhileRouterStarts(t *testing.T) {
 	k := newKernel(t, 0)
 	s := k.see(0)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
-	k.beat.setForwards(true)
 	atomic.StoreUint64(&k.beat.shared.Beat, 0)
 	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
 }
@@ -201,7 +200,6 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)})) // the dead one is left out
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
 	for _, e := range []*engine{a, b} {
-		e.net.Offload()
 		e.net.Beat()
 	}
 	serveEcho(t, w.a, ":80")

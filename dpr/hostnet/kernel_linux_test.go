@@ -80,7 +80,6 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	t.Cleanup(func() { require.NoError(t, k.Close()) })
 	k.beat.origin += uint64(lead)
 	k.Beat()
-	k.Offload()
 	var peers []dpr.Peer
 	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
 		p := peerAddrs(id)

@@ -138,7 +138,6 @@ func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*e
 	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
 	cfg.Keys, cfg.KeepPinned = secrets(keys...), true
 	e := startEngine(t, h, cfg, handOver)
-	e.net.Offload()
 	e.net.Beat()
 	return e, &log
 }
@@ -151,7 +150,6 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	require.NoError(t, w.lab.GuardSources(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.AndBack)}))
-	a.net.Offload()
 	a.net.Beat()
 	serveEcho(t, w.b, ":80")
 	older := dialFrom(t, w.client, 5000, w.b.Addr4())

@@ -48,7 +48,6 @@ func TestPrefix(t *testing.T) {
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
 				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Own: prefixes[i]})
 				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
-				engines[i].net.Offload()
 				engines[i].net.Beat()
 			}
 			if way == dpr.AndBack {

@@ -51,7 +51,6 @@ func runChild() {
 		ID: 1, Name: "b", Node: netip.AddrPortFrom(netip.MustParseAddr("10.1.0.3"), 6080), Way: dpr.ByLink, MTU: 1500,
 		Addrs: []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("fd01::3")},
 	}}))
-	n.Offload()
 	n.Beat()
 	go (&engine{net: n, queue: dev, decide: handOver, got: make(chan struct{}, 1)}).run()
 	fmt.Println("ready")

@@ -28,7 +28,6 @@ func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
 	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, way)}))
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, way)}))
 	for _, e := range []*engine{a, b} {
-		e.net.Offload()
 		e.net.Beat()
 	}
 	if way == dpr.AndBack {

@@ -30,7 +30,6 @@ func TestWhatTheEngineWrites(t *testing.T) {
 	w := newWorld(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
-	a.net.Offload()
 	for i, protocol := range []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6} {
 		client, own := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(addrs(w.a)[i], port)
 		segment, other := dprtest.TCP(client, own, data), netip.AddrPortFrom(client.Addr(), 40001)

@@ -214,27 +214,20 @@ func givenBack(t *testing.T, k *kernel, s sight) {
 	require.EqualValues(t, shot, code, "not a packet")
 }
 
-// An engine that is late gets only segments of flows that it may forward. A dead one gets nothing.
+// An engine that is late gets nothing.
 func heartbeat(t *testing.T, k *kernel, s sight) {
 	segment, count := dprtest.TCP(s.client, s.own, data), k.flows.Counters("", "web")
-	others := [][]byte{
-		dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.UDP(s.game, s.client, data)),
-		pieces(s.client, s.own, syn)[0], errorAbout(s, dprtest.TCP(s.own, s.client, data)),
-	}
-	k.expect(t, "pass, local", others[1])
+	others := [][]byte{dprtest.UDP(s.client, s.game, data), pieces(s.client, s.own, syn)[0]}
+	k.expect(t, "pass, local", segment, errorAbout(s, dprtest.UDP(s.game, s.client, data)))
 	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)...)
-	k.beat.setForwards(true)
-	defer k.beat.setForwards(false)
 	defer k.Beat()
 	count.KeepUntil.Add(1)
-	k.expect(t, "redirect, captured other", append(others, segment)...)
+	k.expect(t, "redirect, captured other", others...)
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
 	k.setAge(time.Second)
-	k.expect(t, "redirect, captured other", segment)
+	k.expect(t, "pass, local", segment)
 	k.expect(t, "pass, fail open", append(others, dprtest.TCP(s.client, s.own, syn))...)
-	k.setAge(11 * time.Second)
-	k.expect(t, "pass, fail open", segment)
 }
 
 // During a hold, a SYN waits only if neither a router nor a server is there.
