@@ -178,7 +178,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a range backwards", "port: 80", "port: 90-80", "f:5: services[0].port", `"90-80"`, "range such as 8000-8010"},
 	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp or udp"},
 	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are home-or-other"},
-	{"a capture, of earlier versions", "services:", "capture: routing\nservices:", "f:3: capture", "gone, since BPF captures all packets", "remove it"},
+	{"a capture, of earlier versions", "services:", "capture: routing\nservices:", "f:3: capture", "gone, since datapath chooses", "remove it"},
 	{"a method, of earlier versions", "services:", "method: ipip\nservices:", "f:3: method", "gone, since carom finds out how packets can reach each peer", "remove it"},
 	{"a way to answer, of earlier versions", "    port: 80", "    port: 80\n    reply: rewritten", "f:6: services[0].reply", "gone, since carom finds out how answers can reach clients", "remove it"},
 	{"a policy's parameter", "    port: 80", "    port: 80\n    policy: \"least:d=3\"", "f:6: services[0].policy", `no parameter "d"`, "it takes gain"},
