@@ -23,7 +23,7 @@ func TestNarrowPath(t *testing.T) {
 		at := netip.AddrPortFrom(h.Addr4(), Port)
 		conn, err := h.ListenPacket("udp", at.String())
 		require.NoError(t, err)
-		u, err := Open(Config{Addr: at, Conn: conn.(Conn)})
+		u, err := Open(Config{Addr: at, Conn: conn.(Conn), GRO: true})
 		require.NoError(t, err)
 		t.Cleanup(func() { u.Close() })
 		return h, u
@@ -42,4 +42,11 @@ func TestNarrowPath(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 1, n)
 	require.Equal(t, long, read(t, b))
+
+	// The system refuses to send such datagrams with GSO.
+	greet(t, a, b)
+	write(t, a, superFrame(2800, 1400))
+	for got := 0; got < 2800; {
+		got += len(read(t, b)) - 40
+	}
 }

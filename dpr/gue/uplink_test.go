@@ -21,7 +21,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const peerA, peerB = dpr.PeerID(1), dpr.PeerID(1<<16 + 2)
 
 // pair returns two uplinks on an address of this host that are each other's peers.
-func pair(t *testing.T, addr string, cfg Config) (a, b *Uplink) {
+func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 	t.Helper()
 	open := func() (*Uplink, netip.AddrPort) {
 		at := netip.AddrPortFrom(netip.MustParseAddr(addr), 0)

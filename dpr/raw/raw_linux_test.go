@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -37,7 +38,7 @@ var (
 	far     = []netip.Addr{addr("203.0.113.9"), addr("2001:db8:1::9")}
 )
 
-// A world is three hosts on one segment. Host a sends, and b receives for a's addresses and those in far.
+// A world is three hosts on one segment. Host a sends, and b receives for the addresses in far.
 type world struct {
 	t        *testing.T
 	a, b, c  *lab.Host
@@ -46,7 +47,7 @@ type world struct {
 
 func newWorld(t *testing.T, cfg Config) *world {
 	t.Helper()
-	lab.Require(t)
+	skip.Missing(t, lab.Available()) // nothing here needs BPF
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
@@ -82,7 +83,6 @@ func (w *world) open(h *lab.Host, cfg Config) (s *Socket) {
 
 func (w *world) receiver(h *lab.Host) *Socket {
 	s := w.open(h, Config{Interfaces: []string{"eth0"}})
-	// Neighbour advertisements go to a's own addresses, so those are left out.
 	require.NoError(w.t, s.SetPeers([]dpr.Peer{{ID: peerA, Addrs: []netip.Addr{far[0], addr("2001:db8:1::")}}}))
 	return s
 }
@@ -328,6 +328,7 @@ func TestCapabilities(t *testing.T) {
 }
 
 func TestInterfaceWithoutEthernet(t *testing.T) {
+	lab.Require(t)
 	w := newWorld(t, Config{})
 	var dev *tun.Interface
 	require.NoError(t, w.a.Do(func() (err error) {

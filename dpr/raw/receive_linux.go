@@ -180,6 +180,7 @@ func (r *receiver) accept(p *dpr.Packet, end int) bool {
 	b, ok := segment.Whole(p.Buf[dpr.Headroom:max(end, dpr.Headroom)])
 	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(b), Way: dpr.ByLink}
 	if ok {
+		vnet.MakePartial(p.Buf[frameStart:], b, ethernetLen)
 		p.GSO, ok = vnet.Parse(p.Buf[frameStart:], b, ethernetLen)
 	}
 	if !ok {
