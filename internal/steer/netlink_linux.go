@@ -1,0 +1,189 @@
+package steer
+
+import (
+	"encoding/binary"
+	"errors"
+	"iter"
+	"os"
+	"slices"
+
+	"golang.org/x/sys/unix"
+)
+
+// This file speaks netlink by hand. The libraries know neither classic programs in tc filters nor
+// trial transactions, and they ask for an answer to each message of a transaction, which overflows
+// the buffer that a socket may have in a user namespace.
+
+var native, big = binary.NativeEndian, binary.BigEndian
+
+type message struct {
+	kind, flags uint16
+	seq, sender uint32
+	body        []byte
+}
+
+// attr encodes an attribute.
+func attr(kind uint16, parts ...[]byte) []byte {
+	data := slices.Concat(parts...)
+	b := native.AppendUint16(native.AppendUint16(nil, uint16(4+len(data))), kind)
+	return append(append(b, data...), make([]byte, -len(data)&3)...)
+}
+
+func nested(kind uint16, parts ...[]byte) []byte { return attr(kind|unix.NLA_F_NESTED, parts...) }
+func text(kind uint16, s string) []byte          { return attr(kind, []byte(s), []byte{0}) }
+func number(kind uint16, n uint32) []byte        { return attr(kind, big.AppendUint32(nil, n)) }
+
+// attrs decodes a list of attributes.
+func attrs(b []byte) iter.Seq2[uint16, []byte] {
+	return func(yield func(uint16, []byte) bool) {
+		for len(b) >= 4 {
+			n := int(native.Uint16(b))
+			if n < 4 || n > len(b) || !yield(native.Uint16(b[2:])&^unix.NLA_F_NESTED, b[4:n]) {
+				return
+			}
+			b = b[min(len(b), (n+3)&^3):]
+		}
+	}
+}
+
+// find returns the attribute at the end of a path of nested ones, or nil.
+func find(b []byte, path ...uint16) []byte {
+	if len(path) == 0 {
+		return b
+	}
+	for kind, data := range attrs(b) {
+		if kind == path[0] {
+			return find(data, path[1:]...)
+		}
+	}
+	return nil
+}
+
+// messages decodes a datagram.
+func messages(b []byte) iter.Seq[message] {
+	return func(yield func(message) bool) {
+		for len(b) >= unix.NLMSG_HDRLEN {
+			n := int(native.Uint32(b))
+			if n < unix.NLMSG_HDRLEN || n > len(b) {
+				return
+			}
+			if !yield(message{native.Uint16(b[4:]), native.Uint16(b[6:]), native.Uint32(b[8:]), native.Uint32(b[12:]), b[unix.NLMSG_HDRLEN:n]}) {
+				return
+			}
+			b = b[min(len(b), (n+3)&^3):]
+		}
+	}
+}
+
+// maxDatagram is more than the kernel puts into one datagram.
+const maxDatagram = 64 << 10
+
+// A conn is a netlink socket for one goroutine at a time.
+type conn struct {
+	file *os.File
+	fd   int
+	port uint32
+	seq  uint32
+	buf  []byte
+}
+
+func dial(protocol int) (*conn, error) {
+	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
+	if err != nil {
+		return nil, err
+	}
+	err = errors.Join(unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}), unix.SetsockoptInt(fd, unix.SOL_NETLINK, unix.NETLINK_CAP_ACK, 1))
+	name, nameErr := unix.Getsockname(fd)
+	if err := errors.Join(err, nameErr); err != nil {
+		unix.Close(fd)
+		return nil, err
+	}
+	return &conn{file: os.NewFile(uintptr(fd), "netlink"), fd: fd, port: name.(*unix.SockaddrNetlink).Pid, buf: make([]byte, maxDatagram)}, nil
+}
+
+func (c *conn) close() {
+	if c != nil {
+		c.file.Close()
+	}
+}
+
+func (c *conn) join(group int) error {
+	return unix.SetsockoptInt(c.fd, unix.SOL_NETLINK, unix.NETLINK_ADD_MEMBERSHIP, group)
+}
+
+// exchange sends messages in one datagram, passes the answers to each, and returns the first error among
+// them. It never waits: the kernel has answered when the call that sends returns, and makes the next part of
+// a listing while the last is read.
+func (c *conn) exchange(list []message, each func(message)) error {
+	c.seq++
+	var b []byte
+	for _, m := range list {
+		b = native.AppendUint32(b, uint32(unix.NLMSG_HDRLEN+len(m.body)))
+		b = native.AppendUint16(native.AppendUint16(b, m.kind), m.flags|unix.NLM_F_REQUEST)
+		b = append(native.AppendUint32(native.AppendUint32(b, c.seq), 0), m.body...)
+	}
+	if len(b) > maxDatagram && unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, len(b)) != nil {
+		_ = unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUF, len(b)) // if that is too little, Write says so
+	}
+	if _, err := unix.Write(c.fd, b); err != nil {
+		return err
+	}
+	var first error
+	for {
+		n, err := unix.Read(c.fd, c.buf)
+		switch {
+		case errors.Is(err, unix.EAGAIN):
+			return first
+		case errors.Is(err, unix.ENOBUFS):
+			continue // only errors are so many, and the first is still there
+		case err != nil:
+			return err
+		}
+		for m := range messages(c.buf[:n]) {
+			switch {
+			case m.seq != c.seq || first != nil:
+			case m.flags&unix.NLM_F_DUMP_INTR != 0:
+				first = unix.EINTR
+			case m.kind == unix.NLMSG_ERROR || m.kind == unix.NLMSG_DONE:
+				if len(m.body) >= 4 && native.Uint32(m.body) != 0 {
+					first = unix.Errno(-int32(native.Uint32(m.body)))
+				}
+			case each != nil:
+				each(m)
+			}
+		}
+	}
+}
+
+// do sends a request that has no answer but an error.
+func (c *conn) do(kind, flags uint16, body ...[]byte) error {
+	return c.exchange([]message{{kind: kind, flags: flags, body: slices.Concat(body...)}}, nil)
+}
+
+// list returns the bodies of a listing. What does not exist has an empty one.
+func (c *conn) list(kind uint16, body ...[]byte) (all [][]byte, err error) {
+	err = repeat(func() error {
+		all = nil
+		return c.exchange([]message{{kind: kind, flags: unix.NLM_F_DUMP, body: slices.Concat(body...)}}, func(m message) {
+			all = append(all, slices.Clone(m.body))
+		})
+	})
+	return all, ignore(err, unix.ENOENT, unix.ENODEV)
+}
+
+// repeat lists again if the listed things changed meanwhile.
+func repeat(list func() error) (err error) {
+	for range 10 {
+		if err = list(); !errors.Is(err, unix.EINTR) {
+			break
+		}
+	}
+	return err
+}
+
+func ignore(err error, harmless ...error) error {
+	if slices.ContainsFunc(harmless, func(h error) bool { return errors.Is(err, h) }) {
+		return nil
+	}
+	return err
+}

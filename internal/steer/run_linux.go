@@ -1,0 +1,175 @@
+package steer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// Blocked reports whether beats do not get through to the TUN, so that the host serves its own clients. Run finds
+// that out, and logs why.
+func (d *Device) Blocked() bool { return d.blocked.Load() }
+
+// Run repairs what others change, until ctx ends or Release is called; call it once. If the tables are deleted, flushed,
+// changed or replaced, it makes them anew without any flow, and calls lost, which should add the flows again
+// and may call any method. It also puts filters back, and on interfaces that appear.
+func (d *Device) Run(ctx context.Context, lost func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	touched, unsure, linksChanged := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{}, 1)
+	var watchers sync.WaitGroup
+	watchers.Go(func() {
+		defer cancel()
+		d.watchTables(touched, unsure)
+	})
+	watchers.Go(func() {
+		d.routeEvents.watch(func(message) { notify(linksChanged) }, func() { notify(linksChanged) })
+	})
+	defer func() {
+		for _, c := range []*conn{d.nftEvents, d.routeEvents} {
+			_ = c.file.SetReadDeadline(time.Unix(1, 0)) // fails if it is closed, which ends the watcher, too
+		}
+		watchers.Wait()
+	}()
+
+	var lastBeat time.Time
+	var misses int
+	for {
+		// An error in a repair makes beats fail. Then the repair is tried again, and the error is logged.
+		select {
+		case <-ctx.Done():
+			return
+		case <-touched:
+			_ = d.whileApplied(func() error { return d.writeTables(true) })
+		case <-unsure:
+			_ = d.whileApplied(d.repairTables)
+		case <-linksChanged:
+			_ = d.whileApplied(d.syncFilters)
+		case <-d.rebuilt:
+			if time.Since(lastBeat) < freshFor {
+				d.sendBeats()
+			}
+			lost()
+			d.log.Warn("another program has changed the nftables table " + tableName + ", which was made anew; redirected connections may have been reset")
+		case <-d.beaten:
+			lastBeat = time.Now()
+			err := d.whileApplied(d.checkBeats)
+			misses++
+			if err == nil {
+				misses = 0
+			}
+			d.reportBeats(misses, err)
+		}
+	}
+}
+
+func (d *Device) whileApplied(f func() error) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.counts == [len(families)]int{} || d.released || d.closed.Load() {
+		return nil
+	}
+	return f()
+}
+
+// watch reads events until the socket is closed or its deadline has passed.
+func (c *conn) watch(each func(message), missed func()) {
+	for {
+		n, err := c.file.Read(c.buf)
+		if errors.Is(err, unix.ENOBUFS) {
+			missed()
+			continue
+		}
+		if err != nil {
+			return
+		}
+		for m := range messages(c.buf[:n]) {
+			each(m)
+		}
+	}
+}
+
+// watchTables tells when a transaction of another process has touched the tables, and when events were lost.
+func (d *Device) watchTables(touched, unsure chan<- struct{}) {
+	var ours bool
+	endTransaction := func() {
+		if ours {
+			notify(touched)
+		}
+		ours = false
+	}
+	d.nftEvents.watch(func(m message) {
+		switch {
+		case m.kind == nftKind(unix.NFT_MSG_NEWGEN):
+			endTransaction()
+		case m.sender == d.nft.port || m.sender == 0 || len(m.body) < 4:
+		case m.body[0] == unix.NFPROTO_IPV4 || m.body[0] == unix.NFPROTO_IPV6:
+			// All kinds of message have the table's name in this attribute.
+			ours = ours || unix.ByteSliceToString(find(m.body[4:], unix.NFTA_TABLE_NAME)) == tableName
+		}
+	}, func() {
+		endTransaction()
+		notify(unsure)
+	})
+}
+
+// repairTables makes the tables anew if they are not as they were written.
+func (d *Device) repairTables() error {
+	for i, f := range families {
+		if d.counts[i] == 0 {
+			continue
+		}
+		state, err := f.inspectTable(d.nft)
+		rules, listErr := d.nft.list(nftKind(unix.NFT_MSG_GETRULE), f.about(tableName))
+		if err := errors.Join(err, listErr); err != nil {
+			return explainTables(err)
+		}
+		if state != stamped || len(rules) != d.counts[i] {
+			return d.writeTables(true)
+		}
+	}
+	return nil
+}
+
+// checkBeats returns why the last beat has not counted, after it has repaired what it can for the next.
+func (d *Device) checkBeats() error {
+	arrived := true
+	for i, f := range families {
+		found := !d.beating[i].Load()
+		if !found {
+			if err := f.listElements(d.nft, setFresh, func(_, _ []byte) { found = true }); err != nil {
+				return explainTables(err)
+			}
+		}
+		arrived = arrived && found
+	}
+	if arrived {
+		return nil
+	}
+	link, err := d.links.LinkByIndex(d.tunIndex)
+	if isGone(err) {
+		return fmt.Errorf("the TUN %s was closed or deleted: keep it open while the router runs, and start the router again", d.rules.tun)
+	}
+	if err == nil {
+		err = errors.Join(d.links.LinkSetUp(link), d.syncFilters(), d.addRoutes(), d.repairTables())
+	}
+	if err != nil {
+		return err
+	}
+	return fmt.Errorf("the firewall blocks the TUN: accept all packets that leave by %[1]s "+
+		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
+}
+
+// reportBeats logs when beats stop counting, and when they count again.
+func (d *Device) reportBeats(misses int, why error) {
+	const patience = 2 // the first miss may have been repaired
+	switch {
+	case misses == 0 && d.blocked.Swap(false):
+		d.log.Info("packets reach the router again")
+	case misses >= patience && !d.blocked.Swap(true):
+		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)
+	}
+}

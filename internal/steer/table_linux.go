@@ -1,0 +1,182 @@
+package steer
+
+import (
+	"bytes"
+	"errors"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+)
+
+const tableName = "carom"
+
+// stamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
+// know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
+// process. Its last byte is the version of the named sets and the chains.
+var stamp = []byte{0xca, 1, 1}
+
+// A family is what differs between IPv4 and IPv6.
+type family struct {
+	name      string // in nft's language
+	id        byte   // both NFPROTO_ and AF_
+	size      uint32 // of an address
+	src, dst  uint32 // offsets in the header
+	headerLen uint32
+	addrType  nftables.SetDatatype
+	icmp      byte
+	errors    [][2]byte  // ranges of ICMP types
+	via       netip.Addr // what is routed to the TUN; no host has it (RFC 6890, RFC 6666)
+}
+
+var families = [...]*family{
+	{"ip", unix.NFPROTO_IPV4, 4, 12, 16, 20, nftables.TypeIPAddr, unix.IPPROTO_ICMP, [][2]byte{{3, 3}, {11, 12}}, netip.MustParseAddr("192.0.0.202")},
+	{"ip6", unix.NFPROTO_IPV6, 16, 8, 24, 40, nftables.TypeIP6Addr, unix.IPPROTO_ICMPV6, [][2]byte{{1, 4}}, netip.MustParseAddr("100::ca80")},
+}
+
+func (f *family) has(a netip.Addr) bool { return a.BitLen() == int(8*f.size) }
+
+func nftKind(kind uint16) uint16 { return unix.NFNL_SUBSYS_NFTABLES<<8 | kind }
+
+// about begins a message about a table, or about something in it.
+func (f *family) about(table string) []byte {
+	return append([]byte{f.id, unix.NFNETLINK_V0, 0, 0}, text(unix.NFTA_TABLE_NAME, table)...)
+}
+
+// A tableState says what is under the name of a router's table.
+type tableState int
+
+const (
+	absent  tableState = iota
+	foreign            // loaded from a file, or of another version
+	stamped
+)
+
+func (f *family) inspectTable(c *conn) (tableState, error) {
+	var flags, data []byte
+	err := c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETTABLE), body: f.about(tableName)}}, func(m message) {
+		flags = slices.Clone(find(m.body[4:], unix.NFTA_TABLE_FLAGS))
+	})
+	if err != nil {
+		return absent, ignore(err, unix.ENOENT, unix.EAFNOSUPPORT)
+	}
+	err = c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETSET), body: append(f.about(tableName), text(unix.NFTA_SET_NAME, setValues)...)}}, func(m message) {
+		data = slices.Clone(find(m.body[4:], unix.NFTA_SET_USERDATA))
+	})
+	if bytes.Equal(data, stamp) && bytes.Equal(flags, make([]byte, 4)) { // a flag would make it dormant
+		return stamped, nil
+	}
+	return foreign, ignore(err, unix.ENOENT)
+}
+
+// listElements calls each with the key and the value of all elements of a set.
+func (f *family) listElements(c *conn, set string, each func(key, value []byte)) error {
+	list, err := c.list(nftKind(unix.NFT_MSG_GETSETELEM), f.about(tableName), text(unix.NFTA_SET_ELEM_LIST_SET, set))
+	for _, body := range list {
+		for _, e := range attrs(find(body[4:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
+			each(find(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), find(e, unix.NFTA_SET_ELEM_DATA, unix.NFTA_DATA_VALUE))
+		}
+	}
+	return err
+}
+
+// A transaction changes tables at once or not at all.
+type transaction struct {
+	list []message
+	sets uint32 // how many it makes
+	err  error
+}
+
+func batchEdge(kind uint16) message {
+	return message{kind: kind, body: []byte{0, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES}}
+}
+
+func (x *transaction) commit(c *conn) error { return x.send(c, batchEdge(unix.NFNL_MSG_BATCH_END)) }
+
+// try has the kernel check the transaction. Without an end, it takes everything back.
+func (x *transaction) try(c *conn) error { return x.send(c) }
+
+func (x *transaction) send(c *conn, end ...message) error {
+	if x.err != nil || len(x.list) == 0 {
+		return x.err
+	}
+	return c.exchange(slices.Concat([]message{batchEdge(unix.NFNL_MSG_BATCH_BEGIN)}, x.list, end), nil)
+}
+
+// A table adds the changes of one table to a transaction.
+type table struct {
+	*family
+	x     *transaction
+	title string
+	rules int // how many were added
+}
+
+func (x *transaction) table(f *family, name string) *table {
+	return &table{family: f, x: x, title: name}
+}
+
+func (t *table) queue(kind, flags uint16, attrs ...[]byte) {
+	t.x.list = append(t.x.list, message{kind: nftKind(kind), flags: flags, body: append(t.about(t.title), slices.Concat(attrs...)...)})
+}
+
+func (t *table) create() { t.queue(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) }
+
+// remove deletes the table, whether or not it exists.
+func (t *table) remove() {
+	t.create()
+	t.queue(unix.NFT_MSG_DELTABLE, 0)
+}
+
+func (t *table) addChain(name string, attrs ...[]byte) {
+	t.queue(unix.NFT_MSG_NEWCHAIN, unix.NLM_F_CREATE, text(unix.NFTA_CHAIN_NAME, name), slices.Concat(attrs...))
+}
+
+func (t *table) addHook(name string, hook uint32, priority int32) {
+	t.addChain(name, text(unix.NFTA_CHAIN_TYPE, "filter"),
+		nested(unix.NFTA_CHAIN_HOOK, number(unix.NFTA_HOOK_HOOKNUM, hook), number(unix.NFTA_HOOK_PRIORITY, uint32(priority))))
+}
+
+func (t *table) addRule(chain string, parts ...match) {
+	var list []byte
+	for _, e := range slices.Concat(parts...) {
+		b, err := expr.Marshal(t.id, e)
+		t.x.err = errors.Join(t.x.err, err)
+		list = append(list, nested(unix.NFTA_LIST_ELEM, b)...)
+	}
+	t.rules++
+	t.queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, text(unix.NFTA_RULE_CHAIN, chain), nested(unix.NFTA_RULE_EXPRESSIONS, list))
+}
+
+// addSet returns the number by which the rest of the transaction may refer to the set.
+func (t *table) addSet(name string, key nftables.SetDatatype, flags uint32, attrs ...[]byte) uint32 {
+	t.x.sets++
+	t.queue(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE, text(unix.NFTA_SET_NAME, name), number(unix.NFTA_SET_ID, t.x.sets), number(unix.NFTA_SET_FLAGS, flags),
+		number(unix.NFTA_SET_KEY_TYPE, key.GetNFTMagic()), number(unix.NFTA_SET_KEY_LEN, key.Bytes), attr(unix.NFTA_SET_USERDATA, stamp), slices.Concat(attrs...))
+	return t.x.sets
+}
+
+func (t *table) flushSet(name string) {
+	t.queue(unix.NFT_MSG_DELSETELEM, 0, text(unix.NFTA_SET_ELEM_LIST_SET, name))
+}
+
+func (t *table) addElements(name string, id uint32, elements [][]byte) {
+	for some := range slices.Chunk(elements, 1000) { // an attribute holds 64 KiB
+		t.queue(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE, text(unix.NFTA_SET_ELEM_LIST_SET, name), number(unix.NFTA_SET_ELEM_LIST_SET_ID, id),
+			nested(unix.NFTA_SET_ELEM_LIST_ELEMENTS, some...))
+	}
+}
+
+func element(a netip.Addr, attrs ...[]byte) []byte {
+	return nested(unix.NFTA_LIST_ELEM, nested(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, a.AsSlice())), slices.Concat(attrs...))
+}
+
+func duration(kind uint16, d time.Duration) []byte {
+	return attr(kind, big.AppendUint64(nil, uint64(d.Milliseconds())))
+}
+
+func capacity(n int) []byte {
+	return nested(unix.NFTA_SET_DESC, number(unix.NFTA_SET_DESC_SIZE, uint32(n)))
+}
