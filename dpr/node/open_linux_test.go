@@ -31,6 +31,9 @@ func TestPortsFailToOpen(t *testing.T) {
 	defer free()
 	for _, step := range []func(*linux) error{(*linux).openTunnel, (*linux).openChannel, (*linux).openReports} {
 		for in := range lab.Injections(t) {
+			if strings.Contains(in.Site, "gue.setOptions") {
+				continue // the tunnel does without some options
+			}
 			if strings.Contains(in.Site, "Usurped") {
 				continue // the port is then simply in use
 			}
