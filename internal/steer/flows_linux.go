@@ -1,6 +1,7 @@
 package steer
 
 import (
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -20,6 +21,19 @@ type Tuple struct {
 	Src, Dst netip.AddrPort
 }
 
+// A digest is the key of a tuple's value. Clients choose tuples, and must not find two with the same.
+type digest [digestLen]byte
+
+func (t Tuple) digest() digest {
+	var b [37]byte
+	*(*[16]byte)(b[0:]), *(*[16]byte)(b[16:]) = t.Src.Addr().As16(), t.Dst.Addr().As16()
+	big.PutUint16(b[32:], t.Src.Port())
+	big.PutUint16(b[34:], t.Dst.Port())
+	b[36] = byte(t.Proto)
+	sum := sha256.Sum256(b[:])
+	return digest(sum[:digestLen])
+}
+
 // tuplesPerFlow is two for the directions, and as many again for deleted ones that the kernel has
 // not swept yet, which it does once a second.
 const tuplesPerFlow = 4
@@ -31,7 +45,10 @@ const (
 	controlValue     = 8
 	controlOperation = 13
 	controlMagic     = 14
-	controlLen       = 20
+	controlDigest    = 20
+	controlLen       = controlDigest + digestLen
+
+	digestLen = 16
 
 	magic = "carom!"
 
@@ -70,16 +87,16 @@ func openControl(f *family, tun string) (*controlSocket, error) {
 func signed(mark uint32) int { return int(int32(mark)) }
 
 // sendControl reports whether a rule has consumed the packet, which the kernel tells by EPERM.
-func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l4 *[controlLen]byte) bool {
+func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l4 []byte) bool {
 	var b [header.IPv6Len + controlLen]byte
 	i, n := 0, header.IPv4Len
 	if src.Unmap().Is4() {
-		header.PutIPv4(b[:], &header.IPv4Fields{TotalLen: n + controlLen, ID: 1, TTL: hops, Protocol: uint8(proto), Src: src.As16(), Dst: dst.As16()})
+		header.PutIPv4(b[:], &header.IPv4Fields{TotalLen: n + len(l4), ID: 1, TTL: hops, Protocol: uint8(proto), Src: src.As16(), Dst: dst.As16()})
 	} else {
 		i, n = 1, header.IPv6Len
-		header.PutIPv6(b[:], &header.IPv6Fields{PayloadLen: controlLen, HopLimit: hops, NextHeader: uint8(proto), Src: src.As16(), Dst: dst.As16()})
+		header.PutIPv6(b[:], &header.IPv6Fields{PayloadLen: len(l4), HopLimit: hops, NextHeader: uint8(proto), Src: src.As16(), Dst: dst.As16()})
 	}
-	n += copy(b[n:], l4[:])
+	n += copy(b[n:], l4)
 
 	d.sockets.RLock()
 	defer d.sockets.RUnlock()
@@ -98,12 +115,13 @@ func (d *Device) changeFlow(t Tuple, operation byte, value uint32) bool {
 	native.PutUint32(b[controlValue:], value)
 	b[controlOperation] = operation
 	copy(b[controlMagic:], magic)
-	return d.sendControl(t.Proto, t.Src.Addr(), t.Dst.Addr(), 0, &b)
+	*(*digest)(b[controlDigest:]) = t.digest()
+	return d.sendControl(t.Proto, t.Src.Addr(), t.Dst.Addr(), 0, b[:])
 }
 
 // isControl recognizes a control packet that no rule has consumed.
 func isControl(b []byte, f *family, hops byte) bool {
-	return hops == 0 && len(b) == int(f.headerLen)+controlLen && string(b[f.headerLen+controlMagic:]) == magic
+	return hops == 0 && len(b) == int(f.headerLen)+controlLen && string(b[f.headerLen+controlMagic:][:len(magic)]) == magic
 }
 
 // Add steers the packets with a tuple to the TUN, whether they arrive or leave, and stores a value for
@@ -126,18 +144,27 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 	for _, f := range families {
 		state, err := f.inspectTable(d.nft)
 		if state == stamped {
-			err = f.listElements(d.nft, setValues, func(key, value []byte) {
-				src, _ := netip.AddrFromSlice(key[:f.size])
-				dst, _ := netip.AddrFromSlice(key[f.size : 2*f.size])
-				rest := key[2*f.size:] // each part has four bytes
-				all[Tuple{dpr.Proto(rest[0]), netip.AddrPortFrom(src, big.Uint16(rest[4:])), netip.AddrPortFrom(dst, big.Uint16(rest[8:]))}] = native.Uint32(value)
-			})
+			err = f.listFlows(d.nft, all)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("flows in table %s %s: %w", f.name, tableName, err)
 		}
 	}
 	return all, nil
+}
+
+func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
+	values := map[digest]uint32{}
+	if err := f.listElements(c, setValues, func(key, value []byte) { values[digest(key)] = native.Uint32(value) }); err != nil {
+		return err
+	}
+	return f.listElements(c, setFlows, func(key, _ []byte) {
+		src, _ := netip.AddrFromSlice(key[:f.size])
+		dst, _ := netip.AddrFromSlice(key[f.size : 2*f.size])
+		rest := key[2*f.size:] // each part has four bytes
+		t := Tuple{dpr.Proto(rest[0]), netip.AddrPortFrom(src, big.Uint16(rest[4:])), netip.AddrPortFrom(dst, big.Uint16(rest[8:]))}
+		all[t] = values[t.digest()]
+	})
 }
 
 // Beat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only
@@ -151,11 +178,11 @@ func (d *Device) sendBeats() {
 	if p := d.paths.Load(); p == nil || !p.complete || d.closed.Load() {
 		return
 	}
-	var syn [controlLen]byte
+	var syn [header.TCPLen]byte
 	header.PutTCP(syn[:], &header.TCPFields{SrcPort: 9, DstPort: 9, Flags: header.SYN})
 	for _, f := range families {
 		if d.beating[f.index()].Load() {
-			d.sendControl(dpr.TCP, f.via, f.via, 1, &syn)
+			d.sendControl(dpr.TCP, f.via, f.via, 1, syn[:])
 		}
 	}
 }

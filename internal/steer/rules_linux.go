@@ -34,8 +34,9 @@ const (
 	setFresh = "fresh"
 	setAlive = "alive"
 	setHeld  = "held"
-	// The flows are there twice. Older kernels cannot test whether a map has a key without using its value. And a
-	// value is replaced by deleting and adding it, while the flow must be known throughout.
+	// The flows' values are in a map of their own, by a digest of the tuple: nft 1.0.6 aborts when it loads a
+	// rule that adds a key of more than 16 bytes to a map. Also, a value is replaced by deleting and adding
+	// it, while the flow must be known throughout.
 	setFlows  = "flows"
 	setValues = "values"
 )
@@ -144,9 +145,9 @@ func (f *family) tuple(reversed bool) match {
 }
 
 // changeValue changes the map of values as a control packet says.
-func (f *family) changeValue(operation uint32) match {
-	value := unix.NFT_REG32_00 + f.size/2 + 3
-	return append(f.tuple(false),
+func changeValue(operation uint32) match {
+	const value = unix.NFT_REG_2
+	return append(transport(controlDigest, digestLen),
 		&expr.Payload{DestRegister: value, Base: expr.PayloadBaseTransportHeader, Offset: controlValue, Len: 4},
 		&expr.Dynset{Operation: operation, SetName: setValues, SrcRegKey: register, SrcRegData: value})
 }
@@ -252,7 +253,7 @@ func (r *ruleset) writeSets(t *table) {
 	key := nftables.MustConcatSetType(t.addrType, t.addrType, nftables.TypeInetProto, nftables.TypeInetService, nftables.TypeInetService)
 	room := capacity(min(r.maxFlows, math.MaxInt32/tuplesPerFlow) * tuplesPerFlow)
 	t.addSet(setFlows, key, dynamic, room)
-	t.addSet(setValues, key, dynamic|unix.NFT_SET_MAP, room, number(unix.NFTA_SET_DATA_TYPE, nftables.TypeMark.GetNFTMagic()), number(unix.NFTA_SET_DATA_LEN, 4))
+	t.addSet(setValues, nftables.TypeIP6Addr, dynamic|unix.NFT_SET_MAP, room, number(unix.NFTA_SET_DATA_TYPE, nftables.TypeMark.GetNFTMagic()), number(unix.NFTA_SET_DATA_LEN, 4))
 	t.addSet(setFresh, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
 	t.addSet(setAlive, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, aliveFor))
 
@@ -354,9 +355,9 @@ func (r *ruleset) writeControl(t *table) {
 
 	t.addRule("output", marked(markControl), goTo("control"))
 	t.addRule("control", toVia, t.copyToEngine(), drop)
-	t.addRule("control", t.changeValue(dynsetDelete))
+	t.addRule("control", changeValue(dynsetDelete))
 	t.addRule("control", orders(deleteFlow), t.tuple(false), change(dynsetDelete, setFlows), drop)
-	t.addRule("control", orders(addFlow), t.changeValue(unix.NFT_DYNSET_OP_ADD), t.tuple(false), change(unix.NFT_DYNSET_OP_ADD, setFlows), drop)
+	t.addRule("control", orders(addFlow), changeValue(unix.NFT_DYNSET_OP_ADD), t.tuple(false), change(unix.NFT_DYNSET_OP_ADD, setFlows), drop)
 
 	// If the TUN has gone, copies follow the default route.
 	t.addRule("postrouting", marked(markEngine), goTo("copies"))
@@ -370,7 +371,8 @@ func (r *ruleset) writeControl(t *table) {
 func (r *ruleset) writeLeaving(t *table) {
 	t.addRule("postrouting", marked(Mark), accept)
 	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, "lo"), accept)
-	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, r.tun), accept)
+	t.addRule("postrouting", marked(markControl), accept)             // to be dropped would mean success
+	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, r.tun), drop) // any user may bind a socket to the TUN
 	t.addRule("postrouting", in(t.tuple(false), setFlows), alive, setMark(markSteal), accept)
 	t.addRule("postrouting", isNot(tcpFlags(header.FIN|header.RST), 0), goTo("closing"))
 	t.addErrorRules("postrouting", "own_errors")

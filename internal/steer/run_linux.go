@@ -159,7 +159,7 @@ func (d *Device) checkBeats() error {
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf("the firewall blocks the TUN: accept all packets that leave by %[1]s "+
+	return fmt.Errorf("the firewall blocks the TUN: accept all packets that leave by %[1]s, and do not change their mark "+
 		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
 }
 

@@ -481,6 +481,9 @@ func (d *Device) Release(keep bool) error {
 	}
 	d.released = true
 	d.paths.Store(nil)
+	for _, f := range families {
+		_ = d.links.RouteDel(d.routeOf(f)) // if it is there; no beat counts from now on
+	}
 	var err error
 	switch {
 	case !d.started:
@@ -494,9 +497,6 @@ func (d *Device) Release(keep bool) error {
 		err = explainTables(ignore(x.commit(d.nft), unix.ENOENT))
 	default:
 		err = removeAll(d.nft, d.route, d.exits)
-	}
-	for _, f := range families {
-		_ = d.links.RouteDel(d.routeOf(f)) // if it is there, and for a TUN that outlives its descriptor
 	}
 	err = errors.Join(err, d.Close())
 	d.closeSockets()
