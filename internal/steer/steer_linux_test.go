@@ -134,6 +134,26 @@ func TestUsersCannotReachEngine(t *testing.T) {
 	require.NoError(t, send())
 }
 
+func TestLongReplyIsStolenInFragments(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, Config{})
+	r.setBeats(t, setAlive)
+	eachFamily(t, func(t *testing.T, a addrs) {
+		flow := Tuple{dpr.UDP, at(a.own, 53), at(a.client, 30000)}
+		require.True(t, r.Add(flow, 0))
+		c, err := r.server.ListenPacket("udp", flow.Src.String())
+		require.NoError(t, err)
+		defer c.Close()
+		_, err = c.WriteTo(make([]byte, 2000), net.UDPAddrFromAddrPort(flow.Dst))
+		require.NoError(t, err)
+		for _, more := range []bool{true, false} {
+			p := r.next(t)
+			require.True(t, parse(p.Bytes()).Fragment)
+			require.Equal(t, more, parse(p.Bytes()).More)
+		}
+	})
+}
+
 func TestSYNRate(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, Config{SYNRate: 1})
