@@ -46,7 +46,7 @@ func ExampleEngine() {
 		{ID: "idle", Weight: 100, Live: live, LiveThen: live.Load()},
 		{ID: "self", Weight: 100, Conns: 30, Flags: lb.Local},
 	}}
-	if err := engine.SetSnapshot("www", policies.HomeOrOther{}, snapshot, time.Now()); err != nil {
+	if err := engine.SetSnapshot("www", policies.PowerOfD{}, snapshot, time.Now()); err != nil {
 		panic(err)
 	}
 	judge(1003, 80, dprtest.SYN)
@@ -93,7 +93,7 @@ func ExampleRouter() {
 		panic(err)
 	}
 	hosts := []lb.Host{{ID: "peer", Weight: 1}, {ID: "self", Flags: lb.Local | lb.Draining}}
-	if err := engine.SetSnapshot("www", policies.HomeOrOther{}, &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {
+	if err := engine.SetSnapshot("www", policies.PowerOfD{}, &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {
 		panic(err)
 	}
 

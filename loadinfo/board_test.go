@@ -436,7 +436,7 @@ func TestBoardIsConcurrent(t *testing.T) {
 				_ = b.Receive(says(fmt.Sprint(g), 1, uint64(i), g, 1), now)
 				live.Add(1)
 				s := b.Snapshot("www", now)
-				policies.HomeOrOther{}.Build(s).Pick(lb.Flow{Conn: uint64(i)}, 0)
+				policies.PowerOfD{}.Build(s).Pick(lb.Flow{Conn: uint64(i)}, 0)
 				b.Members(now)
 				b.Tick(now)
 				b.SetHealthy("www", i%2 == 0)

@@ -59,7 +59,7 @@ func Example() {
 	for i := range s.Hosts {
 		fmt.Println(s.Hosts[i].ID, s.Hosts[i].Estimate())
 	}
-	c := policies.HomeOrOther{}.Build(s).Pick(lb.Flow{Conn: 1}, 0)
+	c := policies.PowerOfD{}.Build(s).Pick(lb.Flow{Conn: 1}, 0)
 	fmt.Println("the next connection goes to", s.Hosts[c.Host].ID)
 	fmt.Println(b.Receive(heard, now))
 	// Output:

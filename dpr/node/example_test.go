@@ -22,7 +22,7 @@ func ExampleOpen() {
 		Addr: netip.MustParseAddr("10.0.0.1"),
 		Services: []node.Service{
 			{Name: "web", Port: 80},
-			{Name: "game", Port: 7000, PortEnd: 7099, Policy: policies.HomeOrOther{D: 3, Gain: 1}},
+			{Name: "game", Port: 7000, PortEnd: 7099, Policy: policies.PowerOfD{D: 3, Gain: 1}},
 		},
 		Report: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.255:6082")}, // a broadcast address
 		Keys:   []loadinfo.Key{{ID: 1, Secret: []byte("thirty-two bytes of randomness..")}},

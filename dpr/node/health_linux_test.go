@@ -46,7 +46,7 @@ func TestServerFailsAtOnce(t *testing.T) {
 	w := newWorld(t, false, "a", "b")
 	for name, h := range w.hosts {
 		cfg := h.role("").config()
-		cfg.Services[0].Policy = policies.HomeOrOther{}
+		cfg.Services[0].Policy = policies.PowerOfD{}
 		if name == "a" {
 			h.serve(t, port)
 		} else {

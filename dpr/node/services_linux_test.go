@@ -29,7 +29,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 		served string // the host that serves this one's clients; empty for none
 	}{
 		{policies.Stay{}, ""},
-		{policies.HomeOrOther{}, "a"},
+		{policies.PowerOfD{}, "a"},
 	} {
 		t.Run(fmt.Sprintf("%T", c.policy), func(t *testing.T) {
 			w := newWorld(t, false, "a", "b")
@@ -75,7 +75,7 @@ func TestDrain(t *testing.T) {
 	for _, h := range []*host{a, b} {
 		h.serve(t, port)
 		cfg := h.role("").config()
-		cfg.Services[0].Policy = policies.HomeOrOther{}
+		cfg.Services[0].Policy = policies.PowerOfD{}
 		h.open(t, cfg)
 	}
 	w.await(t)

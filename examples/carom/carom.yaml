@@ -40,13 +40,13 @@ services:
     # on all hosts: what is dialled at one host's second IPv4 address is served at another's second.
     #addrs: [192.0.2.11, "2001:db8::11"]    # example; default: addr
     # Which host serves a new connection:
-    #   home-or-other      this host, or a random other one if that has clearly fewer connections
-    #   home-or-other:d=3,slow-start=30s   the same with two others; new hosts start slowly
-    #   least              the host with the fewest connections: for few hosts and fresh reports
+    #   power-of-d         this host, or a random other one if that has clearly fewer connections
+    #   power-of-d:d=3,slow-start=30s   the same with two others; new hosts start slowly
+    #   least-connections  the host with the fewest connections: for few hosts and fresh reports
     #   rendezvous:by=client   always the same host for the same client
     #   stay               always this host: nothing is redirected
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
-    #policy: home-or-other
+    #policy: power-of-d
     # The health check. It runs once a second, and times out after half a second. After three
     # failures in a row the host gets no new connections, until two checks in a row succeed. It
     # checks this host's own server, at the first of addrs, and those of "servers" below.

@@ -35,7 +35,7 @@ func TestChoicesAreRemembered(t *testing.T) {
 	s.Hosts[2].Flags = lb.Draining
 	var handed atomic.Int32
 	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&handed), time.Minute
-	picker := watchedFor(made, policies.HomeOrOther{}).Build(s)
+	picker := watchedFor(made, policies.PowerOfD{}).Build(s)
 	for conn := range uint64(keptChoices + 10) {
 		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
 	}
@@ -47,7 +47,7 @@ func TestChoicesAreRemembered(t *testing.T) {
 	why := c.explain("h01")
 	require.WithinDuration(t, time.Now().Add(time.Second), c.at, 10*time.Second)
 	require.Equal(t, "h02 had 10 connections, and h01 had 14", why.Text)
-	require.Equal(t, "HomeOrOther", why.Policy)
+	require.Equal(t, "PowerOfD", why.Policy)
 	require.Equal(t, candidateView{ID: "h02", Connections: 10, Weight: 100, State: "up", Age: 1, Eligible: true, Compared: true}, rounded(why.Candidates[1]))
 	require.Equal(t, candidateView{ID: "h03", Connections: 3, Weight: 100, State: "draining", Age: 1}, rounded(why.Candidates[2]))
 }
@@ -69,11 +69,11 @@ func TestExplanations(t *testing.T) {
 		want   string
 		count  int
 	}{
-		{"it stays", policies.HomeOrOther{}, snapshotOf(5, 4), "h01 had 5 connections, and h02 had 4: a connection moves only for a gain of more than one", 2},
+		{"it stays", policies.PowerOfD{}, snapshotOf(5, 4), "h01 had 5 connections, and h02 had 4: a connection moves only for a gain of more than one", 2},
 		{"it goes", policies.LeastConnections{}, snapshotOf(5, 1, 2), "h02 had 1 connections, and h01 had 5", 3},
-		{"this host gets none", policies.HomeOrOther{}, drained, "h01 may get no new connections: its weight is 0", 2},
+		{"this host gets none", policies.PowerOfD{}, drained, "h01 may get no new connections: its weight is 0", 2},
 		{"a policy that does not say", policies.Stay{}, snapshotOf(5, 1), "h01 was dialled, and had 5 connections: no other host was clearly better", 2},
-		{"a large cluster", policies.HomeOrOther{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxSeen},
+		{"a large cluster", policies.PowerOfD{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxSeen},
 	} {
 		made := new(choices)
 		watchedFor(made, tt.policy).Build(tt.seen).Pick(lb.Flow{Conn: 7}, 0)
@@ -87,7 +87,7 @@ func TestExplanations(t *testing.T) {
 // Pickers run at the same time as readers. They neither wait nor allocate.
 func TestChoicesDoNotWait(t *testing.T) {
 	made := new(choices)
-	picker := watchedFor(made, policies.HomeOrOther{}).Build(snapshotOf(3, 2, 1))
+	picker := watchedFor(made, policies.PowerOfD{}).Build(snapshotOf(3, 2, 1))
 	require.Zero(t, testing.AllocsPerRun(100, func() { picker.Pick(lb.Flow{Conn: 1}, 0) }))
 	var wg sync.WaitGroup
 	for i := range uint64(4) {
@@ -115,7 +115,7 @@ func TestChoicesDoNotWait(t *testing.T) {
 // The cost of remembering choices: the policy alone, and watched.
 func BenchmarkPick(b *testing.B) {
 	for _, hosts := range []int{4, 100} {
-		for name, policy := range map[string]lb.Policy{"alone": policies.HomeOrOther{}, "watched": watchedFor(new(choices), policies.HomeOrOther{})} {
+		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "watched": watchedFor(new(choices), policies.PowerOfD{})} {
 			b.Run(fmt.Sprintf("%s/%d", name, hosts), func(b *testing.B) {
 				picker := policy.Build(snapshotOf(make([]int32, hosts)...))
 				for i := uint64(1); b.Loop(); i++ {

@@ -20,34 +20,34 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 		return "dns: {name: a.example, listen: '" + at + "'}, transport: " + transport
 	}
 	for fields, want := range map[string]string{
-		check("http / 100 599"):                             "",
-		check("http / 600"):                                 "give tcp",
-		check("http /%"):                                    "give tcp",
-		check("http *"):                                     "give tcp",
-		check("ftp /"):                                      "give tcp",
-		dns("192.0.2.1:0", "gossip"):                        "and a port",
-		dns("192.0.2.1:6082", "gossip"):                     "report_port",
-		dns("192.0.2.2:6082", "gossip"):                     "",
-		dns("192.0.2.2:6082", "broadcast"):                  "report_port",
-		dns("0.0.0.0:6080", "broadcast"):                    "tunnel_port",
-		"dns: a":                                            "give fields",
-		`dns: {name: "a\x01"}`:                              "without spaces",
-		"peers: '192.0.2.2:0'":                              "give an address",
-		"weight: &w 65535, max_flows: *w":                   "",
-		"weight: ~, takeover: false":                        "",
-		"queues: 2":                                         "is gone",
-		"move: /nowhere":                                    `move: "/nowhere": stat`,
-		"nat_ports: 1-65536":                                "give a port",
-		"report_port: 7, peers: '192.0.2.2:1'":              "f:1: peers.*different port",
-		"period: 1ns":                                       "f:1: period 1ns",
-		"keys: a":                                           "give fields",
-		"keys: {id: 1, " + secret + "x}":                    "hexadecimal",
-		"keys: [{" + secret + "}, {" + secret + "}]":        "is missing.*\n.*is missing",
-		"alias_prefixes: [x, y]":                            "give a prefix.*\n.*give a prefix",
-		"servers: {services: {x: 1}}":                       "no such field",
-		"servers: {services: {at: '192.0.2.2:0'}}":          "address and port",
-		"services: {name: a, port: 1, policy: 'least:d=3'}": `policy: "least:d=3": policy least: no parameter`,
-		"timeouts: {udp_new: 9999h}":                        "timeouts.udp_new is",
+		check("http / 100 599"):                      "",
+		check("http / 600"):                          "give tcp",
+		check("http /%"):                             "give tcp",
+		check("http *"):                              "give tcp",
+		check("ftp /"):                               "give tcp",
+		dns("192.0.2.1:0", "gossip"):                 "and a port",
+		dns("192.0.2.1:6082", "gossip"):              "report_port",
+		dns("192.0.2.2:6082", "gossip"):              "",
+		dns("192.0.2.2:6082", "broadcast"):           "report_port",
+		dns("0.0.0.0:6080", "broadcast"):             "tunnel_port",
+		"dns: a":                                     "give fields",
+		`dns: {name: "a\x01"}`:                       "without spaces",
+		"peers: '192.0.2.2:0'":                       "give an address",
+		"weight: &w 65535, max_flows: *w":            "",
+		"weight: ~, takeover: false":                 "",
+		"queues: 2":                                  "is gone",
+		"move: /nowhere":                             `move: "/nowhere": stat`,
+		"nat_ports: 1-65536":                         "give a port",
+		"report_port: 7, peers: '192.0.2.2:1'":       "f:1: peers.*different port",
+		"period: 1ns":                                "f:1: period 1ns",
+		"keys: a":                                    "give fields",
+		"keys: {id: 1, " + secret + "x}":             "hexadecimal",
+		"keys: [{" + secret + "}, {" + secret + "}]": "is missing.*\n.*is missing",
+		"alias_prefixes: [x, y]":                     "give a prefix.*\n.*give a prefix",
+		"servers: {services: {x: 1}}":                "no such field",
+		"servers: {services: {at: '192.0.2.2:0'}}":   "address and port",
+		"services: {name: a, port: 1, policy: 'least-connections:d=3'}": `policy: "least-connections:d=3": policy least-connections: no parameter`,
+		"timeouts: {udp_new: 9999h}":                                    "timeouts.udp_new is",
 	} {
 		if !strings.HasPrefix(fields, "services") {
 			fields += ", services: {name: a, port: 1}"
@@ -63,13 +63,13 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 func TestSettingsOfTheCommand(t *testing.T) {
 	program, err := os.Executable()
 	require.NoError(t, err)
-	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp, policy: least}\n- {name: b, port: 2}\nmove: "+program))
+	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp, policy: least-connections}\n- {name: b, port: 2}\nmove: "+program))
 	require.NoError(t, err)
 	require.Equal(t, []any{netip.AddrPort{}, defaultSocket, 7, program}, []any{s.http, s.socket, s.capacity["a"], s.move})
 	require.Zero(t, s.capacity["b"])
 	require.False(t, s.NoTakeover)
 	require.NotNil(t, s.Move)
-	require.Equal(t, "least", s.policies["a"])
+	require.Equal(t, "least-connections", s.policies["a"])
 	require.EqualError(t, s.locate(errors.New("80 is taken")), "f: 80 is taken")
 	require.NotNil(t, s.Services[0].Check)
 	require.EqualError(t, s.locate(errors.New(`node: service "a" cannot change`)), `f:4: service "a" cannot change`)

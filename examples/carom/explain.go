@@ -133,7 +133,7 @@ func (c *madeChoice) compared() (list [maxSeen]bool) {
 	x := c.scene
 	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.IsLocal() })
 	switch x.policy.(type) {
-	case policies.HomeOrOther, policies.LeastConnections:
+	case policies.PowerOfD, policies.LeastConnections:
 	default:
 		return list
 	}

@@ -324,10 +324,10 @@ func (h *siteHost) variations() []string {
 	key2 := "{id: 2, secret: ffeeddccbbaa99887766554433221100}"
 	return []string{
 		h.settings("") + keys,
-		h.settings(", policy: least, weight: 50") + keys + "timeouts: {established: 1h}\n",
+		h.settings(", policy: least-connections, weight: 50") + keys + "timeouts: {established: 1h}\n",
 		strings.Replace(h.settings(""), "services:\n", "services:\n  - {name: extra, port: 8000-8010}\n", 1) + keys,
 		strings.Replace(h.settings(""), "port: 80,", "port: 80-85,", 1) + keys + "weight: 200\n",
-		h.settings(", policy: \"least:gain=2\"") + strings.Replace(keys, "}]", "}, "+key2+"]", 1),
+		h.settings(", policy: \"least-connections:gain=2\"") + strings.Replace(keys, "}]", "}, "+key2+"]", 1),
 		strings.Replace(h.settings(""), "services:\n", "services:\n  - {name: dgram, protocol: udp, port: 9000}\n", 1) + keys +
 			"alias_prefixes: [10.2.0.0/24, \"fd02::/64\"]\n",
 	}

@@ -64,7 +64,7 @@ func (r *router) watch(s *settings) map[string]parsedPolicy {
 		if spec := s.policies[service.Name]; !known || kept.spec != spec {
 			policy := service.Policy
 			if policy == nil {
-				policy = policies.HomeOrOther{}
+				policy = policies.PowerOfD{}
 			}
 			kept = parsedPolicy{spec, watched{policy, service.Name, &r.choices, &r.history.timing}}
 		}

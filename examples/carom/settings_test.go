@@ -68,7 +68,7 @@ func TestSettings(t *testing.T) {
 id: x
 addr: 2001:db8::1
 services:
-  - {name: a, port: 1, weight: 0, addrs: 192.0.2.1, policy: "least:gain=4"}
+  - {name: a, port: 1, weight: 0, addrs: 192.0.2.1, policy: "least-connections:gain=4"}
   - &b {name: b, port: 8000 - 8010, addrs: [192.0.2.1, "2001:db8::1"]}
 peers: "[2001:db8::ff]:6082"
 keys: [{id: 3, secret: 000102030405060708090a0b0c0d0e0f}]
@@ -177,11 +177,11 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a port too high", "port: 80", "port: 65536", "f:5: services[0].port", `"65536"`, "give a port from 1 to 65535"},
 	{"a range backwards", "port: 80", "port: 90-80", "f:5: services[0].port", `"90-80"`, "range such as 8000-8010"},
 	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp or udp"},
-	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are home-or-other"},
+	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are power-of-d"},
 	{"a capture, of earlier versions", "services:", "capture: routing\nservices:", "f:3: capture", "gone, since datapath chooses", "remove it"},
 	{"a method, of earlier versions", "services:", "method: ipip\nservices:", "f:3: method", "gone, since carom finds out how packets can reach each peer", "remove it"},
 	{"a way to answer, of earlier versions", "    port: 80", "    port: 80\n    reply: rewritten", "f:6: services[0].reply", "gone, since carom finds out how answers can reach clients", "remove it"},
-	{"a policy's parameter", "    port: 80", "    port: 80\n    policy: \"least:d=3\"", "f:6: services[0].policy", `no parameter "d"`, "it takes gain"},
+	{"a policy's parameter", "    port: 80", "    port: 80\n    policy: \"least-connections:d=3\"", "f:6: services[0].policy", `no parameter "d"`, "it takes gain"},
 	{"a service's address", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, 0.0.0.0]", "f:4: ", "0.0.0.0", "unicast"},
 	{"an item of addresses", "    port: 80", "    port: 80\n    addrs:\n      - 192.0.2.11\n      - x", "f:8: services[0].addrs[1]", `"x"`, "give an IPv4 or IPv6 address"},
 	{"a service's weight", "    port: 80", "    port: 80\n    weight: -1", "f:6: services[0].weight", `"-1"`, "give a number from 0 to 65535"},

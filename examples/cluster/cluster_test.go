@@ -123,7 +123,7 @@ func TestStory(t *testing.T) {
 	text := fmt.Sprint(s.w)
 	require.NotContains(t, text, "\x1b", "not a terminal")
 	require.Contains(t, text, " % of the clients dialled h1.\n")
-	require.Regexp(t, `without carom +with carom \(home-or-other\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
+	require.Regexp(t, `without carom +with carom \(power-of-d\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
 	require.True(t, strings.HasSuffix(text, next))
 }
 
@@ -138,13 +138,13 @@ func TestBars(t *testing.T) {
 
 func TestRuns(t *testing.T) {
 	for args, want := range map[string][]string{
-		"":                             {"stay", "home-or-other"},
-		"-policy=rr":                   {"stay", "rr"},
-		"-policy=rr -once":             {"rr"},
-		"-policy=stay":                 {"stay"},
-		"-compare=least,rr -keep":      {"least", "rr"},
-		"-compare=least,stay -hosts=2": {"least", "stay"},
-		"-compare=home-or-other:d=4,gain=3,least:gain=3": {"home-or-other:d=4,gain=3", "least:gain=3"},
+		"":                                    {"stay", "power-of-d"},
+		"-policy=rr":                          {"stay", "rr"},
+		"-policy=rr -once":                    {"rr"},
+		"-policy=stay":                        {"stay"},
+		"-compare=least-connections,rr -keep": {"least-connections", "rr"},
+		"-compare=least-connections,stay -hosts=2":                {"least-connections", "stay"},
+		"-compare=power-of-d:d=4,gain=3,least-connections:gain=3": {"power-of-d:d=4,gain=3", "least-connections:gain=3"},
 	} {
 		o, err := parseOptions(strings.Fields(args), io.Discard)
 		require.NoError(t, err)
@@ -193,7 +193,8 @@ func TestKernelEntryOne(t *testing.T) {
 			t.Run(server+family, func(t *testing.T) {
 				t.Parallel()
 				n := requests()
-				r := runCluster(t, perfectLink, "-net=kernel", "-entry=one", "-server="+server, fmt.Sprint("-requests=", n), family)
+				r := runCluster(t, perfectLink, "-net=kernel", "-datapath=bpf", "-entry=one", "-server="+server, fmt.Sprint("-requests=", n), family)
+				require.Equal(t, "bpf", r.Datapath)
 				requireBalanced(t, r, n)
 			})
 		}
@@ -222,27 +223,29 @@ func TestFallsBackToMemory(t *testing.T) {
 
 func TestOptionErrors(t *testing.T) {
 	for want, args := range map[string][]string{
-		"-hosts 0: give 1 to 64":                   {"-hosts=0"},
-		`-entry "two": give resolvers, all or one`: {"-entry=two"},
-		`-policy best: no policy "best"`:           {"-policy=best"},
-		"-requests 0: give at least 1":             {"-requests=0"},
-		"-concurrency -1: give 1 or more":          {"-concurrency=-1"},
-		"-load 0: give more than 0":                {"-load=0"},
-		"-load 9: give more than 0 and at most 3":  {"-load=9"},
-		"-slots -1: give 1 or more":                {"-slots=-1"},
-		"there is no -load: give -concurrency":     {"-slots=0"},
-		`-compare "rr": give two policies`:         {"-compare=rr"},
-		"-policy least:d=1: policy least":          {"-compare=stay,least:d=1"},
-		`-compare "least,rr,stay": give two`:       {"-compare=least,rr,stay"},
-		"-compare already names both policies":     {"-compare=stay,rr", "-policy=least"},
-		"-service-time -1s: give 0 or more":        {"-service-time=-1s"},
-		`-server "apache": give builtin`:           {"-server=apache"},
-		`-net "lan": give auto`:                    {"-net=lan"},
-		`-gossip "serf": give broadcast`:           {"-gossip=serf"},
-		"-server nginx needs the kernel's":         {"-server=nginx", "-net=memory"},
-		"-server container needs the kernel's":     {"-server=container", "-net=memory"},
-		`unexpected argument "now"`:                {"now"},
-		"flag provided but not defined: -bogus":    {"-bogus"},
+		"-hosts 0: give 1 to 64":                                  {"-hosts=0"},
+		`-entry "two": give resolvers, all or one`:                {"-entry=two"},
+		`-policy best: no policy "best"`:                          {"-policy=best"},
+		"-requests 0: give at least 1":                            {"-requests=0"},
+		"-concurrency -1: give 1 or more":                         {"-concurrency=-1"},
+		"-load 0: give more than 0":                               {"-load=0"},
+		"-load 9: give more than 0 and at most 3":                 {"-load=9"},
+		"-slots -1: give 1 or more":                               {"-slots=-1"},
+		"there is no -load: give -concurrency":                    {"-slots=0"},
+		`-compare "rr": give two policies`:                        {"-compare=rr"},
+		"-policy least-connections:d=1: policy least-connections": {"-compare=stay,least-connections:d=1"},
+		`-compare "least-connections,rr,stay": give two`:          {"-compare=least-connections,rr,stay"},
+		"-compare already names both policies":                    {"-compare=stay,rr", "-policy=least-connections"},
+		"-service-time -1s: give 0 or more":                       {"-service-time=-1s"},
+		`-server "apache": give builtin`:                          {"-server=apache"},
+		`-datapath "xdp": give auto`:                              {"-datapath=xdp"},
+		"-datapath bpf needs the kernel's":                        {"-datapath=bpf", "-net=memory"},
+		`-net "lan": give auto`:                                   {"-net=lan"},
+		`-gossip "serf": give broadcast`:                          {"-gossip=serf"},
+		"-server nginx needs the kernel's":                        {"-server=nginx", "-net=memory"},
+		"-server container needs the kernel's":                    {"-server=container", "-net=memory"},
+		`unexpected argument "now"`:                               {"now"},
+		"flag provided but not defined: -bogus":                   {"-bogus"},
 	} {
 		_, err := parseOptions(args, io.Discard)
 		require.ErrorContains(t, err, want)

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -90,7 +91,7 @@ func (c *kernelCluster) addHost(i int, reports []netip.AddrPort, secret []byte) 
 		return err
 	}
 	h.router, err = startChild(host, "router", role{Router: &routerRole{
-		ID: name, Addr: addr, Peers: reports, Policy: c.o.Policy, Secret: secret,
+		ID: name, Addr: addr, Peers: reports, Policy: c.o.Policy, Secret: secret, Datapath: node.Datapath(c.o.Datapath),
 		Gossip: c.o.Gossip == "memberlist", DNS: c.o.DNS,
 	}})
 	return err
@@ -179,7 +180,7 @@ func (c *kernelCluster) result() result {
 		row := hostResult{Name: h.host.Name(), Addr: h.addr.String()}
 		if m := h.router.message(); m.Router != nil {
 			row.RedirectedOut, row.RedirectedIn = m.Router.RedirectedOut, m.Router.RedirectedIn
-			row.established = m.Conns
+			row.established, r.Datapath = m.Conns, m.Datapath
 		}
 		row.Served = h.server.message().Served
 		if h.nginx != nil {

@@ -8,6 +8,7 @@
 // memory the same engines run over links in memory, with gVisor's TCP stacks, on any system
 // and without privileges. By default the program uses the kernel if it can, and says which
 // one it uses. If routers cannot start in the kernel's network, it says why, and uses memory.
+// In the kernel's network, -datapath chooses between BPF and the router in user space.
 //
 // Exit status: 0 if every request was answered from the address that was dialled, 1 if not or
 // if the cluster could not be built, 2 for invalid arguments.
@@ -124,6 +125,9 @@ func (s *screen) play(ctx context.Context, build builder, o *options, before *re
 	if !last {
 		return r, nil
 	}
+	if r.Datapath != "" {
+		fmt.Fprintf(s.w, "datapath: %s\n", r.Datapath)
+	}
 	if before == nil {
 		r.print(s.w)
 	} else {
@@ -186,7 +190,9 @@ func (o *options) network(out io.Writer) (builder, error) {
 }
 
 // mayUseMemory reports whether the options leave the choice of the network to the program.
-func (o *options) mayUseMemory() bool { return o.Net != "kernel" && o.Server == "builtin" }
+func (o *options) mayUseMemory() bool {
+	return o.Net != "kernel" && o.Server == "builtin" && o.Datapath == "auto"
+}
 
 // fallBack returns the builder for a cluster in memory, and prints why.
 func (o *options) fallBack(out io.Writer, why error) builder {

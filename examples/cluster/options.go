@@ -28,6 +28,7 @@ type options struct {
 	Slots       int
 	Server      string
 	Net         string
+	Datapath    string
 	IPv6        bool
 	Gossip      string
 	DNS         bool
@@ -48,9 +49,9 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.SetOutput(stderr)
 	f.IntVar(&o.Hosts, "hosts", 4, "number of hosts, 1 to 64")
 	f.StringVar(&o.Entry, "entry", "resolvers", "which hosts the clients dial: resolvers (the addresses that a few large and many small DNS resolvers have cached), all (evenly), or one (as with a broken DNS cache)")
-	f.StringVar(&o.Policy, "policy", "home-or-other", "the policy that chooses the serving host, from docs/POLICIES.md, such as least or home-or-other:d=3; stay hands nothing over")
+	f.StringVar(&o.Policy, "policy", "power-of-d", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay hands nothing over")
 	f.BoolVar(&o.Once, "once", false, "do only the run with carom")
-	f.StringVar(&o.Compare, "compare", "", "compare any two policies, such as stay,least, instead of with and without carom")
+	f.StringVar(&o.Compare, "compare", "", "compare any two policies, such as stay,least-connections, instead of with and without carom")
 	f.IntVar(&o.Requests, "requests", 2000, "number of HTTP requests in a run, one connection each")
 	f.Float64Var(&o.Load, "load", 0.85, "the request rate, as a share of the hosts' capacity")
 	f.IntVar(&o.Concurrency, "concurrency", 0, "keep this many requests open at all times, instead of -load")
@@ -58,6 +59,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.IntVar(&o.Slots, "slots", 8, "how many requests a host serves at the same time, while others wait; 0: no limit")
 	f.StringVar(&o.Server, "server", "builtin", "web server on each host: builtin, nginx, or container (builtin, with a published port as in Docker); the last two need the kernel's network")
 	f.StringVar(&o.Net, "net", "auto", "kernel (network namespaces), memory (no privileges needed), or auto")
+	f.StringVar(&o.Datapath, "datapath", "auto", "what moves the packets in the kernel's network: bpf, userspace (a TUN and raw sockets), or auto (bpf if it can be had)")
 	f.BoolVar(&o.IPv6, "6", false, "use IPv6")
 	f.StringVar(&o.Gossip, "gossip", "broadcast", "how hosts report their load: broadcast or memberlist")
 	f.BoolVar(&o.DNS, "dns", false, "clients find the hosts through name servers on the hosts")
@@ -97,6 +99,10 @@ func (o *options) validate() error {
 		return fmt.Errorf("-server %q: give builtin, nginx or container", o.Server)
 	case !slices.Contains([]string{"auto", "kernel", "memory"}, o.Net):
 		return fmt.Errorf("-net %q: give auto, kernel or memory", o.Net)
+	case !slices.Contains([]string{"auto", "bpf", "userspace"}, o.Datapath):
+		return fmt.Errorf("-datapath %q: give auto, bpf or userspace", o.Datapath)
+	case o.Datapath != "auto" && o.Net == "memory":
+		return fmt.Errorf("-datapath %s needs the kernel's network: give -net kernel, or no -datapath", o.Datapath)
 	case !slices.Contains([]string{"broadcast", "memberlist"}, o.Gossip):
 		return fmt.Errorf("-gossip %q: give broadcast or memberlist", o.Gossip)
 	case gossiping == nil && (o.DNS || o.Gossip == "memberlist"):

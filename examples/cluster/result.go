@@ -14,6 +14,7 @@ import (
 type result struct {
 	Policy      string       `json:"policy"`
 	Net         string       `json:"net"`
+	Datapath    string       `json:"datapath,omitempty"` // bpf or userspace; empty in memory
 	Hosts       []hostResult `json:"hosts"`
 	Requests    int          `json:"requests"`
 	Failed      int          `json:"failed"`

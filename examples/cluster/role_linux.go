@@ -20,13 +20,14 @@ import (
 
 // routerRole is a host's router.
 type routerRole struct {
-	ID     string
-	Addr   netip.Addr
-	Peers  []netip.AddrPort
-	Policy string
-	Secret []byte
-	Gossip bool // instead of broadcast
-	DNS    bool // also run a name server
+	ID       string
+	Addr     netip.Addr
+	Peers    []netip.AddrPort
+	Policy   string
+	Datapath node.Datapath
+	Secret   []byte
+	Gossip   bool // instead of broadcast
+	DNS      bool // also run a name server
 }
 
 // serverRole is a host's web server, on all addresses or on a Unix socket.
@@ -100,7 +101,7 @@ func (r *routerRole) play(ctx context.Context, p *printer) error {
 	}
 	cfg := node.Config{
 		ID:       r.ID,
-		Datapath: node.BPF,
+		Datapath: r.Datapath,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Policy: policy}},
 		Report:   r.Peers,
@@ -152,8 +153,9 @@ func routerMessage(n *node.Node) message {
 	s := n.Status()
 	flows := s.Engine.Services[serviceName]
 	return message{
-		Router: &hostResult{RedirectedOut: int(flows.RedirectedOut), RedirectedIn: int(flows.RedirectedIn)},
-		Conns:  s.Services[serviceName].Conns,
+		Router:   &hostResult{RedirectedOut: int(flows.RedirectedOut), RedirectedIn: int(flows.RedirectedIn)},
+		Datapath: string(s.Datapath),
+		Conns:    s.Services[serviceName].Conns,
 	}
 }
 

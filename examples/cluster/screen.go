@@ -111,7 +111,7 @@ func (s *screen) compare(a, b *result) {
 
 // next suggests further commands.
 const next = `
-Next, try -entry one (all clients dial h1), -compare least,rr (any two policies), or -help (all flags).
+Next, try -entry one (all clients dial h1), -compare least-connections,rr (any two policies), or -help (all flags).
 `
 
 const (

@@ -115,7 +115,7 @@ func newEngine(service netip.Addr, peers []dpr.Peer) (*dpr.Engine, error) {
 	hosts := []lb.Host{{ID: "here", Flags: lb.Local | lb.Draining}, {ID: "peer", Weight: 1}}
 	err = errors.Join(
 		engine.SetPeers(peers),
-		engine.SetSnapshot("web", policies.HomeOrOther{}, &lb.Snapshot{Hosts: hosts}, time.Now()),
+		engine.SetSnapshot("web", policies.PowerOfD{}, &lb.Snapshot{Hosts: hosts}, time.Now()),
 	)
 	return engine, err
 }

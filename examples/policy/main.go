@@ -54,7 +54,7 @@ func main() {
 		fmt.Fprintf(os.Stderr, "policy: %q: this program takes no arguments\n", flag.Arg(0))
 		os.Exit(2)
 	}
-	day(os.Stdout, Pack{Full: 20, Then: policies.HomeOrOther{}})
+	day(os.Stdout, Pack{Full: 20, Then: policies.PowerOfD{}})
 }
 
 // day prints how many connections each of four hosts has during a day. Clients always dial the

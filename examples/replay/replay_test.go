@@ -137,7 +137,7 @@ func TestPoliciesAndUplink(t *testing.T) {
 		{[]string{"-policy", "stay"}, "local"},
 		{[]string{"-policy", "refuse"}, "reply"},
 		{[]string{"-policy", "send-to h3"}, "forward h3"},
-		{[]string{"-policy", "least", "-self", "h1,conns=9", "-peer", "h4,conns=5"}, "forward h"},
+		{[]string{"-policy", "least-connections", "-self", "h1,conns=9", "-peer", "h4,conns=5"}, "forward h"},
 		{[]string{"-policy", "send-to h2", "-uplink", "h3"}, "local"},
 	} {
 		requireWords(t, replayed(t, append(tt.args, syn)...)[0], "1 ", tt.want)

@@ -31,7 +31,7 @@ func TestSweepOfFlags(t *testing.T) {
 	dir := t.TempDir()
 	file := func(name string) string { return filepath.Join(dir, name) }
 	status, out, log := simulate("-hosts", "4", "-length", "50", "-speeds", "[1, 2]",
-		"-sweep", "period=1 2 4", "-sweep", "policy=least home-or-other:gain=3",
+		"-sweep", "period=1 2 4", "-sweep", "policy=least-connections power-of-d:gain=3",
 		"-csv", file("a.csv"), "-json", file("a.json"), "-x", "period", "-plot", file("a.png"))
 	require.Zero(t, status, log)
 	require.Equal(t, 7, strings.Count(out, "\n"), out)
@@ -41,7 +41,7 @@ func TestSweepOfFlags(t *testing.T) {
 	rows, err := csv.NewReader(bytes.NewReader(text)).ReadAll()
 	require.NoError(t, err)
 	require.Len(t, rows, 7)
-	require.Equal(t, []string{"4", "home-or-other:gain=3", "4"}, rows[6][1:4])
+	require.Equal(t, []string{"4", "power-of-d:gain=3", "4"}, rows[6][1:4])
 
 	text, err = os.ReadFile(file("a.json"))
 	require.NoError(t, err)
@@ -63,7 +63,7 @@ func TestStudyOfFile(t *testing.T) {
 	study, plot := filepath.Join(dir, "s.json"), filepath.Join(dir, "s.svg")
 	require.NoError(t, os.WriteFile(study, []byte(`{
 		"title": "T", "conns": 500, "periods": 10,
-		"scenario": {"hosts": 3, "policy": "least"},
+		"scenario": {"hosts": 3, "policy": "least-connections"},
 		"sweep": [{"field": "period", "values": ["0.5", "100"]}],
 		"plots": [{"file": `+strconv.Quote(plot)+`, "x": "period", "y": "redirected", "best": true, "log_x": true}]
 	}`), 0o600))
@@ -98,7 +98,7 @@ func TestWrongArguments(t *testing.T) {
 		{"no such flag", []string{"-speed", "1"}, "not defined: -speed"},
 		{"no number", []string{"-hosts", "many"}, "hosts"},
 		{"no such policy", []string{"-policy", "best"}, `no policy "best"`},
-		{"no such policy in a sweep", []string{"-sweep", "policy=least best"}, `no policy "best"`},
+		{"no such policy in a sweep", []string{"-sweep", "policy=least-connections best"}, `no policy "best"`},
 		{"no such field", []string{"-sweep", "speed=1 2"}, `unknown field "speed"`},
 		{"no values", []string{"-sweep", "period"}, "FIELD=VALUE"},
 		{"no regular expression", []string{"-check", "-only", "("}, "missing closing )"},

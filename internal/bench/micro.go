@@ -101,9 +101,9 @@ const (
 	rowPacketAllocs = "allocations per packet"
 	rowFlowAllocs   = "allocations per new flow"
 	rowGoroutines   = "1 → 2 goroutines on disjoint flows, throughput"
-	rowNewHome      = "new flow, home-or-other, ns"
+	rowNewHome      = "new flow, power-of-d, ns"
 	rowNewRobin     = "new flow, round robin, ns"
-	rowNewRatio     = "home-or-other ÷ round robin, new flows/s"
+	rowNewRatio     = "power-of-d ÷ round robin, new flows/s"
 	rowFlowBytes    = "memory per flow in a full table, bytes"
 )
 
@@ -157,7 +157,7 @@ func openings(t *table, rounds int) error {
 	for _, p := range []struct {
 		row    string
 		policy lb.Policy
-	}{{rowNewHome, policies.HomeOrOther{}}, {rowNewRobin, &policies.RoundRobin{}}} {
+	}{{rowNewHome, policies.PowerOfD{}}, {rowNewRobin, &policies.RoundRobin{}}} {
 		e, err := newEngine(room, p.policy)
 		if err != nil {
 			return err
@@ -205,7 +205,7 @@ func microTargets(tables map[int]*table, others *table) []target {
 		atMost("allocations per packet", of(rowPacketAllocs), 0),
 		atMost("allocations per new flow", of(rowFlowAllocs), 0),
 		atLeast("1 → 2 goroutines on disjoint flows", of(rowGoroutines), 1.7),
-		atLeast("home-or-other ÷ round robin, new flows/s", of(rowNewRatio), 0.95),
+		atLeast("power-of-d ÷ round robin, new flows/s", of(rowNewRatio), 0.95),
 		atMost("bytes per flow, entry and bucket", of(rowFlowBytes), 72),
 	}
 }

@@ -26,7 +26,7 @@ const (
 
 var ways = []way{
 	{byDNS, func(sc *sim.Scenario) { sc.Policy = "stay" }},
-	{byBalancer, func(sc *sim.Scenario) { sc.Policy, sc.Routers, sc.Period, sc.Least = "least", 1, 0, 0 }},
+	{byBalancer, func(sc *sim.Scenario) { sc.Policy, sc.Routers, sc.Period, sc.Least = "least-connections", 1, 0, 0 }},
 	// The real hosts already know each other at the start, as simulated hosts with a shared view do.
 	{byCarom, func(sc *sim.Scenario) { sc.View = "shared" }},
 }

@@ -42,7 +42,7 @@ func TestGoLeft(t *testing.T) {
 		}
 		return sum
 	}
-	require.Less(t, with(GoLeft{D: 2}), with(policies.HomeOrOther{D: 2, Gain: 1}))
+	require.Less(t, with(GoLeft{D: 2}), with(policies.PowerOfD{D: 2, Gain: 1}))
 }
 
 func TestDisruption(t *testing.T) {

@@ -25,7 +25,7 @@ type Scenario struct {
 	// Routers is the number of choosers that serve nothing themselves. Clients spread
 	// evenly over them. 0 means that every host is both entry and server.
 	Routers int `json:"routers,omitempty"`
-	// Policy is the policy, as in policies.Parse; "" means home-or-other. The text {period}
+	// Policy is the policy, as in policies.Parse; "" means power-of-d. The text {period}
 	// in it is replaced by Period, as a duration.
 	Policy string `json:"policy,omitempty"`
 	// Length is how long the simulation lasts; 0 means 1000. Warm is the part at its start
@@ -154,7 +154,7 @@ const defaultKnown = 16
 // WithDefaults returns the scenario with defaults for its zero fields.
 func (sc Scenario) WithDefaults() Scenario {
 	sc.Hosts = orInt(sc.Hosts, 10)
-	sc.Policy = orString(sc.Policy, "home-or-other")
+	sc.Policy = orString(sc.Policy, "power-of-d")
 	sc.Length = orFloat(sc.Length, 1000)
 	sc.Warm = max(orFloat(sc.Warm, sc.Length/10), 0)
 	sc.Load = orFloat(sc.Load, 0.9)

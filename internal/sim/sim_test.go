@@ -95,7 +95,7 @@ func TestLittle(t *testing.T) {
 	t.Parallel()
 	for _, sc := range skip.Variants(t, []Scenario{
 		{Hosts: 10, Period: 1},
-		{Hosts: 10, Period: 5, Policy: "least", Sync: true, View: "shared"},
+		{Hosts: 10, Period: 5, Policy: "least-connections", Sync: true, View: "shared"},
 		{Hosts: 20, Period: 1, Sharing: true, Speeds: []float64{1, 2}, Entry: "zipf"},
 		{Hosts: 20, Period: 1, Slots: 4, Loss: 0.2, Delay: 0.1, Jitter: 0.1, Unseen: 0.5},
 		{Hosts: 20, Period: 2, Known: 4, Service: "bimodal"},
@@ -110,8 +110,8 @@ func TestLittle(t *testing.T) {
 func TestDeterminism(t *testing.T) {
 	for _, sc := range []Scenario{
 		{Hosts: 10, Period: 1, Policy: "stale-load:period={period}"},
-		{Hosts: 30, Period: 1, View: "shared", Policy: "least", Crowd: Crowd{10, 5, 3}},
-		{Hosts: 10, Policy: "home-or-other:d=3,gain=1", Sharing: true},
+		{Hosts: 30, Period: 1, View: "shared", Policy: "least-connections", Crowd: Crowd{10, 5, 3}},
+		{Hosts: 10, Policy: "power-of-d:d=3,gain=1", Sharing: true},
 		{Hosts: 40, Known: 5, Period: 2, Loss: 0.1, Jitter: 0.5, Policy: "prequal", Hop: 0.01, Events: []Event{
 			{At: 20, Host: 1, What: "die"}, {At: 30, Host: 2, What: "drain"}, {At: 50, Host: 1, What: "return"}}},
 	} {
@@ -136,7 +136,7 @@ func TestSameConnections(t *testing.T) {
 // board does not trust its peers yet.
 func TestViewsAgree(t *testing.T) {
 	t.Parallel()
-	for _, policy := range skip.Variants(t, "home-or-other:gain=1", "least", "stale-load:period={period}") {
+	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections", "stale-load:period={period}") {
 		for _, sync := range []bool{true, false} {
 			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards"}
 			boards := run(t, sc)
@@ -155,7 +155,7 @@ func TestViewsAgree(t *testing.T) {
 // TestCorrections checks what docs/DESIGN.md says of the two corrections:
 // all clients on one of four hosts, load 0.9.
 func TestCorrections(t *testing.T) {
-	sc := Scenario{Hosts: 4, Entry: "one", Policy: "least", Length: 20_000, Period: 20}
+	sc := Scenario{Hosts: 4, Entry: "one", Policy: "least-connections", Length: 20_000, Period: 20}
 	live := run(t, sc).Mean
 	sc.Unseen = 0.03
 	near(t, live, run(t, sc).Mean, 0.15, "ends that are not seen do not matter")

@@ -49,7 +49,7 @@ func TestEstimates(t *testing.T) {
 		{View: "partial", Period: 2, Known: 3},
 		{View: "partial", Period: 0.5, Routers: 3, Sync: true},
 	} {
-		sc.Hosts, sc.Length, sc.Policy = 6, 100, "home-or-other:d=3,gain=1"
+		sc.Hosts, sc.Length, sc.Policy = 6, 100, "power-of-d:d=3,gain=1"
 		s, err := newSimulation(sc)
 		require.NoError(t, err)
 		p := &spy{t: t, s: s, mine: map[[2]int32]int64{}, then: map[[2]int32]int64{}, posted: map[int32]int64{}}

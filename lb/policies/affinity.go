@@ -20,12 +20,12 @@ import (
 // random hosts. If a host goes, only the keys that had it get another candidate. A host
 // that lost its table finds the owner of a flow among the candidates; see [Finder].
 //
-// It redirects more than [HomeOrOther], since this host is seldom a candidate. It does not
+// It redirects more than [PowerOfD], since this host is seldom a candidate. It does not
 // help if a single client causes most of the load.
 type Affinity struct {
 	// D is the number of candidates; 0 means 2. More than MaxD counts as MaxD.
 	D int
-	// Gain is the same as in [HomeOrOther], with the first candidate in the place of this
+	// Gain is the same as in [PowerOfD], with the first candidate in the place of this
 	// host; 0 means 1.
 	Gain int
 	// Points is the same as in [Ring]. 0 means 32, which is enough,

@@ -120,13 +120,13 @@ func uniform(n int) []float64 {
 // host.
 func comparing() map[string]lb.Policy {
 	return map[string]lb.Policy{
-		"home-or-other": HomeOrOther{},
-		"any gain":      HomeOrOther{Gain: 1},
-		"two others":    HomeOrOther{D: 3},
-		"least":         LeastConnections{},
-		"least 2":       LeastConnections{Gain: 3},
-		"d=2":           HomeOrOther{Gain: 1},
-		"d=8":           HomeOrOther{D: 8, Gain: 1},
+		"power-of-d":        PowerOfD{},
+		"any gain":          PowerOfD{Gain: 1},
+		"two others":        PowerOfD{D: 3},
+		"least-connections": LeastConnections{},
+		"least 2":           LeastConnections{Gain: 3},
+		"d=2":               PowerOfD{Gain: 1},
+		"d=8":               PowerOfD{D: 8, Gain: 1},
 	}
 }
 
@@ -168,16 +168,16 @@ func choosing() map[string]lb.Policy {
 // rating returns an instance of each policy that uses more than counts, or chance.
 func rating() map[string]lb.Policy {
 	return map[string]lb.Policy{
-		"basic":       StaleLoad{},
-		"aggressive":  StaleLoad{Rule: AggressiveLI},
-		"aged of 3":   StaleLoad{Rule: AgedLI, K: 3},
-		"resource":    ResourceLoad{},
-		"resources":   ResourceLoad{D: EveryHost},
-		"holders":     Holders{Then: ResourceLoad{}},
-		"prequal":     Prequal{},
-		"peak-ewma":   &PeakEWMA{},
-		"least, slow": &SlowStart{Policy: LeastConnections{}},
-		"ring, slow":  &SlowStart{Policy: &Ring{}, Settled: &Ring{}},
+		"basic":                   StaleLoad{},
+		"aggressive":              StaleLoad{Rule: AggressiveLI},
+		"aged of 3":               StaleLoad{Rule: AgedLI, K: 3},
+		"resource":                ResourceLoad{},
+		"resources":               ResourceLoad{D: EveryHost},
+		"holders":                 Holders{Then: ResourceLoad{}},
+		"prequal":                 Prequal{},
+		"peak-ewma":               &PeakEWMA{},
+		"least-connections, slow": &SlowStart{Policy: LeastConnections{}},
+		"ring, slow":              &SlowStart{Policy: &Ring{}, Settled: &Ring{}},
 	}
 }
 
@@ -340,11 +340,11 @@ func TestNoStampede(t *testing.T) {
 		policy lb.Policy
 		share  float64
 	}{
-		"home-or-other":     {HomeOrOther{}, 0.2},
-		"home-or-other:d=3": {HomeOrOther{D: 3}, 0.3},
-		"power of 4":        {HomeOrOther{D: 4, Gain: 1}, 0.4},
-		"affinity":          {&Affinity{}, 0.25},
-		"basic":             {StaleLoad{Service: 10 * time.Millisecond, Period: time.Second}, 0.2},
+		"power-of-d":     {PowerOfD{}, 0.2},
+		"power-of-d:d=3": {PowerOfD{D: 3}, 0.3},
+		"power of 4":     {PowerOfD{D: 4, Gain: 1}, 0.4},
+		"affinity":       {&Affinity{}, 0.25},
+		"basic":          {StaleLoad{Service: 10 * time.Millisecond, Period: time.Second}, 0.2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			rnd, got := seeded(10), make([]int, hosts)
@@ -410,8 +410,8 @@ func TestPickDoesNotAllocate(t *testing.T) {
 // BenchmarkPick measures a pick, and how its cost grows with the number of hosts. For
 // policies that compare a few hosts it does not.
 func BenchmarkPick(b *testing.B) {
-	specs := append(Names(), "home-or-other:d=8", "geometric:space=torus", "geometric:points=100",
-		"stale-load:rule=aggressive", "stale-load:k=2", "resource:d=-1", "home-or-other:slow-start=1m")
+	specs := append(Names(), "power-of-d:d=8", "geometric:space=torus", "geometric:points=100",
+		"stale-load:rule=aggressive", "stale-load:k=2", "resource:d=-1", "power-of-d:slow-start=1m")
 	for _, n := range []int{10, 100, 1000, 10_000} {
 		s, rnd := table(0, make([]uint32, n)...), seeded(11)
 		s.Taken = time.Hour

@@ -1,6 +1,6 @@
 // Package policies contains the ways to choose the host that serves a new connection.
 //
-// [HomeOrOther] is the default. [Parse] makes a policy from its name and parameters, as in
+// [PowerOfD] is the default. [Parse] makes a policy from its name and parameters, as in
 // a configuration file. docs/POLICIES.md says which one to use when.
 //
 // All policies have this in common. Only eligible hosts get connections (see
@@ -10,7 +10,7 @@
 //
 // There are four kinds:
 //
-//   - [HomeOrOther], [LeastConnections], and by other measures [ResourceLoad], [Prequal]
+//   - [PowerOfD], [LeastConnections], and by other measures [ResourceLoad], [Prequal]
 //     and [PeakEWMA] compare hosts. They keep a connection unless another host is better,
 //     since serving it here costs nothing and a redirect costs a hop.
 //   - [Rendezvous], [Maglev], [Ring] and [Jump] hash: they send the same key to the same

@@ -32,7 +32,7 @@ func TestUnusableNumbersAreReplaced(t *testing.T) {
 func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
 	s := saying(table(0, 9, 1, 2, 3, 4))
 	for name, zero := range map[string]lb.Policy{
-		"home-or-other": HomeOrOther{}, "least": LeastConnections{}, "ring": new(Ring), "bounded-load": new(BoundedLoad),
+		"power-of-d": PowerOfD{}, "least-connections": LeastConnections{}, "ring": new(Ring), "bounded-load": new(BoundedLoad),
 		"geometric": new(Geometric), "affinity": new(Affinity), "stale-load": StaleLoad{}, "prequal": Prequal{},
 		"resource": ResourceLoad{}, "stale-load:k=2": StaleLoad{K: 2},
 	} {
@@ -41,7 +41,7 @@ func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
 		require.Equal(t, p.Build(s), zero.Build(s), name)
 	}
 	for _, p := range [][2]lb.Policy{
-		{HomeOrOther{Gain: 1}, HomeOrOther{}}, {Prequal{D: 1}, Prequal{}}, {&Geometric{D: 1}, new(Geometric)},
+		{PowerOfD{Gain: 1}, PowerOfD{}}, {Prequal{D: 1}, Prequal{}}, {&Geometric{D: 1}, new(Geometric)},
 		{&Ring{Points: 1}, new(Ring)}, {ResourceLoad{DemandAt: 1}, ResourceLoad{}},
 	} {
 		require.NotEqual(t, p[0].Build(s), p[1].Build(s), "1 is not replaced")

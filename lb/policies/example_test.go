@@ -7,7 +7,7 @@ import (
 )
 
 func ExampleParse() {
-	p, err := policies.Parse("home-or-other:d=3,gain=1")
+	p, err := policies.Parse("power-of-d:d=3,gain=1")
 	fmt.Printf("%+v %v\n", p, err)
 	_, err = policies.Parse("stay:home=yes")
 	fmt.Println(err)

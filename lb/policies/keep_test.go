@@ -13,7 +13,7 @@ import (
 // Keep predicts what Pick does: that many connections stay, and the next one may go.
 func TestKeep(t *testing.T) {
 	for name, policy := range map[string]lb.Policy{
-		"default": HomeOrOther{}, "three hosts": HomeOrOther{D: 3, Gain: 4},
+		"default": PowerOfD{}, "three hosts": PowerOfD{D: 3, Gain: 4},
 		"least connections": LeastConnections{}, "least connections, gain": LeastConnections{Gain: 5},
 		"stay": Stay{},
 	} {
@@ -53,7 +53,7 @@ func TestKeep(t *testing.T) {
 func TestKeepOfADrainingHost(t *testing.T) {
 	s := table(0, 1, 90)
 	s.Hosts[0].Flags |= lb.Draining
-	require.Zero(t, HomeOrOther{}.Build(s).(lb.Keeper).Keep())
+	require.Zero(t, PowerOfD{}.Build(s).(lb.Keeper).Keep())
 	s.Hosts[1].Flags |= lb.Stale
-	require.Equal(t, math.MaxInt32, HomeOrOther{}.Build(s).(lb.Keeper).Keep())
+	require.Equal(t, math.MaxInt32, PowerOfD{}.Build(s).(lb.Keeper).Keep())
 }

@@ -16,14 +16,14 @@ import (
 //
 // Use it in small clusters while reports are younger than half a mean connection
 // lifetime. With ten hosts at load 0.9 and a report period of 0.5 lifetimes the mean
-// response is 2.5 service times, where [HomeOrOther] gives 3.1.
+// response is 2.5 service times, where [PowerOfD] gives 3.1.
 //
 // Do not use it when reports are older, or with many hosts: all choosers see the same
 // lowest host, and send their connections there. At 5 lifetimes the mean response is 4.8;
 // with a hundred hosts it is 13.2, which is worse than never redirecting. A Gain of 3
 // repairs much of that.
 type LeastConnections struct {
-	// Gain is the same as in [HomeOrOther], but 0 means 1, which is the rule of the paper:
+	// Gain is the same as in [PowerOfD], but 0 means 1, which is the rule of the paper:
 	// any gain is enough, and in a tie the connection stays.
 	Gain int
 }

@@ -19,10 +19,10 @@ var policies = []struct {
 	name  string
 	build func(p *params) lb.Policy
 }{
-	{"home-or-other", func(p *params) lb.Policy {
-		return HomeOrOther{D: p.integer("d", 2, 1, MaxD), Gain: gain(p, homeGain)}
+	{"power-of-d", func(p *params) lb.Policy {
+		return PowerOfD{D: p.integer("d", 2, 1, MaxD), Gain: gain(p, powerGain)}
 	}},
-	{"least", func(p *params) lb.Policy { return LeastConnections{Gain: gain(p, 1)} }},
+	{"least-connections", func(p *params) lb.Policy { return LeastConnections{Gain: gain(p, 1)} }},
 	{"random", func(*params) lb.Policy { return Random{} }},
 	{"rr", func(*params) lb.Policy { return new(RoundRobin) }},
 	{"smooth-rr", func(*params) lb.Policy { return new(SmoothRoundRobin) }},
@@ -104,7 +104,7 @@ func Names() []string {
 }
 
 // Parse returns the policy that spec describes: a name, or a name, a colon and parameters,
-// as in "least" or "home-or-other:d=3,gain=1". If the name or a parameter is wrong, the
+// as in "least-connections" or "power-of-d:d=3,gain=1". If the name or a parameter is wrong, the
 // error lists the valid ones. Every policy also takes slow-start, which is the Window of a
 // [SlowStart] around it; 0, the default, means none.
 //

@@ -11,13 +11,13 @@ import (
 
 func TestParse(t *testing.T) {
 	for spec, want := range map[string]lb.Policy{
-		"home-or-other":            HomeOrOther{D: 2, Gain: 2},
-		"home-or-other:gain=4":     HomeOrOther{D: 2, Gain: 4},
-		"home-or-other:gain=1":     HomeOrOther{D: 2, Gain: 1},
-		"least":                    LeastConnections{Gain: 1},
-		"least:gain=3":             LeastConnections{Gain: 3},
-		"home-or-other:d=3,gain=1": HomeOrOther{D: 3, Gain: 1},
-		"home-or-other:gain=2,d=8": HomeOrOther{D: 8, Gain: 2},
+		"power-of-d":               PowerOfD{D: 2, Gain: 2},
+		"power-of-d:gain=4":        PowerOfD{D: 2, Gain: 4},
+		"power-of-d:gain=1":        PowerOfD{D: 2, Gain: 1},
+		"least-connections":        LeastConnections{Gain: 1},
+		"least-connections:gain=3": LeastConnections{Gain: 3},
+		"power-of-d:d=3,gain=1":    PowerOfD{D: 3, Gain: 1},
+		"power-of-d:gain=2,d=8":    PowerOfD{D: 8, Gain: 2},
 		"rr":                       &RoundRobin{},
 		"random":                   Random{},
 		"smooth-rr":                &SmoothRoundRobin{},
@@ -43,7 +43,7 @@ func TestParse(t *testing.T) {
 		},
 		"prequal:q=0.6,d=8": Prequal{Q: 0.6, D: 8},
 		"peak-ewma:tau=2s":  &PeakEWMA{Tau: 2 * time.Second, D: 2},
-		"least:slow-start=30s": &SlowStart{
+		"least-connections:slow-start=30s": &SlowStart{
 			Policy: LeastConnections{Gain: 1}, Settled: LeastConnections{Gain: 1}, Window: 30 * time.Second,
 		},
 		"stay":  Stay{},
@@ -56,29 +56,29 @@ func TestParse(t *testing.T) {
 }
 
 func TestParseErrors(t *testing.T) {
-	const names = "home-or-other, least, random, rr, smooth-rr, " +
+	const names = "power-of-d, least-connections, random, rr, smooth-rr, " +
 		"rendezvous, maglev, ring, jump, bounded-load, geometric, affinity, " +
 		"stale-load, resource, prequal, peak-ewma, stay"
 	const slow = "slow-start (0s to 24h0m0s, default 0s)"
 	const gain = "gain (1 to 2147483647, default 1), " + slow
 	const home = "d (1 to 8, default 2), gain (1 to 2147483647, default 2), " + slow
 	for spec, want := range map[string]string{
-		"":                         `no policy "": there are ` + names,
-		"lest":                     `no policy "lest": there are ` + names,
-		"Least":                    `no policy "Least": there are ` + names,
-		"stay:x=1":                 `policy stay: no parameter "x": it takes ` + slow,
-		"home-or-other:d=9":        "policy home-or-other: d=9 is not a number from 1 to 8: it takes " + home,
-		"home-or-other:d=two":      "policy home-or-other: d=two is not a number from 1 to 8: it takes " + home,
-		"home-or-other:gain=0":     "policy home-or-other: gain=0 is not a number from 1 to 2147483647: it takes " + home,
-		"home-or-other:gain":       `policy home-or-other: "gain" is not of the form name=value: it takes ` + home,
-		"least:slow-start=30s,x=1": `policy least: no parameter "x": it takes ` + gain,
-		"least:gain=2,":            `policy least: "" is not of the form name=value: it takes ` + gain,
-		"least:gain=2,b=,a=":       `policy least: no parameter "a": it takes ` + gain,
-		"ring:by=ip":               "policy ring: by=ip is not conn or client or object: it takes points (1 to 10000, default 100), by (conn or client or object, default conn), " + slow,
-		"prequal:q=NaN":            "policy prequal: q=NaN is not a number from 0.01 to 1: it takes q (0.01 to 1, default 0.84), d (1 to 8, default 3), " + slow,
-		"peak-ewma:tau=10":         "policy peak-ewma: tau=10 is not a time from 1ms to 1h0m0s, such as 1.5s: it takes tau (1ms to 1h0m0s, default 10s), d (1 to 8, default 2), " + slow,
-		"stay:slow-start=-1s":      "policy stay: slow-start=-1s is not a time from 0s to 24h0m0s, such as 1.5s: it takes " + slow,
-		"least:gain=2,gain=3":      "policy least: gain is given twice: it takes " + gain,
+		"":                                     `no policy "": there are ` + names,
+		"lest":                                 `no policy "lest": there are ` + names,
+		"Least":                                `no policy "Least": there are ` + names,
+		"stay:x=1":                             `policy stay: no parameter "x": it takes ` + slow,
+		"power-of-d:d=9":                       "policy power-of-d: d=9 is not a number from 1 to 8: it takes " + home,
+		"power-of-d:d=two":                     "policy power-of-d: d=two is not a number from 1 to 8: it takes " + home,
+		"power-of-d:gain=0":                    "policy power-of-d: gain=0 is not a number from 1 to 2147483647: it takes " + home,
+		"power-of-d:gain":                      `policy power-of-d: "gain" is not of the form name=value: it takes ` + home,
+		"least-connections:slow-start=30s,x=1": `policy least-connections: no parameter "x": it takes ` + gain,
+		"least-connections:gain=2,":            `policy least-connections: "" is not of the form name=value: it takes ` + gain,
+		"least-connections:gain=2,b=,a=":       `policy least-connections: no parameter "a": it takes ` + gain,
+		"ring:by=ip":                           "policy ring: by=ip is not conn or client or object: it takes points (1 to 10000, default 100), by (conn or client or object, default conn), " + slow,
+		"prequal:q=NaN":                        "policy prequal: q=NaN is not a number from 0.01 to 1: it takes q (0.01 to 1, default 0.84), d (1 to 8, default 3), " + slow,
+		"peak-ewma:tau=10":                     "policy peak-ewma: tau=10 is not a time from 1ms to 1h0m0s, such as 1.5s: it takes tau (1ms to 1h0m0s, default 10s), d (1 to 8, default 2), " + slow,
+		"stay:slow-start=-1s":                  "policy stay: slow-start=-1s is not a time from 0s to 24h0m0s, such as 1.5s: it takes " + slow,
+		"least-connections:gain=2,gain=3":      "policy least-connections: gain is given twice: it takes " + gain,
 	} {
 		p, err := Parse(spec)
 		require.EqualError(t, err, want, spec)

@@ -26,7 +26,7 @@ import (
 type PeakEWMA struct {
 	// Tau is the time after which a latency's influence has fallen to 1/e. 0 means 10 s.
 	Tau time.Duration
-	// D is the number of hosts compared, as in [HomeOrOther]; 0 means 2.
+	// D is the number of hosts compared, as in [PowerOfD]; 0 means 2.
 	D int
 
 	mu    sync.Mutex

@@ -141,16 +141,16 @@ func TestAgainstOracle(t *testing.T) {
 		policy lb.Policy
 		oracle func(s *lb.Snapshot) odds
 	}{
-		{"home-or-other", HomeOrOther{}, func(s *lb.Snapshot) odds { return drawn(s, 2, 1) }},
-		{"home-or-other any", HomeOrOther{Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 2, 0) }},
-		{"home-or-other 3", HomeOrOther{Gain: 4}, func(s *lb.Snapshot) odds { return drawn(s, 2, 3) }},
-		{"power of 1", HomeOrOther{D: 1, Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 1, 0) }},
-		{"power of 2", HomeOrOther{Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 2, 0) }},
-		{"power of 3", HomeOrOther{D: 3, Gain: 2}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
-		{"power of all", HomeOrOther{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
-		{"home or two others", HomeOrOther{D: 3}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
+		{"power-of-d", PowerOfD{}, func(s *lb.Snapshot) odds { return drawn(s, 2, 1) }},
+		{"power-of-d any", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 2, 0) }},
+		{"power-of-d 3", PowerOfD{Gain: 4}, func(s *lb.Snapshot) odds { return drawn(s, 2, 3) }},
+		{"power of 1", PowerOfD{D: 1, Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 1, 0) }},
+		{"power of 2", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 2, 0) }},
+		{"power of 3", PowerOfD{D: 3, Gain: 2}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
+		{"power of all", PowerOfD{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
+		{"home or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
 		{"random", Random{}, weighted},
-		{"least", LeastConnections{}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
+		{"least-connections", LeastConnections{}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
 		{"least 2", LeastConnections{Gain: 3}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 2) }},
 		{"stay", Stay{}, func(s *lb.Snapshot) odds { return among(s, nil, 0) }},
 	} {
@@ -205,7 +205,7 @@ func TestPickDependsOnFlowAlone(t *testing.T) {
 }
 
 func TestWeightsShareInProportion(t *testing.T) {
-	for policy, p := range map[string]lb.Policy{"least": LeastConnections{}, "d=3": HomeOrOther{D: 3, Gain: 1}} {
+	for policy, p := range map[string]lb.Policy{"least-connections": LeastConnections{}, "d=3": PowerOfD{D: 3, Gain: 1}} {
 		t.Run(policy, func(t *testing.T) {
 			s, rnd := table(-1, 0, 0, 0), seeded(22)
 			s.Hosts[0].Weight, s.Hosts[1].Weight, s.Hosts[2].Weight = 1, 2, 3

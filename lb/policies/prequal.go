@@ -23,14 +23,14 @@ import (
 // others. The slowest responses take half as long as with weighted round robin.
 //
 // Do not use it if latencies change faster than they are reported. A server that fails fast
-// misleads it, so check its health. If you know how fast your hosts are, [HomeOrOther] with
+// misleads it, so check its health. If you know how fast your hosts are, [PowerOfD] with
 // weights is as good.
 type Prequal struct {
 	// Q is the quantile, from 0 to 1; useful from 0.6 to 0.9. 0, like NaN, means 0.84,
 	// which is 2^-0.25. A negative Q makes nearly all hosts hot, so that only the requests
 	// in flight decide.
 	Q float64
-	// D is the number of hosts compared, as in [HomeOrOther]; 0 means 3.
+	// D is the number of hosts compared, as in [PowerOfD]; 0 means 3.
 	D int
 }
 

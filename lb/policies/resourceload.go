@@ -33,7 +33,7 @@ type ResourceLoad struct {
 	DemandAt uint16
 	// Headroom is the share of each resource that connections must leave free.
 	Headroom float32
-	// D is the number of hosts compared, as in [HomeOrOther]; 0 means 2. [EveryHost]
+	// D is the number of hosts compared, as in [PowerOfD]; 0 means 2. [EveryHost]
 	// compares all. If none of the D hosts has room for one more connection, all hosts are
 	// compared.
 	D int

@@ -88,7 +88,7 @@ func (c *cluster) second(p lb.Policy) []int {
 // its fair part plus a burst of four, neither during the ramp nor at its end. What H5 gets
 // must not jump when H6 joins.
 func TestNewHostIsNotFlooded(t *testing.T) {
-	for name, inner := range map[string]lb.Policy{"least": LeastConnections{}, "d=2": HomeOrOther{Gain: 1}, "d=8": HomeOrOther{D: 8, Gain: 1}} {
+	for name, inner := range map[string]lb.Policy{"least-connections": LeastConnections{}, "d=2": PowerOfD{Gain: 1}, "d=8": PowerOfD{D: 8, Gain: 1}} {
 		t.Run(name, func(t *testing.T) {
 			c, p := &cluster{now: time.Hour}, &SlowStart{Policy: inner}
 			for range 4 {
@@ -164,7 +164,7 @@ func TestSlowStartBoundHoldsConcurrently(t *testing.T) {
 // If a whole cluster starts, or a host is alone, there is no slow start, since no other
 // host is warm. And this host serves clients that dial it.
 func TestSlowStartIsRelative(t *testing.T) {
-	inner := HomeOrOther{Gain: 1}.Build(table(0, 0, 0))
+	inner := PowerOfD{Gain: 1}.Build(table(0, 0, 0))
 	for name, s := range map[string]*lb.Snapshot{"all young": table(-1, 1, 2, 3), "alone": table(-1, 5), "own": table(0, 0, 0)} {
 		for i := range s.Hosts {
 			s.Hosts[i].Since = 10*time.Second + time.Duration(i)*100*time.Millisecond
@@ -172,7 +172,7 @@ func TestSlowStartIsRelative(t *testing.T) {
 		if name == "own" {
 			s.Hosts[1].Since = 0
 		}
-		require.IsType(t, inner, (&SlowStart{Policy: HomeOrOther{Gain: 1}}).Build(s), name)
+		require.IsType(t, inner, (&SlowStart{Policy: PowerOfD{Gain: 1}}).Build(s), name)
 	}
 }
 
@@ -243,7 +243,7 @@ func TestSlowStartSpreadsTheRest(t *testing.T) {
 }
 
 func TestSlowStartForgets(t *testing.T) {
-	p := &SlowStart{Policy: HomeOrOther{Gain: 1}}
+	p := &SlowStart{Policy: PowerOfD{Gain: 1}}
 	s := table(-1, 9, 9, 0)
 	s.Hosts[2].Since = 1
 	p.Build(s)

@@ -24,7 +24,7 @@ import (
 // two random choices give 5.1 and the lowest in the table 23.5. At 50 lifetimes it is
 // 7.4 and 6.6, against 12.5. It is never worse than random choice.
 //
-// It sends nearly all connections away, while [HomeOrOther] keeps most. Service and Period
+// It sends nearly all connections away, while [PowerOfD] keeps most. Service and Period
 // must be about right. If reports are fresh, [LeastConnections] is better.
 type StaleLoad struct {
 	// Rule is how the connections of a report period are spread. Default BasicLI.

@@ -251,7 +251,7 @@ func explain(client string) []object {
 		for i, id := range hosts {
 			candidates = append(candidates, object{"id": id, "connections": 14 - i, "weight": 100, "state": "up", "age_seconds": .2, "eligible": true})
 		}
-		f["why"] = object{"known": true, "policy": "HomeOrOther", "text": fmt.Sprintf("%v had 10 connections, and %v had 14", f["served"], f["dialled"]), "candidates": candidates}
+		f["why"] = object{"known": true, "policy": "PowerOfD", "text": fmt.Sprintf("%v had 10 connections, and %v had 14", f["served"], f["dialled"]), "candidates": candidates}
 		list = append(list, f)
 	}
 	return list

@@ -66,7 +66,7 @@ func TestEveryScenarioRuns(t *testing.T) {
 
 func TestInvalidScenarioIsNamed(t *testing.T) {
 	c := &queueCheck{source: "figure 1", what: "p2", scenario: methods["p2"].withGain(0).scenario(10, 0.9, 1)}
-	require.ErrorContains(t, validate([]check{c}), "figure 1 p2: policy home-or-other: gain=0")
+	require.ErrorContains(t, validate([]check{c}), "figure 1 p2: policy power-of-d: gain=0")
 }
 
 func TestParseCell(t *testing.T) {

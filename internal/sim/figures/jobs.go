@@ -20,7 +20,7 @@ import (
 func concat(lists ...[]jobTable) []jobTable { return slices.Concat(lists...) }
 
 func uniform(d int) func() lb.Policy {
-	return func() lb.Policy { return policies.HomeOrOther{D: d, Gain: 1} }
+	return func() lb.Policy { return policies.PowerOfD{D: d, Gain: 1} }
 }
 
 func ring(d, points int, ties policies.Ties) func() lb.Policy {

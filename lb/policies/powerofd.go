@@ -7,10 +7,10 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// HomeOrOther is the default policy. It compares D hosts: this host, whose count is exact,
-// and random others. The connection goes to another host only if that saves at least Gain
-// connections. If this host may not get connections, the lightest of D random peers gets
-// it; if no peer may, the connection stays.
+// PowerOfD is the power of d choices, and the default policy. It compares D hosts: this
+// host, whose count is exact, and random others. The connection goes to another host only
+// if that saves at least Gain connections. If this host may not get connections, the
+// lightest of D random peers gets it; if no peer may, the connection stays.
 //
 // Sources: Azar, Broder, Karlin and Upfal, "Balanced Allocations", SIAM J. Comput. 29(1),
 // 1999, and Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000. Two
@@ -28,9 +28,9 @@ import (
 // service times instead of 3.2 at one lifetime), and hands over more. With older reports
 // and a large D many choosers agree on the same host.
 //
-// [LeastConnections] is better if reports are fresh and hosts few, since HomeOrOther finds
+// [LeastConnections] is better if reports are fresh and hosts few, since PowerOfD finds
 // an idle peer only by luck. Hashing is better if servers keep caches.
-type HomeOrOther struct {
+type PowerOfD struct {
 	// D is the number of hosts compared, including this host; 0 means 2. More than MaxD
 	// counts as MaxD, and more than there are hosts counts as all.
 	D int
@@ -45,22 +45,22 @@ type HomeOrOther struct {
 // pick needs no memory beyond its stack. More than eight choices would hardly help.
 const MaxD = 8
 
-const homeGain = 2
+const powerGain = 2
 
 // Build implements [lb.Policy].
-func (p HomeOrOther) Build(s *lb.Snapshot) lb.Picker {
+func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker {
 	c := candidatesOf(s)
-	return &homeOrOther{c, c.others(p.D), margin(p.Gain, homeGain), c.lightestPeer(0).host}
+	return &powerOfD{c, c.others(p.D), margin(p.Gain, powerGain), c.lightestPeer(0).host}
 }
 
-type homeOrOther struct {
+type powerOfD struct {
 	candidates
 	draw   int
 	margin int64
 	least  int // the peer that was the lightest when the snapshot was made; -1 without a peer
 }
 
-func (p *homeOrOther) Pick(f lb.Flow, _ time.Duration) lb.Choice {
+func (p *powerOfD) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	var set [MaxD]int32
 	d, best := draws(f.Conn), lightest{host: -1}
 	some := d.subset(p.draw, len(p.peers), &set)
@@ -73,7 +73,7 @@ func (p *homeOrOther) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 
 // Keep implements [lb.Keeper]. Any peer may be drawn, so it compares with the lightest one. Another
 // one may be lighter by now, but only by connections that have ended since the snapshot.
-func (p *homeOrOther) Keep() int {
+func (p *powerOfD) Keep() int {
 	best := lightest{host: -1}
 	if p.least >= 0 {
 		best.offer(p.least, &p.hosts[p.least], new(draws))
