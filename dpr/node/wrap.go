@@ -11,7 +11,7 @@ import (
 )
 
 // Wrap counts the connections that ln accepts as this host's load, from Accept to Close. Use it with
-// nodes from [New]; [Listen] calls it for you. If the kernel already counts connections as they open and
+// nodes from [New]. If the kernel already counts connections as they open and
 // close, Wrap returns ln.
 //
 // ln must listen at all addresses of the host, as net.Listen("tcp", ":80") does, because connections
