@@ -55,6 +55,7 @@ func newWatch(t *Timeouts, confirm bool) *watch {
 type questions struct {
 	mu   sync.Mutex
 	list []tracking.Question
+	own  []flowtable.Key // for this host's sockets
 }
 
 // room returns how many more questions fit.
@@ -82,8 +83,13 @@ func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
 		return flowtable.Class(Established), true // nobody says otherwise
 	case last:
 		return entry.Class(), false
-	case p != nil && entry.Flags()&denied == 0 && due(state, entry.Waits()):
+	case entry.Flags()&denied != 0 || !due(state, entry.Waits()):
+	case p != nil:
 		e.ask(p, entry, now)
+	case entry.Peer() == 0 && e.cfg.Steering != nil:
+		e.questions.mu.Lock()
+		e.questions.own = append(e.questions.own, entry.Key)
+		e.questions.mu.Unlock()
 	}
 	return entry.Class(), true
 }
@@ -96,6 +102,73 @@ func due(s FlowState, rounds uint16) bool {
 		return rounds <= 2 || rounds%4 == 0
 	}
 	return rounds&(rounds-1) == 0 || rounds >= 256 && rounds%16 == 0
+}
+
+// askSockets looks up the flows of this host that are due in its sockets. After an error they are asked about
+// again.
+func (e *Engine) askSockets(now time.Time) {
+	e.questions.mu.Lock()
+	keys := e.questions.own
+	e.questions.own = nil
+	e.questions.mu.Unlock()
+	lives, _ := e.lookUpSockets(keys)
+	for i, life := range lives {
+		shard, entry := e.table.Find(&keys[i])
+		if entry != nil && entry.Peer() == 0 {
+			e.applyLife(e.view.Load(), shard, entry, life, e.millis(now))
+		}
+		shard.Unlock()
+	}
+}
+
+// lookUpSockets returns the states of the sockets of flows in the table.
+func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.Life, error) {
+	if len(keys) == 0 {
+		return nil, nil
+	}
+	inner := make([]Ends, len(keys))
+	for i := range keys {
+		inner[i] = e.findInner(&keys[i])
+	}
+	return e.cfg.Steering.Lives(inner)
+}
+
+// Lives sets lives[i] to the state of the connection flows[i], which a peer has redirected here.
+func (e control) Lives(flows []tracking.Question, lives []tracking.Life) error {
+	var doubtful []flowtable.Key
+	var at []int
+	v := e.view.Load()
+	for i, f := range flows {
+		key, _ := v.keyOf(TCP, f.Client, f.Dialled) // no flow has the zero key
+		shard, entry := e.table.Find(&key)
+		life, sure := lifeOf(entry)
+		shard.Unlock()
+		lives[i] = life
+		if !sure && e.cfg.Steering != nil {
+			doubtful, at = append(doubtful, key), append(at, i)
+		}
+	}
+	found, err := e.lookUpSockets(doubtful)
+	for i, life := range found {
+		lives[at[i]] = life
+	}
+	return err
+}
+
+// lifeOf returns what an entry, which may be nil, says about a connection that this host serves.
+func lifeOf(entry *flowtable.Entry) (life tracking.Life, sure bool) {
+	if entry == nil || entry.Peer() != 0 {
+		return tracking.Gone, true
+	}
+	switch FlowState(entry.Class()) {
+	case Embryonic:
+		return tracking.Opening, true
+	case Closed:
+		return tracking.Gone, entry.Flags()&denied != 0
+	case Established:
+		return tracking.Open, entry.Flags()&counted != 0
+	}
+	return tracking.Open, false
 }
 
 func (e *Engine) ask(p *peer, entry *flowtable.Entry, now time.Duration) {

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -165,4 +166,17 @@ func (o *ownCount) underWay(gap int32, now time.Duration) int32 {
 		o.floor.Store(gap)
 	}
 	return max(gap-o.floor.Load(), gap-o.last.Load(), 0)
+}
+
+// Served returns the counts of the service's flows in the table that this host serves.
+func (e control) Served(service string) tracking.Sockets {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	here := &e.stateOf(service).here
+	return tracking.Sockets{Live: &here.open, Opened: &here.opened}
+}
+
+// Lasting returns the number of flows in the table that cannot be evicted.
+func (e control) Lasting() int {
+	return e.table.Count(flowtable.Class(Established)) + e.table.Count(flowtable.Class(UDPFlow))
 }

@@ -28,14 +28,14 @@ type decider struct {
 
 // decide gives the packet its verdict by its flow's entry. The shard is locked.
 func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
-	if p.Peer != 0 {
-		d.served(p, j, shard, entry)
+	if d.view.isRedirected(p, j.key.Addr) {
+		d.serveRedirected(p, j, shard, entry)
 		return
 	}
 	gone := entry != nil && d.lost(PeerID(entry.Peer()))
 	if entry != nil && !gone && !reopens(entry, j.hdr) && !d.stuck(j, entry) {
 		d.tracker.track(shard, entry, j.hdr)
-		d.out.hand(p, j, PeerID(entry.Peer()))
+		d.out.route(p, j, entry)
 		return
 	}
 	if entry != nil {
@@ -45,12 +45,12 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		d.count[peerGone]++
 	}
 	switch {
-	case j.hdr.Proto != header.ProtoTCP || opens(j.hdr):
+	case opensFlow(j.hdr):
 		d.open(p, j, shard)
 	case gone:
 		d.out.disown(p, j.hdr)
 	default:
-		d.unknown(p, j)
+		d.unknown(p, j, shard)
 	}
 }
 
@@ -72,37 +72,21 @@ func (d *decider) stuck(j *job, entry *flowtable.Entry) bool {
 	return moves && j.service.fails(d.view, PeerID(entry.Peer()))
 }
 
-// served serves a packet that a peer redirected, and follows its flow in order to count it. UDP
-// flows always have an entry, since no socket tells how many there are; for TCP see redirectedIn.
-func (d *decider) served(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
-	p.Verdict = Local
-	if entry != nil && !reopens(entry, j.hdr) {
-		d.tracker.track(shard, entry, j.hdr)
-		return
-	}
-	if entry != nil {
-		shard.Delete(entry)
-	}
-	if j.hdr.Proto != header.ProtoTCP {
-		j.service.count.in.Add(1)
-	} else if !opens(j.hdr) {
-		return
-	}
-	d.bind(j, shard, 0)
-}
-
 // unknown decides about a TCP packet that opens no connection and has no entry. Unless
 // the Offload knows the flow, the packet goes to the local stack, which answers with a
 // reset.
-func (d *decider) unknown(p *Packet, j *job) {
-	if o := d.engine.cfg.Offload; o != nil {
-		if f := carriable(j); o.Find(&f) {
-			d.out.hand(p, j, f.Peer)
-			return
-		}
+func (d *decider) unknown(p *Packet, j *job, shard *flowtable.Shard) {
+	o := d.engine.cfg.Offload
+	if o == nil {
+		d.count[unknownFlow]++
+		d.admit(p, j, shard, nil)
+		return
 	}
-	d.count[unknownFlow]++
-	p.Verdict = Local
+	f := carriable(j)
+	if !o.Find(&f) {
+		d.count[unknownFlow]++
+	}
+	d.out.hand(p, j, f.Peer)
 }
 
 // open decides about a SYN, or the first datagram of a UDP flow. It asks the policy and binds
@@ -114,16 +98,16 @@ func (d *decider) open(p *Packet, j *job, shard *flowtable.Shard) {
 		d.out.refuse(p, j.hdr)
 		return
 	}
-	var repeated, bound bool
-	// TCP flows that this host serves need no Offload: the kernel has their sockets.
-	if d.engine.cfg.Offload != nil && (peer != 0 || j.hdr.Proto != header.ProtoTCP) {
-		peer, repeated, bound = d.bindInKernel(j, peer)
-	}
-	if !bound && !d.bind(j, shard, peer) {
-		d.count[tableFull]++
+	var repeated bool
+	if d.engine.cfg.Offload != nil {
+		peer, repeated = d.offload(j, shard, peer)
+		d.out.hand(p, j, peer)
+	} else if entry := d.redirect(j, shard, peer); entry != nil {
+		d.out.route(p, j, entry)
+	} else {
 		peer = 0
+		d.admit(p, j, shard, nil)
 	}
-	d.out.hand(p, j, peer)
 	switch {
 	case repeated: // the flow was counted at its first packet
 	case peer == 0:
@@ -152,7 +136,7 @@ func (d *decider) choose(j *job) (peer PeerID, refused bool) {
 		if to == nil || to.has(netip.AddrFrom16(j.hdr.Src)) {
 			return 0, refused
 		}
-		if j.service.serves(to, netip.AddrFrom16(j.hdr.Dst)) {
+		if dst := netip.AddrFrom16(j.hdr.Dst); j.service.serves(to, dst) && d.reaches(to, j.service, dst) {
 			return peer, false
 		}
 		flow.Conn = flow.Conn*0x9e3779b97f4a7c15 + 1 // most policies draw their lots from it
@@ -223,17 +207,29 @@ func (c *choice) survive() {
 	}
 }
 
-// bindInKernel gives a new flow to the Offload, and returns who serves it. If the packet is
-// repeated, the Offload has the flow already, and the earlier choice stands. It fails if the
-// Offload is full.
-func (d *decider) bindInKernel(j *job, peer PeerID) (serves PeerID, repeated, ok bool) {
-	f := carriable(j)
-	f.Peer = peer
-	if repeated, ok = d.engine.cfg.Offload.Carry(&f); !ok {
+// offload gives a new flow to the Offload, and returns who serves it. If the packet is repeated, the Offload
+// has the flow already, and the earlier choice stands.
+func (d *decider) offload(j *job, shard *flowtable.Shard, peer PeerID) (serves PeerID, repeated bool) {
+	// TCP flows that this host serves need no Offload: the kernel has their sockets.
+	if peer != 0 || j.hdr.Proto != header.ProtoTCP {
+		f := carriable(j)
+		f.Peer = peer
+		repeated, ok := d.engine.cfg.Offload.Carry(&f)
+		if ok {
+			return f.Peer, repeated
+		}
 		d.count[tableFull]++
-		return 0, false, false
 	}
-	return f.Peer, repeated, true
+	start := firstOf(j.hdr, 0)
+	if j.hdr.Proto == header.ProtoTCP {
+		start.Class = flowtable.Class(Staying)
+	}
+	if entry := shard.Insert(j.key, *j.hash, d.millis, &start); entry != nil {
+		d.view.begin(entry)
+	} else {
+		d.count[tableFull]++
+	}
+	return 0, false
 }
 
 // carriable describes a packet's flow for the Offload.
@@ -242,31 +238,45 @@ func carriable(j *job) tracking.Carried {
 	return tracking.Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq}
 }
 
-// bind adds the flow to the table. It fails if the table is full.
-func (d *decider) bind(j *job, shard *flowtable.Shard, peer PeerID) bool {
-	state, counts := d.firstState(j.hdr, peer), d.view.counts(j.key.Service, peer)
-	start := flowtable.Start{
-		Class: flowtable.Class(state), Peer: uint32(peer), ISN: j.hdr.Seq, Seq: j.hdr.Seq + segmentLen(j.hdr),
+// redirect binds a new flow to a peer. It returns nil if this host is to serve the flow after all.
+func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID) *flowtable.Entry {
+	to, h := d.view.peer(peer), j.hdr
+	if to == nil {
+		return nil
 	}
-	if counts != nil {
-		start.Flags = counted
+	// While this SYN waited for the engine, the kernel may have served a copy.
+	if s := d.engine.cfg.Steering; s != nil && opens(h) && s.Occupied(Ends{Client: h.Source(), Frontend: h.Destination()}, false) {
+		return nil
 	}
-	if shard.Insert(j.key, *j.hash, d.millis, &start) == nil {
-		return false
+	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, peer)}
+	if server, isBackend := to.server(j.service.Name, h.Destination().Addr()); isBackend && !d.takeSourcePort(&f, h.Proto, server) {
+		d.count[tableFull]++
+		return nil
 	}
-	counts.add(1)
-	return true
+	entry := d.insert(&f)
+	if entry != nil {
+		d.view.begin(entry)
+	}
+	return entry
 }
 
-// firstState returns the state of a flow that begins with this packet.
-func (d *decider) firstState(h *header.Packet, peer PeerID) FlowState {
-	switch {
-	case h.Proto != header.ProtoTCP:
-		return UDPNew
-	case peer == 0 && d.engine.cfg.Offload != nil: // the kernel knows its own sockets better
-		return Staying
+// reaches reports whether a flow that was dialled at an address can get to a peer's server.
+func (d *decider) reaches(to *peer, s *service, frontend netip.Addr) bool {
+	if len(to.servers) == 0 || d.engine.cfg.Offload != nil {
+		return true
 	}
-	return Embryonic
+	server, hasServer := to.server(s.Name, frontend)
+	_, hasSource := d.engine.cfg.NAT.Source(server.Addr())
+	return hasServer && hasSource
+}
+
+// firstOf returns the entry of a flow that begins with this packet.
+func firstOf(h *header.Packet, peer PeerID) flowtable.Start {
+	state := Embryonic
+	if h.Proto != header.ProtoTCP {
+		state = UDPNew
+	}
+	return flowtable.Start{Class: flowtable.Class(state), Peer: uint32(peer), ISN: h.Seq, Seq: h.Seq + segmentLen(h)}
 }
 
 // keep lets the Offload leave connections to this host without asking: as many as the

@@ -30,12 +30,16 @@ type extras struct {
 
 // An extra is one packet that waits.
 type extra struct {
-	data    []byte
-	key     flowtable.Key
-	from    PeerID
-	to      PeerID // as returned by firstWent
-	ready   bool
-	expires time.Duration
+	data   []byte
+	key    flowtable.Key
+	course course // that of the first fragment, once it has come
+	// A piece of a packet that was fragmented is finished: it has its verdict, peer and way.
+	finished bool
+	verdict  Verdict
+	peer     PeerID
+	way      Way
+	ready    bool
+	expires  time.Duration
 }
 
 // add returns room for one more packet, or nil if too many wait already.
@@ -75,7 +79,7 @@ func (x *extras) expire(now time.Duration) (lost int) {
 }
 
 // release lets the packets go that waited for the key.
-func (x *extras) release(key flowtable.Key, to PeerID, now time.Duration) {
+func (x *extras) release(key flowtable.Key, c *course, now time.Duration) {
 	if x.held.Load() == 0 {
 		return
 	}
@@ -83,16 +87,16 @@ func (x *extras) release(key flowtable.Key, to PeerID, now time.Duration) {
 	defer x.mu.Unlock()
 	for i := range x.list[:x.n] {
 		if s := &x.list[i]; !s.ready && s.key == key && s.expires > now {
-			s.ready, s.to = true, to
+			s.ready, s.course = true, *c
 			x.held.Add(-1)
 			x.ready.Add(1)
 		}
 	}
 }
 
-// take copies a packet that can go into p, and says where it goes. It fails if there is
-// none.
-func (x *extras) take(p *Packet, to *PeerID) bool {
+// take copies a packet that can go into p. Unless it is finished, c says where it goes. take fails if there
+// is none.
+func (x *extras) take(p *Packet, c *course) (finished, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for i := x.n - 1; i >= 0; i-- {
@@ -100,13 +104,14 @@ func (x *extras) take(p *Packet, to *PeerID) bool {
 		if !s.ready {
 			continue
 		}
-		p.Off, p.Len, p.GSO, p.Peer, *to = Headroom, 0, GSO{}, s.from, s.to
+		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Way: s.way, Verdict: s.verdict}
+		*c, finished = s.course, s.finished
 		if Headroom+len(s.data) <= len(p.Buf) {
 			p.Len = copy(p.Buf[Headroom:], s.data)
 		}
 		x.remove(i)
 		x.ready.Add(-1)
-		return true
+		return finished, true
 	}
-	return false
+	return false, false
 }

@@ -18,8 +18,7 @@ type FlowInfo struct {
 	// Client is the client's address and port, Dialled the address and port that it
 	// dialled.
 	Client, Dialled netip.AddrPort
-	// Inner has the ends that the server sees, if this host serves the flow and translates flows;
-	// otherwise it is zero.
+	// Inner has the ends that the server sees, if this host knows them; otherwise it is zero.
 	Inner Ends
 	// State is how far the flow has come.
 	State FlowState
@@ -48,6 +47,9 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 		}
 		for entry := range e.table.All() {
 			f, ok := e.view.Load().flow(&entry, e.millis(now))
+			if ok && e.hasInnerEnds(PeerID(entry.Peer()), entry.Flags()) {
+				f.Inner = e.findInner(&entry.Key)
+			}
 			f.Idle += time.Duration(entry.Waits()) * w.every[entry.Class()]
 			if ok && !yield(f) {
 				return
@@ -67,10 +69,10 @@ func (v *view) carried(f *tracking.Carried) FlowInfo {
 	return flow
 }
 
-// flow describes an entry. It fails for fragments, and for flows of removed services.
+// flow describes an entry. It fails for fragments, probes and for flows of removed services.
 func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	index := int(e.Key.Service)
-	if index >= len(v.services) || v.services[index] == nil {
+	if index >= len(v.services) || v.services[index] == nil || e.Flags()&probe != 0 {
 		return FlowInfo{}, false
 	}
 	f := FlowInfo{
@@ -89,15 +91,25 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	return f, true
 }
 
-// Enter adds a flow that f.Peer says it serves for this host. This host has lost its own
-// record of it, or answers for the host that handed it over. Set Proto, Client, Dialled and
-// State of f, too. A known flow stays as it is, unless no peer has confirmed it yet: if the
-// peer lost the client's SYN, the client may have come in by another host since. Enter
-// fails if there is no such service or peer, or no room.
+// findInner returns the inner ends of a flow that has some, or zero ends if it is gone.
+func (e *Engine) findInner(key *flowtable.Key) Ends {
+	shard, entry := e.table.Find(key)
+	defer shard.Unlock()
+	if entry == nil || !e.hasInnerEnds(PeerID(entry.Peer()), entry.Flags()) {
+		return Ends{}
+	}
+	return e.view.Load().innerEnds(e.table.Twin(entry))
+}
+
+// Enter adds a flow that has begun without this engine: an earlier one had it, this host answers for the
+// one that redirected it, or the kernel has served it. Set Proto, Client, Dialled, State and Peer of f, and
+// Inner if the flow is translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if
+// that peer lost the client's SYN, the client may have come in by another host since. Enter
+// fails if there is no such service or peer, if another flow has the inner ends, or if there is no room.
 func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
-	v := e.view.Load()
-	key, service := v.keyOf(f.Proto, f.Client, f.Dialled)
-	if service == nil || v.peer(f.Peer) == nil {
+	c := call{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
+	key, service := c.view.keyOf(f.Proto, f.Client, f.Dialled)
+	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {
 		return false
 	}
 	f.Service = service.Name
@@ -107,17 +119,25 @@ func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
 	}
 	shard, entry := e.table.Find(&key)
 	defer shard.Unlock()
-	if entry != nil && (PeerID(entry.Peer()) == f.Peer || confirmed(FlowState(entry.Class()))) {
+	if entry != nil && (PeerID(entry.Peer()) == f.Peer || f.Peer == 0 || confirmed(FlowState(entry.Class()))) {
 		return true
 	}
 	if entry != nil {
 		shard.Delete(entry)
 	}
-	// The next sequence number is unknown, so only the serving host can say when the flow
-	// ends.
-	start := flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: leapt}
-	if entry = shard.Insert(&key, e.table.Hash(&key), e.millis(now), &start); entry != nil {
-		v.begin(entry)
+	// The next sequence number is unknown, so only the server can say when the flow ends.
+	flow := newFlow{shard: shard, key: &key, hash: e.table.Hash(&key)}
+	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: leapt}
+	inner := Ends{Client: f.Client, Frontend: f.Dialled}
+	if f.Inner.Client.IsValid() && f.Inner != inner {
+		inner, flow.start.Flags = f.Inner, leapt|translated
+	}
+	if e.hasInnerEnds(f.Peer, flow.start.Flags) && !c.takeEnds(&flow, f.Proto, inner) {
+		return false
+	}
+	entry = c.insert(&flow)
+	if entry != nil && (f.State != Closing || f.Peer != 0) {
+		c.view.begin(entry)
 	}
 	return entry != nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,6 +28,9 @@ type Router struct {
 	// resets, and packets to be transmitted. It must be safe for concurrent use, and accept
 	// super-frames and partial checksums. Nil drops them.
 	Replies Writer
+	// Link leads to the peers whose Way is ByLink, as a raw socket of package dpr/raw does. Without it their
+	// packets go to the Uplinks. Run reads from it, too, and closes it.
+	Link Device
 	// Beat, if not nil, is called four times a second as long as the router works: it pauses
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
@@ -47,7 +51,7 @@ func (r *Router) Run(ctx context.Context) error {
 	defer cancel(nil)
 	var wg sync.WaitGroup
 	var loops []*progress
-	for _, devices := range [][]Device{r.Devices, r.Uplinks} {
+	for _, devices := range r.all() {
 		for i, d := range devices {
 			batches := new(progress)
 			loops = append(loops, batches)
@@ -111,23 +115,57 @@ func (r *Router) tick(ctx context.Context, loops []*progress) {
 	}
 }
 
+// all returns the devices of each kind.
+func (r *Router) all() [][]Device {
+	if r.Link == nil {
+		return [][]Device{r.Devices, r.Uplinks}
+	}
+	return [][]Device{r.Devices, r.Uplinks, {r.Link}}
+}
+
 func (r *Router) close() {
-	for _, d := range append(append([]Device(nil), r.Devices...), r.Uplinks...) {
+	for _, d := range slices.Concat(r.all()...) {
 		d.Close()
 	}
 }
 
-// paths are the destinations of the packets from one queue, by verdict.
-type paths struct {
-	local, forward, reply Writer
-}
+// A path is a kind of destination.
+type path uint8
+
+const (
+	toDevice path = iota
+	toUplink
+	toLink
+	toNetwork
+	nowhere
+)
+
+// paths are the destinations of the packets from one queue. Packets for a nil one are dropped.
+type paths [nowhere]Writer
 
 func (r *Router) paths(i int) paths {
-	p := paths{local: r.Devices[i%len(r.Devices)], reply: r.Replies}
+	p := paths{toDevice: r.Devices[i%len(r.Devices)], toNetwork: r.Replies}
 	if len(r.Uplinks) > 0 {
-		p.forward = r.Uplinks[i%len(r.Uplinks)]
+		p[toUplink], p[toLink] = r.Uplinks[i%len(r.Uplinks)], r.Uplinks[i%len(r.Uplinks)]
+	}
+	if r.Link != nil {
+		p[toLink] = r.Link
 	}
 	return p
+}
+
+func pathOf(p *Packet) path {
+	switch {
+	case p.Verdict == Local, p.Verdict == Pass:
+		return toDevice
+	case p.Verdict == Forward && p.Way == ByLink:
+		return toLink
+	case p.Verdict == Forward:
+		return toUplink
+	case p.Verdict == Reply, p.Verdict == Transmit:
+		return toNetwork
+	}
+	return nowhere
 }
 
 // loop reads from one device until it fails.
@@ -136,7 +174,7 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 	sorted := make([]Packet, 0, maxBatch)
 	for {
 		for i := range pkts {
-			pkts[i].Peer = 0 // only an uplink sets it
+			pkts[i].Peer, pkts[i].Way = 0, Unreached // only an uplink sets them
 		}
 		n, err := d.Read(pkts)
 		if err != nil {
@@ -157,24 +195,17 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 
 // write sends the packets by verdict, and keeps their order. sorted is scratch space.
 func (p *paths) write(pkts, sorted []Packet) error {
-	for _, way := range [...]struct {
-		to Writer
-		is func(Verdict) bool
-	}{
-		{p.local, func(v Verdict) bool { return v == Local || v == Pass }},
-		{p.forward, func(v Verdict) bool { return v == Forward }},
-		{p.reply, func(v Verdict) bool { return v == Reply || v == Transmit }},
-	} {
+	for i, to := range p {
 		sorted = sorted[:0]
-		for i := range pkts {
-			if way.is(pkts[i].Verdict) {
-				sorted = append(sorted, pkts[i])
+		for j := range pkts {
+			if pathOf(&pkts[j]) == path(i) {
+				sorted = append(sorted, pkts[j])
 			}
 		}
-		if len(sorted) == 0 || way.to == nil {
+		if len(sorted) == 0 || to == nil {
 			continue
 		}
-		if _, err := way.to.Write(sorted); err != nil {
+		if _, err := to.Write(sorted); err != nil {
 			return err
 		}
 	}

@@ -18,18 +18,31 @@ func (s sender) hand(p *Packet, j *job, peer PeerID) {
 	to := s.view.peer(peer)
 	switch {
 	case to == nil:
-		p.Verdict = Local
+		s.deliver(p, j.hdr)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1:
-		s.forward(p, j.hdr, to)
-	case s.fits(p, j.hdr, to):
+		if to.way == AndBack { // the replies have to fit, too
+			j.hdr.ClampMSS(p.Bytes(), to.mtu, p.GSO.NeedsCsum)
+		}
+		s.forward(p, j.hdr, to, to.way)
+	case s.fits(p, j.hdr, to.mtu):
 		p.Verdict, p.Peer = Local, to.id // for later fragments
+		s.split(p, to.mtu)
 	}
 }
 
-// forward sends a packet to a peer through the uplink.
-func (s sender) forward(p *Packet, h *header.Packet, to *peer) {
-	if s.fits(p, h, to) && s.hop(p, h) {
-		p.Verdict, p.Peer = Forward, to.id
+// deliver gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.
+func (s sender) deliver(p *Packet, h *header.Packet) {
+	p.Verdict = Local
+	if s.engine.cfg.Steering != nil && h.TCPFlags&header.RST != 0 && p.Peer == 0 {
+		p.Verdict = Pass
+	}
+}
+
+// forward sends a packet to a peer.
+func (s sender) forward(p *Packet, h *header.Packet, to *peer, by Way) {
+	if s.fits(p, h, to.mtu) && s.hop(p, h) {
+		p.Verdict, p.Peer, p.Way = Forward, to.id, by
+		s.split(p, to.mtu)
 	}
 }
 
@@ -61,33 +74,27 @@ func (s sender) drop(p *Packet, r Reason) {
 
 // hop lowers the packet's TTL or hop limit, the last guard against loops.
 func (s sender) hop(p *Packet, h *header.Packet) bool {
-	if h.HopLimit <= 1 {
+	ok := lowerHopLimit(p.Bytes())
+	if !ok {
 		s.expired(p, h)
-		return false
 	}
-	if h.Version == 4 {
-		header.IPv4(p.Bytes()).DecrementTTL()
-	} else {
-		header.IPv6(p.Bytes()).SetHopLimit(h.HopLimit - 1)
-	}
-	return true
+	return ok
 }
 
-// clamp lowers the MSS that either end of a connection announces to what fits the tunnel to
+// clampFor lowers the MSS that either end of a connection announces to what fits the tunnel to
 // the peer that is dialled at the address. The client's packets pass here on their way in,
 // and the server's on their way back.
-func (s sender) clamp(p *Packet, h *header.Packet, addr uint16) {
+func (s sender) clampFor(p *Packet, h *header.Packet, addr uint16) {
 	if entry := s.view.peer(s.view.owner[addr]); entry != nil {
 		h.ClampMSS(p.Bytes(), entry.mtu, p.GSO.NeedsCsum)
 	}
 }
 
 // fits reports whether the packet, or each of its segments, fits the path to the peer. An
-// IPv4 packet that is too long but may be fragmented is fragmented, or cut into shorter
+// IPv4 packet that is too long but may be fragmented does, once it has been split or cut into shorter
 // segments. Others become an ICMP error that says what would fit (RFC 1191, RFC 8201). IPv6
 // packets of up to 1280 bytes fit every tunnel.
-func (s sender) fits(p *Packet, h *header.Packet, to *peer) bool {
-	mtu := to.mtu
+func (s sender) fits(p *Packet, h *header.Packet, mtu int) bool {
 	if h.Version == 6 {
 		mtu = max(mtu, header.IPv6MinMTU)
 	}
@@ -96,28 +103,30 @@ func (s sender) fits(p *Packet, h *header.Packet, to *peer) bool {
 	}
 	switch room := mtu - (p.Len - h.PayloadLen); {
 	case h.DF || room <= 0:
-	case p.GSO.Size == 0:
-		s.split(p, h, to)
-		return true
-	case h.Proto == header.ProtoTCP:
+	case p.GSO.Size != 0 && h.Proto == header.ProtoTCP:
 		p.GSO.Size = uint16(room) // with shorter segments, nothing needs to be fragmented
 		return true
-	default: // the uplink fragments the datagrams
+	default: // the uplink fragments the datagrams of a super-frame
 		return true
 	}
 	s.tooBig(p, h, mtu)
 	return false
 }
 
-// split fragments an IPv4 packet that is too long for the path (RFC 791, section 3.2). The
+// split fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The
 // first fragment stays in p; the others become extras.
-func (s sender) split(p *Packet, h *header.Packet, to *peer) {
+func (s sender) split(p *Packet, mtu int) {
+	ip := header.IPv4(p.Bytes())
+	if p.Len <= mtu || p.GSO.Size != 0 || header.Version(ip) != 4 {
+		return
+	}
 	if p.GSO.NeedsCsum {
-		header.PutChecksum(p.Bytes()[h.L4:], h.Proto, &h.Src, &h.Dst)
+		var h header.Packet
+		h.Parse(ip) // it was valid before it was rewritten
+		header.PutChecksum(ip[h.L4:], h.Proto, &h.Src, &h.Dst)
 		p.GSO = GSO{}
 	}
-	ip := header.IPv4(p.Bytes())
-	length, room := len(ip.Payload()), header.FragmentRoom(ip, to.mtu)
+	length, room := len(ip.Payload()), header.FragmentRoom(ip, mtu)
 	x := &s.engine.extra
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -128,12 +137,13 @@ func (s sender) split(p *Packet, h *header.Packet, to *peer) {
 			break
 		}
 		slot.data = header.AppendFragment(slot.data, ip, at, room)
-		slot.ready, slot.to = true, to.id
+		slot.ready, slot.finished = true, true
+		slot.verdict, slot.peer, slot.way = p.Verdict, p.Peer, p.Way
 		x.ready.Add(1)
 	}
 	p.Len = ip.HeaderLen() + room
 	ip.SetTotalLen(p.Len)
-	ip.SetFragment(false, true, int(h.FragOffset))
+	ip.SetFragment(false, true, ip.FragOffset())
 	ip.ComputeChecksum()
 }
 

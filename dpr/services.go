@@ -18,20 +18,35 @@ func (e *Engine) SetServices(services []Service) error {
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.reclaimAddrs(services)
 	next := *e.view.Load()
 	next.peers = slices.Clone(next.peers) // growCounters writes to them
+	services = slices.Clone(services)
+	for i := range services {
+		services[i].Addrs = slices.Clone(services[i].Addrs)
+	}
+	return e.publish(&next, services, e.peers)
+}
+
+// publish completes a view that has its peers, and puts it into effect.
+func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
+	listed := addrsOf(services)
+	all := withPeers(services, peers, listed)
+	e.reclaimAddrs(all)
 	next.services = make([]*service, len(e.states), len(e.states)+len(services))
 	next.ports = [2]portMap{}
-	for _, s := range services {
-		if err := e.addService(&next, s); err != nil {
+	for _, s := range all {
+		if err := e.addService(next, s); err != nil {
 			return err
 		}
 	}
+	if err := e.addServers(next, services, peers); err != nil {
+		return err
+	}
 	next.states, next.addrs = e.states, e.addrs
-	e.findOwners(&next)
-	e.growCounters(&next)
-	e.view.Store(&next)
+	e.describeAddrs(next, listed, peers)
+	e.growCounters(next)
+	e.view.Store(next)
+	e.services, e.peers = services, peers
 	for i, s := range next.services {
 		if s == nil {
 			next.states[i].leave()
@@ -93,7 +108,7 @@ func (m *portMap) number(list []*service) uint16 {
 }
 
 const (
-	maxServices = answerFragments // indexes are 16 bits; the last ones mark fragments
+	maxServices = innerFragments // indexes are 16 bits; the last ones mark fragments
 	maxAddrs    = 1<<16 - 1
 )
 
@@ -158,6 +173,9 @@ func (e *Engine) reclaimAddrs(services []Service) {
 // unusedAddrs removes the addresses that are not marked as used, and that neither the view
 // nor a flow uses, and returns their indexes.
 func (e *Engine) unusedAddrs(used []bool) (free []uint16) {
+	for _, a := range e.view.Load().sources.few {
+		used[a.index] = true
+	}
 	for _, s := range e.view.Load().services {
 		for ; s != nil; s = s.next {
 			for _, a := range s.addrs.few {
@@ -166,7 +184,9 @@ func (e *Engine) unusedAddrs(used []bool) (free []uint16) {
 		}
 	}
 	for entry := range e.table.All() {
-		used[entry.Key.Addr] = true
+		if entry.Key.Service&0xff00 != innerFragments {
+			used[entry.Key.Addr] = true
+		}
 	}
 	maps.DeleteFunc(e.addrIndex, func(_ [16]byte, index uint16) bool { return !used[index] })
 	for index := range e.addrs {

@@ -29,6 +29,8 @@ const (
 	NoChecksum
 	// Unsolicited: a peer sent an answer for a flow that it does not serve for this host.
 	Unsolicited
+	// NoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
+	NoNATEntry
 
 	numReasons
 )
@@ -53,6 +55,8 @@ func (r Reason) String() string {
 		return "no-checksum"
 	case Unsolicited:
 		return "unsolicited"
+	case NoNATEntry:
+		return "no-nat-entry"
 	}
 	return header.Reason(r).String()
 }
@@ -74,6 +78,8 @@ const (
 	unknownFlow
 	errorsSent
 	resetsSent
+	portsChanged
+	held
 	firstReason
 	numCounters = firstReason + int(numReasons)
 )
@@ -122,6 +128,10 @@ type Stats struct {
 	// Errors counts the ICMP errors and resets that the engine made. Resets counts those of
 	// them that ended connections whose peer was gone.
 	Errors, Resets uint64
+	// PortsChanged counts the flows that got another client port, since theirs was taken.
+	PortsChanged uint64
+	// Held counts packets of unknown connections that were dropped so that their senders repeat them.
+	Held uint64
 	// Flows counts flows by state. The numbers for flows that the kernel carries are a
 	// second old or more.
 	Flows map[FlowState]int
@@ -145,17 +155,19 @@ type ServiceStats struct {
 // so sums may be slightly off.
 func (e *Engine) Stats() Stats {
 	s := Stats{
-		Verdicts:  make(map[Verdict]uint64, numVerdicts),
-		Drops:     make(map[Reason]uint64, numReasons),
-		FromPeers: e.stats.of(fromUplink),
-		PeerGone:  e.stats.of(peerGone),
-		TableFull: e.stats.of(tableFull),
-		Unknown:   e.stats.of(unknownFlow),
-		Errors:    e.stats.of(errorsSent),
-		Resets:    e.stats.of(resetsSent),
-		Flows:     make(map[FlowState]int, numStates),
-		Services:  make(map[string]ServiceStats),
-		Open:      make(map[string]map[string]int),
+		Verdicts:     make(map[Verdict]uint64, numVerdicts),
+		Drops:        make(map[Reason]uint64, numReasons),
+		FromPeers:    e.stats.of(fromUplink),
+		PeerGone:     e.stats.of(peerGone),
+		TableFull:    e.stats.of(tableFull),
+		Unknown:      e.stats.of(unknownFlow),
+		Errors:       e.stats.of(errorsSent),
+		Resets:       e.stats.of(resetsSent),
+		PortsChanged: e.stats.of(portsChanged),
+		Held:         e.stats.of(held),
+		Flows:        make(map[FlowState]int, numStates),
+		Services:     make(map[string]ServiceStats),
+		Open:         make(map[string]map[string]int),
 	}
 	for v := range numVerdicts {
 		s.Verdicts[v] = e.stats.of(int(v))

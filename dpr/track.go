@@ -45,6 +45,13 @@ const (
 	// the flow's sequence number now, so a FIN or RST no longer counts, and the serving
 	// host says when the flow ends.
 	leapt
+	// translated marks a flow whose inner ends differ from its outer ones.
+	translated
+	// finished marks a flow whose server has sent its FIN. The entry's ISN is then the number that
+	// acknowledges it.
+	finished
+	// probe marks a peer's test of the path, which is no load.
+	probe
 )
 
 const (
@@ -62,9 +69,11 @@ type tracker struct{ *call }
 
 // track updates the flow's state and restarts its idle timeout.
 func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
-	state := UDPFlow
+	state := FlowState(entry.Class())
 	if h.Proto == header.ProtoTCP {
 		state = t.tcpState(entry, h)
+	} else if !shard.Fills(flowtable.Class(UDPFlow)) { // beyond half of the table, UDP flows can be evicted
+		state = UDPFlow
 	}
 	if state == Unconfirmed && FlowState(entry.Class()) == Unconfirmed {
 		entry.Mark(heard)
@@ -84,7 +93,7 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 	case opens(h):
 		return t.repeatedSYN(entry, h, state)
 	case h.TCPFlags&header.RST != 0:
-		if entry.Flags()&leapt != 0 || !near(h.Seq, seq, endWindow) {
+		if fits := entry.Flags()&leapt == 0 && near(h.Seq, seq, endWindow); !fits && !t.engine.isBypassed(entry) {
 			return state
 		}
 		t.view.end(entry)
@@ -112,9 +121,68 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 	}
 	if ends {
 		t.view.end(entry)
-		return Closing
+		next = Closing
+	}
+	if next == Closing && entry.Flags()&finished != 0 && h.Ack == entry.ISN {
+		entry.Mark(denied) // there is nothing left to ask
+		return Closed
 	}
 	return next
+}
+
+// isBypassed reports whether the engine sees only how a TCP flow begins and ends. It then knows no sequence
+// numbers, and the host's sockets settle any doubt.
+func (e *Engine) isBypassed(entry *flowtable.Entry) bool {
+	return e.cfg.Steering != nil && !e.isClaimed(entry)
+}
+
+// trackReply follows a flow in the NAT table by a packet of its server.
+func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
+	state := FlowState(entry.Class())
+	switch {
+	case h.Proto != header.ProtoTCP:
+	case h.TCPFlags&header.RST != 0:
+		// One without an ACK may answer a forged packet, so the client or the socket can revive the flow.
+		if h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) {
+			entry.Mark(denied)
+		}
+		t.view.end(entry)
+		state = Closed
+	case h.TCPFlags&header.SYN != 0 && state == Embryonic:
+		return
+	case h.TCPFlags&header.SYN != 0: // a new connection, whatever was before
+		entry.Unmark(late | denied | leapt | finished)
+		entry.ISN = h.Ack - 1
+		entry.SetSeq(h.Ack)
+		t.view.begin(entry)
+		state = Embryonic
+	default:
+		state = t.trackServerData(entry, h, state)
+	}
+	if state != Unconfirmed { // whose age counts
+		shard.Move(entry, flowtable.Class(state), t.millis)
+	}
+}
+
+// trackServerData returns the state after a server's segment in the middle of a connection, or its FIN.
+func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
+	if entry.Flags()&leapt != 0 { // the server knows best what its client has sent
+		entry.SetSeq(h.Ack)
+		entry.Unmark(leapt)
+	}
+	fin := h.TCPFlags&header.FIN != 0
+	if fin {
+		t.view.end(entry)
+		entry.Mark(finished)
+		entry.ISN = h.Seq + segmentLen(h)
+	}
+	switch {
+	case fin && t.engine.isBypassed(entry):
+		return Closed
+	case state == Unconfirmed && (fin || h.PayloadLen > 0):
+		return Established
+	}
+	return state
 }
 
 // repeatedSYN keeps the choice. A flow that is not open takes the sequence number of the
@@ -143,7 +211,8 @@ func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, ex
 	case state == Established || state == Unconfirmed:
 		return state
 	case state == Embryonic:
-		return t.opened(entry)
+	case state == Closed && entry.Flags()&finished != 0:
+		return state
 	case ahead > 0 || entry.Flags()&denied != 0:
 	case state == Closed && exact && entry.Flags()&late != 0:
 	case state == Closed && exact:
@@ -160,7 +229,7 @@ func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, ex
 // opened returns the state of a flow that is open according to its client.
 func (t tracker) opened(entry *flowtable.Entry) FlowState {
 	p := t.view.peer(PeerID(entry.Peer()))
-	if t.engine.cfg.Confirm && p != nil && p.answers(t.now) {
+	if t.engine.cfg.Confirm && p != nil && p.answers(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil {
 		return Unconfirmed
 	}
 	return Established
@@ -174,9 +243,12 @@ func near(a, b uint32, window int32) bool {
 
 // begin adds a flow to its peer's counts; end removes it. Both may be called repeatedly.
 func (v *view) begin(entry *flowtable.Entry) {
-	if c := v.countsOf(entry); c != nil && entry.Flags()&counted == 0 {
+	if c := v.countsOf(entry); c != nil && entry.Flags()&(counted|finished|probe) == 0 {
 		entry.Mark(counted)
 		c.add(1)
+		if entry.Peer() == 0 {
+			c.opened.Add(1)
+		}
 	}
 }
 
@@ -222,6 +294,8 @@ func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Ent
 		v.end(entry)
 		entry.Mark(denied)
 		shard.Move(entry, flowtable.Class(Closed), now)
+	case life == tracking.Opening && state == Embryonic && entry.Peer() == 0:
+		v.end(entry) // it may be forged, and counts again when it opens
 	case life != tracking.Open:
 	case state == Embryonic || state == Unconfirmed || state == Closed:
 		v.begin(entry)
@@ -244,3 +318,5 @@ func lookEvery(s FlowState) time.Duration {
 	}
 	return 0
 }
+
+func isUDP(s FlowState) bool { return s == UDPNew || s == UDPFlow }

@@ -183,3 +183,12 @@ func ChecksumOK(l4 []byte, proto uint8, src, dst *Addr) bool {
 	}
 	return transportSum(l4, proto, src, dst) == 0xffff
 }
+
+// TunnelOverhead is what the tunnel between hosts adds to a packet, in bytes: IP, UDP and GUE.
+func TunnelOverhead(outerIs6 bool) int {
+	const gue = 16
+	if outerIs6 {
+		return IPv6Len + UDPLen + gue
+	}
+	return IPv4Len + UDPLen + gue
+}

@@ -19,13 +19,23 @@ type Options struct {
 	Confirm bool
 	// Offload carries flows outside of the engine. Optional.
 	Offload Offload
+	// Steering brings packets to an engine without an Offload. Without it, all packets come.
+	Steering Steering
 }
 
 // Control has the methods of an engine that embedders do not need. They are documented where
 // package dpr implements them. All may be called from several goroutines at once.
 type Control interface {
-	// Enter adds a flow that a peer says it serves for this host.
+	// Enter adds a flow that has begun without this engine.
 	Enter(f *Carried, now time.Time) (ok bool)
+	// ClaimAll claims all flows from the Steering again.
+	ClaimAll()
+	// Lives answers a peer's questions from the flow table.
+	Lives(flows []Question, lives []Life) error
+	// Served returns the counts of a service's flows in the table that this host serves.
+	Served(service string) Sockets
+	// Lasting returns the number of flows in the table that cannot be evicted.
+	Lasting() int
 	// Questions appends the questions for peers that are new since the last call.
 	Questions(list []Question) []Question
 	// SetLife tells the engine how a peer answered a question.

@@ -1,0 +1,312 @@
+package dpr
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// NAT configures how flows reach servers whose hosts run no router; see Peer.Servers. Such a server sees
+// this host as its client, and replies to it.
+type NAT struct {
+	// Sources are this host's addresses that such flows leave from: at most one of each
+	// address family. Servers of a family without a source get no flows.
+	Sources []netip.Addr
+	// First and Last limit the ports that such flows leave from. Nothing else on this host
+	// should use these ports. Each server has the whole range. The default is 61000 to
+	// 65535, above the ports that Linux chooses from. A TCP port is not reused for a minute
+	// after its connection has been forgotten, so the default allows about 75 connections a
+	// second to each server.
+	First, Last uint16
+}
+
+const (
+	defaultNATFirst = 61000
+	defaultNATLast  = math.MaxUint16
+)
+
+// Ports returns the range of ports, after applying the defaults.
+func (n NAT) Ports() (first, last uint16) {
+	return cmp.Or(n.First, defaultNATFirst), cmp.Or(n.Last, defaultNATLast)
+}
+
+// Validate returns an error that names the invalid field.
+func (n NAT) Validate() error {
+	if first, last := n.Ports(); first > last {
+		return fmt.Errorf("NAT.First %d lies behind Last %d: give a range of ports", first, last)
+	}
+	for i, a := range n.Sources {
+		switch {
+		case !isHost(a):
+			return fmt.Errorf("NAT.Sources: %v: must be a unicast address without a zone", a)
+		case slices.ContainsFunc(n.Sources[:i], func(b netip.Addr) bool { return a.Unmap().Is4() == b.Unmap().Is4() }):
+			return fmt.Errorf("NAT.Sources: %v: give one address of each family", a)
+		}
+	}
+	return nil
+}
+
+// Source returns the address that flows to a server leave from, if there is one of its family.
+func (n NAT) Source(server netip.Addr) (netip.Addr, bool) {
+	for _, a := range n.Sources {
+		if a.Unmap().Is4() == server.Unmap().Is4() {
+			return a, true
+		}
+	}
+	return netip.Addr{}, false
+}
+
+// A flow has outer ends, as its client sees them, and inner ends, as its server does. The flow table is keyed
+// by the outer ends. The NAT table is keyed by the inner ones, and has each flow that this host or a server
+// without a router serves, even if both are the same, since no two flows may share them. Each entry's twin is
+// the key in the other table, so a packet is translated by giving it the ends of its entry's twin, as conntrack
+// does. A shard of the NAT table may be locked while one of the flow table is, but not the other way round.
+//
+// In an inner key, Service is the protocol, and Addr is an index of view.prefixes.
+
+// The classes of the NAT table's entries.
+const (
+	inUse   flowtable.Class = iota // it lasts as long as its twin
+	resting                        // its flow is over, but a server may keep it in TIME_WAIT
+)
+
+// restTime is the length of TIME_WAIT on Linux. A server would take a new connection on the same ports for
+// part of the old one (RFC 5961, section 4).
+const restTime = time.Minute
+
+func newNATTable(maxFlows int) (*flowtable.Table, error) {
+	const inserting = 1024 // a new flow takes its inner ends before it can evict another
+	cfg := flowtable.Config{
+		MaxFlows: int(min(int64(maxFlows)+inserting, flowtable.MaxFlows)),
+		Evict:    []flowtable.Class{resting},
+		Renew:    func(e *flowtable.Entry) (flowtable.Class, bool) { return inUse, e.Class() == inUse },
+	}
+	cfg.Timeouts[resting] = restTime
+	return flowtable.New(cfg)
+}
+
+// innerKey returns the key of a flow in the NAT table. It fails if no server has such an address.
+func (v *view) innerKey(proto uint8, client, server [2]uint64, clientPort, port uint16) (flowtable.Key, bool) {
+	key := flowtable.Key{Client: client, Dialled: server[1], ClientPort: clientPort, Port: port, Service: uint16(proto), Addr: v.prefixOf(server[0])}
+	return key, key.Addr != noPrefix
+}
+
+// prefixOf returns the index of the upper half of a server's address, or noPrefix.
+func (v *view) prefixOf(upper uint64) uint16 { return uint16(slices.Index(v.prefixes, upper)) }
+
+const noPrefix = math.MaxUint16
+
+// innerEnds converts a key of the NAT table.
+func (v *view) innerEnds(k *flowtable.Key) Ends {
+	return Ends{
+		Client:   netip.AddrPortFrom(addrOf(k.Client), k.ClientPort),
+		Frontend: netip.AddrPortFrom(addrOf([2]uint64{v.prefixes[k.Addr], k.Dialled}), k.Port),
+	}
+}
+
+// outerEnds converts a key of the flow table.
+func (v *view) outerEnds(k *flowtable.Key) Ends {
+	return Ends{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.at(k)}
+}
+
+// isTaken reports whether a flow has the inner ends.
+func (e *Engine) isTaken(inner *flowtable.Key) bool {
+	shard, entry := e.nat.Find(inner)
+	defer shard.Unlock()
+	return entry != nil
+}
+
+// A newFlow is a flow that is about to enter the tables. The shard of its key is locked.
+type newFlow struct {
+	shard *flowtable.Shard
+	key   *flowtable.Key
+	hash  uint64
+	start flowtable.Start
+	inner flowtable.Key
+}
+
+// take enters a flow's inner ends into the NAT table. If another flow has them, it returns that one's key.
+func (c *call) take(f *newFlow) (holder flowtable.Key, taken bool) {
+	nat := c.engine.nat
+	hash := nat.Hash(&f.inner)
+	shard := nat.Lock(hash)
+	defer shard.Unlock()
+	if entry := shard.Lookup(&f.inner, hash); entry != nil {
+		return *nat.Twin(entry), false
+	}
+	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (translated | probe), Twin: f.key}
+	return holder, shard.Insert(&f.inner, hash, c.millis, &start) != nil
+}
+
+// takeEnds enters a flow into the NAT table with exactly these inner ends.
+func (c *call) takeEnds(f *newFlow, proto Proto, inner Ends) (taken bool) {
+	var ok bool
+	f.inner, ok = c.view.innerKey(uint8(proto), wordsOf(inner.Client.Addr()), wordsOf(inner.Frontend.Addr()), inner.Client.Port(), inner.Frontend.Port())
+	if ok {
+		_, taken = c.take(f)
+	}
+	return taken
+}
+
+// clientPortTries is how many other client ports a flow tries.
+const clientPortTries = 8
+
+// takeClientPort enters the inner ends of a flow that this host serves. If they are taken, the flow gets another
+// client port, which cannot be guessed (RFC 6056, section 3.3.1). known says that a socket with these ends
+// can only be the flow's own.
+func (c *call) takeClientPort(f *newFlow, known bool) bool {
+	if known || !c.isOccupied(&f.inner, true) {
+		if _, taken := c.take(f); taken {
+			return true
+		}
+	}
+	f.start.Flags |= translated
+	for try := range clientPortTries {
+		const first = 1024
+		f.inner.ClientPort = uint16(first + rand.IntN(1<<16-first))
+		// Closed and forged flows could take all ports of a client, so they give way in the end.
+		urgent, last := try >= clientPortTries/2, try == clientPortTries-1
+		if c.isOccupied(&f.inner, !urgent) {
+			continue
+		}
+		holder, taken := c.take(f)
+		if !taken && urgent && c.engine.table.DeleteIf(f.shard, &holder, func(e *flowtable.Entry) bool { return givesWay(e, last) }) {
+			_, taken = c.take(f)
+		}
+		if taken {
+			c.count[portsChanged]++
+			return true
+		}
+	}
+	return false
+}
+
+// givesWay reports whether a flow may be evicted for its port. Nothing tells a forged UDP flow from a real
+// one, so at the last try any may.
+func givesWay(entry *flowtable.Entry, lastTry bool) bool {
+	state := FlowState(entry.Class())
+	return state == Closed || lastTry && (state == Embryonic || isUDP(state))
+}
+
+// isOccupied reports whether a connection that the engine does not know has the inner ends. It is older than the
+// engine, came while that was away, or has just ended.
+func (c *call) isOccupied(inner *flowtable.Key, timeWait bool) bool {
+	s := c.engine.cfg.Steering
+	return s != nil && Proto(inner.Service) == TCP && s.Occupied(c.view.innerEnds(inner), timeWait)
+}
+
+// sourcePortTries is how many ports a flow to a server without a router tries: with 9 of 10 in use, one flow in a
+// thousand finds none.
+const sourcePortTries = 64
+
+// takeSourcePort enters the inner ends of a flow to a server without a router, from one of this host's ports.
+func (c *call) takeSourcePort(f *newFlow, proto uint8, server netip.AddrPort) bool {
+	nat := &c.engine.cfg.NAT
+	source, _ := nat.Source(server.Addr())
+	first, last := nat.Ports()
+	f.inner, _ = c.view.innerKey(proto, wordsOf(source), wordsOf(server.Addr()), 0, server.Port())
+	f.start.Flags |= translated
+	for range sourcePortTries {
+		f.inner.ClientPort = first + uint16(rand.IntN(int(last-first)+1))
+		if _, taken := c.take(f); taken {
+			return true
+		}
+	}
+	return false
+}
+
+// insert adds a flow to the flow table, and claims its packets. If it has inner ends, it has taken them. insert
+// fails, and gives them back, if there is no room.
+func (c *call) insert(f *newFlow) *flowtable.Entry {
+	e := c.engine
+	if e.hasInnerEnds(PeerID(f.start.Peer), f.start.Flags) {
+		f.start.Twin = &f.inner
+	}
+	entry := f.shard.Insert(f.key, f.hash, c.millis, &f.start)
+	if entry == nil && f.start.Twin != nil {
+		e.vacate(&f.inner, false)
+	}
+	if entry != nil && e.isClaimed(entry) && !e.cfg.Steering.Claim(e.describe(entry)) {
+		f.shard.Delete(entry)
+		return nil
+	}
+	return entry
+}
+
+func (e *Engine) hasInnerEnds(peer PeerID, flags uint8) bool {
+	return e.nat != nil && (peer == 0 || flags&translated != 0)
+}
+
+// isClaimed reports whether the kernel must be told to bring a flow's packets to the engine.
+func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
+	return e.cfg.Steering != nil && (entry.Peer() != 0 || entry.Flags()&translated != 0)
+}
+
+// describe converts an entry for the Steering. Its shard is locked.
+func (e *Engine) describe(entry *flowtable.Entry) tracking.Carried {
+	v := e.view.Load()
+	outer := v.outerEnds(&entry.Key)
+	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(entry.Peer())}
+	if isUDP(FlowState(entry.Class())) {
+		f.Proto = UDP
+	}
+	if entry.Flags()&translated != 0 {
+		f.Inner = v.innerEnds(e.table.Twin(entry))
+	}
+	return f
+}
+
+// removed undoes what belongs to an entry that leaves the flow table.
+func (e *Engine) removed(entry *flowtable.Entry, cause flowtable.Cause) {
+	state, peer := FlowState(entry.Class()), PeerID(entry.Peer())
+	if state == Fragment {
+		return
+	}
+	if c := e.view.Load().countsOf(entry); c != nil && entry.Flags()&counted != 0 {
+		c.open.Add(-1)
+	}
+	if cause == flowtable.Flushed {
+		return // what is claimed stays for the next engine
+	}
+	if e.isClaimed(entry) {
+		e.cfg.Steering.Release(e.describe(entry))
+	}
+	if e.hasInnerEnds(peer, entry.Flags()) {
+		e.vacate(e.table.Twin(entry), peer != 0 && !isUDP(state))
+	}
+}
+
+// vacate removes inner ends from the NAT table, at once or after they have rested.
+func (e *Engine) vacate(inner *flowtable.Key, rest bool) {
+	shard, entry := e.nat.Find(inner)
+	defer shard.Unlock()
+	if rest {
+		shard.Move(entry, resting, uint32(time.Duration(e.ticked.Load())/time.Millisecond))
+	} else {
+		shard.Delete(entry)
+	}
+}
+
+// ClaimAll claims all flows again, after the kernel has lost them.
+func (e control) ClaimAll() {
+	for seen := range e.table.All() {
+		if FlowState(seen.Class()) == Fragment || !e.isClaimed(&seen) {
+			continue
+		}
+		shard, entry := e.table.Find(&seen.Key)
+		if entry != nil && e.isClaimed(entry) {
+			e.cfg.Steering.Claim(e.describe(entry)) // if that fails, nothing can save the flow
+		}
+		shard.Unlock()
+	}
+}
+
+func wordsOf(a netip.Addr) [2]uint64 { return header.Words(new(a.As16())) }

@@ -1,0 +1,142 @@
+package dpr
+
+import (
+	"net/netip"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/internal/subnet"
+)
+
+// serveRedirected serves a packet that a peer has redirected. It is never redirected again, so no packet can
+// loop.
+func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
+	if d.engine.nat == nil { // the Offload records and translates it
+		p.Verdict = Local
+		d.out.clampFor(p, j.hdr, j.key.Addr)
+		if opens(j.hdr) {
+			j.service.count.in.Add(1)
+		}
+		return
+	}
+	isProbe := d.view.isProbe(j.hdr, j.key.Addr)
+	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil && !isProbe {
+		from.listener.noteWay(p.Way)
+	}
+	if entry != nil && entry.Peer() == 0 && !reopens(entry, j.hdr) {
+		d.tracker.track(shard, entry, j.hdr)
+		d.out.route(p, j, entry)
+	} else if d.admit(p, j, shard, entry) && !isProbe && opensFlow(j.hdr) {
+		j.service.count.in.Add(1)
+	}
+	if p.Verdict == Local && j.course.leg == untranslated {
+		d.out.clampFor(p, j.hdr, j.key.Addr) // the reply may not pass here
+	}
+}
+
+// admit gives a packet to this host's server, and records its flow in place of the entry, if there is one. It
+// reports whether the flow is served.
+func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowtable.Entry) bool {
+	h, e := j.hdr, d.engine
+	own, offered := j.service.counterpart(d.view, j.key.Addr, h)
+	if !offered {
+		d.out.notOurs(p)
+		return false
+	}
+	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, 0)}
+	f.inner, _ = d.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
+	movesAddr := own != header.Words(&h.Dst)
+	socketIsOwn := !movesAddr
+	if former != nil {
+		// A client that uses its port again must meet the TIME_WAIT of its own last connection.
+		was := *e.table.Twin(former)
+		if former.Peer() == 0 && was.Dialled == f.inner.Dialled && was.Addr == f.inner.Addr {
+			f.inner, socketIsOwn = was, true
+		}
+		shard.Delete(former)
+	}
+	if movesAddr || f.inner.ClientPort != h.SrcPort {
+		f.start.Flags |= translated
+	}
+	if d.view.isProbe(h, j.key.Addr) {
+		f.start.Flags |= probe
+	}
+	wanted := f.inner
+	switch {
+	case h.Proto == header.ProtoTCP && mayWait(h) && d.isHeld(p, j):
+		d.count[held]++
+		p.Verdict = Drop
+		return false
+	case !opensFlow(h) && (!movesAddr || h.TCPFlags&header.RST != 0):
+		// The stack knows what to do with it. Other strays get an entry, or its reset would not reach the client.
+	default:
+		if entry := d.record(&f, socketIsOwn, opensFlow(h)); entry != nil {
+			d.out.route(p, j, entry)
+			return true
+		}
+		d.count[tableFull]++
+	}
+	// Without an entry, only a flow that needs no translation can be served.
+	if movesAddr || e.isTaken(&wanted) {
+		d.out.drop(p, NoNATEntry)
+		return false
+	}
+	d.out.deliver(p, h)
+	return true
+}
+
+// record enters a flow that this host serves into both tables. It counts as load if this packet opens it.
+func (d *decider) record(f *newFlow, socketIsOwn, opens bool) *flowtable.Entry {
+	if !opens {
+		f.start.Flags |= leapt
+	}
+	if !d.takeClientPort(f, socketIsOwn) {
+		return nil
+	}
+	entry := d.insert(f)
+	if entry != nil && opens {
+		d.view.begin(entry)
+	}
+	return entry
+}
+
+// mayWait reports whether a segment of an unknown flow can be dropped instead of being refused, since its
+// sender repeats it. A reset never waits: a client needs it to end an earlier connection in TIME_WAIT on the
+// same ports (RFC 9293, section 3.5.1).
+func mayWait(h *header.Packet) bool { return !opens(h) && h.TCPFlags&header.RST == 0 }
+
+func (d *decider) isHeld(p *Packet, j *job) bool {
+	s := d.engine.cfg.Steering
+	return s != nil && s.Hold(Ends{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
+}
+
+// isRedirected reports whether a peer has sent a packet here that is for the address with the index.
+func (v *view) isRedirected(p *Packet, addr uint16) bool { return p.Peer != 0 || v.foreign[addr] }
+
+// counterpart returns the address at which this host serves a new flow that was dialled at the one with the
+// index. It fails if that is a peer's, which does not offer the service there.
+func (s *service) counterpart(v *view, addr uint16, h *header.Packet) (own [2]uint64, offered bool) {
+	if a, ok := s.counterparts[addr]; ok {
+		return wordsOf(subnet.One(a, netip.AddrFrom16(h.Dst))), true
+	}
+	return header.Words(&h.Dst), !v.foreign[addr]
+}
+
+// isProbe reports whether a segment belongs to a peer's test of the path: its client is the host at whose
+// address it was dialled.
+func (v *view) isProbe(h *header.Packet, addr uint16) bool {
+	if h.Proto != header.ProtoTCP || !probeport.Is(h.SrcPort) {
+		return false
+	}
+	owner := v.peer(v.entryHost[addr])
+	return owner != nil && (h.Src == h.Dst || h.Src == owner.node.As16())
+}
+
+// probed returns the UDP service that a segment is a probe for. Its host refuses the SYN, which is answer enough.
+func (v *view) probed(h *header.Packet) (*service, uint16) {
+	if s, addr := v.lookup(UDP, &h.Dst, h.DstPort); s != nil && v.isProbe(h, addr) {
+		return s, addr
+	}
+	return nil, 0
+}

@@ -1,0 +1,24 @@
+package tracking
+
+// A Steering is a kernel that keeps the flows of its own servers to itself, and so shows the engine only
+// some packets: those that may open a flow, all of the flows that the engine has claimed, and copies of the
+// FINs and resets of the others. The engine passes such copies, and they must not be sent again.
+//
+// All methods may be called from several goroutines at once. All but Lives are called under a lock of the
+// flow table, and must not call the engine.
+type Steering interface {
+	// Claim makes the packets of a flow go to the engine. It has Proto, Client, Dialled and Peer. If it is
+	// translated it has Inner, too, and then the server's packets are claimed as well. Claim reports whether
+	// it has worked.
+	Claim(f Carried) bool
+	// Release undoes Claim.
+	Release(f Carried)
+	// Occupied reports whether this host has a TCP connection with the ends. timeWait says whether one
+	// counts that has just ended.
+	Occupied(inner Ends, timeWait bool) bool
+	// Lives returns the states of this host's TCP connections.
+	Lives(inner []Ends) ([]Life, error)
+	// Hold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
+	// become known. redirected says that a peer has sent the packet here.
+	Hold(outer Ends, redirected bool) bool
+}
