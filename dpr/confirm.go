@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"iter"
 	"net/netip"
 	"sync"
 	"time"
@@ -200,6 +201,30 @@ func (e control) Questions(list []tracking.Question) []tracking.Question {
 	list = append(list, e.questions.list...)
 	e.questions.list = e.questions.list[:0]
 	return list
+}
+
+// Redirected iterates over a question for each connection that a peer serves, as far as this host knows. It
+// leaves out new ones, whose SYN may still be on its way.
+func (e control) Redirected() iter.Seq[tracking.Question] {
+	isOpen := func(s FlowState) bool { return s == Unconfirmed || s == Established || s == Closing }
+	return func(yield func(tracking.Question) bool) {
+		if e.cfg.Offload != nil {
+			for f := range e.cfg.Offload.Flows() {
+				if f.Peer != 0 && isOpen(f.State) && !yield(tracking.Question{Peer: f.Peer, Client: f.Client, Dialled: f.Dialled, Mark: f.Mark}) {
+					return
+				}
+			}
+		}
+		for entry := range e.table.All() {
+			if entry.Peer() == 0 || !isOpen(FlowState(entry.Class())) {
+				continue
+			}
+			ends := e.view.Load().outerEnds(&entry.Key)
+			if !yield(tracking.Question{Peer: PeerID(entry.Peer()), Client: ends.Client, Dialled: ends.Frontend}) {
+				return
+			}
+		}
+	}
 }
 
 // SetLife tells the engine how the peer answered a question. An answer changes nothing if

@@ -75,9 +75,11 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 	b := newBench(t, small)
 	var opened atomic.Uint32
 	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32), Opened: &opened}))
+	port := 1000
 	serving := func(syns int, after time.Duration) int {
 		for range syns {
-			b.fromPeer("h2", tcp(syn, 0, 0))
+			port++
+			b.fromPeer("h2", tcpFrom(clientPort(port), syn, 0, 0))
 		}
 		b.pass(after)
 		return int(b.Serving("web").Load())

@@ -110,8 +110,8 @@ func TestSetFailingKeepsACopyOfTheLastList(t *testing.T) {
 // Higher indexes would be taken for those of fragments.
 func TestTooManyNames(t *testing.T) {
 	b := newBench(t, small)
-	b.UseNames(0xfe00)
-	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "65024 names in its life")
+	b.UseNames(0xfd00)
+	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "64768 names in its life")
 }
 
 const maxAddrs = 1<<16 - 1

@@ -32,12 +32,7 @@ var be = binary.BigEndian
 
 // Overhead is what the tunnel adds to each packet, in bytes, for the outer IP, UDP and GUE
 // headers: 44 over IPv4 and 64 over IPv6.
-func Overhead(outerIs6 bool) int {
-	if outerIs6 {
-		return header.IPv6Len + header.UDPLen + headerLen
-	}
-	return header.IPv4Len + header.UDPLen + headerLen
-}
+func Overhead(outerIs6 bool) int { return header.TunnelOverhead(outerIs6) }
 
 // put writes the header for a packet of an IP version to the start of b.
 func (r *keyring) put(b []byte, version uint8, src, dst netip.Addr) {

@@ -43,7 +43,7 @@ func BenchmarkCapture(b *testing.B) {
 	} {
 		b.Run(bench.name, func(b *testing.B) {
 			require.NoError(b, h.Do(func() error {
-				d, err := openDatapath(settings{synRate: defaultSYNRate, maxFlows: 1})
+				d, err := openDatapath(settings{synRate: datapath.DefaultSYNRate, maxFlows: 1})
 				require.NoError(b, err)
 				defer d.close()
 				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}))
@@ -83,7 +83,7 @@ func BenchmarkFlows(b *testing.B) {
 	if skip.Short() {
 		count = 1000
 	}
-	d, err := openDatapath(settings{synRate: defaultSYNRate, maxFlows: defaultMaxFlows})
+	d, err := openDatapath(settings{synRate: datapath.DefaultSYNRate, maxFlows: dpr.DefaultMaxFlows})
 	require.NoError(b, err)
 	defer d.close()
 	m := newFlowMap(d.flows, nil, d.counters, func() uint32 { return 1 })

@@ -19,8 +19,8 @@ const TUNName = "carom0"
 // aliasPrefix begins the alias of a router's TUN, which says whose it is.
 const aliasPrefix = "carom router "
 
-// describeRouter returns the alias for this process's TUN.
-func describeRouter(id string) string {
+// DescribeRouter returns the alias for this process's TUN, by which [RefuseRunning] finds it once it is up.
+func DescribeRouter(id string) string {
 	const longest = 255 // IFALIASZ
 	alias := fmt.Sprintf("%s%q, process %d, %s", aliasPrefix, id, os.Getpid(), filepath.Base(os.Args[0]))
 	return alias[:min(len(alias), longest)]

@@ -1,19 +1,17 @@
 package hostnet
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"net/netip"
-	"slices"
 	"time"
 
 	"github.com/cilium/ebpf"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 // Config configures a Net. TUN and Services are required. Node is required if there are
@@ -40,7 +38,7 @@ type Config struct {
 	// Keys are the tunnels' keys until then; see gue.Config.
 	Keys []gue.Key
 	// NAT configures how flows reach dpr.Peer.Servers.
-	NAT NAT
+	NAT dpr.NAT
 	// SYNRate limits how many TCP connection requests a second go to the engine, on average
 	// over 50 ms. The kernel keeps the rest: if it has a listener, that answers, in a flood
 	// with SYN cookies; if not, the kernel refuses them. The default is 20,000: a quarter
@@ -72,55 +70,6 @@ const DefaultPin = "/sys/fs/bpf/carom"
 // translated is the datapath's way to dpr.Peer.Servers.
 const translated = uint32(dpr.AndBack) + 1
 
-// NAT configures how flows reach servers whose hosts run no router. Such a server sees this
-// host as its client, and answers to it.
-type NAT struct {
-	// Sources are this host's addresses that such flows leave from: at most one of each
-	// address family. Servers of a family without a source get no flows.
-	Sources []netip.Addr
-	// First and Last limit the ports that such flows leave from. Nothing else on this host
-	// should use these ports. Each server has the whole range. The default is 61000 to
-	// 65535, above the ports that Linux chooses from. A TCP port is not reused for a minute
-	// after its connection has been forgotten, so the default allows about 75 connections a
-	// second to each server.
-	First, Last uint16
-}
-
-const (
-	defaultNATFirst = 61000
-	defaultNATLast  = math.MaxUint16
-)
-
-// Ports returns the range of ports, after applying the defaults.
-func (n NAT) Ports() (first, last uint16) {
-	return cmp.Or(n.First, defaultNATFirst), cmp.Or(n.Last, defaultNATLast)
-}
-
-// Validate returns an error that names the invalid field.
-func (n NAT) Validate() error {
-	if first, last := n.Ports(); first > last {
-		return fmt.Errorf("NAT.First %d lies behind Last %d: give a range of ports", first, last)
-	}
-	for i, a := range n.Sources {
-		switch {
-		case !dialable(a):
-			return fmt.Errorf("NAT.Sources: %v: must be a unicast address without a zone", a)
-		case slices.ContainsFunc(n.Sources[:i], func(b netip.Addr) bool { return a.Unmap().Is4() == b.Unmap().Is4() }):
-			return fmt.Errorf("NAT.Sources: %v: give one address of each family", a)
-		}
-	}
-	return nil
-}
-
-// source returns the address of the family that flows to servers leave from.
-func (n NAT) source(is4 bool) (netip.Addr, bool) {
-	i := slices.IndexFunc(n.Sources, func(a netip.Addr) bool { return a.Unmap().Is4() == is4 })
-	if i < 0 {
-		return netip.Addr{}, false
-	}
-	return n.Sources[i], true
-}
-
 func dialable(a netip.Addr) bool {
 	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == ""
 }
@@ -136,11 +85,9 @@ type unavailable struct{ error }
 func (u unavailable) Unwrap() []error { return []error{u.error, ErrUnavailable} }
 
 const (
-	defaultMaxFlows = 1 << 20
-	maxMaxFlows     = 1 << 26 // a gigabyte before the first one
-	minArrivals     = 1 << 12 // clients that are remembered, however few flows there may be
-	defaultSYNRate  = 20_000
-	maxSYNRate      = 1_000_000_000 // the bucket counts nanoseconds
+	maxMaxFlows = 1 << 26       // a gigabyte before the first one
+	minArrivals = 1 << 12       // clients that are remembered, however few flows there may be
+	maxSYNRate  = 1_000_000_000 // the bucket counts nanoseconds
 	// synBurst is how long twice the limit is allowed: at the default rate, for a thousand
 	// SYNs too many.
 	synBurst = 50 * time.Millisecond
@@ -167,10 +114,10 @@ const (
 // names the invalid field.
 func (c Config) withDefaults() (Config, error) {
 	if c.SYNRate == 0 {
-		c.SYNRate = defaultSYNRate
+		c.SYNRate = datapath.DefaultSYNRate
 	}
 	if c.MaxFlows == 0 {
-		c.MaxFlows = defaultMaxFlows
+		c.MaxFlows = dpr.DefaultMaxFlows
 	}
 	if c.Log == nil {
 		c.Log = slog.Default()

@@ -17,7 +17,7 @@ func TestConfigErrors(t *testing.T) {
 		change func(*Config)
 	}{
 		{"", func(*Config) {}},
-		{"", func(c *Config) { c.MaxFlows, c.NAT.First, c.Services[0].PortEnd = maxMaxFlows, defaultNATLast, 80 }},
+		{"", func(c *Config) { c.MaxFlows, c.NAT.First, c.Services[0].PortEnd = maxMaxFlows, 65535, 80 }},
 		{"", func(c *Config) { c.Pin, c.Node = "/sys/fs/bpf/carom", netip.AddrPortFrom(one[0], 1) }},
 		{"", func(c *Config) { c.SYNRate = maxSYNRate }},
 		{"MaxFlows 67108865: give 1 to 67108864", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
@@ -28,7 +28,7 @@ func TestConfigErrors(t *testing.T) {
 		{"MaxFlows -1", func(c *Config) { c.MaxFlows = -1 }},
 		{"Node is missing", func(c *Config) { c.Pin = "/sys/fs/bpf/carom" }},
 		{"NAT.First 61000 lies behind Last 1000", func(c *Config) { c.NAT.Last = 1000 }},
-		{"NAT.First 2000 lies behind Last 1000", func(c *Config) { c.NAT = NAT{First: 2000, Last: 1000} }},
+		{"NAT.First 2000 lies behind Last 1000", func(c *Config) { c.NAT = dpr.NAT{First: 2000, Last: 1000} }},
 		{"NAT.Sources: 192.0.2.1: give one address of each family", func(c *Config) { c.NAT.Sources = append(one, one...) }},
 		{"NAT.Sources: 0.0.0.0: must be a unicast address", func(c *Config) { c.NAT.Sources = []netip.Addr{netip.IPv4Unspecified()} }},
 		{"Services[0]: protocol 1 is neither", func(c *Config) { c.Services[0].Proto = 1 }},

@@ -70,7 +70,7 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	k.tun = openTUN(t, k.host, "carom0")
 	cfg := Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
-		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: NAT{Sources: addrs(k.host)},
+		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: dpr.NAT{Sources: addrs(k.host)},
 	}
 	for _, change := range changes {
 		change(&cfg)

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -69,10 +70,9 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 		require.EqualValues(t, tt.want, length)
 		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.datapath.objects.Peers, uint32(probeSlot)).Way)
 	}
-	narrow := datapathPeer{Way: uint32(dpr.ByLink), Mtu: 600}
-	long := padded(&p, &narrow, 1500)
+	long := datapath.PadProbe(&p, dpr.ByLink, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
-	require.EqualValues(t, least, narrow.Mtu)
+	require.EqualValues(t, least, long.Len)
 	for peer, want := range map[dpr.PeerID]string{99: "no such peer", plain: "no way"} {
 		p.Peer = peer
 		require.ErrorContains(t, k.sendProbe(&p, dpr.ByLink, 0, &length), want)

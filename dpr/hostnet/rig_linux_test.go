@@ -73,7 +73,7 @@ func newRigAlone(t *testing.T) *rig {
 	r := &rig{t: t, lab: l, host: h}
 	r.config = hollow(Config{
 		TUN: openTUN(t, h, "carom0").Name, Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080),
-		NAT: NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),
+		NAT: dpr.NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),
 	})
 	return r
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -83,7 +82,7 @@ func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err erro
 				wanted = own
 			}
 			outer := e.outer(inner)
-			if state, open := e.state(); open && covered(wanted, outer.Dialled.addr()) {
+			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
 				list = append(list, tracking.Carried{
 					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Dialled: outer.frontend(), State: state, Idle: e.idle(now),
 					Inner: dpr.Ends{Client: inner.client(), Frontend: inner.frontend()},
@@ -102,7 +101,7 @@ func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
 		aborted, err = n.network.Sockets.Abort(func(c network.Ends) bool {
 			inner := tcpKey(c.Remote, c.Local)
 			var e datapathNatEntry
-			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && covered(frontends, e.Frontend.addr())
+			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && subnet.Covered(frontends, e.Frontend.addr())
 		})
 		return err
 	})
@@ -116,11 +115,6 @@ func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.Life,
 		ends[i] = network.Ends{Local: keys[i].frontend(), Remote: keys[i].client()}
 	}
 	return sockets.LookUp(ends)
-}
-
-// covered reports whether a list has an address or its /64.
-func covered(list []netip.Addr, a netip.Addr) bool {
-	return slices.ContainsFunc(list, func(b netip.Addr) bool { return subnet.Covers(b, a) })
 }
 
 // recordOlderConnections gives the services' connections an entry if they have none. They began before

@@ -27,7 +27,7 @@ func translatedPackets(t *testing.T, k *kernel, s sight) {
 	server := s.server()
 	own := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
 	ownGame := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.UDP, s.client, s.game))
-	require.GreaterOrEqual(t, own.Port(), uint16(defaultNATFirst))
+	require.GreaterOrEqual(t, own.Port(), uint16(61000))
 	unsummed, last := data, data
 	unsummed.Checksum, last.TTL = dprtest.None, 1
 	inner := k.segmentSize(s, dpr.ByLink)

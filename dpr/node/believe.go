@@ -69,7 +69,7 @@ func (s *setup) limitAliases(kernel network.Facts, peers map[string]loadinfo.Mem
 		var doubts []string
 		some := slices.Clone(m.Dialled[:min(len(m.Dialled), max(1, maxAliases/len(peers)))])
 		m.Dialled = slices.DeleteFunc(some, func(a netip.Addr) bool {
-			if covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
+			if subnet.Covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
 				return true
 			}
 			why := s.doubtAlias(kernel, &m, a)

@@ -29,12 +29,11 @@ type ConfirmStats struct {
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
 type confirmer struct {
-	kernel  datapath.Datapath
-	offload tracking.Offload // nil if the engine forwards all flows
-	engine  *dpr.Engine
-	board   *loadinfo.Board
-	ask     askFunc
-	log     *slog.Logger
+	kernel datapath.Datapath
+	engine *dpr.Engine
+	board  *loadinfo.Board
+	ask    askFunc
+	log    *slog.Logger
 
 	asked, told, gone, answered atomic.Uint64
 
@@ -50,7 +49,7 @@ func newConfirmer(n *Node) *confirmer {
 		}
 		return err
 	}
-	return &confirmer{kernel: n.host.Datapath, offload: n.host.offload, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
+	return &confirmer{kernel: n.host.Datapath, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {
@@ -172,42 +171,23 @@ func (c *confirmer) settleAll(peers []loadinfo.Member) {
 
 // settle queries peers about the connections that they serve for this host, and forgets those that are gone.
 func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
-	if c.offload == nil {
-		return
-	}
-	flows := make(map[dpr.PeerID][]tracking.Carried)
-	for f := range c.offload.Flows() {
-		if f.Proto == dpr.TCP && f.State != dpr.Closed && len(flows[f.Peer]) < maxSettled {
-			flows[f.Peer] = append(flows[f.Peer], f)
+	flows := make(map[dpr.PeerID][]tracking.Question)
+	for q := range tracking.Of(c.engine).Redirected() {
+		if len(flows[q.Peer]) < maxSettled {
+			flows[q.Peer] = append(flows[q.Peer], q)
 		}
 	}
 	var asking sync.WaitGroup
 	for i := range peers {
-		if id := tracking.Of(c.engine).PeerID(peers[i].ID); id != 0 && len(flows[id]) > 0 {
+		if id := tracking.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
 			asking.Go(func() {
 				for some := range slices.Chunk(flows[id], maxQuestions) {
-					c.forgetGone(ctx, &peers[i], some)
+					c.confirmWith(ctx, &peers[i], some)
 				}
 			})
 		}
 	}
 	asking.Wait()
-}
-
-func (c *confirmer) forgetGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Carried) {
-	q, lives := make(question, len(flows)), []tracking.Life(nil)
-	for i, f := range flows {
-		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
-	}
-	if c.ask(ctx, m, askLives, q, &lives) != nil || len(lives) != len(flows) {
-		return
-	}
-	for i := range flows {
-		// The SYN of a new flow may still be on its way.
-		if lives[i] == tracking.Gone && flows[i].State != dpr.Embryonic {
-			c.offload.Forget(&flows[i])
-		}
-	}
 }
 
 // maxQuestions limits the connections in one request. An engine never asks about more at once.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -40,7 +41,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			}
 		}
 		for f := range n.engine.Flows(time.Now()) {
-			if listed := f.Proto == dpr.TCP || n.host.offload != nil; listed && f.Peer == "" && !f.Lost {
+			if listed := f.Proto == dpr.TCP || n.host.kind != ""; listed && f.Peer == "" && !f.Lost {
 				continue
 			}
 			if !yield(f) {
@@ -59,7 +60,7 @@ func (s *setup) serviceOf(f *tracking.Carried) (name string) {
 			if list[i].Proto != f.Proto || !list[i].has(f.Dialled.Port()) {
 				continue
 			}
-			if covered(list[i].Addrs, own) {
+			if subnet.Covered(list[i].Addrs, own) {
 				return list[i].Name
 			}
 			name = cmp.Or(name, list[i].Name)

@@ -42,7 +42,7 @@ func (n *Node) setServices(list []dpr.Service) error {
 		err = n.host.Network.CheckServices(list)
 	}
 	if err == nil {
-		err = d.serve(n.host.Datapath, list, d.accepted)
+		err = n.serve(list, d.accepted)
 	}
 	if err != nil {
 		return fmt.Errorf("node: Services: %w", err)
@@ -58,23 +58,28 @@ func (n *Node) accept(addrs map[loadinfo.ServiceID][]netip.Addr) error {
 	d := &n.desired
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.serve(n.host.Datapath, d.own, addrs)
+	return n.serve(d.own, addrs)
 }
 
 // serve applies other endpoints, and keeps the old ones if that fails: or all later changes would fail, too.
 // It forgets the holds of addresses that go, so that packets wait again if they come back.
-func (d *desired) serve(to datapath.Datapath, own []dpr.Service, accepted map[loadinfo.ServiceID][]netip.Addr) error {
+func (n *Node) serve(own []dpr.Service, accepted map[loadinfo.ServiceID][]netip.Addr) error {
+	d := &n.desired
 	next := d.state
 	next.Services, next.Holds = slices.Clone(own), maps.Clone(next.Holds)
 	for i := range next.Services {
-		s := &next.Services[i]
-		s.Addrs = slices.Concat(s.Addrs, accepted[loadinfo.HashService(s.Name)])
+		if s := &next.Services[i]; !s.Removed {
+			s.Addrs = slices.Concat(s.Addrs, accepted[loadinfo.HashService(s.Name)])
+		}
 	}
 	maps.DeleteFunc(next.Holds, func(a netip.Addr, _ time.Time) bool {
 		return !slices.ContainsFunc(next.Services, func(s dpr.Service) bool { return slices.Contains(s.Addrs, a) })
 	})
-	if err := to.Apply(next); err != nil {
+	if err := n.engine.SetServices(next.Services); err != nil {
 		return err
+	}
+	if err := n.host.Datapath.Apply(next); err != nil {
+		return errors.Join(err, n.engine.SetServices(d.state.Services))
 	}
 	d.state, d.own, d.accepted = next, own, accepted
 	return nil

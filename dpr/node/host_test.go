@@ -23,7 +23,7 @@ func TestAliasFuncGetsTheAddressesOfAllPeers(t *testing.T) {
 func TestServersNeedAHostThatCarriesFlows(t *testing.T) {
 	cfg := Config{Servers: make([]Server, 1)}
 	require.ErrorContains(t, cfg.canTranslate(new(Host)), "cannot do NAT")
-	require.NoError(t, cfg.canTranslate(&Host{offload: struct{ tracking.Offload }{}}))
+	require.NoError(t, cfg.canTranslate(&Host{kind: BPF}))
 }
 
 func TestKernelGetsNoPeersThatTheEngineRefuses(t *testing.T) {

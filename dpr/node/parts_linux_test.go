@@ -55,8 +55,11 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	}
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.network.Taken(t.Context(), far[0]))
-	n, web := &Node{host: l.host}, loadinfo.HashService("web")
-	require.NoError(t, n.setServices((&setup{Config: cfg}).endpoints(nil)))
+	engine, err := dpr.New(dpr.Config{MaxFlows: 1})
+	require.NoError(t, err)
+	defer engine.Close()
+	n, web := &Node{host: l.host, engine: engine}, loadinfo.HashService("web")
+	require.NoError(t, n.setServices((&setup{Config: cfg}).endpoints()))
 	require.NoError(t, n.accept(map[loadinfo.ServiceID][]netip.Addr{web: far[:1]}))
 	require.Error(t, n.accept(map[loadinfo.ServiceID][]netip.Addr{web: ips("224.0.0.1")}))
 	require.Equal(t, []netip.Addr{cfg.Addr, far[0]}, n.desired.state.Services[0].Addrs)

@@ -87,7 +87,13 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		m := peers[id]
 		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Dialled, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Way: ways[id].by}
+		if n.host.Kernel != nil { // it accepts the peer's addresses as they are
+			for i := range p.Counterparts {
+				p.Counterparts[i].Own = p.Counterparts[i].Frontend
+			}
+		}
 		if m.State == loadinfo.Down {
+			p.Dead = true
 			dead = append(dead, p)
 		} else {
 			routers = append(routers, p)
@@ -96,11 +102,10 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 	for _, server := range s.plain(peers) {
 		servers = append(servers, dpr.Peer{Name: server.ID, MTU: ways[server.ID].mtu, Mute: true, Servers: server.Services})
 	}
-	live := slices.Concat(routers, servers)
-	if err := n.engine.SetPeers(live); err != nil {
+	all := slices.Concat(routers, dead, servers)
+	if err := n.engine.SetPeers(all); err != nil {
 		return err
 	}
-	all := slices.Insert(live, len(routers), dead...)
 	if err := errors.Join(n.change(func(s *datapath.State) { s.Peers = all }), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
 		return fmt.Errorf("tunnels to peers: %w", err)
 	}

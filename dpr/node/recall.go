@@ -140,7 +140,7 @@ func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr)
 	peer, now := tracking.Of(r.n.engine).PeerID(host), time.Now()
 	for _, f := range flows {
 		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
-		if !open || !covered(dialled, f.Dialled.Addr()) {
+		if !open || !subnet.Covered(dialled, f.Dialled.Addr()) {
 			continue
 		}
 		for _, client := range f.Clients {
@@ -148,11 +148,6 @@ func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr)
 		}
 	}
 	return peer != 0
-}
-
-// covered reports whether a list has an address or its /64.
-func covered(list []netip.Addr, a netip.Addr) bool {
-	return slices.ContainsFunc(list, func(b netip.Addr) bool { return subnet.Covers(b, a) })
 }
 
 // record notes the result of a query, and logs when a peer becomes mute or answers again.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -75,7 +74,7 @@ func (c Config) Validate() error {
 		return errors.New("node: Report and Transport are both set: give only one")
 	}
 	s := &setup{Config: c}
-	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(nil), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
+	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
 		return err
 	}
 	return loadinfo.NewBoard(loadinfo.BoardConfig{}).SetSelf(s.self())
@@ -120,7 +119,7 @@ func sameTUN(a, b TUN) bool {
 }
 
 // natPorts formats the NAT port range.
-func natPorts(n hostnet.NAT) string {
+func natPorts(n dpr.NAT) string {
 	first, last := n.Ports()
 	return fmt.Sprintf("%d-%d", first, last)
 }
@@ -147,7 +146,7 @@ func (n *Node) replace(old, next *setup) error {
 // apply passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
 // can see.
 func (n *Node) apply(s *setup) error {
-	if err := n.setServices(s.endpoints(nil)); err != nil {
+	if err := n.setServices(s.endpoints()); err != nil {
 		return err
 	}
 	peers, err := s.believe(n.host.Network, n.said)

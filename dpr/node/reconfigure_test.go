@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
@@ -80,7 +79,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 		ID:       name,
 		Addr:     c.addrs[0],
 		Services: []node.Service{{Name: "web", Port: 80, PortEnd: 81, Addrs: c.addrs[:1]}},
-		NAT:      hostnet.NAT{Sources: c.addrs[:1]},
+		NAT:      dpr.NAT{Sources: c.addrs[:1]},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		Period:   changingPeriod,
 		// Peers do not reach it at its second address.

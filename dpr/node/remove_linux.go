@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/ownport"
+	"github.com/carom-dpr/carom/internal/steer"
 )
 
 // ErrPeersNotTold is in the error of a [Remove] that has done its work on this host.
@@ -35,7 +36,7 @@ func Remove(cfg Config) error {
 	}
 	left, untold := hostnet.Left(cfg.Pin)
 	untold = errors.Join(untold, cfg.leave(left.Peers))
-	if err := hostnet.Remove(cfg.Pin); err != nil || untold == nil {
+	if err := errors.Join(hostnet.Remove(cfg.Pin), steer.Remove()); err != nil || untold == nil {
 		return err
 	}
 	return fmt.Errorf("%w: %w", ErrPeersNotTold, untold)

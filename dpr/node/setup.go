@@ -20,53 +20,21 @@ type setup struct {
 	gone []Server
 }
 
-// endpoints returns all endpoints in the form that the engine needs, at this host's addresses and at those
-// of the peers. Removed endpoints are included unless a current one covers them.
-//
-// The engine gets each port at all of a peer's addresses, since connections may outlast an offer. The
-// kernel knows the offers, and lets no other new flow in.
-func (s *setup) endpoints(peers map[string]loadinfo.Member) []dpr.Service {
-	var all []netip.Addr
-	theirs := make([][]netip.Addr, len(s.Services))
-	for _, m := range peers {
-		all = append(all, m.Dialled...)
-		for i := range s.Services {
-			for _, a := range m.Dialled {
-				if s.claimant(i, &m, a) == i {
-					theirs[i] = append(theirs[i], a)
-				}
-			}
-		}
-	}
+// endpoints returns this host's endpoints. Removed ones are included unless a current one covers them.
+func (s *setup) endpoints() []dpr.Service {
 	list := make([]dpr.Service, 0, len(s.Services)+len(s.former))
 	for i := range s.Services {
-		// Peers that share an address may disagree about its service.
-		addrs := slices.DeleteFunc(unique(theirs[i]), func(a netip.Addr) bool {
-			return slices.ContainsFunc(list, func(o dpr.Service) bool {
-				return s.Services[i].sharesPort(o.Proto, o.Port, o.PortEnd) && slices.Contains(o.Addrs, a)
-			})
-		})
-		list = append(list, s.Services[i].endpoints(addrs))
+		list = append(list, s.Services[i].endpoints())
 	}
 	for i := range s.former {
-		list = append(list, without(s.former[i].endpoints(unique(slices.Clone(all))), list)...)
+		list = append(list, without(s.former[i].endpoints(), list)...)
 	}
 	return list
 }
 
 // initialState returns what the datapath does before any peer is known.
 func (s *setup) initialState() datapath.State {
-	return datapath.State{Services: s.endpoints(nil), Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts}
-}
-
-// claimant returns which of the services that share a port with the ith one gets that port at a peer's
-// address: the one that the peer offers there, or else the first.
-func (s *setup) claimant(i int, m *loadinfo.Member, a netip.Addr) int {
-	shares := func(o Service) bool { return s.Services[i].sharesPort(o.Proto, o.Port, o.PortEnd) }
-	if offered := slices.IndexFunc(s.Services, func(o Service) bool { return shares(o) && offers(m, o.Name, a) }); offered >= 0 {
-		return offered
-	}
-	return slices.IndexFunc(s.Services, shares)
+	return datapath.State{Services: s.endpoints(), Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts}
 }
 
 // dialledAt reports whether a service is dialled at the address.
@@ -79,10 +47,10 @@ func (s *Service) sharesPort(proto dpr.Proto, port, portEnd uint16) bool {
 	return s.Proto == proto && max(s.Port, port) <= min(max(s.Port, s.PortEnd), max(port, portEnd))
 }
 
-func (s *Service) endpoints(peers []netip.Addr) dpr.Service {
+func (s *Service) endpoints() dpr.Service {
 	return dpr.Service{
 		Name: s.Name, Proto: s.Proto, Port: s.Port, PortEnd: s.PortEnd,
-		Addrs: slices.Concat(s.Addrs, peers),
+		Addrs: slices.Clone(s.Addrs),
 	}
 }
 

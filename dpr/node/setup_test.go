@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // endpointSet is the slow oracle: every pair of address and port, one by one.
@@ -69,44 +68,17 @@ func TestCutAtTheEnds(t *testing.T) {
 }
 
 func TestEndpointsOfFormerServices(t *testing.T) {
-	own, peer := netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
+	own := netip.MustParseAddr("10.0.0.1")
 	web := func(port, end uint16, addrs ...netip.Addr) Service {
 		return Service{Name: "web", Proto: dpr.TCP, Port: port, PortEnd: end, Addrs: addrs}
 	}
 	s := &setup{Config: Config{Services: []Service{web(85, 95, own)}}, former: []Service{web(80, 90, own), web(88, 99, own)}}
-	peers := map[string]loadinfo.Member{"b": {Dialled: []netip.Addr{peer}}}
 	require.Equal(t, []dpr.Service{
-		{Name: "web", Proto: dpr.TCP, Port: 85, PortEnd: 95, Addrs: []netip.Addr{own, peer}},
-		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own, peer}, Removed: true},
-		{Name: "web", Proto: dpr.TCP, Port: 96, PortEnd: 99, Addrs: []netip.Addr{own, peer}, Removed: true},
-	}, s.endpoints(peers))
-	require.NoError(t, dpr.Config{Services: s.endpoints(peers)}.Validate())
-}
-
-// Two UDP services may share a port at different addresses. A peer's address belongs to only one of
-// them.
-func TestEndpointsOfServicesWithOnePort(t *testing.T) {
-	first, second, peer := netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("10.0.0.3")
-	s := &setup{Config: Config{Services: []Service{
-		{Name: "inside", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{first}},
-		{Name: "outside", Proto: dpr.UDP, Port: 50, PortEnd: 60, Addrs: []netip.Addr{second}},
-	}}}
-	offering := func(service string) loadinfo.Member {
-		addrs := []netip.Addr{peer}
-		return loadinfo.Member{Dialled: addrs, Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Frontends: addrs}}}
-	}
-	for name, tt := range map[string]struct {
-		peers map[string]loadinfo.Member
-		owner int
-	}{
-		"the one that it offers": {map[string]loadinfo.Member{"b": offering("outside")}, 1},
-		"or else the first":      {map[string]loadinfo.Member{"b": offering("other")}, 0},
-		"peers disagree":         {map[string]loadinfo.Member{"b": offering("outside"), "c": offering("inside")}, 0},
-	} {
-		list := s.endpoints(tt.peers)
-		require.NoError(t, dpr.Config{Services: list}.Validate(), name)
-		require.Contains(t, list[tt.owner].Addrs, peer, name)
-	}
+		{Name: "web", Proto: dpr.TCP, Port: 85, PortEnd: 95, Addrs: []netip.Addr{own}},
+		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own}, Removed: true},
+		{Name: "web", Proto: dpr.TCP, Port: 96, PortEnd: 99, Addrs: []netip.Addr{own}, Removed: true},
+	}, s.endpoints())
+	require.NoError(t, dpr.Config{Services: s.endpoints()}.Validate())
 }
 
 func TestReportsAreForOthers(t *testing.T) {

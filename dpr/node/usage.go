@@ -29,7 +29,7 @@ func (u usage) successor(old *setup, cfg Config) (*setup, error) {
 				return nil, err
 			}
 		}
-		rest := without(was.endpoints(nil), next.endpoints(nil))
+		rest := without(was.endpoints(), next.endpoints())
 		if len(rest) > 0 && u.busy(was.Name) {
 			next.former = append(next.former, was)
 		}

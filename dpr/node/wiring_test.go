@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"iter"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -386,27 +385,22 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 	})
 }
 
-// A flowList is an Offload that only lists and forgets flows.
-type flowList struct {
-	tracking.Offload
-	flows, forgotten []tracking.Carried
-}
-
-func (l *flowList) Flows() iter.Seq[tracking.Carried] { return slices.Values(l.flows) }
-func (l *flowList) Forget(f *tracking.Carried)        { l.forgotten = append(l.forgotten, *f) }
-
 // A busy host has more connections that have just ended than fit in one query.
 func TestAllEndedFlowsAreSettled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		closing := tracking.Carried{Proto: dpr.TCP, State: dpr.Closing, Peer: tracking.Of(n.engine).PeerID("b")}
-		list := &flowList{flows: slices.Repeat([]tracking.Carried{closing}, 2*maxQuestions+1)}
-		n.confirmer.offload = list
+		engine, web := tracking.Of(n.engine), n.current.Load().Services[0]
+		for port := range uint16(2*maxQuestions + 1) {
+			require.True(t, engine.Enter(&tracking.Carried{
+				Proto: dpr.TCP, State: dpr.Closing, Peer: engine.PeerID("b"),
+				Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Dialled: netip.AddrPortFrom(web.Addrs[0], web.Port),
+			}, time.Now()))
+		}
 		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
 			require.LessOrEqual(t, len(q.(question)), maxQuestions)
 			*answer.(*[]tracking.Life) = slices.Repeat([]tracking.Life{tracking.Gone}, len(q.(question)))
 			return nil
 		}
 		n.confirmer.settle(t.Context(), n.peers["b"])
-		require.Equal(t, len(list.flows), len(list.forgotten))
+		require.Equal(t, 2*maxQuestions+1, n.engine.Stats().Flows[dpr.Closed])
 	})
 }

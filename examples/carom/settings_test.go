@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -96,7 +95,7 @@ pin: /sys/fs/bpf/x
 			ID: "c", Weight: new(0),
 			Services: map[string][]netip.AddrPort{"a": {netip.MustParseAddrPort("192.0.2.31:81")}},
 		}},
-		NAT: hostnet.NAT{First: 40000, Last: 50000}, NoTakeover: true,
+		NAT: dpr.NAT{First: 40000, Last: 50000}, NoTakeover: true,
 	}, s.Config)
 }
 

@@ -62,6 +62,20 @@ func (t *Sockets) LookUp(pairs []Ends) ([]tracking.Life, error) {
 	return lives, nil
 }
 
+// Occupied reports whether a connection has the ends, or whether that is unknown. timeWait says whether one
+// counts that has just ended.
+func (t *Sockets) Occupied(c Ends, timeWait bool) bool {
+	var state [1]sockdiag.State
+	if err := t.diag.States([]Ends{c}, state[:]); err != nil || lifeOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
+		return true
+	}
+	if !t.tracksAny() {
+		return false
+	}
+	open, _ := t.tracked.Translated(c.Remote, c.Local) // a kernel may track connections without answering about them
+	return open
+}
+
 // List calls each with all open connections, and with whether one end has begun to close.
 func (t *Sockets) List(each func(c Ends, closing bool)) error {
 	err := t.diag.Connections(func(p sockdiag.Pair, s sockdiag.State) { each(p, s != sockdiag.Established) })

@@ -3,7 +3,10 @@
 // 2.6.1).
 package subnet
 
-import "net/netip"
+import (
+	"net/netip"
+	"slices"
+)
 
 // Of returns the address that stands for an address's /64. For IPv4 it returns the address
 // itself.
@@ -23,6 +26,11 @@ func Is(a netip.Addr) bool { return a.Is6() && a == Of(a) && !a.Is4In6() }
 func Covers(a, b netip.Addr) bool {
 	a, b = a.Unmap(), b.Unmap()
 	return a == b || a == Of(b)
+}
+
+// Covered reports whether a list has an address or its /64.
+func Covered(list []netip.Addr, a netip.Addr) bool {
+	return slices.ContainsFunc(list, func(b netip.Addr) bool { return Covers(b, a) })
 }
 
 // One returns the address itself or, if it stands for a /64, the address there with the

@@ -6,6 +6,7 @@
 package tracking
 
 import (
+	"iter"
 	"net/netip"
 	"time"
 
@@ -38,6 +39,8 @@ type Control interface {
 	Lasting() int
 	// Questions appends the questions for peers that are new since the last call.
 	Questions(list []Question) []Question
+	// Redirected iterates over questions about all connections that peers serve.
+	Redirected() iter.Seq[Question]
 	// SetLife tells the engine how a peer answered a question.
 	SetLife(q *Question, life Life, now time.Time)
 	// SetSockets says where this host's own connections of a TCP service are counted.

@@ -1,0 +1,60 @@
+package datapath
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// DefaultSYNRate is how many connection requests go to the engine in a second, unless the user says otherwise: a
+// quarter of what one core takes from a TUN, and more connections than a small server can serve.
+const DefaultSYNRate = 20_000
+
+// Dialled returns the addresses of the services.
+func Dialled(services []dpr.Service) (list []netip.Addr) {
+	for i := range services {
+		list = append(list, services[i].Addrs...)
+	}
+	return list
+}
+
+// A Table is the part of a Datapath that answers from the engine's own table of flows.
+type Table struct {
+	// Engine has no Offload.
+	Engine *dpr.Engine
+}
+
+// Sockets implements Datapath. The engine does the counting.
+func (Table) Sockets(string) (none tracking.Sockets) { return none }
+
+// Lives implements Datapath.
+func (t Table) Lives(flows []tracking.Question, lives []tracking.Life) error {
+	return tracking.Of(t.Engine).Lives(flows, lives)
+}
+
+// Served implements Datapath.
+func (t Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ error) {
+	for f := range t.Engine.Flows(time.Now()) {
+		open := f.State != dpr.Embryonic && f.State != dpr.Closed
+		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Dialled.Addr()) && !subnet.Covered(own, f.Dialled.Addr()) {
+			continue
+		}
+		if f.State == dpr.Unconfirmed {
+			f.State = dpr.Established
+		}
+		list = append(list, tracking.Carried{Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, Inner: f.Inner, State: f.State, Idle: f.Idle})
+	}
+	return list, nil
+}
+
+// Stats implements Datapath. It leaves out what only a kernel can count.
+func (t Table) Stats() (Stats, error) {
+	e := t.Engine.Stats()
+	return Stats{
+		Carried: e.Verdicts[dpr.Forward], FromPeers: e.FromPeers, ToClients: e.Verdicts[dpr.Transmit],
+		PeerGone: e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
+	}, nil
+}

@@ -1,0 +1,422 @@
+package userspace
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/steer"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Config configures a Datapath.
+type Config struct {
+	// TUN leads from the kernel to the engine, and Name is its interface's. The Datapath owns it if Open succeeds.
+	TUN  dpr.Device
+	Name string
+	// MaxFlows and NAT are the engine's.
+	MaxFlows int
+	NAT      dpr.NAT
+	// SYNRate limits the connection requests that go to the engine in a second; see datapath.DefaultSYNRate.
+	SYNRate int
+	// Keep makes Close leave the kernel's part for the next router, if connections need it.
+	Keep bool
+	// Log gets messages for operators.
+	Log *slog.Logger
+}
+
+// A Datapath implements datapath.Datapath, and tracking.Steering for its engine.
+type Datapath struct {
+	datapath.Table
+	*journal
+	cfg     Config
+	network *network.Host
+	kernel  *steer.Device
+	raw     *raw.Socket
+	tunnel  dpr.Writer
+	// counterparts has this host's address for each of its peers'.
+	counterparts atomic.Pointer[map[netip.Addr]netip.Addr]
+
+	mu      sync.Mutex
+	state   datapath.State
+	wiring  steer.State // follows from state and the host's interfaces
+	missing []string
+	full    bool
+	closed  bool
+}
+
+// Open opens all sockets in the network namespace of the calling thread, and makes sure that the kernel has what
+// it takes. It changes nothing but the TUN, so another router may be running. Call Attach next, or Close.
+func Open(host *network.Host, cfg Config) (_ *Datapath, err error) {
+	cfg.MaxFlows = cmp.Or(cfg.MaxFlows, dpr.DefaultMaxFlows)
+	view, err := host.View(nil)
+	if err != nil {
+		return nil, err
+	}
+	d := &Datapath{cfg: cfg, network: host}
+	d.counterparts.Store(new(map[netip.Addr]netip.Addr))
+	if d.raw, err = raw.Open(raw.Config{Mark: steer.Mark, Source: d.findCounterpart}); err != nil {
+		return nil, err
+	}
+	// The packet loop has sockets of its own, or it would wait while others list all connections.
+	sockets, err := network.OpenSockets()
+	if err != nil {
+		return nil, errors.Join(err, d.raw.Close())
+	}
+	var captured []string
+	for _, c := range view.Interfaces {
+		if !c.ExitOnly() {
+			captured = append(captured, c.Name)
+		}
+	}
+	d.kernel, err = steer.Open(steer.Config{
+		TUN: cfg.TUN, Name: cfg.Name, Interfaces: captured, MaxFlows: cfg.MaxFlows, SYNRate: max(cmp.Or(cfg.SYNRate, datapath.DefaultSYNRate), 0), Log: cfg.Log,
+	})
+	if err != nil {
+		return nil, errors.Join(err, sockets.Close(), d.raw.Close())
+	}
+	d.journal = newJournal(d.kernel, sockets, host.Sockets)
+	return d, nil
+}
+
+// Attach reads the flows that an earlier router has left, which no longer runs. The first Apply takes its place.
+func (d *Datapath) Attach(tunnel dpr.Writer) error {
+	d.tunnel = tunnel
+	return d.journal.load(time.Now())
+}
+
+// UseEngine gives the datapath its engine, which was made with Steering. Call it before Apply.
+func (d *Datapath) UseEngine(e *dpr.Engine) { d.Engine = e }
+
+// Steering returns what the engine needs of the kernel.
+func (d *Datapath) Steering() tracking.Steering { return d.journal }
+
+// Device returns the engine's device.
+func (d *Datapath) Device() dpr.Device { return device{d.kernel, d.journal} }
+
+// Link returns the device for packets that leave this host, but not through the tunnel.
+func (d *Datapath) Link() dpr.Device { return d.raw }
+
+func (d *Datapath) findCounterpart(a netip.Addr) netip.Addr {
+	known := *d.counterparts.Load()
+	if own, ok := known[subnet.Of(a)]; ok {
+		return subnet.One(own, a)
+	}
+	return known[a]
+}
+
+// Apply implements datapath.Datapath. The engine must have the state's services and peers.
+func (d *Datapath) Apply(s datapath.State) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return fmt.Errorf("userspace: %w", os.ErrClosed)
+	}
+	d.journal.setHolds(s.Holds)
+	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
+	d.state = s
+	if sameNetwork {
+		d.wiring.Holds = s.Holds
+		return d.kernel.Apply(d.wiring)
+	}
+	return d.wire()
+}
+
+// wire makes the kernel follow the state and the host's interfaces.
+func (d *Datapath) wire() error {
+	s := &d.state
+	d.wiring = steer.State{} // so that the next Apply tries again
+	counterparts := make(map[netip.Addr]netip.Addr)
+	for i := range s.Peers {
+		for _, c := range s.Peers[i].Counterparts {
+			counterparts[c.Frontend] = c.Own
+		}
+	}
+	d.counterparts.Store(&counterparts)
+	d.journal.setPeers(s.Peers)
+	view, err := d.network.View(datapath.Dialled(s.Services))
+	if err != nil {
+		return err
+	}
+	next := d.describe(view)
+	if err := errors.Join(d.raw.SetPeers(s.Peers), d.kernel.Apply(next)); err != nil {
+		return err
+	}
+	d.wiring = next
+	d.journal.restore(d.Engine, s.Peers, time.Now())
+	return nil
+}
+
+// describe returns what the kernel is to do.
+func (d *Datapath) describe(view *network.View) steer.State {
+	s := &d.state
+	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Services: []dpr.Service{}}
+	d.missing = nil
+	for _, c := range view.Interfaces {
+		switch {
+		case c.ExitOnly() && c.Link != nil:
+			w.Exits = append(w.Exits, c.Link.Attrs().Index)
+		case !c.ExitOnly() && c.Link == nil:
+			d.missing = append(d.missing, c.Name)
+		}
+		if c.Clients {
+			w.Interfaces = append(w.Interfaces, c.Name)
+		}
+		if c.Node {
+			w.NodeInterface = c.Name
+		}
+	}
+	var foreign []netip.Addr
+	for i := range s.Peers {
+		p := &s.Peers[i]
+		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.Refusal(a) != "" })...)
+		if p.Node.IsValid() {
+			w.PeerNodes = append(w.PeerNodes, p.Node.Addr())
+		}
+		for _, list := range p.Servers {
+			for _, at := range list {
+				w.Backends, w.NATSources = append(w.Backends, at.Addr()), d.cfg.NAT.Sources
+			}
+		}
+	}
+	slices.SortFunc(w.Backends, netip.Addr.Compare)
+	for _, service := range s.Services {
+		own, theirs := service, service
+		// The kernel knows nothing of an address that was taken over, so all of its packets go to the engine.
+		own.Addrs = slices.DeleteFunc(slices.Clone(service.Addrs), func(a netip.Addr) bool { return slices.Contains(foreign, a) })
+		theirs.Addrs = foreign
+		w.Services, w.Foreign = append(w.Services, own), append(w.Foreign, theirs)
+		for _, a := range own.Addrs {
+			if index, _ := view.Arrival(a); index != 0 {
+				w.Arrival[a] = index
+			}
+		}
+	}
+	return w
+}
+
+// Run implements datapath.Datapath.
+func (d *Datapath) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer cancel()
+	running.Go(func() { d.kernel.Run(ctx, d.claimAgain) })
+	running.Go(func() { d.followSockets(ctx) })
+	return d.network.Follow(ctx, func() error {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		if d.closed {
+			return os.ErrClosed
+		}
+		return d.wire()
+	})
+}
+
+// claimAgain tells the kernel about all flows after its tables were removed.
+func (d *Datapath) claimAgain() {
+	tracking.Of(d.Engine).ClaimAll()
+	d.journal.claimPending()
+}
+
+const (
+	// The pause between two listings of the host's connections is listCost times as long as the last one took,
+	// and at least listEvery.
+	listCost  = 200
+	listEvery = 5 * time.Second
+)
+
+// followSockets gives the engine the connections that the kernel has served without asking, so that they count as
+// load: before this router, while it was stuck, or beyond the rate of SYNs. It returns when ctx is done.
+func (d *Datapath) followSockets(ctx context.Context) {
+	for {
+		began := time.Now()
+		if err := d.enterConnections(); err != nil && ctx.Err() == nil {
+			d.cfg.Log.Warn("cannot list this host's connections, so some may not count as load", "err", err)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(max(listCost*time.Since(began), listEvery)):
+		}
+	}
+}
+
+func (d *Datapath) enterConnections() error {
+	view, err := d.network.View(nil)
+	if err != nil {
+		return err
+	}
+	var open []dpr.Ends
+	err = d.network.Sockets.List(func(c network.Ends, closing bool) {
+		_, fromHere := view.Own[c.Remote.Addr()]
+		if !closing && !fromHere {
+			open = append(open, dpr.Ends{Client: c.Remote, Frontend: c.Local})
+		}
+	})
+	for _, c := range d.journal.withoutPending(open) {
+		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
+		tracking.Of(d.Engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: c.Client, Dialled: c.Frontend, State: dpr.Unconfirmed}, time.Now())
+	}
+	return err
+}
+
+// Beat implements datapath.Datapath.
+func (d *Datapath) Beat() { d.kernel.Beat() }
+
+// SendProbe implements datapath.Datapath.
+func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
+	d.mu.Lock()
+	peers := d.state.Peers
+	d.mu.Unlock()
+	i := slices.IndexFunc(peers, func(peer dpr.Peer) bool { return peer.ID == p.Peer })
+	if i < 0 {
+		return errors.New("userspace: SendProbe: there is no such peer")
+	}
+	node := peers[i].Node.Addr()
+	route, routed := d.network.RouteTo(node)
+	out, fits := d.tunnel, route.MTU-gue.Overhead(node.Is6())
+	if by == dpr.ByLink {
+		out, fits = d.raw, min(route.MTU, d.raw.LinkMTU(p.Peer))
+		routed = routed && route.OnLink
+	}
+	if !routed || fits <= 0 {
+		return fmt.Errorf("userspace: SendProbe: no way %v to %s", by, peers[i].Name)
+	}
+	long := datapath.PadProbe(p, by, node, mtu, fits)
+	long.Verdict, long.Way = dpr.Forward, by
+	_, err := out.Write([]dpr.Packet{long})
+	return err
+}
+
+// Stats implements datapath.Datapath.
+func (d *Datapath) Stats() (datapath.Stats, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return datapath.Stats{}, fmt.Errorf("userspace: %w", os.ErrClosed)
+	}
+	s, err := d.Table.Stats()
+	s.Dropped["refused-by-kernel"] = d.kernel.Refused()
+	for why, n := range d.raw.Stats().Dropped {
+		if raw.Reason(why) != raw.OK {
+			s.Dropped["send-"+raw.Reason(why).String()] = n
+		}
+	}
+	// Peers are told before there is no room left, since some flows are on their way.
+	lasting, part := tracking.Of(d.Engine).Lasting(), d.cfg.MaxFlows/32
+	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
+	s.Full, s.Missing = d.full, d.missing
+	return s, err
+}
+
+// Lives implements datapath.Datapath.
+func (d *Datapath) Lives(flows []tracking.Question, lives []tracking.Life) error {
+	pending := make([]bool, len(flows))
+	for i, f := range flows { // first, since a flow may be restored meanwhile
+		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.Ends{Client: f.Client, Frontend: f.Dialled}})
+	}
+	err := d.Table.Lives(flows, lives)
+	for i := range flows {
+		if pending[i] {
+			lives[i] = tracking.Unsaid
+		}
+	}
+	return err
+}
+
+// Served implements datapath.Datapath.
+func (d *Datapath) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
+	pending := d.journal.pendingAt(peers)
+	list, err := d.Table.Served(peers, own)
+	return append(list, pending...), err
+}
+
+// Abort implements datapath.Datapath.
+func (d *Datapath) Abort(frontends []netip.Addr) (int, error) {
+	return d.abort(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Dialled.Addr()) })
+}
+
+// abort resets the translated connections of this host's servers that are wanted.
+func (d *Datapath) abort(wanted func(*dpr.FlowInfo) bool) (int, error) {
+	inner := make(map[network.Ends]bool)
+	for f := range d.Engine.Flows(time.Now()) {
+		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
+			inner[socketEnds(f.Inner)] = true
+		}
+	}
+	if len(inner) == 0 {
+		return 0, nil
+	}
+	return d.network.Sockets.Abort(func(c network.Ends) bool { return inner[c] })
+}
+
+func isTranslated(f *dpr.FlowInfo) bool {
+	return f.Inner.Client.IsValid() && f.Inner != dpr.Ends{Client: f.Client, Frontend: f.Dialled}
+}
+
+// Held implements datapath.Datapath.
+func (d *Datapath) Held(addrs []netip.Addr) [][2]netip.AddrPort { return d.journal.takeHeld(addrs) }
+
+// lastResets is how long the engine has to translate the resets of aborted connections.
+const lastResets = 50 * time.Millisecond
+
+// Close implements datapath.Datapath. The kernel serves new connections from now on.
+func (d *Datapath) Close() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return nil
+	}
+	d.closed = true
+	needed := d.countDependents()
+	keep := d.cfg.Keep && needed > 0
+	if keep {
+		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
+			`takes them over, or node.Remove ("carom remove") removes the rules`, "connections", needed)
+	} else if needed > 0 {
+		// Their clients would hang otherwise. That is a courtesy, which not all kernels allow.
+		if n, _ := d.abort(func(*dpr.FlowInfo) bool { return true }); n > 0 {
+			time.Sleep(lastResets)
+		}
+	}
+	return errors.Join(d.kernel.Release(keep), d.raw.Close(), d.journal.close())
+}
+
+// countDependents returns the number of open flows that need a router.
+func (d *Datapath) countDependents() int {
+	if d.Engine == nil {
+		return 0
+	}
+	sum := d.journal.countPending()
+	var served []dpr.Ends
+	for f := range d.Engine.Flows(time.Now()) {
+		switch {
+		case f.State == dpr.Closed, f.Lost, f.Peer == "" && !isTranslated(&f):
+		case f.Peer == "" && f.Proto == dpr.TCP:
+			served = append(served, f.Inner)
+		default:
+			sum++
+		}
+	}
+	lives, err := d.journal.Lives(served)
+	if err != nil {
+		return sum + len(served)
+	}
+	return sum + len(slices.DeleteFunc(lives, func(l tracking.Life) bool { return l == tracking.Gone }))
+}

@@ -1,0 +1,8 @@
+// Package userspace is the datapath without BPF: the engine does all the work, between a TUN interface and raw
+// sockets. Package steer makes the kernel bring it the packets that need it, and no others.
+//
+// The kernel's list of those flows is also their journal: the next router finds there who serves each flow, and
+// how it is translated.
+//
+// The package works on Linux only.
+package userspace

@@ -1,0 +1,362 @@
+package userspace
+
+import (
+	"hash/fnv"
+	"maps"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/steer"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// The kernel has a value for each tuple that it steers. Its two highest bits say what the tuple is, and the
+// others say whose.
+const (
+	redirectedTuple = 1 << 30 // the client's, of a flow that a peer serves; the rest is a hash of the peer's name
+	outerTuple      = 2 << 30 // the client's, of a translated flow; the rest is a serial number
+	innerTuple      = 3 << 30 // the server's, of the flow with the same number
+	kindBits        = 3 << 30
+)
+
+const (
+	// pendingTime is how long the flows of an earlier router wait for their peers to be heard from. By then these
+	// have given them up.
+	pendingTime = 30 * time.Second
+	// maxHeld limits the connections that are remembered during holds.
+	maxHeld = 1 << 16
+)
+
+// A flowID names a flow by its outer ends.
+type flowID struct {
+	proto dpr.Proto
+	dpr.Ends
+}
+
+// An inherited flow is one of an earlier router.
+type inherited struct {
+	value uint32   // of its client's tuple
+	inner dpr.Ends // zero if it is only redirected
+}
+
+// A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
+// earlier router back.
+type journal struct {
+	kernel      *steer.Device
+	quick, slow *network.Sockets // for the packet loop, and for all others
+	serial      atomic.Uint32
+	peers       atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
+	holds       atomic.Pointer[map[netip.Addr]time.Time]
+	anyPending  atomic.Bool
+
+	mu sync.Mutex
+	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
+	pending map[flowID]inherited
+	giveUp  time.Time
+	held    map[dpr.Ends]bool
+}
+
+func newJournal(kernel *steer.Device, quick, slow *network.Sockets) *journal {
+	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.Ends]bool{}}
+	j.serial.Store(rand.Uint32())
+	j.setPeers(nil)
+	j.setHolds(nil)
+	return j
+}
+
+func (j *journal) close() error { return j.quick.Close() }
+
+func hashName(name string) uint32 {
+	h := fnv.New32a()
+	h.Write([]byte(name))
+	return h.Sum32() &^ kindBits
+}
+
+func (j *journal) setPeers(peers []dpr.Peer) {
+	hashes := make(map[dpr.PeerID]uint32, len(peers))
+	for i := range peers {
+		hashes[peers[i].ID] = hashName(peers[i].Name)
+	}
+	j.peers.Store(&hashes)
+}
+
+func (f flowID) request() steer.Tuple {
+	return steer.Tuple{Proto: f.proto, Src: f.Client, Dst: f.Frontend}
+}
+func (f flowID) reply() steer.Tuple {
+	return steer.Tuple{Proto: f.proto, Src: f.Frontend, Dst: f.Client}
+}
+
+func idOf(f *tracking.Carried) flowID {
+	return flowID{f.Proto, dpr.Ends{Client: f.Client, Frontend: f.Dialled}}
+}
+
+// Claim implements tracking.Steering.
+func (j *journal) Claim(f tracking.Carried) bool {
+	if !f.Inner.Client.IsValid() {
+		return j.add(idOf(&f), inherited{value: redirectedTuple | (*j.peers.Load())[f.Peer]})
+	}
+	return j.add(idOf(&f), inherited{value: outerTuple | j.serial.Add(1)&^kindBits, inner: f.Inner})
+}
+
+func (j *journal) add(id flowID, f inherited) bool {
+	if f.inner.Client.IsValid() && !j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits) {
+		return false
+	}
+	return j.kernel.Add(id.request(), f.value)
+}
+
+// Release implements tracking.Steering.
+func (j *journal) Release(f tracking.Carried) { j.remove(idOf(&f), f.Inner) }
+
+func (j *journal) remove(id flowID, inner dpr.Ends) {
+	j.kernel.Delete(id.request())
+	if inner.Client.IsValid() {
+		j.kernel.Delete(flowID{id.proto, inner}.reply())
+	}
+}
+
+func socketEnds(e dpr.Ends) network.Ends { return network.Ends{Local: e.Frontend, Remote: e.Client} }
+
+// Occupied implements tracking.Steering.
+func (j *journal) Occupied(inner dpr.Ends, timeWait bool) bool {
+	return j.quick.Occupied(socketEnds(inner), timeWait)
+}
+
+// Lives implements tracking.Steering.
+func (j *journal) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
+	pairs := make([]network.Ends, len(inner))
+	for i, e := range inner {
+		pairs[i] = socketEnds(e)
+	}
+	return j.slow.LookUp(pairs)
+}
+
+func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }
+
+// Hold implements tracking.Steering.
+func (j *journal) Hold(outer dpr.Ends, redirected bool) bool {
+	now, holds := time.Now(), false
+	for a, until := range *j.holds.Load() {
+		// While this host answers for a missing one, it also gets what others redirect to that one.
+		holds = holds || now.Before(until) && (redirected || subnet.Covers(a, outer.Frontend.Addr()))
+	}
+	if !holds {
+		return false
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if len(j.held) == maxHeld {
+		clear(j.held) // those that are still there come again
+	}
+	j.held[outer] = true
+	return true
+}
+
+// takeHeld returns and forgets the connections that were held at the addresses.
+func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for f := range j.held {
+		if subnet.Covered(addrs, f.Frontend.Addr()) {
+			flows = append(flows, [2]netip.AddrPort{f.Client, f.Frontend})
+			delete(j.held, f)
+		}
+	}
+	return flows
+}
+
+// load reads the flows of an earlier router from the kernel.
+func (j *journal) load(now time.Time) error {
+	all, err := j.kernel.All()
+	if err != nil {
+		return err
+	}
+	replies := make(map[uint32]steer.Tuple)
+	for t, value := range all {
+		if value&kindBits == innerTuple {
+			replies[value&^kindBits] = t
+		}
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for t, value := range all {
+		id := flowID{t.Proto, dpr.Ends{Client: t.Src, Frontend: t.Dst}}
+		reply, paired := replies[value&^kindBits]
+		switch kind := value & kindBits; {
+		case kind == redirectedTuple:
+			j.pending[id] = inherited{value: value}
+			delete(all, t)
+		case kind == outerTuple && paired:
+			j.pending[id] = inherited{value: value, inner: dpr.Ends{Client: reply.Dst, Frontend: reply.Src}}
+			delete(all, t)
+			delete(all, reply)
+		}
+	}
+	for t := range all { // halves of flows that the router was adding or removing when it ended
+		j.kernel.Delete(t)
+	}
+	j.giveUp = now.Add(pendingTime)
+	j.anyPending.Store(len(j.pending) > 0)
+	return nil
+}
+
+// listPending returns a copy of pending, since the engine calls the journal under its own locks.
+func (j *journal) listPending() map[flowID]inherited {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return maps.Clone(j.pending)
+}
+
+// restore gives the engine the pending flows whose peers it knows. When it is too late, it drops the others.
+func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
+	if !j.anyPending.Load() {
+		return
+	}
+	byHash, byServer := make(map[uint32]dpr.PeerID), make(map[netip.AddrPort]dpr.PeerID)
+	for i := range peers {
+		byHash[hashName(peers[i].Name)] = peers[i].ID
+		for _, list := range peers[i].Servers {
+			for _, at := range list {
+				byServer[at] = peers[i].ID
+			}
+		}
+	}
+	for id, was := range j.listPending() {
+		f := was.describe(id)
+		if f.Proto == dpr.TCP {
+			f.State = dpr.Unconfirmed // it may have ended meanwhile, so the engine is to ask soon
+		}
+		f.Peer = byServer[was.inner.Frontend]
+		if !was.inner.Client.IsValid() {
+			f.Peer = byHash[was.value&^kindBits]
+		}
+		hasServer := f.Peer != 0 || was.isServedHere(id)
+		if entered := hasServer && tracking.Of(e).Enter(&f, now); entered || now.After(j.giveUp) {
+			j.settle(id, entered)
+		}
+	}
+}
+
+// isServedHere reports whether a flow's server sees the real client.
+func (f inherited) isServedHere(id flowID) bool { return f.inner.Client.Addr() == id.Client.Addr() }
+
+func (f inherited) describe(id flowID) tracking.Carried {
+	c := tracking.Carried{Proto: id.proto, Client: id.Client, Dialled: id.Frontend, Inner: f.inner, State: dpr.Established}
+	if id.proto == dpr.UDP {
+		c.State = dpr.UDPFlow
+	}
+	return c
+}
+
+// settle ends the wait of a pending flow. Unless the engine has it now, the kernel forgets it.
+func (j *journal) settle(id flowID, entered bool) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if f, waits := j.pending[id]; waits && !entered {
+		j.remove(id, f.inner)
+	}
+	delete(j.pending, id)
+	j.anyPending.Store(len(j.pending) > 0)
+}
+
+// claimPending adds the pending flows to the kernel again.
+func (j *journal) claimPending() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for id, f := range j.pending {
+		j.add(id, f)
+	}
+}
+
+func (j *journal) isPending(id flowID) bool {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	_, waits := j.pending[id]
+	return waits
+}
+
+func (j *journal) countPending() int {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return len(j.pending)
+}
+
+// pendingAt returns the pending flows that this host serves and that were dialled at the addresses.
+func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Carried) {
+	for id, f := range j.listPending() {
+		if f.isServedHere(id) && subnet.Covered(addrs, id.Frontend.Addr()) {
+			list = append(list, f.describe(id))
+		}
+	}
+	return list
+}
+
+// withoutPending removes those TCP connections from a list that belong to pending flows.
+func (j *journal) withoutPending(inner []dpr.Ends) []dpr.Ends {
+	taken := make(map[dpr.Ends]bool)
+	for _, f := range j.listPending() {
+		taken[f.inner] = true
+	}
+	return slices.DeleteFunc(inner, func(c dpr.Ends) bool { return taken[c] })
+}
+
+// A device is the kernel as the engine is to see it.
+type device struct {
+	*steer.Device
+	journal *journal
+}
+
+// Read leaves out the packets of pending flows, which the engine would take for strays or new flows.
+func (d device) Read(pkts []dpr.Packet) (int, error) {
+	for {
+		n, err := d.Device.Read(pkts)
+		if d.journal.anyPending.Load() {
+			n = keep(pkts[:n], d.isReady)
+		}
+		if n > 0 || err != nil {
+			return n, err
+		}
+	}
+}
+
+func (d device) isReady(p *dpr.Packet) bool {
+	var h header.Packet
+	if h.Parse(p.Bytes()) != header.OK {
+		return true
+	}
+	id := flowID{dpr.Proto(h.Proto), dpr.Ends{Client: h.Source(), Frontend: h.Destination()}}
+	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN { // the client has moved on
+		d.journal.settle(id, false)
+	}
+	return !d.journal.isPending(id)
+}
+
+// Write leaves out the kernel's copies of FINs and resets, whose originals have gone on.
+func (d device) Write(pkts []dpr.Packet) (int, error) {
+	n := keep(pkts, func(p *dpr.Packet) bool {
+		var h header.Packet
+		return p.Verdict != dpr.Pass || h.Parse(p.Bytes()) != header.OK || h.Fragment || h.TCPFlags&(header.FIN|header.RST) == 0
+	})
+	sent, err := d.Device.Write(pkts[:n])
+	return sent + len(pkts) - n, err
+}
+
+// keep moves the wanted packets to the front, in their order, and returns their number. No buffer gets lost.
+func keep(pkts []dpr.Packet, wanted func(*dpr.Packet) bool) (n int) {
+	for i := range pkts {
+		if wanted(&pkts[i]) {
+			pkts[n], pkts[i] = pkts[i], pkts[n]
+			n++
+		}
+	}
+	return n
+}
