@@ -16,15 +16,17 @@ import (
 
 // "carom check" and "carom run" agree about a host, word for word. A refusal is one line that names the
 // cause and the remedy, and leaves the host as it was.
-func TestCheckAgreesWithRun(t *testing.T) {
-	skip.Long(t, "it starts many routers")
+func TestCheckAgreesWithRun(t *testing.T) { onBoth(t, testCheckAgreesWithRun) }
+
+func testCheckAgreesWithRun(t *testing.T, datapath string) {
 	var ingressQdisc, sharedBlock string
-	if !skip.HasLinux(6, 6) {
+	if datapath == userspace || !skip.HasLinux(6, 6) { // only tcx needs no qdisc
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
 		sharedBlock = `interface eth0 shares its filters.*: `
 	}
 	for _, row := range []struct {
 		name    string
+		only    string // the datapath, if the row is about one
 		arrange func(*host)
 		refusal string // a regular expression; empty if the router runs
 		warning string // what both must say although it runs
@@ -41,7 +43,7 @@ func TestCheckAgreesWithRun(t *testing.T) {
 			refusal: `198.51.100.50 is not on any interface of this host: give one of its own`,
 		},
 		{
-			name: "no-ethernet",
+			name: "no-ethernet", only: bpf, // the other one runs on such interfaces
 			arrange: func(h *host) {
 				h.shell("ip tuntap add vpn0 mode tun; ip addr add 10.66.0.1/24 dev vpn0")
 				h.config["addr"], h.config["services"] = "10.66.0.1", "[{name: web, port: 80, addrs: [198.51.100.1]}]"
@@ -56,7 +58,7 @@ func TestCheckAgreesWithRun(t *testing.T) {
 			refusal: `lacks CAP_NET_RAW: `,
 		},
 		{
-			name:    "no-CAP_PERFMON",
+			name: "no-CAP_PERFMON", only: bpf,
 			arrange: func(h *host) { h.prefix = "setpriv --bounding-set=-perfmon,-sys_admin" },
 			refusal: `lacks CAP_PERFMON: `,
 		},
@@ -105,18 +107,21 @@ func TestCheckAgreesWithRun(t *testing.T) {
 			refusal: `notes: there is a file or folder with that name: choose`,
 		},
 		{
-			name:    "pin-with-dot",
+			name: "pin-with-dot", only: bpf,
 			arrange: func(h *host) { h.config["pin"] += ".d" },
 			warning: "names with dots",
 		},
 		{
-			name:    "pin-elsewhere",
+			name: "pin-elsewhere", only: bpf,
 			arrange: func(h *host) { h.config["pin"] = filepath.Join(h.dir, "pins") },
 			warning: "is in no BPF file system",
 		},
 	} {
+		if row.only != "" && row.only != datapath {
+			continue
+		}
 		t.Run(row.name, func(t *testing.T) {
-			h := newSite(t, 1).host(1)
+			h := newSite(t, 1, datapath).host(1)
 			row.arrange(h)
 			before := h.describeSetup()
 			checked, status := h.carom("check")
@@ -139,9 +144,10 @@ func TestCheckAgreesWithRun(t *testing.T) {
 
 // Beside a running router, check says what a restart would find: the router's own ports are no obstacle,
 // but those of other programs are.
-func TestCheckBeforeARestart(t *testing.T) {
-	skip.Long(t, "it starts many routers")
-	s := newSite(t, 1)
+func TestCheckBeforeARestart(t *testing.T) { onBoth(t, testCheckBeforeARestart) }
+
+func testCheckBeforeARestart(t *testing.T, datapath string) {
+	s := newSite(t, 1, datapath)
 	h := s.host(1)
 	h.occupy("udp", ":7000")
 	h.occupy("tcp", ":7001")
@@ -177,9 +183,10 @@ func TestCheckBeforeARestart(t *testing.T) {
 }
 
 // Monitoring runs checks at any time. They keep neither each other nor a router from starting.
-func TestChecksDuringAStart(t *testing.T) {
-	skip.Long(t, "it starts many routers")
-	h := newSite(t, 1).host(1)
+func TestChecksDuringAStart(t *testing.T) { onBoth(t, testChecksDuringAStart) }
+
+func testChecksDuringAStart(t *testing.T, datapath string) {
+	h := newSite(t, 1, datapath).host(1)
 	startCheck := func() *exec.Cmd {
 		cmd := h.command("check")
 		require.NoError(t, h.Start(cmd))
@@ -195,6 +202,17 @@ func TestChecksDuringAStart(t *testing.T) {
 		require.True(t, r.awaitStart(t))
 		_ = check.Wait() // it may have found the router in its way
 		r.stop(unix.SIGTERM)
+	}
+}
+
+// onBoth runs a test with each datapath, side by side.
+func onBoth(t *testing.T, test func(t *testing.T, datapath string)) {
+	skip.Long(t, "it starts many routers")
+	for _, datapath := range datapaths {
+		t.Run(datapath, func(t *testing.T) {
+			t.Parallel()
+			test(t, datapath)
+		})
 	}
 }
 
@@ -218,6 +236,7 @@ func (h *host) occupy(network, address string) {
 
 // describeSetup lists what a router might leave behind on a host, or take from others.
 func (h *host) describeSetup() string {
-	all := h.shell("ip -br addr; ip rule; tc qdisc; tc filter show dev eth0 ingress; tc filter show dev eth0 egress; find " + h.dir + " ! -name carom.yaml | sort")
+	all := h.shell(`ip -br addr; ip rule; ip route show table all; nft list tables
+		tc qdisc; tc filter show dev eth0 ingress; tc filter show dev eth0 egress; find ` + h.dir + " ! -name carom.yaml | sort")
 	return regexp.MustCompile(` refcnt \d+`).ReplaceAllString(all, "")
 }

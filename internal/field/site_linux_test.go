@@ -28,7 +28,8 @@ import (
 type site struct {
 	t                    *testing.T
 	lab                  *lab.Lab
-	control              bool // no router runs
+	control              bool   // no router runs
+	datapath             string // that of all routers, unless a situation changes it
 	client, nat, gateway machine
 	hosts                []*host
 	held                 []*connection
@@ -58,7 +59,7 @@ type host struct {
 // limit ends a wait that hangs; no result depends on it.
 const limit = time.Minute
 
-func newSite(t *testing.T, hosts int) *site {
+func newSite(t *testing.T, hosts int, datapath string) *site {
 	t.Helper()
 	lab.Require(t)
 	skip.Without(t, "ip")
@@ -73,7 +74,7 @@ func newSite(t *testing.T, hosts int) *site {
 		require.NoError(t, h.AddRoute(netip.MustParsePrefix("::/0"), netip.MustParseAddr(via6)))
 		return machine{h, t}
 	}
-	s := &site{t: t, lab: l}
+	s := &site{t: t, lab: l, datapath: datapath}
 	s.client = add(l.AddNode, "client", "192.168.1.1", "2001:db8:3::1", port("home", "192.168.1.10/24", "2001:db8:3::10/64"))
 	s.nat = add(l.AddRouter, "nat", "203.0.113.1", "2001:db8:2::1",
 		port("internet", "203.0.113.10/24", "2001:db8:2::10/64"), port("home", "192.168.1.1/24", "2001:db8:3::1/64"))
@@ -84,6 +85,7 @@ func newSite(t *testing.T, hosts int) *site {
 		m := add(l.AddNode, fmt.Sprint("h", n), "198.51.100.254", "2001:db8:1::254",
 			port(lab.LAN, fmt.Sprintf("198.51.100.%d/24", n), fmt.Sprintf("2001:db8:1::%d/64", n)))
 		s.hosts = append(s.hosts, newHost(m, n))
+		s.host(n).useDatapath(datapath)
 	}
 	return s
 }
@@ -101,25 +103,37 @@ func newHost(m machine, number int) *host {
 	dir, err := os.MkdirTemp("", "field") // t.TempDir is too long for a socket, and closed to other users
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, os.RemoveAll(dir)) })
-	bpf := filepath.Join(dir, "bpf")
+	pins := filepath.Join(dir, "bpf")
 	require.NoError(t, os.Chmod(dir, 0o777))
-	require.NoError(t, os.Mkdir(bpf, 0o755))
-	require.NoError(t, unix.Mount("bpf", bpf, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(bpf, unix.MNT_DETACH)) })
+	require.NoError(t, os.Mkdir(pins, 0o755))
+	require.NoError(t, unix.Mount("bpf", pins, "bpf", 0, ""))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(pins, unix.MNT_DETACH)) })
 	return &host{machine: m, number: number, dir: dir, frontend: m.Addr4(), backend: m, listen: ":80", config: map[string]string{
 		"id":        m.Name(),
 		"addr":      m.Addr4().String(),
-		"datapath":  datapath,
 		"services":  "[{name: web, port: 80}]",
 		"keys":      "[{id: 1, secret: 00112233445566778899aabbccddeeff}]",
 		"max_flows": "16384", // small tables make a router cheap
-		"pin":       filepath.Join(bpf, "carom"),
+		"pin":       filepath.Join(pins, "carom"),
 		"socket":    filepath.Join(dir, "run", "socket"),
 	}}
 }
 
-// datapath is that of all routers. It is never auto, since a fallback would hide faults.
-var datapath = "bpf"
+// The datapaths. Tests ask for them by name, since a fallback would hide faults.
+const (
+	bpf       = "bpf"
+	userspace = "userspace"
+)
+
+var datapaths = []string{bpf, userspace}
+
+// withoutBPF runs a command with the only capabilities that the datapath in user space needs.
+const withoutBPF = "setpriv --bounding-set=-all,+net_admin,+net_raw --inh-caps=-all"
+
+// useDatapath sets the datapath of the host's next router, and the capabilities that go with it.
+func (h *host) useDatapath(name string) {
+	h.config["datapath"], h.prefix = name, map[string]string{userspace: withoutBPF}[name]
+}
 
 // useDefaultTables gives the routers tables of the size that users have.
 func (s *site) useDefaultTables() {

@@ -24,6 +24,7 @@ import (
 type situation struct {
 	name    string
 	hosts   int         // the default is 3
+	only    string      // the datapath, if the situation is about one; the default is both
 	noNAT   bool        // the machine nat only routes, so the kernel need not track connections
 	manual  bool        // play starts the routers
 	heavy   bool        // it keeps the processors busy, so it runs alone
@@ -75,7 +76,7 @@ var situations = []situation{
 	},
 	{
 		// pin names the whole BPF file system, where other programs keep their maps, too.
-		name: "shared-pin-folder", hosts: 2,
+		name: "shared-pin-folder", hosts: 2, only: bpf,
 		arrange: func(s *site) {
 			s.host(1).config["pin"] = filepath.Join(s.host(1).dir, "bpf")
 			s.host(1).pinForeignMaps("tc/globals/firewall", "cilium/maps/peers", "counters")
@@ -116,14 +117,19 @@ func TestSituations(t *testing.T) {
 	// The first rows wait longest.
 	rows := slices.Concat(limitSituations, collisionSituations, stateSituations, serverSituations, firewallSituations, situations)
 	// Rows mostly wait, so more of them run at once than t.Parallel would allow.
-	turns := make(chan struct{}, 4)
+	turns := make(chan struct{}, 5)
 	var running sync.WaitGroup
 	for _, row := range rows {
 		if !row.heavy {
 			turns <- struct{}{}
 			running.Go(func() {
 				defer func() { <-turns }()
-				row.run(t)
+				if row.runAs(t, "control") {
+					_ = inParallel(len(row.datapaths()), func(i int) error {
+						row.runAs(t, row.datapaths()[i])
+						return nil
+					})
+				}
 			})
 		}
 	}
@@ -135,38 +141,53 @@ func TestSituations(t *testing.T) {
 	}
 }
 
-// run plays the situation without routers, and then with them.
+func (row situation) datapaths() []string {
+	if row.only != "" {
+		return []string{row.only}
+	}
+	return datapaths
+}
+
+// run plays the situation without routers, and then with each datapath.
 func (row situation) run(t *testing.T) {
-	for _, name := range []string{"control", "carom"} {
-		passed := t.Run(row.name+"/"+name, func(t *testing.T) {
-			s := newSite(t, cmp.Or(row.hosts, 3))
-			s.control = name == "control"
-			if !row.noNAT {
-				s.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
-			}
-			if row.arrange != nil {
-				row.arrange(s)
-			}
-			for _, h := range s.hosts {
-				if h.listen != "" {
-					h.backend.startServer(h.Name(), h.listen)
-				}
-			}
-			if !row.manual {
-				s.startRouters()
-			}
-			if row.play != nil {
-				row.play(s)
-			} else {
-				holdConnections(s)
-			}
-			s.exchangeOnAll()
-			s.stopRouters(unix.SIGTERM)
-		})
-		if !passed {
-			return // if the control fails, the rest says nothing about carom
+	if row.runAs(t, "control") { // if that fails, the rest says nothing about carom
+		for _, datapath := range row.datapaths() {
+			row.runAs(t, datapath)
 		}
 	}
+}
+
+// runAs plays the situation as the control or with a datapath, and reports whether it has passed.
+func (row situation) runAs(t *testing.T, name string) bool {
+	return t.Run(row.name+"/"+name, func(t *testing.T) {
+		control, datapath := name == "control", name
+		if control {
+			datapath = row.datapaths()[0] // for "carom check"
+		}
+		s := newSite(t, cmp.Or(row.hosts, 3), datapath)
+		s.control = control
+		if !row.noNAT {
+			s.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
+		}
+		if row.arrange != nil {
+			row.arrange(s)
+		}
+		for _, h := range s.hosts {
+			if h.listen != "" {
+				h.backend.startServer(h.Name(), h.listen)
+			}
+		}
+		if !row.manual {
+			s.startRouters()
+		}
+		if row.play != nil {
+			row.play(s)
+		} else {
+			holdConnections(s)
+		}
+		s.exchangeOnAll()
+		s.stopRouters(unix.SIGTERM)
+	})
 }
 
 // Services for situations that need more than the default. With the policy rr peers get their share
