@@ -33,7 +33,7 @@ import (
 )
 
 // memberDatapaths are the datapaths on which members are tested.
-var memberDatapaths = []node.Datapath{node.BPF}
+var memberDatapaths = []node.Datapath{node.BPF, node.Userspace}
 
 func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 	t.Parallel()

@@ -65,7 +65,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	require.Equal(t, []netip.Addr{cfg.Addr, far[0]}, n.desired.state.Services[0].Addrs)
 	mail := dpr.Service{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: ips("192.0.2.1")}
 	require.NoError(t, n.setServices([]dpr.Service{mail}))
-	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "not a range": {Name: "x", Proto: dpr.TCP}} {
+	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "Port is 0": {Name: "x", Proto: dpr.TCP}} {
 		require.ErrorContains(t, n.setServices([]dpr.Service{s}), want)
 	}
 	require.Equal(t, []dpr.Service{mail}, n.desired.state.Services, "a peer's address is accepted only for what it offers")

@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -93,8 +94,11 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			link := new(neighbours)
 			cfg := Config{ID: "own", Period: period, Keys: []loadinfo.Key{{ID: 1}}, Logger: slog.New(slog.DiscardHandler)}
+			engine, err := dpr.New(dpr.Config{MaxFlows: 1})
+			require.NoError(t, err)
+			defer engine.Close()
 			n := &Node{
-				signs: newSigns(), host: Host{system: systemOf(link)}, channel: mute(t), board: loadinfo.NewBoard(loadinfo.BoardConfig{}),
+				engine: engine, signs: newSigns(), host: Host{system: systemOf(link)}, channel: mute(t), board: loadinfo.NewBoard(loadinfo.BoardConfig{}),
 			}
 			n.failover = newFailover(n)
 			members := []loadinfo.Member{

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"os"
 	"reflect"
@@ -127,6 +128,7 @@ func (d *Datapath) Apply(s datapath.State) error {
 	if d.closed {
 		return fmt.Errorf("userspace: %w", os.ErrClosed)
 	}
+	s.Holds = coarsen(s.Holds, d.state.Holds, time.Now())
 	d.journal.setHolds(s.Holds)
 	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
 	d.state = s
@@ -135,6 +137,18 @@ func (d *Datapath) Apply(s datapath.State) error {
 		return d.kernel.Apply(d.wiring)
 	}
 	return d.wire()
+}
+
+// coarsen returns the holds, but with their former ends if those are nearly as late. Holds are renewed twice a
+// second, and each change of the rules makes others who list them start again.
+func coarsen(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Addr]time.Time {
+	holds = maps.Clone(holds)
+	for a, until := range holds {
+		if was := former[a]; was.Before(until) && was.Sub(now) > until.Sub(now)/2 {
+			holds[a] = was
+		}
+	}
+	return holds
 }
 
 // wire makes the kernel follow the state and the host's interfaces.
