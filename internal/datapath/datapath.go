@@ -37,6 +37,9 @@ type State struct {
 
 // A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
 type Datapath interface {
+	// NewEngine makes the engine that works with this datapath. Call it once, before all other methods but
+	// Close. The caller closes the engine, after the datapath.
+	NewEngine(dpr.Config) (*dpr.Engine, error)
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
 	// the state may be in effect, and the next call tries the rest again.
 	Apply(State) error
@@ -51,7 +54,7 @@ type Datapath interface {
 	// Stats returns the counters. It is called once in each report period, and fails after Close.
 	Stats() (Stats, error)
 
-	// Sockets returns a service's connection counters. If there are none, the node does the counting.
+	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.Sockets
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.
 	Lives(flows []tracking.Question, lives []tracking.Life) error

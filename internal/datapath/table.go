@@ -1,6 +1,8 @@
 package datapath
 
 import (
+	"context"
+	"errors"
 	"net/netip"
 	"time"
 
@@ -21,22 +23,52 @@ func Dialled(services []dpr.Service) (list []netip.Addr) {
 	return list
 }
 
-// A Table is the part of a Datapath that answers from the engine's own table of flows.
+// A Table is a Datapath without a kernel: the engine sees all packets of the services, and its table of flows
+// has all answers. It holds no packets, resets no connections and sends no probes.
 type Table struct {
-	// Engine has no Offload.
+	// Steering is for a datapath that embeds the Table, and shows the engine only some packets.
+	Steering tracking.Steering
+	// Engine is set by NewEngine.
 	Engine *dpr.Engine
 }
 
+// NewEngine implements Datapath.
+func (t *Table) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
+	t.Engine, err = tracking.New[*dpr.Engine](cfg, tracking.Options{Steering: t.Steering, Confirm: true})
+	return t.Engine, err
+}
+
+// Apply implements Datapath. The engine has all of the state that matters.
+func (*Table) Apply(State) error { return nil }
+
+// Run implements Datapath.
+func (*Table) Run(context.Context) error { return nil }
+
+// Beat implements Datapath.
+func (*Table) Beat() {}
+
+// SendProbe implements Datapath.
+func (*Table) SendProbe(*dpr.Packet, dpr.Way, int) error { return errors.ErrUnsupported }
+
+// Abort implements Datapath.
+func (*Table) Abort([]netip.Addr) (int, error) { return 0, nil }
+
+// Held implements Datapath.
+func (*Table) Held([]netip.Addr) [][2]netip.AddrPort { return nil }
+
+// Close implements Datapath.
+func (*Table) Close() error { return nil }
+
 // Sockets implements Datapath. The engine does the counting.
-func (Table) Sockets(string) (none tracking.Sockets) { return none }
+func (*Table) Sockets(string) (none tracking.Sockets) { return none }
 
 // Lives implements Datapath.
-func (t Table) Lives(flows []tracking.Question, lives []tracking.Life) error {
+func (t *Table) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	return tracking.Of(t.Engine).Lives(flows, lives)
 }
 
 // Served implements Datapath.
-func (t Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ error) {
+func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ error) {
 	for f := range t.Engine.Flows(time.Now()) {
 		open := f.State != dpr.Embryonic && f.State != dpr.Closed
 		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Dialled.Addr()) && !subnet.Covered(own, f.Dialled.Addr()) {
@@ -51,7 +83,7 @@ func (t Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ error
 }
 
 // Stats implements Datapath. It leaves out what only a kernel can count.
-func (t Table) Stats() (Stats, error) {
+func (t *Table) Stats() (Stats, error) {
 	e := t.Engine.Stats()
 	return Stats{
 		Carried: e.Verdicts[dpr.Forward], FromPeers: e.FromPeers, ToClients: e.Verdicts[dpr.Transmit],

@@ -9,9 +9,6 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// Ends are those of a TCP connection as this host's server sees them.
-type Ends = sockdiag.Pair
-
 // Sockets finds this host's TCP connections: in the kernel's sockets, or, for
 // containers, in connection tracking.
 type Sockets struct {

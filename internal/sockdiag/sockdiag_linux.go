@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"net/netip"
 	"os"
 	"sync"
 	"time"
@@ -30,9 +29,6 @@ const (
 	listen      State = 10
 	Closing     State = 11
 )
-
-// A Pair has the two ends of a connection.
-type Pair struct{ Local, Remote netip.AddrPort }
 
 // A Socket looks up sockets in the network namespace in which it was opened. It is safe for
 // concurrent use.

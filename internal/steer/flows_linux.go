@@ -14,13 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 )
 
-// A Tuple is one direction of a flow, as it is on the packets that the kernel sees. IPv4 addresses
-// may be mapped into IPv6; All returns them unmapped.
-type Tuple struct {
-	Proto    dpr.Proto
-	Src, Dst netip.AddrPort
-}
-
 // A digest is the key of a tuple's value. Clients choose tuples, and must not find two with the same.
 type digest [digestLen]byte
 

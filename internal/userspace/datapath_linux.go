@@ -41,13 +41,13 @@ type Config struct {
 	Log *slog.Logger
 }
 
-// A Datapath implements datapath.Datapath, and tracking.Steering for its engine.
+// A Datapath implements datapath.Datapath.
 type Datapath struct {
-	datapath.Table
-	*journal
+	*Flows
 	cfg     Config
 	network *network.Host
 	kernel  *steer.Device
+	sockets *network.Sockets // of the packet loop
 	raw     *raw.Socket
 	tunnel  dpr.Writer
 	// counterparts has this host's address for each of its peers'.
@@ -91,24 +91,18 @@ func Open(host *network.Host, cfg Config) (_ *Datapath, err error) {
 	if err != nil {
 		return nil, errors.Join(err, sockets.Close(), d.raw.Close())
 	}
-	d.journal = newJournal(d.kernel, sockets, host.Sockets)
+	d.sockets, d.Flows = sockets, NewFlows(d.kernel, sockets, host.Sockets)
 	return d, nil
 }
 
 // Attach reads the flows that an earlier router has left, which no longer runs. The first Apply takes its place.
 func (d *Datapath) Attach(tunnel dpr.Writer) error {
 	d.tunnel = tunnel
-	return d.journal.load(time.Now())
+	return d.Load()
 }
 
-// UseEngine gives the datapath its engine, which was made with Steering. Call it before Apply.
-func (d *Datapath) UseEngine(e *dpr.Engine) { d.Engine = e }
-
-// Steering returns what the engine needs of the kernel.
-func (d *Datapath) Steering() tracking.Steering { return d.journal }
-
 // Device returns the engine's device.
-func (d *Datapath) Device() dpr.Device { return device{d.kernel, d.journal} }
+func (d *Datapath) Device() dpr.Device { return d.Filter(d.kernel) }
 
 // Link returns the device for packets that leave this host, but not through the tunnel.
 func (d *Datapath) Link() dpr.Device { return d.raw }
@@ -129,7 +123,7 @@ func (d *Datapath) Apply(s datapath.State) error {
 		return fmt.Errorf("userspace: %w", os.ErrClosed)
 	}
 	s.Holds = coarsen(s.Holds, d.state.Holds, time.Now())
-	d.journal.setHolds(s.Holds)
+	d.Prepare(s)
 	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
 	d.state = s
 	if sameNetwork {
@@ -162,7 +156,6 @@ func (d *Datapath) wire() error {
 		}
 	}
 	d.counterparts.Store(&counterparts)
-	d.journal.setPeers(s.Peers)
 	view, err := d.network.View(datapath.Dialled(s.Services))
 	if err != nil {
 		return err
@@ -172,7 +165,7 @@ func (d *Datapath) wire() error {
 		return err
 	}
 	d.wiring = next
-	d.journal.restore(d.Engine, s.Peers, time.Now())
+	d.Restore(s.Peers)
 	return nil
 }
 
@@ -276,18 +269,7 @@ func (d *Datapath) enterConnections() error {
 	if err != nil {
 		return err
 	}
-	var open []dpr.Ends
-	err = d.network.Sockets.List(func(c network.Ends, closing bool) {
-		_, fromHere := view.Own[c.Remote.Addr()]
-		if !closing && !fromHere {
-			open = append(open, dpr.Ends{Client: c.Remote, Frontend: c.Local})
-		}
-	})
-	for _, c := range d.journal.withoutPending(open) {
-		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
-		tracking.Of(d.Engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: c.Client, Dialled: c.Frontend, State: dpr.Unconfirmed}, time.Now())
-	}
-	return err
+	return d.EnterConnections(func(a netip.Addr) bool { _, own := view.Own[a]; return own })
 }
 
 // Beat implements datapath.Datapath.
@@ -339,54 +321,6 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 	return s, err
 }
 
-// Lives implements datapath.Datapath.
-func (d *Datapath) Lives(flows []tracking.Question, lives []tracking.Life) error {
-	pending := make([]bool, len(flows))
-	for i, f := range flows { // first, since a flow may be restored meanwhile
-		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.Ends{Client: f.Client, Frontend: f.Dialled}})
-	}
-	err := d.Table.Lives(flows, lives)
-	for i := range flows {
-		if pending[i] {
-			lives[i] = tracking.Unsaid
-		}
-	}
-	return err
-}
-
-// Served implements datapath.Datapath.
-func (d *Datapath) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
-	pending := d.journal.pendingAt(peers)
-	list, err := d.Table.Served(peers, own)
-	return append(list, pending...), err
-}
-
-// Abort implements datapath.Datapath.
-func (d *Datapath) Abort(frontends []netip.Addr) (int, error) {
-	return d.abort(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Dialled.Addr()) })
-}
-
-// abort resets the translated connections of this host's servers that are wanted.
-func (d *Datapath) abort(wanted func(*dpr.FlowInfo) bool) (int, error) {
-	inner := make(map[network.Ends]bool)
-	for f := range d.Engine.Flows(time.Now()) {
-		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
-			inner[socketEnds(f.Inner)] = true
-		}
-	}
-	if len(inner) == 0 {
-		return 0, nil
-	}
-	return d.network.Sockets.Abort(func(c network.Ends) bool { return inner[c] })
-}
-
-func isTranslated(f *dpr.FlowInfo) bool {
-	return f.Inner.Client.IsValid() && f.Inner != dpr.Ends{Client: f.Client, Frontend: f.Dialled}
-}
-
-// Held implements datapath.Datapath.
-func (d *Datapath) Held(addrs []netip.Addr) [][2]netip.AddrPort { return d.journal.takeHeld(addrs) }
-
 // lastResets is how long the engine has to translate the resets of aborted connections.
 const lastResets = 50 * time.Millisecond
 
@@ -409,7 +343,7 @@ func (d *Datapath) Close() error {
 			time.Sleep(lastResets)
 		}
 	}
-	return errors.Join(d.kernel.Release(keep), d.raw.Close(), d.journal.close())
+	return errors.Join(d.kernel.Release(keep), d.raw.Close(), d.sockets.Close())
 }
 
 // countDependents returns the number of open flows that need a router.

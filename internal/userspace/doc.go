@@ -4,5 +4,5 @@
 // The kernel's list of those flows is also their journal: the next router finds there who serves each flow, and
 // how it is translated.
 //
-// The package works on Linux only.
+// All but Flows works on Linux only.
 package userspace

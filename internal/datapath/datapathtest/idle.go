@@ -23,6 +23,8 @@ type Idle = idle
 
 type idle struct{ network.Unknown }
 
+func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) { return new(datapath.Table).NewEngine(cfg) }
+
 func (idle) Apply(datapath.State) error                           { return nil }
 func (idle) Run(context.Context) error                            { return nil }
 func (idle) Beat()                                                {}

@@ -50,8 +50,8 @@ type inherited struct {
 // A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
 // earlier router back.
 type journal struct {
-	kernel      *steer.Device
-	quick, slow *network.Sockets // for the packet loop, and for all others
+	kernel      Tuples
+	quick, slow Sockets // for the packet loop, and for all others
 	serial      atomic.Uint32
 	peers       atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
 	holds       atomic.Pointer[map[netip.Addr]time.Time]
@@ -64,15 +64,13 @@ type journal struct {
 	held    map[dpr.Ends]bool
 }
 
-func newJournal(kernel *steer.Device, quick, slow *network.Sockets) *journal {
+func newJournal(kernel Tuples, quick, slow Sockets) *journal {
 	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.Ends]bool{}}
 	j.serial.Store(rand.Uint32())
 	j.setPeers(nil)
 	j.setHolds(nil)
 	return j
 }
-
-func (j *journal) close() error { return j.quick.Close() }
 
 func hashName(name string) uint32 {
 	h := fnv.New32a()
@@ -311,7 +309,7 @@ func (j *journal) withoutPending(inner []dpr.Ends) []dpr.Ends {
 
 // A device is the kernel as the engine is to see it.
 type device struct {
-	*steer.Device
+	dpr.Device
 	journal *journal
 }
 
