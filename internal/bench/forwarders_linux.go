@@ -28,22 +28,20 @@ const (
 )
 
 // forwarders are the forwarders that the lab compares, in the order of the table.
-var forwarders = []forwarder{
+var forwarders = append([]forwarder{
 	{name: direct, set: func(w *world) error { w.target = w.server.Addr4(); return nil }},
 	{name: oneHop, set: setOneHop},
 	{name: nftables, missing: lacks("nft"), set: setDNAT},
 	{name: haproxy, missing: lacks("haproxy"), set: setHAProxy, noUDP: true},
 	{name: "nginx stream", missing: lacksNginx, set: setNginx},
 	{name: "Go io.Copy", set: setProxy, noUDP: true},
-	{name: carom, set: func(w *world) error { return addCarom(w, true, 0) }},
+	{name: carom, set: setAway},
 	{name: caromLocal, set: setLocal},
 	{name: caromFlood, set: setFlood, aside: true},
 	{name: routed, set: func(w *world) error { w.target = w.server.Addr4(); return nil }, routed: true, aside: true},
-	{name: caromRouted, set: func(w *world) error { return addCarom(w, true, 0) }, routed: true, aside: true},
-	{name: caromBack, set: func(w *world) error {
-		return errors.Join(w.lab.GuardSources(w.server.Host), addCarom(w, true, 0))
-	}, aside: true},
-}
+	{name: caromRouted, set: setAway, routed: true, aside: true},
+	{name: caromBack, set: setBack, aside: true},
+}, userForwarders()...)
 
 func lacks(program string) func() string {
 	return func() string {

@@ -18,7 +18,7 @@ type labRun struct {
 	o      *options
 	report *report
 	cells  []*cell
-	main   *table // rows by forwarder
+	all    *table // rows by forwarder
 	aside  *table // rows that only carom has
 	worlds []*world
 }
@@ -37,17 +37,18 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 	}
 	l.choose()
 	l.tables()
+	l.idle()
 	mapTargets := l.mapMemory()
 	for round := range o.rounds {
 		l.round(round)
 		l.flood(round)
 	}
 	duels := l.duels()
-	l.idle()
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted")
 	}
-	l.report.Targets = slices.Concat(duels, mapTargets, labTargets(l.main, l.aside))
+	l.report.Tables = slices.Insert(l.report.Tables, 0, l.results()...)
+	l.report.Targets = slices.Concat(duels, mapTargets, labTargets(l.all, l.aside), userTargets(l.all))
 	if o.only != "" || len(o.forwarders) > 0 {
 		l.report.Targets = slices.DeleteFunc(l.report.Targets, func(t target) bool { return !t.Known })
 	}
@@ -119,7 +120,7 @@ func (l *labRun) tables() {
 		fmt.Sprintf("Where a target is so near to 1 that few rounds do not tell it from noise, its two columns were measured %d times more, in turn; the targets are medians of these pairs' ratios, with confidence intervals of 95 %%.",
 			l.o.pairs),
 		"CPU is what the whole machine did meanwhile by /proc/stat, interrupts, client and server included: nothing else runs.",
-		"Client, entry host and server share the machine's cores. Every connection is redirected, but for “"+caromLocal+"”.")
+		"Client, entry host and server share the machine's cores. Every connection is redirected, unless it is called local.")
 	var rows, columns []string
 	for _, c := range l.cells {
 		rows = append(rows, c.rows...)
@@ -129,21 +130,29 @@ func (l *labRun) tables() {
 			columns = append(columns, w.name)
 		}
 	}
-	l.main = newTable("", rows, columns)
+	l.all = newTable("", rows, columns)
 	rows = nil
 	if wants(l.o.only, "idle") {
-		rows = append(rows, rowIdle)
+		rows = append(rows, idleRows...)
 	}
 	if wants(l.o.only, "flood") {
 		rows = append(rows, floodRows...)
 	}
 	l.aside = newTable("carom", rows, []string{asideColumn})
+}
+
+// results returns the tables that have anything in them.
+func (l *labRun) results() (tables []*table) {
 	if len(l.cells) > 0 {
-		l.report.Tables = append(l.report.Tables, l.main)
+		tables = append(tables, l.all.without(func(column string) bool { return l.world(column).user != nil }))
+		if t := l.userTable(); t != nil {
+			tables = append(tables, t)
+		}
 	}
-	if len(rows) > 0 {
-		l.report.Tables = append(l.report.Tables, l.aside)
+	if len(l.aside.Rows) > 0 {
+		tables = append(tables, l.aside)
 	}
+	return tables
 }
 
 // round measures every cell in every world once.
@@ -154,10 +163,10 @@ func (l *labRun) round(round int) {
 	}
 	for _, c := range l.cells {
 		for _, w := range worlds {
-			if w.aside || c.udp && w.noUDP || l.ctx.Err() != nil {
+			if w.aside || c.udp && w.noUDP || w.user != nil && !c.isForUsers() || l.ctx.Err() != nil {
 				continue
 			}
-			l.cell(l.main, round, c, w)
+			l.cell(l.all, round, c, w)
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -43,6 +44,21 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 	left, err := os.ReadDir(os.TempDir())
 	require.NoError(t, err)
 	require.Empty(t, left)
+}
+
+func TestLabMeasuresInUserSpace(t *testing.T) {
+	skip.Long(t, "it measures with several forwarders")
+	lab.Require(t)
+	names := []string{userRouter{Way: dpr.ByLink}.name(), userRouter{Water: true, Way: dpr.ByTunnel}.name()}
+	r, err := runLab(t.Context(), &options{rounds: 1, seconds: 0.3, only: "upload,download", forwarders: append(names, direct)})
+	require.NoError(t, err)
+	require.Empty(t, r.Failures)
+	require.Equal(t, []string{direct}, r.Tables[0].Columns)
+	require.Equal(t, names, r.Tables[1].Rows)
+	for _, name := range names {
+		require.Positive(t, r.Tables[1].median(name, "upload"), name)
+		require.Positive(t, r.Tables[1].median(name, "download"), name)
+	}
 }
 
 func TestLabMeasuresMaps(t *testing.T) {

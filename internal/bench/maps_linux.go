@@ -19,7 +19,7 @@ const (
 )
 
 // mapMemory measures the routers' BPF maps, and returns the target for them. It must run before any other
-// measurement, whose entries would expire meanwhile.
+// traffic, whose entries would expire meanwhile.
 func (l *labRun) mapMemory() []target {
 	if !wants(l.o.only, "maps") || l.world(carom) == nil && l.world(caromLocal) == nil {
 		return nil

@@ -83,6 +83,17 @@ func (t *table) samples(row, column string) samples {
 	return t.Samples[r][c]
 }
 
+// without returns a table that lacks some columns. It shares the samples.
+func (t *table) without(unwanted func(column string) bool) *table {
+	rest := newTable(t.Title, t.Rows, slices.DeleteFunc(slices.Clone(t.Columns), unwanted))
+	for r, row := range rest.Rows {
+		for c, column := range rest.Columns {
+			rest.Samples[r][c] = t.samples(row, column)
+		}
+	}
+	return rest
+}
+
 // median returns the median of the samples there, or NaN if there are none.
 func (t *table) median(row, column string) float64 { return t.samples(row, column).median() }
 

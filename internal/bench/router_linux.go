@@ -10,6 +10,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/songgao/water"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/lb"
@@ -34,6 +36,7 @@ type routerRole struct {
 	Policy   string           `json:",omitempty"` // as in policies.Parse, instead of Away and Spread
 	Weight   *int             `json:",omitempty"`
 	Period   time.Duration    `json:",omitempty"`
+	User     *userRouter      `json:",omitempty"` // instead of the BPF datapath
 }
 
 const reportPort = 6082
@@ -78,11 +81,21 @@ func (r *routerRole) play(ctx context.Context) error {
 	if r.Guard {
 		return node.Guard(cfg, time.Minute)
 	}
+	if r.User != nil {
+		cfg.Datapath = node.Userspace
+	}
+	if r.User != nil && r.User.Water {
+		tun, err := water.New(water.Config{DeviceType: water.TUN})
+		if err != nil {
+			return err
+		}
+		cfg.TUN = tun
+	}
 	n, err := node.Open(cfg)
 	if err != nil {
 		return err
 	}
-	if r.Policy == "" {
+	if r.Policy == "" && (r.User == nil || !r.Away) {
 		say(message{Ready: true})
 		return n.Run(ctx)
 	}
@@ -94,7 +107,8 @@ func (r *routerRole) play(ctx context.Context) error {
 	return n.Run(ctx)
 }
 
-// awaitPeers prints that the router is ready once it can hand connections to all others.
+// awaitPeers prints that the router is ready once it can hand connections to all others, in user space by the
+// way that is to be measured.
 func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 	for ctx.Err() == nil {
 		up, reached := 0, 0
@@ -103,7 +117,9 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 			if m.State == loadinfo.Up {
 				up++
 			}
-			if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool { return p.OK && p.Service == "tcp" }) {
+			if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool {
+				return p.OK && p.Service == "tcp" && (r.User == nil || p.Way == r.User.Way)
+			}) {
 				reached++
 			}
 		}
@@ -184,7 +200,7 @@ func addCarom(w *world, away bool, maxFlows int) error {
 	}
 	for i, h := range hosts {
 		c, err := startRole(h.Host, "carom", role{Cgroup: h.cgroup, program: w.baseline, Router: &routerRole{
-			ID: fmt.Sprintf("h%d", i+1), Addr: h.Addr4(), Peers: reports, Away: away && i == 0, MaxFlows: maxFlows,
+			ID: fmt.Sprintf("h%d", i+1), Addr: h.Addr4(), Peers: reports, Away: away && i == 0, MaxFlows: maxFlows, User: w.user,
 		}})
 		if err != nil {
 			return err

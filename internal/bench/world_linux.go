@@ -32,8 +32,9 @@ type world struct {
 	others    []*child
 	noUDP     bool
 	aside     bool
-	threads   int    // wrk's
-	baseline  string // see forwarder
+	threads   int         // wrk's
+	baseline  string      // see forwarder
+	user      *userRouter // see forwarder
 }
 
 type host struct {
@@ -55,6 +56,8 @@ type forwarder struct {
 	routed bool
 	// baseline is the program for its routers, if that is not this one.
 	baseline string
+	// user is set if its routers work in user space. It is in a table of its own then.
+	user *userRouter
 }
 
 // The servers' names.
@@ -70,7 +73,7 @@ func newWorld(ctx context.Context, f *forwarder) (*world, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &world{name: f.name, ctx: ctx, dir: dir, answers: atServer, noUDP: f.noUDP, baseline: f.baseline}
+	w := &world{name: f.name, ctx: ctx, dir: dir, answers: atServer, noUDP: f.noUDP, baseline: f.baseline, user: f.user}
 	if err := w.build(f); err != nil {
 		return nil, errors.Join(fmt.Errorf("%s: %w", f.name, err), w.close())
 	}
