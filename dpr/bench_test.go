@@ -7,8 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/bench/rewrite"
 	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -148,6 +151,43 @@ func (t *benchTable) flow(k *benchKind) func(i int) uint32 {
 		}
 	}
 	return func(i int) uint32 { return uint32(i*7919) % t.flows }
+}
+
+// BenchmarkRewrite reports the time to translate a packet, for the engine and for its rivals; package rewrite
+// says what each does. A rival's line also has its time divided by the engine's.
+func BenchmarkRewrite(b *testing.B) {
+	for _, c := range rewrite.Cases(rewrite.Few, rewrite.Many) {
+		b.Run(c.String(), func(b *testing.B) {
+			contest, err := rewrite.New(c)
+			require.NoError(b, err)
+			defer contest.Close()
+			for _, size := range []int{rewrite.Short, rewrite.Long} {
+				var ours float64
+				for _, who := range contest.Contestants {
+					b.Run(fmt.Sprintf("%dB/%s", size, who.Name), func(b *testing.B) {
+						if each := benchRewrite(b, who, size); who.Name == rewrite.Carom {
+							ours = each
+						} else if ours > 0 {
+							b.ReportMetric(each/ours, "×carom")
+						}
+					})
+				}
+			}
+		})
+	}
+}
+
+// benchRewrite returns the time per packet.
+func benchRewrite(b *testing.B, who *rewrite.Contestant, size int) float64 {
+	who.SetSize(size)
+	b.ReportAllocs()
+	b.ResetTimer()
+	for i := 0; i < b.N; i += rewrite.Batch {
+		who.Run()
+	}
+	b.StopTimer()
+	require.NoError(b, who.Verify())
+	return float64(b.Elapsed()) / float64(b.N)
 }
 
 // BenchmarkProcess reports the time per packet for each way to treat one, including the

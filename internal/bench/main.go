@@ -1,7 +1,8 @@
 // Command bench compares carom with its alternatives. It measures them side by side in one run,
 // and prints ratios, since these depend less on the machine.
 //
-//	go run ./internal/bench -micro    the engine, compared with reference code
+//	go run ./internal/bench -rewrite  translation, compared with gopacket and gVisor
+//	go run ./internal/bench -micro    forwarding by the engine, compared with the least that it takes
 //	go run ./internal/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/bench -soak     millions of connections, to find leaks
 //	go run ./internal/bench -faults   a cluster's connections while routers, hosts and networks fail
@@ -30,7 +31,7 @@ import (
 // options are the settings from the command line.
 type options struct {
 	micro, lab, soak, faults bool
-	web                      bool
+	rewrite, web             bool
 	scenarios, out, from     string
 	rounds, pairs, threads   int
 	seconds                  float64
@@ -46,6 +47,7 @@ type options struct {
 
 func parseOptions() *options {
 	o := &options{}
+	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
 	flag.BoolVar(&o.micro, "micro", false, "measure the engine")
 	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
@@ -106,6 +108,8 @@ func main() {
 func run(ctx context.Context, o *options) error {
 	measure := runLab
 	switch {
+	case o.rewrite:
+		measure = runRewrite
 	case o.micro:
 		measure = runMicro
 	case o.lab:

@@ -9,17 +9,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-// The yardsticks panic if they do not find or rewrite a packet of a flow.
-func TestYardsticksKnowAllFlows(t *testing.T) {
-	const flows = 500
-	order := randomFlows(flows)
-	for _, r := range []runner{newGopacket(flows, false), newGopacket(flows, true), newGvisor(flows), newFloor(flows), newLoads(flows)} {
-		for i := range 64 {
-			r.run(&order[i])
-		}
-	}
-}
-
 func TestEngineKnowsAllFlows(t *testing.T) {
 	const flows = 500
 	e, err := newEngine(2*flows, always{})

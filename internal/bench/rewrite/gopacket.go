@@ -1,0 +1,133 @@
+package rewrite
+
+import (
+	"net/netip"
+
+	"github.com/google/gopacket"
+	"github.com/google/gopacket/layers"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/header"
+)
+
+// An address is no longer than its family needs, which makes the map faster.
+type address interface{ [4]byte | [16]byte }
+
+type tuple[A address] struct {
+	src, dst         A
+	srcPort, dstPort layers.TCPPort
+}
+
+// A gopacketNAT decodes in the fastest way that gopacket has. It has no timeouts and no TCP states, and is not
+// safe for concurrent use.
+type gopacketNAT[A address] struct {
+	*network
+	table   map[tuple[A]]header.Ends // by both directions
+	parser  *gopacket.DecodingLayerParser
+	ip4     layers.IPv4
+	ip6     layers.IPv6
+	tcp     layers.TCP
+	payload gopacket.Payload
+	decoded []gopacket.LayerType
+	out     [Batch]gopacket.SerializeBuffer
+}
+
+// addGopacket adds both contestants that use gopacket. They share the map.
+func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
+	g := &gopacketNAT[A]{network: n, table: make(map[tuple[A]]header.Ends, 2*n.Flows)}
+	first := layers.LayerTypeIPv4
+	if n.IPv6 {
+		first = layers.LayerTypeIPv6
+	}
+	g.parser = gopacket.NewDecodingLayerParser(first)
+	g.parser.SetDecodingLayerContainer(gopacket.DecodingLayerSparse(nil).Put(&g.ip4).Put(&g.ip6).Put(&g.tcp))
+	g.parser.IgnoreUnsupported, g.parser.IgnorePanic = true, true
+	for i := range g.out {
+		g.out[i] = gopacket.NewSerializeBufferExpectedSize(Long, 0)
+	}
+	words := func(a netip.AddrPort) [2]uint64 { return header.Words(new(a.Addr().As16())) }
+	short := func(a netip.AddrPort) (s A) {
+		b := a.Addr().As16()
+		return A(b[len(b)-len(s):])
+	}
+	for i := range n.flows {
+		for _, way := range [...]direction{request, reply} {
+			from, to := n.arriving(&n.flows[i], way), n.leaving(&n.flows[i], way)
+			key := tuple[A]{short(from.src), short(from.dst), layers.TCPPort(from.src.Port()), layers.TCPPort(from.dst.Port())}
+			g.table[key] = header.Ends{Src: words(to.src), Dst: words(to.dst), SrcPort: to.src.Port(), DstPort: to.dst.Port()}
+		}
+	}
+	add(Gopacket, g.serialize)
+	add(InPlace, g.patch)
+}
+
+// find decodes a packet and returns its new ends.
+func (g *gopacketNAT[A]) find(pkt []byte) (header.Ends, bool) {
+	if g.parser.DecodeLayers(pkt, &g.decoded) != nil || len(g.decoded) < 2 {
+		return header.Ends{}, false
+	}
+	src, dst := g.ip4.SrcIP, g.ip4.DstIP
+	if g.IPv6 {
+		src, dst = g.ip6.SrcIP, g.ip6.DstIP
+	}
+	to, known := g.table[tuple[A]{A(src), A(dst), g.tcp.SrcPort, g.tcp.DstPort}]
+	return to, known
+}
+
+// serialize changes the layers, and lets gopacket make a new packet of them.
+func (g *gopacketNAT[A]) serialize(pkts []dpr.Packet) {
+	for i := range pkts {
+		p := &pkts[i]
+		to, known := g.find(p.Bytes())
+		if !known {
+			continue
+		}
+		var ip interface {
+			gopacket.NetworkLayer
+			gopacket.SerializableLayer
+		}
+		if hops := arrivingTTL - g.leavingTTL(); g.IPv6 {
+			ip, g.ip6.HopLimit = &g.ip6, g.ip6.HopLimit-hops
+			putAddr(g.ip6.SrcIP, to.Src)
+			putAddr(g.ip6.DstIP, to.Dst)
+		} else {
+			ip, g.ip4.TTL = &g.ip4, g.ip4.TTL-hops
+			be.PutUint32(g.ip4.SrcIP, uint32(to.Src[1]))
+			be.PutUint32(g.ip4.DstIP, uint32(to.Dst[1]))
+		}
+		g.tcp.SrcPort, g.tcp.DstPort, g.payload = layers.TCPPort(to.SrcPort), layers.TCPPort(to.DstPort), g.tcp.Payload
+		if g.tcp.SetNetworkLayerForChecksum(ip) == nil &&
+			gopacket.SerializeLayers(g.out[i], gopacket.SerializeOptions{ComputeChecksums: true}, ip, &g.tcp, &g.payload) == nil {
+			p.Buf, p.Off = g.out[i].Bytes(), 0
+		}
+	}
+}
+
+func putAddr(b []byte, a [2]uint64) {
+	be.PutUint64(b, a[0])
+	be.PutUint64(b[8:], a[1])
+}
+
+// patch changes the packets where they are, and updates their checksums.
+func (g *gopacketNAT[A]) patch(pkts []dpr.Packet) {
+	for i := range pkts {
+		b := pkts[i].Bytes()
+		to, known := g.find(b)
+		if !known {
+			continue
+		}
+		header.RewriteTCP(b, len(b)-len(g.tcp.Contents)-len(g.tcp.Payload), &to, false)
+		g.hop(b)
+	}
+}
+
+// hop lowers a packet's hop limit if the case calls for that.
+func (n *network) hop(pkt []byte) {
+	switch {
+	case !n.Backend:
+	case n.IPv6:
+		header.IPv6(pkt).SetHopLimit(header.IPv6(pkt).HopLimit() - 1)
+	default:
+		header.IPv4(pkt).DecrementTTL()
+	}
+}
