@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -34,6 +35,7 @@ func write(t testing.TB, u *Uplink, pkts ...dpr.Packet) {
 // greet makes a hear from b, and so learn whether b takes GSO.
 func greet(t testing.TB, a, b *Uplink) {
 	t.Helper()
+	a.peers.Load().byID[peerB].noteSent(time.Hour) // so that b gets no reminder
 	write(t, b, packet(inner4, peerA))
 	_, err := a.Read(dpr.NewPackets(1, dpr.MaxPacket))
 	require.NoError(t, err)
@@ -70,6 +72,29 @@ func TestGSOIsOnlyForPeersThatOfferGRO(t *testing.T) {
 		b.gro = false
 		greet(t, a, b)
 		require.Equal(t, 5, messages(), "the peer has changed")
+	}
+}
+
+func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
+	for _, understands := range []bool{true, false} {
+		a, b := pair(t, "127.0.0.1", Config{GRO: true, Keys: []Key{keyOne}})
+		a.gro = understands
+		for range 3 {
+			write(t, a, packet(inner4, peerB))
+			require.Equal(t, inner4, read(t, b))
+		}
+		write(t, b, packet(inner6, peerA))
+		if !understands {
+			require.Len(t, receive(t, a, headerLen+len(inner6)), 1, "the kernel's program would count a reminder as bad")
+			continue
+		}
+		msgs := receive(t, a, 2*headerLen+len(inner6))
+		require.Len(t, msgs, 2, "one reminder is enough")
+		a.unread = msgs[:1]
+		require.Zero(t, a.unpack(dpr.NewPackets(1, dpr.MaxPacket)))
+		require.Zero(t, a.Stats().Dropped)
+		write(t, a, superFrame(5000, 1000))
+		require.Len(t, receive(t, b, 5*(headerLen+1040)), 1)
 	}
 }
 

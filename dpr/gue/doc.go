@@ -24,7 +24,8 @@
 // Back is 1 if the sender wants answers to its clients back through the tunnel. G, the
 // lowest bit, is 1 if the sender reads the tunnel from a socket alone. Only such a host is sent
 // several datagrams as one (UDP GSO), for three seconds after its last datagram: over a virtual
-// link they arrive as one, and the kernel's program cannot cut them.
+// link they arrive as one, and the kernel's program cannot cut them. Between two such hosts, one
+// that only receives sends a bare header with Proto 59 now and then, as a reminder.
 //
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their

@@ -20,6 +20,8 @@ type peer struct {
 	addr netip.AddrPort
 	// groUntil is until when the peer takes UDP GSO, as a time.Duration since Uplink.opened.
 	groUntil atomic.Int64
+	// remindAt is when the peer must hear from this host again, by the same clock, to go on with UDP GSO.
+	remindAt atomic.Int64
 }
 
 // groLife is how long a peer's GRO option holds. The peer may be replaced by one that runs the kernel's
@@ -35,6 +37,9 @@ func (p *peer) noteGRO(offered bool, now time.Duration) {
 	}
 	p.groUntil.Store(int64(until))
 }
+
+// noteSent puts off the next reminder.
+func (p *peer) noteSent(now time.Duration) { p.remindAt.Store(int64(now + groLife/2)) }
 
 // SetPeers replaces all peers at once. On an error they stay as they were.
 //

@@ -34,7 +34,7 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 		from, datagram := peers.byAddr[m.addr.Addr().Unmap()], m.first()
 		inner, why := u.openDatagram(datagram, from, m.tos)
 		switch {
-		case why != OK:
+		case inner == nil:
 		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Way == wayOf(datagram) && segment.Join(&pkts[n-1], inner):
 		case n == len(pkts):
 			return n
@@ -49,10 +49,13 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 			n++
 		}
 		if why == OK {
-			u.count.received.Add(1)
 			from.noteGRO(datagram[optionsOffset]&optionGRO != 0, now)
-		} else {
+		}
+		if why != OK {
 			u.count.dropped[why].Add(1)
+		} else if inner != nil {
+			u.count.received.Add(1)
+			u.remind(from, now)
 		}
 		if m.b = m.b[len(datagram):]; len(m.b) == 0 {
 			u.unread = u.unread[1:]
@@ -88,7 +91,7 @@ func (u *Uplink) openDatagram(b []byte, from *peer, outerTOS uint8) (inner []byt
 		return nil, UnknownPeer
 	}
 	inner, why = u.ring.Load().open(b, from.addr.Addr(), u.addr)
-	if why != OK || outerTOS&ce != ce {
+	if inner == nil || outerTOS&ce != ce {
 		return inner, why
 	}
 	switch tos := tosOf(inner); {

@@ -46,12 +46,12 @@ func (r *keyring) put(b []byte, version uint8, src, dst netip.Addr) {
 	}
 }
 
-// open returns the packet inside a datagram, as a slice of it.
+// open returns the packet inside a datagram, as a slice of it, or nil for a reminder.
 func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
 		return nil, Short
-	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
+	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isReminder(b) || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
 		return nil, BadHeader
 	}
 	if why := r.known(b[5]); why != OK {
@@ -63,12 +63,17 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	if b[4] > maxHops {
 		return nil, TooManyHops
 	}
+	if isReminder(b) {
+		return nil, OK
+	}
 	inner, ok := segment.Whole(b[headerLen:])
 	if !ok || (b[1] == header.ProtoIPv6) != (header.Version(inner) == 6) {
 		return nil, BadInner
 	}
 	return inner, OK
 }
+
+func isReminder(b []byte) bool { return len(b) == headerLen && b[1] == header.ProtoNone }
 
 // A Reason says why a packet was dropped. The zero Reason is OK: it was not dropped.
 type Reason uint8

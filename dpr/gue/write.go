@@ -77,6 +77,7 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 	if u.gro {
 		head[optionsOffset] = optionGRO
 	}
+	to.noteSent(now)
 	size, perMessage := headerLen+o.split.MaxLen()+len(padding), 1
 	if to.takesGSO(now) {
 		perMessage = max(1, min(maxGSOSegments, maxGSOBytes/size))
@@ -100,6 +101,21 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 		o.msgs = append(o.msgs, m)
 	}
 	return OK
+}
+
+// remind offers GRO to a peer that gets nothing else from this host, such as an entry host without a server.
+// Only peers that offer it themselves understand that.
+func (u *Uplink) remind(to *peer, now time.Duration) {
+	if !u.gro || int64(now) < to.remindAt.Load() || !to.takesGSO(now) {
+		return
+	}
+	to.noteSent(now)
+	head := make([]byte, headerLen)
+	u.ring.Load().put(head, 0, u.addr, to.addr.Addr())
+	head[1], head[optionsOffset] = header.ProtoNone, optionGRO
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.socket.send([]message{{b: head, addr: to.addr}}) // if it is lost, the peer is only slower
 }
 
 func (u *Uplink) flush() {
