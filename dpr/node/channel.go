@@ -36,7 +36,7 @@ type life struct {
 // newChannel returns the control channel.
 func (n *Node) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.host.Pinned}, nil }))
+	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.host.pinned}, nil }))
 	mux.HandleFunc("POST "+askLives, handleJSON(n.confirmer.lives))
 	mux.HandleFunc("POST "+askServed, handleJSON(n.serves))
 	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))

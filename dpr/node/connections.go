@@ -14,9 +14,8 @@ import (
 
 // Connections iterates over the current connections and UDP flows of this host's services, in no
 // particular order. It yields those that this host serves, wherever they were dialled (their Peer is
-// empty), and those that were dialled here and that peers serve. Connections that the Kernel cannot list
-// are left out, and any error comes from the Kernel. On a busy host it takes a tenth of a
-// second.
+// empty), and those that were dialled here and that peers serve. An error means that the kernel cannot list
+// its connections. On a busy host it takes a tenth of a second.
 func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
@@ -41,7 +40,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			}
 		}
 		for f := range n.engine.Flows(time.Now()) {
-			if listed := f.Proto == dpr.TCP || n.host.kind != ""; listed && f.Peer == "" && !f.Lost {
+			if f.Peer == "" && !f.Lost { // the datapath has listed it
 				continue
 			}
 			if !yield(f) {

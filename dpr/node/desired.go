@@ -52,7 +52,7 @@ func (n *Node) setServices(list []dpr.Service) error {
 
 // accept sets the addresses of peers whose packets this host treats as its own, for each service.
 func (n *Node) accept(addrs map[loadinfo.ServiceID][]netip.Addr) error {
-	if n.host.Kernel != nil { // it cannot hold packets, and would reset the connections of peers
+	if _, isBare := n.host.Datapath.(*datapath.Table); isBare { // it cannot hold packets, and would reset the connections of peers
 		return errors.ErrUnsupported
 	}
 	d := &n.desired

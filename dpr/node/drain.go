@@ -121,5 +121,5 @@ func (n *Node) connectionsSurvive(succeeded bool) bool {
 	if n.host.kind == Userspace {
 		return succeeded && !n.cfg.NoPin
 	}
-	return n.host.Pinned
+	return n.host.pinned
 }

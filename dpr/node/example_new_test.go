@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -70,7 +71,7 @@ func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, err
 // newMemoryHost creates a host whose server sends the host's one-letter name.
 func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHost {
 	addr := netip.AddrFrom4([4]byte{198, 18, 0, number})
-	stack := newStack(network, name, addr, func(pkt []byte) bool { return true })
+	stack := newStack(network, name, addr, netstack.Ports(dpr.TCP, 80, 80))
 	tunnel, err := stack.ListenPacket(netip.AddrPortFrom(addr, gue.Port))
 	if err != nil {
 		panic(err)
@@ -95,7 +96,6 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
 		Period:   100 * time.Millisecond,
 	}, node.Host{
-		Kernel: node.AliasFunc(stack.SetAliases), // lets the stack serve for peers
 		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: h.dial,
 	})
 	if err != nil {
@@ -105,13 +105,13 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 }
 
 // newStack makes a TCP stack on the network.
-func newStack(network *dprtest.Network, name string, addr netip.Addr, capture func([]byte) bool) *netstack.Host {
+func newStack(network *dprtest.Network, name string, addr netip.Addr, capture netstack.Capture) *netstack.Host {
 	wire, err := network.Join(dprtest.Link{MTU: 1500}, addr)
 	if err != nil {
 		panic(err)
 	}
 	stack, err := netstack.New(netstack.Config{
-		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire, Capture: capture, Bypass: true,
+		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire, Capture: capture,
 	})
 	if err != nil {
 		panic(err)
@@ -127,7 +127,7 @@ func (h *memoryHost) run(ctx context.Context) error {
 	}
 	go h.stack.Run(ctx)
 	go func() {
-		for ln := h.node.Wrap("web", ln); ; {
+		for {
 			c, err := ln.Accept()
 			if err != nil {
 				return

@@ -9,3 +9,9 @@ func (h Host) On(s datapathtest.System) Host {
 	h.system = systemOf(s)
 	return h
 }
+
+// Pinned returns the host as one whose connections survive its router.
+func (h Host) Pinned() Host {
+	h.pinned = true
+	return h
+}

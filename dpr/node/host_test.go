@@ -4,27 +4,13 @@ import (
 	"context"
 	"io"
 	"net/netip"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
-
-func TestAliasFuncGetsTheAddressesOfAllPeers(t *testing.T) {
-	all := ips("192.0.2.2", "192.0.2.3", "192.0.2.4")
-	f := AliasFunc(func(got []netip.Addr) error { require.Equal(t, all, got); return io.EOF })
-	require.Equal(t, io.EOF, f.SetPeers([]dpr.Peer{{Addrs: all[:2]}, {Addrs: all[2:]}}))
-}
-
-func TestServersNeedAHostThatCarriesFlows(t *testing.T) {
-	cfg := Config{Servers: make([]Server, 1)}
-	require.ErrorContains(t, cfg.canTranslate(new(Host)), "cannot do NAT")
-	require.NoError(t, cfg.canTranslate(&Host{kind: BPF}))
-}
 
 func TestKernelGetsNoPeersThatTheEngineRefuses(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
@@ -37,12 +23,6 @@ func TestIdleServerIsRemovedAtOnce(t *testing.T) {
 	n, was := new(stub).node(t), &setup{Config: Config{Servers: []Server{{ID: "s"}}}}
 	require.NoError(t, n.engine.SetPeers([]dpr.Peer{{Name: "s"}}))
 	require.Empty(t, n.usage.goneServers(was, nil))
-}
-
-func TestListenerOfARemovedServiceIsNotWrapped(t *testing.T) {
-	n := new(stub).node(t)
-	n.sockets["removed"] = tracking.Sockets{Live: new(atomic.Int32)}
-	require.Nil(t, n.Wrap("removed", nil))
 }
 
 func TestFailedMovesAreSpaced(t *testing.T) {

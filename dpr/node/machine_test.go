@@ -5,12 +5,9 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"maps"
 	"net"
 	"net/http"
 	"net/netip"
-	"os"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,18 +20,17 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/steer"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A machine is a host in a cluster: its kernel and its server, which live until it dies, and a
-// router, which may stop and start again, or hang.
+// router, which may stop and start again, or hang. The router has the datapath in user space.
 type machine struct {
-	datapathtest.Idle
-	named atomic.Bool // this router has named peers
+	network.Unknown
 	*testbed
 	number int
 	addr   netip.Addr // where other hosts reach it
@@ -43,18 +39,15 @@ type machine struct {
 	life     atomic.Int32 // counts its boots; negative while it is off
 	endpoint atomic.Pointer[dprtest.Endpoint]
 	stack    *netstack.Host
+	kernel   *kernel
 	off      func() // ends the kernel
-	sockets  tracking.Sockets
 
 	mu       sync.Mutex
 	router   *lead // nil while none runs
 	node     *node.Node
 	stop     func()
 	thawed   chan struct{} // closed unless the router hangs
-	held     map[netip.Addr]time.Time
-	waiting  map[[2]netip.AddrPort]bool // connections whose packets were held back
-	accepted []netip.Addr               // of missing hosts
-	answered []netip.Addr               // some of the accepted ones
+	answered []netip.Addr  // of missing hosts
 }
 
 func (m *machine) name() string { return string(rune('a' + m.number)) }
@@ -62,20 +55,18 @@ func (m *machine) name() string { return string(rune('a' + m.number)) }
 // boot switches the machine on, without a router.
 func (m *machine) boot() {
 	m.life.Store(-m.life.Load() + 1)
-	m.held, m.waiting = make(map[netip.Addr]time.Time), make(map[[2]netip.AddrPort]bool)
-	m.accepted, m.answered, m.thawed = nil, nil, make(chan struct{})
+	m.answered, m.thawed = nil, make(chan struct{})
 	close(m.thawed)
-	m.sockets = tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}
-	wire, stack := m.join(m.name(), m.captures, m.addr, m.web)
+	wire, stack := m.join(m.name(), netstack.Ports(dpr.TCP, 80, 80), m.addr, m.web)
 	m.endpoint.Store(wire)
-	m.stack = stack
+	m.stack, m.kernel = stack, &kernel{host: m, stack: stack, tuples: make(map[steer.Tuple]uint32)}
 	ctx, cancel := context.WithCancel(context.Background())
 	ln, err := m.stack.Listen(80)
 	must(err)
 	var running sync.WaitGroup
 	running.Go(func() { must(m.stack.Run(ctx)) })
 	running.Go(func() { m.serve(ln) })
-	running.Go(m.lead)
+	running.Go(m.kernel.run)
 	m.off = func() { cancel(); ln.Close(); running.Wait() }
 	must(wire.Add(m.addr))
 	m.own(m, m.web, false)
@@ -99,10 +90,7 @@ func (m *machine) serve(ln net.Listener) {
 		if err != nil {
 			return
 		}
-		m.sockets.Live.Add(1)
-		m.sockets.Opened.Add(1)
 		serving.Go(func() {
-			defer m.sockets.Live.Add(-1)
 			defer conn.Close()
 			m.talk(conn)
 		})
@@ -129,38 +117,6 @@ func (m *machine) talk(conn net.Conn) {
 	}
 }
 
-// captures selects packets for the service, at the machine's own address or one that it has taken over.
-func (m *machine) captures(pkt []byte) bool {
-	var h header.Packet
-	if h.Parse(pkt) != header.OK || h.Proto != header.ProtoTCP || h.DstPort != 80 {
-		return false
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	dst := netip.AddrFrom16(h.Dst).Unmap()
-	return dst == m.web || slices.Contains(m.accepted, dst)
-}
-
-// lead passes captured packets to the router. Without a working router, new connections stay here, and
-// packets of connections unknown to the stack are held back.
-func (m *machine) lead() {
-	tun := m.stack.TUN()
-	for {
-		pkts := dpr.NewPackets(1, 2048)
-		if _, err := tun.Read(pkts); err != nil {
-			return
-		}
-		if r := m.working(); r != nil {
-			select {
-			case r.in <- pkts[0]:
-			default:
-			}
-		} else if _, opens := tcpFlow(pkts[0].Bytes()); opens {
-			tun.Write(pkts)
-		}
-	}
-}
-
 func (m *machine) working() *lead {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -183,85 +139,7 @@ func tcpFlow(pkt []byte) (flow [2]netip.AddrPort, opens bool) {
 	return flow, h.TCPFlags&(header.SYN|header.ACK) == header.SYN
 }
 
-// A lead is the device of one router.
-type lead struct {
-	*machine
-	in     chan dpr.Packet
-	closed chan struct{}
-	once   sync.Once
-}
-
-func (l *lead) Read(pkts []dpr.Packet) (int, error) {
-	select {
-	case <-l.closed:
-		return 0, os.ErrClosed
-	case p := <-l.in:
-		buf := pkts[0].Buf
-		copy(buf[p.Off:], p.Bytes())
-		pkts[0] = p
-		pkts[0].Buf = buf
-		return 1, nil
-	}
-}
-
-func (l *lead) Write(pkts []dpr.Packet) (int, error) {
-	for i := range pkts {
-		if !l.holdBack(pkts[i].Bytes()) {
-			l.stack.TUN().Write(pkts[i : i+1]) // errors do not matter once the stack is closed
-		}
-	}
-	return len(pkts), nil
-}
-
-func (l *lead) Close() error {
-	l.once.Do(func() { close(l.closed) })
-	return nil
-}
-
-// holdBack reports whether a packet is held back, and records its connection.
-func (m *machine) holdBack(pkt []byte) bool {
-	flow, opens := tcpFlow(pkt)
-	if opens || m.stack.Connected(flow[1], flow[0]) {
-		return false
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	for a, until := range m.held {
-		if time.Now().Before(until) && (a == flow[1].Addr() || flow[1].Addr() != m.web) {
-			m.waiting[flow] = true
-			return true
-		}
-	}
-	return false
-}
-
-// Apply implements datapath.Datapath.
-func (m *machine) Apply(s datapath.State) error {
-	m.mu.Lock()
-	maps.Copy(m.held, s.Holds)
-	m.accepted = slices.Clone(s.Services[0].Addrs[1:]) // the first is its own
-	m.mu.Unlock()
-	if s.Peers == nil && !m.named.Load() { // as in a kernel, those of the last router stay for now
-		return nil
-	}
-	m.named.Store(true)
-	return node.AliasFunc(m.stack.SetAliases).SetPeers(s.Peers)
-}
-
-// Held implements datapath.Datapath.
-func (m *machine) Held(addrs []netip.Addr) (list [][2]netip.AddrPort) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	for flow := range m.waiting {
-		if slices.Contains(addrs, flow[1].Addr()) {
-			list = append(list, flow)
-			delete(m.waiting, flow)
-		}
-	}
-	return list
-}
-
-// startRouter starts a new router with no saved state.
+// startRouter starts a new router, which knows only what the last one has left in the kernel.
 func (m *machine) startRouter() {
 	at := netip.AddrPortFrom(m.addr, gue.Port)
 	tunnel, err := m.stack.ListenPacket(at)
@@ -270,12 +148,15 @@ func (m *machine) startRouter() {
 	must(err)
 	reports, err := m.stack.ListenPacket(netip.AddrPortFrom(m.addr, loadinfo.DefaultPort))
 	must(err)
-	device := &lead{machine: m, in: make(chan dpr.Packet, 1024), closed: make(chan struct{})}
+	device := newLead(m.kernel)
+	must(device.Load())
 	n, err := node.New(m.config(), node.Host{
-		Device: device, Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
+		Device: device.Filter(device), Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
-		Pinned: true, // a stack's connections survive without a router
-	}.On(m))
+	}.Pinned().On(struct {
+		datapath.Datapath
+		network.Facts
+	}{device, m}))
 	must(err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
@@ -325,7 +206,6 @@ func (m *machine) stopRouter() {
 	m.mu.Lock()
 	stop := m.stop
 	m.router, m.stop = nil, nil
-	defer m.named.Store(false)
 	m.mu.Unlock()
 	m.thaw()
 	if stop != nil {
@@ -356,27 +236,6 @@ func (m *machine) hangs() {
 	thawed := m.thawed
 	m.mu.Unlock()
 	<-thawed
-}
-
-// Lives implements datapath.Datapath.
-func (m *machine) Lives(flows []tracking.Question, lives []tracking.Life) error {
-	for i, f := range flows {
-		if lives[i] = tracking.Gone; m.stack.Connected(f.Dialled, f.Client) {
-			lives[i] = tracking.Open
-		}
-	}
-	return nil
-}
-
-// Served implements datapath.Datapath.
-func (m *machine) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
-	if m.busy.Load() {
-		return nil, syscall.EBUSY
-	}
-	for _, c := range m.stack.Connections(slices.Concat(peers, own)) {
-		list = append(list, tracking.Carried{Proto: dpr.TCP, Client: c[0], Dialled: c[1], State: dpr.Established})
-	}
-	return list, nil
 }
 
 func (m *machine) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
@@ -441,9 +300,3 @@ func (s slowConn) Read(b []byte) (int, error) {
 	s.m.hangs()
 	return n, err
 }
-
-// Abort implements datapath.Datapath.
-func (m *machine) Abort(lost []netip.Addr) (int, error) { return m.stack.Abort(lost), nil }
-
-// Sockets implements datapath.Datapath.
-func (m *machine) Sockets(string) tracking.Sockets { return m.sockets }

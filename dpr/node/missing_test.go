@@ -18,7 +18,6 @@ func TestNewRefuses(t *testing.T) {
 		spoil func(*node.Config, *node.Host)
 		want  string
 	}{
-		"no kernel":   {func(_ *node.Config, h *node.Host) { h.Datapath = nil }, "Host.Kernel is nil"},
 		"no device":   {func(_ *node.Config, h *node.Host) { h.Device = nil }, "Host.Device is nil"},
 		"no replies":  {func(_ *node.Config, h *node.Host) { h.Replies = nil }, "Host.Replies is nil"},
 		"no tunnel":   {func(_ *node.Config, h *node.Host) { h.Tunnel = nil }, "Host.Tunnel is nil"},

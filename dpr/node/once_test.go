@@ -7,25 +7,25 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 )
 
 // used counts the calls to a kernel.
 type used struct {
+	datapathtest.Idle
 	closed, changed int
 }
 
-func (u *used) SetPeers([]dpr.Peer) error       { return nil }
-func (u *used) Close() error                    { u.closed++; return nil }
-func (u *used) SetServices([]dpr.Service) error { u.changed++; return nil }
+func (u *used) Close() error               { u.closed++; return nil }
+func (u *used) Apply(datapath.State) error { u.changed++; return nil }
 
 // A host is closed once, however often Run is called, and is not used afterwards.
 func TestRunsOnce(t *testing.T) {
 	cfg, host := alone()
 	kernel := new(used)
-	host.Kernel = kernel
-	n, err := node.New(cfg, host)
+	n, err := node.New(cfg, host.On(kernel))
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -45,7 +45,7 @@ func TestRunsOnce(t *testing.T) {
 	require.Equal(t, len(errs), refused, "all but one")
 	require.NoError(t, n.Close())
 	require.Equal(t, 1, kernel.closed)
-	cfg.Services[0].Port = 81
+	kernel.changed, cfg.Services[0].Port = 0, 81
 	require.ErrorContains(t, n.Reconfigure(cfg), "after Run has ended")
 	require.Zero(t, kernel.changed)
 }

@@ -84,7 +84,7 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 		l.cfg.Pin, l.cfg.NoPin = pin, pin == ""
 		require.NoError(t, errors.Join(h.Do(l.openNetwork), h.Do(l.openBPF)))
 		require.NoError(t, h.Do(l.attach))
-		require.Equal(t, pin != "", l.host.Pinned)
+		require.Equal(t, pin != "", l.host.pinned)
 		require.NoError(t, l.host.close())
 	}
 }

@@ -39,7 +39,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}
 	require.NoError(t, h.Do(func() error { return cmp.Or(l.prepare(cfg), l.attach()) }))
 	defer l.host.close()
-	require.False(t, l.host.Pinned, "the folder is in no BPF file system")
+	require.False(t, l.host.pinned, "the folder is in no BPF file system")
 	for _, step := range []func() error{second.openTunnel, second.openChannel, second.openReports} {
 		require.ErrorIs(t, h.Do(step), syscall.EADDRINUSE)
 	}

@@ -87,11 +87,6 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		m := peers[id]
 		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Dialled, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Way: ways[id].by}
-		if n.host.Kernel != nil { // it accepts the peer's addresses as they are
-			for i := range p.Counterparts {
-				p.Counterparts[i].Own = p.Counterparts[i].Frontend
-			}
-		}
 		if m.State == loadinfo.Down {
 			p.Dead = true
 			dead = append(dead, p)

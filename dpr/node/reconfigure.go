@@ -50,7 +50,7 @@ func (n *Node) Reconfigure(cfg Config) error {
 		return errors.New("node: Reconfigure after Run has ended: make another node")
 	}
 	old := n.current.Load()
-	if err := errors.Join(cfg.follows(&old.Config), cfg.canTranslate(&n.host)); err != nil {
+	if err := cfg.follows(&old.Config); err != nil {
 		return err
 	}
 	next, err := n.usage.successor(old, cfg)

@@ -16,11 +16,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -50,7 +50,8 @@ const changingPeriod = 200 * time.Millisecond
 // A changing is an in-memory node with two addresses. Its host captures the services last passed to
 // Apply.
 type changing struct {
-	datapathtest.Idle
+	datapath.Table
+	network.Unknown
 	*memoryHost
 	cfg   node.Config
 	addrs [2]netip.Addr
@@ -99,18 +100,13 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 	return c
 }
 
-// Lives implements datapath.Datapath.
-func (c *changing) Lives(flows []tracking.Question, lives []tracking.Life) error {
-	for i, f := range flows {
-		if lives[i] = tracking.Gone; c.stack.Connected(f.Dialled, f.Client) {
-			lives[i] = tracking.Open
-		}
-	}
-	return nil
-}
-
 // Abort implements datapath.Datapath.
-func (c *changing) Abort(lost []netip.Addr) (int, error) { return c.stack.Abort(lost), nil }
+func (c *changing) Abort(lost []netip.Addr) (int, error) {
+	flows, err := c.Served(lost, nil)
+	return c.stack.Abort(func(own, remote netip.AddrPort) bool {
+		return slices.ContainsFunc(flows, func(f tracking.Carried) bool { return f.Inner == dpr.Ends{Client: remote, Frontend: own} })
+	}), err
+}
 
 // Apply implements datapath.Datapath.
 func (c *changing) Apply(s datapath.State) (err error) {
@@ -120,7 +116,7 @@ func (c *changing) Apply(s datapath.State) (err error) {
 	}
 	c.served = s.Services // even a failed call has an effect
 	c.mu.Unlock()
-	return errors.Join(err, node.AliasFunc(c.stack.SetAliases).SetPeers(s.Peers))
+	return err
 }
 
 func (c *changing) services() []dpr.Service {
@@ -129,14 +125,9 @@ func (c *changing) services() []dpr.Service {
 	return c.served
 }
 
-func (c *changing) captures(pkt []byte) bool {
-	var h header.Packet
-	if h.Parse(pkt) != header.OK {
-		return false
-	}
-	dst := netip.AddrFrom16(h.Dst).Unmap()
+func (c *changing) captures(pkt []byte, leaving bool) bool {
 	return slices.ContainsFunc(c.services(), func(s dpr.Service) bool {
-		return dpr.Proto(h.Proto) == s.Proto && s.Port <= h.DstPort && h.DstPort <= max(s.Port, s.PortEnd) && slices.Contains(s.Addrs, dst)
+		return netstack.Ports(s.Proto, s.Port, max(s.Port, s.PortEnd))(pkt, leaving)
 	})
 }
 
@@ -147,7 +138,7 @@ func (c *changing) echo(t *testing.T, ports ...uint16) {
 		require.NoError(t, err)
 		t.Cleanup(func() { ln.Close() })
 		go func() {
-			for ln := c.node.Wrap("web", ln); ; {
+			for {
 				conn, err := ln.Accept()
 				if err != nil {
 					return

@@ -47,9 +47,6 @@ func TestServerErrors(t *testing.T) {
 	require.ErrorContains(t, cfg.Validate(), `NAT: connections to Servers use source ports 61000 to 65535, which overlap with service "web": give another range`)
 	cfg.NAT.First = 62001
 	require.NoError(t, cfg.Validate())
-	_, host := alone()
-	_, err := node.New(cfg, host)
-	require.ErrorContains(t, err, "use Open")
 	cfg.NAT.Last = 62000
 	require.ErrorContains(t, cfg.Validate(), "NAT.First 62001 lies behind Last 62000")
 }

@@ -76,10 +76,10 @@ func newTestbed(hosts int) *testbed {
 var cable = dprtest.Link{Delay: 50 * time.Microsecond}
 
 // join adds a stack to the network, without an address.
-func (c *testbed) join(name string, capture func([]byte) bool, own ...netip.Addr) (*dprtest.Endpoint, *netstack.Host) {
+func (c *testbed) join(name string, capture netstack.Capture, own ...netip.Addr) (*dprtest.Endpoint, *netstack.Host) {
 	wire, err := c.network.Join(cable)
 	must(err)
-	cfg := netstack.Config{Name: name, Wire: wire, Capture: capture, Bypass: true, Bubble: true}
+	cfg := netstack.Config{Name: name, Wire: wire, Capture: capture, Bubble: true}
 	for _, a := range own {
 		cfg.Addrs = append(cfg.Addrs, netip.PrefixFrom(a, 16))
 	}

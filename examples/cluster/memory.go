@@ -115,8 +115,7 @@ func (c *memoryCluster) build(ctx context.Context) error {
 // addHost adds a host. Its stack also has the sockets for reports and the tunnel.
 func (c *memoryCluster) addHost(i int, reports []netip.AddrPort) error {
 	h := &memoryHost{name: fmt.Sprintf("h%d", i+1), addr: address(c.o.IPv6, hosts, i), web: newWeb(c.o.ServiceTime, c.o.Slots)}
-	overhead := gue.Overhead(c.o.IPv6)
-	stack, err := c.stack(h.name, h.addr, overhead, func(d dpr.Device) dpr.Device { return d })
+	stack, err := c.stack(h.name, h.addr, netstack.Ports(dpr.TCP, servicePort, servicePort), func(d dpr.Device) dpr.Device { return d })
 	if err != nil {
 		return err
 	}
@@ -156,7 +155,7 @@ func (c *memoryCluster) addHost(i int, reports []netip.AddrPort) error {
 		Report:   to, Transport: transport,
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, node.Host{
-		Kernel: node.AliasFunc(stack.SetAliases), Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
+		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
 		Reports: conn, Listener: channel, Dial: dialFrom(stack),
 	})
 	if err != nil {
@@ -204,27 +203,18 @@ func (c *memoryCluster) answer(h *memoryHost, stack *netstack.Host) error {
 }
 
 // stack adds a host's stack to the network. wrap may wrap its network card.
-func (c *memoryCluster) stack(name string, addr netip.Addr, overhead int, wrap func(dpr.Device) dpr.Device) (*netstack.Host, error) {
+func (c *memoryCluster) stack(name string, addr netip.Addr, capture netstack.Capture, wrap func(dpr.Device) dpr.Device) (*netstack.Host, error) {
 	wire, err := c.network.Join(c.o.link, addr)
 	if err != nil {
 		return nil, err
 	}
 	return netstack.New(netstack.Config{
-		Name:     name,
-		Addrs:    []netip.Prefix{prefix(addr)},
-		MTU:      mtu,
-		Overhead: overhead,
-		Wire:     wrap(wire),
-		Capture:  isService,
-		Bypass:   true,
+		Name:    name,
+		Addrs:   []netip.Prefix{prefix(addr)},
+		MTU:     mtu,
+		Wire:    wrap(wire),
+		Capture: capture,
 	})
-}
-
-// isService reports whether a packet is for the web service. On a real host the BPF program
-// decides this.
-func isService(pkt []byte) bool {
-	var h header.Packet
-	return h.Parse(pkt) == header.OK && h.Proto == header.ProtoTCP && h.DstPort == servicePort
 }
 
 func (c *memoryCluster) serve(h *memoryHost, stack *netstack.Host) error {
@@ -235,7 +225,7 @@ func (c *memoryCluster) serve(h *memoryHost, stack *netstack.Host) error {
 	server := &http.Server{Handler: h.web}
 	c.nodes.run(func(ctx context.Context) error {
 		context.AfterFunc(ctx, func() { server.Close() })
-		if err := server.Serve(h.node.Wrap(serviceName, ln)); ctx.Err() == nil {
+		if err := server.Serve(ln); ctx.Err() == nil {
 			return err
 		}
 		return nil
@@ -246,7 +236,7 @@ func (c *memoryCluster) serve(h *memoryHost, stack *netstack.Host) error {
 func (c *memoryCluster) addClient(i int) error {
 	client := &memoryClient{}
 	addr := address(c.o.IPv6, clients, i)
-	stack, err := c.stack(fmt.Sprintf("c%d", i+1), addr, 0, func(d dpr.Device) dpr.Device {
+	stack, err := c.stack(fmt.Sprintf("c%d", i+1), addr, nil, func(d dpr.Device) dpr.Device {
 		client.wire = &checkedWire{Device: d, dialled: make(map[dial]bool)}
 		return client.wire
 	})

@@ -12,11 +12,11 @@ import (
 
 	gvisorlog "gvisor.dev/gvisor/pkg/log"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -43,7 +43,7 @@ func inMemory(films []film, _ string) (dial dialer, end func() error, err error)
 			return nil, nil, errors.Join(err, m.end())
 		}
 	}
-	viewers, err := m.stack("viewers", viewersAddr, 0)
+	viewers, err := m.stack("viewers", viewersAddr, nil)
 	if err != nil {
 		return nil, nil, errors.Join(err, m.end())
 	}
@@ -73,14 +73,13 @@ func (m *memory) run(part func(context.Context) error) {
 }
 
 // stack adds a TCP stack to the network.
-func (m *memory) stack(name string, addr netip.Addr, overhead int) (*netstack.Host, error) {
+func (m *memory) stack(name string, addr netip.Addr, capture netstack.Capture) (*netstack.Host, error) {
 	wire, err := m.network.Join(dprtest.Link{MTU: mtu, Queue: 4096}, addr)
 	if err != nil {
 		return nil, err
 	}
 	stack, err := netstack.New(netstack.Config{
-		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 24)}, MTU: mtu, Overhead: overhead,
-		Wire: wire, Capture: m.isFilm, Bypass: true,
+		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 24)}, MTU: mtu, Wire: wire, Capture: capture,
 	})
 	if err == nil {
 		m.run(stack.Run)
@@ -88,14 +87,9 @@ func (m *memory) stack(name string, addr netip.Addr, overhead int) (*netstack.Ho
 	return stack, err
 }
 
-func (m *memory) isFilm(pkt []byte) bool {
-	var h header.Packet
-	return h.Parse(pkt) == header.OK && h.Proto == header.ProtoTCP && h.DstPort >= firstPort && int(h.DstPort) < firstPort+len(m.films)
-}
-
 func (m *memory) add(i int) error {
 	addr := hostAddr(i)
-	stack, err := m.stack(hostName(i), addr, gue.Overhead(false))
+	stack, err := m.stack(hostName(i), addr, netstack.Ports(dpr.TCP, firstPort, uint16(firstPort+len(m.films)-1)))
 	if err != nil {
 		return err
 	}
@@ -120,7 +114,7 @@ func (m *memory) add(i int) error {
 	cfg := s.config(addr, reportAddrs())
 	cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
 	s.node, err = node.New(cfg, node.Host{
-		Kernel: node.AliasFunc(stack.SetAliases), Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
+		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink,
 		Reports: reports, Listener: channel, Dial: dialFrom(stack),
 	})
 	if err != nil {

@@ -105,9 +105,6 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 		if err != nil {
 			return err
 		}
-		if port != statePort {
-			ln = s.node.Wrap(service, ln)
-		}
 		go server.Serve(ln)
 	}
 	tick := time.NewTicker(period)

@@ -8,9 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -22,7 +23,6 @@ const patience = time.Minute
 type lan struct {
 	mu    sync.RWMutex
 	ports map[netip.Addr]*port
-	tap   func(from *port, pkt []byte) // sees every packet; may be nil
 }
 
 // A port is a host's end of a lan.
@@ -67,9 +67,6 @@ func (p *port) Write(pkts []dpr.Packet) (int, error) {
 	defer p.lan.mu.RUnlock()
 	for i := range pkts {
 		b := append([]byte(nil), pkts[i].Bytes()...)
-		if p.lan.tap != nil {
-			p.lan.tap(p, b)
-		}
 		to := p.lan.ports[destination(b)]
 		if to == nil {
 			continue
@@ -104,27 +101,23 @@ func start(t testing.TB, l *lan, c Config) *Host {
 	return h
 }
 
-// patch replaces the router: it writes captured packets of one host to the TUN of another,
-// or of the same.
-func patch(t testing.TB, from, to *Host) { patchTo(t, from, to.TUN()) }
-
-// patchTo writes captured packets of a host to any writer.
-func patchTo(t testing.TB, from *Host, to dpr.Writer) {
+// patch replaces the router: it lets all captured packets pass.
+func patch(t testing.TB, h *Host) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		pkts := dpr.NewPackets(batch, 2048)
 		for {
-			n, err := from.TUN().Read(pkts)
+			n, err := h.TUN().Read(pkts)
 			if err != nil {
 				return
 			}
-			if _, err := to.Write(pkts[:n]); err != nil {
+			if _, err := h.TUN().Write(pkts[:n]); err != nil {
 				return
 			}
 		}
 	}()
-	t.Cleanup(func() { from.TUN().Close(); <-done })
+	t.Cleanup(func() { h.TUN().Close(); <-done })
 }
 
 // A family holds addresses of three hosts.
@@ -136,16 +129,4 @@ type family struct {
 var families = []family{
 	{"IPv4", netip.MustParsePrefix("192.0.2.1/24"), netip.MustParsePrefix("192.0.2.2/24"), netip.MustParsePrefix("192.0.2.9/24")},
 	{"IPv6", netip.MustParsePrefix("2001:db8::1/64"), netip.MustParsePrefix("2001:db8::2/64"), netip.MustParsePrefix("2001:db8::9/64")},
-}
-
-// toPort returns a predicate for TCP and UDP packets to the port, of either
-// family.
-func toPort(port uint16) func([]byte) bool {
-	return func(b []byte) bool {
-		at := 22
-		if b[0]>>4 == 6 {
-			at = 42
-		}
-		return len(b) >= at+2 && uint16(b[at])<<8|uint16(b[at+1]) == port
-	}
 }

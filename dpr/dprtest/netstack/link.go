@@ -3,16 +3,16 @@ package netstack
 import (
 	"sync"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/segment"
 	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/segment"
 )
 
-// A nic is one of the stack's two interfaces. Both queue packets for the wire; they differ
-// in addresses and MTU.
+// A nic is the stack's interface. It queues packets for the wire.
 type nic struct {
 	host *Host
 	mtu  uint32
@@ -112,23 +112,15 @@ func (h *Host) receive() error {
 
 // arrived handles one packet from the wire.
 func (h *Host) arrived(p *dpr.Packet) {
-	b := p.Bytes()
-	if h.cfg.Capture == nil || !h.cfg.Capture(b) {
+	if !h.capture(p, false) {
 		complete(p)
-		h.wire.inject(b)
-	} else if h.cfg.Bypass && h.holds(b) || !h.tun.put(p) {
-		h.accept(p)
+		h.wire.inject(p.Bytes())
 	}
 }
 
-// accept delivers a packet into the stack, to an own address or an alias.
-func (h *Host) accept(p *dpr.Packet) {
-	complete(p)
-	if b := p.Bytes(); h.own[destination(b)] {
-		h.wire.inject(b)
-	} else {
-		h.alias.inject(b) // drops packets for other addresses
-	}
+// capture gives a packet to the router if it wants it, and reports whether it did.
+func (h *Host) capture(p *dpr.Packet, leaving bool) bool {
+	return h.cfg.Capture != nil && h.cfg.Capture(p.Bytes(), leaving) && h.tun.put(p)
 }
 
 // send moves packets from the stack to the wire, in batches.
@@ -167,22 +159,14 @@ func (h *Host) fill(pkts []dpr.Packet, n int, pb *stack.PacketBuffer) int {
 	for _, s := range pb.AsSlices() {
 		at = at[copy(at, s):]
 	}
+	if h.capture(p, true) {
+		return n
+	}
 	if h.own[destination(p.Bytes())] {
 		h.wire.inject(p.Bytes())
 		return n
 	}
-	if h.cfg.Tunnelled && h.fromAlias(p.Bytes()) {
-		h.tun.put(p)
-		return n
-	}
 	return n + 1
-}
-
-// fromAlias reports whether the stack sends a packet from an alias.
-func (h *Host) fromAlias(b []byte) bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.aliases[source(b)]
 }
 
 // drain frees the packets that are left in the queue.

@@ -3,20 +3,12 @@
 // any system and without privileges.
 //
 // A [Host] has two sides. The wire is a [dpr.Device] that stands for the host's network
-// card. The TUN is another one, which a router reads and writes. A packet from the wire
-// goes to the TUN if the capture predicate takes it, as in the BPF program of a real host.
-// All others go into the stack, as does everything that the router writes to the TUN. What
-// the stack sends leaves through the wire, without passing a router: the direct reply. With
-// [Config.Tunnelled], answers from aliases go to the TUN instead.
+// card. The TUN is another one, which a router reads and writes. A packet from the wire or from
+// the stack goes to the TUN if the [Capture] takes it, and otherwise on its way. What the
+// router writes to the TUN is not captured again.
 //
-// As on a real host, an alias is a peer's address that the stack accepts only from the TUN.
-// A server that listens on the wildcard address answers from it, while the host's own
-// connections to that address go to its owner.
-//
-// Two things differ from Linux. Packets from a host to itself do not use a loopback
-// interface, but turn back before the wire. And the smaller MTU of redirected connections
-// also limits the segments that the server sends, while Linux limits only those that it
-// receives.
+// Unlike on Linux, packets from a host to itself do not use a loopback interface, but turn
+// back before the wire.
 package netstack
 
 import (
@@ -29,10 +21,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 // Config is the configuration of a [Host]. Addrs and Wire have no default.
@@ -44,25 +37,10 @@ type Config struct {
 	// MTU is the largest packet that the host sends to the wire, in bytes. The
 	// default is 1500; the least is 1280 (RFC 8200).
 	MTU int
-	// Overhead is what a tunnel between hosts adds to a packet, in bytes. On redirected
-	// connections the host announces an MSS that is smaller by this much, so that the
-	// client's packets fit the tunnel. The default is 68, which leaves room for GUE over
-	// IPv6.
-	Overhead int
 	// Wire is the host's network card. The host owns it, and closes it.
 	Wire dpr.Device
-	// Capture reports whether a packet from the wire goes to the TUN. It is called
-	// by one goroutine and must not keep or change the bytes. Nil captures
-	// nothing.
-	Capture func(pkt []byte) bool
-	// Bypass sends packets to the stack even if Capture takes them, if the stack already
-	// has their TCP connection in any state but LISTEN and TIME_WAIT. The BPF program on a
-	// real host does the same. Without Bypass, the router sees every packet of connections
-	// that its own host serves, and must track them.
-	Bypass bool
-	// Tunnelled sends packets from an alias to the TUN instead of the wire, as on a host
-	// whose answers go back through the host that was dialled.
-	Tunnelled bool
+	// Capture selects the packets that go to the TUN. Nil captures nothing.
+	Capture Capture
 	// TimeWait is how long a closed connection holds its port. The default is one second:
 	// in memory no packet is delayed for longer, and a test opens thousands of connections.
 	TimeWait time.Duration
@@ -72,10 +50,24 @@ type Config struct {
 	Bubble bool
 }
 
+// A Capture reports whether a packet goes to the TUN: one that arrives from the wire or, if
+// leaving is set, one that the stack sends. It may be called by two goroutines at once, and must
+// not keep or change the bytes.
+type Capture func(pkt []byte, leaving bool) bool
+
+// Ports captures what a node needs of a service: the packets that arrive for the ports from
+// first to last, and those that leave from them. It takes no ICMP errors, and of a datagram in
+// fragments only the first.
+func Ports(proto dpr.Proto, first, last uint16) Capture {
+	return func(pkt []byte, leaving bool) bool {
+		p, port := portOf(pkt, leaving)
+		return p == proto && first <= port && port <= last
+	}
+}
+
 const (
 	defaultMTU      = 1500
 	minMTU          = header.IPv6MinimumMTU
-	defaultOverhead = 40 + 8 + 20
 	defaultTimeWait = time.Second
 	// batch is the number of packets that move at once.
 	batch = 32
@@ -87,18 +79,12 @@ const (
 	readLen = 9216
 )
 
-// The interfaces of a stack. Both send to the wire.
-const (
-	wireNIC tcpip.NICID = 1 // owns the host's addresses
-	tunNIC  tcpip.NICID = 2 // owns the aliases
-)
+// wireNIC is the stack's only interface.
+const wireNIC tcpip.NICID = 1
 
 func (c Config) withDefaults() (Config, error) {
 	if c.MTU == 0 {
 		c.MTU = defaultMTU
-	}
-	if c.Overhead == 0 {
-		c.Overhead = defaultOverhead
 	}
 	if c.TimeWait == 0 {
 		c.TimeWait = defaultTimeWait
@@ -110,8 +96,6 @@ func (c Config) withDefaults() (Config, error) {
 		return c, c.errorf("Config.Addrs is empty; a host needs an address")
 	case c.MTU < minMTU || c.MTU > dpr.MaxPacket:
 		return c, c.errorf("Config.MTU %d is not between %d and %d", c.MTU, minMTU, dpr.MaxPacket)
-	case c.Overhead < 0 || c.MTU-c.Overhead < header.IPv4MinimumMTU:
-		return c, c.errorf("Config.Overhead %d leaves less than %d bytes of MTU %d", c.Overhead, header.IPv4MinimumMTU, c.MTU)
 	case c.TimeWait < 0:
 		return c, c.errorf("Config.TimeWait %v is negative", c.TimeWait)
 	}
@@ -140,15 +124,13 @@ type Host struct {
 	cfg   Config
 	stack *stack.Stack
 	own   map[netip.Addr]bool
-	wire  *nic // has the host's addresses
-	alias *nic // has the aliases
+	wire  *nic
 	out   chan *stack.PacketBuffer
 	tun   *tun
 
 	captured, wireFull atomic.Uint64
 
-	mu      sync.Mutex // guards aliases
-	aliases map[netip.Addr]bool
+	mu sync.Mutex // held while the devices are closed
 
 	turn sync.Mutex // held while the stack works; see turns
 
@@ -167,13 +149,11 @@ func New(c Config) (*Host, error) {
 		cfg:     c,
 		own:     make(map[netip.Addr]bool),
 		out:     make(chan *stack.PacketBuffer, queueLen),
-		aliases: make(map[netip.Addr]bool),
 		closing: make(chan struct{}),
 	}
 	h.tun = newTUN(h)
 	h.wire = &nic{host: h, mtu: uint32(c.MTU)}
-	h.alias = &nic{host: h, mtu: uint32(c.MTU - c.Overhead)}
-	if h.stack, err = newStack(c, h.wire, h.alias); err != nil {
+	if h.stack, err = newStack(c, h.wire); err != nil {
 		return nil, err
 	}
 	for _, a := range c.Addrs {
@@ -186,9 +166,8 @@ func New(c Config) (*Host, error) {
 }
 
 // TUN returns the device that a router of this host reads and writes. Read returns captured
-// packets. Write delivers packets into the stack, if they are for the host's own addresses
-// or aliases; others are dropped. After Close, captured packets go to the stack, as when a
-// router's process ends.
+// packets. Write sends those from the host's own addresses as the stack would, and delivers all
+// others into the stack. After Close nothing is captured, as when a router's process ends.
 func (h *Host) TUN() dpr.Device { return h.tun }
 
 // Sender returns a writer that sends packets like the stack's own: past the router, to the
@@ -198,38 +177,6 @@ func (h *Host) Sender() dpr.Writer { return sender{h} }
 // Stats returns the counters.
 func (h *Host) Stats() Stats {
 	return Stats{Captured: h.captured.Load(), WireFull: h.wireFull.Load(), TUNFull: h.tun.full.Load()}
-}
-
-// SetAliases replaces the addresses of peers that the stack accepts from the
-// TUN. It returns an error, and changes nothing, if one of them is the host's
-// own.
-func (h *Host) SetAliases(addrs []netip.Addr) error {
-	want := make(map[netip.Addr]bool, len(addrs))
-	for _, a := range addrs {
-		if a = a.Unmap(); !a.IsValid() || h.own[a] {
-			return h.cfg.errorf("alias %v is not a peer's address", a)
-		}
-		want[a] = true
-	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for a := range h.aliases {
-		if !want[a] {
-			h.stack.RemoveAddress(tunNIC, tcpip.AddrFromSlice(a.AsSlice()))
-			delete(h.aliases, a)
-		}
-	}
-	for a := range want {
-		if h.aliases[a] {
-			continue
-		}
-		// Never primary, so that none of the host's own connections starts from an alias.
-		if err := addAddress(h.stack, tunNIC, netip.PrefixFrom(a, a.BitLen()), stack.NeverPrimaryEndpoint); err != nil {
-			return h.cfg.errorf("alias %v: %w", a, err)
-		}
-		h.aliases[a] = true
-	}
-	return nil
 }
 
 // Run moves packets between the wire, the TUN and the stack until the context is

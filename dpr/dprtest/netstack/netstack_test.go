@@ -10,16 +10,15 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"runtime"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/stretchr/testify/require"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 // serve runs a web server on the host until the test ends. GET / answers with the host's
@@ -103,94 +102,6 @@ func TestHTTP(t *testing.T) {
 	}
 }
 
-// A client dials A, A's router hands the connection to B, and B answers from A's address,
-// bypassing A.
-func TestAlias(t *testing.T) {
-	for _, f := range families {
-		t.Run(f.name, func(t *testing.T) {
-			l := newLAN()
-			var mss sync.Map // source address to MSS of its SYN-ACK
-			var fromA atomic.Int64
-			l.tap = func(p *port, pkt []byte) {
-				src, seg := split(pkt)
-				if p == l.ports[f.a.Addr()] {
-					fromA.Add(1)
-				}
-				if seg.Flags() == header.TCPFlagSyn|header.TCPFlagAck {
-					mss.Store(src, int(header.ParseSynOptions(seg.Options(), true).MSS))
-				}
-			}
-			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: toPort(80)})
-			b := start(t, l, Config{Name: "b", Addrs: []netip.Prefix{f.b}, Overhead: 100})
-			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			patch(t, a, b)
-			require.NoError(t, b.SetAliases([]netip.Addr{f.a.Addr()}))
-			blob := noise(1 << 20)
-			serve(t, a, 80, nil)
-			serve(t, a, 81, nil)
-			serve(t, b, 80, blob)
-			client := browser(t, c, false)
-			headers := 20 + 20 // of IPv4 and TCP
-			if f.a.Addr().Is6() {
-				headers = 40 + 20
-			}
-
-			require.Equal(t, "b", post(t, client, url(f.a, 80, "/"), blob))
-			require.True(t, bytes.Equal(blob, get(t, client, url(f.a, 80, "/blob"))))
-			require.Zero(t, fromA.Load(), "the answers bypass A")
-			got, _ := mss.LoadAndDelete(f.a.Addr())
-			require.Equal(t, 1500-100-headers, got, "MSS of a redirected connection")
-
-			require.Equal(t, "b", post(t, client, url(f.b, 80, "/"), blob))
-			got, _ = mss.Load(f.b.Addr())
-			require.Equal(t, 1500-headers, got, "MSS of a direct connection")
-
-			require.Equal(t, "a", post(t, browser(t, b, false), url(f.a, 81, "/"), blob), "an alias does not steal")
-			require.Equal(t, "b", post(t, browser(t, b, false), url(f.a, 80, "/"), blob), "hairpin: a host redirected to itself")
-
-			require.NoError(t, b.SetAliases(nil))
-			ctx, cancel := context.WithCancel(t.Context())
-			dropped := b.stack.Stats().IP.InvalidDestinationAddressesReceived.Value()
-			go func() {
-				defer cancel()
-				for b.stack.Stats().IP.InvalidDestinationAddressesReceived.Value() == dropped && t.Context().Err() == nil {
-					runtime.Gosched()
-				}
-			}()
-			_, err := c.Dial(ctx, netip.AddrPort{}, netip.AddrPortFrom(f.a.Addr(), 80))
-			require.ErrorIs(t, err, context.Canceled, "an alias that was taken away is dropped")
-		})
-	}
-}
-
-// Answers from an alias, and no other packets, go to the host's router.
-func TestTunnelledAnswers(t *testing.T) {
-	for _, f := range families {
-		t.Run(f.name, func(t *testing.T) {
-			l := newLAN()
-			var foreign atomic.Int32 // packets from A's address that leave from B
-			l.tap = func(p *port, pkt []byte) {
-				if src, _ := split(pkt); p == l.ports[f.b.Addr()] && src == f.a.Addr() {
-					foreign.Add(1)
-				}
-			}
-			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: toPort(80)})
-			b := start(t, l, Config{Name: "b", Addrs: []netip.Prefix{f.b}, Tunnelled: true})
-			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			patch(t, a, b)
-			patchTo(t, b, a.Sender())
-			require.NoError(t, b.SetAliases([]netip.Addr{f.a.Addr()}))
-			blob := noise(1 << 20)
-			serve(t, b, 80, blob)
-			client := browser(t, c, false)
-			require.Equal(t, "b", post(t, client, url(f.a, 80, "/"), blob))
-			require.True(t, bytes.Equal(blob, get(t, client, url(f.a, 80, "/blob"))))
-			require.Equal(t, "b", post(t, client, url(f.b, 80, "/"), blob), "its own leave by the wire")
-			require.Zero(t, foreign.Load())
-		})
-	}
-}
-
 // split returns a packet's source address and its TCP header.
 func split(b []byte) (netip.Addr, header.TCP) {
 	if b[0]>>4 == 4 {
@@ -199,49 +110,50 @@ func split(b []byte) (netip.Addr, header.TCP) {
 	return netip.AddrFrom16([16]byte(b[8:])), header.TCP(b[40:])
 }
 
-// Connections that the router leaves to its own host return through the TUN.
-func TestLocal(t *testing.T) {
+// The router gets a service's packets in both directions, and what it writes goes on its way.
+func TestCapture(t *testing.T) {
 	for _, f := range families {
-		for _, bypass := range []bool{false, true} {
-			t.Run(f.name, func(t *testing.T) {
-				l := newLAN()
-				a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: toPort(80), Bypass: bypass})
-				c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-				patch(t, a, a)
-				serve(t, a, 80, nil)
-				client := browser(t, c, true)
-				body := noise(256 << 10)
-				require.Equal(t, "a", post(t, client, url(f.a, 80, "/"), body))
-				if bypass {
-					require.Less(t, a.Stats().Captured, uint64(10), "the SYN alone goes up; a slow stack gets several")
-				} else {
-					require.Greater(t, a.Stats().Captured, uint64(len(body)/1500))
-				}
+		t.Run(f.name, func(t *testing.T) {
+			l := newLAN()
+			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.TCP, 79, 80)})
+			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
+			patch(t, a)
+			blob := noise(256 << 10)
+			serve(t, a, 80, blob)
+			serve(t, a, 81, nil)
+			serve(t, c, 80, nil)
+			require.Equal(t, "a", post(t, browser(t, c, false), url(f.a, 81, "/"), blob))
+			require.Equal(t, "c", post(t, browser(t, a, false), url(f.c, 80, "/"), blob))
+			require.Zero(t, a.Stats().Captured, "neither another port, nor the host's own clients")
 
-				require.NoError(t, a.TUN().Close())
-				before := a.Stats().Captured
-				require.Equal(t, "a", post(t, browser(t, c, false), url(f.a, 80, "/"), body), "without a router the stack serves")
-				require.LessOrEqual(t, a.Stats().Captured, before+1, "only a packet that was on its way during Close")
-			})
-		}
+			segments := uint64(len(blob) / 1500)
+			require.True(t, bytes.Equal(blob, get(t, browser(t, a, false), url(f.a, 80, "/blob"))))
+			require.Greater(t, a.Stats().Captured, segments, "replies, even to the host itself")
+			require.True(t, bytes.Equal(blob, get(t, browser(t, c, false), url(f.a, 80, "/blob"))))
+			before := a.Stats().Captured
+			require.Equal(t, "a", post(t, browser(t, c, true), url(f.a, 80, "/"), blob))
+			require.Greater(t, a.Stats().Captured, before+segments, "requests")
+
+			require.NoError(t, a.TUN().Close())
+			before = a.Stats().Captured
+			require.Equal(t, "a", post(t, browser(t, c, false), url(f.a, 80, "/"), blob), "without a router the stack serves")
+			require.LessOrEqual(t, a.Stats().Captured, before+2, "only packets that were on their way during Close")
+		})
 	}
 }
 
-// As on Linux, an unconnected UDP socket answers from the host's own address.
 func TestUDP(t *testing.T) {
 	for _, f := range families {
 		t.Run(f.name, func(t *testing.T) {
 			l := newLAN()
-			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: toPort(53)})
-			b := start(t, l, Config{Name: "b", Addrs: []netip.Prefix{f.b}})
+			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.UDP, 53, 53)})
 			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			patch(t, a, b)
-			require.NoError(t, b.SetAliases([]netip.Addr{f.a.Addr()}))
+			patch(t, a)
 			any := netip.IPv4Unspecified()
 			if f.a.Addr().Is6() {
 				any = netip.IPv6Unspecified()
 			}
-			server, err := b.ListenPacket(netip.AddrPortFrom(any, 53))
+			server, err := a.ListenPacket(netip.AddrPortFrom(any, 53))
 			require.NoError(t, err)
 			defer server.Close()
 			client, err := c.ListenPacket(netip.AddrPortFrom(f.c.Addr(), 4000))
@@ -260,7 +172,7 @@ func TestUDP(t *testing.T) {
 			n, from, err = client.ReadFrom(buf[:])
 			require.NoError(t, err)
 			require.Equal(t, "answer", string(buf[:n]))
-			require.Equal(t, netip.AddrPortFrom(f.b.Addr(), 53).String(), from.String())
+			require.Equal(t, netip.AddrPortFrom(f.a.Addr(), 53).String(), from.String())
 		})
 	}
 }
@@ -269,7 +181,7 @@ func TestUDP(t *testing.T) {
 func TestSender(t *testing.T) {
 	f := families[0]
 	l := newLAN()
-	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: func([]byte) bool { return true }})
+	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: func([]byte, bool) bool { return true }})
 	c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 	for _, to := range []*Host{a, c} {
 		dst := to.cfg.Addrs[0].Addr()
@@ -508,7 +420,6 @@ func TestConfig(t *testing.T) {
 		{"invalid address", "Config.Addrs", Config{Wire: l.port(), Addrs: []netip.Prefix{{}}}},
 		{"same address", "192.0.2.1/24", Config{Wire: l.port(), Addrs: []netip.Prefix{good[0], good[0]}}},
 		{"MTU", "Config.MTU 1279", Config{Wire: l.port(), Addrs: good, MTU: 1279}},
-		{"overhead", "Config.Overhead 1495", Config{Wire: l.port(), Addrs: good, Overhead: 1495}},
 		{"time wait", "Config.TimeWait", Config{Wire: l.port(), Addrs: good, TimeWait: -1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -518,14 +429,11 @@ func TestConfig(t *testing.T) {
 			require.ErrorContains(t, err, `host "x"`)
 		})
 	}
-	h := start(t, l, Config{Addrs: good})
-	require.Error(t, h.SetAliases([]netip.Addr{good[0].Addr()}))
-	require.Error(t, h.SetAliases([]netip.Addr{{}}))
 }
 
 func FuzzArrived(f *testing.F) {
 	l := newLAN()
-	h, err := New(Config{Addrs: []netip.Prefix{families[0].a, families[1].a}, Wire: l.port(), Bypass: true, Capture: func(b []byte) bool { return len(b)%2 == 0 }})
+	h, err := New(Config{Addrs: []netip.Prefix{families[0].a, families[1].a}, Wire: l.port(), Capture: func(b []byte, _ bool) bool { return len(b)%2 == 0 }})
 	require.NoError(f, err)
 	f.Cleanup(func() { h.Close() })
 	p := datagram(families[0].c.Addr(), families[0].a.Addr(), 1, 2, "x")
@@ -548,33 +456,22 @@ func FuzzArrived(f *testing.F) {
 }
 
 // BenchmarkShortConnections opens a connection for each request, from several clients at
-// once. Redirected connections pass the TUNs of A and B.
+// once.
 func BenchmarkShortConnections(b *testing.B) {
-	for _, redirected := range []bool{false, true} {
-		name := map[bool]string{false: "direct", true: "redirected"}[redirected]
-		b.Run(name, func(b *testing.B) {
-			f := families[0]
-			l := newLAN()
-			a := start(b, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: toPort(80)})
-			s := start(b, l, Config{Name: "b", Addrs: []netip.Prefix{f.b}})
-			c := start(b, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			patch(b, a, s)
-			require.NoError(b, s.SetAliases([]netip.Addr{f.a.Addr()}))
-			serve(b, s, 80, nil)
-			at := f.b
-			if redirected {
-				at = f.a
-			}
-			client := browser(b, c, false)
-			b.SetParallelism(8)
-			b.RunParallel(func(pb *testing.PB) {
-				for pb.Next() {
-					post(b, client, url(at, 80, "/"), nil)
-				}
-			})
-			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "conn/s")
-		})
-	}
+	f := families[0]
+	l := newLAN()
+	a := start(b, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.TCP, 80, 80)})
+	c := start(b, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
+	patch(b, a)
+	serve(b, a, 80, nil)
+	client := browser(b, c, false)
+	b.SetParallelism(8)
+	b.RunParallel(func(pb *testing.PB) {
+		for pb.Next() {
+			post(b, client, url(f.a, 80, "/"), nil)
+		}
+	})
+	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "conn/s")
 }
 
 func BenchmarkTransfer(b *testing.B) {

@@ -4,20 +4,19 @@ import (
 	"encoding/binary"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/dpr"
-	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
-	"gvisor.dev/gvisor/pkg/tcpip/header"
-	"gvisor.dev/gvisor/pkg/tcpip/stack"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/header"
 )
 
 // destination returns the destination address of an IP packet, or the zero Addr if b is not
 // one.
 func destination(b []byte) netip.Addr {
 	switch {
-	case len(b) >= header.IPv4MinimumSize && b[0]>>4 == 4:
+	case len(b) >= header.IPv4Len && b[0]>>4 == 4:
 		return netip.AddrFrom4([4]byte(b[16:]))
-	case len(b) >= header.IPv6MinimumSize && b[0]>>4 == 6:
+	case len(b) >= header.IPv6Len && b[0]>>4 == 6:
 		return netip.AddrFrom16([16]byte(b[24:]))
 	}
 	return netip.Addr{}
@@ -26,9 +25,9 @@ func destination(b []byte) netip.Addr {
 // source returns the source address of an IP packet, or the zero Addr if b is not one.
 func source(b []byte) netip.Addr {
 	switch {
-	case len(b) >= header.IPv4MinimumSize && b[0]>>4 == 4:
+	case len(b) >= header.IPv4Len && b[0]>>4 == 4:
 		return netip.AddrFrom4([4]byte(b[12:]))
-	case len(b) >= header.IPv6MinimumSize && b[0]>>4 == 6:
+	case len(b) >= header.IPv6Len && b[0]>>4 == 6:
 		return netip.AddrFrom16([16]byte(b[8:]))
 	}
 	return netip.Addr{}
@@ -55,37 +54,14 @@ func complete(p *dpr.Packet) {
 	p.GSO = dpr.GSO{}
 }
 
-// holds reports whether the stack has a socket for the packet's TCP connection, in a state
-// other than LISTEN and TIME_WAIT.
-func (h *Host) holds(b []byte) bool {
-	id, proto, ok := tcpFlow(b)
-	return ok && h.connected(proto, id)
-}
-
-// tcpFlow returns the connection of a TCP packet as this host's end sees it. A
-// later fragment has none.
-func tcpFlow(b []byte) (id stack.TransportEndpointID, proto tcpip.NetworkProtocolNumber, ok bool) {
-	var rest []byte
-	switch {
-	case len(b) >= header.IPv4MinimumSize && b[0]>>4 == 4:
-		ip := header.IPv4(b)
-		hl := int(ip.HeaderLength())
-		if ip.Protocol() != uint8(header.TCPProtocolNumber) || ip.FragmentOffset() != 0 || hl < header.IPv4MinimumSize || hl > len(b) {
-			return id, 0, false
-		}
-		proto, rest = header.IPv4ProtocolNumber, b[hl:]
-		id.RemoteAddress, id.LocalAddress = ip.SourceAddress(), ip.DestinationAddress()
-	case len(b) >= header.IPv6MinimumSize && b[0]>>4 == 6:
-		ip := header.IPv6(b)
-		if ip.NextHeader() != uint8(header.TCPProtocolNumber) {
-			return id, 0, false
-		}
-		proto, rest = header.IPv6ProtocolNumber, b[header.IPv6MinimumSize:]
-		id.RemoteAddress, id.LocalAddress = ip.SourceAddress(), ip.DestinationAddress()
+// portOf returns a packet's protocol, and its destination port or, if it is leaving, its source port.
+func portOf(b []byte, leaving bool) (dpr.Proto, uint16) {
+	var h header.Packet
+	if h.Parse(b) != header.OK {
+		return 0, 0
 	}
-	if len(rest) < 4 {
-		return id, 0, false
+	if leaving {
+		return dpr.Proto(h.Proto), h.SrcPort
 	}
-	id.RemotePort, id.LocalPort = binary.BigEndian.Uint16(rest), binary.BigEndian.Uint16(rest[2:])
-	return id, proto, true
+	return dpr.Proto(h.Proto), h.DstPort
 }

@@ -12,8 +12,8 @@ import (
 	"gvisor.dev/gvisor/pkg/waiter"
 )
 
-// Listen listens for TCP connections to the port on the wildcard address of both families,
-// and so on the host's own addresses and on aliases. Port 0 picks a free port.
+// Listen listens for TCP connections to the port on the wildcard address of both families.
+// Port 0 picks a free port.
 func (h *Host) Listen(port uint16) (net.Listener, error) {
 	var wq waiter.Queue
 	ep, err := h.stack.NewEndpoint(tcp.ProtocolNumber, header.IPv6ProtocolNumber, &wq)
@@ -35,8 +35,7 @@ func (h *Host) Listen(port uint16) (net.Listener, error) {
 const backlog = 128
 
 // ListenPacket returns a UDP socket that is bound to the address and port. With the
-// unspecified address of a family, it gets datagrams to any of the host's addresses and
-// aliases. As on Linux, it then answers from the host's own address, whichever was asked.
+// unspecified address of a family, it gets datagrams to any of the host's addresses.
 func (h *Host) ListenPacket(local netip.AddrPort) (*PacketConn, error) {
 	at := fullAddress(local)
 	if local.Addr().IsUnspecified() {

@@ -24,16 +24,15 @@ const (
 	maxBuffer     = 1 << 20
 )
 
-// newStack makes a stack with two interfaces and the host's own addresses.
-func newStack(c Config, wire, alias *nic) (*stack.Stack, error) {
+// newStack makes a stack with the host's own addresses.
+func newStack(c Config, wire *nic) (*stack.Stack, error) {
 	s := stack.New(stack.Options{
 		NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
 		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6},
-		// With HandleLocal the stack itself would serve its own connections to an alias,
-		// which belong to the alias's owner.
+		// With HandleLocal, replies to the host itself could not be captured.
 		HandleLocal: false,
 	})
-	if err := setUp(s, c, wire, alias); err != nil {
+	if err := setUp(s, c, wire); err != nil {
 		s.Close()
 		s.Wait()
 		return nil, err
@@ -41,28 +40,21 @@ func newStack(c Config, wire, alias *nic) (*stack.Stack, error) {
 	return s, nil
 }
 
-func setUp(s *stack.Stack, c Config, wire, alias *nic) error {
+func setUp(s *stack.Stack, c Config, wire *nic) error {
 	if err := setTCP(s, c); err != nil {
 		return err
 	}
-	for id, ep := range map[tcpip.NICID]*nic{wireNIC: wire, tunNIC: alias} {
-		if err := s.CreateNIC(id, ep); err != nil {
-			return c.errorf("interface %d: %s", id, err)
-		}
+	if err := s.CreateNIC(wireNIC, wire); err != nil {
+		return c.errorf("interface: %s", err)
 	}
 	for _, a := range c.Addrs {
-		if err := addAddress(s, wireNIC, a, stack.CanBePrimaryEndpoint); err != nil {
+		if err := addAddress(s, a); err != nil {
 			return c.errorf("Config.Addrs: %v: %w", a, err)
 		}
 	}
-	// A connection is answered through the interface that it came in by. Connections that
-	// start here take the first route for which the host has an address. So only answers
-	// from aliases use the smaller MTU.
 	s.SetRouteTable([]tcpip.Route{
 		{Destination: header.IPv4EmptySubnet, NIC: wireNIC},
 		{Destination: header.IPv6EmptySubnet, NIC: wireNIC},
-		{Destination: header.IPv4EmptySubnet, NIC: tunNIC},
-		{Destination: header.IPv6EmptySubnet, NIC: tunNIC},
 	})
 	return nil
 }
@@ -90,15 +82,15 @@ func setTCP(s *stack.Stack, c Config) error {
 	return nil
 }
 
-// addAddress gives an interface an address.
-func addAddress(s *stack.Stack, id tcpip.NICID, p netip.Prefix, peb stack.PrimaryEndpointBehavior) error {
-	err := s.AddProtocolAddress(id, tcpip.ProtocolAddress{
+// addAddress gives the stack an address.
+func addAddress(s *stack.Stack, p netip.Prefix) error {
+	err := s.AddProtocolAddress(wireNIC, tcpip.ProtocolAddress{
 		Protocol: protocolOf(p.Addr()),
 		AddressWithPrefix: tcpip.AddressWithPrefix{
 			Address:   tcpip.AddrFromSlice(p.Addr().AsSlice()),
 			PrefixLen: p.Bits(),
 		},
-	}, stack.AddressProperties{PEB: peb})
+	}, stack.AddressProperties{})
 	if err != nil {
 		return errors.New(err.String())
 	}

@@ -83,7 +83,13 @@ func (t *tun) Write(pkts []dpr.Packet) (n int, err error) {
 			return i, errTUNClosed
 		default:
 		}
-		t.host.accept(&pkts[i])
+		h, p := t.host, &pkts[i]
+		if !h.own[source(p.Bytes())] {
+			complete(p)
+			h.wire.inject(p.Bytes())
+		} else if _, err := h.Sender().Write(pkts[i : i+1]); err != nil {
+			return i, err
+		}
 	}
 	return len(pkts), nil
 }

@@ -1,0 +1,188 @@
+package node_test
+
+import (
+	"context"
+	"maps"
+	"net/netip"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/steer"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/userspace"
+)
+
+// A kernel does for a machine what the rules of package steer do on Linux, and outlives its routers as they do.
+type kernel struct {
+	host  *machine
+	stack *netstack.Host
+
+	mu     sync.Mutex
+	tuples map[steer.Tuple]uint32
+	holds  map[netip.Addr]time.Time
+}
+
+// run steers the service's packets, in both directions, until the stack is closed.
+func (k *kernel) run() {
+	for {
+		pkts := dpr.NewPackets(1, 2048)
+		if _, err := k.stack.TUN().Read(pkts); err != nil {
+			return
+		}
+		router := k.host.working()
+		toEngine, goesOn := k.steer(pkts[0].Bytes(), router != nil)
+		if goesOn {
+			k.stack.TUN().Write(pkts)
+		}
+		if toEngine && router != nil {
+			select {
+			case router.in <- pkts[0]:
+			default:
+			}
+		}
+	}
+}
+
+// steer says whether a packet goes to the engine, on its way, or both. fresh says whether a router works.
+func (k *kernel) steer(pkt []byte, fresh bool) (toEngine, goesOn bool) {
+	var h header.Packet
+	h.Parse(pkt)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	src, dst := h.Source(), h.Destination()
+	_, claimed := k.tuples[steer.Tuple{Proto: dpr.TCP, Src: src, Dst: dst}]
+	_, collides := k.tuples[steer.Tuple{Proto: dpr.TCP, Src: dst, Dst: src}]
+	switch {
+	case claimed:
+		return true, false
+	case src.Addr() == k.host.web:
+		held := h.TCPFlags == header.RST && time.Now().Before(k.holds[k.host.web])
+		return h.TCPFlags&(header.FIN|header.RST) != 0, !held
+	case dst.Addr() != k.host.web:
+		return true, false
+	case !fresh:
+		return false, !collides
+	case h.TCPFlags&(header.SYN|header.ACK|header.RST) == header.SYN:
+		return true, false
+	}
+	return h.TCPFlags&header.RST != 0, true
+}
+
+// Add implements userspace.Tuples.
+func (k *kernel) Add(t steer.Tuple, value uint32) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.tuples[t] = value
+	return true
+}
+
+// Delete implements userspace.Tuples.
+func (k *kernel) Delete(t steer.Tuple) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	delete(k.tuples, t)
+}
+
+// All implements userspace.Tuples.
+func (k *kernel) All() (map[steer.Tuple]uint32, error) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return maps.Clone(k.tuples), nil
+}
+
+// Occupied implements userspace.Sockets.
+func (k *kernel) Occupied(c network.Ends, _ bool) bool { return k.stack.Connected(c.Local, c.Remote) }
+
+// LookUp implements userspace.Sockets.
+func (k *kernel) LookUp(list []network.Ends) ([]tracking.Life, error) {
+	lives := make([]tracking.Life, len(list))
+	for i, c := range list {
+		if lives[i] = tracking.Gone; k.stack.Connected(c.Local, c.Remote) {
+			lives[i] = tracking.Open
+		}
+	}
+	return lives, nil
+}
+
+// List implements userspace.Sockets.
+func (k *kernel) List(each func(c network.Ends, closing bool)) error {
+	for own, remote := range k.stack.Connections() {
+		each(network.Ends{Local: own, Remote: remote}, false)
+	}
+	return nil
+}
+
+// Abort implements userspace.Sockets.
+func (k *kernel) Abort(wanted func(network.Ends) bool) (int, error) {
+	return k.stack.Abort(func(own, remote netip.AddrPort) bool { return wanted(network.Ends{Local: own, Remote: remote}) }), nil
+}
+
+// A lead is the datapath and the device of one router.
+type lead struct {
+	*userspace.Flows
+	kernel *kernel
+	in     chan dpr.Packet
+	closed chan struct{}
+	once   sync.Once
+}
+
+func newLead(k *kernel) *lead {
+	return &lead{Flows: userspace.NewFlows(k, k, k), kernel: k, in: make(chan dpr.Packet, 1024), closed: make(chan struct{})}
+}
+
+// Apply implements datapath.Datapath.
+func (l *lead) Apply(s datapath.State) error {
+	l.Prepare(s)
+	l.kernel.mu.Lock()
+	l.kernel.holds = s.Holds
+	l.kernel.mu.Unlock()
+	l.Restore(s.Peers)
+	return nil
+}
+
+// Run implements datapath.Datapath.
+func (l *lead) Run(ctx context.Context) error {
+	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
+		l.kernel.host.hangs()
+		must(l.EnterConnections(func(netip.Addr) bool { return false }))
+	}
+	return nil
+}
+
+// Served implements datapath.Datapath.
+func (l *lead) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
+	if l.kernel.host.busy.Load() {
+		return nil, syscall.EBUSY
+	}
+	return l.Flows.Served(peers, own)
+}
+
+func (l *lead) Read(pkts []dpr.Packet) (int, error) {
+	select {
+	case <-l.closed:
+		return 0, os.ErrClosed
+	case p := <-l.in:
+		buf := pkts[0].Buf
+		copy(buf[p.Off:], p.Bytes())
+		pkts[0] = p
+		pkts[0].Buf = buf
+		return 1, nil
+	}
+}
+
+func (l *lead) Write(pkts []dpr.Packet) (int, error) {
+	l.kernel.stack.TUN().Write(pkts) // errors do not matter once the stack is closed
+	return len(pkts), nil
+}
+
+func (l *lead) Close() error {
+	l.once.Do(func() { close(l.closed) })
+	return nil
+}
