@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
@@ -100,4 +101,34 @@ func TestDrainedWaitsForConnections(t *testing.T) {
 	live.Store(0)
 	n.Engine().Tick(time.Now())
 	require.NoError(t, n.Drained(t.Context()))
+}
+
+// A host that is only devices and sockets has the engine's word on what it serves.
+func TestEngineCountsWithoutAKernel(t *testing.T) {
+	cfg, host := alone()
+	cfg.Services = append(cfg.Services, node.Service{Name: "dns", Proto: dpr.UDP, Port: 53})
+	n, err := node.New(cfg, host)
+	require.NoError(t, err)
+	defer n.Close()
+	client, web := netip.MustParseAddrPort("203.0.113.1:9"), netip.AddrPortFrom(cfg.Addr, 80)
+	serves := func(pkts ...[]byte) (services []string) {
+		for _, b := range pkts {
+			n.Engine().Process([]dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), b...), Off: dpr.Headroom, Len: len(b)}}, time.Now())
+		}
+		n.Engine().Tick(time.Now())
+		flows, err := n.Connections()
+		require.NoError(t, err)
+		for f := range flows {
+			require.EqualValues(t, 1, n.Status().Services[f.Service].Conns)
+			services = append(services, f.Service)
+		}
+		return services
+	}
+	require.ElementsMatch(t, []string{"web", "dns"}, serves(
+		dprtest.TCP(client, web, dprtest.Options{Flags: dprtest.SYN}),
+		dprtest.TCP(client, web, dprtest.Options{Flags: dprtest.ACK, Seq: 1}),
+		dprtest.UDP(client, netip.AddrPortFrom(cfg.Addr, 53), dprtest.Options{})))
+	require.NoError(t, n.Reconfigure(cfg))
+	require.Equal(t, []string{"dns"}, serves(dprtest.TCP(web, client, dprtest.Options{Flags: dprtest.RST})))
+	require.Zero(t, n.Status().Services["web"].Conns)
 }

@@ -17,7 +17,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -243,9 +242,6 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		require.Len(t, append(list(1), list(2)...), 3)
 		require.NoError(t, n.engine.SetPeers(nil))
 		require.Len(t, list(9), 3, "flows whose peer is gone are listed, too")
-		b := dprtest.UDP(addrPorts("203.0.113.1:10")[0], at[2], dprtest.Options{})
-		n.engine.Process([]dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), b...), Off: dpr.Headroom, Len: len(b)}}, time.Now())
-		require.Len(t, list(9), 4, "and UDP flows that this host serves")
 		kernel.err = io.EOF
 		_, err = n.Connections()
 		require.ErrorIs(t, err, io.EOF)

@@ -379,6 +379,7 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 		first.Weight = new(-1)
 		require.ErrorContains(t, n.equip(first), "Weight")
 		first.Services[0].Name = "unknown"
+		n.host.system = systemOf(countingKernel{sockets: tracking.Sockets{Live: new(atomic.Int32)}})
 		require.ErrorContains(t, n.equip(first), "no service")
 		n.choose(time.Now())
 		require.Regexp(t, "cannot reassign.*no service", s.logged())

@@ -228,6 +228,9 @@ var causes = []cause{
 	{"carom_packets_dropped_total not-service", func(s *scene) {
 		s.fromPeer(dprtest.TCP(s.from(client), netip.AddrPortFrom(ownAddr, 22), dprtest.Options{}))
 	}},
+	{"carom_packets_dropped_total no-nat-entry", func(s *scene) {
+		s.fromPeer(dprtest.TCP(s.from(client), netip.AddrPortFrom(peerTunnel.Addr(), 80), dprtest.Options{Flags: dprtest.RST}))
+	}},
 	{"carom_packets_total transmit", func(s *scene) { s.fromPeer(s.answer(s.handed(s.from(client)))) }},
 	{"carom_packets_dropped_total unsolicited", func(s *scene) { s.fromPeer(s.answer(s.from(client))) }},
 	{"carom_packets_dropped_total no-checksum", func(s *scene) {
