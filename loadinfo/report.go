@@ -60,7 +60,7 @@ type ServiceReport struct {
 	Weight uint16
 	// Healthy reports whether the server answers.
 	Healthy bool
-	// Full says that the host has no room to record more flows, so peers must redirect none to it.
+	// Full says that the host cannot record more flows, for example for lack of room, so peers must redirect none to it.
 	Full bool
 	// Frontends lists those of Report.Dialled at which the host offers the service, in the order of its
 	// configuration; see [Counterpart]. The unspecified address of a family holds the place of one that the

@@ -51,7 +51,7 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 }
 
 const (
-	whyFull          = "the peer's NAT table is full: raise max_flows there"
+	whyFull          = "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"
 	whyNoCounterpart = "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
 		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"
 )
@@ -136,18 +136,20 @@ func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[s
 	return unserved, lacking
 }
 
-// checkOffer tells the peers and the kernel if this host has lost or regained an address, or room in its
-// NAT table.
+// checkOffer tells the peers and the kernel if this host has lost or regained an address, or the means to serve
+// what they redirect.
 func (n *Node) checkOffer(now time.Time) {
 	stats, err := n.host.Datapath.Stats()
 	addrsChanged, full := n.failover.own.check(now), stats.Full || err != nil && n.full.Load()
 	wasFull := n.full.Swap(full)
+	blocked := stats.Blocked != "" // the datapath logs that
+	wasBlocked := n.blocked.Swap(blocked)
 	switch {
 	case full && !wasFull:
 		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise MaxFlows (max_flows)", "event", "table-full")
 	case !full && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
-	case !addrsChanged:
+	case !addrsChanged && blocked == wasBlocked:
 		return
 	}
 	n.wiring.Lock()

@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/ownport"
-	"github.com/carom-dpr/carom/internal/steer"
+	"github.com/carom-dpr/carom/internal/userspace"
 )
 
 // ErrPeersNotTold is in the error of a [Remove] that has done its work on this host.
@@ -24,7 +24,8 @@ var ErrPeersNotTold = errors.New("node: other hosts keep the connections that th
 
 // Remove removes what stopped nodes have left in this host's kernel; see Config.Pin. Use it when a host
 // leaves for good, with the node's configuration. The connections that need it end: Remove resets them
-// here, and tells the peers to do the same, which takes at most 10 seconds. It needs the privileges of
+// here, and tells the peers to do the same, which takes at most 10 seconds. The peers of a [Userspace] node
+// are not told, and do so within 30 s of its end. It needs the privileges of
 // [Open], and fails while a node is running.
 func Remove(cfg Config) error {
 	cfg, err := cfg.withDefaults()
@@ -36,7 +37,7 @@ func Remove(cfg Config) error {
 	}
 	left, untold := hostnet.Left(cfg.Pin)
 	untold = errors.Join(untold, cfg.leave(left.Peers))
-	if err := errors.Join(hostnet.Remove(cfg.Pin), steer.Remove()); err != nil || untold == nil {
+	if err := errors.Join(hostnet.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
 		return err
 	}
 	return fmt.Errorf("%w: %w", ErrPeersNotTold, untold)

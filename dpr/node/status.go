@@ -75,7 +75,8 @@ type Status struct {
 }
 
 // CaptureStats counts the packets that the datapath has seen since Open, by what happened to them.
-// A super-frame counts as one packet.
+// A super-frame counts as one packet. The datapath in user space sees only the packets that reach the engine, and
+// leaves NotService, Local, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
 type CaptureStats struct {
 	// NotService packets were not for an endpoint of a service.
 	NotService uint64
@@ -107,13 +108,17 @@ type CaptureStats struct {
 	PortsChanged uint64
 	// Dropped packets were invalid. The reasons are no-nat-entry: it needed translation, and its flow
 	// has no entry; unknown-peer and bad-cookie: it came inside UDP from a sender that is not a
-	// member; unsolicited: it was an answer to no flow of this host.
+	// member; unsolicited: it was an answer to no flow of this host. In user space they are
+	// refused-by-kernel: it could not be delivered; and those that begin with send-: it could not be sent.
 	Dropped map[string]uint64
 	// Full says that this host serves so many flows that peers redirect no more to it.
 	Full bool
 	// Missing names the interfaces that have disappeared since Open. Nothing is captured on
 	// them until they are back.
 	Missing []string
+	// Blocked says why no packets reach a router in user space, and what to do, if that is so. The host then
+	// serves its own clients, and peers redirect nothing to it.
+	Blocked string
 	// Unpinned is the reason why Config.Pin cannot be used, if there is one.
 	Unpinned string
 }

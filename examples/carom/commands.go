@@ -15,6 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/userspace"
 )
 
 // errUsage marks errors in the command line.
@@ -158,6 +159,8 @@ this takes --force. Before a router is started again it is not necessary.`,
 			return err
 		}
 		left, err := hostnet.Left(pin)
+		steered, failed := userspace.Left()
+		left.Connections, err = left.Connections+steered, errors.Join(err, failed)
 		switch {
 		case *force:
 		case err != nil:
@@ -167,7 +170,7 @@ this takes --force. Before a router is started again it is not necessary.`,
 		}
 		if wrong == nil {
 			err = node.Remove(s.Config)
-		} else if err = hostnet.Remove(pin); err == nil && len(left.Peers) > 0 {
+		} else if err = errors.Join(hostnet.Remove(pin), userspace.Remove()); err == nil && len(left.Peers) > 0 {
 			err = fmt.Errorf("%w: %w", node.ErrPeersNotTold, wrong)
 		}
 		if errors.Is(err, node.ErrPeersNotTold) {
@@ -194,7 +197,7 @@ func guardCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: takes(0, 0),
 		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
-serve, until the router runs, or for one minute at most.`,
+serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.`,
 	}
 	config := configFlag(cmd)
 	log := logFlags(cmd)
@@ -206,7 +209,12 @@ serve, until the router runs, or for one minute at most.`,
 		if s.Logger, err = log.logger(cmd.ErrOrStderr()); err != nil {
 			return usageError(cmd, err)
 		}
-		if err := node.Guard(s.Config, guardTime); err != nil {
+		err = node.Guard(s.Config, guardTime)
+		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, hostnet.ErrUnavailable) {
+			s.Logger.Info("nothing guards this host, since only the BPF datapath can") // which is no reason for its unit to fail
+			return nil
+		}
+		if err != nil {
 			return s.locate(err)
 		}
 		return nil

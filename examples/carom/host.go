@@ -61,7 +61,9 @@ func examineHost(f *findings, s *node.Status) {
 		unpinned = "redirected connections end with this router: pin " + s.Capture.Unpinned
 	}
 	f.add("address", "", "bad", lost)
-	f.add("BPF file system", "", "bad", unpinned)
+	if s.Datapath != node.Userspace {
+		f.add("BPF file system", "", "bad", unpinned)
+	}
 	f.tried("connection tracking", trackingHasRoom(trackingFolder))
 }
 

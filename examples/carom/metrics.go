@@ -98,7 +98,8 @@ var (
 	descUnknown   = newDesc("packets_unknown_total", "TCP packets that open no connection and belong to no known flow.")
 	descErrors    = newDesc("errors_sent_total", "ICMP errors and TCP resets that the engine sent.")
 
-	descCaptured  = newDesc("capture_packets_total", "Packets that arrived at this host, by what the BPF program did with them.", "outcome")
+	descCaptured  = newDesc("capture_packets_total", "Packets that arrived at this host, by what the datapath did with them. Outcomes that it cannot count are absent.", "outcome")
+	descBlocked   = newDesc("capture_blocked", "1 if no packets reach the router in user space, so that the host serves only its own clients.")
 	descTunnelOut = newDesc("tunnel_sent_packets_total", "Packets sent to peers.")
 	descTunnelIn  = newDesc("tunnel_received_packets_total", "Packets received from peers.")
 	descTunnelBad = newDesc("tunnel_dropped_packets_total", "Packets that the tunnel dropped.", "reason")
@@ -235,9 +236,10 @@ func (to sink) confirm(s *node.ConfirmStats) {
 }
 
 func (to sink) network(s *node.Status) {
-	for outcome, n := range captured(&s.Capture) {
+	for outcome, n := range captured(&s.Capture, s.Datapath) {
 		to.count(descCaptured, n, outcome)
 	}
+	to.flag(descBlocked, s.Capture.Blocked != "")
 	to.count(descTunnelOut, s.Tunnel.Sent)
 	to.count(descTunnelIn, s.Tunnel.Received)
 	for reason, n := range s.Tunnel.Dropped {
@@ -245,14 +247,18 @@ func (to sink) network(s *node.Status) {
 	}
 }
 
-// captured returns the capture program's counts by outcome.
-func captured(s *node.CaptureStats) map[string]uint64 {
+// captured returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
+func captured(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
 	outcomes := map[string]uint64{
-		"not-service": s.NotService, "local": s.Local,
-		"captured-syn": s.CapturedSYN, "captured-other": s.CapturedOther,
-		"fail-open": s.FailOpen, "limited-syn": s.LimitedSYN, "tagged": s.Tagged,
-		"carried": s.Carried, "from-peers": s.FromPeers, "to-clients": s.ToClients, "peer-gone": s.PeerGone,
+		"carried": s.Carried, "from-peers": s.FromPeers, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
+	}
+	if by != node.Userspace {
+		maps.Copy(outcomes, map[string]uint64{
+			"not-service": s.NotService, "local": s.Local, "to-clients": s.ToClients,
+			"captured-syn": s.CapturedSYN, "captured-other": s.CapturedOther,
+			"fail-open": s.FailOpen, "limited-syn": s.LimitedSYN, "tagged": s.Tagged,
+		})
 	}
 	maps.Copy(outcomes, s.Dropped)
 	return outcomes

@@ -64,6 +64,9 @@ func (r *router) health(s *node.Status) (string, error) {
 	if gone := s.Capture.Missing; len(gone) > 0 {
 		return "", fmt.Errorf("no packets are captured on %s until there is an interface with that name again", strings.Join(gone, ", "))
 	}
+	if s.Capture.Blocked != "" {
+		return "", fmt.Errorf("no packets reach the router, so this host serves only its own clients: %s", s.Capture.Blocked)
+	}
 	if len(s.Lost) > 0 {
 		return "", fmt.Errorf("this host has lost the addresses %v: add them again, or change the configuration", s.Lost)
 	}

@@ -88,6 +88,8 @@ type Stats struct {
 	Full bool
 	// Missing names the interfaces that have disappeared.
 	Missing []string
+	// Blocked says why no packets reach the router, and what to do, if that is so.
+	Blocked string
 	// Unpinned is the reason why the state cannot be pinned, if there is one.
 	Unpinned string
 }

@@ -133,11 +133,24 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 	if d.released {
 		return nil, os.ErrClosed
 	}
+	return listTuples(d.nft)
+}
+
+// LeftTuples returns what All would, in the network namespace of the calling thread and without a Device.
+func LeftTuples() (all map[Tuple]uint32, err error) {
+	err = withNetlink(func(nft, _ *conn) (err error) {
+		all, err = listTuples(nft)
+		return err
+	})
+	return all, err
+}
+
+func listTuples(nft *conn) (map[Tuple]uint32, error) {
 	all := map[Tuple]uint32{}
 	for _, f := range families {
-		state, err := f.inspectTable(d.nft)
+		state, err := f.inspectTable(nft)
 		if state == stamped {
-			err = f.listFlows(d.nft, all)
+			err = f.listFlows(nft, all)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("flows in table %s %s: %w", f.name, tableName, err)

@@ -296,6 +296,12 @@ func (r *ruleset) writeArriving(t *table) {
 	}
 
 	t.addRule("arriving", in(t.tuple(false), setFlows), take)
+	for _, name := range r.captured() {
+		if r.NodeInterface != "" && name != r.NodeInterface {
+			barred := slices.DeleteFunc(slices.Clone(foreign), func(a netip.Addr) bool { return r.Doors[a] == name })
+			t.addRuleFor("arriving", t.dst, barred, named(expr.MetaKeyIIFNAME, name), accept)
+		}
+	}
 	t.addRule("arriving", t.fragment(), goTo("fragments"))
 	t.addErrorRules("arriving", "errors")
 	t.addRuleFor("arriving", t.src, own, protocol(tcp), ports(2, probeport.First, probeport.First+probeport.Count-1), offer)

@@ -10,9 +10,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Blocked reports whether beats do not get through to the TUN, so that the host serves its own clients. Run finds
-// that out, and logs why.
-func (d *Device) Blocked() bool { return d.blocked.Load() }
+// Blocked returns why beats do not get through to the TUN, so that the host serves its own clients, or nil if
+// they do. Run finds that out, and logs it.
+func (d *Device) Blocked() error {
+	if why := d.blocked.Load(); why != nil {
+		return *why
+	}
+	return nil
+}
 
 // Run repairs what others change, until ctx ends or Release is called; call it once. If the tables are deleted, flushed,
 // changed or replaced, it makes them anew without any flow, and calls lost, which should add the flows again
@@ -167,9 +172,9 @@ func (d *Device) checkBeats() error {
 func (d *Device) reportBeats(misses int, why error) {
 	const patience = 2 // the first miss may have been repaired
 	switch {
-	case misses == 0 && d.blocked.Swap(false):
+	case misses == 0 && d.blocked.Swap(nil) != nil:
 		d.log.Info("packets reach the router again")
-	case misses >= patience && !d.blocked.Swap(true):
+	case misses >= patience && d.blocked.Swap(&why) == nil:
 		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)
 	}
 }

@@ -47,6 +47,9 @@ type State struct {
 	NodeInterface string
 	// Services have this host's own addresses, and Foreign those of its peers.
 	Services, Foreign []dpr.Service
+	// Doors names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
+	// From any other, a stranger would get to the interface on which they are delivered, which a firewall may trust more.
+	Doors map[netip.Addr]string
 	// Arrival is the index of the interface on which packets for an address are delivered. The default is the
 	// captured interface that has the address, or else the first that exists.
 	Arrival map[netip.Addr]int
@@ -86,7 +89,7 @@ func (s State) normalized() State {
 	return State{
 		Interfaces: slices.Clone(s.Interfaces), NodeInterface: s.NodeInterface, Exits: slices.Sorted(slices.Values(s.Exits)),
 		Services: services(s.Services, nil), Foreign: services(s.Foreign, own), Arrival: unmappedKeys(s.Arrival), Holds: unmappedKeys(s.Holds),
-		PeerNodes: unmapped(s.PeerNodes, nil), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
+		Doors: unmappedKeys(s.Doors), PeerNodes: unmapped(s.PeerNodes, nil), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
 	}
 }
 
@@ -118,7 +121,8 @@ type Device struct {
 
 	paths           atomic.Pointer[paths]
 	beating         [len(families)]atomic.Bool // the state needs the family
-	closed, blocked atomic.Bool
+	closed          atomic.Bool
+	blocked         atomic.Pointer[error]
 	refused         atomic.Uint64
 	beaten, rebuilt chan struct{} // for Run
 

@@ -380,7 +380,7 @@ func TestFirewallBlocksTUN(t *testing.T) {
 		t.addRule("output", drop)
 	}, "firewall")
 	require.Eventually(t, func() bool { r.Beat(); return r.logged("iptables -I OUTPUT -o carom0 -j ACCEPT") > 0 }, patience, often)
-	require.True(t, r.Blocked())
+	require.ErrorContains(t, r.Blocked(), "firewall")
 	for _, a := range []addrs{v4, v6} {
 		r.Beat()
 		r.expect(t, stack, r.client, r.syn(a))
@@ -388,7 +388,7 @@ func TestFirewallBlocksTUN(t *testing.T) {
 	r.changeTables(t, (*table).remove, "firewall")
 	r.awaitSteering(t)
 	require.Eventually(t, func() bool { r.Beat(); return r.logged("again") > 0 }, patience, often)
-	require.False(t, r.Blocked())
+	require.NoError(t, r.Blocked())
 	require.Equal(t, 2, r.logged("level"))
 	require.Empty(t, r.lost, "other tables are not the router's business")
 }

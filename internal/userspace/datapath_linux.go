@@ -214,7 +214,31 @@ func (d *Datapath) describe(view *network.View) steer.State {
 			}
 		}
 	}
+	w.Doors = findDoors(view, s.Peers)
 	return w
+}
+
+// findDoors returns the interfaces by which clients reach the addresses of peers that this host takes over: those
+// of their counterparts. An address whose counterparts do not agree has none.
+func findDoors(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
+	names := make(map[int]string)
+	for _, c := range view.Interfaces {
+		if c.Link != nil {
+			names[c.Link.Attrs().Index] = c.Name
+		}
+	}
+	doors := make(map[netip.Addr]string)
+	for i := range peers {
+		for _, c := range peers[i].Counterparts {
+			index, _ := view.Arrival(c.Own)
+			door := names[index]
+			if other, known := doors[c.Frontend]; known && other != door {
+				door = ""
+			}
+			doors[c.Frontend] = door
+		}
+	}
+	return doors
 }
 
 // Run implements datapath.Datapath.
@@ -318,6 +342,9 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 	lasting, part := tracking.Of(d.Engine).Lasting(), d.cfg.MaxFlows/32
 	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
 	s.Full, s.Missing = d.full, d.missing
+	if why := d.kernel.Blocked(); why != nil {
+		s.Blocked = why.Error()
+	}
 	return s, err
 }
 

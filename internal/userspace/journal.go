@@ -172,34 +172,41 @@ func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	return flows
 }
 
+// pairTuples returns the flows that the kernel's tuples stand for. It leaves in all the halves of those that a
+// router was adding or removing when it ended.
+func pairTuples(all map[steer.Tuple]uint32) map[flowID]inherited {
+	flows, replies := make(map[flowID]inherited), make(map[uint32]steer.Tuple)
+	for t, value := range all {
+		if value&kindBits == innerTuple {
+			replies[value&^kindBits] = t
+		}
+	}
+	for t, value := range all {
+		id := flowID{t.Proto, dpr.Ends{Client: t.Src, Frontend: t.Dst}}
+		reply, paired := replies[value&^kindBits]
+		switch kind := value & kindBits; {
+		case kind == redirectedTuple:
+			flows[id] = inherited{value: value}
+			delete(all, t)
+		case kind == outerTuple && paired:
+			flows[id] = inherited{value: value, inner: dpr.Ends{Client: reply.Dst, Frontend: reply.Src}}
+			delete(all, t)
+			delete(all, reply)
+		}
+	}
+	return flows
+}
+
 // load reads the flows of an earlier router from the kernel.
 func (j *journal) load(now time.Time) error {
 	all, err := j.kernel.All()
 	if err != nil {
 		return err
 	}
-	replies := make(map[uint32]steer.Tuple)
-	for t, value := range all {
-		if value&kindBits == innerTuple {
-			replies[value&^kindBits] = t
-		}
-	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	for t, value := range all {
-		id := flowID{t.Proto, dpr.Ends{Client: t.Src, Frontend: t.Dst}}
-		reply, paired := replies[value&^kindBits]
-		switch kind := value & kindBits; {
-		case kind == redirectedTuple:
-			j.pending[id] = inherited{value: value}
-			delete(all, t)
-		case kind == outerTuple && paired:
-			j.pending[id] = inherited{value: value, inner: dpr.Ends{Client: reply.Dst, Frontend: reply.Src}}
-			delete(all, t)
-			delete(all, reply)
-		}
-	}
-	for t := range all { // halves of flows that the router was adding or removing when it ended
+	j.pending = pairTuples(all)
+	for t := range all {
 		j.kernel.Delete(t)
 	}
 	j.giveUp = now.Add(pendingTime)

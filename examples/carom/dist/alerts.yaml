@@ -33,11 +33,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses reports: {{ $labels.result }}"
       - alert: CaromRouterHangs
-        expr: rate(carom_capture_packets_total{outcome="fail-open"}[1m]) > 0
+        expr: rate(carom_capture_packets_total{outcome="fail-open"}[1m]) > 0 or carom_capture_blocked > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the router does not keep up, and hands nothing over"
+          summary: "{{ $labels.instance }}: the router does not keep up or gets no packets, and hands nothing over"
       - alert: CaromTableFull
         expr: increase(carom_flow_table_full_total[5m]) > 0 or increase(carom_capture_packets_total{outcome="table-full"}[5m]) > 0
         labels: {severity: warning}
