@@ -58,6 +58,16 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 			refusal: `lacks CAP_NET_RAW: `,
 		},
 		{
+			name: "auto-without-CAP_NET_RAW", only: userspace, // there is nothing to fall back to
+			arrange: func(h *host) { h.config["datapath"], h.prefix = "auto", "setpriv --bounding-set=-all,+net_admin" },
+			refusal: `lacks CAP_NET_RAW: run it as root, or with`,
+		},
+		{
+			name: "auto-without-BPF", only: userspace,
+			arrange: func(h *host) { h.config["datapath"] = "auto" },
+			warning: "lacks CAP_BPF, CAP_PERFMON",
+		},
+		{
 			name: "no-CAP_PERFMON", only: bpf,
 			arrange: func(h *host) { h.prefix = "setpriv --bounding-set=-perfmon,-sys_admin" },
 			refusal: `lacks CAP_PERFMON: `,
@@ -77,6 +87,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 			name: "dns-port-in-use",
 			arrange: func(h *host) {
 				h.config["dns"] = "{name: www.example.org}"
+				h.openLowPorts()
 				h.occupy("udp", ":53")
 			},
 			refusal: `dns: .*choose another address or port`,
@@ -236,7 +247,17 @@ func (h *host) occupy(network, address string) {
 
 // describeSetup lists what a router might leave behind on a host, or take from others.
 func (h *host) describeSetup() string {
+	return h.describeKernel() + h.shell("find "+h.dir+" ! -name carom.yaml | sort")
+}
+
+// describeKernel lists what either datapath might leave in a host's kernel.
+func (h *host) describeKernel() string {
 	all := h.shell(`ip -br addr; ip rule; ip route show table all; nft list tables
-		tc qdisc; tc filter show dev eth0 ingress; tc filter show dev eth0 egress; find ` + h.dir + " ! -name carom.yaml | sort")
-	return regexp.MustCompile(` refcnt \d+`).ReplaceAllString(all, "")
+		tc qdisc; tc filter show dev eth0 ingress; tc filter show dev eth0 egress`)
+	return regexp.MustCompile(` refcnt \d+`).ReplaceAllString(all, "") + h.listPins()
+}
+
+// openLowPorts lets processes bind ports below 1024 without CAP_NET_BIND_SERVICE, as containers do.
+func (h *host) openLowPorts() {
+	require.NoError(h.t, h.SetSysctl("net.ipv4.ip_unprivileged_port_start", "0"))
 }

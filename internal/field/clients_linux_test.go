@@ -184,11 +184,25 @@ func (s *site) forget(which func(*connection) bool) {
 	s.held = slices.DeleteFunc(s.held, which)
 }
 
-// exchangeOnAll uses all held connections. None may fail. Only some are used at once, since a UDP server's
-// buffer is small.
+// exchangeOnAll uses all held connections. None may fail.
 func (s *site) exchangeOnAll() {
 	s.t.Helper()
-	for some := range slices.Chunk(s.held, 9) {
+	s.exchangeOn(s.held)
+}
+
+// exchangeWithoutRouters uses the held connections while no router runs. In user space, those that are redirected or
+// have another port pause until then, by design.
+func (s *site) exchangeWithoutRouters() {
+	s.t.Helper()
+	s.exchangeOn(slices.DeleteFunc(slices.Clone(s.held), func(c *connection) bool {
+		return s.datapath == userspace && (c.isRedirected() || c.hasOtherPort())
+	}))
+}
+
+// exchangeOn uses only some of the connections at once, since a UDP server's buffer is small.
+func (s *site) exchangeOn(all []*connection) {
+	s.t.Helper()
+	for some := range slices.Chunk(all, 9) {
 		require.NoError(s.t, inParallel(len(some), func(i int) error { return some[i].exchange() }))
 	}
 }

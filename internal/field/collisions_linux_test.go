@@ -113,7 +113,7 @@ func (v collisions) play(s *site) {
 
 	p.dialEach("tcp", 25000, 1)
 	s.stopRouters(unix.SIGKILL)
-	s.exchangeOnAll()
+	s.exchangeWithoutRouters()
 	s.startRouters()
 	s.exchangeOnAll()
 	s.awaitRedirect(s.host(3))

@@ -66,7 +66,14 @@ var limitSituations = []situation{
 			require.Zero(s.t, s.countRedirects(s.host(2), 300, s.hold))
 			if !s.control {
 				s.awaitLog("table is full")
-				require.Positive(s.t, s.host(2).readMetric(`carom_capture_packets_total{outcome="table-full"}`))
+				isCounted := func() bool { return s.host(2).readMetric(`carom_capture_packets_total{outcome="table-full"}`) > 0 }
+				if s.datapath == userspace { // it sees no handshake end, so for a second each connection makes room for the next
+					await(s.t, "a connection finds no room", func() (string, bool) {
+						require.Zero(s.t, s.countRedirects(s.host(2), 10, s.hold))
+						return "", isCounted()
+					})
+				}
+				require.True(s.t, isCounted())
 				s.host(1).awaitLine("status", "h2", "full")
 			}
 			require.Zero(s.t, s.countRedirects(s.host(1), 30, s.hold))

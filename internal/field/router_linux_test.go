@@ -219,7 +219,8 @@ func (h *host) countConnections(service string) int {
 	return h.readMetric(`carom_connections{service="` + service + `"}`)
 }
 
-func (h *host) readMetric(name string) int {
+// scrape returns the router's metrics.
+func (h *host) scrape() string {
 	h.t.Helper()
 	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: limit}
 	response, err := client.Get("http://127.0.0.1:6090/metrics")
@@ -227,9 +228,15 @@ func (h *host) readMetric(name string) int {
 	defer response.Body.Close()
 	metrics, err := io.ReadAll(response.Body)
 	require.NoError(h.t, err)
-	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d+)$`).FindSubmatch(metrics)
-	require.NotNil(h.t, match, "%s", metrics)
-	n, err := strconv.Atoi(string(match[1]))
+	return string(metrics)
+}
+
+func (h *host) readMetric(name string) int {
+	h.t.Helper()
+	metrics := h.scrape()
+	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d+)$`).FindStringSubmatch(metrics)
+	require.NotNil(h.t, match, metrics)
+	n, err := strconv.Atoi(match[1])
 	require.NoError(h.t, err)
 	return n
 }

@@ -118,13 +118,17 @@ func greeting(server, client string) string { return server + " " + client + "\n
 // startServer serves TCP and UDP at an address until the test ends.
 func (m machine) startServer(name, address string) {
 	m.t.Helper()
-	var serving sync.WaitGroup
-	m.t.Cleanup(serving.Wait)
 	ln, err := m.Listen("tcp", address)
 	require.NoError(m.t, err)
-	m.t.Cleanup(func() { ln.Close() })
 	socket, err := m.ListenPacket("udp", address)
 	require.NoError(m.t, err)
+	m.serve(name, ln, socket)
+}
+
+func (m machine) serve(name string, ln net.Listener, socket net.PacketConn) {
+	var serving sync.WaitGroup
+	m.t.Cleanup(serving.Wait)
+	m.t.Cleanup(func() { ln.Close() })
 	m.t.Cleanup(func() { socket.Close() })
 	serving.Go(func() { serveDatagrams(name, socket) })
 	serving.Go(func() {

@@ -96,7 +96,12 @@ var situations = []situation{
 	{
 		// An operator checks the configuration of a running router, as before a restart.
 		name: "check-beside-router", hosts: 2,
-		arrange: func(s *site) { s.configureAll("dns", "{name: www.example.org}") },
+		arrange: func(s *site) {
+			s.configureAll("dns", "{name: www.example.org}")
+			for _, h := range s.hosts {
+				h.openLowPorts()
+			}
+		},
 		play: func(s *site) {
 			holdConnections(s)
 			s.underLoad(func() {
@@ -115,7 +120,7 @@ var situations = []situation{
 func TestSituations(t *testing.T) {
 	skip.Long(t, "each situation runs a cluster for seconds")
 	// The first rows wait longest.
-	rows := slices.Concat(limitSituations, collisionSituations, stateSituations, serverSituations, firewallSituations, situations)
+	rows := slices.Concat(limitSituations, collisionSituations, situations, stateSituations, datapathSituations, serverSituations, firewallSituations)
 	// Rows mostly wait, so more of them run at once than t.Parallel would allow.
 	turns := make(chan struct{}, 5)
 	var running sync.WaitGroup

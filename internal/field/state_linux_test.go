@@ -30,22 +30,43 @@ var stateSituations = []situation{
 		},
 	},
 	{
-		name: "clean-stop", hosts: 2,
+		name: "clean-stop", hosts: 2, manual: true,
 		play: func(s *site) {
+			before := s.describeKernels()
+			s.startRouters()
 			holdConnections(s)
 			s.forget(func(*connection) bool { return true })
 			s.awaitCounts()
 			s.host(1).awaitNoFlows()
 			s.stopRouters(unix.SIGTERM)
-			for _, h := range s.hosts {
-				require.Empty(s.t, h.listPins(), h.Name())
+			require.Equal(s.t, before, s.describeKernels())
+		},
+	},
+	{
+		name: "remove-after-kill", hosts: 2, manual: true,
+		play: func(s *site) {
+			before := s.describeKernels()
+			s.startRouters()
+			holdConnections(s)
+			s.stopRouters(unix.SIGKILL)
+			require.Equal(s.t, s.control, before == s.describeKernels(), "whether nothing is left")
+			s.forget((*connection).isRedirected)
+			if s.datapath == userspace { // only pins cannot be found without the configuration
+				s.host(2).config["weight"] = "unreadable"
 			}
+			for _, h := range s.hosts {
+				out, status := h.carom("remove", "--force")
+				require.Zero(s.t, status, out)
+			}
+			require.Equal(s.t, before, s.describeKernels())
 		},
 	},
 	{
 		// Redirected connections need the state of both hosts. Direct ones need none.
-		name: "remove-needs-force", hosts: 2,
+		name: "remove-needs-force", hosts: 2, manual: true,
 		play: func(s *site) {
+			before := s.describeKernels()
+			s.startRouters()
 			holdConnections(s)
 			if s.control {
 				return
@@ -53,19 +74,22 @@ var stateSituations = []situation{
 			redirected := s.countHeld()["h2"]
 			s.stopRouters(unix.SIGTERM)
 			for _, h := range s.hosts {
-				pins := h.listPins()
+				left := h.describeKernel()
 				out, status := h.carom("remove")
 				require.NotZero(s.t, status, out)
 				require.Regexp(s.t, fmt.Sprintf(`(?s)\b%d connections.*--force`, redirected), out)
-				require.Equal(s.t, pins, h.listPins())
+				require.Equal(s.t, left, h.describeKernel())
 			}
+			s.exchangeWithoutRouters()
+			s.startRouters()
 			s.exchangeOnAll()
+			s.stopRouters(unix.SIGTERM)
 			s.forget((*connection).isRedirected)
 			for _, h := range s.hosts {
 				out, status := h.carom("remove", "--force")
 				require.Zero(s.t, status, out)
-				require.Empty(s.t, h.listPins())
 			}
+			require.Equal(s.t, before, s.describeKernels())
 		},
 	},
 }
@@ -116,8 +140,16 @@ func (h *host) listPins() string {
 	return h.shell("find " + h.dir + "/bpf -path '" + h.config["pin"] + "/*' | sort")
 }
 
+func (s *site) describeKernels() (all string) {
+	for _, h := range s.hosts {
+		all += h.describeKernel()
+	}
+	return all
+}
+
 // describeNetworks lists the hosts' addresses, rules, routes and settings. It leaves out those of the
-// router's interface, but for IPv4 addresses, and a counter that poses as a setting.
+// router's interface, but for IPv4 addresses, and a counter that poses as a setting. In user space that
+// interface has a route for each family.
 func (s *site) describeNetworks() string {
 	var all strings.Builder
 	for _, h := range s.hosts {
