@@ -4,8 +4,6 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
-
-	"github.com/carom-dpr/carom/internal/subnet"
 )
 
 // addrsOf returns the addresses that any of the services has.
@@ -118,10 +116,10 @@ func (e *Engine) addSources(v *view) error {
 }
 
 // describeAddrs fills in what a view knows about each address.
-func (e *Engine) describeAddrs(v *view, listed map[netip.Addr]bool, peers []Peer) {
+func (e *Engine) describeAddrs(v *view, listed map[netip.Addr]bool) {
 	n := len(v.addrs)
 	v.upper, v.owner, v.entryHost = make([]uint64, n), make([]PeerID, n), make([]PeerID, n)
-	v.foreign, v.shared = make([]bool, n), make([]bool, n)
+	v.foreign = make([]bool, n)
 	for i := range v.peers {
 		for _, a := range v.peers[i].addrs {
 			if index, known := e.addrIndex[a.As16()]; known && v.owner[index] == 0 {
@@ -130,16 +128,9 @@ func (e *Engine) describeAddrs(v *view, listed map[netip.Addr]bool, peers []Peer
 		}
 	}
 	for i, a := range v.addrs {
-		v.upper[i], v.foreign[i], v.shared[i] = wordsOf(a)[0], !listed[a], e.cfg.Offload != nil
+		v.upper[i], v.foreign[i] = wordsOf(a)[0], !listed[a]
 		if v.foreign[i] {
 			v.entryHost[i] = v.owner[i]
-		}
-	}
-	for i := range peers {
-		for _, c := range peers[i].Counterparts {
-			if index, known := e.addrIndex[c.Frontend.As16()]; known && subnet.Covers(c.Own, c.Frontend) {
-				v.shared[index] = true
-			}
 		}
 	}
 }

@@ -43,7 +43,7 @@ func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
 		return err
 	}
 	next.states, next.addrs = e.states, e.addrs
-	e.describeAddrs(next, listed, peers)
+	e.describeAddrs(next, listed)
 	e.growCounters(next)
 	e.view.Store(next)
 	e.services, e.peers = services, peers

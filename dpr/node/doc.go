@@ -15,6 +15,6 @@ package node
 // Where to start reading:
 //
 //   - A setting goes from Reconfigure to apply (reconfigure.go), which calls each part in turn. Services
-//     reach the BPF maps through linux.SetServices (open_linux.go), peers through setPeers (paths.go).
+//     reach the datapath through setServices (desired.go), peers through setPeers (paths.go).
 //   - A report goes from its transport to loadinfo.Board.Receive. That wakes follow (node.go), and choose
 //     gives a snapshot of the board to each service's policy.

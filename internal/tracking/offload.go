@@ -79,7 +79,7 @@ type Carried struct {
 }
 
 // Sockets are the counts of this host's own sockets of a service, as kept by the kernel or
-// by a wrapped listener.
+// by the engine.
 type Sockets struct {
 	// Live is the number of established connections.
 	Live *atomic.Int32
