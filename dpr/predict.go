@@ -27,7 +27,8 @@ type dialled struct {
 	addr    [2]uint64
 	port    uint16
 	index   uint16 // of the address
-	service *service
+	service uint16 // its index
+	known   bool
 }
 
 const (
@@ -37,27 +38,29 @@ const (
 	mappedIPv4  = 0xffff << 32
 )
 
-// predict recognizes TCP segments that neither open nor end a connection. It fills in their keys and sequence
-// numbers, and returns how many of them are replies.
-func (b *batch) predict(pkts []Packet) (replies int) {
-	translates := b.engine.nat != nil
+// predict recognizes TCP segments that neither open nor end a connection, and fills in their keys and sequence
+// numbers. It gives each packet a slot, and returns the first of those that belong to replies.
+func (b *batch) predict(pkts []Packet) (firstReply int) {
+	translates, ports, last := b.engine.nat != nil, &b.view.ports[protoIndex(TCP)], &b.last
+	next, firstReply := 0, len(pkts)
 	for i := range pkts {
 		p, j := &pkts[i], &b.jobs[i]
-		j.predicted = unpredicted
+		j.predicted, j.slot = unpredicted, uint8(next)
+		next++
 		pkt := p.Bytes()
 		if p.Peer != 0 && !translates || len(pkt) < header.IPv4Len+header.TCPLen {
 			continue
 		}
-		var src, dst [2]uint64
+		var srcUpper, src, dstUpper, dst uint64 // arrays would not stay in registers
 		var l4, length int
 		switch ip := (*[header.IPv6Len]byte)(pkt); {
 		case ip[0] == plainIPv4 && ip[9] == header.ProtoTCP && be.Uint16(ip[6:])&fragmented == 0:
 			l4, length = header.IPv4Len, int(be.Uint16(ip[2:]))
-			src[1], dst[1] = mappedIPv4|uint64(be.Uint32(ip[12:])), mappedIPv4|uint64(be.Uint32(ip[16:]))
+			src, dst = mappedIPv4|uint64(be.Uint32(ip[12:])), mappedIPv4|uint64(be.Uint32(ip[16:]))
 		case ip[0]>>4 == 6 && ip[6] == header.ProtoTCP:
 			l4, length = header.IPv6Len, header.IPv6Len+int(be.Uint16(ip[4:]))
-			src[0], src[1], dst[0], dst[1] = be.Uint64(ip[8:]), be.Uint64(ip[16:]), be.Uint64(ip[24:]), be.Uint64(ip[32:])
-			if src[0] == 0 || dst[0] == 0 { // it may pretend to be IPv4
+			srcUpper, src, dstUpper, dst = be.Uint64(ip[8:]), be.Uint64(ip[16:]), be.Uint64(ip[24:]), be.Uint64(ip[32:])
+			if srcUpper == 0 || dstUpper == 0 { // it may pretend to be IPv4
 				continue
 			}
 		default:
@@ -72,39 +75,37 @@ func (b *batch) predict(pkts []Packet) (replies int) {
 			continue
 		}
 		srcPort, dstPort := be.Uint16(tcp[:]), be.Uint16(tcp[2:])
-		switch last := &b.last; {
-		case dstPort == last.port && dst[1] == last.addr[1] && dst[0] == last.addr[0] && last.service != nil, b.dials(dst, dstPort):
-			key := &b.keys[i]
-			key.Client[0], key.Client[1], key.Dialled = src[0], src[1], dst[1]
+		switch {
+		case dstPort == last.port && dst == last.addr[1] && dstUpper == last.addr[0] && last.known,
+			ports.has(dstPort) && b.dials(dstUpper, dst, dstPort):
+			key := &b.keys[j.slot%maxBatch]
+			key.Client[0], key.Client[1], key.Dialled = srcUpper, src, dst
 			key.ClientPort, key.Port = srcPort, dstPort
-			key.Service, key.Addr = last.service.index, last.index
-			j.predicted, j.service, j.seq = fromClient, last.service, be.Uint32(tcp[4:])
+			key.Service, key.Addr = last.service, last.index
+			j.predicted, j.seq = fromClient, be.Uint32(tcp[4:])
 		case translates && p.Peer == 0:
-			key := &b.innerKeys[replies]
-			key.Client[0], key.Client[1], key.Dialled = dst[0], dst[1], src[1]
+			next, firstReply = next-1, firstReply-1
+			key := &b.keys[uint(firstReply)%maxBatch]
+			key.Client[0], key.Client[1], key.Dialled = dstUpper, dst, src
 			key.ClientPort, key.Port = dstPort, srcPort
-			key.Service, key.Addr = header.ProtoTCP, b.view.prefixOf(src[0])
-			j.predicted, j.reply = toClient, uint8(replies)
-			replies++
+			key.Service, key.Addr = header.ProtoTCP, b.view.prefixOf(srcUpper)
+			j.predicted, j.slot = toClient, uint8(firstReply)
 		default:
 			continue
 		}
 		p.Len, j.l4, j.payload = length, uint8(l4), uint16(length-headers)
 	}
-	return replies
+	return firstReply
 }
 
 // dials finds the service at an address and port.
-func (b *batch) dials(addr [2]uint64, port uint16) bool {
-	if !b.view.ports[protoIndex(TCP)].has(port) {
-		return false
-	}
+func (b *batch) dials(upper, lower uint64, port uint16) bool {
+	addr := [2]uint64{upper, lower}
 	s, index := b.view.lookup(TCP, new(bytes16(addr)), port)
-	if s == nil {
-		return false
+	if s != nil {
+		b.last = dialled{addr, port, index, s.index, true}
 	}
-	b.last = dialled{addr, port, index, s}
-	return true
+	return s != nil
 }
 
 // passRequest handles a predicted packet of a client if its flow is open and the packet continues it, the
@@ -112,7 +113,7 @@ func (b *batch) dials(addr [2]uint64, port uint16) bool {
 // expected sequence number. If anything else in the entry has to change, the locked path
 // handles the packet. If another goroutine changes the entry meanwhile, this packet counts
 // as having come just before.
-func (b *batch) passRequest(p *Packet, j *job, entry *flowtable.Entry) bool {
+func (b *batch) passRequest(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, table := entry.Status(), b.engine.table
 	switch state := FlowState(status.Class()); {
 	case state == Established:
@@ -125,18 +126,21 @@ func (b *batch) passRequest(p *Packet, j *job, entry *flowtable.Entry) bool {
 	var inner flowtable.Key
 	bound, isTranslated := entry.Binding(), status.Flags()&translated != 0
 	if isTranslated {
-		inner.Load(table.Twin(entry))
+		if inner.Load(table.Twin(entry)); int(inner.Addr) >= len(b.view.prefixes) {
+			return false
+		}
 	}
 	ahead := int32(j.seq - bound.Seq())
-	if ahead < -dataWindow || ahead > endWindow || !entry.Holds(j.key, status, bound) || int(inner.Addr) >= len(b.view.prefixes) {
+	if ahead < -dataWindow || ahead > endWindow || !entry.Holds(key, status, bound) {
 		return false
 	}
 	verdict, pkt := Local, p.Bytes()
 	if peer := PeerID(bound.Peer()); peer != 0 {
 		to := b.view.peer(peer)
-		if to == nil || b.view.isRedirected(p, j.key.Addr) || p.longest(int(j.payload)) > to.mtu || !lowerHopLimit(pkt) {
+		if to == nil || b.view.isRedirected(p, key.Addr) || p.longest(int(j.payload)) > to.mtu || isLastHop(pkt) {
 			return false
 		}
+		header.DecrementHops(pkt)
 		if verdict = Transmit; !isTranslated {
 			p.Peer, p.Way, verdict = peer, to.way, Forward
 		}
@@ -144,7 +148,8 @@ func (b *batch) passRequest(p *Packet, j *job, entry *flowtable.Entry) bool {
 		b.count[fromUplink]++
 	}
 	if isTranslated {
-		ends := b.view.inward(&inner)
+		var ends header.Ends
+		b.view.setInward(&ends, &inner)
 		header.RewriteTCP(pkt, int(j.l4), &ends, p.GSO.NeedsCsum)
 	}
 	p.Verdict = verdict
@@ -179,7 +184,8 @@ func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtabl
 		}
 		p.Peer, p.Way, verdict = via.id, max(via.way, ByTunnel), Forward
 	}
-	ends := b.view.outward(&outer)
+	var ends header.Ends
+	b.view.setOutward(&ends, &outer)
 	header.RewriteTCP(pkt, int(j.l4), &ends, p.GSO.NeedsCsum)
 	p.Verdict = verdict
 	b.count[verdict]++
@@ -188,17 +194,11 @@ func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtabl
 
 // lowerHopLimit lowers a packet's TTL or hop limit, the last guard against loops. It fails if that is used up.
 func lowerHopLimit(pkt []byte) bool {
-	if ip := header.IPv4(pkt); pkt[0]>>4 == 4 {
-		if ip.TTL() <= 1 {
-			return false
-		}
-		ip.DecrementTTL()
-		return true
-	}
-	ip := header.IPv6(pkt)
-	if ip.HopLimit() <= 1 {
+	if isLastHop(pkt) {
 		return false
 	}
-	ip.SetHopLimit(ip.HopLimit() - 1)
+	header.DecrementHops(pkt)
 	return true
 }
+
+func isLastHop(pkt []byte) bool { return header.Hops(pkt) <= 1 }

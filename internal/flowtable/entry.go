@@ -28,7 +28,7 @@ func (k *Key) words() *[4]uint64 { return (*[unsafe.Sizeof(*k) / 8]uint64)(unsaf
 // equal compares a key with the words of another one, which may be changing. It makes no
 // call and has no branch.
 func (k *Key) equal(w *[4]uint64) bool {
-	own := k.words()
+	own := (*[4]uint64)(unsafe.Pointer(k))
 	return (atomic.LoadUint64(&w[0])^own[0])|(atomic.LoadUint64(&w[1])^own[1])|(atomic.LoadUint64(&w[2])^own[2])|(atomic.LoadUint64(&w[3])^own[3]) == 0
 }
 
@@ -187,7 +187,9 @@ func (e *Entry) Advance(was Binding, n uint32) {
 // that of an entry in use, and the binding. It needs no lock: while an entry passes to
 // another key it is unused, so its status differs either before or after the key was read.
 func (e *Entry) Holds(k *Key, s Status, bound Binding) bool {
-	return k.equal(e.Key.words()) && e.Status() == s && e.Binding() == bound
+	// Written out, so that it is inlined.
+	return k.equal((*[4]uint64)(unsafe.Pointer(e))) && atomic.LoadUint64((*uint64)(&e.status)) == uint64(s) &&
+		atomic.LoadUint64((*uint64)(&e.bound)) == uint64(bound)
 }
 
 // store stores a key where others may be reading without a lock.

@@ -26,12 +26,12 @@ func (p *Packet) Rewrite(b []byte, to *Ends, partial bool) bool {
 	case p.IsICMPError():
 		return p.rewriteError(b, to, partial)
 	case p.FragOffset > 0:
-		rewriteAddrs(b, to.Src, to.Dst)
+		rewriteAddrs(b, &to.Src, &to.Dst)
 	case p.Proto == ProtoTCP:
 		RewriteTCP(b, int(p.L4), to, partial)
 	default:
 		udp := UDP(b[p.L4:])
-		sum := rewritePorts(udp, udp.Checksum(), rewriteAddrs(b, to.Src, to.Dst), to, partial)
+		sum := updateSum(udp.Checksum(), rewriteAddrs(b, &to.Src, &to.Dst), replacePorts(udp, to.SrcPort, to.DstPort), partial)
 		if partial {
 			udp.SetChecksum(sum)
 		} else if udp.Checksum() != 0 { // a datagram without a checksum stays so (RFC 768)
@@ -43,23 +43,28 @@ func (p *Packet) Rewrite(b []byte, to *Ends, partial bool) bool {
 
 // RewriteTCP is [Packet.Rewrite] for a segment whose TCP header is known to be at the offset l4.
 func RewriteTCP(b []byte, l4 int, to *Ends, partial bool) {
-	tcp := (*[TCPLen]byte)(b[l4:])
-	be.PutUint16(tcp[16:], rewritePorts(tcp[:], be.Uint16(tcp[16:]), rewriteAddrs(b, to.Src, to.Dst), to, partial))
+	addrs, tcp := rewriteAddrs(b, &to.Src, &to.Dst), (*[TCPLen]byte)(b[l4:])
+	be.PutUint16(tcp[16:], updateSum(be.Uint16(tcp[16:]), addrs, replacePorts(tcp[:], to.SrcPort, to.DstPort), partial))
 }
 
-// rewritePorts replaces the ports of a transport header, and returns its new checksum. addrs is the change
-// of the pseudo-header.
-func rewritePorts(l4 []byte, sum uint16, addrs change, to *Ends, partial bool) uint16 {
-	was, is := be.Uint32(l4), uint32(to.SrcPort)<<16|uint32(to.DstPort)
+// replacePorts replaces the ports of a transport header.
+func replacePorts(l4 []byte, src, dst uint16) change {
+	was, is := ^be.Uint32(l4), uint32(src)<<16|uint32(dst)
 	be.PutUint32(l4, is)
+	return change(was) + change(is)
+}
+
+// updateSum returns a transport checksum after changes of the pseudo-header and of the rest.
+func updateSum(sum uint16, pseudo, rest change, partial bool) uint16 {
+	var invert uint16
 	if partial {
-		return ^addrs.apply(^sum)
+		invert, rest = 0xffff, 0
 	}
-	return (addrs + change(^was) + change(is)).apply(sum)
+	return (pseudo + rest).apply(sum^invert) ^ invert
 }
 
 // rewriteAddrs replaces the addresses of an IP header, corrects its checksum, and returns the change.
-func rewriteAddrs(b []byte, src, dst [2]uint64) change {
+func rewriteAddrs(b []byte, src, dst *[2]uint64) change {
 	if b[0]>>4 == 4 {
 		ip := (*[IPv4Len]byte)(b)
 		c := replaceWord(ip[12:], src[1]<<32|dst[1]&(1<<32-1))
@@ -83,15 +88,14 @@ func (p *Packet) rewriteError(b []byte, to *Ends, partial bool) bool {
 	if dst == Words(&quote.Src) {
 		dst = Words(&p.Dst)
 	}
-	pseudo, quoted := rewriteAddrs(b, src, dst), rewriteAddrs(message.Body(), to.Dst, to.Src)
+	pseudo, quoted := rewriteAddrs(b, &src, &dst), rewriteAddrs(message.Body(), &to.Dst, &to.Src)
 	if p.Version == 4 { // ICMP has no pseudo-header, and the quoted header's checksum makes up for its addresses
 		pseudo, quoted = 0, 0
 	}
 	if !partial {
 		pseudo += quoted
 	}
-	ports := Ends{SrcPort: to.DstPort, DstPort: to.SrcPort}
-	message.SetChecksum(rewritePorts(message.Body()[quote.L4:], message.Checksum(), pseudo, &ports, partial))
+	message.SetChecksum(updateSum(message.Checksum(), pseudo, replacePorts(message.Body()[quote.L4:], to.DstPort, to.SrcPort), partial))
 	return true
 }
 
@@ -110,4 +114,21 @@ func replaceWord(b []byte, is uint64) change {
 func (c change) apply(sum uint16) uint16 {
 	c += change(^sum)
 	return ^checksum.Fold(uint32(c>>16 + c&0xffff)) // it has far fewer than 48 bits
+}
+
+// Hops returns the TTL or the hop limit of a packet.
+func Hops(b []byte) uint8 {
+	if b[0]>>4 == 4 {
+		return b[8]
+	}
+	return b[7]
+}
+
+// DecrementHops lowers the TTL or the hop limit of a packet by one.
+func DecrementHops(b []byte) {
+	if b[0]>>4 == 4 {
+		IPv4(b).DecrementTTL()
+	} else {
+		b[7]--
+	}
 }

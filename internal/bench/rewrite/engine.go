@@ -51,7 +51,9 @@ func openEngine(n *network) (*engine, error) {
 		return nil, errors.Join(err, e.Close())
 	}
 	n.shakeHands(Batch, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
-		e.Process(pkts, e.now)
+		if flags != dprtest.SYN|dprtest.ACK { // it changes nothing, and takes time
+			e.Process(pkts, e.now)
+		}
 		for i := 0; i < len(pkts) && n.Backend && flags == dprtest.SYN; i++ {
 			f, b := &n.flows[first+i], pkts[i].Bytes()
 			f.server, f.port = be.Uint32(b[n.l4-4:]), be.Uint16(b[n.l4:])

@@ -1,8 +1,6 @@
 package rewrite
 
 import (
-	"net/netip"
-
 	"github.com/google/gopacket"
 	"github.com/google/gopacket/layers"
 
@@ -45,17 +43,17 @@ func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
 	for i := range g.out {
 		g.out[i] = gopacket.NewSerializeBufferExpectedSize(Long, 0)
 	}
-	words := func(a netip.AddrPort) [2]uint64 { return header.Words(new(a.Addr().As16())) }
-	short := func(a netip.AddrPort) (s A) {
-		b := a.Addr().As16()
-		return A(b[len(b)-len(s):])
+	// One pair of ends is the other direction's key and this direction's value.
+	enter := func(from, back ends) {
+		src, dst, toSrc, toDst := from.src.Addr().As16(), from.dst.Addr().As16(), back.dst.Addr().As16(), back.src.Addr().As16()
+		var key tuple[A]
+		key = tuple[A]{A(src[16-len(key.src):]), A(dst[16-len(key.dst):]), layers.TCPPort(from.src.Port()), layers.TCPPort(from.dst.Port())}
+		g.table[key] = header.Ends{Src: header.Words(&toSrc), Dst: header.Words(&toDst), SrcPort: back.dst.Port(), DstPort: back.src.Port()}
 	}
 	for i := range n.flows {
-		for _, way := range [...]direction{request, reply} {
-			from, to := n.arriving(&n.flows[i], way), n.leaving(&n.flows[i], way)
-			key := tuple[A]{short(from.src), short(from.dst), layers.TCPPort(from.src.Port()), layers.TCPPort(from.dst.Port())}
-			g.table[key] = header.Ends{Src: words(to.src), Dst: words(to.dst), SrcPort: to.src.Port(), DstPort: to.dst.Port()}
-		}
+		there, back := n.arriving(&n.flows[i], request), n.arriving(&n.flows[i], reply)
+		enter(there, back)
+		enter(back, there)
 	}
 	add(Gopacket, g.serialize)
 	add(InPlace, g.patch)
@@ -123,11 +121,7 @@ func (g *gopacketNAT[A]) patch(pkts []dpr.Packet) {
 
 // hop lowers a packet's hop limit if the case calls for that.
 func (n *network) hop(pkt []byte) {
-	switch {
-	case !n.Backend:
-	case n.IPv6:
-		header.IPv6(pkt).SetHopLimit(header.IPv6(pkt).HopLimit() - 1)
-	default:
-		header.IPv4(pkt).DecrementTTL()
+	if n.Backend {
+		header.DecrementHops(pkt)
 	}
 }
