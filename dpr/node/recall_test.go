@@ -120,3 +120,21 @@ func TestClosedChannelIsNamed(t *testing.T) {
 	require.Empty(t, after)
 	require.Contains(t, log, `open its TCP port" on=a peer=b`)
 }
+
+// A new router cannot translate a flow until it has heard from the entry host. If the server's packets left
+// meanwhile as they are, the client would reset the server's socket.
+func TestRepliesWaitForTheEntryHost(t *testing.T) {
+	survives(t, func(c *testbed, a *machine) {
+		b := c.machines[1]
+		for range 12 {
+			c.open(a, 's')
+		}
+		c.servedBy(a, b)
+		b.stopRouter()
+		hears := c.begin(&event{Kind: deaf, Host: b.number}, b)
+		b.startRouter()
+		<-time.After(3 * time.Second)
+		hears()
+		<-time.After(5 * time.Second)
+	})
+}

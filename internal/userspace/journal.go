@@ -60,6 +60,7 @@ type journal struct {
 	mu sync.Mutex
 	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
 	pending map[flowID]inherited
+	replies map[steer.Tuple]bool // the servers' tuples of those that are translated
 	giveUp  time.Time
 	held    map[dpr.Ends]bool
 }
@@ -205,7 +206,12 @@ func (j *journal) load(now time.Time) error {
 	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.pending = pairTuples(all)
+	j.pending, j.replies = pairTuples(all), make(map[steer.Tuple]bool)
+	for id, f := range j.pending {
+		if f.inner.Client.IsValid() {
+			j.replies[flowID{id.proto, f.inner}.reply()] = true
+		}
+	}
 	for t := range all {
 		j.kernel.Delete(t)
 	}
@@ -266,9 +272,11 @@ func (f inherited) describe(id flowID) tracking.Carried {
 func (j *journal) settle(id flowID, entered bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if f, waits := j.pending[id]; waits && !entered {
+	f, waits := j.pending[id]
+	if waits && !entered {
 		j.remove(id, f.inner)
 	}
+	delete(j.replies, flowID{id.proto, f.inner}.reply())
 	delete(j.pending, id)
 	j.anyPending.Store(len(j.pending) > 0)
 }
@@ -282,11 +290,12 @@ func (j *journal) claimPending() {
 	}
 }
 
+// isPending reports whether a packet from id.Client to id.Frontend belongs to a pending flow, in either direction.
 func (j *journal) isPending(id flowID) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	_, waits := j.pending[id]
-	return waits
+	return waits || j.replies[id.request()]
 }
 
 func (j *journal) countPending() int {
@@ -320,7 +329,8 @@ type device struct {
 	journal *journal
 }
 
-// Read leaves out the packets of pending flows, which the engine would take for strays or new flows.
+// Read leaves out the packets of pending flows, which the engine would take for strays or new flows, or
+// send untranslated.
 func (d device) Read(pkts []dpr.Packet) (int, error) {
 	for {
 		n, err := d.Device.Read(pkts)
