@@ -66,7 +66,7 @@ func TestServingHostTunnelsAnswers(t *testing.T) {
 		answer := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Seq: 1, Payload: make([]byte, 100), TTL: 64, DF: true})
 		p := b.from(answer)
 		b.requireForward(p, "entry")
-		require.Equal(t, byte(63), hopLimit(p.Bytes()))
+		require.Equal(t, byte(64), hopLimit(p.Bytes()), "it begins here")
 		b.requireForward(b.from(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer")})), "entry")
 		require.Zero(t, b.flows())
 
@@ -317,7 +317,7 @@ func TestSegmentSizes(t *testing.T) {
 				require.Empty(t, dprtest.Diff(build(x.client, x.tcp, syn, 64, tt.want), p.Bytes()), "SYN, %s", name)
 				p = b.from(build(x.tcp, x.client, syn|ack, 64, tt.options))
 				b.requireForwardRaw(p, "entry")
-				require.Empty(t, dprtest.Diff(build(x.tcp, x.client, syn|ack, 63, tt.want), p.Bytes()), "SYN-ACK, %s", name)
+				require.Empty(t, dprtest.Diff(build(x.tcp, x.client, syn|ack, 64, tt.want), p.Bytes()), "SYN-ACK, %s", name)
 
 				require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "entry", MTU: tunnelMTU}}))
 				in := build(x.client, x.tcp, syn, 64, tt.options)

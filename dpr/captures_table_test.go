@@ -166,7 +166,7 @@ var connectionCaptures = map[string][]captureRun{
 			verdicts: "ldlldllddlllllllldlldlldlldldllldlldlldddlldllddlldddldldlld" +
 				"llddldddlddlldllld",
 			drops: map[dpr.Reason]uint64{dpr.NotService: 1, dpr.Unsolicited: 31}, // the servers' answers
-			in:    8,
+			in:    8, states: states{dpr.Established: 8},
 		},
 	},
 	"quic_handshake": {{

@@ -33,7 +33,7 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		return
 	}
 	gone := entry != nil && d.lost(PeerID(entry.Peer()))
-	if entry != nil && !gone && !reopens(entry, j.hdr) && !d.stuck(j, entry) {
+	if entry != nil && !gone && !d.reopens(entry, j.hdr) && !d.stuck(j, entry) {
 		d.tracker.track(shard, entry, j.hdr)
 		d.out.route(p, j, entry)
 		return
@@ -57,9 +57,15 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 // reopens reports whether a packet of a known flow starts a new connection on its ports: a
 // SYN with a new sequence number, after the old connection has ended or the kernel has
 // taken it over. Before that, a SYN is a retransmission, or the server must decide.
-func reopens(entry *flowtable.Entry, h *header.Packet) bool {
+//
+// After the client's FIN, its server may still be sending. If the engine is going to learn the real end, it waits for
+// that, so that a forged SYN cannot move the connection.
+func (d *decider) reopens(entry *flowtable.Entry, h *header.Packet) bool {
 	switch FlowState(entry.Class()) {
-	case Closing, Closed, Staying:
+	case Closing:
+		learnsEnd := entry.Flags()&translated != 0 || d.engine.cfg.Confirm && entry.Peer() != 0
+		return !learnsEnd && opens(h) && h.Seq != entry.ISN
+	case Closed, Staying:
 		return opens(h) && h.Seq != entry.ISN
 	}
 	return false

@@ -63,7 +63,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			return "reset"
 		}
 	}
-	if f != nil && opens && seq != f.isn && (f.state == "closing" || f.state == "closed") {
+	if f != nil && opens && seq != f.isn && (f.state == "closing" && f.host == "local" || f.state == "closed") {
 		f = nil
 	}
 	if f == nil {
@@ -96,6 +96,10 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 	case flags&(syn|ack) == syn:
 		if f.state == "closed" && f.denied {
 			f.state, f.denied, f.leapt = "embryonic", false, false
+			f.begin()
+		}
+		if f.state == "closing" && seq != f.isn { // the host stays, in case the SYN is forged
+			f.state, f.leapt = "embryonic", false
 			f.begin()
 		}
 		if f.state == "embryonic" {

@@ -24,7 +24,7 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil && !isProbe {
 		from.listener.noteWay(p.Way)
 	}
-	if entry != nil && entry.Peer() == 0 && !reopens(entry, j.hdr) {
+	if entry != nil && entry.Peer() == 0 && !d.reopens(entry, j.hdr) {
 		d.tracker.track(shard, entry, j.hdr)
 		d.out.route(p, j, entry)
 	} else if d.admit(p, j, shard, entry) && !isProbe && opensFlow(j.hdr) {
@@ -77,12 +77,17 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 		}
 		d.count[tableFull]++
 	}
-	// Without an entry, only a flow that needs no translation can be served.
-	if movesAddr || e.isTaken(&wanted) {
-		d.out.drop(p, NoNATEntry)
+	return d.out.deliverUnrecorded(p, h, &wanted, movesAddr)
+}
+
+// deliverUnrecorded gives a packet of a flow without an entry to this host's stack, and reports whether it could.
+// It cannot if the flow needs translation: to another address, or because another flow has its inner ends.
+func (s sender) deliverUnrecorded(p *Packet, h *header.Packet, inner *flowtable.Key, movesAddr bool) bool {
+	if movesAddr || s.engine.isTaken(inner) {
+		s.drop(p, NoNATEntry)
 		return false
 	}
-	d.out.deliver(p, h)
+	s.deliver(p, h)
 	return true
 }
 

@@ -52,6 +52,9 @@ const (
 	finished
 	// probe marks a peer's test of the path, which is no load.
 	probe
+
+	// A finished flow needs neither late nor heard, so their bits say who has acknowledged the other's FIN.
+	ackedByClient, ackedByServer = late, heard
 )
 
 const (
@@ -123,11 +126,37 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 		t.view.end(entry)
 		next = Closing
 	}
-	if next == Closing && entry.Flags()&finished != 0 && h.Ack == entry.ISN {
-		entry.Mark(denied) // there is nothing left to ask
-		return Closed
+	if isFinished := entry.Flags()&finished != 0; isFinished && h.Ack == entry.ISN {
+		entry.Mark(ackedByClient)
+	} else if !isFinished && isBackend(entry) {
+		entry.ISN = h.Ack // see mayBeForged
 	}
-	return next
+	return t.settle(entry, next)
+}
+
+// settle closes a flow once both FINs are acknowledged. Before that, data may have to be repeated.
+func (t tracker) settle(entry *flowtable.Entry, state FlowState) FlowState {
+	over := uint8(finished | ackedByClient | ackedByServer)
+	if t.engine.isBypassed(entry) {
+		over &^= ackedByServer
+	}
+	if state != Closing || entry.Flags()&over != over {
+		return state
+	}
+	entry.Mark(denied) // there is nothing left to ask
+	return Closed
+}
+
+// isBackend reports whether a flow goes to a server whose host runs no router.
+func isBackend(entry *flowtable.Entry) bool {
+	return entry.Peer() != 0 && entry.Flags()&translated != 0
+}
+
+// mayBeForged reports whether a backend's segment would change a flow's state, and has none of its numbers. Only this
+// host's own stack is trusted. The entry's ISN is a recent acknowledgement of the client.
+func mayBeForged(entry *flowtable.Entry, h *header.Packet) bool {
+	fits := h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) || near(h.Seq, entry.ISN, endWindow)
+	return isBackend(entry) && h.TCPFlags&(header.SYN|header.FIN|header.RST) != 0 && !fits
 }
 
 // isBypassed reports whether the engine sees only how a TCP flow begins and ends. It then knows no sequence
@@ -141,6 +170,8 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 	state := FlowState(entry.Class())
 	switch {
 	case h.Proto != header.ProtoTCP:
+	case mayBeForged(entry, h):
+		return
 	case h.TCPFlags&header.RST != 0:
 		// One without an ACK may answer a forged packet, so the client or the socket can revive the flow.
 		if h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) {
@@ -149,6 +180,9 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 		t.view.end(entry)
 		state = Closed
 	case h.TCPFlags&header.SYN != 0 && state == Embryonic:
+		if h.Ack == entry.Seq() {
+			entry.Unmark(leapt)
+		}
 		return
 	case h.TCPFlags&header.SYN != 0: // a new connection, whatever was before
 		entry.Unmark(late | denied | leapt | finished)
@@ -171,10 +205,14 @@ func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state
 		entry.Unmark(leapt)
 	}
 	fin := h.TCPFlags&header.FIN != 0
-	if fin {
+	if fin && entry.Flags()&finished == 0 {
 		t.view.end(entry)
+		entry.Unmark(ackedByClient | ackedByServer)
 		entry.Mark(finished)
 		entry.ISN = h.Seq + segmentLen(h)
+	}
+	if state == Closing && entry.Flags()&finished != 0 && h.Ack == entry.Seq() {
+		entry.Mark(ackedByServer)
 	}
 	switch {
 	case fin && t.engine.isBypassed(entry):
@@ -182,21 +220,32 @@ func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state
 	case state == Unconfirmed && (fin || h.PayloadLen > 0):
 		return Established
 	}
-	return state
+	return t.settle(entry, state)
 }
 
 // repeatedSYN keeps the choice. A flow that is not open takes the sequence number of the
 // client's latest SYN. An open one keeps its own until that SYN's ACK.
+//
+// After the client's FIN, a SYN begins another connection with the same server, or is forged. A peer says which
+// when it is asked, and other servers by their replies.
 func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
 	if state == Closed && entry.Flags()&denied != 0 {
 		entry.Unmark(denied | leapt) // the first SYN was lost, or its socket did not exist yet
 		t.view.begin(entry)
 		state = Embryonic
 	}
+	if state == Closing && entry.Peer() != 0 && h.Seq != entry.ISN {
+		entry.Unmark(finished | leapt)
+		if isBackend(entry) {
+			entry.Mark(leapt)
+		}
+		t.view.begin(entry)
+		state = Embryonic
+	}
 	if state == Embryonic {
 		entry.SetSeq(h.Seq + 1)
 	}
-	if state == Embryonic || state == Established || state == Unconfirmed {
+	if entry.Flags()&finished == 0 && (state == Embryonic || state == Established || state == Unconfirmed) {
 		entry.ISN = h.Seq
 	}
 	return state
@@ -229,7 +278,8 @@ func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, ex
 // opened returns the state of a flow that is open according to its client.
 func (t tracker) opened(entry *flowtable.Entry) FlowState {
 	p := t.view.peer(PeerID(entry.Peer()))
-	if t.engine.cfg.Confirm && p != nil && p.answers(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil {
+	canAsk := t.engine.cfg.Confirm && p != nil && p.answers(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil
+	if canAsk && entry.Flags()&finished == 0 {
 		return Unconfirmed
 	}
 	return Established
