@@ -439,8 +439,8 @@ func (k *kernel) deliver(t *testing.T, packet []byte) (remote, local netip.AddrP
 	}
 	require.Regexp(t, "^pass", verdict, dprtest.Describe(packet))
 	require.NoError(t, dprtest.Check(out))
-	g, _ := look(out, out[0]>>4 == 4)
-	return g.from, g.to
+	e, _ := endsOf(out)
+	return e.from, e.to
 }
 
 const givenBackMark = 0xca803a1d

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -167,7 +168,8 @@ func answersToPeers(t *testing.T, k *kernel, s sight) {
 			outer := append(replies(at, s.client, s.client), dprtest.TCP(at, s.client, accepted))
 			for i, b := range append(replies(s.own, s.client, s.client), dprtest.TCP(s.own, s.client, accept)) {
 				p := passage{dprtest.Describe(b), b, "pass", outer[i]}
-				if g, _ := look(b, at.Addr().Is4()); inside && g.fragment {
+				var h header.Packet
+				if h.Parse(b); inside && h.Fragment {
 					p.verdict = "redirect, captured other"
 				} else if inside {
 					p.verdict, p.out = "redirect", enclosed(own, peer, p.out, way == dpr.AndBack)

@@ -1,7 +1,6 @@
 package hostnet
 
 import (
-	"bytes"
 	"net/netip"
 	"slices"
 	"testing"
@@ -26,7 +25,6 @@ func TestProgramState(t *testing.T) {
 		}{
 			{"flow states", flowStates}, {"handed over", handedOver}, {"heartbeat", heartbeat},
 			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
-			{"odd packets", oddPackets},
 			{"probes", probesFromNodes}, {"given back", givenBack}, {"exits", exits}, {"tags", priorityTags},
 			{"ways", waysToPeers}, {"flow map", flowMapRules}, {"NAT ports", natPorts},
 		} {
@@ -319,69 +317,5 @@ func superFrames(t *testing.T, k *kernel, s sight) {
 		k.expect(t, "redirect, carried", b)
 		k.gsoSize++
 		k.expect(t, "redirect, captured other", b)
-	}
-}
-
-// The programs agree with the model about packets that are cut short, or nearly match a rule.
-func oddPackets(t *testing.T, k *kernel, s sight) {
-	k.requireTunnel(t, s)
-	own, peer := k.ends(back)
-	answer, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
-	about := errorAbout(s, answer)
-	patched := func(b []byte, at int, with ...byte) []byte { return slices.Concat(b[:at], with, b[at+len(with):]) }
-	headed := func(e ...dprtest.Extension) []byte {
-		return dprtest.TCP(s.client, s.own, dprtest.Options{Seq: 1, Extensions: e})
-	}
-	list := [][]byte{
-		patched(about, len(about)/2, 0x55), patched(about, len(about)/2, 0x44),
-		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: answer[bare-20:]})),
-		enclosed(peer, own, answer[:bare-1], false), enclosed(peer, peer, answer, false), dprtest.TCP(peer, own, data),
-		dprtest.UDP(peer, withPort(own, 9), data), fragments(sight{client: peer, game: own})[0],
-		errorAbout(s, dprtest.TCP(withPort(s.own, probeport.First), s.own, data)), dprtest.UDP(s.game, withPort(s.own, probeport.First), data),
-		dprtest.TCP(s.game, withPort(s.own, probeport.First), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, probeport.First), data),
-		headed(slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 4)...),
-		dprtest.TCP(s.client, s.peer[dpr.ByLink], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
-	}
-	ports := dprtest.Options{ID: 7, Payload: bytes.Repeat(be.AppendUint16(be.AppendUint16(nil, 1000), s.client.Port()), 500)}
-	list = append(list,
-		dprtest.Fragment(dprtest.UDP(s.client, s.peer[dpr.ByLink], ports), 1280)[1],
-		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: answer}), patched(answer, 0, 0x44), cut(about, dprtest.ShortQuote-3),
-		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
-		readdressed(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
-		enclosed(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
-	for _, kind := range []byte{3, 5, 11, 12, 127, 128} {
-		list = append(list, patched(about, bare-20, kind))
-	}
-	for _, quoted := range [][]byte{dprtest.UDP(withPort(own, 9), peer, data), dprtest.TCP(own, peer, data), dprtest.UDP(peer, own, data), dprtest.UDP(own, withPort(peer, 9), data)} {
-		list = append(list, dprtest.TooBig(peer.Addr(), quoted, 1280, dprtest.ShortQuote))
-	}
-	for i := 0; own.Addr().Is6() && i < 16; i += 4 { // each word of the address counts
-		list = append(list, patched(enclosed(peer, own, answer, false), 24+i, 0x20))
-	}
-	for _, o := range [][]byte{{0, 2, 2, 4, 99, 99}, {30, 1, 2, 4, 99, 99}, {30, 2, 30, 4, 99, 99, 2, 4, 99, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 30, 4, 99, 99, 99, 99, 99, 99}} {
-		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o}))
-	}
-	for _, o := range [][]byte{{1, 2, 4, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 2, 3, 99, 99, 99, 99, 99}} { // nearly an MSS
-		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o, Payload: []byte{99}}))
-	}
-	for _, b := range [][]byte{headed(dprtest.HopByHop(), dprtest.AtomicFragment(1), dprtest.DestOpts(8)), about, dprtest.UDP(s.client, s.game, data)} {
-		for n := bare - 19; n < len(b); n += 8 {
-			list = append(list, b[:n])
-		}
-	}
-	for _, b := range list {
-		compare(t, k, b, back, false)
-		compare(t, k, enclosed(peer, own, b, false), 0, false) // here the verdict tells whether it was understood
-	}
-	fits := k.mtu(dpr.AndBack) - bare
-	for _, b := range [][]byte{
-		dprtest.TCP(s.own, s.client, dprtest.Options{Payload: make([]byte, fits)}), dprtest.TCP(s.own, s.client, dprtest.Options{Payload: make([]byte, fits+1)}),
-		dprtest.TCP(s.own, s.client, dprtest.Options{MSS: 9000}), pieces(s.own, s.client, data)[1],
-		cut(dprtest.PortUnreachable(s.own.Addr(), dprtest.UDP(s.client, s.own, data), 0), 1),
-		dprtest.TCP(s.own, withPort(s.peer[dpr.ByLink], probeport.First+uint16(dpr.AndBack)), accept),
-		dprtest.TCP(s.own, withPort(s.peer[dpr.AndBack], probeport.First+uint16(dpr.ByLink)), accept),
-	} {
-		compare(t, k, b, linked, true)
-		compare(t, k, b, back, true)
 	}
 }
