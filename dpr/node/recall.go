@@ -138,6 +138,9 @@ func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr)
 	r.n.wiring.Lock() // so that the kernel knows each peer that the engine knows
 	defer r.n.wiring.Unlock()
 	peer, now := tracking.Of(r.n.engine).PeerID(host), time.Now()
+	if peer == 0 { // which would mean that this host serves them
+		return false
+	}
 	for _, f := range flows {
 		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
 		if !open || !subnet.Covered(dialled, f.Dialled.Addr()) {
@@ -147,7 +150,7 @@ func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr)
 			tracking.Of(r.n.engine).Enter(&tracking.Carried{Proto: f.Proto, Client: client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
 		}
 	}
-	return peer != 0
+	return true
 }
 
 // record notes the result of a query, and logs when a peer becomes mute or answers again.
