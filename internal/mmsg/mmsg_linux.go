@@ -105,9 +105,11 @@ func (b *Batch) receiveWaiting(fd uintptr) bool {
 	return b.errno != unix.EAGAIN
 }
 
+// call never blocks, so it does not tell Go's scheduler. That would wake a monitor, which hands the processor
+// to another thread during each long batch.
 func call(trap, fd uintptr, hdrs []mmsghdr) (int, unix.Errno) {
 	for {
-		n, _, errno := unix.Syscall6(trap, fd, uintptr(unsafe.Pointer(&hdrs[0])), uintptr(len(hdrs)), unix.MSG_DONTWAIT, 0, 0)
+		n, _, errno := unix.RawSyscall6(trap, fd, uintptr(unsafe.Pointer(&hdrs[0])), uintptr(len(hdrs)), unix.MSG_DONTWAIT, 0, 0)
 		if errno != unix.EINTR {
 			return int(n), errno
 		}

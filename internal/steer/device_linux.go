@@ -5,12 +5,12 @@ import (
 	"net/netip"
 	"os"
 	"sync"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/mmsg"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/internal/vnet"
@@ -137,51 +137,34 @@ const (
 	ethernetLen = 14
 )
 
-// A batch is the argument of one sendmmsg.
+// A batch has frames for one system call.
 type batch struct {
-	n        int
-	messages [batchLen]struct {
-		unix.Msghdr
-		sent uint32
-	}
-	parts   [batchLen][2]unix.Iovec
-	to      [batchLen]unix.RawSockaddrLinklayer
+	*mmsg.Batch
 	headers [batchLen][vnet.Len + ethernetLen]byte
 }
 
-var batches = sync.Pool{New: func() any { return new(batch) }}
+var batches = sync.Pool{New: func() any { return &batch{Batch: mmsg.NewBatch(batchLen)} }}
 
 func (b *batch) add(p *dpr.Packet, on nic) {
-	i, packet, kind := b.n, p.Bytes(), uint16(unix.ETH_P_IP)
-	b.n++
+	packet, kind := p.Bytes(), uint16(unix.ETH_P_IP)
 	if header.Version(packet) == 6 {
 		kind = unix.ETH_P_IPV6
 	}
-	h := b.headers[i][:vnet.Len]
+	h := b.headers[b.Len()][:vnet.Len]
 	if on.mac != nil {
 		h = big.AppendUint16(append(append(h, on.mac...), on.mac...), kind)
 	}
 	vnet.Put(h, packet, p.GSO, len(h)-vnet.Len)
-	b.to[i] = unix.RawSockaddrLinklayer{Family: unix.AF_PACKET, Protocol: networkOrder(kind), Ifindex: int32(on.index)}
-	b.parts[i] = [2]unix.Iovec{{Base: &h[0]}, {Base: &packet[0]}}
-	b.parts[i][0].SetLen(len(h))
-	b.parts[i][1].SetLen(len(packet))
-	b.messages[i].Msghdr = unix.Msghdr{Name: (*byte)(unsafe.Pointer(&b.to[i])), Namelen: unix.SizeofSockaddrLinklayer, Iov: &b.parts[i][0], Iovlen: 2}
+	b.Add(h, packet).SetLink(on.index, kind)
 }
 
 // flush empties the batch, and returns how many packets the kernel took.
 func (b *batch) flush(fd int) (sent int) {
-	for i := 0; i < b.n; {
-		n, _, errno := unix.Syscall6(unix.SYS_SENDMMSG, uintptr(fd), uintptr(unsafe.Pointer(&b.messages[i])), uintptr(b.n-i), 0, 0, 0)
-		if errno != 0 {
-			i++ // the error is that of the first
-			continue
-		}
-		i += int(n)
-		sent += int(n)
+	for i := 0; i < b.Len(); {
+		n, _ := b.Send(fd, i) // an error is that of the first
+		i, sent = i+max(n, 1), sent+n
 	}
-	clear(b.parts[:b.n])
-	b.n = 0
+	b.Reset()
 	return sent
 }
 
@@ -201,7 +184,7 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 		if on := p.arrivalOf(pkts[i].Bytes()); on.index != 0 {
 			b.add(&pkts[i], on)
 		}
-		if b.n == batchLen || i == len(pkts)-1 {
+		if b.Full() || i == len(pkts)-1 {
 			sent += b.flush(d.packet)
 		}
 	}

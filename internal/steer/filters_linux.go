@@ -8,6 +8,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/mmsg"
 )
 
 // Each exit has three filters on the egress hook of its clsact qdisc. They are classic BPF, which needs no
@@ -34,12 +36,10 @@ type filter struct {
 func tcHeader(index int, handle, parent uint32, priority uint16) []byte {
 	m := nl.TcMsg{Ifindex: int32(index), Handle: handle, Parent: parent}
 	if priority != 0 {
-		m.Info = uint32(priority)<<16 | uint32(networkOrder(unix.ETH_P_ALL))
+		m.Info = uint32(priority)<<16 | uint32(mmsg.NetOrder(unix.ETH_P_ALL))
 	}
 	return m.Serialize()
 }
-
-func networkOrder(n uint16) uint16 { return native.Uint16([]byte{byte(n >> 8), byte(n)}) }
 
 func listFilters(c *conn, index int, parent uint32) (all []filter, err error) {
 	list, err := c.list(unix.RTM_GETTFILTER, tcHeader(index, 0, parent, 0))

@@ -97,7 +97,7 @@ func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l
 	if s == nil {
 		return false
 	}
-	_, _, errno := unix.Syscall6(unix.SYS_SENDTO, uintptr(s.fd), uintptr(unsafe.Pointer(&b)), uintptr(n), 0, uintptr(unsafe.Pointer(&s.to)), unsafe.Sizeof(s.to))
+	_, _, errno := unix.RawSyscall6(unix.SYS_SENDTO, uintptr(s.fd), uintptr(unsafe.Pointer(&b)), uintptr(n), 0, uintptr(unsafe.Pointer(&s.to)), unsafe.Sizeof(s.to))
 	return errno == unix.EPERM
 }
 

@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/mmsg"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -306,7 +307,7 @@ func (r *rig) send(t testing.TB, from *lab.Host, packet []byte) (f fate, got []b
 		return f, nil
 	}
 	fd := openSocket(t, r.server, unix.AF_PACKET, 0)
-	require.NoError(t, unix.Sendto(fd, sentinel, 0, &unix.SockaddrLinklayer{Ifindex: r.tunIndex, Protocol: networkOrder([]uint16{unix.ETH_P_IP, unix.ETH_P_IPV6}[p.Version/6])}))
+	require.NoError(t, unix.Sendto(fd, sentinel, 0, &unix.SockaddrLinklayer{Ifindex: r.tunIndex, Protocol: mmsg.NetOrder([]uint16{unix.ETH_P_IP, unix.ETH_P_IPV6}[p.Version/6])}))
 	for {
 		q := r.next(t)
 		switch b := q.Bytes(); {

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/mmsg"
 )
 
 // Config is what does not change while a router runs.
@@ -245,6 +246,7 @@ func (d *Device) openSenders() (err error) {
 	if d.packet, err = unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0); err != nil {
 		return err
 	}
+	mmsg.EnlargeBuffers(d.packet)
 	return errors.Join(unix.SetsockoptInt(d.packet, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1), unix.SetsockoptInt(d.packet, unix.SOL_SOCKET, unix.SO_MARK, signed(markDeliver)))
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/mmsg"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/skip"
 )
@@ -404,7 +405,7 @@ func TestTUNClosedByOwner(t *testing.T) {
 		require.NoError(t, err)
 		via := families[a.own.BitLen()/128].via
 		require.NoError(t, r.client.Netlink().AddrAdd(link, &netlink.Addr{IPNet: netlink.NewIPNet(via.AsSlice()), Flags: unix.IFA_F_NODAD}))
-		wire := openSocket(t, r.client, unix.AF_PACKET, int(networkOrder(unix.ETH_P_ALL)))
+		wire := openSocket(t, r.client, unix.AF_PACKET, int(mmsg.NetOrder(unix.ETH_P_ALL)))
 		request, closing := r.syn(a), r.tcp(at(a.own, 80), at(a.client, 1), ack|fin)
 		require.NoError(t, r.client.Send(request))
 		require.NoError(t, r.server.Send(closing))
