@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -126,6 +127,10 @@ func (c *changing) services() []dpr.Service {
 }
 
 func (c *changing) captures(pkt []byte, leaving bool) bool {
+	var h header.Packet
+	if !leaving && h.Parse(pkt) == header.OK && h.SrcPort == 8080 { // from a server without a router
+		return true
+	}
 	return slices.ContainsFunc(c.services(), func(s dpr.Service) bool {
 		return netstack.Ports(s.Proto, s.Port, max(s.Port, s.PortEnd))(pkt, leaving)
 	})
@@ -419,4 +424,20 @@ func TestAliasPrefixesChange(t *testing.T) {
 	p.b.cfg.AliasPrefixes = nil
 	p.reconfigure(p.b)
 	p.redirected(80)
+}
+
+// A host that is only devices and sockets reaches a server without a router, too.
+func TestServerWithoutARouter(t *testing.T) {
+	t.Parallel()
+	p := newPair(t)
+	at := netip.MustParseAddrPort("198.18.0.50:8080")
+	plain := &changing{memoryHost: &memoryHost{stack: newStack(p.network, "s", at.Addr(), nil)}, cfg: node.Config{ID: "s"}}
+	var running sync.WaitGroup
+	running.Go(func() { plain.stack.Run(t.Context()) })
+	t.Cleanup(running.Wait)
+	plain.echo(t, at.Port())
+	p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: handTo("s")}}
+	p.a.cfg.Servers = []node.Server{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
+	p.reconfigure(p.a)
+	p.await("s serves", func() bool { return p.connect(p.a.addrs[0], 80).served == "s" })
 }
