@@ -39,63 +39,65 @@ const (
 )
 
 // predict recognizes TCP segments that neither open nor end a connection, and fills in their keys and sequence
-// numbers. It gives each packet a slot, and returns the first of those that belong to replies.
-func (b *batch) predict(pkts []Packet) (firstReply int) {
-	translates, ports, last := b.engine.nat != nil, &b.view.ports[protoIndex(TCP)], &b.last
-	next, firstReply := 0, len(pkts)
+// numbers. It gives each packet a slot, and returns the first of those that belong to replies, and how many
+// packets it has not recognized.
+func (b *batch) predict(pkts []Packet) (firstReply, others int) {
+	firstReply = len(pkts)
 	for i := range pkts {
 		p, j := &pkts[i], &b.jobs[i]
-		j.predicted, j.slot = unpredicted, uint8(next)
-		next++
-		pkt := p.Bytes()
-		if p.Peer != 0 && !translates || len(pkt) < header.IPv4Len+header.TCPLen {
+		j.slot = uint8(i + firstReply - len(pkts))
+		key := &b.keys[j.slot%maxBatch]
+		upper, ok := readSegment(p, j, key)
+		switch last := &b.last; {
+		case !ok || p.Peer != 0 && b.engine.nat == nil:
+		case key.Port == last.port && key.Dialled == last.addr[1] && upper == last.addr[0] && last.known,
+			b.view.ports[protoIndex(TCP)].has(key.Port) && b.dials(upper, key.Dialled, key.Port):
+			j.predicted, key.Service, key.Addr = fromClient, last.service, last.index
 			continue
-		}
-		var srcUpper, src, dstUpper, dst uint64 // arrays would not stay in registers
-		var l4, length int
-		switch ip := (*[header.IPv6Len]byte)(pkt); {
-		case ip[0] == plainIPv4 && ip[9] == header.ProtoTCP && be.Uint16(ip[6:])&fragmented == 0:
-			l4, length = header.IPv4Len, int(be.Uint16(ip[2:]))
-			src, dst = mappedIPv4|uint64(be.Uint32(ip[12:])), mappedIPv4|uint64(be.Uint32(ip[16:]))
-		case ip[0]>>4 == 6 && ip[6] == header.ProtoTCP:
-			l4, length = header.IPv6Len, header.IPv6Len+int(be.Uint16(ip[4:]))
-			srcUpper, src, dstUpper, dst = be.Uint64(ip[8:]), be.Uint64(ip[16:]), be.Uint64(ip[24:]), be.Uint64(ip[32:])
-			if srcUpper == 0 || dstUpper == 0 { // it may pretend to be IPv4
-				continue
-			}
-		default:
-			continue
-		}
-		if length > len(pkt) || length < l4+header.TCPLen {
-			continue
-		}
-		tcp := (*[header.TCPLen]byte)(pkt[l4:])
-		headers := l4 + int(tcp[12]>>4)*4
-		if tcp[13]&significant != header.ACK || headers < l4+header.TCPLen || length < headers {
-			continue
-		}
-		srcPort, dstPort := be.Uint16(tcp[:]), be.Uint16(tcp[2:])
-		switch {
-		case dstPort == last.port && dst == last.addr[1] && dstUpper == last.addr[0] && last.known,
-			ports.has(dstPort) && b.dials(dstUpper, dst, dstPort):
-			key := &b.keys[j.slot%maxBatch]
-			key.Client[0], key.Client[1], key.Dialled = srcUpper, src, dst
-			key.ClientPort, key.Port = srcPort, dstPort
-			key.Service, key.Addr = last.service, last.index
-			j.predicted, j.seq = fromClient, be.Uint32(tcp[4:])
-		case translates && p.Peer == 0:
-			next, firstReply = next-1, firstReply-1
-			key := &b.keys[uint(firstReply)%maxBatch]
-			key.Client[0], key.Client[1], key.Dialled = dstUpper, dst, src
-			key.ClientPort, key.Port = dstPort, srcPort
-			key.Service, key.Addr = header.ProtoTCP, b.view.prefixOf(srcUpper)
+		case p.Peer == 0 && b.engine.nat != nil:
+			firstReply--
 			j.predicted, j.slot = toClient, uint8(firstReply)
-		default:
+			inner, prefix := &b.keys[j.slot%maxBatch], b.view.prefixOf(key.Client[0])
+			inner.Client[0], inner.Client[1], inner.Dialled = upper, key.Dialled, key.Client[1]
+			inner.ClientPort, inner.Port = key.Port, key.ClientPort
+			inner.Service, inner.Addr = header.ProtoTCP, prefix
 			continue
 		}
-		p.Len, j.l4, j.payload = length, uint8(l4), uint16(length-headers)
+		j.predicted = unpredicted
+		others++
 	}
-	return firstReply
+	return firstReply, others
+}
+
+// readSegment reports whether a packet can be predicted. If so, it has filled in the job, and the key's addresses
+// and ports as if a client had sent the packet. upper is the upper half of its destination.
+func readSegment(p *Packet, j *job, key *flowtable.Key) (upper uint64, ok bool) {
+	pkt := p.Bytes()
+	if len(pkt) < header.IPv4Len+header.TCPLen {
+		return 0, false
+	}
+	var l4, length int
+	var tcp *[header.TCPLen]byte
+	switch ip := (*[header.IPv6Len]byte)(pkt); {
+	case ip[0] == plainIPv4 && ip[9] == header.ProtoTCP && be.Uint16(ip[6:])&fragmented == 0:
+		l4, length, tcp = header.IPv4Len, int(be.Uint16(ip[2:])), (*[header.TCPLen]byte)(ip[header.IPv4Len:])
+		key.Client[0], key.Client[1], key.Dialled = 0, mappedIPv4|uint64(be.Uint32(ip[12:])), mappedIPv4|uint64(be.Uint32(ip[16:]))
+	case ip[0]>>4 == 6 && ip[6] == header.ProtoTCP && len(pkt) >= header.IPv6Len+header.TCPLen:
+		l4, length, tcp = header.IPv6Len, header.IPv6Len+int(be.Uint16(ip[4:])), (*[header.TCPLen]byte)(pkt[header.IPv6Len:])
+		key.Client[0], key.Client[1], upper, key.Dialled = be.Uint64(ip[8:]), be.Uint64(ip[16:]), be.Uint64(ip[24:]), be.Uint64(ip[32:])
+		if key.Client[0] == 0 || upper == 0 { // it may pretend to be IPv4
+			return 0, false
+		}
+	default:
+		return 0, false
+	}
+	tcpLen := int(tcp[12]>>4) * 4
+	if tcp[13]&significant != header.ACK || tcpLen < header.TCPLen || length < l4+tcpLen || length > len(pkt) {
+		return 0, false
+	}
+	key.ClientPort, key.Port = be.Uint16(tcp[:]), be.Uint16(tcp[2:])
+	p.Len, j.l4, j.payload, j.seq = length, uint8(l4), uint16(length-l4-tcpLen), be.Uint32(tcp[4:])
+	return upper, true
 }
 
 // dials finds the service at an address and port.
@@ -175,9 +177,10 @@ func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtabl
 	}
 	verdict, pkt := Transmit, p.Bytes()
 	if bound.Peer() != 0 {
-		if !lowerHopLimit(pkt) {
+		if isLastHop(pkt) {
 			return false
 		}
+		header.DecrementHops(pkt)
 	} else if via := b.view.peer(b.view.entryHost[outer.Addr]); via != nil && via.wantsReplies() {
 		if p.longest(int(j.payload)) > via.tunnelMTU {
 			return false

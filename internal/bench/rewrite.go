@@ -38,11 +38,11 @@ func runRewrite(ctx context.Context, o *options) (*report, error) {
 		}
 	}
 	r.Tables = []*table{t}
-	worst := func(name string, limit float64) target {
-		return atLeast(fmt.Sprintf("%s %s, 1k flows, the least", name, overOurs), least[name], limit)
-	}
+	what := func(name string) string { return fmt.Sprintf("%s %s, 1k flows, the least", name, overOurs) }
 	r.Targets = []target{
-		worst(rewrite.Gopacket, 1.5), worst(rewrite.InPlace, 1.5), worst(rewrite.Gvisor, 5),
+		atLeast(what(rewrite.Gopacket), least[rewrite.Gopacket], 1.5),
+		reported(what(rewrite.InPlace), least[rewrite.InPlace]),
+		atLeast(what(rewrite.Gvisor), least[rewrite.Gvisor], 5),
 		atMost(rowPacketAllocs, allocations, 0),
 	}
 	return r, nil

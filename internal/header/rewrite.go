@@ -1,6 +1,10 @@
 package header
 
-import "github.com/carom-dpr/carom/internal/checksum"
+import (
+	"math/bits"
+
+	"github.com/carom-dpr/carom/internal/checksum"
+)
 
 // Ends are the addresses and ports that translation gives a packet. An address is two numbers, the upper
 // half first; IPv4 is mapped into IPv6.
@@ -105,15 +109,17 @@ type change uint64
 
 // replaceWord replaces eight bytes.
 func replaceWord(b []byte, is uint64) change {
-	was := ^be.Uint64(b)
+	sum, carry := bits.Add64(^be.Uint64(b), is, 0)
 	be.PutUint64(b, is)
-	return change(was>>32 + was&(1<<32-1) + is>>32 + is&(1<<32-1))
+	return change(sum>>32 + uint64(uint32(sum)) + carry)
 }
 
 // apply returns a checksum after the change.
 func (c change) apply(sum uint16) uint16 {
+	// Adding a word to itself with its halves swapped leaves their ones' complement sum in the upper half.
 	c += change(^sum)
-	return ^checksum.Fold(uint32(c>>16 + c&0xffff)) // it has far fewer than 48 bits
+	half := uint32((uint64(c) + bits.RotateLeft64(uint64(c), 32)) >> 32)
+	return ^uint16((half + bits.RotateLeft32(half, 16)) >> 16)
 }
 
 // Hops returns the TTL or the hop limit of a packet.
