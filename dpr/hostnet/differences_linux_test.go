@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"bytes"
 	"net/netip"
 	"regexp"
 	"slices"
@@ -22,7 +23,12 @@ var differences = []difference{
 	{
 		"malformed packets",
 		"The engine checks all headers, and drops what is wrong. The programs read only what names a flow, and leave the rest to the stack that gets the packet.",
-		func(x *trial) bool { return x.invalid != header.OK && len(x.engine) == 0 },
+		func(x *trial) bool {
+			if _, hasEnds := endsOf(x.packet); x.invalid == header.OK {
+				return x.hdr.IsICMPError() && !hasEnds && x.ignored(x.engine)
+			}
+			return len(x.engine) == 0
+		},
 	},
 	{
 		"IPv6 datagrams without a checksum",
@@ -99,6 +105,18 @@ var differences = []difference{
 		},
 	},
 	{
+		"unknown fields of GUE",
+		"Package gue drops what it does not understand. The programs check only the cookie, and what they need to find the packet.",
+		func(x *trial) bool {
+			head, _ := x.datagramIn(x.in)
+			if !x.fromTunnel() || len(x.engine) > 0 {
+				return false
+			}
+			known := gueHead(x.cfg.Node, x.cfg.Node, x.packet, false)
+			return !bytes.Equal(head[1:6], known[1:6]) || head[7] != 0
+		},
+	},
+	{
 		"the way back",
 		"The programs learn from a peer's new flows whether it wants replies back. The engine learns from others, too, since it forgets that in a restart.",
 		func(x *trial) bool {
@@ -124,10 +142,11 @@ var differences = []difference{
 		"padding",
 		"The engine removes what follows the IP packet in its frame. The programs leave that to the stack.",
 		func(x *trial) bool {
-			if x.invalid != header.OK || x.hdr.Len == len(x.packet) || len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
+			if len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
 				return false
 			}
-			return slices.Equal(x.bpf[0].b, slices.Concat(x.engine[0].b, x.packet[x.hdr.Len:]))
+			padding, same := bytes.CutPrefix(x.bpf[0].b, x.engine[0].b)
+			return same && bytes.HasSuffix(x.in, padding) && x.hdr.Len == len(x.engine[0].packet())
 		},
 	},
 	{
@@ -136,14 +155,15 @@ var differences = []difference{
 		func(x *trial) bool { return x.hdr.Version == 6 && x.isTooDeep() && x.ignored(x.bpf) },
 	},
 	{
-		"an MSS behind ten options",
-		"The verifier limits the programs' search.",
+		"the MSS in odd SYNs",
+		"The verifier limits the programs' search to ten options. The engine leaves SYNs with FIN or RST alone, which no stack accepts.",
 		func(x *trial) bool {
 			if x.hdr.TCPFlags&header.SYN == 0 || len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
 				return false
 			}
 			_, at, found := header.FindMSS(x.packet[x.hdr.L4:])
-			return found && at-2 >= header.TCPLen+10 && len(x.engine[0].b) == len(x.bpf[0].b)
+			isOdd := at-2 >= header.TCPLen+10 || x.hdr.TCPFlags&(header.FIN|header.RST) != 0
+			return found && isOdd && len(x.engine[0].b) == len(x.bpf[0].b)
 		},
 	},
 }

@@ -62,15 +62,18 @@ func FuzzDifferential(f *testing.F) {
 		}
 	}
 	f.Fuzz(func(t *testing.T, b []byte, chosen uint8, outer bool) {
-		if !canRun(b) {
-			return
+		if canRun(b) {
+			sites[map[bool]int{true: 1}[outer]].fuzz(t, b, chosen, tally{})
 		}
-		s := sites[map[bool]int{true: 1}[outer]]
-		c := script{name: "fuzz", chosen: dpr.PeerID(chosen) % (plain + 1), partial: chosen >= 128, fragile: true}
-		begin, proceed := s.flowsOfAllKinds(map[bool]int{true: 1}[b[0]>>4 == 6], c.chosen)
-		c.setUp, c.packets = begin, append([][]byte{b, mended(b)}, proceed...)
-		s.play(t, c, tally{})
 	})
+}
+
+func (s *site) fuzz(t *testing.T, b []byte, chosen uint8, seen tally) {
+	t.Helper()
+	c := script{name: "fuzz", chosen: dpr.PeerID(chosen) % (plain + 1), partial: chosen >= 128, fragile: true}
+	begin, proceed := s.flowsOfAllKinds(map[bool]int{true: 1}[b[0]>>4 == 6], c.chosen)
+	c.setUp, c.packets = begin, append([][]byte{b, mended(b)}, proceed...)
+	s.play(t, c, seen)
 }
 
 // canRun reports whether the kernel takes a packet for a test run.

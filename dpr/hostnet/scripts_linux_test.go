@@ -257,10 +257,15 @@ func (s *site) oddities(family int) (all []script) {
 			list = append(list, dprtest.TCP(at.client, to, dprtest.Options{Flags: ackFlag, Seq: 1, Extensions: []dprtest.Extension{ext}}))
 		}
 		late := dprtest.Options{Flags: synFlag, TCPOptions: append(bytes.Repeat([]byte{1}, 10), 2, 4, 99, 99)}
-		list = append(list, append(dprtest.TCP(at.client, to, data), 0, 0, 0), dprtest.TCP(at.client, to, late))
+		list = append(list, append(dprtest.TCP(at.client, to, data), 0, 0, 0), dprtest.TCP(at.client, to, late),
+			dprtest.TCP(withPort(at.client, 9), to, dprtest.Options{Flags: synFlag | dprtest.RST}))
 	}
 	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.peer[dpr.ByLink], at.client, data), 1280, dprtest.ShortQuote))
 	list[len(list)-1] = mended(readdressed(list[len(list)-1], 0, at.peer[dpr.ByLink].Addr(), at.own.Addr()))
+	flagged := dprtest.TCP(at.client, at.peer[dpr.AndBack], data)
+	flagged = append(gueHead(peer, own, flagged, true), flagged...)
+	flagged[3] = 1
+	list = append(list, dprtest.UDP(peer, own, dprtest.Options{Payload: flagged}))
 	begin, _ := s.flowsOfAllKinds(family, back)
 	early := [][]byte{dprtest.TCP(at.client, at.own, syn), dprtest.TCP(at.client, at.own, dprtest.Options{Flags: ackFlag, Seq: 1 << 20})}
 	return append(all, script{name: "far from the SYN", chosen: linked, packets: early}, script{name: "oddities", chosen: back, fragile: true, setUp: begin, packets: list})
