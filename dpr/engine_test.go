@@ -577,7 +577,7 @@ func TestProcessAllocatesNothing(t *testing.T) {
 			p.Off, p.Peer, p.Len = dpr.Headroom, 0, 40
 			seq++
 			p.Buf[p.Off+12], p.Buf[p.Off+13], p.Buf[p.Off+14] = byte(10), byte(seq>>8), byte(seq)
-			p.Buf[p.Off+33] = byte(syn)
+			p.Buf[p.Off+3], p.Buf[p.Off+33] = 40, byte(syn)
 		}
 		b.Process(pkts, b.now)
 	}))

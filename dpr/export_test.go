@@ -39,3 +39,6 @@ func (e *Engine) BlockHolding() (unblock func()) {
 	e.extra.mu.Lock()
 	return e.extra.mu.Unlock
 }
+
+// Entries returns the lengths of the flow table and of the NAT table.
+func (e *Engine) Entries() [2]int { return [2]int{e.table.Len(), e.nat.Len()} }

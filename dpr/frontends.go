@@ -19,8 +19,8 @@ func addrsOf(services []Service) map[netip.Addr]bool {
 
 // withPeers returns the services with the addresses of the peers added. Each gets all that are not listed, since
 // a flow may outlast its peer's offer. But among services that share a port, an address goes to the one that is
-// offered there.
-func withPeers(services []Service, peers []Peer, listed map[netip.Addr]bool) []Service {
+// offered there, or else stays with the one that has it in the view.
+func (v *view) withPeers(services []Service, peers []Peer, listed map[netip.Addr]bool) []Service {
 	offers := make(map[netip.Addr][]string)
 	var addrs []netip.Addr
 	note := func(a netip.Addr, service ...string) {
@@ -44,7 +44,12 @@ func withPeers(services []Service, peers []Peer, listed map[netip.Addr]bool) []S
 		for _, a := range addrs {
 			offered := slices.Contains(offers[a], s.Name)
 			isRival := func(o Service) bool {
-				return o.Name != s.Name && o.sharesPort(s) && (slices.Contains(o.Addrs, a) || !offered && slices.Contains(offers[a], o.Name))
+				if o.Name == s.Name || !o.sharesPort(s) {
+					return false
+				}
+				has, _ := v.lookup(s.Proto, new(a.As16()), max(s.Port, o.Port))
+				hasClaim := slices.Contains(offers[a], o.Name) || has != nil && has.Name == o.Name
+				return slices.Contains(o.Addrs, a) || hasClaim && !offered
 			}
 			wanted := !listed[a] || offered && !slices.Contains(s.Addrs, a)
 			if wanted && !slices.ContainsFunc(services, isRival) {

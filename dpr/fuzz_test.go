@@ -68,6 +68,51 @@ func FuzzProcess(f *testing.F) {
 	})
 }
 
+// FuzzTranslation gives a host arbitrary bytes among connections of all kinds from one port. Valid packets must stay
+// valid, no packet may cost a connection its translation at once, and nothing may be left in the end.
+func FuzzTranslation(f *testing.F) {
+	for i, from := range []netip.AddrPort{client, client6} {
+		for _, to := range []netip.Addr{ownAddrs[i], h2Addrs[i], h3Addrs[i]} {
+			web, dns := netip.AddrPortFrom(to, 80), netip.AddrPortFrom(to, 53)
+			answer, long := dprtest.TCP(web, from, dprtest.Options{Flags: finAck}), dprtest.Options{Payload: make([]byte, 1500)}
+			for n, seed := range [][]byte{
+				dprtest.TCP(from, web, dprtest.Options{Flags: syn, MSS: 9000}), answer, dprtest.TooBig(from.Addr(), answer, 1280, dprtest.ShortQuote),
+				dprtest.UDP(from, dns, long), dprtest.Fragment(dprtest.UDP(dns, from, long), 1280)[0],
+			} {
+				f.Add(seed, n%2 == 0)
+			}
+		}
+	}
+	f.Fuzz(func(t *testing.T, data []byte, uplink bool) {
+		x, from := newTranslator(t, dpr.Config{MaxFlows: 64, Timeouts: dpr.Timeouts{Established: time.Minute}}, false), client
+		if len(data) > 0 && data[0]>>4 == 6 {
+			from = client6
+		}
+		var open []*connection
+		for _, r := range []route{toBackend, byLink, andBack} {
+			open = append(open, x.dial(r, from).accept())
+		}
+		p := packet(data)
+		if uplink {
+			p.Peer, p.Way = x.PeerID("h3"), dpr.AndBack
+		}
+		x.choose("plain")
+		for _, out := range append([]dpr.Packet{x.process(p)}, x.extra()...) {
+			if out.Verdict != dpr.Drop && out.Verdict != dpr.Hold && dprtest.Check(data) == nil {
+				require.NoError(t, dprtest.Check(out.Bytes()))
+			}
+		}
+		for _, c := range open {
+			p := x.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: ack}))
+			isReplaced := uplink && endsIn(packet(data)) == c.outer // a peer may send a new flow to a shared address
+			require.True(t, isReplaced || endsIn(p) == dpr.Ends{Client: c.outer.Frontend, Frontend: c.outer.Client}, c.route.name)
+		}
+		x.pass(10 * time.Minute)
+		x.pass(forgotten)
+		x.requireEmpty(0)
+	})
+}
+
 func tcpBack() []byte {
 	return dprtest.TCP(vip, netip.MustParseAddrPort("192.0.2.10:40000"), dprtest.Options{Flags: ack, DF: true})
 }

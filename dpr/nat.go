@@ -226,12 +226,12 @@ func (c *call) takeSourcePort(f *newFlow, proto uint8, server netip.AddrPort) bo
 // insert adds a flow to the flow table, and claims its packets. If it has inner ends, it has taken them. insert
 // fails, and gives them back, if there is no room.
 func (c *call) insert(f *newFlow) *flowtable.Entry {
-	e := c.engine
-	if e.hasInnerEnds(PeerID(f.start.Peer), f.start.Flags) {
-		f.start.Twin = &f.inner
+	e, start := c.engine, f.start // a pointer from f to itself would move it to the heap
+	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
+		start.Twin = &f.inner
 	}
-	entry := f.shard.Insert(f.key, f.hash, c.millis, &f.start)
-	if entry == nil && f.start.Twin != nil {
+	entry := f.shard.Insert(f.key, f.hash, c.millis, &start)
+	if entry == nil && start.Twin != nil {
 		e.vacate(&f.inner, false)
 	}
 	if entry != nil && e.isClaimed(entry) && !e.cfg.Steering.Claim(e.describe(entry)) {

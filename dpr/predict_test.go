@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"bytes"
 	"math/rand/v2"
 	"net/netip"
 	"sync"
@@ -257,4 +258,53 @@ func TestPredictionTellsSimilarAddressesApart(t *testing.T) {
 		b.Process(pkts, b.now)
 		require.Equal(t, dpr.Pass, pkts[1].Verdict, other)
 	}
+}
+
+// Segments of translated flows get the same verdict and bytes whether they are predicted or, because of an
+// option, not.
+func TestPredictionOfTranslatedFlows(t *testing.T) {
+	eachRoute(t, func(t *testing.T, c *connection) {
+		c.accept().exchange()
+		c.wait(2 * time.Second)
+		c.exchange()
+		for _, isReply := range []bool{false, true} {
+			in, out, wrap := c.outer, c.inner, c.arriving
+			if isReply {
+				in, out, wrap = dpr.Ends{Client: out.Frontend, Frontend: out.Client}, dpr.Ends{Client: in.Frontend, Frontend: in.Client}, packet
+			}
+			bare := len(dprtest.TCP(in.Client, in.Frontend, dprtest.Options{}))
+			require.True(t, c.Predicts(wrap(dprtest.TCP(in.Client, in.Frontend, dprtest.Options{Flags: ack, Seq: c.seq, Ack: c.seq})), c.now))
+			for _, o := range variousSegments(peerMTU - bare) {
+				o.Seq, o.Ack = c.seq, c.seq
+				run := func(o dprtest.Options) dpr.Packet {
+					p := wrap(dprtest.TCP(in.Client, in.Frontend, o))
+					p.GSO.NeedsCsum = o.Checksum == dprtest.Partial
+					if p = c.process(p); endsIn(p) == out {
+						o.TTL = hopLimit(p.Bytes())
+						require.Empty(t, dprtest.Diff(dprtest.TCP(out.Client, out.Frontend, o), p.Bytes()))
+					}
+					return p
+				}
+				fast := run(o)
+				const added = 8 // bytes
+				o.IPOptions, o.Extensions = bytes.Repeat([]byte{1}, added), []dprtest.Extension{dprtest.HopByHop()}
+				o.Payload = o.Payload[:max(len(o.Payload)-added, 0)]
+				full := run(o)
+				summary := func(p dpr.Packet) []any { return []any{p.Verdict, p.Peer, p.Way, endsIn(p), hopLimit(p.Bytes())} }
+				require.Equal(t, summary(full), summary(fast), "%+v", o)
+			}
+		}
+	})
+}
+
+// variousSegments returns the options of segments around all limits. fits is the longest payload.
+func variousSegments(fits int) (all []dprtest.Options) {
+	for _, ttl := range []uint8{1, 2, 64} {
+		for _, payload := range []int{0, 9, fits, fits + 1} {
+			for _, sum := range []dprtest.Checksum{dprtest.Right, dprtest.Partial} {
+				all = append(all, dprtest.Options{Flags: ack, TTL: ttl, DF: true, Payload: make([]byte, payload), Checksum: sum})
+			}
+		}
+	}
+	return all
 }

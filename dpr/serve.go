@@ -54,7 +54,6 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 		if former.Peer() == 0 && was.Dialled == f.inner.Dialled && was.Addr == f.inner.Addr {
 			f.inner, socketIsOwn = was, true
 		}
-		shard.Delete(former)
 	}
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= translated
@@ -68,9 +67,12 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 		d.count[held]++
 		p.Verdict = Drop
 		return false
-	case !opensFlow(h) && (!movesAddr || h.TCPFlags&header.RST != 0):
+	case h.TCPFlags&header.RST != 0, !opensFlow(h) && !movesAddr:
 		// The stack knows what to do with it. Other strays get an entry, or its reset would not reach the client.
 	default:
+		if former != nil {
+			shard.Delete(former)
+		}
 		if entry := d.record(&f, socketIsOwn, opensFlow(h)); entry != nil {
 			d.out.route(p, j, entry)
 			return true

@@ -30,7 +30,7 @@ func (e *Engine) SetServices(services []Service) error {
 // publish completes a view that has its peers, and puts it into effect.
 func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
 	listed := addrsOf(services)
-	all := withPeers(services, peers, listed)
+	all := next.withPeers(services, peers, listed)
 	e.reclaimAddrs(all)
 	next.services = make([]*service, len(e.states), len(e.states)+len(services))
 	next.ports = [2]portMap{}

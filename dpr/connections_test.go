@@ -1,0 +1,316 @@
+package dpr_test
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// This file has a host that translates, and connections that pass it in both directions.
+
+// The addresses of the peers h2 and h3, and of the server on a host without a router; by family.
+var (
+	ownAddrs = []netip.Addr{vip.Addr(), vip6.Addr()}
+	h2Addrs  = []netip.Addr{netip.MustParseAddr("198.51.100.2"), netip.MustParseAddr("2001:db8:2::2")}
+	h3Addrs  = []netip.Addr{netip.MustParseAddr("198.51.100.3"), netip.MustParseAddr("2001:db8:3::3")}
+	backends = []netip.AddrPort{netip.MustParseAddrPort("203.0.113.9:8080"), netip.MustParseAddrPort("[2001:db8:9::9]:8080")}
+)
+
+const peerMTU = 1400
+
+// translatingPeers returns h2, whose clients get replies directly, h3, which wants them back, and plain.
+func translatingPeers() []dpr.Peer {
+	offers := func(frontends []netip.Addr) (all []dpr.Counterpart) {
+		for i, a := range frontends {
+			all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Own: ownAddrs[i]}, dpr.Counterpart{Service: "dns", Frontend: a, Own: ownAddrs[i]})
+		}
+		return all
+	}
+	return []dpr.Peer{
+		{Name: "h2", Way: dpr.ByLink, MTU: peerMTU, Addrs: h2Addrs, Counterparts: offers(h2Addrs)},
+		{Name: "h3", Way: dpr.AndBack, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
+		{Name: "plain", MTU: peerMTU, Servers: map[string][]netip.AddrPort{"web": backends, "dns": backends}},
+	}
+}
+
+// A translator is a bench with the translatingPeers. It serves new flows itself at first.
+type translator struct {
+	*bench
+	kernel *steering
+}
+
+// newTranslator returns a translator whose engine has its kernel as a Steering if steered is set.
+func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
+	t.Helper()
+	x := &translator{kernel: &steering{claims: map[tracking.Carried]bool{}, sockets: map[dpr.Ends]tracking.Life{}}}
+	var opts tracking.Options
+	if steered {
+		opts = tracking.Options{Steering: x.kernel, Confirm: true}
+	}
+	cfg.NAT.Sources = ownAddrs
+	if cfg.MaxFlows == 0 {
+		cfg.MaxFlows = 1000
+	}
+	x.bench = newBenchWith(t, cfg, opts)
+	require.NoError(t, x.SetPeers(translatingPeers()))
+	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}, {ID: "plain", Weight: 1}}
+	for _, s := range []string{"web", "dns"} {
+		require.NoError(t, x.SetSnapshot(s, x.policy, &lb.Snapshot{Hosts: hosts}, x.now))
+	}
+	x.choose("self")
+	return x
+}
+
+// wait lets time pass, with a tick each second at first.
+func (x *translator) wait(d time.Duration) {
+	for step := 0; d > 0; step++ {
+		next := min(d, time.Second)
+		if step >= 90 {
+			next = min(d, 15*time.Second)
+		}
+		x.pass(next)
+		d -= next
+	}
+}
+
+// load returns the number of flows that count for this host or its peers.
+func (x *translator) load() (n int) {
+	for _, s := range []string{"web", "dns"} {
+		n += int(x.Live("", s).Load()) + x.open("h2", s) + x.open("plain", s)
+	}
+	return n
+}
+
+// requireEmpty requires that nothing is left after a time.
+func (x *translator) requireEmpty(after time.Duration) {
+	x.t.Helper()
+	x.wait(after)
+	require.Zero(x.t, x.Entries(), "entries of both tables")
+	require.Zero(x.t, x.load())
+	require.Empty(x.t, x.kernel.claims)
+	require.Empty(x.t, x.kernel.faults)
+}
+
+// A steering is a kernel with sockets. It notes claims, and releases of what is not claimed.
+type steering struct {
+	mu      sync.Mutex
+	claims  map[tracking.Carried]bool  // nil: they are not noted
+	sockets map[dpr.Ends]tracking.Life // Gone is TIME_WAIT
+	faults  []string
+	full    bool // no claim works
+	holds   bool
+	broken  bool // the sockets cannot be read
+}
+
+func (s *steering) Claim(f tracking.Carried) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.full && s.claims != nil {
+		s.claims[f] = true
+	}
+	return !s.full
+}
+
+func (s *steering) Release(f tracking.Carried) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.claims[f] && !s.full && s.claims != nil {
+		s.faults = append(s.faults, fmt.Sprint("released without a claim: ", f))
+	}
+	delete(s.claims, f)
+}
+
+func (s *steering) Occupied(inner dpr.Ends, timeWait bool) bool {
+	life, exists := s.sockets[inner]
+	return exists && (life != tracking.Gone || timeWait)
+}
+
+func (s *steering) Lives(inner []dpr.Ends) (lives []tracking.Life, err error) {
+	if s.broken {
+		return nil, errors.New("no sockets")
+	}
+	for _, ends := range inner {
+		life, exists := s.sockets[ends]
+		if !exists {
+			life = tracking.Gone
+		}
+		lives = append(lives, life)
+	}
+	return lives, nil
+}
+
+func (s *steering) Hold(dpr.Ends, bool) bool { return s.holds }
+
+func (s *steering) claimed() map[tracking.Carried]bool { return maps.Clone(s.claims) }
+
+// A route is a way in which a flow is translated, and the verdicts of its packets.
+type route struct {
+	name           string
+	frontends      []netip.Addr
+	via, chosen    string // the peer whose tunnel the client's packets come from; the policy's choice
+	request, reply dpr.Verdict
+}
+
+var (
+	byLink    = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
+	andBack   = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
+	toBackend = route{"to a backend", ownAddrs, "", "plain", dpr.Transmit, dpr.Transmit}
+	direct    = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
+)
+
+// eachRoute runs a test on a new connection for each kind of translation, with and without a Steering.
+func eachRoute(t *testing.T, test func(t *testing.T, c *connection)) {
+	for _, r := range []route{byLink, andBack, toBackend} {
+		for i, from := range []netip.AddrPort{client, client6} {
+			for _, steered := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s, IPv%d, steered %v", r.name, 4+2*i, steered), func(t *testing.T) {
+					test(t, newTranslator(t, dpr.Config{}, steered).dial(r, from))
+				})
+			}
+		}
+	}
+}
+
+// A connection sends the segments of both of its ends, and requires that each is translated.
+type connection struct {
+	*translator
+	route        route
+	outer, inner dpr.Ends
+	seq, ack     uint32 // the next numbers of the client and of the server
+}
+
+// plan returns a connection that has sent nothing.
+func (x *translator) plan(r route, from netip.AddrPort) *connection {
+	frontend := r.frontends[map[bool]int{true: 1}[from.Addr().Is6()]]
+	return &connection{translator: x, route: r, outer: dpr.Ends{Client: from, Frontend: netip.AddrPortFrom(frontend, 80)}, seq: 1000, ack: 3 << 30}
+}
+
+// dial returns a connection after its SYN.
+func (x *translator) dial(r route, from netip.AddrPort) *connection {
+	x.t.Helper()
+	c := x.plan(r, from)
+	c.sendSYN()
+	return c
+}
+
+// sendSYN begins the connection, or another on its ports.
+func (c *connection) sendSYN() {
+	c.t.Helper()
+	c.choose(c.route.chosen)
+	p := c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn, Seq: c.seq}))
+	require.Equal(c.t, c.route.request, p.Verdict)
+	c.inner, c.seq = endsIn(p), c.seq+1
+	c.choose("h2") // for nothing but a SYN that the engine takes for another connection
+}
+
+func endsIn(p dpr.Packet) dpr.Ends {
+	var h header.Packet
+	h.Parse(p.Bytes())
+	return dpr.Ends{Client: h.Source(), Frontend: h.Destination()}
+}
+
+// arriving returns a packet as it comes from the client's side.
+func (c *connection) arriving(b []byte) dpr.Packet {
+	p := packet(b)
+	if c.route.via != "" {
+		p.Peer, p.Way = c.PeerID(c.route.via), dpr.AndBack
+	}
+	return p
+}
+
+func (c *connection) inject(b []byte) dpr.Packet { return c.process(c.arriving(b)) }
+
+func (b *bench) process(p dpr.Packet) dpr.Packet {
+	pkts := []dpr.Packet{p}
+	b.Process(pkts, b.now)
+	return pkts[0]
+}
+
+// hopped returns the options of a packet after it has passed the engine.
+func (c *connection) hopped(o dprtest.Options) dprtest.Options {
+	if c.route.chosen == "plain" {
+		o.TTL = 63
+	}
+	return o
+}
+
+// request sends a segment of the client with any numbers.
+func (c *connection) request(o dprtest.Options) {
+	c.t.Helper()
+	p := c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, o))
+	require.Equal(c.t, c.route.request, p.Verdict, "the client's %v", o.Flags)
+	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.inner.Client, c.inner.Frontend, c.hopped(o)), p.Bytes()))
+}
+
+// reply sends a segment of the server with any numbers.
+func (c *connection) reply(o dprtest.Options) {
+	c.t.Helper()
+	p := c.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, o))
+	require.Equal(c.t, c.route.reply, p.Verdict, "the server's %v", o.Flags)
+	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.outer.Frontend, c.outer.Client, c.hopped(o)), p.Bytes()))
+}
+
+// client and server send the next segment, which acknowledges all of the other end.
+func (c *connection) client(flags dprtest.Flags, payload int) {
+	c.t.Helper()
+	c.request(dprtest.Options{Flags: flags, Seq: c.seq, Ack: c.ack, Payload: make([]byte, payload)})
+	c.seq += span(flags, payload)
+}
+
+func (c *connection) server(flags dprtest.Flags, payload int) {
+	c.t.Helper()
+	c.reply(dprtest.Options{Flags: flags, Seq: c.ack, Ack: c.seq, Payload: make([]byte, payload)})
+	c.ack += span(flags, payload)
+}
+
+func span(flags dprtest.Flags, payload int) uint32 {
+	if flags&(syn|dprtest.FIN) != 0 {
+		payload++
+	}
+	return uint32(payload)
+}
+
+// accept completes the handshake, and returns the connection.
+func (c *connection) accept() *connection {
+	c.t.Helper()
+	c.server(syn|ack, 0)
+	c.client(ack, 0)
+	c.setSocket(tracking.Open)
+	return c
+}
+
+// setSocket sets the state of the connection's socket, if this host has one.
+func (c *connection) setSocket(life tracking.Life) {
+	if c.route.chosen == "self" {
+		c.kernel.sockets[c.inner] = life
+	}
+}
+
+// exchange sends data both ways.
+func (c *connection) exchange() {
+	c.t.Helper()
+	c.client(ack, 100)
+	c.server(ack, 1000)
+	c.client(ack, 0)
+}
+
+// close ends the connection, beginning with the client.
+func (c *connection) close() {
+	c.t.Helper()
+	c.client(finAck, 0)
+	c.server(finAck, 0)
+	c.client(ack, 0)
+	delete(c.kernel.sockets, c.inner)
+}

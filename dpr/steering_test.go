@@ -1,0 +1,209 @@
+package dpr_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+func newSteered(t *testing.T) *translator { return newTranslator(t, dpr.Config{}, true) }
+
+// bypass opens a connection of which the engine sees only the SYN.
+func (x *translator) bypass(port int) *connection {
+	x.t.Helper()
+	c := x.dial(direct, clientPort(port))
+	c.seq, c.ack = c.seq+1<<28, c.ack+1<<28
+	c.setSocket(tracking.Open)
+	return c
+}
+
+func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
+	x := newSteered(t)
+	x.bypass(1)
+	require.Empty(t, x.kernel.claims)
+	served, backend := x.dial(byLink, clientPort(2)), x.dial(toBackend, clientPort(3))
+	x.requireForward(x.from(tcp(syn, 0, 0)), "h2")
+	want := map[tracking.Carried]bool{
+		{Proto: dpr.TCP, Client: clientPort(2), Dialled: served.outer.Frontend, Inner: served.inner}:         true,
+		{Proto: dpr.TCP, Client: clientPort(3), Dialled: vip, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
+		{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: x.PeerID("h2")}:                                 true,
+	}
+	require.Equal(t, want, x.kernel.claims)
+	clear(x.kernel.claims)
+	x.ClaimAll()
+	require.Equal(t, want, x.kernel.claims)
+	clear(x.kernel.sockets)
+	x.requireEmpty(time.Minute + forgotten)
+}
+
+func TestClaimsOutlastTheEngine(t *testing.T) {
+	x := newSteered(t)
+	x.dial(byLink, client)
+	require.NoError(t, x.Close())
+	require.Len(t, x.kernel.claims, 1)
+}
+
+// A flow whose packets would not come to the engine must not depend on it.
+func TestFlowsThatCannotBeClaimed(t *testing.T) {
+	x := newSteered(t)
+	x.kernel.full = true
+	for i, chosen := range []string{"h2", "plain"} {
+		x.choose(chosen)
+		require.Equal(t, dpr.Local, x.from(tcpFrom(clientPort(1+i), syn, 0, 0)).Verdict)
+	}
+	c := x.plan(byLink, client)
+	require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, 2, x.load())
+	x.requireEmpty(forgotten)
+}
+
+// The kernel has sent the originals of a bypassed connection's FINs and resets.
+func TestCopiesOfEndsPass(t *testing.T) {
+	for name, end := range map[string]func(c *connection) []byte{
+		"the server's FIN": func(c *connection) []byte {
+			return dprtest.TCP(vip, c.outer.Client, dprtest.Options{Flags: finAck, Seq: c.ack, Ack: c.seq})
+		},
+		"the server's reset": func(c *connection) []byte {
+			return dprtest.TCP(vip, c.outer.Client, dprtest.Options{Flags: rstAck, Seq: c.ack, Ack: c.seq})
+		},
+		"the client's reset": func(c *connection) []byte { return tcpFrom(c.outer.Client, rst, c.seq, 0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			x := newSteered(t)
+			c := x.bypass(1)
+			x.wait(2 * time.Second)
+			require.Equal(t, 1, x.load())
+			p := x.from(end(c))
+			require.Equal(t, []any{dpr.Pass, end(c)}, []any{p.Verdict, p.Bytes()})
+			require.Zero(t, x.load())
+			c.setSocket(tracking.Gone)
+			x.requireEmpty(20 * time.Second)
+			require.Equal(t, dpr.Pass, x.from(end(c)).Verdict, "of an unknown flow")
+		})
+	}
+}
+
+// The sockets say what the engine cannot see.
+func TestSocketsSettleBypassedConnections(t *testing.T) {
+	x := newSteered(t)
+	lasting, ending, forged := x.bypass(1), x.bypass(2), x.bypass(3)
+	forged.setSocket(tracking.Opening)
+	require.Equal(t, 3, x.load())
+	x.wait(2 * time.Second)
+	require.Equal(t, 2, x.load(), "a handshake that takes so long may be forged")
+
+	x.from(tcpFrom(lasting.outer.Client, rst, 1, 0)) // a blind one
+	ending.setSocket(tracking.Gone)
+	x.wait(3 * time.Hour)
+	require.Equal(t, 1, x.load())
+	require.NotEqual(t, lasting.inner, x.dial(byLink, lasting.outer.Client).inner)
+
+	x.kernel.broken = true
+	x.wait(10 * time.Minute)
+	require.Equal(t, 1, x.load(), "an error says nothing")
+	x.kernel.broken = false
+	clear(x.kernel.sockets)
+	x.requireEmpty(time.Hour)
+}
+
+// A socket that the engine does not know keeps its ends.
+func TestSocketsWithoutEntries(t *testing.T) {
+	for _, life := range []tracking.Life{tracking.Open, tracking.Gone} {
+		x := newSteered(t)
+		x.kernel.sockets[dpr.Ends{Client: client, Frontend: vip}] = life
+		c := x.dial(byLink, client)
+		require.NotEqual(t, client, c.inner.Client, life)
+		c.accept().exchange()
+	}
+}
+
+// The kernel has served a copy of a SYN while that waited for the engine.
+func TestLateSYNStaysWithItsSocket(t *testing.T) {
+	for life, want := range map[tracking.Life]dpr.Verdict{tracking.Opening: dpr.Local, tracking.Open: dpr.Local, tracking.Gone: dpr.Forward} {
+		x := newSteered(t)
+		x.choose("h2")
+		x.kernel.sockets[dpr.Ends{Client: client, Frontend: vip}] = life
+		p := x.from(tcp(syn, 0, 0))
+		require.Equal(t, []any{want, client}, []any{p.Verdict, endsIn(p).Client}, life)
+	}
+}
+
+func TestHoldsOfASteering(t *testing.T) {
+	x := newSteered(t)
+	known, unknown := x.dial(byLink, clientPort(1)).accept(), x.plan(byLink, client)
+	stray := dprtest.TCP(client, unknown.outer.Frontend, dprtest.Options{Flags: ack, Seq: 7, Ack: 9})
+	x.kernel.holds = true
+	require.Equal(t, dpr.Drop, x.from(stray).Verdict)
+	require.Equal(t, dpr.Pass, x.from(dprtest.TCP(vip, client, dprtest.Options{Flags: rst})).Verdict, "the stack's refusal")
+	require.EqualValues(t, 2, x.Stats().Held)
+	known.exchange()
+	x.dial(byLink, clientPort(2)).server(rstAck, 0)
+	require.Equal(t, 2, x.Entries()[0])
+
+	x.kernel.holds = false
+	unknown.inner = endsIn(x.from(stray))
+	unknown.reply(dprtest.Options{Flags: rst, Seq: 9})
+	require.Equal(t, 1, x.load(), "a stray is no load")
+	known.close()
+	x.requireEmpty(forgotten)
+}
+
+// The next engine goes on with the flows that the last one has claimed.
+func TestRestoredFlows(t *testing.T) {
+	for _, r := range []route{byLink, andBack, toBackend} {
+		t.Run(r.name, func(t *testing.T) {
+			last, x := newSteered(t), newSteered(t)
+			if r.chosen == "self" {
+				last.bypass(int(client.Port())) // so that the port is changed
+			}
+			c := last.dial(r, client).accept()
+			c.translator = x
+			c.setSocket(tracking.Open)
+			for f := range last.kernel.claimed() {
+				f.State = dpr.Established
+				require.True(t, x.Enter(&f, x.now))
+				require.True(t, x.Enter(&f, x.now), "again")
+				f.Client = clientPort(1)
+				require.False(t, x.Enter(&f, x.now), "its inner ends are taken")
+			}
+			require.Equal(t, last.kernel.claims, x.kernel.claims)
+			require.Equal(t, 1, x.load())
+			c.request(dprtest.Options{Flags: rst}) // no number counts yet, not even 0
+			x.wait(time.Minute)
+			c.exchange()
+			c.close()
+			require.Zero(t, x.load())
+			x.requireEmpty(forgotten)
+		})
+	}
+}
+
+// Peers ask about the connections that they have redirected here.
+func TestLivesOfServedConnections(t *testing.T) {
+	x := newSteered(t)
+	var questions []tracking.Question
+	var want []tracking.Life
+	expect := func(life tracking.Life, play func(c *connection)) {
+		c := x.plan(byLink, clientPort(1+len(want)))
+		play(c)
+		questions, want = append(questions, tracking.Question{Client: c.outer.Client, Dialled: c.outer.Frontend}), append(want, life)
+	}
+	open := func(c *connection) *connection { c.sendSYN(); return c.accept() }
+	expect(tracking.Gone, func(*connection) {})
+	expect(tracking.Opening, (*connection).sendSYN)
+	expect(tracking.Open, func(c *connection) { open(c).exchange() })
+	expect(tracking.Open, func(c *connection) { open(c).client(finAck, 0) })
+	expect(tracking.Gone, func(c *connection) { open(c).close() })
+	expect(tracking.Gone, func(c *connection) { open(c).setSocket(tracking.Gone) }) // the ACK was forged
+	expect(tracking.Open, func(c *connection) { open(c).client(rst, 0) })           // the stack has ignored it
+	lives := make([]tracking.Life, len(want))
+	require.NoError(t, x.Lives(questions, lives))
+	require.Equal(t, want, lives)
+	x.kernel.broken = true
+	require.Error(t, x.Lives(questions, lives))
+}

@@ -1,0 +1,514 @@
+package dpr_test
+
+import (
+	"encoding/binary"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// forgotten is the time after which nothing is left of a closed connection, whose port may rest for a minute.
+const forgotten = 75 * time.Second
+
+// A connection counts until it ends, in whichever way, and soon afterwards nothing is left of it.
+func TestEndsOfTranslatedConnections(t *testing.T) {
+	for name, end := range map[string]func(c *connection){
+		"client first": (*connection).close,
+		"server first": func(c *connection) {
+			c.server(finAck, 10)
+			c.client(ack, 0)
+			c.client(finAck, 0)
+			c.server(ack, 0)
+		},
+		"both at once": func(c *connection) {
+			c.client(finAck, 0)
+			c.reply(dprtest.Options{Flags: finAck, Seq: c.ack, Ack: c.seq - 1})
+			c.ack++
+			c.client(ack, 0)
+			c.server(ack, 0)
+		},
+		"a repeated FIN": func(c *connection) {
+			c.close()
+			c.request(dprtest.Options{Flags: finAck, Seq: c.seq - 1, Ack: c.ack})
+			c.reply(dprtest.Options{Flags: finAck, Seq: c.ack - 1, Ack: c.seq})
+		},
+		"reset by the client":          func(c *connection) { c.client(rstAck, 0) },
+		"reset by the server":          func(c *connection) { c.server(rstAck, 0) },
+		"the server has forgotten it":  func(c *connection) { c.client(ack, 1); c.server(rst, 0) },
+		"reset after the server's FIN": func(c *connection) { c.server(finAck, 0); c.client(rst, 0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachRoute(t, func(t *testing.T, c *connection) {
+				c.accept().exchange()
+				c.wait(3 * time.Second)
+				require.Equal(t, 1, c.load())
+				end(c)
+				c.setSocket(tracking.Gone)
+				require.Zero(t, c.load())
+				c.requireEmpty(forgotten)
+			})
+		})
+	}
+}
+
+func TestUnfinishedConnectionsAreForgotten(t *testing.T) {
+	for name, tt := range map[string]struct {
+		play  func(c *connection)
+		after time.Duration
+	}{
+		"refused":       {func(c *connection) { c.server(rstAck, 0) }, forgotten},
+		"unanswered":    {func(*connection) {}, time.Minute + forgotten},
+		"never opened":  {func(c *connection) { c.server(syn|ack, 0) }, time.Minute + forgotten},
+		"half closed":   {func(c *connection) { c.accept().client(finAck, 0) }, 4*time.Minute + forgotten},
+		"fallen silent": {func(c *connection) { c.accept() }, 3 * time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachRoute(t, func(_ *testing.T, c *connection) {
+				tt.play(c)
+				clear(c.kernel.sockets)
+				c.requireEmpty(tt.after)
+			})
+		})
+	}
+}
+
+// After its FIN either end may still have data to repeat, or to receive.
+func TestHalfClosedTransferOutlastsAnOutage(t *testing.T) {
+	const outage = 30 * time.Second
+	t.Run("download", func(t *testing.T) {
+		eachRoute(t, func(_ *testing.T, c *connection) {
+			c.accept().client(finAck, 0)
+			c.server(ack, 1000)
+			c.wait(outage)
+			c.server(finAck, 1000)
+			c.request(dprtest.Options{Flags: ack, Seq: c.seq, Ack: c.ack - 1001})
+			c.wait(outage)
+			c.reply(dprtest.Options{Flags: finAck, Seq: c.ack - 1001, Ack: c.seq, Payload: make([]byte, 1000)})
+			c.client(ack, 0)
+			c.requireEmpty(forgotten)
+		})
+	})
+	t.Run("upload", func(t *testing.T) {
+		eachRoute(t, func(_ *testing.T, c *connection) {
+			c.accept().server(finAck, 0)
+			lost := c.seq
+			c.seq += 1000
+			c.client(finAck, 1000)
+			c.reply(dprtest.Options{Flags: ack, Seq: c.ack, Ack: lost})
+			c.wait(outage)
+			c.request(dprtest.Options{Flags: ack, Seq: lost, Ack: c.ack, Payload: make([]byte, 1000)})
+			c.server(ack, 0)
+			c.requireEmpty(forgotten)
+		})
+	})
+}
+
+// Whoever knows a connection's ports, but not its numbers, cannot take its translation away.
+func TestBlindPacketsEndNoTranslation(t *testing.T) {
+	forge := func(c *connection) {
+		for _, flags := range []dprtest.Flags{rst, rstAck, finAck, syn, syn | ack, ack, rst, syn} {
+			o := dprtest.Options{Flags: flags, Seq: 1 << 30, Ack: 1 << 31}
+			if c.route.chosen == "plain" { // its packets cross a network, too
+				c.reply(dprtest.Options{Flags: flags, Seq: 1 << 29, Ack: 1 << 31})
+			}
+			if o.Seq += uint32(flags) << 20; flags != syn|ack {
+				c.request(o)
+			}
+		}
+	}
+	t.Run("idle", func(t *testing.T) {
+		eachRoute(t, func(t *testing.T, c *connection) {
+			c.accept().exchange()
+			forge(c)
+			c.wait(10 * time.Minute)
+			require.Equal(t, 1, c.load())
+			c.exchange()
+			c.close()
+			c.requireEmpty(forgotten)
+		})
+	})
+	t.Run("half closed", func(t *testing.T) {
+		eachRoute(t, func(_ *testing.T, c *connection) {
+			c.accept().client(finAck, 0)
+			forge(c)
+			for range 10 {
+				c.wait(30 * time.Second)
+				c.server(ack, 1000)
+				c.client(ack, 0)
+			}
+		})
+	})
+}
+
+// A SYN after the client's FIN may be forged, too, if a peer serves the connection.
+func TestBlindSYNMovesNoHalfClosedConnection(t *testing.T) {
+	c := newConfirmer(t, small)
+	c.connect()
+	c.send(tcp(finAck, 1, 0))
+	c.choose("h3")
+	c.requireForward(c.from(tcp(syn, 1<<30, 0)), "h2")
+	c.requireForward(c.from(tcp(ack, 2, 0)), "h2")
+	require.Equal(t, 1, c.open("h2", "web"), "it may as well be a new connection")
+}
+
+// The next connection from the same port counts again, whether or not the engine has seen the last one end.
+func TestClientUsesItsPortAgain(t *testing.T) {
+	for name, end := range map[string]func(c *connection){
+		"closed":            (*connection).close,
+		"the last ACK lost": func(c *connection) { c.client(finAck, 0); c.server(finAck, 0) },
+		"reset":             func(c *connection) { c.client(rst, 0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachRoute(t, func(t *testing.T, c *connection) {
+				first := c.inner
+				end(c.accept())
+				c.setSocket(tracking.Gone)
+				c.seq, c.ack = c.seq+1<<28, c.ack+1<<28
+				c.sendSYN()
+				if c.route.chosen == "self" {
+					require.Equal(t, first, c.inner, "it must meet its own TIME_WAIT")
+				}
+				c.accept().exchange()
+				require.Equal(t, 1, c.load())
+				c.close()
+				require.Zero(t, c.load())
+				c.requireEmpty(forgotten)
+			})
+		})
+	}
+}
+
+// Three connections come from one port. Whichever ends, the others keep their inner ends.
+func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
+	for first := range 3 {
+		x := newTranslator(t, dpr.Config{}, false)
+		var all []*connection
+		for i := range 3 {
+			r := []route{direct, byLink, andBack}[(first+i)%3]
+			if r.name == direct.name && i > 0 {
+				r.reply = dpr.Transmit
+			}
+			all = append(all, x.dial(r, client).accept())
+		}
+		require.Equal(t, client, all[0].inner.Client)
+		require.EqualValues(t, 2, x.Stats().PortsChanged)
+		for i, c := range all {
+			c.close()
+			x.wait(forgotten)
+			for _, other := range all[i+1:] {
+				other.exchange()
+			}
+		}
+		x.requireEmpty(0)
+	}
+}
+
+// A proxy makes 100,000 short connections in ten seconds, to three frontends, beside one that stays.
+func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
+	x := newTranslator(t, dpr.Config{MaxFlows: 1 << 17}, false)
+	lasting := x.dial(byLink, client).accept()
+	x.choose("self")
+	routes := []*connection{x.plan(direct, client), x.plan(byLink, client), x.plan(andBack, client)}
+	pkts := dpr.NewPackets(1, 100)
+	send := func(c *connection, from, to netip.AddrPort, flags dprtest.Flags, seq, ackNumber uint32) *dpr.Packet {
+		p := &pkts[0]
+		putSegment(p, from, to, flags, seq, ackNumber)
+		if c != nil && c.route.via != "" {
+			p.Peer, p.Way = x.PeerID(c.route.via), dpr.AndBack
+		}
+		x.Process(pkts, x.now)
+		return p
+	}
+	for i := range 100_000 {
+		c, from, seq := routes[i%3], clientPort(1024+i/3), uint32(i)
+		p := send(c, from, c.outer.Frontend, syn, seq, 0)
+		if p.Verdict != dpr.Local {
+			require.Failf(t, "no port", "connection %d: %v", i, p.Verdict)
+		}
+		inner := endsIn(*p)
+		send(nil, inner.Frontend, inner.Client, syn|ack, 0, seq+1)
+		send(c, from, c.outer.Frontend, finAck, seq+1, 1)
+		send(nil, inner.Frontend, inner.Client, finAck, 1, seq+2)
+		send(c, from, c.outer.Frontend, ack, seq+2, 2)
+		if i%2500 == 0 {
+			x.pass(250 * time.Millisecond)
+		}
+	}
+	require.Greater(t, x.Stats().PortsChanged, uint64(60_000))
+	require.Equal(t, 1, x.load())
+	lasting.exchange()
+	lasting.close()
+	x.requireEmpty(forgotten)
+}
+
+var bareSegment = tcp(ack, 0, 0)
+
+// putSegment writes an IPv4 segment quickly, with wrong checksums.
+func putSegment(p *dpr.Packet, from, to netip.AddrPort, flags dprtest.Flags, seq, ackNumber uint32) {
+	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: copy(p.Buf[dpr.Headroom:], bareSegment)}
+	b := p.Bytes()
+	*(*[4]byte)(b[12:]), *(*[4]byte)(b[16:]) = from.Addr().As4(), to.Addr().As4()
+	binary.BigEndian.PutUint32(b[20:], uint32(from.Port())<<16|uint32(to.Port()))
+	binary.BigEndian.PutUint64(b[24:], uint64(seq)<<32|uint64(ackNumber))
+	b[33] = byte(flags)
+}
+
+// A backend may keep a connection in TIME_WAIT, so its port rests. Meanwhile this host serves.
+func TestPortsToBackendsRest(t *testing.T) {
+	x := newTranslator(t, dpr.Config{NAT: dpr.NAT{First: 5000, Last: 5000}, Timeouts: dpr.Timeouts{UDPNew: time.Second}}, false)
+	try := func(b []byte) dpr.Verdict {
+		x.choose("plain")
+		return x.from(b).Verdict
+	}
+	first := x.dial(toBackend, client).accept()
+	require.Equal(t, dpr.Ends{Client: netip.AddrPortFrom(vip.Addr(), 5000), Frontend: backends[0]}, first.inner)
+	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(1), syn, 0, 0)), "the port is in use")
+	first.close()
+	x.wait(65 * time.Second)
+	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(2), syn, 0, 0)), "it rests")
+	require.Equal(t, dpr.Pass, x.from(dprtest.TCP(first.inner.Frontend, first.inner.Client, dprtest.Options{Flags: ack})).Verdict)
+	x.wait(7 * time.Second)
+	x.dial(toBackend, clientPort(3)).accept().exchange()
+
+	require.Equal(t, dpr.Transmit, try(datagram(clientPort(1), 1, dprtest.Options{})))
+	x.wait(2 * time.Second)
+	require.Equal(t, dpr.Transmit, try(datagram(clientPort(2), 1, dprtest.Options{})), "UDP has no TIME_WAIT")
+}
+
+// If open connections fill the table, only flows that need no translation are served.
+func TestTranslationWithAFullTable(t *testing.T) {
+	x := newTranslator(t, dpr.Config{MaxFlows: 10}, false)
+	var open []*connection
+	for port := range 10 {
+		open = append(open, x.dial(byLink, clientPort(port+1)).accept())
+	}
+	for port := 11; port < 3000; port++ {
+		c := x.plan(byLink, clientPort(port))
+		require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
+	}
+	require.Equal(t, [2]int{10, 10}, x.Entries())
+	for _, chosen := range []string{"self", "plain"} {
+		x.choose(chosen)
+		require.Equal(t, dpr.Local, x.from(tcp(syn, 0, 0)).Verdict)
+		require.Equal(t, dpr.Drop, x.from(tcpFrom(clientPort(1), syn, 0, 0)).Verdict, "its ends are another connection's")
+	}
+	for _, c := range open {
+		c.exchange()
+		c.close()
+	}
+	x.requireEmpty(forgotten)
+}
+
+// Floods of SYNs and of datagrams take neither the entries of connections, nor the room for new ones.
+func TestFloodsLeaveRoomForTranslation(t *testing.T) {
+	eachRoute(t, func(t *testing.T, c *connection) {
+		c.accept().exchange()
+		c.choose(c.route.chosen)
+		from, dns := c.outer.Client.Addr().Next(), netip.AddrPortFrom(c.outer.Frontend.Addr(), 53)
+		for port := range uint16(1200) {
+			b := dprtest.UDP(netip.AddrPortFrom(from, port+1), dns, dprtest.Options{})
+			c.inject(b)
+			c.inject(b)
+			if port%4 == 0 {
+				c.inject(dprtest.TCP(netip.AddrPortFrom(from, port+1), c.outer.Frontend, dprtest.Options{Flags: syn}))
+			}
+		}
+		require.Equal(t, 1000, c.Entries()[0])
+		next := c.dial(c.route, netip.AddrPortFrom(c.outer.Client.Addr(), 1)).accept()
+		for _, c := range []*connection{c, next} {
+			c.exchange()
+			c.close()
+		}
+		c.requireEmpty(6 * time.Minute)
+	})
+}
+
+// A UDP flow lasts while either end sends.
+func TestTranslatedDatagrams(t *testing.T) {
+	eachRoute(t, func(t *testing.T, c *connection) {
+		c.server(rstAck, 0)
+		c.choose(c.route.chosen)
+		dns := netip.AddrPortFrom(c.outer.Frontend.Addr(), 53)
+		inner := endsIn(c.inject(dprtest.UDP(c.outer.Client, dns, dprtest.Options{})))
+		for range 5 {
+			c.wait(20 * time.Second)
+			p := c.from(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
+			require.Equal(t, c.route.reply, p.Verdict)
+			require.Empty(t, dprtest.Diff(dprtest.UDP(dns, c.outer.Client, c.hopped(dprtest.Options{})), p.Bytes()))
+			require.Equal(t, 1, c.load())
+		}
+		c.requireEmpty(6 * time.Minute)
+	})
+}
+
+// Two services have port 80, at different addresses. Each address of a peer leads to the one that is offered there.
+func TestCounterpartsOfServicesWithOnePort(t *testing.T) {
+	shop, shopOfH2 := netip.MustParseAddr("198.51.100.101"), netip.MustParseAddr("198.51.100.102")
+	x := newTranslator(t, dpr.Config{Services: []dpr.Service{service("shop", 80, shop)}}, false)
+	peers := translatingPeers()
+	peers[0].Addrs = append(slices.Clone(h2Addrs), shopOfH2)
+	peers[0].Counterparts = append(peers[0].Counterparts, dpr.Counterpart{Service: "shop", Frontend: shopOfH2, Own: shop})
+	require.NoError(t, x.SetPeers(peers))
+	toShop := byLink
+	toShop.frontends = []netip.Addr{shopOfH2}
+	a, b := x.dial(byLink, client).accept(), x.dial(toShop, client).accept()
+	require.Equal(t, dpr.Ends{Client: client, Frontend: vip}, a.inner)
+	require.Equal(t, dpr.Ends{Client: client, Frontend: netip.AddrPortFrom(shop, 80)}, b.inner)
+	require.EqualValues(t, []int32{1, 1}, []int32{x.Live("", "web").Load(), x.Live("", "shop").Load()})
+	require.Equal(t, dpr.Pass, x.from(dprtest.UDP(client, netip.AddrPortFrom(shopOfH2, 53), dprtest.Options{})).Verdict, "it is not offered there")
+
+	peers[0].Counterparts = nil
+	for range 2 {
+		require.NoError(t, x.SetPeers(peers))
+		a.exchange()
+		b.exchange()
+	}
+}
+
+func TestOpenFlowKeepsItsInnerEnds(t *testing.T) {
+	other := netip.MustParseAddr("2001:db8:e::1")
+	web := func(addrs ...netip.Addr) []dpr.Service { return []dpr.Service{service("web", 80, addrs...)} }
+	for name, tt := range map[string]struct {
+		change func(x *translator, h2 *dpr.Peer) error
+		next   netip.Addr // serves the next connection
+	}{
+		"the offer is withdrawn": {func(_ *translator, h2 *dpr.Peer) error { h2.Counterparts = nil; return nil }, netip.Addr{}},
+		"another counterpart": {func(x *translator, h2 *dpr.Peer) error {
+			h2.Counterparts = []dpr.Counterpart{{Service: "web", Frontend: h2Addrs[1], Own: other}}
+			return x.SetServices(web(other))
+		}, other},
+		"the service is removed": {func(x *translator, _ *dpr.Peer) error {
+			list := web(ownAddrs...)
+			list[0].Removed = true
+			return x.SetServices(list)
+		}, netip.Addr{}},
+		"the peer dies": {func(_ *translator, h2 *dpr.Peer) error { h2.Dead = true; return nil }, vip6.Addr()},
+		"its address is taken over": {func(x *translator, _ *dpr.Peer) error {
+			x.choose("self")
+			return x.SetServices(web(vip6.Addr(), h2Addrs[1]))
+		}, vip6.Addr()},
+	} {
+		t.Run(name, func(t *testing.T) {
+			x, peers := newTranslator(t, dpr.Config{}, true), translatingPeers()
+			c := x.dial(byLink, client6).accept()
+			require.NoError(t, tt.change(x, &peers[0]))
+			require.NoError(t, x.SetPeers(peers))
+			x.wait(2 * time.Second)
+			c.exchange()
+			p := x.from(dprtest.TCP(netip.AddrPortFrom(client6.Addr(), 1), c.outer.Frontend, dprtest.Options{Flags: syn}))
+			if tt.next.IsValid() {
+				require.Equal(t, []any{dpr.Local, tt.next}, []any{p.Verdict, endsIn(p).Frontend.Addr()})
+			} else {
+				require.Equal(t, dpr.Pass, p.Verdict)
+			}
+			c.close()
+			x.requireEmpty(forgotten)
+		})
+	}
+}
+
+// The stack must not get a packet with a peer's address, nor one with the ends of another flow.
+func TestErrorsAboutUnknownFlowsAreNotDelivered(t *testing.T) {
+	x := newTranslator(t, dpr.Config{}, false)
+	about := func(frontend netip.Addr) dpr.Verdict {
+		return x.from(dprtest.TooBig(router, dprtest.TCP(netip.AddrPortFrom(frontend, 80), client, dprtest.Options{}), 1280, dprtest.ShortQuote)).Verdict
+	}
+	require.Equal(t, []dpr.Verdict{dpr.Local, dpr.Drop}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
+	x.dial(byLink, client)
+	require.Equal(t, []dpr.Verdict{dpr.Drop, dpr.Local}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
+}
+
+func TestTranslationAllocatesNothing(t *testing.T) {
+	if raceDetector {
+		t.Skip("sync.Pool allocates at random under the race detector")
+	}
+	eachRoute(t, func(t *testing.T, c *connection) {
+		c.accept()
+		c.choose(c.route.chosen)
+		c.kernel.claims = nil
+		o, long := dprtest.Options{Flags: ack, Seq: c.seq, Ack: c.ack}, dprtest.Options{Payload: make([]byte, 2000)}
+		dns := netip.AddrPortFrom(c.outer.Frontend.Addr(), 53)
+		inner := endsIn(c.inject(dprtest.UDP(c.outer.Client, dns, o)))
+		in := append(dprtest.Fragment(dprtest.UDP(c.outer.Client, dns, long), 1280), dprtest.TCP(c.outer.Client, c.outer.Frontend, o),
+			dprtest.PortUnreachable(c.outer.Client.Addr(), dprtest.UDP(dns, c.outer.Client, o), dprtest.ShortQuote))
+		for _, seq := range []uint32{1, 1 << 30} { // each SYN begins another flow
+			from := netip.AddrPortFrom(c.outer.Client.Addr(), 1)
+			in = append(in, dprtest.TCP(from, c.outer.Frontend, dprtest.Options{Flags: syn, Seq: seq}), dprtest.TCP(from, c.outer.Frontend, dprtest.Options{Flags: rst, Seq: seq + 1}))
+		}
+		var templates []dpr.Packet
+		for _, b := range in {
+			templates = append(templates, c.arriving(b))
+		}
+		for _, b := range append(dprtest.Fragment(dprtest.UDP(inner.Frontend, inner.Client, long), 1280), dprtest.TCP(c.inner.Frontend, c.inner.Client, o)) {
+			templates = append(templates, packet(b))
+		}
+		pkts := dpr.NewPackets(len(templates), 2048)
+		require.Zero(t, testing.AllocsPerRun(20, func() {
+			for i, p := range templates {
+				copy(pkts[i].Buf, p.Buf)
+				p.Buf = pkts[i].Buf
+				pkts[i] = p
+			}
+			c.Process(pkts, c.now)
+		}))
+		for i := range pkts {
+			require.NotEqual(t, endsIn(templates[i]), endsIn(pkts[i]), "packet %d", i)
+		}
+	})
+}
+
+// Workers make connections from the same few ports, in a table that is too small, while peers change. No packet
+// gets the ends of another client's flow, and nothing is left in the end.
+func TestTranslationFromSeveralGoroutines(t *testing.T) {
+	x := newTranslator(t, dpr.Config{MaxFlows: 40}, true)
+	x.choose("plain")
+	var wrong, translated atomic.Int64
+	var working sync.WaitGroup
+	for worker := range 4 {
+		working.Go(func() {
+			pkts, random := dpr.NewPackets(1, 100), rand.New(rand.NewPCG(1, uint64(worker)))
+			p := &pkts[0]
+			for i := range 5000 {
+				now := x.now.Add(time.Duration(i) * 20 * time.Millisecond)
+				from := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(random.IntN(4))}), uint16(1+random.IntN(5)))
+				frontend := netip.AddrPortFrom([]netip.Addr{vip.Addr(), h2Addrs[0], h3Addrs[0]}[random.IntN(3)], 80)
+				draw := func() dprtest.Flags {
+					return []dprtest.Flags{ack, ack, ack, ack, syn, syn | ack, finAck, rst}[random.IntN(8)]
+				}
+				putSegment(p, from, frontend, draw(), uint32(random.IntN(3)), 2)
+				x.Process(pkts, now)
+				if inner := endsIn(*p); p.Verdict == dpr.Local || p.Verdict == dpr.Transmit {
+					isLocal := p.Verdict == dpr.Local
+					putSegment(p, inner.Frontend, inner.Client, draw(), 1, 2)
+					x.Process(pkts, now)
+					if isLocal && (inner.Client.Addr() != from.Addr() || inner.Frontend != vip || endsIn(*p).Frontend.Addr() != from.Addr()) {
+						wrong.Add(1)
+					}
+					if p.Verdict == dpr.Transmit {
+						translated.Add(1)
+					}
+				}
+				if worker == 0 && i%50 == 0 {
+					x.Tick(now)
+				} else if worker == 1 && i%500 == 0 {
+					wrong.Add(count(x.SetPeers(translatingPeers()[:2])) + count(x.SetPeers(translatingPeers())))
+					x.ClaimAll()
+				}
+			}
+		})
+	}
+	working.Wait()
+	require.Greater(t, translated.Load(), int64(1000))
+	require.Zero(t, wrong.Load())
+	x.requireEmpty(3 * time.Hour)
+}
