@@ -73,6 +73,10 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 		if !slices.Contains(m.hosts, choice) {
 			choice = "local"
 		}
+		if choice == "local" && flags&rst != 0 { // the stack ignores it
+			delete(m.flows, from)
+			return choice
+		}
 		f = &modelFlow{state: "embryonic", host: choice, isn: seq, next: seq + 1 + uint32(payload), seen: now}
 		if flags&dprtest.FIN != 0 {
 			f.next++

@@ -55,7 +55,7 @@ func FuzzDifferential(f *testing.F) {
 	for outer, s := range sites {
 		for _, script := range slices.Concat(s.scripts(0), s.scripts(1)) {
 			for _, b := range script.packets {
-				if n++; n%97 == 0 { // TestDifferential has them all
+				if n++; n%397 == 0 { // TestDifferential has them all
 					f.Add(b, uint8(script.chosen), outer == 1)
 				}
 			}

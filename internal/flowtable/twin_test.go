@@ -11,7 +11,7 @@ func TestTwins(t *testing.T) {
 	const flows = 100
 	var table *Table
 	removed := 0
-	table = newTable(t, Config{MaxFlows: flows, Evict: []Class{closed}, OnRemove: func(e *Entry, _ Cause) {
+	table = newTable(t, Config{MaxFlows: flows, Shards: 1, Evict: []Class{closed}, OnRemove: func(e *Entry, _ Cause) {
 		require.Equal(t, key(-int(e.Key.Client[1])), *table.Twin(e))
 		removed++
 	}})
