@@ -76,7 +76,7 @@ type Status struct {
 
 // CaptureStats counts the packets that the datapath has seen since Open, by what happened to them.
 // A super-frame counts as one packet. The datapath in user space sees only the packets that reach the engine, and
-// leaves NotService, Local, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
+// leaves NotService, Local, FromPeers, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
 type CaptureStats struct {
 	// NotService packets were not for an endpoint of a service.
 	NotService uint64

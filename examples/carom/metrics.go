@@ -250,12 +250,12 @@ func (to sink) network(s *node.Status) {
 // captured returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
 func captured(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
 	outcomes := map[string]uint64{
-		"carried": s.Carried, "from-peers": s.FromPeers, "peer-gone": s.PeerGone,
+		"carried": s.Carried, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
 	}
 	if by != node.Userspace {
 		maps.Copy(outcomes, map[string]uint64{
-			"not-service": s.NotService, "local": s.Local, "to-clients": s.ToClients,
+			"not-service": s.NotService, "local": s.Local, "from-peers": s.FromPeers, "to-clients": s.ToClients,
 			"captured-syn": s.CapturedSYN, "captured-other": s.CapturedOther,
 			"fail-open": s.FailOpen, "limited-syn": s.LimitedSYN, "tagged": s.Tagged,
 		})
