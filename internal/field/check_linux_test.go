@@ -22,7 +22,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 	var ingressQdisc, sharedBlock string
 	if datapath == userspace || !skip.HasLinux(6, 6) { // only tcx needs no qdisc
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
-		sharedBlock = `interface eth0 shares its filters.*: `
+		sharedBlock = `interface eth0 shares its (egress )?filters.*: `
 	}
 	for _, row := range []struct {
 		name    string
@@ -48,7 +48,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 				h.shell("ip tuntap add vpn0 mode tun; ip addr add 10.66.0.1/24 dev vpn0")
 				h.config["addr"], h.config["services"] = "10.66.0.1", "[{name: web, port: 80, addrs: [198.51.100.1]}]"
 			},
-			refusal: `interface vpn0 has no Ethernet headers.*: give`,
+			refusal: `interface vpn0 has no Ethernet headers.*: use the one in user space, or give`,
 		},
 		{name: "ingress-qdisc", arrange: func(h *host) { h.shell("tc qdisc add dev eth0 ingress") }, refusal: ingressQdisc},
 		{name: "shared-block", arrange: func(h *host) { h.shell("tc qdisc add dev eth0 egress_block 7 clsact") }, refusal: sharedBlock},

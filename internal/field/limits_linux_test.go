@@ -163,6 +163,10 @@ func (s *site) flood(n int, packet func(i int) []byte) error {
 	if s.control {
 		n /= 10 // there is no table to fill
 	}
+	burst := 50
+	if s.datapath == userspace { // each packet passes two routers' queues, which must outlast a busy moment
+		burst = 15
+	}
 	return s.nat.Do(func() error {
 		sender, err := lab.NewSender()
 		if err != nil {
@@ -173,7 +177,7 @@ func (s *site) flood(n int, packet func(i int) []byte) error {
 			if err := sender.Send(packet(i)); err != nil {
 				return err
 			}
-			if i%50 == 0 {
+			if i%burst == 0 {
 				time.Sleep(5 * time.Millisecond)
 			}
 		}

@@ -195,6 +195,7 @@ func (r *rig) open(t testing.TB, cfg Config) {
 	})
 	t.Cleanup(func() {
 		require.NoError(t, d.Release(false))
+		require.NoError(t, d.Close())
 		running.Wait()
 	})
 }

@@ -281,6 +281,7 @@ func (d *Device) closeSockets() {
 	if d.packet >= 0 {
 		unix.Close(d.packet)
 	}
+	d.packet = -1
 }
 
 // Apply makes the kernel do what a state says, and keeps none of its memory. The rules change at once. The
@@ -476,7 +477,8 @@ func notify(c chan<- struct{}) {
 	}
 }
 
-// Release closes the device and its sockets, and ends Run. If keep is set, the tables and filters stay for the next
+// Release closes the sockets, and ends Run. It leaves the TUN to Close, since its name may be a lock.
+// If keep is set, the tables and filters stay for the next
 // router, and the kernel serves new flows from now on. Otherwise they are removed. If Apply was never
 // called, they are another router's and are not touched. Further calls do nothing.
 func (d *Device) Release(keep bool) error {
@@ -504,7 +506,6 @@ func (d *Device) Release(keep bool) error {
 	default:
 		err = removeAll(d.nft, d.route, d.exits)
 	}
-	err = errors.Join(err, d.Close())
 	d.closeSockets()
 	return err
 }

@@ -483,6 +483,11 @@ func clsact(link netlink.Link) netlink.Qdisc {
 	return &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Handle: clsactHandle, Parent: netlink.HANDLE_CLSACT}}
 }
 
+func (r *rig) stop(t *testing.T, keep bool) {
+	require.NoError(t, r.Release(keep))
+	require.NoError(t, r.Close())
+}
+
 func (r *rig) left(t *testing.T) (left bool) {
 	require.NoError(t, r.server.Do(func() (err error) {
 		left, err = Left()
@@ -520,11 +525,11 @@ func TestSuccession(t *testing.T) {
 
 	first, packets := r.Device, r.engine
 	r.open(t, Config{})
-	require.NoError(t, r.Release(false))
+	r.stop(t, false)
 	r.Device, r.engine = first, packets
 	r.expect(t, engine, r.client, r.syn(v6)) // a check beside the router has done no harm
 
-	require.NoError(t, r.Release(true))
+	r.stop(t, true)
 	require.True(t, r.left(t))
 	r.expect(t, stack, r.client, r.syn(v6))
 	r.expect(t, nobody, r.client, r.tcp(client, web, ack))
@@ -538,13 +543,13 @@ func TestSuccession(t *testing.T) {
 	r.awaitSteering(t)
 	require.Empty(t, r.lost)
 	require.Equal(t, 2, r.countClsact(t))
-	require.NoError(t, r.Release(false))
+	r.stop(t, false)
 	require.False(t, r.left(t))
 	require.Equal(t, 1, r.countClsact(t))
 
 	r.open(t, Config{})
 	require.NoError(t, r.Apply(usualState()))
-	require.NoError(t, r.Release(true))
+	r.stop(t, true)
 	require.NoError(t, r.server.Do(Remove))
 	require.False(t, r.left(t))
 	require.Equal(t, 1, r.countClsact(t))
@@ -588,7 +593,7 @@ func TestSavedRulesetLoads(t *testing.T) {
 	require.Eventually(t, func() bool { return len(r.lost) > 0 }, patience, often)
 	r.awaitSteering(t)
 
-	require.NoError(t, r.Release(false))
+	r.stop(t, false)
 	nft(r.server, saved, "-f", "-")
 	r.open(t, Config{})
 	all, err := r.All()
@@ -614,6 +619,7 @@ func TestOpenNamesRemedy(t *testing.T) {
 				if err != nil {
 					return err
 				}
+				defer d.Close()
 				defer d.Release(false)
 				return d.Apply(State{Interfaces: cfg.Interfaces, Services: usualState().Services, Exits: []int{link.Attrs().Index}})
 			}, capabilities...)
