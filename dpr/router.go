@@ -62,7 +62,9 @@ func (r *Router) Run(ctx context.Context) error {
 			})
 		}
 	}
-	r.tick(working, loops)
+	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the beats go on.
+	wg.Go(func() { repeat(working, r.Engine.Tick) })
+	repeat(working, func(now time.Time) { r.beat(now, loops) })
 	r.close()
 	wg.Wait()
 	if err := context.Cause(working); err != context.Cause(ctx) && !errors.Is(err, os.ErrClosed) {
@@ -95,23 +97,26 @@ func (p *progress) checkStuck() bool {
 	return p.seen%2 == 1 && p.seen == before
 }
 
-// tick calls the engine and Beat until ctx is done.
-func (r *Router) tick(ctx context.Context, loops []*progress) {
+// repeat calls f in each tick period until ctx is done.
+func repeat(ctx context.Context, f func(now time.Time)) {
 	for {
-		now := time.Now()
-		r.Engine.Tick(now)
-		stuck := false
-		for _, loop := range loops {
-			stuck = loop.checkStuck() || stuck
-		}
-		if r.Beat != nil && !stuck {
-			r.Beat(now)
-		}
+		f(time.Now())
 		select {
 		case <-time.After(cadence.Wait(time.Now(), tickPeriod)):
 		case <-ctx.Done():
 			return
 		}
+	}
+}
+
+// beat calls Beat unless a loop is stuck.
+func (r *Router) beat(now time.Time, loops []*progress) {
+	stuck := false
+	for _, loop := range loops {
+		stuck = loop.checkStuck() || stuck
+	}
+	if r.Beat != nil && !stuck {
+		r.Beat(now)
 	}
 }
 

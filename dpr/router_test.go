@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -259,6 +260,35 @@ func TestRouterBeatsFourTimesASecond(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		require.NoError(t, r.Run(ctx))
+		require.InDelta(t, 40, beats, 1)
+	})
+}
+
+// slowSockets is a Steering whose sockets take long to look up, as in a flood of SYNs.
+type slowSockets struct {
+	tracking.Steering
+	asked atomic.Bool
+}
+
+func (*slowSockets) Occupied(dpr.Ends, bool) bool { return false }
+
+func (s *slowSockets) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
+	s.asked.Store(true)
+	time.Sleep(5 * time.Second)
+	return make([]tracking.Life, len(inner)), nil
+}
+
+func TestRouterBeatsDuringASlowTick(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		beats, sockets := 0, new(slowSockets)
+		b := newBenchWith(t, small, tracking.Options{Steering: sockets, Confirm: true})
+		b.choose("self")
+		b.send(tcp(syn, 0, 0))
+		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Beat: func(time.Time) { beats++ }}
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		require.NoError(t, r.Run(ctx))
+		require.True(t, sockets.asked.Load())
 		require.InDelta(t, 40, beats, 1)
 	})
 }

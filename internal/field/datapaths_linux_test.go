@@ -225,9 +225,9 @@ func switchDatapath(s *site) {
 	s.startRouters()
 	holdConnections(s)
 	h1.stopRouter(unix.SIGKILL)
-	s.forget((*connection).isRedirected)
 	h1.useDatapath(other)
 	s.startRouters()
+	s.forget((*connection).isRedirected)
 	if !s.control {
 		h1.requireOneWarning("cannot move to another datapath")
 		require.Equal(s.t, other == bpf, h1.listPins() != "")

@@ -555,6 +555,20 @@ func TestSuccession(t *testing.T) {
 	require.Equal(t, 1, r.countClsact(t))
 }
 
+func TestForeignAddressNeedsADoor(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, Config{})
+	for door, want := range map[string]fate{"eth0": engine, "": stack} {
+		state := usualState()
+		state.Doors = map[netip.Addr]string{v4.foreign: door, v6.foreign: door}
+		require.NoError(t, r.Apply(state))
+		r.setBeats(t, setFresh, setAlive)
+		for _, a := range []addrs{v4, v6} {
+			r.expect(t, want, r.client, r.tcp(at(a.client, 30000), at(a.foreign, 80), ack))
+		}
+	}
+}
+
 func TestSavedRulesetLoads(t *testing.T) {
 	t.Parallel()
 	path := skip.Without(t, "nft")
