@@ -85,10 +85,13 @@ func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
 	return r.n, nil // an error shows again in the next Read
 }
 
+// batchBytes ends a batch of super-frames while the processor's cache still has them.
+const batchBytes = 256 << 10
+
 // readWaiting reads the packets that are waiting, and reports whether Read may return.
 func (i *Interface) readWaiting(fd uintptr) bool {
 	r := &i.reading
-	for r.n < len(r.pkts) {
+	for bytes := 0; r.n < len(r.pkts) && bytes < batchBytes; {
 		p := &r.pkts[r.n]
 		n, err := readNow(fd, p.Buf[dpr.Headroom-vnet.Len:])
 		switch {
@@ -99,7 +102,7 @@ func (i *Interface) readWaiting(fd uintptr) bool {
 			r.err = err
 			return true
 		case i.accept(p, n-vnet.Len):
-			r.n++
+			r.n, bytes = r.n+1, bytes+n
 		}
 	}
 	return true
