@@ -43,6 +43,7 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 		l.round(round)
 		l.flood(round)
 	}
+	l.stopUserRouters()
 	duels := l.duels()
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted")

@@ -47,6 +47,22 @@ func (c *cell) isForUsers() bool {
 	return slices.ContainsFunc(userColumns, func(u struct{ row, name string }) bool { return u.row == c.rows[0] })
 }
 
+// stopUserRouters ends the routers in user space. So many idle ones would disturb the duels, which they take no
+// part in.
+func (l *labRun) stopUserRouters() {
+	for _, w := range l.worlds {
+		if w.user == nil {
+			continue
+		}
+		for _, c := range w.forwarder {
+			if err := c.stop(); err != nil {
+				l.failed("stopping", w, err)
+			}
+		}
+		w.forwarder = nil
+	}
+}
+
 // userTable returns the rounds' ratios to a direct connection for HAProxy and the routers in user space, or nil
 // if there are none.
 func (l *labRun) userTable() *table {
