@@ -405,3 +405,15 @@ func TestAllEndedFlowsAreSettled(t *testing.T) {
 		require.Equal(t, 2*maxQuestions+1, n.engine.Stats().Flows[dpr.Closed])
 	})
 }
+
+// A peer may answer before the engine knows it. Its connections must not be taken for this host's.
+func TestAnswerOfAnUnknownPeerWaits(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")
+		flows := []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Established}, at[:1]}}
+		require.False(t, n.failover.recaller.enter("c", flows, ips("192.0.2.1")))
+		require.Empty(t, slices.Collect(n.engine.Flows(time.Now())))
+		require.True(t, n.failover.recaller.enter("b", flows, ips("192.0.2.1")))
+		require.Len(t, slices.Collect(n.engine.Flows(time.Now())), 1)
+	})
+}
