@@ -138,9 +138,6 @@ func (r *recaller) enter(host string, flows []servedFlows, dialled []netip.Addr)
 	r.n.wiring.Lock() // so that the kernel knows each peer that the engine knows
 	defer r.n.wiring.Unlock()
 	peer, now := tracking.Of(r.n.engine).PeerID(host), time.Now()
-	if peer == 0 { // which stands for this host
-		return false
-	}
 	if peer == 0 { // which would mean that this host serves them
 		return false
 	}
