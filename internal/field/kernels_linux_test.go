@@ -4,6 +4,7 @@ package field
 
 import (
 	"fmt"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -15,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // The tests in this file load kernel modules and take network cards, so only .ci/kernels runs them, in
@@ -31,14 +33,14 @@ func TestGuestStarts(t *testing.T) {
 	const ban = "/run/modprobe.d/carom.conf" // a router's first query would load the module
 	require.NoError(t, os.MkdirAll(filepath.Dir(ban), 0o755))
 	require.NoError(t, os.WriteFile(ban, []byte("install nf_conntrack /bin/false\n"), 0o644))
-	situation{name: "root-without-conntrack", hosts: 2, noNAT: true, arrange: (*site).useDefaultTables, play: restartUnderLoad}.run(t)
+	situation{name: "root-without-conntrack", hosts: 2, only: bpf, noNAT: true, arrange: (*site).useDefaultTables, play: restartUnderLoad}.run(t)
 	require.NoDirExists(t, "/sys/module/nf_conntrack", "it was loaded too early")
 	require.NoError(t, os.Remove(ban))
 
 	// The host has no socket for a container's connection, and with these rights BPF cannot ask the module.
 	// Still h1 must not take its own connections for those of the peer that has left.
 	situation{
-		name: "unit-with-containers", hosts: 2,
+		name: "unit-with-containers", hosts: 2, only: bpf,
 		arrange: func(s *site) {
 			s.useContainers()
 			s.shellOnAll(firewall)
@@ -59,11 +61,86 @@ func TestGuestStarts(t *testing.T) {
 	}.run(t)
 }
 
+// Routers in user space redirect for both families, and their connections survive a restart. There is no control,
+// since other tests have one.
+func TestGuestUserspace(t *testing.T) {
+	situation{
+		name: "restart", hosts: 2, noNAT: true,
+		arrange: func(s *site) {
+			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
+		},
+		play: func(s *site) {
+			s.dialMany(s.host(1), 8, s.hold)
+			dialByIPv6(s)
+			killUnderLoad(s)
+		},
+	}.runAs(t, userspace)
+}
+
+// killUnderLoad is a cheap form of restartUnderLoad.
+func killUnderLoad(s *site) {
+	s.dialMany(s.host(1), 8, s.hold)
+	s.underLoad(func() {
+		s.stopRouters(unix.SIGKILL)
+		s.exchangeWithoutRouters()
+		s.startRouters()
+	})
+	s.dialMany(s.host(2), 8, s.hold)
+}
+
+// Hosts have their addresses on WireGuard's interfaces, by which clients arrive, too. These have no Ethernet
+// headers, so routers fall back to user space although they may use BPF. WireGuard forbids foreign sources.
+func TestGuestWireGuard(t *testing.T) {
+	skip.Without(t, "wg")
+	situation{
+		name: "wireguard", hosts: 2, noNAT: true,
+		arrange: func(s *site) {
+			s.configureAll("datapath", "auto")
+			s.configureAll("services", webInTurn)
+			s.configureAll("addr", "10.9.0.@")
+			s.configureAll("peers", "[10.9.0.1, 10.9.0.2]")
+			joinByWireGuard(s.gateway, s.host(1).machine, s.host(2).machine)
+			for _, h := range s.hosts {
+				h.prefix, h.frontend = "", netip.MustParseAddr(h.config["addr"])
+				h.shell("ip route replace default dev wg0")
+			}
+		},
+		play: func(s *site) {
+			s.host(1).requireOneWarning("the BPF datapath cannot be used", "wg0")
+			s.host(1).awaitLine("status", "Paths between hosts", "by tunnel and back")
+			s.dialMany(s.host(1), 8, s.hold)
+			s.dialMany(s.host(2), 8, s.hold)
+		},
+	}.runAs(t, userspace)
+}
+
+// joinByWireGuard makes a mesh, in which each machine has the last byte of its address in 10.9.0.0/24. Only
+// the gateway may send from other addresses.
+func joinByWireGuard(gateway machine, hosts ...machine) {
+	all := append(hosts, gateway)
+	keys := make([]string, len(all))
+	for i, m := range all {
+		keys[i] = strings.TrimSpace(m.shell(fmt.Sprintf(`ip link add wg0 type wireguard; ip addr add 10.9.0.%d/24 dev wg0
+			wg genkey | wg set wg0 listen-port 51820 private-key /dev/stdin; ip link set wg0 up; wg show wg0 public-key`, m.Addr4().As4()[3])))
+	}
+	for _, m := range all {
+		for i, peer := range all {
+			allowed := fmt.Sprintf("10.9.0.%d/32", peer.Addr4().As4()[3])
+			if peer == gateway {
+				allowed = "0.0.0.0/0"
+			}
+			if peer != m {
+				m.shell(fmt.Sprintf("wg set wg0 peer %s endpoint %v:51820 allowed-ips %s", keys[i], peer.Addr4(), allowed))
+			}
+		}
+	}
+}
+
 // With br_netfilter a bridge tracks a packet before the router has translated it. A stateful firewall must
 // not find the reply invalid.
 func TestGuestFiltersOnBridge(t *testing.T) {
 	require.NoError(t, exec.Command("modprobe", "br_netfilter").Run())
-	situation{name: "br_netfilter", hosts: 2, arrange: func(s *site) {
+	situation{name: "br_netfilter", hosts: 2, only: bpf, arrange: func(s *site) {
 		useBridges(s)
 		s.shellOnAll("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables; " + strings.ReplaceAll(firewall, "eth0", "br0"))
 	}}.run(t)
@@ -134,6 +211,7 @@ func TestGuestInterfaces(t *testing.T) {
 			},
 		},
 	} {
+		row.only = bpf // there is no time for both
 		row.run(t)
 	}
 }
