@@ -32,7 +32,8 @@ const (
 	// counted marks a flow that has not ended and is included in its peer's counts.
 	counted = 1 << iota
 	// late marks a closed flow that has had one more packet since, which the RST may merely
-	// have overtaken.
+	// have overtaken. An open flow has it beside leapt if its expected sequence number is that
+	// after a FIN, which counts once the server acknowledges it.
 	late
 	// denied marks a flow that is closed because its serving host said that there is no
 	// such connection, not because the client ended it.
@@ -103,6 +104,10 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 		entry.Unmark(late | denied)
 		return Closed
 	case h.TCPFlags&header.ACK == 0:
+		return state
+	case h.TCPFlags&header.FIN != 0 && state != Closed && entry.Flags()&(leapt|translated) == leapt|translated:
+		entry.SetSeq(h.Seq + segmentLen(h))
+		entry.Mark(late)
 		return state
 	case near(h.Seq, seq, dataWindow):
 	case h.Seq == entry.ISN+1 && (state == Established || state == Unconfirmed):
@@ -200,9 +205,16 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 
 // trackServerData returns the state after a server's segment in the middle of a connection, or its FIN.
 func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
-	if entry.Flags()&leapt != 0 { // the server knows best what its client has sent
+	awaitsAck := state != Closed && entry.Flags()&(leapt|late) == leapt|late
+	switch {
+	case awaitsAck && h.Ack == entry.Seq():
+		entry.Unmark(leapt | late)
+		t.view.end(entry)
+		state = Closing
+	case awaitsAck && near(h.Ack, entry.Seq(), dataWindow): // it may not have got that far
+	case entry.Flags()&leapt != 0: // the server knows best what its client has sent
 		entry.SetSeq(h.Ack)
-		entry.Unmark(leapt)
+		entry.Unmark(leapt | late)
 	}
 	fin := h.TCPFlags&header.FIN != 0
 	if fin && entry.Flags()&finished == 0 {

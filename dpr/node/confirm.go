@@ -127,8 +127,8 @@ func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 // A question lists connections, each as the client's address and the dialled one.
 type question [][2]netip.AddrPort
 
-// confirmWith asks one peer.
-func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) {
+// confirmWith asks one peer, and returns the connections that are gone.
+func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question) {
 	q, lives := make(question, len(flows)), []tracking.Life(nil)
 	for i, f := range flows {
 		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
@@ -137,7 +137,7 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 	defer cancel()
 	c.asked.Add(uint64(len(flows)))
 	if err := c.ask(ctx, m, askLives, q, &lives); err != nil || len(lives) != len(flows) {
-		return // treated as a lost answer
+		return nil // treated as a lost answer
 	}
 	for i := range flows {
 		tracking.Of(c.engine).SetLife(&flows[i], lives[i], time.Now())
@@ -146,8 +146,10 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 		}
 		if lives[i] == tracking.Gone {
 			c.gone.Add(1)
+			gone = append(gone, q[i])
 		}
 	}
+	return gone
 }
 
 // settleLimit is how long a node that stops waits for its peers.
@@ -171,23 +173,33 @@ func (c *confirmer) settleAll(peers []loadinfo.Member) {
 
 // settle queries peers about the connections that they serve for this host, and forgets those that are gone.
 func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
+	flows := c.listRedirected()
+	var asking sync.WaitGroup
+	for i := range peers {
+		if id := tracking.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
+			asking.Go(func() { c.findGone(ctx, &peers[i], flows[id]) })
+		}
+	}
+	asking.Wait()
+}
+
+// listRedirected returns the connections that each peer serves for this host, up to maxSettled.
+func (c *confirmer) listRedirected() map[dpr.PeerID][]tracking.Question {
 	flows := make(map[dpr.PeerID][]tracking.Question)
 	for q := range tracking.Of(c.engine).Redirected() {
 		if len(flows[q.Peer]) < maxSettled {
 			flows[q.Peer] = append(flows[q.Peer], q)
 		}
 	}
-	var asking sync.WaitGroup
-	for i := range peers {
-		if id := tracking.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
-			asking.Go(func() {
-				for some := range slices.Chunk(flows[id], maxQuestions) {
-					c.confirmWith(ctx, &peers[i], some)
-				}
-			})
-		}
+	return flows
+}
+
+// findGone is confirmWith for any number of connections.
+func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question) {
+	for some := range slices.Chunk(flows, maxQuestions) {
+		gone = append(gone, c.confirmWith(ctx, m, some)...)
 	}
-	asking.Wait()
+	return gone
 }
 
 // maxQuestions limits the connections in one request. An engine never asks about more at once.

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/cilium/ebpf"
@@ -71,7 +72,7 @@ func ownProcess(t *testing.T, args ...string) bool {
 	}
 	t.Parallel()
 	lab.Require(t)
-	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", append(args, "-test.v", "-test.run=^"+t.Name()+"$")...)
+	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", append(args, "-test.v", "-test.run=^"+strings.ReplaceAll(t.Name(), "/", "$/^")+"$")...)
 	cmd.Env = append(os.Environ(), ownVariable+"=1")
 	out, err := cmd.CombinedOutput()
 	t.Logf("%s", out)

@@ -103,9 +103,12 @@ func TestDeadHostWithoutTakeover(t *testing.T) {
 // A transfer goes on, in rounds of a mebibyte, until it fails or is stopped.
 type transfer struct {
 	*conn
-	moved atomic.Int64
-	stop  atomic.Bool
-	done  chan error
+	moved  atomic.Int64
+	rounds atomic.Int64
+	pause  time.Duration // it makes the transfer slower still, unless hurry is set
+	hurry  atomic.Bool
+	stop   atomic.Bool
+	done   chan error
 }
 
 // transfer dials one host, is served by another, and starts uploading or downloading.
@@ -136,6 +139,7 @@ func (x *transfer) run(op byte) error {
 		if !bytes.Equal(sum.Sum(nil), got) {
 			return errors.New("what arrived is not what was sent")
 		}
+		x.rounds.Add(1)
 	}
 	return nil
 }
@@ -147,6 +151,9 @@ func (x *transfer) pace(to io.Writer, from io.Reader) error {
 	defer tick.Stop()
 	for range mebibyte / chunk {
 		<-tick.C
+		if !x.hurry.Load() && !x.stop.Load() {
+			time.Sleep(x.pause)
+		}
 		n, err := io.CopyN(to, from, chunk)
 		x.moved.Add(n)
 		if err != nil {

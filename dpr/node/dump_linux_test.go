@@ -11,6 +11,7 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
+	"github.com/google/nftables"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -19,7 +20,7 @@ import (
 )
 
 // dump lists everything that a node could change in a host's namespace: interfaces and their
-// attachments, addresses, rules, routes in all tables, static neighbours, sysctls, and sockets other
+// attachments, addresses, rules, routes in all tables, nftables tables, sysctls, and sockets other
 // than TCP connections.
 func dump(t *testing.T, h *lab.Host) (all []string) {
 	t.Helper()
@@ -27,6 +28,11 @@ func dump(t *testing.T, h *lab.Host) (all []string) {
 	require.NoError(t, h.Do(func() error {
 		dumpLinks(t, h.Netlink(), add)
 		dumpRouting(t, h.Netlink(), add)
+		tables, err := new(nftables.Conn).ListTables()
+		require.NoError(t, err)
+		for _, table := range tables {
+			add("table %s of family %d", table.Name, table.Family)
+		}
 		for _, pattern := range []string{"/proc/sys/net/ipv4/*", "/proc/sys/net/ipv[46]/conf/*/*"} {
 			files, err := filepath.Glob(pattern)
 			require.NoError(t, err)

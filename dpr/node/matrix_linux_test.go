@@ -212,6 +212,11 @@ func (h *host) serveDatagrams(t *testing.T, port uint16) {
 
 func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {
 	t.Helper()
+	h.answerDatagrams(t, at, func(b []byte, _ net.Addr) []byte { return reversed(b) })
+}
+
+func (h *host) answerDatagrams(t *testing.T, at netip.AddrPort, answer func(b []byte, from net.Addr) []byte) {
+	t.Helper()
 	c, err := h.ListenPacket("udp", at.String())
 	require.NoError(t, err)
 	done := make(chan struct{})
@@ -223,7 +228,7 @@ func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {
 			if err != nil {
 				return
 			}
-			_, _ = c.WriteTo(reversed(b[:n]), from) // one that is too long for its path is lost
+			_, _ = c.WriteTo(answer(b[:n], from), from) // one that is too long for its path is lost
 		}
 	}()
 	t.Cleanup(func() {

@@ -63,17 +63,14 @@ func segment(network byte) string { return "net" + strconv.Itoa(int(network)) }
 // network, or on near by default.
 func newRoutedWorld(t *testing.T, v6 bool, places map[string]byte) *world {
 	t.Helper()
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	w := &world{lab: l, hosts: make(map[string]*host)}
+	w := newEmptyWorld(t)
+	var err error
 	port := func(network, last byte, mtu int) lab.Port {
 		return lab.Port{Segment: segment(network), Addrs: at(network, last), MTU: mtu}
 	}
-	w.routers[0], err = l.AddRouter("router", port(near, gateway, 0), port(far, gateway, 0), port(middle, 1, narrow))
+	w.routers[0], err = w.lab.AddRouter("router", port(near, gateway, 0), port(far, gateway, 0), port(middle, 1, narrow))
 	require.NoError(t, err)
-	w.routers[1], err = l.AddRouter("remote-router", port(remote, gateway, 0), port(middle, 2, narrow))
+	w.routers[1], err = w.lab.AddRouter("remote-router", port(remote, gateway, 0), port(middle, 2, narrow))
 	require.NoError(t, err)
 	for i := range at(0, 0) {
 		require.NoError(t, w.routers[0].AddRoute(at(remote, 0)[i], at(middle, 2)[i].Addr()))

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"maps"
 	"net/netip"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -74,6 +76,29 @@ func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPor
 		}
 	}
 	return flows
+}
+
+// findRestarted returns the members whose router is another one than before.
+func findRestarted(before, now []loadinfo.Member) (list []loadinfo.Member) {
+	boots := make(map[string]int, len(before))
+	for i := range before {
+		boots[before[i].ID] = i
+	}
+	for _, m := range now {
+		if i, known := boots[m.ID]; known && before[i].Boot != m.Boot {
+			list = append(list, m)
+		}
+	}
+	return list
+}
+
+// resetForgotten provokes the clients of the connections that a peer has lost since its last router, as in a
+// reboot. It waits until the peer has stopped holding packets, which would keep the resets back.
+func (n *Node) resetForgotten(ctx context.Context, m loadinfo.Member) {
+	flows := n.confirmer.listRedirected()[tracking.Of(n.engine).PeerID(m.ID)] // before routine questions remove some
+	if pause(ctx, 4*joinPeriods*n.cfg.Period); ctx.Err() == nil {
+		n.provoker.provoke(n.confirmer.findGone(ctx, &m, flows))
+	}
 }
 
 // A provoker draws a packet from clients whose connection is gone, so that they get a reset. Otherwise a

@@ -52,35 +52,38 @@ func TestStuckRouterFailsOpen(t *testing.T) {
 	skip.Long(t, "it waits for a heartbeat to stop")
 	t.Parallel()
 	for _, in := range []string{"log", "policy"} {
-		t.Run(in, func(t *testing.T) {
-			t.Parallel()
-			w := newWorld(t, false, "a", "b")
-			a, b := w.hosts["a"], w.hosts["b"]
-			log, policy := &trap{t: t}, &trap{t: t}
-			a.serve(t, port)
-			server := b.serve(t, port)
-			ofA, ofB := a.role("").config(), b.role("").config()
-			ofA.Services[0].Policy, ofA.Logger = policy, slog.New(slog.NewTextHandler(log, nil))
-			ofB.Services[0].Check = func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
-			a.open(t, ofA)
-			b.open(t, ofB)
-			w.await(t)
-			redirected := servedBy(t, w.client, a.at(port), "b")
-
-			if in == "log" {
-				log.armed.Store(true)
-				require.NoError(t, server.listener.Close()) // a logs that b refuses its probes
-				eventually(t, "the log blocks", log.sprung.Load)
-				servedBy(t, w.client, a.at(port), "a") // until then b refuses them
-			} else {
-				policy.armed.Store(true)
-			}
-			for range 5 {
-				require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
-			}
-			require.NoError(t, redirected.echo())
-		})
+		t.Run(in, func(t *testing.T) { testStuckRouter(t, in) })
 	}
+}
+
+// testStuckRouter blocks a's router in its "log" or its "policy".
+func testStuckRouter(t *testing.T, in string) {
+	t.Parallel()
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	log, policy := &trap{t: t}, &trap{t: t}
+	a.serve(t, port)
+	server := b.serve(t, port)
+	ofA, ofB := a.role("").config(), b.role("").config()
+	ofA.Services[0].Policy, ofA.Logger = policy, slog.New(slog.NewTextHandler(log, nil))
+	ofB.Services[0].Check = func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
+	a.open(t, ofA)
+	b.open(t, ofB)
+	w.await(t)
+	redirected := servedBy(t, w.client, a.at(port), "b")
+
+	if in == "log" {
+		log.armed.Store(true)
+		require.NoError(t, server.listener.Close()) // a logs that b refuses its probes
+		eventually(t, "the log blocks", log.sprung.Load)
+		servedBy(t, w.client, a.at(port), "a") // until then b refuses them
+	} else {
+		policy.armed.Store(true)
+	}
+	for range 5 {
+		require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
+	}
+	require.NoError(t, redirected.echo())
 }
 
 // A peer whose router was away for long is queried again, so that its closed connections stop counting.

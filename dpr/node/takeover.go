@@ -80,11 +80,16 @@ func (f *failover) run(ctx context.Context) error {
 	defer every.Stop()
 	var asking sync.WaitGroup
 	defer asking.Wait()
+	var last []loadinfo.Member
 	for ctx.Err() == nil {
 		now := time.Now()
 		c := roster{n.board.Members(now), now}
 		n.inquire(ctx, &asking, c.members, now)
 		n.learn(ctx, &asking, c.members)
+		for _, m := range findRestarted(last, c.members) {
+			asking.Go(func() { n.resetForgotten(ctx, m) })
+		}
+		last = c.members
 		n.provoker.repeat(now)
 		n.checkOffer(now)
 		// A host that has just started may not have heard of all peers yet.

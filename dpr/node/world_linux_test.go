@@ -68,6 +68,24 @@ type world struct {
 	routers      [2]*lab.Host // only in a routed world
 	hosts        map[string]*host
 	reports      []netip.AddrPort
+	userspace    string // the one-letter names of the hosts whose datapath is in user space; the others have BPF
+}
+
+// inUserspace starts the name of a subtest in whose worlds some hosts have the datapath in user space.
+// Their names follow.
+const inUserspace = "userspace="
+
+// newEmptyWorld creates a world without hosts.
+func newEmptyWorld(t *testing.T) *world {
+	t.Helper()
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	w := &world{lab: l, hosts: make(map[string]*host)}
+	_, rest, _ := strings.Cut(t.Name(), inUserspace)
+	w.userspace = rest[:len(rest)-len(strings.TrimLeft(rest, "abc"))]
+	return w
 }
 
 // host is a member of the cluster. What runs on it depends on open, start and serve.
@@ -101,13 +119,9 @@ func each(t *testing.T, families map[string]bool, test func(t *testing.T, v6 boo
 // families; v6 selects the family of host.addr.
 func newWorld(t *testing.T, v6 bool, names ...string) *world {
 	t.Helper()
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	w := &world{lab: l, hosts: make(map[string]*host)}
+	w := newEmptyWorld(t)
 	add := func(name string, last byte) *lab.Host {
-		h, err := l.AddHost(name, at(near, last)...)
+		h, err := w.lab.AddHost(name, at(near, last)...)
 		require.NoError(t, err)
 		return h
 	}
@@ -134,19 +148,30 @@ type role struct {
 	Addr   netip.Addr
 	Report []netip.AddrPort
 	// SendTo is the host that gets all new connections; without it they stay.
-	SendTo string
-	Level  slog.Level // the log level
-	Pin    string     // without it nothing is pinned
+	SendTo   string
+	Level    slog.Level // the log level
+	Pin      string     // without it nothing is pinned
+	Datapath node.Datapath
+	// Backend is a host without a router. If it is set, the node has the services of a faultWorld.
+	Backend netip.Addr
 }
 
 func (h *host) role(sendTo string) role {
-	return role{ID: h.Name(), Addr: h.addr, Report: h.w.reports, SendTo: sendTo, Level: slog.LevelError}
+	return role{ID: h.Name(), Addr: h.addr, Report: h.w.reports, SendTo: sendTo, Level: slog.LevelError, Datapath: h.datapath()}
+}
+
+// datapath is never Auto, since a fallback would hide faults.
+func (h *host) datapath() node.Datapath {
+	if strings.Contains(h.w.userspace, h.Name()) {
+		return node.Userspace
+	}
+	return node.BPF
 }
 
 func (r role) config() node.Config {
-	return node.Config{
+	cfg := node.Config{
 		ID:       r.ID,
-		Datapath: node.BPF,
+		Datapath: r.Datapath,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: service, Port: port, Policy: r.policy()}},
 		Report:   r.Report,
@@ -157,6 +182,10 @@ func (r role) config() node.Config {
 		MaxFlows: 4096, // allocating a million takes longer than most tests
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: r.Level})),
 	}
+	if r.Backend.IsValid() {
+		r.addFaultServices(&cfg)
+	}
+	return cfg
 }
 
 func (r role) policy() lb.Policy {
@@ -270,8 +299,15 @@ const ready = "ready"
 // stop ends it as an operator would.
 func (h *host) start(t *testing.T, r role) *os.Process {
 	t.Helper()
+	process, await := h.launch(t, r)
+	await()
+	return process
+}
+
+// launch is like start, but leaves the waiting to await.
+func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
+	t.Helper()
 	cmd, out := h.command(t, r)
-	require.Equal(t, ready, line(t, out))
 	ended := false
 	h.stop = func() {
 		if !ended {
@@ -287,7 +323,7 @@ func (h *host) start(t *testing.T, r role) *os.Process {
 			_ = cmd.Wait()
 		}
 	})
-	return cmd.Process
+	return cmd.Process, func() { require.Equal(t, ready, line(t, out)) }
 }
 
 // command starts a child. What it logs goes where this process's log goes.

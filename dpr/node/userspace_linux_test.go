@@ -1,0 +1,184 @@
+package node_test
+
+import (
+	"errors"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/songgao/water"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// Hosts in user space pass the tests that were written for BPF; see inUserspace.
+func TestUserspace(t *testing.T) {
+	skip.Long(t, "it repeats many tests")
+	t.Parallel()
+	for _, tt := range []struct {
+		hosts, name string
+		test        func(*testing.T)
+	}{
+		{"abc", "dead host", TestDeadHost},
+		{"abc", "no takeover", TestDeadHostWithoutTakeover},
+		{"ab", "interface made again", TestInterfaceMadeAgain},
+		{"abc", "prefix", TestPrefix},
+		{"ab", "refused address", TestPeerRefusesASecondAddress},
+		{"a", "plain server", TestPlainServer},
+		{"a", "reconfigure", TestReconfigureServers},
+		{"ab", "blocked log", func(t *testing.T) { testStuckRouter(t, "log") }},
+		{"ab", "nothing is left", TestNothingIsLeft},
+	} {
+		t.Run(inUserspace+tt.hosts+" "+tt.name, tt.test)
+	}
+}
+
+// Hosts in user space take over from one with BPF, and the other way round.
+func TestUserspaceTakeover(t *testing.T) {
+	skip.Long(t, "it repeats a test")
+	for _, hosts := range []string{"ac", "b"} {
+		t.Run(inUserspace+hosts, TestTakeover)
+	}
+}
+
+// The datapaths work together, on every way and for both families of clients.
+func TestMixedCluster(t *testing.T) {
+	t.Parallel()
+	type row struct {
+		userspace string // a is the entry host, and b serves
+		way       dpr.Way
+		v6        bool // of the node addresses
+	}
+	var rows []row
+	for _, hosts := range []string{"a", "b", "ab"} {
+		for _, way := range []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack} {
+			rows = append(rows, row{hosts, way, len(rows)%2 == 1})
+		}
+	}
+	for _, tt := range skip.Variants(t, rows...) {
+		t.Run(inUserspace+tt.userspace+" "+tt.way.String(), func(t *testing.T) {
+			t.Parallel()
+			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.Way]byte{dpr.ByTunnel: far}[tt.way]})
+			if tt.way == dpr.AndBack {
+				w.guard(t)
+			}
+			a, b := w.hosts["a"], w.hosts["b"]
+			b.serveDatagramsAt(t, netip.AddrPortFrom(b.Addr4(), onHost.datagram))
+			b.serveDatagramsAt(t, netip.AddrPortFrom(b.Addr6(), onHost.datagram))
+			for _, h := range w.hosts {
+				h.serveAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), port))
+				cfg, both := h.role("b").config(), []netip.Addr{h.Addr4(), h.Addr6()}
+				cfg.Services = []node.Service{
+					{Name: service, Port: port, Addrs: both, Policy: sendTo("b")},
+					{Name: "echo", Proto: dpr.UDP, Port: onHost.datagram, Addrs: both, Policy: sendTo("b"), Check: believed},
+					{Name: "closed", Proto: dpr.UDP, Port: closedPort, Addrs: both, Policy: sendTo("b"), Check: believed},
+				}
+				cfg.AliasPrefixes = everywhere
+				h.open(t, cfg)
+				require.Equal(t, h.datapath(), h.node.Status().Datapath)
+			}
+			a.serveDatagrams(t, closedPort) // so that only b refuses
+			away := w.addAt(t, remote, "away", 102)
+			a.awaitWay(t, "b", tt.way)
+			for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
+				// The path to the second client is narrow, which the server learns from ICMP errors that go to a.
+				for client, size := range map[*lab.Host]int64{w.client: 4 * mebibyte, away: mebibyte} {
+					c := servedBy(t, client, netip.AddrPortFrom(addr, port), "b")
+					before := a.countReceived(t)
+					c.download(t, size)
+					require.Equal(t, tt.way == dpr.AndBack, a.countReceived(t)-before >= size, "whether replies pass the entry host")
+					c.upload(t, size)
+					eventually(t, "long datagrams", func() bool { return echoes(t, client, netip.AddrPortFrom(addr, onHost.datagram), 4000) })
+				}
+				requireRefused(t, w.client, netip.AddrPortFrom(addr, closedPort))
+			}
+		})
+	}
+}
+
+// closedPort is a UDP service's, on which the serving host has no socket.
+const closedPort = 5002
+
+// requireRefused requires that a client gets ICMP's "port unreachable" for a datagram.
+func requireRefused(t *testing.T, client *lab.Host, to netip.AddrPort) {
+	t.Helper()
+	eventually(t, "the port is unreachable", func() bool {
+		c, err := client.DialContext(t.Context(), "udp", to.String())
+		if err != nil {
+			return false
+		}
+		defer c.Close()
+		_ = c.SetDeadline(time.Now().Add(limit / 100))
+		_, _ = c.Write([]byte("?"))
+		_, err = c.Read(make([]byte, 1))
+		return errors.Is(err, unix.ECONNREFUSED)
+	})
+}
+
+// countReceived returns how many bytes the host's interface has received.
+func (h *host) countReceived(t *testing.T) int64 {
+	t.Helper()
+	link, err := h.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	return int64(link.Attrs().Statistics.RxBytes)
+}
+
+// A server without a router refuses datagrams, and their client learns of it.
+func TestUserspacePlainServerRefuses(t *testing.T) {
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		w := newWorld(t, v6, "a", "b")
+		w.userspace = "a"
+		a := w.hosts["a"]
+		a.serveDatagrams(t, closedPort) // so that only b refuses
+		cfg := a.role("").config()
+		cfg.Services = []node.Service{{Name: "closed", Proto: dpr.UDP, Port: closedPort, Policy: sendTo("b"), Check: believed}}
+		cfg.Servers = []node.Server{{ID: "b", Services: map[string][]netip.AddrPort{"closed": {w.hosts["b"].at(plainPort(closedPort))}}}}
+		a.open(t, cfg)
+		requireRefused(t, w.client, a.at(closedPort))
+	})
+}
+
+// Both hosts work with the TUNs of package water. When an owner closes its TUN, Run says so, and the host serves
+// its own clients.
+func TestWatersTUN(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would inherit the TUNs
+		return
+	}
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		w := newWorld(t, v6, "a", "b")
+		w.userspace = "ab"
+		a, b := w.hosts["a"], w.hosts["b"]
+		configure := func(h *host) node.Config {
+			h.serve(t, port)
+			cfg := h.role("b").config()
+			require.NoError(t, h.Do(func() (err error) {
+				cfg.TUN, err = water.New(water.Config{DeviceType: water.TUN})
+				return err
+			}))
+			return cfg
+		}
+		b.open(t, configure(b))
+		before, cfg := dump(t, a.Host), configure(a)
+		require.NoError(t, a.Do(func() (err error) {
+			a.node, err = node.Open(cfg)
+			return err
+		}))
+		ended := make(chan error, 1)
+		go func() { ended <- a.node.Run(t.Context()) }()
+
+		c := servedBy(t, w.client, a.at(port), "b")
+		c.upload(t, 2*mebibyte)
+		c.download(t, 2*mebibyte)
+		require.NoError(t, cfg.TUN.Close())
+		require.ErrorContains(t, <-ended, "the TUN "+cfg.TUN.Name()+" was closed")
+		require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
+		requireReset(t, c)
+		requireSame(t, before, dump(t, a.Host))
+	})
+}
