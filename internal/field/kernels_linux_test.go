@@ -121,7 +121,7 @@ func joinByWireGuard(gateway machine, hosts ...machine) {
 	keys := make([]string, len(all))
 	for i, m := range all {
 		keys[i] = strings.TrimSpace(m.shell(fmt.Sprintf(`ip link add wg0 type wireguard; ip addr add 10.9.0.%d/24 dev wg0
-			wg genkey | wg set wg0 listen-port 51820 private-key /dev/stdin; ip link set wg0 up; wg show wg0 public-key`, m.Addr4().As4()[3])))
+			wg genkey | wg set wg0 listen-port 51820 private-key /dev/fd/0; ip link set wg0 up; wg show wg0 public-key`, m.Addr4().As4()[3])))
 	}
 	for _, m := range all {
 		for i, peer := range all {
