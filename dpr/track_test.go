@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"net/netip"
 	"slices"
 	"testing"
 	"time"
@@ -166,4 +167,19 @@ func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
 		require.Equal(t, dpr.Established, b.only().State, name)
 		require.Equal(t, 1, b.open("h2", "web"), name)
 	}
+}
+
+// After a leap in the sequence numbers, a client's FIN counts once the backend acknowledges it. Nobody could be
+// asked about such a flow, so it would stay for hours.
+func TestFINAfterALeap(t *testing.T) {
+	source, server := netip.MustParseAddr("198.51.100.1"), netip.MustParseAddrPort("198.51.100.9:8080")
+	b := newBench(t, dpr.Config{MaxFlows: 100, NAT: dpr.NAT{Sources: []netip.Addr{source}}})
+	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Servers: map[string][]netip.AddrPort{"web": {server}}}}))
+	b.choose("h2")
+	b.connect()
+	const end = 4 * endWindow
+	b.send(tcp(ack, end, 100), tcp(ack|dprtest.FIN, end+100, 0))
+	require.Equal(t, dpr.Established, b.only().State, "both may be forged")
+	b.send(dprtest.TCP(server, b.only().Inner.Client, dprtest.Options{Flags: ack | dprtest.FIN, Ack: end + 101}))
+	require.Equal(t, dpr.Closing, b.only().State)
 }

@@ -30,6 +30,7 @@ type cluster struct {
 	ahead   time.Duration // offset of the clock for routers that start now
 
 	gossip     bool // instead of broadcast reports
+	userspace  bool // instead of the BPF datapath
 	containers bool // whether servers run in containers
 	boxes      int  // number of containers so far
 
@@ -43,7 +44,7 @@ type cluster struct {
 // nothing is left behind.
 func newCluster(ctx context.Context, o *options, e *event) (*cluster, error) {
 	hosts := cmp.Or(e.hosts, 4)
-	c := &cluster{world: world{ctx: ctx}, gossip: o.gossip, containers: o.containers, hosts: make([]*host, hosts)}
+	c := &cluster{world: world{ctx: ctx}, gossip: o.gossip, userspace: o.userspace, containers: o.containers, hosts: make([]*host, hosts)}
 	c.forwarder = make([]*child, hosts)
 	family, network := 0, byte(0)
 	if o.ipv6 {
@@ -186,6 +187,9 @@ func (c *cluster) boot(i int) error {
 // router returns the role of the i-th host's router.
 func (c *cluster) router(i int) *routerRole {
 	r := &routerRole{ID: c.hosts[i].Name(), Addr: c.nodes[i], Dialled: c.addrs[i : i+1], Spread: true, Pin: c.pin(i), Ahead: c.ahead, Gossip: c.gossip}
+	if c.userspace {
+		r.User = &userRouter{}
+	}
 	for _, a := range c.nodes {
 		r.Peers = append(r.Peers, netip.AddrPortFrom(a, reportPort))
 	}

@@ -19,6 +19,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -42,6 +43,7 @@ type options struct {
 	events                   string
 	ipv6, short              bool
 	gossip, containers       bool
+	userspace                bool
 	json, doc                string
 }
 
@@ -72,6 +74,12 @@ func parseOptions() *options {
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
+	flag.Func("datapath", "for the faults, bpf (the default) or userspace", func(name string) error {
+		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
+			return errors.New("give bpf or userspace")
+		}
+		return nil
+	})
 	flag.BoolVar(&o.short, "short", false, "run fewer faults or web clusters, with fewer connections and in less time")
 	flag.StringVar(&o.json, "json", "", "write the report as JSON to this file")
 	flag.StringVar(&o.doc, "doc", "", "write the report into its section of this document")
