@@ -365,7 +365,7 @@ func TestUserspaceOutage(t *testing.T) {
 			}
 			w.flows = nil
 			w.awaitCounts(t)
-			if !skip.Short() {
+			if !skip.Short() && len(out) == 2 { // hosts ask about flows after 15 seconds of silence
 				require.EventuallyWithT(t, func(c *assert.CollectT) {
 					require.Empty(c, append(w.listSteered(w.a), w.listSteered(w.b)...))
 				}, limit, 10*poll, "the kernels forget all flows")

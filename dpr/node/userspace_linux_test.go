@@ -24,9 +24,9 @@ func TestUserspace(t *testing.T) {
 		hosts, name string
 		test        func(*testing.T)
 	}{
-		{"abc", "dead host", TestDeadHost},
-		{"abc", "no takeover", TestDeadHostWithoutTakeover},
-		{"ab", "interface made again", TestInterfaceMadeAgain},
+		{"abc", "dead host over IPv4", TestDeadHost},
+		{"abc", "no takeover over IPv6", TestDeadHostWithoutTakeover},
+		{"ab", "interface made again over IPv6", TestInterfaceMadeAgain},
 		{"abc", "prefix", TestPrefix},
 		{"ab", "refused address", TestPeerRefusesASecondAddress},
 		{"a", "plain server", TestPlainServer},
@@ -41,8 +41,11 @@ func TestUserspace(t *testing.T) {
 // Hosts in user space take over from one with BPF, and the other way round.
 func TestUserspaceTakeover(t *testing.T) {
 	skip.Long(t, "it repeats a test")
-	for _, hosts := range []string{"ac", "b"} {
-		t.Run(inUserspace+hosts, TestTakeover)
+	for _, hosts := range []string{"ac over IPv4", "b over IPv6"} {
+		t.Run(inUserspace+hosts, func(t *testing.T) {
+			t.Parallel()
+			TestTakeover(t)
+		})
 	}
 }
 

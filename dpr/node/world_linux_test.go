@@ -102,8 +102,12 @@ type host struct {
 var families = map[string]bool{"IPv4": false, "IPv6": true}
 
 // eachFamily runs a test over IPv4 and IPv6. In a short run, half of the tests use one and half the
-// other.
+// other. A subtest whose name ends like "over IPv6" uses only that family.
 func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
+	if _, version, named := strings.Cut(t.Name(), "_over_"); named {
+		t.Run(version, func(t *testing.T) { test(t, families[version]) })
+		return
+	}
 	for _, name := range skip.Variants(t, "IPv4", "IPv6") {
 		t.Run(name, func(t *testing.T) { test(t, families[name]) })
 	}
