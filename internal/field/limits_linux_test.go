@@ -126,6 +126,8 @@ func actAsProxy(s *site) {
 	total := 120_000
 	if s.control {
 		total /= 10 // without routers, no two of them compete for a port
+	} else if s.datapath == userspace {
+		total = 70_000 // each costs more there, and this is still more than there are ports
 	}
 	for _, number := range []int{1, 3, 4} {
 		s.awaitRedirect(s.host(number))
