@@ -47,7 +47,8 @@ var situations = []situation{
 		name: "many-routes", heavy: true,
 		arrange: func(s *site) {
 			s.useDefaultTables()
-			s.host(1).shell(`awk 'BEGIN {for (i = 0; i < 500000; i++)
+			routes := map[bool]string{false: "500000", true: "50000"}[s.control] // they matter only to a router
+			s.host(1).shell(`awk 'BEGIN {for (i = 0; i < ` + routes + `; i++)
 				printf "route add %d.%d.%d.0/24 via 198.51.100.254\n", 20 + int(i / 65536), int(i / 256) % 256, i % 256}' | ip -batch -`)
 			s.host(1).shellInBackground("while :; do for do in add del; do ip route $do 30.0.0.0/24 via 198.51.100.254; sleep .1; done; done")
 		},
