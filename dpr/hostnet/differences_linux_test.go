@@ -24,7 +24,9 @@ var differences = []difference{
 		"malformed packets",
 		"The engine checks all headers, and drops what is wrong. The programs read only what names a flow, and leave the rest to the stack that gets the packet.",
 		func(x *trial) bool {
-			if _, hasEnds := endsOf(x.packet); x.invalid == header.OK {
+			datagram, _ := x.datagramIn(x.in)
+			isCutShort := datagram != nil && len(datagram) <= gueLen
+			if _, hasEnds := endsOf(x.packet); x.invalid == header.OK && !isCutShort {
 				return x.hdr.IsICMPError() && !hasEnds && x.ignored(x.engine)
 			}
 			return len(x.engine) == 0

@@ -62,8 +62,8 @@ func FuzzDifferential(f *testing.F) {
 		}
 	}
 	f.Fuzz(func(t *testing.T, b []byte, chosen uint8, outer bool) {
-		if canRun(b) {
-			sites[map[bool]int{true: 1}[outer]].fuzz(t, b, chosen, tally{})
+		if s := sites[map[bool]int{true: 1}[outer]]; canRun(b) && !s.isCongested(b) {
+			s.fuzz(t, b, chosen, tally{})
 		}
 	})
 }
@@ -74,6 +74,13 @@ func (s *site) fuzz(t *testing.T, b []byte, chosen uint8, seen tally) {
 	begin, proceed := s.flowsOfAllKinds(map[bool]int{true: 1}[b[0]>>4 == 6], c.chosen)
 	c.setUp, c.packets = begin, append([][]byte{b, mended(b)}, proceed...)
 	s.play(t, c, seen)
+}
+
+// isCongested reports whether a router has marked a datagram of the tunnel. Only a real socket would tell the uplink.
+func (s *site) isCongested(b []byte) bool {
+	var h header.Packet
+	datagram, _ := s.datagramIn(b)
+	return datagram != nil && h.Parse(b) == header.OK && h.TOS&3 == 3
 }
 
 // canRun reports whether the kernel takes a packet for a test run.
