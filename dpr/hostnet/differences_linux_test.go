@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/subnet"
@@ -141,6 +140,26 @@ var differences = []difference{
 		},
 	},
 	{
+		"entries for strays",
+		"A segment of an unknown connection may need an entry, so that the stack's reset reaches the client. The engine makes one only if the " +
+			"address changes, which spares the kernel a claim. Until that reset, its entry also keeps a SYN here.",
+		func(x *trial) bool {
+			known := map[ends]bool{}
+			for _, b := range append(slices.Clone(x.before), x.in) {
+				var h header.Packet
+				e, _ := endsOf(x.inner(b))
+				if h.Parse(x.inner(b)) != header.OK || h.Proto != header.ProtoTCP || e.from != x.hdr.Source() {
+					continue
+				}
+				if !known[e] && h.TCPFlags&(header.SYN|header.RST) == 0 {
+					return x.hdr.Proto == header.ProtoTCP && x.differInEnds()
+				}
+				known[e] = true
+			}
+			return false
+		},
+	},
+	{
 		"padding",
 		"The engine removes what follows the IP packet in its frame. The programs leave that to the stack.",
 		func(x *trial) bool {
@@ -170,14 +189,24 @@ var differences = []difference{
 	},
 }
 
+// differInEnds reports whether the hosts disagree about a packet's flow, and not only about other bytes.
+func (x *trial) differInEnds() bool {
+	if len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
+		return true
+	}
+	a, _ := endsOf(x.engine[0].packet())
+	b, _ := endsOf(x.bpf[0].packet())
+	return a.from != b.from && a.to == b.to
+}
+
 // bothTo reports whether each host has sent one packet, to a place.
 func (x *trial) bothTo(p place) bool {
 	return len(x.engine) == 1 && len(x.bpf) == 1 && x.engine[0].to == p && x.bpf[0].to == p
 }
 
-// unchanged reports whether a host has let the packet go where it would have gone without carom.
+// unchanged reports whether a host has let the packet go where it would have gone without carom, with or without padding.
 func (x *trial) unchanged(sent []sending) bool {
-	return len(sent) == 1 && sent[0].to == map[bool]place{false: toStack, true: toNetwork}[x.leaves(x.in)] && dprtest.Diff(x.packet, sent[0].b) == ""
+	return len(sent) == 1 && sent[0].to == map[bool]place{false: toStack, true: toNetwork}[x.leaves(x.in)] && bytes.HasPrefix(x.packet, sent[0].b)
 }
 
 // ignored reports whether a host has taken the packet for none of its business.

@@ -136,7 +136,7 @@ func (d *dialogue) proceed() {
 		d.ask(in[order[0]], in[order[1]], in[order[2]])
 		d.answer(out[order[0]], out[order[1]], out[order[2]])
 	}
-	router := d.client.Addr().Next()
+	router := d.see(map[bool]int{true: 1}[d.client.Addr().Is6()]).client.Addr().Next()
 	for _, quote := range []int{dprtest.ShortQuote, dprtest.LongQuote} {
 		d.ask(dprtest.TooBig(router, dprtest.TCP(d.web, d.client, data), 1280, quote),
 			dprtest.PortUnreachable(d.client.Addr(), dprtest.UDP(d.game, d.client, data), quote))
@@ -165,6 +165,10 @@ func (s *site) scripts(family int) (all []script) {
 		add("limits", false, (*dialogue).reachLimits)
 		add("strays", false, (*dialogue).stray)
 	}
+	member := s.newDialogue(role{frontend: peerAddrs(linked)[family], server: addrs(s.host)[family]}, withPort(s.see(family).peer[dpr.ByTunnel], 40000))
+	member.begin()
+	member.proceed()
+	all = append(all, script{name: "a peer as the client", packets: member.packets})
 	return slices.Concat(all, s.collisions(family), s.probes(family), s.oddities(family))
 }
 
@@ -268,7 +272,10 @@ func (s *site) oddities(family int) (all []script) {
 	list = append(list, dprtest.UDP(peer, own, dprtest.Options{Payload: flagged}))
 	begin, _ := s.flowsOfAllKinds(family, back)
 	early := [][]byte{dprtest.TCP(at.client, at.own, syn), dprtest.TCP(at.client, at.own, dprtest.Options{Flags: ackFlag, Seq: 1 << 20})}
-	return append(all, script{name: "far from the SYN", chosen: linked, packets: early}, script{name: "oddities", chosen: back, fragile: true, setUp: begin, packets: list})
+	gone := netip.AddrPortFrom(takenOver[family], port)
+	stray := [][]byte{dprtest.TCP(at.client, gone, data), dprtest.TCP(at.client, gone, syn)}
+	return append(all, script{name: "far from the SYN", chosen: linked, packets: early}, script{name: "a SYN after a stray", chosen: linked, packets: stray},
+		script{name: "oddities", chosen: back, fragile: true, setUp: begin, packets: list})
 }
 
 // flowsOfAllKinds returns packets that begin flows of one client at several frontends, and others that continue them.

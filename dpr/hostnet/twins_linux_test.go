@@ -313,7 +313,9 @@ func (h bpfHost) giveBack(t *testing.T, b []byte) {
 	h.site.setAge(time.Second)
 	defer h.site.Beat()
 	verdict, out := h.site.run(t, h.site.datapath.objects.Ingress, b)
-	h.note(verdict, out, false)
+	if !strings.Contains(verdict, "captured") { // returned drops it
+		h.note(verdict, out, false)
+	}
 }
 
 // note records where a program has sent a packet.
