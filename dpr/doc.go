@@ -9,9 +9,9 @@
 // rewrites packets. It does no I/O, starts no goroutine and reads no clock, so it can be
 // tested and simulated like a function. A [Router] is the loop around it: it reads batches
 // from devices, lets the engine decide, and writes the packets where the verdicts say. A
-// [Device] is where packets come from and go to: a TUN (package dpr/tun), an uplink to the
-// peers (dpr/gue), an in-memory link (dpr/dprtest), or anything that carries one packet per
-// call ([FromReadWriter]).
+// [Device] is where packets come from and go to: a TUN (package dpr/tun), raw sockets
+// (dpr/raw), an uplink to the peers (dpr/gue), an in-memory link (dpr/dprtest), or anything that
+// carries one packet per call ([FromReadWriter]).
 //
 // Package dpr/node wires all of this for the usual case.
 //
@@ -32,17 +32,29 @@
 // packet belongs to no flow that this host knows, and goes to the local stack, which
 // answers with a reset.
 //
-// A packet from an uplink was redirected by a peer. It is served here and never redirected
-// again, so no packet can loop. From an uplink, only packets for a service's own addresses
-// and ports are accepted, so the tunnel is no way around the host's firewall.
+// A packet from an uplink, or for a peer's address, was redirected by a peer. It is served here
+// and never redirected again, so no packet can loop. From an uplink, only packets for a service's
+// own addresses and ports are accepted, so the tunnel is no way around the host's firewall.
 //
-// In the source, a packet passes these stages, and none calls an earlier one:
+// # Translation
 //
-//	process.go  batch     parses packets and looks up their flows
+// A redirected flow gets this host's address in place of the one that was dialled (see
+// [Counterpart]), and another client port if its own is taken, so that the server sees a connection
+// like any other. The server's replies must pass the engine, too, which puts the dialled address
+// back. Flows to servers without a router get both addresses replaced (see [NAT]). The engine corrects
+// checksums, lowers the MSS to what a tunnel carries, and translates fragments and ICMP errors with
+// their flows (RFC 3022, RFC 5508).
+//
+// # The source
+//
+// A packet passes these stages, and none calls an earlier one:
+//
+//	process.go  batch     parses packets and looks up their flows; predict.go is its fast path
 //	decide.go   decider   packets for a service; asks the policy about new flows
-//	follow.go   follower  or else: servers' answers, ICMP errors, fragments
+//	serve.go              those that this host serves; nat.go gives them their inner ends
+//	follow.go   follower  or else: servers' replies, ICMP errors, fragments
 //	track.go    tracker   updates the flow's state
-//	send.go     sender    gives the verdict, and rewrites the packet
+//	send.go     sender    gives the verdict; translate.go rewrites the packet
 //
 // All of them read services and peers from a view (view.go).
 //

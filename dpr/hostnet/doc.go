@@ -1,4 +1,4 @@
-// Package hostnet is the kernel's side of a router. Its BPF programs bring new flows to the
+// Package hostnet is the datapath in the kernel. Its BPF programs bring new flows to the
 // engine through a TUN interface, carry the flows that the engine hands over, and let this
 // host's servers answer for its peers.
 //

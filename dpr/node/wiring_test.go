@@ -65,7 +65,7 @@ func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 func (s *stub) node(t *testing.T) *Node { return s.nodeWith(t, smallConfig()) }
 
 func (s *stub) nodeWith(t *testing.T, cfg Config) *Node {
-	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1024
+	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 4*maxQuestions
 	n, err := assemble(cfg, Host{
 		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
