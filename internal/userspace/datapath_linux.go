@@ -261,6 +261,7 @@ func (d *Datapath) Run(ctx context.Context) error {
 
 // claimAgain tells the kernel about all flows after its tables were removed.
 func (d *Datapath) claimAgain() {
+	d.journal.flush()
 	tracking.Of(d.Engine).ClaimAll()
 	d.journal.claimPending()
 }
@@ -297,7 +298,10 @@ func (d *Datapath) enterConnections() error {
 }
 
 // Beat implements datapath.Datapath.
-func (d *Datapath) Beat() { d.kernel.Beat() }
+func (d *Datapath) Beat() {
+	d.journal.flush()
+	d.kernel.Beat()
+}
 
 // SendProbe implements datapath.Datapath.
 func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
@@ -370,6 +374,7 @@ func (d *Datapath) Close() error {
 			time.Sleep(lastResets)
 		}
 	}
+	d.journal.flush()
 	return errors.Join(d.kernel.Release(keep), d.raw.Close(), d.sockets.Close())
 }
 

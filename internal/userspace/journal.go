@@ -57,6 +57,12 @@ type journal struct {
 	holds       atomic.Pointer[map[netip.Addr]time.Time]
 	anyPending  atomic.Bool
 
+	// leaving is the flow that was released last, if the kernel still has it. A client that uses its port again ends a
+	// flow and begins the same one. The kernel keeps deleted tuples for a second, and refuses to add more once many
+	// are alike.
+	leavingMu sync.Mutex
+	leaving   tracking.Carried
+
 	mu sync.Mutex
 	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
 	pending map[flowID]inherited
@@ -100,6 +106,9 @@ func idOf(f *tracking.Carried) flowID {
 
 // Claim implements tracking.Steering.
 func (j *journal) Claim(f tracking.Carried) bool {
+	if j.replaceLeaving(tracking.Carried{}, f) {
+		return true
+	}
 	if !f.Inner.Client.IsValid() {
 		return j.add(idOf(&f), inherited{value: redirectedTuple | (*j.peers.Load())[f.Peer]})
 	}
@@ -114,7 +123,23 @@ func (j *journal) add(id flowID, f inherited) bool {
 }
 
 // Release implements tracking.Steering.
-func (j *journal) Release(f tracking.Carried) { j.remove(idOf(&f), f.Inner) }
+func (j *journal) Release(f tracking.Carried) { j.replaceLeaving(f, tracking.Carried{}) }
+
+// flush completes the last Release.
+func (j *journal) flush() { j.Release(tracking.Carried{}) }
+
+// replaceLeaving removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
+func (j *journal) replaceLeaving(next, wanted tracking.Carried) (kept bool) {
+	j.leavingMu.Lock()
+	defer j.leavingMu.Unlock()
+	if f := &j.leaving; f.Client.IsValid() {
+		if kept = *f == wanted; !kept {
+			j.remove(idOf(f), f.Inner)
+		}
+	}
+	j.leaving = next
+	return kept
+}
 
 func (j *journal) remove(id flowID, inner dpr.Ends) {
 	j.kernel.Delete(id.request())
@@ -357,6 +382,7 @@ func (d device) isReady(p *dpr.Packet) bool {
 
 // Write leaves out the kernel's copies of FINs and resets, whose originals have gone on.
 func (d device) Write(pkts []dpr.Packet) (int, error) {
+	d.journal.flush() // or the replies of a new flow with the same ends would be steered
 	n := keep(pkts, func(p *dpr.Packet) bool {
 		var h header.Packet
 		return p.Verdict != dpr.Pass || h.Parse(p.Bytes()) != header.OK || h.Fragment || h.TCPFlags&(header.FIN|header.RST) == 0
