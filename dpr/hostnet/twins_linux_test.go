@@ -115,6 +115,9 @@ func (s *site) leaves(b []byte) bool {
 
 // addrsIn returns the addresses of an IP header, whatever else is wrong with the packet.
 func addrsIn(b []byte) (src, dst netip.Addr) {
+	if len(b) < header.IPv6Len { // it may be cut short
+		b = slices.Concat(b, make([]byte, header.IPv6Len))
+	}
 	if b[0]>>4 == 6 {
 		return netip.AddrFrom16([16]byte(b[8:])), netip.AddrFrom16([16]byte(b[24:]))
 	}
