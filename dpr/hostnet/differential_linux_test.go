@@ -295,7 +295,7 @@ func (r *renamer) handle(t *testing.T, b []byte, partial bool) []sending {
 			continue
 		}
 		changed := s.to == toStack && inner.to.Port() == outer.to.Port() && inner.from.Port() != outer.from.Port() && r.site.isOwn(inner.to.Addr())
-		if hasPorts && (changed || inner.to != outer.to && slices.Contains(backends, inner.to) && inner.to != outer.from) {
+		if hasPorts && (changed || inner.to != outer.to && slices.Contains(backends, inner.to) && inner != outer.turned()) {
 			r.learn(inner, alias(outer.from, outer.to))
 		}
 		if port, known := r.aliases[inner]; known {
