@@ -1,6 +1,9 @@
 package flowtable
 
-import "unsafe"
+import (
+	"slices"
+	"unsafe"
+)
 
 // A Shard is a locked part of a table. Call its methods only between Table.Lock and Unlock,
 // with hashes of this shard.
@@ -104,13 +107,22 @@ func (t *Table) claim() bool {
 
 // evict removes the first entry that may be evicted, and keeps its room claimed.
 func (s *Shard) evict() bool {
-	for _, c := range s.table.evict {
-		if i := s.entries[s.ring(c)].succ; i != s.ring(c) {
-			s.remove(&s.entries[i], Evicted)
+	for _, c := range s.table.flooding {
+		if s.Fills(c) && s.evictFrom(c) {
 			return true
 		}
 	}
-	return false
+	return slices.ContainsFunc(s.table.evict, s.evictFrom)
+}
+
+// evictFrom removes the oldest entry of a class, if there is one.
+func (s *Shard) evictFrom(c Class) bool {
+	i := s.entries[s.ring(c)].succ
+	if i == s.ring(c) {
+		return false
+	}
+	s.remove(&s.entries[i], Evicted)
+	return true
 }
 
 // take returns an unused entry: the one that was freed last, which is most likely still in

@@ -55,6 +55,8 @@ type Config struct {
 	// full: first all of the first class, the oldest first, and so on. Default: none, so a
 	// full table takes no new flows.
 	Evict []Class
+	// Flooding lists classes of Evict that go before all others while they fill half of the table.
+	Flooding []Class
 	// OnRemove, if not nil, is called for each entry just before it leaves the table. It
 	// runs under the shard's lock and must not call back into the table, except for Twin.
 	OnRemove func(*Entry, Cause)
@@ -95,6 +97,7 @@ type Table struct {
 	timeouts [Classes]atomic.Int32 // milliseconds
 	grains   [Classes]atomic.Int32 // shortest time between touches that have an effect, in milliseconds
 	evict    []Class
+	flooding []Class
 	onRemove func(*Entry, Cause)
 	renew    func(*Entry) (Class, bool)
 	slab     slab
@@ -126,6 +129,7 @@ func New(cfg Config) (*Table, error) {
 		shards:   make([]Shard, cfg.Shards),
 		max:      int64(cfg.MaxFlows),
 		evict:    slices.Clone(cfg.Evict),
+		flooding: slices.Clone(cfg.Flooding),
 		onRemove: cfg.OnRemove,
 		renew:    cfg.Renew,
 	}
@@ -174,6 +178,9 @@ func (cfg *Config) validate() error {
 		if d < 0 || d > MaxTimeout {
 			return fmt.Errorf("flowtable: Timeouts[%d] is %v; it must be 0 to %v", c, d, MaxTimeout)
 		}
+	}
+	if slices.ContainsFunc(cfg.Flooding, func(c Class) bool { return !slices.Contains(cfg.Evict, c) }) {
+		return errors.New("flowtable: Flooding names a class that Evict lacks")
 	}
 	for i, c := range cfg.Evict {
 		if c >= Classes {
