@@ -420,7 +420,7 @@ func TestUserspaceLosses(t *testing.T) {
 			for _, c := range conns {
 				require.NoError(t, errors.Join(c.SetKeepAlive(false), c.SetDeadline(time.Now().Add(limit)), c.echo()))
 			}
-			time.Sleep(2 * period) // for the last ACKs
+			time.Sleep(2500 * time.Millisecond) // until they are confirmed; a routine question would end them silently
 			tt.lose(t, w, w.hosts[tt.host])
 			if tt.survives {
 				require.NoError(t, errors.Join(conns[0].echo(), conns[1].echo()))

@@ -97,7 +97,11 @@ func findRestarted(before, now []loadinfo.Member) (list []loadinfo.Member) {
 func (n *Node) resetForgotten(ctx context.Context, m loadinfo.Member) {
 	flows := n.confirmer.listRedirected()[tracking.Of(n.engine).PeerID(m.ID)] // before routine questions remove some
 	if pause(ctx, 4*joinPeriods*n.cfg.Period); ctx.Err() == nil {
-		n.provoker.provoke(n.confirmer.findGone(ctx, &m, flows))
+		gone := n.confirmer.findGone(ctx, &m, flows)
+		n.provoker.provoke(gone)
+		if pause(ctx, n.cfg.patience()); ctx.Err() == nil { // it may have held them for longer
+			n.provoker.provoke(gone)
+		}
 	}
 }
 

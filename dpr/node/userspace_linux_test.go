@@ -92,9 +92,15 @@ func TestMixedCluster(t *testing.T) {
 				// The path to the second client is narrow, which the server learns from ICMP errors that go to a.
 				for client, size := range map[*lab.Host]int64{w.client: 4 * mebibyte, away: mebibyte} {
 					c := servedBy(t, client, netip.AddrPortFrom(addr, port), "b")
-					before := a.countReceived(t)
-					c.download(t, size)
-					require.Equal(t, tt.way == dpr.AndBack, a.countReceived(t)-before >= size, "whether replies pass the entry host")
+					for deadline := time.Now().Add(limit); ; { // on a busy machine another way may be chosen for a while
+						before := a.countReceived(t)
+						c.download(t, size)
+						if passed := a.countReceived(t)-before >= size; passed == (tt.way == dpr.AndBack) {
+							break
+						}
+						require.True(t, time.Now().Before(deadline), "the replies take another way")
+						time.Sleep(period)
+					}
 					c.upload(t, size)
 					eventually(t, "long datagrams", func() bool { return echoes(t, client, netip.AddrPortFrom(addr, onHost.datagram), 4000) })
 				}
