@@ -46,7 +46,7 @@ type collisions struct {
 func (v collisions) situation() situation {
 	return situation{name: "collisions-" + v.name, noNAT: true, manual: true, play: v.play, arrange: func(s *site) {
 		s.serveOnlyAt(s.host(2))
-		s.configureAll("max_flows", "32768")
+		s.configureAll("max_flows", fmt.Sprint(s.countForged()*11/10))
 		s.configureAll("peers", "[198.51.100.1, 198.51.100.2, 198.51.100.3]")
 		if v.arrange != nil {
 			v.arrange(s)
@@ -62,6 +62,15 @@ func (v collisions) situation() situation {
 		s.client.completeChecksums("eth0")
 		s.nat.completeChecksums("eth1")
 	}}
+}
+
+// countForged returns how many SYNs a flood has. They nearly fill the tables, and are more than a server queues. A
+// router in user space that lacks the processor time for them loses real packets, too.
+func (s *site) countForged() int {
+	if s.datapath == userspace {
+		return 10_000
+	}
+	return 30_000
 }
 
 func dialByIPv6(s *site) {
@@ -101,7 +110,7 @@ func (v collisions) play(s *site) {
 	if v.flood {
 		flooded := make(chan error, 1)
 		go func() {
-			flooded <- s.flood(30_000, func(i int) []byte { return forgePacket(header.ProtoTCP, forgeSource(i), s.hosts[i%2]) })
+			flooded <- s.flood(s.countForged(), func(i int) []byte { return forgePacket(header.ProtoTCP, forgeSource(i), s.hosts[i%2]) })
 		}()
 		for port := 24000; len(flooded) == 0 && port < 24600; port += 100 {
 			time.Sleep(500 * time.Millisecond) // so that they meet tables that are more and more full
