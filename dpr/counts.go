@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -178,5 +177,9 @@ func (e control) Served(service string) tracking.Sockets {
 
 // Lasting returns the number of flows in the table that cannot be evicted.
 func (e control) Lasting() int {
-	return e.table.Count(flowtable.Class(Established)) + e.table.Count(flowtable.Class(UDPFlow))
+	sum := e.table.Len()
+	for _, class := range e.cfg.evictionOrder() {
+		sum -= e.table.Count(class)
+	}
+	return max(sum, 0)
 }

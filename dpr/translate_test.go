@@ -310,6 +310,19 @@ func TestTranslationWithAFullTable(t *testing.T) {
 	x.requireEmpty(forgotten)
 }
 
+// A client may close its side long before its download ends.
+func TestFullTableKeepsHalfClosedConnections(t *testing.T) {
+	x := newTranslator(t, dpr.Config{MaxFlows: 1}, true)
+	c := x.dial(byLink, clientPort(1)).accept()
+	c.exchange()
+	c.client(finAck, 0)
+	for port := 2; port < 100; port++ {
+		late := x.plan(byLink, clientPort(port))
+		require.Equal(t, dpr.Drop, late.inject(dprtest.TCP(late.outer.Client, late.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
+	}
+	c.server(ack, 100)
+}
+
 // Floods of SYNs and of datagrams take neither the entries of connections, nor the room for new ones.
 func TestFloodsLeaveRoomForTranslation(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2)) // with more shards, some of so small a table have nothing to evict
