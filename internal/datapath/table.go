@@ -86,7 +86,7 @@ func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ erro
 func (t *Table) Stats() (Stats, error) {
 	e := t.Engine.Stats()
 	return Stats{
-		Carried: e.Verdicts[dpr.Forward],
+		Carried:  e.Verdicts[dpr.Forward],
 		PeerGone: e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
 	}, nil
 }
