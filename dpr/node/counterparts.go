@@ -26,12 +26,6 @@ func reportOf(m *loadinfo.Member, service string) *loadinfo.ServiceReport {
 	return nil
 }
 
-// offers reports whether a member offers a service at an address.
-func offers(m *loadinfo.Member, service string, a netip.Addr) bool {
-	report := reportOf(m, service)
-	return report != nil && slices.Contains(report.Frontends, a)
-}
-
 // counterparts pairs a peer's addresses with this host's.
 func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpart) {
 	for i := range s.Services {

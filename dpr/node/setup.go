@@ -42,11 +42,6 @@ func (s *setup) dialledAt(a netip.Addr) bool {
 	return slices.ContainsFunc(s.Services, func(s Service) bool { return slices.Contains(s.Addrs, a) })
 }
 
-// sharesPort reports whether the service has a port of a range.
-func (s *Service) sharesPort(proto dpr.Proto, port, portEnd uint16) bool {
-	return s.Proto == proto && max(s.Port, port) <= min(max(s.Port, s.PortEnd), max(port, portEnd))
-}
-
 func (s *Service) endpoints() dpr.Service {
 	return dpr.Service{
 		Name: s.Name, Proto: s.Proto, Port: s.Port, PortEnd: s.PortEnd,
