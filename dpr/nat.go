@@ -254,7 +254,7 @@ func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
 func (e *Engine) describe(entry *flowtable.Entry) tracking.Carried {
 	v := e.view.Load()
 	outer := v.outerEnds(&entry.Key)
-	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(entry.Peer())}
+	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(entry.Peer()), Probe: entry.Flags()&probe != 0}
 	if isUDP(FlowState(entry.Class())) {
 		f.Proto = UDP
 	}

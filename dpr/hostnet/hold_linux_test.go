@@ -264,8 +264,9 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		send(t, w.client, dprtest.TCP(netip.AddrPortFrom(w.client.Addr4(), 1), to, data))
 		require.Eventually(t, func() bool { return a.held(t) == 1 }, limit, time.Millisecond)
 	}
-	finish(t, c)                                         // otherwise its server would never learn of the end
-	require.NoError(t, a.net.setServices(services(w.a))) // the address is given back
+	finish(t, c)                                                       // otherwise its server would never learn of the end
+	require.NoError(t, a.net.setServices(at(w.a, []netip.Addr{dead}))) // this router takes it over, too
+	require.NoError(t, a.net.setServices(services(w.a)))               // the address is given back
 	require.Empty(t, a.net.datapath.counterparts)
 }
 

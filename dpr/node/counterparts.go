@@ -36,7 +36,8 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 		}
 		ours := n.failover.own.frontends(service.Addrs)
 		for _, a := range report.Frontends {
-			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok {
+			mayClaim := slices.Contains(m.Dialled, a) // see believe
+			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok && mayClaim {
 				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Own: own})
 			}
 		}

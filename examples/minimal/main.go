@@ -1,5 +1,6 @@
 // Command minimal is a whole cluster host: a web server, and a router in user space on a TUN of
 // songgao/water. It needs CAP_NET_ADMIN, CAP_NET_RAW and the right to use port 80, and no set-up.
+// It ends only when killed, and leaves its rules for the next start; "carom remove" removes them.
 // Give each host the same key (openssl rand -hex 32), its own address, and some of the others:
 //
 //	CAROM_KEY=... minimal 10.0.0.1 10.0.0.2 10.0.0.3

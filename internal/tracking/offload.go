@@ -76,6 +76,8 @@ type Carried struct {
 	Mark uint32
 	// Inner has the ends that the server sees. Only the serving host knows them.
 	Inner Ends
+	// Probe says that the flow is only a peer's test of the path.
+	Probe bool
 }
 
 // Sockets are the counts of this host's own sockets of a service, as kept by the kernel or

@@ -1,8 +1,10 @@
 package userspace
 
 import (
+	"maps"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -53,4 +55,25 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	j.Release(f)
 	j.flush()
 	require.Empty(t, kernel.has)
+}
+
+func (c *countingTuples) All() (map[steer.Tuple]uint32, error) { return maps.Clone(c.has), nil }
+
+// The next router would report them to their senders as open connections.
+func TestProbesAreNotInherited(t *testing.T) {
+	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+	first, dialled := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
+	for port, isProbe := range map[uint16]bool{4097: true, 40000: false} {
+		client := netip.AddrPortFrom(dialled.Addr(), port)
+		require.True(t, first.Claim(tracking.Carried{
+			Proto: dpr.TCP, Client: client, Dialled: dialled, Probe: isProbe,
+			Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+		}))
+	}
+	next := newJournal(kernel, nil, nil)
+	require.NoError(t, next.load(time.Now()))
+	inherited := next.pendingAt([]netip.Addr{dialled.Addr()})
+	require.Len(t, inherited, 1)
+	require.EqualValues(t, 40000, inherited[0].Client.Port())
+	require.Len(t, kernel.has, 2)
 }
