@@ -32,6 +32,9 @@ const (
 	// pendingTime is how long the flows of an earlier router wait for their peers to be heard from. By then these
 	// have given them up.
 	pendingTime = 30 * time.Second
+	// handshakeTime is how long a SYN waits for its flow. It may repeat one that the flow's server is answering, and
+	// a client that gets SYN-ACKs from two sockets may be reset. Later the peer is probably gone.
+	handshakeTime = 10 * time.Second
 	// maxHeld limits the connections that are remembered during holds.
 	maxHeld = 1 << 16
 )
@@ -56,6 +59,7 @@ type journal struct {
 	serial      atomic.Uint32
 	peers       atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
 	holds       atomic.Pointer[map[netip.Addr]time.Time]
+	loaded      time.Time // when pending was read
 	anyPending  atomic.Bool
 
 	// leaving is the flow that was released last, if the kernel still has it. A client that uses its port again ends a
@@ -68,7 +72,6 @@ type journal struct {
 	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
 	pending map[flowID]inherited
 	replies map[steer.Tuple]bool // the servers' tuples of those that are translated
-	giveUp  time.Time
 	held    map[dpr.Ends]bool
 }
 
@@ -245,7 +248,7 @@ func (j *journal) load(now time.Time) error {
 	for t := range all {
 		j.kernel.Delete(t)
 	}
-	j.giveUp = now.Add(pendingTime)
+	j.loaded = now
 	j.anyPending.Store(len(j.pending) > 0)
 	return nil
 }
@@ -281,7 +284,7 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 			f.Peer = byHash[was.value&^kindBits]
 		}
 		hasServer := f.Peer != 0 || was.isServedHere(id)
-		if entered := hasServer && tracking.Of(e).Enter(&f, now); entered || now.After(j.giveUp) {
+		if entered := hasServer && tracking.Of(e).Enter(&f, now); entered || now.Sub(j.loaded) > pendingTime {
 			j.settle(id, entered)
 		}
 	}
@@ -379,7 +382,7 @@ func (d device) isReady(p *dpr.Packet) bool {
 		return true
 	}
 	id := flowID{dpr.Proto(h.Proto), dpr.Ends{Client: h.Source(), Frontend: h.Destination()}}
-	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN { // the client has moved on
+	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN && time.Since(d.journal.loaded) > handshakeTime {
 		d.journal.settle(id, false)
 	}
 	return !d.journal.isPending(id)

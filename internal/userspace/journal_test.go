@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/steer"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -76,4 +77,18 @@ func TestProbesAreNotInherited(t *testing.T) {
 	require.Len(t, inherited, 1)
 	require.EqualValues(t, 40000, inherited[0].Client.Port())
 	require.Len(t, kernel.has, 2)
+}
+
+// A router stops in the middle of a handshake. The next one must not give the repeated SYN to another server.
+func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
+	f := tracking.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.1:40000"), Dialled: netip.MustParseAddrPort("192.0.2.2:80"), Peer: 1}
+	b := dprtest.TCP(f.Client, f.Dialled, dprtest.Options{Flags: dprtest.SYN})
+	for age, passes := range map[time.Duration]bool{0: false, time.Minute: true} {
+		kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+		require.True(t, newJournal(kernel, nil, nil).Claim(f))
+		next := newJournal(kernel, nil, nil)
+		require.NoError(t, next.load(time.Now().Add(-age)))
+		require.Equal(t, passes, device{journal: next}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
+		require.Equal(t, passes, len(kernel.has) == 0, age)
+	}
 }
