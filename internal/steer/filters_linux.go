@@ -110,7 +110,8 @@ func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *exit) (*exit, 
 		priority = own[0].priority
 	}
 	for mark, action := range map[uint32]nl.TcMirred{
-		markSteal:   {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_EGRESS_REDIR), Ifindex: uint32(tun)},
+		// A redirect would fail if the TUN is gone or full, and a listener gives up a handshake whose SYN-ACK it cannot repeat.
+		markSteal:   {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_EGRESS_MIRROR), Ifindex: uint32(tun)},
 		markCopy:    {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_UNSPEC)}, Eaction: int32(netlink.TCA_EGRESS_MIRROR), Ifindex: uint32(tun)},
 		markDeliver: {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_INGRESS_REDIR), Ifindex: uint32(link.Index)},
 	} {
