@@ -230,13 +230,20 @@ func (c *call) insert(f *newFlow) *flowtable.Entry {
 	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
 		start.Twin = &f.inner
 	}
-	entry := f.shard.Insert(f.key, f.hash, c.millis, &start)
+	var claim tracking.Carried
+	needsClaim := e.cfg.Steering != nil && isSteered(start.Peer, start.Flags)
+	if needsClaim {
+		claim = c.engine.view.Load().describe(f.key, &f.inner, &start)
+	}
+	var entry *flowtable.Entry
+	if !needsClaim || e.cfg.Steering.Claim(claim) {
+		entry = f.shard.Insert(f.key, f.hash, c.millis, &start)
+		if entry == nil && needsClaim {
+			e.cfg.Steering.Release(claim)
+		}
+	}
 	if entry == nil && start.Twin != nil {
 		e.vacate(&f.inner, false)
-	}
-	if entry != nil && e.isClaimed(entry) && !e.cfg.Steering.Claim(e.describe(entry)) {
-		f.shard.Delete(entry)
-		return nil
 	}
 	return entry
 }
@@ -245,21 +252,26 @@ func (e *Engine) hasInnerEnds(peer PeerID, flags uint8) bool {
 	return e.nat != nil && (peer == 0 || flags&translated != 0)
 }
 
-// isClaimed reports whether the kernel must be told to bring a flow's packets to the engine.
+// isSteered reports whether a kernel must be told to bring a flow's packets to the engine.
+func isSteered(peer uint32, flags uint8) bool { return peer != 0 || flags&translated != 0 }
+
 func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
-	return e.cfg.Steering != nil && (entry.Peer() != 0 || entry.Flags()&translated != 0)
+	return e.cfg.Steering != nil && isSteered(entry.Peer(), entry.Flags())
 }
 
 // describe converts an entry for the Steering. Its shard is locked.
 func (e *Engine) describe(entry *flowtable.Entry) tracking.Carried {
-	v := e.view.Load()
-	outer := v.outerEnds(&entry.Key)
-	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(entry.Peer()), Probe: entry.Flags()&probe != 0}
-	if isUDP(FlowState(entry.Class())) {
+	return e.view.Load().describe(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
+}
+
+func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) tracking.Carried {
+	outer := v.outerEnds(key)
+	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(s.Peer), Probe: s.Flags&probe != 0}
+	if isUDP(FlowState(s.Class)) {
 		f.Proto = UDP
 	}
-	if entry.Flags()&translated != 0 {
-		f.Inner = v.innerEnds(e.table.Twin(entry))
+	if s.Flags&translated != 0 {
+		f.Inner = v.innerEnds(inner)
 	}
 	return f
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -119,8 +120,28 @@ func isControl(b []byte, f *family, hops byte) bool {
 
 // Add steers the packets with a tuple to the TUN, whether they arrive or leave, and stores a value for
 // All, which replaces an earlier one. It fails if the kernel's table is full, or if Apply has made none for the
-// family. It makes one system call, and neither blocks nor allocates.
-func (d *Device) Add(t Tuple, value uint32) bool { return d.changeFlow(t, addFlow, value) }
+// family. It allocates nothing, and makes one system call unless it has to wait for the table to grow.
+func (d *Device) Add(t Tuple, value uint32) bool {
+	if d.changeFlow(t, addFlow, value) {
+		return true
+	}
+	// The kernel refuses elements while its hash table waits to be enlarged. A table that is full or gone looks
+	// the same, so after a wait in vain there is none for a while.
+	if last := d.waitedInVain.Load(); last != nil && time.Since(*last) < time.Second {
+		return false
+	}
+	for pause := 50 * time.Microsecond; pause < growthLimit/2; pause *= 2 {
+		time.Sleep(pause)
+		if d.changeFlow(t, addFlow, value) {
+			return true
+		}
+	}
+	d.waitedInVain.Store(new(time.Now()))
+	return false
+}
+
+// growthLimit is how long Add waits. A busy kernel's worker may be delayed by several time slices.
+const growthLimit = 200 * time.Millisecond
 
 // Delete undoes Add, at the same cost. The tuple need not be there.
 func (d *Device) Delete(t Tuple) { d.changeFlow(t, deleteFlow, 0) }
@@ -159,8 +180,22 @@ func listTuples(nft *conn) (map[Tuple]uint32, error) {
 	return all, nil
 }
 
+// maxListings ends the listing of a set that a router is changing.
+const maxListings = 4
+
 func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
 	values := map[digest]uint32{}
+	// The kernel resumes a listing by counting, so it skips elements if it sweeps or resizes a set meanwhile.
+	for known, round := -1, 0; known != len(values)+len(all) && round < maxListings; round++ {
+		known = len(values) + len(all)
+		if err := f.listFlowsOnce(c, values, all); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]uint32) error {
 	if err := f.listElements(c, setValues, func(key, value []byte) { values[digest(key)] = native.Uint32(value) }); err != nil {
 		return err
 	}

@@ -124,6 +124,7 @@ type Device struct {
 	beating         [len(families)]atomic.Bool // the state needs the family
 	closed          atomic.Bool
 	blocked         atomic.Pointer[error]
+	waitedInVain    atomic.Pointer[time.Time] // when Add last did
 	refused         atomic.Uint64
 	beaten, rebuilt chan struct{} // for Run
 

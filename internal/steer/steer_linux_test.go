@@ -3,6 +3,7 @@ package steer
 import (
 	"bytes"
 	"io"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
@@ -230,6 +231,22 @@ func TestManyFlowsAndPeers(t *testing.T) {
 }
 
 // The engine's part in a connection is to give everything back.
+// Bursts make the kernel's tables grow, as when a router claims all its flows again.
+func TestBurstsOfFlows(t *testing.T) {
+	t.Parallel()
+	const flows = 6000
+	r := newRig(t, Config{MaxFlows: 100000})
+	for round := range uint32(12) {
+		for i := range uint16(flows) {
+			require.True(t, r.Add(Tuple{dpr.TCP, at(v4.client, i), at(v4.own, 80)}, round), "round %d, flow %d", round, i)
+		}
+		all, err := r.All()
+		require.NoError(t, err)
+		maps.DeleteFunc(all, func(_ Tuple, value uint32) bool { return value != round })
+		require.Equal(t, flows, len(all), "round %d", round)
+	}
+}
+
 func TestConnectionThroughDevice(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, Config{})

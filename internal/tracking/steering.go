@@ -9,7 +9,7 @@ package tracking
 type Steering interface {
 	// Claim makes the packets of a flow go to the engine. It has Proto, Client, Dialled and Peer. If it is
 	// translated it has Inner, too, and then the server's packets are claimed as well. Claim reports whether
-	// it has worked.
+	// it has worked; if not, nothing is claimed.
 	Claim(f Carried) bool
 	// Release undoes Claim.
 	Release(f Carried)

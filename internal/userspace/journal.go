@@ -110,7 +110,7 @@ func idOf(f *tracking.Carried) flowID {
 
 // Claim implements tracking.Steering.
 func (j *journal) Claim(f tracking.Carried) bool {
-	if j.replaceLeaving(tracking.Carried{}, f) {
+	if j.replaceLeaving(tracking.Carried{}, f) || j.isInherited(&f) {
 		return true
 	}
 	if !f.Inner.Client.IsValid() {
@@ -123,11 +123,25 @@ func (j *journal) Claim(f tracking.Carried) bool {
 	return j.add(idOf(&f), inherited{value: kind | j.serial.Add(1)&^kindBits, inner: f.Inner})
 }
 
-func (j *journal) add(id flowID, f inherited) bool {
-	if f.inner.Client.IsValid() && !j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits) {
+// isInherited reports whether the kernel has a flow already, since it is being restored.
+func (j *journal) isInherited(f *tracking.Carried) bool {
+	if !j.anyPending.Load() {
 		return false
 	}
-	return j.kernel.Add(id.request(), f.value)
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	was, waits := j.pending[idOf(f)]
+	return waits && was.inner == f.Inner && (f.Inner.Client.IsValid() || was.value == redirectedTuple|(*j.peers.Load())[f.Peer])
+}
+
+// add adds both tuples of a flow, or none.
+func (j *journal) add(id flowID, f inherited) bool {
+	added := !f.inner.Client.IsValid() || j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits)
+	added = added && j.kernel.Add(id.request(), f.value)
+	if !added {
+		j.remove(id, f.inner)
+	}
+	return added
 }
 
 // Release implements tracking.Steering.

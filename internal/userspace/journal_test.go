@@ -92,3 +92,20 @@ func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
 		require.Equal(t, passes, len(kernel.has) == 0, age)
 	}
 }
+
+// refusingTuples is a kernel that has room for one tuple.
+type refusingTuples struct{ *countingTuples }
+
+func (r refusingTuples) Add(t steer.Tuple, value uint32) bool {
+	return len(r.has) == 0 && r.countingTuples.Add(t, value)
+}
+
+func TestFailedClaimLeavesNothing(t *testing.T) {
+	kernel := refusingTuples{&countingTuples{has: map[steer.Tuple]uint32{}}}
+	client := netip.MustParseAddrPort("192.0.2.1:40000")
+	require.False(t, newJournal(kernel, nil, nil).Claim(tracking.Carried{
+		Proto: dpr.TCP, Client: client, Dialled: netip.MustParseAddrPort("192.0.2.2:80"),
+		Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+	}))
+	require.Empty(t, kernel.has)
+}
