@@ -288,7 +288,9 @@ func (r *renamer) handle(t *testing.T, b []byte, partial bool) []sending {
 	sent := r.twin.handle(t, b, partial)
 	for i, s := range sent {
 		if dprtest.Check(packet) == nil {
-			require.NoError(t, dprtest.Check(s.packet()), "%T: %s", r.twin, dprtest.Describe(packet))
+			var h header.Packet
+			require.Equal(t, header.OK, h.Parse(s.packet())) // what follows a packet in the tunnel may stay
+			require.NoError(t, dprtest.Check(s.packet()[:h.Len]), "%T: %s", r.twin, dprtest.Describe(packet))
 		}
 		inner, ok := endsOf(s.b)
 		if s.tunnelled() || !ok {
