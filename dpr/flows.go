@@ -119,7 +119,7 @@ func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
 	}
 	shard, entry := e.table.Find(&key)
 	defer shard.Unlock()
-	if entry != nil && (PeerID(entry.Peer()) == f.Peer || f.Peer == 0 || confirmed(FlowState(entry.Class()))) {
+	if entry != nil && (PeerID(entry.Peer()) == f.Peer || f.Peer == 0 || isSettled(entry)) {
 		return true
 	}
 	if entry != nil {
@@ -142,7 +142,8 @@ func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
 	return entry != nil
 }
 
-// confirmed reports whether the host that serves a flow is known to have it.
-func confirmed(s FlowState) bool {
-	return s == Established || s == Closing || s == UDPFlow
+// isSettled reports whether the host that serves a flow is known to have it, or is this one and will know soon.
+func isSettled(entry *flowtable.Entry) bool {
+	s := FlowState(entry.Class())
+	return s == Established || s == Closing || s == UDPFlow || s == Unconfirmed && entry.Peer() == 0
 }

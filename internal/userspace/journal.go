@@ -220,6 +220,28 @@ func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	return flows
 }
 
+// dropEnded drops the pending connections that this host served and that have ended. Their entry host would be
+// told that they are open, and send a later connection on the same ports here.
+func (j *journal) dropEnded() {
+	var ids []flowID
+	var inner []dpr.Ends
+	for id, f := range j.pending {
+		if id.proto == dpr.TCP && f.isServedHere(id) {
+			ids, inner = append(ids, id), append(inner, f.inner)
+		}
+	}
+	if len(ids) == 0 {
+		return
+	}
+	lives, _ := j.Lives(inner) // in doubt they stay
+	for i, life := range lives {
+		if life == tracking.Gone {
+			j.remove(ids[i], inner[i])
+			delete(j.pending, ids[i])
+		}
+	}
+}
+
 // pairTuples returns the flows that the kernel's tuples stand for. It leaves in all the halves of those that a
 // router was adding or removing when it ended.
 func pairTuples(all map[steer.Tuple]uint32) map[flowID]inherited {
@@ -254,6 +276,7 @@ func (j *journal) load(now time.Time) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.pending, j.replies = pairTuples(all), make(map[steer.Tuple]bool)
+	j.dropEnded()
 	for id, f := range j.pending {
 		if f.inner.Client.IsValid() {
 			j.replies[flowID{id.proto, f.inner}.reply()] = true

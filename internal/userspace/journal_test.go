@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/steer"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -60,22 +61,36 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 
 func (c *countingTuples) All() (map[steer.Tuple]uint32, error) { return maps.Clone(c.has), nil }
 
-// The next router would report them to their senders as open connections.
-func TestProbesAreNotInherited(t *testing.T) {
+// socketsAt has a connection for each client port that is true.
+type socketsAt struct {
+	Sockets
+	open map[uint16]bool
+}
+
+func (s socketsAt) LookUp(list []network.Ends) (lives []tracking.Life, _ error) {
+	for _, c := range list {
+		lives = append(lives, map[bool]tracking.Life{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
+	}
+	return lives, nil
+}
+
+// The next router would report probes and ended connections to their entry host as open ones.
+func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
+	const probe, open, ended = 4097, 40000, 40001
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 	first, dialled := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
-	for port, isProbe := range map[uint16]bool{4097: true, 40000: false} {
+	for _, port := range []uint16{probe, open, ended} {
 		client := netip.AddrPortFrom(dialled.Addr(), port)
 		require.True(t, first.Claim(tracking.Carried{
-			Proto: dpr.TCP, Client: client, Dialled: dialled, Probe: isProbe,
+			Proto: dpr.TCP, Client: client, Dialled: dialled, Probe: port == probe,
 			Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 		}))
 	}
-	next := newJournal(kernel, nil, nil)
+	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{probe: true, open: true}})
 	require.NoError(t, next.load(time.Now()))
 	inherited := next.pendingAt([]netip.Addr{dialled.Addr()})
 	require.Len(t, inherited, 1)
-	require.EqualValues(t, 40000, inherited[0].Client.Port())
+	require.EqualValues(t, open, inherited[0].Client.Port())
 	require.Len(t, kernel.has, 2)
 }
 
