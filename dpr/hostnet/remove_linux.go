@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/cilium/ebpf/link"
 	"github.com/vishvananda/netlink"
@@ -177,11 +178,12 @@ func removePinned(nl *netlink.Handle, dir string) error {
 // removeLinks detaches and removes the links that are pinned in a folder, except those with the given names.
 // Unpinning alone would detach them only some time later.
 func removeLinks(dir string, except []string) error {
-	paths, err := filepath.Glob(filepath.Join(dir, filterPrefix+"*"))
-	for _, path := range paths {
-		if slices.Contains(except, filepath.Base(path)) {
+	files, err := os.ReadDir(dir)
+	for _, f := range files {
+		if !strings.HasPrefix(f.Name(), filterPrefix) || slices.Contains(except, f.Name()) {
 			continue
 		}
+		path := filepath.Join(dir, f.Name())
 		if l, notLink := link.LoadPinnedLink(path, nil); notLink == nil {
 			err = errors.Join(err, l.Detach(), l.Close())
 		}
