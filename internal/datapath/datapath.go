@@ -33,6 +33,9 @@ type State struct {
 	// A time in the past, such as the zero Time, ends a hold. A hold that an earlier process has left
 	// stays until its address is named.
 	Holds map[netip.Addr]time.Time
+	// Note is what the node wants its successor to know; see Datapath.InheritedNote. It means nothing to
+	// the datapath. It may be up to about a megabyte long, and should change rarely.
+	Note []byte
 }
 
 // A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
@@ -40,6 +43,9 @@ type Datapath interface {
 	// NewEngine makes the engine that works with this datapath. Call it once, before all other methods but
 	// Close. The caller closes the engine, after the datapath.
 	NewEngine(dpr.Config) (*dpr.Engine, error)
+	// InheritedNote returns the Note of the last State that an earlier process has applied. It is nil if there
+	// is none, or if the datapath keeps none. Call it once the datapath is attached; Apply does not change it.
+	InheritedNote() []byte
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
 	// the state may be in effect, and the next call tries the rest again.
 	Apply(State) error

@@ -38,6 +38,9 @@ func (t *Table) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
 	return t.Engine, err
 }
 
+// InheritedNote implements Datapath. A Table keeps no note.
+func (*Table) InheritedNote() []byte { return nil }
+
 // Apply implements Datapath. The engine has all of the state that matters.
 func (*Table) Apply(State) error { return nil }
 

@@ -25,6 +25,7 @@ type idle struct{ network.Unknown }
 
 func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) { return new(datapath.Table).NewEngine(cfg) }
 
+func (idle) InheritedNote() []byte                                { return nil }
 func (idle) Apply(datapath.State) error                           { return nil }
 func (idle) Run(context.Context) error                            { return nil }
 func (idle) Beat()                                                {}
