@@ -54,7 +54,8 @@ type Member struct {
 // the host serves alone, and Config.Logger gets one line that says why. [Member.Ready] tells that, too.
 //
 // A host has room for one router. If another program has it, such as the one that this one replaces, the
-// host serves alone until that router ends; the member then starts its own at once.
+// host serves alone until that router ends; the member then starts its own at once. If another process
+// has one of the router's ports, the member tries again at growing intervals, of 30 s at most.
 func Join(cfg Config) (*Member, error) {
 	m, err := newMember(cfg)
 	if err != nil {
@@ -97,8 +98,8 @@ func (m *Member) start() {
 	go func() {
 		defer close(m.ended)
 		defer m.home.close()
-		if errors.Is(err, ErrRouterRunning) {
-			n = m.succeed()
+		if mayPass(err) {
+			n = m.awaitRouter(err)
 		}
 		if n == nil {
 			m.cfg.closeTUN()
@@ -108,10 +109,17 @@ func (m *Member) start() {
 	}()
 }
 
+// mayPass reports whether an error of Open is one that ends when another process does.
+func mayPass(err error) bool { return errors.Is(err, ErrRouterRunning) || portInUse(err) }
+
 // logAlone logs why this host serves alone.
 func (m *Member) logAlone(why error) {
 	if errors.Is(why, ErrRouterRunning) {
 		m.cfg.Logger.Warn("this program serves without a router, and starts its own when the other one ends", "why", why)
+		return
+	}
+	if portInUse(why) {
+		m.cfg.Logger.Warn("this program serves without a router, and starts one when its ports are free", "why", why)
 		return
 	}
 	m.cfg.Logger.Warn("connections are not shared with the peers: this host serves all its own clients", "why", why)
@@ -130,26 +138,34 @@ func (m *Member) setNode(n *Node, why error) {
 const (
 	// memberPoll is how often a member looks at what it waits for.
 	memberPoll = 25 * time.Millisecond
-	// releaseLimit is how long a router that was killed may keep its ports after its interface is gone.
-	releaseLimit = 2 * time.Second
+	// longestRetry is the longest pause between two attempts to get the router's ports. Each loads the datapath.
+	longestRetry = 30 * time.Second
 )
 
-// succeed waits until the host's router has ended, and opens the next one. It returns nil if that fails,
-// or if the member leaves first.
-func (m *Member) succeed() (n *Node) {
+// awaitRouter opens the router once no other router runs and its ports are free. why is the error of the first
+// attempt. It returns nil if opening fails for another reason, or if the member leaves first.
+func (m *Member) awaitRouter(why error) (n *Node) {
 	err := m.home.do(func() (err error) {
 		var place successorPlace
 		defer place.release()
-		for lastRunning := time.Now(); sleep(m.leaving, memberPoll); {
+		for wait := memberPoll; sleep(m.leaving, wait); {
 			if routerRuns() {
 				place.claim()
-				lastRunning = time.Now()
+				wait = memberPoll
 				continue
 			}
 			n, err = Open(m.cfg)
-			lostRace := errors.Is(err, ErrRouterRunning)
-			if !lostRace && !(portInUse(err) && time.Since(lastRunning) < releaseLimit) {
+			if !mayPass(err) {
 				return err
+			}
+			if portInUse(err) {
+				place.release() // no router must leave its connections to a program that cannot start one
+				wait = min(2*wait, longestRetry)
+			}
+			if portInUse(err) != portInUse(why) {
+				why = err
+				m.setNode(nil, why)
+				m.logAlone(why)
 			}
 		}
 		return errLeft
@@ -157,7 +173,7 @@ func (m *Member) succeed() (n *Node) {
 	m.setNode(n, err)
 	switch {
 	case err == nil:
-		m.cfg.Logger.Info("the other router has ended, and this program has started its own")
+		m.cfg.Logger.Info("nothing is in the way any more, and this program has started its router")
 	case err != errLeft:
 		m.logAlone(err)
 	}
@@ -206,7 +222,7 @@ func (m *Member) Node() *Node {
 
 // Ready waits until the router has heard its peers and shares connections with them, which takes two report
 // periods. If the host serves alone for good, Ready returns the reason. If ctx is done first, the error
-// wraps ctx's, and also [ErrRouterRunning] if that is what the member waits for.
+// wraps ctx's, and also what the member waits for: [ErrRouterRunning], or the error about a port that is taken.
 //
 // Listeners work before that. So a program that replaces another tells it to stop first, and then calls Ready.
 func (m *Member) Ready(ctx context.Context) error {
@@ -219,7 +235,7 @@ func (m *Member) Ready(ctx context.Context) error {
 			return errLeft
 		case n != nil && n.State() != loadinfo.Joining:
 			return nil
-		case n == nil && why != errLeft && !errors.Is(why, ErrRouterRunning):
+		case n == nil && why != errLeft && !mayPass(why):
 			return why
 		case ctx.Err() != nil:
 			return errors.Join(ctx.Err(), why)

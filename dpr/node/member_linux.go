@@ -67,6 +67,7 @@ func (p *successorPlace) claim() {
 func (p *successorPlace) release() {
 	if p.tun != nil {
 		p.tun.Close()
+		p.tun = nil
 	}
 }
 

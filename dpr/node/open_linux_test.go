@@ -26,16 +26,10 @@ import (
 
 func TestPortsFailToOpen(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
-	free, err := h.Usurp(defaultReportPort)
-	require.NoError(t, err)
-	defer free()
 	for _, step := range []func(*linux) error{(*linux).openTunnel, (*linux).openChannel, (*linux).openReports} {
 		for in := range lab.Injections(t) {
-			if strings.Contains(in.Site, "gue.setOptions") {
-				continue // the tunnel does without some options
-			}
-			if strings.Contains(in.Site, "Usurped") {
-				continue // the port is then simply in use
+			if strings.Contains(in.Site, "gue.setOptions") || strings.Contains(in.Site, "SetReadBuffer") {
+				continue // the sockets do without some options
 			}
 			l := linuxAt("192.0.2.1")
 			require.ErrorIs(t, h.inject(in, func() error { return step(l) }), in.Err(), in.Site)

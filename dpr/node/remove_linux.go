@@ -15,7 +15,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/ownport"
 	"github.com/carom-dpr/carom/internal/userspace"
 )
 
@@ -53,7 +52,7 @@ func (c *Config) leave(peers []dpr.Peer) error {
 	if err != nil {
 		return err
 	}
-	ln, err := ownport.ListenTCP(netip.AddrPortFrom(c.Addr, c.TunnelPort)) // so that no node starts meanwhile
+	ln, err := net.Listen("tcp", netip.AddrPortFrom(c.Addr, c.TunnelPort).String()) // so that no node starts meanwhile
 	if err != nil {
 		return fmt.Errorf("node: TunnelPort %d: %w", c.TunnelPort, err)
 	}

@@ -11,7 +11,7 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/carom-dpr/carom/internal/ownport"
+	"github.com/carom-dpr/carom/internal/network"
 )
 
 const (
@@ -48,7 +48,7 @@ func (s *settings) readDoors(top *section) {
 type doors struct {
 	socket, http      net.Listener
 	dnsUDP            net.PacketConn
-	gossipUDP         *ownport.UDPConn
+	gossipUDP         *net.UDPConn
 	dnsTCP, gossipTCP net.Listener
 	closers           []io.Closer
 }
@@ -64,7 +64,7 @@ func (s *settings) openDoors(replaced []netip.AddrPort) (err error) {
 		d.closers = append(d.closers, d.socket)
 	}
 	for _, door := range s.networkDoors() {
-		if ownport.Overlaps(door.at, replaced...) {
+		if network.Overlaps(door.at, replaced...) {
 			// Any free port shows whether the address will do. If not, the real one fails as it would in a start.
 			if err := door.open(d, netip.AddrPortFrom(door.at.Addr(), 0)); err == nil {
 				continue
@@ -109,7 +109,7 @@ func (s *settings) listenAddrs() []netip.AddrPort {
 }
 
 func (d *doors) openHTTP(at netip.AddrPort) error {
-	ln, err := ownport.ListenTCP(at)
+	ln, err := net.Listen("tcp", at.String())
 	if errors.Is(err, syscall.EADDRINUSE) {
 		err = fmt.Errorf("%w: another process uses it: stop that process", syscall.EADDRINUSE)
 	}

@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"strconv"
 
-	"github.com/carom-dpr/carom/internal/ownport"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
@@ -91,12 +90,12 @@ func portError(err error, at netip.AddrPort) error {
 }
 
 func (d *doors) openGossip(at netip.AddrPort) error {
-	conn, err := ownport.ListenUDP(at)
+	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
 	if err != nil {
 		return portError(err, at)
 	}
 	d.gossipUDP, d.closers = conn, append(d.closers, conn)
-	ln, err := ownport.ListenTCP(at)
+	ln, err := net.Listen("tcp", at.String())
 	if err != nil {
 		return portError(err, at)
 	}
@@ -105,7 +104,7 @@ func (d *doors) openGossip(at netip.AddrPort) error {
 }
 
 // newGossip implements node.Config.Transport. Unlike gossip.Via it uses sockets that are open already, so
-// that "carom check" tests them, and no other user can take their port.
+// that "carom check" tests them.
 func (s *settings) newGossip(host loadinfo.TransportConfig) (_ loadinfo.Transport, err error) {
 	s.gossip, err = gossip.New(gossip.Config{
 		Board: host.Board, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,

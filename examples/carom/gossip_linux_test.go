@@ -24,19 +24,13 @@ func (h *siteHost) gossiping(more string) string {
 	return text + "dns: {name: www.example.org, ttl: 1s}\n" + keys
 }
 
-// With transport: gossip, the routers find each other, and clients find them by name on any host. This
-// works even if users have bound the routers' ports.
+// With transport: gossip, the routers find each other, and clients find them by name on any host.
 func TestGossipAndDNS(t *testing.T) {
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]
 	before := a.wiring()
-	for _, port := range []uint16{6080, 6082} {
-		free, err := a.Usurp(port)
-		require.NoError(t, err)
-		defer free()
-	}
 	a.run(a.gossiping(", weight: 0"))
 	b.run(b.gossiping(""))
 	a.awaitPeers(1)

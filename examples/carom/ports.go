@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/ownport"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -37,7 +37,7 @@ func (s *settings) checkPorts() {
 		s.checkDNSPort(s.dns.at(s.Addr))
 		streams = append(streams, s.dns.at(s.Addr))
 	}
-	if ownport.Overlaps(s.http, streams...) {
+	if network.Overlaps(s.http, streams...) {
 		s.refuse("http", "%v has the port of tunnel_port, report_port or dns: choose another port or address", s.http)
 	}
 }

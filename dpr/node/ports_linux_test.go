@@ -1,0 +1,59 @@
+package node_test
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"net"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/node"
+)
+
+// A port that is taken is an error for Open. A program that embeds the router serves alone, and starts the
+// router when the port is free.
+func TestPortIsTaken(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		take  func() (io.Closer, error)
+		named string
+	}{
+		"tunnel":          {func() (io.Closer, error) { return net.ListenPacket("udp", ":6080") }, "TunnelPort 6080: "},
+		"control channel": {func() (io.Closer, error) { return net.Listen("tcp", ":6080") }, "TunnelPort 6080: "},
+		"reports":         {func() (io.Closer, error) { return net.ListenPacket("udp", ":6082") }, "ReportPort 6082: "},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, false, "a")
+			a := w.hosts["a"]
+			taken := on(t, a, tt.take)
+			defer taken.Close()
+			cfg := a.role("").config()
+			cfg.Datapath = node.Userspace // it opens faster, and the ports are the same
+			err := a.Do(func() error { _, err := node.Open(cfg); return err })
+			require.ErrorIs(t, err, unix.EADDRINUSE)
+			require.ErrorContains(t, err, tt.named)
+
+			var log logbook
+			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+			ln := on(t, a, func() (*node.Listener, error) { return node.Listen(cfg) })
+			m := ln.Member()
+			t.Cleanup(func() { require.NoError(t, m.Close()) })
+			a.serveOn(t, ln)
+			alone := mustDial(t, w.client, a.at(port))
+			err = m.Ready(limited(t, period))
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			require.ErrorContains(t, err, tt.named)
+			require.Nil(t, m.Node())
+
+			require.NoError(t, taken.Close())
+			require.NoError(t, m.Ready(limited(t, limit)))
+			require.NoError(t, alone.echo())
+			require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
+			require.Equal(t, 1, strings.Count(log.String(), tt.named), log.String())
+		})
+	}
+}
