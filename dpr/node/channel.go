@@ -38,7 +38,9 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.host.pinned}, nil }))
 	mux.HandleFunc("POST "+askLives, handleJSON(n.confirmer.lives))
-	mux.HandleFunc("POST "+askServed, handleJSON(n.serves))
+	mux.HandleFunc("POST "+askServed, func(w http.ResponseWriter, r *http.Request) {
+		handleJSON(func(dialled []netip.Addr) ([]servedFlows, error) { return n.serves(r.Context(), dialled) })(w, r)
+	})
 	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
 	mux.HandleFunc("POST "+askTaken, handleJSON(func(struct{}) ([]silentHost, error) { return n.silentHosts(), nil }))
 	mux.HandleFunc("POST "+askLeave, func(_ http.ResponseWriter, r *http.Request) { n.leaves(control.From(r)) })
@@ -122,8 +124,8 @@ type servedAt struct {
 
 // serves returns the connections that this host serves and that were dialled at the given peer
 // addresses.
-func (n *Node) serves(dialled []netip.Addr) (list []servedFlows, err error) {
-	flows, err := n.host.Datapath.Served(dialled, nil)
+func (n *Node) serves(ctx context.Context, dialled []netip.Addr) (list []servedFlows, err error) {
+	flows, err := n.lister.Served(ctx, n.host.Datapath, dialled, nil)
 	groups := make(map[servedAt][]netip.AddrPort)
 	for _, f := range flows {
 		at := servedAt{f.Proto, f.Dialled, f.State}

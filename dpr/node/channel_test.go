@@ -73,7 +73,7 @@ func (c crowded) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
 // An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
 func TestManyConnectionsFitIntoAnAnswer(t *testing.T) {
 	for client, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
-		list, err := (&Node{host: Host{system: systemOf(crowded{client: netip.MustParseAddrPort(client)})}}).serves(nil)
+		list, err := (&Node{host: Host{system: systemOf(crowded{client: netip.MustParseAddrPort(client)})}}).serves(t.Context(), []netip.Addr{netip.MustParseAddrPort(client).Addr()})
 		require.NoError(t, err)
 		require.Len(t, list[0].Clients, 1000)
 		text, err := json.Marshal(list)

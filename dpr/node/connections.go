@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"iter"
 	"net/netip"
 	"time"
@@ -24,7 +25,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			peers = append(peers, m.Dialled...)
 		}
 	}
-	served, err := n.host.Datapath.Served(unique(peers), s.dialled())
+	served, err := n.lister.Served(context.Background(), n.host.Datapath, unique(peers), s.dialled())
 	if err != nil {
 		return nil, err
 	}

@@ -177,10 +177,10 @@ func TestWhoIsQueried(t *testing.T) {
 		kernel.err = nil
 		require.NoError(t, a.engine.SetPeers(nil))
 		require.True(t, r.ask(t.Context(), &b, nil))
-		kernel.flows = make([]tracking.Carried, 1)
-		require.False(t, r.ask(t.Context(), &b, nil), "the engine cannot take the flows of a peer that it does not know")
+		kernel.flows = []tracking.Carried{{Dialled: netip.AddrPortFrom(missing, 1)}}
+		require.False(t, r.ask(t.Context(), &b, []netip.Addr{missing}), "the engine cannot take the flows of a peer that it does not know")
 		require.NoError(t, a.engine.SetPeers([]dpr.Peer{{Name: "b"}}))
-		require.True(t, r.ask(t.Context(), &b, nil))
+		require.True(t, r.ask(t.Context(), &b, []netip.Addr{missing}))
 
 		losePeer(a)
 		r.of["b"] = query{mute: true}

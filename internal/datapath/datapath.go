@@ -65,7 +65,7 @@ type Datapath interface {
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.
 	Lives(flows []tracking.Question, lives []tracking.Life) error
 	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
-	// fills in their Proto, Client, Dialled and State, and what else it knows.
+	// fills in their Proto, Client, Dialled and State, and what else it knows. It walks all flows, so call it through a Lister.
 	Served(peers, own []netip.Addr) ([]tracking.Carried, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply

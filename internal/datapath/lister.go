@@ -1,0 +1,105 @@
+package datapath
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A Lister lets one listing of a datapath's flows answer all who are waiting for one. A listing walks the whole
+// table. If each caller had its own, they would slow each other down until they time out, and come again.
+//
+// The zero Lister is ready, and may be used by several goroutines at once.
+type Lister struct {
+	mu      sync.Mutex
+	waiting []*request
+	running chan struct{} // closed when the current listing ends; nil if there is none
+}
+
+// A request is one call of Lister.Served.
+type request struct {
+	peers, own []netip.Addr
+	listing    *listing // nil until one has ended that began after the call
+}
+
+// A listing has the flows of several requests.
+type listing struct {
+	flows []tracking.Carried
+	err   error
+}
+
+// Served returns what d.Served does, from a listing that began after the call: an older one may lack a flow that
+// the caller relies on. At most one listing runs at a time, and all calls must have the same d.
+//
+// A caller stops waiting when ctx is done. But a listing runs on the goroutine of one of its callers, who finishes
+// it in any case. So none outlives the calls, and the engine may be closed after them.
+func (l *Lister) Served(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]tracking.Carried, error) {
+	shared, err := l.awaitListing(ctx, d, &request{peers: peers, own: own})
+	if err != nil {
+		return nil, err
+	}
+	var flows []tracking.Carried
+	for i := range shared.flows {
+		if a := shared.flows[i].Dialled.Addr(); subnet.Covered(peers, a) || subnet.Covered(own, a) {
+			flows = append(flows, shared.flows[i])
+		}
+	}
+	return flows, shared.err
+}
+
+func (l *Lister) awaitListing(ctx context.Context, d Datapath, r *request) (*listing, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.waiting = append(l.waiting, r)
+	defer func() { l.waiting = slices.DeleteFunc(l.waiting, func(w *request) bool { return w == r }) }()
+	for r.listing == nil {
+		switch running := l.running; {
+		case ctx.Err() != nil:
+			return nil, ctx.Err()
+		case running == nil:
+			l.listForAll(d)
+		default:
+			l.runUnlocked(func() {
+				select {
+				case <-running:
+				case <-ctx.Done():
+				}
+			})
+		}
+	}
+	return r.listing, nil
+}
+
+// listForAll makes a listing for the requests that have none. The caller holds the lock.
+func (l *Lister) listForAll(d Datapath) {
+	batch := slices.DeleteFunc(slices.Clone(l.waiting), func(r *request) bool { return r.listing != nil })
+	var peers, own []netip.Addr
+	for _, r := range batch {
+		peers, own = append(peers, r.peers...), append(own, r.own...)
+	}
+	l.running = make(chan struct{})
+	defer func() {
+		close(l.running)
+		l.running = nil
+	}()
+	shared := new(listing)
+	l.runUnlocked(func() { shared.flows, shared.err = d.Served(dropRepeats(peers), dropRepeats(own)) })
+	for _, r := range batch {
+		r.listing = shared
+	}
+}
+
+func (l *Lister) runUnlocked(f func()) {
+	l.mu.Unlock()
+	defer l.mu.Lock()
+	f()
+}
+
+func dropRepeats(addrs []netip.Addr) []netip.Addr {
+	slices.SortFunc(addrs, netip.Addr.Compare)
+	return slices.Compact(addrs)
+}
