@@ -1,0 +1,170 @@
+// Package cluster decides which peers are there, for whose addresses this host answers, and whether it
+// knows all flows at those addresses. Nothing else in a node judges that.
+//
+// A [Machine] has no lock, goroutine, clock or I/O, like the core of etcd's raft. Its driver calls
+// [Machine.Step] after each event and by [Output.Next] at the latest, makes the host match the Output, and
+// then starts the Output's requests.
+package cluster
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// Config is what does not change while a Machine runs.
+type Config struct {
+	// ID is this host's ID, and Node the address at which peers reach it.
+	ID   string
+	Node netip.AddrPort
+	// Period is the time between two reports.
+	Period time.Duration
+	// DeadAfter is the silence after which a host is dead, and its connections are reset.
+	DeadAfter time.Duration
+	// Patience is how long packets wait for a peer that reports but does not sync, and how long a host that
+	// is back may take to start its router.
+	Patience time.Duration
+	// TakeoverLimit is how long after a host's last sign of life its addresses may be taken over.
+	TakeoverLimit time.Duration
+	// NoTakeover keeps this host from answering for others.
+	NoTakeover bool
+	// MaxPeers limits the hosts that are remembered although they do not report.
+	MaxPeers int
+	// SameLink reports whether standby could answer for owner. It must not block.
+	SameLink func(owner, standby *loadinfo.Member) bool
+}
+
+// Input is what the driver observes before a step. Nobody may change what it refers to afterwards.
+type Input struct {
+	// Now never goes back.
+	Now time.Time
+	// Members are the hosts whose reports have been verified, as of Now.
+	Members []loadinfo.Member
+	// Events are what has happened since the last step, in order.
+	Events []Event
+	// Wanted are the requests that the driver wants to make; only Kind and Peer matter. Those whose turn has
+	// come are in the Output.
+	Wanted []Request
+	// Own are the addresses at which this host is dialled. Lost are those of its addresses that it no longer
+	// has, perhaps with its node address.
+	Own, Lost []netip.Addr
+	// Yielded are the addresses of other hosts that this one cannot answer for, mostly because another
+	// machine has claimed them.
+	Yielded []netip.Addr
+	// Joining says that this host may not have heard from all peers yet.
+	Joining bool
+}
+
+// Output is the state that the host should have, and the I/O to start. It is never changed, so any
+// goroutine may read it.
+type Output struct {
+	// Now is the time of the step, and Next the latest time for the next one.
+	Now, Next time.Time
+	// Peers are all other hosts that are known, sorted by ID. They say which addresses are taken over.
+	Peers []Peer
+	// Hold lists the addresses at which packets of unknown flows are dropped, and not answered with a reset.
+	Hold []netip.Addr
+	// Verifying lists the node addresses of reports that are being verified. Requests from there must be
+	// admitted, or two new hosts would wait for each other.
+	Verifying []netip.AddrPort
+	// Unverified lists the hosts that keep reporting, but cannot join because they do not respond.
+	Unverified []string
+
+	// Requests are to be started once the host has the state.
+	Requests []Request
+	// Announce says that another host may have attracted the packets for this host's addresses, so the
+	// neighbours must be told. Reroute says the same about routes that are moved by other means.
+	Announce, Reroute bool
+	// Save says that the result of Records should be kept for the next router.
+	Save bool
+}
+
+// Peer returns a peer, or nil if it is unknown.
+func (o *Output) Peer(id string) *Peer {
+	if i, found := slices.BinarySearchFunc(o.Peers, id, func(p Peer, id string) int { return cmp.Compare(p.ID, id) }); found {
+		return &o.Peers[i]
+	}
+	return nil
+}
+
+// A Machine is one host's view of its cluster.
+type Machine struct {
+	cfg     Config
+	now     time.Time
+	started time.Time
+	saved   time.Time // when Save was last set
+	out     *Output
+
+	peers  []*peer // sorted by ID
+	quorum quorum
+	sync   flowSync
+	claims claims
+}
+
+// New returns a machine without peers. Its first input should have an [Inherit] event, if an earlier router
+// has left any records.
+func New(cfg Config) *Machine {
+	return &Machine{cfg: cfg}
+}
+
+// Step advances the machine to in.Now.
+func (m *Machine) Step(in Input) *Output {
+	if m.started.IsZero() {
+		m.started, m.now = in.Now, in.Now
+	}
+	// A longer gap means that this process was suspended, and then the peers' silence proves nothing.
+	listened := min(in.Now.Sub(m.now), m.periods(pausePeriods))
+	m.now, m.out = in.Now, &Output{Now: in.Now, Next: in.Now.Add(2 * m.cfg.Period)}
+	m.observeMembers(in.Members)
+	for i := range in.Events {
+		m.handleEvent(&in.Events[i])
+	}
+	m.detectFailures(listened)
+	for _, p := range m.peers {
+		m.stepTakeover(p, &in)
+	}
+	m.stepSync(&in)
+	m.stepClaims()
+	for _, r := range in.Wanted {
+		if p := m.findPeer(r.Peer); p != nil && p.state < Dead {
+			m.request(p, r.Kind, nil)
+		}
+	}
+	m.describePeers()
+	return m.out
+}
+
+// describePeers fills in the output's Peers and Save.
+func (m *Machine) describePeers() {
+	m.out.Peers = make([]Peer, len(m.peers))
+	for i, p := range m.peers {
+		m.out.Peers[i] = m.describe(p)
+	}
+	// Records also say when each peer was last seen, and that must not become too old.
+	const savesPerLimit = 16
+	if m.out.Save || m.since(m.saved) > max(min(m.cfg.TakeoverLimit, absenceLimit)/savesPerLimit, m.cfg.Period) {
+		m.out.Save, m.saved = true, m.now
+	}
+}
+
+// wakeAt asks for a step at a time, unless that has passed.
+func (m *Machine) wakeAt(t time.Time) {
+	if t.After(m.now) && t.Before(m.out.Next) {
+		m.out.Next = t
+	}
+}
+
+func (m *Machine) since(t time.Time) time.Duration { return m.now.Sub(t) }
+
+func (m *Machine) periods(n int) time.Duration { return time.Duration(n) * m.cfg.Period }
+
+// latest returns the later of two times.
+func latest(a, b time.Time) time.Time {
+	if b.After(a) {
+		return b
+	}
+	return a
+}

@@ -1,0 +1,196 @@
+package cluster
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// State is the failure detector's verdict on a peer. From Dead on, it serves no flows and has no vote.
+type State uint8
+
+const (
+	// Alive means that its reports are on time.
+	Alive State = iota
+	// Silent means that they are not, but its kernel responds to pings. Its router may be down for days while
+	// its connections go on.
+	Silent
+	// Suspect means that there is no recent response either.
+	Suspect
+	// Unreachable means that several pings in a row were lost. Its addresses may be taken over.
+	Unreachable
+	// Dead means that this has lasted for so long that its connections are reset.
+	Dead
+	// Left means that it is gone for good: it has said so, an operator has, or it has been dead for the
+	// TakeoverLimit. Its addresses are left alone.
+	Left
+)
+
+// String returns the state's name in lower case.
+func (s State) String() string {
+	return [...]string{"alive", "silent", "suspect", "unreachable", "dead", "left"}[min(s, Left)]
+}
+
+// A Peer is what the rest of a node may know about another host.
+type Peer struct {
+	// Member is how it last described itself. Its Age may be outdated.
+	*loadinfo.Member
+	// State hides Member.State, which says only whether it may get new connections.
+	State State
+	// Reporting says that Member is among the input's Members.
+	Reporting bool
+	// Heard is when its last report came, here or at the host that told of it.
+	Heard time.Time
+	// Covered says that some host answers at its addresses, or did a moment ago.
+	Covered bool
+	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
+	SyncFailed bool
+	// Takeover is this host's claim to its addresses.
+	Takeover Takeover
+
+	pinned        bool
+	seen, retired time.Time
+}
+
+// A peer holds all evidence about one host.
+type peer struct {
+	*loadinfo.Member
+	state     State
+	reporting bool      // Member is among the input's Members
+	timely    bool      // and its report is not late
+	pinned    bool      // the flows that it serves for others outlive its router
+	heard     time.Time // its last report
+	seen      time.Time // its last sign of life
+	retired   time.Time // since when it is gone for good; zero if it is not
+	covered   time.Time // when some host last answered at its addresses
+
+	detector detector
+	sync     peerSync
+	takeover takeover
+	calls    [peerCalls]call
+	saved    summary
+}
+
+// A summary is what makes a peer's record worth saving again when it changes.
+type summary struct {
+	state   State
+	phase   Phase
+	covered bool
+}
+
+func (m *Machine) findIndex(id string) (int, bool) {
+	return slices.BinarySearchFunc(m.peers, id, func(p *peer, id string) int { return cmp.Compare(p.ID, id) })
+}
+
+func (m *Machine) findPeer(id string) *peer {
+	if i, found := m.findIndex(id); found {
+		return m.peers[i]
+	}
+	return nil
+}
+
+func (m *Machine) addPeer(member *loadinfo.Member) *peer {
+	p := &peer{Member: member, state: Suspect, pinned: true}
+	p.takeover.turnsBegan = m.now
+	i, _ := m.findIndex(member.ID)
+	m.peers, m.out.Save = slices.Insert(m.peers, i, p), true
+	return p
+}
+
+func (m *Machine) anyPeer(is func(*peer) bool) bool { return slices.ContainsFunc(m.peers, is) }
+
+// observeMembers takes the latest reports.
+func (m *Machine) observeMembers(members []loadinfo.Member) {
+	for _, p := range m.peers {
+		p.reporting, p.timely = false, false
+	}
+	var claimed []netip.AddrPort // node addresses that have a new host
+	for i := range members {
+		member := &members[i]
+		if member.Local || !member.Node.IsValid() {
+			continue
+		}
+		p := m.findPeer(member.ID)
+		if p == nil && member.Age >= m.cfg.DeadAfter {
+			continue // it was forgotten here
+		}
+		if p == nil || p.Node != member.Node {
+			claimed = append(claimed, member.Node)
+		}
+		if p == nil {
+			p = m.addPeer(member)
+		}
+		m.observeMember(p, member)
+	}
+	m.peers = slices.DeleteFunc(m.peers, func(p *peer) bool {
+		renamed := !p.reporting && slices.Contains(claimed, p.Node)
+		// By then no other host may take its addresses either.
+		outdated := p.state == Left && !p.timely && m.since(p.retired) > m.cfg.TakeoverLimit+m.cfg.DeadAfter
+		m.out.Save = m.out.Save || renamed || outdated
+		return renamed || outdated
+	})
+}
+
+func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
+	heard, lateAfter := m.now.Add(-member.Age), cadence.LateAfter(max(member.Period, m.cfg.Period))
+	p.timely = member.Age <= lateAfter
+	if p.timely {
+		m.wakeAt(heard.Add(lateAfter + time.Millisecond))
+	} else if p.heard.Sub(heard) > lateAfter {
+		return // a peer has told of a later report
+	}
+	m.out.Save = m.out.Save || !sameDescription(p.Member, member)
+	p.Member, p.reporting = member, true
+	m.noteReport(p, heard)
+}
+
+// noteReport records that a peer has reported at a time.
+func (m *Machine) noteReport(p *peer, at time.Time) {
+	p.heard, p.seen = latest(p.heard, at), latest(p.seen, at)
+	if !p.retired.IsZero() && m.reportedAfter(p, p.retired) {
+		p.retired = time.Time{}
+	}
+}
+
+// reportedAfter reports whether a peer's router ran after a time. A report that comes a little later may
+// have been on its way.
+func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
+	return p.heard.Sub(t) > cadence.LateAfter(m.periodOf(p))
+}
+
+// retire records that a peer has been gone for good since a time, unless it has reported since. The other
+// hosts are told.
+func (m *Machine) retire(p *peer, at time.Time) {
+	switch {
+	case m.reportedAfter(p, at):
+	case p.retired.IsZero():
+		p.retired, m.sync.news, m.out.Save = at, m.now, true
+	case at.Sub(p.retired) > m.cfg.Patience: // it has joined and left again, unnoticed
+		p.retired = at
+	}
+}
+
+func (m *Machine) periodOf(p *peer) time.Duration { return max(p.Period, m.cfg.Period) }
+
+// sameDescription reports whether two reports are from the same router, and offer the same services at the
+// same addresses.
+func sameDescription(a, b *loadinfo.Member) bool {
+	sameOffer := func(x, y loadinfo.ServiceReport) bool { return x.ID == y.ID && slices.Equal(x.Frontends, y.Frontends) }
+	return a.Boot == b.Boot && a.Node == b.Node && slices.Equal(a.Dialled, b.Dialled) && slices.EqualFunc(a.Services, b.Services, sameOffer)
+}
+
+func (m *Machine) describe(p *peer) Peer {
+	// The grace period lets another standby step in, or a host that is back start its router.
+	covered := p.state != Left && m.since(p.covered) < m.cfg.Patience+m.periods(2*turnPeriods)
+	if now := (summary{p.state, p.takeover.Phase, covered}); now != p.saved {
+		p.saved, m.out.Save = now, true
+	}
+	return Peer{
+		Member: p.Member, State: p.state, Reporting: p.reporting, Heard: p.heard, Covered: covered, SyncFailed: p.sync.failed,
+		Takeover: p.takeover.Takeover, pinned: p.pinned, seen: p.seen, retired: p.retired,
+	}
+}

@@ -1,0 +1,163 @@
+package cluster
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A Kind is the type of a Request or an Event.
+type Kind uint8
+
+// Each request leads to one event of its kind.
+const (
+	// Ping connects to the peer's control port. Its kernel accepts or refuses that, whatever its router does.
+	// The request should be given up after half a period.
+	Ping Kind = iota
+	// Sync exchanges records with the peer, and installs the flows that it serves at Addrs, if there are any.
+	Sync
+	// ProbeAddrs finds out at which of the peer's Addrs no neighbour answers.
+	ProbeAddrs
+	// QueryFlows asks the peer which flows still exist, and FetchHoldings which objects it holds. The driver
+	// says when they are needed.
+	QueryFlows
+	FetchHoldings
+	// PingGateway tells a host that hears nobody whether the network works.
+	PingGateway
+	// Verify asks the host that a Report names whether it runs the router that the report is from.
+	Verify
+
+	// Claim is a Report of a new host, address or router. It may be a replay, so it needs verifying.
+	Claim
+	// Retire says that Peer is gone for good.
+	Retire
+	// Hearsay brings Records from a peer.
+	Hearsay
+	// Inherit brings Records from this host's last router.
+	Inherit
+
+	peerCalls = FetchHoldings + 1
+)
+
+// A Request is I/O for the driver to start. At most one of each kind is in flight for a peer.
+type Request struct {
+	Kind Kind
+	// Peer is the ID of the host that the request concerns, and Node its address.
+	Peer string
+	Node netip.AddrPort
+	// Addrs are those of Sync and ProbeAddrs.
+	Addrs []netip.Addr
+	// Report is that of Verify and Claim.
+	Report *loadinfo.Report
+	// Sent tells requests apart. For Verify and Claim it is when the report came.
+	Sent time.Time
+}
+
+// An Event is the result of a Request, which it repeats, or news. It may be late, come twice, or never come.
+type Event struct {
+	Request
+	// OK says that the request got a response. For Verify that response must confirm the report.
+	OK bool
+	// Refused says for Ping that no router runs there, and for Verify that another one does.
+	Refused bool
+	// Pinned says for Verify that the flows that the host serves for others outlive its router.
+	Pinned bool
+	// Vacant lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel
+	// is there, although nothing else gets through.
+	Vacant []netip.Addr
+	// Records are those of Sync, Hearsay and Inherit.
+	Records []Record
+}
+
+// A call is the state of the requests of one kind to one host.
+type call struct {
+	sent      time.Time // when the request in flight was sent; zero if there is none
+	notBefore time.Time
+	failures  int // in a row
+}
+
+const (
+	// callLimit is how long a request may be in flight before its event counts as lost.
+	callLimit = 15 * time.Second
+	// maxBackoff is the longest pause after a failed request, in periods.
+	maxBackoff = 4
+)
+
+// request asks for I/O that concerns a peer, if its turn has come.
+func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) {
+	if kind < peerCalls && m.startCall(&p.calls[kind]) {
+		m.out.Requests = append(m.out.Requests, Request{Kind: kind, Peer: p.ID, Node: p.Node, Addrs: addrs, Sent: m.now})
+	}
+}
+
+// startCall reports whether a request may be sent now, and notes it if so.
+func (m *Machine) startCall(c *call) bool {
+	if !c.sent.IsZero() && m.since(c.sent) < callLimit {
+		return false
+	}
+	if m.now.Before(c.notBefore) {
+		m.wakeAt(c.notBefore)
+		return false
+	}
+	c.sent = m.now
+	return true
+}
+
+// endCall reports whether an event belongs to the request in flight, and notes its end if so.
+func (c *call) endCall(e *Event) bool {
+	if c.sent.IsZero() || !c.sent.Equal(e.Sent) {
+		return false
+	}
+	c.sent = time.Time{}
+	return true
+}
+
+// backOff doubles the pause before the next request after a failure, and ends it after a success. The pause
+// begins when the request has ended, so that retries cannot keep a slow host busy.
+func (m *Machine) backOff(c *call, ok bool) {
+	if ok {
+		c.failures = 0
+		return
+	}
+	c.notBefore = m.now.Add(min(m.cfg.Period/2<<min(c.failures, 8), m.periods(maxBackoff)))
+	c.failures++
+}
+
+func (m *Machine) handleEvent(e *Event) {
+	switch e.Kind {
+	case PingGateway:
+		m.handleGateway(e)
+	case Claim:
+		m.handleClaim(e)
+	case Verify:
+		m.handleVerified(e)
+	case Hearsay, Inherit:
+		m.mergeRecords(e.Records, e.Kind == Inherit)
+	case Retire:
+		if p := m.findPeer(e.Peer); p != nil {
+			m.retire(p, m.now)
+		}
+	default:
+		if p := m.findPeer(e.Peer); p != nil && e.Kind < peerCalls && p.calls[e.Kind].endCall(e) {
+			m.handleResult(p, e)
+		}
+	}
+}
+
+func (m *Machine) handleResult(p *peer, e *Event) {
+	switch e.Kind {
+	case Ping:
+		m.handlePing(p, e)
+	case Sync:
+		m.handleSync(p, e)
+	case ProbeAddrs:
+		m.handleProbe(p, e)
+	default:
+		m.backOff(&p.calls[e.Kind], e.OK)
+		// Syncs go on until one succeeds, so operators learn of a closed port before a failover needs it.
+		if !e.OK && p.sync.failing.IsZero() {
+			p.sync.failing = m.now
+		}
+	}
+}

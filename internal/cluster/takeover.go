@@ -1,0 +1,189 @@
+package cluster
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/siphash"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// When a host is unreachable, another one takes over its addresses. This standby forwards the flows that the
+// owner had redirected, and decides about new ones. Flows that the owner served itself wait until it is back,
+// and are reset if it turns out to be dead.
+
+// A Takeover is this host's claim to a peer's addresses. In each phase but Idle, their packets are captured,
+// and this host's reports name the peer.
+type Takeover struct {
+	Phase Phase
+	Addrs []netip.Addr
+	// Since is when this router began it.
+	Since time.Time
+}
+
+// A Phase is the state of a Takeover.
+type Phase uint8
+
+const (
+	// Idle means that there is none.
+	Idle Phase = iota
+	// Inherited means that the last router had the addresses. Somebody else may have them by now.
+	Inherited
+	// Syncing means that the peers are asked for their flows at the addresses.
+	Syncing
+	// Active means that this host answers for the addresses. Packets of unknown flows wait for the owner.
+	Active
+	// Final means that the owner is dead, so unknown flows are reset.
+	Final
+)
+
+// Attracts reports whether the neighbours should send the addresses' packets here.
+func (t *Takeover) Attracts() bool { return t.Phase >= Active }
+
+type takeover struct {
+	Takeover
+	turnsBegan time.Time    // the last time at which no standby had to act
+	previous   [2]time.Time // when the last two began
+}
+
+const (
+	// turnPeriods is how long a standby has to act before it is the next one's turn, in periods. The first may
+	// not be allowed to.
+	turnPeriods = 4
+	// dampingWindow is the time in which a host whose link flaps is taken over at most twice, since each move
+	// stalls its connections for a moment.
+	dampingWindow = 3 * time.Minute
+	// maxTakeovers is how many fit into a report.
+	maxTakeovers = 8
+)
+
+func (m *Machine) stepTakeover(p *peer, in *Input) {
+	t := &p.takeover
+	if p.state == Alive && t.Phase == Idle {
+		return
+	}
+	if t.Phase != Idle && !m.mayKeep(p, in) {
+		t.Takeover, t.turnsBegan, m.sync.dirty = Takeover{}, m.now, m.now
+		m.backOff(&p.calls[ProbeAddrs], false)
+	}
+	switch t.Phase {
+	case Idle:
+		if !m.quorum.holds() || m.anyPeer(func(o *peer) bool { return m.answersFor(o, p) }) {
+			t.turnsBegan = m.now
+		}
+		if m.shouldTakeOver(p) {
+			m.request(p, ProbeAddrs, m.unclaimedAddrs(p, in.Own))
+		}
+	case Inherited:
+		m.request(p, ProbeAddrs, t.Addrs)
+	case Syncing: // the responses may also say that the owner has left
+		if !in.Joining && !m.anyPeer(func(o *peer) bool { return o.state == Alive && o.sync.failing.IsZero() && o.sync.done.Before(t.Since) }) {
+			t.Phase = Active
+		}
+	case Active:
+		if p.state == Dead && !m.anyPeer(func(o *peer) bool { return m.awaits(o) && o.sync.done.Before(t.Since) }) {
+			t.Phase = Final
+		}
+	}
+	// A standby that is silent may still forward, or else another one takes over from it.
+	if t.Phase != Idle || m.anyPeer(func(o *peer) bool { return o.state < Dead && !o.detector.wasDead && o.claims(p) }) {
+		p.covered = m.now
+	}
+}
+
+// mayTake reports whether anything but other standbys keeps this host from answering for an owner.
+func (m *Machine) mayTake(owner *peer) bool {
+	d := &owner.detector
+	backWithoutRouter := !d.responding.IsZero() && d.responded.Sub(d.responding) > m.cfg.Patience
+	expired := m.since(owner.seen) > m.cfg.TakeoverLimit
+	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired
+}
+
+// mayKeep reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank
+// decides.
+func (m *Machine) mayKeep(owner *peer, in *Input) bool {
+	unclaimed := m.unclaimedAddrs(owner, in.Own)
+	lost := func(a netip.Addr) bool { return slices.Contains(in.Yielded, a) || !slices.Contains(unclaimed, a) }
+	outranked := m.anyPeer(func(o *peer) bool { return m.answersFor(o, owner) && m.outranks(o, owner) })
+	return m.mayTake(owner) && !outranked && !slices.ContainsFunc(owner.takeover.Addrs, lost)
+}
+
+// shouldTakeOver reports whether it is this host's turn. Standbys take turns by rank.
+func (m *Machine) shouldTakeOver(owner *peer) bool {
+	t := &owner.takeover
+	flapping := m.since(t.previous[0]) < dampingWindow && m.since(owner.heard) < m.cfg.Patience
+	if owner.detector.misses < maxMisses || !m.quorum.holds() || flapping || !m.mayTake(owner) {
+		return false
+	}
+	ahead, ours := 0, 0
+	for _, o := range m.peers {
+		if m.answersFor(o, owner) {
+			return false
+		}
+		if o.state == Alive && m.outranks(o, owner) && m.cfg.SameLink(owner.Member, o.Member) {
+			ahead++
+		}
+		if o.takeover.Phase != Idle {
+			ours++
+		}
+	}
+	period := m.periodOf(owner)
+	missed := latest(owner.heard, owner.detector.responded).Add(cadence.LateAfter(period))
+	turn := latest(missed, t.turnsBegan).Add(time.Duration(ahead*turnPeriods) * period)
+	m.wakeAt(turn)
+	return ours < maxTakeovers && !m.now.Before(turn)
+}
+
+func (m *Machine) handleProbe(p *peer, e *Event) {
+	t := &p.takeover
+	inherited := t.Phase == Inherited
+	begins := len(e.Vacant) > 0 && !e.OK && (inherited || t.Phase == Idle && m.shouldTakeOver(p))
+	if !begins {
+		m.backOff(&p.calls[ProbeAddrs], false)
+	}
+	switch {
+	case begins:
+		t.Takeover, m.sync.dirty = Takeover{Syncing, e.Vacant, m.now}, m.now
+		t.previous = [2]time.Time{t.previous[1], m.now}
+	case inherited:
+		t.Takeover, t.turnsBegan, m.sync.dirty = Takeover{}, m.now, m.now
+	case e.OK && !p.detector.dead:
+		m.noteResponse(p, false)
+	}
+}
+
+// unclaimedAddrs returns the addresses of an owner that no other host has reported as its own since.
+func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
+	return slices.DeleteFunc(slices.Clone(owner.Dialled), func(a netip.Addr) bool {
+		return a == m.cfg.Node.Addr() || slices.Contains(own, a) || m.anyPeer(func(o *peer) bool {
+			later := o.state == Alive || o.heard.After(owner.heard)
+			return o != owner && (o.Node.Addr() == a || slices.Contains(o.Dialled, a)) && later
+		})
+	})
+}
+
+// answersFor reports whether a peer is the standby for an owner. Only a running router answers for others.
+func (m *Machine) answersFor(standby, owner *peer) bool {
+	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.heard) < turnPeriods*m.periodOf(standby)
+}
+
+// claims reports whether a peer's last report says that it has taken over an owner.
+func (p *peer) claims(owner *peer) bool { return p != owner && p.claimsID(owner.ID) }
+
+func (p *peer) claimsID(owner string) bool {
+	return len(p.Takeovers) > 0 && slices.Contains(p.Takeovers, loadinfo.HashHost(owner))
+}
+
+// outranks reports whether another standby comes before this host.
+func (m *Machine) outranks(standby, owner *peer) bool {
+	return rank(owner.ID, standby.ID) > rank(owner.ID, m.cfg.ID)
+}
+
+// rank orders the standbys of an owner. All hosts agree on the order, and it differs for each owner
+// (rendezvous hashing, Thaler and Ravishankar 1998).
+func rank(owner, standby string) uint64 {
+	var room [2*loadinfo.MaxID + 1]byte
+	return siphash.Sum64(siphash.Key{}, append(append(append(room[:0], owner...), 0), standby...))
+}
