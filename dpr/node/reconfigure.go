@@ -149,6 +149,7 @@ func (n *Node) apply(s *setup) error {
 	if err := n.setServices(s.endpoints()); err != nil {
 		return err
 	}
+	n.host.Network.SetDialled(s.dialled())
 	peers, err := s.believe(n.host.Network, n.said)
 	if err != nil {
 		return err

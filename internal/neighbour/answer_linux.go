@@ -1,86 +1,264 @@
 package neighbour
 
 import (
+	"bytes"
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
+	"slices"
+	"time"
 
 	"github.com/mdlayher/ndp"
 )
 
-// Answer replaces the set of addresses that this host answers for. New ones are announced,
-// as by [Speaker.Announce]. For addresses that are no longer in the set, it stops answering
-// at once. An error names the addresses that it cannot answer for; the others are not
-// affected.
-func (s *Speaker) Answer(addrs []netip.Addr) error {
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
-	answers, groups, err := s.join(addrs)
-	added := s.replace(answers)
-	return errors.Join(err, s.leave(groups), s.tap(), s.Announce(added))
+const (
+	// lookEvery is how often this host asks for an address that it answers for. That finds an owner that
+	// says nothing by itself.
+	lookEvery = 3 * time.Second
+	// quietTime is how long an address is not announced after somebody has checked whether it is free. It
+	// covers the pauses of such a check (PROBE_MAX and ANNOUNCE_WAIT of RFC 5227), which an announcement
+	// would make fail.
+	quietTime = 2500 * time.Millisecond
+	// referLimit is how long the owner of an address that was given up is looked for.
+	referLimit = 3 * interval
+)
+
+// A stage says how far an adoption is. It only moves forward.
+type stage uint8
+
+const (
+	wanted    stage = iota // Run has not begun to work on it
+	looking                // somebody else may have the address
+	answering              // nobody had it
+	yielded                // another machine has claimed it
+	dropped                // Answer no longer names it
+)
+
+// An adoption is an address of another host that [Speaker.Answer] has named. Speaker.mu guards it.
+type adoption struct {
+	stage  stage
+	unsent int              // how many announcements are still to be made
+	probed time.Time        // when somebody last checked whether the address is free
+	owner  net.HardwareAddr // of the machine that has claimed the address
+	wake   chan struct{}    // ends the pause between two looks
 }
 
-// join joins the multicast groups that receive solicitations for the addresses. It returns
-// the addresses that can be answered for, and their groups.
-func (s *Speaker) join(addrs []netip.Addr) (answers, groups map[netip.Addr]bool, err error) {
-	answers, groups = map[netip.Addr]bool{}, map[netip.Addr]bool{}
+// Answer replaces the set of addresses that this host answers for. It waits for nothing: Run does the work.
+//
+// Run asks whether anybody has a new address. If nobody does, it answers for it and announces it. It asks
+// again before each announcement, and every 3 s. As soon as another machine claims the address, this host
+// yields: see [Speaker.Yielded]. For addresses that are no longer in the set, it stops answering at once.
+// In both cases it tells the neighbours who has the address.
+//
+// An error names the addresses that it cannot answer for; the others are not affected.
+func (s *Speaker) Answer(addrs []netip.Addr) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for a, ad := range s.adoptions {
+		if !slices.Contains(addrs, a) {
+			ad.stage = dropped
+			signal(ad.wake)
+			delete(s.adoptions, a)
+		}
+	}
 	var errs []error
 	for _, a := range addrs {
 		err := check(a)
-		if err == nil && a.Is6() {
-			err = s.joinFor(a, groups)
+		if err == nil && a.Is6() && s.members == nil {
+			err = errors.New("IPv6 is not available on this host")
 		}
-		if err != nil {
+		switch {
+		case err != nil:
 			errs = append(errs, fmt.Errorf("neighbour: interface %s: answer for %v: %w", s.cfg.Interface, a, err))
-			continue
-		}
-		answers[a] = true
-	}
-	return answers, groups, errors.Join(errs...)
-}
-
-// joinFor joins the group of an IPv6 address, which other addresses may share, and adds it
-// to groups.
-func (s *Speaker) joinFor(a netip.Addr, groups map[netip.Addr]bool) error {
-	if s.members == nil {
-		return errors.New("IPv6 is not available on this host")
-	}
-	group, err := ndp.SolicitedNodeMulticast(a)
-	if err == nil && !s.groups[group] {
-		err = s.members.JoinGroup(group)
-	}
-	if err == nil {
-		s.groups[group], groups[group] = true, true
-	}
-	return err
-}
-
-// leave leaves all groups that are no longer needed.
-func (s *Speaker) leave(needed map[netip.Addr]bool) error {
-	var errs []error
-	for group := range s.groups {
-		if !needed[group] {
-			errs = append(errs, s.members.LeaveGroup(group))
-			delete(s.groups, group)
+		case s.adoptions[a] == nil:
+			s.adoptions[a] = &adoption{unsent: announcements, wake: make(chan struct{}, 1)}
+			delete(s.repeats, a)
+			signal(s.added)
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// replace replaces the addresses and returns the new ones.
-func (s *Speaker) replace(answers map[netip.Addr]bool) (added []netip.Addr) {
+// Yielded reports whether another machine has claimed an address that Answer has named. This host answers
+// for it again only if one call of Answer leaves it out and a later one names it.
+func (s *Speaker) Yielded(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for a := range s.answers {
-		if !answers[a] {
-			delete(s.repeats, a)
+	ad := s.adoptions[a]
+	return ad != nil && ad.stage == yielded
+}
+
+// beginAdoptions returns the adoptions that Run has yet to work on, each of them once.
+func (s *Speaker) beginAdoptions() map[netip.Addr]*adoption {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	begun := map[netip.Addr]*adoption{}
+	for a, ad := range s.adoptions {
+		if ad.stage == wanted {
+			ad.stage, begun[a] = looking, ad
 		}
 	}
-	for a := range answers {
-		if !s.answers[a] {
-			added = append(added, a)
+	return begun
+}
+
+// standIn sees an adoption through, until it has ended or ctx is done.
+func (s *Speaker) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
+	joined, warned := false, false
+	for ctx.Err() == nil && !s.hasEnded(ad) {
+		var err error
+		if !joined {
+			err = s.joinGroup(a)
+			joined = err == nil
+		}
+		if err == nil && !s.useVacancy(a) {
+			_, err = s.look(ctx, a) // an answer is a claim, like any other
+		}
+		wait := interval
+		if err == nil {
+			wait, err = s.occupy(a, ad)
+		}
+		if err != nil && !warned && ctx.Err() == nil {
+			s.cfg.Log.Warn("cannot answer for the address of another host: it will be tried again", "addr", a, "interface", s.cfg.Interface, "err", err)
+		}
+		warned = err != nil
+		select {
+		case <-ctx.Done():
+		case <-ad.wake:
+		case <-time.After(wait):
 		}
 	}
-	s.answers = answers
-	return added
+	s.referToOwner(ctx, a, ad)
+	if joined {
+		s.leaveGroup(a)
+	}
+}
+
+func (s *Speaker) hasEnded(ad *adoption) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return ad.stage >= yielded
+}
+
+// occupy follows a look. Unless the address was claimed, it answers for it and makes the announcement that
+// is due. It holds the lock meanwhile, so that no announcement follows a claim. It returns the time until
+// the next look.
+func (s *Speaker) occupy(a netip.Addr, ad *adoption) (time.Duration, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if ad.stage >= yielded {
+		return 0, nil
+	}
+	ad.stage = answering
+	switch {
+	case time.Since(ad.probed) < quietTime:
+		return lookLimit, nil // an owner is about to appear
+	case ad.unsent == 0:
+		return lookEvery, nil
+	}
+	err := s.announce(a, s.ifi.HardwareAddr)
+	if err == nil {
+		ad.unsent--
+	}
+	return interval - lookLimit, err
+}
+
+// referToOwner announces an address in the place of its owner, if it has one. An owner without a router
+// announces nothing, and neighbours would go on sending here for as long as any of their connections gets
+// answers.
+func (s *Speaker) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) {
+	s.mu.Lock()
+	owner, probed := ad.owner, ad.probed
+	s.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, referLimit)
+	defer cancel()
+	if owner == nil && ctx.Err() == nil {
+		owner, _ = s.Resolve(ctx, a) // it fails if nobody has the address
+	}
+	if a.Is6() { // an owner may use an address while it still checks it (RFC 4429), for a second
+		select {
+		case <-ctx.Done():
+		case <-time.After(time.Until(probed.Add(interval + lookLimit))):
+		}
+	}
+	if owner != nil {
+		_ = s.announce(a, owner) // neighbours that miss it ask, sooner or later
+	}
+}
+
+// hearQuestion reports whether this host answers a neighbour's question for an address. A question without
+// a sender is duplicate address detection: an owner is coming, and would give its address up if it got an
+// answer or an announcement. That is no claim yet, since it may only be somebody who is curious.
+func (s *Speaker) hearQuestion(sender, addr netip.Addr) (answer bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	ad := s.adoptions[addr]
+	if !sender.IsUnspecified() {
+		return ad != nil && ad.stage == answering
+	}
+	delete(s.vacancies, addr)
+	if ad != nil {
+		ad.probed = time.Now()
+		signal(ad.wake)
+	}
+	return false
+}
+
+// hearClaim handles a frame which says that an address is at a MAC address. If that is this host's, the
+// frame is its own, or another host refers the neighbours to it.
+func (s *Speaker) hearClaim(by net.HardwareAddr, addr netip.Addr) {
+	if bytes.Equal(by, s.ifi.HardwareAddr) {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.vacancies, addr)
+	if ad := s.adoptions[addr]; ad != nil && ad.stage < yielded {
+		ad.stage, ad.owner = yielded, slices.Clone(by)
+		signal(ad.wake)
+	}
+}
+
+// joinGroup joins the multicast group that receives the solicitations for an IPv6 address. Addresses may
+// share a group. For IPv4 it does nothing.
+func (s *Speaker) joinGroup(a netip.Addr) error {
+	group, err := ndp.SolicitedNodeMulticast(a)
+	if err != nil {
+		return nil
+	}
+	s.kernel.Lock()
+	defer s.kernel.Unlock()
+	if s.groups[group] == 0 {
+		if err := s.members.JoinGroup(group); err != nil {
+			return err
+		}
+	}
+	s.groups[group]++
+	_ = s.tap() // each look tries again, and reports the error
+	return nil
+}
+
+// leaveGroup undoes joinGroup. What fails here costs only a little time for each packet.
+func (s *Speaker) leaveGroup(a netip.Addr) {
+	group, err := ndp.SolicitedNodeMulticast(a)
+	if err != nil {
+		return
+	}
+	s.kernel.Lock()
+	defer s.kernel.Unlock()
+	s.groups[group]--
+	if s.groups[group] == 0 {
+		delete(s.groups, group)
+		_ = s.members.LeaveGroup(group)
+		_ = s.tap()
+	}
+}
+
+// signal wakes the reader of a channel with room for one, now or when it next reads.
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }

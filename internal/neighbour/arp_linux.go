@@ -16,7 +16,7 @@ func (s *Speaker) hearARP(frame []byte, from net.HardwareAddr) {
 	if p.UnmarshalBinary(frame) != nil || len(p.SenderHardwareAddr) != len(broadcast) || !p.SenderIP.Is4() {
 		return
 	}
-	s.has(p.SenderHardwareAddr, p.SenderIP)
+	s.hearClaim(p.SenderHardwareAddr, p.SenderIP)
 	switch p.Operation {
 	case arp.OperationReply:
 		if bytes.Equal(p.TargetHardwareAddr, s.ifi.HardwareAddr) {
@@ -24,7 +24,7 @@ func (s *Speaker) hearARP(frame []byte, from net.HardwareAddr) {
 		}
 	case arp.OperationRequest:
 		// A request for the sender's own address is an announcement.
-		if p.SenderIP != p.TargetIP && s.asks(p.SenderIP, p.TargetIP) {
+		if p.SenderIP != p.TargetIP && s.hearQuestion(p.SenderIP, p.TargetIP) {
 			_ = s.sendARP(arp.OperationReply, s.ifi.HardwareAddr, p.TargetIP, p.SenderIP, from) // a host that misses it asks again
 		}
 	}

@@ -56,7 +56,7 @@ func TestAnnounceAndResolvePassOnFailures(t *testing.T) {
 		if s.tapped == idleProtocol { // otherwise only the clean-up has failed
 			require.ErrorIs(t, err, cmp.Or(in.Err(), context.Canceled), in.Site)
 		}
-		require.NoError(t, s.Answer(nil))
+		require.NoError(t, s.countResolving(0))
 		require.EqualValues(t, idleProtocol, s.tapped)
 	}
 }
@@ -93,16 +93,15 @@ func TestSourcesAndFailures(t *testing.T) {
 		require.ErrorContains(t, s.Announce([]netip.Addr{netip.MustParseAddr(text)}), "must be a unicast")
 		require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr(text)}), "answer for "+text+": it must be a unicast")
 	}
-	require.ErrorContains(t, s.Refer(ended, netip.Addr{}), "must be a unicast")
+	resolve := func(a netip.Addr) error { _, err := s.Resolve(ended, a); return err }
+	require.ErrorContains(t, resolve(netip.Addr{}), "must be a unicast")
 	a := netip.MustParseAddr("169.254.0.1")
-	require.NoError(t, errors.Join(s.Answer([]netip.Addr{a}), s.Answer(nil)))
-	require.Empty(t, s.repeats, "an address that was given up is not announced again")
 	require.NoError(t, s.arp.Close())
 	require.Error(t, s.Announce([]netip.Addr{a}))
-	require.NotErrorIs(t, s.Refer(ended, a), context.Canceled)
+	require.NotErrorIs(t, resolve(a), context.Canceled)
 	require.Empty(t, s.questions)
 	s.Close()
-	require.ErrorIs(t, s.Refer(ended, a), net.ErrClosed)
+	require.ErrorIs(t, resolve(a), net.ErrClosed)
 	s.members = nil
 	require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
 }
@@ -118,18 +117,17 @@ func TestBrokenSocketsOfIPv6(t *testing.T) {
 
 	s.ifi.Index += 1000
 	require.ErrorIs(t, s.countResolving(1), unix.ENODEV)
-	require.ErrorIs(t, s.Answer(nil), unix.ENODEV, "the next call tries to tap again")
+	require.ErrorIs(t, s.countResolving(0), unix.ENODEV, "the next call tries to tap again")
 	s.ifi.Index -= 1000
-	require.NoError(t, errors.Join(s.countResolving(-1), s.Answer([]netip.Addr{a}), s.members.Close()))
+	require.NoError(t, errors.Join(s.countResolving(-1), s.joinGroup(a), s.members.Close()))
 
-	require.Error(t, s.Answer(nil), "the group cannot be left")
-	require.ErrorContains(t, s.Answer([]netip.Addr{a}), "answer for fd01::2")
-	require.Empty(t, s.answers)
+	s.leaveGroup(a)
+	require.Error(t, s.joinGroup(a))
 	require.Empty(t, s.groups)
 
 	require.NoError(t, s.ndp.Close())
 	require.ErrorContains(t, s.Announce([]netip.Addr{a}), "announce fd01::2")
-	err := s.Refer(ended, a)
+	_, err := s.Resolve(ended, a)
 	require.Error(t, err)
 	require.NotErrorIs(t, err, context.Canceled)
 	require.Zero(t, s.resolving)

@@ -58,8 +58,8 @@ func (s *Speaker) hearNDP(frame []byte, from net.HardwareAddr) {
 	switch m := m.(type) {
 	case *ndp.NeighborSolicitation:
 		sender := netip.AddrFrom16(p.Src)
-		s.has(from, sender)
-		if s.asks(sender, m.TargetAddress) {
+		s.hearClaim(from, sender)
+		if s.hearQuestion(sender, m.TargetAddress) {
 			// Without the override flag, as required of a host that answers for others (RFC
 			// 4861, section 7.2.4). Then the owner's answer counts, whichever comes first.
 			na := advertise(m.TargetAddress, s.ifi.HardwareAddr)
@@ -68,7 +68,7 @@ func (s *Speaker) hearNDP(frame []byte, from net.HardwareAddr) {
 		}
 	case *ndp.NeighborAdvertisement:
 		by := target(m, from)
-		s.has(by, m.TargetAddress)
+		s.hearClaim(by, m.TargetAddress)
 		if m.Solicited {
 			s.answered(m.TargetAddress, by)
 		}

@@ -131,27 +131,117 @@ func (w world) receive(tap *packet.Conn, a netip.Addr) {
 	}
 }
 
-// Neighbours that know the dead owner send their frames to the adopter, until the owner is
-// back.
-func TestTakeover(t *testing.T) {
-	w := newWorld(t)
-	s, back := w.speak(w.adopter), w.speak(w.owner)
-	addrs := []netip.Addr{w.owner.Addr4(), w.owner.Addr6()}
-	for _, a := range addrs {
-		w.send(a)
-		w.awaitNeighbour(a, w.owner)
+// adopt makes a Speaker answer for addresses, and waits until it does.
+func (w world) adopt(s *Speaker, addrs ...netip.Addr) {
+	require.NoError(w, s.Answer(addrs))
+	require.Eventually(w, func() bool {
+		return !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return !s.hearQuestion(a.Next(), a) })
+	}, limit, time.Millisecond)
+}
+
+// settle waits until a Speaker has made all announcements of an address.
+func (w world) settle(s *Speaker, a netip.Addr) {
+	require.Eventually(w, func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return s.adoptions[a].unsent == 0
+	}, limit, time.Millisecond)
+}
+
+// give gives a host an address, of which its kernel says nothing.
+func (w world) give(h *lab.Host, a netip.Addr) {
+	net := &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen()-8, a.BitLen())}
+	require.NoError(w, h.Netlink().AddrAdd(w.link(h), &netlink.Addr{IPNet: net, Flags: unix.IFA_F_NODAD}))
+}
+
+// know makes the client's kernel believe that an address is at a host.
+func (w world) know(a netip.Addr, at *lab.Host) {
+	require.NoError(w, w.client.Netlink().NeighSet(&netlink.Neigh{
+		LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(at), State: netlink.NUD_STALE,
+	}))
+}
+
+// inBothFamilies runs a test with an address that nobody has.
+func inBothFamilies(t *testing.T, test func(w world, a netip.Addr)) {
+	t.Parallel()
+	for _, a := range []string{"10.1.0.77", "fd01::77"} {
+		t.Run(a, func(t *testing.T) { test(newWorld(t), netip.MustParseAddr(a)) })
 	}
-	require.NoError(t, s.Answer(addrs))
-	for i, a := range addrs {
+}
+
+// Neighbours that know the dead owner send their frames to the adopter, until the owner is back.
+func TestTakeover(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s, back := w.speak(w.adopter), w.speak(w.owner)
+		w.know(a, w.owner)
+		require.NoError(w, s.Answer([]netip.Addr{a}))
 		w.awaitNeighbour(a, w.adopter)
-		tap := w.tap(w.adopter, []int{unix.ETH_P_IP, unix.ETH_P_IPV6}[i])
+		tap := w.tap(w.adopter, unix.ETH_P_ALL)
 		w.send(a)
 		w.receive(tap, a)
-	}
-	require.NoError(t, back.Announce(addrs))
-	for _, a := range addrs {
+		require.NoError(w, back.Announce([]netip.Addr{a})) // its kernel lacks the address, so no look finds it
 		w.awaitNeighbour(a, w.owner)
+		require.Eventually(w, func() bool { return s.Yielded(a) }, limit, time.Millisecond)
+		require.False(w, back.Taken(w.Context(), a))
+		require.NoError(w, s.Answer(nil))
+		require.False(w, s.Yielded(a))
+	})
+}
+
+func TestSilentOwnerIsFound(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s := w.speak(w.adopter)
+		w.adopt(s, a)
+		w.settle(s, a)
+		w.know(a, w.adopter)
+		w.give(w.owner, a)
+		w.awaitNeighbour(a, w.owner)
+		require.True(w, s.Yielded(a))
+	})
+}
+
+// The owner may have come while nobody was looking: before a restart, or between two announcements.
+func TestItLooksBeforeItAnnounces(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s := w.speak(w.adopter)
+		tap := w.tap(w.client, unix.ETH_P_ALL)
+		require.NoError(w, s.Answer([]netip.Addr{a}))
+		var said string
+		for b := make([]byte, maxFrame); strings.Count(said, "announce") < announcements; {
+			n, _, err := tap.ReadFrom(b)
+			require.NoError(w, err)
+			said += describe(b[:n], a)
+		}
+		require.Equal(w, strings.Repeat("look announce ", announcements), said)
+	})
+}
+
+// describe says what a frame does about an address.
+func describe(frame []byte, a netip.Addr) string {
+	var p arp.Packet
+	if p.UnmarshalBinary(frame) == nil && p.Operation == arp.OperationRequest && p.TargetIP == a {
+		return map[bool]string{false: "look ", true: "announce "}[p.SenderIP == a]
 	}
+	m, _ := ndp.ParseMessage(frame[min(len(frame), header.IPv6Len):])
+	if ns, ok := m.(*ndp.NeighborSolicitation); ok && ns.TargetAddress == a {
+		return "look "
+	}
+	if na, ok := m.(*ndp.NeighborAdvertisement); ok && na.TargetAddress == a {
+		return "announce "
+	}
+	return ""
+}
+
+func TestTakenSparesTheFirstLook(t *testing.T) {
+	w := newWorld(t)
+	s, a := w.speak(w.adopter), netip.MustParseAddr("10.1.0.77")
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.False(t, s.Taken(ended, a))
+	require.Empty(t, s.vacancies, "it has not waited for an answer")
+	require.False(t, s.Taken(t.Context(), a))
+	require.Contains(t, s.vacancies, a)
+	require.Eventually(t, func() bool { return s.Taken(t.Context(), w.owner.Addr4()) }, limit, time.Millisecond)
 }
 
 // Resolve finds hosts and adopted addresses, and fails for unused ones.
@@ -198,7 +288,7 @@ func TestWhatIsNotAnswered(t *testing.T) {
 	other := net.HardwareAddr{2, 0, 0, 0, 0, 99}
 	s, asker := w.speak(w.adopter), w.speak(w.client)
 	a4, a6 := netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::77")
-	require.NoError(t, s.Answer([]netip.Addr{a4, a6}))
+	w.adopt(s, a4, a6)
 
 	tap := w.tap(w.client, unix.ETH_P_ARP)
 	require.NoError(t, asker.askARP(netip.IPv4Unspecified(), a4))
@@ -214,10 +304,6 @@ func TestWhatIsNotAnswered(t *testing.T) {
 			break
 		}
 	}
-	s.mu.Lock()
-	_, repeated := s.repeats[a4]
-	s.mu.Unlock()
-	require.False(t, repeated, "a host that checks an address must not hear an announcement")
 
 	tap = w.tap(w.client, unix.ETH_P_IPV6)
 	require.NoError(t, asker.askNDP(netip.IPv6Unspecified(), a6))
@@ -239,7 +325,9 @@ func TestWhatIsNotAnswered(t *testing.T) {
 func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	w := newWorld(t)
 	a := netip.MustParseAddr("fd01::77")
-	require.NoError(t, w.speak(w.adopter).Answer([]netip.Addr{a}))
+	s := w.speak(w.adopter)
+	w.adopt(s, a)
+	w.know(a, w.adopter)
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.accept_dad", "1"))
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.router_solicitation_delay", "0")) // start at once
 	link := w.link(w.owner)
@@ -255,6 +343,8 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 		return flags&unix.IFA_F_TENTATIVE == 0 || flags&unix.IFA_F_DADFAILED != 0
 	}, limit, 10*time.Millisecond)
 	require.Zero(t, flags&unix.IFA_F_DADFAILED)
+	w.awaitNeighbour(a, w.owner)
+	require.True(t, s.Yielded(a))
 }
 
 // A neighbour checks by unicast whether an adopted address is still reachable.
@@ -262,7 +352,7 @@ func TestReachabilityIsConfirmed(t *testing.T) {
 	w := newWorld(t)
 	s, asker := w.speak(w.adopter), w.speak(w.client)
 	a := netip.MustParseAddr("fd01::77")
-	require.NoError(t, s.Answer([]netip.Addr{a}))
+	w.adopt(s, a)
 	answer := make(chan net.HardwareAddr, 1)
 	require.NoError(t, asker.countResolving(1))
 	asker.mu.Lock()
@@ -328,12 +418,17 @@ func TestGroups(t *testing.T) {
 		return yes
 	}
 	a, b := netip.MustParseAddr("fd01::1:ab:77"), netip.MustParseAddr("fd01::2:ab:77")
-	require.NoError(t, s.Answer([]netip.Addr{a, b}))
+	w.adopt(s, a, b)
 	require.True(t, joined())
-	require.NoError(t, s.Answer([]netip.Addr{b}))
+	w.adopt(s, b)
+	require.Eventually(t, func() bool {
+		s.kernel.Lock()
+		defer s.kernel.Unlock()
+		return s.groups[netip.MustParseAddr("ff02::1:ffab:77")] == 1
+	}, limit, time.Millisecond)
 	require.True(t, joined())
-	require.NoError(t, s.Answer(nil))
-	require.False(t, joined())
+	w.adopt(s)
+	require.Eventually(t, func() bool { return !joined() }, limit, 10*time.Millisecond)
 	require.NoError(t, w.adopter.Netlink().LinkSetDown(w.link(w.adopter)))
 	require.ErrorIs(t, <-ended, unix.ENETDOWN)
 }
@@ -350,11 +445,12 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 		}))
 		return strings.Contains(string(sockets), " 0003 ") // ETH_P_ALL
 	}
-	require.NoError(t, s.Answer([]netip.Addr{netip.MustParseAddr("10.1.0.9")}))
+	w.adopt(s, netip.MustParseAddr("10.1.0.9"))
 	require.False(t, taps())
-	require.NoError(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::9")}))
+	w.adopt(s, netip.MustParseAddr("fd01::9"))
 	require.True(t, taps())
-	require.NoError(t, s.Answer(nil))
+	w.adopt(s)
+	require.Eventually(t, func() bool { return !taps() }, limit, 10*time.Millisecond)
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
 	_, err := s.Resolve(ctx, w.owner.Addr6())
@@ -366,18 +462,16 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 }
 
 // Neighbours return to an owner that says nothing by itself.
-func TestRefer(t *testing.T) {
-	w := newWorld(t)
-	s := w.speak(w.adopter)
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
-	defer cancel()
-	for _, a := range []netip.Addr{w.owner.Addr4(), w.owner.Addr6()} {
-		require.NoError(t, w.client.Netlink().NeighSet(&netlink.Neigh{
-			LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(w.adopter), State: netlink.NUD_REACHABLE,
-		}))
-		require.NoError(t, s.Refer(ctx, a))
+func TestNeighboursAreReferredAfterTheEnd(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s := w.speak(w.adopter)
+		w.adopt(s, a)
+		w.settle(s, a)
+		w.know(a, w.adopter)
+		w.give(w.owner, a)
+		w.adopt(s)
 		w.awaitNeighbour(a, w.owner)
-	}
+	})
 }
 
 func TestWhereSolicitationsComeFrom(t *testing.T) {

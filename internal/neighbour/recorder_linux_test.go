@@ -25,35 +25,63 @@ func (r *recorder) WriteTo(b []byte, _ net.Addr) (int, error) {
 // record returns a Speaker that answers for two addresses, and a recorder of what it sends.
 func record() (s *Speaker, r *recorder, a4, a6 netip.Addr) {
 	r, a4, a6 = new(recorder), netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("fd01::2")
-	return &Speaker{
-		ifi: &net.Interface{HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 1}},
-		arp: r, ndp: r, again: make(chan struct{}, 1),
-		answers: map[netip.Addr]bool{a4: true, a6: true}, repeats: map[netip.Addr]int{},
-	}, r, a4, a6
+	s = newSpeaker(Config{})
+	s.ifi, s.arp, s.ndp = &net.Interface{HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 1}}, r, r
+	for _, a := range []netip.Addr{a4, a6} {
+		s.adoptions[a] = &adoption{stage: answering, unsent: announcements}
+	}
+	return s, r, a4, a6
 }
 
-// Announcements are repeated, but stop when the owner is back.
-func TestAnnouncementsAreRepeated(t *testing.T) {
+func TestOwnAddressesAreAnnouncedThreeTimes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, r, a4, a6 := record()
+		s, r, _, a6 := record()
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go s.repeat(ctx)
-		require.NoError(t, s.Announce([]netip.Addr{a6}))
+		require.NoError(t, s.Announce([]netip.Addr{a6.Next()}))
 		<-time.After(2 * time.Second)
 		synctest.Wait() // also orders the reads below after the writes
 		require.Len(t, r.frames, 3, "one a second, as in RFC 4861")
 		require.Empty(t, s.repeats)
-		for _, owner := range []func(){
-			func() { s.asks(netip.IPv4Unspecified(), a4) },
-			func() { s.has(net.HardwareAddr{2, 0, 0, 0, 0, 2}, a4) },
-		} {
+	})
+}
+
+// A check whether an address is free puts announcements off. Only a claim ends them.
+func TestProbeDelaysAnnouncements(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, r, a, _ := record()
+		occupy := func() int {
 			r.frames = nil
-			require.NoError(t, s.Announce([]netip.Addr{a4}))
-			owner()
-			<-time.After(time.Hour)
-			synctest.Wait() // also orders the reads below after the writes
-			require.Len(t, r.frames, 2, "a request and a reply")
+			_, err := s.occupy(a, s.adoptions[a])
+			require.NoError(t, err)
+			return len(r.frames)
+		}
+		require.False(t, s.hearQuestion(netip.IPv4Unspecified(), a))
+		<-time.After(2 * time.Second) // the longest pause of RFC 5227
+		require.Zero(t, occupy())
+		require.True(t, s.hearQuestion(a.Next(), a), "clients are still served")
+		<-time.After(time.Second)
+		require.Equal(t, 2, occupy(), "a request and a reply")
+		s.hearClaim(otherMAC, a)
+		require.NoError(t, s.Announce([]netip.Addr{a}))
+		require.Zero(t, occupy())
+		require.False(t, s.hearQuestion(a.Next(), a))
+	})
+}
+
+func TestVacancyCountsOnceAndBriefly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _, a, _ := record()
+		for name, spoil := range map[string]func(){
+			"used":    func() { require.True(t, s.useVacancy(a)) },
+			"old":     func() { <-time.After(vacantFor + 1) },
+			"claimed": func() { s.hearClaim(otherMAC, a) },
+			"probed":  func() { s.hearQuestion(netip.IPv4Unspecified(), a) },
+		} {
+			s.vacancies[a] = time.Now()
+			spoil()
+			require.False(t, s.useVacancy(a), name)
 		}
 	})
 }
@@ -79,14 +107,17 @@ func FuzzHear(f *testing.F) {
 	})
 }
 
-func TestOnlyNewAddressesAreAnnounced(t *testing.T) {
-	s, r, kept, dropped := record()
-	s.tapped, s.repeats = idleProtocol, map[netip.Addr]int{kept: 1, dropped: 1}
-	added := kept.Next()
+func TestOnlyNewAddressesAreAdopted(t *testing.T) {
+	s, r, kept, gone := record()
+	added, ended := kept.Next(), s.adoptions[gone]
+	s.hearClaim(otherMAC, kept)
 	require.ErrorContains(t, s.Answer([]netip.Addr{netip.IPv4Unspecified(), kept, added}), "answer for 0.0.0.0")
-	require.Equal(t, map[netip.Addr]bool{kept: true, added: true}, s.answers)
-	require.Equal(t, map[netip.Addr]int{kept: 1, added: announcements - 1}, s.repeats)
-	require.Len(t, r.frames, 2, "a request and a reply")
+	require.True(t, s.Yielded(kept))
+	require.True(t, s.hasEnded(ended))
+	require.Equal(t, map[netip.Addr]*adoption{added: s.adoptions[added]}, s.beginAdoptions())
+	require.Empty(t, s.beginAdoptions())
+	require.False(t, s.hearQuestion(kept, added), "it has not looked yet")
+	require.Empty(t, r.frames)
 }
 
 func TestEachQuestionGetsItsFirstAnswer(t *testing.T) {

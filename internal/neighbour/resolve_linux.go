@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"math"
 	"net"
 	"net/netip"
 	"time"
@@ -11,6 +13,40 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
+
+const (
+	// lookLimit is how long a neighbour has to answer before its address counts as vacant.
+	lookLimit = 200 * time.Millisecond
+	// vacantFor is how long such a finding spares the look before the first announcement.
+	vacantFor = 500 * time.Millisecond
+)
+
+// Taken reports whether a neighbour answers at an address within 200 ms. Run must be running.
+func (s *Speaker) Taken(ctx context.Context, a netip.Addr) bool {
+	taken, err := s.look(ctx, a)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.vacancies, func(_ netip.Addr, at time.Time) bool { return time.Since(at) > vacantFor })
+	if err == nil && !taken && s.adoptions[a] == nil {
+		s.vacancies[a] = time.Now()
+	}
+	return taken
+}
+
+// useVacancy reports, once, that Taken has just found nobody at an address.
+func (s *Speaker) useVacancy(a netip.Addr) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	at := s.vacancies[a]
+	delete(s.vacancies, a)
+	return time.Since(at) <= vacantFor
+}
+
+// look asks once whether anybody has an address. After an error that is unknown.
+func (s *Speaker) look(ctx context.Context, a netip.Addr) (taken bool, err error) {
+	mac, err := s.resolve(ctx, a, lookLimit, 1)
+	return mac != nil, err
+}
 
 // Resolve asks on the link which host has an address, once a second, and returns the MAC
 // address of the first that answers. That may be a host that answers for a dead owner, but
@@ -21,14 +57,16 @@ import (
 // is just checking its address would take that for another host's check, and give the
 // address up.
 func (s *Speaker) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
-	mac, err := s.resolve(ctx, addr.WithZone(""))
+	mac, err := s.resolve(ctx, addr.WithZone(""), interval, math.MaxInt)
 	if err != nil {
 		return nil, fmt.Errorf("neighbour: interface %s: no answer for %v: %w", s.cfg.Interface, addr, err)
 	}
 	return mac, nil
 }
 
-func (s *Speaker) resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
+// resolve returns nil if it has asked a number of times in vain. Each wait begins when the question has left,
+// since getting ready for IPv6 takes a while.
+func (s *Speaker) resolve(ctx context.Context, addr netip.Addr, wait time.Duration, times int) (net.HardwareAddr, error) {
 	if err := check(addr); err != nil {
 		return nil, err
 	}
@@ -53,7 +91,7 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr) (net.HardwareAdd
 		defer s.mu.Unlock()
 		delete(s.questions, answer)
 	}()
-	for {
+	for range times {
 		if err := ask(sender, addr); err != nil {
 			return nil, err
 		}
@@ -62,9 +100,10 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr) (net.HardwareAdd
 			return mac, nil
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case <-time.After(interval):
+		case <-time.After(wait):
 		}
 	}
+	return nil, nil
 }
 
 func (s *Speaker) countResolving(change int) error {

@@ -1,12 +1,12 @@
 package neighbour
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
@@ -37,6 +37,8 @@ const (
 type Config struct {
 	// Interface is the name of an Ethernet interface in the current network namespace.
 	Interface string
+	// Log gets failures of what Run does by itself. The default is slog.Default.
+	Log *slog.Logger
 }
 
 // A Speaker answers for addresses on one link. Several goroutines may call its methods at
@@ -46,35 +48,49 @@ type Speaker struct {
 	ifi      *net.Interface
 	arp, ndp net.PacketConn
 	again    chan struct{} // signals that repeats is not empty
+	added    chan struct{} // signals that there are new adoptions
+	members  *ndp.Conn     // holds the memberships of multicast groups; nil without IPv6
 	closed   atomic.Bool
 	close    func() error
 
 	mu        sync.Mutex
-	answers   map[netip.Addr]bool                    // the addresses that this host answers for
-	repeats   map[netip.Addr]int                     // how many more announcements each address needs
+	adoptions map[netip.Addr]*adoption               // the addresses that Answer has named
+	vacancies map[netip.Addr]time.Time               // when Taken found nobody at an address
+	repeats   map[netip.Addr]int                     // how many more announcements each address of this host needs
 	questions map[chan<- net.HardwareAddr]netip.Addr // those that still wait for an answer
 
-	kernel    sync.Mutex      // guards the rest; taken before mu
-	nl        *netlink.Handle // for the interface's own addresses, which may change
-	members   *ndp.Conn       // holds the memberships of multicast groups; nil without IPv6
-	groups    map[netip.Addr]bool
-	tapped    uint16 // the protocol that ndp receives; see tap
-	resolving int    // calls of Resolve that wait for neighbour discovery
+	kernel    sync.Mutex         // guards the rest; taken before mu
+	nl        *netlink.Handle    // for the interface's own addresses, which may change
+	groups    map[netip.Addr]int // how many adoptions need each multicast group
+	tapped    uint16             // the protocol that ndp receives; see tap
+	resolving int                // calls of Resolve that wait for neighbour discovery
 }
 
 // Open opens the sockets of a Speaker, which needs CAP_NET_RAW. It answers only while Run
 // runs. Call either Run or Close.
 func Open(cfg Config) (*Speaker, error) {
-	s := &Speaker{
-		cfg: cfg, again: make(chan struct{}, 1),
-		answers: map[netip.Addr]bool{}, repeats: map[netip.Addr]int{},
-		questions: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]bool{},
-	}
-	s.close = sync.OnceValue(s.release)
+	s := newSpeaker(cfg)
 	if err := s.open(); err != nil {
 		return nil, fmt.Errorf("neighbour: interface %s: %w", cfg.Interface, errors.Join(err, s.Close()))
 	}
 	return s, nil
+}
+
+func newSpeaker(cfg Config) *Speaker {
+	cfg.Log = cmp.Or(cfg.Log, slog.Default())
+	s := &Speaker{
+		cfg: cfg, again: make(chan struct{}, 1), added: make(chan struct{}, 1),
+		adoptions: map[netip.Addr]*adoption{}, vacancies: map[netip.Addr]time.Time{}, repeats: map[netip.Addr]int{},
+		questions: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
+	}
+	s.close = sync.OnceValue(s.release)
+	return s
+}
+
+// Fits reports whether an interface is still as it was when the Speaker was opened. If it is not, the
+// Speaker would give the neighbours a wrong MAC address: close it, and open another.
+func (s *Speaker) Fits(index int, mac net.HardwareAddr) bool {
+	return index == s.ifi.Index && slices.Equal(mac, s.ifi.HardwareAddr)
 }
 
 func (s *Speaker) open() (err error) {
@@ -185,11 +201,27 @@ func (s *Speaker) Run(ctx context.Context) error {
 	var arpErr, ndpErr error
 	tasks.Go(func() { defer cancel(); arpErr = s.hear(s.arp, s.hearARP) })
 	tasks.Go(func() { defer cancel(); ndpErr = s.hear(s.ndp, s.hearNDP) })
-	tasks.Go(func() { s.repeat(ctx) })
-	<-ctx.Done()
+	s.speak(ctx)
 	err := s.Close()
 	tasks.Wait()
 	return cmp.Or(arpErr, ndpErr, err) // an error of one socket ends the other, too
+}
+
+// speak sends all that is not an answer, until the context is done.
+func (s *Speaker) speak(ctx context.Context) {
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	tasks.Go(func() { s.repeat(ctx) })
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.added:
+		}
+		for a, ad := range s.beginAdoptions() {
+			tasks.Go(func() { s.standIn(ctx, a, ad) })
+		}
+	}
 }
 
 // hear passes all frames of a socket to handle, until the socket is closed.
@@ -209,36 +241,29 @@ func (s *Speaker) hear(conn net.PacketConn, handle func(frame []byte, from net.H
 
 // Announce tells the link that addresses are at this host, now and twice more within the
 // next seconds. Use it for the host's own addresses when it comes back after another host
-// has answered for them.
+// has answered for them. An address that Answer has named is announced a little later, and only if
+// nobody else turns out to have it.
 func (s *Speaker) Announce(addrs []netip.Addr) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	var errs []error
 	for _, a := range addrs {
+		if ad := s.adoptions[a]; ad != nil {
+			ad.unsent = announcements
+			signal(ad.wake)
+			continue
+		}
 		err := check(a)
 		if err == nil {
-			s.mu.Lock()
 			s.repeats[a] = announcements - 1
 			err = s.announce(a, s.ifi.HardwareAddr)
-			s.mu.Unlock()
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("neighbour: interface %s: announce %v: %w", s.cfg.Interface, a, err))
 		}
 	}
-	select {
-	case s.again <- struct{}{}:
-	default:
-	}
+	signal(s.again)
 	return errors.Join(errs...)
-}
-
-// Refer finds out who has an address, as [Speaker.Resolve] does, and announces that in its place. Use it
-// for an address that this host has stopped answering for.
-func (s *Speaker) Refer(ctx context.Context, a netip.Addr) error {
-	owner, err := s.Resolve(ctx, a)
-	if err != nil {
-		return err
-	}
-	return s.announce(a, owner)
 }
 
 func (s *Speaker) announce(a netip.Addr, at net.HardwareAddr) error {
@@ -267,8 +292,7 @@ func (s *Speaker) repeat(ctx context.Context) {
 	}
 }
 
-// announceAgain makes the announcements that are due, and reports whether any are left. It
-// holds the lock meanwhile, so that no announcement follows an owner's message.
+// announceAgain makes the announcements that are due, and reports whether any are left.
 func (s *Speaker) announceAgain() (more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -279,35 +303,6 @@ func (s *Speaker) announceAgain() (more bool) {
 		}
 	}
 	return len(s.repeats) > 0
-}
-
-// asks reports whether this host answers a neighbour's question for an address. A question
-// without a sender is duplicate address detection: the owner is coming back, and would give
-// its address up if it got an answer or another announcement.
-func (s *Speaker) asks(sender, addr netip.Addr) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.answers[addr] {
-		return false
-	}
-	if sender.IsUnspecified() {
-		delete(s.repeats, addr)
-		return false
-	}
-	return true
-}
-
-// has handles a neighbour's claim to an address. If this host only answers for it, the
-// announcements end.
-func (s *Speaker) has(by net.HardwareAddr, addr netip.Addr) {
-	if bytes.Equal(by, s.ifi.HardwareAddr) {
-		return
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.answers[addr] {
-		delete(s.repeats, addr)
-	}
 }
 
 // check returns an error for addresses that no single host can have.

@@ -6,6 +6,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -23,14 +24,18 @@ const (
 // case. It logs repair's errors, and returns when ctx is done, which is not an error, or when repair returns
 // os.ErrClosed. Call it once.
 func (h *Host) Follow(ctx context.Context, repair func() error) error {
-	changed := make(chan struct{}, 1)
+	return h.follow(ctx, h.changes, make(chan struct{}, 1), repair)
+}
+
+// follow calls repair after the notices of a socket, which it closes in the end, and after signals on changed.
+func (h *Host) follow(ctx context.Context, notices *nl.NetlinkSocket, changed chan struct{}, repair func() error) error {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		hear(func() error { _, _, err := h.changes.Receive(); return err }, changed)
+		hear(func() error { _, _, err := notices.Receive(); return err }, changed)
 	}()
 	defer func() {
-		h.changes.Close()
+		notices.Close()
 		<-done
 	}()
 	for {

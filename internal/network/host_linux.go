@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/neighbour"
 	"github.com/carom-dpr/carom/internal/pathmtu"
 )
 
@@ -61,6 +63,8 @@ var _ Facts = (*Host)(nil)
 func Open(cfg Config) (*Host, error) {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
 	h := &Host{cfg: cfg, home: netns.None(), repairAfter: repairPeriod}
+	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Dialled)
+	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Speaker{}
 	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findExits} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, h.Close())

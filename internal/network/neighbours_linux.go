@@ -7,11 +7,14 @@ import (
 	"maps"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/gateway"
 	"github.com/carom-dpr/carom/internal/neighbour"
@@ -19,226 +22,327 @@ import (
 
 // neighbours is the part of a Host that speaks ARP and neighbour discovery.
 type neighbours struct {
-	networks map[netip.Prefix]string // the interface of each network
+	notices *nl.NetlinkSocket // the kernel's notices about links and addresses, for Speak
+	stale   chan struct{}     // signals that networks or speakers may be out of date
 
-	speaking sync.Mutex
+	speaking sync.Mutex                    // guards the rest; nothing waits while it is held
+	dialled  []netip.Addr                  // the addresses of the services now
+	networks map[netip.Addr]attachment     // by dialled address
 	speakers map[string]*neighbour.Speaker // by interface
-	answered []netip.Addr
+	answered []netip.Addr                  // as passed to Answer
+	yielded  []netip.Addr                  // those of answered that are known to have been claimed
+}
+
+// An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that
+// a new lease or a restart of an interface does not turn all peers into strangers.
+type attachment struct {
+	network netip.Prefix // the zero Prefix for a single address
+	name    string       // of the interface
 }
 
 // JoinNetworks opens a neighbour.Speaker on the network of each dialled address; until then the host has no
-// networks. It needs CAP_NET_RAW. Call it once, right after Open and in its namespace, and then run Speak.
+// networks. It needs CAP_NET_RAW. Call it once, and then run Speak.
 func (h *Host) JoinNetworks() error {
-	h.speakers, h.networks = make(map[string]*neighbour.Speaker), make(map[netip.Prefix]string)
-	for _, a := range h.cfg.Dialled {
-		if err := h.join(a); err != nil {
-			return err
-		}
+	err := h.InNamespace(func() (err error) {
+		h.notices, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("netlink: subscribe: %w", err)
 	}
-	return nil
+	return h.updateNetworks()
 }
 
-// join finds the network of one of this host's addresses, and opens a speaker there.
-func (h *Host) join(own netip.Addr) error {
-	ifi, err := FindInterface("", own)
-	switch {
-	case errors.Is(err, errNotHere):
-		return nil // it is routed here, or comes later
-	case err != nil:
-		return err
-	case ifi.Flags&net.FlagBroadcast == 0:
-		return nil // such an interface has no neighbours
-	}
-	addrs, err := ifi.Addrs()
-	if err != nil {
-		return err
-	}
-	for _, a := range addrs {
-		if p, _ := netip.ParsePrefix(a.String()); p.Addr().Unmap() == own && !p.IsSingleIP() {
-			h.networks[p.Masked()] = ifi.Name
-		}
-	}
-	if h.speakers[ifi.Name] != nil {
-		return nil
-	}
-	s, err := neighbour.Open(neighbour.Config{Interface: ifi.Name})
-	if err != nil {
-		return fmt.Errorf("neighbours on %s: %w", ifi.Name, err)
-	}
-	h.speakers[ifi.Name] = s
-	return nil
-}
-
-// Speak answers the neighbours until ctx is done. If an interface goes down or disappears, Speak resumes
-// when it is back.
+// Speak answers the neighbours until ctx is done. It follows the addresses and interfaces: those that come
+// later, go down, are made again or get another MAC address.
 func (h *Host) Speak(ctx context.Context) error {
-	var running sync.WaitGroup
-	for _, name := range slices.Collect(maps.Keys(h.speakers)) { // the goroutines write to the map
-		running.Go(func() {
-			for h.speaker(name).Run(ctx); ctx.Err() == nil; h.speaker(name).Run(ctx) {
-				h.speakAgain(ctx, name)
-			}
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	running := map[*neighbour.Speaker]bool{}
+	runSpeakers := func() {
+		h.speaking.Lock()
+		defer h.speaking.Unlock()
+		maps.DeleteFunc(running, func(s *neighbour.Speaker, _ bool) bool {
+			return !slices.Contains(slices.Collect(maps.Values(h.speakers)), s)
 		})
+		for name, s := range h.speakers {
+			if !running[s] {
+				running[s] = true
+				tasks.Go(func() {
+					_ = s.Run(ctx) // it fails when the interface goes down
+					h.dropSpeaker(name, s)
+					h.markStale()
+				})
+			}
+		}
 	}
-	running.Wait()
-	return nil
+	runSpeakers()
+	return h.follow(ctx, h.notices, h.stale, func() error {
+		defer runSpeakers()
+		return h.updateNetworks()
+	})
 }
 
-func (h *Host) speaker(name string) *neighbour.Speaker {
+func (h *Host) markStale() {
+	select {
+	case h.stale <- struct{}{}:
+	default:
+	}
+}
+
+// SetDialled implements Facts.
+func (h *Host) SetDialled(addrs []netip.Addr) {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
-	return h.speakers[name]
-}
-
-// speakAgain replaces an interface's speaker with a new one that answers for the same addresses.
-func (h *Host) speakAgain(ctx context.Context, name string) {
-	// A speaker opens even while its interface is down, and then ends at once. So the pause comes first.
-	for pause(ctx, speakEvery); ctx.Err() == nil; pause(ctx, speakEvery) {
-		var s *neighbour.Speaker
-		err := h.InNamespace(func() (err error) {
-			s, err = neighbour.Open(neighbour.Config{Interface: name})
-			return err
-		})
-		if err == nil {
-			h.speaking.Lock()
-			defer h.speaking.Unlock()
-			h.speakers[name] = s
-			_ = s.Answer(h.on(name, h.answered)) // the speaker repeats announcements that fail
-			return
-		}
+	if !slices.Equal(addrs, h.dialled) {
+		h.dialled = slices.Clone(addrs)
+		h.markStale()
 	}
 }
 
-// speakEvery is how often speakAgain checks whether the interface is back.
-const speakEvery = 200 * time.Millisecond
+// updateNetworks finds the network of each dialled address, and has a speaker on each of their interfaces
+// that is up.
+func (h *Host) updateNetworks() error {
+	links, addrs, err := h.listLinks()
+	if err != nil {
+		return err
+	}
+	h.speaking.Lock()
+	h.networks = findAttachments(h.dialled, h.networks, links, addrs)
+	needed := map[string]*netlink.LinkAttrs{}
+	for _, link := range links {
+		for _, at := range h.networks {
+			if at.name == link.Name && link.Flags&net.FlagUp != 0 {
+				needed[link.Name] = link
+			}
+		}
+	}
+	speakers := maps.Clone(h.speakers)
+	h.speaking.Unlock()
 
-// on returns the addresses that are on the networks of an interface.
-func (h *Host) on(name string, addrs []netip.Addr) (list []netip.Addr) {
+	var errs []error
+	for name, s := range speakers {
+		if link := needed[name]; link != nil && s.Fits(link.Index, link.HardwareAddr) {
+			delete(needed, name)
+			continue
+		}
+		errs = append(errs, s.Close())
+		h.dropSpeaker(name, s)
+	}
+	for name := range needed {
+		errs = append(errs, h.openSpeaker(name))
+	}
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return errors.Join(append(errs, h.shareAnswers())...)
+}
+
+// listLinks returns the interfaces that can have neighbours, by index, and all addresses.
+func (h *Host) listLinks() (map[int]*netlink.LinkAttrs, []netlink.Addr, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil, nil, os.ErrClosed
+	}
+	all, err := Listed(h.nl.LinkList)
+	if err != nil {
+		return nil, nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	links := map[int]*netlink.LinkAttrs{}
+	for _, link := range all {
+		if link.Attrs().Flags&net.FlagBroadcast != 0 {
+			links[link.Attrs().Index] = link.Attrs()
+		}
+	}
+	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, nil, fmt.Errorf("list addresses: %w", err)
+	}
+	return links, addrs, nil
+}
+
+// findAttachments returns where the dialled addresses are, or else were before. It leaves out those that
+// are routed here, or come later.
+func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, links map[int]*netlink.LinkAttrs, addrs []netlink.Addr) map[netip.Addr]attachment {
+	found := maps.Clone(before)
 	for _, a := range addrs {
-		if h.networks[h.Network(a)] == name {
-			list = append(list, a)
+		p, _ := netip.ParsePrefix(a.IPNet.String())
+		switch link := links[a.LinkIndex]; {
+		case link == nil:
+		case p.IsSingleIP():
+			found[p.Addr()] = attachment{name: link.Name}
+		default:
+			found[p.Addr()] = attachment{p.Masked(), link.Name}
 		}
 	}
-	return list
+	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(dialled, a) })
+	return found
+}
+
+func (h *Host) openSpeaker(name string) error {
+	var s *neighbour.Speaker
+	err := h.InNamespace(func() (err error) {
+		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log})
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("neighbours on %s: %w", name, err)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return errors.Join(os.ErrClosed, s.Close())
+	}
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.speakers[name] = s
+	return nil
+}
+
+// dropSpeaker forgets a speaker that is closed, but not what it has yielded.
+func (h *Host) dropSpeaker(name string, s *neighbour.Speaker) {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.collectYielded()
+	if h.speakers[name] == s {
+		delete(h.speakers, name)
+	}
 }
 
 func (h *Host) closeSpeakers() error {
+	if h.notices != nil {
+		h.notices.Close()
+	}
 	h.speaking.Lock()
-	defer h.speaking.Unlock()
+	speakers := maps.Clone(h.speakers)
+	h.speaking.Unlock()
 	var errs []error
-	for _, s := range h.speakers {
+	for _, s := range speakers {
 		errs = append(errs, s.Close())
 	}
 	return errors.Join(errs...)
 }
 
-// Network implements Facts. Of overlapping networks it returns the smallest, as routing would.
-func (h *Host) Network(a netip.Addr) (best netip.Prefix) {
-	for p := range h.networks {
-		if p.Contains(a.Unmap()) && p.Bits() > best.Bits() {
-			best = p
+// attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest,
+// as routing would. The caller holds speaking.
+func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
+	for _, own := range h.dialled {
+		if at := h.networks[own]; at.network.Contains(a.Unmap()) && at.network.Bits() > best.network.Bits() {
+			best = at
 		}
 	}
 	return best
 }
 
-// speak calls f for each interface, with the addresses that are on its networks.
-func (h *Host) speak(addrs []netip.Addr, f func(s *neighbour.Speaker, addrs []netip.Addr) error) error {
+// Network implements Facts.
+func (h *Host) Network(a netip.Addr) netip.Prefix {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return h.attachmentOf(a).network
+}
+
+// speakerFor returns the speaker on the network of an address, or nil.
+func (h *Host) speakerFor(a netip.Addr) *neighbour.Speaker {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return h.speakers[h.attachmentOf(a).name]
+}
+
+// tellSpeakers calls f for each interface, with the addresses that are on its networks and have not been
+// yielded. The caller holds speaking.
+func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Speaker, addrs []netip.Addr) error) error {
+	h.collectYielded()
 	var errs []error
 	for name, s := range h.speakers {
-		errs = append(errs, f(s, h.on(name, addrs)))
+		errs = append(errs, f(s, slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool {
+			return h.attachmentOf(a).name != name || slices.Contains(h.yielded, a)
+		})))
 	}
 	return errors.Join(errs...)
+}
+
+// shareAnswers gives each speaker its part of the answered addresses. The caller holds speaking.
+func (h *Host) shareAnswers() error { return h.tellSpeakers(h.answered, (*neighbour.Speaker).Answer) }
+
+// collectYielded brings yielded up to date. The caller holds speaking.
+func (h *Host) collectYielded() {
+	h.yielded = slices.DeleteFunc(slices.Clone(h.answered), func(a netip.Addr) bool {
+		for _, s := range h.speakers {
+			if s.Yielded(a) {
+				return false
+			}
+		}
+		return !slices.Contains(h.yielded, a)
+	})
 }
 
 // Answer implements Facts.
 func (h *Host) Answer(addrs []netip.Addr) error {
 	h.speaking.Lock()
-	before := h.answered
-	h.answered = addrs
-	err := h.speak(addrs, (*neighbour.Speaker).Answer)
-	h.speaking.Unlock()
-	// An owner without a router announces nothing. Neighbours would go on sending here for as long as
-	// any of their connections gets answers.
-	ctx, cancel := context.WithTimeout(context.Background(), takenLimit)
-	defer cancel()
-	var referring sync.WaitGroup
-	for _, a := range before {
-		if s := h.speaker(h.networks[h.Network(a)]); s != nil && !slices.Contains(addrs, a) {
-			referring.Go(func() { _ = s.Refer(ctx, a) }) // it fails if nobody has the address
-		}
-	}
-	referring.Wait()
-	return err
+	defer h.speaking.Unlock()
+	h.answered = slices.Clone(addrs)
+	return h.shareAnswers()
+}
+
+// Yielded implements Facts.
+func (h *Host) Yielded() []netip.Addr {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.collectYielded()
+	return slices.Clone(h.yielded)
 }
 
 // Announce implements Facts.
 func (h *Host) Announce(addrs []netip.Addr) error {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
-	return h.speak(addrs, (*neighbour.Speaker).Announce)
+	return h.tellSpeakers(addrs, (*neighbour.Speaker).Announce)
 }
-
-const (
-	// aloneLimit is how long to wait for a gateway's answer, and takenLimit for a neighbour's.
-	aloneLimit = 300 * time.Millisecond
-	takenLimit = 200 * time.Millisecond
-)
 
 // Taken implements Facts.
 func (h *Host) Taken(ctx context.Context, a netip.Addr) bool {
-	s := h.speaker(h.networks[h.Network(a)])
-	if s == nil {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(ctx, takenLimit)
-	defer cancel()
-	_, err := s.Resolve(ctx, a)
-	return err == nil
+	s := h.speakerFor(a)
+	return s != nil && s.Taken(ctx, a)
 }
+
+// aloneLimit is how long to wait for a gateway's answer.
+const aloneLimit = 300 * time.Millisecond
 
 // Alone implements Facts. A host whose gateway answers is not alone.
 func (h *Host) Alone(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
 	defer cancel()
-	for addr, name := range h.defaultGateways {
-		if s := h.speaker(name); s != nil {
-			if _, err := s.Resolve(ctx, addr); err == nil {
-				return false
-			}
+	for addr, s := range h.defaultGateways {
+		if _, err := s.Resolve(ctx, addr); err == nil {
+			return false
 		}
 	}
 	return true
 }
 
-// defaultGateways yields the gateways for the family of the node address, each with its interface. That
-// is "" if the gateway is on no known network. After an error there are none.
-func (h *Host) defaultGateways(yield func(netip.Addr, string) bool) {
+// defaultGateways yields the gateways for the family of the node address that are on this host's networks,
+// each with the speaker there. After an error there are none.
+func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Speaker) bool) {
+	h.speaking.Lock()
+	speakers := maps.Clone(h.speakers)
+	h.speaking.Unlock()
 	_ = h.InNamespace(func() error {
-		names := map[int]string{}
-		for _, name := range h.networks {
+		byIndex := map[int]*neighbour.Speaker{}
+		for name, s := range speakers {
 			if ifi, err := net.InterfaceByName(name); err == nil {
-				names[ifi.Index] = name
+				byIndex[ifi.Index] = s
 			}
 		}
-		gateways, err := gateway.Defaults(new(netlink.Handle), []netip.Addr{h.cfg.Node}, slices.Sorted(maps.Keys(names)))
+		gateways, err := gateway.Defaults(new(netlink.Handle), []netip.Addr{h.cfg.Node}, slices.Sorted(maps.Keys(byIndex)))
 		for _, g := range gateways {
-			name := h.networks[h.Network(g.Addr)]
+			s := h.speakerFor(g.Addr)
 			if g.Addr.IsLinkLocalUnicast() { // as most are with IPv6
-				name = names[g.Interface]
+				s = byIndex[g.Interface]
 			}
-			if g.Addr.Is6() == h.cfg.Node.Is6() && !yield(g.Addr, name) {
+			if s != nil && g.Addr.Is6() == h.cfg.Node.Is6() && !yield(g.Addr, s) {
 				break
 			}
 		}
 		return err
 	})
-}
-
-// pause waits for d, or until ctx is done.
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

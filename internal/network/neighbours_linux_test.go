@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -26,7 +27,8 @@ func TestNetworksOfALink(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
 	l := h.runLink(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
-	require.Len(t, l.networks, 2)
+	require.False(t, l.Network(ips("192.0.2.2")[0]).IsValid())
+	require.False(t, l.Network(ips("203.0.113.1")[0]).IsValid())
 	for range 100 { // in any order of the map
 		require.Equal(t, 24, l.Network(ips("198.18.0.2")[0]).Bits())
 		require.Equal(t, 16, l.Network(ips("198.18.1.2")[0]).Bits())
@@ -86,40 +88,81 @@ func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {
 	requireSoon(t, "IPv4", func() bool { return !v4.Alone(t.Context()) })
 }
 
-func TestNeighboursAreReferredToTheOwner(t *testing.T) {
+// leadsTo reports whether this host's kernel sends the packets for an address to another host.
+func (h *bareHost) leadsTo(t *testing.T, a string, other *bareHost) bool {
+	known, _ := h.Netlink().NeighList(0, netlink.FAMILY_V4)
+	return slices.ContainsFunc(known, func(n netlink.Neigh) bool {
+		return n.IP.String() == a && slices.Equal(n.HardwareAddr, other.nic(t, "eth0").Attrs().HardwareAddr)
+	})
+}
+
+func (h *bareHost) change(t *testing.T, how func(*netlink.Handle, netlink.Link, *netlink.Addr) error, prefix string) {
+	a, err := netlink.ParseAddr(prefix)
+	require.NoError(t, err)
+	require.NoError(t, how(h.Netlink(), h.nic(t, "eth0"), a))
+}
+
+func TestYieldedAddressStaysYielded(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
 	h, owner := addBareHost(t, network, "a", "192.0.2.1/24"), addBareHost(t, network, "b", "192.0.2.2/24")
 	client, l := addBareHost(t, network, "client", "192.0.2.9/24"), h.runLink(t, "192.0.2.1")
 	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
-	leadsTo := func(h *bareHost) bool {
-		known, _ := client.Netlink().NeighList(0, netlink.FAMILY_V4)
-		return len(known) == 1 && known[0].HardwareAddr.String() == h.nic(t, "eth0").Attrs().HardwareAddr.String()
-	}
-	taken := ips("192.0.2.2", "203.0.113.2") // the second is not announced on this network
-	require.NoError(t, errors.Join(l.Answer(taken), l.Answer(taken)))
-	requireSoon(t, "taken over", func() bool { return leadsTo(h) })
-	asked, _ := owner.Netlink().NeighList(0, netlink.FAMILY_V4)
-	require.Empty(t, asked, "nobody looks for the owner yet")
-	requireSoon(t, "given back", func() bool { return errors.Join(l.Answer(taken), l.Answer(nil)) == nil && leadsTo(owner) })
-	began := time.Now()
-	require.NoError(t, errors.Join(l.Answer(ips("192.0.2.3")), l.Answer(nil)))
-	require.GreaterOrEqual(t, time.Since(began), takenLimit, "a slow owner gets time to answer")
+	asker := client.runLink(t, "192.0.2.9")
+	taken := ips("192.0.2.2", "192.0.2.3", "203.0.113.2") // the last is not announced on this network
+	require.NoError(t, l.Answer(taken))
+	requireSoon(t, "referred", func() bool { return client.leadsTo(t, "192.0.2.2", owner) && client.leadsTo(t, "192.0.2.3", h) })
+	require.Equal(t, taken[:1], l.Yielded())
+
+	owner.change(t, (*netlink.Handle).AddrDel, "192.0.2.2/24")
+	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "eth0"), net.HardwareAddr{2, 0, 0, 0, 0, 7}))
+	require.NoError(t, errors.Join(l.Answer(taken), l.Announce(taken)))
+	requireSoon(t, "the new MAC address is announced", func() bool { return client.leadsTo(t, "192.0.2.3", h) })
+	require.Equal(t, taken[:1], l.Yielded())
+	require.False(t, asker.Taken(t.Context(), taken[0]))
+
+	require.NoError(t, l.Answer(taken[1:]))
+	require.Empty(t, l.Yielded())
+	require.NoError(t, l.Answer(taken))
+	requireSoon(t, "named anew", func() bool { return client.leadsTo(t, "192.0.2.2", h) })
+	require.Empty(t, l.Yielded())
 }
 
 func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
-	h := addBareHost(t, network, "a", "192.0.2.1/24")
+	h, a := addBareHost(t, network, "a", "192.0.2.1/24"), ips("192.0.2.2")[0]
 	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runLink(t, "192.0.2.3")
 	require.NoError(t, l.Answer(ips("192.0.2.2")))
-	began, first := time.Now(), l.speaker("eth0")
-	require.NoError(t, h.Netlink().LinkSetDown(h.nic(t, "eth0")))
-	requireSoon(t, "it tries", func() bool { return l.speaker("eth0") != first })
-	require.GreaterOrEqual(t, time.Since(began), speakEvery, "it must not spin while the interface is down")
+	require.NoError(t, errors.Join(h.Netlink().LinkSetDown(h.nic(t, "eth0")), h.Netlink().LinkSetUp(h.nic(t, "eth0"))))
+	requireSoon(t, "down and up", func() bool { return other.Taken(t.Context(), a) })
 	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
 	require.NoError(t, err)
-	time.Sleep(2 * speakEvery) // so that it is likely to try without an interface, too
+	requireSoon(t, "gone", func() bool { return l.speakerFor(a) == nil })
+	require.True(t, l.Network(a).IsValid(), "peers do not become strangers")
 	require.NoError(t, plug())
-	requireSoon(t, "it answers", func() bool { return other.Taken(t.Context(), ips("192.0.2.2")[0]) })
+	requireSoon(t, "made again", func() bool { return other.Taken(t.Context(), a) })
+}
+
+func TestNetworksFollowTheAddresses(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a")
+	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24", "2001:db8::3/64").runLink(t, "192.0.2.3", "2001:db8::3")
+	taken := ips("192.0.2.2", "2001:db8::2")
+	require.NoError(t, l.Answer(taken))
+	require.False(t, l.Network(taken[0]).IsValid())
+	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.1/24")
+	requireSoon(t, "an address comes late", func() bool { return other.Taken(t.Context(), taken[0]) })
+
+	h.change(t, (*netlink.Handle).AddrAdd, "2001:db8::1/64")
+	h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24")
+	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.1/25")
+	requireSoon(t, "another prefix", func() bool { return l.Network(taken[0]).Bits() == 25 })
+	require.False(t, l.Network(taken[1]).IsValid(), "no service is there")
+
+	l.SetDialled(ips("2001:db8::1"))
+	requireSoon(t, "another service", func() bool { return other.Taken(t.Context(), taken[1]) })
+	require.False(t, l.Network(taken[0]).IsValid())
+	require.False(t, other.Taken(t.Context(), taken[0]))
 }

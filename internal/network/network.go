@@ -33,12 +33,21 @@ type Facts interface {
 	// and a port. An error means that this is unknown; errors.ErrUnsupported, that it always will be.
 	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
 
+	// SetDialled replaces the addresses of the services, whose networks are this host's networks. It does not
+	// wait: they are known a moment later.
+	SetDialled([]netip.Addr)
 	// Network returns this host's network that contains an address, or the zero Prefix.
 	Network(netip.Addr) netip.Prefix
-	// Answer sets the addresses of others for which this host answers ARP and neighbour discovery. It
-	// tells the neighbours who has those that it gives up.
+	// Answer sets the addresses of others for which this host answers ARP and neighbour discovery, as long as
+	// nobody else does. It tells the neighbours who has those that it gives up. It waits for nothing, and
+	// costs little if nothing has changed.
 	Answer([]netip.Addr) error
-	// Announce tells the neighbours that addresses are here.
+	// Yielded returns those of the addresses last passed to Answer that another machine has claimed. This
+	// host answers for one again only if a call of Answer leaves it out and a later one names it. It waits
+	// for nothing.
+	Yielded() []netip.Addr
+	// Announce tells the neighbours that addresses are here. Of those passed to Answer, it first makes sure
+	// that nobody else has them.
 	Announce([]netip.Addr) error
 	// Taken reports whether any neighbour answers at an address.
 	Taken(context.Context, netip.Addr) bool
@@ -61,6 +70,8 @@ func (unknown) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
 }
 func (unknown) Network(netip.Addr) netip.Prefix        { return netip.Prefix{} }
 func (unknown) Answer([]netip.Addr) error              { return nil }
+func (unknown) Yielded() []netip.Addr                  { return nil }
+func (unknown) SetDialled([]netip.Addr)                {}
 func (unknown) Announce([]netip.Addr) error            { return nil }
 func (unknown) Taken(context.Context, netip.Addr) bool { return false }
 func (unknown) Alone(context.Context) bool             { return true }
