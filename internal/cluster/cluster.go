@@ -33,6 +33,9 @@ type Config struct {
 	NoTakeover bool
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
+	// Admits reports whether a host with a node address may be a peer. Others are forgotten. It must not block,
+	// and nil admits all.
+	Admits func(node netip.AddrPort) bool
 	// SameLink reports whether standby could answer for owner. It must not block.
 	SameLink func(owner, standby *loadinfo.Member) bool
 }
@@ -107,6 +110,9 @@ type Machine struct {
 // New returns a machine without peers. Its first input should have an [Inherit] event, if an earlier router
 // has left any records.
 func New(cfg Config) *Machine {
+	if cfg.Admits == nil {
+		cfg.Admits = func(netip.AddrPort) bool { return true }
+	}
 	return &Machine{cfg: cfg}
 }
 
