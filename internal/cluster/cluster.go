@@ -33,8 +33,8 @@ type Config struct {
 	NoTakeover bool
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
-	// Admits reports whether a host with a node address may be a peer. Others are forgotten. It must not block,
-	// and nil admits all.
+	// Admits reports whether a host with a node address may be a peer. Hearsay about others is ignored, and
+	// their addresses are left alone, but connections that they serve go on. It must not block. Nil admits all.
 	Admits func(node netip.AddrPort) bool
 	// SameLink reports whether standby could answer for owner. It must not block.
 	SameLink func(owner, standby *loadinfo.Member) bool

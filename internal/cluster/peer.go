@@ -111,7 +111,7 @@ func (m *Machine) observeMembers(members []loadinfo.Member) {
 	var claimed []netip.AddrPort // node addresses that have a new host
 	for i := range members {
 		member := &members[i]
-		if member.Local || !member.Node.IsValid() || !m.cfg.Admits(member.Node) {
+		if member.Local || !member.Node.IsValid() {
 			continue
 		}
 		p := m.findPeer(member.ID)
@@ -130,9 +130,8 @@ func (m *Machine) observeMembers(members []loadinfo.Member) {
 		renamed := !p.reporting && slices.Contains(claimed, p.Node)
 		// By then no other host may take its addresses either.
 		outdated := p.state == Left && !p.timely && m.since(p.retired) > m.cfg.TakeoverLimit+m.cfg.DeadAfter
-		forgotten := renamed || outdated || !p.reporting && !m.cfg.Admits(p.Node)
-		m.out.Save = m.out.Save || forgotten
-		return forgotten
+		m.out.Save = m.out.Save || renamed || outdated
+		return renamed || outdated
 	})
 }
 

@@ -104,7 +104,7 @@ func (r *Record) member() *loadinfo.Member {
 func (m *Machine) mergeRecords(records []Record, inherited bool) {
 	for i := range records {
 		r := &records[i]
-		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node || !m.cfg.Admits(r.Node) {
+		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node || !inherited && !m.cfg.Admits(r.Node) {
 			continue
 		}
 		p, heard := m.findPeer(r.ID), m.now.Add(-r.Heard)

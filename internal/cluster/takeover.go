@@ -98,7 +98,7 @@ func (m *Machine) mayTake(owner *peer) bool {
 	d := &owner.detector
 	backWithoutRouter := !d.responding.IsZero() && d.responded.Sub(d.responding) > m.cfg.Patience
 	expired := m.since(owner.seen) > m.cfg.TakeoverLimit
-	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired
+	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired && m.cfg.Admits(owner.Node)
 }
 
 // mayKeep reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank
