@@ -57,9 +57,14 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	if n.cfg.Transport != nil {
-		t, err := n.cfg.Transport(loadinfo.TransportConfig{
-			Board: n.board, Keys: ring, Addr: netip.AddrPortFrom(n.cfg.Addr, n.cfg.ReportPort), Period: n.cfg.Period, Logger: n.cfg.Logger,
+	return n.cfg.openTransport(n.board, ring, reportSocket{n.host.Reports, n.failover.own})
+}
+
+// openTransport opens the configured transport, or else one on the socket.
+func (c *Config) openTransport(board *loadinfo.Board, ring *loadinfo.Keyring, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
+	if c.Transport != nil {
+		t, err := c.Transport(loadinfo.TransportConfig{
+			Board: board, Keys: ring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("node: Transport returned nil and no error: return a transport")
@@ -67,12 +72,12 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 		return t, err
 	}
 	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
-		Board:  n.board,
-		Conn:   reportSocket{n.host.Reports, n.failover.own},
-		To:     n.cfg.targets(),
-		Period: n.cfg.Period,
+		Board:  board,
+		Conn:   conn,
+		To:     c.targets(),
+		Period: c.Period,
 		Keys:   ring,
-		Logger: n.cfg.Logger,
+		Logger: c.Logger,
 	})
 }
 

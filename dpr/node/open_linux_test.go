@@ -145,14 +145,17 @@ func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
 	go func() { ended <- b.Run(ctx) }()
 
 	cfg := Config{Addr: at.Addr(), TunnelPort: at.Port(), Keys: make([]loadinfo.Key, 1)}
-	peers := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}, {Name: "b", Node: at}}
-	require.ErrorContains(t, cfg.leave(peers), "Keys")
+	away := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}}
+	require.ErrorContains(t, cfg.retire(away), "Keys")
 	cfg.Keys = nil
-	require.ErrorIs(t, cfg.leave(peers), syscall.EADDRINUSE, "a node is still running")
+	require.ErrorIs(t, cfg.retire(away), syscall.EADDRINUSE, "a node is still running")
 	cfg.Addr = at.Addr().Prev()
-	require.ErrorContains(t, cfg.leave(peers), "ID is empty")
-	cfg.ID = "a"
-	require.ErrorContains(t, cfg.leave(peers), "away")
+	require.ErrorContains(t, cfg.retire(away), "ID is empty")
+	cfg.ID, cfg.Report = "a", addrPorts("127.0.60.1:9", "255.255.255.255:9")
+	require.NoError(t, cfg.retire(nil), "without a key it can have no peers but those that it lists")
+	require.ErrorContains(t, cfg.retire(away), "away")
+	cfg.Report = append(cfg.Report, at)
+	require.NoError(t, cfg.retire(away), "one is enough, and its ID need not be known")
 	require.Equal(t, "a"+askLeave, <-heard)
 	require.NoError(t, <-ended)
 	require.Equal(t, context.Canceled, ctx.Err(), "no connection stays open")

@@ -128,7 +128,7 @@ func TestOpenConnectionKeepsThePins(t *testing.T) {
 	require.True(t, isReset(err), err)
 	require.ErrorIs(t, remove(p.a), node.ErrPeersNotTold)
 	p.requireNothingLeft(t)
-	require.NoError(t, remove(p.a), "nothing is left to do")
+	require.ErrorIs(t, remove(p.a), node.ErrPeersNotTold, "it tries although nothing is pinned")
 }
 
 // When an entry host is removed, its peers reset the connections that they serve for it.

@@ -4,11 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/http"
 	"net/netip"
 	"runtime"
+	"slices"
 	"sync"
+	"time"
 
 	"github.com/vishvananda/netns"
 
@@ -16,16 +19,22 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/userspace"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// ErrPeersNotTold is in the error of a [Remove] that has done its work on this host.
-var ErrPeersNotTold = errors.New("node: other hosts keep the connections that they serve for this one until their servers close them")
+// ErrPeersNotTold is in the error of a [Remove] that has done its work on this host, but has reached no peer.
+var ErrPeersNotTold = errors.New("node: no other host has been told that this one is retired")
 
-// Remove removes what stopped nodes have left in this host's kernel; see Config.Pin. Use it when a host
-// leaves for good, with the node's configuration. The connections that need it end: Remove resets them
-// here, and tells the peers to do the same, which takes at most 10 seconds. The peers of a [Userspace] node
-// are not told, and do so within 30 s of its end. It needs the privileges of
-// [Open], and fails while a node is running.
+// Remove retires this host: it tells the cluster that the host has left for good, and removes what stopped
+// nodes have left in its kernel; see Config.Pin. Pass the node's configuration. No peer takes over the
+// addresses of a retired host, so they may be given to another machine. A node that is started here later
+// joins as usual.
+//
+// The connections that need what is removed end: Remove resets them here, and the peers do the same.
+//
+// Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
+// Config.Report and those that are pinned. One that is told tells the others. That takes a few seconds, and
+// 10 more if a peer does not answer. Remove needs the privileges of [Open], and fails while a node is running.
 func Remove(cfg Config) error {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -34,20 +43,19 @@ func Remove(cfg Config) error {
 	if err := hostnet.RefuseRunning(); err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
-	left, untold := hostnet.Left(cfg.Pin)
-	untold = errors.Join(untold, cfg.leave(left.Peers))
+	left, _ := hostnet.Left(cfg.Pin) // there are other ways to find the peers
+	untold := cfg.retire(left.Peers)
 	if err := errors.Join(hostnet.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
 		return err
 	}
-	return fmt.Errorf("%w: %w", ErrPeersNotTold, untold)
+	return fmt.Errorf("%w: if the cluster has other hosts, call Node.Forget (\"carom forget %s\") on one of them, or they may take over its addresses: %w",
+		ErrPeersNotTold, cfg.ID, untold)
 }
 
-// leave tells peers to reset the connections that they serve for this host. They cannot know that nothing
-// forwards these any more. The error names the peers that could not be told.
-func (c *Config) leave(peers []dpr.Peer) error {
-	if len(peers) == 0 {
-		return nil
-	}
+// retire tells the peers that this host has left for good. They cannot find that out, since its kernel
+// keeps answering, and later it looks like any host that has failed. It succeeds if one was told, or if
+// there can be none.
+func (c *Config) retire(pinned []dpr.Peer) error {
 	ring, err := c.keyring()
 	if err != nil {
 		return err
@@ -70,16 +78,116 @@ func (c *Config) leave(peers []dpr.Peer) error {
 		return err
 	}
 	defer channel.Renew()
+	peers, unheard := c.findPeers(ring, pinned)
 	errs, telling := make([]error, len(peers)), sync.WaitGroup{}
-	for i, p := range peers {
-		telling.Go(func() {
-			to := control.Target{ID: p.Name, Addr: netip.AddrPortFrom(p.Node.Addr(), c.TunnelPort)}
-			errs[i] = channel.Ask(context.Background(), to, askLeave, nil, nil)
-		})
+	for i, to := range peers {
+		telling.Go(func() { errs[i] = channel.Ask(context.Background(), to, askLeave, nil, nil) })
 	}
 	telling.Wait()
-	return errors.Join(errs...)
+	if slices.Contains(errs, nil) {
+		return nil
+	}
+	return errors.Join(append(errs, unheard)...)
 }
+
+// findPeers returns the peers that are listed, pinned or heard. The error says why there may be others.
+func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []control.Target, err error) {
+	ids, networks := map[netip.Addr]string{}, interfacePrefixes()
+	unlisted := c.Transport != nil || len(c.Keys) > 0 || c.AcceptUnlisted // whether peers need not be listed
+	for _, to := range c.Report {
+		if a := to.Addr().Unmap(); !a.IsMulticast() && !isBroadcast(a, networks) {
+			ids[a] = ""
+		}
+	}
+	for _, p := range pinned {
+		ids[p.Node.Addr()] = p.Name
+	}
+	if unlisted {
+		var heard []loadinfo.Member
+		heard, err = c.hearPeers(ring)
+		for _, m := range heard {
+			ids[m.Node.Addr()] = m.ID
+		}
+	}
+	delete(ids, c.Addr)
+	for _, a := range slices.SortedFunc(maps.Keys(ids), netip.Addr.Compare) {
+		peers = append(peers, control.Target{ID: ids[a], AnyID: ids[a] == "", Addr: netip.AddrPortFrom(a, c.TunnelPort)})
+	}
+	return peers, err
+}
+
+const (
+	// Remove waits hearPeriods and hearTime for the first report. The latter is for gossip, which must join first.
+	hearPeriods = 6
+	hearTime    = 2 * time.Second
+	// morePeriods is how long it then waits for the reports of the other hosts.
+	morePeriods = 2
+)
+
+var errNoReports = errors.New("no reports have arrived")
+
+// hearPeers listens to the reports for a few periods, and returns the other hosts that make them.
+func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
+	board := loadinfo.NewBoard(loadinfo.BoardConfig{Period: c.Period, MaxHosts: maxPeers})
+	// A transport may have to speak in order to hear. Nodes ignore a host that has no address, whereas a
+	// report with this host's ID and address would look like its return.
+	if err := board.SetSelf(loadinfo.Self{ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
+		return nil, err
+	}
+	transport, err := c.openListening(board, ring)
+	if err != nil {
+		return nil, err
+	}
+	peers := func() []loadinfo.Member {
+		return slices.DeleteFunc(board.Members(time.Now()), func(m loadinfo.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr })
+	}
+	changes, unsubscribe := board.Subscribe()
+	defer unsubscribe()
+	ctx, cancel := context.WithTimeout(context.Background(), hearPeriods*c.Period+hearTime)
+	var waiting sync.WaitGroup
+	waiting.Go(func() {
+		defer cancel()
+		for ctx.Err() == nil && len(peers()) == 0 {
+			select {
+			case <-ctx.Done():
+			case <-changes:
+			}
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(morePeriods * c.Period):
+		}
+	})
+	err = transport.Run(ctx)
+	cancel()
+	waiting.Wait()
+	heard := peers()
+	if err == nil && len(heard) == 0 {
+		err = errNoReports
+	}
+	return heard, err
+}
+
+// openListening opens the transport of reports for a host that only listens.
+func (c *Config) openListening(board *loadinfo.Board, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
+	if c.Transport != nil {
+		return c.openTransport(board, ring, nil)
+	}
+	conn, err := loadinfo.Listen(netip.AddrPortFrom(reportAddr(c.Addr), c.ReportPort))
+	if err != nil {
+		return nil, fmt.Errorf("node: ReportPort %d: %w", c.ReportPort, err)
+	}
+	transport, err := c.openTransport(board, ring, readOnlySocket{conn})
+	if err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return transport, nil
+}
+
+// A readOnlySocket discards what it should send.
+type readOnlySocket struct{ loadinfo.PacketConn }
+
+func (readOnlySocket) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
 
 // dialIn makes a dial function use a network namespace, whichever thread it is called on.
 func dialIn(home netns.NsHandle, dial dialFunc) dialFunc {

@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"os/signal"
@@ -16,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/userspace"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // errUsage marks errors in the command line.
@@ -138,10 +140,11 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 
 func removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "remove", Short: "Remove what a stopped router has left in the kernel", Args: takes(0, 0),
-		Long: `Remove what a stopped router has left in the kernel, for good. Connections that need it end: those that
-were redirected, from this host or to it, and those whose client port was changed. If there are any,
-this takes --force. Before a router is started again it is not necessary.`,
+		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: takes(0, 0),
+		Long: `Tell the cluster that this host has left for good, so that no other host takes over its addresses, and
+remove what its stopped router has left in the kernel. Connections that need that end: those that were
+redirected, from this host or to it, and those whose client port was changed. If there are any, this
+takes --force. Before a reboot, or before a router is started again, it is not necessary.`,
 	}
 	config := configFlag(cmd)
 	force := cmd.Flags().Bool("force", false, "end the connections that need what is removed")
@@ -169,9 +172,9 @@ this takes --force. Before a router is started again it is not necessary.`,
 			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", conns(left.Connections))
 		}
 		if wrong == nil {
-			err = node.Remove(s.Config)
-		} else if err = errors.Join(hostnet.Remove(pin), userspace.Remove()); err == nil && len(left.Peers) > 0 {
-			err = fmt.Errorf("%w: %w", node.ErrPeersNotTold, wrong)
+			err = s.retire()
+		} else if err = errors.Join(hostnet.Remove(pin), userspace.Remove()); err == nil {
+			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrPeersNotTold, wrong)
 		}
 		if errors.Is(err, node.ErrPeersNotTold) {
 			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+inWords(err.Error()))
@@ -188,6 +191,16 @@ this takes --force. Before a router is started again it is not necessary.`,
 		return nil
 	}
 	return cmd
+}
+
+// retire calls node.Remove, which needs a transport that opens its own sockets.
+func (s *settings) retire() error {
+	cfg := s.Config
+	if cfg.Transport != nil {
+		cfg.Transport = gossip.Via(s.seeds...)
+	}
+	cfg.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
+	return node.Remove(cfg)
 }
 
 // guardTime is how long the kernel waits for the router after the host's network is up.

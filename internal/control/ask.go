@@ -2,6 +2,7 @@ package control
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/hex"
@@ -19,6 +20,16 @@ import (
 type Target struct {
 	ID   string
 	Addr netip.AddrPort
+	// AnyID accepts whichever host of the cluster is at Addr, for news that is meant for all of them.
+	AnyID bool
+}
+
+// expectID returns the ID that the other side of a connection must prove to have.
+func (t Target) expectID(cs tls.ConnectionState) string {
+	if t.AnyID {
+		return caller(cs)
+	}
+	return t.ID
 }
 
 // Ask sends a question to a peer's Handler, by POST, and waits for the answer, for at most
@@ -45,7 +56,7 @@ func (c *Channel) Ask(ctx context.Context, to Target, path string, question, ans
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("control: host %s at %s: %w", to.ID, to.Addr, err)
+	return fmt.Errorf("control: host %s at %s: %w", cmp.Or(to.ID, "of unknown ID"), to.Addr, err)
 }
 
 // Renew makes the next questions use new connections. Call it after a peer was silent: old
@@ -90,7 +101,7 @@ func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, bod
 	kept := false
 	asking := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) { kept = i.Reused }})
 	asking = context.WithValue(asking, connectKey{}, func() (net.Conn, error) { return c.connect(ctx, k, to) })
-	host := hex.EncodeToString([]byte(to.ID + " " + to.Addr.String())) // the transport keeps connections by this name
+	host := hex.EncodeToString(fmt.Append(nil, to)) // the transport keeps connections by this name
 	for {
 		r, err := http.NewRequestWithContext(asking, http.MethodPost, "https://"+host+path, bytes.NewReader(body))
 		if err != nil {
@@ -111,7 +122,7 @@ func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, er
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
-	conn := tls.Client(raw, k.config(func(tls.ConnectionState) string { return to.ID }))
+	conn := tls.Client(raw, k.config(to.expectID))
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
 		return nil, fmt.Errorf("it accepts connections, but: %w", err)

@@ -62,7 +62,7 @@ func TestEveryQuestionCosts(t *testing.T) {
 
 func TestRenewAndBadQuestions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n, b := newNetwork(), Target{"b", addr(2)}
+		n, b := newNetwork(), Target{ID: "b", Addr: addr(2)}
 		a, stop := run(t, n.config("a", 1, nil))
 		run(t, n.config("b", 2, nil))
 		for i := range 2 {
@@ -90,7 +90,7 @@ func TestRunWaitsForHandlers(t *testing.T) {
 		})
 		b, err := New(cfg)
 		require.NoError(t, err)
-		go a.Ask(t.Context(), Target{"b", addr(2)}, "/", nil, nil)
+		go a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
 		began := time.Now()
 		require.Error(t, b.Run(t.Context()))
 		require.True(t, ended)
