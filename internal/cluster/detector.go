@@ -32,10 +32,6 @@ type detector struct {
 	routerless bool          // the last response said that its flows have ended with its router
 	silence    time.Duration // how long this host has listened without a sign that the peer's flows go on
 	dead       bool
-	// wasDead says that its flows were given up. Whatever responds now may be another machine.
-	wasDead bool
-	// deadElsewhere says that a peer holds it for dead. That takes its vote, and nothing else.
-	deadElsewhere bool
 }
 
 // A quorum says whether this host can tell a peer's failure from that of the network.
@@ -71,9 +67,9 @@ func (m *Machine) noteResponse(p *peer, routerless bool) {
 		d.responding = m.now
 	}
 	if !routerless {
-		d.silence, d.dead, d.deadElsewhere = 0, false, false
+		d.silence, d.dead = 0, false
 	}
-	if !d.wasDead {
+	if !m.isGivenUp(p) {
 		p.seen = m.now
 	}
 }
@@ -124,11 +120,17 @@ func (m *Machine) weighSilence(p *peer) {
 			d.silence = 0
 		}
 	case d.silence >= m.cfg.DeadAfter && (d.misses >= maxMisses || d.routerless):
-		d.dead, d.wasDead = true, true
+		d.dead, p.died, m.sync.news = true, m.now, m.now
 	}
-	if d.wasDead && m.since(p.seen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.seen) > absenceLimit) {
+	if m.isGivenUp(p) && m.since(p.seen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.seen) > absenceLimit) {
 		m.retire(p, m.now)
 	}
+}
+
+// isGivenUp reports whether some host has declared a peer dead, and no report contradicts that. Such a peer has no
+// vote, and no packets wait for it. Whatever responds at its address may be another machine.
+func (m *Machine) isGivenUp(p *peer) bool {
+	return p.died.After(p.heard.Add(m.cfg.DeadAfter / 2))
 }
 
 func (m *Machine) judge(p *peer) State {
@@ -157,7 +159,7 @@ func (m *Machine) hasQuorum() bool {
 		case p.state == Left:
 		case p.state <= Silent:
 			present++
-		case p.state == Dead, p.detector.deadElsewhere, m.since(p.seen) > absenceLimit:
+		case p.state == Dead, m.isGivenUp(p), m.since(p.seen) > absenceLimit:
 			voteless++
 		default:
 			absent++

@@ -52,8 +52,8 @@ type Peer struct {
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover
 
-	pinned        bool
-	seen, retired time.Time
+	pinned              bool
+	seen, died, retired time.Time
 }
 
 // A peer holds all evidence about one host.
@@ -65,6 +65,7 @@ type peer struct {
 	pinned    bool      // the flows that it serves for others outlive its router
 	heard     time.Time // its last report
 	seen      time.Time // its last sign of life
+	died      time.Time // when this host or another last declared it dead
 	retired   time.Time // since when it is gone for good; zero if it is not
 	covered   time.Time // when some host last answered at its addresses
 
@@ -77,9 +78,10 @@ type peer struct {
 
 // A summary is what makes a peer's record worth saving again when it changes.
 type summary struct {
-	state   State
-	phase   Phase
-	covered bool
+	state    State
+	phase    Phase
+	covered  bool
+	expected bool // it is not given up
 }
 
 func (m *Machine) findIndex(id string) (int, bool) {
@@ -186,11 +188,15 @@ func sameDescription(a, b *loadinfo.Member) bool {
 func (m *Machine) describe(p *peer) Peer {
 	// The grace period lets another standby step in, or a host that is back start its router.
 	covered := p.state != Left && m.since(p.covered) < m.cfg.Patience+m.periods(2*turnPeriods)
-	if now := (summary{p.state, p.takeover.Phase, covered}); now != p.saved {
+	var died time.Time
+	if m.isGivenUp(p) {
+		died = p.died
+	}
+	if now := (summary{p.state, p.takeover.Phase, covered, died.IsZero()}); now != p.saved {
 		p.saved, m.out.Save = now, true
 	}
 	return Peer{
 		Member: p.Member, State: p.state, Reporting: p.reporting, Heard: p.heard, Covered: covered, SyncFailed: p.sync.failed,
-		Takeover: p.takeover.Takeover, pinned: p.pinned, seen: p.seen, retired: p.retired,
+		Takeover: p.takeover.Takeover, pinned: p.pinned, seen: p.seen, died: died, retired: p.retired,
 	}
 }

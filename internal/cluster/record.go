@@ -26,6 +26,9 @@ type Record struct {
 	Heard   time.Duration `json:"heard"`
 	Seen    time.Duration `json:"seen"`
 	Retired time.Duration `json:"retired,omitzero"`
+	// GivenUp says that it was declared dead, Died ago, and has not reported since, whatever its State is by now.
+	GivenUp bool          `json:"given_up,omitzero"`
+	Died    time.Duration `json:"died,omitzero"`
 	// Covered and Taken matter only to the next router. Taken lists the addresses that this host has taken over.
 	Covered bool         `json:"covered,omitzero"`
 	Taken   []netip.Addr `json:"taken,omitempty"`
@@ -62,6 +65,9 @@ func (p *Peer) record(now time.Time) Record {
 		ID: p.ID, Boot: p.Boot, Node: p.Node, Dialled: p.Dialled, Pinned: p.pinned, State: p.State,
 		Heard: now.Sub(p.Heard), Seen: now.Sub(p.seen), Covered: p.Covered, Taken: p.Takeover.Addrs,
 	}
+	if !p.died.IsZero() {
+		r.GivenUp, r.Died = true, now.Sub(p.died)
+	}
 	if !p.retired.IsZero() {
 		r.State, r.Retired = Left, now.Sub(p.retired)
 	}
@@ -74,14 +80,14 @@ func (p *Peer) record(now time.Time) Record {
 // Age makes a record older, as it has to be after it was stored.
 func (r *Record) Age(by time.Duration) {
 	by = max(by, 0) // the clock may have been set back
-	r.Heard, r.Seen, r.Retired = r.Heard+by, r.Seen+by, r.Retired+by
+	r.Heard, r.Seen, r.Died, r.Retired = r.Heard+by, r.Seen+by, r.Died+by, r.Retired+by
 }
 
 // isValid reports whether a report could say what the record says.
 func (r *Record) isValid() bool {
 	isOdd := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
 	switch {
-	case r.ID == "", len(r.ID) > loadinfo.MaxID, r.State > Left, min(r.Heard, r.Seen, r.Retired) < 0:
+	case r.ID == "", len(r.ID) > loadinfo.MaxID, r.State > Left, min(r.Heard, r.Seen, r.Died, r.Retired) < 0:
 		return false
 	case isOdd(r.Node.Addr()), len(r.Dialled) > loadinfo.MaxDialled, slices.ContainsFunc(r.Dialled, isOdd):
 		return false
@@ -124,8 +130,8 @@ func (m *Machine) mergeRecords(records []Record, inherited bool) {
 		if r.State == Left {
 			m.retire(p, m.now.Add(-r.Retired))
 		}
-		if r.State == Dead && !p.timely && !m.reportedAfter(p, heard) {
-			p.detector.deadElsewhere = true
+		if r.GivenUp {
+			p.died = latest(p.died, m.now.Add(-r.Died))
 		}
 	}
 }
@@ -134,9 +140,7 @@ func (m *Machine) mergeRecords(records []Record, inherited bool) {
 func (m *Machine) addRecord(r *Record, inherited bool) *peer {
 	p := m.addPeer(r.member())
 	p.pinned, p.heard, p.seen = r.Pinned, m.now.Add(-r.Heard), m.now.Add(-r.Seen)
-	if r.State == Dead {
-		p.detector = detector{dead: true, wasDead: true}
-	}
+	p.detector.dead = r.State == Dead
 	if inherited && r.Covered {
 		p.covered = m.now
 	}

@@ -19,7 +19,7 @@ const settlePeriods = 2
 type flowSync struct {
 	dirty     time.Time // when a flow could last begin unnoticed, on any peer
 	contested bool      // at that time another host claimed addresses of this one
-	news      time.Time // when this host last learnt of a retirement
+	news      time.Time // when this host last learnt of a death or a retirement
 	offline   time.Time // since when it lacks its node address; zero while it has it
 }
 
@@ -134,5 +134,5 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 
 // awaits reports whether packets of unknown flows wait for a sync with a peer.
 func (m *Machine) awaits(p *peer) bool {
-	return p.state < Dead && !p.detector.wasDead && !p.sync.failed && m.since(p.heard) < absenceLimit
+	return p.state < Dead && !m.isGivenUp(p) && !p.sync.failed && m.since(p.heard) < absenceLimit
 }

@@ -88,7 +88,7 @@ func (m *Machine) stepTakeover(p *peer, in *Input) {
 		}
 	}
 	// A standby that is silent may still forward, or else another one takes over from it.
-	if t.Phase != Idle || m.anyPeer(func(o *peer) bool { return o.state < Dead && !o.detector.wasDead && o.claims(p) }) {
+	if t.Phase != Idle || m.anyPeer(func(o *peer) bool { return o.state < Dead && o.claims(p) && !m.isGivenUp(o) }) {
 		p.covered = m.now
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // clockless lists the packages that get the time as an argument, so that a test or a
 // simulator controls it. They import package time only for Duration.
-var clockless = patterns{"./lb/...", "./internal/flowtable", "./internal/header", "./internal/checksum", "./internal/siphash", "./loadinfo/forecast", "./internal/holtwinters"}
+var clockless = patterns{"./lb/...", "./internal/flowtable", "./internal/header", "./internal/checksum", "./internal/siphash", "./loadinfo/forecast", "./internal/holtwinters", "./internal/cluster"}
 
 // clocks lists the functions of package time that read or wait for the clock.
 var clocks = []string{"After", "AfterFunc", "NewTicker", "NewTimer", "Now", "Since", "Sleep", "Tick", "Until"}
@@ -27,6 +27,28 @@ func TestNoClock(t *testing.T) {
 		for _, use := range clockUses(f) {
 			lines = append(lines, fmt.Sprintf("%s must not use time.%s: time is an argument there", pkg, use))
 		}
+	})
+	report(t, lines)
+}
+
+// The state machine is tested by simulation, which is worth nothing if anything in it runs by itself.
+func TestClusterStartsNoGoroutine(t *testing.T) {
+	var lines []string
+	eachFile(t, 0, func(pkg string, f *ast.File) {
+		if pkg != "./internal/cluster" {
+			return
+		}
+		ast.Inspect(f, func(n ast.Node) bool {
+			switch n := n.(type) {
+			case *ast.GoStmt, *ast.ChanType:
+				lines = append(lines, pkg+" must have no go statement and no channel: ask the driver with a Request")
+			case *ast.SelectorExpr:
+				if from, ok := n.X.(*ast.Ident); ok && from.Name == "cadence" && n.Sel.Name != "LateAfter" {
+					lines = append(lines, fmt.Sprintf("%s must not use cadence.%s, which differs between processes", pkg, n.Sel.Name))
+				}
+			}
+			return true
+		})
 	})
 	report(t, lines)
 }

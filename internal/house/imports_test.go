@@ -78,6 +78,12 @@ var rules = []rule{
 		why:   "who is dead, and who answers in its place, is decided elsewhere",
 	},
 	{
+		pkgs:  patterns{"./internal/cluster"},
+		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "./internal/cadence", "./internal/siphash", "./loadinfo"},
+		never: patterns{"./dpr/..."},
+		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
+	},
+	{
 		pkgs: patterns{"./internal/pathmtu"}, only: patterns{"std", "golang.org/x/..."},
 		why: "it measures paths, whatever goes there",
 	},

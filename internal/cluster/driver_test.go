@@ -1,0 +1,330 @@
+package cluster_test
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// This file does in the simulated world what dpr/node does around a Machine.
+
+const (
+	joinTime    = 2 * period
+	syncTimeout = 2 * period
+	// lookEvery is how often a standby checks that no other machine answers for its addresses.
+	lookEvery = 5 * period
+)
+
+type router struct {
+	machine *cluster.Machine
+	out     *cluster.Output
+	events  []cluster.Event
+	next    int // when to step
+	started int
+	frozen  bool
+
+	report     *loadinfo.Report
+	nextReport int
+	board      [maxHosts]boardEntry
+	failing    [maxHosts]int // since when syncs with each host fail; 0 if they do not
+
+	held, attracted, yielded set
+}
+
+type boardEntry struct {
+	report              *loadinfo.Report
+	sent, heard, steady int
+}
+
+func (r *router) post(e cluster.Event) { r.events, r.next = append(r.events, e), 0 }
+
+func (w *world) startRouter(h *host) {
+	w.powerOn(h)
+	w.logf("%s's router starts (pinned %t, takes over %t)", h.id, h.pinned, !h.noTakeover)
+	h.boots++
+	r := &router{
+		machine: cluster.New(cluster.Config{
+			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), Patience: w.duration(w.patience),
+			TakeoverLimit: w.duration(w.takeoverLimit), NoTakeover: h.noTakeover, MaxPeers: maxHosts,
+			SameLink: func(_, _ *loadinfo.Member) bool { return true },
+		}),
+		out: new(cluster.Output), started: w.now, nextReport: w.now + 1,
+		report: &loadinfo.Report{ID: h.id, Boot: h.boots, Node: h.node, Dialled: h.own},
+	}
+	if saved := h.kernel.saved; saved != nil {
+		records := saved.Records(saved.Now)
+		for i := range records {
+			records[i].Age(w.timeAt(w.now).Sub(saved.Now))
+		}
+		r.post(cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: records})
+	}
+	h.router = r
+	w.step(h)
+}
+
+func (w *world) runTimers(h *host) {
+	r := h.router
+	if w.now >= r.nextReport {
+		r.nextReport = w.now + period
+		w.sendReports(h)
+	}
+	if w.now == r.started+joinTime {
+		r.next = 0
+	}
+	if (w.now+h.n)%lookEvery == 0 {
+		for i := range (r.attracted &^ r.yielded).all() {
+			if w.isAnswered(h, w.hosts[i]) {
+				w.yield(h, w.hosts[i])
+			}
+		}
+	}
+}
+
+func (w *world) yield(h, owner *host) {
+	w.logf("%s hears another machine claim %s's address", h.id, owner.id)
+	w.counts[yields]++
+	h.router.yielded, h.router.next = h.router.yielded|only(owner.n), 0
+}
+
+func (w *world) sendReports(from *host) {
+	report, sent := from.router.report, w.now
+	from.lastRan = w.now
+	for _, h := range w.hosts {
+		h.kernel.told, h.kernel.mourned = h.kernel.told&^only(from.n), h.kernel.mourned&^only(from.n)
+	}
+	for _, to := range w.hosts {
+		switch {
+		case to == from, from.mute, to.deaf, !reaches(from, to), w.chance(w.loss):
+		case w.delay > 0:
+			w.after(w.rng.IntN(w.delay+1), func() { w.receiveReport(to, report, sent) })
+		default:
+			w.receiveReport(to, report, sent)
+		}
+	}
+}
+
+func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
+	if !h.runs() {
+		return
+	}
+	switch e := &h.router.board[numberOf(report.ID)]; {
+	case e.report == nil || e.report.Boot != report.Boot:
+		h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: report, Sent: w.timeAt(w.now)}})
+	case sent > e.sent:
+		h.acceptReport(report, sent, w.now)
+	}
+}
+
+// acceptReport puts a report on the board. One that only repeats the last in time causes no step: that halves
+// the cost, and shows that Output.Next is enough.
+func (h *host) acceptReport(report *loadinfo.Report, sent, heard int) {
+	n := numberOf(report.ID)
+	e := &h.router.board[n]
+	if e.report == nil || heard-e.heard > lateAfter {
+		e.steady, h.router.next = heard, 0
+	} else if e.report != report {
+		h.router.next = 0
+	}
+	e.report, e.sent, e.heard = report, sent, heard
+	h.kernel.met |= only(n)
+}
+
+func (w *world) step(h *host) {
+	r := h.router
+	in := cluster.Input{
+		Now: w.timeAt(w.now), Events: r.events, Own: h.own, Joining: w.now < r.started+joinTime,
+		Members: make([]loadinfo.Member, 0, len(w.hosts)-1),
+	}
+	for i := range w.hosts {
+		if e := &r.board[i]; e.report != nil && w.duration(w.now-e.heard) < time.Hour {
+			in.Members = in.Members[:len(in.Members)+1]
+			m := &in.Members[len(in.Members)-1]
+			m.ID, m.Boot, m.Node, m.Dialled, m.Takeovers = e.report.ID, e.report.Boot, e.report.Node, e.report.Dialled, e.report.Takeovers
+			m.Age, m.Steady = w.duration(w.now-e.heard), w.duration(w.now-e.steady)
+		}
+	}
+	for i := range r.yielded.all() {
+		in.Yielded = append(in.Yielded, addrOf(i))
+	}
+	before := r.out
+	r.out = r.machine.Step(in)
+	r.events, r.next = r.events[:0], w.now+int((r.out.Next.Sub(in.Now)+w.tick-1)/w.tick)
+	w.counts[steps]++
+	if w.trace != nil && describe(before) != describe(r.out) {
+		w.logf("    %s: %s", h.id, describe(r.out))
+	}
+	w.checkVerdicts(h, before)
+	w.applyOutput(h)
+	for i := range r.out.Requests {
+		w.startRequest(h, &r.out.Requests[i])
+	}
+}
+
+func describe(out *cluster.Output) string {
+	var b strings.Builder
+	for _, p := range out.Peers {
+		fmt.Fprintf(&b, "%s %v%s", p.ID, p.State, [...]string{"", " INHERITED", " SYNCING", " ACTIVE", " FINAL"}[p.Takeover.Phase])
+		if p.Covered {
+			b.WriteString(" covered")
+		}
+		if p.SyncFailed {
+			b.WriteString(" sync-failed")
+		}
+		b.WriteString(", ")
+	}
+	return fmt.Sprintf("%sholds %v", &b, setOf(out.Hold))
+}
+
+func (w *world) applyOutput(h *host) {
+	r, k := h.router, &h.kernel
+	var captured, attracted set
+	for i := range r.out.Peers {
+		p := &r.out.Peers[i]
+		peer := w.hosts[numberOf(p.ID)]
+		captured |= setOf(p.Takeover.Addrs)
+		if p.Takeover.Attracts() {
+			attracted |= setOf(p.Takeover.Addrs)
+		}
+		if p.State >= cluster.Dead {
+			k.mourned |= only(peer.n)
+			w.resetFlows(h, k.known&peer.served, "their serving host is gone")
+		}
+		if p.State >= cluster.Dead && !p.Covered {
+			w.abortFlows(h, peer)
+		}
+	}
+	for i := range (k.captured &^ captured).all() {
+		k.known &^= w.hosts[i].dialled
+	}
+	if captured != k.captured || captured.size() != len(r.report.Takeovers) {
+		report := *r.report
+		report.Takeovers = hashesOf(captured)
+		r.report = &report
+	}
+	fresh := attracted &^ r.attracted
+	k.captured, r.attracted, r.yielded, r.held = captured, attracted, r.yielded&attracted, setOf(r.out.Hold)
+	w.counts[takeovers] += fresh.size()
+	if r.out.Announce {
+		fresh = attracted &^ r.yielded
+		w.announce(h, h)
+	}
+	for i := range fresh.all() {
+		if owner := w.hosts[i]; w.isAnswered(h, owner) {
+			w.yield(h, owner)
+		} else {
+			w.announce(h, owner)
+		}
+	}
+	if r.out.Save && h.pinned {
+		k.saved = r.out
+	}
+}
+
+// respond gives a router the result of a request after some ticks.
+func (w *world) respond(r *router, ticks int, e cluster.Event) {
+	post := func() { r.post(e) }
+	if w.chance(w.sloppy) {
+		w.counts[eventsMangled]++
+		switch w.rng.IntN(3) {
+		case 0:
+			return
+		case 1:
+			ticks += w.rng.IntN(2 * period)
+		default:
+			w.after(ticks+w.rng.IntN(10*period), post)
+		}
+	}
+	w.after(ticks, post)
+}
+
+func (w *world) startRequest(h *host, q *cluster.Request) {
+	r, e := h.router, cluster.Event{Request: *q}
+	if q.Kind == cluster.PingGateway {
+		e.OK = !h.unplugged && !w.chance(w.loss)
+		w.respond(r, 1, e)
+		return
+	}
+	switch peer := w.hosts[numberOf(q.Peer)]; q.Kind {
+	case cluster.Ping:
+		e.OK = (peer.on || peer.stranger && !peer.firewalled) && linked(h, peer) && !w.chance(w.loss)
+		e.Refused = e.OK && peer.router == nil
+		if e.OK {
+			w.respond(r, min(w.delay, period/2), e)
+		} else {
+			w.respond(r, period/2, e)
+		}
+	case cluster.ProbeAddrs:
+		if e.OK = len(q.Addrs) > 0 && w.isAnswered(h, peer); !e.OK {
+			e.Vacant = q.Addrs
+		}
+		w.respond(r, period/2, e)
+	case cluster.Verify:
+		w.verify(h, r, peer, q, w.now+joinTime)
+	case cluster.Sync:
+		w.sync(h, r, peer, q)
+	}
+}
+
+// admits reports whether a host's router responds to a request from another.
+func (w *world) admits(h, from *host) bool {
+	if !h.runs() || h.closed || !reaches(from, h) || w.chance(w.loss) {
+		return false
+	}
+	return h.router.out.Peer(from.id) != nil || slices.Contains(h.router.out.Verifying, from.node)
+}
+
+func (w *world) verify(h *host, r *router, peer *host, q *cluster.Request, deadline int) {
+	w.after(1, func() {
+		e := cluster.Event{Request: *q}
+		switch {
+		case h.router != r:
+			return
+		case h.runs() && w.admits(peer, h):
+			e.OK, e.Refused, e.Pinned = peer.boots == q.Report.Boot, peer.boots != q.Report.Boot, peer.pinned
+		case w.now < deadline:
+			w.verify(h, r, peer, q, deadline)
+			return
+		}
+		if came := int(q.Sent.Sub(epoch) / w.tick); e.OK && came >= r.board[peer.n].heard {
+			h.acceptReport(q.Report, came, came)
+		}
+		if w.sloppy > 0 {
+			w.respond(r, 0, e)
+		} else {
+			r.post(e)
+		}
+	})
+}
+
+func (w *world) sync(h *host, r *router, peer *host, q *cluster.Request) {
+	e := cluster.Event{Request: *q}
+	if !w.admits(peer, h) {
+		if r.failing[peer.n] == 0 {
+			r.failing[peer.n] = w.now
+		}
+		w.respond(r, syncTimeout, e)
+		return
+	}
+	now := w.timeAt(w.now)
+	e.OK, e.Records = true, peer.router.out.Hearsay(now)
+	if records := r.out.Hearsay(now); len(records) > 0 {
+		peer.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Peer: h.id}, Records: records})
+	}
+	h.kernel.known |= w.flowsAt(q.Addrs) & peer.served &^ w.young
+	if w.sloppy == 0 { // otherwise the Machine may not learn of the success
+		r.failing[peer.n] = 0
+	}
+	w.respond(r, w.rng.IntN(w.delay+1), e)
+}
+
+func (w *world) flowsAt(addrs []netip.Addr) (flows set) {
+	for i := range setOf(addrs).all() {
+		flows |= w.hosts[i].dialled
+	}
+	return flows
+}

@@ -1,0 +1,222 @@
+package cluster_test
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+)
+
+// This file says what must hold in the simulated world, at all times and after the faults have ended.
+
+// resetFlows ends flows at their entry host. None may have a serving host that lives and can be reached.
+func (w *world) resetFlows(entry *host, flows set, why string) {
+	if flows == 0 {
+		return
+	}
+	w.counts[flowsReset] += flows.size()
+	for _, server := range w.hosts {
+		switch lost := flows & server.served; {
+		case lost == 0, !reaches(entry, server):
+		case w.mayReset(entry, server):
+			w.counts[resetsWithinLimits] += lost.size()
+		default:
+			w.failf("%s resets the flows %#x because %s, but %s serves them", entry.id, uint64(lost), why, server.id)
+		}
+	}
+	w.closeFlows(flows)
+}
+
+// mayReset lists the exceptions that docs/FAULTS.md has under "Limits".
+func (w *world) mayReset(entry, server *host) bool {
+	r := entry.router
+	// It could not be reached for DeadAfter, or was retired, and no report has said since that it is back.
+	givenUp := server.givenUp != never && (r.board[server.n].report == nil || r.board[server.n].heard <= server.givenUp+lateAfter)
+	// A router that starts without pinned state knows only the hosts whose reports get through.
+	unknown := !entry.kernel.met.has(server.n) && r.out.Peer(server.id) == nil && max(entry.troubled, server.troubled) >= r.started
+	// It reports, but has not synced for Patience, or has not reported for an hour.
+	failed := r.failing[server.n] != 0 && w.now-r.failing[server.n] > w.patience
+	return givenUp || unknown || failed || w.duration(w.now-r.board[server.n].heard) >= time.Hour
+}
+
+// abortFlows ends the flows that a host serves at the address of an owner that is gone. No host that it has been
+// able to hear may be forwarding them.
+func (w *world) abortFlows(server, owner *host) {
+	flows := server.served & owner.dialled
+	if flows == 0 {
+		return
+	}
+	w.counts[flowsAborted] += flows.size()
+	entry := w.entryOf(owner)
+	if entry != nil && entry.answers(owner) && entry.kernel.known&flows != 0 && owner.retired == never {
+		heardFor := w.now - max(entry.troubled, server.troubled)
+		if p := server.router.out.Peer(owner.id); heardFor > 3*period && p.State != cluster.Left {
+			w.failf("%s aborts the flows %#x at %s's address, but %s forwards them", server.id, uint64(flows), owner.id, entry.id)
+		}
+	}
+	w.closeFlows(flows)
+}
+
+// checkVerdicts requires a reason for each host that a router's last step has given up.
+func (w *world) checkVerdicts(h *host, before *cluster.Output) {
+	for i := range h.router.out.Peers {
+		p := &h.router.out.Peers[i]
+		if p.State < cluster.Dead && p.Takeover.Phase != cluster.Inherited {
+			continue
+		}
+		peer, was := w.hosts[numberOf(p.ID)], before.Peer(p.ID)
+		switch {
+		case p.Takeover.Phase == cluster.Inherited && was == nil:
+			w.counts[takeoversInherited]++
+		case p.State < cluster.Dead, was != nil && was.State == p.State:
+			continue
+		case p.State == cluster.Left && peer.retired != never:
+			w.counts[retirements]++
+		case p.State == cluster.Left && (peer.givenUp == never && was != nil && peer.longApart == never || w.now < w.takeoverLimit):
+			w.failf("%s says that %s has left", h.id, p.ID)
+		case p.State == cluster.Left:
+			w.counts[expiries]++
+		case peer.longApart == never || was != nil && peer.longApart < w.now-period && peer.givenUp == never:
+			w.failf("%s says that %s is dead, but that was not out of reach for long", h.id, p.ID)
+		case was != nil && !w.mayJudge(h, peer):
+			w.failf("%s says that %s is dead, but has no quorum", h.id, p.ID)
+		default:
+			w.counts[deaths]++
+		}
+		if p.State >= cluster.Dead {
+			peer.givenUp = w.now
+		}
+	}
+}
+
+// mayJudge reports whether a host has lately reached most of the hosts that have a vote.
+func (w *world) mayJudge(h, judged *host) bool {
+	present, absent := 1, 0
+	for _, p := range h.router.out.Peers {
+		switch o := w.hosts[numberOf(p.ID)]; {
+		case o.stranger, w.now-o.reached[h.n] <= 4*period, w.sloppy > 0:
+			present++
+		case o.givenUp == never && w.duration(w.now) < time.Hour:
+			absent++
+		}
+	}
+	return judged.givenUp != never || present > absent || absent == 1 && w.now-h.lastPlugged <= 10*period
+}
+
+// A fate is what has become of a host when the faults have ended.
+type fate int
+
+const (
+	lives fate = iota
+	dead
+	retired   // or dead for more than the TakeoverLimit, or forgotten by all
+	displaced // dead, and a stranger has its address
+)
+
+func (w *world) fateOf(h *host) fate {
+	known := func(is func(*cluster.Peer) bool) bool {
+		return slices.ContainsFunc(w.hosts, func(o *host) bool {
+			return o.runs() && o.router.out.Peer(h.id) != nil && is(o.router.out.Peer(h.id))
+		})
+	}
+	met := slices.ContainsFunc(w.hosts, func(o *host) bool { return o.runs() && o.kernel.met.has(h.n) })
+	switch {
+	case h.runs():
+		return lives
+	case h.retired >= h.lastRan, !met && !known(func(*cluster.Peer) bool { return true }):
+		return retired
+	case h.stranger:
+		return displaced
+	case w.now-h.lastOn > w.takeoverLimit:
+		return retired
+	case h.retired != never && known(func(p *cluster.Peer) bool { return p.State == cluster.Left }):
+		return retired // it came back, perhaps too briefly for anybody to notice
+	}
+	return dead
+}
+
+// hasQuorum reports whether the hosts that live outnumber those whose absence none of them can explain.
+func (w *world) hasQuorum() bool {
+	var present, absent, explained set
+	for _, h := range w.hosts {
+		if !h.runs() {
+			continue
+		}
+		present |= only(h.n)
+		for i := range h.router.out.Peers {
+			p := &h.router.out.Peers[i]
+			if o := w.hosts[numberOf(p.ID)]; p.State >= cluster.Dead || o.runs() || o.retired >= o.lastRan {
+				explained |= only(o.n)
+			} else if !o.stranger || o.firewalled {
+				absent |= only(o.n)
+			}
+		}
+	}
+	absent &^= explained
+	return w.waited || present.size() > absent.size() || absent.size() == 1
+}
+
+// A flaw says why the cluster is not as good as new. Most are never read, so they are formatted late.
+type flaw struct {
+	format   string
+	who, how set
+}
+
+func (f flaw) String() string { return fmt.Sprintf(f.format, f.who, f.how) }
+
+// findFlaw returns the zero flaw if the cluster is as it must be after the faults. Without a quorum, hosts may wait
+// for those that are gone, and need not take them over.
+func (w *world) findFlaw(quorum bool) flaw {
+	willing := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && !h.noTakeover })
+	for _, owner := range w.hosts {
+		fate := w.fateOf(owner)
+		var standbys, answering, dissenting set
+		for _, h := range w.hosts {
+			if h == owner || !h.runs() {
+				continue
+			}
+			if h.kernel.captured.has(owner.n) {
+				standbys |= only(h.n)
+			}
+			if h.answers(owner) {
+				answering |= only(h.n)
+			}
+			if !agrees(h.router.out.Peer(owner.id), fate, willing) {
+				dissenting |= only(h.n)
+			}
+		}
+		who, taken := only(owner.n), fate == dead && willing
+		switch {
+		case standbys.size() > 1, standbys != 0 && !taken, standbys == 0 && taken && quorum:
+			return flaw{"the address of %v is taken over by %v", who, standbys}
+		case dissenting != 0 && (quorum || fate == lives || owner.retired >= owner.lastRan):
+			return flaw{"what has become of %v is not known to %v", who, dissenting}
+		case !quorum:
+		case standbys != answering:
+			return flaw{"the address of %v is not answered by %v", who, standbys}
+		case fate == lives && owner.router.held != 0:
+			return flaw{"%v holds packets for %v", who, owner.router.held}
+		case fate == lives || taken:
+			if entry := w.entryOf(owner); entry == nil || !entry.answers(owner) {
+				return flaw{"packets for %v do not get to it, or to %v", who, standbys}
+			} else if owner.dialled&^w.young&^entry.kernel.known&^entry.served != 0 {
+				return flaw{"flows at %v are unknown to %v", who, only(entry.n)}
+			}
+		}
+	}
+	return flaw{}
+}
+
+// agrees reports whether a router's view of a host, which may be nil, matches that host's fate.
+func agrees(p *cluster.Peer, f fate, covered bool) bool {
+	switch f {
+	case lives:
+		return p != nil && p.State == cluster.Alive && !p.SyncFailed
+	case dead:
+		return p != nil && p.State == cluster.Dead && p.Covered == covered
+	case retired:
+		return p == nil || p.State == cluster.Left
+	}
+	return p == nil || p.State != cluster.Alive // the stranger may respond to pings
+}

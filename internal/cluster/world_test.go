@@ -1,0 +1,413 @@
+package cluster_test
+
+import (
+	"fmt"
+	"iter"
+	"math/bits"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// This file is a world for Machines to live in: hosts on one link with a gateway, and the clients' flows. It
+// knows the truth, and sees of a Machine only its outputs. driver_test.go has the routers.
+
+const (
+	maxHosts = 9
+	// period is the time between two reports. The world counts time in ticks.
+	period = 4
+	// lateAfter is the age at which a report is still on time.
+	lateAfter = period * 3 / 2
+	never     = -1 << 30
+	nobody    = -1
+)
+
+var epoch = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// A set holds hosts or their addresses, or flows, by number.
+type set uint64
+
+func only(i int) set         { return 1 << i }
+func (s set) has(i int) bool { return s&only(i) != 0 }
+func (s set) size() int      { return bits.OnesCount64(uint64(s)) }
+
+func (s set) all() iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for ; s != 0 && yield(bits.TrailingZeros64(uint64(s))); s &= s - 1 {
+		}
+	}
+}
+
+func (s set) String() string {
+	var names []string
+	for i := range s.all() {
+		names = append(names, nameOf(i))
+	}
+	return "[" + strings.Join(names, " ") + "]"
+}
+
+func nameOf(i int) string     { return "abcdefghi"[i : i+1] }
+func numberOf(id string) int  { return int(id[0] - 'a') }
+func addrOf(i int) netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, byte(1 + i)}) }
+
+func setOf(addrs []netip.Addr) (s set) {
+	for _, a := range addrs {
+		s |= only(int(a.As4()[3]) - 1)
+	}
+	return s
+}
+
+// timing is the part of a cluster.Config that all hosts share. All but tick is in ticks.
+type timing struct {
+	tick                               time.Duration
+	deadAfter, patience, takeoverLimit int
+}
+
+// A host is a machine with one address, at which both peers and clients reach it.
+type host struct {
+	n          int
+	id         string
+	node       netip.AddrPort
+	own        []netip.Addr
+	pinned     bool
+	noTakeover bool
+
+	on     bool
+	kernel kernel
+	router *router // nil if none runs
+	boots  uint64
+
+	side      int // hosts on different sides reach the gateway, but not each other
+	unplugged bool
+	deaf      bool // reports to it are lost
+	mute      bool // its reports are lost
+	closed    bool // requests to its router fail
+
+	stranger   bool // another machine has its address now
+	firewalled bool // which ignores pings
+
+	route      int // where the gateway sends the packets for its address
+	routeValid int // when that host last answered for it
+
+	dialled, served set // the flows at its address, and those that it serves
+
+	lastOn, lastRan, lastPlugged int
+
+	troubled  int           // when its reports last could not flow freely
+	retired   int           // when it was last removed or forgotten
+	givenUp   int           // when a peer last had the right to reset its flows, and used it
+	longApart int           // when it had last been out of some host's reach for DeadAfter
+	contacts  [maxHosts]gap // with each other host
+	reached   [maxHosts]int // when each other host last could reach it
+}
+
+// A gap is the last time in which a host showed no sign of its flows to another.
+type gap struct{ began, ended int }
+
+// A kernel holds what outlives a pinned router.
+type kernel struct {
+	captured set // addresses of other hosts
+	known    set // flows that it forwards
+	saved    *cluster.Output
+	met      set // hosts whose reports its routers have accepted
+	mourned  set // hosts that they have held for dead since their last report
+	told     set // hosts of which they were told that they have left
+}
+
+func (h *host) runs() bool { return h.router != nil && !h.router.frozen }
+
+type world struct {
+	timing
+	seed    uint64
+	rng     *rand.Rand
+	now     int
+	hosts   []*host
+	wheel   [64][]func()
+	repairs []repair
+	waited  bool // an hour has passed since the faults
+
+	loss   int // the share of messages that are lost, in percent
+	delay  int // the longest delay of a message
+	sloppy int // the share of events that the drivers lose, delay or repeat, in percent
+
+	flows set // those that are open
+	young set // those whose handshake is under way, so that no sync finds them
+
+	counts  counts
+	failure string
+	trace   *strings.Builder // nil unless a timeline is wanted
+}
+
+func newWorld(seed uint64, hosts int, t timing) *world {
+	w := &world{timing: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0))}
+	for i := range hosts {
+		h := &host{
+			n: i, id: nameOf(i), node: netip.AddrPortFrom(addrOf(i), 7000), own: []netip.Addr{addrOf(i)}, pinned: true,
+			route: nobody, lastOn: never, lastRan: never + 1, retired: never, givenUp: never, longApart: never,
+		}
+		w.hosts = append(w.hosts, h)
+	}
+	return w
+}
+
+func (w *world) duration(ticks int) time.Duration { return time.Duration(ticks) * w.tick }
+func (w *world) timeAt(tick int) time.Time        { return epoch.Add(w.duration(tick)) }
+func (w *world) chance(percent int) bool          { return percent > 0 && w.rng.IntN(100) < percent }
+
+// after calls f at a later tick.
+func (w *world) after(ticks int, f func()) {
+	slot := &w.wheel[(w.now+min(max(ticks, 1), len(w.wheel)-1))%len(w.wheel)]
+	*slot = append(*slot, f)
+}
+
+func (w *world) logf(format string, args ...any) {
+	if w.trace != nil {
+		fmt.Fprintf(w.trace, "%7.2f  %s\n", float64(w.now)/period, fmt.Sprintf(format, args...))
+	}
+}
+
+func (w *world) failf(format string, args ...any) {
+	if w.failure == "" {
+		w.failure = fmt.Sprintf(format, args...)
+		w.logf("FAILED: %s", w.failure)
+	}
+}
+
+// linked reports whether frames pass between the places of two hosts.
+func linked(a, b *host) bool { return !a.unplugged && !b.unplugged && a.side == b.side }
+
+// reaches reports whether a's packets get to b's kernel.
+func reaches(a, b *host) bool { return a == b || b.on && linked(a, b) }
+
+// answers reports whether a host answers ARP for an owner's address.
+func (h *host) answers(owner *host) bool {
+	return h.on && h == owner || h.runs() && (h.router.attracted&^h.router.yielded).has(owner.n)
+}
+
+// isAnswered reports whether a host that asks for an owner's address gets an answer from another machine.
+func (w *world) isAnswered(asker, owner *host) bool {
+	answered := owner.stranger && linked(asker, owner) ||
+		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != asker && o.answers(owner) && linked(asker, o) })
+	return answered && !(w.chance(w.loss) && w.chance(w.loss)) // it asks twice
+}
+
+// announce tells the link that a host has an owner's address. Standbys that hear it yield.
+func (w *world) announce(h, owner *host) {
+	if h.unplugged {
+		return
+	}
+	owner.route, owner.routeValid = h.n, w.now
+	for _, o := range w.hosts {
+		if o != h && o != owner && o.answers(owner) && linked(h, o) && !w.chance(w.loss) {
+			w.yield(o, owner)
+		}
+	}
+}
+
+// advance lets a tick pass.
+func (w *world) advance() {
+	w.now++
+	w.makeRepairs(w.now)
+	slot := &w.wheel[w.now%len(w.wheel)]
+	for _, f := range *slot {
+		f()
+	}
+	*slot = (*slot)[:0]
+	for _, h := range w.hosts {
+		w.noteContacts(h)
+		if h.runs() {
+			w.runTimers(h)
+		}
+	}
+	for _, h := range w.hosts {
+		if h.runs() && w.now >= h.router.next {
+			w.step(h)
+		}
+	}
+	if w.now%period == 0 {
+		w.young = 0
+		w.openFlow(w.hosts[w.rng.IntN(len(w.hosts))])
+	}
+	for _, h := range w.hosts {
+		w.resolve(h)
+		w.sendPackets(h)
+	}
+}
+
+// noteContacts records from whom a host is hidden.
+func (w *world) noteContacts(h *host) {
+	if h.on {
+		h.lastOn = w.now
+	}
+	if !h.unplugged {
+		h.lastPlugged = w.now
+	}
+	if !h.runs() || h.unplugged || h.side != 0 || h.deaf || h.mute || h.closed || w.loss+w.delay+w.sloppy > 0 {
+		h.troubled = w.now
+	}
+	for _, o := range w.hosts {
+		if reaches(o, h) {
+			h.reached[o.n] = w.now
+		}
+		g := &h.contacts[o.n]
+		// A short or noisy contact may go unnoticed.
+		recent := g.ended > 0 && w.now-g.ended <= 3*period
+		if !reaches(o, h) || h.router == nil && !h.pinned || recent && w.loss+w.sloppy > 0 {
+			if !recent {
+				g.began = w.now
+			}
+			g.ended, recent = w.now, true
+		}
+		// Silence counts from the last report, and a short freeze of the judge counts too.
+		if recent && w.now-g.began >= w.deadAfter-lateAfter-5*period {
+			h.longApart = w.now
+		}
+	}
+}
+
+// resolve is the gateway's neighbour cache, which asks again when an entry has been wrong for a while.
+func (w *world) resolve(owner *host) {
+	answers := func(h *host) bool { return h.answers(owner) && !h.unplugged }
+	if owner.route != nobody && answers(w.hosts[owner.route]) {
+		owner.routeValid = w.now
+	} else if owner.route == nobody || w.now-owner.routeValid > 6*period {
+		owner.route = slices.IndexFunc(w.hosts, answers)
+	}
+}
+
+// entryOf returns the host that handles the packets for an owner's address, or nil if they are lost.
+func (w *world) entryOf(owner *host) *host {
+	if owner.route == nobody {
+		return nil
+	}
+	if h := w.hosts[owner.route]; h.on && !h.unplugged && (h == owner || h.kernel.captured.has(owner.n)) {
+		return h
+	}
+	return nil
+}
+
+// openFlow lets a client dial an owner's address.
+func (w *world) openFlow(owner *host) {
+	entry, server := w.entryOf(owner), w.hosts[w.rng.IntN(len(w.hosts))]
+	if entry == nil || !entry.runs() {
+		return
+	}
+	if p := entry.router.out.Peer(server.id); p == nil || p.State != cluster.Alive {
+		server = entry
+	} else if !server.runs() || !reaches(entry, server) || !server.acceptsFrom(entry) || !server.acceptsFrom(owner) {
+		return
+	}
+	flow := only(w.now / period % 64)
+	w.closeFlows(flow)
+	w.flows, w.young, owner.dialled, server.served = w.flows|flow, w.young|flow, owner.dialled|flow, server.served|flow
+	if server != entry {
+		entry.kernel.known |= flow
+	}
+	w.counts[flowsOpened]++
+	if w.trace != nil {
+		w.logf("flow %#x to %s enters at %s, served by %s", uint64(flow), owner.id, entry.id, server.id)
+	}
+}
+
+// acceptsFrom reports whether a host takes redirected packets from another, or for its address.
+func (h *host) acceptsFrom(o *host) bool {
+	p := h.router.out.Peer(o.id)
+	return h == o || p != nil && (p.State < cluster.Dead || p.Covered)
+}
+
+func (w *world) closeFlows(flows set) {
+	w.flows &^= flows
+	for _, h := range w.hosts {
+		h.dialled, h.served, h.kernel.known = h.dialled&^flows, h.served&^flows, h.kernel.known&^flows
+	}
+}
+
+// sendPackets lets each client of an owner's address send a packet. Those of unknown flows are held or reset.
+func (w *world) sendPackets(owner *host) {
+	entry := w.entryOf(owner)
+	if entry == nil {
+		return
+	}
+	switch unknown := owner.dialled &^ w.young &^ entry.kernel.known &^ entry.served; {
+	case unknown == 0:
+	case !entry.runs():
+		if w.chance(5) { // most clients are idle, and their flows must be found again
+			w.closeFlows(unknown)
+		}
+	case entry.router.held.has(owner.n):
+		w.counts[packetsHeld]++
+	default:
+		w.resetFlows(entry, unknown, "it does not know them")
+	}
+}
+
+// The faults follow.
+
+func (w *world) powerOn(h *host) {
+	if !h.on {
+		w.logf("%s is switched on", h.id)
+		h.on = true
+	}
+}
+
+func (w *world) powerOff(h *host) {
+	w.logf("%s loses power", h.id)
+	h.on, h.router, h.kernel, h.served = false, nil, kernel{}, 0
+}
+
+func (w *world) stopRouter(h *host) {
+	w.logf("%s's router stops", h.id)
+	if h.router = nil; !h.pinned {
+		h.kernel, h.served = kernel{}, h.served&h.dialled
+	}
+}
+
+// remove is the command "carom remove". It fails if no peer hears of it.
+func (w *world) remove(h *host) bool {
+	w.stopRouter(h)
+	var told set
+	for _, o := range w.hosts {
+		if o != h && h.kernel.met.has(o.n) && reaches(h, o) && !w.chance(w.loss) && w.forget(o, h) {
+			told |= only(o.n)
+		}
+	}
+	if told != 0 {
+		w.logf("%s is removed", h.id)
+		h.kernel, h.served = kernel{}, h.served&h.dialled
+	}
+	return told != 0
+}
+
+// forget is the command "carom forget" on a host. It fails unless that host knows the other.
+func (w *world) forget(h, gone *host) bool {
+	if !h.runs() || h.router.out.Peer(gone.id) == nil {
+		return false
+	}
+	w.logf("%s is told that %s has left", h.id, gone.id)
+	gone.retired, gone.givenUp = w.now, w.now
+	h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: gone.id}})
+	w.step(h)
+	h.kernel.told |= only(gone.n)
+	return true
+}
+
+// reuse gives the address of a host that is off to a machine outside the cluster.
+func (w *world) reuse(h *host, firewalled, announced bool) {
+	w.logf("a stranger gets %s's address (firewalled %t, announced %t)", h.id, firewalled, announced)
+	h.stranger, h.firewalled = true, firewalled
+	if announced {
+		w.announce(h, h)
+	}
+}
+
+func hashesOf(hosts set) (list []loadinfo.HostID) {
+	for i := range hosts.all() {
+		list = append(list, loadinfo.HashHost(nameOf(i)))
+	}
+	return list
+}
