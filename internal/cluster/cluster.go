@@ -100,6 +100,8 @@ type Machine struct {
 	started time.Time
 	saved   time.Time // when Save was last set
 	out     *Output
+	// stall is the last time in which a step was overdue, from the step before until the socket has been read.
+	stall struct{ from, to time.Time }
 
 	peers  []*peer // sorted by ID
 	quorum quorum
@@ -120,6 +122,8 @@ func New(cfg Config) *Machine {
 func (m *Machine) Step(in Input) *Output {
 	if m.started.IsZero() {
 		m.started, m.now = in.Now, in.Now
+	} else if in.Now.Sub(m.out.Next) > m.cfg.Period/2 {
+		m.stall.from, m.stall.to = m.now, in.Now.Add(m.cfg.Period/2)
 	}
 	// A longer gap means that this process was suspended, and then the peers' silence proves nothing.
 	listened := min(in.Now.Sub(m.now), m.periods(pausePeriods))

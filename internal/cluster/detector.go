@@ -130,7 +130,7 @@ func (m *Machine) weighSilence(p *peer) {
 // isGivenUp reports whether some host has declared a peer dead, and no report contradicts that. Such a peer has no
 // vote, and no packets wait for it. Whatever responds at its address may be another machine.
 func (m *Machine) isGivenUp(p *peer) bool {
-	return p.died.After(p.heard.Add(m.cfg.DeadAfter / 2))
+	return !p.timely && p.died.After(p.heard.Add(m.cfg.DeadAfter/2))
 }
 
 func (m *Machine) judge(p *peer) State {

@@ -31,7 +31,8 @@ type router struct {
 	report     *loadinfo.Report
 	nextReport int
 	board      [maxHosts]boardEntry
-	failing    [maxHosts]int // since when syncs with each host fail; 0 if they do not
+	unread     [maxHosts]boardEntry // the reports that wait in its socket while it is frozen
+	failing    [maxHosts]int        // since when syncs with each host fail; 0 if they do not
 
 	held, attracted, yielded set
 }
@@ -70,6 +71,12 @@ func (w *world) startRouter(h *host) {
 func (w *world) runTimers(h *host) {
 	r := h.router
 	if w.now >= r.nextReport {
+		for i := range w.hosts {
+			if e := &r.unread[i]; e.report != nil {
+				w.receiveReport(h, e.report, e.sent)
+				e.report = nil
+			}
+		}
 		r.nextReport = w.now + period
 		w.sendReports(h)
 	}
@@ -109,7 +116,11 @@ func (w *world) sendReports(from *host) {
 }
 
 func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
-	if !h.runs() {
+	if h.router == nil {
+		return
+	}
+	if h.router.frozen {
+		h.router.unread[numberOf(report.ID)] = boardEntry{report: report, sent: sent}
 		return
 	}
 	switch e := &h.router.board[numberOf(report.ID)]; {
@@ -147,6 +158,9 @@ func (w *world) step(h *host) {
 			m.ID, m.Boot, m.Node, m.Dialled, m.Takeovers = e.report.ID, e.report.Boot, e.report.Node, e.report.Dialled, e.report.Takeovers
 			m.Age, m.Steady = w.duration(w.now-e.heard), w.duration(w.now-e.steady)
 		}
+	}
+	if h.addrless {
+		in.Lost = h.own
 	}
 	for i := range r.yielded.all() {
 		in.Yielded = append(in.Yielded, addrOf(i))
@@ -245,7 +259,7 @@ func (w *world) respond(r *router, ticks int, e cluster.Event) {
 func (w *world) startRequest(h *host, q *cluster.Request) {
 	r, e := h.router, cluster.Event{Request: *q}
 	if q.Kind == cluster.PingGateway {
-		e.OK = !h.unplugged && !w.chance(w.loss)
+		e.OK = !h.isOffline() && !w.chance(w.loss)
 		w.respond(r, 1, e)
 		return
 	}

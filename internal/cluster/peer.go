@@ -63,7 +63,8 @@ type peer struct {
 	reporting bool      // Member is among the input's Members
 	timely    bool      // and its report is not late
 	pinned    bool      // the flows that it serves for others outlive its router
-	heard     time.Time // its last report
+	received  time.Time // when its last report was read here
+	heard     time.Time // when it is known to have reported, here or elsewhere
 	seen      time.Time // its last sign of life
 	died      time.Time // when this host or another last declared it dead
 	retired   time.Time // since when it is gone for good; zero if it is not
@@ -130,8 +131,8 @@ func (m *Machine) observeMembers(members []loadinfo.Member) {
 	}
 	m.peers = slices.DeleteFunc(m.peers, func(p *peer) bool {
 		renamed := !p.reporting && slices.Contains(claimed, p.Node)
-		// By then no other host may take its addresses either.
-		outdated := p.state == Left && !p.timely && m.since(p.retired) > m.cfg.TakeoverLimit+m.cfg.DeadAfter
+		// By then no other host may take its addresses, or wait for its flows.
+		outdated := p.state == Left && !p.timely && m.since(p.retired) > m.retention()+m.cfg.DeadAfter
 		m.out.Save = m.out.Save || renamed || outdated
 		return renamed || outdated
 	})
@@ -147,6 +148,16 @@ func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
 	}
 	m.out.Save = m.out.Save || !sameDescription(p.Member, member)
 	p.Member, p.reporting = member, true
+	if heard.Sub(p.received) < time.Millisecond {
+		return
+	}
+	if heard.Sub(p.received) > lateAfter+m.periodOf(p) {
+		m.sync.dirty = m.now // it had the time to take this host over, and to give the addresses back
+	}
+	p.received = heard
+	if heard.After(m.stall.from) && heard.Before(m.stall.to) {
+		heard = m.stall.from // it may have waited in the socket, while its host has left
+	}
 	m.noteReport(p, heard)
 }
 
@@ -154,7 +165,7 @@ func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
 func (m *Machine) noteReport(p *peer, at time.Time) {
 	p.heard, p.seen = latest(p.heard, at), latest(p.seen, at)
 	if !p.retired.IsZero() && m.reportedAfter(p, p.retired) {
-		p.retired = time.Time{}
+		p.retired, m.out.Save = time.Time{}, true
 	}
 }
 
@@ -175,6 +186,9 @@ func (m *Machine) retire(p *peer, at time.Time) {
 		p.retired = at
 	}
 }
+
+// retention is how long hosts tell each other of a retirement.
+func (m *Machine) retention() time.Duration { return max(m.cfg.TakeoverLimit, absenceLimit) }
 
 func (m *Machine) periodOf(p *peer) time.Duration { return max(p.Period, m.cfg.Period) }
 

@@ -107,13 +107,18 @@ func (r *Record) member() *loadinfo.Member {
 }
 
 // mergeRecords takes what is news. It never makes a known host dead: only this host's own pings do.
-func (m *Machine) mergeRecords(records []Record, inherited bool) {
-	for i := range records {
-		r := &records[i]
+func (m *Machine) mergeRecords(e *Event) {
+	// The records were made between Sent and now. A delay must not make a report seem later than a retirement.
+	made, inherited := m.now, e.Kind == Inherit
+	if !e.Sent.IsZero() && e.Sent.Before(made) {
+		made = e.Sent
+	}
+	for i := range e.Records {
+		r := &e.Records[i]
 		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node || !inherited && !m.cfg.Admits(r.Node) {
 			continue
 		}
-		p, heard := m.findPeer(r.ID), m.now.Add(-r.Heard)
+		p, heard := m.findPeer(r.ID), made.Add(-r.Heard)
 		switch {
 		case p != nil && (p.timely || heard.Sub(p.heard) <= cadence.LateAfter(m.periodOf(p))):
 		case m.anyPeer(func(o *peer) bool { return o != p && o.Node == r.Node }):
@@ -122,10 +127,10 @@ func (m *Machine) mergeRecords(records []Record, inherited bool) {
 			p.Member, p.pinned, p.reporting, p.detector, m.out.Save = r.member(), r.Pinned, false, detector{}, true
 			m.noteReport(p, heard)
 			p.seen = latest(p.seen, m.now.Add(-r.Seen))
-		case len(m.peers) >= m.cfg.MaxPeers, r.State == Left && r.Retired > m.cfg.TakeoverLimit:
+		case len(m.peers) >= m.cfg.MaxPeers, r.State == Left && r.Retired > m.retention():
 			continue
 		default:
-			p = m.addRecord(r, inherited)
+			p = m.addRecord(r, heard, inherited)
 		}
 		if r.State == Left {
 			m.retire(p, m.now.Add(-r.Retired))
@@ -137,9 +142,9 @@ func (m *Machine) mergeRecords(records []Record, inherited bool) {
 }
 
 // addRecord adds a host that this router has never heard from.
-func (m *Machine) addRecord(r *Record, inherited bool) *peer {
+func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p := m.addPeer(r.member())
-	p.pinned, p.heard, p.seen = r.Pinned, m.now.Add(-r.Heard), m.now.Add(-r.Seen)
+	p.pinned, p.heard, p.seen = r.Pinned, heard, m.now.Add(-r.Seen)
 	p.detector.dead = r.State == Dead
 	if inherited && r.Covered {
 		p.covered = m.now

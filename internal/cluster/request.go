@@ -133,7 +133,7 @@ func (m *Machine) handleEvent(e *Event) {
 	case Verify:
 		m.handleVerified(e)
 	case Hearsay, Inherit:
-		m.mergeRecords(e.Records, e.Kind == Inherit)
+		m.mergeRecords(e)
 	case Retire:
 		if p := m.findPeer(e.Peer); p != nil {
 			m.retire(p, m.now)

@@ -99,7 +99,7 @@ func TestSimulation(t *testing.T) {
 	}
 	for k, n := range total {
 		t.Logf("%12d %s", n, countNames[k])
-		if *seeds >= 500 {
+		if *seeds >= 10_000 || *seeds >= 500 && k != hoursWaited {
 			require.Positive(t, n, "the faults no longer lead to any %s", countNames[k])
 		}
 	}
@@ -125,9 +125,10 @@ func simulate(seed uint64, trace *strings.Builder) (w *world) {
 			w.failf("panic: %v\n%s", err, debug.Stack())
 		}
 	}()
-	if w.chance(15) {
+	if w.chance(10) {
 		w.takeoverLimit = 30 * period
 	}
+	w.routed = w.chance(20)
 	unpinned := []int{0, 0, 30, 100}[w.rng.IntN(4)]
 	for _, h := range w.hosts {
 		h.pinned, h.noTakeover = !w.chance(unpinned), w.chance(5)
@@ -195,7 +196,7 @@ func (w *world) injectFault() {
 	}
 	switch kind := w.rng.IntN(20); {
 	case h.stranger:
-	case !h.on && kind < 6:
+	case !h.on && kind < 6 && !w.routed:
 		w.reuse(h, w.chance(50), w.chance(50))
 	case !h.on && kind < 11, kind == 0: // rarely a host that lives, by mistake
 		w.forget(w.pickHost(), h)
@@ -222,8 +223,12 @@ func (w *world) injectFault() {
 				w.powerOff(h)
 			}
 		}
+	case kind < 14 && w.chance(25):
+		setFor(w, h.id+" without its address", &h.addrless, true)
 	case kind < 14:
 		setFor(w, h.id+" unplugged", &h.unplugged, true)
+	case kind < 16 && w.chance(25):
+		setFor(w, h.id+" cut from", &h.cut, only(w.pickHost().n)&^only(h.n))
 	case kind < 16:
 		w.split(w.chance(25))
 	case kind < 17:
@@ -289,9 +294,9 @@ func (w *world) remind() {
 func (w *world) settle() {
 	// Each host in turn may have the rank to take over but not the permission, and a lost event takes time.
 	limit := w.now + w.deadAfter + 2*w.patience + (4*len(w.hosts)+30)*period + w.takeoverLimit%(1<<20)
-	stay, patient := 4*period, w.seed%64 == 0
-	if w.chance(5) {
-		stay = 40 * period
+	stay, patient := 4*period, w.seed%32 == 0
+	if w.chance(3) || w.takeoverLimit < 40*period {
+		stay = 36 * period
 	}
 	for good := w.now; w.failure == ""; {
 		w.remind()

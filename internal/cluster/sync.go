@@ -27,6 +27,7 @@ type peerSync struct {
 	done      time.Time // when the last successful sync of flows was sent
 	exchanged time.Time // the same for any sync, since each exchanges records
 	failing   time.Time // since when requests fail; zero if they do not
+	missed    bool      // it is late, and packets wait for it
 	failed    bool      // they have failed for so long that no packets wait for them
 }
 
@@ -41,6 +42,11 @@ func (m *Machine) stepSync(in *Input) {
 	addrs, owed := slices.Clip(in.Own), []netip.Addr(nil) // at owed, flows wait for their owner
 	unsure := m.since(m.started) < m.cfg.Patience && (in.Joining || len(m.peers) == 0 || len(m.claims.open) > 0)
 	for _, p := range m.peers {
+		// A peer that has failed out of sight may have answered for this host until then.
+		if p.sync.missed && !m.awaits(p) {
+			m.sync.dirty = m.now
+		}
+		p.sync.missed = p.state != Alive && m.awaits(p)
 		addrs = append(addrs, p.takeover.Addrs...)
 		if p.takeover.Phase != Final {
 			owed = append(owed, p.takeover.Addrs...)
@@ -124,7 +130,7 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 			s.done = e.Sent
 		}
 		s.exchanged, s.failing, s.failed = e.Sent, time.Time{}, false
-		m.mergeRecords(e.Records, false)
+		m.mergeRecords(e)
 	case s.failing.IsZero():
 		s.failing = e.Sent
 	case m.since(s.failing) > m.cfg.Patience:

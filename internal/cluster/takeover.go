@@ -166,7 +166,7 @@ func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
 
 // answersFor reports whether a peer is the standby for an owner. Only a running router answers for others.
 func (m *Machine) answersFor(standby, owner *peer) bool {
-	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.heard) < turnPeriods*m.periodOf(standby)
+	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.received) < turnPeriods*m.periodOf(standby)
 }
 
 // claims reports whether a peer's last report says that it has taken over an owner.

@@ -83,7 +83,9 @@ type host struct {
 	boots  uint64
 
 	side      int // hosts on different sides reach the gateway, but not each other
+	cut       set // hosts that it cannot reach, although others can
 	unplugged bool
+	addrless  bool // it has lost its address, and knows that
 	deaf      bool // reports to it are lost
 	mute      bool // its reports are lost
 	closed    bool // requests to its router fail
@@ -130,6 +132,9 @@ type world struct {
 	wheel   [64][]func()
 	repairs []repair
 	waited  bool // an hour has passed since the faults
+
+	// routed says that addresses move by routes, so that hosts cannot hear who else has one.
+	routed bool
 
 	loss   int // the share of messages that are lost, in percent
 	delay  int // the longest delay of a message
@@ -179,7 +184,11 @@ func (w *world) failf(format string, args ...any) {
 }
 
 // linked reports whether frames pass between the places of two hosts.
-func linked(a, b *host) bool { return !a.unplugged && !b.unplugged && a.side == b.side }
+func linked(a, b *host) bool {
+	return !a.isOffline() && !b.isOffline() && a.side == b.side && !a.cut.has(b.n) && !b.cut.has(a.n)
+}
+
+func (h *host) isOffline() bool { return h.unplugged || h.addrless }
 
 // reaches reports whether a's packets get to b's kernel.
 func reaches(a, b *host) bool { return a == b || b.on && linked(a, b) }
@@ -193,17 +202,17 @@ func (h *host) answers(owner *host) bool {
 func (w *world) isAnswered(asker, owner *host) bool {
 	answered := owner.stranger && linked(asker, owner) ||
 		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != asker && o.answers(owner) && linked(asker, o) })
-	return answered && !(w.chance(w.loss) && w.chance(w.loss)) // it asks twice
+	return answered && !w.routed && !(w.chance(w.loss) && w.chance(w.loss)) // it asks twice
 }
 
 // announce tells the link that a host has an owner's address. Standbys that hear it yield.
 func (w *world) announce(h, owner *host) {
-	if h.unplugged {
+	if h.isOffline() {
 		return
 	}
 	owner.route, owner.routeValid = h.n, w.now
 	for _, o := range w.hosts {
-		if o != h && o != owner && o.answers(owner) && linked(h, o) && !w.chance(w.loss) {
+		if o != h && o != owner && o.answers(owner) && linked(h, o) && !w.routed && !w.chance(w.loss) {
 			w.yield(o, owner)
 		}
 	}
@@ -235,6 +244,9 @@ func (w *world) advance() {
 	}
 	for _, h := range w.hosts {
 		w.resolve(h)
+		if h.route != h.n && w.chance(25) {
+			w.openFlow(h)
+		}
 		w.sendPackets(h)
 	}
 }
@@ -244,10 +256,10 @@ func (w *world) noteContacts(h *host) {
 	if h.on {
 		h.lastOn = w.now
 	}
-	if !h.unplugged {
+	if !h.isOffline() {
 		h.lastPlugged = w.now
 	}
-	if !h.runs() || h.unplugged || h.side != 0 || h.deaf || h.mute || h.closed || w.loss+w.delay+w.sloppy > 0 {
+	if !h.runs() || h.isOffline() || h.cut != 0 || h.side != 0 || h.deaf || h.mute || h.closed || w.loss+w.delay+w.sloppy > 0 {
 		h.troubled = w.now
 	}
 	for _, o := range w.hosts {
@@ -272,7 +284,7 @@ func (w *world) noteContacts(h *host) {
 
 // resolve is the gateway's neighbour cache, which asks again when an entry has been wrong for a while.
 func (w *world) resolve(owner *host) {
-	answers := func(h *host) bool { return h.answers(owner) && !h.unplugged }
+	answers := func(h *host) bool { return h.answers(owner) && !h.isOffline() }
 	if owner.route != nobody && answers(w.hosts[owner.route]) {
 		owner.routeValid = w.now
 	} else if owner.route == nobody || w.now-owner.routeValid > 6*period {
@@ -285,7 +297,7 @@ func (w *world) entryOf(owner *host) *host {
 	if owner.route == nobody {
 		return nil
 	}
-	if h := w.hosts[owner.route]; h.on && !h.unplugged && (h == owner || h.kernel.captured.has(owner.n)) {
+	if h := w.hosts[owner.route]; h.on && !h.isOffline() && (h == owner || h.kernel.captured.has(owner.n)) {
 		return h
 	}
 	return nil
@@ -302,7 +314,7 @@ func (w *world) openFlow(owner *host) {
 	} else if !server.runs() || !reaches(entry, server) || !server.acceptsFrom(entry) || !server.acceptsFrom(owner) {
 		return
 	}
-	flow := only(w.now / period % 64)
+	flow := only(w.rng.IntN(64))
 	w.closeFlows(flow)
 	w.flows, w.young, owner.dialled, server.served = w.flows|flow, w.young|flow, owner.dialled|flow, server.served|flow
 	if server != entry {
@@ -400,6 +412,7 @@ func (w *world) forget(h, gone *host) bool {
 func (w *world) reuse(h *host, firewalled, announced bool) {
 	w.logf("a stranger gets %s's address (firewalled %t, announced %t)", h.id, firewalled, announced)
 	h.stranger, h.firewalled = true, firewalled
+	w.counts[strangers]++
 	if announced {
 		w.announce(h, h)
 	}
