@@ -38,6 +38,7 @@ type neighbours struct {
 type attachment struct {
 	network netip.Prefix // the zero Prefix for a single address
 	name    string       // of the interface
+	kind    string       // of the interface, such as "bond"
 }
 
 // JoinNetworks opens a neighbour.Speaker on the network of each dialled address; until then the host has no
@@ -110,7 +111,8 @@ func (h *Host) updateNetworks() error {
 	h.speaking.Lock()
 	h.networks = findAttachments(h.dialled, h.networks, links, addrs)
 	needed := map[string]*netlink.LinkAttrs{}
-	for _, link := range links {
+	for _, l := range links {
+		link := l.Attrs()
 		for _, at := range h.networks {
 			if at.name == link.Name && link.Flags&net.FlagUp != 0 {
 				needed[link.Name] = link
@@ -138,7 +140,7 @@ func (h *Host) updateNetworks() error {
 }
 
 // listLinks returns the interfaces that can have neighbours, by index, and all addresses.
-func (h *Host) listLinks() (map[int]*netlink.LinkAttrs, []netlink.Addr, error) {
+func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.closed {
@@ -148,10 +150,10 @@ func (h *Host) listLinks() (map[int]*netlink.LinkAttrs, []netlink.Addr, error) {
 	if err != nil {
 		return nil, nil, fmt.Errorf("list interfaces: %w", err)
 	}
-	links := map[int]*netlink.LinkAttrs{}
+	links := map[int]netlink.Link{}
 	for _, link := range all {
 		if link.Attrs().Flags&net.FlagBroadcast != 0 {
-			links[link.Attrs().Index] = link.Attrs()
+			links[link.Attrs().Index] = link
 		}
 	}
 	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
@@ -163,17 +165,19 @@ func (h *Host) listLinks() (map[int]*netlink.LinkAttrs, []netlink.Addr, error) {
 
 // findAttachments returns where the dialled addresses are, or else were before. It leaves out those that
 // are routed here, or come later.
-func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, links map[int]*netlink.LinkAttrs, addrs []netlink.Addr) map[netip.Addr]attachment {
+func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
 	found := maps.Clone(before)
 	for _, a := range addrs {
-		p, _ := netip.ParsePrefix(a.IPNet.String())
-		switch link := links[a.LinkIndex]; {
-		case link == nil:
-		case p.IsSingleIP():
-			found[p.Addr()] = attachment{name: link.Name}
-		default:
-			found[p.Addr()] = attachment{p.Masked(), link.Name}
+		link := links[a.LinkIndex]
+		if link == nil {
+			continue
 		}
+		at := attachment{name: link.Attrs().Name, kind: link.Type()}
+		p, _ := netip.ParsePrefix(a.IPNet.String())
+		if !p.IsSingleIP() {
+			at.network = p.Masked()
+		}
+		found[p.Addr()] = at
 	}
 	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(dialled, a) })
 	return found
@@ -274,6 +278,18 @@ func (h *Host) collectYielded() {
 		}
 		return !slices.Contains(h.yielded, a)
 	})
+}
+
+// CheckAnswer implements Facts. All ipvlan interfaces of a parent share its MAC address, so the kernel tells
+// them apart by their IP addresses, and leaves the packets for any other to the parent. Adding the address
+// would be no cure: the kernel would defend it against its owner, and keep it if the router is killed.
+func (h *Host) CheckAnswer(a netip.Addr) error {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	if at := h.attachmentOf(a); at.kind == "ipvlan" || at.kind == "ipvtap" {
+		return fmt.Errorf("interface %s is of type %s, which receives packets only for its own addresses: use macvlan or veth", at.name, at.kind)
+	}
+	return nil
 }
 
 // Answer implements Facts.

@@ -166,3 +166,20 @@ func TestNetworksFollowTheAddresses(t *testing.T) {
 	require.False(t, l.Network(taken[0]).IsValid())
 	require.False(t, other.Taken(t.Context(), taken[0]))
 }
+
+// Not every kernel has ipvlan, so the kernel's listing is made up.
+func TestIPVLANCannotAnswer(t *testing.T) {
+	h := &Host{}
+	h.dialled = ips("192.0.2.1", "198.18.0.1")
+	links := map[int]netlink.Link{
+		1: &netlink.IPVlan{LinkAttrs: netlink.LinkAttrs{Name: "net0"}},
+		2: &netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Name: "net1"}},
+	}
+	var addrs []netlink.Addr
+	for i, a := range h.dialled {
+		addrs = append(addrs, netlink.Addr{LinkIndex: i + 1, IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(24, 32)}})
+	}
+	h.networks = findAttachments(h.dialled, map[netip.Addr]attachment{}, links, addrs)
+	require.ErrorContains(t, h.CheckAnswer(ips("192.0.2.2")[0]), "interface net0 is of type ipvlan")
+	require.NoError(t, h.CheckAnswer(ips("198.18.0.2")[0]))
+}

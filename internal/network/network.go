@@ -38,6 +38,9 @@ type Facts interface {
 	SetDialled([]netip.Addr)
 	// Network returns this host's network that contains an address, or the zero Prefix.
 	Network(netip.Addr) netip.Prefix
+	// CheckAnswer returns an error if Answer would not bring the packets for an address on one of this host's
+	// networks to its router. The error names the interface and the remedy.
+	CheckAnswer(netip.Addr) error
 	// Answer sets the addresses of others for which this host answers ARP and neighbour discovery, as long as
 	// nobody else does. It tells the neighbours who has those that it gives up. It waits for nothing, and
 	// costs little if nothing has changed.
@@ -69,6 +72,7 @@ func (unknown) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
 	return false, errors.ErrUnsupported
 }
 func (unknown) Network(netip.Addr) netip.Prefix        { return netip.Prefix{} }
+func (unknown) CheckAnswer(netip.Addr) error           { return nil }
 func (unknown) Answer([]netip.Addr) error              { return nil }
 func (unknown) Yielded() []netip.Addr                  { return nil }
 func (unknown) SetDialled([]netip.Addr)                {}
