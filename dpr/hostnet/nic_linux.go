@@ -3,6 +3,7 @@ package hostnet
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 )
@@ -73,6 +74,34 @@ func (n *Net) followNICs() error {
 		if err == nil {
 			errs = append(errs, n.resume(c, link))
 		}
+	}
+	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.exitOnly && c.link == nil })
+	return errors.Join(errs...)
+}
+
+// addExits attaches the datapath to the exits that have appeared, such as an uplink that gets its address late.
+func (n *Net) addExits() error {
+	view, err := n.network.View(nil)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, exit := range view.Interfaces {
+		known := slices.ContainsFunc(n.nics, func(c *nic) bool { return c.name == exit.Name })
+		if known || exit.Link == nil {
+			continue
+		}
+		c := &nic{name: exit.Name, link: exit.Link, exitOnly: true}
+		errs = append(errs, n.network.InNamespace(func() error {
+			if n.checkInterface(c.link) != nil { // as at the start, that is no reason to complain
+				return nil
+			}
+			if err := n.captureOn(c); err != nil {
+				return fmt.Errorf("interface %s, by which replies may leave: %w", c.name, errors.Join(err, c.release()))
+			}
+			n.nics = append(n.nics, c)
+			return nil
+		}))
 	}
 	return errors.Join(errs...)
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -76,6 +77,26 @@ func TestInterfaceReplacedBetweenRepairs(t *testing.T) {
 	require.Regexp(t, "interface is gone.*\n.*interface is back", r.log.String())
 	require.NoError(t, errors.Join(r.nl.LinkDel(old), r.followNICs()))
 	require.Equal(t, []string{"eth1"}, (&engine{net: r.testNet}).missing(t))
+}
+
+// An uplink may get its address after the router has started.
+func TestExitComesLate(t *testing.T) {
+	eachHook(t, func(t *testing.T, noTCX bool) {
+		r := newRig(t)
+		r.config.noTCX = noTCX
+		n, ended := r.start(), make(chan error)
+		ctx, cancel := context.WithCancel(t.Context())
+		go func() { ended <- n.Run(ctx) }()
+		defer func() { cancel(); require.NoError(t, <-ended) }()
+		for range 2 { // the second one has the name of the first
+			uplink := r.addLink("eth1")
+			addr, err := netlink.ParseAddr("198.18.7.1/24")
+			require.NoError(t, errors.Join(err, r.host.Netlink().AddrAdd(uplink, addr)))
+			require.Eventually(t, func() bool { return r.has("tcx eth1 TCXEgress 1") || r.has("filter eth1 TCXEgress") }, limit, 10*time.Millisecond)
+			require.False(t, r.has("tcx eth1 TCXIngress 1") || r.has("filter eth1 TCXIngress"))
+			require.NoError(t, r.host.Netlink().LinkDel(uplink))
+		}
+	})
 }
 
 func TestCloseAfterTheTUNIsGone(t *testing.T) {

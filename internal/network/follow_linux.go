@@ -24,7 +24,10 @@ const (
 // case. It logs repair's errors, and returns when ctx is done, which is not an error, or when repair returns
 // os.ErrClosed. Call it once.
 func (h *Host) Follow(ctx context.Context, repair func() error) error {
-	return h.follow(ctx, h.changes, make(chan struct{}, 1), repair)
+	return h.follow(ctx, h.changes, make(chan struct{}, 1), func() error {
+		err := h.findExits()
+		return errors.Join(err, repair())
+	})
 }
 
 // follow calls repair after the notices of a socket, which it closes in the end, and after signals on changed.

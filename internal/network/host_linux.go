@@ -40,7 +40,7 @@ type Host struct {
 	Sockets *Sockets
 
 	cfg        Config
-	interfaces []Interface       // without their links
+	interfaces []Interface       // without their links; mu guards the list
 	loopback   int               // its index
 	changes    *nl.NetlinkSocket // the kernel's notices about links, addresses and routes, for Follow
 	// repairAfter is repairPeriod, except in tests.

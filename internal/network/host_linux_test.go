@@ -70,7 +70,8 @@ func TestWhichInterfacesAreUsed(t *testing.T) {
 
 func TestNewAddressesMustBeCaptured(t *testing.T) {
 	t.Parallel()
-	n := twoInterfaces(t).open(t, "192.0.2.1")
+	h := twoInterfaces(t)
+	n := h.open(t, "192.0.2.1")
 	check := func(addr string, removed bool) error {
 		return n.CheckServices([]dpr.Service{{Addrs: ips(addr), Removed: removed}})
 	}
@@ -79,6 +80,27 @@ func TestNewAddressesMustBeCaptured(t *testing.T) {
 	require.ErrorContains(t, check("198.18.0.1", false), "on eth1, where nothing is captured")
 	require.ErrorContains(t, check("198.18.9.9", false), "198.18.9.9")
 	require.NoError(t, errors.Join(check("192.0.2.1", false), check("198.18.9.9", true), check("2001:db8::", false)))
+	h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24")
+	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.7/24")
+	require.NoError(t, check("192.0.2.7", false), "the interface counts, not the address by which it was found")
+}
+
+func TestExitsAreFollowed(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a", "192.0.2.1/24")
+	n, ended := h.open(t, "192.0.2.1"), make(chan error)
+	go func() { ended <- n.Follow(t.Context(), func() error { return nil }) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	count := func() int {
+		view, err := n.View(nil)
+		require.NoError(t, err)
+		return len(view.Interfaces)
+	}
+	require.NoError(t, network.AddPort(h.Host, 1, portWith("198.18.0.1/24")))
+	requireSoon(t, "it comes", func() bool { return count() == 2 })
+	require.NoError(t, errors.Join(h.Netlink().LinkDel(h.nic(t, "eth0")), h.Netlink().LinkDel(h.nic(t, "eth1"))))
+	requireSoon(t, "it goes, but that of the clients is waited for", func() bool { return count() == 1 })
 }
 
 // Whichever system call fails, the caller learns of it.

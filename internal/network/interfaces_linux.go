@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 
 	"github.com/vishvananda/netlink"
@@ -102,7 +103,8 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	return link, nil
 }
 
-// findExits adds the other interfaces that have an address or a default route.
+// findExits adds the other interfaces that have an address or a default route, and forgets the exits that
+// are gone.
 func (h *Host) findExits() error {
 	view, err := h.View(h.cfg.Dialled)
 	if err != nil {
@@ -118,6 +120,14 @@ func (h *Host) findExits() error {
 		indexes = append(indexes, g.Interface)
 	}
 	slices.Sort(indexes)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return os.ErrClosed
+	}
+	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
+		return c.ExitOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
+	})
 	for _, index := range slices.Compact(indexes) {
 		switch link, err := h.nl.LinkByIndex(index); {
 		case isGone(err):
@@ -178,29 +188,40 @@ func (h *Host) CheckServices(services []dpr.Service) error {
 	if len(h.cfg.Interfaces) > 0 {
 		return nil // trust the operator's list
 	}
-	return h.InNamespace(func() error { return checkServices(services, h.cfg.Dialled) })
-}
-
-// checkServices rejects addresses that are on no interface of the original ones.
-func checkServices(services []dpr.Service, original []netip.Addr) error {
-	have := make(map[int]bool)
-	for _, a := range original {
-		if ifi, err := FindInterface("", a); err == nil {
-			have[ifi.Index] = true
-		}
+	view, err := h.View(nil)
+	if err != nil {
+		return err
 	}
 	for _, s := range services {
 		for _, a := range s.Addrs {
-			ifi, err := FindInterface("", a)
-			switch {
-			case s.Removed, subnet.Is(a): // these need not be on an interface
-			case err != nil:
+			if s.Removed || subnet.Is(a) { // these need not be on an interface
+				continue
+			}
+			if err := h.checkCaptured(a.Unmap(), view); err != nil {
 				return fmt.Errorf("service %q: %w", s.Name, err)
-			case !have[ifi.Index]:
-				return fmt.Errorf("service %q: Addr %v is on %s, where nothing is captured: restart, or name %s in Interfaces",
-					s.Name, a, ifi.Name, ifi.Name)
 			}
 		}
+	}
+	return nil
+}
+
+// checkCaptured returns an error unless the packets for an address arrive on an interface for clients.
+func (h *Host) checkCaptured(a netip.Addr, view *View) error {
+	if _, ok := view.Own[a]; !ok {
+		return fmt.Errorf("Addr %v is %w: give one of its own addresses", a, errNotHere)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return os.ErrClosed
+	}
+	link, err := h.interfaceOf(a, view.Own)
+	if err != nil {
+		return err
+	}
+	name := link.Attrs().Name
+	if !slices.ContainsFunc(view.Interfaces, func(c Interface) bool { return c.Name == name && c.Clients }) {
+		return fmt.Errorf("Addr %v is on %s, where nothing is captured: restart, or name %s in Interfaces", a, name, name)
 	}
 	return nil
 }

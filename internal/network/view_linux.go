@@ -17,8 +17,8 @@ import (
 
 // A View has a host's interfaces, addresses and default gateways at one moment.
 type View struct {
-	// Interfaces are those that Open has found, always in the same order: first those for clients, last the
-	// exits.
+	// Interfaces are first those for clients and peers, always in the same order. Then come the exits, which
+	// Follow keeps up to date.
 	Interfaces []Interface
 	// Own has the host's addresses, with the indexes of their interfaces.
 	Own map[netip.Addr]int
