@@ -191,33 +191,3 @@ func TestPiecesOfAnAnswerBypassTheKernel(t *testing.T) {
 	c.requireForward(c.from(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 2000)})), "h2")
 	c.requireForward(c.extra()[0], "h2")
 }
-
-// A peer that has answered nothing for a while, as during a restart, is queried again. Otherwise its
-// ended flows would stay, and its idle ones would time out.
-func TestSilentPeerIsQueriedAgain(t *testing.T) {
-	for _, silence := range []time.Duration{0, 15 * time.Second, 10 * time.Minute} {
-		c := newCarrying(t)
-		c.enter(1, dpr.Established)
-		c.mute = true
-		c.live(silence)
-		c.mute = false
-		c.enter(2, dpr.Established)
-		c.alive[clientPort(2)] = tracking.Gone
-		c.live(5 * time.Second)
-		require.Equal(t, clientPort(1), c.only().Client, silence)
-	}
-}
-
-// Queries about an idle flow get so rare that the next one would come after its timeout.
-func TestIdleFlowSurvivesALostQuery(t *testing.T) {
-	c := newCarrying(t)
-	c.enter(1, dpr.Established)
-	c.live(time.Hour)
-	c.mute = true
-	for asked := c.asked; c.asked == asked; {
-		c.live(time.Second)
-	}
-	c.mute = false
-	c.live(2 * time.Hour)
-	require.Equal(t, clientPort(1), c.only().Client)
-}

@@ -2,7 +2,6 @@ package dpr
 
 import (
 	"iter"
-	"net/netip"
 	"sync"
 	"time"
 
@@ -10,47 +9,34 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// The entry host sees only what clients send, and a client's ACK proves nothing, since it
-// may be forged. Nor does it see a server's reset. So it asks the serving hosts, which have
-// the sockets: after lookSoon about flows that nobody has confirmed, and after lookLater of
-// silence about others, then again after twice, four times and eight times as long.
-const (
-	// lookSoon is longer than most handshakes and many connections take, so those cost no
-	// question.
-	lookSoon = time.Second
-	// lookLater keeps counts right to within seconds, at one question for each silence of
-	// that length.
-	lookLater = 15 * time.Second
-	// lookLast is when a peer is asked about a connection that its client has reset: the
-	// server may have ignored the reset (RFC 5961, section 3.2).
-	lookLast = 5 * time.Second
-	// silence is how long questions to a peer may go unanswered before the peer counts as
-	// one that does not answer. It is many round trips, and less than the life of an
-	// unconfirmed flow.
-	silence = 10 * time.Second
-	// maxQuestions limits the questions waiting to be taken. The rest are asked later.
-	maxQuestions = 4096
-)
+// maxQuestions limits the questions waiting to be taken. The rest are asked later.
+const maxQuestions = 4096
 
-// A watch says when flows of each state are checked, and how often before they expire.
-type watch struct {
-	every  [numStates]time.Duration
-	rounds [numStates]uint16 // 1: only when they expire
-	limit  [numStates]time.Duration
-}
+// A watch has the timeout of each state, and the length of the rounds after which the table's idle flows
+// are looked at.
+type watch struct{ limit, every [numStates]time.Duration }
+
+// maxRounds is less than an entry can count.
+const maxRounds = 1 << 15
 
 // newWatch divides the timeouts into rounds. Without confirmation each is one round.
 func newWatch(t *Timeouts, confirm bool) *watch {
 	w := &watch{every: t.byClass(), limit: t.byClass()}
-	for state, limit := range w.every {
-		w.rounds[state] = 1
-		if look := lookEvery(FlowState(state)); confirm && look > 0 && limit > look {
-			w.every[state] = look
-			w.rounds[state] = uint16((limit + look - 1) / look)
+	for state, limit := range w.limit {
+		look := lookEvery(FlowState(state))
+		if !confirm || look == 0 {
+			continue
 		}
+		if isConfirmed(FlowState(state)) {
+			look = min(look, limit/retriesPerTimeout)
+		}
+		w.every[state] = min(limit, max(look, limit/maxRounds, time.Millisecond))
 	}
 	return w
 }
+
+// isConfirmed reports whether a flow of the table gets into the state only if its connection is taken to exist.
+func isConfirmed(s FlowState) bool { return s == Established || s == Closing }
 
 // questions are waiting to be sent to peers.
 type questions struct {
@@ -66,28 +52,29 @@ func (q *questions) room() int {
 	return maxQuestions - len(q.list)
 }
 
-// idle decides about an entry that had no packet for another round, or that is still
-// unconfirmed after one.
-func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
-	w, now := e.watch.Load(), time.Duration(e.ticked.Load())
-	p, state := e.view.Load().peer(PeerID(entry.Peer())), FlowState(entry.Class())
-	busy := state == Unconfirmed && entry.Flags()&heard != 0
-	entry.Unmark(heard)
-	if busy && entry.Waits() > 8 {
-		entry.SetWaits(4 + entry.Waits()%4) // far from its end, and in step with due
-	}
-	entry.SetWaits(entry.Waits() + 1)
-	last := entry.Waits() >= w.rounds[state]
+// reviewEntry decides about an entry that had no packet for another round, or that is still unconfirmed after
+// one. It returns the entry's next class, and whether it stays.
+func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
+	v, now := e.view.Load(), time.Duration(e.ticked.Load())
+	facts, p := e.countRound(entry), v.peer(PeerID(entry.Peer()))
 	switch {
-	case state == Unconfirmed && (busy || last) && p != nil && !p.answers(now):
-		entry.SetWaits(0)
-		return flowtable.Class(Established), true // nobody says otherwise
-	case last:
+	case p != nil: // the flows of a peer that is gone stay, so that their packets get a reset
+		facts.server = p.describe(e.cfg.Confirm, now)
+	case entry.Peer() == 0:
+		facts.server = serverFacts{canQuery: e.cfg.Steering != nil, sinceRecovery: forever}
+	}
+	isOpen := lookEvery(facts.state) != 0 && entry.Flags()&denied == 0
+	facts.server.canQuery = facts.server.canQuery && isOpen && (p == nil || v.canFind(&entry.Key))
+	switch fate := facts.judge(); {
+	case fate == expireFlow:
 		return entry.Class(), false
-	case entry.Flags()&denied != 0 || !due(state, entry.Waits()):
-	case p != nil:
-		e.ask(p, entry, now)
-	case entry.Peer() == 0 && e.cfg.Steering != nil:
+	case fate == establishFlow:
+		entry.SetWaits(0)
+		return flowtable.Class(Established), true
+	case fate == queryFlow && p != nil:
+		ends := v.outerEnds(&entry.Key)
+		e.put(p, now, tracking.Question{Client: ends.Client, Dialled: ends.Frontend})
+	case fate == queryFlow:
 		e.questions.mu.Lock()
 		e.questions.own = append(e.questions.own, entry.Key)
 		e.questions.mu.Unlock()
@@ -95,14 +82,32 @@ func (e *Engine) idle(entry *flowtable.Entry) (flowtable.Class, bool) {
 	return entry.Class(), true
 }
 
-// due reports whether to ask about a flow that was idle for so many rounds: whenever the
-// number has doubled, and often enough before the flow expires that lost answers do no
-// harm.
-func due(s FlowState, rounds uint16) bool {
-	if lookEvery(s) == lookSoon {
-		return rounds <= 2 || rounds%4 == 0
+// countRound adds a round to those that an entry has waited, and returns the times that follow from them.
+func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
+	w, state := e.watch.Load(), FlowState(entry.Class())
+	busy := state == Unconfirmed && entry.Flags()&heard != 0
+	entry.Unmark(heard)
+	if cycle := uint16(longestPauseUnconfirmed / lookSoon); busy && entry.Waits() > 2*cycle {
+		entry.SetWaits(cycle + entry.Waits()%cycle) // far from its timeout, and in step with its queries
 	}
-	return rounds&(rounds-1) == 0 || rounds >= 256 && rounds%16 == 0
+	entry.SetWaits(entry.Waits() + 1)
+	f := flowFacts{state: state, round: w.every[state], timeout: w.limit[state], presumedOpen: isConfirmed(state)}
+	waited := time.Duration(entry.Waits()) * f.round
+	if !busy {
+		f.idle = waited
+	}
+	if !f.presumedOpen {
+		f.age = waited
+	}
+	return f
+}
+
+// canFind reports whether a response about a connection would lead to its entry. It does not once the service or
+// the address is gone.
+func (v *view) canFind(key *flowtable.Key) bool {
+	ends := v.outerEnds(key)
+	found, service := v.keyOf(TCP, ends.Client, ends.Frontend)
+	return service != nil && found == *key
 }
 
 // askSockets looks up the flows of this host that are due in its sockets. After an error they are asked about
@@ -172,18 +177,11 @@ func lifeOf(entry *flowtable.Entry) (life tracking.Life, sure bool) {
 	return tracking.Open, false
 }
 
-func (e *Engine) ask(p *peer, entry *flowtable.Entry, now time.Duration) {
-	e.put(p, now, tracking.Question{
-		Client:  netip.AddrPortFrom(addrOf(entry.Key.Client), entry.Key.ClientPort),
-		Dialled: e.view.Load().at(&entry.Key),
-	})
-}
-
-// put adds a question for a peer, unless the list is full or the peer never answers.
+// put adds a question for a peer, unless the list is full.
 func (e *Engine) put(p *peer, now time.Duration, q tracking.Question) {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
-	if p.mute || len(e.questions.list) == maxQuestions {
+	if len(e.questions.list) == maxQuestions {
 		return
 	}
 	p.listener.waiting.CompareAndSwap(0, max(1, int64(now)))
@@ -238,7 +236,7 @@ func (e control) SetLife(q *tracking.Question, life tracking.Life, now time.Time
 	if p == nil || life == tracking.Unsaid {
 		return
 	}
-	p.listener.waiting.Store(0)
+	p.noteResponse(time.Duration(e.ticked.Load()))
 	if key, service := v.keyOf(TCP, q.Client, q.Dialled); service != nil {
 		shard, entry := e.table.Find(&key)
 		defer shard.Unlock()

@@ -2,7 +2,6 @@ package dpr
 
 import (
 	"iter"
-	"math/bits"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -57,7 +56,7 @@ func (e *Engine) sweep(now time.Duration) {
 			return
 		}
 		s.seen[f.State]++
-		e.review(e.view.Load(), w, &f, s.began-s.before) // an earlier view may not have the flow's peer
+		e.reviewCarried(e.view.Load(), w, &f, s.began-s.before) // an earlier view may not have the flow's peer
 	}
 }
 
@@ -68,26 +67,30 @@ func (s *sweep) end() {
 	s.next, s.stop, s.seen = nil, nil, [numStates]int32{}
 }
 
-// review decides about one carried flow. round is the time since the last round.
-func (e *Engine) review(v *view, w *watch, f *tracking.Carried, round time.Duration) {
+// reviewCarried decides about one carried flow. round is the time since the last round.
+func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Carried, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.ticked.Load())
-	canQuery := e.cfg.Confirm && f.Proto == TCP && p != nil
-	idle := f.Idle
-	if f.State == Embryonic { // its client may repeat the SYN for ever, and so is never idle
-		idle = f.Age
-	}
 	var (
-		peerRemoved    = f.Peer != 0 && p == nil
-		serverFailed   = (f.Proto == UDP || f.State == Embryonic) && v.failed(f)
-		timedOut       = idle >= w.limit[f.State]
-		peerResponsive = canQuery && p.answers(now)
-		queryDue       = doubled(f.Age, round, firstLook(f.State)) || doubled(f.Idle, round, lookLater)
+		peerRemoved  = f.Peer != 0 && p == nil
+		serverFailed = (f.Proto == UDP || f.State == Embryonic) && v.failed(f)
 	)
-	switch {
-	case peerRemoved, serverFailed, timedOut && !peerResponsive:
+	// An Offload does not record confirmations, so any of its flows may have had one.
+	facts := flowFacts{
+		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.limit[f.State],
+		presumedOpen: true, abandoned: peerRemoved || serverFailed,
+	}
+	if f.State == Embryonic {
+		// Its client may repeat the SYN for ever, and so is never idle. And ages are only to the second, but the
+		// repetition of a lost SYN must have had time to arrive.
+		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
+	}
+	if p != nil && f.Proto == TCP {
+		facts.server = p.describe(e.cfg.Confirm, now)
+	}
+	switch facts.judge() {
+	case expireFlow:
 		e.cfg.Offload.Forget(f)
-	case canQuery && (queryDue || p.owesResponse(now)):
-		// An unresponsive peer is queried, too, since only a response ends that state.
+	case queryFlow:
 		e.put(p, now, tracking.Question{Client: f.Client, Dialled: f.Dialled, Mark: f.Mark})
 	}
 }
@@ -95,21 +98,4 @@ func (e *Engine) review(v *view, w *watch, f *tracking.Carried, round time.Durat
 // failed reports whether the server of a carried flow is known to be down.
 func (v *view) failed(f *tracking.Carried) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.fails(v, f.Peer) })
-}
-
-// firstLook is the age at which a peer is first asked about a carried flow. Flows that have
-// ended are asked about sooner: most are gone by then, and their clients may want to use
-// the ports again. For a new flow, the SYN may have been lost, and its repetition may still
-// be under way.
-func firstLook(s FlowState) time.Duration {
-	if s == Closing {
-		return lookSoon
-	}
-	return 2 * lookSoon
-}
-
-// doubled reports whether t has reached first, or twice, four times, eight times that and
-// so on, within the last round.
-func doubled(t, round, first time.Duration) bool {
-	return bits.Len64(uint64(t/first)) != bits.Len64(uint64(max(t-round, 0)/first))
 }

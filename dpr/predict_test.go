@@ -77,11 +77,21 @@ func TestPredictionChangesNothing(t *testing.T) {
 			},
 			"": func(rt *rapid.T) {
 				require.Equal(rt, other.table(), plain.table())
-				require.ElementsMatch(rt, clients(other.Questions(nil)), clients(plain.Questions(nil)))
+				require.ElementsMatch(rt, clients(other.respond()), clients(plain.respond()))
 				require.Equal(rt, other.Stats(), plain.Stats())
 			},
 		})
 	})
+}
+
+// respond returns the queries, after a response to each that changes no flow. Which flow a silent peer is queried
+// about depends on the table's secret hash.
+func (b *bench) respond() []tracking.Question {
+	list := b.Questions(nil)
+	for i := range list {
+		b.SetLife(&list[i], tracking.Opening, b.now)
+	}
+	return list
 }
 
 // drawPredictable returns a packet that may be predicted, and the same packet with IP

@@ -32,12 +32,12 @@ func TestNewFlowsAreAskedAboutEveryFewSeconds(t *testing.T) {
 	}
 }
 
-func TestSilentFlowsAreAskedAboutRarelyUntilTheyNearTheirEnd(t *testing.T) {
+func TestSilentFlowsAreAskedAboutMoreAndMoreRarely(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.connect()
 	c.roundsAsked(1, time.Second, tracking.Open)
-	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 272, 288}, c.roundsAsked(300, 15*time.Second, tracking.Unsaid))
-	require.Equal(t, 300*15*time.Second, c.only().Idle)
+	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 384, 512}, c.roundsAsked(600, 15*time.Second, tracking.Open))
+	require.Equal(t, 600*15*time.Second, c.only().Idle)
 }
 
 func TestDeniedFlowIsAskedAboutOnlyIfItComesBack(t *testing.T) {
@@ -80,10 +80,10 @@ func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 	require.Zero(t, c.only().Idle)
 }
 
-func TestAnswerRestartsATimeoutAfterMoreThanAQuarterOfIt(t *testing.T) {
+func TestHalfClosedFlowIsAskedAboutOncePerTimeout(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.send(tcp(syn, 0, 0), tcp(finAck, 1, 0))
-	require.Equal(t, []int{1, 2, 4, 8, 9, 10, 12, 16}, c.roundsAsked(16, 15*time.Second, tracking.Open))
+	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 48}, c.roundsAsked(48, 15*time.Second, tracking.Open))
 }
 
 func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {

@@ -362,13 +362,11 @@ func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Ent
 	case state == Embryonic || state == Unconfirmed || state == Closed:
 		v.begin(entry)
 		shard.Move(entry, flowtable.Class(Established), now)
-	case entry.Waits() > e.watch.Load().rounds[state]/4:
-		entry.SetWaits(0) // alive, however long it has been silent
 	}
 }
 
-// lookEvery returns the time after which a peer is asked about a flow in this state; 0 means
-// never.
+// lookEvery returns the length of a round for the table's flows in this state; 0 if they are never
+// queried about.
 func lookEvery(s FlowState) time.Duration {
 	switch s {
 	case Embryonic, Unconfirmed:

@@ -1,0 +1,144 @@
+package dpr
+
+import (
+	"math"
+	"math/bits"
+	"time"
+)
+
+// The entry host sees only what clients send, and a client's ACK proves nothing, since it may be forged. Nor does
+// it see a server's reset. So it queries the serving hosts, which have the sockets. This file has the one rule for
+// when it does, and for when a flow expires. The flow table and an Offload only supply the facts.
+const (
+	// lookSoon is longer than most handshakes and many connections take, so those cost no query.
+	lookSoon = time.Second
+	// lookLater keeps counts right to within seconds, at one query for each silence of that length.
+	lookLater = 15 * time.Second
+	// lookLast is when a peer is queried about a connection that its client has reset: the
+	// server may have ignored the reset (RFC 5961, section 3.2).
+	lookLast = 5 * time.Second
+	// The pauses between queries about a flow double, up to these lengths. An unconfirmed flow expires soon, and
+	// needs enough queries that lost responses do no harm.
+	longestPauseUnconfirmed = 4 * lookSoon
+	longestPause            = 128 * lookLater
+
+	// unresponsiveAfter is how long queries to a peer may go without a response before the peer counts as
+	// unresponsive. It is many round trips, and less than the life of an unconfirmed flow.
+	unresponsiveAfter = 10 * time.Second
+	// A peer that owes a response is queried again after half of its silence, within these limits.
+	shortestRetry, longestRetry = unresponsiveAfter / 2, 30 * time.Second
+	// retriesPerTimeout is how often at least that happens before a flow times out. Otherwise a peer that has
+	// recovered could lose new flows before it is noticed.
+	retriesPerTimeout = 4
+
+	forever = time.Duration(math.MaxInt64)
+)
+
+// A fate is what is to be done with a flow.
+type fate uint8
+
+const (
+	keepFlow fate = iota
+	queryFlow
+	expireFlow
+	// establishFlow believes the client of an Unconfirmed flow, since nobody says otherwise.
+	establishFlow
+)
+
+// flowFacts are what is known of a flow when it is looked at.
+type flowFacts struct {
+	state FlowState
+	// age is the time in that state, or 0 if the serving host is known to have confirmed it. idle is the time
+	// since the last packet, and round the time since the last look.
+	age, idle, round time.Duration
+	timeout          time.Duration
+	// presumedOpen says that the serving host may have confirmed the flow.
+	presumedOpen bool
+	// abandoned says that nothing serves the flow any more.
+	abandoned bool
+	server    serverFacts
+}
+
+// serverFacts are what is known of the host that serves a flow.
+type serverFacts struct {
+	// canQuery says that it may be queried about this flow, and that a response would have an effect.
+	canQuery bool
+	// silence is the time since the first query that it has not responded to, 0 if it owes no response.
+	silence time.Duration
+	// sinceQuery is the time since the last query about any flow, and sinceRecovery that since it was last
+	// unresponsive.
+	sinceQuery, sinceRecovery time.Duration
+}
+
+func (s *serverFacts) isUnresponsive() bool { return s.silence >= unresponsiveAfter }
+
+// judge decides about a flow.
+//
+// A connection lives as long as its socket. So one that is presumed open times out only if its serving host has
+// been silent for as long as its client: until then that host would have said that it is gone.
+func (f *flowFacts) judge() fate {
+	s := &f.server
+	var (
+		timedOut   = f.idle >= f.timeout
+		busy       = f.idle == 0
+		vouchedFor = f.presumedOpen && s.canQuery && s.silence < max(f.timeout, unresponsiveAfter)
+		// The peer has not had the whole time to confirm the flow.
+		wasUnresponsive = s.isUnresponsive() || s.sinceRecovery < f.timeout
+	)
+	switch {
+	case f.abandoned:
+		return expireFlow
+	case f.state == Unconfirmed && (busy && s.isUnresponsive() || timedOut && wasUnresponsive):
+		return establishFlow
+	case timedOut && !vouchedFor:
+		return expireFlow
+	case !s.canQuery:
+		return keepFlow
+	case s.silence > 0 && s.sinceQuery >= f.retryPause(): // only a response ends the silence, and any flow will do
+		return queryFlow
+	case s.isUnresponsive():
+		return keepFlow
+	case s.sinceRecovery <= f.round, f.isDue(): // after a recovery, the queries that were left out are made up for
+		return queryFlow
+	}
+	return keepFlow
+}
+
+// retryPause returns the time between queries to a peer that owes a response.
+func (f *flowFacts) retryPause() time.Duration {
+	pause := min(max(f.server.silence/2, shortestRetry), longestRetry)
+	if f.presumedOpen {
+		return min(pause, f.timeout/retriesPerTimeout)
+	}
+	return pause
+}
+
+// isDue reports whether the time for a regular query has come within the last round.
+func (f *flowFacts) isDue() bool {
+	first := firstQuery(f.state)
+	if !f.presumedOpen {
+		return f.hasPassedMark(f.age, first, max(first, longestPauseUnconfirmed))
+	}
+	longest := min(longestPause, f.timeout)
+	return f.hasPassedMark(f.age, first, longest) || f.hasPassedMark(f.idle, lookLater, longest)
+}
+
+// hasPassedMark reports whether t has reached a mark within the last round. The marks are at first, at twice
+// and four times that and so on up to longest, and at each multiple of longest.
+func (f *flowFacts) hasPassedMark(t, first, longest time.Duration) bool {
+	marks := func(t time.Duration) int64 {
+		return int64(bits.Len64(uint64(min(t, longest)/first))) + int64(t/longest)
+	}
+	return marks(t) != marks(max(t-f.round, 0))
+}
+
+// firstQuery returns the age at which a flow is first queried about, unless it is known to be confirmed.
+func firstQuery(s FlowState) time.Duration {
+	switch s {
+	case Established: // the client has sent more than a SYN, so this is most likely true
+		return 2 * lookSoon
+	case Closed:
+		return lookLast
+	}
+	return lookSoon
+}
