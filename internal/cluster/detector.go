@@ -37,6 +37,7 @@ type detector struct {
 // A quorum says whether this host can tell a peer's failure from that of the network.
 type quorum struct {
 	lost        time.Time // since when there is none; zero while there is one
+	lastLacked  time.Time // the last step without one
 	gateway     bool      // it responded to the last ping
 	gatewayCall call
 }
@@ -98,6 +99,9 @@ func (m *Machine) detectFailures(listened time.Duration) {
 	} else if m.quorum.holds() {
 		m.quorum.lost = m.now
 	}
+	if !m.quorum.holds() {
+		m.quorum.lastLacked = m.now
+	}
 	for _, p := range m.peers {
 		if p.state == Alive || p.state == Left {
 			continue
@@ -121,6 +125,7 @@ func (m *Machine) weighSilence(p *peer) {
 		}
 	case d.silence >= m.cfg.DeadAfter && (d.misses >= maxMisses || d.routerless):
 		d.dead, p.died, m.sync.news = true, m.now, m.now
+		p.covered = latest(p.covered, m.quorum.lastLacked) // no standby could act until then
 	}
 	if m.isGivenUp(p) && m.since(p.seen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.seen) > absenceLimit) {
 		m.retire(p, m.now)
@@ -130,7 +135,7 @@ func (m *Machine) weighSilence(p *peer) {
 // isGivenUp reports whether some host has declared a peer dead, and no report contradicts that. Such a peer has no
 // vote, and no packets wait for it. Whatever responds at its address may be another machine.
 func (m *Machine) isGivenUp(p *peer) bool {
-	return !p.timely && p.died.After(p.heard.Add(m.cfg.DeadAfter/2))
+	return !p.timely && (p.detector.dead || p.died.After(p.heard.Add(m.cfg.DeadAfter/2)))
 }
 
 func (m *Machine) judge(p *peer) State {

@@ -29,6 +29,7 @@ type router struct {
 	frozen  bool
 
 	report     *loadinfo.Report
+	claimed    int // when its Takeovers last changed
 	nextReport int
 	board      [maxHosts]boardEntry
 	unread     [maxHosts]boardEntry // the reports that wait in its socket while it is frozen
@@ -218,7 +219,7 @@ func (w *world) applyOutput(h *host) {
 	if captured != k.captured || captured.size() != len(r.report.Takeovers) {
 		report := *r.report
 		report.Takeovers = hashesOf(captured)
-		r.report = &report
+		r.report, r.claimed = &report, w.now
 	}
 	fresh := attracted &^ r.attracted
 	k.captured, r.attracted, r.yielded, r.held = captured, attracted, r.yielded&attracted, setOf(r.out.Hold)

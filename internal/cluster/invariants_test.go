@@ -16,10 +16,16 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 		return
 	}
 	w.counts[flowsReset] += flows.size()
+	var astray set // nothing tells the entry host that a standby has opened these
+	for _, standby := range w.hosts {
+		if standby.astray&flows != 0 && standby != entry && w.mayReset(entry, standby) {
+			astray |= standby.astray
+		}
+	}
 	for _, server := range w.hosts {
 		switch lost := flows & server.served; {
 		case lost == 0, !reaches(entry, server):
-		case w.mayReset(entry, server):
+		case w.mayReset(entry, server), lost&^astray == 0:
 			w.counts[resetsWithinLimits] += lost.size()
 		default:
 			w.failf("%s resets the flows %#x because %s, but %s serves them", entry.id, uint64(lost), why, server.id)
@@ -51,6 +57,9 @@ func (w *world) abortFlows(server, owner *host) {
 	entry := w.entryOf(owner)
 	if entry != nil && entry.answers(owner) && entry.kernel.known&flows != 0 && owner.retired == never {
 		heardFor := w.now - max(entry.troubled, server.troubled)
+		if entry != owner { // a report must have had the time to name the takeover
+			heardFor = min(heardFor, w.now-entry.router.claimed+period)
+		}
 		if p := server.router.out.Peer(owner.id); heardFor > 3*period && p.State != cluster.Left {
 			w.failf("%s aborts the flows %#x at %s's address, but %s forwards them", server.id, uint64(flows), owner.id, entry.id)
 		}

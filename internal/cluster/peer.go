@@ -45,7 +45,7 @@ type Peer struct {
 	Reporting bool
 	// Heard is when its last report came, here or at the host that told of it.
 	Heard time.Time
-	// Covered says that some host answers at its addresses, or did a moment ago.
+	// Covered says that some host answers at its addresses, did a moment ago, or may yet have to take its turn.
 	Covered bool
 	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
 	SyncFailed bool

@@ -54,7 +54,8 @@ var countNames = [...]string{
 // unless it was out of reach for DeadAfter and the judge has a quorum. The exceptions are the limits in
 // docs/FAULTS.md: the entry host has no running router; it has started without pinned state, and the serving
 // host's reports do not get through; the serving host does not sync for Patience; or it was given up with good
-// reason, and has not reported since.
+// reason, and has not reported since. Or the flow began at a standby that was cut off from the owner alone, and
+// that the owner does not know or has given up.
 //
 // After the faults, a live host's address is held by that host alone. A dead host's is held by exactly one other,
 // while there is a quorum and the takeover has not ended. That of a retired host, or one that a stranger has, is
@@ -114,6 +115,9 @@ func TestSimulationIsDeterministic(t *testing.T) {
 	}
 }
 
+// shortLimit is a TakeoverLimit that runs out while a world is watched.
+const shortLimit = 30 * period
+
 // simulate runs one world. Its times are shorter than the defaults, as counted in periods, so that more happens
 // in fewer steps.
 func simulate(seed uint64, trace *strings.Builder) (w *world) {
@@ -126,7 +130,7 @@ func simulate(seed uint64, trace *strings.Builder) (w *world) {
 		}
 	}()
 	if w.chance(10) {
-		w.takeoverLimit = 30 * period
+		w.takeoverLimit = shortLimit
 	}
 	w.routed = w.chance(20)
 	unpinned := []int{0, 0, 30, 100}[w.rng.IntN(4)]
@@ -293,10 +297,10 @@ func (w *world) remind() {
 // settle requires that the cluster becomes as good as new, and stays so.
 func (w *world) settle() {
 	// Each host in turn may have the rank to take over but not the permission, and a lost event takes time.
-	limit := w.now + w.deadAfter + 2*w.patience + (4*len(w.hosts)+30)*period + w.takeoverLimit%(1<<20)
+	limit := w.now + w.deadAfter + 2*w.patience + (4*len(w.hosts)+30)*period
 	stay, patient := 4*period, w.seed%32 == 0
-	if w.chance(3) || w.takeoverLimit < 40*period {
-		stay = 36 * period
+	if w.chance(3) || w.takeoverLimit == shortLimit {
+		stay, limit = shortLimit+6*period, limit+shortLimit
 	}
 	for good := w.now; w.failure == ""; {
 		w.remind()

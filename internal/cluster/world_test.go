@@ -96,6 +96,7 @@ type host struct {
 	route      int // where the gateway sends the packets for its address
 	routeValid int // when that host last answered for it
 
+	astray          set // flows that began here, at the address of a host that only this one could not reach
 	dialled, served set // the flows at its address, and those that it serves
 
 	lastOn, lastRan, lastPlugged int
@@ -317,6 +318,9 @@ func (w *world) openFlow(owner *host) {
 	flow := only(w.rng.IntN(64))
 	w.closeFlows(flow)
 	w.flows, w.young, owner.dialled, server.served = w.flows|flow, w.young|flow, owner.dialled|flow, server.served|flow
+	if entry.cut.has(owner.n) || owner.cut.has(entry.n) {
+		entry.astray |= flow
+	}
 	if server != entry {
 		entry.kernel.known |= flow
 	}
@@ -335,6 +339,7 @@ func (h *host) acceptsFrom(o *host) bool {
 func (w *world) closeFlows(flows set) {
 	w.flows &^= flows
 	for _, h := range w.hosts {
+		h.astray &^= flows
 		h.dialled, h.served, h.kernel.known = h.dialled&^flows, h.served&^flows, h.kernel.known&^flows
 	}
 }

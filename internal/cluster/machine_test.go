@@ -1,0 +1,438 @@
+package cluster_test
+
+import (
+	"fmt"
+	"math"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A bench runs host a's Machine alone. The test plays all others.
+type bench struct {
+	*cluster.Machine
+	cfg      cluster.Config
+	in       cluster.Input
+	out      *cluster.Output
+	members  []loadinfo.Member
+	silent   set
+	respond  func(*cluster.Event) // changes an honest response
+	requests []cluster.Request
+	// announced are the times of the outputs that had Announce.
+	announced []time.Time
+}
+
+func memberOf(i int) loadinfo.Member {
+	return loadinfo.Member{ID: nameOf(i), Boot: 1, Node: netip.AddrPortFrom(addrOf(i), 7000), Dialled: []netip.Addr{addrOf(i)}}
+}
+
+// newBench returns a machine that has yet to hear of b and c.
+func newBench(period time.Duration, options ...func(*cluster.Config)) *bench {
+	self := memberOf(0)
+	b := &bench{
+		cfg: cluster.Config{
+			ID: self.ID, Node: self.Node, Period: period, DeadAfter: 54 * period, Patience: 20 * period, TakeoverLimit: 200 * period,
+			MaxPeers: maxHosts, SameLink: func(_, _ *loadinfo.Member) bool { return true },
+		},
+		in:      cluster.Input{Now: epoch, Own: self.Dialled},
+		members: []loadinfo.Member{memberOf(1), memberOf(2)},
+		respond: func(*cluster.Event) {},
+	}
+	for _, option := range options {
+		option(&b.cfg)
+	}
+	b.Machine = cluster.New(b.cfg)
+	return b
+}
+
+// step lets some time pass, and gives the machine the responses to its last requests, and more events.
+func (b *bench) step(d time.Duration, events ...cluster.Event) {
+	b.in.Now, b.in.Events = b.in.Now.Add(d), append(b.in.Events, events...)
+	for i := range b.members {
+		switch m := &b.members[i]; {
+		case b.silent.has(numberOf(m.ID)):
+			m.Age, m.Steady = m.Age+d, m.Steady+d
+		case m.Age > b.cfg.Period*3/2:
+			m.Age, m.Steady = 0, 0
+		default:
+			m.Age, m.Steady = 0, m.Steady+d
+		}
+	}
+	b.in.Members = slices.Clone(b.members)
+	b.out, b.in.Events = b.Step(b.in), nil
+	if b.out.Announce {
+		b.announced = append(b.announced, b.in.Now)
+	}
+	for _, q := range b.out.Requests {
+		there := slices.ContainsFunc(b.members, func(m loadinfo.Member) bool { return m.ID == q.Peer && !b.silent.has(numberOf(m.ID)) })
+		e := cluster.Event{Request: q, OK: there || q.Kind == cluster.PingGateway}
+		if q.Kind == cluster.ProbeAddrs && !there {
+			e.Vacant = q.Addrs
+		}
+		b.respond(&e)
+		b.in.Events, b.requests = append(b.in.Events, e), append(b.requests, q)
+	}
+}
+
+func (b *bench) run(periods int) {
+	for range periods * period {
+		b.step(b.cfg.Period / period)
+	}
+}
+
+// sentAt returns when requests were sent to a peer, as times since the first, and forgets all requests.
+func (b *bench) sentAt(kind cluster.Kind, peer string) (times []time.Duration) {
+	sent := slices.DeleteFunc(b.requests, func(q cluster.Request) bool { return q.Kind != kind || q.Peer != peer })
+	for _, q := range sent {
+		times = append(times, q.Sent.Sub(sent[0].Sent))
+	}
+	b.requests = nil
+	return times
+}
+
+func (b *bench) failSyncsWith(peer string) {
+	b.respond = func(e *cluster.Event) { e.OK = e.OK && (e.Kind != cluster.Sync || e.Peer != peer) }
+}
+
+func hearsay(records ...cluster.Record) cluster.Event {
+	return cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Peer: "c"}, Records: records}
+}
+
+func recordOf(i int, state cluster.State, silence time.Duration) cluster.Record {
+	m := memberOf(i)
+	return cluster.Record{ID: m.ID, Boot: m.Boot, Node: m.Node, Dialled: m.Dialled, Pinned: true, State: state, Heard: silence, Seen: silence}
+}
+
+// Flows whose handshakes were under way during the first sync are found only by the second.
+func TestHoldEndsAfterTheSecondSync(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(2)
+	require.Equal(t, b.in.Own, b.out.Hold)
+	b.run(1)
+	require.Empty(t, b.out.Hold)
+	b.run(100)
+	require.Equal(t, []time.Duration{0, 2 * time.Second}, b.sentAt(cluster.Sync, "b"))
+}
+
+func TestHostThatIsAloneHoldsForItsPatience(t *testing.T) {
+	b := newBench(time.Second)
+	b.members = nil
+	b.run(19)
+	require.Equal(t, b.in.Own, b.out.Hold)
+	b.run(2)
+	require.Empty(t, b.out.Hold)
+}
+
+// A host that comes back may take an address too briefly for its reports to show it. If its announcement was the
+// last, the address would lead nowhere.
+func TestAddressesAreAnnouncedAgainAfterAPeerReturns(t *testing.T) {
+	b := newBench(time.Second, func(c *cluster.Config) { c.NoTakeover = true })
+	b.run(10)
+	b.silent, b.announced = only(1), nil
+	b.run(10)
+	require.Empty(t, b.announced)
+	b.silent = 0
+	b.run(20)
+	require.Len(t, b.announced, 2)
+	require.Equal(t, 2*time.Second, b.announced[1].Sub(b.announced[0]))
+}
+
+func TestContestedAddressesAreHeldAndAnnounced(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(10)
+	b.members[0].Takeovers, b.announced = hashesOf(only(0)), nil
+	b.run(10)
+	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Len(t, b.announced, 10)
+	b.members[0].Takeovers, b.requests = nil, nil
+	b.run(3)
+	require.Empty(t, b.out.Hold)
+	require.Len(t, b.sentAt(cluster.Sync, "c"), 2, "any host may serve what began there")
+}
+
+func TestFailingSyncsBackOff(t *testing.T) {
+	b := newBench(time.Second)
+	b.failSyncsWith("b")
+	b.run(19)
+	require.Equal(t, b.in.Own, b.out.Hold)
+	require.False(t, b.out.Peer("b").SyncFailed)
+	var pauses []float64
+	for times := b.sentAt(cluster.Sync, "b"); len(times) > 1; times = times[1:] {
+		pauses = append(pauses, (times[1] - times[0] - time.Second/period).Seconds())
+	}
+	require.Equal(t, []float64{0.5, 1, 2, 4, 4, 4}, pauses)
+	b.run(6)
+	require.Empty(t, b.out.Hold)
+	require.True(t, b.out.Peer("b").SyncFailed)
+	b.failSyncsWith("")
+	b.run(5)
+	require.False(t, b.out.Peer("b").SyncFailed)
+}
+
+func TestFailingQueriesBackOffAndRevealAClosedPort(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(10)
+	b.in.Wanted = []cluster.Request{{Kind: cluster.QueryFlows, Peer: "b"}, {Kind: cluster.QueryFlows, Peer: "unknown"}}
+	b.respond = func(e *cluster.Event) { e.OK = e.Peer != "b" }
+	b.run(30)
+	require.Len(t, b.sentAt(cluster.QueryFlows, "b"), 10)
+	require.True(t, b.out.Peer("b").SyncFailed)
+}
+
+// A host's death does not show that an unknown flow was its own, until all others have synced.
+func TestDeathWaitsForSyncs(t *testing.T) {
+	b := newBench(time.Second, func(c *cluster.Config) { c.Patience = 100 * time.Second })
+	b.run(10)
+	b.silent = only(1)
+	b.failSyncsWith("c")
+	b.run(70)
+	require.Equal(t, cluster.Dead, b.out.Peer("b").State)
+	require.Equal(t, cluster.Active, b.out.Peer("b").Takeover.Phase)
+	require.Contains(t, b.out.Hold, addrOf(1))
+	b.failSyncsWith("")
+	b.run(8)
+	require.Equal(t, cluster.Final, b.out.Peer("b").Takeover.Phase)
+	require.Empty(t, b.out.Hold)
+}
+
+func TestSlowStepsPutOffNoDeathForEver(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(10)
+	b.silent = only(1)
+	for range 15 {
+		b.step(10 * time.Second)
+	}
+	require.Equal(t, cluster.Dead, b.out.Peer("b").State)
+}
+
+func TestWhoseAddressesAreTaken(t *testing.T) {
+	probe := func(change func(*cluster.Event)) func(*bench) {
+		return func(b *bench) {
+			b.respond = func(e *cluster.Event) {
+				if e.Kind == cluster.ProbeAddrs {
+					change(e)
+				}
+			}
+		}
+	}
+	node, other := addrOf(1), addrOf(8)
+	for name, tt := range map[string]struct {
+		change func(*bench)
+		want   []netip.Addr
+	}{
+		"all":                   {func(*bench) {}, []netip.Addr{node, other}},
+		"not one of a peer":     {func(b *bench) { b.members[1].Dialled = []netip.Addr{other} }, []netip.Addr{node}},
+		"not one of this host":  {func(b *bench) { b.in.Own = []netip.Addr{other} }, []netip.Addr{node}},
+		"only those vacant":     {probe(func(e *cluster.Event) { e.Vacant = e.Vacant[:1] }), []netip.Addr{node}},
+		"none if it is there":   {probe(func(e *cluster.Event) { e.OK = true }), nil},
+		"none that it has not":  {probe(func(e *cluster.Event) { e.Vacant = []netip.Addr{addrOf(7)} }), nil},
+		"none if a peer has it": {func(b *bench) { b.members[1].Takeovers = hashesOf(only(1)) }, nil},
+		"none if not admitted": {func(b *bench) {
+			b.cfg.Admits = func(at netip.AddrPort) bool { return at.Addr() != node }
+			b.Machine = cluster.New(b.cfg)
+		}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			b := newBench(time.Second)
+			b.members[0].Dialled = []netip.Addr{node, other}
+			tt.change(b)
+			b.run(10)
+			b.silent = only(1)
+			b.run(15)
+			require.Equal(t, tt.want, b.out.Peer("b").Takeover.Addrs)
+		})
+	}
+}
+
+func TestHostComesBackWithAnotherID(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(10)
+	b.silent = only(1)
+	b.run(15)
+	require.True(t, b.out.Peer("b").Takeover.Attracts())
+	b.members[0].ID = "d"
+	b.run(5)
+	b.step(0, hearsay(recordOf(1, cluster.Dead, time.Minute)))
+	require.Nil(t, b.out.Peer("b"))
+	require.Empty(t, b.out.Hold)
+}
+
+// It serves flows until it is dead, however old its last report is.
+func TestHostKnownByHearsayGetsItsFullTime(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(10)
+	b.step(0, hearsay(recordOf(3, cluster.Unreachable, time.Minute)))
+	b.run(53)
+	require.Equal(t, cluster.Unreachable, b.out.Peer("d").State)
+	require.Contains(t, b.out.Hold, addrOf(0))
+	b.run(2)
+	require.Equal(t, cluster.Dead, b.out.Peer("d").State)
+}
+
+func TestHearsayKillsNoHostThatReports(t *testing.T) {
+	b := newBench(time.Second)
+	b.run(10)
+	dead, left := recordOf(1, cluster.Dead, time.Hour), recordOf(2, cluster.Left, time.Hour)
+	dead.GivenUp = true
+	b.step(0, hearsay(dead, left))
+	b.run(3)
+	b.silent = only(1) | only(2)
+	b.run(3)
+	require.Equal(t, []cluster.State{cluster.Suspect, cluster.Suspect}, []cluster.State{b.out.Peer("b").State, b.out.Peer("c").State})
+	require.Equal(t, b.in.Own, b.out.Hold)
+}
+
+// Its peers have given up its flows by then, and no sync can tell it more.
+func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
+	b := newBench(time.Second)
+	b.in.Own = []netip.Addr{addrOf(0), addrOf(8)}
+	b.run(10)
+	b.in.Lost, b.silent = b.in.Own[:1], only(1)|only(2)
+	b.run(50)
+	require.Equal(t, b.in.Own, b.out.Hold)
+	b.run(10)
+	require.Equal(t, b.in.Lost, b.out.Hold)
+}
+
+func claimFrom(id string, boot uint64) cluster.Event {
+	return cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &loadinfo.Report{ID: id, Boot: boot, Node: memberOf(3).Node}}}
+}
+
+func TestClaimsAreVerifiedOnceAndBounded(t *testing.T) {
+	b := newBench(time.Second)
+	b.members = nil
+	b.step(0, claimFrom("d", 1), claimFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &loadinfo.Report{ID: "e"}}})
+	require.Len(t, b.out.Requests, 1)
+	require.Equal(t, []netip.AddrPort{memberOf(3).Node}, b.out.Verifying)
+	require.Empty(t, b.out.Peers)
+	for i := range 2 * cluster.MaxClaims {
+		b.in.Events = append(b.in.Events, claimFrom(fmt.Sprint(i), 1))
+	}
+	b.step(0)
+	require.Len(t, b.out.Requests, cluster.MaxClaims)
+	b.in.Events = nil // all results are lost
+	b.run(20)
+	require.Empty(t, b.out.Verifying)
+}
+
+func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
+	for _, replayed := range []bool{false, true} {
+		b := newBench(time.Second)
+		b.respond = func(e *cluster.Event) { e.Refused = replayed }
+		b.run(1)
+		for range 3 {
+			require.Empty(t, b.out.Unverified)
+			b.step(0, claimFrom("d", 1))
+			b.run(1)
+		}
+		require.Equal(t, !replayed, slices.Equal([]string{"d"}, b.out.Unverified))
+		b.run(21)
+		require.Empty(t, b.out.Unverified)
+	}
+}
+
+// A script makes choices from the fuzzer's bytes.
+type script []byte
+
+func (s *script) next() (n int) {
+	if len(*s) > 0 {
+		n, *s = int((*s)[0]), (*s)[1:]
+	}
+	return n
+}
+
+func choose[T any](s *script, from ...T) T { return from[s.next()%len(from)] }
+
+func (s *script) flag() bool { return choose(s, false, true) }
+
+func (s *script) duration() time.Duration {
+	return choose(s, 0, time.Second, 20*time.Second, 5*time.Minute, 48*time.Hour, math.MaxInt64, -time.Second, math.MinInt64)
+}
+
+func (s *script) addrs() (list []netip.Addr) {
+	for range s.next() % 3 {
+		list = append(list, choose(s, addrOf(0), addrOf(1), addrOf(2), addrOf(3), netip.Addr{}, netip.IPv6Loopback().WithZone("z")))
+	}
+	return list
+}
+
+func (s *script) record() cluster.Record {
+	return cluster.Record{
+		ID: choose(s, "d", "e", "f", "g", "a", "b", "c", ""), Boot: uint64(s.next() % 3), Node: memberOf(s.next() % maxHosts).Node,
+		Dialled: s.addrs(), Offers: []cluster.Offer{{Frontends: s.addrs()}}, Pinned: s.flag(), State: cluster.State(s.next() % 7),
+		Heard: s.duration(), Seen: s.duration(), Retired: s.duration(), GivenUp: s.flag(), Died: s.duration(), Covered: s.flag(), Taken: s.addrs(),
+	}
+}
+
+// event returns one that belongs to an earlier request, or to none.
+func (s *script) event(b *bench) cluster.Event {
+	var e cluster.Event
+	if len(b.requests) > 0 && s.flag() {
+		e.Request = b.requests[len(b.requests)-1-s.next()%len(b.requests)]
+	} else {
+		e.Request = claimFrom(choose(s, "b", "d", ""), uint64(s.next()%3)).Request
+		e.Kind, e.Peer, e.Sent = cluster.Kind(s.next()%int(cluster.Inherit+2)), choose(s, "a", "b", "c", "d", ""), b.in.Now.Add(s.duration())
+		e.Report = choose(s, e.Report, nil)
+	}
+	e.OK, e.Refused, e.Pinned, e.Vacant = s.flag(), s.flag(), s.flag(), s.addrs()
+	for range s.next() % 4 {
+		e.Records = append(e.Records, s.record())
+	}
+	return e
+}
+
+// FuzzStep gives a machine late, repeated, lost and made-up events. Once they are honest again, nothing of that
+// may remain.
+func FuzzStep(f *testing.F) {
+	for seed := range uint64(50) {
+		data, rng := make([]byte, 600), newWorld(seed, 0, timing{}).rng
+		for i := range data {
+			data[i] = byte(rng.IntN(256)) >> (seed % 3 * 3) // small numbers make more records valid
+		}
+		f.Add(data)
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		b := newBench(5 * time.Second) // so that hours take few steps
+		for s := script(data); len(s) > 0; {
+			switch s.next() % 8 {
+			case 0:
+				b.silent = set(s.next())
+			case 1:
+				b.members[s.next()%2].Takeovers = hashesOf(set(s.next()))
+			case 2:
+				b.in.Events, b.in.Yielded, b.in.Lost, b.in.Joining = nil, s.addrs(), s.addrs(), s.flag()
+			case 3:
+				b.run(s.next() % 16)
+			default:
+				b.step(choose(&s, 0, time.Second, time.Minute), s.event(b))
+				require.True(t, b.out.Next.After(b.in.Now))
+				for _, p := range b.out.Peers {
+					require.NotEqual(t, "a", p.ID)
+					require.Subset(t, p.Dialled, p.Takeover.Addrs)
+					require.False(t, slices.Contains(p.Takeover.Addrs, addrOf(0)))
+				}
+				b.out.Records(b.in.Now)
+			}
+		}
+		b.silent, b.in.Yielded, b.in.Lost, b.in.Joining = 0, nil, nil, false
+		b.members[0].Takeovers, b.members[1].Takeovers = nil, nil
+		b.run(10)
+		// Hosts that were made up may outvote the real ones for an hour, and are remembered for another.
+		for end := b.in.Now.Add(3 * time.Hour); len(b.out.Peers) > 2 && b.in.Now.Before(end); b.requests = nil {
+			b.step(b.cfg.Period)
+		}
+		b.run(30)
+		require.Equal(t, "b alive, c alive, holds []", describe(b.out))
+		require.Empty(t, b.out.Verifying)
+		require.Empty(t, b.out.Hearsay(b.in.Now))
+		b.requests = nil
+		b.run(20)
+		require.Empty(t, b.requests)
+	})
+}

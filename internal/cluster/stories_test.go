@@ -1,0 +1,308 @@
+package cluster_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+)
+
+// A story is a simulated world with the default times, and faults that a test chooses. The invariants of
+// TestSimulation hold in it too.
+type story struct {
+	*world
+	t *testing.T
+}
+
+// newStory returns a cluster that has settled. The options apply before its routers start.
+func newStory(t *testing.T, hosts int, options ...func(*world)) story {
+	const tick = 500 * time.Millisecond / period
+	w := newWorld(1, hosts, timing{tick, 54 * period, 20 * period, int(24 * time.Hour / tick)})
+	w.trace = new(strings.Builder)
+	for _, option := range options {
+		option(w)
+	}
+	for _, h := range w.hosts {
+		w.startRouter(h)
+	}
+	s := story{w, t}
+	t.Cleanup(func() {
+		if w.endFaults(); !t.Failed() {
+			w.settle()
+		}
+		if t.Failed() || w.failure != "" {
+			t.Errorf("%s\n%s", w.failure, w.trace)
+		}
+	})
+	s.pass(10 * time.Second)
+	require.Zero(t, w.findFlaw(true))
+	return s
+}
+
+func (s story) pass(d time.Duration) { s.run(int(d / s.tick)) }
+
+// timeUntil returns how long it takes until a condition holds, or the limit.
+func (s story) timeUntil(limit time.Duration, holds func() bool) time.Duration {
+	began := s.now
+	for !holds() && s.duration(s.now-began) < limit {
+		s.advance()
+	}
+	return s.duration(s.now - began)
+}
+
+// standbyOf returns the host that answers for an owner, or nil.
+func (s story) standbyOf(owner *host) *host {
+	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != owner && h.answers(owner) }); i >= 0 {
+		return s.hosts[i]
+	}
+	return nil
+}
+
+func (s story) isTaken(owner *host) func() bool {
+	return func() bool { return s.standbyOf(owner) != nil }
+}
+
+func (h *host) stateOf(o *host) cluster.State { return h.router.out.Peer(o.id).State }
+
+func (h *host) holdsDead(o *host) func() bool {
+	return func() bool { return h.stateOf(o) == cluster.Dead }
+}
+
+func requireAbout(t *testing.T, want, got time.Duration) {
+	t.Helper()
+	require.InDelta(t, want.Seconds(), got.Seconds(), 0.75)
+}
+
+func TestTimesOfTakeoverAndDeath(t *testing.T) {
+	for phase := range period {
+		s := newStory(t, 4)
+		a, b := s.hosts[0], s.hosts[1]
+		s.pass(time.Minute + s.duration(phase))
+		doomed := a.served & a.dialled
+		require.NotZero(t, doomed)
+		s.powerOff(a)
+		taken := s.timeUntil(time.Minute, s.isTaken(a))
+		require.LessOrEqual(t, taken, 2*time.Second)
+		standby := s.standbyOf(a)
+		require.True(t, standby.router.held.has(a.n), "its own flows wait for it")
+		died := taken + s.timeUntil(time.Minute, b.holdsDead(a))
+		requireAbout(t, 27*time.Second, died)
+		require.Less(t, died+s.timeUntil(time.Minute, func() bool { return standby.router.held == 0 }), 29*time.Second)
+		require.Equal(t, cluster.Final, standby.router.out.Peer(a.id).Takeover.Phase)
+	}
+}
+
+func TestStandbysTakeTurns(t *testing.T) {
+	var unwilling set
+	var times []time.Duration
+	for range 3 {
+		s := newStory(t, 4, func(w *world) {
+			for i := range unwilling.all() {
+				w.hosts[i].noTakeover = true
+			}
+		})
+		s.powerOff(s.hosts[0])
+		times = append(times, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])))
+		unwilling |= only(s.standbyOf(s.hosts[0]).n)
+		s.pass(time.Minute)
+		require.Equal(t, 1, s.counts[takeovers])
+	}
+	require.Greater(t, times[1]-times[0], time.Second)
+	requireAbout(t, 2*time.Second, times[2]-times[1])
+}
+
+// If half of the hosts are gone at once, the network must be the cause. Of two, the gateway decides.
+func TestWhoIsDead(t *testing.T) {
+	for _, tt := range []struct {
+		hosts, off      int
+		unplugged, dead bool
+	}{
+		{2, 1, false, true}, {2, 0, true, false}, {3, 1, false, true}, {3, 2, false, false}, {3, 0, true, false},
+		{4, 2, false, false}, {5, 2, false, true}, {9, 4, false, true}, {9, 5, false, false},
+	} {
+		t.Run(fmt.Sprintf("%+v", tt), func(t *testing.T) {
+			s := newStory(t, tt.hosts)
+			judge := s.hosts[tt.hosts-1]
+			for _, h := range s.hosts[:tt.off] {
+				s.powerOff(h)
+			}
+			judge.unplugged = tt.unplugged
+			s.pass(time.Minute)
+			require.Equal(t, tt.dead, judge.holdsDead(s.hosts[0])())
+			require.Equal(t, tt.dead, s.isTaken(s.hosts[0])())
+			judge.unplugged = false
+		})
+	}
+}
+
+func TestHostsThatAreGoneLoseTheirVote(t *testing.T) {
+	for name, leave := range map[string]func(story, *host){
+		"removed": func(s story, h *host) { s.remove(h); s.powerOff(h) },
+		"dead":    func(s story, h *host) { s.powerOff(h); s.pass(30 * time.Second) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newStory(t, 6)
+			for _, h := range s.hosts[3:] {
+				leave(s, h)
+			}
+			s.pass(10 * time.Second)
+			require.Equal(t, name == "dead", s.isTaken(s.hosts[5])())
+			s.powerOff(s.hosts[0])
+			require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])), 2*time.Second)
+		})
+	}
+}
+
+func TestHalfOfTheHostsAreGivenUpAfterAnHour(t *testing.T) {
+	s := newStory(t, 4)
+	s.powerOff(s.hosts[0])
+	s.powerOff(s.hosts[1])
+	require.InDelta(t, 60, s.timeUntil(2*time.Hour, s.isTaken(s.hosts[0])).Minutes(), 0.1)
+}
+
+// With two of five hosts gone, one late report of a third ends the quorum for a moment.
+func TestOnlyALongLossOfQuorumPutsOffADeath(t *testing.T) {
+	for outage, death := range map[time.Duration]time.Duration{time.Second: 16 * time.Second, 5 * time.Second: 27 * time.Second} {
+		s := newStory(t, 5)
+		s.powerOff(s.hosts[0])
+		s.powerOff(s.hosts[1])
+		s.pass(10 * time.Second)
+		s.hosts[2].unplugged = true
+		s.pass(outage)
+		require.Equal(t, cluster.Suspect, s.hosts[4].stateOf(s.hosts[2]))
+		s.hosts[2].unplugged = false
+		requireAbout(t, death, s.timeUntil(time.Minute, s.hosts[4].holdsDead(s.hosts[0])))
+	}
+}
+
+func TestSilenceDuringASuspensionProvesNothing(t *testing.T) {
+	s := newStory(t, 2)
+	a, b := s.hosts[0], s.hosts[1]
+	s.powerOff(a)
+	s.pass(2 * time.Second)
+	b.router.frozen = true
+	s.pass(time.Minute)
+	b.router.frozen = false
+	require.Greater(t, s.timeUntil(time.Minute, b.holdsDead(a)), 20*time.Second)
+}
+
+// The report that a suspended router finds in its socket is older than it seems.
+func TestOldReportRevivesNoRetiredHost(t *testing.T) {
+	s := newStory(t, 3)
+	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
+	c.router.frozen = true
+	s.pass(time.Second)
+	s.remove(a)
+	s.powerOff(a)
+	s.pass(10 * time.Second)
+	c.router.frozen = false
+	s.pass(time.Minute)
+	require.Equal(t, []cluster.State{cluster.Left, cluster.Left}, []cluster.State{b.stateOf(a), c.stateOf(a)})
+	require.Zero(t, s.counts[takeovers])
+}
+
+func TestHostWithoutRouter(t *testing.T) {
+	for pinned, want := range map[bool]cluster.State{true: cluster.Silent, false: cluster.Dead} {
+		s := newStory(t, 3, func(w *world) { w.hosts[0].pinned = pinned })
+		a, b := s.hosts[0], s.hosts[1]
+		s.stopRouter(a)
+		s.pass(25 * time.Second)
+		require.Equal(t, cluster.Silent, b.stateOf(a))
+		s.pass(time.Minute)
+		require.Equal(t, want, b.stateOf(a), "only pinned flows outlive their router")
+		require.Equal(t, pinned, b.router.held != 0)
+		require.Zero(t, s.counts[takeovers])
+	}
+}
+
+func TestFlappingHostIsTakenOverTwice(t *testing.T) {
+	s := newStory(t, 2)
+	a := s.hosts[0]
+	flap := func(times int) {
+		for range times {
+			a.unplugged = true
+			s.pass(4 * time.Second)
+			a.unplugged = false
+			s.pass(4 * time.Second)
+		}
+	}
+	flap(6)
+	require.Equal(t, 2, s.counts[takeovers])
+	a.unplugged = true
+	require.Less(t, s.timeUntil(time.Minute, s.isTaken(a)), 11*time.Second, "one that stays away must be taken over")
+	a.unplugged = false
+	s.pass(3 * time.Minute)
+	flap(1)
+	require.Equal(t, 4, s.counts[takeovers])
+}
+
+// Where addresses move by routes, a standby does not hear the owner claim its address.
+func TestHostComesBackWithoutRouter(t *testing.T) {
+	s := newStory(t, 3, func(w *world) { w.routed = true })
+	a := s.hosts[0]
+	s.powerOff(a)
+	s.pass(5 * time.Second)
+	s.powerOn(a)
+	requireAbout(t, 10*time.Second, s.timeUntil(time.Minute, func() bool { return !s.isTaken(a)() }))
+	s.pass(time.Minute)
+	require.Equal(t, 1, s.counts[takeovers])
+}
+
+func TestTakeoverEnds(t *testing.T) {
+	for name, tt := range map[string]struct {
+		end   func(story, *host)
+		after time.Duration
+	}{
+		"the limit":      {func(story, *host) {}, 4 * time.Minute},
+		"a stranger":     {func(s story, h *host) { s.reuse(h, true, true) }, 0},
+		"carom forget":   {func(s story, h *host) { s.forget(s.hosts[2], h) }, 0},
+		"the owner back": {func(s story, h *host) { s.startRouter(h) }, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newStory(t, 5, func(w *world) { w.takeoverLimit = int(5 * time.Minute / w.tick) })
+			a := s.hosts[0]
+			s.powerOff(a)
+			s.pass(time.Minute)
+			standby := s.standbyOf(a)
+			require.NotEqual(t, 2, standby.n, "the news must travel")
+			s.stopRouter(standby) // which must not make it last longer
+			s.startRouter(standby)
+			s.timeUntil(time.Minute, s.isTaken(a))
+			require.Same(t, standby, s.standbyOf(a))
+			tt.end(s, a)
+			ended := s.timeUntil(time.Hour, func() bool { return standby.kernel.captured == 0 })
+			require.InDelta(t, tt.after.Seconds(), ended.Seconds(), 2)
+			s.pass(time.Minute)
+			require.Equal(t, 2, s.counts[takeovers])
+		})
+	}
+}
+
+// The standby gives the address back before the owner has seen its claim, and a third host serves the flow.
+func TestOwnerFindsFlowsThatBeganOutOfItsSight(t *testing.T) {
+	s := newStory(t, 3)
+	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
+	a.cut = only(b.n)
+	begun := func() bool { return b.kernel.known&a.dialled&c.served&^a.kernel.known != 0 }
+	require.Less(t, s.timeUntil(20*time.Second, begun), 20*time.Second)
+	s.pass(time.Second)
+	a.cut = 0
+	s.pass(10 * time.Second)
+	require.Zero(t, s.counts[flowsReset])
+}
+
+func TestHostThatWasForgottenByMistake(t *testing.T) {
+	s := newStory(t, 3)
+	a, b := s.hosts[0], s.hosts[1]
+	s.forget(b, a)
+	s.pass(5 * time.Second)
+	s.stopRouter(b)
+	s.startRouter(b)
+	require.Equal(t, cluster.Suspect, b.stateOf(a))
+	require.Zero(t, s.counts[flowsReset])
+}
