@@ -46,7 +46,7 @@ func BenchmarkCapture(b *testing.B) {
 				d, err := openDatapath(settings{synRate: datapath.DefaultSYNRate, maxFlows: 1})
 				require.NoError(b, err)
 				defer d.close()
-				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}))
+				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}, nil))
 				var beat heart
 				require.NoError(b, beat.open(d.objects.Routers))
 				beat.origin += uint64(time.Hour) // more than the benchmark takes

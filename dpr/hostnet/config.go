@@ -55,6 +55,9 @@ type Config struct {
 	// router of another address or cluster has left for this namespace, but nothing of other programs.
 	// Without Pin, everything ends with the process.
 	Pin string
+	// Holds say until when packets of unknown connections to addresses of the Services are dropped, from
+	// Attach until the first Apply. Optional.
+	Holds map[netip.Addr]time.Time
 	// KeepPinned makes Close leave what is pinned even if no connection needs it, as for a hold.
 	KeepPinned bool
 	// Log gets messages about repairs. The default is slog.Default.

@@ -41,8 +41,8 @@ type target struct {
 }
 
 // A slotHost is what a slot of the peers' map stands for: a host, or a server of a host
-// that runs no router. Its ID is 0 while the engine does not know it, which after a start
-// is until the first report from the host.
+// that runs no router. Its ID is 0 while the engine does not know it, which for a host of an
+// earlier process is until the first Apply.
 type slotHost struct {
 	name   string
 	server netip.AddrPort
@@ -177,6 +177,18 @@ func (m *flowMap) Forget(f *tracking.Carried) {
 	key := keyOf(f)
 	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Mark {
 		m.forget(&key, &have)
+	}
+}
+
+// forgetAllBut removes the flows that go neither to one of the hosts nor to this one. The engine does that for
+// hosts that it has known, but never sees the other flows of an earlier process.
+func (m *flowMap) forgetAllBut(hosts map[slotHost]bool) {
+	for key, f := range m.all() {
+		m.mu.RLock()
+		if f.Peer != 0 && !hosts[m.hosts[f.Peer]] {
+			m.forget(key, f)
+		}
+		m.mu.RUnlock()
 	}
 }
 

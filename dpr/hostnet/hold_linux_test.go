@@ -56,8 +56,7 @@ func TestHold(t *testing.T) {
 
 		require.NoError(t, k.holdFor(all, time.Hour))
 		require.NoError(t, k.holdFor([]netip.Addr{s.client.Addr()}, 0))
-		passes("segment after the end at an unknown address", "drop, held")
-		require.NoError(t, k.holdFor(all, 0))
+		passes("segment at an address that is left out", "pass, local")
 	})
 }
 
@@ -157,10 +156,9 @@ func TestAdoptedAddress(t *testing.T) {
 			{"segment of a connection here", dprtest.TCP(served, web, data), "pass, local, from peer", dprtest.TCP(served, s.own, data)},
 			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
 		}
-		k.pass(t, k.datapath.objects.Ingress, []passage{{"segment before anybody was asked", segment, "drop, held", nil}})
-		require.NoError(t, k.holdFor(adopted, 0))
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
 		require.NoError(t, k.holdFor(adopted, time.Hour))
+		defer func() { require.NoError(t, k.holdFor(nil, 0)) }()
 		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment that waits", segment, "drop, held", nil}))
 		k.expect(t, "pass, from peer", enclosed(peer, own, opens, true)) // that no longer counts
 		answer := dprtest.TCP(s.own, s.client, accept)
@@ -197,7 +195,8 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	gone.Counterparts = counterparts(dead, addrs(w.b))
 	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
 	require.NoError(t, a.net.setServices(at(w.a, dead)))
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)})) // the dead one is left out
+	gone.ID, gone.Dead, gone.Counterparts = 0, true, counterparts(dead, addrs(w.a))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
 	for _, e := range []*engine{a, b} {
 		e.net.Beat()
@@ -245,7 +244,6 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}, Counterparts: counterparts([]netip.Addr{dead}, addrs(w.a)),
 	}}))
 	require.NoError(t, a.net.setServices(at(w.a, []netip.Addr{dead})))
-	require.NoError(t, a.net.setPeers(nil))
 	require.NoError(t, a.net.holdFor([]netip.Addr{dead}, time.Hour))
 	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String()) // at this address only
 	to := netip.AddrPortFrom(dead, port)
@@ -256,7 +254,6 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		require.NoError(t, a.queue.Close())
 		echo(t, c, 1000)
 		a, _ = pinned(t, w, w.a, pin)
-		require.NoError(t, a.net.setPeers(nil))
 		echo(t, c, 1000)
 		another := dial(t, w.client, to)
 		echo(t, another, 1000)
@@ -264,10 +261,10 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		send(t, w.client, dprtest.TCP(netip.AddrPortFrom(w.client.Addr4(), 1), to, data))
 		require.Eventually(t, func() bool { return a.held(t) == 1 }, limit, time.Millisecond)
 	}
-	finish(t, c)                                                       // otherwise its server would never learn of the end
-	require.NoError(t, a.net.setServices(at(w.a, []netip.Addr{dead}))) // this router takes it over, too
-	require.NoError(t, a.net.setServices(services(w.a)))               // the address is given back
+	finish(t, c)                                         // otherwise its server would never learn of the end
+	require.NoError(t, a.net.setServices(services(w.a))) // the services of Open, but the address is given back
 	require.Empty(t, a.net.datapath.counterparts)
+	require.False(t, a.net.datapath.isDialled(wordsOf(dead)))
 }
 
 // Packets that come back from the engine wait as well.

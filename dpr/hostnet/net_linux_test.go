@@ -79,7 +79,7 @@ func (n *testNet) change(edit func(*datapath.State)) error {
 }
 
 func (n *testNet) setServices(list []dpr.Service) error {
-	return n.change(func(s *datapath.State) { s.Services, s.Holds = slices.Clone(list), nil })
+	return n.change(func(s *datapath.State) { s.Services = slices.Clone(list) })
 }
 
 func (n *testNet) setPeers(list []dpr.Peer) error {
@@ -94,7 +94,7 @@ func (n *testNet) setTimeouts(t dpr.Timeouts) {
 	_ = n.change(func(s *datapath.State) { s.Timeouts = t }) // nothing else changes
 }
 
-// holdFor names only the addresses, so the holds of others stay.
+// holdFor replaces all holds.
 func (n *testNet) holdFor(addrs []netip.Addr, d time.Duration) error {
 	holds := map[netip.Addr]time.Time{}
 	for _, a := range addrs {

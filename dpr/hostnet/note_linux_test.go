@@ -7,13 +7,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/relayout"
 )
 
-func (n *Net) setNote(note []byte) error {
-	next := n.state
-	next.Note = note
-	return n.Apply(next)
+func (n *testNet) setNote(note []byte) error {
+	return n.change(func(s *datapath.State) { s.Note = note })
 }
 
 func TestNoteReachesTheNextRouter(t *testing.T) {

@@ -35,7 +35,7 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 	nl, near, far := k.host.Netlink(), s.peer[dpr.ByLink], s.client
 	overhead := gue.Overhead(far.Addr().Is6())
 	best := func(node netip.AddrPort, way dpr.Way, slot uint32) []int {
-		d := k.bestWay(&dpr.Peer{Node: node, Way: way, MTU: 9000}, slot)
+		d := k.bestWay(&dpr.Peer{Name: "1", Node: node, Way: way, MTU: 9000}, slot)
 		return []int{int(d.Way), int(d.Mtu)}
 	}
 	used := k.flows.slots[target{peer: linked}]
@@ -136,7 +136,7 @@ func natPorts(t *testing.T, k *kernel, s sight) {
 
 func TestSlotsAreReusedLast(t *testing.T) {
 	n := newNet(nil, Config{})
-	n.lastSlot, n.left[1], n.hosts[2], n.state.Peers = probeSlot-2, true, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
+	n.lastSlot, n.hosts[1], n.hosts[2], n.state.Peers = probeSlot-2, slotHost{name: "b"}, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
 	for _, want := range []uint32{probeSlot - 1, 3, 4, 3} {
 		slot, err := n.slotOf(slotHost{name: fmt.Sprint(want)})
 		require.NoError(t, err)

@@ -115,13 +115,12 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	require.Equal(t, way, r.datapath.peers[2], "old ones keep theirs")
 
 	for slot := range uint32(probeSlot) {
-		r.left[slot] = true
+		r.hosts[slot] = slotHost{name: "another", server: p.Node}
 	}
 	for _, another := range []dpr.Peer{member(back), member(plain)} {
 		another.Name = "another"
 		require.ErrorContains(t, r.setPeers([]dpr.Peer{another}), "more than 4094")
 	}
-	clear(r.left)
 }
 
 func TestUnreachedPeerBehindAGateway(t *testing.T) {

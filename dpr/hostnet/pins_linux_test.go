@@ -22,6 +22,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/relayout"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -293,8 +294,8 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	require.Contains(t, r.log.String(), "removing what a router")
 }
 
-// What a router leaves stays until its successor knows better.
-func TestWhatStaysUntilItIsNamed(t *testing.T) {
+// What a router leaves stays until its successor applies a state.
+func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	r := newRigAlone(t)
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
 	r.start(member(linked), member(tunnelled), member(plain))
@@ -312,9 +313,8 @@ func TestWhatStaysUntilItIsNamed(t *testing.T) {
 	require.Equal(t, r.host.Addr4(), r.flows.sessions.resting[0].key.Server.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
-	require.NoError(t, r.setServices(at(r.host, peerAddrs(linked))))
+	require.NoError(t, r.Apply(datapath.State{Services: at(r.host, peerAddrs(linked)), Peers: []dpr.Peer{member(linked)}}))
 	require.Zero(t, d.peerAddrs[wordsOf(peerAddrs(linked)[0])], "this host answers for it now")
-	require.NoError(t, r.setPeers([]dpr.Peer{member(linked)}))
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))

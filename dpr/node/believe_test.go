@@ -99,3 +99,12 @@ func TestFirstDoubtIsLogged(t *testing.T) {
 	require.NoError(t, s.node(t).current.Load().limitAliases(onNetwork{own: loopback}, map[string]loadinfo.Member{"b": {Dialled: loopback}}))
 	require.Contains(t, s.logged(), "no client can dial it")
 }
+
+func TestSharedAddressIsNamed(t *testing.T) {
+	s := new(stub)
+	_, err := s.node(t).current.Load().believe(s, map[string]loadinfo.Member{
+		"b": {ID: "b", Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.1", "192.0.2.2", "192.0.2.2")},
+	})
+	require.NoError(t, err)
+	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, s.logged())
+}

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"net/http"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -17,10 +19,9 @@ import (
 const (
 	askLife   = "/life"   // when did your router start, and is it pinned?
 	askLives  = "/lives"  // which of these connections do you serve?
-	askServed = "/served" // which of your connections were dialled at these addresses?
+	askSync   = "/sync"   // which of your connections were dialled at these addresses, and which hosts do you miss?
 	askHolds  = "/holds"  // which objects do you hold?
-	askTaken  = "/taken"  // which hosts have you taken over?
-	askLeave  = "/leave"  // end the connections that were dialled at the sender
+	askLeave  = "/leave"  // the sender is gone for good
 	askSettle = "/settle" // query the sender about its connections now, since its router is about to stop
 	// askProgram is the prefix of the paths of Config.Handler.
 	askProgram = "/program"
@@ -38,12 +39,15 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST "+askLife, handleJSON(func(struct{}) (life, error) { return life{n.boot, n.host.pinned}, nil }))
 	mux.HandleFunc("POST "+askLives, handleJSON(n.confirmer.lives))
-	mux.HandleFunc("POST "+askServed, func(w http.ResponseWriter, r *http.Request) {
-		handleJSON(func(dialled []netip.Addr) ([]servedFlows, error) { return n.serves(r.Context(), dialled) })(w, r)
+	mux.HandleFunc("POST "+askSync, func(w http.ResponseWriter, r *http.Request) {
+		handleJSON(func(q syncRequest) (syncResponse, error) { return n.serveSync(r.Context(), q) })(w, r)
 	})
 	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
-	mux.HandleFunc("POST "+askTaken, handleJSON(func(struct{}) ([]silentHost, error) { return n.silentHosts(), nil }))
-	mux.HandleFunc("POST "+askLeave, func(_ http.ResponseWriter, r *http.Request) { n.leaves(control.From(r)) })
+	mux.HandleFunc("POST "+askLeave, func(w http.ResponseWriter, r *http.Request) {
+		if err := n.postRetirement(r.Context(), control.From(r)); err != nil {
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		}
+	})
 	mux.HandleFunc("POST "+askSettle, func(_ http.ResponseWriter, r *http.Request) {
 		n.confirmer.settle(r.Context(), n.board.Member(control.From(r), time.Now()))
 	})
@@ -64,7 +68,9 @@ func (n *Node) newChannel() (*control.Channel, error) {
 // ask, too: otherwise two new hosts could wait for each other.
 func (n *Node) known(from netip.Addr) bool {
 	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
-	return n.board.At(node) != "" || n.claims.from(node)
+	out := n.view.Load().cluster
+	return n.board.At(node) != "" || slices.Contains(out.Verifying, node) ||
+		slices.ContainsFunc(out.Peers, func(p cluster.Peer) bool { return p.Node == node })
 }
 
 // handleJSON turns f into a handler that reads and writes JSON.
@@ -109,7 +115,30 @@ func (n *Node) Ask(ctx context.Context, host, path string, question, answer any)
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
 func Asker(r *http.Request) string { return control.From(r) }
 
-// servedFlows are connections in the answer to askServed that differ only in their clients. Grouped
+// A syncRequest asks for the connections that were dialled at some addresses. It may name none, and only
+// exchange records.
+type syncRequest struct {
+	Dialled []netip.Addr     `json:"dialled"`
+	Records []cluster.Record `json:"records"`
+}
+
+type syncResponse struct {
+	Flows   []servedFlows    `json:"flows"`
+	Records []cluster.Record `json:"records"`
+}
+
+func (n *Node) serveSync(ctx context.Context, q syncRequest) (response syncResponse, err error) {
+	if len(q.Records) > 0 {
+		err = n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay}, Records: limitRecords(q.Records)})
+	}
+	if err == nil && len(q.Dialled) > 0 {
+		response.Flows, err = n.serves(ctx, q.Dialled)
+	}
+	response.Records = n.view.Load().cluster.Hearsay(time.Now())
+	return response, err
+}
+
+// servedFlows are connections in a syncResponse that differ only in their clients. Grouped
 // like this, 300,000 connections over IPv4 fit into an answer, or half as many over IPv6.
 type servedFlows struct {
 	servedAt

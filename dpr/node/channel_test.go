@@ -21,17 +21,17 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	require.NoError(t, err)
 	defer engine.Close()
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
-	r := newRecaller(&Node{engine: engine})
+	n := &Node{engine: engine}
 	client := netip.MustParseAddrPort("203.0.113.1:1")
 	flow := func(a netip.Addr, port uint16, s dpr.FlowState) servedFlows {
 		return servedFlows{servedAt{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
 	}
-	r.enter("b", []servedFlows{
+	n.installFlows("b", []servedFlows{
 		flow(other, 80, dpr.Established), flow(own, 81, dpr.Established), flow(own, 80, dpr.Embryonic), flow(own, 80, 99),
 		{servedAt{Proto: dpr.TCP, State: dpr.Established}, []netip.AddrPort{{}}},
 	}, []netip.Addr{own})
 	require.Empty(t, slices.Collect(engine.Flows(time.Now())))
-	r.enter("b", []servedFlows{flow(own, 80, dpr.Established)}, []netip.Addr{own})
+	n.installFlows("b", []servedFlows{flow(own, 80, dpr.Established)}, []netip.Addr{own})
 	flows := slices.Collect(engine.Flows(time.Now()))
 	require.Len(t, flows, 1)
 	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Dialled, flows[0].Peer})

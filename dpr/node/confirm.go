@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -31,95 +31,28 @@ type ConfirmStats struct {
 type confirmer struct {
 	kernel datapath.Datapath
 	engine *dpr.Engine
-	board  *loadinfo.Board
 	ask    askFunc
 	log    *slog.Logger
 
 	asked, told, gone, answered atomic.Uint64
-
-	mu     sync.Mutex
-	asking map[dpr.PeerID]bool
-}
-
-func newConfirmer(n *Node) *confirmer {
-	ask := func(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error {
-		err := n.ask(ctx, m, path, question, answer)
-		if err != nil {
-			n.failover.recaller.suspect(m.ID)
-		}
-		return err
-	}
-	return &confirmer{kernel: n.host.Datapath, engine: n.engine, board: n.board, ask: ask, log: n.cfg.Logger, asking: make(map[dpr.PeerID]bool)}
 }
 
 func (c *confirmer) stats() ConfirmStats {
 	return ConfirmStats{Asked: c.asked.Load(), Told: c.told.Load(), Gone: c.gone.Load(), Answered: c.answered.Load()}
 }
 
-// begin marks a request to the peer as pending. It returns false if one already is, so that requests to
-// a slow peer do not pile up.
-func (c *confirmer) begin(peer dpr.PeerID) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.asking[peer] {
-		return false
-	}
-	c.asking[peer] = true
-	return true
-}
-
-func (c *confirmer) end(peer dpr.PeerID) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	delete(c.asking, peer)
-}
-
 // confirmLimit is how long a peer may take to answer. After that the engine asks again.
 const confirmLimit = 5 * time.Second
 
-// run relays the engine's questions to the peers, and their answers back, until ctx is done.
-func (c *confirmer) run(ctx context.Context) error {
-	var running sync.WaitGroup
-	defer running.Wait()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(cadence.Wait(time.Now(), cadence.Period)):
-		}
-		questions := byPeer(tracking.Of(c.engine).Questions(nil))
-		if len(questions) == 0 {
-			continue
-		}
-		members := c.membersByPeer()
-		for peer, flows := range questions {
-			m, there := members[peer]
-			if !there || !c.begin(peer) {
-				continue // the engine asks again
-			}
-			running.Go(func() {
-				defer c.end(peer)
-				c.confirmWith(ctx, &m, flows)
-			})
-		}
-	}
-}
+// flowsByPeer lists flows by the peer that serves them.
+type flowsByPeer map[dpr.PeerID][]tracking.Question
 
-func byPeer(list []tracking.Question) map[dpr.PeerID][]tracking.Question {
-	by := make(map[dpr.PeerID][]tracking.Question)
+func byPeer(list []tracking.Question) (by flowsByPeer) {
 	for _, q := range list {
-		by[q.Peer] = append(by[q.Peer], q)
-	}
-	return by
-}
-
-// membersByPeer returns the members by their peer ID in the engine.
-func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
-	by := make(map[dpr.PeerID]loadinfo.Member)
-	for _, m := range c.board.Members(time.Now()) {
-		if id := tracking.Of(c.engine).PeerID(m.ID); id != 0 {
-			by[id] = m
+		if by == nil {
+			by = make(flowsByPeer)
 		}
+		by[q.Peer] = append(by[q.Peer], q)
 	}
 	return by
 }
@@ -128,7 +61,7 @@ func (c *confirmer) membersByPeer() map[dpr.PeerID]loadinfo.Member {
 type question [][2]netip.AddrPort
 
 // confirmWith asks one peer, and returns the connections that are gone.
-func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question) {
+func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question, responded bool) {
 	q, lives := make(question, len(flows)), []tracking.Life(nil)
 	for i, f := range flows {
 		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
@@ -137,7 +70,7 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 	defer cancel()
 	c.asked.Add(uint64(len(flows)))
 	if err := c.ask(ctx, m, askLives, q, &lives); err != nil || len(lives) != len(flows) {
-		return nil // treated as a lost answer
+		return nil, false // the engine asks again
 	}
 	for i := range flows {
 		tracking.Of(c.engine).SetLife(&flows[i], lives[i], time.Now())
@@ -149,7 +82,7 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 			gone = append(gone, q[i])
 		}
 	}
-	return gone
+	return gone, true
 }
 
 // settleLimit is how long a node that stops waits for its peers.
@@ -160,7 +93,13 @@ const maxSettled = 16 * maxQuestions
 
 // settleAll finds out which redirected connections have just ended, and lets the peers do the same while
 // this host can still tell them. Otherwise what is pinned would stay for the sake of such connections.
-func (c *confirmer) settleAll(peers []loadinfo.Member) {
+func (c *confirmer) settleAll(out *cluster.Output) {
+	var peers []loadinfo.Member
+	for _, p := range out.Peers {
+		if p.State == cluster.Alive {
+			peers = append(peers, *p.Member)
+		}
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), settleLimit)
 	defer cancel()
 	var asking sync.WaitGroup
@@ -184,8 +123,8 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 }
 
 // listRedirected returns the connections that each peer serves for this host, up to maxSettled.
-func (c *confirmer) listRedirected() map[dpr.PeerID][]tracking.Question {
-	flows := make(map[dpr.PeerID][]tracking.Question)
+func (c *confirmer) listRedirected() flowsByPeer {
+	flows := make(flowsByPeer)
 	for q := range tracking.Of(c.engine).Redirected() {
 		if len(flows[q.Peer]) < maxSettled {
 			flows[q.Peer] = append(flows[q.Peer], q)
@@ -197,7 +136,8 @@ func (c *confirmer) listRedirected() map[dpr.PeerID][]tracking.Question {
 // findGone is confirmWith for any number of connections.
 func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question) {
 	for some := range slices.Chunk(flows, maxQuestions) {
-		gone = append(gone, c.confirmWith(ctx, m, some)...)
+		more, _ := c.confirmWith(ctx, m, some)
+		gone = append(gone, more...)
 	}
 	return gone
 }

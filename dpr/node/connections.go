@@ -20,10 +20,8 @@ import (
 func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
-	for _, m := range n.board.Members(time.Now()) {
-		if !m.Local {
-			peers = append(peers, m.Dialled...)
-		}
+	for _, p := range n.view.Load().cluster.Peers {
+		peers = append(peers, p.Dialled...)
 	}
 	served, err := n.lister.Served(context.Background(), n.host.Datapath, unique(peers), s.dialled())
 	if err != nil {

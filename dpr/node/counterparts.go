@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
@@ -34,7 +33,7 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 		if report == nil {
 			continue
 		}
-		ours := n.failover.own.frontends(service.Addrs)
+		ours := n.view.Load().own.frontends(service.Addrs)
 		for _, a := range report.Frontends {
 			mayClaim := slices.Contains(m.Dialled, a) // see believe
 			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok && mayClaim {
@@ -64,12 +63,12 @@ func whyUnserved(a netip.Addr, frontends []netip.Addr, peer *loadinfo.ServiceRep
 
 // pathsTo returns a path for each of a service's addresses that this host has. Why is set if the peer's
 // report rules it out; the others are to be probed. There are none if the peer lacks the service.
-func (w *addrWatch) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) {
+func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) {
 	report := reportOf(m, service.Name)
 	if report == nil {
 		return nil
 	}
-	ours := w.frontends(service.Addrs)
+	ours := o.frontends(service.Addrs)
 	for _, a := range ours {
 		if !a.IsUnspecified() {
 			paths = append(paths, Path{Service: service.Name, Dialled: netip.AddrPortFrom(a, service.Port), Why: whyUnserved(a, ours, report)})
@@ -87,7 +86,7 @@ func (n *Node) addRuledOut(s *Status) {
 			if report := reportOf(m, services[j].Name); m.Local || m.State != loadinfo.Up || report == nil || report.Weight == 0 {
 				continue
 			}
-			for _, p := range n.failover.own.pathsTo(m, &services[j]) {
+			for _, p := range n.view.Load().own.pathsTo(m, &services[j]) {
 				if p.Why != "" {
 					s.Paths[m.ID] = append(s.Paths[m.ID], p)
 				}
@@ -101,11 +100,11 @@ func (n *Node) addRuledOut(s *Status) {
 // returns the ones that lack every address, so that their UDP flows can move.
 func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[string][]netip.Addr, lacking []string) {
 	unserved = make(map[string][]netip.Addr)
-	ours, working := n.failover.own.frontends(service.Addrs), n.prober.working(service.Name)
-	lists := append(n.failover.takenFrontends(service.Name), ours)
+	ours, working := n.view.Load().own.frontends(service.Addrs), n.prober.working(service.Name)
+	lists := append(takenFrontends(n.view.Load().cluster, service.Name), ours)
 	for i := range snap.Hosts {
 		host := &snap.Hosts[i]
-		m := n.peers[host.ID]
+		m := n.wiring.peers[host.ID]
 		report := reportOf(&m, service.Name)
 		if report == nil {
 			continue
@@ -131,27 +130,20 @@ func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[s
 	return unserved, lacking
 }
 
-// checkOffer tells the peers and the kernel if this host has lost or regained an address, or the means to serve
-// what they redirect.
-func (n *Node) checkOffer(now time.Time) {
+// checkOffer tells the peers if this host has lost or regained an address, or the means to serve what they
+// redirect. The caller holds mu.
+func (n *Node) checkOffer() {
 	stats, err := n.host.Datapath.Stats()
-	addrsChanged, full := n.failover.own.check(now), stats.Full || err != nil && n.full.Load()
-	wasFull := n.full.Swap(full)
-	blocked := stats.Blocked != "" // the datapath logs that
-	wasBlocked := n.blocked.Swap(blocked)
+	s, wasFull, wasBlocked := n.current.Load(), n.full, n.blocked
+	addrsChanged := n.checkAddrs(s)
+	n.full, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
 	switch {
-	case full && !wasFull:
+	case n.full && !wasFull:
 		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise MaxFlows (max_flows)", "event", "table-full")
-	case !full && wasFull:
+	case !n.full && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
-	case !addrsChanged && blocked == wasBlocked:
+	case !addrsChanged && n.blocked == wasBlocked:
 		return
 	}
-	n.wiring.Lock()
-	defer n.wiring.Unlock()
-	s := n.current.Load()
 	_ = n.introduce(s) // the setup was valid with all of its addresses
-	if err := n.wire(s, n.peers); err != nil {
-		n.cfg.Logger.Error("cannot apply a change of this host's addresses", "err", err)
-	}
 }

@@ -14,7 +14,9 @@ package node
 
 // Where to start reading:
 //
-//   - A setting goes from Reconfigure to apply (reconfigure.go), which calls each part in turn. Services
-//     reach the datapath through setServices (desired.go), peers through setPeers (paths.go).
-//   - A report goes from its transport to loadinfo.Board.Receive. That wakes follow (node.go), and choose
+//   - One loop (loop.go) gives reports and events to the machine of package cluster, which decides about peers
+//     and takeovers. wire (wiring.go) makes engine, datapath and tunnel match its output, and requests.go does
+//     the I/O that it asks for.
+//   - A setting goes from Reconfigure to apply (reconfigure.go), which calls wire and the other parts in turn.
+//   - A report goes from its transport to loadinfo.Board.Receive. That wakes the loop, and choose (node.go)
 //     gives a snapshot of the board to each service's policy.

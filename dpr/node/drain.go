@@ -32,14 +32,15 @@ func (d Drain) String() string {
 func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.drain = what
+	n.publish(func(v *view) { v.drain = what })
+	state := n.State()
 	switch {
 	case what&TakeNothing != 0:
-		n.state = loadinfo.Draining
-	case n.state == loadinfo.Draining:
-		n.state = loadinfo.Up
+		state = loadinfo.Draining
+	case state == loadinfo.Draining:
+		state = loadinfo.Up
 	}
-	n.board.SetState(n.state)
+	n.setState(state) // this wakes the loop, even if the state stays
 }
 
 // Needs counts the connections that need this host. Unless Config.NoPin is set, none of them needs its
@@ -88,8 +89,8 @@ func (n *Node) Drained(ctx context.Context) error {
 // setClosed keeps a service's new connections away from this host, or lets them come again. For this host's
 // own clients it takes effect before it returns.
 func (n *Node) setClosed(service string, closed bool) {
-	n.wiring.Lock()
-	defer n.wiring.Unlock()
+	n.mu.Lock()
+	defer n.mu.Unlock()
 	if !n.ended && n.monitor.setClosed(service, closed) {
 		n.choose(time.Now())
 	}

@@ -1,6 +1,10 @@
 package node
 
-import "github.com/carom-dpr/carom/internal/datapath/datapathtest"
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+)
 
 func systemOf(s datapathtest.System) system { return system{s, s} }
 
@@ -14,4 +18,21 @@ func (h Host) On(s datapathtest.System) Host {
 func (h Host) Pinned() Host {
 	h.pinned = true
 	return h
+}
+
+// Refresh returns when the engine acts on all that Status has shown.
+func (n *Node) Refresh() {
+	if err := n.refresh(); err != nil {
+		panic(err)
+	}
+}
+
+// refresh does the part of a round that needs no loop.
+func (n *Node) refresh() error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.step(nil, nil)
+	n.wiring.measured = false
+	defer n.choose(time.Now())
+	return n.wire(n.current.Load())
 }

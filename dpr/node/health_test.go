@@ -26,7 +26,7 @@ func runUntilEnd(t *testing.T, run func(context.Context) error) {
 
 func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.setState(loadinfo.Joining, loadinfo.Up)
+		n.setState(loadinfo.Up)
 		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
 		target := n.monitor.ownChecks(services)[0]
 		require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is believed at once")

@@ -2,22 +2,19 @@ package node
 
 import (
 	"context"
+	"errors"
 	"io"
+	"log/slog"
 	"net/netip"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
 )
-
-func TestKernelGetsNoPeersThatTheEngineRefuses(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		require.Error(t, n.setPeers(&setup{gone: make([]Server, 2)}, nil, nil))
-		require.Equal(t, "b", s.peers[0].Name)
-	})
-}
 
 func TestIdleServerIsRemovedAtOnce(t *testing.T) {
 	n, was := new(stub).node(t), &setup{Config: Config{Servers: []Server{{ID: "s"}}}}
@@ -39,5 +36,35 @@ func TestFailedMovesAreSpaced(t *testing.T) {
 		newMover(&n.cfg).move(ctx, missing)
 		require.Equal(t, moveAgain, time.Since(began))
 		require.Regexp(t, `^.*err=EOF\n$`, s.logged(), "a move that was cancelled has not failed")
+	})
+}
+
+// Config.Move is called until it succeeds, or until the address is no longer wanted.
+func TestMove(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		calls, ended := 0, false
+		m := newMover(&Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		m.cfg.Move = func(ctx context.Context, a netip.Addr) error {
+			require.Equal(t, missing, a)
+			if calls++; calls < 3 {
+				return errors.New("the provider is busy")
+			}
+			<-ctx.Done()
+			ended = true
+			return ctx.Err()
+		}
+		m.want(t.Context(), []netip.Addr{missing})
+		<-time.After(2*moveAgain + time.Second)
+		synctest.Wait()
+		require.Equal(t, 3, calls)
+		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
+		require.False(t, ended)
+		m.want(t.Context(), []netip.Addr{missing})
+		require.False(t, ended, "it is still to be here")
+		m.want(t.Context(), nil)
+		m.running.Wait()
+		require.True(t, ended)
+		require.Equal(t, 3, calls)
 	})
 }

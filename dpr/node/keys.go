@@ -57,7 +57,7 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	return n.cfg.openTransport(n.board, ring, reportSocket{n.host.Reports, n.failover.own})
+	return n.cfg.openTransport(n.board, ring, reportSocket{n.host.Reports, n})
 }
 
 // openTransport opens the configured transport, or else one on the socket.

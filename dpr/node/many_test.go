@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -47,16 +48,15 @@ func TestManyPeers(t *testing.T) {
 			r.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: r.Dialled}}
 			require.NoError(t, n.board.ReceiveProven(r, time.Now()))
 		}
-		ended, end := context.WithCancel(ctx)
-		end()
 		for name, work := range map[string]func(){
-			"refresh": func() { n.refresh(time.Now()) },
-			"probe":   func() { n.prober.follow(n.probeLoop.targets()) },
-			"paths":   n.mustFollowPaths,
-			"confirm": func() { n.confirmer.membersByPeer() },
-			"reclaim": func() { n.failover.reclaim(ended, roster{n.board.Members(time.Now()), time.Now()}, false) },
-			"status":  func() { n.Status() },
-			"inquire": func() {
+			"round":  n.Refresh,
+			"probes": func() { n.prober.follow(n.probeLoop.targets()) },
+			"status": func() { n.Status() },
+			"records": func() {
+				records := n.view.Load().cluster.Records(time.Now())
+				n.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Hearsay}, Records: records}}, nil)
+			},
+			"members": func() {
 				for i := range hosts {
 					n.board.Member(fmt.Sprint("x", i), time.Now())
 				}

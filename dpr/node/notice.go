@@ -3,27 +3,29 @@ package node
 import (
 	"encoding/binary"
 	"fmt"
-	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // The log gets one line when another host joins, leaves, falls silent, dies, or comes back. If the same
-// thing happens to several hosts at once, they share a line.
+// thing happens to several hosts at once, they share a line. Each line is a difference between two outputs of
+// the machine.
 
-// A standing is a host's state as it was last logged.
+// A standing is a host's state as the log tells it.
 type standing uint8
 
 const (
 	unheard standing = iota
 	here
-	left
+	stopped // its last report said that it was draining
 	silent
 	dead
+	retired
 )
 
 // tidings are the transitions that are logged.
@@ -33,70 +35,89 @@ var tidings = []struct {
 	to          standing
 	from        []standing
 }{
-	{"host-joined", "a host has joined", false, here, []standing{unheard, left}},
+	{"host-joined", "a host has joined", false, here, []standing{unheard, stopped, retired}},
 	{"host-back", "a host is back", false, here, []standing{silent, dead}},
-	{"host-left", "a host has left", false, left, []standing{here, silent}},
+	{"host-left", "a host has left", false, stopped, []standing{here}},
 	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is down", true, silent, []standing{here}},
 	{"host-dead", "a host is dead: connections that it served are reset", true, dead, []standing{here, silent}},
+	{"host-retired", "a host is retired: nobody answers at its addresses", false, retired, []standing{here, stopped, silent, dead}},
 }
 
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
 const silentPeriods = 3
 
-// notices logs what happens to other hosts.
-type notices struct {
-	signs  *signs
-	period time.Duration
-	log    *slog.Logger
-	told   map[string]standing // the last logged standing of each host
-}
-
-// standingOf returns a host's current standing, which is unheard if it was never up. A host counts as
-// having left if its last report said that it was draining.
-func (n *notices) standingOf(m *loadinfo.Member, was standing) standing {
-	quiet := m.Age > silentPeriods*max(m.Period, n.period)
+func (c *Config) standingOf(p *cluster.Peer) standing {
 	switch {
-	case was != unheard && n.signs.dead(m.ID):
+	case p == nil:
+		return unheard
+	case p.State == cluster.Left:
+		return retired
+	case p.State == cluster.Dead:
 		return dead
-	case m.State != loadinfo.Down && m.State != loadinfo.Stale && !quiet:
+	case p.Reporting && p.Member.State < loadinfo.Stale && p.Age <= silentPeriods*max(p.Period, c.Period):
 		return here
-	case was == here && m.Reported == loadinfo.Draining:
-		return left
-	case was == here && quiet:
-		return silent
+	case p.Reported == loadinfo.Draining:
+		return stopped
 	}
-	return was
+	return silent
 }
 
-// update logs changes in the standing of other hosts.
-func (n *notices) update(members []loadinfo.Member, now time.Time) {
-	next, news := make(map[string]standing, len(members)), make(map[standing][]loadinfo.Member)
-	for _, m := range members {
-		if m.Local {
-			continue
-		}
-		next[m.ID] = n.standingOf(&m, n.told[m.ID])
-		if next[m.ID] != n.told[m.ID] {
-			news[next[m.ID]] = append(news[next[m.ID]], m)
-		}
-	}
-	for _, t := range tidings {
-		var hosts []string
-		var oldest time.Duration
-		for _, m := range news[t.to] {
-			if slices.Contains(t.from, n.told[m.ID]) {
-				hosts, oldest = append(hosts, m.ID), max(oldest, m.Age)
+// logChanges logs what has happened to other hosts between two outputs.
+func (c *Config) logChanges(before, now *cluster.Output) {
+	hosts, since := make([][]string, len(tidings)), make([]time.Time, len(tidings))
+	for i := range now.Peers {
+		p := &now.Peers[i]
+		was := before.Peer(p.ID)
+		c.logTakeover(was, p, now.Now)
+		from, to := c.standingOf(was), c.standingOf(p)
+		for j, t := range tidings {
+			if t.to != to || !slices.Contains(t.from, from) {
+				continue
 			}
+			if hosts[j] == nil || p.Heard.Before(since[j]) {
+				since[j] = p.Heard
+			}
+			hosts[j] = append(hosts[j], p.ID)
 		}
-		switch {
-		case len(hosts) == 0:
-		case t.grave:
-			n.log.Warn(t.text, "event", t.event, "hosts", hosts, "since", now.Add(-oldest).Format(time.TimeOnly))
-		default:
-			n.log.Info(t.text, "event", t.event, "hosts", hosts)
+		c.logSync(was, p)
+	}
+	for i := range before.Peers {
+		if was := &before.Peers[i]; now.Peer(was.ID) == nil {
+			c.logTakeover(was, nil, now.Now)
 		}
 	}
-	n.told = next
+	for j, t := range tidings {
+		switch {
+		case len(hosts[j]) == 0:
+		case t.grave:
+			c.Logger.Warn(t.text, "event", t.event, "hosts", hosts[j], "since", since[j].Format(time.TimeOnly))
+		default:
+			c.Logger.Info(t.text, "event", t.event, "hosts", hosts[j])
+		}
+	}
+}
+
+// logTakeover logs that a takeover has begun or ended. Either peer may be nil.
+func (c *Config) logTakeover(was, p *cluster.Peer, now time.Time) {
+	had, has := was != nil && was.Takeover.Attracts(), p != nil && p.Takeover.Attracts()
+	switch {
+	case has && !had:
+		c.Logger.Warn("a host is missing: this one answers at its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
+			"silent", now.Sub(p.Heard).Round(time.Millisecond))
+	case had && !has:
+		c.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", was.ID,
+			"back", p != nil && p.State == cluster.Alive)
+	}
+}
+
+func (c *Config) logSync(was, p *cluster.Peer) {
+	switch failed := was != nil && was.SyncFailed; {
+	case p.SyncFailed && !failed:
+		c.Logger.Warn("a peer reports but does not answer queries, so this host may reset connections that it serves: open its TCP port",
+			"peer", p.ID, "at", p.Node)
+	case failed && !p.SyncFailed && p.State == cluster.Alive:
+		c.Logger.Info("a peer answers queries again", "peer", p.ID)
+	}
 }
 
 // expectedWithin is how soon after startup each peer in Config.Report should have reported.

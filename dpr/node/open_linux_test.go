@@ -90,11 +90,11 @@ func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	limit, sites := time.Duration(0), ""
 	guard := func() error { limit += time.Hour; return Guard(cfg, limit) }
 	for in := range lab.Injections(t) {
-		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|hostnet\.hold`).MatchString(in.Site) {
+		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|hostnet\.setEndpoints`).MatchString(in.Site) {
 			require.ErrorIs(t, h.inject(in, guard), in.Err(), in.Site)
 		}
 	}
-	require.Contains(t, sites, "hostnet.hold")
+	require.Contains(t, sites, "hostnet.setEndpoints")
 	cfg.Interfaces = []string{"eth9"}
 	require.ErrorContains(t, h.Do(guard), "interface eth9")
 }

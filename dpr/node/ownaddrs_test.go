@@ -35,7 +35,7 @@ func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihom
 	cfg := n.cfg
 	n.host.system, cfg.Services = systemOf(k), []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
 	require.NoError(t, n.Reconfigure(cfg))
-	n.failover.own.check(time.Now())
+	n.checkOffer()
 	return k
 }
 
@@ -62,7 +62,25 @@ func TestAddressesThatWereNeverThere(t *testing.T) {
 func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
 	n := new(stub).node(t)
 	new(multihomed).configure(t, n, "192.0.2.1").absent = ips("192.0.2.1")
-	n.checkOffer(time.Now())
-	_, err := reportSocket{nil, n.failover.own}.WriteToUDPAddrPort(nil, addrPorts("192.0.2.2:6082")[0])
+	n.checkOffer()
+	_, err := reportSocket{nil, n}.WriteToUDPAddrPort(nil, addrPorts("192.0.2.2:6082")[0])
 	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
+}
+
+// Peers used to take over an address that was only in a host's configuration.
+func TestOnlyOwnedAddressesAreReported(t *testing.T) {
+	both := ips("192.0.2.1", "192.0.2.77")
+	n, link := new(stub).node(t), &multihomed{absent: both[1:]}
+	n.host.system, n.current.Load().Services[0].Addrs = systemOf(link), both
+	reported := func() []netip.Addr {
+		n.checkOffer()
+		return n.board.Members(time.Now())[0].Dialled
+	}
+	require.NoError(t, n.introduce(n.current.Load()))
+	require.Equal(t, both[:1], reported())
+	link.absent = nil
+	require.Equal(t, both, reported())
+	link.absent = both[1:]
+	require.NoError(t, n.introduce(n.current.Load()))
+	require.Equal(t, both, reported(), "it may come back")
 }

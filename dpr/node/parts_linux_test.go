@@ -12,7 +12,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
@@ -55,25 +54,11 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	}
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.network.Taken(t.Context(), far[0]))
-	engine, err := dpr.New(dpr.Config{MaxFlows: 1})
-	require.NoError(t, err)
-	defer engine.Close()
-	n, web := &Node{host: l.host, engine: engine}, loadinfo.HashService("web")
-	require.NoError(t, n.setServices((&setup{Config: cfg}).endpoints()))
-	require.NoError(t, n.accept(map[loadinfo.ServiceID][]netip.Addr{web: far[:1]}))
-	require.Error(t, n.accept(map[loadinfo.ServiceID][]netip.Addr{web: ips("224.0.0.1")}))
-	require.Equal(t, []netip.Addr{cfg.Addr, far[0]}, n.desired.state.Services[0].Addrs)
-	mail := dpr.Service{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: ips("192.0.2.1")}
-	require.NoError(t, n.setServices([]dpr.Service{mail}))
-	for want, s := range map[string]dpr.Service{`service "far"`: {Name: "far", Addrs: far}, "Port is 0": {Name: "x", Proto: dpr.TCP}} {
-		require.ErrorContains(t, n.setServices([]dpr.Service{s}), want)
-	}
-	require.Equal(t, []dpr.Service{mail}, n.desired.state.Services, "a peer's address is accepted only for what it offers")
 	require.NoError(t, l.host.close())
 	require.Error(t, l.host.Datapath.Lives(make([]tracking.Question, 1), make([]tracking.Life, 1)))
 	_, err = l.host.Datapath.Served(nil, nil)
 	require.Error(t, err)
 	_, err = l.network.Listening(dpr.TCP, cfg.Addr, 1)
 	require.Error(t, err)
-	require.Error(t, l.network.Announce(mail.Addrs))
+	require.Error(t, l.network.Announce(ips("192.0.2.1")))
 }

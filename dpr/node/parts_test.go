@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -28,16 +27,15 @@ import (
 // A fussy kernel fails in one operation, once.
 type fussy struct {
 	datapathtest.Idle
-	failing  string
-	calls    []string
-	failedAt int // the number of calls until then
+	failing string
+	calls   []string
 }
 
 func (f *fussy) call(name string) error {
 	if f.calls = append(f.calls, name); f.failing != name {
 		return nil
 	}
-	f.failing, f.failedAt = "", len(f.calls)
+	f.failing = ""
 	return errors.New(name + " failed")
 }
 
@@ -46,41 +44,29 @@ func (f *fussy) Answer([]netip.Addr) error                       { return f.call
 func (f *fussy) Foreign(a, _ []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
 func (f *fussy) Stats() (datapath.Stats, error)                  { return datapath.Stats{Held: 7}, nil }
 
-// Apply names the call after its place in a reconfiguration.
-func (f *fussy) Apply(datapath.State) error {
-	last := ""
-	if len(f.calls) > f.failedAt {
-		last = f.calls[len(f.calls)-1]
-	}
-	return f.call(cmp.Or(map[string]string{"foreign": "peers", "peers": "keys"}[last], "services"))
-}
+func (f *fussy) Apply(datapath.State) error { return f.call("apply") }
 
 func TestKernelErrorsAreReported(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		k, cfg, old := new(fussy), n.cfg, n.current.Load()
 		n.host.system, cfg.Services = systemOf(k), []Service{{Name: "mail", Port: 25}}
-		for _, step := range []string{"check", "services", "foreign", "peers", "keys"} {
+		for _, step := range []string{"check", "foreign", "apply"} {
 			*k = fussy{failing: step}
 			require.ErrorContains(t, n.Reconfigure(cfg), step+" failed")
 			require.Same(t, old, n.current.Load())
-			require.Equal(t, []string{"services", "foreign", "peers", "keys"}, k.calls[len(k.calls)-4:], "all is set back")
-			require.Equal(t, "web", n.desired.state.Services[0].Name)
+			require.False(t, n.wiring.failed, "all is set back")
+			require.Equal(t, "web", n.wiring.applied.Services[0].Name)
 		}
 		k.failing = "check"
 		require.NoError(t, n.Reconfigure(n.cfg), "services that stay are not checked again")
 		k.failing = "foreign"
-		require.ErrorContains(t, n.followPeers(nil), "foreign failed")
-		k.failing = "foreign"
-		require.Empty(t, n.failover.mayTake(new(loadinfo.Member), nil))
+		n.current.Load().AliasPrefixes = []netip.Prefix{onLink}
+		require.Empty(t, n.permittedAddrs(n.wiring.peers["b"]))
 		require.Contains(t, s.logged(), "foreign failed")
-		n.host.Datapath, s.err = s, io.EOF
-		n.failover.giveBack(t.Context(), "b", true)
-		require.Contains(t, s.logged(), "cannot stop accepting")
-		n.host.Datapath = k
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
 		k.failing = "answer"
-		require.ErrorContains(t, n.failover.run(ended), "answer failed")
+		require.ErrorContains(t, n.runLoop(ended), "answer failed")
 		status := n.Status()
 		require.Equal(t, []uint64{7, 1}, []uint64{status.Capture.Held, status.Tunnel.Sent})
 		require.Len(t, status.Tunnel.Dropped, int(gue.NumReasons)-1)
@@ -204,7 +190,7 @@ func TestWhatIsProbed(t *testing.T) {
 			require.Equal(t, []bool{tt.lenient, tt.away}, []bool{list[0].lenient, list[0].away})
 		}
 		// Only while others are heard does the board count "b" as down.
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Dialled: n.peers["b"].Dialled, Services: n.peers["b"].Services}, time.Now()))
+		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Dialled: n.wiring.peers["b"].Dialled, Services: n.wiring.peers["b"].Services}, time.Now()))
 		require.Equal(t, loadinfo.Down, n.board.Member("b", time.Now()).State)
 		require.True(t, l.targets()[0].away)
 		require.NoError(t, n.engine.SetPeers(nil))
@@ -244,46 +230,6 @@ func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
 	})
 }
 
-func TestWhatKeepsATakeoverFromHappening(t *testing.T) {
-	for name, change := range map[string]func(*Node){
-		"the configuration":  func(n *Node) { n.cfg.NoTakeover = true },
-		"the network is off": func(n *Node) { n.signs.off = true },
-		"it is only late":    func(n *Node) { n.signs.of["b"].lost = 1 },
-		"it flaps":           func(n *Node) { n.failover.countMove("b"); n.failover.countMove("b") },
-	} {
-		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-			link := losePeer(n)
-			change(n)
-			require.Empty(t, link.decide(t, n), name)
-			<-time.After(holdPeriods * n.cfg.Period)
-			require.Equal(t, name == "it flaps", link.decide(t, n) != "", name)
-			<-time.After(movesTime)
-			require.True(t, n.failover.countMove("b"))
-		})
-	}
-}
-
-func TestHostIsBackWithoutARouter(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		long := holdPeriods * n.cfg.Period
-		n.signs.refused("b", time.Now())
-		require.False(t, n.signs.backWithoutRouter("b", long), "it was never missing")
-		link := losePeer(n)
-		link.decide(t, n)
-		require.Equal(t, time.Now(), n.failover.recaller.doubt)
-		for _, kept := range []int{1, 1, 0} {
-			n.signs.refused("b", <-time.After(long))
-			link.decide(t, n)
-			require.Len(t, n.failover.hosts(), kept)
-		}
-		n.signs.silent("b")
-		require.False(t, n.signs.backWithoutRouter("b", long))
-		n.signs.refused("b", time.Now())
-		<-time.After(long)
-		require.False(t, n.signs.backWithoutRouter("b", long))
-	})
-}
-
 func TestWhatMayReplaceABusyService(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		old, own := n.current.Load(), ips("192.0.2.1")
@@ -303,15 +249,15 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 		}
 		old.Servers = []Server{{ID: "b"}, {ID: "idle"}}
 		require.Empty(t, n.usage.goneServers(old, old.Servers))
-		require.Equal(t, old.Servers[1:], old.plain(n.peers))
+		require.Equal(t, old.Servers[1:], old.plain(n.wiring.peers))
 		next, _ := n.usage.successor(old, n.cfg)
 		require.Equal(t, old.Servers[:1], next.gone)
 		next.gone = old.Servers
 		n.current.Store(next)
-		n.forget()
+		n.dropUnused()
 		kept := n.current.Load()
 		require.Equal(t, old.Servers[:1], kept.gone)
-		n.forget()
+		n.dropUnused()
 		require.Same(t, kept, n.current.Load())
 	})
 }

@@ -1,8 +1,6 @@
 package node
 
 import (
-	"errors"
-	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -10,7 +8,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -23,24 +20,6 @@ const pathsEvery = 500 * time.Millisecond
 type way struct {
 	mtu int // the length of the longest packet that the tunnel carries, in bytes
 	by  dpr.Way
-}
-
-// followPaths updates the engine and the uplink if the path to a peer has changed.
-func (n *Node) followPaths() error {
-	n.wiring.Lock()
-	defer n.wiring.Unlock()
-	s := n.current.Load()
-	ways := n.measure(s, n.peers)
-	if maps.Equal(n.ways, ways) {
-		return nil
-	}
-	return n.setPeers(s, n.peers, ways)
-}
-
-func (n *Node) mustFollowPaths() {
-	if err := n.followPaths(); err != nil {
-		n.cfg.Logger.Error("cannot update the paths to the peers", "err", err)
-	}
 }
 
 // measure returns the ways to the peers, and to the plain servers, by ID.
@@ -81,8 +60,8 @@ const etherMTU = 1500
 // minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
 const minPathMTU = 68 + 64
 
-// setPeers passes the peers, and the ways to them, to the engine, the kernel and the tunnel.
-func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[string]way) error {
+// describePeers returns the peers and the plain servers as the engine needs them. The first ones have routers.
+func (n *Node) describePeers(s *setup, peers map[string]loadinfo.Member, ways map[string]way) (list []dpr.Peer, withRouters int) {
 	var routers, servers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		m := peers[id]
@@ -97,15 +76,5 @@ func (n *Node) setPeers(s *setup, peers map[string]loadinfo.Member, ways map[str
 	for _, server := range s.plain(peers) {
 		servers = append(servers, dpr.Peer{Name: server.ID, MTU: ways[server.ID].mtu, Mute: true, Servers: server.Services})
 	}
-	all := slices.Concat(routers, dead, servers)
-	if err := n.engine.SetPeers(all); err != nil {
-		return err
-	}
-	if err := errors.Join(n.change(func(s *datapath.State) { s.Peers = all }), n.host.Tunnel.SetPeers(all[:len(routers)])); err != nil {
-		return fmt.Errorf("tunnels to peers: %w", err)
-	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.ways = ways
-	return nil
+	return slices.Concat(routers, dead, servers), len(routers)
 }

@@ -237,7 +237,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		cfg, l := n.current.Load(), n.probeLoop
 		cfg.Services[0].Addrs = ips("2001:db8::1", "192.0.2.7")
-		b := n.peers["b"]
+		b := n.wiring.peers["b"]
 		b.Dialled = ips("192.0.2.2", "2001:db8::2")
 		web := []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: b.Dialled}}
 		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2, Node: b.Node, Dialled: b.Dialled, Services: web}, time.Now()))
@@ -296,9 +296,9 @@ func TestPathIsLossyUntilNoLossIsLeft(t *testing.T) {
 // A peer may refuse a new address, even though it serves for another.
 func TestNewAddressAwaitsItsProbe(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		b, web := n.peers["b"], &n.current.Load().Services[0]
+		b, web := n.wiring.peers["b"], &n.current.Load().Services[0]
 		b.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Frontends: ips("192.0.2.2", "192.0.2.12")}}
-		n.peers["b"], n.prober.on = b, true
+		n.wiring.peers["b"], n.prober.on = b, true
 		n.prober.follow(n.probeLoop.targets())
 		n.prober.of["b"][0].why = ""
 		web.Addrs = ips("192.0.2.1", "192.0.2.11")

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -44,8 +43,8 @@ func (n *Node) Reconfigure(cfg Config) error {
 	if err != nil {
 		return err
 	}
-	n.wiring.Lock()
-	defer n.wiring.Unlock()
+	n.mu.Lock()
+	defer n.mu.Unlock()
 	if n.ended {
 		return errors.New("node: Reconfigure after Run has ended: make another node")
 	}
@@ -98,6 +97,7 @@ func (c *Config) follows(old *Config) error {
 		{"NoPathCheck", old.NoPathCheck, c.NoPathCheck},
 		{"Pin", old.Pin, c.Pin},
 		{"NoTakeover", old.NoTakeover, c.NoTakeover},
+		{"TakeoverLimit", old.TakeoverLimit, c.TakeoverLimit},
 		{"MaxFlows", old.MaxFlows, c.MaxFlows},
 		{"SYNRate", old.SYNRate, c.SYNRate},
 		{"NAT", natPorts(old.NAT), natPorts(c.NAT)},
@@ -134,6 +134,11 @@ func (c *Config) carrier() string {
 
 // replace applies the next setup, and rolls back to the old one if any part rejects it.
 func (n *Node) replace(old, next *setup) error {
+	if !reflect.DeepEqual(next.endpoints(), old.endpoints()) { // an address that this host has lost must not block other changes
+		if err := n.host.Network.CheckServices(next.endpoints()); err != nil {
+			return fmt.Errorf("node: Services: %w", err)
+		}
+	}
 	if err := n.apply(next); err != nil {
 		return errors.Join(err, n.apply(old))
 	}
@@ -146,15 +151,9 @@ func (n *Node) replace(old, next *setup) error {
 // apply passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
 // can see.
 func (n *Node) apply(s *setup) error {
-	if err := n.setServices(s.endpoints()); err != nil {
-		return err
-	}
 	n.host.Network.SetDialled(s.dialled())
-	peers, err := s.believe(n.host.Network, n.said)
-	if err != nil {
-		return err
-	}
-	if err := n.wire(s, peers); err != nil {
+	n.checkAddrs(s)
+	if err := n.wire(s); err != nil {
 		return err
 	}
 	if err := n.countSockets(s); err != nil {
@@ -174,22 +173,21 @@ func (n *Node) apply(s *setup) error {
 	return n.introduce(s)
 }
 
-// setKeys passes the keys to all parts, and with them the timeouts to the datapath.
+// setKeys passes the keys to all parts but the datapath, which gets them from wire.
 func (n *Node) setKeys(s *setup) error {
 	ring, err := s.keyring()
 	if err != nil {
 		return err
 	}
-	keys := tunnelKeys(s.Keys)
-	if err := errors.Join(n.change(func(d *datapath.State) { d.Keys, d.Timeouts = keys, s.Timeouts }), n.host.Tunnel.SetKeys(keys...)); err != nil {
+	if err := n.host.Tunnel.SetKeys(tunnelKeys(s.Keys)...); err != nil {
 		return fmt.Errorf("node: Keys: %w", err)
 	}
 	n.reports.SetKeys(ring)
 	return n.channel.SetKeys(ring)
 }
 
-// forget drops former services and servers whose last connection has ended.
-func (n *Node) forget() {
+// dropUnused drops former services and servers whose last connection has ended.
+func (n *Node) dropUnused() {
 	old := n.current.Load()
 	if len(old.former) == 0 && len(old.gone) == 0 {
 		return

@@ -2,10 +2,8 @@ package node
 
 import (
 	"context"
-	"maps"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -18,17 +16,17 @@ import (
 // taken over its addresses. The same goes for an address that its host no longer lists in said.
 // Their clients' packets go nowhere, so they would hang until TCP gives up.
 // Call it before removing the peers: a reset may have to go back through one.
-func (n *Node) abandon(next, said map[string]loadinfo.Member) {
+func (n *Node) abandon(s *setup, next, said map[string]loadinfo.Member) {
 	var peers []string
 	var addrs []netip.Addr
-	for id, m := range n.peers {
+	for id, m := range n.wiring.peers {
 		_, stays := next[id]
 		gone := slices.DeleteFunc(slices.Clone(m.Dialled), func(a netip.Addr) bool { return stays && slices.Contains(said[id].Dialled, a) })
 		if len(gone) > 0 {
 			peers, addrs = append(peers, id), append(addrs, gone...)
 		}
 	}
-	own := n.current.Load().dialled()
+	own := s.dialled()
 	addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return slices.Contains(own, a) || dialledAt(next, a) })
 	if len(addrs) == 0 {
 		return
@@ -44,22 +42,12 @@ func (n *Node) abandon(next, said map[string]loadinfo.Member) {
 	}
 }
 
-// leaves resets the connections that were dialled at a peer that is leaving for good.
-func (n *Node) leaves(peer string) {
-	n.signs.leave(peer)
-	n.wiring.Lock()
-	defer n.wiring.Unlock()
-	others := maps.Clone(n.peers)
-	delete(others, peer)
-	n.abandon(others, n.said)
-}
-
 // doomed returns the open connections whose serving host is dead or gone in next, each as the client's
 // address and the dialled one. Call it while the engine still knows these hosts: after that it may forget
 // their flows at any moment.
 func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPort) {
 	gone := make(map[string]bool)
-	for id, was := range n.peers {
+	for id, was := range n.wiring.peers {
 		if m, stays := next[id]; was.State != loadinfo.Down && (!stays || m.State == loadinfo.Down) {
 			gone[id] = true
 		}
@@ -78,30 +66,22 @@ func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPor
 	return flows
 }
 
-// findRestarted returns the members whose router is another one than before.
-func findRestarted(before, now []loadinfo.Member) (list []loadinfo.Member) {
-	boots := make(map[string]int, len(before))
-	for i := range before {
-		boots[before[i].ID] = i
-	}
-	for _, m := range now {
-		if i, known := boots[m.ID]; known && before[i].Boot != m.Boot {
-			list = append(list, m)
-		}
-	}
-	return list
-}
-
 // resetForgotten provokes the clients of the connections that a peer has lost since its last router, as in a
 // reboot. It waits until the peer has stopped holding packets, which would keep the resets back.
 func (n *Node) resetForgotten(ctx context.Context, m loadinfo.Member) {
 	flows := n.confirmer.listRedirected()[tracking.Of(n.engine).PeerID(m.ID)] // before routine questions remove some
-	if pause(ctx, 4*joinPeriods*n.cfg.Period); ctx.Err() == nil {
-		gone := n.confirmer.findGone(ctx, &m, flows)
+	if pause(ctx, 4*joinPeriods*n.cfg.Period); ctx.Err() != nil {
+		return
+	}
+	gone := n.confirmer.findGone(ctx, &m, flows)
+	provoke := func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
 		n.provoker.provoke(gone)
-		if pause(ctx, n.cfg.patience()); ctx.Err() == nil { // it may have held them for longer
-			n.provoker.provoke(gone)
-		}
+	}
+	provoke()
+	if pause(ctx, n.cfg.patience()); ctx.Err() == nil { // it may have held them for longer
+		provoke()
 	}
 }
 
@@ -111,18 +91,14 @@ func (n *Node) resetForgotten(ctx context.Context, m loadinfo.Member) {
 // two sequence numbers that are 2^31 apart, so each client gets both.
 type provoker struct {
 	replies dpr.Writer
-
-	mu    sync.Mutex
-	again [][2]netip.AddrPort
-	last  time.Time
+	again   [][2]netip.AddrPort
+	last    time.Time
 }
 
 func (p *provoker) provoke(flows [][2]netip.AddrPort) {
 	if len(flows) == 0 {
 		return
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	p.send(flows)
 	p.again, p.last = append(p.again, flows[:min(len(flows), maxProvoked-len(p.again))]...), time.Now()
 }
@@ -130,8 +106,6 @@ func (p *provoker) provoke(flows [][2]netip.AddrPort) {
 // repeat sends the segments once more, when it is time. They may be lost, and Linux ignores them for half
 // a second after it has answered a similar one, such as a keepalive (tcp_invalid_ratelimit).
 func (p *provoker) repeat(now time.Time) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	if now.Sub(p.last) > time.Second/2 {
 		p.send(p.again)
 		p.again = nil

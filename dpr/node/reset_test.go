@@ -29,11 +29,11 @@ func (k *oneHeld) Write(pkts []dpr.Packet) (int, error) { k.sent += len(pkts); r
 // A client that ignores the first two ACKs gets two more, after its rate limit has passed.
 func TestHeldClientsAreProvokedTwice(t *testing.T) {
 	k := new(oneHeld)
-	f := newFailover(&Node{host: Host{system: systemOf(k)}, provoker: provoker{replies: k}})
-	f.release(nil)
+	p := provoker{replies: k}
+	p.provoke(k.Held(nil))
 	var sent []int
 	for _, after := range []time.Duration{time.Second / 2, time.Second, 2 * time.Second} {
-		f.n.provoker.repeat(f.n.provoker.last.Add(after))
+		p.repeat(p.last.Add(after))
 		sent = append(sent, k.sent)
 	}
 	require.Equal(t, []int{2, 4, 4}, sent)
@@ -59,15 +59,15 @@ func TestDoomedConnections(t *testing.T) {
 	}
 	client := netip.MustParseAddr("198.18.0.0")
 	enter(client, dpr.Closed)
-	n := &Node{engine: engine, peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}
+	n := &Node{engine: engine, wiring: wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}}
 	require.ElementsMatch(t, flows[:2], n.doomed(map[string]loadinfo.Member{"dead": {State: loadinfo.Down}, "well": {State: loadinfo.Up}}))
 	for range maxProvoked {
 		client = client.Next()
 		enter(client, dpr.Established)
 	}
 	require.Equal(t, maxProvoked, len(n.doomed(nil)))
-	n.engine, n.peers["dead"] = nil, loadinfo.Member{State: loadinfo.Down}
-	require.Empty(t, n.doomed(n.peers), "without a new death the flows are not read")
+	n.engine, n.wiring.peers["dead"] = nil, loadinfo.Member{State: loadinfo.Down}
+	require.Empty(t, n.doomed(n.wiring.peers), "without a new death the flows are not read")
 }
 
 func TestRepeatsAreBoundedAndOnTime(t *testing.T) {

@@ -3,50 +3,11 @@ package node
 import (
 	"net/netip"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/loadinfo"
 )
-
-func TestEachChangeOfStandingIsLoggedOnce(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		quiet := silentPeriods*n.cfg.Period + 1
-		for i, step := range []struct {
-			member loadinfo.Member
-			dead   bool
-			want   string
-		}{
-			{member: loadinfo.Member{Age: quiet}, dead: true},
-			{member: loadinfo.Member{State: loadinfo.Down}},
-			{member: loadinfo.Member{State: loadinfo.Stale}},
-			{want: "INFO.*host-joined"},
-			{member: loadinfo.Member{State: loadinfo.Stale, Age: quiet - 1}},
-			{member: loadinfo.Member{Age: quiet}, want: "WARN.*host-silent"},
-			{member: loadinfo.Member{Age: quiet, Reported: loadinfo.Draining}},
-			{dead: true, want: "WARN.*host-dead"},
-			{want: "INFO.*host-back"},
-			{member: loadinfo.Member{Age: quiet}, want: "WARN.*host-silent"},
-			{want: "INFO.*host-back"},
-			{dead: true, want: "WARN.*host-dead"},
-			{want: "INFO.*host-back"},
-			{member: loadinfo.Member{Age: quiet, Reported: loadinfo.Draining}, want: "INFO.*host-left"},
-			{member: loadinfo.Member{Age: quiet}},
-			{want: "INFO.*host-joined"},
-		} {
-			step.member.ID = "b"
-			n.signs.reportedMissing("b", step.dead)
-			for range 2 {
-				n.notices.update([]loadinfo.Member{{ID: "a", Local: true}, step.member}, time.Now())
-			}
-			if step.want != "" {
-				step.want = ".*" + step.want + ` hosts=\[b\].*\n`
-			}
-			require.Regexp(t, "^"+step.want+"$", s.logged(), "step %d", i)
-		}
-	})
-}
 
 func TestTargetsWithoutReports(t *testing.T) {
 	networks := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("10.0.0.0/31")}

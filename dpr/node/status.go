@@ -2,7 +2,6 @@ package node
 
 import (
 	"net/netip"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -10,20 +9,12 @@ import (
 )
 
 // State returns the state that this host reports: joining, up or draining.
-func (n *Node) State() loadinfo.State {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.state
-}
+func (n *Node) State() loadinfo.State { return n.view.Load().state }
 
-// setState makes a transition. It does nothing if the node is in any other state than from.
-func (n *Node) setState(from, to loadinfo.State) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.state == from {
-		n.state = to
-		n.board.SetState(to)
-	}
+// setState changes what this host reports. The caller holds mu.
+func (n *Node) setState(to loadinfo.State) {
+	n.publish(func(v *view) { v.state = to })
+	n.board.SetState(to)
 }
 
 // A Status is a snapshot of a node's state. It marshals to human-readable JSON.
@@ -38,7 +29,7 @@ type Status struct {
 	Drain Drain
 	// Needs counts the connections that need this host.
 	Needs Needs
-	// Members are all hosts that this one knows of, itself included.
+	// Members are all hosts that this one knows of, itself included, but not those that were retired.
 	Members []loadinfo.Member
 	// Servers are the hosts that run no node.
 	Servers []ServerStatus
@@ -149,26 +140,20 @@ type ServiceStatus struct {
 
 // Status returns the node's current state.
 func (n *Node) Status() Status {
+	v := n.view.Load()
 	s := Status{
 		ID:       n.cfg.ID,
-		State:    n.State(),
+		State:    v.state,
+		Drain:    v.drain,
+		Lost:     v.own.wanted(&n.current.Load().Config),
 		Datapath: n.host.kind,
-		Members:  n.board.Members(time.Now()),
 		Services: make(map[string]ServiceStatus),
 		Engine:   n.engine.Stats(),
 		Reports:  n.reports.Stats(),
 		Confirm:  n.confirmer.stats(),
 		Aborted:  n.aborted.Load(),
 	}
-	n.failover.describe(&s)
-	for i := range s.Members {
-		switch id := s.Members[i].ID; {
-		case n.signs.dead(id):
-			s.Dead = append(s.Dead, id)
-		case n.signs.missing(id):
-			s.Missing = append(s.Missing, id)
-		}
-	}
+	n.describeCluster(&s, v.cluster)
 	s.Needs = n.Needs()
 	s.Paths = n.prober.all()
 	n.addRuledOut(&s)
@@ -176,11 +161,8 @@ func (n *Node) Status() Status {
 	capture, _ := n.host.Datapath.Stats() // the only error is that the host is closed
 	s.Capture = CaptureStats(capture)
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	s.Drain = n.drain
-	s.MTU = make(map[string]int, len(n.ways))
-	for id, w := range n.ways {
+	s.MTU = make(map[string]int, len(v.ways))
+	for id, w := range v.ways {
 		s.MTU[id] = w.mtu
 	}
 	for _, service := range n.current.Load().Services {

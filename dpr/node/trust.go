@@ -34,6 +34,9 @@ const (
 	compareFor = 5 * time.Second
 )
 
+// keepUnused is how long an unused record about a host is kept. IDs may never recur, as with containers.
+const keepUnused = time.Minute
+
 // A stayKey names a host and a service.
 type stayKey struct{ host, service string }
 

@@ -84,7 +84,7 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 			ID: "b", Boot: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.2"),
 			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
 		}, time.Now()))
-		n.refresh(time.Now())
+		n.Refresh()
 		require.Empty(t, s.logged())
 		test(t, n, s)
 	})
@@ -108,7 +108,6 @@ func TestDrainBeforeRun(t *testing.T) {
 	n.Drain(HandNothing)
 	require.Equal(t, loadinfo.Joining, n.State())
 	n.Drain(TakeNothing)
-	n.setState(loadinfo.Joining, loadinfo.Up)
 	require.Equal(t, loadinfo.Draining, n.State())
 	require.Equal(t, TakeNothing, n.Status().Drain)
 	n.Drain(0)
@@ -120,7 +119,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 		n.current.Load().Servers = []Server{webServer("s", "192.0.2.9:80")}
 		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: etherMTU} {
 			s.mtu = path
-			n.mustFollowPaths()
+			n.Refresh()
 			require.Equal(t, map[string]int{"b": want - gue.Overhead(false), "s": want}, n.Status().MTU)
 			require.Len(t, s.peers, 2)
 			require.NotZero(t, s.peers[1].ID)
@@ -128,54 +127,15 @@ func TestMTUsFollowThePath(t *testing.T) {
 			require.True(t, s.peers[1].Mute, "a plain server answers no questions")
 		}
 		s.err = errors.New("map is full")
-		n.mustFollowPaths()
-		require.Empty(t, s.logged(), "without a change the kernel is left alone")
+		require.NoError(t, n.refresh(), "without a change the kernel is left alone")
 		s.mtu, n.prober.untried = 1400, dpr.ByLink
-		n.mustFollowPaths()
-		require.Contains(t, s.logged(), "map is full")
-		s.err = nil
-		n.mustFollowPaths()
-		require.Equal(t, 1400, n.Status().MTU["b"], "the link needs no tunnel header")
-	})
-}
-
-func TestDeadPeerEndsConnections(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		flow := handToPeer(n, "203.0.113.1:1")
-		n.signs.reportedMissing("b", false)
-		n.refresh(time.Now())
-		require.Equal(t, []string{"b"}, n.Status().Missing)
-		require.Empty(t, s.aborted)
-		require.Empty(t, s.sent)
-
-		n.signs.reportedMissing("b", true)
-		n.refresh(time.Now())
-		require.Equal(t, []string{"b"}, n.Status().Dead)
-		require.Equal(t, ips("192.0.2.2"), s.aborted)
-		require.EqualValues(t, 1, n.Status().Aborted)
-		require.Contains(t, s.logged(), "peers=[b] ended=1")
-		require.Len(t, s.sent, 2)
-		first, second := parsed(t, s.sent[0]), parsed(t, s.sent[1])
-		require.Equal(t, flow.Client, first.Destination())
-		require.Equal(t, uint32(1<<31), second.Seq-first.Seq)
-	})
-}
-
-func TestPeerLeavesForGood(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		s.err = errors.New("not permitted")
-		n.leaves("stranger")
-		require.Empty(t, s.logged())
-		n.leaves("b")
-		require.Equal(t, ips("192.0.2.2"), s.aborted)
-		require.Contains(t, s.logged(), "not permitted")
-		n.refresh(time.Now())
-		require.Len(t, s.peers, 1, "it still reports")
-		for range 2 { // a change that has failed is tried again
-			n.refresh(time.Now().Add(time.Second))
-			require.Empty(t, s.peers)
-			require.Contains(t, s.logged(), "cannot apply a change")
+		for range 2 {
+			require.ErrorContains(t, n.refresh(), "map is full", "it is tried again")
 		}
+		s.err = nil
+		n.Refresh()
+		require.Equal(t, 1400, s.peers[0].MTU)
+		require.Equal(t, 1400, n.Status().MTU["b"], "the link needs no tunnel header")
 	})
 }
 
@@ -199,29 +159,6 @@ func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
 		}
 		require.Contains(t, s.logged(), "no netlink")
 		require.Equal(t, ConfirmStats{Asked: 9, Told: 2, Gone: 1, Answered: 4}, n.Status().Confirm)
-		require.Equal(t, []bool{true, false, true}, []bool{c.begin(1), c.begin(1), c.begin(2)}, "one request per peer")
-		c.end(1)
-		require.True(t, c.begin(1))
-	})
-}
-
-func TestOnlyPlausibleTakeoversAreLearned(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		free, used := addrPorts("192.0.2.3:6080")[0], addrPorts("192.0.2.2:6080")[0]
-		by := &loadinfo.Member{Takeovers: []loadinfo.HostID{loadinfo.HashHost("b"), loadinfo.HashHost("c")}}
-		<-time.After(time.Minute) // now the board would let "b" move
-		for name, h := range map[string]silentHost{
-			"known ID":        {ID: "b", Boot: 2, Node: free},
-			"known address":   {ID: "c", Boot: 2, Node: used},
-			"no address":      {ID: "c", Boot: 2},
-			"from the future": {ID: "c", Boot: 2, Node: free, Silent: -1},
-			"not taken over":  {ID: "d", Boot: 2, Node: free},
-		} {
-			n.hearOf(by, []silentHost{h})
-			require.Empty(t, n.Status().Missing, name)
-		}
-		n.hearOf(by, []silentHost{{ID: "c", Boot: 2, Node: free}})
-		require.Equal(t, []string{"c"}, n.Status().Missing)
 	})
 }
 
@@ -232,49 +169,25 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		n.sockets["web"].Live.Store(1)
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Len(t, n.monitor.changed, 1)
-		n.forget()
-		require.Len(t, n.desired.own, 2)
+		n.dropUnused()
+		require.Len(t, n.wiring.applied.Services, 2)
 		n.sockets["web"].Live.Store(0)
 		<-time.After(time.Second)
 		s.err = errors.New("map is full")
-		n.forget()
+		n.dropUnused()
 		require.Contains(t, s.logged(), "map is full")
-		require.Len(t, n.desired.own, 2)
+		require.Len(t, n.wiring.applied.Services, 2)
 		s.err = nil
-		n.refresh(time.Now())
-		require.Len(t, n.desired.own, 1)
+		n.dropUnused()
+		require.Len(t, n.wiring.applied.Services, 1)
 	})
 }
 
 func TestRemovedServerIsForgottenOnceIdle(t *testing.T) {
 	n := new(stub).node(t)
 	n.current.Load().gone = []Server{webServer("s", "192.0.2.9:80")}
-	n.forget()
+	n.dropUnused()
 	require.Empty(t, n.Status().Servers)
-}
-
-func TestKernelHearsOnlyOfChanges(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		b := n.peers["b"]
-		passedOn := func() bool {
-			s.peers = []dpr.Peer{{Name: "untouched"}}
-			require.NoError(t, n.followPeers([]loadinfo.Member{b}))
-			return len(s.peers) == 0 || s.peers[0].Name != "untouched"
-		}
-		b.Boot++
-		require.False(t, passedOn())
-		b.Dialled = ips("192.0.2.2", "203.0.113.2")
-		require.True(t, passedOn())
-		require.Contains(t, s.logged(), "203.0.113.2: it is not on a network")
-		require.Empty(t, s.aborted)
-		b.Node = addrPorts("192.0.2.3:6080")[0]
-		require.True(t, passedOn())
-		handToPeer(n, "203.0.113.1:1")
-		b.Node = addrPorts("192.0.2.3:1")[0]
-		require.True(t, passedOn())
-		require.Contains(t, s.logged(), "TunnelPort differs")
-		require.Len(t, s.sent, 2, "the client of a host that is no longer a peer is provoked")
-	})
 }
 
 func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
@@ -286,19 +199,6 @@ func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		require.ErrorIs(t, n.Drained(ctx), context.DeadlineExceeded)
-	})
-}
-
-func TestPathsAreReadAgain(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		runUntilEnd(t, n.follow)
-		for _, mtu := range []int{1400, 1300} {
-			n.wiring.Lock()
-			s.mtu = mtu
-			n.wiring.Unlock()
-			<-time.After(2 * pathsEvery)
-			require.Equal(t, mtu-gue.Overhead(false), n.Status().MTU["b"])
-		}
 	})
 }
 
@@ -322,32 +222,16 @@ type countingKernel struct {
 
 func (k countingKernel) Sockets(string) tracking.Sockets { return k.sockets }
 
-func TestRefreshFollowsTheBoard(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.sockets["web"].Live.Store(7)
-		n.setState(loadinfo.Joining, loadinfo.Up)
-		n.refresh(<-time.After(n.cfg.Period))
-		n.missPeers()
-		require.Regexp(t, `^.*host-joined.*\n$`, s.logged())
-		report, _ := n.board.Report(time.Now())
-		require.EqualValues(t, 7, report.Services[0].Conns)
-		require.Equal(t, loadinfo.Up, report.State)
-		require.True(t, tracking.Of(n.engine).Enter(&flowsTo(tracking.Of(n.engine).PeerID("b"), "192.0.2.2")[0], time.Now()), "the engine knows the peer's address")
-		n.refresh(<-time.After(48 * time.Hour))
-		require.Empty(t, s.peers, "the silent peer is forgotten")
-	})
-}
-
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		cfg, b, at := n.cfg, n.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
+		cfg, b, at := n.cfg, n.wiring.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
 		tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Dialled}}
 			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Dialled: b.Dialled, Services: services}, time.Now()))
-			n.refresh(time.Now())
+			n.Refresh()
 			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
 			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
 			n.engine.Process(pkts, time.Now())
@@ -376,6 +260,7 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 		first := n.current.Load()
 		n.host.Tunnel = keylessTunnel{}
 		require.ErrorIs(t, n.equip(first), errors.ErrUnsupported)
+		n.host.Tunnel = stubTunnel{}
 		first.Weight = new(-1)
 		require.ErrorContains(t, n.equip(first), "Weight")
 		first.Services[0].Name = "unknown"
@@ -401,7 +286,7 @@ func TestAllEndedFlowsAreSettled(t *testing.T) {
 			*answer.(*[]tracking.Life) = slices.Repeat([]tracking.Life{tracking.Gone}, len(q.(question)))
 			return nil
 		}
-		n.confirmer.settle(t.Context(), n.peers["b"])
+		n.confirmer.settle(t.Context(), n.wiring.peers["b"])
 		require.Equal(t, 2*maxQuestions+1, n.engine.Stats().Flows[dpr.Closed])
 	})
 }
@@ -411,9 +296,9 @@ func TestAnswerOfAnUnknownPeerWaits(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")
 		flows := []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Established}, at[:1]}}
-		require.False(t, n.failover.recaller.enter("c", flows, ips("192.0.2.1")))
+		require.False(t, n.installFlows("c", flows, ips("192.0.2.1")))
 		require.Empty(t, slices.Collect(n.engine.Flows(time.Now())))
-		require.True(t, n.failover.recaller.enter("b", flows, ips("192.0.2.1")))
+		require.True(t, n.installFlows("b", flows, ips("192.0.2.1")))
 		require.Len(t, slices.Collect(n.engine.Flows(time.Now())), 1)
 	})
 }

@@ -79,7 +79,9 @@ func (m *Machine) stepTakeover(p *peer, in *Input) {
 	case Inherited:
 		m.request(p, ProbeAddrs, t.Addrs)
 	case Syncing: // the responses may also say that the owner has left
-		if !in.Joining && !m.anyPeer(func(o *peer) bool { return o.state == Alive && o.sync.failing.IsZero() && o.sync.done.Before(t.Since) }) {
+		m.wakeAt(t.Since.Add(time.Millisecond))
+		captured := m.now.After(t.Since) // or the driver would have yielded the addresses
+		if captured && !in.Joining && !m.anyPeer(func(o *peer) bool { return o.state == Alive && o.sync.failing.IsZero() && o.sync.done.Before(t.Since) }) {
 			t.Phase = Active
 		}
 	case Active:

@@ -14,14 +14,18 @@ import (
 
 // A State is all that a node wants of its datapath. Nobody changes what its fields refer to, so a
 // datapath may keep them, and compare them with the next.
+//
+// What an earlier process has left stays in effect until the first Apply. Whatever a State does not name is
+// removed. Only a datapath that keeps no Note lets inherited flows wait a while for their peers to be named,
+// since the node cannot know these at first.
 type State struct {
 	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this
-	// host's own, and those of missing peers that it has taken over.
+	// host's own, and those of missing peers that it has taken over, which Peers must have, too.
 	Services []dpr.Service
 	// Peers are the hosts that flows go to, and from whose addresses this host answers. They include dead
 	// hosts whose addresses somebody has taken over, with ID 0, and hosts without a router, with Servers.
-	// Flows to a peer that is left out end. Peers that an earlier process has left stay until they
-	// have been named once.
+	// Flows to a peer that is left out end. One whose Way is Unreached keeps its way and MTU, also
+	// those of an earlier process.
 	Peers []dpr.Peer
 	// Keys are the tunnel's keys. The first is one of the previous State's.
 	Keys []gue.Key
@@ -30,8 +34,7 @@ type State struct {
 	// Holds say until when packets of unknown connections to addresses of the Services are dropped. The
 	// kernel would reset these connections. Instead the sender retransmits, and by then the serving
 	// host may be known. While any address is held, unknown flows that peers redirect here wait, too.
-	// A time in the past, such as the zero Time, ends a hold. A hold that an earlier process has left
-	// stays until its address is named.
+	// An address that is left out, or whose time has passed, is not held.
 	Holds map[netip.Addr]time.Time
 	// Note is what the node wants its successor to know; see Datapath.InheritedNote. It means nothing to
 	// the datapath. It may be up to about a megabyte long, and should change rarely.

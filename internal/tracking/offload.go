@@ -26,8 +26,8 @@ type Offload interface {
 	// there is one.
 	Find(f *Carried) bool
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
-	// seen or not, and one that stays is seen once. After a start, it leaves out flows of
-	// hosts that have not been heard from yet.
+	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
+	// engine until their hosts are known to this one.
 	Flows() iter.Seq[Carried]
 	// Forget stops carrying a flow, unless a new one has begun on its ports.
 	Forget(f *Carried)

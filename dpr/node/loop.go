@@ -1,0 +1,259 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// One loop drives the node. In each round it observes the board and the host, steps the machine of package
+// cluster, makes the host match the machine's output, and starts the requests that the output lists. Their
+// results are events for a later round, so a round waits for no peer.
+
+const (
+	// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the
+	// first; the second allows for a lost report.
+	joinPeriods = 2
+	// deadPeriods is how many report periods without a sign of life make a host dead, which ends its
+	// connections. That is 27 s by default, so that clients have their resets within 30 s.
+	deadPeriods = 54
+	// patiencePeriods is how many report periods packets are held for a peer that reports but does not sync.
+	patiencePeriods = 20
+	// minRest is the minimum time between two rounds. In a large cluster something changes all the time.
+	minRest = 10 * time.Millisecond
+)
+
+// patience is patiencePeriods as a time. However short the period is, it leaves room for several syncs.
+func (c *Config) patience() time.Duration { return max(patiencePeriods*c.Period, 5*syncLimit) }
+
+// newMachine returns the machine that decides about this node's peers.
+func (n *Node) newMachine() *cluster.Machine {
+	return cluster.New(cluster.Config{
+		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
+		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, Patience: n.cfg.patience(),
+		TakeoverLimit: n.cfg.TakeoverLimit, NoTakeover: n.cfg.NoTakeover || !n.host.canHold(),
+		SameLink: n.shareLink, Admits: func(node netip.AddrPort) bool { return n.current.Load().admits(node.Addr()) },
+	})
+}
+
+// A loop is what only the goroutine of runLoop uses.
+type loop struct {
+	*Node
+	ctx   context.Context
+	calls sync.WaitGroup
+	mover *mover
+
+	started   time.Time
+	handled   *cluster.Output // the last output whose effects were carried out
+	logged    *cluster.Output // the last one whose changes were logged
+	attracted []netip.Addr    // the addresses of other hosts that should come here
+	checked   time.Time       // when this host's addresses, table and paths were last looked at
+	// outdated says that the pickers lack some news. They are not rebuilt before chooseAt.
+	outdated bool
+	chooseAt time.Time
+}
+
+// runLoop makes rounds until ctx is done.
+func (n *Node) runLoop(ctx context.Context) error {
+	l := &loop{Node: n, ctx: ctx, mover: newMover(&n.cfg), started: time.Now(), handled: new(cluster.Output), logged: new(cluster.Output)}
+	changes, cancel := n.board.Subscribe()
+	defer cancel()
+	expected := time.After(expectedWithin)
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for ctx.Err() == nil {
+		earliest, latest := l.makeRound()
+		pause(ctx, time.Until(earliest))
+		timer.Reset(time.Until(latest))
+		select {
+		case <-ctx.Done():
+		case <-timer.C:
+		case <-n.wake:
+		case <-changes:
+			l.outdated = true
+		case <-n.prober.changed:
+			l.outdated, l.checked = true, time.Time{}
+		case <-expected:
+			n.missPeers()
+		}
+	}
+	l.calls.Wait()
+	l.mover.running.Wait()
+	if err := n.host.Network.Answer(nil); err != nil {
+		return fmt.Errorf("node: addresses of missing hosts: %w", err)
+	}
+	return nil
+}
+
+// makeRound makes one round, and returns when the next one may begin and when it must.
+func (l *loop) makeRound() (earliest, latest time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := time.Now()
+	every := min(l.cfg.Period, pathsEvery)
+	if now.Sub(l.checked) >= every*9/10 {
+		l.checked = now
+		l.checkHost(now)
+	}
+	joinAt := l.started.Add(joinPeriods * l.cfg.Period)
+	if !now.Before(joinAt) && l.State() == loadinfo.Joining {
+		l.setState(loadinfo.Up)
+	}
+	queries := byPeer(tracking.Of(l.engine).Questions(nil))
+	out := l.step(l.receiveEvents(), queries)
+	if err := l.wire(l.current.Load()); err != nil && l.faults.New(err.Error(), now) {
+		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
+	}
+	l.carryOut(out)
+	l.startRequests(queries)
+	l.provoker.repeat(now)
+	earliest = l.restAfter(now, l.cfg.Period/4)
+	latest = slices.MinFunc([]time.Time{out.Next, now.Add(cadence.Wait(now, min(every, cadence.Period)))}, time.Time.Compare)
+	for _, due := range []time.Time{l.refreshPickers(), joinAt} {
+		if due.After(now) && due.Before(latest) {
+			latest = due
+		}
+	}
+	return earliest, latest
+}
+
+// checkHost notices what gives no sign when it changes.
+func (l *loop) checkHost(now time.Time) {
+	l.dropUnused()
+	l.trust.expire(now)
+	l.board.Tick(now)
+	l.checkOffer()
+	l.wiring.measured, l.outdated = false, true
+}
+
+// restAfter returns when work that began at a time may be done again. The pause is nine times as long as the
+// work, so that it takes at most a tenth of the time, but no longer than most.
+func (n *Node) restAfter(began time.Time, most time.Duration) time.Time {
+	took := time.Since(began)
+	return began.Add(max(minRest, took+min(9*took, most)))
+}
+
+// refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns when it
+// will not be.
+func (l *loop) refreshPickers() (due time.Time) {
+	now := time.Now()
+	switch {
+	case l.wiring.replaced: // a picker must not name a peer that is gone
+	case !l.outdated:
+		return time.Time{}
+	case now.Before(l.chooseAt):
+		return l.chooseAt
+	}
+	l.choose(now)
+	l.refreshed.Store(new(time.Now()))
+	l.outdated, l.wiring.replaced, l.chooseAt = false, false, l.restAfter(now, 2*l.cfg.Period)
+	return time.Time{}
+}
+
+// post hands an event to the loop, and fails only if ctx is done first.
+func (n *Node) post(ctx context.Context, e cluster.Event) error {
+	select {
+	case n.events <- e:
+		signal(n.wake)
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// postClaim hands the loop a report that needs verifying, if there is room. It never blocks.
+func (n *Node) postClaim(r loadinfo.Report, at time.Time) (room bool) {
+	if len(n.view.Load().cluster.Verifying) >= cluster.MaxClaims {
+		return false
+	}
+	select {
+	case n.claims <- cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &r, Sent: at}}:
+		signal(n.wake)
+		return true
+	default:
+		return false
+	}
+}
+
+// receiveEvents returns the events that are waiting. It puts verified hosts on the board, so that the machine
+// learns of both in one step.
+func (n *Node) receiveEvents() (events []cluster.Event) {
+	for _, queue := range []chan cluster.Event{n.events, n.claims} {
+		for range len(queue) {
+			e := <-queue
+			if e.Kind == cluster.Verify && e.OK {
+				_ = n.board.ReceiveProven(*e.Report, e.Sent) // any error recurs with the next report
+			}
+			events = append(events, e)
+		}
+	}
+	return events
+}
+
+// step steps the machine, and publishes its output. The caller holds mu.
+func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output {
+	now, v := time.Now(), n.view.Load()
+	in := cluster.Input{
+		Now: now, Members: n.board.Members(now), Events: events, Joining: v.state == loadinfo.Joining,
+		Own: n.current.Load().dialled(), Lost: v.own.lost, Yielded: slices.Concat(n.host.Network.Yielded(), n.wiring.refused),
+	}
+	for i := range in.Members {
+		m := &in.Members[i]
+		if len(queries) > 0 && len(queries[tracking.Of(n.engine).PeerID(m.ID)]) > 0 {
+			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
+		}
+		if !m.Local && m.State < loadinfo.Stale && n.board.Lacks(m.ID) {
+			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
+		}
+	}
+	out := n.machine.Step(in)
+	n.publish(func(v *view) { v.cluster = out })
+	n.unsent = append(n.unsent, out.Requests...)
+	if out.Save && n.host.pinned {
+		n.wiring.note = n.encodeNote(out)
+	}
+	return out
+}
+
+// carryOut does what follows from the difference between an output and the one before.
+func (l *loop) carryOut(out *cluster.Output) {
+	before := l.handled
+	l.handled = out
+	l.attract(before, out)
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		was := before.Peer(p.ID)
+		if was == nil {
+			continue
+		}
+		if was.Boot != p.Boot {
+			l.calls.Go(func() { l.resetForgotten(l.ctx, *p.Member) })
+		}
+		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
+			l.channel.Renew()
+		}
+	}
+	if l.State() != loadinfo.Joining { // until then it may not have heard from all hosts
+		l.cfg.logChanges(l.logged, out)
+		l.logged = out
+	}
+}
+
+// pause waits for d, or until ctx is done.
+func pause(ctx context.Context, d time.Duration) {
+	if d <= 0 {
+		return
+	}
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}

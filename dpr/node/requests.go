@@ -1,0 +1,162 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/netip"
+	"syscall"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+const (
+	// syncLimit is how long one sync may take. Ten thousand connections take a tenth of a second.
+	syncLimit = 2 * time.Second
+	// verifyEvery is the retry interval for a host that does not confirm its report. It may not have heard of
+	// this one yet.
+	verifyEvery = 100 * time.Millisecond
+)
+
+// startRequests starts the I/O that the machine has asked for. Each result becomes an event.
+func (l *loop) startRequests(queries flowsByPeer) {
+	out := l.view.Load().cluster
+	for _, r := range l.unsent {
+		host := loadinfo.Member{ID: r.Peer, Node: r.Node}
+		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
+			host = *p.Member
+		}
+		flows := queries[tracking.Of(l.engine).PeerID(r.Peer)]
+		l.calls.Go(func() { _ = l.post(l.ctx, l.perform(l.ctx, r, &host, flows)) }) // it fails when the loop has ended
+	}
+	l.unsent = nil
+}
+
+// perform makes a request, and returns its result.
+func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []tracking.Question) cluster.Event {
+	e := cluster.Event{Request: r}
+	switch r.Kind {
+	case cluster.Ping:
+		e.OK, e.Refused = n.ping(ctx, r.Node)
+	case cluster.PingGateway:
+		e.OK = !n.host.Network.Alone(ctx)
+	case cluster.ProbeAddrs:
+		host.Dialled = r.Addrs
+		e.Vacant, e.OK = n.probeAddrs(ctx, *host)
+	case cluster.Sync:
+		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs)
+	case cluster.QueryFlows:
+		_, e.OK = n.confirmer.confirmWith(ctx, host, flows)
+	case cluster.FetchHoldings:
+		e.OK = n.fetchHoldings(ctx, host)
+	case cluster.Verify:
+		pinned, err := n.verify(ctx, host, r.Report.Boot)
+		e.OK, e.Refused, e.Pinned = err == nil, errors.Is(err, errFormerLife), pinned
+		if err != nil && ctx.Err() == nil {
+			n.logUnverified(host, err)
+		}
+	}
+	return e
+}
+
+// ping connects to a host's control channel. It needs a new connection: on an existing one, it takes minutes
+// to tell a hung router from a dead host.
+func (n *Node) ping(ctx context.Context, node netip.AddrPort) (responded, refused bool) {
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2)
+	defer cancel()
+	conn, err := n.host.Dial(ctx, node)
+	if err == nil {
+		conn.Close()
+	}
+	refused = errors.Is(err, syscall.ECONNREFUSED)
+	return err == nil || refused, refused
+}
+
+var errFormerLife = errors.New("the report is from a different run of that host's router")
+
+// verify asks a host whether its router is the one that started at boot. If it is not, or does not respond,
+// the call lasts until its timeout, which limits how often a false report is checked.
+func (n *Node) verify(ctx context.Context, host *loadinfo.Member, boot uint64) (pinned bool, why error) {
+	ctx, cancel := context.WithTimeout(ctx, joinPeriods*n.cfg.Period)
+	defer cancel()
+	for ctx.Err() == nil {
+		var now life
+		switch err := n.ask(ctx, host, askLife, nil, &now); {
+		case err == nil && now.Boot == boot:
+			return now.Pinned, nil
+		case err == nil:
+			why = errFormerLife
+			<-ctx.Done()
+		default:
+			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
+			pause(ctx, verifyEvery)
+		}
+	}
+	return false, cmp.Or(why, ctx.Err())
+}
+
+// logUnverified warns of a report that was not confirmed, at most once a minute.
+func (n *Node) logUnverified(host *loadinfo.Member, why error) {
+	now, last := time.Now(), n.warned.Load()
+	if last != nil && now.Sub(*last) < time.Minute || !n.warned.CompareAndSwap(last, &now) {
+		return
+	}
+	if other := n.board.At(host.Node); other != "" && other != host.ID {
+		n.cfg.Logger.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, host.ID}, "node", host.Node)
+		return
+	}
+	n.cfg.Logger.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
+		"host", host.ID, "node", host.Node, "err", why)
+}
+
+// fetchHoldings fetches the list of objects that a host's report refers to.
+func (n *Node) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, syncLimit)
+	defer cancel()
+	var holds loadinfo.Holdings
+	if n.ask(ctx, host, askHolds, struct{}{}, &holds) != nil {
+		return false
+	}
+	n.board.SetHoldings(host.ID, holds)
+	return true
+}
+
+// syncWith exchanges records with a peer, and gives the engine the flows that it serves at the addresses.
+func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, dialled []netip.Addr) (records []cluster.Record, ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, syncLimit)
+	defer cancel()
+	var response syncResponse
+	if n.ask(ctx, host, askSync, syncRequest{dialled, n.view.Load().cluster.Hearsay(time.Now())}, &response) != nil {
+		return nil, false
+	}
+	return limitRecords(response.Records), len(response.Flows) == 0 || n.installFlows(host.ID, response.Flows, dialled)
+}
+
+// limitRecords bounds the work that a peer can cause.
+func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len(list), maxPeers)] }
+
+// installFlows gives the engine the flows that a peer serves, but only those at the addresses that the peer
+// was asked about. It fails if the engine does not know the peer.
+func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Addr) bool {
+	n.mu.Lock() // so that the kernel knows each peer that the engine knows
+	defer n.mu.Unlock()
+	peer, now := tracking.Of(n.engine).PeerID(host), time.Now()
+	if peer == 0 { // which would mean that this host serves them
+		return false
+	}
+	for _, f := range flows {
+		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
+		if !open || !subnet.Covered(dialled, f.Dialled.Addr()) {
+			continue
+		}
+		for _, client := range f.Clients {
+			tracking.Of(n.engine).Enter(&tracking.Carried{Proto: f.Proto, Client: client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
+		}
+	}
+	return true
+}

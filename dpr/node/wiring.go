@@ -1,0 +1,187 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// The engine, the datapath and the tunnel get their whole state from one function, wire. It computes that from
+// the configuration and the machine's latest output, so nothing stays behind that neither of them names.
+
+// wiring holds what wire has computed and applied. Its slices and maps are replaced, never changed.
+type wiring struct {
+	// What the peers were last computed from.
+	setup *setup
+	own   *ownAddrs
+	said  map[string]loadinfo.Member // the peers as they describe themselves
+
+	peers    map[string]loadinfo.Member // said, filtered by believe
+	measured bool                       // the view's ways are up to date
+	list     []dpr.Peer                 // as the engine has them
+	listed   bool                       // list is up to date
+	replaced bool                       // list has changed since the pickers were built
+	note     []byte                     // for the next router
+
+	applied datapath.State
+	failed  bool         // the datapath may have parts of another state
+	refused []netip.Addr // addresses of other hosts that could not be captured
+}
+
+// wire makes all parts match a setup and the machine's output. It costs little if nothing has changed. After an
+// error the services stay as they were, and the next call tries again. The caller holds mu.
+func (n *Node) wire(s *setup) error {
+	w, out := &n.wiring, n.view.Load().cluster
+	services := withTakeovers(s.endpoints(), out)
+	w.refused = nil
+	if reflect.DeepEqual(services, w.applied.Services) {
+		return n.applyState(s, services, out)
+	}
+	err := n.engine.SetServices(services)
+	if err == nil {
+		if err = n.applyState(s, services, out); !w.failed {
+			return err
+		}
+		err = errors.Join(err, n.engine.SetServices(w.applied.Services))
+	}
+	// A takeover must not attract packets that are not captured, nor block other changes.
+	captured := datapath.Dialled(w.applied.Services)
+	w.refused = slices.DeleteFunc(datapath.Dialled(services), func(a netip.Addr) bool { return slices.Contains(captured, a) })
+	return fmt.Errorf("node: Services: %w", err)
+}
+
+// applyState does the rest of wire, once the engine has the services.
+func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output) error {
+	w := &n.wiring
+	doomed, err := n.wirePeers(s, out)
+	defer n.provoker.provoke(doomed)
+	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Note: w.note}
+	var released []netip.Addr
+	next.Holds, released = n.listHolds(s, out)
+	if !w.failed && reflect.DeepEqual(next, w.applied) {
+		return err
+	}
+	applyErr := n.host.Datapath.Apply(next)
+	w.failed = applyErr != nil
+	if w.failed {
+		return errors.Join(err, applyErr)
+	}
+	w.applied = next
+	if len(released) > 0 { // the next retransmission of these clients may be half a minute away
+		n.provoker.provoke(n.host.Datapath.Held(released))
+	}
+	return err
+}
+
+// withTakeovers adds the addresses that this host has taken over to the services that their owners offer there.
+func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		for _, a := range p.Takeover.Addrs {
+			for j := range services {
+				s := &services[j]
+				if offer := reportOf(p.Member, s.Name); offer != nil && !s.Removed && slices.Contains(offer.Frontends, a) && !slices.Contains(s.Addrs, a) {
+					s.Addrs = append(s.Addrs, a)
+				}
+			}
+		}
+	}
+	return services
+}
+
+// listHolds returns until when each address is held, and those whose hold ends now. Holds are renewed once in a
+// period, and end by themselves if this process does.
+func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
+	holds = make(map[netip.Addr]time.Time)
+	add := func(addrs []netip.Addr, d time.Duration) {
+		for _, a := range addrs {
+			until, held := n.wiring.applied.Holds[a], slices.Contains(out.Hold, a)
+			switch {
+			case !held && !until.IsZero():
+				until, released = time.Time{}, append(released, a)
+			case held && until.Sub(out.Now) < d-n.cfg.Period:
+				until = out.Now.Add(d)
+			}
+			holds[a] = until
+		}
+	}
+	add(s.dialled(), n.cfg.patience())
+	for i := range out.Peers {
+		add(out.Peers[i].Takeover.Addrs, max(deadPeriods*n.cfg.Period, n.cfg.patience()))
+	}
+	return holds, released
+}
+
+// wirePeers gives the engine and the tunnel the peers and the ways to them, if these have changed. It returns
+// the connections that have lost their serving host by that.
+func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed [][2]netip.AddrPort, err error) {
+	w, v := &n.wiring, n.view.Load()
+	if said := listPeers(out); s != w.setup || v.own != w.own || !maps.EqualFunc(w.said, said, sameWiring) {
+		peers, err := s.believe(n.host.Network, said)
+		if err != nil {
+			return nil, err
+		}
+		doomed = n.doomed(peers)
+		n.abandon(s, peers, said)
+		w.setup, w.own, w.said, w.peers, w.measured, w.listed = s, v.own, said, peers, false, false
+	}
+	ways := v.ways
+	if !w.measured {
+		ways, w.measured = n.measure(s, w.peers), true
+	}
+	if w.listed && maps.Equal(ways, v.ways) {
+		return doomed, nil
+	}
+	n.publish(func(v *view) { v.ways = ways })
+	list, routers := n.describePeers(s, w.peers, ways)
+	w.listed = false
+	if err := n.engine.SetPeers(list); err != nil {
+		return doomed, err
+	}
+	w.list, w.replaced = list, true
+	signal(n.prober.peers)
+	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
+		return doomed, fmt.Errorf("tunnels to peers: %w", err)
+	}
+	w.listed = true
+	return doomed, nil
+}
+
+// listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are
+// taken over, because the connections that were dialled there go on. Its State is then Down, that of all others
+// is Up.
+func listPeers(out *cluster.Output) map[string]loadinfo.Member {
+	peers := make(map[string]loadinfo.Member, len(out.Peers))
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		m := *p.Member
+		switch {
+		case p.State < cluster.Dead:
+			m.State = loadinfo.Up
+		case p.Covered:
+			m.State = loadinfo.Down
+		default:
+			continue
+		}
+		peers[m.ID] = m
+	}
+	return peers
+}
+
+// sameWiring reports whether the parts need no update when a peer changes from a to b. A restart needs
+// none: if only the router restarted, the flows continue; if the host rebooted, its kernel resets them.
+func sameWiring(a, b loadinfo.Member) bool {
+	sameOffer := func(x, y loadinfo.ServiceReport) bool {
+		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
+	}
+	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Dialled, b.Dialled) && slices.EqualFunc(a.Services, b.Services, sameOffer)
+}
