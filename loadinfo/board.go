@@ -40,9 +40,6 @@ type BoardConfig struct {
 	// The board calls it once and keeps the counter until it forgets the host. The board is
 	// locked during the call, so Live must not call it.
 	Live func(host, service string) lb.Gauge
-	// Alive reports whether a host that sends no reports is nevertheless running, and so
-	// must not be forgotten. It may be nil, and must not call the board.
-	Alive func(host string) bool
 	// Count, if not nil, brings this host's own counts up to date, if they have to be polled.
 	// Tick calls it, and so it runs before each report.
 	Count func(now time.Time)
@@ -207,7 +204,7 @@ func (b *Board) tick(now time.Time) {
 		state := b.stateAt(rec, pools, now)
 		changed = changed || state != rec.state
 		rec.state = state
-		if age(rec.heard, now) >= b.cfg.forgetAfter && !b.represented(rec) && !b.alive(rec) {
+		if age(rec.heard, now) >= b.cfg.forgetAfter {
 			old = append(old, rec.report.ID)
 		}
 	}
@@ -217,18 +214,6 @@ func (b *Board) tick(now time.Time) {
 	if changed || len(old) > 0 {
 		b.notify()
 	}
-}
-
-func (b *Board) alive(silent *record) bool {
-	return b.cfg.Alive != nil && b.cfg.Alive(silent.report.ID)
-}
-
-// represented reports whether another host answers at the addresses of a silent one. If so,
-// somebody may still need these addresses.
-func (b *Board) represented(silent *record) bool {
-	id := HashHost(silent.report.ID)
-	return slices.Contains(b.self.takeovers, id) ||
-		slices.ContainsFunc(b.order, func(rec *record) bool { return slices.Contains(rec.report.Takeovers, id) })
 }
 
 // Subscribe returns a channel that gets a value whenever the results of Snapshot or Members

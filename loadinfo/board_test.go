@@ -147,37 +147,6 @@ func TestSilence(t *testing.T) {
 	require.Equal(t, "self:up", states(b, at(2*time.Hour-1)), "forgotten")
 }
 
-// A host whose router is down for days is remembered if the host is known to be running.
-func TestSilentHostThatIsThere(t *testing.T) {
-	there := true
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, Alive: func(host string) bool { return there && host == "a" }})
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("b", 1, 1, 2, 0), at(0)))
-	require.NoError(t, b.Receive(says("c", 1, 1, 3, 0), at(24*time.Hour)))
-	b.Tick(at(24 * time.Hour))
-	require.Equal(t, "a:down c:up", states(b, at(24*time.Hour)))
-	there = false
-	b.Tick(at(25 * time.Hour))
-	require.Empty(t, states(b, at(25*time.Hour)))
-}
-
-// A host that is down for days is remembered as long as another one answers at its
-// addresses, since somebody may have to take over from that one.
-func TestRepresentedHostIsRemembered(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout})
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
-	for day := range 3 {
-		now := at(time.Duration(day) * 24 * time.Hour)
-		r := says("b", 1, uint64(day+1), 2, 0)
-		if r.Takeovers = []HostID{HashHost("a")}; day == 2 {
-			r.Takeovers = nil
-		}
-		require.NoError(t, b.Receive(r, now))
-		b.Tick(now)
-		require.Equal(t, []string{"a:up b:up", "a:down b:up", "b:up"}[day], states(b, now))
-	}
-}
-
 func TestStatesInSnapshot(t *testing.T) {
 	for _, tt := range []struct {
 		state   State
