@@ -27,6 +27,7 @@ const (
 // A detector holds the evidence about a peer since its last timely report.
 type detector struct {
 	misses     int           // pings that were lost in a row
+	pinged     time.Time     // when the last ping that has ended was sent
 	responded  time.Time     // the last response
 	responding time.Time     // the first response since it was last unreachable
 	routerless bool          // the last response said that its flows have ended with its router
@@ -46,6 +47,7 @@ func (q *quorum) holds() bool { return q.lost.IsZero() }
 
 func (m *Machine) handlePing(p *peer, e *Event) {
 	d := &p.detector
+	d.pinged = e.Sent
 	if e.OK {
 		m.noteResponse(p, e.Refused && !p.pinned)
 	} else {
@@ -123,7 +125,8 @@ func (m *Machine) weighSilence(p *peer) {
 		if m.since(m.quorum.lost) >= m.periods(pausePeriods) {
 			d.silence = 0
 		}
-	case d.silence >= m.cfg.DeadAfter && (d.misses >= maxMisses || d.routerless):
+	case d.silence-m.since(d.pinged) < m.cfg.DeadAfter: // pings from before a suspension prove nothing
+	case d.misses >= maxMisses || d.routerless:
 		d.dead, p.died, m.sync.news = true, m.now, m.now
 		p.covered = latest(p.covered, m.quorum.lastLacked) // no standby could act until then
 	}

@@ -206,7 +206,6 @@ func (w *world) applyOutput(h *host) {
 			attracted |= setOf(p.Takeover.Addrs)
 		}
 		if p.State >= cluster.Dead {
-			k.mourned |= only(peer.n)
 			w.resetFlows(h, k.known&peer.served, "their serving host is gone")
 		}
 		if p.State >= cluster.Dead && !p.Covered {

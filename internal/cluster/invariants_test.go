@@ -86,12 +86,15 @@ func (w *world) checkVerdicts(h *host, before *cluster.Output) {
 			w.failf("%s says that %s has left", h.id, p.ID)
 		case p.State == cluster.Left:
 			w.counts[expiries]++
-		case peer.longApart == never, peer.longApart < w.now-period && peer.givenUp == never:
+		case peer.longApart == never, peer.longApart < w.now-3*period && peer.givenUp == never:
 			w.failf("%s says that %s is dead, but that was not out of reach for long", h.id, p.ID)
 		case was != nil && !w.mayJudge(h, peer):
 			w.failf("%s says that %s is dead, but has no quorum", h.id, p.ID)
 		default:
 			w.counts[deaths]++
+			if was != nil && w.now-peer.lastRan > w.deadAfter*3/4 {
+				h.kernel.mourned |= only(peer.n)
+			}
 		}
 		if p.State >= cluster.Dead {
 			peer.givenUp = w.now

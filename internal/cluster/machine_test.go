@@ -205,7 +205,7 @@ func TestSlowStepsPutOffNoDeathForEver(t *testing.T) {
 	b := newBench(time.Second)
 	b.run(10)
 	b.silent = only(1)
-	for range 15 {
+	for range 20 {
 		b.step(10 * time.Second)
 	}
 	require.Equal(t, cluster.Dead, b.out.Peer("b").State)

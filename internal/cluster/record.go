@@ -120,7 +120,7 @@ func (m *Machine) mergeRecords(e *Event) {
 		}
 		p, heard := m.findPeer(r.ID), made.Add(-r.Heard)
 		switch {
-		case p != nil && (p.timely || heard.Sub(p.heard) <= cadence.LateAfter(m.periodOf(p))):
+		case p != nil && (p.timely || !m.isNews(p, heard)):
 		case m.anyPeer(func(o *peer) bool { return o != p && o.Node == r.Node }):
 			continue // the machine has another name now
 		case p != nil: // it was back while this host was cut off
@@ -139,6 +139,13 @@ func (m *Machine) mergeRecords(e *Event) {
 			p.died = latest(p.died, m.now.Add(-r.Died))
 		}
 	}
+}
+
+// isNews reports whether a report that another host has heard changes what is known of a peer. Small differences
+// do not, or the time would creep forward as hosts pass it on.
+func (m *Machine) isNews(p *peer, heard time.Time) bool {
+	isLater := func(t time.Time) bool { return !t.IsZero() && heard.Sub(t) > cadence.LateAfter(m.periodOf(p)) }
+	return isLater(p.heard) || isLater(p.retired)
 }
 
 // addRecord adds a host that this router has never heard from.

@@ -91,8 +91,8 @@ func TestTimesOfTakeoverAndDeath(t *testing.T) {
 		standby := s.standbyOf(a)
 		require.True(t, standby.router.held.has(a.n), "its own flows wait for it")
 		died := taken + s.timeUntil(time.Minute, b.holdsDead(a))
-		requireAbout(t, 27*time.Second, died)
-		require.Less(t, died+s.timeUntil(time.Minute, func() bool { return standby.router.held == 0 }), 29*time.Second)
+		require.InDelta(t, 27.25, died.Seconds(), 0.75)
+		require.Less(t, died+s.timeUntil(time.Minute, func() bool { return standby.router.held == 0 }), 30*time.Second)
 		require.Equal(t, cluster.Final, standby.router.out.Peer(a.id).Takeover.Phase)
 	}
 }
@@ -189,6 +189,19 @@ func TestSilenceDuringASuspensionProvesNothing(t *testing.T) {
 	s.pass(time.Minute)
 	b.router.frozen = false
 	require.Greater(t, s.timeUntil(time.Minute, b.holdsDead(a)), 20*time.Second)
+}
+
+func TestPingsFromBeforeASuspensionProveNothing(t *testing.T) {
+	s := newStory(t, 3)
+	a, b := s.hosts[0], s.hosts[1]
+	s.powerOff(a)
+	s.pass(26 * time.Second)
+	b.router.frozen = true
+	s.startRouter(a)
+	s.pass(time.Minute)
+	b.router.frozen = false
+	s.pass(10 * time.Second)
+	require.Zero(t, s.counts[deaths])
 }
 
 // The report that a suspended router finds in its socket is older than it seems.

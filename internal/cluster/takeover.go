@@ -61,7 +61,7 @@ const (
 
 func (m *Machine) stepTakeover(p *peer, in *Input) {
 	t := &p.takeover
-	if p.state == Alive && t.Phase == Idle {
+	if t.Phase == Idle && (p.state == Alive || p.state == Left) {
 		return
 	}
 	if t.Phase != Idle && !m.mayKeep(p, in) {

@@ -118,7 +118,7 @@ type kernel struct {
 	known    set // flows that it forwards
 	saved    *cluster.Output
 	met      set // hosts whose reports its routers have accepted
-	mourned  set // hosts that they have held for dead since their last report
+	mourned  set // hosts that they have declared dead, and that had indeed not reported to anybody
 	told     set // hosts of which they were told that they have left
 }
 
