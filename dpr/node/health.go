@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -29,19 +30,34 @@ type monitor struct {
 	log     *slog.Logger
 	changed chan struct{} // tells run to reread the configuration
 
-	mu      sync.Mutex      // taken after Node.mu
-	healthy map[string]bool // by service
-	closed  map[string]bool // the services for which a Member has no socket
+	// Anybody may read results. Only the holder of mu, which is the node's, replaces them.
+	results atomic.Pointer[healthResults]
+	mu      *sync.Mutex
+}
+
+// healthResults are what the checks have found. They are immutable.
+type healthResults struct {
+	unhealthy map[string]bool // by service
+	closed    map[string]bool // the services for which a Member has no socket
 	// answering holds when each endpoint of a plain server began to answer; see also failed.
 	answering map[string]time.Time
 }
 
 func newMonitor(n *Node) *monitor {
-	return &monitor{
+	m := &monitor{
 		kernel: n.host.Network, engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
-		changed: make(chan struct{}, 1),
-		healthy: make(map[string]bool), closed: make(map[string]bool), answering: make(map[string]time.Time),
+		changed: make(chan struct{}, 1), mu: &n.mu,
 	}
+	m.results.Store(&healthResults{map[string]bool{}, map[string]bool{}, map[string]time.Time{}})
+	return m
+}
+
+// publish replaces the results with an edited copy. The caller holds mu.
+func (m *monitor) publish(edit func(*healthResults)) {
+	was := m.results.Load()
+	next := &healthResults{maps.Clone(was.unhealthy), maps.Clone(was.closed), maps.Clone(was.answering)}
+	edit(next)
+	m.results.Store(next)
 }
 
 // run keeps connections away from unhealthy servers. It checks plain servers, and this host's
@@ -129,58 +145,29 @@ func (m *monitor) listening(s *Service) error {
 func (m *monitor) heardOfOwn(service string, well bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.closed[service] {
-		return // from a check that was under way
+	if m.isClosed(service) || m.isHealthy(service) == well { // a check may have been under way when it closed
+		return
 	}
-	changed := m.healthyLocked(service) != well
-	m.healthy[service] = well
-	if changed {
-		m.board.SetHealthy(service, well)
-	}
+	m.publish(func(r *healthResults) { r.unhealthy[service] = !well })
+	m.board.SetHealthy(service, well)
 }
 
 // setClosed records whether a service lacks a socket, and reports whether that is news. A closed service is
-// unhealthy without a check. One that opens is healthy until it is checked.
+// unhealthy without a check. One that opens is healthy until it is checked. The caller holds mu.
 func (m *monitor) setClosed(service string, closed bool) (changed bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.closed[service] == closed {
+	if m.isClosed(service) == closed {
 		return false
 	}
-	m.closed[service], m.healthy[service] = closed, !closed
+	m.publish(func(r *healthResults) { r.closed[service], r.unhealthy[service] = closed, closed })
 	m.board.SetHealthy(service, !closed)
 	signal(m.changed)
 	return true
 }
 
-func (m *monitor) isClosed(service string) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.closed[service]
-}
-
-// setSelf puts this host on the board, with the health of its servers. The lock keeps it from
-// overwriting a newer result.
-func (m *monitor) setSelf(self loadinfo.Self) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	for i := range self.Services {
-		self.Services[i].Unhealthy = !m.healthyLocked(self.Services[i].Name)
-	}
-	return m.board.SetSelf(self)
-}
+func (m *monitor) isClosed(service string) bool { return m.results.Load().closed[service] }
 
 // isHealthy reports whether this host's server passes its check, or has not been checked yet.
-func (m *monitor) isHealthy(service string) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.healthyLocked(service)
-}
-
-func (m *monitor) healthyLocked(service string) bool {
-	healthy, known := m.healthy[service]
-	return healthy || !known
-}
+func (m *monitor) isHealthy(service string) bool { return !m.results.Load().unhealthy[service] }
 
 // serverCheck returns the name of an endpoint's health check. The name appears in the log.
 func serverCheck(id, service string, at netip.AddrPort) string {
@@ -204,7 +191,7 @@ func (s *Server) checks(services []Service) (list []health.Target) {
 	return list
 }
 
-// failed marks an endpoint in monitor.answering that has failed its check. The zero time marks one that has
+// failed marks an endpoint in healthResults.answering that has failed its check. The zero time marks one that has
 // not been checked yet.
 var failed = time.Unix(0, 0)
 
@@ -212,26 +199,24 @@ var failed = time.Unix(0, 0)
 func (m *monitor) heardOf(check string, answers bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.answering[check] = failed
+	since := failed
 	if answers {
-		m.answering[check] = time.Now()
+		since = time.Now()
 	}
+	m.publish(func(r *healthResults) { r.answering[check] = since })
 }
 
 // forgetChecks forgets the endpoints that are no longer checked.
 func (m *monitor) forgetChecks(checked []health.Target) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for name := range m.answering {
-		if !slices.ContainsFunc(checked, func(s health.Target) bool { return s.Name == name }) {
-			delete(m.answering, name)
+	m.publish(func(r *healthResults) {
+		kept := make(map[string]time.Time, len(checked))
+		for _, s := range checked {
+			kept[s.Name] = r.answering[s.Name]
 		}
-	}
-	for _, s := range checked {
-		if _, known := m.answering[s.Name]; !known {
-			m.answering[s.Name] = time.Time{}
-		}
-	}
+		r.answering = kept
+	})
 }
 
 // failing returns the hosts whose server for a UDP service is known to have failed, from reports or
@@ -259,20 +244,16 @@ func (m *monitor) failing(reported []lb.Host, snap *lb.Snapshot, service string)
 
 // hasFailed reports whether an endpoint of a plain server has failed its check.
 func (m *monitor) hasFailed(s *Server, service string) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	return slices.ContainsFunc(s.Services[service], func(at netip.AddrPort) bool {
-		return m.answering[serverCheck(s.ID, service, at)].Equal(failed)
+		return m.results.Load().answering[serverCheck(s.ID, service, at)].Equal(failed)
 	})
 }
 
 // answersSince returns when all endpoints of the server for the service began to
 // answer, as far as is known; ok is false if one does not.
 func (m *monitor) answersSince(s *Server, service string) (since time.Time, ok bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	for _, at := range s.Services[service] {
-		from, checked := m.answering[serverCheck(s.ID, service, at)]
+		from, checked := m.results.Load().answering[serverCheck(s.ID, service, at)]
 		if checked && (from.IsZero() || from.Equal(failed)) {
 			return since, false
 		}

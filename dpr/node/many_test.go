@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -29,7 +28,7 @@ func TestManyPeers(t *testing.T) {
 		ID: "a", Addr: netip.MustParseAddr("198.18.0.1"), Services: []Service{{Name: "web", Port: 80}},
 		Report: []netip.AddrPort{caller}, Logger: slog.New(slog.DiscardHandler),
 	}, Host{
-		system: systemOf(datapathtest.Idle{}), Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: new(gue.Uplink), Reports: new(net.UDPConn),
+		system: systemOf(datapathtest.Idle{}), Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
 	require.NoError(t, err)

@@ -150,6 +150,7 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 	for _, change := range []func(){func() { x.tries[1].ok = true }, func() { x.tries[0].ok = true }, func() { x.lossy = true }, func() { x.lossy = false }} {
 		change()
 		p.judge(x, func(*path) {})
+		p.publish()
 		require.Len(t, p.changed, 1, "the node hears of a new way, and of a new state")
 		<-p.changed
 	}

@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -99,17 +99,20 @@ type try struct {
 
 // A prober tests the paths to the peers. It sends a SYN from a made-up client, expects a SYN-ACK from
 // the dialled address, and then resets the connection. Servers never see it.
+//
+// One goroutine owns it. Others call only the methods that read results.
 type prober struct {
 	on      bool
 	untried dpr.Way       // the way that is assumed to work if probing is off
 	changed chan struct{} // signalled when a path has changed
 	peers   chan struct{} // signalled when peers have come or gone
+	// results is what publish has last found, by peer. It is replaced, never changed.
+	results atomic.Pointer[map[string][]result]
 
-	mu    sync.Mutex
-	paths map[pathKey]*path
-	of    map[string][]*path // the same, by peer
-	bySeq map[uint32]*path
-	round time.Time // when all paths are probed next
+	paths    map[pathKey]*path
+	outdated bool // results lacks some news
+	bySeq    map[uint32]*path
+	round    time.Time // when all paths are probed next
 }
 
 // ways lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
@@ -126,10 +129,37 @@ func newProber(carries, check bool) *prober {
 	if carries {
 		untried = dpr.ByLink
 	}
-	return &prober{
+	p := &prober{
 		on: carries && check, untried: untried, changed: make(chan struct{}, 1), peers: make(chan struct{}, 1),
 		paths: make(map[pathKey]*path), bySeq: make(map[uint32]*path),
 	}
+	p.results.Store(new(map[string][]result))
+	return p
+}
+
+// A result is what others may know about a path.
+type result struct {
+	Path
+	mtu     int  // of Way, including tunnel headers
+	settled bool // it is not just untried
+}
+
+// publish shows the news to other goroutines.
+func (p *prober) publish() {
+	if !p.outdated {
+		return
+	}
+	results := make(map[string][]result)
+	for key, x := range p.paths {
+		r := result{Path{key.service, key.dialled, x.why == "", dpr.Unreached, x.why}, dpr.MaxPacket, x.settled}
+		if t := x.best(); t != nil {
+			r.Way, r.mtu = t.way, t.mtu
+		}
+		results[key.peer] = append(results[key.peer], r)
+	}
+	p.outdated = false
+	p.results.Store(&results)
+	signal(p.changed)
 }
 
 // A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
@@ -141,14 +171,12 @@ type probe struct {
 
 // follow adds the new paths in the list, and forgets those that are not in it.
 func (p *prober) follow(list []path) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	keep := make(map[pathKey]bool, len(list))
 	for _, x := range list {
 		keep[x.key] = true
 		if have := p.paths[x.key]; have != nil {
 			if have.away && !x.away && have.best() == nil {
-				have.settled, have.sent = false, 0 // treat it as new
+				have.settled, have.sent, p.outdated = false, 0, true // treat it as new
 			}
 			have.peer, have.from, have.lenient, have.away = x.peer, x.from, x.lenient, x.away
 			continue
@@ -167,19 +195,16 @@ func (p *prober) follow(list []path) {
 			}
 			x.tries[i].seq, p.bySeq[seq] = seq, &x
 		}
-		p.paths[x.key] = &x
+		p.paths[x.key], p.outdated = &x, true
 	}
 	for key, x := range p.paths {
 		if !keep[key] {
 			delete(p.paths, key)
+			p.outdated = true
 			for i := range x.tries {
 				delete(p.bySeq, x.tries[i].seq)
 			}
 		}
-	}
-	p.of = make(map[string][]*path)
-	for key, x := range p.paths {
-		p.of[key.peer] = append(p.of[key.peer], x)
 	}
 }
 
@@ -189,14 +214,14 @@ func (p *prober) follow(list []path) {
 // New paths do not speed up the probing of the others, whose probes would then count as lost before
 // their answers could arrive.
 func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	all, unknown := !now.Before(p.round), 0
 	for _, x := range p.paths {
 		if x.settled && !all {
 			continue
 		}
-		x.settled = x.settled || x.sent == soonProbes
+		if !x.settled && x.sent == soonProbes {
+			x.settled, p.outdated = true, true
+		}
 		x.weigh()
 		p.judge(x, log)
 		x.sent++
@@ -270,12 +295,12 @@ func (p *prober) judge(x *path, log func(*path)) {
 	}
 	if best != x.used { // the losses belong to the previous way
 		x.used, x.lost = best, x.lost&1
-		signal(p.changed)
+		p.outdated = true
 	}
 	if why != x.why && (x.settled || why == "") {
 		x.why, x.settled = why, true
 		log(x)
-		signal(p.changed)
+		p.outdated = true
 	}
 }
 
@@ -333,26 +358,20 @@ func (p *prober) wayTo(peer string) (way dpr.Way, mtu int) {
 	if !p.on {
 		return p.untried, mtu
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, x := range p.of[peer] {
-		if t := x.best(); t != nil {
-			way, mtu = max(way, t.way), min(mtu, t.mtu)
-		}
+	for _, r := range (*p.results.Load())[peer] {
+		way, mtu = max(way, r.Way), min(mtu, r.mtu)
 	}
 	return way, mtu
 }
 
 // all returns each peer's paths, sorted.
 func (p *prober) all() map[string][]Path {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	list := make(map[string][]Path)
-	for key, x := range p.paths {
-		list[key.peer] = append(list[key.peer], Path{key.service, key.dialled, x.why == "", x.way(), x.why})
-	}
-	for _, paths := range list {
-		slices.SortFunc(paths, func(a, b Path) int {
+	for peer, results := range *p.results.Load() {
+		for _, r := range results {
+			list[peer] = append(list[peer], r.Path)
+		}
+		slices.SortFunc(list[peer], func(a, b Path) int {
 			return cmp.Or(strings.Compare(a.Service, b.Service), a.Dialled.Compare(b.Dialled))
 		})
 	}
@@ -361,12 +380,12 @@ func (p *prober) all() map[string][]Path {
 
 // working returns, by peer, the addresses of a service whose probes are answered.
 func (p *prober) working(service string) map[string][]netip.Addr {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	addrs := make(map[string][]netip.Addr)
-	for key, x := range p.paths {
-		if key.service == service && x.why == "" {
-			addrs[key.peer] = append(addrs[key.peer], key.dialled.Addr())
+	for peer, results := range *p.results.Load() {
+		for _, r := range results {
+			if r.Service == service && r.OK {
+				addrs[peer] = append(addrs[peer], r.Dialled.Addr())
+			}
 		}
 	}
 	return addrs
@@ -374,11 +393,9 @@ func (p *prober) working(service string) map[string][]netip.Addr {
 
 // broken returns the peers whose probes for the service have all failed.
 func (p *prober) broken(service string) (peers []string) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for peer, paths := range p.of {
-		paths = slices.DeleteFunc(slices.Clone(paths), func(x *path) bool { return x.key.service != service })
-		if len(paths) > 0 && all(paths, func(x *path) bool { return x.settled && x.why != "" }) {
+	for peer, results := range *p.results.Load() {
+		results = slices.DeleteFunc(slices.Clone(results), func(r result) bool { return r.Service != service })
+		if len(results) > 0 && all(results, func(r result) bool { return r.settled && !r.OK }) {
 			peers = append(peers, peer)
 		}
 	}
@@ -413,8 +430,6 @@ func (x *path) packet(t *try, port uint16, flags uint8, seq uint32) probe {
 // answered records the answer to a probe. If that left a half-open connection on the peer, it returns
 // the reset that closes it.
 func (p *prober) answered(h *header.Packet, log func(*path)) (end *probe) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	x := p.bySeq[h.Ack-1]
 	if x == nil {
 		return nil

@@ -172,6 +172,7 @@ func TestWhatAnswersAProbe(t *testing.T) {
 			list[0].lenient = tt.lenient
 			p.follow(list)
 			for round := range int64(soonProbes + 1) {
+				p.publish()
 				require.Empty(t, p.broken("web"), "it is too early to tell")
 				probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
 				h := parsed(t, replyTo(t, probes[0].Packet, tt.flags|header.ACK))
@@ -180,6 +181,7 @@ func TestWhatAnswersAProbe(t *testing.T) {
 				}
 				p.answered(&h, func(*path) {})
 			}
+			p.publish()
 			require.Equal(t, tt.why, p.all()["b"][0].Why)
 			require.Equal(t, tt.why == "", p.all()["b"][0].OK)
 			require.Equal(t, tt.why == "", p.broken("web") == nil)
@@ -202,11 +204,13 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 		for range probeFall + 1 {
 			now = now.Add(2 * probeEvery)
 			probes, _ = p.next(now, func(*path) {})
+			p.publish()
 			require.Empty(t, p.broken("web"), "the next way is ready when one fails")
 			for i := best; i < len(probes); i++ {
 				p.answer(t, &probes[i])
 			}
 		}
+		p.publish()
 		way, mtu := p.wayTo("b")
 		require.Equal(t, []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack}[best%3], way)
 		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
@@ -218,6 +222,7 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 	_, wait := p.next(now, func(*path) {})
 	require.Greater(t, wait, probeSoon, "no path is new")
 	p.follow(nil)
+	p.publish()
 	require.Empty(t, p.all())
 	require.Empty(t, p.bySeq)
 }
@@ -230,6 +235,7 @@ func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {
 			p.answer(t, &probes[way])
 		}
 	}
+	p.publish()
 	require.Equal(t, dpr.ByTunnel, p.all()["b"][0].Way)
 }
 
@@ -262,6 +268,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
+		l.prober.publish()
 		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""}}}, n.Status().Paths)
 		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.heard(&client))
@@ -300,7 +307,12 @@ func TestNewAddressAwaitsItsProbe(t *testing.T) {
 		b.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Frontends: ips("192.0.2.2", "192.0.2.12")}}
 		n.wiring.peers["b"], n.prober.on = b, true
 		n.prober.follow(n.probeLoop.targets())
-		n.prober.of["b"][0].why = ""
+		for _, x := range n.prober.paths {
+			if x.key.dialled.Addr() == n.cfg.Addr {
+				x.why = ""
+			}
+		}
+		n.prober.publish()
 		web.Addrs = ips("192.0.2.1", "192.0.2.11")
 		unserved, _ := n.markUnserved(n.board.Snapshot("web", time.Now()), web)
 		require.Equal(t, map[string][]netip.Addr{"b": web.Addrs[1:]}, unserved)
