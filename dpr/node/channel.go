@@ -129,7 +129,7 @@ type syncResponse struct {
 
 func (n *Node) serveSync(ctx context.Context, q syncRequest) (response syncResponse, err error) {
 	if len(q.Records) > 0 {
-		err = n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay}, Records: limitRecords(q.Records)})
+		err = n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Sent: time.Now()}, Records: limitRecords(q.Records)})
 	}
 	if err == nil && len(q.Dialled) > 0 {
 		response.Flows, err = n.serves(ctx, q.Dialled)
