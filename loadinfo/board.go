@@ -28,6 +28,9 @@ type BoardConfig struct {
 	// Package gossip accepts no more data from a peer at once than a cluster of this size
 	// needs.
 	MaxHosts int
+	// Admits reports whether the host with this node address may be on the board; nil admits all. It is
+	// asked for each report, so a host that is no longer admitted falls silent. It must not call the board.
+	Admits func(node netip.Addr) bool
 	// Prove is called with each report that begins something: from a host that the board
 	// does not know, that has restarted, or that has moved. Anybody may have recorded such
 	// a report. So the board refuses it until somebody has asked the host itself and passes
@@ -94,6 +97,8 @@ type Board struct {
 	services map[ServiceID]string      // the services that Snapshot was called for
 	self     own
 	watchers []chan struct{}
+
+	outsiders map[netip.Addr]Outsider
 }
 
 // record is one host on the board.
@@ -109,6 +114,7 @@ type record struct {
 	limits limits
 	live   map[ServiceID]counter
 	holds  Holdings // what the host said when it was asked
+	rivals rivals
 }
 
 // counter is what this process itself knows about a host and a service.
@@ -126,6 +132,8 @@ func NewBoard(cfg BoardConfig) *Board {
 		hosts:    map[string]*record{},
 		nodes:    map[netip.AddrPort]string{},
 		services: map[ServiceID]string{},
+
+		outsiders: map[netip.Addr]Outsider{},
 	}
 }
 

@@ -1,6 +1,7 @@
 package loadinfo
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,7 +38,8 @@ type BroadcasterConfig struct {
 	// Conn is the socket, ready for use. Required. Run closes it.
 	Conn PacketConn
 	// To lists where to send reports: the broadcast address of a network, individual peers,
-	// or both. It does no harm if a peer gets a report twice. Required.
+	// or both. It does no harm if a peer gets a report twice. Required. Reports with another cluster
+	// name, key or version are a fault if their sender is listed here, and otherwise [Stats.Foreign].
 	To []netip.AddrPort
 	// Period is the time between two reports, give or take a tenth. 0 means DefaultPeriod;
 	// less than DefaultMinInterval is an error.
@@ -218,13 +220,32 @@ func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 	if err == nil {
 		err = b.cfg.Board.Receive(r, now)
 	}
+	if errors.Is(err, ErrUnlisted) {
+		b.cfg.Board.NoteOutsider(cmp.Or(r.Node.Addr(), from.Addr()), err, now, b.cfg.Logger)
+	}
+	if errors.Is(err, ErrCluster) || errors.Is(err, ErrKey) || errors.Is(err, ErrTag) || errors.Is(err, ErrVersion) {
+		// A host with several addresses need not send from the one by which it is listed.
+		if node := claimedNode(msg); !b.lists(from.Addr()) && !b.lists(node) {
+			b.count((*Stats).CountForeign)
+			b.cfg.Board.NoteOutsider(cmp.Or(node, from.Addr()), err, now, b.cfg.Logger)
+			return
+		}
+	}
 	var actionable bool
 	b.count(func(s *Stats) { actionable = s.Count(err) })
 	if actionable && b.warned.New(from.Addr().String()+err.Error(), now) {
-		if errors.Is(err, ErrTag) && b.keys.Load() != nil {
+		switch {
+		case errors.Is(err, ErrCluster):
+			err = fmt.Errorf("%w: give all hosts the same Cluster, or do not list that host", err)
+		case errors.Is(err, ErrTag) && b.keys.Load() != nil:
 			err = fmt.Errorf("%w: its key and ours of the same ID differ: give all hosts the same key", err)
 		}
 		from = netip.AddrPortFrom(from.Addr().Unmap(), from.Port())
 		b.cfg.Logger.Warn("report refused; the host is not heard", "event", "report-refused", "from", from, "id", r.ID, "err", err)
 	}
+}
+
+// lists reports whether reports are sent to this very address.
+func (b *Broadcaster) lists(a netip.Addr) bool {
+	return slices.ContainsFunc(*b.to.Load(), func(to netip.AddrPort) bool { return to.Addr() == a.Unmap() })
 }

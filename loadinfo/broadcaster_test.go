@@ -310,6 +310,7 @@ func TestWrongTagInTheLog(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var log bytes.Buffer
 			b := &Broadcaster{cfg: BroadcasterConfig{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
+			require.NoError(t, b.SetTargets([]netip.AddrPort{from}))
 			b.SetKeys(tt.ours)
 			msg := encode(t, small(), tt.ours)
 			msg[len(msg)-1] ^= 1 // in the tag
@@ -349,8 +350,8 @@ func TestRotation(t *testing.T) {
 		pass(3 * time.Minute)
 		require.Equal(t, "h1:up h2:up", a.states())
 		require.Equal(t, "h3:up", late.states())
-		require.Greater(t, a.cast.Stats().UnknownKey, uint64(300))
-		require.Equal(t, 1, strings.Count(log.String(), "from=203.0.113.3:6082"), &log)
+		require.Greater(t, a.cast.Stats().Foreign, uint64(300))
+		require.Equal(t, 1, strings.Count(log.String(), "from=203.0.113.3 "), &log)
 		require.Equal(t, 1, strings.Count(log.String(), "unknown key: the sender uses key 1"))
 		for _, h := range []*station{a, b, late} {
 			h.stop()
@@ -382,6 +383,7 @@ func TestForeignDatagrams(t *testing.T) {
 		foul = append(foul, 200, 9)
 		foul[5] = byte(len(foul) + tagLen)
 		from := n.listen(9)
+		require.NoError(t, a.cast.SetTargets([]netip.AddrPort{all, from.addr})) // or it would only be foreign
 		for _, msg := range [][]byte{
 			recorded, flipped, recorded[:len(recorded)-1], nil, make([]byte, 1400), []byte("GET / HTTP/1.1\r\n\r\n"),
 			encode(t, small(), nil), encode(t, twin, ring(t, 7)), ring(t, 7).appendTag(foul, 7, foul),

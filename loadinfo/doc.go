@@ -37,9 +37,12 @@
 // Reports are ordered by (Boot, Seq), so an old datagram, delayed or replayed, changes
 // nothing. A host that restarts has a higher Boot. If its clock has gone back meanwhile, it
 // is accepted once its former self is down. A host that comes back at another address
-// replaces its former self once that is silent. A host with a new name at the same address
-// replaces the old name at once. If two live hosts have one name, the first one stays, and
-// the other's reports are refused with [ErrConflict].
+// replaces its former self once ten reports of that are missing. A host with a new name at
+// the same address replaces the old name at once. If two live hosts have one name, the first
+// one stays, and the other's reports are refused with [ErrConflict], until sixty reports of
+// the first are missing. A board that meets both within two periods keeps the lower Boot.
+//
+// Hosts with different names in [Self.Cluster] never get on each other's boards.
 //
 // Reports contain no times, so the clocks of hosts need not agree. A Board gets the time
 // from its caller. time.Now includes the monotonic clock, so a step of the wall clock

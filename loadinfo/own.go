@@ -10,6 +10,7 @@ import (
 // own describes this host on its own board.
 type own struct {
 	set       bool
+	cluster   ClusterID
 	ID        string
 	Boot      uint64
 	Node      netip.AddrPort
@@ -69,7 +70,7 @@ func (s *ownService) taking(now time.Time) time.Duration {
 
 func (o *own) report(now time.Time) Report {
 	r := Report{
-		ID: o.ID, Boot: o.Boot, Seq: o.seq, Weight: o.weight, State: o.state,
+		Cluster: o.cluster, ID: o.ID, Boot: o.Boot, Seq: o.seq, Weight: o.weight, State: o.state,
 		Node: o.Node, Dialled: o.dialled, Resources: o.resources, Takeovers: o.takeovers, Holds: o.holds.Version,
 	}
 	for _, s := range o.services {

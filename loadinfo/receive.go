@@ -19,19 +19,24 @@ var (
 	ErrReplayed = errors.New("loadinfo: report replayed or out of order")
 	// ErrConflict: another live host has the same ID or node address.
 	ErrConflict = errors.New("loadinfo: two hosts claim one ID or node address: give each an ID of its own (by default it is the host's name, which clones share)")
+	// ErrCluster: the sender's Self.Cluster differs from this host's.
+	ErrCluster = errors.New("loadinfo: report with another cluster name")
+	// ErrUnlisted: BoardConfig.Admits refuses the sender.
+	ErrUnlisted = errors.New("loadinfo: without a key, only listed peers are accepted: " +
+		"if it belongs to this cluster, give all hosts the same key, or list its address among the peers, or set AcceptUnlisted")
 	// ErrFull: the board has no room for another host.
 	ErrFull = errors.New("loadinfo: too many hosts")
 )
 
 // Receive puts a report on the board. now is the current time or, for a report that was
 // relayed, the time when its sender made it. The board keeps the report's slices. An error
-// matches ErrOwn, ErrReplayed, ErrConflict or ErrFull, or says what is wrong with the
-// report. The board is then unchanged.
+// matches ErrCluster, ErrUnlisted, ErrOwn, ErrReplayed, ErrConflict or ErrFull, or says what
+// is wrong with the report. The board's hosts are then unchanged.
 func (b *Board) Receive(r Report, now time.Time) error { return b.receive(r, now, false) }
 
 // ReceiveProven is Receive for a report that BoardConfig.Prove got, after the host itself
 // has confirmed that it is at Node, in the life that Boot identifies. Reports from others
-// about the host, and which Boot is higher, then no longer matter.
+// about the host, and which Boot is higher, then no longer matter. Nor does Cluster.
 func (b *Board) ReceiveProven(r Report, now time.Time) error { return b.receive(r, now, true) }
 
 func (b *Board) receive(r Report, now time.Time, proven bool) error {
@@ -60,9 +65,15 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 	if now.After(rec.failed) {
 		rec.failed = time.Time{}
 	}
+	if r.Node != rec.report.Node {
+		rec.rivals = rivals{}
+	}
+	rec.rivals.noteReport(now, b.cfg.Period)
+	delete(b.outsiders, r.Node.Addr())
 	b.move(rec.report.Node, &r)
 	rec.report, rec.heard, rec.times = r, now, min(rec.times+1, blackoutReports)
 	rec.limits = b.limits(rec)
+	rec.rivals.established = rec.rivals.established || !rec.limits.blackout
 	rec.state = b.stateIn(pool{heard: 1}, rec, now)
 	for _, s := range r.Services {
 		if name, asked := b.services[s.ID]; asked {
@@ -75,6 +86,13 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 
 // admit decides whether a report counts, and makes room for it.
 func (b *Board) admit(r *Report, now time.Time, proven bool) error {
+	// These come first: the IDs of outsiders are in conflict with nobody's.
+	if b.self.set && !proven && r.Cluster != b.self.cluster {
+		return ErrCluster
+	}
+	if b.cfg.Admits != nil && r.Node != b.self.Node && !b.cfg.Admits(r.Node.Addr()) {
+		return ErrUnlisted
+	}
 	if b.self.set && r.ID == b.self.ID {
 		return b.self.heard(r, now)
 	}
@@ -87,6 +105,7 @@ func (b *Board) admit(r *Report, now time.Time, proven bool) error {
 	}
 	switch {
 	case errors.Is(wrong, ErrConflict): // whatever the host would answer
+		old.rivals.noteClaim(now)
 		return wrong
 	case b.cfg.Prove != nil && !proven && old.begins(r):
 		if !b.cfg.Prove(*r, now) {
@@ -136,8 +155,11 @@ func (b *Board) succeeds(old *record, r *Report, now time.Time, proven bool) err
 	switch {
 	case r.Boot != was.Boot && now.Before(old.heard):
 		return ErrReplayed // relayed from a former life, whose clock was ahead of the present one's
-	case r.Boot > was.Boot && r.Node != was.Node && !old.stale(now):
-		return conflict(r, was.ID, was.Node) // the host with this ID is still there; a host that moved is silent at its old address
+	case r.Boot != was.Boot && r.Node != was.Node:
+		if !old.yieldsID(r, now) {
+			return conflict(r, was.ID, was.Node)
+		}
+		return nil
 	case r.Boot > was.Boot:
 		return nil
 	case r.Boot == was.Boot && r.Seq > was.Seq:
@@ -146,8 +168,6 @@ func (b *Board) succeeds(old *record, r *Report, now time.Time, proven bool) err
 		return ErrReplayed
 	case old.dead(now):
 		return nil // its clock went back while it was down
-	case r.Node != was.Node:
-		return conflict(r, was.ID, was.Node)
 	case proven:
 		return nil
 	}

@@ -1,6 +1,8 @@
 package loadinfo
 
 import (
+	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"hash/fnv"
 	"net/netip"
@@ -15,6 +17,8 @@ import (
 // A Report is what a host says about itself at one moment. It contains no time; the
 // receiver knows when it came.
 type Report struct {
+	// Cluster is the hash of the name of the host's cluster.
+	Cluster ClusterID
 	// ID identifies the host, in 1 to MaxID bytes of UTF-8.
 	ID string
 	// Boot orders the lives of one host: it is higher after each restart. It is never
@@ -146,6 +150,19 @@ type HostID uint32
 
 // HashHost returns the compact form of a host's ID.
 func HashHost(id string) HostID { return HostID(HashService(id)) }
+
+// A ClusterID is the compact form of a cluster's name: the first 8 bytes of its SHA-256 hash, or 0 for a
+// cluster without a name.
+type ClusterID uint64
+
+// HashCluster returns the compact form of a cluster's name.
+func HashCluster(name string) ClusterID {
+	if name == "" {
+		return 0
+	}
+	sum := sha256.Sum256([]byte(name))
+	return ClusterID(binary.BigEndian.Uint64(sum[:]))
+}
 
 // State is the condition of a host. A host reports only the first three about itself; a
 // board concludes the others from silence.

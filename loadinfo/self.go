@@ -16,6 +16,9 @@ const defaultWeight = 100
 
 // Self describes this host. The slices are copied.
 type Self struct {
+	// Cluster is the name of the host's cluster, which may be empty. The board refuses reports of hosts
+	// with another one. It is no secret. Do not change it once a Transport has been made.
+	Cluster string
 	// ID identifies the host among its peers and across restarts. Required.
 	ID string
 	// Boot orders the lives of the host; it must rise with each restart. 0 means
@@ -88,7 +91,7 @@ func (b *Board) SetSelf(s Self) error {
 }
 
 func (s Self) build() (own, error) {
-	o := own{set: true, ID: s.ID, Boot: s.Boot, Node: s.Node, state: s.State, resources: Unknown}
+	o := own{set: true, cluster: HashCluster(s.Cluster), ID: s.ID, Boot: s.Boot, Node: s.Node, state: s.State, resources: Unknown}
 	o.dialled = slices.Clone(s.Dialled)
 	if o.Boot == 0 {
 		o.Boot = uint64(time.Now().UnixNano())

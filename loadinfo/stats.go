@@ -19,8 +19,13 @@ type Stats struct {
 	// Truncated, BadVersion, BadTag, UnknownKey and Malformed count reports that could not
 	// be read, by reason.
 	Truncated, BadVersion, BadTag, UnknownKey, Malformed uint64
-	// Replayed, Conflicts and Full count reports that the board refused, by reason.
-	Replayed, Conflicts, Full uint64
+	// OtherCluster, Replayed, Conflicts and Full count reports that the board refused, by reason.
+	OtherCluster, Replayed, Conflicts, Full uint64
+	// Foreign counts what came with another cluster name, key or version from hosts that this one does not
+	// list. So BadVersion, BadTag, UnknownKey and OtherCluster count only faults of listed peers.
+	Foreign uint64
+	// Unlisted counts reports of hosts that BoardConfig.Admits refuses.
+	Unlisted uint64
 }
 
 // Count counts a received report by the error that ParseReport or Board.Receive returned
@@ -32,7 +37,14 @@ func (s *Stats) Count(err error) (actionable bool) {
 	count := s.of(err)
 	s.Received++
 	*count++
-	return count == &s.UnknownKey || count == &s.BadTag || count == &s.BadVersion || count == &s.Conflicts || count == &s.Full
+	return count == &s.UnknownKey || count == &s.BadTag || count == &s.BadVersion ||
+		count == &s.OtherCluster || count == &s.Conflicts || count == &s.Full
+}
+
+// CountForeign counts a message of a foreign host, in place of Count.
+func (s *Stats) CountForeign() {
+	s.Received++
+	s.Foreign++
 }
 
 func (s *Stats) of(err error) *uint64 {
@@ -44,6 +56,8 @@ func (s *Stats) of(err error) *uint64 {
 		count *uint64
 	}{
 		{ErrOwn, &s.Own},
+		{ErrCluster, &s.OtherCluster},
+		{ErrUnlisted, &s.Unlisted},
 		{ErrReplayed, &s.Replayed},
 		{ErrConflict, &s.Conflicts},
 		{ErrFull, &s.Full},

@@ -49,6 +49,7 @@ const (
 	fieldTakeovers = 10 // hashes of 4 bytes
 	fieldHolds     = 11 // 4 bytes
 	fieldFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
+	fieldCluster   = 13 // 8 bytes; absent in a cluster without a name
 )
 
 // The indexes of addresses that a host lacks.
@@ -107,6 +108,9 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 
 func (r *Report) appendFields(b []byte) []byte {
 	b = appendField(b, fieldID, []byte(r.ID))
+	if r.Cluster != 0 {
+		b = binary.BigEndian.AppendUint64(append(b, fieldCluster, 8), uint64(r.Cluster))
+	}
 	if r.Period > 0 {
 		b = append(b, fieldPeriod, 2)
 		b = binary.BigEndian.AppendUint16(b, encodeTime(r.Period, time.Millisecond))
@@ -248,9 +252,28 @@ func ParseReport(b []byte, keys *Keyring) (Report, error) {
 	if err := keys.verify(b[2], body, b[len(body):]); err != nil {
 		return r, err
 	}
-	r.State, r.Resources = State(b[3]), Unknown
-	r.Boot = binary.BigEndian.Uint64(b[6:])
-	r.Weight = binary.BigEndian.Uint16(b[14:])
+	return parseBody(body)
+}
+
+// claimedNode returns the node address that a datagram states, whatever its key and tag, or the zero Addr.
+// It is good only for naming the sender.
+func claimedNode(b []byte) netip.Addr {
+	if len(b) < fixed+tagLen || b[0] != magic || b[1] != version {
+		return netip.Addr{}
+	}
+	trailer := tagLen
+	if b[2] == 0 {
+		trailer = crcLen
+	}
+	r, _ := parseBody(b[:len(b)-trailer]) // what it has read before an error will do
+	return r.Node.Addr()
+}
+
+// parseBody decodes a report without its trailer. The fixed part must be there.
+func parseBody(body []byte) (r Report, err error) {
+	r.State, r.Resources = State(body[3]), Unknown
+	r.Boot = binary.BigEndian.Uint64(body[6:])
+	r.Weight = binary.BigEndian.Uint16(body[14:])
 	seq, n := binary.Uvarint(body[fixed:])
 	if n <= 0 {
 		return r, fmt.Errorf("%w: seq", ErrMalformed)
@@ -355,6 +378,12 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 		return true
 	case fieldNamed:
 		return r.parseNamed(v)
+	case fieldCluster:
+		if len(v) != 8 {
+			return false
+		}
+		r.Cluster = ClusterID(binary.BigEndian.Uint64(v))
+		return true
 	case fieldHolds:
 		if len(v) != 4 {
 			return false

@@ -47,7 +47,7 @@ func small() Report {
 func large() Report {
 	r := Report{
 		ID: strings.Repeat("x", MaxID), Boot: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
-		State: Draining, Holds: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
+		Cluster: math.MaxUint64, State: Draining, Holds: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
 	for i := range MaxDialled {
 		r.Dialled = append(r.Dialled, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
@@ -428,6 +428,7 @@ func FuzzParseReport(f *testing.F) {
 	}
 	f.Add(retag(header, []byte{fieldID, 1, 'a', 200, 1, 1}))
 	f.Fuzz(func(t *testing.T, b []byte) {
+		claimedNode(b) // must not panic
 		_, _ = ParseReport(b, nil)
 		_, _ = ParseReport(b, ring(t, 1))
 		r, err := ParseReport(retag(b, nil), nil)

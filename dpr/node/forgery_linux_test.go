@@ -40,9 +40,9 @@ func TestForgedReports(t *testing.T) {
 		key    *loadinfo.Key
 		count  func(loadinfo.Stats) uint64
 	}{
-		{"new host, wrong key", mallory, &loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.BadTag }},
-		{"new host, unknown key", mallory, &loadinfo.Key{ID: 2, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.UnknownKey }},
-		{"new host, no key", mallory, nil, func(s loadinfo.Stats) uint64 { return s.UnknownKey }},
+		{"new host, wrong key", mallory, &loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
+		{"new host, unknown key", mallory, &loadinfo.Key{ID: 2, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
+		{"new host, no key", mallory, nil, func(s loadinfo.Stats) uint64 { return s.Foreign }},
 		{"member, wrong key", drained, &loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.BadTag }},
 		{"member, recorded in a former life", old, &loadinfo.Key{ID: 1, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Replayed }},
 	} {

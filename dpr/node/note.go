@@ -16,7 +16,7 @@ type note struct {
 }
 
 func (n *Node) encodeNote(out *cluster.Output) []byte {
-	text, _ := json.Marshal(note{"", out.Now, out.Records(out.Now)}) // it has only plain data
+	text, _ := json.Marshal(note{n.cfg.Cluster, out.Now, out.Records(out.Now)}) // it has only plain data
 	return text
 }
 
@@ -28,7 +28,7 @@ func (n *Node) inherit() cluster.Event {
 			n.cfg.Logger.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
 		}
 	}
-	if left.Cluster != "" {
+	if left.Cluster != n.cfg.Cluster {
 		left.Records = nil
 	}
 	for i := range left.Records {

@@ -14,11 +14,11 @@ import (
 // it returns, new connections follow the new configuration. On an error the old one stays fully in
 // effect. It fails after Run has returned.
 //
-// Services and Servers can be added, removed and changed. Report, Keys, Weight, AliasPrefixes and
+// Services and Servers can be added, removed and changed. Report, AcceptUnlisted, Keys, Weight, AliasPrefixes and
 // Timeouts can change, too. Logger and Resources are ignored. Any other change is an error that names
 // the field. The Drain setting is kept. A custom Transport keeps running, with the new Keys.
 //
-// Removed servers keep their existing connections.
+// Removed servers keep their existing connections. So do peers that are no longer accepted: they count as silent.
 //
 // Services are identified by name. If a service, port or address is removed, its packets are still
 // captured until the service's last connection has ended, but new connections to it are not handed over.
@@ -86,6 +86,7 @@ func (c *Config) follows(old *Config) error {
 		was, now any
 	}{
 		{"ID", old.ID, c.ID},
+		{"Cluster", old.Cluster, c.Cluster},
 		{"Addr", old.Addr, c.Addr},
 		{"TunnelPort", old.TunnelPort, c.TunnelPort},
 		{"ReportPort", old.ReportPort, c.ReportPort},

@@ -128,10 +128,10 @@ var errNoReports = errors.New("no reports have arrived")
 
 // hearPeers listens to the reports for a few periods, and returns the other hosts that make them.
 func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
-	board := loadinfo.NewBoard(loadinfo.BoardConfig{Period: c.Period, MaxHosts: maxPeers})
+	board := loadinfo.NewBoard(loadinfo.BoardConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
 	// A transport may have to speak in order to hear. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
-	if err := board.SetSelf(loadinfo.Self{ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
+	if err := board.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
 		return nil, err
 	}
 	transport, err := c.openListening(board, ring)

@@ -29,7 +29,7 @@ func addrPorts(list ...string) (addrs []netip.AddrPort) {
 }
 
 func smallConfig() Config {
-	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Report: addrPorts("192.0.2.2:0"), NoPin: true}
+	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Report: addrPorts("192.0.2.2:0"), NoPin: true, AcceptUnlisted: true}
 }
 
 func webServer(id string, at ...string) Server {

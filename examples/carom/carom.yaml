@@ -12,6 +12,10 @@
 # restarts. (restart)
 #id: the host's name
 
+# The name of the cluster, the same on all its hosts. Hosts with another name or another key
+# never join. That is a fault only if "peers" lists them, so clusters can share a network. (restart)
+#cluster: production             # example; default: no name
+
 # This host's own address, IPv4 or IPv6. Peers reach the host there, and so do clients,
 # unless a service has other addresses. Required. (restart)
 addr: 192.0.2.11
@@ -89,7 +93,7 @@ services:
 
 # How load reports travel. broadcast: from each host to all others, for a cluster on one
 # network. gossip: from host to host, for a cluster on several networks, or with hundreds of
-# hosts. Must be the same on all hosts. (restart)
+# hosts; it needs keys. Must be the same on all hosts. (restart)
 #transport: broadcast
 
 # With broadcast, where this host sends its load reports: a broadcast address, or each peer's
@@ -99,15 +103,19 @@ services:
 #peers: [192.0.2.12, 192.0.2.13]   # example; default: all hosts on the network of addr
 
 # The cluster's keys, the same on all hosts. The first one authenticates what this host sends
-# to others; it accepts any of them. Without keys, anybody who can send packets to this host
-# can join the cluster. To change the key: add the new one after the old one; put it first;
-# remove the old one. Finish each step on all hosts before the next. To begin or stop using
-# keys, restart the routers of all hosts.
+# to others; it accepts any of them. Without keys, this host accepts only the hosts whose addr
+# is in "peers"; a broadcast address lists nobody. To change the key: add the new one after the
+# old one; put it first; remove the old one. Finish each step on all hosts before the next. To
+# begin or stop using keys, restart the routers of all hosts.
 #keys:
 #  - id: 1                       # 1 to 255, unique
 #    secret: 00112233445566778899aabbccddeeff   # from "openssl rand -hex 32"
 #  - id: 2
 #    file: /etc/carom/key2       # a file with only such digits, which other users cannot read
+
+# Whether a host without keys also accepts hosts that "peers" does not list. Then anybody who
+# can send packets to it can join, and gets its clients.
+#accept_unlisted: no
 
 # This host's capacity relative to its peers, up to 65535. 0 means no new connections.
 #weight: 100

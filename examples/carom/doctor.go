@@ -153,6 +153,8 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	s := r.node.Status()
 	examineHost(f, &s)
 	f.add("keys and IDs", "", "bad", r.refusal())
+	outsiders := r.node.Board().Outsiders(time.Now())
+	examineOutsiders(f, outsiders)
 	for _, id := range hosts {
 		if id == r.id {
 			continue
@@ -160,6 +162,10 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 		state := loadinfo.Down.String()
 		if i := slices.IndexFunc(s.Members, func(m loadinfo.Member) bool { return m.ID == id }); i >= 0 {
 			state = stateOf(&s.Members[i], &s)
+			if o := slices.IndexFunc(outsiders, func(o loadinfo.Outsider) bool { return o.Addr == s.Members[i].Node.Addr() }); o >= 0 {
+				f.add("reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", r.id, id, inWords(outsiders[o].Why.Error())))
+				continue
+			}
 		}
 		silent := fmt.Sprintf("%[1]s receives no reports from %[2]s: open UDP port %[3]d from %[2]s to %[1]s", r.id, id, r.opened.reportPort())
 		switch state {
@@ -182,6 +188,8 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	switch {
 	case err != nil:
 		text = err.Error()
+	case text == alone && len(outsiders) > 0: // the port is open, and their note says what to do
+		text = ""
 	case text == alone:
 		f.add("other hosts", "", "note", fmt.Sprintf("this host receives no reports from others: if there are others, open UDP port %d between them", r.opened.reportPort()))
 		text = ""
@@ -199,7 +207,7 @@ func (r *router) refusal() (text string) {
 	if !r.refusing.Load() {
 		return ""
 	}
-	text = "this host refuses reports, since the sender has another key, or the ID of another host: the log names it"
+	text = "this host refuses reports, since the sender has another cluster name or key, or the ID of another host: the log names it"
 	for _, e := range r.diary.since(time.Time{}) {
 		if e.Event == eventRefused {
 			text = e.Text
@@ -208,8 +216,29 @@ func (r *router) refusal() (text string) {
 	return text
 }
 
-// refused counts reports with another key or version, or with an ID that is in use.
-func refused(s *loadinfo.Stats) uint64 { return s.UnknownKey + s.BadTag + s.BadVersion + s.Conflicts }
+// refused counts reports of listed peers with another cluster name, key or version, and those with an ID
+// that is in use.
+func refused(s *loadinfo.Stats) uint64 {
+	return s.OtherCluster + s.UnknownKey + s.BadTag + s.BadVersion + s.Conflicts
+}
+
+// examineOutsiders notes the hosts that this one ignores. They are no fault, but may have been meant to join.
+func examineOutsiders(f *findings, outsiders []loadinfo.Outsider) {
+	var unlisted, foreign []netip.Addr
+	for _, o := range outsiders {
+		if errors.Is(o.Why, loadinfo.ErrUnlisted) {
+			unlisted = append(unlisted, o.Addr)
+		} else {
+			foreign = append(foreign, o.Addr)
+		}
+	}
+	if len(unlisted) > 0 {
+		f.add("unlisted hosts", "", "note", fmt.Sprintf("this host ignores %v: %s", unlisted, inWords(loadinfo.ErrUnlisted.Error())))
+	}
+	if len(foreign) > 0 {
+		f.add("foreign hosts", "", "note", fmt.Sprintf("this host ignores %v, with another cluster name, key or release: if they belong to this cluster, give all hosts the same", foreign))
+	}
+}
 
 // eventRefused is the event of a refused report in the log.
 const eventRefused = "report-refused"

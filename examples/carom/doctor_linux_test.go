@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -26,7 +27,7 @@ func TestDoctor(t *testing.T) {
 	require.NoError(t, s.lab.GuardSources(b.Host))
 	require.NoError(t, c.SetMTU("eth0", 1400)) // longer frames vanish
 	for _, h := range s.hosts {
-		h.run(h.settings("") + keys)
+		h.run(h.settings("") + keys + "peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\n")
 	}
 	a.awaitPeers(3)
 	require.NoError(t, s.lab.Lose(lab.Loss{From: []*lab.Host{b.Host}, To: []*lab.Host{a.Host}, UDPPort: 6082}))
@@ -51,6 +52,52 @@ func TestDoctor(t *testing.T) {
 			require.Contains(t, found[f], cure)
 		}
 	}, limit, 200*time.Millisecond)
+}
+
+// Two clusters share a network. They do not mix, and neither is ill for it, not even a host that is alone.
+func TestDoctorOfTwoClusters(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	const gossip, first = "transport: gossip\n", "peers: 10.2.0.1\n"
+	otherKeys := strings.Replace(keys, "0011", "1100", 1)
+	for name, tt := range map[string]struct{ ours, theirs, note, cure, theirFault string }{
+		"another name":         {keys + "cluster: blue\n", keys + "cluster: green\n", "foreign hosts", "give all hosts the same", ""},
+		"another key":          {keys, otherKeys, "foreign hosts", "give all hosts the same", ""},
+		"no key":               {"peers: [10.2.0.1, 10.2.0.2]\n", "", "unlisted hosts", "list its address among the peers, or set accept_unlisted", ""},
+		"gossip, another name": {keys + gossip + first, keys + gossip + first + "cluster: green\n", "foreign hosts", "give all hosts the same", "10.2.0.1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSiteOf(t, "a", "b", "c")
+			a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
+			a.run(a.settings("") + tt.ours)
+			c.run(c.settings("") + tt.theirs)
+			finds := func(h *siteHost, what, level string, texts ...string) {
+				require.EventuallyWithT(t, func(t *assert.CollectT) {
+					list := h.doctor()
+					i := slices.IndexFunc(list, func(f finding) bool { return f.What == what && f.Level == level })
+					require.GreaterOrEqual(t, i, 0, list)
+					for _, text := range texts {
+						require.Contains(t, list[i].Text, text)
+					}
+				}, limit, 200*time.Millisecond)
+			}
+			finds(a, tt.note, "note", "10.2.0.3", tt.cure)
+			if tt.theirFault != "" {
+				finds(c, "keys and IDs", "bad", tt.theirFault, "name and key")
+			}
+			for _, f := range a.doctor() {
+				require.NotEqual(t, "bad", f.Level, f)
+			}
+			m, err := a.metrics()
+			require.NoError(t, err)
+			for _, fault := range []string{"bad-tag", "unknown-key", "other-cluster"} {
+				require.Zero(t, m[`carom_reports_received_total{result="`+fault+`"}`], "which would fail /healthz")
+			}
+			b.run(b.settings("") + tt.ours)
+			a.awaitPeers(1)
+			require.NotContains(t, a.mustCall("status --socket "+a.socket()), "10.2.0.3")
+		})
+	}
 }
 
 // If two hosts have the same ID, each names the other, and reports no further problems.

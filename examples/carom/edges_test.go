@@ -17,7 +17,7 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 	const secret = "secret: 00112233445566778899aabbccddeeff"
 	check := func(text string) string { return "services: {name: a, port: 1, check: '" + text + "'}" }
 	dns := func(at, transport string) string {
-		return "dns: {name: a.example, listen: '" + at + "'}, transport: " + transport
+		return "dns: {name: a.example, listen: '" + at + "'}, keys: {id: 1, " + secret + "}, transport: " + transport
 	}
 	for fields, want := range map[string]string{
 		check("http / 100 599"):                      "",
@@ -75,7 +75,7 @@ func TestSettingsOfTheCommand(t *testing.T) {
 	require.EqualError(t, s.locate(errors.New(`node: service "a" cannot change`)), `f:4: service "a" cannot change`)
 	var log bytes.Buffer
 	s.warn(slog.New(slog.NewTextHandler(&log, nil)))
-	require.Contains(t, log.String(), "keys: there are none")
+	require.Contains(t, log.String(), "keys: there are none, so this host ignores all hosts that peers does not list")
 }
 
 func TestDefaultPeerIsTheBroadcastAddress(t *testing.T) {

@@ -39,6 +39,22 @@ func (s *settings) readPeers(top *section) {
 	}
 }
 
+// readAdmission reads who may join a cluster without keys, and says what follows from having none.
+func (s *settings) readAdmission(top *section) {
+	const makeKey = `give all hosts the same key, from "openssl rand -hex 32"`
+	top.yes("accept_unlisted", &s.AcceptUnlisted)
+	switch {
+	case len(s.Keys) > 0:
+	case s.Transport != nil:
+		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
+	case s.AcceptUnlisted:
+		top.doc.warn(top.node, "keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
+	default:
+		top.doc.warn(top.node, "keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
+			makeKey+", or list each host's addr in peers, or set accept_unlisted: yes")
+	}
+}
+
 // parsePeer parses a destination of reports. The port is optional, since it is the same on all hosts.
 func (s *settings) parsePeer(text string) (netip.AddrPort, error) {
 	a, err := netip.ParseAddrPort(text)

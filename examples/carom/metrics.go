@@ -108,7 +108,7 @@ var (
 	descReportSize = newDesc("reports_sent_bytes_total", "Bytes of load reports sent.")
 	descSendErrors = newDesc("reports_send_errors_total", "Load reports that the kernel refused to send.")
 	descReadErrors = newDesc("reports_read_errors_total", "Reads of load reports that failed.")
-	descReportsIn  = newDesc("reports_received_total", "Load reports received, by result.", "result")
+	descReportsIn  = newDesc("reports_received_total", "Load reports received, by result. Foreign and unlisted ones come from hosts outside of the cluster, and are no fault.", "result")
 
 	descServerUp = newDesc("server_healthy", "Whether the server without a router answers.", "service", "server")
 
@@ -270,6 +270,7 @@ func received(r *loadinfo.Stats) map[string]uint64 {
 		"accepted": r.Accepted, "own": r.Own, "truncated": r.Truncated, "bad-version": r.BadVersion,
 		"bad-tag": r.BadTag, "unknown-key": r.UnknownKey, "malformed": r.Malformed,
 		"replayed": r.Replayed, "conflict": r.Conflicts, "board-full": r.Full,
+		"other-cluster": r.OtherCluster, "foreign": r.Foreign, "unlisted": r.Unlisted,
 	}
 }
 

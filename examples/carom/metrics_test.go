@@ -49,6 +49,7 @@ var (
 // A scene is a node on a machine, with a peer, and methods that change its counters.
 type scene struct {
 	*machine
+	cfg     node.Config
 	t       *testing.T
 	node    *node.Node
 	metrics *metrics
@@ -136,14 +137,15 @@ func play(t *testing.T, test func(s *scene), takeover ...netip.Prefix) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &scene{machine: newMachine(), t: t, metrics: newMetrics(), do: new(atomic.Int32)}
 		addrs := []netip.Addr{ownAddr, ownAddr6}
-		n, err := s.open(node.Config{
+		s.cfg = node.Config{
 			ID: "a", Addr: ownAddr, Period: scenePeriod, MaxFlows: sceneFlows,
 			Report: []netip.AddrPort{peerReports}, AliasPrefixes: takeover,
 			Services: []node.Service{
 				{Name: "web", Port: 80, Addrs: addrs, Policy: watched{switchable{s.do}, "web", new(choices), s.metrics.decisions}},
 				{Name: "game", Proto: dpr.UDP, Port: 27015, Addrs: addrs, Policy: policies.Stay{}},
 			},
-		})
+		}
+		n, err := s.open(s.cfg)
 		require.NoError(t, err)
 		s.node = n
 		s.metrics.follow(n, nil)
@@ -320,6 +322,23 @@ var causes = []cause{
 		ring, err := loadinfo.NewKeyring(loadinfo.Key{ID: 9, Secret: make([]byte, 16)})
 		require.NoError(s.t, err)
 		s.hear(encode(s.t, peerReport("b", 9), ring))
+	}},
+	{"carom_reports_received_total other-cluster", func(s *scene) {
+		r := peerReport("b", 9)
+		r.Cluster = loadinfo.HashCluster("green")
+		s.hear(encode(s.t, r, nil))
+	}},
+	{"carom_reports_received_total unlisted", func(s *scene) {
+		r := peerReport("c", 1)
+		r.Node = netip.MustParseAddrPort("192.0.2.99:6080")
+		s.hear(encode(s.t, r, nil))
+	}},
+	{"carom_reports_received_total foreign", func(s *scene) {
+		cfg := s.cfg
+		cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.255:6082")}
+		require.NoError(s.t, s.node.Reconfigure(cfg))
+		s.hear(changed(encode(s.t, peerReport("b", 9), nil), 1, 99))
+		require.NoError(s.t, s.node.Reconfigure(s.cfg))
 	}},
 	{"carom_reports_received_total malformed", func(s *scene) { s.hear(malformed()) }},
 	{"carom_config_reloads_total success", func(s *scene) { s.metrics.reloaded(nil) }},

@@ -112,6 +112,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 	// These are valid, but a running router cannot change to them.
 	for _, tt := range []struct{ old, new, says string }{
 		{"id: a", "id: b", ":1: id cannot change from a to b while the node runs: restart it"},
+		{"syn_rate: 20000", "cluster: blue", ":12: cluster cannot change"},
 		{"192.0.2.11", "192.0.2.99", ":2: addr cannot change"},
 		{"period: 500ms", "period: 1s", ":10: period cannot change from 500ms to 1s"},
 		{"tunnel_port: 6080", "tunnel_port: 7", ":11: tunnel_port cannot change"},

@@ -83,6 +83,7 @@ func parseSettings(file string, text []byte) (*settings, error) {
 
 func (s *settings) read(top *section) {
 	top.text("id", &s.ID)
+	top.text("cluster", &s.Cluster)
 	top.scalar("addr", func(text string) (err error) { s.Addr, err = parseAddr(text); return err })
 	top.text("interface", &s.Interface)
 	items(top, "interfaces", &s.Interfaces, func(text string) (string, error) { return text, nil })
@@ -98,9 +99,7 @@ func (s *settings) read(top *section) {
 	s.readDoors(top)
 	s.readDNS(top)
 	top.list("keys", func(n *yaml.Node, path string) { s.readKey(top.doc.section(path, n)) })
-	if len(s.Keys) == 0 {
-		top.doc.warn(top.node, "keys", "there are none, so anybody who can reach this host's ports can join the cluster: make one with \"openssl rand -hex 32\"")
-	}
+	s.readAdmission(top)
 	s.Weight = readWeight(top)
 	items(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
 	s.readTakeover(top)

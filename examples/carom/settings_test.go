@@ -65,6 +65,8 @@ func secretFile(t *testing.T) string {
 func TestSettings(t *testing.T) {
 	s, err := parseSettings("f", []byte(`
 id: x
+cluster: blue
+accept_unlisted: yes
 addr: 2001:db8::1
 services:
   - {name: a, port: 1, weight: 0, addrs: 192.0.2.1, policy: "least-connections:gain=4"}
@@ -95,7 +97,7 @@ pin: /sys/fs/bpf/x
 			ID: "c", Weight: new(0),
 			Services: map[string][]netip.AddrPort{"a": {netip.MustParseAddrPort("192.0.2.31:81")}},
 		}},
-		NAT: dpr.NAT{First: 40000, Last: 50000}, NoTakeover: true,
+		NAT: dpr.NAT{First: 40000, Last: 50000}, NoTakeover: true, Cluster: "blue", AcceptUnlisted: true,
 	}, s.Config)
 }
 
@@ -115,6 +117,7 @@ addr: 192.0.2.1
 services: {name: a, port: 1}
 peers: [192.0.2.2, "www.example.org:6082"]
 transport: gossip
+keys: {id: 3, secret: 000102030405060708090a0b0c0d0e0f}
 dns: {name: www.example.org, listen: "192.0.2.1:5353", ttl: 10s, max: 3, rate: 7, weighted: true, name_servers: ns.example.org, hostmaster: me.example.org}
 `))
 	require.NoError(t, err)
@@ -153,7 +156,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a list at the top", goodSettings, "- 1\n", "f:1: the file", "this is a list", "give fields of the form name: value"},
 	{"nothing", goodSettings, "", "f:1", "the file is empty", "start from the example"},
 	{"only comments", goodSettings, "# later\n", "f:1", "the file is empty", "start from the example"},
-	{"an unknown field", "weight: 100", "wieght: 100", "f:9: wieght", "no such field", "give one of id, addr, "},
+	{"an unknown field", "weight: 100", "wieght: 100", "f:9: wieght", "no such field", "give one of id, cluster, addr, "},
 	{"an unknown field of a service", "    port: 80", "    port: 80\n    prot: tcp", "f:6: services[0].prot", "no such field", "give one of name, protocol, port"},
 	{"an unknown field of a key", "{id: 1, ", "{id: 1, name: x, ", "f:8: keys[0].name", "no such field", "give one of id, secret, file"},
 	{"an unknown timeout", "closing: 4m", "open: 4m", "f:14: timeouts.open", "no such field", "give one of embryonic"},
@@ -218,6 +221,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a range for servers", "syn_rate: 20000", "nat_ports: 9-8", "f:12: nat_ports", `"9-8"`, "range such as"},
 	{"a range for servers that is taken", "syn_rate: 20000", "nat_ports: 70-90\nservers: [{id: c, services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: nat_ports", `service "web"`, "give another range"},
 	{"a range for servers on the tunnel's port", "syn_rate: 20000", "nat_ports: 6000-7000\nservers: [{id: c, services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: nat_ports", "tunnel_port", "give another range"},
+	{"gossip without a key", "keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}", "transport: gossip", "f:7: transport", "gossip needs keys", "give all hosts the same key"},
 	{"a transport", "period: 500ms", "transport: pigeon", "f:10: transport", `"pigeon"`, "give broadcast or gossip"},
 	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "not a host's address", "give the addresses of some hosts"},
 	{"a port of no host", "192.0.2.255:6082", "www.example.org:66082\ntransport: gossip", "f:6: peers", `"www.example.org:66082"`, "give one from 1 to 65535"},

@@ -20,10 +20,14 @@ import (
 func (r *router) look(ctx context.Context) {
 	r.notify(daemon.SdNotifyReady)
 	defer r.notify(daemon.SdNotifyStopping)
+	var until time.Time
 	for before := uint64(0); ; {
 		s := r.node.Status()
 		now := refused(&s.Reports)
-		r.refusing.Store(now > before)
+		if now > before && r.opened.gossip != nil {
+			until = time.Now().Add(seedsTriedWithin)
+		}
+		r.refusing.Store(now > before || time.Now().Before(until))
 		before = now
 		connections := 0
 		for _, service := range s.Services {
@@ -42,6 +46,10 @@ func (r *router) look(ctx context.Context) {
 		}
 	}
 }
+
+// seedsTriedWithin is the longest time between two attempts of gossip to reach a seed. Only those show that
+// the seed is still refused.
+const seedsTriedWithin = 30 * time.Second
 
 // notify sends a state to systemd, if systemd has started this program.
 func (r *router) notify(what ...string) {

@@ -7,8 +7,8 @@
 // When you stop it, it drains: new connections go to the peers, and it waits until its own
 // have ended, but at most half a minute.
 //
-// The peers trust everybody on their network. If there are others, set the same key on all
-// peers, with loadinfo.KeyFrom in node.Config.Keys.
+// Each host accepts only the peers that it lists, but trusts their addresses. If others could
+// forge those, set the same key on all peers, with loadinfo.KeyFrom in node.Config.Keys.
 package main
 
 import (

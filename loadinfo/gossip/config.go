@@ -38,9 +38,8 @@ type Config struct {
 	// first host needs no seeds, but without them it cannot find the others again if it is
 	// cut off from its start.
 	Seeds []string
-	// Cluster keeps clusters on one network apart. It is not a secret.
-	Cluster string
-	// Keys encrypt all traffic; nil means no encryption.
+	// Keys encrypt all traffic. Required. The board's Self.Cluster is mixed into them, so to a host with
+	// another cluster name they are other keys. That is a fault of a seed; other such hosts are only foreign.
 	Keys *loadinfo.Keyring
 	// Period is the shortest regular interval between reports of this host, give or take a
 	// tenth; 0 means loadinfo.DefaultPeriod.
@@ -126,8 +125,8 @@ func (c *Config) validate() error {
 		return fmt.Errorf("gossip: Config.MinInterval %v is above Period %v", c.MinInterval, c.Period)
 	case c.ProbeTimeout > c.ProbeInterval:
 		return fmt.Errorf("gossip: Config.ProbeTimeout %v is above ProbeInterval %v", c.ProbeTimeout, c.ProbeInterval)
-	case len(c.Cluster) > 255:
-		return fmt.Errorf("gossip: Config.Cluster %.20q... has %d bytes, at most 255 are sent", c.Cluster, len(c.Cluster))
+	case c.Keys == nil:
+		return errors.New("gossip: Config.Keys is missing, and gossip needs a key: give all hosts the same one, as \"openssl rand -hex 32\" makes")
 	}
 	return validSeeds(c.Seeds)
 }

@@ -20,7 +20,7 @@ func TestConfigErrors(t *testing.T) {
 		board := loadinfo.NewBoard(loadinfo.BoardConfig{})
 		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "h1"}))
 		s := newNetwork().listen(addrOf(1))
-		return Config{Board: board, Conn: s, Listener: s}
+		return Config{Board: board, Conn: s, Listener: s, Keys: ring(t, 1)}
 	}
 	_, err := New(good())
 	require.NoError(t, err)
@@ -41,7 +41,7 @@ func TestConfigErrors(t *testing.T) {
 		"Config.MaxDatagram 65001":               func(c *Config) { c.MaxDatagram = 65001 },
 		"MinInterval 1s is above Period 500ms":   func(c *Config) { c.MinInterval = time.Second },
 		"ProbeTimeout 2s is above ProbeInterval": func(c *Config) { c.ProbeTimeout = 2 * time.Second },
-		"has 256 bytes":                          func(c *Config) { c.Cluster = strings.Repeat("x", 256) },
+		"gossip needs a key":                     func(c *Config) { c.Keys = nil },
 		`Config.Seeds: "10.0.0.2"`:               seed("10.0.0.2"),
 		`Config.Seeds: ":6083"`:                  seed(":6083"),
 		`Config.Seeds: "10.0.0.2:0"`:             seed("10.0.0.2:0"),
@@ -107,26 +107,32 @@ func TestStopsSoon(t *testing.T) {
 	}
 }
 
-// A cluster with another name is logged on both sides.
-func TestOtherCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a := run(t, n, 1, host{change: func(c *Config) { c.Cluster = "blue" }})
-		b := run(t, n, 2, host{change: func(c *Config) { c.Cluster = "green" }})
-		c := run(t, n, 3, host{})
-		pass(20 * time.Second)
-		for _, h := range []*station{a, b, c} {
-			require.NotContains(t, h.states(), " ", "nobody but itself")
-		}
-		require.Contains(t, a.log.String(), "another cluster")
-		require.Contains(t, a.log.String(), "10.0.0.2")
-		require.Contains(t, a.log.String(), "10.0.0.3")
-		require.NotZero(t, a.g.Stats().Malformed)
-		require.Contains(t, b.log.String(), "a seed does not answer")
-		require.NotContains(t, b.log.String(), `\n`, "in one line")
-		require.Contains(t, b.log.String(), "its log says why")
-		stopAll(a, b, c)
-	})
+// A host of another cluster has this cluster's first host as its seed. That is its fault alone.
+func TestClustersDoNotMix(t *testing.T) {
+	for name, other := range map[string]host{
+		"another name":   {cluster: "green"},
+		"no name":        {},
+		"another key":    {cluster: "blue", keys: ring(t, 2)},
+		"a copy of ours": {cluster: "green", id: "h2"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				n := newNetwork()
+				a, b := run(t, n, 1, host{cluster: "blue"}), run(t, n, 2, host{cluster: "blue"})
+				c := run(t, n, 3, other)
+				defer stopAll(a, b, c)
+				pass(3 * time.Minute)
+				require.Equal(t, allUp(1, 2), a.states())
+				require.NotContains(t, c.states(), " ", "nobody but itself")
+				require.Positive(t, a.g.Stats().Foreign)
+				require.Zero(t, a.g.Stats().UnknownKey+a.g.Stats().Conflicts)
+				require.Regexp(t, `^.*INFO.*host-foreign from=10.0.0.3 .*\n$`, a.log.String())
+				require.Positive(t, c.g.Stats().UnknownKey)
+				require.Zero(t, c.g.Stats().Foreign)
+				require.Regexp(t, `^.*WARN.*name and key.*from=10.0.0.1\n$`, c.log.String())
+			})
+		})
+	}
 }
 
 // listensAt is a listener that has only an address.

@@ -101,7 +101,7 @@ func expectedCost(n, length int) rates {
 	message := float64(length + messageOverhead)
 	fits := packets * (defaultMaxDatagram - roundOverhead)
 	told := min(fits, float64(n*g.copies())/period.Seconds()*message)
-	const around = udpOverhead + crcLen + 2 // type and number of parts of a compound message
+	const around = udpOverhead + 29 + crcLen + 2 // encryption; type and number of parts of a compound message
 	exchange := 30 * time.Second * time.Duration(1+math.Ceil(max(0, math.Log2(float64(n)/32))))
 	const member = 110 // for a name of usual length
 	streamed := 2 * float64(n) * (message + member) / exchange.Seconds()

@@ -102,22 +102,18 @@ func nodeAddr(n *memberlist.Node) netip.AddrPort {
 }
 
 // logWriter receives memberlist's log. Most messages are about normal network problems, and
-// logged for debugging only. Messages about a peer with another key are counted and logged
-// as warnings, and so are refused members.
+// logged for debugging only. Messages about a host with another key go to refused, and
+// refused members are logged as warnings.
 type logWriter struct{ g *Gossip }
 
 func (w *logWriter) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
-	_, from, _ := strings.Cut(text, "from=")
-	from, _, _ = strings.Cut(from, " ")
+	_, sender, _ := strings.Cut(text, "from=")
+	sender, _, _ = strings.Cut(sender, " ")
+	from, err := netip.ParseAddrPort(sender)
 	switch {
-	case strings.Contains(text, "keys could decrypt"),
-		strings.Contains(text, "is not encrypted"),
-		strings.Contains(text, "encryption is not configured"),
-		strings.Contains(text, "Decrypt packet failed"):
-		w.g.refused(loadinfo.ErrKey, from)
-	case strings.Contains(text, "with unacceptable label"):
-		w.g.refused(errCluster, from)
+	case err == nil && undecryptable(text):
+		w.g.refused(loadinfo.ErrKey, from.Addr())
 	case strings.Contains(text, "gnoring an alive message"), strings.Contains(text, "ignoring alive message"):
 		w.g.count(func(s *loadinfo.Stats) { s.Count(loadinfo.ErrVersion) })
 		w.g.warn("member", "gossip: a member was refused", "why", text)
@@ -127,28 +123,27 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-var errCluster = fmt.Errorf("%w: of another cluster", loadinfo.ErrMalformed)
+// undecryptable reports whether a message of memberlist says that no key fits. Its errors have no types.
+func undecryptable(text string) bool {
+	return strings.Contains(text, "keys could decrypt") || strings.Contains(text, "Decrypt packet failed")
+}
 
-// refused counts data from an address that was not accepted. It logs a peer with another
-// key, or of another or larger cluster.
-func (g *Gossip) refused(err error, from string) {
+var errOtherKey = fmt.Errorf("%w, or with another cluster name", loadinfo.ErrKey)
+
+// refused counts data from an address that was not accepted. It logs a host of another or of a larger cluster.
+func (g *Gossip) refused(err error, from netip.Addr) {
+	from = from.Unmap()
+	if err == loadinfo.ErrKey && !g.isSeed(from) {
+		g.count((*loadinfo.Stats).CountForeign)
+		g.cfg.Board.NoteOutsider(from, errOtherKey, time.Now(), g.cfg.Logger)
+		return
+	}
 	g.count(func(s *loadinfo.Stats) { s.Count(err) })
 	switch err {
 	case errTooLong:
-		g.warn("length from "+hostOf(from), "gossip: a stream was refused: it is longer than a cluster of BoardConfig.MaxHosts hosts can need",
+		g.warn("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of BoardConfig.MaxHosts hosts can need",
 			"from", from, "hosts", g.cfg.Board.MaxHosts())
-	case errCluster:
-		g.warn("cluster of "+hostOf(from), "gossip: a host of another cluster was refused: does it have the same Config.Cluster?",
-			"event", "report-refused", "from", from, "cluster", g.cfg.Cluster)
 	case loadinfo.ErrKey:
-		g.warn("key of "+hostOf(from), "gossip: undecryptable; the host is not heard: does it have the cluster's key?", "event", "report-refused", "from", from)
+		g.warn("key of "+from.String(), "gossip: undecryptable; the host is not heard: does it have the cluster's name and key?", "event", "report-refused", "from", from)
 	}
-}
-
-// hostOf removes the port, since one host uses many.
-func hostOf(addr string) string {
-	if a, err := netip.ParseAddrPort(addr); err == nil {
-		return a.Addr().String()
-	}
-	return addr
 }

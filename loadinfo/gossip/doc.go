@@ -8,7 +8,7 @@
 //
 //	conn, listener, err := gossip.Listen(netip.MustParseAddrPort("10.0.0.1:6083"))
 //	g, err := gossip.New(gossip.Config{
-//		Board: board, Conn: conn, Listener: listener,
+//		Board: board, Conn: conn, Listener: listener, Keys: keys,
 //		Seeds: []string{"10.0.0.2:6083", "www.example.org:6083"},
 //	})
 //	err = g.Run(ctx)
@@ -41,11 +41,10 @@
 //
 // # Trust
 //
-// With a Keyring all datagrams and streams are encrypted with AES-256-GCM, under keys
-// derived from the keyring's. A host with a key is trusted with all that it relays. Without
-// keys, a CRC detects damage, but nothing stops a stranger from sending false reports. In
-// both cases a stranger cannot make a host use much more memory than the bytes that he
-// sends: memory for a stated length is used only as those bytes arrive, a stream may be no
-// longer than a cluster of BoardConfig.MaxHosts needs, and at most 32 streams are served at
-// once.
+// Gossip needs a key. All datagrams and streams are encrypted with AES-256-GCM, under keys
+// derived from the keyring's and from the cluster's name. A host with a key is trusted with
+// all that it relays. A stranger cannot make a host use much more memory than the bytes that
+// he sends: nothing is decoded before it is decrypted, memory for a stated length is used
+// only as those bytes arrive, a stream may be no longer than a cluster of
+// BoardConfig.MaxHosts needs, and at most 32 streams are served at once.
 package gossip

@@ -183,9 +183,17 @@ func (p *tap) take(_, _ netip.AddrPort, b []byte) {
 	defer p.mu.Unlock()
 	p.datagrams++
 	p.bytes += len(b) + udpOverhead
-	kind := b[crcLen] // of memberlist's message, after the CRC
+	const crcMsg, compoundMsg = 12, 7 // types of memberlist's messages
+	msg, err := testCipher().Open(nil, nil, b[1:], nil)
+	if err != nil {
+		panic(err)
+	}
+	if msg[0] == crcMsg {
+		msg = msg[crcLen:]
+	}
+	kind := msg[0]
 	if kind == compoundMsg {
-		kind = b[crcLen+2+2*int(b[crcLen+1])]
+		kind = msg[2+2*int(msg[1])]
 	}
 	if kind <= 2 { // ping, indirect ping, ack
 		p.probes++

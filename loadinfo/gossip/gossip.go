@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log"
 	"math"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,14 +23,16 @@ import (
 
 // A Gossip sends this host's reports, receives those of others, and relays them.
 type Gossip struct {
-	cfg    Config
-	name   string // this host's name as a member
-	ring   *memberlist.Keyring
-	table  *table
-	budget *budget
-	lost   lost
-	seeds  atomic.Pointer[[]string]
-	ran    atomic.Bool
+	cfg      Config
+	name     string // this host's name as a member
+	ring     *memberlist.Keyring
+	purpose  string // what keys are derived for
+	table    *table
+	budget   *budget
+	lost     lost
+	seeds    atomic.Pointer[[]string]
+	resolved atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
+	ran      atomic.Bool
 
 	mu     sync.Mutex
 	stats  loadinfo.Stats
@@ -50,12 +53,14 @@ func New(cfg Config) (*Gossip, error) {
 		return nil, errors.New("gossip: Config.Board does not say who this host is: call its SetSelf first")
 	}
 	g := &Gossip{
-		cfg:    cfg,
-		name:   memberName(self.ID, self.Boot),
-		ring:   &memberlist.Keyring{},
-		table:  newTable(),
-		budget: &budget{perSecond: float64(cfg.MaxRate)},
+		cfg:     cfg,
+		name:    memberName(self.ID, self.Boot),
+		ring:    &memberlist.Keyring{},
+		purpose: fmt.Sprintf("carom gossip, AES-256-GCM, cluster %016x", uint64(self.Cluster)),
+		table:   newTable(),
+		budget:  &budget{perSecond: float64(cfg.MaxRate)},
 	}
+	g.resolved.Store(new([]netip.AddrPort))
 	g.SetKeys(cfg.Keys)
 	return g, g.SetSeeds(cfg.Seeds)
 }
@@ -83,18 +88,11 @@ func parseMemberName(name string) (id string, boot uint64, ok bool) {
 	return name[:at], boot, err == nil
 }
 
-// purpose names what keys are derived for.
-const purpose = "carom gossip, AES-256-GCM"
-
-// SetKeys replaces the keyring. It may be called at any time. If k is nil, a host that has
-// keys keeps the last ones: encryption can be turned on while it runs, but turned off only
-// by a restart.
+// SetKeys replaces the keyring. It may be called at any time. If k is nil, the keys stay as they are.
 func (g *Gossip) SetKeys(k *loadinfo.Keyring) {
-	keys := k.Derive(purpose)
+	keys := k.Derive(g.purpose)
 	if len(keys) == 0 {
-		if len(g.ring.GetKeys()) > 0 {
-			g.cfg.Logger.Warn("gossip: only a restart turns encryption off; the keys stay as they are")
-		}
+		g.cfg.Logger.Warn("gossip: it needs a key, so the keys stay as they are")
 		return
 	}
 	for _, key := range keys {
@@ -176,12 +174,11 @@ const streamTime = 10 * time.Second
 func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c := memberlist.DefaultLANConfig()
 	c.Name = g.name
-	c.Label = g.cfg.Cluster
 	c.Transport = t
 	c.Keyring = g.ring
 	c.BindPort, c.AdvertisePort = int(g.cfg.Advertise.Port()), int(g.cfg.Advertise.Port())
 	c.ProtocolVersion = protocol
-	c.EnableCompression = false // reports hardly compress, and tame refuses compressed messages
+	c.EnableCompression = false // reports hardly compress
 	c.GossipInterval = g.cfg.Interval
 	c.GossipNodes = g.cfg.Fanout
 	c.ProbeInterval = g.cfg.ProbeInterval

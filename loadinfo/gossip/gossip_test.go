@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -16,7 +17,7 @@ import (
 )
 
 func TestCluster(t *testing.T) {
-	for name, h := range map[string]host{"plain": {}, "encrypted": {keys: ring(t, 1)}, "labelled": {change: func(c *Config) { c.Cluster = "blue" }}} {
+	for name, h := range map[string]host{"without a name": {}, "with a name": {cluster: "blue"}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
@@ -72,11 +73,9 @@ func TestSameNameNewAddress(t *testing.T) {
 				pass(time.Second)
 				again := run(t, n, 2, host{addr: 9})
 				rest := []*station{hosts[0], hosts[2], hosts[3], hosts[4], again}
-				took := within(t, 5*time.Second, func() bool { return agree(rest, allUp(1, 5)) })
+				hasOldAddress := func(h *station) bool { return h.board.Members(time.Now())[1].Node.Addr() != addrOf(9).Addr() }
+				took := within(t, 10*time.Second, func() bool { return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, hasOldAddress) })
 				t.Log("up at its new address after", took)
-				for _, h := range rest {
-					require.Equal(t, addrOf(9).Addr(), h.board.Members(time.Now())[1].Node.Addr())
-				}
 				pass(2 * time.Minute) // meanwhile SWIM finds its former life dead
 				require.True(t, agree(rest, allUp(1, 5)))
 				if name == "crashes" {
@@ -93,8 +92,7 @@ func TestSameNameNewAddress(t *testing.T) {
 func TestLiveConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		// A host that missed a few reports by chance would take the twin for a host that has moved.
-		hosts := five(t, n, host{change: func(c *Config) { c.Fanout = 4 }})
+		hosts := five(t, n, host{})
 		pass(time.Second)
 		twin := run(t, n, 6, host{id: "h2"})
 		pass(10 * time.Second)
@@ -109,6 +107,33 @@ func TestLiveConflict(t *testing.T) {
 			require.Positive(t, h.g.Stats().Conflicts)
 			require.Contains(t, h.log.String(), "two hosts claim one ID")
 		}
+		stopAll(append(hosts, twin)...)
+	})
+}
+
+// The first of two hosts with one ID stays, even if it is not heard for a while, or its router restarts.
+func TestFirstTwinOutlastsItsSilence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		hosts := five(t, n, host{})
+		pass(time.Minute)
+		twin := run(t, n, 6, host{id: "h2"})
+		requireFirst := func(why string) {
+			pass(10 * time.Second)
+			for _, h := range hosts {
+				require.Equal(t, addrOf(2).Addr(), h.board.Members(time.Now())[1].Node.Addr(), "host %d, %s", h.i, why)
+			}
+		}
+		requireFirst("at first")
+		n.setCut(func(_ bool, from, _ netip.AddrPort) bool { return from == addrOf(2) })
+		requireFirst("while it is not heard")
+		n.setCut(nil)
+		within(t, 15*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
+		requireFirst("afterwards")
+		hosts[1].stop()
+		pass(2 * time.Second)
+		hosts[1] = run(t, n, 2, host{})
+		requireFirst("after a restart")
 		stopAll(append(hosts, twin)...)
 	})
 }
@@ -267,11 +292,9 @@ func TestRotation(t *testing.T) {
 		pass(2 * time.Minute)
 		require.True(t, agree(rest, "h1:up h2:up h3:down h4:up h5:up"))
 		require.Equal(t, "h3:up", late.states())
-		require.Positive(t, hosts[0].g.Stats().UnknownKey)
-		require.Contains(t, hosts[0].log.String(), "undecryptable", "not silently")
-		require.Contains(t, hosts[0].log.String(), "from=10.0.0.3")
-		require.LessOrEqual(t, strings.Count(hosts[0].log.String(), "undecryptable"), 2, "once a minute")
-		require.Contains(t, late.log.String(), "a seed does not answer", "nor does it think that all is well")
+		require.Positive(t, hosts[0].g.Stats().Foreign)
+		require.Contains(t, hosts[0].log.String(), "host-foreign from=10.0.0.3", "not silently")
+		require.Contains(t, late.log.String(), "undecryptable", "nor does it think that all is well")
 
 		view := hosts[0].states()
 		require.NotNil(t, recorded)
@@ -308,21 +331,5 @@ func TestReplay(t *testing.T) {
 		require.Equal(t, "h1:up h2:up h3:up h4:up h5:down", hosts[0].states())
 		require.Equal(t, before, hosts[0].g.Stats().Accepted)
 		stopAll(hosts[:4]...)
-	})
-}
-
-func TestTurnOnEncryption(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := five(t, n, host{})
-		for _, h := range hosts {
-			h.g.SetKeys(ring(t, 1))
-		}
-		within(t, time.Minute, func() bool { return agree(hosts, allUp(1, 5)) })
-		hosts[0].g.SetKeys(nil)
-		require.Contains(t, hosts[0].log.String(), "a restart turns encryption off")
-		pass(10 * time.Second)
-		require.True(t, agree(hosts, allUp(1, 5)))
-		stopAll(hosts...)
 	})
 }

@@ -3,6 +3,8 @@ package gossip
 import (
 	"bytes"
 	"context"
+	"crypto/aes"
+	"crypto/cipher"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -185,10 +187,11 @@ func (s *safeBuffer) String() string {
 }
 
 type host struct {
-	id     string // h<i> if empty
-	addr   int    // i if 0
-	keys   *loadinfo.Keyring
-	change func(*Config)
+	id      string            // h<i> if empty
+	addr    int               // i if 0
+	keys    *loadinfo.Keyring // key 1 if nil
+	cluster string
+	change  func(*Config)
 }
 
 // run starts host i, which serves www and has the host at address 1 as its seed.
@@ -200,9 +203,12 @@ func run(t *testing.T, n *network, i int, h host) *station {
 	if h.addr == 0 {
 		h.addr = i
 	}
+	if h.keys == nil {
+		h.keys = ring(t, 1)
+	}
 	board, conns := loadinfo.NewBoard(loadinfo.BoardConfig{}), new(atomic.Int32)
 	require.NoError(t, board.SetSelf(loadinfo.Self{
-		ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
+		Cluster: h.cluster, ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
 		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	}))
 	s := &station{i: i, sock: n.listen(addrOf(h.addr)), board: board, conns: conns, log: new(safeBuffer)}
@@ -293,3 +299,17 @@ func allUp(from, to int) string {
 	}
 	return strings.Join(list, " ")
 }
+
+// testPurpose is what a cluster without a name derives its keys for.
+const testPurpose = "carom gossip, AES-256-GCM, cluster 0000000000000000"
+
+// testCipher has key 1 of such a cluster.
+var testCipher = sync.OnceValue(func() cipher.AEAD {
+	keys, _ := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("the secret of key 001")})
+	block, _ := aes.NewCipher(keys.Derive(testPurpose)[0])
+	aead, _ := cipher.NewGCMWithRandomNonce(block)
+	return aead
+})
+
+// encrypt makes a datagram as a member would.
+func encrypt(msg []byte) []byte { return testCipher().Seal([]byte{gcm}, nil, msg, nil) }

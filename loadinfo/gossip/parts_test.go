@@ -24,6 +24,7 @@ import (
 func idle(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
 	s, log := newNetwork().listen(addrOf(1)), new(safeBuffer)
 	cfg.Board, cfg.Conn, cfg.Listener = loadinfo.NewBoard(loadinfo.BoardConfig{}), s, s
+	cfg.Keys = ring(t, 1)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	require.NoError(t, cfg.Board.SetSelf(loadinfo.Self{ID: "h1"}))
 	g, err := New(cfg)
@@ -35,7 +36,7 @@ func TestSettingsReachMemberlist(t *testing.T) {
 	for want, cfg := range map[string]Config{
 		"100ms 3 1s 500ms 695 15s": {},
 		"2s 1 3s 3s 645 15s":       {Fanout: 1, MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second, ProbeTimeout: 3 * time.Second},
-		"1m0s 3 1s 500ms 32495 1s": {Interval: time.Minute, MaxDatagram: 65000, SeedInterval: time.Second, Period: loadinfo.DefaultMinInterval, Cluster: strings.Repeat("x", 255)},
+		"1m0s 3 1s 500ms 32495 1s": {Interval: time.Minute, MaxDatagram: 65000, SeedInterval: time.Second, Period: loadinfo.DefaultMinInterval},
 	} {
 		g, _ := idle(t, cfg)
 		c := g.memberlistConfig(nil)
@@ -44,15 +45,14 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		require.EqualValues(t, DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
-	keyed, _ := idle(t, Config{Keys: ring(t, 1)})
-	require.Equal(t, ring(t, 1).Derive(purpose), keyed.ring.GetKeys())
 	g, log := idle(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
 	g.SetKeys(nil)
-	require.Empty(t, log.String())
+	require.Contains(t, log.String(), "the keys stay")
+	require.Equal(t, ring(t, 1).Derive(testPurpose), g.ring.GetKeys())
 	g.SetKeys(ring(t, 1, 2))
 	g.SetKeys(ring(t, 2))
-	require.Equal(t, ring(t, 2).Derive(purpose), g.ring.GetKeys())
+	require.Equal(t, ring(t, 2).Derive(testPurpose), g.ring.GetKeys())
 	seeds := []string{"a:1"}
 	require.NoError(t, g.SetSeeds(seeds))
 	seeds[0] = "a:"
@@ -100,11 +100,10 @@ func TestWhoIsLookedFor(t *testing.T) {
 
 func TestLogOfMemberlist(t *testing.T) {
 	for line, want := range map[string]string{
-		"No installed keys could decrypt": "undecryptable", "it is not encrypted": "undecryptable", "encryption is not configured": "undecryptable",
-		"Decrypt packet failed": "undecryptable", "with unacceptable label": "another cluster",
+		"no installed keys could decrypt": "undecryptable", "Decrypt packet failed": "undecryptable",
 		"Ignoring an alive message": "was refused", "ignoring alive message": "was refused",
 	} {
-		g, log := idle(t, Config{})
+		g, log := idle(t, Config{Seeds: []string{addrOf(2).String()}})
 		for port := range 2 {
 			fmt.Fprintf(&logWriter{g}, "%s from=10.0.0.2:%d and more", line, port)
 		}
@@ -150,9 +149,9 @@ func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
 
 func TestSendingIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const size = 1 + crcLen
+		const size = 1
 		g, _ := idle(t, Config{MaxRate: 3 * (size + udpOverhead)})
-		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, ring: g.ring, budget: g.budget, count: g.count}
+		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, budget: g.budget, count: g.count}
 		g.send(&loadinfo.Report{ID: "h1", Boot: 1})
 		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
 			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
@@ -273,14 +272,6 @@ func TestPeriodGrowsUntilAllReportsFit(t *testing.T) {
 		period, _ := g.pace()
 		require.Equal(t, 13*14/fit*redundancy*defaultInterval, period)
 	}
-}
-
-func TestFailedStartClosesTheSockets(t *testing.T) {
-	g, _ := idle(t, Config{})
-	g.cfg.Cluster = strings.Repeat("x", 256)
-	require.ErrorContains(t, g.Run(t.Context()), "label")
-	_, err := g.cfg.Listener.Accept()
-	require.ErrorIs(t, err, net.ErrClosed)
 }
 
 // A sluggish socket takes a minute for each read, even if it is closed.

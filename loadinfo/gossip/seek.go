@@ -7,10 +7,13 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // lost remembers the addresses of hosts that died without leaving, to try them again when a
@@ -107,6 +110,10 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 				if first := errors.Unwrap(err); first != nil {
 					err = first // memberlist wraps it in a list that takes several lines
 				}
+				if undecryptable(err.Error()) {
+					g.refused(loadinfo.ErrKey, a.Addr())
+					return
+				}
 				g.warn("join "+a.String(), "gossip: a seed does not answer, and will be tried again", "addr", a, "err", err)
 			}
 		})
@@ -128,11 +135,14 @@ func (g *Gossip) targets(ctx context.Context, list *memberlist.Memberlist) (seed
 		known[a] = true
 		return !was
 	}
+	var resolved []netip.AddrPort
 	for _, seed := range *g.seeds.Load() {
-		for _, a := range g.resolve(ctx, seed) {
-			if unknown(a) && len(seeds) < maxSeeds {
-				seeds = append(seeds, a)
-			}
+		resolved = append(resolved, g.resolve(ctx, seed)...)
+	}
+	g.resolved.Store(&resolved)
+	for _, a := range resolved {
+		if unknown(a) && len(seeds) < maxSeeds {
+			seeds = append(seeds, a)
 		}
 	}
 	for _, a := range g.lost.some(maxLostTargets) {
@@ -141,6 +151,15 @@ func (g *Gossip) targets(ctx context.Context, list *memberlist.Memberlist) (seed
 		}
 	}
 	return seeds, lost
+}
+
+// isSeed reports whether a seed has the address. Seeds that are names count once they have been looked up.
+func (g *Gossip) isSeed(a netip.Addr) bool {
+	has := func(seed netip.AddrPort) bool { return seed.Addr().Unmap() == a }
+	return slices.ContainsFunc(*g.resolved.Load(), has) || slices.ContainsFunc(*g.seeds.Load(), func(seed string) bool {
+		at, err := netip.ParseAddrPort(seed)
+		return err == nil && has(at)
+	})
 }
 
 // resolve returns the addresses of a seed, in random order.

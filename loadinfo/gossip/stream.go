@@ -1,16 +1,14 @@
 package gossip
 
 import (
-	"bufio"
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
 	"net"
-	"slices"
+	"net/netip"
 	"time"
-
-	"github.com/hashicorp/go-msgpack/v2/codec"
 
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -20,10 +18,8 @@ import (
 const maxStreams = 32
 
 // A stream is a connection whose message is read completely before memberlist sees any of
-// it. memberlist believes what a message states, such as a million members or 20 MB of
-// reports, and its decoder allocates gigabytes for a string. Here memory is used only as
-// bytes arrive, and no more are read than a cluster needs. Each side sends exactly one
-// message.
+// it. Memory is used only as bytes arrive, and no more are read than a cluster needs. Each
+// side sends exactly one message.
 type stream struct {
 	net.Conn
 	t     *transport
@@ -49,13 +45,14 @@ func (s *stream) Read(b []byte) (int, error) {
 }
 
 func (s *stream) take() {
-	m := newIntake(s.Conn, s.t.hosts)
-	s.err = m.message(s.t.encrypted())
+	msg, err := readMessage(s.Conn, s.t.hosts)
 	switch {
-	case s.err == nil:
-		s.in.Reset(m.taken)
-	case len(m.taken) > 0: // the peer has sent something
-		s.t.refused(s.err, s.RemoteAddr().String())
+	case err == nil:
+		s.in.Reset(msg)
+	case len(msg) > 0: // the peer has sent something
+		from, _ := netip.ParseAddrPort(s.RemoteAddr().String())
+		s.t.refused(err, from.Addr())
+		s.err = err
 	default:
 		s.err = errNoWord
 	}
@@ -76,158 +73,37 @@ const (
 // some time, and a restarted host is a new member.
 const lives = 4
 
-// An intake reads one message from a stream, up to the first byte that is refused.
-type intake struct {
-	from  *bufio.Reader
-	hosts int
-	taken []byte
-	room  int // bytes that it may still read
-}
-
-func newIntake(from io.Reader, hosts int) *intake {
-	return &intake{
-		from: bufio.NewReader(from), hosts: hosts,
-		room: perStream + hosts*(lives*perMember+perReport),
-	}
-}
-
 // errTooLong is logged, since the cluster may really be that large.
 var errTooLong = fmt.Errorf("%w: longer than any message that a cluster needs", loadinfo.ErrMalformed)
 
-// next reads n bytes. It allocates memory only as they arrive.
-func (m *intake) next(n uint64) ([]byte, error) {
-	const step = 4096
-	if n > uint64(m.room) {
-		return nil, errTooLong
-	}
-	m.room -= int(n)
-	begin := len(m.taken)
-	for left := int(n); left > 0; {
-		at, part := len(m.taken), min(left, step)
-		m.taken = slices.Grow(m.taken, part)[:at+part]
-		got, err := io.ReadFull(m.from, m.taken[at:])
+// encryptMsg is the first byte of an encrypted message. The length of the rest follows in 4
+// bytes. The rest begins with the version of the encryption.
+const encryptMsg = 10
+
+// readMessage reads one encrypted message of a cluster with that many hosts. With an error
+// it returns what it has read.
+func readMessage(from io.Reader, hosts int) ([]byte, error) {
+	var msg bytes.Buffer
+	read := func(n int64) error {
+		_, err := io.CopyN(&msg, from, n)
 		if err != nil {
-			m.taken = m.taken[:at+got]
-			return nil, cut(err)
+			return fmt.Errorf("%w: %w", loadinfo.ErrTruncated, err)
 		}
-		left -= part
+		return nil
 	}
-	return m.taken[begin:], nil
-}
-
-// cut returns the error for a stream that ends or breaks off.
-func cut(err error) error {
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return loadinfo.ErrTruncated
+	if err := read(1 + 4 + 1); err != nil {
+		return msg.Bytes(), err
 	}
-	return fmt.Errorf("%w: %w", loadinfo.ErrTruncated, err)
-}
-
-// message reads a message that memberlist sends over streams: an exchange, its answer, a
-// probe, its answer, or an error. The cluster's name may precede it.
-func (m *intake) message(encrypted bool) error {
-	kind, err := m.kind()
+	head := msg.Bytes()
+	length := int64(binary.BigEndian.Uint32(head[1:]))
 	switch {
-	case err != nil:
-		return err
-	case encrypted != (kind == encryptMsg):
-		return loadinfo.ErrKey
+	case head[0] != encryptMsg || head[5] != gcm:
+		return head, loadinfo.ErrKey
+	case length == 0:
+		return head, loadinfo.ErrMalformed
+	case length > perStream+int64(hosts)*(lives*perMember+perReport):
+		return head, errTooLong
 	}
-	switch kind {
-	case encryptMsg:
-		return m.ciphertext()
-	case pushPullMsg:
-		return m.exchange()
-	case pingMsg, ackMsg, errMsg:
-		return m.value()
-	}
-	return loadinfo.ErrMalformed
-}
-
-// kind reads the type of the message, and what precedes it.
-func (m *intake) kind() (byte, error) {
-	b, err := m.next(1)
-	if err == nil && b[0] == labelMsg {
-		if b, err = m.next(1); err == nil {
-			b, err = m.next(uint64(b[0]) + 1)
-		}
-	}
-	if err != nil {
-		return 0, err
-	}
-	return b[len(b)-1], nil
-}
-
-// ciphertext reads a length, the version of the encryption, and the rest.
-func (m *intake) ciphertext() error {
-	b, err := m.next(4)
-	if err != nil {
-		return err
-	}
-	length := number(b)
-	if length == 0 {
-		return loadinfo.ErrMalformed
-	}
-	if b, err = m.next(1); err != nil {
-		return err
-	}
-	if b[0] != gcm {
-		return loadinfo.ErrKey
-	}
-	_, err = m.next(length - 1)
-	return err
-}
-
-// exchange reads a header, then the number of members and the number of bytes of reports
-// that it states. memberlist allocates memory for both.
-func (m *intake) exchange() error {
-	at := len(m.taken)
-	if err := m.value(); err != nil {
-		return err
-	}
-	var header struct { // memberlist's pushPullHeader
-		Nodes        int
-		UserStateLen int
-		Join         bool
-	}
-	if err := codec.NewDecoderBytes(m.taken[at:], new(codec.MsgpackHandle)).Decode(&header); err != nil {
-		return fmt.Errorf("%w: %w", loadinfo.ErrMalformed, err)
-	}
-	if header.Nodes < 0 || header.UserStateLen < 0 {
-		return loadinfo.ErrMalformed
-	}
-	if header.Nodes > lives*m.hosts {
-		return errTooLong
-	}
-	for range header.Nodes {
-		if err := m.value(); err != nil {
-			return err
-		}
-	}
-	_, err := m.next(uint64(header.UserStateLen))
-	return err
-}
-
-// value reads one MessagePack value with all that it contains; see token.
-func (m *intake) value() error {
-	for values := uint64(1); values > 0; values-- {
-		b, err := m.next(1)
-		if err != nil {
-			return err
-		}
-		width, size, children := token(b[0])
-		if b, err = m.next(uint64(width)); err != nil {
-			return err
-		}
-		n := number(b) + uint64(size)
-		if values += n * uint64(children); values > uint64(m.room)+1 { // each takes at least a byte
-			return errTooLong
-		}
-		if children == 0 {
-			if _, err = m.next(n); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
+	err := read(length - 1)
+	return msg.Bytes(), err
 }

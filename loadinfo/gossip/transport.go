@@ -2,10 +2,8 @@ package gossip
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"net"
 	"net/netip"
 	"sync"
@@ -25,13 +23,12 @@ const udpOverhead = 28
 const maxReadErrors = 100
 
 // transport is what memberlist uses to send and receive: the configured sockets, a budget
-// of bytes, and a filter for messages that could cost memory.
+// of bytes, and a filter for what strangers could do harm with.
 type transport struct {
 	cfg     *Config
-	ring    *memberlist.Keyring
 	budget  *budget
 	count   func(f func(s *loadinfo.Stats))
-	refused func(err error, from string)
+	refused func(err error, from netip.Addr)
 	broken  func(err error) // called when a socket is broken
 	packets chan *memberlist.Packet
 	streams chan net.Conn
@@ -49,7 +46,7 @@ const receiveQueue = 1024
 
 func newTransport(g *Gossip, broken func(error)) *transport {
 	t := &transport{
-		cfg: &g.cfg, ring: g.ring, budget: g.budget, count: g.count, refused: g.refused, broken: broken,
+		cfg: &g.cfg, budget: g.budget, count: g.count, refused: g.refused, broken: broken,
 		packets: make(chan *memberlist.Packet, receiveQueue),
 		streams: make(chan net.Conn),
 		calls:   connlimit.Listener(g.cfg.Listener, maxStreams),
@@ -78,9 +75,6 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	to, err := netip.ParseAddrPort(a.Addr)
 	if err != nil {
 		return time.Time{}, err
-	}
-	if !t.encrypted() {
-		b = seal(b)
 	}
 	now := time.Now()
 	t.budget.spend(len(b)+udpOverhead, now)
@@ -114,10 +108,6 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 	return &stream{Conn: conn, t: t}, nil
 }
 
-// encrypted reports whether datagrams are encrypted now. Encrypted ones cannot be
-// inspected, but their sender has a key.
-func (t *transport) encrypted() bool { return len(t.ring.GetKeys()) > 0 }
-
 // Shutdown closes the sockets and returns when nobody reads them any more.
 func (t *transport) Shutdown() error {
 	t.cancel()
@@ -139,8 +129,8 @@ func (t *transport) receive() {
 			continue
 		}
 		failed = 0
-		if err := t.admit(buf[:n]); err != nil {
-			t.refused(err, from.String())
+		if err := admit(buf[:n]); err != nil {
+			t.refused(err, from.Addr())
 			continue
 		}
 		packet := &memberlist.Packet{
@@ -192,105 +182,18 @@ func (t *transport) failed(err error, times int) bool {
 	return false
 }
 
-// The types of memberlist's messages that contain other messages or foreign data, and of
-// those that it sends over streams.
-const (
-	pingMsg     = 0
-	ackMsg      = 2
-	pushPullMsg = 6
-	compoundMsg = 7
-	userMsg     = 8
-	compressMsg = 9
-	encryptMsg  = 10
-	crcMsg      = 12
-	errMsg      = 13
-	labelMsg    = 244
-)
-
 // gcm is the version of memberlist's encryption that this package sends. Version 0 adds
 // padding. The version is not authenticated: a recorded message whose version is changed to
 // 0 can be decrypted, and makes memberlist 0.7.0 panic.
 const gcm = 1
 
-// admit returns why memberlist must not see a datagram: it is damaged, could cost memory,
-// or is not encrypted as it should be.
-func (t *transport) admit(b []byte) error {
-	body := b[behindLabel(b):]
+// admit returns why memberlist must not see a datagram. It decodes nothing that it could not decrypt.
+func admit(b []byte) error {
 	switch {
-	case len(body) == 0:
+	case len(b) == 0:
 		return loadinfo.ErrTruncated
-	case t.encrypted() && body[0] != gcm:
+	case b[0] != gcm:
 		return loadinfo.ErrKey
-	case !t.encrypted() && !(sealed(b) && tame(b)):
-		return loadinfo.ErrMalformed
 	}
 	return nil
-}
-
-// behindLabel returns the offset after the cluster's name, if the datagram begins with it.
-func behindLabel(b []byte) int {
-	if len(b) >= 2 && b[0] == labelMsg {
-		return min(2+int(b[1]), len(b))
-	}
-	return 0
-}
-
-// seal adds a CRC to a plain datagram. memberlist adds none to probes and their answers,
-// although these carry news of members, too.
-func seal(b []byte) []byte {
-	at := behindLabel(b)
-	body := b[at:]
-	if len(body) > 0 && body[0] == crcMsg {
-		return b
-	}
-	out := append(make([]byte, 0, len(b)+crcLen), b[:at]...)
-	out = binary.BigEndian.AppendUint32(append(out, crcMsg), crc32.ChecksumIEEE(body))
-	return append(out, body...)
-}
-
-// sealed reports whether a plain datagram has a CRC. memberlist checks it.
-func sealed(b []byte) bool {
-	body := b[behindLabel(b):]
-	return len(body) > crcLen && body[0] == crcMsg
-}
-
-// tame reports whether a plain message needs little more memory than it has bytes. It must
-// not have a compressed part, which this package never sends and which can turn a kilobyte
-// into 40 MB, nor state a length beyond its end.
-func tame(b []byte) bool {
-	b = b[behindLabel(b):]
-	for len(b) > 0 {
-		switch b[0] {
-		case compressMsg:
-			return false
-		case crcMsg:
-			b = b[min(crcLen, len(b)):]
-		case compoundMsg:
-			return tameParts(b[1:])
-		case userMsg:
-			return true // a report
-		default:
-			return bounded(b[1:])
-		}
-	}
-	return true
-}
-
-// tameParts checks the parts of a compound message: their number, then their lengths, then
-// the parts. memberlist refuses truncated compounds, so missing parts do no harm.
-func tameParts(b []byte) bool {
-	if len(b) == 0 {
-		return true
-	}
-	lengths, parts := b[1:], b[1:]
-	n := min(int(b[0]), len(lengths)/2)
-	parts = parts[2*n:]
-	for i := range n {
-		size := min(int(binary.BigEndian.Uint16(lengths[2*i:])), len(parts))
-		if !tame(parts[:size]) {
-			return false
-		}
-		parts = parts[size:]
-	}
-	return true
 }

@@ -19,6 +19,9 @@ func TestVia(t *testing.T) {
 	require.NoError(t, conn.Close())
 	require.NoError(t, listener.Close())
 
+	_, err = Via()(host)
+	require.ErrorContains(t, err, "gossip needs a key")
+	host.Keys = ring(t, 1)
 	_, err = Via("two words")(host)
 	require.ErrorContains(t, err, "Seeds")
 

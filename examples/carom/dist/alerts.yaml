@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} does not answer connections of {{ $labels.service }} from {{ $labels.instance }}"
       - alert: CaromReportsRefused
-        expr: sum by (instance, result) (rate(carom_reports_received_total{result=~"bad-tag|unknown-key|bad-version|conflict"}[5m])) > 0
+        expr: sum by (instance, result) (rate(carom_reports_received_total{result=~"bad-tag|unknown-key|other-cluster|bad-version|conflict"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

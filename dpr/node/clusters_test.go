@@ -1,0 +1,104 @@
+package node_test
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// withTwoNodes runs two nodes that list each other and have no key, unless change says otherwise. The test
+// gets the first, and its configuration.
+func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Node, cfg node.Config)) {
+	synctest.Test(t, func(t *testing.T) {
+		bed, cfgs := newTestbed(2), make([]node.Config, 2)
+		for i, m := range bed.machines {
+			cfgs[i] = m.config()
+			cfgs[i].Keys, cfgs[i].Logger = nil, slog.New(slog.DiscardHandler)
+		}
+		change(&cfgs[0], &cfgs[1])
+		bed.network.SetFilter(nil) // it is for machines that were booted
+		var stacks, routers sync.WaitGroup
+		defer bed.network.Close()
+		defer stacks.Wait()
+		wired, unplug := context.WithCancel(t.Context())
+		defer unplug()
+		defer routers.Wait()
+		running, stop := context.WithCancel(t.Context())
+		defer stop()
+		stacks.Go(func() { must(bed.client.Run(wired)) })
+		var nodes []*node.Node
+		for _, cfg := range cfgs {
+			wire, stack := bed.join(cfg.ID, nil, cfg.Addr)
+			must(wire.Add(cfg.Addr))
+			stacks.Go(func() { must(stack.Run(wired)) })
+			at := netip.AddrPortFrom(cfg.Addr, gue.Port)
+			tunnel, err := stack.ListenPacket(at)
+			require.NoError(t, err)
+			uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel})
+			require.NoError(t, err)
+			reports, err := stack.ListenPacket(netip.AddrPortFrom(cfg.Addr, loadinfo.DefaultPort))
+			require.NoError(t, err)
+			ln, err := stack.Listen(gue.Port)
+			require.NoError(t, err)
+			n, err := node.New(cfg, node.Host{
+				Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: reports, Listener: ln, Dial: (&memoryHost{stack: stack}).dial,
+			})
+			require.NoError(t, err)
+			routers.Go(func() { must(n.Run(running)) })
+			nodes = append(nodes, n)
+		}
+		test(t, nodes[0], cfgs[0])
+	})
+}
+
+// usesPeer lets ten seconds of the bubble's time pass, and reports whether the second host then gets connections.
+func usesPeer(n *node.Node) bool {
+	<-time.After(10 * time.Second)
+	return len(n.Board().Snapshot("web", time.Now()).Hosts) == 2 && n.Board().Member("b", time.Now()).Age < time.Second
+}
+
+func TestHostsNeedTheSameClusterName(t *testing.T) {
+	for _, keys := range [][]loadinfo.Key{nil, {{ID: 1, Secret: make([]byte, 32)}}} {
+		for _, name := range []string{"blue", "green", ""} {
+			withTwoNodes(t, func(a, b *node.Config) {
+				a.Cluster, b.Cluster, a.Keys, b.Keys = "blue", name, keys, keys
+			}, func(t *testing.T, n *node.Node, _ node.Config) {
+				require.Equal(t, name == "blue", usesPeer(n), name)
+				require.Equal(t, name != "blue", n.Status().Reports.OtherCluster > 0, name)
+			})
+		}
+	}
+}
+
+func TestWithoutAKeyOnlyListedPeersJoin(t *testing.T) {
+	var both []netip.AddrPort
+	broadcast := []netip.AddrPort{netip.MustParseAddrPort("198.18.255.255:0")}
+	withTwoNodes(t, func(a, _ *node.Config) { both, a.Report = a.Report, broadcast }, func(t *testing.T, n *node.Node, cfg node.Config) {
+		require.False(t, usesPeer(n), "a broadcast address lists nobody")
+		require.Len(t, n.Status().Members, 1)
+		require.ErrorIs(t, n.Board().Outsiders(time.Now())[0].Why, loadinfo.ErrUnlisted)
+
+		cfg.Report = both
+		require.NoError(t, n.Reconfigure(cfg))
+		require.True(t, usesPeer(n), "it is listed")
+		require.Empty(t, n.Board().Outsiders(time.Now()))
+
+		cfg.Report = broadcast
+		require.NoError(t, n.Reconfigure(cfg))
+		require.False(t, usesPeer(n), "it is no longer listed")
+
+		cfg.AcceptUnlisted = true
+		require.NoError(t, n.Reconfigure(cfg))
+		require.True(t, usesPeer(n), "anybody may join")
+	})
+}

@@ -1,0 +1,66 @@
+package loadinfo
+
+import (
+	"errors"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+// An Outsider is a host that this one hears, and ignores. That is no fault, since clusters may share a
+// network. But it may be the reason why a host is alone.
+type Outsider struct {
+	// Addr is its address. Nothing confirms it.
+	Addr netip.Addr
+	// Why matches ErrUnlisted or, for a foreign host, ErrCluster, ErrKey, ErrTag or ErrVersion.
+	Why error
+
+	heard time.Time
+}
+
+const (
+	// maxOutsiders limits the memory and the log, since strangers decide how many addresses there are.
+	maxOutsiders = 64
+	// outsiderMemory is how long an outsider is remembered after it was last heard.
+	outsiderMemory = time.Minute
+)
+
+// NoteOutsider is for a Transport that ignores the host at an address; see [Outsider] for the reasons. A host
+// is logged once, however long it is heard. While 64 are remembered, further ones are neither that nor logged.
+func (b *Board) NoteOutsider(addr netip.Addr, why error, now time.Time, log *slog.Logger) {
+	isNew := b.rememberOutsider(Outsider{addr.Unmap(), why, now})
+	switch {
+	case !isNew:
+	case errors.Is(why, ErrUnlisted):
+		log.Warn("a host is ignored", "event", "host-unlisted", "from", addr.Unmap(), "err", why)
+	default:
+		log.Info("a host of another cluster is ignored", "event", "host-foreign", "from", addr.Unmap(), "err", why)
+	}
+}
+
+func (b *Board) rememberOutsider(o Outsider) (isNew bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.forgetOutsiders(o.heard)
+	_, known := b.outsiders[o.Addr]
+	if !known && len(b.outsiders) == maxOutsiders {
+		return false
+	}
+	b.outsiders[o.Addr] = o
+	return !known
+}
+
+func (b *Board) forgetOutsiders(now time.Time) {
+	maps.DeleteFunc(b.outsiders, func(_ netip.Addr, o Outsider) bool { return age(o.heard, now) >= outsiderMemory })
+}
+
+// Outsiders returns up to 64 of the hosts that were ignored in the last minute and have not been accepted
+// since, in the order of their addresses.
+func (b *Board) Outsiders(now time.Time) []Outsider {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.forgetOutsiders(now)
+	return slices.SortedFunc(maps.Values(b.outsiders), func(x, y Outsider) int { return x.Addr.Compare(y.Addr) })
+}

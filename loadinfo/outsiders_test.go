@@ -1,0 +1,89 @@
+package loadinfo
+
+import (
+	"bytes"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// The second host has the ID of the first, as a copy of a cluster would.
+func TestClustersDoNotMix(t *testing.T) {
+	otherSecret, err := NewKeyring(KeyFrom(strings.Repeat("ab", 16))...)
+	require.NoError(t, err)
+	for name, tt := range map[string]struct {
+		ours, theirs *Keyring
+		theirName    string
+		want         error
+	}{
+		"another name":         {ring(t, 1), ring(t, 1), "green", ErrCluster},
+		"no name":              {ring(t, 1), ring(t, 1), "", ErrCluster},
+		"another name, no key": {nil, nil, "green", ErrCluster},
+		"another key":          {ring(t, 1), ring(t, 2), "blue", ErrKey},
+		"another secret":       {ring(t, 1), otherSecret, "blue", ErrTag},
+		"they have no key":     {ring(t, 1), nil, "blue", ErrKey},
+		"we have no key":       {nil, ring(t, 1), "blue", ErrKey},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				n := newNetwork()
+				var log bytes.Buffer
+				a := run(t, n, 1, func(c *BroadcasterConfig) {
+					c.Keys, c.Logger = tt.ours, slog.New(slog.NewTextHandler(&log, nil))
+					require.NoError(t, c.Board.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
+				})
+				defer a.stop()
+				b := run(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
+					c.Keys = tt.theirs
+					require.NoError(t, c.Board.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
+				})
+				defer b.stop()
+				pass(3 * time.Minute)
+				stats := a.cast.Stats()
+				require.Positive(t, stats.Foreign)
+				require.Equal(t, stats.Received, stats.Own+stats.Foreign)
+				require.Regexp(t, `^.*INFO.*host-foreign from=203.0.113.7 .*\n$`, log.String())
+				require.ErrorIs(t, a.board.Outsiders(time.Now())[0].Why, tt.want)
+
+				log.Reset()
+				require.NoError(t, a.cast.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
+				pass(3 * time.Minute)
+				require.Equal(t, stats.Foreign, a.cast.Stats().Foreign, "a listed peer is not foreign")
+				require.Regexp(t, `^.*WARN.*report-refused.*`+tt.want.Error()+`.*\n$`, log.String())
+				require.Empty(t, a.board.Outsiders(time.Now()))
+				require.Equal(t, "h1:up", a.states())
+				require.Equal(t, "h1:up", b.states())
+			})
+		})
+	}
+}
+
+func TestUnlistedHostsAreRefusedFirst(t *testing.T) {
+	b := withSelf(t, BoardConfig{Admits: func(a netip.Addr) bool { return a == node(2).Addr() }}, Self{ID: "h1", Boot: 5, Node: node(1)})
+	require.ErrorIs(t, b.Receive(says("h1", 5, 1, 1, 0), at(0)), ErrOwn)
+	require.NoError(t, b.Receive(says("h2", 5, 1, 2, 0), at(0)))
+	for _, id := range []string{"h1", "h2", "h3"} {
+		require.ErrorIs(t, b.Receive(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
+		require.ErrorIs(t, b.ReceiveProven(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
+	}
+}
+
+func TestOutsidersAreBounded(t *testing.T) {
+	var log bytes.Buffer
+	b, logger := NewBoard(BoardConfig{}), slog.New(slog.NewTextHandler(&log, nil))
+	for second := range time.Duration(100) {
+		for i := range 3 * maxOutsiders {
+			b.NoteOutsider(node(i).Addr(), ErrKey, at(second*time.Second), logger)
+		}
+	}
+	require.Len(t, b.Outsiders(at(100*time.Second)), maxOutsiders)
+	require.Equal(t, maxOutsiders, strings.Count(log.String(), "\n"))
+	require.NoError(t, b.Receive(says("h0", 1, 1, 0, 0), at(100*time.Second)))
+	require.Equal(t, node(1).Addr(), b.Outsiders(at(100 * time.Second))[0].Addr, "the first has joined")
+	require.Empty(t, b.Outsiders(at(time.Hour)))
+}
