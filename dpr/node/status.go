@@ -51,6 +51,9 @@ type Status struct {
 	Missing, Dead []string
 	// Takeovers lists the missing hosts whose addresses have been taken over.
 	Takeovers []Takeover
+	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
+	// is empty otherwise.
+	NoTakeover string
 	// Aborted counts the connections that this host has reset because their entry host died.
 	Aborted uint64
 	// Capture counts incoming packets before they reach the engine. It is zero if the host does not

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -160,8 +161,21 @@ func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 		if subnet.Is(a) {
 			a = owner.Node.Addr() // a prefix is routed to its host
 		}
-		return n.cfg.Move == nil && !n.host.Network.Network(a).IsValid()
+		return n.cfg.Move == nil && (!n.host.Network.Network(a).IsValid() || n.host.Network.CheckAnswer(a) != nil)
 	})
+}
+
+// explainNoTakeover says why this host cannot take over although it is to, or returns "".
+func explainNoTakeover(c *Config, link network.Facts) string {
+	if c.NoTakeover || c.Move != nil {
+		return ""
+	}
+	for _, a := range c.dialled() {
+		if err := link.CheckAnswer(a); err != nil {
+			return fmt.Sprintf("this host cannot take over addresses on the network of %v: %v", a, err)
+		}
+	}
+	return ""
 }
 
 // describeCluster fills in what a status says about other hosts.
@@ -171,6 +185,7 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 		p := out.Peer(m.ID)
 		return p != nil && (p.State == cluster.Left || !p.Reporting)
 	})
+	s.NoTakeover = explainNoTakeover(&n.current.Load().Config, n.host.Network)
 	s.Mute = slices.Clone(out.Unverified)
 	for i := range out.Peers {
 		p := &out.Peers[i]

@@ -73,6 +73,7 @@ func (r *router) handler(trusts func(*http.Request) bool) *http.ServeMux {
 	mux.HandleFunc("GET /api/doctor", guarded(r.serveDoctor))
 	mux.HandleFunc("POST /api/hosts/{id}/drain", guarded(r.serveDrain))
 	mux.HandleFunc("POST /api/hosts/{id}/undrain", guarded(r.serveDrain))
+	mux.HandleFunc("POST /api/hosts/{id}/forget", guarded(r.serveForget))
 	return mux
 }
 
@@ -115,7 +116,7 @@ func (r *router) serveOne(w http.ResponseWriter, req *http.Request, ask func(id 
 // knowsHost returns an error if there is no such host. It lists the existing ones.
 func (r *router) knowsHost(id string) error {
 	var names []string
-	for _, m := range r.node.Board().Members(time.Now()) {
+	for _, m := range r.node.Status().Members {
 		names = append(names, m.ID)
 	}
 	return oneOf("host", id, names)

@@ -16,7 +16,9 @@ import (
 
 // askingCommands returns the commands that ask the running router.
 func askingCommands() []*cobra.Command {
-	return []*cobra.Command{statusCommand(), explainCommand(), flowsCommand(), eventsCommand(), drainCommand(), undrainCommand(), doctorCommand(), pageCommand()}
+	return []*cobra.Command{
+		statusCommand(), explainCommand(), flowsCommand(), eventsCommand(), drainCommand(), undrainCommand(), forgetCommand(), doctorCommand(), pageCommand(),
+	}
 }
 
 func jsonFlag(cmd *cobra.Command) *bool {

@@ -129,6 +129,10 @@ services:
 # hosts. (restart)
 #takeover: yes
 
+# How long after a host's last sign of life its addresses are taken over. Then it is retired,
+# as by "carom forget". Should be the same on all hosts. (restart)
+#takeover_limit: 24h
+
 # A program that moves an address to the host on which it runs. You need it if a provider or
 # a router decides where an address leads, and not ARP or neighbour discovery. It is run as
 # "/etc/carom/move 192.0.2.12", on the host that takes over for a missing one. A host also

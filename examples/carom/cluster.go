@@ -254,7 +254,8 @@ type stopView struct {
 func (r *router) mayStop(s *node.Status) stopView {
 	served, entered := s.Needs.Serves, s.Needs.Enters
 	others := slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool { return !m.Local && m.State == loadinfo.Up })
-	if others && r.opened.goesOn(s.Members) {
+	// What keeps this host from taking over probably keeps the others, too.
+	if others && s.NoTakeover == "" && r.opened.goesOn(s.Members) {
 		entered = 0
 	}
 	view := stopView{WouldBreak: served + entered}

@@ -83,10 +83,10 @@ var askClock = question[struct{}, time.Time]{path: "/clock", answer: func(*route
 
 // doctor makes all hosts examine themselves and each other, and compares a name in DNS with them.
 func (r *router) doctor(ctx context.Context, name string) []finding {
-	members := r.node.Board().Members(time.Now())
+	members := r.node.Status().Members
 	var ids []string
 	for i := range members {
-		if m := &members[i]; m.State != loadinfo.Down || m.Reported != loadinfo.Draining { // otherwise it has left for good
+		if m := &members[i]; m.State != loadinfo.Down || m.Reported != loadinfo.Draining { // otherwise it was stopped on purpose
 			ids = append(ids, m.ID)
 		}
 	}
@@ -170,7 +170,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 		silent := fmt.Sprintf("%[1]s receives no reports from %[2]s: open UDP port %[3]d from %[2]s to %[1]s", r.id, id, r.opened.reportPort())
 		switch state {
 		case "missing", "dead":
-			f.add("reports", id, "bad", fmt.Sprintf("%s does not answer %s at all: it is switched off, or cut off from the network", id, r.id))
+			f.add("reports", id, "bad", fmt.Sprintf("%s does not answer %s at all: it is switched off, or cut off from the network; %s", id, r.id, forgetHint(id)))
 			continue
 		case "down", "stale":
 		default:

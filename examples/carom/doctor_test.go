@@ -91,6 +91,9 @@ func TestCures(t *testing.T) {
 		says   string
 	}{
 		"drain nobody":               {exitUsage, `there is no host "nobody": give one of a`},
+		"forget nobody":              {exitUsage, `there is no host "nobody": give one of a`},
+		"forget a":                   {exitFailed, `"a" is this host`},
+		"forget":                     {exitUsage, "see carom forget --help"},
 		"flows --host nobody":        {exitUsage, `there is no host "nobody": give one of a`},
 		"flows --service mail":       {exitUsage, `there is no service "mail": give one of web`},
 		"flows --limit -3":           {exitUsage, `limit "-3": give a number, or 0 for all`},

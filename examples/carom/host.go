@@ -61,6 +61,9 @@ func examineHost(f *findings, s *node.Status) {
 		unpinned = "redirected connections end with this router: pin " + s.Capture.Unpinned
 	}
 	f.add("address", "", "bad", lost)
+	if s.NoTakeover != "" {
+		f.add("takeover", "", "note", s.NoTakeover)
+	}
 	if s.Datapath != node.Userspace {
 		f.add("BPF file system", "", "bad", unpinned)
 	}

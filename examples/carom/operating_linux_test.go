@@ -236,11 +236,16 @@ func (s *four) prints(name, args string) string {
 		return strings.ReplaceAll(h.mustCall(args+" --config "+h.config), h.config, defaultConfig)
 	case "version":
 		return h.mustCall(args)
-	case "remove": // must be the last command
+	case "remove": // only forget may follow
 		s.explains()
 		h.stop()
 		defer s.without(h)
 		return h.mustCall(args + " --config " + h.config)
+	case "forget":
+		failed, other := s.hosts[3], s.hosts[1]
+		require.NoError(s.t, s.lab.PowerOff(failed.Host))
+		other.awaitState(failed, "missing", "dead")
+		return other.command(args)
 	case "drain":
 		defer time.AfterFunc(2*time.Second, func() { s.end("h3") }).Stop()
 	}

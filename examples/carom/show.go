@@ -130,6 +130,9 @@ func remarks(v *clusterView) (lines []string) {
 		if h.Error != "" {
 			lines = append(lines, fmt.Sprintf("%s: %s", h.ID, h.Error))
 		}
+		if h.State == "dead" {
+			lines = append(lines, fmt.Sprintf("%s is dead: %s.", h.ID, forgetHint(h.ID)))
+		}
 		for _, peer := range sortedKeys(h.Paths) {
 			for _, p := range h.Paths[peer] {
 				if ways[p.Way]++; !p.OK && !silent[peer] {

@@ -17,6 +17,7 @@ func (s *settings) readTakeover(top *section) {
 	takeover := true
 	top.yes("takeover", &takeover)
 	s.NoTakeover = !takeover
+	top.duration("takeover_limit", &s.TakeoverLimit)
 	top.scalar("move", func(text string) error {
 		if err := isProgram(text); err != nil {
 			return err
