@@ -72,6 +72,9 @@ func (l *loop) attract(before, out *cluster.Output) {
 	if err := l.host.Network.Answer(taken); err != nil && l.faults.New(err.Error(), out.Now) {
 		l.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
+	if ended := listEndedInheritances(before, out); len(ended) > 0 {
+		l.host.Network.Refer(ended)
+	}
 	changed := !slices.Equal(taken, l.attracted)
 	if !changed && !out.Announce && !out.Reroute {
 		return
@@ -90,6 +93,23 @@ func (l *loop) attract(before, out *cluster.Output) {
 	if changed || out.Reroute {
 		l.mover.want(l.ctx, slices.Concat(present, taken))
 	}
+}
+
+// listEndedInheritances returns the addresses that an earlier router had taken over, and that this one has
+// just decided not to keep. The neighbours still send their packets here.
+func listEndedInheritances(before, out *cluster.Output) (ended []netip.Addr) {
+	for i := range before.Peers {
+		was := &before.Peers[i]
+		if was.Takeover.Phase != cluster.Inherited {
+			continue
+		}
+		for _, a := range was.Takeover.Addrs {
+			if p := out.Peer(was.ID); p == nil || !slices.Contains(p.Takeover.Addrs, a) {
+				ended = append(ended, a)
+			}
+		}
+	}
+	return ended
 }
 
 // listOwners returns the IDs of the hosts that this one has taken over.

@@ -90,11 +90,23 @@ func (s *Speaker) Yielded(a netip.Addr) bool {
 	return ad != nil && ad.stage == yielded
 }
 
+// Refer tells the neighbours who has an address, if anybody does, as after [Speaker.Answer] has given it up.
+// Use it for one that an earlier process has answered for. It waits for nothing: Run does the work.
+func (s *Speaker) Refer(addrs []netip.Addr) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, a := range addrs {
+		s.referrals[a] = &adoption{stage: dropped}
+		signal(s.added)
+	}
+}
+
 // beginAdoptions returns the adoptions that Run has yet to work on, each of them once.
 func (s *Speaker) beginAdoptions() map[netip.Addr]*adoption {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	begun := map[netip.Addr]*adoption{}
+	begun := s.referrals
+	s.referrals = map[netip.Addr]*adoption{}
 	for a, ad := range s.adoptions {
 		if ad.stage == wanted {
 			ad.stage, begun[a] = looking, ad

@@ -471,6 +471,9 @@ func TestNeighboursAreReferredAfterTheEnd(t *testing.T) {
 		w.give(w.owner, a)
 		w.adopt(s)
 		w.awaitNeighbour(a, w.owner)
+		w.know(a, w.adopter)
+		s.Refer([]netip.Addr{a})
+		w.awaitNeighbour(a, w.owner)
 	})
 }
 

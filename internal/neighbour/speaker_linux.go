@@ -55,6 +55,7 @@ type Speaker struct {
 
 	mu        sync.Mutex
 	adoptions map[netip.Addr]*adoption               // the addresses that Answer has named
+	referrals map[netip.Addr]*adoption               // those that Refer has named, until Run takes them
 	vacancies map[netip.Addr]time.Time               // when Taken found nobody at an address
 	repeats   map[netip.Addr]int                     // how many more announcements each address of this host needs
 	questions map[chan<- net.HardwareAddr]netip.Addr // those that still wait for an answer
@@ -81,7 +82,7 @@ func newSpeaker(cfg Config) *Speaker {
 	s := &Speaker{
 		cfg: cfg, again: make(chan struct{}, 1), added: make(chan struct{}, 1),
 		adoptions: map[netip.Addr]*adoption{}, vacancies: map[netip.Addr]time.Time{}, repeats: map[netip.Addr]int{},
-		questions: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
+		referrals: map[netip.Addr]*adoption{}, questions: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
 	}
 	s.close = sync.OnceValue(s.release)
 	return s

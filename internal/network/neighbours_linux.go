@@ -308,6 +308,16 @@ func (h *Host) Yielded() []netip.Addr {
 	return slices.Clone(h.yielded)
 }
 
+// Refer implements Facts.
+func (h *Host) Refer(addrs []netip.Addr) {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	_ = h.tellSpeakers(addrs, func(s *neighbour.Speaker, addrs []netip.Addr) error {
+		s.Refer(addrs)
+		return nil
+	})
+}
+
 // Announce implements Facts.
 func (h *Host) Announce(addrs []netip.Addr) error {
 	h.speaking.Lock()

@@ -49,6 +49,8 @@ type Facts interface {
 	// host answers for one again only if a call of Answer leaves it out and a later one names it. It waits
 	// for nothing.
 	Yielded() []netip.Addr
+	// Refer tells the neighbours who has addresses for which an earlier router has answered. It waits for nothing.
+	Refer([]netip.Addr)
 	// Announce tells the neighbours that addresses are here. Of those passed to Answer, it first makes sure
 	// that nobody else has them.
 	Announce([]netip.Addr) error
@@ -76,6 +78,7 @@ func (unknown) CheckAnswer(netip.Addr) error           { return nil }
 func (unknown) Answer([]netip.Addr) error              { return nil }
 func (unknown) Yielded() []netip.Addr                  { return nil }
 func (unknown) SetDialled([]netip.Addr)                {}
+func (unknown) Refer([]netip.Addr)                     {}
 func (unknown) Announce([]netip.Addr) error            { return nil }
 func (unknown) Taken(context.Context, netip.Addr) bool { return false }
 func (unknown) Alone(context.Context) bool             { return true }
