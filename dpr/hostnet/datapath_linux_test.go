@@ -1,9 +1,7 @@
 package hostnet
 
 import (
-	"errors"
 	"fmt"
-	"math"
 	"net/netip"
 	"os"
 	"regexp"
@@ -44,8 +42,10 @@ func TestHoldsOfServices(t *testing.T) {
 		return lookUp[datapathService](t, r.datapath.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
 	}
 	require.NoError(t, r.setServices(at(r.host, adopted)))
-	require.EqualValues(t, uint32(math.MaxUint32), web(adopted[0]).Until)
-	require.NoError(t, errors.Join(r.holdFor(adopted, time.Hour), r.holdFor(adopted, 0), r.setServices(r.state.Services)))
+	require.Zero(t, web(adopted[0]).Until)
+	require.NoError(t, r.holdFor(adopted, time.Hour))
+	require.Greater(t, web(adopted[0]).Until, r.beat.seconds())
+	require.NoError(t, r.holdFor(nil, 0))
 	require.Zero(t, web(adopted[0]).Until+web(own).Until)
 	require.Greater(t, r.beat.shared.Held, r.beat.seconds())
 

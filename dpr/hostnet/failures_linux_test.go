@@ -141,6 +141,7 @@ func TestFailuresOfAdoption(t *testing.T) {
 	pins := r.datapath.pins
 	r.config.Pin = "" // so that the old maps stay
 	d := r.start().datapath
+	require.NoError(t, r.holdFor(nil, 0)) // the first Apply would claim the folder
 	d.pins = pins
 	defer func() { d.pins = nil }()
 	for in := range lab.Injections(t) {

@@ -188,7 +188,7 @@ func TestWhatIsInherited(t *testing.T) {
 	require.Contains(t, log.String(), "connections=1")
 	require.Error(t, n.adoptFlows(d.pins.dir), "they are there already")
 	require.NoError(t, errors.Join(n.setPeers(peers), n.setPeers(peers[1:])))
-	require.Empty(t, d.sources, "once a peer was named, it can be left out")
+	require.Empty(t, d.sources, "the peer is left out")
 	require.NoError(t, n.setPeers(peers))
 
 	zero := map[datapathAddr]datapathSource{{}: {}}
@@ -197,7 +197,7 @@ func TestWhatIsInherited(t *testing.T) {
 	require.ErrorContains(t, n.setServices([]dpr.Service{{}}), "Services[0]")
 	require.NoError(t, errors.Join(d.objects.Sources.Close(), d.objects.Services.Close(), d.objects.Outcomes.Close()))
 	require.ErrorContains(t, n.setPeers(nil), "datapath: remove")
-	require.ErrorContains(t, n.holdFor(addrs(w.a), 0), "datapath: add")
+	require.ErrorContains(t, n.holdFor(addrs(w.a), time.Hour), "datapath: add")
 	_, err = n.Stats()
 	require.ErrorContains(t, err, "counters")
 }

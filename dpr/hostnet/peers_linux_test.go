@@ -105,7 +105,7 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 
 	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
 	require.NoError(t, r.setPeers([]dpr.Peer{p, server}))
-	require.Equal(t, datapathPeer{Name: [64]byte{'1'}}, r.datapath.peers[1])
+	require.Zero(t, r.datapath.peers[1])
 	require.Equal(t, linked, r.hosts[1].id, "the engine knows its flows by that")
 	require.True(t, r.carries(r.flow(1, plain)))
 	way := r.datapath.peers[2]
