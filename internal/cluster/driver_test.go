@@ -75,7 +75,7 @@ func (w *world) runTimers(h *host) {
 		for i := range w.hosts {
 			if e := &r.unread[i]; e.report != nil {
 				w.receiveReport(h, e.report, e.sent)
-				e.report = nil
+				e.report, w.hosts[i].reached[h.n] = nil, w.now // its host has a vote until it is late
 			}
 		}
 		r.nextReport = w.now + period

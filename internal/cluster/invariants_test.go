@@ -16,10 +16,10 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 		return
 	}
 	w.counts[flowsReset] += flows.size()
-	var astray set // nothing tells the entry host that a standby has opened these
-	for _, standby := range w.hosts {
-		if standby.astray&flows != 0 && standby != entry && w.mayReset(entry, standby) {
-			astray |= standby.astray
+	var astray set // nothing tells the entry host that a rival for the address has opened these
+	for _, rival := range w.hosts {
+		if rival.astray&flows != 0 && rival != entry && w.mayReset(entry, rival) {
+			astray |= rival.astray
 		}
 	}
 	for _, server := range w.hosts {

@@ -178,12 +178,8 @@ func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
 // retire records that a peer has been gone for good since a time, unless it has reported since. The other
 // hosts are told.
 func (m *Machine) retire(p *peer, at time.Time) {
-	switch {
-	case m.reportedAfter(p, at):
-	case p.retired.IsZero():
+	if !m.reportedAfter(p, at) {
 		p.retired, m.sync.news, m.out.Save = at, m.now, true
-	case at.Sub(p.retired) > m.cfg.Patience: // it has joined and left again, unnoticed
-		p.retired = at
 	}
 }
 

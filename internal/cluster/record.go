@@ -132,8 +132,9 @@ func (m *Machine) mergeRecords(e *Event) {
 		default:
 			p = m.addRecord(r, heard, inherited)
 		}
-		if r.State == Left {
-			m.retire(p, m.now.Add(-r.Retired))
+		// A much later retirement means that it has joined and left again, unnoticed.
+		if at := m.now.Add(-r.Retired); r.State == Left && (p.retired.IsZero() || at.Sub(p.retired) > m.cfg.Patience) {
+			m.retire(p, at)
 		}
 		if r.GivenUp {
 			p.died = latest(p.died, m.now.Add(-r.Died))

@@ -54,8 +54,8 @@ var countNames = [...]string{
 // unless it was out of reach for DeadAfter and the judge has a quorum. The exceptions are the limits in
 // docs/FAULTS.md: the entry host has no running router; it has started without pinned state, and the serving
 // host's reports do not get through; the serving host does not sync for Patience; or it was given up with good
-// reason, and has not reported since. Or the flow began at a standby that was cut off from the owner alone, and
-// that the owner does not know or has given up.
+// reason, and has not reported since. Or just two hosts cannot reach each other, both answer for the address, and
+// the flow began at the one that the other does not know or has given up.
 //
 // After the faults, a live host's address is held by that host alone. A dead host's is held by exactly one other,
 // while there is a quorum and the takeover has not ended. That of a retired host, or one that a stranger has, is

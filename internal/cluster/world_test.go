@@ -96,7 +96,7 @@ type host struct {
 	route      int // where the gateway sends the packets for its address
 	routeValid int // when that host last answered for it
 
-	astray          set // flows that began here, at the address of a host that only this one could not reach
+	astray          set // flows that began here while this host and just one other could not reach each other
 	dialled, served set // the flows at its address, and those that it serves
 
 	lastOn, lastRan, lastPlugged int
@@ -318,7 +318,7 @@ func (w *world) openFlow(owner *host) {
 	flow := only(w.rng.IntN(64))
 	w.closeFlows(flow)
 	w.flows, w.young, owner.dialled, server.served = w.flows|flow, w.young|flow, owner.dialled|flow, server.served|flow
-	if entry.cut.has(owner.n) || owner.cut.has(entry.n) {
+	if entry.cut != 0 || slices.ContainsFunc(w.hosts, func(h *host) bool { return h.cut.has(entry.n) }) {
 		entry.astray |= flow
 	}
 	if server != entry {
