@@ -34,7 +34,9 @@ var ErrPeersNotTold = errors.New("node: no other host has been told that this on
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
 // Config.Report and those that are pinned. One that is told tells the others. That takes a few seconds, and
-// 10 more if a peer does not answer. Remove needs the privileges of [Open], and fails while a node is running.
+// up to 40 if peers do not answer.
+//
+// Remove needs the privileges of [Open], and fails while a node is running.
 func Remove(cfg Config) error {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -117,9 +119,12 @@ func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []c
 }
 
 const (
-	// Remove waits hearPeriods and hearTime for the first report. The latter is for gossip, which must join first.
+	// Remove waits hearPeriods and hearTime for the first report.
 	hearPeriods = 6
 	hearTime    = 2 * time.Second
+	// joinTime is added for a Config.Transport. If this host is the only seed of its gossip, it must wait
+	// until the others look for it, which they do every 15 s.
+	joinTime = 20 * time.Second
 	// morePeriods is how long it then waits for the reports of the other hosts.
 	morePeriods = 2
 )
@@ -143,7 +148,11 @@ func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
 	}
 	changes, unsubscribe := board.Subscribe()
 	defer unsubscribe()
-	ctx, cancel := context.WithTimeout(context.Background(), hearPeriods*c.Period+hearTime)
+	limit := hearPeriods*c.Period + hearTime
+	if c.Transport != nil {
+		limit += joinTime
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	var waiting sync.WaitGroup
 	waiting.Go(func() {
 		defer cancel()

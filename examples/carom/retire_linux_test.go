@@ -160,8 +160,9 @@ func (e *exodus) requireLeftAlone() {
 func TestRemovedHostIsNotTakenOver(t *testing.T) {
 	t.Parallel()
 	for name, edit := range map[string]func(string) string{
-		"broadcast": adding(keys),
-		"gossip":    adding("peers: 10.2.0.1\ntransport: gossip\n" + keys),
+		"broadcast":     adding("cluster: blue\n" + keys),
+		"gossip":        adding("cluster: blue\npeers: 10.2.0.1\ntransport: gossip\n" + keys),
+		"the only seed": adding("peers: 10.2.0.4\ntransport: gossip\n" + keys),
 		"listed peers in user space without a key": func(settings string) string {
 			return strings.Replace(settings, "datapath: bpf", "datapath: userspace", 1) +
 				"peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\nalias_prefixes: [10.2.0.0/24, \"fd02::/64\"]\n"
