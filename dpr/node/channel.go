@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -118,7 +119,10 @@ func Asker(r *http.Request) string { return control.From(r) }
 // A syncRequest asks for the connections that were dialled at some addresses. It may name none, and only
 // exchange records.
 type syncRequest struct {
-	Dialled []netip.Addr     `json:"dialled"`
+	Dialled []netip.Addr `json:"dialled"`
+	// Held lists connections whose packets the sender has dropped. If one of those was the last of a handshake,
+	// the connection stays half-open, and would be in no list.
+	Held    question         `json:"held,omitempty"`
 	Records []cluster.Record `json:"records"`
 }
 
@@ -131,11 +135,28 @@ func (n *Node) serveSync(ctx context.Context, q syncRequest) (response syncRespo
 	if len(q.Records) > 0 {
 		err = n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Sent: time.Now()}, Records: limitRecords(q.Records)})
 	}
+	var opening []servedFlows
+	if err == nil && len(q.Held) > 0 { // first, since they may be established meanwhile
+		opening, err = n.findOpening(q.Held)
+	}
 	if err == nil && len(q.Dialled) > 0 {
 		response.Flows, err = n.serves(ctx, q.Dialled)
+		response.Flows = append(response.Flows, opening...)
 	}
 	response.Records = n.view.Load().cluster.Hearsay(time.Now())
 	return response, err
+}
+
+// findOpening returns those of the connections whose handshake is under way here. For their clients they are
+// established.
+func (n *Node) findOpening(q question) (list []servedFlows, err error) {
+	lives, err := n.confirmer.lives(q)
+	for i, life := range lives {
+		if life == tracking.Opening {
+			list = append(list, servedFlows{servedAt{dpr.TCP, q[i][1], dpr.Established}, []netip.AddrPort{q[i][0]}})
+		}
+	}
+	return list, err
 }
 
 // servedFlows are connections in a syncResponse that differ only in their clients. Grouped

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 	"syscall"
 	"time"
 
@@ -26,19 +27,24 @@ const (
 // startRequests starts the I/O that the machine has asked for. Each result becomes an event.
 func (l *loop) startRequests(queries flowsByPeer) {
 	out := l.view.Load().cluster
+	var held question
+	if slices.ContainsFunc(l.unsent, func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }) {
+		held = l.collectHeld(out.Hold)
+		held = slices.Clone(held[max(len(held)-maxQuestions, 0):])
+	}
 	for _, r := range l.unsent {
 		host := loadinfo.Member{ID: r.Peer, Node: r.Node}
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
 		}
 		flows := queries[tracking.Of(l.engine).PeerID(r.Peer)]
-		l.calls.Go(func() { _ = l.post(l.ctx, l.perform(l.ctx, r, &host, flows)) }) // it fails when the loop has ended
+		l.calls.Go(func() { _ = l.post(l.ctx, l.perform(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
 	}
 	l.unsent = nil
 }
 
-// perform makes a request, and returns its result.
-func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []tracking.Question) cluster.Event {
+// perform makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
+func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []tracking.Question, held question) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -49,7 +55,7 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 		host.Dialled = r.Addrs
 		e.Vacant, e.OK = n.probeAddrs(ctx, *host)
 	case cluster.Sync:
-		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs)
+		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held)
 	case cluster.QueryFlows:
 		_, e.OK = n.confirmer.confirmWith(ctx, host, flows)
 	case cluster.FetchHoldings:
@@ -127,11 +133,11 @@ func (n *Node) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok boo
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves at the addresses.
-func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, dialled []netip.Addr) (records []cluster.Record, ok bool) {
+func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, dialled []netip.Addr, held question) (records []cluster.Record, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncLimit)
 	defer cancel()
 	var response syncResponse
-	if n.ask(ctx, host, askSync, syncRequest{dialled, n.view.Load().cluster.Hearsay(time.Now())}, &response) != nil {
+	if n.ask(ctx, host, askSync, syncRequest{dialled, held, n.view.Load().cluster.Hearsay(time.Now())}, &response) != nil {
 		return nil, false
 	}
 	return limitRecords(response.Records), len(response.Flows) == 0 || n.installFlows(host.ID, response.Flows, dialled)

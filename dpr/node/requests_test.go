@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -42,21 +43,19 @@ func (l line) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 	return here, nil
 }
 
-// A serving kernel lists connections, but says that they are gone.
+// A serving kernel lists connections, and says the same about the first of any that it is asked about.
 type serving struct {
 	stub
-	flows   []tracking.Carried
-	queries int
-	asked   []tracking.Question
+	flows []tracking.Carried
+	life  tracking.Life
 }
 
 func (s *serving) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
-	s.queries++
 	return s.flows, s.err
 }
 
-func (s *serving) Lives(flows []tracking.Question, lives []tracking.Life) error {
-	s.asked, lives[0] = flows, tracking.Gone
+func (s *serving) Lives(_ []tracking.Question, lives []tracking.Life) error {
+	lives[0] = s.life
 	return s.err
 }
 
@@ -104,4 +103,21 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		_, err = n.Connections()
 		require.ErrorIs(t, err, io.EOF)
 	})
+}
+
+// The last packet of a handshake may reach a host that has just got the address back, and holds it. The serving
+// host then has only a half-open connection, which used to be reset when the hold ended.
+func TestHandshakeThatStraddlesAMove(t *testing.T) {
+	for life, found := range map[tracking.Life]int{tracking.Opening: 1, tracking.Gone: 0} {
+		withPeer(t, func(t *testing.T, a *Node, s *stub) {
+			_, kernel := answeringPeer(t, a)
+			kernel.life, s.held = life, question{[2]netip.AddrPort(addrPorts("203.0.113.1:9", "192.0.2.1:80"))}
+			l := &loop{Node: a, ctx: t.Context()}
+			l.startRequests(nil)
+			l.calls.Wait()
+			flows := slices.Collect(a.engine.Flows(time.Now()))
+			require.Len(t, flows, found)
+			require.True(t, all(flows, func(f dpr.FlowInfo) bool { return f.Peer == "b" }))
+		})
+	}
 }

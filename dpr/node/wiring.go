@@ -12,13 +12,14 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // The engine, the datapath and the tunnel get their whole state from one function, wire. It computes that from
 // the configuration and the machine's latest output, so nothing stays behind that neither of them names.
 
-// wiring holds what wire has computed and applied. Its slices and maps are replaced, never changed.
+// wiring holds what wire has computed and applied. What it has passed on is replaced, never changed.
 type wiring struct {
 	// What the peers were last computed from.
 	setup *setup
@@ -34,6 +35,7 @@ type wiring struct {
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
+	held    question     // the connections whose packets the current holds have dropped
 	refused []netip.Addr // addresses of other hosts that could not be captured
 }
 
@@ -76,10 +78,34 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 		return errors.Join(err, applyErr)
 	}
 	w.applied = next
-	if len(released) > 0 { // the next retransmission of these clients may be half a minute away
-		n.provoker.provoke(n.host.Datapath.Held(released))
-	}
+	n.collectHeld(released)
+	var ended question
+	w.held = slices.DeleteFunc(w.held, func(f [2]netip.AddrPort) bool {
+		if subnet.Covered(released, f[1].Addr()) {
+			ended = append(ended, f)
+		}
+		return !subnet.Covered(out.Hold, f[1].Addr())
+	})
+	n.provoker.provoke(ended) // their next retransmission may be half a minute away
 	return err
+}
+
+// collectHeld fetches the connections whose packets were held at some addresses, and returns all that are known.
+func (n *Node) collectHeld(addrs []netip.Addr) question {
+	w := &n.wiring
+	if len(addrs) == 0 {
+		return w.held
+	}
+	known := make(map[[2]netip.AddrPort]bool, len(w.held))
+	for _, f := range w.held {
+		known[f] = true
+	}
+	for _, f := range n.host.Datapath.Held(addrs) {
+		if !known[f] && len(w.held) < maxProvoked {
+			w.held = append(w.held, f)
+		}
+	}
+	return w.held
 }
 
 // withTakeovers adds the addresses that this host has taken over to the services that their owners offer there.

@@ -35,11 +35,13 @@ type stub struct {
 	port    uint16 // where a server listens
 	peers   []dpr.Peer
 	aborted []netip.Addr
+	held    question
 	sent    []dpr.Packet
 }
 
 func (s *stub) PathMTU(netip.Addr, bool) (int, error)            { return s.mtu, nil }
 func (s *stub) Apply(d datapath.State) error                     { s.peers = d.Peers; return s.err }
+func (s *stub) Held([]netip.Addr) [][2]netip.AddrPort            { return s.held }
 func (s *stub) Abort(a []netip.Addr) (int, error)                { s.aborted = a; return len(a), s.err }
 func (s *stub) Lives([]tracking.Question, []tracking.Life) error { return s.err }
 func (s *stub) Write(p []dpr.Packet) (int, error)                { s.sent = append(s.sent, p...); return len(p), nil }
