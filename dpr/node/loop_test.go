@@ -339,6 +339,18 @@ func TestNextRouterInheritsPeersAndTakeovers(t *testing.T) {
 	}
 }
 
+func TestRouterOfAnotherClusterInheritsNothing(t *testing.T) {
+	named := func(name string) func(*Config) { return func(c *Config) { c.Cluster = name } }
+	for name, peers := range map[string]int{"blue": 1, "green": 0} {
+		inScene(t, named("blue"), func(t *testing.T, s *scene) {
+			s.takeOver(t)
+			s.stop()
+			s.start(t, named(name))
+			require.Len(t, s.after(0).applied.Peers, peers, name)
+		})
+	}
+}
+
 func TestAddressThatCannotBeCapturedIsNotAttracted(t *testing.T) {
 	inScene(t, nil, func(t *testing.T, s *scene) {
 		s.with(func(s *sceneState) { switchOff(s); s.refuse = true })

@@ -399,6 +399,9 @@ func (c *cluster) rotateKeys() {
 	unknown := func() float64 {
 		m, err := c.hosts[0].metrics()
 		require.NoError(c.t, err)
+		if c.transport == byGossip { // e is not among the seeds
+			return m[`carom_reports_received_total{result="foreign"}`]
+		}
 		return m[`carom_reports_received_total{result="unknown-key"}`]
 	}
 	require.Eventually(c.t, func() bool { return unknown() > 0 }, limit, 10*time.Millisecond, "the stranger is counted")

@@ -42,7 +42,7 @@ func (m *Machine) handleClaim(e *Event) {
 		return
 	}
 	key := claimOf(e.Report)
-	if _, isOpen := c.open[key]; isOpen {
+	if _, isOpen := c.open[key]; isOpen || m.mayBeTwin(key) {
 		return
 	}
 	if c.open == nil {
@@ -50,6 +50,16 @@ func (m *Machine) handleClaim(e *Event) {
 	}
 	c.open[key] = m.now
 	m.out.Requests = append(m.out.Requests, Request{Kind: Verify, Peer: key.id, Node: key.node, Report: e.Report, Sent: e.Sent})
+}
+
+// twinPeriods is how long an inherited peer has to report, before its ID may be at another address. A board
+// waits as long for the hosts that it knows.
+const twinPeriods = 10
+
+// mayBeTwin reports whether a claim may be that of a second host with a peer's ID, which a new board cannot tell.
+func (m *Machine) mayBeTwin(c claim) bool {
+	p := m.findPeer(c.id)
+	return p != nil && p.inherited && p.Node != c.node && m.since(m.started) < m.periods(twinPeriods)
 }
 
 // handleVerified ends a claim. If it was true, the driver has made its host a member before this step.

@@ -321,6 +321,20 @@ func TestClaimsAreVerifiedOnceAndBounded(t *testing.T) {
 	require.Empty(t, b.out.Verifying)
 }
 
+// A router that has restarted may hear a second host with a peer's ID before the peer.
+func TestTwinDoesNotDisplaceAnInheritedPeer(t *testing.T) {
+	b := newBench(time.Second)
+	b.members = nil
+	twin := claimFrom("d", 2)
+	first := cluster.Record{ID: "d", Boot: 1, Node: memberOf(2).Node}
+	require.NotEqual(t, first.Node, twin.Report.Node)
+	b.step(0, cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: []cluster.Record{first}}, twin)
+	require.Empty(t, b.out.Verifying)
+	b.run(11)
+	b.step(0, twin)
+	require.NotEmpty(t, b.out.Verifying, "from now on the board decides: the host may have moved")
+}
+
 func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
 	for _, replayed := range []bool{false, true} {
 		b := newBench(time.Second)

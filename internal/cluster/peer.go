@@ -58,6 +58,8 @@ type Peer struct {
 
 // A peer holds all evidence about one host.
 type peer struct {
+	inherited bool // the last router knew it, and had not given it up
+
 	*loadinfo.Member
 	state     State
 	reporting bool      // Member is among the input's Members

@@ -154,6 +154,7 @@ func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p := m.addPeer(r.member())
 	p.pinned, p.heard, p.seen = r.Pinned, heard, m.now.Add(-r.Seen)
 	p.detector.dead = r.State == Dead
+	p.inherited = inherited && r.State < Dead
 	if inherited && r.Covered {
 		p.covered = m.now
 	}
