@@ -299,8 +299,8 @@ func (p *prober) judge(x *path, log func(*path)) {
 	}
 	if why != x.why && (x.settled || why == "") {
 		x.why, x.settled = why, true
-		log(x)
 		p.outdated = true
+		log(x)
 	}
 }
 
