@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/view"
 )
 
 // roleVariable is the environment variable with a child process's role, as JSON. The program
@@ -40,6 +41,7 @@ type message struct {
 	Client *clientSum `json:",omitempty"`
 	Count  uint64     `json:",omitempty"`
 	Web    *webSum    `json:",omitempty"`
+	View   *view.View `json:",omitempty"`
 	Err    string     `json:",omitempty"`
 }
 

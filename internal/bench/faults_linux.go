@@ -112,7 +112,10 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 	errs := f.count(c.sessions, e.removes)
 	f.Met = f.meets(e.forGood)
 	fmt.Fprintf(os.Stderr, "%s: %+v, errors %v\n", e.name, *f, errs)
-	return f, nil
+	if f.Broken+f.Hung > 0 {
+		return f, nil // their servers may still count them
+	}
+	return f, c.checkAsNew(e)
 }
 
 // open starts n sessions, equally many of each kind.

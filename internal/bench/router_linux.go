@@ -95,6 +95,7 @@ func (r *routerRole) play(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	printViews(ctx, n)
 	if r.Policy == "" && (r.User == nil || !r.Away) {
 		say(message{Ready: true})
 		return n.Run(ctx)

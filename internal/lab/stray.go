@@ -1,0 +1,47 @@
+package lab
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// AwaitReset sends a byte on a TCP connection that only this host knows, and returns nil when it is reset. The
+// kernel repeats the byte, as for any connection, so an error means that it was dropped for the whole limit.
+func (h *Host) AwaitReset(to netip.AddrPort, limit time.Duration) error {
+	// In repair mode a socket connects without a handshake.
+	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) error { return setRepair(c, unix.TCP_REPAIR_ON) }}
+	var c net.Conn
+	err := h.Do(func() (err error) {
+		c, err = dialer.Dial("tcp", to.String())
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("lab: make up a connection from %s: %w", h.name, err)
+	}
+	defer c.Close()
+	raw, err := c.(*net.TCPConn).SyscallConn()
+	if err == nil {
+		err = errors.Join(setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP), c.SetDeadline(time.Now().Add(limit)))
+	}
+	if err == nil {
+		_, err = c.Write([]byte{0})
+	}
+	if err == nil {
+		_, err = c.Read(make([]byte, 1))
+	}
+	if errors.Is(err, unix.ECONNRESET) {
+		return nil
+	}
+	return errors.Join(fmt.Errorf("lab: a stray packet to %v gets no reset", to), err)
+}
+
+func setRepair(c syscall.RawConn, mode int) (err error) {
+	failed := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, mode) })
+	return errors.Join(failed, err)
+}
