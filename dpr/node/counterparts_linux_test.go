@@ -263,6 +263,7 @@ func TestTakeoverAcceptsOnlyWhatWasOffered(t *testing.T) {
 	}
 	w.await(t)
 	a.unplug(t)
+	eventually(t, "somebody takes over", func() bool { return len(w.hosts["b"].node.Status().Takeovers) > 0 })
 	for _, offered := range []netip.AddrPort{a.second(), a.at(private)} {
 		require.NotEqual(t, "a", mustDial(t, w.client, offered).served)
 	}

@@ -59,6 +59,7 @@ func TestKilledRouter(t *testing.T) {
 	require.NoError(t, again.echo())
 	require.NoError(t, fresh.echo(), "what the host served meanwhile goes on")
 	requireSame(t, beforeKill, dump(t, b.Host), "the peer did not have to change")
+	w.requireAsNew(t, redirected, fresh, again)
 }
 
 // requireReset requires that a connection is reset as soon as its client sends data.
@@ -86,7 +87,9 @@ func TestRouterThatStaysAway(t *testing.T) {
 	redirected := servedBy(t, w.client, a.at(port), "b")
 	kill(t, process)
 	requireReset(t, redirected)
-	require.Equal(t, "c", servedBy(t, w.client, c.at(port), "c").served, "all others go on")
+	require.Equal(t, "c", mustDialOnce(t, w, c.at(port)), "all others go on")
+	b.start(t, b.role(""))
+	w.requireAsNew(t)
 }
 
 // Nothing of a killed router is left once its successor has ended.
@@ -107,6 +110,7 @@ func TestStartAfterKill(t *testing.T) {
 	}
 	a.start(t, pinned)
 	servedBy(t, w.client, a.at(port), "b").finish(t)
+	w.requireAsNew(t)
 	a.stop()
 	requireSame(t, before, dump(t, a.Host))
 }
@@ -116,16 +120,19 @@ func TestStoppedRouter(t *testing.T) {
 	t.Parallel()
 	w, a, _, process := withChild(t)
 	require.NoError(t, process.Signal(unix.SIGSTOP))
+	var meanwhile []*conn
 	for _, when := range []string{"at once", "after that"} {
 		began := time.Now()
 		c := servedBy(t, w.client, a.at(port), "a")
 		t.Logf("stopped: a new connection, dialled %s, was served after %v", when, time.Since(began))
 		require.NoError(t, c.echo())
-		defer func() { require.NoError(t, c.echo(), "it goes on when the router does") }()
+		meanwhile = append(meanwhile, c)
 	}
 	require.NoError(t, process.Signal(unix.SIGCONT))
 	redirected := servedBy(t, w.client, a.at(port), "b")
 	require.NoError(t, redirected.echo())
+	require.NoError(t, errors.Join(meanwhile[0].echo(), meanwhile[1].echo()), "they go on when the router does")
+	w.requireAsNew(t, redirected, meanwhile[0], meanwhile[1])
 }
 
 // When a serving host's router is killed, its connections go on, and the next router counts them.
@@ -151,4 +158,5 @@ func TestKilledServingRouter(t *testing.T) {
 		m := member(b.node, "a")
 		return m.Boot != killed && m.Services[0].Conns == 1
 	})
+	w.requireAsNew(t, redirected)
 }

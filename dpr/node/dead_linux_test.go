@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -20,6 +21,12 @@ import (
 func (h *host) unplug(t *testing.T) {
 	t.Helper()
 	require.NoError(t, h.w.lab.SetLink(h.Host, false))
+}
+
+// plug puts it back.
+func (h *host) plug(t *testing.T) {
+	t.Helper()
+	require.NoError(t, h.w.lab.SetLink(h.Host, true))
 }
 
 func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE) }
@@ -63,6 +70,8 @@ func TestDeadHost(t *testing.T) {
 		for _, c := range others {
 			require.NoError(t, c.echo())
 		}
+		b.plug(t)
+		w.requireAsNew(t, others[0], others[1])
 	})
 }
 
@@ -82,6 +91,7 @@ func TestDeadHostWithoutTakeover(t *testing.T) {
 			h.open(t, cfg)
 		}
 		w.await(t)
+		b.awaitWay(t, "c", dpr.ByLink) // resets that went back through b would be lost
 		entered := []*transfer{w.transfer(t, b, "c", opUpload), w.transfer(t, b, "c", opDownload)}
 		others := []*transfer{w.transfer(t, a, "c", opUpload), w.transfer(t, c, "c", opDownload)}
 		for _, x := range slices.Concat(entered, others) {
@@ -97,6 +107,8 @@ func TestDeadHostWithoutTakeover(t *testing.T) {
 		for _, x := range others {
 			x.finish(t)
 		}
+		b.plug(t)
+		w.requireAsNew(t, others[0], others[1])
 	})
 }
 
@@ -192,4 +204,6 @@ func TestDeadEntryHost(t *testing.T) {
 	kill(t, process)
 	requireReset(t, entered)
 	require.NoError(t, other.echo())
+	a.start(t, a.role("b"))
+	w.requireAsNew(t, other)
 }

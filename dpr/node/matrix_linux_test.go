@@ -97,6 +97,9 @@ func (w *world) serveSites(t *testing.T) []*lab.Host {
 		h.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), onHost.web)) // dual-stack
 		h.serveDatagrams(t, onHost.datagram)
 	}
+	// A router that is starting or late leaves connections to its own host.
+	w.hosts["a"].serve(t, inContainer.stream)
+	w.hosts["a"].serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), inContainer.web))
 	for _, h := range w.hosts {
 		cfg := h.role("").config()
 		cfg.Services = append(onHost.services(h), inContainer.services(h)...)
@@ -112,12 +115,16 @@ func (s site) requireServed(t *testing.T, client *lab.Host, a *host, size int64)
 	s.requireServedBy(t, "b", client, a, size)
 }
 
-// requireServedBy retries until the named host serves. On a busy machine a's router may be late, and
-// then a serves the connection itself.
+// requireServedBy connects until the named host serves. On a busy machine a's router may be late, and
+// then a serves the connection itself. No connection may fail.
 func (s site) requireServedBy(t *testing.T, name string, client *lab.Host, a *host, size int64) {
 	t.Helper()
 	for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
-		eventually(t, "HTTP", func() bool { return get(client, netip.AddrPortFrom(addr, s.web)) == name })
+		for range polls(t, "HTTP is served by "+name) {
+			if get(t, client, netip.AddrPortFrom(addr, s.web)) == name {
+				break
+			}
+		}
 	}
 	eventually(t, "datagrams", func() bool { return echoes(t, client, a.at(s.datagram), 4000) })
 	c := servedBy(t, client, a.at(s.stream), name)
@@ -189,17 +196,17 @@ func (h *host) serveHTTP(t *testing.T, at netip.AddrPort) {
 }
 
 // get returns the response, or nothing if the request fails.
-func get(from *lab.Host, to netip.AddrPort) string {
+func get(t *testing.T, from *lab.Host, to netip.AddrPort) string {
+	t.Helper()
 	client := http.Client{
 		Transport: &http.Transport{DialContext: from.DialContext, DisableKeepAlives: true},
-		Timeout:   limit / 10,
+		Timeout:   limit,
 	}
 	res, err := client.Get("http://" + to.String())
-	if err != nil {
-		return ""
-	}
+	require.NoError(t, err)
 	defer res.Body.Close()
-	body, _ := io.ReadAll(res.Body)
+	body, err := io.ReadAll(res.Body)
+	require.NoError(t, err)
 	return string(body)
 }
 

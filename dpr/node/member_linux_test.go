@@ -92,7 +92,8 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 
 		require.NoError(t, ln.Close())
 		require.Equal(t, "a", mustDialOnce(t, w, b.at(port)), "its own clients are redirected")
-		require.NoError(t, servedBy(t, w.client, a.at(port), "a").Close(), "the peer is told")
+		awaitServer(t, w.client, a.at(port))
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)), "the peer is told")
 		require.ErrorIs(t, m.Ready(t.Context()), net.ErrClosed)
 		for _, c := range []*conn{served, entered} {
 			for range 5 {
@@ -147,7 +148,8 @@ func TestListenersCloseSeparately(t *testing.T) {
 
 		require.NoError(t, errors.Join(tls.Close(), quic.Close()))
 		require.False(t, healthy("tls") || healthy("quic"), "at once")
-		require.NoError(t, servedBy(t, w.client, a.at(tlsPort), "a").Close())
+		awaitServer(t, w.client, a.at(tlsPort))
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(tlsPort)))
 		require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close(), "the other service goes on")
 		require.NoError(t, old.echo())
 

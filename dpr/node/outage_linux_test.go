@@ -370,6 +370,7 @@ func TestUserspaceOutage(t *testing.T) {
 					require.Empty(c, append(w.listSteered(w.a), w.listSteered(w.b)...))
 				}, limit, 10*poll, "the kernels forget all flows")
 			}
+			w.requireAsNew(t)
 		})
 	}
 }
@@ -416,19 +417,26 @@ func TestUserspaceLosses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := newFaultWorld(t, false)
+			// If replies went back through a, no reset could reach a silent client without a's router.
+			eventually(t, "b replies directly", func() bool { return slices.Contains(w.a.view(t).ByLink, "b") })
 			conns := []*conn{servedBy(t, w.client, w.a.at(port), "b"), servedBy(t, w.client, w.a.at(port), "b")}
 			for _, c := range conns {
 				require.NoError(t, errors.Join(c.SetKeepAlive(false), c.SetDeadline(time.Now().Add(limit)), c.echo()))
 			}
-			time.Sleep(2500 * time.Millisecond) // until they are confirmed; a routine question would end them silently
+			eventually(t, "they are confirmed: a routine query would end them silently", func() bool { return w.a.view(t).Unconfirmed == 0 })
 			tt.lose(t, w, w.hosts[tt.host])
 			if tt.survives {
 				require.NoError(t, errors.Join(conns[0].echo(), conns[1].echo()))
+				w.requireAsNew(t, conns[0], conns[1])
 				return
 			}
 			requireReset(t, conns[0])
 			_, err := conns[1].Read(make([]byte, 1))
 			require.True(t, isReset(err), "%v", err)
+			if strings.HasSuffix(name, "stays down") {
+				w.startRouters(t, w.hosts[tt.host])
+			}
+			w.requireAsNew(t)
 		})
 	}
 }

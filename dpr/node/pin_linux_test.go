@@ -53,6 +53,13 @@ func newPinnedPair(t *testing.T) *pinnedPair {
 	return p
 }
 
+func (p *pinnedPair) reopen(t *testing.T, hosts ...*host) {
+	t.Helper()
+	for _, h := range hosts {
+		h.open(t, p.configs[h.Name()])
+	}
+}
+
 // stayLines counts the lines in a host's log that say that its state stays.
 func (p *pinnedPair) stayLines(h *host) int {
 	return strings.Count(p.logs[h.Name()].String(), "stays in the kernel")
@@ -129,6 +136,8 @@ func TestOpenConnectionKeepsThePins(t *testing.T) {
 	require.ErrorIs(t, remove(p.a), node.ErrPeersNotTold)
 	p.requireNothingLeft(t)
 	require.ErrorIs(t, remove(p.a), node.ErrPeersNotTold, "it tries although nothing is pinned")
+	p.reopen(t, p.a, p.b)
+	p.requireAsNew(t)
 }
 
 // When an entry host is removed, its peers reset the connections that they serve for it.
@@ -144,6 +153,9 @@ func TestRemoveTellsThePeers(t *testing.T) {
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 	_, err := c.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)
+	p.reopen(t, p.a)
+	p.requireAsNew(t)
+	p.a.stop()
 	p.b.stop()
 	p.requireNothingLeft(t)
 }
@@ -159,6 +171,8 @@ func TestUnpinnedEndResetsTranslatedConnections(t *testing.T) {
 	_, err := redirected.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)
 	require.NoError(t, direct.echo())
+	b.start(t, b.role(""))
+	w.requireAsNew(t, direct)
 }
 
 // A program drains before it exits. Its next run must take connections, even if the state has stayed.

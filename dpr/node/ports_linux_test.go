@@ -44,6 +44,7 @@ func TestPortIsTaken(t *testing.T) {
 			t.Cleanup(func() { require.NoError(t, m.Close()) })
 			a.serveOn(t, ln)
 			alone := mustDial(t, w.client, a.at(port))
+			eventually(t, "the log names the port", func() bool { return strings.Contains(log.String(), tt.named) })
 			err = m.Ready(limited(t, period))
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			require.ErrorContains(t, err, tt.named)

@@ -72,6 +72,7 @@ func (h *host) serveOn(t *testing.T, ln net.Listener) *server {
 	s := &server{listener: ln, conns: make(map[net.Conn]bool)}
 	s.wg.Go(func() { s.run(h.Name()) })
 	t.Cleanup(s.close)
+	h.servers = append(h.servers, s)
 	return s
 }
 
@@ -98,12 +99,16 @@ func (s *server) run(name string) {
 // close ends the server and its connections.
 func (s *server) close() {
 	s.listener.Close()
+	s.closeConns()
+	s.wg.Wait()
+}
+
+func (s *server) closeConns() {
 	s.mu.Lock()
+	defer s.mu.Unlock()
 	for c := range s.conns {
 		c.Close()
 	}
-	s.mu.Unlock()
-	s.wg.Wait()
 }
 
 // answer serves one connection until its client ends it.
@@ -173,24 +178,34 @@ func mustDial(t *testing.T, from *lab.Host, to netip.AddrPort) *conn {
 	return c
 }
 
-// servedBy dials until a host of that name serves, and returns that connection.
+// servedBy dials until a host of that name serves, and returns that connection. Another host may serve first,
+// since a router that is starting or late leaves connections where they are. But every dial must succeed.
 func servedBy(t *testing.T, from *lab.Host, to netip.AddrPort, name string) *conn {
 	t.Helper()
-	var found *conn
-	eventually(t, "served by "+name, func() bool {
+	for range polls(t, "served by "+name) {
 		c, err := dial(from, to)
-		if err != nil {
-			return false
-		}
+		require.NoError(t, err, "while waiting for a connection that %s serves", name)
 		if c.served == name {
-			found = c
-			return true
+			t.Cleanup(func() { c.Close() })
+			return c
 		}
 		c.Close()
-		return false
-	})
-	t.Cleanup(func() { found.Close() })
-	return found
+	}
+	return nil
+}
+
+// awaitServer dials until a connection is not refused. A host that redirects needs a moment to learn that a
+// server has closed its listener.
+func awaitServer(t *testing.T, from *lab.Host, to netip.AddrPort) {
+	t.Helper()
+	for range polls(t, "a server accepts") {
+		c, err := dial(from, to)
+		if !errors.Is(err, unix.ECONNREFUSED) && !isReset(err) { // a listener that closes resets those in its queue
+			require.NoError(t, err)
+			require.NoError(t, c.Close())
+			return
+		}
+	}
 }
 
 func (c *conn) ask(op byte, size int64) error {

@@ -33,7 +33,8 @@ func newPlainWorld(t *testing.T, v6 bool) *plainWorld { return plainIn(t, newWor
 func plainIn(t *testing.T, in *world) *plainWorld {
 	w := &plainWorld{world: in}
 	w.a, w.b = w.hosts["a"], w.hosts["b"]
-	w.a.serve(t, onHost.stream)
+	w.a.serve(t, onHost.stream) // a router that is starting or late leaves connections to its own host
+	w.a.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), onHost.web))
 	w.b.serveAt(t, w.b.at(plainPort(onHost.stream)))
 	w.b.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), plainPort(onHost.web)))
 	w.b.serveDatagrams(t, plainPort(onHost.datagram))

@@ -47,7 +47,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 			eventually(t, "b says that its server does not listen", func() bool {
 				return !b.node.Status().Services[service].Healthy
 			})
-			servedBy(t, w.client, a.at(port), "a")
+			awaitServer(t, w.client, a.at(port))
 			before := a.node.Status().Engine.Services[service].RedirectedOut
 			for range 20 {
 				require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
@@ -57,6 +57,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 				_, err := dial(w.client, b.at(port))
 				require.ErrorIs(t, err, unix.ECONNREFUSED)
 			} else {
+				awaitServer(t, w.client, b.at(port))
 				servedBy(t, w.client, b.at(port), c.served)
 			}
 

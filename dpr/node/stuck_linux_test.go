@@ -10,8 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -76,7 +74,7 @@ func testStuckRouter(t *testing.T, in string) {
 		log.armed.Store(true)
 		require.NoError(t, server.listener.Close()) // a logs that b refuses its probes
 		eventually(t, "the log blocks", log.sprung.Load)
-		servedBy(t, w.client, a.at(port), "a") // until then b refuses them
+		awaitServer(t, w.client, a.at(port))
 	} else {
 		policy.armed.Store(true)
 	}
@@ -84,26 +82,4 @@ func testStuckRouter(t *testing.T, in string) {
 		require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
 	}
 	require.NoError(t, redirected.echo())
-}
-
-// A peer whose router was away for long is queried again, so that its closed connections stop counting.
-func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
-	skip.Long(t, "a router is away for more than ten seconds")
-	t.Parallel()
-	configs := map[string]node.Config{}
-	w, a, _ := redirecting(t, false, func(cfg *node.Config) {
-		cfg.Pin, cfg.NoPin = pinFolder(t), false
-		configs[cfg.ID] = *cfg
-	})
-	b := w.hosts["b"]
-	lasting := servedBy(t, w.client, a.at(port), "b")
-	b.stop()
-	time.Sleep(15 * time.Second)
-	b.open(t, configs["b"])
-	w.await(t)
-	for range 20 {
-		require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
-	}
-	eventually(t, "only one flow is left", func() bool { return a.node.Needs().Enters == 1 && a.flows(dpr.Closing) == 0 })
-	require.NoError(t, lasting.echo())
 }

@@ -3,6 +3,8 @@ package node_test
 import (
 	"flag"
 	"fmt"
+	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -11,7 +13,10 @@ import (
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab/view"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -138,14 +143,16 @@ func play(t *testing.T, hosts int, events []event) (faults []string, log string)
 				c.dial()
 			}
 			c.calm()
-			faults = c.verdict()
+			if faults = c.verdict(); len(faults) == 0 {
+				faults = c.checkAsNew()
+			}
 		})
 		log = c.log.text.String()
 	})
 	return faults, log
 }
 
-// dial connects clients to each host, and gives them a second. If a link failed during a handshake, its
+// dial connects clients to each host, and waits until they have succeeded or given up. If a link failed during a handshake, its
 // host would keep a half-open socket, and later reset the connection that another host had served
 // meanwhile.
 func (c *testbed) dial() {
@@ -154,6 +161,25 @@ func (c *testbed) dial() {
 		c.open(m, 's')
 	}
 	<-time.After(time.Second)
+	await(dialFor, c.hasDialled)
+}
+
+func (c *testbed) hasDialled() bool { return !slices.ContainsFunc(c.sessions, (*session).isOpening) }
+
+func (s *session) isOpening() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.by == nil && s.broken == ""
+}
+
+// await reports whether a condition comes true within a limit.
+func await(limit time.Duration, condition func() bool) bool {
+	for deadline := time.Now().Add(limit); !condition(); <-time.After(time.Second) {
+		if time.Now().After(deadline) {
+			return false
+		}
+	}
+	return true
 }
 
 // suffer plays an event, if it is allowed now.
@@ -243,20 +269,39 @@ func (c *testbed) calm() {
 	}
 }
 
-// waits reports whether a connection has not resumed yet, but still has time to.
+// resetLimit is how long the client of a dead host may wait for its reset, as docs/FAULTS.md says: a minute
+// after a reboot, and the time until the host is dead.
+const resetLimit = 90 * time.Second
+
+// waits reports whether a connection has neither resumed nor been reset yet, but still has time to.
 func (s *session) waits(calm time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.awaitsReset() {
+		return time.Since(calm) < resetLimit+calm.Sub(s.last)
+	}
 	return s.by != nil && s.broken == "" && !s.last.After(calm) && time.Since(calm) < standstill+max(calm.Sub(s.last), 2*s.gap)
 }
 
-// verdict lists the connections that broke or hang though their server lives.
+// awaitsReset reports whether the client must be told that its server has died, and has not been yet. Only
+// the host that it dialled can tell a client that does not send. The caller holds the lock.
+func (s *session) awaitsReset() bool {
+	orphaned := s.by != nil && s.broken == "" && s.by.life.Load() != s.life
+	return orphaned && (s.kind == 'e' || s.dialledLife > 0 && s.dialled.life.Load() == s.dialledLife)
+}
+
+// verdict lists the connections that never opened, that broke or hang though their server lives, and that were
+// not reset though it has died. Clients dial only while there is no fault, other than dead hosts.
 func (c *testbed) verdict() (faults []string) {
 	for _, s := range c.sessions {
 		s.mu.Lock()
 		still := time.Since(s.last)
 		switch {
-		case s.by == nil: // it was never open
+		case s.by == nil:
+			faults = append(faults, fmt.Sprintf("%c-connection to %s never opened: %s", s.kind, s.dialled.name(), s.broken))
+		case s.awaitsReset():
+			s.broken = fmt.Sprintf("has waited %v for its reset", still)
+			faults = append(faults, s.String())
 		case strings.HasPrefix(s.broken, "broken"):
 			faults = append(faults, s.String())
 		case s.broken == "" && still > standstill && s.by.life.Load() == s.life:
@@ -266,6 +311,65 @@ func (c *testbed) verdict() (faults []string) {
 		s.mu.Unlock()
 	}
 	return faults
+}
+
+// checkAsNew switches all hosts on, and returns what is left of the faults in their routers.
+func (c *testbed) checkAsNew() (faults []string) {
+	c.log.note("as new?")
+	awaitViews := func(what string, wanted func(*machine, view.View) bool) {
+		for _, m := range c.machines {
+			if len(faults) == 0 && m.life.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, view.Of(m.node, "web")) }) {
+				faults = append(faults, fmt.Sprintf("in the end %s never %s: %+v", m.name(), what, view.Of(m.node, "web")))
+			}
+		}
+	}
+	closeAll := func() {
+		c.endSessions()
+		awaitViews("counts no connection", func(_ *machine, v view.View) bool { return v.Conns == 0 })
+	}
+	closeAll()
+	for _, m := range c.machines {
+		if m.life.Load() < 0 {
+			m.boot()
+			m.startRouter()
+		}
+	}
+	awaitViews("takes all hosts for up", func(_ *machine, v view.View) bool { return len(v.Up) == len(c.machines) })
+	before := make(map[*machine]view.View)
+	for _, m := range c.machines {
+		before[m] = view.Of(m.node, "web")
+	}
+	awaitViews("redirects", func(m *machine, v view.View) bool {
+		c.open(m, 'e')
+		return v.Redirected > before[m].Redirected
+	})
+	awaitViews("gets responses to its queries", func(m *machine, v view.View) bool { return v.Told > before[m].Told })
+	awaitViews("resets a stray packet", func(m *machine, _ view.View) bool { return c.resetsStray(m) })
+	await(dialFor, c.hasDialled)
+	faults = append(faults, c.verdict()...)
+	closeAll()
+	return faults
+}
+
+func (c *testbed) endSessions() {
+	for _, s := range c.sessions {
+		s.end()
+	}
+	c.sessions = nil
+}
+
+// resetsStray sends a machine an ACK of a connection that does not exist, and reports whether it is reset.
+func (c *testbed) resetsStray(m *machine) bool {
+	const strayPort = 1 // no session has it
+	from := netip.AddrPortFrom(c.clients.Addrs()[0], strayPort)
+	ack := dprtest.TCP(from, netip.AddrPortFrom(m.web, 80), dprtest.Options{Flags: dprtest.ACK, Seq: 1, Ack: 1})
+	reset := fmt.Sprintf("%s resets %v,", m.name(), from)
+	_, err := c.clients.Write([]dpr.Packet{{Buf: ack, Len: len(ack)}})
+	must(err)
+	<-time.After(100 * time.Millisecond)
+	c.log.mu.Lock()
+	defer c.log.mu.Unlock()
+	return strings.Contains(c.log.text.String(), reset)
 }
 
 // String describes a session. The caller holds its lock.

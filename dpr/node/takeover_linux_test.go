@@ -10,6 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/skip"
 )
 
@@ -46,16 +47,14 @@ func TestTakeover(t *testing.T) {
 		require.Equal(t, "b", takeovers[0].Host)
 		require.Contains(t, takeovers[0].Why, "silent for")
 
-		require.NoError(t, w.lab.SetLink(b.Host, true))
-		before := b.redirected()
-		eventually(t, "b has its address again", func() bool {
-			return servedBy(t, w.client, b.at(port), "c") != nil && b.redirected() > before
-		})
-		eventually(t, "nobody answers for it", func() bool { return len(w.hosts["a"].node.Status().Takeovers) == 0 })
+		b.plug(t)
+		w.awaitAllUp(t)
+		require.NoError(t, b.redirect(t, "c").Close(), "b has its address again")
 		require.NoError(t, meanwhile.echo())
 		require.NoError(t, own.echo())
 		up.finish(t)
 		down.finish(t)
+		w.requireAsNew(t, meanwhile, own, up, down)
 	})
 }
 
@@ -77,6 +76,8 @@ func TestRecallWithoutProbes(t *testing.T) {
 	a.stop()
 	a.open(t, a.role("b").config())
 	require.NoError(t, c.echo())
+	b.serve(t, port)
+	w.requireAsNew(t, c)
 }
 
 // A host whose address was replaced used to go on reporting from the new one, so nobody took over. And
@@ -97,13 +98,18 @@ func TestAddressReplaced(t *testing.T) {
 
 	a.stop()
 	a.addr, w.reports = next, append(w.reports, netip.AddrPortFrom(next, 6082))
-	cfg := w.hosts["b"].role("").config()
-	cfg.NoPathCheck = true
-	require.NoError(t, w.hosts["b"].node.Reconfigure(cfg))
+	unprobed := func(h *host) node.Config {
+		cfg := h.role("").config()
+		cfg.NoPathCheck = true
+		return cfg
+	}
+	require.NoError(t, w.hosts["b"].node.Reconfigure(unprobed(w.hosts["b"])))
 	a.open(t, a.role("").config())
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 	_, err := c.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)
+	require.NoError(t, w.hosts["c"].node.Reconfigure(unprobed(w.hosts["c"])))
+	w.requireAsNew(t)
 }
 
 // A host that loses its node address falls silent, and a peer takes over. Here it is the only address of
@@ -118,14 +124,13 @@ func TestNodeAddressRemoved(t *testing.T) {
 		redirected := servedBy(t, w.client, a.at(port), "b")
 		restore := a.removeAddr(t, a.addr)
 		require.NoError(t, redirected.echo())
-		require.NotEqual(t, "a", mustDial(t, w.client, a.at(port)).served)
+		require.NotEqual(t, "a", mustDialOnce(t, w, a.at(port)))
 
 		restore()
-		before := a.redirected()
-		eventually(t, "a has its address again", func() bool {
-			return servedBy(t, w.client, a.at(port), "b") != nil && a.redirected() > before
-		})
+		w.awaitAllUp(t)
+		require.NoError(t, a.redirect(t, "b").Close(), "a has its address again")
 		require.NoError(t, redirected.echo())
+		w.requireAsNew(t, redirected)
 	})
 }
 

@@ -99,9 +99,7 @@ func (c *testbed) run(f func()) {
 		m.startRouter()
 	}
 	f()
-	for _, s := range c.sessions {
-		s.end()
-	}
+	c.endSessions()
 	for _, m := range c.machines {
 		if m.life.Load() > 0 {
 			m.die()
@@ -204,10 +202,11 @@ func (c *testbed) numberOf(e *dprtest.Endpoint) int {
 // A session is a client connection that receives data every second.
 type session struct {
 	*testbed
-	dialled *machine
-	kind    byte // 'e': the client sends, 's': it only reads
-	stop    context.CancelFunc
-	ended   chan struct{}
+	dialled     *machine
+	dialledLife int32 // its boot count then
+	kind        byte  // 'e': the client sends, 's': it only reads
+	stop        context.CancelFunc
+	ended       chan struct{}
 
 	mu     sync.Mutex
 	by     *machine // the serving host, nil until the connection is open
@@ -222,7 +221,7 @@ const dialFor = 10 * time.Second
 
 func (c *testbed) open(m *machine, kind byte) *session {
 	ctx, cancel := context.WithCancel(context.Background())
-	s := &session{testbed: c, dialled: m, kind: kind, stop: cancel, ended: make(chan struct{})}
+	s := &session{testbed: c, dialled: m, dialledLife: m.life.Load(), kind: kind, stop: cancel, ended: make(chan struct{})}
 	c.sessions = append(c.sessions, s)
 	go func() {
 		defer close(s.ended)

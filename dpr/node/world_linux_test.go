@@ -24,6 +24,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/view"
 	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -94,8 +95,11 @@ type host struct {
 	w    *world
 	addr netip.Addr
 
-	node *node.Node
-	stop func() // ends the node, returns when all is undone
+	node    *node.Node
+	stop    func()                           // ends the node, returns when all is undone
+	view    func(require.TestingT) view.View // asks the node, also in a child process
+	sendsTo string                           // the host that its policy chooses
+	servers []*server
 }
 
 // families are the versions of IP, by name.
@@ -222,9 +226,12 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 		h.node, err = node.Open(cfg)
 		return err
 	}))
+	n := h.node
+	to, _ := cfg.Services[0].Policy.(sendTo)
+	h.sendsTo, h.view = string(to), func(require.TestingT) view.View { return view.Of(n, service) }
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- h.node.Run(ctx) }()
+	go func() { done <- n.Run(ctx) }()
 	stopped := false
 	h.stop = func() {
 		if !stopped {
@@ -291,6 +298,19 @@ func eventually(t *testing.T, what string, condition func() bool) {
 	require.Eventually(t, condition, limit, poll, what)
 }
 
+// polls yields until the loop is left, and fails the test if that takes too long. Unlike the condition of
+// eventually, the loop runs on the test's goroutine, so it may use require.
+func polls(t *testing.T, what string) func(func() bool) {
+	return func(yield func() bool) {
+		t.Helper()
+		tick := time.NewTicker(poll)
+		defer tick.Stop()
+		for deadline := time.Now().Add(limit); yield(); <-tick.C {
+			require.True(t, time.Now().Before(deadline), "never: %s", what)
+		}
+	}
+}
+
 func (h *host) at(port uint16) netip.AddrPort { return netip.AddrPortFrom(h.addr, port) }
 
 // childVariable holds the role of a child process, as JSON.
@@ -312,6 +332,13 @@ func (h *host) start(t *testing.T, r role) *os.Process {
 func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
 	t.Helper()
 	cmd, out := h.command(t, r)
+	h.sendsTo, h.view = r.SendTo, func(t require.TestingT) (v view.View) {
+		require.NoError(t, cmd.Process.Signal(unix.SIGUSR1))
+		said, err := out.ReadBytes('\n')
+		require.NoError(t, err)
+		require.NoError(t, json.Unmarshal(said, &v), "%s", said)
+		return v
+	}
 	ended := false
 	h.stop = func() {
 		if !ended {
@@ -387,7 +414,7 @@ func line(t *testing.T, r *bufio.Reader) string {
 	return s[:len(s)-1]
 }
 
-// runChild is the main function of a child: a node with one line of output.
+// runChild is the main function of a child: a node that prints when it is ready, and then its view at each SIGUSR1.
 func runChild(spec string) int {
 	var r role
 	err := json.Unmarshal([]byte(spec), &r)
@@ -419,6 +446,17 @@ func (r role) run() error {
 		case <-tick.C:
 		}
 	}
+	asked := make(chan os.Signal, 1)
+	signal.Notify(asked, unix.SIGUSR1)
 	fmt.Println(ready)
-	return <-done
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-asked:
+			if err := json.NewEncoder(os.Stdout).Encode(view.Of(n, service)); err != nil {
+				return err
+			}
+		}
+	}
 }

@@ -1,0 +1,103 @@
+package node_test
+
+import (
+	"io"
+	"maps"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/view"
+)
+
+// requireAsNew ends a fault test: nothing of the fault may be left in the routers. It closes the test's
+// connections, which the caller must all name. Hosts that are gone for good must have left w.hosts.
+func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
+	t.Helper()
+	for _, c := range open {
+		c.Close()
+	}
+	for _, h := range w.hosts {
+		for _, s := range h.servers {
+			s.closeConns() // a client that was reset may have left its server waiting
+		}
+	}
+	w.awaitAllUp(t)
+
+	told := make(map[*host]uint64) // of the hosts that redirect
+	var fresh []*conn
+	for _, h := range w.hosts {
+		before, to := h.view(t), w.hosts[h.sendsTo]
+		if to == nil || to == h {
+			fresh = append(fresh, servedBy(t, w.client, h.at(port), h.Name()))
+			continue
+		}
+		told[h] = before.Told
+		fresh = append(fresh, h.redirect(t, to.Name()))
+	}
+	w.awaitViews(t, "queries about the new connections get responses", func(c *assert.CollectT, h *host, v view.View) {
+		if before, redirects := told[h]; redirects {
+			assert.Greater(c, v.Told, before, "on %s", h.Name())
+		}
+	})
+	for _, c := range fresh {
+		c.finish(t)
+	}
+	for _, h := range w.hosts {
+		require.NoError(t, w.client.AwaitReset(h.at(port), limit), "%s holds no packets", h.Name())
+	}
+	defer w.logConnections(t)
+	w.awaitViews(t, "no connection counts", func(c *assert.CollectT, h *host, v view.View) {
+		assert.Zero(c, v.Conns, "on %s", h.Name())
+	})
+}
+
+// awaitAllUp waits until all routers, also those of children, have no doubt about any host, and all takeovers
+// have ended. A handshake that is under way while an address moves may be reset; see docs/FAULTS.md.
+func (w *world) awaitAllUp(t *testing.T) {
+	t.Helper()
+	live := slices.Sorted(maps.Keys(w.hosts))
+	w.awaitViews(t, "all hosts are up, and none is taken over", func(c *assert.CollectT, h *host, v view.View) {
+		assert.Equal(c, live, v.Up, "on %s", h.Name())
+	})
+}
+
+// logConnections helps to find out why a test has failed.
+func (w *world) logConnections(t *testing.T) {
+	for _, h := range w.hosts {
+		if !t.Failed() || h.node == nil {
+			continue
+		}
+		if flows, err := h.node.Connections(); err == nil {
+			s := h.node.Status()
+			t.Logf("%s serves %v, has redirected %v, and lists %+v", h.Name(), s.Services, s.Engine.Open, slices.Collect(flows))
+		}
+	}
+}
+
+// awaitViews waits until the views of all routers pass a check.
+func (w *world) awaitViews(t *testing.T, what string, check func(*assert.CollectT, *host, view.View)) {
+	t.Helper()
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		for _, h := range w.hosts {
+			check(c, h, h.view(c))
+		}
+	}, 2*limit, 10*poll, what) // a peer that was silent for long is queried only twice a minute
+}
+
+// redirect returns a connection that the host itself has redirected to a peer. Clients may still send to
+// the host that answered in its place.
+func (h *host) redirect(t *testing.T, peer string) *conn {
+	t.Helper()
+	for range polls(t, h.Name()+" redirects to "+peer) {
+		before := h.view(t).Redirected
+		c := servedBy(t, h.w.client, h.at(port), peer)
+		if h.view(t).Redirected > before {
+			return c
+		}
+		c.Close()
+	}
+	return nil
+}
