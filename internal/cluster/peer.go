@@ -157,10 +157,16 @@ func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
 		m.sync.dirty = m.now // it had the time to take this host over, and to give the addresses back
 	}
 	p.received = heard
-	if heard.After(m.stall.from) && heard.Before(m.stall.to) {
-		heard = m.stall.from // it may have waited in the socket, while its host has left
+	m.noteReport(p, m.earliestArrival(heard))
+}
+
+// earliestArrival returns when a message that was read at a time may have arrived. After a stall it may have
+// waited in the socket, while a host that it speaks of has left.
+func (m *Machine) earliestArrival(read time.Time) time.Time {
+	if read.After(m.stall.from) && read.Before(m.stall.to) {
+		return m.stall.from
 	}
-	m.noteReport(p, heard)
+	return read
 }
 
 // noteReport records that a peer has reported at a time.

@@ -113,6 +113,7 @@ func (m *Machine) mergeRecords(e *Event) {
 	if !e.Sent.IsZero() && e.Sent.Before(made) {
 		made = e.Sent
 	}
+	made = m.earliestArrival(made)
 	for i := range e.Records {
 		r := &e.Records[i]
 		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node || !inherited && !m.cfg.Admits(r.Node) {
