@@ -226,10 +226,13 @@ func (h *siteHost) wiring() string {
 // connections until the paths to it have been probed, and that may be after it is up.
 func (s *site) servedBy(c *http.Client, addr netip.Addr, name string) {
 	s.hosts[0].t.Helper()
+	var err error // another host may serve first, but no request may fail
 	require.Eventually(s.hosts[0].t, func() bool {
-		body, err := get(c, netip.AddrPortFrom(addr, 80), "/")
-		return err == nil && body == name
+		var body string
+		body, err = get(c, netip.AddrPortFrom(addr, 80), "/")
+		return err != nil || body == name
 	}, limit, 10*time.Millisecond, "%v is served by %s", addr, name)
+	require.NoError(s.hosts[0].t, err)
 }
 
 // If a host takes no new connections, the other host's nginx answers, from the address that was
