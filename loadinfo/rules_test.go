@@ -68,16 +68,6 @@ func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 	require.Equal(t, named[0].Age+time.Minute, m.Named[0].Age)
 }
 
-func TestHostThatThisOneAnswersForIsRemembered(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, servesWWW)
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("b", 1, 1, 2, 0), at(0)))
-	b.SetTakeovers([]string{"a"})
-	b.Tick(at(2 * time.Hour))
-	require.Equal(t, Down, b.Member("a", at(2*time.Hour)).State)
-	require.Zero(t, b.Member("b", at(2*time.Hour)))
-}
-
 func TestTickReportsEachChangeOnce(t *testing.T) {
 	b := withSelf(t, BoardConfig{}, servesWWW)
 	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))

@@ -85,12 +85,14 @@ func TestConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(3)
 		known := make(map[string][]dpr.FlowInfo)
+		var sessions []*session
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			for range 10 {
 				c.dial()
 			}
 			<-time.After(2 * time.Second)
+			sessions = c.sessions
 			for _, m := range c.machines {
 				flows, err := m.node.Connections()
 				must(err)
@@ -111,13 +113,13 @@ func TestConnections(t *testing.T) {
 				of[hash] = who
 			}
 		}
-		require.Len(t, served, len(c.sessions))
+		require.Len(t, served, len(sessions))
 		require.NotEmpty(t, handed)
 		for hash, peer := range handed {
 			require.Equal(t, peer, served[hash])
 		}
 		right := make(map[string]int)
-		for _, s := range c.sessions {
+		for _, s := range sessions {
 			right[s.by.name()]++
 		}
 		for _, name := range served {
