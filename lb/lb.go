@@ -153,6 +153,9 @@ type Snapshot struct {
 	// the age of reports need it to know their current age. 0 means unknown.
 	// An engine sets it in the snapshots that it passes to policies.
 	Taken time.Duration
+	// Excluded says in words, by ID, why hosts are not eligible. It is for explaining a choice to
+	// people, and may be nil.
+	Excluded map[string]string
 }
 
 // Self returns the index of the chooser's own host, the one with the flag Local, or -1 if there

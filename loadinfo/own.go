@@ -33,6 +33,7 @@ type ownService struct {
 	requests  *Requests // may be nil
 	weight    uint16
 	healthy   bool
+	slow      bool
 	full      bool
 	frontends []netip.Addr
 	since     time.Time // when it began to accept connections; zero if it does not
@@ -85,7 +86,7 @@ func (o *own) report(now time.Time) Report {
 
 func (s *ownService) report(now time.Time) ServiceReport {
 	r := ServiceReport{
-		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy,
+		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
 		Full: s.full, Frontends: s.frontends, Since: s.taking(now),
 	}
 	if s.requests != nil {

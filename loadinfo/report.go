@@ -64,6 +64,9 @@ type ServiceReport struct {
 	Weight uint16
 	// Healthy reports whether the server answers.
 	Healthy bool
+	// Slow says that the server's check times out. If it is still Healthy, only the last one or two did. If it
+	// is not, it may merely be busy.
+	Slow bool
 	// Full says that the host cannot record more flows, for example for lack of room, so peers must redirect none to it.
 	Full bool
 	// Frontends lists those of Report.Dialled at which the host offers the service, in the order of its
@@ -98,7 +101,7 @@ func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, o
 
 // sameTerms reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) sameTerms(o *ServiceReport) bool {
-	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
+	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
 }
 
 // A NamedResource is what a host says about a resource beyond the four of lb.Resources,

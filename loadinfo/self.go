@@ -53,6 +53,8 @@ type OwnService struct {
 	Requests *Requests
 	// Unhealthy means that the server does not answer yet.
 	Unhealthy bool
+	// Slow means that its check times out; see ServiceReport.
+	Slow bool
 	// Full means that peers must redirect no more flows to this host.
 	Full bool
 	// Frontends are the service's addresses; see ServiceReport.
@@ -118,7 +120,7 @@ func (s Self) build() (own, error) {
 func (s OwnService) build(host uint16) (ownService, error) {
 	o := ownService{
 		name: s.Name, id: HashService(s.Name), conns: s.Conns, requests: s.Requests, healthy: !s.Unhealthy,
-		full: s.Full, frontends: slices.Clone(s.Frontends),
+		slow: s.Slow, full: s.Full, frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {
 		return o, fmt.Errorf("loadinfo: Self.Services: a service without a name")
@@ -161,10 +163,13 @@ func (b *Board) SetTakeovers(hosts []string) {
 }
 
 // SetHealthy sets whether the server of a service answers.
-func (b *Board) SetHealthy(service string, healthy bool) {
+func (b *Board) SetHealthy(service string, healthy bool) { b.SetHealth(service, healthy, false) }
+
+// SetHealth is SetHealthy, and also sets whether the server's check times out; see ServiceReport.Slow.
+func (b *Board) SetHealth(service string, healthy, slow bool) {
 	b.change(func(o *own) {
 		if s := o.service(HashService(service)); s != nil {
-			s.healthy = healthy
+			s.healthy, s.slow = healthy, slow
 		}
 	})
 	b.hurry()

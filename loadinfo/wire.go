@@ -62,6 +62,7 @@ const (
 const (
 	flagHealthy = 1 << iota
 	flagFull
+	flagSlow
 )
 
 // serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
@@ -217,6 +218,9 @@ func appendService(b []byte, s ServiceReport) []byte {
 	}
 	if s.Full {
 		flags |= flagFull
+	}
+	if s.Slow {
+		flags |= flagSlow
 	}
 	return append(b, flags)
 }
@@ -424,6 +428,7 @@ func (r *Report) parseServices(v []byte) bool {
 			Conns:   binary.BigEndian.Uint32(v[4:]),
 			Weight:  binary.BigEndian.Uint16(v[8:]),
 			Healthy: v[10]&flagHealthy != 0,
+			Slow:    v[10]&flagSlow != 0,
 			Full:    v[10]&flagFull != 0,
 		})
 	}

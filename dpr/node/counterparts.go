@@ -1,12 +1,11 @@
 package node
 
 import (
-	"fmt"
 	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -44,21 +43,15 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 	return list
 }
 
-const (
-	whyFull          = "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"
-	whyNoCounterpart = "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
-		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"
-)
+// lacksCounterpart reports whether a peer has no address that corresponds to one of a host's frontends.
+func lacksCounterpart(a netip.Addr, frontends []netip.Addr, peer *loadinfo.ServiceReport) bool {
+	_, ok := loadinfo.Counterpart(a, frontends, peer.Frontends)
+	return !ok
+}
 
-// whyUnserved returns why a peer cannot serve what is dialled at one of a host's frontends, or "".
+// whyUnserved returns why a peer's report rules out what is dialled at one of a host's frontends, or "".
 func whyUnserved(a netip.Addr, frontends []netip.Addr, peer *loadinfo.ServiceReport) string {
-	if _, ok := loadinfo.Counterpart(a, frontends, peer.Frontends); !ok {
-		return fmt.Sprintf(whyNoCounterpart, a)
-	}
-	if peer.Full {
-		return whyFull
-	}
-	return ""
+	return eligibility.RuledOut(a, lacksCounterpart(a, frontends, peer), peer.Full).Why
 }
 
 // pathsTo returns a path for each of a service's addresses that this host has. Why is set if the peer's
@@ -93,41 +86,6 @@ func (n *Node) addRuledOut(s *Status) {
 			}
 		}
 	}
-}
-
-// markUnserved returns, by peer, the addresses whose flows of a service must not go there, including
-// addresses that this host has taken over. It marks the peers that can get none at all. Of those it
-// returns the ones that lack every address, so that their UDP flows can move.
-func (n *Node) markUnserved(snap *lb.Snapshot, service *Service) (unserved map[string][]netip.Addr, lacking []string) {
-	unserved = make(map[string][]netip.Addr)
-	ours, working := n.view.Load().own.frontends(service.Addrs), n.prober.working(service.Name)
-	lists := append(takenFrontends(n.view.Load().cluster, service.Name), ours)
-	for i := range snap.Hosts {
-		host := &snap.Hosts[i]
-		m := n.wiring.peers[host.ID]
-		report := reportOf(&m, service.Name)
-		if report == nil {
-			continue
-		}
-		servesSome := false
-		for _, frontends := range lists {
-			for _, a := range frontends {
-				awaitsProbe := n.prober.on && slices.Contains(ours, a) && !slices.Contains(working[host.ID], a)
-				if !awaitsProbe && whyUnserved(a, frontends, report) == "" {
-					servesSome = true
-				} else {
-					unserved[host.ID] = append(unserved[host.ID], a)
-				}
-			}
-		}
-		if !servesSome {
-			host.Flags |= lb.Unhealthy
-		}
-		if all(report.Frontends, netip.Addr.IsUnspecified) {
-			lacking = append(lacking, host.ID)
-		}
-	}
-	return unserved, lacking
 }
 
 // checkOffer tells the peers if this host has lost or regained an address, or the means to serve what they

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -38,9 +40,16 @@ type monitor struct {
 // healthResults are what the checks have found. They are immutable.
 type healthResults struct {
 	unhealthy map[string]bool // by service
+	slow      map[string]bool // by service; see loadinfo.ServiceReport.Slow
 	closed    map[string]bool // the services for which a Member has no socket
-	// answering holds when each endpoint of a plain server began to answer; see also failed.
-	answering map[string]time.Time
+	// endpoints holds the checks of plain servers, by name.
+	endpoints map[string]endpointHealth
+}
+
+// endpointHealth is the state of one endpoint of a plain server.
+type endpointHealth struct {
+	check eligibility.Check
+	since time.Time // when it began to answer; zero if it does not
 }
 
 func newMonitor(n *Node) *monitor {
@@ -48,14 +57,14 @@ func newMonitor(n *Node) *monitor {
 		kernel: n.host.Network, engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
 		changed: make(chan struct{}, 1), mu: &n.mu,
 	}
-	m.results.Store(&healthResults{map[string]bool{}, map[string]bool{}, map[string]time.Time{}})
+	m.results.Store(&healthResults{map[string]bool{}, map[string]bool{}, map[string]bool{}, map[string]endpointHealth{}})
 	return m
 }
 
 // publish replaces the results with an edited copy. The caller holds mu.
 func (m *monitor) publish(edit func(*healthResults)) {
 	was := m.results.Load()
-	next := &healthResults{maps.Clone(was.unhealthy), maps.Clone(was.closed), maps.Clone(was.answering)}
+	next := &healthResults{maps.Clone(was.unhealthy), maps.Clone(was.slow), maps.Clone(was.closed), maps.Clone(was.endpoints)}
 	edit(next)
 	m.results.Store(next)
 }
@@ -65,8 +74,8 @@ func (m *monitor) publish(edit func(*healthResults)) {
 func (m *monitor) run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		setup := m.current.Load()
-		own := health.Checker{Services: m.ownChecks(setup.Services), Report: m.heardOfOwn, Logger: m.log}
-		others := health.Checker{Report: m.heardOf, Logger: m.log}
+		own := health.Checker{Services: m.ownChecks(setup.Services), ReportSlow: m.heardOfOwn, Logger: m.log}
+		others := health.Checker{ReportSlow: m.heardOf, Logger: m.log}
 		for i := range setup.Servers {
 			others.Services = append(others.Services, setup.Servers[i].checks(setup.Services)...)
 		}
@@ -111,7 +120,7 @@ func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
 			})
 		} else {
-			m.heardOfOwn(s.Name, true) // it may have had a check before
+			m.heardOfOwn(s.Name, true, false) // it may have had a check before
 		}
 	}
 	return list
@@ -142,14 +151,14 @@ func (m *monitor) listening(s *Service) error {
 
 // heardOfOwn records the health of one of this host's servers. It updates the board only on a change, to
 // avoid waking its subscribers.
-func (m *monitor) heardOfOwn(service string, well bool) {
+func (m *monitor) heardOfOwn(service string, well, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.isClosed(service) || m.isHealthy(service) == well { // a check may have been under way when it closed
+	if m.isClosed(service) || m.isHealthy(service) == well && m.isSlow(service) == slow { // a check may have been under way when it closed
 		return
 	}
-	m.publish(func(r *healthResults) { r.unhealthy[service] = !well })
-	m.board.SetHealthy(service, well)
+	m.publish(func(r *healthResults) { r.unhealthy[service], r.slow[service] = !well, slow })
+	m.board.SetHealth(service, well, slow)
 }
 
 // setClosed records whether a service lacks a socket, and reports whether that is news. A closed service is
@@ -158,7 +167,9 @@ func (m *monitor) setClosed(service string, closed bool) (changed bool) {
 	if m.isClosed(service) == closed {
 		return false
 	}
-	m.publish(func(r *healthResults) { r.closed[service], r.unhealthy[service] = closed, closed })
+	m.publish(func(r *healthResults) {
+		r.closed[service], r.unhealthy[service], r.slow[service] = closed, closed, false
+	})
 	m.board.SetHealthy(service, !closed)
 	signal(m.changed)
 	return true
@@ -168,6 +179,8 @@ func (m *monitor) isClosed(service string) bool { return m.results.Load().closed
 
 // isHealthy reports whether this host's server passes its check, or has not been checked yet.
 func (m *monitor) isHealthy(service string) bool { return !m.results.Load().unhealthy[service] }
+
+func (m *monitor) isSlow(service string) bool { return m.results.Load().slow[service] }
 
 // serverCheck returns the name of an endpoint's health check. The name appears in the log.
 func serverCheck(id, service string, at netip.AddrPort) string {
@@ -191,77 +204,45 @@ func (s *Server) checks(services []Service) (list []health.Target) {
 	return list
 }
 
-// failed marks an endpoint in healthResults.answering that has failed its check. The zero time marks one that has
-// not been checked yet.
-var failed = time.Unix(0, 0)
-
 // heardOf notes whether an endpoint of a plain server answers.
-func (m *monitor) heardOf(check string, answers bool) {
+func (m *monitor) heardOf(check string, answers, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	since := failed
+	next := endpointHealth{check: reportedCheck(&loadinfo.ServiceReport{Healthy: answers, Slow: slow})}
 	if answers {
-		since = time.Now()
+		next.since = cmp.Or(m.results.Load().endpoints[check].since, time.Now())
 	}
-	m.publish(func(r *healthResults) { r.answering[check] = since })
+	m.publish(func(r *healthResults) { r.endpoints[check] = next })
 }
 
-// forgetChecks forgets the endpoints that are no longer checked.
+// forgetChecks forgets the endpoints that are no longer checked, and notes the new ones.
 func (m *monitor) forgetChecks(checked []health.Target) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.publish(func(r *healthResults) {
-		kept := make(map[string]time.Time, len(checked))
+		kept := make(map[string]endpointHealth, len(checked))
 		for _, s := range checked {
-			kept[s.Name] = r.answering[s.Name]
+			was, known := r.endpoints[s.Name]
+			if !known {
+				was.check = eligibility.CheckPending
+			}
+			kept[s.Name] = was
 		}
-		r.answering = kept
+		r.endpoints = kept
 	})
 }
 
-// failing returns the hosts whose server for a UDP service is known to have failed, from reports or
-// checks. Their flows must be reassigned, because nothing tells a UDP client that its server is gone.
-// Silence alone means nothing: a router may be restarting while its server works.
-func (m *monitor) failing(reported []lb.Host, snap *lb.Snapshot, service string) (hosts []string) {
-	another := slices.ContainsFunc(snap.Hosts, func(h lb.Host) bool { return h.Eligible() })
-	for _, h := range reported {
-		switch {
-		case h.Flags&lb.Unhealthy == 0:
-		case !h.IsLocal():
-			hosts = append(hosts, h.ID)
-		case another: // with no alternative, this host keeps its flows
-			hosts = append(hosts, "")
-		}
-	}
-	servers := m.current.Load().Servers
-	for i := range servers {
-		if m.hasFailed(&servers[i], service) {
-			hosts = append(hosts, servers[i].ID)
-		}
-	}
-	return hosts
-}
-
-// hasFailed reports whether an endpoint of a plain server has failed its check.
-func (m *monitor) hasFailed(s *Server, service string) bool {
-	return slices.ContainsFunc(s.Services[service], func(at netip.AddrPort) bool {
-		return m.results.Load().answering[serverCheck(s.ID, service, at)].Equal(failed)
-	})
-}
-
-// answersSince returns when all endpoints of the server for the service began to
-// answer, as far as is known; ok is false if one does not.
-func (m *monitor) answersSince(s *Server, service string) (since time.Time, ok bool) {
+// checkOf returns the worst state of a plain server's endpoints for a service, and when the last of them began
+// to answer, as far as is known.
+func (m *monitor) checkOf(s *Server, service string) (check eligibility.Check, since time.Time) {
 	for _, at := range s.Services[service] {
-		from, checked := m.results.Load().answering[serverCheck(s.ID, service, at)]
-		if checked && (from.IsZero() || from.Equal(failed)) {
-			return since, false
-		}
-		if from.After(since) {
-			since = from
+		e := m.results.Load().endpoints[serverCheck(s.ID, service, at)]
+		check = max(check, e.check)
+		if e.since.After(since) {
+			since = e.since
 		}
 	}
-	return since, true
+	return check, since
 }
 
 // addServers adds the service's plain servers to a snapshot. Their load is the number of connections
@@ -280,10 +261,7 @@ func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
 			ID: s.ID, Weight: s.weight(), Live: live, LiveThen: live.Load(),
 			Conns: uint32(max(live.Load(), 0)), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1},
 		}
-		since, answers := m.answersSince(s, service)
-		if !answers {
-			h.Flags |= lb.Unhealthy
-		} else if !since.IsZero() {
+		if _, since := m.checkOf(s, service); !since.IsZero() {
 			h.Since = max(now.Sub(since), 1)
 		}
 		snap.Hosts = append(snap.Hosts, h)
@@ -302,7 +280,8 @@ func (m *monitor) serverStatus() (list []ServerStatus) {
 			status.Weight = 0
 		}
 		for name, at := range s.Services {
-			_, answers := m.answersSince(&s, name)
+			check, _ := m.checkOf(&s, name)
+			answers := check <= eligibility.CheckLags
 			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).Open(s.ID, name)}
 		}
 		list = append(list, status)

@@ -39,7 +39,7 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 			require.Empty(t, s.logged())
 			s.err = err
 			require.ErrorIs(t, check(t.Context()), err)
-			n.monitor.heardOfOwn("web", false)
+			n.monitor.heardOfOwn("web", false, false)
 			require.NoError(t, n.introduce(n.current.Load()))
 			require.False(t, n.board.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0)
 			require.Empty(t, n.monitor.ownChecks(services))
@@ -66,6 +66,7 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		runUntilEnd(t, m.run)
 		snap := n.board.Snapshot("web", time.Now())
 		m.addServers(snap, "web", time.Now().Add(time.Minute))
+		require.Equal(t, []string{"1 unhealthy", "2 no-weight", "a joining"}, excluded(n))
 		require.Len(t, snap.Hosts, 4, "a server hides a peer with its ID")
 		require.Equal(t, 3, snap.Self())
 		require.Equal(t, lb.HashMembers(snap.Hosts), snap.Members)
@@ -74,19 +75,23 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		status := n.Status().Servers
 		for i, weight := range []uint16{100, 7, 0} {
 			require.Equal(t, weight, snap.Hosts[i].Weight)
-			require.Equal(t, i > 0, snap.Hosts[i].Flags&lb.Unhealthy != 0)
 			require.Equal(t, weight, status[i].Weight)
 			require.Equal(t, ServerService{Proto: dpr.TCP, Endpoints: cfg.Servers[i].Services["web"], Healthy: i == 0}, status[i].Services["web"])
 		}
 		require.Zero(t, status[4].Weight, "it was removed")
-
-		reported := []lb.Host{{ID: "a", Flags: lb.Local | lb.Unhealthy}, {ID: "c", Flags: lb.Unhealthy}, {ID: "d", Flags: lb.Stale}}
-		m.forgetChecks(cfg.Servers[1].checks(cfg.Services))
-		require.Equal(t, []string{"", "c", "1"}, m.failing(reported, snap, "web"))
-		require.Equal(t, []string{"1"}, m.failing([]lb.Host{{ID: "a", Flags: lb.Local}}, snap, "web"))
-		m.forgetChecks(nil)
-		require.Equal(t, []string{"c"}, m.failing(reported, new(lb.Snapshot), "web"), "with no alternative this host keeps its flows")
 	})
+}
+
+// excluded returns the hosts that get no connections now, each with its reason and, if only one is affected, the frontend.
+func excluded(n *Node) (list []string) {
+	n.choose(time.Now())
+	for _, x := range n.Status().Exclusions {
+		list = append(list, x.Host+" "+x.Reason)
+		if x.Frontend.IsValid() {
+			list[len(list)-1] += " " + x.Frontend.String()
+		}
+	}
+	return list
 }
 
 func TestMonitorEndsIfItCannotCheck(t *testing.T) {

@@ -111,8 +111,8 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, healthy())
-		_, ok := n.monitor.answersSince(new(webServer("s", "192.0.2.9:80")), "web")
-		require.True(t, ok, "a server without a check")
+		check, _ := n.monitor.checkOf(new(webServer("s", "192.0.2.9:80")), "web")
+		require.Zero(t, check, "a server without a check")
 	})
 }
 

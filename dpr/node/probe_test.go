@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -314,7 +315,8 @@ func TestNewAddressAwaitsItsProbe(t *testing.T) {
 		}
 		n.prober.publish()
 		web.Addrs = ips("192.0.2.1", "192.0.2.11")
-		unserved, _ := n.markUnserved(n.board.Snapshot("web", time.Now()), web)
-		require.Equal(t, map[string][]netip.Addr{"b": web.Addrs[1:]}, unserved)
+		peer := eligibility.Host{ID: "b"}
+		n.gatherPaths(&peer, "web", web.Addrs, nil)
+		require.Equal(t, []eligibility.Path{{Frontend: web.Addrs[0]}, {Frontend: web.Addrs[1], Probe: eligibility.ProbePending}}, peer.Paths)
 	})
 }

@@ -2,6 +2,7 @@ package node
 
 import (
 	"net/netip"
+	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -35,6 +36,9 @@ type Status struct {
 	Servers []ServerStatus
 	// Services holds this host's services, by name.
 	Services map[string]ServiceStatus
+	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
+	// that are down or lack the service are not listed.
+	Exclusions []Exclusion
 	// Engine counts packets and flows.
 	Engine dpr.Stats
 	// Reports counts load reports.
@@ -157,7 +161,7 @@ func (n *Node) Status() Status {
 		Aborted:  n.aborted.Load(),
 	}
 	n.describeCluster(&s, v.cluster)
-	s.Needs = n.Needs()
+	s.Needs, s.Exclusions = n.Needs(), slices.Clone(v.exclusions)
 	s.Paths = n.prober.all()
 	n.addRuledOut(&s)
 	s.Servers = n.monitor.serverStatus()

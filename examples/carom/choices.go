@@ -45,10 +45,12 @@ type scenery struct {
 	whole   bool          // the candidates are all hosts
 	hosts   []lb.Host     // the candidates as reported, without live counts
 	index   []int32       // their indexes in the snapshot
+
+	excluded map[string]string // see lb.Snapshot
 }
 
 func newScenery(service string, policy lb.Policy, s *lb.Snapshot) *scenery {
-	x := &scenery{service: service, policy: policy, built: time.Now(), clock: s.Taken, whole: len(s.Hosts) <= maxSeen}
+	x := &scenery{service: service, policy: policy, built: time.Now(), clock: s.Taken, whole: len(s.Hosts) <= maxSeen, excluded: s.Excluded}
 	for i := range s.Hosts {
 		x.index = append(x.index, int32(i))
 	}

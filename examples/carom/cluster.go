@@ -39,6 +39,8 @@ type hostView struct {
 	Paths    map[string][]pathView  `json:"paths"`   // by peer
 	Servers  map[string]serverView  `json:"servers"` // hosts without a router, by name
 	Drain    []string               `json:"drain"`   // what it was told to stop doing: take, hand
+	// Exclusions says to which hosts it gives no new connections, and why.
+	Exclusions []exclusionView `json:"exclusions"`
 	stopView
 	// Holds are the addresses of missing hosts at which it answers, by owner.
 	Holds map[string]heldView `json:"holds,omitempty"`
@@ -95,7 +97,7 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 		ID: s.ID, State: s.State.String(), Addr: r.opened.Addr, Version: version(), Datapath: string(s.Datapath), Since: r.started,
 		Services: make(map[string]serviceView), Handing: make(map[string]int), Paths: make(map[string][]pathView),
 		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
-		Drain: drainWords(s.Drain), stopView: r.mayStop(&s),
+		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.mayStop(&s),
 	}
 	for name, own := range s.Services {
 		n := s.Engine.Services[name]
@@ -195,7 +197,7 @@ func lastReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostVie
 	view := hostView{
 		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Boot)), Drain: []string{}, Services: make(map[string]serviceView),
 		Handing: make(map[string]int), Paths: make(map[string][]pathView), Servers: make(map[string]serverView),
-		stopView: stopView{Why: "it cannot be reached"},
+		Exclusions: []exclusionView{}, stopView: stopView{Why: "it cannot be reached"},
 	}
 	for name, r := range reported(m, known) {
 		view.Services[name] = serviceView{Connections: int(r.Conns), Healthy: r.Healthy}

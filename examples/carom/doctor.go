@@ -152,6 +152,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	var trying sync.WaitGroup
 	s := r.node.Status()
 	examineHost(f, &s)
+	examineExclusions(f, &s)
 	f.add("keys and IDs", "", "bad", r.refusal())
 	outsiders := r.node.Board().Outsiders(time.Now())
 	examineOutsiders(f, outsiders)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -26,7 +27,8 @@ type candidateView struct {
 	Connections int     `json:"connections"`
 	Weight      int     `json:"weight"`
 	State       string  `json:"state"`
-	Age         float64 `json:"age_seconds"` // of the host's last report
+	Why         string  `json:"why,omitempty"` // it is not eligible
+	Age         float64 `json:"age_seconds"`   // of the host's last report
 	Eligible    bool    `json:"eligible"`
 	// Compared is set if the policy is known to have looked at this host for this connection.
 	Compared bool `json:"compared"`
@@ -65,7 +67,7 @@ func (c *madeChoice) explain(self string) *whyView {
 	for i := range x.hosts {
 		h := &x.hosts[i]
 		view.Candidates = append(view.Candidates, candidateView{
-			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: flagWords(h.Flags),
+			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: flagWords(h.Flags), Why: x.excluded[h.ID],
 			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Compared: compared[i],
 		})
 		if h.IsLocal() {
@@ -85,7 +87,7 @@ func policyName(p lb.Policy) string {
 func flagWords(f lb.Flags) string {
 	switch {
 	case f&lb.Unhealthy != 0:
-		return "its server is unhealthy"
+		return "excluded"
 	case f&lb.Draining != 0:
 		return "draining"
 	case f&lb.Stale != 0:
@@ -123,7 +125,7 @@ func excuse(v *candidateView) string {
 	if v.Weight == 0 {
 		return "its weight is 0"
 	}
-	return v.State
+	return cmp.Or(v.Why, v.State)
 }
 
 // compared finds out which hosts the policy compared. It asks the policy again for each host: if this

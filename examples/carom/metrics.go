@@ -2,6 +2,7 @@ package main
 
 import (
 	"maps"
+	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -110,6 +111,9 @@ var (
 	descReadErrors = newDesc("reports_read_errors_total", "Reads of load reports that failed.")
 	descReportsIn  = newDesc("reports_received_total", "Load reports received, by result. Foreign and unlisted ones come from hosts outside of the cluster, and are no fault.", "result")
 
+	descExcluded = newDesc("host_excluded", "1 while this host gives the host no new connections: none at all, or none that are dialled at the frontend.",
+		"service", "host", "frontend", "reason", "fault")
+
 	descServerUp = newDesc("server_healthy", "Whether the server without a router answers.", "service", "server")
 
 	descPeers     = newDesc("peers", "Other hosts of the cluster.", "state")
@@ -143,6 +147,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	out.reports(&s)
 	out.peers(&s)
 	out.servers(&s)
+	out.exclusions(&s)
 }
 
 // A dnsCollector makes metrics of a name server's counts.
@@ -313,6 +318,13 @@ func (to sink) servers(s *node.Status) {
 		for name, service := range s.Servers[i].Services {
 			to.flag(descServerUp, service.Healthy, name, s.Servers[i].ID)
 		}
+	}
+}
+
+func (to sink) exclusions(s *node.Status) {
+	for _, x := range s.Exclusions {
+		frontend, _ := x.Frontend.MarshalText() // it never fails
+		to.gauge(descExcluded, 1, x.Service, x.Host, string(frontend), x.Reason, strconv.FormatBool(x.Fault))
 	}
 }
 

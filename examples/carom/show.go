@@ -146,6 +146,7 @@ func remarks(v *clusterView) (lines []string) {
 				map[bool]string{true: "", false: " and does not answer"}[s.Healthy]))
 		}
 	}
+	lines = append(lines, exclusionRemarks(v.Hosts)...)
 	var paths []string
 	for _, way := range sortedKeys(ways) {
 		paths = append(paths, strconv.Itoa(ways[way])+" "+way)
@@ -189,7 +190,13 @@ func showExplanation(out io.Writer, x *explanation, now time.Time) error {
 	for _, c := range x.Why.Candidates {
 		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%.1fs\t%s\n", c.ID, c.Connections, c.Weight, c.State, c.Age, map[bool]string{true: "yes", false: "-"}[c.Compared])
 	}
-	return table.Flush()
+	err := table.Flush()
+	for _, c := range x.Why.Candidates {
+		if c.Why != "" {
+			fmt.Fprintf(plain{out}, "  %s could not be chosen: %s\n", c.ID, c.Why)
+		}
+	}
+	return err
 }
 
 // showFindings prints a line for each kind of check, and its problems below.

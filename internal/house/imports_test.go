@@ -84,6 +84,10 @@ var rules = []rule{
 		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},
 	{
+		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time"},
+		why: "it judges the evidence that it is given, without lock, randomness or I/O",
+	},
+	{
 		pkgs: patterns{"./internal/pathmtu"}, only: patterns{"std", "golang.org/x/..."},
 		why: "it measures paths, whatever goes there",
 	},

@@ -22,6 +22,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/http"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -104,8 +105,12 @@ type Checker struct {
 	Services []Target
 	// Report is called with each new verdict: the first one, and each change. Several
 	// goroutines call it, but for one service only one at a time. A board's
-	// (*loadinfo.Board).SetHealthy fits. Required.
+	// (*loadinfo.Board).SetHealthy fits. It or ReportSlow is required.
 	Report func(service string, healthy bool)
+	// ReportSlow is like Report, but also tells timeouts from other failures, and is called when
+	// either changes. A healthy service is slow if its last check timed out. An unhealthy one is
+	// if all of its failures were timeouts, so that it may merely be busy. A board's SetHealth fits.
+	ReportSlow func(service string, healthy, slow bool)
 	// Logger gets each change with its reason; nil means slog.Default.
 	Logger *slog.Logger
 }
@@ -129,7 +134,7 @@ func (c *Checker) Run(ctx context.Context) error {
 
 // complete returns the services with their defaults.
 func (c *Checker) complete() ([]Target, error) {
-	if c.Report == nil {
+	if c.Report == nil && c.ReportSlow == nil {
 		return nil, errors.New("health: Checker.Report is nil: want a function such as a board's SetHealthy")
 	}
 	names := map[string]bool{}
@@ -180,8 +185,16 @@ func (c *Checker) watch(ctx context.Context, s Target) {
 		if ctx.Err() != nil {
 			return // the check was interrupted
 		}
-		if v.add(err == nil) {
-			c.Report(s.Name, v.healthy)
+		wasSlow := v.slow()
+		changed := v.add(err == nil)
+		v.noteFailure(err)
+		if c.ReportSlow != nil && (changed || v.slow() != wasSlow) {
+			c.ReportSlow(s.Name, v.healthy, v.slow())
+		}
+		if changed {
+			if c.Report != nil {
+				c.Report(s.Name, v.healthy)
+			}
 			if v.healthy {
 				logger.Info("the server answers", "service", s.Name)
 			} else {
@@ -196,10 +209,21 @@ func (c *Checker) watch(ctx context.Context, s Target) {
 func (s *Target) run(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
-	if err := s.Check(ctx); err != nil {
+	err := s.Check(ctx)
+	deadline, _ := ctx.Deadline()
+	switch {
+	case ctx.Err() == nil && time.Now().Before(deadline): // a socket's deadline may pass before the context's
+		return err
+	case err == nil: // an answer that comes too late does not count
+		return context.DeadlineExceeded
+	case isTimeout(err):
 		return err
 	}
-	return ctx.Err() // an answer that comes too late does not count
+	return fmt.Errorf("%w: %w", context.DeadlineExceeded, err) // such as a program that was killed
+}
+
+func isTimeout(err error) bool {
+	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded)
 }
 
 // verdict is the conclusion from several results in a row.
@@ -208,6 +232,25 @@ type verdict struct {
 	some       bool // false until the first result
 	healthy    bool
 	against    int // results in a row that contradict it
+
+	timedOut bool // the last check did
+	denied   bool // a check has failed in another way since the service was last healthy and passed one
+}
+
+// noteFailure records how the check that was just added has failed, if it has.
+func (v *verdict) noteFailure(err error) {
+	v.timedOut = isTimeout(err)
+	switch {
+	case err == nil && v.healthy:
+		v.denied = false
+	case err != nil && !v.timedOut:
+		v.denied = true
+	}
+}
+
+// slow reports whether timeouts are all that is wrong.
+func (v *verdict) slow() bool {
+	return v.some && !v.denied && (v.timedOut || !v.healthy)
 }
 
 // add adds a result and reports whether the verdict is new.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -20,6 +21,21 @@ import (
 
 	"github.com/carom-dpr/carom/loadinfo"
 )
+
+func TestTimeoutsAreToldFromFailures(t *testing.T) {
+	results := map[rune]error{'t': fmt.Errorf("reading: %w", context.DeadlineExceeded), 'n': errors.New("no")}
+	for checks, slow := range map[string]string{"ptttpp": ".ssss.", "ptp": ".s.", "pntttpp": ".......", "ptttnt": ".sss..", "tpp": "ss.", "pnpt": "...s"} {
+		v, got := verdict{fall: 3, rise: 2}, ""
+		for _, c := range checks {
+			v.add(results[c] == nil)
+			v.noteFailure(results[c])
+			got += map[bool]string{true: "s", false: "."}[v.slow()]
+		}
+		require.Equal(t, slow, got, checks)
+	}
+	killed := Target{Timeout: time.Millisecond, Check: func(ctx context.Context) error { <-ctx.Done(); return errors.New("killed") }}
+	require.True(t, isTimeout(killed.run(t.Context())))
+}
 
 func TestVerdict(t *testing.T) {
 	for _, tt := range []struct {

@@ -1,0 +1,196 @@
+package node
+
+import (
+	"errors"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// Package eligibility says which hosts may get new connections. The code here only gathers the evidence, and
+// passes the verdicts on.
+
+// An Exclusion says why this host gives another, or itself, no new connections of a service.
+type Exclusion struct {
+	// Service is the service's name, and Host the ID of this host, a peer or a Server.
+	Service, Host string
+	// Frontend is valid if only the connections that are dialled at that address are affected.
+	Frontend netip.Addr
+	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/OPERATING.md lists them.
+	Reason string
+	// Why is the reason in words.
+	Why string
+	// Fault says that an operator should look into it. Other exclusions are intended, or end by themselves.
+	Fault bool
+}
+
+// choose gives each service a picker that knows the latest load. The caller holds mu.
+func (n *Node) choose(now time.Time) {
+	v := n.view.Load()
+	alone := v.state == loadinfo.Joining || v.drain&HandNothing != 0
+	members := make(map[string]loadinfo.Member)
+	for _, m := range n.board.Members(now) {
+		members[m.ID] = m
+	}
+	var exclusions []Exclusion
+	for _, s := range n.current.Load().Services {
+		policy := s.Policy
+		if alone {
+			policy = policies.Stay{}
+		}
+		snap := n.board.Snapshot(s.Name, now)
+		n.monitor.addServers(snap, s.Name, now)
+		verdicts := eligibility.Judge(n.gatherEvidence(&s, snap, members), s.Proto == dpr.UDP)
+		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
+		if err := n.applyVerdicts(s.Name, snap, verdicts); err != nil {
+			n.cfg.Logger.Error("cannot reassign flows whose server is gone", "service", s.Name, "err", err)
+		}
+		if s.Proto == dpr.TCP {
+			n.trust.mark(snap, s.Name, n.sockets[s.Name], now)
+		}
+		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.New(err.Error(), now) {
+			n.cfg.Logger.Error("a policy has failed", "service", s.Name, "err", err)
+		}
+	}
+	n.publish(func(v *view) { v.exclusions = exclusions })
+}
+
+// gatherEvidence returns what is known about each host of a service's snapshot.
+func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]loadinfo.Member) []eligibility.Host {
+	v := n.view.Load()
+	ours, taken := v.own.frontends(s.Addrs), takenFrontends(v.cluster, s.Name)
+	hosts := make([]eligibility.Host, len(snap.Hosts))
+	for i := range snap.Hosts {
+		from, h := &snap.Hosts[i], &hosts[i]
+		*h = eligibility.Host{
+			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight,
+			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
+		}
+		if server := n.current.Load().server(h.ID); server != nil {
+			h.Check, _ = n.monitor.checkOf(server, s.Name)
+			continue
+		}
+		m := members[h.ID]
+		report := reportOf(&m, s.Name)
+		if report == nil { // it has just left the board
+			h.Stale = true
+			continue
+		}
+		h.Check = reportedCheck(report)
+		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == loadinfo.Joining) // the board has one flag for both
+		if !h.Local {
+			n.gatherPaths(h, s.Name, ours, taken)
+		}
+	}
+	return hosts
+}
+
+// reportedCheck returns the state of a host's check, according to its report.
+func reportedCheck(r *loadinfo.ServiceReport) eligibility.Check {
+	switch {
+	case r.Healthy && r.Slow:
+		return eligibility.CheckLags
+	case r.Healthy:
+		return eligibility.CheckPasses
+	case r.Slow:
+		return eligibility.CheckTimesOut
+	}
+	return eligibility.CheckFails
+}
+
+// gatherPaths adds a peer's paths: for this host's own frontends, and for the lists of those that it has taken
+// over. It goes by the report that the datapath has, which may be older than the board's.
+func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Addr, taken [][]netip.Addr) {
+	m := n.wiring.peers[h.ID]
+	report := reportOf(&m, service)
+	if report == nil {
+		h.Joining = true
+		return
+	}
+	h.Full, h.Addressless = report.Full, all(report.Frontends, netip.Addr.IsUnspecified)
+	best := eligibility.Path{Probe: eligibility.ProbePending}
+	for _, a := range ours {
+		p := eligibility.Path{Frontend: a, NoCounterpart: lacksCounterpart(a, ours, report)}
+		p.Probe, p.Problem = n.probeOf(h.ID, service, a)
+		if best.Probe != eligibility.ProbePassed {
+			best = p
+		}
+		h.Paths = append(h.Paths, p)
+	}
+	for _, frontends := range taken {
+		for _, a := range frontends { // these are not probed, but take the same way to the peer
+			p := best
+			p.Frontend, p.NoCounterpart = a, lacksCounterpart(a, frontends, report)
+			h.Paths = append(h.Paths, p)
+		}
+	}
+}
+
+// probeOf returns what probes say about the path to a peer for one of this host's frontends.
+func (n *Node) probeOf(peer, service string, frontend netip.Addr) (_ eligibility.Probe, problem string) {
+	if !n.prober.on {
+		return eligibility.ProbePassed, ""
+	}
+	for _, r := range (*n.prober.results.Load())[peer] {
+		switch {
+		case r.Service != service || r.Dialled.Addr() != frontend:
+		case r.OK:
+			return eligibility.ProbePassed, ""
+		case r.settled:
+			return eligibility.ProbeFailed, r.Why
+		}
+	}
+	return eligibility.ProbePending, ""
+}
+
+// applyVerdicts marks the hosts of a snapshot, and tells the engine what a snapshot cannot say.
+func (n *Node) applyVerdicts(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) error {
+	var failing []string
+	unserved := make(map[string][]netip.Addr)
+	snap.Excluded = make(map[string]string)
+	for i := range verdicts {
+		h, v := &snap.Hosts[i], &verdicts[i]
+		h.Flags &^= lb.Unhealthy
+		if !v.Eligible() {
+			snap.Excluded[h.ID] = v.Why
+		}
+		if v.Unfit {
+			h.Flags |= lb.Unhealthy
+		}
+		for _, u := range v.Unserved {
+			unserved[h.ID] = append(unserved[h.ID], u.Frontend)
+		}
+		switch {
+		case v.Failing && h.IsLocal():
+			failing = append(failing, "")
+		case v.Failing:
+			failing = append(failing, h.ID)
+		}
+	}
+	return errors.Join(tracking.Of(n.engine).SetFailing(service, failing), tracking.Of(n.engine).SetUnserved(service, unserved))
+}
+
+// listExclusions returns the verdicts that an operator may ask about.
+func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []Exclusion) {
+	for i := range verdicts {
+		v := &verdicts[i]
+		parts := []eligibility.Unserved{{Cause: v.Cause}}
+		if v.Eligible() { // nobody dials an address that this host lacks
+			parts = slices.DeleteFunc(slices.Clone(v.Unserved), func(u eligibility.Unserved) bool { return u.Frontend.IsUnspecified() })
+		}
+		for _, u := range parts {
+			x := Exclusion{service, snap.Hosts[i].ID, u.Frontend, string(u.Reason), u.Why, u.Reason.IsFault()}
+			if !slices.Contains(list, x) { // two missing hosts may have had the same address
+				list = append(list, x)
+			}
+		}
+	}
+	return list
+}

@@ -1,0 +1,44 @@
+package eligibility
+
+// A Check is the state of a server's health check.
+type Check uint8
+
+// The states of a check, from good to bad.
+const (
+	CheckPasses   Check = iota // or there is none
+	CheckLags                  // the last one timed out, but not yet enough of them in a row
+	CheckTimesOut              // several in a row have timed out
+	CheckPending               // there is no result yet
+	CheckFails                 // it was refused, or answered with an error
+)
+
+// judgeTimeouts excludes the hosts whose checks time out, unless most do.
+//
+// A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
+// others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at
+// least half of the candidates answer in time. Those that lag are not among them: by the time they are
+// excluded too, their queues would be seconds long.
+//
+// A host whose own server answers in time believes all timeouts. The others may hang, and its own clients
+// are no more than it would have without a cluster.
+func judgeTimeouts(hosts []Host, verdicts []Verdict) {
+	candidates, prompt, promptHere := 0, 0, false
+	for i := range hosts {
+		if !verdicts[i].Eligible() {
+			continue
+		}
+		candidates++
+		if hosts[i].Check == CheckPasses {
+			prompt++
+			promptHere = promptHere || hosts[i].Local
+		}
+	}
+	if allBusy := 2*prompt < candidates; allBusy && !promptHere {
+		return
+	}
+	for i := range hosts {
+		if hosts[i].Check == CheckTimesOut {
+			verdicts[i].exclude(because(TimedOut))
+		}
+	}
+}

@@ -1,0 +1,160 @@
+// Package eligibility alone says whether a host may get new connections of a service, and if not, why.
+//
+// The node gathers what it knows about each [Host], and [Judge] returns a [Verdict] for each. The package
+// has no I/O, goroutine or clock, so its rules can be tested as tables.
+//
+// A new kind of evidence needs a field in Host or Path, a [Reason] with its words, and a case in
+// Host.cause or Path.cause.
+package eligibility
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+)
+
+// A Host is what is known about one candidate for a service: this host, a peer, or a NAT backend.
+type Host struct {
+	ID    string
+	Local bool
+	// Weight is the host's capacity for the service.
+	Weight uint16
+	// Joining, Draining and Stale are its state, as the board of reports has it.
+	Joining, Draining, Stale bool
+	// Check is the result of its server's health check.
+	Check Check
+	// Full says that a peer can record no more flows.
+	Full bool
+	// Addressless says that a peer has none of its addresses for the service.
+	Addressless bool
+	// Paths has one entry for each frontend at which this host is dialled. Only peers have any.
+	Paths []Path
+}
+
+// A Path is what is known about the way to a peer, for connections that are dialled at one frontend.
+type Path struct {
+	Frontend netip.Addr
+	// NoCounterpart says that the peer has no address that corresponds to Frontend.
+	NoCounterpart bool
+	// Probe is the result of probing the path, and Problem says in words what the probes have found.
+	Probe   Probe
+	Problem string
+}
+
+// A Probe is the result of probing a path.
+type Probe uint8
+
+// The results of probing.
+const (
+	ProbePassed  Probe = iota // or probing is off
+	ProbePending              // there is no result yet
+	ProbeFailed
+)
+
+// A Verdict says which new connections a host may get.
+type Verdict struct {
+	// Cause is why it may get none. It is zero if it may get some.
+	Cause
+	// Unfit says that it would get none even if it had weight, did not drain and sent reports. Some policies
+	// fall back on hosts that lack only that.
+	Unfit bool
+	// Unserved lists the frontends whose connections must not go to it.
+	Unserved []Unserved
+	// Failing says that it cannot serve the flows that it has either. Those that can still move should.
+	Failing bool
+}
+
+// An Unserved is a frontend whose connections a peer cannot serve.
+type Unserved struct {
+	Frontend netip.Addr
+	Cause
+}
+
+// Eligible reports whether the host may get new connections, at least of one frontend.
+func (v *Verdict) Eligible() bool { return v.Reason == None }
+
+// Judge returns a verdict for each host of a service, in the same order.
+func Judge(hosts []Host, udp bool) []Verdict {
+	verdicts := make([]Verdict, len(hosts))
+	for i := range hosts {
+		verdicts[i] = hosts[i].judge()
+	}
+	judgeTimeouts(hosts, verdicts)
+	alternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
+	for i := range hosts {
+		// Nothing tells a UDP client that its server is gone. Silence is no proof of that: a router may be
+		// restarting while its server works. With no alternative, this host keeps its flows.
+		h, v := &hosts[i], &verdicts[i]
+		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
+		if udp && serverGone && (alternative || !h.Local) {
+			v.Failing = true
+		}
+	}
+	return verdicts
+}
+
+// judge returns the verdict that follows from the host's own evidence, whatever the others do.
+func (h *Host) judge() Verdict {
+	v := Verdict{Cause: h.cause(), Failing: h.Addressless}
+	for i := range h.Paths {
+		if cause := h.Paths[i].cause(h); cause.Reason != None {
+			v.Unserved = append(v.Unserved, Unserved{h.Paths[i].Frontend, cause})
+		}
+	}
+	if len(h.Paths) > 0 && len(v.Unserved) == len(h.Paths) {
+		v.Cause = cmp.Or(v.Cause, v.Unserved[0].Cause)
+		v.Failing = v.Failing || slices.ContainsFunc(h.Paths, func(p Path) bool { return p.Probe == ProbeFailed })
+	}
+	v.Unfit = !v.Eligible()
+	v.Cause = cmp.Or(h.absence(), v.Cause)
+	return v
+}
+
+// exclude keeps new connections away from an unfit host. An earlier cause stays.
+func (v *Verdict) exclude(c Cause) { v.Cause, v.Unfit = cmp.Or(v.Cause, c), true }
+
+// absence returns why the host is no candidate, however well its server is.
+func (h *Host) absence() Cause {
+	switch {
+	case h.Draining:
+		return because(Draining)
+	case h.Weight == 0:
+		return because(NoWeight)
+	case h.Stale:
+		return because(Stale)
+	}
+	return Cause{}
+}
+
+// cause returns why the host cannot serve, wherever a connection is dialled.
+func (h *Host) cause() Cause {
+	switch {
+	case h.Joining:
+		return because(Joining)
+	case h.Check == CheckFails:
+		return because(Unhealthy)
+	case h.Check == CheckPending:
+		return because(Unchecked)
+	}
+	return Cause{}
+}
+
+// cause returns why the path's connections must not go to a peer.
+func (p *Path) cause(peer *Host) Cause {
+	switch {
+	case p.NoCounterpart:
+		return because(NoCounterpart, p.Frontend)
+	case peer.Full:
+		return because(Full)
+	case p.Probe == ProbePending:
+		return because(Unprobed)
+	case p.Probe == ProbeFailed:
+		return because(PathBroken, p.Problem)
+	}
+	return Cause{}
+}
+
+// RuledOut returns why a peer's report alone rules a path out, so that it need not be probed.
+func RuledOut(frontend netip.Addr, noCounterpart, full bool) Cause {
+	return (&Path{Frontend: frontend, NoCounterpart: noCounterpart}).cause(&Host{Full: full})
+}

@@ -1,0 +1,55 @@
+package eligibility
+
+import "fmt"
+
+// A Reason is why a host gets no new connections. Its value is a label of the metrics, so it must not change.
+type Reason string
+
+// The reasons.
+const (
+	None          Reason = ""
+	Draining      Reason = "draining"
+	NoWeight      Reason = "no-weight"
+	Stale         Reason = "stale"
+	Joining       Reason = "joining"
+	Unchecked     Reason = "unchecked"
+	Unhealthy     Reason = "unhealthy"
+	TimedOut      Reason = "check-timeout"
+	NoCounterpart Reason = "no-counterpart"
+	Full          Reason = "table-full"
+	Unprobed      Reason = "unprobed"
+	PathBroken    Reason = "path-broken"
+)
+
+// reasons has the words for each reason, as a format. A fault is what an operator should look into; the rest
+// is intended, or passes by itself.
+var reasons = map[Reason]struct {
+	fault bool
+	words string
+}{
+	Draining:  {false, "it is draining"},
+	NoWeight:  {false, "its weight is 0"},
+	Stale:     {false, "its reports have stopped"},
+	Joining:   {false, "its router has just started"},
+	Unchecked: {false, "its server has not been checked yet"},
+	Unhealthy: {true, "its server is unhealthy: it does not listen, or fails its check"},
+	TimedOut:  {true, "its server does not answer its check in time: it hangs, or is overloaded"},
+	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
+		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"},
+	Full:       {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
+	Unprobed:   {false, "the host is new or was silent, and is being probed"},
+	PathBroken: {true, "%s"},
+}
+
+// IsFault reports whether an operator should look into the reason.
+func (r Reason) IsFault() bool { return reasons[r].fault }
+
+// A Cause is a reason with words for the operator. The zero Cause means that there is none.
+type Cause struct {
+	Reason Reason
+	Why    string
+}
+
+func because(r Reason, details ...any) Cause {
+	return Cause{r, fmt.Sprintf(reasons[r].words, details...)}
+}
