@@ -40,6 +40,8 @@ func isConfirmed(s FlowState) bool { return s == Established || s == Closing }
 
 // questions are waiting to be sent to peers.
 type questions struct {
+	urgent chan struct{}
+
 	mu   sync.Mutex
 	list []tracking.Question
 	own  []flowtable.Key // for this host's sockets
@@ -201,6 +203,9 @@ func (e control) Questions(list []tracking.Question) []tracking.Question {
 	return list
 }
 
+// Urgent is signalled when a client waits for the response to one of the Questions.
+func (e control) Urgent() <-chan struct{} { return e.questions.urgent }
+
 // Redirected iterates over a question for each connection that a peer serves, as far as this host knows. It
 // leaves out new ones, whose SYN may still be on its way.
 func (e control) Redirected() iter.Seq[tracking.Question] {
@@ -240,6 +245,7 @@ func (e control) SetLife(q *tracking.Question, life tracking.Life, now time.Time
 	if key, service := v.keyOf(TCP, q.Client, q.Dialled); service != nil {
 		shard, entry := e.table.Find(&key)
 		defer shard.Unlock()
+		e.releaseParked(&key, e.clock(now))
 		if entry != nil && PeerID(entry.Peer()) == q.Peer {
 			e.applyLife(v, shard, entry, life, e.millis(now))
 		}

@@ -105,13 +105,14 @@ func (x *translator) requireEmpty(after time.Duration) {
 
 // A steering is a kernel with sockets. It notes claims, and releases of what is not claimed.
 type steering struct {
-	mu      sync.Mutex
-	claims  map[tracking.Carried]bool  // nil: they are not noted
-	sockets map[dpr.Ends]tracking.Life // Gone is TIME_WAIT
-	faults  []string
-	full    bool // no claim works
-	holds   bool
-	broken  bool // the sockets cannot be read
+	firewall bool // a server listens, so resets come from a firewall
+	mu       sync.Mutex
+	claims   map[tracking.Carried]bool  // nil: they are not noted
+	sockets  map[dpr.Ends]tracking.Life // Gone is TIME_WAIT
+	faults   []string
+	full     bool // no claim works
+	holds    bool
+	broken   bool // the sockets cannot be read
 }
 
 func (s *steering) Claim(f tracking.Carried) bool {
@@ -131,6 +132,8 @@ func (s *steering) Release(f tracking.Carried) {
 	}
 	delete(s.claims, f)
 }
+
+func (s *steering) Listens(dpr.Ends) bool { return s.firewall }
 
 func (s *steering) Occupied(inner dpr.Ends, timeWait bool) bool {
 	life, exists := s.sockets[inner]

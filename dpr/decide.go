@@ -24,6 +24,9 @@ type decider struct {
 	*call
 	tracker tracker
 	out     sender
+	// asClient describes the client's packets of a flow whose reply is looked at.
+	asClient header.Packet
+	found    binding // see findBinding
 }
 
 // decide gives the packet its verdict by its flow's entry. The shard is locked.
@@ -34,6 +37,9 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 	}
 	gone := entry != nil && d.lost(PeerID(entry.Peer()))
 	if entry != nil && !gone && !d.reopens(entry, j.hdr) && !d.stuck(j, entry) {
+		if entry.Peer() != 0 && (opens(j.hdr) || entry.Flags()&relayed != 0) && d.revise(p, j, d.findBinding(j, entry)) {
+			return
+		}
 		d.tracker.track(shard, entry, j.hdr)
 		d.out.route(p, j, entry)
 		return
@@ -45,8 +51,11 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		d.count[peerGone]++
 	}
 	switch {
-	case opensFlow(j.hdr):
-		d.open(p, j, shard)
+	case j.hdr.Proto != header.ProtoTCP:
+		d.openFlow(p, j, shard)
+	case d.followCarried(p, j):
+	case opens(j.hdr):
+		d.openConnection(p, j, shard)
 	case gone:
 		d.out.disown(p, j.hdr)
 	default:
@@ -78,37 +87,54 @@ func (d *decider) stuck(j *job, entry *flowtable.Entry) bool {
 	return moves && j.service.fails(d.view, PeerID(entry.Peer()))
 }
 
-// unknown decides about a TCP packet that opens no connection and has no entry. Unless
-// the Offload knows the flow, the packet goes to the local stack, which answers with a
-// reset.
-func (d *decider) unknown(p *Packet, j *job, shard *flowtable.Shard) {
-	o := d.engine.cfg.Offload
-	if o == nil {
-		d.count[unknownFlow]++
-		d.admit(p, j, shard, nil)
-		return
+// followCarried reports whether the Offload carries a TCP packet's flow to a peer, and if so gives it its verdict.
+func (d *decider) followCarried(p *Packet, j *job) bool {
+	if d.engine.cfg.Offload == nil {
+		return false
 	}
-	f := carriable(j)
-	if !o.Find(&f) {
-		d.count[unknownFlow]++
+	b := d.findBinding(j, nil)
+	if d.lost(b.Peer) || b.Peer == 0 || b.State == Closed && opens(j.hdr) {
+		return false
 	}
-	d.out.hand(p, j, f.Peer)
+	if !d.revise(p, j, b) {
+		d.pass(p, j, b)
+	}
+	return true
 }
 
-// open decides about a SYN, or the first datagram of a UDP flow. It asks the policy and binds
-// the flow to the chosen host. If there is no room for an entry, this host serves the flow.
-func (d *decider) open(p *Packet, j *job, shard *flowtable.Shard) {
-	peer, refused := d.choose(j)
-	if refused {
-		j.service.count.refused.Add(1)
-		d.out.refuse(p, j.hdr)
-		return
+// unknown gives a TCP packet that opens no connection, and belongs to none, to the local stack. That answers with a
+// reset.
+func (d *decider) unknown(p *Packet, j *job, shard *flowtable.Shard) {
+	d.count[unknownFlow]++
+	if d.engine.cfg.Offload == nil {
+		d.admit(p, j, shard, nil)
+	} else {
+		d.out.hand(p, j, 0)
 	}
+}
+
+// openFlow decides about the first datagram of a UDP flow.
+func (d *decider) openFlow(p *Packet, j *job, shard *flowtable.Shard) {
+	if peer, isRefused := d.choose(j); isRefused {
+		d.refuse(p, j)
+	} else {
+		d.bind(p, j, shard, peer, false)
+	}
+}
+
+func (d *decider) refuse(p *Packet, j *job) {
+	j.service.count.refused.Add(1)
+	d.out.refuse(p, j.hdr)
+}
+
+// bind binds a new flow to a host, sends its first packet there, and returns who serves it. If there is no room for
+// an entry, that is this host.
+func (d *decider) bind(p *Packet, j *job, shard *flowtable.Shard, peer PeerID, isRelayed bool) PeerID {
 	var repeated bool
 	if d.engine.cfg.Offload != nil {
-		peer, repeated = d.offload(j, shard, peer)
+		peer, repeated = d.offload(j, shard, peer, isRelayed)
 		d.out.hand(p, j, peer)
-	} else if entry := d.redirect(j, shard, peer); entry != nil {
+	} else if entry := d.redirect(j, shard, peer, isRelayed); entry != nil {
 		d.out.route(p, j, entry)
 	} else {
 		peer = 0
@@ -125,33 +151,8 @@ func (d *decider) open(p *Packet, j *job, shard *flowtable.Shard) {
 			c.Entered.Add(1)
 		}
 	}
+	return peer
 }
-
-// choose returns the peer that is to serve a new flow, 0 for this host.
-func (d *decider) choose(j *job) (peer PeerID, refused bool) {
-	c := j.service.choice.Load()
-	if c == nil || j.service.Removed { // a removed endpoint only waits for its old flows to end
-		return 0, false
-	}
-	j.service.refreshServing(d.now)
-	flow := d.flow(j.hdr, j.service)
-	for range maxPicks {
-		peer, refused = c.pick(flow, d.now)
-		to := d.view.peer(peer)
-		// A peer would take packets from its own address for forged ones.
-		if to == nil || to.has(netip.AddrFrom16(j.hdr.Src)) {
-			return 0, refused
-		}
-		if dst := netip.AddrFrom16(j.hdr.Dst); j.service.serves(to, dst) && d.reaches(to, j.service, dst) {
-			return peer, false
-		}
-		flow.Conn = flow.Conn*0x9e3779b97f4a7c15 + 1 // most policies draw their lots from it
-	}
-	return 0, false
-}
-
-// maxPicks is how often a policy is asked about a flow, while it chooses hosts that cannot serve it.
-const maxPicks = 4
 
 // flow returns what a policy sees of a new flow.
 func (d *decider) flow(h *header.Packet, s *service) lb.Flow {
@@ -191,6 +192,7 @@ type choice struct {
 	snap   *lb.Snapshot
 	picker lb.Picker
 	peers  []PeerID
+	self   int                    // the index of this host, or -1
 	failed atomic.Pointer[string] // what the policy did wrong
 }
 
@@ -215,11 +217,11 @@ func (c *choice) survive() {
 
 // offload gives a new flow to the Offload, and returns who serves it. If the packet is repeated, the Offload
 // has the flow already, and the earlier choice stands.
-func (d *decider) offload(j *job, shard *flowtable.Shard, peer PeerID) (serves PeerID, repeated bool) {
+func (d *decider) offload(j *job, shard *flowtable.Shard, peer PeerID, isRelayed bool) (serves PeerID, repeated bool) {
 	// TCP flows that this host serves need no Offload: the kernel has their sockets.
 	if peer != 0 || j.hdr.Proto != header.ProtoTCP {
 		f := carriable(j)
-		f.Peer = peer
+		f.Peer, f.Relayed = peer, isRelayed
 		repeated, ok := d.engine.cfg.Offload.Carry(&f)
 		if ok {
 			return f.Peer, repeated
@@ -241,11 +243,11 @@ func (d *decider) offload(j *job, shard *flowtable.Shard, peer PeerID) (serves P
 // carriable describes a packet's flow for the Offload.
 func carriable(j *job) tracking.Carried {
 	h := j.hdr
-	return tracking.Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq}
+	return tracking.Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq, Path: tracking.PathOf(j.key.Addr)}
 }
 
 // redirect binds a new flow to a peer. It returns nil if this host is to serve the flow after all.
-func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID) *flowtable.Entry {
+func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID, isRelayed bool) *flowtable.Entry {
 	to, h := d.view.peer(peer), j.hdr
 	if to == nil {
 		return nil
@@ -255,6 +257,9 @@ func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID) *flowtab
 		return nil
 	}
 	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, peer)}
+	if isRelayed {
+		f.start.Flags = relayed
+	}
 	if server, isBackend := to.server(j.service.Name, h.Destination().Addr()); isBackend && !d.takeSourcePort(&f, h.Proto, server) {
 		d.count[tableFull]++
 		return nil
@@ -264,16 +269,6 @@ func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID) *flowtab
 		d.view.begin(entry)
 	}
 	return entry
-}
-
-// reaches reports whether a flow that was dialled at an address can get to a peer's server.
-func (d *decider) reaches(to *peer, s *service, frontend netip.Addr) bool {
-	if len(to.servers) == 0 || d.engine.cfg.Offload != nil {
-		return true
-	}
-	server, hasServer := to.server(s.Name, frontend)
-	_, hasSource := d.engine.cfg.NAT.Source(server.Addr())
-	return hasServer && hasSource
 }
 
 // firstOf returns the entry of a flow that begins with this packet.
@@ -290,7 +285,7 @@ func firstOf(h *header.Packet, peer PeerID) flowtable.Start {
 // is not counted yet.
 func (s *serviceState) keep() {
 	c := s.choice.Load()
-	if c == nil || s.own.sockets.Load() == nil {
+	if c == nil || s.own.sockets.Load() == nil || s.ejected.Load() != nil {
 		return
 	}
 	k, sure := c.picker.(lb.Keeper)

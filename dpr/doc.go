@@ -50,7 +50,8 @@
 // A packet passes these stages, and none calls an earlier one:
 //
 //	process.go  batch     parses packets and looks up their flows; predict.go is its fast path
-//	decide.go   decider   packets for a service; asks the policy about new flows
+//	decide.go   decider   packets for a service; choose.go asks the policy about new flows
+//	redispatch.go         gives a refused or unanswered SYN to another host
 //	serve.go              those that this host serves; nat.go gives them their inner ends
 //	follow.go   follower  or else: servers' replies, ICMP errors, fragments
 //	track.go    tracker   updates the flow's state

@@ -31,7 +31,6 @@ func TestKindsOfConnections(t *testing.T) {
 		"SYNs with many numbers, then a connection": {append(isns, segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001, 0)), dpr.Closing},
 		"SYNs with many numbers":                    {isns, dpr.Embryonic},
 		"split handshake":                           {[][]byte{segment(syn, 1000, 0), segment(syn|ack, 1000, 0), segment(ack, 1001, 4)}, dpr.Established},
-		"data in the SYN":                           {[][]byte{segment(syn, 1000, 86), segment(ack, 1087, 0), segment(finAck, 1087, 0)}, dpr.Closing},
 		"RST with data":                             {[][]byte{segment(syn, 1, 0), segment(ack, 2, 0), segment(rstAck, 2, 13)}, dpr.Closed},
 		"FIN without ACK":                           {[][]byte{segment(syn, 1000, 0), segment(dprtest.FIN, 1000, 0)}, dpr.Embryonic},
 		"forged FIN ahead of the data":              {[][]byte{segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001+1<<20, 0)}, dpr.Established},

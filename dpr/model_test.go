@@ -77,6 +77,9 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			delete(m.flows, from)
 			return choice
 		}
+		if choice != "local" {
+			payload = 0 // it is cut off
+		}
 		f = &modelFlow{state: "embryonic", host: choice, isn: seq, next: seq + 1 + uint32(payload), seen: now}
 		if flags&dprtest.FIN != 0 {
 			f.next++

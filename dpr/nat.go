@@ -142,7 +142,7 @@ func (c *call) take(f *newFlow) (holder flowtable.Key, taken bool) {
 	if entry := shard.Lookup(&f.inner, hash); entry != nil {
 		return *nat.Twin(entry), false
 	}
-	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (translated | probe), Twin: f.key}
+	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (translated | probe | relayed), Twin: f.key}
 	return holder, shard.Insert(&f.inner, hash, c.millis, &start) != nil
 }
 
@@ -248,12 +248,12 @@ func (c *call) insert(f *newFlow) *flowtable.Entry {
 	return entry
 }
 
-func (e *Engine) hasInnerEnds(peer PeerID, flags uint8) bool {
+func (e *Engine) hasInnerEnds(peer PeerID, flags uint16) bool {
 	return e.nat != nil && (peer == 0 || flags&translated != 0)
 }
 
 // isSteered reports whether a kernel must be told to bring a flow's packets to the engine.
-func isSteered(peer uint32, flags uint8) bool { return peer != 0 || flags&translated != 0 }
+func isSteered(peer uint32, flags uint16) bool { return peer != 0 || flags&translated != 0 }
 
 func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
 	return e.cfg.Steering != nil && isSteered(entry.Peer(), entry.Flags())

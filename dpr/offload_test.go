@@ -62,10 +62,13 @@ func (k *kernel) Carry(f *tracking.Carried) (known, ok bool) {
 func (k *kernel) Find(f *tracking.Carried) bool {
 	have := k.flows[ends(f)]
 	if have != nil {
-		f.Peer = have.Peer
+		f.Peer, f.State, f.ISN, f.Relayed = have.Peer, have.State, have.ISN, have.Relayed
 	}
 	return have != nil
 }
+
+func (k *kernel) Relay(f *tracking.Carried)      { k.flows[ends(f)].Relayed = true }
+func (k *kernel) Assured(*tracking.Carried) bool { return false }
 
 func (k *kernel) Flows() iter.Seq[tracking.Carried] {
 	return func(yield func(tracking.Carried) bool) {

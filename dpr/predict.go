@@ -118,6 +118,8 @@ func (b *batch) dials(upper, lower uint64, port uint16) bool {
 func (b *batch) passRequest(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, table := entry.Status(), b.engine.table
 	switch state := FlowState(status.Class()); {
+	case status.Flags()&relayed != 0:
+		return false
 	case state == Established:
 		if status.Waits() != 0 || !table.Fresh(status, b.millis) {
 			return false

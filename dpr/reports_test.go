@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -163,7 +164,10 @@ func TestEverySYNOpens(t *testing.T) {
 			in := dprtest.TCP(client, vip, o)
 			p := b.from(in)
 			b.requireForward(p, "h2")
-			require.Equal(t, in[20:], p.Bytes()[20:], "nothing of TCP changes")
+			bare := o
+			bare.Payload = nil // the client sends it again, so that no request runs on two hosts
+			require.Equal(t, dprtest.TCP(client, vip, bare)[20:], p.Bytes()[20:], "nothing else of TCP changes")
+			require.True(t, header.IPv4(p.Bytes()).ChecksumOK())
 			b.choose("h3")
 			b.requireForward(b.from(in), "h2")
 			next := uint32(1001 + len(o.Payload))

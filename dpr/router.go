@@ -62,6 +62,7 @@ func (r *Router) Run(ctx context.Context) error {
 			})
 		}
 	}
+	wg.Go(func() { cancel(r.resumeHandshakes(working, r.paths(0))) })
 	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the beats go on.
 	wg.Go(func() { repeat(working, r.Engine.Tick) })
 	repeat(working, func(now time.Time) { r.beat(now, loops) })
@@ -195,6 +196,28 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 			n = r.Engine.Extra(pkts, now)
 		}
 		batches.steps.Add(1)
+	}
+}
+
+// resumeHandshakes sends the SYNs whose time comes while no packet does, until ctx is done or a device fails.
+func (r *Router) resumeHandshakes(ctx context.Context, out paths) error {
+	const batch = 4
+	pkts, sorted, t := NewPackets(batch, MaxPacket), make([]Packet, 0, batch), &r.Engine.handshakes
+	timer := time.NewTimer(0)
+	for {
+		timer.Stop()
+		if due := t.due.Load(); due != 0 {
+			timer.Reset(time.Duration(due) - r.Engine.clock(time.Now()))
+		}
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-t.wake:
+		case <-timer.C:
+			if err := out.write(pkts[:r.Engine.Extra(pkts, time.Now())], sorted); err != nil {
+				return fmt.Errorf("dpr: writing packets: %w", err)
+			}
+		}
 	}
 }
 

@@ -270,6 +270,7 @@ type slowSockets struct {
 	asked atomic.Bool
 }
 
+func (*slowSockets) Listens(dpr.Ends) bool        { return false }
 func (*slowSockets) Occupied(dpr.Ends, bool) bool { return false }
 
 func (s *slowSockets) Lives(inner []dpr.Ends) ([]tracking.Life, error) {

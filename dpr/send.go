@@ -15,18 +15,21 @@ type sender struct{ *call }
 // hand gives a packet to the peer, or to this host if peer is 0 or gone. Packets for
 // the Offload go back to this host's device.
 func (s sender) hand(p *Packet, j *job, peer PeerID) {
-	to := s.view.peer(peer)
+	to, mtu := s.view.peer(peer), 0
+	if to != nil {
+		if mtu = to.mtu; j.course.relayed {
+			mtu = to.tunnelMTU
+		}
+	}
 	switch {
 	case to == nil:
 		s.deliver(p, j.hdr)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1:
-		if to.way == AndBack { // the replies have to fit, too
-			j.hdr.ClampMSS(p.Bytes(), to.mtu, p.GSO.NeedsCsum)
-		}
-		s.forward(p, j.hdr, to, to.way)
-	case s.fits(p, j.hdr, to.mtu):
+		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
+		s.forward(p, j, to, mtu)
+	case s.fits(p, j.hdr, mtu):
 		p.Verdict, p.Peer = Local, to.id // for later fragments
-		s.split(p, to.mtu)
+		s.split(p, mtu)
 	}
 }
 
@@ -39,10 +42,13 @@ func (s sender) deliver(p *Packet, h *header.Packet) {
 }
 
 // forward sends a packet to a peer.
-func (s sender) forward(p *Packet, h *header.Packet, to *peer, by Way) {
-	if s.fits(p, h, to.mtu) && s.hop(p, h) {
-		p.Verdict, p.Peer, p.Way = Forward, to.id, by
-		s.split(p, to.mtu)
+func (s sender) forward(p *Packet, j *job, to *peer, mtu int) {
+	if s.fits(p, j.hdr, mtu) && s.hop(p, j.hdr) {
+		p.Verdict, p.Peer, p.Way = Forward, to.id, to.way
+		if j.course.relayed {
+			p.Way = Relayed
+		}
+		s.split(p, mtu)
 	}
 }
 
@@ -86,7 +92,7 @@ func (s sender) hop(p *Packet, h *header.Packet) bool {
 // and the server's on their way back.
 func (s sender) clampFor(p *Packet, h *header.Packet, addr uint16) {
 	if entry := s.view.peer(s.view.owner[addr]); entry != nil {
-		h.ClampMSS(p.Bytes(), entry.mtu, p.GSO.NeedsCsum)
+		h.ClampMSS(p.Bytes(), entry.tunnelMTU, p.GSO.NeedsCsum)
 	}
 }
 

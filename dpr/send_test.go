@@ -35,8 +35,9 @@ func TestRubbishAfterIPOptionsIsNotCopiedToFragments(t *testing.T) {
 }
 
 func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
-	data := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TCPOptions: make([]byte, 28), Payload: []byte{1, 2}})
+	data := dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1, TCPOptions: make([]byte, 28), Payload: []byte{1, 2}})
 	b := newNarrow(t)
+	b.requireForward(b.from(tcp(syn, 0, 0)), "h2")
 	require.Equal(t, dpr.Reply, b.from(data).Verdict)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 69}}))
 	b.requireForward(b.from(data), "h2")

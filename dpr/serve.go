@@ -25,6 +25,7 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 		from.listener.noteWay(p.Way)
 	}
 	if entry != nil && entry.Peer() == 0 && !d.reopens(entry, j.hdr) {
+		d.noteRelay(entry, p.Way == Relayed)
 		d.tracker.track(shard, entry, j.hdr)
 		d.out.route(p, j, entry)
 	} else if d.admit(p, j, shard, entry) && !isProbe && opensFlow(j.hdr) {
@@ -32,6 +33,20 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 	}
 	if p.Verdict == Local && j.course.leg == untranslated {
 		d.out.clampFor(p, j.hdr, j.key.Addr) // the reply may not pass here
+	}
+}
+
+// noteRelay makes a flow's replies follow its latest packet: to the entry host if that was Relayed.
+func (d *decider) noteRelay(entry *flowtable.Entry, isRelayed bool) {
+	if isRelayed == (entry.Flags()&relayed != 0) {
+		return
+	}
+	shard, twin := d.engine.nat.Find(d.engine.table.Twin(entry))
+	defer shard.Unlock()
+	for _, e := range [...]*flowtable.Entry{entry, twin} {
+		if e.Unmark(relayed); isRelayed {
+			e.Mark(relayed)
+		}
 	}
 }
 
@@ -60,6 +75,9 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 	}
 	if d.view.isProbe(h, j.key.Addr) {
 		f.start.Flags |= probe
+	}
+	if p.Way == Relayed {
+		f.start.Flags |= relayed
 	}
 	wanted := f.inner
 	switch {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -42,7 +43,7 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	}
 	dated := *snap
 	dated.Taken = e.clock(now)
-	next := &choice{snap: &dated, picker: stay{}}
+	next := &choice{snap: &dated, picker: stay{}, self: self}
 	next.build(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -53,8 +54,23 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	}
 	next.peers = routes(snap, v.ids)
 	last := s.choice.Swap(next)
+	v.markAvoided(s.index, next)
 	s.here.keep(0) // withdraws what the last picker allowed
 	return errors.Join(last.err(name), next.err(name))
+}
+
+// markAvoided marks the peers that must get no connections on reused ports either. A silent one cannot confirm
+// that the last one has ended.
+func (v *view) markAvoided(service uint16, c *choice) {
+	for i, id := range c.peers {
+		if p, h := v.peer(id), &c.snap.Hosts[i]; p != nil {
+			var avoid uint32
+			if !h.Eligible() && h.Flags&lb.Stale == 0 {
+				avoid = 1
+			}
+			p.count[service].Avoid.Store(avoid)
+		}
+	}
 }
 
 // build replaces the picker, unless the policy fails.
@@ -106,7 +122,7 @@ func (e control) SetFailing(service string, hosts []string) error {
 }
 
 // SetUnserved names, by host, the addresses of a service whose new flows that host cannot serve. If the
-// policy insists on such a host, the flow is served here. The engine keeps the map: do not change it.
+// policy chooses such a host, the engine chooses among the others. The engine keeps the map: do not change it.
 func (e control) SetUnserved(service string, addrs map[string][]netip.Addr) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -115,6 +131,23 @@ func (e control) SetUnserved(service string, addrs map[string][]netip.Addr) erro
 		return fmt.Errorf("dpr: there is no service %q", service)
 	}
 	s.unserved.Store(&addrs)
+	return nil
+}
+
+// SetEjected names the peers that a small share of a service's connections is to try, although the snapshot or
+// SetUnserved keeps all others away from them. The engine keeps the list: do not change it.
+func (e control) SetEjected(service string, list []tracking.Ejection) error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	s := e.view.Load().named(service, e.serviceIndex)
+	switch {
+	case s == nil:
+		return fmt.Errorf("dpr: there is no service %q", service)
+	case len(list) == 0:
+		s.ejected.Store(nil)
+	default:
+		s.ejected.Store(&list)
+	}
 	return nil
 }
 
@@ -142,7 +175,7 @@ func (v *view) relink() {
 			continue
 		}
 		if c := s.choice.Load(); c != nil {
-			next := &choice{snap: c.snap, picker: c.picker, peers: routes(c.snap, v.ids)}
+			next := &choice{snap: c.snap, picker: c.picker, peers: routes(c.snap, v.ids), self: c.self}
 			next.failed.Store(c.failed.Load())
 			s.choice.Store(next)
 		}

@@ -31,6 +31,8 @@ const (
 	Unsolicited
 	// NoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
 	NoNATEntry
+	// Redispatched: a server's host has refused a SYN, which goes to another host instead.
+	Redispatched
 
 	numReasons
 )
@@ -57,6 +59,8 @@ func (r Reason) String() string {
 		return "unsolicited"
 	case NoNATEntry:
 		return "no-nat-entry"
+	case Redispatched:
+		return "redispatched"
 	}
 	return header.Reason(r).String()
 }
@@ -80,6 +84,8 @@ const (
 	resetsSent
 	portsChanged
 	held
+	flowsRelayed
+	redispatched
 	firstReason
 	numCounters = firstReason + int(numReasons)
 )
@@ -132,6 +138,9 @@ type Stats struct {
 	PortsChanged uint64
 	// Held counts packets of unknown connections that were dropped so that their senders repeat them.
 	Held uint64
+	// Relayed counts the connections that became Relayed since their clients repeated a SYN. Redispatched counts
+	// the SYNs that went to another host after one had refused them or stayed silent.
+	Relayed, Redispatched uint64
 	// Flows counts flows by state. The numbers for flows that the kernel carries are a
 	// second old or more.
 	Flows map[FlowState]int
@@ -165,6 +174,8 @@ func (e *Engine) Stats() Stats {
 		Resets:       e.stats.of(resetsSent),
 		PortsChanged: e.stats.of(portsChanged),
 		Held:         e.stats.of(held),
+		Relayed:      e.stats.of(flowsRelayed),
+		Redispatched: e.stats.of(redispatched),
 		Flows:        make(map[FlowState]int, numStates),
 		Services:     make(map[string]ServiceStats),
 		Open:         make(map[string]map[string]int),

@@ -53,6 +53,10 @@ const (
 	finished
 	// probe marks a peer's test of the path, which is no load.
 	probe
+	// relayed marks a flow whose Way is Relayed.
+	relayed
+	// reused marks a flow that a SYN has opened again, while its last connection may not be over.
+	reused
 
 	// A finished flow needs neither late nor heard, so their bits say who has acknowledged the other's FIN.
 	ackedByClient, ackedByServer = late, heard
@@ -141,7 +145,7 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 
 // settle closes a flow once both FINs are acknowledged. Before that, data may have to be repeated.
 func (t tracker) settle(entry *flowtable.Entry, state FlowState) FlowState {
-	over := uint8(finished | ackedByClient | ackedByServer)
+	over := uint16(finished | ackedByClient | ackedByServer)
 	if t.engine.isBypassed(entry) {
 		over &^= ackedByServer
 	}
@@ -242,12 +246,13 @@ func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state
 // when it is asked, and other servers by their replies.
 func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
 	if state == Closed && entry.Flags()&denied != 0 {
-		entry.Unmark(denied | leapt) // the first SYN was lost, or its socket did not exist yet
+		entry.Unmark(denied | leapt | reused) // the first SYN was lost, or its socket did not exist yet
 		t.view.begin(entry)
 		state = Embryonic
 	}
 	if state == Closing && entry.Peer() != 0 && h.Seq != entry.ISN {
-		entry.Unmark(finished | leapt)
+		entry.Unmark(finished | leapt | relayed)
+		entry.Mark(reused)
 		if isBackend(entry) {
 			entry.Mark(leapt)
 		}
@@ -272,6 +277,9 @@ func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, ex
 	case state == Established || state == Unconfirmed:
 		return state
 	case state == Embryonic:
+		if c := t.view.countsOf(entry); c != nil && entry.Flags()&relayed == 0 {
+			c.Completed[tracking.PathOf(entry.Key.Addr)].Add(1)
+		}
 	case state == Closed && entry.Flags()&finished != 0:
 		return state
 	case ahead > 0 || entry.Flags()&denied != 0:

@@ -77,10 +77,13 @@ func (m *message) first() []byte {
 }
 
 func wayOf(datagram []byte) dpr.Way {
-	if datagram[backOffset] != 0 {
-		return dpr.AndBack
+	switch datagram[backOffset] {
+	case 0:
+		return dpr.ByTunnel
+	case backForFlow:
+		return dpr.Relayed
 	}
-	return dpr.ByTunnel
+	return dpr.AndBack
 }
 
 // openDatagram returns the packet inside a datagram, which inherits a mark of congestion from the

@@ -24,6 +24,8 @@ const (
 	hlenMask = 0x1f // header length beyond the base, in words of 4 bytes
 
 	backOffset    = 6
+	backForAll    = 1
+	backForFlow   = 2
 	optionsOffset = 7
 	optionGRO     = 0x01
 )

@@ -86,7 +86,7 @@ func BenchmarkFlows(b *testing.B) {
 	d, err := openDatapath(settings{synRate: datapath.DefaultSYNRate, maxFlows: dpr.DefaultMaxFlows})
 	require.NoError(b, err)
 	defer d.close()
-	m := newFlowMap(d.flows, nil, d.counters, func() uint32 { return 1 })
+	m := newFlowMap(d.flows, d.nat, nil, d.counters, func() uint32 { return 1 })
 	m.setHosts(map[uint32]slotHost{1: {name: "b", id: 2}}, map[target]uint32{{peer: 2}: 1})
 	empty, err := d.objects.Flows.Info()
 	require.NoError(b, err)

@@ -51,6 +51,9 @@ type datapathCounter struct {
 	Again     uint32
 	Kept      uint32
 	KeepUntil uint32
+	Avoid     uint32
+	Zero      uint32
+	Completed [8]uint32
 }
 
 type datapathCounterpart struct {
@@ -90,6 +93,8 @@ type datapathFlow struct {
 	State   uint32
 	Port    uint32
 	Answer  uint32
+	Relayed uint16
+	Path    uint16
 }
 
 type datapathFlowKey struct {
@@ -161,7 +166,7 @@ type datapathPeer struct {
 	Own     datapathAddr
 	Cookie  uint64
 	Port    uint32
-	Zero    uint32
+	NoRelay uint32
 	Name    [64]uint8
 }
 

@@ -126,6 +126,17 @@ var differences = []difference{
 		},
 	},
 	{
+		"handshakes after a reset",
+		"The programs note neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up.",
+		func(x *trial) bool {
+			isReset := slices.ContainsFunc(x.before, func(b []byte) bool {
+				var h header.Packet
+				return h.Parse(x.inner(b)) == header.OK && h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
+			})
+			return isReset && x.script.chosen != 0 && x.hdr.TCPFlags&(header.SYN|header.RST) != 0
+		},
+	},
+	{
 		"segments that do not continue a handshake",
 		"The programs leave them to the stack, in case the SYN was forged on the ports of a connection that they do not know. " +
 			"The engine has entries for this host's connections, too.",

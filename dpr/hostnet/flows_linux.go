@@ -20,6 +20,7 @@ import (
 // this type gives names to the numbers in the map.
 type flowMap struct {
 	flows    *flowTable
+	nat      *natTable
 	sessions *sessions
 	counters *counterMemory
 	seconds  func() uint32 // the current time, in the unit of flows
@@ -66,8 +67,8 @@ const (
 var states = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
 
 // newFlowMap returns a map that carries nothing until setHosts.
-func newFlowMap(flows *flowTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
-	return &flowMap{flows: flows, sessions: sessions, counters: counters, seconds: seconds}
+func newFlowMap(flows *flowTable, nat *natTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
+	return &flowMap{flows: flows, nat: nat, sessions: sessions, counters: counters, seconds: seconds}
 }
 
 // setHosts sets which host each slot stands for, and which targets the datapath can reach.
@@ -108,6 +109,10 @@ func (m *flowMap) Carry(f *tracking.Carried) (known, ok bool) {
 	next := datapathFlow{
 		Isn: f.ISN, Seen: now, Since: now, Peer: slot, Counter: m.counters.number(m.hosts[slot].name, f.Service), State: stateOf(f.State),
 		Answer: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
+		Path:   uint16(f.Path),
+	}
+	if f.Relayed {
+		next.Relayed = 1
 	}
 	if f.State == dpr.UDPFlow {
 		next.Since -= 2 // so that carried can tell it from a new flow
@@ -165,8 +170,33 @@ func (m *flowMap) Find(f *tracking.Carried) bool {
 	if m.slots == nil || !m.flows.find(&key, &have) {
 		return false
 	}
-	f.Peer = m.hosts[have.Peer].id
+	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, states[min(have.State, flowOver)], have.Isn
+	f.Mark, f.Relayed = have.Since, have.Relayed != 0
 	return f.Peer != 0
+}
+
+// Relay implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
+// packet completes the handshake instead.
+func (m *flowMap) Relay(f *tracking.Carried) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	var have datapathFlow
+	key := keyOf(f)
+	if m.slots != nil && m.flows.find(&key, &have) && have.State == flowOpening {
+		have.Relayed = 1
+		_ = m.flows.entries.Update(&key, &have, ebpf.UpdateExist) // if it fails, the peer seems silent
+	}
+}
+
+// Assured implements tracking.Offload.
+func (m *flowMap) Assured(f *tracking.Carried) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if m.slots == nil {
+		return false
+	}
+	_, e, found := m.nat.find(new(keyOf(f)))
+	return found && e.has(natAssured)
 }
 
 // Forget implements tracking.Offload.

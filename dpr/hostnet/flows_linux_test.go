@@ -76,7 +76,7 @@ func TestFullMapOfFlows(t *testing.T) {
 
 // The map is nil here, so any use of it panics.
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
-	m := newFlowMap(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil)
+	m := newFlowMap(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil, nil)
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
 	require.False(t, m.Find(new(tracking.Carried)))
 	require.Empty(t, slices.Collect(m.Flows()))

@@ -69,7 +69,7 @@ func (k *kernel) see(i int) (s sight) {
 func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 	t.Helper()
 	flows := []tracking.Carried{
-		{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: id},
+		{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: id, State: dpr.Established},
 		{Service: "game", Proto: dpr.UDP, Client: s.client, Dialled: s.game, Peer: id},
 	}
 	for i := range flows {
@@ -179,9 +179,7 @@ func packetsToPeers(t *testing.T, k *kernel, s sight) {
 				return enclosed(from, to, b, way == dpr.AndBack)
 			}
 			clamped, last, marked := syn, data, data
-			if way == dpr.AndBack {
-				clamped.MSS = k.segmentSize(s, dpr.AndBack)
-			}
+			clamped.MSS = k.segmentSize(s, dpr.AndBack)
 			last.TTL = 1
 			marked.TOS = 0xb9 // expedited, and ECN-capable
 			long := data

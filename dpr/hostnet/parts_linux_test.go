@@ -104,7 +104,6 @@ func flowMapRules(t *testing.T, k *kernel, s sight) {
 	for range m.Flows() {
 		break
 	}
-	f.Mark--
 	m.Forget(&f)
 	require.False(t, m.Find(&f))
 	_, known := m.carried(&key, &datapathFlow{Peer: 99})

@@ -164,6 +164,13 @@ func (s *site) scripts(family int) (all []script) {
 		add("whole flows", i%2 == 0, func(d *dialogue) { d.begin(); d.proceed() })
 		add("limits", false, (*dialogue).reachLimits)
 		add("strays", false, (*dialogue).stray)
+		if r.chosen != 0 {
+			add("repeated SYN", false, func(d *dialogue) {
+				d.ask(dprtest.TCP(d.client, d.web, syn))
+				d.begin()
+				d.exchange(data)
+			})
+		}
 	}
 	member := s.newDialogue(role{frontend: peerAddrs(linked)[family], server: addrs(s.host)[family]}, withPort(s.see(family).peer[dpr.ByTunnel], 40000))
 	member.begin()

@@ -158,7 +158,7 @@ func answersToPeers(t *testing.T, k *kernel, s sight) {
 		at := s.peer[way]
 		own, peer := k.ends(dpr.PeerID(way))
 		accepted := accept
-		accepted.MSS = min(accepted.MSS, k.segmentSize(s, way))
+		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.AndBack))
 		for _, inside := range []bool{false, true}[:min(2, int(way))] {
 			k.clearNAT(t)
 			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {

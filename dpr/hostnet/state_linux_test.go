@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"net"
 	"net/netip"
 	"slices"
 	"testing"
@@ -139,6 +140,8 @@ var transitions = map[string]map[string]struct {
 
 func flowStates(t *testing.T, k *kernel, s sight) {
 	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Carried{Proto: dpr.TCP, Client: s.client, Dialled: s.own})
+	defer k.Beat()
+	k.setAge(time.Second) // or the engine would get some of the segments
 	now, live := uint32(k.beat.shared.Beat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
 	for way, list := range transitions {
 		forget := k.carry(t, s, map[bool]dpr.PeerID{true: linked, false: plain}[way == "to a peer"])
@@ -221,6 +224,13 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 	defer k.Beat()
 	count.KeepUntil.Add(1)
 	k.expect(t, "redirect, captured other", others...)
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // it may be refused
+	var server net.Listener
+	require.NoError(t, k.host.Do(func() (err error) {
+		server, err = net.Listen("tcp", s.own.String())
+		return err
+	}))
+	defer server.Close()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
 	k.setAge(time.Second)

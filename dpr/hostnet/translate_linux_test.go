@@ -69,6 +69,10 @@ func translatedPackets(t *testing.T, k *kernel, s sight) {
 // another server. Late packets from the first one do not belong to the new connection.
 func refusedByServer(t *testing.T, k *kernel, s sight) {
 	defer k.carry(t, s, plain)()
+	key := tcpKey(s.client, s.own)
+	opening := lookUp[datapathFlow](t, k.datapath.objects.Flows, &key)
+	opening.State, opening.Isn = flowOpening, 1000
+	require.NoError(t, k.datapath.objects.Flows.Put(&key, &opening))
 	server := s.server()
 	first := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
 	refusal := dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1001}
@@ -79,8 +83,8 @@ func refusedByServer(t *testing.T, k *kernel, s sight) {
 		verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
 		return verdict
 	}
-	require.Equal(t, "redirect, carried", run(try(1000)))
-	require.Equal(t, "redirect, to client", run(dprtest.TCP(server, first, refusal)))
+	require.Equal(t, "redirect, captured other", run(try(1000)), "the engine sees a repeat")
+	require.Equal(t, "redirect, captured other", run(dprtest.TCP(server, first, refusal)))
 	require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
 
 	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked, ISN: 5000}
@@ -88,6 +92,6 @@ func refusedByServer(t *testing.T, k *kernel, s sight) {
 	require.True(t, ok)
 	require.False(t, known)
 	require.Equal(t, linked, f.Peer)
-	require.Equal(t, "redirect, carried", run(try(5000)))
+	require.Equal(t, "redirect, captured other", run(try(5000)))
 	require.Equal(t, "pass, not service", run(dprtest.TCP(server, first, refusal)))
 }

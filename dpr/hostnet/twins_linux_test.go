@@ -313,12 +313,21 @@ func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []sending {
 // While the engine is away, ingress takes the same steps.
 func (h bpfHost) giveBack(t *testing.T, b []byte) {
 	t.Helper()
+	if e, _ := endsOf(b); e.proto == header.ProtoTCP && e.from.Port() == port && answersSYN(b) {
+		h.sent = append(h.sent, sending{toNetwork, b})
+		return
+	}
 	h.site.setAge(time.Second)
 	defer h.site.Beat()
 	verdict, out := h.site.run(t, h.site.datapath.objects.Ingress, b)
 	if !strings.Contains(verdict, "captured") { // returned drops it
 		h.note(verdict, out, false)
 	}
+}
+
+func answersSYN(b []byte) bool {
+	var h header.Packet
+	return h.Parse(b) == header.OK && h.TCPFlags&header.ACK != 0 && h.TCPFlags&(header.SYN|header.RST) != 0
 }
 
 // note records where a program has sent a packet.

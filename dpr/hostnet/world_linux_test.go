@@ -21,6 +21,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -180,6 +181,9 @@ func (e *engine) run() {
 }
 
 func (e *engine) record(b []byte) {
+	if h := new(header.Packet); h.Parse(b) == header.OK && h.SrcPort == port && h.TCPFlags&header.RST != 0 {
+		return // no server listens
+	}
 	decoder := gopacket.Decoder(layers.LayerTypeIPv4)
 	if b[0]>>4 == 6 {
 		decoder = layers.LayerTypeIPv6

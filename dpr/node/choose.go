@@ -47,7 +47,9 @@ func (n *Node) choose(now time.Time) {
 		}
 		snap := n.board.Snapshot(s.Name, now)
 		n.monitor.addServers(snap, s.Name, now)
-		verdicts := eligibility.Judge(n.gatherEvidence(&s, snap, members), s.Proto == dpr.UDP)
+		evidence := n.gatherEvidence(&s, snap, members)
+		n.addHandshakes(&s, evidence)
+		verdicts := eligibility.Judge(evidence, s.Proto == dpr.UDP)
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		if err := n.applyVerdicts(s.Name, snap, verdicts); err != nil {
 			n.cfg.Logger.Error("cannot reassign flows whose server is gone", "service", s.Name, "err", err)
@@ -174,7 +176,17 @@ func (n *Node) applyVerdicts(service string, snap *lb.Snapshot, verdicts []eligi
 			failing = append(failing, h.ID)
 		}
 	}
-	return errors.Join(tracking.Of(n.engine).SetFailing(service, failing), tracking.Of(n.engine).SetUnserved(service, unserved))
+	trials := listTrials(snap, verdicts)
+	if n.view.Load().drain&HandNothing != 0 { // not even what is refused here
+		trials = nil
+		for i := range snap.Hosts {
+			if !snap.Hosts[i].IsLocal() {
+				snap.Hosts[i].Flags |= lb.Draining
+			}
+		}
+	}
+	engine := tracking.Of(n.engine)
+	return errors.Join(engine.SetFailing(service, failing), engine.SetUnserved(service, unserved), engine.SetEjected(service, trials))
 }
 
 // listExclusions returns the verdicts that an operator may ask about.

@@ -98,6 +98,8 @@ func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 }
 
 // Occupied implements userspace.Sockets.
+func (k *kernel) Listens(network.Ends) bool { return false } // it has no firewall
+
 func (k *kernel) Occupied(c network.Ends, _ bool) bool { return k.stack.Connected(c.Local, c.Remote) }
 
 // LookUp implements userspace.Sockets.

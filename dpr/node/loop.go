@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -59,11 +60,15 @@ type loop struct {
 	// outdated says that the pickers lack some news. They are not rebuilt before chooseAt.
 	outdated bool
 	chooseAt time.Time
+	// queries wait for the request before them to end, each peer's since the time in queued.
+	queries flowsByPeer
+	queued  map[dpr.PeerID]time.Time
 }
 
 // runLoop makes rounds until ctx is done.
 func (n *Node) runLoop(ctx context.Context) error {
 	l := &loop{Node: n, ctx: ctx, mover: newMover(&n.cfg), started: time.Now(), handled: new(cluster.Output), logged: new(cluster.Output)}
+	l.queries, l.queued = make(flowsByPeer), make(map[dpr.PeerID]time.Time)
 	changes, cancel := n.board.Subscribe()
 	defer cancel()
 	expected := time.After(expectedWithin)
@@ -77,6 +82,7 @@ func (n *Node) runLoop(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-timer.C:
 		case <-n.wake:
+		case <-tracking.Of(n.engine).Urgent():
 		case <-changes:
 			l.outdated = true
 		case <-n.prober.changed:
@@ -107,7 +113,10 @@ func (l *loop) makeRound() (earliest, latest time.Time) {
 	if !now.Before(joinAt) && l.State() == loadinfo.Joining {
 		l.setState(loadinfo.Up)
 	}
-	queries := byPeer(tracking.Of(l.engine).Questions(nil))
+	if l.judgeHandshakes(now) {
+		l.outdated = true
+	}
+	queries := l.collectQueries(now)
 	out := l.step(l.receiveEvents(), queries)
 	if err := l.wire(l.current.Load()); err != nil && l.faults.New(err.Error(), now) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
@@ -123,6 +132,26 @@ func (l *loop) makeRound() (earliest, latest time.Time) {
 		}
 	}
 	return earliest, latest
+}
+
+// collectQueries adds the engine's new queries to those that are not sent yet, since a client may be waiting for one.
+// Those that have waited for a second are dropped, and the engine repeats them.
+func (l *loop) collectQueries(now time.Time) flowsByPeer {
+	for peer, since := range l.queued {
+		if len(l.queries[peer]) == 0 || now.Sub(since) > time.Second {
+			delete(l.queries, peer)
+			delete(l.queued, peer)
+		}
+	}
+	for _, q := range tracking.Of(l.engine).Questions(nil) {
+		if len(l.queries[q.Peer]) == 0 {
+			l.queued[q.Peer] = now
+		}
+		if len(l.queries[q.Peer]) < maxQuestions {
+			l.queries[q.Peer] = append(l.queries[q.Peer], q)
+		}
+	}
+	return l.queries
 }
 
 // checkHost notices what gives no sign when it changes.

@@ -37,7 +37,11 @@ func (l *loop) startRequests(queries flowsByPeer) {
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
 		}
-		flows := queries[tracking.Of(l.engine).PeerID(r.Peer)]
+		var flows []tracking.Question
+		if r.Kind == cluster.QueryFlows {
+			peer := tracking.Of(l.engine).PeerID(r.Peer)
+			flows, queries[peer] = queries[peer], nil
+		}
 		l.calls.Go(func() { _ = l.post(l.ctx, l.perform(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
 	}
 	l.unsent = nil

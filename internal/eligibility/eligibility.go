@@ -27,7 +27,7 @@ type Host struct {
 	Full bool
 	// Addressless says that a peer has none of its addresses for the service.
 	Addressless bool
-	// Paths has one entry for each frontend at which this host is dialled. Only peers have any.
+	// Paths has one entry for each frontend at which this host is dialled. This host has none.
 	Paths []Path
 }
 
@@ -39,6 +39,8 @@ type Path struct {
 	// Probe is the result of probing the path, and Problem says in words what the probes have found.
 	Probe   Probe
 	Problem string
+	// Ejected says that real clients were not answered; see [Handshakes].
+	Ejected bool
 }
 
 // A Probe is the result of probing a path.
@@ -150,6 +152,8 @@ func (p *Path) cause(peer *Host) Cause {
 		return because(Unprobed)
 	case p.Probe == ProbeFailed:
 		return because(PathBroken, p.Problem)
+	case p.Ejected:
+		return because(NoHandshake, p.Frontend)
 	}
 	return Cause{}
 }

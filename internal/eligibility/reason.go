@@ -19,6 +19,7 @@ const (
 	Full          Reason = "table-full"
 	Unprobed      Reason = "unprobed"
 	PathBroken    Reason = "path-broken"
+	NoHandshake   Reason = "no-handshake"
 )
 
 // reasons has the words for each reason, as a format. A fault is what an operator should look into; the rest
@@ -39,6 +40,8 @@ var reasons = map[Reason]struct {
 	Full:       {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
 	Unprobed:   {false, "the host is new or was silent, and is being probed"},
 	PathBroken: {true, "%s"},
+	NoHandshake: {true, "it does not answer the clients of %v, which other hosts then serve, so only a few try it:" +
+		" its firewall may drop them, or its server's queue is full"},
 }
 
 // IsFault reports whether an operator should look into the reason.

@@ -40,7 +40,7 @@ type Class uint8
 const Classes = 9
 
 // unused is the class of slots without an entry: on the free list, or the end of a ring.
-const unused Class = 0xff
+const unused Class = classMask
 
 // An Entry is what the table stores about one flow. It fills one cache line and holds no
 // pointers.
@@ -68,16 +68,18 @@ type Status uint64
 
 // The fields of a status, by their lowest bits.
 const (
-	classBits   = 0  // 8
-	flagsBits   = 8  // 8
+	classBits   = 0  // 4
+	flagsBits   = 4  // 12
 	waitsBits   = 16 // 16
 	touchedBits = 32 // 32: time of the last Insert or effective Move, in milliseconds of the caller's clock
+
+	classMask, flagsMask = 0xf, 0xfff
 )
 
 // A Start is the initial content of an entry.
 type Start struct {
 	Class    Class
-	Flags    uint8
+	Flags    uint16 // twelve bits
 	Peer     uint32 // what the flow is bound to
 	ISN, Seq uint32 // the client's first sequence number, and the one expected next
 	Twin     *Key   // see Table.Twin; nil if the entry needs none
@@ -112,10 +114,10 @@ var (
 )
 
 // Class returns the class; Shard.Move changes it.
-func (s Status) Class() Class { return Class(s >> classBits) }
+func (s Status) Class() Class { return Class(s >> classBits & classMask) }
 
 // Flags returns the caller's flags.
-func (s Status) Flags() uint8 { return uint8(s >> flagsBits) }
+func (s Status) Flags() uint16 { return uint16(s >> flagsBits & flagsMask) }
 
 // Waits returns the value of SetWaits: how often, for the caller, Config.Renew has renewed the
 // entry.
@@ -139,7 +141,7 @@ func (e *Entry) set(shift int, mask, value Status) {
 
 // touch sets the class and the time.
 func (e *Entry) touch(c Class, now uint32) {
-	const kept = 1<<touchedBits - 1 - 0xff<<classBits
+	const kept = 1<<touchedBits - 1 - classMask<<classBits
 	e.setStatus(e.Status()&kept | Status(c)<<classBits | Status(now)<<touchedBits)
 }
 
@@ -147,7 +149,7 @@ func (e *Entry) touch(c Class, now uint32) {
 func (e *Entry) Class() Class { return e.Status().Class() }
 
 // Flags returns the status's flags.
-func (e *Entry) Flags() uint8 { return e.Status().Flags() }
+func (e *Entry) Flags() uint16 { return e.Status().Flags() }
 
 // Waits returns the status's Waits.
 func (e *Entry) Waits() uint16 { return e.Status().Waits() }
@@ -156,10 +158,10 @@ func (e *Entry) Waits() uint16 { return e.Status().Waits() }
 func (e *Entry) Touched() uint32 { return e.Status().Touched() }
 
 // Mark sets flags.
-func (e *Entry) Mark(flags uint8) { e.set(flagsBits, 0xff, Status(e.Flags()|flags)) }
+func (e *Entry) Mark(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()|flags)) }
 
 // Unmark clears flags.
-func (e *Entry) Unmark(flags uint8) { e.set(flagsBits, 0xff, Status(e.Flags()&^flags)) }
+func (e *Entry) Unmark(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()&^flags)) }
 
 // SetWaits sets what Waits returns.
 func (e *Entry) SetWaits(n uint16) { e.set(waitsBits, 0xffff, Status(n)) }

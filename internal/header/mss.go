@@ -79,3 +79,32 @@ func SetMSS(h TCP, offset int, value uint16) {
 	be.PutUint16(h[offset:], value)
 	h.SetChecksum(checksum.Update(h.Checksum(), old[:n], words))
 }
+
+// CutPayload shortens the TCP segment that p describes to its headers, which b begins with, and returns their length.
+// payload is what followed them. A wrong checksum stays wrong. partial is as for ClampMSS.
+func (p *Packet) CutPayload(b, payload []byte, partial bool) int {
+	was := uint16(p.Len - int(p.L4))
+	p.Len, p.PayloadLen = p.Len-p.PayloadLen, 0
+	h, is := TCP(b[p.L4:p.Len]), uint16(p.Len-int(p.L4))
+	if partial {
+		h.SetChecksum(^checksum.Update16(^h.Checksum(), was, is))
+	} else {
+		h.SetChecksum(checksum.Update16(h.Checksum(), checksum.Fold(checksum.Sum(payload, uint32(was))), is))
+	}
+	if p.Version == 6 {
+		IPv6(b).SetPayloadLen(p.Len - IPv6Len)
+	} else {
+		IPv4(b).SetTotalLen(p.Len)
+		IPv4(b).ComputeChecksum()
+	}
+	return p.Len
+}
+
+// SetWindow changes the window of the TCP segment b that p describes. partial is as for ClampMSS.
+func (p *Packet) SetWindow(b []byte, window uint16, partial bool) {
+	h := TCP(b[p.L4:])
+	if !partial {
+		h.SetChecksum(checksum.Update16(h.Checksum(), h.Window(), window))
+	}
+	be.PutUint16(h[14:], window)
+}

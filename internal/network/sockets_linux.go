@@ -73,6 +73,12 @@ func (t *Sockets) Occupied(c Ends, timeWait bool) bool {
 	return open
 }
 
+// Listens reports whether a socket would get a SYN with the ends, or whether that is unknown.
+func (t *Sockets) Listens(c Ends) bool {
+	var state [1]sockdiag.State
+	return t.diag.States([]Ends{c}, state[:]) != nil || state[0] != sockdiag.None
+}
+
 // List calls each with all open connections, and with whether one end has begun to close.
 func (t *Sockets) List(each func(c Ends, closing bool)) error {
 	err := t.diag.Connections(func(p sockdiag.Pair, s sockdiag.State) { each(p, s != sockdiag.Established) })

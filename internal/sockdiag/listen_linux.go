@@ -20,7 +20,7 @@ const (
 // its family. The IPv6 wildcard includes IPv4, unless the socket is restricted to IPv6. Sockets that are
 // bound to an interface count like any other. For UDP the kernel needs CONFIG_INET_UDP_DIAG.
 func (s *Socket) Listening(protocol uint8, at netip.AddrPort) (found bool, err error) {
-	servers := selection{protocol: protocol, states: 1 << listen, port: at.Port()}
+	servers := selection{protocol: protocol, states: 1 << Listen, port: at.Port()}
 	if protocol == unix.IPPROTO_UDP {
 		servers.states = 1 << unconnected
 	}

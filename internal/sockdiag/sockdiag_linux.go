@@ -14,8 +14,7 @@ import (
 // A State is the state of a TCP socket (include/net/tcp_states.h).
 type State uint8
 
-// The states. None means that the connection has no socket; a listening socket does not
-// count as one.
+// The states. None means that the connection has no socket. So does Listen, but there is one that would accept it.
 const (
 	None        State = 0
 	Established State = 1
@@ -26,7 +25,7 @@ const (
 	TimeWait    State = 6
 	CloseWait   State = 8
 	LastAck     State = 9
-	listen      State = 10
+	Listen      State = 10
 	Closing     State = 11
 )
 
@@ -213,10 +212,7 @@ func parse(b []byte, first uint32, n int, take func(i int, kind uint16, body []b
 func parseState(kind uint16, body []byte) (State, error) {
 	switch {
 	case kind == sockDiagFamily && len(body) >= sizeofMsg:
-		if state := State(body[1]); state != listen {
-			return state, nil
-		}
-		return None, nil
+		return State(body[1]), nil
 	case kind == unix.NLMSG_ERROR:
 		err := parseError(body)
 		if errors.Is(err, unix.ENOENT) {

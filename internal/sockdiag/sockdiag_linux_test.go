@@ -47,7 +47,7 @@ func TestStates(t *testing.T) {
 			state := func() State {
 				var states [2]State
 				require.NoError(t, s.States([]Pair{pair, other}, states[:]))
-				require.Equal(t, None, states[1])
+				require.Contains(t, []State{None, Listen}, states[1])
 				return states[0]
 			}
 			require.Equal(t, Established, state())
@@ -82,7 +82,7 @@ func TestListenerIsNone(t *testing.T) {
 		states[i] = TimeWait
 	}
 	require.NoError(t, s.States(pairs, states))
-	require.Equal(t, make([]State, len(pairs)), states)
+	require.Equal(t, slices.Repeat([]State{Listen}, len(pairs)), states)
 }
 
 func FuzzParse(f *testing.F) {

@@ -397,5 +397,7 @@ func (r *ruleset) writeLeaving(t *table) {
 	if t.size == 16 {
 		t.addRule("own_closing", refuses, in(masked(network(t.src, t.size), lowerHalfOff...), setHeld), setMark(markSteal), accept)
 	}
+	answersSYN := slices.Concat(is(tcpFlags(header.RST|header.ACK), header.RST|header.ACK), is(transport(4, 4), 0, 0, 0, 0))
+	t.addRule("own_closing", answersSYN, fresh, setMark(markSteal), accept) // the SYN may go to another host
 	t.addRule("own_closing", fresh, setMark(markCopy))
 }

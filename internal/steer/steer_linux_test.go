@@ -89,7 +89,7 @@ func TestRules(t *testing.T) {
 				{"own reset", out, r.tcp(web, client, rst), both, stack, stack},
 				{"FIN of another port", out, r.tcp(other, client, ack|fin), stack, stack, stack},
 				{"held reset", out, r.tcp(at(a.side, 80), client, rst), engine, engine, engine},
-				{"refusal at a held address", out, r.tcp(at(a.side, 80), client, rst|ack), both, stack, stack},
+				{"refusal at a held address", out, r.tcp(at(a.side, 80), client, rst|ack), engine, stack, stack},
 				{"own error", out, icmp(r.udp(client, dns, 0)), both, stack, stack},
 				{"own error of another port", out, icmp(r.udp(client, other, 0)), stack, stack, stack},
 			}

@@ -13,7 +13,7 @@ import (
 // carried flows. Only the Offload does, so it may outlive the engine, and the next engine
 // goes on with its flows.
 //
-// All methods may be called from several goroutines at once. Carry and Find are called under a
+// All methods may be called from several goroutines at once. Most are called under a
 // lock of the flow table and must not call the engine.
 type Offload interface {
 	// Carry starts to carry a flow to f.Peer, including its first packet, which goes back
@@ -22,9 +22,13 @@ type Offload interface {
 	// before, ok whether it is carried. If it is not, for lack of room or of a path to the
 	// peer, it is served here.
 	Carry(f *Carried) (known, ok bool)
-	// Find sets f.Peer to the host that serves the flow with f's ends, and reports whether
-	// there is one.
+	// Find reports whether a peer serves the flow with f's ends, and sets f's Peer, State, ISN, Mark and Relayed.
 	Find(f *Carried) bool
+	// Relay sets Relayed for a flow whose handshake is not complete.
+	Relay(f *Carried)
+	// Assured reports whether this host serves a connection with f's ends, or just did, whose client has
+	// acknowledged the SYN-ACK.
+	Assured(f *Carried) bool
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.
@@ -52,7 +56,19 @@ type Counters struct {
 	// asking the engine. It may do so until Kept reaches KeepUntil; see lb.Keeper. Both may
 	// wrap.
 	Kept, KeepUntil atomic.Uint32
+	// Avoid is 1 while the host must get no new connections, so that the engine sees SYNs on reused ports.
+	Avoid atomic.Uint32
+	_     uint32
+	// Completed counts the handshakes that were completed with the host without being relayed, by the PathOf the
+	// address that was dialled. They may wrap, and may be forged.
+	Completed [Paths]atomic.Uint32
 }
+
+// Paths is how many of this host's addresses have separate counts of handshakes. Further ones share them.
+const Paths = 8
+
+// PathOf returns the place in Counters.Completed for the engine's index of an address.
+func PathOf(addr uint16) uint8 { return uint8(addr % Paths) }
 
 // A Carried is a flow that an Offload carries, or is about to carry.
 type Carried struct {
@@ -78,6 +94,11 @@ type Carried struct {
 	Inner Ends
 	// Probe says that the flow is only a peer's test of the path.
 	Probe bool
+	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
+	// handshake is complete, the engine sees both.
+	Relayed bool
+	// Path is the flow's place in Counters.Completed.
+	Path uint8
 }
 
 // Sockets are the counts of this host's own sockets of a service, as kept by the kernel or

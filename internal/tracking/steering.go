@@ -2,7 +2,8 @@ package tracking
 
 // A Steering is a kernel that keeps the flows of its own servers to itself, and so shows the engine only
 // some packets: those that may open a flow, all of the flows that the engine has claimed, and copies of the
-// FINs and resets of the others. The engine passes such copies, and they must not be sent again.
+// FINs and resets of the others. The engine passes such copies, and they must not be sent again. A reset that
+// answers a SYN is no copy.
 //
 // All methods may be called from several goroutines at once. All but Lives are called under a lock of the
 // flow table, and must not call the engine.
@@ -16,6 +17,8 @@ type Steering interface {
 	// Occupied reports whether this host has a TCP connection with the ends. timeWait says whether one
 	// counts that has just ended.
 	Occupied(inner Ends, timeWait bool) bool
+	// Listens reports whether a socket of this host would get a SYN with the ends, or whether that is unknown.
+	Listens(inner Ends) bool
 	// Lives returns the states of this host's TCP connections.
 	Lives(inner []Ends) ([]Life, error)
 	// Hold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet

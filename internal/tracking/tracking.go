@@ -39,6 +39,14 @@ type Control interface {
 	Lasting() int
 	// Questions appends the questions for peers that are new since the last call.
 	Questions(list []Question) []Question
+	// Urgent is signalled when a client waits for the response to a question.
+	Urgent() <-chan struct{}
+	// Rescues appends the handshakes that have needed help since the last call.
+	Rescues(list []Rescue) []Rescue
+	// Completed returns a path's count in Counters.Completed.
+	Completed(host, service string, frontend netip.Addr) uint32
+	// SetEjected names the peers that a small share of a service's connections is to try.
+	SetEjected(service string, list []Ejection) error
 	// Redirected iterates over questions about all connections that peers serve.
 	Redirected() iter.Seq[Question]
 	// SetLife tells the engine how a peer answered a question.

@@ -22,6 +22,7 @@ type Tuples interface {
 // Sockets are the kernel's TCP connections. *network.Sockets is one.
 type Sockets interface {
 	Occupied(c network.Ends, timeWait bool) bool
+	Listens(c network.Ends) bool
 	LookUp([]network.Ends) ([]tracking.Life, error)
 	List(each func(c network.Ends, closing bool)) error
 	Abort(wanted func(network.Ends) bool) (int, error)

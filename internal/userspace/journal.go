@@ -177,6 +177,9 @@ func (j *journal) Occupied(inner dpr.Ends, timeWait bool) bool {
 	return j.quick.Occupied(socketEnds(inner), timeWait)
 }
 
+// Listens implements tracking.Steering.
+func (j *journal) Listens(inner dpr.Ends) bool { return j.quick.Listens(socketEnds(inner)) }
+
 // Lives implements tracking.Steering.
 func (j *journal) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
 	pairs := make([]network.Ends, len(inner))

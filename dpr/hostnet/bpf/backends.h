@@ -56,6 +56,7 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet *p, 
 	struct flow *f;
 	struct peer *peer;
 	__u32 slot;
+	int refused;
 
 	if (p->fragment == LATER)
 		to = bpf_map_lookup_elem(&answers, &whole);
@@ -68,6 +69,7 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet *p, 
 		return 0; /* over, or another server's by now */
 	if (p->fragment == FIRST)
 		bpf_map_update_elem(&answers, &whole, to, 0);
+	refused = forget(skb, f->state == OPENING && answers_syn(p) && bpf_ntohl(p->tcp.ack_seq) == f->isn + 1);
 	follow_server(p, f);
 	*verdict = TC_ACT_SHOT;
 	if (hop(skb, p))
@@ -79,6 +81,10 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet *p, 
 	rewrite_addr(skb, p, SOURCE, &to->dialled);
 	rewrite_addr(skb, p, DESTINATION, &to->client);
 	rewrite_ports(skb, p, to->port, to->client_port);
+	if (refused)
+		mark_refusal(skb, p);
+	if (refused || (p->tcp.syn && is_watched(f)))
+		show_engine(skb);
 	*verdict = to_client(skb, to);
 	return 1;
 }

@@ -27,6 +27,7 @@ enum nat_flag {
 	NAT_RESET = 1 << 8,
 	NAT_REMOVED = 1 << 9,
 	NAT_SYN_ACKED = 1 << 10,
+	NAT_RELAYED = 1 << 11, /* its latest packet asked for the replies to come back */
 };
 
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
@@ -406,7 +407,9 @@ static __always_inline enum fate track_client(struct __sk_buff *skb, struct pack
 			set |= NAT_CLIENT_FIN;
 		}
 	}
-	return change_flags(sum, e, forget(skb, set), 0);
+	if (p->back == BACK_FOR_FLOW)
+		set |= NAT_RELAYED;
+	return change_flags(sum, e, forget(skb, set), NAT_RELAYED);
 }
 
 /* track_server updates an entry from a reply. */
@@ -432,7 +435,7 @@ static __always_inline enum fate track_server(struct __sk_buff *skb, struct pack
 		if (replied && end == e->server_seq)
 			return STAY; /* repeated */
 		set |= NAT_SYN_ACKED;
-		clear = ~NAT_REMOVED; /* a new connection, whatever was before */
+		clear = ~(NAT_REMOVED | NAT_RELAYED); /* a new connection, whatever was before */
 		e->server_seq = end;
 		e->server_ack = ack;
 	} else {

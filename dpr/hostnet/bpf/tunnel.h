@@ -12,12 +12,14 @@ struct gue {
 	__u8 proto; /* protocol of the packet inside */
 	__be16 flags;
 	__u8 hops, key;
-	__u8 back; /* answers must come back inside UDP */
+	__u8 back; /* which replies must come back inside UDP: none, BACK_FOR_ALL or BACK_FOR_FLOW */
 	__u8 zero;
 	__u32 cookie[2]; /* 64 bits, aligned to 32 */
 };
 
 #define GUE_HLEN 3
+#define BACK_FOR_ALL 1
+#define BACK_FOR_FLOW 2
 
 struct outer4 {
 	struct iphdr ip;
@@ -77,10 +79,18 @@ static __always_inline __u16 header_checksum(struct iphdr *ip)
 
 static __always_inline int is_ipv4(const volatile struct addr *a) { return a->word[2] == bpf_htonl(0xffff) && !a->word[0]; }
 
-/* enclose puts a packet inside UDP for a peer. It returns 0 on success. */
-static __always_inline long enclose(struct __sk_buff *skb, struct packet *p, struct peer *to)
+/* tunnel_mtu returns the length of the longest packet that fits the tunnel to a peer, whatever its way is. */
+static __always_inline __u32 tunnel_mtu(struct peer *to)
 {
-	struct gue gue = {.hlen = GUE_HLEN, .proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6, .key = key_id, .back = to->way == AND_BACK};
+	if (to->way != BY_LINK)
+		return to->mtu;
+	return to->mtu - (is_ipv4(&node) ? sizeof(struct outer4) : sizeof(struct outer6));
+}
+
+/* enclose puts a packet inside UDP for a peer. It returns 0 on success. */
+static __always_inline long enclose(struct __sk_buff *skb, struct packet *p, struct peer *to, int relayed)
+{
+	struct gue gue = {.hlen = GUE_HLEN, .proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6, .key = key_id, .back = relayed ? BACK_FOR_FLOW : to->way == AND_BACK};
 	struct udphdr udp = {.source = bpf_htons(0xc000 | (bpf_get_hash_recalc(skb) & 0x3fff)), .dest = bpf_htons(tunnel_port)};
 	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L4_UDP;
 	struct outer4 o4 = {};

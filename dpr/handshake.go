@@ -1,0 +1,209 @@
+package dpr
+
+import (
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A handshake is what the entry host remembers about a connection that may yet go to another host; see
+// redispatch.go. It is only a hint: without it a client is rescued later, and no packet goes astray.
+type handshake struct {
+	key   flowtable.Key
+	isn   uint32
+	stage stage
+	tried [maxTries]PeerID // the last one has the flow now
+	tries uint8
+	next  PeerID // where a refused SYN goes
+
+	repeats   uint8
+	completed uint32        // the count of the current host's path when it got the SYN
+	serverISN uint32        // from the relayed SYN-ACK
+	silent    PeerID        // the host that it has left for its silence, if any
+	silentAt  uint32        // completed, for that host
+	since     time.Duration // when it entered its stage
+	due       time.Duration // when it needs attention; 0 for never
+	listed    bool          // it is among the waiting ones
+
+	gso    GSO
+	length uint8
+	syn    [maxSavedSYN]byte
+}
+
+// A stage says what a handshake waits for.
+type stage uint8
+
+const (
+	forgotten  stage = iota
+	sent             // nothing: all is well, as far as is known
+	asked            // the answer to a relayed SYN
+	askedAgain       // the same, since a packet between the hosts may have been lost
+	answered         // the client's ACK of that answer
+	refused          // its turn to go to the next host
+	parked           // the peer's word that the last connection on these ports is over
+	atHome           // this host's stack to complete it, after a peer was silent
+)
+
+const (
+	// maxTries is how many hosts get a SYN, like HAProxy's three retries.
+	maxTries = 4
+	// maxSavedSYN holds an IPv6 header and the longest TCP header.
+	maxSavedSYN = header.IPv6Len + 60
+	// maxHandshakes bounds the table. A new SYN replaces the one with the same hash, unless that is being rescued.
+	maxHandshakes = 1 << 13
+	// rescueTime is how long a rescue may take. It allows for the loss of a SYN-ACK.
+	rescueTime = 4 * time.Second
+	// maxRescues limits the rescues that wait to be taken.
+	maxRescues = 1024
+)
+
+func (s *handshake) host() PeerID { return s.tried[s.tries-1] }
+
+// handshakes is a direct-mapped table. Its lock may be taken while a shard is locked, but not the other way round.
+type handshakes struct {
+	due atomic.Int64 // the earliest due time; 0 if none is waiting
+	// wake tells the Router that due is earlier than it was.
+	wake    chan struct{}
+	rescues chan tracking.Rescue
+
+	mu      sync.Mutex
+	slots   []handshake
+	waiting []*handshake // those that may have a due time
+}
+
+func (t *handshakes) init(maxFlows int) {
+	n := min(maxFlows, maxHandshakes)
+	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
+	t.rescues = make(chan tracking.Rescue, maxRescues)
+}
+
+func (t *handshakes) slot(hash uint64) *handshake { return &t.slots[hash>>32%uint64(len(t.slots))] }
+
+// find returns a flow's handshake, or nil.
+func (t *handshakes) find(key *flowtable.Key, hash uint64) *handshake {
+	if s := t.slot(hash); s.stage != forgotten && s.key == *key {
+		return s
+	}
+	return nil
+}
+
+// begin saves a SYN. It returns nil if there is no room.
+func (t *handshakes) begin(p *Packet, j *job, now time.Duration) *handshake {
+	s := t.slot(*j.hash)
+	isBusy := s.stage > sent && s.key != *j.key && now-s.since < rescueTime
+	if isBusy || j.hdr.Fragment || j.hdr.Len-j.hdr.PayloadLen > maxSavedSYN {
+		return nil
+	}
+	*s = handshake{key: *j.key, isn: j.hdr.Seq, stage: sent, since: now, listed: s.listed}
+	saved, h := *p, *j.hdr
+	saved.Buf, saved.Off = s.syn[:], 0
+	copy(saved.Buf, p.Bytes())
+	cutData(&saved, &h, p.Bytes()[h.Len-h.PayloadLen:h.Len])
+	s.gso, s.length = saved.GSO, uint8(saved.Len)
+	return s
+}
+
+// cutData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
+// server runs no request before the client has chosen among the hosts that may answer.
+func cutData(p *Packet, h *header.Packet, data []byte) {
+	if len(data) == 0 {
+		return
+	}
+	p.Len = h.CutPayload(p.Buf[p.Off:], data, p.GSO.NeedsCsum)
+	p.GSO.Type, p.GSO.Size = GSONone, 0
+}
+
+// enter moves a handshake to a stage, which needs attention after a time, unless that is negative.
+func (t *handshakes) enter(s *handshake, next stage, now, after time.Duration) {
+	if s.stage != next {
+		s.stage, s.since = next, now
+	}
+	s.due = 0
+	if after < 0 {
+		return
+	}
+	s.due = max(now+after, 1)
+	if !s.listed {
+		s.listed, t.waiting = true, append(t.waiting, s)
+	}
+	if earliest := t.due.Load(); earliest == 0 || int64(s.due) < earliest {
+		t.due.Store(int64(s.due))
+		signal(t.wake)
+	}
+}
+
+// never is the time after which a stage needs no attention.
+const never = -1
+
+// isDue reports whether some handshake may need attention.
+func (t *handshakes) isDue(now time.Duration) bool {
+	due := t.due.Load()
+	return due != 0 && due <= int64(now)
+}
+
+// takeDue copies the SYNs of the handshakes that need attention into packets, and returns their number.
+func (t *handshakes) takeDue(pkts []Packet, now time.Duration) (n int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var earliest time.Duration
+	t.waiting = slices.DeleteFunc(t.waiting, func(s *handshake) bool {
+		if s.stage != forgotten && s.due != 0 && s.due <= now && n < len(pkts) {
+			p := &pkts[n]
+			*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
+			p.Len, s.due = copy(p.Buf[p.Off:], s.syn[:s.length]), 0
+			n++
+		}
+		s.listed = s.stage != forgotten && s.due != 0
+		if s.listed && (earliest == 0 || s.due < earliest) {
+			earliest = s.due
+		}
+		return !s.listed
+	})
+	t.due.Store(int64(earliest))
+	return n
+}
+
+// Rescues appends the handshakes that have needed help and were completed since the last call, at most 1024.
+func (e control) Rescues(list []tracking.Rescue) []tracking.Rescue {
+	for range maxRescues {
+		select {
+		case r := <-e.handshakes.rescues:
+			list = append(list, r)
+		default:
+			return list
+		}
+	}
+	return list
+}
+
+// Completed returns how many handshakes that were dialled at an address a peer has completed without help. It may
+// wrap.
+func (e control) Completed(host, service string, frontend netip.Addr) uint32 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.counters(host, service).Completed[tracking.PathOf(e.addrIndex[frontend.As16()])].Load()
+}
+
+// releaseParked lets a SYN go on that has waited for the end of the last connection on its ports.
+func (e *Engine) releaseParked(key *flowtable.Key, now time.Duration) {
+	t := &e.handshakes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s := t.find(key, e.table.Hash(key)); s != nil && s.stage == parked {
+		t.enter(s, parked, now, 0)
+	}
+}
+
+// signal wakes a channel's receiver, and does not wait for it.
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

@@ -1,0 +1,72 @@
+package node
+
+import (
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// judgeHandshakes gives package eligibility the handshakes that have needed help, and reports whether a verdict has
+// changed. The caller holds mu.
+func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
+	engine := tracking.Of(n.engine)
+	note := func(key eligibility.PathKey, change eligibility.Change) {
+		if change != eligibility.Unchanged {
+			n.logVerdict(key, change)
+			changed, n.wiring.measured = true, false
+		}
+	}
+	for _, r := range engine.Rescues(nil) {
+		note(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, n.handshakes.Add(&r, now))
+	}
+	completed := func(key eligibility.PathKey) (uint32, bool) {
+		return engine.Completed(key.Host, key.Service, key.Frontend), engine.PeerID(key.Host) != 0
+	}
+	for _, key := range n.handshakes.Review(completed, now) {
+		note(key, eligibility.Reinstated)
+	}
+	return changed
+}
+
+func (n *Node) logVerdict(key eligibility.PathKey, change eligibility.Change) {
+	log := n.cfg.Logger.With("peer", key.Host, "service", key.Service, "dialled", key.Frontend)
+	switch change {
+	case eligibility.Rerouted:
+		log.Warn("clients get a peer's replies only through this host, so they all take the tunnel back: "+
+			"a gateway may drop packets from an address that is not their sender's", "event", "way-changed")
+	case eligibility.Ejected:
+		log.Warn("a peer does not answer clients that other hosts serve, so it gets only a few to try: check its firewall", "event", "peer-ejected")
+	case eligibility.Reinstated:
+		log.Info("a peer answers clients again", "event", "peer-reinstated")
+	}
+}
+
+// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts.
+func (n *Node) addHandshakes(s *Service, hosts []eligibility.Host) {
+	for i := range hosts {
+		h := &hosts[i]
+		if n.current.Load().server(h.ID) != nil { // nothing else tells the paths to a NAT backend apart
+			for _, a := range s.Addrs {
+				h.Paths = append(h.Paths, eligibility.Path{Frontend: a})
+			}
+		}
+		for j := range h.Paths {
+			h.Paths[j].Ejected = n.handshakes.IsEjected(eligibility.PathKey{Host: h.ID, Service: s.Name, Frontend: h.Paths[j].Frontend})
+		}
+	}
+}
+
+// listTrials returns the paths that would get connections if they were not ejected.
+func listTrials(snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []tracking.Ejection) {
+	for i := range verdicts {
+		for _, u := range verdicts[i].Unserved {
+			if u.Reason == eligibility.NoHandshake && slices.Contains([]eligibility.Reason{eligibility.None, u.Reason}, verdicts[i].Reason) {
+				list = append(list, tracking.Ejection{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
+			}
+		}
+	}
+	return list
+}

@@ -1,0 +1,399 @@
+package dpr
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A choice is provisional until the client has completed its handshake. Three things revise it.
+//
+// A host where no server listens sends its reset to the entry host, which gives the SYN to another host at once,
+// like HAProxy's redispatch.
+//
+// A client that repeats its SYN may not have been answered. It must never get SYN-ACKs from two hosts, which
+// breaks connections through NAT. So the same peer is asked first: the SYN goes there by tunnel, and the flow's
+// replies are relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere.
+//
+// A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
+// its peer must get no new connections, the SYN waits until the peer has confirmed the end.
+
+const (
+	// askAgainAfter and silentAfter are how long a peer has to answer the first and the second relayed SYN.
+	askAgainAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
+	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
+	parkTime = 750 * time.Millisecond
+	// lookHomeEvery is how often a handshake that has come home is looked at.
+	lookHomeEvery = 250 * time.Millisecond
+)
+
+// refusalWindow marks a reset that goes to the entry host because no server listens. A reset's window means nothing
+// (RFC 9293, section 3.10.7.3). That of a firewall is not marked, and reaches the client.
+const refusalWindow = 0xca80
+
+// answersSYN reports whether a segment is the reset with which a stack answers a SYN (RFC 9293, section 3.10.7.1).
+func answersSYN(h *header.Packet) bool {
+	return h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
+}
+
+// A binding says who serves a TCP flow, whether the table or the Offload stores it.
+type binding struct {
+	tracking.Carried
+	entry *flowtable.Entry // nil if the Offload has the flow
+}
+
+// findBinding returns the binding of a client's packet, whose entry may be nil. Unknown flows are this host's, and
+// closed. The result is valid until the next call.
+func (d *decider) findBinding(j *job, entry *flowtable.Entry) *binding {
+	b := &d.found
+	b.Carried, b.entry = carriable(j), entry
+	switch o := d.engine.cfg.Offload; {
+	case o != nil && o.Find(&b.Carried):
+		b.entry = nil
+	case entry != nil:
+		b.Peer, b.State, b.ISN = PeerID(entry.Peer()), FlowState(entry.Class()), entry.ISN
+		b.Relayed = entry.Flags()&relayed != 0
+		if b.State == Embryonic && entry.Flags()&reused != 0 {
+			b.State = Established // the SYN may be forged
+		}
+	default:
+		b.Peer, b.State = 0, Closed
+	}
+	return b
+}
+
+// unbind forgets a flow.
+func (d *decider) unbind(shard *flowtable.Shard, b *binding) {
+	if b.entry != nil {
+		d.view.end(b.entry)
+		shard.Delete(b.entry)
+	} else if b.Peer != 0 {
+		d.engine.cfg.Offload.Forget(&b.Carried)
+	}
+}
+
+// pass sends a packet where its flow is bound.
+func (d *decider) pass(p *Packet, j *job, b *binding) {
+	if b.entry != nil {
+		d.out.route(p, j, b.entry)
+	} else {
+		j.course.relayed = b.Relayed
+		d.out.hand(p, j, b.Peer)
+	}
+}
+
+// relay makes a flow's packets take the tunnel, and its replies pass this host. Those of a server without a router
+// do that anyway, but the engine gets to see them.
+func (d *decider) relay(b *binding) {
+	if to := d.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
+		return
+	}
+	d.count[flowsRelayed]++
+	if b.entry != nil {
+		b.entry.Mark(relayed)
+	} else {
+		d.engine.cfg.Offload.Relay(&b.Carried)
+	}
+}
+
+// countCompleted returns how many handshakes were completed without help on the path of a flow.
+func (v *view) countCompleted(key *flowtable.Key, peer PeerID) uint32 {
+	if c := v.counts(key.Service, peer); c != nil {
+		return c.Completed[tracking.PathOf(key.Addr)].Load()
+	}
+	return 0
+}
+
+// revise looks at a client's TCP packet of a flow that a peer serves, and reports whether it has kept it.
+func (d *decider) revise(p *Packet, j *job, b *binding) (kept bool) {
+	to, h := d.view.peer(b.Peer), j.hdr
+	if to == nil || h.Fragment || !opens(h) && (b.State != Embryonic || !b.Relayed) {
+		return false
+	}
+	t := &d.engine.handshakes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.find(j.key, *j.hash)
+	switch {
+	case !opens(h):
+		d.noteAck(s, j)
+	case b.State == Embryonic:
+		d.noteRepeat(p, j, b, s)
+	case b.State == Closing && !to.mute && to.count[j.key.Service].Avoid.Load() != 0:
+		return d.park(p, j, b, s)
+	}
+	return false
+}
+
+// noteRepeat asks the peer about a SYN that its client has repeated, if it is time for that.
+func (d *decider) noteRepeat(p *Packet, j *job, b *binding, s *handshake) {
+	t, completed := &d.engine.handshakes, d.view.countCompleted(j.key, b.Peer)
+	isAnother := j.hdr.Seq != b.ISN // a new attempt, or a forged one
+	if s == nil || s.stage == sent && (isAnother || s.host() != b.Peer) {
+		if s = t.begin(p, j, d.now); s == nil {
+			return
+		}
+		s.tried[0], s.tries, s.completed = b.Peer, 1, completed
+	}
+	if isAnother || s.stage != sent || j.hdr.Seq != s.isn {
+		return
+	}
+	s.repeats = min(s.repeats+1, 2)
+	// If others have got through meanwhile, the loss is most likely this client's own.
+	if isDoubtful := completed != s.completed || d.view.peer(b.Peer).noRelay; isDoubtful && s.repeats < 2 {
+		return
+	}
+	d.relay(b)
+	t.enter(s, asked, d.now, askAgainAfter)
+}
+
+// noteAck ends a rescue when the client goes on with the host that has its flow.
+func (d *decider) noteAck(s *handshake, j *job) {
+	h := j.hdr
+	if s == nil || h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK || !near(h.Seq, s.isn, endWindow) {
+		return
+	}
+	if s.stage == answered && h.Ack == s.serverISN+1 { // which nobody can guess
+		d.reportRescue(s, j, s.host(), s.completed, tracking.ByRelay)
+		d.reportRescue(s, j, s.silent, s.silentAt, tracking.Elsewhere)
+	}
+	s.stage = forgotten
+}
+
+// reportRescue tells the node that a peer has not served a client without help. completed is its path's count from
+// when it got the SYN.
+func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint32, how tracking.Remedy) {
+	to := d.view.peer(peer)
+	if to == nil {
+		return
+	}
+	if how == tracking.ByRelay && (s.repeats == 0 || peer != s.tried[0]) {
+		how = tracking.Answered // no other way was tried
+	}
+	r := tracking.Rescue{
+		Host: to.name, Service: j.service.Name, Frontend: d.view.addrs[j.key.Addr], Remedy: how,
+		CompletedBefore: completed, CompletedAfter: d.view.countCompleted(j.key, peer),
+	}
+	select {
+	case d.engine.handshakes.rescues <- r:
+	default: // a verdict needs only a few
+	}
+}
+
+// park keeps a SYN, and asks the peer whether the last connection on its ports is over.
+func (d *decider) park(p *Packet, j *job, b *binding, s *handshake) (kept bool) {
+	t, to := &d.engine.handshakes, d.view.peer(b.Peer)
+	if s == nil || s.stage != parked {
+		if !d.engine.cfg.Confirm || !to.answers(d.now) {
+			return false
+		}
+		if s = t.begin(p, j, d.now); s == nil {
+			return false
+		}
+		s.tried[0], s.tries = b.Peer, 1
+		t.enter(s, parked, d.now, parkTime)
+		d.engine.put(to, d.now, tracking.Question{Client: b.Client, Dialled: b.Dialled, Mark: b.Mark})
+		signal(d.engine.questions.urgent)
+	}
+	p.Verdict = Hold
+	return true
+}
+
+// dispatch binds a handshake, which may be nil, to a host and sends its SYN there. A doubted peer is asked at once.
+func (d *decider) dispatch(p *Packet, j *job, shard *flowtable.Shard, s *handshake, peer PeerID, doubted bool) {
+	if peer != 0 && !j.hdr.Fragment {
+		cutData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
+	}
+	asks := doubted && s != nil && peer != 0 && !d.view.peer(peer).noRelay
+	peer = d.bind(p, j, shard, peer, asks)
+	if s == nil {
+		return
+	}
+	t := &d.engine.handshakes
+	s.tried[s.tries], s.completed = peer, d.view.countCompleted(j.key, peer)
+	s.tries++
+	switch {
+	case asks && peer != 0:
+		t.enter(s, asked, d.now, askAgainAfter)
+	case s.silent != 0 && peer == 0:
+		t.enter(s, atHome, d.now, lookHomeEvery)
+	default:
+		t.enter(s, sent, d.now, never)
+	}
+}
+
+// openConnection decides about the first SYN of a connection.
+func (d *decider) openConnection(p *Packet, j *job, shard *flowtable.Shard) {
+	peer := d.chooseTrial(j)
+	isTrial := peer != 0
+	if !isTrial {
+		var isRefused bool
+		if peer, isRefused = d.choose(j); isRefused {
+			d.refuse(p, j)
+			return
+		}
+	}
+	t := &d.engine.handshakes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.begin(p, j, d.now)
+	if isTrial && s == nil {
+		peer = 0 // nothing would rescue it
+	}
+	d.dispatch(p, j, shard, s, peer, isTrial)
+}
+
+// resume goes on with a handshake that is due. p is its saved SYN, and keeps the verdict Hold if it is not to be sent.
+func (d *decider) resume(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
+	t, b := &d.engine.handshakes, d.findBinding(j, entry)
+	t.mu.Lock()
+	p.Verdict = Hold
+	s := t.find(j.key, *j.hash)
+	if s != nil && s.stage == parked {
+		s.stage = forgotten
+		t.mu.Unlock()
+		d.unpark(p, j, shard, b)
+		return
+	}
+	defer t.mu.Unlock()
+	switch {
+	case s == nil || s.due != 0 || s.stage == sent || s.stage == answered: // a packet has come meanwhile
+	case s.stage == atHome:
+		d.lookAtHome(s, j, b)
+	case s.stage == refused && (b.Peer == s.host() || b.State == Closed):
+		d.count[redispatched]++
+		d.unbind(shard, b)
+		d.dispatch(p, j, shard, s, d.orHome(s.next), s.silent != 0)
+	case b.Peer != s.host() || b.State != Embryonic:
+		s.stage = forgotten
+	case s.stage == asked:
+		t.enter(s, askedAgain, d.now, silentAfter)
+		d.pass(p, j, b)
+	default:
+		d.leaveSilentHost(p, j, shard, s, b)
+	}
+}
+
+// orHome returns a peer, or 0 if it is gone by now.
+func (d *decider) orHome(peer PeerID) PeerID {
+	if d.view.peer(peer) == nil {
+		return 0
+	}
+	return peer
+}
+
+// unpark sends a SYN on that has waited: as a new connection if the last one is over, or else after that one.
+func (d *decider) unpark(p *Packet, j *job, shard *flowtable.Shard, b *binding) {
+	if b.State == Closed {
+		d.unbind(shard, b)
+		d.openConnection(p, j, shard)
+		return
+	}
+	if b.entry != nil {
+		d.tracker.track(shard, b.entry, j.hdr)
+	}
+	d.pass(p, j, b)
+}
+
+// leaveSilentHost gives a SYN to another host. If there is none, the client's next repeat asks again.
+func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *handshake, b *binding) {
+	next, found := d.chooseNext(j, s.tried[:s.tries], true)
+	if !found {
+		d.engine.handshakes.enter(s, sent, d.now, never)
+		return
+	}
+	if s.silent == 0 {
+		s.silent, s.silentAt = s.host(), s.completed
+	}
+	d.count[redispatched]++
+	d.unbind(shard, b)
+	d.dispatch(p, j, shard, s, next, true)
+}
+
+// lookAtHome reports a rescue once this host's stack has completed the handshake that a peer did not answer.
+func (d *decider) lookAtHome(s *handshake, j *job, b *binding) {
+	var isComplete bool
+	if o := d.engine.cfg.Offload; o != nil {
+		isComplete = o.Assured(&b.Carried)
+	} else if b.entry != nil && b.Peer == 0 {
+		isComplete = b.State == Established || b.entry.Flags()&finished != 0
+	}
+	if isComplete {
+		d.reportRescue(s, j, s.silent, s.silentAt, tracking.Elsewhere)
+	}
+	if isComplete || d.now-s.since > rescueTime {
+		s.stage = forgotten
+		return
+	}
+	d.engine.handshakes.enter(s, atHome, d.now, lookHomeEvery)
+}
+
+// noteReply looks at a server's packet on its way through the entry host, and reports whether it is to go no
+// further. isRefusal says that it is a reset from a host where no server listens.
+func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, isRefusal bool) (kept bool) {
+	if h.TCPFlags&(header.SYN|header.RST) == 0 {
+		return false
+	}
+	j, hash := job{key: key, hdr: &d.asClient}, d.engine.table.Hash(key)
+	ends := d.view.outerEnds(key)
+	*j.hdr = header.Packet{Proto: header.ProtoTCP, Src: ends.Client.Addr().As16(), Dst: ends.Frontend.Addr().As16(), SrcPort: key.ClientPort, DstPort: key.Port}
+	if j.service, _ = d.view.lookup(TCP, &j.hdr.Dst, key.Port); j.service == nil {
+		return false
+	}
+	shard, entry := d.engine.table.Guessed(key, hash, 0)
+	defer shard.Unlock()
+	t := &d.engine.handshakes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.find(key, hash)
+	switch isAnswer := s != nil && s.stage != parked && h.TCPFlags&header.ACK != 0 && near(h.Ack, s.isn, endWindow); {
+	case !isAnswer && isRefusal:
+		// Without a saved SYN the client's repeat is chosen for, which takes a second. That is better than a
+		// refusal that the dialled host would not have given.
+		b := d.findBinding(&j, entry)
+		if to := d.view.peer(b.Peer); to != nil && len(to.servers) == 0 {
+			d.unbind(shard, b)
+			return true
+		}
+	case !isAnswer:
+	case isRefusal && s.stage == refused:
+		return true
+	case isRefusal:
+		if s.next, kept = d.chooseNext(&j, s.tried[:s.tries], false); kept {
+			t.enter(s, refused, d.now, 0)
+			return true
+		}
+		s.stage = forgotten
+	case h.TCPFlags&header.RST != 0: // a firewall's
+		s.stage = forgotten
+	case s.stage == asked || s.stage == askedAgain || s.stage == answered:
+		s.serverISN = h.Seq
+		t.enter(s, answered, d.now, never)
+	}
+	return false
+}
+
+// resumeHandshakes fills packets with the SYNs that are to be sent now, and returns their number.
+func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
+	j := &b.jobs[0]
+	for n == 0 && len(pkts) > 0 && b.engine.handshakes.isDue(b.now) {
+		for i := range b.engine.handshakes.takeDue(pkts, b.now) {
+			p := &pkts[i]
+			j.slot, j.predicted = 0, fromClient // so that it is hashed
+			if b.parse(p, j); j.service == nil || b.view.foreign[j.key.Addr] {
+				continue
+			}
+			shard, entry := b.engine.table.Guessed(j.key, *j.hash, 0)
+			b.decider.resume(p, j, shard, entry)
+			shard.Unlock()
+			if p.Verdict != Hold {
+				b.count[p.Verdict]++
+				pkts[n], pkts[i] = pkts[i], pkts[n]
+				n++
+			}
+		}
+	}
+	return n
+}

@@ -1,0 +1,263 @@
+package dpr_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// refusalWindow is how a serving host marks its refusals on the wire.
+const refusalWindow = 0xca80
+
+// A handshake is one client's, with the number 1000, at a bench.
+type handshake struct {
+	*bench
+	from, to netip.AddrPort
+}
+
+func eachFamily(t *testing.T, test func(t *testing.T, h handshake)) {
+	for name, ends := range map[string][2]netip.AddrPort{"IPv4": {client, vip}, "IPv6": {client6, vip6}} {
+		t.Run(name, func(t *testing.T) {
+			test(t, handshake{newBenchWith(t, dpr.Config{}, tracking.Options{Confirm: true}), ends[0], ends[1]})
+		})
+	}
+}
+
+func (h handshake) segment(flags dprtest.Flags, seq, acked uint32) []byte {
+	return dprtest.TCP(h.from, h.to, dprtest.Options{Flags: flags, Seq: seq, Ack: acked})
+}
+
+func (h handshake) send(flags dprtest.Flags, seq, acked uint32) dpr.Packet {
+	return h.bench.from(h.segment(flags, seq, acked))
+}
+
+func (h handshake) reset(window uint16) []byte {
+	return dprtest.TCP(h.to, h.from, dprtest.Options{Flags: rstAck, Ack: 1001, Window: window})
+}
+
+// after returns what the engine sends by itself within a time.
+func (h handshake) after(d time.Duration) (sent []dpr.Packet) {
+	for end := h.now.Add(d); ; h.now = h.now.Add(10 * time.Millisecond) {
+		sent = append(sent, h.extra()...)
+		if !h.now.Before(end) {
+			return sent
+		}
+	}
+}
+
+func (h handshake) setFlags(flags map[string]lb.Flags) {
+	hosts := []lb.Host{{ID: "h1", Flags: lb.Local}, {ID: "h2"}, {ID: "h3"}}
+	for i := range hosts {
+		hosts[i].Weight, hosts[i].Flags = 1, hosts[i].Flags|flags[hosts[i].ID]
+	}
+	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, h.now))
+}
+
+func (h handshake) remedies() (list []tracking.Remedy) {
+	for _, r := range h.Rescues(nil) {
+		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Remedy: r.Remedy}, r)
+		list = append(list, r.Remedy)
+	}
+	return list
+}
+
+func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(refusalWindow)).Verdict)
+		home := h.after(0)
+		require.Len(t, home, 1)
+		require.Equal(t, dpr.Local, home[0].Verdict)
+		require.Equal(t, h.segment(syn, 1000, 0), home[0].Bytes())
+
+		require.Equal(t, dpr.Drop, h.bench.from(h.reset(1)).Verdict)
+		h.requireForward(h.after(0)[0], "h3")
+		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(refusalWindow)).Verdict, "it no longer has the flow")
+
+		last := h.fromPeer("h3", h.reset(refusalWindow))
+		require.Equal(t, dpr.Transmit, last.Verdict, "nobody listens")
+		require.Empty(t, h.after(time.Second))
+		require.EqualValues(t, 2, h.Stats().Redispatched)
+		require.Zero(t, h.open("h2", "web")+h.open("h3", "web"))
+	})
+}
+
+func TestResetOfAFirewallReachesTheClient(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		require.Equal(t, dpr.Transmit, h.fromPeer("h2", h.reset(1)).Verdict)
+		require.Empty(t, h.after(time.Second))
+	})
+}
+
+func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		require.Equal(t, dpr.Transmit, h.fromPeer("h2", h.reset(refusalWindow)).Verdict)
+	})
+}
+
+func TestServingHostMarksOnlyRefusals(t *testing.T) {
+	for _, firewall := range []bool{false, true} {
+		x := newTranslator(t, dpr.Config{}, true)
+		x.kernel.firewall = firewall
+		c := x.dial(byLink, client)
+		p := x.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
+		require.Equal(t, map[bool]dpr.Verdict{false: dpr.Forward, true: dpr.Transmit}[firewall], p.Verdict)
+		require.Equal(t, !firewall, header.TCP(p.Bytes()[20:]).Window() == refusalWindow)
+	}
+}
+
+func TestRepeatedSYNAsksThePeerFirst(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		require.Equal(t, dpr.ByTunnel, h.send(syn, 1000, 0).Way)
+		require.Empty(t, h.after(time.Second))
+		repeat := h.send(syn, 1000, 0)
+		h.requireForward(repeat, "h2")
+		require.Equal(t, dpr.Relayed, repeat.Way)
+		answer := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
+		require.Equal(t, dpr.Transmit, h.fromPeer("h2", answer).Verdict)
+		require.Empty(t, h.after(time.Second), "no other host may answer now")
+		require.Empty(t, h.remedies(), "the client may be forged")
+		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Way)
+		require.Equal(t, []tracking.Remedy{tracking.ByRelay}, h.remedies())
+		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Way)
+	})
+}
+
+func TestGuessedACKIsNoEvidence(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+		h.fromPeer("h2", dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001}))
+		h.send(ack, 1001, 5)
+		require.Empty(t, h.remedies())
+	})
+}
+
+func TestSYNLeavesASilentPeer(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+		sent := h.after(time.Second)
+		require.Len(t, sent, 2)
+		h.requireForward(sent[0], "h2")
+		require.Equal(t, dpr.Local, sent[1].Verdict)
+		late := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
+		require.Equal(t, dpr.Drop, h.fromPeer("h2", late).Verdict, "the client gets one SYN-ACK")
+		require.Empty(t, h.remedies())
+		require.Equal(t, dpr.Local, h.send(ack, 1001, 5).Verdict)
+		require.Empty(t, h.after(time.Second))
+		require.Equal(t, []tracking.Remedy{tracking.Elsewhere}, h.remedies())
+	})
+}
+
+func TestSYNLeavesASilentPeerForAThirdHost(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+		sent := h.after(160 * time.Millisecond)
+		h.requireForward(sent[len(sent)-1], "h3")
+	})
+}
+
+func TestFirstRepeatIsOnlyForwardedWhileOthersGetThrough(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1000, 0)
+		other := handshake{h.bench, netip.AddrPortFrom(h.from.Addr(), 9), h.to}
+		other.send(syn, 1, 0)
+		other.send(ack, 2, 1)
+		require.Equal(t, dpr.ByTunnel, h.send(syn, 1000, 0).Way)
+		require.Empty(t, h.after(time.Second))
+		require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Way)
+	})
+}
+
+// The client's FIN may be forged, or its server may still be sending.
+func TestForgedSYNsMoveNoConnection(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1000, 0)
+		h.send(ack, 1001, 1)
+		for _, before := range []dprtest.Flags{ack, finAck} {
+			h.send(before, 1001, 1)
+			for range 3 {
+				h.requireForward(h.send(syn, 5000, 0), "h2")
+				require.Empty(t, h.after(time.Second))
+			}
+		}
+	})
+}
+
+func TestReusedPortRespectsADrain(t *testing.T) {
+	for life, want := range map[tracking.Life]string{tracking.Gone: "h3", tracking.Open: "h2", tracking.Unsaid: "h2"} {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			h.send(syn, 1000, 0)
+			h.send(ack, 1001, 1)
+			h.send(finAck, 1001, 1)
+			h.setFlags(map[string]lb.Flags{"h2": lb.Draining})
+			h.choose("h3")
+			require.Equal(t, dpr.Hold, h.send(syn, 5000, 0).Verdict)
+			require.Len(t, h.Urgent(), 1)
+			h.SetLife(&h.Questions(nil)[0], life, h.now)
+			sent := h.after(map[bool]time.Duration{true: time.Second}[life == tracking.Unsaid])
+			require.Len(t, sent, 1)
+			h.requireForward(sent[0], want)
+		})
+	}
+}
+
+func TestChoiceAmongTheOthers(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		require.NoError(t, h.SetPeers([]dpr.Peer{{Name: "h2", Addrs: []netip.Addr{h.from.Addr()}}, {Name: "h3"}}))
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
+		h.requireForward(h.send(syn, 1000, 0), "h3")
+
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
+		h.from = netip.AddrPortFrom(h.from.Addr(), 9)
+		require.Equal(t, dpr.Reply, h.send(syn, 1000, 0).Verdict, "the client is the only healthy host")
+	})
+}
+
+func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.choose("self")
+		require.NoError(t, h.SetEjected("web", []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}))
+		trials := 0
+		for port := range uint16(800) {
+			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)
+			if p := h.send(syn, 1000, 0); p.Verdict == dpr.Forward {
+				trials++
+				require.Equal(t, dpr.Relayed, p.Way)
+				sent := h.after(150 * time.Millisecond)
+				require.Equal(t, dpr.Local, sent[len(sent)-1].Verdict, "its client need not repeat the SYN")
+			}
+		}
+		require.InDelta(t, 100, trials, 50)
+	})
+}
+
+func TestHandshakesAreBounded(t *testing.T) {
+	h := handshake{newBench(t, dpr.Config{MaxFlows: 1 << 16}), client, vip}
+	for port := range uint16(30000) {
+		h.from = netip.AddrPortFrom(client.Addr(), 1+port)
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+	}
+	h.now = h.now.Add(time.Second)
+	asked := 0
+	for pkts := h.extra(); len(pkts) > 0; pkts = h.extra() {
+		asked += len(pkts)
+	}
+	require.Greater(t, asked, 4096)
+	require.LessOrEqual(t, asked, 8192)
+}

@@ -1,0 +1,131 @@
+package eligibility
+
+import (
+	"maps"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Probes come from a host and pass no gateway, so they may get through where clients do not. Real handshakes
+// decide: each that needed help is a strike against its path, and any that needed none clears them.
+
+const (
+	// A verdict needs minStrikes, over at least minStrikeSpan. A short outage makes many clients repeat their
+	// SYNs, but all at once.
+	minStrikes    = 4
+	minStrikeSpan = 500 * time.Millisecond
+	// strikeLife is how long strikes count if no more follow.
+	strikeLife = 10 * time.Minute
+	// A peer's replies are relayed for firstRelay, and twice as long after each further verdict. Only clients can
+	// find out that they are no longer dropped, and those wait a second if they still are.
+	firstRelay, longestRelay = 10 * time.Minute, 24 * time.Hour
+)
+
+// A PathKey names the path to a host for the connections of a service that are dialled at a frontend.
+type PathKey struct {
+	Host, Service string
+	Frontend      netip.Addr
+}
+
+// Handshakes judges paths and peers by the handshakes that needed help. The zero value knows of none.
+type Handshakes struct {
+	paths  map[PathKey]*pathRecord
+	relays map[string]relay // by host
+}
+
+type pathRecord struct {
+	completed       uint32 // the path's count, which has not changed since the first strike
+	relayed, silent strikes
+	ejected         bool
+	last            time.Time
+}
+
+type strikes struct {
+	n     int
+	first time.Time
+}
+
+// add counts a strike, and reports whether there are enough.
+func (s *strikes) add(now time.Time) bool {
+	if s.n++; s.n == 1 {
+		s.first = now
+	}
+	return s.n >= minStrikes && now.Sub(s.first) >= minStrikeSpan
+}
+
+type relay struct {
+	until time.Time
+	span  time.Duration
+}
+
+// A Change is a new verdict on a path.
+type Change uint8
+
+// The changes.
+const (
+	Unchanged  Change = iota
+	Rerouted          // the host's replies are to come back through the tunnel
+	Ejected           // the host gets only a small share of the connections
+	Reinstated        // and all of its share again
+)
+
+// Add takes the evidence of one handshake.
+func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
+	if h.paths == nil {
+		h.paths, h.relays = make(map[PathKey]*pathRecord), make(map[string]relay)
+	}
+	key := PathKey{r.Host, r.Service, r.Frontend}
+	p := h.paths[key]
+	if p == nil {
+		p = &pathRecord{completed: r.CompletedBefore}
+		h.paths[key] = p
+	}
+	wasEjected := p.ejected
+	if p.completed != r.CompletedAfter {
+		*p = pathRecord{completed: r.CompletedAfter}
+	}
+	p.last = now
+	if r.Remedy != tracking.Elsewhere {
+		p.silent, p.ejected = strikes{}, false
+	}
+	switch {
+	case r.CompletedBefore != r.CompletedAfter: // others have got through meanwhile
+	case r.Remedy == tracking.Elsewhere && p.silent.add(now) && !wasEjected:
+		p.ejected = true
+		return Ejected
+	case r.Remedy == tracking.ByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
+		span := min(max(2*h.relays[r.Host].span, firstRelay), longestRelay)
+		h.relays[r.Host], p.relayed = relay{now.Add(span), span}, strikes{}
+		return Rerouted
+	}
+	if wasEjected && !p.ejected {
+		return Reinstated
+	}
+	return Unchanged
+}
+
+// Review reinstates the hosts that have completed a handshake without help, and returns their paths. It forgets what
+// is old. completed returns a path's count in tracking.Counters.Completed, and whether the host is still a peer.
+func (h *Handshakes) Review(completed func(PathKey) (n uint32, isPeer bool), now time.Time) (reinstated []PathKey) {
+	for key, p := range h.paths {
+		n, isPeer := completed(key)
+		if isPeer && n != p.completed && p.ejected {
+			reinstated = append(reinstated, key)
+		}
+		if !isPeer || n != p.completed || !p.ejected && now.Sub(p.last) > strikeLife {
+			delete(h.paths, key)
+		}
+	}
+	maps.DeleteFunc(h.relays, func(_ string, r relay) bool { return now.Sub(r.until) > longestRelay })
+	return reinstated
+}
+
+// IsEjected reports whether a host has left clients unanswered on a path, and has served none since.
+func (h *Handshakes) IsEjected(key PathKey) bool { return h.paths[key] != nil && h.paths[key].ejected }
+
+// NeedsRelay reports whether a host's replies reach clients only through the host that they dialled.
+func (h *Handshakes) NeedsRelay(host string, now time.Time) bool {
+	return now.Before(h.relays[host].until)
+}

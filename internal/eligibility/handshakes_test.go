@@ -1,0 +1,74 @@
+package eligibility
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A story feeds one path's handshakes to a judge.
+type story struct {
+	Handshakes
+	now       time.Time
+	completed uint32
+}
+
+var storyPath = PathKey{"b", "web", netip.MustParseAddr("192.0.2.1")}
+
+// rescue adds handshakes, each a time after the last, and returns the changes.
+func (s *story) rescue(n int, how tracking.Remedy, gap time.Duration) (changes []Change) {
+	for range n {
+		s.now = s.now.Add(gap)
+		r := tracking.Rescue{Host: "b", Service: "web", Frontend: storyPath.Frontend, Remedy: how, CompletedBefore: s.completed, CompletedAfter: s.completed}
+		if c := s.Add(&r, s.now); c != Unchanged {
+			changes = append(changes, c)
+		}
+	}
+	return changes
+}
+
+func (s *story) review() []PathKey {
+	return s.Review(func(PathKey) (uint32, bool) { return s.completed, true }, s.now)
+}
+
+func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {
+	s := story{now: time.Unix(0, 0)}
+	for _, span := range []time.Duration{10 * time.Minute, 20 * time.Minute} {
+		require.Equal(t, []Change{Rerouted}, s.rescue(4, tracking.ByRelay, time.Second))
+		require.True(t, s.NeedsRelay("b", s.now.Add(span-time.Second)))
+		s.now = s.now.Add(span)
+		require.Empty(t, s.review())
+		require.False(t, s.NeedsRelay("b", s.now))
+	}
+	require.False(t, s.IsEjected(storyPath))
+}
+
+func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
+	for _, how := range []tracking.Remedy{tracking.ByRelay, tracking.Elsewhere} {
+		s := story{now: time.Unix(0, 0)}
+		require.Empty(t, s.rescue(100, how, time.Millisecond), "all at once")
+		for range 10 {
+			s.completed++
+			require.Empty(t, s.rescue(3, how, time.Second), "others get through")
+		}
+	}
+}
+
+func TestSilentPeerIsEjectedUntilItServesAClient(t *testing.T) {
+	s := story{now: time.Unix(0, 0)}
+	require.Equal(t, []Change{Ejected}, s.rescue(20, tracking.Elsewhere, time.Second))
+	s.now = s.now.Add(time.Hour)
+	require.Empty(t, s.review())
+	require.True(t, s.IsEjected(storyPath))
+	require.False(t, s.IsEjected(PathKey{"b", "web", netip.MustParseAddr("2001:db8::1")}))
+	require.Equal(t, []Change{Reinstated}, s.rescue(20, tracking.Answered, time.Second))
+
+	require.Equal(t, []Change{Ejected}, s.rescue(4, tracking.Elsewhere, time.Second))
+	s.completed++
+	require.Equal(t, []PathKey{storyPath}, s.review())
+	require.False(t, s.IsEjected(storyPath))
+}

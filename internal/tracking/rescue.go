@@ -1,0 +1,33 @@
+package tracking
+
+import "net/netip"
+
+// A Rescue is a handshake that a client has completed, although a peer did not serve it in the usual way. Only a
+// client that receives its replies can cause one.
+type Rescue struct {
+	// Host is the peer, and Frontend is the address of the service that was dialled.
+	Host, Service string
+	Frontend      netip.Addr
+	Remedy        Remedy
+	// CompletedBefore and CompletedAfter are the path's count in Counters.Completed when the peer got the first SYN,
+	// and now.
+	CompletedBefore, CompletedAfter uint32
+}
+
+// A Remedy says what has helped.
+type Remedy uint8
+
+const (
+	// ByRelay means that the peer's SYN-ACK got through only when the entry host relayed it.
+	ByRelay Remedy = iota
+	// Elsewhere means that the peer was silent, and another host has served the client.
+	Elsewhere
+	// Answered means that the peer was doubted and asked by relay at once, and has served the client.
+	Answered
+)
+
+// An Ejection names a peer that gets only a small share of the connections that are dialled at an address.
+type Ejection struct {
+	Host     string
+	Frontend netip.Addr
+}
