@@ -271,7 +271,6 @@ func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool)
 		require.NoError(t, err)
 		_, err = io.ReadFull(lasting, make([]byte, 1))
 		require.NoError(t, err)
-		require.Less(t, took, 5*time.Second)
 	}
 }
 

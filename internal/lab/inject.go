@@ -59,7 +59,7 @@ func Injections(t skip.TB) iter.Seq[Injection] {
 			if !yield(in) {
 				return
 			}
-			if left := descriptors() - before; left > 0 {
+			if left := countNew(descriptors(), before); left > 0 {
 				t.Fatal(fmt.Sprintf("lab: %d descriptors are left after a failure in %s", left, in.Site))
 			}
 		}

@@ -22,7 +22,7 @@ func TestEachSiteFailsOnce(t *testing.T) {
 	var got []string
 	for in := range Injections(t) {
 		require.NoError(t, in.Do(func() error {
-			got = append(got, fmt.Sprintln(descriptors() > 0, descriptors() > 0, in.Err() != nil, in.Site))
+			got = append(got, fmt.Sprintln(len(descriptors()) > 0, len(descriptors()) > 0, in.Err() != nil, in.Site))
 			_, err := os.ReadDir("/") // the test's own call
 			return err
 		}))

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"syscall"
 )
@@ -30,7 +31,7 @@ func Starve[T io.Closer](open func() (T, error)) error {
 	for limit := uint64(0); ; limit++ {
 		err := errors.Join(syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: limit, Max: usual.Max}),
 			cycle(), syscall.Setrlimit(syscall.RLIMIT_NOFILE, &usual))
-		switch left := descriptors() - before; {
+		switch left := countNew(descriptors(), before); {
 		case left > 0:
 			return fmt.Errorf("lab: %d descriptors are left after the result %v", left, err)
 		case err == nil && limit == 0:
@@ -41,7 +42,22 @@ func Starve[T io.Closer](open func() (T, error)) error {
 	}
 }
 
-func descriptors() int {
-	list, _ := os.ReadDir("/proc/self/fd") // labs need /proc anyway
-	return len(list)
+// descriptors returns the open descriptors, each with its file.
+func descriptors() map[string]bool {
+	const folder = "/proc/self/fd/" // labs need /proc anyway
+	list, _ := os.ReadDir(folder)
+	open := make(map[string]bool)
+	for _, fd := range list {
+		var file [256]byte
+		if n, err := syscall.Readlink(folder+fd.Name(), file[:]); err == nil {
+			open[fd.Name()+" "+string(file[:n])] = true
+		}
+	}
+	return open
+}
+
+// countNew returns how many descriptors were not open before. Others may have been closed meanwhile.
+func countNew(open, before map[string]bool) int {
+	maps.DeleteFunc(open, func(fd string, _ bool) bool { return before[fd] })
+	return len(open)
 }

@@ -1,6 +1,7 @@
 package steer
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -130,7 +131,7 @@ func (d *Device) Add(t Tuple, value uint32) bool {
 	if last := d.waitedInVain.Load(); last != nil && time.Since(*last) < time.Second {
 		return false
 	}
-	for pause := 50 * time.Microsecond; pause < growthLimit/2; pause *= 2 {
+	for pause := 50 * time.Microsecond; pause < cmp.Or(d.growthLimit, growthLimit)/2; pause *= 2 {
 		time.Sleep(pause)
 		if d.changeFlow(t, addFlow, value) {
 			return true

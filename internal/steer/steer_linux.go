@@ -125,6 +125,7 @@ type Device struct {
 	closed          atomic.Bool
 	blocked         atomic.Pointer[error]
 	waitedInVain    atomic.Pointer[time.Time] // when Add last did
+	growthLimit     time.Duration             // 0 for the constant
 	refused         atomic.Uint64
 	beaten, rebuilt chan struct{} // for Run
 

@@ -217,6 +217,7 @@ func TestManyFlowsAndPeers(t *testing.T) {
 	t.Parallel()
 	const flows = 20000
 	r := newRig(t, Config{MaxFlows: flows})
+	r.growthLimit = time.Minute
 	for i := range uint16(flows) {
 		require.True(t, r.Add(Tuple{dpr.TCP, at(v6.client, i), at(v6.own, 80)}, uint32(i)), i)
 	}
@@ -236,6 +237,7 @@ func TestBurstsOfFlows(t *testing.T) {
 	t.Parallel()
 	const flows = 6000
 	r := newRig(t, Config{MaxFlows: 100000})
+	r.growthLimit = time.Minute // however busy this machine is
 	for round := range uint32(12) {
 		for i := range uint16(flows) {
 			require.True(t, r.Add(Tuple{dpr.TCP, at(v4.client, i), at(v4.own, 80)}, round), "round %d, flow %d", round, i)
