@@ -163,6 +163,13 @@ func (n *Node) Status() Status {
 	n.describeCluster(&s, v.cluster)
 	s.Needs, s.Exclusions = n.Needs(), slices.Clone(v.exclusions)
 	s.Paths = n.prober.all()
+	for id, paths := range s.Paths {
+		for i := range paths {
+			if paths[i].OK && v.ways[id].by == dpr.AndBack { // real handshakes may have overruled the probes
+				paths[i].Way = dpr.AndBack
+			}
+		}
+	}
 	n.addRuledOut(&s)
 	s.Servers = n.monitor.serverStatus()
 	capture, _ := n.host.Datapath.Stats() // the only error is that the host is closed

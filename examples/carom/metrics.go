@@ -82,7 +82,9 @@ var (
 	descTableFull = newDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, for example because the flow table was full.")
 	descPeerGone  = newDesc("flows_lost_total", "Flows whose next packet came after their peer was gone.")
 
-	descReset = newDesc("connections_reset_total", "Connections that were reset because the peer that served them was gone.")
+	descRelayed      = newDesc("connections_relayed_total", "Connections whose replies pass this host because their clients had to repeat a SYN.")
+	descRedispatched = newDesc("connections_redispatched_total", "SYNs that went to another host after one had refused them or stayed silent.")
+	descReset        = newDesc("connections_reset_total", "Connections that were reset because the peer that served them was gone.")
 
 	descAborted = newDesc("connections_aborted_total", "Connections served here that were reset because they had been dialled at a peer that is dead.")
 
@@ -229,6 +231,8 @@ func (to sink) engine(s *node.Status) {
 	to.count(descFromPeers, s.Engine.FromPeers)
 	to.count(descUnknown, s.Engine.Unknown)
 	to.count(descErrors, s.Engine.Errors)
+	to.count(descRelayed, s.Engine.Relayed)
+	to.count(descRedispatched, s.Engine.Redispatched)
 	to.count(descReset, s.Engine.Resets)
 	to.count(descAborted, s.Aborted)
 }

@@ -175,6 +175,12 @@ func changed(pkt []byte, at int, value ...byte) []byte {
 	return pkt
 }
 
+// refuseAtPeer redirects a connection to a peer where no server listens.
+func (s *scene) refuseAtPeer() {
+	to := s.handed(s.from(client))
+	s.fromPeer(dprtest.TCP(netip.AddrPortFrom(ownAddr, 80), to, dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1, Window: 0xca80}))
+}
+
 func (s *scene) web6With(ext ...dprtest.Extension) []byte {
 	return dprtest.TCP(s.from(client6), web6, dprtest.Options{Flags: dprtest.SYN, Extensions: ext})
 }
@@ -232,6 +238,13 @@ var causes = []cause{
 	}},
 	{"carom_packets_dropped_total no-nat-entry", func(s *scene) {
 		s.fromPeer(dprtest.TCP(s.from(client), netip.AddrPortFrom(peerTunnel.Addr(), 80), dprtest.Options{Flags: dprtest.RST}))
+	}},
+	{"carom_packets_dropped_total redispatched", (*scene).refuseAtPeer},
+	{"carom_connections_redispatched_total", (*scene).refuseAtPeer},
+	{"carom_connections_relayed_total", func(s *scene) {
+		from := s.handed(s.from(client))
+		s.get(s.syn(from))
+		s.get(s.syn(from))
 	}},
 	{"carom_packets_total transmit", func(s *scene) { s.fromPeer(s.answer(s.handed(s.from(client)))) }},
 	{"carom_packets_dropped_total unsolicited", func(s *scene) { s.fromPeer(s.answer(s.from(client))) }},

@@ -1,0 +1,210 @@
+package field
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// webOnBoth has both families, and a check that notices nothing.
+const webOnBoth = `[{name: web, port: 80, policy: rr, check: /bin/true, addrs: [198.51.100.@, "2001:db8:1::@"]}]`
+
+// In these situations the first choice for a connection turns out to be wrong.
+var handshakeSituations = []situation{
+	{name: "gateway-filters", hosts: 2, arrange: filterAtGateway("ip", "198.51.100.1"), play: learnToRelay(false)},
+	{name: "gateway-filters-ipv6", hosts: 2, arrange: filterAtGateway("ip6", "2001:db8:1::1"), play: learnToRelay(true)},
+	{
+		// h2's firewall admits its peers, and clients only over IPv4.
+		name: "peer-drops-clients", hosts: 2,
+		arrange: func(s *site) {
+			s.configureAll("services", webOnBoth)
+			s.host(2).shell("nft 'table inet filter { chain input { type filter hook input priority filter; ip6 saddr 2001:db8:3::/64 drop; }; }'")
+		},
+		play: ejectAndReinstate,
+	},
+	{
+		name: "server-restart",
+		arrange: func(s *site) {
+			s.configureAll("services", webOnBoth)
+			for _, h := range s.hosts {
+				h.listen = ""
+			}
+		},
+		manual: true, play: stopServers,
+	},
+	{
+		// A proxy reuses a few source ports, while the host that has served them is drained.
+		name: "port-reuse-pins", hosts: 2,
+		arrange: func(s *site) {
+			s.configureAll("services", webInTurn)
+			s.host(1).config["weight"] = "1"
+		},
+		play: reusePortsDuringDrain,
+	},
+	{
+		// A tenth of the SYNs and SYN-ACKs is lost between the client's NAT and the gateway.
+		name: "lossy-nat",
+		arrange: func(s *site) {
+			s.configureAll("services", webInTurn)
+			s.gateway.shell("nft 'table inet loss { chain forward { type filter hook forward priority filter; tcp flags syn numgen random mod 10 0 drop; }; }'")
+		},
+		play: func(s *site) {
+			s.awaitRedirect(s.host(1))
+			require.GreaterOrEqual(s.t, s.dialAtOnce(s.host(1), 90), map[bool]int{false: 15}[s.control], "redirected")
+		},
+	},
+}
+
+// filterAtGateway makes the gateway drop what other hosts send from h1's address.
+func filterAtGateway(family, addr string) func(*site) {
+	return func(s *site) {
+		s.configureAll("services", webOnBoth)
+		mac := s.host(1).shell("ip -o link show eth0 | grep -o 'ether [^ ]*' | cut -c7- | tr -d '\n'")
+		s.gateway.shell(fmt.Sprintf("nft 'table inet spoof { chain forward { type filter hook forward priority filter; %s saddr %s ether saddr != %s drop; }; }'",
+			family, addr, mac))
+	}
+}
+
+// dialAtOnce makes connections at the same time, and exchanges data on each. None may fail. It returns how many were
+// redirected.
+func (s *site) dialAtOnce(to *host, n int) int {
+	s.t.Helper()
+	var redirected atomic.Int32
+	require.NoError(s.t, inParallel(n, func(int) error {
+		c, err := s.dial(to)
+		if err != nil {
+			return err
+		}
+		defer c.Close()
+		if c.isRedirected() {
+			redirected.Add(1)
+		}
+		return c.exchange()
+	}))
+	return int(redirected.Load())
+}
+
+// dialUntilLogged dials h1 until its router logs an event. No connection may fail.
+func (s *site) dialUntilLogged(event string) {
+	s.t.Helper()
+	await(s.t, "h1 logs "+event, func() (string, bool) {
+		s.dialAtOnce(s.host(1), 8)
+		if s.control {
+			return "", true
+		}
+		log := s.host(1).router.logged()
+		return log, strings.Contains(log, "event="+event)
+	})
+}
+
+func learnToRelay(is6 bool) func(*site) {
+	return func(s *site) {
+		h1 := s.host(1)
+		if is6 {
+			h1.frontend = h1.Addr6()
+		}
+		s.dialUntilLogged("way-changed")
+		if !s.control {
+			h1.awaitLine("doctor", "h1", "h2", "source filter")
+		}
+		s.dialMany(h1, 30, s.hold)
+	}
+}
+
+func ejectAndReinstate(s *site) {
+	h1 := s.host(1)
+	h1.frontend = h1.Addr6()
+	s.dialUntilLogged("peer-ejected")
+	if !s.control {
+		h1.awaitLine("doctor", "h2", "does not answer the clients of 2001:db8:1::1")
+		_, status := h1.carom("doctor")
+		require.NotZero(s.t, status)
+	}
+	require.Zero(s.t, s.dialAtOnce(h1, 30))
+	h1.frontend = h1.Addr4()
+	s.dialMany(h1, 12, s.hold)
+
+	s.host(2).shell("nft delete table inet filter")
+	h1.frontend = h1.Addr6()
+	s.dialUntilLogged("peer-reinstated")
+	s.dialMany(h1, 12, s.hold)
+}
+
+// stopServers requires that clients are served while any server listens, unless a firewall refuses them.
+func stopServers(s *site) {
+	h1 := s.host(1)
+	var listeners []net.Listener
+	for _, h := range s.hosts {
+		ln, err := h.Listen("tcp", ":80")
+		require.NoError(s.t, err)
+		socket, err := h.ListenPacket("udp", ":80")
+		require.NoError(s.t, err)
+		h.serve(h.Name(), ln, socket)
+		listeners = append(listeners, ln)
+	}
+	s.startRouters()
+	countRefusals := func() (n int) {
+		for _, h1.frontend = range [...]netip.Addr{h1.Addr4(), h1.Addr6()} {
+			for range 12 {
+				c, err := s.dial(h1)
+				if errors.Is(err, syscall.ECONNREFUSED) {
+					n++
+					continue
+				}
+				require.NoError(s.t, err)
+				require.NoError(s.t, errors.Join(c.exchange(), c.Close()))
+			}
+		}
+		return n
+	}
+	s.dialMany(h1, 12, (*connection).Close)
+	if !s.control {
+		for _, h := range s.hosts[:2] {
+			h.shell(`nft 'table inet ban { chain input { type filter hook input priority filter;
+				ip saddr 203.0.113.10 reject with tcp reset; ip6 saddr 2001:db8:3::10 tcp dport 80 reject with tcp reset; }; }'`)
+			require.NotZero(s.t, countRefusals(), "a ban at %s holds", h.Name())
+			h.shell("nft delete table inet ban")
+		}
+	}
+	require.NoError(s.t, listeners[1].Close())
+	require.Zero(s.t, countRefusals())
+	require.NoError(s.t, listeners[0].Close())
+	require.Equal(s.t, map[bool]int{true: 24}[s.control], countRefusals())
+	require.NoError(s.t, listeners[2].Close())
+	require.Equal(s.t, 24, countRefusals())
+}
+
+func reusePortsDuringDrain(s *site) {
+	h1 := s.host(1)
+	dialEachPort := func() (redirected int) {
+		for port := 40000; port < 40008; port++ {
+			c, err := s.dialFrom("tcp", port, h1)
+			require.NoError(s.t, err)
+			require.NoError(s.t, c.closeByServer())
+			if c.isRedirected() {
+				redirected++
+			}
+		}
+		time.Sleep(50 * time.Millisecond) // until the last ACK frees the port
+		return redirected
+	}
+	await(s.t, "h2 serves the ports", func() (string, bool) { return "", dialEachPort() > 0 || s.control })
+	if s.control {
+		return
+	}
+	// The ports are never idle for long enough to be forgotten.
+	drain := h1.command("drain", "h2")
+	require.NoError(s.t, h1.Start(drain))
+	for deadline := time.Now().Add(limit); s.dialAtOnce(h1, 4) > 0; dialEachPort() {
+		require.True(s.t, time.Now().Before(deadline), "h2 still gets connections from fresh ports")
+	}
+	require.Zero(s.t, min(dialEachPort(), dialEachPort(), dialEachPort()), "h2 gets connections from reused ports")
+	require.NoError(s.t, drain.Wait())
+}
