@@ -177,8 +177,10 @@ func changed(pkt []byte, at int, value ...byte) []byte {
 
 // refuseAtPeer redirects a connection to a peer where no server listens.
 func (s *scene) refuseAtPeer() {
-	to := s.handed(s.from(client))
-	s.fromPeer(dprtest.TCP(netip.AddrPortFrom(ownAddr, 80), to, dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1, Window: 0xca80}))
+	to := s.from(client)
+	s.decide(lb.Send)
+	s.get(s.syn(to))
+	s.fromPeer(dprtest.TCP(web, to, dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 2, Window: 0xca80}))
 }
 
 func (s *scene) web6With(ext ...dprtest.Extension) []byte {
@@ -242,7 +244,8 @@ var causes = []cause{
 	{"carom_packets_dropped_total redispatched", (*scene).refuseAtPeer},
 	{"carom_connections_redispatched_total", (*scene).refuseAtPeer},
 	{"carom_connections_relayed_total", func(s *scene) {
-		from := s.handed(s.from(client))
+		from := s.from(client)
+		s.decide(lb.Send)
 		s.get(s.syn(from))
 		s.get(s.syn(from))
 	}},
