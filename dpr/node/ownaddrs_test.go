@@ -8,9 +8,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
@@ -37,16 +34,6 @@ func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihom
 	require.NoError(t, n.Reconfigure(cfg))
 	n.checkOffer()
 	return k
-}
-
-// flowsTo returns an established connection to each address, which the peer serves.
-func flowsTo(peer dpr.PeerID, addrs ...string) (flows []tracking.Carried) {
-	for _, a := range ips(addrs...) {
-		flows = append(flows, tracking.Carried{
-			Proto: dpr.TCP, Client: addrPorts("203.0.113.1:1")[0], Dialled: netip.AddrPortFrom(a, 80), State: dpr.Established, Peer: peer,
-		})
-	}
-	return flows
 }
 
 func TestAddressesThatWereNeverThere(t *testing.T) {

@@ -203,7 +203,11 @@ func (h *host) answers(owner *host) bool {
 func (w *world) isAnswered(asker, owner *host) bool {
 	answered := owner.stranger && linked(asker, owner) ||
 		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != asker && o.answers(owner) && linked(asker, o) })
-	return answered && !w.routed && !(w.chance(w.loss) && w.chance(w.loss)) // it asks twice
+	if !answered || w.routed {
+		return false
+	}
+	firstIsLost := w.chance(w.loss)
+	return !firstIsLost || !w.chance(w.loss) // it asks twice
 }
 
 // announce tells the link that a host has an owner's address. Standbys that hear it yield.
