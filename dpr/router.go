@@ -35,6 +35,10 @@ type Router struct {
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
 	Beat func(now time.Time)
+	// Behind, if not nil, is called before Beat if packets have lately been waiting at one of the Devices for
+	// 200 ms on end, or for a second if they were fewer than a thousand. A burst that is over sooner does not count.
+	// Use it to let the kernel serve new connections.
+	Behind func(now time.Time)
 }
 
 // tickPeriod is much shorter than every timeout, and than the 500 ms after which a capture
@@ -88,7 +92,36 @@ func (r *Router) validate() error {
 type progress struct {
 	steps atomic.Uint64 // counts the beginnings and ends of batches, so it is odd during one
 	seen  uint64        // steps at the last check
-	_     [48]byte      // each loop has its own cache line
+
+	since   time.Time   // since when all batches have been long
+	backlog int         // their packets
+	behind  atomic.Bool // the backlog has lasted too long, at some time since the last check
+	_       [8]byte     // each loop has its own cache line
+}
+
+const (
+	// longBatch is the length of a batch after which more packets are likely to wait. It is less than maxBatch,
+	// since a device may filter some out.
+	longBatch = maxBatch * 3 / 4
+	// maxBacklog is how long a device may go without being drained. On a busy machine a harmless burst takes
+	// longer, so up to smallBurst packets have until clients repeat their SYNs.
+	maxBacklog, maxSmallBacklog = 200 * time.Millisecond, time.Second
+	smallBurst                  = 1000
+)
+
+// noteBatch records that a batch of n packets was read.
+func (p *progress) noteBatch(n int, now time.Time) {
+	if n < longBatch {
+		p.backlog = 0
+		return
+	}
+	if p.backlog == 0 {
+		p.since = now
+	}
+	p.backlog = min(p.backlog+n, smallBurst)
+	if lasted := now.Sub(p.since); lasted >= maxSmallBacklog || lasted >= maxBacklog && p.backlog == smallBurst {
+		p.behind.Store(true)
+	}
 }
 
 // checkStuck reports whether the loop is in the same batch as at the last call.
@@ -110,11 +143,15 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 	}
 }
 
-// beat calls Beat unless a loop is stuck.
+// beat calls Behind if a loop is, and Beat unless one is stuck. The first loops are those of the Devices.
 func (r *Router) beat(now time.Time, loops []*progress) {
-	stuck := false
-	for _, loop := range loops {
+	stuck, behind := false, false
+	for i, loop := range loops {
 		stuck = loop.checkStuck() || stuck
+		behind = loop.behind.Swap(false) && i < len(r.Devices) || behind
+	}
+	if r.Behind != nil && behind {
+		r.Behind(now)
 	}
 	if r.Beat != nil && !stuck {
 		r.Beat(now)
@@ -188,6 +225,7 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 		}
 		batches.steps.Add(1)
 		now := time.Now()
+		batches.noteBatch(n, now)
 		r.Engine.Process(pkts[:n], now)
 		for n > 0 {
 			if err := out.write(pkts[:n], sorted); err != nil {

@@ -124,6 +124,46 @@ func TestRouterEndsWithAFailingDevice(t *testing.T) {
 	require.True(t, uplink.closed.Load())
 }
 
+// A backlog is a device with packets waiting, of which it gives a batch after each pause.
+type backlog struct {
+	*pipe
+	waiting int
+	pause   time.Duration
+}
+
+func (b *backlog) Read(pkts []dpr.Packet) (int, error) {
+	if b.waiting == 0 {
+		return b.pipe.Read(pkts)
+	}
+	time.Sleep(b.pause)
+	n := min(b.waiting, len(pkts))
+	for i := range n {
+		pkts[i].Off, pkts[i].Len = dpr.Headroom, 1
+	}
+	b.waiting -= n
+	return n, nil
+}
+
+func TestRouterIsBehindOnlyAfterALongBacklog(t *testing.T) {
+	for _, tt := range []struct {
+		waiting int
+		pause   time.Duration
+		behind  bool
+	}{{5000, time.Millisecond, false}, {1500, 10 * time.Millisecond, true}, {600, 90 * time.Millisecond, false}, {600, 130 * time.Millisecond, true}} {
+		synctest.Test(t, func(t *testing.T) {
+			var behind atomic.Bool
+			r := &dpr.Router{
+				Engine: newBench(t, dpr.Config{}).Engine, Devices: []dpr.Device{&backlog{newPipe(), tt.waiting, tt.pause}},
+				Behind: func(time.Time) { behind.Store(true) },
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+			defer cancel()
+			require.NoError(t, r.Run(ctx))
+			require.Equal(t, tt.behind, behind.Load(), "%+v", tt)
+		})
+	}
+}
+
 // Whoever watches the heartbeat must be able to step in for a router that moves no packets.
 func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -173,6 +173,7 @@ type datapathPeer struct {
 type datapathRouter struct {
 	_           structs.HostLayout
 	Beat        uint64
+	Aside       uint64
 	Held        uint32
 	Bridged     uint32
 	NodeIfindex uint32
@@ -187,6 +188,7 @@ type datapathService struct {
 	Ifindex   uint32
 	OnlyThere uint32
 	TakenOver uint32
+	Servable  uint32
 }
 
 type datapathSessionKey struct {

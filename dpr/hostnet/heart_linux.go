@@ -46,6 +46,9 @@ func monotonic() (uint64, error) {
 // beat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
 func (h *heart) beat() { atomic.StoreUint64(&h.shared.Beat, h.now()) }
 
+// stepAside leaves SYNs to the kernel until a beat comes that is later by d.
+func (h *heart) stepAside(d time.Duration) { atomic.StoreUint64(&h.shared.Aside, h.now()+uint64(d)) }
+
 func (h *heart) now() uint64 { return h.origin + uint64(time.Since(h.start)) }
 
 // seconds returns the current time in the unit of flows.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -233,6 +234,13 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 	defer server.Close()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
+	k.beat.stepAside(time.Hour)
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // this host cannot serve it
+	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = []string{"web"} }))
+	k.expect(t, "pass, limited SYN", dprtest.TCP(s.client, s.own, syn))
+	k.beat.shared.Aside = 0
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
+	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = nil }))
 	k.setAge(time.Second)
 	k.expect(t, "pass, local", segment)
 	k.expect(t, "pass, fail open", append(others, dprtest.TCP(s.client, s.own, syn))...)

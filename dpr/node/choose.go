@@ -40,6 +40,8 @@ func (n *Node) choose(now time.Time) {
 		members[m.ID] = m
 	}
 	var exclusions []Exclusion
+	var servable []string
+	behind := n.checkLag(now)
 	for _, s := range n.current.Load().Services {
 		policy := s.Policy
 		if alone {
@@ -57,11 +59,23 @@ func (n *Node) choose(now time.Time) {
 		if s.Proto == dpr.TCP {
 			n.trust.mark(snap, s.Name, n.sockets[s.Name], now)
 		}
+		if s.Proto == dpr.TCP && canServe(snap, verdicts) {
+			servable = append(servable, s.Name)
+			if behind {
+				policy = stayAndAsk{}
+			}
+		}
 		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.New(err.Error(), now) {
 			n.cfg.Logger.Error("a policy has failed", "service", s.Name, "err", err)
 		}
 	}
-	n.publish(func(v *view) { v.exclusions = exclusions })
+	n.publish(func(v *view) { v.exclusions, v.servable = exclusions, servable })
+}
+
+// canServe reports whether this host may get new connections.
+func canServe(snap *lb.Snapshot, verdicts []eligibility.Verdict) bool {
+	i := slices.IndexFunc(snap.Hosts, func(h lb.Host) bool { return h.IsLocal() })
+	return i >= 0 && verdicts[i].Eligible()
 }
 
 // gatherEvidence returns what is known about each host of a service's snapshot.

@@ -89,8 +89,8 @@ type CaptureStats struct {
 	CapturedSYN, CapturedOther uint64
 	// FailOpen packets stayed with the kernel because the engine was not beating.
 	FailOpen uint64
-	// LimitedSYN packets are TCP connection requests above Config.SYNRate. They stayed with
-	// the kernel.
+	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or came while the router was behind.
+	// They stayed with the kernel.
 	LimitedSYN uint64
 	// Tagged packets came in a VLAN's frame, or with several tags, and stayed with the
 	// kernel. It passes those of a VLAN on to the VLAN's interface.

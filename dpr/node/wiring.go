@@ -67,6 +67,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	doomed, err := n.wirePeers(s, out)
 	defer n.provoker.provoke(doomed)
 	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Note: w.note}
+	next.Servable = n.view.Load().servable
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)
 	if !w.failed && reflect.DeepEqual(next, w.applied) {

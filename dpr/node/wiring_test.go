@@ -37,7 +37,10 @@ type stub struct {
 	aborted []netip.Addr
 	held    question
 	sent    []dpr.Packet
+	asides  int
 }
+
+func (s *stub) StepAside() { s.asides++ }
 
 func (s *stub) PathMTU(netip.Addr, bool) (int, error)            { return s.mtu, nil }
 func (s *stub) Apply(d datapath.State) error                     { s.peers = d.Peers; return s.err }

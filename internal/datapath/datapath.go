@@ -22,6 +22,8 @@ type State struct {
 	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this
 	// host's own, and those of missing peers that it has taken over, which Peers must have, too.
 	Services []dpr.Service
+	// Servable names the TCP services whose new connections this host can serve; see Datapath.StepAside.
+	Servable []string
 	// Peers are the hosts that flows go to, and from whose addresses this host answers. They include dead
 	// hosts whose addresses somebody has taken over, with ID 0, and hosts without a router, with Servers.
 	// Flows to a peer that is left out end. One whose Way is Unreached keeps its way and MTU, also
@@ -41,6 +43,9 @@ type State struct {
 	Note []byte
 }
 
+// AsideFor is how long a call of Datapath.StepAside lasts: three beats.
+const AsideFor = 750 * time.Millisecond
+
 // A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
 type Datapath interface {
 	// NewEngine makes the engine that works with this datapath. Call it once, before all other methods but
@@ -56,6 +61,8 @@ type Datapath interface {
 	Run(ctx context.Context) error
 	// Beat is called four times a second while the router works. Without it, the kernel serves new flows.
 	Beat()
+	// StepAside makes the kernel serve the new connections of State.Servable for AsideFor. It does not block.
+	StepAside()
 	// SendProbe sends a TCP packet to its Peer in the given way, whatever way the peer's flows take. It
 	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
 	// of 0 it does not pad. It fails at once if the way cannot be used.

@@ -50,6 +50,9 @@ func (*Table) Run(context.Context) error { return nil }
 // Beat implements Datapath.
 func (*Table) Beat() {}
 
+// StepAside does nothing.
+func (*Table) StepAside() {}
+
 // SendProbe implements Datapath.
 func (*Table) SendProbe(*dpr.Packet, dpr.Way, int) error { return errors.ErrUnsupported }
 

@@ -1,13 +1,17 @@
 package field
 
 import (
+	"context"
+	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -35,6 +39,27 @@ var limitSituations = []situation{
 			})
 			s.t.Logf("the forged flows have left the counts after %v", time.Since(ended).Round(time.Second))
 			require.Less(s.t, time.Since(ended), 45*time.Second)
+		},
+	},
+	{
+		// Forged SYNs reach h1, fewer than syn_rate, but more than its starved router can take.
+		name: "syn-flood", hosts: 2, heavy: true,
+		play: func(s *site) {
+			h1 := s.host(1)
+			holdConnections(s)
+			endFlood := s.floodStarvedHost(h1)
+			if !s.control {
+				s.awaitLog("router-behind")
+				await(s.t, "the flood passes the router by", func() (string, bool) {
+					all, captured := h1.countPackets("eth0", "rx"), h1.countPackets("carom0", "tx")
+					time.Sleep(500 * time.Millisecond)
+					all, captured = h1.countPackets("eth0", "rx")-all, h1.countPackets("carom0", "tx")-captured
+					return fmt.Sprint(captured, " of ", all, " packets were captured"), all > 500 && captured < all/10
+				})
+			}
+			s.countRedirects(h1, 20, (*connection).Close)
+			endFlood()
+			s.awaitRedirect(h1)
 		},
 	},
 	{
@@ -185,6 +210,42 @@ func (s *site) flood(n int, packet func(i int) []byte) error {
 		}
 		return nil
 	})
+}
+
+// floodStarvedHost sends a host SYNs until end is called. Meanwhile its router gets a fiftieth of the time, in
+// pauses that are too short to count as a hang.
+func (s *site) floodStarvedHost(h *host) (end func()) {
+	ctx, cancel := context.WithCancel(s.t.Context())
+	var running sync.WaitGroup
+	var err error
+	running.Go(func() {
+		const round = 1000
+		for n := 0; ctx.Err() == nil && err == nil; n = (n + round) % 60_000 {
+			err = s.flood(round, func(i int) []byte { return forgePacket(header.ProtoTCP, forgeSource(n+i), h) })
+		}
+	})
+	running.Go(func() {
+		for h.router != nil && ctx.Err() == nil {
+			_ = h.router.Process.Signal(unix.SIGSTOP) // if it has ended, that shows later
+			time.Sleep(98 * time.Millisecond)
+			_ = h.router.Process.Signal(unix.SIGCONT)
+			time.Sleep(2 * time.Millisecond)
+		}
+	})
+	s.t.Cleanup(running.Wait)
+	return func() {
+		cancel()
+		running.Wait()
+		require.NoError(s.t, err)
+	}
+}
+
+// countPackets returns how many packets an interface was given in the direction "rx" or "tx".
+func (h *host) countPackets(name, direction string) int {
+	type counts struct{ Packets, Dropped int }
+	var links []struct{ Stats64 map[string]counts }
+	require.NoError(h.t, json.Unmarshal([]byte(h.shell("ip -json -stats link show "+name)), &links))
+	return links[0].Stats64[direction].Packets + links[0].Stats64[direction].Dropped
 }
 
 // forgeSource returns the i-th of many clients that do not exist.

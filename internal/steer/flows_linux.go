@@ -216,12 +216,20 @@ func (d *Device) Beat() {
 	notify(d.beaten)
 }
 
-func (d *Device) sendBeats() {
+// StepAside leaves the SYNs of State.Servable to the kernel, for as long as a beat lasts. It does not block.
+func (d *Device) StepAside() { d.sendSignal(asidePort) }
+
+// The destination ports of beats, and of the packets that StepAside sends the same way.
+const beatPort, asidePort = 9, 10
+
+func (d *Device) sendBeats() { d.sendSignal(beatPort) }
+
+func (d *Device) sendSignal(port uint16) {
 	if p := d.paths.Load(); p == nil || !p.complete || d.closed.Load() {
 		return
 	}
 	var syn [header.TCPLen]byte
-	header.PutTCP(syn[:], &header.TCPFields{SrcPort: 9, DstPort: 9, Flags: header.SYN})
+	header.PutTCP(syn[:], &header.TCPFields{SrcPort: beatPort, DstPort: port, Flags: header.SYN})
 	for _, f := range families {
 		if d.beating[f.index()].Load() {
 			d.sendControl(dpr.TCP, f.via, f.via, 1, syn[:])

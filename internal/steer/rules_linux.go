@@ -33,6 +33,7 @@ const (
 const (
 	setFresh = "fresh"
 	setAlive = "alive"
+	setAside = "aside"
 	setHeld  = "held"
 	// The flows' values are in a map of their own, by a digest of the tuple: nft 1.0.6 aborts when it loads a
 	// rule that adds a key of more than 16 bytes to a map. Also, a value is replaced by deleting and adding
@@ -237,7 +238,7 @@ func (r *ruleset) write(t *table) {
 	t.addHook("output", unix.NF_INET_LOCAL_OUT, -450)
 	t.addHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
 	for _, name := range []string{
-		"arriving", "fragments", "errors", "backends", "foreign", "own", "own_tcp", "take", "offer",
+		"arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "take", "offer",
 		"control", "copies", "own_errors", "closing", "own_closing",
 	} {
 		t.addChain(name)
@@ -255,6 +256,7 @@ func (r *ruleset) writeSets(t *table) {
 	t.addSet(setFlows, key, dynamic, room)
 	t.addSet(setValues, nftables.TypeIP6Addr, dynamic|unix.NFT_SET_MAP, room, number(unix.NFTA_SET_DATA_TYPE, nftables.TypeMark.GetNFTMagic()), number(unix.NFTA_SET_DATA_LEN, 4))
 	t.addSet(setFresh, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
+	t.addSet(setAside, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
 	t.addSet(setAlive, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, aliveFor))
 
 	var held [][]byte
@@ -334,7 +336,10 @@ func (r *ruleset) writeArriving(t *table) {
 	t.addRule("own", is(tcpFlags(header.SYN|header.RST), 0), accept)
 	for _, s := range r.Services {
 		target := offer
-		if s.Proto == dpr.TCP {
+		switch {
+		case s.Proto == dpr.TCP && slices.Contains(r.Servable, s.Name):
+			target = goTo("servable")
+		case s.Proto == dpr.TCP:
 			target = goTo("own_tcp")
 		}
 		addOwnRule("own", s.Addrs, protocol(byte(s.Proto)), ports(2, s.Port, s.PortEnd), target)
@@ -345,6 +350,10 @@ func (r *ruleset) writeArriving(t *table) {
 		limit = match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(r.synRate), Unit: expr.LimitTimeSecond, Burst: uint32(r.synRate)}}
 	}
 	opens := is(tcpFlags(header.SYN|header.ACK|header.RST), header.SYN)
+	aside := in(beatKey, setAside)
+	t.addRule("servable", aside, opens, collides, drop)
+	t.addRule("servable", aside, opens, accept)
+	t.addRule("servable", goTo("own_tcp"))
 	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), fresh, t.copyToEngine(), setMark(0), accept)
 	t.addRule("own_tcp", opens, limit, offer)
 	t.addRule("own_tcp", opens, alive, collides, drop)
@@ -367,6 +376,8 @@ func (r *ruleset) writeControl(t *table) {
 
 	// If the TUN has gone, copies follow the default route.
 	t.addRule("postrouting", marked(markEngine), goTo("copies"))
+	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), toVia, protocol(unix.IPPROTO_TCP), ports(2, asidePort, asidePort),
+		beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setAside), drop)
 	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), toVia,
 		beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setAlive), beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setFresh), drop)
 	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), accept)

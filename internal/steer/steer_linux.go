@@ -48,6 +48,8 @@ type State struct {
 	NodeInterface string
 	// Services have this host's own addresses, and Foreign those of its peers.
 	Services, Foreign []dpr.Service
+	// Servable names the Services whose SYNs are left to the kernel after StepAside.
+	Servable []string
 	// Doors names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
 	// From any other, a stranger would get to the interface on which they are delivered, which a firewall may trust more.
 	Doors map[netip.Addr]string
@@ -79,7 +81,7 @@ func (s State) normalized() State {
 	}
 	services := func(list []dpr.Service, except map[netip.Addr]bool) (all []dpr.Service) {
 		for _, v := range list {
-			all = append(all, dpr.Service{Proto: v.Proto, Port: v.Port, PortEnd: v.PortEnd, Addrs: unmapped(v.Addrs, except)})
+			all = append(all, dpr.Service{Name: v.Name, Proto: v.Proto, Port: v.Port, PortEnd: v.PortEnd, Addrs: unmapped(v.Addrs, except)})
 		}
 		return all
 	}
@@ -90,7 +92,7 @@ func (s State) normalized() State {
 	return State{
 		Interfaces: slices.Clone(s.Interfaces), NodeInterface: s.NodeInterface, Exits: slices.Sorted(slices.Values(s.Exits)),
 		Services: services(s.Services, nil), Foreign: services(s.Foreign, own), Arrival: unmappedKeys(s.Arrival), Holds: unmappedKeys(s.Holds),
-		Doors: unmappedKeys(s.Doors), PeerNodes: unmapped(s.PeerNodes, nil), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
+		Servable: slices.Clone(s.Servable), Doors: unmappedKeys(s.Doors), PeerNodes: unmapped(s.PeerNodes, nil), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
 	}
 }
 

@@ -165,6 +165,18 @@ func TestSYNRate(t *testing.T) {
 	require.Eventually(t, func() bool { return r.client.Send(last) == nil && r.received(r.server, last) }, patience, often)
 }
 
+func TestStepAside(t *testing.T) {
+	r := newRig(t, Config{})
+	r.setBeats(t, setFresh, setAlive, setAside)
+	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, engine, r.client, r.syn(a)) })
+	s := usualState()
+	for i := range s.Services {
+		s.Services[i].Name, s.Servable = "all", []string{"all"}
+	}
+	require.NoError(t, r.Apply(s))
+	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, stack, r.client, r.syn(a)) })
+}
+
 func TestFlows(t *testing.T) {
 	r := newRig(t, Config{MaxFlows: 2})
 	r.setBeats(t, setFresh, setAlive)

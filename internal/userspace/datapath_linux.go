@@ -127,7 +127,7 @@ func (d *Datapath) Apply(s datapath.State) error {
 	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
 	d.state = s
 	if sameNetwork {
-		d.wiring.Holds = s.Holds
+		d.wiring.Holds, d.wiring.Servable = s.Holds, s.Servable
 		return d.kernel.Apply(d.wiring)
 	}
 	return d.wire()
@@ -172,7 +172,7 @@ func (d *Datapath) wire() error {
 // describe returns what the kernel is to do.
 func (d *Datapath) describe(view *network.View) steer.State {
 	s := &d.state
-	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Services: []dpr.Service{}}
+	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Services: []dpr.Service{}}
 	d.missing = nil
 	for _, c := range view.Interfaces {
 		switch {
@@ -302,6 +302,9 @@ func (d *Datapath) Beat() {
 	d.journal.flush()
 	d.kernel.Beat()
 }
+
+// StepAside implements datapath.Datapath.
+func (d *Datapath) StepAside() { d.kernel.StepAside() }
 
 // SendProbe implements datapath.Datapath.
 func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {

@@ -28,6 +28,7 @@ func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) { return new(datapath
 func (idle) InheritedNote() []byte                                { return nil }
 func (idle) Apply(datapath.State) error                           { return nil }
 func (idle) Run(context.Context) error                            { return nil }
+func (idle) StepAside()                                           {}
 func (idle) Beat()                                                {}
 func (idle) SendProbe(*dpr.Packet, dpr.Way, int) error            { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                 { return s, nil }
