@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -33,6 +34,11 @@ func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
 
 func (n *Node) logVerdict(key eligibility.PathKey, change eligibility.Change) {
 	log := n.cfg.Logger.With("peer", key.Host, "service", key.Service, "dialled", key.Frontend)
+	if change == eligibility.Rerouted && n.cfg.Path != dpr.Unreached {
+		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
+			"remove Path (path) from the configuration, or give tunnel and back", "event", "way-unfit")
+		return
+	}
 	switch change {
 	case eligibility.Rerouted:
 		log.Warn("clients get a peer's replies only through this host, so they all take the tunnel back: "+

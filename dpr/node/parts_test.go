@@ -169,7 +169,7 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 		p.follow(pathsTo(false, "b"))
 		require.Equal(t, works, x.settled)
 	}
-	off := newProber(true, false)
+	off := newProber(true, false, dpr.Unreached)
 	way, _ := off.wayTo("b")
 	require.Equal(t, dpr.ByLink, way)
 	require.NoError(t, (&probeLoop{prober: off}).run(t.Context()))

@@ -27,7 +27,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 	ways := make(map[string]way, len(peers))
 	for id, m := range peers {
 		by, mtu := n.prober.wayTo(id)
-		if by != dpr.Unreached && n.handshakes.NeedsRelay(id, time.Now()) {
+		if by != dpr.Unreached && s.Path == dpr.Unreached && n.handshakes.NeedsRelay(id, time.Now()) {
 			by = dpr.AndBack
 		}
 		mtu = min(mtu, n.pathMTU(m.Node.Addr(), false))

@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"fmt"
 	"math/bits"
 	"math/rand/v2"
 	"net/netip"
@@ -54,6 +55,7 @@ const (
 const (
 	whyTried      = "the host is new or was silent, and is being probed"
 	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address"
+	whyFixed      = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
 	whyLossy      = "the peer answers only some connections: its connection tracking table (nf_conntrack_max) or the server's queue may be full"
 	whyRefused    = "the peer answers for the dialled address, but no server listens there"
 )
@@ -103,6 +105,7 @@ type try struct {
 // One goroutine owns it. Others call only the methods that read results.
 type prober struct {
 	on      bool
+	fixed   dpr.Way       // the only way to try, unless it is Unreached
 	untried dpr.Way       // the way that is assumed to work if probing is off
 	changed chan struct{} // signalled when a path has changed
 	peers   chan struct{} // signalled when peers have come or gone
@@ -124,13 +127,13 @@ var ways = [...]try{
 
 // newProber returns a prober. carries says whether the kernel forwards flows to the peers; if not, they
 // all use the tunnel.
-func newProber(carries, check bool) *prober {
+func newProber(carries, check bool, fixed dpr.Way) *prober {
 	untried := dpr.ByTunnel
 	if carries {
 		untried = dpr.ByLink
 	}
 	p := &prober{
-		on: carries && check, untried: untried, changed: make(chan struct{}, 1), peers: make(chan struct{}, 1),
+		on: carries && check, fixed: fixed, untried: cmp.Or(fixed, untried), changed: make(chan struct{}, 1), peers: make(chan struct{}, 1),
 		paths: make(map[pathKey]*path), bySeq: make(map[uint32]*path),
 	}
 	p.results.Store(new(map[string][]result))
@@ -188,6 +191,7 @@ func (p *prober) follow(list []path) {
 				x.tries = append(x.tries, t)
 			}
 		}
+		x.tries = slices.DeleteFunc(x.tries, func(t try) bool { return p.fixed != dpr.Unreached && t.way != p.fixed })
 		for i := range x.tries {
 			seq := rand.Uint32()
 			for p.bySeq[seq] != nil {
@@ -288,6 +292,8 @@ func (p *prober) judge(x *path, log func(*path)) {
 		why = whyRefused
 	case best == nil && x.away:
 		why = whyTried
+	case best == nil && p.fixed != dpr.Unreached:
+		why = fmt.Sprintf(whyFixed, p.fixed)
 	case best == nil:
 		why = whyUnanswered
 	case x.lossy:

@@ -23,7 +23,7 @@ import (
 
 // probed returns a prober that knows a path to each of the peers.
 func probed(peers ...string) *prober {
-	p := newProber(true, true)
+	p := newProber(true, true, dpr.Unreached)
 	p.follow(pathsTo(false, peers...))
 	return p
 }
@@ -226,6 +226,23 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 	p.publish()
 	require.Empty(t, p.all())
 	require.Empty(t, p.bySeq)
+}
+
+func TestFixedWayHasNoFallback(t *testing.T) {
+	p := newProber(true, true, dpr.ByTunnel)
+	p.follow(pathsTo(false, "b"))
+	for round := range int64(soonProbes + 1) {
+		probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
+		for i := range probes {
+			if probes[i].way != dpr.ByTunnel {
+				p.answer(t, &probes[i])
+			}
+		}
+	}
+	p.publish()
+	require.Contains(t, p.all()["b"][0].Why, "no answer comes by tunnel, and the configuration")
+	way, _ := newProber(true, false, dpr.AndBack).wayTo("b")
+	require.Equal(t, dpr.AndBack, way)
 }
 
 func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {

@@ -95,6 +95,7 @@ func (c *Config) follows(old *Config) error {
 		{"Interfaces", old.Interfaces, c.Interfaces},
 		{"Period", old.Period, c.Period},
 		{"Datapath", old.Datapath, c.Datapath},
+		{"Path", old.Path, c.Path},
 		{"NoPathCheck", old.NoPathCheck, c.NoPathCheck},
 		{"Pin", old.Pin, c.Pin},
 		{"NoTakeover", old.NoTakeover, c.NoTakeover},

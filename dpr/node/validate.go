@@ -48,6 +48,8 @@ func (c *Config) validateSelf() error {
 		return fmt.Errorf("Datapath %q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
 	case c.Datapath == BPF && c.TUN != nil:
 		return fmt.Errorf("TUN is for the datapath in user space, and Datapath is %s: remove one of them", BPF)
+	case c.Path > dpr.AndBack:
+		return fmt.Errorf("Path %d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.Path)
 	case c.TakeoverLimit < 0:
 		return fmt.Errorf("TakeoverLimit %v: give a positive time, or set NoTakeover", c.TakeoverLimit)
 	case c.Period < minPeriod || c.Period > maxPeriod:

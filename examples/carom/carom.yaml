@@ -175,6 +175,11 @@ services:
 # it is bpf where that can be had, and otherwise the log says why not. Hosts may differ. (restart)
 #datapath: auto
 
+# How this host's packets reach its peers: link, tunnel or tunnel-and-back. With auto, probes and
+# real handshakes find the best path to each. Otherwise a peer that cannot be reached that way
+# gets no connections. (restart)
+#path: auto
+
 # How many flows can be redirected to peers at the same time, and how many this host can serve
 # before peers avoid it. UDP gets half at most. Each takes 100 to 300 bytes, once it exists. If
 # there are more, this host still serves its own clients. (restart)

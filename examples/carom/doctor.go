@@ -287,7 +287,7 @@ func (r *router) examinePaths(f *findings, id string, s *node.Status) {
 		if !p.OK {
 			broken = fmt.Sprintf("%s hands no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
 		}
-		if p.Way == dpr.AndBack {
+		if p.Way == dpr.AndBack && r.opened.Path != dpr.AndBack {
 			back = fmt.Sprintf("the network drops answers that %s sends from addresses of %s, so they go back through that host: "+
 				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, r.id)
 		}

@@ -105,11 +105,12 @@ func (s *settings) read(top *section) {
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
 	top.text("datapath", (*string)(&s.Datapath))
+	top.scalar("path", func(text string) (err error) { s.Path, err = parsePath(text); return err })
 	s.Pin = hostnet.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
 	top.text("state", &s.state)
-	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it"
+	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it, or set path"
 	top.gone["capture"] = "since datapath chooses how packets are captured: remove it"
 	top.gone["queues"] = "since one queue is enough now that the kernel forwards connections: remove it"
 	top.gone["report"] = "since it is now called peers: rename it, or remove it if all hosts are on the network of addr"
@@ -186,6 +187,14 @@ func (s *settings) readServer(f *section) {
 	server.Weight = readWeight(f)
 	f.done()
 	s.Servers = append(s.Servers, server)
+}
+
+func parsePath(text string) (dpr.Way, error) {
+	way, ok := map[string]dpr.Way{"auto": dpr.Unreached, "link": dpr.ByLink, "tunnel": dpr.ByTunnel, "tunnel-and-back": dpr.AndBack}[text]
+	if !ok {
+		return way, errors.New("give auto, link, tunnel or tunnel-and-back")
+	}
+	return way, nil
 }
 
 func parseEndpoint(text string) (netip.AddrPort, error) {

@@ -21,6 +21,20 @@ var handshakeSituations = []situation{
 	{name: "gateway-filters", hosts: 2, arrange: filterAtGateway("ip", "198.51.100.1"), play: learnToRelay(false)},
 	{name: "gateway-filters-ipv6", hosts: 2, arrange: filterAtGateway("ip6", "2001:db8:1::1"), play: learnToRelay(true)},
 	{
+		// The operator knows of the gateway's filter, so no client has to find it.
+		name: "fixed-path", hosts: 2,
+		arrange: func(s *site) {
+			filterAtGateway("ip", "198.51.100.1")(s)
+			s.configureAll("path", "tunnel-and-back")
+		},
+		play: func(s *site) {
+			if !s.control {
+				s.host(1).awaitLine("status", "Paths between hosts: 4 by tunnel and back.")
+			}
+			s.dialMany(s.host(1), 12, s.hold)
+		},
+	},
+	{
 		// h2's firewall admits its peers, and clients only over IPv4.
 		name: "peer-drops-clients", hosts: 2,
 		arrange: func(s *site) {
