@@ -37,14 +37,6 @@ func (e *Engine) stateOf(service string) *serviceState {
 	return e.stateByName[service]
 }
 
-// Handed returns how many flows of the service this engine has handed to the host. Only
-// differences mean something; it may wrap.
-func (e control) Handed(host, service string) uint32 {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.counters(host, service).Entered.Load()
-}
-
 // Open returns the number of the service's flows that were handed to the host, are still
 // open and are in the table; 0 if the host is not a peer.
 func (e control) Open(host, service string) int {

@@ -147,9 +147,6 @@ func (d *decider) bind(p *Packet, j *job, shard *flowtable.Shard, peer PeerID, i
 		j.service.keep()
 	default:
 		j.service.count.out.Add(1)
-		if c := d.view.counts(j.key.Service, peer); c != nil {
-			c.Entered.Add(1)
-		}
 	}
 	return peer
 }

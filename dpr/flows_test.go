@@ -54,7 +54,6 @@ func TestCountsOfAPeerOutlastChangesOfServices(t *testing.T) {
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr()), service("mail", 25, vip.Addr())}))
 	require.Equal(t, map[string]int{"web": 1, "mail": 0}, b.Stats().Open["h2"])
 	require.Equal(t, 1, b.Open("h2", "web"))
-	require.EqualValues(t, 1, b.Handed("h2", "web"))
 	require.Zero(t, b.Open("h2", "unknown"))
 	require.Zero(t, b.Open("unknown", "web"))
 	require.Zero(t, b.Stats().PeerGone)

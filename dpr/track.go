@@ -79,6 +79,7 @@ type tracker struct{ *call }
 func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
 	state := FlowState(entry.Class())
 	if h.Proto == header.ProtoTCP {
+		t.sample(entry, h, false)
 		state = t.tcpState(entry, h)
 	} else if !shard.Fills(flowtable.Class(UDPFlow)) { // beyond half of the table, UDP flows can be evicted
 		state = UDPFlow
@@ -176,11 +177,13 @@ func (e *Engine) isBypassed(entry *flowtable.Entry) bool {
 
 // trackReply follows a flow in the NAT table by a packet of its server.
 func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
+	if h.Proto == header.ProtoTCP && mayBeForged(entry, h) {
+		return
+	}
+	t.sample(entry, h, true)
 	state := FlowState(entry.Class())
 	switch {
 	case h.Proto != header.ProtoTCP:
-	case mayBeForged(entry, h):
-		return
 	case h.TCPFlags&header.RST != 0:
 		// One without an ACK may answer a forged packet, so the client or the socket can revive the flow.
 		if h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) {

@@ -35,6 +35,7 @@ type ownService struct {
 	healthy   bool
 	slow      bool
 	full      bool
+	conduct   Conduct
 	frontends []netip.Addr
 	since     time.Time // when it began to accept connections; zero if it does not
 }
@@ -87,7 +88,7 @@ func (o *own) report(now time.Time) Report {
 func (s *ownService) report(now time.Time) ServiceReport {
 	r := ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
-		Full: s.full, Frontends: s.frontends, Since: s.taking(now),
+		Full: s.full, Frontends: s.frontends, Since: s.taking(now), Conduct: s.conduct,
 	}
 	if s.requests != nil {
 		r.InFlight, r.Latency = s.requests.InFlight(), s.requests.Latency()

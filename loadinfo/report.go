@@ -80,6 +80,22 @@ type ServiceReport struct {
 	// Since is how long the host has been accepting connections of the service without a
 	// break. 0 means unknown.
 	Since time.Duration
+	// Conduct says how the server treats its connections.
+	Conduct Conduct
+}
+
+// Conduct is what a host sees of its own server's TCP connections. Nodes compare it to find servers that accept
+// connections but fail them.
+type Conduct struct {
+	// Lasts is a duration that three quarters of the recent connections reach. It is 0 if that is unknown, or if
+	// the report has no room for it.
+	Lasts time.Duration
+	// Bytes is the median length of their answers. It is 0 if a quarter get none, or if Lasts is.
+	Bytes uint32
+	// Ejected is 0, or why the host wants no connections for a while: 1 if it is comparing its server
+	// with the others, 2 if the server does not answer, 3 if it ends connections much too soon. Snapshots ignore
+	// it, since a chooser must not heed it for most hosts at once.
+	Ejected uint8
 }
 
 // Counterpart returns the address in to that corresponds to an address in from: the one of the same family
@@ -101,7 +117,8 @@ func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, o
 
 // sameTerms reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) sameTerms(o *ServiceReport) bool {
-	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
+	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.Conduct.Ejected == o.Conduct.Ejected &&
+		s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
 }
 
 // A NamedResource is what a host says about a resource beyond the four of lb.Resources,

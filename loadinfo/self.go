@@ -81,7 +81,7 @@ func (b *Board) SetSelf(s Self) error {
 	for i, svc := range next.services {
 		b.ask(svc.id, svc.name)
 		if was := b.self.service(svc.id); was != nil {
-			next.services[i].since = was.since
+			next.services[i].since, next.services[i].conduct = was.since, was.conduct
 		}
 	}
 	b.self = next
@@ -173,6 +173,20 @@ func (b *Board) SetHealth(service string, healthy, slow bool) {
 		}
 	})
 	b.hurry()
+}
+
+// SetConduct sets what this host sees of a service's server. It stays until the service is removed.
+func (b *Board) SetConduct(service string, c Conduct) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	s := b.self.service(HashService(service))
+	if s == nil {
+		return
+	}
+	if s.conduct.Ejected != c.Ejected {
+		b.hurry()
+	}
+	s.conduct = c
 }
 
 // hurry makes Announce look for a change now. Peers' clients are refused until they know of it.

@@ -50,6 +50,7 @@ const (
 	fieldHolds     = 11 // 4 bytes
 	fieldFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
 	fieldCluster   = 13 // 8 bytes; absent in a cluster without a name
+	fieldConduct   = 14 // entries of conductLen bytes, in the order of the services
 )
 
 // The indexes of addresses that a host lacks.
@@ -63,7 +64,12 @@ const (
 	flagHealthy = 1 << iota
 	flagFull
 	flagSlow
+
+	ejectedShift, ejectedMask = iota, 3 // Conduct.Ejected takes the next two bits
 )
+
+// conductLen is the length of a server's conduct, in bytes: two quantities, microseconds and bytes.
+const conductLen = 2 + 2
 
 // serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
 // flags.
@@ -103,6 +109,9 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
 	b = r.appendFields(b)
+	if more := r.appendConduct(b); len(more)-start+keys.trailer() <= MaxReport {
+		b = more
+	}
 	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+keys.trailer()))
 	return keys.appendTag(b, keys.sendID(), b[start:]), nil
 }
@@ -138,6 +147,32 @@ func (r *Report) appendFields(b []byte) []byte {
 		hosts = binary.BigEndian.AppendUint32(hosts, uint32(id))
 	}
 	return r.appendFrontends(r.appendDialled(appendList(b, fieldTakeovers, hosts, 4)))
+}
+
+// appendConduct appends the figures of the servers' conduct, if any are known.
+func (r *Report) appendConduct(b []byte) []byte {
+	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.Conduct.Lasts > 0 || s.Conduct.Bytes > 0 }) {
+		return b
+	}
+	var list []byte
+	for _, s := range r.Services {
+		list = binary.BigEndian.AppendUint16(list, encodeTime(s.Conduct.Lasts, time.Microsecond))
+		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(s.Conduct.Bytes)))
+	}
+	return appendList(b, fieldConduct, list, conductLen)
+}
+
+// parseConduct reads the figures of the servers' conduct. They are present for all services or for none.
+func (r *Report) parseConduct(v []byte) bool {
+	if len(v) != conductLen*len(r.Services) {
+		return len(v) == 0
+	}
+	for i := range r.Services {
+		c, w := &r.Services[i].Conduct, v[i*conductLen:]
+		c.Lasts = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
+		c.Bytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
+	}
+	return true
 }
 
 // appendFrontends appends the services' addresses, if any has some.
@@ -212,7 +247,7 @@ func appendService(b []byte, s ServiceReport) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
 	b = binary.BigEndian.AppendUint32(b, s.Conns)
 	b = binary.BigEndian.AppendUint16(b, s.Weight)
-	var flags byte
+	flags := s.Conduct.Ejected & ejectedMask << ejectedShift
 	if s.Healthy {
 		flags |= flagHealthy
 	}
@@ -293,7 +328,7 @@ func parseBody(body []byte) (r Report, err error) {
 }
 
 func (r *Report) parseFields(b []byte) error {
-	var work, frontends []byte
+	var work, frontends, conduct []byte
 	for len(b) > 0 {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
@@ -305,6 +340,8 @@ func (r *Report) parseFields(b []byte) error {
 		switch kind {
 		case fieldWork:
 			work = append(work, value...)
+		case fieldConduct:
+			conduct = append(conduct, value...)
 		case fieldFrontends:
 			frontends = append(frontends, value...)
 		}
@@ -312,6 +349,9 @@ func (r *Report) parseFields(b []byte) error {
 	}
 	if !r.parseWork(work) {
 		return fmt.Errorf("%w: work of %d bytes on %d services", ErrMalformed, len(work), len(r.Services))
+	}
+	if !r.parseConduct(conduct) {
+		return fmt.Errorf("%w: conduct of %d bytes on %d services", ErrMalformed, len(conduct), len(r.Services))
 	}
 	if !r.parseFrontends(frontends) {
 		return fmt.Errorf("%w: addresses of %d services in %d bytes", ErrMalformed, len(r.Services), len(frontends))
@@ -428,6 +468,7 @@ func (r *Report) parseServices(v []byte) bool {
 			Conns:   binary.BigEndian.Uint32(v[4:]),
 			Weight:  binary.BigEndian.Uint16(v[8:]),
 			Healthy: v[10]&flagHealthy != 0,
+			Conduct: Conduct{Ejected: v[10] >> ejectedShift & ejectedMask},
 			Slow:    v[10]&flagSlow != 0,
 			Full:    v[10]&flagFull != 0,
 		})

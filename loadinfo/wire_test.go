@@ -457,3 +457,21 @@ func BenchmarkParseReport(b *testing.B) {
 		})
 	}
 }
+
+func TestConductIsSentIfItFits(t *testing.T) {
+	fitted := 0
+	for name, r := range map[string]Report{"small": small(), "large": large()} {
+		for i := range r.Services {
+			r.Services[i].Slow, r.Services[i].Conduct = true, Conduct{Lasts: 2 * time.Millisecond, Bytes: 1500, Ejected: 3}
+		}
+		got, err := ParseReport(encode(t, r, ring(t, 1)), ring(t, 1))
+		require.NoError(t, err, name)
+		require.True(t, got.Services[0].Slow, name)
+		if got.Services[0].Conduct == r.Services[0].Conduct {
+			fitted++
+		} else {
+			require.Equal(t, Conduct{Ejected: 3}, got.Services[0].Conduct, name)
+		}
+	}
+	require.Equal(t, 1, fitted)
+}

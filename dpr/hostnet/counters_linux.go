@@ -84,13 +84,16 @@ func (m *counterMemory) number(host, service string) uint32 {
 }
 
 // service returns the name of the service that a counter counts.
-func (m *counterMemory) service(number uint32) string {
+func (m *counterMemory) service(number uint32) string { return m.name(number).service }
+
+// name returns what a counter counts.
+func (m *counterMemory) name(number uint32) hostService {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if int(number) >= len(m.names) {
-		return ""
+		return hostService{}
 	}
-	return m.names[number].service
+	return m.names[number]
 }
 
 func (m *counterMemory) at(number uint32) *tracking.Counters { return &m.cells[number%maxCounters] }

@@ -180,6 +180,14 @@ type datapathRouter struct {
 	_           [4]byte
 }
 
+type datapathSample struct {
+	_      structs.HostLayout
+	Time   uint64
+	Bytes  uint32
+	Server uint16
+	Flags  uint16
+}
+
 type datapathService struct {
 	_         structs.HostLayout
 	Until     uint32
@@ -224,15 +232,18 @@ const (
 	datapathMapNatFragments  = "nat_fragments"
 	datapathMapNatInner      = "nat_inner"
 	datapathMapNatSummaries  = "nat_summaries"
+	datapathMapNextSamples   = "next_samples"
 	datapathMapOutcomes      = "outcomes"
 	datapathMapPeerAddrs     = "peer_addrs"
 	datapathMapPeers         = "peers"
 	datapathMapReturning     = "returning"
 	datapathMapRouters       = "routers"
+	datapathMapSamples       = "samples"
 	datapathMapServices      = "services"
 	datapathMapSessions      = "sessions"
 	datapathMapSources       = "sources"
 	datapathMapSynBucket     = "syn_bucket"
+	datapathMapWatched       = "watched"
 	datapathProgEgress       = "egress"
 	datapathProgExpire       = "expire"
 	datapathProgIngress      = "ingress"
@@ -322,15 +333,18 @@ type datapathMapSpecs struct {
 	NatFragments *ebpf.MapSpec `ebpf:"nat_fragments"`
 	NatInner     *ebpf.MapSpec `ebpf:"nat_inner"`
 	NatSummaries *ebpf.MapSpec `ebpf:"nat_summaries"`
+	NextSamples  *ebpf.MapSpec `ebpf:"next_samples"`
 	Outcomes     *ebpf.MapSpec `ebpf:"outcomes"`
 	PeerAddrs    *ebpf.MapSpec `ebpf:"peer_addrs"`
 	Peers        *ebpf.MapSpec `ebpf:"peers"`
 	Returning    *ebpf.MapSpec `ebpf:"returning"`
 	Routers      *ebpf.MapSpec `ebpf:"routers"`
+	Samples      *ebpf.MapSpec `ebpf:"samples"`
 	Services     *ebpf.MapSpec `ebpf:"services"`
 	Sessions     *ebpf.MapSpec `ebpf:"sessions"`
 	Sources      *ebpf.MapSpec `ebpf:"sources"`
 	SynBucket    *ebpf.MapSpec `ebpf:"syn_bucket"`
+	Watched      *ebpf.MapSpec `ebpf:"watched"`
 }
 
 // datapathVariableSpecs contains global variables before they are loaded into the kernel.
@@ -388,15 +402,18 @@ type datapathMaps struct {
 	NatFragments *ebpf.Map `ebpf:"nat_fragments"`
 	NatInner     *ebpf.Map `ebpf:"nat_inner"`
 	NatSummaries *ebpf.Map `ebpf:"nat_summaries"`
+	NextSamples  *ebpf.Map `ebpf:"next_samples"`
 	Outcomes     *ebpf.Map `ebpf:"outcomes"`
 	PeerAddrs    *ebpf.Map `ebpf:"peer_addrs"`
 	Peers        *ebpf.Map `ebpf:"peers"`
 	Returning    *ebpf.Map `ebpf:"returning"`
 	Routers      *ebpf.Map `ebpf:"routers"`
+	Samples      *ebpf.Map `ebpf:"samples"`
 	Services     *ebpf.Map `ebpf:"services"`
 	Sessions     *ebpf.Map `ebpf:"sessions"`
 	Sources      *ebpf.Map `ebpf:"sources"`
 	SynBucket    *ebpf.Map `ebpf:"syn_bucket"`
+	Watched      *ebpf.Map `ebpf:"watched"`
 }
 
 func (m *datapathMaps) Close() error {
@@ -415,15 +432,18 @@ func (m *datapathMaps) Close() error {
 		m.NatFragments,
 		m.NatInner,
 		m.NatSummaries,
+		m.NextSamples,
 		m.Outcomes,
 		m.PeerAddrs,
 		m.Peers,
 		m.Returning,
 		m.Routers,
+		m.Samples,
 		m.Services,
 		m.Sessions,
 		m.Sources,
 		m.SynBucket,
+		m.Watched,
 	)
 }
 

@@ -51,13 +51,11 @@ func (n *Node) choose(now time.Time) {
 		n.monitor.addServers(snap, s.Name, now)
 		evidence := n.gatherEvidence(&s, snap, members)
 		n.addHandshakes(&s, evidence)
+		n.reviewServers(s.Name, evidence, now)
 		verdicts := eligibility.Judge(evidence, s.Proto == dpr.UDP)
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		if err := n.applyVerdicts(s.Name, snap, verdicts); err != nil {
 			n.cfg.Logger.Error("cannot reassign flows whose server is gone", "service", s.Name, "err", err)
-		}
-		if s.Proto == dpr.TCP {
-			n.trust.mark(snap, s.Name, n.sockets[s.Name], now)
 		}
 		if s.Proto == dpr.TCP && canServe(snap, verdicts) {
 			servable = append(servable, s.Name)
@@ -69,6 +67,7 @@ func (n *Node) choose(now time.Time) {
 			n.cfg.Logger.Error("a policy has failed", "service", s.Name, "err", err)
 		}
 	}
+	n.sampled = false
 	n.publish(func(v *view) { v.exclusions, v.servable = exclusions, servable })
 }
 
@@ -86,7 +85,7 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 	for i := range snap.Hosts {
 		from, h := &snap.Hosts[i], &hosts[i]
 		*h = eligibility.Host{
-			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight,
+			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight, Conns: uint32(from.Estimate()),
 			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
 		}
 		if server := n.current.Load().server(h.ID); server != nil {
@@ -99,7 +98,8 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 			h.Stale = true
 			continue
 		}
-		h.Check = reportedCheck(report)
+		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.Conduct.Ejected)
+		h.Figures = eligibility.Figures{Lasts: report.Conduct.Lasts, Bytes: report.Conduct.Bytes}
 		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == loadinfo.Joining) // the board has one flag for both
 		if !h.Local {
 			n.gatherPaths(h, s.Name, ours, taken)
@@ -174,6 +174,7 @@ func (n *Node) applyVerdicts(service string, snap *lb.Snapshot, verdicts []eligi
 	for i := range verdicts {
 		h, v := &snap.Hosts[i], &verdicts[i]
 		h.Flags &^= lb.Unhealthy
+		h.Conns = max(h.Conns, v.MinConns)
 		if !v.Eligible() {
 			snap.Excluded[h.ID] = v.Why
 		}

@@ -135,18 +135,26 @@ func (m *monitor) seesServers(proto dpr.Proto) bool {
 	return err == nil
 }
 
-// listening returns nil if a server listens on any port of the service.
+// listening returns nil if a server listens on any address and port of the service. With UDP only the first
+// address counts, since a datagram that finds no server is not sent to another host.
 func (m *monitor) listening(s *Service) error {
+	addrs := s.Addrs
+	if s.Proto == dpr.UDP {
+		addrs = addrs[:1]
+	}
 	for port := int(s.Port); port <= max(int(s.Port), int(s.PortEnd)); port++ {
-		ok, err := m.kernel.Listening(s.Proto, s.Addrs[0], uint16(port))
-		if err != nil {
-			return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(s.Addrs[0], uint16(port)), err)
-		}
-		if ok {
-			return nil
+		for _, a := range addrs {
+			ok, err := m.kernel.Listening(s.Proto, a, uint16(port))
+			if err != nil {
+				return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(a, uint16(port)), err)
+			}
+			if ok {
+				return nil
+			}
 		}
 	}
-	return errors.New("no server listens: peers hand this host no connections until you start it")
+	return errors.New("no server listens: peers hand this host no connections until you start it; " +
+		"if it is reached by iptables-legacy, TPROXY or BPF, give the service a check")
 }
 
 // heardOfOwn records the health of one of this host's servers. It updates the board only on a change, to

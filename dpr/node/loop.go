@@ -157,7 +157,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 // checkHost notices what gives no sign when it changes.
 func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
-	l.trust.expire(now)
+	l.takeSamples(now)
 	l.board.Tick(now)
 	l.checkOffer()
 	l.wiring.measured, l.outdated = false, true

@@ -6,7 +6,6 @@ import (
 	"io"
 	"net/netip"
 	"os"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -114,32 +113,6 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		check, _ := n.monitor.checkOf(new(webServer("s", "192.0.2.9:80")), "web")
 		require.Zero(t, check, "a server without a check")
 	})
-}
-
-func TestWhenASuspectIsSkipped(t *testing.T) {
-	now, quick, long := time.Now(), stayed{came: quickEnds}, stayed{spent: time.Hour}
-	for name, tt := range map[string]struct {
-		there stay
-		here  stayed
-		want  stay
-	}{
-		"too few to judge":     {stay{now: stayed{came: quickEnds - 1}}, long, stay{now: stayed{came: quickEnds - 1}}},
-		"little stays here":    {stay{now: quick}, stayed{spent: time.Second}, stay{now: quick}},
-		"nothing new here":     {stay{now: quick}, long, stay{now: quick, comparing: true, until: now.Add(compareFor)}},
-		"still comparing":      {stay{now: quick, comparing: true, until: now.Add(1)}, long, stay{now: quick, comparing: true, until: now.Add(1)}},
-		"nothing came":         {stay{now: quick, comparing: true, until: now}, long, stay{}},
-		"already distrusted":   {stay{now: quick, until: now.Add(1)}, long, stay{now: quick, until: now.Add(1)}},
-		"new ones are short":   {stay{now: quick}, stayed{spent: time.Hour, came: 1e6}, stay{now: quick}},
-		"found by comparing":   {stay{now: quick, comparing: true, until: now.Add(1)}, stayed{spent: time.Hour, came: freshHere}, stay{until: now.Add(distrustFor)}},
-		"new ones last longer": {stay{now: quick}, stayed{spent: time.Hour, came: freshHere}, stay{until: now.Add(distrustFor)}},
-	} {
-		tt.there.judge(&stay{now: tt.here}, now)
-		require.Equal(t, tt.want, tt.there, name)
-	}
-	var live atomic.Int32
-	h := lb.Host{Live: lb.GaugeOf(&live), LiveThen: 90, Conns: 5}
-	live.Store(100)
-	require.EqualValues(t, 15, present(&h))
 }
 
 func TestOneWorkingPathIsEnough(t *testing.T) {

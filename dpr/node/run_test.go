@@ -16,7 +16,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -104,22 +103,16 @@ func TestWhatPoliciesSee(t *testing.T) {
 			require.NoError(t, n.replace(cfg, cfg))
 			return policy.last.Hosts[1].Flags&lb.Unhealthy == 0
 		}
-		var now time.Time
 		for seq := range uint64(10) { // until the peer has joined
-			now = <-time.After(n.cfg.Period)
+			now := <-time.After(n.cfg.Period)
 			b := n.wiring.peers["b"]
 			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Dialled: b.Dialled, Services: b.Services}, now))
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 3)
 		require.Equal(t, 10*n.cfg.Period, policy.last.Taken)
-		require.Equal(t, now, n.trust.stayOf("b", "web").at)
 		n.prober.on = true
 		require.False(t, usable())
-		n.prober.on, n.trust.stayOf("b", "web").until = false, now.Add(1)
-		require.False(t, usable())
-		n.sockets["web"] = tracking.Sockets{Live: new(atomic.Int32)}
-		require.True(t, usable(), "without a count of arrivals nothing can be compared")
 		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
 	})
 }

@@ -58,7 +58,8 @@ services:
     #   http /healthz      it answers a GET with a status from 200 to 399
     #   http /healthz 204  it answers with this status
     #   /etc/carom/check   this program succeeds; its argument is the server's address and port
-    # Default: whether a socket has the port; for "servers", tcp.
+    # Default: whether a socket has the port, or NAT leads from it to one; for "servers", tcp.
+    # While most hosts' checks time out, all may merely be busy, and they still get connections.
     #check: http /healthz            # example
     # This host's capacity for the service. 0 means no new connections.
     #weight: the weight below

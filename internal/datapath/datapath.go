@@ -72,6 +72,8 @@ type Datapath interface {
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.Sockets
+	// Samples returns how some connections have begun and ended since the last call.
+	Samples() []tracking.Sample
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.
 	Lives(flows []tracking.Question, lives []tracking.Life) error
 	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It

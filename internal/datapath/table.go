@@ -68,6 +68,9 @@ func (*Table) Close() error { return nil }
 // Sockets implements Datapath. The engine does the counting.
 func (*Table) Sockets(string) (none tracking.Sockets) { return none }
 
+// Samples implements Datapath.
+func (t *Table) Samples() []tracking.Sample { return tracking.Of(t.Engine).Samples() }
+
 // Lives implements Datapath.
 func (t *Table) Lives(flows []tracking.Question, lives []tracking.Life) error {
 	return tracking.Of(t.Engine).Lives(flows, lives)

@@ -12,7 +12,7 @@ const (
 	CheckFails                 // it was refused, or answered with an error
 )
 
-// judgeTimeouts excludes the hosts whose checks time out, unless most do.
+// judgeTimeouts excludes the hosts whose checks time out, unless most do, which it reports.
 //
 // A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
 // others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at
@@ -21,7 +21,7 @@ const (
 //
 // A host whose own server answers in time believes all timeouts. The others may hang, and its own clients
 // are no more than it would have without a cluster.
-func judgeTimeouts(hosts []Host, verdicts []Verdict) {
+func judgeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
 	candidates, prompt, promptHere := 0, 0, false
 	for i := range hosts {
 		if !verdicts[i].Eligible() {
@@ -33,12 +33,13 @@ func judgeTimeouts(hosts []Host, verdicts []Verdict) {
 			promptHere = promptHere || hosts[i].Local
 		}
 	}
-	if allBusy := 2*prompt < candidates; allBusy && !promptHere {
-		return
+	if 2*prompt < candidates && !promptHere {
+		return true
 	}
 	for i := range hosts {
 		if hosts[i].Check == CheckTimesOut {
 			verdicts[i].exclude(because(TimedOut))
 		}
 	}
+	return false
 }

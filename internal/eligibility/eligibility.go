@@ -23,6 +23,11 @@ type Host struct {
 	Joining, Draining, Stale bool
 	// Check is the result of its server's health check.
 	Check Check
+	// Conns is the number of its connections.
+	Conns uint32
+	// Figures and Ejection are what its server's [Watch] says, here or on that host.
+	Figures  Figures
+	Ejection Ejection
 	// Full says that a peer can record no more flows.
 	Full bool
 	// Addressless says that a peer has none of its addresses for the service.
@@ -64,6 +69,8 @@ type Verdict struct {
 	Unserved []Unserved
 	// Failing says that it cannot serve the flows that it has either. Those that can still move should.
 	Failing bool
+	// MinConns is the least number of connections that policies should see at the host.
+	MinConns uint32
 }
 
 // An Unserved is a frontend whose connections a peer cannot serve.
@@ -81,7 +88,10 @@ func Judge(hosts []Host, udp bool) []Verdict {
 	for i := range hosts {
 		verdicts[i] = hosts[i].judge()
 	}
-	judgeTimeouts(hosts, verdicts)
+	if allBusy := judgeTimeouts(hosts, verdicts); !allBusy {
+		judgeEjections(hosts, verdicts)
+	}
+	levelLoads(hosts, verdicts)
 	alternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
 	for i := range hosts {
 		// Nothing tells a UDP client that its server is gone. Silence is no proof of that: a router may be

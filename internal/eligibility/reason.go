@@ -15,6 +15,9 @@ const (
 	Unchecked     Reason = "unchecked"
 	Unhealthy     Reason = "unhealthy"
 	TimedOut      Reason = "check-timeout"
+	Suspect       Reason = "suspect"
+	Silent        Reason = "no-answers"
+	TooQuick      Reason = "too-quick"
 	NoCounterpart Reason = "no-counterpart"
 	Full          Reason = "table-full"
 	Unprobed      Reason = "unprobed"
@@ -35,6 +38,9 @@ var reasons = map[Reason]struct {
 	Unchecked: {false, "its server has not been checked yet"},
 	Unhealthy: {true, "its server is unhealthy: it does not listen, or fails its check"},
 	TimedOut:  {true, "its server does not answer its check in time: it hangs, or is overloaded"},
+	Suspect:   {false, "its server's last connections have ended strangely, so the others get its clients for a moment, to compare"},
+	Silent:    {true, "its server accepts connections but does not answer them, as the others do: look at that server"},
+	TooQuick:  {true, "its server ends connections much sooner than the others, and with another answer, such as an error: look at that server"},
 	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
 		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"},
 	Full:       {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
@@ -46,6 +52,9 @@ var reasons = map[Reason]struct {
 
 // IsFault reports whether an operator should look into the reason.
 func (r Reason) IsFault() bool { return reasons[r].fault }
+
+// Words returns the words for a reason that has no details.
+func (r Reason) Words() string { return reasons[r].words }
 
 // A Cause is a reason with words for the operator. The zero Cause means that there is none.
 type Cause struct {

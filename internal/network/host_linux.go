@@ -10,6 +10,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -17,7 +18,6 @@ import (
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/neighbour"
 	"github.com/carom-dpr/carom/internal/pathmtu"
 )
@@ -46,6 +46,7 @@ type Host struct {
 	// repairAfter is repairPeriod, except in tests.
 	repairAfter time.Duration
 	neighbours
+	nat atomic.Pointer[natRules]
 
 	homeMu sync.Mutex     // InNamespace is called both with and without mu
 	home   netns.NsHandle // the network namespace that all of this is in
@@ -116,11 +117,6 @@ func (h *Host) Close() error {
 		h.home.Close()
 	}
 	return errors.Join(errs...)
-}
-
-// Listening implements Facts.
-func (h *Host) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
-	return h.Sockets.diag.Listening(uint8(proto), netip.AddrPortFrom(a, port))
 }
 
 // InNamespace calls f on a thread in the network namespace that Open was called in.

@@ -30,7 +30,8 @@ type Facts interface {
 	// echo requests to measure the path. There is no notice of changes, so call it now and then.
 	PathMTU(to netip.Addr, ping bool) (int, error)
 	// Listening reports whether a server gets new connections, or datagrams from any client, at an address
-	// and a port. An error means that this is unknown; errors.ErrUnsupported, that it always will be.
+	// and a port, also if destination NAT leads them to it. An error means that this is unknown;
+	// errors.ErrUnsupported, that it always will be.
 	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
 
 	// SetDialled replaces the addresses of the services, whose networks are this host's networks. It does not

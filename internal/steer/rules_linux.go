@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Mark is the SO_MARK of the sockets by which the router sends. Their packets are left alone.
@@ -239,7 +240,7 @@ func (r *ruleset) write(t *table) {
 	t.addHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
 	for _, name := range []string{
 		"arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "take", "offer",
-		"control", "copies", "own_errors", "closing", "own_closing",
+		"control", "copies", "own_errors", "closing", "own_closing", "accepting",
 	} {
 		t.addChain(name)
 	}
@@ -392,11 +393,15 @@ func (r *ruleset) writeLeaving(t *table) {
 	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, r.tun), drop) // any user may bind a socket to the TUN
 	t.addRule("postrouting", in(t.tuple(false), setFlows), alive, setMark(markSteal), accept)
 	t.addRule("postrouting", isNot(tcpFlags(header.FIN|header.RST), 0), goTo("closing"))
+	t.addRule("postrouting", is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK), goTo("accepting"))
 	t.addErrorRules("postrouting", "own_errors")
 
 	for _, s := range r.Services {
 		if s.Proto == dpr.TCP {
 			t.addRuleFor("closing", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), goTo("own_closing"))
+			// The engine needs some SYN-ACKs to see how connections end; see tracking.Sample.
+			some := match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(time.Second / tracking.SampleEvery), Unit: expr.LimitTimeSecond, Burst: 1}}
+			t.addRuleFor("accepting", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), some, fresh, setMark(markCopy))
 		} else {
 			// nft cannot look up the flow that an error quotes. The client of a translated one ignores the original.
 			t.addRuleFor("own_errors", t.src, s.Addrs, ports(header.ICMPLen+t.headerLen+2, s.Port, s.PortEnd), fresh, setMark(markCopy))

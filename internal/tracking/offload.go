@@ -46,8 +46,7 @@ type Counters struct {
 	// Live is the number of flows that no packet has ended, Open the number of all known
 	// flows. They differ because packets that end a flow may be forged.
 	Live, Open atomic.Int32
-	// Entered is the number of connections that peers handed to this host, or that this
-	// host handed to the peer.
+	// Entered is the number of connections that peers handed to this host.
 	Entered atomic.Uint32
 	// Again is the number of connections that reused the ports of a carried flow, and went
 	// to its host without asking the engine.

@@ -57,9 +57,9 @@ type Control interface {
 	SetFailing(service string, hosts []string) error
 	// SetUnserved names, by host, the addresses of a service that the host cannot serve.
 	SetUnserved(service string, addrs map[string][]netip.Addr) error
-	// Handed returns how many flows of the service were handed to the host; it may wrap.
-	Handed(host, service string) uint32
-	// Open returns how many of those are still open.
+	// Samples returns how some connections have begun and ended since the last call.
+	Samples() []Sample
+	// Open returns how many of the service's flows that were handed to the host are still open.
 	Open(host, service string) int
 	// PeerID returns the ID of the peer with this name, or 0.
 	PeerID(host string) PeerID

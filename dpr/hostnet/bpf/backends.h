@@ -27,6 +27,7 @@ const volatile __u16 first_port = 0, last_port = 0;
 /* to_server sends a client's packet to a server, from the port that stands for the flow. */
 static __always_inline int to_server(struct __sk_buff *skb, struct packet *p, struct peer *to, __be16 port)
 {
+	sample_client(p, &p->flow);
 	rewrite_addr(skb, p, SOURCE, &to->own);
 	rewrite_addr(skb, p, DESTINATION, &to->node);
 	rewrite_ports(skb, p, port, to->port);
@@ -69,6 +70,8 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet *p, 
 		return 0; /* over, or another server's by now */
 	if (p->fragment == FIRST)
 		bpf_map_update_elem(&answers, &whole, to, 0);
+	if (p->tcp.syn || p->tcp.fin || p->tcp.rst)
+		sample_server(p, received_length(skb, p), f->answer + 1, to, f->counter, SAMPLE_BACKEND | SAMPLE_REDIRECTED);
 	refused = forget(skb, f->state == OPENING && answers_syn(p) && bpf_ntohl(p->tcp.ack_seq) == f->isn + 1);
 	follow_server(p, f);
 	*verdict = TC_ACT_SHOT;

@@ -376,6 +376,8 @@ static __always_inline __u32 received_length(struct __sk_buff *skb, struct packe
 	return bpf_ntohs(field) + (p->ipv4 ? 0 : sizeof(struct ipv6hdr));
 }
 
+#include "samples.h"
+
 /* track_client updates an entry from a packet of its client. Blind packets neither assure a connection
  * nor make it evictable (RFC 5961). */
 static __always_inline enum fate track_client(struct __sk_buff *skb, struct packet *p, struct nat_summary *sum, struct nat_entry *e)

@@ -33,6 +33,7 @@ func (idle) Beat()                                                {}
 func (idle) SendProbe(*dpr.Packet, dpr.Way, int) error            { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                 { return s, nil }
 func (idle) Sockets(string) (s tracking.Sockets)                  { return s }
+func (idle) Samples() []tracking.Sample                           { return nil }
 func (idle) Lives([]tracking.Question, []tracking.Life) error     { return nil }
 func (idle) Served(_, _ []netip.Addr) ([]tracking.Carried, error) { return nil, nil }
 func (idle) Abort([]netip.Addr) (int, error)                      { return 0, nil }

@@ -1,0 +1,75 @@
+package node
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A serverKey names a server of a service: this host's own, or that of a NAT backend.
+type serverKey struct{ host, service string }
+
+// takeSamples gives the datapath's samples to the watches, of which each TCP server that this host can see has one. The
+// caller holds mu.
+func (n *Node) takeSamples(now time.Time) {
+	samples := make(map[serverKey][]tracking.Sample)
+	for _, s := range n.host.Datapath.Samples() {
+		key := serverKey{s.Host, s.Service}
+		if s.Host == "" {
+			key.host = n.cfg.ID
+		}
+		samples[key] = append(samples[key], s)
+	}
+	watches := make(map[serverKey]*eligibility.Watch, len(n.watches))
+	keep := func(key serverKey) {
+		w := n.watches[key]
+		if w == nil {
+			w = new(eligibility.Watch)
+		}
+		w.Add(samples[key], now)
+		watches[key] = w
+	}
+	current := n.current.Load()
+	for i := range current.Services {
+		s := &current.Services[i]
+		if s.Proto != dpr.TCP {
+			continue
+		}
+		keep(serverKey{n.cfg.ID, s.Name})
+		for _, server := range current.Servers {
+			if len(server.Services[s.Name]) > 0 {
+				keep(serverKey{server.ID, s.Name})
+			}
+		}
+	}
+	n.watches, n.sampled = watches, true
+}
+
+// reviewServers adds what the watches know to a service's evidence, and reports that about this host's own server. If
+// there are new samples, the watches first judge by them. The caller holds mu.
+func (n *Node) reviewServers(service string, hosts []eligibility.Host, now time.Time) {
+	for i := range hosts {
+		if w := n.watches[serverKey{hosts[i].ID, service}]; w != nil {
+			hosts[i].Figures, hosts[i].Ejection = w.Figures(), w.Ejection()
+		}
+	}
+	for i := range hosts {
+		h := &hosts[i]
+		w := n.watches[serverKey{h.ID, service}]
+		if w == nil || !n.sampled {
+			continue
+		}
+		was := h.Ejection
+		w.Review(h.ID, hosts, now)
+		h.Ejection = w.Ejection()
+		if reason := h.Ejection.Reason(); h.Ejection != was && reason.IsFault() {
+			n.cfg.Logger.Warn("a server gets no connections for a while: "+reason.Words(), "host", h.ID, "service", service, "event", "server-ejected")
+		}
+		if h.Local {
+			n.board.SetConduct(service, loadinfo.Conduct{Lasts: h.Figures.Lasts, Bytes: h.Figures.Bytes, Ejected: uint8(h.Ejection)})
+		}
+	}
+}

@@ -1,0 +1,102 @@
+package dpr
+
+import (
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A sampler notes how some connections end, as samples.h does in BPF. It needs only their SYN-ACKs, FINs and resets.
+type sampler struct {
+	mu      sync.Mutex
+	watched [tracking.MaxSamples]watched  // a new connection displaces the one in its place
+	next    map[hostService]time.Duration // when each server's next connection may be watched
+	samples []tracking.Sample
+}
+
+// A watched is a connection that has not ended yet.
+type watched struct {
+	key                      flowtable.Key
+	open                     bool
+	serverFirst, clientFirst uint32 // the sequence numbers of their first bytes
+	began                    time.Duration
+}
+
+// Samples returns the samples since the last call. The first call starts the sampling.
+func (e control) Samples() []tracking.Sample {
+	s := e.sampler.Load()
+	if s == nil {
+		e.sampler.CompareAndSwap(nil, &sampler{next: make(map[hostService]time.Duration)})
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	samples := s.samples
+	s.samples = nil
+	clear(s.next) // or it would keep servers that are gone
+	return samples
+}
+
+// sample shows a segment of a flow to the sampler.
+func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer bool) {
+	const ends = header.FIN | header.RST
+	begins := fromServer && h.TCPFlags&(header.SYN|ends) == header.SYN
+	if !begins && h.TCPFlags&ends == 0 {
+		return
+	}
+	s := t.engine.sampler.Load()
+	if s == nil || entry.Peer() != 0 && !isBackend(entry) {
+		return
+	}
+	key := &entry.Key
+	const golden = 0x9e3779b97f4a7c15
+	w := &s.watched[(key.Client[1]^uint64(key.ClientPort)<<16^uint64(key.Port))*golden>>48%tracking.MaxSamples]
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	known := w.open && w.key == *key
+	if begins && known && w.serverFirst == h.Seq+1 || !begins && !known { // a repeated SYN-ACK, or not watched
+		return
+	}
+	if known {
+		w.open = false
+	}
+	sample, ok := t.describe(entry)
+	server := hostService{sample.Host, sample.Service}
+	switch {
+	case !ok || len(s.samples) >= tracking.MaxSamples, begins && t.now < s.next[server]:
+		return
+	case begins:
+		s.next[server] = t.now + tracking.SampleEvery
+		*w = watched{key: *key, open: true, serverFirst: h.Seq + 1, clientFirst: h.Ack, began: t.now}
+	case fromServer:
+		// The client's FIN may have bypassed the engine. It takes one sequence number, and no request is that short.
+		sample.ByServer = h.Ack != w.clientFirst+1
+		sample.Lasted, sample.Bytes = t.now-w.began, h.Seq+uint32(h.PayloadLen)-w.serverFirst
+	case h.TCPFlags&header.ACK != 0:
+		sample.Lasted, sample.Bytes = t.now-w.began, h.Ack-w.serverFirst
+	}
+	sample.Ended = !begins
+	s.samples = append(s.samples, sample)
+}
+
+// describe returns a sample that names a flow's server, unless that or the service is gone.
+func (t tracker) describe(entry *flowtable.Entry) (sample tracking.Sample, ok bool) {
+	v, key := t.view, &entry.Key
+	if int(key.Service) >= len(v.services) || v.services[key.Service] == nil {
+		return sample, false
+	}
+	sample.Service = v.services[key.Service].Name
+	if entry.Peer() == 0 {
+		sample.Redirected = int(key.Addr) < len(v.foreign) && v.foreign[key.Addr]
+		return sample, true
+	}
+	backend := v.peer(PeerID(entry.Peer()))
+	if backend == nil {
+		return sample, false
+	}
+	sample.Host, sample.Redirected = backend.name, true
+	return sample, true
+}

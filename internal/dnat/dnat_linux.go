@@ -1,0 +1,301 @@
+package dnat
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/google/nftables/xt"
+	"golang.org/x/sys/unix"
+)
+
+// Rules are the NAT rules that arriving packets can reach, at one moment. The zero Rules have none.
+type Rules struct {
+	bases  []name
+	chains map[name][]*nftables.Rule
+	sets   map[name][]nftables.SetElement // in ascending order; only those of ports and addresses
+}
+
+// A name is that of a chain or a set.
+type name struct {
+	family      nftables.TableFamily
+	table, name string
+}
+
+// Read reads the rules of the calling thread's network namespace. It needs CAP_NET_ADMIN.
+func Read() (*Rules, error) {
+	conn := new(nftables.Conn)
+	chains, err := conn.ListChains()
+	if err != nil {
+		return nil, fmt.Errorf("dnat: list the chains of nftables: %w", err)
+	}
+	r := &Rules{chains: make(map[name][]*nftables.Rule), sets: make(map[name][]nftables.SetElement)}
+	for _, c := range chains {
+		if c.Type != nftables.ChainTypeNAT || c.Hooknum == nil || *c.Hooknum != unix.NF_INET_PRE_ROUTING {
+			continue
+		}
+		base := name{c.Table.Family, c.Table.Name, c.Name}
+		r.bases = append(r.bases, base)
+		if err := r.readChain(conn, base); err != nil {
+			return nil, err
+		}
+	}
+	return r, nil
+}
+
+// readChain reads a chain, and the chains and sets that it names.
+func (r *Rules) readChain(conn *nftables.Conn, chain name) error {
+	if _, known := r.chains[chain]; known {
+		return nil
+	}
+	table := &nftables.Table{Family: chain.family, Name: chain.table}
+	rules, err := conn.GetRules(table, &nftables.Chain{Name: chain.name})
+	if err != nil {
+		return fmt.Errorf("dnat: read the chain %s of the table %s: %w", chain.name, chain.table, err)
+	}
+	r.chains[chain] = rules
+	for _, rule := range rules {
+		var loaded *expr.Payload
+		for _, e := range rule.Exprs {
+			if v, ok := e.(*expr.Verdict); ok && v.Chain != "" {
+				if err := r.readChain(conn, name{chain.family, chain.table, v.Chain}); err != nil {
+					return err
+				}
+			}
+			if l, ok := e.(*expr.Lookup); ok && isDestination(loaded) { // lists of clients may be huge
+				r.readSet(conn, table, l.SetName)
+			}
+			loaded, _ = e.(*expr.Payload)
+		}
+	}
+	return nil
+}
+
+// The offsets of the destination in the headers of IPv4, IPv6, and TCP or UDP.
+const dst4, dst6, dstPort = 16, 24, 2
+
+func isDestination(p *expr.Payload) bool {
+	return p != nil && (p.Base == expr.PayloadBaseTransportHeader && p.Offset == dstPort ||
+		p.Base == expr.PayloadBaseNetworkHeader && (p.Offset == dst4 || p.Offset == dst6))
+}
+
+// readSet reads a set. One that cannot be read may contain anything.
+func (r *Rules) readSet(conn *nftables.Conn, table *nftables.Table, set string) {
+	elements, err := conn.GetSetElements(&nftables.Set{Table: table, Name: set})
+	if err != nil {
+		return
+	}
+	slices.SortStableFunc(elements, func(a, b nftables.SetElement) int {
+		if order := bytes.Compare(a.Key, b.Key); order != 0 || a.IntervalEnd == b.IntervalEnd {
+			return order
+		}
+		return map[bool]int{true: -1, false: 1}[a.IntervalEnd] // one interval ends where the next begins
+	})
+	r.sets[name{table.Family, table.Name, set}] = elements
+}
+
+// Targets returns where the rules may lead a packet of an IP protocol. The zero AddrPort stands for a target that
+// is computed, such as one from a map.
+func (r *Rules) Targets(protocol uint8, to netip.AddrPort) []netip.AddrPort {
+	w := walk{Rules: r, protocol: protocol, to: to, seen: make(map[name]bool), family: unix.NFPROTO_IPV6}
+	if to.Addr().Is4() {
+		w.family = unix.NFPROTO_IPV4
+	}
+	for _, base := range r.bases {
+		if base.family == nftables.TableFamilyINet || byte(base.family) == w.family {
+			w.visit(base)
+		}
+	}
+	return w.targets
+}
+
+// A walk is one packet's way through the rules.
+type walk struct {
+	*Rules
+	family, protocol uint8
+	to               netip.AddrPort
+	seen             map[name]bool
+	targets          []netip.AddrPort
+}
+
+func (w *walk) visit(chain name) {
+	if w.seen[chain] {
+		return
+	}
+	w.seen[chain] = true
+	for _, rule := range w.chains[chain] {
+		w.evaluate(chain, rule)
+	}
+}
+
+// evaluate follows a rule until one of its conditions is known to fail.
+func (w *walk) evaluate(chain name, rule *nftables.Rule) {
+	var value []byte // what was last loaded from the packet; nil if that is unknown
+	constants := make(map[uint32][]byte)
+	for _, e := range rule.Exprs {
+		holds := true
+		switch e := e.(type) {
+		case *expr.Cmp:
+			holds = len(value) != len(e.Data) || compare(value, e.Op, e.Data)
+		case *expr.Range:
+			within := compare(value, expr.CmpOpGte, e.FromData) && compare(value, expr.CmpOpLte, e.ToData)
+			holds = len(value) != len(e.FromData) || within == (e.Op == expr.CmpOpEq)
+		case *expr.Lookup:
+			set := w.sets[name{chain.family, chain.table, e.SetName}]
+			holds = len(set) == 0 || len(set[0].Key) != len(value) || contains(set, value) != e.Invert
+			value = nil
+		case *expr.Match:
+			holds = admitsPort(e, w.to.Port())
+		case *expr.Immediate:
+			constants[e.Register] = e.Data
+		case *expr.Verdict:
+			w.visit(name{chain.family, chain.table, e.Chain})
+		case *expr.Redir:
+			w.addTarget(constants, 0, e.RegisterProtoMin)
+		case *expr.NAT:
+			if e.Type == expr.NATTypeDestNAT && e.Family == uint32(w.family) {
+				w.addTarget(constants, e.RegAddrMin, e.RegProtoMin)
+			}
+		case *expr.Target:
+			w.addXTarget(e)
+		default:
+			value = w.load(e, value)
+		}
+		if !holds {
+			return
+		}
+	}
+}
+
+// load returns the value that an expression computes, or nil if that is unknown.
+func (w *walk) load(e expr.Any, last []byte) []byte {
+	switch e := e.(type) {
+	case *expr.Meta:
+		return map[expr.MetaKey][]byte{expr.MetaKeyL4PROTO: {w.protocol}, expr.MetaKeyNFPROTO: {w.family}}[e.Key]
+	case *expr.Payload:
+		const protocol4, protocol6 = 9, 6
+		fields := map[uint32][]byte{protocol6: {w.protocol}, dst6: w.to.Addr().AsSlice()}
+		switch {
+		case e.Base == expr.PayloadBaseTransportHeader:
+			fields = map[uint32][]byte{dstPort: binary.BigEndian.AppendUint16(nil, w.to.Port())}
+		case e.Base != expr.PayloadBaseNetworkHeader:
+			return nil
+		case w.family == unix.NFPROTO_IPV4:
+			fields = map[uint32][]byte{protocol4: {w.protocol}, dst4: w.to.Addr().AsSlice()}
+		}
+		if field := fields[e.Offset]; int(e.Len) <= len(field) {
+			return field[:e.Len]
+		}
+	case *expr.Bitwise:
+		if len(last) == len(e.Mask) && len(last) == len(e.Xor) {
+			for i := range last {
+				last[i] = last[i]&e.Mask[i] ^ e.Xor[i]
+			}
+			return last
+		}
+	}
+	return nil
+}
+
+func compare(a []byte, op expr.CmpOp, b []byte) bool {
+	order := bytes.Compare(a, b)
+	switch op {
+	case expr.CmpOpEq:
+		return order == 0
+	case expr.CmpOpNeq:
+		return order != 0
+	case expr.CmpOpLt:
+		return order < 0
+	case expr.CmpOpLte:
+		return order <= 0
+	case expr.CmpOpGt:
+		return order > 0
+	}
+	return order >= 0
+}
+
+// contains reports whether a sorted set has a key, alone or within an interval.
+func contains(set []nftables.SetElement, key []byte) (has bool) {
+	intervals := slices.ContainsFunc(set, func(e nftables.SetElement) bool { return e.IntervalEnd })
+	for _, e := range set {
+		if order := bytes.Compare(e.Key, key); order == 0 || order < 0 && intervals {
+			has = !e.IntervalEnd
+		}
+	}
+	return has
+}
+
+// admitsPort reports whether a match of iptables may hold for a destination port.
+func admitsPort(m *expr.Match, port uint16) bool {
+	switch info := m.Info.(type) {
+	case *xt.Tcp:
+		return (info.DstPorts[0] <= port && port <= info.DstPorts[1]) != (info.InvFlags&xt.TcpInvDestPorts != 0)
+	case *xt.Udp:
+		return (info.DstPorts[0] <= port && port <= info.DstPorts[1]) != (info.InvFlags&xt.UdpInvDestPorts != 0)
+	case *xt.Unknown:
+		const destinations = 1
+		var multi struct { // xt_multiport_v1
+			Which, Count uint8
+			Ports        [15]uint16
+			BeginsRange  [15]bool
+			Invert       bool
+		}
+		if _, err := binary.Decode(*info, binary.NativeEndian, &multi); err != nil || m.Name != "multiport" || multi.Which != destinations {
+			return true
+		}
+		ports, has := multi.Ports[:min(multi.Count, 15)], false
+		for i, p := range ports {
+			has = has || p == port || i > 0 && multi.BeginsRange[i-1] && ports[i-1] < port && port < p
+		}
+		return has != multi.Invert
+	}
+	return true
+}
+
+// addTarget adds a target whose address and port are in registers. Register 0 leaves that part unchanged.
+func (w *walk) addTarget(constants map[uint32][]byte, addrIn, portIn uint32) {
+	addr, _ := netip.AddrFromSlice(constants[addrIn])
+	port := w.to.Port()
+	if addrIn == 0 {
+		addr = w.to.Addr()
+	}
+	if len(constants[portIn]) == 2 {
+		port = binary.BigEndian.Uint16(constants[portIn])
+	} else if portIn != 0 || !addr.IsValid() {
+		addr = netip.Addr{}
+	}
+	if !addr.IsValid() {
+		port = 0
+	}
+	w.targets = append(w.targets, netip.AddrPortFrom(addr, port))
+}
+
+// addXTarget adds the target of iptables' DNAT or REDIRECT.
+func (w *walk) addXTarget(t *expr.Target) {
+	if t.Name != "DNAT" && t.Name != "REDIRECT" {
+		return
+	}
+	var to xt.NatRange
+	switch info := t.Info.(type) {
+	case *xt.NatRange:
+		to = *info
+	case *xt.NatRange2:
+		to = info.NatRange
+	case *xt.NatIPv4MultiRangeCompat:
+		if len(*info) > 0 {
+			to = xt.NatRange((*info)[0])
+		}
+	}
+	addr, ok := netip.AddrFromSlice(to.MinIP)
+	if addr = addr.Unmap(); !ok || addr.IsUnspecified() {
+		addr = w.to.Addr()
+	}
+	if to.MinPort == 0 {
+		to.MinPort = w.to.Port()
+	}
+	w.targets = append(w.targets, netip.AddrPortFrom(addr, to.MinPort))
+}

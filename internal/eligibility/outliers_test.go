@@ -1,0 +1,193 @@
+package eligibility
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+const ms = time.Millisecond
+
+// A server says how an honest client's connection ends.
+type server func(*rand.Rand) tracking.Sample
+
+func answersAfter(mean time.Duration) server {
+	return func(r *rand.Rand) tracking.Sample {
+		return tracking.Sample{Lasted: time.Duration(r.ExpFloat64() * float64(mean)), Bytes: 500, ByServer: true}
+	}
+}
+
+func always(s tracking.Sample) server { return func(*rand.Rand) tracking.Sample { return s } }
+
+func either(percent int, a, b server) server {
+	return func(r *rand.Rand) tracking.Sample {
+		if r.IntN(100) < percent {
+			return a(r)
+		}
+		return b(r)
+	}
+}
+
+var (
+	well     = answersAfter(100 * ms)
+	slams    = always(tracking.Sample{Lasted: ms / 5, ByServer: true})
+	errs     = always(tracking.Sample{Lasted: ms / 2, Bytes: 60, ByServer: true})
+	hangs    = always(tracking.Sample{Lasted: 3 * time.Second})
+	uploaded = always(tracking.Sample{Lasted: time.Second})
+)
+
+// A world is a cluster in which honest clients go to random eligible hosts. The first host's server may be odd.
+type world struct {
+	servers []server
+	rate    int    // honest connections a second
+	attack  server // if set, a client dials the first host fifty times a second, and ends connections so wherever it is served
+	aimed   bool   // it does so only at the first host, and ends the others quietly
+}
+
+// An outcome counts the rounds, twice a second, in which the first host had each reason, and the honest connections that it got.
+type outcome struct {
+	rounds     map[Reason]int
+	first, all int
+	othersOut  int
+}
+
+func (w world) play(length time.Duration) outcome {
+	const round = 500 * ms
+	type pending struct {
+		tracking.Sample
+		at time.Time
+	}
+	r, n := rand.New(rand.NewPCG(1, 2)), len(w.servers)
+	hosts, watches, due := checked("pppppppp"[:n]), make([]Watch, n), make([][]pending, n)
+	o, start := outcome{rounds: map[Reason]int{}}, time.Unix(1e9, 0)
+	for now := start; now.Sub(start) < length; now = now.Add(round) {
+		var eligible []int
+		for i := range hosts {
+			var samples []tracking.Sample
+			slices.SortStableFunc(due[i], func(a, b pending) int { return a.at.Compare(b.at) })
+			for ; len(due[i]) > 0 && !due[i][0].at.After(now); due[i] = due[i][1:] {
+				samples = append(samples, due[i][0].Sample)
+			}
+			watches[i].Add(samples, now)
+			watches[i].Review(hosts[i].ID, hosts, now)
+			hosts[i].Figures, hosts[i].Ejection = watches[i].Figures(), watches[i].Ejection()
+		}
+		for i, v := range Judge(hosts, false) {
+			switch {
+			case v.Eligible():
+				eligible = append(eligible, i)
+			case i == 0:
+				o.rounds[v.Reason]++
+			default:
+				o.othersOut++
+			}
+		}
+		connect := func(i int, end tracking.Sample) {
+			began := now.Add(time.Duration(r.Int64N(int64(round))))
+			end.Ended, end.Redirected = true, r.IntN(2) == 0
+			due[i] = append(due[i], pending{at: began}, pending{end, began.Add(end.Lasted)})
+		}
+		for range w.rate / 2 {
+			i := eligible[r.IntN(len(eligible))]
+			connect(i, w.servers[i](r))
+			o.all++
+			if i == 0 {
+				o.first++
+			}
+		}
+		for k := 0; k < 25 && w.attack != nil; k++ {
+			if eligible[0] == 0 {
+				connect(0, w.attack(r))
+			} else if !w.aimed {
+				connect(eligible[r.IntN(len(eligible))], w.attack(r))
+			}
+		}
+	}
+	return o
+}
+
+func oneOf(n int, first, others server) []server {
+	return append([]server{first}, slices.Repeat([]server{others}, n-1)...)
+}
+
+func TestFailingServerIsEjected(t *testing.T) {
+	for name, tt := range map[string]struct {
+		server server
+		want   Reason
+	}{"slams": {slams, Silent}, "hangs": {hangs, Silent}, "errs": {errs, TooQuick}} {
+		for _, hosts := range []int{2, 3, 8} {
+			for _, rate := range []int{4 * hosts, 50 * hosts} {
+				o := world{servers: oneOf(hosts, tt.server, well), rate: rate}.play(5 * time.Minute)
+				require.Greater(t, o.rounds[tt.want], 400, "%s, %d hosts, %d a second: %+v", name, hosts, rate, o)
+				require.Less(t, o.first, o.all/hosts/4, "%s, %d hosts, %d a second", name, hosts, rate)
+				require.Zero(t, o.othersOut, name)
+			}
+		}
+	}
+}
+
+func TestHealthyServersStay(t *testing.T) {
+	both := either(40, errs, answersAfter(5*time.Second))
+	for name, servers := range map[string][]server{
+		"alike":                  oneOf(3, well, well),
+		"a hundred times faster": oneOf(2, answersAfter(2*ms), answersAfter(200*ms)),
+		"much slower":            oneOf(3, answersAfter(2*time.Second), answersAfter(2*ms)),
+		"short and long":         oneOf(2, both, both),
+		"scanned":                oneOf(2, either(50, slams, well), either(50, slams, well)),
+		"nobody answers":         oneOf(3, uploaded, uploaded),
+		"all fail":               oneOf(3, slams, slams),
+	} {
+		o := world{servers: servers, rate: 40}.play(20 * time.Minute)
+		require.Zero(t, o.rounds[Silent]+o.rounds[TooQuick], name)
+		require.LessOrEqual(t, o.rounds[Suspect]+o.othersOut, 8, name)
+	}
+}
+
+func TestMaliciousClientEjectsNobody(t *testing.T) {
+	for name, attack := range map[string]server{"closed": slams, "bad request": errs, "waits": hangs} {
+		for _, aimed := range []bool{false, true} {
+			o := world{servers: oneOf(2, well, well), rate: 20, attack: attack, aimed: aimed}.play(5 * time.Minute)
+			require.Greater(t, o.first, o.all/3, "%s, aimed: %v: %+v", name, aimed, o)
+		}
+	}
+	o := world{servers: oneOf(2, well, well), rate: 2, attack: errs}.play(5 * time.Minute)
+	require.Positive(t, o.rounds[Suspect], "the attack is strong enough")
+	require.Less(t, o.rounds[Suspect], 60)
+	require.Zero(t, o.rounds[TooQuick], "the others have seen the same clients")
+}
+
+func TestRepairedServerComesBack(t *testing.T) {
+	failures := 0
+	o := world{rate: 40, servers: oneOf(2, func(r *rand.Rand) tracking.Sample {
+		if failures++; failures < 60 {
+			return slams(r)
+		}
+		return well(r)
+	}, well)}.play(10 * time.Minute)
+	require.Positive(t, o.rounds[Silent])
+	require.Greater(t, o.first, o.all/3)
+}
+
+func TestMostAreNeverEjected(t *testing.T) {
+	for checks, excluded := range map[string]string{"p": ".", "pp": "x.", "ppp": "x..", "pppp": "xx..", "pf": ".x", "lll": "..."} {
+		hosts := checked(checks)
+		for i := range hosts {
+			hosts[i].Ejection = EjectedSilent
+		}
+		require.Equal(t, excluded, marks(Judge(hosts, false), isExcluded), checks)
+	}
+}
+
+// A server that attracts all connections leaves nothing to compare it with.
+func TestLoadsAreLevelled(t *testing.T) {
+	hosts := checked("ppp")
+	hosts[0].Conns, hosts[2].Conns, hosts[1].Figures = 30, 20, Figures{Lasts: ms}
+	require.EqualValues(t, 20, Judge(hosts, false)[1].MinConns)
+	hosts[0].Figures = Figures{Lasts: ms}
+	require.Zero(t, Judge(hosts, false)[1].MinConns)
+}

@@ -1,0 +1,260 @@
+package field
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// In these situations some servers must get no connections, or only seem so.
+var healthSituations = []situation{
+	{name: "overload", arrange: checkByScript, play: overloadServers},
+	{name: "primary-only", arrange: checkByScript, play: serveOnlyPrimary},
+	{name: "server-fails-fast", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(slam, "no-answers")},
+	{name: "server-says-503", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(sayBusy, "too-quick")},
+	{name: "server-hangs", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
+	{
+		// h2 runs no router, and is reached by NAT.
+		name: "backend-fails-fast", hosts: 2, manual: true,
+		arrange: func(s *site) {
+			failAtSecondHost(s)
+			s.host(1).config["servers"] = "[{id: h2, services: [{name: web, at: ['198.51.100.2:80']}]}]"
+		},
+		play: ejectServer(slam, "no-answers"),
+	},
+	{
+		// No socket has port 80: NAT leads to another port at h1 and h2, and to a container at h3.
+		name: "redirect-port",
+		arrange: func(s *site) {
+			s.configureAll("services", webInTurn)
+			container, err := s.lab.AddContainer(s.host(3).Host, "container", lab.Published{Network: "tcp", Port: 8080, To: 8080})
+			require.NoError(s.t, err)
+			s.host(3).backend = machine{container, s.t}
+			for i, target := range []string{"redirect to :8080", "dnat to 198.51.100.2:8080", "dnat to " + container.Addr4().String() + ":8080"} {
+				s.hosts[i].listen = ":8080"
+				s.hosts[i].shell("nft 'table ip ports { chain in { type nat hook prerouting priority dstnat; tcp dport 80 " + target + "; }; }'")
+			}
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			if s.control {
+				return
+			}
+			s.awaitServers(s.host(1), "h1", "h2", "h3")
+			s.host(2).shell("nft 'insert rule ip ports in tcp dport 80 redirect to :8081; delete rule ip ports in handle 2'")
+			s.host(1).awaitLine("status", "h2 gets no new connections", "does not listen")
+		},
+	},
+}
+
+// checkByScript gives each host a check that runs the file "check" in its folder. At first that passes.
+func checkByScript(s *site) {
+	for _, h := range s.hosts {
+		h.setCheck("true")
+		h.config["services"] = "[{name: web, port: 80, policy: rr, check: " + filepath.Join(h.dir, "run-check") + "}]"
+		h.shell("cd " + h.dir + `; printf '#!/bin/sh\n. %s/check\n' "$PWD" >run-check; chmod +x run-check`)
+	}
+}
+
+func (h *host) setCheck(script string) {
+	path := filepath.Join(h.dir, "check")
+	require.NoError(h.t, os.WriteFile(path+".new", []byte(script+"\n"), 0o644))
+	require.NoError(h.t, os.Rename(path+".new", path))
+}
+
+// awaitServers dials a host until exactly the named servers have served a dozen connections. None may fail.
+func (s *site) awaitServers(to *host, names ...string) {
+	s.t.Helper()
+	want := strings.Join(names, " ")
+	await(s.t, want+" serve the clients of "+to.Name(), func() (string, bool) {
+		served := map[string]bool{}
+		for range 12 {
+			c, err := s.dial(to)
+			require.NoError(s.t, err)
+			require.NoError(s.t, c.Close())
+			served[c.server] = true
+		}
+		var got []string
+		for _, h := range s.hosts {
+			if served[h.Name()] {
+				got = append(got, h.Name())
+			}
+		}
+		return strings.Join(got, " "), strings.Join(got, " ") == want
+	})
+}
+
+// overloadServers lets one check after the other time out, as queues do that grow.
+func overloadServers(s *site) {
+	h1 := s.host(1)
+	if s.control {
+		s.awaitServers(h1, "h1")
+		return
+	}
+	h1.setCheck("exec sleep 9")
+	h1.awaitLine("status", "h1 gets no new connections", "in time")
+	s.awaitServers(h1, "h2", "h3")
+
+	s.host(2).setCheck("exec sleep 9")
+	await(s.t, "h2 is unhealthy", func() (string, bool) { return "", s.host(2).readMetric(`carom_service_healthy{service="web"}`) == 0 })
+	s.awaitServers(h1, "h1", "h2", "h3")
+
+	s.host(3).setCheck("exec sleep 9")
+	s.host(2).setCheck("false")
+	s.awaitServers(h1, "h1", "h3")
+}
+
+// serveOnlyPrimary makes h2 the only host whose check passes, as with a database and its replicas.
+func serveOnlyPrimary(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	if s.control {
+		s.awaitServers(h2, "h2")
+		return
+	}
+	h1.setCheck("false")
+	s.host(3).setCheck("false")
+	for _, name := range []string{"h1", "h3"} {
+		h1.awaitLine("doctor", name+" gets no new connections of web from h1", "unhealthy")
+	}
+	s.awaitServers(h1, "h2")
+	for range 10 {
+		c, err := h2.DialContext(s.t.Context(), "tcp", netip.AddrPortFrom(h1.frontend, 80).String())
+		if errors.Is(err, syscall.ECONNREFUSED) {
+			continue
+		}
+		require.NoError(s.t, err)
+		own := &connection{Conn: c}
+		require.NoError(s.t, errors.Join(own.readGreeting(""), c.Close()))
+		require.Equal(s.t, "h2", own.server, "the primary itself must not reach a replica")
+	}
+}
+
+// failAtSecondHost leaves it to ejectServer to start the servers.
+func failAtSecondHost(s *site) {
+	s.configureAll("services", webInTurn)
+	for _, h := range s.hosts {
+		h.listen = ""
+	}
+}
+
+// The ways in which a server fails that accepts connections.
+func slam(net.Conn)      {}
+func sayBusy(c net.Conn) { _, _ = io.WriteString(c, "503\n") }
+func hang(c net.Conn)    { _, _ = io.Copy(io.Discard, c) }
+
+const (
+	// work is how long a healthy server takes: far longer than a failing one does on a busy machine.
+	work = 400 * time.Millisecond
+	// giveUp is how long clients wait while a server fails. Those of healthy servers may give up, too.
+	giveUp = 2 * time.Second
+)
+
+// ejectServer returns a play in which h2's server fails in a way, until it is ejected for a reason. If h2 has a
+// router, its own clients are then served, too.
+func ejectServer(fail func(net.Conn), reason string) func(*site) {
+	return func(s *site) {
+		h1, h2 := s.host(1), s.host(2)
+		var failing atomic.Bool
+		for _, h := range s.hosts {
+			h.serveWith(func(c net.Conn) {
+				if h == h2 && failing.Load() {
+					fail(c)
+					return
+				}
+				time.Sleep(work)
+				_, _ = io.WriteString(c, greeting(h.Name(), c.RemoteAddr().String()))
+			})
+		}
+		isBackend := h1.config["servers"] != ""
+		switch {
+		case s.control:
+			failing.Store(true)
+			require.Equal(s.t, []string{"h1", ""}, []string{s.askName(h1, patience), s.askName(h2, giveUp)})
+			return
+		case isBackend:
+			h1.router = h1.spawnRouter()
+			require.True(s.t, h1.router.awaitStart(s.t))
+		default:
+			s.startRouters()
+		}
+		s.awaitRedirect(h1)
+		failing.Store(true)
+		defer s.keepDialling(h1)()
+		isEjected := func() bool { return strings.Contains(h1.scrape(), `host="h2",reason="`+reason+`"`) }
+		await(s.t, "h2 is ejected, and gets no clients", func() (string, bool) {
+			if !isEjected() {
+				return h1.scrape(), false
+			}
+			to := map[bool]*host{false: h2, true: h1}[isBackend]
+			return "clients fail", inParallel(6, func(int) error {
+				return map[bool]error{false: io.EOF}[s.askName(to, giveUp) == "h1"]
+			}) == nil
+		})
+		h1.awaitLine("doctor", "h2 gets no new connections", "look at that server")
+	}
+}
+
+// serveWith serves port 80 until the test ends. Each connection is closed when the function returns.
+func (h *host) serveWith(serve func(net.Conn)) {
+	ln, err := h.Listen("tcp", ":80")
+	require.NoError(h.t, err)
+	var serving sync.WaitGroup
+	h.t.Cleanup(func() { ln.Close(); serving.Wait() })
+	serving.Go(func() {
+		for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
+			serving.Go(func() {
+				defer c.Close()
+				defer context.AfterFunc(h.t.Context(), func() { c.Close() })()
+				serve(c)
+			})
+		}
+	})
+}
+
+// askName dials a host, and returns the name of the server, or "" if none greets in time.
+func (s *site) askName(to *host, within time.Duration) string {
+	ctx, cancel := context.WithTimeout(s.t.Context(), within)
+	defer cancel()
+	c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(to.frontend, 80).String())
+	if err != nil {
+		return ""
+	}
+	defer c.Close()
+	_ = c.SetDeadline(time.Now().Add(within))
+	line, _ := bufio.NewReader(c).ReadString('\n')
+	if name, _, greets := strings.Cut(line, " "); greets {
+		return name
+	}
+	return ""
+}
+
+// keepDialling makes 25 connections a second to a host, until stop is called. They may fail.
+func (s *site) keepDialling(to *host) (stop func()) {
+	done := make(chan struct{})
+	var clients sync.WaitGroup
+	clients.Go(func() {
+		for {
+			select {
+			case <-done:
+				return
+			case <-time.After(40 * time.Millisecond):
+				clients.Go(func() { s.askName(to, giveUp) })
+			}
+		}
+	})
+	return func() { close(done); clients.Wait() }
+}

@@ -1,0 +1,28 @@
+package tracking
+
+import "time"
+
+// A Sample is the beginning or the end of a TCP connection whose replies pass this host: one that it serves, or
+// that it has given to a NAT backend. For each service and server, at most one new connection is sampled per
+// SampleEvery. The end of one that lasts for minutes may be missed.
+type Sample struct {
+	// Host is the name of the NAT backend, or empty for this host.
+	Host, Service string
+	// Ended is false for the server's SYN-ACK, and true for the first FIN or reset of either side.
+	Ended bool
+	// ByServer says that the server has ended the connection.
+	ByServer bool
+	// Redirected says that a policy has sent the connection there, and not the client.
+	Redirected bool
+	// Lasted is the time from the SYN-ACK to the end, and Bytes how much the server had sent by then, as far
+	// as the last segment tells. Both are 0 if it tells nothing.
+	Lasted time.Duration
+	Bytes  uint32
+}
+
+const (
+	// SampleEvery is SAMPLE_EVERY of samples.h.
+	SampleEvery = 20 * time.Millisecond
+	// MaxSamples is how many connections are watched at once, and how many samples wait to be taken.
+	MaxSamples = 4096
+)
