@@ -28,7 +28,11 @@ type name struct {
 
 // Read reads the rules of the calling thread's network namespace. It needs CAP_NET_ADMIN.
 func Read() (*Rules, error) {
-	conn := new(nftables.Conn)
+	conn, err := nftables.New(nftables.AsLasting())
+	if err != nil {
+		return nil, fmt.Errorf("dnat: %w", err)
+	}
+	defer conn.CloseLasting()
 	chains, err := conn.ListChains()
 	if err != nil {
 		return nil, fmt.Errorf("dnat: list the chains of nftables: %w", err)

@@ -32,10 +32,10 @@ type natRules struct {
 	until time.Time
 }
 
-// natRules returns the host's recent NAT rules. There may be thousands, so reading them gets a hundredth of the
-// time at most. If they cannot be read, as without nftables or while they are replaced, the last ones stay.
+// natRules returns the host's recent NAT rules. There may be thousands, so they are read less often if
+// that takes long. If they cannot be read, as without nftables or while they are replaced, the last ones stay.
 func (h *Host) natRules() *dnat.Rules {
-	const atLeast, atMost = 500 * time.Millisecond, 30 * time.Second
+	const atLeast, atMost = 2 * time.Second, 10 * time.Second
 	last, began := h.nat.Load(), time.Now()
 	if last == nil {
 		last = &natRules{Rules: new(dnat.Rules)}
@@ -51,6 +51,6 @@ func (h *Host) natRules() *dnat.Rules {
 		}
 		return err
 	})
-	h.nat.Store(&natRules{rules, began.Add(min(max(100*time.Since(began), atLeast), atMost))})
+	h.nat.Store(&natRules{rules, began.Add(min(max(20*time.Since(began), atLeast), atMost))})
 	return rules
 }
