@@ -130,7 +130,7 @@ services:
 # hosts. (restart)
 #takeover: yes
 
-# How long after a host's last sign of life its addresses are taken over. Then it is retired,
+# For how long after a host's last sign of life its addresses stay taken over. Then it is retired,
 # as by "carom forget". Should be the same on all hosts. (restart)
 #takeover_limit: 24h
 

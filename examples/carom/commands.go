@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -70,6 +71,9 @@ func takes(least, most int) cobra.PositionalArgs {
 		err := cobra.RangeArgs(least, most)(cmd, args)
 		if err != nil && cmd.Flags().Lookup("config") != nil {
 			err = fmt.Errorf("%w: name the configuration file with --config", err)
+		}
+		if slices.Contains(args, "") {
+			err = errors.New("an argument is empty")
 		}
 		if err != nil {
 			return usageError(cmd, err)

@@ -88,10 +88,11 @@ func (m *Machine) handleGateway(e *Event) {
 // last step.
 func (m *Machine) detectFailures(listened time.Duration) {
 	for _, p := range m.peers {
+		pinged := p.calls[Ping].sent
 		if p.timely {
 			p.detector = detector{silence: p.Age}
 			p.calls[Ping].notBefore, p.calls[ProbeAddrs] = time.Time{}, call{}
-		} else {
+		} else if pinged.IsZero() || m.since(pinged) <= m.periods(pausePeriods) { // while a result is overdue, nobody listens
 			p.detector.silence += listened
 		}
 		p.state = m.judge(p)

@@ -17,6 +17,8 @@ import (
 const (
 	// lookLimit is how long a neighbour has to answer before its address counts as vacant.
 	lookLimit = 200 * time.Millisecond
+	// maxLateLooks is how often a question is repeated because its wait has ended late.
+	maxLateLooks = 3
 	// vacantFor is how long such a finding spares the look before the first announcement.
 	vacantFor = 500 * time.Millisecond
 )
@@ -91,7 +93,8 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr, wait time.Durati
 		defer s.mu.Unlock()
 		delete(s.questions, answer)
 	}()
-	for range times {
+	for extra := maxLateLooks; times > 0; times-- {
+		asked := time.Now()
 		if err := ask(sender, addr); err != nil {
 			return nil, err
 		}
@@ -101,6 +104,10 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr, wait time.Durati
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		case <-time.After(wait):
+		}
+		// If this process was held up, the answer may still be in the socket.
+		if time.Since(asked) > wait+wait/8 && extra > 0 {
+			extra, times = extra-1, min(times, math.MaxInt-1)+1
 		}
 	}
 	return nil, nil
