@@ -29,6 +29,7 @@ type handshake struct {
 	silentAt  uint32        // completed, for that host
 	since     time.Duration // when it entered its stage
 	due       time.Duration // when it needs attention; 0 for never
+	wasDue    time.Duration // the last due time that has come
 	listed    bool          // it is among the waiting ones
 
 	gso    GSO
@@ -156,7 +157,7 @@ func (t *handshakes) takeDue(pkts []Packet, now time.Duration) (n int) {
 		if s.stage != forgotten && s.due != 0 && s.due <= now && n < len(pkts) {
 			p := &pkts[n]
 			*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
-			p.Len, s.due = copy(p.Buf[p.Off:], s.syn[:s.length]), 0
+			p.Len, s.wasDue, s.due = copy(p.Buf[p.Off:], s.syn[:s.length]), s.due, 0
 			n++
 		}
 		s.listed = s.stage != forgotten && s.due != 0

@@ -23,6 +23,8 @@ import (
 const (
 	// askAgainAfter and silentAfter are how long a peer has to answer the first and the second relayed SYN.
 	askAgainAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
+	// patienceWhenLate is how long the peer is asked while this process does not keep its times.
+	patienceWhenLate = time.Second
 	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
 	parkTime = 750 * time.Millisecond
 	// lookHomeEvery is how often a handshake that has come home is looked at.
@@ -268,12 +270,18 @@ func (d *decider) resume(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		d.dispatch(p, j, shard, s, d.orHome(s.next), s.silent != 0)
 	case b.Peer != s.host() || b.State != Embryonic:
 		s.stage = forgotten
-	case s.stage == asked:
+	case b.Answered: // the SYN-ACK waits in the engine's queue
+	case s.stage == asked, d.isLate(s):
 		t.enter(s, askedAgain, d.now, silentAfter)
 		d.pass(p, j, b)
 	default:
 		d.leaveSilentHost(p, j, shard, s, b)
 	}
+}
+
+// isLate reports whether this process was held up while it waited for an answer, which may then be in its queue.
+func (d *decider) isLate(s *handshake) bool {
+	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < patienceWhenLate
 }
 
 // orHome returns a peer, or 0 if it is gone by now.

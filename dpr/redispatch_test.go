@@ -161,6 +161,17 @@ func TestSYNLeavesASilentPeer(t *testing.T) {
 	})
 }
 
+func TestRouterThatWasHeldUpAsksAgain(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+		require.Len(t, h.after(60*time.Millisecond), 1)
+		h.now = h.now.Add(500 * time.Millisecond)
+		h.requireForward(h.after(0)[0], "h2")
+		require.Equal(t, dpr.Local, h.after(time.Second)[0].Verdict)
+	})
+}
+
 func TestSYNLeavesASilentPeerForAThirdHost(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})

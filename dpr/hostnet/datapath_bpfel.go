@@ -84,17 +84,18 @@ type datapathFilter struct {
 }
 
 type datapathFlow struct {
-	_       structs.HostLayout
-	Isn     uint32
-	Seen    uint32
-	Since   uint32
-	Peer    uint32
-	Counter uint32
-	State   uint32
-	Port    uint32
-	Answer  uint32
-	Relayed uint16
-	Path    uint16
+	_        structs.HostLayout
+	Isn      uint32
+	Seen     uint32
+	Since    uint32
+	Peer     uint32
+	Counter  uint32
+	State    uint32
+	Port     uint32
+	Answer   uint32
+	Relayed  uint8
+	Answered uint8
+	Path     uint16
 }
 
 type datapathFlowKey struct {

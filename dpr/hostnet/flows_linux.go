@@ -171,7 +171,7 @@ func (m *flowMap) Find(f *tracking.Carried) bool {
 		return false
 	}
 	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, states[min(have.State, flowOver)], have.Isn
-	f.Mark, f.Relayed = have.Since, have.Relayed != 0
+	f.Mark, f.Relayed, f.Answered = have.Since, have.Relayed != 0, have.Answered != 0
 	return f.Peer != 0
 }
 

@@ -162,6 +162,9 @@ func flowStates(t *testing.T, k *kernel, s sight) {
 				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 					f.Since = now
 				}
+				if way == "from a server" && tt.flags&synFlag != 0 {
+					f.Answered = 1
+				}
 				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
 				require.Equal(t, live[tt.is], count.Load())
 				require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").Again.Swap(0))

@@ -22,7 +22,7 @@ type Offload interface {
 	// before, ok whether it is carried. If it is not, for lack of room or of a path to the
 	// peer, it is served here.
 	Carry(f *Carried) (known, ok bool)
-	// Find reports whether a peer serves the flow with f's ends, and sets f's Peer, State, ISN, Mark and Relayed.
+	// Find reports whether a peer serves the flow with f's ends, and sets f's Peer, State, ISN, Mark, Relayed and Answered.
 	Find(f *Carried) bool
 	// Relay sets Relayed for a flow whose handshake is not complete.
 	Relay(f *Carried)
@@ -96,6 +96,8 @@ type Carried struct {
 	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both.
 	Relayed bool
+	// Answered says that a SYN-ACK has passed this host.
+	Answered bool
 	// Path is the flow's place in Counters.Completed.
 	Path uint8
 }

@@ -84,6 +84,8 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet *p, 
 	rewrite_addr(skb, p, SOURCE, &to->dialled);
 	rewrite_addr(skb, p, DESTINATION, &to->client);
 	rewrite_ports(skb, p, to->port, to->client_port);
+	if (p->tcp.syn)
+		f->answered = 1;
 	if (refused)
 		mark_refusal(skb, p);
 	if (refused || (p->tcp.syn && is_watched(f)))
