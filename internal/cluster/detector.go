@@ -65,7 +65,7 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 // noteResponse records that a peer's kernel is there.
 func (m *Machine) noteResponse(p *peer, routerless bool) {
 	d := &p.detector
-	d.misses, d.responded, d.routerless = 0, m.now, routerless
+	d.misses, d.responded, d.routerless = 0, m.earliestArrival(m.now), routerless
 	if d.responding.IsZero() {
 		d.responding = m.now
 	}

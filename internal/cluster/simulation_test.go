@@ -232,7 +232,9 @@ func (w *world) injectFault() {
 	case kind < 14:
 		setFor(w, h.id+" unplugged", &h.unplugged, true)
 	case kind < 16 && w.chance(25):
-		setFor(w, h.id+" cut from", &h.cut, only(w.pickHost().n)&^only(h.n))
+		other := w.pickHost()
+		h.wasCut, other.wasCut = true, true
+		setFor(w, h.id+" cut from", &h.cut, only(other.n)&^only(h.n))
 	case kind < 16:
 		w.split(w.chance(25))
 	case kind < 17:

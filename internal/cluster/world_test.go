@@ -84,6 +84,7 @@ type host struct {
 
 	side      int // hosts on different sides reach the gateway, but not each other
 	cut       set // hosts that it cannot reach, although others can
+	wasCut    bool
 	unplugged bool
 	addrless  bool // it has lost its address, and knows that
 	deaf      bool // reports to it are lost
@@ -322,7 +323,8 @@ func (w *world) openFlow(owner *host) {
 	flow := only(w.rng.IntN(64))
 	w.closeFlows(flow)
 	w.flows, w.young, owner.dialled, server.served = w.flows|flow, w.young|flow, owner.dialled|flow, server.served|flow
-	if entry.cut != 0 || slices.ContainsFunc(w.hosts, func(h *host) bool { return h.cut.has(entry.n) }) {
+	unknown := entry != owner && owner.router != nil && owner.router.out.Peer(entry.id) == nil // the cut has just ended
+	if entry.cut != 0 || unknown && entry.wasCut || slices.ContainsFunc(w.hosts, func(h *host) bool { return h.cut.has(entry.n) }) {
 		entry.astray |= flow
 	}
 	if server != entry {
