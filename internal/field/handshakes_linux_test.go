@@ -80,10 +80,14 @@ var handshakeSituations = []situation{
 func filterAtGateway(family, addr string) func(*site) {
 	return func(s *site) {
 		s.configureAll("services", webOnBoth)
-		mac := s.host(1).shell("ip -o link show eth0 | grep -o 'ether [^ ]*' | cut -c7- | tr -d '\n'")
-		s.gateway.shell(fmt.Sprintf("nft 'table inet spoof { chain forward { type filter hook forward priority filter; %s saddr %s ether saddr != %s drop; }; }'",
-			family, addr, mac))
+		s.dropAtGateway(family, addr)
 	}
+}
+
+func (s *site) dropAtGateway(family, addr string) {
+	mac := s.host(1).shell("ip -o link show eth0 | grep -o 'ether [^ ]*' | cut -c7- | tr -d '\n'")
+	s.gateway.shell(fmt.Sprintf("nft 'table inet spoof { chain forward { type filter hook forward priority filter; %s saddr %s ether saddr != %s drop; }; }'",
+		family, addr, mac))
 }
 
 // dialAtOnce makes connections at the same time, and exchanges data on each. None may fail. It returns how many were
