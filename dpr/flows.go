@@ -69,10 +69,10 @@ func (v *view) carried(f *tracking.Carried) FlowInfo {
 	return flow
 }
 
-// flow describes an entry. It fails for fragments, probes and for flows of removed services.
+// flow describes an entry. It fails for fragments and for flows of removed services.
 func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	index := int(e.Key.Service)
-	if index >= len(v.services) || v.services[index] == nil || e.Flags()&probe != 0 {
+	if index >= len(v.services) || v.services[index] == nil {
 		return FlowInfo{}, false
 	}
 	f := FlowInfo{

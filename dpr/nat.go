@@ -142,7 +142,7 @@ func (c *call) take(f *newFlow) (holder flowtable.Key, taken bool) {
 	if entry := shard.Lookup(&f.inner, hash); entry != nil {
 		return *nat.Twin(entry), false
 	}
-	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (translated | probe | relayed), Twin: f.key}
+	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (translated | relayed), Twin: f.key}
 	return holder, shard.Insert(&f.inner, hash, c.millis, &start) != nil
 }
 
@@ -266,7 +266,7 @@ func (e *Engine) describe(entry *flowtable.Entry) tracking.Carried {
 
 func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) tracking.Carried {
 	outer := v.outerEnds(key)
-	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(s.Peer), Probe: s.Flags&probe != 0}
+	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(s.Peer)}
 	if isUDP(FlowState(s.Class)) {
 		f.Proto = UDP
 	}

@@ -5,7 +5,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/subnet"
 )
 
@@ -20,15 +19,14 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 		}
 		return
 	}
-	isProbe := d.view.isProbe(j.hdr, j.key.Addr)
-	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil && !isProbe {
+	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil {
 		from.listener.noteWay(p.Way)
 	}
 	if entry != nil && entry.Peer() == 0 && !d.reopens(entry, j.hdr) {
 		d.noteRelay(entry, p.Way == Relayed)
 		d.tracker.track(shard, entry, j.hdr)
 		d.out.route(p, j, entry)
-	} else if d.admit(p, j, shard, entry) && !isProbe && opensFlow(j.hdr) {
+	} else if d.admit(p, j, shard, entry) && opensFlow(j.hdr) {
 		j.service.count.in.Add(1)
 	}
 	if p.Verdict == Local && j.course.leg == untranslated {
@@ -72,9 +70,6 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 	}
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= translated
-	}
-	if d.view.isProbe(h, j.key.Addr) {
-		f.start.Flags |= probe
 	}
 	if p.Way == Relayed {
 		f.start.Flags |= relayed
@@ -146,22 +141,4 @@ func (s *service) counterpart(v *view, addr uint16, h *header.Packet) (own [2]ui
 		return wordsOf(subnet.One(a, netip.AddrFrom16(h.Dst))), true
 	}
 	return header.Words(&h.Dst), !v.foreign[addr]
-}
-
-// isProbe reports whether a segment belongs to a peer's test of the path: its client is the host at whose
-// address it was dialled.
-func (v *view) isProbe(h *header.Packet, addr uint16) bool {
-	if h.Proto != header.ProtoTCP || !probeport.Is(h.SrcPort) {
-		return false
-	}
-	owner := v.peer(v.entryHost[addr])
-	return owner != nil && (h.Src == h.Dst || h.Src == owner.node.As16())
-}
-
-// probed returns the UDP service that a segment is a probe for. Its host refuses the SYN, which is answer enough.
-func (v *view) probed(h *header.Packet) (*service, uint16) {
-	if s, addr := v.lookup(UDP, &h.Dst, h.DstPort); s != nil && v.isProbe(h, addr) {
-		return s, addr
-	}
-	return nil, 0
 }

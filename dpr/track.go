@@ -51,8 +51,6 @@ const (
 	// finished marks a flow whose server has sent its FIN. The entry's ISN is then the number that
 	// acknowledges it.
 	finished
-	// probe marks a peer's test of the path, which is no load.
-	probe
 	// relayed marks a flow whose Way is Relayed.
 	relayed
 	// reused marks a flow that a SYN has opened again, while its last connection may not be over.
@@ -316,7 +314,7 @@ func near(a, b uint32, window int32) bool {
 
 // begin adds a flow to its peer's counts; end removes it. Both may be called repeatedly.
 func (v *view) begin(entry *flowtable.Entry) {
-	if c := v.countsOf(entry); c != nil && entry.Flags()&(counted|finished|probe) == 0 {
+	if c := v.countsOf(entry); c != nil && entry.Flags()&(counted|finished) == 0 {
 		entry.Mark(counted)
 		c.add(1)
 		if entry.Peer() == 0 {

@@ -198,6 +198,7 @@ type datapathService struct {
 	OnlyThere uint32
 	TakenOver uint32
 	Servable  uint32
+	SharedMtu uint32
 }
 
 type datapathSessionKey struct {
@@ -261,6 +262,7 @@ const (
 	datapathVarNode          = "node"
 	datapathVarProbePort     = "probe_port"
 	datapathVarProbePorts    = "probe_ports"
+	datapathVarProbeWindow   = "probe_window"
 	datapathVarSynBurst      = "syn_burst"
 	datapathVarSynInterval   = "syn_interval"
 	datapathVarTunIfindex    = "tun_ifindex"
@@ -363,6 +365,7 @@ type datapathVariableSpecs struct {
 	Node          *ebpf.VariableSpec `ebpf:"node"`
 	ProbePort     *ebpf.VariableSpec `ebpf:"probe_port"`
 	ProbePorts    *ebpf.VariableSpec `ebpf:"probe_ports"`
+	ProbeWindow   *ebpf.VariableSpec `ebpf:"probe_window"`
 	SynBurst      *ebpf.VariableSpec `ebpf:"syn_burst"`
 	SynInterval   *ebpf.VariableSpec `ebpf:"syn_interval"`
 	TunIfindex    *ebpf.VariableSpec `ebpf:"tun_ifindex"`
@@ -463,6 +466,7 @@ type datapathVariables struct {
 	Node          *ebpf.Variable `ebpf:"node"`
 	ProbePort     *ebpf.Variable `ebpf:"probe_port"`
 	ProbePorts    *ebpf.Variable `ebpf:"probe_ports"`
+	ProbeWindow   *ebpf.Variable `ebpf:"probe_window"`
 	SynBurst      *ebpf.Variable `ebpf:"syn_burst"`
 	SynInterval   *ebpf.Variable `ebpf:"syn_interval"`
 	TunIfindex    *ebpf.Variable `ebpf:"tun_ifindex"`

@@ -100,7 +100,7 @@ var differences = []difference{
 	},
 	{
 		"this host's own addresses in the tunnel",
-		"An embedder's hosts may share an address, so the engine serves what peers send there. The hosts of a node never do.",
+		"An embedder's hosts may share an address, so the engine serves what peers send there. The programs do that only at addresses that are known to be shared.",
 		func(x *trial) bool {
 			return x.fromTunnel() && x.isOwn(x.hdr.Destination().Addr()) && len(x.bpf) == 0 && len(x.engine) > 0 && x.engine[0].to == toStack
 		},

@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -189,10 +188,6 @@ func (e *datapathNatEntry) isEstablished() bool {
 }
 
 func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.outer(inner) != *inner }
-
-func (e *datapathNatEntry) isProbe() bool {
-	return !e.has(natUDP|natAssured) && probeport.Is(netOrder(e.ClientPort))
-}
 
 // outer returns the ends that the flow has on the wire.
 func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {

@@ -38,7 +38,7 @@ func (d *dependents) addFlow(f *datapathFlow) {
 
 func (d *dependents) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
 	switch {
-	case !e.isTranslated(inner), e.isClosed(), e.isProbe():
+	case !e.isTranslated(inner), e.isClosed():
 	case e.has(natUDP):
 		d.udp++
 	default:

@@ -230,7 +230,7 @@ func (s *site) collisions(family int) (all []script) {
 	return all
 }
 
-// probes returns scripts with the probes of peers, clients that use the same ports, and answers to this host's probes.
+// probes returns scripts with clients that use the ports of probes, and answers to this host's probes.
 func (s *site) probes(family int) (all []script) {
 	for _, r := range s.roles(family) {
 		if r.via == 0 {
@@ -238,16 +238,11 @@ func (s *site) probes(family int) (all []script) {
 		}
 		c := script{name: r.name + ", probes"}
 		own, peer := s.ends(r.via)
-		for _, from := range []netip.Addr{r.frontend, s.see(family).client.Addr()} {
-			for way := dpr.ByLink; way <= dpr.AndBack; way++ {
-				d := s.newDialogue(r, netip.AddrPortFrom(from, probeport.First+1000+uint16(way)))
-				d.ask(dprtest.TCP(d.client, d.web, syn), dprtest.TCP(d.client, d.game, syn))
-				d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
-				d.answer(dprtest.TCP(d.game, d.client, dprtest.Options{Flags: dprtest.RST | ackFlag, Ack: 1}))
-				d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
-				c.packets = append(c.packets, d.packets...)
-			}
-		}
+		d := s.newDialogue(r, netip.AddrPortFrom(s.see(family).client.Addr(), probeport.First+1000+uint16(dpr.AndBack)))
+		d.ask(dprtest.TCP(d.client, d.web, probeSYN), dprtest.TCP(d.client, d.game, probeSYN))
+		d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
+		d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
+		c.packets = d.packets
 		answer := dprtest.TCP(s.see(family).own, withPort(s.see(family).own, probeport.First), accept)
 		c.packets = append(c.packets, answer, enclosed(peer, own, answer, false))
 		all = append(all, c)

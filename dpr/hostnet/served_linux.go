@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -74,6 +75,13 @@ func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
 // Served returns the open flows that this host serves: those that were dialled at the given addresses of
 // peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner.
 func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
+	n.mu.Lock()
+	for _, a := range peers {
+		if _, shared := n.state.Shared[a]; shared { // nothing tells which host such a flow has entered by
+			own = append(slices.Clip(own), a)
+		}
+	}
+	n.mu.Unlock()
 	err = n.useTable("Served", func(t *natTable) error {
 		now := n.beat.seconds()
 		for inner, e := range t.all() {

@@ -174,6 +174,8 @@ func flowStates(t *testing.T, k *kernel, s sight) {
 	}
 }
 
+var probeSYN = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
+
 // Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
 func handedOver(t *testing.T, k *kernel, s sight) {
 	at, game := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000)
@@ -181,11 +183,13 @@ func handedOver(t *testing.T, k *kernel, s sight) {
 	tcp.Entered.Store(0)
 	udp.Entered.Store(0)
 	k.expect(t, "drop, no entry", errorAbout(s, dprtest.UDP(game, s.client, data)))
-	k.expect(t, "pass, from peer", dprtest.TCP(s.client, at, data),
-		dprtest.TCP(withPort(at, probeport.First), at, syn), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, syn))
+	k.expect(t, "pass, from peer", dprtest.TCP(s.client, at, data))
+	k.expect(t, "redirect", dprtest.TCP(withPort(at, probeport.First), at, probeSYN), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, probeSYN))
 	require.Zero(t, tcp.Entered.Load()+udp.Entered.Load())
-	for _, client := range []netip.AddrPort{s.client, withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count), withPort(s.peer[dpr.AndBack], probeport.First)} {
-		k.expect(t, "pass, from peer", dprtest.TCP(client, at, syn))
+	k.expect(t, "pass, from peer", dprtest.TCP(withPort(at, probeport.First), at, syn))
+	require.EqualValues(t, 1, tcp.Entered.Swap(0), "a peer may be a client")
+	for _, client := range []netip.AddrPort{withPort(s.client, probeport.First+1), withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count)} {
+		k.expect(t, "pass, from peer", dprtest.TCP(client, at, probeSYN))
 		require.EqualValues(t, 1, tcp.Entered.Swap(0), client)
 	}
 	k.expect(t, "pass, from peer", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, game, data))
@@ -197,7 +201,7 @@ func probesFromNodes(t *testing.T, k *kernel, s sight) {
 	count := &k.flows.Counters("", "web").Entered
 	count.Store(0)
 	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
-	k.expect(t, "pass, from peer", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], syn))
+	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], probeSYN))
 	require.Zero(t, count.Load())
 
 	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)

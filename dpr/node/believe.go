@@ -47,7 +47,7 @@ func (s *setup) warnOfShared(peers map[string]loadinfo.Member) {
 	}
 	for a, ids := range hosts {
 		if slices.Sort(ids); len(ids) > 1 {
-			s.Logger.Warn("several hosts have the same address, so nobody will take it over: give each its own", "addr", a, "hosts", ids)
+			s.Logger.Info("several hosts list the same address: those that have it are reached by tunnel, and nobody will take it over", "addr", a, "hosts", ids)
 		}
 	}
 }

@@ -133,7 +133,7 @@ func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Add
 	h.Full, h.Addressless = report.Full, all(report.Frontends, netip.Addr.IsUnspecified)
 	best := eligibility.Path{Probe: eligibility.ProbePending}
 	for _, a := range ours {
-		p := eligibility.Path{Frontend: a, NoCounterpart: lacksCounterpart(a, ours, report)}
+		p := eligibility.Path{Frontend: a, NoCounterpart: lacksCounterpart(a, ours, &m, report)}
 		p.Probe, p.Problem = n.probeOf(h.ID, service, a)
 		if best.Probe != eligibility.ProbePassed {
 			best = p
@@ -143,7 +143,7 @@ func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Add
 	for _, frontends := range taken {
 		for _, a := range frontends { // these are not probed, but take the same way to the peer
 			p := best
-			p.Frontend, p.NoCounterpart = a, lacksCounterpart(a, frontends, report)
+			p.Frontend, p.NoCounterpart = a, lacksCounterpart(a, frontends, &m, report) || isDialledAt(&m, a)
 			h.Paths = append(h.Paths, p)
 		}
 	}

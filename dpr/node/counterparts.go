@@ -43,15 +43,14 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 	return list
 }
 
-// lacksCounterpart reports whether a peer has no address that corresponds to one of a host's frontends.
-func lacksCounterpart(a netip.Addr, frontends []netip.Addr, peer *loadinfo.ServiceReport) bool {
+// lacksCounterpart reports whether a peer has no address that corresponds to one of a host's frontends. If the peer has
+// that address itself, no other can stand for it.
+func lacksCounterpart(a netip.Addr, frontends []netip.Addr, m *loadinfo.Member, peer *loadinfo.ServiceReport) bool {
+	if isDialledAt(m, a) {
+		return !slices.Contains(peer.Frontends, a)
+	}
 	_, ok := loadinfo.Counterpart(a, frontends, peer.Frontends)
 	return !ok
-}
-
-// whyUnserved returns why a peer's report rules out what is dialled at one of a host's frontends, or "".
-func whyUnserved(a netip.Addr, frontends []netip.Addr, peer *loadinfo.ServiceReport) string {
-	return eligibility.RuledOut(a, lacksCounterpart(a, frontends, peer), peer.Full).Why
 }
 
 // pathsTo returns a path for each of a service's addresses that this host has. Why is set if the peer's
@@ -64,7 +63,8 @@ func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) 
 	ours := o.frontends(service.Addrs)
 	for _, a := range ours {
 		if !a.IsUnspecified() {
-			paths = append(paths, Path{Service: service.Name, Dialled: netip.AddrPortFrom(a, service.Port), Why: whyUnserved(a, ours, report)})
+			why := eligibility.RuledOut(a, lacksCounterpart(a, ours, m, report), report.Full).Why
+			paths = append(paths, Path{Service: service.Name, Dialled: netip.AddrPortFrom(a, service.Port), Why: why})
 		}
 	}
 	return paths

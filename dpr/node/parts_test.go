@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
-	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -117,24 +116,19 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 
 func TestOneWorkingPathIsEnough(t *testing.T) {
 	p, list := probed(), pathsTo(false, "b", "b")
-	list[1].key.dialled = addrPorts("[2001:db8::1]:80")[0]
+	list[1].key.frontend = ips("2001:db8::1")[0]
 	p.follow(list)
 	x := p.paths[list[0].key]
-	for _, change := range []func(){func() { x.tries[1].ok = true }, func() { x.tries[0].ok = true }, func() { x.lossy = true }, func() { x.lossy = false }} {
+	for _, change := range []func(){func() { x.tries[1].ok = true }, func() { x.tries[0].ok = true }, func() { x.tries[2].ok = true }} {
 		change()
 		p.judge(x, func(*path) {})
 		p.publish()
 		require.Len(t, p.changed, 1, "the node hears of a new way, and of a new state")
 		<-p.changed
 	}
-	for range 100 { // in any order of the map
-		snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "b"}}}
-		p.mark(snap, "web")
-		require.Zero(t, snap.Hosts[0].Flags)
-	}
-	require.Equal(t, map[string][]netip.Addr{"b": {list[0].key.dialled.Addr()}}, p.working("web"))
+	require.True(t, p.canRelay("b"), "a broken path has no say")
 	for _, works := range []bool{true, false} { // a broken path starts again when its host is back
-		x.tries[0].ok = works
+		x.used = map[bool]*try{true: &x.tries[0]}[works]
 		for _, away := range []bool{false, true, true} {
 			p.follow(pathsTo(away, "b"))
 			require.True(t, x.settled)
@@ -150,18 +144,11 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 
 func TestWhatIsProbed(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		l, web := n.probeLoop, &n.current.Load().Services[0]
-		for _, tt := range []struct {
-			proto         dpr.Proto
-			end           uint16
-			after         time.Duration
-			lenient, away bool
-		}{{dpr.TCP, 80, 0, false, false}, {dpr.TCP, 81, 2 * time.Second, true, true}, {dpr.UDP, 0, time.Minute, true, true}} {
-			web.Proto, web.PortEnd = tt.proto, tt.end
-			<-time.After(tt.after)
-			list := l.targets()
-			require.Len(t, list, 1)
-			require.Equal(t, []bool{tt.lenient, tt.away}, []bool{list[0].lenient, list[0].away})
+		l := n.probeLoop
+		for _, after := range []time.Duration{0, 2 * time.Second, time.Minute} {
+			<-time.After(after)
+			require.Len(t, l.targets(), 1)
+			require.Equal(t, after > 0, l.targets()[0].away)
 		}
 		// Only while others are heard does the board count "b" as down.
 		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Dialled: n.wiring.peers["b"].Dialled, Services: n.wiring.peers["b"].Services}, time.Now()))
@@ -171,7 +158,7 @@ func TestWhatIsProbed(t *testing.T) {
 		require.Empty(t, l.targets())
 		require.False(t, serves(&loadinfo.Member{Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}}}, "web"))
 		var x path
-		for _, x.why = range []string{"", whyTried, whyLossy, whyTried, whyRefused, "", ""} {
+		for _, x.why = range []string{"", whyTried, whyUnanswered, whyTried, whyUnanswered, "", ""} {
 			l.logPath(&x)
 		}
 		require.Regexp(t, `^(.*path-broken.*\n){2}.*path-works.*\n$`, s.logged())
@@ -195,7 +182,7 @@ func (s *script) Read(pkts []dpr.Packet) (int, error) {
 func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
-		reply, ordinary := bare(at[1], netip.AddrPortFrom(n.cfg.Addr, probeport.First), header.ACK, 0), bare(at[0], at[1], header.ACK, 0)
+		reply, ordinary := replyTo(t, bare(netip.AddrPortFrom(n.cfg.Addr, probeport.First), at[1], header.SYN, 0)), bare(at[0], at[1], header.ACK, 0)
 		h, pkts := hearing{&script{s, [][]dpr.Packet{{reply}, {reply, ordinary}}}, n.probeLoop}, make([]dpr.Packet, 2)
 		count, _ := h.Read(pkts)
 		require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])

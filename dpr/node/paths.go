@@ -18,8 +18,9 @@ const pathsEvery = 500 * time.Millisecond
 
 // A way describes how packets reach a peer.
 type way struct {
-	mtu int // the length of the longest packet that the tunnel carries, in bytes
-	by  dpr.Way
+	mtu     int // the length of the longest packet that the tunnel carries, in bytes
+	by      dpr.Way
+	noRelay bool // see dpr.Peer
 }
 
 // measure returns the ways to the peers, and to the plain servers, by ID.
@@ -27,14 +28,20 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 	ways := make(map[string]way, len(peers))
 	for id, m := range peers {
 		by, mtu := n.prober.wayTo(id)
-		if by != dpr.Unreached && s.Path == dpr.Unreached && n.handshakes.NeedsRelay(id, time.Now()) {
+		shares := len(n.view.Load().own.listShared(s, &m)) > 0
+		noRelay := shares || !n.prober.canRelay(id)
+		switch {
+		case by == dpr.Unreached:
+		case s.Path == dpr.Unreached && n.prober.canRelay(id) && n.handshakes.NeedsRelay(id, time.Now()):
 			by = dpr.AndBack
+		case shares:
+			by = max(by, dpr.ByTunnel)
 		}
 		mtu = min(mtu, n.pathMTU(m.Node.Addr(), false))
 		if by != dpr.ByLink {
 			mtu -= gue.Overhead(m.Node.Addr().Is6())
 		}
-		ways[id] = way{mtu, by}
+		ways[id] = way{mtu, by, noRelay}
 	}
 	for _, server := range s.plain(peers) {
 		least := dpr.MaxPacket // the smallest MTU among its endpoints
@@ -68,7 +75,7 @@ func (n *Node) describePeers(s *setup, peers map[string]loadinfo.Member, ways ma
 	var routers, servers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		m := peers[id]
-		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Dialled, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Way: ways[id].by}
+		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Dialled, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Way: ways[id].by, NoRelay: ways[id].noRelay}
 		if m.State == loadinfo.Down {
 			p.Dead = true
 			dead = append(dead, p)

@@ -3,7 +3,6 @@ package node
 import (
 	"cmp"
 	"fmt"
-	"math/bits"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -15,15 +14,14 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
-	"github.com/carom-dpr/carom/lb"
 )
 
 // A Path is the result of probing the route that a client's packets take: to a peer, and back from the
-// dialled address.
+// dialled address. Services with the same address share their probes.
 type Path struct {
-	// Service is the name of the probed service.
+	// Service is the name of the service.
 	Service string
-	// Dialled is the probed endpoint, at one of this host's addresses.
+	// Dialled is its endpoint, at one of this host's addresses.
 	Dialled netip.AddrPort
 	// OK says that the peer answers. Until it does, it gets no connections that are dialled there.
 	OK bool
@@ -46,9 +44,6 @@ const (
 	probeFall = 3
 	// probeSpacing bounds what a large cluster's probes cost: 100 a second.
 	probeSpacing = 10 * time.Millisecond
-	// probeLosses is how many of its last 16 probes a path must lose to get no more connections. It gets
-	// them again after 16 probes without a loss.
-	probeLosses = 4
 )
 
 // Why a path is not OK.
@@ -56,35 +51,39 @@ const (
 	whyTried      = "the host is new or was silent, and is being probed"
 	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address"
 	whyFixed      = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
-	whyLossy      = "the peer answers only some connections: its connection tracking table (nf_conntrack_max) or the server's queue may be full"
-	whyRefused    = "the peer answers for the dialled address, but no server listens there"
 )
 
 // A pathKey names a path.
 type pathKey struct {
-	peer, service string
-	dialled       netip.AddrPort
+	peer     string
+	frontend netip.Addr
 }
 
-// A path is the state of probing one peer for one endpoint. Probes test the way in use and all better
-// ones.
+// A target is what the configuration and the reports say about a path.
+type target struct {
+	key      pathKey
+	peer     dpr.PeerID
+	services []Path     // those that take it; probes go to the port of the first, which filters between the hosts admit
+	from     netip.Addr // the probes' source, an address of this host
+	tag      uint32     // see tagOf
+	shared   bool       // the peer has the frontend, too
+	away     bool       // the peer is silent, so lost probes are expected
+}
+
+// A path is the state of probing one peer for one frontend. Probes test the way in use, all better ones, and the
+// tunnel and back, which single flows may need.
 type path struct {
-	key     pathKey
-	peer    dpr.PeerID
-	from    netip.Addr // the probes' source, an address of this host
-	apart   bool       // the dialled address is not the node address, and may be on another network
-	lenient bool       // a reset counts as success: the server may use another port
-	away    bool       // the peer is silent, so lost probes are expected
-	tries   []try      // one per way, best first
-	used    *try       // the best one that works
-	sent    int        // rounds of probes sent; matters only until settled
-	client  uint32     // numbers the probes, so that each has a new source port
-	lost    uint16     // a bit per recent probe on the way in use, set if lost; bit 0 is the latest
-	lossy   bool
-	refused bool
-	why     string // what is wrong; empty if nothing is
-	settled bool   // the first result is in, good or bad
-	told    bool   // the problem was logged
+	target
+	only    dpr.Way // the only way that may be used, unless it is Unreached
+	tries   []try   // best first
+	used    *try    // the best one that works
+	mtu     int     // of the one that was used last, since flows go on while the peer's router is away
+	relays  bool    // the tunnel and back works, with that MTU
+	sent    int     // rounds of probes sent; matters only until settled
+	client  uint32  // numbers the probes, so that each has a new source port
+	why     string  // what is wrong; empty if nothing is
+	settled bool    // the first result is in, good or bad
+	told    bool    // the problem was logged
 }
 
 // A try is the state of one way on a path.
@@ -94,13 +93,11 @@ type try struct {
 	seq  uint32 // the SYN's sequence number, which identifies the answer
 	open int    // probes that were not answered
 	ok   bool
-	// asClient probes come from the dialled address, and meet the peer's firewall on the interface of its
-	// clients. They are for firewalls that admit the service only there.
-	asClient bool
 }
 
-// A prober tests the paths to the peers. It sends a SYN from a made-up client, expects a SYN-ACK from
-// the dialled address, and then resets the connection. Servers never see it.
+// A prober tests the paths to the peers. It sends a SYN as if a client had dialled this host, and expects the
+// peer's reflector to answer from the dialled address. Whether the peer's firewall and server let clients in shows in
+// real handshakes.
 //
 // One goroutine owns it. Others call only the methods that read results.
 type prober struct {
@@ -145,6 +142,7 @@ type result struct {
 	Path
 	mtu     int  // of Way, including tunnel headers
 	settled bool // it is not just untried
+	relays  bool
 }
 
 // publish shows the news to other goroutines.
@@ -154,11 +152,10 @@ func (p *prober) publish() {
 	}
 	results := make(map[string][]result)
 	for key, x := range p.paths {
-		r := result{Path{key.service, key.dialled, x.why == "", dpr.Unreached, x.why}, dpr.MaxPacket, x.settled}
-		if t := x.best(); t != nil {
-			r.Way, r.mtu = t.way, t.mtu
+		for _, about := range x.services {
+			about.OK, about.Way, about.Why = x.why == "", x.way(), x.why
+			results[key.peer] = append(results[key.peer], result{about, x.mtu, x.settled, x.relays})
 		}
-		results[key.peer] = append(results[key.peer], r)
 	}
 	p.outdated = false
 	p.results.Store(&results)
@@ -173,42 +170,54 @@ type probe struct {
 }
 
 // follow adds the new paths in the list, and forgets those that are not in it.
-func (p *prober) follow(list []path) {
+func (p *prober) follow(list []target) {
 	keep := make(map[pathKey]bool, len(list))
-	for _, x := range list {
-		keep[x.key] = true
-		if have := p.paths[x.key]; have != nil {
-			if have.away && !x.away && have.best() == nil {
-				have.settled, have.sent, p.outdated = false, 0, true // treat it as new
+	for _, to := range list {
+		keep[to.key] = true
+		switch x := p.paths[to.key]; {
+		case x == nil:
+			p.add(to)
+		case x.shared != to.shared:
+			p.forget(x)
+			p.add(to)
+		default:
+			if x.away && !to.away && x.used == nil {
+				x.settled, x.sent, p.outdated = false, 0, true // treat it as new
 			}
-			have.peer, have.from, have.lenient, have.away = x.peer, x.from, x.lenient, x.away
-			continue
+			p.outdated = p.outdated || !slices.Equal(x.services, to.services)
+			x.target = to
 		}
-		x.why, x.tries, x.client = whyTried, slices.Clone(ways[:]), rand.Uint32()
-		if x.apart {
-			for _, t := range ways {
-				t.asClient = true
-				x.tries = append(x.tries, t)
-			}
-		}
-		x.tries = slices.DeleteFunc(x.tries, func(t try) bool { return p.fixed != dpr.Unreached && t.way != p.fixed })
-		for i := range x.tries {
-			seq := rand.Uint32()
-			for p.bySeq[seq] != nil {
-				seq = rand.Uint32()
-			}
-			x.tries[i].seq, p.bySeq[seq] = seq, &x
-		}
-		p.paths[x.key], p.outdated = &x, true
 	}
 	for key, x := range p.paths {
 		if !keep[key] {
-			delete(p.paths, key)
-			p.outdated = true
-			for i := range x.tries {
-				delete(p.bySeq, x.tries[i].seq)
-			}
+			p.forget(x)
 		}
+	}
+}
+
+func (p *prober) add(to target) {
+	x := &path{target: to, only: p.fixed, mtu: dpr.MaxPacket, why: whyTried, client: rand.Uint32()}
+	if x.shared {
+		x.only = dpr.AndBack // no other answer would find this host
+	}
+	for _, t := range ways {
+		if !x.mayUse(&t) && t.way != dpr.AndBack {
+			continue
+		}
+		t.seq = rand.Uint32()
+		for p.bySeq[t.seq] != nil {
+			t.seq = rand.Uint32()
+		}
+		x.tries, p.bySeq[t.seq] = append(x.tries, t), x
+	}
+	p.paths[x.key], p.outdated = x, true
+}
+
+func (p *prober) forget(x *path) {
+	delete(p.paths, x.key)
+	p.outdated = true
+	for i := range x.tries {
+		delete(p.bySeq, x.tries[i].seq)
 	}
 }
 
@@ -226,7 +235,6 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 		if !x.settled && x.sent == soonProbes {
 			x.settled, p.outdated = true, true
 		}
-		x.weigh()
 		p.judge(x, log)
 		x.sent++
 		probes = x.probe(probes)
@@ -244,65 +252,49 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 	return probes, wait
 }
 
-// probe appends a probe for the way in use and for each better one. If the last probe on the way in use
-// is unanswered, it probes the worse ways, too.
+// probe appends a probe for the way in use, for each better one, and for the tunnel and back. If the last probe on the
+// way in use is unanswered, it probes the other ways, too. Those that it leaves out must prove themselves again when they
+// are needed.
 func (x *path) probe(probes []probe) []probe {
+	isWorse := false
 	for i := range x.tries {
 		t := &x.tries[i]
+		if isWorse && !x.provesRelay(t) {
+			t.ok = false
+			continue
+		}
+		isWorse = isWorse || t == x.used && t.open == 0
 		t.open++
 		x.client++
-		syn := x.packet(t, t.port(x.client), header.SYN, t.seq)
-		syn.mtu = t.mtu
-		probes = append(probes, syn)
-		if t == x.used {
-			x.lost = x.lost<<1 | 1 // until it is answered
-			if t.open == 1 {
-				break
-			}
-		}
+		probes = append(probes, x.packet(t))
 	}
 	return probes
 }
 
-// weigh records whether enough recent probes were lost for clients to suffer. Losses while a host is
-// silent are ignored: they say nothing about the path once it is back.
-func (x *path) weigh() {
-	if x.away {
-		x.lost = 0
-	}
-	switch lost := bits.OnesCount16(x.lost); {
-	case lost == 0:
-		x.lossy = false
-	case lost >= probeLosses:
-		x.lossy = true
-	}
-}
-
 // judge updates a path's state after a round of probes, or an answer.
 func (p *prober) judge(x *path, log func(*path)) {
+	var best *try
 	for i := range x.tries {
-		x.tries[i].ok = x.tries[i].ok && x.tries[i].open < probeFall
+		t := &x.tries[i]
+		t.ok = t.ok && t.open < probeFall
+		if best == nil && t.ok && x.mayUse(t) {
+			best = t
+		}
 	}
-	best, why := x.best(), ""
-	if best != nil && best.open == 0 {
-		x.distrust(best)
-	}
+	why := ""
 	switch {
-	case x.refused:
-		why = whyRefused
-	case best == nil && x.away:
+	case best != nil:
+		x.mtu = best.mtu
+	case x.away:
 		why = whyTried
-	case best == nil && p.fixed != dpr.Unreached:
+	case p.fixed != dpr.Unreached && !x.shared:
 		why = fmt.Sprintf(whyFixed, p.fixed)
-	case best == nil:
+	default:
 		why = whyUnanswered
-	case x.lossy:
-		why = whyLossy
 	}
-	if best != x.used { // the losses belong to the previous way
-		x.used, x.lost = best, x.lost&1
-		p.outdated = true
-	}
+	relays := slices.ContainsFunc(x.tries, func(t try) bool { return t.ok && x.provesRelay(&t) })
+	p.outdated = p.outdated || best != x.used || relays != x.relays
+	x.used, x.relays = best, relays
 	if why != x.why && (x.settled || why == "") {
 		x.why, x.settled = why, true
 		p.outdated = true
@@ -310,29 +302,19 @@ func (p *prober) judge(x *path, log func(*path)) {
 	}
 }
 
-// distrust marks all ways worse than the given one as untested. They are no longer probed, so they must
-// prove themselves again when they are needed.
-func (x *path) distrust(than *try) {
-	for i := len(x.tries) - 1; &x.tries[i] != than; i-- {
-		x.tries[i].ok = false
-	}
-}
+func (x *path) mayUse(t *try) bool { return x.only == dpr.Unreached || t.way == x.only }
 
-// best returns the best way that works, or nil.
-func (x *path) best() *try {
-	for i := range x.tries {
-		if x.tries[i].ok {
-			return &x.tries[i]
-		}
-	}
-	return nil
-}
+func (x *path) provesRelay(t *try) bool { return t.way == dpr.AndBack && t.mtu == x.mtu }
 
+// way returns the way that flows take.
 func (x *path) way() dpr.Way {
-	if t := x.best(); t != nil {
-		return t.way
+	switch {
+	case x.used == nil:
+		return dpr.Unreached
+	case x.shared:
+		return dpr.ByTunnel
 	}
-	return dpr.Unreached
+	return x.used.way
 }
 
 // signal wakes the channel's receiver without blocking.
@@ -340,20 +322,6 @@ func signal(to chan struct{}) {
 	select {
 	case to <- struct{}{}:
 	default: // a signal is already pending
-	}
-}
-
-// mark keeps a service's new connections away from hosts that answer no probe for it, or have not been
-// probed yet.
-func (p *prober) mark(s *lb.Snapshot, service string) {
-	if !p.on {
-		return
-	}
-	working := p.working(service)
-	for i := range s.Hosts {
-		if !s.Hosts[i].IsLocal() && len(working[s.Hosts[i].ID]) == 0 {
-			s.Hosts[i].Flags |= lb.Unhealthy
-		}
 	}
 }
 
@@ -370,6 +338,13 @@ func (p *prober) wayTo(peer string) (way dpr.Way, mtu int) {
 	return way, mtu
 }
 
+// canRelay reports whether the tunnel and back works on all working paths to a peer. Without probes it is taken to.
+func (p *prober) canRelay(peer string) bool {
+	results := (*p.results.Load())[peer]
+	works := func(r result) bool { return r.OK }
+	return !slices.ContainsFunc(results, func(r result) bool { return !r.relays && (r.OK || !slices.ContainsFunc(results, works)) })
+}
+
 // all returns each peer's paths, sorted.
 func (p *prober) all() map[string][]Path {
 	list := make(map[string][]Path)
@@ -384,80 +359,28 @@ func (p *prober) all() map[string][]Path {
 	return list
 }
 
-// working returns, by peer, the addresses of a service whose probes are answered.
-func (p *prober) working(service string) map[string][]netip.Addr {
-	addrs := make(map[string][]netip.Addr)
-	for peer, results := range *p.results.Load() {
-		for _, r := range results {
-			if r.Service == service && r.OK {
-				addrs[peer] = append(addrs[peer], r.Dialled.Addr())
-			}
-		}
-	}
-	return addrs
-}
+// wayOf returns the way of a probe from a port.
+func wayOf(port uint16) dpr.Way { return dpr.Way(port) & dpr.AndBack }
 
-// broken returns the peers whose probes for the service have all failed.
-func (p *prober) broken(service string) (peers []string) {
-	for peer, results := range *p.results.Load() {
-		results = slices.DeleteFunc(slices.Clone(results), func(r result) bool { return r.Service != service })
-		if len(results) > 0 && all(results, func(r result) bool { return r.settled && !r.OK }) {
-			peers = append(peers, peer)
-		}
+// packet returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
+func (x *path) packet(t *try) probe {
+	port := probeport.First + uint16(x.client<<2|uint32(t.way))%probeport.Count
+	fields := header.TCPFields{Seq: t.seq, Flags: header.SYN, Window: probeport.Window}
+	if t.way == dpr.AndBack {
+		fields.Ack = x.tag
 	}
-	return peers
-}
-
-// port returns the source port of the nth probe. A port is reused only after more than a minute, when
-// firewalls on the path have forgotten it.
-func (t *try) port(n uint32) uint16 {
-	port := uint16(n<<3 | uint32(t.way))
-	if t.asClient {
-		port |= probeport.AsClient
-	}
-	return probeport.First + port%probeport.Count
-}
-
-// source returns the address that a try's probes come from.
-func (x *path) source(t *try) netip.Addr {
-	if t.asClient {
-		return x.key.dialled.Addr()
-	}
-	return x.from
-}
-
-// packet returns a probe segment from the given port.
-func (x *path) packet(t *try, port uint16, flags uint8, seq uint32) probe {
-	p := bare(netip.AddrPortFrom(x.source(t), port), x.key.dialled, flags, seq)
+	p := segment(netip.AddrPortFrom(x.from, port), x.services[0].Dialled, fields)
 	p.Peer, p.Verdict = x.peer, dpr.Forward
-	return probe{Packet: p, way: t.way}
+	return probe{p, t.way, t.mtu}
 }
 
-// answered records the answer to a probe. If that left a half-open connection on the peer, it returns
-// the reset that closes it.
-func (p *prober) answered(h *header.Packet, log func(*path)) (end *probe) {
+// answered records the answer to a probe.
+func (p *prober) answered(h *header.Packet, log func(*path)) {
 	x := p.bySeq[h.Ack-1]
-	if x == nil {
-		return nil
+	if x == nil || h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
+		return
 	}
 	t := &x.tries[slices.IndexFunc(x.tries, func(t try) bool { return t.seq == h.Ack-1 })]
-	if h.Source() != x.key.dialled || h.Destination().Addr() != x.source(t) {
-		return nil
-	}
-	flags := h.TCPFlags & (header.SYN | header.ACK | header.RST)
-	switch flags {
-	case header.SYN | header.ACK:
-		reset := x.packet(t, h.DstPort, header.RST, t.seq+1)
-		end = &reset
-	case header.RST | header.ACK:
-	default:
-		return nil
-	}
-	if t == x.used {
-		x.lost &= x.lost - 1 // clears the most recent loss
-	}
 	t.open, t.ok = 0, true
-	x.refused = end == nil && !x.lenient
 	p.judge(x, log)
-	return end
 }

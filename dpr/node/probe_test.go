@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"encoding/binary"
 	"net/netip"
 	"strings"
 	"testing"
@@ -17,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -28,12 +26,10 @@ func probed(peers ...string) *prober {
 	return p
 }
 
-func pathsTo(away bool, peers ...string) (list []path) {
+func pathsTo(away bool, peers ...string) (list []target) {
+	web := netip.MustParseAddrPort("192.0.2.1:80")
 	for _, peer := range peers {
-		list = append(list, path{
-			key:  pathKey{peer, "web", netip.MustParseAddrPort("192.0.2.1:80")},
-			from: netip.MustParseAddr("192.0.2.1"), away: away,
-		})
+		list = append(list, target{key: pathKey{peer, web.Addr()}, services: []Path{{Service: "web", Dialled: web}}, from: web.Addr(), away: away})
 	}
 	return list
 }
@@ -42,7 +38,7 @@ func pathsTo(away bool, peers ...string) (list []path) {
 // enough to mark them as broken.
 func TestPeerThatJoinsHurriesNoOther(t *testing.T) {
 	p := probed("old", "new")
-	old := p.paths[pathKey{"old", "web", netip.MustParseAddrPort("192.0.2.1:80")}]
+	old := p.paths[pathsTo(false, "old")[0].key]
 	old.tries[0].ok = true
 	p.judge(old, func(*path) {})
 	now := time.Now()
@@ -82,50 +78,34 @@ func (p *prober) answer(t *testing.T, syn *probe) {
 	var h header.Packet
 	require.Equal(t, header.OK, h.Parse(syn.Bytes()))
 	h.Src, h.Dst, h.SrcPort, h.DstPort = h.Dst, h.Src, h.DstPort, h.SrcPort
-	h.Ack, h.TCPFlags = h.Seq+1, header.SYN|header.ACK
-	require.NotNil(t, p.answered(&h, func(*path) {}), "a reset follows")
+	h.Ack = h.Seq + 1
+	p.answered(&h, func(*path) {})
 }
 
-// A host that drops a quarter of its new connections, but no existing ones, gets no more until the
-// losses stop. To detect that, each probe must look like a new client for as long as earlier ones are
-// tracked.
+// A filter between the hosts must take each probe for a new connection.
 func TestProbesAreNewClients(t *testing.T) {
 	p, now := probed("b"), time.Now()
 	const memory = 2 * time.Minute // how long Linux tracks a SYN
-	x := p.paths[pathKey{"b", "web", netip.MustParseAddrPort("192.0.2.1:80")}]
 	seen := map[uint16]time.Duration{}
-	for at, round := time.Duration(0), 0; round < 400; {
+	for at := time.Duration(0); at < 5*memory; {
 		probes, wait := p.next(now.Add(at), func(*path) {})
 		at += wait
-		if len(probes) == 0 {
-			continue
-		}
-		round++
 		for i := range probes {
-			from := binary.BigEndian.Uint16(probes[i].Bytes()[header.IPv4Len:])
+			from := parsed(t, probes[i].Packet).SrcPort
 			last, known := seen[from]
 			require.False(t, known && at-last < memory, "port %d after %v", from, at-last)
 			require.True(t, probeport.Is(from))
-			require.Equal(t, probes[i].way, dpr.Way(from%4))
+			require.Equal(t, probes[i].way, wayOf(from))
 			seen[from] = at
 		}
-		switch lossy := 100 <= round && round < 200; {
-		case round == 99, round == 299:
-			require.Empty(t, x.why)
-		case round == 199:
-			require.Equal(t, whyLossy, x.why)
-		case lossy && round%4 == 0:
-			continue
-		}
-		p.answer(t, &probes[0])
 	}
 }
 
-// Silence never marks a host as lossy, however often it happens. The host counts as new, and gets
+// A host that was silent counts as new, and gets
 // connections as soon as it answers. Meanwhile no other way to it is assumed to work.
 func TestHostThatWasAway(t *testing.T) {
 	p, now := probed("b"), time.Now()
-	x := p.paths[pathKey{"b", "web", netip.MustParseAddrPort("192.0.2.1:80")}]
+	x := p.paths[pathsTo(false, "b")[0].key]
 	for at := time.Duration(0); at < 5*time.Minute; {
 		second := int(at/time.Second) % 30
 		silent := 10 <= second && second < 12 || 15 <= second && second < 24
@@ -145,57 +125,67 @@ func TestHostThatWasAway(t *testing.T) {
 	}
 }
 
-// replyTo returns a peer's answer to a SYN.
-func replyTo(t *testing.T, syn dpr.Packet, flags uint8) dpr.Packet {
+// replyTo returns a peer's answer to a probe.
+func replyTo(t *testing.T, syn dpr.Packet) dpr.Packet {
 	h := parsed(t, syn)
-	p := bare(h.Destination(), h.Source(), flags, 0)
-	binary.BigEndian.PutUint32(p.Bytes()[p.Len-header.TCPLen+8:], h.Seq+1)
-	return p
+	return segment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
 }
 
 func TestWhatAnswersAProbe(t *testing.T) {
 	for name, tt := range map[string]struct {
-		flags   uint8
-		lenient bool
-		change  func(*header.Packet)
-		why     string
+		change func(*header.Packet)
+		why    string
 	}{
-		"accepted":               {flags: header.SYN},
-		"refused":                {flags: header.RST, why: whyRefused},
-		"refused, on many ports": {flags: header.RST, lenient: true},
-		"a bare ACK":             {why: whyUnanswered},
-		"another number":         {flags: header.SYN, change: func(h *header.Packet) { h.Ack++ }, why: whyUnanswered},
-		"from another port":      {flags: header.SYN, change: func(h *header.Packet) { h.SrcPort++ }, why: whyUnanswered},
-		"to another address":     {flags: header.SYN, change: func(h *header.Packet) { h.Dst[15]++ }, why: whyUnanswered},
+		"the answer":           {func(*header.Packet) {}, ""},
+		"another number":       {func(h *header.Packet) { h.Ack++ }, whyUnanswered},
+		"from another address": {func(h *header.Packet) { h.Src[15]++ }, whyUnanswered},
+		"to another address":   {func(h *header.Packet) { h.Dst[15]++ }, whyUnanswered},
 	} {
-		t.Run(name, func(t *testing.T) {
-			p, list := probed("b"), pathsTo(false, "b")
-			list[0].lenient = tt.lenient
-			p.follow(list)
-			for round := range int64(soonProbes + 1) {
-				p.publish()
-				require.Empty(t, p.broken("web"), "it is too early to tell")
-				probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
-				h := parsed(t, replyTo(t, probes[0].Packet, tt.flags|header.ACK))
-				if tt.change != nil {
-					tt.change(&h)
-				}
-				p.answered(&h, func(*path) {})
-			}
-			p.publish()
-			require.Equal(t, tt.why, p.all()["b"][0].Why)
-			require.Equal(t, tt.why == "", p.all()["b"][0].OK)
-			require.Equal(t, tt.why == "", p.broken("web") == nil)
-			require.Empty(t, p.broken("mail"))
-			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "a", Flags: lb.Local}, {ID: "b"}, {ID: "unprobed"}}}
-			p.mark(snap, "web")
-			for i, usable := range []bool{true, tt.why == "", false} {
-				require.Equal(t, usable, snap.Hosts[i].Flags&^lb.Local == 0, i)
-			}
-			p.mark(snap, "mail")
-			require.Equal(t, lb.Unhealthy, snap.Hosts[1].Flags)
-		})
+		p := probed("b")
+		for round := range int64(soonProbes + 1) {
+			probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
+			h := parsed(t, replyTo(t, probes[0].Packet))
+			tt.change(&h)
+			p.answered(&h, func(*path) {})
+		}
+		p.publish()
+		require.Equal(t, tt.why, p.all()["b"][0].Why, name)
+		require.Equal(t, tt.why == "", p.all()["b"][0].OK, name)
 	}
+}
+
+// answerRounds sends enough rounds of probes for a way to fail, answers those that work, and returns the last round.
+func (p *prober) answerRounds(t *testing.T, works func(*probe) bool) (probes []probe) {
+	for range probeFall + 1 {
+		probes, _ = p.next(p.round.Add(probeEvery), func(*path) {})
+		for i := range probes {
+			if works(&probes[i]) {
+				p.answer(t, &probes[i])
+			}
+		}
+	}
+	p.publish()
+	return probes
+}
+
+func TestRelayIsProvenBesideABetterWay(t *testing.T) {
+	p := probed("b")
+	for _, works := range []bool{true, false, true} {
+		require.Len(t, p.answerRounds(t, func(x *probe) bool { return works || x.way == dpr.ByLink }), 2)
+		way, _ := p.wayTo("b")
+		require.Equal(t, dpr.ByLink, way)
+		require.Equal(t, works, p.canRelay("b"))
+	}
+}
+
+// Flows go on while a peer's router is away, and their packets must not grow.
+func TestNarrowPathStaysNarrowWithoutAnswers(t *testing.T) {
+	p := probed("b")
+	p.answerRounds(t, func(x *probe) bool { return x.mtu == header.IPv6MinMTU })
+	p.answerRounds(t, func(*probe) bool { return false })
+	way, mtu := p.wayTo("b")
+	require.Equal(t, dpr.Unreached, way)
+	require.Equal(t, header.IPv6MinMTU, mtu)
 }
 
 func TestBestWayThatWorksIsUsed(t *testing.T) {
@@ -206,7 +196,7 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 			now = now.Add(2 * probeEvery)
 			probes, _ = p.next(now, func(*path) {})
 			p.publish()
-			require.Empty(t, p.broken("web"), "the next way is ready when one fails")
+			require.NotEqual(t, whyUnanswered, p.all()["b"][0].Why, "the next way is ready when one fails")
 			for i := best; i < len(probes); i++ {
 				p.answer(t, &probes[i])
 			}
@@ -215,7 +205,7 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 		way, mtu := p.wayTo("b")
 		require.Equal(t, []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack}[best%3], way)
 		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
-		require.Len(t, probes, best+1, "worse ways are not probed")
+		require.Len(t, probes, min(best+2, best/3*3+3), "of the worse ways, only the tunnel and back is probed")
 		require.Equal(t, mtu, probes[best].mtu)
 		require.Len(t, p.changed, 1)
 		<-p.changed
@@ -266,28 +256,32 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		web := []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: b.Dialled}}
 		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2, Node: b.Node, Dialled: b.Dialled, Services: web}, time.Now()))
 		cfg.Services = append(cfg.Services, Service{Name: "not on b", Port: 25, Addrs: ips("192.0.2.7")})
+		b.Services = append(web[:1:1], loadinfo.ServiceReport{ID: loadinfo.HashService("game"), Healthy: true, Weight: 1, Frontends: b.Dialled})
+		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 3, Node: b.Node, Dialled: b.Dialled, Services: b.Services}, time.Now()))
+		cfg.Services = append(cfg.Services, Service{Name: "game", Proto: dpr.UDP, Port: 99, Addrs: ips("192.0.2.7")})
+		require.Len(t, l.targets(), 2, "services share the probes of an address")
 		l.prober.follow(l.targets())
 		var probes []probe
 		for range soonProbes + 1 {
 			probes, _ = l.prober.next(time.Now(), l.logPath)
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "path-broken"))
-		for i, p := range probes {
-			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet, header.SYN|header.ACK)
+		for _, p := range probes {
+			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet)
 			require.Contains(t, []netip.Addr{n.cfg.Addr, syn.Destination().Addr()}, syn.Source().Addr())
 			require.Equal(t, tracking.Of(n.engine).PeerID("b"), p.Peer)
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)
 			require.NoError(t, dprtest.Check(p.Bytes()))
-			require.False(t, l.heard(&p.Packet))
 			require.True(t, l.heard(&reply))
-			l.handleReply(new(<-l.replies))
-			require.Equal(t, bare(syn.Source(), syn.Destination(), header.RST, syn.Seq+1).Buf, s.sent[i].Buf)
+			l.receiveReplies()
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		l.prober.publish()
-		require.Equal(t, map[string][]Path{"b": {{"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""}}}, n.Status().Paths)
+		require.Equal(t, map[string][]Path{"b": {
+			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.ByLink, ""}, {"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""},
+		}}, n.Status().Paths)
 		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.heard(&client))
 		to := netip.AddrPortFrom(n.cfg.Addr, probeport.First)
@@ -309,15 +303,6 @@ func TestNewPathIsProbedOften(t *testing.T) {
 	})
 }
 
-func TestPathIsLossyUntilNoLossIsLeft(t *testing.T) {
-	x := path{lossy: true, lost: 1}
-	x.weigh()
-	require.True(t, x.lossy)
-	x.away = true
-	x.weigh()
-	require.False(t, x.lossy, "the losses of a silent host do not count")
-}
-
 // A peer may refuse a new address, even though it serves for another.
 func TestNewAddressAwaitsItsProbe(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
@@ -326,7 +311,7 @@ func TestNewAddressAwaitsItsProbe(t *testing.T) {
 		n.wiring.peers["b"], n.prober.on = b, true
 		n.prober.follow(n.probeLoop.targets())
 		for _, x := range n.prober.paths {
-			if x.key.dialled.Addr() == n.cfg.Addr {
+			if x.key.frontend == n.cfg.Addr {
 				x.why = ""
 			}
 		}

@@ -1,9 +1,7 @@
 package node_test
 
 import (
-	"context"
 	"log/slog"
-	"net/netip"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -12,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 // A trap blocks its callers while it is armed, until the test ends. It serves as a log and as a policy.
@@ -57,24 +54,23 @@ func TestStuckRouterFailsOpen(t *testing.T) {
 // testStuckRouter blocks a's router in its "log" or its "policy".
 func testStuckRouter(t *testing.T, in string) {
 	t.Parallel()
-	w := newWorld(t, false, "a", "b")
+	w := newWorld(t, false, "a", "b", "c")
 	a, b := w.hosts["a"], w.hosts["b"]
 	log, policy := &trap{t: t}, &trap{t: t}
 	a.serve(t, port)
-	server := b.serve(t, port)
+	b.serve(t, port)
 	ofA, ofB := a.role("").config(), b.role("").config()
 	ofA.Services[0].Policy, ofA.Logger = policy, slog.New(slog.NewTextHandler(log, nil))
-	ofB.Services[0].Check = func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
 	a.open(t, ofA)
 	b.open(t, ofB)
-	w.await(t)
 	redirected := servedBy(t, w.client, a.at(port), "b")
 
 	if in == "log" {
 		log.armed.Store(true)
-		require.NoError(t, server.listener.Close()) // a logs that b refuses its probes
+		c := w.hosts["c"]
+		c.open(t, c.role("").config()) // a logs that it has joined
 		eventually(t, "the log blocks", log.sprung.Load)
-		awaitServer(t, w.client, a.at(port))
+		eventually(t, "a keeps its clients", func() bool { return mustDial(t, w.client, a.at(port)).served == "a" })
 	} else {
 		policy.armed.Store(true)
 	}

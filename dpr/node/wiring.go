@@ -31,6 +31,7 @@ type wiring struct {
 	list     []dpr.Peer                 // as the engine has them
 	listed   bool                       // list is up to date
 	replaced bool                       // list has changed since the pickers were built
+	shared   map[netip.Addr]int         // see datapath.State
 	note     []byte                     // for the next router
 
 	applied datapath.State
@@ -67,7 +68,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	doomed, err := n.wirePeers(s, out)
 	defer n.provoker.provoke(doomed)
 	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Note: w.note}
-	next.Servable = n.view.Load().servable
+	next.Servable, next.Shared = n.view.Load().servable, w.shared
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)
 	if !w.failed && reflect.DeepEqual(next, w.applied) {
@@ -174,7 +175,8 @@ func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed [][2]netip.AddrP
 	if err := n.engine.SetPeers(list); err != nil {
 		return doomed, err
 	}
-	w.list, w.replaced = list, true
+	w.list, w.shared, w.replaced = list, v.own.measureShared(s, w.peers, ways), true
+	n.probeLoop.reflector.follow(s, v.own, list[:routers], func(id string) []netip.Addr { return v.own.listShared(s, new(w.peers[id])) })
 	signal(n.prober.peers)
 	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
 		return doomed, fmt.Errorf("tunnels to peers: %w", err)

@@ -29,6 +29,10 @@ type State struct {
 	// Flows to a peer that is left out end. One whose Way is Unreached keeps its way and MTU, also
 	// those of an earlier process.
 	Peers []dpr.Peer
+	// Shared are the addresses of Services that peers have, too, each with the length of the longest packet that fits
+	// their tunnels, in bytes. What a peer sends there through the tunnel is served here, and servers tell their
+	// clients to send nothing longer.
+	Shared map[netip.Addr]int
 	// Keys are the tunnel's keys. The first is one of the previous State's.
 	Keys []gue.Key
 	// Timeouts say how long the flows that this host serves may be idle.
@@ -65,7 +69,8 @@ type Datapath interface {
 	StepAside()
 	// SendProbe sends a TCP packet to its Peer in the given way, whatever way the peer's flows take. It
 	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
-	// of 0 it does not pad. It fails at once if the way cannot be used.
+	// of 0 it does not pad. It fails at once if the way cannot be used. Unreached stands for the route of a
+	// reply to a client, and is for answers to probes.
 	SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error
 	// Stats returns the counters. It is called once in each report period, and fails after Close.
 	Stats() (Stats, error)

@@ -26,6 +26,44 @@ var firewallSituations = []situation{
 				"ip daddr 198.51.100.@ tcp dport 80 accept", "ip saddr 198.51.100.0/24 accept")
 		},
 	},
+	{
+		// The firewall has the rules of SETUP.md, for a UDP service.
+		name: "udp-firewall", hosts: 2,
+		arrange: func(s *site) {
+			s.configureAll("services", `[{name: game, protocol: udp, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
+			s.filterFamily("inet", "drop", "ct state established,related accept", "iifname lo accept", "meta l4proto { icmp, ipv6-icmp } accept",
+				"udp dport { 80, 6080, 6082 } accept", "tcp dport 6080 accept")
+		},
+		play: func(s *site) {
+			h1 := s.host(1)
+			for _, h1.frontend = range []netip.Addr{h1.Addr4(), h1.Addr6()} {
+				await(s.t, "h2 serves", func() (string, bool) {
+					c, err := s.dialFrom("udp", 0, h1)
+					require.NoError(s.t, err)
+					require.NoError(s.t, c.Close())
+					return "", s.control || c.isRedirected()
+				})
+			}
+		},
+	},
+	{
+		// Each address may open only a few connections, as with "ufw limit". A limit of 1 shows any probe.
+		name: "probes-trip-limit", hosts: 2,
+		arrange: func(s *site) {
+			s.configureAll("services", webOnBoth)
+			s.filterFamily("inet", "accept", "ip saddr 198.51.100.1 tcp dport 80 ct state new limit rate over 1/hour burst 1 packets reject",
+				"ip6 saddr 2001:db8:1::/64 iifname eth0 tcp dport 80 ct state new limit rate over 1/hour burst 1 packets reject")
+			s.host(2).config["services"] = strings.Replace(s.host(2).config["services"], "policy: rr", "policy: stay", 1)
+		},
+		play: func(s *site) {
+			s.awaitRedirect(s.host(1))
+			for _, a := range []netip.Addr{s.host(2).Addr4(), s.host(2).Addr6()} {
+				c, err := s.host(1).DialContext(s.t.Context(), "tcp", netip.AddrPortFrom(a, 80).String())
+				require.NoError(s.t, err, "h1 logs in at h2")
+				require.NoError(s.t, c.Close())
+			}
+		},
+	},
 	{name: "firewall-bypass", noNAT: true, arrange: trustPrivateNetwork, play: admitOnlyTheClient},
 	{name: "address-on-lo", noNAT: true, arrange: func(s *site) { routeFrontends(s, "lo") }, play: admitOnlyTheClient},
 	{
@@ -135,9 +173,11 @@ var firewallSituations = []situation{
 }
 
 // filterInput gives all hosts the same firewall. An @ in a rule stands for the host's number.
-func (s *site) filterInput(policy string, rules ...string) {
-	s.shellOnAll(fmt.Sprintf("nft 'table ip filter { chain input { type filter hook input priority filter; policy %s; %s; }; }'",
-		policy, strings.Join(rules, "; ")))
+func (s *site) filterInput(policy string, rules ...string) { s.filterFamily("ip", policy, rules...) }
+
+func (s *site) filterFamily(family, policy string, rules ...string) {
+	s.shellOnAll(fmt.Sprintf("nft 'table %s filter { chain input { type filter hook input priority filter; policy %s; %s; }; }'",
+		family, policy, strings.Join(rules, "; ")))
 }
 
 // joinByPrivateNetwork makes the routers talk on a private network, while clients dial the public one.

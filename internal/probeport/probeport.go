@@ -1,17 +1,15 @@
-// Package probeport defines the source ports of probes, on which the node and the BPF programs
-// must agree.
+// Package probeport defines how probes are told from other packets, on which the node and the datapaths must agree.
 //
-// A probe is a SYN by which a host tests whether connections that it hands to a peer are
-// answered. The two lowest bits of its port are its dpr.Way, and the next is [AsClient]. Clients use these ports, too, but
-// a probe's source address is its host's own.
+// A probe is a SYN by which a host tests a path to a peer. The peer's router answers it with a reset, so its firewall
+// and its servers never see it. The two lowest bits of its source port are its dpr.Way. Clients use these ports, too,
+// but a probe comes from an address of its host, and has a window of its own.
 package probeport
 
 // First is the first of the ports, and Count is their number.
 const First, Count = 4096, 4096
 
-// AsClient is set in the port of a probe that the peer delivers on the interface of its clients. Other
-// probes stay on the one by which they arrive.
-const AsClient = 4
+// Window is the TCP window of probes and of their answers.
+const Window = 0xca81
 
 // Is reports whether probes come from the port.
 func Is(port uint16) bool { return First <= port && port < First+Count }

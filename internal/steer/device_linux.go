@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/mmsg"
-	"github.com/carom-dpr/carom/internal/probeport"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/internal/vnet"
 )
@@ -31,7 +30,6 @@ const (
 	roleOwn role = 1 << iota
 	roleNATSource
 	roleForeign
-	rolePeerNode
 )
 
 type place struct {
@@ -42,15 +40,13 @@ type place struct {
 // paths is what Read and Write need of the state. It is never changed.
 type paths struct {
 	places   map[netip.Addr]place
-	node     nic
 	complete bool // the captured interfaces that exist have their filters
 }
 
 func (p *paths) lookUp(a netip.Addr) place {
 	found := p.places[a]
-	if found.role&^rolePeerNode == 0 && a.Is6() {
-		wide := p.places[subnet.Of(a)]
-		found = place{found.role | wide.role, wide.arrival}
+	if found.role == 0 && a.Is6() {
+		return p.places[subnet.Of(a)]
 	}
 	return found
 }
@@ -124,10 +120,6 @@ func (p *paths) arrivalOf(b []byte) nic {
 	givenBack := to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError())
 	if to.role&(roleOwn|roleNATSource) == 0 && !givenBack {
 		return nic{}
-	}
-	probe := h.Proto == header.ProtoTCP && probeport.Is(h.SrcPort) && h.SrcPort&probeport.AsClient == 0
-	if probe && p.places[netip.AddrFrom16(h.Src).Unmap()].role&rolePeerNode != 0 {
-		return p.node
 	}
 	return to.arrival
 }

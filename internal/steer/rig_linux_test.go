@@ -65,10 +65,10 @@ func usualState() State {
 	}
 	return State{
 		Interfaces: []string{"eth0"}, NodeInterface: "eth1",
-		Services:  services(v4.own, v6.own, v4.side, v6.side, wide),
-		Foreign:   services(v4.foreign, v6.foreign, netip.MustParseAddr("10.2.0.21"), netip.MustParseAddr("fd04::"), netip.MustParseAddr("fd05::")),
-		Doors:     map[netip.Addr]string{v4.foreign: "eth0", v6.foreign: "eth0"},
-		PeerNodes: []netip.Addr{v4.backend, v6.backend}, NATSources: []netip.Addr{v4.nat, v6.nat}, Backends: []netip.Addr{v4.backend, v6.backend},
+		Services:   services(v4.own, v6.own, v4.side, v6.side, wide),
+		Foreign:    services(v4.foreign, v6.foreign, netip.MustParseAddr("10.2.0.21"), netip.MustParseAddr("fd04::"), netip.MustParseAddr("fd05::")),
+		Doors:      map[netip.Addr]string{v4.foreign: "eth0", v6.foreign: "eth0"},
+		NATSources: []netip.Addr{v4.nat, v6.nat}, Backends: []netip.Addr{v4.backend, v6.backend},
 	}
 }
 

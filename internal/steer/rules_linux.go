@@ -391,6 +391,7 @@ func (r *ruleset) writeLeaving(t *table) {
 	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, "lo"), accept)
 	t.addRule("postrouting", marked(markControl), accept)             // to be dropped would mean success
 	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, r.tun), drop) // any user may bind a socket to the TUN
+	r.writeClamps(t)
 	t.addRule("postrouting", in(t.tuple(false), setFlows), alive, setMark(markSteal), accept)
 	t.addRule("postrouting", isNot(tcpFlags(header.FIN|header.RST), 0), goTo("closing"))
 	t.addRule("postrouting", is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK), goTo("accepting"))
@@ -416,4 +417,20 @@ func (r *ruleset) writeLeaving(t *table) {
 	answersSYN := slices.Concat(is(tcpFlags(header.RST|header.ACK), header.RST|header.ACK), is(transport(4, 4), 0, 0, 0, 0))
 	t.addRule("own_closing", answersSYN, fresh, setMark(markSteal), accept) // the SYN may go to another host
 	t.addRule("own_closing", fresh, setMark(markCopy))
+}
+
+// writeClamps lowers the MSS of servers at shared addresses. The engine does not see their SYN-ACKs.
+func (r *ruleset) writeClamps(t *table) {
+	const optionMSS = 2
+	accepts := is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK)
+	for _, s := range r.Services {
+		for _, a := range s.Addrs {
+			if mtu, shared := r.Shared[a]; shared && s.Proto == dpr.TCP {
+				t.addRuleFor("postrouting", t.src, []netip.Addr{a}, accepts, ports(0, s.Port, s.PortEnd), match{
+					&expr.Immediate{Register: register, Data: big.AppendUint16(nil, uint16(mtu-int(t.headerLen)-header.TCPLen))},
+					&expr.Exthdr{SourceRegister: register, Op: expr.ExthdrOpTcpopt, Type: optionMSS, Offset: 2, Len: 2}, // it never raises
+				})
+			}
+		}
+	}
 }

@@ -50,6 +50,8 @@ type State struct {
 	Services, Foreign []dpr.Service
 	// Servable names the Services whose SYNs are left to the kernel after StepAside.
 	Servable []string
+	// Shared has an MTU for some addresses of Services, in bytes. The MSS in their SYN-ACKs is lowered to fit it.
+	Shared map[netip.Addr]int
 	// Doors names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
 	// From any other, a stranger would get to the interface on which they are delivered, which a firewall may trust more.
 	Doors map[netip.Addr]string
@@ -59,8 +61,6 @@ type State struct {
 	// Exits are the indexes of further interfaces by which replies may leave. Those that cannot have
 	// filters are left out.
 	Exits []int
-	// PeerNodes are the sources of peers' probes.
-	PeerNodes []netip.Addr
 	// NATSources are this host's addresses in flows to Backends.
 	NATSources, Backends []netip.Addr
 	// Holds says until when the kernel's resets for unknown connections to an address of Services are
@@ -92,7 +92,8 @@ func (s State) normalized() State {
 	return State{
 		Interfaces: slices.Clone(s.Interfaces), NodeInterface: s.NodeInterface, Exits: slices.Sorted(slices.Values(s.Exits)),
 		Services: services(s.Services, nil), Foreign: services(s.Foreign, own), Arrival: unmappedKeys(s.Arrival), Holds: unmappedKeys(s.Holds),
-		Servable: slices.Clone(s.Servable), Doors: unmappedKeys(s.Doors), PeerNodes: unmapped(s.PeerNodes, nil), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
+		Servable: slices.Clone(s.Servable), Shared: unmappedKeys(s.Shared),
+		Doors: unmappedKeys(s.Doors), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
 	}
 }
 
@@ -384,13 +385,10 @@ func (d *Device) syncFilters() error {
 		}
 	}
 
-	p := &paths{places: map[netip.Addr]place{}, node: byName[d.rules.NodeInterface], complete: errors.Join(errs...) == nil}
-	if d.rules.NodeInterface == "" {
-		p.node = first
-	}
+	p := &paths{places: map[netip.Addr]place{}, complete: errors.Join(errs...) == nil}
 	for r, addrs := range map[role][]netip.Addr{
 		roleOwn: addrsOf(d.rules.Services, dpr.TCP, dpr.UDP), roleForeign: addrsOf(d.rules.Foreign, dpr.TCP, dpr.UDP),
-		roleNATSource: d.rules.NATSources, rolePeerNode: d.rules.PeerNodes,
+		roleNATSource: d.rules.NATSources,
 	} {
 		for _, a := range addrs {
 			arrival := first

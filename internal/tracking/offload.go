@@ -91,8 +91,6 @@ type Carried struct {
 	Mark uint32
 	// Inner has the ends that the server sees. Only the serving host knows them.
 	Inner Ends
-	// Probe says that the flow is only a peer's test of the path.
-	Probe bool
 	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both.
 	Relayed bool

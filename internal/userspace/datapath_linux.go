@@ -127,7 +127,7 @@ func (d *Datapath) Apply(s datapath.State) error {
 	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
 	d.state = s
 	if sameNetwork {
-		d.wiring.Holds, d.wiring.Servable = s.Holds, s.Servable
+		d.wiring.Holds, d.wiring.Servable, d.wiring.Shared = s.Holds, s.Servable, s.Shared
 		return d.kernel.Apply(d.wiring)
 	}
 	return d.wire()
@@ -172,7 +172,7 @@ func (d *Datapath) wire() error {
 // describe returns what the kernel is to do.
 func (d *Datapath) describe(view *network.View) steer.State {
 	s := &d.state
-	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Services: []dpr.Service{}}
+	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Shared: s.Shared, Services: []dpr.Service{}}
 	d.missing = nil
 	for _, c := range view.Interfaces {
 		switch {
@@ -192,9 +192,6 @@ func (d *Datapath) describe(view *network.View) steer.State {
 	for i := range s.Peers {
 		p := &s.Peers[i]
 		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.Refusal(a) != "" })...)
-		if p.Node.IsValid() {
-			w.PeerNodes = append(w.PeerNodes, p.Node.Addr())
-		}
 		for _, list := range p.Servers {
 			for _, at := range list {
 				w.Backends, w.NATSources = append(w.Backends, at.Addr()), d.cfg.NAT.Sources
@@ -308,6 +305,11 @@ func (d *Datapath) StepAside() { d.kernel.StepAside() }
 
 // SendProbe implements datapath.Datapath.
 func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
+	if by == dpr.Unreached {
+		p.Verdict = dpr.Transmit
+		_, err := d.raw.Write([]dpr.Packet{*p})
+		return err
+	}
 	d.mu.Lock()
 	peers := d.state.Peers
 	d.mu.Unlock()

@@ -21,7 +21,6 @@ import (
 // The kernel has a value for each tuple that it steers. Its two highest bits say what the tuple is, and the
 // others say whose.
 const (
-	probeTuple      = 0 << 30 // the client's, of a probe, which the next router does not need
 	redirectedTuple = 1 << 30 // the client's, of a flow that a peer serves; the rest is a hash of the peer's name
 	outerTuple      = 2 << 30 // the client's, of a translated flow; the rest is a serial number
 	innerTuple      = 3 << 30 // the server's, of the flow with the same number
@@ -116,11 +115,7 @@ func (j *journal) Claim(f tracking.Carried) bool {
 	if !f.Inner.Client.IsValid() {
 		return j.add(idOf(&f), inherited{value: redirectedTuple | (*j.peers.Load())[f.Peer]})
 	}
-	kind := uint32(outerTuple)
-	if f.Probe {
-		kind = probeTuple
-	}
-	return j.add(idOf(&f), inherited{value: kind | j.serial.Add(1)&^kindBits, inner: f.Inner})
+	return j.add(idOf(&f), inherited{value: outerTuple | j.serial.Add(1)&^kindBits, inner: f.Inner})
 }
 
 // isInherited reports whether the kernel has a flow already, since it is being restored.

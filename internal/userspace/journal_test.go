@@ -74,19 +74,19 @@ func (s socketsAt) LookUp(list []network.Ends) (lives []tracking.Life, _ error) 
 	return lives, nil
 }
 
-// The next router would report probes and ended connections to their entry host as open ones.
+// The next router would report ended connections to their entry host as open ones.
 func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
-	const probe, open, ended = 4097, 40000, 40001
+	const open, ended = 40000, 40001
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 	first, dialled := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
-	for _, port := range []uint16{probe, open, ended} {
+	for _, port := range []uint16{open, ended} {
 		client := netip.AddrPortFrom(dialled.Addr(), port)
 		require.True(t, first.Claim(tracking.Carried{
-			Proto: dpr.TCP, Client: client, Dialled: dialled, Probe: port == probe,
+			Proto: dpr.TCP, Client: client, Dialled: dialled,
 			Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 		}))
 	}
-	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{probe: true, open: true}})
+	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{open: true}})
 	require.NoError(t, next.load(time.Now()))
 	inherited := next.pendingAt([]netip.Addr{dialled.Addr()})
 	require.Len(t, inherited, 1)

@@ -391,7 +391,7 @@ static __always_inline enum fate track_client(struct __sk_buff *skb, struct pack
 		if (e->seen - e->since > 1 && sum->assured_udp < max_assured_udp)
 			set = NAT_ASSURED;
 	} else if (p->tcp.rst) {
-		/* This ends a probe. A reset before the SYN-ACK has freed the port of an earlier connection's
+		/* This ends a handshake that its client disowns. A reset before the SYN-ACK has freed the port of an earlier connection's
 		 * TIME_WAIT, so the repeated SYN must get the same one. */
 		if (!ahead && (flags & (NAT_SYN_ACKED | NAT_ASSURED)) == NAT_SYN_ACKED)
 			return GO;
