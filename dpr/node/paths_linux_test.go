@@ -451,14 +451,14 @@ func TestAdvertisedMSS(t *testing.T) {
 		// Without timestamps, a segment is as long as the other end's MSS option says.
 		require.NoError(t, w.client.SetSysctl("net.ipv4.tcp_timestamps", "0"))
 		full := uint32(ethernet - headers(v6))
-		fits := full
+		fits, mtu := full-uint32(overhead(v6)), ethernet // on any way, since the connection may have to take the tunnel
 		if guarded {
 			w.guard(t)
-			fits -= uint32(overhead(v6))
+			mtu -= overhead(v6)
 		}
 		server := w.redirecting(t, waysBack[guarded])
 
-		c := w.hosts["a"].servedOver(t, "b", waysBack[guarded], int(fits)+headers(v6))
+		c := w.hosts["a"].servedOver(t, "b", waysBack[guarded], mtu)
 		require.Equal(t, fits, c.info(t).Snd_mss, "redirected: MTU - overhead - headers")
 		require.Equal(t, fits, server.end(t, c).info(t).Snd_mss, "redirected: the answers")
 
