@@ -75,6 +75,8 @@ func (w *world) checkVerdicts(h *host, before *cluster.Output) {
 			continue
 		}
 		peer, was := w.hosts[numberOf(p.ID)], before.Peer(p.ID)
+		// A router without pinned state may have come and gone while the judge was frozen. Its flows are gone, too.
+		missedRun := peer.router == nil && !peer.pinned && peer.lastRan <= h.troubled && h.troubled >= w.now-3*period
 		switch {
 		case p.Takeover.Phase == cluster.Inherited && was == nil:
 			w.counts[takeoversInherited]++
@@ -86,7 +88,7 @@ func (w *world) checkVerdicts(h *host, before *cluster.Output) {
 			w.failf("%s says that %s has left", h.id, p.ID)
 		case p.State == cluster.Left:
 			w.counts[expiries]++
-		case peer.longApart == never, peer.longApart < w.now-3*period && peer.givenUp == never:
+		case !missedRun && (peer.longApart == never || peer.longApart < w.now-3*period && peer.givenUp == never):
 			w.failf("%s says that %s is dead, but that was not out of reach for long", h.id, p.ID)
 		case was != nil && !w.mayJudge(h, peer):
 			w.failf("%s says that %s is dead, but has no quorum", h.id, p.ID)

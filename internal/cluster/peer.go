@@ -157,7 +157,6 @@ func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
 		m.sync.dirty = m.now // it had the time to take this host over, and to give the addresses back
 	}
 	p.received = heard
-	p.detector.silence = min(p.detector.silence, member.Age) // also if it is late, as after a stall
 	m.noteReport(p, m.earliestArrival(heard))
 }
 
