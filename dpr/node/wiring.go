@@ -27,7 +27,8 @@ type wiring struct {
 	said  map[string]loadinfo.Member // the peers as they describe themselves
 
 	peers    map[string]loadinfo.Member // said, filtered by believe
-	measured bool                       // the view's ways are up to date
+	ways     map[string]way             // to the peers and the NAT backends
+	measured bool                       // ways is up to date
 	list     []dpr.Peer                 // as the engine has them
 	listed   bool                       // list is up to date
 	replaced bool                       // list has changed since the pickers were built
@@ -67,6 +68,9 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	w := &n.wiring
 	doomed, err := n.wirePeers(s, out)
 	defer n.provoker.provoke(doomed)
+	if !maps.Equal(w.ways, n.view.Load().ways) { // not before the datapath has them
+		defer n.publish(func(v *view) { v.ways = w.ways })
+	}
 	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Note: w.note}
 	next.Servable, next.Shared = n.view.Load().servable, w.shared
 	var released []netip.Addr
@@ -162,14 +166,14 @@ func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed [][2]netip.AddrP
 		n.abandon(s, peers, said)
 		w.setup, w.own, w.said, w.peers, w.measured, w.listed = s, v.own, said, peers, false, false
 	}
-	ways := v.ways
+	ways := w.ways
 	if !w.measured {
 		ways, w.measured = n.measure(s, w.peers), true
 	}
-	if w.listed && maps.Equal(ways, v.ways) {
+	if w.listed && maps.Equal(ways, w.ways) {
 		return doomed, nil
 	}
-	n.publish(func(v *view) { v.ways = ways })
+	w.ways = ways
 	list, routers := n.describePeers(s, w.peers, ways)
 	w.listed = false
 	if err := n.engine.SetPeers(list); err != nil {
