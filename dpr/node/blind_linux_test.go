@@ -87,8 +87,11 @@ func TestBlindAttacks(t *testing.T) {
 			}
 		}
 		requireAlive()
-		growth := live() - before
-		require.Less(t, growth, 4<<20)
+		growth := 0
+		eventually(t, "no more memory is used than halfway, once the queries have ended", func() bool {
+			growth = live() - before
+			return growth < 4<<20
+		})
 		t.Logf("%d pairs, %d bytes more: %d flows, %v", *pairs, growth, a.node.Status().Engine.Flows, a.node.Status().Confirm)
 	})
 	eventually(t, "what was pretended is known to be nothing", func() bool {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -24,42 +25,29 @@ import (
 func TestServerThatDoesNotListen(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
-	for _, c := range []struct {
-		policy lb.Policy
-		served string // the host that serves this one's clients; empty for none
-	}{
-		{policies.Stay{}, ""},
-		{policies.PowerOfD{}, "a"},
-	} {
-		t.Run(fmt.Sprintf("%T", c.policy), func(t *testing.T) {
+	for _, policy := range []lb.Policy{policies.Stay{}, policies.PowerOfD{}} {
+		t.Run(fmt.Sprintf("%T", policy), func(t *testing.T) {
 			w := newWorld(t, false, "a", "b")
 			a, b := w.hosts["a"], w.hosts["b"]
 			a.serve(t, port)
 			server := b.serve(t, port)
 			a.open(t, a.role("b").config())
 			cfg := b.role("").config()
-			cfg.Services[0].Policy = c.policy
+			cfg.Services[0].Policy = policy
 			b.open(t, cfg)
 			w.await(t)
 			servedBy(t, w.client, a.at(port), "b")
 
 			server.close()
 			eventually(t, "b says that its server does not listen", func() bool {
-				return !b.node.Status().Services[service].Healthy
+				return slices.ContainsFunc(a.node.Status().Exclusions, func(x node.Exclusion) bool { return x.Host == "b" && x.Reason == "unhealthy" })
 			})
-			awaitServer(t, w.client, a.at(port))
 			before := a.node.Status().Engine.Services[service].RedirectedOut
 			for range 20 {
 				require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
 			}
 			require.Equal(t, before, a.node.Status().Engine.Services[service].RedirectedOut)
-			if c.served == "" {
-				_, err := dial(w.client, b.at(port))
-				require.ErrorIs(t, err, unix.ECONNREFUSED)
-			} else {
-				awaitServer(t, w.client, b.at(port))
-				servedBy(t, w.client, b.at(port), c.served)
-			}
+			require.Equal(t, "a", mustDial(t, w.client, b.at(port)).served, "whatever the policy is, a refused SYN goes on")
 
 			b.serve(t, port)
 			servedBy(t, w.client, a.at(port), "b")

@@ -13,6 +13,7 @@ import (
 // It is what round-robin DNS alone does. It is enough if clients spread evenly and every
 // host is far from full. Otherwise it is the worst choice: at load 0.9 the mean response is
 // 10 service times, and the cache of a popular resolver can fill one host.
+// An engine still gives a connection to a peer if no server listens here.
 type Stay struct{}
 
 // Build implements [lb.Policy].
