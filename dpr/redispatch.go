@@ -11,7 +11,7 @@ import (
 // A choice is provisional until the client has completed its handshake. Three things revise it.
 //
 // A host where no server listens sends its reset to the entry host, which gives the SYN to another host at once,
-// like HAProxy's redispatch.
+// like HAProxy's redispatch. A reset from a peer's firewall reaches the client, unless that peer admits nobody.
 //
 // A client that repeats its SYN may not have been answered. It must never get SYN-ACKs from two hosts, which
 // breaks connections through NAT. So the same peer is asked first: the SYN goes there by tunnel, and the flow's
@@ -31,9 +31,49 @@ const (
 	lookHomeEvery = 250 * time.Millisecond
 )
 
-// refusalWindow marks a reset that goes to the entry host because no server listens. A reset's window means nothing
-// (RFC 9293, section 3.10.7.3). That of a firewall is not marked, and reaches the client.
-const refusalWindow = 0xca80
+// A resetMark tells the entry host why a SYN was answered with a reset. It is the reset's window, which means
+// nothing otherwise (RFC 9293, section 3.10.7.3).
+type resetMark uint16
+
+const (
+	unmarked   resetMark = 0
+	noListener resetMark = 0xca80
+	byFirewall resetMark = 0xca82
+)
+
+func markOf(p *Packet, h *header.Packet) resetMark {
+	if !answersSYN(h) {
+		return unmarked
+	}
+	if mark := resetMark(header.TCP(p.Bytes()[h.L4:]).Window()); mark == noListener || mark == byFirewall {
+		return mark
+	}
+	return unmarked
+}
+
+// maxBans is how many resets in a row from a peer's firewall are taken for bans of single clients.
+const maxBans = 3
+
+// bans counts the resets from a peer's firewall since the last handshake that was completed on a path.
+type bans struct {
+	completed uint32
+	n         uint8
+}
+
+// isBan reports whether a reset from a peer's firewall is to reach its client. If the peer admits nobody, it is
+// only the dialled host's firewall that may refuse a client.
+func (d *decider) isBan(key *flowtable.Key, peer PeerID) bool {
+	c := d.view.counts(key.Service, peer)
+	if c == nil {
+		return true
+	}
+	b, completed := &c.bans[tracking.PathOf(key.Addr)], d.view.countCompleted(key, peer)
+	if b.completed != completed {
+		*b = bans{completed: completed}
+	}
+	b.n = min(b.n+1, maxBans+1)
+	return completed != 0 && b.n <= maxBans
+}
 
 // answersSYN reports whether a segment is the reset with which a stack answers a SYN (RFC 9293, section 3.10.7.1).
 func answersSYN(h *header.Packet) bool {
@@ -339,8 +379,8 @@ func (d *decider) lookAtHome(s *handshake, j *job, b *binding) {
 }
 
 // noteReply looks at a server's packet on its way through the entry host, and reports whether it is to go no
-// further. isRefusal says that it is a reset from a host where no server listens.
-func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, isRefusal bool) (kept bool) {
+// further.
+func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, mark resetMark) (kept bool) {
 	if h.TCPFlags&(header.SYN|header.RST) == 0 {
 		return false
 	}
@@ -355,7 +395,7 @@ func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, isRefusal bool
 	t := &d.engine.handshakes
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.find(key, hash)
+	s, isRefusal := t.find(key, hash), mark == noListener
 	switch isAnswer := s != nil && s.stage != parked && h.TCPFlags&header.ACK != 0 && near(h.Ack, s.isn, endWindow); {
 	case !isAnswer && isRefusal:
 		// Without a saved SYN the client's repeat is chosen for, which takes a second. That is better than a
@@ -366,7 +406,7 @@ func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, isRefusal bool
 			return true
 		}
 	case !isAnswer:
-	case isRefusal && s.stage == refused:
+	case mark != unmarked && s.stage == refused:
 		return true
 	case isRefusal:
 		if s.next, kept = d.chooseNext(&j, s.tried[:s.tries], false); kept {
@@ -374,7 +414,14 @@ func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, isRefusal bool
 			return true
 		}
 		s.stage = forgotten
-	case h.TCPFlags&header.RST != 0: // a firewall's
+	case mark == byFirewall && s.host() != 0 && !d.isBan(key, s.host()):
+		if next, found := d.chooseNext(&j, s.tried[:s.tries], true); found && next == 0 {
+			s.next, s.silent, s.silentAt = 0, s.host(), s.completed
+			t.enter(s, refused, d.now, 0)
+			return true
+		}
+		s.stage = forgotten
+	case h.TCPFlags&header.RST != 0:
 		s.stage = forgotten
 	case s.stage == asked || s.stage == askedAgain || s.stage == answered:
 		s.serverISN = h.Seq

@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// refusalWindow is how a serving host marks its refusals on the wire.
-const refusalWindow = 0xca80
+// How a serving host marks its resets on the wire: no server listens, or its firewall has made them.
+const refusalWindow, firewallWindow = 0xca80, 0xca82
 
 // A handshake is one client's, with the number 1000, at a bench.
 type handshake struct {
@@ -90,11 +90,27 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 	})
 }
 
-func TestResetOfAFirewallReachesTheClient(t *testing.T) {
+func TestResetOfAFirewallHoldsWhileThePeerAdmitsOthers(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
-		h.requireForward(h.send(syn, 1000, 0), "h2")
-		require.Equal(t, dpr.Transmit, h.fromPeer("h2", h.reset(1)).Verdict)
-		require.Empty(t, h.after(time.Second))
+		nextClient := func() {
+			h.from = netip.AddrPortFrom(h.from.Addr(), h.from.Port()+1)
+			h.requireForward(h.send(syn, 1000, 0), "h2")
+		}
+		isRefused := func() bool {
+			nextClient()
+			if h.fromPeer("h2", h.reset(firewallWindow)).Verdict == dpr.Transmit {
+				require.Empty(t, h.after(0))
+				return true
+			}
+			require.Equal(t, dpr.Local, h.after(0)[0].Verdict, "only the dialled host may get it")
+			return false
+		}
+		require.False(t, isRefused(), "the peer has never admitted anybody")
+		for range 2 {
+			nextClient()
+			h.send(ack, 1001, 1)
+			require.Equal(t, []bool{true, true, true, false}, []bool{isRefused(), isRefused(), isRefused(), isRefused()})
+		}
 	})
 }
 
@@ -106,14 +122,14 @@ func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {
 	})
 }
 
-func TestServingHostMarksOnlyRefusals(t *testing.T) {
+func TestServingHostMarksItsResets(t *testing.T) {
 	for _, firewall := range []bool{false, true} {
 		x := newTranslator(t, dpr.Config{}, true)
 		x.kernel.firewall = firewall
 		c := x.dial(byLink, client)
 		p := x.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
-		require.Equal(t, map[bool]dpr.Verdict{false: dpr.Forward, true: dpr.Transmit}[firewall], p.Verdict)
-		require.Equal(t, !firewall, header.TCP(p.Bytes()[20:]).Window() == refusalWindow)
+		require.Equal(t, dpr.Forward, p.Verdict)
+		require.Equal(t, map[bool]uint16{false: refusalWindow, true: firewallWindow}[firewall], header.TCP(p.Bytes()[20:]).Window())
 	}
 }
 

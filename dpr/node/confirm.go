@@ -47,16 +47,6 @@ const confirmLimit = 5 * time.Second
 // flowsByPeer lists flows by the peer that serves them.
 type flowsByPeer map[dpr.PeerID][]tracking.Question
 
-func byPeer(list []tracking.Question) (by flowsByPeer) {
-	for _, q := range list {
-		if by == nil {
-			by = make(flowsByPeer)
-		}
-		by[q.Peer] = append(by[q.Peer], q)
-	}
-	return by
-}
-
 // A question lists connections, each as the client's address and the dialled one.
 type question [][2]netip.AddrPort
 

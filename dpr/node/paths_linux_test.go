@@ -441,8 +441,8 @@ func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 	return in.longest
 }
 
-// The serving host advertises an MSS that fits the tunnel from the entry host, whatever the way is. Its own clients get the full
-// MSS.
+// The serving host advertises an MSS that fits the tunnel from the entry host, whatever the way is. Its own
+// clients get the full MSS.
 func TestAdvertisedMSS(t *testing.T) {
 	t.Parallel()
 	eachWayBack(t, func(t *testing.T, v6, guarded bool) {

@@ -49,8 +49,9 @@ const (
 // Why a path is not OK.
 const (
 	whyTried      = "the host is new or was silent, and is being probed"
-	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address"
-	whyFixed      = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
+	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address," +
+		" which must be in its alias_prefixes if it is on another network"
+	whyFixed = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
 )
 
 // A pathKey names a path.

@@ -47,7 +47,7 @@ var reasons = map[Reason]struct {
 	Unprobed:   {false, "the host is new or was silent, and is being probed"},
 	PathBroken: {true, "%s"},
 	NoHandshake: {true, "it does not answer the clients of %v, which other hosts then serve, so only a few try it:" +
-		" its firewall may drop them, or its server's queue is full"},
+		" its firewall may drop or reject them, or its server's queue is full"},
 }
 
 // IsFault reports whether an operator should look into the reason.

@@ -107,6 +107,8 @@ var ingredients = [][]ingredient{
 			r.filter(r.hosts, "drop", stateful+"; "+routerPorts+"; iifname eth0 IP daddr FRONTEND tcp dport { 80, 8080 } accept")
 		}},
 		{"one-peer-drops-clients", func(r recipe) { r.filter(r.hosts[1:2], "accept", fromClients) }},
+		{"one-peer-rejects", func(r recipe) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject") }},
+		{"one-peer-resets", func(r recipe) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
 		{"all-peers-drop-clients", func(r recipe) { r.filter(r.hosts[1:], "accept", fromClients) }},
 	},
 	{{"no-nat", nil}, {"nat", func(r recipe) {

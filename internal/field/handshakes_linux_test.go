@@ -34,15 +34,9 @@ var handshakeSituations = []situation{
 			s.dialMany(s.host(1), 12, s.hold)
 		},
 	},
-	{
-		// h2's firewall admits its peers, and clients only over IPv4.
-		name: "peer-drops-clients", hosts: 2,
-		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
-			s.host(2).shell("nft 'table inet filter { chain input { type filter hook input priority filter; ip6 saddr 2001:db8:3::/64 drop; }; }'")
-		},
-		play: ejectAndReinstate,
-	},
+	{name: "peer-drops-clients", hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
+	{name: "peer-rejects-clients", hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
+	{name: "peer-resets-clients", hosts: 2, arrange: closeToClients("reject with tcp reset"), play: ejectAndReinstate},
 	{
 		name: "server-restart",
 		arrange: func(s *site) {
@@ -74,6 +68,14 @@ var handshakeSituations = []situation{
 			require.GreaterOrEqual(s.t, s.dialAtOnce(s.host(1), 90), map[bool]int{false: 15}[s.control], "redirected")
 		},
 	},
+}
+
+// closeToClients makes h2's firewall admit its peers, and clients only over IPv4.
+func closeToClients(verdict string) func(*site) {
+	return func(s *site) {
+		s.configureAll("services", webOnBoth)
+		s.host(2).shell("nft 'table inet filter { chain input { type filter hook input priority filter; ip6 saddr 2001:db8:3::/64 tcp dport 80 " + verdict + "; }; }'")
+	}
 }
 
 // filterAtGateway makes the gateway drop what other hosts send from h1's address.

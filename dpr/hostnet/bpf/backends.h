@@ -87,7 +87,7 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet *p, 
 	if (p->tcp.syn)
 		f->answered = 1;
 	if (refused)
-		mark_refusal(skb, p);
+		mark_reset(skb, p, REFUSAL_WINDOW);
 	if (refused || (p->tcp.syn && is_watched(f)))
 		show_engine(skb);
 	*verdict = to_client(skb, to);

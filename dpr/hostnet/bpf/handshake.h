@@ -2,17 +2,33 @@
 
 /* handshake.h: shows the engine the handshakes that it may give to another host; see dpr/redispatch.go. */
 
-/* The window of a reset from a host where no server listens. */
+/* The window of a reset from a host where no server listens, and of one from its firewall. */
 #define REFUSAL_WINDOW 0xca80
+#define REJECTION_WINDOW 0xca82
 
 /* answers_syn tells whether a packet is the reset with which a stack answers a SYN (RFC 9293, section 3.10.7.1). */
 static __always_inline int answers_syn(struct packet *p) { return p->tcp.rst && p->tcp.ack && !p->tcp.seq; }
 
-static __always_inline int is_refusal(struct packet *p) { return answers_syn(p) && p->tcp.window == bpf_htons(REFUSAL_WINDOW); }
-
-static __always_inline void mark_refusal(struct __sk_buff *skb, struct packet *p)
+static __always_inline int is_marked(struct packet *p)
 {
-	__be16 window = bpf_htons(REFUSAL_WINDOW);
+	return answers_syn(p) && (p->tcp.window == bpf_htons(REFUSAL_WINDOW) || p->tcp.window == bpf_htons(REJECTION_WINDOW));
+}
+
+/* quotes_syn tells whether a packet is an ICMP error about a client's SYN. */
+static __always_inline int quotes_syn(struct __sk_buff *skb, struct packet *p)
+{
+	const __u32 flags_offset = 13, syn = 0x02, ack = 0x10;
+	__u8 flags = 0;
+
+	if (!p->quote || p->flow.protocol != IPPROTO_TCP)
+		return 0;
+	load(skb, p->quoted_transport + flags_offset, &flags, sizeof(flags));
+	return (flags & (syn | ack)) == syn;
+}
+
+static __always_inline void mark_reset(struct __sk_buff *skb, struct packet *p, __u16 mark)
+{
+	__be16 window = bpf_htons(mark);
 
 	bpf_skb_store_bytes(skb, ETH_HLEN + p->transport + offsetof(struct tcphdr, window), &window, sizeof(window), 0);
 	bpf_l4_csum_replace(skb, ETH_HLEN + p->transport + offsetof(struct tcphdr, check), p->tcp.window, window, sizeof(window));
