@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"cmp"
 	"encoding/binary"
 	"io"
 	"net/netip"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -219,10 +221,23 @@ func (r *captureRun) requireRight(b *bench, in []byte, p *dpr.Packet) {
 	case dpr.Forward:
 		require.Equal(t, b.PeerID("h2"), p.Peer)
 		require.Equal(t, r.gso, p.GSO)
+		in = r.asRedirected(in)
 		require.True(t, lowered(in, out), dprtest.Diff(in[:length(in)], out))
 	case dpr.Reply:
 		r.requireError(t, in, out)
 	}
+}
+
+// asRedirected returns a SYN without its data and with an MSS that fits the tunnel, and other packets as they are.
+func (r *captureRun) asRedirected(in []byte) []byte {
+	var h header.Packet
+	if in = slices.Clone(in); h.Parse(in) == header.OK && h.TCPFlags&header.SYN != 0 {
+		if h.TCPFlags&header.ACK == 0 && h.PayloadLen > 0 {
+			in = in[:h.CutPayload(in, in[h.Len-h.PayloadLen:h.Len], r.gso.NeedsCsum)]
+		}
+		h.ClampMSS(in, cmp.Or(r.mtu, 1452), r.gso.NeedsCsum)
+	}
+	return in
 }
 
 // requireError expects a valid ICMP error about in. The quoted packet itself may be

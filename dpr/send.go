@@ -25,7 +25,6 @@ func (s sender) hand(p *Packet, j *job, peer PeerID) {
 	case to == nil:
 		s.deliver(p, j.hdr)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1:
-		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
 		s.forward(p, j, to, mtu)
 	case s.fits(p, j.hdr, mtu):
 		p.Verdict, p.Peer = Local, to.id // for later fragments
@@ -44,6 +43,7 @@ func (s sender) deliver(p *Packet, h *header.Packet) {
 // forward sends a packet to a peer.
 func (s sender) forward(p *Packet, j *job, to *peer, mtu int) {
 	if s.fits(p, j.hdr, mtu) && s.hop(p, j.hdr) {
+		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
 		p.Verdict, p.Peer, p.Way = Forward, to.id, to.way
 		if j.course.relayed {
 			p.Way = Relayed

@@ -3,6 +3,7 @@ package header_test
 import (
 	"bytes"
 	"encoding/binary"
+	"net/netip"
 	"slices"
 	"testing"
 
@@ -199,4 +200,22 @@ func TestMSSAtTheEndOfItsBuffer(t *testing.T) {
 	h := header.TCP{20: 2, 4, 0, 0}
 	header.SetMSS(h, 22, 0x1234)
 	require.Equal(t, header.TCP{0x12, 0x34}, h[22:])
+}
+
+func TestCutPayload(t *testing.T) {
+	for _, ends := range [][2]string{{"192.0.2.1:1", "192.0.2.2:80"}, {"[2001:db8::1]:1", "[2001:db8::2]:80"}} {
+		from, to := netip.MustParseAddrPort(ends[0]), netip.MustParseAddrPort(ends[1])
+		for _, partial := range []bool{false, true} {
+			o := dprtest.Options{Flags: dprtest.SYN, MSS: 1460}
+			if partial {
+				o.Checksum = dprtest.Partial
+			}
+			want := dprtest.TCP(from, to, o)
+			o.Payload = []byte("an odd request!")
+			b := dprtest.TCP(from, to, o)
+			var h header.Packet
+			require.Equal(t, header.OK, h.Parse(b))
+			require.Equal(t, want, b[:h.CutPayload(b, b[len(want):], partial)])
+		}
+	}
 }

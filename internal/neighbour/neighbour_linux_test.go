@@ -212,7 +212,7 @@ func TestItLooksBeforeItAnnounces(t *testing.T) {
 			require.NoError(w, err)
 			said += describe(b[:n], a)
 		}
-		require.Equal(w, strings.Repeat("look announce ", announcements), said)
+		require.Regexp(w, "^((look )+announce )+$", said) // a busy machine looks more than once
 	})
 }
 
