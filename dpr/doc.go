@@ -28,7 +28,8 @@
 //
 // A packet from a device is parsed once. If it is not for a [Service], it goes back to the
 // kernel. If its flow is known, it goes where the flow was bound when it began. If it may
-// open a flow (a SYN, or any UDP datagram), the service's policy decides, once. Any other
+// open a flow (a SYN, or any UDP datagram), the service's policy decides. Only a
+// SYN that is refused or unanswered then goes to another host. Any other
 // packet belongs to no flow that this host knows, and goes to the local stack, which
 // answers with a reset.
 //

@@ -205,14 +205,19 @@ func reusePortsDuringDrain(s *site) {
 	h1 := s.host(1)
 	dialEachPort := func() (redirected int) {
 		for port := 40000; port < 40008; port++ {
-			c, err := s.dialFrom("tcp", port, h1)
+			var c *connection
+			var err error
+			await(s.t, "the last ACK has freed the port", func() (string, bool) {
+				c, err = s.dialFrom("tcp", port, h1)
+				return fmt.Sprint(err), !errors.Is(err, syscall.EADDRNOTAVAIL)
+			})
 			require.NoError(s.t, err)
 			require.NoError(s.t, c.closeByServer())
 			if c.isRedirected() {
 				redirected++
 			}
 		}
-		time.Sleep(50 * time.Millisecond) // until the last ACK frees the port
+		time.Sleep(50 * time.Millisecond) // the pace of the proxy
 		return redirected
 	}
 	await(s.t, "h2 serves the ports", func() (string, bool) { return "", dialEachPort() > 0 || s.control })
