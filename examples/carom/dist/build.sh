@@ -10,7 +10,7 @@ trap 'rm -rf "$BUILD"' EXIT
 ARCH=$(go env GOARCH)
 export VERSION ARCH BUILD
 
-CGO_ENABLED=0 go build -trimpath -ldflags "-s -w -X main.release=v$VERSION" -o "$BUILD/carom" ..
+CGO_ENABLED=0 go build -trimpath -ldflags "-s -w -X github.com/carom-dpr/carom/internal/command.release=v$VERSION" -o "$BUILD/carom" ..
 mkdir "$BUILD/man"
 "$BUILD/carom" man "$BUILD/man"
 gzip -9n "$BUILD"/man/*

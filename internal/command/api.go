@@ -1,0 +1,247 @@
+package command
+
+import (
+	"crypto/rand"
+	"crypto/subtle"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/carom-dpr/carom/internal/command/page"
+)
+
+// The socket and the HTTP server offer the same API. Whoever may open the socket may also see clients'
+// addresses and change things. Over HTTP this takes a secret, which the socket gives out; without it, only
+// figures are shown.
+
+func (r *router) socketHandler() http.Handler {
+	mux := r.handler(func(*http.Request) bool { return true })
+	mux.HandleFunc("GET /api/page", r.servePage)
+	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) { answer(w, r.opened.listenAddrs()) })
+	return mux
+}
+
+func (r *router) httpHandler() http.Handler {
+	mux := r.handler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // see knows
+	mux.Handle("GET /", page.Handler())
+	return http.NewCrossOriginProtection().Handler(r.knows(mux))
+}
+
+// knows refuses requests with a wrong secret.
+func (r *router) knows(h http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		given := req.Header.Get("Authorization")
+		if given != "" && subtle.ConstantTimeCompare([]byte(given), []byte("Bearer "+r.secret)) != 1 {
+			refuse(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
+			return
+		}
+		h.ServeHTTP(w, req)
+	})
+}
+
+func (r *router) handler(trusts func(*http.Request) bool) *http.ServeMux {
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(r.metrics.registry, promhttp.HandlerOpts{}))
+	mux.HandleFunc("GET /healthz", r.serveHealth)
+	mux.HandleFunc("GET /api/cluster", func(w http.ResponseWriter, req *http.Request) {
+		answer(w, r.cluster(req.Context(), trusts(req)))
+	})
+	guarded := func(h http.HandlerFunc) http.HandlerFunc {
+		return func(w http.ResponseWriter, req *http.Request) {
+			if !trusts(req) {
+				refuse(w, http.StatusForbidden, errors.New(figuresOnly))
+				return
+			}
+			h(w, req)
+		}
+	}
+	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { answer(w, map[string]string{"id": r.id}) })
+	mux.HandleFunc("GET /api/hosts/{id}", r.serveHost)
+	mux.HandleFunc("GET /api/events", r.serveEvents)
+	mux.HandleFunc("GET /api/history", func(w http.ResponseWriter, req *http.Request) { answer(w, r.past(req.Context(), time.Now())) })
+	mux.HandleFunc("GET /api/flows", guarded(r.serveFlows))
+	mux.HandleFunc("GET /api/explain", guarded(r.serveExplain))
+	mux.HandleFunc("GET /api/doctor", guarded(r.serveDoctor))
+	mux.HandleFunc("POST /api/hosts/{id}/drain", guarded(r.serveDrain))
+	mux.HandleFunc("POST /api/hosts/{id}/undrain", guarded(r.serveDrain))
+	mux.HandleFunc("POST /api/hosts/{id}/forget", guarded(r.serveForget))
+	return mux
+}
+
+// figuresOnly is the error for requests without the secret.
+const figuresOnly = "only figures are shown here: open the link that \"carom page\" prints on this host"
+
+// serveHost answers with one host's view.
+func (r *router) serveHost(w http.ResponseWriter, req *http.Request) {
+	r.serveOne(w, req, func(id string) (hostView, error) { return askHost.put(req.Context(), r, id, struct{}{}) })
+}
+
+// serveDrain drains a host, or ends that.
+func (r *router) serveDrain(w http.ResponseWriter, req *http.Request) {
+	var order drainOrder
+	if strings.HasSuffix(req.URL.Path, "/drain") {
+		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&order); err != nil || !order.Take && !order.Hand {
+			refuse(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true}, {"hand":true} or both`))
+			return
+		}
+	}
+	order.By = r.id
+	r.serveOne(w, req, func(id string) (hostView, error) { return askDrain.put(req.Context(), r, id, order) })
+}
+
+// serveOne answers with what one host answers.
+func (r *router) serveOne(w http.ResponseWriter, req *http.Request, ask func(id string) (hostView, error)) {
+	id := req.PathValue("id")
+	if err := r.knowsHost(id); err != nil {
+		refuse(w, http.StatusNotFound, err)
+		return
+	}
+	view, err := ask(id)
+	if err != nil {
+		refuse(w, http.StatusBadGateway, err)
+		return
+	}
+	answer(w, view)
+}
+
+// knowsHost returns an error if there is no such host. It lists the existing ones.
+func (r *router) knowsHost(id string) error {
+	var names []string
+	for _, m := range r.node.Status().Members {
+		names = append(names, m.ID)
+	}
+	return oneOf("host", id, names)
+}
+
+func oneOf(what, name string, names []string) error {
+	if slices.Contains(names, name) {
+		return nil
+	}
+	return fmt.Errorf("there is no %s %q: give one of %s", what, name, strings.Join(names, ", "))
+}
+
+// serveFlows writes the connections as they arrive, one per line.
+func (r *router) serveFlows(w http.ResponseWriter, req *http.Request) {
+	get := req.URL.Query().Get
+	host := get("host")
+	filter, limit, err := r.parseFlows(get)
+	if err != nil {
+		refuse(w, http.StatusBadRequest, err)
+		return
+	}
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	lines := json.NewEncoder(w)
+	err = r.flows(req.Context(), flowQuestion{flowFilter: filter}, func(v *flowView) bool {
+		if host != "" && host != v.Dialled && host != v.Served {
+			return true
+		}
+		limit--
+		return limit >= 0 && lines.Encode(v) == nil
+	})
+	if err != nil {
+		_ = lines.Encode(map[string]string{"error": err.Error()})
+	}
+}
+
+// parseFlows returns which connections the client wants, and how many at most.
+func (r *router) parseFlows(get func(string) string) (f flowFilter, limit int, err error) {
+	if text := get("client"); text != "" {
+		f, err = parseClient(text)
+	}
+	if host := get("host"); host != "" && err == nil {
+		err = r.knowsHost(host)
+	}
+	if f.Service = get("service"); f.Service != "" && err == nil {
+		err = oneOf("service", f.Service, sortedKeys(r.node.Status().Services))
+	}
+	if text := get("limit"); text != "" && err == nil {
+		if limit, err = strconv.Atoi(text); err != nil || limit < 0 {
+			err = fmt.Errorf("limit %q: give a number, or 0 for all", text)
+		}
+	}
+	if limit == 0 {
+		limit = math.MaxInt
+	}
+	return f, limit, err
+}
+
+// serveExplain answers with the hosts that serve a client's connections, and the reasons.
+func (r *router) serveExplain(w http.ResponseWriter, req *http.Request) {
+	filter, err := parseClient(req.URL.Query().Get("client"))
+	if err != nil {
+		refuse(w, http.StatusBadRequest, err)
+		return
+	}
+	list, err := r.explain(req.Context(), filter)
+	if len(list) == 0 && err != nil {
+		refuse(w, http.StatusBadGateway, err)
+		return
+	}
+	answer(w, list)
+}
+
+// newSecret returns the secret that gives full access to the page. Each start of the router makes a new one.
+func newSecret() string { return rand.Text() }
+
+// servePage answers with the page's URL. The secret is in the fragment, which browsers do not send.
+func (r *router) servePage(w http.ResponseWriter, _ *http.Request) {
+	if r.opened.doors.http == nil {
+		refuse(w, http.StatusNotFound, errors.New("http is empty in the configuration: give an address and a port, and restart the router"))
+		return
+	}
+	at := url.URL{Scheme: "http", Host: r.opened.doors.http.Addr().String(), Path: "/", Fragment: "key=" + r.secret}
+	answer(w, map[string]string{"url": at.String()})
+}
+
+func answer(w http.ResponseWriter, v any) {
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(v) // fails only if the client is gone
+}
+
+// refuse answers with an error.
+func refuse(w http.ResponseWriter, code int, err error) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(code)
+	answer(w, map[string]string{"error": err.Error()})
+}
+
+// serveHealth answers with the router's state in words.
+func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
+	s := r.node.Status()
+	text, err := r.health(&s)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		return
+	}
+	fmt.Fprintln(w, text)
+}
+
+// serveEvents writes the events of all hosts, one per line, newest last.
+func (r *router) serveEvents(w http.ResponseWriter, req *http.Request) {
+	var since time.Time
+	if text := req.URL.Query().Get("since"); text != "" {
+		var err error
+		if since, err = time.Parse(time.RFC3339, text); err != nil {
+			refuse(w, http.StatusBadRequest, fmt.Errorf("since %q: give a time such as %s", text, time.Now().UTC().Format(time.RFC3339)))
+			return
+		}
+	}
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	lines := json.NewEncoder(w)
+	all, err := r.events(req.Context(), since)
+	for _, e := range all {
+		_ = lines.Encode(e)
+	}
+	if err != nil {
+		_ = lines.Encode(map[string]string{"error": err.Error()})
+	}
+}

@@ -1,0 +1,127 @@
+package command
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// snapshotOf returns hosts with the given connection counts; the first one is this host.
+func snapshotOf(conns ...int32) *lb.Snapshot {
+	s := new(lb.Snapshot)
+	for i, n := range conns {
+		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("h%02d", i+1), Weight: 100, Conns: uint32(n)})
+	}
+	s.Hosts[0].Flags = lb.Local
+	return s
+}
+
+func watchedFor(c *choices, p lb.Policy) watched {
+	return watched{p, "web", c, prometheus.NewHistogram(prometheus.HistogramOpts{})}
+}
+
+// What the policy saw is remembered, even if the counts have changed since.
+func TestChoicesAreRemembered(t *testing.T) {
+	made := new(choices)
+	s := snapshotOf(14, 10, 3)
+	s.Hosts[2].Flags = lb.Draining
+	var handed atomic.Int32
+	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&handed), time.Minute
+	picker := watchedFor(made, policies.PowerOfD{}).Build(s)
+	for conn := range uint64(keptChoices + 10) {
+		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
+	}
+	handed.Store(99)
+	all := made.all()
+	require.Len(t, all, keptChoices)
+	require.NotContains(t, all, uint64(9))
+	c := all[10]
+	why := c.explain("h01")
+	require.WithinDuration(t, time.Now().Add(time.Second), c.at, 10*time.Second)
+	require.Equal(t, "h02 had 10 connections, and h01 had 14", why.Text)
+	require.Equal(t, "PowerOfD", why.Policy)
+	require.Equal(t, candidateView{ID: "h02", Connections: 10, Weight: 100, State: "up", Age: 1, Eligible: true, Compared: true}, rounded(why.Candidates[1]))
+	require.Equal(t, candidateView{ID: "h03", Connections: 3, Weight: 100, State: "draining", Age: 1}, rounded(why.Candidates[2]))
+}
+
+func rounded(c candidateView) candidateView {
+	c.Age = float64(int(c.Age + 0.5))
+	return c
+}
+
+func TestExplanations(t *testing.T) {
+	drained := snapshotOf(5, 1)
+	drained.Hosts[0].Weight = 0
+	many := snapshotOf(make([]int32, 20)...)
+	many.Hosts[0].Conns = 50
+	for _, tt := range []struct {
+		name   string
+		policy lb.Policy
+		seen   *lb.Snapshot
+		want   string
+		count  int
+	}{
+		{"it stays", policies.PowerOfD{}, snapshotOf(5, 4), "h01 had 5 connections, and h02 had 4: a connection moves only for a gain of more than one", 2},
+		{"it goes", policies.LeastConnections{}, snapshotOf(5, 1, 2), "h02 had 1 connections, and h01 had 5", 3},
+		{"this host gets none", policies.PowerOfD{}, drained, "h01 may get no new connections: its weight is 0", 2},
+		{"a policy that does not say", policies.Stay{}, snapshotOf(5, 1), "h01 was dialled, and had 5 connections: no other host was clearly better", 2},
+		{"a large cluster", policies.PowerOfD{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxSeen},
+	} {
+		made := new(choices)
+		watchedFor(made, tt.policy).Build(tt.seen).Pick(lb.Flow{Conn: 7}, 0)
+		c := made.all()[7]
+		why := c.explain("h01")
+		require.Regexp(t, tt.want, why.Text, tt.name)
+		require.Len(t, why.Candidates, tt.count, tt.name)
+	}
+}
+
+// Pickers run at the same time as readers. They neither wait nor allocate.
+func TestChoicesDoNotWait(t *testing.T) {
+	made := new(choices)
+	picker := watchedFor(made, policies.PowerOfD{}).Build(snapshotOf(3, 2, 1))
+	require.Zero(t, testing.AllocsPerRun(100, func() { picker.Pick(lb.Flow{Conn: 1}, 0) }))
+	var wg sync.WaitGroup
+	for i := range uint64(4) {
+		wg.Go(func() {
+			for n := range uint64(10 * keptChoices) {
+				picker.Pick(lb.Flow{Conn: n<<2 | i}, 0)
+			}
+		})
+	}
+	for range 10 {
+		for hash, c := range made.all() {
+			require.Equal(t, hash, c.flow.Conn)
+		}
+	}
+	for i := range made.ring {
+		made.ring[i].mu.Lock() // whoever reads holds nobody up
+	}
+	picker.Pick(lb.Flow{}, 0)
+	for i := range made.ring {
+		made.ring[i].mu.Unlock()
+	}
+	wg.Wait()
+}
+
+// The cost of remembering choices: the policy alone, and watched.
+func BenchmarkPick(b *testing.B) {
+	for _, hosts := range []int{4, 100} {
+		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "watched": watchedFor(new(choices), policies.PowerOfD{})} {
+			b.Run(fmt.Sprintf("%s/%d", name, hosts), func(b *testing.B) {
+				picker := policy.Build(snapshotOf(make([]int32, hosts)...))
+				for i := uint64(1); b.Loop(); i++ {
+					picker.Pick(lb.Flow{Conn: i * 0x9E3779B97F4A7C15, Client: i}, time.Duration(i))
+				}
+			})
+		}
+	}
+}

@@ -1,0 +1,291 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A clusterView is what one host knows about the cluster.
+type clusterView struct {
+	Time time.Time `json:"time"`
+	Host string    `json:"host"` // the one that answers
+	// Changeable and OthersChangeable say whether the client may change this host, and the others.
+	Changeable       bool          `json:"changeable"`
+	OthersChangeable bool          `json:"others_changeable"`
+	WhyNot           string        `json:"why_not,omitempty"`
+	Hosts            []hostView    `json:"hosts"`
+	Addresses        []addressView `json:"addresses"`
+}
+
+// A hostView is what a host says about itself. If it does not answer, its last report is used.
+type hostView struct {
+	ID       string                 `json:"id"`
+	State    string                 `json:"state"`
+	Addr     netip.Addr             `json:"addr"`
+	Version  string                 `json:"version"`
+	Datapath string                 `json:"datapath"` // bpf or userspace
+	Since    time.Time              `json:"since"`    // when its router started
+	Error    string                 `json:"error,omitempty"`
+	Services map[string]serviceView `json:"services"`
+	Handing  map[string]int         `json:"handing"` // open connections by the peer that serves them
+	Paths    map[string][]pathView  `json:"paths"`   // by peer
+	Servers  map[string]serverView  `json:"servers"` // hosts without a router, by name
+	Drain    []string               `json:"drain"`   // what it was told to stop doing: take, hand
+	// Exclusions says to which hosts it gives no new connections, and why.
+	Exclusions []exclusionView `json:"exclusions"`
+	stopView
+	// Holds are the addresses of missing hosts at which it answers, by owner.
+	Holds map[string]heldView `json:"holds,omitempty"`
+}
+
+// A serviceView counts the connections of a service on a host. Connections is the number of open ones;
+// the others count since the router started.
+type serviceView struct {
+	Connections int          `json:"connections"`
+	Healthy     bool         `json:"healthy"`
+	Dialled     uint64       `json:"dialled"`
+	Served      uint64       `json:"served"`
+	HandedOver  uint64       `json:"handed_over"`
+	Taken       uint64       `json:"taken"`
+	Refused     uint64       `json:"refused"`
+	Forecast    forecastView `json:"forecast"`
+}
+
+type pathView struct {
+	Service string         `json:"service"`
+	Dialled netip.AddrPort `json:"dialled"`
+	Way     string         `json:"way"`
+	OK      bool           `json:"ok"`
+	Why     string         `json:"why"`
+	MTU     int            `json:"mtu_bytes"`
+}
+
+type serverView struct {
+	Healthy     bool `json:"healthy"` // all of its services are
+	Connections int  `json:"connections"`
+}
+
+type heldView struct {
+	Addrs []netip.Addr `json:"addrs"`
+	Since time.Time    `json:"since"`
+	Why   string       `json:"why"`
+}
+
+// An addressView says which host answers at an address.
+type addressView struct {
+	Addr  netip.Addr `json:"addr"`
+	Owner string     `json:"owner"`
+	By    string     `json:"by"` // "" if no host does
+	Since time.Time  `json:"since"`
+	Why   string     `json:"why"`
+}
+
+var askHost = question[struct{}, hostView]{path: "/host", answer: (*router).describe}
+
+// describe returns this host's own view.
+func (r *router) describe(context.Context, struct{}) (hostView, error) {
+	s := r.node.Status()
+	view := hostView{
+		ID: s.ID, State: s.State.String(), Addr: r.opened.Addr, Version: version(), Datapath: string(s.Datapath), Since: r.started,
+		Services: make(map[string]serviceView), Handing: make(map[string]int), Paths: make(map[string][]pathView),
+		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
+		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.mayStop(&s),
+	}
+	for name, own := range s.Services {
+		n := s.Engine.Services[name]
+		view.Services[name] = serviceView{
+			Connections: own.Conns, Healthy: own.Healthy,
+			Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
+			HandedOver: n.RedirectedOut, Taken: n.RedirectedIn, Refused: n.Refused,
+			Forecast: r.outlook.view(name),
+		}
+	}
+	for peer, open := range s.Engine.Open {
+		for _, n := range open {
+			view.Handing[peer] += n
+		}
+	}
+	for peer, paths := range s.Paths {
+		for _, p := range paths {
+			view.Paths[peer] = append(view.Paths[peer], pathView{p.Service, p.Dialled, p.Way.String(), p.OK, p.Why, s.MTU[peer]})
+		}
+	}
+	for i := range s.Servers {
+		view.Servers[s.Servers[i].ID] = newServerView(&s.Servers[i])
+	}
+	for _, t := range s.Takeovers {
+		if t.By == s.ID {
+			view.Holds[t.Host] = heldView{t.Addrs, t.Since, t.Why}
+		}
+	}
+	return view, nil
+}
+
+func newServerView(s *node.ServerStatus) serverView {
+	view := serverView{Healthy: true}
+	for _, service := range s.Services {
+		view.Healthy = view.Healthy && service.Healthy
+		view.Connections += service.Conns
+	}
+	return view
+}
+
+// drainWords returns what a host no longer does: take new connections, or hand them over.
+func drainWords(d node.Drain) []string {
+	words := []string{}
+	if d&node.TakeNothing != 0 {
+		words = append(words, "take")
+	}
+	if d&node.HandNothing != 0 {
+		words = append(words, "hand")
+	}
+	return words
+}
+
+// cluster asks all hosts for their views.
+func (r *router) cluster(ctx context.Context, trusted bool) clusterView {
+	s := r.node.Status()
+	view := clusterView{
+		Time: time.Now(), Host: r.id, Changeable: trusted, OthersChangeable: trusted && r.keyed(),
+		Hosts: []hostView{}, Addresses: []addressView{},
+	}
+	switch {
+	case !trusted:
+		view.WhyNot = figuresOnly
+	case !r.keyed():
+		view.WhyNot = errNoKey.Error()
+	}
+	replies := askHost.putAll(ctx, r, struct{}{})
+	for i := range s.Members {
+		m := &s.Members[i]
+		h, asked := replies[m.ID]
+		if !asked || h.err != nil {
+			h.answer = lastReport(m, s.Services)
+			h.answer.Error = "it is silent: these figures are from its last report"
+		}
+		if h.err != nil {
+			h.answer.Error = h.err.Error()
+		}
+		h.answer.ID, h.answer.State = m.ID, stateOf(m, &s)
+		view.Hosts = append(view.Hosts, h.answer)
+	}
+	view.Addresses = addresses(s.Members, view.Hosts)
+	return view
+}
+
+// stateOf returns another host's state, as this host knows it.
+func stateOf(m *loadinfo.Member, s *node.Status) string {
+	switch {
+	case slices.Contains(s.Dead, m.ID):
+		return "dead"
+	case slices.Contains(s.Missing, m.ID):
+		return "missing"
+	}
+	return m.State.String()
+}
+
+// lastReport returns the view of a host that does not answer, from its last report.
+func lastReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostView {
+	view := hostView{
+		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Boot)), Drain: []string{}, Services: make(map[string]serviceView),
+		Handing: make(map[string]int), Paths: make(map[string][]pathView), Servers: make(map[string]serverView),
+		Exclusions: []exclusionView{}, stopView: stopView{Why: "it cannot be reached"},
+	}
+	for name, r := range reported(m, known) {
+		view.Services[name] = serviceView{Connections: int(r.Conns), Healthy: r.Healthy}
+	}
+	return view
+}
+
+// reported returns a member's reports about the services that this host has, by name. The
+// reports themselves contain only hashes of the names.
+func reported(m *loadinfo.Member, known map[string]node.ServiceStatus) map[string]loadinfo.ServiceReport {
+	named := make(map[string]loadinfo.ServiceReport)
+	for name := range known {
+		id := loadinfo.HashService(name)
+		for _, r := range m.Services {
+			if r.ID == id {
+				named[name] = r
+			}
+		}
+	}
+	return named
+}
+
+// addresses returns which host answers at each address that clients dial: its owner, or the host that
+// has taken it over.
+func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
+	list := []addressView{}
+	for i := range members {
+		m := &members[i]
+		for _, a := range m.Dialled {
+			at := addressView{Addr: a, Owner: m.ID, By: m.ID, Since: hosts[i].Since}
+			switch hosts[i].State {
+			case "missing", "dead":
+				at.By, at.Why = "", fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
+			case "down":
+				at.Since, at.Why = time.Time{}, "its router is silent; the host itself serves the clients that dial it"
+			}
+			for _, other := range hosts {
+				if held := other.Holds[m.ID]; slices.Contains(held.Addrs, a) {
+					at.By, at.Since, at.Why = other.ID, held.Since, cmp.Or(held.Why, at.Why)
+				}
+			}
+			list = append(list, at)
+		}
+	}
+	return list
+}
+
+// A stopView says whether a host may be switched off now.
+type stopView struct {
+	MayStop    bool   `json:"may_stop"`
+	WouldBreak int    `json:"would_break"` // connections
+	Why        string `json:"why"`
+}
+
+// mayStop returns whether this host may be switched off now. Its router may be restarted at any time.
+func (r *router) mayStop(s *node.Status) stopView {
+	served, entered := s.Needs.Serves, s.Needs.Enters
+	others := slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool { return !m.Local && m.State == loadinfo.Up })
+	// What keeps this host from taking over probably keeps the others, too.
+	if others && s.NoTakeover == "" && r.opened.goesOn(s.Members) {
+		entered = 0
+	}
+	view := stopView{WouldBreak: served + entered}
+	switch {
+	case !others:
+		view.Why = "no other host is up to take its connections"
+	case served > 0 && entered > 0:
+		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host may answer at its address", conns(served), entered)
+	case served > 0:
+		view.Why = "it serves " + conns(served)
+	case entered > 0:
+		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them may answer at its address", conns(entered))
+	default:
+		view.MayStop, view.Why = true, "no connection needs it"
+	}
+	return view
+}
+
+// goesOn reports whether another host may answer at this host's address when this one is gone.
+func (s *settings) goesOn(members []loadinfo.Member) bool {
+	if s.NoTakeover || len(s.Keys) == 0 && !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(s.Addr) }) {
+		return false
+	}
+	network := networkOf(s.Addr)
+	return s.Move != nil || slices.ContainsFunc(members, func(m loadinfo.Member) bool {
+		return !m.Local && m.State == loadinfo.Up && network.Contains(m.Node.Addr())
+	})
+}
+
+// sortedKeys returns the keys of a map in order.
+func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }

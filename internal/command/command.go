@@ -1,0 +1,41 @@
+// Package command is the command carom: the router with its configuration file, API, metrics and page, and the
+// subcommands that ask it. The comment of examples/carom describes it for users.
+package command
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os/signal"
+	"syscall"
+)
+
+const (
+	exitOK      = 0
+	exitFailed  = 1
+	exitUsage   = 2
+	exitUnasked = 3
+)
+
+// Run runs the command with the given arguments, and returns its exit status. It handles signals meanwhile.
+func Run(args []string, out, errs io.Writer) int {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	defer stop()
+	root := newRoot()
+	root.SetArgs(args)
+	root.SetOut(out)
+	root.SetErr(errs)
+	err := root.ExecuteContext(ctx)
+	if err == nil {
+		return exitOK
+	}
+	fmt.Fprintf(errs, "%s: %v\n", root.Name(), err)
+	switch {
+	case errors.Is(err, errSettings), errors.Is(err, errUsage):
+		return exitUsage
+	case errors.Is(err, errUnasked):
+		return exitUnasked
+	}
+	return exitFailed
+}

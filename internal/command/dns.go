@@ -1,0 +1,125 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"unicode"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/rrdns"
+)
+
+const dnsPort = 53
+
+// dnsSettings are the settings of the name server.
+type dnsSettings struct {
+	rrdns.Config
+	listen netip.AddrPort // the zero AddrPort: addr, port 53
+}
+
+// readDNS reads the optional section dns.
+func (s *settings) readDNS(top *section) {
+	n := top.get("dns")
+	if n == nil {
+		return
+	}
+	before := len(top.doc.errs)
+	f := top.doc.section("dns", n)
+	d := &dnsSettings{Config: rrdns.Config{Board: loadinfo.NewBoard(loadinfo.BoardConfig{})}}
+	f.scalar("name", func(text string) (err error) { d.Name, err = parseDomain(text); return err })
+	f.scalar("listen", func(text string) (err error) {
+		if d.listen, err = netip.ParseAddrPort(text); err != nil || d.listen.Port() == 0 {
+			return errors.New("give an address of this host and a port, such as 192.0.2.11:53")
+		}
+		return nil
+	})
+	f.duration("ttl", &d.TTL)
+	f.number("max", &d.Max, 1, 1000)
+	f.number("rate", &d.Rate, 1, 1<<30)
+	f.yes("weighted", &d.Weighted)
+	items(f, "name_servers", &d.NameServers, parseDomain)
+	f.scalar("hostmaster", func(text string) (err error) { d.Hostmaster, err = parseDomain(text); return err })
+	f.done()
+	if f.get("name") == nil && n.Kind == yaml.MappingNode {
+		f.doc.fail(n, f.at("name"), "is missing: give the cluster's name, such as www.example.org")
+	}
+	if len(f.doc.errs) == before {
+		d.validate(f)
+	}
+	s.dns = d
+}
+
+// validate adds the errors of the name server, each at its field.
+func (d *dnsSettings) validate(f *section) {
+	if _, err := rrdns.New(d.Config); err != nil {
+		text := inWords(err.Error())
+		field := fieldOf.FindString(text)
+		f.doc.fail(cmp.Or(f.fields[field], f.node), f.at(field), "%s", strings.TrimLeft(text[len(field):], ": "))
+	}
+}
+
+func parseDomain(text string) (string, error) {
+	if strings.ContainsFunc(text, func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }) {
+		return "", errors.New("give the name of a domain, without spaces")
+	}
+	return text, nil
+}
+
+// at returns the name server's address on the host with this addr.
+func (d *dnsSettings) at(addr netip.Addr) netip.AddrPort {
+	if d.listen.IsValid() {
+		return d.listen
+	}
+	return netip.AddrPortFrom(addr, dnsPort)
+}
+
+// String returns all settings, for comparison.
+func (d *dnsSettings) String() string {
+	if d == nil {
+		return ""
+	}
+	plain := *d
+	plain.Board = nil
+	return fmt.Sprint(plain)
+}
+
+// A nameServer answers for the cluster's name. A nil one does nothing.
+type nameServer struct {
+	*rrdns.Server
+	conn net.PacketConn
+	ln   net.Listener
+}
+
+func (d *doors) openDNS(at netip.AddrPort) (err error) {
+	if d.dnsUDP, d.dnsTCP, err = rrdns.Listen(at); err != nil {
+		return fmt.Errorf("dns: %w: choose another address or port with listen", err)
+	}
+	d.closers = append(d.closers, d.dnsUDP, d.dnsTCP)
+	return nil
+}
+
+// newNameServer returns one that answers with the hosts of the board, or nil if the settings have none.
+func (s *settings) newNameServer(b *loadinfo.Board) (*nameServer, error) {
+	if s.dns == nil {
+		return nil, nil
+	}
+	cfg := s.dns.Config
+	cfg.Board = b
+	server, err := rrdns.New(cfg)
+	return &nameServer{server, s.doors.dnsUDP, s.doors.dnsTCP}, err
+}
+
+// run answers until ctx is done.
+func (d *nameServer) run(ctx context.Context) error {
+	if d == nil {
+		return nil
+	}
+	return d.Run(ctx, d.conn, d.ln)
+}

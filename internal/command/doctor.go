@@ -1,0 +1,317 @@
+package command
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A finding is the result of a check on a host, or between two hosts.
+type finding struct {
+	Host  string `json:"host"` // the one that checked
+	Peer  string `json:"peer,omitempty"`
+	What  string `json:"what"`
+	Level string `json:"level"`          // ok, note (it works, but could be better), or bad
+	Text  string `json:"text,omitempty"` // what is wrong, and how to fix it
+}
+
+// findings are the results of one host.
+type findings struct {
+	mu   sync.Mutex
+	host string
+	list []finding
+}
+
+// add adds the result of a check with a peer, "" for none. An empty text means success.
+func (f *findings) add(what, peer, level, text string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if text == "" {
+		level = "ok"
+	}
+	f.list = append(f.list, finding{f.host, peer, what, level, text})
+}
+
+// tried adds the result of a check, from its error.
+func (f *findings) tried(what string, err error) {
+	if err == nil {
+		f.add(what, "", "ok", "")
+		return
+	}
+	f.add(what, "", "bad", inWords(err.Error()))
+}
+
+// bad counts the failed checks.
+func (f *findings) bad() (n int) {
+	for i := range f.list {
+		if f.list[i].Level == "bad" {
+			n++
+		}
+	}
+	return n
+}
+
+const (
+	// doctorTime limits how long the hosts examine themselves and each other.
+	doctorTime = 9 * time.Second
+	// clockLeast is the smallest difference of clocks that is reported. Larger ones confuse people, and
+	// hosts that restart.
+	clockLeast = time.Second
+	// leastMTU is assumed for a path if full-size packets are lost on it without an ICMP error.
+	leastMTU = 1280
+)
+
+// askDoctor makes a host examine itself and its paths to these others.
+var askDoctor = question[[]string, []finding]{path: "/doctor", patience: doctorTime, answer: (*router).examine}
+
+var askClock = question[struct{}, time.Time]{path: "/clock", answer: func(*router, context.Context, struct{}) (time.Time, error) {
+	return time.Now(), nil
+}}
+
+// doctor makes all hosts examine themselves and each other, and compares a name in DNS with them.
+func (r *router) doctor(ctx context.Context, name string) []finding {
+	members := r.node.Status().Members
+	var ids []string
+	for i := range members {
+		if m := &members[i]; m.State != loadinfo.Down || m.Reported != loadinfo.Draining { // otherwise it was stopped on purpose
+			ids = append(ids, m.ID)
+		}
+	}
+	list := []finding{}
+	replies := askDoctor.putAll(ctx, r, ids)
+	for _, host := range sortedKeys(replies) {
+		if reply := replies[host]; reply.err == nil {
+			list = append(list, reply.answer...)
+		} else {
+			list = append(list, finding{r.id, host, "control channel", "bad", reply.err.Error()})
+		}
+	}
+	if name != "" {
+		f := findings{host: r.id}
+		found, err := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
+		if err == nil {
+			err = compareName(name, found, members)
+		}
+		f.tried("name in DNS", err)
+		list = append(list, f.list...)
+	}
+	return list
+}
+
+// compareName returns an error if a name has addresses of no running host, or lacks one. A name server may
+// return only some of many addresses at a time.
+func compareName(name string, found []netip.Addr, members []loadinfo.Member) error {
+	there := make(map[netip.Addr]string)
+	for i := range members {
+		if m := &members[i]; m.State != loadinfo.Down {
+			for _, a := range m.Dialled {
+				there[a] = m.ID
+			}
+		}
+	}
+	var errs []string
+	families := make(map[bool]bool)
+	for _, a := range found {
+		a = a.Unmap()
+		families[a.Is4()] = true
+		if there[a] == "" && there[subnet.Of(a)] == "" {
+			errs = append(errs, fmt.Sprintf("%s includes %v, but no running host has that address: remove it", name, a))
+		}
+		delete(there, a)
+	}
+	for _, a := range slices.SortedFunc(maps.Keys(there), netip.Addr.Compare) {
+		if families[a.Is4()] && len(found) < someAddresses && !subnet.Is(a) {
+			errs = append(errs, fmt.Sprintf("%s lacks %v of %s: add it", name, a, there[a]))
+		}
+	}
+	if len(errs) == 0 {
+		return nil
+	}
+	return errors.New(strings.Join(errs, "; "))
+}
+
+// someAddresses is the smallest number of addresses at which an answer may be incomplete.
+const someAddresses = 8
+
+// examine checks this host, and its paths to others.
+func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error) {
+	f := &findings{host: r.id}
+	var trying sync.WaitGroup
+	s := r.node.Status()
+	examineHost(f, &s)
+	examineExclusions(f, &s)
+	f.add("keys and IDs", "", "bad", r.refusal())
+	outsiders := r.node.Board().Outsiders(time.Now())
+	examineOutsiders(f, outsiders)
+	for _, id := range hosts {
+		if id == r.id {
+			continue
+		}
+		state := loadinfo.Down.String()
+		if i := slices.IndexFunc(s.Members, func(m loadinfo.Member) bool { return m.ID == id }); i >= 0 {
+			state = stateOf(&s.Members[i], &s)
+			if o := slices.IndexFunc(outsiders, func(o loadinfo.Outsider) bool { return o.Addr == s.Members[i].Node.Addr() }); o >= 0 {
+				f.add("reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", r.id, id, inWords(outsiders[o].Why.Error())))
+				continue
+			}
+		}
+		silent := fmt.Sprintf("%[1]s receives no reports from %[2]s: open UDP port %[3]d from %[2]s to %[1]s", r.id, id, r.opened.reportPort())
+		switch state {
+		case "missing", "dead":
+			f.add("reports", id, "bad", fmt.Sprintf("%s does not answer %s at all: it is switched off, or cut off from the network; %s", id, r.id, forgetHint(id)))
+			continue
+		case "down", "stale":
+		default:
+			silent = ""
+			r.examinePaths(f, id, &s)
+		}
+		trying.Go(func() {
+			if r.examineClock(ctx, f, id) {
+				f.add("reports", id, "bad", silent)
+			}
+		})
+	}
+	trying.Wait()
+	text, err := r.health(&s)
+	switch {
+	case err != nil:
+		text = err.Error()
+	case text == alone && len(outsiders) > 0: // the port is open, and their note says what to do
+		text = ""
+	case text == alone:
+		f.add("other hosts", "", "note", fmt.Sprintf("this host receives no reports from others: if there are others, open UDP port %d between them", r.opened.reportPort()))
+		text = ""
+	case !strings.Contains(text, notWell) && len(s.Mute) == 0:
+		text = ""
+	default:
+		text = strings.Join(strings.Split(text, "\n")[1:], "; ") // the first line is only the state
+	}
+	f.add("health", "", "bad", text)
+	return f.list, nil
+}
+
+// refusal says whose reports are being refused and why, or "" if none are.
+func (r *router) refusal() (text string) {
+	if !r.refusing.Load() {
+		return ""
+	}
+	text = "this host refuses reports, since the sender has another cluster name or key, or the ID of another host: the log names it"
+	for _, e := range r.diary.since(time.Time{}) {
+		if e.Event == eventRefused {
+			text = e.Text
+		}
+	}
+	return text
+}
+
+// refused counts reports of listed peers with another cluster name, key or version, and those with an ID
+// that is in use.
+func refused(s *loadinfo.Stats) uint64 {
+	return s.OtherCluster + s.UnknownKey + s.BadTag + s.BadVersion + s.Conflicts
+}
+
+// examineOutsiders notes the hosts that this one ignores. They are no fault, but may have been meant to join.
+func examineOutsiders(f *findings, outsiders []loadinfo.Outsider) {
+	var unlisted, foreign []netip.Addr
+	for _, o := range outsiders {
+		if errors.Is(o.Why, loadinfo.ErrUnlisted) {
+			unlisted = append(unlisted, o.Addr)
+		} else {
+			foreign = append(foreign, o.Addr)
+		}
+	}
+	if len(unlisted) > 0 {
+		f.add("unlisted hosts", "", "note", fmt.Sprintf("this host ignores %v: %s", unlisted, inWords(loadinfo.ErrUnlisted.Error())))
+	}
+	if len(foreign) > 0 {
+		f.add("foreign hosts", "", "note", fmt.Sprintf("this host ignores %v, with another cluster name, key or release: if they belong to this cluster, give all hosts the same", foreign))
+	}
+}
+
+// eventRefused is the event of a refused report in the log.
+const eventRefused = "report-refused"
+
+// examineClock asks another host for its time, which also tests the control channel. It returns false if
+// no router is running there.
+func (r *router) examineClock(ctx context.Context, f *findings, id string) bool {
+	asked := time.Now()
+	theirs, err := askClock.put(ctx, r, id, struct{}{})
+	took := time.Since(asked)
+	if errors.Is(err, errNone) {
+		f.add("control channel", id, "bad", err.Error())
+		return false
+	}
+	if err != nil {
+		cure := fmt.Sprintf("open TCP port %d and UDP port %d between them, and give both the same key: %v", r.opened.tunnelPort(), r.opened.reportPort(), err)
+		if r.refusing.Load() {
+			cure = "fix keys and IDs first"
+		}
+		f.add("control channel", id, "bad", fmt.Sprintf("%s does not answer %s: %s", id, r.id, cure))
+		return true
+	}
+	f.add("control channel", id, "ok", "")
+	text := ""
+	if ahead := clockAhead(asked, took, theirs); ahead != 0 {
+		text = fmt.Sprintf("the clock of %s is %v ahead of the clock of %s: synchronize both with a time server", id, ahead.Round(time.Second/10), r.id)
+	}
+	f.add("clocks", id, "bad", text)
+	return true
+}
+
+// clockAhead returns how far a clock is ahead of this host's, or 0 if the difference may be harmless.
+func clockAhead(asked time.Time, took time.Duration, theirs time.Time) time.Duration {
+	ahead := theirs.Sub(asked.Add(took / 2))
+	if ahead.Abs() <= clockLeast+took/2 {
+		return 0
+	}
+	return ahead
+}
+
+// examinePaths adds the results of the probes, which take the same paths as clients' packets.
+func (r *router) examinePaths(f *findings, id string, s *node.Status) {
+	back, broken := "", ""
+	for _, p := range s.Paths[id] {
+		if !p.OK {
+			broken = fmt.Sprintf("%s hands no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
+		}
+		if p.Way == dpr.AndBack && r.opened.Path != dpr.AndBack {
+			back = fmt.Sprintf("the network drops answers that %s sends from addresses of %s, so they go back through that host: "+
+				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, r.id)
+		}
+	}
+	if broken != "" && r.refusing.Load() {
+		return // the peer may not know this host
+	}
+	f.add("paths", id, "bad", broken)
+	if broken != "" {
+		return
+	}
+	f.add("source filters", id, "note", back)
+	narrow := ""
+	if mtu := s.MTU[id]; mtu > 0 && mtu <= leastMTU {
+		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: let ICMP pass, or give all interfaces the MTU of the path", r.id, id, mtu)
+	}
+	f.add("full-size packets", id, "note", narrow)
+}
+
+// serveDoctor answers with the findings of all hosts.
+func (r *router) serveDoctor(w http.ResponseWriter, req *http.Request) {
+	name := req.URL.Query().Get("name")
+	if name == "" && r.opened.dns != nil {
+		name = r.opened.dns.Name
+	}
+	answer(w, r.doctor(req.Context(), name))
+}

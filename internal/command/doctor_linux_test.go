@@ -1,0 +1,165 @@
+package command
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// The doctor finds problems between hosts, and says how to fix them.
+func TestDoctor(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	s := newSiteOf(t, "a", "b", "c", "d")
+	a, b, c, d := s.hosts[0], s.hosts[1], s.hosts[2], s.hosts[3]
+	require.NoError(t, s.lab.GuardSources(b.Host))
+	require.NoError(t, c.SetMTU("eth0", 1400)) // longer frames vanish
+	for _, h := range s.hosts {
+		h.run(h.settings("") + keys + "peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\n")
+	}
+	a.awaitPeers(3)
+	require.NoError(t, s.lab.Lose(lab.Loss{From: []*lab.Host{b.Host}, To: []*lab.Host{a.Host}, UDPPort: 6082}))
+	d.stop()
+	d.run(d.settings("") + strings.Replace(keys, "0011", "1100", 1))
+	require.EventuallyWithT(t, func(t *assert.CollectT) {
+		found := make(map[finding]string)
+		for _, f := range a.doctor() {
+			text := f.Text
+			f.Text = ""
+			found[f] = text
+		}
+		for f, cure := range map[finding]string{
+			{Host: "a", Peer: "b", What: "reports", Level: "bad"}:            "open UDP port 6082",
+			{Host: "c", Peer: "b", What: "source filters", Level: "note"}:    "allow them in the source filter",
+			{Host: "a", Peer: "c", What: "full-size packets", Level: "note"}: "let ICMP pass",
+			{Host: "a", Peer: "", What: "keys and IDs", Level: "bad"}:        "10.2.0.4",
+			{Host: "a", Peer: "c", What: "control channel", Level: "ok"}:     "",
+			{Host: "c", Peer: "a", What: "reports", Level: "ok"}:             "",
+		} {
+			require.Contains(t, found, f)
+			require.Contains(t, found[f], cure)
+		}
+	}, limit, 200*time.Millisecond)
+}
+
+// Two clusters share a network. They do not mix, and neither is ill for it, not even a host that is alone.
+func TestDoctorOfTwoClusters(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	const gossip, first = "transport: gossip\n", "peers: 10.2.0.1\n"
+	otherKeys := strings.Replace(keys, "0011", "1100", 1)
+	for name, tt := range map[string]struct{ ours, theirs, note, cure, theirFault string }{
+		"another name":         {keys + "cluster: blue\n", keys + "cluster: green\n", "foreign hosts", "give all hosts the same", ""},
+		"another key":          {keys, otherKeys, "foreign hosts", "give all hosts the same", ""},
+		"no key":               {"peers: [10.2.0.1, 10.2.0.2]\n", "", "unlisted hosts", "list its address among the peers, or set accept_unlisted", ""},
+		"gossip, another name": {keys + gossip + first, keys + gossip + first + "cluster: green\n", "foreign hosts", "give all hosts the same", "10.2.0.1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSiteOf(t, "a", "b", "c")
+			a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
+			a.run(a.settings("") + tt.ours)
+			c.run(c.settings("") + tt.theirs)
+			finds := func(h *siteHost, what, level string, texts ...string) {
+				require.EventuallyWithT(t, func(t *assert.CollectT) {
+					list := h.doctor()
+					i := slices.IndexFunc(list, func(f finding) bool { return f.What == what && f.Level == level })
+					require.GreaterOrEqual(t, i, 0, list)
+					for _, text := range texts {
+						require.Contains(t, list[i].Text, text)
+					}
+				}, limit, 200*time.Millisecond)
+			}
+			finds(a, tt.note, "note", "10.2.0.3", tt.cure)
+			if tt.theirFault != "" {
+				finds(c, "keys and IDs", "bad", tt.theirFault, "name and key")
+			}
+			for _, f := range a.doctor() {
+				require.NotEqual(t, "bad", f.Level, f)
+			}
+			m, err := a.metrics()
+			require.NoError(t, err)
+			for _, fault := range []string{"bad-tag", "unknown-key", "other-cluster"} {
+				require.Zero(t, m[`carom_reports_received_total{result="`+fault+`"}`], "which would fail /healthz")
+			}
+			b.run(b.settings("") + tt.ours)
+			a.awaitPeers(1)
+			require.NotContains(t, a.mustCall("status --socket "+a.socket()), "10.2.0.3")
+		})
+	}
+}
+
+// If two hosts have the same ID, each names the other, and reports no further problems.
+func TestDoctorOfClones(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	s := newSiteOf(t, "a", "b", "c")
+	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
+	a.run(a.settings("") + keys)
+	a.awaits(`carom_state{state="up"}`, 1)
+	b.run(strings.Replace(b.settings(""), "id: b", "id: a", 1) + keys)
+	b.awaits(`carom_state{state="up"}`, 1)
+	c.run(c.settings("") + keys)
+	for clone, other := range map[*siteHost]*siteHost{a: b, b: a} {
+		require.EventuallyWithT(t, func(t *assert.CollectT) {
+			said := make(map[string]string)
+			for _, f := range clone.doctor() {
+				if f.Host == "a" {
+					said[f.What] += f.Text
+				}
+			}
+			require.Contains(t, said["keys and IDs"], fmt.Sprintf(`"a" at %v:6080 and "a" at %v:6080: two hosts claim one id`, clone.Addr4(), other.Addr4()))
+			require.NotContains(t, fmt.Sprint(said), " port ")
+		}, limit, 200*time.Millisecond)
+	}
+}
+
+// If only a host's router is gone, all say so, and that the host still serves its clients.
+func TestNoRouterThere(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.hosts[0], s.hosts[1]
+	for _, h := range s.hosts {
+		h.run(h.settings("") + keys)
+	}
+	a.awaitPeers(1)
+	require.NoError(t, b.router.Process.Kill())
+	_ = b.router.Wait()
+	a.awaits(`carom_peers{state="down"}`, 1)
+	const cure = "host b: no router is running there: start it"
+	said, err := a.call("drain b --socket " + a.socket())
+	require.Error(t, err)
+	require.Equal(t, "carom: "+cure+"\n", said)
+	require.Contains(t, a.mustCall("status --socket "+a.socket()), "b            -    its router is silent; the host itself serves the clients that dial it")
+	for _, f := range a.doctor() {
+		require.Equal(t, f.Peer == "b", f.Level == "bad", f)
+		require.True(t, f.Peer == "" || f.Text == cure, f)
+	}
+}
+
+// doctor returns what the doctor finds, whatever it is.
+func (h *siteHost) doctor() (list []finding) {
+	var out, errs bytes.Buffer
+	Run([]string{"doctor", "--json", "--socket", h.socket()}, &out, &errs)
+	for lines := json.NewDecoder(&out); ; {
+		var f finding
+		if err := lines.Decode(&f); errors.Is(err, io.EOF) {
+			return list
+		} else {
+			require.NoError(h.t, err)
+		}
+		list = append(list, f)
+	}
+}

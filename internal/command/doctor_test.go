@@ -1,0 +1,142 @@
+package command
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// Without findings nothing is printed. Findings about a single host name it.
+func TestShowFindings(t *testing.T) {
+	var out bytes.Buffer
+	require.NoError(t, showFindings(&out, nil))
+	require.Empty(t, out.String())
+	require.NoError(t, showFindings(&out, []finding{
+		{"a", "", "health", "bad", "service web: its server is unhealthy"}, {"b", "", "health", "ok", ""}, {"b", "a", "paths", "bad", "b hands nothing to a"},
+	}))
+	require.Equal(t, `      CHECK                  TIMES
+bad   health                 2
+      - a: service web: its server is unhealthy
+bad   paths                  1
+      - b hands nothing to a
+`, out.String())
+}
+
+func TestCompareName(t *testing.T) {
+	addr := netip.MustParseAddr
+	members := []loadinfo.Member{
+		{ID: "a", Dialled: []netip.Addr{addr("192.0.2.1"), addr("2001:db8::1")}, State: loadinfo.Up},
+		{ID: "b", Dialled: []netip.Addr{addr("192.0.2.2")}, State: loadinfo.Up},
+		{ID: "c", Dialled: []netip.Addr{addr("192.0.2.3")}, State: loadinfo.Down},
+	}
+	require.NoError(t, compareName("www", []netip.Addr{addr("192.0.2.2"), addr("::ffff:192.0.2.1")}, members), "of one family alone")
+	require.EqualError(t, compareName("www", []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3")}, members),
+		"www includes 192.0.2.3, but no running host has that address: remove it; www lacks 192.0.2.1 of a: add it")
+
+	members[1].Dialled = []netip.Addr{addr("2001:db8::2"), addr("2001:db8:2::")}
+	require.NoError(t, compareName("www", []netip.Addr{addr("2001:db8::2"), addr("2001:db8::1")}, members), "no name has a whole prefix")
+	require.NoError(t, compareName("film", []netip.Addr{addr("2001:db8:2::7"), addr("2001:db8::2"), addr("2001:db8::1")}, members))
+}
+
+// If a client has dialled an address in a prefix, the prefix's host is named.
+func TestFlowAtPrefix(t *testing.T) {
+	film := &flowEntry{Dialled: netip.MustParseAddrPort("[2001:db8:2::7]:80")}
+	view := merge(map[string]*flowEntry{"a": film}, map[netip.Addr]string{netip.MustParseAddr("2001:db8:2::"): "b"})
+	require.Equal(t, "b", view.Dialled)
+	require.Equal(t, "a", view.Served)
+}
+
+func TestClockAhead(t *testing.T) {
+	now := time.Now()
+	for theirs, want := range map[time.Duration]time.Duration{
+		0: 0, time.Second: 0, 2 * time.Second: 0, // which may all be the way's time
+		4 * time.Second: 3 * time.Second, -4 * time.Second: -5 * time.Second,
+	} {
+		require.Equal(t, want, clockAhead(now, 2*time.Second, now.Add(theirs)))
+	}
+}
+
+func TestTrackedConnections(t *testing.T) {
+	dir := t.TempDir()
+	require.NoError(t, trackingHasRoom(dir), "nothing is tracked")
+	write := func(name, text string) {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
+	}
+	write("nf_conntrack_max", "1000\n")
+	write("nf_conntrack_count", "900\n")
+	require.NoError(t, trackingHasRoom(dir))
+	write("nf_conntrack_count", "901\n")
+	require.ErrorContains(t, trackingHasRoom(dir), "901 of 1000 entries")
+}
+
+// If a command fails, it prints one line that says how to fix it.
+func TestCures(t *testing.T) {
+	r := start(t, goodSettings)
+	for args, want := range map[string]struct {
+		status int
+		says   string
+	}{
+		"drain nobody":               {exitUsage, `there is no host "nobody": give one of a`},
+		"forget nobody":              {exitUsage, `there is no host "nobody": give one of a`},
+		"forget a":                   {exitFailed, `"a" is this host`},
+		"forget":                     {exitUsage, "see carom forget --help"},
+		"flows --host nobody":        {exitUsage, `there is no host "nobody": give one of a`},
+		"flows --service mail":       {exitUsage, `there is no service "mail": give one of web`},
+		"flows --limit -3":           {exitUsage, `limit "-3": give a number, or 0 for all`},
+		"explain 192.0.2.7:4711":     {exitFailed, "no host has a connection from 192.0.2.7:4711"},
+		"explain www":                {exitUsage, `client "www": give its address`},
+		"flows --client x":           {exitUsage, `client "x": give its address`},
+		"drain --wait --timeout 1ms": {exitFailed, "wait longer with --timeout"},
+	} {
+		status, _, errs := r.call(args)
+		require.Equal(t, want.status, status, "%s: %s", args, errs)
+		require.Regexp(t, `^carom: [^\n]*\n$`, errs)
+		require.Contains(t, errs, want.says)
+	}
+	for _, args := range []string{"undrain ", "flows --host "} {
+		var out, errs bytes.Buffer
+		require.Equal(t, exitOK, Run(append([]string{"__complete"}, strings.Split("--socket "+r.opened.socket+" "+args, " ")...), &out, &errs))
+		require.Equal(t, "a\n:4\n", out.String())
+	}
+	refused := &net.OpError{Op: "dial", Net: "unix", Err: os.NewSyscallError("connect", syscall.EACCES)}
+	require.ErrorContains(t, newAsker("/run/s").unasked(refused), "only root and the router's group may open /run/s: use sudo")
+}
+
+// A peer of another version is shown with the figures of its reports, and how to fix it.
+func TestOldPeer(t *testing.T) {
+	play(t, func(s *scene) {
+		r := s.router()
+		view := r.cluster(s.t.Context(), true)
+		require.Equal(t, 3, view.Hosts[1].Services["web"].Connections)
+		require.Contains(t, view.Hosts[1].Error, "its version of carom does not support this: upgrade it")
+		require.Equal(t, errNoKey.Error(), view.WhyNot)
+	})
+}
+
+// If another host does not answer, the error says what to do, not just what the network reported.
+func TestCureOfSilence(t *testing.T) {
+	for _, tt := range []struct{ said, want error }{
+		{nil, nil}, {syscall.ECONNREFUSED, errNone}, {context.DeadlineExceeded, errMute}, {io.EOF, errForeign},
+		{errors.New("/host: 404 page not found"), errOld}, {errNoKey, errNoKey},
+	} {
+		said := tt.said
+		if said != nil {
+			said = fmt.Errorf("control: %w", said)
+		}
+		require.ErrorIs(t, cure("b", said), tt.want)
+	}
+}

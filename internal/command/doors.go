@@ -1,0 +1,200 @@
+package command
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	"github.com/carom-dpr/carom/internal/network"
+)
+
+const (
+	// defaultHTTP cannot be reached from other hosts, unless the configuration changes it.
+	defaultHTTP = "127.0.0.1:6090"
+	// defaultSocket is in a folder that systemd creates for the router.
+	defaultSocket = "/run/carom/carom.sock"
+	// socketMode gives full access to the router's user and group, and none to others.
+	socketMode = 0o660
+)
+
+// readDoors reads the addresses of the HTTP server and of the socket.
+func (s *settings) readDoors(top *section) {
+	s.http, s.socket = netip.MustParseAddrPort(defaultHTTP), defaultSocket
+	top.scalar("http", func(text string) (err error) {
+		if text == "" {
+			s.http = netip.AddrPort{}
+			return nil
+		}
+		if s.http, err = netip.ParseAddrPort(text); err != nil {
+			return errors.New("give an address of this host and a port, such as " + defaultHTTP + `, or "" for none`)
+		}
+		return nil
+	})
+	top.scalar("socket", func(text string) error {
+		if s.socket = text; !filepath.IsAbs(text) {
+			return errors.New("give an absolute path, such as " + defaultSocket)
+		}
+		return nil
+	})
+}
+
+// doors are the listeners that the command has besides those of its node. Those that are not needed are nil.
+type doors struct {
+	socket, http      net.Listener
+	dnsUDP            net.PacketConn
+	gossipUDP         *net.UDPConn
+	dnsTCP, gossipTCP net.Listener
+	closers           []io.Closer
+}
+
+// openDoors opens the listeners. replaced has the addresses of a running router that a check must leave
+// alone, like its socket. Close the doors after an error, too.
+func (s *settings) openDoors(replaced []netip.AddrPort) (err error) {
+	d := &s.doors
+	if len(replaced) == 0 {
+		if d.socket, err = listenSocket(s.socket); err != nil {
+			return fmt.Errorf("socket %s: %w", s.socket, err)
+		}
+		d.closers = append(d.closers, d.socket)
+	}
+	for _, door := range s.networkDoors() {
+		if network.Overlaps(door.at, replaced...) {
+			// Any free port shows whether the address will do. If not, the real one fails as it would in a start.
+			if err := door.open(d, netip.AddrPortFrom(door.at.Addr(), 0)); err == nil {
+				continue
+			}
+		}
+		if err := door.open(d, door.at); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// A networkDoor is a port that the settings ask for.
+type networkDoor struct {
+	at   netip.AddrPort
+	open func(*doors, netip.AddrPort) error
+}
+
+func (s *settings) networkDoors() (list []networkDoor) {
+	if s.http.IsValid() {
+		list = append(list, networkDoor{s.http, (*doors).openHTTP})
+	}
+	if s.dns != nil {
+		list = append(list, networkDoor{s.dns.at(s.Addr), (*doors).openDNS})
+	}
+	if s.Transport != nil {
+		list = append(list, networkDoor{netip.AddrPortFrom(s.Addr, s.reportPort()), (*doors).openGossip})
+	}
+	return list
+}
+
+// listenAddrs returns the addresses at which a router with these settings has sockets.
+func (s *settings) listenAddrs() []netip.AddrPort {
+	addrs := []netip.AddrPort{netip.AddrPortFrom(s.Addr, s.tunnelPort())}
+	if s.Transport == nil {
+		addrs = append(addrs, netip.AddrPortFrom(netip.IPv6Unspecified(), s.reportPort()))
+	}
+	for _, door := range s.networkDoors() {
+		addrs = append(addrs, door.at)
+	}
+	return addrs
+}
+
+func (d *doors) openHTTP(at netip.AddrPort) error {
+	ln, err := net.Listen("tcp", at.String())
+	if errors.Is(err, syscall.EADDRINUSE) {
+		err = fmt.Errorf("%w: another process uses it: stop that process", syscall.EADDRINUSE)
+	}
+	if err != nil {
+		return fmt.Errorf("http %v: %w, or choose another address or port", at, err)
+	}
+	d.http, d.closers = ln, append(d.closers, ln)
+	return nil
+}
+
+// close closes the listeners. Those that served may be closed already.
+func (d *doors) close() {
+	for _, c := range d.closers {
+		c.Close()
+	}
+}
+
+// removeStaleSocket removes the socket of a router that was killed, and refuses all else at its path.
+func removeStaleSocket(path string) error {
+	info, err := os.Lstat(path)
+	if err != nil {
+		return nil // if that is not because there is nothing, listening fails, too
+	}
+	if info.Mode().Type() != fs.ModeSocket {
+		return errors.New("there is a file or folder with that name: choose another path")
+	}
+	conn, err := net.Dial("unix", path)
+	if err == nil {
+		conn.Close()
+	}
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("%w: it belongs to another user: remove it, or choose another path", err)
+	}
+	if !errors.Is(err, syscall.ECONNREFUSED) {
+		return errors.New("another process listens there: stop it, or choose another path")
+	}
+	if err := os.Remove(path); err != nil {
+		return fmt.Errorf("an earlier router has left it behind: %w: remove it", err)
+	}
+	return nil
+}
+
+// listenSocket listens on a path, and makes the folders for it.
+func listenSocket(path string) (net.Listener, error) {
+	if err := removeStaleSocket(path); err != nil {
+		return nil, err
+	}
+	ln := new(socketListener)
+	for dir := filepath.Dir(path); ; dir = filepath.Dir(dir) {
+		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+			break
+		}
+		ln.folders = append(ln.folders, dir)
+	}
+	err := os.MkdirAll(filepath.Dir(path), 0o755)
+	if err != nil {
+		return nil, fmt.Errorf("%w: make the folder, as systemd's RuntimeDirectory=carom does, or choose another path", err)
+	}
+	if ln.Listener, err = net.Listen("unix", path); err != nil {
+		ln.removeFolders()
+		return nil, fmt.Errorf("%w: choose a path of at most 107 bytes where the router's user may write", err)
+	}
+	if err := os.Chmod(path, socketMode); err != nil {
+		ln.Close()
+		return nil, err
+	}
+	return ln, nil
+}
+
+// A socketListener takes the folders that were made for it along when it closes.
+type socketListener struct {
+	net.Listener
+	folders []string // the innermost comes first
+}
+
+func (l *socketListener) Close() error {
+	err := l.Listener.Close()
+	if err == nil { // at a second call they may be the next router's
+		l.removeFolders()
+	}
+	return err
+}
+
+func (l *socketListener) removeFolders() {
+	for _, dir := range l.folders {
+		_ = os.Remove(dir) // it fails if others use the folder by now
+	}
+}

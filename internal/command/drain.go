@@ -1,0 +1,73 @@
+package command
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strconv"
+	"strings"
+
+	"github.com/carom-dpr/carom/dpr/node"
+)
+
+// A drainOrder says what a host should stop doing.
+type drainOrder struct {
+	Take bool `json:"take"` // take new connections
+	Hand bool `json:"hand"` // hand connections to others
+	// By is the host that gave the order. HTTP clients may leave it empty.
+	By string `json:"by"`
+}
+
+var askDrain = question[drainOrder, hostView]{path: "/drain", changes: true, answer: (*router).drain}
+
+// drain makes this host stop doing what the order says, and resume everything else.
+func (r *router) drain(ctx context.Context, o drainOrder) (hostView, error) {
+	var what node.Drain
+	if o.Take {
+		what |= node.TakeNothing
+	}
+	if o.Hand {
+		what |= node.HandNothing
+	}
+	r.node.Drain(what)
+	if err := saveDrain(r.opened.socket, what); err != nil {
+		r.log.Warn("the next router will not know of this change", "err", err)
+	}
+	r.log.Info(map[node.Drain]string{
+		0:                                   "this host takes connections again",
+		node.TakeNothing:                    "this host takes no new connections",
+		node.HandNothing:                    "this host hands no connections over",
+		node.TakeNothing | node.HandNothing: "this host takes no new connections, and hands none over",
+	}[what], "event", "drain", "by", o.By)
+	return r.describe(ctx, struct{}{})
+}
+
+// drainFile returns where a drain outlives the router. It is beside the socket, usually in /run, so that
+// a reboot ends it.
+func drainFile(socket string) string { return socket + ".drain" }
+
+func saveDrain(socket string, what node.Drain) error {
+	switch {
+	case socket == "":
+		return nil
+	case what != 0:
+		return os.WriteFile(drainFile(socket), fmt.Appendln(nil, uint32(what)), 0o644)
+	}
+	if err := os.Remove(drainFile(socket)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// resumeDrain goes on with the drain of the last router, if there was one.
+func (r *router) resumeDrain() {
+	if r.opened.socket == "" {
+		return
+	}
+	text, _ := os.ReadFile(drainFile(r.opened.socket)) // usually there is none
+	if what, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 32); what != 0 {
+		r.node.Drain(node.Drain(what))
+	}
+}

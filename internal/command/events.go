@@ -1,0 +1,124 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// An event is an entry of a host's log.
+type event struct {
+	Time  time.Time `json:"time"`
+	Host  string    `json:"host"` // whose log has it
+	Level string    `json:"level"`
+	Event string    `json:"event"` // its kind, such as host-silent, or "log" if it has none
+	Text  string    `json:"text"`
+	About string    `json:"about,omitempty"` // the hosts concerned, if any
+}
+
+// keptEvents is how many events a host remembers. That is enough for weeks, since each is logged once.
+const keptEvents = 1000
+
+// A diary keeps the last events.
+type diary struct {
+	mu     sync.Mutex
+	events []event
+}
+
+func (d *diary) add(e event) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.events) == keptEvents {
+		d.events = slices.Delete(d.events, 0, 1)
+	}
+	d.events = append(d.events, e)
+}
+
+func (d *diary) since(t time.Time) []event {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(d.events), func(e event) bool { return !e.Time.After(t) })
+}
+
+// A diarist is a log handler that also writes to a diary.
+type diarist struct {
+	slog.Handler
+	diary *diary
+}
+
+// Handle implements slog.Handler.
+func (d diarist) Handle(ctx context.Context, r slog.Record) error {
+	if r.Level >= slog.LevelInfo {
+		d.diary.add(newEvent(&r))
+	}
+	if !d.Handler.Enabled(ctx, r.Level) {
+		return nil
+	}
+	return d.Handler.Handle(ctx, r)
+}
+
+// Enabled implements slog.Handler. The diary keeps events regardless of the log's level.
+func (d diarist) Enabled(ctx context.Context, l slog.Level) bool {
+	return l >= slog.LevelInfo || d.Handler.Enabled(ctx, l)
+}
+
+// WithAttrs implements slog.Handler.
+func (d diarist) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return diarist{d.Handler.WithAttrs(attrs), d.diary}
+}
+
+// WithGroup implements slog.Handler.
+func (d diarist) WithGroup(name string) slog.Handler {
+	return diarist{d.Handler.WithGroup(name), d.diary}
+}
+
+func newEvent(r *slog.Record) event {
+	e := event{Time: r.Time, Level: strings.ToLower(r.Level.String()), Event: "log"}
+	var more []string
+	why := ""
+	r.Attrs(func(a slog.Attr) bool {
+		value := strings.Trim(a.Value.String(), "[]")
+		switch a.Key {
+		case "event":
+			e.Event = value
+			return true
+		case "err":
+			why = ": " + inWords(value)
+			return true
+		case "host", "peer", "hosts", "peers", "from":
+			e.About = value
+		}
+		if value != "" {
+			more = append(more, a.Key+" "+value)
+		}
+		return true
+	})
+	if e.Text = r.Message; len(more) > 0 {
+		e.Text = fmt.Sprintf("%s (%s)", r.Message, strings.Join(more, ", "))
+	}
+	e.Text += why
+	return e
+}
+
+var askEvents = question[time.Time, []event]{path: "/events", answer: func(r *router, _ context.Context, since time.Time) ([]event, error) {
+	return r.diary.since(since), nil
+}}
+
+// events returns the events of the whole cluster, newest last.
+func (r *router) events(ctx context.Context, since time.Time) (all []event, err error) {
+	for host, said := range askEvents.putAll(ctx, r, since) {
+		err = errors.Join(err, said.err)
+		for _, e := range said.answer {
+			e.Host = host
+			all = append(all, e)
+		}
+	}
+	slices.SortFunc(all, func(a, b event) int { return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Host, b.Host)) })
+	return all, err
+}

@@ -1,0 +1,159 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// A whyView says why a host serves a connection.
+type whyView struct {
+	Known      bool            `json:"known"`
+	Policy     string          `json:"policy,omitempty"`
+	Text       string          `json:"text"`
+	Candidates []candidateView `json:"candidates"`
+}
+
+// A candidateView is what the policy knew about a host when it chose.
+type candidateView struct {
+	ID          string  `json:"id"`
+	Connections int     `json:"connections"`
+	Weight      int     `json:"weight"`
+	State       string  `json:"state"`
+	Why         string  `json:"why,omitempty"` // it is not eligible
+	Age         float64 `json:"age_seconds"`   // of the host's last report
+	Eligible    bool    `json:"eligible"`
+	// Compared is set if the policy is known to have looked at this host for this connection.
+	Compared bool `json:"compared"`
+}
+
+// An explanation says where a connection is served, and why.
+type explanation struct {
+	flowView
+	Why whyView `json:"why"`
+}
+
+// explain returns a client's connections, with the reasons for their hosts, newest first.
+func (r *router) explain(ctx context.Context, f flowFilter) ([]explanation, error) {
+	list := []explanation{}
+	err := r.flows(ctx, flowQuestion{flowFilter: f, Why: true}, func(v *flowView) bool {
+		x := explanation{flowView: *v, Why: whyView{Text: r.unknown(), Candidates: []candidateView{}}}
+		if v.why != nil {
+			x.Why = *v.why
+		}
+		list = append(list, x)
+		return len(list) < maxPage
+	})
+	slices.SortFunc(list, func(a, b explanation) int { return b.Since.Compare(a.Since) })
+	return list, err
+}
+
+func (r *router) unknown() string {
+	return fmt.Sprintf("the reason is no longer known: each host remembers its last %d choices since its router started", keptChoices)
+}
+
+// explain returns the reason for a choice. It is called on the host that made the choice.
+func (c *madeChoice) explain(self string) *whyView {
+	x := c.scene
+	view := &whyView{Known: true, Policy: policyName(x.policy)}
+	compared := c.compared()
+	for i := range x.hosts {
+		h := &x.hosts[i]
+		view.Candidates = append(view.Candidates, candidateView{
+			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: flagWords(h.Flags), Why: x.excluded[h.ID],
+			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Compared: compared[i],
+		})
+		if h.IsLocal() {
+			view.Candidates[i].Age = 0
+		}
+	}
+	view.Text = c.text(view.Candidates, self)
+	return view
+}
+
+// policyName returns the name of a policy's type.
+func policyName(p lb.Policy) string {
+	name := fmt.Sprintf("%T", p)
+	return name[strings.LastIndex(name, ".")+1:]
+}
+
+func flagWords(f lb.Flags) string {
+	switch {
+	case f&lb.Unhealthy != 0:
+		return "excluded"
+	case f&lb.Draining != 0:
+		return "draining"
+	case f&lb.Stale != 0:
+		return "stale"
+	}
+	return "up"
+}
+
+// text returns the reason for the choice, as a sentence.
+func (c *madeChoice) text(seen []candidateView, self string) string {
+	own := slices.IndexFunc(seen, func(v candidateView) bool { return v.ID == self })
+	chosen := slices.IndexFunc(c.scene.index, func(i int32) bool { return int(i) == c.choice.Host })
+	switch {
+	case c.choice.Do == lb.Refuse:
+		return "the policy refused it"
+	case own < 0:
+		return "this host serves no connections itself"
+	case c.choice.Do == lb.Send && !seen[own].Eligible:
+		return fmt.Sprintf("%s may get no new connections: %s", self, excuse(&seen[own]))
+	case c.choice.Do == lb.Send && chosen >= 0:
+		return fmt.Sprintf("%s had %d connections, and %s had %d", seen[chosen].ID, seen[chosen].Connections, self, seen[own].Connections)
+	case c.choice.Do == lb.Send:
+		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.more, self, seen[own].Connections)
+	}
+	for i := range seen {
+		if i != own && seen[i].Compared {
+			return fmt.Sprintf("%s had %d connections, and %s had %d: a connection moves only for a gain of more than one",
+				self, seen[own].Connections, seen[i].ID, seen[i].Connections)
+		}
+	}
+	return fmt.Sprintf("%s was dialled, and had %d connections: no other host was clearly better", self, seen[own].Connections)
+}
+
+func excuse(v *candidateView) string {
+	if v.Weight == 0 {
+		return "its weight is 0"
+	}
+	return cmp.Or(v.Why, v.State)
+}
+
+// compared finds out which hosts the policy compared. It asks the policy again for each host: if this
+// host were full and that one were empty, would it be chosen? This works only for policies that choose
+// by connections and the flow's hash, and have no memory.
+func (c *madeChoice) compared() (list [maxSeen]bool) {
+	x := c.scene
+	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.IsLocal() })
+	switch x.policy.(type) {
+	case policies.PowerOfD, policies.LeastConnections:
+	default:
+		return list
+	}
+	if own < 0 || !x.whole {
+		return list
+	}
+	list[own] = true
+	for i := range x.hosts {
+		if i == own || !x.hosts[i].Eligible() {
+			continue
+		}
+		hosts := slices.Clone(x.hosts)
+		for j := range hosts {
+			hosts[j].Conns = math.MaxInt32
+		}
+		hosts[i].Conns = 0
+		again := x.policy.Build(&lb.Snapshot{Hosts: hosts}).Pick(c.flow, time.Duration(0))
+		list[i] = again.Do == lb.Send && again.Host == i
+	}
+	return list
+}

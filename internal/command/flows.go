@@ -1,0 +1,263 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// The connections of a cluster are listed in the order of their hashes, which are the same on all hosts. So
+// a long list can be read in pages, and the entries of two hosts about one connection can be merged.
+
+// A flowFilter selects connections. Zero fields match all.
+type flowFilter struct {
+	Service string     `json:"service,omitempty"`
+	Client  netip.Addr `json:"client,omitzero"`
+	Port    uint16     `json:"port,omitempty"` // the client's, or the one that the server sees in its place
+}
+
+func (f *flowFilter) takes(x *dpr.FlowInfo) bool {
+	return (f.Service == "" || f.Service == x.Service) && (!f.Client.IsValid() || f.Client == x.Client.Addr()) &&
+		(f.Port == 0 || f.Port == x.Client.Port() || f.Port == x.Inner.Client.Port())
+}
+
+// parseClient parses an address with an optional port.
+func parseClient(text string) (f flowFilter, err error) {
+	if at, err := netip.ParseAddrPort(text); err == nil && at.Port() != 0 {
+		return flowFilter{Client: at.Addr().Unmap(), Port: at.Port()}, nil
+	}
+	a, err := netip.ParseAddr(text)
+	if err != nil {
+		return f, fmt.Errorf("client %q: give its address, with its port if you know it, such as 192.0.2.7:4711 or \"[2001:db8::7]:4711\"", text)
+	}
+	return flowFilter{Client: a.Unmap()}, nil
+}
+
+// A flowQuestion asks for at most maxPage connections with hashes above After.
+type flowQuestion struct {
+	flowFilter
+	After uint64 `json:"after,string"`
+	Why   bool   `json:"why,omitempty"` // with the reasons for the choices
+}
+
+// maxPage limits a page. As JSON a connection takes about 250 bytes, or 1 KB with its reason.
+const maxPage = 5000
+
+type flowPage struct {
+	Flows []flowEntry `json:"flows"`
+	More  bool        `json:"more"`
+}
+
+// A flowEntry is what one host knows about a connection.
+type flowEntry struct {
+	Hash    uint64         `json:"hash,string"`
+	Service string         `json:"service"`
+	Client  netip.AddrPort `json:"client"`
+	Dialled netip.AddrPort `json:"dialled"`
+	SeenAs  netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if that differs
+	State   string         `json:"state"`
+	Peer    string         `json:"peer,omitempty"` // the one that serves it; empty: this host
+	Lost    bool           `json:"lost,omitempty"` // the host that served it is gone
+	Idle    float64        `json:"idle,omitempty"`
+	Since   time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
+	Why     *whyView       `json:"why,omitempty"`
+}
+
+var askFlows = question[flowQuestion, flowPage]{path: "/flows", answer: (*router).listFlows}
+
+// listFlows returns a page of the connections that this host knows.
+func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, err error) {
+	flows, err := r.node.Connections()
+	if err != nil {
+		return page, err
+	}
+	byHash := func(a, b flowEntry) int { return cmp.Compare(a.Hash, b.Hash) }
+	keep := func() { // only the lowest hashes
+		slices.SortStableFunc(page.Flows, byHash)
+		if len(page.Flows) > maxPage {
+			page.Flows, page.More = page.Flows[:maxPage], true
+		}
+	}
+	for f := range flows {
+		if !q.takes(&f) {
+			continue
+		}
+		if hash := r.node.Hash(f.Proto, f.Client, f.Dialled).Conn; hash > q.After {
+			entry := flowEntry{
+				Hash: hash, Service: f.Service, Client: f.Client, Dialled: f.Dialled, State: f.State.String(),
+				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),
+			}
+			if f.Inner.Client != f.Client {
+				entry.SeenAs = f.Inner.Client
+			}
+			page.Flows = append(page.Flows, entry)
+		}
+		if len(page.Flows) == 4*maxPage {
+			keep()
+		}
+		if ctx.Err() != nil {
+			return page, ctx.Err()
+		}
+	}
+	keep()
+	made := r.choices.all()
+	for i := range page.Flows {
+		f := &page.Flows[i]
+		if c, known := made[f.Hash]; known {
+			f.Since = c.at
+			if q.Why {
+				f.Why = c.explain(r.id)
+			}
+		}
+	}
+	return page, nil
+}
+
+// A flowView is a connection as the cluster sees it.
+type flowView struct {
+	Service   string         `json:"service"`
+	Client    netip.AddrPort `json:"client"`
+	DialledAt netip.AddrPort `json:"dialled_at"`
+	Dialled   string         `json:"dialled"`          // the host
+	Served    string         `json:"served"`           // "" if that host is gone
+	SeenAs    netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if its port was changed
+	State     string         `json:"state"`
+	Since     time.Time      `json:"since,omitzero"`
+	Idle      float64        `json:"idle_seconds"`
+
+	why *whyView
+}
+
+// A reader reads the connections of one host, page after page.
+type reader struct {
+	host string
+	page flowPage
+	at   int
+	q    flowQuestion
+}
+
+// next returns the next connection, or nil at the end.
+func (d *reader) next(ctx context.Context, r *router) (*flowEntry, error) {
+	if d.at == len(d.page.Flows) {
+		if !d.page.More {
+			return nil, nil
+		}
+		page, err := askFlows.put(ctx, r, d.host, d.q)
+		if err != nil {
+			return nil, err
+		}
+		d.take(page)
+		if len(page.Flows) == 0 {
+			return nil, nil
+		}
+	}
+	return &d.page.Flows[d.at], nil
+}
+
+// take begins a page. It drops entries that are out of order: with them a host could make this one read
+// for ever.
+func (d *reader) take(page flowPage) {
+	after := d.q.After
+	page.Flows = slices.DeleteFunc(page.Flows, func(f flowEntry) bool {
+		if f.Hash <= after {
+			return true
+		}
+		after = f.Hash
+		return false
+	})
+	d.page, d.at, d.q.After = page, 0, after
+}
+
+// flows calls yield for each connection of the cluster that q selects, until it returns false. The error
+// names the hosts that did not answer; the answers of the others are complete.
+func (r *router) flows(ctx context.Context, q flowQuestion, yield func(*flowView) bool) error {
+	var errs []error
+	var readers []*reader
+	for host, first := range askFlows.putAll(ctx, r, q) {
+		if first.err != nil {
+			errs = append(errs, first.err)
+			continue
+		}
+		d := &reader{host: host, q: q}
+		d.take(first.answer)
+		readers = append(readers, d)
+	}
+	slices.SortFunc(readers, func(a, b *reader) int { return cmp.Compare(a.host, b.host) })
+	owners := r.owners()
+	for {
+		said := make(map[string]*flowEntry) // about the connection with the lowest hash, by host
+		var lowest uint64
+		for _, d := range readers {
+			f, err := d.next(ctx, r)
+			switch {
+			case err != nil:
+				errs = append(errs, err)
+				d.page = flowPage{}
+				d.at = 0
+			case f == nil:
+			case len(said) == 0 || f.Hash < lowest:
+				lowest = f.Hash
+				said = map[string]*flowEntry{d.host: f}
+			case f.Hash == lowest:
+				said[d.host] = f
+			}
+		}
+		if len(said) == 0 {
+			return errors.Join(errs...)
+		}
+		for _, d := range readers {
+			if said[d.host] != nil {
+				d.at++
+			}
+		}
+		if !yield(merge(said, owners)) {
+			return errors.Join(errs...)
+		}
+	}
+}
+
+// owners returns the hosts by the addresses that clients dial.
+func (r *router) owners() map[netip.Addr]string {
+	owners := make(map[netip.Addr]string)
+	for _, m := range r.node.Board().Members(time.Now()) {
+		for _, a := range m.Dialled {
+			if m.State != loadinfo.Down || owners[a] == "" {
+				owners[a] = m.ID
+			}
+		}
+	}
+	return owners
+}
+
+// merge combines the entries of several hosts about one connection. The host that has handed it over knows
+// who should serve it, and the serving host confirms that.
+func merge(said map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
+	var view *flowView
+	for _, host := range sortedKeys(said) {
+		f := said[host]
+		if at := f.Dialled.Addr(); view == nil {
+			view = &flowView{Service: f.Service, Client: f.Client, DialledAt: f.Dialled, Dialled: cmp.Or(owners[at], owners[subnet.Of(at)]), State: f.State, Idle: f.Idle}
+		}
+		switch {
+		case f.Peer == "" && !f.Lost:
+			view.Served, view.State, view.SeenAs = host, f.State, f.SeenAs
+		case view.Served == "":
+			view.Served = f.Peer
+		}
+		if f.Peer != "" || f.Lost {
+			view.Dialled, view.Idle = host, f.Idle
+		}
+		if view.Since.Before(f.Since) {
+			view.Since, view.why = f.Since, f.Why
+		}
+	}
+	return view
+}

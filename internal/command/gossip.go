@@ -1,0 +1,132 @@
+package command
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"strconv"
+
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
+)
+
+// The values of transport.
+const (
+	byBroadcast = "broadcast"
+	byGossip    = "gossip"
+)
+
+// readPeers reads the transport of reports, and their destinations. With gossip, these are the hosts
+// through which this one finds the others.
+func (s *settings) readPeers(top *section) {
+	word := byBroadcast
+	top.scalar("transport", func(text string) error {
+		if text != byBroadcast && text != byGossip {
+			return errors.New("give broadcast or gossip")
+		}
+		word = text
+		return nil
+	})
+	if word == byGossip {
+		items(top, "peers", &s.seeds, s.parseSeed)
+		s.Transport = s.newGossip
+		return
+	}
+	items(top, "peers", &s.Report, s.parsePeer)
+	if len(s.Report) == 0 && s.Addr.Is4() {
+		s.Report = []netip.AddrPort{netip.AddrPortFrom(broadcastOf(s.Addr), s.reportPort())}
+	}
+}
+
+// readAdmission reads who may join a cluster without keys, and says what follows from having none.
+func (s *settings) readAdmission(top *section) {
+	const makeKey = `give all hosts the same key, from "openssl rand -hex 32"`
+	top.yes("accept_unlisted", &s.AcceptUnlisted)
+	switch {
+	case len(s.Keys) > 0:
+	case s.Transport != nil:
+		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
+	case s.AcceptUnlisted:
+		top.doc.warn(top.node, "keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
+	default:
+		top.doc.warn(top.node, "keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
+			makeKey+", or list each host's addr in peers, or set accept_unlisted: yes")
+	}
+}
+
+// parsePeer parses a destination of reports. The port is optional, since it is the same on all hosts.
+func (s *settings) parsePeer(text string) (netip.AddrPort, error) {
+	a, err := netip.ParseAddrPort(text)
+	if addr, short := netip.ParseAddr(text); short == nil {
+		a, err = netip.AddrPortFrom(addr, s.reportPort()), nil
+	}
+	if err != nil || a.Port() == 0 || a.Addr().IsUnspecified() {
+		return a, errors.New("give an address, such as 192.0.2.12, or 192.0.2.255 for its whole network")
+	}
+	return a, nil
+}
+
+func (s *settings) parseSeed(text string) (string, error) {
+	if _, _, err := net.SplitHostPort(text); err != nil {
+		text = net.JoinHostPort(text, strconv.Itoa(int(s.reportPort())))
+	}
+	return text, gossip.ValidateSeed(text)
+}
+
+// networkOf returns the network of an address of this host, or the zero Prefix if no interface has it.
+func networkOf(addr netip.Addr) netip.Prefix {
+	all, _ := net.InterfaceAddrs()
+	for _, a := range all {
+		if own, ok := a.(*net.IPNet); ok && own.IP.Equal(addr.AsSlice()) {
+			bits, _ := own.Mask.Size()
+			return netip.PrefixFrom(addr, bits).Masked()
+		}
+	}
+	return netip.Prefix{}
+}
+
+// broadcastOf returns the broadcast address of the IPv4 network of an address of this host. If no
+// interface has the address, which is reported elsewhere, it returns 255.255.255.255.
+func broadcastOf(addr netip.Addr) netip.Addr {
+	network := networkOf(addr)
+	last := network.Addr().AsSlice()
+	if last == nil {
+		return netip.AddrFrom4([4]byte{255, 255, 255, 255})
+	}
+	for i, mask := range net.CIDRMask(network.Bits(), 32) {
+		last[i] |= ^mask
+	}
+	broadcast, _ := netip.AddrFromSlice(last)
+	return broadcast
+}
+
+func portError(err error, at netip.AddrPort) error {
+	return fmt.Errorf("gossip: %w: stop the process that uses report_port %d, or choose another port on all hosts", err, at.Port())
+}
+
+func (d *doors) openGossip(at netip.AddrPort) error {
+	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
+	if err != nil {
+		return portError(err, at)
+	}
+	d.gossipUDP, d.closers = conn, append(d.closers, conn)
+	ln, err := net.Listen("tcp", at.String())
+	if err != nil {
+		return portError(err, at)
+	}
+	d.gossipTCP, d.closers = ln, append(d.closers, ln)
+	return nil
+}
+
+// newGossip implements node.Config.Transport. Unlike gossip.Via it uses sockets that are open already, so
+// that "carom check" tests them.
+func (s *settings) newGossip(host loadinfo.TransportConfig) (_ loadinfo.Transport, err error) {
+	s.gossip, err = gossip.New(gossip.Config{
+		Board: host.Board, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return s.gossip, nil
+}

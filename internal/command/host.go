@@ -1,0 +1,87 @@
+package command
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/node"
+)
+
+// checkTime limits how long a check waits for a running router to name its ports.
+const checkTime = 10 * time.Second
+
+// checkStart is newRouter without the running: it returns the error with which a router would fail to
+// start, and passes on its warnings. If a router is running, this is about the one that replaces it.
+func (s *settings) checkStart(ctx context.Context, warn func(text string)) error {
+	ctx, cancel := context.WithTimeout(ctx, checkTime)
+	defer cancel()
+	var replaced []netip.AddrPort
+	// Without an answer there is no router, or one that is in the way; Check and the doors find out which.
+	_ = newAsker(s.socket).do(ctx, "GET", "/api/listeners", nil, &replaced)
+	var log diary
+	s.Logger = slog.New(diarist{slog.DiscardHandler, &log})
+	s.BeforeAttach = func() error {
+		defer s.doors.close() // a router that starts meanwhile waits only until Check returns
+		return s.openDoors(replaced)
+	}
+	err := node.Check(s.Config, replaced)
+	for _, e := range log.since(time.Time{}) {
+		if e.Level != "info" {
+			warn(inWords(e.Text))
+		}
+	}
+	if err != nil {
+		return s.locate(err)
+	}
+	return nil
+}
+
+// examineAlone checks a host on which no router is running.
+func (s *settings) examineAlone(ctx context.Context) *findings {
+	f := &findings{host: s.ID}
+	f.tried("start", s.checkStart(ctx, func(text string) { f.add("start", "", "note", text) }))
+	f.tried("connection tracking", trackingHasRoom(trackingFolder))
+	return f
+}
+
+// examineHost checks the host of a running router.
+func examineHost(f *findings, s *node.Status) {
+	lost, unpinned := "", ""
+	if len(s.Lost) > 0 {
+		lost = fmt.Sprintf("no interface of this host has %v: restore them, or change the configuration", s.Lost)
+	}
+	if s.Capture.Unpinned != "" {
+		unpinned = "redirected connections end with this router: pin " + s.Capture.Unpinned
+	}
+	f.add("address", "", "bad", lost)
+	if s.NoTakeover != "" {
+		f.add("takeover", "", "note", s.NoTakeover)
+	}
+	if s.Datapath != node.Userspace {
+		f.add("BPF file system", "", "bad", unpinned)
+	}
+	f.tried("connection tracking", trackingHasRoom(trackingFolder))
+}
+
+const trackingFolder = "/proc/sys/net/netfilter"
+
+// trackingHasRoom returns an error if the kernel's connection tracking table is almost full.
+func trackingHasRoom(folder string) error {
+	number := func(name string) int {
+		text, _ := os.ReadFile(filepath.Join(folder, name)) // missing if nothing is tracked
+		n, _ := strconv.Atoi(strings.TrimSpace(string(text)))
+		return n
+	}
+	count, most := number("nf_conntrack_count"), number("nf_conntrack_max")
+	if count*10 > most*9 {
+		return fmt.Errorf("%d of %d entries of the connection tracking table are in use, and the kernel drops new connections when it is full: raise net.netfilter.nf_conntrack_max", count, most)
+	}
+	return nil
+}

@@ -1,0 +1,130 @@
+package command
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+)
+
+// logOptions are the format and the level of the log.
+type logOptions struct{ form, level string }
+
+func logFlags(cmd *cobra.Command) *logOptions {
+	o := new(logOptions)
+	cmd.Flags().StringVar(&o.form, "log", "text", "log in this `format`: text or json")
+	cmd.Flags().StringVar(&o.level, "level", "info", "log messages of this `level` and above: debug, info, warn or error")
+	return o
+}
+
+func (o *logOptions) logger(to io.Writer) (*slog.Logger, error) {
+	how := new(slog.HandlerOptions)
+	var level slog.Level
+	if err := level.UnmarshalText([]byte(o.level)); err != nil {
+		return nil, fmt.Errorf("--level %q: give one of debug, info, warn, error", o.level)
+	}
+	how.Level = level
+	if forms := []string{"text", "json"}; !slices.Contains(forms, o.form) {
+		return nil, fmt.Errorf("--log %q: give one of %s", o.form, strings.Join(forms, ", "))
+	}
+	if o.form == "json" {
+		return slog.New(slog.NewJSONHandler(to, how)), nil
+	}
+	if isJournal(os.Getenv("JOURNAL_STREAM"), to) {
+		how.ReplaceAttr = func(groups []string, a slog.Attr) slog.Attr {
+			if len(groups) == 0 && a.Key == slog.TimeKey {
+				return slog.Attr{} // the journal adds its own
+			}
+			return a
+		}
+		to = journal{to}
+	}
+	return slog.New(slog.NewTextHandler(to, how)), nil
+}
+
+// isJournal reports whether a file is the stream that systemd has connected to the journal.
+func isJournal(stream string, to io.Writer) bool {
+	if s, ok := to.(*spool); ok {
+		to = s.to
+	}
+	f, ok := to.(*os.File)
+	if !ok || stream == "" {
+		return false
+	}
+	info, err := f.Stat()
+	if err != nil {
+		return false
+	}
+	stat, ok := info.Sys().(*syscall.Stat_t)
+	return ok && stream == fmt.Sprintf("%d:%d", stat.Dev, stat.Ino)
+}
+
+// A journal replaces the level of a line by a priority prefix, see sd-daemon(3).
+type journal struct{ io.Writer }
+
+func (j journal) Write(line []byte) (int, error) {
+	for _, p := range [][2]string{{"level=ERROR ", "<3>"}, {"level=WARN ", "<4>"}, {"level=INFO ", "<6>"}, {"level=DEBUG ", "<7>"}} {
+		if rest, ok := bytes.CutPrefix(line, []byte(p[0])); ok {
+			_, err := j.Writer.Write(append([]byte(p[1]), rest...))
+			return len(line), err
+		}
+	}
+	return j.Writer.Write(line)
+}
+
+// A spool buffers lines for a writer that may be slow or hang, so that logging never blocks. When spoolLines
+// are waiting, further lines are lost, and it logs how many.
+type spool struct {
+	to    io.Writer
+	lines chan []byte
+	lost  atomic.Uint64
+	done  chan struct{}
+}
+
+const (
+	spoolLines = 1000
+	// spoolEnd is how long close waits for the last lines.
+	spoolEnd = time.Second
+)
+
+// newSpool returns a spool, which the caller must close.
+func newSpool(to io.Writer) *spool {
+	s := &spool{to: to, lines: make(chan []byte, spoolLines), done: make(chan struct{})}
+	go func() {
+		defer close(s.done)
+		for line := range s.lines {
+			_, _ = s.to.Write(line)
+			if n := s.lost.Swap(0); n > 0 {
+				fmt.Fprintf(s.to, "%d lines of the log were lost, since its reader was too slow\n", n)
+			}
+		}
+	}()
+	return s
+}
+
+// Write implements io.Writer. It never blocks.
+func (s *spool) Write(line []byte) (int, error) {
+	select {
+	case s.lines <- slices.Clone(line):
+	default:
+		s.lost.Add(1)
+	}
+	return len(line), nil
+}
+
+// close returns when all lines are written, or after spoolEnd. Do not call Write after it.
+func (s *spool) close() {
+	close(s.lines)
+	select {
+	case <-s.done:
+	case <-time.After(spoolEnd):
+	}
+}

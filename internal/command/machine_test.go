@@ -1,0 +1,342 @@
+package command
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"maps"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A pipe is a device whose packets come from the test. Writes are discarded.
+type pipe struct {
+	in     chan dpr.Packet
+	closed chan struct{}
+	once   sync.Once
+}
+
+func newPipe() *pipe { return &pipe{in: make(chan dpr.Packet), closed: make(chan struct{})} }
+
+func (p *pipe) Read(pkts []dpr.Packet) (int, error) {
+	select {
+	case x := <-p.in:
+		pkts[0].Off, pkts[0].GSO, pkts[0].Peer = dpr.Headroom, dpr.GSO{}, x.Peer
+		pkts[0].Len = copy(pkts[0].Buf[dpr.Headroom:], x.Buf)
+		return 1, nil
+	case <-p.closed:
+		return 0, os.ErrClosed
+	}
+}
+
+func (p *pipe) Write(pkts []dpr.Packet) (int, error) { return len(pkts), nil }
+
+func (p *pipe) Close() error {
+	p.once.Do(func() { close(p.closed) })
+	return nil
+}
+
+// A reportPipe is a socket for reports. A nil datagram makes Read fail.
+type reportPipe struct {
+	in     chan []byte
+	closed chan struct{}
+	once   sync.Once
+	refuse atomic.Bool // writes
+}
+
+func (r *reportPipe) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+	select {
+	case msg := <-r.in:
+		if msg == nil {
+			return 0, netip.AddrPort{}, errors.New("some ICMP error")
+		}
+		return copy(b, msg), peerReports, nil
+	case <-r.closed:
+		return 0, netip.AddrPort{}, net.ErrClosed
+	}
+}
+
+func (r *reportPipe) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {
+	if r.refuse.Load() {
+		return 0, errors.New("no route")
+	}
+	return len(b), nil
+}
+
+func (r *reportPipe) Close() error {
+	r.once.Do(func() { close(r.closed) })
+	return nil
+}
+
+var (
+	ownAddr     = netip.MustParseAddr("192.0.2.11")
+	ownAddr6    = netip.MustParseAddr("2001:db8::11")
+	peerTunnel  = netip.MustParseAddrPort("192.0.2.12:6080")
+	peerReports = netip.MustParseAddrPort("192.0.2.12:6082")
+)
+
+// A machine is a host in memory that a node runs on.
+type machine struct {
+	datapathtest.Idle
+	kernel, uplink *pipe
+	reports        *reportPipe
+	calls          callers       // from the peer
+	peerCalls      callers       // to it
+	quiet          atomic.Bool   // the peer does not answer
+	life           atomic.Uint32 // a tracking.Life, of all connections
+
+	mu      sync.Mutex
+	capture node.CaptureStats
+	tunnel  gue.Stats
+	peer    dpr.PeerID
+}
+
+func newMachine() *machine {
+	return &machine{
+		kernel: newPipe(), uplink: newPipe(),
+		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
+		calls:   newCallers(ownAddr), peerCalls: newCallers(peerTunnel.Addr()),
+		capture: node.CaptureStats{Dropped: map[string]uint64{"bad-cookie": 0}},
+	}
+}
+
+// open is an opener.
+func (m *machine) open(cfg node.Config) (*node.Node, error) {
+	if cfg.BeforeAttach != nil {
+		if err := cfg.BeforeAttach(); err != nil {
+			return nil, err
+		}
+	}
+	host := node.Host{
+		Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
+	}
+	host.Datapath, host.Network = m, m
+	return node.New(cfg, host)
+}
+
+// A machine is a fake host: it accepts all settings, and the test controls its answers.
+
+func (m *machine) Lives(_ []tracking.Question, lives []tracking.Life) error {
+	for i := range lives {
+		lives[i] = tracking.Life(m.life.Load())
+	}
+	return nil
+}
+
+func (m *machine) Abort(lost []netip.Addr) (int, error) { return len(lost), nil }
+func (m *machine) Network(a netip.Addr) netip.Prefix    { p, _ := a.Prefix(24); return p }
+func (m *machine) Alone(context.Context) bool           { return false }
+
+func (m *machine) Stats() (datapath.Stats, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	c := m.capture
+	c.Dropped = maps.Clone(c.Dropped)
+	return datapath.Stats(c), nil
+}
+
+// A tunnel is a machine's to its peer.
+type tunnel struct {
+	*pipe
+	m *machine
+}
+
+func (t tunnel) SetKeys(...gue.Key) error { return nil }
+
+func (t tunnel) SetPeers(peers []dpr.Peer) error {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	for _, p := range peers {
+		t.m.peer = p.ID
+	}
+	return nil
+}
+
+func (t tunnel) Stats() gue.Stats {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	return t.m.tunnel
+}
+
+// callers are the connections to a host's control channel.
+type callers struct {
+	at     netip.Addr
+	conns  chan net.Conn
+	closed chan struct{}
+	once   *sync.Once
+}
+
+func newCallers(at netip.Addr) callers {
+	return callers{at, make(chan net.Conn), make(chan struct{}), new(sync.Once)}
+}
+
+func (c callers) Accept() (net.Conn, error) {
+	select {
+	case conn := <-c.conns:
+		return conn, nil
+	case <-c.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (c callers) Addr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.at, 6080)) }
+
+func (c callers) Close() error {
+	c.once.Do(func() { close(c.closed) })
+	return nil
+}
+
+// dial connects the host at an address.
+func (c callers) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
+	here, there := net.Pipe()
+	select {
+	case c.conns <- call{there, from}:
+		return here, nil
+	case <-c.closed:
+		return nil, syscall.ECONNREFUSED
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// A call is a connection that came from an address.
+type call struct {
+	net.Conn
+	from netip.Addr
+}
+
+func (c call) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.from, 1024)) }
+
+func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+	if m.quiet.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return m.peerCalls.dial(ctx, ownAddr)
+}
+
+// runPeer runs the peer until ctx is done. It returns questions about connections to this host, and gives
+// the answers as its own.
+func (m *machine) runPeer(ctx context.Context) error {
+	var peer *control.Channel
+	mux := http.NewServeMux()
+	mux.HandleFunc("POST /lives", func(w http.ResponseWriter, r *http.Request) {
+		var question, lives json.RawMessage
+		err := json.NewDecoder(r.Body).Decode(&question)
+		if err == nil {
+			err = peer.Ask(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+			return
+		}
+		answer(w, lives)
+	})
+	mux.HandleFunc("POST /life", func(w http.ResponseWriter, _ *http.Request) {
+		answer(w, map[string]uint64{"boot": peerReport("b", 1).Boot})
+	})
+	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { answer(w, []int{}) })
+	peer, err := control.New(control.Config{
+		ID: "b", Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
+		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+			return m.calls.dial(ctx, peerTunnel.Addr())
+		},
+	})
+	if err != nil {
+		return err
+	}
+	return peer.Run(ctx)
+}
+
+// change changes the machine's counters.
+func (m *machine) change(f func(*machine)) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f(m)
+}
+
+// peerReport returns a report of a peer.
+func peerReport(id string, seq uint64) *loadinfo.Report {
+	return &loadinfo.Report{
+		ID: id, Boot: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.Unknown,
+		Dialled:  []netip.Addr{peerTunnel.Addr()},
+		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
+	}
+}
+
+func encode(t *testing.T, r *loadinfo.Report, keys *loadinfo.Keyring) []byte {
+	t.Helper()
+	msg, err := r.Append(nil, keys)
+	require.NoError(t, err)
+	return msg
+}
+
+// A switchable policy makes the same choice for all connections. The test can change it.
+type switchable struct{ do *atomic.Int32 }
+
+func (p switchable) Build(s *lb.Snapshot) lb.Picker {
+	other := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return !h.IsLocal() && h.Eligible() })
+	return switchablePicker{p, other}
+}
+
+type switchablePicker struct {
+	switchable
+	other int
+}
+
+func (p switchablePicker) Pick(lb.Flow, time.Duration) lb.Choice {
+	do := lb.Action(p.do.Load())
+	if do == lb.Send && p.other < 0 {
+		return lb.Choice{}
+	}
+	return lb.Choice{Do: do, Host: p.other}
+}
+
+// counters returns the current values of the router's own counters, by name and labels. For histograms
+// it returns the number of observations.
+func counters(t *testing.T, registry *prometheus.Registry) map[string]float64 {
+	t.Helper()
+	families, err := registry.Gather()
+	require.NoError(t, err)
+	values := make(map[string]float64)
+	for _, f := range families {
+		if !strings.HasPrefix(f.GetName(), "carom_") {
+			continue
+		}
+		for _, m := range f.GetMetric() {
+			name := f.GetName()
+			for _, l := range m.GetLabel() {
+				name += " " + l.GetValue()
+			}
+			switch {
+			case m.GetCounter() != nil:
+				values[name] = m.GetCounter().GetValue()
+			case m.GetHistogram() != nil:
+				values[name] = float64(m.GetHistogram().GetSampleCount())
+			}
+		}
+	}
+	return values
+}

@@ -1,0 +1,271 @@
+package command
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// docs/OPERATING.md shows what the commands print on four hosts with nginx. After a change to their output,
+// this updates the document:
+//
+//	go test ./internal/command -run TestOperating -args -write
+var write = flag.Bool("write", false, "write the output of the commands into docs/OPERATING.md, instead of comparing it")
+
+const operating = "../../docs/OPERATING.md"
+
+// A four is a site of four hosts with nginx, configured as an operator would do it.
+type four struct {
+	*site
+	t     *testing.T
+	pins  string
+	log   record // the first router's
+	conns map[string][]net.Conn
+}
+
+func newFour(t *testing.T) *four {
+	s := &four{site: newSiteOf(t, "h1", "h2", "h3", "h4"), t: t, pins: bpfFolder(t), conns: make(map[string][]net.Conn)}
+	s.hosts[0].log = &s.log
+	for _, h := range s.hosts {
+		h.run(s.config(h))
+	}
+	require.Eventually(t, func() bool {
+		v, err := s.hosts[0].cluster()
+		for _, h := range v.Hosts {
+			for _, paths := range h.Paths {
+				if well(paths) != nil {
+					return false
+				}
+			}
+			if h.State != "up" || len(h.Paths) < len(s.hosts)-1 {
+				return false
+			}
+		}
+		return err == nil && len(v.Hosts) == len(s.hosts)
+	}, limit, 50*time.Millisecond, "all hosts are up, and all paths well")
+	return s
+}
+
+// config returns the three lines that make a host a member, and the settings that must differ because the hosts
+// share a file system.
+func (s *four) config(h *siteHost) string {
+	return fmt.Sprintf("id: %s\ndatapath: bpf\npin: %s\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s",
+		h.Name(), s.pins+h.Name(), h.socket(), h.Addr4(), keys)
+}
+
+// A record keeps the output of a process.
+type record struct {
+	mu   sync.Mutex
+	text bytes.Buffer
+}
+
+func (r *record) Write(b []byte) (int, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.text.Write(b)
+}
+
+func (r *record) String() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.text.String()
+}
+
+// open opens a connection from a port, or any if it is 0, and returns which host serves it.
+func (s *four) open(at *siteHost, port int) (conn net.Conn, served string) {
+	s.t.Helper()
+	require.NoError(s.t, s.client.Do(func() (err error) {
+		from := net.Dialer{LocalAddr: &net.TCPAddr{IP: s.client.Addr4().AsSlice(), Port: port}}
+		conn, err = from.DialContext(s.t.Context(), "tcp4", netip.AddrPortFrom(at.Addr4(), 80).String())
+		return err
+	}))
+	s.t.Cleanup(func() { conn.Close() })
+	k := &kept{Conn: conn, in: bufio.NewReader(conn)}
+	served, err := k.answer()
+	require.NoError(s.t, err)
+	s.conns[served] = append(s.conns[served], conn)
+	return conn, served
+}
+
+// command runs a command with the host's router, and returns its output.
+func (h *siteHost) command(args string) string {
+	h.t.Helper()
+	var out, errs bytes.Buffer
+	require.Equal(h.t, exitOK, Run(append(strings.Fields(args), "--socket", h.socket()), &out, &errs), "%s: %s", args, &errs)
+	return out.String()
+}
+
+func TestOperating(t *testing.T) {
+	skip.Long(t, "it runs each documented command on four hosts")
+	t.Parallel()
+	s := newFour(t)
+	s.scene()
+	text, err := os.ReadFile(operating)
+	require.NoError(t, err)
+	var documented []string
+	// In a block, the lines after a command are its output, up to the next command or the end.
+	shown := regexp.MustCompile("(?m)^\\$ carom (\\w+)(.*)\n((?:[^$`\n].*\n|\n)*)")
+	now := shown.ReplaceAllStringFunc(string(text), func(block string) string {
+		m := shown.FindStringSubmatch(block)
+		documented = append(documented, m[1])
+		prints := s.prints(m[1], m[1]+m[2])
+		if !*write {
+			require.Equal(t, shape(prints), shape(m[3]), "carom %s%s prints\n%s", m[1], m[2], prints)
+		}
+		return "$ carom " + m[1] + m[2] + "\n" + prints
+	})
+	if *write {
+		require.NoError(t, os.WriteFile(operating, []byte(now), 0o644))
+	}
+	for _, c := range newRoot().Commands() {
+		require.True(t, c.Hidden || c.Name() == "guard" || c.Name() == "help" || slices.Contains(documented, c.Name()), "%s shows nothing of carom %s", operating, c.Name())
+	}
+}
+
+// Any host can say which host serves a connection, and which one was dialled.
+func (s *four) explains() {
+	t, handed := s.t, 0
+	for range 200 {
+		at := s.hosts[rand.N(2)*rand.N(len(s.hosts))] // mostly the first one
+		conn, served := s.open(at, 0)
+		x := s.hosts[rand.N(len(s.hosts))].explain(conn)
+		require.Equal(t, []string{conn.LocalAddr().String(), at.Name(), served}, []string{x.Client.String(), x.Dialled, x.Served})
+		require.True(t, x.Why.Known)
+		require.Len(t, x.Why.Candidates, len(s.hosts))
+		if served != at.Name() {
+			handed++
+		}
+	}
+	require.Positive(t, handed)
+	t.Logf("200 of 200 are right, %d of them handed over", handed)
+}
+
+// explain asks a host about a connection.
+func (h *siteHost) explain(conn net.Conn) (x explanation) {
+	h.t.Helper()
+	require.NoError(h.t, json.Unmarshal([]byte(h.command("explain --json "+conn.LocalAddr().String())), &x))
+	return x
+}
+
+// without waits until the others serve no connections that were dialled at a host that has left.
+func (s *four) without(left *siteHost) {
+	for _, h := range s.hosts {
+		stay := 0
+		for _, conn := range s.conns[h.Name()] {
+			if conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr() != left.Addr4() {
+				stay++
+			}
+		}
+		if h != left {
+			h.awaits(`carom_connections{service="web"}`, float64(stay))
+		}
+	}
+}
+
+// end closes the connections that a host serves.
+func (s *four) end(served string) {
+	for _, conn := range s.conns[served] {
+		conn.Close()
+	}
+	delete(s.conns, served)
+}
+
+// scene makes the first host serve more connections than the others, so that it hands over the last one.
+func (s *four) scene() {
+	h1, others := s.hosts[0], s.hosts[1:]
+	for _, h := range others {
+		for range 2 {
+			_, served := s.open(h, 0)
+			require.Equal(s.t, h.Name(), served)
+		}
+		h1.command("drain " + h.Name())
+	}
+	h1.awaits(`carom_peers{state="draining"}`, 3)
+	s.awaitPolicy("draining")
+	for range 8 {
+		_, served := s.open(h1, 0)
+		require.Equal(s.t, "h1", served)
+	}
+	for _, h := range others {
+		h1.command("undrain " + h.Name())
+		h1.awaits(fmt.Sprintf(`carom_peer_connections{peer=%q,service="web"}`, h.Name()), 2)
+	}
+	h1.awaits(`carom_peers{state="up"}`, 3)
+	s.awaitPolicy("up")
+	_, served := s.open(h1, 50123)
+	require.NotEqual(s.t, "h1", served)
+}
+
+// awaitPolicy waits until the first host's policy sees all others in a state. It learns that later than the
+// metrics do.
+func (s *four) awaitPolicy(state string) {
+	h1 := s.hosts[0]
+	require.Eventually(s.t, func() bool {
+		conn, _ := s.open(h1, 0)
+		defer conn.Close()
+		why := h1.explain(conn).Why
+		return why.Known && !slices.ContainsFunc(why.Candidates, func(c candidateView) bool { return c.ID != h1.Name() && c.State != state })
+	}, limit, 10*time.Millisecond)
+}
+
+// prints returns the output of a command on the first host.
+func (s *four) prints(name, args string) string {
+	h := s.hosts[0]
+	switch name {
+	case "run":
+		begin, _, found := strings.Cut(s.log.String(), "host-joined")
+		require.True(s.t, found)
+		return s.log.String()[:len(begin)+strings.IndexByte(s.log.String()[len(begin):], '\n')+1]
+	case "check":
+		return strings.ReplaceAll(h.mustCall(args+" --config "+h.config), h.config, defaultConfig)
+	case "version":
+		return h.mustCall(args)
+	case "remove": // only forget may follow
+		s.explains()
+		h.stop()
+		defer s.without(h)
+		return h.mustCall(args + " --config " + h.config)
+	case "forget":
+		failed, other := s.hosts[3], s.hosts[1]
+		require.NoError(s.t, s.lab.PowerOff(failed.Host))
+		other.awaitState(failed, "missing", "dead")
+		return other.command(args)
+	case "drain":
+		defer time.AfterFunc(2*time.Second, func() { s.end("h3") }).Stop()
+	}
+	return h.command(args)
+}
+
+// shape returns what is the same in each run: the set of lines, without numbers.
+func shape(text string) []string {
+	for _, r := range []struct{ old, new string }{
+		{`#key=\w+`, "#key="},
+		{`\d+(s|m|h\d+m|d)\b`, "0s"},
+		{`\d+`, "0"},
+		{`"?\[(h0 ?)+\]"?`, "[h0]"},
+		{`connections\b`, "connection"},
+		{`closing`, "established"},
+		{` +`, " "},
+	} {
+		text = regexp.MustCompile(r.old).ReplaceAllString(text, r.new)
+	}
+	lines := strings.Split(strings.TrimSpace(text), "\n")
+	slices.Sort(lines)
+	return slices.Compact(lines)
+}

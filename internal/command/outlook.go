@@ -1,0 +1,272 @@
+package command
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo/forecast"
+)
+
+const (
+	// The connections are counted every outlookSample. Their mean over each outlookStep is kept for
+	// outlookPast.
+	outlookSample = time.Minute
+	outlookStep   = 10 * time.Minute
+	outlookPast   = 8 * 7 * 24 * time.Hour
+	// outlookHours is the number of hours in a forecast. All must fit on a small screen.
+	outlookHours = 5
+	// The log warns when the probability of an overload within a day reaches fullChance.
+	fullChance = 0.05
+)
+
+var (
+	descExpected = newDesc("expected_connections", "Forecast of the average number of connections in this hour: the mean, and the limits of the 80 % and 95 % bands.",
+		"service", "value")
+	descFull = newDesc("capacity_reached_timestamp_seconds", "Time when the chance of exceeding this host's capacity reaches 5 %; absent if that is over a day away.", "service")
+)
+
+// A forecastView is a host's forecast for a service.
+type forecastView struct {
+	// Capacity is how many connections the host can serve; 0 if unknown.
+	Capacity int `json:"capacity"`
+	// Full is when the chance of exceeding Capacity reaches 5 %; omitted if that is over a day away.
+	Full  time.Time  `json:"full,omitzero"`
+	Hours []hourView `json:"hours,omitempty"` // beginning with the current one; none for the first days
+}
+
+// An hourView is the forecast of the average number of connections in an hour, with its 80 % and 95 % bands.
+type hourView struct {
+	Start  time.Time  `json:"start"`
+	Mean   float64    `json:"mean"`
+	Band80 [2]float64 `json:"band80"`
+	Band95 [2]float64 `json:"band95"`
+}
+
+// An outlook predicts the load of this host's services from their history.
+type outlook struct {
+	folder string // where the past is stored; empty: only in memory
+	log    *slog.Logger
+
+	mu       sync.Mutex
+	capacity map[string]int // in connections, by service
+	services map[string]*prospect
+}
+
+// A prospect holds a service's history, which only run uses, and its forecast.
+type prospect struct {
+	series     *forecast.Series
+	file       string // empty for none
+	step       time.Time
+	sum, count int // of the samples of this step
+	model      *forecast.Model
+	learned    time.Time
+
+	expected *forecast.Forecast // nil for the first days
+	hours    []hourView         // of the next hours
+	full     time.Time          // when the capacity is reached; zero if not within a day
+}
+
+func newOutlook(s *settings, log *slog.Logger) *outlook {
+	return &outlook{folder: s.state, log: log, capacity: s.capacity, services: make(map[string]*prospect)}
+}
+
+// limit sets the capacities.
+func (o *outlook) limit(capacity map[string]int) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.capacity = capacity
+}
+
+// run follows the services until ctx is done.
+func (o *outlook) run(ctx context.Context, status func() node.Status) {
+	tick := time.NewTicker(outlookSample)
+	defer tick.Stop()
+	for thought := (time.Time{}); ; {
+		now := time.Now()
+		services := status().Services
+		for name, service := range services {
+			o.note(name, now, service.Conns)
+		}
+		o.only(services)
+		if hour := now.Truncate(time.Hour); hour != thought {
+			o.think(ctx, now)
+			thought = hour
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// only forgets services that no longer exist. Their files stay.
+func (o *outlook) only(services map[string]node.ServiceStatus) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	maps.DeleteFunc(o.services, func(name string, _ *prospect) bool { _, there := services[name]; return !there })
+}
+
+// note adds a sample of a service's connections.
+func (o *outlook) note(service string, now time.Time, conns int) {
+	o.mu.Lock()
+	p := o.services[service]
+	o.mu.Unlock()
+	if p == nil {
+		p = o.recall(service, now)
+		o.mu.Lock()
+		o.services[service] = p
+		o.mu.Unlock()
+	}
+	if step := now.Truncate(outlookStep); step != p.step {
+		if p.count > 0 {
+			o.record(p, float64(p.sum)/float64(p.count))
+		}
+		p.step, p.sum, p.count = step, 0, 0
+	}
+	p.sum, p.count = p.sum+conns, p.count+1
+}
+
+// record adds the mean of a step to the history, in memory and on disk.
+func (o *outlook) record(p *prospect, mean float64) {
+	if p.series.Add(p.step, mean) != nil || p.file == "" {
+		return // the clock has gone back by weeks, or there is no file
+	}
+	f, err := os.OpenFile(p.file, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o644)
+	if err == nil {
+		_, err = fmt.Fprintf(f, "%d %g\n", p.step.Unix(), mean)
+		if closed := f.Close(); err == nil {
+			err = closed
+		}
+	}
+	o.inMemory(p, err)
+}
+
+// inMemory logs an error with a history file, and stops using that file.
+func (o *outlook) inMemory(p *prospect, err error) {
+	if err != nil {
+		o.log.Warn("the load history of a service is kept only in memory until the router restarts", "file", p.file, "err", err)
+		p.file = ""
+	}
+}
+
+// recall reads a service's history from its file, and removes old entries.
+func (o *outlook) recall(service string, now time.Time) *prospect {
+	series, err := forecast.NewSeries(now.Add(-outlookPast).Truncate(time.Hour), time.Hour, int(outlookPast/time.Hour)+1)
+	if err != nil {
+		panic(err) // the constants above are valid
+	}
+	p := &prospect{series: series}
+	if o.folder == "" {
+		return p
+	}
+	p.file = filepath.Join(o.folder, url.PathEscape(service)+".load")
+	if err := os.MkdirAll(o.folder, 0o755); err != nil {
+		o.inMemory(p, err)
+		return p
+	}
+	old, err := os.ReadFile(p.file)
+	if os.IsNotExist(err) {
+		return p
+	}
+	var kept strings.Builder
+	for lines := bufio.NewScanner(strings.NewReader(string(old))); lines.Scan(); {
+		var at int64
+		var mean float64
+		if n, _ := fmt.Sscanf(lines.Text(), "%d %g", &at, &mean); n == 2 && at <= now.Unix() && series.Add(time.Unix(at, 0), mean) == nil {
+			fmt.Fprintln(&kept, lines.Text())
+		}
+	}
+	if err == nil && kept.Len() < len(old) {
+		if err = os.WriteFile(p.file+".new", []byte(kept.String()), 0o644); err == nil {
+			err = os.Rename(p.file+".new", p.file)
+		}
+	}
+	o.inMemory(p, err)
+	return p
+}
+
+// think updates the forecasts. Once a day it also trains their models, which takes seconds.
+func (o *outlook) think(ctx context.Context, now time.Time) {
+	for name, p := range o.services { // only this goroutine changes the map
+		if now.Sub(p.learned) >= 24*time.Hour {
+			if m, err := forecast.Web().Learn(ctx, p.series); err == nil { // otherwise there is too little data
+				p.model, p.learned = m, now
+			}
+		}
+		if p.model == nil {
+			continue
+		}
+		if f, err := p.model.Fit(p.series); err == nil {
+			o.expect(name, p, f, now)
+		}
+	}
+}
+
+// expect stores a forecast, and warns if the service will reach its capacity.
+func (o *outlook) expect(name string, p *prospect, f *forecast.Forecast, now time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	before, capacity := p.full, o.capacity[name]
+	p.expected, p.full, p.hours = f, time.Time{}, nil // a new slice, since others may still read the old one
+	for i := range outlookHours {
+		start := now.Truncate(time.Hour).Add(time.Duration(i) * time.Hour)
+		e := f.At(start)
+		p.hours = append(p.hours, hourView{start.UTC(), e.Mean, e.Band80, e.Band95})
+	}
+	if capacity > 0 {
+		p.full, _ = f.Reaches(float64(capacity), fullChance, now.Add(24*time.Hour))
+	}
+	if before.IsZero() && !p.full.IsZero() {
+		o.log.Warn("within a day, a service may have more connections than this host can serve: add hosts",
+			"service", name, "capacity", capacity, "from", p.full.Local().Format(time.DateTime), "expected", int(f.At(p.full).Mean))
+	}
+}
+
+// view returns the forecast of a service.
+func (o *outlook) view(service string) forecastView {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	v := forecastView{Capacity: o.capacity[service]}
+	if p := o.services[service]; p != nil && p.expected != nil {
+		v.Full, v.Hours = p.full.UTC(), p.hours
+	}
+	return v
+}
+
+// Describe implements [prometheus.Collector].
+func (o *outlook) Describe(to chan<- *prometheus.Desc) { to <- descExpected; to <- descFull }
+
+// Collect implements [prometheus.Collector].
+func (o *outlook) Collect(to chan<- prometheus.Metric) { o.collect(sink(to), time.Now()) }
+
+func (o *outlook) collect(out sink, now time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for name, p := range o.services {
+		if p.expected == nil {
+			continue
+		}
+		e := p.expected.At(now)
+		for value, x := range map[string]float64{
+			"mean": e.Mean, "low80": e.Band80[0], "high80": e.Band80[1], "low95": e.Band95[0], "high95": e.Band95[1],
+		} {
+			out.gauge(descExpected, x, name, value)
+		}
+		if !p.full.IsZero() {
+			out.gauge(descFull, float64(p.full.Unix()), name)
+		}
+	}
+}

@@ -1,0 +1,82 @@
+package command
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"strings"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// defaultTunnelPort is the node's default, which IANA has assigned to GUE.
+const defaultTunnelPort = 6080
+
+func (s *settings) reportPort() uint16 { return cmp.Or(s.ReportPort, loadinfo.DefaultPort) }
+func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, defaultTunnelPort) }
+
+// checkPorts adds errors for ports that are valid for a node alone, but conflict with other hosts or
+// with the other listeners of this program.
+func (s *settings) checkPorts() {
+	port := s.reportPort()
+	for i, to := range s.Report {
+		if to.Port() != port {
+			s.refuse(fmt.Sprintf("peers[%d]", i), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
+		}
+	}
+	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {
+		s.refuse("report_port", "%d is a port of service %q, but gossip needs it for TCP: choose another on all hosts, or change the service's", port, name)
+	}
+	streams := []netip.AddrPort{netip.AddrPortFrom(s.Addr, s.tunnelPort())}
+	if s.Transport != nil {
+		streams = append(streams, netip.AddrPortFrom(s.Addr, port))
+	}
+	if s.dns != nil {
+		s.checkDNSPort(s.dns.at(s.Addr))
+		streams = append(streams, s.dns.at(s.Addr))
+	}
+	if network.Overlaps(s.http, streams...) {
+		s.refuse("http", "%v has the port of tunnel_port, report_port or dns: choose another port or address", s.http)
+	}
+}
+
+// checkDNSPort adds an error if the port is in use. Servers may listen on all addresses, and so do
+// broadcast reports.
+func (s *settings) checkDNSPort(at netip.AddrPort) {
+	const choose = "choose another port or address with listen"
+	if name, ok := s.serviceAt(at.Port(), 0); ok {
+		s.refuse("dns.listen", "port %d is a port of service %q: %s", at.Port(), name, choose)
+	}
+	own := at.Addr().IsUnspecified() || at.Addr().Unmap() == s.Addr
+	if at.Port() == s.reportPort() && (own || s.Transport == nil) {
+		s.refuse("dns.listen", "%v has the port of report_port: %s", at, choose)
+	}
+	if at.Port() == s.tunnelPort() && own {
+		s.refuse("dns.listen", "%v has the port of tunnel_port: %s", at, choose)
+	}
+}
+
+// refuse adds an error, with the line of the field or of its section, if the file has either.
+func (s *settings) refuse(field, format string, args ...any) {
+	d := s.doc
+	whole := field[:strings.IndexAny(field+".", ".[")]
+	where := d.file
+	if line := cmp.Or(d.lines[field], d.lines[whole]); line > 0 {
+		where = fmt.Sprintf("%s:%d", d.file, line)
+	}
+	d.errs = append(d.errs, fmt.Errorf("%s: %s: %s", where, field, fmt.Sprintf(format, args...)))
+}
+
+// serviceAt returns the name of a service that has the port for this protocol, or for any if it is 0.
+func (s *settings) serviceAt(port uint16, proto dpr.Proto) (string, bool) {
+	for i := range s.Services {
+		service := &s.Services[i]
+		is := cmp.Or(service.Proto, dpr.TCP)
+		if service.Port <= port && port <= max(service.Port, service.PortEnd) && (proto == 0 || is == proto) {
+			return service.Name, true
+		}
+	}
+	return "", false
+}

@@ -1,0 +1,211 @@
+package command
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/loadinfo/resource"
+)
+
+// A router is the running program.
+type router struct {
+	config  string
+	id      string // of this host
+	started time.Time
+	secret  string // gives full access by HTTP
+	log     *slog.Logger
+	opened  *settings // with which the router was started
+	node    *node.Node
+	dns     *nameServer
+	metrics *metrics
+	choices choices
+	diary   diary
+	history history
+	outlook *outlook
+	ended   atomic.Pointer[error] // why the node has ended; nil while it runs
+	// refusing is set if reports were refused recently.
+	refusing atomic.Bool
+
+	reloading sync.Mutex
+	policies  map[string]parsedPolicy
+}
+
+const (
+	// shutdownTime is how long running requests get to finish at shutdown.
+	shutdownTime = time.Second
+	// maxConns and idleTime limit the memory for HTTP clients: each connection takes about
+	// 30 KB.
+	maxConns = 64
+	idleTime = time.Minute
+)
+
+// serve runs a router until ctx is done. open creates the node.
+func serve(ctx context.Context, config string, open opener, reload <-chan os.Signal, log *slog.Logger) error {
+	r, err := newRouter(config, open, log)
+	if err != nil {
+		return err
+	}
+	r.log.Info("the router is running", "id", r.id, "version", version())
+	err = r.run(ctx, reload)
+	if err != nil {
+		return err // main prints it
+	}
+	r.log.Info("the router has stopped")
+	return nil
+}
+
+// An opener creates a node, as node.Open does.
+type opener func(node.Config) (*node.Node, error)
+
+// newRouter returns a router with an open node. After an error nothing stays open.
+func newRouter(config string, open opener, log *slog.Logger) (*router, error) {
+	s, err := readSettings(config)
+	if err != nil {
+		return nil, err
+	}
+	r := &router{config: config, opened: s, metrics: newMetrics(), started: time.Now(), secret: newSecret()}
+	r.log = slog.New(diarist{log.Handler(), &r.diary})
+	r.history.timing.Observer = r.metrics.decisions
+	s.warn(r.log)
+	s.Logger, s.Resources, s.Handler = r.log, resources(), r.peerHandler()
+	r.policies = r.watch(s)
+	s.BeforeAttach = func() error { return s.openDoors(nil) }
+	if r.node, err = open(s.Config); err != nil {
+		s.doors.close()
+		return nil, s.locate(err)
+	}
+	r.id = r.node.Status().ID
+	r.resumeDrain()
+	if r.dns, err = s.newNameServer(r.node.Board()); err != nil {
+		return nil, err // it was validated
+	}
+	r.metrics.reloaded(nil)
+	r.metrics.follow(r.node, r.dns)
+	r.outlook = newOutlook(s, r.log)
+	r.metrics.registry.MustRegister(r.outlook)
+	return r, nil
+}
+
+// resources returns what this host reports besides its connections. The network is missing, since
+// virtual machines do not know its capacity.
+func resources() *resource.Registry {
+	r := resource.NewRegistry()
+	for name, meter := range map[string]resource.Meter{
+		resource.CPU: resource.CPUs(), resource.Memory: resource.UsedMemory(), resource.Disk: resource.BusyDisk(""),
+	} {
+		_ = r.Add(resource.Resource{Name: name, Meter: meter, Model: &resource.EWMA{}}) // the names are known
+	}
+	return r
+}
+
+// run runs the node and everything else until ctx is done or the node fails. When it returns,
+// all of it has ended.
+func (r *router) run(ctx context.Context, reload <-chan os.Signal) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var others sync.WaitGroup
+	answering := r.answerAll(&others)
+	others.Go(func() { r.look(ctx) })
+	others.Go(func() { r.outlook.run(ctx, r.node.Status) })
+	others.Go(func() { r.reloadOn(ctx, reload) })
+	others.Go(func() {
+		if err := r.dns.run(ctx); err != nil {
+			cancel(err)
+		}
+	})
+	err := r.node.Run(ctx)
+	if cause := context.Cause(ctx); ctx.Err() != nil && !errors.Is(cause, context.Canceled) {
+		err = errors.Join(cause, err)
+	}
+	r.ended.Store(&err)
+	cancel(nil)
+	quick, done := context.WithTimeout(context.WithoutCancel(ctx), shutdownTime)
+	defer done()
+	for _, server := range answering {
+		if server.Shutdown(quick) != nil {
+			server.Close()
+		}
+	}
+	others.Wait()
+	return err
+}
+
+// answerAll starts the servers for the socket and for HTTP.
+func (r *router) answerAll(running *sync.WaitGroup) (servers []*http.Server) {
+	serve := func(ln net.Listener, h http.Handler) {
+		server := &http.Server{Handler: h, ReadHeaderTimeout: shutdownTime, IdleTimeout: idleTime}
+		servers = append(servers, server)
+		running.Go(func() { _ = server.Serve(connlimit.Listener(ln, maxConns)) }) // ends by Shutdown
+	}
+	serve(r.opened.doors.socket, r.socketHandler())
+	if r.opened.doors.http != nil {
+		serve(r.opened.doors.http, r.httpHandler())
+	}
+	return servers
+}
+
+// keyed reports whether the cluster has a key. This cannot change while the router runs.
+func (r *router) keyed() bool { return len(r.opened.Keys) > 0 }
+
+// peerHandler answers questions from the routers of other hosts.
+func (r *router) peerHandler() http.Handler {
+	mux := http.NewServeMux()
+	askHost.handle(mux, r)
+	askFlows.handle(mux, r)
+	askDrain.handle(mux, r)
+	askEvents.handle(mux, r)
+	askHistory.handle(mux, r)
+	askDoctor.handle(mux, r)
+	askClock.handle(mux, r)
+	return mux
+}
+
+// reloadOn reloads the configuration at each signal until ctx is done.
+func (r *router) reloadOn(ctx context.Context, signals <-chan os.Signal) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-signals:
+		}
+		if err := r.reload(); err != nil {
+			r.log.Error("configuration not changed", "file", r.config, "err", err)
+			continue
+		}
+		r.log.Info("configuration changed", "file", r.config)
+	}
+}
+
+// reload applies the configuration file. After an error the old configuration stays in force.
+func (r *router) reload() (err error) {
+	r.reloading.Lock()
+	defer r.reloading.Unlock()
+	defer func() { r.metrics.reloaded(err) }()
+	s, err := readSettings(r.config)
+	if err != nil {
+		return err
+	}
+	s.warn(r.log)
+	if err := s.follows(r.opened); err != nil {
+		return err
+	}
+	policies := r.watch(s)
+	if err := r.node.Reconfigure(s.Config); err != nil {
+		return s.locate(err)
+	}
+	r.policies = policies
+	r.outlook.limit(s.capacity)
+	if r.opened.gossip == nil {
+		return nil
+	}
+	return r.opened.gossip.SetSeeds(s.seeds)
+}

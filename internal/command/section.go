@@ -1,0 +1,247 @@
+package command
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// A document is a YAML file that is being read. It collects all mistakes.
+type document struct {
+	file  string
+	lines map[string]int // of each field in the file, by its path
+	errs  []error
+	warns []string
+}
+
+// parse returns the top-level mapping, or nil if the file is not a single YAML document.
+func (d *document) parse(text []byte) *section {
+	d.lines = make(map[string]int)
+	var root, more yaml.Node
+	documents := yaml.NewDecoder(bytes.NewReader(text))
+	if err := documents.Decode(&root); err != nil && err != io.EOF {
+		d.errs = append(d.errs, fmt.Errorf("%s: %s: fix the YAML there", d.file, strings.TrimPrefix(err.Error(), "yaml: ")))
+		return nil
+	}
+	if documents.Decode(&more) != io.EOF {
+		d.errs = append(d.errs, fmt.Errorf("%s:%d: a second YAML document begins here: give only one, without ---", d.file, max(more.Line, 1)))
+		return nil
+	}
+	if len(root.Content) == 0 {
+		d.errs = append(d.errs, fmt.Errorf("%s:1: the file is empty: start from the example carom.yaml", d.file))
+		return nil
+	}
+	return d.section("", root.Content[0])
+}
+
+func (d *document) fail(n *yaml.Node, path, format string, args ...any) {
+	if path == "" {
+		path = "the file"
+	}
+	d.errs = append(d.errs, fmt.Errorf("%s:%d: %s: %s", d.file, n.Line, path, fmt.Sprintf(format, args...)))
+}
+
+// warn adds a warning about something valid.
+func (d *document) warn(n *yaml.Node, path, text string) {
+	d.warns = append(d.warns, fmt.Sprintf("%s:%d: %s: %s", d.file, n.Line, path, text))
+}
+
+func (d *document) err() error { return errors.Join(d.errs...) }
+
+// A section is one mapping of the file. Callers read its fields one by one; then done reports
+// the fields that nobody has read.
+type section struct {
+	doc    *document
+	path   string
+	node   *yaml.Node
+	fields map[string]*yaml.Node
+	known  []string
+	gone   map[string]string // why a field of earlier versions is gone, and what to do
+}
+
+// section returns the mapping at n. If n is not a mapping, it has no fields.
+func (d *document) section(path string, n *yaml.Node) *section {
+	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node), gone: make(map[string]string)}
+	if n.Kind != yaml.MappingNode {
+		d.fail(n, path, "%s: give fields of the form name: value", describe(n))
+		return s
+	}
+	for i := 0; i+1 < len(n.Content); i += 2 {
+		key, value := n.Content[i], resolve(n.Content[i+1])
+		if s.fields[key.Value] != nil {
+			d.fail(key, s.at(key.Value), "appears twice: remove one")
+		}
+		s.fields[key.Value] = value
+		d.lines[s.at(key.Value)] = key.Line
+	}
+	return s
+}
+
+func resolve(n *yaml.Node) *yaml.Node {
+	if n.Kind == yaml.AliasNode {
+		return n.Alias
+	}
+	return n
+}
+
+func describe(n *yaml.Node) string {
+	switch n.Kind {
+	case yaml.MappingNode:
+		return "these are fields"
+	case yaml.SequenceNode:
+		return "this is a list"
+	}
+	return fmt.Sprintf("%q", n.Value)
+}
+
+func (s *section) at(key string) string {
+	if s.path == "" {
+		return key
+	}
+	return s.path + "." + key
+}
+
+// done reports unknown fields.
+func (s *section) done() {
+	if s.node.Kind != yaml.MappingNode {
+		return
+	}
+	for i := 0; i < len(s.node.Content); i += 2 {
+		key := s.node.Content[i]
+		switch why := s.gone[key.Value]; {
+		case why != "":
+			s.doc.fail(key, s.at(key.Value), "this field is gone, %s", why)
+		case !slices.Contains(s.known, key.Value):
+			s.doc.fail(key, s.at(key.Value), "there is no such field: give one of %s", strings.Join(s.known, ", "))
+		}
+	}
+}
+
+// get returns a field, or nil if it is missing or null.
+func (s *section) get(key string) *yaml.Node {
+	s.known = append(s.known, key)
+	n := s.fields[key]
+	if n == nil || n.Tag == "!!null" {
+		return nil
+	}
+	return n
+}
+
+// scalar reads a field with parse. The error of parse says what the field must be.
+func (s *section) scalar(key string, parse func(text string) error) {
+	if n := s.get(key); n != nil {
+		s.doc.scalar(n, s.at(key), parse)
+	}
+}
+
+func (d *document) scalar(n *yaml.Node, path string, parse func(text string) error) {
+	err := errors.New("give one value")
+	if n.Kind == yaml.ScalarNode {
+		err = parse(n.Value)
+	}
+	if err != nil {
+		d.fail(n, path, "%s: %s", describe(n), beyond(describe(n), err))
+	}
+}
+
+// beyond returns the text of an error, without the value if it begins with it.
+func beyond(value string, err error) string {
+	if _, after, ok := strings.Cut(err.Error(), value+": "); ok {
+		return after
+	}
+	return err.Error()
+}
+
+// list calls item for each item of a field. A single value counts as a list of one.
+func (s *section) list(key string, item func(n *yaml.Node, path string)) {
+	n := s.get(key)
+	if n == nil {
+		return
+	}
+	if n.Kind != yaml.SequenceNode {
+		item(n, s.at(key))
+		return
+	}
+	for i, x := range n.Content {
+		path := fmt.Sprintf("%s[%d]", s.at(key), i)
+		s.doc.lines[path] = x.Line
+		item(resolve(x), path)
+	}
+}
+
+func (s *section) text(key string, to *string) {
+	s.scalar(key, func(text string) error { *to = text; return nil })
+}
+
+// number reads an integer from lo to hi.
+func (s *section) number(key string, to *int, lo, hi int) {
+	s.scalar(key, func(text string) (err error) {
+		n, err := strconv.Atoi(text)
+		if err != nil || n < lo || n > hi {
+			return fmt.Errorf("give a number from %d to %d", lo, hi)
+		}
+		*to = n
+		return nil
+	})
+}
+
+func (s *section) port(key string, to *uint16) {
+	n := int(*to)
+	s.number(key, &n, 1, 65535)
+	*to = uint16(n)
+}
+
+func (s *section) duration(key string, to *time.Duration) {
+	s.scalar(key, func(text string) error {
+		d, err := time.ParseDuration(text)
+		if err != nil {
+			return errors.New("give a time with its unit, such as 500ms or 2h5m")
+		}
+		if d <= 0 {
+			return errors.New("give a time above 0")
+		}
+		*to = d
+		return nil
+	})
+}
+
+// yes reads a field that is yes or no; true and false are accepted too, as in YAML.
+func (s *section) yes(key string, to *bool) {
+	s.scalar(key, func(text string) error {
+		*to = text == "yes" || text == "true"
+		if !*to && text != "no" && text != "false" {
+			return errors.New("give yes or no")
+		}
+		return nil
+	})
+}
+
+func parseAddr(text string) (netip.Addr, error) {
+	a, err := netip.ParseAddr(text)
+	if err != nil || a.Zone() != "" {
+		return netip.Addr{}, errors.New("give an IPv4 or IPv6 address, such as 192.0.2.1 or 2001:db8::1")
+	}
+	return a.Unmap(), nil
+}
+
+// items reads a list without duplicates. The error of parse says what an item must be.
+func items[T comparable](s *section, key string, to *[]T, parse func(text string) (T, error)) {
+	s.list(key, func(n *yaml.Node, path string) {
+		s.doc.scalar(n, path, func(text string) error {
+			x, err := parse(text)
+			if err == nil && slices.Contains(*to, x) {
+				err = errors.New("it appears twice: remove one")
+			}
+			*to = append(*to, x)
+			return err
+		})
+	})
+}

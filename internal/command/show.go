@@ -1,0 +1,231 @@
+package command
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"time"
+	"unicode"
+)
+
+// A plain writer replaces control characters. Names and reasons come from other hosts, and could
+// otherwise control the terminal.
+type plain struct{ io.Writer }
+
+func (p plain) Write(b []byte) (int, error) {
+	clean := strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) && r != '\n' {
+			return '?'
+		}
+		return r
+	}, string(b))
+	if _, err := io.WriteString(p.Writer, clean); err != nil {
+		return 0, err
+	}
+	return len(b), nil
+}
+
+func newTable(out io.Writer) *tabwriter.Writer {
+	return tabwriter.NewWriter(plain{out}, 0, 0, 2, ' ', 0)
+}
+
+// ago returns how long ago t was, with about two digits.
+func ago(t, now time.Time) string {
+	if t.IsZero() {
+		return "-"
+	}
+	return span(now.Sub(t))
+}
+
+func span(d time.Duration) string {
+	switch {
+	case d < time.Minute:
+		return fmt.Sprintf("%ds", max(int(d.Seconds()), 0))
+	case d < time.Hour:
+		return fmt.Sprintf("%dm", int(d.Minutes()))
+	case d < 48*time.Hour:
+		return fmt.Sprintf("%dh%02dm", int(d.Hours()), int(d.Minutes())%60)
+	}
+	return fmt.Sprintf("%dd", int(d.Hours()/24))
+}
+
+// showCluster prints the output of "carom status".
+func showCluster(out io.Writer, v *clusterView) error {
+	table := newTable(out)
+	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tHANDED OVER\tTAKEN\tMAY STOP")
+	for i := range v.Hosts {
+		showHost(table, &v.Hosts[i], v.Time)
+	}
+	fmt.Fprintln(table)
+	fmt.Fprintln(table, "ADDRESS\tOWNER\tANSWERED BY\tFOR\tWHY")
+	for _, a := range v.Addresses {
+		fmt.Fprintf(table, "%v\t%s\t%s\t%s\t%s\n", a.Addr, a.Owner, orDash(a.By), ago(a.Since, v.Time), orDash(a.Why))
+	}
+	if err := table.Flush(); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintf(plain{out}, "\n%s\n", strings.Join(remarks(v), "\n"))
+	return err
+}
+
+// conns returns a number of connections with its noun.
+func conns(n int) string {
+	if n == 1 {
+		return "1 connection"
+	}
+	return strconv.Itoa(n) + " connections"
+}
+
+func orDash(text string) string {
+	if text == "" {
+		return "-"
+	}
+	return text
+}
+
+func showHost(table io.Writer, h *hostView, now time.Time) {
+	stop := "yes"
+	switch {
+	case h.Error != "":
+		stop = "-"
+	case !h.MayStop && h.WouldBreak == 0: // the last line of the output says why
+		stop = "no"
+	case !h.MayStop:
+		stop = fmt.Sprintf("no: breaks %d", h.WouldBreak)
+	}
+	state := h.State
+	if slices.Contains(h.Drain, "hand") {
+		state += ", keeps"
+	}
+	names := sortedKeys(h.Services)
+	if len(names) == 0 {
+		names = []string{"-"}
+	}
+	for i, name := range names {
+		s := h.Services[name]
+		who := []string{h.ID, state, orDash(h.Version), orDash(h.Datapath), ago(h.Since, now)}
+		if i > 0 {
+			who, stop = make([]string, len(who)), ""
+		}
+		if !s.Healthy {
+			name += " (unhealthy)"
+		}
+		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%s\n",
+			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.HandedOver, s.Taken, stop)
+	}
+}
+
+// remarks returns sentences about problems, paths, and whether this host may be switched off.
+func remarks(v *clusterView) (lines []string) {
+	ways, silent := make(map[string]int), make(map[string]bool)
+	for i := range v.Hosts {
+		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", "missing", "dead"}, v.Hosts[i].State)
+	}
+	for i := range v.Hosts {
+		h := &v.Hosts[i]
+		if h.Error != "" {
+			lines = append(lines, fmt.Sprintf("%s: %s", h.ID, h.Error))
+		}
+		if h.State == "dead" {
+			lines = append(lines, fmt.Sprintf("%s is dead: %s.", h.ID, forgetHint(h.ID)))
+		}
+		for _, peer := range sortedKeys(h.Paths) {
+			for _, p := range h.Paths[peer] {
+				if ways[p.Way]++; !p.OK && !silent[peer] {
+					lines = append(lines, fmt.Sprintf("%s hands no connections of %s to %s: %s", h.ID, p.Service, peer, orDash(p.Why)))
+				}
+			}
+		}
+		for _, id := range sortedKeys(h.Servers) {
+			s := h.Servers[id]
+			lines = append(lines, fmt.Sprintf("%s has handed %s to %s, which has no router%s", h.ID, conns(s.Connections), id,
+				map[bool]string{true: "", false: " and does not answer"}[s.Healthy]))
+		}
+	}
+	lines = append(lines, exclusionRemarks(v.Hosts)...)
+	var paths []string
+	for _, way := range sortedKeys(ways) {
+		paths = append(paths, strconv.Itoa(ways[way])+" "+way)
+	}
+	if len(paths) > 0 {
+		lines = append(lines, "Paths between hosts: "+strings.Join(paths, ", ")+".")
+	}
+	for i := range v.Hosts {
+		if h := &v.Hosts[i]; h.ID == v.Host {
+			lines = append(lines, fmt.Sprintf("%s, this host, %s: %s.", h.ID,
+				map[bool]string{true: "may be switched off", false: "should not be switched off now"}[h.MayStop], h.Why))
+		}
+	}
+	return lines
+}
+
+// showFlow prints one line of "carom flows".
+func showFlow(table io.Writer, v *flowView, now time.Time) {
+	fmt.Fprintf(table, "%s\t%v\t%v\t%s\t%s\t%s\t%s\n", v.Service, v.Client, v.DialledAt, orDash(v.Dialled), orDash(v.Served), v.State, ago(v.Since, now))
+}
+
+// showExplanation prints the output of "carom explain" for one connection.
+func showExplanation(out io.Writer, x *explanation, now time.Time) error {
+	since := ""
+	if !x.Since.IsZero() {
+		since = fmt.Sprintf(" since %s (%s)", x.Since.Local().Format(time.DateTime), ago(x.Since, now))
+	}
+	served := "is served by " + x.Served
+	if x.Served == "" {
+		served = "was served by a host that is gone"
+	}
+	fmt.Fprintf(plain{out}, "%v dialled %s at %v and %s%s: %s.\n", x.Client, orDash(x.Dialled), x.DialledAt, served, since, x.Why.Text)
+	if x.SeenAs.IsValid() {
+		fmt.Fprintf(plain{out}, "Another connection had the same client port there, so the server sees %v.\n", x.SeenAs)
+	}
+	if len(x.Why.Candidates) == 0 {
+		return nil
+	}
+	table := newTable(out)
+	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
+	for _, c := range x.Why.Candidates {
+		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%.1fs\t%s\n", c.ID, c.Connections, c.Weight, c.State, c.Age, map[bool]string{true: "yes", false: "-"}[c.Compared])
+	}
+	err := table.Flush()
+	for _, c := range x.Why.Candidates {
+		if c.Why != "" {
+			fmt.Fprintf(plain{out}, "  %s could not be chosen: %s\n", c.ID, c.Why)
+		}
+	}
+	return err
+}
+
+// showFindings prints a line for each kind of check, and its problems below.
+func showFindings(out io.Writer, list []finding) error {
+	if len(list) == 0 {
+		return nil
+	}
+	out = plain{out}
+	tried, wrong, level := make(map[string]int), make(map[string][]string), make(map[string]string)
+	for i := range list {
+		f := &list[i]
+		tried[f.What]++
+		if f.Level == "ok" {
+			continue
+		}
+		text := f.Text
+		if f.Peer == "" && f.Host != "" {
+			text = f.Host + ": " + text
+		}
+		wrong[f.What], level[f.What] = append(wrong[f.What], text), cmp.Or(level[f.What], f.Level)
+	}
+	fmt.Fprintf(out, "%-5s %-22s %s\n", "", "CHECK", "TIMES")
+	for _, what := range sortedKeys(tried) {
+		fmt.Fprintf(out, "%-5s %-22s %d\n", cmp.Or(level[what], "ok"), what, tried[what])
+		for _, text := range wrong[what] {
+			if _, err := fmt.Fprintf(out, "      - %s\n", text); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

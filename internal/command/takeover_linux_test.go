@@ -1,0 +1,125 @@
+package command
+
+import (
+	"bytes"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/skip"
+)
+
+// bpfFolder returns a folder in a BPF file system.
+func bpfFolder(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+	return dir + "/carom"
+}
+
+// call runs the program in the host until it ends, and returns what it prints.
+func (h *siteHost) call(args string) (string, error) {
+	var out bytes.Buffer
+	cmd := exec.Command("/proc/self/exe")
+	cmd.Env = append(os.Environ(), childVariable+"="+args)
+	cmd.Stdout, cmd.Stderr = &out, &out
+	if err := h.Start(cmd); err != nil {
+		return "", err
+	}
+	err := cmd.Wait()
+	return out.String(), err
+}
+
+// mustCall returns what the program prints, without errors.
+func (h *siteHost) mustCall(args string) string {
+	h.t.Helper()
+	out, err := h.call(args)
+	require.NoError(h.t, err, "%s: %s", args, out)
+	return out
+}
+
+// restart switches a host off and on again, without a server.
+func (s *site) restart(h *siteHost) {
+	h.t.Helper()
+	eth0, err := h.Netlink().LinkByName("eth0")
+	require.NoError(h.t, err)
+	port := lab.Port{MAC: eth0.Attrs().HardwareAddr}
+	require.NoError(h.t, s.lab.PowerOff(h.Host))
+	h.Host, err = s.lab.AddNode(h.Name(), port)
+	require.NoError(h.t, err)
+	h.local = httpClient(h.Host)
+}
+
+// After a reboot, a host with a guard does not reset unknown connections. Once its router runs, and no peer has
+// them, it does.
+func TestGuard(t *testing.T) {
+	skip.Long(t, "it boots hosts")
+	t.Parallel()
+	s := newSite(t)
+	a := s.hosts[0]
+	settings := strings.Replace(a.settings(""), `pin: ""`, "pin: "+bpfFolder(t), 1)
+	before, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(a.Addr4(), 80).String())
+	require.NoError(t, err)
+	defer before.Close()
+	addr4, addr6 := a.Addr4(), a.Addr6()
+	s.restart(a)
+	require.NoError(t, os.WriteFile(a.config, []byte(settings), 0o600))
+	a.mustCall("guard --config " + a.config)
+	eth0, err := a.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	require.NoError(t, a.Netlink().AddrAdd(eth0, &netlink.Addr{IPNet: &net.IPNet{IP: addr4.AsSlice(), Mask: net.CIDRMask(24, 32)}}))
+	require.NoError(t, a.Netlink().AddrAdd(eth0, &netlink.Addr{IPNet: &net.IPNet{IP: addr6.AsSlice(), Mask: net.CIDRMask(64, 128)}, Flags: unix.IFA_F_NODAD}))
+	startAt(a, skip.Without(t, "nginx"), addr4)
+
+	_, err = before.Write([]byte("GET / HTTP/1.1\r\n"))
+	require.NoError(t, err)
+	body, err := get(httpClient(s.client), netip.AddrPortFrom(addr4, 80), "/") // a reset would have come before
+	require.NoError(t, err)
+	require.Equal(t, "a", body)
+	require.NoError(t, before.SetReadDeadline(time.Now().Add(time.Millisecond)))
+	_, err = before.Read(make([]byte, 1))
+	require.ErrorIs(t, err, os.ErrDeadlineExceeded, "no reset")
+
+	a.run(settings)
+	require.NoError(t, before.SetReadDeadline(time.Now().Add(limit)))
+	_, err = before.Read(make([]byte, 1))
+	require.ErrorIs(t, err, unix.ECONNRESET)
+	a.stop()
+	a.mustCall("remove --config " + a.config)
+}
+
+// If the dialled host dies, the connection continues: another host answers at its address, and says so.
+func (c *cluster) entryDies() {
+	t, a := c.t, c.hosts[0]
+	require.NoError(t, c.lab.PowerOff(a.Host))
+	began := time.Now()
+	c.undisturbed("its entry host is dead")
+	t.Logf("the connection goes on after %v", time.Since(began).Round(10*time.Millisecond))
+	for _, h := range c.hosts[1:] {
+		require.Eventually(t, func() bool {
+			s, err := h.cluster()
+			return err == nil && slices.ContainsFunc(s.Addresses, func(at addressView) bool { return at.Owner == "a" && at.By != "a" && at.By != "" })
+		}, limit, 10*time.Millisecond, "%s knows who answers", h.Name())
+	}
+	answering := 0.0
+	for _, h := range c.hosts[1:] {
+		m, err := h.metrics()
+		require.NoError(t, err)
+		answering += m["carom_takeovers"]
+	}
+	require.Equal(t, 1.0, answering)
+	body, err := get(httpClient(c.client), netip.AddrPortFrom(a.Addr4(), 80), "/")
+	require.NoError(t, err)
+	require.NotEqual(t, "a", body)
+}

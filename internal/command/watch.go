@@ -1,0 +1,119 @@
+package command
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coreos/go-systemd/v22/daemon"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// look records the state of this host every two seconds, and reports it to systemd, until ctx is done. If
+// the node hangs, so does look, and systemd's watchdog (WatchdogSec) restarts the router.
+func (r *router) look(ctx context.Context) {
+	r.notify(daemon.SdNotifyReady)
+	defer r.notify(daemon.SdNotifyStopping)
+	var until time.Time
+	for before := uint64(0); ; {
+		s := r.node.Status()
+		now := refused(&s.Reports)
+		if now > before && r.opened.gossip != nil {
+			until = time.Now().Add(seedsTriedWithin)
+		}
+		r.refusing.Store(now > before || time.Now().Before(until))
+		before = now
+		connections := 0
+		for _, service := range s.Services {
+			connections += service.Conns
+		}
+		r.history.add(time.Now(), connections)
+		text, err := r.health(&s)
+		if err != nil {
+			text = err.Error()
+		}
+		r.notify(daemon.SdNotifyWatchdog, "STATUS="+strings.ReplaceAll(text, "\n", "; "))
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(max(cadence.Wait(time.Now(), historyStep), historyStep/4)):
+		}
+	}
+}
+
+// seedsTriedWithin is the longest time between two attempts of gossip to reach a seed. Only those show that
+// the seed is still refused.
+const seedsTriedWithin = 30 * time.Second
+
+// notify sends a state to systemd, if systemd has started this program.
+func (r *router) notify(what ...string) {
+	if _, err := daemon.SdNotify(false, strings.Join(what, "\n")); err != nil {
+		r.log.Debug("cannot notify systemd", "err", err)
+	}
+}
+
+const (
+	alone     = "alone"
+	noChannel = "it reports, but does not answer on the control channel: open its TCP port (tunnel_port, by default 6080)"
+	notWell   = "its server is unhealthy"
+)
+
+// health describes the router's state in words. It returns an error if the router does not do its work.
+func (r *router) health(s *node.Status) (string, error) {
+	if err := r.ended.Load(); err != nil {
+		return "", errors.Join(errors.New("the router has ended"), *err)
+	}
+	if gone := s.Capture.Missing; len(gone) > 0 {
+		return "", fmt.Errorf("no packets are captured on %s until there is an interface with that name again", strings.Join(gone, ", "))
+	}
+	if s.Capture.Blocked != "" {
+		return "", fmt.Errorf("no packets reach the router, so this host serves only its own clients: %s", s.Capture.Blocked)
+	}
+	if len(s.Lost) > 0 {
+		return "", fmt.Errorf("this host has lost the addresses %v: add them again, or change the configuration", s.Lost)
+	}
+	others := 0
+	for i := range s.Members {
+		if m := &s.Members[i]; !m.Local && m.State != loadinfo.Down {
+			others++
+		}
+	}
+	if why := r.refusal(); others == 0 && why != "" {
+		return "", fmt.Errorf("this host cannot join the others: %s", why)
+	}
+	lines := []string{s.State.String()}
+	if others == 0 && s.State != loadinfo.Joining {
+		lines[0] = alone
+	}
+	for _, name := range sortedKeys(s.Services) {
+		if !s.Services[name].Healthy {
+			lines = append(lines, fmt.Sprintf("service %s: %s", name, notWell))
+		}
+	}
+	return strings.Join(append(lines, blockedPeers(s)...), "\n"), nil
+}
+
+// blockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
+func blockedPeers(s *node.Status) (lines []string) {
+	for _, id := range s.Mute {
+		lines = append(lines, fmt.Sprintf("peer %s: %s", id, noChannel))
+	}
+	for _, m := range s.Members {
+		if m.State != loadinfo.Up {
+			continue
+		}
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.Steady > probedWithin {
+			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
+		}
+	}
+	return lines
+}
+
+// probedWithin is how long the first probes of a peer may take.
+const probedWithin = 5 * time.Second
