@@ -143,9 +143,6 @@ func (c Config) withDefaults() (Config, error) {
 			return c, fmt.Errorf("hostnet: Services[%d]: %w", i, err)
 		}
 	}
-	if len(c.Services) == 0 {
-		return c, fmt.Errorf("hostnet: Services is empty: nothing would reach the engine")
-	}
 	return c, nil
 }
 

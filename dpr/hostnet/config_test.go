@@ -23,7 +23,7 @@ func TestConfigErrors(t *testing.T) {
 		{"MaxFlows 67108865: give 1 to 67108864", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
 		{"address ff02::1", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv6LinkLocalAllNodes()} }},
 		{"TUN is missing", func(c *Config) { c.TUN = "" }},
-		{"Services is empty", func(c *Config) { c.Services = nil }},
+		{"", func(c *Config) { c.Services = nil }},
 		{"SYNRate 1000000001: give at most 1000000000,", func(c *Config) { c.SYNRate = 1_000_000_001 }},
 		{"MaxFlows -1", func(c *Config) { c.MaxFlows = -1 }},
 		{"Node is missing", func(c *Config) { c.Pin = "/sys/fs/bpf/carom" }},

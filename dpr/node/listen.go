@@ -1,6 +1,7 @@
 package node
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -17,6 +18,10 @@ import (
 // When the last listener is closed, the member shuts down in the background: the router ends once no
 // connection needs it. Before the program exits, wait for that with ln.Member().Shutdown.
 func Listen(cfg Config) (*Listener, error) {
+	if len(cfg.Services) == 0 {
+		cfg.closeTUN()
+		return nil, errors.New("node: Services is empty: give the one to listen for")
+	}
 	m, err := newMember(cfg)
 	if err != nil {
 		return nil, err

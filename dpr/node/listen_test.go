@@ -115,6 +115,10 @@ func TestListenRefuses(t *testing.T) {
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, err, `"web"`)
 	}
+	cfg, _ := alone()
+	cfg.Services = nil
+	_, err = node.Listen(cfg)
+	require.ErrorContains(t, err, "Services is empty")
 }
 
 func TestAdoptRefuses(t *testing.T) {

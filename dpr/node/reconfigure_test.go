@@ -323,7 +323,6 @@ func TestReconfigureRefuses(t *testing.T) {
 		"Pin cannot change from /sys/fs/bpf/carom to /x": func(c *node.Config) { c.Pin = "/x" },
 		"MaxFlows cannot change from 0 to 9":             func(c *node.Config) { c.MaxFlows = 9 },
 		"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
-		"Services is empty":                              func(c *node.Config) { c.Services = nil },
 		"Report is empty":                                func(c *node.Config) { c.Report = nil },
 		"cannot be turned on or off":                     func(c *node.Config) { c.Keys = nil },
 		"from key 1 to key 2 in one step":                func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },

@@ -44,7 +44,6 @@ func TestOpenRefuses(t *testing.T) {
 		{"link-local", func(c *node.Config) { c.Addr = netip.MustParseAddr("fe80::1%eth0") }, []string{"Addr", "fe80::1", "give"}},
 		{"foreign address", func(c *node.Config) { c.Addr, c.Services[0].Addrs = foreign, nil }, []string{"Addr", "192.0.2.1", "give"}},
 		{"long ID", func(c *node.Config) { c.ID = strings.Repeat("x", 65) }, []string{"ID", "1 to 64"}},
-		{"no services", func(c *node.Config) { c.Services = nil }, []string{"Services", "give"}},
 		{"service without a name", svc(func(s *node.Service) { s.Name = "" }), []string{"Services[0]", "Name", "give"}},
 		{"service without a port", svc(func(s *node.Service) { s.Port = 0 }), []string{"web", "Port", "give"}},
 		{"range that ends early", svc(func(s *node.Service) { s.PortEnd = 79 }), []string{"web", "PortEnd 79", "Port 80"}},

@@ -95,6 +95,43 @@ func TestDrain(t *testing.T) {
 	require.NoError(t, local.echo())
 }
 
+// A program that learns of its services from elsewhere starts without any, and may lose them all again.
+func TestNoServices(t *testing.T) {
+	t.Parallel()
+	for _, datapath := range skip.Variants(t, node.BPF, node.Userspace) {
+		t.Run(string(datapath), func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, false, "a", "b")
+			a := w.hosts["a"]
+			configure := func(h *host, serves bool) node.Config {
+				cfg := h.role("b").config()
+				if cfg.Datapath = datapath; !serves {
+					cfg.Services = nil
+				}
+				return cfg
+			}
+			reconfigure := func(serves bool) {
+				for _, h := range w.hosts {
+					require.NoError(t, h.Do(func() error { return h.node.Reconfigure(configure(h, serves)) }))
+				}
+			}
+			for _, h := range w.hosts {
+				h.serve(t, port)
+				h.open(t, configure(h, false))
+			}
+			w.await(t)
+			require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
+
+			reconfigure(true)
+			redirected := servedBy(t, w.client, a.at(port), "b")
+
+			reconfigure(false)
+			require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
+			require.NoError(t, redirected.echo())
+		})
+	}
+}
+
 // member returns what a node knows of a host.
 func member(n *node.Node, id string) loadinfo.Member {
 	for _, m := range n.Status().Members {

@@ -125,10 +125,7 @@ func (c *Config) validateKeys() error {
 }
 
 func (c *Config) validateServices() error {
-	switch n := len(c.Services); {
-	case n == 0:
-		return errors.New("Services is empty: give at least one")
-	case n > loadinfo.MaxServices:
+	if n := len(c.Services); n > loadinfo.MaxServices {
 		return fmt.Errorf("Services: there are %d: give at most %d", n, loadinfo.MaxServices)
 	}
 	if n := len(c.dialled()); n > loadinfo.MaxDialled {

@@ -227,7 +227,10 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 		return err
 	}))
 	n := h.node
-	to, _ := cfg.Services[0].Policy.(sendTo)
+	var to sendTo
+	if len(cfg.Services) > 0 {
+		to, _ = cfg.Services[0].Policy.(sendTo)
+	}
 	h.sendsTo, h.view = string(to), func(require.TestingT) view.View { return view.Of(n, service) }
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
