@@ -19,10 +19,13 @@ const (
 )
 
 // Run runs the command with the given arguments, and returns its exit status. It handles signals meanwhile.
-func Run(args []string, out, errs io.Writer) int {
+func Run(args []string, out, errs io.Writer) int { return RunWith(nil, args, out, errs) }
+
+// RunWith is Run for a program whose router a controller configures. If that is nil, the file alone does.
+func RunWith(controller Controller, args []string, out, errs io.Writer) int {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
 	defer stop()
-	root := newRoot()
+	root := newRoot(controller)
 	root.SetArgs(args)
 	root.SetOut(out)
 	root.SetErr(errs)

@@ -29,7 +29,7 @@ func usageError(cmd *cobra.Command, err error) error {
 }
 
 // newRoot returns the program's commands.
-func newRoot() *cobra.Command {
+func newRoot(controller Controller) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "carom",
 		Short: "Distributed Packet Rewriting: each host is a server and a router",
@@ -54,7 +54,7 @@ configuration; 3 the router cannot be reached.`,
 		return usageError(cmd, err)
 	}
 	root.SetFlagErrorFunc(usageError)
-	root.AddCommand(runCommand(), checkCommand(), removeCommand(), guardCommand(), versionCommand(), manCommand())
+	root.AddCommand(runCommand(controller), checkCommand(), removeCommand(), guardCommand(), versionCommand(), manCommand())
 	root.AddCommand(askingCommands()...)
 	root.InitDefaultHelpCmd()
 	help, _, _ := root.Find([]string{"help"}) // there is such a command
@@ -96,7 +96,7 @@ func clientFlag(cmd *cobra.Command) func() *asker {
 	return func() *asker { return newAsker(*socket) }
 }
 
-func runCommand() *cobra.Command {
+func runCommand(controller Controller) *cobra.Command {
 	cmd := &cobra.Command{Use: "run", Short: "Run the router", Args: takes(0, 0)}
 	config := configFlag(cmd)
 	log := logFlags(cmd)
@@ -110,6 +110,9 @@ func runCommand() *cobra.Command {
 		reload := make(chan os.Signal, 1)
 		signal.Notify(reload, syscall.SIGHUP)
 		defer signal.Stop(reload)
+		if controller != nil {
+			return serveControlled(cmd.Context(), *config, node.Open, controller, logger)
+		}
 		return serve(cmd.Context(), *config, node.Open, reload, logger)
 	}
 	return cmd

@@ -44,7 +44,7 @@ func (s *settings) readAdmission(top *section) {
 	const makeKey = `give all hosts the same key, from "openssl rand -hex 32"`
 	top.yes("accept_unlisted", &s.AcceptUnlisted)
 	switch {
-	case len(s.Keys) > 0:
+	case len(s.Keys) > 0, s.controlled:
 	case s.Transport != nil:
 		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
 	case s.AcceptUnlisted:

@@ -133,7 +133,7 @@ func TestOperating(t *testing.T) {
 	if *write {
 		require.NoError(t, os.WriteFile(operating, []byte(now), 0o644))
 	}
-	for _, c := range newRoot().Commands() {
+	for _, c := range newRoot(nil).Commands() {
 		require.True(t, c.Hidden || c.Name() == "guard" || c.Name() == "help" || slices.Contains(documented, c.Name()), "%s shows nothing of carom %s", operating, c.Name())
 	}
 }

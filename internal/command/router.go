@@ -54,13 +54,7 @@ func serve(ctx context.Context, config string, open opener, reload <-chan os.Sig
 	if err != nil {
 		return err
 	}
-	r.log.Info("the router is running", "id", r.id, "version", version())
-	err = r.run(ctx, reload)
-	if err != nil {
-		return err // main prints it
-	}
-	r.log.Info("the router has stopped")
-	return nil
+	return r.run(ctx, reload)
 }
 
 // An opener creates a node, as node.Open does.
@@ -72,7 +66,12 @@ func newRouter(config string, open opener, log *slog.Logger) (*router, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &router{config: config, opened: s, metrics: newMetrics(), started: time.Now(), secret: newSecret()}
+	return s.openRouter(open, log)
+}
+
+// openRouter is newRouter for settings that have been read.
+func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err error) {
+	r := &router{config: s.doc.file, opened: s, metrics: newMetrics(), started: time.Now(), secret: newSecret()}
 	r.log = slog.New(diarist{log.Handler(), &r.diary})
 	r.history.timing.Observer = r.metrics.decisions
 	s.warn(r.log)
@@ -108,8 +107,9 @@ func resources() *resource.Registry {
 }
 
 // run runs the node and everything else until ctx is done or the node fails. When it returns,
-// all of it has ended.
-func (r *router) run(ctx context.Context, reload <-chan os.Signal) error {
+// all of it has ended. An error of one of the tasks ends it, too.
+func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func(context.Context) error) error {
+	r.log.Info("the router is running", "id", r.id, "version", version())
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var others sync.WaitGroup
@@ -117,11 +117,13 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal) error {
 	others.Go(func() { r.look(ctx) })
 	others.Go(func() { r.outlook.run(ctx, r.node.Status) })
 	others.Go(func() { r.reloadOn(ctx, reload) })
-	others.Go(func() {
-		if err := r.dns.run(ctx); err != nil {
-			cancel(err)
-		}
-	})
+	for _, task := range append(tasks, r.dns.run) {
+		others.Go(func() {
+			if err := task(ctx); err != nil {
+				cancel(err)
+			}
+		})
+	}
 	err := r.node.Run(ctx)
 	if cause := context.Cause(ctx); ctx.Err() != nil && !errors.Is(cause, context.Canceled) {
 		err = errors.Join(cause, err)
@@ -136,6 +138,9 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal) error {
 		}
 	}
 	others.Wait()
+	if err == nil { // otherwise main prints it
+		r.log.Info("the router has stopped")
+	}
 	return err
 }
 
@@ -195,6 +200,11 @@ func (r *router) reload() (err error) {
 		return err
 	}
 	s.warn(r.log)
+	return r.apply(s)
+}
+
+// apply puts valid settings in force. The caller holds reloading.
+func (r *router) apply(s *settings) error {
 	if err := s.follows(r.opened); err != nil {
 		return err
 	}

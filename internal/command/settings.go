@@ -40,6 +40,8 @@ type settings struct {
 	state    string            // folder for the load history; empty for none
 	doors    doors             // open only in the settings that a router was started with
 	doc      *document
+
+	controlled bool // a Controller supplies what the file lacks
 }
 
 // readSettings reads and validates a configuration file. The error lists all mistakes, each
@@ -63,22 +65,34 @@ func (s *settings) warn(log *slog.Logger) {
 	}
 }
 
+func newSettings(file string) *settings {
+	return &settings{policies: make(map[string]string), capacity: make(map[string]int), doc: &document{file: file}}
+}
+
 func parseSettings(file string, text []byte) (*settings, error) {
-	d := &document{file: file}
-	s := &settings{policies: make(map[string]string), capacity: make(map[string]int), doc: d}
+	s := newSettings(file)
+	d := s.doc
 	top := d.parse(text)
 	if top == nil {
 		return nil, d.err()
 	}
 	s.read(top)
-	if len(d.errs) == 0 {
+	if len(d.errs) == 0 && len(s.Services) == 0 { // a node could run, but for nothing
+		d.errs = append(d.errs, fmt.Errorf("%s: services is empty: give at least one", file))
+	}
+	return s, s.validate()
+}
+
+// validate returns all mistakes that reading has found, or else those that only the whole shows.
+func (s *settings) validate() error {
+	if d := s.doc; len(d.errs) == 0 {
 		if err := s.Validate(); err != nil {
 			d.errs = append(d.errs, s.locate(err))
 		} else {
 			s.checkPorts()
 		}
 	}
-	return s, d.err()
+	return s.doc.err()
 }
 
 func (s *settings) read(top *section) {
