@@ -529,7 +529,7 @@ func TestConfigErrors(t *testing.T) {
 	addr := []netip.Addr{vip.Addr()}
 	for want, cfg := range map[string]dpr.Config{
 		"MaxFlows is -1":            {MaxFlows: -1},
-		"Timeouts.closing is -1s":   {Timeouts: dpr.Timeouts{Closing: -time.Second}},
+		"Timeouts.Closing is -1s":   {Timeouts: dpr.Timeouts{Closing: -time.Second}},
 		"ErrorsPerSecond is -1":     {ErrorsPerSecond: -1},
 		"Name is empty":             {Services: []dpr.Service{{Proto: dpr.TCP, Port: 1, Addrs: addr}}},
 		"Proto is 0":                {Services: []dpr.Service{{Name: "a", Port: 1, Addrs: addr}}},

@@ -45,7 +45,7 @@ func TestSetTimeouts(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	b.from(tcp(syn, 1, 0))
 	b.from(tcp(ack, 2, 0))
-	require.ErrorContains(t, b.SetTimeouts(dpr.Timeouts{Established: -1}), "Timeouts.established is -1ns")
+	require.ErrorContains(t, b.SetTimeouts(dpr.Timeouts{Established: -1}), "Timeouts.Established is -1ns")
 	b.pass(time.Hour)
 	require.Equal(t, 1, b.flows())
 	require.NoError(t, b.SetTimeouts(dpr.Timeouts{Established: 2 * time.Hour}))

@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -41,7 +42,7 @@ func (n NAT) Ports() (first, last uint16) {
 // Validate returns an error that names the invalid field.
 func (n NAT) Validate() error {
 	if first, last := n.Ports(); first > last {
-		return fmt.Errorf("NAT.First %d lies behind Last %d: give a range of ports", first, last)
+		return setting.Errorf("NAT.First", "%d lies behind Last %d: give a range of ports", first, last)
 	}
 	for i, a := range n.Sources {
 		switch {

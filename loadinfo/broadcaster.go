@@ -236,7 +236,7 @@ func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 	if actionable && b.warned.New(from.Addr().String()+err.Error(), now) {
 		switch {
 		case errors.Is(err, ErrCluster):
-			err = fmt.Errorf("%w: give all hosts the same Cluster, or do not list that host", err)
+			err = fmt.Errorf("%w: give all hosts the same cluster name, or do not list that host", err)
 		case errors.Is(err, ErrTag) && b.keys.Load() != nil:
 			err = fmt.Errorf("%w: its key and ours of the same ID differ: give all hosts the same key", err)
 		}

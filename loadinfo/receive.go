@@ -23,7 +23,7 @@ var (
 	ErrCluster = errors.New("loadinfo: report with another cluster name")
 	// ErrUnlisted: BoardConfig.Admits refuses the sender.
 	ErrUnlisted = errors.New("loadinfo: without a key, only listed peers are accepted: " +
-		"if it belongs to this cluster, give all hosts the same key, or list its address among the peers, or set AcceptUnlisted")
+		"if it belongs to this cluster, give all hosts the same key, or list its address among the peers, or set accept_unlisted")
 	// ErrFull: the board has no room for another host.
 	ErrFull = errors.New("loadinfo: too many hosts")
 )

@@ -7,7 +7,9 @@ import (
 	"hash/fnv"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
+	"unicode"
 	"unicode/utf8"
 
 	"github.com/carom-dpr/carom/internal/subnet"
@@ -19,7 +21,7 @@ import (
 type Report struct {
 	// Cluster is the hash of the name of the host's cluster.
 	Cluster ClusterID
-	// ID identifies the host, in 1 to MaxID bytes of UTF-8.
+	// ID identifies the host; see ValidID.
 	ID string
 	// Boot orders the lives of one host: it is higher after each restart. It is never
 	// compared with that of another host.
@@ -215,8 +217,8 @@ var Unknown = lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1}
 // validate returns an error that names the field that is invalid.
 func (r *Report) validate() error {
 	switch {
-	case len(r.ID) == 0 || len(r.ID) > MaxID || !utf8.ValidString(r.ID):
-		return fmt.Errorf("loadinfo: ID %q: want 1 to %d bytes of UTF-8", r.ID, MaxID)
+	case !ValidID(r.ID):
+		return fmt.Errorf("loadinfo: ID %q: want 1 to %d bytes of UTF-8 without control characters", r.ID, MaxID)
 	case r.State > Draining:
 		return fmt.Errorf("loadinfo: State %v: a host reports up, joining or draining", r.State)
 	case r.Node.Addr().Zone() != "":
@@ -294,4 +296,11 @@ func (r *Report) service(id ServiceID) *ServiceReport {
 		}
 	}
 	return nil
+}
+
+// ValidID reports whether a host can have the ID: 1 to MaxID bytes of UTF-8, without control characters or
+// those that change the direction of text. IDs reach terminals and logs, where these could forge lines.
+func ValidID(id string) bool {
+	isControl := func(r rune) bool { return unicode.In(r, unicode.Cc, unicode.Bidi_Control, unicode.Zl, unicode.Zp) }
+	return id != "" && len(id) <= MaxID && utf8.ValidString(id) && !strings.ContainsFunc(id, isControl)
 }

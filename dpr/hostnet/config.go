@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/setting"
 )
 
 // Config configures a Net. TUN and Services are required. Node is required if there are
@@ -127,13 +128,13 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	switch {
 	case c.TUN == "":
-		return c, fmt.Errorf("hostnet: TUN is missing: name the interface that leads to the engine")
+		return c, fmt.Errorf("hostnet: %w", setting.Errorf("TUN", "is missing: name the interface that leads to the engine"))
 	case c.Pin != "" && !c.Node.IsValid():
 		return c, fmt.Errorf("hostnet: Node is missing: Pin needs it, to tell whose connections it keeps")
 	case c.MaxFlows < 0 || c.MaxFlows > maxMaxFlows:
-		return c, fmt.Errorf("hostnet: MaxFlows %d: give 1 to %d", c.MaxFlows, maxMaxFlows)
+		return c, fmt.Errorf("hostnet: %w", setting.Errorf("MaxFlows", "%d: give 1 to %d", c.MaxFlows, maxMaxFlows))
 	case c.SYNRate > maxSYNRate:
-		return c, fmt.Errorf("hostnet: SYNRate %d: give at most %d, or -1 for no limit", c.SYNRate, maxSYNRate)
+		return c, fmt.Errorf("hostnet: %w", setting.Errorf("SYNRate", "%d: give at most %d, or -1 for no limit", c.SYNRate, maxSYNRate))
 	}
 	if err := c.NAT.Validate(); err != nil {
 		return c, fmt.Errorf("hostnet: %w", err)

@@ -88,7 +88,7 @@ func (n *Net) leaveNoLitter() error {
 	open, err := d.count(n.network.Sockets)
 	if err != nil || open+d.halfClosed > 0 {
 		n.cfg.Log.Info("hostnet: the datapath stays in the kernel, since connections need it: the next router takes it over, "+
-			`or node.Remove ("carom remove") ends them and removes it`, "connections", open+d.halfClosed, "folder", pins.dir)
+			`or "carom remove" ends them and removes it`, "connections", open+d.halfClosed, "folder", pins.dir)
 		return err
 	}
 	return errors.Join(removePinned(n.nl, pins.dir), removeIfEmpty(n.cfg.Pin))

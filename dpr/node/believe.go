@@ -100,9 +100,9 @@ func (s *setup) doubt(m *loadinfo.Member) string {
 	case !unicast(at) || at.IsLoopback() || at.Is4() != s.Addr.Unmap().Is4() || at == s.Addr.Unmap():
 		return "its address is not usable from this host"
 	case m.Node.Port() != s.TunnelPort:
-		return "its TunnelPort differs from this host's"
+		return "its tunnel_port differs from this host's"
 	case slices.ContainsFunc(s.Servers, func(o Server) bool { return o.ID == m.ID }):
-		return "an entry in Servers has the same ID: rename one of them"
+		return "an entry in servers has the same ID: rename one of them"
 	}
 	return ""
 }
@@ -115,10 +115,10 @@ func (s *setup) doubtAlias(kernel network.Facts, m *loadinfo.Member, a netip.Add
 		return "no client can dial it"
 	case len(s.AliasPrefixes) > 0:
 		if !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
-			return "it is outside AliasPrefixes"
+			return "it is outside alias_prefixes"
 		}
 	case a != m.Node.Addr() && !kernel.Network(a).IsValid():
-		return "it is not on a network of this host's services: add its network to AliasPrefixes"
+		return "it is not on a network of this host's services: add its network to alias_prefixes"
 	}
 	return ""
 }

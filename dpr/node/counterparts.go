@@ -97,7 +97,7 @@ func (n *Node) checkOffer() {
 	n.full, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
 	switch {
 	case n.full && !wasFull:
-		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise MaxFlows (max_flows)", "event", "table-full")
+		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
 	case !n.full && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
 	case !addrsChanged && n.blocked == wasBlocked:

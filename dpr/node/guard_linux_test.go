@@ -55,7 +55,7 @@ func TestGuardRefuses(t *testing.T) {
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()
-	require.ErrorContains(t, a.guard(cfg), "Guard without Pin")
+	require.ErrorContains(t, a.guard(cfg), "Guard without pin")
 	cfg.Pin, cfg.NoPin = t.TempDir(), false
 	require.ErrorContains(t, a.guard(cfg), "is in no BPF file system")
 	cfg.Pin = pinFolder(t)

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -46,7 +47,7 @@ func (c *Config) keyring() (*loadinfo.Keyring, error) {
 	}
 	ring, err := loadinfo.NewKeyring(c.Keys...)
 	if err != nil {
-		return nil, fmt.Errorf("node: Keys: %w", err)
+		return nil, fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	return ring, nil
 }
@@ -88,9 +89,9 @@ func (c *Config) keysFollow(old *Config) error {
 	case len(c.Keys) == 0 && len(old.Keys) == 0:
 		return nil
 	case len(c.Keys) == 0 || len(old.Keys) == 0:
-		return errors.New("node: Keys: cannot be turned on or off while the node runs: restart all nodes of the cluster")
+		return setting.Errorf("Keys", "cannot be turned on or off while the node runs: restart all nodes of the cluster")
 	case !contains(old.Keys, c.Keys[0]) || !contains(c.Keys, old.Keys[0]):
-		return fmt.Errorf("node: Keys: switching from key %d to key %d in one step would cut off the hosts that have not switched yet: "+
+		return setting.Errorf("Keys", "cannot switch from key %d to key %d in one step, which would cut off the hosts that have not switched yet: "+
 			"add the new key after the old one on all hosts, then put it first on all, then remove the old one",
 			old.Keys[0].ID, c.Keys[0].ID)
 	}

@@ -138,7 +138,7 @@ func (m *Member) AdoptPacket(service string, conn net.PacketConn) (net.PacketCon
 func (m *Member) service(name string, proto dpr.Proto) (*Service, error) {
 	i := slices.IndexFunc(m.cfg.Services, func(s Service) bool { return s.Name == name })
 	if i < 0 {
-		return nil, fmt.Errorf("node: service %q is not in Services: give the name of one", name)
+		return nil, fmt.Errorf("node: service %q is not among the services: give the name of one", name)
 	}
 	s := &m.cfg.Services[i]
 	if s.Proto != proto {

@@ -113,7 +113,7 @@ func TestListenRefuses(t *testing.T) {
 		cfg.Services = []node.Service{service}
 		_, err := node.Listen(cfg)
 		require.ErrorContains(t, err, want)
-		require.ErrorContains(t, err, `"web"`)
+		require.Regexp(t, `"web"|Services\[0\]`, err.Error())
 	}
 	cfg, _ := alone()
 	cfg.Services = nil
@@ -132,7 +132,7 @@ func TestAdoptRefuses(t *testing.T) {
 	_, err = m.Adopt("web", ln)
 	require.ErrorContains(t, err, "does not have the socket's port")
 	_, err = m.Adopt("wbe", ln)
-	require.ErrorContains(t, err, `"wbe" is not in Services`)
+	require.ErrorContains(t, err, `"wbe" is not among the services`)
 	_, err = m.Adopt("web", struct{ net.Listener }{ln})
 	require.ErrorContains(t, err, "adopt the *net.TCPListener")
 	require.NoError(t, m.Close())

@@ -28,7 +28,7 @@ func TestNewRefuses(t *testing.T) {
 			c.Report = nil
 			c.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 		}, "Transport returned nil"},
-		"policy": {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy: SlowStart.Policy"},
+		"policy": {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -51,7 +51,7 @@ func TestValidateRefusesPolicies(t *testing.T) {
 		cfg.Services[0].Policy = policy
 		err := cfg.Validate()
 		require.ErrorContains(t, err, want)
-		require.ErrorContains(t, err, `Services[0] "web": Policy`)
+		require.ErrorContains(t, err, `Services[0].Policy`)
 	}
 }
 

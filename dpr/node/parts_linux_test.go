@@ -16,7 +16,7 @@ import (
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
-	require.ErrorContains(t, Guard(cfg, 0), "Guard without Pin")
+	require.ErrorContains(t, Guard(cfg, 0), "Guard without pin")
 	require.ErrorContains(t, Remove(Config{}), "Addr is missing")
 	cfg.Report = nil
 	for want, cfg := range map[string]Config{"Addr is missing": {}, "Report is empty": cfg} {

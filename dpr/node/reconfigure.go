@@ -4,9 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -50,7 +52,7 @@ func (n *Node) Reconfigure(cfg Config) error {
 	}
 	old := n.current.Load()
 	if err := cfg.follows(&old.Config); err != nil {
-		return err
+		return fmt.Errorf("node: %w", err)
 	}
 	next, err := n.usage.successor(old, cfg)
 	if err != nil {
@@ -68,9 +70,9 @@ func (c Config) Validate() error {
 	}
 	switch {
 	case len(c.Report) == 0 && c.Transport == nil:
-		return errors.New("node: Report is empty: give the peers' addresses, or a broadcast address")
+		return fmt.Errorf("node: %w", setting.Errorf("Report", "is empty: give the peers' addresses, or a broadcast address"))
 	case len(c.Report) > 0 && c.Transport != nil:
-		return errors.New("node: Report and Transport are both set: give only one")
+		return fmt.Errorf("node: %w", setting.Errorf("Report", "and a transport are both set: give only one"))
 	}
 	s := &setup{Config: c}
 	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
@@ -106,11 +108,11 @@ func (c *Config) follows(old *Config) error {
 		{"NAT.Sources", old.NAT.Sources, c.NAT.Sources},
 	} {
 		if !reflect.DeepEqual(f.was, f.now) {
-			return fmt.Errorf("node: %s cannot change from %v to %v while the node runs: restart it", f.name, f.was, f.now)
+			return setting.Errorf(f.name, "cannot change from %v to %v while the node runs: restart it", f.was, f.now)
 		}
 	}
 	if !sameTUN(old.TUN, c.TUN) {
-		return errors.New("node: TUN cannot change while the node runs: restart it")
+		return setting.Errorf("TUN", "cannot change while the node runs: restart it")
 	}
 	return c.keysFollow(old)
 }
@@ -137,8 +139,10 @@ func (c *Config) carrier() string {
 // replace applies the next setup, and rolls back to the old one if any part rejects it.
 func (n *Node) replace(old, next *setup) error {
 	if !reflect.DeepEqual(next.endpoints(), old.endpoints()) { // an address that this host has lost must not block other changes
-		if err := n.host.Network.CheckServices(next.endpoints()); err != nil {
-			return fmt.Errorf("node: Services: %w", err)
+		for _, s := range next.endpoints() {
+			if err := n.host.Network.CheckServices([]dpr.Service{s}); err != nil {
+				return fmt.Errorf("node: %w", setting.Within(next.fieldOf(s.Name), err))
+			}
 		}
 	}
 	if err := n.apply(next); err != nil {
@@ -148,6 +152,14 @@ func (n *Node) replace(old, next *setup) error {
 	signal(n.monitor.changed)
 	n.choose(time.Now())
 	return nil
+}
+
+// fieldOf returns the path of a service's field, or of the whole list if the service is not in it.
+func (c *Config) fieldOf(service string) string {
+	if i := slices.IndexFunc(c.Services, func(s Service) bool { return s.Name == service }); i >= 0 {
+		return setting.Item("Services", i)
+	}
+	return "Services"
 }
 
 // apply passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
@@ -182,7 +194,7 @@ func (n *Node) setKeys(s *setup) error {
 		return err
 	}
 	if err := n.host.Tunnel.SetKeys(tunnelKeys(s.Keys)...); err != nil {
-		return fmt.Errorf("node: Keys: %w", err)
+		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	n.reports.SetKeys(ring)
 	return n.channel.SetKeys(ring)

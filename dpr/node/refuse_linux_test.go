@@ -45,23 +45,23 @@ func TestOpenRefuses(t *testing.T) {
 		{"foreign address", func(c *node.Config) { c.Addr, c.Services[0].Addrs = foreign, nil }, []string{"Addr", "192.0.2.1", "give"}},
 		{"long ID", func(c *node.Config) { c.ID = strings.Repeat("x", 65) }, []string{"ID", "1 to 64"}},
 		{"service without a name", svc(func(s *node.Service) { s.Name = "" }), []string{"Services[0]", "Name", "give"}},
-		{"service without a port", svc(func(s *node.Service) { s.Port = 0 }), []string{"web", "Port", "give"}},
-		{"range that ends early", svc(func(s *node.Service) { s.PortEnd = 79 }), []string{"web", "PortEnd 79", "Port 80"}},
-		{"protocol", svc(func(s *node.Service) { s.Proto = 1 }), []string{"web", "Proto", "TCP", "UDP"}},
-		{"foreign address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{foreign} }), []string{"192.0.2.1", "Interface"}},
+		{"service without a port", svc(func(s *node.Service) { s.Port = 0 }), []string{"Services[0].Port", "give"}},
+		{"range that ends early", svc(func(s *node.Service) { s.PortEnd = 79 }), []string{"Services[0].PortEnd 79", "port 80"}},
+		{"protocol", svc(func(s *node.Service) { s.Proto = 1 }), []string{"Services[0].Proto", "TCP", "UDP"}},
+		{"foreign address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{foreign} }), []string{"192.0.2.1", "set interfaces"}},
 		{"group as address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{netip.MustParseAddr("224.0.0.1")} }),
-			[]string{"web", "224.0.0.1", "unicast"}},
-		{"weight of a service", svc(func(s *node.Service) { s.Weight = new(1 << 16) }), []string{"web", "Weight 65536", "65535"}},
+			[]string{"Services[0].Addrs[0]", "224.0.0.1", "unicast"}},
+		{"weight of a service", svc(func(s *node.Service) { s.Weight = new(1 << 16) }), []string{"Services[0].Weight 65536", "65535"}},
 		{"two services of one name", func(c *node.Config) {
 			c.Services = append(c.Services, node.Service{Name: service, Port: 81})
 		}, []string{"web", "twice"}},
 		{"two services on one port", func(c *node.Config) {
 			c.Services = append(c.Services, node.Service{Name: "more", Port: 70, PortEnd: 90})
-		}, []string{"web", "more", "port 80", "give"}},
+		}, []string{"web", "Services[1].Port 80", "give"}},
 		{"service on the tunnel's port", func(c *node.Config) {
 			c.Services[0] = node.Service{Name: "dns", Proto: dpr.UDP, Port: 6000, PortEnd: 6100}
-		}, []string{"dns", "TunnelPort", "6080"}},
-		{"one port for two", func(c *node.Config) { c.TunnelPort, c.ReportPort = 7, 7 }, []string{"TunnelPort", "ReportPort", "give"}},
+		}, []string{"Services[0].Port", "tunnel_port", "6080"}},
+		{"one port for two", func(c *node.Config) { c.TunnelPort, c.ReportPort = 7, 7 }, []string{"TunnelPort", "report_port", "give"}},
 		{"tunnel port taken", func(c *node.Config) { c.TunnelPort = 7000 }, []string{"TunnelPort 7000", "10.1.0.1", "another process", "choose"}},
 		{"report port taken", func(c *node.Config) { c.ReportPort = 7000 }, []string{"ReportPort 7000", "another process", "choose"}},
 		{"report to nowhere", func(c *node.Config) { c.Report = []netip.AddrPort{{}} }, []string{"Report[0]", "give"}},
@@ -72,7 +72,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"period", func(c *node.Config) { c.Period = time.Millisecond }, []string{"Period 1ms", "50ms"}},
 		{"weight", func(c *node.Config) { c.Weight = new(1 << 16) }, []string{"Weight 65536", "65535"}},
 		{"flows", func(c *node.Config) { c.MaxFlows = -1 }, []string{"MaxFlows", "1 to "}},
-		{"timeouts", func(c *node.Config) { c.Timeouts.UDP = -1 }, []string{"Timeouts", "udp", "between"}},
+		{"timeouts", func(c *node.Config) { c.Timeouts.UDP = -1 }, []string{"Timeouts.UDP", "between"}},
 		{"interface", func(c *node.Config) { c.Interface = "nosuch" }, []string{"Interface", "nosuch", "give"}},
 		{"alias prefix", func(c *node.Config) { c.AliasPrefixes = []netip.Prefix{{}} }, []string{"AliasPrefixes[0]", "give"}},
 	} {

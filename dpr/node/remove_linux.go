@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/userspace"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -50,7 +51,7 @@ func Remove(cfg Config) error {
 	if err := errors.Join(hostnet.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
 		return err
 	}
-	return fmt.Errorf("%w: if the cluster has other hosts, call Node.Forget (\"carom forget %s\") on one of them, or they may take over its addresses: %w",
+	return fmt.Errorf("%w: if the cluster has other hosts, make one of them forget this one (\"carom forget %s\"), or they may take over its addresses: %w",
 		ErrPeersNotTold, cfg.ID, untold)
 }
 
@@ -64,7 +65,7 @@ func (c *Config) retire(pinned []dpr.Peer) error {
 	}
 	ln, err := net.Listen("tcp", netip.AddrPortFrom(c.Addr, c.TunnelPort).String()) // so that no node starts meanwhile
 	if err != nil {
-		return fmt.Errorf("node: TunnelPort %d: %w", c.TunnelPort, err)
+		return fmt.Errorf("node: %w", setting.Errorf("TunnelPort", "%d: %w", c.TunnelPort, err))
 	}
 	defer ln.Close()
 	home, err := netns.Get()
@@ -184,7 +185,7 @@ func (c *Config) openListening(board *loadinfo.Board, ring *loadinfo.Keyring) (l
 	}
 	conn, err := loadinfo.Listen(netip.AddrPortFrom(reportAddr(c.Addr), c.ReportPort))
 	if err != nil {
-		return nil, fmt.Errorf("node: ReportPort %d: %w", c.ReportPort, err)
+		return nil, fmt.Errorf("node: %w", setting.Errorf("ReportPort", "%d: %w", c.ReportPort, err))
 	}
 	transport, err := c.openTransport(board, ring, readOnlySocket{conn})
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -26,7 +27,7 @@ func (u usage) successor(old *setup, cfg Config) (*setup, error) {
 	for _, was := range slices.Concat(old.former, old.Services) {
 		for i := range cfg.Services {
 			if err := u.succeeds(&was, &cfg.Services[i]); err != nil {
-				return nil, err
+				return nil, fmt.Errorf("node: %w", setting.Within(setting.Item("Services", i), err))
 			}
 		}
 		rest := without(was.endpoints(), next.endpoints())
@@ -40,14 +41,14 @@ func (u usage) successor(old *setup, cfg Config) (*setup, error) {
 // succeeds returns an error if configuring the new service would break connections of the old one.
 func (u usage) succeeds(was, is *Service) error {
 	if was.Name == is.Name && was.Proto != is.Proto {
-		return fmt.Errorf("node: service %q cannot change from %v to %v while the node runs: give it another name, or restart",
+		return setting.Errorf("Proto", "of %q cannot change from %v to %v while the node runs: give it another name, or restart",
 			is.Name, was.Proto, is.Proto)
 	}
 	shared := overlap(was, is)
 	if was.Name == is.Name || shared == 0 || u.handedOver(was.Name) == 0 {
 		return nil
 	}
-	return fmt.Errorf("node: service %q would take %v port %d from %q, which still has %d connections on peers:"+
+	return setting.Errorf("Name", "%q would take %v port %d from %q, which still has %d connections on peers:"+
 		" keep the name, or remove the port first and wait until they have ended",
 		is.Name, is.Proto, shared, was.Name, u.handedOver(was.Name))
 }

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -11,9 +10,16 @@ import (
 	"unicode/utf8"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
+
+// A FieldError is in every error that one field of a [Config] is to blame for; get it with errors.As. Its
+// Field is the path to that field, such as "Services[0].Addrs[1]", and its Err continues a sentence that
+// begins with the field, such as "is 0: give the port that clients dial". Where errors and the log advise
+// other settings, they spell them as carom.yaml does: max_flows is MaxFlows, and peers is Report.
+type FieldError = setting.Error
 
 // Limits for the fields of a Config.
 const (
@@ -36,26 +42,30 @@ func (c *Config) validate() error {
 
 func (c *Config) validateSelf() error {
 	switch {
-	case len(c.ID) > loadinfo.MaxID || !utf8.ValidString(c.ID):
-		return fmt.Errorf("ID %q: give 1 to %d bytes of UTF-8", c.ID, loadinfo.MaxID)
+	case !loadinfo.ValidID(c.ID):
+		return invalidID(c.ID)
 	case !c.Addr.IsValid():
-		return errors.New("Addr is missing: give the unicast address at which peers reach this host")
+		return setting.Errorf("Addr", "is missing: give the unicast address at which peers reach this host")
 	case !unicast(c.Addr) || c.Addr.IsLoopback():
-		return fmt.Errorf("Addr %v: give the unicast address at which peers reach this host", c.Addr)
+		return setting.Errorf("Addr", "%v: give the unicast address at which peers reach this host", c.Addr)
 	case !validWeight(c.Weight):
-		return fmt.Errorf("Weight %d: give 0 to %d", *c.Weight, maxWeight)
+		return setting.Errorf("Weight", "%d: give 0 to %d", *c.Weight, maxWeight)
 	case c.Datapath != Auto && c.Datapath != BPF && c.Datapath != Userspace:
-		return fmt.Errorf("Datapath %q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
+		return setting.Errorf("Datapath", "%q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
 	case c.Datapath == BPF && c.TUN != nil:
-		return fmt.Errorf("TUN is for the datapath in user space, and Datapath is %s: remove one of them", BPF)
+		return setting.Errorf("TUN", "is for the datapath in user space, and datapath is %s: remove one of them", BPF)
 	case c.Path > dpr.AndBack:
-		return fmt.Errorf("Path %d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.Path)
+		return setting.Errorf("Path", "%d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.Path)
 	case c.TakeoverLimit < 0:
-		return fmt.Errorf("TakeoverLimit %v: give a positive time, or set NoTakeover", c.TakeoverLimit)
+		return setting.Errorf("TakeoverLimit", "%v: give a positive time, or turn takeover off", c.TakeoverLimit)
 	case c.Period < minPeriod || c.Period > maxPeriod:
-		return fmt.Errorf("Period %v: give %v to %v", c.Period, minPeriod, maxPeriod)
+		return setting.Errorf("Period", "%v: give %v to %v", c.Period, minPeriod, maxPeriod)
 	}
 	return nil
+}
+
+func invalidID(id string) error {
+	return setting.Errorf("ID", "%q: give 1 to %d bytes of UTF-8 without control characters", id, loadinfo.MaxID)
 }
 
 // unicast reports whether other hosts can send to the address.
@@ -67,22 +77,22 @@ func unicast(a netip.Addr) bool {
 
 func (c *Config) validateNetwork() error {
 	if c.TunnelPort == c.ReportPort {
-		return fmt.Errorf("TunnelPort and ReportPort are both %d: give different ports", c.TunnelPort)
+		return setting.Errorf("TunnelPort", "and report_port are both %d: give different ports", c.TunnelPort)
 	}
 	for i, to := range c.Report {
 		if !to.Addr().IsValid() || to.Addr().IsUnspecified() {
-			return fmt.Errorf("Report[%d] is %v: give an address to send reports to", i, to)
+			return setting.Errorf(setting.Item("Report", i), "is %v: give an address to send reports to", to)
 		}
 		if to.Addr().IsMulticast() {
-			return fmt.Errorf("Report[%d] is %v, a multicast group, which no host joins: give the address of each peer, or a broadcast address", i, to)
+			return setting.Errorf(setting.Item("Report", i), "is %v, a multicast group, which no host joins: give the address of each peer, or a broadcast address", to)
 		}
 		if c.Addr.Unmap().Is4() && to.Addr().Unmap().Is6() { // reports are sent from a socket of Addr's family
-			return fmt.Errorf("Report[%d] %v is IPv6 and Addr %v is not: give IPv4 addresses, or an IPv6 Addr", i, to, c.Addr)
+			return setting.Errorf(setting.Item("Report", i), "%v is IPv6 and addr %v is not: give IPv4 addresses, or an IPv6 addr", to, c.Addr)
 		}
 	}
 	for i, p := range c.AliasPrefixes {
 		if !p.IsValid() {
-			return fmt.Errorf("AliasPrefixes[%d] is %v: give an address and a prefix length", i, p)
+			return setting.Errorf(setting.Item("AliasPrefixes", i), "is %v: give an address and a prefix length", p)
 		}
 	}
 	return c.validateInterfaces()
@@ -90,16 +100,16 @@ func (c *Config) validateNetwork() error {
 
 func (c *Config) validateInterfaces() error {
 	if !isLinkName(c.Interface) {
-		return fmt.Errorf("Interface %q: give the name of a network interface", c.Interface)
+		return setting.Errorf("Interface", "%q: give the name of a network interface", c.Interface)
 	}
 	for i, name := range c.Interfaces {
 		switch {
 		case name == "":
-			return fmt.Errorf("Interfaces[%d] is empty: give the name of a network interface", i)
+			return setting.Errorf(setting.Item("Interfaces", i), "is empty: give the name of a network interface")
 		case !isLinkName(name):
-			return fmt.Errorf("Interfaces[%d] %q: give the name of a network interface", i, name)
+			return setting.Errorf(setting.Item("Interfaces", i), "%q: give the name of a network interface", name)
 		case slices.Contains(c.Interfaces[:i], name):
-			return fmt.Errorf("Interfaces[%d] %q is listed twice: remove one", i, name)
+			return setting.Errorf(setting.Item("Interfaces", i), "%q is listed twice: remove one", name)
 		}
 	}
 	return nil
@@ -119,17 +129,17 @@ func (c *Config) validateKeys() error {
 		return nil
 	}
 	if _, err := loadinfo.NewKeyring(c.Keys...); err != nil {
-		return fmt.Errorf("Keys: %w", err)
+		return setting.Within("Keys", err)
 	}
 	return nil
 }
 
 func (c *Config) validateServices() error {
 	if n := len(c.Services); n > loadinfo.MaxServices {
-		return fmt.Errorf("Services: there are %d: give at most %d", n, loadinfo.MaxServices)
+		return setting.Errorf("Services", "has %d items: give at most %d", n, loadinfo.MaxServices)
 	}
 	if n := len(c.dialled()); n > loadinfo.MaxDialled {
-		return fmt.Errorf("Services: their Addrs contain %d addresses: give at most %d", n, loadinfo.MaxDialled)
+		return setting.Errorf("Services", "has %d addresses in all: give at most %d", n, loadinfo.MaxDialled)
 	}
 	for i := range c.Services {
 		err := c.validateService(&c.Services[i])
@@ -137,7 +147,7 @@ func (c *Config) validateServices() error {
 			err = c.Services[i].conflict(&c.Services[j])
 		}
 		if err != nil {
-			return fmt.Errorf("Services[%d] %q: %w", i, c.Services[i].Name, err)
+			return setting.Within(setting.Item("Services", i), err)
 		}
 	}
 	return nil
@@ -150,28 +160,28 @@ const maxServiceName = 63
 func (c *Config) validateService(s *Service) error {
 	switch {
 	case s.Name == "":
-		return errors.New("Name is empty: give the service a name")
+		return setting.Errorf("Name", "is empty: give the service a name")
 	case len(s.Name) > maxServiceName || !utf8.ValidString(s.Name) || strings.ContainsFunc(s.Name, unicode.IsControl):
-		return fmt.Errorf("Name: give 1 to %d bytes of UTF-8 without control characters", maxServiceName)
+		return setting.Errorf("Name", "%q: give 1 to %d bytes of UTF-8 without control characters", s.Name, maxServiceName)
 	case s.Proto != dpr.TCP && s.Proto != dpr.UDP:
-		return fmt.Errorf("Proto %d: give TCP (6) or UDP (17)", s.Proto)
+		return setting.Errorf("Proto", "%d: give TCP (6) or UDP (17)", s.Proto)
 	case s.Port == 0:
-		return errors.New("Port is 0: give the port that clients dial")
+		return setting.Errorf("Port", "is 0: give the port that clients dial")
 	case s.PortEnd != 0 && s.PortEnd < s.Port:
-		return fmt.Errorf("PortEnd %d is less than Port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
+		return setting.Errorf("PortEnd", "%d is less than port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
 	case !validWeight(s.Weight):
-		return fmt.Errorf("Weight %d: give 0 to %d", *s.Weight, maxWeight)
+		return setting.Errorf("Weight", "%d: give 0 to %d", *s.Weight, maxWeight)
 	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
-		return fmt.Errorf("TunnelPort %d is one of its ports: give others", c.TunnelPort)
+		return setting.Errorf("Port", "includes %d, which is the tunnel_port: give others", c.TunnelPort)
 	case s.Proto == dpr.UDP && s.has(c.ReportPort):
-		return fmt.Errorf("ReportPort %d is one of its ports: give others", c.ReportPort)
+		return setting.Errorf("Port", "includes %d, which is the report_port: give others", c.ReportPort)
 	}
 	if err := lb.Validate(s.Policy); err != nil {
-		return fmt.Errorf("Policy: %w", err)
+		return setting.Within("Policy", err)
 	}
 	for i, a := range s.Addrs {
 		if !unicast(a) {
-			return fmt.Errorf("Addrs[%d] is %v: give a unicast address that is valid beyond one link", i, a)
+			return setting.Errorf(setting.Item("Addrs", i), "is %v: give a unicast address that is valid beyond one link", a)
 		}
 	}
 	return nil
@@ -185,9 +195,9 @@ func (s *Service) conflict(o *Service) error {
 	port := max(s.Port, o.Port)
 	switch {
 	case s.Name == o.Name:
-		return errors.New("the name is used twice: give each service its own")
+		return setting.Errorf("Name", "%q is used twice: give each service its own", s.Name)
 	case s.Proto == o.Proto && s.has(port) && o.has(port) && s.sharesAddr(o):
-		return fmt.Errorf("port %d is also used by %q at the same address: give another port", port, o.Name)
+		return setting.Errorf("Port", "%d is also used by %q at the same address: give another port", port, o.Name)
 	}
 	return nil
 }

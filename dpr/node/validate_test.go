@@ -47,6 +47,7 @@ func requireRange[T any](t *testing.T, field string, set func(*Config, T), good 
 			require.NoError(t, err, "%s %v", field, value)
 		} else {
 			require.ErrorContains(t, err, field, "%v", value)
+			require.ErrorAs(t, err, new(*FieldError))
 		}
 	}
 }
@@ -54,15 +55,16 @@ func requireRange[T any](t *testing.T, field string, set func(*Config, T), good 
 func letters(n int) string { return strings.Repeat("x", n) }
 
 func TestLimitsOfAHost(t *testing.T) {
-	requireRange(t, "ID", func(c *Config, s string) { c.ID = s }, []string{letters(64)}, letters(65), "\xff")
+	requireRange(t, "ID", func(c *Config, s string) { c.ID = s }, []string{letters(64)}, letters(65), "\xff", "a\n", "\x1b[2J", "\u009b", "a\u202e")
 	addr := func(c *Config, a netip.Addr) { c.Addr, c.Servers = a, nil }
 	requireRange(t, "Addr is missing", addr, nil, netip.Addr{})
 	requireRange(t, "node: Addr", addr, ips("169.254.0.1", "2001:db8::1"),
 		ips("127.0.0.1", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1", "2001:db8::1%eth0")...)
 	requireRange(t, "Weight", func(c *Config, n int) { c.Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "Period", func(c *Config, d time.Duration) { c.Period = d }, []time.Duration{minPeriod, maxPeriod}, minPeriod-1, maxPeriod+1)
-	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 60999}, 80, defaultReportPort, 61000, 65535)
-	requireRange(t, "ReportPort", func(c *Config, p uint16) { c.ReportPort = p }, []uint16{80, 60999}, 61000)
+	requireRange(t, "tunnel_port", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 60999}, 80, 61000, 65535)
+	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, nil, defaultReportPort)
+	requireRange(t, "report_port", func(c *Config, p uint16) { c.ReportPort = p }, []uint16{80, 60999}, 61000)
 	requireRange(t, "Report[0]", func(c *Config, to netip.AddrPort) { c.Report[0] = to }, addrPorts("255.255.255.255:1"),
 		append(addrPorts("0.0.0.0:1", "224.0.0.1:1", "[2001:db8::2]:1"), netip.AddrPort{})...)
 	requireRange(t, "Report[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Report = addrPorts("[2001:db8::2]:1") }, ips("2001:db8::1"))
@@ -79,7 +81,7 @@ func TestLimitsOfServices(t *testing.T) {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
 	}, []uint16{loadinfo.MaxServices}, 0, loadinfo.MaxServices+1)
-	requireRange(t, fmt.Sprintf("their Addrs contain %d addresses: give at most %d", loadinfo.MaxDialled+1, loadinfo.MaxDialled), func(c *Config, n byte) {
+	requireRange(t, fmt.Sprintf("%d addresses in all: give at most %d", loadinfo.MaxDialled+1, loadinfo.MaxDialled), func(c *Config, n byte) {
 		for i := range n {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 		}
@@ -109,7 +111,7 @@ func TestLimitsOfServices(t *testing.T) {
 }
 
 func TestLimitsOfServers(t *testing.T) {
-	requireRange(t, "ID: give 1 to 64 bytes", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65))
+	requireRange(t, "Servers[0].ID", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65), "a\r")
 	requireRange(t, "Weight", func(c *Config, n int) { c.Servers[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "NAT", func(c *Config, n int) { c.Servers, c.TunnelPort = c.Servers[:n], 61000 }, []int{0}, 1)
 	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)

@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -60,7 +61,7 @@ func (n *Node) wire(s *setup) error {
 	// A takeover must not attract packets that are not captured, nor block other changes.
 	captured := datapath.Dialled(w.applied.Services)
 	w.refused = slices.DeleteFunc(datapath.Dialled(services), func(a netip.Addr) bool { return slices.Contains(captured, a) })
-	return fmt.Errorf("node: Services: %w", err)
+	return fmt.Errorf("node: %w", setting.Within("Services", err))
 }
 
 // applyState does the rest of wire, once the engine has the services.

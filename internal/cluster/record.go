@@ -87,7 +87,7 @@ func (r *Record) Age(by time.Duration) {
 func (r *Record) isValid() bool {
 	isOdd := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
 	switch {
-	case r.ID == "", len(r.ID) > loadinfo.MaxID, r.State > Left, min(r.Heard, r.Seen, r.Died, r.Retired) < 0:
+	case !loadinfo.ValidID(r.ID), r.State > Left, min(r.Heard, r.Seen, r.Died, r.Retired) < 0:
 		return false
 	case isOdd(r.Node.Addr()), len(r.Dialled) > loadinfo.MaxDialled, slices.ContainsFunc(r.Dialled, isOdd):
 		return false

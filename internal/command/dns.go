@@ -1,7 +1,6 @@
 package command
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +11,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
@@ -51,18 +51,11 @@ func (s *settings) readDNS(top *section) {
 		f.doc.fail(n, f.at("name"), "is missing: give the cluster's name, such as www.example.org")
 	}
 	if len(f.doc.errs) == before {
-		d.validate(f)
+		if _, err := rrdns.New(d.Config); err != nil {
+			f.doc.errs = append(f.doc.errs, f.doc.locate("dns.", err))
+		}
 	}
 	s.dns = d
-}
-
-// validate adds the errors of the name server, each at its field.
-func (d *dnsSettings) validate(f *section) {
-	if _, err := rrdns.New(d.Config); err != nil {
-		text := inWords(err.Error())
-		field := fieldOf.FindString(text)
-		f.doc.fail(cmp.Or(f.fields[field], f.node), f.at(field), "%s", strings.TrimLeft(text[len(field):], ": "))
-	}
 }
 
 func parseDomain(text string) (string, error) {
@@ -99,7 +92,7 @@ type nameServer struct {
 
 func (d *doors) openDNS(at netip.AddrPort) (err error) {
 	if d.dnsUDP, d.dnsTCP, err = rrdns.Listen(at); err != nil {
-		return fmt.Errorf("dns: %w: choose another address or port with listen", err)
+		return setting.Errorf("DNS", "cannot listen: %w: choose another address or port with listen", err)
 	}
 	d.closers = append(d.closers, d.dnsUDP, d.dnsTCP)
 	return nil

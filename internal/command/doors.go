@@ -12,6 +12,7 @@ import (
 	"syscall"
 
 	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/setting"
 )
 
 const (
@@ -59,7 +60,7 @@ func (s *settings) openDoors(replaced []netip.AddrPort) (err error) {
 	d := &s.doors
 	if len(replaced) == 0 {
 		if d.socket, err = listenSocket(s.socket); err != nil {
-			return fmt.Errorf("socket %s: %w", s.socket, err)
+			return setting.Errorf("Socket", "%s: %w", s.socket, err)
 		}
 		d.closers = append(d.closers, d.socket)
 	}
@@ -114,7 +115,7 @@ func (d *doors) openHTTP(at netip.AddrPort) error {
 		err = fmt.Errorf("%w: another process uses it: stop that process", syscall.EADDRINUSE)
 	}
 	if err != nil {
-		return fmt.Errorf("http %v: %w, or choose another address or port", at, err)
+		return setting.Errorf("HTTP", "%v: %w, or choose another address or port", at, err)
 	}
 	d.http, d.closers = ln, append(d.closers, ln)
 	return nil

@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
 )
 
 // Each line has at most one mistake, and gets exactly one message for it.
@@ -72,7 +74,7 @@ func TestSettingsOfTheCommand(t *testing.T) {
 	require.Equal(t, "least-connections", s.policies["a"])
 	require.EqualError(t, s.locate(errors.New("80 is taken")), "f: 80 is taken")
 	require.NotNil(t, s.Services[0].Check)
-	require.EqualError(t, s.locate(errors.New(`node: service "a" cannot change`)), `f:4: service "a" cannot change`)
+	require.EqualError(t, s.locate(&node.FieldError{Field: "Services[1].Proto", Err: errors.New("cannot change")}), "f:5: services[1].protocol cannot change")
 	var log bytes.Buffer
 	s.warn(slog.New(slog.NewTextHandler(&log, nil)))
 	require.Contains(t, log.String(), "keys: there are none, so this host ignores all hosts that peers does not list")

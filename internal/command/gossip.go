@@ -2,11 +2,11 @@ package command
 
 import (
 	"errors"
-	"fmt"
 	"net"
 	"net/netip"
 	"strconv"
 
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
@@ -102,7 +102,7 @@ func broadcastOf(addr netip.Addr) netip.Addr {
 }
 
 func portError(err error, at netip.AddrPort) error {
-	return fmt.Errorf("gossip: %w: stop the process that uses report_port %d, or choose another port on all hosts", err, at.Port())
+	return setting.Errorf("ReportPort", "%d: %w: stop the process that uses it, or choose another port on all hosts", at.Port(), err)
 }
 
 func (d *doors) openGossip(at netip.AddrPort) error {

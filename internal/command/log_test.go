@@ -72,7 +72,7 @@ func TestEvents(t *testing.T) {
 	log := slog.New(diarist{slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError}), d})
 	log.Debug("not this")
 	log.Warn("a host is silent", "event", "host-silent", "hosts", []string{"h2", "h3"}, "since", "12:03:10")
-	log.Info("configuration changed", "id", "", "err", errors.New("node: Pin is wrong"))
+	log.Info("configuration changed", "id", "", "err", errors.New("node: pin is wrong"))
 	all := d.since(time.Time{})
 	require.Len(t, all, 2)
 	require.Equal(t, event{

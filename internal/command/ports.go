@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
-	"strings"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/network"
@@ -60,13 +59,7 @@ func (s *settings) checkDNSPort(at netip.AddrPort) {
 
 // refuse adds an error, with the line of the field or of its section, if the file has either.
 func (s *settings) refuse(field, format string, args ...any) {
-	d := s.doc
-	whole := field[:strings.IndexAny(field+".", ".[")]
-	where := d.file
-	if line := cmp.Or(d.lines[field], d.lines[whole]); line > 0 {
-		where = fmt.Sprintf("%s:%d", d.file, line)
-	}
-	d.errs = append(d.errs, fmt.Errorf("%s: %s: %s", where, field, fmt.Sprintf(format, args...)))
+	s.doc.errs = append(s.doc.errs, fmt.Errorf("%s: %s: %s", s.doc.place(field), field, fmt.Sprintf(format, args...)))
 }
 
 // serviceAt returns the name of a service that has the port for this protocol, or for any if it is 0.

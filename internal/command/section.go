@@ -18,13 +18,15 @@ import (
 type document struct {
 	file  string
 	lines map[string]int // of each field in the file, by its path
-	errs  []error
-	warns []string
+	// origins has the paths in the file for the items of lists that are numbered differently in Go.
+	origins map[string]string
+	errs    []error
+	warns   []string
 }
 
 // parse returns the top-level mapping, or nil if the file is not a single YAML document.
 func (d *document) parse(text []byte) *section {
-	d.lines = make(map[string]int)
+	d.lines, d.origins = make(map[string]int), make(map[string]string)
 	var root, more yaml.Node
 	documents := yaml.NewDecoder(bytes.NewReader(text))
 	if err := documents.Decode(&root); err != nil && err != io.EOF {

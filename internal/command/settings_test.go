@@ -184,7 +184,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a method, of earlier versions", "services:", "method: ipip\nservices:", "f:3: method", "gone, since carom finds out how packets can reach each peer", "remove it"},
 	{"a way to answer, of earlier versions", "    port: 80", "    port: 80\n    reply: rewritten", "f:6: services[0].reply", "gone, since carom finds out how answers can reach clients", "remove it"},
 	{"a policy's parameter", "    port: 80", "    port: 80\n    policy: \"least-connections:d=3\"", "f:6: services[0].policy", `no parameter "d"`, "it takes gain"},
-	{"a service's address", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, 0.0.0.0]", "f:4: ", "0.0.0.0", "unicast"},
+	{"a service's address", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, 0.0.0.0]", "f:6: services[0].addrs[1]", "0.0.0.0", "unicast"},
 	{"an item of addresses", "    port: 80", "    port: 80\n    addrs:\n      - 192.0.2.11\n      - x", "f:8: services[0].addrs[1]", `"x"`, "give an IPv4 or IPv6 address"},
 	{"a service's weight", "    port: 80", "    port: 80\n    weight: -1", "f:6: services[0].weight", `"-1"`, "give a number from 0 to 65535"},
 	{"a second document", "syn_rate: 20000", "syn_rate: 20000\n---\nwieght: 9", "f:", "a second YAML document", "give only one"},
@@ -212,7 +212,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a server without an endpoint", "syn_rate: 20000", "servers: [{id: c, services: [{name: web}]}]", "f:12: servers[0]", "no endpoint", "give an address and a port"},
 	{"a server of nothing", "syn_rate: 20000", "servers: [{id: c}]", "f:12: servers[0]", "services is empty", "give the endpoints"},
 	{"a server without a name", "syn_rate: 20000", "servers: [{services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: servers[0]", "id", "give 1 to"},
-	{"a server of another service", "syn_rate: 20000", "servers: [{id: c, services: [{name: www, at: 192.0.2.31:80}]}]", "f:12: servers[0]", "is not in services", "give the name of one"},
+	{"a server of another service", "syn_rate: 20000", "servers: [{id: c, services: [{name: www, at: 192.0.2.31:80}]}]", "f:12: servers[0]", "is not among the services", "give the name of one"},
 	{"a server's port", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: 192.0.2.31}]}]", "f:12: servers[0].services[0].at", `"192.0.2.31"`, "give the address and port of a server"},
 	{"a server's service twice", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: 192.0.2.31:80}, {name: web, at: 192.0.2.31:81}]}]", "f:12: servers[0].services[1]", "appears twice", "remove one"},
 	{"a server of the other family", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: \"[2001:db8::31]:80\"}]}]", "f:12: servers[0]", "no address of its family", "give one"},
@@ -232,8 +232,8 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a domain of nothing", "syn_rate: 20000", "dns: {name: \"..\"}", "f:12: dns.name", `".."`, "not the name of a domain"},
 	{"a domain with a space", "syn_rate: 20000", "dns: {name: www example.org}", "f:12: dns.name", `"www example.org"`, "without spaces"},
 	{"a name server with a space", "syn_rate: 20000", "dns: {name: www.example.org, name_servers: [a b.org]}", "f:12: dns.name_servers[0]", `"a b.org"`, "without spaces"},
-	{"a time to live", "syn_rate: 20000", "dns: {name: www.example.org, ttl: 5ms}", "f:12: dns.ttl: 5ms", "want", "1 s to a day"},
-	{"a time to live for ever", "syn_rate: 20000", "dns: {name: www.example.org, ttl: 100h}", "f:12: dns.ttl: 100h", "want", "1 s to a day"},
+	{"a time to live", "syn_rate: 20000", "dns: {name: www.example.org, ttl: 5ms}", "f:12: dns.ttl 5ms", "want", "1 s to a day"},
+	{"a time to live for ever", "syn_rate: 20000", "dns: {name: www.example.org, ttl: 100h}", "f:12: dns.ttl 100h", "want", "1 s to a day"},
 	{"a time to live of nothing", "syn_rate: 20000", "dns: {name: www.example.org, ttl: 0s}", "f:12: dns.ttl", `"0s"`, "give a time above 0"},
 	{"where to answer", "syn_rate: 20000", "dns: {name: www.example.org, listen: 192.0.2.1}", "f:12: dns.listen", `"192.0.2.1"`, "give an address of this host and a port"},
 	{"a yes that is none", "syn_rate: 20000", "dns: {name: www.example.org, weighted: often}", "f:12: dns.weighted", `"often"`, "give yes or no"},
@@ -250,10 +250,11 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"reports by IPv6 from IPv4", "192.0.2.255:6082", "\"[2001:db8::2]:6082\"", "f:6: peers[0]", "[2001:db8::2]:6082", "give IPv4 addresses"},
 	{"a prefix", "syn_rate: 20000", "alias_prefixes: [192.0.2.0]", "f:12: alias_prefixes[0]", `"192.0.2.0"`, "give a prefix"},
 	{"an address of one link", "addr: 192.0.2.11", "addr: fe80::1", "f:2: addr fe80::1", "", "give the unicast address"},
-	{"a service's address of one link", "    port: 80", "    port: 80\n    addrs: fe80::1", "f:4: ", "fe80::1", "beyond one link"},
+	{"a service's address of one link", "    port: 80", "    port: 80\n    addrs: fe80::1", "f:6: services[0].addrs[0]", "fe80::1", "beyond one link"},
 	{"a service's address twice", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, \"::ffff:192.0.2.11\"]", "f:6: services[0].addrs[1]", "appears twice", "remove one"},
 	{"a report twice", "peers: 192.0.2.255:6082", "peers: [192.0.2.255:6082, 192.0.2.255]", "f:6: peers[1]", "appears twice", "remove one"},
 	{"a seed twice", "peers: 192.0.2.255:6082", "transport: gossip\npeers: [a.example:6082, a.example]", "f:7: peers[1]", "appears twice", "remove one"},
+	{"a control character in the ID", "id: a", `id: "a\e[2J"`, "f:1: id", `"a\x1b[2J"`, "without control characters"},
 	{"a control character", "name: web", `name: "we\tb"`, "f:4: ", "name", "without control characters"},
 	{"a service's name that is too long", "name: web", "name: " + strings.Repeat("x", 64), "f:4: ", "name", "1 to 63 bytes"},
 	{"a port of two services of datagrams", "    port: 80", "    port: 80\n  - {name: u, protocol: udp, port: 1-9}\n  - {name: v, protocol: udp, port: 9}", "f:7: services[2]", `port 9 is also used by "u"`, "give another port"},
@@ -293,18 +294,22 @@ func bad(t *testing.T, old, with string) []byte {
 	return []byte(strings.Replace(goodSettings, old, with, 1))
 }
 
-// Messages of other packages lose their Go names, but keep quoted text.
+// Messages of other packages lose the names of these, but keep quoted text.
 func TestInWords(t *testing.T) {
 	for text, want := range map[string]string{
-		"node: Services[0] \"MaxFlows\": Port is 0":                         "services[0] \"MaxFlows\": port is 0",
-		"dpr: MaxFlows is -1":                                               "max_flows is -1",
-		"hostnet: SYNRate 2: give at most 1, or -1 for no limit":            "syn_rate 2: give at most 1, or -1 for no limit",
-		"node: hostnet: set Interfaces\nhostnet: raw sockets (CAP_NET_RAW)": "set interfaces\nraw sockets (CAP_NET_RAW)",
-		"node: tun: /dev/net/tun: permission denied: run as root":           "/dev/net/tun: permission denied: run as root",
-		"node: TunnelPort 6080: gue: listen on 192.0.2.1:6080: in use":      "tunnel_port 6080: listen on 192.0.2.1:6080: in use",
-		"node: Interface \"node: x\": no such interface, nor one with Addr": "interface \"node: x\": no such interface, nor one with addr",
+		"node: hostnet: set interfaces\nhostnet: raw sockets": "set interfaces\nraw sockets",
+		"node: tun: /dev/net/tun: permission denied":          "/dev/net/tun: permission denied",
+		`6080: gue: listen on "node: x": in use`:              `6080: listen on "node: x": in use`,
 	} {
 		require.Equal(t, want, inWords(text))
+	}
+}
+
+func TestKeyOf(t *testing.T) {
+	for field, want := range map[string]string{
+		"ID": "id", "SYNRate": "syn_rate", "Timeouts.UDPNew": "timeouts.udp_new", "Report[10]": "peers[10]", "Services[0].Proto": "services[0].protocol",
+	} {
+		require.Equal(t, want, keyOf(field))
 	}
 }
 

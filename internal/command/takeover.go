@@ -105,7 +105,7 @@ func (s *settings) follows(old *settings) error {
 		{"state", old.state, s.state},
 	} {
 		if f.was != f.now {
-			return fmt.Errorf("%s:%d: %s: cannot change while the router runs: restart it", s.doc.file, max(s.doc.lines[f.name], 1), f.name)
+			return fmt.Errorf("%s: %s: cannot change while the router runs: restart it", s.doc.place(f.name), f.name)
 		}
 	}
 	return nil

@@ -2,46 +2,39 @@ package command
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
-	"reflect"
-	"regexp"
+	"slices"
 	"strings"
 	"unicode"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
-// fieldOf finds the field at the start of an error, and serviceOf the service that the error is
-// about.
-var (
-	fieldOf   = regexp.MustCompile(`^([a-z_]+)(\[\d+\]|\.[\w-]+)?`)
-	serviceOf = regexp.MustCompile(`services? "([^"]*)"`)
-)
+// locate adds the place in the file to an error of another package. If a field is at fault, it gets the
+// name that it has in the file.
+func (s *settings) locate(err error) error { return s.doc.locate("", err) }
 
-// locate adds the place in the file to an error of another package, and replaces the names of Go
-// fields by those in the file.
-func (s *settings) locate(err error) error {
-	d, text := s.doc, inWords(err.Error())
-	field := fieldOf.FindStringSubmatch(text)
-	if field == nil {
-		field = make([]string, 3)
+// locate is for an error about the struct whose fields are in the file below prefix, such as "dns.".
+func (d *document) locate(prefix string, err error) error {
+	wrong, ok := errors.AsType[*node.FieldError](err)
+	if !ok {
+		return &locatedError{d.file + ": " + inWords(err.Error()), err}
 	}
-	part := strings.ReplaceAll(field[2], "-", "_") // as in timeouts.udp_new
-	text = field[1] + part + text[len(field[0]):]
-	line := max(d.lines[field[1]+part], d.lines[field[1]])
-	if m := serviceOf.FindStringSubmatch(text); line == 0 && m != nil {
-		for i := range s.Services {
-			if s.Services[i].Name == m[1] {
-				line = d.lines[fmt.Sprintf("services[%d]", i)]
-			}
+	key := prefix + keyOf(wrong.Field)
+	key = cmp.Or(d.origins[key], key)
+	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, inWords(wrong.Err.Error())), err}
+}
+
+// place returns the file's name with the line of a key or, if the file lacks it, of the innermost section
+// that would contain it.
+func (d *document) place(key string) string {
+	for ; key != ""; key = key[:max(0, strings.LastIndexAny(key, ".["))] {
+		if line := d.lines[key]; line > 0 {
+			return fmt.Sprintf("%s:%d", d.file, line)
 		}
 	}
-	where := d.file
-	if line > 0 {
-		where = fmt.Sprintf("%s:%d", d.file, line)
-	}
-	return &locatedError{where + ": " + inWords(text), err}
+	return d.file
 }
 
 // A locatedError is an error with the field names of the file.
@@ -53,39 +46,43 @@ type locatedError struct {
 func (e *locatedError) Error() string { return e.text }
 func (e *locatedError) Unwrap() error { return e.err }
 
-// words maps the names of fields in Go to those in the file.
-var words = fieldNames(reflect.TypeFor[node.Config](), reflect.TypeFor[node.Service](), reflect.TypeFor[node.Server](), reflect.TypeFor[rrdns.Config]())
+// renamed has the keys that are not just their fields' names in snake case.
+var renamed = map[string]string{
+	"Proto": "protocol", "PortEnd": "port", "NAT": "nat_ports", "Report": "peers", "NoTakeover": "takeover",
+}
 
-// fieldNames returns the names in the file for the fields of structs.
-func fieldNames(structs ...reflect.Type) map[string]string {
-	names := map[string]string{"Proto": "protocol", "NAT": "nat_ports", "Report": "peers"}
-	for _, t := range structs {
-		for i := range t.NumField() {
-			name := t.Field(i).Name
-			names[name] = cmp.Or(names[name], snake(name))
-		}
+// keyOf converts a path in Go, such as Services[0].Proto, to that in the file.
+func keyOf(field string) string {
+	parts := strings.Split(field, ".")
+	for i, part := range parts {
+		name := strings.TrimRight(part, "[0123456789]")
+		parts[i] = cmp.Or(renamed[name], snake(name)) + part[len(name):]
 	}
-	return names
+	return strings.Join(parts, ".")
 }
 
-// foreign matches what belongs to Go and not to the file: the name of a package before a message, or a
-// possible name of a field. It also matches quoted text, which stays as the user wrote it.
-var foreign = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|(?m:^|\s)(?:(?:node|dpr|loadinfo|hostnet|tun|gue|gossip|rrdns): )+|\b(?:Config\.)?[A-Z]\w*`)
-
-// inWords replaces the names of Go fields in an error by those in the file.
-func inWords(text string) string {
-	return foreign.ReplaceAllStringFunc(text, func(found string) string {
-		if strings.HasSuffix(found, ": ") {
-			return found[:strings.IndexFunc(found, unicode.IsLetter)] // keep the space before it
-		}
-		return cmp.Or(words[strings.TrimPrefix(found, "Config.")], found)
-	})
-}
-
-// wordEnd matches where a new word begins in a name, also after capitals, as in SYNRate.
-var wordEnd = regexp.MustCompile(`([a-z]|[A-Z]+)([A-Z][a-z])`)
-
-// snake converts the name of a Go field to snake case.
+// snake converts the name of a Go field to snake case. A word begins with a capital before a small letter,
+// as in SYNRate.
 func snake(field string) string {
-	return strings.ToLower(wordEnd.ReplaceAllString(field, "${1}_${2}"))
+	var key strings.Builder
+	for i, r := range field {
+		if i > 0 && i+1 < len(field) && unicode.IsUpper(r) && unicode.IsLower(rune(field[i+1])) {
+			key.WriteByte('_')
+		}
+		key.WriteRune(unicode.ToLower(r))
+	}
+	return key.String()
+}
+
+// packages are those whose names begin errors. They mean nothing to an operator.
+var packages = []string{"node", "dpr", "loadinfo", "hostnet", "tun", "gue", "gossip", "rrdns"}
+
+// inWords removes the names of packages from the text of an error.
+func inWords(text string) string {
+	lines := strings.Split(text, "\n")
+	for i, line := range lines {
+		parts := slices.DeleteFunc(strings.Split(line, ": "), func(part string) bool { return slices.Contains(packages, part) })
+		lines[i] = strings.Join(parts, ": ")
+	}
+	return strings.Join(lines, "\n")
 }

@@ -49,7 +49,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/checksum", "./internal/flowtable", "./internal/header", "./internal/siphash", "./internal/subnet", "./internal/tracking"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/checksum", "./internal/flowtable", "./internal/header", "./internal/setting", "./internal/siphash", "./internal/subnet", "./internal/tracking"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},

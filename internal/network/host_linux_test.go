@@ -44,10 +44,10 @@ func TestWhichInterfacesAreUsed(t *testing.T) {
 		"a prefix is routed":   {nil, ips("2001:db8::")[0], second, "eth1:cn eth0:"},
 		"given":                {[]string{"lo"}, first, second, "lo:c eth1:n eth0:"},
 		"addresses come later": {[]string{"eth1"}, absent, absent, "eth1:c eth0:"},
-		"unknown interface":    {[]string{"eth0", "nosuch"}, first, first, "interface nosuch.*"},
+		"unknown interface":    {[]string{"eth0", "nosuch"}, first, first, "Interfaces includes nosuch.*"},
 		"foreign address":      {nil, absent, first, "address 10.3.0.2 of a service is on no interface.*"},
-		"address on lo":        {nil, ips("127.0.0.1")[0], first, "address 127.0.0.1 of a service is on lo: set Interfaces.*"},
-		"foreign node address": {nil, first, absent, "Node: .*"},
+		"address on lo":        {nil, ips("127.0.0.1")[0], first, "address 127.0.0.1 of a service is on lo: set interfaces.*"},
+		"foreign node address": {nil, first, absent, "Addr cannot be used: .*"},
 	} {
 		var got []string
 		if err := h.Do(func() error {

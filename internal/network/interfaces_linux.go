@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/gateway"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/subnet"
 )
 
@@ -53,12 +54,12 @@ func (h *Host) findInterfaces() error {
 			c := h.add(link.Attrs().Name)
 			c.Node, c.Clients = true, c.Clients || !named
 		case !named: // otherwise the address may come later, as at boot
-			return fmt.Errorf("Node: %w", err)
+			return setting.Within("Addr", err)
 		}
 	}
 	for _, c := range h.interfaces {
 		if _, err := h.nl.LinkByName(c.Name); err != nil {
-			return fmt.Errorf("interface %s: %w: set Interfaces to those of this host that clients' packets arrive on", c.Name, err)
+			return setting.Errorf("Interfaces", "includes %s: %w: give those of this host that clients' packets arrive on", c.Name, err)
 		}
 	}
 	lo, err := h.nl.LinkByName("lo")
@@ -83,7 +84,7 @@ func (h *Host) add(name string) *Interface {
 func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, error) {
 	index, ok := own[a]
 	if !ok {
-		return nil, fmt.Errorf("address %v of a service is on no interface: set Interfaces to those that its packets arrive on", a)
+		return nil, fmt.Errorf("address %v of a service is on no interface: set interfaces to those that its packets arrive on", a)
 	}
 	link, err := h.nl.LinkByIndex(index)
 	if err != nil {
@@ -95,7 +96,7 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	gateways, _ := gateway.Defaults(h.nl, []netip.Addr{a}, nil) // without any, the error below has the remedy
 	i := slices.IndexFunc(gateways, func(g gateway.Gateway) bool { return g.Addr.Is4() == a.Is4() })
 	if i < 0 || link.Type() != "dummy" {
-		return nil, fmt.Errorf("address %v of a service is on %s: set Interfaces to those that its packets arrive on", a, link.Attrs().Name)
+		return nil, fmt.Errorf("address %v of a service is on %s: set interfaces to those that its packets arrive on", a, link.Attrs().Name)
 	}
 	if link, err = h.nl.LinkByIndex(gateways[i].Interface); err != nil {
 		return nil, fmt.Errorf("interface of the default route: %w", err)
@@ -154,7 +155,7 @@ func FindInterface(name string, addr netip.Addr) (*net.Interface, error) {
 	if name != "" {
 		ifi, err := net.InterfaceByName(name)
 		if err != nil {
-			return nil, fmt.Errorf("Interface %q: %w: give an interface of this host, or leave it empty to use the one with Addr", name, err)
+			return nil, setting.Errorf("Interface", "%q: %w: give an interface of this host, or leave it empty to use the one with addr", name, err)
 		}
 		return ifi, nil
 	}
@@ -171,7 +172,7 @@ func FindInterface(name string, addr netip.Addr) (*net.Interface, error) {
 			return &all[i], nil
 		}
 	}
-	return nil, fmt.Errorf("Addr %v is %w: give one of its own addresses", addr, errNotHere)
+	return nil, setting.Errorf("Addr", "%v is %w: give one of its own addresses", addr, errNotHere)
 }
 
 func isAddr(a net.Addr, addr netip.Addr) bool {
@@ -208,7 +209,7 @@ func (h *Host) CheckServices(services []dpr.Service) error {
 // checkCaptured returns an error unless the packets for an address arrive on an interface for clients.
 func (h *Host) checkCaptured(a netip.Addr, view *View) error {
 	if _, ok := view.Own[a]; !ok {
-		return fmt.Errorf("Addr %v is %w: give one of its own addresses", a, errNotHere)
+		return fmt.Errorf("address %v is %w: give one of its own addresses", a, errNotHere)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -221,7 +222,7 @@ func (h *Host) checkCaptured(a netip.Addr, view *View) error {
 	}
 	name := link.Attrs().Name
 	if !slices.ContainsFunc(view.Interfaces, func(c Interface) bool { return c.Name == name && c.Clients }) {
-		return fmt.Errorf("Addr %v is on %s, where nothing is captured: restart, or name %s in Interfaces", a, name, name)
+		return fmt.Errorf("address %v is on %s, where nothing is captured: restart, or name %s in interfaces", a, name, name)
 	}
 	return nil
 }

@@ -372,7 +372,7 @@ func (d *Datapath) Close() error {
 	keep := d.cfg.Keep && needed > 0
 	if keep {
 		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
-			`takes them over, or node.Remove ("carom remove") removes the rules`, "connections", needed)
+			`takes them over, or "carom remove" removes the rules`, "connections", needed)
 	} else if needed > 0 {
 		// Their clients would hang otherwise. That is a courtesy, which not all kernels allow.
 		if n, _ := d.abort(func(*dpr.FlowInfo) bool { return true }); n > 0 {

@@ -1,7 +1,6 @@
 package rrdns
 
 import (
-	"fmt"
 	"net/netip"
 	"strings"
 
@@ -19,7 +18,7 @@ func (c *Config) validNames() error {
 		return err
 	}
 	if longest := len(hostmasterOf + dns.Fqdn(c.Name)); longest > maxDomain {
-		return fmt.Errorf("rrdns: Config.Name: %.20q... is %d bytes too long: it must leave room for names under it", c.Name, longest-maxDomain)
+		return invalid("Name", "%.20q... is %d bytes too long: it must leave room for names under it", c.Name, longest-maxDomain)
 	}
 	zone, seen := dns.CanonicalName(c.Name), map[string]bool{}
 	for _, name := range c.NameServers {
@@ -29,18 +28,18 @@ func (c *Config) validNames() error {
 		name = dns.CanonicalName(name)
 		switch {
 		case seen[name]:
-			return fmt.Errorf("rrdns: Config.NameServers: %q appears twice", name)
+			return invalid("NameServers", "%q appears twice", name)
 		case dns.IsSubDomain(zone, name) && name != zone && name != serverOf+zone:
-			return fmt.Errorf("rrdns: Config.NameServers: %q is under the name itself, where only %q has an address", name, serverOf+zone)
+			return invalid("NameServers", "%q is under the name itself, where only %q has an address", name, serverOf+zone)
 		}
 		seen[name] = true
 	}
 	switch _, ok := dns.IsDomainName(c.Hostmaster); {
 	case c.Hostmaster == "":
 	case !ok:
-		return fmt.Errorf("rrdns: Config.Hostmaster: %q is not the name of a domain", c.Hostmaster)
+		return invalid("Hostmaster", "%q is not the name of a domain", c.Hostmaster)
 	case strings.Contains(c.Hostmaster, "@"):
-		return fmt.Errorf("rrdns: Config.Hostmaster: %q: write a dot instead of the @", c.Hostmaster)
+		return invalid("Hostmaster", "%q: write a dot instead of the @", c.Hostmaster)
 	}
 	return nil
 }
@@ -49,10 +48,10 @@ func (c *Config) validNames() error {
 // 2.1, and also underscores, which some people use.
 func validHost(field, name string) error {
 	if _, err := netip.ParseAddr(name); err == nil {
-		return fmt.Errorf("rrdns: Config.%s: %q is an address: give a name", field, name)
+		return invalid(field, "%q is an address: give a name", name)
 	}
 	if _, ok := dns.IsDomainName(name); !ok || strings.Trim(name, ".") == "" || strings.ContainsFunc(name, notInHosts) {
-		return fmt.Errorf("rrdns: Config.%s: %q is not the name of a domain: letters, digits and hyphens between dots", field, name)
+		return invalid(field, "%q is not the name of a domain: letters, digits and hyphens between dots", name)
 	}
 	return nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/miekg/dns"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -127,13 +128,17 @@ func (c *Config) validate() error {
 	case c.Board == nil:
 		return errors.New("rrdns: Config.Board is nil: make one with loadinfo.NewBoard")
 	case c.TTL < time.Second || c.TTL > 24*time.Hour:
-		return fmt.Errorf("rrdns: Config.TTL %v: want 1 s to a day", c.TTL)
+		return invalid("TTL", "%v: want 1 s to a day", c.TTL)
 	case c.Max < 0:
-		return fmt.Errorf("rrdns: Config.Max %d is negative", c.Max)
+		return invalid("Max", "%d is negative", c.Max)
 	case c.Rate < 0:
-		return fmt.Errorf("rrdns: Config.Rate %d is negative", c.Rate)
+		return invalid("Rate", "%d is negative", c.Rate)
 	}
 	return c.validNames()
+}
+
+func invalid(field, format string, args ...any) error {
+	return fmt.Errorf("rrdns: Config.%w", setting.Errorf(field, format, args...))
 }
 
 func (s *Server) ttl() uint32       { return uint32(s.cfg.TTL / time.Second) }

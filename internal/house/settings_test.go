@@ -1,0 +1,32 @@
+package house
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"regexp"
+	"slices"
+	"testing"
+)
+
+// goName matches a setting's name in Go within a sentence. An error may only begin with one; see package setting.
+var goName = regexp.MustCompile(`[a-z,] (AcceptUnlisted|Addrs?|AliasPrefixes|Cluster|Datapath|Interfaces?|Keys|MaxFlows|` +
+	`NoPin|NoTakeover|[Nn]ode\.[A-Z]\w+|Pin|Report|ReportPort|SYNRate|Servers|Services|TakeoverLimit|TunnelPort)\b`)
+
+// What a router tells its operator names settings as the configuration file does.
+func TestAdviceNamesTheFilesSettings(t *testing.T) {
+	routers := []string{"./dpr/node", "./dpr/hostnet", "./loadinfo", "./internal/eligibility", "./internal/network", "./internal/userspace", "./internal/command"}
+	var lines []string
+	eachFile(t, parser.SkipObjectResolution, func(pkg string, f *ast.File) {
+		if !slices.Contains(routers, pkg) {
+			return
+		}
+		ast.Inspect(f, func(n ast.Node) bool {
+			if text, ok := n.(*ast.BasicLit); ok && text.Kind == token.STRING && goName.MatchString(text.Value) {
+				lines = append(lines, pkg+": "+text.Value+" must name the setting as carom.yaml does")
+			}
+			return true
+		})
+	})
+	report(t, lines)
+}

@@ -1,0 +1,36 @@
+// Package setting has the error for a field of a configuration, so that a program can find the field's
+// place in its own file without reading the error's text.
+//
+// Only the field at fault has its Go name. Where the text of an error or a log line advises another
+// setting, it spells it as the command's file does, such as max_flows: programmers can guess MaxFlows,
+// but operators cannot guess that Report is peers.
+package setting
+
+import "fmt"
+
+// An Error says what is wrong with a field.
+type Error struct {
+	// Field is the field's path in Go, such as Services[0].Addrs[1].
+	Field string
+	// Err continues a sentence that begins with the field, such as "is 0: give a port".
+	Err error
+}
+
+func (e *Error) Error() string { return e.Field + " " + e.Err.Error() }
+func (e *Error) Unwrap() error { return e.Err }
+
+// Errorf returns an Error. The format is that of fmt.Errorf.
+func Errorf(field, format string, args ...any) error {
+	return &Error{field, fmt.Errorf(format, args...)}
+}
+
+// Item returns the path of an item of a list.
+func Item(list string, i int) string { return fmt.Sprintf("%s[%d]", list, i) }
+
+// Within returns an Error for a struct's field, from the error of that struct's own validation.
+func Within(field string, err error) error {
+	if inner, ok := err.(*Error); ok {
+		return &Error{field + "." + inner.Field, inner.Err}
+	}
+	return Errorf(field, "cannot be used: %w", err)
+}
