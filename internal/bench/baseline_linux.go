@@ -8,20 +8,25 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 // The baseline is another build of this program. Its routers run in worlds of their own, so that two versions
 // of carom are measured side by side. It must understand a routerRole.
 
-// caromWorlds are the forwarders that are compared with the baseline.
-var caromWorlds = []string{carom, caromLocal, caromRouted, caromBack}
+// These forwarders are compared with the baseline: with BPF, and in user space.
+var (
+	caromWorlds = []string{carom, caromLocal, caromRouted, caromBack}
+	userWorlds  = []string{userRouter{Way: dpr.ByLink}.name(), userRouter{}.name()}
+)
 
 // baselineOf returns the name of the world that differs from the named one only in its routers' build.
 func baselineOf(name string) string { return "baseline " + name }
 
 // baselineDuels returns the targets that nothing is more than a tenth worse than with the baseline.
-func baselineDuels() (list []duel) {
-	for _, name := range caromWorlds {
+func baselineDuels(worlds []string) (list []duel) {
+	for _, name := range worlds {
 		old := baselineOf(name)
 		list = append(list,
 			duel{"upload", rowUpload, name, old, 0.9, false},

@@ -43,8 +43,9 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 		l.round(round)
 		l.flood(round)
 	}
+	userDuels := l.measureDuels(baselineDuels(userWorlds))
 	l.stopUserRouters()
-	duels := l.duels()
+	duels := slices.Concat(l.measureDuels(duels), l.measureDuels(baselineDuels(caromWorlds)), userDuels, l.addedLatency())
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted")
 	}
@@ -77,7 +78,7 @@ func (l *labRun) build() error {
 		if err := l.addWorld(f); err != nil {
 			return err
 		}
-		if l.o.baseline != "" && slices.Contains(caromWorlds, f.name) {
+		if l.o.baseline != "" && slices.Contains(slices.Concat(caromWorlds, userWorlds), f.name) {
 			old := *f
 			old.name, old.baseline, old.aside = baselineOf(f.name), l.o.baseline, true
 			if err := l.addWorld(&old); err != nil {
@@ -202,9 +203,9 @@ var duels = []duel{
 	{"download", rowDownload, caromRouted, routed, 0, false},
 }
 
-// duels measures the targets that need many pairs.
-func (l *labRun) duels() (targets []target) {
-	for _, d := range slices.Concat(duels, baselineDuels()) {
+// measureDuels measures targets that need many pairs.
+func (l *labRun) measureDuels(duels []duel) (targets []target) {
+	for _, d := range duels {
 		t := l.alternate(d.cell, d.row, d.what, d.over)
 		if t == nil {
 			continue
@@ -220,7 +221,7 @@ func (l *labRun) duels() (targets []target) {
 		}
 		targets = append(targets, result.withInterval(ratios))
 	}
-	return append(targets, l.addedLatency()...)
+	return targets
 }
 
 // alternate measures a row in several worlds in turn, each time in reverse order. It returns nil if the
@@ -231,7 +232,7 @@ func (l *labRun) alternate(name, row string, columns ...string) *table {
 		worlds = append(worlds, l.world(column))
 	}
 	i := slices.IndexFunc(l.cells, func(c *cell) bool { return c.name == name })
-	if i < 0 || slices.Contains(worlds, nil) {
+	if i < 0 || slices.Contains(worlds, nil) || worlds[0].user != nil && !l.cells[i].isForUsers() {
 		return nil
 	}
 	t := newTable("", []string{row}, columns)

@@ -47,8 +47,7 @@ func (c *cell) isForUsers() bool {
 	return slices.ContainsFunc(userColumns, func(u struct{ row, name string }) bool { return u.row == c.rows[0] })
 }
 
-// stopUserRouters ends the routers in user space. So many idle ones would disturb the duels, which they take no
-// part in.
+// stopUserRouters ends the routers in user space. So many idle ones would disturb the duels of the others.
 func (l *labRun) stopUserRouters() {
 	for _, w := range l.worlds {
 		if w.user == nil {
