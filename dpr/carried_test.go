@@ -69,19 +69,31 @@ func TestPacketsOfCarriedFlowsThatNeedTheEngine(t *testing.T) {
 	require.Equal(t, dpr.Local, c.from(datagram(client, 1, dprtest.Options{TTL: 2})).Verdict)
 }
 
-func TestCarriedFlowsLeaveAFailingServerIfTheyCan(t *testing.T) {
+// Fragments come to the engine, and so do datagrams that were sent before the first was decided about.
+func TestPolicyIsAskedOnceAboutACarriedUDPFlow(t *testing.T) {
+	for _, host := range []string{"h2", "self"} {
+		c := newCarrying(t)
+		c.choose(host)
+		c.send(datagram(client, 1, dprtest.Options{}))
+		c.choose("") // it would refuse
+		first, second := halves(client, dns, 1)
+		for _, data := range [][]byte{first, second, datagram(client, 1, dprtest.Options{})} {
+			require.Contains(t, []dpr.Verdict{dpr.Local, dpr.Forward}, c.from(data).Verdict, host)
+		}
+	}
+}
+
+func TestOnlyCarriedUDPFlowsLeaveAFailingServer(t *testing.T) {
 	c := newCarrying(t)
 	c.enter(1, dpr.Established)
 	c.enter(2, dpr.Embryonic)
 	c.send(datagram(client, 1, dprtest.Options{}))
-	require.NoError(t, c.SetFailing("dns", []string{"h2"}))
+	require.NoError(t, c.SetVerdicts("dns", tracking.Verdicts{Failing: []string{"h2"}}))
 	c.live(time.Second)
 	require.Equal(t, 2, c.flows())
-	require.NoError(t, c.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
+	require.NoError(t, c.SetVerdicts("web", tracking.Verdicts{Failing: []string{"h2"}}))
 	c.live(time.Second)
-	require.NoError(t, c.SetFailing("web", []string{"h2"}))
-	c.live(time.Second)
-	require.Equal(t, dpr.Established, c.only().State)
+	require.Equal(t, 2, c.flows())
 }
 
 func TestCarriedFlowsTimeOutWithoutConfirm(t *testing.T) {

@@ -113,16 +113,16 @@ const trialShare = 8
 
 // chooseTrial returns the ejected peer that a new connection is to try, or 0.
 func (d *decider) chooseTrial(j *job) PeerID {
-	ejected, c := j.service.ejected.Load(), j.service.choice.Load()
-	if ejected == nil || c == nil || j.service.Removed || !opens(j.hdr) {
+	ejected, c := j.service.loadVerdicts().Ejected, j.service.choice.Load()
+	if len(ejected) == 0 || c == nil || j.service.Removed || !opens(j.hdr) {
 		return 0
 	}
 	lot, share := d.flow(j.hdr, j.service).Conn>>16, uint64(max(trialShare, len(c.peers))) // policies use the lower bits
 	if lot%share != 0 {
 		return 0
 	}
-	for i := range *ejected {
-		e := &(*ejected)[(lot/share+uint64(i))%uint64(len(*ejected))]
+	for i := range ejected {
+		e := &ejected[(lot/share+uint64(i))%uint64(len(ejected))]
 		if to := d.view.peer(d.view.ids[e.Host]); to != nil && e.Frontend == d.view.addrs[j.key.Addr] && d.reaches(j, to) {
 			return to.id
 		}

@@ -36,7 +36,7 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		return
 	}
 	gone := entry != nil && d.lost(PeerID(entry.Peer()))
-	if entry != nil && !gone && !d.reopens(entry, j.hdr) && !d.stuck(j, entry) {
+	if entry != nil && !gone && !d.reopens(entry, j.hdr) && !d.mustMove(j, entry) {
 		if entry.Peer() != 0 && (opens(j.hdr) || entry.Flags()&relayed != 0) && d.revise(p, j, d.findBinding(j, entry)) {
 			return
 		}
@@ -51,9 +51,9 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		d.count[peerGone]++
 	}
 	switch {
+	case d.followCarried(p, j):
 	case j.hdr.Proto != header.ProtoTCP:
 		d.openFlow(p, j, shard)
-	case d.followCarried(p, j):
 	case opens(j.hdr):
 		d.openConnection(p, j, shard)
 	case gone:
@@ -80,20 +80,18 @@ func (d *decider) reopens(entry *flowtable.Entry, h *header.Packet) bool {
 	return false
 }
 
-// stuck reports whether the flow's server fails while the flow can still move to another
-// host.
-func (d *decider) stuck(j *job, entry *flowtable.Entry) bool {
-	moves := j.hdr.Proto == header.ProtoUDP || FlowState(entry.Class()) == Embryonic && opens(j.hdr)
-	return moves && j.service.fails(d.view, PeerID(entry.Peer()))
+// mustMove reports whether a flow is to leave a host that fails. A handshake does that by itself; see redispatch.go.
+func (d *decider) mustMove(j *job, entry *flowtable.Entry) bool {
+	return j.hdr.Proto == header.ProtoUDP && j.service.fails(d.view, PeerID(entry.Peer()))
 }
 
-// followCarried reports whether the Offload carries a TCP packet's flow to a peer, and if so gives it its verdict.
+// followCarried reports whether the Offload carries a packet's flow, and if so gives the packet its verdict.
 func (d *decider) followCarried(p *Packet, j *job) bool {
 	if d.engine.cfg.Offload == nil {
 		return false
 	}
 	b := d.findBinding(j, nil)
-	if d.lost(b.Peer) || b.Peer == 0 || b.State == Closed && opens(j.hdr) {
+	if d.lost(b.Peer) || b.State == Closed && (b.Peer == 0 || opens(j.hdr)) {
 		return false
 	}
 	if !d.revise(p, j, b) {
@@ -282,7 +280,7 @@ func firstOf(h *header.Packet, peer PeerID) flowtable.Start {
 // is not counted yet.
 func (s *serviceState) keep() {
 	c := s.choice.Load()
-	if c == nil || s.own.sockets.Load() == nil || s.ejected.Load() != nil {
+	if c == nil || s.own.sockets.Load() == nil || len(s.loadVerdicts().Ejected) > 0 {
 		return
 	}
 	k, sure := c.picker.(lb.Keeper)

@@ -600,41 +600,36 @@ func TestFailingServer(t *testing.T) {
 	b.requireForward(b.from(datagram), "h2")
 	b.choose("h3")
 	b.requireForward(b.from(datagram), "h2")
-	require.NoError(t, b.SetFailing("dns", []string{"h2"}))
+	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{"h2"}}))
 	b.requireForward(b.from(datagram), "h3")
-	require.NoError(t, b.SetFailing("dns", []string{""}))
+	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{""}}))
 	b.requireForward(b.from(datagram), "h3")
 	b.choose("self")
-	require.NoError(t, b.SetFailing("dns", []string{"h3"}))
+	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{"h3"}}))
 	require.Equal(t, dpr.Local, b.from(datagram).Verdict)
 	b.choose("h2")
 	require.Equal(t, dpr.Local, b.from(datagram).Verdict)
-	require.NoError(t, b.SetFailing("dns", []string{""}))
+	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{""}}))
 	b.requireForward(b.from(datagram), "h2")
 	require.Equal(t, 1, b.flows())
-	require.ErrorContains(t, b.SetFailing("other", nil), "no service")
+	require.ErrorContains(t, b.SetVerdicts("other", tracking.Verdicts{}), "no service")
 }
 
 // A flow stays here if the policy insists on a host that cannot serve its address.
 func TestUnservedAddress(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetUnserved("web", map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}))
+	require.NoError(t, b.SetVerdicts("web", tracking.Verdicts{Unserved: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
 	b.choose("h3")
 	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
-	require.ErrorContains(t, b.SetUnserved("other", nil), "no service")
 }
 
-// A connection whose SYN was not answered also leaves a server that fails, but not an open one.
-func TestFailingServerOfConnections(t *testing.T) {
+// A SYN stays with its host even if that fails: SYN-ACKs from two hosts break clients behind NAT.
+func TestConnectionsStayOnAFailingServer(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	open := clientPort(2)
 	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
-	b.from(tcpFrom(open, syn, 1, 0))
-	b.from(tcpFrom(open, ack, 2, 0))
 	b.choose("h3")
-	require.NoError(t, b.SetFailing("web", []string{"h2"}))
-	b.requireForward(b.from(tcp(syn, 1, 0)), "h3")
-	b.requireForward(b.from(tcpFrom(open, ack, 2, 10)), "h2")
-	b.requireForward(b.from(tcpFrom(open, syn, 1, 0)), "h2")
+	require.NoError(t, b.SetVerdicts("web", tracking.Verdicts{Failing: []string{"h2"}}))
+	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
+	b.requireForward(b.from(tcp(ack, 2, 0)), "h2")
 }

@@ -80,31 +80,19 @@ func TestServiceMayGetAnAddressAfterItsPeer(t *testing.T) {
 	b.requireForward(b.from(dprtest.TCP(addr, client, dprtest.Options{Flags: ack})), "other")
 }
 
-func TestServiceComesBackWithoutSocketsAndFailures(t *testing.T) {
+func TestServiceComesBackWithoutSocketsAndVerdicts(t *testing.T) {
 	b := newBench(t, small)
 	b.send(tcp(syn, 0, 0))
 	var live atomic.Int32
 	live.Store(7)
 	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live}))
-	require.NoError(t, b.SetFailing("web", []string{"h2"}))
+	require.NoError(t, b.SetVerdicts("web", tracking.Verdicts{Unserved: map[string][]netip.Addr{"h2": {vip.Addr()}}}))
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
-	b.requireForward(b.from(tcp(syn, 0, 0)), "h2")
+	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h2", Weight: 1}}}, b.now))
+	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 0, 0)), "h2")
 	b.Count(b.now)
 	require.Zero(t, b.Serving("web").Load())
-}
-
-func TestSetFailingKeepsACopyOfTheLastList(t *testing.T) {
-	b := newBench(t, small)
-	b.send(tcp(syn, 0, 0))
-	b.choose("h3")
-	hosts := []string{"h2"}
-	require.NoError(t, b.SetFailing("web", hosts))
-	require.NoError(t, b.SetFailing("web", nil))
-	b.requireForward(b.from(tcp(syn, 0, 0)), "h2")
-	require.NoError(t, b.SetFailing("web", hosts))
-	clear(hosts)
-	b.requireForward(b.from(tcp(syn, 0, 0)), "h3")
 }
 
 // Higher indexes would be taken for those of fragments.

@@ -72,7 +72,7 @@ func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Carried, round tim
 	p, now := v.peer(f.Peer), time.Duration(e.ticked.Load())
 	var (
 		peerRemoved  = f.Peer != 0 && p == nil
-		serverFailed = (f.Proto == UDP || f.State == Embryonic) && v.failed(f)
+		serverFailed = f.Proto == UDP && v.failed(f)
 	)
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{

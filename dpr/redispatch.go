@@ -80,7 +80,7 @@ func answersSYN(h *header.Packet) bool {
 	return h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
 }
 
-// A binding says who serves a TCP flow, whether the table or the Offload stores it.
+// A binding says who serves a flow, whether the table or the Offload stores it.
 type binding struct {
 	tracking.Carried
 	entry *flowtable.Entry // nil if the Offload has the flow

@@ -258,7 +258,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetEjected("web", []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}))
+		require.NoError(t, h.SetVerdicts("web", tracking.Verdicts{Ejected: []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

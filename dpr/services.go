@@ -59,8 +59,7 @@ func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
 func (s *serviceState) leave() {
 	s.choice.Store(nil)
 	s.own.sockets.Store(nil)
-	s.failing.Store(nil)
-	s.unserved.Store(nil)
+	s.verdicts.Store(nil)
 }
 
 // addService puts s into v, with its earlier state. Each name keeps its index for the

@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -43,7 +44,7 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	}
 	dated := *snap
 	dated.Taken = e.clock(now)
-	next := &choice{snap: &dated, picker: stay{}, self: self}
+	next := &choice{snap: &dated, picker: tracking.StayAndAsk{}, self: self}
 	next.build(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -83,11 +84,6 @@ func (c *choice) build(policy lb.Policy) {
 	c.picker = picker
 }
 
-// stay serves all connections on this host.
-type stay struct{}
-
-func (stay) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
-
 // err returns what was wrong with the policy, and clears it.
 func (c *choice) err(service string) error {
 	if c == nil {
@@ -99,62 +95,40 @@ func (c *choice) err(service string) error {
 	return nil
 }
 
-// SetFailing names the hosts whose servers of a service fail; "" is this host. Within about
-// a second, the policy is asked again about those of their flows that can still move to
-// another host. These are all UDP flows, whose clients do not learn that their server is
-// gone, and the TCP flows that the Offload carries and whose handshake is not complete.
-// Each call replaces the one before. It is the snapshot that keeps new flows away from such
-// hosts.
-func (e control) SetFailing(service string, hosts []string) error {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	s := e.view.Load().named(service, e.serviceIndex)
-	switch {
-	case s == nil:
-		return fmt.Errorf("dpr: there is no service %q", service)
-	case len(hosts) == 0:
-		s.failing.Store(nil)
-	default:
-		hosts = slices.Clone(hosts)
-		s.failing.Store(&hosts)
-	}
-	return nil
-}
-
-// SetUnserved names, by host, the addresses of a service whose new flows that host cannot serve. If the
-// policy chooses such a host, the engine chooses among the others. The engine keeps the map: do not change it.
-func (e control) SetUnserved(service string, addrs map[string][]netip.Addr) error {
+// SetVerdicts tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
+// before. The engine keeps the verdicts' map and lists: do not change them.
+func (e control) SetVerdicts(service string, verdicts tracking.Verdicts) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	s := e.view.Load().named(service, e.serviceIndex)
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", service)
 	}
-	s.unserved.Store(&addrs)
+	s.verdicts.Store(&verdicts)
 	return nil
 }
 
-// SetEjected names the peers that a small share of a service's connections is to try, although the snapshot or
-// SetUnserved keeps all others away from them. The engine keeps the list: do not change it.
-func (e control) SetEjected(service string, list []tracking.Ejection) error {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	s := e.view.Load().named(service, e.serviceIndex)
-	switch {
-	case s == nil:
-		return fmt.Errorf("dpr: there is no service %q", service)
-	case len(list) == 0:
-		s.ejected.Store(nil)
-	default:
-		s.ejected.Store(&list)
-	}
-	return nil
+var noVerdicts tracking.Verdicts
+
+func (s *serviceState) loadVerdicts() *tracking.Verdicts {
+	return cmp.Or(s.verdicts.Load(), &noVerdicts)
 }
 
 // serves reports whether a peer can serve the flows that were dialled at an address.
 func (s *serviceState) serves(p *peer, frontend netip.Addr) bool {
-	unserved := s.unserved.Load()
-	return unserved == nil || !slices.ContainsFunc((*unserved)[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
+	return !slices.ContainsFunc(s.loadVerdicts().Unserved[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
+}
+
+// fails reports whether a host cannot serve the UDP flows that it has.
+func (s *serviceState) fails(v *view, peer PeerID) bool {
+	failing, name := s.loadVerdicts().Failing, ""
+	if len(failing) == 0 {
+		return false
+	}
+	if p := v.peer(peer); p != nil {
+		name = p.name
+	}
+	return slices.Contains(failing, name)
 }
 
 // routes returns the peer of each host of the snapshot.

@@ -131,13 +131,6 @@ func TestServersResetNeedsNoACK(t *testing.T) {
 	}
 }
 
-func TestCompleteHandshakeStaysOnAFailingServer(t *testing.T) {
-	b := newBench(t, small)
-	b.send(tcp(syn, 0, 0))
-	require.NoError(t, b.SetFailing("web", []string{"h2"}))
-	b.requireForward(b.from(tcp(ack, 1, 0)), "h2")
-}
-
 func TestFlowsServedHereAreTracked(t *testing.T) {
 	b := newBench(t, small)
 	for range 2 {

@@ -172,7 +172,7 @@ func (m *flowMap) Find(f *tracking.Carried) bool {
 	}
 	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, states[min(have.State, flowOver)], have.Isn
 	f.Mark, f.Relayed, f.Answered = have.Since, have.Relayed != 0, have.Answered != 0
-	return f.Peer != 0
+	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
 }
 
 // Relay implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next

@@ -3,8 +3,6 @@ package node
 import (
 	"sync/atomic"
 	"time"
-
-	"github.com/carom-dpr/carom/lb"
 )
 
 // A router that is behind would make clients wait, and lose their SYNs. So it steps aside: the kernel serves new
@@ -47,10 +45,3 @@ func (n *Node) checkLag(now time.Time) (keep bool) {
 	n.lag.told = keep
 	return keep
 }
-
-// stayAndAsk is a policy that never redirects. Unlike policies.Stay it is no lb.Keeper, so the engine sees all SYNs,
-// and shows whether it keeps up with them.
-type stayAndAsk struct{}
-
-func (p stayAndAsk) Build(*lb.Snapshot) lb.Picker        { return p }
-func (stayAndAsk) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"errors"
 	"net/netip"
 	"slices"
 	"time"
@@ -55,12 +54,12 @@ func (n *Node) choose(now time.Time) {
 		verdicts := eligibility.Judge(evidence, s.Proto == dpr.UDP)
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		if err := n.applyVerdicts(s.Name, snap, verdicts); err != nil {
-			n.cfg.Logger.Error("cannot reassign flows whose server is gone", "service", s.Name, "err", err)
+			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
 		if s.Proto == dpr.TCP && canServe(snap, verdicts) {
 			servable = append(servable, s.Name)
 			if behind {
-				policy = stayAndAsk{}
+				policy = tracking.StayAndAsk{} // so that it shows whether the router keeps up again
 			}
 		}
 		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.New(err.Error(), now) {
@@ -200,8 +199,7 @@ func (n *Node) applyVerdicts(service string, snap *lb.Snapshot, verdicts []eligi
 			}
 		}
 	}
-	engine := tracking.Of(n.engine)
-	return errors.Join(engine.SetFailing(service, failing), engine.SetUnserved(service, unserved), engine.SetEjected(service, trials))
+	return tracking.Of(n.engine).SetVerdicts(service, tracking.Verdicts{Failing: failing, Unserved: unserved, Ejected: trials})
 }
 
 // listExclusions returns the verdicts that an operator may ask about.

@@ -67,7 +67,7 @@ type Verdict struct {
 	Unfit bool
 	// Unserved lists the frontends whose connections must not go to it.
 	Unserved []Unserved
-	// Failing says that it cannot serve the flows that it has either. Those that can still move should.
+	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
 	// MinConns is the least number of connections that policies should see at the host.
 	MinConns uint32

@@ -245,6 +245,8 @@ func (r *ruleset) write(t *table) {
 		t.addChain(name)
 	}
 	r.writeArriving(t)
+	r.writePortless(t)
+	r.writeOwn(t)
 	r.writeControl(t)
 	r.writeLeaving(t)
 }
@@ -271,28 +273,29 @@ func (r *ruleset) writeSets(t *table) {
 	t.addElements(setHeld, id, held)
 }
 
-func (r *ruleset) writeArriving(t *table) {
-	const tcp, udp = unix.IPPROTO_TCP, unix.IPPROTO_UDP
-	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.Foreign, dpr.TCP, dpr.UDP)
-	take, offer := goTo("take"), goTo("offer")
-	collides := in(t.tuple(true), setFlows) // the replies would be taken for those of a translated flow
+// A packet that is offered goes to the engine if the router runs, and else to the kernel. One that is taken must not get
+// to the kernel, so it is dropped until the next router is overdue.
+var take, offer = goTo("take"), goTo("offer")
 
-	// addOwnRule leaves packets to the kernel that came by another interface than their address's. A peer
-	// would deliver them on the address's own, which its firewall may trust more.
-	addOwnRule := func(chain string, addrs []netip.Addr, rest ...match) {
-		byHome := map[string][]netip.Addr{}
-		for _, a := range addrs {
-			byHome[r.homes[a]] = append(byHome[r.homes[a]], a)
-		}
-		for _, home := range slices.Sorted(maps.Keys(byHome)) {
-			var there match
-			if home != "" {
-				there = named(expr.MetaKeyIIFNAME, home)
-			}
-			t.addRuleFor(chain, t.dst, byHome[home], there, slices.Concat(rest...))
-		}
+// addOwnRule is addRuleFor for this host's addresses. It leaves packets to the kernel that came by another interface
+// than their address's. A peer would deliver them on the address's own, which its firewall may trust more.
+func (r *ruleset) addOwnRule(t *table, chain string, addrs []netip.Addr, rest ...match) {
+	byHome := map[string][]netip.Addr{}
+	for _, a := range addrs {
+		byHome[r.homes[a]] = append(byHome[r.homes[a]], a)
 	}
+	for _, home := range slices.Sorted(maps.Keys(byHome)) {
+		var there match
+		if home != "" {
+			there = named(expr.MetaKeyIIFNAME, home)
+		}
+		t.addRuleFor(chain, t.dst, byHome[home], there, slices.Concat(rest...))
+	}
+}
 
+// writeArriving sorts the packets that arrive by a captured interface.
+func (r *ruleset) writeArriving(t *table) {
+	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.Foreign, dpr.TCP, dpr.UDP)
 	t.addRule("prerouting", marked(markDeliver), setMark(0), accept)
 	for _, name := range r.captured() {
 		t.addRule("prerouting", named(expr.MetaKeyIIFNAME, name), goTo("arriving"))
@@ -307,32 +310,44 @@ func (r *ruleset) writeArriving(t *table) {
 	}
 	t.addRule("arriving", t.fragment(), goTo("fragments"))
 	t.addErrorRules("arriving", "errors")
-	t.addRuleFor("arriving", t.src, own, protocol(tcp), ports(2, probeport.First, probeport.First+probeport.Count-1), offer)
+	t.addRuleFor("arriving", t.src, own, protocol(unix.IPPROTO_TCP), ports(2, probeport.First, probeport.First+probeport.Count-1), offer)
 	t.addRuleFor("arriving", t.dst, own, goTo("own"))
 	t.addRuleFor("arriving", t.dst, foreign, goTo("foreign"))
 
-	for _, p := range []dpr.Proto{dpr.TCP, dpr.UDP} {
-		addOwnRule("fragments", addrsOf(r.Services, p), protocol(byte(p)), offer)
-		t.addRuleFor("fragments", t.dst, addrsOf(r.Foreign, p), protocol(byte(p)), take)
-	}
-	t.addRuleFor("fragments", t.dst, r.NATSources, jump("backends"))
-	t.addRuleFor("backends", t.src, r.Backends, protocol(tcp), offer)
-	t.addRuleFor("backends", t.src, r.Backends, protocol(udp), offer)
-
-	// What an error quotes is at no fixed offset, so the engine gets all and gives back what is not its own.
-	addOwnRule("errors", own, offer)
-	t.addRuleFor("errors", t.dst, foreign, take)
-	if len(r.Backends) > 0 {
-		t.addRuleFor("errors", t.dst, r.NATSources, offer)
-	}
-
 	for _, s := range r.Foreign {
-		t.addRuleFor("foreign", t.dst, s.Addrs, protocol(tcp), ports(2, s.Port, s.PortEnd), take) // probes are SYNs
+		t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_TCP), ports(2, s.Port, s.PortEnd), take) // probes are SYNs
 		if s.Proto == dpr.UDP {
-			t.addRuleFor("foreign", t.dst, s.Addrs, protocol(udp), ports(2, s.Port, s.PortEnd), take)
+			t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_UDP), ports(2, s.Port, s.PortEnd), take)
 		}
 	}
 
+	t.addRule("take", stale, alive, drop)
+	t.addRule("take", offer)
+	t.addRule("offer", fresh, t.copyToEngine(), drop)
+	t.addRule("offer", accept)
+}
+
+// writePortless adds the rules for fragments and ICMP errors, in which no rule can find the ports.
+func (r *ruleset) writePortless(t *table) {
+	for _, p := range []dpr.Proto{dpr.TCP, dpr.UDP} {
+		r.addOwnRule(t, "fragments", addrsOf(r.Services, p), protocol(byte(p)), offer)
+		t.addRuleFor("fragments", t.dst, addrsOf(r.Foreign, p), protocol(byte(p)), take)
+	}
+	t.addRuleFor("fragments", t.dst, r.NATSources, jump("backends"))
+	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_TCP), offer)
+	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_UDP), offer)
+
+	// What an error quotes is at no fixed offset, so the engine gets all and gives back what is not its own.
+	r.addOwnRule(t, "errors", addrsOf(r.Services, dpr.TCP, dpr.UDP), offer)
+	t.addRuleFor("errors", t.dst, addrsOf(r.Foreign, dpr.TCP, dpr.UDP), take)
+	if len(r.Backends) > 0 {
+		t.addRuleFor("errors", t.dst, r.NATSources, offer)
+	}
+}
+
+// writeOwn adds the rules for packets to this host's addresses whose flows are not claimed.
+func (r *ruleset) writeOwn(t *table) {
+	collides := in(t.tuple(true), setFlows) // the replies would be taken for those of a translated flow
 	t.addRule("own", stale, alive, collides, drop)
 	t.addRule("own", is(tcpFlags(header.SYN|header.RST), 0), accept)
 	for _, s := range r.Services {
@@ -343,7 +358,7 @@ func (r *ruleset) writeArriving(t *table) {
 		case s.Proto == dpr.TCP:
 			target = goTo("own_tcp")
 		}
-		addOwnRule("own", s.Addrs, protocol(byte(s.Proto)), ports(2, s.Port, s.PortEnd), target)
+		r.addOwnRule(t, "own", s.Addrs, protocol(byte(s.Proto)), ports(2, s.Port, s.PortEnd), target)
 	}
 
 	var limit match
@@ -358,11 +373,6 @@ func (r *ruleset) writeArriving(t *table) {
 	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), fresh, t.copyToEngine(), setMark(0), accept)
 	t.addRule("own_tcp", opens, limit, offer)
 	t.addRule("own_tcp", opens, alive, collides, drop)
-
-	t.addRule("take", stale, alive, drop)
-	t.addRule("take", offer)
-	t.addRule("offer", fresh, t.copyToEngine(), drop)
-	t.addRule("offer", accept)
 }
 
 func (r *ruleset) writeControl(t *table) {

@@ -22,7 +22,8 @@ type Offload interface {
 	// before, ok whether it is carried. If it is not, for lack of room or of a path to the
 	// peer, it is served here.
 	Carry(f *Carried) (known, ok bool)
-	// Find reports whether a peer serves the flow with f's ends, and sets f's Peer, State, ISN, Mark, Relayed and Answered.
+	// Find reports whether the flow with f's ends is carried: to a peer or, with UDP, to this host. It sets f's Peer,
+	// State, ISN, Mark, Relayed and Answered.
 	Find(f *Carried) bool
 	// Relay sets Relayed for a flow whose handshake is not complete.
 	Relay(f *Carried)

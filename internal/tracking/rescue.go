@@ -25,9 +25,3 @@ const (
 	// Answered means that the peer was doubted and asked by relay at once, and has served the client.
 	Answered
 )
-
-// An Ejection names a peer that gets only a small share of the connections that are dialled at an address.
-type Ejection struct {
-	Host     string
-	Frontend netip.Addr
-}

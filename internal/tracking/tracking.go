@@ -45,18 +45,14 @@ type Control interface {
 	Rescues(list []Rescue) []Rescue
 	// Completed returns a path's count in Counters.Completed.
 	Completed(host, service string, frontend netip.Addr) uint32
-	// SetEjected names the peers that a small share of a service's connections is to try.
-	SetEjected(service string, list []Ejection) error
 	// Redirected iterates over questions about all connections that peers serve.
 	Redirected() iter.Seq[Question]
 	// SetLife tells the engine how a peer answered a question.
 	SetLife(q *Question, life Life, now time.Time)
 	// SetSockets says where this host's own connections of a TCP service are counted.
 	SetSockets(service string, s Sockets) error
-	// SetFailing names the hosts whose servers of a service fail.
-	SetFailing(service string, hosts []string) error
-	// SetUnserved names, by host, the addresses of a service that the host cannot serve.
-	SetUnserved(service string, addrs map[string][]netip.Addr) error
+	// SetVerdicts tells the engine what a snapshot cannot say about the hosts of a service.
+	SetVerdicts(service string, verdicts Verdicts) error
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []Sample
 	// Open returns how many of the service's flows that were handed to the host are still open.

@@ -1,0 +1,37 @@
+package tracking
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Verdicts are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows away
+// from whole hosts.
+type Verdicts struct {
+	// Failing names the hosts that cannot serve the UDP flows that they have; "" is this host. Nothing tells the
+	// clients, so the policy is asked again about these flows, within about a second.
+	Failing []string
+	// Unserved has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
+	// engine chooses among the others.
+	Unserved map[string][]netip.Addr
+	// Ejected lists the peers that a small share of the connections is to try, although all others are kept away.
+	Ejected []Ejection
+}
+
+// An Ejection names a peer that gets only a small share of the connections that are dialled at an address.
+type Ejection struct {
+	Host     string
+	Frontend netip.Addr
+}
+
+// StayAndAsk is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.Keeper, so the engine
+// sees all SYNs.
+type StayAndAsk struct{}
+
+// Build implements lb.Policy.
+func (p StayAndAsk) Build(*lb.Snapshot) lb.Picker { return p }
+
+// Pick implements lb.Picker.
+func (StayAndAsk) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
