@@ -3,18 +3,10 @@ package main
 import (
 	"errors"
 	"fmt"
-	"sync"
-	"time"
-
-	"github.com/carom-dpr/carom/dpr"
 )
 
 // Rows that only carom has.
 const (
-	rowIdle        = "router idle, % of a core"
-	rowIdleMemory  = "its resident memory at the start, MB"
-	rowUserIdle    = "router in user space idle, % of a core"
-	rowUserMemory  = "that one's resident memory at the start, MB"
 	rowQuiet       = "paced upload, quiet, Mbit/s"
 	rowFlood       = "paced upload under a flood, Mbit/s"
 	rowFloodShare  = "paced upload under a flood ÷ quiet"
@@ -24,8 +16,6 @@ const (
 	rowHighFlood   = "paced upload under a flood above the limit for SYNs ÷ quiet"
 	rowHighIdle    = "CPU idle under that flood, %"
 )
-
-var idleRows = []string{rowIdle, rowIdleMemory, rowUserIdle, rowUserMemory}
 
 var floodRows = []string{rowQuiet, rowFlood, rowFloodShare, rowFloodReset, rowFloodIdle, rowFloodMemory, rowHighFlood, rowHighIdle}
 
@@ -39,53 +29,6 @@ const (
 	// use all processor time. Without that limit, highFlood would take most of the throughput.
 	lowFlood, highFlood = 15_000, 60_000
 )
-
-// idle measures the entry hosts' routers before they have had any traffic.
-func (l *labRun) idle() {
-	if !wants(l.o.only, "idle") {
-		return
-	}
-	l.progress("idle for %v", l.o.idle)
-	var measuring sync.WaitGroup
-	var adding sync.Mutex
-	for name, rows := range map[string][]string{carom: {rowIdle, rowIdleMemory}, userRouter{Way: dpr.ByLink}.name(): {rowUserIdle, rowUserMemory}} {
-		w := l.world(name)
-		if w == nil {
-			continue
-		}
-		measuring.Go(func() {
-			cores, bytes, err := w.watchRouter(l.o.idle)
-			adding.Lock()
-			defer adding.Unlock()
-			if err != nil {
-				l.failed("idle", w, err)
-				return
-			}
-			l.aside.add(rows[0], asideColumn, 100*cores)
-			l.aside.add(rows[1], asideColumn, bytes/1e6)
-		})
-	}
-	measuring.Wait()
-}
-
-// watchRouter returns how many cores the entry host's router uses for a while, and its memory afterwards.
-func (w *world) watchRouter(d time.Duration) (cores, bytes float64, err error) {
-	pids := tree(w.forwarder[:1])
-	before, err := processCPU(pids)
-	if err != nil {
-		return 0, 0, err
-	}
-	start := time.Now()
-	if err := w.pause(d); err != nil {
-		return 0, 0, err
-	}
-	after, err := processCPU(pids)
-	if err != nil {
-		return 0, 0, err
-	}
-	bytes, err = resident(pids)
-	return (after - before) / time.Since(start).Seconds(), bytes, err
-}
 
 // flood measures transfers with a steady rate, without other traffic and during SYN floods.
 func (l *labRun) flood(round int) {
@@ -186,7 +129,6 @@ func labTargets(main, aside *table) []target {
 	of := func(row string) float64 { return aside.median(row, asideColumn) }
 	return []target{
 		atLeast("new redirected connections/s ÷ HAProxy's", main.ratio(rowHTTPConn, carom, haproxy), 1),
-		atMost("router idle, % of a core", of(rowIdle), 0.5),
 		atLeast("transfers at 200 Mbit/s under a SYN flood ÷ quiet", of(rowFloodShare), 0.9),
 		atMost("connections that broke under it", of(rowFloodReset), 0),
 		atMost("router's memory after another flood ÷ before it", of(rowFloodMemory), 1.1),

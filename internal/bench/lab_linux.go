@@ -37,7 +37,6 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 	}
 	l.choose()
 	l.tables()
-	l.idle()
 	mapTargets := l.mapMemory()
 	for round := range o.rounds {
 		l.round(round)
@@ -134,9 +133,6 @@ func (l *labRun) tables() {
 	}
 	l.all = newTable("", rows, columns)
 	rows = nil
-	if wants(l.o.only, "idle") {
-		rows = append(rows, idleRows...)
-	}
 	if wants(l.o.only, "flood") {
 		rows = append(rows, floodRows...)
 	}

@@ -19,3 +19,5 @@ func runLab(context.Context, *options) (*report, error) { return nil, errLinux }
 func runWeb(context.Context, *options) error { return errLinux }
 
 func runFaults(context.Context, *options) (*report, error) { return nil, errLinux }
+
+func runIdle(context.Context, *options) (*report, error) { return nil, errLinux }

@@ -4,11 +4,12 @@
 //	go run ./internal/bench -rewrite  translation, compared with gopacket and gVisor
 //	go run ./internal/bench -micro    forwarding by the engine, compared with the least that it takes
 //	go run ./internal/bench -lab      whole networks, compared with the kernel and proxies
+//	go run ./internal/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/bench -soak     millions of connections, to find leaks
 //	go run ./internal/bench -faults   a cluster's connections while routers, hosts and networks fail
 //	go run ./internal/bench -web      web clusters under load, compared with other ways to balance it
 //
-// The lab, the faults and the web clusters need Linux and permission to create network namespaces.
+// The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
 // writes all samples, and -doc replaces a section of docs/PERFORMANCE.md or docs/FAULTS.md. -web
 // writes docs/EVALUATION.md and its plots, in eleven minutes, or with -short in three.
@@ -24,9 +25,9 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"strconv"
 	"strings"
 	"syscall"
-	"time"
 )
 
 // options are the settings from the command line.
@@ -36,7 +37,7 @@ type options struct {
 	scenarios, out, from     string
 	rounds, pairs, threads   int
 	seconds                  float64
-	idle                     time.Duration
+	idle                     []int
 	only, baseline           string
 	forwarders               []string
 	connections              int
@@ -60,21 +61,30 @@ func parseOptions() *options {
 	flag.StringVar(&o.from, "from", "", "write the evaluation of the web clusters again, from this file of an earlier -json")
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for ratios of the lab that are close to 1")
-	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab takes")
+	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
 	flag.IntVar(&o.threads, "threads", 1, "threads of wrk in the lab; with one for each processor, no processor is ever idle")
-	flag.DurationVar(&o.idle, "idle", time.Minute, "how long the lab watches an idle router")
-	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, maps, idle, flood")
+	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated", func(list string) error {
+		for item := range strings.SplitSeq(list, ",") {
+			hosts, err := strconv.Atoi(item)
+			if err != nil || hosts < 2 || hosts > 250 {
+				return errors.New("give numbers from 2 to 250")
+			}
+			o.idle = append(o.idle, hosts)
+		}
+		return nil
+	})
+	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, maps, flood")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
-	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab compares its routers with those of this one")
+	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab and -idle compare its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak or of each fault; 0 means 10,000,000 or 500")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
-	flag.Func("datapath", "for the faults, bpf (the default) or userspace", func(name string) error {
+	flag.Func("datapath", "for the faults and -idle, bpf (the default) or userspace", func(name string) error {
 		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
 			return errors.New("give bpf or userspace")
 		}
@@ -121,6 +131,8 @@ func run(ctx context.Context, o *options) error {
 	case o.micro:
 		measure = runMicro
 	case o.lab:
+	case len(o.idle) > 0:
+		measure = runIdle
 	case o.soak:
 		measure = runSoak
 	case o.faults:
