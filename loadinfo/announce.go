@@ -43,7 +43,7 @@ const DefaultMinInterval = 50 * time.Millisecond
 // Announce calls send with this host's report whenever one is due. That is once per period,
 // give or take a tenth, together with the process's other periodic work if possible. It is
 // also when much has changed since the last report, but not sooner than least after it. A
-// change after a quiet time is noticed within half a period, and one of state or health at
+// change after a calm time is noticed within half a period, and one of state or health at
 // once. Before each report Announce calls pace for both times, since they may depend on the
 // number of hosts. It also calls Tick.
 //
@@ -73,11 +73,11 @@ func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Du
 					send(&r)
 					last = r
 				}
-				due = now.Add(next(now, period))
+				due = now.Add(cadence.Next(now, period))
 			}
-			// Look less often while nothing changes, or an idle host would do little else.
+			// Look less often while little changes, or a host with a light load would do little else.
 			rest = min(2*rest, period/2)
-			if !slices.EqualFunc(is.Services, seen.Services, sameReport) {
+			if !slices.EqualFunc(is.Services, seen.Services, isNear) {
 				rest = 0
 			}
 			rest, seen = max(rest, least), is
@@ -87,8 +87,10 @@ func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Du
 	}
 }
 
-func sameReport(a, b ServiceReport) bool {
-	return a.sameTerms(&b) && a.Conns == b.Conns && a.InFlight == b.InFlight && a.Latency == b.Latency && a.Since == b.Since
+// isNear reports whether a service has changed so little between two looks that the next is unlikely to find a
+// large change.
+func isNear(is, was ServiceReport) bool {
+	return is.sameTerms(&was) && !cadence.HalfLargeMove(is.Conns, was.Conns) && !cadence.HalfLargeMove(is.InFlight, was.InFlight)
 }
 
 // farewell tells peers to send no new connections here.
@@ -97,14 +99,6 @@ func (b *Board) farewell(send func(r *Report)) {
 		r.State = Draining
 		send(&r)
 	}
-}
-
-// next returns the time until the next report is due: a period, give or take a tenth. It
-// picks a tick in that range if there is one, and otherwise the time closest to the next
-// tick. Ticks differ between processes, so hosts do not fall into step.
-func next(now time.Time, period time.Duration) time.Duration {
-	tenth := period / 10
-	return max(cadence.Wait(now, period+tenth), period-tenth)
 }
 
 // largeChange says whether peers should hear of the change from was to is before the next

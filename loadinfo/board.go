@@ -96,7 +96,7 @@ type Board struct {
 	nodes    map[netip.AddrPort]string // the ID of the host at each node address
 	services map[ServiceID]string      // the services that Snapshot was called for
 	self     own
-	watchers []chan struct{}
+	watchers []subscriber
 
 	outsiders map[netip.Addr]Outsider
 }
@@ -228,22 +228,40 @@ func (b *Board) tick(now time.Time) {
 // may have changed: a report came, a host fell silent, or this host's own state was set.
 // Its capacity is 1, so several changes become one if nobody reads them. cancel ends the
 // subscription; it does not close the channel.
-func (b *Board) Subscribe() (changes <-chan struct{}, cancel func()) {
-	c := make(chan struct{}, 1)
+func (b *Board) Subscribe() (changes <-chan struct{}, cancel func()) { return b.subscribe(false) }
+
+// SubscribeMajor is like Subscribe, but leaves out the changes that come all the time: new figures for
+// resources, and reports that are on time and differ from their host's last one only a little, in its load.
+func (b *Board) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return b.subscribe(true) }
+
+// A subscriber is the channel of a subscription.
+type subscriber struct {
+	changes   chan struct{}
+	onlyMajor bool
+}
+
+func (b *Board) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
+	s := subscriber{make(chan struct{}, 1), onlyMajor}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.watchers = append(b.watchers, c)
-	return c, func() {
+	b.watchers = append(b.watchers, s)
+	return s.changes, func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		b.watchers = slices.DeleteFunc(b.watchers, func(w chan struct{}) bool { return w == c })
+		b.watchers = slices.DeleteFunc(b.watchers, func(w subscriber) bool { return w == s })
 	}
 }
 
-func (b *Board) notify() {
+// notify tells all subscribers of a change.
+func (b *Board) notify() { b.notifyOf(true) }
+
+func (b *Board) notifyOf(isMajor bool) {
 	for _, w := range b.watchers {
+		if w.onlyMajor && !isMajor {
+			continue
+		}
 		select {
-		case w <- struct{}{}:
+		case w.changes <- struct{}{}:
 		default: // the last change has not been read yet
 		}
 	}

@@ -23,7 +23,7 @@ type Holdings struct {
 func (b *Board) SetHolds(service string, objects []uint64) {
 	list := append([]uint64{}, objects...) // never nil
 	slices.Sort(list)
-	b.change(func(o *own) {
+	b.change(true, func(o *own) {
 		next := maps.Clone(o.holds.Objects)
 		if next == nil {
 			next = make(map[ServiceID][]uint64)

@@ -59,7 +59,9 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 	} else if rec.limits.blackout && rec.stale(now) {
 		rec.since, rec.times = now, 0
 	}
-	if age(rec.heard, now) > cadence.LateAfter(max(r.Period, b.cfg.Period)) {
+	was, isLate := rec.state, age(rec.heard, now) > cadence.LateAfter(max(r.Period, b.cfg.Period))
+	isMajor := isLate || largeChange(&rec.report, r) || r.Holds != rec.report.Holds || !slices.Equal(r.Takeovers, rec.report.Takeovers)
+	if isLate {
 		rec.steady = now
 	}
 	if now.After(rec.failed) {
@@ -80,7 +82,7 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 			rec.note(s.ID, b.live(r.ID, name, rec.live[s.ID].live))
 		}
 	}
-	b.notify()
+	b.notifyOf(isMajor || rec.state != was)
 	return nil
 }
 

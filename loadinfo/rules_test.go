@@ -37,16 +37,22 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 	}
 }
 
-func TestChangingCountsAreWatchedClosely(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var conns atomic.Int32
-		b := withSelf(t, BoardConfig{Count: func(time.Time) { conns.Add(1) }},
-			Self{ID: "me", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
-		require.GreaterOrEqual(t, conns.Load(), int32(time.Second/DefaultMinInterval))
-	})
+func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
+	for step, isClose := range map[int32]bool{1: false, 4: true} {
+		synctest.Test(t, func(t *testing.T) {
+			var conns atomic.Int32
+			looks := int32(0)
+			count := func(time.Time) {
+				looks++
+				conns.Store(looks % 2 * step)
+			}
+			b := withSelf(t, BoardConfig{Count: count}, Self{ID: "me", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
+			require.Equal(t, isClose, looks >= int32(time.Second/DefaultMinInterval))
+		})
+	}
 }
 
 func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
@@ -213,4 +219,35 @@ func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
 	now := hear(t, b, 0, 0)
 	handed.Add(3)
 	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())
+}
+
+func TestWhichChangesAreMajor(t *testing.T) {
+	receive := func(after time.Duration, change func(*Report)) func(*Board) {
+		return func(b *Board) {
+			r := says("a", 1, 2, 1, 0)
+			change(&r)
+			require.NoError(t, b.Receive(r, at(after)))
+		}
+	}
+	for name, tt := range map[string]struct {
+		change  func(*Board)
+		isMajor bool
+	}{
+		"a few connections": {receive(DefaultPeriod, func(r *Report) { r.Services[0].Conns = 7 }), false},
+		"many":              {receive(DefaultPeriod, func(r *Report) { r.Services[0].Conns = 8 }), true},
+		"health":            {receive(DefaultPeriod, func(r *Report) { r.Services[0].Healthy = false }), true},
+		"a takeover":        {receive(DefaultPeriod, func(r *Report) { r.Takeovers = []HostID{1} }), true},
+		"holdings":          {receive(DefaultPeriod, func(r *Report) { r.Holds++ }), true},
+		"a late report":     {receive(2*DefaultPeriod, func(*Report) {}), true},
+		"own resources":     {func(b *Board) { b.SetResources(Unknown) }, false},
+		"own state":         {func(b *Board) { b.SetState(Draining) }, true},
+	} {
+		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, servesWWW)
+		require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
+		all, _ := b.Subscribe()
+		major, _ := b.SubscribeMajor()
+		tt.change(b)
+		require.Len(t, all, 1, name)
+		require.Equal(t, tt.isMajor, len(major) == 1, name)
+	}
 }

@@ -148,7 +148,7 @@ func weight(w *int, def uint16) (uint16, error) {
 // SetState sets whether this host accepts connections: Up, Joining or Draining. Any other
 // state counts as Draining. Like the other setters, it has no effect before SetSelf.
 func (b *Board) SetState(s State) {
-	b.change(func(o *own) { o.state = min(s, Draining) })
+	b.change(true, func(o *own) { o.state = min(s, Draining) })
 	b.hurry()
 }
 
@@ -159,7 +159,7 @@ func (b *Board) SetTakeovers(hosts []string) {
 	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
 		list = append(list, HashHost(id))
 	}
-	b.change(func(o *own) { o.takeovers = list })
+	b.change(true, func(o *own) { o.takeovers = list })
 }
 
 // SetHealthy sets whether the server of a service answers.
@@ -167,7 +167,7 @@ func (b *Board) SetHealthy(service string, healthy bool) { b.SetHealth(service, 
 
 // SetHealth is SetHealthy, and also sets whether the server's check times out; see ServiceReport.Slow.
 func (b *Board) SetHealth(service string, healthy, slow bool) {
-	b.change(func(o *own) {
+	b.change(true, func(o *own) {
 		if s := o.service(HashService(service)); s != nil {
 			s.healthy, s.slow = healthy, slow
 		}
@@ -199,7 +199,7 @@ func (b *Board) hurry() {
 
 // SetResources sets how much of this host's resources is in use.
 func (b *Board) SetResources(r lb.Resources) {
-	b.change(func(o *own) { o.resources = r })
+	b.change(false, func(o *own) { o.resources = r })
 }
 
 // SetNamed sets how much of this host's named resources is in use. Their Age is the age of
@@ -211,16 +211,16 @@ func (b *Board) SetNamed(list []NamedResource, now time.Time) error {
 	if err := validNamed(list); err != nil {
 		return err
 	}
-	b.change(func(o *own) { o.named, o.sampled = slices.Clone(list), now })
+	b.change(false, func(o *own) { o.named, o.sampled = slices.Clone(list), now })
 	return nil
 }
 
-func (b *Board) change(f func(*own)) {
+func (b *Board) change(isMajor bool, f func(*own)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.self.set {
 		f(&b.self)
-		b.notify()
+		b.notifyOf(isMajor)
 	}
 }
 

@@ -29,7 +29,8 @@ func TestConnectionsOfContainers(t *testing.T) {
 	require.EqualValues(t, 1, r.Sockets("app").Live.Load())
 	sweepMuchLater := func() (entries int32) {
 		now := r.beat.seconds()
-		require.NoError(t, r.sweep(r.datapath.nat, now, now, now+3600))
+		_, sweepErr := r.sweep(r.datapath.nat, now, now, now+3600)
+		require.NoError(t, sweepErr)
 		return r.datapath.nat.size()
 	}
 	require.EqualValues(t, 1, sweepMuchLater())

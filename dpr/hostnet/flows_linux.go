@@ -248,10 +248,27 @@ func (m *flowMap) Flows() iter.Seq[tracking.Carried] {
 
 // all iterates over the map, until it is closed.
 func (m *flowMap) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
-	if m.flows.empty() {
-		return func(func(*datapathFlowKey, *datapathFlow) bool) {} // the kernel would visit a million empty buckets
+	return func(yield func(*datapathFlowKey, *datapathFlow) bool) {
+		keys, values, isAll := m.lookUpAll()
+		if !isAll {
+			inBatches(m.read)(yield)
+			return
+		}
+		for i := range keys {
+			if !yield(&keys[i], &values[i]) {
+				return
+			}
+		}
 	}
-	return inBatches(m.read)
+}
+
+func (m *flowMap) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if m.slots == nil {
+		return nil, nil, true
+	}
+	return m.flows.lookUpAll()
 }
 
 // inBatches iterates over a map of flows. read is the map's BatchLookup.
@@ -279,7 +296,11 @@ func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, valu
 	if m.slots == nil {
 		return 0, os.ErrClosed
 	}
-	return m.flows.entries.BatchLookup(cursor, keys, values, nil)
+	n, err = m.flows.entries.BatchLookup(cursor, keys, values, nil)
+	for i := range n {
+		m.flows.noteKey(&keys[i])
+	}
+	return n, err
 }
 
 // carried converts a flow of the map for the engine. It fails if the engine does not know

@@ -58,7 +58,7 @@ func TestFullMapOfFlows(t *testing.T) {
 	}
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
 	require.Len(t, r.flows.sessions.resting, 1)
-	require.True(t, r.datapath.flows.empty())
+	require.Zero(t, r.datapath.flows.size())
 	require.True(t, r.carries(r.flow(2, plain)))
 	require.Len(t, r.flows.sessions.resting, 1, "a port that is in use does not rest")
 	sharing := r.flow(2+uint16(len(r.datapath.flows.filter)), linked)
@@ -71,7 +71,7 @@ func TestFullMapOfFlows(t *testing.T) {
 	require.False(t, r.flows.Find(&f))
 	require.Empty(t, slices.Collect(r.flows.Flows()))
 	r.flows.Forget(&f)
-	require.False(t, r.datapath.flows.empty(), "after close nothing touches the map")
+	require.NotZero(t, r.datapath.flows.size(), "after close nothing touches the map")
 }
 
 // The map is nil here, so any use of it panics.

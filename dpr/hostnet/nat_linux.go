@@ -159,10 +159,10 @@ func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapa
 
 // all iterates over the entries. One that comes or goes meanwhile may be seen or not.
 func (t *natTable) all() iter.Seq2[*datapathFlowKey, *datapathNatEntry] {
+	if t.size() == 0 {
+		return func(func(*datapathFlowKey, *datapathNatEntry) bool) {} // the kernel would visit a million empty buckets
+	}
 	return inBatches(func(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathNatEntry) (int, error) {
-		if t.size() == 0 {
-			return 0, ebpf.ErrKeyNotExist // the kernel would visit a million empty buckets
-		}
 		return t.entries.BatchLookup(cursor, keys, values, nil)
 	})
 }

@@ -310,7 +310,8 @@ func fullTable(t *testing.T, k *kernel, s sight) {
 func (k *kernel) sweepAfter(t *testing.T, d time.Duration) {
 	t.Helper()
 	last := k.age(0)
-	require.NoError(t, k.sweep(k.datapath.nat, 0, last, k.age(uint32(d/flowSecond))))
+	_, sweepErr := k.sweep(k.datapath.nat, 0, last, k.age(uint32(d/flowSecond)))
+	require.NoError(t, sweepErr)
 }
 
 // Age never ends a connection, but the loss of its socket does.
@@ -355,7 +356,8 @@ func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
 	require.EqualValues(t, 1, k.live("game"))
 
 	now := k.age(1)
-	require.NoError(t, k.sweep(k.datapath.nat, now-1, now-1, now))
+	_, sweepErr := k.sweep(k.datapath.nat, now-1, now-1, now)
+	require.NoError(t, sweepErr)
 	require.EqualValues(t, 1, k.live("game"), "a router that has just started does not know how long it was idle")
 	k.sweepAfter(t, 0)
 	require.Zero(t, k.live("game"))

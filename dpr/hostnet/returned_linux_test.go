@@ -83,7 +83,7 @@ func TestLateDecision(t *testing.T) {
 	require.EqualValues(t, 1, count.Open.Load())
 	a.write(t, again)
 	require.Empty(t, slices.Collect(a.net.Offload().Flows()))
-	require.True(t, a.net.datapath.flows.empty())
+	require.Zero(t, a.net.datapath.flows.size())
 	require.Zero(t, count.Live.Load())
 	require.Zero(t, count.Open.Load())
 	echo(t, c, 1000)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -15,7 +16,8 @@ const (
 	// has been idle for firstLookUp, and then every nextLookUp. Age alone never ends it.
 	firstLookUp = 10 * time.Second
 	nextLookUp  = 30 * time.Second
-	// The pause between two sweeps is sweepCost times as long as the last one took, within these limits.
+	// A sweep comes when an entry is due. But the pause before it is at least sweepCost times as long as the last
+	// one took, within these limits.
 	sweepCost                   = 200
 	shortestPause, longestPause = time.Second, 5 * time.Second
 )
@@ -28,32 +30,43 @@ func (n *Net) sweepTable(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(pause):
+		case <-time.After(cadence.Wait(time.Now(), pause+cadence.Period)):
 		}
 		began, now := time.Now(), n.beat.seconds()
-		err := n.useTable("sweep", func(t *natTable) error { return n.sweep(t, start, last, now) })
+		var due time.Duration
+		err := n.useTable("sweep", func(t *natTable) (err error) {
+			due, err = n.sweep(t, start, last, now)
+			return err
+		})
 		if err != nil && ctx.Err() == nil {
 			n.cfg.Log.Warn("hostnet: cannot remove the NAT entries of flows that are over, will try again", "err", err)
 		}
-		last, pause = now, min(max(sweepCost*time.Since(began), shortestPause), longestPause)
+		last, pause = now, max(due, min(max(sweepCost*time.Since(began), shortestPause), longestPause))
 	}
 }
 
 // sweep looks at each entry once. The times, in the unit of flows, are those of this process's start, of
-// the last sweep, and of this one.
-func (n *Net) sweep(t *natTable, start, last, now uint32) (err error) {
+// the last sweep, and of this one. It returns the time until the next entry is due, which may be one that is yet to come.
+// Closed connections are in no hurry: they are no load, and are evicted if they are many.
+func (n *Net) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
 	running, round, timeouts := time.Duration(now-start)*flowSecond, time.Duration(now-last)*flowSecond, n.timeouts.Load()
+	due = min(firstLookUp, timeouts.UDPNew, timeouts.UDP)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
 	for inner, e := range t.all() {
 		idle, over := min(e.idle(now), running), false
 		switch {
 		case e.has(natUDP):
-			over = idle >= e.udpTimeout(timeouts)
+			if over = idle >= e.udpTimeout(timeouts); !over {
+				due = min(due, e.udpTimeout(timeouts)-idle)
+			}
 		case e.isClosed():
 			over = idle >= timeWait
-		case lookUpsAfter(idle) > lookUpsAfter(idle-round):
-			keys, entries = append(keys, *inner), append(entries, *e)
+		default:
+			if lookUpsAfter(idle) > lookUpsAfter(idle-round) {
+				keys, entries = append(keys, *inner), append(entries, *e)
+			}
+			due = min(due, firstLookUp+time.Duration(lookUpsAfter(idle))*nextLookUp-idle)
 		}
 		if over && err == nil {
 			err = t.remove(inner, e)
@@ -65,7 +78,7 @@ func (n *Net) sweep(t *natTable, start, last, now uint32) (err error) {
 			err = t.remove(&keys[i], &entries[i])
 		}
 	}
-	return errors.Join(err, failed)
+	return due, errors.Join(err, failed)
 }
 
 // lookUpsAfter returns how often a connection's socket is looked up while it is idle for so long.

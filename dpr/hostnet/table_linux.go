@@ -3,7 +3,10 @@ package hostnet
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"runtime"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"unsafe"
 
@@ -17,7 +20,16 @@ type flowTable struct {
 	entries *ebpf.Map
 	filter  []atomic.Uint32 // shared with the kernel
 	udp     atomic.Int32    // how many flows are UDP
+
+	// keys spare a walk over all buckets while the flows are few. They are only a hint: some may be gone, and
+	// some missing, which the filter reveals.
+	keysMu  sync.Mutex
+	keys    map[datapathFlowKey]struct{}
+	maxKeys int
 }
+
+// bucketsPerLookup is about how many empty buckets the kernel visits in the time of one system call.
+const bucketsPerLookup = 1024
 
 func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
 	b, err := unix.Mmap(filter.FD(), 0, int(filter.ValueSize()), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
@@ -25,6 +37,8 @@ func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
 		return nil, fmt.Errorf("map the filter of flows: %w", err)
 	}
 	t := &flowTable{entries: entries, filter: unsafe.Slice((*atomic.Uint32)(unsafe.Pointer(&b[0])), len(b)/4)}
+	t.maxKeys = int(entries.MaxEntries() / bucketsPerLookup)
+	t.keys = make(map[datapathFlowKey]struct{}, t.maxKeys)
 	runtime.AddCleanup(t, func(b []byte) { _ = unix.Munmap(b) }, b) // the engine may outlive Close
 	return t, nil
 }
@@ -55,25 +69,62 @@ func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
 	err := t.entries.Update(key, f, ebpf.UpdateNoExist)
 	if err != nil {
 		t.count(key, -1)
+		return err
 	}
-	return err
+	t.noteKey(key)
+	return nil
 }
 
 // remove fails if the flow is not there.
 func (t *flowTable) remove(key *datapathFlowKey) error {
 	err := t.entries.Delete(key)
 	if err == nil {
+		t.dropKey(key)
 		t.count(key, -1)
 	}
 	return err
 }
 
-func (t *flowTable) empty() bool {
+// size returns the number of flows, or a few more while some come or go.
+func (t *flowTable) size() (n int) {
 	defer runtime.KeepAlive(t)
 	for i := range t.filter {
-		if t.filter[i].Load() != 0 {
-			return false
+		n += int(t.filter[i].Load())
+	}
+	return n
+}
+
+func (t *flowTable) noteKey(key *datapathFlowKey) {
+	t.keysMu.Lock()
+	defer t.keysMu.Unlock()
+	if len(t.keys) < t.maxKeys {
+		t.keys[*key] = struct{}{}
+	}
+}
+
+func (t *flowTable) dropKey(key *datapathFlowKey) {
+	t.keysMu.Lock()
+	defer t.keysMu.Unlock()
+	delete(t.keys, *key)
+}
+
+// lookUpAll reads the flows one by one, and reports whether these are all. If they are not, walk the map, and
+// note its keys.
+func (t *flowTable) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
+	size := t.size()
+	if size == 0 || size > t.maxKeys {
+		return nil, nil, size == 0
+	}
+	t.keysMu.Lock()
+	hints := slices.AppendSeq(make([]datapathFlowKey, 0, len(t.keys)), maps.Keys(t.keys))
+	t.keysMu.Unlock()
+	keys, values = hints[:0], make([]datapathFlow, len(hints))
+	for i := range hints {
+		if t.entries.Lookup(&hints[i], &values[len(keys)]) == nil {
+			keys = append(keys, hints[i])
+		} else {
+			t.dropKey(&hints[i]) // the programs have removed it
 		}
 	}
-	return true
+	return keys, values, len(keys) >= size
 }

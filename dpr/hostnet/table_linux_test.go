@@ -2,6 +2,7 @@ package hostnet
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -29,5 +30,32 @@ func TestFlowsThatShareACount(t *testing.T) {
 	}
 	require.Equal(t, "redirect, carried", verdict(s))
 	forget()
-	require.True(t, table.empty())
+	require.Zero(t, table.size())
+}
+
+// A few flows are found without a walk over the map, whoever has removed others. A flow whose key is not known
+// causes one.
+func TestFewFlowsAreLookedUp(t *testing.T) {
+	k := newKernel(t, 0)
+	table := k.datapath.flows
+	table.maxKeys = 4
+	requireFlows := func(n int, isLookedUp bool) {
+		t.Helper()
+		_, _, all := table.lookUpAll()
+		require.Equal(t, isLookedUp, all)
+		require.Len(t, slices.Collect(k.flows.Flows()), n)
+	}
+	requireFlows(0, true)
+	s := k.see(0)
+	for n := 2; n <= 6; n += 2 {
+		s.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+1)
+		k.carry(t, s, linked)
+		requireFlows(n, n <= table.maxKeys)
+	}
+	for key := range table.keys { // as the programs would
+		require.NoError(t, table.entries.Delete(&key))
+		table.count(&key, -1)
+	}
+	requireFlows(2, false)
+	requireFlows(2, true)
 }

@@ -32,7 +32,7 @@ func (n *Node) refresh() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.step(nil, nil)
-	n.wiring.measured = false
+	n.wiring.measured, n.wiring.mtus = false, nil
 	defer n.choose(time.Now())
 	return n.wire(n.current.Load())
 }

@@ -17,7 +17,8 @@ import (
 
 // One loop drives the node. In each round it observes the board and the host, steps the machine of package
 // cluster, makes the host match the machine's output, and starts the requests that the output lists. Their
-// results are events for a later round, so a round waits for no peer.
+// results are events for a later round, so a round waits for no peer. There is a round at each tick, and after
+// news. A routine report is no news: it only outdates the pickers.
 
 const (
 	// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the
@@ -63,24 +64,40 @@ type loop struct {
 	// queries wait for the request before them to end, each peer's since the time in queued.
 	queries flowsByPeer
 	queued  map[dpr.PeerID]time.Time
+	used    map[string]time.Time // when each peer in use last had a flow of this host
+	turn    int                  // counts the checks, for expireMTUs
 }
 
 // runLoop makes rounds until ctx is done.
 func (n *Node) runLoop(ctx context.Context) error {
 	l := &loop{Node: n, ctx: ctx, mover: newMover(&n.cfg), started: time.Now(), handled: new(cluster.Output), logged: new(cluster.Output)}
 	l.queries, l.queued = make(flowsByPeer), make(map[dpr.PeerID]time.Time)
-	changes, cancel := n.board.Subscribe()
+	changes, cancel := n.board.SubscribeMajor()
+	defer cancel()
+	reports, cancel := n.board.Subscribe()
 	defer cancel()
 	expected := time.After(expectedWithin)
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for ctx.Err() == nil {
-		earliest, latest := l.makeRound()
-		pause(ctx, time.Until(earliest))
-		timer.Reset(time.Until(latest))
+	var earliest, latest time.Time
+	for isRoundDue := true; ctx.Err() == nil; {
+		if isRoundDue {
+			pause(ctx, time.Until(earliest))
+			earliest, latest = l.makeRound()
+		}
+		timer.Reset(time.Until(earlier(latest, l.refreshPickers())))
+		// While this host redirects nothing, the figures of routine reports can wait for the next check.
+		figures := reports
+		if len(n.view.Load().inUse) == 0 {
+			figures = nil
+		}
+		isRoundDue = true
 		select {
 		case <-ctx.Done():
 		case <-timer.C:
+			isRoundDue = !time.Now().Before(latest)
+		case <-figures:
+			l.outdated, isRoundDue = true, false
 		case <-n.wake:
 		case <-tracking.Of(n.engine).Urgent():
 		case <-changes:
@@ -104,6 +121,7 @@ func (l *loop) makeRound() (earliest, latest time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
+	l.findPeersInUse(now)
 	every := min(l.cfg.Period, pathsEvery)
 	if now.Sub(l.checked) >= every*9/10 {
 		l.checked = now
@@ -124,14 +142,22 @@ func (l *loop) makeRound() (earliest, latest time.Time) {
 	l.carryOut(out)
 	l.startRequests(queries)
 	l.provoker.repeat(now)
-	earliest = l.restAfter(now, l.cfg.Period/4)
-	latest = slices.MinFunc([]time.Time{out.Next, now.Add(cadence.Wait(now, min(every, cadence.Period)))}, time.Time.Compare)
-	for _, due := range []time.Time{l.refreshPickers(), joinAt} {
-		if due.After(now) && due.Before(latest) {
-			latest = due
-		}
+	if l.wiring.replaced { // a picker must not name a peer that is gone
+		l.rebuildPickers()
 	}
-	return earliest, latest
+	latest = earlier(now.Add(cadence.Wait(now, min(every, cadence.Period))), out.Next)
+	if joinAt.After(now) {
+		latest = earlier(latest, joinAt)
+	}
+	return l.restAfter(now, l.cfg.Period/4), latest
+}
+
+// earlier returns the earlier of two times, or a if b is zero.
+func earlier(a, b time.Time) time.Time {
+	if !b.IsZero() && b.Before(a) {
+		return b
+	}
+	return a
 }
 
 // collectQueries adds the engine's new queries to those that are not sent yet, since a client may be waiting for one.
@@ -160,6 +186,7 @@ func (l *loop) checkHost(now time.Time) {
 	l.takeSamples(now)
 	l.board.Tick(now)
 	l.checkOffer()
+	l.expireMTUs()
 	l.wiring.measured, l.outdated = false, true
 }
 
@@ -173,18 +200,24 @@ func (n *Node) restAfter(began time.Time, most time.Duration) time.Time {
 // refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns when it
 // will not be.
 func (l *loop) refreshPickers() (due time.Time) {
-	now := time.Now()
 	switch {
-	case l.wiring.replaced: // a picker must not name a peer that is gone
 	case !l.outdated:
-		return time.Time{}
-	case now.Before(l.chooseAt):
+	case time.Now().Before(l.chooseAt):
 		return l.chooseAt
+	default:
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.rebuildPickers()
 	}
+	return time.Time{}
+}
+
+// rebuildPickers gives the policies the latest reports. The caller holds mu.
+func (l *loop) rebuildPickers() {
+	now := time.Now()
 	l.choose(now)
 	l.refreshed.Store(new(time.Now()))
 	l.outdated, l.wiring.replaced, l.chooseAt = false, false, l.restAfter(now, 2*l.cfg.Period)
-	return time.Time{}
 }
 
 // post hands an event to the loop, and fails only if ctx is done first.

@@ -32,7 +32,7 @@ type Path struct {
 }
 
 const (
-	// probeEvery is the time between two probes of a path. It takes three times as long to notice that a
+	// probeEvery is the time between two probes of a path in use. It takes three times as long to notice that a
 	// peer has stopped answering.
 	probeEvery = time.Second
 	// probeSoon is the shorter interval for a new path, so that the result is ready when the peer has
@@ -69,22 +69,24 @@ type target struct {
 	tag      uint32     // see tagOf
 	shared   bool       // the peer has the frontend, too
 	away     bool       // the peer is silent, so lost probes are expected
+	unused   bool       // the peer has had no flows of this host lately
 }
 
 // A path is the state of probing one peer for one frontend. Probes test the way in use, all better ones, and the
 // tunnel and back, which single flows may need.
 type path struct {
 	target
-	only    dpr.Way // the only way that may be used, unless it is Unreached
-	tries   []try   // best first
-	used    *try    // the best one that works
-	mtu     int     // of the one that was used last, since flows go on while the peer's router is away
-	relays  bool    // the tunnel and back works, with that MTU
-	sent    int     // rounds of probes sent; matters only until settled
-	client  uint32  // numbers the probes, so that each has a new source port
-	why     string  // what is wrong; empty if nothing is
-	settled bool    // the first result is in, good or bad
-	told    bool    // the problem was logged
+	only    dpr.Way   // the only way that may be used, unless it is Unreached
+	tries   []try     // best first
+	used    *try      // the best one that works
+	mtu     int       // of the one that was used last, since flows go on while the peer's router is away
+	relays  bool      // the tunnel and back works, with that MTU
+	sent    int       // rounds of probes sent; matters only until settled
+	probed  time.Time // when the last ones were
+	client  uint32    // numbers the probes, so that each has a new source port
+	why     string    // what is wrong; empty if nothing is
+	settled bool      // the first result is in, good or bad
+	told    bool      // the problem was logged
 }
 
 // A try is the state of one way on a path.
@@ -227,17 +229,21 @@ func (p *prober) forget(x *path) {
 //
 // New paths do not speed up the probing of the others, whose probes would then count as lost before
 // their answers could arrive.
+//
+// Of the resting paths, each round probes only one. Without that, a path that breaks while no client comes would
+// go unnoticed until it has kept the first ones waiting.
 func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time.Duration) {
 	all, unknown := !now.Before(p.round), 0
+	turn := p.findLongestResting()
 	for _, x := range p.paths {
-		if x.settled && !all {
+		if x.settled && !all || x.isResting() && x != turn {
 			continue
 		}
 		if !x.settled && x.sent == soonProbes {
 			x.settled, p.outdated = true, true
 		}
 		p.judge(x, log)
-		x.sent++
+		x.sent, x.probed = x.sent+1, now
 		probes = x.probe(probes)
 		if !x.settled {
 			unknown += len(x.tries)
@@ -251,6 +257,22 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 		wait = min(wait, max(probeSoon, time.Duration(unknown)*probeSpacing))
 	}
 	return probes, wait
+}
+
+// isResting reports whether a path is neither in use nor in doubt.
+func (x *path) isResting() bool {
+	isInDoubt := func(t try) bool { return t.ok && t.open > 0 }
+	return x.unused && !x.away && x.settled && x.used != nil && !slices.ContainsFunc(x.tries, isInDoubt)
+}
+
+// findLongestResting returns the resting path whose last probes are the oldest, or nil.
+func (p *prober) findLongestResting() (oldest *path) {
+	for _, x := range p.paths {
+		if x.isResting() && (oldest == nil || x.probed.Before(oldest.probed)) {
+			oldest = x
+		}
+	}
+	return oldest
 }
 
 // probe appends a probe for the way in use, for each better one, and for the tunnel and back. If the last probe on the

@@ -72,6 +72,40 @@ func TestProbesOfManyPeersAreBounded(t *testing.T) {
 	require.NotZero(t, sent)
 }
 
+// However many peers are unused, they cost as much as one. A path that breaks meanwhile is found all the same.
+func TestUnusedPathsTakeTurns(t *testing.T) {
+	list := pathsTo(false, strings.Split("abcdefghijklmnopqrst", "")...)
+	for i := range list {
+		list[i].peer, list[i].unused = dpr.PeerID(i), i > 0
+	}
+	p := probed()
+	p.follow(list)
+	round := func(broken dpr.PeerID) (peers map[dpr.PeerID]bool) {
+		peers = make(map[dpr.PeerID]bool)
+		probes, _ := p.next(p.round.Add(probeEvery), func(*path) {})
+		for i := range probes {
+			if peers[probes[i].Peer] = true; probes[i].Peer != broken {
+				p.answer(t, &probes[i])
+			}
+		}
+		p.publish()
+		return peers
+	}
+	const none = 99
+	require.Len(t, round(none), len(list), "all are new")
+	for range 2 * len(list) {
+		peers := round(none)
+		require.Len(t, peers, 2)
+		require.Contains(t, peers, list[0].peer)
+	}
+	for range len(list) + probeFall {
+		round(list[1].peer)
+	}
+	require.Equal(t, whyUnanswered, p.all()["b"][0].Why)
+	round(none)
+	require.True(t, p.all()["b"][0].OK)
+}
+
 // answer simulates a peer's answer to a probe's SYN.
 func (p *prober) answer(t *testing.T, syn *probe) {
 	t.Helper()

@@ -29,6 +29,7 @@ type wiring struct {
 
 	peers    map[string]loadinfo.Member // said, filtered by believe
 	ways     map[string]way             // to the peers and the NAT backends
+	mtus     map[netip.Addr]int         // of the routes to the peers, by node address
 	measured bool                       // ways is up to date
 	list     []dpr.Peer                 // as the engine has them
 	listed   bool                       // list is up to date

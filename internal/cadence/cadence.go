@@ -28,3 +28,11 @@ func Wait(now time.Time, d time.Duration) time.Duration {
 	}
 	return d - (since+d)%Period
 }
+
+// Next returns the time until periodic work is due again: a period, give or take a tenth. It picks a tick in
+// that range if there is one, and otherwise the time closest to the next tick. Ticks differ between processes,
+// so hosts do not fall into step.
+func Next(now time.Time, period time.Duration) time.Duration {
+	tenth := period / 10
+	return max(Wait(now, period+tenth), period-tenth)
+}

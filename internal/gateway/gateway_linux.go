@@ -31,9 +31,9 @@ func parseAll(texts ...string) (addrs []netip.Addr) {
 	return addrs
 }
 
-// maxDefaultBits is the longest prefix that counts as a default route. VPNs use 0.0.0.0/1 and
+// MaxDefaultBits is the longest prefix that counts as a default route. VPNs use 0.0.0.0/1 and
 // 128.0.0.0/1, and some networks 2000::/3.
-const maxDefaultBits = 3
+const MaxDefaultBits = 3
 
 // Defaults returns the gateways of the default routes that are in use: in general, for packets from each
 // of the host's addresses in sources, and through each of the interfaces. It cannot see a spare route
@@ -76,7 +76,7 @@ func findDefaultRoute(nl *netlink.Handle, far []netip.Addr, query netlink.RouteG
 			return netlink.Route{}, err
 		}
 		for _, r := range routes {
-			if prefixBits(r.Dst) > maxDefaultBits {
+			if prefixBits(r.Dst) > MaxDefaultBits {
 				continue
 			}
 			if r.Gw != nil || len(r.MultiPath) > 0 {

@@ -11,8 +11,12 @@ import (
 )
 
 const (
-	// repairPeriod is how long a change can go unnoticed if the kernel's notice was lost.
+	// repairPeriod is how long a change can go unnoticed if the kernel sends no notice of it. A repair lists all
+	// addresses and interfaces, so if it takes longer than quickRepair the period grows in proportion, up to
+	// maxStretch times.
 	repairPeriod = 10 * time.Second
+	quickRepair  = time.Millisecond
+	maxStretch   = 30
 	// settlePeriod lets a burst of changes pass before they are handled: replacing a route
 	// begins with removing it.
 	settlePeriod = 100 * time.Millisecond
@@ -20,10 +24,12 @@ const (
 	maxSettle = time.Second
 )
 
-// Follow calls repair when the host's interfaces, addresses or routes have changed, and every 10 s in any
-// case. It logs repair's errors, and returns when ctx is done, which is not an error, or when repair returns
-// os.ErrClosed. Call it once.
+// Follow calls repair when those of the host's interfaces, addresses or routes have changed that concern the router,
+// and now and then in any case. It logs repair's errors, and tries again after 10 s. It returns when ctx is done, which is
+// not an error, or when repair returns os.ErrClosed. Call it once.
 func (h *Host) Follow(ctx context.Context, repair func() error) error {
+	h.setFollowed(true)
+	defer h.setFollowed(false)
 	return h.follow(ctx, h.changes, make(chan struct{}, 1), func() error {
 		err := h.findExits()
 		return errors.Join(err, repair())
@@ -35,34 +41,42 @@ func (h *Host) follow(ctx context.Context, notices *nl.NetlinkSocket, changed ch
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		hear(func() error { _, _, err := notices.Receive(); return err }, changed)
+		hear(func() (bool, error) { return h.receiveNotices(notices) }, changed)
 	}()
 	defer func() {
 		notices.Close()
 		<-done
 	}()
-	for {
-		h.awaitChange(ctx, changed)
+	for wait := repairPeriod; ; {
+		awaitChange(ctx, changed, wait)
 		if ctx.Err() != nil {
 			return nil
 		}
+		began := time.Now()
 		switch err := repair(); {
 		case errors.Is(err, os.ErrClosed):
 			return err
 		case err != nil:
 			h.cfg.Log.Warn("the network has changed, and the repair failed: it will be tried again", "err", err)
+			wait = repairPeriod
+		default:
+			wait = repairPeriod * min(max(time.Since(began)/quickRepair, 1), maxStretch)
 		}
 	}
 }
 
-// hear reports the kernel's notices, including lost ones, and finally that the socket is
+// hear reports the kernel's notices that concern the router, including lost ones, and finally that the socket is
 // closed: then it returns nothing but errors.
-func hear(receive func() error, changed chan<- struct{}) {
+func hear(receive func() (concern bool, err error), changed chan<- struct{}) {
 	for failed := 0; failed < 2; {
-		if err := receive(); err == nil || err == unix.ENOBUFS {
+		concern, err := receive()
+		if err == nil || err == unix.ENOBUFS {
 			failed = 0
 		} else {
 			failed++
+		}
+		if !concern {
+			continue
 		}
 		select {
 		case changed <- struct{}{}:
@@ -72,10 +86,10 @@ func hear(receive func() error, changed chan<- struct{}) {
 }
 
 // awaitChange returns when something has changed and settled, when nothing has changed for
-// long, or when ctx is done.
-func (h *Host) awaitChange(ctx context.Context, changed <-chan struct{}) {
+// a while, or when ctx is done.
+func awaitChange(ctx context.Context, changed <-chan struct{}, wait time.Duration) {
 	var deadline <-chan time.Time
-	for wait := h.repairAfter; ; wait = settlePeriod {
+	for ; ; wait = settlePeriod {
 		select {
 		case <-ctx.Done():
 			return

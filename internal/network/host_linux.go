@@ -11,7 +11,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
@@ -43,8 +42,6 @@ type Host struct {
 	interfaces []Interface       // without their links; mu guards the list
 	loopback   int               // its index
 	changes    *nl.NetlinkSocket // the kernel's notices about links, addresses and routes, for Follow
-	// repairAfter is repairPeriod, except in tests.
-	repairAfter time.Duration
 	neighbours
 	nat atomic.Pointer[natRules]
 
@@ -54,6 +51,7 @@ type Host struct {
 	mu     sync.Mutex
 	nl     *netlink.Handle
 	pings  *pathmtu.Meter // nil until somebody asks for pings
+	known  knowledge
 	closed bool
 }
 
@@ -63,7 +61,8 @@ var _ Facts = (*Host)(nil)
 // It changes nothing, and needs no privileges. An error is one line that names the cause and the remedy.
 func Open(cfg Config) (*Host, error) {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
-	h := &Host{cfg: cfg, home: netns.None(), repairAfter: repairPeriod}
+	h := &Host{cfg: cfg, home: netns.None()}
+	h.known = knowledge{routes: map[netip.Addr]knownRoute{}, links: map[int]netlink.Link{}}
 	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Dialled)
 	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Speaker{}
 	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findExits} {
@@ -82,7 +81,7 @@ func (h *Host) openSockets() (err error) {
 		return fmt.Errorf("netlink: %w", err)
 	}
 	h.changes, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR,
-		unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE)
+		unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE, unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE)
 	if err != nil {
 		return fmt.Errorf("netlink: subscribe: %w", err)
 	}

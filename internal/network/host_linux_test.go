@@ -168,7 +168,7 @@ func TestRepairWaitsForCalm(t *testing.T) {
 			for i := range time.Duration(changes) {
 				time.AfterFunc(i*settlePeriod/2, func() { changed <- struct{}{} })
 			}
-			(&Host{repairAfter: repairPeriod}).awaitChange(t.Context(), changed)
+			awaitChange(t.Context(), changed, repairPeriod)
 			require.Equal(t, want, time.Since(began))
 		})
 	}
@@ -184,7 +184,7 @@ func TestInterruptedListsAreRepeated(t *testing.T) {
 func TestHearingOutlastsErrors(t *testing.T) {
 	errs := []error{io.EOF, nil, io.EOF, unix.ENOBUFS, io.EOF, io.EOF}
 	changed := make(chan struct{}, 1)
-	hear(func() (err error) { err, errs = errs[0], errs[1:]; return err }, changed)
+	hear(func() (_ bool, err error) { err, errs = errs[0], errs[1:]; return true, err }, changed)
 	require.Empty(t, errs)
 	require.Len(t, changed, 1)
 }

@@ -126,10 +126,11 @@ func (h *Host) findExits() error {
 	if h.closed {
 		return os.ErrClosed
 	}
+	h.known.indexes = slices.Compact(indexes)
 	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
 		return c.ExitOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
 	})
-	for _, index := range slices.Compact(indexes) {
+	for _, index := range h.known.indexes {
 		switch link, err := h.nl.LinkByIndex(index); {
 		case isGone(err):
 		case err != nil:

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"time"
 
 	"github.com/vishvananda/netlink"
 
@@ -22,33 +23,50 @@ type Route struct {
 	OnLink bool
 }
 
-// RouteTo returns the route to another host, and whether there is one.
+// RouteTo returns the route to another host, and whether there is one. While Follow runs it rarely asks the kernel,
+// so the MTU may lack what ICMP has told in the last 10 s.
 func (h *Host) RouteTo(a netip.Addr) (r Route, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if known := h.known.routes[a.Unmap()]; h.known.followed && !h.closed && time.Now().Before(known.until) {
+		return known.Route, true
+	}
+	return h.lookUpRoute(a.Unmap())
+}
+
+// lookUpRoute asks the kernel, and remembers the answer. The caller holds mu.
+func (h *Host) lookUpRoute(a netip.Addr) (r Route, ok bool) {
 	if h.closed {
 		return r, false
 	}
-	routes, err := h.nl.RouteGet(a.Unmap().AsSlice())
+	if len(h.known.routes) >= maxRoutes {
+		clear(h.known.routes) // the next repair asks for those that are still needed
+	}
+	h.known.routes[a] = knownRoute{}
+	routes, err := h.nl.RouteGet(a.AsSlice())
 	if err != nil || len(routes) == 0 || routes[0].LinkIndex == h.loopback {
 		return r, false
 	}
-	link, err := h.nl.LinkByIndex(routes[0].LinkIndex)
-	if err != nil {
-		return r, false
+	link := h.known.links[routes[0].LinkIndex]
+	if link == nil || !h.known.followed {
+		if link, err = h.nl.LinkByIndex(routes[0].LinkIndex); err != nil {
+			return r, false
+		}
+		h.known.links[routes[0].LinkIndex] = link
 	}
 	r = Route{Link: link, MTU: link.Attrs().MTU, OnLink: routes[0].Gw == nil}
 	if routes[0].MTU > 0 { // set for the route, or learned from an ICMP error
 		r.MTU = min(r.MTU, routes[0].MTU)
 	}
+	h.known.routes[a] = knownRoute{r, time.Now().Add(routeLifetime)}
 	return r, true
 }
 
 // PathMTU implements Facts. Pings need CAP_NET_RAW.
 func (h *Host) PathMTU(to netip.Addr, ping bool) (int, error) {
-	r, ok := h.RouteTo(to)
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	r, ok := h.lookUpRoute(to.Unmap())
 	switch {
 	case h.closed:
 		return 0, os.ErrClosed

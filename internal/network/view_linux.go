@@ -3,7 +3,6 @@ package network
 import (
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -20,7 +19,7 @@ type View struct {
 	// Interfaces are first those for clients and peers, always in the same order. Then come the exits, which
 	// Follow keeps up to date.
 	Interfaces []Interface
-	// Own has the host's addresses, with the indexes of their interfaces.
+	// Own has the host's addresses, with the indexes of their interfaces. Do not change it.
 	Own map[netip.Addr]int
 
 	node     netip.Addr
@@ -126,7 +125,8 @@ func Listed[T any](list func() ([]T, error)) (all []T, err error) {
 	return all, err
 }
 
-// ownAddrs returns this host's addresses, with the indexes of their interfaces.
+// ownAddrs returns this host's addresses, with the indexes of their interfaces. It remembers them for Lost. The
+// caller holds mu.
 func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -137,25 +137,32 @@ func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 		ip, _ := netip.AddrFromSlice(a.IP)
 		own[ip.Unmap()] = a.LinkIndex
 	}
+	h.known.own = own
 	return own, nil
 }
 
 // Lost implements Facts.
 func (h *Host) Lost(addrs []netip.Addr) (lost []netip.Addr) {
-	_ = h.InNamespace(func() error { // after an error nothing is known to be lost
-		have, err := net.InterfaceAddrs()
-		for _, a := range addrs {
-			if err == nil && !subnet.Is(a) && !slices.ContainsFunc(have, func(own net.Addr) bool { return isAddr(own, a) }) && !routedHere(a) {
-				lost = append(lost, a)
-			}
-		}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
 		return nil
-	})
+	}
+	if h.known.own == nil || !h.known.followed {
+		if _, err := h.ownAddrs(); err != nil {
+			return nil // nothing is known to be lost
+		}
+	}
+	for _, a := range addrs {
+		if _, has := h.known.own[a]; !has && !subnet.Is(a) && !h.isRoutedHere(a) {
+			lost = append(lost, a)
+		}
+	}
 	return lost
 }
 
-// routedHere reports whether the kernel accepts an address because of a local route, as some clouds set up.
-func routedHere(a netip.Addr) bool {
-	routes, _ := netlink.RouteGet(a.AsSlice()) // it fails if there is no route
+// isRoutedHere reports whether the kernel accepts an address because of a local route, as some clouds set up.
+func (h *Host) isRoutedHere(a netip.Addr) bool {
+	routes, _ := h.nl.RouteGet(a.AsSlice()) // it fails if there is no route
 	return len(routes) > 0 && routes[0].Type == syscall.RTN_LOCAL
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/steer"
@@ -52,6 +53,9 @@ type Datapath struct {
 	tunnel  dpr.Writer
 	// counterparts has this host's address for each of its peers'.
 	counterparts atomic.Pointer[map[netip.Addr]netip.Addr]
+	// bypassed says that the kernel may have served connections without asking since the last listing.
+	bypassed atomic.Bool
+	beaten   atomic.Pointer[time.Time] // when Beat was last called
 
 	mu      sync.Mutex
 	state   datapath.State
@@ -149,6 +153,7 @@ func coarsen(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Ad
 func (d *Datapath) wire() error {
 	s := &d.state
 	d.wiring = steer.State{} // so that the next Apply tries again
+	defer d.bypassed.Store(true)
 	counterparts := make(map[netip.Addr]netip.Addr)
 	for i := range s.Peers {
 		for _, c := range s.Peers[i].Counterparts {
@@ -258,6 +263,7 @@ func (d *Datapath) Run(ctx context.Context) error {
 
 // claimAgain tells the kernel about all flows after its tables were removed.
 func (d *Datapath) claimAgain() {
+	d.bypassed.Store(true)
 	d.journal.flush()
 	tracking.Of(d.Engine).ClaimAll()
 	d.journal.claimPending()
@@ -268,22 +274,49 @@ const (
 	// and at least listEvery.
 	listCost  = 200
 	listEvery = 5 * time.Second
+	// quietListings is one in how many listings is made while no sign says that the kernel has served a connection.
+	quietListings = 12
+	// lateBeat is a pause between two beats after which the kernel may have.
+	lateBeat = cadence.Period * 3 / 2
 )
 
 // followSockets gives the engine the connections that the kernel has served without asking, so that they count as
 // load: before this router, while it was stuck, or beyond the rate of SYNs. It returns when ctx is done.
 func (d *Datapath) followSockets(ctx context.Context) {
-	for {
-		began := time.Now()
-		if err := d.enterConnections(); err != nil && ctx.Err() == nil {
-			d.cfg.Log.Warn("cannot list this host's connections, so some may not count as load", "err", err)
+	var decided uint64
+	for pause, skipped := listEvery, 0; ; {
+		d.restorePending()
+		began, before := time.Now(), decided
+		decided = d.countDecisions()
+		if skipped++; d.bypassed.Swap(false) || decided != before || skipped == quietListings {
+			if err := d.enterConnections(); err != nil && ctx.Err() == nil {
+				d.cfg.Log.Warn("cannot list this host's connections, so some may not count as load", "err", err)
+			}
+			pause, skipped = max(listCost*time.Since(began), listEvery), 0
 		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(max(listCost*time.Since(began), listEvery)):
+		case <-time.After(cadence.Wait(time.Now(), pause)):
 		}
 	}
+}
+
+// restorePending drops the inherited flows whose peers have not been named in time.
+func (d *Datapath) restorePending() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !d.closed && d.wiring.Services != nil {
+		d.Restore(d.state.Peers)
+	}
+}
+
+// countDecisions returns how many flows the engine has chosen a host for. Before SYNs exceed their rate, it rises.
+func (d *Datapath) countDecisions() (sum uint64) {
+	for _, s := range d.Engine.Stats().Services {
+		sum += s.Served + s.RedirectedOut + s.Refused
+	}
+	return sum
 }
 
 func (d *Datapath) enterConnections() error {
@@ -296,12 +329,19 @@ func (d *Datapath) enterConnections() error {
 
 // Beat implements datapath.Datapath.
 func (d *Datapath) Beat() {
+	now := time.Now()
+	if last := d.beaten.Swap(&now); last == nil || now.Sub(*last) > lateBeat || d.kernel.Blocked() != nil {
+		d.bypassed.Store(true)
+	}
 	d.journal.flush()
 	d.kernel.Beat()
 }
 
 // StepAside implements datapath.Datapath.
-func (d *Datapath) StepAside() { d.kernel.StepAside() }
+func (d *Datapath) StepAside() {
+	d.bypassed.Store(true)
+	d.kernel.StepAside()
+}
 
 // SendProbe implements datapath.Datapath.
 func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {

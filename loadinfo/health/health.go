@@ -19,13 +19,14 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // A Check checks whether a server answers. It returns nil if the server answers before the
@@ -201,7 +202,7 @@ func (c *Checker) watch(ctx context.Context, s Target) {
 				logger.Warn("the server does not answer", "service", s.Name, "err", err)
 			}
 		}
-		timer.Reset(s.Period - s.Period/10 + rand.N(s.Period/5+1))
+		timer.Reset(cadence.Next(time.Now(), s.Period))
 	}
 }
 

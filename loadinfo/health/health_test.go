@@ -19,6 +19,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -119,7 +120,7 @@ func TestChecker(t *testing.T) {
 		}
 		require.GreaterOrEqual(t, least, 900*time.Millisecond)
 		require.LessOrEqual(t, most, 1100*time.Millisecond)
-		require.Greater(t, most-least, 50*time.Millisecond, "hosts do not fall into step")
+		require.Equal(t, cadence.Period, cadence.Wait(times[len(times)-1], cadence.Period), "checks come at the ticks of this process, which differ between hosts")
 	})
 }
 

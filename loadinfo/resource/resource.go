@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -325,7 +324,7 @@ func (r *Registry) Run(ctx context.Context, b *loadinfo.Board, period time.Durat
 		if err := r.Publish(b, now); err != nil {
 			return err
 		}
-		timer.Reset(cadence.Wait(time.Now(), period-period/10+rand.N(period/5+1)))
+		timer.Reset(cadence.Next(time.Now(), period))
 	}
 }
 
