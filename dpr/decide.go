@@ -175,7 +175,7 @@ func (e *Engine) hash(proto Proto, src, dst *header.Addr, srcPort, dstPort uint1
 // object returns what tells apart the things that a service serves: the port, or the lower
 // half of an IPv6 address; see lb.Flow. A nil service has one port.
 func (s *service) object(dst *header.Addr, port uint16) uint64 {
-	if netip.AddrFrom16(*dst).Is4In6() || s != nil && s.last() > s.Port {
+	if netip.AddrFrom16(*dst).Is4In6() || s != nil && s.hasPorts {
 		return uint64(port)
 	}
 	return binary.BigEndian.Uint64(dst[8:])

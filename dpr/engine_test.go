@@ -538,7 +538,7 @@ func TestConfigErrors(t *testing.T) {
 		"Addrs is empty":            {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3}}},
 		"must be a unicast address": {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3, Addrs: []netip.Addr{{}}}}},
 		"appears twice": {Services: []dpr.Service{
-			{Name: "a", Proto: dpr.TCP, Port: 3, Addrs: addr}, {Name: "a", Proto: dpr.TCP, Port: 4, Addrs: addr}}},
+			{Name: "a", Proto: dpr.TCP, Port: 3, PortEnd: 4, Addrs: addr}, {Name: "a", Proto: dpr.TCP, Port: 4, Addrs: addr}}},
 		"both claim tcp port 3": {Services: []dpr.Service{
 			{Name: "a", Proto: dpr.TCP, Port: 1, PortEnd: 5, Addrs: addr}, {Name: "b", Proto: dpr.TCP, Port: 3, Addrs: addr}}},
 	} {

@@ -42,6 +42,9 @@ func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
 	if err := e.addServers(next, services, peers); err != nil {
 		return err
 	}
+	for _, s := range next.services {
+		s.notePorts()
+	}
 	next.states, next.addrs = e.states, e.addrs
 	e.describeAddrs(next, listed)
 	e.growCounters(next)
@@ -53,6 +56,19 @@ func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
 		}
 	}
 	return nil
+}
+
+// notePorts sets hasPorts in all entries of a service, which may be nil.
+func (s *service) notePorts() {
+	current := 0
+	for o := s; o != nil; o = o.next {
+		if !o.Removed {
+			current++
+		}
+	}
+	for ; s != nil; s = s.next {
+		s.hasPorts = current > 1 || s.last() > s.Port
+	}
 }
 
 // leave clears what has to be set again if the service comes back.

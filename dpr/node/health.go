@@ -142,14 +142,16 @@ func (m *monitor) listening(s *Service) error {
 	if s.Proto == dpr.UDP {
 		addrs = addrs[:1]
 	}
-	for port := int(s.Port); port <= max(int(s.Port), int(s.PortEnd)); port++ {
-		for _, a := range addrs {
-			ok, err := m.kernel.Listening(s.Proto, a, uint16(port))
-			if err != nil {
-				return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(a, uint16(port)), err)
-			}
-			if ok {
-				return nil
+	for _, r := range s.Ports() {
+		for port := int(r.First); port <= int(r.Last); port++ {
+			for _, a := range addrs {
+				ok, err := m.kernel.Listening(s.Proto, a, uint16(port))
+				if err != nil {
+					return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(a, uint16(port)), err)
+				}
+				if ok {
+					return nil
+				}
 			}
 		}
 	}

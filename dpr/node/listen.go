@@ -153,7 +153,7 @@ func (m *Member) listenAddr(name string, proto dpr.Proto) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if s.PortEnd > s.Port {
+	if s.PortEnd > s.Port || len(s.MorePorts) > 0 {
 		return "", fmt.Errorf("node: service %q has several ports: open a socket for each, and pass it to Member.Adopt or AdoptPacket", name)
 	}
 	return fmt.Sprintf(":%d", s.Port), nil

@@ -24,10 +24,10 @@ type setup struct {
 func (s *setup) endpoints() []dpr.Service {
 	list := make([]dpr.Service, 0, len(s.Services)+len(s.former))
 	for i := range s.Services {
-		list = append(list, s.Services[i].endpoints())
+		list = append(list, s.Services[i].endpoints()...)
 	}
 	for i := range s.former {
-		list = append(list, without(s.former[i].endpoints(), list)...)
+		list = append(list, s.former[i].leftBy(list)...)
 	}
 	return list
 }
@@ -42,11 +42,20 @@ func (s *setup) dialledAt(a netip.Addr) bool {
 	return slices.ContainsFunc(s.Services, func(s Service) bool { return slices.Contains(s.Addrs, a) })
 }
 
-func (s *Service) endpoints() dpr.Service {
-	return dpr.Service{
-		Name: s.Name, Proto: s.Proto, Port: s.Port, PortEnd: s.PortEnd,
-		Addrs: slices.Clone(s.Addrs),
+// endpoints returns an entry for each range of ports.
+func (s *Service) endpoints() (list []dpr.Service) {
+	for _, r := range append([]PortRange{{s.Port, s.PortEnd}}, s.MorePorts...) {
+		list = append(list, dpr.Service{Name: s.Name, Proto: s.Proto, Port: r.First, PortEnd: r.Last, Addrs: slices.Clone(s.Addrs)})
 	}
+	return list
+}
+
+// leftBy returns the service's endpoints that are not in the list, marked as Removed.
+func (s *Service) leftBy(list []dpr.Service) (rest []dpr.Service) {
+	for _, part := range s.endpoints() {
+		rest = append(rest, without(part, list)...)
+	}
+	return rest
 }
 
 // without returns the endpoints of s that are not in the list, marked as Removed.

@@ -2,7 +2,6 @@ package node
 
 import (
 	"fmt"
-	"net/netip"
 	"slices"
 	"time"
 
@@ -30,8 +29,7 @@ func (u usage) successor(old *setup, cfg Config) (*setup, error) {
 				return nil, fmt.Errorf("node: %w", setting.Within(setting.Item("Services", i), err))
 			}
 		}
-		rest := without(was.endpoints(), next.endpoints())
-		if len(rest) > 0 && u.busy(was.Name) {
+		if len(was.leftBy(next.endpoints())) > 0 && u.busy(was.Name) {
 			next.former = append(next.former, was)
 		}
 	}
@@ -100,14 +98,4 @@ func servedBy(members []loadinfo.Member, open map[string]map[string]int, service
 		}
 	}
 	return sum
-}
-
-// overlap returns a port that both services have at the same address, or 0.
-func overlap(a, b *Service) uint16 {
-	same := func(x netip.Addr) bool { return slices.Contains(b.Addrs, x) }
-	first, last := max(a.Port, b.Port), min(max(a.Port, a.PortEnd), max(b.Port, b.PortEnd))
-	if a.Proto != b.Proto || first > last || !slices.ContainsFunc(a.Addrs, same) {
-		return 0
-	}
-	return first
 }

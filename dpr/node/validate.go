@@ -141,8 +141,12 @@ func (c *Config) validateServices() error {
 	if n := len(c.dialled()); n > loadinfo.MaxDialled {
 		return setting.Errorf("Services", "has %d addresses in all: give at most %d", n, loadinfo.MaxDialled)
 	}
+	ranges := 0
 	for i := range c.Services {
 		err := c.validateService(&c.Services[i])
+		if ranges += len(c.Services[i].Ports()); err == nil && ranges > maxRanges {
+			err = setting.Errorf("Port", "brings the services to more than %d ports or ranges in all: join some into a range", maxRanges)
+		}
 		for j := 0; err == nil && j < i; j++ {
 			err = c.Services[i].conflict(&c.Services[j])
 		}
@@ -176,6 +180,9 @@ func (c *Config) validateService(s *Service) error {
 	case s.Proto == dpr.UDP && s.has(c.ReportPort):
 		return setting.Errorf("Port", "includes %d, which is the report_port: give others", c.ReportPort)
 	}
+	if err := s.validateMorePorts(); err != nil {
+		return err
+	}
 	if err := lb.Validate(s.Policy); err != nil {
 		return setting.Within("Policy", err)
 	}
@@ -187,25 +194,15 @@ func (c *Config) validateService(s *Service) error {
 	return nil
 }
 
-// has reports whether the port is one of the service's.
-func (s *Service) has(port uint16) bool { return s.Port <= port && port <= max(s.Port, s.PortEnd) }
-
 // conflict returns an error if the services cannot coexist. They may share a port at different addresses.
 func (s *Service) conflict(o *Service) error {
-	port := max(s.Port, o.Port)
-	switch {
+	switch port := overlap(s, o); {
 	case s.Name == o.Name:
 		return setting.Errorf("Name", "%q is used twice: give each service its own", s.Name)
-	case s.Proto == o.Proto && s.has(port) && o.has(port) && s.sharesAddr(o):
+	case port != 0:
 		return setting.Errorf("Port", "%d is also used by %q at the same address: give another port", port, o.Name)
 	}
 	return nil
-}
-
-func (s *Service) sharesAddr(o *Service) bool {
-	return slices.ContainsFunc(s.Addrs, func(a netip.Addr) bool {
-		return slices.ContainsFunc(o.Addrs, func(b netip.Addr) bool { return a.Unmap() == b.Unmap() })
-	})
 }
 
 func validWeight(w *int) bool { return w == nil || 0 <= *w && *w <= maxWeight }

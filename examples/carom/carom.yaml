@@ -36,8 +36,8 @@ services:
   - name: web
     # tcp or udp.
     #protocol: tcp
-    # The port that clients dial and that the server listens on, or a range such as
-    # 8000-8010. Services can share a port only at different addrs. Required.
+    # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
+    # list such as [80, 443, 8000-8010]. Services can share a port only at different addrs. Required.
     port: 80
     # The addresses of this host that clients dial, IPv4, IPv6 or both. An address that ends
     # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
@@ -83,7 +83,7 @@ services:
 #    services:
 #      - name: web               # one of the services above
 #        at: ["192.0.2.31:8080", "[2001:db8::31]:8080"]   # IPv4, IPv6 or both;
-#                                # all ports of a range go to this port
+#                                # all of the service's ports go to this port
 #    weight: 100                 # 0 means no new connections
 
 # The source ports of connections to "servers". Nothing else on this host may use them: the

@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -67,7 +69,8 @@ func (s *settings) serviceAt(port uint16, proto dpr.Proto) (string, bool) {
 	for i := range s.Services {
 		service := &s.Services[i]
 		is := cmp.Or(service.Proto, dpr.TCP)
-		if service.Port <= port && port <= max(service.Port, service.PortEnd) && (proto == 0 || is == proto) {
+		has := func(r node.PortRange) bool { return r.First <= port && port <= r.Last }
+		if slices.ContainsFunc(service.Ports(), has) && (proto == 0 || is == proto) {
 			return service.Name, true
 		}
 	}

@@ -162,10 +162,7 @@ func (s *settings) readService(f *section) {
 		}
 		return nil
 	})
-	f.scalar("port", func(text string) (err error) {
-		service.Port, service.PortEnd, err = parsePorts(text)
-		return err
-	})
+	readPorts(f, &service)
 	items(f, "addrs", &service.Addrs, parseAddr)
 	f.gone["reply"] = "since carom finds out how answers can reach clients: remove it"
 	f.scalar("policy", func(text string) (err error) {
@@ -181,6 +178,23 @@ func (s *settings) readService(f *section) {
 	s.Services = append(s.Services, service)
 	s.capacity[service.Name] = capacity
 	s.policies[service.Name] = policy
+}
+
+// readPorts reads a port or a range, or a list of these.
+func readPorts(f *section, service *node.Service) {
+	var all []node.PortRange
+	items(f, "port", &all, func(text string) (r node.PortRange, err error) {
+		if r.First, r.Last, err = parsePorts(text); err != nil {
+			return r, err
+		}
+		if slices.ContainsFunc(all, func(o node.PortRange) bool { return o.First <= r.Last && r.First <= o.Last }) {
+			err = errors.New("the list has such a port already: give each once")
+		}
+		return r, err
+	})
+	if len(all) > 0 {
+		service.Port, service.PortEnd, service.MorePorts = all[0].First, all[0].Last, append(service.MorePorts, all[1:]...)
+	}
 }
 
 func (s *settings) readServer(f *section) {

@@ -70,7 +70,7 @@ accept_unlisted: yes
 addr: 2001:db8::1
 services:
   - {name: a, port: 1, weight: 0, addrs: 192.0.2.1, policy: "least-connections:gain=4"}
-  - &b {name: b, port: 8000 - 8010, addrs: [192.0.2.1, "2001:db8::1"]}
+  - &b {name: b, port: [8000 - 8010, 443], addrs: [192.0.2.1, "2001:db8::1"]}
 peers: "[2001:db8::ff]:6082"
 keys: [{id: 3, secret: 000102030405060708090a0b0c0d0e0f}]
 weight: 5
@@ -88,7 +88,8 @@ pin: /sys/fs/bpf/x
 		Services: []node.Service{
 			{Name: "a", Port: 1, PortEnd: 1, Weight: new(0), Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")},
 				Policy: policies.LeastConnections{Gain: 4}},
-			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}},
+			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
+				MorePorts: []node.PortRange{{First: 443, Last: 443}}},
 		},
 		Report:   []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
 		Keys:     []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
@@ -178,6 +179,11 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"port 0", "port: 80", "port: 0", "f:5: services[0].port", `"0"`, "give a port from 1 to 65535"},
 	{"a port too high", "port: 80", "port: 65536", "f:5: services[0].port", `"65536"`, "give a port from 1 to 65535"},
 	{"a range backwards", "port: 80", "port: 90-80", "f:5: services[0].port", `"90-80"`, "range such as 8000-8010"},
+	{"an item of ports", "port: 80", "port:\n      - 80\n      - https", "f:7: services[0].port[1]", `"https"`, "give a port from 1 to 65535"},
+	{"a port twice in a list", "port: 80", "port: [70-90, 80]", "f:5: services[0].port[1]", `"80"`, "give each once"},
+	{"an empty list of ports", "port: 80", "port: []", "f:4: ", "port is 0", "give the port that clients dial"},
+	{"another service's port in a list", "    port: 80", "    port: [80, 443]\n  - {name: b, port: [81, 443]}", "f:6: ", "443", "give"},
+	{"the tunnel's port in a list", "port: 80", "port: [80, 6080]", "f:4: ", "6080", "give others"},
 	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp or udp"},
 	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are power-of-d"},
 	{"a capture, of earlier versions", "services:", "capture: routing\nservices:", "f:3: capture", "gone, since datapath chooses", "remove it"},
