@@ -74,6 +74,9 @@ func (d *decider) chooseNext(j *job, tried exclusion, preferHome bool) (peer Pee
 	if c == nil || j.service.Removed {
 		return 0, !slices.Contains(tried, 0)
 	}
+	if peer, canGo := d.findBoundHost(j); canGo && len(tried) < maxTries && !slices.Contains(tried, peer) {
+		return peer, true // another of the client's connections has gone on already
+	}
 	homeIsLeft := c.self >= 0 && !slices.Contains(tried, 0) && !c.homeHas(lb.Unhealthy)
 	isLastTry := len(tried) >= maxTries-1
 	if homeIsLeft && (isLastTry || preferHome && c.snap.Hosts[c.self].Eligible()) {

@@ -113,10 +113,8 @@ func (d *decider) unknown(p *Packet, j *job, shard *flowtable.Shard) {
 
 // openFlow decides about the first datagram of a UDP flow.
 func (d *decider) openFlow(p *Packet, j *job, shard *flowtable.Shard) {
-	if peer, isRefused := d.choose(j); isRefused {
-		d.refuse(p, j)
-	} else {
-		d.bind(p, j, shard, peer, false)
+	if at := d.place(j); !d.turnAway(p, j, at) {
+		d.bind(p, j, shard, at.peer, false)
 	}
 }
 
@@ -126,15 +124,25 @@ func (d *decider) refuse(p *Packet, j *job) {
 }
 
 // bind binds a new flow to a host, sends its first packet there, and returns who serves it. If there is no room for
-// an entry, that is this host.
+// an entry, that is this host. If this host must not serve it, the flow is refused.
 func (d *decider) bind(p *Packet, j *job, shard *flowtable.Shard, peer PeerID, isRelayed bool) PeerID {
-	var repeated bool
+	var repeated, isBound bool
 	if d.engine.cfg.Offload != nil {
-		peer, repeated = d.offload(j, shard, peer, isRelayed)
-		d.out.hand(p, j, peer)
+		peer, repeated, isBound = d.offload(j, peer, isRelayed)
 	} else if entry := d.redirect(j, shard, peer, isRelayed); entry != nil {
 		d.out.route(p, j, entry)
-	} else {
+		isBound = true
+	}
+	switch {
+	case !isBound && j.service.getRules().Barred:
+		d.refuse(p, j)
+		return 0
+	case d.engine.cfg.Offload != nil:
+		if !isBound {
+			d.noteStaying(j, shard)
+		}
+		d.out.hand(p, j, peer)
+	case !isBound:
 		peer = 0
 		d.admit(p, j, shard, nil)
 	}
@@ -212,17 +220,21 @@ func (c *choice) survive() {
 
 // offload gives a new flow to the Offload, and returns who serves it. If the packet is repeated, the Offload
 // has the flow already, and the earlier choice stands.
-func (d *decider) offload(j *job, shard *flowtable.Shard, peer PeerID, isRelayed bool) (serves PeerID, repeated bool) {
-	// TCP flows that this host serves need no Offload: the kernel has their sockets.
-	if peer != 0 || j.hdr.Proto != header.ProtoTCP {
-		f := carriable(j)
-		f.Peer, f.Relayed = peer, isRelayed
-		repeated, ok := d.engine.cfg.Offload.Carry(&f)
-		if ok {
-			return f.Peer, repeated
-		}
-		d.count[tableFull]++
+func (d *decider) offload(j *job, peer PeerID, isRelayed bool) (serves PeerID, repeated, isCarried bool) {
+	if peer == 0 && j.hdr.Proto == header.ProtoTCP { // the kernel has its socket
+		return 0, false, false
 	}
+	f := carriable(j)
+	f.Peer, f.Relayed = peer, isRelayed
+	if repeated, ok := d.engine.cfg.Offload.Carry(&f); ok {
+		return f.Peer, repeated, true
+	}
+	d.count[tableFull]++
+	return 0, false, false
+}
+
+// noteStaying remembers a flow that this host serves, and that the Offload does not carry.
+func (d *decider) noteStaying(j *job, shard *flowtable.Shard) {
 	start := firstOf(j.hdr, 0)
 	if j.hdr.Proto == header.ProtoTCP {
 		start.Class = flowtable.Class(Staying)
@@ -232,7 +244,6 @@ func (d *decider) offload(j *job, shard *flowtable.Shard, peer PeerID, isRelayed
 	} else {
 		d.count[tableFull]++
 	}
-	return 0, false
 }
 
 // carriable describes a packet's flow for the Offload.
@@ -280,7 +291,7 @@ func firstOf(h *header.Packet, peer PeerID) flowtable.Start {
 // is not counted yet.
 func (s *serviceState) keep() {
 	c := s.choice.Load()
-	if c == nil || s.own.sockets.Load() == nil || len(s.loadVerdicts().Ejected) > 0 {
+	if c == nil || s.own.sockets.Load() == nil || needsAllSYNs(s.loadVerdicts()) {
 		return
 	}
 	k, sure := c.picker.(lb.Keeper)
@@ -292,6 +303,11 @@ func (s *serviceState) keep() {
 	if s.choice.Load() != c {
 		s.here.keep(0) // the snapshot was old
 	}
+}
+
+// needsAllSYNs reports whether more than the policy decides about new connections.
+func needsAllSYNs(v *tracking.Verdicts) bool {
+	return len(v.Ejected) > 0 || v.Persistence > 0 || v.Barred
 }
 
 // keep lets the Offload leave the next n connections to this host.

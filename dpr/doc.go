@@ -52,6 +52,7 @@
 //
 //	process.go  batch     parses packets and looks up their flows; predict.go is its fast path
 //	decide.go   decider   packets for a service; choose.go asks the policy about new flows
+//	place.go              or follows the client's earlier ones, by the templates of persist.go
 //	redispatch.go         gives a refused or unanswered SYN to another host
 //	serve.go              those that this host serves; nat.go gives them their inner ends
 //	follow.go   follower  or else: servers' replies, ICMP errors, fragments

@@ -250,6 +250,7 @@ func (d *decider) dispatch(p *Packet, j *job, shard *flowtable.Shard, s *handsha
 	}
 	asks := doubted && s != nil && peer != 0 && !d.view.peer(peer).noRelay
 	peer = d.bind(p, j, shard, peer, asks)
+	d.takeTemplateAlong(j, peer)
 	if s == nil {
 		return
 	}
@@ -268,15 +269,11 @@ func (d *decider) dispatch(p *Packet, j *job, shard *flowtable.Shard, s *handsha
 
 // openConnection decides about the first SYN of a connection.
 func (d *decider) openConnection(p *Packet, j *job, shard *flowtable.Shard) {
-	peer := d.chooseTrial(j)
-	isTrial := peer != 0
-	if !isTrial {
-		var isRefused bool
-		if peer, isRefused = d.choose(j); isRefused {
-			d.refuse(p, j)
-			return
-		}
+	at := d.place(j)
+	if d.turnAway(p, j, at) {
+		return
 	}
+	peer, isTrial := at.peer, at.how == onTrial
 	t := &d.engine.handshakes
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -104,6 +104,11 @@ func (e control) SetVerdicts(service string, verdicts tracking.Verdicts) error {
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", service)
 	}
+	if verdicts.Persistence > 0 {
+		if err := e.templates.open(e.cfg.MaxFlows); err != nil {
+			return fmt.Errorf("dpr: service %q: %w", service, err)
+		}
+	}
 	s.verdicts.Store(&verdicts)
 	return nil
 }

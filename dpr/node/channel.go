@@ -24,6 +24,8 @@ const (
 	askHolds  = "/holds"  // which objects do you hold?
 	askLeave  = "/leave"  // the sender is gone for good
 	askSettle = "/settle" // query the sender about its connections now, since its router is about to stop
+	// askKeep and askTemplates are for persistence: keep copies of these templates; which have you for these addresses?
+	askKeep, askTemplates = "/keep", "/templates"
 	// askProgram is the prefix of the paths of Config.Handler.
 	askProgram = "/program"
 )
@@ -51,6 +53,10 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	})
 	mux.HandleFunc("POST "+askSettle, func(_ http.ResponseWriter, r *http.Request) {
 		n.confirmer.settle(r.Context(), n.board.Member(control.From(r), time.Now()))
+	})
+	mux.HandleFunc("POST "+askTemplates, handleJSON(n.listTemplates))
+	mux.HandleFunc("POST "+askKeep, func(w http.ResponseWriter, r *http.Request) {
+		handleJSON(func(list []templateGroup) (struct{}, error) { return struct{}{}, n.keepCopies(control.From(r), list) })(w, r)
 	})
 	if n.cfg.Handler != nil {
 		mux.Handle("POST "+askProgram+"/", http.StripPrefix(askProgram, n.cfg.Handler))

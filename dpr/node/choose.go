@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -53,10 +54,12 @@ func (n *Node) choose(now time.Time) {
 		n.reviewServers(s.Name, evidence, now)
 		verdicts := eligibility.Judge(evidence, s.Proto == dpr.UDP)
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
-		if err := n.applyVerdicts(s.Name, snap, verdicts); err != nil {
+		told := n.applyVerdicts(snap, verdicts)
+		n.addStandings(&told, &s, evidence, verdicts, now)
+		if err := tracking.Of(n.engine).SetVerdicts(s.Name, told); err != nil && n.faults.New(err.Error(), now) {
 			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
-		if s.Proto == dpr.TCP && canServe(snap, verdicts) {
+		if s.Proto == dpr.TCP && s.Persistence == 0 && canServe(snap, verdicts) { // the kernel knows no templates
 			servable = append(servable, s.Name)
 			if behind {
 				policy = tracking.StayAndAsk{} // so that it shows whether the router keeps up again
@@ -85,7 +88,11 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 		from, h := &snap.Hosts[i], &hosts[i]
 		*h = eligibility.Host{
 			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight, Conns: uint32(from.Estimate()),
-			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
+			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0, Age: from.Age,
+			Backup: slices.Index(s.Backup, from.ID) + 1, Strict: s.RefuseIfNoneHealthy,
+		}
+		if p := v.cluster.Peer(h.ID); p != nil {
+			h.Missing = p.State >= cluster.Unreachable
 		}
 		if server := n.current.Load().server(h.ID); server != nil {
 			h.Check, _ = n.monitor.checkOf(server, s.Name)
@@ -165,8 +172,8 @@ func (n *Node) probeOf(peer, service string, frontend netip.Addr) (_ eligibility
 	return eligibility.ProbePending, ""
 }
 
-// applyVerdicts marks the hosts of a snapshot, and tells the engine what a snapshot cannot say.
-func (n *Node) applyVerdicts(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) error {
+// applyVerdicts marks the hosts of a snapshot, and returns what a snapshot cannot say.
+func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) tracking.Verdicts {
 	var failing []string
 	unserved := make(map[string][]netip.Addr)
 	snap.Excluded = make(map[string]string)
@@ -199,7 +206,7 @@ func (n *Node) applyVerdicts(service string, snap *lb.Snapshot, verdicts []eligi
 			}
 		}
 	}
-	return tracking.Of(n.engine).SetVerdicts(service, tracking.Verdicts{Failing: failing, Unserved: unserved, Ejected: trials})
+	return tracking.Verdicts{Failing: failing, Unserved: unserved, Ejected: trials}
 }
 
 // listExclusions returns the verdicts that an operator may ask about.

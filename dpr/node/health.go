@@ -164,11 +164,23 @@ func (m *monitor) listening(s *Service) error {
 func (m *monitor) heardOfOwn(service string, well, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.isClosed(service) || m.isHealthy(service) == well && m.isSlow(service) == slow { // a check may have been under way when it closed
+	_, isKnown := m.results.Load().unhealthy[service]
+	if m.isClosed(service) || isKnown && m.isHealthy(service) == well && m.isSlow(service) == slow { // a check may have been under way when it closed
 		return
 	}
 	m.publish(func(r *healthResults) { r.unhealthy[service], r.slow[service] = !well, slow })
 	m.board.SetHealth(service, well, slow)
+}
+
+// doubtUnchecked takes a server for unhealthy until its first check, if clients must not reach an unhealthy one. The
+// caller holds mu.
+func (m *monitor) doubtUnchecked(services []Service) {
+	for i := range services {
+		s := &services[i]
+		if _, isKnown := m.results.Load().unhealthy[s.Name]; s.RefuseIfNoneHealthy && !isKnown {
+			m.publish(func(r *healthResults) { r.unhealthy[s.Name] = true })
+		}
+	}
 }
 
 // setClosed records whether a service lacks a socket, and reports whether that is news. A closed service is

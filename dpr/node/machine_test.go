@@ -189,6 +189,9 @@ func (m *machine) config() node.Config {
 	for _, o := range m.machines {
 		c.Report = append(c.Report, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort))
 	}
+	if m.configure != nil {
+		m.configure(m, &c)
+	}
 	return c
 }
 

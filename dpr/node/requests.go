@@ -59,7 +59,9 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 		host.Dialled = r.Addrs
 		e.Vacant, e.OK = n.probeAddrs(ctx, *host)
 	case cluster.Sync:
-		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held)
+		if e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held); e.OK {
+			n.fetchTemplates(ctx, host, r.Addrs)
+		}
 	case cluster.QueryFlows:
 		_, e.OK = n.confirmer.confirmWith(ctx, host, flows)
 	case cluster.FetchHoldings:

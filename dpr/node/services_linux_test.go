@@ -149,7 +149,7 @@ func TestSeveralServices(t *testing.T) {
 		w := newWorld(t, v6, "a", "b")
 		a, b := w.hosts["a"], w.hosts["b"]
 		for _, h := range []*host{a, b} {
-			for _, p := range []uint16{port, 8000, 8003, 8004} {
+			for _, p := range []uint16{port, 443, 8000, 8003, 8004} {
 				h.serve(t, p)
 			}
 			h.serveUDP(t, 5001)
@@ -157,7 +157,7 @@ func TestSeveralServices(t *testing.T) {
 			cfg := h.role("").config()
 			cfg.Services = []node.Service{
 				{Name: service, Port: port, Policy: policies.Stay{}},
-				{Name: "range", Port: 8000, PortEnd: 8003, Policy: sendTo("b")},
+				{Name: "range", Port: 8000, PortEnd: 8003, MorePorts: []node.PortRange{{First: 443}}, Policy: sendTo("b")},
 				{Name: "datagrams", Proto: dpr.UDP, Port: 5000, PortEnd: 5003, Policy: sendTo("b")},
 			}
 			h.open(t, cfg)
@@ -165,6 +165,7 @@ func TestSeveralServices(t *testing.T) {
 		w.await(t)
 		servedBy(t, w.client, a.at(8000), "b")
 		servedBy(t, w.client, a.at(8003), "b")
+		servedBy(t, w.client, a.at(443), "b")
 		require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
 		require.Equal(t, "a", mustDial(t, w.client, a.at(8004)).served, "no service")
 		_, err := dial(w.client, a.at(8001))

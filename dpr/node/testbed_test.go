@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/header"
 )
 
@@ -26,6 +27,8 @@ type testbed struct {
 	sessions []*session
 	fault    atomic.Pointer[event] // the current network fault, or nil
 	busy     atomic.Bool           // kernels fail to list their connections
+
+	configure func(*machine, *node.Config) // changes the routers' configurations, unless it is nil
 
 	mu sync.Mutex // held while an address moves
 }

@@ -26,6 +26,8 @@ const (
 	minPeriod = loadinfo.DefaultMinInterval // a host never reports more often
 	maxPeriod = time.Minute                 // any longer, and noticing a dead host takes over ten minutes
 	maxWeight = 1<<16 - 1                   // reports have 16 bits for it
+
+	minPersistence, maxPersistence = time.Second, 7 * 24 * time.Hour // the engine's clock wraps after seven weeks
 )
 
 // validate returns an error that names the invalid field and how to fix it. It runs before anything is
@@ -175,6 +177,10 @@ func (c *Config) validateService(s *Service) error {
 		return setting.Errorf("PortEnd", "%d is less than port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
 	case !validWeight(s.Weight):
 		return setting.Errorf("Weight", "%d: give 0 to %d", *s.Weight, maxWeight)
+	case s.Persistence != 0 && (s.Persistence < minPersistence || s.Persistence > maxPersistence):
+		return setting.Errorf("Persistence", "%v: give %v to %v", s.Persistence, minPersistence, maxPersistence)
+	case slices.ContainsFunc(s.Backup, func(id string) bool { return id == "" || len(id) > loadinfo.MaxID }):
+		return setting.Errorf("Backup", "%q: give the names of hosts or servers, of 1 to %d bytes each", s.Backup, loadinfo.MaxID)
 	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
 		return setting.Errorf("Port", "includes %d, which is the tunnel_port: give others", c.TunnelPort)
 	case s.Proto == dpr.UDP && s.has(c.ReportPort):

@@ -51,6 +51,16 @@ services:
     #   stay               always this host: nothing is redirected
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
     #policy: power-of-d
+    # Keeps a client on one host. Its first connection is placed by the policy. The others that it
+    # dials at the same address follow, on all of the service's ports, while any is open and for
+    # this long after. From 1s to 168h; docs/PERSISTENCE.md has the details.
+    #persistence: 5m                 # example; default: each connection is placed by itself
+    # Hosts or "servers", by their id, that get connections only while no other can. Then the
+    # first of them that can gets all.
+    #backup: [spare, old-web]        # example; default: none
+    # What happens to a client if no healthy server can take it. With no, the dialled host serves
+    # it, since a check may be wrong. Say yes if that does harm, as at a database's replica.
+    #refuse_if_none_healthy: no
     # The health check. It runs once a second, and times out after half a second. After three
     # failures in a row the host gets no new connections, until two checks in a row succeed. It
     # checks this host's own server, at the first of addrs, and those of "servers" below.

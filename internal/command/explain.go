@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -19,6 +20,8 @@ type whyView struct {
 	Policy     string          `json:"policy,omitempty"`
 	Text       string          `json:"text"`
 	Candidates []candidateView `json:"candidates"`
+	// BoundTo is the host that persistence binds the client to, if there is one.
+	BoundTo string `json:"bound_to,omitempty"`
 }
 
 // A candidateView is what the policy knew about a host when it chose.
@@ -57,6 +60,30 @@ func (r *router) explain(ctx context.Context, f flowFilter) ([]explanation, erro
 
 func (r *router) unknown() string {
 	return fmt.Sprintf("the reason is no longer known: each host remembers its last %d choices since its router started", keptChoices)
+}
+
+// explainPersistence returns the reason for a connection that the policy was not asked about, or nil if its client is
+// bound to no host.
+func (r *router) explainPersistence(f *dpr.FlowInfo) *whyView {
+	host, isBound := r.node.BoundTo(f.Proto, f.Client.Addr(), f.Dialled)
+	if !isBound {
+		return nil
+	}
+	why := &whyView{Known: host == cmp.Or(f.Peer, r.id), BoundTo: host, Candidates: []candidateView{}}
+	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Dialled.Addr())
+	if !why.Known {
+		why.Text = fmt.Sprintf("persistence now binds the client to %s: this connection is older, or could not go there", host)
+	}
+	return why
+}
+
+// joinPersistence adds the result of explainPersistence, which may be nil, to the reason for a choice.
+func (v *whyView) joinPersistence(bound *whyView) *whyView {
+	if bound != nil {
+		v.BoundTo = bound.BoundTo
+		v.Text += "; persistence binds the client's next connections to " + bound.BoundTo
+	}
+	return v
 }
 
 // explain returns the reason for a choice. It is called on the host that made the choice.

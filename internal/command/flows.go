@@ -95,6 +95,9 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 				Hash: hash, Service: f.Service, Client: f.Client, Dialled: f.Dialled, State: f.State.String(),
 				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),
 			}
+			if q.Why {
+				entry.Why = r.explainPersistence(&f)
+			}
 			if f.Inner.Client != f.Client {
 				entry.SeenAs = f.Inner.Client
 			}
@@ -114,7 +117,7 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 		if c, known := made[f.Hash]; known {
 			f.Since = c.at
 			if q.Why {
-				f.Why = c.explain(r.id)
+				f.Why = c.explain(r.id).joinPersistence(f.Why)
 			}
 		}
 	}
@@ -255,7 +258,7 @@ func merge(said map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
 		if f.Peer != "" || f.Lost {
 			view.Dialled, view.Idle = host, f.Idle
 		}
-		if view.Since.Before(f.Since) {
+		if view.Since.Before(f.Since) || view.Since.IsZero() && f.Why != nil {
 			view.Since, view.why = f.Since, f.Why
 		}
 	}

@@ -170,6 +170,9 @@ func (s *settings) readService(f *section) {
 		service.Policy, err = policies.Parse(text)
 		return err
 	})
+	f.duration("persistence", &service.Persistence)
+	items(f, "backup", &service.Backup, parseBackup)
+	f.yes("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
 	service.Weight = readWeight(f)
 	f.scalar("check", func(text string) (err error) { service.Check, err = parseCheck(text); return err })
 	capacity := 0
@@ -178,6 +181,14 @@ func (s *settings) readService(f *section) {
 	s.Services = append(s.Services, service)
 	s.capacity[service.Name] = capacity
 	s.policies[service.Name] = policy
+}
+
+// parseBackup refuses what is meant as a switch: it would name a host that never comes.
+func parseBackup(text string) (string, error) {
+	if slices.Contains([]string{"", "yes", "no", "true", "false"}, text) {
+		return "", errors.New("give the id of each host or server that is a backup")
+	}
+	return text, nil
 }
 
 // readPorts reads a port or a range, or a list of these.

@@ -11,6 +11,7 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
+	"time"
 )
 
 // A Host is what is known about one candidate for a service: this host, a peer, or a NAT backend.
@@ -21,8 +22,15 @@ type Host struct {
 	Weight uint16
 	// Joining, Draining and Stale are its state, as the board of reports has it.
 	Joining, Draining, Stale bool
+	// Missing says that it responds to no ping either, and Age is that of its last report.
+	Missing bool
+	Age     time.Duration
+	// Backup is its place among the service's backup hosts, counting from 1. It is 0 for a primary host.
+	Backup int
 	// Check is the result of its server's health check.
 	Check Check
+	// Strict says that its server must get no client while it is unhealthy, even if no other can serve.
+	Strict bool
 	// Conns is the number of its connections.
 	Conns uint32
 	// Figures and Ejection are what its server's [Watch] says, here or on that host.
@@ -69,6 +77,8 @@ type Verdict struct {
 	Unserved []Unserved
 	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
+	// Barred says that it is not even the last resort, which the dialled host otherwise is.
+	Barred bool
 	// MinConns is the least number of connections that policies should see at the host.
 	MinConns uint32
 }
@@ -88,7 +98,9 @@ func Judge(hosts []Host, udp bool) []Verdict {
 	for i := range hosts {
 		verdicts[i] = hosts[i].judge()
 	}
-	if allBusy := judgeTimeouts(hosts, verdicts); !allBusy {
+	allBusy := judgeTimeouts(hosts, verdicts)
+	judgeBackups(hosts, verdicts)
+	if !allBusy {
 		judgeEjections(hosts, verdicts)
 	}
 	levelLoads(hosts, verdicts)
@@ -98,7 +110,8 @@ func Judge(hosts []Host, udp bool) []Verdict {
 		// restarting while its server works. With no alternative, this host keeps its flows.
 		h, v := &hosts[i], &verdicts[i]
 		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
-		if udp && serverGone && (alternative || !h.Local) {
+		v.Barred = h.Strict && serverGone
+		if udp && serverGone && (alternative || !h.Local || v.Barred) {
 			v.Failing = true
 		}
 	}

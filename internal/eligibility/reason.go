@@ -23,6 +23,7 @@ const (
 	Unprobed      Reason = "unprobed"
 	PathBroken    Reason = "path-broken"
 	NoHandshake   Reason = "no-handshake"
+	Backup        Reason = "backup"
 )
 
 // reasons has the words for each reason, as a format. A fault is what an operator should look into; the rest
@@ -33,6 +34,7 @@ var reasons = map[Reason]struct {
 }{
 	Draining:  {false, "it is draining"},
 	NoWeight:  {false, "its weight is 0"},
+	Backup:    {false, "it is a backup, and %s can serve"},
 	Stale:     {false, "its reports have stopped"},
 	Joining:   {false, "its router has just started"},
 	Unchecked: {false, "its server has not been checked yet"},

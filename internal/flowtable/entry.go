@@ -177,6 +177,9 @@ func (e *Entry) Peer() uint32 { return e.Binding().Peer() }
 // Seq returns the binding's sequence number.
 func (e *Entry) Seq() uint32 { return e.Binding().Seq() }
 
+// Bind sets what Peer and Seq return.
+func (e *Entry) Bind(peer, seq uint32) { e.setBinding(bind(peer, seq)) }
+
 // SetSeq sets what Seq returns.
 func (e *Entry) SetSeq(seq uint32) { e.setBinding(bind(e.Peer(), seq)) }
 

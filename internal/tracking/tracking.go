@@ -53,6 +53,16 @@ type Control interface {
 	SetSockets(service string, s Sockets) error
 	// SetVerdicts tells the engine what a snapshot cannot say about the hosts of a service.
 	SetVerdicts(service string, verdicts Verdicts) error
+	// Templates iterates over the templates of all services.
+	Templates(now time.Time) iter.Seq[Template]
+	// FindTemplate returns the host that a client of this host is bound to.
+	FindTemplate(proto Proto, ends Ends) (host Candidate, found bool)
+	// MergeTemplate adds a template that another host has sent.
+	MergeTemplate(t *Template, now time.Time)
+	// RenewTemplate says that a flow is open, and who serves it.
+	RenewTemplate(proto Proto, ends Ends, host string, now time.Time)
+	// ExpireTemplates removes the templates that had been idle for too long at a time.
+	ExpireTemplates(at time.Time)
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []Sample
 	// Open returns how many of the service's flows that were handed to the host are still open.

@@ -18,6 +18,14 @@ type Verdicts struct {
 	Unserved map[string][]netip.Addr
 	// Ejected lists the peers that a small share of the connections is to try, although all others are kept away.
 	Ejected []Ejection
+	// Barred says that this host must serve no new flow. One that no other host can serve is refused.
+	Barred bool
+	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
+	Persistence time.Duration
+	// Unsure says that peers may have templates that this host has yet to fetch.
+	Unsure bool
+	// Hosts are those of the snapshot. Only Barred and Persistence need them.
+	Hosts []Candidate
 }
 
 // An Ejection names a peer that gets only a small share of the connections that are dialled at an address.

@@ -1,0 +1,305 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// The engine binds the clients of a persistent service to hosts, by templates. The node keeps these alive while their
+// clients have connections, and sends a copy of each to one peer. Whoever syncs flows at an address also fetches its
+// templates, so restarts, takeovers and returns need no code of their own.
+
+const (
+	// Connections are listed renewalsPerPersistence times in the shortest Persistence, and at least once in
+	// longestRenewal. A template outlasts its time by at most two such intervals.
+	renewalsPerPersistence = 8
+	longestRenewal         = 30 * time.Second
+	// templateRest is how many times as long as a listing or a round of copies the pause after it is at least.
+	templateRest = 20
+	// maxTemplates is how many templates fit into a request or a response, even with IPv6.
+	maxTemplates = 1 << 17
+)
+
+// addStandings adds what persistence and refusals need to the engine's verdicts. The caller holds mu.
+func (n *Node) addStandings(r *tracking.Verdicts, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
+	if s.Persistence == 0 && !s.RefuseIfNoneHealthy {
+		delete(n.pauses, s.Name)
+		return
+	}
+	v := n.view.Load()
+	n.pauses[s.Name] = cmp.Or(n.pauses[s.Name], new(eligibility.Pauses))
+	r.Persistence, r.Unsure = s.Persistence, v.isUnsure()
+	for i, standing := range n.pauses[s.Name].Judge(hosts, verdicts, now) {
+		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: standing.Usable, Awaited: standing.Awaited}
+		switch {
+		case hosts[i].Local:
+			r.Barred = verdicts[i].Barred
+		case v.drain&HandNothing != 0:
+			continue
+		default:
+			c.ID = hosts[i].ID
+		}
+		r.Hosts = append(r.Hosts, c)
+	}
+	if s.Persistence > 0 {
+		signal(n.persistent)
+	}
+}
+
+// isUnsure reports whether peers may know of flows at this host's addresses that it does not.
+func (v *view) isUnsure() bool { return v.state == loadinfo.Joining || len(v.cluster.Hold) > 0 }
+
+// shortestPersistence returns 0 if no service is persistent.
+func (s *setup) shortestPersistence() (d time.Duration) {
+	for i := range s.Services {
+		if p := s.Services[i].Persistence; p > 0 {
+			d = min(cmp.Or(d, p), p)
+		}
+	}
+	return d
+}
+
+// BoundTo returns the ID of the host or Server that a client is bound to by [Service.Persistence], for what it dials
+// at an address and port of this host.
+func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, dialled netip.AddrPort) (host string, isBound bool) {
+	c, isBound := tracking.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.Ends{Client: netip.AddrPortFrom(client, 0), Frontend: dialled})
+	if !isBound {
+		return "", false
+	}
+	return cmp.Or(c.ID, n.cfg.ID), true
+}
+
+// A templateKeeper is what only the goroutine of keepTemplates uses.
+type templateKeeper struct {
+	*Node
+	listed, listAt time.Time // when connections were last listed, and when they may be again
+	wasUnsure      bool
+	holders        map[string]uint64    // the peers that take copies, each with its Boot
+	sent           map[string]time.Time // by holder: it has all templates that were last used before
+}
+
+// keepTemplates renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.
+func (n *Node) keepTemplates(ctx context.Context) error {
+	k := &templateKeeper{Node: n}
+	for {
+		select {
+		case <-n.persistent:
+		case <-ctx.Done():
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleLimit)
+			defer cancel()
+			k.sendCopies(last)
+			return nil
+		}
+		for persistence := n.current.Load().shortestPersistence(); persistence > 0 && ctx.Err() == nil; persistence = n.current.Load().shortestPersistence() {
+			k.renew(min(persistence/renewalsPerPersistence, longestRenewal))
+			took := k.sendCopies(ctx)
+			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templateRest*took)))
+		}
+		if ctx.Err() == nil {
+			tracking.Of(n.engine).ExpireTemplates(time.Now())
+		}
+	}
+}
+
+// renew lists the connections if that is due, renews their templates, and expires the others. While flows are being
+// restored it is always due, so that their clients are soon bound.
+func (k *templateKeeper) renew(every time.Duration) {
+	began, isUnsure, engine := time.Now(), k.view.Load().isUnsure(), tracking.Of(k.engine)
+	if began.Before(k.listAt) || began.Sub(k.listed) < every && !isUnsure && !k.wasUnsure {
+		return
+	}
+	flows, err := k.Connections()
+	if err != nil {
+		return // no template expires until they can be listed
+	}
+	for f := range flows {
+		if !f.Lost && f.State != dpr.Embryonic && f.State != dpr.Closed {
+			engine.RenewTemplate(f.Proto, dpr.Ends{Client: f.Client, Frontend: f.Dialled}, f.Peer, began)
+		}
+	}
+	if !k.listed.IsZero() {
+		engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
+	}
+	k.listed, k.listAt, k.wasUnsure = began, began.Add(templateRest*time.Since(began)), isUnsure
+}
+
+// sendCopies sends the holders the templates that were used since they last got some, and returns the time that it
+// took to find these.
+//
+// A template's holder is its serving host, whose death makes it useless anyway. For this host and for NAT backends
+// it is the next peer by ID that has the service.
+func (k *templateKeeper) sendCopies(ctx context.Context) (took time.Duration) {
+	began, s, out := time.Now(), k.current.Load(), k.view.Load().cluster
+	if s.shortestPersistence() == 0 {
+		return 0
+	}
+	holders, byHash, next := make(map[string]uint64), make(map[uint32]*cluster.Peer), make(map[string]*cluster.Peer)
+	frontends := s.dialled()
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		frontends = append(frontends, p.Takeover.Addrs...)
+		if p.State != cluster.Alive || p.Reported == loadinfo.Joining {
+			continue
+		}
+		holders[p.ID], byHash[uint32(loadinfo.HashHost(p.ID))] = p.Boot, p
+		for j := range s.Services {
+			if name := s.Services[j].Name; serves(p.Member, name) && (next[name] == nil || comesSooner(p.ID, next[name].ID, s.ID)) {
+				next[name] = p
+			}
+		}
+	}
+	if !maps.Equal(holders, k.holders) { // some have lost their copies, or get those of others
+		k.holders, k.sent = holders, make(map[string]time.Time)
+	}
+	due := make(map[*cluster.Peer][]tracking.Template)
+	for t := range tracking.Of(k.engine).Templates(began) {
+		// Times of use are taken a little before they are stored.
+		if p := cmp.Or(byHash[t.Host], next[t.Service]); p != nil && t.Idle <= began.Sub(k.sent[p.ID].Add(-cadence.Period)) && subnet.Covered(frontends, t.Frontend) {
+			due[p] = append(due[p], t)
+		}
+	}
+	took = time.Since(began)
+	var sending sync.WaitGroup
+	failed := make(chan string, len(due))
+	for p, list := range due {
+		sending.Go(func() {
+			if k.sendTo(ctx, p.Member, list, began) != nil {
+				failed <- p.ID
+			}
+		})
+	}
+	sending.Wait()
+	close(failed)
+	before := maps.Clone(k.sent)
+	for id := range holders {
+		k.sent[id] = began
+	}
+	for id := range failed {
+		k.sent[id] = before[id]
+	}
+	return took
+}
+
+// comesSooner reports whether the ID a is before b, in a circle that begins after the ID self.
+func comesSooner(a, b, self string) bool {
+	if (a > self) != (b > self) {
+		return a > self
+	}
+	return a < b
+}
+
+// sendTo gives a peer copies of templates, whose Idle counts up to a time.
+func (n *Node) sendTo(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
+	ctx, cancel := context.WithTimeout(ctx, confirmLimit)
+	defer cancel()
+	for some := range slices.Chunk(list, maxQuestions) {
+		if err := n.ask(ctx, peer, askKeep, groupTemplates(some, time.Since(at)), nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// A templateGroup is templates on the control channel that differ only in their clients.
+type templateGroup struct {
+	templateTerms
+	Clients []netip.Addr `json:"clients"`
+	// Idle has each client's idle time, in milliseconds.
+	Idle []uint32 `json:"idle"`
+}
+
+type templateTerms struct {
+	Service  string     `json:"service"`
+	Frontend netip.Addr `json:"frontend"`
+	Host     uint32     `json:"host"`
+	Guessed  bool       `json:"guessed,omitempty"`
+}
+
+// groupTemplates encodes templates that were listed some time ago.
+func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templateGroup) {
+	index := make(map[templateTerms]int)
+	for _, t := range list {
+		terms := templateTerms{t.Service, t.Frontend, t.Host, t.Guessed}
+		i, known := index[terms]
+		if !known {
+			i, index[terms], groups = len(groups), len(groups), append(groups, templateGroup{templateTerms: terms})
+		}
+		g := &groups[i]
+		g.Clients, g.Idle = append(g.Clients, t.Client), append(g.Idle, uint32((t.Idle+ago).Milliseconds()))
+	}
+	return groups
+}
+
+// mergeTemplates gives the engine those of a peer's templates whose frontends are wanted.
+func (n *Node) mergeTemplates(groups []templateGroup, isWanted func(frontend netip.Addr) bool) {
+	now := time.Now()
+	for _, g := range groups {
+		if len(g.Clients) != len(g.Idle) || !isWanted(g.Frontend) {
+			continue
+		}
+		for i, client := range g.Clients {
+			tracking.Of(n.engine).MergeTemplate(&tracking.Template{
+				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Guessed: g.Guessed,
+				Idle: time.Duration(g.Idle[i]) * time.Millisecond,
+			}, now)
+		}
+	}
+}
+
+// keepCopies stores the templates that a peer has sent. It has no say about the clients of this host, unless it is dialled
+// at the same address.
+func (n *Node) keepCopies(from string, groups []templateGroup) error {
+	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().dialled()
+	if peer == nil || tracking.Of(n.engine).PeerID(from) == 0 {
+		return errors.New("this host does not know the sender's addresses yet")
+	}
+	n.mergeTemplates(groups, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Dialled, a) })
+	return nil
+}
+
+// listTemplates returns the templates for some frontends. If there are too many, those are left out that were idle
+// for longest.
+func (n *Node) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
+	if len(frontends) > maxQuestions {
+		return nil, errors.New("too many addresses")
+	}
+	var list []tracking.Template
+	for t := range tracking.Of(n.engine).Templates(time.Now()) {
+		if subnet.Covered(frontends, t.Frontend) {
+			list = append(list, t)
+		}
+	}
+	if len(list) > maxTemplates {
+		slices.SortFunc(list, func(a, b tracking.Template) int { return cmp.Compare(a.Idle, b.Idle) })
+		list = list[:maxTemplates]
+	}
+	return groupTemplates(list, 0), nil
+}
+
+// fetchTemplates gets a peer's templates for some frontends. If that fails, no packets wait for it: a second sync
+// follows each first one, and clients with connections are bound by these.
+func (n *Node) fetchTemplates(ctx context.Context, peer *loadinfo.Member, frontends []netip.Addr) {
+	if len(frontends) == 0 || n.current.Load().shortestPersistence() == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, syncLimit)
+	defer cancel()
+	var groups []templateGroup
+	if n.ask(ctx, peer, askTemplates, frontends, &groups) == nil {
+		n.mergeTemplates(groups, func(a netip.Addr) bool { return subnet.Covered(frontends, a) })
+	}
+}

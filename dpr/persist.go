@@ -1,0 +1,352 @@
+package dpr
+
+import (
+	"iter"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/siphash"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows
+// follow. The engine does not see when flows end, so the node renews the templates of open ones, and expires the rest.
+//
+// Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is
+// full, new clients are placed by a rule that needs no memory, much as SYN cookies stand in for a full queue.
+
+// templates are those of all services: for this host's frontends, and copies of those that peers have sent.
+//
+// An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is
+// that of the SYN which has placed it, and which takes it along if that goes on to another host. A shard's lock may be
+// taken while any other is held.
+type templates struct {
+	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
+	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
+}
+
+// The flags of a template.
+const (
+	guessed = 1 << iota // see tracking.Template
+	hasISN              // a SYN has placed it
+)
+
+// flowsPerTemplate is Config.MaxFlows divided by the size of the table.
+const flowsPerTemplate = 4
+
+// open makes the table, unless it exists. The caller holds the engine's lock.
+func (t *templates) open(maxFlows int) error {
+	if t.table.Load() != nil {
+		return nil
+	}
+	table, err := flowtable.New(flowtable.Config{MaxFlows: max(maxFlows/flowsPerTemplate, 1)})
+	t.table.Store(table)
+	return err
+}
+
+func (t *templates) close() error {
+	if table := t.table.Load(); table != nil {
+		return table.Close()
+	}
+	return nil
+}
+
+func (t *templates) all() iter.Seq[flowtable.Entry] {
+	if table := t.table.Load(); table != nil {
+		return table.All()
+	}
+	return func(func(flowtable.Entry) bool) {}
+}
+
+// A templateSlot is the place of one client's template, which is locked.
+type templateSlot struct {
+	*flowtable.Shard
+	entry *flowtable.Entry // nil if there is no template
+	key   flowtable.Key
+	hash  uint64
+}
+
+// lock returns the slot for the client of a flow. Its service must be persistent, or have been.
+func (t *templates) lock(flow *flowtable.Key) templateSlot {
+	s, table := templateSlot{key: *flow}, t.table.Load()
+	s.key.ClientPort, s.key.Port = 0, 0
+	s.hash = table.Hash(&s.key)
+	s.Shard, s.entry = table.Guessed(&s.key, s.hash, 0)
+	return s
+}
+
+// bind makes or replaces the template, and reports whether there was room.
+func (s *templateSlot) bind(host, used uint32, isGuess bool) bool {
+	if s.entry == nil {
+		if s.entry = s.Insert(&s.key, s.hash, used, &flowtable.Start{}); s.entry == nil {
+			return false
+		}
+	}
+	s.entry.Bind(host, used)
+	if s.entry.Unmark(guessed | hasISN); isGuess {
+		s.entry.Mark(guessed)
+	}
+	return true
+}
+
+// noteSYN records the SYN that has placed the client.
+func (s *templateSlot) noteSYN(isn uint32) {
+	s.entry.ISN = isn
+	s.entry.Mark(hasISN)
+}
+
+// wasFull reports whether a client that had no room may still count on persistence.
+func (t *templates) wasFull(persistence, now time.Duration) bool {
+	at := time.Duration(t.fullAt.Load())
+	return at != 0 && now-at < 2*persistence // the end of its last flow is noticed late
+}
+
+func (t *templates) noteFull(now time.Duration) { t.fullAt.Store(max(int64(now), 1)) }
+
+// placeClient decides about a new flow of a persistent service.
+func (d *decider) placeClient(j *job, r rules) placement {
+	t := &d.engine.templates
+	slot := t.lock(j.key) // until the end, so that flows that begin together agree
+	defer slot.Unlock()
+	isNew := slot.entry == nil
+	if !isNew {
+		slot.entry.SetSeq(d.millis)
+		if at, holds := d.followTemplate(j, r.findHash(slot.entry.Peer())); holds {
+			if at.how == onTrial {
+				slot.noteSYN(j.hdr.Seq)
+			}
+			return at
+		}
+	}
+	if isNew && !slot.bind(0, d.millis, false) {
+		t.noteFull(d.now)
+	}
+	at, found := placement{}, false
+	if isNew && t.wasFull(r.Persistence, d.now) {
+		at.peer, found = d.placeWithoutMemory(j, r)
+	}
+	if !found {
+		at = d.placeByLoad(j, r)
+	}
+	switch host := d.findCandidate(r, at.peer); {
+	case slot.entry == nil:
+	case host != nil && at.how < denial:
+		slot.bind(host.Hash, d.millis, isNew && r.Unsure)
+		slot.noteSYN(j.hdr.Seq)
+	case isNew:
+		slot.Delete(slot.entry)
+	}
+	return at
+}
+
+// followTemplate places a flow at the host that its client is bound to, which is nil if it is gone. It fails if the client
+// has to move.
+func (d *decider) followTemplate(j *job, host *tracking.Candidate) (at placement, holds bool) {
+	if host == nil {
+		return at, false
+	}
+	peer, canGo := d.findUsable(j, host)
+	switch {
+	case canGo:
+		return placement{peer: peer}, true
+	case d.mayTry(j, host.ID): // it has served this client, and may have been ejected for others
+		return placement{peer, onTrial}, true
+	}
+	return placement{how: delay}, host.Awaited
+}
+
+// findUsable returns the peer of a host, and whether a flow can go there now.
+func (d *decider) findUsable(j *job, host *tracking.Candidate) (peer PeerID, canGo bool) {
+	peer = d.view.ids[host.ID]
+	return peer, host.Usable && (host.ID == "" || d.canServe(j, peer))
+}
+
+// mayTry reports whether a flow can be a trial of an ejected peer.
+func (d *decider) mayTry(j *job, host string) bool {
+	to, path := d.view.peer(d.view.ids[host]), tracking.Ejection{Host: host, Frontend: d.view.addrs[j.key.Addr]}
+	return to != nil && opens(j.hdr) && d.reaches(j, to) && slices.Contains(j.service.loadVerdicts().Ejected, path)
+}
+
+// findCandidate returns the host that a peer is, or nil.
+func (d *decider) findCandidate(r rules, peer PeerID) *tracking.Candidate {
+	if peer == 0 {
+		return r.findID("")
+	}
+	if to := d.view.peer(peer); to != nil {
+		return r.findID(to.name)
+	}
+	return nil
+}
+
+// placeWithoutMemory chooses the same host for all flows of a client. That is this host, where the kernel also
+// leaves what exceeds the rate of SYNs. If it cannot serve, rendezvous hashing decides.
+func (d *decider) placeWithoutMemory(j *job, r rules) (peer PeerID, found bool) {
+	var best uint64
+	var lot [20]byte
+	copy(lot[4:], j.hdr.Src[:])
+	for i := range r.Hosts {
+		id, canGo := d.findUsable(j, &r.Hosts[i])
+		if !canGo {
+			continue
+		}
+		if id == 0 {
+			return 0, true
+		}
+		be.PutUint32(lot[:], r.Hosts[i].Hash)
+		if score := siphash.Sum64(d.engine.seed, lot[:]); score >= best {
+			best, peer, found = score, id, true
+		}
+	}
+	return peer, found
+}
+
+// findBoundHost returns the host that a flow's client is bound to, if the flow can go there.
+func (d *decider) findBoundHost(j *job) (peer PeerID, canGo bool) {
+	r := j.service.getRules()
+	if !r.isPersistent() {
+		return 0, false
+	}
+	slot := d.engine.templates.lock(j.key)
+	defer slot.Unlock()
+	if slot.entry == nil {
+		return 0, false
+	}
+	if host := r.findHash(slot.entry.Peer()); host != nil {
+		return d.findUsable(j, host)
+	}
+	return 0, false
+}
+
+// takeTemplateAlong binds a client to the host that has got a SYN, if that SYN has placed the client. Later ones move
+// nobody: they may be forged, or for a port at which no host listens.
+func (d *decider) takeTemplateAlong(j *job, peer PeerID) {
+	r := j.service.getRules()
+	if !r.isPersistent() {
+		return
+	}
+	slot := d.engine.templates.lock(j.key)
+	defer slot.Unlock()
+	if slot.entry == nil || slot.entry.Flags()&hasISN == 0 || slot.entry.ISN != j.hdr.Seq {
+		return
+	}
+	if host := d.findCandidate(r, peer); host != nil {
+		slot.entry.Bind(host.Hash, d.millis)
+	}
+}
+
+// findOwnClient returns the key and the rules of a flow, if it was dialled here and its service is persistent.
+func (v *view) findOwnClient(proto Proto, ends Ends) (key flowtable.Key, r rules, found bool) {
+	key, s := v.keyOf(proto, ends.Client, ends.Frontend)
+	if s == nil || v.foreign[key.Addr] {
+		return key, r, false
+	}
+	r = s.getRules()
+	return key, r, r.isPersistent()
+}
+
+// FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
+func (e control) FindTemplate(proto Proto, ends Ends) (host tracking.Candidate, found bool) {
+	key, r, found := e.view.Load().findOwnClient(proto, ends)
+	if !found {
+		return host, false
+	}
+	slot := e.templates.lock(&key)
+	defer slot.Unlock()
+	if slot.entry != nil {
+		if h := r.findHash(slot.entry.Peer()); h != nil {
+			return *h, true
+		}
+	}
+	return host, false
+}
+
+// RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template
+// is bound to that host: the flow is older than this engine, or the kernel has served it without asking.
+func (e control) RenewTemplate(proto Proto, ends Ends, host string, now time.Time) {
+	key, r, found := e.view.Load().findOwnClient(proto, ends)
+	if !found {
+		return
+	}
+	slot := e.templates.lock(&key)
+	defer slot.Unlock()
+	if slot.entry != nil {
+		slot.entry.SetSeq(e.millis(now))
+	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.Unsure) {
+		e.templates.noteFull(e.clock(now))
+	}
+}
+
+// MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known
+// and there is room. Of two for one client, a guess gives way, and otherwise the one that was used earlier.
+func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
+	v := e.view.Load()
+	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
+	if i < 0 || t.Idle < 0 || t.Idle > 2*maxTimeout {
+		return
+	}
+	s := v.services[i]
+	for s.Removed && s.next != nil {
+		s = s.next
+	}
+	key, at := v.keyOf(s.Proto, netip.AddrPortFrom(t.Client, 0), netip.AddrPortFrom(t.Frontend, s.Port))
+	if at == nil || at.index != s.index || !s.getRules().isPersistent() {
+		return
+	}
+	slot, used := e.templates.lock(&key), e.millis(now.Add(-t.Idle))
+	defer slot.Unlock()
+	if slot.entry == nil {
+		slot.bind(t.Host, used, t.Guessed)
+		return
+	}
+	isGuess, isNewer := slot.entry.Flags()&guessed != 0, int32(used-slot.entry.Seq()) > 0
+	if !isNewer {
+		used = slot.entry.Seq()
+	}
+	switch {
+	case slot.entry.Peer() == t.Host:
+		slot.bind(t.Host, used, isGuess && t.Guessed)
+	case isGuess && !t.Guessed, isGuess == t.Guessed && isNewer:
+		slot.bind(t.Host, used, t.Guessed)
+	}
+}
+
+// Templates iterates over the templates of all services, in no order. No lock is held meanwhile.
+func (e control) Templates(now time.Time) iter.Seq[tracking.Template] {
+	return func(yield func(tracking.Template) bool) {
+		for entry := range e.templates.all() {
+			v := e.view.Load() // the entry's address may be new
+			s := v.services[entry.Key.Service]
+			if s != nil && !yield(tracking.Template{
+				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.at(&entry.Key).Addr(),
+				Host: entry.Peer(), Idle: idleTime(&entry, e.millis(now)), Guessed: entry.Flags()&guessed != 0,
+			}) {
+				return
+			}
+		}
+	}
+}
+
+// ExpireTemplates removes the templates that had been idle for their service's persistence at a time. All flows that
+// were open then must have been passed to RenewTemplate.
+func (e control) ExpireTemplates(at time.Time) {
+	isOver := func(entry *flowtable.Entry) bool {
+		r := rules{e.view.Load().states[entry.Key.Service].loadVerdicts()}
+		return !r.isPersistent() || idleTime(entry, e.millis(at)) >= r.Persistence
+	}
+	for entry := range e.templates.all() {
+		if isOver(&entry) {
+			slot := e.templates.lock(&entry.Key)
+			if slot.entry != nil && isOver(slot.entry) {
+				slot.Delete(slot.entry)
+			}
+			slot.Unlock()
+		}
+	}
+}
+
+func idleTime(template *flowtable.Entry, now uint32) time.Duration {
+	return time.Duration(max(int32(now-template.Seq()), 0)) * time.Millisecond
+}

@@ -1,0 +1,258 @@
+package dpr_test
+
+import (
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+const persistence = 5 * time.Minute
+
+// What becomes of a new flow, if no host gets it.
+const delayed, wasReset = "delayed", "reset"
+
+// setStandings makes both services persistent. Hosts are usable, unless a word says otherwise.
+func (b *bench) setStandings(standings map[string]string, edits ...func(*tracking.Verdicts)) {
+	r := &tracking.Verdicts{Persistence: persistence}
+	for i, id := range []string{"self", "h2", "h3"} {
+		c := tracking.Candidate{ID: id, Hash: uint32(i + 1), Usable: standings[id] == "", Awaited: standings[id] == "awaited"}
+		if i == 0 {
+			c.ID = ""
+		}
+		r.Hosts = append(r.Hosts, c)
+	}
+	for _, edit := range edits {
+		edit(r)
+	}
+	require.NoError(b.t, b.SetVerdicts("web", *r))
+	require.NoError(b.t, b.SetVerdicts("dns", *r))
+}
+
+// A visitor is a client that opens flows from ever new ports.
+type visitor struct {
+	*bench
+	from, to netip.AddrPort
+}
+
+// dial opens a flow, and returns who gets it. With port 53 it is UDP.
+func (v *visitor) dial() string {
+	v.from = netip.AddrPortFrom(v.from.Addr(), v.from.Port()+1)
+	data := dprtest.TCP(v.from, v.to, dprtest.Options{Flags: syn, Seq: uint32(v.from.Port())})
+	if v.to.Port() == 53 {
+		data = dprtest.UDP(v.from, v.to, dprtest.Options{})
+	}
+	return v.nameHost(v.bench.from(data))
+}
+
+func (b *bench) nameHost(p dpr.Packet) string {
+	if p.Verdict == dpr.Forward {
+		return map[dpr.PeerID]string{b.PeerID("h2"): "h2", b.PeerID("h3"): "h3"}[p.Peer]
+	}
+	return map[dpr.Verdict]string{dpr.Local: "self", dpr.Drop: delayed, dpr.Transmit: wasReset}[p.Verdict]
+}
+
+// refuseAt lets a peer refuse the last SYN, and returns who gets it next.
+func (v *visitor) refuseAt(peer string) string {
+	v.fromPeer(peer, dprtest.TCP(v.to, v.from, dprtest.Options{Flags: rstAck, Ack: uint32(v.from.Port()) + 1, Window: refusalWindow}))
+	return v.nameHost(v.extra()[0])
+}
+
+// next returns a visitor with another address.
+func (v *visitor) next() *visitor {
+	return &visitor{v.bench, netip.AddrPortFrom(v.from.Addr().Next(), 1000), v.to}
+}
+
+func eachVisitor(t *testing.T, cfg dpr.Config, test func(t *testing.T, v *visitor)) {
+	for name, ends := range map[string][2]netip.AddrPort{
+		"TCP": {client, vip}, "TCP6": {client6, vip6},
+		"UDP": {client, netip.AddrPortFrom(vip.Addr(), 53)}, "UDP6": {client6, netip.AddrPortFrom(vip6.Addr(), 53)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			v := &visitor{newBench(t, cfg), ends[0], ends[1]}
+			v.setStandings(nil)
+			test(t, v)
+		})
+	}
+}
+
+func (v *visitor) proto() dpr.Proto {
+	return map[uint16]dpr.Proto{80: dpr.TCP, 53: dpr.UDP}[v.to.Port()]
+}
+
+func TestClientFollowsItsFirstFlow(t *testing.T) {
+	eachVisitor(t, dpr.Config{}, func(t *testing.T, v *visitor) {
+		require.Equal(t, "h2", v.dial())
+		v.choose("self")
+		other := v.next()
+		require.Equal(t, "self", other.dial())
+		v.choose("h3")
+		require.Equal(t, []string{"h2", "self"}, []string{v.dial(), other.dial()})
+
+		v.pass(persistence - time.Second)
+		v.RenewTemplate(v.proto(), dpr.Ends{Client: v.from, Frontend: v.to}, "h3", v.now)
+		v.pass(time.Second)
+		v.ExpireTemplates(v.now)
+		require.Equal(t, []string{"h2", "h3"}, []string{v.dial(), other.dial()}, "only the first has a flow, wherever that is")
+
+		require.NoError(t, v.SetVerdicts(map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()], tracking.Verdicts{}))
+		require.Equal(t, "h3", v.dial())
+		v.ExpireTemplates(v.now)
+		require.Empty(t, slices.Collect(v.Templates(v.now)))
+	})
+}
+
+func TestTemplateHoldsForAllPortsAtOneAddress(t *testing.T) {
+	second := netip.MustParseAddr("198.51.100.11")
+	b := newBench(t, dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 443, Addrs: []netip.Addr{vip.Addr(), second}}}})
+	b.setStandings(nil)
+	require.Equal(t, "h2", (&visitor{b, client, vip}).dial())
+	b.choose("h3")
+	require.Equal(t, "h2", (&visitor{b, client, netip.AddrPortFrom(vip.Addr(), 443)}).dial())
+	require.Equal(t, "h3", (&visitor{b, client, netip.AddrPortFrom(second, 443)}).dial())
+	require.Equal(t, "h3", (&visitor{b, client, netip.AddrPortFrom(vip.Addr(), 53)}).dial(), "another service")
+	require.EqualValues(t, 80, b.Hash(dpr.TCP, client6, vip6).Object, "the service has several ports")
+}
+
+func TestClientWaitsOrMoves(t *testing.T) {
+	eachVisitor(t, dpr.Config{}, func(t *testing.T, v *visitor) {
+		require.Equal(t, "h2", v.dial())
+		v.choose("h3")
+		v.setStandings(map[string]string{"h2": "awaited"})
+		require.Equal(t, delayed, v.dial())
+		v.setStandings(nil)
+		require.Equal(t, "h2", v.dial())
+		v.setStandings(map[string]string{"h2": "unhealthy"})
+		require.Equal(t, "h3", v.dial())
+		v.setStandings(nil)
+		v.choose("h2")
+		require.Equal(t, "h3", v.dial(), "it does not go back")
+	})
+}
+
+func TestFloodEvictsNoClient(t *testing.T) {
+	eachVisitor(t, dpr.Config{MaxFlows: 256}, func(t *testing.T, v *visitor) {
+		require.Equal(t, "h2", v.dial())
+		v.choose("h3")
+		late := v.next()
+		for range 1000 {
+			late.dial()
+			late = late.next()
+		}
+		require.Len(t, slices.Collect(v.Templates(v.now)), 64)
+		for range 300 { // the flood's flows end, and its templates stay
+			v.pass(time.Second / 4)
+		}
+		require.Equal(t, "h2", v.dial())
+		require.Equal(t, "self", late.dial())
+
+		v.setStandings(map[string]string{"self": "unhealthy"})
+		hosts := map[string]int{}
+		for other := late.next(); hosts["h2"] == 0 || hosts["h3"] == 0; other = other.next() {
+			first := other.dial()
+			require.Equal(t, first, other.dial())
+			hosts[first]++
+			require.Less(t, hosts[first], 30)
+		}
+
+		v.setStandings(nil)
+		v.pass(persistence - time.Minute)
+		v.ExpireTemplates(v.now)
+		require.Equal(t, "self", late.dial(), "there is room, but it has had none")
+		v.pass(2 * persistence)
+		require.Equal(t, "h3", late.next().dial())
+	})
+}
+
+func TestOnlyTheFirstSYNTakesItsClientAlong(t *testing.T) {
+	v := &visitor{newBench(t, dpr.Config{}), client, vip}
+	v.setStandings(nil)
+	require.Equal(t, "h2", v.dial())
+	first := *v
+	require.Equal(t, "h2", v.dial())
+	v.choose("h3")
+	require.Equal(t, "h3", first.refuseAt("h2"))
+	v.choose("self")
+	require.Equal(t, "h3", v.refuseAt("h2"), "it follows the first")
+	require.Equal(t, "h3", v.dial())
+	require.Equal(t, "self", v.refuseAt("h3"))
+	require.Equal(t, "h3", v.dial())
+}
+
+func TestTrialsKeepClientsTogether(t *testing.T) {
+	v := &visitor{newBench(t, dpr.Config{}), client, vip}
+	v.choose("h3")
+	v.setStandings(map[string]string{"h2": "ejected"}, func(r *tracking.Verdicts) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
+	var trying *visitor
+	for range 60 {
+		v = v.next()
+		first := v.dial()
+		for range 8 {
+			require.Equal(t, first, v.dial())
+		}
+		if first == "h2" {
+			trying = v
+		}
+	}
+	require.NotNil(t, trying)
+	handshake{bench: v.bench}.after(time.Second) // h2 stays silent
+	require.Equal(t, "self", trying.dial())
+}
+
+func TestMergedTemplates(t *testing.T) {
+	v := &visitor{newBench(t, dpr.Config{}), client, vip}
+	merge := func(host uint32, idle time.Duration, guessed bool) string {
+		v.MergeTemplate(&tracking.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Guessed: guessed}, v.now)
+		defer v.pass(time.Second)
+		return v.dial()
+	}
+	require.Equal(t, "h2", merge(3, 0, false), "the service is not persistent")
+	v.setStandings(nil, func(r *tracking.Verdicts) { r.Unsure = true })
+	require.Equal(t, "h2", v.dial())
+	require.Equal(t, "h3", merge(3, time.Minute, false), "a guess gives way")
+	require.Equal(t, "h3", merge(2, time.Minute, false), "an older one")
+	require.Equal(t, "h3", merge(2, 0, true), "a guess")
+	require.Equal(t, "h3", merge(2, -time.Hour, false), "one from the future")
+	require.Equal(t, "self", merge(1, 0, false), "a newer one")
+	for _, odd := range []tracking.Template{{}, {Service: "web"}, {Service: "web", Client: client.Addr(), Frontend: router}} {
+		v.MergeTemplate(&odd, v.now)
+	}
+	require.Len(t, slices.Collect(v.Templates(v.now)), 1)
+}
+
+func TestBarredHostServesNobody(t *testing.T) {
+	bar := func(r *tracking.Verdicts) { r.Persistence, r.Barred = 0, true }
+	eachVisitor(t, dpr.Config{MaxFlows: 64}, func(t *testing.T, v *visitor) {
+		v.choose("self")
+		v.setStandings(nil, bar)
+		require.Equal(t, "h2", v.dial(), "whatever the policy says")
+		for _, s := range []string{"web", "dns"} {
+			require.NoError(t, v.SetSnapshot(s, v.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local | lb.Unhealthy}}}, v.now))
+		}
+		require.Equal(t, wasReset, v.dial())
+		v.setStandings(map[string]string{"h2": "awaited"}, bar)
+		require.Equal(t, delayed, v.dial())
+	})
+}
+
+func TestKernelKeepsNoConnectionOfAPersistentService(t *testing.T) {
+	c := newCarrying(t)
+	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
+	v := &visitor{c.bench, client, vip}
+	for _, isPersistent := range []bool{false, true} {
+		if isPersistent {
+			c.setStandings(nil)
+		}
+		require.NoError(t, c.SetSnapshot("web", keeper(func() int { return 9 }), &lb.Snapshot{}, c.now))
+		v.dial()
+		require.Equal(t, isPersistent, c.kernel.Counters("", "web").KeepUntil.Load() == 0)
+	}
+}

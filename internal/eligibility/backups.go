@@ -1,0 +1,22 @@
+package eligibility
+
+// judgeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
+// That is what HAProxy's backup and keepalived's sorry_server do.
+//
+// It comes before ejections, which compare servers that should be alike. A backup may only show an apology.
+func judgeBackups(hosts []Host, verdicts []Verdict) {
+	var first *Host
+	for i := range hosts {
+		if h := &hosts[i]; verdicts[i].Eligible() && (first == nil || h.Backup < first.Backup) {
+			first = h
+		}
+	}
+	for i := range hosts {
+		if v := &verdicts[i]; first != nil && hosts[i].Backup > first.Backup {
+			if v.Reason == NoHandshake { // or some clients would try it
+				v.Cause = Cause{}
+			}
+			v.exclude(because(Backup, first.ID))
+		}
+	}
+}

@@ -1,0 +1,42 @@
+package eligibility
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestBackups(t *testing.T) {
+	// The last host is the first backup, and the one before it the second.
+	withBackups := func(checks string) []Host {
+		hosts := checked(checks)
+		hosts[2].Backup, hosts[3].Backup = 2, 1
+		return hosts
+	}
+	for checks, excluded := range map[string]string{
+		"pppp": "..xx",
+		"fppp": "x.xx",
+		"ffpp": "xxx.",
+		"dfpp": "xxx.",
+		"ttpp": "xxx.",
+		"ffpf": "xx.x",
+		"ffff": "xxxx",
+	} {
+		require.Equal(t, excluded, marks(Judge(withBackups(checks), false), isExcluded), checks)
+	}
+
+	hosts := withBackups("fppp")
+	hosts[1].Ejection, hosts[3].Paths = EjectedOnTrial, []Path{{Frontend: first, Ejected: true}}
+	verdicts := Judge(hosts, false)
+	require.True(t, verdicts[1].Eligible(), "a backup is nothing to compare the last primary host with")
+	require.Equal(t, Cause{Backup, "it is a backup, and b can serve"}, verdicts[3].Cause, "not even for a trial")
+}
+
+func TestStrictHostsAreBarredWhileUnhealthy(t *testing.T) {
+	for checks, barred := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "..", "df": ".x"} {
+		hosts := checked(checks)
+		require.NotContains(t, marks(Judge(hosts, true), func(v *Verdict) bool { return v.Barred }), "x", checks)
+		hosts[0].Strict, hosts[1].Strict = true, true
+		require.Equal(t, barred, marks(Judge(hosts, true), func(v *Verdict) bool { return v.Barred && v.Failing }), checks)
+	}
+}
