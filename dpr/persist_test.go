@@ -18,7 +18,7 @@ import (
 const persistence = 5 * time.Minute
 
 // What becomes of a new flow, if no host gets it.
-const delayed, wasReset = "delayed", "reset"
+const dropped, wasReset = "dropped", "reset"
 
 // setStandings makes both services persistent. Hosts are usable, unless a word says otherwise.
 func (b *bench) setStandings(standings map[string]string, edits ...func(*tracking.Verdicts)) {
@@ -57,7 +57,7 @@ func (b *bench) nameHost(p dpr.Packet) string {
 	if p.Verdict == dpr.Forward {
 		return map[dpr.PeerID]string{b.PeerID("h2"): "h2", b.PeerID("h3"): "h3"}[p.Peer]
 	}
-	return map[dpr.Verdict]string{dpr.Local: "self", dpr.Drop: delayed, dpr.Transmit: wasReset}[p.Verdict]
+	return map[dpr.Verdict]string{dpr.Local: "self", dpr.Drop: dropped, dpr.Reply: wasReset}[p.Verdict]
 }
 
 // refuseAt lets a peer refuse the last SYN, and returns who gets it next.
@@ -127,7 +127,7 @@ func TestClientWaitsOrMoves(t *testing.T) {
 		require.Equal(t, "h2", v.dial())
 		v.choose("h3")
 		v.setStandings(map[string]string{"h2": "awaited"})
-		require.Equal(t, delayed, v.dial())
+		require.Equal(t, dropped, v.dial())
 		v.setStandings(nil)
 		require.Equal(t, "h2", v.dial())
 		v.setStandings(map[string]string{"h2": "unhealthy"})
@@ -237,9 +237,9 @@ func TestBarredHostServesNobody(t *testing.T) {
 		for _, s := range []string{"web", "dns"} {
 			require.NoError(t, v.SetSnapshot(s, v.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local | lb.Unhealthy}}}, v.now))
 		}
-		require.Equal(t, wasReset, v.dial())
+		require.Equal(t, map[dpr.Proto]string{dpr.TCP: wasReset, dpr.UDP: dropped}[v.proto()], v.dial())
 		v.setStandings(map[string]string{"h2": "awaited"}, bar)
-		require.Equal(t, delayed, v.dial())
+		require.Equal(t, dropped, v.dial())
 	})
 }
 

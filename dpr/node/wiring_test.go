@@ -272,7 +272,7 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 		n.host.system = systemOf(countingKernel{sockets: tracking.Sockets{Live: new(atomic.Int32)}})
 		require.ErrorContains(t, n.equip(first), "no service")
 		n.choose(time.Now())
-		require.Regexp(t, "cannot reassign.*no service", s.logged())
+		require.Regexp(t, "cannot tell the engine.*no service", s.logged())
 	})
 }
 

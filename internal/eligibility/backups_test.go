@@ -33,7 +33,7 @@ func TestBackups(t *testing.T) {
 }
 
 func TestStrictHostsAreBarredWhileUnhealthy(t *testing.T) {
-	for checks, barred := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "..", "df": ".x"} {
+	for checks, barred := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "xx", "ll": "..", "df": ".x"} {
 		hosts := checked(checks)
 		require.NotContains(t, marks(Judge(hosts, true), func(v *Verdict) bool { return v.Barred }), "x", checks)
 		hosts[0].Strict, hosts[1].Strict = true, true

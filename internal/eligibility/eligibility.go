@@ -160,6 +160,8 @@ func (h *Host) cause() Cause {
 		return because(Unhealthy)
 	case h.Check == CheckPending:
 		return because(Unchecked)
+	case h.Check == CheckTimesOut && h.Strict: // there is no panic threshold
+		return because(TimedOut)
 	}
 	return Cause{}
 }
