@@ -25,6 +25,17 @@ var healthSituations = []situation{
 	{name: "overload", arrange: checkByScript, play: overloadServers},
 	{name: "primary-only", arrange: checkByScript, play: serveOnlyPrimary},
 	{name: "server-fails-fast", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(slam, "no-answers")},
+	{
+		name: "server-fails-fast-ipv6", hosts: 2, manual: true,
+		arrange: func(s *site) {
+			failAtSecondHost(s)
+			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: ["2001:db8:1::@"]}]`)
+			for _, h := range s.hosts {
+				h.frontend = h.Addr6()
+			}
+		},
+		play: ejectServer(slam, "no-answers"),
+	},
 	{name: "server-says-503", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(sayBusy, "too-quick")},
 	{name: "server-hangs", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
 	{
