@@ -9,12 +9,19 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A sampler notes how some connections end, as samples.h does in BPF. It needs only their SYN-ACKs, FINs and resets.
+// A sampler notes how some connections end, as samples.h does in BPF. It needs only their SYN-ACKs, FINs and resets,
+// and some replies of UDP servers.
 type sampler struct {
 	mu      sync.Mutex
-	watched [tracking.MaxSamples]watched  // a new connection displaces the one in its place
-	next    map[hostService]time.Duration // when each server's next connection may be watched
+	watched [tracking.MaxSamples]watched // a new connection displaces the one in its place
+	next    map[series]time.Duration     // when the next one of each series may be taken
 	samples []tracking.Sample
+}
+
+// A series is the samples that share one rate: a server's new connections, or its requests or replies with UDP.
+type series struct {
+	hostService
+	replies bool
 }
 
 // A watched is a connection that has not ended yet.
@@ -29,7 +36,7 @@ type watched struct {
 func (e control) Samples() []tracking.Sample {
 	s := e.sampler.Load()
 	if s == nil {
-		e.sampler.CompareAndSwap(nil, &sampler{next: make(map[hostService]time.Duration)})
+		e.sampler.CompareAndSwap(nil, &sampler{next: make(map[series]time.Duration)})
 		return nil
 	}
 	s.mu.Lock()
@@ -64,7 +71,7 @@ func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer boo
 		w.open = false
 	}
 	sample, ok := t.describe(entry)
-	server := hostService{sample.Host, sample.Service}
+	server := series{hostService: hostService{sample.Host, sample.Service}}
 	switch {
 	case !ok || len(s.samples) >= tracking.MaxSamples, begins && t.now < s.next[server]:
 		return
@@ -80,6 +87,25 @@ func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer boo
 	}
 	sample.Ended = !begins
 	s.samples = append(s.samples, sample)
+}
+
+// sampleDatagram shows a datagram of a flow to the sampler.
+func (t tracker) sampleDatagram(entry *flowtable.Entry, fromServer bool) {
+	s, wasReplied := t.engine.sampler.Load(), entry.Flags()&replied != 0
+	if s == nil || entry.Peer() != 0 || wasReplied && !fromServer {
+		return
+	}
+	if fromServer && !wasReplied {
+		entry.Mark(replied)
+	}
+	sample, ok := t.describe(entry)
+	sample.Ended, sample.Redirected = fromServer, sample.Redirected && !fromServer
+	kind := series{hostService{sample.Host, sample.Service}, fromServer}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if ok && len(s.samples) < tracking.MaxSamples && t.now >= s.next[kind] {
+		s.next[kind], s.samples = t.now+tracking.SampleEvery, append(s.samples, sample)
+	}
 }
 
 // describe returns a sample that names a flow's server, unless that or the service is gone.

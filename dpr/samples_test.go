@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"net/netip"
 	"testing"
 	"time"
 
@@ -40,5 +41,28 @@ func TestSamples(t *testing.T) {
 			c.client(finAck, 0)
 			require.Equal(t, []tracking.Sample{want}, x.Samples())
 		}
+	}
+}
+
+// Requests are sampled until their flow has had a reply, and replies always. Each kind has its own rate.
+func TestSamplesOfDatagrams(t *testing.T) {
+	for _, r := range []route{direct, byLink} {
+		x := newSteered(t)
+		require.Empty(t, x.Samples())
+		c := x.plan(r, client)
+		x.choose(r.chosen)
+		request := dprtest.UDP(client, netip.AddrPortFrom(c.outer.Frontend.Addr(), 53), dprtest.Options{})
+		inner := endsIn(c.inject(request))
+		asked, replied := tracking.Sample{Service: "dns", Redirected: r.name == byLink.name}, tracking.Sample{Service: "dns", Ended: true}
+		require.Equal(t, []tracking.Sample{asked}, x.Samples())
+		for range 2 {
+			c.inject(request)
+		}
+		for range 2 {
+			x.from(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
+		}
+		require.Equal(t, []tracking.Sample{asked, replied}, x.Samples())
+		c.inject(request)
+		require.Empty(t, x.Samples())
 	}
 }

@@ -87,6 +87,9 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 			shard.Delete(former)
 		}
 		if entry := d.record(&f, socketIsOwn, opensFlow(h)); entry != nil {
+			if h.Proto == header.ProtoUDP {
+				d.tracker.sampleDatagram(entry, false)
+			}
 			d.out.route(p, j, entry)
 			return true
 		}

@@ -58,6 +58,8 @@ const (
 
 	// A finished flow needs neither late nor heard, so their bits say who has acknowledged the other's FIN.
 	ackedByClient, ackedByServer = late, heard
+	// replied marks a UDP flow that has had a reply. It has no other use for that bit.
+	replied = finished
 )
 
 const (
@@ -79,8 +81,11 @@ func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header
 	if h.Proto == header.ProtoTCP {
 		t.sample(entry, h, false)
 		state = t.tcpState(entry, h)
-	} else if !shard.Fills(flowtable.Class(UDPFlow)) { // beyond half of the table, UDP flows can be evicted
-		state = UDPFlow
+	} else {
+		t.sampleDatagram(entry, false)
+		if !shard.Fills(flowtable.Class(UDPFlow)) { // beyond half of the table, UDP flows can be evicted
+			state = UDPFlow
+		}
 	}
 	if state == Unconfirmed && FlowState(entry.Class()) == Unconfirmed {
 		entry.Mark(heard)
@@ -182,6 +187,7 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 	state := FlowState(entry.Class())
 	switch {
 	case h.Proto != header.ProtoTCP:
+		t.sampleDatagram(entry, true)
 	case h.TCPFlags&header.RST != 0:
 		// One without an ACK may answer a forged packet, so the client or the socket can revive the flow.
 		if h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) {

@@ -19,6 +19,7 @@ const (
 	sampleRedirected
 	sampleEnded
 	sampleByServer
+	sampleDatagram
 )
 
 // Samples returns how some connections have begun and ended since the last call. After Close there are none.
@@ -31,9 +32,9 @@ func (n *Net) Samples() (list []tracking.Sample) {
 			break
 		}
 		server := n.serverOf(&s)
-		next := tracking.Sample{Host: server.host, Service: server.service, Redirected: s.Flags&sampleRedirected != 0}
-		if s.Flags&sampleEnded != 0 {
-			next.Ended, next.ByServer, next.Lasted, next.Bytes = true, s.Flags&sampleByServer != 0, time.Duration(s.Time), s.Bytes
+		next := tracking.Sample{Host: server.host, Service: server.service, Redirected: s.Flags&sampleRedirected != 0, Ended: s.Flags&sampleEnded != 0}
+		if next.Ended && s.Flags&sampleDatagram == 0 {
+			next.ByServer, next.Lasted, next.Bytes = s.Flags&sampleByServer != 0, time.Duration(s.Time), s.Bytes
 		}
 		list = append(list, next)
 	}

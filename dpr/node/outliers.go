@@ -12,8 +12,8 @@ import (
 // A serverKey names a server of a service: this host's own, or that of a NAT backend.
 type serverKey struct{ host, service string }
 
-// takeSamples gives the datapath's samples to the watches, of which each TCP server that this host can see has one. The
-// caller holds mu.
+// takeSamples gives the datapath's samples to the watches, of which each of this host's servers has one, and each TCP
+// server without a router. The caller holds mu.
 func (n *Node) takeSamples(now time.Time) {
 	samples := make(map[serverKey][]tracking.Sample)
 	for _, s := range n.host.Datapath.Samples() {
@@ -24,24 +24,25 @@ func (n *Node) takeSamples(now time.Time) {
 		samples[key] = append(samples[key], s)
 	}
 	watches := make(map[serverKey]*eligibility.Watch, len(n.watches))
-	keep := func(key serverKey) {
+	keep := func(key serverKey, add func(*eligibility.Watch, []tracking.Sample, time.Time)) {
 		w := n.watches[key]
 		if w == nil {
 			w = new(eligibility.Watch)
 		}
-		w.Add(samples[key], now)
+		add(w, samples[key], now)
 		watches[key] = w
 	}
 	current := n.current.Load()
 	for i := range current.Services {
 		s := &current.Services[i]
-		if s.Proto != dpr.TCP {
+		if s.Proto == dpr.UDP {
+			keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.Watch).AddDatagrams)
 			continue
 		}
-		keep(serverKey{n.cfg.ID, s.Name})
+		keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.Watch).Add)
 		for _, server := range current.Servers {
 			if len(server.Services[s.Name]) > 0 {
-				keep(serverKey{server.ID, s.Name})
+				keep(serverKey{server.ID, s.Name}, (*eligibility.Watch).Add)
 			}
 		}
 	}

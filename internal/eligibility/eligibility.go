@@ -111,7 +111,7 @@ func Judge(hosts []Host, udp bool) []Verdict {
 		h, v := &hosts[i], &verdicts[i]
 		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
 		v.Barred = h.Strict && serverGone
-		if udp && serverGone && (alternative || !h.Local || v.Barred) {
+		if udp && (serverGone || v.Reason == Silent) && (alternative || !h.Local || v.Barred) {
 			v.Failing = true
 		}
 	}

@@ -41,6 +41,8 @@ const (
 	acquittal = 30 * time.Second
 	// maxNotes bounds the samples that a Watch keeps.
 	maxNotes = 256
+	// A UDP request counts as unanswered after replyTime, if the server has sent nothing to anybody for quietTime.
+	replyTime, quietTime = time.Second, 10 * time.Second
 )
 
 // An Ejection says why a server gets no connections for a while.
@@ -67,6 +69,9 @@ type Watch struct {
 	notes []note    // the latest samples, oldest first
 	last  time.Time // of the last Add
 	since time.Time // connections that began earlier are no evidence
+
+	waiting []note    // UDP requests since the last reply
+	replied time.Time // when that was
 
 	ejection  Ejection
 	until     time.Time     // when the ejection ends, or has ended
@@ -95,6 +100,26 @@ func (w *Watch) Add(samples []tracking.Sample, now time.Time) {
 	w.last = now
 	w.notes = w.notes[max(len(w.notes)-maxNotes, 0):]
 	w.notes = slices.DeleteFunc(w.notes, func(n note) bool { return now.Sub(n.before) > slowRun })
+}
+
+// AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that were
+// answered, and requests as ones that were not, but only while the server is silent to all. So requests that deserve no
+// reply cannot make a server look bad that has real clients.
+func (w *Watch) AddDatagrams(samples []tracking.Sample, now time.Time) {
+	var ends []tracking.Sample
+	for _, s := range samples {
+		if s.Ended {
+			w.waiting, w.replied = nil, now
+			ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTime, Bytes: 1})
+		} else if len(w.waiting) < maxNotes {
+			w.waiting = append(w.waiting, note{Sample: s, before: now})
+		}
+	}
+	for len(w.waiting) > 0 && now.Sub(w.waiting[0].before) >= replyTime && now.Sub(w.replied) >= quietTime {
+		ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTime, Redirected: w.waiting[0].Redirected})
+		w.waiting = w.waiting[1:]
+	}
+	w.Add(ends, now)
 }
 
 // Ejection returns the verdict of the last Review.

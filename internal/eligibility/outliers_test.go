@@ -1,6 +1,7 @@
 package eligibility
 
 import (
+	"cmp"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -190,4 +191,42 @@ func TestLoadsAreLevelled(t *testing.T) {
 	require.EqualValues(t, 20, Judge(hosts, false)[1].MinConns)
 	hosts[0].Figures = Figures{Lasts: ms}
 	require.Zero(t, Judge(hosts, false)[1].MinConns)
+}
+
+func TestUDPServerThatNobodyHears(t *testing.T) {
+	request, reply := tracking.Sample{Redirected: true}, tracking.Sample{Ended: true}
+	junk := slices.Repeat([]tracking.Sample{request}, 25)
+	for name, tt := range map[string]struct {
+		replyEvery    int // in rounds of half a second; 0 for never
+		othersReply   bool
+		reason        Reason
+		flowsMustMove bool
+	}{
+		"its firewall drops all":         {0, true, Silent, true},
+		"a rare reply amid junk":         {19, true, None, false},
+		"no server of this kind replies": {0, false, None, false},
+	} {
+		hosts, watches, start := checked("pp"), make([]Watch, 2), time.Unix(1e9, 0)
+		var reason Reason
+		var moved bool
+		for round := range 60 {
+			now, samples := start.Add(time.Duration(round)*500*ms), [2][]tracking.Sample{junk, junk}
+			if tt.replyEvery != 0 && round%tt.replyEvery == 0 {
+				samples[0] = append(junk, reply)
+			}
+			if tt.othersReply {
+				samples[1] = []tracking.Sample{request, reply}
+			}
+			for i := range hosts {
+				watches[i].AddDatagrams(samples[i], now)
+				watches[i].Review(hosts[i].ID, hosts, now)
+				hosts[i].Figures, hosts[i].Ejection = watches[i].Figures(), watches[i].Ejection()
+			}
+			v := Judge(hosts, true)
+			require.True(t, v[1].Eligible(), name)
+			require.Equal(t, v[0].Reason == Silent, v[0].Failing, "%s: a trial moves no flow", name)
+			reason, moved = cmp.Or(v[0].Reason, reason), moved || v[0].Failing
+		}
+		require.Equal(t, []any{tt.reason, tt.flowsMustMove}, []any{reason, moved}, name)
+	}
 }

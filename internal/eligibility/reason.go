@@ -41,7 +41,7 @@ var reasons = map[Reason]struct {
 	Unhealthy: {true, "its server is unhealthy: it does not listen, or fails its check"},
 	TimedOut:  {true, "its server does not answer its check in time: it hangs, or is overloaded"},
 	Suspect:   {false, "its server's last connections have ended strangely, so the others get its clients for a moment, to compare"},
-	Silent:    {true, "its server accepts connections but, unlike the others, does not answer them: look at that server"},
+	Silent:    {true, "its server, unlike the others, does not answer the clients that it gets: look at that server and, with UDP, at its firewall"},
 	TooQuick:  {true, "its server ends connections much sooner than the others, and with another answer, such as an error: look at that server"},
 	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
 		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"},

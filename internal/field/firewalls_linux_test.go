@@ -1,13 +1,19 @@
 package field
 
 import (
+	"bufio"
 	"context"
 	"fmt"
+	"io"
+	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/eligibility"
 )
 
 // In these situations the hosts' firewalls and routes must treat a redirected connection like a direct one.
@@ -44,6 +50,32 @@ var firewallSituations = []situation{
 					return "", s.control || c.isRedirected()
 				})
 			}
+		},
+	},
+	{name: "peer-drops-udp", hosts: 2, arrange: closeToDatagrams("drop", "198.51.100.@"), play: leaveClosedPeer},
+	{name: "peer-rejects-udp-ipv6", hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: leaveClosedPeer},
+	{
+		// h1 lets no packet leave that has another's address. In user space, those for its own servers pass that rule.
+		name: "egress-filter", hosts: 2, manual: true,
+		arrange: func(s *site) {
+			s.configureAll("services", webOnBoth)
+			s.host(1).shell(s.host(1).fillIn(guardEgress))
+		},
+		play: func(s *site) {
+			h1 := s.host(1)
+			if !s.control {
+				s.launchRouters()
+			}
+			if !s.control && s.datapath == userspace {
+				s.dialAtOnce(h1, 12)
+				h1.awaitLine("doctor", "h1", "no packets reach the router", "eth0", "hook egress")
+				for _, h1.frontend = range []netip.Addr{h1.Addr6(), h1.Addr4()} {
+					require.Zero(s.t, s.countRedirects(h1, 6, s.hold))
+				}
+				h1.shell("nft insert rule netdev guard out meta mark 0xca800015 accept")
+			}
+			s.awaitRedirect(h1)
+			s.dialMany(h1, 12, s.hold)
 		},
 	},
 	{
@@ -170,6 +202,60 @@ var firewallSituations = []situation{
 			}
 		},
 	},
+}
+
+// guardEgress is a script that makes eth0 drop the packets with another source than a host's own addresses.
+const guardEgress = `nft 'table netdev guard { chain out { type filter hook egress device eth0 priority 0
+	ip saddr != { 198.51.100.@, 192.0.2.@, 10.0.0.@ } drop; ip6 saddr != { 2001:db8:1::@, 2001:db8:9::@, fe80::/10, :: } drop; }; }'`
+
+// closeToDatagrams makes h2's firewall close a UDP service at an address.
+func closeToDatagrams(verdict, frontend string) func(*site) {
+	return func(s *site) {
+		s.configureAll("services", `[{name: game, protocol: udp, port: 80, policy: rr, addrs: ["`+frontend+`"]}]`)
+		s.host(1).frontend = netip.MustParseAddr(s.host(1).fillIn(frontend))
+		s.host(2).shell("nft 'table inet filter { chain input { type filter hook input priority filter; udp dport 80 " + verdict + "; }; }'")
+	}
+}
+
+// leaveClosedPeer requires that clients are served which repeat their requests from the same port, and that h2 is
+// ejected until its firewall is open.
+func leaveClosedPeer(s *site) {
+	h1 := s.host(1)
+	var clients []net.Conn
+	var servers []string
+	// ask adds some clients, and lets all that have had no reply send a request. It returns their number.
+	ask := func(more int) (unserved int) {
+		for range more {
+			c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(h1.frontend, 80).String())
+			require.NoError(s.t, err)
+			s.t.Cleanup(func() { c.Close() })
+			clients, servers = append(clients, c), append(servers, "")
+		}
+		for i, c := range clients {
+			if servers[i] == "" {
+				_, _ = io.WriteString(c, "hello") // an earlier request may have been rejected
+				_ = c.SetReadDeadline(time.Now().Add(50 * time.Millisecond))
+				if servers[i], _ = bufio.NewReader(c).ReadString(' '); servers[i] == "" {
+					unserved++
+				}
+			}
+		}
+		return unserved
+	}
+	await(s.t, "h2 is ejected", func() (string, bool) {
+		ask(4)
+		return fmt.Sprint(servers), s.control || slices.Contains(h1.readVerdicts().listExcluded(eligibility.Silent), "h2")
+	})
+	await(s.t, "all clients are served", func() (string, bool) { return fmt.Sprint(servers), ask(0) == 0 })
+	if s.control {
+		return
+	}
+	h1.awaitLine("doctor", "h2 gets no new connections", "firewall")
+	s.host(2).shell("nft delete table inet filter")
+	await(s.t, "h2 serves", func() (string, bool) {
+		ask(2)
+		return fmt.Sprint(servers), slices.Contains(servers, "h2 ")
+	})
 }
 
 // filterInput gives all hosts the same firewall. An @ in a rule stands for the host's number.

@@ -20,6 +20,7 @@ var _ dpr.Device = (*Device)(nil)
 // A nic is an interface on which packets can be made to arrive. The zero nic is none.
 type nic struct {
 	index int
+	name  string
 	mac   net.HardwareAddr // nil without Ethernet headers
 }
 
@@ -40,6 +41,7 @@ type place struct {
 // paths is what Read and Write need of the state. It is never changed.
 type paths struct {
 	places   map[netip.Addr]place
+	canaries []canary
 	complete bool // the captured interfaces that exist have their filters
 }
 
@@ -101,27 +103,29 @@ func restore(b []byte, p *paths) bool {
 	return true
 }
 
-// arrivalOf returns the interface on which a packet from the engine arrives.
-func (p *paths) arrivalOf(b []byte) nic {
+// arrivalOf returns the interface on which a packet from the engine arrives, or that it is the copy of a reply, whose
+// original has left.
+func (p *paths) arrivalOf(b []byte) (on nic, isCopy bool) {
 	var h header.Packet
-	if p == nil {
-		return nic{}
-	}
-	_ = h.Parse(b) // a bad packet that is given back is the kernel's to judge
 	f := families[0]
 	if header.Version(b) == 6 {
 		f = families[1]
 	}
-	if len(b) < int(f.headerLen) {
-		return nic{}
+	if p == nil || len(b) < int(f.headerLen) {
+		return nic{}, false
 	}
+	_ = h.Parse(b) // a bad packet that is given back is the kernel's to judge
+	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
-	to := p.lookUp(dst)
-	givenBack := to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError())
-	if to.role&(roleOwn|roleNATSource) == 0 && !givenBack {
-		return nic{}
+	switch to := p.lookUp(dst); {
+	case to.role&(roleOwn|roleNATSource) != 0:
+		return to.arrival, false
+	case p.lookUp(src).role&roleOwn != 0:
+		return nic{}, true
+	case to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError()):
+		return to.arrival, false
 	}
-	return to.arrival
+	return nic{}, false
 }
 
 const (
@@ -162,8 +166,8 @@ func (b *batch) flush(fd int) (sent int) {
 
 // Write makes packets arrive at this host's stack, on the interface of their destination's clients. They
 // must be for an address of State.Services or State.NATSources, or be fragments or ICMP errors for one of
-// State.Foreign. Others are dropped and counted, as are those that are longer than the interface's MTU
-// without being GSO packets. It does not block.
+// State.Foreign. Copies of this host's replies count as sent. Others are dropped and counted, as are those
+// that are longer than the interface's MTU without being GSO packets. It does not block.
 func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	d.sockets.RLock()
 	defer d.sockets.RUnlock()
@@ -173,7 +177,9 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	b, p := batches.Get().(*batch), d.paths.Load()
 	defer batches.Put(b)
 	for i := range pkts {
-		if on := p.arrivalOf(pkts[i].Bytes()); on.index != 0 {
+		if on, isCopy := p.arrivalOf(pkts[i].Bytes()); isCopy {
+			sent++
+		} else if on.index != 0 {
 			b.add(&pkts[i], on)
 		}
 		if b.Full() || i == len(pkts)-1 {

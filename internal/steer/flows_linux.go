@@ -210,7 +210,8 @@ func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]
 }
 
 // Beat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only
-// if it gets through the host's firewall to the TUN, as captured packets must. It does not block.
+// if it gets through the host's firewall to the TUN, as captured packets must, and if these can be delivered. It does not
+// block.
 func (d *Device) Beat() {
 	d.sendBeats()
 	notify(d.beaten)
@@ -222,7 +223,11 @@ func (d *Device) StepAside() { d.sendSignal(asidePort) }
 // The destination ports of beats, and of the packets that StepAside sends the same way.
 const beatPort, asidePort = 9, 10
 
-func (d *Device) sendBeats() { d.sendSignal(beatPort) }
+func (d *Device) sendBeats() {
+	if d.checkDelivery() == nil {
+		d.sendSignal(beatPort)
+	}
+}
 
 func (d *Device) sendSignal(port uint16) {
 	if p := d.paths.Load(); p == nil || !p.complete || d.closed.Load() {

@@ -239,7 +239,7 @@ func (r *ruleset) write(t *table) {
 	t.addHook("output", unix.NF_INET_LOCAL_OUT, -450)
 	t.addHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
 	for _, name := range []string{
-		"arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "take", "offer",
+		"delivered", "arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "take", "offer",
 		"control", "copies", "own_errors", "closing", "own_closing", "accepting",
 	} {
 		t.addChain(name)
@@ -296,7 +296,9 @@ func (r *ruleset) addOwnRule(t *table, chain string, addrs []netip.Addr, rest ..
 // writeArriving sorts the packets that arrive by a captured interface.
 func (r *ruleset) writeArriving(t *table) {
 	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.Foreign, dpr.TCP, dpr.UDP)
-	t.addRule("prerouting", marked(markDeliver), setMark(0), accept)
+	t.addRule("prerouting", marked(markDeliver), goTo("delivered"))
+	t.addRule("delivered", is(network(t.src, t.size), t.stranger.AsSlice()...), drop)
+	t.addRule("delivered", setMark(0), accept)
 	for _, name := range r.captured() {
 		t.addRule("prerouting", named(expr.MetaKeyIIFNAME, name), goTo("arriving"))
 	}
@@ -408,12 +410,14 @@ func (r *ruleset) writeLeaving(t *table) {
 	t.addErrorRules("postrouting", "own_errors")
 
 	for _, s := range r.Services {
+		// The engine needs some SYN-ACKs to see how connections end, and some datagrams to see that a server replies; see
+		// tracking.Sample.
+		some := match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(time.Second / tracking.SampleEvery), Unit: expr.LimitTimeSecond, Burst: 1}}
 		if s.Proto == dpr.TCP {
 			t.addRuleFor("closing", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), goTo("own_closing"))
-			// The engine needs some SYN-ACKs to see how connections end; see tracking.Sample.
-			some := match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(time.Second / tracking.SampleEvery), Unit: expr.LimitTimeSecond, Burst: 1}}
 			t.addRuleFor("accepting", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), some, fresh, setMark(markCopy))
 		} else {
+			t.addRuleFor("postrouting", t.src, s.Addrs, protocol(unix.IPPROTO_UDP), ports(0, s.Port, s.PortEnd), some, fresh, setMark(markCopy))
 			// nft cannot look up the flow that an error quotes. The client of a translated one ignores the original.
 			t.addRuleFor("own_errors", t.src, s.Addrs, ports(header.ICMPLen+t.headerLen+2, s.Port, s.PortEnd), fresh, setMark(markCopy))
 		}

@@ -161,6 +161,9 @@ func (d *Device) checkBeats() error {
 	if err == nil {
 		err = errors.Join(d.links.LinkSetUp(link), d.syncFilters(), d.addRoutes(), d.repairTables())
 	}
+	if err == nil {
+		err = d.checkDelivery()
+	}
 	if err != nil {
 		return err
 	}

@@ -362,7 +362,7 @@ func (d *Device) syncFilters() error {
 		if err != nil {
 			return err
 		}
-		n := nic{index: a.Index}
+		n := nic{index: a.Index, name: a.Name}
 		if a.EncapType == "ether" || a.Flags&net.FlagLoopback != 0 {
 			n.mac = make(net.HardwareAddr, 6)
 			copy(n.mac, a.HardwareAddr)
@@ -400,6 +400,7 @@ func (d *Device) syncFilters() error {
 			p.places[a] = place{p.places[a].role | r, arrival}
 		}
 	}
+	p.canaries = p.makeCanaries(d.rules.Services)
 
 	unneeded := slices.Collect(maps.Keys(d.exits))
 	if d.paths.Swap(p) == nil { // an earlier router may have had other exits

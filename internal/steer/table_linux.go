@@ -30,11 +30,12 @@ type family struct {
 	icmp      byte
 	errors    [][2]byte  // ranges of ICMP types
 	via       netip.Addr // what is routed to the TUN; no host has it (RFC 6890, RFC 6666)
+	stranger  netip.Addr // the source of canaries: no client has it (RFC 7534), and no list of bogons
 }
 
 var families = [...]*family{
-	{"ip", unix.NFPROTO_IPV4, 4, 12, 16, 20, nftables.TypeIPAddr, unix.IPPROTO_ICMP, [][2]byte{{3, 3}, {11, 12}}, netip.MustParseAddr("192.0.0.202")},
-	{"ip6", unix.NFPROTO_IPV6, 16, 8, 24, 40, nftables.TypeIP6Addr, unix.IPPROTO_ICMPV6, [][2]byte{{1, 4}}, netip.MustParseAddr("100::ca80")},
+	{"ip", unix.NFPROTO_IPV4, 4, 12, 16, 20, nftables.TypeIPAddr, unix.IPPROTO_ICMP, [][2]byte{{3, 3}, {11, 12}}, netip.MustParseAddr("192.0.0.202"), netip.MustParseAddr("192.175.48.6")},
+	{"ip6", unix.NFPROTO_IPV6, 16, 8, 24, 40, nftables.TypeIP6Addr, unix.IPPROTO_ICMPV6, [][2]byte{{1, 4}}, netip.MustParseAddr("100::ca80"), netip.MustParseAddr("2620:4f:8000::6")},
 }
 
 func (f *family) has(a netip.Addr) bool { return a.BitLen() == int(8*f.size) }

@@ -5,6 +5,10 @@ import "time"
 // A Sample is the beginning or the end of a TCP connection whose replies pass this host: one that it serves, or
 // that it has given to a NAT backend. For each service and server, at most one new connection is sampled per
 // SampleEvery. The end of one that lasts for minutes may be missed.
+//
+// For a UDP service of this host it is a datagram: any reply, for which Ended is true, or else a request of a flow that
+// has had no reply. At most one of each kind is sampled per SampleEvery. They have no duration and no length,
+// and replies are never Redirected.
 type Sample struct {
 	// Host is the name of the NAT backend, or empty for this host.
 	Host, Service string

@@ -17,7 +17,7 @@
  * count only if they fit those. */
 enum nat_flag {
 	NAT_UDP = 1 << 0,
-	NAT_REPLIED = 1 << 1, /* server_seq and server_ack are known */
+	NAT_REPLIED = 1 << 1, /* with TCP, server_seq and server_ack are known */
 	NAT_ASSURED = 1 << 2, /* TCP: the client has acknowledged a reply. UDP: it has sent for seconds */
 	NAT_CLIENT_FIN = 1 << 3,
 	NAT_SERVER_FIN = 1 << 4,
@@ -388,6 +388,8 @@ static __always_inline enum fate track_client(struct __sk_buff *skb, struct pack
 
 	touch_entry(e);
 	if (flags & NAT_UDP) {
+		if (!replied)
+			sample_datagram(e->load, p->foreign ? SAMPLE_REDIRECTED : 0);
 		if (e->seen - e->since > 1 && sum->assured_udp < max_assured_udp)
 			set = NAT_ASSURED;
 	} else if (p->tcp.rst) {
@@ -423,9 +425,10 @@ static __always_inline enum fate track_server(struct __sk_buff *skb, struct pack
 	enum fate fate;
 
 	touch_entry(e);
-	if (flags & NAT_UDP)
-		return STAY;
-	if (p->tcp.rst) {
+	if (flags & NAT_UDP) {
+		sample_datagram(e->load, SAMPLE_ENDED);
+		clear = 0;
+	} else if (p->tcp.rst) {
 		/* A firewall also resets forged packets, with their numbers. The client ignores that. */
 		if (replied && e->server_seq - bpf_ntohl(p->tcp.seq) >= FIRST_WINDOW)
 			return STAY;

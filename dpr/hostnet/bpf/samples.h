@@ -13,6 +13,7 @@ enum sample_flag {
 	SAMPLE_REDIRECTED = 1 << 1,
 	SAMPLE_ENDED = 1 << 2,
 	SAMPLE_BY_SERVER = 1 << 3,
+	SAMPLE_DATAGRAM = 1 << 4, /* time is when it was taken, also for a reply */
 };
 
 struct sample {
@@ -35,26 +36,40 @@ struct {
 	__uint(value_size, sizeof(struct sample));
 } samples SEC(".maps");
 
-/* When each server's next connection may be watched. */
+/* When each server's next connection may be watched, or its next request be sampled. The last places are for replies. */
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 2 * MAX_COUNTERS);
+	__uint(max_entries, 2 * MAX_COUNTERS + MAX_LOADS);
 	__type(key, __u32);
 	__type(value, __u64);
 } next_samples SEC(".maps");
+
+/* push_sample records a sample, unless the last one of its place was too recent, and tells whether it has. */
+static __always_inline int push_sample(struct sample *s, __u32 place)
+{
+	__u64 *next = bpf_map_lookup_elem(&next_samples, &place);
+
+	if (!next || s->time < *next)
+		return 0;
+	*next = s->time + SAMPLE_EVERY;
+	return !bpf_map_push_elem(&samples, s, 0);
+}
 
 /* sample_begin may start to watch the connection of a SYN-ACK that is not repeated. */
 static __always_inline void sample_begin(struct packet *p, struct flow_key *key, __u32 server, __u32 flags)
 {
 	struct sample s = {.time = bpf_ktime_get_ns(), .bytes = bpf_ntohl(p->tcp.seq) + 1, .server = server, .flags = flags};
-	__u32 place = 2 * server + (flags & SAMPLE_BACKEND);
-	__u64 *next = bpf_map_lookup_elem(&next_samples, &place);
 
-	if (!next || s.time < *next)
-		return;
-	*next = s.time + SAMPLE_EVERY;
-	if (!bpf_map_push_elem(&samples, &s, 0))
+	if (push_sample(&s, 2 * server + (flags & SAMPLE_BACKEND)))
 		bpf_map_update_elem(&watched, key, &s, 0);
+}
+
+/* sample_datagram may record a request to one of this host's UDP servers or, with SAMPLE_ENDED, a reply. */
+static __always_inline void sample_datagram(__u32 server, __u32 flags)
+{
+	struct sample s = {.time = bpf_ktime_get_ns(), .server = server, .flags = flags | SAMPLE_DATAGRAM};
+
+	push_sample(&s, flags & SAMPLE_ENDED ? 2 * MAX_COUNTERS + server : 2 * server);
 }
 
 /* sample_end records a FIN or a reset, if its connection is watched. next is the server's next sequence number,
