@@ -2,10 +2,12 @@ package field
 
 import (
 	"context"
+	"encoding/json"
 	"flag"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -27,7 +29,11 @@ var (
 type recipe struct {
 	*site
 	is6 bool
+	// causes are the words by which doctor names what the ingredients do that may prevent all redirects.
+	causes *[]string
 }
+
+func (r recipe) mayPrevent(cause string) { *r.causes = append(*r.causes, cause) }
 
 // family returns the one of two texts that is for the family that clients dial.
 func (r recipe) family(v4, v6 string) string { return map[bool]string{false: v4, true: v6}[r.is6] }
@@ -98,6 +104,11 @@ var ingredients = [][]ingredient{
 		}},
 		{"no-tunnel", func(r recipe) {
 			r.shellOnAll("nft 'table netdev guard { chain out { type filter hook egress device eth0 priority 0; udp dport 6080 drop; }; }'")
+			r.mayPrevent("the path is blocked")
+		}},
+		{"egress-filter", func(r recipe) {
+			r.shellOnAll(guardEgress)
+			r.mayPrevent("hook egress")
 		}},
 	},
 	{
@@ -109,7 +120,10 @@ var ingredients = [][]ingredient{
 		{"one-peer-drops-clients", func(r recipe) { r.filter(r.hosts[1:2], "accept", fromClients) }},
 		{"one-peer-rejects", func(r recipe) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject") }},
 		{"one-peer-resets", func(r recipe) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
-		{"all-peers-drop-clients", func(r recipe) { r.filter(r.hosts[1:], "accept", fromClients) }},
+		{"all-peers-drop-clients", func(r recipe) {
+			r.filter(r.hosts[1:], "accept", fromClients)
+			r.mayPrevent("its firewall may drop or reject them")
+		}},
 	},
 	{{"no-nat", nil}, {"nat", func(r recipe) {
 		r.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
@@ -132,7 +146,7 @@ var ingredients = [][]ingredient{
 }
 
 // TestCombinations tries random sets of ingredients. Wherever the client is served without routers, it is with them.
-// Wherever they then redirect nothing, "carom doctor" fails.
+// Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the ingredients.
 func TestCombinations(t *testing.T) {
 	skip.Long(t, "each combination runs a cluster for seconds")
 	var next, sound, balanced atomic.Uint64
@@ -166,8 +180,8 @@ func TestCombinations(t *testing.T) {
 	require.True(t, *combinations < 4 || balanced.Load() > 0, "nothing was redirected")
 }
 
-func prepare(t *testing.T, is6 bool, chosen []ingredient) *site {
-	r := recipe{newSite(t, 3, bpf), is6}
+func prepare(t *testing.T, is6 bool, chosen []ingredient) recipe {
+	r := recipe{newSite(t, 3, bpf), is6, new([]string)}
 	for _, h := range r.hosts {
 		if is6 {
 			h.frontend = h.Addr6()
@@ -182,7 +196,7 @@ func prepare(t *testing.T, is6 bool, chosen []ingredient) *site {
 		h.config["services"] = fmt.Sprintf(`[{name: web, port: 80, policy: rr, addrs: ["%v"]}]`, h.frontend)
 		h.backend.startServer(h.Name(), h.listen)
 	}
-	return r.site
+	return r
 }
 
 // isSound reports whether h1 serves the client while no router runs.
@@ -199,21 +213,34 @@ func (s *site) isSound() bool {
 }
 
 // servesAll starts the routers, and requires that all connections work. It reports whether some were redirected.
-func (s *site) servesAll() (balanced bool) {
+func (r recipe) servesAll() (balanced bool) {
 	const rounds = 12 // of a second or so, for the routers to join and to find out what is wrong
-	s.launchRouters()
-	defer s.stopRouters(unix.SIGTERM)
+	r.launchRouters()
+	defer r.stopRouters(unix.SIGTERM)
 	round := 0
-	await(s.t, "connections are redirected, or doctor fails", func() (string, bool) {
-		balanced = s.dialAtOnce(s.host(1), 12) > 0
+	await(r.t, fmt.Sprintf("connections are redirected, or doctor names one of %q", *r.causes), func() (string, bool) {
+		balanced = r.dialAtOnce(r.host(1), 12) > 0
 		if round++; balanced || round < rounds {
 			return "", balanced
 		}
-		said, status := s.host(1).carom("doctor")
-		if status != 0 {
-			s.t.Log(said)
-		}
-		return said, status != 0
+		said, status := r.host(1).carom("doctor", "--json")
+		return said, status != 0 && r.explains(said, "h2") && r.explains(said, "h3")
 	})
-	return s.dialAtOnce(s.host(1), 12) > 0 || balanced
+	return r.dialAtOnce(r.host(1), 12) > 0 || balanced
+}
+
+// explains reports whether doctor's findings name a true cause for which h1 redirects nothing to a peer: in one of the
+// two hosts, or between them.
+func (r recipe) explains(findings, peer string) bool {
+	for line := range strings.Lines(findings) {
+		var f struct{ Host, Peer, Level, Text string }
+		if json.Unmarshal([]byte(line), &f) != nil || f.Level != "bad" {
+			continue
+		}
+		isAbout := f.Host == "h1" && f.Peer == peer || f.Peer == "" && (f.Host == "h1" || f.Host == peer)
+		if isAbout && slices.ContainsFunc(*r.causes, func(cause string) bool { return strings.Contains(f.Text, cause) }) {
+			return true
+		}
+	}
+	return false
 }
