@@ -284,6 +284,7 @@ func TestFields(t *testing.T) {
 		{"no ID", nil, false},
 		{"empty ID", []byte{fieldID, 0}, false},
 		{"two IDs", with(id...), false},
+		{"ID with a control character", []byte{fieldID, 1, 0x1b}, false},
 		{"ID that is not UTF-8", []byte{fieldID, 1, 0xff}, false},
 		{"ID too long", append([]byte{fieldID, MaxID + 1}, make([]byte, MaxID+1)...), false},
 		{"unknown field before", append([]byte{200, 3, 1, 2, 3}, id...), true},

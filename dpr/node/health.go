@@ -113,12 +113,11 @@ func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 			continue
 		}
 		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
-			list = append(list, health.Target{Name: s.Name, Check: check})
+			list = append(list, health.Target{Name: s.Name, Check: check, Schedule: s.CheckSchedule})
 		} else if m.seesServers(s.Proto) {
-			list = append(list, health.Target{
-				Name: s.Name, Check: func(context.Context) error { return m.listening(s) },
-				Fall: 1, Rise: 1, // asking the kernel is reliable, so once is enough
-			})
+			schedule := s.CheckSchedule
+			schedule.Fall, schedule.Rise = max(schedule.Fall, 1), max(schedule.Rise, 1) // the kernel is reliable, so once is enough
+			list = append(list, health.Target{Name: s.Name, Check: func(context.Context) error { return m.listening(s) }, Schedule: schedule})
 		} else {
 			m.heardOfOwn(s.Name, true, false) // it may have had a check before
 		}
@@ -219,7 +218,7 @@ func (s *Server) checks(services []Service) (list []health.Target) {
 				check = health.TCP(at.String())
 			}
 			if check != nil {
-				list = append(list, health.Target{Name: serverCheck(s.ID, service.Name, at), Check: check})
+				list = append(list, health.Target{Name: serverCheck(s.ID, service.Name, at), Check: check, Schedule: service.CheckSchedule})
 			}
 		}
 	}

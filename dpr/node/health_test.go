@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -79,6 +80,34 @@ func TestPlainServersInSnapshots(t *testing.T) {
 			require.Equal(t, ServerService{Proto: dpr.TCP, Endpoints: cfg.Servers[i].Services["web"], Healthy: i == 0}, status[i].Services["web"])
 		}
 		require.Zero(t, status[4].Weight, "it was removed")
+	})
+}
+
+// The schedule of a service holds for this host's server and for those without a router.
+func TestCheckSchedule(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		var calls [2]atomic.Int32
+		cfg := n.current.Load()
+		cfg.Servers = []Server{webServer("s", "192.0.2.9:81")}
+		cfg.Services[0].CheckSchedule = health.Schedule{Interval: 10 * time.Second, Timeout: 20 * time.Second, Fall: 2}
+		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
+			return func(ctx context.Context) error {
+				if calls[at.Port()-80].Add(1) == 1 {
+					return nil
+				}
+				<-ctx.Done()
+				return errors.New("refused")
+			}
+		}
+		runUntilEnd(t, n.monitor.run)
+		healthy := func() []bool {
+			return []bool{n.monitor.isHealthy("web"), n.monitor.serverStatus()[0].Services["web"].Healthy}
+		}
+		time.Sleep(57 * time.Second)
+		require.Equal(t, []bool{true, true}, healthy(), "one check has timed out")
+		time.Sleep(6 * time.Second)
+		require.Equal(t, []bool{false, false}, healthy(), "two have")
+		require.EqualValues(t, 3, calls[0].Load())
 	})
 }
 

@@ -113,7 +113,7 @@ func TestListenRefuses(t *testing.T) {
 		cfg.Services = []node.Service{service}
 		_, err := node.Listen(cfg)
 		require.ErrorContains(t, err, want)
-		require.Regexp(t, `"web"|Services\[0\]`, err.Error())
+		require.ErrorContains(t, err, `"web"`)
 	}
 	cfg, _ := alone()
 	cfg.Services = nil

@@ -153,7 +153,7 @@ func (c *Config) validateServices() error {
 			err = c.Services[i].conflict(&c.Services[j])
 		}
 		if err != nil {
-			return setting.Within(setting.Item("Services", i), err)
+			return fmt.Errorf("service %q: %w", c.Services[i].Name, setting.Within(setting.Item("Services", i), err))
 		}
 	}
 	return nil

@@ -17,7 +17,9 @@
 #cluster: production             # example; default: no name
 
 # This host's own address, IPv4 or IPv6. Peers reach the host there, and so do clients,
-# unless a service has other addresses. Required. (restart)
+# unless a service has other addresses. So that all hosts can have the same file, you may give
+# its interface (eth1) or its network (192.0.2.0/24) instead, or leave it out: the default is
+# the address of the default route. IPv4 is preferred. (restart)
 addr: 192.0.2.11
 
 # The interface to the peers. Its MTU limits the size of packets in the tunnel. (restart)
@@ -42,6 +44,8 @@ services:
     # The addresses of this host that clients dial, IPv4, IPv6 or both. An address that ends
     # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
     # on all hosts: what is dialled at one host's second IPv4 address is served at another's second.
+    # An interface or a network stands for this host's main address of each family there, as found
+    # at a start or on SIGHUP.
     #addrs: [192.0.2.11, "2001:db8::11"]    # example; default: addr
     # Which host serves a new connection:
     #   power-of-d         this host, or a random other one if that has clearly fewer connections
@@ -61,13 +65,14 @@ services:
     # What happens to a client if no healthy server can take it. With no, the dialled host serves
     # it, since a check may be wrong. Say yes if that does harm, as at a database's replica.
     #refuse_if_none_healthy: no
-    # The health check. It runs once a second, and times out after half a second. After three
-    # failures in a row the host gets no new connections, until two checks in a row succeed. It
-    # checks this host's own server, at the first of addrs, and those of "servers" below.
+    # The health check, of this host's own server at the first of addrs, and of "servers" below.
+    # One of these lines, or a section as in the next service:
     #   tcp                the server accepts a connection
     #   http /healthz      it answers a GET with a status from 200 to 399
     #   http /healthz 204  it answers with this status
     #   /etc/carom/check   this program succeeds; its argument is the server's address and port
+    #   /usr/bin/pg_isready -h {addr} -p {port}   the same with arguments of your choice
+    # A program has no capabilities, even as root.
     # Default: whether a socket has the port, or NAT leads from it to one; for "servers", tcp.
     # While most hosts' checks time out, all may merely be busy, and they still get connections.
     #check: http /healthz            # example
@@ -83,6 +88,20 @@ services:
     protocol: udp
     port: 27015-27030
     policy: rendezvous:by=client
+    # A check with details, all of them optional. Without http or program it connects by TCP; with
+    # only the last four, it is the default check.
+    #check:
+    #  port: 8443                # example; default: the server's
+    #  http: /healthz            # example; the path of a GET
+    #  status: [200, 204]        # example; default: 200 to 399
+    #  host: www.example.org     # example; the Host header, and the name for TLS
+    #  tls: yes                  # example; default: no
+    #  # ca: /etc/carom/ca.pem   verifies the certificate; default: any will do
+    #  # program: [/etc/carom/check, --name, "a b", "{addr}"]   in place of http and tls
+    #  interval: 1s              # from the end of a check to the next
+    #  timeout: 500ms            # default: half the interval
+    #  fall: 3                   # after so many failures in a row the host gets no new connections,
+    #  rise: 2                   # until so many checks in a row succeed; both 1 for the default check
 
 # More servers, on hosts without a router. Their connections are translated (NAT), so the
 # server sees this host as its client. Each host checks the servers itself, and counts only
@@ -108,10 +127,11 @@ services:
 #transport: broadcast
 
 # With broadcast, where this host sends its load reports: a broadcast address, or each peer's
-# address. With gossip, some hosts of the cluster, through which this one finds the others:
-# addresses, or names such as the cluster's own. The list may include this host. Required
-# with gossip, and with broadcast over IPv6.
-#peers: [192.0.2.12, 192.0.2.13]   # example; default: all hosts on the network of addr
+# address. With gossip, some hosts of the cluster, through which this one finds the others. A
+# name stands for all of its addresses; it is looked up every 15 seconds, and keeps the last ones
+# if that fails. With broadcast, do not use a name that "dns" below answers for, since that leaves
+# hosts out. The list may include this host. Required with gossip, and with broadcast over IPv6.
+#peers: [192.0.2.12, www.example.org]   # example; default: all hosts on the network of addr
 
 # The cluster's keys, the same on all hosts. The first one authenticates what this host sends
 # to others; it accepts any of them. Without keys, this host accepts only the hosts whose addr
@@ -163,13 +183,18 @@ services:
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
-# forecasts. Without it, they start from nothing after each restart. (restart)
+# forecasts. Without it, they start from nothing after each restart. The router also notes there
+# which addresses it has found, for "carom guard"; under systemd that needs no setting. (restart)
 #state: /var/lib/carom           # example; default: none
 
 # The address of the HTTP server, with metrics, health and the cluster's page; "" for none.
-# Without the link that "carom page" prints, it shows no addresses of clients, and allows no
-# changes. (restart)
+# Without the link that "carom page" prints, it shows no addresses of clients and no output
+# of programs, and allows no changes. (restart)
 #http: 127.0.0.1:6090
+
+# The names under which browsers may ask for the page, besides addresses, localhost and id.
+# /metrics and /healthz answer under any name. (restart)
+#http_names: [carom.example.org]   # example; default: none
 
 # The socket through which the commands reach this router. Only root, the router's user and
 # its group may use it, with full access. (restart)

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"slices"
 	"strconv"
@@ -33,7 +34,26 @@ func (r *router) socketHandler() http.Handler {
 func (r *router) httpHandler() http.Handler {
 	mux := r.handler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // see knows
 	mux.Handle("GET /", page.Handler())
-	return http.NewCrossOriginProtection().Handler(r.knows(mux))
+	return http.NewCrossOriginProtection().Handler(r.checkHost(r.knows(mux)))
+}
+
+// checkHost refuses requests for foreign names. Otherwise any site that an operator visits could point its own
+// name at this host, and read the page through the browser (DNS rebinding). Monitoring uses whichever names it
+// has, so its two paths are exempt.
+func (r *router) checkHost(h http.Handler) http.Handler {
+	own := append([]string{"localhost", r.id}, r.opened.httpNames...)
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		host := (&url.URL{Host: req.Host}).Hostname()
+		_, notAddr := netip.ParseAddr(host)
+		isOwn := slices.ContainsFunc(own, func(name string) bool {
+			return strings.EqualFold(strings.TrimSuffix(name, "."), strings.TrimSuffix(host, "."))
+		})
+		if notAddr != nil && !isOwn && req.URL.Path != "/metrics" && req.URL.Path != "/healthz" {
+			refuse(w, http.StatusMisdirectedRequest, fmt.Errorf("%q is not known as a name of this host: use its address, or add the name to http_names", host))
+			return
+		}
+		h.ServeHTTP(w, req)
+	})
 }
 
 // knows refuses requests with a wrong secret.
@@ -66,7 +86,7 @@ func (r *router) handler(trusts func(*http.Request) bool) *http.ServeMux {
 	}
 	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { answer(w, map[string]string{"id": r.id}) })
 	mux.HandleFunc("GET /api/hosts/{id}", r.serveHost)
-	mux.HandleFunc("GET /api/events", r.serveEvents)
+	mux.HandleFunc("GET /api/events", func(w http.ResponseWriter, req *http.Request) { r.serveEvents(w, req, trusts(req)) })
 	mux.HandleFunc("GET /api/history", func(w http.ResponseWriter, req *http.Request) { answer(w, r.past(req.Context(), time.Now())) })
 	mux.HandleFunc("GET /api/flows", guarded(r.serveFlows))
 	mux.HandleFunc("GET /api/explain", guarded(r.serveExplain))
@@ -225,8 +245,9 @@ func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
 	fmt.Fprintln(w, text)
 }
 
-// serveEvents writes the events of all hosts, one per line, newest last.
-func (r *router) serveEvents(w http.ResponseWriter, req *http.Request) {
+// serveEvents writes the events of all hosts, one per line, newest last. Only trusted clients see what programs
+// have printed.
+func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, trusted bool) {
 	var since time.Time
 	if text := req.URL.Query().Get("since"); text != "" {
 		var err error
@@ -239,6 +260,10 @@ func (r *router) serveEvents(w http.ResponseWriter, req *http.Request) {
 	lines := json.NewEncoder(w)
 	all, err := r.events(req.Context(), since)
 	for _, e := range all {
+		if trusted && e.Output != "" {
+			e.Text += ": " + e.Output
+		}
+		e.Output = ""
 		_ = lines.Encode(e)
 	}
 	if err != nil {

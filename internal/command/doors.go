@@ -37,6 +37,7 @@ func (s *settings) readDoors(top *section) {
 		}
 		return nil
 	})
+	items(top, "http_names", &s.httpNames, parseDomain)
 	top.scalar("socket", func(text string) error {
 		if s.socket = text; !filepath.IsAbs(text) {
 			return errors.New("give an absolute path, such as " + defaultSocket)

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A drainOrder says what a host should stop doing.
@@ -24,6 +25,9 @@ var askDrain = question[drainOrder, hostView]{path: "/drain", changes: true, ans
 
 // drain makes this host stop doing what the order says, and resume everything else.
 func (r *router) drain(ctx context.Context, o drainOrder) (hostView, error) {
+	if o.By != "" && !loadinfo.ValidID(o.By) {
+		return hostView{}, fmt.Errorf("the order is by %q, which is no valid ID", o.By)
+	}
 	var what node.Drain
 	if o.Take {
 		what |= node.TakeNothing

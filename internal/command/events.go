@@ -20,6 +20,8 @@ type event struct {
 	Event string    `json:"event"` // its kind, such as host-silent, or "log" if it has none
 	Text  string    `json:"text"`
 	About string    `json:"about,omitempty"` // the hosts concerned, if any
+	// Output is what a program has printed before it failed. It may have secrets.
+	Output string `json:"output,omitempty"`
 }
 
 // keptEvents is how many events a host remembers. That is enough for weeks, since each is logged once.
@@ -54,6 +56,10 @@ type diarist struct {
 
 // Handle implements slog.Handler.
 func (d diarist) Handle(ctx context.Context, r slog.Record) error {
+	if output := outputIn(&r); output != "" {
+		r = r.Clone()
+		r.AddAttrs(slog.String("output", output))
+	}
 	if r.Level >= slog.LevelInfo {
 		d.diary.add(newEvent(&r))
 	}
@@ -61,6 +67,18 @@ func (d diarist) Handle(ctx context.Context, r slog.Record) error {
 		return nil
 	}
 	return d.Handler.Handle(ctx, r)
+}
+
+// outputIn returns what a program has printed, if the record has its error.
+func outputIn(r *slog.Record) (output string) {
+	r.Attrs(func(a slog.Attr) bool {
+		err, _ := a.Value.Any().(error)
+		if failed, ok := errors.AsType[*programError](err); ok {
+			output = failed.output
+		}
+		return true
+	})
+	return output
 }
 
 // Enabled implements slog.Handler. The diary keeps events regardless of the log's level.
@@ -87,6 +105,9 @@ func newEvent(r *slog.Record) event {
 		switch a.Key {
 		case "event":
 			e.Event = value
+			return true
+		case "output":
+			e.Output = a.Value.String()
 			return true
 		case "err":
 			why = ": " + inWords(value)

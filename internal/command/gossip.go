@@ -48,9 +48,9 @@ func (s *settings) readAdmission(top *section) {
 	case s.Transport != nil:
 		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
 	case s.AcceptUnlisted:
-		top.doc.warn(top.node, "keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
+		top.doc.warn("keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
 	default:
-		top.doc.warn(top.node, "keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
+		top.doc.warn("keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
 			makeKey+", or list each host's addr in peers, or set accept_unlisted: yes")
 	}
 }

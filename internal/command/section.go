@@ -52,8 +52,8 @@ func (d *document) fail(n *yaml.Node, path, format string, args ...any) {
 }
 
 // warn adds a warning about something valid.
-func (d *document) warn(n *yaml.Node, path, text string) {
-	d.warns = append(d.warns, fmt.Sprintf("%s:%d: %s: %s", d.file, n.Line, path, text))
+func (d *document) warn(path, text string) {
+	d.warns = append(d.warns, fmt.Sprintf("%s: %s: %s", d.place(path), path, text))
 }
 
 func (d *document) err() error { return errors.Join(d.errs...) }

@@ -8,7 +8,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,17 +28,18 @@ var errSettings = errors.New("the configuration is invalid")
 // settings are the content of a configuration file.
 type settings struct {
 	node.Config
-	policies map[string]string // by service: the argument of policies.Parse; empty for the default
-	seeds    []string          // hosts by which gossip finds the others
-	gossip   *gossip.Gossip    // nil before it is open, and with broadcast
-	dns      *dnsSettings      // nil: no name server
-	move     string            // program that moves an address to this host; empty for none
-	http     netip.AddrPort    // address of the HTTP server; the zero AddrPort for none
-	socket   string            // path of the socket for commands
-	capacity map[string]int    // by service: connections that this host can serve; 0 if unknown
-	state    string            // folder for the load history; empty for none
-	doors    doors             // open only in the settings that a router was started with
-	doc      *document
+	policies  map[string]string // by service: the argument of policies.Parse; empty for the default
+	seeds     []string          // hosts by which gossip finds the others
+	gossip    *gossip.Gossip    // nil before it is open, and with broadcast
+	dns       *dnsSettings      // nil: no name server
+	move      string            // program that moves an address to this host; empty for none
+	http      netip.AddrPort    // address of the HTTP server; the zero AddrPort for none
+	httpNames []string          // further names by which it may be asked for
+	socket    string            // path of the socket for commands
+	capacity  map[string]int    // by service: connections that this host can serve; 0 if unknown
+	state     string            // folder for the load history; empty for none
+	doors     doors             // open only in the settings that a router was started with
+	doc       *document
 
 	controlled bool // a Controller supplies what the file lacks
 }
@@ -174,7 +174,7 @@ func (s *settings) readService(f *section) {
 	items(f, "backup", &service.Backup, parseBackup)
 	f.yes("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
 	service.Weight = readWeight(f)
-	f.scalar("check", func(text string) (err error) { service.Check, err = parseCheck(text); return err })
+	readCheck(f, &service)
 	capacity := 0
 	f.number("capacity", &capacity, 1, 1<<30)
 	f.done()
@@ -277,9 +277,12 @@ func parsePrefix(text string) (netip.Prefix, error) {
 // minSecret is the minimum length of a secret in bytes: that of a report's authentication tag.
 const minSecret = 16
 
-// readByOthers is the bit of a file's mode that lets all users read it. On Windows, which has
-// no such bit, it is always set.
-const readByOthers = 0o004
+// warnOfReaders warns if all users can read a file with a secret. Its group is usually the router's.
+func (d *document) warnOfReaders(key, file string) {
+	if info, err := os.Stat(file); err == nil && info.Mode().Perm()&0o004 != 0 {
+		d.warn(key, fmt.Sprintf("all users of this host can read %q: run chmod o-r", file))
+	}
+}
 
 func (s *settings) readKey(f *section) {
 	var id int
@@ -290,6 +293,7 @@ func (s *settings) readKey(f *section) {
 		if secret, err = parseSecret(n.Value); err != nil {
 			f.doc.fail(n, f.at("secret"), "%v", err)
 		}
+		f.doc.warnOfReaders(f.at("secret"), f.doc.file)
 	}
 	f.scalar("file", func(text string) error {
 		if f.fields["secret"] != nil {
@@ -299,9 +303,7 @@ func (s *settings) readKey(f *section) {
 		if err != nil {
 			return fmt.Errorf("%w: name a readable file", err)
 		}
-		if info, err := os.Stat(text); err == nil && info.Mode().Perm()&readByOthers != 0 && runtime.GOOS != "windows" {
-			f.doc.warn(f.fields["file"], f.at("file"), fmt.Sprintf("all users of this host can read %q: run chmod o-r", text))
-		}
+		f.doc.warnOfReaders(f.at("file"), text)
 		secret, err = parseSecret(strings.TrimSpace(string(content)))
 		return err
 	})

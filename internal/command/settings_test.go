@@ -5,7 +5,6 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -326,7 +325,7 @@ func TestKeyOf(t *testing.T) {
 
 // Valid but dangerous settings cause a warning.
 func TestSettingsWarn(t *testing.T) {
-	for mode, warned := range map[os.FileMode]bool{0o600: false, 0o641: false, 0o644: runtime.GOOS != "windows"} {
+	for mode, warned := range map[os.FileMode]bool{0o600: false, 0o641: false, 0o644: true} {
 		file := secretFile(t)
 		require.NoError(t, os.Chmod(file, mode))
 		s, err := parseSettings("f", bad(t, "secret: 00112233445566778899aabbccddeeff", "file: "+file))
@@ -335,6 +334,9 @@ func TestSettingsWarn(t *testing.T) {
 		if warned {
 			require.Regexp(t, `^f:8: keys\[0\]\.file: all users of this host can read .*: run chmod o-r$`, s.doc.warns[0])
 		}
+		s, err = parseSettings(file, []byte(goodSettings))
+		require.NoError(t, err)
+		require.Equal(t, warned, len(s.doc.warns) == 1, "the secret is in the configuration itself: %v: %v", mode, s.doc.warns)
 	}
 }
 

@@ -32,7 +32,10 @@ func TestMove(t *testing.T) {
 	require.NoError(t, moveOf(t, `test "$*" = 192.0.2.11`)(t.Context(), ownAddr))
 	require.NoError(t, moveOf(t, "sleep 2 &")(t.Context(), ownAddr), "background processes may continue")
 	err := moveOf(t, "seq 1000; echo no rights >&2; exit 3")(t.Context(), ownAddr)
-	require.ErrorContains(t, err, "move 192.0.2.11: exit status 3: 999; 1000; no rights")
+	require.ErrorContains(t, err, "move 192.0.2.11: exit status 3")
+	var failed *programError
+	require.ErrorAs(t, err, &failed)
+	require.Equal(t, "999; 1000; no rights", failed.output)
 }
 
 // If the address should go elsewhere, everything that the program has started is killed.

@@ -13,7 +13,12 @@ import (
 
 // locate adds the place in the file to an error of another package. If a field is at fault, it gets the
 // name that it has in the file.
-func (s *settings) locate(err error) error { return s.doc.locate("", err) }
+func (s *settings) locate(err error) error {
+	if wrong, ok := errors.AsType[*node.FieldError](err); ok && s.controlled && s.doc.place(keyOf(wrong.Field)) == s.doc.file {
+		return err // the field is the controller's
+	}
+	return s.doc.locate("", err)
+}
 
 // locate is for an error about the struct whose fields are in the file below prefix, such as "dns.".
 func (d *document) locate(prefix string, err error) error {

@@ -77,6 +77,9 @@ func (k *keys) config(expected func(tls.ConnectionState) string) *tls.Config {
 }
 
 func (k *keys) verify(cs tls.ConnectionState, id string) error {
+	if !loadinfo.ValidID(caller(cs)) {
+		return fmt.Errorf("the host there says it is %q, which is no valid ID", caller(cs))
+	}
 	key, _ := cs.PeerCertificates[0].PublicKey.(ed25519.PublicKey)
 	for _, secret := range k.secrets {
 		if key.Equal(identity(secret, id).Public()) {

@@ -76,6 +76,8 @@ func TestFalseCaller(t *testing.T) {
 	require.NoError(t, err)
 	other, err := newKeys("c", ring(t, 1))
 	require.NoError(t, err)
+	odd, err := newKeys("a\x1b[2J", ring(t, 1))
+	require.NoError(t, err)
 	stolen := other.own
 	stolen.Certificate = member.own.Certificate
 	for _, tt := range []struct {
@@ -85,6 +87,7 @@ func TestFalseCaller(t *testing.T) {
 	}{
 		{"the member", []tls.Certificate{member.own}, true},
 		{"none", nil, false},
+		{"an ID with control characters", []tls.Certificate{odd.own}, false},
 		{"made without the cluster's key", []tls.Certificate{stranger.own}, false},
 		{"a member's, without its private key", []tls.Certificate{stolen}, false},
 	} {

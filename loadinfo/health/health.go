@@ -7,14 +7,16 @@
 // healthy:
 //
 //	c := health.Checker{Services: []health.Target{
-//		{Name: "www", Check: health.HTTP("http://127.0.0.1:80/healthz")},
+//		{Name: "www", Check: health.HTTP("http://127.0.0.1:80/healthz", health.HTTPOptions{})},
 //		{Name: "db", Check: health.TCP("127.0.0.1:5432")},
 //	}, Report: board.SetHealthy}
 //	err := c.Run(ctx)
 package health
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -45,15 +47,37 @@ func TCP(addr string) Check {
 	}
 }
 
+// TLS returns a check that connects to an address, completes a TLS handshake, and closes the
+// connection. A nil configuration verifies the certificate as package tls does by default.
+func TLS(addr string, config *tls.Config) Check {
+	return func(ctx context.Context) error {
+		conn, err := (&tls.Dialer{Config: config}).DialContext(ctx, "tcp", addr)
+		if err != nil {
+			return err
+		}
+		_ = conn.Close() // the server may have hung up already
+		return nil
+	}
+}
+
 // maxBody is how much of a response is read, in bytes.
 const maxBody = 64 << 10
 
-// HTTP returns a check that requests a URL, each time on a new connection, as a new client
-// would. The response must have one of the given statuses, or one from 200 to 399 if none
-// is given. Redirects are not followed.
-func HTTP(url string, statuses ...int) Check {
+// HTTPOptions are the details of an HTTP check. Zero fields take the defaults stated.
+type HTTPOptions struct {
+	// Statuses are those of a healthy server. The default is 200 to 399.
+	Statuses []int
+	// Host is the Host header. The default is the URL's.
+	Host string
+	// TLS is for a URL with https. Nil verifies the certificate as package tls does by default.
+	TLS *tls.Config
+}
+
+// HTTP returns a check that requests a URL with GET, each time on a new connection, as a new
+// client would. Redirects are not followed. It keeps the options, so do not change them.
+func HTTP(url string, o HTTPOptions) Check {
 	client := &http.Client{
-		Transport:     &http.Transport{DisableKeepAlives: true},
+		Transport:     &http.Transport{DisableKeepAlives: true, TLSClientConfig: o.TLS},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 	return func(ctx context.Context) error {
@@ -61,6 +85,7 @@ func HTTP(url string, statuses ...int) Check {
 		if err != nil {
 			return err
 		}
+		req.Host = cmp.Or(o.Host, req.Host)
 		req.Header.Set("User-Agent", "carom-health")
 		resp, err := client.Do(req)
 		if err != nil {
@@ -70,23 +95,30 @@ func HTTP(url string, statuses ...int) Check {
 		if _, err := io.Copy(io.Discard, io.LimitReader(resp.Body, maxBody)); err != nil {
 			return err
 		}
-		ok := slices.Contains(statuses, resp.StatusCode)
-		if !ok && (len(statuses) > 0 || resp.StatusCode < 200 || resp.StatusCode > 399) {
+		ok := slices.Contains(o.Statuses, resp.StatusCode)
+		if !ok && (len(o.Statuses) > 0 || resp.StatusCode < 200 || resp.StatusCode > 399) {
 			return fmt.Errorf("status %s", resp.Status)
 		}
 		return nil
 	}
 }
 
-// A Target is a service to check. Zero fields take the defaults stated.
+// A Target is a service to check.
 type Target struct {
 	// Name is the service's name. Required.
 	Name string
 	// Check checks its server. Required.
 	Check Check
-	// Period is the time between two checks, give or take a tenth; 0 means 1 s.
-	Period time.Duration
-	// Timeout is the time for an answer; 0 means half the period.
+	// Schedule says when it is checked and judged.
+	Schedule
+}
+
+// A Schedule says how often a server is checked, and when the verdict changes. Fields that are
+// not positive take the defaults stated.
+type Schedule struct {
+	// Interval is the time from the end of a check to the next, give or take a tenth; 0 means 1 s.
+	Interval time.Duration
+	// Timeout is the time for an answer; 0 means half the interval.
 	Timeout time.Duration
 	// Fall is how many checks in a row must fail before the service is unhealthy, Rise how
 	// many must succeed before it is healthy again; 0 means 3 and 2. The very first check
@@ -95,9 +127,9 @@ type Target struct {
 }
 
 const (
-	defaultPeriod = time.Second
-	defaultFall   = 3
-	defaultRise   = 2
+	defaultInterval = time.Second
+	defaultFall     = 3
+	defaultRise     = 2
 )
 
 // A Checker checks services. Do not change its fields after calling Run.
@@ -141,8 +173,8 @@ func (c *Checker) complete() ([]Target, error) {
 	names := map[string]bool{}
 	var list []Target
 	for _, s := range c.Services {
-		orElse(&s.Period, defaultPeriod)
-		orElse(&s.Timeout, s.Period/2)
+		orElse(&s.Interval, defaultInterval)
+		orElse(&s.Timeout, s.Interval/2)
 		orElse(&s.Fall, defaultFall)
 		orElse(&s.Rise, defaultRise)
 		switch {
@@ -152,8 +184,6 @@ func (c *Checker) complete() ([]Target, error) {
 			return nil, fmt.Errorf("health: Checker.Services: %q appears twice", s.Name)
 		case s.Check == nil:
 			return nil, fmt.Errorf("health: Check of service %q is nil", s.Name)
-		case s.Timeout > s.Period:
-			return nil, fmt.Errorf("health: Timeout %v of service %q is above its Period %v", s.Timeout, s.Name, s.Period)
 		}
 		names[s.Name] = true
 		list = append(list, s)
@@ -202,7 +232,7 @@ func (c *Checker) watch(ctx context.Context, s Target) {
 				logger.Warn("the server does not answer", "service", s.Name, "err", err)
 			}
 		}
-		timer.Reset(cadence.Next(time.Now(), s.Period))
+		timer.Reset(cadence.Next(time.Now(), s.Interval))
 	}
 }
 

@@ -34,7 +34,7 @@ func TestTimeoutsAreToldFromFailures(t *testing.T) {
 		}
 		require.Equal(t, slow, got, checks)
 	}
-	killed := Target{Timeout: time.Millisecond, Check: func(ctx context.Context) error { <-ctx.Done(); return errors.New("killed") }}
+	killed := Target{Schedule: Schedule{Timeout: time.Millisecond}, Check: func(ctx context.Context) error { <-ctx.Done(); return errors.New("killed") }}
 	require.True(t, isTimeout(killed.run(t.Context())))
 }
 
@@ -182,7 +182,7 @@ func TestHTTP(t *testing.T) {
 	defer server.Close()
 	for path, want := range map[string]string{"/": "", "/moved": "", "/broken": "status 503", "/bad": "status 400", "/endless": ""} {
 		before := conns.Load()
-		check := HTTP(server.URL + path)
+		check := HTTP(server.URL+path, HTTPOptions{})
 		_ = check(t.Context())
 		err := check(t.Context())
 		require.Equal(t, before+2, conns.Load(), "each has a connection of its own")
@@ -192,24 +192,23 @@ func TestHTTP(t *testing.T) {
 			require.ErrorContains(t, err, want)
 		}
 	}
-	require.NoError(t, HTTP(server.URL+"/broken", 200, 503)(t.Context()))
-	require.ErrorContains(t, HTTP(server.URL+"/moved", 200)(t.Context()), "status 302")
-	require.Error(t, HTTP("http://127.0.0.1:1/")(t.Context()))
-	require.Error(t, HTTP(":")(t.Context()))
+	require.NoError(t, HTTP(server.URL+"/broken", HTTPOptions{Statuses: []int{200, 503}})(t.Context()))
+	require.ErrorContains(t, HTTP(server.URL+"/moved", HTTPOptions{Statuses: []int{200}})(t.Context()), "status 302")
+	require.Error(t, HTTP("http://127.0.0.1:1/", HTTPOptions{})(t.Context()))
+	require.Error(t, HTTP(":", HTTPOptions{})(t.Context()))
 	done, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.ErrorIs(t, HTTP(server.URL)(done), context.Canceled)
+	require.ErrorIs(t, HTTP(server.URL, HTTPOptions{})(done), context.Canceled)
 }
 
 func TestErrors(t *testing.T) {
 	check := func(context.Context) error { return nil }
 	report := func(string, bool) {}
 	for want, c := range map[string]Checker{
-		"Report is nil":                     {},
-		"without a Name":                    {Report: report, Services: []Target{{Check: check}}},
-		`"www" appears twice`:               {Report: report, Services: []Target{{Name: "www", Check: check}, {Name: "www", Check: check}}},
-		`Check of service "www" is nil`:     {Report: report, Services: []Target{{Name: "www"}}},
-		`Timeout 2s of service "www" is ab`: {Report: report, Services: []Target{{Name: "www", Check: check, Timeout: 2 * time.Second}}},
+		"Report is nil":                 {},
+		"without a Name":                {Report: report, Services: []Target{{Check: check}}},
+		`"www" appears twice`:           {Report: report, Services: []Target{{Name: "www", Check: check}, {Name: "www", Check: check}}},
+		`Check of service "www" is nil`: {Report: report, Services: []Target{{Name: "www"}}},
 	} {
 		err := c.Run(t.Context())
 		require.ErrorContains(t, err, want)
@@ -235,7 +234,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 			return nil
 		}
 		c := Checker{
-			Services: []Target{{Name: "www", Check: check, Rise: 1, Timeout: defaultPeriod}},
+			Services: []Target{{Name: "www", Check: check, Schedule: Schedule{Rise: 1, Timeout: defaultInterval}}},
 			Report:   func(string, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		}
 		require.NoError(t, c.Run(ctx))
@@ -255,8 +254,8 @@ func TestHTTPNeedsAWholeAnswer(t *testing.T) {
 		w.WriteHeader(399)
 	}))
 	defer server.Close()
-	require.NoError(t, HTTP(server.URL+"?0")(t.Context()))
-	require.ErrorContains(t, HTTP(server.URL+"?1")(t.Context()), "unexpected EOF")
+	require.NoError(t, HTTP(server.URL+"?0", HTTPOptions{})(t.Context()))
+	require.ErrorContains(t, HTTP(server.URL+"?1", HTTPOptions{})(t.Context()), "unexpected EOF")
 }
 
 func TestDefaultsNeedSeveralResults(t *testing.T) {
@@ -276,7 +275,7 @@ func TestDefaultsNeedSeveralResults(t *testing.T) {
 		c := Checker{Services: []Target{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool) { changes = append(changes, calls) }}
 		require.NoError(t, c.Run(ctx))
 		require.Equal(t, []int{1, 3, 6}, changes)
-		require.Equal(t, defaultPeriod/2, timeout)
+		require.Equal(t, defaultInterval/2, timeout)
 	})
 }
 
@@ -287,13 +286,13 @@ func TestSwitchingProtocolsIsNoSuccess(t *testing.T) {
 		w.WriteHeader(http.StatusSwitchingProtocols)
 	}))
 	defer server.Close()
-	require.ErrorContains(t, HTTP(server.URL)(t.Context()), "status 101")
+	require.ErrorContains(t, HTTP(server.URL, HTTPOptions{})(t.Context()), "status 101")
 	require.Equal(t, "carom-health", <-agent)
 }
 
 func TestContextEndsWithItsCheck(t *testing.T) {
 	var given context.Context
-	s := Target{Timeout: time.Hour, Check: func(ctx context.Context) error { given = ctx; return nil }}
+	s := Target{Schedule: Schedule{Timeout: time.Hour}, Check: func(ctx context.Context) error { given = ctx; return nil }}
 	require.NoError(t, s.run(t.Context()))
 	require.ErrorIs(t, given.Err(), context.Canceled)
 }

@@ -1,0 +1,121 @@
+package command
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// isProgram returns an error unless the path names an executable program.
+func isProgram(path string) error {
+	if !filepath.IsAbs(path) {
+		return errors.New("give the absolute path of a program, such as /etc/carom/move")
+	}
+	if _, err := exec.LookPath(path); err != nil {
+		return fmt.Errorf("%w: name an executable program", err)
+	}
+	return nil
+}
+
+// warnOfWriters warns if other users can change a program, or put another in its place. They could then act
+// as the router's user, who can read the cluster's key.
+func (d *document) warnOfWriters(key, program string) {
+	target, _ := filepath.EvalSymlinks(program)
+	for _, path := range []string{filepath.Clean(program), target} {
+		for ; path != filepath.Dir(path); path = filepath.Dir(path) {
+			if who := otherWriters(path); who != "" {
+				d.warn(key, fmt.Sprintf("%s can write to %q, and so run any program as the router's user: run chown root and chmod go-w", who, path))
+				return
+			}
+		}
+	}
+}
+
+// otherWriters says who can change a file or folder besides root and this user, or "" if nobody can.
+func otherWriters(path string) string {
+	info, err := os.Stat(path)
+	if err != nil {
+		return ""
+	}
+	owner := info.Sys().(*syscall.Stat_t)
+	switch mode := info.Mode(); {
+	case owner.Uid != 0 && int(owner.Uid) != os.Geteuid():
+		return fmt.Sprintf("user %d", owner.Uid)
+	case mode.IsDir() && mode&fs.ModeSticky != 0: // others may only add files
+	case mode&0o002 != 0:
+		return "all users of this host"
+	case mode&0o020 != 0 && owner.Gid != 0:
+		return fmt.Sprintf("group %d", owner.Gid)
+	}
+	return ""
+}
+
+// A program is one that the configuration names.
+type program struct {
+	path string
+	args []string
+	// about is the address that it is run for. Errors name that and not the arguments, which may be secret.
+	about string
+	// unprivileged keeps the router's capabilities from it.
+	unprivileged bool
+}
+
+// run runs the program. When ctx is done, it kills the program and everything that it has started:
+// otherwise they could still move an address away from its next holder.
+func (p *program) run(ctx context.Context) error {
+	var said ending
+	cmd := exec.CommandContext(ctx, p.path, p.args...)
+	cmd.Stdout, cmd.Stderr = &said, &said
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	cmd.WaitDelay = time.Second // for background processes that keep its output open
+	start := cmd.Start
+	if p.unprivileged {
+		start = func() error { return startUnprivileged(cmd) }
+	}
+	err := start()
+	if err == nil {
+		err = cmd.Wait()
+	}
+	if err == nil || errors.Is(err, exec.ErrWaitDelay) {
+		return nil
+	}
+	if ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	return &programError{fmt.Errorf("%s %s: %w", p.path, p.about, err), said.lines()}
+}
+
+// A programError says how a program has failed. Its text lacks the output, which may have secrets, so that no
+// status can give them away. The diarist adds it for those who may see it.
+type programError struct {
+	error
+	output string
+}
+
+func (e *programError) Unwrap() error { return e.error }
+
+// The last lines of a program's output say why it failed.
+const maxSaid, saidLines = 1024, 3
+
+// An ending keeps the end of what is written to it.
+type ending []byte
+
+func (e *ending) Write(b []byte) (int, error) {
+	all := append(*e, b...)
+	*e = append((*e)[:0], all[max(0, len(all)-maxSaid):]...)
+	return len(b), nil
+}
+
+// lines returns the last lines, joined to one.
+func (e ending) lines() string {
+	lines := strings.Split(strings.TrimSpace(string(e)), "\n")
+	return strings.Join(lines[max(0, len(lines)-saidLines):], "; ")
+}
