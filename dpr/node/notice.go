@@ -1,14 +1,13 @@
 package node
 
 import (
-	"encoding/binary"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -126,8 +125,9 @@ const expectedWithin = 10 * time.Second
 // missPeers logs the peers that have not reported since startup.
 func (n *Node) missPeers() {
 	current := n.current.Load()
-	if silent := unheardOf(current.targets(), n.board.Members(time.Now()), interfacePrefixes()); len(silent) > 0 {
-		n.cfg.Logger.Warn("no reports from some peers: they are not running, a firewall blocks their reports, or this host rejects them (which is logged separately)",
+	if silent := unheardOf(current.targets(), n.board.Members(time.Now()), network.Prefixes()); len(silent) > 0 {
+		n.cfg.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
+			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
 			"event", "peers-unheard", "peers", silent, "open", fmt.Sprintf("UDP port %d", current.ReportPort))
 	}
 }
@@ -141,31 +141,9 @@ func unheardOf(targets []netip.AddrPort, members []loadinfo.Member, networks []n
 		heard := slices.ContainsFunc(members, func(m loadinfo.Member) bool {
 			return m.Node.Addr().Unmap() == a || slices.Contains(m.Dialled, a)
 		})
-		if toAll := isBroadcast(a, networks); !heard && !(toAll && len(members) > 0) {
+		if toAll := network.IsBroadcast(a, networks); !heard && !(toAll && len(members) > 0) {
 			silent = append(silent, a)
 		}
 	}
 	return silent
-}
-
-// isBroadcast reports whether a is a broadcast address on one of the networks.
-func isBroadcast(a netip.Addr, networks []netip.Prefix) bool {
-	if !a.Is4() {
-		return false
-	}
-	host := binary.BigEndian.Uint32(a.AsSlice())
-	return ^host == 0 || slices.ContainsFunc(networks, func(p netip.Prefix) bool {
-		return p.Contains(a) && p.Bits() < 31 && ^host<<p.Bits() == 0
-	})
-}
-
-// interfacePrefixes returns the networks that this host is on.
-func interfacePrefixes() (list []netip.Prefix) {
-	addrs, _ := net.InterfaceAddrs()
-	for _, a := range addrs {
-		if p, err := netip.ParsePrefix(a.String()); err == nil {
-			list = append(list, p)
-		}
-	}
-	return list
 }

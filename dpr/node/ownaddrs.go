@@ -47,7 +47,7 @@ func (n *Node) checkAddrs(s *setup) (changed bool) {
 	switch {
 	case slices.Equal(was.lost, now.lost):
 	case len(now.lost) > 0:
-		n.cfg.Logger.Warn("configured addresses are no longer on this host: restore them, or change the configuration", "event", "address-gone", "addrs", now.lost)
+		n.cfg.Logger.Warn("configured addresses are not on this host: unless they move between hosts, as with VRRP, restore them or change the configuration", "event", "address-gone", "addrs", now.lost)
 	default:
 		n.cfg.Logger.Info("all configured addresses are on this host again", "event", "address-back")
 	}

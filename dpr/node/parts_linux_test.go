@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -25,7 +26,7 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 		require.ErrorContains(t, Guard(cfg, 0), want)
 	}
 	require.Empty(t, remedy(io.EOF))
-	require.Contains(t, interfacePrefixes(), netip.MustParsePrefix("127.0.0.1/8"))
+	require.Contains(t, network.Prefixes(), netip.MustParsePrefix("127.0.0.1/8"))
 }
 
 func TestPartsOfALinuxHost(t *testing.T) {

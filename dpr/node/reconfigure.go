@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"reflect"
@@ -16,8 +17,8 @@ import (
 // it returns, new connections follow the new configuration. On an error the old one stays fully in
 // effect. It fails after Run has returned.
 //
-// Services and Servers can be added, removed and changed. Report, AcceptUnlisted, Keys, Weight, AliasPrefixes and
-// Timeouts can change, too. Logger and Resources are ignored. Any other change is an error that names
+// Services and Servers can be added, removed and changed. Report, ReportNames, AcceptUnlisted, Keys, Weight,
+// AliasPrefixes and Timeouts can change, too. Logger and Resources are ignored. Any other change is an error that names
 // the field. The Drain setting is kept. A custom Transport keeps running, with the new Keys.
 //
 // Removed servers keep their existing connections. So do peers that are no longer accepted: they count as silent.
@@ -34,7 +35,7 @@ import (
 //
 // On Linux, a node from Open must be reconfigured in the network namespace that it was opened in.
 func (n *Node) Reconfigure(cfg Config) error {
-	cfg.Logger = n.cfg.Logger
+	cfg.Logger, cfg.names = n.cfg.Logger, n.cfg.names
 	if len(cfg.NAT.Sources) == 0 {
 		cfg.NAT.Sources = n.cfg.NAT.Sources
 	}
@@ -45,6 +46,7 @@ func (n *Node) Reconfigure(cfg Config) error {
 	if err != nil {
 		return err
 	}
+	cfg.resolve(context.Background(), resolveTime)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.ended {
@@ -69,9 +71,9 @@ func (c Config) Validate() error {
 		return err
 	}
 	switch {
-	case len(c.Report) == 0 && c.Transport == nil:
+	case len(c.Report)+len(c.ReportNames) == 0 && c.Transport == nil:
 		return fmt.Errorf("node: %w", setting.Errorf("Report", "is empty: give the peers' addresses, or a broadcast address"))
-	case len(c.Report) > 0 && c.Transport != nil:
+	case len(c.Report)+len(c.ReportNames) > 0 && c.Transport != nil:
 		return fmt.Errorf("node: %w", setting.Errorf("Report", "and a transport are both set: give only one"))
 	}
 	s := &setup{Config: c}
@@ -179,10 +181,8 @@ func (n *Node) apply(s *setup) error {
 	if err := n.setKeys(s); err != nil {
 		return err
 	}
-	if b, ok := n.reports.(*loadinfo.Broadcaster); ok && s.Transport == nil {
-		if err := b.SetTargets(s.targets()); err != nil {
-			return err
-		}
+	if err := n.setTargets(s); err != nil {
+		return err
 	}
 	return n.introduce(s)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/userspace"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -47,6 +48,7 @@ func Remove(cfg Config) error {
 		return fmt.Errorf("node: %w", err)
 	}
 	left, _ := hostnet.Left(cfg.Pin) // there are other ways to find the peers
+	cfg.resolve(context.Background(), resolveTime)
 	untold := cfg.retire(left.Peers)
 	if err := errors.Join(hostnet.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
 		return err
@@ -95,10 +97,10 @@ func (c *Config) retire(pinned []dpr.Peer) error {
 
 // findPeers returns the peers that are listed, pinned or heard. The error says why there may be others.
 func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []control.Target, err error) {
-	ids, networks := map[netip.Addr]string{}, interfacePrefixes()
+	ids, networks := map[netip.Addr]string{}, network.Prefixes()
 	unlisted := c.Transport != nil || len(c.Keys) > 0 || c.AcceptUnlisted // whether peers need not be listed
-	for _, to := range c.Report {
-		if a := to.Addr().Unmap(); !a.IsMulticast() && !isBroadcast(a, networks) {
+	for _, to := range c.listed() {
+		if a := to.Addr().Unmap(); !a.IsMulticast() && !network.IsBroadcast(a, networks) {
 			ids[a] = ""
 		}
 	}

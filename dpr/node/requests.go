@@ -122,7 +122,7 @@ func (n *Node) logUnverified(host *loadinfo.Member, why error) {
 		n.cfg.Logger.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, host.ID}, "node", host.Node)
 		return
 	}
-	n.cfg.Logger.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable?",
+	n.cfg.Logger.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable, and do this host's reports reach it?",
 		"host", host.ID, "node", host.Node, "err", why)
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -45,11 +46,17 @@ type Status struct {
 	Reports loadinfo.Stats
 	// Confirm counts the questions to serving hosts about their connections.
 	Confirm ConfirmStats
-	// Lost lists the addresses of the configuration that this host no longer has.
-	Lost []netip.Addr
+	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
+	// now, as with VRRP, are in Floating instead.
+	Lost, Floating []netip.Addr
+	// Targets are the addresses to which reports go. It is empty with a Config.Transport.
+	Targets []netip.Addr
 	// Mute lists the hosts that send reports but do not answer on the control channel. A firewall may be
 	// blocking their TCP port.
 	Mute []string
+	// Unlisted has the node addresses of those in Mute that are not among the Targets, by ID. A host does not
+	// answer another from which it gets no reports.
+	Unlisted map[string]netip.Addr
 	// Missing lists the hosts that neither report nor answer questions. Dead lists those that have been
 	// silent for so long that their connections are reset.
 	Missing, Dead []string
@@ -139,6 +146,8 @@ func tunnelStats(s gue.Stats) TunnelStats {
 
 // ServiceStatus is the state of one service of this host.
 type ServiceStatus struct {
+	// Addrs are the addresses that it is configured with.
+	Addrs []netip.Addr
 	// Conns is the number of established connections that this host serves.
 	Conns int
 	// Healthy says that the server passes its check; see Service.Check.
@@ -161,6 +170,8 @@ func (n *Node) Status() Status {
 		Aborted:  n.aborted.Load(),
 	}
 	n.describeCluster(&s, v.cluster)
+	s.separateFloating(n.cfg.Addr)
+	s.describeTargets(&n.current.Load().Config, v.cluster)
 	s.Needs, s.Exclusions = n.Needs(), slices.Clone(v.exclusions)
 	s.Paths = n.prober.all()
 	for id, paths := range s.Paths {
@@ -181,11 +192,42 @@ func (n *Node) Status() Status {
 	}
 	for _, service := range n.current.Load().Services {
 		s.Services[service.Name] = ServiceStatus{
+			Addrs:   slices.Clone(service.Addrs),
 			Conns:   n.usage.conns(service.Name),
 			Healthy: n.monitor.isHealthy(service.Name),
 		}
 	}
 	return s
+}
+
+// separateFloating moves the addresses that a peer has from Lost to Floating. No node address floats.
+func (s *Status) separateFloating(node netip.Addr) {
+	s.Lost = slices.DeleteFunc(s.Lost, func(a netip.Addr) bool {
+		floats := a != node && slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool {
+			has := func(r loadinfo.ServiceReport) bool { return slices.Contains(r.Frontends, a) }
+			return !m.Local && m.State != loadinfo.Down && m.Node.Addr() != a && slices.ContainsFunc(m.Services, has)
+		})
+		if floats {
+			s.Floating = append(s.Floating, a)
+		}
+		return floats
+	})
+}
+
+// describeTargets fills in where reports go, and where they may be missed.
+func (s *Status) describeTargets(c *Config, out *cluster.Output) {
+	if c.Transport != nil {
+		return
+	}
+	for _, to := range c.targets() {
+		s.Targets = append(s.Targets, to.Addr().Unmap())
+	}
+	s.Unlisted = make(map[string]netip.Addr)
+	for id, node := range out.Unverified {
+		if !slices.Contains(s.Targets, node.Addr()) {
+			s.Unlisted[id] = node.Addr()
+		}
+	}
 }
 
 // Board returns the node's board, for code that needs the cluster's state, such as an rrdns.Server. Do

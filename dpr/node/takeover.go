@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -206,7 +207,7 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 		return p != nil && (p.State == cluster.Left || !p.Reporting)
 	})
 	s.NoTakeover = explainNoTakeover(&n.current.Load().Config, n.host.Network)
-	s.Mute = slices.Clone(out.Unverified)
+	s.Mute = slices.Collect(maps.Keys(out.Unverified))
 	for i := range out.Peers {
 		p := &out.Peers[i]
 		if !p.Reporting && p.State != cluster.Left {

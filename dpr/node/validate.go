@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/resolve"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -90,6 +91,11 @@ func (c *Config) validateNetwork() error {
 		}
 		if c.Addr.Unmap().Is4() && to.Addr().Unmap().Is6() { // reports are sent from a socket of Addr's family
 			return setting.Errorf(setting.Item("Report", i), "%v is IPv6 and addr %v is not: give IPv4 addresses, or an IPv6 addr", to, c.Addr)
+		}
+	}
+	for i, name := range c.ReportNames {
+		if !resolve.IsName(name) {
+			return setting.Errorf(setting.Item("ReportNames", i), "%q: give a name in DNS, such as www.example.org", name)
 		}
 	}
 	for i, p := range c.AliasPrefixes {
@@ -179,7 +185,7 @@ func (c *Config) validateService(s *Service) error {
 		return setting.Errorf("Weight", "%d: give 0 to %d", *s.Weight, maxWeight)
 	case s.Persistence != 0 && (s.Persistence < minPersistence || s.Persistence > maxPersistence):
 		return setting.Errorf("Persistence", "%v: give %v to %v", s.Persistence, minPersistence, maxPersistence)
-	case slices.ContainsFunc(s.Backup, func(id string) bool { return id == "" || len(id) > loadinfo.MaxID }):
+	case slices.ContainsFunc(s.Backup, func(id string) bool { return !loadinfo.ValidID(id) }):
 		return setting.Errorf("Backup", "%q: give the names of hosts or servers, of 1 to %d bytes each", s.Backup, loadinfo.MaxID)
 	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
 		return setting.Errorf("Port", "includes %d, which is the tunnel_port: give others", c.TunnelPort)

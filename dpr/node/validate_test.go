@@ -80,7 +80,7 @@ func TestLimitsOfServices(t *testing.T) {
 		for i := range n {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
-	}, []uint16{loadinfo.MaxServices}, 0, loadinfo.MaxServices+1)
+	}, []uint16{0, loadinfo.MaxServices}, loadinfo.MaxServices+1)
 	requireRange(t, fmt.Sprintf("%d addresses in all: give at most %d", loadinfo.MaxDialled+1, loadinfo.MaxDialled), func(c *Config, n byte) {
 		for i := range n {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))

@@ -34,6 +34,7 @@ type claims struct {
 type streak struct {
 	claims int
 	last   time.Time
+	node   netip.AddrPort // of the last
 }
 
 func (m *Machine) handleClaim(e *Event) {
@@ -78,7 +79,7 @@ func (m *Machine) handleVerified(e *Event) {
 	if e.OK || e.Refused {
 		delete(c.unanswered, key.id)
 	} else if s, known := c.unanswered[key.id]; known || len(c.unanswered) < MaxClaims {
-		c.unanswered[key.id] = streak{s.claims + 1, m.now}
+		c.unanswered[key.id] = streak{s.claims + 1, m.now, key.node}
 	}
 }
 
@@ -92,11 +93,11 @@ func (m *Machine) stepClaims() {
 	for key := range c.open {
 		m.out.Verifying = append(m.out.Verifying, key.node)
 	}
+	m.out.Unverified = make(map[string]netip.AddrPort)
 	for id, s := range c.unanswered {
 		if s.claims >= maxMisses {
-			m.out.Unverified = append(m.out.Unverified, id)
+			m.out.Unverified[id] = s.node
 		}
 	}
 	slices.SortFunc(m.out.Verifying, netip.AddrPort.Compare)
-	slices.Sort(m.out.Unverified)
 }

@@ -73,8 +73,9 @@ type Output struct {
 	// Verifying lists the node addresses of reports that are being verified. Requests from there must be
 	// admitted, or two new hosts would wait for each other.
 	Verifying []netip.AddrPort
-	// Unverified lists the hosts that keep reporting, but cannot join because they do not respond.
-	Unverified []string
+	// Unverified has the node addresses of the hosts that keep reporting, but cannot join because they do not
+	// respond, by ID.
+	Unverified map[string]netip.AddrPort
 
 	// Requests are to be started once the host has the state.
 	Requests []Request

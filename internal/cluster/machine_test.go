@@ -345,7 +345,7 @@ func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
 			b.step(0, claimFrom("d", 1))
 			b.run(1)
 		}
-		require.Equal(t, !replayed, slices.Equal([]string{"d"}, b.out.Unverified))
+		require.Equal(t, !replayed, len(b.out.Unverified) == 1 && b.out.Unverified["d"].IsValid())
 		b.run(21)
 		require.Empty(t, b.out.Unverified)
 	}

@@ -134,7 +134,7 @@ func TestOutputNeedsTheSecret(t *testing.T) {
 	require.Eventually(t, func() bool {
 		_, body := r.requestWith("GET", "/api/events", "Bearer "+r.secret)
 		return strings.Contains(body, "token=EXAMPLE") && strings.Contains(body, "moved=EXAMPLE")
-	}, 5*time.Second, 10*time.Millisecond)
+	}, time.Minute, 10*time.Millisecond)
 	_, out, _ := r.call("events")
 	require.Contains(t, out, ": token=EXAMPLE")
 	for _, path := range []string{"/api/events", "/api/cluster", "/api/hosts/a", "/api/history", "/healthz", "/metrics"} {

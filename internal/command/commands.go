@@ -217,17 +217,25 @@ func guardCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: takes(0, 0),
 		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
-serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.`,
+serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.
+Addresses that the configuration does not spell out are those that the last router has noted in its state folder.`,
 	}
 	config := configFlag(cmd)
 	log := logFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s, err := readSettings(*config)
+		logger, err := log.logger(cmd.ErrOrStderr())
+		if err != nil {
+			return usageError(cmd, err)
+		}
+		s := newSettings(*config)
+		s.Logger, s.atBoot = logger, true
+		err = s.load()
+		if s.unfound > 0 && s.unfound == len(s.doc.errs) {
+			logger.Info("nothing guards this host, since its addresses are not known yet: the router notes them if state is set", "err", err)
+			return nil
+		}
 		if err != nil {
 			return err
-		}
-		if s.Logger, err = log.logger(cmd.ErrOrStderr()); err != nil {
-			return usageError(cmd, err)
 		}
 		err = node.Guard(s.Config, guardTime)
 		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, hostnet.ErrUnavailable) {

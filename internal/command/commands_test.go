@@ -20,7 +20,7 @@ func TestExitStatus(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 		return path
 	}
-	good, wrong := write("good", goodSettings), write("wrong", "addr: x\n")
+	good, wrong := write("good", goodSettings), write("wrong", "addr: 1.2.3\n")
 	unpinned := write("unpinned", goodSettings+"pin: \"\"\n")
 	keyless := write("keyless", "addr: 192.0.2.11\nservices: [{name: web, port: 80}]\n")
 	key := secretFile(t)
@@ -32,7 +32,7 @@ func TestExitStatus(t *testing.T) {
 		says string
 	}{
 		{"check --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
-		{"check --config " + keyless, exitFailed, "warning: " + keyless + ":1: keys: "},
+		{"check --config " + keyless, exitFailed, "warning: " + keyless + ": keys: "},
 		{"check " + good, exitUsage, "name the configuration file with --config"},
 		{"help verson", exitUsage, `unknown command "verson": did you mean version`},
 		{"help check", exitOK, "Check a configuration, and whether"},
@@ -40,8 +40,8 @@ func TestExitStatus(t *testing.T) {
 		{"", exitOK, "Available Commands"},
 		{"--help", exitOK, "Exit status"},
 		{"version", exitOK, version()},
-		{"check --config " + wrong, exitUsage, "wrong:1: addr: \"x\""},
-		{"run --config " + wrong, exitUsage, "wrong:1: addr: \"x\""},
+		{"check --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
+		{"run --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"check --config /nowhere", exitUsage, "name a readable file with --config"},
 		{"run -x", exitUsage, "see carom run --help"},
 		{"verson", exitUsage, `unknown command "verson": did you mean version`},
@@ -50,7 +50,7 @@ func TestExitStatus(t *testing.T) {
 		{"run --level loud", exitUsage, "give one of debug, info, warn, error"},
 		{"page --socket " + dir + "/none", exitUnasked, "no router listens on the socket " + dir + "/none"},
 		{"guard --config " + unpinned, exitFailed, "without pin"},
-		{"guard --config " + wrong, exitUsage, "wrong:1: addr: \"x\""},
+		{"guard --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
 	} {
 		var out, errs bytes.Buffer

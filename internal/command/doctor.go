@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"net/http"
 	"net/netip"
@@ -15,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/network"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -100,51 +99,34 @@ func (r *router) doctor(ctx context.Context, name string) []finding {
 		}
 	}
 	if name != "" {
-		f := findings{host: r.id}
-		found, err := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
-		if err == nil {
-			err = compareName(name, found, members)
-		}
-		f.tried("name in DNS", err)
-		list = append(list, f.list...)
+		list = append(list, r.examineName(ctx, name, members)...)
 	}
 	return list
 }
 
-// compareName returns an error if a name has addresses of no running host, or lacks one. A name server may
-// return only some of many addresses at a time.
-func compareName(name string, found []netip.Addr, members []loadinfo.Member) error {
-	there := make(map[netip.Addr]string)
-	for i := range members {
-		if m := &members[i]; m.State != loadinfo.Down {
-			for _, a := range m.Dialled {
-				there[a] = m.ID
-			}
-		}
+// examineName compares a name in DNS with the hosts.
+func (r *router) examineName(ctx context.Context, name string, members []loadinfo.Member) []finding {
+	const what = "name in DNS"
+	f := findings{host: r.id}
+	found, err := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
+	if err != nil {
+		f.tried(what, err)
+		return f.list
 	}
-	var errs []string
-	families := make(map[bool]bool)
-	for _, a := range found {
-		a = a.Unmap()
-		families[a.Is4()] = true
-		if there[a] == "" && there[subnet.Of(a)] == "" {
-			errs = append(errs, fmt.Sprintf("%s includes %v, but no running host has that address: remove it", name, a))
-		}
-		delete(there, a)
+	var hosts []namedHost
+	placements := askPlacement.putAll(ctx, r, struct{}{})
+	for _, m := range members {
+		hosts = append(hosts, namedHost{m, placements[m.ID].answer})
 	}
-	for _, a := range slices.SortedFunc(maps.Keys(there), netip.Addr.Compare) {
-		if families[a.Is4()] && len(found) < someAddresses && !subnet.Is(a) {
-			errs = append(errs, fmt.Sprintf("%s lacks %v of %s: add it", name, a, there[a]))
-		}
+	faults, notes := compareName(name, found, hosts)
+	if len(notes) > 0 {
+		f.add(what, "", "note", strings.Join(notes, "; "))
 	}
-	if len(errs) == 0 {
-		return nil
+	if len(faults) > 0 || len(notes) == 0 {
+		f.add(what, "", "bad", strings.Join(faults, "; "))
 	}
-	return errors.New(strings.Join(errs, "; "))
+	return f.list
 }
-
-// someAddresses is the smallest number of addresses at which an answer may be incomplete.
-const someAddresses = 8
 
 // examine checks this host, and its paths to others.
 func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error) {
@@ -168,21 +150,11 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 				continue
 			}
 		}
-		silent := fmt.Sprintf("%[1]s receives no reports from %[2]s: open UDP port %[3]d from %[2]s to %[1]s", r.id, id, r.opened.reportPort())
-		switch state {
-		case "missing", "dead":
+		if state == "missing" || state == "dead" {
 			f.add("reports", id, "bad", fmt.Sprintf("%s does not answer %s at all: it is switched off, or cut off from the network; %s", id, r.id, forgetHint(id)))
 			continue
-		case "down", "stale":
-		default:
-			silent = ""
-			r.examinePaths(f, id, &s)
 		}
-		trying.Go(func() {
-			if r.examineClock(ctx, f, id) {
-				f.add("reports", id, "bad", silent)
-			}
-		})
+		trying.Go(func() { r.examinePeer(ctx, f, id, state == "down" || state == "stale", &s) })
 	}
 	trying.Wait()
 	text, err := r.health(&s)
@@ -192,7 +164,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	case text == alone && len(outsiders) > 0: // the port is open, and their note says what to do
 		text = ""
 	case text == alone:
-		f.add("other hosts", "", "note", fmt.Sprintf("this host receives no reports from others: if there are others, open UDP port %d between them", r.opened.reportPort()))
+		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+r.cureOfSolitude(&s))
 		text = ""
 	case !strings.Contains(text, notWell) && len(s.Mute) == 0:
 		text = ""
@@ -201,6 +173,57 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	}
 	f.add("health", "", "bad", text)
 	return f.list, nil
+}
+
+// noBroadcasts is the advice for hosts that rely on broadcasts, and are not heard.
+const noBroadcasts = "list all hosts in peers, since broadcasts do not leave a network, and most clouds do not carry them"
+
+// broadcasts reports whether this host sends its reports to a broadcast address.
+func broadcasts(s *node.Status) bool {
+	_, ok := (&placement{Has: network.Prefixes(), Targets: s.Targets}).broadcast()
+	return ok
+}
+
+// cureOfSolitude says why a host may hear nobody. The others probably have a configuration like its own.
+func (r *router) cureOfSolitude(s *node.Status) string {
+	open := fmt.Sprintf("open UDP port %d between them", r.opened.reportPort())
+	if broadcasts(s) {
+		return noBroadcasts + "; or " + open
+	}
+	if len(s.Targets) == 0 {
+		return fmt.Sprintf("see that peers names a running one, and open UDP and TCP port %d between them", r.opened.reportPort())
+	}
+	return fmt.Sprintf("see that their peers include %v, and %s", r.opened.Addr, open)
+}
+
+// examinePeer checks the ways to and from another host. It is silent if its reports do not arrive.
+func (r *router) examinePeer(ctx context.Context, f *findings, id string, silent bool, s *node.Status) {
+	var placed sync.WaitGroup
+	var theirs placement // empty if it does not answer, which examineClock reports
+	placed.Go(func() { theirs, _ = askPlacement.put(ctx, r, id, struct{}{}) })
+	running := r.examineClock(ctx, f, id)
+	placed.Wait()
+	text := ""
+	if silent {
+		text = fmt.Sprintf("%s receives no reports from %s: %s", r.id, id, r.cureOfSilence(id, &theirs))
+	} else {
+		r.examinePaths(f, id, &theirs, s)
+	}
+	if running {
+		f.add("reports", id, "bad", text)
+	}
+}
+
+// cureOfSilence says why the reports of a host do not arrive.
+func (r *router) cureOfSilence(id string, theirs *placement) string {
+	open := fmt.Sprintf("open UDP port %d from %s to %s", r.opened.reportPort(), id, r.id)
+	if len(theirs.Targets) == 0 || slices.Contains(theirs.Targets, r.opened.Addr) {
+		return open
+	}
+	if to, ok := theirs.broadcast(); ok {
+		return fmt.Sprintf("it sends them to %v: %s; or %s", to, noBroadcasts, open)
+	}
+	return fmt.Sprintf("it sends none there: add %v to peers on %s", r.opened.Addr, id)
 }
 
 // refusal says whose reports are being refused and why, or "" if none are.
@@ -281,10 +304,12 @@ func clockAhead(asked time.Time, took time.Duration, theirs time.Time) time.Dura
 }
 
 // examinePaths adds the results of the probes, which take the same paths as clients' packets.
-func (r *router) examinePaths(f *findings, id string, s *node.Status) {
+func (r *router) examinePaths(f *findings, id string, theirs *placement, s *node.Status) {
 	back, broken := "", ""
 	for _, p := range s.Paths[id] {
-		if !p.OK {
+		at := p.Dialled.Addr()
+		floats := slices.Contains(s.Floating, at) || slices.Contains(theirs.Lists, at) && !theirs.has(at) // see examineHost
+		if !p.OK && !floats {
 			broken = fmt.Sprintf("%s hands no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
 		}
 		if p.Way == dpr.AndBack && r.opened.Path != dpr.AndBack {

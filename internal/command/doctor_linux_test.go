@@ -6,13 +6,17 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
+	"os"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/skip"
@@ -71,19 +75,11 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 			a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
 			a.run(a.settings("") + tt.ours)
 			c.run(c.settings("") + tt.theirs)
-			finds := func(h *siteHost, what, level string, texts ...string) {
-				require.EventuallyWithT(t, func(t *assert.CollectT) {
-					list := h.doctor()
-					i := slices.IndexFunc(list, func(f finding) bool { return f.What == what && f.Level == level })
-					require.GreaterOrEqual(t, i, 0, list)
-					for _, text := range texts {
-						require.Contains(t, list[i].Text, text)
-					}
-				}, limit, 200*time.Millisecond)
-			}
-			finds(a, tt.note, "note", "10.2.0.3", tt.cure)
+			a.says(tt.note, "note", "10.2.0.3")
+			a.says(tt.note, "note", tt.cure)
 			if tt.theirFault != "" {
-				finds(c, "keys and IDs", "bad", tt.theirFault, "name and key")
+				c.says("keys and IDs", "bad", tt.theirFault)
+				c.says("keys and IDs", "bad", "name and key")
 			}
 			for _, f := range a.doctor() {
 				require.NotEqual(t, "bad", f.Level, f)
@@ -98,6 +94,63 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 			require.NotContains(t, a.mustCall("status --socket "+a.socket()), "10.2.0.3")
 		})
 	}
+}
+
+// says waits until the doctor has a finding with this text, and returns all that it says then.
+func (h *siteHost) says(what, level, text string) (list []finding) {
+	h.t.Helper()
+	require.EventuallyWithT(h.t, func(t *assert.CollectT) {
+		list = h.doctor()
+		require.True(t, slices.ContainsFunc(list, func(f finding) bool {
+			return f.What == what && f.Level == level && strings.Contains(f.Text, text)
+		}), list)
+	}, limit, 200*time.Millisecond)
+	return list
+}
+
+// If reports are not sent, or not carried, no port is blamed.
+func TestDoctorOfUnlistedHosts(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.hosts[0], s.hosts[1]
+	a.run(a.settings("") + keys)
+	a.says("other hosts", "note", "list all hosts in peers")
+	a.stop()
+	a.run(a.settings("") + keys + "peers: 10.2.0.2\n")
+	b.run(b.settings("") + keys + "peers: 10.2.0.9\n")
+	a.says("other hosts", "note", "see that their peers include 10.2.0.1")
+	require.NotContains(t, fmt.Sprint(b.says("health", "bad", "add 10.2.0.1 to peers here")), " port ")
+
+	reload := func(peers string) {
+		require.NoError(t, os.WriteFile(b.config, []byte(b.settings("")+keys+"peers: "+peers), 0o600))
+		require.NoError(t, b.router.Process.Signal(syscall.SIGHUP))
+	}
+	reload("10.2.0.1")
+	a.awaitPeers(1)
+	reload("10.2.0.9")
+	a.says("reports", "bad", "add 10.2.0.1 to peers on b")
+}
+
+// An address that one host has at a time is no fault of either.
+func TestDoctorBesideVRRP(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.hosts[0], s.hosts[1]
+	eth0, err := a.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	require.NoError(t, a.Netlink().AddrAdd(eth0, &netlink.Addr{IPNet: netlink.NewIPNet(net.ParseIP("10.2.0.50"))}))
+	for _, h := range s.hosts {
+		h.run(strings.Replace(h.settings(""), `"]`, `", 10.2.0.50]`, 1) + keys + "interfaces: eth0\n")
+	}
+	a.awaitPeers(1)
+	require.EventuallyWithT(t, func(t *assert.CollectT) {
+		for _, f := range b.doctor() {
+			require.NotEqual(t, "bad", f.Level, f)
+		}
+	}, limit, 200*time.Millisecond)
+	b.says("floating addresses", "note", "another host has 10.2.0.50")
 }
 
 // If two hosts have the same ID, each names the other, and reports no further problems.
@@ -119,7 +172,7 @@ func TestDoctorOfClones(t *testing.T) {
 					said[f.What] += f.Text
 				}
 			}
-			require.Contains(t, said["keys and IDs"], fmt.Sprintf(`"a" at %v:6080 and "a" at %v:6080: two hosts claim one id`, clone.Addr4(), other.Addr4()))
+			require.Contains(t, said["keys and IDs"], fmt.Sprintf(`"a" at %v:6080 and "a" at %v:6080: two hosts claim one ID`, clone.Addr4(), other.Addr4()))
 			require.NotContains(t, fmt.Sprint(said), " port ")
 		}, limit, 200*time.Millisecond)
 	}

@@ -37,19 +37,42 @@ bad   paths                  1
 }
 
 func TestCompareName(t *testing.T) {
-	addr := netip.MustParseAddr
-	members := []loadinfo.Member{
-		{ID: "a", Dialled: []netip.Addr{addr("192.0.2.1"), addr("2001:db8::1")}, State: loadinfo.Up},
-		{ID: "b", Dialled: []netip.Addr{addr("192.0.2.2")}, State: loadinfo.Up},
-		{ID: "c", Dialled: []netip.Addr{addr("192.0.2.3")}, State: loadinfo.Down},
+	addrs := func(text string) (list []netip.Addr) {
+		for word := range strings.FieldsSeq(text) {
+			list = append(list, netip.MustParseAddr(word))
+		}
+		return list
 	}
-	require.NoError(t, compareName("www", []netip.Addr{addr("192.0.2.2"), addr("::ffff:192.0.2.1")}, members), "of one family alone")
-	require.EqualError(t, compareName("www", []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3")}, members),
-		"www includes 192.0.2.3, but no running host has that address: remove it; www lacks 192.0.2.1 of a: add it")
-
-	members[1].Dialled = []netip.Addr{addr("2001:db8::2"), addr("2001:db8:2::")}
-	require.NoError(t, compareName("www", []netip.Addr{addr("2001:db8::2"), addr("2001:db8::1")}, members), "no name has a whole prefix")
-	require.NoError(t, compareName("film", []netip.Addr{addr("2001:db8:2::7"), addr("2001:db8::2"), addr("2001:db8::1")}, members))
+	host := func(id, dialled, alsoLists, alsoHas string) namedHost {
+		h := namedHost{loadinfo.Member{ID: id, Dialled: addrs(dialled), State: loadinfo.Up}, placement{Lists: addrs(dialled + " " + alsoLists)}}
+		for _, a := range addrs(dialled + " " + alsoHas) {
+			h.Has = append(h.Has, netip.PrefixFrom(a, a.BitLen()-8))
+		}
+		return h
+	}
+	hosts := []namedHost{
+		host("a", "192.0.2.1 192.0.2.50 2001:db8::1", "", "192.0.2.60"),
+		host("b", "192.0.2.2 2001:db8::2 2001:db8:2::", "192.0.2.50", ""),
+		{Member: loadinfo.Member{ID: "c", Dialled: addrs("198.18.0.3"), State: loadinfo.Down}},
+	}
+	const remove = ", but no running host has that address: remove it"
+	for name, tt := range map[string]struct{ found, faults, note string }{
+		"one family alone":       {"192.0.2.2 ::ffff:192.0.2.1", "", ""},
+		"no name has a prefix":   {"2001:db8::2 2001:db8::1", "", ""},
+		"an address in a prefix": {"2001:db8:2::7 2001:db8::1", "", ""},
+		"a host is down":         {"192.0.2.1 198.18.0.3", "www includes 198.18.0.3" + remove + "; www lacks 192.0.2.2 of b: add it", ""},
+		"a neighbour":            {"192.0.2.2 192.0.2.9", "www includes 192.0.2.9" + remove + "; www lacks 192.0.2.1 or 192.0.2.50 of a: add it", ""},
+		"one too many":           {"192.0.2.1 192.0.2.2 203.0.113.1", "www includes 203.0.113.1" + remove, ""},
+		"1:1 NAT":                {"203.0.113.1 203.0.113.2", "", "translates them to the addresses of a, b"},
+		"one host behind NAT":    {"192.0.2.1 203.0.113.2", "", "translates them to the addresses of b (NAT)"},
+		"VRRP":                   {"192.0.2.50", "", ""},
+		"VRRP, and not in addrs": {"192.0.2.60", "", "which a has but no service lists"},
+	} {
+		faults, notes := compareName("www", addrs(tt.found), hosts)
+		require.Equal(t, tt.faults, strings.Join(faults, "; "), name)
+		require.Equal(t, tt.note == "", len(notes) == 0, "%s: %v", name, notes)
+		require.Contains(t, strings.Join(notes, "; "), tt.note, name)
+	}
 }
 
 // If a client has dialled an address in a prefix, the prefix's host is named.

@@ -4,8 +4,14 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"strconv"
+	"strings"
 
+	"go.yaml.in/yaml/v3"
+
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/resolve"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
@@ -33,13 +39,16 @@ func (s *settings) readPeers(top *section) {
 		s.Transport = s.newGossip
 		return
 	}
-	items(top, "peers", &s.Report, s.parsePeer)
-	if len(s.Report) == 0 && s.Addr.Is4() {
+	top.list("peers", func(n *yaml.Node, path string) {
+		top.doc.scalar(n, path, func(text string) error { return s.addPeer(text, path) })
+	})
+	if len(s.Report)+len(s.ReportNames) == 0 && s.Addr.Is4() {
 		s.Report = []netip.AddrPort{netip.AddrPortFrom(broadcastOf(s.Addr), s.reportPort())}
 	}
 }
 
-// readAdmission reads who may join a cluster without keys, and says what follows from having none.
+// readAdmission reads who may join a cluster without keys, and warns of what may not be meant. A list
+// of all peers is the way to do without keys, so it gets no warning.
 func (s *settings) readAdmission(top *section) {
 	const makeKey = `give all hosts the same key, from "openssl rand -hex 32"`
 	top.yes("accept_unlisted", &s.AcceptUnlisted)
@@ -49,22 +58,32 @@ func (s *settings) readAdmission(top *section) {
 		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
 	case s.AcceptUnlisted:
 		top.doc.warn("keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
-	default:
+	case slices.ContainsFunc(s.Report, func(to netip.AddrPort) bool { return network.IsBroadcast(to.Addr(), network.Prefixes()) }):
 		top.doc.warn("keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
 			makeKey+", or list each host's addr in peers, or set accept_unlisted: yes")
 	}
 }
 
-// parsePeer parses a destination of reports. The port is optional, since it is the same on all hosts.
-func (s *settings) parsePeer(text string) (netip.AddrPort, error) {
+// addPeer adds a destination of reports, which is at path in the file. The port is optional, since it is the same
+// on all hosts.
+func (s *settings) addPeer(text, path string) error {
 	a, err := netip.ParseAddrPort(text)
 	if addr, short := netip.ParseAddr(text); short == nil {
 		a, err = netip.AddrPortFrom(addr, s.reportPort()), nil
 	}
-	if err != nil || a.Port() == 0 || a.Addr().IsUnspecified() {
-		return a, errors.New("give an address, such as 192.0.2.12, or 192.0.2.255 for its whole network")
+	name := strings.TrimSuffix(text, ":"+strconv.Itoa(int(s.reportPort())))
+	switch {
+	case slices.Contains(s.Report, a) || slices.Contains(s.ReportNames, name):
+		return errors.New("it appears twice: remove one")
+	case resolve.IsName(name):
+		s.ReportNames = append(s.ReportNames, name)
+	case err != nil || a.Port() == 0 || a.Addr().IsUnspecified():
+		return errors.New("give an address, such as 192.0.2.12 or 192.0.2.255 for its whole network, or a name in DNS")
+	default:
+		s.doc.origins[setting.Item("peers", len(s.Report))] = path
+		s.Report = append(s.Report, a)
 	}
-	return a, nil
+	return nil
 }
 
 func (s *settings) parseSeed(text string) (string, error) {
@@ -76,11 +95,9 @@ func (s *settings) parseSeed(text string) (string, error) {
 
 // networkOf returns the network of an address of this host, or the zero Prefix if no interface has it.
 func networkOf(addr netip.Addr) netip.Prefix {
-	all, _ := net.InterfaceAddrs()
-	for _, a := range all {
-		if own, ok := a.(*net.IPNet); ok && own.IP.Equal(addr.AsSlice()) {
-			bits, _ := own.Mask.Size()
-			return netip.PrefixFrom(addr, bits).Masked()
+	for _, p := range network.Prefixes() {
+		if p.Addr() == addr {
+			return p.Masked()
 		}
 	}
 	return netip.Prefix{}
@@ -89,12 +106,12 @@ func networkOf(addr netip.Addr) netip.Prefix {
 // broadcastOf returns the broadcast address of the IPv4 network of an address of this host. If no
 // interface has the address, which is reported elsewhere, it returns 255.255.255.255.
 func broadcastOf(addr netip.Addr) netip.Addr {
-	network := networkOf(addr)
-	last := network.Addr().AsSlice()
+	own := networkOf(addr)
+	last := own.Addr().AsSlice()
 	if last == nil {
 		return netip.AddrFrom4([4]byte{255, 255, 255, 255})
 	}
-	for i, mask := range net.CIDRMask(network.Bits(), 32) {
+	for i, mask := range net.CIDRMask(own.Bits(), 32) {
 		last[i] |= ^mask
 	}
 	broadcast, _ := netip.AddrFromSlice(last)

@@ -9,6 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -24,7 +25,7 @@ func (s *settings) checkPorts() {
 	port := s.reportPort()
 	for i, to := range s.Report {
 		if to.Port() != port {
-			s.refuse(fmt.Sprintf("peers[%d]", i), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
+			s.refuse(cmp.Or(s.doc.origins[setting.Item("peers", i)], "peers"), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
 		}
 	}
 	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {

@@ -84,6 +84,7 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 	}
 	r.id = r.node.Status().ID
 	r.resumeDrain()
+	r.noteAddrs(s)
 	if r.dns, err = s.newNameServer(r.node.Board()); err != nil {
 		return nil, err // it was validated
 	}
@@ -92,6 +93,12 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 	r.outlook = newOutlook(s, r.log)
 	r.metrics.registry.MustRegister(r.outlook)
 	return r, nil
+}
+
+func (r *router) noteAddrs(s *settings) {
+	if err := s.saveFound(); err != nil {
+		r.log.Warn("at the next boot, the guard will not know this host's addresses", "err", err)
+	}
 }
 
 // resources returns what this host reports besides its connections. The network is missing, since
@@ -171,6 +178,7 @@ func (r *router) peerHandler() http.Handler {
 	askHistory.handle(mux, r)
 	askDoctor.handle(mux, r)
 	askClock.handle(mux, r)
+	askPlacement.handle(mux, r)
 	return mux
 }
 
@@ -213,6 +221,7 @@ func (r *router) apply(s *settings) error {
 		return s.locate(err)
 	}
 	r.policies = policies
+	r.noteAddrs(s)
 	r.outlook.limit(s.capacity)
 	if r.opened.gossip == nil {
 		return nil

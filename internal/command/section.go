@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -77,7 +76,7 @@ func (d *document) section(path string, n *yaml.Node) *section {
 		return s
 	}
 	for i := 0; i+1 < len(n.Content); i += 2 {
-		key, value := n.Content[i], resolve(n.Content[i+1])
+		key, value := n.Content[i], followAlias(n.Content[i+1])
 		if s.fields[key.Value] != nil {
 			d.fail(key, s.at(key.Value), "appears twice: remove one")
 		}
@@ -87,7 +86,7 @@ func (d *document) section(path string, n *yaml.Node) *section {
 	return s
 }
 
-func resolve(n *yaml.Node) *yaml.Node {
+func followAlias(n *yaml.Node) *yaml.Node {
 	if n.Kind == yaml.AliasNode {
 		return n.Alias
 	}
@@ -175,7 +174,7 @@ func (s *section) list(key string, item func(n *yaml.Node, path string)) {
 	for i, x := range n.Content {
 		path := fmt.Sprintf("%s[%d]", s.at(key), i)
 		s.doc.lines[path] = x.Line
-		item(resolve(x), path)
+		item(followAlias(x), path)
 	}
 }
 
@@ -224,14 +223,6 @@ func (s *section) yes(key string, to *bool) {
 		}
 		return nil
 	})
-}
-
-func parseAddr(text string) (netip.Addr, error) {
-	a, err := netip.ParseAddr(text)
-	if err != nil || a.Zone() != "" {
-		return netip.Addr{}, errors.New("give an IPv4 or IPv6 address, such as 192.0.2.1 or 2001:db8::1")
-	}
-	return a.Unmap(), nil
 }
 
 // items reads a list without duplicates. The error of parse says what an item must be.

@@ -41,21 +41,33 @@ type settings struct {
 	doors     doors             // open only in the settings that a router was started with
 	doc       *document
 
+	found   map[string][]netip.Addr // by the place where they were looked for; see network.FindAddrs
+	unfound int                     // how many places had none
+	atBoot  bool                    // the network is not up, so found starts as the last router has left it
+
 	controlled bool // a Controller supplies what the file lacks
 }
 
 // readSettings reads and validates a configuration file. The error lists all mistakes, each
 // with its line, its field and the remedy.
 func readSettings(file string) (*settings, error) {
-	text, err := os.ReadFile(file)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w: name a readable file with --config", errSettings, err)
-	}
-	s, err := parseSettings(file, text)
-	if err != nil {
-		return nil, fmt.Errorf("%w:\n%w", errSettings, err)
+	s := newSettings(file)
+	if err := s.load(); err != nil {
+		return nil, err
 	}
 	return s, nil
+}
+
+// load is readSettings for new settings.
+func (s *settings) load() error {
+	text, err := os.ReadFile(s.doc.file)
+	if err != nil {
+		return fmt.Errorf("%w: %w: name a readable file with --config", errSettings, err)
+	}
+	if err := s.parse(text); err != nil {
+		return fmt.Errorf("%w:\n%w", errSettings, err)
+	}
+	return nil
 }
 
 // warn logs what is valid in the file, but should be changed.
@@ -66,21 +78,20 @@ func (s *settings) warn(log *slog.Logger) {
 }
 
 func newSettings(file string) *settings {
-	return &settings{policies: make(map[string]string), capacity: make(map[string]int), doc: &document{file: file}}
+	return &settings{policies: make(map[string]string), capacity: make(map[string]int), found: make(map[string][]netip.Addr), doc: &document{file: file}}
 }
 
-func parseSettings(file string, text []byte) (*settings, error) {
-	s := newSettings(file)
+func (s *settings) parse(text []byte) error {
 	d := s.doc
 	top := d.parse(text)
 	if top == nil {
-		return nil, d.err()
+		return d.err()
 	}
 	s.read(top)
 	if len(d.errs) == 0 && len(s.Services) == 0 { // a node could run, but for nothing
-		d.errs = append(d.errs, fmt.Errorf("%s: services is empty: give at least one", file))
+		d.errs = append(d.errs, fmt.Errorf("%s: services is empty: give at least one", d.place("services")))
 	}
-	return s, s.validate()
+	return s.validate()
 }
 
 // validate returns all mistakes that reading has found, or else those that only the whole shows.
@@ -98,7 +109,8 @@ func (s *settings) validate() error {
 func (s *settings) read(top *section) {
 	top.text("id", &s.ID)
 	top.text("cluster", &s.Cluster)
-	top.scalar("addr", func(text string) (err error) { s.Addr, err = parseAddr(text); return err })
+	s.readState(top)
+	s.readAddr(top)
 	top.text("interface", &s.Interface)
 	items(top, "interfaces", &s.Interfaces, func(text string) (string, error) { return text, nil })
 	top.list("services", func(n *yaml.Node, path string) { s.readService(top.doc.section(path, n)) })
@@ -123,7 +135,6 @@ func (s *settings) read(top *section) {
 	s.Pin = hostnet.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
-	top.text("state", &s.state)
 	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it, or set path"
 	top.gone["capture"] = "since datapath chooses how packets are captured: remove it"
 	top.gone["queues"] = "since one queue is enough now that the kernel forwards connections: remove it"
@@ -132,6 +143,13 @@ func (s *settings) read(top *section) {
 	top.number("syn_rate", &s.SYNRate, 1, 1<<30)
 	s.readTimeouts(top)
 	top.done()
+}
+
+func (s *settings) readState(top *section) {
+	top.text("state", &s.state)
+	if s.atBoot {
+		s.loadFound()
+	}
 }
 
 func (s *settings) readTimeouts(top *section) {
@@ -163,7 +181,7 @@ func (s *settings) readService(f *section) {
 		return nil
 	})
 	readPorts(f, &service)
-	items(f, "addrs", &service.Addrs, parseAddr)
+	service.Addrs = s.readAddrs(f, len(s.Services))
 	f.gone["reply"] = "since carom finds out how answers can reach clients: remove it"
 	f.scalar("policy", func(text string) (err error) {
 		policy = text

@@ -18,6 +18,11 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
+func parseSettings(file string, text []byte) (*settings, error) {
+	s := newSettings(file)
+	return s, s.parse(text)
+}
+
 // carom.yaml is valid, also with all commented-out settings enabled.
 func TestExampleFile(t *testing.T) {
 	text, err := os.ReadFile("../../examples/carom/carom.yaml")
@@ -156,7 +161,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a list at the top", goodSettings, "- 1\n", "f:1: the file", "this is a list", "give fields of the form name: value"},
 	{"nothing", goodSettings, "", "f:1", "the file is empty", "start from the example"},
 	{"only comments", goodSettings, "# later\n", "f:1", "the file is empty", "start from the example"},
-	{"an unknown field", "weight: 100", "wieght: 100", "f:9: wieght", "no such field", "give one of id, cluster, addr, "},
+	{"an unknown field", "weight: 100", "wieght: 100", "f:9: wieght", "no such field", "give one of id, cluster, "},
 	{"an unknown field of a service", "    port: 80", "    port: 80\n    prot: tcp", "f:6: services[0].prot", "no such field", "give one of name, protocol, port"},
 	{"an unknown field of a key", "{id: 1, ", "{id: 1, name: x, ", "f:8: keys[0].name", "no such field", "give one of id, secret, file"},
 	{"an unknown timeout", "closing: 4m", "open: 4m", "f:14: timeouts.open", "no such field", "give one of embryonic"},
@@ -164,8 +169,11 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a field of another kind", "period: 500ms", "period: [1]", "f:10: period", "this is a list", "give one value"},
 	{"a list of fields", "peers: 192.0.2.255:6082", "peers: {a: b}", "f:6: peers", "these are fields", "give one value"},
 	{"a word for a service", "  - name: web\n    port: 80", "  - web", "f:4: services[0]", `"web"`, "give fields"},
-	{"no address", "addr: 192.0.2.11\n", "", "f: addr", "is missing", "give the unicast address"},
 	{"a name for an address", "addr: 192.0.2.11", "addr: example.org", "f:2: addr", `"example.org"`, "give an IPv4 or IPv6 address"},
+	{"a mistyped address", "addr: 192.0.2.11", "addr: 192.0.2.300", "f:2: addr", `"192.0.2.300": give`, "an interface or a network"},
+	{"another network", "addr: 192.0.2.11", "addr: 3fff::/64", "f:2: addr", "no address in that network", "give"},
+	{"a mistyped peer", "192.0.2.255:6082", "[a.example, 192.0.2.300]", "f:6: peers[1]", `"192.0.2.300"`, "or a name"},
+	{"a peer after a name", "192.0.2.255:6082", "\n  - a.example\n  - 224.0.0.1", "f:8: peers[1]", "multicast", "give"},
 	{"a zone", "addr: 192.0.2.11", "addr: fe80::1%eth0", "f:2: addr", "fe80::1%eth0", "give an IPv4 or IPv6 address"},
 	{"a loopback address", "addr: 192.0.2.11", "addr: 127.0.0.1", "f:2: ", "addr 127.0.0.1", "give the unicast address"},
 	{"a group's address", "addr: 192.0.2.11", "addr: 224.0.0.1", "f:2: ", "addr 224.0.0.1", "give the unicast address"},
@@ -235,7 +243,6 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a transport", "period: 500ms", "transport: pigeon", "f:10: transport", `"pigeon"`, "give broadcast or gossip"},
 	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "not a host's address", "give the addresses of some hosts"},
 	{"a port of no host", "192.0.2.255:6082", "www.example.org:66082\ntransport: gossip", "f:6: peers", `"www.example.org:66082"`, "give one from 1 to 65535"},
-	{"a name to send to", "192.0.2.255:6082", "www.example.org:6082", "f:6: peers", `"www.example.org:6082"`, "give an address"},
 	{"an unknown field of dns", "syn_rate: 20000", "dns: {name: www.example.org, zone: x}", "f:12: dns.zone", "no such field", "give one of name, listen"},
 	{"dns without a name", "syn_rate: 20000", "dns: {ttl: 5s}", "f:12: dns.name", "is missing", "give the cluster's name"},
 	{"dns without anything", "syn_rate: 20000", "dns: {}", "f:12: dns.name", "is missing", "give the cluster's name"},
@@ -257,10 +264,10 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"an interface twice", "syn_rate: 20000", "interfaces: [eth0, eth1, eth0]", "f:12: interfaces[2]", `"eth0": it appears twice`, "remove one"},
 	{"no interface's name", "syn_rate: 20000", "interface: \"eth 0\"", "f:12: interface", `"eth 0"`, "give the name"},
 	{"an interface's name that is too long", "syn_rate: 20000", "interfaces: [abcdefghijklmnop]", "f:12: interfaces", "abcdefghijklmnop", "give the name"},
-	{"reports by IPv6 from IPv4", "192.0.2.255:6082", "\"[2001:db8::2]:6082\"", "f:6: peers[0]", "[2001:db8::2]:6082", "give IPv4 addresses"},
+	{"reports by IPv6 from IPv4", "192.0.2.255:6082", "\"[2001:db8::2]:6082\"", "f:6: peers", "[2001:db8::2]:6082", "give IPv4 addresses"},
 	{"a prefix", "syn_rate: 20000", "alias_prefixes: [192.0.2.0]", "f:12: alias_prefixes[0]", `"192.0.2.0"`, "give a prefix"},
 	{"an address of one link", "addr: 192.0.2.11", "addr: fe80::1", "f:2: addr fe80::1", "", "give the unicast address"},
-	{"a service's address of one link", "    port: 80", "    port: 80\n    addrs: fe80::1", "f:6: services[0].addrs[0]", "fe80::1", "beyond one link"},
+	{"a service's address of one link", "    port: 80", "    port: 80\n    addrs: fe80::1", "f:6: services[0].addrs ", "fe80::1", "beyond one link"},
 	{"a service's address twice", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, \"::ffff:192.0.2.11\"]", "f:6: services[0].addrs[1]", "appears twice", "remove one"},
 	{"a report twice", "peers: 192.0.2.255:6082", "peers: [192.0.2.255:6082, 192.0.2.255]", "f:6: peers[1]", "appears twice", "remove one"},
 	{"a seed twice", "peers: 192.0.2.255:6082", "transport: gossip\npeers: [a.example:6082, a.example]", "f:7: peers[1]", "appears twice", "remove one"},
@@ -268,8 +275,8 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a control character", "name: web", `name: "we\tb"`, "f:4: ", "name", "without control characters"},
 	{"a service's name that is too long", "name: web", "name: " + strings.Repeat("x", 64), "f:4: ", "name", "1 to 63 bytes"},
 	{"a port of two services of datagrams", "    port: 80", "    port: 80\n  - {name: u, protocol: udp, port: 1-9}\n  - {name: v, protocol: udp, port: 9}", "f:7: services[2]", `port 9 is also used by "u"`, "give another port"},
-	{"another port than the hosts have", "192.0.2.255:6082", "192.0.2.255:7000", "f:6: peers[0]", "192.0.2.255:7000", "report_port: 7000 on all hosts"},
-	{"another port than report_port", "syn_rate: 20000", "report_port: 7000", "f:6: peers[0]", "192.0.2.255:6082", "give 7000"},
+	{"another port than the hosts have", "192.0.2.255:6082", "192.0.2.255:7000", "f:6: peers", "192.0.2.255:7000", "report_port: 7000 on all hosts"},
+	{"another port than report_port", "syn_rate: 20000", "report_port: 7000", "f:6: peers", "192.0.2.255:6082", "give 7000"},
 	{"gossip on a service's port", "    port: 80", "    port: 6081-7000\ntransport: gossip", "f: report_port", `6082 is a port of service "web"`, "choose another"},
 	{"gossip on a service's own port", "    port: 80", "    port: 7000\ntransport: gossip\nreport_port: 7000", "f:7: report_port", `7000 is a port of service "web"`, "choose another"},
 	{"dns on a service's port", "port: 80", "port: 50-60\ndns: {name: www.example.org}", "f:6: dns.listen", `53 is a port of service "web"`, "choose another"},
@@ -337,6 +344,18 @@ func TestSettingsWarn(t *testing.T) {
 		s, err = parseSettings(file, []byte(goodSettings))
 		require.NoError(t, err)
 		require.Equal(t, warned, len(s.doc.warns) == 1, "the secret is in the configuration itself: %v: %v", mode, s.doc.warns)
+	}
+}
+
+// A host without keys is warned unless its peers are listed one by one, which is how to do without.
+func TestWarningOfMissingKeys(t *testing.T) {
+	keyless := strings.Replace(goodSettings, "keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", 1)
+	for peers, warnings := range map[string]int{
+		"255.255.255.255": 1, "[192.0.2.12, 255.255.255.255]": 1, "[192.0.2.11, 192.0.2.12]": 0, "www.example.org": 0, "192.0.2.12\naccept_unlisted: yes": 1,
+	} {
+		s, err := parseSettings("f", []byte(strings.Replace(keyless, "192.0.2.255:6082", peers, 1)))
+		require.NoError(t, err)
+		require.Len(t, s.doc.warns, warnings, peers)
 	}
 }
 

@@ -102,7 +102,7 @@ func (r *router) health(s *node.Status) (string, error) {
 // blockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
 func blockedPeers(s *node.Status) (lines []string) {
 	for _, id := range s.Mute {
-		lines = append(lines, fmt.Sprintf("peer %s: %s", id, noChannel))
+		lines = append(lines, fmt.Sprintf("peer %s: %s", id, whyMute(id, s)))
 	}
 	for _, m := range s.Members {
 		if m.State != loadinfo.Up {
@@ -113,6 +113,18 @@ func blockedPeers(s *node.Status) (lines []string) {
 		}
 	}
 	return lines
+}
+
+// whyMute says why a host that reports may not answer: it answers only those whose reports it gets.
+func whyMute(id string, s *node.Status) string {
+	addr, isUnlisted := s.Unlisted[id]
+	if !isUnlisted {
+		return noChannel
+	}
+	if broadcasts(s) {
+		return noChannel + "; or it misses this host's reports: " + noBroadcasts
+	}
+	return fmt.Sprintf("it reports, but gets no reports from this host: add %v to peers here", addr)
 }
 
 // probedWithin is how long the first probes of a peer may take.

@@ -44,7 +44,8 @@ var reasons = map[Reason]struct {
 	Silent:    {true, "its server, unlike the others, does not answer the clients that it gets: look at that server and, with UDP, at its firewall"},
 	TooQuick:  {true, "its server ends connections much sooner than the others, and with another answer, such as an error: look at that server"},
 	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
-		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them"},
+		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them;" +
+		" this is no fault if the address moves between hosts, as with VRRP"},
 	Full:       {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
 	Unprobed:   {false, "the host is new or was silent, and is being probed"},
 	PathBroken: {true, "%s"},

@@ -63,6 +63,33 @@ func Defaults(nl *netlink.Handle, sources []netip.Addr, interfaces []int) (gatew
 	return gateways, nil
 }
 
+// A Route is a default route. Its Gateway has no Addr if it only names an interface.
+type Route struct {
+	Gateway
+	IPv6 bool
+	// Source is the address from which it sends; the zero Addr if it names none.
+	Source netip.Addr
+}
+
+// DefaultRoutes returns the default route of each family that has one. Of several next hops it has the first.
+func DefaultRoutes(nl *netlink.Handle) (routes []Route, err error) {
+	for _, far := range [][]netip.Addr{far4, far6} {
+		r, err := findDefaultRoute(nl, far, netlink.RouteGetOptions{})
+		if err != nil {
+			return nil, fmt.Errorf("find the default route: %w", err)
+		}
+		if len(r.MultiPath) > 0 {
+			r.Gw, r.LinkIndex = r.MultiPath[0].Gw, r.MultiPath[0].LinkIndex
+		}
+		next, _ := netip.AddrFromSlice(r.Gw)
+		source, _ := netip.AddrFromSlice(r.Src)
+		if r.LinkIndex != 0 {
+			routes = append(routes, Route{Gateway{next.Unmap(), r.LinkIndex}, far[0].Is6(), source.Unmap()})
+		}
+	}
+	return routes, nil
+}
+
 // noRoute lists how the kernel says that it has no route: none matches; the match is of type unreachable,
 // blackhole or prohibit; the source or the interface is gone; or IPv6 is off.
 var noRoute = []unix.Errno{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EINVAL, unix.EACCES, unix.ENODEV, unix.EAFNOSUPPORT, unix.EOPNOTSUPP}

@@ -18,6 +18,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/carom-dpr/carom/internal/once"
+	"github.com/carom-dpr/carom/internal/resolve"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -32,6 +33,7 @@ type Gossip struct {
 	lost     lost
 	seeds    atomic.Pointer[[]string]
 	resolved atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
+	names    resolve.Cache
 	ran      atomic.Bool
 
 	mu     sync.Mutex

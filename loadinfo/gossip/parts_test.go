@@ -190,13 +190,20 @@ func TestSeedsAreTriedLessOften(t *testing.T) {
 
 func TestSeedsWithNames(t *testing.T) {
 	g, log := idle(t, Config{})
-	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolve(t.Context(), "10.0.0.2:http"))
+	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolve(t.Context(), []string{"10.0.0.2:http"}))
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.Empty(t, g.resolve(ended, "10.0.0.2:no-such-port"))
+	require.Empty(t, g.resolve(ended, []string{"10.0.0.2:no-such-port"}))
 	require.Empty(t, log.String())
-	require.Empty(t, g.resolve(t.Context(), "10.0.0.2:no-such-port"))
+	require.Empty(t, g.resolve(t.Context(), []string{"10.0.0.2:no-such-port"}))
 	require.Contains(t, log.String(), "no-such-port")
+
+	seeds, want := []string{"www.example.org:7"}, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.3:7")}
+	g.names.Lookup = func(context.Context, string, string) ([]netip.Addr, error) { return []netip.Addr{want[0].Addr()}, nil }
+	require.Equal(t, want, g.resolve(t.Context(), seeds))
+	g.names.Lookup = func(context.Context, string, string) ([]netip.Addr, error) { return nil, context.DeadlineExceeded }
+	require.Equal(t, want, g.resolve(t.Context(), seeds), "it keeps its addresses")
+	require.Contains(t, log.String(), "name=www.example.org")
 }
 
 func TestListenNeedsBothPorts(t *testing.T) {

@@ -135,10 +135,7 @@ func (g *Gossip) targets(ctx context.Context, list *memberlist.Memberlist) (seed
 		known[a] = true
 		return !was
 	}
-	var resolved []netip.AddrPort
-	for _, seed := range *g.seeds.Load() {
-		resolved = append(resolved, g.resolve(ctx, seed)...)
-	}
+	resolved := g.resolve(ctx, *g.seeds.Load())
 	g.resolved.Store(&resolved)
 	for _, a := range resolved {
 		if unknown(a) && len(seeds) < maxSeeds {
@@ -162,22 +159,29 @@ func (g *Gossip) isSeed(a netip.Addr) bool {
 	})
 }
 
-// resolve returns the addresses of a seed, in random order.
-func (g *Gossip) resolve(ctx context.Context, seed string) (addrs []netip.AddrPort) {
-	if a, err := netip.ParseAddrPort(seed); err == nil {
-		return []netip.AddrPort{netip.AddrPortFrom(a.Addr().Unmap(), a.Port())}
+// resolve returns the addresses of the seeds; those of each one are in random order.
+func (g *Gossip) resolve(ctx context.Context, seeds []string) (addrs []netip.AddrPort) {
+	var names []string
+	for _, seed := range seeds {
+		host, _, _ := net.SplitHostPort(seed) // cannot fail, since validSeeds has checked it
+		names = append(names, host)
 	}
-	host, service, _ := net.SplitHostPort(seed) // cannot fail, since withDefaults has checked it
-	port, err := net.DefaultResolver.LookupPort(ctx, "tcp", service)
-	if err == nil {
-		var ips []netip.Addr
-		ips, err = net.DefaultResolver.LookupNetIP(ctx, "ip", host)
-		for _, ip := range ips {
-			addrs = append(addrs, netip.AddrPortFrom(ip.Unmap(), uint16(port)))
+	g.names.Keep(names)
+	g.names.Refresh(ctx, "ip", names, g.cfg.Logger) // an address resolves to itself
+	for _, seed := range seeds {
+		host, service, _ := net.SplitHostPort(seed)
+		port, err := net.DefaultResolver.LookupPort(ctx, "tcp", service)
+		if err != nil {
+			if ctx.Err() == nil {
+				g.warn("port "+seed, "gossip: cannot find the port of a seed, and will try again", "seed", seed, "err", err)
+			}
+			continue
 		}
+		first := len(addrs)
+		for _, a := range g.names.Addrs(host) {
+			addrs = append(addrs, netip.AddrPortFrom(a, uint16(port)))
+		}
+		shuffled(addrs[first:])
 	}
-	if err != nil && ctx.Err() == nil {
-		g.warn("name "+seed, "gossip: cannot find the address of a seed, and will try again", "seed", seed, "err", err)
-	}
-	return shuffled(addrs)
+	return addrs
 }

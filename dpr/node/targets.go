@@ -1,0 +1,83 @@
+package node
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+const (
+	// resolveEvery is the time between two lookups of Config.ReportNames.
+	resolveEvery = 15 * time.Second
+	// resolveTime limits a lookup that a start or a reload waits for.
+	resolveTime = 2 * time.Second
+)
+
+// listed returns Report, and the addresses of ReportNames that a peer can have.
+func (c *Config) listed() []netip.AddrPort {
+	list := slices.Clip(c.Report)
+	for _, name := range c.ReportNames {
+		for _, a := range c.names.Addrs(name) {
+			// A host's own name often leads to a loopback address.
+			if to := netip.AddrPortFrom(a, c.ReportPort); unicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
+				list = append(list, to)
+			}
+		}
+	}
+	return list
+}
+
+// targets returns the destinations of reports. It leaves out this host's own address, so that the node
+// is not woken by its own reports, unless there is no other.
+func (c *Config) targets() []netip.AddrPort {
+	own := netip.AddrPortFrom(c.Addr.Unmap(), c.ReportPort)
+	others := slices.DeleteFunc(slices.Clone(c.listed()), func(a netip.AddrPort) bool {
+		return netip.AddrPortFrom(a.Addr().Unmap(), a.Port()) == own
+	})
+	if len(others) == 0 {
+		return []netip.AddrPort{own}
+	}
+	return others
+}
+
+// admits reports whether the host with this node address may be a peer. A broadcast address in Report
+// admits nobody, since no host can answer there to confirm its report.
+func (c *Config) admits(node netip.Addr) bool {
+	isListed := func(to netip.AddrPort) bool { return to.Addr().Unmap() == node.Unmap() }
+	return len(c.Keys) > 0 || c.AcceptUnlisted || slices.ContainsFunc(c.listed(), isListed)
+}
+
+// resolve looks up ReportNames, for at most limit.
+func (c *Config) resolve(ctx context.Context, limit time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	family := "ip6"
+	if c.Addr.Unmap().Is4() {
+		family = "ip4"
+	}
+	c.names.Refresh(ctx, family, c.ReportNames, c.Logger)
+}
+
+// followNames sends reports to wherever ReportNames lead, until ctx is done.
+func (n *Node) followNames(ctx context.Context) (err error) {
+	for ; ctx.Err() == nil && err == nil; pause(ctx, resolveEvery) {
+		n.current.Load().resolve(ctx, resolveEvery)
+		n.mu.Lock()
+		s := n.current.Load()
+		s.names.Keep(s.ReportNames)
+		err = n.setTargets(s)
+		n.mu.Unlock()
+	}
+	return err
+}
+
+// setTargets tells the transport where reports go, unless it finds the peers by itself. The caller holds mu.
+func (n *Node) setTargets(s *setup) error {
+	if b, ok := n.reports.(*loadinfo.Broadcaster); ok && s.Transport == nil {
+		return b.SetTargets(s.targets())
+	}
+	return nil
+}

@@ -1,0 +1,106 @@
+package command
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/carom-dpr/carom/internal/network"
+)
+
+// readAddr reads this host's own address. So that all hosts can have the same file, it may be left out, or be
+// given by its interface or its network.
+func (s *settings) readAddr(top *section) {
+	var addrs []netip.Addr
+	var err error
+	if top.fields["addr"] == nil || top.fields["addr"].Tag == "!!null" {
+		if addrs, err = s.findAddrs(""); err != nil && !s.controlled {
+			s.refuse("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
+		}
+	}
+	top.scalar("addr", func(text string) error { addrs, err = s.parseAddrs(text); return err })
+	if len(addrs) > 0 && !s.controlled {
+		s.Addr = addrs[0]
+	}
+}
+
+// readAddrs reads the addresses of the service at an index.
+func (s *settings) readAddrs(f *section, index int) (list []netip.Addr) {
+	f.list("addrs", func(n *yaml.Node, path string) {
+		f.doc.scalar(n, path, func(text string) error {
+			addrs, err := s.parseAddrs(text)
+			for _, a := range addrs {
+				if slices.Contains(list, a) {
+					return fmt.Errorf("%v appears twice: remove one", a)
+				}
+				f.doc.origins[fmt.Sprintf("services[%d].addrs[%d]", index, len(list))] = path
+				list = append(list, a)
+			}
+			return err
+		})
+	})
+	return list
+}
+
+// parseAddrs returns an address, or this host's addresses on an interface or in a network: one of each family.
+func (s *settings) parseAddrs(text string) ([]netip.Addr, error) {
+	const give = "give an IPv4 or IPv6 address, an interface or a network, such as 192.0.2.1, eth0 or 192.0.2.0/24"
+	if a, err := netip.ParseAddr(text); err == nil && a.Zone() == "" {
+		return []netip.Addr{a.Unmap()}, nil
+	}
+	if _, err := netip.ParsePrefix(text); err != nil && (strings.ContainsAny(text, ":/") || strings.Trim(text, "0123456789.") == "") {
+		return nil, errors.New(give)
+	}
+	addrs, err := s.findAddrs(text)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s", err, give)
+	}
+	return addrs, nil
+}
+
+// findAddrs is network.FindAddrs with a memory.
+func (s *settings) findAddrs(place string) (addrs []netip.Addr, err error) {
+	if addrs = s.found[place]; len(addrs) > 0 {
+		return addrs, nil
+	}
+	if addrs, err = network.FindAddrs(place); err != nil {
+		s.unfound++
+		return nil, err
+	}
+	s.found[place] = addrs
+	return addrs, nil
+}
+
+// foundFile returns where the router notes the addresses that it has found, or "" if it has no folder for that.
+// The guard needs them at boot, before any interface has one.
+func (s *settings) foundFile() string {
+	if folder := cmp.Or(s.state, os.Getenv("STATE_DIRECTORY")); folder != "" { // see systemd.exec(5)
+		return filepath.Join(folder, "addresses.json")
+	}
+	return ""
+}
+
+// saveFound notes the addresses for the guard.
+func (s *settings) saveFound() error {
+	if s.foundFile() == "" || len(s.found) == 0 || s.controlled {
+		return nil
+	}
+	text, _ := json.Marshal(s.found) // addresses cannot fail
+	return errors.Join(os.MkdirAll(filepath.Dir(s.foundFile()), 0o700), os.WriteFile(s.foundFile(), text, 0o644))
+}
+
+// loadFound starts from the addresses that the last router has found, if it has left any.
+func (s *settings) loadFound() {
+	var found map[string][]netip.Addr
+	if text, err := os.ReadFile(s.foundFile()); err == nil && json.Unmarshal(text, &found) == nil && found != nil {
+		s.found = found
+	}
+}

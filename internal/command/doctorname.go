@@ -1,0 +1,117 @@
+package command
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A placement says where a host is in the network. Its reports say too little to tell a mistake from NAT or VRRP.
+type placement struct {
+	Has     []netip.Prefix `json:"has"`     // the addresses of its interfaces
+	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
+	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
+}
+
+var askPlacement = question[struct{}, placement]{path: "/placement", answer: func(r *router, _ context.Context, _ struct{}) (placement, error) {
+	s := r.node.Status()
+	p := placement{Has: network.Prefixes(), Targets: s.Targets}
+	for _, service := range s.Services {
+		p.Lists = append(p.Lists, service.Addrs...)
+	}
+	return p, nil
+}}
+
+func (p *placement) has(a netip.Addr) bool {
+	return slices.ContainsFunc(p.Has, func(own netip.Prefix) bool { return own.Addr() == a })
+}
+
+// broadcast returns the broadcast address to which the host sends its reports, if there is one.
+func (p *placement) broadcast() (a netip.Addr, ok bool) {
+	if i := slices.IndexFunc(p.Targets, func(a netip.Addr) bool { return network.IsBroadcast(a, p.Has) }); i >= 0 {
+		return p.Targets[i], true
+	}
+	return a, false
+}
+
+// someAddresses is the smallest number of addresses at which an answer may be incomplete.
+const someAddresses = 8
+
+// A namedHost is a host as far as a name in DNS is concerned.
+type namedHost struct {
+	loadinfo.Member
+	placement // empty if it has not answered
+}
+
+func (h *namedHost) isDialledAt(a netip.Addr) bool {
+	return subnet.Covered(h.Dialled, a) || subnet.Covered(h.Lists, a)
+}
+
+// compareName returns what is wrong with the addresses of a name, and what may be.
+func compareName(name string, found []netip.Addr, hosts []namedHost) (faults, notes []string) {
+	for _, is4 := range []bool{true, false} {
+		var family []netip.Addr
+		for _, a := range found {
+			if a.Unmap().Is4() == is4 {
+				family = append(family, a.Unmap())
+			}
+		}
+		if len(family) > 0 {
+			f, n := compareFamily(name, family, hosts, len(found) < someAddresses)
+			faults, notes = append(faults, f...), append(notes, n...)
+		}
+	}
+	return faults, notes
+}
+
+// compareFamily is compareName for the addresses of one family. If they are not complete, no host is missed.
+func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete bool) (faults, notes []string) {
+	running := slices.DeleteFunc(slices.Clone(hosts), func(h namedHost) bool { return h.State == loadinfo.Down })
+	var unnamed, additions []string
+	for _, h := range running {
+		own := slices.DeleteFunc(slices.Clone(h.Dialled), func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) })
+		if len(own) > 0 && !slices.ContainsFunc(found, h.isDialledAt) {
+			unnamed = append(unnamed, h.ID)
+			additions = append(additions, fmt.Sprintf("%s lacks %s of %s: add it", name, joinAddrs(own, " or "), h.ID))
+		}
+	}
+	var translated []netip.Addr
+	for _, a := range found {
+		holder := slices.IndexFunc(running, func(h namedHost) bool { return h.has(a) })
+		isNear := func(h namedHost) bool {
+			return h.isDialledAt(a) || slices.ContainsFunc(h.Has, func(p netip.Prefix) bool { return p.Contains(a) })
+		}
+		switch {
+		case slices.ContainsFunc(running, func(h namedHost) bool { return h.isDialledAt(a) }):
+		case holder >= 0:
+			notes = append(notes, fmt.Sprintf("%s includes %v, which %s has but no service lists, so its connections are not balanced: "+
+				"add it to addrs, on all hosts if it moves between them", name, a, running[holder].ID))
+		case len(unnamed) == 0 || slices.ContainsFunc(hosts, isNear): // no host is left that it could lead to, or no gateway is in between
+			faults = append(faults, fmt.Sprintf("%s includes %v, but no running host has that address: remove it", name, a))
+		default:
+			translated = append(translated, a)
+		}
+	}
+	if len(translated) > 0 {
+		notes = append(notes, fmt.Sprintf("%s includes %s, which no host has: that is right if a gateway translates them to the addresses of %s (NAT), "+
+			"which cannot be seen from here", name, joinAddrs(translated, ", "), strings.Join(unnamed, ", ")))
+	}
+	if len(notes) == 0 && complete { // otherwise the addresses in the notes may lead to those hosts
+		faults = append(faults, additions...)
+	}
+	return faults, notes
+}
+
+func joinAddrs(addrs []netip.Addr, between string) string {
+	var words []string
+	for _, a := range addrs {
+		words = append(words, a.String())
+	}
+	return strings.Join(words, between)
+}

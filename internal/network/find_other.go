@@ -1,0 +1,11 @@
+//go:build !linux
+
+package network
+
+import (
+	"errors"
+	"net/netip"
+)
+
+// FindAddrs fails, since it needs Linux.
+func FindAddrs(string) ([]netip.Addr, error) { return nil, errors.ErrUnsupported }

@@ -1,0 +1,47 @@
+package resolve
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestANameKeepsItsLastAddresses(t *testing.T) {
+	var log strings.Builder
+	var answer []netip.Addr
+	c := Cache{Lookup: func(context.Context, string, string) ([]netip.Addr, error) {
+		if answer == nil {
+			return nil, errors.New("no such host")
+		}
+		return answer, nil
+	}}
+	refresh := func(with ...netip.Addr) []netip.Addr {
+		answer = with
+		c.Refresh(t.Context(), "ip", []string{"www"}, slog.New(slog.NewTextHandler(&log, nil)))
+		return c.Addrs("www")
+	}
+	one, two := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+	require.Equal(t, []netip.Addr{one, two}, refresh(two, netip.AddrFrom16(one.As16())))
+	require.Empty(t, log.String())
+	require.Equal(t, []netip.Addr{one, two}, refresh())
+	require.Equal(t, []netip.Addr{one, two}, refresh())
+	require.Equal(t, 1, strings.Count(log.String(), `name=www addrs="[192.0.2.1 192.0.2.2]" err="no such host"`))
+	require.Equal(t, []netip.Addr{two}, refresh(two))
+	require.Contains(t, log.String(), "name-resolved")
+	c.Keep([]string{"other"})
+	require.Empty(t, c.Addrs("www"))
+}
+
+func TestIsName(t *testing.T) {
+	for name, want := range map[string]bool{
+		"h1": true, "www.example.org.": true, "_a.1b": true,
+		"": false, "a..b": false, "a b": false, "a/b": false, "192.0.2.300": false, "::1": false, strings.Repeat("x", 64): false,
+	} {
+		require.Equal(t, want, IsName(name), name)
+	}
+}
