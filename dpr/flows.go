@@ -29,6 +29,9 @@ type FlowInfo struct {
 	Lost bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
+	// Began is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
+	// that, of the flows that it serves; otherwise it is zero.
+	Began time.Time
 }
 
 // Flows iterates over the flow table and, in a node, the flows that the kernel carries, in no

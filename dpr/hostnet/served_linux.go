@@ -73,7 +73,8 @@ func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
 }
 
 // Served returns the open flows that this host serves: those that were dialled at the given addresses of
-// peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner.
+// peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner, and
+// Age as the time since the first packet.
 func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
 	n.mu.Lock()
 	for _, a := range peers {
@@ -93,6 +94,7 @@ func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err erro
 			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
 				list = append(list, tracking.Carried{
 					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Dialled: outer.frontend(), State: state, Idle: e.idle(now),
+					Age:   time.Duration(max(int32(now-e.Since), 0)) * flowSecond,
 					Inner: dpr.Ends{Client: inner.client(), Frontend: inner.frontend()},
 				})
 			}

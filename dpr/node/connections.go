@@ -27,6 +27,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	if err != nil {
 		return nil, err
 	}
+	listed := time.Now()
 	return func(yield func(dpr.FlowInfo) bool) {
 		for i := range served {
 			f := &served[i]
@@ -34,7 +35,11 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			if service == "" {
 				continue
 			}
-			if !yield(dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, Inner: f.Inner, State: f.State, Idle: f.Idle}) {
+			info := dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, Inner: f.Inner, State: f.State, Idle: f.Idle}
+			if n.host.kind == BPF {
+				info.Began = listed.Add(-f.Age)
+			}
+			if !yield(info) {
 				return
 			}
 		}

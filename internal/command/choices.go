@@ -30,6 +30,7 @@ type choice struct {
 	flow  lb.Flow
 	at    time.Duration // by the clock of Pick
 	scene *scenery      // nil: unused
+	quota bool          // it stands for the connections that the kernel kept after it, and has no flow
 	do    lb.Action
 	host  int32          // index of the chosen host in the snapshot
 	conns [maxSeen]int32 // of the scene's candidates, when it was made
@@ -81,11 +82,20 @@ func rank(s *lb.Snapshot, i int32) int {
 // add remembers a choice in place of the oldest. It neither waits nor allocates: if that entry is
 // being read, the new choice is dropped.
 func (c *choices) add(x *scenery, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice) {
+	c.put(x, hosts, f, now, made, false)
+}
+
+// addQuota is like add, and remembers that the kernel may keep the next connections without asking.
+func (c *choices) addQuota(x *scenery, hosts []lb.Host) {
+	c.put(x, hosts, lb.Flow{}, x.clock+time.Since(x.built), lb.Choice{}, true)
+}
+
+func (c *choices) put(x *scenery, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice, isQuota bool) {
 	entry := &c.ring[c.next.Add(1)%keptChoices]
 	if !entry.mu.TryLock() {
 		return
 	}
-	entry.flow, entry.at, entry.scene, entry.do, entry.host = f, now, x, made.Do, int32(made.Host)
+	entry.flow, entry.at, entry.scene, entry.quota, entry.do, entry.host = f, now, x, isQuota, made.Do, int32(made.Host)
 	for k, i := range x.index {
 		entry.conns[k] = int32(hosts[i].Estimate())
 	}
@@ -103,22 +113,61 @@ type madeChoice struct {
 	choice lb.Choice
 	conns  [maxSeen]int32
 	more   int32
+	quota  bool
 }
 
-// all returns the remembered choices by the hash of the connection. If there are several for a connection,
-// it returns the last.
-func (c *choices) all() map[uint64]madeChoice {
-	made := make(map[uint64]madeChoice)
+// A recollection is a copy of all that is remembered.
+type recollection struct {
+	byHash map[uint64]madeChoice   // the last choice for each connection
+	quotas map[string][]madeChoice // by service, the oldest first
+}
+
+// all returns the remembered choices and quotas.
+func (c *choices) all() recollection {
+	r := recollection{make(map[uint64]madeChoice), make(map[string][]madeChoice)}
 	for i := range c.ring {
-		e := &c.ring[i]
-		e.mu.Lock()
-		if e.scene != nil {
-			at := e.scene.built.Add(e.at - e.scene.clock)
-			if old, twice := made[e.flow.Conn]; !twice || old.at.Before(at) {
-				made[e.flow.Conn] = madeChoice{e.flow, at, e.scene, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.more}
-			}
+		switch made := c.ring[i].read(); {
+		case made.scene == nil:
+		case made.quota:
+			r.quotas[made.scene.service] = append(r.quotas[made.scene.service], made)
+		case r.byHash[made.flow.Conn].at.Before(made.at):
+			r.byHash[made.flow.Conn] = made
 		}
-		e.mu.Unlock()
 	}
-	return made
+	for _, list := range r.quotas {
+		slices.SortFunc(list, func(a, b madeChoice) int { return a.at.Compare(b.at) })
+	}
+	return r
+}
+
+func (e *choice) read() madeChoice {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.scene == nil {
+		return madeChoice{}
+	}
+	return madeChoice{e.flow, e.scene.built.Add(e.at - e.scene.clock), e.scene, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.more, e.quota}
+}
+
+const (
+	// beganWithin is how far dpr.FlowInfo.Began may be off.
+	beganWithin = 1100 * time.Millisecond
+	// choiceLasts is how long before its first packet here a connection may have been chosen for: a peer may have
+	// had it first. A quota lasts no longer, since it ends with its snapshot.
+	choiceLasts = 4 * time.Second
+)
+
+// find returns why a connection is where it is. began is zero unless the kernel may have kept it. Then a much
+// older choice was for another connection with the same ports.
+func (r recollection) find(hash uint64, service string, began time.Time) (c madeChoice, known bool) {
+	earliest := began.Add(-beganWithin - choiceLasts)
+	if c, known = r.byHash[hash]; began.IsZero() || known && c.at.After(earliest) {
+		return c, known
+	}
+	quotas := r.quotas[service]
+	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganWithin), func(q madeChoice, t time.Time) int { return q.at.Compare(t) })
+	if n == 0 || quotas[n-1].at.Before(earliest) {
+		return madeChoice{}, false
+	}
+	return quotas[n-1], true
 }

@@ -40,7 +40,7 @@ func TestChoicesAreRemembered(t *testing.T) {
 		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
 	}
 	handed.Store(99)
-	all := made.all()
+	all := made.all().byHash
 	require.Len(t, all, keptChoices)
 	require.NotContains(t, all, uint64(9))
 	c := all[10]
@@ -77,10 +77,45 @@ func TestExplanations(t *testing.T) {
 	} {
 		made := new(choices)
 		watchedFor(made, tt.policy).Build(tt.seen).Pick(lb.Flow{Conn: 7}, 0)
-		c := made.all()[7]
+		c := made.all().byHash[7]
 		why := c.explain("h01")
 		require.Regexp(t, tt.want, why.Text, tt.name)
 		require.Len(t, why.Candidates, tt.count, tt.name)
+	}
+}
+
+// The kernel may keep as many connections as without the wrapper, and they are explained, too.
+func TestKeptConnections(t *testing.T) {
+	made, s := new(choices), snapshotOf(2, 9)
+	require.Zero(t, watchedFor(made, policies.Random{}).Build(s).(lb.Keeper).Keep())
+	require.Empty(t, made.all().quotas)
+
+	picker := watchedFor(made, policies.LeastConnections{}).Build(s).(lb.Keeper)
+	picker.Pick(lb.Flow{Conn: 1}, 0)
+	picker.Pick(lb.Flow{Conn: 2}, -time.Minute)
+	require.Equal(t, policies.LeastConnections{}.Build(s).(lb.Keeper).Keep(), picker.Keep())
+	now := made.all().quotas["web"][0].at
+	const kept, chosen = "^the kernel kept it without asking: .* h01 had 2 connections", "^h01 .*had 2 connections"
+	for name, tt := range map[string]struct {
+		hash    uint64
+		service string
+		began   time.Time
+		want    string
+	}{
+		"the policy was asked":        {1, "web", now, chosen},
+		"the kernel kept it":          {3, "web", now, kept},
+		"on the ports of an old one":  {2, "web", now, kept},
+		"that old one":                {2, "web", now.Add(-time.Minute), chosen},
+		"long before the quota":       {3, "web", now.Add(-time.Minute), ""},
+		"long after it":               {3, "web", now.Add(time.Minute), ""},
+		"another service":             {3, "mail", now, ""},
+		"the kernel cannot have done": {3, "web", time.Time{}, ""},
+	} {
+		c, known := made.all().find(tt.hash, tt.service, tt.began)
+		require.Equal(t, tt.want != "", known, name)
+		if known {
+			require.Regexp(t, tt.want, c.explain("h01").Text, name)
+		}
 	}
 }
 
@@ -98,7 +133,7 @@ func TestChoicesDoNotWait(t *testing.T) {
 		})
 	}
 	for range 10 {
-		for hash, c := range made.all() {
+		for hash, c := range made.all().byHash {
 			require.Equal(t, hash, c.flow.Conn)
 		}
 	}

@@ -34,6 +34,6 @@ func TestExclusionsAreShown(t *testing.T) {
 	seen.Hosts[0].Flags |= lb.Unhealthy
 	seen.Excluded = map[string]string{"h01": "it is ill"}
 	watchedFor(made, policies.PowerOfD{}).Build(seen).Pick(lb.Flow{Conn: 7}, 0)
-	c := made.all()[7]
+	c := made.all().byHash[7]
 	require.Equal(t, "h01 may get no new connections: it is ill", c.explain("h01").Text)
 }

@@ -130,6 +130,9 @@ func (c *madeChoice) text(seen []candidateView, self string) string {
 	switch {
 	case c.choice.Do == lb.Refuse:
 		return "the policy refused it"
+	case c.quota && own >= 0:
+		return fmt.Sprintf("the kernel kept it without asking: at about that time %s had %d connections, and the policy would have left the next ones there",
+			self, seen[own].Connections)
 	case own < 0:
 		return "this host serves no connections itself"
 	case c.choice.Do == lb.Send && !seen[own].Eligible:
@@ -166,7 +169,7 @@ func (c *madeChoice) compared() (list [maxSeen]bool) {
 	default:
 		return list
 	}
-	if own < 0 || !x.whole {
+	if own < 0 || !x.whole || c.quota {
 		return list
 	}
 	list[own] = true

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"time"
@@ -66,9 +67,12 @@ type flowEntry struct {
 	State   string         `json:"state"`
 	Peer    string         `json:"peer,omitempty"` // the one that serves it; empty: this host
 	Lost    bool           `json:"lost,omitempty"` // the host that served it is gone
+	Kept    bool           `json:"kept,omitempty"` // Since and Why assume that the kernel kept it
 	Idle    float64        `json:"idle,omitempty"`
 	Since   time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
 	Why     *whyView       `json:"why,omitempty"`
+
+	began time.Time // see recollection.find
 }
 
 var askFlows = question[flowQuestion, flowPage]{path: "/flows", answer: (*router).listFlows}
@@ -98,6 +102,9 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 			if q.Why {
 				entry.Why = r.explainPersistence(&f)
 			}
+			if f.Proto == dpr.TCP && f.Inner.Frontend == f.Dialled {
+				entry.began = f.Began
+			}
 			if f.Inner.Client != f.Client {
 				entry.SeenAs = f.Inner.Client
 			}
@@ -114,8 +121,11 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 	made := r.choices.all()
 	for i := range page.Flows {
 		f := &page.Flows[i]
-		if c, known := made[f.Hash]; known {
-			f.Since = c.at
+		if c, known := made.find(f.Hash, f.Service, f.began); known {
+			f.Since, f.Kept = c.at, c.quota
+			if f.Kept {
+				f.Since = f.began
+			}
 			if q.Why {
 				f.Why = c.explain(r.id).joinPersistence(f.Why)
 			}
@@ -244,6 +254,8 @@ func (r *router) owners() map[netip.Addr]string {
 // who should serve it, and the serving host confirms that.
 func merge(said map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
 	var view *flowView
+	// At an address that several hosts have, the serving host may take a redirected connection for a kept one.
+	isRedirected := slices.ContainsFunc(slices.Collect(maps.Values(said)), func(f *flowEntry) bool { return f.Peer != "" })
 	for _, host := range sortedKeys(said) {
 		f := said[host]
 		if at := f.Dialled.Addr(); view == nil {
@@ -257,6 +269,9 @@ func merge(said map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
 		}
 		if f.Peer != "" || f.Lost {
 			view.Dialled, view.Idle = host, f.Idle
+		}
+		if f.Kept && isRedirected {
+			continue
 		}
 		if view.Since.Before(f.Since) || view.Since.IsZero() && f.Why != nil {
 			view.Since, view.why = f.Since, f.Why

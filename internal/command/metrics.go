@@ -26,7 +26,7 @@ func newMetrics() *metrics {
 		registry: prometheus.NewRegistry(),
 		decisions: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "carom_decision_duration_seconds",
-			Help: "Time that the policy took to choose a host, measured for one new connection in 16.",
+			Help: "Time that the policy took to choose a host, measured for one in 16 of the new connections that it is asked about.",
 			// The buckets cover policies that compare two to a thousand hosts. Anything slower is a fault.
 			Buckets: []float64{50e-9, 100e-9, 200e-9, 500e-9, 1e-6, 2e-6, 5e-6, 10e-6, 100e-6, 1e-3},
 		}),

@@ -198,6 +198,13 @@ func (s *four) scene() {
 	}
 	h1.awaits(`carom_peers{state="draining"}`, 3)
 	s.awaitPolicy("draining")
+	require.Eventually(s.t, func() bool {
+		asked, _ := s.open(h1, 0)
+		defer asked.Close()
+		next, _ := s.open(h1, 0)
+		defer next.Close()
+		return strings.HasPrefix(h1.explain(next).Why.Text, "the kernel kept it")
+	}, limit, 10*time.Millisecond, "with nowhere else to go, connections need not reach the router")
 	for range 8 {
 		_, served := s.open(h1, 0)
 		require.Equal(s.t, "h1", served)

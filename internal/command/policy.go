@@ -48,6 +48,20 @@ func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return c
 }
 
+// Keep implements lb.Keeper. It remembers what the policy saw, since the kernel tells nobody of the connections
+// that it keeps.
+func (p *watchedPicker) Keep() int {
+	keeper, isKeeper := p.Picker.(lb.Keeper)
+	if !isKeeper {
+		return 0
+	}
+	n := keeper.Keep()
+	if n > 1 { // the first is the connection that was just chosen for
+		p.made.addQuota(p.scene, p.hosts)
+	}
+	return n
+}
+
 // parsedPolicy is a policy in use, and the text that it was parsed from.
 type parsedPolicy struct {
 	spec   string
