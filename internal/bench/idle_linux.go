@@ -11,7 +11,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -338,11 +337,9 @@ func (c *idleCluster) close() error {
 	for _, s := range c.sockets {
 		s.Close()
 	}
-	var stopping sync.WaitGroup // one after another, they would keep each other busy
 	for _, r := range c.forwarder {
-		stopping.Go(func() { r.stop() }) // the world stops it again, and reports errors
+		r.cmd.Process.Kill() // nothing is pinned, and each that stops in order would ask all others
 	}
-	stopping.Wait()
 	errs := []error{c.world.close()}
 	for _, h := range c.hosts {
 		if h.cgroup != "" {

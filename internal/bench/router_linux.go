@@ -129,7 +129,7 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 			return
 		}
 		select {
-		case <-time.After(50 * time.Millisecond):
+		case <-time.After(time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond): // a status costs more in a larger cluster
 		case <-ctx.Done():
 		}
 	}

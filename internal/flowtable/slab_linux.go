@@ -24,7 +24,7 @@ type slab struct {
 // newSlab maps entries and buckets together, aligned to a huge page, to reduce TLB misses.
 // It does not use MAP_NORESERVE: if the administrator forbids overcommitment, a table that
 // does not fit should fail at the start, not under load.
-func newSlab(entries, buckets int) (slab, error) {
+func newSlab(entries, buckets int, sparse bool) (slab, error) {
 	twinsAt := buckets*bucketSize + entries*entrySize
 	size := twinsAt + entries*keySize
 	size += 2*hugePage - size%hugePage
@@ -32,7 +32,7 @@ func newSlab(entries, buckets int) (slab, error) {
 	if err != nil {
 		return slab{}, err
 	}
-	if size > 2*hugePage {
+	if size > 2*hugePage && !sparse {
 		_ = unix.Madvise(m, unix.MADV_HUGEPAGE) // optional: without huge pages the table is only slower
 	}
 	start := m[-uintptr(unsafe.Pointer(&m[0]))%hugePage:]

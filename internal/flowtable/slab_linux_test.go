@@ -13,7 +13,7 @@ import (
 )
 
 func TestSlabThatCannotBeMapped(t *testing.T) {
-	_, err := newSlab(-hugePage, 0)
+	_, err := newSlab(-hugePage, 0, false)
 	require.ErrorIs(t, err, syscall.EINVAL)
 }
 
@@ -28,7 +28,7 @@ func TestOnlyLargeSlabsAskForHugePages(t *testing.T) {
 	}
 	for want, entries := range []int{1, hugePage / entrySize} {
 		before := advised()
-		s, err := newSlab(entries, 1)
+		s, err := newSlab(entries, 1, false)
 		require.NoError(t, err)
 		require.Equal(t, want, advised()-before)
 		require.NoError(t, s.release())
@@ -37,7 +37,7 @@ func TestOnlyLargeSlabsAskForHugePages(t *testing.T) {
 
 // On some processors, atomic operations fail on words that are not aligned.
 func TestSlabIsAligned(t *testing.T) {
-	s, err := newSlab(1, 1)
+	s, err := newSlab(1, 1, false)
 	require.NoError(t, err)
 	require.Zero(t, uintptr(unsafe.Pointer(&s.buckets[0]))%hugePage)
 	require.Zero(t, uintptr(unsafe.Pointer(&s.entries[0]))%entrySize)

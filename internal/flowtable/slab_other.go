@@ -11,7 +11,7 @@ type slab struct {
 	twins   []Key
 }
 
-func newSlab(entries, buckets int) (slab, error) {
+func newSlab(entries, buckets int, _ bool) (slab, error) {
 	return slab{entries: make([]Entry, entries), buckets: make([]bucket, buckets), twins: make([]Key, entries)}, nil
 }
 

@@ -48,6 +48,9 @@ type Config struct {
 	// wait for each other. Default: the smallest power of two that is at least twice
 	// GOMAXPROCS.
 	Shards int
+	// Sparse says that the table is usually almost empty. It then asks for no huge pages, of which each shard
+	// would fill one at once.
+	Sparse bool
 	// Timeouts holds the idle timeout of each class, rounded up to whole
 	// milliseconds. Default: MaxTimeout, which is also the limit.
 	Timeouts [Classes]time.Duration
@@ -138,7 +141,7 @@ func New(cfg Config) (*Table, error) {
 	}
 	slots, buckets := geometry(cfg.MaxFlows, cfg.Shards)
 	var err error
-	if t.slab, err = newSlab(slots*cfg.Shards, buckets*cfg.Shards); err != nil {
+	if t.slab, err = newSlab(slots*cfg.Shards, buckets*cfg.Shards, cfg.Sparse); err != nil {
 		return nil, fmt.Errorf("flowtable: no memory for MaxFlows %d, choose fewer: %w", cfg.MaxFlows, err)
 	}
 	t.divide(t.slab.entries, t.slab.buckets)

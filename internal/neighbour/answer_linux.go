@@ -117,6 +117,10 @@ func (s *Speaker) beginAdoptions() map[netip.Addr]*adoption {
 
 // standIn sees an adoption through, until it has ended or ctx is done.
 func (s *Speaker) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
+	if a.Is4() {
+		release, _ := s.useARP() // each look tries again, and reports the error
+		defer release()
+	}
 	joined, warned := false, false
 	for ctx.Err() == nil && !s.hasEnded(ad) {
 		var err error

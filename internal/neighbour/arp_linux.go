@@ -4,12 +4,47 @@ import (
 	"bytes"
 	"net"
 	"net/netip"
+	"time"
 
 	"github.com/mdlayher/arp"
 	"github.com/mdlayher/packet"
+	"golang.org/x/net/bpf"
 )
 
 var broadcast = net.HardwareAddr{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}
+
+// noFrames is the program of a socket that is not needed.
+var noFrames = []bpf.Instruction{bpf.RetConstant{Val: 0}}
+
+// useARP lets frames of ARP reach this process until a while after release, for the sake of vacancies. Otherwise
+// each broadcast on the link would wake it. Call release even after an error.
+func (s *Speaker) useARP() (release func(), err error) {
+	return func() {
+		time.AfterFunc(2*vacantFor, func() { _ = s.countARPUsers(-1) }) // if that fails, the process only wakes more often
+	}, s.countARPUsers(1)
+}
+
+func (s *Speaker) countARPUsers(change int) error {
+	s.kernel.Lock()
+	defer s.kernel.Unlock()
+	s.needARP += change
+	socket, hasFilter := s.arp.(bpf.Setter)
+	if !hasFilter || s.hearsARP == (s.needARP > 0) || s.closed.Load() {
+		return nil
+	}
+	var program []bpf.Instruction
+	if s.needARP == 0 {
+		program = noFrames
+	}
+	filter, err := assemble(program)
+	if err == nil {
+		err = socket.SetBPF(filter)
+	}
+	if err == nil {
+		s.hearsARP = s.needARP > 0
+	}
+	return err
+}
 
 func (s *Speaker) hearARP(frame []byte, from net.HardwareAddr) {
 	var p arp.Packet

@@ -83,6 +83,12 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr, wait time.Durati
 		if err := s.countResolving(1); err != nil {
 			return nil, err
 		}
+	} else {
+		release, err := s.useARP()
+		defer release()
+		if err != nil {
+			return nil, err
+		}
 	}
 	answer := make(chan net.HardwareAddr, 1)
 	s.mu.Lock()

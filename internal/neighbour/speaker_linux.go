@@ -64,6 +64,8 @@ type Speaker struct {
 	nl        *netlink.Handle    // for the interface's own addresses, which may change
 	groups    map[netip.Addr]int // how many adoptions need each multicast group
 	tapped    uint16             // the protocol that ndp receives; see tap
+	needARP   int                // users of arp; see useARP
+	hearsARP  bool               // its filter lets frames pass
 	resolving int                // calls of Resolve that wait for neighbour discovery
 }
 
@@ -104,7 +106,7 @@ func (s *Speaker) open() (err error) {
 	if s.nl, err = netlink.NewHandle(netlink.FAMILY_ALL); err != nil {
 		return err
 	}
-	if s.arp, err = listen(s.ifi, unix.ETH_P_ARP, nil); err != nil {
+	if s.arp, err = listen(s.ifi, unix.ETH_P_ARP, noFrames); err != nil {
 		return err
 	}
 	if s.ndp, err = listen(s.ifi, unix.ETH_P_IPV6, neighbourDiscovery); err != nil {
@@ -119,13 +121,7 @@ func (s *Speaker) open() (err error) {
 // receives only packets for this host's own addresses, and so misses neighbours' checks
 // whether an adopted address is still reachable.
 func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.PacketConn, error) {
-	// On a promiscuous interface, frames for other hosts arrive, too. Answering them would
-	// impersonate a live host.
-	filter, err := bpf.Assemble(slices.Concat([]bpf.Instruction{
-		bpf.LoadExtension{Num: bpf.ExtType},
-		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.PACKET_OTHERHOST, SkipTrue: 1},
-		bpf.RetConstant{Val: 0},
-	}, program, []bpf.Instruction{bpf.RetConstant{Val: maxFrame}}))
+	filter, err := assemble(program)
 	if err != nil {
 		return nil, err
 	}
@@ -134,6 +130,17 @@ func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.Pa
 		return nil, err
 	}
 	return conn, nil
+}
+
+// assemble returns the filter for the frames that a program does not drop.
+func assemble(program []bpf.Instruction) ([]bpf.RawInstruction, error) {
+	// On a promiscuous interface, frames for other hosts arrive, too. Answering them would
+	// impersonate a live host.
+	return bpf.Assemble(slices.Concat([]bpf.Instruction{
+		bpf.LoadExtension{Num: bpf.ExtType},
+		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.PACKET_OTHERHOST, SkipTrue: 1},
+		bpf.RetConstant{Val: 0},
+	}, program, []bpf.Instruction{bpf.RetConstant{Val: maxFrame}}))
 }
 
 // idleProtocol is what the socket for neighbour discovery is bound to while it is not needed. Such frames
