@@ -243,6 +243,24 @@ func TestBarredHostServesNobody(t *testing.T) {
 	})
 }
 
+func TestPersistenceAllocatesNothing(t *testing.T) {
+	if raceDetector {
+		t.Skip("sync.Pool allocates at random under the race detector")
+	}
+	b := newBench(t, dpr.Config{MaxFlows: 256})
+	b.setStandings(nil)
+	data, pkts, n := tcp(syn, 1, 0), dpr.NewPackets(2, 2048), byte(0)
+	require.Zero(t, testing.AllocsPerRun(100, func() { // a new client with two flows, until the table is full
+		n++
+		for i := range pkts {
+			data[15], data[21] = n, byte(i)
+			pkts[i].Off, pkts[i].Peer, pkts[i].Len = dpr.Headroom, 0, copy(pkts[i].Buf[dpr.Headroom:], data)
+		}
+		b.Process(pkts, b.now)
+	}))
+	require.Len(t, slices.Collect(b.Templates(b.now)), 64)
+}
+
 func TestKernelKeepsNoConnectionOfAPersistentService(t *testing.T) {
 	c := newCarrying(t)
 	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))

@@ -305,7 +305,7 @@ func hearMember(t *testing.T, script []byte) {
 			if channel == nil {
 				break
 			}
-			path := []string{"/life", "/lives", "/served", "/holds", "/program/x", "/reset"}[m.pick(6)]
+			path := []string{"/life", "/lives", "/served", "/holds", "/program/x", "/reset", "/keep", "/templates"}[m.pick(8)]
 			asking, done := context.WithTimeout(ctx, time.Second)
 			_ = channel.Ask(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
 			done()

@@ -87,8 +87,9 @@ func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, dialled netip.AddrPor
 type templateKeeper struct {
 	*Node
 	listed, listAt time.Time // when connections were last listed, and when they may be again
-	wasUnsure      bool
-	holders        map[string]uint64    // the peers that take copies, each with its Boot
+	setup          *setup    // that of the last listing
+	wasChanging    bool
+	boots          map[string]uint64    // those of the holders
 	sent           map[string]time.Time // by holder: it has all templates that were last used before
 }
 
@@ -104,8 +105,8 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 			k.sendCopies(last)
 			return nil
 		}
-		for persistence := n.current.Load().shortestPersistence(); persistence > 0 && ctx.Err() == nil; persistence = n.current.Load().shortestPersistence() {
-			k.renew(min(persistence/renewalsPerPersistence, longestRenewal))
+		for s := n.current.Load(); s.shortestPersistence() > 0 && ctx.Err() == nil; s = n.current.Load() {
+			k.renew(s)
 			took := k.sendCopies(ctx)
 			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templateRest*took)))
 		}
@@ -116,10 +117,11 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 }
 
 // renew lists the connections if that is due, renews their templates, and expires the others. While flows are being
-// restored it is always due, so that their clients are soon bound.
-func (k *templateKeeper) renew(every time.Duration) {
-	began, isUnsure, engine := time.Now(), k.view.Load().isUnsure(), tracking.Of(k.engine)
-	if began.Before(k.listAt) || began.Sub(k.listed) < every && !isUnsure && !k.wasUnsure {
+// restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
+func (k *templateKeeper) renew(s *setup) {
+	began, engine := time.Now(), tracking.Of(k.engine)
+	every, isChanging := min(s.shortestPersistence()/renewalsPerPersistence, longestRenewal), k.view.Load().isUnsure() || s != k.setup
+	if began.Before(k.listAt) || began.Sub(k.listed) < every && !isChanging && !k.wasChanging {
 		return
 	}
 	flows, err := k.Connections()
@@ -134,64 +136,74 @@ func (k *templateKeeper) renew(every time.Duration) {
 	if !k.listed.IsZero() {
 		engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
 	}
-	k.listed, k.listAt, k.wasUnsure = began, began.Add(templateRest*time.Since(began)), isUnsure
+	k.listed, k.listAt, k.setup, k.wasChanging = began, began.Add(templateRest*time.Since(began)), s, isChanging
 }
 
 // sendCopies sends the holders the templates that were used since they last got some, and returns the time that it
 // took to find these.
-//
-// A template's holder is its serving host, whose death makes it useless anyway. For this host and for NAT backends
-// it is the next peer by ID that has the service.
 func (k *templateKeeper) sendCopies(ctx context.Context) (took time.Duration) {
 	began, s, out := time.Now(), k.current.Load(), k.view.Load().cluster
 	if s.shortestPersistence() == 0 {
 		return 0
 	}
-	holders, byHash, next := make(map[string]uint64), make(map[uint32]*cluster.Peer), make(map[string]*cluster.Peer)
-	frontends := s.dialled()
+	holders, frontends := findHolders(s, out), s.dialled()
 	for i := range out.Peers {
-		p := &out.Peers[i]
-		frontends = append(frontends, p.Takeover.Addrs...)
-		if p.State != cluster.Alive || p.Reported == loadinfo.Joining {
-			continue
-		}
-		holders[p.ID], byHash[uint32(loadinfo.HashHost(p.ID))] = p.Boot, p
-		for j := range s.Services {
-			if name := s.Services[j].Name; serves(p.Member, name) && (next[name] == nil || comesSooner(p.ID, next[name].ID, s.ID)) {
-				next[name] = p
-			}
-		}
+		frontends = append(frontends, out.Peers[i].Takeover.Addrs...)
 	}
-	if !maps.Equal(holders, k.holders) { // some have lost their copies, or get those of others
-		k.holders, k.sent = holders, make(map[string]time.Time)
+	if !maps.Equal(holders.boots, k.boots) { // some have lost their copies, or get those of others
+		k.boots, k.sent = holders.boots, make(map[string]time.Time)
 	}
 	due := make(map[*cluster.Peer][]tracking.Template)
 	for t := range tracking.Of(k.engine).Templates(began) {
-		// Times of use are taken a little before they are stored.
-		if p := cmp.Or(byHash[t.Host], next[t.Service]); p != nil && t.Idle <= began.Sub(k.sent[p.ID].Add(-cadence.Period)) && subnet.Covered(frontends, t.Frontend) {
+		used := began.Add(cadence.Period - t.Idle) // the time is taken a little before it is stored
+		if p := holders.of(&t); p != nil && used.After(k.sent[p.ID]) && subnet.Covered(frontends, t.Frontend) {
 			due[p] = append(due[p], t)
 		}
 	}
 	took = time.Since(began)
 	var sending sync.WaitGroup
-	failed := make(chan string, len(due))
+	reached := make(chan string, len(due))
 	for p, list := range due {
 		sending.Go(func() {
-			if k.sendTo(ctx, p.Member, list, began) != nil {
-				failed <- p.ID
+			if k.sendTo(ctx, p.Member, list, began) == nil {
+				reached <- p.ID
 			}
 		})
 	}
 	sending.Wait()
-	close(failed)
-	before := maps.Clone(k.sent)
-	for id := range holders {
-		k.sent[id] = began
-	}
-	for id := range failed {
-		k.sent[id] = before[id]
+	for range len(reached) {
+		k.sent[<-reached] = began
 	}
 	return took
+}
+
+// holders are the peers that take copies.
+type holders struct {
+	boots  map[string]uint64 // by ID
+	byHash map[uint32]*cluster.Peer
+	next   map[string]*cluster.Peer // by service: the next one after this host that has it
+}
+
+func findHolders(s *setup, out *cluster.Output) holders {
+	h := holders{make(map[string]uint64), make(map[uint32]*cluster.Peer), make(map[string]*cluster.Peer)}
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		if p.State != cluster.Alive || p.Reported == loadinfo.Joining {
+			continue
+		}
+		h.boots[p.ID], h.byHash[uint32(loadinfo.HashHost(p.ID))] = p.Boot, p
+		for j := range s.Services {
+			if name := s.Services[j].Name; serves(p.Member, name) && (h.next[name] == nil || comesSooner(p.ID, h.next[name].ID, s.ID)) {
+				h.next[name] = p
+			}
+		}
+	}
+	return h
+}
+
+// of returns a template's holder, or nil. If possible that is its serving host, whose death makes it useless anyway.
+func (h holders) of(t *tracking.Template) *cluster.Peer {
+	return cmp.Or(h.byHash[t.Host], h.next[t.Service])
 }
 
 // comesSooner reports whether the ID a is before b, in a circle that begins after the ID self.

@@ -129,6 +129,19 @@ func TestPersistenceLastsWhileOpenAndAfterwards(t *testing.T) {
 	})
 }
 
+func TestNewPersistenceBindsOpenConnections(t *testing.T) {
+	withCrowd(t, persistFor(0), func(c *crowd) {
+		first, closeAll := c.connect()
+		defer closeAll()
+		time.Sleep(3 * time.Second) // until the sockets have confirmed them
+		cfg := c.machines[0].config()
+		cfg.Services[0].Persistence = time.Hour
+		must(c.machines[0].node.Reconfigure(cfg))
+		time.Sleep(time.Second)
+		c.expect(first, c.visit(), "after Reconfigure")
+	})
+}
+
 func TestPersistenceSurvivesRestarts(t *testing.T) {
 	withCrowd(t, persistFor(time.Hour), func(c *crowd) {
 		first := c.visit()

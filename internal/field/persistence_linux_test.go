@@ -84,15 +84,21 @@ func (s *site) dialAsAll(kinds []kind, port uint16) (all []*connection, servers 
 	return all, servers
 }
 
+// awaitChoice waits until any host may get the connections of a service. A router that is still joining keeps all.
+func (s *site) awaitChoice(service string) {
+	if !s.control {
+		await(s.t, "any host may get "+service, func() (string, bool) {
+			out, status := s.host(1).carom("status")
+			return out, status == 0 && !strings.Contains(out, "gets no new connections of "+service)
+		})
+	}
+}
+
 func dialTwice(s *site) {
 	h1 := s.host(1)
 	kinds := []kind{{"tcp", h1.Addr4()}, {"tcp", h1.Addr6()}, {"udp", h1.Addr4()}, {"udp", h1.Addr6()}}
-	if !s.control {
-		await(s.t, "h1 may choose any host", func() (string, bool) {
-			out, _ := h1.carom("status")
-			return out, !strings.Contains(out, "gets no new connections")
-		})
-	}
+	s.awaitChoice("web")
+	s.awaitChoice("game")
 	firsts, want := s.dialAsAll(kinds, 80)
 	seconds, got := s.dialAsAll(kinds, 443)
 	require.Equal(s.t, want, got)

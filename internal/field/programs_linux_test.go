@@ -60,6 +60,7 @@ func countWords(text string) map[string]int {
 func TestSocketIO(t *testing.T) {
 	node := "env NODE_PATH=" + folderOf(t, "CAROM_SOCKET_IO") + " " + skip.Without(t, "node") + " testdata/socketio.js "
 	openSessions := func(s *site, how string) map[string]int {
+		s.awaitChoice("web")
 		servers := countWords(s.client.shell(node + fmt.Sprintf("dial http://198.51.100.1 $(seq -f 192.168.1.%%g 100 %d)", 99+clients)))
 		s.t.Logf("%s: %d of %d sessions have worked: %v", how, clients-servers["failed"], clients, servers)
 		return servers
@@ -168,6 +169,7 @@ func (d database) play() {
 func (d database) cancelQueries(port, how string) map[string]int {
 	const query = `do $$ begin
 		raise notice 'at the %', case when pg_is_in_recovery() then 'replica' else 'primary' end; perform pg_sleep(10); end $$`
+	d.awaitChoice("read")
 	var said strings.Builder
 	var outputs []io.Reader
 	for client := range clients {

@@ -1,0 +1,43 @@
+package node
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		n.Drain(TakeNothing)
+		n.Drain(0) // it has joined
+		n.Refresh()
+		require.Equal(t, []string{"web"}, n.view.Load().servable)
+		n.current.Load().Services[0].Persistence = time.Minute
+		n.Refresh()
+		require.Empty(t, n.view.Load().servable)
+	})
+}
+
+func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		n.current.Load().Services[0].Persistence = time.Minute
+		n.Refresh()
+		group := func(frontend string, idle ...uint32) templateGroup {
+			return templateGroup{templateTerms{Service: "web", Frontend: netip.MustParseAddr(frontend)}, ips("203.0.113.1"), idle}
+		}
+		bad := []templateGroup{{}, group("192.0.2.1", 0), group("192.0.2.77", 0), group("192.0.2.2"), group("192.0.2.2", 1<<31)}
+		require.NoError(t, n.keepCopies("b", bad))
+		require.Error(t, n.keepCopies("stranger", []templateGroup{group("192.0.2.2", 5)}))
+		require.Empty(t, slices.Collect(tracking.Of(n.engine).Templates(time.Now())))
+
+		require.NoError(t, n.keepCopies("b", []templateGroup{group("192.0.2.2", 5)}))
+		copies, err := n.listTemplates(ips("192.0.2.2"))
+		require.NoError(t, err)
+		require.Equal(t, []templateGroup{group("192.0.2.2", 5)}, copies)
+	})
+}
