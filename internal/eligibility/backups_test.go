@@ -25,7 +25,11 @@ func TestBackups(t *testing.T) {
 		require.Equal(t, excluded, marks(Judge(withBackups(checks), false), isExcluded), checks)
 	}
 
-	hosts := withBackups("fppp")
+	hosts := withBackups("pfpp")
+	hosts[0].Joining = true
+	require.Equal(t, "xxxx", marks(Judge(hosts, false), isExcluded), "a router that starts may hear of a backup first")
+
+	hosts = withBackups("fppp")
 	hosts[1].Ejection, hosts[3].Paths = EjectedOnTrial, []Path{{Frontend: first, Ejected: true}}
 	verdicts := Judge(hosts, false)
 	require.True(t, verdicts[1].Eligible(), "a backup is nothing to compare the last primary host with")
