@@ -246,7 +246,7 @@ func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
 }
 
 // serveEvents writes the events of all hosts, one per line, newest last. Only trusted clients see what programs
-// have printed.
+// have printed, and warnings about the configuration.
 func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, trusted bool) {
 	var since time.Time
 	if text := req.URL.Query().Get("since"); text != "" {
@@ -260,6 +260,9 @@ func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, trusted b
 	lines := json.NewEncoder(w)
 	all, err := r.events(req.Context(), since)
 	for _, e := range all {
+		if !trusted && e.Event == eventWeakness {
+			continue
+		}
 		if trusted && e.Output != "" {
 			e.Text += ": " + e.Output
 		}

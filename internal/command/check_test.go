@@ -130,6 +130,7 @@ func TestProgramsThatOthersCanWrite(t *testing.T) {
 // What a program prints may be secret, and so may its arguments.
 func TestOutputNeedsTheSecret(t *testing.T) {
 	r := start(t, string(withCheck(t, writeProgram(t, "echo token=$1; exit 1")+" EXAMPLE")))
+	(&settings{doc: &document{warns: []string{"all can read EXAMPLE"}}}).warn(r.log)
 	r.log.Warn("cannot move", "err", moveOf(t, "echo moved=EXAMPLE; exit 1")(t.Context(), ownAddr))
 	require.Eventually(t, func() bool {
 		_, body := r.requestWith("GET", "/api/events", "Bearer "+r.secret)

@@ -99,14 +99,10 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
 		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.mayStop(&s),
 	}
-	for name, own := range s.Services {
-		n := s.Engine.Services[name]
-		view.Services[name] = serviceView{
-			Connections: own.Conns, Healthy: own.Healthy,
-			Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
-			HandedOver: n.RedirectedOut, Taken: n.RedirectedIn, Refused: n.Refused,
-			Forecast: r.outlook.view(name),
-		}
+	for name := range s.Services {
+		service := viewService(&s, name)
+		service.Forecast = r.outlook.view(name)
+		view.Services[name] = service
 	}
 	for peer, open := range s.Engine.Open {
 		for _, n := range open {
@@ -127,6 +123,16 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 		}
 	}
 	return view, nil
+}
+
+// viewService returns the figures of one of this host's services, without a forecast.
+func viewService(s *node.Status, name string) serviceView {
+	own, n := s.Services[name], s.Engine.Services[name]
+	return serviceView{
+		Connections: own.Conns, Healthy: own.Healthy,
+		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
+		HandedOver: n.RedirectedOut, Taken: n.RedirectedIn, Refused: n.Refused,
+	}
 }
 
 func newServerView(s *node.ServerStatus) serverView {

@@ -63,7 +63,7 @@ func examineHost(f *findings, s *node.Status) {
 	f.add("address", "", "bad", lost)
 	if len(s.Floating) > 0 {
 		f.add("floating addresses", "", "note", fmt.Sprintf("another host has %v now, as with VRRP, and serves all of its connections: "+
-			"to balance them, add it to a dummy interface on all hosts, as for direct routing with IPVS", joinAddrs(s.Floating, ", ")))
+			"to balance them, give it to all hosts without ARP, as for direct routing with IPVS (see docs/MIGRATING.md)", joinAddrs(s.Floating, ", ")))
 	}
 	if s.NoTakeover != "" {
 		f.add("takeover", "", "note", s.NoTakeover)

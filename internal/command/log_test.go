@@ -90,16 +90,38 @@ func TestEvents(t *testing.T) {
 func TestHistory(t *testing.T) {
 	var h history
 	now := time.Unix(1e9, 0)
-	h.add(now, 1)
-	h.add(now, 7)
-	h.add(now.Add(3*historyStep), 2)
+	h.add(now, sample{1, 10, 4}, nil)
+	h.add(now, sample{7, 11, 5}, nil)
+	h.add(now.Add(3*historyStep), sample{2, 15, 3}, nil)
+	require.Equal(t, []any{10, nil, nil, 5}, values(h.course.Dialled))
+	require.Equal(t, []any{4, nil, nil, 0}, values(h.course.Served), "a service was removed")
 	seven := aligned(h.course.Connections, 1)
 	require.Len(t, seven, historySteps)
 	require.Equal(t, []any{1, nil, nil, 2, nil}, values(seven[historySteps-5:]))
 	require.Equal(t, []any{nil, nil, 1, nil, nil}, values(aligned(h.course.Connections, -1)[historySteps-5:]))
-	h.add(now.Add(10*historySteps*historyStep), 3)
+	h.add(now.Add(10*historySteps*historyStep), sample{connections: 3}, nil)
 	require.Len(t, h.course.Connections, historySteps)
 	require.Equal(t, 3, *h.course.Connections[historySteps-1])
+}
+
+// The curve of a host that does not answer comes from its reports, and ends with them.
+func TestHistoryOfAMissingHost(t *testing.T) {
+	var h history
+	now := time.Unix(1e9, 0)
+	for i, state := range []loadinfo.State{loadinfo.Up, loadinfo.Up, loadinfo.Stale, loadinfo.Down} {
+		services := []loadinfo.ServiceReport{{Conns: uint32(i)}, {Conns: 5}}
+		h.add(now.Add(time.Duration(i)*historyStep), sample{}, []loadinfo.Member{{ID: "a", Local: true}, {ID: "b", State: state, Services: services}})
+	}
+	curve := func(end int64) []any {
+		hosts := map[string]timeline{}
+		h.complete(hosts, end)
+		require.Len(t, hosts, 1)
+		return values(hosts["b"].Connections[historySteps-5:])
+	}
+	require.Equal(t, []any{nil, 5, 6, nil, nil}, curve(h.course.Last))
+	require.Equal(t, make([]any, 5), curve(h.course.Last+historySteps), "it does not come round again")
+	h.add(now.Add(time.Hour), sample{}, nil)
+	require.Empty(t, h.peers, "it was retired")
 }
 
 func values(list []*int) (v []any) {
@@ -151,6 +173,8 @@ func TestHealthInWords(t *testing.T) {
 	blocked.Paths = map[string][]node.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
 	ill.Services = map[string]node.ServiceStatus{"web": {}, "game": {Healthy: true}}
+	director := ill
+	director.Exclusions = []node.Exclusion{{Service: "web", Reason: "no-weight"}}
 	for _, tt := range []struct {
 		status   node.Status
 		refusing bool
@@ -158,6 +182,7 @@ func TestHealthInWords(t *testing.T) {
 		err      string
 	}{
 		{up, true, "up", ""},
+		{director, false, "up", ""},
 		{apart, false, "alone", ""},
 		{apart, true, "", "this host cannot join the others: this host refuses reports"},
 		{lost, false, "", "this host has lost the addresses [192.0.2.11]"},

@@ -116,16 +116,22 @@ func TestPrometheus(t *testing.T) {
 	path := skip.Without(t, "prometheus")
 	t.Parallel()
 	s := newSite(t)
-	for _, h := range s.hosts {
-		h.run(h.settings("") + keys + "http: 0.0.0.0:6090\n")
+	for i, h := range s.hosts {
+		h.run(h.settings("") + keys + fmt.Sprintf("http: 0.0.0.0:6090\nweight: %d\n", i)) // so that one gets nothing
 	}
 	m := s.monitor(t, path)
-	for plot, legend := range plots(t) {
-		labels := m.finds(plot)
-		for _, label := range regexp.MustCompile(`{{(\w+)}}`).FindAllStringSubmatch(legend, -1) {
-			require.Contains(t, labels, label[1], plot)
+	findPlots := func(ofFailures bool) {
+		for plot, legend := range plots(t) {
+			if strings.Contains(plot, "up{") != ofFailures {
+				continue
+			}
+			labels := m.finds(plot)
+			for _, label := range regexp.MustCompile(`{{(\w+)}}`).FindAllStringSubmatch(legend, -1) {
+				require.Contains(t, labels, label[1], plot)
+			}
 		}
 	}
+	findPlots(false)
 	metric := regexp.MustCompile(`\b(carom_\w+|up)(\{[^}]*\})?`)
 	for _, alert := range m.alerts() { // has no value while all is well, but what it looks at does
 		for _, name := range metric.FindAllString(alert, -1) {
@@ -133,5 +139,6 @@ func TestPrometheus(t *testing.T) {
 		}
 	}
 	s.hosts[1].stop()
+	findPlots(true)
 	m.finds(fmt.Sprintf(`ALERTS{alertname="CaromRouterDown", instance="%v:6090"}`, s.hosts[1].Addr4()))
 }

@@ -70,10 +70,13 @@ func (s *settings) load() error {
 	return nil
 }
 
+// eventWeakness is the event of a warning about the file. It may say where a key can be read.
+const eventWeakness = "configuration-weak"
+
 // warn logs what is valid in the file, but should be changed.
 func (s *settings) warn(log *slog.Logger) {
 	for _, w := range s.doc.warns {
-		log.Warn("configuration: " + w)
+		log.Warn("configuration: "+w, "event", eventWeakness)
 	}
 }
 

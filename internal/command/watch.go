@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -29,11 +30,7 @@ func (r *router) look(ctx context.Context) {
 		}
 		r.refusing.Store(now > before || time.Now().Before(until))
 		before = now
-		connections := 0
-		for _, service := range s.Services {
-			connections += service.Conns
-		}
-		r.history.add(time.Now(), connections)
+		r.history.add(time.Now(), sampleOf(&s), s.Members)
 		text, err := r.health(&s)
 		if err != nil {
 			text = err.Error()
@@ -45,6 +42,14 @@ func (r *router) look(ctx context.Context) {
 		case <-time.After(max(cadence.Wait(time.Now(), historyStep), historyStep/4)):
 		}
 	}
+}
+
+func sampleOf(s *node.Status) (sum sample) {
+	for name := range s.Services {
+		v := viewService(s, name)
+		sum = sample{sum.connections + v.Connections, sum.dialled + v.Dialled, sum.served + v.Served}
+	}
+	return sum
 }
 
 // seedsTriedWithin is the longest time between two attempts of gossip to reach a seed. Only those show that
@@ -92,7 +97,10 @@ func (r *router) health(s *node.Status) (string, error) {
 		lines[0] = alone
 	}
 	for _, name := range sortedKeys(s.Services) {
-		if !s.Services[name].Healthy {
+		isIdle := slices.ContainsFunc(s.Exclusions, func(x node.Exclusion) bool { // as a director is, which needs no server
+			return x.Host == s.ID && x.Service == name && x.Reason == string(eligibility.NoWeight)
+		})
+		if !s.Services[name].Healthy && !isIdle {
 			lines = append(lines, fmt.Sprintf("service %s: %s", name, notWell))
 		}
 	}

@@ -1,8 +1,10 @@
 package page
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
+	"io"
 	"math"
 	"net/http"
 	"slices"
@@ -20,6 +22,7 @@ type cluster struct {
 	changes []string
 	drained map[string]bool
 	silent  string // a host that is missing
+	rename  string // another ID for h2
 	film    *film  // that is shown at /film/
 }
 
@@ -57,6 +60,19 @@ func (c *cluster) silence(host string) {
 	c.silent = host
 }
 
+// renameH2 gives that host another ID in all answers.
+func (c *cluster) renameH2(id string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.rename = id
+}
+
+func (c *cluster) renamed(answer string) string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return strings.ReplaceAll(answer, "h2", cmp.Or(c.rename, "h2"))
+}
+
 type object = map[string]any
 
 // handler serves the pages and the API.
@@ -79,7 +95,9 @@ type lines []object
 // serve answers with the result of fn, if the client may see it.
 func (c *cluster) serve(guarded bool, fn func(*http.Request) any) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		enc := json.NewEncoder(w)
+		var body strings.Builder
+		defer func() { _, _ = io.WriteString(w, c.renamed(body.String())) }()
+		enc := json.NewEncoder(&body)
 		w.Header().Set("Content-Type", "application/json")
 		switch given := r.Header.Get("Authorization"); {
 		case given != "" && !allowed(r):
@@ -131,7 +149,7 @@ func (c *cluster) state(r *http.Request) object {
 			"services": object{
 				"web": object{"connections": conns, "healthy": true, "dialled": 48210 + 931*i, "served": 47100 + 1200*i, "handed_over": 9100 - 700*i, "taken": 8000 + 300*i, "refused": 0, "forecast": forecast(i, now)},
 			},
-			"handing": handing(i), "paths": paths(i), "drain": []string{},
+			"handing": handing(i), "paths": paths(i), "drain": []string{}, "exclusions": c.exclusions(),
 			"may_stop": conns == 0, "would_break": conns, "why": fmt.Sprintf("%d connections are served here", conns),
 		}
 		if c.drained[id] {
@@ -150,6 +168,17 @@ func (c *cluster) state(r *http.Request) object {
 		answer["why_not"] = figuresOnly
 	}
 	return answer
+}
+
+// exclusions are the same on all hosts. The caller holds mu.
+func (c *cluster) exclusions() []object {
+	list := []object{}
+	for _, id := range hosts {
+		if c.drained[id] {
+			list = append(list, object{"service": "web", "host": id, "reason": "draining", "why": "it is draining", "fault": false})
+		}
+	}
+	return list
 }
 
 // connections returns a host's connections at a time. They are similar on all hosts, as with the default policy.
@@ -202,12 +231,13 @@ func history() object {
 	each := object{}
 	for i, id := range hosts {
 		conns, decisions := make([]any, n), make([]any, n)
+		dialled, served := slices.Repeat([]int{[]int{17, 5, 1, 1}[i]}, n), slices.Repeat([]int{6}, n)
 		for k := range n {
 			at := start.Add(time.Duration(k) * step)
 			conns[k] = connections(i, at)
 			decisions[k] = 3.1 + 1.2*math.Abs(math.Sin(float64(at.Unix())/5+float64(i))) + 5*math.Pow(math.Abs(math.Sin(float64(at.Unix())/31+float64(2*i))), 40)
 		}
-		each[id] = object{"connections": conns, "decision_us": decisions}
+		each[id] = object{"connections": conns, "dialled": dialled, "served": served, "decision_us": decisions}
 	}
 	return object{"step_seconds": step.Seconds(), "start": start, "hosts": each}
 }

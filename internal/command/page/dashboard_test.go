@@ -48,6 +48,12 @@ func testDashboard(t *testing.T, b *browser) {
 	tab.silence("h2")
 	tab.wait("document.querySelector('#troubles').textContent.includes('h4 answers for 198.18.1.2')")
 	require.Contains(t, value[string](tab, "document.querySelector('#headline').textContent"), "3 of 4 hosts up")
+	require.True(t, value[bool](tab, `(() => {
+		const open = [...document.querySelectorAll('#rows .connections output')].map(e => e.textContent)
+		return open[1] === '–' && document.querySelector('#headline').textContent.endsWith(' ' + (+open[0] + +open[2] + +open[3]) + ' connections')
+	})()`), "the missing host leaves the total")
+	require.Equal(t, "Gets nothing: it does not answer.", value[string](tab, "document.querySelector('[data-state=missing] .why').textContent"))
+	require.Equal(t, "dialled2,550served900", value[string](tab, "document.querySelector('#rows .shares').textContent"))
 }
 
 // With the link's secret, you can find a client and drain a host with only the keyboard.
@@ -69,6 +75,7 @@ func testDashboardKeyboard(t *testing.T, b *browser) {
 	tab.tabTo("Drain h3")
 	tab.do(chromedp.KeyEvent(kb.Enter))
 	tab.wait("document.querySelector('[data-state=draining]')")
+	require.Equal(t, "Gets nothing of web: it is draining.", value[string](tab, "document.querySelector('[data-state=draining] .why').textContent"))
 	require.Equal(t, []string{"drain h3"}, tab.told())
 }
 

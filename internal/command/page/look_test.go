@@ -4,6 +4,7 @@ import (
 	"flag"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/chromedp/chromedp"
@@ -12,13 +13,15 @@ import (
 
 var look = flag.String("look", "", "folder for pictures of the pages, by day and by night, for people to look at")
 
-// On a phone and on a desktop, nothing on a page is wider than its container.
+// On a phone and on a desktop, nothing on a page is wider than its container, even with a long ID.
 func testSizes(t *testing.T, b *browser) {
 	for _, size := range []struct {
 		name          string
 		width, height int64
 	}{{"desk", 1280, 860}, {"phone", 360, 740}} {
 		tab := b.open(t, size.width, size.height)
+		tab.renameH2(strings.Repeat("frontend", 6) + "02")
+		tab.silence("h2")
 		for _, p := range []struct{ name, path, ready string }{
 			{"dashboard", "/#key=" + secret, dashboardReady},
 			{"console-new", "/console/", "document.querySelector('h1').textContent"},
@@ -26,7 +29,7 @@ func testSizes(t *testing.T, b *browser) {
 		} {
 			tab.do(chromedp.Navigate(tab.url + p.path))
 			tab.wait(p.ready)
-			require.Empty(t, value[[]string](tab, `[...document.querySelectorAll('html, button, h1, h2, p')]
+			require.Empty(t, value[[]string](tab, `[...document.querySelectorAll('html, button, h1, h2, h3, li, p')]
 				.filter(e => e.scrollWidth > e.clientWidth && e.clientWidth).map(e => e.outerHTML.slice(0, 200))`), "%s on a %s", p.name, size.name)
 			if *look != "" {
 				tab.picture(p.name + "-" + size.name)

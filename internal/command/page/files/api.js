@@ -35,6 +35,12 @@ export const drain = (host, on) => ask(`hosts/${encodeURIComponent(host)}/${on ?
 // connections returns the number of a host's connections, for all services.
 export const connections = host => Object.values(host.services).reduce((n, s) => n + s.connections, 0)
 
+// reports says whether a host's figures are those of now. Otherwise they are from its last report.
+export const reports = host => ['up', 'draining', 'joining'].includes(host.state)
+
+// total returns the number of the cluster's connections, as far as they are known.
+export const total = hosts => hosts.filter(reports).reduce((n, h) => n + connections(h), 0)
+
 export const drains = host => host.drain.includes('take')
 
 // whyNot returns why a host cannot be changed from here, or an empty string if it can.

@@ -1,7 +1,7 @@
 // The dashboard asks the cluster every two seconds, and shows the answer.
-import {ask, connections, drain, drains, whyNot} from './api.js'
+import {ask, connections, drain, drains, reports, total, whyNot} from './api.js'
 import {small} from './plots.js'
-import {ago, clock, expected, known, make, micros, number, plural, sentence, story, troubles, where} from './words.js'
+import {ago, clock, exclusions, expected, known, make, micros, number, plural, sentence, story, troubles, where} from './words.js'
 
 const $ = selector => document.querySelector(selector)
 const rows = new Map() // of hosts, by ID
@@ -12,13 +12,15 @@ const put = (e, text) => { if (e.textContent !== text) e.textContent = text }
 
 function summary() {
   const up = cluster.hosts.filter(h => h.state === 'up').length, all = cluster.hosts.length
-  const total = cluster.hosts.reduce((n, h) => n + connections(h), 0)
-  put($('#headline'), `${up === all ? plural(all, 'host') + ' up' : `${up} of ${plural(all, 'host')} up`}, ${plural(total, 'connection')}`)
+  put($('#headline'), `${up === all ? plural(all, 'host') + ' up' : `${up} of ${plural(all, 'host')} up`}, ${plural(total(cluster.hosts), 'connection')}`)
   const list = troubles(cluster)
   if ($('#troubles').dataset.is === list.join()) return
   $('#troubles').dataset.is = list.join()
   $('#troubles').replaceChildren(...list.map(text => make('li', {}, text)))
 }
+
+// bar creates a number with its name and its share of the largest one. shares updates it.
+const bar = name => make('p', {className: name}, make('span', {}, name), make('i', {}), make('b', {}))
 
 // row creates a host's row on the page. hosts updates it.
 function row(id) {
@@ -26,7 +28,7 @@ function row(id) {
   const r = {
     item: make('li', {className: 'row'}), name: make('button', {className: 'name', ariaExpanded: 'false'}), state: make('span', {className: 'state'}),
     connections: part('connections'), choices: part('choices'), stop: make('p', {className: 'stop'}), more: part('more'),
-    now: make('output', {}), took: make('output', {}),
+    now: make('output', {}), took: make('output', {}), dialled: bar('dialled'), served: bar('served'), why: make('ul', {className: 'why'}),
   }
   r.more.hidden = true
   r.name.onclick = () => {
@@ -36,12 +38,12 @@ function row(id) {
   r.change = make('button', {onclick: () => confirmDrain(id)})
   r.details = part('details')
   r.more.append(r.details, r.change)
-  r.item.append(make('h3', {}, r.name, r.state), r.connections, r.choices, r.stop, r.more)
+  r.item.append(make('h3', {}, r.name, r.state), make('div', {className: 'shares'}, r.dialled, r.served), r.connections, r.choices, r.stop, r.why, r.more)
   $('#rows').append(r.item)
   r.connections.append(part('plot'), r.now)
   r.choices.append(part('plot'), r.took)
-  r.line = small(r.connections.firstChild, point)
-  r.time = small(r.choices.firstChild, point)
+  r.line = small(r.connections.firstChild, point, false) // a gap is a time when the host was missing
+  r.time = small(r.choices.firstChild, point, true)
   return r
 }
 
@@ -55,7 +57,9 @@ function hosts() {
     r.item.dataset.state = h.state
     put(r.name, h.id)
     put(r.state, h.state === 'up' ? h.addr : h.state)
-    put(r.stop, h.may_stop ? 'Yes' : h.would_break ? `No: it would break ${number(h.would_break)}` : 'No: ' + h.why)
+    const why = exclusions(cluster, h)
+    if (r.why.textContent !== why.map(x => x.text).join('')) r.why.replaceChildren(...why.map(x => make('li', {className: x.fault ? 'fault' : ''}, x.text)))
+    put(r.stop, !reports(h) ? '–' : h.may_stop ? 'Yes' : h.would_break ? `No: it would break ${number(h.would_break)}` : 'No: ' + h.why)
     const on = !drains(h)
     put(r.change, on ? 'Drain…' : 'Take connections again…')
     r.change.hidden = whyNot(cluster, h.id) !== ''
@@ -93,6 +97,18 @@ function plots() {
   figures()
 }
 
+// shares shows how many new connections were dialled at each host, and how many it has served, in the time of the plots.
+function shares() {
+  const sum = (id, name) => history.hosts[id]?.[name].some(known) ? history.hosts[id][name].reduce((a, b) => a + b, 0) : null
+  const all = [...rows].flatMap(([id, r]) => ['dialled', 'served'].map(name => [r[name], sum(id, name)]))
+  const most = Math.max(1, ...all.map(([, n]) => n))
+  for (const [e, n] of all) {
+    put(e.lastChild, number(n))
+    e.style.setProperty('--share', n / most)
+  }
+  put($('#since'), 'since ' + clock(history.start, false))
+}
+
 // figures shows the numbers next to the plots, for now or the selected time.
 function figures() {
   const moment = picked === null ? 'now' : clock(history.start + picked * history.step_seconds * 1000)
@@ -100,7 +116,7 @@ function figures() {
   $('#when').ariaValueText = moment
   for (const [id, r] of rows) {
     const h = history.hosts[id], now = cluster.hosts.find(h => h.id === id)
-    put(r.now, number(picked === null ? connections(now) : h?.connections[picked]))
+    put(r.now, number(picked !== null ? h?.connections[picked] : reports(now) ? connections(now) : null))
     put(r.took, micros(picked === null ? h?.decision_us.findLast(known) : h?.decision_us[picked]))
   }
 }
@@ -118,14 +134,17 @@ $('#when').oninput = e => {
   for (const {line: {plot}} of rows.values()) plot.setCursor(step === null ? {left: -10, top: -10} : {left: plot.valToPos(plot.data[0][step], 'x'), top: 0}, false)
 }
 
+// short leaves out the middle of a long ID, since the IDs of a cluster usually differ at their start or at their end.
+const short = id => [...id].length <= 13 ? id : [...id].slice(0, 6).join('') + '…' + [...id].slice(-6).join('')
+
 // handing shows a table of connections, by the host that handed them over and the host that serves them.
 function handing() {
   const ids = cluster.hosts.map(h => h.id), most = Math.max(1, ...cluster.hosts.flatMap(h => Object.values(h.handing)))
   $('#handing').hidden = ids.length < 2
   $('#handing table').replaceChildren(
-    make('thead', {}, make('tr', {}, make('th', {scope: 'col'}, 'from'), ...ids.map(id => make('th', {scope: 'col'}, 'to ' + id)))),
-    make('tbody', {}, ...cluster.hosts.map(h => make('tr', {}, make('th', {scope: 'row'}, h.id), ...ids.map(id => {
-      const cell = make('td', {}, id === h.id ? '' : number(h.handing[id] ?? 0))
+    make('thead', {}, make('tr', {}, make('th', {scope: 'col'}, 'from'), ...ids.map(id => make('th', {scope: 'col', title: id}, 'to ' + short(id))))),
+    make('tbody', {}, ...cluster.hosts.map(h => make('tr', {}, make('th', {scope: 'row', title: h.id}, short(h.id)), ...ids.map(id => {
+      const cell = make('td', {}, id === h.id ? '' : number(h.error ? null : h.handing[id] ?? 0))
       cell.style.setProperty('--share', (h.handing[id] ?? 0) / most)
       return cell
     })))))
@@ -174,7 +193,7 @@ $('#find').onsubmit = async e => {
 function remembered({step_seconds, start, hosts}) {
   const all = Object.values(hosts)
   const first = Math.max(0, all[0].connections.findIndex((_, i) => all.some(h => known(h.connections[i]))))
-  const later = h => ({connections: h.connections.slice(first), decision_us: h.decision_us.slice(first)})
+  const later = h => Object.fromEntries(Object.entries(h).map(([name, values]) => [name, values.slice(first)]))
   return {step_seconds, start: +new Date(start) + 1000 * first * step_seconds, hosts: Object.fromEntries(Object.entries(hosts).map(([id, h]) => [id, later(h)]))}
 }
 
@@ -183,6 +202,7 @@ async function refresh() {
   summary()
   hosts()
   plots()
+  shares()
   handing()
   access()
 }

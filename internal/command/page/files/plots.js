@@ -5,8 +5,9 @@ const colour = (u, name) => getComputedStyle(u.root.querySelector('.' + name)).c
 
 // small creates a plot with a host's line in front of the range of all hosts, so that unusual
 // values are easy to see. update takes times, the lowest, the highest and the host's own values,
-// and the top of the scale, which all plots share. point is called with the time under the cursor.
-export function small(place, point) {
+// and the top of the scale, which all plots share. point is called with the time under the cursor. With
+// spanGaps, the line continues across unknown values.
+export function small(place, point, spanGaps) {
   let top = 1
   const plot = new uPlot({
     width: place.clientWidth || 300, height,
@@ -14,7 +15,7 @@ export function small(place, point) {
     padding: [3, 3, 3, 3],
     axes: [{show: false}, {show: false}],
     scales: {y: {range: () => [0, top]}},
-    series: [{}, {points: {show: false}}, {points: {show: false}}, {stroke: u => colour(u, 'ink'), width: 1.75, points: {show: false}, spanGaps: true}],
+    series: [{}, {points: {show: false}}, {points: {show: false}}, {stroke: u => colour(u, 'ink'), width: 1.75, points: {show: false}, spanGaps}],
     bands: [{series: [2, 1], fill: u => colour(u, 'shade')}],
     cursor: {y: false, drag: {x: false, y: false}, sync: {key: 'hosts'}, points: {show: (u, i) => i === 3 ? undefined : false, size: 6}},
     hooks: {setCursor: [u => point(u.cursor.idx ?? null)]},

@@ -1,4 +1,5 @@
 // Functions that format text, for all pages.
+import {reports} from './api.js'
 
 // make creates an element with properties and content.
 export function make(tag, properties, ...inside) {
@@ -39,17 +40,39 @@ export function troubles(cluster) {
   const list = cluster.addresses.filter(a => a.by !== a.owner).map(a =>
     a.by ? `${a.by} answers for ${a.addr} since ${clock(a.since)}: ${a.why}.` : `Nobody answers for ${a.addr}: ${a.why}.`)
   for (const h of cluster.hosts) {
-    if (!['up', 'draining', 'joining'].includes(h.state)) list.push(`${h.id} is ${h.state}${h.error ? ': ' + h.error : ''}.`)
-    else if (h.error) list.push(`${h.id} cannot be reached: ${h.error}.`)
+    if (!reports(h)) {
+      list.push(`${h.id} is ${h.state}.`)
+      continue // the rest would be from its last report
+    }
+    if (h.error) list.push(`${h.id} cannot be reached: ${h.error}.`)
     for (const [name, s] of Object.entries(h.services)) {
-      if (!s.healthy) list.push(`${name} on ${h.id} is unhealthy.`)
+      const isIdle = h.exclusions.some(x => x.host === h.id && x.service === name && x.reason === 'no-weight') // it needs no server
+      if (!s.healthy && !isIdle) list.push(`${name} on ${h.id} is unhealthy.`)
       if (s.forecast.full) list.push(`${name} on ${h.id} may reach its capacity at ${clock(s.forecast.full, false)}: add hosts.`)
     }
     for (const [peer, ways] of Object.entries(h.paths))
-      for (const way of ways) if (!way.ok) list.push(`${h.id} cannot hand ${way.service} to ${peer}: ${way.why}.`)
+      for (const way of ways) if (!way.ok && cluster.hosts.some(p => p.id === peer && reports(p))) list.push(`${h.id} cannot hand ${way.service} to ${peer}: ${way.why}.`)
     for (const [name, s] of Object.entries(h.servers)) if (!s.healthy) list.push(`${h.id} finds the server ${name} unhealthy.`)
   }
   return list
+}
+
+// exclusions says why a host gets no new connections, one sentence for each reason, and whether that is a fault.
+export function exclusions(cluster, host) {
+  if (!reports(host)) {
+    const why = {missing: 'it does not answer', dead: 'it has not answered for a long time'}[host.state]
+    return [{text: why ? `Gets nothing: ${why}.` : 'Gets nothing from other hosts: its router is silent.', fault: true}]
+  }
+  const judges = cluster.hosts.filter(h => reports(h) && !h.error), reasons = new Map()
+  for (const h of judges)
+    for (const x of h.exclusions.filter(x => x.host === host.id)) {
+      const key = [x.service, x.frontend, x.why].join()
+      reasons.set(key, {...x, by: [...reasons.get(key)?.by ?? [], h.id]})
+    }
+  return [...reasons.values()].map(x => {
+    const byAll = judges.every(h => h.id === host.id || x.by.includes(h.id))
+    return {text: `Gets nothing of ${x.service}${x.frontend ? ' at ' + x.frontend : ''}${byAll ? '' : ' from ' + x.by.join(', ')}: ${x.why}.`, fault: x.fault}
+  })
 }
 
 // story sorts events, newest first. If several hosts report the same event, it appears once.

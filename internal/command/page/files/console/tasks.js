@@ -1,6 +1,6 @@
 // The tasks, as screens that lead to each other. Each is a function that asks the cluster again, so
 // going back shows the current state.
-import {ask, connections, drain, drains, whyNot} from '../api.js'
+import {ask, connections, drain, drains, total, whyNot} from '../api.js'
 import {clock, expected, make, number, plural, sentence, story, troubles, where} from '../words.js'
 import {home, open} from './console.js'
 import {screen as adjust} from './adjust.js'
@@ -17,7 +17,7 @@ export async function start() {
   const {hosts} = await ask('cluster')
   const up = hosts.filter(h => h.state === 'up').length
   return {
-    title: `${up} of ${plural(hosts.length, 'host')} up`, text: plural(hosts.reduce((n, h) => n + connections(h), 0), 'connection'),
+    title: `${up} of ${plural(hosts.length, 'host')} up`, text: plural(total(hosts), 'connection'),
     items: settings.order.map(name => tasks[name]), last: {name: 'My way', note: 'Input, speed, tiles', press: () => open(adjust)},
   }
 }
