@@ -32,7 +32,7 @@ func (e *Engine) Live(host, service string) lb.Gauge {
 // stateOf returns the state of the service with this name, which need not exist yet.
 func (e *Engine) stateOf(service string) *serviceState {
 	if e.stateByName[service] == nil {
-		e.stateByName[service] = &serviceState{here: flowCounters{Counters: e.counters("", service)}}
+		e.stateByName[service] = &serviceState{here: flowCounters{Counters: e.counters("", service), onMove: &e.onMove}}
 	}
 	return e.stateByName[service]
 }
@@ -166,6 +166,10 @@ func (e control) Served(service string) tracking.Sockets {
 	here := &e.stateOf(service).here
 	return tracking.Sockets{Live: &here.open, Opened: &here.opened}
 }
+
+// OnMove makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
+// on the packet path, and must neither block nor call the engine. Nil withdraws it.
+func (e control) OnMove(f *func()) { e.onMove.Store(f) }
 
 // Lasting returns the number of flows in the table that cannot be evicted.
 func (e control) Lasting() int {

@@ -9,7 +9,8 @@
 //
 // Every host of a cluster chooses for itself, from reports that are always a little old.
 // [Host.Estimate] makes up for that: a chooser knows exactly how many connections it has
-// handed to a peer, so it adds the change since that peer's report.
+// handed to a peer, so it adds the change since that peer's report. A few peers also push their
+// counts when these move; see [Host.Fresh].
 //
 // Package lb/policies has ready-made policies. To write your own, begin with the example of
 // Policy.
@@ -39,7 +40,8 @@ type Host struct {
 	Conns uint32
 	// Load is the used share of the host's resources, at the time of its report.
 	Load Resources
-	// Age is the age of the report when the snapshot was made.
+	// Age is the age of the report when the snapshot was made. 0 means that Estimate is always
+	// current, as for the chooser's own host and for a server whose connections only it counts.
 	Age time.Duration
 	// Live counts the connections that this chooser has handed to the host, less those that
 	// have ended. Only the change since LiveThen means something. It keeps counting after
@@ -49,6 +51,9 @@ type Host struct {
 	Live Gauge
 	// LiveThen is the value of Live when the report arrived.
 	LiveThen int32
+	// Notice has the count that the host pushes whenever it moves, if the chooser watches this host.
+	// Otherwise it is nil. Read it with [Host.Fresh].
+	Notice *Notice
 	// InFlight is the number of requests that the host's server was working on at the time
 	// of its report. A connection may have none for a while, or several at once.
 	InFlight uint32
@@ -118,8 +123,11 @@ const (
 // those of them that have ended. It is never negative.
 //
 // Counting only what was handed over would be wrong once the report is older than a typical
-// connection.
+// connection. If the host has pushed a count, the result is that of Fresh.
 func (h *Host) Estimate() int64 {
+	if conns, ok := h.Fresh(); ok {
+		return conns
+	}
 	return max(int64(h.Conns)+h.Change(), 0)
 }
 
@@ -156,6 +164,10 @@ type Snapshot struct {
 	// Excluded says in words, by ID, why hosts are not eligible. It is for explaining a choice to
 	// people, and may be nil.
 	Excluded map[string]string
+	// Watch keeps the hosts' Notices up to date, and is nil if they have none. A picker that reads them
+	// calls it before each choice. Peers push their counts only while it is called, so other policies, and
+	// hosts that nobody dials, cause no traffic. It follows the rules of Pick.
+	Watch func()
 }
 
 // Self returns the index of the chooser's own host, the one with the flag Local, or -1 if there

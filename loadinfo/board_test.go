@@ -71,7 +71,7 @@ func TestSnapshot(t *testing.T) {
 
 	s := b.Snapshot("www", at(time.Second))
 	require.Equal(t, []lb.Host{
-		{ID: "a", Weight: 100, Conns: 11, Load: Unknown},
+		{ID: "a", Weight: 100, Conns: 11, Load: Unknown, Age: 1},
 		{ID: "b", Weight: 30, Load: Unknown, Live: lb.GaugeOf(mine), Since: 1, Flags: lb.Local},
 		{ID: "c", Weight: 100, Conns: 44, Load: c.Resources, Age: time.Second},
 	}, s.Hosts)
@@ -342,7 +342,7 @@ func TestClockSteps(t *testing.T) {
 			b.Tick(at(step))
 			if step < 0 {
 				require.Equal(t, "a:up", states(b, at(step)), "a step back expires nobody")
-				require.Zero(t, b.Snapshot("www", at(step)).Hosts[0].Age, "nor is an age negative")
+				require.EqualValues(t, 1, b.Snapshot("www", at(step)).Hosts[0].Age, "nor is an age negative")
 			}
 			require.NoError(t, b.Receive(says("a", 1, 2, 1, 0), at(step)))
 			require.Equal(t, "a:up", states(b, at(step+time.Second)))

@@ -16,6 +16,8 @@
 //		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}},
 //	})
 //
+// Between reports, [Notices] push the counts of a few peers whenever they move.
+//
 // Package resource measures what else a host may run out of. Package health checks whether
 // its own servers answer.
 //

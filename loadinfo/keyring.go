@@ -7,8 +7,11 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"hash"
 	"hash/crc32"
+	"slices"
 	"strings"
+	"sync"
 )
 
 // A Key is a secret that all hosts of a cluster share, and a number that tells in reports
@@ -63,6 +66,13 @@ type Keyring struct {
 	send    uint8
 	order   []uint8 // key IDs in the given order
 	secrets map[uint8][]byte
+	macs    map[uint8]*sync.Pool // of *mac; making one costs several times as much as a tag
+}
+
+// A mac makes tags with one key.
+type mac struct {
+	hash.Hash
+	sum [sha256.Size]byte
 }
 
 // NewKeyring returns a keyring that tags with the first key and accepts all.
@@ -70,7 +80,7 @@ func NewKeyring(keys ...Key) (*Keyring, error) {
 	if len(keys) == 0 {
 		return nil, fmt.Errorf("loadinfo: a keyring needs a key; use a nil *Keyring for none")
 	}
-	k := &Keyring{send: keys[0].ID, secrets: make(map[uint8][]byte, len(keys))}
+	k := &Keyring{send: keys[0].ID, secrets: make(map[uint8][]byte, len(keys)), macs: make(map[uint8]*sync.Pool, len(keys))}
 	for _, key := range keys {
 		switch _, twice := k.secrets[key.ID]; {
 		case key.ID == 0:
@@ -81,7 +91,9 @@ func NewKeyring(keys ...Key) (*Keyring, error) {
 			return nil, fmt.Errorf("loadinfo: the secret of key %d has %d bytes, fewer than %d",
 				key.ID, len(key.Secret), minSecret)
 		}
-		k.secrets[key.ID] = append([]byte(nil), key.Secret...)
+		secret := slices.Clone(key.Secret)
+		k.secrets[key.ID] = secret
+		k.macs[key.ID] = &sync.Pool{New: func() any { return &mac{Hash: hmac.New(sha256.New, secret)} }}
 		k.order = append(k.order, key.ID)
 	}
 	return k, nil
@@ -126,9 +138,11 @@ func (k *Keyring) appendTag(b []byte, id uint8, message []byte) []byte {
 		sum := crc32.Checksum(message, castagnoli)
 		return append(b, byte(sum>>24), byte(sum>>16), byte(sum>>8), byte(sum))
 	}
-	mac := hmac.New(sha256.New, k.secrets[id])
-	mac.Write(message)
-	return append(b, mac.Sum(nil)[:tagLen]...)
+	m := k.macs[id].Get().(*mac)
+	defer k.macs[id].Put(m)
+	m.Reset()
+	m.Write(message)
+	return append(b, m.Sum(m.sum[:0])[:tagLen]...)
 }
 
 // verify checks the tag of a message that names key id.
@@ -139,7 +153,7 @@ func (k *Keyring) verify(id uint8, message, tag []byte) error {
 	if k != nil && k.secrets[id] == nil {
 		return fmt.Errorf("%w: the sender uses key %d", ErrKey, id)
 	}
-	if !hmac.Equal(k.appendTag(nil, id, message), tag) {
+	if !hmac.Equal(k.appendTag(make([]byte, 0, tagLen), id, message), tag) {
 		return ErrTag
 	}
 	return nil

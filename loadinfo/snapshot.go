@@ -65,7 +65,7 @@ func (b *Board) host(rec *record, said *ServiceReport, f lb.Flags, now time.Time
 		Weight:   said.Weight,
 		Conns:    said.Conns,
 		Load:     rec.report.Resources,
-		Age:      age(rec.heard, now),
+		Age:      max(age(rec.heard, now), 1), // 0 would mean that it never gets old
 		Live:     c.live,
 		LiveThen: c.then,
 		InFlight: said.InFlight,

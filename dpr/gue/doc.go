@@ -27,6 +27,9 @@
 // link they arrive as one, and the kernel's program cannot cut them. Between two such hosts, one
 // that only receives sends a bare header with Proto 59 now and then, as a reminder.
 //
+// A control message has the flag C, the type 255 in place of Proto, and its data in place of a packet. Its
+// Back is 1 if it is deferrable. See [Uplink.WriteControl].
+//
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their
 // original senders.

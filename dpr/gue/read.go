@@ -48,7 +48,7 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 			joinable = u.gro && !p.GSO.NeedsCsum
 			n++
 		}
-		if why == OK {
+		if why == OK && !isControl(datagram) {
 			from.noteGRO(datagram[optionsOffset]&optionGRO != 0, now)
 		}
 		if why != OK {
@@ -92,6 +92,9 @@ func (u *Uplink) openDatagram(b []byte, from *peer, outerTOS uint8) (inner []byt
 	const ce = 3 // both bits of ECN
 	if from == nil {
 		return nil, UnknownPeer
+	}
+	if isControl(b) {
+		return nil, u.openControl(b, from)
 	}
 	inner, why = u.ring.Load().open(b, from.addr.Addr(), u.addr)
 	if inner == nil || outerTOS&ce != ce {

@@ -3,3 +3,5 @@
 package gue
 
 func newSocket(conn Conn, _ bool) socket { return newPlainSocket(conn) }
+
+func openSideSocket(Conn, bool) sideSocket { return nil }

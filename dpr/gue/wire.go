@@ -28,6 +28,10 @@ const (
 	backForFlow   = 2
 	optionsOffset = 7
 	optionGRO     = 0x01
+
+	controlFirstByte = 0x20 | privateLen/4 // the flag C, and the header's length
+	controlType      = 255                 // for experiments
+	deferrable       = 1                   // in place of Back
 )
 
 var be = binary.BigEndian
@@ -56,11 +60,8 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isReminder(b) || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
 		return nil, BadHeader
 	}
-	if why := r.known(b[5]); why != OK {
+	if why := r.checkCookie(b, src, dst); why != OK {
 		return nil, why
-	}
-	if r.send != 0 && be.Uint64(b[8:]) != r.keys[b[5]].Cookie(src, dst) {
-		return nil, BadCookie
 	}
 	if b[4] > maxHops {
 		return nil, TooManyHops
@@ -74,6 +75,36 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	}
 	return inner, OK
 }
+
+func (r *keyring) checkCookie(b []byte, src, dst netip.Addr) Reason {
+	why := r.known(b[5])
+	if why == OK && r.send != 0 && be.Uint64(b[8:]) != r.keys[b[5]].Cookie(src, dst) {
+		return BadCookie
+	}
+	return why
+}
+
+// putControl writes the header for a control message to the start of b.
+func (r *keyring) putControl(b []byte, isDeferrable bool, src, dst netip.Addr) {
+	r.put(b, 0, src, dst)
+	b[0], b[1] = controlFirstByte, controlType
+	if isDeferrable {
+		b[backOffset] = deferrable
+	}
+}
+
+// openControl returns the control message inside a datagram, as a slice of it.
+func (r *keyring) openControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
+	switch {
+	case len(b) < headerLen:
+		return nil, Short
+	case !isControl(b) || b[2]|b[3]|b[4]|b[optionsOffset] != 0 || b[backOffset] > deferrable:
+		return nil, BadHeader
+	}
+	return b[headerLen:], r.checkCookie(b, src, dst)
+}
+
+func isControl(b []byte) bool { return len(b) > 1 && b[0] == controlFirstByte && b[1] == controlType }
 
 func isReminder(b []byte) bool { return len(b) == headerLen && b[1] == header.ProtoNone }
 

@@ -154,6 +154,8 @@ type datapathNatSummary struct {
 	Entries    int32
 	AssuredUdp int32
 	Queued     [2]int32
+	Listening  uint32
+	Zero       uint32
 }
 
 type datapathPeer struct {
@@ -224,6 +226,7 @@ const (
 	datapathMapArrivals      = "arrivals"
 	datapathMapCounterparts  = "counterparts"
 	datapathMapCounters      = "counters"
+	datapathMapDoorbell      = "doorbell"
 	datapathMapEngine        = "engine"
 	datapathMapFlowFilter    = "flow_filter"
 	datapathMapFlows         = "flows"
@@ -326,6 +329,7 @@ type datapathMapSpecs struct {
 	Arrivals     *ebpf.MapSpec `ebpf:"arrivals"`
 	Counterparts *ebpf.MapSpec `ebpf:"counterparts"`
 	Counters     *ebpf.MapSpec `ebpf:"counters"`
+	Doorbell     *ebpf.MapSpec `ebpf:"doorbell"`
 	Engine       *ebpf.MapSpec `ebpf:"engine"`
 	FlowFilter   *ebpf.MapSpec `ebpf:"flow_filter"`
 	Flows        *ebpf.MapSpec `ebpf:"flows"`
@@ -396,6 +400,7 @@ type datapathMaps struct {
 	Arrivals     *ebpf.Map `ebpf:"arrivals"`
 	Counterparts *ebpf.Map `ebpf:"counterparts"`
 	Counters     *ebpf.Map `ebpf:"counters"`
+	Doorbell     *ebpf.Map `ebpf:"doorbell"`
 	Engine       *ebpf.Map `ebpf:"engine"`
 	FlowFilter   *ebpf.Map `ebpf:"flow_filter"`
 	Flows        *ebpf.Map `ebpf:"flows"`
@@ -426,6 +431,7 @@ func (m *datapathMaps) Close() error {
 		m.Arrivals,
 		m.Counterparts,
 		m.Counters,
+		m.Doorbell,
 		m.Engine,
 		m.FlowFilter,
 		m.Flows,

@@ -54,7 +54,24 @@ func (t *flowTable) count(key *datapathFlowKey, change int32) uint32 {
 
 // find reads a flow, and reports whether it is there.
 func (t *flowTable) find(key *datapathFlowKey, f *datapathFlow) bool {
-	return t.count(key, 0) != 0 && t.entries.Lookup(key, f) == nil
+	return t.count(key, 0) != 0 && t.call(unix.BPF_MAP_LOOKUP_ELEM, key, f, 0) == nil
+}
+
+// call runs a command for one flow. It never blocks, so unlike the library it does not tell Go's scheduler, whose
+// monitor thread would wake for each new connection.
+func (t *flowTable) call(command uintptr, key *datapathFlowKey, f *datapathFlow, flags uint64) error {
+	var pinned runtime.Pinner
+	defer pinned.Unpin()
+	pinned.Pin(key)
+	pinned.Pin(f)
+	attr := struct {
+		fd, _             uint32
+		key, value, flags uint64
+	}{fd: uint32(t.entries.FD()), key: uint64(uintptr(unsafe.Pointer(key))), value: uint64(uintptr(unsafe.Pointer(f))), flags: flags}
+	if _, _, errno := unix.RawSyscall(unix.SYS_BPF, command, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr)); errno != 0 {
+		return errno
+	}
+	return nil
 }
 
 var errUDPShare = errors.New("hostnet: UDP flows fill their half of the map")
@@ -66,7 +83,7 @@ func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
 		return errUDPShare
 	}
 	t.count(key, 1)
-	err := t.entries.Update(key, f, ebpf.UpdateNoExist)
+	err := t.call(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST)
 	if err != nil {
 		t.count(key, -1)
 		return err

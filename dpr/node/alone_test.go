@@ -34,6 +34,9 @@ func (n nowhere) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { r
 func (n nowhere) Accept() (net.Conn, error)                              { <-n.closed; return nil, net.ErrClosed }
 func (n nowhere) Addr() net.Addr                                         { return new(net.TCPAddr) }
 func (n nowhere) SetPeers([]dpr.Peer) error                              { return nil }
+func (n nowhere) HandleControl(func(dpr.PeerID, []byte))                 {}
+func (n nowhere) WriteControl([]gue.Control)                             {}
+func (n nowhere) PollControl() bool                                      { return true }
 func (n nowhere) SetKeys(...gue.Key) error                               { return nil }
 func (n nowhere) Stats() (none gue.Stats)                                { return none }
 func (n nowhere) dial(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed }

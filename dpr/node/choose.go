@@ -59,6 +59,7 @@ func (n *Node) choose(now time.Time) {
 		if err := tracking.Of(n.engine).SetVerdicts(s.Name, told); err != nil && n.faults.New(err.Error(), now) {
 			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
+		n.notifier.attach(s.Name, snap, verdicts)
 		if s.Proto == dpr.TCP && s.Persistence == 0 && canServe(snap, verdicts) { // the kernel knows no templates
 			servable = append(servable, s.Name)
 			if behind {

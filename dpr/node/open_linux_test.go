@@ -28,8 +28,8 @@ func TestPortsFailToOpen(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	for _, step := range []func(*linux) error{(*linux).openTunnel, (*linux).openChannel, (*linux).openReports} {
 		for in := range lab.Injections(t) {
-			if strings.Contains(in.Site, "gue.setOptions") || strings.Contains(in.Site, "SetReadBuffer") {
-				continue // the sockets do without some options
+			if strings.Contains(in.Site, "gue.setOptions") || strings.Contains(in.Site, "SetReadBuffer") || strings.Contains(in.Site, "gue.openSideSocket") {
+				continue // the sockets do without some options, and the tunnel without its second socket
 			}
 			l := linuxAt("192.0.2.1")
 			require.ErrorIs(t, h.inject(in, func() error { return step(l) }), in.Err(), in.Site)

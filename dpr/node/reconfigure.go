@@ -197,6 +197,7 @@ func (n *Node) setKeys(s *setup) error {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	n.reports.SetKeys(ring)
+	n.notifier.SetKeys(ring)
 	return n.channel.SetKeys(ring)
 }
 

@@ -44,6 +44,8 @@ type Status struct {
 	Engine dpr.Stats
 	// Reports counts load reports.
 	Reports loadinfo.Stats
+	// Notices counts load notices, and the watches that ask for them.
+	Notices loadinfo.NoticeStats
 	// Confirm counts the questions to serving hosts about their connections.
 	Confirm ConfirmStats
 	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
@@ -166,6 +168,7 @@ func (n *Node) Status() Status {
 		Services: make(map[string]ServiceStatus),
 		Engine:   n.engine.Stats(),
 		Reports:  n.reports.Stats(),
+		Notices:  n.notifier.Stats(),
 		Confirm:  n.confirmer.stats(),
 		Aborted:  n.aborted.Load(),
 	}

@@ -183,6 +183,7 @@ func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed [][2]netip.AddrP
 	}
 	w.list, w.shared, w.replaced = list, v.own.measureShared(s, w.peers, ways), true
 	n.probeLoop.reflector.follow(s, v.own, list[:routers], func(id string) []netip.Addr { return v.own.listShared(s, new(w.peers[id])) })
+	n.notifier.setPeers(list[:routers])
 	signal(n.prober.peers)
 	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
 		return doomed, fmt.Errorf("tunnels to peers: %w", err)

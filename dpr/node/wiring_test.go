@@ -307,3 +307,7 @@ func TestAnswerOfAnUnknownPeerWaits(t *testing.T) {
 		require.Len(t, slices.Collect(n.engine.Flows(time.Now())), 1)
 	})
 }
+
+func (stubTunnel) HandleControl(func(dpr.PeerID, []byte)) {}
+func (stubTunnel) WriteControl([]gue.Control)             {}
+func (stubTunnel) PollControl() bool                      { return true }

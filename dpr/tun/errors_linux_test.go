@@ -43,13 +43,14 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 	require.NoError(t, err)
 	defer r.Close()
 	i := &Interface{Name: "pipe", file: w}
+	rest := make([]dpr.Packet, longBatch) // only a long batch waits in the file's Write
 	go func() {
 		r.Read(make([]byte, 1))
 		i.Close()
 	}()
 	// The second packet is longer than the pipe, so it waits for Close.
 	buf := make([]byte, vnet.Len+2<<20)
-	n, err := i.Write([]dpr.Packet{{Buf: buf, Off: vnet.Len, Len: 1}, {Buf: buf, Off: vnet.Len, Len: 2 << 20}})
+	n, err := i.Write(append([]dpr.Packet{{Buf: buf, Off: vnet.Len, Len: 1}, {Buf: buf, Off: vnet.Len, Len: 2 << 20}}, rest...))
 	require.ErrorIs(t, err, os.ErrClosed)
 	require.EqualError(t, err, "tun: write pipe: file already closed")
 	require.Equal(t, 1, n)

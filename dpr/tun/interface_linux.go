@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"unsafe"
@@ -38,6 +39,13 @@ type Interface struct {
 		n    int
 		err  error
 	}
+	// writing is the same for writeShort.
+	writing struct {
+		sync.Mutex
+		try   func(fd uintptr) bool
+		b     []byte
+		errno unix.Errno
+	}
 	count struct{ read, written, cut, malformed, refused, headless atomic.Uint64 }
 }
 
@@ -45,7 +53,7 @@ type Interface struct {
 func newInterface(fd int, name string) *Interface {
 	i := &Interface{Name: name, file: os.NewFile(uintptr(fd), "tun "+name)}
 	i.conn, _ = i.file.SyscallConn() // fails only for a nil file
-	i.reading.try = i.readWaiting
+	i.reading.try, i.writing.try = i.readWaiting, i.writeNow
 	return i
 }
 
@@ -140,6 +148,10 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 // kernel refuses a packet because of its content, the packet is dropped and counted. The
 // error matches os.ErrClosed, [ErrGone] or [ErrDown].
 func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
+	write := i.file.Write
+	if len(pkts) < longBatch {
+		write = i.writeShort
+	}
 	for k := range pkts {
 		p := &pkts[k]
 		if p.Off < vnet.Len {
@@ -148,7 +160,7 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 		}
 		b := p.Buf[p.Off-vnet.Len : p.Off+p.Len]
 		vnet.Put(b, p.Bytes(), p.GSO, 0)
-		if _, err := i.file.Write(b); err == nil {
+		if _, err := write(b); err == nil {
 			sent++
 		} else if err = i.fault("write", err); fatal(err) {
 			i.count.written.Add(uint64(sent))
@@ -159,6 +171,33 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	}
 	i.count.written.Add(uint64(sent))
 	return sent, nil
+}
+
+// longBatch is the number of packets from which on Go's scheduler is told about the system calls. That wakes its
+// monitor thread, which costs a lightly loaded router more than the packets do. A busy one needs the monitor, so
+// that its other goroutines get their turn.
+const longBatch = 4
+
+// writeShort is the file's Write, without telling the scheduler.
+func (i *Interface) writeShort(b []byte) (int, error) {
+	w := &i.writing
+	w.Lock()
+	defer w.Unlock()
+	w.b = b
+	err := i.conn.Write(w.try)
+	w.b = nil
+	if err == nil && w.errno != 0 {
+		return 0, w.errno
+	}
+	return len(b), err
+}
+
+func (i *Interface) writeNow(fd uintptr) bool {
+	w := &i.writing
+	for w.errno = unix.EINTR; w.errno == unix.EINTR; {
+		_, _, w.errno = unix.RawSyscall(unix.SYS_WRITE, fd, uintptr(unsafe.Pointer(unsafe.SliceData(w.b))), uintptr(len(w.b)))
+	}
+	return w.errno != unix.EAGAIN
 }
 
 func fatal(err error) bool {

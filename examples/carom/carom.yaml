@@ -48,13 +48,13 @@ services:
     # at a start or on SIGHUP.
     #addrs: [192.0.2.11, "2001:db8::11"]    # example; default: addr
     # Which host serves a new connection:
-    #   power-of-d         this host, or a random other one if that has clearly fewer connections
-    #   power-of-d:d=3,slow-start=30s   the same with two others; new hosts start slowly
-    #   least-connections  the host with the fewest connections: for few hosts and fresh reports
+    #   least-connections  the host with the fewest connections for its weight
+    #   least-connections:slow-start=30s   the same, but new hosts start slowly
+    #   rr                 all hosts in turn, by weight
     #   rendezvous:by=client   always the same host for the same client
     #   stay               always this host: nothing is redirected
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
-    #policy: power-of-d
+    #policy: least-connections
     # Keeps a client on one host. Its first connection is placed by the policy. The others that it
     # dials at the same address follow, on all of the service's ports, while any is open and for
     # this long after. From 1s to 168h; docs/PERSISTENCE.md has the details.

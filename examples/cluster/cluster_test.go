@@ -123,7 +123,7 @@ func TestStory(t *testing.T) {
 	text := fmt.Sprint(s.w)
 	require.NotContains(t, text, "\x1b", "not a terminal")
 	require.Contains(t, text, " % of the clients dialled h1.\n")
-	require.Regexp(t, `without carom +with carom \(power-of-d\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
+	require.Regexp(t, `without carom +with carom \(least-connections\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
 	require.True(t, strings.HasSuffix(text, next))
 }
 
@@ -138,7 +138,7 @@ func TestBars(t *testing.T) {
 
 func TestRuns(t *testing.T) {
 	for args, want := range map[string][]string{
-		"":                                    {"stay", "power-of-d"},
+		"":                                    {"stay", "least-connections"},
 		"-policy=rr":                          {"stay", "rr"},
 		"-policy=rr -once":                    {"rr"},
 		"-policy=stay":                        {"stay"},

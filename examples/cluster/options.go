@@ -49,7 +49,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.SetOutput(stderr)
 	f.IntVar(&o.Hosts, "hosts", 4, "number of hosts, 1 to 64")
 	f.StringVar(&o.Entry, "entry", "resolvers", "which hosts the clients dial: resolvers (the addresses that a few large and many small DNS resolvers have cached), all (evenly), or one (as with a broken DNS cache)")
-	f.StringVar(&o.Policy, "policy", "power-of-d", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay hands nothing over")
+	f.StringVar(&o.Policy, "policy", "least-connections", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay hands nothing over")
 	f.BoolVar(&o.Once, "once", false, "do only the run with carom")
 	f.StringVar(&o.Compare, "compare", "", "compare any two policies, such as stay,least-connections, instead of with and without carom")
 	f.IntVar(&o.Requests, "requests", 2000, "number of HTTP requests in a run, one connection each")

@@ -42,7 +42,7 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 	f.Func("service", "`name=proto:port@address[,address]`, or port-port; once for each service", o.addService)
 	f.Func("peer", "`id[,mtu=bytes][,conns=n][,weight=n]` of a host that flows may be handed to; once for each", o.addPeer)
 	f.Func("self", "`id[,conns=n][,weight=n]` of the host that the engine runs on (default self)", o.setSelf)
-	policy := f.String("policy", "power-of-d", "\"send-to id\", \"refuse\", or a policy of package lb with its parameters, such as stay, least-connections or maglev:by=client")
+	policy := f.String("policy", "least-connections", "\"send-to id\", \"refuse\", or a policy of package lb with its parameters, such as stay, least-connections or maglev:by=client")
 	f.StringVar(&o.uplink, "uplink", "", "treat the packets as coming through the tunnel from the peer with this `id`")
 	f.IntVar(&o.config.MaxFlows, "max-flows", 0, "size of the flow table (default 1,048,576)")
 	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as super-frames with segments of this size")

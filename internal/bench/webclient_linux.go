@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/sim"
@@ -22,9 +23,9 @@ type webRole struct {
 
 // A webSum is what the clients saw.
 type webSum struct {
-	Result   sim.Result
-	Failed   int
-	FirstErr string
+	Result         sim.Result
+	Served, Failed int
+	FirstErr       string
 }
 
 // inReal turns a time of the simulator, in which a lifetime is a second, into one of the cluster.
@@ -34,6 +35,12 @@ func (r *webRole) play(ctx context.Context) error {
 	arrivals, err := r.Scenario.Arrivals()
 	if err != nil {
 		return err
+	}
+	distance := inReal(time.Duration(r.Scenario.Distance * float64(time.Second)))
+	if distance > 0 {
+		if err := delayPackets(r.Targets, distance); err != nil {
+			return fmt.Errorf("delaying the clients' packets: %w", err)
+		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -49,13 +56,14 @@ func (r *webRole) play(ctx context.Context) error {
 		case <-ctx.Done():
 		}
 		running.Go(func() {
-			err := request(ctx, r.Targets[a.Entry%len(r.Targets)], inReal(a.Work))
-			ended := time.Duration(float64(time.Since(began)) / lifetime)
+			err := request(ctx, r.Targets[a.Entry%len(r.Targets)], a.Entry, inReal(a.Work))
+			ended := time.Duration(float64(time.Since(began)-2*distance) / lifetime)
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
 			case err == nil:
 				sum.Add(a.At, ended)
+				out.Served++
 			case ctx.Err() == nil:
 				out.Failed++
 				out.FirstErr = err.Error()
@@ -68,15 +76,15 @@ func (r *webRole) play(ctx context.Context) error {
 	return nil
 }
 
-// request asks for a page that takes the server so long.
-func request(ctx context.Context, to netip.AddrPort, work time.Duration) error {
+// request asks for a page that takes the server so long. entry is the number of the host that is dialled.
+func request(ctx context.Context, to netip.AddrPort, entry int, work time.Duration) error {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
-	if _, err := fmt.Fprintf(conn, "GET /%d HTTP/1.1\r\nHost: carom\r\nConnection: close\r\n\r\n", work); err != nil {
+	if _, err := fmt.Fprintf(conn, "GET /%d/%d HTTP/1.1\r\nHost: carom\r\nConnection: close\r\n\r\n", work, entry); err != nil {
 		return err
 	}
 	page, err := io.ReadAll(conn)
@@ -89,6 +97,10 @@ func request(ctx context.Context, to netip.AddrPort, work time.Duration) error {
 // A slotServer is a host's web server: it waits as long as each request says, with so many at
 // a time; the others stand in line.
 type slotServer struct {
+	number               int
+	fails                bool // it closes each connection at once
+	requests, redirected atomic.Uint64
+
 	mu    sync.Mutex
 	slots chan struct{}
 	speed float64
@@ -124,8 +136,12 @@ func (s *slotServer) serve(c net.Conn) {
 			return
 		}
 	}
-	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d ", &work); err != nil {
+	var entry int
+	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d/%d ", &work, &entry); err != nil || s.fails {
 		return
+	}
+	if s.requests.Add(1); entry != s.number {
+		s.redirected.Add(1)
 	}
 	select {
 	case slots <- struct{}{}:

@@ -41,7 +41,7 @@ func (c *webCluster) close() error {
 // routing is what the routers are configured by. Clusters that differ in nothing else need not be
 // built again.
 func routing(sc sim.Scenario) string {
-	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights)
+	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance)
 }
 
 // newWebCluster returns when all routers hand over. If it fails nothing is left behind.
@@ -63,6 +63,11 @@ func (c *webCluster) build() (err error) {
 	}
 	if c.client, err = c.addHost("client", port(0, 200)); err != nil {
 		return err
+	}
+	for _, conf := range []string{"all", "eth0"} { // distant clients send through another interface than they receive
+		if err := c.client.SetSysctl("net.ipv4.conf."+conf+".rp_filter", "0"); err != nil {
+			return err
+		}
 	}
 	for i := range c.sc.Hosts {
 		if err := c.addServer(i); err != nil {
@@ -89,7 +94,7 @@ func (c *webCluster) addServer(i int) error {
 	if err != nil {
 		return err
 	}
-	s := &slotServer{}
+	s := &slotServer{number: i, fails: c.sc.Fails(i)}
 	s.begin(c.ctx, 1, 1)
 	c.hosts, c.servers = append(c.hosts, h), append(c.servers, s)
 	for _, port := range []int{httpPort, plainPort} {
@@ -174,9 +179,8 @@ func (c *webCluster) targets(way string) (list []netip.AddrPort) {
 	return list
 }
 
-// play gives the cluster the requests of a scenario, and returns what the clients saw and the
-// processor time for a request, in µs.
-func (c *webCluster) play(sc sim.Scenario, way string) (r sim.Result, cpu float64, err error) {
+// play gives the cluster the requests of a scenario, and returns what the clients saw and what it cost.
+func (c *webCluster) play(sc sim.Scenario, way string) (r sim.Result, _ cost, err error) {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
 	for i, s := range c.servers {
@@ -190,25 +194,51 @@ func (c *webCluster) play(sc sim.Scenario, way string) (r sim.Result, cpu float6
 		})
 		defer at.Stop()
 	}
-	before, err := processCPU(c.working(way))
+	before, err := c.readMeters(way)
 	if err != nil {
-		return r, 0, err
+		return r, cost{}, err
 	}
 	client, err := startRole(c.client.Host, "clients", role{Web: &webRole{Scenario: sc, Targets: c.targets(way)}})
 	if err != nil {
-		return r, 0, err
+		return r, cost{}, err
 	}
 	m, err := client.result(c.ctx)
 	if err != nil || m.Web == nil {
-		return r, 0, errors.Join(err, client.stop())
+		return r, cost{}, errors.Join(err, client.stop())
 	}
-	after, err := processCPU(c.working(way))
-	if err == nil && m.Web.Failed > 0 {
+	after, err := c.readMeters(way)
+	if err == nil && m.Web.Failed > 0 && sc.Failing == 0 {
 		err = fmt.Errorf("%d requests failed: %s", m.Web.Failed, m.Web.FirstErr)
 	}
-	spent := after - before + (client.cmd.ProcessState.UserTime() + client.cmd.ProcessState.SystemTime()).Seconds()
-	served := float64(m.Web.Result.Finished) / (1 - sc.Warm/sc.Length)
-	return m.Web.Result, 1e6 * spent / served, errors.Join(err, c.forwards())
+	clients := client.cmd.ProcessState.UserTime() + client.cmd.ProcessState.SystemTime()
+	ended := float64(m.Web.Served + m.Web.Failed)
+	return m.Web.Result, cost{
+		CPU:        1e6 * (after.cpu - before.cpu + clients.Seconds()) / ended,
+		Packets:    float64(after.packets-before.packets) / ended,
+		Redirected: float64(after.redirected-before.redirected) / float64(max(after.requests-before.requests, 1)),
+		Failed:     float64(m.Web.Failed) / ended,
+	}, errors.Join(err, c.forwards())
+}
+
+// meters are the totals from which the cost of a run follows.
+type meters struct {
+	cpu                           float64 // seconds
+	packets, requests, redirected uint64
+}
+
+func (c *webCluster) readMeters(way string) (m meters, err error) {
+	for _, h := range append([]*host{c.client, c.balancer}, c.hosts...) {
+		link, err := h.Netlink().LinkByName("eth0")
+		if err != nil {
+			return m, err
+		}
+		m.packets += link.Attrs().Statistics.TxPackets
+	}
+	for _, s := range c.servers {
+		m.requests, m.redirected = m.requests+s.requests.Load(), m.redirected+s.redirected.Load()
+	}
+	m.cpu, err = processCPU(c.working(way))
+	return m, err
 }
 
 // working returns the processes that have a part in a way, but for the clients. The servers

@@ -14,31 +14,14 @@ import (
 	"github.com/carom-dpr/carom/internal/sim/chart"
 )
 
-// plot draws response time and throughput against the load, a row for each number of hosts,
-// and those of the README's cluster once more alone.
+// plot draws response time and throughput against the load.
 func (s *webStudy) plot(out, file string) error {
-	var all []*plot.Plot
-	for from := 0; from < len(s.Cells); {
-		hosts := s.Cells[from].Scenario.Hosts
-		to := from + 1
-		for to < len(s.Cells) && s.Cells[to].Scenario.Hosts == hosts {
-			to++
-		}
-		row, err := plotLoads(s.Cells[from:to])
-		if err != nil {
-			return err
-		}
-		if hosts == readmeHosts {
-			if err := chart.Save(filepath.Join(out, "evaluation.svg"), row); err != nil {
-				return err
-			}
-		}
-		all, from = append(all, row...), to
+	row, err := plotLoads(s.Cells)
+	if err != nil {
+		return err
 	}
-	return chart.Save(filepath.Join(out, file), all)
+	return chart.Save(filepath.Join(out, file), row)
 }
-
-const readmeHosts = 8
 
 func plotLoads(cells []*webCell) ([]*plot.Plot, error) {
 	hosts := cells[0].Scenario.Hosts

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"iter"
 	"os"
 	"path/filepath"
 	"time"
@@ -15,19 +16,19 @@ const evaluationHead = `# Evaluation
 
 Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and always knows the load. carom learns it every 500 ms, which worsens the median unless hosts serve many requests at a time. One queue for all is calculated, and close to the best possible.
+Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. One queue for all is calculated, and close to the best possible.
 
 `
 
 const evaluationResults = `## Results
 
-CPU time includes clients, servers and idle routers. The scenarios are described below the tables.
+Figures are medians of five alternating runs where there is a target. CPU time includes clients, servers and idle routers. Packets are all that any host or client sends, load notices too. The scenarios are described below the tables.
 
 `
 
 const evaluationTail = `## The simulator
 
-` + "`go run ./examples/simulate FILE`" + ` runs the same requests, from ` + "`examples/simulate/scenarios/web-*.json`" + `; its curves are dashed. Its times are slightly shorter, since it has no network delays or late timers, and its routers notice at once when a connection ends. Its hosts also report at other moments, which moves the median by a few per cent.
+` + "`go run ./examples/simulate FILE`" + ` runs the same requests, from ` + "`examples/simulate/scenarios/web-*.json`" + `; its curves are dashed. Its times are slightly shorter, since it has no late timers. It runs the routers' own code for load notices and for the choice.
 
 ## Sources
 
@@ -94,9 +95,9 @@ func (e *evaluation) write(out string) error {
 	}
 	b.WriteString(evaluationResults)
 	ways := []string{byDNS, byBalancer, byCarom, byOneQueue}
-	e.writeResults(&b, "median, ms", ways, responseTimes(medianOf))
-	e.writeResults(&b, "99th percentile, ms", ways, responseTimes(p99Of))
-	e.writeResults(&b, "CPU per request, µs", ways[:3], func(c *webCell, way string) samples { return c.CPU[way] })
+	e.writeResults(&b, "median, ms", ways, medianOf)
+	e.writeResults(&b, "99th percentile, ms", ways, p99Of)
+	e.writeCosts(&b)
 	for i := range studies {
 		if err := studies[i].describe(&b, out); err != nil {
 			return err
@@ -106,28 +107,69 @@ func (e *evaluation) write(out string) error {
 	return os.WriteFile(filepath.Join(out, "EVALUATION.md"), b.Bytes(), 0o644)
 }
 
-// targets returns the targets: for cells with several seeds, which are near the limit, and for the
-// throughput beyond it.
+// targets returns the study's targets for each cell, and those for the throughput beyond the limit.
 func (s *webStudy) targets() (targets []target) {
 	for _, c := range s.Cells {
-		switch {
-		case c.Scenario.Load > 1:
+		if c.Scenario.Load > 1 {
 			served := figures(c.Got[byCarom], servedOf).median() / figures(c.Simulated[byOneQueue], servedOf).median()
-			targets = append(targets, atLeast(fmt.Sprintf("Load %g, %d hosts: served ÷ capacity", c.Scenario.Load, c.Scenario.Hosts), served, 0.97))
-		case s.sweeps("seed"):
-			ratio := func(over string, of func(sim.Result) float64) float64 {
-				return ratios(figures(c.Got[byCarom], of), figures(c.Got[over], of))
-			}
-			what := s.Title + ": "
-			targets = append(targets,
-				atMost(what+"99th percentile ÷ round-robin DNS's", ratio(byDNS, p99Of), 0.5),
-				atMost(what+"median ÷ HAProxy's", ratio(byBalancer, medianOf), 1.15),
-				atMost(what+"99th percentile ÷ HAProxy's", ratio(byBalancer, p99Of), 1.15),
-				atMost(what+"CPU for a request ÷ HAProxy's", ratios(c.CPU[byCarom], c.CPU[byBalancer]), 1),
-			)
+			targets = append(targets, atLeast(fmt.Sprintf("Load %g: served ÷ capacity", c.Scenario.Load), served, 0.97))
 		}
+		add := func(what string, limit float64, measure func() float64) {
+			if limit > 0 {
+				targets = append(targets, atMost(s.label(c)+": "+what, measure(), limit))
+			}
+		}
+		ratio := func(of func(sim.Result) float64) func() float64 {
+			return func() float64 { return ratios(figures(c.results(byCarom), of), figures(c.results(byBalancer), of)) }
+		}
+		add("median ÷ HAProxy's", s.Targets.Median, ratio(medianOf))
+		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(p99Of))
+		add("CPU ÷ HAProxy's", s.Targets.CPU, func() float64 {
+			return ratios(figures(c.Costs[byCarom], cpuOf), figures(c.Costs[byBalancer], cpuOf))
+		})
+		add("share failed", s.Targets.Failed, func() float64 { return c.cost(byCarom).Failed })
 	}
 	return targets
+}
+
+// cost returns the medians of a way's costs.
+func (c *webCell) cost(way string) cost {
+	median := func(of func(cost) float64) float64 { return figures(c.Costs[way], of).median() }
+	return cost{
+		CPU: median(cpuOf), Packets: median(func(c cost) float64 { return c.Packets }),
+		Redirected: median(func(c cost) float64 { return c.Redirected }), Failed: median(func(c cost) float64 { return c.Failed }),
+	}
+}
+
+// writeCosts writes the table of what a request costs.
+func (e *evaluation) writeCosts(b *bytes.Buffer) {
+	lines := [][]string{{"for a request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
+	for s, c := range e.listed() {
+		if isSimulatedOnly(c.Scenario) {
+			continue
+		}
+		dns, central, carom := c.cost(byDNS), c.cost(byBalancer), c.cost(byCarom)
+		lines = append(lines, []string{
+			s.label(c), figure(dns.CPU), figure(central.CPU), figure(carom.CPU),
+			figure(dns.Packets), figure(central.Packets), figure(carom.Packets), figure(carom.Redirected),
+		})
+	}
+	writeLines(b, lines)
+}
+
+// listed iterates over the cells that the tables show. One load is enough, since the plot has the others.
+func (e *evaluation) listed() iter.Seq2[*webStudy, *webCell] {
+	return func(yield func(*webStudy, *webCell) bool) {
+		for i := range e.Studies {
+			s := &e.Studies[i]
+			for _, c := range s.Cells {
+				isListed := c.Scenario.Failing == 0 && (!s.sweeps("load") || c.Scenario.Load == 0.9)
+				if isListed && !yield(s, c) {
+					return
+				}
+			}
+		}
+	}
 }
 
 // ratios returns the median of the rounds' ratios.
@@ -139,30 +181,29 @@ func ratios(is, base samples) float64 {
 
 // describe writes the study's paragraph, and if the load is swept a plot into the folder.
 func (s *webStudy) describe(b *bytes.Buffer, out string) error {
-	fmt.Fprintf(b, "**%s.** %s\n\n", s.Title, s.Note)
+	fmt.Fprintf(b, "**%s.** %s", s.Title, s.Note)
+	if c := s.Cells[0]; c.Scenario.Failing > 0 {
+		fmt.Fprintf(b, " With DNS alone %.1f %% of the requests fail, with HAProxy %.1f %%, and with carom %.1f %%.",
+			100*c.cost(byDNS).Failed, 100*c.cost(byBalancer).Failed, 100*c.cost(byCarom).Failed)
+	}
+	b.WriteString("\n\n")
 	if !s.sweeps("load") {
 		return nil
 	}
-	file := "evaluation-" + s.Name + ".svg"
+	const file = "evaluation.svg"
 	fmt.Fprintf(b, "![Response time and throughput against the load](%s)\n\n", file)
 	return s.plot(out, file)
 }
 
-// writeResults writes a table of one figure for all studies. One load is enough, since the plot has
-// the others.
-func (e *evaluation) writeResults(b *bytes.Buffer, title string, ways []string, of func(*webCell, string) samples) {
+// writeResults writes a table of one figure for all studies.
+func (e *evaluation) writeResults(b *bytes.Buffer, title string, ways []string, of func(sim.Result) float64) {
 	lines := [][]string{append([]string{title}, ways...)}
-	for _, s := range e.Studies {
-		for _, c := range s.Cells {
-			if s.sweeps("load") && c.Scenario.Load != 0.9 {
-				continue
-			}
-			line := []string{s.label(c)}
-			for _, way := range ways {
-				line = append(line, figure(of(c, way).median()))
-			}
-			lines = append(lines, line)
+	for s, c := range e.listed() {
+		line := []string{s.label(c)}
+		for _, way := range ways {
+			line = append(line, figure(figures(c.results(way), of).median()))
 		}
+		lines = append(lines, line)
 	}
 	writeLines(b, lines)
 }
@@ -180,14 +221,4 @@ func (s *webStudy) label(c *webCell) string {
 		}
 	}
 	return label
-}
-
-// responseTimes selects the measured times or, for the single queue, the calculated ones.
-func responseTimes(of func(sim.Result) float64) func(*webCell, string) samples {
-	return func(c *webCell, way string) samples {
-		if way == byOneQueue {
-			return figures(c.Simulated[way], of)
-		}
-		return figures(c.Got[way], of)
-	}
 }

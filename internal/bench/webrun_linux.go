@@ -47,7 +47,9 @@ func duration(studies []webStudy) (sum time.Duration) {
 	for _, s := range studies {
 		for _, c := range s.Cells {
 			length := inReal(time.Duration(c.Scenario.Length * float64(time.Second)))
-			sum += time.Duration(len(c.Seeds)*len(ways)) * (length + betweenRuns)
+			if !isSimulatedOnly(c.Scenario) {
+				sum += time.Duration(len(c.Seeds)*(len(ways)-1)+1) * (length + betweenRuns)
+			}
 		}
 	}
 	return sum
@@ -103,6 +105,9 @@ func (s *webStudy) measure(ctx context.Context) error {
 }
 
 func measureCells(ctx context.Context, name string, cells []*webCell) (err error) {
+	if isSimulatedOnly(cells[0].Scenario) {
+		return nil
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c, err := newWebCluster(ctx, cells[0].Scenario)
@@ -114,6 +119,9 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	for _, cell := range cells {
 		for _, seed := range cell.Seeds {
 			for _, w := range order {
+				if w.name == byDNS && seed != cell.Seeds[0] {
+					continue // it is far from the others, and has no target
+				}
 				if err := cell.play(c, seed, w.name); err != nil {
 					return fmt.Errorf("%s, %s: %w", name, w.name, err)
 				}
@@ -127,15 +135,15 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 func (cell *webCell) play(c *webCluster, seed uint64, way string) error {
 	sc := cell.Scenario
 	sc.Seed = seed
-	r, cpu, err := c.play(sc, way)
+	r, spent, err := c.play(sc, way)
 	if err != nil {
 		return err
 	}
 	same := cell.Simulated[way][len(cell.Got[way])]
 	fmt.Fprintf(os.Stderr, "%d hosts, load %g, %s, %s, %s: median %.0f ms (simulated %.0f), 99th percentile %.0f (%.0f), served %.2f (%.2f), %.0f µs a request\n",
 		sc.Hosts, sc.Load, sc.Entry, sc.Service, way, medianOf(r), medianOf(same), p99Of(r), p99Of(same),
-		servedOf(r), servedOf(same), cpu)
+		servedOf(r), servedOf(same), spent.CPU)
 	cell.Got[way] = append(cell.Got[way], r)
-	cell.CPU[way] = append(cell.CPU[way], cpu)
+	cell.Costs[way] = append(cell.Costs[way], spent)
 	return c.pause(betweenRuns)
 }

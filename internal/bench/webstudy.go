@@ -25,10 +25,11 @@ const (
 )
 
 var ways = []way{
-	{byDNS, func(sc *sim.Scenario) { sc.Policy = "stay" }},
-	{byBalancer, func(sc *sim.Scenario) { sc.Policy, sc.Routers, sc.Period, sc.Least = "least-connections", 1, 0, 0 }},
-	// The real hosts already know each other at the start, as simulated hosts with a shared view do.
-	{byCarom, func(sc *sim.Scenario) { sc.View = "shared" }},
+	{byDNS, func(sc *sim.Scenario) { sc.Policy, sc.Period, sc.Least = "stay", 0, 0 }},
+	{byBalancer, func(sc *sim.Scenario) {
+		sc.Policy, sc.Routers, sc.Period, sc.Least, sc.Hop = "least-connections", 1, 0, 0, 0
+	}},
+	{byCarom, func(*sim.Scenario) {}},
 }
 
 // lifetime is the simulator's unit of time in a real cluster: the mean duration of a request.
@@ -93,8 +94,10 @@ func playable(sc sim.Scenario) error {
 	sc = sc.WithDefaults()
 	waiting := (sc.Load - 1) * sc.Conns() / sc.Load
 	switch {
-	case sc.Hosts > maxWebHosts:
-		return fmt.Errorf("hosts: %d is more than the %d that one machine can be", sc.Hosts, maxWebHosts)
+	case isSimulatedOnly(sc):
+		return nil
+	case sc.NoticeLoss > 0:
+		return fmt.Errorf("notice_loss: real clusters lose none")
 	case waiting > maxWaiting:
 		return fmt.Errorf("load: at %g there are %.0f requests waiting at the end, more than %d: make it or the length less", sc.Load, waiting, maxWaiting)
 	case sc.Sharing || sc.Routers > 0 || sc.Limit > 0 || sc.Crowd.Times > 1:
@@ -108,7 +111,8 @@ func playable(sc sim.Scenario) error {
 	return nil
 }
 
-const maxWebHosts = 32
+// isSimulatedOnly reports whether a scenario has more hosts than one machine can be.
+func isSimulatedOnly(sc sim.Scenario) bool { return sc.Hosts > 32 }
 
 // A webStudy is a scenario file with its results.
 type webStudy struct {
@@ -123,7 +127,7 @@ func (s *webStudy) add(sc sim.Scenario) {
 	sc.Seed = 0
 	i := slices.IndexFunc(s.Cells, func(c *webCell) bool { return reflect.DeepEqual(c.Scenario, sc) })
 	if i < 0 {
-		i, s.Cells = len(s.Cells), append(s.Cells, &webCell{Scenario: sc, Got: map[string][]sim.Result{}, Simulated: map[string][]sim.Result{}, CPU: map[string]samples{}})
+		i, s.Cells = len(s.Cells), append(s.Cells, &webCell{Scenario: sc, Got: map[string][]sim.Result{}, Simulated: map[string][]sim.Result{}, Costs: map[string][]cost{}})
 	}
 	s.Cells[i].Seeds = append(s.Cells[i].Seeds, seed)
 }
@@ -134,17 +138,34 @@ type webCell struct {
 	Scenario       sim.Scenario
 	Seeds          []uint64
 	Got, Simulated map[string][]sim.Result
-	CPU            map[string]samples // processor time for a request, µs
+	Costs          map[string][]cost
+}
+
+// A cost is what a run took for each request.
+type cost struct {
+	CPU        float64 // processor time, µs
+	Packets    float64 // that any host or client sent
+	Redirected float64 // the share that another host served than the one that was dialled
+	Failed     float64 // a share
+}
+
+// results returns what was measured with a way, or else what was simulated.
+func (c *webCell) results(way string) []sim.Result {
+	if len(c.Got[way]) == 0 {
+		return c.Simulated[way]
+	}
+	return c.Got[way]
 }
 
 // figures returns one value of each result.
-func figures(results []sim.Result, of func(sim.Result) float64) (s samples) {
+func figures[T any](results []T, of func(T) float64) (s samples) {
 	for _, r := range results {
 		s = append(s, of(r))
 	}
 	return s
 }
 
+func cpuOf(c cost) float64          { return c.CPU }
 func medianOf(r sim.Result) float64 { return r.P50 * lifetime * 1e3 }
 func p99Of(r sim.Result) float64    { return r.P99 * lifetime * 1e3 }
 

@@ -15,7 +15,7 @@ func TestScenariosThatCannotBe(t *testing.T) {
 	for text, says := range map[string]string{
 		`{"scenario": {"hosts": 0}}`:                                      "hosts=0: it cannot be zero",
 		`{"scenario": {"hosts": -1}}`:                                     "hosts: -1 is not from 1",
-		`{"scenario": {"hosts": 100}}`:                                    "hosts: 100 is more than the 32",
+		`{"scenario": {"notice_loss": 0.1}}`:                              "notice_loss: real clusters lose none",
 		`{"scenario": {"load": 1.2}}`:                                     "load: 1.2 is more than the hosts can serve",
 		`{"scenario": {"load": 2, "slots": 80}, "conns": 20000}`:          "load: at 2 there are 10000 requests waiting at the end",
 		`{"scenario": {"host": 3}}`:                                       `unknown field "host"`,
@@ -51,7 +51,7 @@ func testEvaluation(t *testing.T, short bool) {
 				for _, w := range ways {
 					c.Simulated[w.name] = append(c.Simulated[w.name], r)
 					c.Got[w.name] = append(c.Got[w.name], r)
-					c.CPU[w.name] = append(c.CPU[w.name], float64(500+k))
+					c.Costs[w.name] = append(c.Costs[w.name], cost{CPU: float64(500 + k)})
 				}
 				c.Simulated[byOneQueue] = append(c.Simulated[byOneQueue], r)
 			}
@@ -64,8 +64,8 @@ func testEvaluation(t *testing.T, short bool) {
 	text, err := os.ReadFile(filepath.Join(out, "EVALUATION.md"))
 	require.NoError(t, err)
 	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")
-	require.Regexp(t, `(?s)8 hosts, 0.9 load +\|( +70.0 \|){4}.*8 hosts, 0.9 load +\|( +500 \|){4}`, string(text))
-	plot, err := os.ReadFile(filepath.Join(out, "evaluation-web-1-load.svg"))
+	require.Regexp(t, `(?s)Throughput, 0.9 load +\|( +70.0 \|){4}.*Throughput, 0.9 load +\|( +500 \|){4}`, string(text))
+	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))
 }

@@ -163,7 +163,10 @@ type tunnel struct {
 	m *machine
 }
 
-func (t tunnel) SetKeys(...gue.Key) error { return nil }
+func (t tunnel) SetKeys(...gue.Key) error               { return nil }
+func (t tunnel) HandleControl(func(dpr.PeerID, []byte)) {}
+func (t tunnel) WriteControl([]gue.Control)             {}
+func (t tunnel) PollControl() bool                      { return true }
 
 func (t tunnel) SetPeers(peers []dpr.Peer) error {
 	t.m.mu.Lock()

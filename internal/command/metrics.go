@@ -113,6 +113,9 @@ var (
 	descReadErrors = newDesc("reports_read_errors_total", "Reads of load reports that failed.")
 	descReportsIn  = newDesc("reports_received_total", "Load reports received, by result. Foreign and unlisted ones come from hosts outside of the cluster, and are no fault.", "result")
 
+	descNoticesOut = newDesc("notices_sent_total", "Load notices sent, and watches, which ask a peer for them.", "kind")
+	descNoticesIn  = newDesc("notices_received_total", "Load notices and watches received. Unwanted ones came too late, and are no fault.", "result")
+
 	descExcluded = newDesc("host_excluded", "1 while this host gives the host no new connections: none at all, or none that are dialled at the frontend.",
 		"service", "host", "frontend", "reason", "fault")
 
@@ -147,6 +150,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	out.confirm(&s.Confirm)
 	out.network(&s)
 	out.reports(&s)
+	out.notices(&s.Notices)
 	out.peers(&s)
 	out.servers(&s)
 	out.exclusions(&s)
@@ -280,6 +284,14 @@ func received(r *loadinfo.Stats) map[string]uint64 {
 		"bad-tag": r.BadTag, "unknown-key": r.UnknownKey, "malformed": r.Malformed,
 		"replayed": r.Replayed, "conflict": r.Conflicts, "board-full": r.Full,
 		"other-cluster": r.OtherCluster, "foreign": r.Foreign, "unlisted": r.Unlisted,
+	}
+}
+
+func (to sink) notices(s *loadinfo.NoticeStats) {
+	to.count(descNoticesOut, s.SentNotices, "notice")
+	to.count(descNoticesOut, s.SentWatches, "watch")
+	for result, n := range map[string]uint64{"notice": s.Notices, "watch": s.Watches, "invalid": s.Invalid, "replayed": s.Replayed, "unwanted": s.Unwanted} {
+		to.count(descNoticesIn, n, result)
 	}
 }
 

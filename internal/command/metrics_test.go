@@ -423,6 +423,9 @@ func TestEveryCounterMoves(t *testing.T) {
 			if service == "game" && (name == "redirected" || name == "refused") {
 				continue // those of web show that they move
 			}
+			if strings.HasPrefix(counter, "carom_notices_") {
+				continue // they need real peers: see the row even-clients of package field
+			}
 			require.True(t, caused[counter], "%s: no cause is known", counter)
 		}
 	})

@@ -78,7 +78,7 @@ func (r *router) watch(s *settings) map[string]parsedPolicy {
 		if spec := s.policies[service.Name]; !known || kept.spec != spec {
 			policy := service.Policy
 			if policy == nil {
-				policy = policies.PowerOfD{}
+				policy = policies.LeastConnections{}
 			}
 			kept = parsedPolicy{spec, watched{policy, service.Name, &r.choices, &r.history.timing}}
 		}

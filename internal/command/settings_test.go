@@ -197,7 +197,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a backup as in HAProxy", "port: 80", "port: 80\n    backup: yes", "f:6: services[0].backup", `"yes"`, "give the id"},
 	{"a refusal", "port: 80", "port: 80\n    refuse_if_none_healthy: maybe", "f:6: services[0].refuse_if_none_healthy", `"maybe"`, "give yes or no"},
 	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp or udp"},
-	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are power-of-d"},
+	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are least-connections"},
 	{"a capture, of earlier versions", "services:", "capture: routing\nservices:", "f:3: capture", "gone, since datapath chooses", "remove it"},
 	{"a method, of earlier versions", "services:", "method: ipip\nservices:", "f:3: method", "gone, since carom finds out how packets can reach each peer", "remove it"},
 	{"a way to answer, of earlier versions", "    port: 80", "    port: 80\n    reply: rewritten", "f:6: services[0].reply", "gone, since carom finds out how answers can reach clients", "remove it"},

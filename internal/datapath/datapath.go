@@ -77,6 +77,9 @@ type Datapath interface {
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.Sockets
+	// OnMove makes the datapath call f once, on a goroutine of its own, when a flow that this host serves next
+	// begins or ends. Nil withdraws that. It does not block.
+	OnMove(f func())
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []tracking.Sample
 	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.

@@ -53,6 +53,15 @@ func (*Table) Beat() {}
 // StepAside does nothing.
 func (*Table) StepAside() {}
 
+// OnMove implements Datapath.
+func (t *Table) OnMove(f func()) {
+	var start *func()
+	if f != nil {
+		start = new(func() { go f() })
+	}
+	tracking.Of(t.Engine).OnMove(start)
+}
+
 // SendProbe implements Datapath.
 func (*Table) SendProbe(*dpr.Packet, dpr.Way, int) error { return errors.ErrUnsupported }
 

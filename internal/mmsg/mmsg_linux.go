@@ -86,11 +86,7 @@ func (b *Batch) Send(fd, from int) (int, error) {
 // Receive waits for a message, and fills as many of the batch's as are waiting. There must be one.
 // The error is a [unix.Errno] if it is the socket's, and not the connection's.
 func (b *Batch) Receive(conn syscall.RawConn) (int, error) {
-	for i := range b.msgs[:b.n] {
-		m := &b.msgs[i]
-		m.hdr.Namelen = unix.SizeofSockaddrInet6
-		m.hdr.SetControllen(len(m.controlBytes()))
-	}
+	b.makeRoom()
 	if err := conn.Read(b.try); err != nil {
 		return 0, err
 	}
@@ -98,6 +94,24 @@ func (b *Batch) Receive(conn syscall.RawConn) (int, error) {
 		return 0, b.errno
 	}
 	return b.received, nil
+}
+
+// Poll is Receive without waiting. It returns 0 if no message is there, or the socket fails.
+func (b *Batch) Poll(fd int) int {
+	b.makeRoom()
+	if b.receiveWaiting(uintptr(fd)); b.errno != 0 {
+		return 0
+	}
+	return b.received
+}
+
+// makeRoom lets the kernel write addresses and control messages.
+func (b *Batch) makeRoom() {
+	for i := range b.msgs[:b.n] {
+		m := &b.msgs[i]
+		m.hdr.Namelen = unix.SizeofSockaddrInet6
+		m.hdr.SetControllen(len(m.controlBytes()))
+	}
 }
 
 func (b *Batch) receiveWaiting(fd uintptr) bool {

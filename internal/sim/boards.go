@@ -50,7 +50,7 @@ func (v *boards) open(c *chooser, b *loadinfo.Board) {
 	if c.sight.peers == nil {
 		n = len(v.hosts)
 	}
-	c.sight.board, c.sight.counts, c.sight.news = b, make([]atomic.Int32, n), true
+	c.sight.board, c.sight.counts, c.sight.redirected, c.sight.news = b, make([]atomic.Int32, n), 0, true
 	b.Snapshot(serviceName, clock(v.now)) // so that the board asks for the counters from now on
 }
 
@@ -65,6 +65,7 @@ func (v *boards) moved(n int32, to state) {
 	c := &v.choosers[n]
 	if to != draining {
 		h.board = v.newBoard(n, v.config(c))
+		h.notices = v.newNotices(n)
 		v.open(c, h.board)
 	}
 	c.sight.news = true
@@ -75,13 +76,19 @@ func (v *boards) pick(c *chooser, f lb.Flow) (int32, bool) {
 	if c.picker == nil || own.news && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
 		c.snapshot = own.board.Snapshot(serviceName, clock(v.now))
 		c.snapshot.Taken = origin + v.now
+		if c.home != none && v.hosts[c.home].notices != nil {
+			v.hosts[c.home].notices.Attach(serviceName, c.snapshot, own.redirected)
+		}
 		c.picker = c.policy.Build(c.snapshot)
 		own.news, own.taken = false, v.now
 	}
 	return v.choose(c, f)
 }
 
-func (v *boards) change(c *chooser, host int32, by int32) { v.count(c, host).Add(by) }
+func (v *boards) change(c *chooser, host int32, by int32) {
+	v.count(c, host).Add(by)
+	c.sight.redirected += int(by)
+}
 
 func (v *boards) receive(hearer int32, r *loadinfo.Report) {
 	c := &v.choosers[hearer]

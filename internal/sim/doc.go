@@ -1,5 +1,5 @@
 // Package sim simulates clusters whose hosts choose for themselves, event by event. It uses
-// the real policies of package lb and the real boards of package loadinfo. Only the hosts'
+// the real policies of package lb and the real boards and notices of package loadinfo. Only the hosts'
 // servers, the network and the clients are simulated.
 //
 // A [Scenario] describes a cluster; [Run] simulates it and returns a [Result]. The same

@@ -57,18 +57,22 @@ const (
 
 // A host is a server, and an entry unless the scenario has routers.
 type host struct {
-	id     string
-	speed  float64
-	state  state
-	life   uint32 // counts its lives, to recognize events of a former one
-	conns  atomic.Int32
-	board  *loadinfo.Board // makes its reports; in some views it hears others too
-	meter  *loadinfo.Requests
-	said   uint32        // the count in its last report
-	saidAt time.Duration // when that was
-	served int32         // how many connections are being served
-	first  int32         // the queue of waiting connections
-	last   int32
+	id      string
+	speed   float64
+	state   state
+	life    uint32 // counts its lives, to recognize events of a former one
+	conns   atomic.Int32
+	board   *loadinfo.Board   // makes its reports; in some views it hears others too
+	notices *loadinfo.Notices // nil if the scenario has none
+	meter   *loadinfo.Requests
+	said    uint32        // the count in its last report
+	saidAt  time.Duration // when that was
+	served  int32         // how many connections are being served
+	first   int32         // the queue of waiting connections
+	last    int32
+
+	watched   bool // its notices listen for changes of conns
+	notifyDue bool // an event will call them
 
 	// What it has done since its last report, to compute its load.
 	work     time.Duration // slots times time

@@ -49,7 +49,7 @@ func (v *partial) open(c *chooser) {
 	c.sight.counts, c.sight.heard = make([]atomic.Int32, len(members)), make([]time.Duration, len(members))
 	for i, n := range members {
 		h := &v.hosts[n]
-		own.Hosts[i] = lb.Host{ID: h.id, Live: lb.GaugeOf(&c.sight.counts[i]), Flags: lb.Unhealthy}
+		own.Hosts[i] = lb.Host{ID: h.id, Live: lb.GaugeOf(&c.sight.counts[i]), Age: 1, Flags: lb.Unhealthy}
 		if c.sight.heard[i] = never; n == c.home {
 			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: lb.GaugeOf(&h.conns), Flags: lb.Local}
 		}
@@ -118,7 +118,7 @@ func (v *partial) judge(c *chooser) {
 			continue
 		}
 		h := &c.sight.own.Hosts[i]
-		h.Age = v.now - heard
+		h.Age = max(v.now-heard, 1)
 		if h.Age >= silence*v.period() {
 			h.Flags |= lb.Stale
 		}

@@ -14,10 +14,13 @@ type kind uint8
 const (
 	arrive  kind = iota // a connection comes
 	reach               // a redirected connection reaches its host
+	request             // a distant client's request reaches its host
 	finish              // a connection is served
 	share               // the first connection of a host that shares is served
 	report              // a host reports; everybody: all do
 	deliver             // a message arrives
+	notice              // a load notice or a watch arrives
+	notify              // a host may send notices again
 	script              // an Event of the scenario
 	sample              // a point of the series
 )

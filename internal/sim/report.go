@@ -11,31 +11,32 @@ import (
 // headers is the length of an IPv4 and a UDP header, in bytes.
 const headers = 20 + 8
 
-// messages are reports on their way.
-type messages struct {
-	slab []message
-	free []int32
+// A slab holds what is on its way, so that events can refer to it by number.
+type slab[T any] struct {
+	items []T
+	free  []int32
 }
 
+func (s *slab[T]) add(x T) int32 {
+	if n := len(s.free); n > 0 {
+		i := s.free[n-1]
+		s.free, s.items[i] = s.free[:n-1], x
+		return i
+	}
+	s.items = append(s.items, x)
+	return int32(len(s.items) - 1)
+}
+
+func (s *slab[T]) take(i int32) (x T) {
+	x, s.items[i] = s.items[i], x
+	s.free = append(s.free, i)
+	return x
+}
+
+// A message is a report on its way.
 type message struct {
 	report *loadinfo.Report
 	hearer int32
-}
-
-func (m *messages) add(x message) int32 {
-	if n := len(m.free); n > 0 {
-		i := m.free[n-1]
-		m.free, m.slab[i] = m.free[:n-1], x
-		return i
-	}
-	m.slab = append(m.slab, x)
-	return int32(len(m.slab) - 1)
-}
-
-func (m *messages) take(i int32) message {
-	x := m.slab[i]
-	m.slab[i], m.free = message{}, append(m.free, i)
-	return x
 }
 
 // report makes a host, or all hosts, report, and schedules the next time.
@@ -82,9 +83,12 @@ func (s *simulation) send(n int32) {
 	}
 }
 
-// counted lets a host report early if its count has changed a lot.
+// counted lets a host report early if its count has changed a lot, and tell its watchers.
 func (s *simulation) counted(n int32) {
 	h := &s.hosts[n]
+	if h.watched {
+		s.notify(n)
+	}
 	if s.sc.Least > 0 && s.now-h.saidAt >= lifetimes(s.sc.Least) && cadence.LargeMove(uint32(h.conns.Load()), h.said) {
 		s.send(n)
 	}

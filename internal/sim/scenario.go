@@ -25,7 +25,7 @@ type Scenario struct {
 	// Routers is the number of choosers that serve nothing themselves. Clients spread
 	// evenly over them. 0 means that every host is both entry and server.
 	Routers int `json:"routers,omitempty"`
-	// Policy is the policy, as in policies.Parse; "" means power-of-d. The text {period}
+	// Policy is the policy, as in policies.Parse; "" means least-connections. The text {period}
 	// in it is replaced by Period, as a duration.
 	Policy string `json:"policy,omitempty"`
 	// Length is how long the simulation lasts; 0 means 1000. Warm is the part at its start
@@ -65,6 +65,9 @@ type Scenario struct {
 	// Limit is how many connections a host accepts, including waiting ones; further ones
 	// are refused. 0 means no limit.
 	Limit int `json:"limit,omitempty"`
+	// Failing is the number of hosts, the last ones, whose servers close each connection at
+	// once. These count as refused. Simulated hosts do not eject them.
+	Failing int `json:"failing,omitempty"`
 
 	// View is what choosers see: "boards", a loadinfo.Board for each of them; "shared", one
 	// Board for all; "partial", the latest reports of the hosts that they know. "" decides
@@ -97,8 +100,15 @@ type Scenario struct {
 	// Unseen is the probability that a chooser does not see a redirected connection
 	// end.
 	Unseen float64 `json:"unseen,omitempty"`
-	// Hop is how long a redirected connection takes to its host.
+	// Hop is how long a redirected connection takes to its host, and a load notice to its watcher.
 	Hop float64 `json:"hop,omitempty"`
+	// NoticeLoss is the probability that a load notice or a watch is lost. With 1 there are none, as
+	// in all views but boards.
+	NoticeLoss float64 `json:"notice_loss,omitempty"`
+	// Distance is the time of a round trip to the clients. A host chooses at the SYN, and the request
+	// comes that much later. Routers are proxies, which choose when it comes. It is not part of
+	// response times.
+	Distance float64 `json:"distance,omitempty"`
 
 	// Events are what happens to hosts, sorted by time.
 	Events []Event `json:"events,omitempty"`
@@ -154,7 +164,7 @@ const defaultKnown = 16
 // WithDefaults returns the scenario with defaults for its zero fields.
 func (sc Scenario) WithDefaults() Scenario {
 	sc.Hosts = orInt(sc.Hosts, 10)
-	sc.Policy = orString(sc.Policy, "power-of-d")
+	sc.Policy = orString(sc.Policy, "least-connections")
 	sc.Length = orFloat(sc.Length, 1000)
 	sc.Warm = max(orFloat(sc.Warm, sc.Length/10), 0)
 	sc.Load = orFloat(sc.Load, 0.9)
@@ -235,6 +245,7 @@ func (sc *Scenario) validCluster() error {
 		within("length", sc.Length, 0, maxTime), within("warm", sc.Warm, 0, sc.Length),
 		within("load", sc.Load, 0, 100), within("clients", float64(sc.Clients), 0, math.MaxInt32),
 		within("slots", float64(sc.Slots), 0, maxHosts), within("limit", float64(sc.Limit), 0, maxHosts),
+		within("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
 		within("crowd.at", sc.Crowd.At, 0, maxTime), within("crowd.for", sc.Crowd.For, 0, maxTime),
 		within("crowd.times", sc.Crowd.Times, 1, 1000), within("samples", float64(sc.Samples), 1, 1e6),
 	)
@@ -248,6 +259,7 @@ func (sc *Scenario) validReports() error {
 		within("rebuild", sc.Rebuild, 0, maxTime), within("loss", sc.Loss, 0, 1),
 		within("delay", sc.Delay, 0, maxTime), within("jitter", sc.Jitter, 0, maxTime),
 		within("unseen", sc.Unseen, 0, 1), within("hop", sc.Hop, 0, maxTime),
+		within("notice_loss", sc.NoticeLoss, 0, 1), within("distance", sc.Distance, 0, maxTime),
 	)
 }
 
@@ -306,6 +318,9 @@ func (sc *Scenario) WeightOf(host int) int {
 	}
 	return sc.Weights[host%len(sc.Weights)]
 }
+
+// Fails reports whether the host of an index is one of Failing.
+func (sc *Scenario) Fails(host int) bool { return host >= sc.Hosts-sc.Failing }
 
 // rate returns the number of connections per lifetime at Load.
 func (sc *Scenario) rate() float64 {

@@ -11,7 +11,7 @@ func (s *simulation) enter(i int32) {
 		s.count(&s.tally.lost, 1)
 		s.leave(i)
 		return
-	case s.sc.Limit > 0 && int(n) >= s.sc.Limit:
+	case s.sc.Limit > 0 && int(n) >= s.sc.Limit, s.sc.Fails(int(c.server)):
 		s.count(&s.tally.refused, 1)
 		s.leave(i)
 		return
@@ -22,6 +22,22 @@ func (s *simulation) enter(i int32) {
 	c.serverLife = h.life
 	if h.meter != nil {
 		c.request = h.meter.Begin(clock(s.now))
+	}
+	if s.sc.Distance > 0 && s.sc.Routers == 0 {
+		c.arrived += lifetimes(s.sc.Distance)
+		s.events.push(event{s.now + lifetimes(s.sc.Distance), request, i})
+		return
+	}
+	s.admit(i)
+}
+
+// admit serves a connection's request, or lets it wait for a slot.
+func (s *simulation) admit(i int32) {
+	c := &s.conns.slab[i]
+	h := &s.hosts[c.server]
+	if c.serverLife != h.life {
+		s.leave(i) // its host died
+		return
 	}
 	if s.sc.Slots > 0 && int(h.served) >= s.sc.Slots {
 		h.line(&s.conns, i)

@@ -25,7 +25,8 @@ type simulation struct {
 	hosts    []host
 	choosers []chooser
 	conns    conns
-	messages messages
+	messages slab[message]
+	notices  slab[noticeInFlight]
 	wire     []byte // the last report
 	view     view
 	tally    tally
@@ -47,7 +48,7 @@ type chooser struct {
 // streams are random numbers, with a separate sequence for each use. So a policy that draws
 // more numbers, or redirects more, gets the same connections.
 type streams struct {
-	flows, network *rand.Rand
+	flows, network, notices *rand.Rand
 }
 
 func stream(seed, n uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, n)) }
@@ -98,7 +99,7 @@ func newSimulation(sc Scenario) (*simulation, error) {
 	sc = sc.WithDefaults()
 	s := &simulation{
 		sc: sc, length: lifetimes(sc.Length), conns: conns{free: none}, clients: newClients(&sc),
-		random: streams{stream(sc.Seed, 3), stream(sc.Seed, 4)}, slots: max(sc.Slots, 1),
+		random: streams{stream(sc.Seed, 3), stream(sc.Seed, 4), stream(sc.Seed, 5)}, slots: max(sc.Slots, 1),
 	}
 	s.tally.warm = lifetimes(sc.Warm)
 	if sc.Sharing {
@@ -181,6 +182,12 @@ func (s *simulation) begin() {
 	if s.sc.Period == 0 {
 		return
 	}
+	if s.sc.View == viewBoards { // a board trusts a host only after it has heard it for two periods
+		for _, s.now = range []time.Duration{-2 * s.period(), -s.period()} {
+			s.introduce()
+		}
+		s.now = 0
+	}
 	s.introduce()
 	if s.sc.Sync {
 		s.events.push(event{0, report, everybody})
@@ -218,6 +225,13 @@ func (s *simulation) handle(e event) {
 		s.arrive()
 	case reach:
 		s.enter(e.arg)
+	case request:
+		s.admit(e.arg)
+	case notice:
+		s.deliverNotice(e.arg)
+	case notify:
+		s.hosts[e.arg].notifyDue = false
+		s.notify(e.arg)
 	case finish:
 		s.finish(e.arg)
 	case share:

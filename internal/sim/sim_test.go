@@ -132,13 +132,12 @@ func TestSameConnections(t *testing.T) {
 }
 
 // TestViewsAgree simulates the same cluster with a board for each host and with a shared
-// one. If no reports are lost, both must agree, except in the first periods, in which a
-// board does not trust its peers yet.
+// one. If no reports are lost, both must agree.
 func TestViewsAgree(t *testing.T) {
 	t.Parallel()
-	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections", "stale-load:period={period}") {
+	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections:max-age=1h", "stale-load:period={period}") {
 		for _, sync := range []bool{true, false} {
-			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards"}
+			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards", NoticeLoss: 1}
 			boards := run(t, sc)
 			sc.View = "shared"
 			shared := run(t, sc)
@@ -155,7 +154,7 @@ func TestViewsAgree(t *testing.T) {
 // TestCorrections checks what docs/DESIGN.md says of the two corrections:
 // all clients on one of four hosts, load 0.9.
 func TestCorrections(t *testing.T) {
-	sc := Scenario{Hosts: 4, Entry: "one", Policy: "least-connections", Length: 20_000, Period: 20}
+	sc := Scenario{Hosts: 4, Entry: "one", Policy: "least-connections:max-age=1h", NoticeLoss: 1, Length: 20_000, Period: 20}
 	live := run(t, sc).Mean
 	sc.Unseen = 0.03
 	near(t, live, run(t, sc).Mean, 0.15, "ends that are not seen do not matter")
@@ -163,6 +162,25 @@ func TestCorrections(t *testing.T) {
 	require.Greater(t, run(t, sc).Mean, 1.4*live)
 	sc.Correction = "none"
 	require.Greater(t, run(t, sc).Mean, 3*live)
+}
+
+// With load notices the default policy is as good as a central balancer, however clients dial. Without them it is
+// the power of two choices.
+func TestNoticesMatchACentralBalancer(t *testing.T) {
+	t.Parallel()
+	for _, entry := range []string{"uniform", "zipf:s=1", "one"} {
+		sc := Scenario{Hosts: 24, Slots: 8, Entry: entry, Period: 5, Hop: 0.002, Rebuild: 0.5, NoticeLoss: 0.1, Warm: 20, Length: 100}
+		central := run(t, Scenario{Hosts: sc.Hosts, Slots: sc.Slots, Routers: 1, Warm: sc.Warm, Length: sc.Length})
+		pushed := run(t, sc)
+		near(t, central.P50, pushed.P50, 0.05, entry)
+		near(t, central.P99, pushed.P99, 0.05, entry)
+
+		sc.NoticeLoss = 0.9999999
+		lost := run(t, sc)
+		require.Greater(t, lost.P50, 1.15*central.P50, entry)
+		sc.Policy = "power-of-d"
+		require.Equal(t, run(t, sc).P50, lost.P50, entry)
+	}
 }
 
 func TestEvents(t *testing.T) {

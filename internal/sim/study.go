@@ -22,6 +22,17 @@ type Study struct {
 	// Sweep lists what differs: the runs combine every value of each field with every value
 	// of the others.
 	Sweep []Axis `json:"sweep,omitempty"`
+	// Targets are what the evaluation of package bench requires of each scenario.
+	Targets Targets `json:"targets,omitzero"`
+}
+
+// Targets are upper limits; 0 means none. The first three are ratios to a central balancer's figures.
+type Targets struct {
+	Median float64 `json:"median,omitempty"`
+	P99    float64 `json:"p99,omitempty"`
+	CPU    float64 `json:"cpu,omitempty"`
+	// Failed is the share of requests that may fail.
+	Failed float64 `json:"failed,omitempty"`
 }
 
 // An Axis is a field of a scenario and its values, as for [Scenario.Set].

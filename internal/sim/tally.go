@@ -40,6 +40,8 @@ type Result struct {
 	Reports     uint64  `json:"reports"`
 	ReportBytes uint64  `json:"report_bytes"`
 	ReportRate  float64 `json:"report_rate"`
+	// Notices is the number of load notices and watches that were sent, for each of Arrived.
+	Notices float64 `json:"notices"`
 	// Series shows the course of the run, including its start.
 	Series []Point `json:"series"`
 }
@@ -60,7 +62,7 @@ type tally struct {
 	sum                                          float64
 	times                                        histogram
 	tail                                         []uint64
-	reports, bytes                               uint64
+	reports, bytes, notices                      uint64
 	series                                       []Point
 
 	// The integral of the connections at hosts over time.
@@ -137,7 +139,8 @@ func (s *simulation) result() Result {
 	r := Result{
 		Scenario: s.sc, Arrived: t.arrived, Finished: t.finished, Redirected: t.redirected,
 		Refused: t.refused, Lost: t.lost, Share: float64(t.redirected) / float64(max(t.arrived, 1)),
-		Mean: t.sum / float64(max(t.finished, 1)), P50: t.times.quantile(0.5),
+		Notices: float64(t.notices) / float64(max(t.arrived, 1)),
+		Mean:    t.sum / float64(max(t.finished, 1)), P50: t.times.quantile(0.5),
 		P99: t.times.quantile(0.99), P999: t.times.quantile(0.999), InSystem: t.area / counted,
 		Tail: t.shares(), Reports: t.reports, ReportBytes: t.bytes,
 		ReportRate: float64(t.bytes) / float64(s.sc.Hosts) / s.now.Seconds(), Series: t.series,

@@ -33,9 +33,10 @@ type sight struct {
 	news  bool        // something has changed since the snapshot
 
 	// For a view with boards:
-	board  *loadinfo.Board
-	taken  time.Duration
-	counts []atomic.Int32 // its connections, by peer
+	board      *loadinfo.Board
+	taken      time.Duration
+	counts     []atomic.Int32 // its connections, by peer
+	redirected int            // their sum
 
 	// For a partial view:
 	heard []time.Duration // by peer; may be never

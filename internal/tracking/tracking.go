@@ -72,6 +72,8 @@ type Control interface {
 	// Serving returns the number of connections that this host serves, by its sockets if these
 	// are counted. It is as old as the last choice, Tick or Count.
 	Serving(service string) lb.Gauge
+	// OnMove makes the engine call f once, when a flow in its table that this host serves next begins or ends.
+	OnMove(f *func())
 	// Count updates the counts of the connections that this host serves.
 	Count(now time.Time)
 	// Hash returns what policies see of a flow.

@@ -126,6 +126,8 @@ func (l *lightest) take(i int, conns int64, h *lb.Host, d *draws) {
 	}
 }
 
+func (l *lightest) isIdle() bool { return l.load == 1 }
+
 // order compares a load with that of the stored host, both relative to weight. It is
 // negative if the load is less, and 0 if they are equal.
 func (l *lightest) order(load, weight int64) int {

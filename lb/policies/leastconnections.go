@@ -1,50 +1,144 @@
 package policies
 
 import (
+	"math"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
 )
 
-// LeastConnections looks at all hosts. It hands a connection to the one with the fewest,
-// if that saves at least Gain connections. Weights count. Each count is the host's last
-// report, corrected by what this chooser has handed to it since (see
-// [lb.Host.Estimate]).
+// LeastConnections is the default policy. It gives a connection to the host with the fewest for its weight, among
+// those whose counts are fresh: this host, the peers that push their counts (see [lb.Host.Fresh]), and hosts whose
+// Age is 0. Idle hosts come first, whatever their weight, and in a tie the connection stays. That balances as well
+// as a central balancer does.
 //
-// Source: Aversa and Bestavros, "Load Balancing a Cluster of Web Servers using
-// Distributed Packet Rewriting", 1999. The correction is ours.
+// While no peer's count is fresh it is [PowerOfD] with its defaults. Old counts would make all choosers send their
+// connections to the same host (Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000).
 //
-// Use it in small clusters while reports are younger than half a mean connection
-// lifetime. With ten hosts at load 0.9 and a report period of 0.5 lifetimes the mean
-// response is 2.5 service times, where [PowerOfD] gives 3.1.
-//
-// Do not use it when reports are older, or with many hosts: all choosers see the same
-// lowest host, and send their connections there. At 5 lifetimes the mean response is 4.8;
-// with a hundred hosts it is 13.2, which is worse than never redirecting. A Gain of 3
-// repairs much of that.
+// Sources: Aversa and Bestavros, "Load Balancing a Cluster of Web Servers using Distributed Packet Rewriting", 1999.
+// Idle hosts come first as in IPVS's scheduler "never queue" (ip_vs_nq.c).
 type LeastConnections struct {
-	// Gain is the same as in [PowerOfD], but 0 means 1, which is the rule of the paper:
-	// any gain is enough, and in a tie the connection stays.
+	// Gain is the same as in [PowerOfD], but 0 means 1, which is the rule of the paper: any gain is enough. More is
+	// required where a pushed count may be wrong by that much: on large hosts, and in a burst of connections.
 	Gain int
+	// MaxAge is the age up to which a report counts as fresh, too, when the snapshot is made. Set it only where no
+	// counts are pushed, hosts are few, and connections last for several report periods.
+	MaxAge time.Duration
 }
 
 // Build implements [lb.Policy].
 func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker {
-	return &leastConnections{candidatesOf(s), margin(p.Gain, 1)}
+	l := &leastConnections{old: PowerOfD{}.build(s), watch: s.Watch, maxAge: p.MaxAge, margin: margin(p.Gain, 1)}
+	for _, i := range l.old.peers {
+		if h := &s.Hosts[i]; h.Notice != nil || h.Age <= p.MaxAge {
+			l.watched = append(l.watched, i)
+		}
+	}
+	l.last.Store(math.MinInt64)
+	return l
 }
 
 type leastConnections struct {
-	candidates
-	margin int64
+	old     *powerOfD // chooses by old counts
+	watched []int32   // the peers whose counts may be fresh
+	watch   func()
+	maxAge  time.Duration
+	margin  int64
+	last    atomic.Int64 // the time of the last choice
 }
 
-func (p *leastConnections) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	best := p.lightestPeer(draws(f.Conn))
-	return p.settle(&best, p.margin)
+// burstGap is the longest time between two connections of a burst. Peers are probably dialled as well then, and
+// their latest notices are still on their way.
+const burstGap = 2 * time.Millisecond
+
+func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	if p.watch != nil {
+		p.watch()
+	}
+	inBurst := p.last.Swap(int64(now)) > int64(now-burstGap)
+	d := draws(f.Conn)
+	best, pushed := p.lightestFresh(&d)
+	if best.host < 0 {
+		return p.old.Pick(f, now)
+	}
+	p.offerUnwatched(&best, &d)
+	if p.old.home < 0 {
+		return lb.Choice{Do: lb.Send, Host: best.host}
+	}
+	own, margin := p.old.hosts[p.old.home].Estimate(), p.margin
+	switch {
+	case own == 0 && !best.isIdle():
+		return lb.Choice{}
+	case own > margin && best.isIdle():
+		return lb.Choice{Do: lb.Send, Host: best.host}
+	}
+	if pushed {
+		margin += lb.NoticeStep(own) - 1
+	}
+	if pushed && inBurst {
+		margin++
+	}
+	return p.old.settle(&best, margin)
 }
 
-// Keep implements [lb.Keeper].
+// lightestFresh returns the lightest of the peers whose counts are fresh, and whether any of these was pushed.
+func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) {
+	idle, busy := lightest{host: -1}, lightest{host: -1}
+	for _, i := range p.watched {
+		h := &p.old.hosts[i]
+		conns, pushed := h.Fresh()
+		if !pushed && h.Age > p.maxAge {
+			continue
+		}
+		if !pushed {
+			conns = h.Estimate()
+		}
+		anyPushed = anyPushed || pushed
+		if conns == 0 {
+			idle.take(int(i), conns, h, d)
+		} else {
+			busy.take(int(i), conns, h, d)
+		}
+	}
+	if idle.host >= 0 {
+		return idle, anyPushed
+	}
+	return busy, anyPushed
+}
+
+// offerUnwatched lets a random peer with an old count replace best, if it seems to have less than half the load.
+// So a sudden crowd reaches all hosts, and not only the watched ones. Smaller differences are mostly out of date.
+func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
+	i := p.old.peers[d.below(uint64(len(p.old.peers)))]
+	h := &p.old.hosts[i]
+	if _, pushed := h.Fresh(); pushed || h.Age <= p.maxAge || best.load <= 2*powerGain {
+		return
+	}
+	if conns := h.Estimate(); best.order(2*(conns+1+powerGain), int64(h.Weight)) < 0 {
+		best.take(int(i), conns, h, d)
+	}
+}
+
+// Keep implements [lb.Keeper]. With pushed counts it promises only half of the room: peers that watch this host
+// see that room, too, and will use it.
 func (p *leastConnections) Keep() int {
-	best := p.lightestPeer(0)
-	return p.keeps(&best, p.margin)
+	best, pushed := p.lightestFresh(new(draws))
+	if best.host < 0 {
+		return p.old.Keep()
+	}
+	if p.old.home < 0 {
+		return 0
+	}
+	room, own := p.old.keeps(&best, p.margin), p.old.hosts[p.old.home].Estimate()
+	switch {
+	case best.isIdle():
+		room = min(room, int(max(p.margin+1-own, 0)))
+	case own == 0:
+		room = max(room, 1)
+	}
+	if pushed {
+		return room / 2
+	}
+	return room
 }

@@ -19,10 +19,12 @@ var policies = []struct {
 	name  string
 	build func(p *params) lb.Policy
 }{
+	{"least-connections", func(p *params) lb.Policy {
+		return LeastConnections{Gain: gain(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour)}
+	}},
 	{"power-of-d", func(p *params) lb.Policy {
 		return PowerOfD{D: p.integer("d", 2, 1, MaxD), Gain: gain(p, powerGain)}
 	}},
-	{"least-connections", func(p *params) lb.Policy { return LeastConnections{Gain: gain(p, 1)} }},
 	{"random", func(*params) lb.Policy { return Random{} }},
 	{"rr", func(*params) lb.Policy { return new(RoundRobin) }},
 	{"smooth-rr", func(*params) lb.Policy { return new(SmoothRoundRobin) }},

@@ -56,11 +56,11 @@ func TestParse(t *testing.T) {
 }
 
 func TestParseErrors(t *testing.T) {
-	const names = "power-of-d, least-connections, random, rr, smooth-rr, " +
+	const names = "least-connections, power-of-d, random, rr, smooth-rr, " +
 		"rendezvous, maglev, ring, jump, bounded-load, geometric, affinity, " +
 		"stale-load, resource, prequal, peak-ewma, stay"
 	const slow = "slow-start (0s to 24h0m0s, default 0s)"
-	const gain = "gain (1 to 2147483647, default 1), " + slow
+	const gain = "gain (1 to 2147483647, default 1), max-age (0s to 24h0m0s, default 0s), " + slow
 	const home = "d (1 to 8, default 2), gain (1 to 2147483647, default 2), " + slow
 	for spec, want := range map[string]string{
 		"":                                     `no policy "": there are ` + names,

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/big"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -91,6 +92,26 @@ func drawn(s *lb.Snapshot, d int, margin int64) odds {
 	return total
 }
 
+// idleFirst is among for all hosts, or for the idle ones if there are any.
+func idleFirst(s *lb.Snapshot, margin int64) odds {
+	idle := slices.DeleteFunc(eligiblePeers(s), func(i int) bool { return s.Hosts[i].Conns > 0 })
+	home := lb.Host{}
+	if s.Self() >= 0 {
+		home = s.Hosts[s.Self()]
+	}
+	switch {
+	case len(idle) == 0 && home.Eligible() && home.Conns == 0:
+		return among(s, nil, 0)
+	case len(idle) == 0:
+		return among(s, eligiblePeers(s), margin)
+	case int64(home.Conns) > margin:
+		without := &lb.Snapshot{Hosts: slices.Clone(s.Hosts)}
+		without.Hosts[s.Self()].Weight = 0
+		return among(without, idle, 0)
+	}
+	return among(s, idle, margin)
+}
+
 // weighted gives each eligible host a share in proportion to its weight.
 func weighted(s *lb.Snapshot) odds {
 	out, sum := among(s, nil, 0), int64(0)
@@ -150,8 +171,8 @@ func TestAgainstOracle(t *testing.T) {
 		{"power of all", PowerOfD{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
 		{"home or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
 		{"random", Random{}, weighted},
-		{"least-connections", LeastConnections{}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
-		{"least 2", LeastConnections{Gain: 3}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 2) }},
+		{"least-connections", LeastConnections{}, func(s *lb.Snapshot) odds { return idleFirst(s, 0) }},
+		{"least 2", LeastConnections{Gain: 3}, func(s *lb.Snapshot) odds { return idleFirst(s, 2) }},
 		{"stay", Stay{}, func(s *lb.Snapshot) odds { return among(s, nil, 0) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

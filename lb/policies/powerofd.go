@@ -48,7 +48,9 @@ const MaxD = 8
 const powerGain = 2
 
 // Build implements [lb.Policy].
-func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker {
+func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker { return p.build(s) }
+
+func (p PowerOfD) build(s *lb.Snapshot) *powerOfD {
 	c := candidatesOf(s)
 	return &powerOfD{c, c.others(p.D), margin(p.Gain, powerGain), c.lightestPeer(0).host}
 }

@@ -85,7 +85,15 @@ struct nat_summary {
 	__u8 ports[65536]; /* not 0 if a local port has ever had an entry; others need no lookup */
 	__s32 entries, assured_udp;
 	__s32 queued[2]; /* the lengths of nat_cheap and nat_dear */
+	__u32 listening; /* not 0 while the router's process waits for the doorbell */
+	__u32 zero;
 };
+
+/* A record in this ring only wakes the router's process, which then tells its watchers the new load. */
+struct {
+	__uint(type, BPF_MAP_TYPE_RINGBUF);
+	__uint(max_entries, 1 << 16); /* the largest page */
+} doorbell SEC(".maps");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
@@ -170,6 +178,15 @@ static __always_inline void count_change(struct nat_summary *sum, __u64 load, __
 	change = is_assured_udp(is) - is_assured_udp(was);
 	if (change)
 		__sync_fetch_and_add(&sum->assured_udp, change);
+}
+
+/* ring_doorbell says that a load has changed, if the router's process has asked for that since the last time. */
+static __always_inline void ring_doorbell(struct nat_summary *sum)
+{
+	if (!*(volatile __u32 *)&sum->listening)
+		return;
+	sum->listening = 0;
+	bpf_ringbuf_output(&doorbell, &sum->zero, sizeof(sum->zero), BPF_RB_FORCE_WAKEUP);
 }
 
 static __always_inline int belongs_to(struct nat_entry *e, struct flow_key *outer)
@@ -348,6 +365,8 @@ static __always_inline enum fate change_flags(struct nat_summary *sum, struct na
 	e->flags = is;
 	bpf_spin_unlock(&e->lock);
 	count_change(sum, e->load, was, is);
+	if (is_established(was) && !is_established(is))
+		ring_doorbell(sum);
 	return is_closed(is) && !is_closed(was) ? QUEUE_CHEAP : STAY;
 }
 

@@ -18,6 +18,7 @@ struct gue {
 };
 
 #define GUE_HLEN 3
+#define GUE_CONTROL 0x20 /* a flag beside hlen: a message for the router follows */
 #define BACK_FOR_ALL 1
 #define BACK_FOR_FLOW 2
 
@@ -166,6 +167,8 @@ static __always_inline struct source *disclose(struct __sk_buff *skb, struct pac
 	*verdict = TC_ACT_UNSPEC;
 	if (load(skb, p->transport + sizeof(struct udphdr), &gue, sizeof(gue)))
 		return 0; /* too short for a packet: the socket counts it */
+	if (gue.hlen == (GUE_CONTROL | GUE_HLEN))
+		return 0; /* the router's process checks it */
 	from = bpf_map_lookup_elem(&sources, &p->flow.client);
 	if (!from) {
 		*verdict = drop(UNKNOWN_PEER);

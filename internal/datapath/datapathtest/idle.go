@@ -29,6 +29,7 @@ func (idle) InheritedNote() []byte                                { return nil }
 func (idle) Apply(datapath.State) error                           { return nil }
 func (idle) Run(context.Context) error                            { return nil }
 func (idle) StepAside()                                           {}
+func (idle) OnMove(func())                                        {}
 func (idle) Beat()                                                {}
 func (idle) SendProbe(*dpr.Packet, dpr.Way, int) error            { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                 { return s, nil }

@@ -26,14 +26,14 @@ var methods = map[string]method{
 	"random":        {policy: "random", routers: 1, correction: "none", tolerance: 0.03},
 	"d=2":           {policy: "power-of-d:d=2,gain=1", routers: 1, correction: "none", tolerance: 0.02},
 	"d=3":           {policy: "power-of-d:d=3,gain=1", routers: 1, correction: "none", tolerance: 0.02},
-	"shortest":      {policy: "least-connections", routers: 1, correction: "none", tolerance: 0.05},
+	"shortest":      {policy: "least-connections:max-age=24h", routers: 1, correction: "none", tolerance: 0.05},
 	"Basic LI":      {policy: "stale-load:rule=basic,period={period},load={load}", routers: 1, correction: "none", tolerance: 0.02},
 	"Aggressive LI": {policy: "stale-load:rule=aggressive,load={load}", routers: 1, correction: "none", tolerance: 0.02},
-	"record-insert": {policy: "least-connections", routers: 1, correction: "sent", tolerance: 0.02},
+	"record-insert": {policy: "least-connections:max-age=24h", routers: 1, correction: "sent", tolerance: 0.02},
 	// Hosts that know their own count.
 	"no redirect": {policy: "stay", correction: "none", tolerance: 0.03},
-	"low":         {policy: "least-connections:gain={gain}", correction: "none", tolerance: 0.04, herds: true},
-	"low+inc":     {policy: "least-connections:gain={gain}", correction: "sent", tolerance: 0.04, herds: true},
+	"low":         {policy: "least-connections:max-age=24h,gain={gain}", correction: "none", tolerance: 0.04, herds: true},
+	"low+inc":     {policy: "least-connections:max-age=24h,gain={gain}", correction: "sent", tolerance: 0.04, herds: true},
 	"p2":          {policy: "power-of-d:gain={gain}", correction: "sent", tolerance: 0.03},
 	// In the figures' simulation, the two other hosts may be the same one, which with ten
 	// hosts happens once in nine times. Simulated like that, the shares agree to 0.001.

@@ -1,0 +1,100 @@
+package gue
+
+import (
+	"net/netip"
+	"sync"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A Control is a control message: a short datagram for a peer's router itself.
+type Control struct {
+	// Peer gets the message.
+	Peer dpr.PeerID
+	// Data is at most MaxControl bytes long.
+	Data []byte
+	// Deferrable lets the message wait until the peer calls PollControl; see [Config.Defer].
+	Deferrable bool
+}
+
+// MaxControl is the length of the longest control message, in bytes.
+const MaxControl = 240
+
+// A sideSocket shares the tunnel's port. It gets the deferrable messages, and nobody waits for it. It also sends all
+// control messages, so that they never wait behind packets.
+type sideSocket interface {
+	// poll passes on the datagrams that have arrived, and reports whether the socket has dropped none.
+	poll(take func(b []byte, from netip.Addr)) (complete bool)
+	// send sends what it can without blocking, and returns how many messages that was.
+	send([]message) int
+	close()
+}
+
+// A controlOutbox collects the datagrams of one WriteControl.
+type controlOutbox struct {
+	mu   sync.Mutex
+	buf  []byte
+	msgs []message
+}
+
+// HandleControl sets the function that gets the control messages of peers; without one they are dropped. Read and
+// PollControl call it, perhaps at the same time. It must not block, and must not keep the data.
+func (u *Uplink) HandleControl(handle func(from dpr.PeerID, data []byte)) { u.handler.Store(&handle) }
+
+// WriteControl sends control messages. Those that cannot be sent are dropped and counted. Any goroutine may call it.
+func (u *Uplink) WriteControl(list []Control) {
+	o, peers := &u.controls, u.peers.Load()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.buf, o.msgs = o.buf[:0], o.msgs[:0]
+	for _, c := range list {
+		to := peers.byID[c.Peer]
+		switch {
+		case to == nil:
+			u.count.dropped[NoPeer].Add(1)
+		case len(c.Data) > MaxControl:
+			u.count.dropped[Malformed].Add(1)
+		default:
+			start := len(o.buf)
+			o.buf = append(append(o.buf, make([]byte, headerLen)...), c.Data...)
+			u.ring.Load().putControl(o.buf[start:], c.Deferrable, u.addr, to.addr.Addr())
+			o.msgs = append(o.msgs, message{b: o.buf[start:], addr: to.addr})
+		}
+	}
+	u.count.dropped[Refused].Add(uint64(len(o.msgs) - u.sendControls(o.msgs)))
+}
+
+func (u *Uplink) sendControls(msgs []message) (sent int) {
+	if u.side != nil {
+		return u.side.send(msgs)
+	}
+	for _, m := range msgs {
+		if _, err := u.conn.WriteToUDPAddrPort(m.b, m.addr); err == nil {
+			sent++
+		}
+	}
+	return sent
+}
+
+// PollControl passes the deferred control messages to the handler, without waiting for any. It reports whether all of
+// them have found room since the last call; a few hundred do. Any goroutine may call it.
+func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.poll(u.takeDeferred) }
+
+// openDeferred passes on a datagram of the side socket, which gets only control messages.
+func (u *Uplink) openDeferred(b []byte, addr netip.Addr) {
+	if why := u.openControl(b, u.peers.Load().byAddr[addr.Unmap()]); why != OK {
+		u.count.dropped[why].Add(1)
+	}
+}
+
+// openControl passes a datagram's control message to the handler.
+func (u *Uplink) openControl(b []byte, from *peer) Reason {
+	if from == nil {
+		return UnknownPeer
+	}
+	data, why := u.ring.Load().openControl(b, from.addr.Addr(), u.addr)
+	if handle := u.handler.Load(); why == OK && handle != nil {
+		(*handle)(from.id, data)
+	}
+	return why
+}

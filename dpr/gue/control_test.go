@@ -1,0 +1,68 @@
+package gue
+
+import (
+	"runtime"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// collect returns the list of the control messages that an uplink gets from a.
+func collect(t *testing.T, u *Uplink) *[]string {
+	got := new([]string)
+	u.HandleControl(func(from dpr.PeerID, data []byte) {
+		require.Equal(t, peerA, from)
+		*got = append(*got, string(data))
+	})
+	return got
+}
+
+// readBehind sends a packet and reads it. What was sent before has arrived by then.
+func readBehind(t *testing.T, a, b *Uplink) {
+	_, err := a.Write([]dpr.Packet{packet(inner4, peerB)})
+	require.NoError(t, err)
+	require.Equal(t, inner4, read(t, b))
+}
+
+func TestControlMessages(t *testing.T) {
+	for _, addr := range []string{"127.0.0.1", "::1"} {
+		for _, cfg := range []Config{{}, {Defer: true}, {Defer: true, GRO: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}}} {
+			a, b := pair(t, addr, cfg)
+			got := collect(t, b)
+			a.WriteControl([]Control{{Peer: peerB, Data: []byte("later"), Deferrable: true}, {Peer: peerB, Data: []byte("now")}})
+			readBehind(t, a, b)
+			if cfg.Defer && runtime.GOOS == "linux" {
+				require.Equal(t, []string{"now"}, *got)
+			}
+			require.True(t, b.PollControl())
+			require.ElementsMatch(t, []string{"later", "now"}, *got)
+		}
+	}
+}
+
+func TestBadControlMessagesAreCounted(t *testing.T) {
+	a, b := pair(t, "127.0.0.1", Config{Defer: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}})
+	got := collect(t, b)
+	require.NoError(t, a.SetKeys(Key{ID: 1, Secret: [16]byte{2}}))
+	a.WriteControl([]Control{{Peer: peerB}, {Peer: peerB, Deferrable: true}, {Peer: 77}, {Peer: peerB, Data: make([]byte, MaxControl+1)}})
+	require.NoError(t, a.SetKeys(Key{ID: 1, Secret: [16]byte{1}}))
+	readBehind(t, a, b)
+	b.PollControl()
+	require.Empty(t, *got)
+	require.Equal(t, [NumReasons]uint64{BadCookie: 2}, b.Stats().Dropped)
+	require.Equal(t, [NumReasons]uint64{NoPeer: 1, Malformed: 1}, a.Stats().Dropped)
+}
+
+func TestPollControlSaysWhenMessagesWereLost(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux defers messages")
+	}
+	a, b := pair(t, "127.0.0.1", Config{Defer: true})
+	for range 20_000 {
+		a.WriteControl([]Control{{Peer: peerB, Deferrable: true}})
+	}
+	readBehind(t, a, b)
+	require.False(t, b.PollControl())
+}

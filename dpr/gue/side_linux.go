@@ -1,0 +1,148 @@
+package gue
+
+import (
+	"errors"
+	"net/netip"
+	"sync"
+	"syscall"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/mmsg"
+)
+
+// A rawSideSocket is kept out of Go's poller, which would wake a thread for each datagram even if nobody reads.
+type rawSideSocket struct {
+	inMu  sync.Mutex
+	in    *mmsg.Batch
+	bufs  [receiveBatch][headerLen + MaxControl]byte
+	drops uint32
+
+	outMu sync.Mutex
+	out   *mmsg.Batch
+
+	fd int // -1 when closed; changed under both locks
+}
+
+// steering gives deferrable control messages to the second socket of a port, and all else to the first.
+var steering = []unix.SockFilter{
+	{Code: unix.BPF_LD | unix.BPF_B | unix.BPF_ABS, K: 0},
+	{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: controlFirstByte, Jf: 3},
+	{Code: unix.BPF_LD | unix.BPF_B | unix.BPF_ABS, K: backOffset},
+	{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: deferrable, Jf: 1},
+	{Code: unix.BPF_RET | unix.BPF_K, K: 1},
+	{Code: unix.BPF_RET | unix.BPF_K, K: 0},
+}
+
+// openSideSocket returns nil if the system cannot share the port.
+func openSideSocket(conn Conn, gro bool) sideSocket {
+	udp, ok := conn.(syscall.Conn)
+	if !ok {
+		return nil
+	}
+	raw, err := udp.SyscallConn()
+	if err != nil {
+		return nil
+	}
+	s := &rawSideSocket{in: mmsg.NewBatch(receiveBatch), out: mmsg.NewBatch(sendBatch)}
+	if raw.Control(func(first uintptr) { s.fd, err = sharePort(int(first), gro) }) != nil || err != nil {
+		return nil
+	}
+	for i := range s.bufs {
+		s.in.Add(nil, s.bufs[i][:])
+	}
+	return s
+}
+
+// sharePort opens a second socket at the address of the first. The first was bound without SO_REUSEPORT, so that it
+// could not join another program's sockets.
+func sharePort(first int, gro bool) (fd int, err error) {
+	addr, err := unix.Getsockname(first)
+	if err != nil {
+		return 0, err
+	}
+	family := unix.AF_INET6
+	if _, is4 := addr.(*unix.SockaddrInet4); is4 {
+		family = unix.AF_INET
+	}
+	if fd, err = unix.Socket(family, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0); err != nil {
+		return 0, err
+	}
+	// GRO never joins datagrams without a checksum, so no packet gets to the wrong socket behind a control message.
+	// GRO also asks either socket whether to work at all. Errors are for the other family's options.
+	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_NO_CHECK, 1)
+	_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_NO_CHECK6_TX, 1)
+	_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_NO_CHECK6_RX, 1)
+	if gro {
+		_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_GRO, 1)
+	}
+	program := unix.SockFprog{Len: uint16(len(steering)), Filter: &steering[0]}
+	err = errors.Join(
+		unix.SetsockoptInt(first, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
+		unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
+		unix.Bind(fd, addr),
+		unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_REUSEPORT_CBPF, &program),
+	)
+	if err != nil {
+		return 0, errors.Join(err, unix.Close(fd), unix.SetsockoptInt(first, unix.SOL_SOCKET, unix.SO_REUSEPORT, 0))
+	}
+	return fd, nil
+}
+
+// maxPolled keeps a flood from holding up the caller. It is more than the socket's buffer holds by default.
+const maxPolled = 512
+
+func (s *rawSideSocket) poll(take func([]byte, netip.Addr)) (complete bool) {
+	if !s.inMu.TryLock() {
+		return true // another goroutine is at it
+	}
+	defer s.inMu.Unlock()
+	total := 0
+	for n := receiveBatch; n == receiveBatch && s.fd >= 0; total += n {
+		if total >= maxPolled {
+			return false
+		}
+		n = s.in.Poll(s.fd)
+		for i := range n {
+			take(s.bufs[i][:s.in.At(i).Len()], s.in.At(i).Addr())
+		}
+	}
+	if total < receiveBatch { // the buffer was far from full
+		return true
+	}
+	before := s.drops
+	s.drops = countDrops(s.fd)
+	return s.drops == before
+}
+
+// countDrops returns how many datagrams a socket has dropped, or 0 if the system does not say.
+func countDrops(fd int) uint32 {
+	var info [unix.SK_MEMINFO_VARS]uint32
+	length := uint32(unsafe.Sizeof(info))
+	_, _, _ = unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&length)), 0)
+	return info[unix.SK_MEMINFO_DROPS]
+}
+
+func (s *rawSideSocket) send(msgs []message) (sent int) {
+	s.outMu.Lock()
+	defer s.outMu.Unlock()
+	for len(msgs) > 0 && s.fd >= 0 {
+		s.out.Reset()
+		for _, m := range msgs[:min(len(msgs), sendBatch)] {
+			s.out.Add(nil, m.b).SetAddr(m.addr)
+		}
+		n, _ := s.out.Send(s.fd, 0)
+		sent, msgs = sent+n, msgs[max(n, 1):] // one that fails must not hold up the others
+	}
+	return sent
+}
+
+func (s *rawSideSocket) close() {
+	s.inMu.Lock()
+	defer s.inMu.Unlock()
+	s.outMu.Lock()
+	defer s.outMu.Unlock()
+	unix.Close(s.fd)
+	s.fd = -1
+}

@@ -1,0 +1,114 @@
+package node
+
+import (
+	"math"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A notifier carries load notices as control messages of the tunnel, so they need no port of their own. It has no
+// goroutine: the datapath calls it when this host's load moves, the tunnel when a watch comes, and a picker when it
+// needs the counts of peers.
+type notifier struct {
+	*loadinfo.Notices
+	engine tracking.Control
+	tunnel Tunnel
+	onMove func(func())
+
+	names atomic.Pointer[map[dpr.PeerID]string]
+	retry *time.Timer   // for a call of Notify that came too early
+	out   []gue.Control // the Notices send under their lock
+}
+
+func (n *Node) newNotifier() (_ *notifier, err error) {
+	t := &notifier{engine: tracking.Of(n.engine), tunnel: n.host.Tunnel, onMove: n.host.Datapath.OnMove}
+	keys, err := n.cfg.keyring()
+	if err != nil {
+		return nil, err
+	}
+	t.Notices, err = loadinfo.NewNotices(loadinfo.NoticesConfig{
+		ID: n.cfg.ID, Boot: n.boot, Keys: keys, Send: t.send, Poll: t.tunnel.PollControl, Listen: t.listen,
+	})
+	if err != nil {
+		return nil, err
+	}
+	t.retry = time.AfterFunc(math.MaxInt64, t.notify)
+	t.retry.Stop()
+	t.setPeers(nil)
+	t.tunnel.HandleControl(t.receive)
+	return t, nil
+}
+
+func (t *notifier) setPeers(peers []dpr.Peer) {
+	names := make(map[dpr.PeerID]string, len(peers))
+	for i := range peers {
+		names[peers[i].ID] = peers[i].Name
+	}
+	t.names.Store(&names)
+}
+
+func (t *notifier) setServices(services []Service) {
+	conns := make(map[string]lb.Gauge, len(services))
+	for i := range services {
+		conns[services[i].Name] = t.engine.Serving(services[i].Name)
+	}
+	t.SetServices(conns)
+}
+
+// attach gives a snapshot fresh counts, except for hosts whose counts must not attract connections.
+func (t *notifier) attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) {
+	redirected := 0
+	for i := range snap.Hosts {
+		redirected += t.engine.Open(snap.Hosts[i].ID, service)
+	}
+	t.Attach(service, snap, redirected)
+	for i := range verdicts {
+		if verdicts[i].MinConns > 0 {
+			snap.Hosts[i].Notice = nil
+		}
+	}
+}
+
+func (t *notifier) send(list []loadinfo.Message) {
+	t.out = t.out[:0]
+	for _, m := range list {
+		if peer := t.engine.PeerID(m.To); peer != 0 {
+			t.out = append(t.out, gue.Control{Peer: peer, Data: m.Data, Deferrable: m.Deferrable})
+		}
+	}
+	t.tunnel.WriteControl(t.out)
+}
+
+func (t *notifier) receive(from dpr.PeerID, data []byte) {
+	if t.Receive((*t.names.Load())[from], data) {
+		t.notify()
+	}
+}
+
+func (t *notifier) listen(on bool) {
+	if !on {
+		t.onMove(nil)
+		return
+	}
+	t.onMove(t.notify)
+	t.engine.Count(time.Now())
+}
+
+func (t *notifier) notify() {
+	if wait := t.Notify(); wait > 0 {
+		t.retry.Reset(wait)
+	}
+}
+
+// stop withdraws the calls that are still to come.
+func (t *notifier) stop() {
+	t.onMove(nil)
+	t.retry.Stop()
+}

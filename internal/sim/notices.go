@@ -1,0 +1,68 @@
+package sim
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A noticeInFlight is a load notice or a watch on its way.
+type noticeInFlight struct {
+	from, to int32
+	data     [64]byte
+	length   int
+}
+
+// newNotices makes the notices for one life of a host, or returns nil if the scenario has none.
+func (s *simulation) newNotices(n int32) *loadinfo.Notices {
+	if s.sc.NoticeLoss == 1 {
+		return nil
+	}
+	h := &s.hosts[n]
+	notices, err := loadinfo.NewNotices(loadinfo.NoticesConfig{
+		ID: h.id, Boot: uint64(h.life) + 1, Period: s.period(),
+		Send:   func(list []loadinfo.Message) { s.sendNotices(n, list) },
+		Listen: func(on bool) { h.watched = on },
+		Now:    func() time.Time { return clock(s.now) },
+	})
+	if err != nil {
+		panic(err) // cannot happen, since we made it
+	}
+	notices.SetServices(map[string]lb.Gauge{serviceName: lb.GaugeOf(&h.conns)})
+	return notices
+}
+
+func (s *simulation) sendNotices(from int32, list []loadinfo.Message) {
+	s.count(&s.tally.notices, uint64(len(list)))
+	for _, m := range list {
+		if s.sc.NoticeLoss > 0 && s.random.notices.Float64() < s.sc.NoticeLoss {
+			continue
+		}
+		x := noticeInFlight{from: from, to: number(m.To)}
+		x.length = copy(x.data[:], m.Data)
+		s.events.push(event{s.now + lifetimes(s.sc.Hop), notice, s.notices.add(x)})
+	}
+}
+
+func (s *simulation) deliverNotice(i int32) {
+	x := &s.notices.items[i]
+	to, h := x.to, &s.hosts[x.to]
+	isWatch := h.state != gone && h.notices.Receive(s.hosts[x.from].id, x.data[:x.length])
+	s.notices.take(i)
+	if isWatch {
+		s.notify(to)
+	}
+}
+
+// notify lets a host tell its watchers its count, now or as soon as it may.
+func (s *simulation) notify(n int32) {
+	h := &s.hosts[n]
+	if h.notifyDue || h.state == gone {
+		return
+	}
+	if wait := h.notices.Notify(); wait > 0 {
+		h.notifyDue = true
+		s.events.push(event{s.now + wait, notify, n})
+	}
+}

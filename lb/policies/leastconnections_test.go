@@ -1,0 +1,86 @@
+package policies
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+	"github.com/stretchr/testify/require"
+)
+
+// watching returns a snapshot of hosts with weight 1, of which the first is this one. The others have old reports of
+// 5 connections, and have pushed the given counts; a negative one has pushed none.
+func watching(own uint32, pushed ...int) *lb.Snapshot {
+	s := &lb.Snapshot{Hosts: []lb.Host{{ID: "0", Weight: 1, Conns: own, Flags: lb.Local}}}
+	for i, conns := range pushed {
+		h := lb.Host{ID: fmt.Sprint(i + 1), Weight: 1, Conns: 5, Age: time.Second, Notice: new(lb.Notice)}
+		if conns >= 0 {
+			h.Notice.Store(uint32(conns), 0)
+		}
+		s.Hosts = append(s.Hosts, h)
+	}
+	return s
+}
+
+func TestLeastConnectionsWithPushedCounts(t *testing.T) {
+	heavyHome := watching(1, 0, 3)
+	heavyHome.Hosts[0].Weight = 100
+	for name, tt := range map[string]struct {
+		snap  *lb.Snapshot
+		burst bool
+		want  []int
+	}{
+		"the fewest":                            {snap: watching(7, 8, 6, 7), want: []int{2}},
+		"a tie stays":                           {snap: watching(6, 8, 6, 7), want: []int{0}},
+		"equal peers share":                     {snap: watching(7, 6, 9, 6), want: []int{1, 3}},
+		"an idle peer, whatever the weights":    {snap: heavyHome, want: []int{1}},
+		"an old count is no reason":             {snap: watching(9, 8, -1), want: []int{1}},
+		"unless it is less than half":           {snap: watching(30, 20, -1), want: []int{1, 2}},
+		"a large count may be wrong by a step":  {snap: watching(100, 96), want: []int{0}},
+		"but not by more":                       {snap: watching(100, 95), want: []int{1}},
+		"in a burst a notice may be on its way": {snap: watching(7, 6), burst: true, want: []int{0}},
+		"but not two":                           {snap: watching(7, 5), burst: true, want: []int{1}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			picker, rnd, got := LeastConnections{}.Build(tt.snap), seeded(3), map[int]bool{}
+			now, gap := time.Hour, time.Second
+			if tt.burst {
+				picker.Pick(flow(rnd), now)
+				gap = time.Microsecond
+			}
+			for range 100 {
+				now += gap
+				got[served(t, tt.snap, picker.Pick(flow(rnd), now))] = true
+			}
+			require.Equal(t, tt.want, slices.Sorted(maps.Keys(got)))
+		})
+	}
+}
+
+func TestLeastConnectionsWithOldCountsIsPowerOfD(t *testing.T) {
+	s, rnd := watching(6, -1, -1, -1), seeded(4)
+	s.Hosts[1].Conns, s.Hosts[2].Conns = 0, 3
+	least, power := LeastConnections{}.Build(s), PowerOfD{}.Build(s)
+	for range 100 {
+		f := flow(rnd)
+		require.Equal(t, power.Pick(f, 0), least.Pick(f, 0))
+	}
+	require.Equal(t, power.(lb.Keeper).Keep(), least.(lb.Keeper).Keep())
+}
+
+// A picker sees the notices that come after it was built, and its own redirects.
+func TestLeastConnectionsNeedsNoNewSnapshot(t *testing.T) {
+	s, live := watching(4, -1), new(atomic.Int32)
+	s.Hosts[1].Live = lb.GaugeOf(live)
+	s.Watch = sync.OnceFunc(func() { s.Hosts[1].Notice.Store(2, live.Load()) })
+	picker := LeastConnections{}.Build(s)
+	for now := time.Hour; picker.Pick(lb.Flow{}, now).Do == lb.Send; now += time.Hour {
+		live.Add(1)
+	}
+	require.EqualValues(t, 2, live.Load())
+}

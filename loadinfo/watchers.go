@@ -1,0 +1,84 @@
+package loadinfo
+
+import (
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A publication is the count of one of this host's services, and the peers that watch it.
+type publication struct {
+	service  ServiceID
+	conns    lb.Gauge
+	watchers []watcher
+}
+
+// A watcher is a peer that watches this host, or did so lately.
+type watcher struct {
+	id          string
+	boot, stamp uint64 // of its latest watch
+	until       time.Duration
+	told        int64 // the count in its latest notice; untold if its watch is not answered yet
+}
+
+const untold = -1
+
+// receiveWatch records a watch, and returns where to count it.
+func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
+	p, now := n.published[m.service], n.now()
+	// Lapsed watchers are kept for a while, to recognize replays. A later one only causes notices that nobody wants.
+	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.until+20*n.lease() })
+	next := watcher{id: from, boot: m.boot, stamp: m.stamp, until: now + n.lease(), told: untold}
+	i := slices.IndexFunc(p.watchers, func(w watcher) bool { return w.id == from })
+	if i < 0 {
+		p.watchers = append(p.watchers, next)
+		return &n.stats.Watches
+	}
+	w := &p.watchers[i]
+	// A lower boot is believed after the lease, since a clock may go back during a restart.
+	if m.boot == w.boot && m.stamp <= w.stamp || m.boot < w.boot && now < w.until {
+		return &n.stats.Replayed
+	}
+	*w = next
+	return &n.stats.Watches
+}
+
+// noticeBurst is how many calls of Notify may follow each other without a gap.
+const noticeBurst = 64
+
+// Notify sends a notice to each watcher whose count has moved enough, or whose watch is new. Call it when Receive
+// says so, and as NoticesConfig.Listen asks.
+//
+// If wait is not 0, the limit on the rate is reached and nothing was sent. Call it again after that time.
+func (n *Notices) Notify() (wait time.Duration) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	now, watched := n.now(), false
+	if wait = n.credit - now - (noticeBurst-1)*n.gap(); wait > 0 {
+		return wait
+	}
+	n.credit = max(n.credit, now) + n.gap()
+	n.cfg.Listen(true)
+	n.seq++
+	for _, p := range n.published {
+		conns := int64(max(p.conns.Load(), 0))
+		for i := range p.watchers {
+			w := &p.watchers[i]
+			if now >= w.until {
+				continue
+			}
+			watched = true
+			if w.told == untold || max(conns-w.told, w.told-conns) >= lb.NoticeStep(min(conns, w.told)) {
+				w.told = conns
+				n.stats.SentNotices++
+				n.queue(w.id, notice{kind: kindNotice, service: p.service, boot: w.boot, stamp: w.stamp, seq: n.seq, conns: uint32(conns)})
+			}
+		}
+	}
+	n.flush()
+	if !watched {
+		n.cfg.Listen(false)
+	}
+	return 0
+}

@@ -1,0 +1,172 @@
+package loadinfo
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A watchList has the peers that this host watches for one service. The lock of the Notices guards it.
+type watchList struct {
+	*Notices
+	service ServiceID
+	peers   map[string]*watchedPeer // including those that are no longer wanted, until their watch lapses
+	wanted  []*watchedPeer
+	size    float64       // how many peers are wanted
+	sized   time.Duration // when size was set
+	due     atomic.Int64  // when a watch must be renewed, or a count lapses
+}
+
+type watchedPeer struct {
+	id         string
+	notice     lb.Notice
+	live       lb.Gauge
+	asked      time.Duration // when the last watch was sent
+	stamp, seq uint64        // of its latest notice
+}
+
+// minWatched is how many peers a host watches at least. The best of eight is nearly as good as the best of all.
+const minWatched = 8
+
+// Attach chooses which peers to watch for a service, and gives the snapshot its Watch and those hosts their Notice.
+// Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
+//
+// redirected is the number of open connections that this host has redirected. One that redirects the load of three
+// hosts watches three times as many, since a fixed subset would be overloaded.
+func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
+	var peers []rankedHost
+	var conns float64
+	for i := range snap.Hosts {
+		if h := &snap.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Age > 0 {
+			peers = append(peers, rankedHost{mix(uint64(n.self)<<32 | uint64(HashHost(h.ID))), h})
+			conns += float64(h.Conns)
+		}
+	}
+	slices.SortFunc(peers, func(a, b rankedHost) int { return cmp.Compare(a.rank, b.rank) })
+	hostsWorth := float64(redirected) / (conns/float64(max(len(peers), 1)) + 1)
+
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	l, now := n.watching[HashService(service)], n.now()
+	if l == nil {
+		return
+	}
+	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
+	l.size, l.sized = max(minWatched*hostsWorth, l.size*math.Exp2(-float64(now-l.sized)/float64(n.renewal())), minWatched), now
+	l.size = min(l.size, float64(max(len(peers), minWatched)))
+	l.want(peers[:min(int(l.size), len(peers))], now)
+	snap.Watch = l.watch
+}
+
+// A rankedHost has its place in an order that differs from host to host, so that all have about as many watchers.
+type rankedHost struct {
+	rank uint64
+	*lb.Host
+}
+
+// mix is the finaliser of splitmix64.
+func mix(x uint64) uint64 {
+	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
+	x = (x ^ x>>27) * 0x94d049bb133111eb
+	return x ^ x>>31
+}
+
+// want replaces the peers to watch.
+func (l *watchList) want(hosts []rankedHost, now time.Duration) {
+	maps.DeleteFunc(l.peers, func(_ string, p *watchedPeer) bool {
+		return now >= p.asked+l.lease() && !slices.Contains(l.wanted, p)
+	})
+	if l.peers == nil {
+		l.peers = map[string]*watchedPeer{}
+	}
+	l.wanted = l.wanted[:0]
+	for _, h := range hosts {
+		p := l.peers[h.ID]
+		if p == nil {
+			p = &watchedPeer{id: h.ID}
+			l.peers[h.ID] = p
+		}
+		if now >= time.Duration(p.stamp)+l.lease() { // the policy may never call Watch again
+			p.notice.Clear()
+		}
+		p.live, h.Notice = h.Live, &p.notice
+		l.wanted = append(l.wanted, p)
+	}
+	l.due.Store(0)
+}
+
+// pollsPerGap limits how often a flood of new connections calls Poll.
+const pollsPerGap = 20
+
+// watch is lb.Snapshot.Watch.
+func (l *watchList) watch() {
+	now := l.now()
+	if last := l.polled.Load(); l.cfg.Poll != nil && now-time.Duration(last) >= l.gap()/pollsPerGap && l.polled.CompareAndSwap(last, int64(now)) {
+		if !l.cfg.Poll() {
+			l.restartWatches()
+		}
+	}
+	if int64(now) >= l.due.Load() {
+		l.renewWatches(now)
+	}
+}
+
+// restartWatches forgets all counts, since the newest notices were lost. The next choices ask again.
+func (n *Notices) restartWatches() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, l := range n.watching {
+		for _, p := range l.peers {
+			p.notice.Clear()
+			p.asked = min(p.asked, n.now()-n.renewal())
+		}
+		l.due.Store(0)
+	}
+}
+
+// renewWatches sends the watches that are due, and forgets the counts whose watch has lapsed.
+func (l *watchList) renewWatches(now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	due := now + l.renewal()
+	for _, p := range l.wanted {
+		if lapses := time.Duration(p.stamp) + l.lease(); now >= lapses {
+			p.notice.Clear()
+		} else {
+			due = min(due, lapses)
+		}
+		if now >= p.asked+l.renewal() {
+			p.asked = now
+			l.stats.SentWatches++
+			l.queue(p.id, notice{kind: kindWatch, service: l.service, boot: l.cfg.Boot, stamp: uint64(now)})
+		}
+		due = min(due, p.asked+l.renewal())
+	}
+	l.due.Store(int64(due))
+	l.flush()
+}
+
+// receiveNotice stores a peer's count, and returns where to count the notice. They are ordered by their watch first,
+// since seq begins again when the peer restarts.
+func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
+	p := l.peers[from]
+	switch {
+	case p == nil || m.boot != l.cfg.Boot || m.stamp > uint64(p.asked):
+		return &l.stats.Unwanted
+	case m.stamp < p.stamp || m.stamp == p.stamp && m.seq <= p.seq:
+		return &l.stats.Replayed
+	}
+	lapses := time.Duration(m.stamp) + l.lease()
+	if l.now() >= lapses {
+		return &l.stats.Unwanted
+	}
+	p.stamp, p.seq = m.stamp, m.seq
+	p.notice.Store(m.conns, p.live.Load())
+	l.due.Store(min(l.due.Load(), int64(lapses)))
+	return &l.stats.Notices
+}
