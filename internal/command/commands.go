@@ -3,22 +3,16 @@ package command
 import (
 	"errors"
 	"fmt"
-	"log/slog"
-	"net"
 	"os"
 	"os/signal"
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/cobra/doc"
 
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/userspace"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // errUsage marks errors in the command line.
@@ -54,7 +48,8 @@ configuration; 3 the router cannot be reached.`,
 		return usageError(cmd, err)
 	}
 	root.SetFlagErrorFunc(usageError)
-	root.AddCommand(runCommand(controller), checkCommand(), removeCommand(), guardCommand(), versionCommand(), manCommand())
+	root.AddCommand(runCommand(controller), checkCommand(), versionCommand(), manCommand())
+	root.AddCommand(kernelCommands()...)
 	root.AddCommand(askingCommands()...)
 	root.InitDefaultHelpCmd()
 	help, _, _ := root.Find([]string{"help"}) // there is such a command
@@ -140,111 +135,6 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 			return err
 		}
 		fmt.Fprintf(cmd.OutOrStdout(), "%s is valid, and this host is ready for it.\n", *config)
-		return nil
-	}
-	return cmd
-}
-
-func removeCommand() *cobra.Command {
-	cmd := &cobra.Command{
-		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: takes(0, 0),
-		Long: `Tell the cluster that this host has left for good, so that no other host takes over its addresses, and
-remove what its stopped router has left in the kernel. Connections that need that end: those that were
-redirected, from this host or to it, and those whose client port was changed. If there are any, this
-takes --force. Before a reboot, or before a router is started again, it is not necessary.`,
-	}
-	config := configFlag(cmd)
-	force := cmd.Flags().Bool("force", false, "end the connections that need what is removed")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		pin, socket := hostnet.DefaultPin, defaultSocket
-		s, wrong := readSettings(*config) // even without a configuration, the rest can be removed
-		if wrong == nil {
-			pin, socket = s.Pin, s.socket
-		}
-		if conn, err := net.Dial("unix", socket); err == nil {
-			conn.Close()
-			return fmt.Errorf("a router is running, with the socket %s: stop it first", socket)
-		}
-		if err := hostnet.RefuseRunning(); err != nil {
-			return err
-		}
-		left, err := hostnet.Left(pin)
-		steered, failed := userspace.Left()
-		left.Connections, err = left.Connections+steered, errors.Join(err, failed)
-		switch {
-		case *force:
-		case err != nil:
-			return fmt.Errorf("cannot count the connections that this would end (--force does without): %w", err)
-		case left.Connections > 0:
-			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", conns(left.Connections))
-		}
-		if wrong == nil {
-			err = s.retire()
-		} else if err = errors.Join(hostnet.Remove(pin), userspace.Remove()); err == nil {
-			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrPeersNotTold, wrong)
-		}
-		if errors.Is(err, node.ErrPeersNotTold) {
-			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+inWords(err.Error()))
-		} else if err != nil {
-			return err
-		}
-		if err := saveDrain(socket, 0); err != nil {
-			return err
-		}
-		if left.Connections > 0 {
-			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", conns(left.Connections))
-		}
-		fmt.Fprintln(cmd.OutOrStdout(), "Nothing is left of a router on this host.")
-		return nil
-	}
-	return cmd
-}
-
-// retire calls node.Remove, which needs a transport that opens its own sockets.
-func (s *settings) retire() error {
-	cfg := s.Config
-	if cfg.Transport != nil {
-		cfg.Transport = gossip.Via(s.seeds...)
-	}
-	cfg.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
-	return node.Remove(cfg)
-}
-
-// guardTime is how long the kernel waits for the router after the host's network is up.
-const guardTime = time.Minute
-
-func guardCommand() *cobra.Command {
-	cmd := &cobra.Command{
-		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: takes(0, 0),
-		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
-serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.
-Addresses that the configuration does not spell out are those that the last router has noted in its state folder.`,
-	}
-	config := configFlag(cmd)
-	log := logFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		logger, err := log.logger(cmd.ErrOrStderr())
-		if err != nil {
-			return usageError(cmd, err)
-		}
-		s := newSettings(*config)
-		s.Logger, s.atBoot = logger, true
-		err = s.load()
-		if s.unfound > 0 && s.unfound == len(s.doc.errs) {
-			logger.Info("nothing guards this host, since its addresses are not known yet: the router notes them if state is set", "err", err)
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		err = node.Guard(s.Config, guardTime)
-		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, hostnet.ErrUnavailable) {
-			s.Logger.Info("nothing guards this host, since only the BPF datapath can") // which is no reason for its unit to fail
-			return nil
-		}
-		if err != nil {
-			return s.locate(err)
-		}
 		return nil
 	}
 	return cmd
