@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net/netip"
 	"os"
 	"testing"
 	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 )
 
 type writeFunc func([]byte)
@@ -24,6 +26,8 @@ func TestRunLogsFailedRepairs(t *testing.T) {
 	r.start()
 	r.nics = append(r.nics, &nic{name: "vpn0"})
 	openTUN(t, r.host, "vpn0")
+	lo := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}
+	require.NoError(t, r.host.Netlink().AddrAdd(lo, &netlink.Addr{IPNet: hostNet(netip.MustParseAddr("192.0.2.99"))}))
 	require.NoError(t, r.Run(ctx))
 	require.Regexp(t, "repair failed.*no Ethernet headers", r.log.String())
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/skip"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -121,7 +122,7 @@ func TestFailingServerIsEjected(t *testing.T) {
 		server server
 		want   Reason
 	}{"slams": {slams, Silent}, "hangs": {hangs, Silent}, "errs": {errs, TooQuick}} {
-		for _, hosts := range []int{2, 3, 8} {
+		for _, hosts := range skip.Size([]int{2}, []int{2, 3, 8}) {
 			for _, rate := range []int{4 * hosts, 50 * hosts} {
 				o := world{servers: oneOf(hosts, tt.server, well), rate: rate}.play(5 * time.Minute)
 				require.Greater(t, o.rounds[tt.want], 400, "%s, %d hosts, %d a second: %+v", name, hosts, rate, o)
@@ -143,7 +144,7 @@ func TestHealthyServersStay(t *testing.T) {
 		"nobody answers":         oneOf(3, uploaded, uploaded),
 		"all fail":               oneOf(3, slams, slams),
 	} {
-		o := world{servers: servers, rate: 40}.play(20 * time.Minute)
+		o := world{servers: servers, rate: 40}.play(skip.Size(4, time.Duration(20)) * time.Minute)
 		require.Zero(t, o.rounds[Silent]+o.rounds[TooQuick], name)
 		require.LessOrEqual(t, o.rounds[Suspect]+o.othersOut, 8, name)
 	}

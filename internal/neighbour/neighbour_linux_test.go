@@ -2,6 +2,7 @@ package neighbour
 
 import (
 	"context"
+	"flag"
 	"net"
 	"net/netip"
 	"os"
@@ -25,7 +26,10 @@ import (
 // limit is far more than any of these tests takes.
 const limit = time.Minute
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	_ = flag.Set("test.parallel", "12") // only a default: the parallel tests mostly wait
+	goleak.VerifyTestMain(m)
+}
 
 // A world is a link with a client, the owner of some addresses, and another host that
 // answers for them.
