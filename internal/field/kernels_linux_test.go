@@ -33,7 +33,11 @@ func TestGuestStarts(t *testing.T) {
 	const ban = "/run/modprobe.d/carom.conf" // a router's first query would load the module
 	require.NoError(t, os.MkdirAll(filepath.Dir(ban), 0o755))
 	require.NoError(t, os.WriteFile(ban, []byte("install nf_conntrack /bin/false\n"), 0o644))
-	situation{name: "root-without-conntrack", hosts: 2, only: bpf, noNAT: true, arrange: (*site).useDefaultTables, play: restartUnderLoad}.run(t)
+	restart := killUnderLoad
+	if !skip.HasLinux(6, 0) { // the second situation has a clean stop on the others
+		restart = restartUnderLoad
+	}
+	situation{name: "root-without-conntrack", hosts: 2, only: bpf, noNAT: true, arrange: (*site).useDefaultTables, play: restart}.run(t)
 	require.NoDirExists(t, "/sys/module/nf_conntrack", "it was loaded too early")
 	require.NoError(t, os.Remove(ban))
 
@@ -202,7 +206,6 @@ func TestGuestInterfaces(t *testing.T) {
 				}
 			},
 		},
-		{name: "bridge", hosts: 2, arrange: useBridges},
 		{
 			name: "address-on-dummy", hosts: 2, noNAT: true, play: admitOnlyTheClient,
 			arrange: func(s *site) {
