@@ -252,7 +252,7 @@ func TestPinCannotBeUsed(t *testing.T) {
 		"/proc/nosuch/carom": "is in no BPF file system",
 	} {
 		e, log := pinned(t, w, w.a, folder)
-		require.Contains(t, log.String(), "Pin cannot be used")
+		require.Contains(t, log.String(), "pin cannot be used")
 		require.Contains(t, log.String(), reason)
 		require.ErrorContains(t, e.net.Unpinned(), reason)
 		require.NoError(t, e.net.Close())

@@ -81,7 +81,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 				h.config["transport"], h.config["peers"] = "gossip", "[198.51.100.2]"
 				h.occupy("tcp", ":6082")
 			},
-			refusal: `stop the process that uses report_port 6082`,
+			refusal: `report_port 6082: .*stop the process that uses it`,
 		},
 		{
 			name: "dns-port-in-use",
@@ -90,7 +90,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 				h.openLowPorts()
 				h.occupy("udp", ":53")
 			},
-			refusal: `dns: .*choose another address or port`,
+			refusal: `dns cannot listen: .*choose another address or port`,
 		},
 		{
 			name: "second-router",
