@@ -18,13 +18,13 @@ func TestServerErrors(t *testing.T) {
 		return m
 	}
 	for want, list := range map[string][]node.Server{
-		`Servers[0] "": ID: give 1 to`:           {{Services: at("192.0.2.3:8080")}},
+		`Servers[0].ID "": give 1 to`:            {{Services: at("192.0.2.3:8080")}},
 		`Servers[0].ID is this host's own`:       {{ID: "a", Services: at("192.0.2.3:8080")}},
 		`Servers[1].ID is used twice`:            {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
 		"Weight 65536: give 0 to 65535":          {{ID: "c", Weight: new(65536), Services: at("192.0.2.3:8080")}},
 		"Services is empty":                      {{ID: "c"}},
 		`"other": is not among the services`:     {{ID: "c", Services: map[string][]netip.AddrPort{"other": {netip.MustParseAddrPort("192.0.2.3:8080")}}}},
-		`service "web": has no endpoint`:         {{ID: "c", Services: at()}},
+		`Services "web": has no endpoint`:        {{ID: "c", Services: at()}},
 		"192.0.2.3:0: give the unicast address":  {{ID: "c", Services: at("192.0.2.3:0")}},
 		"127.0.0.1:80: give the unicast address": {{ID: "c", Services: at("127.0.0.1:80")}},
 		"192.0.2.1:8080 is this host's own":      {{ID: "c", Services: at("192.0.2.1:8080")}},

@@ -256,7 +256,7 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
 			"Timeouts":      func(s *setup) { s.Timeouts.Closing = -1 },
 			"Keys":          func(s *setup) { s.Keys = make([]loadinfo.Key, 1) },
-			"To is empty":   func(s *setup) { s.Report = nil },
+			"to send to":    func(s *setup) { s.Report = addrPorts("192.0.2.2:0") },
 		} {
 			next := &setup{Config: n.cfg}
 			spoil(next)
