@@ -187,7 +187,23 @@ func (l *loop) checkHost(now time.Time) {
 	l.board.Tick(now)
 	l.checkOffer()
 	l.expireMTUs()
+	l.paceReports()
 	l.wiring.measured, l.outdated = false, true
+}
+
+// readsPerPeriod is how often reports are read if they come more than twice as often.
+const readsPerPeriod = 10
+
+// paceReports lets the reports of a large cluster gather, so that they wake this process no more often than those
+// of a small one.
+func (l *loop) paceReports() {
+	var pause time.Duration
+	if len(l.view.Load().cluster.Peers) > 2*readsPerPeriod {
+		pause = min(l.cfg.Period, loadinfo.DefaultPeriod) / readsPerPeriod
+	}
+	if l.host.reportPause != nil {
+		l.host.reportPause.Store(int64(pause))
+	}
 }
 
 // restAfter returns when work that began at a time may be done again. The pause is nine times as long as the

@@ -113,7 +113,10 @@ func (r *routerRole) play(ctx context.Context) error {
 func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 	for ctx.Err() == nil {
 		up, reached := 0, 0
-		s := n.Status()
+		var s node.Status
+		if len(n.Board().Members(time.Now())) == len(r.Peers) { // a status costs much more
+			s = n.Status()
+		}
 		for _, m := range s.Members {
 			if m.State == loadinfo.Up {
 				up++
@@ -129,7 +132,7 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 			return
 		}
 		select {
-		case <-time.After(time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond): // a status costs more in a larger cluster
+		case <-time.After(time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond):
 		case <-ctx.Done():
 		}
 	}

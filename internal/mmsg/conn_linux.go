@@ -1,31 +1,154 @@
 package mmsg
 
 import (
+	"errors"
 	"net"
 	"net/netip"
+	"os"
+	"sync"
 	"syscall"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
 )
 
-// A Conn is a UDP socket that wakes only one thread for a datagram; see call. If datagrams come singly, that halves
-// their cost. One goroutine may read from it at a time.
+// A Conn is a UDP socket whose datagrams wake the process only a bounded number of times a second. Waking costs
+// far more than a datagram does. Go's poller wakes for each datagram of a socket that it knows, whether or not anybody
+// reads. So it knows only an epoll instance, which watches the socket while a read waits.
+//
+// One goroutine may read at a time, and one write.
 type Conn struct {
-	*net.UDPConn
-	raw   syscall.RawConn
-	batch *Batch
+	socket, poller *os.File
+	raw, polling   syscall.RawConn
+	is6            bool
+	in, out        *Batch
+	pause          func() time.Duration
+	closed         chan struct{}
+	close          func() error
 }
 
-// NewConn wraps a socket, which must not be nil.
-func NewConn(c *net.UDPConn) *Conn {
-	raw, _ := c.SyscallConn() // it fails only for nil
-	return &Conn{UDPConn: c, raw: raw, batch: NewBatch(1)}
+// NewConn takes over a socket, and closes the original, also if it fails. When no datagram is left, a read sleeps
+// for as long as pause says, and then waits for one only if none has come meanwhile.
+func NewConn(original *net.UDPConn, pause func() time.Duration) (_ *Conn, err error) {
+	defer original.Close()
+	c := &Conn{in: NewBatch(1), out: NewBatch(1), pause: pause, closed: make(chan struct{})}
+	c.is6 = original.LocalAddr().(*net.UDPAddr).IP.To4() == nil
+	c.close = sync.OnceValue(func() error {
+		close(c.closed)
+		return errors.Join(c.poller.Close(), c.socket.Close())
+	})
+	raw, err := original.SyscallConn()
+	if err != nil {
+		return nil, err
+	}
+	if failed := raw.Control(func(fd uintptr) { err = c.open(fd) }); failed != nil || err != nil {
+		_ = c.Close() // some files may be nil
+		return nil, errors.Join(failed, err)
+	}
+	return c, nil
 }
+
+// open makes the files. Package os gives those to the poller that do not block when it gets them.
+func (c *Conn) open(original uintptr) error {
+	fd, err := unix.FcntlInt(original, unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return os.NewSyscallError("fcntl", err)
+	}
+	err = unix.SetNonblock(fd, false)
+	c.socket = os.NewFile(uintptr(fd), "socket")
+	if err != nil {
+		return os.NewSyscallError("fcntl", err)
+	}
+	epoll, err := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
+	if err != nil {
+		return os.NewSyscallError("epoll_create1", err)
+	}
+	err = errors.Join(unix.SetNonblock(epoll, true), unix.EpollCtl(epoll, unix.EPOLL_CTL_ADD, fd, &unix.EpollEvent{Events: unix.EPOLLONESHOT}))
+	c.poller = os.NewFile(uintptr(epoll), "epoll")
+	c.raw, _ = c.socket.SyscallConn() // it fails only for nil
+	c.polling, _ = c.poller.SyscallConn()
+	return os.NewSyscallError("epoll_ctl", err)
+}
+
+// Close ends a read that waits. It may be called more than once.
+func (c *Conn) Close() error { return c.close() }
 
 // ReadFromUDPAddrPort is like that of net.UDPConn, but leaves out the sender's zone.
 func (c *Conn) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, err error) {
-	c.batch.Reset()
-	m := c.batch.Add(b, nil)
-	if _, err := c.batch.Receive(c.raw); err != nil {
-		return 0, from, err
+	c.in.Reset()
+	m := c.in.Add(b, nil)
+	for hasPaused := false; ; hasPaused = true {
+		m.hdr.Namelen = unix.SizeofSockaddrInet6
+		var errno unix.Errno
+		if c.raw.Control(func(fd uintptr) { _, errno = call(unix.SYS_RECVMMSG, fd, c.in.hdrs) }) != nil {
+			return 0, from, net.ErrClosed
+		}
+		switch {
+		case errno == 0:
+			return m.Len(), netip.AddrPortFrom(m.Addr(), NetOrder(m.name.Port)), nil // both families have the port there
+		case errno != unix.EAGAIN:
+			return 0, from, os.NewSyscallError("recvmmsg", errno)
+		}
+		if d := c.pause(); d > 0 && !hasPaused {
+			select {
+			case <-time.After(d):
+			case <-c.closed:
+			}
+		} else if err := c.awaitDatagram(); err != nil {
+			return 0, from, err
+		}
 	}
-	return m.Len(), netip.AddrPortFrom(m.Addr(), m.Port()), nil
+}
+
+// awaitDatagram returns when a datagram may have come. Like call, it does not tell Go's scheduler of its system calls.
+func (c *Conn) awaitDatagram() error {
+	var errno unix.Errno
+	isArmed := false
+	err := c.polling.Read(func(epoll uintptr) (done bool) {
+		event := unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLONESHOT}
+		if isArmed { // taking the event disarms it
+			_, _, _ = unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, epoll, uintptr(unsafe.Pointer(&event)), 1, 0, 0, 0)
+			return true
+		}
+		isArmed = c.raw.Control(func(fd uintptr) {
+			_, _, errno = unix.RawSyscall6(unix.SYS_EPOLL_CTL, epoll, unix.EPOLL_CTL_MOD, fd, uintptr(unsafe.Pointer(&event)), 0, 0)
+		}) == nil && errno == 0
+		return !isArmed
+	})
+	switch {
+	case err != nil:
+		return net.ErrClosed
+	case errno != 0:
+		return os.NewSyscallError("epoll_ctl", errno)
+	}
+	return nil
+}
+
+// WriteToUDPAddrPort is like that of net.UDPConn.
+func (c *Conn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (n int, err error) {
+	if to.Addr().Zone() == "" {
+		c.out.Reset()
+		at := to
+		if c.is6 {
+			at = netip.AddrPortFrom(netip.AddrFrom16(to.Addr().As16()), to.Port())
+		}
+		c.out.Add(b, nil).SetAddr(at)
+		if c.raw.Control(func(fd uintptr) { _, err = c.out.Send(int(fd), 0) }) != nil {
+			return 0, net.ErrClosed
+		}
+		if err == nil {
+			return len(b), nil
+		}
+		if err != unix.EAGAIN {
+			return 0, os.NewSyscallError("sendmmsg", err)
+		}
+	}
+	// Package net knows zones, and can wait for room.
+	conn, err := net.FilePacketConn(c.socket)
+	if err != nil {
+		return 0, err
+	}
+	defer conn.Close()
+	return conn.(*net.UDPConn).WriteToUDPAddrPort(b, to)
 }

@@ -2,25 +2,58 @@ package mmsg
 
 import (
 	"net"
+	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
-func TestConnReadsLikeAUDPConn(t *testing.T) {
-	socket, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
+// listen returns a socket on all addresses, its address on loopback, and a channel that gets a value before each pause.
+func listen(t *testing.T, network string, pause time.Duration) (*Conn, netip.AddrPort, chan struct{}) {
+	socket, err := net.ListenUDP(network, nil)
 	require.NoError(t, err)
-	c, self := NewConn(socket), socket.LocalAddr().(*net.UDPAddr).AddrPort()
-	b := make([]byte, 5)
-	for sent, want := range map[string]string{"": "", "fits": "fits", "too long": "too l"} {
-		_, err = c.WriteToUDPAddrPort([]byte(sent), self)
-		require.NoError(t, err)
-		n, from, err := c.ReadFromUDPAddrPort(b)
-		require.NoError(t, err)
-		require.Equal(t, want, string(b[:n]))
-		require.Equal(t, self, from)
+	self, pausing := netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), socket.LocalAddr().(*net.UDPAddr).AddrPort().Port()), make(chan struct{}, 100)
+	c, err := NewConn(socket, func() time.Duration { pausing <- struct{}{}; return pause })
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, c.Close()) })
+	return c, self, pausing
+}
+
+func TestConnIsLikeAUDPConn(t *testing.T) {
+	for network, pause := range map[string]time.Duration{"udp4": 0, "udp": time.Millisecond} {
+		c, self, pausing := listen(t, network, pause)
+		b := make([]byte, 5)
+		for sent, want := range map[string]string{"": "", "fits": "fits", "too long": "too l"} {
+			for len(pausing) > 0 {
+				<-pausing
+			}
+			wrote := make(chan error)
+			go func() {
+				<-pausing // the read has found nothing
+				_, err := c.WriteToUDPAddrPort([]byte(sent), self)
+				wrote <- err
+			}()
+			n, from, err := c.ReadFromUDPAddrPort(b)
+			require.NoError(t, err)
+			require.NoError(t, <-wrote)
+			require.Equal(t, want, string(b[:n]))
+			require.Equal(t, self, netip.AddrPortFrom(from.Addr().Unmap(), from.Port()))
+		}
 	}
-	require.NoError(t, c.Close())
-	_, _, err = c.ReadFromUDPAddrPort(b)
-	require.ErrorIs(t, err, net.ErrClosed)
+}
+
+func TestCloseEndsAWaitOrAPause(t *testing.T) {
+	for _, pause := range []time.Duration{0, time.Hour} {
+		c, self, pausing := listen(t, "udp4", pause)
+		go func() {
+			<-pausing
+			if pause > 0 {
+				_, _ = c.WriteToUDPAddrPort(nil, self) // it does not end the pause
+			}
+			_ = c.Close()
+		}()
+		_, _, err := c.ReadFromUDPAddrPort(make([]byte, 1))
+		require.ErrorIs(t, err, net.ErrClosed)
+	}
 }

@@ -162,9 +162,6 @@ func (m *Message) Addr() netip.Addr {
 	return netip.AddrFrom16(m.name.Addr)
 }
 
-// Port returns the sender's port of a message that a UDP socket received. Both families have it in one place.
-func (m *Message) Port() uint16 { return NetOrder(m.name.Port) }
-
 func (m *Message) controlBytes() []byte {
 	return unsafe.Slice((*byte)(unsafe.Pointer(&m.control)), unsafe.Sizeof(m.control))
 }
