@@ -203,3 +203,30 @@ func TestPiecesOfAnAnswerBypassTheKernel(t *testing.T) {
 	c.requireForward(c.from(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 2000)})), "h2")
 	c.requireForward(c.extra()[0], "h2")
 }
+
+// Under a light load, a request each second would cost more than the connections do.
+func TestQueriesAboutEndedFlowsGather(t *testing.T) {
+	for perSecond, want := range map[int]int{2: 20, 40: 5} {
+		c, port, requests := newCarrying(t), 0, 0
+		for second := range 30 {
+			for range perSecond {
+				port++
+				c.enter(port, dpr.Closing)
+				c.alive[clientPort(port)] = tracking.Gone
+			}
+			for _, f := range c.kernel.flows { // the newest have ended just before the next round
+				if f.since.Equal(c.kernel.now) {
+					f.since = f.since.Add(time.Second / 2)
+				}
+			}
+			before := len(c.kernel.flows)
+			c.live(time.Second)
+			if second >= 10 && len(c.kernel.flows) < before {
+				requests++
+			}
+		}
+		require.Equal(t, want, requests)
+		c.live(2 * time.Second)
+		require.Empty(t, c.kernel.flows, "the last ones do not wait")
+	}
+}

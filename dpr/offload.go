@@ -20,6 +20,10 @@ const (
 	sweepFlows = 16384
 	// sweepEvery is the least time between the starts of two rounds.
 	sweepEvery = time.Second
+	// A request to a peer costs as much as several connections. So while new flows keep coming, and from
+	// fewEnded to manyEnded have ended, these are asked about only once in gatherFor.
+	gatherFor           = 4 * time.Second
+	fewEnded, manyEnded = 16, 1024
 )
 
 // A sweep looks at all carried flows, round after round. Flows do not record when they were
@@ -27,6 +31,9 @@ const (
 type sweep struct {
 	mu            sync.Mutex
 	began, before time.Duration // of this round and the last one, since epoch
+	gathered      time.Duration // when the last round began that asked about ended flows
+	endedRound    time.Duration // the time since then for this round, or 0 if it does not ask
+	sawNew        bool          // the round has seen a flow that has just begun or ended
 	next          func() (tracking.Carried, bool)
 	stop          func() // nil between rounds
 	seen          [numStates]int32
@@ -42,7 +49,7 @@ func (e *Engine) sweep(now time.Duration) {
 		return
 	}
 	if s.stop == nil {
-		s.before, s.began = s.began, now
+		s.begin(now)
 		s.next, s.stop = iter.Pull(e.cfg.Offload.Flows())
 	}
 	w := e.watch.Load()
@@ -56,7 +63,22 @@ func (e *Engine) sweep(now time.Duration) {
 			return
 		}
 		s.seen[f.State]++
-		e.reviewCarried(e.view.Load(), w, &f, s.began-s.before) // an earlier view may not have the flow's peer
+		round := s.began - s.before
+		s.sawNew = s.sawNew || f.Age < sweepEvery
+		if f.State == Closing || f.State == Closed {
+			round = s.endedRound
+		}
+		e.reviewCarried(e.view.Load(), w, &f, round) // an earlier view may not have the flow's peer
+	}
+}
+
+// begin begins a round.
+func (s *sweep) begin(now time.Duration) {
+	ended := s.last[Closing].Load() + s.last[Closed].Load()
+	gathers := s.sawNew && fewEnded <= ended && ended <= manyEnded && now-s.gathered < gatherFor
+	s.before, s.began, s.sawNew, s.endedRound = s.began, now, false, 0
+	if !gathers {
+		s.gathered, s.endedRound = now, now-s.gathered
 	}
 }
 
