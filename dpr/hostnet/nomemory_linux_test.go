@@ -30,7 +30,7 @@ func (k *kernel) without(t *testing.T, helpers ...asm.BuiltinFunc) (programs dat
 			}
 		}
 	}
-	opts := ebpf.CollectionOptions{Cache: kerneltypes.Cache, MapReplacements: map[string]*ebpf.Map{}}
+	opts := ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: map[string]*ebpf.Map{}}
 	maps := reflect.ValueOf(k.datapath.objects.datapathMaps)
 	for i := range maps.NumField() {
 		opts.MapReplacements[maps.Type().Field(i).Tag.Get("ebpf")] = maps.Field(i).Interface().(*ebpf.Map)

@@ -1,8 +1,36 @@
 // Package kerneltypes caches the kernel's type information (BTF), which is needed to load BPF programs.
 package kerneltypes
 
-import "github.com/cilium/ebpf/btf"
+import (
+	"sync"
+	"time"
 
-// Cache is for ebpf.CollectionOptions. Reading the types takes longer than loading most programs, and
-// keeping them costs 3.5 MB. It may be used by several goroutines at once.
-var Cache = btf.NewCache()
+	"github.com/cilium/ebpf/btf"
+)
+
+// keptFor is how long the types stay after they were last asked for. Reading them takes longer than loading most
+// programs, but keeping them costs 3.5 MB, and as much again for the garbage collector.
+const keptFor = 2 * time.Second
+
+var (
+	mu     sync.Mutex
+	cache  *btf.Cache
+	expiry *time.Timer
+)
+
+// Cache returns a cache for ebpf.CollectionOptions. It may be used by several goroutines at once.
+func Cache() *btf.Cache {
+	mu.Lock()
+	defer mu.Unlock()
+	if cache == nil {
+		cache = btf.NewCache()
+	} else {
+		expiry.Stop()
+	}
+	expiry = time.AfterFunc(keptFor, func() {
+		mu.Lock()
+		defer mu.Unlock()
+		cache = nil
+	})
+	return cache
+}
