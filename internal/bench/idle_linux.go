@@ -29,14 +29,19 @@ const (
 	rowJoined     = "all reach all after, s"
 	rowRejoined   = "a restarted router reaches all after, s"
 	rowRestart    = "CPU of that restart for each peer, ms"
+	rowDeath      = "CPU of a host's death for each peer, ms"
+	rowAfter      = "a router afterwards, % of a core"
 	rowImbalance  = "connections of the busiest host ÷ mean"
 )
 
-var idleRows = []string{rowIdle, rowIdleAll, rowIdleBefore, rowCrowded, rowResident, rowJoined, rowRejoined, rowRestart, rowImbalance}
+var idleRows = []string{rowIdle, rowIdleAll, rowIdleBefore, rowCrowded, rowResident, rowJoined, rowRejoined, rowRestart, rowDeath, rowAfter, rowImbalance}
 
 const (
 	// comparedHosts is the size at which the baseline runs, too. Larger clusters of some versions never settle.
 	comparedHosts = 16
+	// dyingHosts is the size from which a host dies, too. All have noticed that and synced after deathTime.
+	dyingHosts = 32
+	deathTime  = 33 * time.Second
 	// syncTime lets the syncs end that follow a start.
 	syncTime = 3 * time.Second
 	// What other programs have on a crowded host.
@@ -120,8 +125,14 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 	if err := old.close(); err != nil {
 		return err
 	}
-	if err := c.measureRestart(add, t.median(rowIdle, strconv.Itoa(hosts))/100); err != nil {
+	idle := t.median(rowIdle, strconv.Itoa(hosts)) / 100
+	if err := c.measureRestart(add, idle); err != nil {
 		return err
+	}
+	if hosts >= dyingHosts {
+		if err := c.measureDeath(add, idle); err != nil {
+			return err
+		}
 	}
 	imbalance, err := c.measureBalance()
 	add(rowImbalance, imbalance)
@@ -307,6 +318,20 @@ func (c *idleCluster) measureRestart(add func(row string, value float64), idle f
 	})
 	add(rowRestart, (cores.mean()-idle)*float64(time.Since(began).Milliseconds()))
 	return err
+}
+
+// measureDeath switches the last host off. idle is how many cores a router takes anyway.
+func (c *idleCluster) measureDeath(add func(row string, value float64), idle float64) error {
+	last := len(c.hosts) - 1
+	if err := errors.Join(c.lab.PowerOff(c.hosts[last].Host), c.forwarder[last].stop()); err != nil {
+		return err
+	}
+	c.hosts, c.forwarder = c.hosts[:last], c.forwarder[:last]
+	during, err := watchCPU(c.forwarder, func() error { return c.pause(deathTime) })
+	add(rowDeath, (during.mean()-idle)*float64(deathTime.Milliseconds()))
+	after, failed := watchCPU(c.forwarder, func() error { return c.pause(syncTime) })
+	add(rowAfter, 100*after.mean())
+	return errors.Join(err, failed)
 }
 
 // measureBalance dials eight connections for each host, all at the second, and keeps them open. It returns the

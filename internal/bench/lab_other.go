@@ -21,3 +21,5 @@ func runWeb(context.Context, *options) error { return errLinux }
 func runFaults(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runIdle(context.Context, *options) (*report, error) { return nil, errLinux }
+
+func runInstructions(context.Context, *options) (*report, error) { return nil, errLinux }

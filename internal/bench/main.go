@@ -33,6 +33,7 @@ import (
 // options are the settings from the command line.
 type options struct {
 	micro, lab, soak, faults bool
+	instructions             bool
 	rewrite, web             bool
 	scenarios, out, from     string
 	rounds, pairs, threads   int
@@ -53,6 +54,7 @@ func parseOptions() *options {
 	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
 	flag.BoolVar(&o.micro, "micro", false, "measure the engine")
 	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
+	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
 	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
@@ -133,6 +135,8 @@ func run(ctx context.Context, o *options) error {
 	case o.lab:
 	case len(o.idle) > 0:
 		measure = runIdle
+	case o.instructions:
+		measure = runInstructions
 	case o.soak:
 		measure = runSoak
 	case o.faults:

@@ -1,0 +1,145 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// A guest of .ci/kernels has one processor, and its clock counts instructions. So the time that a client needs for
+// one thing after another is the work of all hosts together, however busy the real machine is.
+
+const (
+	rowTrip       = "round trip of a byte"
+	rowConnection = "connection with one request"
+
+	ipvs = "IPVS, direct routing"
+	// repetitions is how often a round does each thing.
+	repetitions = 200
+)
+
+// runInstructions compares carom with IPVS, which many kernels have only as a module, or not at all.
+func runInstructions(ctx context.Context, o *options) (*report, error) {
+	const command = `go run -exec "$PWD/.ci/kernels 6.1" ./internal/bench -instructions`
+	if name, _ := os.Hostname(); name != "guest" {
+		return nil, errors.New("only a guest counts instructions: run " + command)
+	}
+	if err := lab.Available(); err != nil {
+		return nil, err
+	}
+	contestants := []forwarder{forwarders[0], {name: oneHop, set: setOneHop}, {name: ipvs, set: setIPVS}, {name: carom, set: setAway}, {name: caromLocal, set: setLocal}}
+	var columns []string
+	for _, f := range contestants {
+		columns = append(columns, f.name)
+	}
+	r, t := newReport("instructions"), newTable("thousands of instructions", []string{rowTrip, rowConnection}, columns)
+	for i := range contestants { // one at a time, since idle routers would count for the others
+		w, err := newWorld(ctx, &contestants[i])
+		if err != nil {
+			return nil, err
+		}
+		if err := errors.Join(w.countInstructions(t, o.rounds), w.close()); err != nil {
+			return nil, fmt.Errorf("%s: %w", w.name, err)
+		}
+	}
+	r.Command, r.Tables = command, []*table{t}
+	for _, row := range t.Rows {
+		r.Targets = append(r.Targets, reported(row+": carom ÷ IPVS", t.ratio(row, carom, ipvs)))
+	}
+	return r, nil
+}
+
+// countInstructions fills the world's column.
+func (w *world) countInstructions(t *table, rounds int) error {
+	if err := w.pause(syncTime); err != nil {
+		return err
+	}
+	return w.client.Do(func() error {
+		to, b := netip.AddrPortFrom(w.target, bulkPort).String(), make([]byte, 1)
+		// exchange sends a byte, and requires the server's name in return.
+		exchange := func(c net.Conn, send byte) error {
+			b[0] = send
+			if _, err := c.Write(b); err != nil {
+				return err
+			}
+			if _, err := io.ReadFull(c, b); err != nil || b[0] == w.answers {
+				return err
+			}
+			return fmt.Errorf("the answer is %q", b)
+		}
+		open := func(command byte) (net.Conn, error) {
+			c, err := net.Dial("tcp", to)
+			if err != nil {
+				return nil, err
+			}
+			c.SetDeadline(time.Now().Add(startTimeout))
+			return c, exchange(c, command)
+		}
+		echo, err := open(cmdEcho)
+		if err != nil {
+			return err
+		}
+		defer echo.Close()
+		for row, do := range map[string]func() error{
+			rowTrip: func() error { return exchange(echo, w.answers) },
+			rowConnection: func() error {
+				c, err := open(cmdWho)
+				if c != nil {
+					c.Close()
+				}
+				return err
+			},
+		} {
+			for range rounds {
+				began := time.Now()
+				for range repetitions {
+					if err := do(); err != nil {
+						return fmt.Errorf("%s: %w", row, err)
+					}
+				}
+				t.add(row, w.name, float64(time.Since(began).Nanoseconds())/repetitions/1000)
+			}
+		}
+		return nil
+	})
+}
+
+// setIPVS makes the entry host a director with least connections. The server has the virtual address, too, but does
+// not say so.
+func setIPVS(w *world) error {
+	virtual := port(0, 100).Addrs[0].Addr()
+	w.target = virtual
+	service := netip.AddrPortFrom(virtual, bulkPort)
+	if err := errors.Join(w.server.SetSysctl("net.ipv4.conf.all.arp_ignore", "1"), w.server.SetSysctl("net.ipv4.conf.all.arp_announce", "2")); err != nil {
+		return err
+	}
+	for _, step := range []struct {
+		at      *host
+		command string
+	}{
+		{w.server, fmt.Sprintf("ip address add %v/32 dev lo", virtual)},
+		{w.entry, fmt.Sprintf("ip address add %v/32 dev eth0", virtual)},
+		{w.entry, "modprobe -a ip_vs ip_vs_lc"},
+		{w.entry, fmt.Sprintf("ipvsadm --add-service --tcp-service %v --scheduler lc", service)},
+		{w.entry, fmt.Sprintf("ipvsadm --add-server --tcp-service %v --real-server %v --gatewaying", service, w.server.Addr4())},
+	} {
+		words := strings.Fields(step.command)
+		c, err := startChild(step.at.Host, words[0], exec.Command(words[0], words[1:]...))
+		if err == nil {
+			_, err = c.result(w.ctx)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
