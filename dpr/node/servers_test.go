@@ -44,7 +44,7 @@ func TestServerErrors(t *testing.T) {
 		ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), Services: []node.Service{{Name: "web", Port: 60000, PortEnd: 62000}},
 		Report: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:6082")}, Servers: []node.Server{{ID: "c", Services: at("192.0.2.3:8080")}},
 	}
-	require.ErrorContains(t, cfg.Validate(), `NAT: connections to Servers use source ports 61000 to 65535, which overlap with service "web": give another range`)
+	require.ErrorContains(t, cfg.Validate(), `NAT 61000-65535, the source ports of connections to servers, overlap with service "web": give another range`)
 	cfg.NAT.First = 62001
 	require.NoError(t, cfg.Validate())
 	cfg.NAT.Last = 62000
