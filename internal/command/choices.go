@@ -34,6 +34,7 @@ type choice struct {
 	do    lb.Action
 	host  int32          // index of the chosen host in the snapshot
 	conns [maxSeen]int32 // of the scene's candidates, when it was made
+	fresh [maxSeen]bool  // whether these were pushed
 	more  int32          // connections of the chosen host, if the cluster has more hosts than candidates
 }
 
@@ -61,21 +62,23 @@ func newScenery(service string, policy lb.Policy, s *lb.Snapshot) *scenery {
 	}
 	for _, i := range x.index {
 		h := s.Hosts[i]
-		h.Live = lb.Gauge{}
+		h.Live, h.Notice = lb.Gauge{}, nil
 		x.hosts = append(x.hosts, h)
 	}
 	return x
 }
 
-// rank sorts this host first, then by connections, and hosts that may get no connections last.
+// rank sorts this host first, then those that it watches, then by connections, and hosts that may get no connections last.
 func rank(s *lb.Snapshot, i int32) int {
 	switch h := &s.Hosts[i]; {
 	case s.Hosts[i].IsLocal():
 		return -1
 	case !h.Eligible():
-		return 1<<31 - 1
+		return 1<<31 - 2
+	case h.Notice != nil:
+		return int(min(h.Estimate(), 1<<29))
 	default:
-		return int(min(h.Estimate(), 1<<30))
+		return 1<<30 + int(min(h.Estimate(), 1<<29))
 	}
 }
 
@@ -98,6 +101,7 @@ func (c *choices) put(x *scenery, hosts []lb.Host, f lb.Flow, now time.Duration,
 	entry.flow, entry.at, entry.scene, entry.quota, entry.do, entry.host = f, now, x, isQuota, made.Do, int32(made.Host)
 	for k, i := range x.index {
 		entry.conns[k] = int32(hosts[i].Estimate())
+		_, entry.fresh[k] = hosts[i].Fresh()
 	}
 	if made.Do == lb.Send && !x.whole {
 		entry.more = int32(hosts[made.Host].Estimate())
@@ -112,6 +116,7 @@ type madeChoice struct {
 	scene  *scenery
 	choice lb.Choice
 	conns  [maxSeen]int32
+	fresh  [maxSeen]bool
 	more   int32
 	quota  bool
 }
@@ -146,7 +151,7 @@ func (e *choice) read() madeChoice {
 	if e.scene == nil {
 		return madeChoice{}
 	}
-	return madeChoice{e.flow, e.scene.built.Add(e.at - e.scene.clock), e.scene, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.more, e.quota}
+	return madeChoice{e.flow, e.scene.built.Add(e.at - e.scene.clock), e.scene, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.fresh, e.more, e.quota}
 }
 
 const (

@@ -160,3 +160,16 @@ func BenchmarkPick(b *testing.B) {
 		}
 	}
 }
+
+func TestPushedCountsAreExplained(t *testing.T) {
+	made, s := new(choices), snapshotOf(7, 9, 6)
+	s.Hosts[1].Age, s.Hosts[1].Notice, s.Hosts[2].Age = time.Second, new(lb.Notice), time.Second
+	s.Hosts[1].Notice.Store(5, 0)
+	watchedFor(made, policies.LeastConnections{}).Build(s).Pick(lb.Flow{Conn: 1}, 0)
+	s.Hosts[1].Notice.Store(50, 0)
+	c := made.all().byHash[1]
+	why := c.explain("h01")
+	require.Equal(t, "h02 had 5 connections, and h01 had 7", why.Text)
+	require.True(t, why.Candidates[1].Fresh && why.Candidates[1].Compared)
+	require.False(t, why.Candidates[2].Fresh || why.Candidates[2].Compared)
+}

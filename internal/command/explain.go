@@ -33,6 +33,8 @@ type candidateView struct {
 	Why         string  `json:"why,omitempty"` // it is not eligible
 	Age         float64 `json:"age_seconds"`   // of the host's last report
 	Eligible    bool    `json:"eligible"`
+	// Fresh is set if Connections is from a load notice, and not from the report.
+	Fresh bool `json:"fresh"`
 	// Compared is set if the policy is known to have looked at this host for this connection.
 	Compared bool `json:"compared"`
 }
@@ -95,7 +97,7 @@ func (c *madeChoice) explain(self string) *whyView {
 		h := &x.hosts[i]
 		view.Candidates = append(view.Candidates, candidateView{
 			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: flagWords(h.Flags), Why: x.excluded[h.ID],
-			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Compared: compared[i],
+			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
 		})
 		if h.IsLocal() {
 			view.Candidates[i].Age = 0
@@ -143,7 +145,7 @@ func (c *madeChoice) text(seen []candidateView, self string) string {
 		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.more, self, seen[own].Connections)
 	}
 	for i := range seen {
-		if i != own && seen[i].Compared {
+		if i != own && seen[i].Compared && !seen[i].Fresh {
 			return fmt.Sprintf("%s had %d connections, and %s had %d: a connection moves only for a gain of more than one",
 				self, seen[own].Connections, seen[i].ID, seen[i].Connections)
 		}
@@ -167,6 +169,11 @@ func (c *madeChoice) compared() (list [maxSeen]bool) {
 	switch x.policy.(type) {
 	case policies.PowerOfD, policies.LeastConnections:
 	default:
+		return list
+	}
+	if own >= 0 && !c.quota && c.fresh != list { // least connections looks at all fresh counts
+		list = c.fresh
+		list[own] = true
 		return list
 	}
 	if own < 0 || !x.whole || c.quota {

@@ -188,7 +188,11 @@ func showExplanation(out io.Writer, x *explanation, now time.Time) error {
 	table := newTable(out)
 	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
 	for _, c := range x.Why.Candidates {
-		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%.1fs\t%s\n", c.ID, c.Connections, c.Weight, c.State, c.Age, map[bool]string{true: "yes", false: "-"}[c.Compared])
+		age := fmt.Sprintf("%.1fs", c.Age)
+		if c.Fresh {
+			age = "pushed"
+		}
+		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%s\t%s\n", c.ID, c.Connections, c.Weight, c.State, age, map[bool]string{true: "yes", false: "-"}[c.Compared])
 	}
 	err := table.Flush()
 	for _, c := range x.Why.Candidates {

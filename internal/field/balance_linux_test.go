@@ -15,7 +15,7 @@ var balanceSituations = []situation{
 				holdConnections(s)
 				return
 			}
-			pushCounts(s)
+			pushCounts(s, func() { s.dialBurst(3, s.hosts[:1], inTurn) })
 			// A router that does not get the processor in time cannot tell its peers, so any one burst may fail.
 			await(s.t, "an even burst is not shuffled", func() (string, bool) {
 				redirected := s.dialBurst(120, s.hosts, inTurn)
@@ -24,13 +24,36 @@ var balanceSituations = []situation{
 			s.t.Logf("redirected of 120: %d one after the other, %d all at once", s.dialBurst(120, s.hosts, inTurn), s.dialBurst(120, s.hosts, inParallel))
 		},
 	},
+	{
+		// Hosts speak IPv6 with each other, the service is UDP, and firewalls open only the documented ports.
+		name: "udp-notices", hosts: 2,
+		arrange: func(s *site) {
+			dialByIPv6(s)
+			s.configureAll("addr", `"2001:db8:1::@"`)
+			s.configureAll("peers", `["2001:db8:1::1", "2001:db8:1::2"]`)
+			s.configureAll("services", "[{name: game, protocol: udp, port: 80}]")
+			s.filterFamily("inet", "drop", stateful, routerPorts, "udp dport 80 accept")
+		},
+		play: func(s *site) {
+			dial := func() {
+				c, err := s.dialFrom("udp", 0, s.host(1))
+				require.NoError(s.t, err)
+				require.NoError(s.t, c.Close())
+			}
+			if dial(); !s.control {
+				pushCounts(s, dial)
+			}
+		},
+	},
 }
 
 // pushCounts requires that a peer sends notices because its count moves, and not only to answer watches.
-func pushCounts(s *site) {
+func pushCounts(s *site, dial func()) {
 	h1 := s.host(1)
 	await(s.t, "h1 gets many more notices than it asks for", func() (string, bool) {
-		s.dialBurst(12, s.hosts[:1], inTurn)
+		for range 4 {
+			dial()
+		}
 		notices, watches := h1.readMetric(`carom_notices_received_total{result="notice"}`), h1.readMetric(`carom_notices_sent_total{kind="watch"}`)
 		return fmt.Sprint(notices, " for ", watches, " watches"), notices > watches+10
 	})
