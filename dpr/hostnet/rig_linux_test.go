@@ -33,7 +33,9 @@ func hollowOut(spec *ebpf.CollectionSpec) {
 	}
 	for _, m := range spec.Maps {
 		if m.Key, m.Value = nil, nil; m.Type != ebpf.Array {
-			m.MaxEntries = min(m.MaxEntries, 2*flowBatch)
+			if m.Type != ebpf.RingBuf { // its size is in pages
+				m.MaxEntries = min(m.MaxEntries, 2*flowBatch)
+			}
 		}
 	}
 }
