@@ -279,12 +279,12 @@ func (e control) RenewTemplate(proto Proto, ends Ends, host string, now time.Tim
 	}
 }
 
-// MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known
-// and there is room. Of two for one client, a guess gives way, and otherwise the one that was used earlier.
+// MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known,
+// it is not long overdue and there is room. Of two for one client, a guess gives way, and otherwise the one that was used earlier.
 func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
-	if i < 0 || t.Idle < 0 || t.Idle > 2*maxTimeout {
+	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].loadVerdicts().Persistence {
 		return
 	}
 	s := v.services[i]

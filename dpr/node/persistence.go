@@ -21,7 +21,7 @@ import (
 
 // The engine binds the clients of a persistent service to hosts, by templates. The node keeps these alive while their
 // clients have connections, and sends a copy of each to one peer. Whoever syncs flows at an address also fetches its
-// templates, so restarts, takeovers and returns need no code of their own.
+// templates, so restarts, takeovers and returns need no code of their own. A file helps where no peer can.
 
 const (
 	// Connections are listed renewalsPerPersistence times in the shortest Persistence, and at least once in
@@ -89,6 +89,7 @@ type templateKeeper struct {
 	listed, listAt time.Time // when connections were last listed, and when they may be again
 	setup          *setup    // that of the last listing
 	wasChanging    bool
+	restored       bool                 // Config.TemplateFile was read
 	boots          map[string]uint64    // those of the holders
 	sent           map[string]time.Time // by holder: it has all templates that were last used before
 }
@@ -103,9 +104,11 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleLimit)
 			defer cancel()
 			k.sendCopies(last)
+			k.save()
 			return nil
 		}
 		for s := n.current.Load(); s.shortestPersistence() > 0 && ctx.Err() == nil; s = n.current.Load() {
+			k.restore()
 			k.renew(s)
 			took := k.sendCopies(ctx)
 			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templateRest*took)))
@@ -116,7 +119,7 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 	}
 }
 
-// renew lists the connections if that is due, renews their templates, and expires the others. While flows are being
+// renew lists the connections if that is due, renews their templates, expires the others, and saves the rest. While flows are being
 // restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
 func (k *templateKeeper) renew(s *setup) {
 	began, engine := time.Now(), tracking.Of(k.engine)
@@ -136,6 +139,7 @@ func (k *templateKeeper) renew(s *setup) {
 	if !k.listed.IsZero() {
 		engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
 	}
+	k.save()
 	k.listed, k.listAt, k.setup, k.wasChanging = began, began.Add(templateRest*time.Since(began)), s, isChanging
 }
 
@@ -256,8 +260,8 @@ func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templ
 	return groups
 }
 
-// mergeTemplates gives the engine those of a peer's templates whose frontends are wanted.
-func (n *Node) mergeTemplates(groups []templateGroup, isWanted func(frontend netip.Addr) bool) {
+// mergeTemplates gives the engine those templates whose frontends are wanted. They were grouped some time ago.
+func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWanted func(frontend netip.Addr) bool) {
 	now := time.Now()
 	for _, g := range groups {
 		if len(g.Clients) != len(g.Idle) || !isWanted(g.Frontend) {
@@ -266,7 +270,7 @@ func (n *Node) mergeTemplates(groups []templateGroup, isWanted func(frontend net
 		for i, client := range g.Clients {
 			tracking.Of(n.engine).MergeTemplate(&tracking.Template{
 				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Guessed: g.Guessed,
-				Idle: time.Duration(g.Idle[i]) * time.Millisecond,
+				Idle: time.Duration(g.Idle[i])*time.Millisecond + ago,
 			}, now)
 		}
 	}
@@ -279,7 +283,7 @@ func (n *Node) keepCopies(from string, groups []templateGroup) error {
 	if peer == nil || tracking.Of(n.engine).PeerID(from) == 0 {
 		return errors.New("this host does not know the sender's addresses yet")
 	}
-	n.mergeTemplates(groups, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Dialled, a) })
+	n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Dialled, a) })
 	return nil
 }
 
@@ -312,6 +316,6 @@ func (n *Node) fetchTemplates(ctx context.Context, peer *loadinfo.Member, fronte
 	defer cancel()
 	var groups []templateGroup
 	if n.ask(ctx, peer, askTemplates, frontends, &groups) == nil {
-		n.mergeTemplates(groups, func(a netip.Addr) bool { return subnet.Covered(frontends, a) })
+		n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(frontends, a) })
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"sync"
@@ -164,15 +166,41 @@ func TestPersistenceSurvivesRestarts(t *testing.T) {
 		_, closeAll := c.connect()
 		defer closeAll()
 		time.Sleep(3 * time.Second)
-		for _, m := range c.machines {
-			m.stopRouter()
-		}
-		for _, m := range c.machines {
-			m.startRouter()
-		}
-		time.Sleep(4 * time.Second)
+		c.restartAll(0)
 		c.expect(first, c.visit(), "with open connections, after all have restarted")
 	})
+}
+
+func TestIdleClientsSurviveInAFile(t *testing.T) {
+	dir := t.TempDir()
+	withCrowd(t, persistFor(time.Minute), func(c *crowd) {
+		configure := c.configure
+		c.configure = func(m *machine, cfg *node.Config) { configure(m, cfg); cfg.TemplateFile = filepath.Join(dir, m.name()) }
+		must(os.WriteFile(filepath.Join(dir, "a"), []byte("damaged"), 0o600))
+		c.restartAll(0)
+		first := c.visit()
+		c.expectSpread(first, "at first")
+		time.Sleep(30 * time.Second) // until no flow is left to restore
+		c.restartAll(0)
+		c.expect(first, c.visit(), "after all have restarted")
+		time.Sleep(30 * time.Second) // until no flow is left to restore
+		c.restartAll(time.Minute)
+		if c.visit() == first {
+			c.t.Error("the time without routers has not counted")
+		}
+	})
+}
+
+// restartAll stops all routers, starts them after a pause, and waits until they have joined.
+func (c *crowd) restartAll(pause time.Duration) {
+	for _, m := range c.machines {
+		m.stopRouter()
+	}
+	time.Sleep(pause)
+	for _, m := range c.machines {
+		m.startRouter()
+	}
+	time.Sleep(4 * time.Second)
 }
 
 func TestPersistenceSurvivesTakeover(t *testing.T) {

@@ -77,6 +77,9 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 	s.warn(r.log)
 	s.Logger, s.Resources, s.Handler = r.log, resources(), r.peerHandler()
 	r.policies = r.watch(s)
+	if s.socket != "" {
+		s.TemplateFile = s.socket + ".templates" // like a drain, they outlive the router but no reboot
+	}
 	s.BeforeAttach = func() error { return s.openDoors(nil) }
 	if r.node, err = open(s.Config); err != nil {
 		s.doors.close()

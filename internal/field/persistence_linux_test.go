@@ -127,9 +127,9 @@ func dialTwice(s *site) {
 		})
 	}
 
-	h1.stopRouter(unix.SIGTERM)
+	s.stopRouters(unix.SIGTERM)
 	s.startRouters()
-	awaitSame("after a restart", kinds, "")
+	awaitSame("after all routers have restarted", kinds, "")
 	require.NoError(s.t, s.flood(6000, func(i int) []byte { return forgePacket(header.ProtoTCP, forgeSource(i), h1) }))
 	awaitSame("after more forged clients than there is room for", kinds[:2], "")
 	s.failHost(h1)
