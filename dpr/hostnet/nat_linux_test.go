@@ -378,7 +378,7 @@ func queries(t *testing.T, k *kernel, s sight) {
 	list, err := k.Served([]netip.Addr{web.Addr()}, nil)
 	require.NoError(t, err)
 	require.Len(t, list, 1)
-	list[0].Idle = 0
+	list[0].Age, list[0].Idle = 0, 0
 	require.Equal(t, tracking.Carried{
 		Proto: dpr.TCP, Client: s.client, Dialled: web, State: dpr.Established, Inner: dpr.Ends{Client: changed.remote, Frontend: s.own},
 	}, list[0])

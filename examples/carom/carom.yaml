@@ -51,7 +51,6 @@ services:
     #   least-connections  the host with the fewest connections for its weight
     #   least-connections:slow-start=30s   the same, but new hosts start slowly
     #   rr                 all hosts in turn, by weight
-    #   rendezvous:by=client   always the same host for the same client
     #   stay               always this host: nothing is redirected
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
     #policy: least-connections
@@ -87,7 +86,7 @@ services:
   - name: game
     protocol: udp
     port: 27015-27030
-    policy: rendezvous:by=client
+    persistence: 5m
     # A check with details, all of them optional. Without http or program it connects by TCP; with
     # only the last four, it is the default check.
     #check:

@@ -19,6 +19,7 @@ struct gue {
 
 #define GUE_HLEN 3
 #define GUE_CONTROL 0x20 /* a flag beside hlen: a message for the router follows */
+#define GUE_CONTROL_TYPE 255
 #define BACK_FOR_ALL 1
 #define BACK_FOR_FLOW 2
 
@@ -167,8 +168,6 @@ static __always_inline struct source *disclose(struct __sk_buff *skb, struct pac
 	*verdict = TC_ACT_UNSPEC;
 	if (load(skb, p->transport + sizeof(struct udphdr), &gue, sizeof(gue)))
 		return 0; /* too short for a packet: the socket counts it */
-	if (gue.hlen == (GUE_CONTROL | GUE_HLEN))
-		return 0; /* the router's process checks it */
 	from = bpf_map_lookup_elem(&sources, &p->flow.client);
 	if (!from) {
 		*verdict = drop(UNKNOWN_PEER);
@@ -177,6 +176,8 @@ static __always_inline struct source *disclose(struct __sk_buff *skb, struct pac
 	__builtin_memcpy(&cookie, gue.cookie, sizeof(cookie));
 	for (int i = 0; i < MAX_KEYS; i++)
 		known |= from->cookies[i] == cookie;
+	if (known && gue.hlen == (GUE_CONTROL | GUE_HLEN) && gue.proto == GUE_CONTROL_TYPE)
+		return 0; /* for the router's socket */
 	if (!known || gue.hlen != GUE_HLEN || (gue.proto != IPPROTO_IPIP && gue.proto != IPPROTO_IPV6)) {
 		*verdict = drop(BAD_COOKIE);
 		return 0;
