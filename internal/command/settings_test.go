@@ -32,7 +32,7 @@ func TestExampleFile(t *testing.T) {
 	require.Equal(t, netip.MustParseAddr("192.0.2.11"), s.Addr)
 	require.Equal(t, []node.Service{
 		{Name: "web", Port: 80, PortEnd: 80},
-		{Name: "game", Proto: dpr.UDP, Port: 27015, PortEnd: 27030, Policy: policies.Rendezvous{By: policies.ByClient}},
+		{Name: "game", Proto: dpr.UDP, Port: 27015, PortEnd: 27030, Persistence: 5 * time.Minute},
 	}, s.Services)
 
 	full := regexp.MustCompile(`(?m)^( *)#((?:  +(?:- )?)?[a-z_]+:(?: |$)|- ")`).ReplaceAllString(string(text), "$1$2")
