@@ -60,6 +60,7 @@ func (w *world) servers(t *testing.T, frontend netip.AddrPort) map[string]int {
 
 // Host b has no second address. What is dialled at a's second one goes only to c, which has one.
 func TestAddressesThatDoNotCorrespond(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -99,6 +100,7 @@ func (h *host) flowOf(t *testing.T, c net.Conn) dpr.FlowInfo {
 // Each of two services on one port is served at its own address, and is counted and listed by its name.
 // That survives restarts: b's with its pins, and a's without.
 func TestServicesThatShareAPort(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
 		return
 	}
@@ -168,6 +170,7 @@ func (h *host) redirectedDatagrams(t *testing.T, frontend netip.AddrPort) (c net
 
 // A peer that loses its second address gets nothing for it until it is back. Its first is not affected.
 func TestPeerLosesItsSecondAddress(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

@@ -117,6 +117,7 @@ func TestStartAfterKill(t *testing.T) {
 
 // While a router hangs, its host serves locally. When it resumes, it takes part again.
 func TestStoppedRouter(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w, a, _, process := withChild(t)
 	require.NoError(t, process.Signal(unix.SIGSTOP))

@@ -171,6 +171,7 @@ func TestFragmentedDatagram(t *testing.T) {
 // Long datagrams from ordinary sockets get through, too. IPv4 without DF is fragmented for the tunnel.
 // Others are lost until the entry host has told the client the MTU.
 func TestLongDatagrams(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	cases := map[string]struct {
 		v6, df bool

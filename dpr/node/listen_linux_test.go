@@ -14,10 +14,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // Two routers on one host would capture each other's packets, whatever their ports.
 func TestSecondRouterIsRefused(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]

@@ -117,6 +117,7 @@ func mustDialOnce(t *testing.T, w *world, to netip.AddrPort) string {
 }
 
 func TestListenersCloseSeparately(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		const tlsPort, quicPort = 443, 444
 		w := newWorld(t, false, "a", "b")
@@ -160,6 +161,7 @@ func TestListenersCloseSeparately(t *testing.T) {
 
 // A program gets the router when the one before it ends, and keeps serving when its own fails.
 func TestMemberOutlivesRouters(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		w := newWorld(t, false, "a")
 		a := w.hosts["a"]

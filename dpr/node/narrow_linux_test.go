@@ -88,6 +88,7 @@ func TestOneHostIsGuarded(t *testing.T) {
 
 // Services and clients may use the probes' source ports.
 func TestServiceOnProbePort(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newWorld(t, false, "a")
 	a, port := w.hosts["a"], uint16(probeport.First+1)

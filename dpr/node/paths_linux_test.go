@@ -444,6 +444,7 @@ func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 // The serving host advertises an MSS that fits the tunnel from the entry host, whatever the way is. Its own
 // clients get the full MSS.
 func TestAdvertisedMSS(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachWayBack(t, func(t *testing.T, v6, guarded bool) {
 		t.Parallel()

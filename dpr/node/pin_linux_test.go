@@ -115,6 +115,7 @@ func (c *conn) finish(t *testing.T) {
 
 // An open connection keeps the state of both hosts, until Remove ends it.
 func TestOpenConnectionKeepsThePins(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
 		return
 	}
@@ -162,6 +163,7 @@ func TestRemoveTellsThePeers(t *testing.T) {
 
 // Without pinning nothing would translate a connection any more, so a clean end resets it.
 func TestUnpinnedEndResetsTranslatedConnections(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]

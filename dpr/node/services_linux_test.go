@@ -144,6 +144,7 @@ func member(n *node.Node, id string) loadinfo.Member {
 
 // Services with different protocols, ports and policies are balanced independently.
 func TestSeveralServices(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := newWorld(t, v6, "a", "b")

@@ -60,6 +60,7 @@ func TestTakeover(t *testing.T) {
 // A router that has lost its flows gets them back, even from a peer that probes do not reach. That is
 // so for a moment after any outage, and for good if the peer's server has closed its listener.
 func TestRecallWithoutProbes(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
 	}
