@@ -87,9 +87,10 @@ func filterAtGateway(family, addr string) func(*site) {
 }
 
 func (s *site) dropAtGateway(family, addr string) {
-	mac := s.host(1).shell("ip -o link show eth0 | grep -o 'ether [^ ]*' | cut -c7- | tr -d '\n'")
+	link, err := s.host(1).Netlink().LinkByName("eth0") // ip would complain about namespaces that other tests are making
+	require.NoError(s.t, err)
 	s.gateway.shell(fmt.Sprintf("nft 'table inet spoof { chain forward { type filter hook forward priority filter; %s saddr %s ether saddr != %s drop; }; }'",
-		family, addr, mac))
+		family, addr, link.Attrs().HardwareAddr))
 }
 
 // dialAtOnce makes connections at the same time, and exchanges data on each. None may fail. It returns how many were
