@@ -195,10 +195,10 @@ func (l *loop) checkHost(now time.Time) {
 const readsPerPeriod = 10
 
 // paceReports lets the reports of a large cluster gather, so that they wake this process no more often than those
-// of a small one.
+// of a small one. A host that redirects reads them at once: its estimates assume that a report is new.
 func (l *loop) paceReports() {
 	var pause time.Duration
-	if len(l.view.Load().cluster.Peers) > 2*readsPerPeriod {
+	if v := l.view.Load(); len(v.cluster.Peers) > 2*readsPerPeriod && len(v.inUse) == 0 {
 		pause = min(l.cfg.Period, loadinfo.DefaultPeriod) / readsPerPeriod
 	}
 	if l.host.reportPause != nil {

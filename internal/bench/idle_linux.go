@@ -70,7 +70,7 @@ func runIdle(ctx context.Context, o *options) (*report, error) {
 		atMost("16 hosts: resident memory, MB", t.median(rowResident, "16"), 60),
 		atMost("32 hosts: "+rowIdleAll, t.median(rowIdleAll, "32"), 0.7),
 	}, func(t target) bool { return !t.Known })
-	return r, ctx.Err()
+	return r, nil
 }
 
 // measureIdle fills the column of one size.

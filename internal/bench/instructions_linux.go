@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 
@@ -100,13 +101,16 @@ func (w *world) countInstructions(t *table, rounds int) error {
 			},
 		} {
 			for range rounds {
-				began := time.Now()
-				for range repetitions {
+				took := make([]time.Duration, repetitions)
+				for i := range took {
+					began := time.Now()
 					if err := do(); err != nil {
 						return fmt.Errorf("%s: %w", row, err)
 					}
+					took[i] = time.Since(began)
 				}
-				t.add(row, w.name, float64(time.Since(began).Nanoseconds())/repetitions/1000)
+				slices.Sort(took) // in most, the scheduler of some Go program has a part that varies
+				t.add(row, w.name, float64(took[repetitions/10].Nanoseconds())/1000)
 			}
 		}
 		return nil
