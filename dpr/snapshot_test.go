@@ -19,7 +19,7 @@ func TestSetSnapshotRefuses(t *testing.T) {
 	require.NoError(t, err)
 	defer e.Close()
 	require.ErrorContains(t, e.SetSnapshot("web", nil, new(lb.Snapshot), time.Now()), "policy is nil")
-	require.ErrorContains(t, e.SetSnapshot("web", (*policies.Ring)(nil), new(lb.Snapshot), time.Now()), "nil *policies.Ring")
+	require.ErrorContains(t, e.SetSnapshot("web", (*policies.Maglev)(nil), new(lb.Snapshot), time.Now()), "nil *policies.Maglev")
 	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, nil, time.Now()), "snapshot is nil")
 	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), time.Now()), "no service")
 }

@@ -54,12 +54,6 @@ type Host struct {
 	// Notice has the count that the host pushes whenever it moves, if the chooser watches this host.
 	// Otherwise it is nil. Read it with [Host.Fresh].
 	Notice *Notice
-	// InFlight is the number of requests that the host's server was working on at the time
-	// of its report. A connection may have none for a while, or several at once.
-	InFlight uint32
-	// Latency is the recent median duration of a request, while the host worked on about
-	// InFlight others. 0 means unknown.
-	Latency time.Duration
 	// Since is how long the host had been accepting connections when the snapshot was made:
 	// since it joined, restarted or recovered. 0 means unknown, and counts as a long time.
 	// SlowStart needs it.

@@ -90,7 +90,7 @@ func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Du
 // isNear reports whether a service has changed so little between two looks that the next is unlikely to find a
 // large change.
 func isNear(is, was ServiceReport) bool {
-	return is.sameTerms(&was) && !cadence.HalfLargeMove(is.Conns, was.Conns) && !cadence.HalfLargeMove(is.InFlight, was.InFlight)
+	return is.sameTerms(&was) && !cadence.HalfLargeMove(is.Conns, was.Conns)
 }
 
 // farewell tells peers to send no new connections here.
@@ -110,7 +110,7 @@ func largeChange(was *Report, is Report) bool {
 	}
 	for i, s := range is.Services {
 		old := was.Services[i]
-		if !s.sameTerms(&old) || cadence.LargeMove(s.Conns, old.Conns) || cadence.LargeMove(s.InFlight, old.InFlight) {
+		if !s.sameTerms(&old) || cadence.LargeMove(s.Conns, old.Conns) {
 			return true
 		}
 	}

@@ -30,7 +30,6 @@ type ownService struct {
 	name      string
 	id        ServiceID
 	conns     lb.Gauge
-	requests  *Requests // may be nil
 	weight    uint16
 	healthy   bool
 	slow      bool
@@ -86,12 +85,8 @@ func (o *own) report(now time.Time) Report {
 }
 
 func (s *ownService) report(now time.Time) ServiceReport {
-	r := ServiceReport{
+	return ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
 		Full: s.full, Frontends: s.frontends, Since: s.taking(now), Conduct: s.conduct,
 	}
-	if s.requests != nil {
-		r.InFlight, r.Latency = s.requests.InFlight(), s.requests.Latency()
-	}
-	return r
 }

@@ -75,10 +75,6 @@ type ServiceReport struct {
 	// configuration; see [Counterpart]. The unspecified address of a family holds the place of one that the
 	// host lacks.
 	Frontends []netip.Addr
-	// InFlight is the number of requests that the server is working on.
-	InFlight uint32
-	// Latency is the recent median duration of a request. 0 means unknown.
-	Latency time.Duration
 	// Since is how long the host has been accepting connections of the service without a
 	// break. 0 means unknown.
 	Since time.Duration
@@ -89,8 +85,7 @@ type ServiceReport struct {
 // Conduct is what a host sees of its own server's TCP connections. Nodes compare it to find servers that accept
 // connections but fail them.
 type Conduct struct {
-	// Lasts is a duration that three quarters of the recent connections reach. It is 0 if that is unknown, or if
-	// the report has no room for it.
+	// Lasts is a duration that three quarters of the recent connections reach. It is 0 if that is unknown.
 	Lasts time.Duration
 	// Bytes is the median length of their answers. It is 0 if a quarter get none, or if Lasts is.
 	Bytes uint32
@@ -251,7 +246,7 @@ func (r *Report) validate() error {
 // validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
 // MaxServices and MaxDialled.
 func (r *Report) validateFrontends() error {
-	room := (MaxServices-len(r.Services))*(serviceLen+workLen) + MaxDialled*16
+	room := (MaxServices-len(r.Services))*(serviceLen+sinceLen+conductLen) + MaxDialled*16
 	for _, a := range r.Dialled {
 		room -= a.Unmap().BitLen() / 8
 	}

@@ -29,7 +29,6 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 		"another service":  func(r *Report) { r.Services[0].ID++ },
 		"service's weight": func(r *Report) { r.Services[0].Weight++ },
 		"health":           func(r *Report) { r.Services[0].Healthy = false },
-		"requests":         func(r *Report) { r.Services[0].InFlight = 8 },
 	} {
 		is := says("a", 1, 1, 1, 0)
 		change(&is)
@@ -179,25 +178,6 @@ func TestHoldingsOfPeersAreSorted(t *testing.T) {
 	require.Equal(t, []uint64{7, 9}, b.Snapshot("www", at(0)).Hosts[0].Holds)
 }
 
-func TestLatencyIsTheMedianAtTheSameLoad(t *testing.T) {
-	var q Requests
-	for _, took := range []time.Duration{3, 1, 2} {
-		q.Begin(at(0)).End(at(took))
-	}
-	require.EqualValues(t, 2, q.Latency())
-	for _, took := range []time.Duration{100, 200} {
-		other := q.Begin(at(0))
-		for range nearestSamples {
-			q.Begin(at(0)).End(at(took))
-		}
-		require.Equal(t, took, q.Latency())
-		if took == 200 {
-			other.End(at(100))
-			require.EqualValues(t, 100, q.Latency())
-		}
-	}
-}
-
 func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	n := newNetwork()
 	to := []netip.AddrPort{netip.AddrPortFrom(netip.AddrFrom16(all.Addr().As16()), all.Port())}
@@ -250,4 +230,28 @@ func TestWhichChangesAreMajor(t *testing.T) {
 		require.Len(t, all, 1, name)
 		require.Equal(t, tt.isMajor, len(major) == 1, name)
 	}
+}
+
+func TestCountsAreNeverNegative(t *testing.T) {
+	var count atomic.Int32
+	b := withSelf(t, BoardConfig{}, Self{ID: "self", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
+	for _, by := range []int32{-1, 1, -1, -1, 1, 1} { // some end out of order, or twice
+		count.Add(by)
+		r, _ := b.Report(at(0))
+		require.Equal(t, uint32(max(count.Load(), 0)), r.Services[0].Conns)
+		s := b.Snapshot("www", at(0))
+		require.Equal(t, int64(max(count.Load(), 0)), s.Hosts[0].Estimate())
+	}
+	require.Zero(t, count.Load())
+}
+
+func TestUptimeReachesPeers(t *testing.T) {
+	b := withSelf(t, BoardConfig{}, serving)
+	own, _ := b.Report(at(time.Second))
+	heard, err := ParseReport(encode(t, own, nil), nil)
+	require.NoError(t, err)
+	peer := NewBoard(BoardConfig{})
+	require.NoError(t, peer.Receive(heard, at(0)))
+	require.Equal(t, time.Millisecond+time.Second, peer.Snapshot("www", at(time.Second)).Hosts[0].Since)
+	require.Equal(t, time.Duration(1), b.Snapshot("www", at(time.Second)).Hosts[0].Since, "it was not asked before")
 }

@@ -48,9 +48,6 @@ type OwnService struct {
 	// Weight is the host's capacity for this service, up to 65535. Nil means the host's
 	// Weight, and 0 no new connections.
 	Weight *int
-	// Requests measures the service's requests, for policies that need their number or
-	// latency. Nil means that both are unknown.
-	Requests *Requests
 	// Unhealthy means that the server does not answer yet.
 	Unhealthy bool
 	// Slow means that its check times out; see ServiceReport.
@@ -119,7 +116,7 @@ func (s Self) build() (own, error) {
 
 func (s OwnService) build(host uint16) (ownService, error) {
 	o := ownService{
-		name: s.Name, id: HashService(s.Name), conns: s.Conns, requests: s.Requests, healthy: !s.Unhealthy,
+		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
 		slow: s.Slow, full: s.Full, frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {

@@ -68,8 +68,6 @@ func (b *Board) host(rec *record, said *ServiceReport, f lb.Flags, now time.Time
 		Age:      max(age(rec.heard, now), 1), // 0 would mean that it never gets old
 		Live:     c.live,
 		LiveThen: c.then,
-		InFlight: said.InFlight,
-		Latency:  said.Latency,
 		Since:    rec.servingSince(said, now),
 		Holds:    rec.held(said.ID),
 		Flags:    f,
@@ -210,15 +208,13 @@ func (o *own) host(id ServiceID, now time.Time) (lb.Host, bool) {
 	}
 	said := s.report(now)
 	h := lb.Host{
-		ID:       o.ID,
-		Weight:   s.weight,
-		Load:     o.resources,
-		Live:     s.conns,
-		InFlight: said.InFlight,
-		Latency:  said.Latency,
-		Since:    said.Since,
-		Holds:    o.holds.Objects[id],
-		Flags:    lb.Local | pool{}.flags(o.state, o.state),
+		ID:     o.ID,
+		Weight: s.weight,
+		Load:   o.resources,
+		Live:   s.conns,
+		Since:  said.Since,
+		Holds:  o.holds.Objects[id],
+		Flags:  lb.Local | pool{}.flags(o.state, o.state),
 	}
 	if !s.healthy {
 		h.Flags |= lb.Unhealthy

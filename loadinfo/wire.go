@@ -43,7 +43,7 @@ const (
 	fieldDialled4  = 4  // addresses of 4 bytes
 	fieldDialled6  = 5  // addresses of 16 bytes
 	fieldServices  = 6  // entries of serviceLen bytes
-	fieldWork      = 7  // entries of workLen bytes, in the order of the services
+	fieldSince     = 7  // entries of sinceLen bytes, in the order of the services
 	fieldPeriod    = 8  // milliseconds, as a quantity of 2 bytes
 	fieldNamed     = 9  // entries: length of the name, name, namedLen bytes
 	fieldTakeovers = 10 // hashes of 4 bytes
@@ -75,10 +75,8 @@ const conductLen = 2 + 2
 // flags.
 const serviceLen = 4 + 4 + 2 + 1
 
-// workLen is the length of the work on one service, in bytes. It has three quantities:
-// requests in flight, latency in microseconds, and milliseconds since the host began to
-// serve it.
-const workLen = 2 + 2 + 2
+// sinceLen is the length of one quantity: the milliseconds since the host began to accept a service's connections.
+const sinceLen = 2
 
 // namedLen is the length of a resource after its name, in bytes: the used share, then the
 // capacity and the age in milliseconds as quantities.
@@ -108,10 +106,7 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	b = binary.BigEndian.AppendUint64(b, r.Boot)
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
-	b = r.appendFields(b)
-	if more := r.appendConduct(b); len(more)-start+keys.trailer() <= MaxReport {
-		b = more
-	}
+	b = r.appendConduct(r.appendFields(b))
 	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+keys.trailer()))
 	return keys.appendTag(b, keys.sendID(), b[start:]), nil
 }
@@ -212,25 +207,20 @@ func (r *Report) appendDialled(b []byte) []byte {
 	return appendList(b, fieldDialled6, v6, 16)
 }
 
-// appendServices appends the services, and the work on them if any is known.
+// appendServices appends the services, and their Since if any is known.
 func (r *Report) appendServices(b []byte) []byte {
-	var services, work []byte
+	var services, since []byte
 	tell := false
 	for _, s := range r.Services {
-		services, work = appendService(services, s), appendWork(work, s)
-		tell = tell || s.InFlight != 0 || s.Latency > 0 || s.Since > 0
+		services = appendService(services, s)
+		since = binary.BigEndian.AppendUint16(since, encodeTime(s.Since, time.Millisecond))
+		tell = tell || s.Since > 0
 	}
 	b = appendList(b, fieldServices, services, serviceLen)
 	if tell {
-		b = appendList(b, fieldWork, work, workLen)
+		b = appendList(b, fieldSince, since, sinceLen)
 	}
 	return b
-}
-
-func appendWork(b []byte, s ServiceReport) []byte {
-	b = binary.BigEndian.AppendUint16(b, encodeQuantity(uint64(s.InFlight)))
-	b = binary.BigEndian.AppendUint16(b, encodeTime(s.Latency, time.Microsecond))
-	return binary.BigEndian.AppendUint16(b, encodeTime(s.Since, time.Millisecond))
 }
 
 func appendNamed(b []byte, list []NamedResource) []byte {
@@ -328,7 +318,7 @@ func parseBody(body []byte) (r Report, err error) {
 }
 
 func (r *Report) parseFields(b []byte) error {
-	var work, frontends, conduct []byte
+	var since, frontends, conduct []byte
 	for len(b) > 0 {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
@@ -338,8 +328,8 @@ func (r *Report) parseFields(b []byte) error {
 			return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
 		}
 		switch kind {
-		case fieldWork:
-			work = append(work, value...)
+		case fieldSince:
+			since = append(since, value...)
 		case fieldConduct:
 			conduct = append(conduct, value...)
 		case fieldFrontends:
@@ -347,8 +337,8 @@ func (r *Report) parseFields(b []byte) error {
 		}
 		b = b[2+len(value):]
 	}
-	if !r.parseWork(work) {
-		return fmt.Errorf("%w: work of %d bytes on %d services", ErrMalformed, len(work), len(r.Services))
+	if !r.parseSince(since) {
+		return fmt.Errorf("%w: times of %d bytes on %d services", ErrMalformed, len(since), len(r.Services))
 	}
 	if !r.parseConduct(conduct) {
 		return fmt.Errorf("%w: conduct of %d bytes on %d services", ErrMalformed, len(conduct), len(r.Services))
@@ -476,19 +466,16 @@ func (r *Report) parseServices(v []byte) bool {
 	return len(v) == 0
 }
 
-// parseWork reads the work on the services. It is present for all services or for none.
-func (r *Report) parseWork(v []byte) bool {
+// parseSince reads the services' Since. It is present for all services or for none.
+func (r *Report) parseSince(v []byte) bool {
 	if len(v) == 0 {
 		return true
 	}
-	if len(v) != workLen*len(r.Services) {
+	if len(v) != sinceLen*len(r.Services) {
 		return false
 	}
 	for i := range r.Services {
-		s, w := &r.Services[i], v[i*workLen:]
-		s.InFlight = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w)), math.MaxUint32))
-		s.Latency = decodeTime(binary.BigEndian.Uint16(w[2:]), time.Microsecond)
-		s.Since = decodeTime(binary.BigEndian.Uint16(w[4:]), time.Millisecond)
+		r.Services[i].Since = decodeTime(binary.BigEndian.Uint16(v[i*sinceLen:]), time.Millisecond)
 	}
 	return true
 }

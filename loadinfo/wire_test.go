@@ -58,7 +58,7 @@ func large() Report {
 	for i := range MaxServices {
 		r.Services = append(r.Services, ServiceReport{
 			ID: ServiceID(i), Conns: math.MaxUint32, Weight: uint16(i),
-			InFlight: 2047 << 20, Latency: 2000 * time.Microsecond, Since: 2047 << 31 * time.Millisecond,
+			Since: 2047 << 31 * time.Millisecond, Slow: true, Conduct: Conduct{Lasts: 2 * time.Millisecond, Bytes: 1500, Ejected: 3},
 		})
 	}
 	for i := range MaxNamed {
@@ -77,7 +77,7 @@ func reports() map[string]Report {
 	two.Services = append(two.Services, ServiceReport{ID: 7})
 	busy := small()
 	busy.ID, busy.Period = "web-0001", DefaultPeriod
-	busy.Services[0].InFlight, busy.Services[0].Latency, busy.Services[0].Since = 9, 1024*time.Microsecond, time.Second
+	busy.Services[0].Since = time.Second
 	named := two
 	named.Named = []NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
 	return map[string]Report{
@@ -222,13 +222,11 @@ func TestDerivedSecrets(t *testing.T) {
 	require.Empty(t, (*Keyring)(nil).Derive("test"))
 }
 
-func TestAnyKnownWorkIsSent(t *testing.T) {
-	for _, s := range []ServiceReport{{InFlight: 1}, {InFlight: math.MaxUint32}, {Latency: time.Millisecond}, {Since: time.Second}} {
-		r := Report{ID: "a", Services: []ServiceReport{s, {ID: 1}}}
-		got, err := ParseReport(encode(t, r, nil), nil)
-		require.NoError(t, err)
-		require.Equal(t, r, got)
-	}
+func TestSinceOfOneServiceIsSent(t *testing.T) {
+	r := Report{ID: "a", Services: []ServiceReport{{Since: time.Second}, {ID: 1}}}
+	got, err := ParseReport(encode(t, r, nil), nil)
+	require.NoError(t, err)
+	require.Equal(t, r, got)
 }
 
 func TestLimitsOfLength(t *testing.T) {
@@ -307,11 +305,11 @@ func TestFields(t *testing.T) {
 		{"services", list(fieldServices, MaxServices, serviceLen), true},
 		{"services too many", list(fieldServices, MaxServices+1, serviceLen), false},
 		{"service cut", with(fieldServices, 3, 1, 2, 3), false},
-		{"work", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldWork, make([]byte, 2*workLen))...), true},
-		{"work before the services", append(appendField(nil, fieldWork, make([]byte, workLen)), list(fieldServices, 1, serviceLen)...), true},
-		{"work on fewer services", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldWork, make([]byte, workLen))...), false},
-		{"work on none", with(fieldWork, 6, 0, 0, 0, 0, 0, 0), false},
-		{"work cut", append(list(fieldServices, 1, serviceLen), fieldWork, 5, 0, 0, 0, 0, 0), false},
+		{"since", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldSince, make([]byte, 2*sinceLen))...), true},
+		{"since before the services", append(appendField(nil, fieldSince, make([]byte, sinceLen)), list(fieldServices, 1, serviceLen)...), true},
+		{"since on fewer services", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldSince, make([]byte, sinceLen))...), false},
+		{"since on none", with(fieldSince, 2, 0, 0), false},
+		{"since cut", append(list(fieldServices, 1, serviceLen), fieldSince, 1, 0), false},
 		{"period", with(fieldPeriod, 2, 255, 255), true},
 		{"period cut", with(fieldPeriod, 1, 255), false},
 		{"takeovers", with(fieldTakeovers, 4, 1, 2, 3, 4), true},
@@ -457,22 +455,4 @@ func BenchmarkParseReport(b *testing.B) {
 			}
 		})
 	}
-}
-
-func TestConductIsSentIfItFits(t *testing.T) {
-	fitted := 0
-	for name, r := range map[string]Report{"small": small(), "large": large()} {
-		for i := range r.Services {
-			r.Services[i].Slow, r.Services[i].Conduct = true, Conduct{Lasts: 2 * time.Millisecond, Bytes: 1500, Ejected: 3}
-		}
-		got, err := ParseReport(encode(t, r, ring(t, 1)), ring(t, 1))
-		require.NoError(t, err, name)
-		require.True(t, got.Services[0].Slow, name)
-		if got.Services[0].Conduct == r.Services[0].Conduct {
-			fitted++
-		} else {
-			require.Equal(t, Conduct{Ejected: 3}, got.Services[0].Conduct, name)
-		}
-	}
-	require.Equal(t, 1, fitted)
 }

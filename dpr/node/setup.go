@@ -125,7 +125,7 @@ func (s *setup) self() loadinfo.Self {
 	}
 	for _, service := range s.Services {
 		self.Services = append(self.Services, loadinfo.OwnService{
-			Name: service.Name, Weight: service.Weight, Requests: service.Requests, Frontends: service.Addrs,
+			Name: service.Name, Weight: service.Weight, Frontends: service.Addrs,
 		})
 	}
 	return self

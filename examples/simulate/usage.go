@@ -6,7 +6,7 @@ var usage = map[string]string{
 	"seed":        "seed of the random numbers; the same `NUMBER` gives the same run",
 	"hosts":       "`NUMBER` of hosts (default 10)",
 	"routers":     "`NUMBER` of separate routers that serve no connections; 0: every host is router and server",
-	"policy":      "policy of the routers, `NAME` or NAME:KEY=VALUE,..., as in policies.Parse; {period} stands for -period (default power-of-d)",
+	"policy":      "policy of the routers, `NAME` or NAME:KEY=VALUE,..., as in policies.Parse; also basic-li and aggressive-li, which exist only here (default least-connections)",
 	"length":      "how many `LIFETIMES` to simulate (default 1000)",
 	"warm":        "`LIFETIMES` at the start that are not measured; negative: none (default a tenth of -length)",
 	"load":        "rate of connections, as a `SHARE` of the hosts' capacity (default 0.9)",

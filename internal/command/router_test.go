@@ -146,7 +146,7 @@ func TestReloadKeepsPolicies(t *testing.T) {
 	was := r.policies["web"]
 	require.NoError(t, r.reload())
 	require.Same(t, was.policy.(watched).Policy, r.policies["web"].policy.(watched).Policy)
-	r.write(strings.Replace(goodSettings, "port: 80", "port: 80\n    policy: smooth-rr", 1))
+	r.write(strings.Replace(goodSettings, "port: 80", "port: 80\n    policy: random", 1))
 	require.NoError(t, r.reload())
 	require.NotEqual(t, was, r.policies["web"])
 }

@@ -17,8 +17,6 @@ type conn struct {
 
 	// The lives of both hosts when it began. Later lives do not know it.
 	serverLife, chooserLife uint32
-
-	request *loadinfo.Request // if the scenario measures requests
 }
 
 // none ends a list of connections.
@@ -42,7 +40,6 @@ func (c *conns) add(x conn) int32 {
 }
 
 func (c *conns) drop(i int32) {
-	c.slab[i].request = nil
 	c.slab[i].next, c.free = c.free, i
 }
 
@@ -64,11 +61,10 @@ type host struct {
 	conns   atomic.Int32
 	board   *loadinfo.Board   // makes its reports; in some views it hears others too
 	notices *loadinfo.Notices // nil if the scenario has none
-	meter   *loadinfo.Requests
-	said    uint32        // the count in its last report
-	saidAt  time.Duration // when that was
-	served  int32         // how many connections are being served
-	first   int32         // the queue of waiting connections
+	said    uint32            // the count in its last report
+	saidAt  time.Duration     // when that was
+	served  int32             // how many connections are being served
+	first   int32             // the queue of waiting connections
 	last    int32
 
 	watched   bool // its notices listen for changes of conns

@@ -27,7 +27,7 @@ func TestMaxLoad(t *testing.T) {
 
 // TestMoving checks that hosts have different places in each trial.
 func TestMoving(t *testing.T) {
-	j := Jobs{Policy: func() lb.Policy { return &policies.Ring{Points: 1} }, Hosts: 20, Conns: 20_000}
+	j := Jobs{Policy: func() lb.Policy { return &policies.Geometric{D: 1} }, Hosts: 20, Conns: 20_000}
 	fixed := MaxLoad(j, 10, 1)
 	require.Less(t, float64(slices.Max(fixed)), 1.1*float64(slices.Min(fixed)), "the same arc each time")
 	j.Moving = true

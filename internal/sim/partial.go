@@ -92,7 +92,7 @@ func (v *partial) receive(hearer int32, r *loadinfo.Report) {
 	at, said := v.place(c, number(r.ID)), &r.Services[0]
 	h := &c.sight.own.Hosts[at]
 	h.Weight, h.Conns, h.LiveThen, h.Load = said.Weight, said.Conns, h.Live.Load(), r.Resources
-	h.InFlight, h.Latency, h.Since = said.InFlight, said.Latency, said.Since
+	h.Since = said.Since
 	h.Flags = 0
 	if r.State == loadinfo.Draining {
 		h.Flags = lb.Draining

@@ -133,7 +133,7 @@ func (s *simulation) newBoard(n int32, cfg loadinfo.BoardConfig) *loadinfo.Board
 	b := loadinfo.NewBoard(cfg)
 	err := b.SetSelf(loadinfo.Self{
 		ID: h.id, Boot: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
-		Services: []loadinfo.OwnService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns), Requests: h.meter}},
+		Services: []loadinfo.OwnService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
 	})
 	if err != nil {
 		panic(err) // cannot happen, since we made it

@@ -25,8 +25,8 @@ type Scenario struct {
 	// Routers is the number of choosers that serve nothing themselves. Clients spread
 	// evenly over them. 0 means that every host is both entry and server.
 	Routers int `json:"routers,omitempty"`
-	// Policy is the policy, as in policies.Parse; "" means least-connections. The text {period}
-	// in it is replaced by Period, as a duration.
+	// Policy is the policy, as in policies.Parse; "" means least-connections. There are also
+	// "basic-li" and "aggressive-li", Dahlin's rules for old reports and equal hosts.
 	Policy string `json:"policy,omitempty"`
 	// Length is how long the simulation lasts; 0 means 1000. Warm is the part at its start
 	// that is not counted; 0 means a tenth, and a negative value none.
@@ -301,8 +301,10 @@ func oneOf(field, value string, words ...string) error {
 
 // policy returns a new instance of the policy for a chooser.
 func (sc *Scenario) policy() (lb.Policy, error) {
-	period := max(lifetimes(sc.Period), time.Millisecond)
-	return policies.Parse(strings.ReplaceAll(sc.Policy, "{period}", period.String()))
+	if sc.Policy == "basic-li" || sc.Policy == "aggressive-li" {
+		return loadInterpretation{aggressive: sc.Policy == "aggressive-li", rate: sc.rate(), period: lifetimes(sc.Period)}, nil
+	}
+	return policies.Parse(sc.Policy)
 }
 
 // lifetimes converts a time for boards and policies.

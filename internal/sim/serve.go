@@ -20,9 +20,6 @@ func (s *simulation) enter(i int32) {
 	s.counted(c.server)
 	s.inSystem(+1)
 	c.serverLife = h.life
-	if h.meter != nil {
-		c.request = h.meter.Begin(clock(s.now))
-	}
 	if s.sc.Distance > 0 && s.sc.Routers == 0 {
 		c.arrived += lifetimes(s.sc.Distance)
 		s.events.push(event{s.now + lifetimes(s.sc.Distance), request, i})
@@ -71,9 +68,6 @@ func (s *simulation) finish(i int32) {
 	h.conns.Add(-1)
 	s.counted(c.server)
 	s.inSystem(-1)
-	if c.request != nil {
-		c.request.End(clock(s.now))
-	}
 	s.tally.done(s.now, s.now-c.arrived)
 	s.leave(i)
 	if next := h.first; next != none {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -114,13 +113,9 @@ func newSimulation(sc Scenario) (*simulation, error) {
 
 func (s *simulation) makeHosts() {
 	s.hosts = make([]host, s.sc.Hosts)
-	requests := strings.HasPrefix(s.sc.Policy, "prequal") || strings.HasPrefix(s.sc.Policy, "peak-ewma")
 	for i := range s.hosts {
 		h := &s.hosts[i]
 		h.id, h.speed, h.first = "h"+pad(i), s.sc.speed(i), none
-		if requests {
-			h.meter = new(loadinfo.Requests)
-		}
 	}
 	for _, e := range s.sc.Events {
 		if e.What == "join" {
@@ -163,7 +158,7 @@ func (s *simulation) makeChoosers() {
 // missing here is still simulated correctly, since each chooser gets its own.
 func onlyTable(p lb.Policy) bool {
 	switch p.(type) {
-	case *policies.Affinity, *policies.Geometric, *policies.Maglev, *policies.Ring:
+	case *policies.Geometric, *policies.Maglev:
 		return true
 	}
 	return false

@@ -109,10 +109,10 @@ func TestLittle(t *testing.T) {
 
 func TestDeterminism(t *testing.T) {
 	for _, sc := range []Scenario{
-		{Hosts: 10, Period: 1, Policy: "stale-load:period={period}"},
+		{Hosts: 10, Period: 1, Policy: "basic-li"},
 		{Hosts: 30, Period: 1, View: "shared", Policy: "least-connections", Crowd: Crowd{10, 5, 3}},
 		{Hosts: 10, Policy: "power-of-d:d=3,gain=1", Sharing: true},
-		{Hosts: 40, Known: 5, Period: 2, Loss: 0.1, Jitter: 0.5, Policy: "prequal", Hop: 0.01, Events: []Event{
+		{Hosts: 40, Known: 5, Period: 2, Loss: 0.1, Jitter: 0.5, Policy: "resource", Hop: 0.01, Events: []Event{
 			{At: 20, Host: 1, What: "die"}, {At: 30, Host: 2, What: "drain"}, {At: 50, Host: 1, What: "return"}}},
 	} {
 		sc.Length, sc.Seed = 100, 7
@@ -135,7 +135,7 @@ func TestSameConnections(t *testing.T) {
 // one. If no reports are lost, both must agree.
 func TestViewsAgree(t *testing.T) {
 	t.Parallel()
-	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections:max-age=1h", "stale-load:period={period}") {
+	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections:max-age=1h", "basic-li") {
 		for _, sync := range []bool{true, false} {
 			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards", NoticeLoss: 1}
 			boards := run(t, sc)

@@ -45,11 +45,11 @@ func counter(g lb.Gauge) *atomic.Int32 {
 	return c.(*atomic.Int32)
 }
 
-// saying makes all other reported values proportional to the number of connections.
+// saying makes the use of the CPU proportional to the number of connections.
 func saying(s *lb.Snapshot) *lb.Snapshot {
 	for i := range s.Hosts {
 		h := &s.Hosts[i]
-		h.InFlight, h.Latency, h.Load.CPU = h.Conns, time.Duration(1+h.Conns), float32(h.Conns)/101
+		h.Load.CPU = float32(h.Conns) / 101
 	}
 	return s
 }
@@ -130,15 +130,10 @@ func comparing() map[string]lb.Policy {
 	}
 }
 
-// turning returns an instance of each policy that gives hosts turns.
-func turning() map[string]lb.Policy {
-	return map[string]lb.Policy{"rr": new(RoundRobin), "smooth-rr": new(SmoothRoundRobin)}
-}
-
 // spreading returns an instance of each policy that spreads connections over equal hosts.
 func spreading() map[string]lb.Policy {
 	all := comparing()
-	maps.Copy(all, turning())
+	all["rr"] = new(RoundRobin)
 	all["random"] = Random{}
 	return all
 }
@@ -148,36 +143,27 @@ func hashing() map[string]lb.Policy {
 	return map[string]lb.Policy{
 		"rendezvous": Rendezvous{},
 		"maglev":     &Maglev{},
-		"ring":       &Ring{},
-		"jump":       Jump{},
 	}
 }
 
 // choosing returns an instance of each policy that hashes, and then compares counts.
 func choosing() map[string]lb.Policy {
 	return map[string]lb.Policy{
-		"bounded-load":  &BoundedLoad{},
 		"ring, smaller": &Geometric{},
 		"ring, left":    &Geometric{Ties: ToLeft},
 		"torus, larger": &Geometric{Space: OnTorus, Ties: ToLarger},
 		"torus, any":    &Geometric{Space: OnTorus, Ties: ToAny, D: 3},
-		"affinity":      &Affinity{},
 	}
 }
 
-// rating returns an instance of each policy that uses more than counts, or chance.
+// rating returns an instance of each policy that uses more than counts.
 func rating() map[string]lb.Policy {
 	return map[string]lb.Policy{
-		"basic":                   StaleLoad{},
-		"aggressive":              StaleLoad{Rule: AggressiveLI},
-		"aged of 3":               StaleLoad{Rule: AgedLI, K: 3},
 		"resource":                ResourceLoad{},
 		"resources":               ResourceLoad{D: EveryHost},
 		"holders":                 Holders{Then: ResourceLoad{}},
-		"prequal":                 Prequal{},
-		"peak-ewma":               &PeakEWMA{},
 		"least-connections, slow": &SlowStart{Policy: LeastConnections{}},
-		"ring, slow":              &SlowStart{Policy: &Ring{}, Settled: &Ring{}},
+		"rendezvous, slow":        &SlowStart{Policy: Rendezvous{}},
 	}
 }
 
@@ -241,7 +227,6 @@ func TestOneEligible(t *testing.T) {
 func TestTiesAreSpread(t *testing.T) {
 	knowing := spreading()
 	maps.Copy(knowing, rating())
-	delete(knowing, "ring, slow") // its arcs are not equal
 	for policy, p := range knowing {
 		t.Run(policy+"/router", func(t *testing.T) {
 			got := shares(t, p, table(-1, 0, 0, 0), 3000, 3)
@@ -266,8 +251,7 @@ func TestTiesAreSpread(t *testing.T) {
 func TestTwoHosts(t *testing.T) {
 	knowing := comparing()
 	maps.Copy(knowing, rating())
-	delete(knowing, "ring, slow") // it does not look at load
-	knowing["affinity"] = &Affinity{}
+	delete(knowing, "rendezvous, slow") // it does not look at load
 	for policy, p := range knowing {
 		t.Run(policy, func(t *testing.T) {
 			for self := -1; self < 2; self++ {
@@ -343,8 +327,6 @@ func TestNoStampede(t *testing.T) {
 		"power-of-d":     {PowerOfD{}, 0.2},
 		"power-of-d:d=3": {PowerOfD{D: 3}, 0.3},
 		"power of 4":     {PowerOfD{D: 4, Gain: 1}, 0.4},
-		"affinity":       {&Affinity{}, 0.25},
-		"basic":          {StaleLoad{Service: 10 * time.Millisecond, Period: time.Second}, 0.2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			rnd, got := seeded(10), make([]int, hosts)
@@ -411,14 +393,13 @@ func TestPickDoesNotAllocate(t *testing.T) {
 // policies that compare a few hosts it does not.
 func BenchmarkPick(b *testing.B) {
 	specs := append(Names(), "power-of-d:d=8", "geometric:space=torus", "geometric:points=100",
-		"stale-load:rule=aggressive", "stale-load:k=2", "resource:d=-1", "power-of-d:slow-start=1m")
+		"resource:d=-1", "power-of-d:slow-start=1m")
 	for _, n := range []int{10, 100, 1000, 10_000} {
 		s, rnd := table(0, make([]uint32, n)...), seeded(11)
 		s.Taken = time.Hour
 		for i := range s.Hosts {
 			h := &s.Hosts[i]
 			h.Conns, h.Live = uint32(rnd.IntN(50)), newGauge()
-			h.InFlight, h.Latency = uint32(rnd.IntN(50)), time.Duration(rnd.IntN(50))*time.Millisecond
 			h.Load.CPU, h.Age = rnd.Float32(), 250*time.Millisecond
 		}
 		s.Hosts[n/2].Since = 20 * time.Second

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"math"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -15,34 +14,29 @@ func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 	s := table(0, 0, 0)
 	s.Hosts[0].Live = newGauge()
 	counter(s.Hosts[0].Live).Store(7)
-	Prequal{}.Build(s)
+	ResourceLoad{}.Build(s)
 	require.EqualValues(t, 7, s.Hosts[0].Estimate())
 	require.Zero(t, reported(s).Hosts[0].Estimate(), "the copy counts from now")
 }
 
 func TestUnusableNumbersAreReplaced(t *testing.T) {
 	s := saying(table(0, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10))
-	require.Equal(t, Prequal{D: MaxD}.Build(s), Prequal{D: 99, Q: math.NaN()}.Build(s))
-	require.Equal(t, (&Affinity{D: MaxD}).Build(s), (&Affinity{D: 99}).Build(s))
 	require.Equal(t, (&Geometric{D: MaxD}).Build(s), (&Geometric{D: 99}).Build(s))
-	require.Equal(t, StaleLoad{K: MaxD}.Build(s), StaleLoad{K: MaxD + 1}.Build(s))
-	require.Equal(t, maxPoints, pointsOr(maxPoints+1, 1))
+	require.Len(t, (&Geometric{Points: maxPoints + 1}).Build(crowd(1)).(*geometric).owner, maxPoints)
 }
 
 func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
 	s := saying(table(0, 9, 1, 2, 3, 4))
 	for name, zero := range map[string]lb.Policy{
-		"power-of-d": PowerOfD{}, "least-connections": LeastConnections{}, "ring": new(Ring), "bounded-load": new(BoundedLoad),
-		"geometric": new(Geometric), "affinity": new(Affinity), "stale-load": StaleLoad{}, "prequal": Prequal{},
-		"resource": ResourceLoad{}, "stale-load:k=2": StaleLoad{K: 2},
+		"power-of-d": PowerOfD{}, "least-connections": LeastConnections{}, "geometric": new(Geometric), "resource": ResourceLoad{},
 	} {
 		p, err := Parse(name)
 		require.NoError(t, err)
 		require.Equal(t, p.Build(s), zero.Build(s), name)
 	}
 	for _, p := range [][2]lb.Policy{
-		{PowerOfD{Gain: 1}, PowerOfD{}}, {Prequal{D: 1}, Prequal{}}, {&Geometric{D: 1}, new(Geometric)},
-		{&Ring{Points: 1}, new(Ring)}, {ResourceLoad{DemandAt: 1}, ResourceLoad{}},
+		{PowerOfD{Gain: 1}, PowerOfD{}}, {&Geometric{D: 1}, new(Geometric)},
+		{ResourceLoad{DemandAt: 1}, ResourceLoad{}},
 	} {
 		require.NotEqual(t, p[0].Build(s), p[1].Build(s), "1 is not replaced")
 	}
@@ -52,10 +46,7 @@ func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
 func TestPlacesOfKeysDoNotChange(t *testing.T) {
 	s := table(-1, 0, 0, 0, 0, 0)
 	for spec, want := range map[string][]int{
-		"ring":                              {40, 47, 32, 39, 42},
-		"jump":                              {45, 42, 33, 41, 39},
 		"rendezvous":                        {34, 51, 31, 38, 46},
-		"affinity":                          {36, 37, 30, 56, 41},
 		"geometric":                         {37, 47, 54, 25, 37},
 		"geometric:ties=larger":             {128, 16, 51, 2, 3},
 		"geometric:ties=left":               {121, 41, 0, 0, 38},
@@ -86,23 +77,12 @@ func TestMaglevTableDoesNotChange(t *testing.T) {
 }
 
 func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {
-	s, ring, geo := table(-1, 0, 0, 0), new(Ring), new(Geometric)
-	s.Hosts[0].Flags = lb.Draining
-	ring.Build(s)
+	s, hashed, geo := table(-1, 0, 0, 0), new(Maglev), new(Geometric)
+	hashed.Build(s)
 	before := geo.Build(s).(*geometric)
 	s.Hosts[0].Weight = 100
-	require.Equal(t, owners(new(Ring), s, 100), owners(ring, s, 100))
+	require.Equal(t, owners(new(Maglev), s, 100), owners(hashed, s, 100))
 	require.Same(t, &before.owner[0], &geo.Build(s).(*geometric).owner[0], "it is not built again")
-}
-
-func TestPeakEWMACountsEachReportOnce(t *testing.T) {
-	var e ewma
-	for _, made := range []time.Duration{-time.Second, time.Minute} {
-		for _, age := range []time.Duration{2 * time.Second, 3 * time.Second} {
-			e.report(&lb.Host{Latency: 1000, Age: age}, made+age, time.Second)
-			require.InDelta(t, 1000*math.Exp(-age.Seconds()), e.cost, 1e-6)
-		}
-	}
 }
 
 func TestFullHostLooksAtAllOthers(t *testing.T) {
@@ -114,7 +94,7 @@ func TestFullHostLooksAtAllOthers(t *testing.T) {
 
 func TestSlowStartChecksBothPolicies(t *testing.T) {
 	require.NoError(t, lb.Validate(&SlowStart{Policy: Stay{}}))
-	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, Settled: (*Ring)(nil)}), "SlowStart.Settled")
+	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, Settled: (*Maglev)(nil)}), "SlowStart.Settled")
 }
 
 func TestNewHostKeepsItsOwnKeys(t *testing.T) {
@@ -155,10 +135,8 @@ func TestSitesAroundACell(t *testing.T) {
 func TestAveragesOfOneReport(t *testing.T) {
 	s := table(-1, 0)
 	h := &s.Hosts[0]
-	h.Latency, h.Age, h.Load.CPU = 7, time.Second, 0.5
-	require.Equal(t, 7.0, averageLatency(s))
+	h.Load.CPU = 0.5
 	require.Equal(t, 0.5, averageUse(s)[0])
-	require.Equal(t, time.Second, StaleLoad{}.prepare(s).age)
 }
 
 func TestLoneHostRefusesOnlyWhenFull(t *testing.T) {
@@ -169,25 +147,6 @@ func TestLoneHostRefusesOnlyWhenFull(t *testing.T) {
 	}
 }
 
-func TestTinyWeightGetsOnePointAndOneTurn(t *testing.T) {
-	require.Equal(t, 1, pointsOf(1, math.MaxUint16, ringPoints))
-	require.EqualValues(t, 1, turns([]lb.Host{{Weight: 1}, {Weight: math.MaxUint16}}, []int32{0, 1})[0])
-}
-
-func TestStaleLoadWithOneCandidateIgnoresLoad(t *testing.T) {
-	require.InDelta(t, 100, shares(t, StaleLoad{K: 1}, table(-1, 0, 100), 200, 1)[1], 30)
-}
-
-// Within each step it is the basic rule, for the age that reports have in the step's middle.
-func TestAgedRuleFollowsTheTime(t *testing.T) {
-	s := table(-1, 0, 3, 9)
-	s.Taken = time.Hour
-	aged, rnd := StaleLoad{Rule: AgedLI, Period: agedSteps * time.Second}.Build(s), seeded(1)
-	for step := range time.Duration(agedSteps + 1) {
-		basic := StaleLoad{Period: min(step, agedSteps-1)*time.Second + time.Second/2}.Build(s)
-		for range 200 {
-			f := flow(rnd)
-			require.Equal(t, basic.Pick(f, 0), aged.Pick(f, s.Taken+(step+1)*time.Second-1))
-		}
-	}
+func TestTinyWeightGetsOneTurn(t *testing.T) {
+	require.EqualValues(t, 1, turns(members{{weight: 1}, {weight: math.MaxUint16}})[0])
 }

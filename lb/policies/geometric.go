@@ -15,12 +15,12 @@ import (
 // Choices", SPAA 2004. The regions have very different sizes, but with n connections on n
 // hosts the fullest host has only log log n / log D + O(1), as if the regions were equal.
 //
-// Use it if a key's hosts must depend only on the key, as with [Affinity], and there are
-// many hosts: one point for each is enough.
+// Use it if a key's hosts must depend only on the key, for example for the servers' caches.
+// With many hosts, one point for each is enough.
 //
 // Do not use it with few hosts and many connections, since then the sizes of the regions
 // decide. With ten hosts that have 100 connections each on average, the fullest has 156;
-// equal regions would give 101. Use Affinity then, or a hundred Points.
+// equal regions would give 101. Give each host a hundred Points then.
 type Geometric struct {
 	// Space is the space in which the hosts are placed. Default OnRing.
 	Space Space
@@ -75,10 +75,9 @@ type regions struct {
 // Build implements [lb.Policy].
 func (p *Geometric) Build(s *lb.Snapshot) lb.Picker {
 	m := membersOf(s)
-	for i := range m.list {
-		m.list[i].weight = 1 // places do not depend on the weight
+	for i := range m {
+		m[i].weight = 1 // places do not depend on the weight
 	}
-	m.heaviest = 1
 	d := p.D
 	if d <= 0 {
 		d = 2
@@ -90,7 +89,7 @@ func (p *Geometric) Build(s *lb.Snapshot) lb.Picker {
 }
 
 func (p *Geometric) regions(m members) regions {
-	points := pointsOr(p.Points, 1)
+	points := min(max(p.Points, 1), maxPoints)
 	if p.Space == OnTorus {
 		return newTorus(m, points, p.Ties <= ToLarger)
 	}
@@ -182,15 +181,6 @@ func (p *geometric) appendNew(of []int32, site int32) []int32 {
 		}
 	}
 	return append(of, site)
-}
-
-// Candidates implements [Finder].
-func (p *geometric) Candidates(dst []int, f lb.Flow) []int {
-	var room [MaxD]int32
-	for _, site := range p.sites(f, &room) {
-		dst = append(dst, int(p.owner[site]))
-	}
-	return dst
 }
 
 func (p *geometric) key(f lb.Flow) uint64 { return p.by.of(f) }

@@ -155,7 +155,7 @@ func TestGeometricAgainstOracle(t *testing.T) {
 					picker := p.Build(s)
 					for range 10 {
 						f := flow(rnd)
-						if len(membersOf(s).list) == 0 {
+						if len(membersOf(s)) == 0 {
 							require.Zero(t, picker.Pick(f, 0))
 							continue
 						}
@@ -175,7 +175,7 @@ func TestGeometricTiesAreBetweenHosts(t *testing.T) {
 	picker, got := p.Build(s), []int{0, 0}
 	for range 20_000 {
 		f := flow(rnd)
-		if of := picker.(Finder).Candidates(nil, f); len(of) == 2 {
+		if len(picker.(*geometric).sites(f, new([MaxD]int32))) == 2 {
 			got[picker.Pick(f, 0).Host]++
 		}
 	}

@@ -1,7 +1,6 @@
 package policies
 
 import (
-	"fmt"
 	"math"
 	"math/big"
 	"slices"
@@ -51,18 +50,14 @@ func away(s *lb.Snapshot, host int, f lb.Flags) *lb.Snapshot {
 }
 
 // When a host leaves, or only drains, its own tenth of the keys moves, and at most as many
-// others. Jump is an exception if a host leaves for good and is not the last, as its
-// comment says. With all policies but Maglev, exactly the host's own keys move.
+// others. With all policies but Maglev, exactly the host's own keys move.
 func TestMembershipChange(t *testing.T) {
 	const keys = 100_000
 	for policy, p := range hashing() {
 		t.Run(policy, func(t *testing.T) {
 			s := crowd(10)
 			before := owners(p, s, keys)
-			changes := map[string]*lb.Snapshot{"drains": away(s, 4, lb.Draining), "last leaves": without(s, 9)}
-			if policy != "jump" {
-				changes["leaves"] = without(s, 4)
-			}
+			changes := map[string]*lb.Snapshot{"drains": away(s, 4, lb.Draining), "last leaves": without(s, 9), "leaves": without(s, 4)}
 			for change, after := range changes {
 				gone := s.Hosts[4].ID
 				if change == "last leaves" {
@@ -130,7 +125,7 @@ func TestBothCandidatesDown(t *testing.T) {
 }
 
 func TestKeysAreByConnectionOrClient(t *testing.T) {
-	for _, spec := range []string{"rendezvous", "maglev", "ring", "jump", "bounded-load", "geometric", "affinity"} {
+	for _, spec := range []string{"rendezvous", "maglev", "geometric"} {
 		t.Run(spec, func(t *testing.T) {
 			for by, together := range map[string]bool{"conn": false, "client": true} {
 				p, err := Parse(spec + ":by=" + by)
@@ -142,33 +137,6 @@ func TestKeysAreByConnectionOrClient(t *testing.T) {
 				require.Equal(t, together, len(hosts) == 1, "%d hosts by %s", len(hosts), by)
 			}
 		})
-	}
-}
-
-// A picker that is a Finder always chooses one of its candidates.
-func TestCandidatesHaveTheChoice(t *testing.T) {
-	for policy, p := range every() {
-		rnd := seeded(33)
-		for range skip.Size(20, 100) {
-			s := somewhere(rnd)
-			finder, ok := p.Build(s).(Finder)
-			if !ok {
-				continue
-			}
-			for range 20 {
-				f := flow(rnd)
-				c, of := finder.Pick(f, 0), finder.Candidates(make([]int, 0, MaxD), f)
-				if len(of) == 0 {
-					require.Zero(t, c, policy)
-					continue
-				}
-				require.Contains(t, of, served(t, s, c), policy)
-				for k, i := range of {
-					require.True(t, s.Hosts[i].Eligible())
-					require.NotContains(t, of[:k], i, "each but once")
-				}
-			}
-		}
 	}
 }
 
@@ -186,65 +154,21 @@ func slowRendezvous(s *lb.Snapshot, key uint64) int {
 	return host
 }
 
-func slowRing(points int) func(s *lb.Snapshot, key uint64) int {
-	return func(s *lb.Snapshot, key uint64) int {
-		host, ahead := -1, uint64(math.MaxUint64)
-		heaviest := 0.0
-		for _, h := range s.Hosts {
-			heaviest = max(heaviest, float64(h.Weight))
+func TestRendezvousAgainstOracle(t *testing.T) {
+	rnd := seeded(34)
+	for range 200 {
+		s := somewhere(rnd)
+		picker := Rendezvous{}.Build(s)
+		for range 50 {
+			f := flow(rnd)
+			require.Equal(t, to(slowRendezvous(s, f.Conn), s.Self()), picker.Pick(f, 0), "%+v", s)
 		}
-		for i, h := range s.Hosts {
-			n := numbers(h.ID)
-			for range int(max(1, math.Round(float64(points)*float64(h.Weight)/heaviest))) {
-				if way := n.next() - scramble(key); h.Eligible() && way <= ahead {
-					host, ahead = i, way
-				}
-			}
-		}
-		return host
-	}
-}
-
-// The paper's loop with fractions instead of floating point.
-func slowJumpHash(key uint64, n int64) int64 {
-	b, j := big.NewInt(-1), new(big.Int)
-	for j.Cmp(big.NewInt(n)) < 0 {
-		b.Set(j)
-		key = key*2862933555777941757 + 1
-		j.Add(b, big.NewInt(1))
-		j.Mul(j, big.NewInt(1<<31))
-		j.Quo(j, new(big.Int).SetUint64(key>>33+1))
-	}
-	return b.Int64()
-}
-
-func TestHashingAgainstOracle(t *testing.T) {
-	for name, tt := range map[string]struct {
-		policy lb.Policy
-		oracle func(s *lb.Snapshot, key uint64) int
-	}{
-		"rendezvous": {Rendezvous{}, slowRendezvous},
-		"ring 1":     {&Ring{Points: 1}, slowRing(1)},
-		"ring 7":     {&Ring{Points: 7}, slowRing(7)},
-		"ring":       {&Ring{}, slowRing(100)},
-	} {
-		t.Run(name, func(t *testing.T) {
-			rnd := seeded(34)
-			for range 200 {
-				s := somewhere(rnd)
-				picker := tt.policy.Build(s)
-				for range 50 {
-					f := flow(rnd)
-					require.Equal(t, to(tt.oracle(s, f.Conn), s.Self()), picker.Pick(f, 0), "%+v", s)
-				}
-			}
-		})
 	}
 }
 
 func TestHashingSharesByWeight(t *testing.T) {
 	for policy, p := range map[string]lb.Policy{
-		"rendezvous": Rendezvous{}, "maglev": &Maglev{}, "jump": Jump{},
+		"rendezvous": Rendezvous{}, "maglev": &Maglev{},
 	} {
 		t.Run(policy, func(t *testing.T) {
 			s, want := crowd(4), []float64{0.1, 0.2, 0.3, 0.4}
@@ -267,10 +191,10 @@ func TestHashingBalance(t *testing.T) {
 		low, top float64
 	}{
 		{Rendezvous{}, 65_537, 1.30, 1.55},
-		{&Ring{Points: 1}, 655_373, 5, 10},
-		{&Ring{Points: 10}, 655_373, 2.0, 2.9},
-		{&Ring{Points: 100}, 655_373, 1.3, 1.55},
-		{&Ring{Points: 1000}, 655_373, 1.08, 1.2},
+		{&Geometric{D: 1, Points: 1}, 655_373, 5, 10},
+		{&Geometric{D: 1, Points: 10}, 655_373, 2.0, 2.9},
+		{&Geometric{D: 1, Points: 100}, 655_373, 1.3, 1.55},
+		{&Geometric{D: 1, Points: 1000}, 655_373, 1.08, 1.2},
 	} {
 		got := slices.Max(shares(t, tt.policy, crowd(1000), tt.keys, 37))
 		ratio := float64(got) * 1000 / float64(tt.keys)
@@ -395,48 +319,4 @@ func TestNextPrime(t *testing.T) {
 		require.Equal(t, want, nextPrime(n))
 		require.True(t, big.NewInt(int64(want)).ProbablyPrime(20))
 	}
-}
-
-func TestJumpHash(t *testing.T) {
-	for _, tt := range []struct {
-		key     uint64
-		n, want int
-	}{{1, 1, 0}, {42, 57, 43}, {0xdead10cc, 1, 0}, {0xdead10cc, 666, 361}, {256, 1024, 520}} {
-		require.Equal(t, tt.want, jumpHash(tt.key, tt.n), "known from other implementations")
-	}
-	rnd := seeded(40)
-	for range 20_000 {
-		key, n := rnd.Uint64(), 1+rnd.IntN(5000)
-		require.EqualValues(t, slowJumpHash(key, int64(n)), jumpHash(key, n))
-		require.EqualValues(t, slowJumpHash(key, 1<<20), jumpHash(key, 1<<20), "long jumps show the last bit")
-	}
-}
-
-// Growing from n to n+1 moves 1/(n+1) of the keys, to the new bucket.
-func TestJumpGrowth(t *testing.T) {
-	const keys = 1_000_000
-	for _, n := range []int{10, 100, 1000} {
-		moved, rnd := 0, seeded(41)
-		for range keys {
-			key := rnd.Uint64()
-			if to := jumpHash(key, n+1); to != jumpHash(key, n) {
-				require.Equal(t, n, to)
-				moved++
-			}
-		}
-		want := float64(keys) / float64(n+1)
-		require.InDelta(t, want, moved, 4*math.Sqrt(want), fmt.Sprint(n))
-	}
-}
-
-// One host in a hundred is eligible. A third of the keys run out of tries, and go to the
-// next eligible host.
-func TestJumpFindsTheLastOne(t *testing.T) {
-	s := crowd(100)
-	for i := range s.Hosts {
-		if i != 42 {
-			s.Hosts[i].Flags = lb.Stale
-		}
-	}
-	require.Equal(t, 1000, shares(t, Jump{}, s, 1000, 42)[42])
 }

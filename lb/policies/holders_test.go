@@ -70,7 +70,7 @@ func TestHoldersNeedAPolicy(t *testing.T) {
 // Connections for one object stay together, whichever client opens them.
 func TestByObject(t *testing.T) {
 	s := library(-1, [3]float32{}, nil, nil, nil)
-	for _, p := range []lb.Policy{Rendezvous{By: ByObject}, &Ring{By: ByObject}, &Maglev{By: ByObject}} {
+	for _, p := range []lb.Policy{Rendezvous{By: ByObject}, &Geometric{Points: 100, D: 1, By: ByObject}, &Maglev{By: ByObject}} {
 		picker, used := p.Build(s), map[int]bool{}
 		for object := range uint64(100) {
 			first := picker.Pick(lb.Flow{Conn: 1, Object: object}, 0)

@@ -32,17 +32,6 @@ func (k Key) of(f lb.Flow) uint64 {
 	return f.Conn
 }
 
-// A Finder is a picker that always chooses one of a few hosts for a flow. These depend only
-// on the flow and the eligible hosts. So a host that lost its table can look for a flow's
-// owner among them, and need not ask everybody.
-type Finder interface {
-	lb.Picker
-	// Candidates appends to dst the indexes of the hosts that may have the flow, each once,
-	// the likeliest first. It does not block, and allocates only if dst has no room. MaxD
-	// elements are enough.
-	Candidates(dst []int, f lb.Flow) []int
-}
-
 // placed is the picker of policies that hash: a table maps each key to its host.
 type placed struct {
 	table placer
@@ -57,13 +46,6 @@ type placer interface {
 
 func (p *placed) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	return to(p.table.place(p.by.of(f)), p.self)
-}
-
-func (p *placed) Candidates(dst []int, f lb.Flow) []int {
-	if i := p.table.place(p.by.of(f)); i >= 0 {
-		dst = append(dst, i)
-	}
-	return dst
 }
 
 func (p *placed) key(f lb.Flow) uint64 { return p.by.of(f) }

@@ -11,10 +11,9 @@ import "github.com/carom-dpr/carom/lb"
 //
 // Use it if the same key should always go to the same host. A pick costs the same with any
 // number of hosts, and the shares are even: hosts of equal weight have the same number of
-// entries, give or take one. On a ring with 100 points for each host the luckiest gets 40 %
-// more.
+// entries, give or take one.
 //
-// [Rendezvous] and [Ring] move fewer keys. If one of 100 hosts goes, Maglev also moves 0.55
+// [Rendezvous] moves fewer keys. If one of 100 hosts goes, Maglev also moves 0.55
 // % of the keys that were not its own (0.14 % with ten times the Size). If some keys are
 // popular, policies that know loads do better.
 type Maglev struct {
@@ -51,21 +50,21 @@ func (t maglev) place(key uint64) int {
 }
 
 func newMaglev(m members, size int) maglev {
-	if len(m.list) == 0 {
+	if len(m) == 0 {
 		return nil
 	}
 	if size <= 0 {
 		size = maglevSize
 	}
 	size = nextPrime(min(size, maxMaglevSize))
-	walks := make([]walk, len(m.list))
-	for k, h := range m.list {
+	walks := make([]walk, len(m))
+	for k, h := range m {
 		n := numbers(h.id)
 		walks[k] = walk{at: n.below(uint64(size)), skip: 1 + n.below(uint64(size)-1), weight: h.weight}
 	}
 	table := populate(walks, uint64(size))
 	for i, k := range table {
-		table[i] = m.list[k].host
+		table[i] = m[k].host
 	}
 	return table
 }

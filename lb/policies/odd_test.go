@@ -83,8 +83,8 @@ func requireChooses(t *testing.T, p lb.Policy) {
 		s := &lb.Snapshot{Taken: time.Second}
 		for i := range n {
 			s.Hosts = append(s.Hosts, lb.Host{
-				ID: string(rune('a' + i)), Weight: uint16(1 + i), Conns: uint32(3 * i), InFlight: uint32(i), Load: lb.Resources{CPU: 0.5},
-				Latency: time.Duration(i) * time.Millisecond, Since: time.Duration(i+1) * time.Second, Age: time.Second,
+				ID: string(rune('a' + i)), Weight: uint16(1 + i), Conns: uint32(3 * i), Load: lb.Resources{CPU: 0.5},
+				Since: time.Duration(i+1) * time.Second, Age: time.Second,
 			})
 		}
 		if n > 0 {

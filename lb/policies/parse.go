@@ -27,51 +27,19 @@ var policies = []struct {
 	}},
 	{"random", func(*params) lb.Policy { return Random{} }},
 	{"rr", func(*params) lb.Policy { return new(RoundRobin) }},
-	{"smooth-rr", func(*params) lb.Policy { return new(SmoothRoundRobin) }},
 	{"rendezvous", func(p *params) lb.Policy { return Rendezvous{By: by(p)} }},
 	{"maglev", func(p *params) lb.Policy {
 		return &Maglev{Size: p.integer("size", maglevSize, 3, maxMaglevSize), By: by(p)}
-	}},
-	{"ring", func(p *params) lb.Policy { return &Ring{Points: points(p, ringPoints), By: by(p)} }},
-	{"jump", func(p *params) lb.Policy { return Jump{By: by(p)} }},
-	{"bounded-load", func(p *params) lb.Policy {
-		factor := p.real("factor", boundedFactor, minBoundedFactor, 100)
-		return &BoundedLoad{Factor: factor, Points: points(p, ringPoints), By: by(p)}
 	}},
 	{"geometric", func(p *params) lb.Policy {
 		return &Geometric{
 			Space: Space(p.word("space", "ring", "torus")), D: p.integer("d", 2, 1, MaxD),
 			Ties:   Ties(p.word("ties", "smaller", "larger", "left", "any")),
-			Points: points(p, 1), By: by(p),
+			Points: p.integer("points", 1, 1, maxPoints), By: by(p),
 		}
 	}},
-	{"affinity", func(p *params) lb.Policy {
-		return &Affinity{
-			D: p.integer("d", 2, 1, MaxD), Gain: gain(p, 1),
-			Points: points(p, affinityPoints), By: by(p),
-		}
-	}},
-	{"stale-load", staleLoadOf},
 	{"resource", resourceLoadOf},
-	{"prequal", func(p *params) lb.Policy {
-		return Prequal{Q: p.real("q", prequalQ, 0.01, 1), D: p.integer("d", prequalD, 1, MaxD)}
-	}},
-	{"peak-ewma", func(p *params) lb.Policy {
-		return &PeakEWMA{
-			Tau: p.duration("tau", peakTau, time.Millisecond, time.Hour), D: p.integer("d", 2, 1, MaxD),
-		}
-	}},
 	{"stay", func(*params) lb.Policy { return Stay{} }},
-}
-
-func staleLoadOf(p *params) lb.Policy {
-	return StaleLoad{
-		Rule:    Interpretation(p.word("rule", "basic", "aggressive", "aged")),
-		K:       p.integer("k", 0, 0, MaxD),
-		Service: p.duration("service", staleService, time.Microsecond, 24*time.Hour),
-		Load:    p.real("load", 1, 0.01, 100),
-		Period:  p.duration("period", stalePeriod, time.Millisecond, time.Hour),
-	}
 }
 
 func resourceLoadOf(p *params) lb.Policy {
@@ -93,8 +61,6 @@ func resourceLoadOf(p *params) lb.Policy {
 func gain(p *params, def int) int { return p.integer("gain", def, 1, math.MaxInt32) }
 
 func by(p *params) Key { return Key(p.word("by", "conn", "client", "object")) }
-
-func points(p *params, def int) int { return p.integer("points", def, 1, maxPoints) }
 
 // Names returns the names that [Parse] knows.
 func Names() []string {

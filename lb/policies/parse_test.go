@@ -20,29 +20,17 @@ func TestParse(t *testing.T) {
 		"power-of-d:gain=2,d=8":    PowerOfD{D: 8, Gain: 2},
 		"rr":                       &RoundRobin{},
 		"random":                   Random{},
-		"smooth-rr":                &SmoothRoundRobin{},
 		"rendezvous:by=client":     Rendezvous{By: ByClient},
 		"maglev:size=655373":       &Maglev{Size: 655373},
-		"ring:points=7,by=conn":    &Ring{Points: 7},
-		"jump":                     Jump{},
-		"bounded-load:factor=1.5":  &BoundedLoad{Factor: 1.5, Points: 100},
 		"geometric":                &Geometric{D: 2, Points: 1},
 		"geometric:space=torus,ties=any,d=4,points=9,by=client": &Geometric{
 			Space: OnTorus, Ties: ToAny, D: 4, Points: 9, By: ByClient,
 		},
-		"geometric:ties=left":              &Geometric{D: 2, Points: 1, Ties: ToLeft},
-		"affinity:d=3,gain=3":              &Affinity{D: 3, Gain: 3, Points: 32},
-		"stale-load":                       StaleLoad{Service: time.Second, Load: 1, Period: 500 * time.Millisecond},
-		"stale-load:rule=aged,k=3,load=.9": StaleLoad{Rule: AgedLI, K: 3, Service: time.Second, Load: .9, Period: 500 * time.Millisecond},
-		"stale-load:rule=aggressive,service=20ms,period=1s": StaleLoad{
-			Rule: AggressiveLI, Service: 20 * time.Millisecond, Load: 1, Period: time.Second,
-		},
-		"resource": ResourceLoad{D: 2},
+		"geometric:ties=left": &Geometric{D: 2, Points: 1, Ties: ToLeft},
+		"resource":            ResourceLoad{D: 2},
 		"resource:cpu=.5,memory=.25,disk=.125,network=1,headroom=.5,at=100,d=-1,full=refuse": ResourceLoad{
 			Demand: lb.Resources{CPU: .5, Memory: .25, Disk: .125, Network: 1}, DemandAt: 100, Headroom: .5, D: EveryHost, WhenFull: lb.Refuse,
 		},
-		"prequal:q=0.6,d=8": Prequal{Q: 0.6, D: 8},
-		"peak-ewma:tau=2s":  &PeakEWMA{Tau: 2 * time.Second, D: 2},
 		"least-connections:slow-start=30s": &SlowStart{
 			Policy: LeastConnections{Gain: 1}, Settled: LeastConnections{Gain: 1}, Window: 30 * time.Second,
 		},
@@ -56,9 +44,7 @@ func TestParse(t *testing.T) {
 }
 
 func TestParseErrors(t *testing.T) {
-	const names = "least-connections, power-of-d, random, rr, smooth-rr, " +
-		"rendezvous, maglev, ring, jump, bounded-load, geometric, affinity, " +
-		"stale-load, resource, prequal, peak-ewma, stay"
+	const names = "least-connections, power-of-d, random, rr, rendezvous, maglev, geometric, resource, stay"
 	const slow = "slow-start (0s to 24h0m0s, default 0s)"
 	const gain = "gain (1 to 2147483647, default 1), max-age (0s to 24h0m0s, default 0s), " + slow
 	const home = "d (1 to 8, default 2), gain (1 to 2147483647, default 2), " + slow
@@ -74,9 +60,7 @@ func TestParseErrors(t *testing.T) {
 		"least-connections:slow-start=30s,x=1": `policy least-connections: no parameter "x": it takes ` + gain,
 		"least-connections:gain=2,":            `policy least-connections: "" is not of the form name=value: it takes ` + gain,
 		"least-connections:gain=2,b=,a=":       `policy least-connections: no parameter "a": it takes ` + gain,
-		"ring:by=ip":                           "policy ring: by=ip is not conn or client or object: it takes points (1 to 10000, default 100), by (conn or client or object, default conn), " + slow,
-		"prequal:q=NaN":                        "policy prequal: q=NaN is not a number from 0.01 to 1: it takes q (0.01 to 1, default 0.84), d (1 to 8, default 3), " + slow,
-		"peak-ewma:tau=10":                     "policy peak-ewma: tau=10 is not a time from 1ms to 1h0m0s, such as 1.5s: it takes tau (1ms to 1h0m0s, default 10s), d (1 to 8, default 2), " + slow,
+		"rendezvous:by=ip":                     "policy rendezvous: by=ip is not conn or client or object: it takes by (conn or client or object, default conn), " + slow,
 		"stay:slow-start=-1s":                  "policy stay: slow-start=-1s is not a time from 0s to 24h0m0s, such as 1.5s: it takes " + slow,
 		"least-connections:gain=2,gain=3":      "policy least-connections: gain is given twice: it takes " + gain,
 	} {
@@ -88,10 +72,10 @@ func TestParseErrors(t *testing.T) {
 
 func TestParseChecksRanges(t *testing.T) {
 	for spec, valid := range map[string]bool{
-		"prequal:q=0.009": false, "prequal:q=0.01": true, "prequal:q=1": true, "prequal:q=1.1": false,
-		"peak-ewma:tau=1ms": true, "peak-ewma:tau=1h": true, "peak-ewma:tau=61m": false,
+		"resource:cpu=-0.1": false, "resource:cpu=0": true, "resource:cpu=1": true, "resource:cpu=1.1": false,
+		"stay:slow-start=0s": true, "stay:slow-start=24h": true, "stay:slow-start=25h": false,
 		// 0 is valid for these, but nonsense does not mean 0.
-		"stale-load:k=x": false, "resource:cpu=x": false, "stay:slow-start=x": false,
+		"resource:at=x": false, "resource:cpu=x": false, "resource:cpu=NaN": false, "stay:slow-start=x": false,
 	} {
 		_, err := Parse(spec)
 		require.Equal(t, valid, err == nil, spec)

@@ -213,7 +213,7 @@ func checkOdds(t *testing.T, s *lb.Snapshot, want odds, got []int) {
 func TestPickDependsOnFlowAlone(t *testing.T) {
 	s := table(-1, 1, 1, 1, 1, 1, 1)
 	for policy, p := range every() {
-		if turning()[policy] != nil {
+		if policy == "rr" {
 			continue
 		}
 		a, b := p.Build(s), p.Build(table(-1, 1, 1, 1, 1, 1, 1))
@@ -284,7 +284,7 @@ func TestRoundRobinOrder(t *testing.T) {
 		{"equal", -1, []uint16{7, 7, 7}, "012012"},
 		{"starts at its own place", 1, []uint16{7, 7, 7}, "120120"},
 		{"weights", -1, []uint16{2, 1, 1}, "01200120"},
-		{"spread, not in a lump", -1, []uint16{5, 1, 1}, "00012000001200"},
+		{"spread, not in a lump", -1, []uint16{5, 1, 1}, "00102000010200"},
 		{"zero is left out", 0, []uint16{1, 0, 1}, "0202"},
 		{"one", 0, []uint16{9}, "000"},
 	} {
@@ -302,20 +302,9 @@ func TestRoundRobinOrder(t *testing.T) {
 	}
 }
 
-// The order of nginx, which keeps a's adjacent turns away from the ends.
-func TestSmoothRoundRobinOrder(t *testing.T) {
-	s := table(-1, 0, 0, 0)
-	s.Hosts[0].Weight, s.Hosts[1].Weight, s.Hosts[2].Weight = 5, 1, 1
-	picker, got := new(SmoothRoundRobin).Build(s), ""
-	for range 14 {
-		got += fmt.Sprint(served(t, s, picker.Pick(lb.Flow{}, 0)))
-	}
-	require.Equal(t, "00102000010200", got)
-}
-
 // After any number of turns no host is more than one turn away from its share, and a round
 // has all turns.
-func TestSmoothRoundRobinIsSmooth(t *testing.T) {
+func TestRoundRobinIsSmooth(t *testing.T) {
 	rnd := seeded(24)
 	for range 50 {
 		s, sum := table(-1, make([]uint32, 1+rnd.IntN(6))...), 0
@@ -323,7 +312,7 @@ func TestSmoothRoundRobinIsSmooth(t *testing.T) {
 			s.Hosts[i].Weight = uint16(1 + rnd.IntN(9))
 			sum += int(s.Hosts[i].Weight)
 		}
-		picker, got := new(SmoothRoundRobin).Build(s), make([]int, len(s.Hosts))
+		picker, got := new(RoundRobin).Build(s), make([]int, len(s.Hosts))
 		for turn := 1; turn <= 2*sum; turn++ {
 			got[picker.Pick(lb.Flow{}, 0).Host]++
 			for i, n := range got {
@@ -337,8 +326,8 @@ func TestSmoothRoundRobinIsSmooth(t *testing.T) {
 	}
 }
 
-func TestSmoothRoundRobinIsMadeAgainOnChange(t *testing.T) {
-	p, s := new(SmoothRoundRobin), table(-1, 0, 0)
+func TestRoundRobinIsMadeAgainOnChange(t *testing.T) {
+	p, s := new(RoundRobin), table(-1, 0, 0)
 	a := p.Build(s).(*roundRobin)
 	require.Equal(t, []int32{0, 1}, a.order)
 	s = table(-1, 0, 0, 0)

@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// PowerOfD is the power of d choices, and the default policy. It compares D hosts: this
+// PowerOfD is the power of d choices. It compares D hosts: this
 // host, whose count is exact, and random others. The connection goes to another host only
 // if that saves at least Gain connections. If this host may not get connections, the
 // lightest of D random peers gets it; if no peer may, the connection stays.
@@ -18,18 +18,11 @@ import (
 // because they do not send everybody to the same host. Here one of the choices is free,
 // since looking at this host costs nothing.
 //
-// It is best if reports are older than half a mean connection lifetime, and if there are
-// many hosts. With ten hosts at load 0.9 the mean response is 3.4, 3.7 and 4.0 service
-// times at report periods of 1, 5 and 10 lifetimes. Always choosing the lowest host in the
-// table gives 3.4, 10.2 and 18.6, and never redirecting 10.1. It hands over a quarter of
-// the connections.
+// It needs only the periodic reports, and causes no load notices. [LeastConnections] balances
+// better, and follows this rule by itself while it has no fresh counts.
 //
-// With a D of 3 it is better while reports are younger than about five lifetimes (2.8
-// service times instead of 3.2 at one lifetime), and hands over more. With older reports
-// and a large D many choosers agree on the same host.
-//
-// [LeastConnections] is better if reports are fresh and hosts few, since PowerOfD finds
-// an idle peer only by luck. Hashing is better if servers keep caches.
+// With a D of 2 it can overload slow hosts, even if their weights are right. A D of 3 helps there, and
+// redirects more. With old reports and a large D, many choosers agree on the same host.
 type PowerOfD struct {
 	// D is the number of hosts compared, including this host; 0 means 2. More than MaxD
 	// counts as MaxD, and more than there are hosts counts as all.

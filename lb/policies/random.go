@@ -9,10 +9,8 @@ import (
 // Random gives each connection to a random host, including this one, in proportion to the
 // weights.
 //
-// It is the baseline for other policies. It needs to know only which hosts are there, and
-// if reports are older than some forty connection lifetimes, no policy does better. With
-// newer reports, every policy that uses them does: at load 0.9 Random's mean response is 10
-// service times. It redirects all but one connection in n.
+// It is the baseline for other policies. It needs to know only which hosts are there. At load
+// 0.9 its mean response is 10 service times. It redirects all but one connection in n.
 type Random struct{}
 
 // Build implements [lb.Policy].

@@ -1,13 +1,11 @@
 package policies
 
 import (
-	"fmt"
 	"math"
 	"math/big"
 	"math/rand/v2"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -70,7 +68,6 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 func reporting(s *lb.Snapshot, rnd *rand.Rand) {
 	for i := range s.Hosts {
 		h := &s.Hosts[i]
-		h.InFlight, h.Latency = uint32(rnd.IntN(4)), time.Duration(rnd.IntN(4))*time.Millisecond
 		h.Load = lb.Resources{CPU: 0.25 * float32(rnd.IntN(5)), Memory: 0.25 * float32(rnd.IntN(6)-1), Disk: -1}
 		if rnd.IntN(2) == 0 {
 			h.Live = newGauge()
@@ -111,49 +108,6 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 	})
 }
 
-func (p Prequal) slow(s *lb.Snapshot) odds {
-	flying := func(i int) int64 {
-		h := s.Hosts[i]
-		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
-			return max(0, int64(h.InFlight)+int64(h.Live.Load()-h.LiveThen))
-		}
-		return int64(h.InFlight)
-	}
-	var all []int64
-	known, sum := 0.0, 0.0
-	for i, h := range s.Hosts {
-		if h.Eligible() {
-			all = append(all, flying(i))
-			if h.Latency > 0 {
-				known, sum = known+1, sum+h.Latency.Seconds()
-			}
-		}
-	}
-	slices.Sort(all)
-	return rated(s, p.D, -1, func(i int) float64 {
-		switch n := flying(i); {
-		case n > all[int(math.Floor(p.Q*float64(len(all)-1)))]:
-			return 1e9 + float64(n)
-		case s.Hosts[i].Latency == 0 && known > 0:
-			return math.Round(sum/known*1e12) / 1e12
-		}
-		return math.Round(s.Hosts[i].Latency.Seconds()*1e12) / 1e12
-	})
-}
-
-func slowPeak(s *lb.Snapshot, d int) odds {
-	return rated(s, d, -1, func(i int) float64 {
-		h, pending := s.Hosts[i], float64(s.Hosts[i].InFlight)
-		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
-			pending += float64(h.Live.Load() - h.LiveThen)
-		}
-		if h.Latency == 0 && pending > 0 {
-			return 1e30 + 1e20*pending
-		}
-		return float64(h.Latency) * (pending + 1)
-	})
-}
-
 func TestRatingAgainstOracle(t *testing.T) {
 	demand := lb.Resources{CPU: 0.25, Memory: 0.125}
 	for name, tt := range map[string]struct {
@@ -164,10 +118,6 @@ func TestRatingAgainstOracle(t *testing.T) {
 		"resource refuse": {ResourceLoad{Demand: demand, WhenFull: lb.Refuse}, ResourceLoad{D: 2, WhenFull: lb.Refuse}.slow},
 		"resource of 3":   {ResourceLoad{Demand: demand, D: 3}, ResourceLoad{D: 3}.slow},
 		"resource of all": {ResourceLoad{Demand: demand, D: EveryHost}, ResourceLoad{D: 99}.slow},
-		"prequal":         {Prequal{}, Prequal{Q: 0.84, D: 3}.slow},
-		"prequal median":  {Prequal{Q: 0.5, D: 8}, Prequal{Q: 0.5, D: 8}.slow},
-		"peak ewma":       {&PeakEWMA{}, func(s *lb.Snapshot) odds { return slowPeak(s, 2) }},
-		"peak ewma of 4":  {&PeakEWMA{D: 4}, func(s *lb.Snapshot) odds { return slowPeak(s, 4) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			rnd := seeded(90)
@@ -245,56 +195,4 @@ func TestResourceAdmission(t *testing.T) {
 			require.Equal(t, lb.Choice{Do: lb.Send}, picker.Pick(lb.Flow{}, 0), "one has ended")
 		})
 	}
-}
-
-// The fastest host that is not hot is chosen; if all are hot, the one with the fewest
-// requests.
-func TestHotCold(t *testing.T) {
-	s := table(-1, 0, 0, 0, 0)
-	for i, flying := range []uint32{1, 2, 3, 10} {
-		s.Hosts[i].InFlight = flying
-		s.Hosts[i].Latency = []time.Duration{9, 4, 8, 1}[i] * time.Millisecond
-	}
-	picker := Prequal{D: 4}.Build(s)
-	require.EqualValues(t, 3, picker.(*prequal).hot)
-	require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{}, 0))
-	require.Equal(t, 0, Prequal{D: 4, Q: -1}.Build(s).Pick(lb.Flow{}, 0).Host, "all hot: fewest in flight")
-	require.Equal(t, 3, Prequal{D: 4, Q: 1}.Build(s).Pick(lb.Flow{}, 0).Host, "none hot: fastest")
-}
-
-// A slow answer counts at once, and is forgotten with time.
-func TestPeakEWMAForgets(t *testing.T) {
-	const ms = time.Millisecond
-	p := &PeakEWMA{}
-	cost := func(taken, age, latency time.Duration) float64 {
-		s := table(-1, 0)
-		s.Hosts[0].Latency, s.Hosts[0].Age, s.Taken = latency, age, taken
-		return p.Build(s).(*peakEWMA).cost[0] / float64(ms)
-	}
-	start := time.Hour
-	require.InDelta(t, 100, cost(start, 0, 100*ms), 1e-9)
-	half := start + 6931471806*time.Nanosecond // ln 2 times Tau
-	require.InDelta(t, 50, cost(half, half-start, 100*ms), 1e-6, "no report since: 6.93 s halve it")
-	require.InDelta(t, 200, cost(half+1, 0, 200*ms), 1e-5, "up at once")
-	later := half + 10*time.Second
-	require.InDelta(t, 200/math.E+100*(1-1/math.E), cost(later, 0, 100*ms), 1e-5, "down slowly")
-	require.InDelta(t, 100/math.E, cost(later+20*time.Second, 10*time.Second, 100*ms), 16, "a report in between")
-}
-
-func TestPeakEWMAScore(t *testing.T) {
-	s := table(-1, 0, 0, 0)
-	s.Hosts[0].Latency, s.Hosts[0].InFlight = 100*time.Millisecond, 3
-	s.Hosts[1].InFlight = 5
-	p := new(PeakEWMA).Build(s).(*peakEWMA)
-	require.EqualValues(t, 400*time.Millisecond, p.score(0, 0))
-	require.InDelta(t, 1.4e14, p.score(1, 0), 1e13, "requests, and none answered")
-	require.Zero(t, p.score(2, 0), "never tried")
-}
-
-func TestPeakEWMAForgetsHostsThatAreGone(t *testing.T) {
-	p := new(PeakEWMA)
-	for i := range 10 {
-		p.Build(&lb.Snapshot{Hosts: []lb.Host{{ID: fmt.Sprint(i), Weight: 1}}})
-	}
-	require.Len(t, p.hosts, 1)
 }

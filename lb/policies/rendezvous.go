@@ -28,10 +28,10 @@ type Rendezvous struct {
 func (p Rendezvous) Build(s *lb.Snapshot) lb.Picker {
 	m := membersOf(s)
 	r := &rendezvous{equal: true}
-	for _, h := range m.list {
+	for _, h := range m {
 		n := numbers(h.id)
 		r.hosts = append(r.hosts, scored{n.next(), 1 / float64(h.weight), int(h.host)})
-		r.equal = r.equal && h.weight == m.list[0].weight
+		r.equal = r.equal && h.weight == m[0].weight
 	}
 	return &placed{r, p.By, s.Self()}
 }

@@ -4,54 +4,13 @@ import (
 	"cmp"
 	"math/bits"
 	"slices"
-
-	"github.com/carom-dpr/carom/lb"
 )
-
-// Ring is consistent hashing. Each host has a number of points on a circle. A key
-// belongs to the host whose point comes next, clockwise. Use it by pointer: it keeps its
-// points until hosts or weights change.
-//
-// Source: Karger and others, "Consistent Hashing and Random Trees", STOC 1997; several
-// points for each host: Stoica and others, "Chord", SIGCOMM 2001.
-//
-// Use it if keys should stay when hosts come and go: if a host goes, only its own keys
-// move. [BoundedLoad] and [Affinity] build on it.
-//
-// [Maglev] has more even shares: on a ring of a thousand hosts the fullest has 6.8 times
-// the average with 1 point for each host, 2.4 times with 10, 1.4 with 100 and 1.1 with
-// 1000. If some keys are popular, policies that know loads do better.
-type Ring struct {
-	// Points is the number of points of a host with the greatest weight; others have fewer
-	// in proportion, at least one. 0 means 100. A point takes about 16 bytes.
-	Points int
-	// By says what is hashed. The default is ByConn.
-	By Key
-
-	kept cache[*ring]
-}
-
-// ringPoints keeps the standard deviation of hosts' shares at 10 %.
-const ringPoints = 100
 
 // maxPoints limits the points of a host: more would not improve the balance noticeably.
 const maxPoints = 10_000
 
-// Build implements [lb.Policy].
-func (p *Ring) Build(s *lb.Snapshot) lb.Picker {
-	points := pointsOr(p.Points, ringPoints)
-	r := p.kept.get(membersOf(s), func(m members) *ring { return newRing(m, points) })
-	return &placed{r, p.By, s.Self()}
-}
-
-func pointsOr(points, def int) int {
-	if points <= 0 {
-		return def
-	}
-	return min(points, maxPoints)
-}
-
-// ring is a circle of 2^64 places, with points sorted by place. Since points are spread
+// ring is the circle of consistent hashing (Karger and others, STOC 1997). It has 2^64 places,
+// and its points are sorted by place. Since points are spread
 // evenly, a key's successor is found by its high bits: the buckets divide the circle
 // evenly, and first has the first point in or after each, and finally the number of points.
 // There are at least as many buckets as points. Four times as many save most keys a second
@@ -69,19 +28,14 @@ type point struct {
 
 func newRing(m members, points int) *ring {
 	r := new(ring)
-	for _, h := range m.list {
+	for _, h := range m {
 		n := numbers(h.id)
-		for range pointsOf(h.weight, m.heaviest, points) {
+		for range points {
 			r.points = append(r.points, point{n.next(), h.host})
 		}
 	}
 	r.index()
 	return r
-}
-
-// pointsOf returns how many points a host has, rounded to the nearest number.
-func pointsOf(weight, heaviest uint16, points int) int {
-	return max(1, (2*int(weight)*points+int(heaviest))/(2*int(heaviest)))
 }
 
 // index sorts the points into buckets, and within each bucket.
@@ -120,13 +74,6 @@ func (r *ring) next(x uint64) int {
 		}
 	}
 	return 0
-}
-
-func (r *ring) place(key uint64) int {
-	if len(r.points) == 0 {
-		return -1
-	}
-	return int(r.points[r.next(scramble(key))].owner)
 }
 
 // arc returns the length of the part of the circle, out of 2^64, that belongs to point i. A

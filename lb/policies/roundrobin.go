@@ -1,7 +1,6 @@
 package policies
 
 import (
-	"cmp"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -10,18 +9,19 @@ import (
 )
 
 // RoundRobin gives each host its turn, including this host. A host with twice the weight
-// has twice as many turns, spread evenly: with weights 2, 1, 1 the order is a, b, c, a.
+// has twice as many turns, spread evenly: with weights 5, 1, 1 the order is a, a, b, a, c, a, a.
 // Choosers begin at different places, so that they do not all send to the same host. Use it
 // by pointer: it remembers whose turn it is. Services that share one share the turns.
 //
-// Source: weighted round robin as stride scheduling (Waldspurger and Weihl,
-// MIT/LCS/TM-528, 1995).
+// Source: Sysoev, "Upstream: smooth weighted round-robin balancing", nginx change
+// 52327e0627f4, 2012.
 //
 // Use it if connections are short and alike, and nothing is known about load. Do not use it
 // if connections differ in length, since it does not see that a host is full. It redirects
 // all but one connection in n.
 type RoundRobin struct {
 	turn atomic.Uint64
+	kept cache[[]int32]
 }
 
 // maxTurns limits the schedule if the weights have no useful common divisor. Each host's
@@ -30,11 +30,7 @@ const maxTurns = 4096
 
 // Build implements [lb.Policy].
 func (p *RoundRobin) Build(s *lb.Snapshot) lb.Picker {
-	return p.picker(s, schedule(s.Hosts, ready(s)))
-}
-
-// picker hands out the turns of order, which is one round.
-func (p *RoundRobin) picker(s *lb.Snapshot, order []int32) lb.Picker {
+	order := p.kept.get(membersOf(s), schedule)
 	r := &roundRobin{turn: &p.turn, self: s.Self(), order: order}
 	if r.self >= 0 && len(order) > 0 {
 		r.start = uint64(len(order) * r.self / len(s.Hosts))
@@ -57,41 +53,38 @@ func (r *roundRobin) Pick(lb.Flow, time.Duration) lb.Choice {
 	return to(int(r.order[t%uint64(len(r.order))]), r.self)
 }
 
-// schedule spreads one round: the k-th of a host's w turns is at (k+1/2)/w of the round.
-func schedule(hosts []lb.Host, who []int32) []int32 {
-	type turn struct {
-		host      int32
-		num, span int64 // due at num/span
+// schedule returns one round. At each turn every host gains its weight; the host that has most gets
+// the turn, and pays the sum of all weights.
+func schedule(m members) (round []int32) {
+	weights, sum := turns(m), int64(0)
+	for _, n := range weights {
+		sum += n
 	}
-	var round []turn
-	for i, w := range turns(hosts, who) {
-		for k := range w {
-			round = append(round, turn{who[i], 2*k + 1, 2 * w})
+	credit := make([]int64, len(m))
+	for range sum {
+		for k, n := range weights {
+			credit[k] += n
 		}
+		best := slices.Index(credit, slices.Max(credit))
+		credit[best] -= sum
+		round = append(round, m[best].host)
 	}
-	slices.SortStableFunc(round, func(a, b turn) int {
-		return cmp.Compare(a.num*b.span, b.num*a.span)
-	})
-	order := make([]int32, len(round))
-	for i := range round {
-		order[i] = round[i].host
-	}
-	return order
+	return round
 }
 
 // turns returns how many turns each host has in a round: the weights divided by their
 // common divisor, scaled down if there would be more than maxTurns.
-func turns(hosts []lb.Host, who []int32) []int64 {
+func turns(m members) []int64 {
 	var divisor, sum int64
-	for _, i := range who {
-		divisor = gcd(divisor, int64(hosts[i].Weight))
-		sum += int64(hosts[i].Weight)
+	for _, h := range m {
+		divisor = gcd(divisor, int64(h.weight))
+		sum += int64(h.weight)
 	}
-	n := make([]int64, len(who))
-	for k, i := range who {
-		n[k] = int64(hosts[i].Weight) / divisor
+	n := make([]int64, len(m))
+	for k, h := range m {
+		n[k] = int64(h.weight) / divisor
 		if sum/divisor > maxTurns {
-			n[k] = max(1, int64(hosts[i].Weight)*maxTurns/sum)
+			n[k] = max(1, int64(h.weight)*maxTurns/sum)
 		}
 	}
 	return n

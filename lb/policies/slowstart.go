@@ -256,13 +256,3 @@ func (p *slowKeys) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	}
 	return c
 }
-
-// Candidates implements [Finder], if the policy does.
-func (p *slowKeys) Candidates(dst []int, f lb.Flow) []int {
-	for _, of := range []lb.Picker{p.full, p.settled} {
-		if finder, ok := of.(Finder); ok {
-			dst = finder.Candidates(dst, f)
-		}
-	}
-	return dst
-}

@@ -216,17 +216,6 @@ func TestSlowStartOfKeys(t *testing.T) {
 	}
 }
 
-// A flow's host is among the candidates even while keys move.
-func TestSlowStartKeepsCandidates(t *testing.T) {
-	s, rnd := crowd(6), seeded(101)
-	s.Hosts[2].Since = 20 * time.Second
-	picker := (&SlowStart{Policy: &Affinity{}, Settled: &Affinity{}}).Build(s).(Finder)
-	for range 2000 {
-		f := flow(rnd)
-		require.Contains(t, picker.Candidates(nil, f), picker.Pick(f, 0).Host)
-	}
-}
-
 // The rest of a new host's share is spread over the others as the policy itself would do
 // it.
 func TestSlowStartSpreadsTheRest(t *testing.T) {

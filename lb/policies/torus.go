@@ -32,7 +32,7 @@ type listed struct {
 func newTorus(m members, points int, sizes bool) regions {
 	var sites []spot
 	var owner []int32
-	for _, h := range m.list {
+	for _, h := range m {
 		n := numbers(h.id)
 		for range points {
 			sites, owner = append(sites, spotOf(n.next())), append(owner, h.host)

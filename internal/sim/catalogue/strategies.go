@@ -45,12 +45,9 @@ var strategies = map[string]func(*world) strategy{
 		g.lazy = true
 		return strategy{policy: onDemand, plan: g.plan, every: hour, used: g.eager}
 	},
-	// ring and bounded hash titles to hosts, which keep the titles that were watched last.
-	"ring": func(*world) strategy {
-		return strategy{policy: &policies.Ring{By: policies.ByObject}, skipFull: true, used: lru}
-	},
-	"bounded": func(*world) strategy {
-		return strategy{policy: &policies.BoundedLoad{By: policies.ByObject, Factor: boundedFactor}, skipFull: true, used: lru}
+	// hash sends titles to hosts by consistent hashing, and these keep the titles that were watched last.
+	"hash": func(*world) strategy {
+		return strategy{policy: policies.Rendezvous{By: policies.ByObject}, skipFull: true, used: lru}
 	},
 	// plan follows package placement.
 	"plan": func(w *world) strategy {
@@ -58,9 +55,6 @@ var strategies = map[string]func(*world) strategy{
 		return strategy{policy: onDemand, plan: p.plan, every: planPeriod}
 	},
 }
-
-// boundedFactor is the best value for the hosts and the load of the included scenario.
-const boundedFactor = 1.1
 
 // Strategies returns the names of all strategies.
 func Strategies() []string { return slices.Sorted(maps.Keys(strategies)) }

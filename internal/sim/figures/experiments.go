@@ -79,7 +79,7 @@ func longestArcs(ctx context.Context, seed uint64) (arcs []float64, err error) {
 			if err := ctx.Err(); err != nil {
 				return nil, err
 			}
-			p := &policies.Ring{Points: 1}
+			p := &policies.Geometric{D: 1}
 			sum += sim.LargestShare(p, x.hosts, x.keys*x.hosts, seed*1000+uint64(i))
 		}
 		arcs = append(arcs, sum/float64(x.rings)*float64(x.hosts))

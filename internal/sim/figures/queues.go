@@ -27,8 +27,8 @@ var methods = map[string]method{
 	"d=2":           {policy: "power-of-d:d=2,gain=1", routers: 1, correction: "none", tolerance: 0.02},
 	"d=3":           {policy: "power-of-d:d=3,gain=1", routers: 1, correction: "none", tolerance: 0.02},
 	"shortest":      {policy: "least-connections:max-age=24h", routers: 1, correction: "none", tolerance: 0.05},
-	"Basic LI":      {policy: "stale-load:rule=basic,period={period},load={load}", routers: 1, correction: "none", tolerance: 0.02},
-	"Aggressive LI": {policy: "stale-load:rule=aggressive,load={load}", routers: 1, correction: "none", tolerance: 0.02},
+	"Basic LI":      {policy: "basic-li", routers: 1, correction: "none", tolerance: 0.02},
+	"Aggressive LI": {policy: "aggressive-li", routers: 1, correction: "none", tolerance: 0.02},
 	"record-insert": {policy: "least-connections:max-age=24h", routers: 1, correction: "sent", tolerance: 0.02},
 	// Hosts that know their own count.
 	"no redirect": {policy: "stay", correction: "none", tolerance: 0.03},
@@ -50,9 +50,8 @@ func (m method) withGain(gain int) method {
 // scenario simulates in the same way as the figures: all hosts report at the same moments,
 // and any gain is enough, unless withGain has set another.
 func (m method) scenario(hosts int, load, period float64) sim.Scenario {
-	policy := strings.ReplaceAll(m.withGain(1).policy, "{load}", fmt.Sprint(load))
 	sc := sim.Scenario{
-		Hosts: hosts, Routers: m.routers, Policy: policy, Load: load, Correction: m.correction,
+		Hosts: hosts, Routers: m.routers, Policy: m.withGain(1).policy, Load: load, Correction: m.correction,
 		Period: period, Sync: true, View: "shared", Length: length(hosts, period),
 	}
 	if m.herds && hosts >= 100 && period >= 5 {
