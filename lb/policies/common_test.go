@@ -101,8 +101,10 @@ func chiSquare(got []int, want []float64) float64 {
 
 // limit is the value that a chi-square variable with dof degrees of freedom
 // exceeds with probability 0.0001 (Wilson and Hilferty's approximation).
-func limit(dof int) float64 {
-	const z = 3.719
+func limit(dof int) float64 { return limitAt(3.719, dof) }
+
+// limitAt is limit for the probability with which a normal variable exceeds z.
+func limitAt(z float64, dof int) float64 {
 	k := 2.0 / (9 * float64(dof))
 	root := 1 - k + z*math.Sqrt(k)
 	return float64(dof) * root * root * root

@@ -206,7 +206,8 @@ func checkOdds(t *testing.T, s *lb.Snapshot, want odds, got []int) {
 		}
 	}
 	if possible > 1 {
-		require.Less(t, chiSquare(got, share), limit(possible-1), "%+v: want %v, got %v", s, share, got)
+		const oneInAMillion = 4.753 // since the tests make a thousand such comparisons
+		require.Less(t, chiSquare(got, share), limitAt(oneInAMillion, possible-1), "%+v: want %v, got %v", s, share, got)
 	}
 }
 

@@ -126,7 +126,7 @@ func TestRatingAgainstOracle(t *testing.T) {
 				reporting(s, rnd)
 				want := tt.oracle(s)
 				picker, got := tt.policy.Build(s), make([]int, len(want))
-				for range 300 {
+				for range 600 {
 					c := picker.Pick(flow(rnd), 0)
 					if c.Do == lb.Refuse {
 						got[len(s.Hosts)]++
