@@ -162,9 +162,7 @@ func (d *draws) below(n uint64) uint64 {
 	return hi
 }
 
-// unit returns a number between 0 and 1, both excluded.
-func (d *draws) unit() float64 { return unit(d.next()) }
-
+// unit turns a random number into one between 0 and 1, both excluded.
 func unit(x uint64) float64 { return (float64(x>>11) + 0.5) / (1 << 53) }
 
 // subset draws k distinct numbers from 0 to n-1 and returns them in set; every
