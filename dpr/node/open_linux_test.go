@@ -96,7 +96,7 @@ func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	}
 	require.Contains(t, sites, "hostnet.setEndpoints")
 	cfg.Interfaces = []string{"eth9"}
-	require.ErrorContains(t, h.Do(guard), "interface eth9")
+	require.ErrorContains(t, h.Do(guard), "Interfaces includes eth9")
 }
 
 func TestOnlyEthernetIsGuarded(t *testing.T) {

@@ -328,6 +328,7 @@ func TestPaths(t *testing.T) {
 					c = a.servedOver(t, "b", path.way, path.mtu(v6))
 				}
 				end := server.end(t, c)
+				mustBeTold := path.told && int(c.info(t).Snd_mss) > path.mtu(v6) // the serving host may have been quicker
 
 				began := time.Now()
 				c.upload(t, size)
@@ -342,7 +343,7 @@ func TestPaths(t *testing.T) {
 				require.Equal(t, path.mtu(v6), status.MTU["b"])
 				c.requireFits(t, v6, path.upload(v6))
 				end.requireFits(t, v6, path.download(v6))
-				require.Equal(t, path.told, status.Engine.Errors > 0)
+				require.Equal(t, mustBeTold, status.Engine.Errors > 0)
 				if !path.routed {
 					require.Equal(t, status.Engine.Errors, tooBigs(t, w.client, v6), "each error of the engine comes to the client")
 				}

@@ -70,9 +70,9 @@ func (s *webStudy) simulate(ctx context.Context) error {
 	return nil
 }
 
-func (cell *webCell) simulate(ctx context.Context, seed uint64) error {
+func (c *webCell) simulate(ctx context.Context, seed uint64) error {
 	for _, w := range ways {
-		sc := cell.Scenario
+		sc := c.Scenario
 		sc.Seed = seed
 		w.simulated(&sc)
 		r, err := sim.Run(ctx, sc, nil)
@@ -80,12 +80,12 @@ func (cell *webCell) simulate(ctx context.Context, seed uint64) error {
 			return err
 		}
 		r.Series, r.Tail = nil, nil // nobody asks for them here
-		cell.Simulated[w.name] = append(cell.Simulated[w.name], r)
+		c.Simulated[w.name] = append(c.Simulated[w.name], r)
 	}
-	sc := cell.Scenario
+	sc := c.Scenario
 	sc.Seed = seed
 	best, err := sim.OneQueue(sc)
-	cell.Simulated[byOneQueue] = append(cell.Simulated[byOneQueue], best)
+	c.Simulated[byOneQueue] = append(c.Simulated[byOneQueue], best)
 	return err
 }
 
@@ -132,18 +132,18 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	return nil
 }
 
-func (cell *webCell) play(c *webCluster, seed uint64, way string) error {
-	sc := cell.Scenario
+func (c *webCell) play(on *webCluster, seed uint64, way string) error {
+	sc := c.Scenario
 	sc.Seed = seed
-	r, spent, err := c.play(sc, way)
+	r, spent, err := on.play(sc, way)
 	if err != nil {
 		return err
 	}
-	same := cell.Simulated[way][len(cell.Got[way])]
+	same := c.Simulated[way][len(c.Got[way])]
 	fmt.Fprintf(os.Stderr, "%d hosts, load %g, %s, %s, %s: median %.0f ms (simulated %.0f), 99th percentile %.0f (%.0f), served %.2f (%.2f), %.0f µs a request\n",
 		sc.Hosts, sc.Load, sc.Entry, sc.Service, way, medianOf(r), medianOf(same), p99Of(r), p99Of(same),
 		servedOf(r), servedOf(same), spent.CPU)
-	cell.Got[way] = append(cell.Got[way], r)
-	cell.Costs[way] = append(cell.Costs[way], spent)
-	return c.pause(betweenRuns)
+	c.Got[way] = append(c.Got[way], r)
+	c.Costs[way] = append(c.Costs[way], spent)
+	return on.pause(betweenRuns)
 }

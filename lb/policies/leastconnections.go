@@ -107,15 +107,15 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 	return busy, anyPushed
 }
 
-// offerUnwatched lets a random peer with an old count replace best, if it seems to have less than half the load.
-// So a sudden crowd reaches all hosts, and not only the watched ones. Smaller differences are mostly out of date.
+// offerUnwatched lets a random peer with an old count replace best, if it is lighter even if its reported count has
+// doubled since. So a sudden crowd reaches all hosts, and not only the watched ones.
 func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	i := p.old.peers[d.below(uint64(len(p.old.peers)))]
 	h := &p.old.hosts[i]
 	if _, pushed := h.Fresh(); pushed || h.Age <= p.maxAge || best.load <= 2*powerGain {
 		return
 	}
-	if conns := h.Estimate(); best.order(2*(conns+1+powerGain), int64(h.Weight)) < 0 {
+	if conns := h.Estimate(); best.order(conns+int64(h.Conns)+1+powerGain, int64(h.Weight)) < 0 {
 		best.take(int(i), conns, h, d)
 	}
 }
