@@ -72,10 +72,10 @@ func (m *monitor) publish(edit func(*healthResults)) {
 // run keeps connections away from unhealthy servers. It checks plain servers, and this host's
 // own servers, whose health is reported to the peers.
 func (m *monitor) run(ctx context.Context) error {
+	own, others := health.Checker{ReportSlow: m.heardOfOwn, Logger: m.log}, health.Checker{ReportSlow: m.heardOf, Logger: m.log}
 	for ctx.Err() == nil {
 		setup := m.current.Load()
-		own := health.Checker{Services: m.ownChecks(setup.Services), ReportSlow: m.heardOfOwn, Logger: m.log}
-		others := health.Checker{ReportSlow: m.heardOf, Logger: m.log}
+		own.Services, others.Services = m.ownChecks(setup.Services), nil
 		for i := range setup.Servers {
 			others.Services = append(others.Services, setup.Servers[i].checks(setup.Services)...)
 		}

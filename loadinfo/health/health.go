@@ -132,7 +132,7 @@ const (
 	defaultRise     = 2
 )
 
-// A Checker checks services. Do not change its fields after calling Run.
+// A Checker checks services. Do not change its fields while Run runs.
 type Checker struct {
 	// Services lists what to check.
 	Services []Target
@@ -144,8 +144,11 @@ type Checker struct {
 	// either changes. A healthy service is slow if its last check timed out. An unhealthy one is
 	// if all of its failures were timeouts, so that it may merely be busy. A board's SetHealth fits.
 	ReportSlow func(service string, healthy, slow bool)
-	// Logger gets each change with its reason; nil means slog.Default.
+	// Logger gets each change with its reason; nil means slog.Default. A verdict that an earlier Run has
+	// logged is no change.
 	Logger *slog.Logger
+
+	logged map[string]*verdict // the last one of each service
 }
 
 // Run checks until the context is done, and then returns nil, even if there is nothing to
@@ -157,9 +160,13 @@ func (c *Checker) Run(ctx context.Context) error {
 		return err
 	}
 	var watching sync.WaitGroup
+	logged := make(map[string]*verdict, len(services))
 	for _, s := range services {
-		watching.Go(func() { c.watch(ctx, s) })
+		last := cmp.Or(c.logged[s.Name], new(verdict))
+		logged[s.Name] = last
+		watching.Go(func() { c.watch(ctx, s, last) })
 	}
+	c.logged = logged
 	<-ctx.Done()
 	watching.Wait()
 	return nil
@@ -198,7 +205,7 @@ func orElse[T ~int | ~int64](field *T, def T) {
 }
 
 // watch checks one service until the context is done.
-func (c *Checker) watch(ctx context.Context, s Target) {
+func (c *Checker) watch(ctx context.Context, s Target, logged *verdict) {
 	logger := c.Logger
 	if logger == nil {
 		logger = slog.Default()
@@ -222,10 +229,11 @@ func (c *Checker) watch(ctx context.Context, s Target) {
 		if c.ReportSlow != nil && (changed || v.slow() != wasSlow) {
 			c.ReportSlow(s.Name, v.healthy, v.slow())
 		}
-		if changed {
-			if c.Report != nil {
-				c.Report(s.Name, v.healthy)
-			}
+		if changed && c.Report != nil {
+			c.Report(s.Name, v.healthy)
+		}
+		if !logged.some || logged.healthy != v.healthy {
+			*logged = v
 			if v.healthy {
 				logger.Info("the server answers", "service", s.Name)
 			} else {

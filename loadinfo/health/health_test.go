@@ -296,3 +296,20 @@ func TestContextEndsWithItsCheck(t *testing.T) {
 	require.NoError(t, s.run(t.Context()))
 	require.ErrorIs(t, given.Err(), context.Canceled)
 }
+
+// A node starts its checks again whenever it is reconfigured, which may be many times a minute.
+func TestNextRunLogsOnlyChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		reports := 0
+		c := Checker{Report: func(string, bool) { reports++ }, Logger: slog.New(slog.NewTextHandler(&log, nil))}
+		for _, result := range []error{nil, nil, io.EOF, io.EOF, nil} {
+			c.Services = []Target{{Name: "www", Check: func(context.Context) error { return result }}}
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			require.NoError(t, c.Run(ctx))
+			cancel()
+		}
+		require.Equal(t, 5, reports)
+		require.Regexp(t, `^.*server answers.*\n.*does not answer.*\n.*server answers.*\n$`, log.String())
+	})
+}
