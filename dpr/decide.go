@@ -80,8 +80,15 @@ func (d *decider) reopens(entry *flowtable.Entry, h *header.Packet) bool {
 	return false
 }
 
-// mustMove reports whether a flow is to leave a host that fails. A handshake does that by itself; see redispatch.go.
+// mustMove reports whether a flow is to leave a host that fails. A handshake with a peer does that by itself; see
+// redispatch.go.
 func (d *decider) mustMove(j *job, entry *flowtable.Entry) bool {
+	if FlowState(entry.Class()) == Staying {
+		// It may have stayed for lack of peers, as when the router starts. The Offload passes a repeated SYN on only
+		// if this host has not answered it, so no client gets two SYN-ACKs.
+		c := j.service.choice.Load()
+		return opens(j.hdr) && c != nil && c.homeHas(lb.Unhealthy)
+	}
 	return j.hdr.Proto == header.ProtoUDP && j.service.fails(d.view, PeerID(entry.Peer()))
 }
 

@@ -297,3 +297,19 @@ func TestOffloadKeeps(t *testing.T) {
 		require.Zero(t, left(), "it looks at each connection")
 	}
 }
+
+// A host may keep a SYN that its server drops, as while its router starts. The client's repeat gets another chance.
+func TestRepeatedSYNLeavesAnUnhealthyHost(t *testing.T) {
+	c := newCarrying(t)
+	h := handshake{c.bench, client, vip}
+	c.choose("h1")
+	h.send(syn, 1000, 0)
+	c.choose("h2")
+	h.send(syn, 1000, 0)
+	require.Empty(t, c.kernel.flows, "a healthy host keeps it")
+
+	h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
+	h.send(syn, 1000, 0)
+	require.Equal(t, 1, c.open("h2", "web"))
+	require.Zero(t, c.Stats().Flows[dpr.Staying])
+}
