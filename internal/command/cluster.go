@@ -51,6 +51,7 @@ type hostView struct {
 type serviceView struct {
 	Connections int          `json:"connections"`
 	Healthy     bool         `json:"healthy"`
+	Weight      int          `json:"weight"`
 	Dialled     uint64       `json:"dialled"`
 	Served      uint64       `json:"served"`
 	HandedOver  uint64       `json:"handed_over"`
@@ -99,9 +100,13 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
 		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.mayStop(&s),
 	}
+	var own map[string]loadinfo.ServiceReport
+	if i := slices.IndexFunc(s.Members, func(m loadinfo.Member) bool { return m.Local }); i >= 0 {
+		own = reported(&s.Members[i], s.Services)
+	}
 	for name := range s.Services {
 		service := viewService(&s, name)
-		service.Forecast = r.outlook.view(name)
+		service.Forecast, service.Weight = r.outlook.view(name), int(own[name].Weight)
 		view.Services[name] = service
 	}
 	for peer, open := range s.Engine.Open {
@@ -206,7 +211,7 @@ func lastReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostVie
 		Exclusions: []exclusionView{}, stopView: stopView{Why: "it cannot be reached"},
 	}
 	for name, r := range reported(m, known) {
-		view.Services[name] = serviceView{Connections: int(r.Conns), Healthy: r.Healthy}
+		view.Services[name] = serviceView{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}
 	}
 	return view
 }

@@ -21,8 +21,8 @@ type Controller interface {
 	Steer(ctx context.Context, n *node.Node, reconfigure func(node.Config) error) error
 }
 
-// controlledFields are the fields of the file that a Controller supplies, or that depend on those.
-var controlledFields = []string{"id", "addr", "services", "servers", "peers", "transport"}
+// controlledFields are the fields of the file that a Controller supplies, or that could conflict with those.
+var controlledFields = []string{"id", "addr", "services", "servers", "weight", "peers", "transport", "dns"}
 
 // serveControlled is serve for a router that a controller configures.
 func serveControlled(ctx context.Context, config string, open opener, controller Controller, log *slog.Logger) error {
@@ -62,7 +62,7 @@ func readBaseSettings(file string) (*settings, error) {
 	if top := s.doc.parse(text); top != nil {
 		for _, name := range controlledFields {
 			if n := top.fields[name]; n != nil {
-				s.doc.fail(n, name, "this program finds that out by itself: remove it")
+				s.doc.fail(n, name, "this program does not take that from the file: remove it")
 				delete(top.fields, name)
 			}
 		}

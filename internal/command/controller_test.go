@@ -24,7 +24,7 @@ type scripted struct {
 func (c *scripted) Start(_ context.Context, base node.Config) (node.Config, error) {
 	c.cfg = base
 	c.cfg.ID, c.cfg.Addr = "steered", netip.MustParseAddr("192.0.2.11")
-	c.cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.12:6082")}
+	c.cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.12:0")}
 	return c.cfg, nil
 }
 
@@ -44,11 +44,11 @@ func TestController(t *testing.T) {
 	var before, after, errs strings.Builder
 	var cfg node.Config
 	var good, bad error
-	status := []string{"status", "--socket", filepath.Join(filepath.Dir(path), "s")}
+	status := []string{"status", "--json", "--socket", filepath.Join(filepath.Dir(path), "s")}
 	err := runControlled(t, path, "cluster: blue", &scripted{steer: func(first node.Config, _ *node.Node, reconfigure func(node.Config) error) error {
 		Run(status, &before, &errs)
 		cfg = first
-		cfg.Services = []node.Service{{Name: "shop", Port: 80}}
+		cfg.Services = []node.Service{{Name: "shop", Port: 80, Weight: new(7)}}
 		good = reconfigure(cfg)
 		first.Services = []node.Service{{Name: "portless"}}
 		bad = reconfigure(first)
@@ -62,13 +62,13 @@ func TestController(t *testing.T) {
 	require.Nil(t, cfg.Services[0].Policy, "the controller's list is left alone")
 	require.Contains(t, before.String(), "steered", errs.String())
 	require.NotContains(t, before.String(), "shop")
-	require.Contains(t, after.String(), "shop")
+	require.Regexp(t, `(?s)"shop".*"weight": ?7,`, after.String())
 }
 
 func TestControlledFieldsAreRefused(t *testing.T) {
 	for _, name := range controlledFields {
 		err := runControlled(t, filepath.Join(t.TempDir(), "carom.yaml"), "cluster: blue\n"+name+": x", new(scripted))
 		require.ErrorIs(t, err, errSettings)
-		require.ErrorContains(t, err, "carom.yaml:2: "+name+": this program finds that out by itself")
+		require.ErrorContains(t, err, "carom.yaml:2: "+name+": this program does not take that")
 	}
 }

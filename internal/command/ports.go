@@ -24,7 +24,7 @@ func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, defaultTunn
 func (s *settings) checkPorts() {
 	port := s.reportPort()
 	for i, to := range s.Report {
-		if to.Port() != port {
+		if cmp.Or(to.Port(), port) != port {
 			s.refuse(cmp.Or(s.doc.origins[setting.Item("peers", i)], "peers"), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
 		}
 	}
