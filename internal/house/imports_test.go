@@ -40,6 +40,15 @@ var rules = []rule{
 		why: "the tree cross-compiles without a C compiler",
 	},
 	{
+		pkgs: patterns{"./...", "!./examples/kubernetes"}, never: patterns{"k8s.io/...", "sigs.k8s.io/..."},
+		why: "only that example, which is a module of its own, pays for client-go",
+	},
+	{
+		pkgs: patterns{"./examples/kubernetes"},
+		only: patterns{"std", "k8s.io/...", "./dpr", "./dpr/node", "./loadinfo/...", "./internal/command", "./internal/sockdiag"},
+		why:  "it steers the router through the public API, as any other program would have to",
+	},
+	{
 		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/..."}, never: patterns{"net/..."},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
@@ -107,7 +116,7 @@ func TestImports(t *testing.T) {
 	report(t, violations(g, rules))
 	for _, r := range rules {
 		for _, p := range r.pkgs {
-			require.True(t, g.has(p), "a rule binds %s, which does not exist: was it renamed?", p)
+			require.True(t, g.has(strings.TrimPrefix(p, "!")), "a rule binds %s, which does not exist: was it renamed?", p)
 		}
 	}
 }

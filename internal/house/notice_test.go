@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // Each licence is recognized by a phrase: the first of these that a text contains. If one
@@ -22,6 +24,7 @@ var licences = [][2]string{
 	{"Creative Commons Attribution 4.0", "CC-BY-4.0"},
 	{"Apache License", "Apache-2.0"},
 	{"Permission is hereby granted, free of charge", "MIT"},
+	{"Permission to use, copy, modify, and/or distribute", "ISC"},
 	{"Neither the name", "BSD-3-Clause"},
 	{"names of its contributors may", "BSD-3-Clause"},
 	{"Redistributions in binary form", "BSD-2-Clause"},
@@ -29,8 +32,17 @@ var licences = [][2]string{
 
 // NOTICE names the licence of each module that a binary of this tree contains.
 func TestNotice(t *testing.T) {
-	cmd := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{if not .Main}}{{.Path}} {{.Dir}}{{end}}{{end}}", "./examples/...")
-	cmd.Dir, cmd.Stderr = root, os.Stderr
+	t.Run("examples", func(t *testing.T) { checkNotice(t, "examples") })
+	t.Run("kubernetes", func(t *testing.T) {
+		skip.Long(t, "it downloads client-go")
+		checkNotice(t, nested)
+	})
+}
+
+// checkNotice does so for the programs of one module in and below a folder.
+func checkNotice(t *testing.T, folder string) {
+	cmd := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{if not (or .Main .Replace)}}{{.Path}} {{.Dir}}{{end}}{{end}}", "./...")
+	cmd.Dir, cmd.Stderr = filepath.Join(root, folder), os.Stderr
 	out, err := cmd.Output()
 	require.NoError(t, err)
 	notice, seen := read(t, "NOTICE"), make(map[string]bool)

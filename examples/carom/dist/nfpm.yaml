@@ -1,5 +1,5 @@
-# The Debian package. build.sh sets VERSION, ARCH, and BUILD, the folder with the program and the files
-# that it has generated.
+# The deb and the rpm. .ci/release sets VERSION, ARCH, and two folders: PROGRAM has the program and its licences,
+# and BUILD the files that it has generated.
 name: carom
 arch: ${ARCH}
 version: ${VERSION}
@@ -11,21 +11,23 @@ description: |
   Distributed Packet Rewriting: each host is a server and a router
   Clients may connect to any host of a cluster, and a busy host hands new connections to a peer.
 license: Apache-2.0
-depends: [systemd, passwd]
+overrides:
+  deb: {depends: [systemd, passwd]}
+  rpm: {depends: [systemd, /usr/sbin/useradd]}
 contents:
-  - {src: "${BUILD}/carom", dst: /usr/bin/carom, expand: true}
+  - {src: "${PROGRAM}/carom", dst: /usr/bin/carom, expand: true}
   - {src: "${BUILD}/man/*", dst: /usr/share/man/man8/, expand: true}
   - {src: "${BUILD}/bash", dst: /usr/share/bash-completion/completions/carom, expand: true}
-  - {src: "${BUILD}/zsh", dst: /usr/share/zsh/vendor-completions/_carom, expand: true}
+  - {src: "${BUILD}/zsh", dst: /usr/share/zsh/vendor-completions/_carom, expand: true, packager: deb}
+  - {src: "${BUILD}/zsh", dst: /usr/share/zsh/site-functions/_carom, expand: true, packager: rpm}
   - {src: "${BUILD}/fish", dst: /usr/share/fish/vendor_completions.d/carom.fish, expand: true}
-  - {src: carom.service, dst: /lib/systemd/system/carom.service}
-  - {src: carom-guard.service, dst: /lib/systemd/system/carom-guard.service}
+  - {src: "*.service", dst: /lib/systemd/system/, packager: deb}
+  - {src: "*.service", dst: /usr/lib/systemd/system/, packager: rpm}
   - {src: modules-load.conf, dst: /usr/lib/modules-load.d/carom.conf}
   - {src: ../carom.yaml, dst: /usr/share/doc/carom/examples/carom.yaml}
   - {src: alerts.yaml, dst: /usr/share/doc/carom/examples/alerts.yaml}
   - {src: dashboard.json, dst: /usr/share/doc/carom/examples/dashboard.json}
-  - {src: ../../../LICENSE, dst: /usr/share/doc/carom/copyright}
-  - {src: ../../../NOTICE, dst: /usr/share/doc/carom/NOTICE}
+  - {src: "${PROGRAM}/LICENSES", dst: /usr/share/doc/carom/copyright, expand: true}
 scripts:
   postinstall: postinst
   preremove: prerm

@@ -1,0 +1,275 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/health"
+)
+
+const (
+	// reviewEvery is how often a plan is made without a change in the API: the node's own ports may have changed, or
+	// a write may have failed.
+	reviewEvery = 10 * time.Second
+	// minRest is the least time between two plans. In a large cluster something changes all the time.
+	minRest = 50 * time.Millisecond
+)
+
+// A controller implements command.Controller.
+type controller struct {
+	name    string // of this Node
+	connect func() (api, error)
+	host    host
+
+	api          api
+	stopWatching context.CancelFunc // nil before Start
+	changed      chan struct{}
+	base         node.Config // all that stays the same
+
+	// self and selector are the last that were known. Their objects are deleted before this pod.
+	self     *corev1.Node
+	selector map[string]string
+	applied  routing
+	opened   bool // a router has run
+}
+
+// A routing is the part of the configuration that follows the API.
+type routing struct {
+	peers    []netip.AddrPort
+	services []balanced
+}
+
+// Start implements command.Controller.
+func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config, err error) {
+	if c.api, err = c.connect(); err != nil {
+		return base, err
+	}
+	c.base, c.changed = base, make(chan struct{}, 1)
+	watching, stop := context.WithCancel(context.WithoutCancel(ctx)) // close needs the latest news
+	c.stopWatching = stop
+	if err := c.api.watch(watching, ctx, c.wake); err != nil {
+		return base, err
+	}
+	now := c.read()
+	switch {
+	case now.daemonSet == nil:
+		return base, fmt.Errorf("this pod's namespace has no DaemonSet %q: keep the names of the manifest", ownName)
+	case c.self == nil:
+		return base, fmt.Errorf("there is no Node %q: set NODE_NAME as the manifest does", c.name)
+	case len(addrsOf(c.self)) == 0:
+		return base, fmt.Errorf("Node %s has no InternalIP: give kubelet one with --node-ip", c.name)
+	}
+	c.base.ID, c.base.Addr = shorten(c.name), addrsOf(c.self)[0]
+	if len(base.Keys) == 0 {
+		secret, err := c.api.fetchSecret(ctx)
+		if err != nil {
+			return base, err
+		}
+		c.base.Keys = loadinfo.KeyFrom(string(secret))
+	}
+	err = c.apply(c.makePlan(now), func(node.Config) error { return nil })
+	return c.configure(c.applied), err
+}
+
+func (c *controller) wake() {
+	select {
+	case c.changed <- struct{}{}:
+	default:
+	}
+}
+
+// read returns the cluster, and updates self and selector.
+func (c *controller) read() cluster {
+	now := c.api.read()
+	if i := slices.IndexFunc(now.nodes, func(n *corev1.Node) bool { return n.Name == c.name }); i >= 0 {
+		c.self = now.nodes[i]
+	}
+	if now.daemonSet != nil {
+		c.selector = now.daemonSet.Spec.Template.Spec.NodeSelector
+	}
+	return now
+}
+
+// Steer implements command.Controller.
+func (c *controller) Steer(ctx context.Context, n *node.Node, reconfigure func(node.Config) error) error {
+	return c.steer(ctx, n, reconfigure)
+}
+
+func (c *controller) steer(ctx context.Context, r router, reconfigure func(node.Config) error) error {
+	c.opened = true
+	ctx, cancel := context.WithCancel(ctx)
+	var publishing sync.WaitGroup // apart, since no weight may wait for a write
+	defer publishing.Wait()
+	defer cancel()
+	plans := make(chan plan, 1)
+	publishing.Go(func() { newPublisher(c.api, r, c.base.ID, c.base.Logger).run(ctx, plans) })
+	for {
+		now := c.read()
+		if !slices.Contains(addrsOf(c.self), c.base.Addr) {
+			return fmt.Errorf("Node %s no longer has the InternalIP %v, so its router must start again", c.name, c.base.Addr)
+		}
+		p := c.makePlan(now)
+		if err := c.apply(p, reconfigure); err != nil {
+			c.base.Logger.Error("configuration not changed", "err", err)
+		} else {
+			select {
+			case <-plans: // it is out of date
+			default:
+			}
+			plans <- p
+		}
+		time.Sleep(minRest)
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-c.changed:
+		case <-time.After(reviewEvery):
+		}
+	}
+}
+
+// apply gives the router as much of a plan as it takes, and notes the other offers as refused. It fails only if the
+// router does not even take what it has.
+func (c *controller) apply(p plan, reconfigure func(node.Config) error) error {
+	peers := c.listPeers(p)
+	try := func(offers []*offer) error {
+		next := routing{peers: peers}
+		for _, o := range offers {
+			next.services = append(next.services, o.balanced...)
+		}
+		slices.SortFunc(next.services, compareNames)
+		if reflect.DeepEqual(next, c.applied) {
+			return nil
+		}
+		cfg := c.configure(next)
+		err := cfg.Validate()
+		if err == nil {
+			err = reconfigure(cfg)
+		}
+		if err == nil {
+			c.applied = next
+		}
+		return err
+	}
+	if try(p.offers) == nil {
+		return nil
+	}
+	var taken, doubted []*offer
+	for _, o := range p.offers {
+		if c.isApplied(o) {
+			taken = append(taken, o)
+		} else {
+			doubted = append(doubted, o)
+		}
+	}
+	if err := try(taken); err != nil {
+		return err
+	}
+	for _, o := range doubted {
+		if err := try(append(taken, o)); err != nil {
+			o.balanced, o.refusal = nil, explainRejection(err)
+			continue
+		}
+		taken = append(taken, o)
+	}
+	return nil
+}
+
+func compareNames(a, b balanced) int { return strings.Compare(a.name, b.name) }
+
+// explainRejection leaves out the place in the router's configuration, which means nothing to a Service's owner.
+func explainRejection(err error) *refusal {
+	why := err.Error()
+	if wrong, ok := errors.AsType[*node.FieldError](err); ok {
+		why = fmt.Sprintf("%s %v", wrong.Field[strings.LastIndex(wrong.Field, ".")+1:], wrong.Err)
+	}
+	return refuse(reasonRejected, "The router cannot take this Service: %s", why)
+}
+
+// isApplied reports whether the router has an offer's addresses and ports already.
+func (c *controller) isApplied(o *offer) bool {
+	for _, b := range o.balanced {
+		i, found := slices.BinarySearchFunc(c.applied.services, b, compareNames)
+		if !found || !slices.Equal(b.ports, c.applied.services[i].ports) || !slices.Equal(b.addrs, c.applied.services[i].addrs) {
+			return false
+		}
+	}
+	return true
+}
+
+// validate returns why the router would not take these services, even if it had no others.
+func (c *controller) validate(services []balanced) error {
+	return c.configure(routing{c.listPeers(plan{}), services}).Validate()
+}
+
+// listPeers returns where reports go. This node is always listed, since the list must not be empty.
+func (c *controller) listPeers(p plan) []netip.AddrPort {
+	peers := map[netip.AddrPort]bool{netip.AddrPortFrom(c.base.Addr, 0): true}
+	for _, n := range p.peers {
+		for _, a := range addrsOf(n) {
+			if a.Is4() == c.base.Addr.Is4() && a.IsGlobalUnicast() {
+				peers[netip.AddrPortFrom(a, 0)] = true
+			}
+		}
+	}
+	return slices.SortedFunc(maps.Keys(peers), netip.AddrPort.Compare)
+}
+
+func (c *controller) configure(r routing) node.Config {
+	cfg := c.base
+	cfg.Report = r.peers
+	for _, b := range r.services {
+		cfg.Services = append(cfg.Services, b.service())
+	}
+	return cfg
+}
+
+var errNoPod = errors.New("no pod of the Service is ready on this node")
+
+// service returns what the router gets. The weight follows the API, so it falls as soon as a pod begins to
+// terminate. The check follows kube-proxy, which drops a Service's packets until its rules have a pod.
+func (b balanced) service() node.Service {
+	weight, check := 0, health.Check(func(context.Context) error { return errNoPod })
+	if b.listed {
+		weight = b.pods
+	}
+	if b.pods > 0 {
+		check = health.HTTP("http://"+b.healthCheck.String()+"/healthz", health.HTTPOptions{})
+	}
+	return node.Service{
+		Name: b.name, Proto: b.proto, Port: b.ports[0].First, PortEnd: b.ports[0].Last, MorePorts: b.ports[1:],
+		Addrs: b.addrs, Weight: &weight, Persistence: b.persistence,
+		Check: func(netip.AddrPort) health.Check { return check }, CheckSchedule: health.Schedule{Rise: 1},
+	}
+}
+
+// close is called when the router has ended. If no other is going to start on this node, it removes what the router
+// has left there for its successor.
+func (c *controller) close() error {
+	if c.stopWatching == nil {
+		return nil
+	}
+	defer c.stopWatching()
+	now := c.read()
+	if !c.opened || now.daemonSet != nil && selectPeers(now.nodes, c.selector)[c.base.ID] != nil {
+		return nil
+	}
+	cfg := c.configure(c.applied)
+	cfg.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
+	return c.host.remove(cfg)
+}

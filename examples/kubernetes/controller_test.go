@@ -1,0 +1,414 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
+	discoveryv1 "k8s.io/api/discovery/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// A world is the API, the kernel and the router of the node n1, in memory. Package lab has the real ones.
+type world struct {
+	t          *testing.T
+	controller *controller
+	stop       func() error
+
+	mu sync.Mutex
+	cluster
+	changed   func()
+	away      bool              // the API is
+	events    map[string]string // the last one, by Service
+	writes    int
+	listening uint16
+	ipvs      bool
+	removed   bool
+	members   []loadinfo.Member
+	forgotten []string
+	rejected  string // the name of a service that the router does not take
+	cfg       node.Config
+}
+
+func (w *world) watch(_, _ context.Context, changed func()) error { w.changed = changed; return nil }
+func (w *world) fetchSecret(context.Context) ([]byte, error) {
+	return []byte(strings.Repeat("ab", 32)), nil
+}
+
+func (w *world) read() cluster {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return cluster{w.daemonSet, slices.Clone(w.nodes), slices.Clone(w.services), slices.Clone(w.endpoints)}
+}
+
+func (w *world) setIngress(ctx context.Context, s *corev1.Service, ingress []corev1.LoadBalancerIngress) error {
+	w.mu.Lock()
+	if w.away {
+		w.mu.Unlock()
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	defer w.mu.Unlock()
+	if i := slices.Index(w.services, s); i >= 0 {
+		w.services[i] = s.DeepCopy()
+		w.services[i].Status.LoadBalancer.Ingress = ingress
+		w.writes++
+		w.changed()
+	}
+	return nil
+}
+
+func (w *world) createEvent(_ context.Context, e *corev1.Event) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.events[e.InvolvedObject.Name] = e.Reason + ": " + e.Message
+	w.writes++
+	return nil
+}
+
+func (w *world) listens(_ dpr.Proto, at netip.AddrPort) (bool, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return at.Port() == w.listening, nil
+}
+
+func (w *world) usesIPVS() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.ipvs
+}
+
+func (w *world) remove(node.Config) error { w.removed = true; return nil }
+
+func (w *world) Status() node.Status {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return node.Status{Members: w.members}
+}
+
+func (w *world) Forget(host string) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.forgotten = slices.Compact(append(w.forgotten, host))
+	return nil
+}
+
+func (w *world) reconfigure(cfg node.Config) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if slices.ContainsFunc(cfg.Services, func(s node.Service) bool { return s.Name == w.rejected }) {
+		return errors.New("its port still has connections")
+	}
+	w.cfg = cfg
+	return nil
+}
+
+// inWorld runs a test with three Nodes, and the Service web at port 80, of which n1 has one pod.
+func inWorld(t *testing.T, test func(*testing.T, *world)) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{t: t, events: make(map[string]string), cluster: cluster{
+			daemonSet: new(appsv1.DaemonSet), nodes: []*corev1.Node{newNode(1), newNode(2), newNode(3)},
+			services: []*corev1.Service{newService("web", 80)}, endpoints: []*discoveryv1.EndpointSlice{newSlice("web", pod(1, "n1", true))},
+		}}
+		w.daemonSet.Spec.Template.Spec.NodeSelector = map[string]string{"edge": "yes"}
+		w.controller = &controller{name: "n1", host: w, connect: func() (api, error) { return w, nil }}
+		ctx, cancel := context.WithCancel(t.Context())
+		var err error
+		w.cfg, err = w.controller.Start(ctx, node.Config{Logger: slog.New(slog.DiscardHandler)})
+		require.NoError(t, err)
+		ended := make(chan error, 1)
+		go func() { ended <- w.controller.steer(ctx, w, w.reconfigure) }()
+		w.stop = sync.OnceValue(func() error { cancel(); return errors.Join(<-ended, w.controller.close()) })
+		defer w.stop()
+		w.edit(func() {})
+		test(t, w)
+	})
+}
+
+// edit changes the world, and gives the controller a second.
+func (w *world) edit(change func()) {
+	w.mu.Lock()
+	change()
+	w.mu.Unlock()
+	w.changed()
+	time.Sleep(time.Second)
+	synctest.Wait()
+}
+
+func (w *world) add(services ...*corev1.Service) {
+	w.edit(func() { w.services = append(w.services, services...) })
+}
+
+// served returns the names of the router's services.
+func (w *world) served() (names []string) {
+	for _, s := range w.cfg.Services {
+		names = append(names, strings.Replace(s.Name, ".default", "", 1))
+	}
+	return names
+}
+
+func (w *world) listed(service int) (addrs []string) {
+	for _, in := range w.services[service].Status.LoadBalancer.Ingress {
+		addrs = append(addrs, in.IP)
+	}
+	return addrs
+}
+
+func newNode(i int) *corev1.Node {
+	return &corev1.Node{
+		ObjectMeta: metav1.ObjectMeta{Name: fmt.Sprint("n", i), Labels: map[string]string{"edge": "yes"}},
+		Status: corev1.NodeStatus{
+			Conditions: []corev1.NodeCondition{{Type: corev1.NodeReady, Status: corev1.ConditionTrue}},
+			Addresses: []corev1.NodeAddress{
+				{Type: corev1.NodeExternalIP, Address: fmt.Sprint("198.51.100.", i)},
+				{Type: corev1.NodeInternalIP, Address: fmt.Sprint("192.0.2.", i)},
+				{Type: corev1.NodeInternalIP, Address: fmt.Sprint("2001:db8::", i)},
+			},
+		},
+	}
+}
+
+func newService(name string, ports ...int32) *corev1.Service {
+	s := &corev1.Service{
+		ObjectMeta: metav1.ObjectMeta{Name: name, Namespace: "default", UID: types.UID(name), CreationTimestamp: metav1.Now()},
+		Spec: corev1.ServiceSpec{
+			Type: corev1.ServiceTypeLoadBalancer, LoadBalancerClass: new(ownName), ExternalTrafficPolicy: corev1.ServiceExternalTrafficPolicyLocal,
+			IPFamilies: []corev1.IPFamily{corev1.IPv4Protocol},
+		},
+	}
+	for _, p := range ports {
+		s.Spec.Ports = append(s.Spec.Ports, corev1.ServicePort{Protocol: corev1.ProtocolTCP, Port: p})
+	}
+	return s
+}
+
+func edited(s *corev1.Service, edit func(*corev1.ServiceSpec)) *corev1.Service {
+	s = s.DeepCopy()
+	edit(&s.Spec)
+	return s
+}
+
+func newSlice(service string, endpoints ...discoveryv1.Endpoint) *discoveryv1.EndpointSlice {
+	return &discoveryv1.EndpointSlice{
+		ObjectMeta:  metav1.ObjectMeta{Namespace: "default", Labels: map[string]string{discoveryv1.LabelServiceName: service}},
+		AddressType: discoveryv1.AddressTypeIPv4, Endpoints: endpoints,
+	}
+}
+
+func pod(i int, node string, ready bool) discoveryv1.Endpoint {
+	return discoveryv1.Endpoint{Addresses: []string{fmt.Sprint("10.0.0.", i)}, NodeName: &node, Conditions: discoveryv1.EndpointConditions{Ready: &ready}}
+}
+
+func TestServiceBecomesConfiguration(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.edit(func() {
+			w.services[0] = edited(w.services[0], func(s *corev1.ServiceSpec) {
+				s.Ports = append(s.Ports, corev1.ServicePort{Protocol: corev1.ProtocolUDP, Port: 443}, corev1.ServicePort{Protocol: corev1.ProtocolTCP, Port: 443})
+				s.Ports = append(s.Ports, corev1.ServicePort{Protocol: corev1.ProtocolTCP, Port: 79})
+				s.SessionAffinity, s.IPFamilies = corev1.ServiceAffinityClientIP, []corev1.IPFamily{corev1.IPv6Protocol, corev1.IPv4Protocol}
+			})
+			w.services = append(w.services, edited(newService("other", 81), func(s *corev1.ServiceSpec) { s.LoadBalancerClass = nil }))
+		})
+		require.Equal(t, []string{"web", "web.udp"}, w.served())
+		tcp, udp := w.cfg.Services[0], w.cfg.Services[1]
+		require.Equal(t, []node.PortRange{{First: 79, Last: 80}, {First: 443, Last: 443}}, tcp.Ports())
+		require.Equal(t, []any{dpr.UDP, uint16(443), 3 * time.Hour}, []any{udp.Proto, udp.Port, udp.Persistence})
+		require.Equal(t, "[192.0.2.1 2001:db8::1]", fmt.Sprint(tcp.Addrs))
+		require.Equal(t, []string{"192.0.2.1", "2001:db8::1"}, w.listed(0))
+		require.Empty(t, w.listed(1))
+
+		writes := w.writes
+		time.Sleep(time.Hour)
+		require.Equal(t, writes, w.writes, "at rest nothing is written")
+	})
+}
+
+// The weight must not wait for a write that hangs.
+func TestWeightIsReadyPods(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		require.Equal(t, 1, *w.cfg.Services[0].Weight)
+		w.edit(func() {
+			w.away = true
+			w.services = append(w.services, newService("www", 81))
+			w.endpoints = append(w.endpoints, newSlice("www", pod(9, "n1", true)))
+		})
+		require.Zero(t, *w.cfg.Services[1].Weight, "kube-proxy does not know the address yet")
+		w.edit(func() {
+			w.endpoints = append(w.endpoints, newSlice("web", pod(1, "n1", true), pod(2, "n1", true), pod(3, "n1", false), pod(4, "n2", true)))
+		})
+		require.Equal(t, 2, *w.cfg.Services[0].Weight)
+		w.edit(func() { w.endpoints = nil })
+		require.Zero(t, *w.cfg.Services[0].Weight)
+		require.ErrorIs(t, w.cfg.Services[0].Check(netip.AddrPort{})(t.Context()), errNoPod)
+		require.Equal(t, []string{"192.0.2.1"}, w.listed(0), "it redirects")
+	})
+}
+
+// A refused Service also holds no port: one that comes later gets it.
+func TestRefusals(t *testing.T) {
+	foreign := func(edit func(*corev1.ServiceSpec)) func(*world) {
+		return func(w *world) {
+			s := edited(newService("foreign", 81), edit)
+			s.Spec.Type, w.services = corev1.ServiceTypeNodePort, append(w.services, s)
+		}
+	}
+	for name, tt := range map[string]struct {
+		world func(*world)
+		spec  func(*corev1.ServiceSpec)
+		want  string
+	}{
+		"policy":           {spec: func(s *corev1.ServiceSpec) { s.ExternalTrafficPolicy = "Cluster" }, want: "Unsupported: With externalTrafficPolicy Cluster"},
+		"SCTP":             {spec: func(s *corev1.ServiceSpec) { s.Ports[1].Protocol = "SCTP" }, want: "Unsupported: .*remove SCTP port 81"},
+		"another's port":   {spec: func(s *corev1.ServiceSpec) { s.Ports[1].Port = 80 }, want: "PortInUse: TCP port 80 .*Service default/web"},
+		"the API's port":   {spec: func(s *corev1.ServiceSpec) { s.Ports[1].Port = 6443 }, want: "PortInUse: .*API server"},
+		"the tunnel's":     {spec: func(s *corev1.ServiceSpec) { s.Ports[1].Port = 6080 }, want: "Rejected: .*: Port includes 6080"},
+		"the node's port":  {world: func(w *world) { w.listening = 81 }, want: "PortInUse: A program on node n1 listens on TCP port 81"},
+		"a node port":      {world: foreign(func(s *corev1.ServiceSpec) { s.Ports[0].NodePort = 81 }), want: "PortInUse: .*default/foreign"},
+		"an external IP's": {world: foreign(func(s *corev1.ServiceSpec) { s.ExternalIPs = []string{"192.0.2.1"} }), want: "PortInUse: .*default/foreign"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				bad := newService("bad", 90, 81)
+				if tt.spec != nil {
+					tt.spec(&bad.Spec)
+				} else {
+					w.edit(func() { tt.world(w) })
+				}
+				w.add(bad)
+				require.Regexp(t, tt.want, w.events["bad"])
+				w.add(newService("later", 90))
+				require.Len(t, w.events, 1)
+				require.Empty(t, w.listed(slices.Index(w.services, bad)))
+				require.Equal(t, []string{"later", "web"}, w.served())
+			})
+		})
+	}
+}
+
+func TestIPVSIsRefused(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.edit(func() { w.ipvs = true })
+		require.Contains(t, w.events["web"], "IPVS")
+		require.Empty(t, w.listed(0))
+	})
+}
+
+func TestPortOfOwnHostNetworkPod(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.edit(func() { w.listening = 80 })
+		require.Empty(t, w.served())
+		slice := newSlice("web", discoveryv1.Endpoint{Addresses: []string{"192.0.2.1"}, NodeName: new("n1")})
+		slice.Ports = []discoveryv1.EndpointPort{{Protocol: new(corev1.ProtocolTCP), Port: new(int32(80))}}
+		w.edit(func() { w.endpoints[0] = slice })
+		require.Equal(t, 1, *w.cfg.Services[0].Weight)
+	})
+}
+
+func TestOlderServiceTakesNoPort(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.add(newService("young", 81))
+		w.edit(func() { w.services[0] = edited(w.services[0], func(s *corev1.ServiceSpec) { s.Ports[0].Port = 81 }) })
+		require.Equal(t, []string{"young"}, w.served())
+		require.Contains(t, w.events["web"], "default/young")
+		require.Empty(t, w.listed(0))
+	})
+}
+
+func TestRejectionHoldsUpNothing(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.edit(func() { w.rejected = "bad.default" })
+		w.add(newService("bad", 81), newService("good", 82))
+		w.edit(func() { w.endpoints = nil })
+		require.Equal(t, []string{"good", "web"}, w.served())
+		require.Zero(t, *w.cfg.Services[1].Weight)
+		require.Contains(t, w.events["bad"], "still has connections")
+
+		w.edit(func() { w.rejected = "" })
+		require.Equal(t, []string{"192.0.2.1"}, w.listed(1))
+	})
+}
+
+func TestTooManyServices(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		var many []*corev1.Service
+		for i := range int32(loadinfo.MaxServices) {
+			many = append(many, newService(fmt.Sprintf("%s%02d", strings.Repeat("a", 61), i), 1000+i))
+		}
+		w.add(many...)
+		require.Len(t, w.served(), loadinfo.MaxServices)
+		require.Contains(t, w.served(), "web")
+		require.Len(t, w.events, 1)
+		require.Contains(t, w.events[many[len(many)-1].Name], "at most 32")
+	})
+}
+
+func TestNodesComeAndGo(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		member := func(id string, state loadinfo.State) (m loadinfo.Member) { m.ID, m.State = id, state; return m }
+		w.edit(func() {
+			w.nodes = append(w.nodes, newNode(4), newNode(5), newNode(6))
+			s := w.services[0].DeepCopy()
+			for i := 2; i <= 6; i++ {
+				s.Status.LoadBalancer.Ingress = append(s.Status.LoadBalancer.Ingress, corev1.LoadBalancerIngress{IP: fmt.Sprint("192.0.2.", i)})
+			}
+			w.services[0] = s
+		})
+		require.Len(t, w.cfg.Report, 6)
+		require.Len(t, w.listed(0), 6)
+		w.edit(func() {
+			for i := 1; i < 5; i++ {
+				w.nodes[i] = w.nodes[i].DeepCopy()
+			}
+			w.nodes[1].Status.Conditions, w.nodes[2].Status.Conditions = nil, nil
+			w.nodes[3].Labels, w.nodes[4].Labels[corev1.LabelNodeExcludeBalancers] = nil, ""
+			w.members = []loadinfo.Member{member("n2", loadinfo.Up), member("n3", loadinfo.Down), member("n4", loadinfo.Down), member("n6", loadinfo.Down)}
+		})
+		require.Len(t, w.cfg.Report, 4)
+		require.Equal(t, []string{"192.0.2.1", "192.0.2.2", "192.0.2.6"}, w.listed(0), "n2 is not ready but heard, and n6 the reverse")
+		require.Equal(t, []string{"n4"}, w.forgotten)
+	})
+}
+
+func TestEnd(t *testing.T) {
+	for name, tt := range map[string]struct {
+		change  func(*world)
+		removed bool
+		err     string
+	}{
+		"an update":     {change: func(*world) {}},
+		"uninstalled":   {change: func(w *world) { w.daemonSet = nil }, removed: true},
+		"label removed": {change: func(w *world) { w.nodes[0] = newNode(1); w.nodes[0].Labels = nil }, removed: true},
+		"Node deleted":  {change: func(w *world) { w.nodes = w.nodes[1:] }, removed: true},
+		"new address":   {change: func(w *world) { w.nodes[0] = newNode(9); w.nodes[0].Name = "n1" }, err: "no longer has the InternalIP 192.0.2.1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				w.edit(func() { tt.change(w) })
+				if err := w.stop(); tt.err == "" {
+					require.NoError(t, err)
+				} else {
+					require.ErrorContains(t, err, tt.err)
+				}
+				require.Equal(t, tt.removed, w.removed)
+			})
+		})
+	}
+}

@@ -1,0 +1,46 @@
+//go:build linux
+
+package main
+
+import (
+	"errors"
+	"net/netip"
+	"os"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/sockdiag"
+)
+
+// A host is the node's kernel.
+type host interface {
+	// listens reports whether a socket of the node itself gets what is sent there.
+	listens(dpr.Proto, netip.AddrPort) (bool, error)
+	// usesIPVS reports whether kube-proxy runs in that mode.
+	usesIPVS() bool
+	// remove removes what a stopped router has left.
+	remove(node.Config) error
+}
+
+type thisHost struct{}
+
+func (thisHost) listens(proto dpr.Proto, at netip.AddrPort) (bool, error) {
+	diag, err := sockdiag.Open()
+	if err != nil {
+		return false, err
+	}
+	defer diag.Close()
+	return diag.Listening(uint8(proto), at)
+}
+
+func (thisHost) usesIPVS() bool {
+	_, err := os.Stat("/sys/class/net/kube-ipvs0")
+	return err == nil
+}
+
+func (thisHost) remove(cfg node.Config) error {
+	if err := node.Remove(cfg); !errors.Is(err, node.ErrPeersNotTold) { // those that stay learn it from the API
+		return err
+	}
+	return nil
+}
