@@ -51,6 +51,9 @@ const (
 	whyTried      = "the host is new or was silent, and is being probed"
 	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address," +
 		" which must be in its alias_prefixes if it is on another network"
+	// A peer may report an address of its configuration without having it; see ownAddrs.frontends.
+	whyUnshared = "no answer comes from the dialled address, which both hosts list: one of them does not have it now," +
+		" which is no fault if it moves between hosts, as with VRRP; or else the path is blocked"
 	whyFixed = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
 )
 
@@ -314,6 +317,9 @@ func (p *prober) judge(x *path, log func(*path)) {
 		why = fmt.Sprintf(whyFixed, p.fixed)
 	default:
 		why = whyUnanswered
+		if x.shared {
+			why = whyUnshared
+		}
 	}
 	relays := slices.ContainsFunc(x.tries, func(t try) bool { return t.ok && x.provesRelay(&t) })
 	p.outdated = p.outdated || best != x.used || relays != x.relays

@@ -72,6 +72,21 @@ func TestProbesOfManyPeersAreBounded(t *testing.T) {
 	require.NotZero(t, sent)
 }
 
+// No alias_prefixes would help a peer that lists an address without having it.
+func TestSharedAddressThatDoesNotAnswer(t *testing.T) {
+	p, list := probed(), pathsTo(false, "b", "c")
+	list[0].shared = true
+	p.follow(list)
+	now := time.Now()
+	for at := time.Duration(0); at < time.Minute; {
+		_, wait := p.next(now.Add(at), func(*path) {})
+		at += wait
+	}
+	p.publish()
+	require.Equal(t, whyUnshared, p.all()["b"][0].Why)
+	require.Equal(t, whyUnanswered, p.all()["c"][0].Why)
+}
+
 // However many peers are unused, they cost as much as one. A path that breaks meanwhile is found all the same.
 func TestUnusedPathsTakeTurns(t *testing.T) {
 	list := pathsTo(false, strings.Split("abcdefghijklmnopqrst", "")...)

@@ -150,6 +150,8 @@ func tunnelStats(s gue.Stats) TunnelStats {
 type ServiceStatus struct {
 	// Addrs are the addresses that it is configured with.
 	Addrs []netip.Addr
+	// Backup is its [Service.Backup].
+	Backup []string
 	// Conns is the number of established connections that this host serves.
 	Conns int
 	// Healthy says that the server passes its check; see Service.Check.
@@ -196,6 +198,7 @@ func (n *Node) Status() Status {
 	for _, service := range n.current.Load().Services {
 		s.Services[service.Name] = ServiceStatus{
 			Addrs:   slices.Clone(service.Addrs),
+			Backup:  slices.Clone(service.Backup),
 			Conns:   n.usage.conns(service.Name),
 			Healthy: n.monitor.isHealthy(service.Name),
 		}

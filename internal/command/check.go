@@ -11,8 +11,10 @@ import (
 	"net/netip"
 	"net/url"
 	"os"
+	"regexp"
 	"strconv"
 	"strings"
+	"time"
 
 	"go.yaml.in/yaml/v3"
 
@@ -47,6 +49,7 @@ func readCheck(f *section, service *node.Service) {
 	}
 	if len(c.program) > 0 {
 		f.doc.warnOfWriters(f.at("check"), c.program[0])
+		f.doc.warnOfArguments(f.at("check"), c.program[1:])
 	}
 	service.Check = c.at
 }
@@ -61,7 +64,7 @@ func (c *checkSettings) parse(text string) (err error) {
 		return nil
 	case strings.HasPrefix(text, "/"):
 		c.program = words
-		return isProgram(words[0])
+		return cmp.Or(isProgram(words[0]), checkPlaceholders(words[1:]...))
 	case len(words) < 2 || words[0] != "http":
 		return errCheck
 	}
@@ -88,14 +91,14 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 	f.list("program", func(n *yaml.Node, path string) {
 		f.doc.scalar(n, path, func(text string) error {
 			if c.program = append(c.program, text); len(c.program) > 1 {
-				return nil
+				return checkPlaceholders(text)
 			}
 			return isProgram(text)
 		})
 	})
 	f.port("port", &c.port)
-	f.duration("interval", &schedule.Interval)
-	f.duration("timeout", &schedule.Timeout)
+	f.durationFrom("interval", &schedule.Interval, minCheckTime)
+	f.durationFrom("timeout", &schedule.Timeout, minCheckTime)
 	f.number("rise", &schedule.Rise, 1, 1000)
 	f.number("fall", &schedule.Fall, 1, 1000)
 	f.done()
@@ -116,6 +119,22 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 		}
 	}
 	return isHTTP || isRun || c.tls || c.port != 0
+}
+
+// minCheckTime is the shortest interval and timeout. Less would flood the server, or fail a healthy one.
+const minCheckTime = 10 * time.Millisecond
+
+// placeholder matches a word in braces. After $ or %, it belongs to a shell or to curl.
+var placeholder = regexp.MustCompile(`[$%]?\{[A-Za-z_]+\}`)
+
+// checkPlaceholders returns an error if a program's arguments have a placeholder that would not be replaced.
+func checkPlaceholders(args ...string) error {
+	for _, word := range placeholder.FindAllString(strings.Join(args, " "), -1) {
+		if word[0] == '{' && word != "{addr}" && word != "{port}" {
+			return fmt.Errorf("there is no placeholder %s: give {addr} or {port}", word)
+		}
+	}
+	return nil
 }
 
 func parseRequestPath(text string) (string, error) {

@@ -69,6 +69,7 @@ func TestCheck(t *testing.T) {
 		"{http: /well, tls: yes, port: <tls>, host: example.org, ca: <ca>}":  "not example.org",
 
 		writeProgram(t, `test "$*" = `+at.String()):                                                  "",
+		`{program: [/bin/sh, -c, 'a=1; test ${a} = 1']}`:                                             "",
 		writeProgram(t, "exit 1"):                                                                    "exit status 1",
 		writeProgram(t, `test "$*" = "-h 127.0.0.1 -h"`) + " -h {addr} -h":                           "",
 		"{port: 7, program: [" + writeProgram(t, `test "$1/$2" = "a b/p=7"`) + `, a b, "p={port}"]}`: "",
@@ -87,6 +88,7 @@ func TestBadChecks(t *testing.T) {
 		"{http: well}": ".http", "{http: /, status: 99}": ".status", "{status: 200}": ".status", "{host: a}": ".host",
 		"{http: /, host: a/b}": ".host", "{tls: yes, ca: /etc/passwd}": ".ca", "{program: []}": ".program",
 		"{program: [sh]}": ".program[0]", "{program: /bin/sh, http: /}": ".program", "{rise: 0}": ".rise", "{inter: 3s}": ".inter",
+		"{interval: 1ns}": ".interval", "{timeout: 5us}": ".timeout", "/bin/sh {host}": "", `{program: [/bin/sh, "-h{ip}"]}`: ".program[1]",
 	} {
 		_, err := parseSettings("f", withCheck(t, text))
 		require.ErrorContains(t, err, "f:6: services[0].check"+key+": ", text)
@@ -124,6 +126,25 @@ func TestProgramsThatOthersCanWrite(t *testing.T) {
 		require.Len(t, s.doc.warns, 2, name)
 		require.Regexp(t, `^f:6: services\[0\]\.check: `+tt.want, s.doc.warns[0], name)
 		require.Regexp(t, `^f:16: move: `+tt.want, s.doc.warns[1], name)
+	}
+}
+
+func TestFilesThatOthersCanWrite(t *testing.T) {
+	script, config := writeProgram(t, ""), filepath.Join(t.TempDir(), "carom.yaml")
+	key := secretFile(t)
+	text := strings.Replace(string(withCheck(t, "/bin/sh "+script+" --rules="+script+" /dev/null")), "secret: 00112233445566778899aabbccddeeff", "file: "+key, 1)
+	require.NoError(t, os.WriteFile(config, []byte(text), 0o600))
+	for mode, want := range map[os.FileMode][]string{0o700: nil, 0o702: {script, script, config}} {
+		for _, file := range []string{script, config} {
+			require.NoError(t, os.Chmod(filepath.Dir(file), 0o700)) // whatever the umask is
+			require.NoError(t, os.Chmod(file, mode))
+		}
+		s, err := readSettings(config)
+		require.NoError(t, err)
+		require.Len(t, s.doc.warns, len(want))
+		for i, file := range want {
+			require.Contains(t, s.doc.warns[i], fmt.Sprintf("all users of this host can write to %q", file))
+		}
 	}
 }
 

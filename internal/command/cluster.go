@@ -44,6 +44,8 @@ type hostView struct {
 	stopView
 	// Holds are the addresses of missing hosts at which it answers, by owner.
 	Holds map[string]heldView `json:"holds,omitempty"`
+	// Lacks are the addresses of its configuration that it does not have now, as beside VRRP.
+	Lacks []netip.Addr `json:"lacks,omitempty"`
 }
 
 // A serviceView counts the connections of a service on a host. Connections is the number of open ones;
@@ -99,6 +101,7 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 		Services: make(map[string]serviceView), Handing: make(map[string]int), Paths: make(map[string][]pathView),
 		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
 		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.mayStop(&s),
+		Lacks: slices.Concat(s.Lost, s.Floating),
 	}
 	var own map[string]loadinfo.ServiceReport
 	if i := slices.IndexFunc(s.Members, func(m loadinfo.Member) bool { return m.Local }); i >= 0 {
@@ -239,6 +242,12 @@ func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
 		m := &members[i]
 		for _, a := range m.Dialled {
 			at := addressView{Addr: a, Owner: m.ID, By: m.ID, Since: hosts[i].Since}
+			if slices.Contains(hosts[i].Lacks, a) {
+				if isOnAnyHost(a, members, hosts) {
+					continue
+				}
+				at.By, at.Since, at.Why = "", time.Time{}, m.ID+" does not have it"
+			}
 			switch hosts[i].State {
 			case "missing", "dead":
 				at.By, at.Why = "", fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
@@ -254,6 +263,16 @@ func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
 		}
 	}
 	return list
+}
+
+// isOnAnyHost reports whether a host that answers has an address at which it is dialled.
+func isOnAnyHost(a netip.Addr, members []loadinfo.Member, hosts []hostView) bool {
+	for i := range members {
+		if hosts[i].Error == "" && slices.Contains(members[i].Dialled, a) && !slices.Contains(hosts[i].Lacks, a) {
+			return true
+		}
+	}
+	return false
 }
 
 // A stopView says whether a host may be switched off now.

@@ -62,6 +62,9 @@ func parseDomain(text string) (string, error) {
 	if strings.ContainsFunc(text, func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }) {
 		return "", errors.New("give the name of a domain, without spaces")
 	}
+	if strings.ContainsAny(text, "/:@?#*,[]") {
+		return "", errors.New("give one name alone, such as www.example.org, without a scheme, port, path or wildcard")
+	}
 	return text, nil
 }
 

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/loadinfo"
@@ -34,6 +35,33 @@ bad   health                 2
 bad   paths                  1
       - b hands nothing to a
 `, out.String())
+}
+
+func TestDoctorOfUnknownBackup(t *testing.T) {
+	r := start(t, string(bad(t, "port: 80", "port: 80\n    backup: [a, sorry, h9]"))+"servers: [{id: sorry, services: [{name: web, at: 192.0.2.31:80}]}]")
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		_, out, _ := r.call("doctor")
+		require.Contains(c, out, `service web has the backup "h9", but no such host or server is known: start it, or give one of a, sorry`)
+		require.Equal(c, 1, strings.Count(out, "has the backup"), out)
+	}, time.Minute, 50*time.Millisecond)
+}
+
+// All hosts list an address, and only one has it.
+func TestStatusBesideVRRP(t *testing.T) {
+	vip := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
+	broken := []pathView{{Service: "web", Dialled: netip.AddrPortFrom(vip[0], 80), Way: "unreached", Why: "blocked"}}
+	members := []loadinfo.Member{{ID: "a", Dialled: vip}, {ID: "b", Dialled: vip}, {ID: "c", Dialled: vip}}
+	hosts := []hostView{
+		{ID: "a", Paths: map[string][]pathView{"b": broken}}, {ID: "b", Lacks: vip, Paths: map[string][]pathView{"c": broken}}, {ID: "c", Lacks: vip},
+	}
+	require.Equal(t, []addressView{{Addr: vip[0], Owner: "a", By: "a"}}, addresses(members, hosts))
+	text := strings.Join(remarks(&clusterView{Host: "a", Hosts: hosts}), "\n")
+	require.Contains(t, text, "a hands no connections of web to b: b does not have 192.0.2.100 now")
+	require.NotContains(t, text, "blocked")
+	require.NotContains(t, text, "b hands")
+
+	hosts[0].Lacks = vip
+	require.Contains(t, addresses(members, hosts), addressView{Addr: vip[0], Owner: "a", Why: "a does not have it"})
 }
 
 func TestCompareName(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -65,6 +66,7 @@ func examineHost(f *findings, s *node.Status) {
 		f.add("floating addresses", "", "note", fmt.Sprintf("another host has %v now, as with VRRP, and serves all of its connections: "+
 			"to balance them, give it to all hosts without ARP, as for direct routing with IPVS (see docs/MIGRATING.md)", joinAddrs(s.Floating, ", ")))
 	}
+	examineBackups(f, s)
 	if s.NoTakeover != "" {
 		f.add("takeover", "", "note", s.NoTakeover)
 	}
@@ -72,6 +74,25 @@ func examineHost(f *findings, s *node.Status) {
 		f.add("BPF file system", "", "bad", unpinned)
 	}
 	f.tried("connection tracking", trackingHasRoom(trackingFolder))
+}
+
+// examineBackups notes the backups that are unknown. That is no fault, since one may not have started yet.
+func examineBackups(f *findings, s *node.Status) {
+	var known []string
+	for i := range s.Members {
+		known = append(known, s.Members[i].ID)
+	}
+	for i := range s.Servers {
+		known = append(known, s.Servers[i].ID)
+	}
+	for _, name := range sortedKeys(s.Services) {
+		for _, id := range s.Services[name].Backup {
+			if !slices.Contains(known, id) {
+				f.add("backups", "", "note", fmt.Sprintf("service %s has the backup %q, but no such host or server is known: start it, or give one of %s",
+					name, id, strings.Join(known, ", ")))
+			}
+		}
+	}
 }
 
 const trackingFolder = "/proc/sys/net/netfilter"

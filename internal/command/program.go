@@ -24,18 +24,39 @@ func isProgram(path string) error {
 	return nil
 }
 
-// warnOfWriters warns if other users can change a program, or put another in its place. They could then act
-// as the router's user, who can read the cluster's key.
-func (d *document) warnOfWriters(key, program string) {
-	target, _ := filepath.EvalSymlinks(program)
-	for _, path := range []string{filepath.Clean(program), target} {
-		for ; path != filepath.Dir(path); path = filepath.Dir(path) {
+// warnOfWriters warns if other users can change a program or what it obeys, or put another file in its place. They
+// could then act as the router's user, who can read the cluster's key.
+func (d *document) warnOfWriters(key, file string) {
+	if text := describeWriters(file); text != "" {
+		d.warn(key, text)
+	}
+}
+
+// warnOfArguments is warnOfWriters for the arguments that name files, such as an interpreter's script. Sockets,
+// devices and folders are often meant to be written.
+func (d *document) warnOfArguments(key string, args []string) {
+	for _, arg := range args {
+		if _, value, ok := strings.Cut(arg, "="); ok && strings.HasPrefix(arg, "-") {
+			arg = value
+		}
+		if info, err := os.Stat(arg); err == nil && filepath.IsAbs(arg) && info.Mode().IsRegular() {
+			d.warnOfWriters(key, arg)
+		}
+	}
+}
+
+// describeWriters returns the warning of warnOfWriters, or "".
+func describeWriters(file string) string {
+	file, _ = filepath.Abs(file)
+	target, _ := filepath.EvalSymlinks(file)
+	for _, path := range []string{file, target} {
+		for ; filepath.IsAbs(path) && path != filepath.Dir(path); path = filepath.Dir(path) {
 			if who := otherWriters(path); who != "" {
-				d.warn(key, fmt.Sprintf("%s can write to %q, and so run any program as the router's user: run chown root and chmod go-w", who, path))
-				return
+				return fmt.Sprintf("%s can write to %q, and so run any program as the router's user: run chown root and chmod go-w", who, path)
 			}
 		}
 	}
+	return ""
 }
 
 // otherWriters says who can change a file or folder besides root and this user, or "" if nobody can.

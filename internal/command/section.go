@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
+	"sort"
 	"strconv"
 	"strings"
 	"time"
@@ -29,7 +31,7 @@ func (d *document) parse(text []byte) *section {
 	var root, more yaml.Node
 	documents := yaml.NewDecoder(bytes.NewReader(text))
 	if err := documents.Decode(&root); err != nil && err != io.EOF {
-		d.errs = append(d.errs, fmt.Errorf("%s: %s: fix the YAML there", d.file, strings.TrimPrefix(err.Error(), "yaml: ")))
+		d.errs = append(d.errs, fmt.Errorf("%s:%d: %s: fix the YAML there", d.file, findBrokenLine(text, err), yamlPrefix.ReplaceAllString(err.Error(), "")))
 		return nil
 	}
 	if documents.Decode(&more) != io.EOF {
@@ -41,6 +43,23 @@ func (d *document) parse(text []byte) *section {
 		return nil
 	}
 	return d.section("", root.Content[0])
+}
+
+var yamlPrefix = regexp.MustCompile(`^yaml: (line \d+: )?`)
+
+// findBrokenLine returns the line of a syntax error, since the library names the start of the enclosing block. It is
+// the first line after which the text may be cut off and still has that error.
+func findBrokenLine(text []byte, err error) int {
+	var ends []int
+	end := 0
+	for line := range bytes.Lines(text) {
+		end += len(line)
+		ends = append(ends, end)
+	}
+	return 1 + sort.Search(len(ends)-1, func(i int) bool {
+		cut := yaml.Unmarshal(text[:ends[i]], new(yaml.Node))
+		return cut != nil && cut.Error() == err.Error()
+	})
 }
 
 func (d *document) fail(n *yaml.Node, path, format string, args ...any) {
@@ -200,14 +219,24 @@ func (s *section) port(key string, to *uint16) {
 	*to = uint16(n)
 }
 
-func (s *section) duration(key string, to *time.Duration) {
+func (s *section) duration(key string, to *time.Duration) { s.durationFrom(key, to, 0) }
+
+// longUnit matches the days, weeks and years of other programs' times.
+var longUnit = regexp.MustCompile(`[0-9] *[dwy]`)
+
+// durationFrom reads a time that is above 0, and not below least.
+func (s *section) durationFrom(key string, to *time.Duration, least time.Duration) {
 	s.scalar(key, func(text string) error {
 		d, err := time.ParseDuration(text)
-		if err != nil {
+		switch {
+		case err != nil && longUnit.MatchString(text):
+			return errors.New("days are not a unit, and hours are the longest: give a time such as 24h")
+		case err != nil:
 			return errors.New("give a time with its unit, such as 500ms or 2h5m")
-		}
-		if d <= 0 {
+		case d <= 0:
 			return errors.New("give a time above 0")
+		case d < least:
+			return fmt.Errorf("give at least %v", least)
 		}
 		*to = d
 		return nil

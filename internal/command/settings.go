@@ -67,6 +67,9 @@ func (s *settings) load() error {
 	if err := s.parse(text); err != nil {
 		return fmt.Errorf("%w:\n%w", errSettings, err)
 	}
+	if text := describeWriters(s.doc.file); text != "" { // they could add a check
+		s.doc.warns = append(s.doc.warns, s.doc.file+": "+text)
+	}
 	return nil
 }
 

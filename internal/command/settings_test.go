@@ -156,8 +156,14 @@ timeouts:
 // badSettings are mistakes: what to replace in goodSettings, with what, and the place, field and remedy in
 // the error.
 var badSettings = []struct{ name, old, new, where, says, remedy string }{
-	{"not YAML", "addr: 192.0.2.11", "addr: [", "f: line ", "did not find", "fix the YAML"},
-	{"a tab", "  - name: web", "\t- name: web", "f: line 4", "found character that cannot start any token", "fix the YAML"},
+	{"not YAML", "addr: 192.0.2.11", "addr: [", "f:", "did not find", "fix the YAML"},
+	{"a tab", "  - name: web", "\t- name: web", "f:4: ", "found character that cannot start any token", "fix the YAML"},
+	{"a tab after spaces", "port: 80", "port: 80\n    \tpersistence: 5m", "f:6: ", "found a tab", "fix the YAML"},
+	{"too little indentation", "port: 80", "port: 80\n    persistence: 5m\n   backup: [a]", "f:7: ", "did not find expected '-'", "fix the YAML"},
+	{"bad YAML in the last line", "  closing: 4m\n", "  closing: 4m\n closed: 1s", "f:15: ", "did not find expected key", "fix the YAML"},
+	{"days", "port: 80", "port: 80\n    persistence: 7d", "f:6: services[0].persistence", "days are not a unit", "such as 24h"},
+	{"a URL for a name", "syn_rate: 20000", `http_names: ["https://a/"]`, "f:12: http_names[0]", `"https://a/"`, "without a scheme"},
+	{"a name with a port", "syn_rate: 20000", `http_names: ["a:443"]`, "f:12: http_names[0]", `"a:443"`, "give one name alone"},
 	{"a list at the top", goodSettings, "- 1\n", "f:1: the file", "this is a list", "give fields of the form name: value"},
 	{"nothing", goodSettings, "", "f:1", "the file is empty", "start from the example"},
 	{"only comments", goodSettings, "# later\n", "f:1", "the file is empty", "start from the example"},

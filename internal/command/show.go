@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -121,8 +122,9 @@ func showHost(table io.Writer, h *hostView, now time.Time) {
 
 // remarks returns sentences about problems, paths, and whether this host may be switched off.
 func remarks(v *clusterView) (lines []string) {
-	ways, silent := make(map[string]int), make(map[string]bool)
+	ways, silent, lacks := make(map[string]int), make(map[string]bool), make(map[string][]netip.Addr)
 	for i := range v.Hosts {
+		lacks[v.Hosts[i].ID] = v.Hosts[i].Lacks
 		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", "missing", "dead"}, v.Hosts[i].State)
 	}
 	for i := range v.Hosts {
@@ -135,6 +137,13 @@ func remarks(v *clusterView) (lines []string) {
 		}
 		for _, peer := range sortedKeys(h.Paths) {
 			for _, p := range h.Paths[peer] {
+				at := p.Dialled.Addr()
+				if !p.OK && slices.Contains(h.Lacks, at) {
+					continue // no client can take this path
+				}
+				if !p.OK && slices.Contains(lacks[peer], at) {
+					p.Why = fmt.Sprintf("%s does not have %v now; this is no fault if the address moves between hosts, as with VRRP", peer, at)
+				}
 				if ways[p.Way]++; !p.OK && !silent[peer] {
 					lines = append(lines, fmt.Sprintf("%s hands no connections of %s to %s: %s", h.ID, p.Service, peer, orDash(p.Why)))
 				}
