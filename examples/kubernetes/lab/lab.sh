@@ -23,7 +23,8 @@ export NO_PROXY=10.0.0.0/8,${NO_PROXY-} no_proxy=$api,${no_proxy-}
 
 fetch() {
 	mkdir -p "$tools/debian"
-	MAMBA_REGISTER_ENVS=false CONDA_PKGS_DIRS=$tools/cache micromamba create -qy -r "$tools/root" -p "$tools/conda" --override-channels -c conda-forge \
+	# micromamba would list the folder in the real home. Set CONDARC if you need its settings from there.
+	HOME=$tools CONDA_PKGS_DIRS=$tools/cache micromamba create -qy -r "$tools/root" -p "$tools/conda" --override-channels -c conda-forge \
 		kubernetes-{server,node,client}="$kubernetes" etcd
 	# Installing containerd would start it.
 	(cd "$tools/debian" && apt-get -qq -o APT::Sandbox::User=root download containerd runc containernetworking-plugins &&
