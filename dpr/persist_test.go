@@ -191,20 +191,18 @@ func TestTrialsKeepClientsTogether(t *testing.T) {
 	v := &visitor{newBench(t, dpr.Config{}), client, vip}
 	v.choose("h3")
 	v.setStandings(map[string]string{"h2": "ejected"}, func(r *tracking.Verdicts) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
-	var trying *visitor
-	for range 60 {
+	for first := ""; first != "h2"; {
 		v = v.next()
-		first := v.dial()
+		first = v.dial()
 		for range 8 {
 			require.Equal(t, first, v.dial())
 		}
-		if first == "h2" {
-			trying = v
+		if first != "h2" {
+			handshake{bench: v.bench}.after(10 * time.Second) // or their SYNs could crowd out the next ones
 		}
 	}
-	require.NotNil(t, trying)
 	handshake{bench: v.bench}.after(time.Second) // h2 stays silent
-	require.Equal(t, "self", trying.dial())
+	require.Equal(t, "self", v.dial())
 }
 
 func TestMergedTemplates(t *testing.T) {

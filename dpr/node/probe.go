@@ -84,7 +84,7 @@ type path struct {
 	used    *try      // the best one that works
 	mtu     int       // of the one that was used last, since flows go on while the peer's router is away
 	relays  bool      // the tunnel and back works, with that MTU
-	sent    int       // rounds of probes sent; matters only until settled
+	sent    int       // rounds of probes sent; matters only while it is new
 	probed  time.Time // when the last ones were
 	client  uint32    // numbers the probes, so that each has a new source port
 	why     string    // what is wrong; empty if nothing is
@@ -239,7 +239,7 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 	all, unknown := !now.Before(p.round), 0
 	turn := p.findLongestResting()
 	for _, x := range p.paths {
-		if x.settled && !all || x.isResting() && x != turn {
+		if !x.isNew() && (!all || x.isResting() && x != turn) {
 			continue
 		}
 		if !x.settled && x.sent == soonProbes {
@@ -248,7 +248,7 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 		p.judge(x, log)
 		x.sent, x.probed = x.sent+1, now
 		probes = x.probe(probes)
-		if !x.settled {
+		if x.isNew() {
 			unknown += len(x.tries)
 		}
 	}
@@ -260,6 +260,14 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 		wait = min(wait, max(probeSoon, time.Duration(unknown)*probeSpacing))
 	}
 	return probes, wait
+}
+
+// isNew reports whether a path is still probed at the shorter interval. The first probe of the best way may be lost
+// for want of a neighbour's address. If that way were found only later, flows would move to it that no handshake
+// has tested it for.
+func (x *path) isNew() bool {
+	isSecondBest := x.used != nil && x.only == dpr.Unreached && x.used != &x.tries[0]
+	return !x.settled || isSecondBest && x.sent <= probeFall
 }
 
 // isResting reports whether a path is neither in use nor in doubt.

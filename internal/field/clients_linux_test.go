@@ -156,13 +156,20 @@ func (s *site) countRedirects(to *host, n int, use func(*connection) error) int 
 	return n - served[to.Name()]
 }
 
-// awaitRedirect dials a host until a peer serves. No connection may fail.
+// awaitRedirect dials a host until a peer serves. No connection may fail. They stay open until then, since a
+// host that is no busier than its peers has no reason to redirect.
 func (s *site) awaitRedirect(to *host) {
 	s.t.Helper()
+	var open []*connection
+	defer func() {
+		for _, c := range open {
+			c.Close()
+		}
+	}()
 	await(s.t, to.Name()+" redirects", func() (string, bool) {
 		c, err := s.dial(to)
 		require.NoError(s.t, err)
-		require.NoError(s.t, c.Close())
+		open = append(open, c)
 		return "", s.control || c.isRedirected()
 	})
 }

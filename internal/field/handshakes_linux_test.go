@@ -194,12 +194,21 @@ func stopServers(s *site) {
 			h.shell("nft delete table inet ban")
 		}
 	}
-	require.NoError(s.t, listeners[1].Close())
+	s.stopListening(listeners[1])
 	require.Zero(s.t, countRefusals())
-	require.NoError(s.t, listeners[0].Close())
+	s.stopListening(listeners[0])
 	require.Equal(s.t, map[bool]int{true: 24}[s.control], countRefusals())
-	require.NoError(s.t, listeners[2].Close())
+	s.stopListening(listeners[2])
 	require.Equal(s.t, 24, countRefusals())
+}
+
+// stopListening closes a listener. A program that another situation is just starting may have a copy of its socket,
+// which would go on accepting for a moment.
+func (s *site) stopListening(ln net.Listener) {
+	raw, err := ln.(syscall.Conn).SyscallConn()
+	require.NoError(s.t, err)
+	require.NoError(s.t, raw.Control(func(fd uintptr) { err = syscall.Shutdown(int(fd), syscall.SHUT_RD) }))
+	require.NoError(s.t, errors.Join(err, ln.Close()))
 }
 
 func reusePortsDuringDrain(s *site) {

@@ -51,10 +51,11 @@ var limitSituations = []situation{
 			if !s.control {
 				s.awaitLog("router-behind")
 				await(s.t, "the flood passes the router by", func() (string, bool) {
-					all, captured := h1.countPackets("eth0", "rx"), h1.countPackets("carom0", "tx")
+					// The router could answer a fifth at most. Its TUN would not tell: that counts packets when they are read.
+					all, answered := h1.countPackets("eth0", "rx"), h1.countPackets("eth0", "tx")
 					time.Sleep(500 * time.Millisecond)
-					all, captured = h1.countPackets("eth0", "rx")-all, h1.countPackets("carom0", "tx")-captured
-					return fmt.Sprint(captured, " of ", all, " packets were captured"), all > 500 && captured < all/10
+					all, answered = h1.countPackets("eth0", "rx")-all, h1.countPackets("eth0", "tx")-answered
+					return fmt.Sprint(answered, " of ", all, " packets were answered"), all > 500 && answered > all*9/10
 				})
 			}
 			s.countRedirects(h1, 20, (*connection).Close)
