@@ -192,11 +192,21 @@ func (c *controller) apply(p plan, reconfigure func(node.Config) error) error {
 
 func compareNames(a, b balanced) int { return strings.Compare(a.name, b.name) }
 
-// explainRejection leaves out the place in the router's configuration, which means nothing to a Service's owner.
+// explainRejection leaves out the place in the router's configuration, which means nothing to a Service's owner, and
+// replaces advice that a Service cannot follow.
 func explainRejection(err error) *refusal {
 	why := err.Error()
 	if wrong, ok := errors.AsType[*node.FieldError](err); ok {
 		why = fmt.Sprintf("%s %v", wrong.Field[strings.LastIndex(wrong.Field, ".")+1:], wrong.Err)
+	}
+	switch {
+	case strings.Contains(why, "connections on peers"): // without their number, or each change of it would be an Event
+		why = "a node still has redirected connections of the Service that had one of its ports before. " +
+			"That node does not serve this one until they have ended, which takes UDP flows up to 5 idle minutes: " +
+			"wait, give this Service the former one's name and namespace, or choose another port"
+	case strings.Contains(why, "ports or ranges in all"):
+		why, _, _ = strings.Cut(strings.TrimPrefix(why, "Port "), " or ranges")
+		why = "it " + why + " in all, of which a Service's adjacent ones count as one: remove some"
 	}
 	return refuse(reasonRejected, "The router cannot take this Service: %s", why)
 }

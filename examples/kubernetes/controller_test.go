@@ -115,7 +115,7 @@ func (w *world) reconfigure(cfg node.Config) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if slices.ContainsFunc(cfg.Services, func(s node.Service) bool { return s.Name == w.rejected }) {
-		return errors.New("its port still has connections")
+		return errors.New("its port still has 3 connections on peers: keep the name, or remove the port first")
 	}
 	w.cfg = cfg
 	return nil
@@ -339,7 +339,8 @@ func TestRejectionHoldsUpNothing(t *testing.T) {
 		w.edit(func() { w.endpoints = nil })
 		require.Equal(t, []string{"good", "web"}, w.served())
 		require.Zero(t, *w.cfg.Services[1].Weight)
-		require.Contains(t, w.events["bad"], "still has connections")
+		require.Contains(t, w.events["bad"], "until they have ended")
+		require.NotContains(t, w.events["bad"], "remove the port")
 
 		w.edit(func() { w.rejected = "" })
 		require.Equal(t, []string{"192.0.2.1"}, w.listed(1))
@@ -357,6 +358,18 @@ func TestTooManyServices(t *testing.T) {
 		require.Contains(t, w.served(), "web")
 		require.Len(t, w.events, 1)
 		require.Contains(t, w.events[many[len(many)-1].Name], "at most 32")
+	})
+}
+
+func TestTooManyPorts(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		var ports []int32
+		for i := range int32(33) {
+			ports = append(ports, 1000+2*i)
+		}
+		w.add(newService("wide", ports...))
+		require.Equal(t, []string{"web"}, w.served())
+		require.Regexp(t, "Service: it brings .* more than 32 ports in all, .*: remove some$", w.events["wide"])
 	})
 }
 

@@ -48,7 +48,7 @@ configuration; 3 the router cannot be reached.`,
 		return usageError(cmd, err)
 	}
 	root.SetFlagErrorFunc(usageError)
-	root.AddCommand(runCommand(controller), checkCommand(), versionCommand(), manCommand())
+	root.AddCommand(runCommand(controller), checkCommand(controller), versionCommand(), manCommand())
 	root.AddCommand(kernelCommands()...)
 	root.AddCommand(askingCommands()...)
 	root.InitDefaultHelpCmd()
@@ -113,7 +113,7 @@ func runCommand(controller Controller) *cobra.Command {
 	return cmd
 }
 
-func checkCommand() *cobra.Command {
+func checkCommand(controller Controller) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "check", Short: "Check a configuration, and whether this host is ready for it", Args: takes(0, 0),
 		Long: `Check a configuration, and whether a router with this configuration could run on this host as this user.
@@ -123,6 +123,9 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 	}
 	config := configFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if controller != nil {
+			return checkControlled(*config, cmd.OutOrStdout())
+		}
 		s, err := readSettings(*config)
 		if err != nil {
 			return err

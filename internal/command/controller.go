@@ -3,6 +3,7 @@ package command
 import (
 	"context"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"slices"
@@ -49,6 +50,16 @@ func serveControlled(ctx context.Context, config string, open opener, controller
 		return err
 	}
 	return r.run(ctx, nil, func(ctx context.Context) error { return controller.Steer(ctx, r.node, r.reconfigure) })
+}
+
+// checkControlled is the command check for a router that a controller configures. It leaves out the host, since
+// that would need the address and the services.
+func checkControlled(config string, out io.Writer) error {
+	if _, err := readBaseSettings(config); err != nil {
+		return fmt.Errorf("%w:\n%w", errSettings, err)
+	}
+	_, err := fmt.Fprintf(out, "%s has no mistake by itself. The router checks the rest when it starts; \"carom doctor\" checks the hosts.\n", config)
+	return err
 }
 
 // readBaseSettings reads a file that a controller is to complete.

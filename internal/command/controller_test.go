@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -63,6 +64,23 @@ func TestController(t *testing.T) {
 	require.Contains(t, before.String(), "steered", errs.String())
 	require.NotContains(t, before.String(), "shop")
 	require.Regexp(t, `(?s)"shop".*"weight": ?7,`, after.String())
+}
+
+func TestCheckOfControlledFile(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "carom.yaml")
+	for text, want := range map[string]int{"cluster: blue": 0, "clutser: blue": 2, "services: [{name: web, port: 80}]": 2} {
+		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		var out strings.Builder
+		require.Equal(t, want, RunWith(new(scripted), []string{"check", "--config", path}, &out, &out), "%s: %s", text, &out)
+	}
+}
+
+func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
+	var none, ill strings.Builder
+	showHost(&none, &hostView{ID: "a"}, time.Time{})
+	showHost(&ill, &hostView{ID: "a", Services: map[string]serviceView{"web": {}}}, time.Time{})
+	require.NotContains(t, none.String(), "unhealthy")
+	require.Contains(t, ill.String(), "web (unhealthy)")
 }
 
 func TestControlledFieldsAreRefused(t *testing.T) {

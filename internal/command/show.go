@@ -107,12 +107,12 @@ func showHost(table io.Writer, h *hostView, now time.Time) {
 		names = []string{"-"}
 	}
 	for i, name := range names {
-		s := h.Services[name]
+		s, isService := h.Services[name]
 		who := []string{h.ID, state, orDash(h.Version), orDash(h.Datapath), ago(h.Since, now)}
 		if i > 0 {
 			who, stop = make([]string, len(who)), ""
 		}
-		if !s.Healthy {
+		if isService && !s.Healthy {
 			name += " (unhealthy)"
 		}
 		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%s\n",
