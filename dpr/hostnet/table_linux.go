@@ -79,12 +79,20 @@ var errUDPShare = errors.New("hostnet: UDP flows fill their half of the map")
 // add fails if the flow is there already, or if the map is full. UDP flows get only half of it, since
 // anybody can forge them.
 func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
+	return t.addBy(key, func() error { return t.call(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST) })
+}
+
+// adopt is add for the flows of an earlier process. There may be a million, so other goroutines must get their turn.
+func (t *flowTable) adopt(key *datapathFlowKey, f *datapathFlow) error {
+	return t.addBy(key, func() error { return t.entries.Update(key, f, ebpf.UpdateNoExist) })
+}
+
+func (t *flowTable) addBy(key *datapathFlowKey, update func() error) error {
 	if key.Protocol == protocolUDP && int(t.udp.Load()) >= max(int(t.entries.MaxEntries())/2, 1) {
 		return errUDPShare
 	}
 	t.count(key, 1)
-	err := t.call(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST)
-	if err != nil {
+	if err := update(); err != nil {
 		t.count(key, -1)
 		return err
 	}

@@ -31,9 +31,10 @@ func TestWebCluster(t *testing.T) {
 		sent++
 	}
 	for _, w := range ways {
-		r, cpu, err := c.play(sc, w.name)
+		r, spent, err := c.play(sc, w.name)
 		require.NoError(t, err, w.name)
-		require.Positive(t, cpu)
+		require.Positive(t, spent.CPU)
+		require.Greater(t, spent.Packets, 5.0)
 		require.Positive(t, r.Finished, w.name)
 		require.LessOrEqual(t, r.Finished, sent)
 		require.GreaterOrEqual(t, r.P50, 0.49, "no server is faster than twice the usual speed")

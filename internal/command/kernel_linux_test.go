@@ -381,7 +381,8 @@ func TestReloadsUnderLoad(t *testing.T) {
 		grown := after["process_resident_memory_bytes"] - before[i]["process_resident_memory_bytes"]
 		t.Logf("%s: resident memory from %.1f MB by %+.1f MB, redirected %.0f", h.Name(), before[i]["process_resident_memory_bytes"]/1e6, grown/1e6,
 			after[`carom_flows_decided_total{outcome="redirected",service="web"}`])
-		require.True(t, raceDetector || grown < 20e6, "memory grows with each reload")
+		// A router gives back the memory of its start, and its heap then grows by up to 20 MB until it is collected.
+		require.True(t, raceDetector || grown < 30e6, "memory grows with each reload")
 		h.stop()
 	}
 }

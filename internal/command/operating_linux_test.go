@@ -219,15 +219,17 @@ func (s *four) scene() {
 	require.NotEqual(s.t, "h1", served)
 }
 
-// awaitPolicy waits until the first host's policy sees all others in a state. It learns that later than the
-// metrics do.
+// awaitPolicy waits until the first host's policy sees all others in a state, with fresh counts if they are
+// eligible. It learns that later than the metrics do.
 func (s *four) awaitPolicy(state string) {
 	h1 := s.hosts[0]
 	require.Eventually(s.t, func() bool {
 		conn, _ := s.open(h1, 0)
 		defer conn.Close()
 		why := h1.explain(conn).Why
-		return why.Known && !slices.ContainsFunc(why.Candidates, func(c candidateView) bool { return c.ID != h1.Name() && c.State != state })
+		return why.Known && !slices.ContainsFunc(why.Candidates, func(c candidateView) bool {
+			return c.ID != h1.Name() && (c.State != state || c.Eligible && !c.Fresh)
+		})
 	}, limit, 10*time.Millisecond)
 }
 

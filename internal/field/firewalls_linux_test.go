@@ -73,6 +73,11 @@ var firewallSituations = []situation{
 					require.Zero(s.t, s.countRedirects(h1, 6, s.hold))
 				}
 				h1.shell("nft insert rule netdev guard out meta mark 0xca800015 accept")
+				// Probes have h1's own address, so they pass the rule, and only handshakes show that the link is unfit.
+				await(s.t, "h1 takes the tunnel", func() (string, bool) {
+					s.countRedirects(h1, 2, (*connection).Close)
+					return "", strings.Contains(h1.router.logged(), "way-changed")
+				})
 			}
 			s.awaitRedirect(h1)
 			s.dialMany(h1, 12, s.hold)

@@ -108,14 +108,19 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 }
 
 // offerUnwatched lets a random peer with an old count replace best, if it is lighter even if its reported count has
-// doubled since. So a sudden crowd reaches all hosts, and not only the watched ones.
+// doubled since. So a sudden crowd reaches all hosts, and not only the watched ones. A watched peer whose
+// notices are lost must not stay empty either, so its report is taken as it is.
 func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	i := p.old.peers[d.below(uint64(len(p.old.peers)))]
 	h := &p.old.hosts[i]
 	if _, pushed := h.Fresh(); pushed || h.Age <= p.maxAge || best.load <= 2*powerGain {
 		return
 	}
-	if conns := h.Estimate(); best.order(conns+int64(h.Conns)+1+powerGain, int64(h.Weight)) < 0 {
+	conns, doubt := h.Estimate(), int64(powerGain)
+	if h.Notice == nil {
+		doubt += int64(h.Conns)
+	}
+	if best.order(conns+1+doubt, int64(h.Weight)) < 0 {
 		best.take(int(i), conns, h, d)
 	}
 }

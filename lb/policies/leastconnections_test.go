@@ -30,6 +30,10 @@ func watching(own uint32, pushed ...int) *lb.Snapshot {
 func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 	heavyHome := watching(1, 0, 3)
 	heavyHome.Hosts[0].Weight = 100
+	unwatched := func(s *lb.Snapshot) *lb.Snapshot {
+		s.Hosts[2].Notice = nil
+		return s
+	}
 	for name, tt := range map[string]struct {
 		snap  *lb.Snapshot
 		burst bool
@@ -39,8 +43,9 @@ func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 		"a tie stays":                           {snap: watching(6, 8, 6, 7), want: []int{0}},
 		"equal peers share":                     {snap: watching(7, 6, 9, 6), want: []int{1, 3}},
 		"an idle peer, whatever the weights":    {snap: heavyHome, want: []int{1}},
-		"an old count is no reason":             {snap: watching(9, 8, -1), want: []int{1}},
-		"unless it is less than half":           {snap: watching(30, 20, -1), want: []int{1, 2}},
+		"an old count is no reason":             {snap: unwatched(watching(12, 11, -1)), want: []int{1}},
+		"unless it is less than half":           {snap: unwatched(watching(30, 20, -1)), want: []int{1, 2}},
+		"or that peer's notices are lost":       {snap: watching(12, 11, -1), want: []int{1, 2}},
 		"a large count may be wrong by a step":  {snap: watching(100, 96), want: []int{0}},
 		"but not by more":                       {snap: watching(100, 95), want: []int{1}},
 		"in a burst a notice may be on its way": {snap: watching(7, 6), burst: true, want: []int{0}},
