@@ -41,6 +41,7 @@ func FuzzMember(f *testing.F) {
 		f.Add(script)
 	}
 	f.Fuzz(func(t *testing.T, script []byte) {
+		script = script[:min(len(script), 600)] // the fuzzer takes a run of ten seconds for a hang
 		synctest.Test(t, func(t *testing.T) { hearMember(t, script) })
 	})
 }
