@@ -23,8 +23,8 @@ func (n *Net) OnMove(f func()) {
 	atomic.StoreUint32(&n.datapath.nat.summary.Listening, listening)
 }
 
-// A doorbell is a BPF ring buffer whose records say nothing. Go's poller waits for it: the library's reader blocks a
-// thread, which makes each wake-up cost several times as much.
+// A doorbell is a BPF ring buffer whose records say nothing. Go's poller waits for it: the library's reader blocks in
+// a system call, which would wake the scheduler's monitor thread with each ring.
 type doorbell struct {
 	file  *os.File
 	pages [2][]byte // begin with the positions of the consumer and of the producer

@@ -16,6 +16,10 @@ var balanceSituations = []situation{
 				return
 			}
 			pushCounts(s, func() { s.dialBurst(3, s.hosts[:1], inTurn) })
+			await(s.t, "a burst at one host is spread", func() (string, bool) {
+				redirected := s.dialBurst(30, s.hosts[:1], inTurn)
+				return fmt.Sprint(redirected, " of 30 connections were redirected"), redirected >= 15
+			})
 			// A router that does not get the processor in time cannot tell its peers, so any one burst may fail.
 			await(s.t, "an even burst is not shuffled", func() (string, bool) {
 				redirected := s.dialBurst(120, s.hosts, inTurn)
