@@ -237,6 +237,7 @@ func TestHostWithCompany(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		other, s := run(t, n, 2, host{change: func(c *Config) { c.Seeds = nil }}), n.listen(addrOf(1))
+		synctest.Wait() // memberlist answers before it is its own member, and then it is no company
 		var missing atomic.Int32
 		g, log := idle(t, Config{Seeds: []string{addrOf(2).String(), addrOf(9).String()}, Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if to == addrOf(9) {
