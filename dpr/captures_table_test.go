@@ -6,7 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // served returns a service with a port and addresses.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // All kinds of connections that real captures show, as the client sends them.

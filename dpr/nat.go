@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/tracking"
 )

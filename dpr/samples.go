@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 

@@ -4,8 +4,8 @@ import (
 	"net/netip"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
 // serveRedirected serves a packet that a peer has redirected. It is never redirected again, so no packet can

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )

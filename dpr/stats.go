@@ -4,7 +4,7 @@ import (
 	"sync/atomic"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // A Reason says why a packet was dropped.

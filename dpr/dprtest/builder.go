@@ -18,8 +18,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/carom-dpr/carom/internal/checksum"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // Flags are the flags of a TCP header.

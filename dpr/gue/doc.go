@@ -36,7 +36,7 @@
 //
 // With a *net.UDPConn on Linux, DSCP and ECN are copied to the outer header, and a mark of
 // congestion back to the inner one (RFC 2983, RFC 6040), as by the kernel's program (see package
-// hostnet). Other Conns send both as 0, and see no marks.
+// bpf). Other Conns send both as 0, and see no marks.
 //
 // # Who may send
 //

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
 )
 
 // A rawSideSocket is kept out of Go's poller, which would wake a thread for each datagram even if nobody reads.

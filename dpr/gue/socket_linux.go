@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
 )
 
 // receiveBatch is the most messages that one system call receives. Each needs a buffer of 64 KiB.

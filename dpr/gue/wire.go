@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/segment"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
 // Port is the UDP port that IANA assigned to GUE.

@@ -8,8 +8,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
 )
 
 // A router and a check need the same ports, and a check must not keep a router from starting. So each first
@@ -50,13 +50,13 @@ func (l *linux) claimTUN() (*tun.Interface, error) {
 }
 
 // errTUNTaken also covers a router that is starting or ending, whose interface does not name it.
-var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, hostnet.TUNName)
+var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, bpf.TUNName)
 
 func refuseOtherRouter() error {
-	if err := hostnet.RefuseRunning(); err != nil {
+	if err := bpf.RefuseRunning(); err != nil {
 		return fmt.Errorf("%w, or let all programs share one: run the carom command with a service for each, and let the programs just listen", err)
 	}
-	if hasInterface(hostnet.TUNName) {
+	if hasInterface(bpf.TUNName) {
 		return errTUNTaken
 	}
 	return nil

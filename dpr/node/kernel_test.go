@@ -12,11 +12,11 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/network"
-	"github.com/carom-dpr/carom/internal/steer"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/datapath/userspace"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"github.com/carom-dpr/carom/internal/userspace"
 )
 
 // A kernel does for a machine what the rules of package steer do on Linux, and outlives its routers as they do.

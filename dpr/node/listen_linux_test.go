@@ -12,9 +12,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Two routers on one host would capture each other's packets, whatever their ports.
@@ -30,7 +30,7 @@ func TestSecondRouterIsRefused(t *testing.T) {
 		first := fmt.Sprintf("another router is running on this host (%q, process %d, ", h.Name(), os.Getpid())
 		require.ErrorContains(t, h.Do(func() error { _, err := node.Open(cfg); return err }), first)
 		require.ErrorContains(t, h.Do(func() error { return node.Check(cfg, nil) }), first)
-		require.ErrorContains(t, h.Do(func() error { return hostnet.Remove("") }), first)
+		require.ErrorContains(t, h.Do(func() error { return bpf.Remove("") }), first)
 		require.NoError(t, h.Do(func() error { return node.Check(h.role("").config(), []netip.AddrPort{h.at(6080), h.at(6082)}) }), "its successor")
 	}
 	require.NoError(t, redirected.echo())

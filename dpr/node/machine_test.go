@@ -20,9 +20,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/network"
-	"github.com/carom-dpr/carom/internal/steer"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 )

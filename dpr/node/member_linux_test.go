@@ -27,9 +27,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // memberDatapaths are the datapaths on which members are tested.
@@ -64,7 +64,7 @@ func on[T any](t *testing.T, h *host, f func() (T, error)) (result T) {
 }
 
 func (h *host) hasRouter() bool {
-	return errors.Is(h.Do(hostnet.RefuseRunning), node.ErrRouterRunning)
+	return errors.Is(h.Do(bpf.RefuseRunning), node.ErrRouterRunning)
 }
 
 func limited(t *testing.T, d time.Duration) context.Context {
@@ -188,7 +188,7 @@ func TestMemberOutlivesRouters(t *testing.T) {
 		if cfg.TUN != nil {
 			require.NoError(t, cfg.TUN.Close())
 		} else {
-			require.NoError(t, a.Netlink().LinkDel(on(t, a, func() (netlink.Link, error) { return netlink.LinkByName(hostnet.TUNName) })))
+			require.NoError(t, a.Netlink().LinkDel(on(t, a, func() (netlink.Link, error) { return netlink.LinkByName(bpf.TUNName) })))
 		}
 		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
 		require.Nil(t, m.Node(), "a failed node would still report that it is up")

@@ -7,9 +7,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/probeport"
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // If a path silently drops long packets, probes detect that on each way. TCP's own black hole detection

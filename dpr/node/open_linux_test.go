@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -90,11 +90,11 @@ func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	limit, sites := time.Duration(0), ""
 	guard := func() error { limit += time.Hour; return Guard(cfg, limit) }
 	for in := range lab.Injections(t) {
-		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|hostnet\.setEndpoints`).MatchString(in.Site) {
+		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|bpf\.setEndpoints`).MatchString(in.Site) {
 			require.ErrorIs(t, h.inject(in, guard), in.Err(), in.Site)
 		}
 	}
-	require.Contains(t, sites, "hostnet.setEndpoints")
+	require.Contains(t, sites, "bpf.setEndpoints")
 	cfg.Interfaces = []string{"eth9"}
 	require.ErrorContains(t, h.Do(guard), "Interfaces includes eth9")
 }

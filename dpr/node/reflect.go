@@ -10,8 +10,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/probeport"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // A reflector answers the probes of peers, from the address that was dialled. It answers only for the frontends whose

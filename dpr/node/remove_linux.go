@@ -16,11 +16,11 @@ import (
 	"github.com/vishvananda/netns"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/datapath/userspace"
+	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/userspace"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -44,13 +44,13 @@ func Remove(cfg Config) error {
 	if err != nil {
 		return err
 	}
-	if err := hostnet.RefuseRunning(); err != nil {
+	if err := bpf.RefuseRunning(); err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
-	left, _ := hostnet.Left(cfg.Pin) // there are other ways to find the peers
+	left, _ := bpf.Left(cfg.Pin) // there are other ways to find the peers
 	cfg.resolve(context.Background(), resolveTime)
 	untold := cfg.retire(left.Peers)
-	if err := errors.Join(hostnet.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
+	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
 		return err
 	}
 	return fmt.Errorf("%w: if the cluster has other hosts, make one of them forget this one (\"carom forget %s\"), or they may take over its addresses: %w",

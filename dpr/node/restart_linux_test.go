@@ -10,9 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -132,7 +132,7 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 		requireReset(t, c)
 		require.EventuallyWithT(t, func(t *assert.CollectT) {
 			require.NoError(t, a.Do(func() error {
-				left, err := hostnet.Left(configs[a].Pin)
+				left, err := bpf.Left(configs[a].Pin)
 				assert.Len(t, left.Peers, 1)
 				return err
 			}))

@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/lab/view"
-	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // Only the death of the serving host breaks a connection: random sequences of faults are played on

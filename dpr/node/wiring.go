@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

@@ -14,10 +14,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/mmsg"
-	"github.com/carom-dpr/carom/internal/segment"
-	"github.com/carom-dpr/carom/internal/subnet"
-	"github.com/carom-dpr/carom/internal/vnet"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/packet/segment"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 // A receiver has the packet socket that receives.

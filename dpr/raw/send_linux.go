@@ -8,10 +8,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/header"
-	"github.com/carom-dpr/carom/internal/mmsg"
-	"github.com/carom-dpr/carom/internal/segment"
-	"github.com/carom-dpr/carom/internal/vnet"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/segment"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 const ethernetLen = 14

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/mmsg"
-	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
 // batchSize is the most packets in one system call.

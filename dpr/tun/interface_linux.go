@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/segment"
-	"github.com/carom-dpr/carom/internal/vnet"
+	"github.com/carom-dpr/carom/internal/packet/segment"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 // Interface is a TUN interface.

@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/vnet"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 const device = "/dev/net/tun"

@@ -18,8 +18,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/skip"
-	"github.com/carom-dpr/carom/internal/vnet"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // A sourceWatch opens connections, and checks the source of all SYN-ACKs that arrive at its host.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/sockdiag"
+	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 )
 
 // A host is the node's kernel.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/relayout"
+	"github.com/carom-dpr/carom/internal/lab/relayout"
 )
 
 // An event is something that happens to a cluster under load.

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // TestMain lets the test executable play the roles of the lab's child processes.

@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/internal/skip"
 )
 
 // A real cluster gets the requests of the simulator's by each way, serves all of them, and

@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/carom-dpr/carom/internal/network"
-	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

@@ -21,7 +21,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // cutTime is a flag, since some timers take minutes and cannot be configured. A cut that is long

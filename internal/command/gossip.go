@@ -10,7 +10,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/carom-dpr/carom/internal/network"
+	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/resolve"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"

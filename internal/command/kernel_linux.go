@@ -9,9 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/userspace"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
@@ -29,7 +29,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 	config := configFlag(cmd)
 	force := cmd.Flags().Bool("force", false, "end the connections that need what is removed")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		pin, socket := hostnet.DefaultPin, defaultSocket
+		pin, socket := bpf.DefaultPin, defaultSocket
 		s, wrong := readSettings(*config) // even without a configuration, the rest can be removed
 		if wrong == nil {
 			pin, socket = s.Pin, s.socket
@@ -38,10 +38,10 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			conn.Close()
 			return fmt.Errorf("a router is running, with the socket %s: stop it first", socket)
 		}
-		if err := hostnet.RefuseRunning(); err != nil {
+		if err := bpf.RefuseRunning(); err != nil {
 			return err
 		}
-		left, err := hostnet.Left(pin)
+		left, err := bpf.Left(pin)
 		steered, failed := userspace.Left()
 		left.Connections, err = left.Connections+steered, errors.Join(err, failed)
 		switch {
@@ -53,7 +53,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		}
 		if wrong == nil {
 			err = s.retire()
-		} else if err = errors.Join(hostnet.Remove(pin), userspace.Remove()); err == nil {
+		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove()); err == nil {
 			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrPeersNotTold, wrong)
 		}
 		if errors.Is(err, node.ErrPeersNotTold) {
@@ -111,7 +111,7 @@ Addresses that the configuration does not spell out are those that the last rout
 			return err
 		}
 		err = node.Guard(s.Config, guardTime)
-		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, hostnet.ErrUnavailable) {
+		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, bpf.ErrUnavailable) {
 			s.Logger.Info("nothing guards this host, since only the BPF datapath can") // which is no reason for its unit to fail
 			return nil
 		}

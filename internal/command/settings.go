@@ -15,8 +15,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/hostnet"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
@@ -138,7 +138,7 @@ func (s *settings) read(top *section) {
 	top.duration("period", &s.Period)
 	top.text("datapath", (*string)(&s.Datapath))
 	top.scalar("path", func(text string) (err error) { s.Path, err = parsePath(text); return err })
-	s.Pin = hostnet.DefaultPin
+	s.Pin = bpf.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
 	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it, or set path"

@@ -320,9 +320,9 @@ func bad(t *testing.T, old, with string) []byte {
 // Messages of other packages lose the names of these, but keep quoted text.
 func TestInWords(t *testing.T) {
 	for text, want := range map[string]string{
-		"node: hostnet: set interfaces\nhostnet: raw sockets": "set interfaces\nraw sockets",
-		"node: tun: /dev/net/tun: permission denied":          "/dev/net/tun: permission denied",
-		`6080: gue: listen on "node: x": in use`:              `6080: listen on "node: x": in use`,
+		"node: bpf: set interfaces\nbpf: raw sockets": "set interfaces\nraw sockets",
+		"node: tun: /dev/net/tun: permission denied":      "/dev/net/tun: permission denied",
+		`6080: gue: listen on "node: x": in use`:          `6080: listen on "node: x": in use`,
 	} {
 		require.Equal(t, want, inWords(text))
 	}

@@ -80,7 +80,7 @@ func snake(field string) string {
 }
 
 // packages are those whose names begin errors. They mean nothing to an operator.
-var packages = []string{"node", "dpr", "loadinfo", "hostnet", "tun", "gue", "gossip", "rrdns"}
+var packages = []string{"node", "dpr", "loadinfo", "bpf", "tun", "gue", "gossip", "rrdns"}
 
 // inWords removes the names of packages from the text of an error.
 func inWords(text string) string {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/carom-dpr/carom/internal/subnet"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // PadProbe returns a probe with the padding that Datapath.SendProbe describes. node is the peer's address, and

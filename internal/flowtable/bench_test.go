@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // forSizes runs a benchmark on full tables of several sizes. pick returns random

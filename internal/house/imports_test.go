@@ -45,7 +45,7 @@ var rules = []rule{
 	},
 	{
 		pkgs: patterns{"./examples/kubernetes"},
-		only: patterns{"std", "k8s.io/...", "./dpr", "./dpr/node", "./loadinfo/...", "./internal/command", "./internal/sockdiag"},
+		only: patterns{"std", "k8s.io/...", "./dpr", "./dpr/node", "./loadinfo/...", "./internal/command", "./internal/linux/sockdiag"},
 		why:  "it steers the router through the public API, as any other program would have to",
 	},
 	{
@@ -58,7 +58,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/checksum", "./internal/flowtable", "./internal/header", "./internal/setting", "./internal/siphash", "./internal/subnet", "./internal/tracking"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowtable", "./internal/packet/header", "./internal/setting", "./internal/siphash", "./internal/packet/subnet", "./internal/tracking"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
@@ -67,7 +67,7 @@ var rules = []rule{
 		why: "forecasts are arithmetic, which routers get without a library for it",
 	},
 	{
-		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./dpr/hostnet", "./dpr/node"},
+		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./internal/datapath/bpf", "./dpr/node"},
 		why: "a device carries packets and knows nothing of what is decided about them",
 	},
 	{
@@ -76,13 +76,13 @@ var rules = []rule{
 		why: "the table knows neither packets nor hosts",
 	},
 	{
-		pkgs: patterns{"./internal/header", "./internal/checksum", "./internal/siphash"},
-		only: patterns{"std", "!syscall", "./internal/checksum"}, never: patterns{"net/...", "!net/netip"},
+		pkgs: patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/siphash"},
+		only: patterns{"std", "!syscall", "./internal/packet/checksum"}, never: patterns{"net/...", "!net/netip"},
 		why: "these are functions of bytes",
 	},
 	{
-		pkgs:  patterns{"./internal/neighbour"},
-		only:  patterns{"std", "!syscall", "./internal/header", "github.com/mdlayher/...", "github.com/vishvananda/netlink", "golang.org/x/..."},
+		pkgs:  patterns{"./internal/linux/neighbour"},
+		only:  patterns{"std", "!syscall", "./internal/packet/header", "github.com/mdlayher/...", "github.com/vishvananda/netlink", "golang.org/x/..."},
 		never: patterns{"./lb/...", "./loadinfo/...", "./dpr/..."},
 		why:   "who is dead, and who answers in its place, is decided elsewhere",
 	},
@@ -97,7 +97,7 @@ var rules = []rule{
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{
-		pkgs: patterns{"./internal/pathmtu"}, only: patterns{"std", "golang.org/x/..."},
+		pkgs: patterns{"./internal/linux/pathmtu"}, only: patterns{"std", "golang.org/x/..."},
 		why: "it measures paths, whatever goes there",
 	},
 	{
@@ -105,8 +105,8 @@ var rules = []rule{
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{
-		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./dpr/hostnet", "./internal/control", "./internal/neighbour"},
-		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/relayout", "./internal/sim/...", "./dpr/dprtest/..."),
+		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./internal/datapath/bpf", "./internal/control", "./internal/linux/neighbour"},
+		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/lab/relayout", "./internal/sim/...", "./dpr/dprtest/..."),
 		why:   "importers of the library must not inherit what only tests and some programs need",
 	},
 }

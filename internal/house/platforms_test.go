@@ -15,7 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // What docs/PLATFORMS.md says about other platforms holds. What needs Linux says so by a build constraint.

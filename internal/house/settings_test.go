@@ -15,7 +15,7 @@ var goName = regexp.MustCompile(`[a-z,] (AcceptUnlisted|Addrs?|AliasPrefixes|Clu
 
 // What a router tells its operator names settings as the configuration file does.
 func TestAdviceNamesTheFilesSettings(t *testing.T) {
-	routers := []string{"./dpr/node", "./dpr/hostnet", "./loadinfo", "./internal/eligibility", "./internal/network", "./internal/userspace", "./internal/command"}
+	routers := []string{"./dpr/node", "./internal/datapath/bpf", "./loadinfo", "./internal/eligibility", "./internal/linux/network", "./internal/datapath/userspace", "./internal/command"}
 	var lines []string
 	eachFile(t, parser.SkipObjectResolution, func(pkg string, f *ast.File) {
 		if !slices.Contains(routers, pkg) {

@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/skip"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // ErrInjected is what a system call returns when an [Injection] makes it fail. No real call
@@ -23,7 +23,7 @@ const ErrInjected = unix.EHWPOISON
 
 // An Injection makes the system calls fail that one place in this module causes.
 type Injection struct {
-	// Site names the calls that lead there, such as "hostnet.Open hostnet.attach link.AttachTCX".
+	// Site names the calls that lead there, such as "bpf.Open bpf.attach link.AttachTCX".
 	// It is empty if nothing fails.
 	Site string
 

@@ -9,7 +9,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/segment"
+	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
 // A nic is the stack's interface. It queues packets for the wire.

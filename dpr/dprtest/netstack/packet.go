@@ -7,7 +7,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // destination returns the destination address of an IP packet, or the zero Addr if b is not

@@ -5,7 +5,7 @@ import (
 	"github.com/google/gopacket/layers"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // An address is no longer than its family needs, which makes the map faster.

@@ -6,8 +6,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/checksum"
-	"github.com/carom-dpr/carom/internal/header"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 var be = binary.BigEndian

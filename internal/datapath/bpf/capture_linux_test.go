@@ -1,0 +1,402 @@
+package bpf
+
+import (
+	"io"
+	"net"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/google/gopacket/layers"
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+)
+
+// eachFamily runs a test over IPv4 and IPv6, attached by TCX and by clsact.
+func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, client netip.Addr)) {
+	t.Parallel()
+	type variant struct {
+		name   string
+		noTCX  bool
+		family int
+	}
+	all := []variant{{"tcx/IPv4", false, 0}, {"tcx/IPv6", false, 1}, {"clsact/IPv4", true, 0}, {"clsact/IPv6", true, 1}}
+	for _, v := range skip.Variants(t, all...) {
+		t.Run(v.name, func(t *testing.T) {
+			w := newWorld(t)
+			e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: v.noTCX}, nil)
+			e.net.Beat()
+			test(t, w, e, addrs(w.a)[v.family], addrs(w.client)[v.family])
+		})
+	}
+}
+
+// awaitStats waits until so is true of the program's counters, and returns them. Packets
+// from several senders may overtake each other, even from one host.
+func (e *engine) awaitStats(t *testing.T, what string, so func(datapath.Stats) bool) (stats datapath.Stats) {
+	t.Helper()
+	require.Eventually(t, func() bool {
+		var err error
+		stats, err = e.net.Stats()
+		return err == nil && so(stats)
+	}, limit, time.Millisecond, what)
+	return stats
+}
+
+func TestLocalConnectionStaysInKernel(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		c := dial(t, w.client, to)
+		echo(t, c, 1<<20)
+		finish(t, c)
+		e.onlySYN(t)
+		stats, err := e.net.Stats()
+		require.NoError(t, err)
+		require.Positive(t, stats.CapturedSYN)
+		require.Zero(t, stats.CapturedOther)
+		require.Greater(t, stats.Local, uint64(10))
+	})
+}
+
+// A firewall that accepts SYNs only from the network interface sees them come from there.
+// So does the reverse path filter, which is strict in all worlds.
+func TestSYNReturnsToItsInterface(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		require.NoError(t, w.a.SetSysctl("net.ipv4.ip_forward", "0"))
+		require.NoError(t, w.a.Do(func() error {
+			conn, err := nftables.New()
+			require.NoError(t, err)
+			table := conn.AddTable(&nftables.Table{Name: "filter", Family: nftables.TableFamilyINet})
+			input := conn.AddChain(&nftables.Chain{
+				Name: "input", Table: table, Type: nftables.ChainTypeFilter,
+				Hooknum: nftables.ChainHookInput, Priority: nftables.ChainPriorityFilter,
+			})
+			eth0 := append([]byte("eth0"), make([]byte, unix.IFNAMSIZ-4)...)
+			conn.AddRule(&nftables.Rule{Table: table, Chain: input, Exprs: []expr.Any{
+				&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1},
+				&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: eth0},
+				&expr.Verdict{Kind: expr.VerdictDrop},
+			}})
+			return conn.Flush()
+		}))
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		echo(t, dial(t, w.client, to), 1000)
+		e.onlySYN(t)
+	})
+}
+
+// As many connections as the engine has allowed in advance stay in the kernel. What it
+// allows for one service does not apply to another on the same port.
+func TestKeptConnections(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		other := services(w.a)[0]
+		other.Name, other.Addrs = "other", []netip.Addr{netip.MustParseAddr("192.0.2.77")}
+		require.NoError(t, e.net.setServices(append(services(w.a), other)))
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		e.net.Offload().Counters("", "other").KeepUntil.Store(100)
+		count := e.net.Offload().Counters("", services(w.a)[0].Name)
+		count.KeepUntil.Store(2)
+		for range 3 {
+			require.Empty(t, e.take())
+			echo(t, dial(t, w.client, to), 1000)
+		}
+		e.onlySYN(t)
+		require.EqualValues(t, 2, count.Kept.Load())
+	})
+}
+
+func TestOwnConnectionIsNotCaptured(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		c := dial(t, w.a, to)
+		echo(t, c, 1000)
+		require.Empty(t, e.take())
+	})
+}
+
+func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		c := dial(t, w.client, to)
+		echo(t, c, 1000)
+		e.onlySYN(t)
+		before, err := e.net.Stats()
+		require.NoError(t, err)
+		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{
+			SrcPort: layers.TCPPort(addrPort(c.LocalAddr()).Port()), DstPort: port, Seq: 12345, SYN: true, Window: 1000,
+		}))
+		e.awaitStats(t, "it met the socket", func(s datapath.Stats) bool { return s.Local > before.Local })
+		echo(t, c, 100_000)
+		after, err := e.net.Stats()
+		require.NoError(t, err)
+		require.Equal(t, before.CapturedSYN, after.CapturedSYN)
+		require.Empty(t, e.take())
+	})
+}
+
+func TestSYNCookiesReachTheListener(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2")) // always
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		c := dial(t, w.client, to)
+		echo(t, c, 100_000)
+		finish(t, c)
+		e.onlySYN(t)
+	})
+}
+
+func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		ln, err := w.a.Listen("tcp", to.String())
+		require.NoError(t, err)
+		defer ln.Close()
+		dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(netip.AddrPortFrom(client, 40000)), Timeout: limit}
+		for range 2 {
+			var c net.Conn
+			require.Eventually(t, func() bool { // the client's port is free once its last packet is acknowledged
+				return w.client.Do(func() (err error) {
+					c, err = dialer.DialContext(t.Context(), "tcp", to.String())
+					return err
+				}) == nil
+			}, limit, time.Millisecond)
+			s, err := ln.Accept()
+			require.NoError(t, err)
+			require.NoError(t, s.Close()) // the server closes first, so TIME_WAIT is on its side
+			_, err = c.Read(make([]byte, 1))
+			require.ErrorIs(t, err, io.EOF)
+			require.NoError(t, c.Close())
+			for gotSYN := false; !gotSYN; {
+				gotSYN = slices.Contains(tcpFlags(t, e.await(t, 1)), "S")
+			}
+		}
+	})
+}
+
+func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
+		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
+		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.Local == 1 })
+		echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1)
+		e.onlySYN(t)
+	})
+}
+
+func TestSilentEngineLeavesNewConnectionsToTheKernel(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		for _, c := range []struct {
+			age  time.Duration
+			want []string
+		}{{-lead, []string{"S"}}, {600 * time.Millisecond, []string{}}, {-lead, []string{"S"}}, {time.Hour, []string{}}} {
+			e.net.setAge(c.age)
+			conn := dial(t, w.client, to)
+			echo(t, conn, 1000)
+			require.Equal(t, c.want, slices.Compact(tcpFlags(t, e.take())), "last beat %v ago", c.age)
+		}
+	})
+}
+
+func TestDatagramsAndTheirFragments(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		for _, c := range []struct {
+			name          string
+			port          uint16
+			size, packets int // as the engine sees them
+		}{
+			{"first port of the range", 1000, 10, 1},
+			{"last port of the range", 1009, 10, 1},
+			{"port after the range", 1010, 10, 0},
+			{"fragments of a service's datagram", 1000, 4000, 3},
+			{"fragments of another's datagram", 1010, 4000, 3},
+		} {
+			server, err := w.a.ListenPacket("udp", netip.AddrPortFrom(a, c.port).String())
+			require.NoError(t, err, c.name)
+			require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
+			conn, err := w.client.DialContext(t.Context(), "udp", netip.AddrPortFrom(a, c.port).String())
+			require.NoError(t, err, c.name)
+			_, err = conn.Write(make([]byte, c.size))
+			require.NoError(t, err, c.name)
+			n, _, err := server.ReadFrom(make([]byte, 9000))
+			require.NoError(t, err, c.name)
+			require.Equal(t, c.size, n, c.name)
+			require.Len(t, e.take(), c.packets, c.name)
+			require.NoError(t, server.Close())
+			require.NoError(t, conn.Close())
+		}
+	})
+}
+
+// Fragments of a protocol that no service has, such as a tunnel's, may be many, and never
+// go to the engine.
+func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
+	w := newWorld(t)
+	e := startEngine(t, w.a, Config{Services: services(w.a)[:1]}, nil)
+	e.net.Beat()
+	for i, a := range addrs(w.a) {
+		from, to := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(a, port)
+		data := dprtest.Options{ID: 7, Payload: make([]byte, 2000)}
+		fragments := func(p []byte) [][]byte { return dprtest.Fragment(p, 1280) }
+		packets := slices.Concat(
+			fragments(dprtest.UDP(from, to, data)),
+			fragments(dprtest.IP(from.Addr(), a, 47, data)),
+			fragments(dprtest.TCP(from, to, data)))
+		captured := 2
+		if a.Is6() {
+			data.Extensions = []dprtest.Extension{dprtest.DestOpts(8)}
+			packets = append(packets, fragments(dprtest.TCP(from, to, data))...)
+			captured += 2
+		}
+		send(t, w.client, packets...)
+		got := e.await(t, captured)
+		require.Len(t, got, captured)
+		for _, p := range got {
+			require.Contains(t, packets[len(packets)-captured:], p.Data())
+		}
+	}
+}
+
+func TestErrorsAreNotCaptured(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		c := dial(t, w.client, to)
+		echo(t, c, 1)
+		e.take()
+		quote := func(sport, dport uint16) []byte {
+			quoted := packet(t, a, client, layers.IPProtocolTCP, &layers.TCP{SrcPort: layers.TCPPort(sport), DstPort: layers.TCPPort(dport), ACK: true})
+			quoted = quoted[:len(quoted)-12] // 8 bytes of TCP
+			if a.Is4() {
+				return packet(t, client, a, layers.IPProtocolICMPv4,
+					&layers.ICMPv4{TypeCode: layers.CreateICMPv4TypeCode(3, 1)}, payload(quoted))
+			}
+			return packet(t, client, a, layers.IPProtocolICMPv6,
+				&layers.ICMPv6{TypeCode: layers.CreateICMPv6TypeCode(1, 3)}, payload(append(make([]byte, 4), quoted...)))
+		}
+		ping := packet(t, client, a, layers.IPProtocolICMPv4, &layers.ICMPv4{TypeCode: layers.CreateICMPv4TypeCode(8, 0)})
+		if a.Is6() {
+			ping = packet(t, client, a, layers.IPProtocolICMPv6, &layers.ICMPv6{TypeCode: layers.CreateICMPv6TypeCode(128, 0)}, payload(make([]byte, 4)))
+		}
+		send(t, w.client,
+			ping,
+			quote(81, 40000), // no service
+			quote(port, addrPort(c.LocalAddr()).Port()), // a local connection
+			quote(port, 40000))                          // an unknown one
+		echo(t, dial(t, w.client, to), 1) // its SYN comes after them
+		e.onlySYN(t)
+	})
+}
+
+func TestSetServices(t *testing.T) {
+	w := newWorld(t)
+	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
+	e.net.Beat()
+	serveEcho(t, w.a, ":80")
+	serveEcho(t, w.a, ":81")
+	captured := func(port uint16) bool {
+		c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
+		echo(t, c, 1)
+		return len(e.take()) > 0
+	}
+	require.True(t, captured(80))
+	require.False(t, captured(81))
+	require.NoError(t, e.net.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
+	require.False(t, captured(80))
+	require.True(t, captured(81))
+	err := e.net.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
+	require.ErrorContains(t, err, "Services[0]: ports 82 to 81")
+	require.True(t, captured(81), "a refused set changes nothing")
+}
+
+// burst sends SYNs to a from unused ports of the client. It returns what the program
+// counted and how long they took.
+func burst(t *testing.T, w *world, e *engine, a, client netip.Addr, syns int) (datapath.Stats, time.Duration) {
+	t.Helper()
+	var packets [][]byte
+	for i := range syns {
+		packets = append(packets, packet(t, client, a, layers.IPProtocolTCP,
+			&layers.TCP{SrcPort: layers.TCPPort(10000 + i), DstPort: port, Seq: 1, SYN: true, Window: 1000}))
+	}
+	c := dial(t, w.client, netip.AddrPortFrom(a, port))
+	echo(t, c, 1)
+	before, err := e.net.Stats()
+	require.NoError(t, err)
+	start := time.Now()
+	send(t, w.client, packets...)
+	after := e.awaitStats(t, "all have come", func(s datapath.Stats) bool {
+		return s.CapturedSYN+s.LimitedSYN-before.CapturedSYN-before.LimitedSYN >= uint64(syns)
+	})
+	return datapath.Stats{CapturedSYN: after.CapturedSYN - before.CapturedSYN, LimitedSYN: after.LimitedSYN - before.LimitedSYN}, time.Since(start)
+}
+
+func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
+	const syns, rate = 300, 5 // a minute's worth
+	for i, family := range []string{"IPv4", "IPv6"} {
+		t.Run(family, func(t *testing.T) {
+			w := newWorld(t)
+			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
+			e.net.Beat()
+			a, client := addrs(w.a)[i], addrs(w.client)[i]
+			serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
+			got, took := burst(t, w, e, a, client, syns)
+			require.Positive(t, got.LimitedSYN)
+			require.LessOrEqual(t, float64(got.CapturedSYN), 1+rate*(took+synBurst).Seconds())
+
+			// With no token left, clients connect, and other packets reach the engine.
+			bucket, empty := e.net.datapath.objects.SynBucket, datapathBucket{FullAt: 1 << 62}
+			require.NoError(t, bucket.Put(uint32(0), &empty))
+			for range 10 {
+				echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1000)
+			}
+			e.take()
+			send(t, w.client, packet(t, client, a, layers.IPProtocolUDP, &layers.UDP{SrcPort: 9999, DstPort: 1000}))
+			require.NotNil(t, e.await(t, 1)[0].Layer(layers.LayerTypeUDP))
+			require.Equal(t, empty, lookUp[datapathBucket](t, bucket, uint32(0)))
+		})
+	}
+}
+
+func TestNegativeSYNRateIsNoLimit(t *testing.T) {
+	w := newWorld(t)
+	e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: -1}, nil)
+	e.net.Beat()
+	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String())
+	got, _ := burst(t, w, e, w.a.Addr4(), w.client.Addr4(), 300)
+	require.Zero(t, got.LimitedSYN)
+	require.Equal(t, uint64(300), got.CapturedSYN)
+}
+
+// Only answers to this host's own probes go to the engine.
+func TestAnswersToProbes(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+		answer := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
+			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Seq: 1, Ack: 1, SYN: true, ACK: true})
+		}
+		send(t, w.client,
+			answer(client, port, probeport.First), // not from an address of a service
+			answer(a, port+1, probeport.First),
+			answer(a, port, probeport.First+probeport.Count))
+		want := answer(a, port, probeport.First)
+		send(t, w.client, want)
+		got := e.await(t, 1)
+		require.Len(t, got, 1)
+		require.Equal(t, want[len(want)-20:], got[0].TransportLayer().LayerContents())
+	})
+}

@@ -1,0 +1,126 @@
+package bpf
+
+import (
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/google/gopacket"
+	"github.com/google/gopacket/layers"
+	"github.com/google/gopacket/pcapgo"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// TestDifferentialCaptures is TestDifferential for each file of the folder CAROM_CAPTURES, which is not part of
+// this tree. The servers in them are moved to the host's services.
+func TestDifferentialCaptures(t *testing.T) {
+	dir := os.Getenv("CAROM_CAPTURES")
+	if dir == "" {
+		t.Skip("CAROM_CAPTURES is not set")
+	}
+	t.Parallel()
+	requireMixedTunnels(t)
+	paths, err := filepath.Glob(filepath.Join(dir, "*.pcap*"))
+	require.NoError(t, err)
+	s, seen := newSite(t, 0), tally{}
+	for _, path := range paths {
+		packets := readCapture(t, path)
+		for i := range s.captureRoles(0) {
+			roles := [2]role{s.captureRoles(0)[i], s.captureRoles(1)[i]}
+			name := fmt.Sprint(filepath.Base(path), ", ", roles[0].name)
+			s.play(t, script{name: name, chosen: roles[0].chosen, packets: s.recast(packets, roles), fragile: true}, seen)
+		}
+	}
+	for _, family := range []string{"IPv4", "IPv6"} {
+		for _, what := range []string{"translated to stack", "translated to network", "translated to tunnel", "to tunnel"} {
+			require.Greater(t, seen[family+" TCP "+what], 10, "%s segments went %s in both", family, what)
+		}
+	}
+}
+
+func (s *site) captureRoles(family int) []role {
+	own := addrs(s.host)[family]
+	return []role{
+		{name: "entry host", frontend: own, chosen: back},
+		{name: "for a backend", frontend: own, chosen: plain},
+		{name: "serving by link", frontend: peerAddrs(linked)[family], server: own},
+		{name: "serving and back", frontend: peerAddrs(back)[family], server: own, via: back, wantsBack: true},
+	}
+}
+
+// recast returns captured packets as a host gets them in the roles for each family. The end of a flow with the
+// lower port is its server. Packets that a test run cannot take are left out.
+func (s *site) recast(packets [][]byte, roles [2]role) (all [][]byte) {
+	servers := map[netip.Addr]bool{}
+	for _, b := range packets {
+		if !canRun(b) || len(b) > longestRun-100 {
+			continue
+		}
+		family := map[bool]int{true: 1}[b[0]>>4 == 6]
+		r, client := roles[family], s.see(family).client.Addr()
+		e, hasPorts := endsOf(b)
+		src, dst := addrsIn(b)
+		isReply := hasPorts && e.from.Port() < e.to.Port() || !hasPorts && servers[src]
+		if isReply {
+			e = e.turned()
+		}
+		servers[e.to.Addr()] = true
+		frontend := netip.AddrPortFrom(r.frontend, map[bool]uint16{false: port, true: 1000}[e.proto == uint8(dpr.UDP)])
+		e = ends{e.proto, netip.AddrPortFrom(client, e.from.Port()), frontend}
+		var h header.Packet
+		isValid := h.Parse(b) == header.OK
+		if isValid {
+			b = b[:h.Len] // or each padded frame would be a difference, after which all flows are forgotten
+		}
+		switch {
+		case !isValid || !hasPorts && h.FragOffset == 0:
+			at := [2]int{16, 24}[family]
+			all = append(all, s.request(r, slices.Concat(b[:at], r.frontend.AsSlice(), b[at+dst.BitLen()/8:])))
+		case isReply:
+			all = append(all, s.reply(r, e.turned(), withEnds(b, e.turned())))
+		default:
+			all = append(all, s.request(r, withEnds(b, e)))
+		}
+	}
+	return all
+}
+
+// readCapture returns the IP packets of a file.
+func readCapture(t *testing.T, path string) (packets [][]byte) {
+	t.Helper()
+	f, err := os.Open(path)
+	require.NoError(t, err)
+	defer f.Close()
+	r, err := pcapgo.NewReader(f)
+	require.NoError(t, err)
+	for {
+		frame, _, err := r.ReadPacketData()
+		if err == io.EOF {
+			return packets
+		}
+		require.NoError(t, err)
+		if link := r.LinkType(); link != 101 && link != layers.LinkTypeIPv4 { // these are raw IP
+			frame = stripLink(gopacket.NewPacket(frame, link, gopacket.NoCopy))
+		}
+		packets = append(packets, frame)
+	}
+}
+
+// stripLink returns the IP packet in a frame, nil if there is none.
+func stripLink(frame gopacket.Packet) []byte {
+	for _, layer := range frame.Layers() {
+		next, ok := layer.(gopacket.DecodingLayer)
+		isIP := ok && layers.LayerClassIPNetwork.Contains(next.NextLayerType())
+		if isIP || layer.LayerType() == layers.LayerTypePPP {
+			return layer.LayerPayload()
+		}
+	}
+	return nil
+}

@@ -1,0 +1,44 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// TUNName is the name for a router's TUN interface. Two routers in one network namespace would capture
+// each other's packets and remove each other's addresses, so the name also serves as a lock: only one
+// process can have it, only with CAP_NET_ADMIN, and the kernel frees it when that process ends.
+const TUNName = "carom0"
+
+// aliasPrefix begins the alias of a router's TUN, which says whose it is.
+const aliasPrefix = "carom router "
+
+// DescribeRouter returns the alias for this process's TUN, by which [RefuseRunning] finds it once it is up.
+func DescribeRouter(id string) string {
+	const longest = 255 // IFALIASZ
+	alias := fmt.Sprintf("%s%q, process %d, %s", aliasPrefix, id, os.Getpid(), filepath.Base(os.Args[0]))
+	return alias[:min(len(alias), longest)]
+}
+
+// RefuseRunning returns [ErrRouterRunning] and names the router that runs in the calling thread's network
+// namespace, or nil if there is none. It needs no privileges.
+func RefuseRunning() error {
+	tun, err := netlink.LinkByName(TUNName)
+	if errors.As(err, new(netlink.LinkNotFoundError)) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("interface %s: %w", TUNName, err)
+	}
+	who, isRouter := strings.CutPrefix(tun.Attrs().Alias, aliasPrefix)
+	if !isRouter || tun.Attrs().RawFlags&unix.IFF_LOWER_UP == 0 { // a persistent TUN outlives its process
+		return nil
+	}
+	return fmt.Errorf("%w (%s): stop it first", ErrRouterRunning, who)
+}

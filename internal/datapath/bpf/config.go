@@ -1,0 +1,201 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"time"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/setting"
+)
+
+// Config configures a Net. TUN and Services are required. Node is required if there are
+// peers.
+type Config struct {
+	// TUN is the name of the interface that leads to the engine. Leave it down: Open brings
+	// it up once its settings are in place, and Close takes it down again. Nothing else may
+	// use it.
+	TUN string
+	// ID names the router in the TUN's alias, by which [RefuseRunning] finds it.
+	ID string
+	// Device writes to the TUN, for [Net.SendProbe].
+	Device dpr.Writer
+	// Services are the endpoints whose packets go to the engine until the first [Net.Apply].
+	//
+	// Their Addrs are those that clients dial on this host. They may include addresses of a
+	// missing peer (see dpr.Peer.Addrs) for which this host answers; the caller must direct
+	// their packets here. An address that stands for a /64 is on no interface: its packets
+	// are routed here, and the kernel must accept them, as after "ip -6 route add local
+	// PREFIX dev lo".
+	Services []dpr.Service
+	// Node is the address and UDP port of this host's end of the tunnels to its peers.
+	Node netip.AddrPort
+	// Keys are the tunnels' keys until then; see gue.Config.
+	Keys []gue.Key
+	// NAT configures how flows reach dpr.Peer.Servers.
+	NAT dpr.NAT
+	// SYNRate limits how many TCP connection requests a second go to the engine, on average
+	// over 50 ms. The kernel keeps the rest: if it has a listener, that answers, in a flood
+	// with SYN cookies; if not, the kernel refuses them. The default is 20,000: a quarter
+	// of what one core takes from a TUN, and more connections a second than a small server
+	// can serve. A negative rate sets no limit.
+	SYNRate int
+	// MaxFlows limits how many flows are redirected, and how many that this host serves are recorded. UDP
+	// gets at most half of either. The default is 1,048,576.
+	MaxFlows int
+	// Pin is a folder in a BPF file system, such as [DefaultPin]. With it, redirected connections
+	// outlive this process: the kernel keeps forwarding and translating them, and the next
+	// [Net.Attach] takes them over. [Remove] ends that. If no connection needs what is pinned, Close
+	// removes it. Routers of several network namespaces may share the folder. Attach removes what a
+	// router of another address or cluster has left for this namespace, but nothing of other programs.
+	// Without Pin, everything ends with the process.
+	Pin string
+	// Holds say until when packets of unknown connections to addresses of the Services are dropped, from
+	// Attach until the first Apply. Optional.
+	Holds map[netip.Addr]time.Time
+	// KeepPinned makes Close leave what is pinned even if no connection needs it, as for a hold.
+	KeepPinned bool
+	// Log gets messages about repairs. The default is slog.Default.
+	Log *slog.Logger
+
+	noTCX bool                       // for tests: attach as on a kernel before 6.6
+	edit  func(*ebpf.CollectionSpec) // for tests: changes programs and maps before they are loaded
+}
+
+// DefaultPin is in the BPF file system of most Linux distributions.
+const DefaultPin = "/sys/fs/bpf/carom"
+
+// translated is the datapath's way to dpr.Peer.Servers.
+const translated = uint32(dpr.AndBack) + 1
+
+func dialable(a netip.Addr) bool {
+	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == ""
+}
+
+// ErrUnavailable is in the error of [Open] if this host cannot have the BPF datapath with any configuration
+// of the same interfaces: this process may not load programs, the kernel cannot run them, or an interface has
+// no Ethernet headers.
+var ErrUnavailable = errors.New("bpf: the BPF datapath is unavailable")
+
+// unavailable marks an error as ErrUnavailable, and keeps its text.
+type unavailable struct{ error }
+
+func (u unavailable) Unwrap() []error { return []error{u.error, ErrUnavailable} }
+
+const (
+	maxMaxFlows = 1 << 26       // a gigabyte before the first one
+	minArrivals = 1 << 12       // clients that are remembered, however few flows there may be
+	maxSYNRate  = 1_000_000_000 // the bucket counts nanoseconds
+	// synBurst is how long twice the limit is allowed: at the default rate, for a thousand
+	// SYNs too many.
+	synBurst = 50 * time.Millisecond
+
+	protocolTCP = 6
+	protocolUDP = 17
+	// protocolDestOpts is the IPv6 extension header that may follow a fragment header
+	// (RFC 8200, section 4.1).
+	protocolDestOpts = 60
+
+	// maxEndpoints is the size of the datapath's map of services. It has room for all ports
+	// of two addresses, or all ports of one address for two services, and for their
+	// fragments' endpoints.
+	maxEndpoints = 1<<17 + 1<<10
+	// maxServices is MAX_SERVICES of maps.h.
+	maxServices = 32
+	// maxPeers is MAX_PEERS of maps.h. The first slot is for this host, the last for
+	// probes.
+	maxPeers  = 4096
+	probeSlot = maxPeers - 1
+)
+
+// withDefaults returns the configuration with its zero fields filled in, or an error that
+// names the invalid field.
+func (c Config) withDefaults() (Config, error) {
+	if c.SYNRate == 0 {
+		c.SYNRate = datapath.DefaultSYNRate
+	}
+	if c.MaxFlows == 0 {
+		c.MaxFlows = dpr.DefaultMaxFlows
+	}
+	if c.Log == nil {
+		c.Log = slog.Default()
+	}
+	switch {
+	case c.TUN == "":
+		return c, fmt.Errorf("bpf: %w", setting.Errorf("TUN", "is missing: name the interface that leads to the engine"))
+	case c.Pin != "" && !c.Node.IsValid():
+		return c, fmt.Errorf("bpf: Node is missing: Pin needs it, to tell whose connections it keeps")
+	case c.MaxFlows < 0 || c.MaxFlows > maxMaxFlows:
+		return c, fmt.Errorf("bpf: %w", setting.Errorf("MaxFlows", "%d: give 1 to %d", c.MaxFlows, maxMaxFlows))
+	case c.SYNRate > maxSYNRate:
+		return c, fmt.Errorf("bpf: %w", setting.Errorf("SYNRate", "%d: give at most %d, or -1 for no limit", c.SYNRate, maxSYNRate))
+	}
+	if err := c.NAT.Validate(); err != nil {
+		return c, fmt.Errorf("bpf: %w", err)
+	}
+	for i, s := range c.Services {
+		if err := validateService(s); err != nil {
+			return c, fmt.Errorf("bpf: Services[%d]: %w", i, err)
+		}
+	}
+	return c, nil
+}
+
+func validateService(s dpr.Service) error {
+	if s.Proto != dpr.TCP && s.Proto != dpr.UDP {
+		return fmt.Errorf("protocol %d is neither TCP (6) nor UDP (17)", s.Proto)
+	}
+	if s.Port == 0 || s.PortEnd != 0 && s.PortEnd < s.Port {
+		return fmt.Errorf("ports %d to %d are not a range", s.Port, s.PortEnd)
+	}
+	if len(s.Addrs) == 0 {
+		return fmt.Errorf("port %d: Addrs is empty", s.Port)
+	}
+	for _, a := range s.Addrs {
+		if !dialable(a) {
+			return fmt.Errorf("port %d: address %v is not one that a client could dial", s.Port, a)
+		}
+	}
+	return nil
+}
+
+func lastPort(s dpr.Service) uint16 { return max(s.Port, s.PortEnd) }
+
+// endpoint is one key of the datapath's map of services.
+type endpoint struct {
+	addr     netip.Addr
+	protocol uint8
+	port     uint16
+	fragment bool // stands for fragments of any port
+}
+
+// endpoints returns the services' names by endpoint, including the endpoints for their
+// fragments.
+func endpoints(services []dpr.Service) (map[endpoint]string, error) {
+	set := map[endpoint]string{}
+	for i, s := range services {
+		if err := validateService(s); err != nil {
+			return nil, fmt.Errorf("bpf: Services[%d]: %w", i, err)
+		}
+		for _, a := range s.Addrs {
+			a = a.Unmap()
+			set[endpoint{a, uint8(s.Proto), 0, true}] = s.Name
+			if a.Is6() { // the transport header may come after this one
+				set[endpoint{a, protocolDestOpts, 0, true}] = s.Name
+			}
+			for port := int(s.Port); port <= int(lastPort(s)); port++ {
+				set[endpoint{a, uint8(s.Proto), uint16(port), false}] = s.Name
+			}
+		}
+		if len(set) > maxEndpoints {
+			return nil, fmt.Errorf("bpf: Services[%d]: more than %d endpoints in all: use smaller port ranges", i, maxEndpoints)
+		}
+	}
+	return set, nil
+}

@@ -1,0 +1,111 @@
+package bpf
+
+import (
+	"fmt"
+	"os"
+	"sync"
+	"unsafe"
+
+	"github.com/cilium/ebpf"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A counterMemory is the memory of the datapath's counters. There is one for each pair of a
+// host and a service. The datapath counts the ends of flows as it sees them, so a policy
+// can read the counts without a system call.
+type counterMemory struct {
+	cells []tracking.Counters
+
+	mu      sync.RWMutex
+	numbers map[hostService]uint32
+	names   []hostService // by number
+}
+
+// A hostService names a service on a host. Without a host, it is this one.
+type hostService struct{ host, service string }
+
+// maxCounters is MAX_COUNTERS of maps.h. Pairs beyond it share counter 0.
+const maxCounters = 16384
+
+func mapCounters(m *ebpf.Map) (*counterMemory, error) {
+	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(tracking.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return nil, fmt.Errorf("map the counters: %w", os.NewSyscallError("mmap", err))
+	}
+	return &counterMemory{
+		cells:   unsafe.Slice((*tracking.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
+		numbers: map[hostService]uint32{}, names: make([]hostService, 1),
+	}, nil
+}
+
+// release gives the memory back to the kernel. Pointers to counters stay valid, since
+// memory of the process replaces it.
+func (m *counterMemory) release() error {
+	type cell struct{ live, open int32 }
+	last := make([]cell, len(m.names))
+	for i := range last {
+		last[i] = cell{m.cells[i].Live.Load(), m.cells[i].Open.Load()}
+	}
+	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(tracking.Counters{})); err != nil {
+		return fmt.Errorf("bpf: release the counters: %w", err)
+	}
+	for i, c := range last {
+		m.cells[i].Live.Store(c.live)
+		m.cells[i].Open.Store(c.open)
+	}
+	return nil
+}
+
+// makePrivate replaces memory that is shared with the kernel by zeroes.
+func makePrivate(at unsafe.Pointer, size uintptr) error {
+	_, err := unix.MmapPtr(-1, 0, at, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_FIXED)
+	return os.NewSyscallError("mmap", err)
+}
+
+// number returns the number of a pair's counter. It stays the same for the memory's life.
+func (m *counterMemory) number(host, service string) uint32 {
+	key := hostService{host, service}
+	m.mu.RLock()
+	n, known := m.numbers[key]
+	m.mu.RUnlock()
+	if known {
+		return n
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if n, known = m.numbers[key]; known || len(m.names) == maxCounters {
+		return n
+	}
+	n = uint32(len(m.names))
+	m.numbers[key], m.names = n, append(m.names, key)
+	return n
+}
+
+// service returns the name of the service that a counter counts.
+func (m *counterMemory) service(number uint32) string { return m.name(number).service }
+
+// name returns what a counter counts.
+func (m *counterMemory) name(number uint32) hostService {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if int(number) >= len(m.names) {
+		return hostService{}
+	}
+	return m.names[number]
+}
+
+func (m *counterMemory) at(number uint32) *tracking.Counters { return &m.cells[number%maxCounters] }
+
+// begin counts a flow that is added to the map, forget one that is removed.
+func (m *counterMemory) begin(f *datapathFlow)  { m.count(f, 1) }
+func (m *counterMemory) forget(f *datapathFlow) { m.count(f, -1) }
+
+func (m *counterMemory) count(f *datapathFlow, change int32) {
+	c := m.at(f.Counter)
+	c.Open.Add(change)
+	if f.State <= flowOpen {
+		c.Live.Add(change)
+	}
+}

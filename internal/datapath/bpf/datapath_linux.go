@@ -1,0 +1,384 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"github.com/cilium/ebpf/rlimit"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/linux/kerneltypes"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// The object files are the same on whatever machine they are built: debug information is
+// stripped, and the headers are the kernel's exported ones.
+//
+//go:generate go run github.com/cilium/ebpf/cmd/bpf2go -go-package bpf -target bpfel,bpfeb -tags linux -cc clang -strip llvm-strip -cflags "-O2 -Wall -Werror" datapath src/datapath.c -- -Isrc
+
+// The programs are the loaded object of src/datapath.c, with its maps and attachments.
+type programs struct {
+	objects   datapathObjects
+	counters  *counterMemory
+	flows     *flowTable
+	nat       *natTable
+	sharesNAT bool           // the NAT table is that of an earlier process
+	pins      *pins          // nil if everything ends with this process
+	noTCX     bool           // programs are attached as filters
+	detach    []func() error // from the TUN
+
+	// The contents of the maps with the same names.
+	services map[datapathEndpoint]datapathService
+	cast
+
+	// See datapath.State.
+	servable []string
+	shared   map[netip.Addr]int
+
+	// arrival returns the index of the interface by which the clients of one of this host's addresses arrive,
+	// and whether that interface has the address.
+	arrival func(netip.Addr) (index int, has bool)
+}
+
+// settings are constants of the programs.
+type settings struct {
+	tun, nic int            // indexes of interfaces
+	synRate  int            // the most SYNs a second to the TUN; no limit if negative
+	node     netip.AddrPort // this host's end of the tunnels
+	key      uint8          // the number of the tunnels' key
+	nat      dpr.NAT
+	maxFlows int
+	earlier  string // the folder of an earlier process, if there may be one
+	edit     func(*ebpf.CollectionSpec)
+}
+
+// openDatapath loads the programs.
+func openDatapath(set settings) (*programs, error) {
+	// Before Linux 5.11 maps count as locked memory. If the limit cannot be raised,
+	// creating the maps fails. On later kernels it does not matter.
+	_ = rlimit.RemoveMemlock()
+	spec, err := loadDatapath()
+	if err == nil {
+		err = set.apply(spec)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("datapath: %w", err)
+	}
+	shared := openSharedMaps(set.earlier, spec)
+	defer closeAll(shared)
+	d := &programs{
+		services: map[datapathEndpoint]datapathService{}, cast: newCast(), sharesNAT: len(shared) > 0,
+		arrival: func(netip.Addr) (int, bool) { return set.nic, false },
+	}
+	err = spec.LoadAndAssign(&d.objects, &ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: shared})
+	if err != nil {
+		return nil, explainLoadError(err)
+	}
+	if err := d.open(); err != nil {
+		return nil, errors.Join(err, d.objects.Close())
+	}
+	return d, nil
+}
+
+func isShortage(err error) bool {
+	return errors.Is(err, unix.ENOMEM) || errors.Is(err, unix.EMFILE) || errors.Is(err, unix.ENFILE)
+}
+
+// explainLoadError says in one line why the kernel has not loaded the programs, and what helps.
+func explainLoadError(err error) error {
+	var system unix.Utsname
+	_ = unix.Uname(&system) // it fails only for a bad pointer
+	kernel := "Linux " + unix.ByteSliceToString(system.Release[:])
+	const remedy = "carom needs Linux 5.10 or later with CONFIG_DEBUG_INFO_BTF, and /sys mounted; if this host has that, report this line as a bug"
+	var refusal *ebpf.VerifierError
+	switch {
+	case isShortage(err):
+		return fmt.Errorf("there is no room for the datapath (%w): raise this process's limits on memory and open files, or lower max_flows", err)
+	case errors.As(err, &refusal) && len(refusal.Log) > 0:
+		// The verifier's usual error is "permission denied", which would mislead both people and errors.Is.
+		reason := strings.Replace(err.Error(), refusal.Cause.Error()+": ", "", 1)
+		return unavailable{fmt.Errorf("the verifier of %s refuses the datapath (%s): %s", kernel, reason, remedy)}
+	case errors.Is(err, os.ErrPermission):
+		// The library's text blames a limit that has not been there since Linux 5.11.
+		return unavailable{fmt.Errorf("%s lets this process load no BPF programs (%w): run it with CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, "+
+			"outside of user namespaces, let seccomp and security modules allow bpf(2), and before Linux 5.11 lift the limit on locked memory", kernel, os.ErrPermission)}
+	}
+	return unavailable{fmt.Errorf("%s cannot load the datapath (%w): %s", kernel, err, remedy)}
+}
+
+// apply writes the settings into the programs.
+func (s *settings) apply(spec *ebpf.CollectionSpec) error {
+	spec.Maps[datapathMapServices].MaxEntries = maxEndpoints
+	spec.Maps[datapathMapFlows].MaxEntries = uint32(s.maxFlows)
+	spec.Maps[datapathMapArrivals].MaxEntries = min(spec.Maps[datapathMapArrivals].MaxEntries, uint32(max(s.maxFlows, minArrivals)))
+	spec.Maps[datapathMapNatEntries].MaxEntries = uint32(s.maxFlows)
+	spec.Maps[datapathMapNatInner].MaxEntries = uint32(s.maxFlows)
+	const processors = 512 // that may add to a queue at the same time
+	limits := divideTable(s.maxFlows)
+	spec.Maps[datapathMapNatCheap].MaxEntries = uint32(limits.queued + processors)
+	spec.Maps[datapathMapNatDear].MaxEntries = uint32(limits.queued + processors)
+	if s.edit != nil {
+		s.edit(spec)
+	}
+	first, last := s.nat.Ports()
+	set := map[string]any{
+		datapathVarFirstPort:     first,
+		datapathVarLastPort:      last,
+		datapathVarTunIfindex:    uint32(s.tun),
+		datapathVarNicIfindex:    uint32(s.nic),
+		datapathVarProbePort:     uint16(probeport.First),
+		datapathVarProbePorts:    uint16(probeport.Count),
+		datapathVarProbeWindow:   uint16(probeport.Window),
+		datapathVarTunnelPort:    s.node.Port(),
+		datapathVarKeyId:         s.key,
+		datapathVarMaxQueued:     limits.queued,
+		datapathVarMaxForeign:    limits.foreign,
+		datapathVarMaxDirect:     limits.direct,
+		datapathVarMaxAssuredUdp: limits.assuredUDP,
+	}
+	if s.node.IsValid() {
+		set[datapathVarNode] = wordsOf(s.node.Addr())
+	}
+	if s.synRate >= 0 {
+		set[datapathVarSynInterval] = uint64(time.Second) / uint64(s.synRate)
+		set[datapathVarSynBurst] = uint64(synBurst)
+	}
+	for name, value := range set {
+		if err := spec.Variables[name].Set(value); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// open maps the counters and opens the path to the engine, which ends with this process.
+func (d *programs) open() (err error) {
+	if err := d.objects.Engine.Put(uint32(0), d.objects.IntoTun); err != nil {
+		return fmt.Errorf("datapath: way to the engine: %w", err)
+	}
+	if d.flows, err = openFlowTable(d.objects.Flows, d.objects.FlowFilter); err != nil {
+		return err
+	}
+	if d.counters, err = mapCounters(d.objects.Counters); err != nil {
+		return err
+	}
+	if d.nat, err = openNATTable(&d.objects); err != nil {
+		return errors.Join(err, d.counters.release())
+	}
+	return nil
+}
+
+// quiet closes the path to the engine.
+func (d *programs) quiet() error {
+	return ignore(d.objects.Engine.Delete(uint32(0)), ebpf.ErrKeyNotExist)
+}
+
+// setServices updates the datapath's maps for the services. Entries that stay are not
+// touched. holds has the ends of the holds, in the unit of flows.
+func (d *programs) setServices(services []dpr.Service, holds map[datapathAddr]uint32) error {
+	want, err := endpoints(services)
+	if err != nil {
+		return err
+	}
+	here := map[datapathEndpoint]datapathService{}
+	for e, name := range want {
+		s := datapathService{Until: holds[wordsOf(e.addr)], Counter: d.counters.number("", name), Load: d.nat.loadOf(name)}
+		s.SharedMtu = uint32(d.shared[e.addr.Unmap()])
+		if slices.Contains(d.servable, name) {
+			s.Servable = 1
+		}
+		here[e.key()] = s
+	}
+	return d.putServices(here)
+}
+
+// putServices makes the map of services equal to want, after filling in what follows from their addresses.
+func (d *programs) putServices(want map[datapathEndpoint]datapathService) error {
+	facts := map[datapathAddr]datapathService{} // an address may have thousands of ports
+	for e, s := range want {
+		f, known := facts[e.Addr]
+		if !known {
+			f = d.describeAddr(e.Addr)
+			facts[e.Addr] = f
+		}
+		s.TakenOver, s.Ifindex, s.OnlyThere = f.TakenOver, f.Ifindex, f.OnlyThere
+		want[e] = s
+	}
+	return reconcile(d.objects.Services, d.services, want)
+}
+
+// describeAddr returns the fields of a service that follow from its address. The clients of a peer's address
+// arrive like those of its counterpart.
+func (d *programs) describeAddr(a datapathAddr) (s datapathService) {
+	if _, peers := find(d.peerAddrs, a.addr()); peers {
+		s.TakenOver, a = 1, d.counterparts[datapathCounterpartKey{Frontend: a}].Own
+	}
+	index, has := d.arrival(a.addr())
+	s.Ifindex = uint32(index)
+	if has {
+		s.OnlyThere = 1
+	}
+	return s
+}
+
+// serviceAt returns this host's service that a flow with the inner ends belongs to.
+func (d *programs) serviceAt(inner *datapathFlowKey) (s datapathService, ok bool) {
+	e := datapathEndpoint{Addr: inner.Dialled, Port: inner.Port, Protocol: inner.Protocol}
+	if s, ok = d.services[e]; !ok {
+		e.Addr = wordsOf(subnet.Of(e.Addr.addr()))
+		s, ok = d.services[e]
+	}
+	return s, ok
+}
+
+// reconcile makes a map equal to want, and updates have, which mirrors the map.
+func reconcile[K, V comparable](m *ebpf.Map, have, want map[K]V) error {
+	for k := range have {
+		if _, stays := want[k]; !stays {
+			if err := m.Delete(k); err != nil {
+				return fmt.Errorf("datapath: remove %v: %w", k, err)
+			}
+			delete(have, k)
+		}
+	}
+	for k, v := range want {
+		if old, there := have[k]; !there || old != v {
+			if err := m.Put(k, v); err != nil {
+				return fmt.Errorf("datapath: add %v: %w", k, err)
+			}
+			have[k] = v
+		}
+	}
+	return nil
+}
+
+// isDialled reports whether this host has a service at the address.
+func (d *programs) isDialled(a datapathAddr) bool {
+	_, tcp := d.services[datapathEndpoint{Addr: a, Protocol: protocolTCP, Fragment: 1}]
+	_, udp := d.services[datapathEndpoint{Addr: a, Protocol: protocolUDP, Fragment: 1}]
+	return tcp || udp
+}
+
+// key converts an endpoint to a key of the datapath.
+func (e endpoint) key() datapathEndpoint {
+	k := datapathEndpoint{Addr: wordsOf(e.addr), Port: netOrder(e.port), Protocol: e.protocol}
+	if e.fragment {
+		k.Fragment = 1
+	}
+	return k
+}
+
+// stats returns the datapath's counters, in the order of enum outcome.
+func (d *programs) stats() (s datapath.Stats, err error) {
+	var noEntry, unknown, cookie, unsolicited uint64
+	for i, field := range []*uint64{
+		&s.NotService, &s.Local, &s.Carried, &s.FromPeers, &s.CapturedSYN, &s.CapturedOther,
+		&s.FailOpen, &s.LimitedSYN, &s.Tagged, &s.PeerGone, &noEntry, &unknown, &cookie, &unsolicited, &s.ToClients, &s.Held,
+		&s.TableFull, &s.PortsChanged,
+	} {
+		var perCPU []uint64
+		if err := d.objects.Outcomes.Lookup(uint32(i), &perCPU); err != nil {
+			return datapath.Stats{}, fmt.Errorf("bpf: counters: %w", err)
+		}
+		for _, n := range perCPU {
+			*field += n
+		}
+	}
+	s.Dropped = map[string]uint64{"no-nat-entry": noEntry, "unknown-peer": unknown, "bad-cookie": cookie, "unsolicited": unsolicited}
+	return s, nil
+}
+
+// attachTo attaches the programs for packets that a network interface receives and sends, or only
+// for the latter.
+func (d *programs) attachTo(nl *netlink.Handle, nic netlink.Link, exitOnly bool) (detach func() error, err error) {
+	if exitOnly {
+		return d.attach(nl, nic, d.objects.Egress, ebpf.AttachTCXEgress)
+	}
+	in, err := d.attach(nl, nic, d.objects.Ingress, ebpf.AttachTCXIngress)
+	if err != nil {
+		return nil, err
+	}
+	out, err := d.attach(nl, nic, d.objects.Egress, ebpf.AttachTCXEgress)
+	if err != nil {
+		return nil, errors.Join(err, in())
+	}
+	return func() error { return errors.Join(in(), out()) }, nil
+}
+
+// attach attaches a program to an interface. It goes before others, since a CNI's program
+// ends the chain.
+func (d *programs) attach(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType) (detach func() error, err error) {
+	name := attachmentName(at, nic.Attrs().Index)
+	detach, err = d.pins.link(name, p, func() (link.Link, error) {
+		if d.noTCX {
+			return nil, ebpf.ErrNotSupported
+		}
+		return link.AttachTCX(link.TCXOptions{Interface: nic.Attrs().Index, Program: p, Attach: at, Anchor: link.Head()})
+	})
+	if !errors.Is(err, ebpf.ErrNotSupported) {
+		return detach, wrap(err, "attach to %s", nic.Attrs().Name)
+	}
+	d.noTCX = true
+	detach, err = addFilter(nl, nic, p, at, name)
+	if d.pins != nil {
+		detach = func() error { return nil } // it outlives the process anyway
+	}
+	return detach, wrap(err, "attach to %s", nic.Attrs().Name)
+}
+
+func attachmentName(at ebpf.AttachType, ifindex int) string {
+	return fmt.Sprintf("%s%v_%d", filterPrefix, at, ifindex)
+}
+
+// detachOthers removes the programs of an earlier process that this one has not replaced. They would
+// translate packets a second time, as on the ports of a bond.
+func (d *programs) detachOthers(nl *netlink.Handle, attached []string) error {
+	if d.noTCX {
+		return removeFilters(nl, attached)
+	}
+	if d.pins == nil {
+		return nil
+	}
+	return removeLinks(d.pins.dir, attached)
+}
+
+// attachToTUN attaches the program for packets that the engine gives back. It is called before there
+// are pins, since the TUN ends with this process.
+func (d *programs) attachToTUN(nl *netlink.Handle, tun netlink.Link) error {
+	detach, err := d.attach(nl, tun, d.objects.Returned, ebpf.AttachTCXIngress)
+	switch {
+	case err == nil:
+		d.detach = append(d.detach, detach)
+	case ignore(err, unix.ENOENT, unix.EOPNOTSUPP) == nil: // the kernel lacks the qdisc or the classifier
+		return unavailable{err}
+	}
+	return err
+}
+
+// close detaches and unloads everything that is not pinned.
+func (d *programs) close() error {
+	var errs []error
+	for _, detach := range d.detach {
+		errs = append(errs, detach())
+	}
+	return errors.Join(append(errs, d.counters.release(), d.nat.release(), d.objects.Close(), d.pins.close())...)
+}
+
+// wrap prefixes an error with text. A nil error stays nil.
+func wrap(err error, format string, args ...any) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), err)
+}

@@ -1,0 +1,96 @@
+package bpf
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"regexp"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+)
+
+func TestSettings(t *testing.T) {
+	spec, err := loadDatapath()
+	require.NoError(t, err)
+	require.NoError(t, (&settings{synRate: 1, maxFlows: 7}).apply(spec))
+	for name, want := range map[string]uint32{datapathMapServices: maxEndpoints, datapathMapFlows: 7, datapathMapArrivals: minArrivals} {
+		require.Equal(t, want, spec.Maps[name].MaxEntries, name)
+	}
+	for name, want := range map[string]time.Duration{datapathVarSynInterval: time.Second, datapathVarSynBurst: 50 * time.Millisecond} {
+		var got uint64
+		require.NoError(t, spec.Variables[name].Get(&got))
+		require.EqualValues(t, want, got, name)
+	}
+	for name, want := range map[string]uint16{datapathVarProbePort: probeport.First, datapathVarProbePorts: probeport.Count} {
+		var got uint16
+		require.NoError(t, spec.Variables[name].Get(&got))
+		require.Equal(t, want, got, name)
+	}
+}
+
+func TestHoldsOfServices(t *testing.T) {
+	r := newRig(t).start(member(linked))
+	own, adopted := r.host.Addr4(), peerAddrs(linked)[:1]
+	web := func(a netip.Addr) datapathService {
+		return lookUp[datapathService](t, r.datapath.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
+	}
+	require.NoError(t, r.setServices(at(r.host, adopted)))
+	require.Zero(t, web(adopted[0]).Until)
+	require.NoError(t, r.holdFor(adopted, time.Hour))
+	require.Greater(t, web(adopted[0]).Until, r.beat.seconds())
+	require.NoError(t, r.holdFor(nil, 0))
+	require.Zero(t, web(adopted[0]).Until+web(own).Until)
+	require.Greater(t, r.beat.shared.Held, r.beat.seconds())
+
+	client := r.flow(0, 0).Client
+	for i, protocol := range []uint16{heldTCP, protocolTCP} {
+		require.NoError(t, r.datapath.objects.Arrivals.Put(&datapathArrivalKey{Client: wordsOf(client.Addr()), Port: uint16(i), Protocol: protocol},
+			&datapathArrival{Frontend: wordsOf(adopted[0]), Port: netOrder(port)}))
+	}
+	require.Empty(t, r.Held(addrs(r.host)))
+	require.Equal(t, [][2]netip.AddrPort{{client, netip.AddrPortFrom(adopted[0], port)}}, r.Held(adopted))
+	require.Empty(t, r.Held(adopted))
+}
+
+func TestSharedMemoryIsReleased(t *testing.T) {
+	r := newRigAlone(t)
+	n, err := open(r.host, r.config)
+	require.NoError(t, err)
+	require.NoError(t, n.Close())
+	mapped := regexp.MustCompile(fmt.Sprintf(`(%#p|%#p|%#p|%#p)-.*bpf-map`, n.beat.shared, n.datapath.flows.filter, n.datapath.counters.cells, n.datapath.nat.summary))
+	require.Eventually(t, func() bool {
+		runtime.GC()
+		list, err := os.ReadFile("/proc/self/maps")
+		return err == nil && !mapped.Match(list)
+	}, limit, time.Millisecond)
+}
+
+func TestStatsAndClock(t *testing.T) {
+	r := newRig(t).start()
+	for i := range uint32(len(names)) {
+		perCPU := make([]uint64, ebpf.MustPossibleCPU())
+		perCPU[0] = uint64(i)
+		perCPU[len(perCPU)-1]++
+		require.NoError(t, r.datapath.objects.Outcomes.Put(i, perCPU))
+	}
+	got, err := r.Stats()
+	require.NoError(t, err)
+	require.Equal(t, datapath.Stats{
+		NotService: 1, Local: 2, Carried: 3, FromPeers: 4, CapturedSYN: 5, CapturedOther: 6, FailOpen: 7, LimitedSYN: 8, Tagged: 9, PeerGone: 10,
+		Dropped: map[string]uint64{"no-nat-entry": 11, "unknown-peer": 12, "bad-cookie": 13, "unsolicited": 14}, ToClients: 15, Held: 16,
+		TableFull: 17, PortsChanged: 18,
+	}, got)
+
+	r.Beat()
+	now, err := monotonic()
+	require.NoError(t, err)
+	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
+	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
+}

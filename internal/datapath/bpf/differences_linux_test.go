@@ -1,0 +1,270 @@
+package bpf
+
+import (
+	"bytes"
+	"net/netip"
+	"regexp"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// A difference is an intended one between the engine alone and the BPF programs.
+type difference struct {
+	name, reason string
+	applies      func(*trial) bool
+}
+
+var differences = []difference{
+	{
+		"malformed packets",
+		"The engine checks all headers, and drops what is wrong. The programs read only what names a flow, and leave the rest to the stack that gets the packet.",
+		func(x *trial) bool {
+			datagram, _ := x.datagramIn(x.in)
+			isCutShort := datagram != nil && len(datagram) <= gueLen
+			if _, hasEnds := endsOf(x.packet); x.invalid == header.OK && !isCutShort {
+				return x.hdr.IsICMPError() && !hasEnds && x.ignored(x.engine)
+			}
+			return len(x.engine) == 0
+		},
+	},
+	{
+		"IPv6 datagrams without a checksum",
+		"They are malformed, too (RFC 8200, section 8.1).",
+		func(x *trial) bool {
+			return x.hdr.Version == 6 && x.hdr.Proto == header.ProtoUDP && x.hdr.FragOffset == 0 && header.UDP(x.packet[x.hdr.L4:]).Checksum() == 0 && len(x.engine) == 0
+		},
+	},
+	{
+		"fragments that overtake the first",
+		"The engine keeps them until the first one has come. The programs cannot keep a packet, so on a serving host they guess its address.",
+		func(x *trial) bool {
+			if x.hdr.FragOffset > 0 {
+				return len(x.engine) == 0 && len(x.bpf) == 1
+			}
+			return x.hdr.Fragment && len(x.bpf) == 1 && len(x.engine) > 1 && slices.Equal(x.engine[0].b, x.bpf[0].b)
+		},
+	},
+	{
+		"checksums in the quotes of the host's own errors",
+		"The engine may quote a partial checksum. With BPF an error about a reply quotes the translated one, and is translated back " +
+			"except for that checksum. Nobody may verify it (RFC 5508, REQ-3).",
+		func(x *trial) bool {
+			if x.hdr.IsICMPError() || !(x.leaves(x.in) && x.bothTo(toStack) || x.script.partial && x.bothTo(toNetwork)) {
+				return false
+			}
+			var a, b header.Packet
+			e, _ := endsOf(x.engine[0].b)
+			f, _ := endsOf(x.bpf[0].b)
+			a.Parse(x.engine[0].b)
+			b.Parse(x.bpf[0].b)
+			b.FragID = a.FragID // it counts the errors
+			mtu := func(h *header.Packet, s sending) uint32 { return be.Uint32(s.b[h.L4+4:]) }
+			return a.IsICMPError() && a == b && e == f && mtu(&a, x.engine[0]) == mtu(&b, x.bpf[0])
+		},
+	},
+	{
+		"errors of third parties in the tunnel",
+		"The engine relays an error only from the address that was dialled. The programs look at the quote alone. Serving hosts send no others.",
+		func(x *trial) bool {
+			e, ok := endsOf(x.packet)
+			quotesItsEnds := e.from.Addr() == x.hdr.Source().Addr() && e.to.Addr() == x.hdr.Destination().Addr()
+			return x.fromTunnel() && x.hdr.IsICMPError() && ok && !quotesItsEnds && len(x.engine) == 0
+		},
+	},
+	{
+		"answers to probes",
+		"The programs show them to the node. In user space the node takes them out before the engine, to which they are unsolicited.",
+		func(x *trial) bool {
+			return x.fromTunnel() && probeport.Is(x.hdr.DstPort) && x.isOwn(x.hdr.Destination().Addr()) && len(x.engine) == 0 && x.unchanged(x.bpf)
+		},
+	},
+	{
+		"errors for another host than the quoted sender",
+		"The engine leaves them alone (RFC 5508, section 4.2). The programs save the comparison, and the stack that gets such an error ignores it.",
+		func(x *trial) bool {
+			e, ok := endsOf(x.packet)
+			return x.hdr.IsICMPError() && ok && e.to.Addr() != x.hdr.Destination().Addr() && x.ignored(x.engine)
+		},
+	},
+	{
+		"errors about the tunnel's datagrams",
+		"The programs send from many ports, and give such errors that of the socket, so that the kernel learns the path's MTU. Package gue sends from the socket.",
+		func(x *trial) bool {
+			e, _ := endsOf(x.packet)
+			return x.hdr.IsICMPError() && e.from.Port() == x.cfg.Node.Port() && x.bothTo(toStack) && x.unchanged(x.engine)
+		},
+	},
+	{
+		"this host's own addresses in the tunnel",
+		"An embedder's hosts may share an address, so the engine serves what peers send there. The programs do that only at addresses that are known to be shared.",
+		func(x *trial) bool {
+			return x.fromTunnel() && x.isOwn(x.hdr.Destination().Addr()) && len(x.bpf) == 0 && len(x.engine) > 0 && x.engine[0].to == toStack
+		},
+	},
+	{
+		"unknown fields of GUE",
+		"Package gue drops what it does not understand. The programs check only the cookie, and what they need to find the packet.",
+		func(x *trial) bool {
+			head, _ := x.datagramIn(x.in)
+			if !x.fromTunnel() || len(x.engine) > 0 {
+				return false
+			}
+			known := gueHead(x.cfg.Node, x.cfg.Node, x.packet, false)
+			return !bytes.Equal(head[1:6], known[1:6]) || head[7] != 0
+		},
+	},
+	{
+		"the way back",
+		"The programs learn from a peer's new flows whether it wants replies back. The engine learns from others, too, since it forgets that in a restart.",
+		func(x *trial) bool {
+			goesBack := func(sent []sending) bool { return len(sent) > 0 && sent[0].to != toNetwork }
+			return x.leaves(x.in) && goesBack(x.engine) != goesBack(x.bpf) && x.wayHasChanged()
+		},
+	},
+	{
+		"handshakes after a reset",
+		"The programs note neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up.",
+		func(x *trial) bool {
+			isReset := slices.ContainsFunc(x.before, func(b []byte) bool {
+				var h header.Packet
+				return h.Parse(x.inner(b)) == header.OK && h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
+			})
+			return isReset && x.script.chosen != 0 && x.hdr.TCPFlags&(header.SYN|header.RST) != 0
+		},
+	},
+	{
+		"segments that do not continue a handshake",
+		"The programs leave them to the stack, in case the SYN was forged on the ports of a connection that they do not know. " +
+			"The engine has entries for this host's connections, too.",
+		func(x *trial) bool {
+			isOpening := slices.ContainsFunc(x.before, func(b []byte) bool {
+				var h header.Packet
+				const window = 1 << 16
+				return h.Parse(b) == header.OK && h.TCPFlags&header.SYN != 0 && h.Source() == x.hdr.Source() && h.Destination() == x.hdr.Destination() &&
+					(x.hdr.Seq-h.Seq-1 >= window || x.script.chosen == plain)
+			})
+			return isOpening && x.script.chosen != 0 && len(x.engine) > 0 && x.engine[0].to != toStack && len(x.bpf) == 1 && x.bpf[0].to == toStack
+		},
+	},
+	{
+		"entries for strays",
+		"A segment of an unknown connection may need an entry, so that the stack's reset reaches the client. The engine makes one only if the " +
+			"address changes, which spares the kernel a claim. Until that reset, its entry also keeps a SYN here.",
+		func(x *trial) bool {
+			known := map[ends]bool{}
+			for _, b := range append(slices.Clone(x.before), x.in) {
+				var h header.Packet
+				e, _ := endsOf(x.inner(b))
+				if h.Parse(x.inner(b)) != header.OK || h.Proto != header.ProtoTCP || e.from != x.hdr.Source() {
+					continue
+				}
+				if !known[e] && h.TCPFlags&(header.SYN|header.RST) == 0 {
+					return x.hdr.Proto == header.ProtoTCP && x.differInEnds()
+				}
+				known[e] = true
+			}
+			return false
+		},
+	},
+	{
+		"padding",
+		"The engine removes what follows the IP packet in its frame. The programs leave that to the stack.",
+		func(x *trial) bool {
+			if len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
+				return false
+			}
+			padding, same := bytes.CutPrefix(x.bpf[0].b, x.engine[0].b)
+			return same && bytes.HasSuffix(x.in, padding) && x.hdr.Len == len(x.engine[0].packet())
+		},
+	},
+	{
+		"long chains of headers",
+		"The verifier limits the programs to four headers of options and one of fragments, and in quotes to the latter. The engine skips all kinds.",
+		func(x *trial) bool { return x.hdr.Version == 6 && x.isTooDeep() && x.ignored(x.bpf) },
+	},
+	{
+		"the MSS in odd SYNs",
+		"The verifier limits the programs' search to ten options. The engine leaves SYNs with FIN or RST alone, which no stack accepts.",
+		func(x *trial) bool {
+			if x.hdr.TCPFlags&header.SYN == 0 || len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
+				return false
+			}
+			_, at, found := header.FindMSS(x.packet[x.hdr.L4:])
+			isOdd := at-2 >= header.TCPLen+10 || x.hdr.TCPFlags&(header.FIN|header.RST) != 0
+			return found && isOdd && len(x.engine[0].b) == len(x.bpf[0].b)
+		},
+	},
+}
+
+// differInEnds reports whether the hosts disagree about a packet's flow, and not only about other bytes.
+func (x *trial) differInEnds() bool {
+	if len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
+		return true
+	}
+	a, _ := endsOf(x.engine[0].packet())
+	b, _ := endsOf(x.bpf[0].packet())
+	return a.from != b.from && a.to == b.to
+}
+
+// bothTo reports whether each host has sent one packet, to a place.
+func (x *trial) bothTo(p place) bool {
+	return len(x.engine) == 1 && len(x.bpf) == 1 && x.engine[0].to == p && x.bpf[0].to == p
+}
+
+// unchanged reports whether a host has let the packet go where it would have gone without carom, with or without padding.
+func (x *trial) unchanged(sent []sending) bool {
+	return len(sent) == 1 && sent[0].to == map[bool]place{false: toStack, true: toNetwork}[x.leaves(x.in)] && bytes.HasPrefix(x.packet, sent[0].b)
+}
+
+// ignored reports whether a host has taken the packet for none of its business.
+func (x *trial) ignored(sent []sending) bool {
+	return x.unchanged(sent) || x.fromTunnel() && len(sent) == 0
+}
+
+// isTooDeep reports whether an IPv6 packet or its quote has extension headers that the programs do not skip.
+func (x *trial) isTooDeep() bool {
+	var chain []byte
+	for next, at := x.packet[6], header.IPv6Len; at < int(x.hdr.L4); {
+		size := 8 + 8*int(x.packet[at+1])
+		if chain = append(chain, next); next == header.ProtoFragment {
+			size = header.IPv6FragmentLen
+		}
+		next, at = x.packet[at], at+size
+	}
+	var quote header.Packet
+	if body := x.packet[min(int(x.hdr.L4)+header.ICMPLen, len(x.packet)):]; x.hdr.IsICMPError() && quote.ParseQuote(body) == header.OK {
+		if quote.L4 > header.IPv6Len && (body[6] != header.ProtoFragment || quote.L4 > header.IPv6Len+header.IPv6FragmentLen) {
+			return true
+		}
+	}
+	return !skippedChains.Match(chain)
+}
+
+// skippedChains matches the numbers of headers: hop-by-hop options are 0, a fragment is 44, destination options are 60.
+var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
+
+// wayHasChanged reports whether a peer has asked for another way back than before, and not only in a SYN.
+func (x *trial) wayHasChanged() bool {
+	for _, p := range x.peers[:back] {
+		wantsBack, ways := p.Way == dpr.AndBack, map[bool]bool{}
+		for _, b := range x.before {
+			var h header.Packet
+			if h.Parse(x.inner(b)) != header.OK || !slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, h.Destination().Addr()) }) {
+				continue
+			}
+			if len(ways) == 0 && h.TCPFlags != header.SYN {
+				ways[wantsBack] = true
+			}
+			datagram, _ := x.datagramIn(b)
+			ways[len(datagram) > gueLen && datagram[6] != 0] = true
+		}
+		if len(ways) > 1 {
+			return true
+		}
+	}
+	return false
+}

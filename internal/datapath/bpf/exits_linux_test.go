@@ -1,0 +1,165 @@
+package bpf
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+)
+
+// A tap sees where packets really go, which a test run does not tell. It gives a kernel's host a
+// second interface, eth1, and holds the other end of its cable.
+type tap struct {
+	*kernel
+	fd          int
+	eth1, cable netlink.Link
+}
+
+func newTap(t *testing.T, k *kernel) *tap {
+	t.Helper()
+	p, nl := &tap{kernel: k, fd: openLink(t, k.host, unix.ETH_P_ALL).fd}, k.host.Netlink()
+	require.NoError(t, ignore(nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1"}, PeerName: "cable"}), unix.EEXIST))
+	for name, link := range map[string]*netlink.Link{"eth1": &p.eth1, "cable": &p.cable} {
+		var err error
+		*link, err = nl.LinkByName(name)
+		require.NoError(t, err)
+		require.NoError(t, nl.LinkSetUp(*link))
+	}
+	for _, name := range []string{"eth1", "cable"} { // reading a link makes the kernel notice its carrier
+		require.Eventually(t, func() bool {
+			link, err := nl.LinkByName(name)
+			return err == nil && link.Attrs().OperState == netlink.OperUp
+		}, limit, time.Millisecond)
+	}
+	require.NoError(t, unix.Bind(p.fd, &unix.SockaddrLinklayer{})) // to all interfaces
+	require.NoError(t, unix.SetsockoptInt(p.fd, unix.SOL_PACKET, unix.PACKET_AUXDATA, 1))
+	return p
+}
+
+// neighbour gives an address a MAC address that spells a name of up to five letters.
+func (p *tap) neighbour(t *testing.T, index int, a netip.Addr, name string) {
+	t.Helper()
+	require.NoError(t, p.host.Netlink().NeighSet(&netlink.Neigh{
+		LinkIndex: index, IP: a.AsSlice(), HardwareAddr: fmt.Appendf(nil, "\x02%5s", name), State: netlink.NUD_PERMANENT,
+	}))
+}
+
+// where waits for a packet to leave, or also to enter if enters is set, and says where it went.
+func (p *tap) where(t *testing.T, packet []byte, enters bool) string {
+	t.Helper()
+	for b, aux := make([]byte, 2000), make([]byte, 100); ; {
+		n, _, _, from, err := unix.Recvmsg(p.fd, b, aux, 0)
+		require.NoError(t, ignore(err, unix.EINTR))
+		if err != nil || !bytes.HasSuffix(b[:n], packet) {
+			continue
+		}
+		at := from.(*unix.SockaddrLinklayer)
+		link, err := p.host.Netlink().LinkByIndex(at.Ifindex)
+		require.NoError(t, err)
+		name, leaves := link.Attrs().Name, at.Pkttype == unix.PACKET_OUTGOING
+		switch {
+		case name == "cable", !leaves && (!enters || name == p.tun.Name):
+		case binary.NativeEndian.Uint32(aux[unix.CmsgLen(0):])&unix.TP_STATUS_VLAN_VALID != 0:
+			return "tagged"
+		case !leaves:
+			return "stack by " + name
+		case name == p.tun.Name:
+			return "engine"
+		default:
+			return fmt.Sprintf("%s by %s", bytes.TrimSpace(b[1:6]), name)
+		}
+	}
+}
+
+// Packets that the engine writes take the right interface and next hop.
+func exits(t *testing.T, k *kernel, s sight) {
+	p, e, nl := newTap(t, k), engine{queue: k.tun}, k.host.Netlink()
+	eth0, eth1 := int(k.nic), p.eth1.Attrs().Index
+	goes := func(want string, in, out []byte) {
+		t.Helper()
+		e.write(t, in)
+		require.Equal(t, want, p.where(t, out, true), dprtest.Describe(in))
+	}
+	gateway := s.own.Addr().Next()
+	p.neighbour(t, eth0, gateway, "gate")
+	p.neighbour(t, eth1, s.client.Addr(), "far")
+	route := &netlink.Route{Dst: hostNet(s.client.Addr()), Gw: gateway.AsSlice()}
+	require.NoError(t, nl.RouteAdd(route))
+	defer nl.RouteDel(route)
+	tun, err := nl.LinkByName(k.tun.Name)
+	require.NoError(t, err)
+	reset := dprtest.Options{Flags: rstFlag} // which nobody answers
+	in, out := dprtest.TCP(s.client, s.own, reset), dprtest.TCP(s.own, s.client, reset)
+	came := func(index int) {
+		require.NoError(t, k.datapath.objects.Arrivals.Put(arrivalOf(s.client, protocolTCP), &datapathArrival{Ifindex: uint32(index)}))
+	}
+	came(0)
+	goes("stack by eth0", in, in)
+	came(eth1)
+	goes("stack by eth1", in, in)
+	// Over IPv4 this is the second best route. Over IPv6 it is the best, and has to be: there the
+	// kernel takes the next hop of the best route, whatever its interface.
+	direct := &netlink.Route{Dst: hostNet(s.client.Addr()), LinkIndex: eth1, Priority: 1}
+	require.NoError(t, nl.RouteAdd(direct))
+	goes("far by eth1", out, out)
+	require.NoError(t, nl.RouteDel(direct))
+	came(tun.Attrs().Index)
+	goes("stack by eth0", in, in)
+	goes("gate by eth0", out, out)
+
+	defer k.carry(t, s, plain)()
+	goes("gate by eth0", dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), reset), hopped(out))
+}
+
+// A priority tag is removed from all packets that go to a peer or to the engine.
+func priorityTags(t *testing.T, k *kernel, s sight) {
+	sendTagged(t, k, s, k.datapath.objects.Ingress, priorityTag)
+}
+
+var priorityTag = be.AppendUint32(nil, customerTag|priority)
+
+// sendTagged sends such packets to a program, once with each tag. The first to come out must have none.
+func sendTagged(t *testing.T, k *kernel, s sight, ingress *ebpf.Program, tags ...[]byte) {
+	p, family := newTap(t, k), map[bool]string{true: "four", false: "six"}[s.own.Addr().Is4()]
+	var detach func() error
+	require.NoError(t, k.host.Do(func() (err error) {
+		detach, err = k.datapath.attach(k.host.Netlink(), p.eth1, ingress, ebpf.AttachTCXIngress)
+		return err
+	}))
+	defer detach()
+	arrive := func(by func(netip.Addr) (int, bool)) {
+		k.datapath.arrival = by
+		require.NoError(t, k.datapath.putServices(maps.Clone(k.datapath.services)))
+	}
+	defer arrive(k.datapath.arrival)
+	arrive(func(netip.Addr) (int, bool) { return p.eth1.Attrs().Index, true })
+	sender := openLink(t, k.host, 0) // a socket does not see its own packets
+	goes := func(want string, in, out []byte) {
+		t.Helper()
+		for _, tag := range tags {
+			frame := slices.Concat(p.eth1.Attrs().HardwareAddr, p.cable.Attrs().HardwareAddr, tag, be.AppendUint16(nil, frameType(in)), in)
+			require.NoError(t, unix.Sendto(sender.fd, frame, 0, &unix.SockaddrLinklayer{Ifindex: p.cable.Attrs().Index}))
+		}
+		require.Equal(t, want, p.where(t, out, false), dprtest.Describe(in))
+	}
+	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, probeport.First), accept)} {
+		goes("engine", b, b)
+	}
+	defer k.carry(t, s, linked)()
+	p.neighbour(t, int(k.nic), s.peer[dpr.ByLink].Addr(), family)
+	segment := dprtest.TCP(s.client, s.own, data)
+	goes(family+" by eth0", segment, hopped(segment))
+}

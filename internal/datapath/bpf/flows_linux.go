@@ -1,0 +1,377 @@
+package bpf
+
+import (
+	"encoding/binary"
+	"iter"
+	"math/rand/v2"
+	"net/netip"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A flowMap is the engine's view of the kernel's map of flows. Flows are stored only there;
+// this type gives names to the numbers in the map.
+type flowMap struct {
+	flows    *flowTable
+	nat      *natTable
+	sessions *sessions
+	counters *counterMemory
+	seconds  func() uint32 // the current time, in the unit of flows
+
+	mu    sync.RWMutex
+	slots map[target]uint32   // slots that the datapath can use, including this host's; nil after close
+	hosts map[uint32]slotHost // by slot
+}
+
+// A target is what the engine chooses: a peer or, if the peer has no router, its server for
+// a service and address family.
+type target struct {
+	peer    dpr.PeerID
+	service string
+	is6     bool
+	// recalled is for flows that the peer serves already. They have nowhere else to go, so they are
+	// carried even while no probe reaches the peer.
+	recalled bool
+}
+
+// A slotHost is what a slot of the peers' map stands for: a host, or a server of a host
+// that runs no router. Its ID is 0 while the engine does not know it, which for a host of an
+// earlier process is until the first Apply.
+type slotHost struct {
+	name   string
+	server netip.AddrPort
+	id     dpr.PeerID
+}
+
+var _ tracking.Offload = (*flowMap)(nil)
+
+// flowSecond is the unit of time in the map.
+const flowSecond = time.Duration(1 << 30)
+
+// The states of flows in the map, as in maps.h.
+const (
+	flowOpening = iota
+	flowOpen
+	flowEndedByServer // only for translated flows, since their servers' packets pass here
+	flowEnded
+	flowOver
+)
+
+var states = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
+
+// newFlowMap returns a map that carries nothing until setHosts.
+func newFlowMap(flows *flowTable, nat *natTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
+	return &flowMap{flows: flows, nat: nat, sessions: sessions, counters: counters, seconds: seconds}
+}
+
+// setHosts sets which host each slot stands for, and which targets the datapath can reach.
+func (m *flowMap) setHosts(hosts map[uint32]slotHost, slots map[target]uint32) {
+	hosts[0], slots[target{}] = slotHost{}, 0
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.hosts, m.slots = hosts, slots
+}
+
+// close stops the use of the maps. The engine may still be processing packets.
+func (m *flowMap) close() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.slots = nil
+}
+
+// Counters implements tracking.Offload.
+func (m *flowMap) Counters(host, service string) *tracking.Counters {
+	return m.counters.at(m.counters.number(host, service))
+}
+
+// Carry implements tracking.Offload.
+func (m *flowMap) Carry(f *tracking.Carried) (known, ok bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	slot, reached := m.slots[target{peer: f.Peer}]
+	if !reached {
+		slot, reached = m.slots[target{peer: f.Peer, service: f.Service, is6: f.Dialled.Addr().Is6()}]
+	}
+	if !reached && stateOf(f.State) != flowOpening {
+		slot, reached = m.slots[target{peer: f.Peer, recalled: true}]
+	}
+	if !reached {
+		return false, false
+	}
+	key, now := keyOf(f), m.seconds()
+	next := datapathFlow{
+		Isn: f.ISN, Seen: now, Since: now, Peer: slot, Counter: m.counters.number(m.hosts[slot].name, f.Service), State: stateOf(f.State),
+		Answer: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
+		Path:   uint16(f.Path),
+	}
+	if f.Relayed {
+		next.Relayed = 1
+	}
+	if f.State == dpr.UDPFlow {
+		next.Since -= 2 // so that carried can tell it from a new flow
+	}
+	if known, err := m.enter(f, &key, &next); known || err != nil {
+		return known, known
+	}
+	m.counters.begin(&next)
+	return false, true
+}
+
+// stateOf returns the state with which a flow enters the map. If a peer reported the flow,
+// it may have been open for long. Then its sequence numbers are unknown, and need not
+// follow a SYN.
+func stateOf(s dpr.FlowState) uint32 {
+	switch s {
+	case dpr.Established, dpr.UDPFlow:
+		return flowOpen
+	case dpr.Closing:
+		return flowEnded
+	}
+	return flowOpening
+}
+
+// enter puts a flow into the map. If a connection with the same ports is there, and nobody
+// has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
+// a flow that a serving host reports replaces one whose handshake is not complete.
+func (m *flowMap) enter(f *tracking.Carried, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
+	var have datapathFlow
+	if m.flows.find(key, &have) {
+		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowOver && !told {
+			f.Peer = m.hosts[have.Peer].id
+			return true, nil
+		}
+		m.forget(key, &have)
+	}
+	server := m.hosts[next.Peer].server
+	if server.IsValid() {
+		if next.Port, err = m.sessions.take(server, key); err != nil {
+			return false, err
+		}
+	}
+	if err = m.flows.add(key, next); err != nil && next.Port != 0 { // the map is full
+		m.sessions.release(server, key.Protocol, next.Port)
+	}
+	return false, err
+}
+
+// Find implements tracking.Offload.
+func (m *flowMap) Find(f *tracking.Carried) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	var have datapathFlow
+	key := keyOf(f)
+	if m.slots == nil || !m.flows.find(&key, &have) {
+		return false
+	}
+	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, states[min(have.State, flowOver)], have.Isn
+	f.Mark, f.Relayed, f.Answered = have.Since, have.Relayed != 0, have.Answered != 0
+	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
+}
+
+// Relay implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
+// packet completes the handshake instead.
+func (m *flowMap) Relay(f *tracking.Carried) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	var have datapathFlow
+	key := keyOf(f)
+	if m.slots != nil && m.flows.find(&key, &have) && have.State == flowOpening {
+		have.Relayed = 1
+		_ = m.flows.entries.Update(&key, &have, ebpf.UpdateExist) // if it fails, the peer seems silent
+	}
+}
+
+// Assured implements tracking.Offload.
+func (m *flowMap) Assured(f *tracking.Carried) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if m.slots == nil {
+		return false
+	}
+	_, e, found := m.nat.find(new(keyOf(f)))
+	return found && e.has(natAssured)
+}
+
+// Forget implements tracking.Offload.
+func (m *flowMap) Forget(f *tracking.Carried) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	var have datapathFlow
+	key := keyOf(f)
+	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Mark {
+		m.forget(&key, &have)
+	}
+}
+
+// forgetAllBut removes the flows that go neither to one of the hosts nor to this one. The engine does that for
+// hosts that it has known, but never sees the other flows of an earlier process.
+func (m *flowMap) forgetAllBut(hosts map[slotHost]bool) {
+	for key, f := range m.all() {
+		m.mu.RLock()
+		if f.Peer != 0 && !hosts[m.hosts[f.Peer]] {
+			m.forget(key, f)
+		}
+		m.mu.RUnlock()
+	}
+}
+
+func (m *flowMap) forget(key *datapathFlowKey, have *datapathFlow) {
+	if m.flows.remove(key) != nil {
+		return
+	}
+	m.counters.forget(have)
+	if have.Port != 0 {
+		m.sessions.release(m.hosts[have.Peer].server, key.Protocol, have.Port)
+	}
+}
+
+// flowBatch is how many flows are read from the map at once.
+const flowBatch = 1024
+
+// Flows implements tracking.Offload.
+func (m *flowMap) Flows() iter.Seq[tracking.Carried] {
+	return func(yield func(tracking.Carried) bool) {
+		for key, value := range m.all() {
+			if f, known := m.carried(key, value); known && !yield(f) {
+				return
+			}
+		}
+	}
+}
+
+// all iterates over the map, until it is closed.
+func (m *flowMap) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
+	return func(yield func(*datapathFlowKey, *datapathFlow) bool) {
+		keys, values, isAll := m.lookUpAll()
+		if !isAll {
+			inBatches(m.read)(yield)
+			return
+		}
+		for i := range keys {
+			if !yield(&keys[i], &values[i]) {
+				return
+			}
+		}
+	}
+}
+
+func (m *flowMap) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if m.slots == nil {
+		return nil, nil, true
+	}
+	return m.flows.lookUpAll()
+}
+
+// inBatches iterates over a map of flows. read is the map's BatchLookup.
+func inBatches[V any](read func(*ebpf.MapBatchCursor, []datapathFlowKey, []V) (int, error)) iter.Seq2[*datapathFlowKey, *V] {
+	return func(yield func(*datapathFlowKey, *V) bool) {
+		cursor, keys, values := new(ebpf.MapBatchCursor), make([]datapathFlowKey, flowBatch), make([]V, flowBatch)
+		for {
+			n, err := read(cursor, keys, values)
+			for i := range n {
+				if !yield(&keys[i], &values[i]) {
+					return
+				}
+			}
+			if err != nil { // no more flows
+				return
+			}
+		}
+	}
+}
+
+// read reads the next flows.
+func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathFlow) (n int, err error) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if m.slots == nil {
+		return 0, os.ErrClosed
+	}
+	n, err = m.flows.entries.BatchLookup(cursor, keys, values, nil)
+	for i := range n {
+		m.flows.noteKey(&keys[i])
+	}
+	return n, err
+}
+
+// carried converts a flow of the map for the engine. It fails if the engine does not know
+// the flow's host yet.
+func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Carried, known bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	host := m.hosts[f.Peer]
+	if f.Peer != 0 && host.id == 0 {
+		return c, false
+	}
+	c = k.carried(f, host.id, m.seconds())
+	c.Service = m.counters.service(f.Counter)
+	return c, true
+}
+
+// carried converts a flow of the map for the engine.
+func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Carried {
+	c := tracking.Carried{
+		Proto: dpr.Proto(k.Protocol), Client: k.client(), Dialled: k.frontend(),
+		Peer: peer, ISN: f.Isn, Mark: f.Since,
+		Age: time.Duration(now-f.Since) * flowSecond, Idle: time.Duration(now-f.Seen) * flowSecond,
+		State: states[min(f.State, flowOver)],
+	}
+	if c.Proto == dpr.UDP {
+		c.State = dpr.UDPNew
+		if f.Seen-f.Since > 1 {
+			c.State = dpr.UDPFlow
+		}
+	}
+	return c
+}
+
+func keyOf(f *tracking.Carried) datapathFlowKey {
+	return datapathFlowKey{
+		Client: wordsOf(f.Client.Addr()), Dialled: wordsOf(f.Dialled.Addr()),
+		ClientPort: netOrder(f.Client.Port()), Port: netOrder(f.Dialled.Port()), Protocol: uint8(f.Proto),
+	}
+}
+
+// wordsOf converts an address for the datapath: in network byte order, with IPv4 mapped
+// into IPv6.
+func wordsOf(addr netip.Addr) (w datapathAddr) {
+	b := addr.As16()
+	for i := range w.Word {
+		w.Word[i] = binary.NativeEndian.Uint32(b[i*4:])
+	}
+	return w
+}
+
+func (w *datapathAddr) addr() netip.Addr {
+	var b [16]byte
+	for i, word := range w.Word {
+		binary.NativeEndian.PutUint32(b[i*4:], word)
+	}
+	return netip.AddrFrom16(b).Unmap()
+}
+
+// find returns the value for an address, or else for its /64, as find in maps.h does.
+func find[V any](known map[datapathAddr]V, a netip.Addr) (v V, ok bool) {
+	if v, ok = known[wordsOf(a)]; !ok {
+		v, ok = known[wordsOf(subnet.Of(a))]
+	}
+	return v, ok
+}
+
+func (w *datapathAddr) port(port uint16) netip.AddrPort {
+	return netip.AddrPortFrom(w.addr(), netOrder(port))
+}
+
+// netOrder converts a port to network byte order, or back.
+func netOrder(port uint16) uint16 {
+	return binary.NativeEndian.Uint16([]byte{byte(port >> 8), byte(port)})
+}

@@ -1,0 +1,97 @@
+package bpf
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// Host a runs the programs, and b reads and writes the tunnel with a socket. Over veth nothing cuts
+// their GSO packets on the way.
+func TestTunnelToASocket(t *testing.T) {
+	for i, name := range []string{"IPv4", "IPv6"} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }
+			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.AndBack)
+			cfg.Node, peer.Node = at(addrs(w.a), gue.Port), at(addrs(w.b), gue.Port)
+			a := startEngine(t, w.a, cfg, handOver)
+			require.NoError(t, a.net.setPeers([]dpr.Peer{peer}))
+			a.net.Offload()
+			a.net.Beat()
+			var b *gue.Uplink
+			require.NoError(t, w.b.Do(func() (err error) {
+				b, err = gue.Open(gue.Config{Addr: peer.Node, GRO: true})
+				return err
+			}))
+			defer b.Close()
+			defer time.AfterFunc(limit, func() { b.Close() }).Stop()
+			require.NoError(t, b.SetPeers([]dpr.Peer{{ID: 1, Node: cfg.Node}}))
+			var client *raw.Socket
+			require.NoError(t, w.client.Do(func() (err error) {
+				client, err = raw.Open(raw.Config{})
+				return err
+			}))
+			defer client.Close()
+
+			from, l4 := at(addrs(w.client), 4000), uint16(header.IPv4Len+20*i)
+			write := func(d dpr.Writer, b []byte, gso dpr.GSO) {
+				n, err := d.Write([]dpr.Packet{{Buf: b, Len: len(b), GSO: gso, Peer: 1}})
+				require.NoError(t, err)
+				require.Equal(t, 1, n)
+			}
+			pkts := dpr.NewPackets(1, dpr.MaxPacket)
+			read := func() dpr.Packet {
+				_, err := b.Read(pkts)
+				require.NoError(t, err)
+				require.Equal(t, dpr.AndBack, pkts[0].Way)
+				return pkts[0]
+			}
+			write(client, dprtest.TCP(from, at(addrs(w.a), port), dprtest.Options{Flags: dprtest.SYN}), dpr.GSO{})
+			syn := read()
+			require.NoError(t, dprtest.Check(syn.Bytes()))
+			require.Zero(t, syn.GSO)
+
+			data := dprtest.Options{Flags: dprtest.ACK, Seq: 1, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.Partial}
+			long := dprtest.TCP(from, at(addrs(w.a), port), data)
+			gso := dpr.GSO{Type: dpr.GSOTCP4 + dpr.GSOType(i), NeedsCsum: true, CsumStart: l4, CsumOffset: 16, HdrLen: l4 + 20, Size: 1000}
+			for client.Stats().Routed == client.Stats().Sent { // until the client knows a's MAC address
+				write(client, dprtest.UDP(from, at(addrs(w.a), 9), dprtest.Options{}), dpr.GSO{})
+			}
+			write(client, long, gso)
+			got := read()
+			require.Equal(t, long[l4:], got.Bytes()[l4:])
+			gso.Size = header.IPv6MinMTU - gso.HdrLen
+			require.Equal(t, gso, got.GSO)
+
+			gso = dpr.GSO{Type: dpr.GSOUDP, NeedsCsum: true, CsumStart: l4, CsumOffset: 6, HdrLen: l4 + 8, Size: 1000}
+			write(client, dprtest.UDP(from, at(addrs(w.a), 1000), dprtest.Options{}), dpr.GSO{})
+			read()
+			write(client, dprtest.UDP(from, at(addrs(w.a), 1000), data), gso)
+			for left := 5000; left > 0; left -= got.Len - int(gso.HdrLen) {
+				if got = read(); got.Len != int(gso.HdrLen+gso.Size) { // before Linux 6.2 the client cuts it
+					require.Equal(t, gso, got.GSO)
+				}
+			}
+
+			server, err := w.a.ListenPacket("udp", ":1000")
+			require.NoError(t, err)
+			defer server.Close()
+			require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
+			write(b, dprtest.UDP(at(addrs(w.client), 4001), at(addrs(w.b), 1000), data), gso)
+			for range 5 {
+				n, _, err := server.ReadFrom(make([]byte, 9000))
+				require.NoError(t, err)
+				require.Equal(t, 1000, n)
+			}
+		})
+	}
+}

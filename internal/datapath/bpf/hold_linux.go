@@ -1,0 +1,59 @@
+package bpf
+
+import (
+	"math"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// setEndpoints sets the services, and until when packets of unknown flows wait at their addresses, or up to a
+// second less. A hold ends by itself, even without this process.
+func (n *Net) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Time) error {
+	now, err := monotonic()
+	if err != nil {
+		return err
+	}
+	ends := make(map[datapathAddr]uint32, len(holds))
+	for a, end := range holds {
+		until := uint32(0)
+		if d := time.Until(end); d > 0 {
+			until = uint32(min((now+uint64(d))/uint64(flowSecond), math.MaxUint32))
+		}
+		// Packets from peers wait until the longest hold ends, since the address may belong to
+		// another host by then.
+		n.beat.holdRedirected(until)
+		ends[wordsOf(a)] = until
+	}
+	return n.datapath.setServices(services, ends)
+}
+
+// heldTCP is HELD_TCP of maps.h.
+const heldTCP = 0x100 | uint16(protocolTCP)
+
+// Held returns the client and the dialled end of the TCP flows whose packets were held at
+// the addresses, as far as there was room to remember them. It then forgets them.
+func (n *Net) Held(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.closed {
+		return nil
+	}
+	var key datapathArrivalKey
+	var value datapathArrival
+	arrivals := n.datapath.objects.Arrivals
+	for each := arrivals.Iterate(); each.Next(&key, &value); {
+		if key.Protocol != heldTCP {
+			continue
+		}
+		if subnet.Covered(addrs, value.Frontend.addr()) {
+			flows = append(flows, [2]netip.AddrPort{key.Client.port(key.Port), value.Frontend.port(value.Port)})
+		}
+	}
+	for _, f := range flows {
+		_ = arrivals.Delete(&datapathArrivalKey{Client: wordsOf(f[0].Addr()), Port: netOrder(f[0].Port()), Protocol: heldTCP})
+	}
+	return flows
+}

@@ -1,0 +1,319 @@
+package bpf
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A packet of an unknown flow waits for a time, unless it opens one.
+func TestHold(t *testing.T) {
+	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+		all := addrs(k.host)
+		serveEcho(t, k.host, s.own.String())
+		socket := dprtest.TCP(addrPort(dial(t, k.host, s.own).LocalAddr()), s.own, data)
+		segment := dprtest.TCP(s.client, s.own, data)
+		other := netip.AddrPortFrom(s.client.Addr(), 1)
+		_, ok := k.flows.Carry(&tracking.Carried{Service: "web", Proto: dpr.TCP, Client: other, Dialled: s.own, Peer: linked, State: dpr.Established})
+		require.True(t, ok)
+		far := data
+		far.Seq = 1 << 31
+		passes := func(name, verdict string) {
+			k.pass(t, k.datapath.objects.Ingress, []passage{{name, segment, verdict, nil}})
+		}
+
+		require.NoError(t, k.holdFor(all, time.Hour))
+		k.pass(t, k.datapath.objects.Ingress, []passage{
+			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
+			{"reset", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.RST}), "pass, local", nil},
+			{"SYN and ACK", dprtest.TCP(s.client, s.own, accept), "drop, held", nil},
+			{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
+			{"error", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},
+			{"segment of a socket", socket, "pass, local", nil},
+			{"segment of a carried flow", dprtest.TCP(other, s.own, far), "redirect, carried", hopped(dprtest.TCP(other, s.own, far))},
+		})
+		require.NoError(t, k.setServices(k.state.Services))
+		passes("segment", "drop, held")
+		require.Contains(t, k.Held(all), [2]netip.AddrPort{s.client, s.own})
+		require.Empty(t, k.Held(all), "once is enough")
+		require.NoError(t, k.holdFor(all, 0))
+		passes("segment after the end", "pass, local")
+		require.NoError(t, k.holdFor(all, 1))
+		passes("segment when time is up", "pass, local")
+
+		require.NoError(t, k.holdFor(all, time.Hour))
+		require.NoError(t, k.holdFor([]netip.Addr{s.client.Addr()}, 0))
+		passes("segment at an address that is left out", "pass, local")
+	})
+}
+
+// A router that starts replaces the guard's programs before it calls Beat. Packets that
+// came in between used to be refused.
+func TestHoldWhileRouterStarts(t *testing.T) {
+	k := newKernel(t, 0)
+	s := k.see(0)
+	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
+	atomic.StoreUint64(&k.beat.shared.Beat, 0)
+	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
+}
+
+// The acknowledgement number that a new flow expects used to be 1 until its server had answered.
+func TestExpectedAckCannotBeGuessed(t *testing.T) {
+	t.Parallel()
+	k, seen := newKernel(t, 0), map[uint32]bool{}
+	s := k.see(0)
+	for port := range uint16(3) {
+		f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Dialled: s.own, Peer: linked}
+		k.flows.Carry(&f)
+		var flow datapathFlow
+		require.NoError(t, k.datapath.objects.Flows.Lookup(new(keyOf(&f)), &flow))
+		seen[flow.Answer] = true
+	}
+	require.Greater(t, len(seen), 1)
+}
+
+// A flow is carried and counted in the state that it is reported in.
+func TestCarriedStates(t *testing.T) {
+	t.Parallel()
+	k := newKernel(t, 0)
+	s := k.see(0)
+	for _, c := range []struct {
+		proto      dpr.Proto
+		state      dpr.FlowState
+		live, open int32
+	}{
+		{dpr.TCP, dpr.Embryonic, 1, 1},
+		{dpr.TCP, dpr.Established, 1, 1},
+		{dpr.TCP, dpr.Closing, 0, 1},
+		{dpr.UDP, dpr.UDPNew, 1, 1},
+		{dpr.UDP, dpr.UDPFlow, 1, 1},
+	} {
+		f := tracking.Carried{Service: "web", Proto: c.proto, Client: s.client, Dialled: s.own, Peer: linked, State: c.state}
+		known, ok := k.flows.Carry(&f)
+		require.Equal(t, []bool{false, true}, []bool{known, ok})
+		list := slices.Collect(k.flows.Flows())
+		require.Len(t, list, 1)
+		require.Equal(t, c.state, list[0].State)
+		count := k.flows.Counters("1", "web")
+		require.Equal(t, []int32{c.live, c.open}, []int32{count.Live.Load(), count.Open.Load()}, c.state)
+		k.flows.Forget(&list[0])
+		require.Zero(t, count.Live.Load()+count.Open.Load())
+	}
+}
+
+// at returns a host's services as they are dialled at other addresses.
+func at(h *lab.Host, others []netip.Addr) []dpr.Service {
+	list := services(h)
+	for i := range list {
+		list[i].Addrs = slices.Concat(others, list[i].Addrs)
+	}
+	return list
+}
+
+// This host answers for a peer's address as it does for its own, except that packets that
+// stay get this host's address.
+func TestAdoptedAddress(t *testing.T) {
+	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+		k.requireTunnel(t, s)
+		adopted := peerAddrs(back)
+		own, peer := k.ends(back)
+		web := s.peer[dpr.AndBack]
+		game := netip.AddrPortFrom(web.Addr(), 1000)
+		k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
+		k.clearNAT(t)
+		served := k.connection(t, withPort(s.client, 3), web).handshake().client
+		require.NoError(t, k.setServices(at(k.host, adopted)))
+		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
+
+		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
+		for _, f := range []tracking.Carried{
+			{Service: "web", Proto: dpr.TCP, Client: carried, Dialled: web, Peer: linked, State: dpr.Established},
+			{Service: "game", Proto: dpr.UDP, Client: here, Dialled: game},
+		} {
+			_, ok := k.flows.Carry(&f)
+			require.True(t, ok)
+		}
+		opens, segment, datagram := dprtest.TCP(s.client, web, syn), dprtest.TCP(s.client, web, data), dprtest.UDP(here, game, data)
+
+		always := []passage{
+			{"SYN", opens, "redirect, captured SYN", nil},
+			{"datagram", dprtest.UDP(s.client, game, data), "redirect, captured other", nil},
+			{"datagram of a flow here", datagram, "pass, local, from peer", dprtest.UDP(here, s.game, data)},
+			{"segment of a carried flow", dprtest.TCP(carried, web, data), "redirect, carried", hopped(dprtest.TCP(carried, web, data))},
+			{"segment of a connection here", dprtest.TCP(served, web, data), "pass, local, from peer", dprtest.TCP(served, s.own, data)},
+			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
+		}
+		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
+		require.NoError(t, k.holdFor(adopted, time.Hour))
+		defer func() { require.NoError(t, k.holdFor(nil, 0)) }()
+		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment that waits", segment, "drop, held", nil}))
+		k.expect(t, "pass, from peer", enclosed(peer, own, opens, true)) // that no longer counts
+		answer := dprtest.TCP(s.own, s.client, accept)
+		k.pass(t, k.datapath.objects.Egress, []passage{{"answer", answer, "pass", dprtest.TCP(web, s.client, accept)}})
+
+		defer k.Beat()
+		k.setAge(time.Second)
+		another := withPort(s.client, 5)
+		entered := &k.flows.Counters("", "web").Entered
+		entered.Store(0)
+		k.pass(t, k.datapath.objects.Ingress, []passage{
+			{"SYN without engine", dprtest.TCP(another, web, syn), "pass, from peer, fail open", dprtest.TCP(another, s.own, syn)},
+			{"segment without engine", dprtest.TCP(withPort(s.client, 4), web, data), "drop, held", nil},
+		})
+		require.Zero(t, entered.Load(), "no peer has handed it over")
+	})
+}
+
+// A host answers for a dead one: it serves new connections, and carries connections that
+// others serve as soon as they report them.
+func TestAnsweringForADeadHost(t *testing.T) {
+	w := newWorld(t)
+	dead := []netip.Addr{netip.MustParseAddr("10.1.0.9"), netip.MustParseAddr("fd01::9")}
+	gone := dpr.Peer{ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead[0], 6080), Addrs: dead, MTU: 1500}
+	var hands atomic.Bool
+	a := startEngine(t, w.a, w.config(w.a, false), func(e *engine, packet []byte) {
+		if hands.Load() {
+			handOver(e, packet)
+		}
+	})
+	b := startEngine(t, w.b, w.config(w.b, false), nil)
+	gone.Counterparts = counterparts(dead, addrs(w.a))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	gone.Counterparts = counterparts(dead, addrs(w.b))
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
+	require.NoError(t, a.net.setServices(at(w.a, dead)))
+	gone.ID, gone.Dead, gone.Counterparts = 0, true, counterparts(dead, addrs(w.a))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
+	for _, e := range []*engine{a, b} {
+		e.net.Beat()
+	}
+	serveEcho(t, w.a, ":80")
+	serveEcho(t, w.b, ":80")
+	for _, addr := range dead {
+		sendTo(t, w.client, addr, w.a)
+		to := netip.AddrPortFrom(addr, port)
+		require.NoError(t, a.net.holdFor(dead, time.Hour))
+		hands.Store(false)
+		here := dial(t, w.client, to)
+		echo(t, here, 1<<20)
+
+		hands.Store(true)
+		there := dial(t, w.client, to)
+		echo(t, there, 1<<20)
+		flows := slices.Collect(a.net.Offload().Flows())
+		require.Len(t, flows, 1)
+		a.net.Offload().Forget(&flows[0])
+		before := a.held(t)
+		_, err := there.Write([]byte("x"))
+		require.NoError(t, err)
+		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
+		known := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Dialled: to, Peer: 1, State: dpr.Established}
+		_, ok := a.net.Offload().Carry(&known)
+		require.True(t, ok)
+		_, err = there.Read(make([]byte, 1))
+		require.NoError(t, err)
+		echo(t, there, 1<<20)
+		finish(t, there)
+		finish(t, here)
+		a.net.Offload().Forget(&slices.Collect(a.net.Offload().Flows())[0])
+	}
+}
+
+// The next router takes over adopted addresses and waiting packets before it knows of them.
+func TestAdoptionOutlivesTheRouter(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
+	w := newWorld(t)
+	pin, dead := pinFolder(t), netip.MustParseAddr("10.1.0.9")
+	sendTo(t, w.client, dead, w.a)
+	a, _ := pinned(t, w, w.a, pin)
+	require.NoError(t, a.net.setPeers([]dpr.Peer{{
+		ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}, Counterparts: counterparts([]netip.Addr{dead}, addrs(w.a)),
+	}}))
+	require.NoError(t, a.net.setServices(at(w.a, []netip.Addr{dead})))
+	require.NoError(t, a.net.holdFor([]netip.Addr{dead}, time.Hour))
+	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String()) // at this address only
+	to := netip.AddrPortFrom(dead, port)
+	c := dial(t, w.client, to)
+	echo(t, c, 1000)
+	for range 2 {
+		require.NoError(t, a.net.Close())
+		require.NoError(t, a.queue.Close())
+		echo(t, c, 1000)
+		a, _ = pinned(t, w, w.a, pin)
+		echo(t, c, 1000)
+		another := dial(t, w.client, to)
+		echo(t, another, 1000)
+		finish(t, another)
+		send(t, w.client, dprtest.TCP(netip.AddrPortFrom(w.client.Addr4(), 1), to, data))
+		require.Eventually(t, func() bool { return a.held(t) == 1 }, limit, time.Millisecond)
+	}
+	finish(t, c)                                         // otherwise its server would never learn of the end
+	require.NoError(t, a.net.setServices(services(w.a))) // the services of Open, but the address is given back
+	require.Empty(t, a.net.datapath.counterparts)
+	require.False(t, a.net.datapath.isDialled(wordsOf(dead)))
+}
+
+// Packets that come back from the engine wait as well.
+func TestHoldWhatTheEngineReturns(t *testing.T) {
+	w := newWorld(t)
+	a := startEngine(t, w.a, w.config(w.a, false), nil)
+	require.NoError(t, a.net.holdFor(addrs(w.a), time.Hour))
+	for i, own := range addrs(w.a) {
+		a.write(t, dprtest.TCP(netip.AddrPortFrom(addrs(w.client)[i], 1), netip.AddrPortFrom(own, port), data))
+		require.Eventually(t, func() bool { return a.held(t) == uint64(i+1) }, limit, time.Millisecond)
+	}
+}
+
+func (e *engine) held(t *testing.T) uint64 {
+	t.Helper()
+	s, err := e.net.Stats()
+	require.NoError(t, err)
+	return s.Held
+}
+
+// sendTo makes a host send packets for an address to another host.
+func sendTo(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
+	t.Helper()
+	eth0, err := from.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	hw, err := net.ParseMAC(mac(t, to))
+	require.NoError(t, err)
+	require.NoError(t, from.Netlink().NeighSet(&netlink.Neigh{
+		LinkIndex: eth0.Attrs().Index, IP: a.AsSlice(), HardwareAddr: hw, State: netlink.NUD_PERMANENT,
+	}))
+}
+
+// A flow that a serving host reports replaces one whose SYN nobody has answered.
+func TestCarriedElsewhere(t *testing.T) {
+	t.Parallel()
+	k := newKernel(t, 0)
+	s := k.see(0)
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
+	_, ok := k.flows.Carry(&f)
+	require.True(t, ok)
+	f.Peer, f.State = tunnelled, dpr.Established
+	known, ok := k.flows.Carry(&f)
+	require.Equal(t, []bool{false, true}, []bool{known, ok})
+	f.Peer = linked
+	known, _ = k.flows.Carry(&f)
+	require.True(t, known)
+	require.Equal(t, tunnelled, f.Peer, "one that is open stays")
+	k.flows.Forget(&slices.Collect(k.flows.Flows())[0])
+	for _, id := range []dpr.PeerID{linked, tunnelled} {
+		require.Zero(t, k.flows.Counters(fmt.Sprint(id), "web").Open.Load())
+	}
+}

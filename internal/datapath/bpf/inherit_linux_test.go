@@ -1,0 +1,119 @@
+package bpf
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+)
+
+// newBusyRig returns a rig whose router has flows to two peers and a plain server, and has taken over the
+// addresses of a dead host, where packets are held. It also returns that router's state.
+func newBusyRig(t *testing.T) (*rig, datapath.State) {
+	r := newRig(t)
+	r.config.Pin, r.config.KeepPinned, r.config.Keys = pinFolder(t), true, secrets("one")
+	narrow, dead := member(linked), member(back)
+	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
+	state := datapath.State{
+		Services: at(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, member(tunnelled), member(plain), dead}, Keys: r.config.Keys,
+		Holds: map[netip.Addr]time.Time{dead.Addrs[0]: time.Now().Add(time.Hour), r.host.Addr4(): time.Now().Add(time.Hour)},
+	}
+	require.NoError(t, r.start().Apply(state))
+	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, tunnelled)) && r.carries(r.flow(3, plain)))
+	return r, state
+}
+
+// A picture is what decides about packets, without the numbers that differ from one process to the next.
+type picture struct {
+	peers        map[string]datapathPeer
+	owners       map[netip.Addr]string // by dialled address; "" for this host, or for a dead one
+	sources      map[netip.Addr][4]uint64
+	counterparts map[datapathCounterpartKey]datapathCounterpart
+	services     map[datapathEndpoint]struct{ held, takenOver bool }
+	flows        map[uint16]string // the serving host, by the client's port
+}
+
+func (r *rig) takePicture() picture {
+	d := r.datapath
+	p := picture{
+		map[string]datapathPeer{}, map[netip.Addr]string{}, map[netip.Addr][4]uint64{}, maps.Clone(d.counterparts),
+		map[datapathEndpoint]struct{ held, takenOver bool }{}, map[uint16]string{},
+	}
+	nameOf := func(slot uint32) string { p := d.peers[slot]; return p.name() }
+	for _, peer := range d.peers {
+		if peer.Way != 0 {
+			p.peers[peer.name()] = peer
+		}
+	}
+	for a, slot := range d.peerAddrs {
+		p.owners[a.addr()] = nameOf(slot)
+	}
+	for a, s := range d.sources {
+		p.sources[a.addr()] = s.Cookies
+	}
+	for e, s := range d.services {
+		p.services[e] = struct{ held, takenOver bool }{s.Until != 0, s.TakenOver != 0}
+	}
+	for key, f := range r.flows.all() {
+		p.flows[key.client().Port()] = nameOf(f.Peer)
+	}
+	return p
+}
+
+// A router knows the names and addresses of its predecessor's peers at once, but not yet the ways there.
+func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
+	r, state := newBusyRig(t)
+	before := r.takePicture()
+	r.config.Holds = map[netip.Addr]time.Time{r.host.Addr4(): time.Now().Add(time.Minute)} // as a guard does
+	require.Equal(t, before, r.start().takePicture())
+	r.config.Holds = nil
+	require.Equal(t, before, r.start().takePicture())
+	require.NoError(t, r.syncPeers()) // as when a route changes
+	require.Equal(t, before, r.takePicture())
+
+	state.Peers = slices.Clone(state.Peers)
+	slices.Reverse(state.Peers)
+	for i := range state.Peers {
+		if p := &state.Peers[i]; !p.Dead {
+			p.ID, p.Way, p.MTU = p.ID+100, dpr.Unreached, 0
+		}
+	}
+	require.NoError(t, r.Apply(state))
+	require.Equal(t, before, r.takePicture())
+	var peers []dpr.PeerID
+	for f := range r.flows.Flows() {
+		peers = append(peers, f.Peer)
+	}
+	require.ElementsMatch(t, []dpr.PeerID{linked + 100, tunnelled + 100, plain + 100}, peers)
+
+	state.Keys = secrets("two", "one")
+	require.NoError(t, r.Apply(state))
+	require.Equal(t, wire(state.Keys[0].Cookie(r.host.Addr4(), peerAddrs(linked)[0])), r.takePicture().peers["1"].Cookie)
+}
+
+func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
+	stranger, moved, died := member(back), member(plain), member(linked)
+	stranger.Way, moved.Servers["web"][0], died.ID, died.Dead = dpr.Unreached, netip.MustParseAddrPort("10.1.0.99:80"), 0, true
+	for name, peers := range map[string][]dpr.Peer{
+		"no peers": nil, "a host that gets an old slot": {stranger}, "a server that has moved": {moved}, "a host that has died": {died},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r, _ := newBusyRig(t)
+			state := datapath.State{Services: r.config.Services, Keys: r.config.Keys, Peers: peers}
+			require.NoError(t, r.start().Apply(state))
+			after := r.takePicture()
+			require.Zero(t, r.flows.Counters("1", "web").Open.Load())
+			require.Len(t, r.flows.sessions.resting, 1)
+
+			r.config.Pin = pinFolder(t)
+			require.NoError(t, r.start().Apply(state))
+			require.Equal(t, r.takePicture(), after, "it is as good as new")
+		})
+	}
+}

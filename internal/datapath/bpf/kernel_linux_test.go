@@ -1,0 +1,229 @@
+package bpf
+
+import (
+	"encoding/binary"
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A kernel runs the datapath's programs on single packets (BPF_PROG_TEST_RUN), which are
+// not sent anywhere.
+type kernel struct {
+	*testNet
+	host *lab.Host
+	head []byte // Ethernet header of packets for the host
+	nic  uint32
+	tun  *tun.Interface
+
+	gsoSize uint32 // if it is not 0, packets are super-frames with segments of this size
+	mark    uint32 // of the packets
+	flags   uint32 // of the test run
+	forged  uint16 // the last port of a flood
+}
+
+// The peers of a kernel, named after the way to each.
+const (
+	linked    = dpr.PeerID(dpr.ByLink)
+	tunnelled = dpr.PeerID(dpr.ByTunnel)
+	back      = dpr.PeerID(dpr.AndBack)
+)
+
+// plain runs no router.
+const plain = back + 1
+
+// ofPeer is the last byte of a peer's addresses.
+func ofPeer(id dpr.PeerID) byte { return byte(10 + id) }
+
+func peerAddrs(id dpr.PeerID) []netip.Addr {
+	last := ofPeer(id)
+	return []netip.Addr{netip.AddrFrom4([4]byte{10, 1, 0, last}), netip.AddrFrom16([16]byte{0: 0xfd, 1: 1, 15: last})}
+}
+
+var testKey = gue.Key{ID: 7, Secret: [16]byte{1, 2, 3}}
+
+// newKernel opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
+func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
+	t.Helper()
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	k := &kernel{}
+	k.host, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
+	require.NoError(t, err)
+	k.tun = openTUN(t, k.host, "carom0")
+	cfg := Config{
+		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
+		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: dpr.NAT{Sources: addrs(k.host)},
+	}
+	for _, change := range changes {
+		change(&cfg)
+	}
+	k.testNet, err = open(k.host, cfg)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, k.Close()) })
+	k.beat.origin += uint64(lead)
+	k.Beat()
+	var peers []dpr.Peer
+	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
+		p := peerAddrs(id)
+		peers = append(peers, dpr.Peer{
+			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Way: dpr.Way(id), MTU: 1500,
+		})
+	}
+	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
+	peers = append(peers, dpr.Peer{ID: plain, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
+	require.NoError(t, k.setPeers(peers))
+	link, err := k.host.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	k.nic = uint32(link.Attrs().Index)
+	k.head = append(append([]byte(link.Attrs().HardwareAddr), net.HardwareAddr{2, 0, 0, 0, 0, 9}...), 0, 0)
+	return k
+}
+
+// names are the names of the outcomes, as in maps.h.
+var names = [...]string{
+	"not service", "local", "carried", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
+	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
+}
+
+// Verdicts of programs (linux/pkt_cls.h).
+const (
+	unspec   = 1<<32 - 1
+	shot     = 2
+	redirect = 7
+)
+
+// run gives a program a packet that arrived on the network interface. It returns the
+// verdict in words, including what was counted, and the resulting packet.
+func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict string, out []byte) {
+	t.Helper()
+	binary.BigEndian.PutUint16(k.head[12:], frameType(packet))
+	before, skb := k.counts(t), &[64]uint32{2: k.mark, 10: k.nic, 44: k.gsoSize} // struct __sk_buff
+	opts := ebpf.RunOptions{
+		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: skb, ContextOut: skb, Flags: k.flags,
+	}
+	var code uint32
+	require.NoError(t, k.host.Do(func() (err error) {
+		code, err = p.Run(&opts)
+		return err
+	}), dprtest.Describe(packet))
+	if code != redirect { // then the next program removes it
+		require.Zero(t, skb[2], "the mark")
+	}
+	if out := opts.DataOut[14:]; code != shot && (len(out) > len(packet) || len(out) < len(packet) && dprtest.Check(out) == nil) {
+		require.Equal(t, frameType(out), binary.BigEndian.Uint16(opts.DataOut[12:]), "the frame's type")
+	}
+	words := []string{map[uint32]string{unspec: "pass", shot: "drop", redirect: "redirect"}[code]}
+	for i, n := range k.counts(t) {
+		if n != before[i] {
+			words = append(words, names[i])
+		}
+	}
+	return strings.Join(words, ", "), k.hidePort(opts.DataOut[14:])
+}
+
+// clearNAT removes all NAT entries, and what is known about fragments.
+func (k *kernel) clearNAT(t *testing.T) {
+	t.Helper()
+	for inner, e := range k.datapath.nat.all() {
+		require.NoError(t, k.datapath.nat.remove(inner, e))
+	}
+	require.Zero(t, k.datapath.nat.size())
+	clearMap[datapathFragmentKey](t, k.datapath.objects.NatFragments)
+	clearMap[datapathFragmentKey](t, k.datapath.objects.Fragments)
+}
+
+func frameType(packet []byte) uint16 {
+	if len(packet) > 0 && packet[0]>>4 == 6 {
+		return 0x86dd
+	}
+	return 0x0800
+}
+
+// hidePort puts the port of this host's end into a packet that it sends inside UDP. The
+// datapath uses a hash of the packet's flow as the source port, so that flows spread over
+// paths (RFC 7510).
+func (k *kernel) hidePort(b []byte) []byte {
+	var h header.Packet
+	if h.Parse(b) == header.OK && h.Proto == header.ProtoUDP && h.Source().Addr() == k.cfg.Node.Addr() && h.DstPort == k.cfg.Node.Port() && h.SrcPort >= 0xc000 {
+		binary.BigEndian.PutUint16(b[h.L4:], k.cfg.Node.Port())
+	}
+	return b
+}
+
+// setAge sets the age of the last beat.
+func (n *Net) setAge(age time.Duration) {
+	n.Beat()
+	atomic.AddUint64(&n.beat.shared.Beat, -uint64(lead+age))
+}
+
+func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {
+	t.Helper()
+	for i := range all {
+		var perCPU []uint64
+		require.NoError(t, k.datapath.objects.Outcomes.Lookup(uint32(i), &perCPU))
+		for _, n := range perCPU {
+			all[i] += n
+		}
+	}
+	return all
+}
+
+// requireTunnel skips a test if this kernel cannot take the sight's packets out of its tunnels.
+func (k *kernel) requireTunnel(t testing.TB, s sight) {
+	t.Helper()
+	if k.cfg.Node.Addr().Is4() != s.client.Addr().Is4() {
+		requireMixedTunnels(t)
+	}
+}
+
+func requireMixedTunnels(t testing.TB) {
+	t.Helper()
+	skip.BeforeLinux(t, 6, 3, "a tunnel for the other address family")
+}
+
+// ends returns both ends of the tunnel between a kernel and a peer.
+func (k *kernel) ends(id dpr.PeerID) (own, peer netip.AddrPort) {
+	own = k.cfg.Node
+	a := peerAddrs(id)[0]
+	if own.Addr().Is6() {
+		a = peerAddrs(id)[1]
+	}
+	return own, netip.AddrPortFrom(a, own.Port())
+}
+
+// gueHead returns GUE's header before an inner packet (draft-ietf-intarea-gue, variant 0).
+func gueHead(from, to netip.AddrPort, inner []byte, back bool) []byte {
+	b := []byte{3, 4, 0, 0, 0, testKey.ID, 0, 0}
+	if inner[0]>>4 == 6 {
+		b[1] = 41
+	}
+	if back {
+		b[6] = 1
+	}
+	return binary.BigEndian.AppendUint64(b, testKey.Cookie(from.Addr(), to.Addr()))
+}
+
+// enclosed returns a packet inside UDP, without a UDP checksum, even over IPv6 (RFC 6935).
+func enclosed(from, to netip.AddrPort, inner []byte, back bool) []byte {
+	return dprtest.UDP(from, to, dprtest.Options{
+		DF: true, Checksum: dprtest.None, Payload: append(gueHead(from, to, inner, back), inner...),
+	})
+}

@@ -1,0 +1,152 @@
+package bpf
+
+import (
+	"bytes"
+	"debug/elf"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/btf"
+)
+
+// An earlier process may have been of another version, whose structures have other fields
+// or another layout. So each process also leaves a description of its types (BTF), and all
+// maps are read by field names, even those of the same version. The kernel has such
+// descriptions too, but shows them only with CAP_SYS_ADMIN.
+
+// readMap calls each with the entries of a map. Its keys are structures named key. Its
+// values are structures named value, or numbers if value is empty.
+func readMap[K, V any](m *ebpf.Map, types *btf.Spec, key, value string, each func(*K, *V)) error {
+	var k K
+	var v V
+	fromKey, err := movesTo(types, key, reflect.TypeOf(k))
+	if err != nil {
+		return err
+	}
+	fromValue, err := movesTo(types, value, reflect.TypeOf(v))
+	if err != nil {
+		return err
+	}
+	keys, values := rawSlice(m.KeySize()), rawSlice(m.ValueSize())
+	cursor := new(ebpf.MapBatchCursor)
+	for err == nil {
+		var n int
+		n, err = m.BatchLookup(cursor, keys.Interface(), values.Interface(), nil)
+		for i := range n {
+			k, v = *new(K), *new(V)
+			fromKey.apply(keys.Index(i), reflect.ValueOf(&k))
+			fromValue.apply(values.Index(i), reflect.ValueOf(&v))
+			each(&k, &v)
+		}
+	}
+	if errors.Is(err, ebpf.ErrKeyNotExist) {
+		return nil // no more entries
+	}
+	return err
+}
+
+// rawSlice allocates a batch of entries of the given size.
+func rawSlice(size uint32) reflect.Value {
+	const batch = 4096
+	return reflect.MakeSlice(reflect.SliceOf(reflect.ArrayOf(int(size), reflect.TypeFor[byte]())), batch, batch)
+}
+
+// pinTypes pins the description of the maps' types.
+func pinTypes(path string) error {
+	object, err := elf.NewFile(bytes.NewReader(_DatapathBytes))
+	if err != nil {
+		return err
+	}
+	types, err := object.Section(".BTF").Data()
+	if err != nil {
+		return err
+	}
+	m, err := ebpf.NewMap(&ebpf.MapSpec{
+		Name: "types", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(types)), MaxEntries: 1,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: types}},
+	})
+	if err != nil {
+		return err
+	}
+	return errors.Join(m.Pin(path), m.Close())
+}
+
+// readTypes reads what pinTypes has pinned.
+func readTypes(path string) (*btf.Spec, error) {
+	m, err := ebpf.LoadPinnedMap(path, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer m.Close()
+	types, err := m.LookupBytes(uint32(0))
+	if err != nil {
+		return nil, err
+	}
+	return btf.LoadSpecFromReader(bytes.NewReader(types))
+}
+
+// findStruct returns the structure with a name. All that have it are equal.
+func findStruct(types *btf.Spec, name string) (*btf.Struct, error) {
+	named, err := types.AnyTypesByName(name)
+	if err != nil {
+		return nil, err
+	}
+	for _, t := range named {
+		if s, ok := t.(*btf.Struct); ok {
+			return s, nil
+		}
+	}
+	return nil, fmt.Errorf("there is no structure %s", name)
+}
+
+// sameLayouts reports whether the structures have the same fields at the same places in both versions.
+func sameLayouts(was, is *btf.Spec, names ...string) bool {
+	for _, name := range names {
+		a, errA := findStruct(was, name)
+		b, errB := findStruct(is, name)
+		if errA != nil || errB != nil || a.Size != b.Size ||
+			!slices.EqualFunc(a.Members, b.Members, func(x, y btf.Member) bool { return x.Name == y.Name && x.Offset == y.Offset }) {
+			return false
+		}
+	}
+	return true
+}
+
+// moves copy the fields that two structures have in common.
+type moves []struct{ from, to, size int }
+
+// movesTo returns how to convert a structure with that name to a Go structure.
+func movesTo(types *btf.Spec, name string, to reflect.Type) (list moves, err error) {
+	if name == "" {
+		return moves{{size: int(to.Size())}}, nil
+	}
+	from, err := findStruct(types, name)
+	if err != nil {
+		return nil, err
+	}
+	for _, member := range from.Members {
+		wanted := strings.ReplaceAll(member.Name, "_", "")
+		f, there := to.FieldByNameFunc(func(field string) bool { return strings.EqualFold(field, wanted) })
+		size, err := btf.Sizeof(member.Type)
+		if err != nil {
+			return nil, err
+		}
+		if there && size == int(f.Type.Size()) {
+			list = append(list, struct{ from, to, size int }{int(member.Offset.Bytes()), int(f.Offset), size})
+		}
+	}
+	return list, nil
+}
+
+// apply copies the fields from a byte array to the structure behind a pointer.
+func (list moves) apply(from, to reflect.Value) {
+	src := from.Slice(0, from.Len()).Bytes()
+	dst := reflect.NewAt(reflect.ArrayOf(int(to.Type().Elem().Size()), reflect.TypeFor[byte]()), to.UnsafePointer()).Elem()
+	for _, m := range list {
+		copy(dst.Slice(m.to, m.to+m.size).Bytes(), src[m.from:m.from+m.size])
+	}
+}

@@ -1,0 +1,72 @@
+package bpf
+
+import (
+	"fmt"
+	"net/netip"
+	"reflect"
+	"testing"
+
+	"github.com/cilium/ebpf/btf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/relayout"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// State from another version, whose structures differ, is read by field names.
+func TestStateOfAnotherLayout(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
+	w := newWorld(t)
+	pin := pinFolder(t)
+	b := startEngine(t, w.b, w.config(w.b, false), nil)
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
+	serveEcho(t, w.b, ":80")
+	a, _ := pinned(t, w, w.a, pin)
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
+	echo(t, c, 1000)
+	flows, peers := timeless(a.net), a.net.datapath.cast
+	require.NoError(t, a.net.Close())
+	require.NoError(t, a.queue.Close())
+
+	require.NoError(t, relayout.Relayout(pin))
+	a, _ = pinned(t, w, w.a, pin)
+	require.Equal(t, peers, a.net.datapath.cast)
+	echo(t, c, 1000)
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.Equal(t, flows, timeless(a.net))
+	finish(t, c)
+}
+
+// timeless returns a host's flows without their ages.
+func timeless(n *testNet) (all []tracking.Carried) {
+	for f := range n.Offload().Flows() {
+		f.Age, f.Idle = 0, 0
+		all = append(all, f)
+	}
+	return all
+}
+
+func TestMovesBetweenLayouts(t *testing.T) {
+	short, long := &btf.Int{Name: "short", Size: 1}, &btf.Int{Name: "long", Size: 2}
+	b, err := btf.NewBuilder([]btf.Type{
+		&btf.Struct{Name: "old", Size: 5, Members: []btf.Member{
+			{Name: "gone", Type: short}, {Name: "was_moved", Type: short, Offset: 8}, {Name: "shrunk", Type: long, Offset: 16}, {Name: "last", Type: short, Offset: 32},
+		}},
+		&btf.Struct{Name: "broken", Members: []btf.Member{{Name: "last", Type: &btf.Fwd{Name: "undefined"}}}},
+	}, nil)
+	require.NoError(t, err)
+	types, err := b.Spec()
+	require.NoError(t, err)
+	var got struct{ WasMoved, Added, Shrunk, Last uint8 }
+	list, err := movesTo(types, "old", reflect.TypeOf(got))
+	require.NoError(t, err)
+	list.apply(reflect.ValueOf(&[5]byte{1, 2, 3, 4, 5}).Elem(), reflect.ValueOf(&got))
+	require.Equal(t, "{2 0 0 5}", fmt.Sprint(got))
+	for name, want := range map[string]string{"unknown": "not found", "short": "no structure short", "broken": "unsized"} {
+		require.ErrorContains(t, readMap[struct{}, struct{}](nil, types, name, "", nil), want)
+		require.ErrorContains(t, readMap[struct{}, struct{}](nil, types, "", name, nil), want)
+	}
+}

@@ -1,0 +1,233 @@
+package bpf
+
+import (
+	"encoding/binary"
+	"fmt"
+	"hash/fnv"
+	"iter"
+	"net/netip"
+	"os"
+	"sync/atomic"
+	"time"
+	"unsafe"
+
+	"github.com/cilium/ebpf"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A natTable is the kernel's table of the flows that this host serves; see src/nat.h. Its keys are inner
+// ends, as this host's sockets have them.
+type natTable struct {
+	entries, inner *ebpf.Map
+	expire         *ebpf.Program
+	summary        *datapathNatSummary // shared with the kernel
+	loads          map[string]uint32   // places in the summary, by service
+}
+
+// The flags of an entry, as in nat.h.
+const (
+	natUDP = 1 << iota
+	natReplied
+	natAssured
+	natClientFIN
+	natServerFIN
+	natClientFINAcked
+	natServerFINAcked
+	natMaybeReset
+	natReset
+	natRemoved
+)
+
+// natLimits divides a table's entries, so that no flood leaves it without room for connections.
+type natLimits struct {
+	queued     int32 // in each of the two queues of entries that may be evicted
+	assuredUDP int32 // further UDP flows may be evicted
+	direct     int32 // beyond this, only translated flows get an entry
+	foreign    int32 // and beyond this, only those that were dialled here and need another port
+	// Peers are told to send nothing from full on, until there are fewer entries than relieved. The rest is
+	// for what is on its way.
+	full, relieved int32
+}
+
+func divideTable(maxFlows int) natLimits {
+	const longestQueue = 1 << 15 // a second of SYNs from a peer at its limit, and more
+	parts := func(n int) int32 { return int32(max(int64(maxFlows)*int64(n)/32, 1)) }
+	return natLimits{
+		queued: min(parts(4), longestQueue), assuredUDP: parts(16),
+		relieved: parts(26), full: parts(28), direct: parts(29), foreign: parts(30),
+	}
+}
+
+func openNATTable(objects *datapathObjects) (*natTable, error) {
+	b, err := unix.Mmap(objects.NatSummaries.FD(), 0, int(unsafe.Sizeof(datapathNatSummary{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return nil, fmt.Errorf("map the summary of the NAT table: %w", os.NewSyscallError("mmap", err))
+	}
+	return &natTable{
+		entries: objects.NatEntries, inner: objects.NatInner, expire: objects.Expire,
+		summary: (*datapathNatSummary)(unsafe.Pointer(unsafe.SliceData(b))), loads: map[string]uint32{},
+	}, nil
+}
+
+// release gives the summary back to the kernel. Pointers to counts stay valid, and keep their last values.
+func (t *natTable) release() error {
+	last := map[uint32][2]uint32{}
+	for _, place := range t.loads {
+		s := t.counts(place)
+		last[place] = [2]uint32{uint32(s.Live.Load()), s.Opened.Load()}
+	}
+	if err := makePrivate(unsafe.Pointer(t.summary), unsafe.Sizeof(*t.summary)); err != nil {
+		return fmt.Errorf("bpf: release the summary of the NAT table: %w", err)
+	}
+	for place, values := range last {
+		s := t.counts(place)
+		s.Live.Store(int32(values[0]))
+		s.Opened.Store(values[1])
+	}
+	return nil
+}
+
+func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
+
+// counts returns the counts at a place of the summary.
+func (t *natTable) counts(place uint32) tracking.Sockets {
+	load := &t.summary.Loads[place]
+	return tracking.Sockets{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
+}
+
+// loadOf returns a service's place in the summary: the one that it had under an earlier process, or else
+// one that no service of this process and no connection has. Place 0 is for all that get none.
+func (t *natTable) loadOf(service string) uint32 {
+	if place, known := t.loads[service]; known || service == "" {
+		return place
+	}
+	hash := fnv.New64a()
+	hash.Write([]byte(service))
+	id, taken := hash.Sum64()|1, map[uint32]bool{}
+	for _, place := range t.loads {
+		taken[place] = true
+	}
+	chosen := uint32(0)
+	for place := uint32(len(t.summary.Loads)) - 1; place > 0; place-- {
+		if t.summary.Loads[place].Service == id {
+			chosen = place
+			break
+		}
+		isFree := !taken[place] && t.counts(place).Live.Load() == 0
+		// A place that was never used is better: an earlier process's service may yet be named.
+		if isFree && (chosen == 0 || t.summary.Loads[place].Service == 0) {
+			chosen = place
+		}
+	}
+	t.summary.Loads[chosen].Service, t.loads[service] = id, chosen
+	return chosen
+}
+
+// add records a flow that the programs have not seen begin, unless its ends are taken.
+func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
+	t.summary.Ports[inner.Port] = 1
+	if err := t.entries.Update(inner, e, ebpf.UpdateNoExist); err != nil {
+		return ignore(err, ebpf.ErrKeyExist)
+	}
+	atomic.AddInt32(&t.summary.Entries, 1)
+	if e.isEstablished() {
+		t.counts(uint32(e.Load)).Live.Add(1)
+	}
+	if e.has(natUDP) && e.has(natAssured) {
+		atomic.AddInt32(&t.summary.AssuredUdp, 1)
+	}
+	if !e.isTranslated(inner) {
+		return nil
+	}
+	outer := e.outer(inner)
+	return t.inner.Put(&outer, &datapathInnerEnds{Addr: inner.Dialled, ClientPort: inner.ClientPort})
+}
+
+// find returns the entry of the flow with the outer ends, and its key.
+func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapathNatEntry, found bool) {
+	inner = *outer
+	var ends datapathInnerEnds
+	if t.inner.Lookup(outer, &ends) == nil {
+		inner.Dialled, inner.ClientPort = ends.Addr, ends.ClientPort
+	}
+	found = t.entries.Lookup(&inner, &e) == nil && e.outer(&inner) == *outer
+	return inner, e, found
+}
+
+// all iterates over the entries. One that comes or goes meanwhile may be seen or not.
+func (t *natTable) all() iter.Seq2[*datapathFlowKey, *datapathNatEntry] {
+	if t.size() == 0 {
+		return func(func(*datapathFlowKey, *datapathNatEntry) bool) {} // the kernel would visit a million empty buckets
+	}
+	return inBatches(func(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathNatEntry) (int, error) {
+		return t.entries.BatchLookup(cursor, keys, values, nil)
+	})
+}
+
+// remove removes an entry, unless it has had a packet since it was read.
+func (t *natTable) remove(inner *datapathFlowKey, e *datapathNatEntry) error {
+	const ethernetHeader = 14
+	packet, _ := binary.Append(make([]byte, ethernetHeader), binary.NativeEndian, inner) // it has a fixed size
+	_, err := t.expire.Run(&ebpf.RunOptions{Data: binary.NativeEndian.AppendUint32(packet, e.Seen)})
+	return err
+}
+
+// has reports whether an entry has any of the flags.
+func (e *datapathNatEntry) has(flags uint32) bool { return e.Flags&flags != 0 }
+
+func (e *datapathNatEntry) isClosed() bool {
+	return e.has(natReset|natRemoved) || e.has(natClientFINAcked) && e.has(natServerFINAcked)
+}
+
+// isEstablished reports whether the flow counts as load.
+func (e *datapathNatEntry) isEstablished() bool {
+	return e.has(natUDP|natAssured) && !e.has(natClientFIN|natServerFIN|natMaybeReset|natReset|natRemoved)
+}
+
+func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.outer(inner) != *inner }
+
+// outer returns the ends that the flow has on the wire.
+func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {
+	k := *inner
+	k.Dialled, k.ClientPort = e.Frontend, e.ClientPort
+	return k
+}
+
+// idle returns the time since the last packet. now is in the unit of flows.
+func (e *datapathNatEntry) idle(now uint32) time.Duration {
+	return time.Duration(max(int32(now-e.Seen), 0)) * flowSecond
+}
+
+// udpTimeout returns how long a UDP flow may be idle.
+func (e *datapathNatEntry) udpTimeout(t *dpr.Timeouts) time.Duration {
+	if e.has(natAssured) {
+		return t.UDP
+	}
+	return t.UDPNew
+}
+
+// state returns a flow's state as its entry host sees it, that is, from the client's packets only. It
+// fails for connections that have not begun, or that have ended.
+func (e *datapathNatEntry) state() (s dpr.FlowState, open bool) {
+	switch {
+	case e.has(natUDP) && e.has(natAssured):
+		return dpr.UDPFlow, true
+	case e.has(natUDP):
+		return dpr.UDPNew, true
+	case !e.has(natAssured), e.has(natMaybeReset), e.isClosed():
+		return s, false
+	case e.has(natClientFIN):
+		return dpr.Closing, true
+	}
+	return dpr.Established, true
+}
+
+func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.port(k.ClientPort) }
+func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.port(k.Port) }
+
+func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
+	return keyOf(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: frontend})
+}

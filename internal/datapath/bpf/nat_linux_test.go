@@ -1,0 +1,459 @@
+package bpf
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// smallTable is the MaxFlows of TestNATTable.
+const smallTable = 256
+
+// The life of NAT entries. The parts share a kernel, since loading the programs takes longer than all of them.
+func TestNATTable(t *testing.T) {
+	t.Parallel()
+	k := newKernel(t, 0, func(cfg *Config) { cfg.MaxFlows = smallTable })
+	for i, family := range []string{"IPv4", "IPv6"} {
+		for _, part := range []struct {
+			name string
+			test func(*testing.T, *kernel, sight)
+		}{
+			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
+			{"forged packets", forgedPackets}, {"floods", floods}, {"socket in the way", socketInTheWay}, {"full", fullTable},
+			{"sweep of connections", sweptConnections}, {"sweep of UDP flows", sweptUDPFlows}, {"queries", queries},
+		} {
+			k.setAge(0) // no entry ages, unless a part moves the clock
+			t.Run(family+"/"+part.name, func(t *testing.T) { part.test(t, k, k.see(i)) })
+			k.clearNAT(t)
+			require.Zero(t, k.live("web")+k.live("game")+k.datapath.nat.summary.AssuredUdp, part.name)
+			require.Zero(t, countKeys(t, k.datapath.nat.entries)+countKeys(t, k.datapath.nat.inner), part.name)
+		}
+	}
+	t.Run("Run sweeps", func(t *testing.T) {
+		s := k.see(0)
+		k.deliver(t, dprtest.UDP(s.client, s.game, data))
+		require.EqualValues(t, 1, k.live("game"))
+		k.setTimeouts(dpr.Timeouts{UDP: 1, UDPNew: 1})
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan error, 1)
+		go func() { done <- k.Run(ctx) }()
+		require.Eventually(t, func() bool { return k.live("game") == 0 }, limit, time.Millisecond)
+		cancel()
+		require.NoError(t, <-done)
+	})
+}
+
+func (n *Net) live(service string) int32 { return n.Sockets(service).Live.Load() }
+
+// age moves the programs' clock ahead by some units of flows, and returns the time in that unit.
+func (k *kernel) age(seconds uint32) (now uint32) {
+	k.beat.shared.Beat += uint64(seconds) * uint64(flowSecond)
+	return uint32(k.beat.shared.Beat / uint64(flowSecond))
+}
+
+// offer replaces the counterparts of the peer linked, until the test ends.
+func (k *kernel) offer(t *testing.T, list ...dpr.Counterpart) {
+	t.Helper()
+	was, peers := k.state.Peers, slices.Clone(k.state.Peers)
+	peers[0].Counterparts = list
+	require.NoError(t, k.setPeers(peers))
+	t.Cleanup(func() { require.NoError(t, k.setPeers(was)) })
+}
+
+// addAddress offers both services at a second address, until the test ends.
+func (k *kernel) addAddress(t *testing.T, s sight) netip.Addr {
+	t.Helper()
+	second := s.own.Addr().Next()
+	require.NoError(t, k.setServices(at(k.host, []netip.Addr{second})))
+	t.Cleanup(func() { require.NoError(t, k.setServices(services(k.host))) })
+	return second
+}
+
+// A peer's address leads only to the services that the peer offers there, each at its own counterpart.
+func offeredServices(t *testing.T, k *kernel, s sight) {
+	web, second := s.peer[dpr.ByLink], k.addAddress(t, s)
+	game := withPort(web, 1009)
+	parts := fragments(sight{client: s.client, game: game})
+	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Own: s.own.Addr()})
+	k.expect(t, "pass, from peer", dprtest.TCP(s.client, web, syn))
+	k.expect(t, "pass, not service", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, web, data), dprtest.TCP(s.client, game, syn))
+	k.expect(t, "pass, not service", parts...) // a gateway forwards them
+
+	k.offer(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Own: second})...)
+	for _, b := range [][]byte{parts[1], parts[0], parts[2]} { // one overtakes the first
+		_, local := k.deliver(t, b)
+		require.Equal(t, second, local.Addr(), dprtest.Describe(b))
+	}
+	k.expect(t, "pass, not service", dprtest.UDP(s.client, withPort(web, 999), data), dprtest.UDP(s.client, withPort(web, 1010), data))
+
+	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Own: second.Next()})
+	k.expect(t, "pass, not service", dprtest.TCP(withPort(s.client, 9), web, syn)) // this host has no service there
+}
+
+// Open flows keep their counterpart, also when there is none any more. A new connection on the ports of a
+// closed one gets the new counterpart.
+func changedCounterpart(t *testing.T, k *kernel, s sight) {
+	web, second := s.peer[dpr.ByLink], k.addAddress(t, s)
+	open, datagram := k.connection(t, s.client, web).handshake(), dprtest.UDP(s.client, withPort(web, 1000), data)
+	k.deliver(t, datagram)
+	closed := k.connection(t, withPort(s.client, 1), web).handshake()
+	closed.request(rstFlag)
+	for _, list := range [][]dpr.Counterpart{nil, counterparts([]netip.Addr{web.Addr()}, []netip.Addr{second})} {
+		k.offer(t, list...)
+		open.request(ackFlag)
+		open.reply(ackFlag)
+		_, game := k.deliver(t, datagram)
+		require.Equal(t, []netip.AddrPort{s.own, s.game}, []netip.AddrPort{open.local, game})
+	}
+	require.Equal(t, second, k.connection(t, withPort(s.client, 2), web).handshake().local.Addr())
+	require.Equal(t, second, closed.handshake().local.Addr())
+}
+
+// play sends segments, such as "cS" for the client's SYN and "sFA" for the server's FIN. It returns the
+// service's count after each.
+func (c *connection) play(script string) (counts string) {
+	c.t.Helper()
+	for word := range strings.FieldsSeq(script) {
+		var flags dprtest.Flags
+		for _, letter := range word[1:] {
+			flags |= map[rune]dprtest.Flags{'S': synFlag, 'A': ackFlag, 'F': finFlag, 'R': rstFlag}[letter]
+		}
+		if word[0] == 'c' {
+			c.request(flags)
+		} else {
+			c.reply(flags)
+		}
+		counts += fmt.Sprint(c.k.live("web"))
+	}
+	return counts
+}
+
+// isKnown reports whether a connection has a NAT entry.
+func (c *connection) isKnown() bool {
+	_, _, found := c.k.datapath.nat.find(new(tcpKey(c.client, c.frontend)))
+	return found
+}
+
+// A connection counts from its handshake until either end begins to close it. A flood evicts it only
+// before the former, and after both ends are done.
+func countsOfConnections(t *testing.T, k *kernel, s sight) {
+	for _, tt := range []struct {
+		name, script, counts string
+		opened               uint32
+		survives             bool
+	}{
+		{"half open", "cS sSA", "00", 0, false},
+		{"no reply", "cS cA", "00", 0, false},
+		{"open", "cS sSA cA sA cA", "00111", 1, true},
+		{"refused", "cS sRA", "00", 0, false},
+		{"given up", "cS sSA cR", "000", 0, false},
+		{"half closed by the client", "cS sSA cA cFA sA", "00100", 1, true},
+		{"half closed by the server", "cS sSA cA sFA cA", "00100", 1, true},
+		{"last ACK missing", "cS sSA cA cFA sFA", "00100", 1, true},
+		{"closed by the client", "cS sSA cA cFA sFA cA", "001000", 1, false},
+		{"closed by the server", "cS sSA cA sFA cFA sA", "001000", 1, false},
+		{"reset by the client", "cS sSA cA cR", "0010", 1, false},
+		{"reset by the server", "cS sSA cA sR", "0010", 1, false},
+		{"ports reused after FINs", "cS sSA cA sFA cFA sA cS sSA cA", "001000001", 2, true},
+		{"ports reused after a reset", "cS sSA cA cR cS sSA cA", "0010001", 2, true},
+		{"ports reused, and half open", "cS sSA cA cR cS sSA", "001000", 1, false},
+		{"ports reused after a silent end", "cS sSA cA cS sSA cA", "001101", 2, true},
+	} {
+		for _, frontend := range []netip.AddrPort{s.own, s.peer[dpr.ByLink]} {
+			k.clearNAT(t)
+			c, opened := k.connection(t, s.client, frontend), k.Sockets("web").Opened.Load()
+			require.Equal(t, tt.counts, c.play(tt.script), "%s at %v", tt.name, frontend)
+			require.Equal(t, tt.opened, k.Sockets("web").Opened.Load()-opened, "%s at %v", tt.name, frontend)
+			k.flood(t, s, dprtest.TCP, s.own, s.peer[dpr.ByLink])
+			require.Equal(t, tt.survives, c.isKnown(), "%s at %v", tt.name, frontend)
+		}
+	}
+}
+
+// flood sends SYNs or datagrams of forged clients to each frontend, twice as many as a queue of entries holds.
+func (k *kernel) flood(t *testing.T, s sight, build func(from, to netip.AddrPort, o dprtest.Options) []byte, frontends ...netip.AddrPort) {
+	t.Helper()
+	require.NoError(t, k.host.Do(func() error {
+		for _, to := range frontends {
+			for range 2 * divideTable(smallTable).queued {
+				k.forged++
+				b := build(netip.AddrPortFrom(s.client.Addr().Next(), k.forged), to, syn)
+				frame := slices.Concat(k.head[:12], be.AppendUint16(nil, frameType(b)), b)
+				if _, err := k.datapath.objects.Ingress.Run(&ebpf.RunOptions{Data: frame, Context: &[64]uint32{2: givenBackMark, 10: k.nic}}); err != nil {
+					return err
+				}
+			}
+		}
+		return nil
+	}))
+}
+
+// Packets of somebody who does not know the sequence numbers neither open a connection, nor make one evictable.
+func forgedPackets(t *testing.T, k *kernel, s sight) {
+	const blind = 1 << 29
+	c := k.connection(t, s.client, s.peer[dpr.ByLink])
+	forge := func(flags dprtest.Flags, seq, ack uint32) {
+		k.deliver(t, dprtest.TCP(c.client, c.frontend, dprtest.Options{Flags: flags, Seq: c.clientSeq + seq, Ack: c.serverSeq + ack}))
+	}
+	c.play("cS sSA")
+	forge(ackFlag, 0, blind)
+	forge(rstFlag, blind, 0)
+	require.Equal(t, "01", c.play("sA cA"))
+	for _, flags := range []dprtest.Flags{synFlag, synFlag | ackFlag, rstFlag, rstFlag | ackFlag, finFlag | ackFlag} {
+		forge(flags, blind, blind)
+		require.EqualValues(t, 1, k.live("web"), flags)
+	}
+	firewall := *c
+	firewall.serverSeq += blind
+	require.Equal(t, "1", firewall.play("sR"), "its reset of a forged packet")
+	forge(rstFlag, 1, 0) // in the window, so the server challenges it
+	forge(finFlag|ackFlag, 1, 0)
+	k.flood(t, s, dprtest.TCP, s.own, c.frontend)
+	require.True(t, c.isKnown())
+
+	c = k.connection(t, withPort(s.client, 1), c.frontend).handshake()
+	forge(rstFlag, 1, 0)
+	require.Equal(t, "1", c.play("sA"), "the challenge shows that it is still open")
+}
+
+// Floods take a bounded part of the table, and evict neither connections nor UDP flows that have lasted.
+func floods(t *testing.T, k *kernel, s sight) {
+	web, game, limits := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000), divideTable(smallTable)
+	open := []*connection{k.connection(t, s.client, web).handshake(), k.connection(t, s.client, s.own).handshake()}
+	k.deliver(t, dprtest.UDP(s.client, game, data))
+	k.age(3600)
+	k.deliver(t, dprtest.UDP(s.client, game, data))
+	k.setAge(0)
+
+	opening := k.connection(t, withPort(s.client, 1), web)
+	opening.play("cS sSA")
+	k.flood(t, s, dprtest.TCP, s.own)
+	require.True(t, opening.isKnown(), "direct flows do not push translated ones out")
+	for range 2 {
+		k.flood(t, s, dprtest.TCP, s.own, web)
+		k.flood(t, s, dprtest.UDP, s.game, game)
+	}
+	require.EqualValues(t, 3+2*limits.queued, countKeys(t, k.datapath.nat.entries))
+	require.EqualValues(t, 3+limits.queued, countKeys(t, k.datapath.nat.inner))
+	require.Equal(t, []int32{3 + 2*limits.queued, 1 + 2*limits.queued}, []int32{k.datapath.nat.size(), k.live("game")})
+	for _, c := range open {
+		require.Equal(t, "22", c.play("sA cA"))
+	}
+	k.translates(t, k.datapath.objects.Egress, [][]byte{dprtest.UDP(s.game, s.client, data)}, [][]byte{dprtest.UDP(game, s.client, data)})
+
+	k.age(3600) // so that each further UDP flow seems to have lasted
+	for range 5 {
+		k.flood(t, s, dprtest.UDP, game)
+	}
+	require.LessOrEqual(t, k.live("game"), limits.assuredUDP+2*limits.queued)
+	require.False(t, k.tableFull())
+	require.Equal(t, "223", k.connection(t, withPort(s.client, 2), web).play("cS sSA cA"))
+}
+
+// A socket without a NAT entry keeps its ends.
+func socketInTheWay(t *testing.T, k *kernel, s sight) {
+	serveEcho(t, k.host, s.own.String())
+	client := addrPort(dial(t, k.host, s.own).LocalAddr())
+	require.NotEqual(t, client, k.connection(t, client, s.peer[dpr.ByLink]).handshake().remote)
+	require.Equal(t, client, k.connection(t, client, s.own).handshake().remote)
+}
+
+// Peers are told in time that the table is full. Direct flows then pass without an entry, and leave the last
+// ones to translated flows.
+func fullTable(t *testing.T, k *kernel, s sight) {
+	limits, web := divideTable(smallTable), s.peer[dpr.ByLink]
+	var all []*connection
+	fill := func(size int32, frontend netip.AddrPort) {
+		for len(all) < int(size) {
+			all = append(all, k.connection(t, withPort(s.client, uint16(1+len(all))), frontend).handshake())
+		}
+	}
+	fill(limits.full-1, s.own)
+	require.False(t, k.tableFull())
+	fill(limits.full, s.own)
+	require.True(t, k.tableFull())
+	fill(limits.direct, s.own)
+	k.pass(t, k.datapath.objects.Ingress, []passage{{"direct", dprtest.TCP(s.client, s.own, data), "pass, local, table full", nil}})
+	fill(limits.foreign, web)
+	k.expect(t, "drop, no entry, table full", dprtest.TCP(s.client, web, syn))
+	redirected := all[limits.direct:]
+	for _, c := range redirected { // the rest is for flows that were dialled here, and collide
+		verdict, _ := k.run(t, k.datapath.objects.Ingress, dprtest.TCP(c.client, s.own, data))
+		require.Equal(t, "pass, local, port changed", verdict)
+	}
+	for i := range int32(len(redirected)) {
+		inner, e, _ := k.datapath.nat.find(new(tcpKey(redirected[i].client, s.own)))
+		require.NoError(t, k.datapath.nat.remove(&inner, &e))
+	}
+	require.Equal(t, limits.foreign, k.live("web"))
+
+	for _, c := range all[:limits.foreign-limits.relieved+1] {
+		require.True(t, k.tableFull())
+		inner, e, _ := k.datapath.nat.find(new(tcpKey(c.client, c.frontend)))
+		require.NoError(t, k.datapath.nat.remove(&inner, &e))
+	}
+	require.False(t, k.tableFull())
+}
+
+// sweepAfter moves the clock ahead, and sweeps as a router does that has been running for long.
+func (k *kernel) sweepAfter(t *testing.T, d time.Duration) {
+	t.Helper()
+	last := k.age(0)
+	_, sweepErr := k.sweep(k.datapath.nat, 0, last, k.age(uint32(d/flowSecond)))
+	require.NoError(t, sweepErr)
+}
+
+// Age never ends a connection, but the loss of its socket does.
+func sweptConnections(t *testing.T, k *kernel, s sight) {
+	serveEcho(t, k.host, s.own.String())
+	k.age(10) // ahead of the kernel's clock
+	idle := k.connection(t, addrPort(dial(t, k.host, s.own).LocalAddr()), s.own).handshake()
+	vanished := k.connection(t, s.client, s.peer[dpr.ByLink]).handshake()
+	closed := k.connection(t, withPort(s.client, 1), s.peer[dpr.ByLink]).handshake()
+	closed.request(rstFlag)
+
+	inner, e, _ := k.datapath.nat.find(new(tcpKey(vanished.client, vanished.frontend)))
+	k.age(1)
+	vanished.request(ackFlag)
+	require.NoError(t, k.datapath.nat.remove(&inner, &e))
+	require.True(t, vanished.isKnown(), "a packet has come since the sweep read it")
+
+	for _, step := range []struct {
+		after time.Duration
+		known []bool
+		live  int32
+	}{{firstLookUp / 2, []bool{true, true, true}, 2}, {firstLookUp, []bool{true, false, true}, 1}, {timeWait, []bool{true, false, false}, 1}, {100 * time.Hour, []bool{true, false, false}, 1}} {
+		k.sweepAfter(t, step.after)
+		require.Equal(t, step.known, []bool{idle.isKnown(), vanished.isKnown(), closed.isKnown()}, step.after)
+		require.Equal(t, step.live, k.live("web"), step.after)
+	}
+}
+
+// A UDP flow ends when it has been idle in both directions, and sooner if it was short.
+func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
+	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * flowSecond, UDP: 1000 * flowSecond})
+	game := withPort(s.peer[dpr.ByLink], 1000)
+	k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
+	k.deliver(t, dprtest.UDP(s.client, game, data))
+	k.sweepAfter(t, 90*flowSecond)
+	k.deliver(t, dprtest.UDP(s.client, game, data))
+	require.EqualValues(t, 2, k.live("game"))
+	k.sweepAfter(t, 900*flowSecond)
+	require.EqualValues(t, 1, k.live("game"))
+	k.run(t, k.datapath.objects.Egress, dprtest.UDP(s.game, s.client, data))
+	k.sweepAfter(t, 999*flowSecond)
+	require.EqualValues(t, 1, k.live("game"))
+
+	now := k.age(1)
+	_, sweepErr := k.sweep(k.datapath.nat, now-1, now-1, now)
+	require.NoError(t, sweepErr)
+	require.EqualValues(t, 1, k.live("game"), "a router that has just started does not know how long it was idle")
+	k.sweepAfter(t, 0)
+	require.Zero(t, k.live("game"))
+}
+
+// Peers and operators ask by outer ends.
+func queries(t *testing.T, k *kernel, s sight) {
+	web := s.peer[dpr.ByLink]
+	k.connection(t, s.client, s.own).handshake()
+	changed := k.connection(t, s.client, web).handshake()
+	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
+	lives := make([]tracking.Life, 3)
+	require.NoError(t, k.Lives([]tracking.Question{
+		{Client: s.client, Dialled: web}, {Client: withPort(s.client, 1), Dialled: web}, {Client: s.client, Dialled: s.peer[dpr.AndBack]},
+	}, lives))
+	require.Equal(t, []tracking.Life{tracking.Open, tracking.Gone, tracking.Gone}, lives)
+
+	list, err := k.Served([]netip.Addr{web.Addr()}, nil)
+	require.NoError(t, err)
+	require.Len(t, list, 1)
+	list[0].Age, list[0].Idle = 0, 0
+	require.Equal(t, tracking.Carried{
+		Proto: dpr.TCP, Client: s.client, Dialled: web, State: dpr.Established, Inner: dpr.Ends{Client: changed.remote, Frontend: s.own},
+	}, list[0])
+}
+
+// A connection plays both ends of a TCP connection that a kernel serves.
+type connection struct {
+	t                    *testing.T
+	k                    *kernel
+	client, frontend     netip.AddrPort // the outer ends
+	remote, local        netip.AddrPort // the inner ends, as the last packet of the client had them
+	clientSeq, serverSeq uint32         // the next sequence numbers
+}
+
+func (k *kernel) connection(t *testing.T, client, frontend netip.AddrPort) *connection {
+	return &connection{t: t, k: k, client: client, frontend: frontend, clientSeq: 1 << 30, serverSeq: 3 << 30}
+}
+
+func (c *connection) handshake() *connection {
+	c.t.Helper()
+	c.request(synFlag)
+	c.reply(synFlag | ackFlag)
+	c.request(ackFlag)
+	return c
+}
+
+// segment returns the options of an end's next segment, and advances its sequence number.
+func segment(flags dprtest.Flags, seq *uint32, ack uint32) dprtest.Options {
+	o := dprtest.Options{Flags: flags, Seq: *seq, Ack: ack}
+	if flags&(synFlag|finFlag) != 0 {
+		*seq++
+	}
+	return o
+}
+
+// request sends a segment of the client.
+func (c *connection) request(flags dprtest.Flags) {
+	c.t.Helper()
+	c.remote, c.local = c.k.deliver(c.t, dprtest.TCP(c.client, c.frontend, segment(flags, &c.clientSeq, c.serverSeq)))
+}
+
+// reply sends a segment of the server, which must leave with the outer ends.
+func (c *connection) reply(flags dprtest.Flags) {
+	c.t.Helper()
+	o := segment(flags, &c.serverSeq, c.clientSeq)
+	_, out := c.k.run(c.t, c.k.datapath.objects.Egress, dprtest.TCP(c.local, c.remote, o))
+	want := dprtest.TCP(c.frontend, c.client, o)
+	require.Empty(c.t, dprtest.Diff(want, out[len(out)-len(want):]))
+}
+
+// deliver requires that a packet reaches the stack, after the engine has given it back if it went there. It
+// returns the inner ends.
+func (k *kernel) deliver(t *testing.T, packet []byte) (remote, local netip.AddrPort) {
+	t.Helper()
+	verdict, out := k.run(t, k.datapath.objects.Ingress, packet)
+	if strings.Contains(verdict, "captured") {
+		k.mark = givenBackMark
+		verdict, out = k.run(t, k.datapath.objects.Ingress, packet)
+		k.mark = 0
+	}
+	require.Regexp(t, "^pass", verdict, dprtest.Describe(packet))
+	require.NoError(t, dprtest.Check(out))
+	e, _ := endsOf(out)
+	return e.from, e.to
+}
+
+const givenBackMark = 0xca803a1d
+
+func countKeys(t *testing.T, m *ebpf.Map) (n int) {
+	t.Helper()
+	var key, value []byte
+	all := m.Iterate()
+	for all.Next(&key, &value) {
+		n++
+	}
+	require.NoError(t, all.Err())
+	return n
+}

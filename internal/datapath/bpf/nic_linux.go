@@ -1,0 +1,117 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+)
+
+// A nic is an interface that clients' packets arrive on, or leave by. It is identified by its name: if
+// it is deleted and created again, the new one takes its place.
+type nic struct {
+	name   string
+	link   netlink.Link // nil while there is no interface with the name
+	detach func() error // removes the datapath there; nil if there is none
+	// exitOnly says that only replies that leave by it concern the datapath.
+	exitOnly bool
+}
+
+// release removes the datapath from the interface.
+func (c *nic) release() (err error) {
+	if c.detach != nil {
+		err = c.detach()
+	}
+	c.link, c.detach = nil, nil
+	return err
+}
+
+func requireEthernet(link netlink.Link) error {
+	if kind := link.Attrs().EncapType; kind == "ether" || kind == "loopback" {
+		return nil
+	}
+	return unavailable{fmt.Errorf("interface %s has no Ethernet headers, which the BPF datapath needs: use the one in user space, "+
+		"or give clients and peers an address on another interface", link.Attrs().Name)}
+}
+
+// checkInterface returns an error if the datapath cannot work on an interface.
+func (n *Net) checkInterface(link netlink.Link) error {
+	if err := requireEthernet(link); err != nil || !n.datapath.noTCX {
+		return err
+	}
+	return checkQdisc(link)
+}
+
+// captureOn attaches the datapath to an interface.
+func (n *Net) captureOn(c *nic) (err error) {
+	if err := n.checkInterface(c.link); err != nil {
+		return err
+	}
+	c.detach, err = n.datapath.attachTo(n.nl, c.link, c.exitOnly)
+	return err
+}
+
+// followNICs releases interfaces that are gone, and attaches the programs to those that
+// have come back.
+func (n *Net) followNICs() error {
+	var errs []error
+	for _, c := range n.nics {
+		link, err := n.nl.LinkByName(c.name)
+		if err != nil && !errors.As(err, new(netlink.LinkNotFoundError)) {
+			errs = append(errs, fmt.Errorf("interface %s: %w", c.name, err))
+			continue
+		}
+		if err == nil && c.link != nil && c.link.Attrs().Index == link.Attrs().Index {
+			continue
+		}
+		if c.link != nil && !c.exitOnly {
+			n.cfg.Log.Warn("bpf: the interface is gone, and nothing is captured on it until it is back", "interface", c.name)
+		}
+		if c.link != nil {
+			_ = c.release() // fails, since the interface is gone
+		}
+		if err == nil {
+			errs = append(errs, n.resume(c, link))
+		}
+	}
+	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.exitOnly && c.link == nil })
+	return errors.Join(errs...)
+}
+
+// addExits attaches the datapath to the exits that have appeared, such as an uplink that gets its address late.
+func (n *Net) addExits() error {
+	view, err := n.network.View(nil)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, exit := range view.Interfaces {
+		known := slices.ContainsFunc(n.nics, func(c *nic) bool { return c.name == exit.Name })
+		if known || exit.Link == nil {
+			continue
+		}
+		c := &nic{name: exit.Name, link: exit.Link, exitOnly: true}
+		errs = append(errs, n.network.InNamespace(func() error {
+			if n.checkInterface(c.link) != nil { // as at the start, that is no reason to complain
+				return nil
+			}
+			if err := n.captureOn(c); err != nil {
+				return fmt.Errorf("interface %s, by which replies may leave: %w", c.name, errors.Join(err, c.release()))
+			}
+			n.nics = append(n.nics, c)
+			return nil
+		}))
+	}
+	return errors.Join(errs...)
+}
+
+// resume captures on an interface again.
+func (n *Net) resume(c *nic, link netlink.Link) error {
+	c.link = link
+	if err := n.network.InNamespace(func() error { return n.captureOn(c) }); err != nil {
+		return fmt.Errorf("interface %s, which is back: %w", c.name, errors.Join(err, c.release()))
+	}
+	n.cfg.Log.Info("bpf: the interface is back, and packets are captured on it", "interface", c.name)
+	return nil
+}

@@ -1,0 +1,108 @@
+package bpf
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// Deleting an interface removes the program and all settings with it. When it is created
+// again with the same name, packets are captured on it as before.
+func TestInterfaceMadeAgain(t *testing.T) {
+	t.Parallel()
+	for name, noTCX := range map[string]bool{"tcx": false, "clsact": true} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			var log bytes.Buffer
+			cfg := w.config(w.a, noTCX)
+			cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
+			e := startEngine(t, w.a, cfg, nil)
+			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+			e.net.Beat()
+			to := netip.AddrPortFrom(w.a.Addr4(), port)
+			serveEcho(t, w.a, to.String())
+			ctx, cancel := context.WithCancel(t.Context())
+			done := make(chan error, 1)
+			go func() { done <- e.net.Run(ctx) }()
+
+			plug, err := w.lab.Unplug(w.a, 0, lab.Port{Addrs: []netip.Prefix{
+				netip.PrefixFrom(w.a.Addr4(), 24), netip.PrefixFrom(w.a.Addr6(), 64),
+			}})
+			require.NoError(t, err)
+			require.Eventually(t, func() bool { return slices.Equal(e.missing(t), []string{"eth0"}) }, limit, time.Millisecond)
+			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}), "what is known of peers stays")
+			require.NoError(t, plug())
+			require.Eventually(t, func() bool { return e.missing(t) == nil }, limit, time.Millisecond)
+
+			c := dial(t, w.client, to)
+			echo(t, c, 1000)
+			require.Equal(t, "S", tcpFlags(t, e.take())[0])
+			cancel()
+			require.NoError(t, <-done)
+			require.Equal(t, 1, bytes.Count(log.Bytes(), []byte("interface is gone")), log.String())
+			require.Equal(t, 1, bytes.Count(log.Bytes(), []byte("interface is back")), log.String())
+		})
+	}
+}
+
+// missing returns the interfaces that are gone.
+func (e *engine) missing(t *testing.T) []string {
+	t.Helper()
+	stats, err := e.net.Stats()
+	require.NoError(t, err)
+	return stats.Missing
+}
+
+func TestInterfaceReplacedBetweenRepairs(t *testing.T) {
+	r := newRig(t)
+	r.interfaces = []string{"lo", "eth1"}
+	old := r.addLink("eth1")
+	require.NoError(t, r.start().followNICs())
+	require.Empty(t, r.log.String())
+	require.NoError(t, r.nl.LinkDel(old))
+	old = r.addLink("eth1")
+	require.NoError(t, r.followNICs())
+	require.True(t, r.has("tcx eth1 TCXIngress 1") || r.has("filter eth1 TCXIngress"))
+	require.Regexp(t, "interface is gone.*\n.*interface is back", r.log.String())
+	require.NoError(t, errors.Join(r.nl.LinkDel(old), r.followNICs()))
+	require.Equal(t, []string{"eth1"}, (&engine{net: r.testNet}).missing(t))
+}
+
+// An uplink may get its address after the router has started.
+func TestExitComesLate(t *testing.T) {
+	eachHook(t, func(t *testing.T, noTCX bool) {
+		r := newRig(t)
+		r.config.noTCX = noTCX
+		n, ended := r.start(), make(chan error)
+		ctx, cancel := context.WithCancel(t.Context())
+		go func() { ended <- n.Run(ctx) }()
+		defer func() { cancel(); require.NoError(t, <-ended) }()
+		for range 2 { // the second one has the name of the first
+			uplink := r.addLink("eth1")
+			addr, err := netlink.ParseAddr("198.18.7.1/24")
+			require.NoError(t, errors.Join(err, r.host.Netlink().AddrAdd(uplink, addr)))
+			require.Eventually(t, func() bool { return r.has("tcx eth1 TCXEgress 1") || r.has("filter eth1 TCXEgress") }, limit, 10*time.Millisecond)
+			require.False(t, r.has("tcx eth1 TCXIngress 1") || r.has("filter eth1 TCXIngress"))
+			require.NoError(t, r.host.Netlink().LinkDel(uplink))
+		}
+	})
+}
+
+func TestCloseAfterTheTUNIsGone(t *testing.T) {
+	r := newRig(t)
+	r.config.noTCX = true
+	r.start()
+	require.NoError(t, r.nl.LinkDel(r.tun))
+	require.NoError(t, r.Close())
+}

@@ -1,0 +1,82 @@
+package bpf
+
+import (
+	"net/netip"
+	"reflect"
+	"slices"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/linux/kerneltypes"
+)
+
+// without loads the programs again, on the same maps. Their calls of these helpers fail.
+func (k *kernel) without(t *testing.T, helpers ...asm.BuiltinFunc) (programs datapathPrograms) {
+	t.Helper()
+	spec, err := loadDatapath()
+	require.NoError(t, err)
+	require.NoError(t, (&settings{nic: int(k.nic), synRate: -1, node: k.cfg.Node, maxFlows: fewFlows}).apply(spec))
+	for _, p := range spec.Programs {
+		for i, in := range p.Instructions {
+			if in.IsBuiltinCall() && slices.Contains(helpers, asm.BuiltinFunc(in.Constant)) {
+				p.Instructions[i] = asm.Mov.Imm(asm.R0, -int32(unix.ENOMEM)).WithMetadata(in.Metadata)
+			}
+		}
+	}
+	opts := ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: map[string]*ebpf.Map{}}
+	maps := reflect.ValueOf(k.datapath.objects.datapathMaps)
+	for i := range maps.NumField() {
+		opts.MapReplacements[maps.Type().Field(i).Tag.Get("ebpf")] = maps.Field(i).Interface().(*ebpf.Map)
+	}
+	require.NoError(t, spec.LoadAndAssign(&programs, &opts))
+	t.Cleanup(func() { programs.Close() })
+	return programs
+}
+
+// The kernel's helpers may lack memory. Then packets are dropped, and counts stay right.
+func TestKernelHelpersFail(t *testing.T) {
+	skip.Long(t, "it loads the programs several times")
+	t.Parallel()
+	for family := range 2 {
+		k := newKernel(t, family)
+		s := k.see(family)
+		own, peer := k.ends(back)
+		at, answer := s.peer[dpr.AndBack], dprtest.TCP(s.own, s.client, data)
+		inside := passage{"inside UDP", enclosed(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
+		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
+		raw := sight{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.see(0).own}
+		returns := func(p *ebpf.Program) uint32 {
+			var code uint32
+			require.NoError(t, k.host.Do(func() (err error) {
+				code, _, err = p.Test(dprtest.TCP(raw.client, raw.own, syn))
+				return err
+			}))
+			return code
+		}
+
+		p := k.without(t, asm.FnSkbStoreBytes)
+		k.pass(t, p.Ingress, []passage{inside})
+		require.EqualValues(t, shot, returns(p.Returned))
+
+		p = k.without(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
+		forget, long := k.carry(t, s, back), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
+		k.expect(t, "pass, from peer", enclosed(peer, own, dprtest.TCP(s.client, at, syn), true))
+		k.pass(t, p.Ingress, []passage{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
+		k.pass(t, p.Egress, []passage{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
+		k.pass(t, p.Returned, []passage{{"from the engine", answer, "drop", nil}})
+		forget()
+
+		p = k.without(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)
+		sendTagged(t, k, s, p.Ingress, priorityTag, nil)
+		k.clearNAT(t)
+		k.pass(t, p.Ingress, []passage{{"for a peer", dprtest.UDP(s.client, withPort(at, 1000), data), "drop, no entry, table full", nil}})
+		require.Zero(t, k.datapath.nat.size()+k.Sockets("game").Live.Load())
+	}
+}

@@ -1,0 +1,41 @@
+package bpf
+
+import (
+	"crypto/rand"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/relayout"
+)
+
+func (n *testNet) setNote(note []byte) error {
+	return n.change(func(s *datapath.State) { s.Note = note })
+}
+
+func TestNoteReachesTheNextRouter(t *testing.T) {
+	r := newRig(t)
+	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	require.Nil(t, r.start().InheritedNote())
+	for _, size := range []int{1, noteEntry - noteHeader, noteEntry - noteHeader + 1, 1 << 20} {
+		note, inherited := make([]byte, size), r.InheritedNote()
+		rand.Read(note)
+		require.NoError(t, r.setNote([]byte("an earlier one")))
+		require.NoError(t, pinNote(filepath.Join(r.datapath.pins.dir, nextNote), []byte("of a router that was killed")))
+		require.NoError(t, r.setNote(note))
+		require.Equal(t, inherited, r.InheritedNote())
+		require.Equal(t, note, r.start().InheritedNote())
+	}
+	require.NoError(t, r.setNote(nil))
+	require.Nil(t, r.start().InheritedNote())
+
+	require.NoError(t, r.setNote([]byte("for another version")))
+	require.NoError(t, r.Close())
+	require.NoError(t, relayout.Relayout(r.config.Pin))
+	r.config.KeepPinned = false
+	require.Equal(t, "for another version", string(r.start().InheritedNote()))
+	require.NoError(t, r.Close())
+	require.NoDirExists(t, r.config.Pin, "a note alone is no reason to stay")
+}

@@ -1,0 +1,375 @@
+package bpf
+
+import (
+	"bytes"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// What the programs do with single packets. The parts share a kernel, since loading the programs
+// takes longer than all of them.
+func TestPackets(t *testing.T) {
+	onKernels(t, []int{0, 1}, func(t *testing.T, k *kernel, s sight) {
+		for _, part := range []struct {
+			name string
+			test func(*testing.T, *kernel, sight)
+		}{
+			{"of no flow", packetsOfNoFlow}, {"to peers", packetsToPeers}, {"malformed packets", malformedPackets},
+			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
+			{"from peers", packetsFromPeers}, {"inside UDP", packetsInsideUDP}, {"answers from peers", answersFromPeers},
+			{"answers to peers", answersToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByServer},
+			{"checksums", checksumCarries}, {"changed ports", changedPorts}, {"sums of network cards", completeChecksums},
+		} {
+			k.clearNAT(t)
+			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
+		}
+	})
+}
+
+// A passage is one packet's run through a program.
+type passage struct {
+	name    string
+	in      []byte
+	verdict string
+	out     []byte // nil: unchanged
+}
+
+// A sight has the addresses for packets of one family.
+type sight struct {
+	client, own, game netip.AddrPort                  // services are dialled at own and game here
+	peer              [dpr.AndBack + 1]netip.AddrPort // by the way to the peer
+}
+
+func (k *kernel) see(i int) (s sight) {
+	s.client = netip.AddrPortFrom([]netip.Addr{netip.MustParseAddr("192.0.2.7"), netip.MustParseAddr("2001:db8::7")}[i], 40000)
+	s.own = netip.AddrPortFrom(addrs(k.host)[i], port)
+	s.game = netip.AddrPortFrom(addrs(k.host)[i], 1000)
+	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+		a := peerAddrs(dpr.PeerID(way))[i]
+		s.peer[way] = netip.AddrPortFrom(a, port)
+	}
+	return s
+}
+
+// carry makes a peer serve the client's flows, until the returned function is called.
+func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
+	t.Helper()
+	flows := []tracking.Carried{
+		{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: id, State: dpr.Established},
+		{Service: "game", Proto: dpr.UDP, Client: s.client, Dialled: s.game, Peer: id},
+	}
+	for i := range flows {
+		known, ok := k.flows.Carry(&flows[i])
+		require.True(t, ok)
+		require.False(t, known)
+	}
+	return func() {
+		for i := range flows {
+			key := keyOf(&flows[i])
+			require.NoError(t, k.datapath.flows.remove(&key))
+		}
+	}
+}
+
+// eachKernel runs a test over both families, with tunnels over both.
+func eachKernel(t *testing.T, test func(t *testing.T, k *kernel, s sight)) {
+	onKernels(t, skip.Variants(t, 0, 1), test)
+}
+
+func onKernels(t *testing.T, outers []int, test func(t *testing.T, k *kernel, s sight)) {
+	t.Parallel()
+	for _, outer := range outers {
+		t.Run([]string{"tunnels over IPv4", "tunnels over IPv6"}[outer], func(t *testing.T) {
+			k := newKernel(t, outer)
+			for i, family := range []string{"IPv4", "IPv6"} {
+				t.Run(family, func(t *testing.T) { test(t, k, k.see(i)) })
+			}
+		})
+	}
+}
+
+// pass runs a program on the packets.
+func (k *kernel) pass(t *testing.T, program *ebpf.Program, list []passage) {
+	for _, p := range list {
+		t.Run(p.name, func(t *testing.T) {
+			verdict, out := k.run(t, program, p.in)
+			require.Equal(t, p.verdict, verdict)
+			if p.out == nil {
+				p.out = p.in
+			}
+			if !strings.HasPrefix(verdict, "drop") {
+				require.Empty(t, dprtest.Diff(p.out, out))
+			}
+		})
+	}
+}
+
+// next returns the options of a packet after one more hop.
+func next(o dprtest.Options) dprtest.Options {
+	o.TTL = 63
+	return o
+}
+
+var (
+	syn    = dprtest.Options{Flags: dprtest.SYN, MSS: 1460}
+	data   = dprtest.Options{Flags: dprtest.ACK, Seq: 1, Payload: []byte("odd")}
+	accept = dprtest.Options{Flags: dprtest.SYN | dprtest.ACK, MSS: 1460}
+)
+
+// A packet of an unknown flow goes to the engine if it opens a flow. Otherwise it stays.
+func packetsOfNoFlow(t *testing.T, k *kernel, s sight) {
+	var list []passage
+	for _, b := range fragments(s) {
+		list = append(list, passage{"fragment", b, "redirect, captured other", nil})
+	}
+	k.pass(t, k.datapath.objects.Ingress, append(list, []passage{
+		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
+		{"segment", dprtest.TCP(s.client, s.own, data), "pass, local", nil},
+		{"SYN and ACK", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN | dprtest.ACK}), "pass, local", nil},
+		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
+		{"SYN to another port", dprtest.TCP(s.client, s.game, syn), "pass, not service", nil},
+		{"datagram to another port", dprtest.UDP(s.client, s.own, data), "pass, not service", nil},
+		{"error about another packet", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},
+		{"ping", dprtest.ICMP(s.client.Addr(), s.own.Addr(), map[bool]uint8{true: 8, false: 128}[s.own.Addr().Is4()], 0, 1, data),
+			"pass, not service", nil},
+		{"another protocol", dprtest.IP(s.client.Addr(), s.own.Addr(), 47, data), "pass, not service", nil},
+	}...))
+}
+
+// fragments returns the fragments of a long datagram.
+func fragments(s sight) [][]byte {
+	return dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 7, Payload: make([]byte, 3000)}), 1280)
+}
+
+// errorAbout returns an ICMP error from a router that quotes the least that it must.
+func errorAbout(s sight, b []byte) []byte {
+	return dprtest.TooBig(s.peer[dpr.ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote)
+}
+
+// options adds extension headers that change nothing.
+func options(s sight, o dprtest.Options) dprtest.Options {
+	o.IPOptions = []byte{1, 1, 1}
+	o.Extensions = []dprtest.Extension{dprtest.HopByHop(), dprtest.DestOpts(24)}
+	return o
+}
+
+func packetsToPeers(t *testing.T, k *kernel, s sight) {
+	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+		t.Run(way.String(), func(t *testing.T) {
+			defer k.carry(t, s, dpr.PeerID(way))()
+			on := func(b []byte) []byte { // after one more hop
+				if way == dpr.ByLink {
+					return b
+				}
+				from, to := k.ends(dpr.PeerID(way))
+				return enclosed(from, to, b, way == dpr.AndBack)
+			}
+			clamped, last, marked := syn, data, data
+			clamped.MSS = k.segmentSize(s, dpr.AndBack)
+			last.TTL = 1
+			marked.TOS = 0xb9 // expedited, and ECN-capable
+			long := data
+			long.Payload = make([]byte, k.mtu(way)-len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
+			longer := long
+			longer.Payload = append(longer.Payload, 0)
+			k.pass(t, k.datapath.objects.Ingress, []passage{
+				{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(clamped)))},
+				{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(data)))},
+				{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", on(dprtest.UDP(s.client, s.game, next(data)))},
+				{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried",
+					on(dprtest.TCP(s.client, s.own, options(s, next(data))))},
+				{"class", dprtest.UDP(s.client, s.game, marked), "redirect, carried", ofClass(on(dprtest.UDP(s.client, s.game, next(marked))), marked.TOS)},
+				{"longest", dprtest.TCP(s.client, s.own, long), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(long)))},
+				{"too long", dprtest.TCP(s.client, s.own, longer), "redirect, captured other", nil},
+				{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
+			})
+		})
+	}
+}
+
+// The checksums of IPv4 headers are right where a carry causes another one (RFC 1624).
+func checksumCarries(t *testing.T, k *kernel, s sight) {
+	own, peer := k.ends(tunnelled)
+	if s.own.Addr().Is6() || own.Addr().Is6() {
+		return
+	}
+	defer k.carry(t, s, tunnelled)()
+	// lack returns what must be added to a header to make its checksum 0xfeff.
+	lack := func(b []byte) uint16 { return checksum.Fold(checksum.Sum(b[10:12], 0x100)) }
+	o := data
+	o.ID = lack(dprtest.TCP(s.client, s.own, o))
+	b, node := dprtest.TCP(s.client, s.own, o), [4]byte{10, 255}
+	out := func() []byte {
+		return ofClass(readdressed(enclosed(own, peer, hopped(b), false), 0, peer.Addr(), netip.AddrFrom4(node)), 0)
+	}
+	be.PutUint16(node[2:], lack(out()))
+	slot := k.flows.slots[target{peer: tunnelled}]
+	to := lookUp[datapathPeer](t, k.datapath.objects.Peers, slot)
+	to.Node = wordsOf(netip.AddrFrom4(node))
+	put(t, k.datapath.objects.Peers, slot, to)
+	k.pass(t, k.datapath.objects.Ingress, []passage{{"inner and outer", b, "redirect, carried", out()}})
+}
+
+// Malformed packets and packets for no service are left alone, whatever the map contains.
+func malformedPackets(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, back)()
+	whole := dprtest.TCP(s.client, s.own, options4(s, data))
+	about := errorAbout(s, dprtest.TCP(s.own, s.client, data))
+	long := dprtest.TCP(s.client, s.own, dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 5)})
+	var list []passage
+	for name, b := range map[string][]byte{
+		"cut in the TCP header":    cut(whole, len(data.Payload)+1),
+		"cut in the UDP header":    cut(dprtest.UDP(s.client, s.game, dprtest.Options{}), 1),
+		"cut in the ICMP header":   about[:len(about)/2-1],
+		"cut in the quoted header": cut(about, dprtest.ShortQuote+1),
+		"cut in the quoted ports":  cut(about, dprtest.ShortQuote-3),
+	} {
+		list = append(list, passage{name, b, "pass, not service", nil})
+	}
+	if s.own.Addr().Is4() {
+		short := slices.Clone(whole)
+		short[0] = 0x44
+		list = append(list, passage{"header shorter than it is", short, "pass, not service", nil})
+	} else {
+		list = append(list, passage{"more extension headers than the program reads", long, "pass, not service", nil})
+	}
+	k.pass(t, k.datapath.objects.Ingress, list)
+}
+
+func cut(b []byte, n int) []byte { return b[:len(b)-n] }
+
+// ICMP errors about answers follow the flow.
+func errorsToPeers(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, linked)()
+	answer, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
+	long := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1500)
+	var list []passage
+	for name, quoted := range map[string][]byte{
+		"segment": answer, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, options4(s, data)), "first fragment": long[0],
+	} {
+		b := aboutFragment(s, quoted)
+		list = append(list, passage{name, b, "redirect, carried", hopped(b)})
+	}
+	k.pass(t, k.datapath.objects.Ingress, append(list, passage{"second fragment", aboutFragment(s, long[1]), "pass, not service", nil}))
+}
+
+// aboutFragment is errorAbout for packets that may have a fragment header.
+func aboutFragment(s sight, b []byte) []byte {
+	return dprtest.TooBig(s.peer[dpr.ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote+header.IPv6FragmentLen)
+}
+
+// options4 returns options without extension headers, behind which no quoted ports are
+// found.
+func options4(s sight, o dprtest.Options) dprtest.Options {
+	o = options(s, o)
+	o.Extensions = nil
+	return o
+}
+
+// hopped returns a packet after one more hop.
+func hopped(b []byte) []byte {
+	b = slices.Clone(b)
+	if b[0]>>4 == 6 {
+		b[7]--
+		return b
+	}
+	b[8]--
+	header.IPv4(b).ComputeChecksum()
+	return b
+}
+
+// Without an engine, fragments follow the first one of their datagram.
+func fragmentsWithoutEngine(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, linked)()
+	defer k.Beat()
+	k.setAge(time.Second)
+	all := fragments(s)
+	k.pass(t, k.datapath.objects.Ingress, []passage{
+		{"before the first", all[1], "pass, fail open", nil},
+		{"first", all[0], "redirect, carried", hopped(all[0])},
+		{"second", all[1], "redirect, carried", hopped(all[1])},
+		{"of another datagram", dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 8, Payload: make([]byte, 2000)}), 1280)[1], "pass, fail open", nil},
+		{"last", all[2], "redirect, carried", hopped(all[2])},
+	})
+}
+
+// The MSS in a SYN is lowered wherever the option is, and nothing else is changed.
+func segmentSizes(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, back)()
+	from, to := k.ends(back)
+	fits := k.segmentSize(s, dpr.AndBack)
+	size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
+	stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
+	pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }
+	var list []passage
+	for _, c := range []struct {
+		name         string
+		before, rest []byte // around what is changed
+		was, is      uint16
+	}{
+		{"first", nil, stamps, 1460, fits},
+		{"odd offset", pad(1), stamps, 1460, fits},
+		{"odd offset and odd size", pad(3), nil, 0xff01, fits},
+		{"behind others", stamps, pad(2), 1460, fits},
+		{"at the end", pad(9), nil, 1460, fits},
+		{"one more than fits", nil, nil, fits + 1, fits},
+		{"fits", nil, nil, fits, fits},
+		{"small", pad(1), nil, 536, 536},
+		{"behind more than the program reads", pad(10), nil, 1460, 1460},
+		{"behind the end of options", []byte{0}, nil, 1460, 1460},
+		{"behind an option without length", []byte{30, 0}, nil, 1460, 1460},
+		{"in an option", []byte{30, 6}, nil, 1460, 1460},
+		{"behind one of a wrong length", []byte{2, 3, 0xff}, nil, 1460, fits},
+	} {
+		was, is := syn, next(syn)
+		was.MSS, is.MSS = 0, 0
+		was.TCPOptions = slices.Concat(c.before, size(c.was), c.rest)
+		is.TCPOptions = slices.Concat(c.before, size(c.is), c.rest)
+		list = append(list, passage{c.name, dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
+	}
+	// The header cuts an option off, and the data looks like the rest of it.
+	was, is := syn, next(syn)
+	was.MSS, is.MSS = 0, 0
+	was.TCPOptions, was.Payload = []byte{1, 1, 2, 4}, []byte{0xff, 0xff}
+	is.TCPOptions, is.Payload = was.TCPOptions, was.Payload
+	list = append(list, passage{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
+	k.pass(t, k.datapath.objects.Ingress, list)
+}
+
+// mtu returns the MTU of a way.
+func (k *kernel) mtu(way dpr.Way) int {
+	if way == dpr.ByLink {
+		return 1500
+	}
+	return 1500 - gue.Overhead(k.cfg.Node.Addr().Is6())
+}
+
+// segmentSize returns the MSS that fits a way.
+func (k *kernel) segmentSize(s sight, way dpr.Way) uint16 {
+	return uint16(k.mtu(way) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
+}
+
+// ofClass sets the DSCP and ECN byte of an IP header.
+func ofClass(b []byte, tos uint8) []byte {
+	if b[0]>>4 == 6 {
+		b[0], b[1] = 0x60|tos>>4, tos<<4
+		return b
+	}
+	b[1] = tos
+	header.IPv4(b).ComputeChecksum()
+	return b
+}

@@ -1,0 +1,502 @@
+package bpf
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/setting"
+)
+
+// Pins keep the datapath in a folder of a BPF file system, so that it outlives the process:
+//
+//	<Config.Pin>/<owner>/<link>       what is attached, and where
+//	<Config.Pin>/<owner>/maps/<map>   what a successor goes on with
+//	<Config.Pin>/<owner>/note         the Note of the last state
+//
+// The owner's name is derived from the network namespace, Config.Node and the cluster's
+// key. A successor may be of another version and need other maps. So it creates maps of its
+// own and copies the contents of the old ones. Then it replaces the old programs with its
+// own, and finally the old maps. So whenever a process is killed, the next one finds
+// complete maps. The old programs write to the NAT table to the last, so the successor shares
+// that, unless its layout or size differs.
+type pins struct {
+	dir   string
+	netns uint64 // identifies the network namespace
+	lock  *os.File
+}
+
+const (
+	pinnedMaps  = "maps"
+	nextMaps    = "next"
+	pinnedTypes = "types" // in the folder of the maps
+)
+
+// findOwner returns the owner's part of the folder, which need not exist. It may still be named after an
+// older key.
+func findOwner(cfg *Config) (dir string, err error) {
+	p := new(pins)
+	if p.netns, err = identifyNamespace(); err != nil {
+		return "", err
+	}
+	for _, key := range cfg.Keys {
+		if dir = p.folder(cfg, key); exists(dir) {
+			return dir, nil
+		}
+	}
+	return p.folder(cfg, firstKey(cfg.Keys)), nil
+}
+
+func firstKey(keys []gue.Key) (first gue.Key) {
+	if len(keys) > 0 {
+		return keys[0]
+	}
+	return first
+}
+
+// identifyNamespace returns the kernel's cookie for the network namespace of this thread. Before Linux
+// 5.14 there is none, and the number of its inode has to do, which a later namespace may have again.
+func identifyNamespace() (uint64, error) {
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return 0, os.NewSyscallError("socket", err)
+	}
+	defer unix.Close(fd)
+	cookie, err := unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
+	if !errors.Is(err, unix.ENOPROTOOPT) {
+		return cookie, os.NewSyscallError("SO_NETNS_COOKIE", err)
+	}
+	var s unix.Stat_t
+	err = unix.Stat("/proc/thread-self/ns/net", &s)
+	return s.Ino, wrap(err, "network namespace")
+}
+
+// openPins opens the owner's part of a folder, and removes the others of this network namespace.
+func openPins(nl *netlink.Handle, cfg *Config) (p *pins, err error) {
+	p = new(pins)
+	if p.netns, err = identifyNamespace(); err != nil {
+		return nil, err
+	}
+	if p.dir, err = findOwner(cfg); err != nil {
+		return nil, err
+	}
+	if err = os.MkdirAll(p.dir, 0o700); errors.Is(err, fs.ErrNotExist) {
+		err = os.MkdirAll(p.dir, 0o700) // the router of another namespace has just removed the empty folder
+	}
+	if err != nil {
+		return nil, err
+	}
+	if p.lock, err = lockOwner(p.dir); err != nil {
+		return nil, err
+	}
+	if err := errors.Join(p.claim(cfg, cfg.Keys), p.removeOthers(nl, cfg.Log)); err != nil {
+		return nil, errors.Join(err, removeIfEmpty(p.dir), p.close())
+	}
+	_ = removeOrphans(cfg.Pin) // they may be another user's
+	return p, nil
+}
+
+// folder returns the owner's part of the folder. It depends on the address and the key.
+func (p *pins) folder(cfg *Config, key gue.Key) string {
+	return filepath.Join(cfg.Pin, fmt.Sprintf("%x-%016x", p.netns, key.Cookie(cfg.Node.Addr(), cfg.Node.Addr())))
+}
+
+// claim renames the owner's part of the folder after the first of the cluster's keys.
+func (p *pins) claim(cfg *Config, keys []gue.Key) error {
+	if p == nil {
+		return nil
+	}
+	dir := p.folder(cfg, firstKey(keys))
+	if dir != p.dir {
+		if err := os.Rename(p.dir, dir); err != nil {
+			return err
+		}
+	}
+	p.dir = dir
+	return nil
+}
+
+func exists(dir string) bool {
+	_, err := os.Stat(dir)
+	return err == nil
+}
+
+// checkFolder returns an error unless this process can pin in a folder, which need not exist yet.
+func checkFolder(dir string) error {
+	var s unix.Statfs_t
+	there := dir // if dir does not exist yet, its parent
+	for !exists(there) && there != filepath.Dir(there) {
+		there = filepath.Dir(there)
+	}
+	if err := unix.Statfs(there, &s); err != nil {
+		return &fs.PathError{Op: "statfs", Path: there, Err: err}
+	}
+	if uint32(s.Type) != unix.BPF_FS_MAGIC {
+		return fmt.Errorf("%s is in no BPF file system: give a folder in one, or mount one (mount -t bpf bpf /sys/fs/bpf)", dir)
+	}
+	if strings.Contains(strings.TrimPrefix(filepath.Clean(dir), filepath.Clean(there)), ".") {
+		return fmt.Errorf("%s: a BPF file system reserves names with dots: choose another", dir)
+	}
+	if err := unix.Faccessat(unix.AT_FDCWD, there, unix.W_OK|unix.X_OK, unix.AT_EACCESS); err != nil {
+		return fmt.Errorf("%s: %w: let the router's user write there", there, err)
+	}
+	return nil
+}
+
+// lockOwner keeps other processes from using or removing an owner's part until the file is closed.
+func lockOwner(dir string) (*os.File, error) {
+	f, err := os.Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+		return nil, errors.Join(fmt.Errorf("%s belongs to a router that runs: stop that first: %w", dir, err), f.Close())
+	}
+	return f, nil
+}
+
+// ownerName matches the names that pins.folder returns.
+var ownerName = regexp.MustCompile(`^[0-9a-f]{1,16}-[0-9a-f]{16}$`)
+
+// listOwners returns the parts of a folder that routers have made, in this thread's network namespace and
+// in others. All else belongs to other programs.
+func listOwners(folder string) (here, elsewhere []string, err error) {
+	netns, err := identifyNamespace()
+	if err != nil {
+		return nil, nil, err
+	}
+	entries, err := os.ReadDir(folder)
+	for _, e := range entries {
+		switch dir := filepath.Join(folder, e.Name()); {
+		case !e.IsDir() || !ownerName.MatchString(e.Name()):
+		case strings.HasPrefix(e.Name(), fmt.Sprintf("%x-", netns)):
+			here = append(here, dir)
+		default:
+			elsewhere = append(elsewhere, dir)
+		}
+	}
+	return here, elsewhere, ignore(err, fs.ErrNotExist)
+}
+
+// removeOthers removes what routers of another cluster or address have left in this network namespace.
+func (p *pins) removeOthers(nl *netlink.Handle, log *slog.Logger) error {
+	dirs, _, err := listOwners(filepath.Dir(p.dir))
+	if err != nil {
+		return err
+	}
+	for _, dir := range dirs {
+		if dir != p.dir {
+			log.Warn("bpf: removing what a router of another address or cluster has left, and its connections", "folder", dir)
+			if err := removePinned(nl, dir); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (p *datapathPeer) name() string { return string(bytes.TrimRight(p.Name[:], "\x00")) }
+
+// link replaces the program that is pinned under the name. If there is none, it attaches
+// the program and pins it. Without pins the program stays until it is detached, or until
+// this process ends.
+func (p *pins) link(name string, program *ebpf.Program, attach func() (link.Link, error)) (detach func() error, err error) {
+	if p == nil {
+		l, err := attach()
+		if err != nil {
+			return nil, err
+		}
+		return l.Close, nil
+	}
+	path := filepath.Join(p.dir, name)
+	if old, err := link.LoadPinnedLink(path, nil); err == nil {
+		if err := old.Update(program); err == nil {
+			return old.Close, nil
+		}
+		// The interface of the old link is gone.
+		if err := errors.Join(old.Unpin(), old.Close()); err != nil {
+			return nil, err
+		}
+	} else if !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
+	}
+	l, err := attach()
+	if err != nil {
+		return nil, err
+	}
+	if err := l.Pin(path); err != nil {
+		return nil, errors.Join(err, l.Close())
+	}
+	return l.Close, nil
+}
+
+// readPinned calls each with the entries of a map that an earlier process has left.
+func readPinned[K, V any](dir, name, key, value string, each func(*K, *V)) error {
+	types, err := readTypes(filepath.Join(dir, pinnedMaps, pinnedTypes))
+	if err != nil {
+		return err
+	}
+	m, err := ebpf.LoadPinnedMap(filepath.Join(dir, pinnedMaps, name), nil)
+	if err != nil {
+		return err
+	}
+	defer m.Close()
+	return readMap(m, types, key, value, each)
+}
+
+// pinMaps pins the maps that a successor will take over, in place of the old ones.
+func (d *programs) pinMaps() error {
+	if d.pins == nil {
+		return nil
+	}
+	next, now := filepath.Join(d.pins.dir, nextMaps), filepath.Join(d.pins.dir, pinnedMaps)
+	if err := errors.Join(os.RemoveAll(next), os.Mkdir(next, 0o700), pinTypes(filepath.Join(next, pinnedTypes))); err != nil {
+		return err
+	}
+	for name, m := range map[string]*ebpf.Map{
+		datapathMapFlows: d.objects.Flows, datapathMapPeers: d.objects.Peers,
+		datapathMapPeerAddrs: d.objects.PeerAddrs, datapathMapCounterparts: d.objects.Counterparts, datapathMapSources: d.objects.Sources,
+		datapathMapSessions: d.objects.Sessions, datapathMapReturning: d.objects.Returning, datapathMapServices: d.objects.Services,
+		datapathMapNatEntries: d.objects.NatEntries, datapathMapNatInner: d.objects.NatInner, datapathMapNatSummaries: d.objects.NatSummaries,
+		datapathMapNatCheap: d.objects.NatCheap, datapathMapNatDear: d.objects.NatDear,
+	} {
+		if err := pinAgain(m, filepath.Join(next, name)); err != nil {
+			return err
+		}
+	}
+	if unix.Renameat2(unix.AT_FDCWD, next, unix.AT_FDCWD, now, unix.RENAME_EXCHANGE) == nil {
+		return os.RemoveAll(next)
+	}
+	// There are no old maps, or the kernel is older than 5.16 and needs two steps.
+	return errors.Join(os.RemoveAll(now), os.Rename(next, now))
+}
+
+// pinAgain pins a map. Map.Pin would move the pin of a shared one, which must stay until all are replaced.
+func pinAgain(m *ebpf.Map, path string) error {
+	fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return os.NewSyscallError("fcntl", err)
+	}
+	unpinned, err := ebpf.NewMapFromFD(fd)
+	if err != nil {
+		return err
+	}
+	return errors.Join(unpinned.Pin(path), unpinned.Close())
+}
+
+// openSharedMaps opens the maps of the NAT table that an earlier process has left in its folder. It returns
+// none unless they are all what the programs need.
+func openSharedMaps(dir string, spec *ebpf.CollectionSpec) map[string]*ebpf.Map {
+	if dir == "" {
+		return nil
+	}
+	types, err := readTypes(filepath.Join(dir, pinnedMaps, pinnedTypes))
+	if err != nil || !sameLayouts(types, spec.Types, "flow_key", "nat_entry", "inner_ends", "nat_summary", "load") {
+		return nil
+	}
+	shared := map[string]*ebpf.Map{}
+	for _, name := range []string{datapathMapNatEntries, datapathMapNatInner, datapathMapNatSummaries, datapathMapNatCheap, datapathMapNatDear} {
+		m, err := ebpf.LoadPinnedMap(filepath.Join(dir, pinnedMaps, name), nil)
+		if err == nil {
+			shared[name], err = m, spec.Maps[name].Compatible(m)
+		}
+		if err != nil {
+			closeAll(shared)
+			return nil
+		}
+	}
+	return shared
+}
+
+func closeAll(shared map[string]*ebpf.Map) {
+	for _, m := range shared {
+		m.Close()
+	}
+}
+
+// checkRoom returns an error if the flows that need an earlier process's maps do not fit into new ones.
+func checkRoom(dir string, maxFlows int) error {
+	redirected, translated := 0, 0 // maps that cannot be read are left to Attach
+	_ = readPinned(dir, datapathMapFlows, "flow_key", "flow", func(*datapathFlowKey, *datapathFlow) { redirected++ })
+	_ = readPinned(dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
+		if e.isTranslated(inner) && !e.isClosed() {
+			translated++
+		}
+	})
+	if need := max(redirected, translated); need > maxFlows {
+		return setting.Errorf("MaxFlows", "%d: the last router has %d connections that would not fit: raise it, or drain this host first", maxFlows, need)
+	}
+	return nil
+}
+
+// convertNAT copies the NAT table of an earlier process, unless it is shared. Entries that are there
+// already stay. Packets of flows that are still missing wait for the next copy. It returns how many
+// translated flows have found no room.
+func (n *Net) convertNAT() (lost int, err error) {
+	d := n.datapath
+	if d.pins == nil || d.sharesNAT {
+		return 0, nil
+	}
+	type entry struct {
+		inner datapathFlowKey
+		datapathNatEntry
+	}
+	var spare []entry // their flows do not need them, so they get the room that is left
+	err = readPinned(d.pins.dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
+		e.Load = uint16(d.nat.loadOf(n.serviceOf(inner)))
+		switch {
+		case e.has(natRemoved):
+		case !e.isTranslated(inner), e.isClosed():
+			spare = append(spare, entry{*inner, *e})
+		case d.nat.add(inner, e) != nil:
+			lost++
+		}
+	})
+	if errors.Is(err, fs.ErrNotExist) {
+		return 0, nil
+	}
+	for i := 0; i < len(spare) && d.nat.size() < divideTable(n.cfg.MaxFlows).direct; i++ {
+		_ = d.nat.add(&spare[i].inner, &spare[i].datapathNatEntry)
+	}
+	const copyTime = 3 // in the unit of flows
+	n.beat.holdRedirected(n.beat.seconds() + copyTime)
+	return lost, wrap(err, "copy the NAT table")
+}
+
+// finishNAT copies what the programs of an earlier process have added until they were replaced.
+func (n *Net) finishNAT() error {
+	lost, err := n.convertNAT()
+	if lost > 0 {
+		n.cfg.Log.Warn("bpf: connections of an earlier process end, since the NAT table has no room for them: raise max_flows", "connections", lost)
+	}
+	return err
+}
+
+func (p *pins) close() error {
+	if p == nil {
+		return nil
+	}
+	return p.lock.Close()
+}
+
+// adopt takes over the peers and flows that an earlier process has left.
+func (n *Net) adopt() error {
+	if n.datapath.pins == nil {
+		return nil
+	}
+	dir, left, slot := n.datapath.pins.dir, newCast(), uint32(0)
+	err := readPinned(dir, datapathMapPeers, "", "peer", func(_ *uint32, p *datapathPeer) {
+		if p.Way != 0 && slot != probeSlot {
+			h := slotHost{name: p.name()}
+			if p.Way == translated {
+				h.server = netip.AddrPortFrom(p.Node.addr(), netOrder(uint16(p.Port)))
+			}
+			n.hosts[slot] = h
+			left.peers[slot] = *p
+		}
+		slot++
+	})
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	err = errors.Join(err,
+		readPinned(dir, datapathMapPeerAddrs, "addr", "", func(a *datapathAddr, slot *uint32) { left.peerAddrs[*a] = *slot }),
+		readPinned(dir, datapathMapCounterparts, "counterpart_key", "counterpart", func(k *datapathCounterpartKey, c *datapathCounterpart) {
+			left.counterparts[*k] = *c
+		}),
+		readPinned(dir, datapathMapSources, "addr", "source", func(from *datapathAddr, s *datapathSource) { left.sources[*from] = *s }),
+	)
+	if err := ignore(err, fs.ErrNotExist); err != nil { // another version may have other maps
+		return err
+	}
+	return errors.Join(n.datapath.setCast(&left), n.adoptServices(dir), n.adoptReturning(dir), n.adoptFlows(dir), n.adoptSessions(dir))
+}
+
+// adoptServices copies the services at addresses that were taken over, and the holds that Config.Holds does
+// not replace.
+func (n *Net) adoptServices(dir string) error {
+	want := maps.Clone(n.datapath.services)
+	err := readPinned(dir, datapathMapServices, "endpoint", "service", func(e *datapathEndpoint, left *datapathService) {
+		s, here := want[*e]
+		if _, peers := n.datapath.peerAddrs[e.Addr]; here || peers {
+			s.Until = cmp.Or(s.Until, left.Until)
+			want[*e] = s
+		}
+	})
+	return errors.Join(ignore(err, fs.ErrNotExist), n.datapath.putServices(want))
+}
+
+// adoptReturning copies which peers want answers back through the tunnel.
+func (n *Net) adoptReturning(dir string) error {
+	var failed error
+	err := readPinned(dir, datapathMapReturning, "", "", func(slot, back *uint32) {
+		if *back != 0 {
+			failed = errors.Join(failed, n.datapath.objects.Returning.Put(slot, back))
+		}
+	})
+	return errors.Join(ignore(err, fs.ErrNotExist), failed)
+}
+
+// adoptSessions copies the ports of translated flows, including those that rest.
+func (n *Net) adoptSessions(dir string) error {
+	s := n.flows.sessions
+	var failed error
+	err := readPinned(dir, datapathMapSessions, "session_key", "flow_key", func(k *datapathSessionKey, f *datapathFlowKey) {
+		var flow datapathFlow
+		failed = errors.Join(failed, s.entries.Put(k, f))
+		if n.datapath.objects.Flows.Lookup(f, &flow) != nil || flow.Port != uint32(k.Own) {
+			s.rest(*k)
+		}
+	})
+	return errors.Join(ignore(err, fs.ErrNotExist), failed)
+}
+
+// adoptFlows copies the flows and counts them.
+func (n *Net) adoptFlows(dir string) error {
+	flows := 0
+	var failed error
+	err := readPinned(dir, datapathMapFlows, "flow_key", "flow", func(k *datapathFlowKey, f *datapathFlow) {
+		f.Counter = n.datapath.counters.number(n.hosts[f.Peer].name, n.serviceOf(k))
+		if err := n.datapath.flows.adopt(k, f); err != nil {
+			failed = cmp.Or(ignore(err, errUDPShare), failed)
+			return
+		}
+		flows++
+		n.datapath.counters.begin(f)
+	})
+	if flows > 0 {
+		n.cfg.Log.Info("bpf: connections of an earlier process go on", "connections", flows)
+	}
+	return errors.Join(err, failed)
+}
+
+// serviceOf returns the name of the service that has a flow's port, "" if there is none. If several share
+// it, the address decides.
+func (n *Net) serviceOf(k *datapathFlowKey) (name string) {
+	for _, s := range n.state.Services {
+		if port := netOrder(k.Port); uint8(s.Proto) != k.Protocol || port < s.Port || port > lastPort(s) {
+			continue
+		}
+		if subnet.Covered(s.Addrs, k.Dialled.addr()) {
+			return s.Name
+		}
+		name = cmp.Or(name, s.Name)
+	}
+	return name
+}

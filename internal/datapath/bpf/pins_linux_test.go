@@ -1,0 +1,356 @@
+package bpf
+
+import (
+	"bytes"
+	"errors"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"github.com/google/gopacket/layers"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/relayout"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// pinFolder returns a folder of a BPF file system that is removed when the test ends.
+func pinFolder(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+	return filepath.Join(dir, "carom")
+}
+
+// eachHook runs a test with both ways to attach programs.
+func eachHook(t *testing.T, test func(t *testing.T, noTCX bool)) {
+	for _, name := range skip.Variants(t, "tcx", "clsact") {
+		t.Run(name, func(t *testing.T) { test(t, name == "clsact") })
+	}
+}
+
+// Connections that b serves for a go on when a's router is killed, and its successor takes
+// them over.
+func TestConnectionsOutliveTheirRouter(t *testing.T) {
+	eachHook(t, func(t *testing.T, noTCX bool) {
+		w := newWorldAlone(t)
+		pin := pinFolder(t)
+		b := startEngine(t, w.b, w.config(w.b, false), nil)
+		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
+		serveEcho(t, w.b, ":80")
+		before := dump(t, w.a)
+		child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead, Pin: pin})
+		c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
+		echo(t, c, 1000)
+
+		require.NoError(t, child.Process.Kill())
+		require.Error(t, child.Wait())
+		echo(t, c, 1000)
+
+		for range 2 { // once after a killed router, once after a closed one
+			cfg := w.config(w.a, noTCX)
+			cfg.Pin = pin
+			a := startEngine(t, w.a, cfg, nil)
+			echo(t, c, 1000)
+			require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+			echo(t, c, 1000)
+			flows := slices.Collect(a.net.Offload().Flows())
+			require.Len(t, flows, 1)
+			require.Equal(t, []any{"web", dpr.PeerID(1), addrPort(c.LocalAddr())}, []any{flows[0].Service, flows[0].Peer, flows[0].Client})
+			require.EqualValues(t, 1, a.net.Offload().Counters("b", "web").Open.Load())
+			require.NoError(t, a.net.Close())
+			require.NoError(t, a.queue.Close())
+			echo(t, c, 1000)
+		}
+		finish(t, c)
+		require.NoError(t, w.a.Do(func() error { return Remove(pin) }))
+		require.NoDirExists(t, pin)
+		require.Eventually(t, func() bool { // the kernel detaches programs with a delay
+			return slices.Equal(before, dump(t, w.a))
+		}, limit, time.Millisecond)
+	})
+}
+
+// Remove also removes what a killed router without a folder leaves.
+func TestRemoveWithoutPins(t *testing.T) {
+	eachHook(t, func(t *testing.T, noTCX bool) {
+		w := newWorldAlone(t)
+		before := dump(t, w.a)
+		child := startChild(t, w.a, life{NoTCX: noTCX})
+		require.NoError(t, child.Process.Kill())
+		require.Error(t, child.Wait())
+		if noTCX { // links end with their process
+			require.NotEqual(t, before, dump(t, w.a))
+		}
+		require.NoError(t, w.a.Do(func() error { return Remove("") }))
+		require.Eventually(t, func() bool { return slices.Equal(before, dump(t, w.a)) }, limit, time.Millisecond)
+	})
+}
+
+func secrets(names ...string) (keys []gue.Key) {
+	for _, name := range names {
+		k := gue.Key{ID: name[0]}
+		copy(k.Secret[:], name)
+		keys = append(keys, k)
+	}
+	return keys
+}
+
+// A cluster changes its key while its routers run, or while one is down.
+func TestPinsFollowTheKeys(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
+	w := newWorld(t)
+	pin := pinFolder(t)
+	a, _ := pinned(t, w, w.a, pin, "one")
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	handOver(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
+	require.NoError(t, a.net.setKeys(secrets("two", "one")))
+	require.NoError(t, a.net.setKeys(secrets("two")))
+	for _, next := range [][]string{{"two"}, {"three", "two"}, {"three"}} {
+		require.NoError(t, a.net.Close())
+		require.NoError(t, a.queue.Close())
+		a, _ = pinned(t, w, w.a, pin, next...)
+		require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+		require.Len(t, slices.Collect(a.net.Offload().Flows()), 1, next)
+	}
+}
+
+// pinned opens a router that keeps its datapath in a folder. It also returns the router's
+// log.
+func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*engine, *bytes.Buffer) {
+	t.Helper()
+	var log bytes.Buffer
+	cfg := w.config(h, false)
+	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
+	cfg.Keys, cfg.KeepPinned = secrets(keys...), true
+	e := startEngine(t, h, cfg, handOver)
+	e.net.Beat()
+	return e, &log
+}
+
+// The serving host keeps translating without a router. The next one shares the NAT table or converts it, and
+// goes on counting.
+func TestServersOutliveTheirRouter(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
+	w := newWorld(t)
+	require.NoError(t, w.lab.GuardSources(w.b))
+	a := startEngine(t, w.a, w.config(w.a, false), handOver)
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.AndBack)}))
+	a.net.Beat()
+	serveEcho(t, w.b, ":80")
+	older := dialFrom(t, w.client, 5000, w.b.Addr4())
+	echo(t, older, 1)
+
+	cfg := w.config(w.b, false)
+	cfg.Pin, cfg.Log = pinFolder(t), slog.New(slog.DiscardHandler)
+	b := startEngine(t, w.b, cfg, nil)
+	require.NoError(t, b.net.setPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.AndBack)}))
+	all := []*net.TCPConn{ // of each pair, the second gets another port
+		older, dialFrom(t, w.client, 5000, w.a.Addr4()),
+		dialFrom(t, w.client, 5001, w.a.Addr4()), dialFrom(t, w.client, 5001, w.b.Addr4()),
+	}
+	echoAll := func() {
+		t.Helper()
+		for _, c := range all {
+			echo(t, c, 100_000)
+		}
+	}
+	echoAll()
+	stats, err := b.net.Stats()
+	require.NoError(t, err)
+	require.EqualValues(t, 2, stats.PortsChanged)
+	for _, next := range []struct {
+		relayout bool
+		maxFlows int
+		shares   bool
+	}{{false, fewFlows, true}, {true, fewFlows, false}, {false, fewFlows / 2, false}} {
+		require.NoError(t, errors.Join(b.net.Close(), b.queue.Close()))
+		require.Equal(t, 3, leftOn(t, w.b, cfg.Pin).Connections)
+		echoAll()
+		if next.relayout {
+			require.NoError(t, relayout.Relayout(cfg.Pin))
+		}
+		cfg.MaxFlows = next.maxFlows
+		cfg.Services[0], cfg.Services[1] = cfg.Services[1], cfg.Services[0]
+		b = startEngine(t, w.b, cfg, nil)
+		require.Equal(t, next.shares, b.net.datapath.sharesNAT, next)
+		require.EqualValues(t, []int32{4, 0}, []int32{b.net.Sockets("web").Live.Load(), b.net.Sockets("game").Live.Load()}, next)
+		echoAll()
+		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.AndBack)}))
+		echoAll()
+	}
+	for _, c := range all {
+		finish(t, c)
+	}
+	require.Zero(t, b.net.Sockets("web").Live.Load())
+	require.Eventually(t, func() bool { return leftOn(t, w.b, cfg.Pin).Connections == 0 }, limit, time.Millisecond, "the last ACKs arrive")
+	require.NoError(t, b.net.Close())
+	require.NoDirExists(t, cfg.Pin)
+}
+
+// dialFrom connects to the service at an address, from a port that other connections may have, too.
+func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
+	t.Helper()
+	d := net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{Port: from}, Control: func(_, _ string, raw syscall.RawConn) (err error) {
+		failed := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
+		return errors.Join(failed, err)
+	}}
+	var c net.Conn
+	require.NoError(t, h.Do(func() (err error) {
+		c, err = d.Dial("tcp", netip.AddrPortFrom(to, port).String())
+		return err
+	}))
+	t.Cleanup(func() { c.Close() })
+	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+	return c.(*net.TCPConn)
+}
+
+// Nobody else takes over what an owner has left.
+func TestAnotherOwner(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
+	w := newWorld(t)
+	pin := pinFolder(t)
+	first, _ := pinned(t, w, w.a, pin, "one")
+	require.NoError(t, first.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	handOver(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
+	require.Len(t, slices.Collect(first.net.Offload().Flows()), 1)
+	require.NoError(t, first.net.Close())
+	require.NoError(t, first.queue.Close())
+
+	second, log := pinned(t, w, w.a, pin, "two")
+	require.Contains(t, log.String(), "removing what a router")
+	require.NoError(t, second.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.Empty(t, slices.Collect(second.net.Offload().Flows()))
+	entries, err := os.ReadDir(pin)
+	require.NoError(t, err)
+	require.Len(t, entries, 1)
+}
+
+// If nothing can be pinned, a router works as without Pin, and logs it.
+func TestPinCannotBeUsed(t *testing.T) {
+	skip.Long(t, "it starts several routers after each other")
+	w := newWorld(t)
+	pin := pinFolder(t)
+	for folder, reason := range map[string]string{
+		pin + ".d":           "names with dots",
+		t.TempDir():          "is in no BPF file system",
+		"/proc/nosuch/carom": "is in no BPF file system",
+	} {
+		e, log := pinned(t, w, w.a, folder)
+		require.Contains(t, log.String(), "pin cannot be used")
+		require.Contains(t, log.String(), reason)
+		require.ErrorContains(t, e.net.Unpinned(), reason)
+		require.NoError(t, e.net.Close())
+		require.NoError(t, e.queue.Close())
+	}
+}
+
+// A router that removes the filters of a stranger keeps its own.
+func TestAnotherOwnerOfFilters(t *testing.T) {
+	r := newRig(t)
+	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
+	before := listNetwork(t, r.start().host)
+	r.config.Keys = secrets("two")
+	requireSame(t, before, listNetwork(t, r.start().host))
+	require.Contains(t, r.log.String(), "removing what a router")
+}
+
+func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
+	r := newRig(t)
+	cfg := &r.config
+	cfg.Pin = filepath.Join(pinFolder(t), "below")
+	reopen := func(keys ...string) *pins {
+		cfg.Keys = secrets(keys...)
+		p, err := openPins(r.host.Netlink(), cfg)
+		require.NoError(t, errors.Join(err, p.close()))
+		require.Equal(t, p.folder(cfg, cfg.Keys[0]), p.dir)
+		return p
+	}
+	require.NoError(t, os.Mkdir(filepath.Join(reopen("a").dir, "mark"), 0o700))
+	require.NoError(t, os.Symlink("elsewhere", filepath.Join(cfg.Pin, "file")))
+	reopen("b", "a", "c")
+	p := reopen("b")
+	require.Empty(t, r.log.String())
+	require.NoError(t, os.Mkdir(p.folder(cfg, secrets("c")[0]), 0o700))
+	require.ErrorIs(t, p.claim(cfg, secrets("c")), os.ErrExist)
+	require.DirExists(t, filepath.Join(p.dir, "mark"))
+	reopen("d")
+	require.NoDirExists(t, p.dir)
+	require.Contains(t, r.log.String(), "removing what a router")
+}
+
+// What a router leaves stays until its successor applies a state.
+func TestWhatStaysUntilTheFirstApply(t *testing.T) {
+	r := newRigAlone(t)
+	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
+	r.start(member(linked), member(tunnelled), member(plain))
+	adopted, eth0 := peerAddrs(tunnelled), r.nics[0].link
+	require.NoError(t, r.setServices(at(r.host, adopted)))
+	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, plain)))
+	_, err := r.flows.sessions.take(r.config.Node, new(keyOf(r.flow(3, plain))))
+	require.NoError(t, err)
+
+	r.config.Services = r.config.Services[:1]
+	d := r.start().datapath
+	require.Contains(t, d.services, endpoint{addr: adopted[0], protocol: protocolUDP, port: 1000}.key())
+	require.NotContains(t, d.services, endpoint{addr: r.host.Addr4(), protocol: protocolUDP, port: 1000}.key())
+	require.Len(t, r.flows.sessions.resting, 1)
+	require.Equal(t, r.host.Addr4(), r.flows.sessions.resting[0].key.Server.addr(), "the port without a flow")
+	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
+	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
+	require.NoError(t, r.Apply(datapath.State{Services: at(r.host, peerAddrs(linked)), Peers: []dpr.Peer{member(linked)}}))
+	require.Zero(t, d.peerAddrs[wordsOf(peerAddrs(linked)[0])], "this host answers for it now")
+	require.Len(t, slices.Collect(r.flows.Flows()), 1)
+	require.NoError(t, r.Close())
+	require.True(t, r.has("filter eth0"))
+	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
+		filters, err := r.host.Netlink().FilterList(eth0, parent)
+		require.NoError(t, err)
+		require.Len(t, filters, 1)
+		f := filters[0].Attrs()
+		require.Equal(t, []any{uint32(1), uint16(100)}, []any{f.Handle, f.Priority}, "any other version must replace the same filter")
+	}
+
+	t.Chdir(r.config.Pin)
+	left, err := Left("")
+	require.NoError(t, err)
+	require.Empty(t, left)
+}
+
+// Each router pins its own maps. It keeps the links, so that no packet passes unseen.
+func TestRoutersInSuccession(t *testing.T) {
+	skip.BeforeLinux(t, 6, 6, "TCX")
+	r := newRig(t)
+	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	links := map[link.ID]bool{}
+	for range 3 {
+		r.start(member(linked))
+		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.nics[0].link.Attrs().Index)), nil)
+		require.NoError(t, err)
+		info, err := l.Info()
+		require.NoError(t, errors.Join(err, l.Close()))
+		links[info.ID] = true
+	}
+	require.Len(t, links, 1)
+	for _, dir := range []string{r.config.Pin, r.datapath.pins.dir, filepath.Join(r.datapath.pins.dir, pinnedMaps)} {
+		info, err := os.Stat(dir)
+		require.NoError(t, err)
+		require.EqualValues(t, 0o700, info.Mode().Perm(), "the maps hold the tunnels' cookies")
+	}
+	require.Empty(t, r.log.String())
+}

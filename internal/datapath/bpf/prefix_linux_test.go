@@ -1,0 +1,87 @@
+package bpf
+
+import (
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// ownPrefix makes a host accept all packets for a /64 that the client routes to it. It
+// returns the address that stands for the prefix.
+func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
+	t.Helper()
+	p := netip.MustParsePrefix(prefix)
+	require.NoError(t, h.AddLocal(p))
+	require.NoError(t, w.client.AddRoute(p, h.Addr6()))
+	return p.Addr()
+}
+
+// A client is served at each address of a prefix, by this host or by a peer. The server
+// sees the same address of its own prefix.
+func TestPrefix(t *testing.T) {
+	t.Parallel()
+	for _, way := range skip.Variants(t, dpr.ByLink, dpr.ByTunnel, dpr.AndBack) {
+		t.Run(way.String(), func(t *testing.T) {
+			if way != dpr.ByLink {
+				requireMixedTunnels(t)
+			}
+			w := newWorld(t)
+			prefixes := []netip.Addr{ownPrefix(t, w, w.a, "2001:db8:a::/64"), ownPrefix(t, w, w.b, "2001:db8:b::/64")}
+			engines := make([]*engine, 2)
+			for i, h := range []*lab.Host{w.a, w.b} {
+				cfg, decide := w.config(h, false), handOver
+				cfg.Services[0].Addrs = append(addrs(h), prefixes[i])
+				if h == w.b {
+					decide = nil
+				}
+				engines[i] = startEngine(t, h, cfg, decide)
+			}
+			for i, h := range []*lab.Host{w.b, w.a} {
+				peer := peerAt(h, way)
+				peer.Addrs = append(peer.Addrs, prefixes[1-i])
+				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Own: prefixes[i]})
+				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
+				engines[i].net.Beat()
+			}
+			if way == dpr.AndBack {
+				require.NoError(t, w.lab.GuardSources(w.b))
+			}
+
+			ln, err := w.b.Listen("tcp", ":80")
+			require.NoError(t, err)
+			defer ln.Close()
+			go func() {
+				for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
+					fmt.Fprint(c, c.LocalAddr())
+					c.Close()
+				}
+			}()
+			if way == dpr.AndBack {
+				prefixes = prefixes[:1] // the network lets b send only from its own addresses
+			}
+			for _, prefix := range prefixes {
+				for _, film := range []string{"::1", "::2", "::1:0:0:2", "::ffff:ffff:ffff:ffff"} {
+					a, low := prefix.As16(), netip.MustParseAddr(film).As16()
+					copy(a[8:], low[8:])
+					at := netip.AddrPortFrom(netip.AddrFrom16(a), port)
+					c := dial(t, w.client, at)
+					said := make([]byte, 100)
+					n, err := c.Read(said)
+					require.NoError(t, err)
+					require.Equal(t, strings.Replace(at.String(), "db8:a:", "db8:b:", 1), string(said[:n]))
+					require.NoError(t, c.Close())
+				}
+			}
+			stats, err := engines[0].net.Stats()
+			require.NoError(t, err)
+			require.NotZero(t, stats.Carried)
+		})
+	}
+}

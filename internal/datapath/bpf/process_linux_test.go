@@ -1,0 +1,120 @@
+package bpf
+
+import (
+	"bufio"
+	"encoding/json"
+	"fmt"
+	"net/netip"
+	"os"
+	"os/exec"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// lifeEnv makes a process of this test run a life instead of the tests.
+const lifeEnv = "CAROM_HOSTNET_LIFE"
+
+// A life describes a router's process on host a, which hands all new flows to b.
+type life struct {
+	Own   netip.Addr
+	NoTCX bool
+	Lead  time.Duration // how far its beats are ahead of the clock
+	Pin   string
+}
+
+func runChild() {
+	fail := func(err error) {
+		if err != nil {
+			fmt.Println(err)
+			os.Exit(1)
+		}
+	}
+	var l life
+	fail(json.Unmarshal([]byte(os.Getenv(lifeEnv)), &l))
+	dev, err := tun.Open(tun.Config{Name: "carom0"})
+	fail(err)
+	n, err := openAndAttach(Config{
+		TUN: "carom0", noTCX: l.NoTCX, Pin: l.Pin, Node: netip.AddrPortFrom(l.Own, 6080),
+		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: port, Addrs: []netip.Addr{l.Own}}},
+	})
+	fail(err)
+	n.beat.origin += uint64(l.Lead)
+	fail(n.setPeers([]dpr.Peer{{
+		ID: 1, Name: "b", Node: netip.AddrPortFrom(netip.MustParseAddr("10.1.0.3"), 6080), Way: dpr.ByLink, MTU: 1500,
+		Addrs: []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("fd01::3")},
+	}}))
+	n.Beat()
+	go (&engine{net: n, queue: dev, decide: handOver, got: make(chan struct{}, 1)}).run()
+	fmt.Println("ready")
+	for range time.Tick(50 * time.Millisecond) {
+		n.Beat()
+	}
+}
+
+// startChild starts a process that runs a life on h.
+func startChild(t *testing.T, h *lab.Host, l life) *exec.Cmd {
+	t.Helper()
+	l.Own = h.Addr4()
+	text, err := json.Marshal(l)
+	require.NoError(t, err)
+	child := exec.Command("/proc/self/exe")
+	child.Env = append(os.Environ(), lifeEnv+"="+string(text))
+	out, err := child.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, h.Start(child))
+	line, err := bufio.NewReader(out).ReadString('\n')
+	require.NoError(t, err)
+	require.Equal(t, "ready\n", line)
+	return child
+}
+
+// A stopped process still holds the TUN and the program. Only the missing heartbeat shows
+// that it is stopped.
+func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
+	skip.Long(t, "it waits for a repeated SYN, and nothing can run beside it")
+	w := newWorldAlone(t)
+	serveEcho(t, w.a, ":80")
+	child := startChild(t, w.a, life{})
+	require.NoError(t, child.Process.Signal(unix.SIGSTOP))
+	_, err := unix.Wait4(child.Process.Pid, nil, unix.WUNTRACED, nil)
+	require.NoError(t, err)
+	echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1000)
+	require.NoError(t, child.Process.Kill())
+	require.Error(t, child.Wait())
+}
+
+func TestStartAfterKill(t *testing.T) {
+	for _, noTCX := range skip.Variants(t, false, true) {
+		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
+			w := newWorldAlone(t)
+			before := dump(t, w.a)
+			child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead})
+			require.NoError(t, child.Process.Kill())
+			require.Error(t, child.Wait())
+
+			// What it left does no harm: the host serves, however late the last heartbeat
+			// was, and reaches the peer.
+			serveEcho(t, w.a, ":80")
+			serveEcho(t, w.b, ":80")
+			echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1000)
+			echo(t, dial(t, w.a, netip.AddrPortFrom(w.b.Addr4(), port)), 1000)
+			echo(t, dial(t, w.a, netip.AddrPortFrom(w.b.Addr6(), port)), 1000)
+
+			e := startEngine(t, w.a, w.config(w.a, noTCX), nil)
+			e.net.Beat()
+			echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1000)
+			e.onlySYN(t)
+			require.NoError(t, e.net.Close())
+			require.NoError(t, e.queue.Close())
+			requireSame(t, before, dump(t, w.a))
+		})
+	}
+}

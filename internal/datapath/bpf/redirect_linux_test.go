@@ -1,0 +1,164 @@
+package bpf
+
+import (
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// redirecting returns a world whose host a hands all new flows to b.
+func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
+	t.Helper()
+	w = newWorld(t)
+	b = startEngine(t, w.b, w.config(w.b, false), nil)
+	a = startEngine(t, w.a, w.config(w.a, false), handOver)
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, way)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, way)}))
+	for _, e := range []*engine{a, b} {
+		e.net.Beat()
+	}
+	if way == dpr.AndBack {
+		require.NoError(t, w.lab.GuardSources(w.b))
+	}
+	return w, a, b
+}
+
+// handOver makes the datapath carry a packet's flow to peer 1.
+func handOver(e *engine, packet []byte) {
+	var h header.Packet
+	if h.Parse(packet) == header.OK {
+		e.net.flows.Carry(&tracking.Carried{
+			Service: "web", Proto: dpr.Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), Peer: 1, ISN: h.Seq,
+		})
+	}
+}
+
+// eachWay runs a test for all ways between two hosts, over both address families.
+func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int)) {
+	t.Parallel()
+	for _, way := range []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack} {
+		for _, i := range skip.Variants(t, 0, 1) {
+			t.Run(way.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
+				if way != dpr.ByLink && i == 1 {
+					requireMixedTunnels(t)
+				}
+				w, a, b := redirecting(t, way)
+				test(t, w, a, b, way, i)
+			})
+		}
+	}
+}
+
+func TestConnectionsAreRedirected(t *testing.T) {
+	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
+		ln, err := w.b.Listen("tcp", ":80")
+		require.NoError(t, err)
+		defer ln.Close()
+		dialled := netip.AddrPortFrom(addrs(w.a)[i], port)
+		c := dial(t, w.client, dialled)
+		s, err := ln.Accept()
+		require.NoError(t, err)
+		require.Equal(t, netip.AddrPortFrom(addrs(w.b)[i], port), addrPort(s.LocalAddr()))
+		require.Equal(t, addrPort(c.LocalAddr()), addrPort(s.RemoteAddr()))
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			_, _ = io.Copy(s, s)
+			_ = s.Close()
+		}()
+		echo(t, c, 1<<20)
+		a.onlySYN(t)
+		require.Empty(t, b.take())
+		require.Equal(t, mac(t, w.a), neighbour(t, w.client, dialled.Addr()))
+		finish(t, c)
+		<-done
+	})
+}
+
+func TestDatagramsAreRedirected(t *testing.T) {
+	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
+		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
+		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
+			server, err := w.b.ListenPacket("udp", at)
+			require.NoError(t, err)
+			require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
+			c, err := w.client.DialContext(t.Context(), "udp", dialled.String())
+			require.NoError(t, err)
+			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+			for _, size := range []int{10, 1400, 4000} {
+				if size > 1500 && way != dpr.ByLink {
+					continue // the engine handles packets that are too long for a tunnel
+				}
+				_, err = c.Write(make([]byte, size))
+				require.NoError(t, err)
+				got := make([]byte, 9000)
+				n, from, err := server.ReadFrom(got)
+				require.NoError(t, err, "%s %d", at, size)
+				require.Equal(t, size, n)
+				_, err = server.WriteTo(got[:n], from)
+				require.NoError(t, err)
+				n, err = c.Read(got)
+				require.NoError(t, err, "%s %d", at, size)
+				require.Equal(t, size, n)
+			}
+			require.NoError(t, c.Close())
+			require.NoError(t, server.Close())
+		}
+	})
+}
+
+// Nothing arrives on a dummy, so its address is served on the interface with the default route. On any
+// other, the reverse path filter would drop the packets.
+func TestCounterpartOnADummy(t *testing.T) {
+	w := newWorld(t)
+	own, nl := netip.MustParseAddr("10.9.0.3"), w.b.Netlink()
+	var holder netlink.Link = &netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Name: "dummy0", Flags: net.FlagUp}}
+	if err := nl.LinkAdd(holder); err != nil { // this kernel has no dummies, but nothing arrives on lo either
+		require.ErrorIs(t, err, unix.EOPNOTSUPP)
+		holder = &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}
+	}
+	require.NoError(t, errors.Join(
+		nl.AddrAdd(holder, &netlink.Addr{IPNet: hostNet(own)}), w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), w.client.Addr4()),
+		w.client.AddRoute(netip.PrefixFrom(own, 32), w.b.Addr4()),
+		nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1", Flags: net.FlagUp}, PeerName: "cable"})))
+	cfg, peer := w.config(w.b, false), peerAt(w.a, dpr.ByLink)
+	cfg.Services[0].Addrs, peer.Counterparts = []netip.Addr{own}, counterparts(peer.Addrs[:1], []netip.Addr{own})
+	if holder.Type() == "dummy" {
+		byDefault := unopened(t, w.b, Config{TUN: "lo", Services: cfg.Services[:1]})
+		require.NoError(t, errors.Join(w.b.Do(byDefault.findInterfaces), byDefault.Close()))
+		require.Equal(t, "eth0", byDefault.nics[0].name)
+	}
+
+	require.NoError(t, startEngine(t, w.b, cfg, nil, "eth1", holder.Attrs().Name, "eth0").net.setPeers([]dpr.Peer{peer}))
+	serveEcho(t, w.b, netip.AddrPortFrom(own, port).String())
+	sendTo(t, w.client, w.a.Addr4(), w.b) // as a peer would
+	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
+	echo(t, c, 1000)
+	finish(t, c)
+}
+
+// neighbour returns the MAC address that a host knows for an IP address.
+func neighbour(t *testing.T, h *lab.Host, a netip.Addr) string {
+	t.Helper()
+	list, err := h.Netlink().NeighList(0, netlink.FAMILY_ALL)
+	require.NoError(t, err)
+	for _, n := range list {
+		if n.IP.Equal(a.AsSlice()) {
+			return n.HardwareAddr.String()
+		}
+	}
+	return ""
+}

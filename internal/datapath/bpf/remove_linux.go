@@ -1,0 +1,227 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf/link"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// dependents are the flows that end if the datapath is removed.
+type dependents struct {
+	redirected, halfClosed int // peers serve them; the clients of halfClosed ones have sent their last
+	udp                    int // translated here
+	tcp                    []datapathFlowKey
+}
+
+func (d *dependents) addFlow(f *datapathFlow) {
+	switch {
+	case f.Peer == 0, f.State == flowOver:
+	case f.State <= flowOpen:
+		d.redirected++
+	default:
+		d.halfClosed++
+	}
+}
+
+func (d *dependents) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
+	switch {
+	case !e.isTranslated(inner), e.isClosed():
+	case e.has(natUDP):
+		d.udp++
+	default:
+		d.tcp = append(d.tcp, *inner)
+	}
+}
+
+// count returns the number of open flows. Connections count only if their sockets are still there.
+func (d *dependents) count(sockets *network.Sockets) (int, error) {
+	lives, err := livesOf(sockets, d.tcp)
+	sum := d.redirected + d.udp
+	for _, life := range lives {
+		if life != tracking.Gone {
+			sum++
+		}
+	}
+	return sum, err
+}
+
+// abort resets the translated connections, whose clients would hang otherwise. That is a courtesy, which
+// not all kernels allow.
+func (d *dependents) abort(sockets *network.Sockets) {
+	translated := make(map[datapathFlowKey]bool, len(d.tcp))
+	for _, inner := range d.tcp {
+		translated[inner] = true
+	}
+	if len(translated) > 0 {
+		_, _ = sockets.Abort(func(c network.Ends) bool { return translated[tcpKey(c.Remote, c.Local)] })
+	}
+}
+
+// leaveNoLitter ends the translated connections if nothing is pinned, and otherwise removes what is pinned
+// unless a connection needs it.
+func (n *Net) leaveNoLitter() error {
+	var d dependents
+	for inner, e := range n.datapath.nat.all() {
+		d.addEntry(inner, e)
+	}
+	pins := n.datapath.pins
+	if pins == nil {
+		d.abort(n.network.Sockets)
+		return nil
+	}
+	for _, f := range n.flows.all() {
+		d.addFlow(f)
+	}
+	open, err := d.count(n.network.Sockets)
+	if err != nil || open+d.halfClosed > 0 {
+		n.cfg.Log.Info("bpf: the datapath stays in the kernel, since connections need it: the next router takes it over, "+
+			`or "carom remove" ends them and removes it`, "connections", open+d.halfClosed, "folder", pins.dir)
+		return err
+	}
+	return errors.Join(removePinned(n.nl, pins.dir), removeIfEmpty(n.cfg.Pin))
+}
+
+// Leftovers describes what routers of the calling thread's network namespace have left in the kernel.
+type Leftovers struct {
+	// Peers are the hosts that may serve connections for this one. They have Name and Node (port 0).
+	Peers []dpr.Peer
+	// Connections is the number of open connections and UDP flows that [Remove] would end.
+	Connections int
+}
+
+// Left reads what routers have left in a folder of a BPF file system, "" for none; see Config.Pin.
+func Left(folder string) (left Leftovers, err error) {
+	err = eachOwner(folder, func(dir string, d *dependents, sockets *network.Sockets) error {
+		open, err := d.count(sockets)
+		left.Connections += open
+		return errors.Join(err, ignore(readPinned(dir, datapathMapPeers, "", "peer", func(slot *uint32, p *datapathPeer) {
+			if p.Way != 0 && p.Way != translated && *slot != probeSlot {
+				left.Peers = append(left.Peers, dpr.Peer{Name: p.name(), Node: netip.AddrPortFrom(p.Node.addr(), 0)})
+			}
+		}), fs.ErrNotExist))
+	})
+	return left, wrap(err, "bpf: Left")
+}
+
+// Remove removes everything that routers of the calling thread's network namespace have left in the
+// network and in a folder of a BPF file system, "" for none; see Config.Pin. The connections that need it
+// end; see [Left]. What other namespaces and programs have in the folder stays. Remove fails while a
+// router is running.
+func Remove(folder string) error {
+	if err := RefuseRunning(); err != nil {
+		return fmt.Errorf("bpf: Remove: %w", err)
+	}
+	nl, err := netlink.NewHandle(unix.NETLINK_ROUTE)
+	if err != nil {
+		return fmt.Errorf("bpf: Remove: %w", err)
+	}
+	defer nl.Close()
+	err = eachOwner(folder, func(dir string, d *dependents, sockets *network.Sockets) error {
+		lock, err := lockOwner(dir)
+		if err != nil {
+			return err
+		}
+		defer lock.Close()
+		d.abort(sockets)
+		return removePinned(nl, dir)
+	})
+	if errors.Is(err, unix.EWOULDBLOCK) { // the filters are those of the router that has the lock
+		return wrap(err, "bpf: Remove")
+	}
+	if err == nil && folder != "" {
+		err = errors.Join(removeOrphans(folder), removeIfEmpty(folder))
+	}
+	return wrap(errors.Join(err, removeFilters(nl, nil)), "bpf: Remove")
+}
+
+// eachOwner calls f for each part of a folder that a router of this network namespace has made, with the
+// flows that depend on it.
+func eachOwner(folder string, f func(dir string, d *dependents, sockets *network.Sockets) error) error {
+	if folder == "" {
+		return nil
+	}
+	dirs, _, err := listOwners(folder)
+	if err != nil || len(dirs) == 0 {
+		return err
+	}
+	sockets, err := network.OpenSockets()
+	if err != nil {
+		return err
+	}
+	defer sockets.Close()
+	for _, dir := range dirs {
+		// Maps that are missing or unreadable must not keep anybody from removing them.
+		var d dependents
+		_ = readPinned(dir, datapathMapFlows, "flow_key", "flow", func(_ *datapathFlowKey, f *datapathFlow) { d.addFlow(f) })
+		_ = readPinned(dir, datapathMapNatEntries, "flow_key", "nat_entry", d.addEntry)
+		err = errors.Join(err, f(dir, &d, sockets))
+	}
+	return err
+}
+
+// removePinned removes an owner's datapath, with its links and filters.
+func removePinned(nl *netlink.Handle, dir string) error {
+	return errors.Join(removeFilters(nl, nil), removeLinks(dir, nil), os.RemoveAll(dir))
+}
+
+// removeLinks detaches and removes the links that are pinned in a folder, except those with the given names.
+// Unpinning alone would detach them only some time later.
+func removeLinks(dir string, except []string) error {
+	files, err := os.ReadDir(dir)
+	for _, f := range files {
+		if !strings.HasPrefix(f.Name(), filterPrefix) || slices.Contains(except, f.Name()) {
+			continue
+		}
+		path := filepath.Join(dir, f.Name())
+		if l, notLink := link.LoadPinnedLink(path, nil); notLink == nil {
+			err = errors.Join(err, l.Detach(), l.Close())
+		}
+		err = errors.Join(err, os.Remove(path))
+	}
+	return err
+}
+
+// removeIfEmpty removes a folder, unless others use it, or it is a mount point or was made for this user.
+func removeIfEmpty(folder string) error {
+	return ignore(os.Remove(folder), unix.ENOTEMPTY, unix.EBUSY, fs.ErrPermission, fs.ErrNotExist)
+}
+
+// removeOrphans removes what routers have left in network namespaces that no longer exist, as when a
+// container was killed. Only links show that, so before Linux 6.6 it stays.
+func removeOrphans(folder string) error {
+	_, others, err := listOwners(folder)
+	for _, dir := range others {
+		links, _ := filepath.Glob(filepath.Join(dir, filterPrefix+"*"))
+		if len(links) == 0 || slices.ContainsFunc(links, isAttached) {
+			continue
+		}
+		if lock, busy := lockOwner(dir); busy == nil {
+			err = errors.Join(err, os.RemoveAll(dir), lock.Close())
+		}
+	}
+	return err
+}
+
+// isAttached reports whether a pinned link may still have its interface.
+func isAttached(path string) bool {
+	l, err := link.LoadPinnedLink(path, nil)
+	if err != nil {
+		return true
+	}
+	defer l.Close()
+	info, err := l.Info()
+	return err != nil || info.TCX() == nil || info.TCX().Ifindex != 0
+}

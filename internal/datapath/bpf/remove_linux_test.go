@@ -1,0 +1,206 @@
+package bpf
+
+import (
+	"errors"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+func leftOn(t *testing.T, h *lab.Host, folder string) (left Leftovers) {
+	t.Helper()
+	require.NoError(t, h.Do(func() (err error) {
+		left, err = Left(folder)
+		return err
+	}))
+	return left
+}
+
+// record adds the NAT entry of a flow that a client has dialled at a frontend.
+func (r *rig) record(client netip.AddrPort, frontend netip.Addr, flags uint32) {
+	r.t.Helper()
+	inner := tcpKey(client, netip.AddrPortFrom(r.host.Addr4(), port))
+	if flags&natUDP != 0 {
+		inner.Protocol = protocolUDP
+	}
+	require.NoError(r.t, r.datapath.nat.add(&inner, &datapathNatEntry{Flags: flags, Frontend: wordsOf(frontend), ClientPort: inner.ClientPort}))
+}
+
+// connect opens a connection on the rig's host, and records it as dialled at a frontend.
+func (r *rig) connect(frontend netip.Addr) net.Conn {
+	r.t.Helper()
+	c := dial(r.t, r.host, netip.AddrPortFrom(r.host.Addr4(), port))
+	echo(r.t, c, 1)
+	r.record(addrPort(c.LocalAddr()), frontend, natAssured)
+	return c
+}
+
+// A clean end removes everything, unless a flow needs it. Then one line says so, and Remove does it.
+func TestCleanEnd(t *testing.T) {
+	peer, client := peerAddrs(linked)[0], netip.MustParseAddrPort("192.0.2.7:1")
+	redirect := func(r *rig, state dpr.FlowState) {
+		f := r.flow(1, linked)
+		f.State = state
+		require.True(r.t, r.carries(f))
+	}
+	for name, tt := range map[string]struct {
+		flows func(*rig)
+		stays bool
+		open  int
+		noTCX bool
+	}{
+		"no flow":                {func(*rig) {}, false, 0, false},
+		"direct":                 {func(r *rig) { r.connect(r.host.Addr4()) }, false, 0, true},
+		"translated":             {func(r *rig) { r.connect(peer) }, true, 1, false},
+		"translated UDP":         {func(r *rig) { r.record(client, peer, natUDP) }, true, 1, false},
+		"without a socket":       {func(r *rig) { r.record(client, peer, natAssured) }, false, 0, false},
+		"redirected":             {func(r *rig) { redirect(r, dpr.Established) }, true, 1, true},
+		"redirected half closed": {func(r *rig) { redirect(r, dpr.Closing) }, true, 0, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRig(t)
+			serveEcho(t, r.host, ":80")
+			r.config.Pin, r.config.noTCX = pinFolder(t), tt.noTCX
+			before := listNetwork(t, r.host)
+			tt.flows(r.start(member(linked)))
+			require.NoError(t, r.Close())
+			require.Equal(t, tt.open, leftOn(t, r.host, r.config.Pin).Connections)
+			if tt.stays {
+				require.Regexp(t, "^[^\n]*the datapath stays[^\n]*carom remove[^\n]*connections=1 folder="+r.config.Pin+"[^\n]*\n$", r.log.String())
+				require.NotEqual(t, before, listNetwork(t, r.host))
+				require.NoError(t, r.host.Do(func() error { return Remove(r.config.Pin) }))
+			} else {
+				require.Empty(t, r.log.String())
+			}
+			require.NoDirExists(t, r.config.Pin)
+			require.Eventually(t, func() bool { return slices.Equal(before, listNetwork(t, r.host)) }, limit, time.Millisecond)
+		})
+	}
+}
+
+// Translated connections are reset when they lose their translation, or on request. Others go on.
+func TestTranslatedConnectionsAreReset(t *testing.T) {
+	peer := peerAddrs(linked)[0]
+	for name, end := range map[string]func(*rig) error{
+		"Close": (*rig).Close,
+		"Remove": func(r *rig) error {
+			return errors.Join(r.Close(), r.host.Do(func() error { return Remove(r.config.Pin) }))
+		},
+		"Abort": func(r *rig) error { _, err := r.Abort([]netip.Addr{peer, r.host.Addr4()}); return err },
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRig(t)
+			serveEcho(t, r.host, ":80")
+			if name == "Remove" {
+				r.config.Pin = pinFolder(t)
+			}
+			r.start()
+			r.connect(peer.Next())
+			_, err := r.Abort([]netip.Addr{peer.Next()})
+			skip.Missing(t, wrap(err, "needs CONFIG_INET_DIAG_DESTROY"))
+			translated, direct := r.connect(peer), r.connect(r.host.Addr4())
+			require.NoError(t, end(r))
+			_, err = translated.Read(make([]byte, 1))
+			require.ErrorIs(t, err, unix.ECONNRESET)
+			echo(t, direct, 1)
+		})
+	}
+}
+
+// A router without an ID is known only by the lock on its folder.
+func TestRemoveSparesARunningRouter(t *testing.T) {
+	r := newRig(t)
+	r.config.Pin, r.config.noTCX = pinFolder(t), true
+	before := listNetwork(t, r.start().host)
+	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin) }), "a router that runs")
+	requireSame(t, before, listNetwork(t, r.host))
+}
+
+// Routers of several namespaces share a folder. What one has left stays as long as its namespace.
+func TestStateOfOtherNamespaces(t *testing.T) {
+	skip.BeforeLinux(t, 6, 6, "TCX")
+	r, pin := newRig(t), pinFolder(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	defer l.Close()
+	twin, err := l.AddHost("twin", netip.PrefixFrom(r.host.Addr4(), 24), netip.PrefixFrom(r.host.Addr6(), 64))
+	require.NoError(t, err)
+	r.config.Pin = pin
+	cfg, dev := r.config, openTUN(t, twin, r.config.TUN)
+	cfg.KeepPinned = true
+	n, err := open(twin, cfg)
+	require.NoError(t, err)
+	require.NoError(t, errors.Join(n.setPeers([]dpr.Peer{member(linked)}), n.Close(), dev.Close()))
+	unrelated := filepath.Join(pin, "unrelated")
+	require.NoError(t, os.Mkdir(unrelated, 0o700))
+
+	remove := func() error { return r.host.Do(func() error { return Remove(pin) }) }
+	require.NoError(t, errors.Join(r.start().Close(), remove()))
+	require.Empty(t, r.log.String())
+	require.Empty(t, leftOn(t, r.host, pin))
+	require.Len(t, leftOn(t, twin, pin).Peers, 1)
+
+	require.NoError(t, l.Close())
+	require.Eventually(t, func() bool { // the kernel removes a namespace with a delay
+		return remove() == nil && !exists(n.datapath.pins.dir)
+	}, limit, 10*time.Millisecond)
+	require.DirExists(t, unrelated)
+}
+
+// A router removes the programs of its predecessor from interfaces that it does not use.
+func TestInterfaceNoLongerUsed(t *testing.T) {
+	eachHook(t, func(t *testing.T, noTCX bool) {
+		r := newRig(t)
+		r.addLink("eth1")
+		r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, noTCX
+		hasPrograms := func(name string) bool {
+			return slices.ContainsFunc(listNetwork(t, r.host), func(s string) bool {
+				return strings.HasPrefix(s, "filter "+name) || strings.HasPrefix(s, "tcx "+name) && strings.HasSuffix(s, " 1 programs")
+			})
+		}
+		r.interfaces = []string{"eth0", "eth1"}
+		require.NoError(t, r.start().Close())
+		require.True(t, hasPrograms("eth1"))
+		r.interfaces = nil
+		r.start()
+		require.Eventually(t, func() bool { return !hasPrograms("eth1") }, limit, time.Millisecond)
+		require.True(t, hasPrograms("eth0") && hasPrograms(r.config.TUN))
+	})
+}
+
+// If a smaller table has no room for all entries, those go that no flow needs. If that is not enough,
+// the router does not start, and the connections go on.
+func TestConversionToASmallerTable(t *testing.T) {
+	const translated, direct = 12, 200
+	r := newRig(t)
+	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	r.start()
+	for i := range uint16(translated + direct) {
+		frontend := r.host.Addr4()
+		if i < translated {
+			frontend = peerAddrs(linked)[0]
+		}
+		r.record(r.flow(1+i, 0).Client, frontend, natUDP)
+	}
+	r.config.MaxFlows = translated
+	list, err := r.start().Served(peerAddrs(linked), nil)
+	require.NoError(t, err)
+	require.Len(t, list, translated)
+
+	require.NoError(t, r.Close())
+	r.config.MaxFlows--
+	_, err = open(r.host, r.config)
+	require.ErrorContains(t, err, "MaxFlows 11: the last router has 12 connections")
+}

@@ -1,0 +1,90 @@
+package bpf
+
+import (
+	"bytes"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// write makes the engine write a packet to the TUN.
+func (e *engine) write(t *testing.T, b []byte) {
+	t.Helper()
+	p := dpr.Packet{Buf: append(make([]byte, dpr.Headroom), b...), Off: dpr.Headroom, Len: len(b)}
+	_, err := e.queue.Write([]dpr.Packet{p})
+	require.NoError(t, err)
+}
+
+// A packet that the engine writes follows its flow, goes to a client, or goes to this
+// host's stack.
+func TestWhatTheEngineWrites(t *testing.T) {
+	w := newWorld(t)
+	a := startEngine(t, w.a, w.config(w.a, false), nil)
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	for i, protocol := range []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6} {
+		client, own := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(addrs(w.a)[i], port)
+		segment, other := dprtest.TCP(client, own, data), netip.AddrPortFrom(client.Addr(), 40001)
+		handOver(a, dprtest.TCP(client, own, syn))
+		for _, c := range []struct {
+			name    string
+			in, out []byte
+			at      *lab.Host
+		}{
+			{"segment of a flow", segment, hopped(segment), w.b},
+			{"reset", dprtest.TCP(own, other, data), nil, w.client},
+			{"error", dprtest.PortUnreachable(own.Addr(), dprtest.TCP(other, own, data), dprtest.ShortQuote), nil, w.client},
+		} {
+			link := openLink(t, c.at, protocol)
+			a.write(t, segment[:19])
+			a.write(t, c.in)
+			if c.out == nil {
+				c.out = c.in
+			}
+			t.Log("awaiting", c.name)
+			for !bytes.HasPrefix(link.receive(t).LinkLayer().LayerPayload(), c.out) {
+			}
+		}
+		game := netip.AddrPortFrom(own.Addr(), 1000)
+		server, err := w.a.ListenPacket("udp", game.String())
+		require.NoError(t, err)
+		defer server.Close()
+		require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
+		for range 2 { // without a flow, and with one that stays here
+			a.write(t, dprtest.UDP(client, game, data))
+			_, from, err := server.ReadFrom(make([]byte, 10))
+			require.NoError(t, err)
+			require.Equal(t, client.String(), from.String())
+			a.net.flows.Carry(&tracking.Carried{Proto: dpr.UDP, Client: client, Dialled: game})
+		}
+	}
+}
+
+// If the kernel served a connection while the engine was away, the connection stays here,
+// and a flow that the engine has handed over meanwhile is forgotten.
+func TestLateDecision(t *testing.T) {
+	w := newWorld(t)
+	a := startEngine(t, w.a, w.config(w.a, false), nil)
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	to := netip.AddrPortFrom(w.a.Addr4(), port)
+	serveEcho(t, w.a, to.String())
+	c := dial(t, w.client, to)
+	again := dprtest.TCP(addrPort(c.LocalAddr()), to, syn)
+	count := a.net.Offload().Counters("b", "web")
+	handOver(a, again)
+	require.EqualValues(t, 1, count.Open.Load())
+	a.write(t, again)
+	require.Empty(t, slices.Collect(a.net.Offload().Flows()))
+	require.Zero(t, a.net.datapath.flows.size())
+	require.Zero(t, count.Live.Load())
+	require.Zero(t, count.Open.Load())
+	echo(t, c, 1000)
+}

@@ -1,0 +1,145 @@
+package bpf
+
+import (
+	"bytes"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// hollow replaces the programs with ones that let everything pass, and shrinks the maps. Such a
+// datapath loads several times as fast.
+func hollow(cfg Config) Config {
+	cfg.edit = hollowOut
+	return cfg
+}
+
+func hollowOut(spec *ebpf.CollectionSpec) {
+	for _, p := range spec.Programs {
+		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}
+	}
+	for _, m := range spec.Maps {
+		if m.Key, m.Value = nil, nil; m.Type != ebpf.Array {
+			if m.Type != ebpf.RingBuf { // its size is in pages
+				m.MaxEntries = min(m.MaxEntries, 2*flowBatch)
+			}
+		}
+	}
+}
+
+// A rig is a single host for tests that send no packets. It has a Net, which is hollow, after start.
+type rig struct {
+	*testNet
+	t          *testing.T
+	lab        *lab.Lab
+	host       *lab.Host
+	config     Config
+	interfaces []string // for clients
+	log        bytes.Buffer
+}
+
+func newRig(t *testing.T) *rig {
+	t.Helper()
+	t.Parallel()
+	return newRigAlone(t)
+}
+
+// newFailingRig is for tests that use lab.Injections.
+func newFailingRig(t *testing.T) *rig {
+	t.Helper()
+	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
+	return newRigAlone(t)
+}
+
+func newRigAlone(t *testing.T) *rig {
+	t.Helper()
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
+	require.NoError(t, err)
+	r := &rig{t: t, lab: l, host: h}
+	r.config = hollow(Config{
+		TUN: openTUN(t, h, "carom0").Name, Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080),
+		NAT: dpr.NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),
+	})
+	return r
+}
+
+// start opens a Net, after closing the last one.
+func (r *rig) start(peers ...dpr.Peer) *rig {
+	r.t.Helper()
+	if r.testNet != nil {
+		require.NoError(r.t, r.Close())
+	}
+	n, err := open(r.host, r.config, r.interfaces...)
+	require.NoError(r.t, err)
+	r.t.Cleanup(func() { require.NoError(r.t, n.Close()) })
+	if r.testNet = n; peers != nil {
+		require.NoError(r.t, r.setPeers(peers))
+	}
+	return r
+}
+
+// reports runs op on the host, and requires that it returns the injected error, or none if the
+// site contains one of the harmless strings.
+func (r *rig) reports(in lab.Injection, op func() error, harmless ...string) {
+	r.t.Helper()
+	want := in.Err()
+	if slices.ContainsFunc(harmless, func(s string) bool { return strings.Contains(in.Site, s) }) {
+		want = nil
+	}
+	require.ErrorIs(r.t, in.Do(func() error { return r.host.Do(op) }), want, in.Site)
+}
+
+// addLink adds an Ethernet interface.
+func (r *rig) addLink(name string, addrs ...netip.Addr) netlink.Link {
+	r.t.Helper()
+	link := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: name}, PeerName: name + "p"}
+	require.NoError(r.t, r.host.Netlink().LinkAdd(link))
+	for _, a := range addrs {
+		require.NoError(r.t, r.host.Netlink().AddrAdd(link, &netlink.Addr{IPNet: hostNet(a)}))
+	}
+	return link
+}
+
+// has reports whether the text occurs in the list that listNetwork returns.
+func (r *rig) has(text string) bool {
+	return strings.Contains(strings.Join(listNetwork(r.t, r.host), "\n"), text)
+}
+
+// flow returns a new connection from a port of a client.
+func (r *rig) flow(from uint16, peer dpr.PeerID) *tracking.Carried {
+	return &tracking.Carried{
+		Service: "web", Proto: dpr.TCP, Peer: peer,
+		Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Dialled: netip.AddrPortFrom(r.host.Addr4(), port),
+	}
+}
+
+func (r *rig) carries(f *tracking.Carried) bool {
+	_, ok := r.flows.Carry(f)
+	return ok
+}
+
+// member returns the peer linked, tunnelled, back or plain.
+func member(id dpr.PeerID) dpr.Peer {
+	a := peerAddrs(id)
+	if id == plain {
+		return dpr.Peer{ID: id, Name: "plain", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
+	}
+	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Way: dpr.Way(id), MTU: 1500}
+}

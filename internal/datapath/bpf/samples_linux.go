@@ -1,0 +1,55 @@
+package bpf
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A sample is struct sample of src/samples.h.
+type sample struct {
+	Time          uint64
+	Bytes         uint32
+	Server, Flags uint16
+}
+
+// The flags of a sample, as in samples.h.
+const (
+	sampleBackend = 1 << iota
+	sampleRedirected
+	sampleEnded
+	sampleByServer
+	sampleDatagram
+)
+
+// Samples returns how some connections have begun and ended since the last call. After Close there are none.
+func (n *Net) Samples() (list []tracking.Sample) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	var s sample
+	for range tracking.MaxSamples {
+		if n.datapath.objects.Samples.LookupAndDelete(nil, &s) != nil {
+			break
+		}
+		server := n.serverOf(&s)
+		next := tracking.Sample{Host: server.host, Service: server.service, Redirected: s.Flags&sampleRedirected != 0, Ended: s.Flags&sampleEnded != 0}
+		if next.Ended && s.Flags&sampleDatagram == 0 {
+			next.ByServer, next.Lasted, next.Bytes = s.Flags&sampleByServer != 0, time.Duration(s.Time), s.Bytes
+		}
+		list = append(list, next)
+	}
+	return list
+}
+
+// serverOf returns the host and the service of a sample. They are empty if they are no longer known.
+func (n *Net) serverOf(s *sample) hostService {
+	if s.Flags&sampleBackend != 0 {
+		return n.datapath.counters.name(uint32(s.Server))
+	}
+	for service, place := range n.datapath.nat.loads {
+		if place == uint32(s.Server) && place != 0 {
+			return hostService{service: service}
+		}
+	}
+	return hostService{}
+}

@@ -1,0 +1,149 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// useTable calls f while the NAT table and the sockets are open. It does not hold up changes of peers and
+// services, so f may take long.
+func (n *Net) useTable(method string, f func(*natTable) error) error {
+	n.tableMu.RLock()
+	defer n.tableMu.RUnlock()
+	if n.tableClosed {
+		return fmt.Errorf("bpf: %s: %w", method, os.ErrClosed)
+	}
+	return wrap(f(n.datapath.nat), "bpf: %s", method)
+}
+
+// Sockets returns the counts of the flows that this host serves of a service, wherever they were
+// dialled: established TCP connections, or UDP flows. With Config.Pin they go on from those of the last
+// process. Connections that come by no interface of the Config, such as those of this host itself, do not
+// count. The counts may be read at any time, also after Close, and must not be written.
+func (n *Net) Sockets(service string) tracking.Sockets {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.datapath.nat.counts(n.datapath.nat.loadOf(service))
+}
+
+// isFull reports whether this host serves so many flows that peers should redirect no more to it. The
+// table still has room for those that are on their way.
+func (n *Net) isFull() bool {
+	limits, size := divideTable(n.cfg.MaxFlows), n.datapath.nat.size()
+	n.full = size >= limits.full || n.full && size >= limits.relieved
+	return n.full
+}
+
+// repeatTime is how long a client may take to repeat its SYN for the first time.
+const repeatTime = 2 * time.Second
+
+// Lives sets lives[i] to the state on this host of the TCP connection flows[i].
+func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
+	return n.useTable("Lives", func(t *natTable) error {
+		var doubtful []datapathFlowKey
+		var at []int
+		for i, f := range flows {
+			outer := tcpKey(f.Client, f.Dialled)
+			switch inner, e, found := t.find(&outer); {
+			case found && !e.has(natAssured) && e.idle(n.beat.seconds()) < repeatTime:
+				lives[i] = tracking.Opening // with or without a socket
+			case !found, e.isClosed():
+				lives[i] = tracking.Gone
+			case e.isEstablished():
+				lives[i] = tracking.Open // if its socket is gone, the sweep finds that out
+			default:
+				doubtful, at = append(doubtful, inner), append(at, i)
+			}
+		}
+		states, err := livesOf(n.network.Sockets, doubtful)
+		for i, state := range states {
+			lives[at[i]] = state
+		}
+		return err
+	})
+}
+
+// Served returns the open flows that this host serves: those that were dialled at the given addresses of
+// peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner, and
+// Age as the time since the first packet.
+func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
+	n.mu.Lock()
+	for _, a := range peers {
+		if _, shared := n.state.Shared[a]; shared { // nothing tells which host such a flow has entered by
+			own = append(slices.Clip(own), a)
+		}
+	}
+	n.mu.Unlock()
+	err = n.useTable("Served", func(t *natTable) error {
+		now := n.beat.seconds()
+		for inner, e := range t.all() {
+			wanted := peers
+			if e.Frontend == inner.Dialled {
+				wanted = own
+			}
+			outer := e.outer(inner)
+			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
+				list = append(list, tracking.Carried{
+					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Dialled: outer.frontend(), State: state, Idle: e.idle(now),
+					Age:   time.Duration(max(int32(now-e.Since), 0)) * flowSecond,
+					Inner: dpr.Ends{Client: inner.client(), Frontend: inner.frontend()},
+				})
+			}
+		}
+		return nil
+	})
+	return list, err
+}
+
+// Abort resets this host's TCP connections that were dialled at the addresses of peers, and returns their
+// number. It cannot reach those of containers.
+func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
+	err = n.useTable("Abort", func(t *natTable) error {
+		aborted, err = n.network.Sockets.Abort(func(c network.Ends) bool {
+			inner := tcpKey(c.Remote, c.Local)
+			var e datapathNatEntry
+			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && subnet.Covered(frontends, e.Frontend.addr())
+		})
+		return err
+	})
+	return aborted, err
+}
+
+// livesOf returns the state of each connection, by its inner ends.
+func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.Life, error) {
+	ends := make([]network.Ends, len(keys))
+	for i := range keys {
+		ends[i] = network.Ends{Local: keys[i].frontend(), Remote: keys[i].client()}
+	}
+	return sockets.LookUp(ends)
+}
+
+// recordOlderConnections gives the services' connections an entry if they have none. They began before
+// the programs saw their packets; without an entry they would not count, and a redirected flow could
+// take the ends of a container's connection.
+func (n *Net) recordOlderConnections() error {
+	t, now, limit := n.datapath.nat, n.beat.seconds(), divideTable(n.cfg.MaxFlows).direct
+	var failed error
+	err := n.network.Sockets.List(func(c network.Ends, closing bool) {
+		inner := tcpKey(c.Remote, c.Local)
+		s, isService := n.datapath.serviceAt(&inner)
+		if !isService || t.size() >= limit || failed != nil {
+			return
+		}
+		e := datapathNatEntry{Flags: natAssured, Frontend: inner.Dialled, ClientPort: inner.ClientPort, Load: uint16(s.Load), Since: now, Seen: now}
+		if closing {
+			e.Flags |= natServerFIN
+		}
+		failed = t.add(&inner, &e)
+	})
+	return wrap(errors.Join(err, failed), "record the connections that are open already")
+}

@@ -1,0 +1,346 @@
+package bpf
+
+import (
+	"net"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// What the programs remember and count, and packets at the edges of their rules. The parts share a
+// kernel, since loading the programs takes longer than all of them.
+func TestProgramState(t *testing.T) {
+	onKernels(t, []int{0, 1}, func(t *testing.T, k *kernel, s sight) {
+		for _, part := range []struct {
+			name string
+			test func(*testing.T, *kernel, sight)
+		}{
+			{"flow states", flowStates}, {"handed over", handedOver}, {"heartbeat", heartbeat},
+			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
+			{"probes", probesFromNodes}, {"given back", givenBack}, {"exits", exits}, {"tags", priorityTags},
+			{"ways", waysToPeers}, {"flow map", flowMapRules}, {"NAT ports", natPorts},
+		} {
+			k.clearNAT(t)
+			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
+		}
+	})
+}
+
+// expect gives packets to the ingress program, and checks the verdict for each.
+func (k *kernel) expect(t *testing.T, want string, packets ...[]byte) {
+	t.Helper()
+	for _, b := range packets {
+		verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+		require.Equal(t, want, verdict, dprtest.Describe(b))
+	}
+}
+
+func lookUp[V any](t *testing.T, m *ebpf.Map, key any) (value V) {
+	t.Helper()
+	require.NoError(t, m.Lookup(key, &value))
+	return value
+}
+
+// put sets an entry of a map until the test ends.
+func put(t *testing.T, m *ebpf.Map, key, value any) {
+	t.Helper()
+	was, err := m.LookupBytes(key)
+	require.NoError(t, err)
+	require.NoError(t, m.Put(key, value))
+	t.Cleanup(func() {
+		if was == nil {
+			require.NoError(t, m.Delete(key))
+		} else {
+			require.NoError(t, m.Put(key, was))
+		}
+	})
+}
+
+func arrivalOf(client netip.AddrPort, protocol uint16) datapathArrivalKey {
+	return datapathArrivalKey{Client: wordsOf(client.Addr()), Port: netOrder(client.Port()), Protocol: protocol}
+}
+
+func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
+	return netip.AddrPortFrom(at.Addr(), port)
+}
+
+// server returns the endpoint of the peer plain.
+func (s sight) server() netip.AddrPort {
+	return netip.MustParseAddrPort(map[bool]string{true: "10.1.0.20:8080", false: "[fd01::20]:8080"}[s.own.Addr().Is4()])
+}
+
+// pieces returns a TCP segment in two fragments.
+func pieces(from, to netip.AddrPort, o dprtest.Options) [][]byte {
+	o.ID, o.Payload = 9, make([]byte, 1400)
+	return dprtest.Fragment(dprtest.TCP(from, to, o), 1280)
+}
+
+const (
+	synFlag, ackFlag, finFlag, rstFlag = dprtest.SYN, dprtest.ACK, dprtest.FIN, dprtest.RST
+
+	firstWindow = 1 << 16
+)
+
+// Before each of these segments, the client's last sequence number is 100 and the server's 200.
+var transitions = map[string]map[string]struct {
+	was                  uint32
+	flags                dprtest.Flags
+	seq, ack             uint32
+	is, clients, servers uint32
+}{
+	"to a peer": {
+		"another SYN":       {flowOpening, synFlag, 7, 0, flowOpening, 7, 200},
+		"handshake":         {flowOpening, ackFlag, 101, 9, flowOpen, 100, 200},
+		"end of the window": {flowOpening, ackFlag, 100 + firstWindow, 9, flowOpen, 100, 200},
+		"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100, 200},
+		"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100, 200},
+		"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100, 200},
+		"FIN":               {flowOpen, finFlag, 7, 0, flowEnded, 100, 200},
+		"RST":               {flowOpen, rstFlag, 101, 0, flowEnded, 100, 200},
+		"second FIN":        {flowEnded, finFlag, 7, 0, flowEnded, 100, 200},
+		"last ACK":          {flowEnded, ackFlag, 7, 0, flowEnded, 100, 200},
+		"ports used again":  {flowOver, synFlag, 7, 0, flowOpen, 100, 200},
+	},
+	"to a server": {
+		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
+		"forged handshake": {flowOpening, ackFlag, 101, 201 + firstWindow, flowOpening, 100, 200},
+		"ACK of nothing":   {flowOpening, ackFlag, 101, 200, flowOpening, 100, 200},
+		"early data":       {flowOpening, ackFlag, 101, 301, flowOpen, 100, 300},
+		"ACK":              {flowOpen, ackFlag, 101, 301, flowOpen, 100, 300},
+		"FIN":              {flowOpen, finFlag, 101, 0, flowEnded, 100, 200},
+		"blind FIN":        {flowOpen, finFlag, 101 + firstWindow, 0, flowOpen, 100, 200},
+		"exact RST":        {flowOpen, rstFlag, 101, 0, flowOver, 100, 200},
+		"nearby RST":       {flowOpen, rstFlag, 100 + firstWindow, 0, flowEnded, 100, 200},
+		"second FIN":       {flowEndedByServer, finFlag, 101, 0, flowOver, 100, 200},
+		"last ACK":         {flowOver, ackFlag, 101, 202, flowOver, 100, 201},
+		"ports used again": {flowEnded, synFlag, 7, 0, flowOpen, 100, 200},
+	},
+	"from a server": {
+		"accepted":          {flowOpening, synFlag | ackFlag, 7, 101, flowOpening, 100, 7},
+		"refused":           {flowOpening, rstFlag | ackFlag, 0, 101, flowOver, 100, 200},
+		"another refused":   {flowOpening, rstFlag | ackFlag, 0, 102, flowOpening, 101, 200},
+		"RST without ACK":   {flowOpening, rstFlag, 0, 101, flowOpening, 100, 200},
+		"refused when open": {flowOpen, rstFlag | ackFlag, 0, 101, flowOpen, 100, 200},
+		"ACK":               {flowOpen, ackFlag, 201, 151, flowOpen, 150, 200},
+		"FIN":               {flowOpen, finFlag, 200 + firstWindow, 0, flowEndedByServer, 100, 200},
+		"blind FIN":         {flowOpen, finFlag, 201 + firstWindow, 0, flowOpen, 100, 200},
+		"RST":               {flowOpen, rstFlag, 201, 0, flowOver, 100, 200},
+		"second FIN":        {flowEnded, finFlag, 201, 0, flowOver, 100, 200},
+	},
+}
+
+func flowStates(t *testing.T, k *kernel, s sight) {
+	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Carried{Proto: dpr.TCP, Client: s.client, Dialled: s.own})
+	defer k.Beat()
+	k.setAge(time.Second) // or the engine would get some of the segments
+	now, live := uint32(k.beat.shared.Beat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
+	for way, list := range transitions {
+		forget := k.carry(t, s, map[bool]dpr.PeerID{true: linked, false: plain}[way == "to a peer"])
+		from, to := s.client, s.own
+		if way == "from a server" {
+			from, to = s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own))
+		}
+		for name, tt := range list {
+			t.Run(way+", "+name, func(t *testing.T) {
+				f := lookUp[datapathFlow](t, flows, &key)
+				f.State, f.Isn, f.Answer, f.Seen, f.Since = tt.was, 100, 200, 0, 0
+				require.NoError(t, flows.Put(&key, &f))
+				count := &k.datapath.counters.at(f.Counter).Live
+				count.Store(live[tt.was])
+				k.run(t, k.datapath.objects.Ingress, dprtest.TCP(from, to, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
+				f.State, f.Isn, f.Answer, f.Seen = tt.is, tt.clients, tt.servers, now
+				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
+					f.Since = now
+				}
+				if way == "from a server" && tt.flags&synFlag != 0 {
+					f.Answered = 1
+				}
+				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
+				require.Equal(t, live[tt.is], count.Load())
+				require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").Again.Swap(0))
+			})
+		}
+		forget()
+	}
+}
+
+var probeSYN = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
+
+// Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
+func handedOver(t *testing.T, k *kernel, s sight) {
+	at, game := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000)
+	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
+	tcp.Entered.Store(0)
+	udp.Entered.Store(0)
+	k.expect(t, "drop, no entry", errorAbout(s, dprtest.UDP(game, s.client, data)))
+	k.expect(t, "pass, from peer", dprtest.TCP(s.client, at, data))
+	k.expect(t, "redirect", dprtest.TCP(withPort(at, probeport.First), at, probeSYN), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, probeSYN))
+	require.Zero(t, tcp.Entered.Load()+udp.Entered.Load())
+	k.expect(t, "pass, from peer", dprtest.TCP(withPort(at, probeport.First), at, syn))
+	require.EqualValues(t, 1, tcp.Entered.Swap(0), "a peer may be a client")
+	for _, client := range []netip.AddrPort{withPort(s.client, probeport.First+1), withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count)} {
+		k.expect(t, "pass, from peer", dprtest.TCP(client, at, probeSYN))
+		require.EqualValues(t, 1, tcp.Entered.Swap(0), client)
+	}
+	k.expect(t, "pass, from peer", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, game, data))
+	require.EqualValues(t, 1, udp.Entered.Load())
+}
+
+// A host probes from its node address, which need not be the one that is dialled.
+func probesFromNodes(t *testing.T, k *kernel, s sight) {
+	count := &k.flows.Counters("", "web").Entered
+	count.Store(0)
+	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
+	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], probeSYN))
+	require.Zero(t, count.Load())
+
+	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
+	put(t, k.datapath.objects.Services, endpoint{addr: second.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{})
+	k.expect(t, "redirect, not service", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), accept))
+}
+
+// What the engine has given back is not captured again, and loses its mark.
+func givenBack(t *testing.T, k *kernel, s sight) {
+	k.mark = givenBackMark
+	defer func() { k.mark = 0 }()
+	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.ByLink], data)
+	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
+	k.expect(t, "pass, from peer", adopted)
+	put(t, k.datapath.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
+	k.expect(t, "drop, held", segment)
+	code, _, err := k.datapath.objects.Returned.Test(make([]byte, 60))
+	require.NoError(t, err)
+	require.EqualValues(t, shot, code, "not a packet")
+}
+
+// An engine that is late gets nothing.
+func heartbeat(t *testing.T, k *kernel, s sight) {
+	segment, count := dprtest.TCP(s.client, s.own, data), k.flows.Counters("", "web")
+	others := [][]byte{dprtest.UDP(s.client, s.game, data), pieces(s.client, s.own, syn)[0]}
+	k.expect(t, "pass, local", segment, errorAbout(s, dprtest.UDP(s.game, s.client, data)))
+	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)...)
+	defer k.Beat()
+	count.KeepUntil.Add(1)
+	k.expect(t, "redirect, captured other", others...)
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // it may be refused
+	var server net.Listener
+	require.NoError(t, k.host.Do(func() (err error) {
+		server, err = net.Listen("tcp", s.own.String())
+		return err
+	}))
+	defer server.Close()
+	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
+	k.beat.stepAside(time.Hour)
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // this host cannot serve it
+	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = []string{"web"} }))
+	k.expect(t, "pass, limited SYN", dprtest.TCP(s.client, s.own, syn))
+	k.beat.shared.Aside = 0
+	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
+	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = nil }))
+	k.setAge(time.Second)
+	k.expect(t, "pass, local", segment)
+	k.expect(t, "pass, fail open", append(others, dprtest.TCP(s.client, s.own, syn))...)
+}
+
+// During a hold, a SYN waits only if neither a router nor a server is there.
+func holding(t *testing.T, k *kernel, s sight) {
+	request := dprtest.TCP(s.client, s.own, syn)
+	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
+	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.ByLink], data), pieces(s.client, s.own, data)[0])
+	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)[1])
+	k.expect(t, "redirect, captured SYN", request)
+	k.setAge(time.Second)
+	k.expect(t, "drop, held", request)
+	k.expect(t, "pass, local", errorAbout(s, dprtest.TCP(s.own, s.client, data)))
+	serveEcho(t, k.host, s.own.String())
+	k.expect(t, "pass, fail open", request)
+	k.Beat()
+	require.NoError(t, k.holdFor(addrs(k.host), 0))
+	k.beat.shared.Held = 0
+}
+
+func natEdges(t *testing.T, k *kernel, s sight) {
+	ports, first, last := k.flows.sessions, k.flows.sessions.first, k.flows.sessions.last
+	defer func() { ports.first, ports.last = first, last }()
+	defer k.Beat()
+	k.setAge(time.Second) // otherwise fragments go to the engine
+	for _, number := range []uint16{first, last} {
+		clearMap[datapathSessionKey](t, ports.entries)
+		ports.first, ports.last = number, number
+		forget, own := k.carry(t, s, plain), withPort(s.own, number)
+		jumbo, fits := syn, next(syn)
+		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.ByLink)
+		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
+		k.pass(t, k.datapath.objects.Ingress, []passage{
+			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.server(), fits)},
+			{"SYN back", dprtest.TCP(s.server(), own, jumbo), "redirect, to client", dprtest.TCP(s.own, s.client, fits)},
+			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, carried", dprtest.TCP(own, s.server(), next(late))},
+			{"segment back", dprtest.TCP(s.server(), own, late), "redirect, to client", dprtest.TCP(s.own, s.client, next(late))},
+		})
+		want := fragments(sight{client: s.game, game: s.client})
+		for i, b := range fragments(sight{client: s.server(), game: own}) {
+			verdict, out := k.run(t, k.datapath.objects.Ingress, b)
+			require.Equal(t, "redirect, to client", verdict)
+			if s.own.Addr().Is6() {
+				copy(want[i][44:48], b[44:]) // the fragment's ID
+			}
+			require.Empty(t, dprtest.Diff(hopped(want[i]), out))
+		}
+		if s.own.Addr().Is4() { // there, datagrams of different protocols may have the same ID
+			other := dprtest.TCP(s.server(), own, dprtest.Options{ID: 7, Payload: make([]byte, 1400)})
+			k.expect(t, "pass, fail open", dprtest.Fragment(other, 1280)[1])
+		}
+		forget()
+	}
+}
+
+// The engine has decided about a SYN whose connection the kernel has accepted meanwhile.
+func lateSYN(t *testing.T, k *kernel, s sight) {
+	serveEcho(t, k.host, s.own.String())
+	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
+	sessions, count, e := k.datapath.objects.Sessions, k.flows.Counters("plain", "web"), engine{queue: k.tun}
+	clearMap[datapathSessionKey](t, sessions)
+	live, open := count.Live.Load(), count.Open.Load()
+	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
+	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
+	k.flows.Carry(&f)
+	e.write(t, dprtest.TCP(s.client, s.own, data))
+	e.write(t, pieces(s.client, s.own, syn)[0])
+	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
+
+	before := k.counts(t)
+	e.write(t, dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), data))
+	e.write(t, dprtest.TCP(s.client, s.own, dprtest.Options{TTL: 1}))
+	for outcome, more := range map[string]uint64{"to client": 1, "captured other": 0} { // nothing returns to the engine
+		i := slices.Index(names[:], outcome)
+		require.Equal(t, before[i]+more, k.counts(t)[i], outcome)
+	}
+	e.write(t, dprtest.TCP(s.client, s.own, syn))
+	require.False(t, k.flows.Find(&f))
+	require.Equal(t, []int32{live, open}, []int32{count.Live.Load(), count.Open.Load()})
+	require.ErrorIs(t, sessions.NextKey(nil, new(datapathSessionKey)), ebpf.ErrKeyNotExist, "its port is free")
+}
+
+// A super-frame fits a way if its segments do.
+func superFrames(t *testing.T, k *kernel, s sight) {
+	defer k.carry(t, s, linked)()
+	defer func() { k.gsoSize = 0 }()
+	long := dprtest.Options{Seq: 1, TCPOptions: []byte{1, 1, 1, 1}, Payload: make([]byte, 3000)}
+	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, long), dprtest.UDP(s.client, s.game, long)} {
+		k.gsoSize = uint32(1500 - len(b) + len(long.Payload))
+		k.expect(t, "redirect, carried", b)
+		k.gsoSize++
+		k.expect(t, "redirect, captured other", b)
+	}
+}

@@ -1,0 +1,90 @@
+package bpf
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+const (
+	// timeWait is how long the entry of a closed connection stays, like its socket.
+	timeWait = time.Minute
+	// A connection can end without a packet, as when its server gives up. So its socket is looked up when it
+	// has been idle for firstLookUp, and then every nextLookUp. Age alone never ends it.
+	firstLookUp = 10 * time.Second
+	nextLookUp  = 30 * time.Second
+	// A sweep comes when an entry is due. But the pause before it is at least sweepCost times as long as the last
+	// one took, within these limits.
+	sweepCost                   = 200
+	shortestPause, longestPause = time.Second, 5 * time.Second
+)
+
+// sweepTable removes the entries of flows that are over, until ctx is done.
+func (n *Net) sweepTable(ctx context.Context) {
+	// Without a router the programs have no clock, so idle times count from this one's start.
+	start := n.beat.seconds()
+	for last, pause := start, shortestPause; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(cadence.Wait(time.Now(), pause+cadence.Period)):
+		}
+		began, now := time.Now(), n.beat.seconds()
+		var due time.Duration
+		err := n.useTable("sweep", func(t *natTable) (err error) {
+			due, err = n.sweep(t, start, last, now)
+			return err
+		})
+		if err != nil && ctx.Err() == nil {
+			n.cfg.Log.Warn("bpf: cannot remove the NAT entries of flows that are over, will try again", "err", err)
+		}
+		last, pause = now, max(due, min(max(sweepCost*time.Since(began), shortestPause), longestPause))
+	}
+}
+
+// sweep looks at each entry once. The times, in the unit of flows, are those of this process's start, of
+// the last sweep, and of this one. It returns the time until the next entry is due, which may be one that is yet to come.
+// Closed connections are in no hurry: they are no load, and are evicted if they are many.
+func (n *Net) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
+	running, round, timeouts := time.Duration(now-start)*flowSecond, time.Duration(now-last)*flowSecond, n.timeouts.Load()
+	due = min(firstLookUp, timeouts.UDPNew, timeouts.UDP)
+	var keys []datapathFlowKey
+	var entries []datapathNatEntry
+	for inner, e := range t.all() {
+		idle, over := min(e.idle(now), running), false
+		switch {
+		case e.has(natUDP):
+			if over = idle >= e.udpTimeout(timeouts); !over {
+				due = min(due, e.udpTimeout(timeouts)-idle)
+			}
+		case e.isClosed():
+			over = idle >= timeWait
+		default:
+			if lookUpsAfter(idle) > lookUpsAfter(idle-round) {
+				keys, entries = append(keys, *inner), append(entries, *e)
+			}
+			due = min(due, firstLookUp+time.Duration(lookUpsAfter(idle))*nextLookUp-idle)
+		}
+		if over && err == nil {
+			err = t.remove(inner, e)
+		}
+	}
+	lives, failed := livesOf(n.network.Sockets, keys)
+	for i, life := range lives {
+		if life == tracking.Gone && err == nil {
+			err = t.remove(&keys[i], &entries[i])
+		}
+	}
+	return due, errors.Join(err, failed)
+}
+
+// lookUpsAfter returns how often a connection's socket is looked up while it is idle for so long.
+func lookUpsAfter(idle time.Duration) int {
+	if idle < firstLookUp {
+		return 0
+	}
+	return 1 + int((idle-firstLookUp)/nextLookUp)
+}

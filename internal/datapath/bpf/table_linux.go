@@ -1,0 +1,155 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/cilium/ebpf"
+	"golang.org/x/sys/unix"
+)
+
+// A flowTable is the kernel's map of flows with the filter in front of it; see flow_filter in maps.h.
+// The datapath finds a flow only if it was added here.
+type flowTable struct {
+	entries *ebpf.Map
+	filter  []atomic.Uint32 // shared with the kernel
+	udp     atomic.Int32    // how many flows are UDP
+
+	// keys spare a walk over all buckets while the flows are few. They are only a hint: some may be gone, and
+	// some missing, which the filter reveals.
+	keysMu  sync.Mutex
+	keys    map[datapathFlowKey]struct{}
+	maxKeys int
+}
+
+// bucketsPerLookup is about how many empty buckets the kernel visits in the time of one system call.
+const bucketsPerLookup = 1024
+
+func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
+	b, err := unix.Mmap(filter.FD(), 0, int(filter.ValueSize()), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return nil, fmt.Errorf("map the filter of flows: %w", err)
+	}
+	t := &flowTable{entries: entries, filter: unsafe.Slice((*atomic.Uint32)(unsafe.Pointer(&b[0])), len(b)/4)}
+	t.maxKeys = int(entries.MaxEntries() / bucketsPerLookup)
+	t.keys = make(map[datapathFlowKey]struct{}, t.maxKeys)
+	runtime.AddCleanup(t, func(b []byte) { _ = unix.Munmap(b) }, b) // the engine may outlive Close
+	return t, nil
+}
+
+// count changes the filter's count for a flow, and returns the result.
+func (t *flowTable) count(key *datapathFlowKey, change int32) uint32 {
+	defer runtime.KeepAlive(t)
+	if key.Protocol == protocolUDP && change != 0 { // the programs remove only TCP flows
+		t.udp.Add(change)
+	}
+	return t.filter[int(netOrder(key.ClientPort))%len(t.filter)].Add(uint32(change))
+}
+
+// find reads a flow, and reports whether it is there.
+func (t *flowTable) find(key *datapathFlowKey, f *datapathFlow) bool {
+	return t.count(key, 0) != 0 && t.call(unix.BPF_MAP_LOOKUP_ELEM, key, f, 0) == nil
+}
+
+// call runs a command for one flow. It never blocks, so unlike the library it does not tell Go's scheduler, whose
+// monitor thread would wake for each new connection.
+func (t *flowTable) call(command uintptr, key *datapathFlowKey, f *datapathFlow, flags uint64) error {
+	var pinned runtime.Pinner
+	defer pinned.Unpin()
+	pinned.Pin(key)
+	pinned.Pin(f)
+	attr := struct {
+		fd, _             uint32
+		key, value, flags uint64
+	}{fd: uint32(t.entries.FD()), key: uint64(uintptr(unsafe.Pointer(key))), value: uint64(uintptr(unsafe.Pointer(f))), flags: flags}
+	if _, _, errno := unix.RawSyscall(unix.SYS_BPF, command, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr)); errno != 0 {
+		return errno
+	}
+	return nil
+}
+
+var errUDPShare = errors.New("bpf: UDP flows fill their half of the map")
+
+// add fails if the flow is there already, or if the map is full. UDP flows get only half of it, since
+// anybody can forge them.
+func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
+	return t.addBy(key, func() error { return t.call(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST) })
+}
+
+// adopt is add for the flows of an earlier process. There may be a million, so other goroutines must get their turn.
+func (t *flowTable) adopt(key *datapathFlowKey, f *datapathFlow) error {
+	return t.addBy(key, func() error { return t.entries.Update(key, f, ebpf.UpdateNoExist) })
+}
+
+func (t *flowTable) addBy(key *datapathFlowKey, update func() error) error {
+	if key.Protocol == protocolUDP && int(t.udp.Load()) >= max(int(t.entries.MaxEntries())/2, 1) {
+		return errUDPShare
+	}
+	t.count(key, 1)
+	if err := update(); err != nil {
+		t.count(key, -1)
+		return err
+	}
+	t.noteKey(key)
+	return nil
+}
+
+// remove fails if the flow is not there.
+func (t *flowTable) remove(key *datapathFlowKey) error {
+	err := t.entries.Delete(key)
+	if err == nil {
+		t.dropKey(key)
+		t.count(key, -1)
+	}
+	return err
+}
+
+// size returns the number of flows, or a few more while some come or go.
+func (t *flowTable) size() (n int) {
+	defer runtime.KeepAlive(t)
+	for i := range t.filter {
+		n += int(t.filter[i].Load())
+	}
+	return n
+}
+
+func (t *flowTable) noteKey(key *datapathFlowKey) {
+	t.keysMu.Lock()
+	defer t.keysMu.Unlock()
+	if len(t.keys) < t.maxKeys {
+		t.keys[*key] = struct{}{}
+	}
+}
+
+func (t *flowTable) dropKey(key *datapathFlowKey) {
+	t.keysMu.Lock()
+	defer t.keysMu.Unlock()
+	delete(t.keys, *key)
+}
+
+// lookUpAll reads the flows one by one, and reports whether these are all. If they are not, walk the map, and
+// note its keys.
+func (t *flowTable) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
+	size := t.size()
+	if size == 0 || size > t.maxKeys {
+		return nil, nil, size == 0
+	}
+	t.keysMu.Lock()
+	hints := slices.AppendSeq(make([]datapathFlowKey, 0, len(t.keys)), maps.Keys(t.keys))
+	t.keysMu.Unlock()
+	keys, values = hints[:0], make([]datapathFlow, len(hints))
+	for i := range hints {
+		if t.entries.Lookup(&hints[i], &values[len(keys)]) == nil {
+			keys = append(keys, hints[i])
+		} else {
+			t.dropKey(&hints[i]) // the programs have removed it
+		}
+	}
+	return keys, values, len(keys) >= size
+}

@@ -1,0 +1,61 @@
+package bpf
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/dprtest"
+)
+
+// The filter hides no flow that shares its count with others, whoever adds or removes these.
+func TestFlowsThatShareACount(t *testing.T) {
+	k := newKernel(t, 0)
+	table, s, other := k.datapath.flows, k.see(0), k.see(0)
+	other.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+uint16(len(table.filter)))
+	verdict := func(s sight) string {
+		v, _ := k.run(t, k.datapath.objects.Ingress, dprtest.TCP(s.client, s.own, data))
+		return v
+	}
+	forget := k.carry(t, s, linked)
+	require.Equal(t, "pass, local", verdict(other))
+	k.carry(t, other, linked)()
+	for f := range k.flows.Flows() {
+		key := keyOf(&f)
+		require.Error(t, table.add(&key, new(datapathFlow)))
+		key.Port++
+		require.Error(t, table.remove(&key))
+	}
+	require.Equal(t, "redirect, carried", verdict(s))
+	forget()
+	require.Zero(t, table.size())
+}
+
+// A few flows are found without a walk over the map, whoever has removed others. A flow whose key is not known
+// causes one.
+func TestFewFlowsAreLookedUp(t *testing.T) {
+	k := newKernel(t, 0)
+	table := k.datapath.flows
+	table.maxKeys = 4
+	requireFlows := func(n int, isLookedUp bool) {
+		t.Helper()
+		_, _, all := table.lookUpAll()
+		require.Equal(t, isLookedUp, all)
+		require.Len(t, slices.Collect(k.flows.Flows()), n)
+	}
+	requireFlows(0, true)
+	s := k.see(0)
+	for n := 2; n <= 6; n += 2 {
+		s.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+1)
+		k.carry(t, s, linked)
+		requireFlows(n, n <= table.maxKeys)
+	}
+	for key := range table.keys { // as the programs would
+		require.NoError(t, table.entries.Delete(&key))
+		table.count(&key, -1)
+	}
+	requireFlows(2, false)
+	requireFlows(2, true)
+}

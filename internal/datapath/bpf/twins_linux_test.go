@@ -1,0 +1,351 @@
+package bpf
+
+import (
+	"errors"
+	"io"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// This file has the same host twice: as an engine alone, and as the BPF programs with the engine that they ask.
+
+// The addresses that the hosts of the differential test have beyond those of a kernel.
+var (
+	ownNetwork  = netip.MustParseAddr("2001:db8:a::") // a /64
+	peerNetwork = netip.MustParseAddr("2001:db8:b::") // that of the peer linked
+	takenOver   = []netip.Addr{netip.MustParseAddr("10.1.0.30"), netip.MustParseAddr("fd01::30")}
+	backends    = []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
+)
+
+// peerNames are by the constants linked, tunnelled, back and plain; the first is this host's.
+var peerNames = []string{"self", "linked", "tunnelled", "back", "plain"}
+
+// A place is where a packet goes. That of a tunnel is the peer's end.
+type place string
+
+const (
+	toStack   place = "stack"
+	toLink    place = "link"    // to a peer's MAC address
+	toNetwork place = "network" // by its destination
+)
+
+// A sending is a packet that a host has finished with. In a tunnel it begins with GUE's header.
+type sending struct {
+	to place
+	b  []byte
+}
+
+const gueLen = 16
+
+func (s sending) tunnelled() bool { return s.to != toStack && s.to != toLink && s.to != toNetwork }
+
+// packet returns the IP packet.
+func (s sending) packet() []byte {
+	if s.tunnelled() {
+		return s.b[gueLen:]
+	}
+	return s.b
+}
+
+// A twin is one of the two hosts.
+type twin interface {
+	// handle returns all that comes of a packet. If partial is set, a stack may have left its checksum to a device.
+	handle(t *testing.T, b []byte, partial bool) []sending
+}
+
+// A site is a kernel with all kinds of addresses and peers.
+type site struct {
+	*kernel
+	services []dpr.Service
+	peers    []dpr.Peer
+}
+
+func newSite(t testing.TB, outer int) *site {
+	t.Helper()
+	k := newKernel(t, outer)
+	require.NoError(t, k.host.AddLocal(netip.PrefixFrom(ownNetwork, 64)))
+	s, own := &site{kernel: k, services: services(k.host)}, append(addrs(k.host), ownNetwork)
+	for i := range s.services {
+		s.services[i].Addrs = slices.Concat(own, takenOver)
+	}
+	for id := linked; id <= back; id++ {
+		_, node := k.ends(id)
+		at := peerAddrs(id)
+		if id == linked {
+			at = append(at, peerNetwork)
+		}
+		s.peers = append(s.peers, dpr.Peer{Name: peerNames[id], Node: node, Addrs: at, Counterparts: counterparts(at, own), Way: dpr.Way(id), MTU: k.mtu(dpr.Way(id))})
+	}
+	s.peers = append(s.peers,
+		dpr.Peer{Name: peerNames[plain], MTU: 1500, Servers: map[string][]netip.AddrPort{"web": backends, "game": backends}},
+		dpr.Peer{Name: "dead", Dead: true, Node: netip.AddrPortFrom(takenOver[outer], gue.Port), Addrs: takenOver, Counterparts: counterparts(takenOver, own)})
+	require.NoError(t, s.newEngineHost(t, nil, 0).Close()) // all engines give the peers the same IDs
+	require.NoError(t, errors.Join(k.setPeers(nil), k.setServices(s.services), k.setPeers(s.peers)))
+	return s
+}
+
+// isOwn reports whether this host's stack has an address.
+func (s *site) isOwn(a netip.Addr) bool {
+	return slices.Contains(addrs(s.host), a) || subnet.Covers(ownNetwork, a)
+}
+
+// leaves reports whether a packet comes from this host's stack, and not from the network.
+func (s *site) leaves(b []byte) bool {
+	src, dst := addrsIn(b)
+	isFrontend := slices.ContainsFunc(s.peers, func(p dpr.Peer) bool {
+		return slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, dst) })
+	})
+	return !s.isOwn(dst) && (s.isOwn(src) || !isFrontend)
+}
+
+// addrsIn returns the addresses of an IP header, whatever else is wrong with the packet.
+func addrsIn(b []byte) (src, dst netip.Addr) {
+	if len(b) < header.IPv6Len { // it may be cut short
+		b = slices.Concat(b, make([]byte, header.IPv6Len))
+	}
+	if b[0]>>4 == 6 {
+		return netip.AddrFrom16([16]byte(b[8:])), netip.AddrFrom16([16]byte(b[24:]))
+	}
+	return netip.AddrFrom4([4]byte(b[12:])), netip.AddrFrom4([4]byte(b[16:]))
+}
+
+// datagramIn returns the payload and the sender of a datagram for this host's end of the tunnels, or nil.
+func (s *site) datagramIn(b []byte) (payload []byte, from netip.AddrPort) {
+	var h header.Packet
+	if h.Parse(b) != header.OK || h.Proto != header.ProtoUDP || h.Fragment || h.Destination() != s.cfg.Node {
+		return nil, from
+	}
+	return b[h.L4+header.UDPLen:][:h.PayloadLen], h.Source()
+}
+
+// An engineHost is an engine with a tunnel. It is the socket of that tunnel.
+type engineHost struct {
+	*dpr.Engine
+	site   *site
+	uplink *gue.Uplink
+	now    time.Time
+	buffer []dpr.Packet
+
+	unread []byte
+	from   netip.AddrPort
+	sent   []sending
+}
+
+// always is a policy that chooses the host with this index.
+type always int
+
+func (a always) Build(*lb.Snapshot) lb.Picker          { return a }
+func (a always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.Send, Host: int(a)} }
+
+// newEngineHost returns a host at which one peer gets all new flows, or the host itself for 0.
+func (s *site) newEngineHost(t testing.TB, offload tracking.Offload, chosen dpr.PeerID) *engineHost {
+	t.Helper()
+	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, NAT: dpr.NAT{Sources: addrs(s.host)}, ErrorsPerSecond: 1e9}
+	e, err := tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: offload})
+	require.NoError(t, err)
+	h := &engineHost{Engine: e, site: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
+	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: socketOf{h}, Keys: []gue.Key{testKey}})
+	require.NoError(t, err)
+	require.NoError(t, errors.Join(e.SetPeers(s.peers), h.uplink.SetPeers(s.peers[:back])))
+	snapshot := &lb.Snapshot{}
+	for _, name := range peerNames {
+		snapshot.Hosts = append(snapshot.Hosts, lb.Host{ID: name, Weight: 1})
+	}
+	snapshot.Hosts[0].Flags = lb.Local
+	for _, service := range s.services {
+		require.NoError(t, e.SetSnapshot(service.Name, always(chosen), snapshot, h.now))
+	}
+	return h
+}
+
+// longestRun is the length of the longest packet, in bytes, that kernels take for a test run, with some to spare.
+const longestRun = 3200
+
+type socketOf struct{ *engineHost }
+
+func (s socketOf) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+	if s.unread == nil {
+		return 0, s.from, io.EOF
+	}
+	n := copy(b, s.unread)
+	s.unread = nil
+	return n, s.from, nil
+}
+
+func (s socketOf) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	s.sent = append(s.sent, sending{place(to.String()), slices.Clone(b)})
+	return len(b), nil
+}
+
+func (socketOf) Close() error { return nil }
+
+func (h *engineHost) handle(t *testing.T, b []byte, partial bool) []sending {
+	h.process(t, b, partial, h.site.leaves(b), func(p *dpr.Packet) { h.sent = append(h.sent, sending{toStack, finished(p)}) })
+	return h.takeSent()
+}
+
+func (h *engineHost) takeSent() []sending {
+	sent := h.sent
+	h.sent = nil
+	return sent
+}
+
+// process sends what comes of a packet on its way, as a Router would. What is for this host goes to keep.
+func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep func(*dpr.Packet)) {
+	t.Helper()
+	p := &h.buffer[0]
+	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: copy(p.Buf[dpr.Headroom:], b)}
+	if h.unread, h.from = h.site.datagramIn(b); h.unread != nil {
+		if _, err := h.uplink.Read(h.buffer); err != nil {
+			return // it was dropped
+		}
+	} else if partial {
+		unfinish(p)
+	}
+	h.Process(h.buffer, h.now)
+	for n := 1; n > 0; n = h.Extra(h.buffer, h.now) {
+		switch v := p.Verdict; {
+		case v == dpr.Forward && p.Way == dpr.ByLink:
+			h.sent = append(h.sent, sending{toLink, finished(p)})
+		case v == dpr.Forward:
+			_, err := h.uplink.Write(h.buffer)
+			require.NoError(t, err)
+		case v == dpr.Transmit, v == dpr.Reply, v == dpr.Pass && leaves:
+			h.sent = append(h.sent, sending{toNetwork, finished(p)})
+		case v == dpr.Local, v == dpr.Pass:
+			keep(p)
+		}
+	}
+}
+
+// unfinish leaves the checksum of a valid segment or datagram to a device.
+func unfinish(p *dpr.Packet) {
+	var h header.Packet
+	b := p.Bytes()
+	if dprtest.Check(b) != nil || h.Parse(b) != header.OK || h.Fragment || h.RouteDst || h.SrcPort == 0 {
+		return
+	}
+	field, _ := header.ChecksumOffset(h.Proto)
+	if sum := b[int(h.L4)+field:]; be.Uint16(sum) != 0 {
+		src, dst := addrsIn(b)
+		be.PutUint16(sum, checksum.Fold(checksum.Pseudo(src.AsSlice(), dst.AsSlice(), h.Proto, uint32(h.Len)-uint32(h.L4))))
+		p.GSO = dpr.GSO{NeedsCsum: true, CsumStart: h.L4, CsumOffset: uint16(field)}
+	}
+}
+
+// finished returns a packet as a device would send it.
+func finished(p *dpr.Packet) []byte {
+	b := slices.Clone(p.Bytes())
+	if g := p.GSO; g.NeedsCsum {
+		sum := ^checksum.Fold(checksum.Sum(b[g.CsumStart:], 0))
+		if g.CsumOffset == 6 {
+			sum = checksum.NonZero(sum)
+		}
+		be.PutUint16(b[g.CsumStart+g.CsumOffset:], sum)
+	}
+	return b
+}
+
+// A bpfHost is a site's programs, and an engine for the packets that they capture.
+type bpfHost struct{ *engineHost }
+
+// newBPFHost makes the programs forget all flows.
+func (s *site) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
+	t.Helper()
+	objects := &s.datapath.objects
+	for key := new(datapathFlowKey); objects.Flows.NextKey(nil, key) == nil; {
+		require.NoError(t, s.datapath.flows.remove(key))
+	}
+	s.clearNAT(t)
+	clearMap[datapathSessionKey](t, objects.Sessions)
+	s.flows.sessions.resting = nil
+	clearMap[datapathFragmentKey](t, objects.Answers)
+	for slot, h := range s.hosts {
+		require.NoError(t, objects.Returning.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[back]]))
+	}
+	return bpfHost{s.newEngineHost(t, s.flows, chosen)}
+}
+
+func clearMap[K any](t *testing.T, m *ebpf.Map) {
+	t.Helper()
+	for key := new(K); m.NextKey(nil, key) == nil; {
+		require.NoError(t, m.Delete(key))
+	}
+}
+
+// handle ignores partial: a test run has no such packets.
+func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []sending {
+	s := h.site
+	program, leaves := s.datapath.objects.Ingress, s.leaves(b)
+	if leaves {
+		program = s.datapath.objects.Egress
+	}
+	verdict, out := s.run(t, program, b)
+	datagram, _ := s.datagramIn(out)
+	isProbeAnswer := !leaves && (verdict == "redirect" || verdict == "redirect, not service")
+	switch {
+	case isProbeAnswer: // the node takes it out before the engine
+		return []sending{{toStack, out}}
+	case strings.Contains(verdict, "captured"), datagram != nil && strings.HasPrefix(verdict, "pass"):
+		h.process(t, out, false, false, func(p *dpr.Packet) { h.giveBack(t, finished(p)) })
+	default:
+		h.note(verdict, out, leaves)
+	}
+	return h.takeSent()
+}
+
+// giveBack stands for the program returned, which a test run cannot give a packet without an Ethernet header.
+// While the engine is away, ingress takes the same steps.
+func (h bpfHost) giveBack(t *testing.T, b []byte) {
+	t.Helper()
+	if e, _ := endsOf(b); e.proto == header.ProtoTCP && e.from.Port() == port && answersSYN(b) {
+		h.sent = append(h.sent, sending{toNetwork, b})
+		return
+	}
+	h.site.setAge(time.Second)
+	defer h.site.Beat()
+	verdict, out := h.site.run(t, h.site.datapath.objects.Ingress, b)
+	if !strings.Contains(verdict, "captured") { // returned drops it
+		h.note(verdict, out, false)
+	}
+}
+
+func answersSYN(b []byte) bool {
+	var h header.Packet
+	return h.Parse(b) == header.OK && h.TCPFlags&header.ACK != 0 && h.TCPFlags&(header.SYN|header.RST) != 0
+}
+
+// note records where a program has sent a packet.
+func (h bpfHost) note(verdict string, out []byte, leaves bool) {
+	s, to := h.site, toNetwork
+	src, dst := addrsIn(out)
+	outer := gue.Overhead(src.Is6()) - gueLen
+	isEnclosed := src == s.cfg.Node.Addr() && len(out) > outer && be.Uint16(out[outer-6:]) == s.cfg.Node.Port()
+	isBackend := dst == backends[0].Addr() || dst == backends[1].Addr()
+	switch redirected := strings.HasPrefix(verdict, "redirect"); {
+	case strings.HasPrefix(verdict, "drop"):
+		return
+	case !redirected && !leaves:
+		to = toStack
+	case redirected && isEnclosed:
+		to, out = place(netip.AddrPortFrom(dst, s.cfg.Node.Port()).String()), out[outer:]
+	case strings.Contains(verdict, "carried") && !isBackend:
+		to = toLink
+	}
+	h.sent = append(h.sent, sending{to, out})
+}

@@ -1,0 +1,358 @@
+package bpf
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/cilium/ebpf/link"
+	"github.com/google/gopacket"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+func payload(b []byte) gopacket.SerializableLayer { return gopacket.Payload(b) }
+
+// listNetwork lists a host's links with their programs, and its addresses, rules and routes.
+func listNetwork(t *testing.T, h *lab.Host) []string {
+	t.Helper()
+	var all []string
+	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }
+	nl := h.Netlink()
+	links, err := nl.LinkList()
+	require.NoError(t, err)
+	for _, l := range links {
+		add("link %s %v mtu %d", l.Attrs().Name, l.Attrs().Flags, l.Attrs().MTU)
+		qdiscs, err := nl.QdiscList(l)
+		require.NoError(t, err)
+		for _, q := range qdiscs { // the kernel adds others when a link first goes up
+			if q.Type() == "clsact" {
+				add("qdisc %s %s", l.Attrs().Name, q.Type())
+			}
+		}
+		for at, parent := range filterParents {
+			filters, err := nl.FilterList(l, parent)
+			require.NoError(t, err)
+			for _, f := range filters {
+				add("filter %s %v %s", l.Attrs().Name, at, f.Type())
+			}
+			require.NoError(t, h.Do(func() error {
+				programs, err := link.QueryPrograms(link.QueryOptions{Target: l.Attrs().Index, Attach: at})
+				if errors.Is(err, unix.EINVAL) {
+					return nil // there is no TCX before Linux 6.6
+				}
+				require.NoError(t, err)
+				add("tcx %s %v %d programs", l.Attrs().Name, at, len(programs.Programs))
+				return nil
+			}))
+		}
+	}
+	addrs, err := nl.AddrList(nil, netlink.FAMILY_ALL)
+	require.NoError(t, err)
+	for _, a := range addrs {
+		add("address %v on %d scope %d", a.IPNet, a.LinkIndex, a.Scope)
+	}
+	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		rules, err := nl.RuleList(family)
+		require.NoError(t, err)
+		add("%d rules", len(rules))
+		routes, err := nl.RouteListFiltered(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE)
+		require.NoError(t, err)
+		for _, r := range routes {
+			add("route %v type %d scope %d proto %d", r, r.Type, r.Scope, r.Protocol)
+		}
+	}
+	slices.Sort(all)
+	return all
+}
+
+// dump lists everything that the package could change in a host's namespace.
+func dump(t *testing.T, h *lab.Host) []string {
+	t.Helper()
+	all := listNetwork(t, h)
+	require.NoError(t, h.Do(func() error {
+		for _, pattern := range []string{"/proc/sys/net/ipv4/conf/*/*", "/proc/sys/net/ipv6/conf/*/*"} {
+			files, err := filepath.Glob(pattern)
+			require.NoError(t, err)
+			for _, f := range files {
+				b, err := os.ReadFile(f)
+				if err == nil && !strings.Contains(f, "/carom0/") { // some files are write-only, or have no value yet
+					all = append(all, f+" "+string(b))
+				}
+			}
+		}
+		return nil
+	}))
+	return all
+}
+
+// requireSame compares two dumps and shows only what differs.
+func requireSame(t *testing.T, want, got []string, msgAndArgs ...any) {
+	t.Helper()
+	var gone, came []string
+	for _, s := range want {
+		if !slices.Contains(got, s) {
+			gone = append(gone, s)
+		}
+	}
+	for _, s := range got {
+		if !slices.Contains(want, s) {
+			came = append(came, s)
+		}
+	}
+	require.Empty(t, gone, msgAndArgs...)
+	require.Empty(t, came, msgAndArgs...)
+}
+
+// openTUN creates a TUN in a host. It is removed when the test ends.
+func openTUN(t testing.TB, h *lab.Host, name string) (dev *tun.Interface) {
+	t.Helper()
+	require.NoError(t, h.Do(func() (err error) {
+		dev, err = tun.Open(tun.Config{Name: name})
+		if err == nil {
+			t.Cleanup(func() { dev.Close() })
+		}
+		return err
+	}))
+	return dev
+}
+
+func TestCloseRestoresEverything(t *testing.T) {
+	t.Parallel()
+	for _, noTCX := range []bool{false, true} {
+		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
+			w := newWorld(t)
+			openTUN(t, w.a, "carom0")
+			require.NoError(t, w.a.SetSysctl("net.ipv4.conf.eth0.arp_ignore", "0"))
+			before := dump(t, w.a)
+			n, err := open(w.a, hollow(w.config(w.a, noTCX)))
+			require.NoError(t, err)
+			require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
+			require.NotEqual(t, before, dump(t, w.a))
+			require.NoError(t, n.Close())
+			require.NoError(t, n.Close())
+			requireSame(t, before, dump(t, w.a))
+			n.Beat()
+			require.ErrorIs(t, n.setPeers(nil), os.ErrClosed)
+			require.ErrorIs(t, n.setKeys(nil), os.ErrClosed)
+			require.ErrorIs(t, n.setServices(services(w.a)), os.ErrClosed)
+			_, err = n.Stats()
+			require.ErrorIs(t, err, os.ErrClosed)
+			require.ErrorIs(t, n.network.InNamespace(func() error { return nil }), unix.EBADF)
+			_, err = n.network.PathMTU(w.b.Addr4(), false)
+			require.ErrorIs(t, err, os.ErrClosed)
+			_, err = n.network.Foreign(addrs(w.a), nil)
+			require.ErrorIs(t, err, os.ErrClosed)
+		})
+	}
+}
+
+// While Close runs, the engine may still process packets and look up its flows.
+func TestCloseWhileTheEngineWorks(t *testing.T) {
+	w := newWorld(t)
+	openTUN(t, w.a, "carom0")
+	n, err := open(w.a, hollow(w.config(w.a, false)))
+	require.NoError(t, err)
+	require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	o, f := n.Offload(), tracking.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.7:1"), Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 1}
+	carried, done := make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(done)
+		for first := true; ; first = false {
+			f := f
+			if _, ok := o.Carry(&f); !ok {
+				break
+			}
+			if first {
+				close(carried)
+			}
+			for f := range o.Flows() {
+				o.Find(&f)
+				o.Forget(&f)
+			}
+		}
+	}()
+	<-carried
+	require.NoError(t, n.Close())
+	<-done
+	require.False(t, o.Find(&f))
+	o.Forget(&f)
+	require.Empty(t, slices.Collect(o.Flows()))
+}
+
+// Attach fails when one interface already has the programs. A first router then leaves nothing pinned.
+func TestFailedAttachLeavesNothing(t *testing.T) {
+	t.Parallel()
+	for _, noTCX := range []bool{false, true} {
+		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
+			w := newWorld(t)
+			openTUN(t, w.a, "carom0")
+			before := dump(t, w.a)
+			for _, pin := range []string{"", pinFolder(t)} {
+				gone := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "gone"}, PeerName: "gone1"}
+				require.NoError(t, w.a.Netlink().LinkAdd(gone))
+				cfg := hollow(w.config(w.a, noTCX))
+				cfg.Pin = pin
+				require.NoError(t, w.a.Do(func() error {
+					n, err := openOnly(cfg, "eth0", "gone")
+					require.NoError(t, err)
+					require.NoError(t, w.a.Netlink().LinkDel(gone))
+					require.ErrorContains(t, n.Attach(), "attach to gone")
+					return n.Close()
+				}))
+				require.NoDirExists(t, pin)
+				require.Eventually(t, func() bool { // the kernel detaches unpinned programs with a delay
+					return slices.Equal(before, dump(t, w.a))
+				}, limit, time.Millisecond)
+			}
+		})
+	}
+}
+
+// The verifier says "permission denied", but no capability would help.
+func TestRefusedProgramIsNotAMissingCapability(t *testing.T) {
+	r := newRig(t)
+	r.config.edit = func(spec *ebpf.CollectionSpec) {
+		hollowOut(spec)
+		spec.Programs[datapathProgIngress].Instructions = asm.Instructions{asm.Return()} // R0 has no value
+	}
+	_, err := open(r.host, r.config)
+	require.NotErrorIs(t, err, os.ErrPermission)
+	require.ErrorIs(t, err, ErrUnavailable)
+	require.Regexp(t, `^bpf: the verifier of Linux \S+ refuses the datapath .*ingress.*R0 !read_ok.*: carom needs [^\n]*$`, err.Error())
+	require.NotRegexp(t, "CAP_|permi", err.Error())
+}
+
+// Before Linux 6.6 the programs share a qdisc with those of others.
+func TestOtherUsersOfTheQdisc(t *testing.T) {
+	r := newRig(t)
+	r.config.noTCX, r.config.Pin, r.config.KeepPinned = true, pinFolder(t), true
+	nl := r.host.Netlink()
+	eth0, err := nl.LinkByName("eth0")
+	require.NoError(t, err)
+
+	shaper := &netlink.Ingress{QdiscAttrs: *clsactOf(eth0).Attrs()}
+	require.NoError(t, nl.QdiscAdd(shaper))
+	before := listNetwork(t, r.host)
+	_, err = open(r.host, r.config)
+	require.ErrorContains(t, err, "interface eth0 has an ingress qdisc")
+	requireSame(t, before, listNetwork(t, r.host))
+	require.NoError(t, nl.QdiscDel(shaper))
+
+	runTwiceAndRemove := func() (during []string) {
+		before := listNetwork(t, r.host)
+		r.start().start()
+		during = listNetwork(t, r.host)
+		require.NoError(t, errors.Join(r.Close(), r.host.Do(func() error { return Remove(r.config.Pin) })))
+		require.Equal(t, before, listNetwork(t, r.host))
+		return slices.DeleteFunc(during, func(s string) bool { return !strings.HasPrefix(s, "filter eth0") })
+	}
+	require.Len(t, runTwiceAndRemove(), 2, "on its own qdisc")
+	require.NoError(t, nl.QdiscAdd(clsactOf(eth0)))
+	require.Len(t, runTwiceAndRemove(), 2, "on an empty qdisc of another program")
+
+	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}})
+	require.NoError(t, err)
+	defer program.Close()
+	require.NoError(t, nl.FilterAdd(&netlink.BpfFilter{
+		FilterAttrs: netlink.FilterAttrs{
+			LinkIndex: eth0.Attrs().Index, Parent: netlink.HANDLE_MIN_INGRESS, Handle: 1, Protocol: unix.ETH_P_ALL, Priority: filterPriority,
+		},
+		Fd: program.FD(), Name: "other", DirectAction: true,
+	}))
+	require.Len(t, runTwiceAndRemove(), 3, "beside a filter in its usual place")
+}
+
+// A router that ends closes its TUN, so the interface may disappear before the Net is
+// closed.
+func TestCloseAfterTheTUN(t *testing.T) {
+	w := newWorld(t)
+	before := dump(t, w.a)
+	var n *testNet
+	require.NoError(t, w.a.Do(func() error {
+		dev, err := tun.Open(tun.Config{Name: "carom0"})
+		require.NoError(t, err)
+		n, err = openAndAttach(hollow(Config{TUN: "carom0", Services: services(w.a)}))
+		require.NoError(t, err)
+		require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+		return dev.Close()
+	}))
+	require.NoError(t, n.Close())
+	requireSame(t, before, dump(t, w.a))
+}
+
+func TestOpenRefuses(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name, err string
+		change    func(t *testing.T, h *lab.Host, cfg *Config)
+	}{
+		{"invalid", "TUN is missing", func(t *testing.T, h *lab.Host, cfg *Config) { cfg.TUN = "" }},
+		{"unknown TUN", "TUN nosuch", func(t *testing.T, h *lab.Host, cfg *Config) { cfg.TUN = "nosuch" }},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			w := newWorld(t)
+			openTUN(t, w.a, "carom0")
+			cfg := Config{TUN: "carom0", Services: services(w.a)}
+			c.change(t, w.a, &cfg)
+			before := dump(t, w.a)
+			_, err := open(w.a, cfg)
+			require.ErrorContains(t, err, c.err)
+			require.NotErrorIs(t, err, ErrUnavailable)
+			requireSame(t, before, dump(t, w.a))
+		})
+	}
+}
+
+// Close gives the engine time for its last packets. It leaves alone what others have set up.
+func TestCloseRemovesOnlyItsOwn(t *testing.T) {
+	r := newRig(t)
+	r.config.noTCX = true
+	require.NoError(t, r.host.Netlink().LinkSetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: r.config.TUN}}))
+	r.start(member(linked))
+	require.NoError(t, r.setServices(at(r.host, peerAddrs(linked))))
+	require.NoError(t, r.nl.FilterAdd(&netlink.BpfFilter{
+		FilterAttrs: netlink.FilterAttrs{LinkIndex: r.nics[0].link.Attrs().Index, Parent: netlink.HANDLE_MIN_EGRESS, Protocol: unix.ETH_P_ALL},
+		Fd:          r.datapath.objects.Egress.FD(), Name: "other",
+	}))
+	require.NoError(t, r.nl.FilterAdd(&netlink.U32{
+		FilterAttrs: netlink.FilterAttrs{LinkIndex: r.nics[0].link.Attrs().Index, Parent: netlink.HANDLE_MIN_EGRESS, Protocol: unix.ETH_P_ALL},
+	}))
+	require.True(t, r.has("filter carom0"))
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		require.NoError(t, r.Close())
+		require.Equal(t, drainTime, time.Since(began))
+	})
+	require.Nil(t, r.flows.slots, "the engine is kept away from closed maps")
+	require.NoError(t, r.host.Do(func() error { return Remove("") }))
+	require.True(t, r.has("link carom0 up"))
+	require.True(t, r.has("filter eth0 TCXEgress bpf"))
+}
+
+// The race detector sees if these use what Close releases.
+func TestCloseDuringRequests(t *testing.T) {
+	r := newRig(t).start()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { _, _ = r.network.PathMTU(peerAddrs(linked)[0], false) })
+	wg.Go(func() { _ = r.network.InNamespace(func() error { return nil }) })
+	wg.Go(func() { r.Held(nil) })
+	require.NoError(t, r.Close())
+}

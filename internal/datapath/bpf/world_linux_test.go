@@ -1,0 +1,363 @@
+package bpf
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/google/gopacket"
+	"github.com/google/gopacket/layers"
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+func TestMain(m *testing.M) {
+	if os.Getenv(lifeEnv) != "" {
+		runChild()
+		return
+	}
+	_ = flag.Set("test.parallel", "6") // unless set: parallel tests mostly wait
+	goleak.VerifyTestMain(m)
+}
+
+const (
+	port     = 80   // of the service that is captured
+	fewFlows = 4096 // room for a million takes longer to make than most tests
+)
+
+// A world is a client and two hosts, a and b, on one segment.
+type world struct {
+	lab          *lab.Lab
+	client, a, b *lab.Host
+}
+
+func newWorld(t *testing.T) *world {
+	t.Helper()
+	t.Parallel() // half of each test is waiting for the kernel
+	return newWorldAlone(t)
+}
+
+// newWorldAlone is for tests that start a process, and so must not run beside others.
+// Between fork and exec a child holds all descriptors of this process. A TUN or BPF link
+// that another test closes then would outlive its Close.
+func newWorldAlone(t *testing.T) *world {
+	t.Helper()
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	w := &world{lab: l}
+	for _, h := range []struct {
+		host   **lab.Host
+		name   string
+		v4, v6 string
+	}{
+		{&w.client, "client", "10.1.0.1/24", "fd01::1/64"},
+		{&w.a, "a", "10.1.0.2/24", "fd01::2/64"},
+		{&w.b, "b", "10.1.0.3/24", "fd01::3/64"},
+	} {
+		*h.host, err = l.AddHost(h.name, netip.MustParsePrefix(h.v4), netip.MustParsePrefix(h.v6))
+		require.NoError(t, err)
+		// The strictest setting, and the default of some distributions.
+		require.NoError(t, (*h.host).SetSysctl("net.ipv4.conf.all.rp_filter", "1"))
+	}
+	return w
+}
+
+func addrs(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
+
+// services returns TCP on port 80 and a range of UDP ports, on the host's addresses.
+func services(h *lab.Host) []dpr.Service {
+	return []dpr.Service{
+		{Name: "web", Proto: dpr.TCP, Port: port, Addrs: addrs(h)},
+		{Name: "game", Proto: dpr.UDP, Port: 1000, PortEnd: 1009, Addrs: addrs(h)},
+	}
+}
+
+// config returns the configuration of a router on a host of the world.
+func (w *world) config(h *lab.Host, noTCX bool) Config {
+	return Config{TUN: "carom0", Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080), MaxFlows: fewFlows, noTCX: noTCX}
+}
+
+// peerAt describes host a as the only peer of b, or b as that of a.
+func peerAt(h *lab.Host, way dpr.Way) dpr.Peer {
+	step := netip.Addr.Next
+	if h.Name() == "b" {
+		step = netip.Addr.Prev
+	}
+	return dpr.Peer{
+		ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Way: way, MTU: 1500,
+		Addrs: addrs(h), Counterparts: counterparts(addrs(h), []netip.Addr{step(h.Addr4()), step(h.Addr6())}),
+	}
+}
+
+// counterparts pairs a peer's addresses with this host's, for both services.
+func counterparts(frontends, own []netip.Addr) (all []dpr.Counterpart) {
+	for i, a := range frontends {
+		all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Own: own[i]}, dpr.Counterpart{Service: "game", Frontend: a, Own: own[i]})
+	}
+	return all
+}
+
+func hostNet(a netip.Addr) *net.IPNet {
+	return &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen(), a.BitLen())}
+}
+
+// An engine stands in for the real one: it records what it reads from the TUN and writes it
+// back.
+type engine struct {
+	net    *testNet
+	queue  *tun.Interface
+	decide func(e *engine, packet []byte) // called before the packet is written back; may be nil
+
+	mu   sync.Mutex
+	seen []gopacket.Packet
+	got  chan struct{} // signalled after each packet
+}
+
+// startEngine sets up a host and starts an engine on it. The engine beats only when told
+// to, and each beat is dated an hour ahead, so that no test is too slow for it.
+func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, packet []byte), interfaces ...string) *engine {
+	t.Helper()
+	e := &engine{decide: decide, got: make(chan struct{}, 1)}
+	require.NoError(t, h.Do(func() error {
+		dev, err := tun.Open(tun.Config{Name: "carom0"})
+		if err != nil {
+			return err
+		}
+		e.queue = dev
+		cfg.TUN, cfg.MaxFlows = dev.Name, cmp.Or(cfg.MaxFlows, fewFlows)
+		e.net, err = openAndAttach(cfg, interfaces...)
+		if err != nil {
+			return errors.Join(err, dev.Close())
+		}
+		e.net.beat.origin += uint64(lead)
+		return nil
+	}))
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		e.run()
+	}()
+	t.Cleanup(func() {
+		require.NoError(t, e.net.Close())
+		require.NoError(t, e.queue.Close())
+		<-done
+	})
+	return e
+}
+
+func (e *engine) run() {
+	pkts := dpr.NewPackets(1, dpr.MaxPacket)
+	for {
+		n, err := e.queue.Read(pkts)
+		if err != nil {
+			return
+		}
+		for i := range pkts[:n] {
+			e.record(pkts[i].Bytes())
+			if e.decide != nil {
+				e.decide(e, pkts[i].Bytes())
+			}
+		}
+		if _, err := e.queue.Write(pkts[:n]); err != nil {
+			return
+		}
+	}
+}
+
+func (e *engine) record(b []byte) {
+	if h := new(header.Packet); h.Parse(b) == header.OK && h.SrcPort == port && h.TCPFlags&header.RST != 0 {
+		return // no server listens
+	}
+	decoder := gopacket.Decoder(layers.LayerTypeIPv4)
+	if b[0]>>4 == 6 {
+		decoder = layers.LayerTypeIPv6
+	}
+	e.mu.Lock()
+	e.seen = append(e.seen, gopacket.NewPacket(slices.Clone(b), decoder, gopacket.Default))
+	e.mu.Unlock()
+	select {
+	case e.got <- struct{}{}:
+	default:
+	}
+}
+
+// take returns the packets that the engine has read, and clears the list.
+func (e *engine) take() []gopacket.Packet {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	seen := e.seen
+	e.seen = nil
+	return seen
+}
+
+// await waits until n packets have been read since the last take, and returns them.
+func (e *engine) await(t *testing.T, n int) []gopacket.Packet {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	var all []gopacket.Packet
+	for len(all) < n {
+		all = append(all, e.take()...)
+		if len(all) >= n {
+			break
+		}
+		select {
+		case <-e.got:
+		case <-ctx.Done():
+			require.FailNow(t, "engine has not read enough", "%d of %d packets: %v", len(all), n, all)
+		}
+	}
+	return all
+}
+
+// limit ends a test that hangs; no result depends on it.
+const limit = time.Minute
+
+// lead is how far the beats of a test's engine are ahead of the clock.
+const lead = time.Hour
+
+// tcpFlags returns S, A, F, R of each TCP packet and fails on any other packet.
+func tcpFlags(t *testing.T, pkts []gopacket.Packet) []string {
+	t.Helper()
+	all := []string{}
+	for _, p := range pkts {
+		tcp, ok := p.TransportLayer().(*layers.TCP)
+		require.True(t, ok, "%v", p)
+		s := ""
+		for _, f := range []struct {
+			set  bool
+			name string
+		}{{tcp.SYN, "S"}, {tcp.ACK, "A"}, {tcp.FIN, "F"}, {tcp.RST, "R"}} {
+			if f.set {
+				s += f.name
+			}
+		}
+		all = append(all, s)
+	}
+	return all
+}
+
+// onlySYN requires that the engine has read nothing but the SYN of a connection. A client
+// that waits long for the answer repeats it.
+func (e *engine) onlySYN(t *testing.T) {
+	t.Helper()
+	require.Equal(t, []string{"S"}, slices.Compact(tcpFlags(t, e.take())))
+}
+
+// serveEcho echoes on every TCP connection to the address until the test ends.
+func serveEcho(t *testing.T, h *lab.Host, address string) {
+	t.Helper()
+	ln, err := h.Listen("tcp", address)
+	require.NoError(t, err)
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for {
+			c, err := ln.Accept()
+			if err != nil {
+				return
+			}
+			wg.Go(func() {
+				defer c.Close()
+				_ = c.SetDeadline(time.Now().Add(limit))
+				_, _ = io.Copy(c, c)
+			})
+		}
+	})
+	t.Cleanup(func() {
+		ln.Close()
+		wg.Wait()
+	})
+}
+
+func dial(t *testing.T, h *lab.Host, to netip.AddrPort) *net.TCPConn {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	c, err := h.DialContext(ctx, "tcp", to.String())
+	require.NoError(t, err)
+	t.Cleanup(func() { c.Close() })
+	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+	return c.(*net.TCPConn)
+}
+
+// echo sends size bytes and requires them back.
+func echo(t *testing.T, c net.Conn, size int) {
+	t.Helper()
+	sent := make(chan error, 1)
+	want := make([]byte, size)
+	for i := range want {
+		want[i] = byte(i * 7)
+	}
+	go func() {
+		_, err := c.Write(want)
+		sent <- err
+	}()
+	got := make([]byte, size)
+	_, err := io.ReadFull(c, got)
+	require.NoError(t, errors.Join(err, <-sent))
+	require.Equal(t, want, got)
+}
+
+// finish closes a connection from the client's side and waits for the server to close it.
+func finish(t *testing.T, c *net.TCPConn) {
+	t.Helper()
+	require.NoError(t, c.CloseWrite())
+	_, err := c.Read(make([]byte, 1))
+	require.ErrorIs(t, err, io.EOF)
+	require.NoError(t, c.Close())
+}
+
+// packet builds an IP packet.
+func packet(t *testing.T, src, dst netip.Addr, proto layers.IPProtocol, rest ...gopacket.SerializableLayer) []byte {
+	t.Helper()
+	var ip gopacket.NetworkLayer
+	if src.Is4() {
+		ip = &layers.IPv4{Version: 4, Id: 1, TTL: 64, Protocol: proto, SrcIP: src.AsSlice(), DstIP: dst.AsSlice()}
+	} else {
+		ip = &layers.IPv6{Version: 6, HopLimit: 64, NextHeader: proto, SrcIP: src.AsSlice(), DstIP: dst.AsSlice()}
+	}
+	for _, l := range rest {
+		if c, ok := l.(interface {
+			SetNetworkLayerForChecksum(gopacket.NetworkLayer) error
+		}); ok {
+			require.NoError(t, c.SetNetworkLayerForChecksum(ip))
+		}
+	}
+	b := gopacket.NewSerializeBuffer()
+	all := append([]gopacket.SerializableLayer{ip.(gopacket.SerializableLayer)}, rest...)
+	require.NoError(t, gopacket.SerializeLayers(b, gopacket.SerializeOptions{FixLengths: true, ComputeChecksums: true}, all...))
+	return b.Bytes()
+}
+
+func send(t *testing.T, h *lab.Host, packets ...[]byte) {
+	t.Helper()
+	require.NoError(t, h.Send(packets...))
+}
+
+func addrPort(a net.Addr) netip.AddrPort {
+	ap := a.(*net.TCPAddr).AddrPort()
+	return netip.AddrPortFrom(ap.Addr().Unmap(), ap.Port())
+}
+
+func mac(t *testing.T, h *lab.Host) string {
+	t.Helper()
+	link, err := h.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	return link.Attrs().HardwareAddr.String()
+}

@@ -1,0 +1,202 @@
+package steer
+
+import (
+	"net"
+	"net/netip"
+	"os"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
+)
+
+var _ dpr.Device = (*Device)(nil)
+
+// A nic is an interface on which packets can be made to arrive. The zero nic is none.
+type nic struct {
+	index int
+	name  string
+	mac   net.HardwareAddr // nil without Ethernet headers
+}
+
+// A role says what an address is to this host.
+type role uint8
+
+const (
+	roleOwn role = 1 << iota
+	roleNATSource
+	roleForeign
+)
+
+type place struct {
+	role    role
+	arrival nic
+}
+
+// paths is what Read and Write need of the state. It is never changed.
+type paths struct {
+	places   map[netip.Addr]place
+	canaries []canary
+	complete bool // the captured interfaces that exist have their filters
+}
+
+func (p *paths) lookUp(a netip.Addr) place {
+	found := p.places[a]
+	if found.role == 0 && a.Is6() {
+		return p.places[subnet.Of(a)]
+	}
+	return found
+}
+
+// Read returns the packets that the kernel has steered to the TUN: arriving ones as they arrived,
+// except that IPv4's DF is set on TCP and ICMP and clear on UDP and fragments, and leaving ones as they
+// would have left.
+func (d *Device) Read(pkts []dpr.Packet) (int, error) {
+	for {
+		n, err := d.tun.Read(pkts)
+		kept := 0
+		for i := range n {
+			if restore(pkts[i].Bytes(), d.paths.Load()) {
+				pkts[kept], pkts[i] = pkts[i], pkts[kept]
+				kept++
+			}
+		}
+		if kept > 0 || n == 0 || err != nil {
+			return kept, err
+		}
+	}
+}
+
+// restore undoes what the kernel does to a packet when it copies it: it lowers the hop limit and sets DF.
+// It returns false for what is not meant for the engine.
+func restore(b []byte, p *paths) bool {
+	f, hops := families[0], 8
+	if header.Version(b) == 6 {
+		f, hops = families[1], 7
+	}
+	if p == nil || len(b) < int(f.headerLen) {
+		return false
+	}
+	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
+	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
+	if dst.IsMulticast() || dst == f.via || isControl(b, f, b[hops]) {
+		return false
+	}
+	// A reply to a peer that is a client has a foreign destination, too.
+	to := p.lookUp(dst).role
+	arrived := to&(roleOwn|roleNATSource) != 0 || to&roleForeign != 0 && p.lookUp(src).role&(roleOwn|roleNATSource) == 0
+	if !arrived {
+		return true
+	}
+	b[hops]++
+	if h := header.IPv4(b); dst.Is4() && h.HeaderLen() >= header.IPv4Len && h.HeaderLen() <= len(b) {
+		if h.Protocol() == header.ProtoUDP || h.More() || h.FragOffset() > 0 {
+			h.SetFragment(false, h.More(), h.FragOffset())
+		}
+		h.ComputeChecksum()
+	}
+	return true
+}
+
+// arrivalOf returns the interface on which a packet from the engine arrives, or that it is the copy of a reply, whose
+// original has left.
+func (p *paths) arrivalOf(b []byte) (on nic, isCopy bool) {
+	var h header.Packet
+	f := families[0]
+	if header.Version(b) == 6 {
+		f = families[1]
+	}
+	if p == nil || len(b) < int(f.headerLen) {
+		return nic{}, false
+	}
+	_ = h.Parse(b) // a bad packet that is given back is the kernel's to judge
+	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
+	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
+	switch to := p.lookUp(dst); {
+	case to.role&(roleOwn|roleNATSource) != 0:
+		return to.arrival, false
+	case p.lookUp(src).role&roleOwn != 0:
+		return nic{}, true
+	case to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError()):
+		return to.arrival, false
+	}
+	return nic{}, false
+}
+
+const (
+	batchLen    = 64
+	ethernetLen = 14
+)
+
+// A batch has frames for one system call.
+type batch struct {
+	*mmsg.Batch
+	headers [batchLen][vnet.Len + ethernetLen]byte
+}
+
+var batches = sync.Pool{New: func() any { return &batch{Batch: mmsg.NewBatch(batchLen)} }}
+
+func (b *batch) add(p *dpr.Packet, on nic) {
+	packet, kind := p.Bytes(), uint16(unix.ETH_P_IP)
+	if header.Version(packet) == 6 {
+		kind = unix.ETH_P_IPV6
+	}
+	h := b.headers[b.Len()][:vnet.Len]
+	if on.mac != nil {
+		h = big.AppendUint16(append(append(h, on.mac...), on.mac...), kind)
+	}
+	vnet.Put(h, packet, p.GSO, len(h)-vnet.Len)
+	b.Add(h, packet).SetLink(on.index, kind)
+}
+
+// flush empties the batch, and returns how many packets the kernel took.
+func (b *batch) flush(fd int) (sent int) {
+	for i := 0; i < b.Len(); {
+		n, _ := b.Send(fd, i) // an error is that of the first
+		i, sent = i+max(n, 1), sent+n
+	}
+	b.Reset()
+	return sent
+}
+
+// Write makes packets arrive at this host's stack, on the interface of their destination's clients. They
+// must be for an address of State.Services or State.NATSources, or be fragments or ICMP errors for one of
+// State.Foreign. Copies of this host's replies count as sent. Others are dropped and counted, as are those
+// that are longer than the interface's MTU without being GSO packets. It does not block.
+func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
+	d.sockets.RLock()
+	defer d.sockets.RUnlock()
+	if d.closed.Load() {
+		return 0, os.ErrClosed
+	}
+	b, p := batches.Get().(*batch), d.paths.Load()
+	defer batches.Put(b)
+	for i := range pkts {
+		if on, isCopy := p.arrivalOf(pkts[i].Bytes()); isCopy {
+			sent++
+		} else if on.index != 0 {
+			b.add(&pkts[i], on)
+		}
+		if b.Full() || i == len(pkts)-1 {
+			sent += b.flush(d.packet)
+		}
+	}
+	d.refused.Add(uint64(len(pkts) - sent))
+	return sent, nil
+}
+
+// Refused returns how many packets Write has dropped.
+func (d *Device) Refused() uint64 { return d.refused.Load() }
+
+// Close closes the TUN, and ends Read, Write and the effect of Beat. Release must still be called.
+func (d *Device) Close() error {
+	if d.closed.Swap(true) {
+		return nil
+	}
+	return d.tun.Close()
+}

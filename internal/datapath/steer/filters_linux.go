@@ -1,0 +1,176 @@
+package steer
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+)
+
+// Each exit has three filters on the egress hook of its clsact qdisc. They are classic BPF, which needs no
+// right to call bpf(2), and is the only classifier for marks that all kernels are built with. A filter's handle
+// is the mark that it acts on.
+var filterMarks = []uint32{markSteal, markCopy, markDeliver}
+
+const (
+	// firstPriority orders the filters among others on the qdisc: early, but not first.
+	firstPriority = 100
+	// classOwnQdisc is the class of the filters if a router has made their qdisc, so that another process
+	// knows that it may remove it.
+	classOwnQdisc = 0xca800001
+
+	clsactHandle = 0xffff0000
+)
+
+type filter struct {
+	handle, class uint32
+	priority      uint16
+	own           bool
+}
+
+func tcHeader(index int, handle, parent uint32, priority uint16) []byte {
+	m := nl.TcMsg{Ifindex: int32(index), Handle: handle, Parent: parent}
+	if priority != 0 {
+		m.Info = uint32(priority)<<16 | uint32(mmsg.NetOrder(unix.ETH_P_ALL))
+	}
+	return m.Serialize()
+}
+
+func listFilters(c *conn, index int, parent uint32) (all []filter, err error) {
+	list, err := c.list(unix.RTM_GETTFILTER, tcHeader(index, 0, parent, 0))
+	for _, body := range list {
+		m, rest := nl.DeserializeTcMsg(body), body[nl.SizeofTcMsg:]
+		f := filter{handle: m.Handle, priority: uint16(m.Info >> 16)}
+		f.own = unix.ByteSliceToString(find(rest, nl.TCA_KIND)) == "bpf" && slices.Contains(filterMarks, m.Handle)
+		if class := find(rest, nl.TCA_OPTIONS, nl.TCA_BPF_CLASSID); f.own && len(class) == 4 {
+			f.class = native.Uint32(class)
+		}
+		all = append(all, f)
+	}
+	return all, err
+}
+
+func ownFilters(all []filter) []filter {
+	return slices.DeleteFunc(slices.Clone(all), func(f filter) bool { return !f.own })
+}
+
+// checkQdisc returns an error if an interface has a qdisc in the place of clsact that will not do.
+func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
+	list, err := c.list(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
+	if err != nil {
+		return fmt.Errorf("qdiscs of %s: %w", link.Name, err)
+	}
+	for _, body := range list {
+		m, rest := nl.DeserializeTcMsg(body), body[nl.SizeofTcMsg:]
+		switch {
+		case int(m.Ifindex) != link.Index || m.Parent != netlink.HANDLE_CLSACT:
+		case unix.ByteSliceToString(find(rest, nl.TCA_KIND)) == "ingress":
+			return fmt.Errorf("interface %[1]s has an ingress qdisc, which has no hook for leaving packets: "+
+				"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", link.Name)
+		case find(rest, nl.TCA_EGRESS_BLOCK) != nil:
+			return fmt.Errorf("interface %s shares its egress filters with others: give it a clsact qdisc without a block", link.Name)
+		}
+	}
+	return nil
+}
+
+// An exit is an interface on which this process has put filters.
+type exit struct{ ownQdisc bool }
+
+// addFilters puts the filters on an interface, in the place of those of an earlier process. It does nothing
+// if this process has done so, as known says, and they are still there.
+func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *exit) (*exit, error) {
+	all, err := listFilters(c, link.Index, netlink.HANDLE_MIN_EGRESS)
+	if err != nil {
+		return nil, fmt.Errorf("filters of %s: %w", link.Name, err)
+	}
+	own := ownFilters(all)
+	if known != nil && len(own) == len(filterMarks) {
+		return known, nil
+	}
+	if err := checkQdisc(c, link); err != nil {
+		return nil, err
+	}
+	err = c.do(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_EXCL, tcHeader(link.Index, clsactHandle, netlink.HANDLE_CLSACT, 0), text(nl.TCA_KIND, "clsact"))
+	if ignore(err, unix.EEXIST) != nil {
+		return nil, fmt.Errorf("clsact qdisc on %s (needs the kernel's module sch_ingress): %w", link.Name, err)
+	}
+	e := &exit{ownQdisc: err == nil || known != nil && known.ownQdisc || len(own) > 0 && own[0].class == classOwnQdisc}
+
+	priority := uint16(firstPriority)
+	for slices.ContainsFunc(all, func(f filter) bool { return f.priority == priority }) {
+		priority++
+	}
+	if len(own) > 0 {
+		priority = own[0].priority
+	}
+	for mark, action := range map[uint32]nl.TcMirred{
+		// A redirect would fail if the TUN is gone or full, and a listener gives up a handshake whose SYN-ACK it cannot repeat.
+		markSteal:   {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_EGRESS_MIRROR), Ifindex: uint32(tun)},
+		markCopy:    {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_UNSPEC)}, Eaction: int32(netlink.TCA_EGRESS_MIRROR), Ifindex: uint32(tun)},
+		markDeliver: {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_INGRESS_REDIR), Ifindex: uint32(link.Index)},
+	} {
+		err := c.do(unix.RTM_NEWTFILTER, unix.NLM_F_CREATE|unix.NLM_F_REPLACE, tcHeader(link.Index, mark, netlink.HANDLE_MIN_EGRESS, priority),
+			text(nl.TCA_KIND, "bpf"), filterOptions(mark, action, e.ownQdisc))
+		if err != nil {
+			return nil, errors.Join(fmt.Errorf("filter on %s (needs the kernel's modules cls_bpf and act_mirred): %w", link.Name, err), removeFilters(c, link.Index, e))
+		}
+	}
+	return e, nil
+}
+
+func filterOptions(mark uint32, action nl.TcMirred, ownQdisc bool) []byte {
+	const loadMark = 0xfffff000 + 20 // SKF_AD_OFF + SKF_AD_MARK
+	program := []unix.SockFilter{
+		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: loadMark},
+		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: mark, Jf: 1},
+		{Code: unix.BPF_RET | unix.BPF_K, K: 0xffffffff}, // a match
+		{Code: unix.BPF_RET | unix.BPF_K},
+	}
+	var code []byte
+	for _, i := range program {
+		code = native.AppendUint32(append(native.AppendUint16(code, i.Code), i.Jt, i.Jf), i.K)
+	}
+	var class []byte
+	if ownQdisc {
+		class = attr(nl.TCA_BPF_CLASSID, native.AppendUint32(nil, classOwnQdisc))
+	}
+	return nested(nl.TCA_OPTIONS, class, attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(program)))), attr(nl.TCA_BPF_OPS, code),
+		nested(nl.TCA_BPF_ACT, nested(1, text(nl.TCA_ACT_KIND, "mirred"), nested(nl.TCA_ACT_OPTIONS, attr(nl.TCA_MIRRED_PARMS, action.Serialize())))))
+}
+
+// removeFilters removes any router's filters from an interface, and the qdisc if a router has made it
+// and nobody else uses it. known may be nil.
+func removeFilters(c *conn, index int, known *exit) error {
+	all, err := listFilters(c, index, netlink.HANDLE_MIN_EGRESS)
+	ownQdisc := known != nil && known.ownQdisc
+	for _, f := range ownFilters(all) {
+		ownQdisc = ownQdisc || f.class == classOwnQdisc
+		err = errors.Join(err, ignore(c.do(unix.RTM_DELTFILTER, 0, tcHeader(index, f.handle, netlink.HANDLE_MIN_EGRESS, f.priority), text(nl.TCA_KIND, "bpf")), unix.ENODEV, unix.ENOENT))
+	}
+	if err != nil || !ownQdisc {
+		return err
+	}
+	for _, parent := range []uint32{netlink.HANDLE_MIN_EGRESS, netlink.HANDLE_MIN_INGRESS} {
+		if others, err := listFilters(c, index, parent); err != nil || len(others) > 0 {
+			return err
+		}
+	}
+	return ignore(c.do(unix.RTM_DELQDISC, 0, tcHeader(index, clsactHandle, netlink.HANDLE_CLSACT, 0)), unix.ENODEV, unix.ENOENT, unix.EINVAL)
+}
+
+// listClsact returns the interfaces that may have filters.
+func listClsact(c *conn) (indexes []int, err error) {
+	list, err := c.list(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
+	for _, body := range list {
+		if unix.ByteSliceToString(find(body[nl.SizeofTcMsg:], nl.TCA_KIND)) == "clsact" {
+			indexes = append(indexes, int(nl.DeserializeTcMsg(body).Ifindex))
+		}
+	}
+	return indexes, err
+}

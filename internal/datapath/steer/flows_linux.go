@@ -1,0 +1,245 @@
+package steer
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A digest is the key of a tuple's value. Clients choose tuples, and must not find two with the same.
+type digest [digestLen]byte
+
+func (t Tuple) digest() digest {
+	var b [37]byte
+	*(*[16]byte)(b[0:]), *(*[16]byte)(b[16:]) = t.Src.Addr().As16(), t.Dst.Addr().As16()
+	big.PutUint16(b[32:], t.Src.Port())
+	big.PutUint16(b[34:], t.Dst.Port())
+	b[36] = byte(t.Proto)
+	sum := sha256.Sum256(b[:])
+	return digest(sum[:digestLen])
+}
+
+// tuplesPerFlow is two for the directions, and as many again for deleted ones that the kernel has
+// not swept yet, which it does once a second.
+const tuplesPerFlow = 4
+
+// A transaction takes milliseconds, so flows are changed by control packets: an IP header and the ports of
+// the tuple, and these fields at offsets from the ports. The length of UDP and the data offset of TCP
+// are 0, and so is the hop limit, so that nothing takes such a packet for a real one.
+const (
+	controlValue     = 8
+	controlOperation = 13
+	controlMagic     = 14
+	controlDigest    = 20
+	controlLen       = controlDigest + digestLen
+
+	digestLen = 16
+
+	magic = "carom!"
+
+	addFlow, deleteFlow = 1, 2
+)
+
+// A controlSocket sends control packets of one family. It is bound to the TUN, so those that no rule
+// consumes end in Read.
+type controlSocket struct {
+	fd int
+	to unix.RawSockaddrInet6 // or the shorter one of IPv4
+}
+
+func openControl(f *family, tun string) (*controlSocket, error) {
+	fd, err := unix.Socket(int(f.id), unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.IPPROTO_RAW)
+	if err != nil {
+		return nil, err
+	}
+	s := &controlSocket{fd: fd}
+	err = errors.Join(unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, signed(markControl)), unix.BindToDevice(fd, tun))
+	if f.via.Is4() {
+		*(*unix.RawSockaddrInet4)(unsafe.Pointer(&s.to)) = unix.RawSockaddrInet4{Family: unix.AF_INET, Addr: f.via.As4()}
+	} else {
+		// Otherwise the kernel searches a source address for each packet, and may find none.
+		s.to = unix.RawSockaddrInet6{Family: unix.AF_INET6, Addr: f.via.As16()}
+		err = errors.Join(err, unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1), unix.Bind(fd, &unix.SockaddrInet6{Addr: f.via.As16()}))
+	}
+	if err != nil {
+		unix.Close(fd)
+		return nil, err
+	}
+	return s, nil
+}
+
+// signed makes a mark fit an int of 32 bits.
+func signed(mark uint32) int { return int(int32(mark)) }
+
+// sendControl reports whether a rule has consumed the packet, which the kernel tells by EPERM.
+func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l4 []byte) bool {
+	var b [header.IPv6Len + controlLen]byte
+	i, n := 0, header.IPv4Len
+	if src.Unmap().Is4() {
+		header.PutIPv4(b[:], &header.IPv4Fields{TotalLen: n + len(l4), ID: 1, TTL: hops, Protocol: uint8(proto), Src: src.As16(), Dst: dst.As16()})
+	} else {
+		i, n = 1, header.IPv6Len
+		header.PutIPv6(b[:], &header.IPv6Fields{PayloadLen: len(l4), HopLimit: hops, NextHeader: uint8(proto), Src: src.As16(), Dst: dst.As16()})
+	}
+	n += copy(b[n:], l4)
+
+	d.sockets.RLock()
+	defer d.sockets.RUnlock()
+	s := d.control[i]
+	if s == nil {
+		return false
+	}
+	_, _, errno := unix.RawSyscall6(unix.SYS_SENDTO, uintptr(s.fd), uintptr(unsafe.Pointer(&b)), uintptr(n), 0, uintptr(unsafe.Pointer(&s.to)), unsafe.Sizeof(s.to))
+	return errno == unix.EPERM
+}
+
+func (d *Device) changeFlow(t Tuple, operation byte, value uint32) bool {
+	var b [controlLen]byte
+	big.PutUint16(b[0:], t.Src.Port())
+	big.PutUint16(b[2:], t.Dst.Port())
+	native.PutUint32(b[controlValue:], value)
+	b[controlOperation] = operation
+	copy(b[controlMagic:], magic)
+	*(*digest)(b[controlDigest:]) = t.digest()
+	return d.sendControl(t.Proto, t.Src.Addr(), t.Dst.Addr(), 0, b[:])
+}
+
+// isControl recognizes a control packet that no rule has consumed.
+func isControl(b []byte, f *family, hops byte) bool {
+	return hops == 0 && len(b) == int(f.headerLen)+controlLen && string(b[f.headerLen+controlMagic:][:len(magic)]) == magic
+}
+
+// Add steers the packets with a tuple to the TUN, whether they arrive or leave, and stores a value for
+// All, which replaces an earlier one. It fails if the kernel's table is full, or if Apply has made none for the
+// family. It allocates nothing, and makes one system call unless it has to wait for the table to grow.
+func (d *Device) Add(t Tuple, value uint32) bool {
+	if d.changeFlow(t, addFlow, value) {
+		return true
+	}
+	// The kernel refuses elements while its hash table waits to be enlarged. A table that is full or gone looks
+	// the same, so after a wait in vain there is none for a while.
+	if last := d.waitedInVain.Load(); last != nil && time.Since(*last) < time.Second {
+		return false
+	}
+	for pause := 50 * time.Microsecond; pause < cmp.Or(d.growthLimit, growthLimit)/2; pause *= 2 {
+		time.Sleep(pause)
+		if d.changeFlow(t, addFlow, value) {
+			return true
+		}
+	}
+	d.waitedInVain.Store(new(time.Now()))
+	return false
+}
+
+// growthLimit is how long Add waits. A busy kernel's worker may be delayed by several time slices.
+const growthLimit = 200 * time.Millisecond
+
+// Delete undoes Add, at the same cost. The tuple need not be there.
+func (d *Device) Delete(t Tuple) { d.changeFlow(t, deleteFlow, 0) }
+
+// All returns what was added, by this process or an earlier one. It may be called before Apply. Tables
+// that were loaded from a saved ruleset count as empty.
+func (d *Device) All() (map[Tuple]uint32, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.released {
+		return nil, os.ErrClosed
+	}
+	return listTuples(d.nft)
+}
+
+// LeftTuples returns what All would, in the network namespace of the calling thread and without a Device.
+func LeftTuples() (all map[Tuple]uint32, err error) {
+	err = withNetlink(func(nft, _ *conn) (err error) {
+		all, err = listTuples(nft)
+		return err
+	})
+	return all, err
+}
+
+func listTuples(nft *conn) (map[Tuple]uint32, error) {
+	all := map[Tuple]uint32{}
+	for _, f := range families {
+		state, err := f.inspectTable(nft)
+		if state == stamped {
+			err = f.listFlows(nft, all)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("flows in table %s %s: %w", f.name, tableName, err)
+		}
+	}
+	return all, nil
+}
+
+// maxListings ends the listing of a set that a router is changing.
+const maxListings = 4
+
+func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
+	values := map[digest]uint32{}
+	// The kernel resumes a listing by counting, so it skips elements if it sweeps or resizes a set meanwhile.
+	for known, round := -1, 0; known != len(values)+len(all) && round < maxListings; round++ {
+		known = len(values) + len(all)
+		if err := f.listFlowsOnce(c, values, all); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]uint32) error {
+	if err := f.listElements(c, setValues, func(key, value []byte) { values[digest(key)] = native.Uint32(value) }); err != nil {
+		return err
+	}
+	return f.listElements(c, setFlows, func(key, _ []byte) {
+		src, _ := netip.AddrFromSlice(key[:f.size])
+		dst, _ := netip.AddrFromSlice(key[f.size : 2*f.size])
+		rest := key[2*f.size:] // each part has four bytes
+		t := Tuple{dpr.Proto(rest[0]), netip.AddrPortFrom(src, big.Uint16(rest[4:])), netip.AddrPortFrom(dst, big.Uint16(rest[8:]))}
+		all[t] = values[t.digest()]
+	})
+}
+
+// Beat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only
+// if it gets through the host's firewall to the TUN, as captured packets must, and if these can be delivered. It does not
+// block.
+func (d *Device) Beat() {
+	d.sendBeats()
+	notify(d.beaten)
+}
+
+// StepAside leaves the SYNs of State.Servable to the kernel, for as long as a beat lasts. It does not block.
+func (d *Device) StepAside() { d.sendSignal(asidePort) }
+
+// The destination ports of beats, and of the packets that StepAside sends the same way.
+const beatPort, asidePort = 9, 10
+
+func (d *Device) sendBeats() {
+	if d.checkDelivery() == nil {
+		d.sendSignal(beatPort)
+	}
+}
+
+func (d *Device) sendSignal(port uint16) {
+	if p := d.paths.Load(); p == nil || !p.complete || d.closed.Load() {
+		return
+	}
+	var syn [header.TCPLen]byte
+	header.PutTCP(syn[:], &header.TCPFields{SrcPort: beatPort, DstPort: port, Flags: header.SYN})
+	for _, f := range families {
+		if d.beating[f.index()].Load() {
+			d.sendControl(dpr.TCP, f.via, f.via, 1, syn[:])
+		}
+	}
+}
+
+func (f *family) index() int { return int(f.size / 16) }

@@ -1,0 +1,450 @@
+package steer
+
+import (
+	"bytes"
+	"maps"
+	"math"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Mark is the SO_MARK of the sockets by which the router sends. Their packets are left alone.
+const Mark = 0xca800010
+
+const (
+	markControl = Mark + 1 + iota // a beat, or a change of the flows
+	markEngine                    // a copy on its way to the TUN
+	markSteal                     // the exit's filter moves the packet to the TUN
+	markCopy                      // the exit's filter copies the packet to the TUN
+	markDeliver                   // the exit's filter makes the packet arrive
+)
+
+// The named sets.
+const (
+	setFresh = "fresh"
+	setAlive = "alive"
+	setAside = "aside"
+	setHeld  = "held"
+	// The flows' values are in a map of their own, by a digest of the tuple: nft 1.0.6 aborts when it loads a
+	// rule that adds a key of more than 16 bytes to a map. Also, a value is replaced by deleting and adding
+	// it, while the flow must be known throughout.
+	setFlows  = "flows"
+	setValues = "values"
+)
+
+// How long a beat lasts.
+const (
+	freshFor = 750 * time.Millisecond
+	aliveFor = 30 * time.Second
+)
+
+// A match is a part of a rule.
+type match = []expr.Any
+
+const register = unix.NFT_REG_1
+
+func meta(key expr.MetaKey) match { return match{&expr.Meta{Key: key, Register: register}} }
+
+func network(offset, n uint32) match {
+	return match{&expr.Payload{DestRegister: register, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: n}}
+}
+
+func transport(offset, n uint32) match {
+	return match{&expr.Payload{DestRegister: register, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: n}}
+}
+
+func masked(load match, mask ...byte) match {
+	return slices.Concat(load, match{&expr.Bitwise{SourceRegister: register, DestRegister: register, Len: uint32(len(mask)), Mask: mask, Xor: make([]byte, len(mask))}})
+}
+
+func is(load match, data ...byte) match {
+	return slices.Concat(load, match{&expr.Cmp{Register: register, Data: data}})
+}
+
+func isNot(load match, data ...byte) match {
+	return slices.Concat(load, match{&expr.Cmp{Op: expr.CmpOpNeq, Register: register, Data: data}})
+}
+
+func between(load match, first, last []byte) match {
+	if bytes.Equal(first, last) {
+		return is(load, first...)
+	}
+	return slices.Concat(load, match{&expr.Cmp{Op: expr.CmpOpGte, Register: register, Data: first}, &expr.Cmp{Op: expr.CmpOpLte, Register: register, Data: last}})
+}
+
+func in(load match, set string) match {
+	return slices.Concat(load, match{&expr.Lookup{SourceRegister: register, SetName: set}})
+}
+
+func ports(offset uint32, first, last uint16) match {
+	return between(transport(offset, 2), big.AppendUint16(nil, first), big.AppendUint16(nil, max(first, last)))
+}
+
+func named(key expr.MetaKey, name string) match {
+	b := make([]byte, unix.IFNAMSIZ)
+	copy(b, name)
+	return is(meta(key), b...)
+}
+
+func protocol(p byte) match    { return is(meta(expr.MetaKeyL4PROTO), p) }
+func marked(mark uint32) match { return is(meta(expr.MetaKeyMARK), native.AppendUint32(nil, mark)...) }
+
+func tcpFlags(mask byte) match {
+	return slices.Concat(protocol(unix.IPPROTO_TCP), masked(transport(13, 1), mask))
+}
+
+func setMark(mark uint32) match {
+	return match{&expr.Immediate{Register: register, Data: native.AppendUint32(nil, mark)}, &expr.Meta{Key: expr.MetaKeyMARK, Register: register, SourceRegister: true}}
+}
+
+func goTo(chain string) match { return match{&expr.Verdict{Kind: expr.VerdictGoto, Chain: chain}} }
+func jump(chain string) match { return match{&expr.Verdict{Kind: expr.VerdictJump, Chain: chain}} }
+
+// change changes a set from the packet path, with the key that was loaded last.
+func change(operation uint32, set string) match {
+	return match{&expr.Dynset{Operation: operation, SetName: set, SrcRegKey: register}}
+}
+
+const dynsetDelete = 2 // NFT_DYNSET_OP_DELETE
+
+var (
+	accept = match{&expr.Verdict{Kind: expr.VerdictAccept}}
+	drop   = match{&expr.Verdict{Kind: expr.VerdictDrop}}
+
+	// beatKey is the same for all packets of a table. nft would refuse to load "meta nfproto" in these families.
+	beatKey      = meta(expr.MetaKeyPROTOCOL)
+	fresh, alive = in(beatKey, setFresh), in(beatKey, setAlive)
+	stale        = slices.Concat(beatKey, match{&expr.Lookup{SourceRegister: register, SetName: setFresh, Invert: true}})
+
+	lowerHalfOff = append(bytes.Repeat([]byte{0xff}, 8), make([]byte, 8)...)
+)
+
+// tuple loads the key of the flows: the packet's own, or that of the opposite direction.
+func (f *family) tuple(reversed bool) match {
+	src, dst, srcPort, dstPort := f.src, f.dst, uint32(0), uint32(2)
+	if reversed {
+		src, dst, srcPort, dstPort = dst, src, dstPort, srcPort
+	}
+	first, words := uint32(unix.NFT_REG32_00), f.size/4
+	return match{
+		&expr.Payload{DestRegister: first, Base: expr.PayloadBaseNetworkHeader, Offset: src, Len: f.size},
+		&expr.Payload{DestRegister: first + words, Base: expr.PayloadBaseNetworkHeader, Offset: dst, Len: f.size},
+		&expr.Meta{Register: first + 2*words, Key: expr.MetaKeyL4PROTO},
+		&expr.Payload{DestRegister: first + 2*words + 1, Base: expr.PayloadBaseTransportHeader, Offset: srcPort, Len: 2},
+		&expr.Payload{DestRegister: first + 2*words + 2, Base: expr.PayloadBaseTransportHeader, Offset: dstPort, Len: 2},
+	}
+}
+
+// changeValue changes the map of values as a control packet says.
+func changeValue(operation uint32) match {
+	const value = unix.NFT_REG_2
+	return append(transport(controlDigest, digestLen),
+		&expr.Payload{DestRegister: value, Base: expr.PayloadBaseTransportHeader, Offset: controlValue, Len: 4},
+		&expr.Dynset{Operation: operation, SetName: setValues, SrcRegKey: register, SrcRegData: value})
+}
+
+func (f *family) fragment() match {
+	if f.size == 4 {
+		return isNot(masked(network(6, 2), 0x3f, 0xff), 0, 0)
+	}
+	return is(match{&expr.Exthdr{DestRegister: register, Type: unix.IPPROTO_FRAGMENT, Len: 1, Flags: unix.NFT_EXTHDR_F_PRESENT}}, 1)
+}
+
+// copyToEngine sends a copy through the host's output and postrouting chains to the TUN. It changes the mark.
+func (f *family) copyToEngine() match {
+	return append(setMark(markEngine), &expr.Immediate{Register: register, Data: f.via.AsSlice()}, &expr.Dup{RegAddr: register})
+}
+
+func (t *table) addErrorRules(chain, target string) {
+	for _, kinds := range t.errors {
+		t.addRule(chain, protocol(t.icmp), between(transport(0, 1), kinds[:1], kinds[1:]), goTo(target))
+	}
+}
+
+// addRuleFor adds a rule for the packets that have one of the addresses at an offset of their header. Those
+// of the other family do not count, and those that stand for a /64 get a rule of their own.
+func (t *table) addRuleFor(chain string, offset uint32, addrs []netip.Addr, rest ...match) {
+	for _, wide := range []bool{false, true} {
+		var some []netip.Addr
+		for _, a := range addrs {
+			if t.has(a) && subnet.Is(a) == wide {
+				some = append(some, a)
+			}
+		}
+		if len(some) == 0 {
+			continue
+		}
+		load := network(offset, t.size)
+		if wide {
+			load = masked(load, lowerHalfOff...)
+		}
+		t.addRule(chain, t.oneOf(load, some), slices.Concat(rest...))
+	}
+}
+
+// oneOf compares with addresses. Several get a set, which ends with the one rule that may use it.
+func (t *table) oneOf(load match, addrs []netip.Addr) match {
+	slices.SortFunc(addrs, netip.Addr.Compare)
+	addrs = slices.Compact(addrs)
+	if len(addrs) == 1 {
+		return is(load, addrs[0].AsSlice()...)
+	}
+	const name = "__set%d"
+	var elements [][]byte
+	for _, a := range addrs {
+		elements = append(elements, element(a))
+	}
+	id := t.addSet(name, t.addrType, unix.NFT_SET_ANONYMOUS|unix.NFT_SET_CONSTANT, capacity(len(addrs)))
+	t.addElements(name, id, elements)
+	return slices.Concat(load, match{&expr.Lookup{SourceRegister: register, SetName: name, SetID: id}})
+}
+
+// addrsOf returns the addresses of the services with one of the protocols.
+func addrsOf(services []dpr.Service, protos ...dpr.Proto) (all []netip.Addr) {
+	for _, s := range services {
+		if slices.Contains(protos, s.Proto) {
+			all = append(all, s.Addrs...)
+		}
+	}
+	return all
+}
+
+// A ruleset is all that the rules depend on.
+type ruleset struct {
+	State
+	tun               string
+	maxFlows, synRate int
+	homes             map[netip.Addr]string // the captured interface that has an address, if any
+}
+
+// write makes the table, or replaces the rules in it. The flows and the beats stay.
+func (r *ruleset) write(t *table) {
+	t.create()
+	t.queue(unix.NFT_MSG_DELRULE, 0)
+	r.writeSets(t)
+	// Arriving and control packets are seen before defragmentation (-400) and connection tracking, leaving
+	// ones after address translation and all firewalls.
+	t.addHook("prerouting", unix.NF_INET_PRE_ROUTING, -450)
+	t.addHook("output", unix.NF_INET_LOCAL_OUT, -450)
+	t.addHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
+	for _, name := range []string{
+		"delivered", "arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "take", "offer",
+		"control", "copies", "own_errors", "closing", "own_closing", "accepting",
+	} {
+		t.addChain(name)
+	}
+	r.writeArriving(t)
+	r.writePortless(t)
+	r.writeOwn(t)
+	r.writeControl(t)
+	r.writeLeaving(t)
+}
+
+func (r *ruleset) writeSets(t *table) {
+	// Only sets with timeouts are swept, and deleted elements take room until then.
+	const dynamic = unix.NFT_SET_EVAL | unix.NFT_SET_TIMEOUT
+	key := nftables.MustConcatSetType(t.addrType, t.addrType, nftables.TypeInetProto, nftables.TypeInetService, nftables.TypeInetService)
+	room := capacity(min(r.maxFlows, math.MaxInt32/tuplesPerFlow) * tuplesPerFlow)
+	t.addSet(setFlows, key, dynamic, room)
+	t.addSet(setValues, nftables.TypeIP6Addr, dynamic|unix.NFT_SET_MAP, room, number(unix.NFTA_SET_DATA_TYPE, nftables.TypeMark.GetNFTMagic()), number(unix.NFTA_SET_DATA_LEN, 4))
+	t.addSet(setFresh, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
+	t.addSet(setAside, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
+	t.addSet(setAlive, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, aliveFor))
+
+	var held [][]byte
+	for a, until := range r.Holds {
+		if left := time.Until(until); t.has(a) && left >= 10*time.Millisecond { // less than a tick would mean for ever
+			held = append(held, element(a, duration(unix.NFTA_SET_ELEM_TIMEOUT, left)))
+		}
+	}
+	id := t.addSet(setHeld, t.addrType, unix.NFT_SET_TIMEOUT)
+	t.flushSet(setHeld)
+	t.addElements(setHeld, id, held)
+}
+
+// A packet that is offered goes to the engine if the router runs, and else to the kernel. One that is taken must not get
+// to the kernel, so it is dropped until the next router is overdue.
+var take, offer = goTo("take"), goTo("offer")
+
+// addOwnRule is addRuleFor for this host's addresses. It leaves packets to the kernel that came by another interface
+// than their address's. A peer would deliver them on the address's own, which its firewall may trust more.
+func (r *ruleset) addOwnRule(t *table, chain string, addrs []netip.Addr, rest ...match) {
+	byHome := map[string][]netip.Addr{}
+	for _, a := range addrs {
+		byHome[r.homes[a]] = append(byHome[r.homes[a]], a)
+	}
+	for _, home := range slices.Sorted(maps.Keys(byHome)) {
+		var there match
+		if home != "" {
+			there = named(expr.MetaKeyIIFNAME, home)
+		}
+		t.addRuleFor(chain, t.dst, byHome[home], there, slices.Concat(rest...))
+	}
+}
+
+// writeArriving sorts the packets that arrive by a captured interface.
+func (r *ruleset) writeArriving(t *table) {
+	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.Foreign, dpr.TCP, dpr.UDP)
+	t.addRule("prerouting", marked(markDeliver), goTo("delivered"))
+	t.addRule("delivered", is(network(t.src, t.size), t.stranger.AsSlice()...), drop)
+	t.addRule("delivered", setMark(0), accept)
+	for _, name := range r.captured() {
+		t.addRule("prerouting", named(expr.MetaKeyIIFNAME, name), goTo("arriving"))
+	}
+
+	t.addRule("arriving", in(t.tuple(false), setFlows), take)
+	for _, name := range r.captured() {
+		if r.NodeInterface != "" && name != r.NodeInterface {
+			barred := slices.DeleteFunc(slices.Clone(foreign), func(a netip.Addr) bool { return r.Doors[a] == name })
+			t.addRuleFor("arriving", t.dst, barred, named(expr.MetaKeyIIFNAME, name), accept)
+		}
+	}
+	t.addRule("arriving", t.fragment(), goTo("fragments"))
+	t.addErrorRules("arriving", "errors")
+	t.addRuleFor("arriving", t.src, own, protocol(unix.IPPROTO_TCP), ports(2, probeport.First, probeport.First+probeport.Count-1), offer)
+	t.addRuleFor("arriving", t.dst, own, goTo("own"))
+	t.addRuleFor("arriving", t.dst, foreign, goTo("foreign"))
+
+	for _, s := range r.Foreign {
+		t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_TCP), ports(2, s.Port, s.PortEnd), take) // probes are SYNs
+		if s.Proto == dpr.UDP {
+			t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_UDP), ports(2, s.Port, s.PortEnd), take)
+		}
+	}
+
+	t.addRule("take", stale, alive, drop)
+	t.addRule("take", offer)
+	t.addRule("offer", fresh, t.copyToEngine(), drop)
+	t.addRule("offer", accept)
+}
+
+// writePortless adds the rules for fragments and ICMP errors, in which no rule can find the ports.
+func (r *ruleset) writePortless(t *table) {
+	for _, p := range []dpr.Proto{dpr.TCP, dpr.UDP} {
+		r.addOwnRule(t, "fragments", addrsOf(r.Services, p), protocol(byte(p)), offer)
+		t.addRuleFor("fragments", t.dst, addrsOf(r.Foreign, p), protocol(byte(p)), take)
+	}
+	t.addRuleFor("fragments", t.dst, r.NATSources, jump("backends"))
+	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_TCP), offer)
+	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_UDP), offer)
+
+	// What an error quotes is at no fixed offset, so the engine gets all and gives back what is not its own.
+	r.addOwnRule(t, "errors", addrsOf(r.Services, dpr.TCP, dpr.UDP), offer)
+	t.addRuleFor("errors", t.dst, addrsOf(r.Foreign, dpr.TCP, dpr.UDP), take)
+	if len(r.Backends) > 0 {
+		t.addRuleFor("errors", t.dst, r.NATSources, offer)
+	}
+}
+
+// writeOwn adds the rules for packets to this host's addresses whose flows are not claimed.
+func (r *ruleset) writeOwn(t *table) {
+	collides := in(t.tuple(true), setFlows) // the replies would be taken for those of a translated flow
+	t.addRule("own", stale, alive, collides, drop)
+	t.addRule("own", is(tcpFlags(header.SYN|header.RST), 0), accept)
+	for _, s := range r.Services {
+		target := offer
+		switch {
+		case s.Proto == dpr.TCP && slices.Contains(r.Servable, s.Name):
+			target = goTo("servable")
+		case s.Proto == dpr.TCP:
+			target = goTo("own_tcp")
+		}
+		r.addOwnRule(t, "own", s.Addrs, protocol(byte(s.Proto)), ports(2, s.Port, s.PortEnd), target)
+	}
+
+	var limit match
+	if r.synRate > 0 {
+		limit = match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(r.synRate), Unit: expr.LimitTimeSecond, Burst: uint32(r.synRate)}}
+	}
+	opens := is(tcpFlags(header.SYN|header.ACK|header.RST), header.SYN)
+	aside := in(beatKey, setAside)
+	t.addRule("servable", aside, opens, collides, drop)
+	t.addRule("servable", aside, opens, accept)
+	t.addRule("servable", goTo("own_tcp"))
+	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), fresh, t.copyToEngine(), setMark(0), accept)
+	t.addRule("own_tcp", opens, limit, offer)
+	t.addRule("own_tcp", opens, alive, collides, drop)
+}
+
+func (r *ruleset) writeControl(t *table) {
+	toVia := is(network(t.dst, t.size), t.via.AsSlice()...)
+	orders := func(operation byte) match { return is(transport(controlOperation, 1), operation) }
+
+	t.addRule("output", marked(markControl), goTo("control"))
+	t.addRule("control", toVia, t.copyToEngine(), drop)
+	t.addRule("control", changeValue(dynsetDelete))
+	t.addRule("control", orders(deleteFlow), t.tuple(false), change(dynsetDelete, setFlows), drop)
+	t.addRule("control", orders(addFlow), changeValue(unix.NFT_DYNSET_OP_ADD), t.tuple(false), change(unix.NFT_DYNSET_OP_ADD, setFlows), drop)
+
+	// If the TUN has gone, copies follow the default route.
+	t.addRule("postrouting", marked(markEngine), goTo("copies"))
+	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), toVia, protocol(unix.IPPROTO_TCP), ports(2, asidePort, asidePort),
+		beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setAside), drop)
+	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), toVia,
+		beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setAlive), beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setFresh), drop)
+	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), accept)
+	t.addRule("copies", drop)
+}
+
+// writeLeaving needs no rule for fragments: the kernel makes them later, and they inherit the mark.
+func (r *ruleset) writeLeaving(t *table) {
+	t.addRule("postrouting", marked(Mark), accept)
+	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, "lo"), accept)
+	t.addRule("postrouting", marked(markControl), accept)             // to be dropped would mean success
+	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, r.tun), drop) // any user may bind a socket to the TUN
+	r.writeClamps(t)
+	t.addRule("postrouting", in(t.tuple(false), setFlows), alive, setMark(markSteal), accept)
+	t.addRule("postrouting", isNot(tcpFlags(header.FIN|header.RST), 0), goTo("closing"))
+	t.addRule("postrouting", is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK), goTo("accepting"))
+	t.addErrorRules("postrouting", "own_errors")
+
+	for _, s := range r.Services {
+		// The engine needs some SYN-ACKs to see how connections end, and some datagrams to see that a server replies; see
+		// tracking.Sample.
+		some := match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(time.Second / tracking.SampleEvery), Unit: expr.LimitTimeSecond, Burst: 1}}
+		if s.Proto == dpr.TCP {
+			t.addRuleFor("closing", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), goTo("own_closing"))
+			t.addRuleFor("accepting", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), some, fresh, setMark(markCopy))
+		} else {
+			t.addRuleFor("postrouting", t.src, s.Addrs, protocol(unix.IPPROTO_UDP), ports(0, s.Port, s.PortEnd), some, fresh, setMark(markCopy))
+			// nft cannot look up the flow that an error quotes. The client of a translated one ignores the original.
+			t.addRuleFor("own_errors", t.src, s.Addrs, ports(header.ICMPLen+t.headerLen+2, s.Port, s.PortEnd), fresh, setMark(markCopy))
+		}
+	}
+
+	refuses := is(tcpFlags(header.RST|header.ACK), header.RST)
+	t.addRule("own_closing", refuses, in(network(t.src, t.size), setHeld), setMark(markSteal), accept)
+	if t.size == 16 {
+		t.addRule("own_closing", refuses, in(masked(network(t.src, t.size), lowerHalfOff...), setHeld), setMark(markSteal), accept)
+	}
+	answersSYN := slices.Concat(is(tcpFlags(header.RST|header.ACK), header.RST|header.ACK), is(transport(4, 4), 0, 0, 0, 0))
+	t.addRule("own_closing", answersSYN, fresh, setMark(markSteal), accept) // the SYN may go to another host
+	t.addRule("own_closing", fresh, setMark(markCopy))
+}
+
+// writeClamps lowers the MSS of servers at shared addresses. The engine does not see their SYN-ACKs.
+func (r *ruleset) writeClamps(t *table) {
+	const optionMSS = 2
+	accepts := is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK)
+	for _, s := range r.Services {
+		for _, a := range s.Addrs {
+			if mtu, shared := r.Shared[a]; shared && s.Proto == dpr.TCP {
+				t.addRuleFor("postrouting", t.src, []netip.Addr{a}, accepts, ports(0, s.Port, s.PortEnd), match{
+					&expr.Immediate{Register: register, Data: big.AppendUint16(nil, uint16(mtu-int(t.headerLen)-header.TCPLen))},
+					&expr.Exthdr{SourceRegister: register, Op: expr.ExthdrOpTcpopt, Type: optionMSS, Offset: 2, Len: 2}, // it never raises
+				})
+			}
+		}
+	}
+}

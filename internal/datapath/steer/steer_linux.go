@@ -1,0 +1,581 @@
+package steer
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+)
+
+// Config is what does not change while a router runs.
+type Config struct {
+	// TUN is owned by the Device if Open succeeds.
+	TUN dpr.Device
+	// Name is the TUN's. Open sets its MTU and queue length, turns its IPv6 autoconfiguration off, and brings it up.
+	Name string
+	// Interfaces are only checked: Open fails if one exists and cannot have the filters.
+	Interfaces []string
+	// MaxFlows is how many flows of two tuples must fit, in each family. The default is 65,536.
+	MaxFlows int
+	// SYNRate is how many SYNs for this host's own addresses reach the TUN in a second, in each family. The
+	// kernel serves the others. 0 means all.
+	SYNRate int
+	// Log may be nil.
+	Log *slog.Logger
+}
+
+// State is what the kernel is to do. IPv4 addresses may be mapped into IPv6.
+type State struct {
+	// Packets are taken from Interfaces, by which clients arrive, and from NodeInterface, by which peers do.
+	// They need not exist at all times.
+	Interfaces    []string
+	NodeInterface string
+	// Services have this host's own addresses, and Foreign those of its peers.
+	Services, Foreign []dpr.Service
+	// Servable names the Services whose SYNs are left to the kernel after StepAside.
+	Servable []string
+	// Shared has an MTU for some addresses of Services, in bytes. The MSS in their SYN-ACKs is lowered to fit it.
+	Shared map[netip.Addr]int
+	// Doors names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
+	// From any other, a stranger would get to the interface on which they are delivered, which a firewall may trust more.
+	Doors map[netip.Addr]string
+	// Arrival is the index of the interface on which packets for an address are delivered. The default is the
+	// captured interface that has the address, or else the first that exists.
+	Arrival map[netip.Addr]int
+	// Exits are the indexes of further interfaces by which replies may leave. Those that cannot have
+	// filters are left out.
+	Exits []int
+	// NATSources are this host's addresses in flows to Backends.
+	NATSources, Backends []netip.Addr
+	// Holds says until when the kernel's resets for unknown connections to an address of Services are
+	// moved to the TUN.
+	Holds map[netip.Addr]time.Time
+}
+
+// normalized returns a copy that shares no memory with s, and has no mapped address and no own one among the foreign.
+func (s State) normalized() State {
+	unmapped := func(addrs []netip.Addr, except map[netip.Addr]bool) (all []netip.Addr) {
+		for _, a := range addrs {
+			if !except[a.Unmap()] {
+				all = append(all, a.Unmap())
+			}
+		}
+		slices.SortFunc(all, netip.Addr.Compare)
+		return all
+	}
+	services := func(list []dpr.Service, except map[netip.Addr]bool) (all []dpr.Service) {
+		for _, v := range list {
+			all = append(all, dpr.Service{Name: v.Name, Proto: v.Proto, Port: v.Port, PortEnd: v.PortEnd, Addrs: unmapped(v.Addrs, except)})
+		}
+		return all
+	}
+	own := map[netip.Addr]bool{}
+	for _, a := range addrsOf(s.Services, dpr.TCP, dpr.UDP) {
+		own[a.Unmap()] = true
+	}
+	return State{
+		Interfaces: slices.Clone(s.Interfaces), NodeInterface: s.NodeInterface, Exits: slices.Sorted(slices.Values(s.Exits)),
+		Services: services(s.Services, nil), Foreign: services(s.Foreign, own), Arrival: unmappedKeys(s.Arrival), Holds: unmappedKeys(s.Holds),
+		Servable: slices.Clone(s.Servable), Shared: unmappedKeys(s.Shared),
+		Doors: unmappedKeys(s.Doors), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
+	}
+}
+
+func unmappedKeys[V any](m map[netip.Addr]V) map[netip.Addr]V {
+	all := map[netip.Addr]V{}
+	for a, v := range m {
+		all[a.Unmap()] = v
+	}
+	return all
+}
+
+func (s *State) captured() []string {
+	if s.NodeInterface == "" || slices.Contains(s.Interfaces, s.NodeInterface) {
+		return s.Interfaces
+	}
+	return append(slices.Clip(s.Interfaces), s.NodeInterface)
+}
+
+func (s *State) needs(f *family) bool {
+	return slices.ContainsFunc(slices.Concat(addrsOf(s.Services, dpr.TCP, dpr.UDP), addrsOf(s.Foreign, dpr.TCP, dpr.UDP), s.NATSources), f.has)
+}
+
+// A Device is the engine's way to the kernel of its host. One goroutine may Read; all other
+// methods may be called by any goroutines at once, on any thread.
+type Device struct {
+	tun      dpr.Device
+	tunIndex int
+	log      *slog.Logger
+
+	paths           atomic.Pointer[paths]
+	beating         [len(families)]atomic.Bool // the state needs the family
+	closed          atomic.Bool
+	blocked         atomic.Pointer[error]
+	waitedInVain    atomic.Pointer[time.Time] // when Add last did
+	growthLimit     time.Duration             // 0 for the constant
+	refused         atomic.Uint64
+	beaten, rebuilt chan struct{} // for Run
+
+	sockets sync.RWMutex // keeps these open
+	control [len(families)]*controlSocket
+	packet  int
+
+	nftEvents, routeEvents *conn // read by Run
+
+	mu                sync.Mutex
+	nft, route        *conn
+	links             *netlink.Handle
+	rules             ruleset
+	started, released bool               // started: Apply has begun to change the kernel
+	applied           bool               // rules is what the kernel was last given
+	counts            [len(families)]int // of the rules in each table
+	exits             map[int]*exit
+}
+
+// Open prepares the TUN and opens all sockets, in the network namespace of the calling thread. It tests whether the
+// process and the kernel can do all that is needed, but changes nothing except the TUN, so another router may be running.
+func Open(cfg Config) (_ *Device, err error) {
+	if cfg.TUN == nil {
+		return nil, errors.New("steer: Config.TUN is nil")
+	}
+	d := &Device{
+		tun: cfg.TUN, log: cmp.Or(cfg.Log, slog.New(slog.DiscardHandler)), packet: -1, exits: map[int]*exit{},
+		beaten: make(chan struct{}, 1), rebuilt: make(chan struct{}, 1),
+		rules: ruleset{tun: cfg.Name, maxFlows: cmp.Or(max(cfg.MaxFlows, 0), 1<<16), synRate: cfg.SYNRate},
+	}
+	defer func() {
+		if err != nil {
+			d.closeSockets()
+		}
+	}()
+	if err := d.openNetlink(); err != nil {
+		return nil, fmt.Errorf("netlink (needs the kernel's module nfnetlink): %w", err)
+	}
+	if err := d.prepareTUN(); err != nil {
+		return nil, fmt.Errorf("TUN %q: %w%s", cfg.Name, err, remedy(err, "CAP_NET_ADMIN"))
+	}
+	if err := d.openSenders(); err != nil {
+		return nil, fmt.Errorf("raw socket: %w%s", err, remedy(err, "CAP_NET_RAW"))
+	}
+	if err := d.tryTable(); err != nil {
+		return nil, err
+	}
+	for _, name := range cfg.Interfaces {
+		link, err := d.links.LinkByName(name)
+		if err == nil {
+			err = checkQdisc(d.route, link.Attrs())
+		}
+		if err != nil && !isGone(err) {
+			return nil, err
+		}
+	}
+	e, err := addFilters(d.route, &netlink.LinkAttrs{Index: d.tunIndex, Name: cfg.Name}, d.tunIndex, nil)
+	if err == nil {
+		err = removeFilters(d.route, d.tunIndex, e)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return d, nil
+}
+
+func remedy(err error, capability string) string {
+	if errors.Is(err, unix.EPERM) {
+		return ": run as root or with " + capability
+	}
+	return ""
+}
+
+func isGone(err error) bool {
+	return errors.As(err, new(netlink.LinkNotFoundError)) || errors.Is(err, unix.ENODEV)
+}
+
+func (d *Device) openNetlink() (err error) {
+	for c, protocol := range map[**conn]int{&d.nft: unix.NETLINK_NETFILTER, &d.nftEvents: unix.NETLINK_NETFILTER, &d.route: unix.NETLINK_ROUTE, &d.routeEvents: unix.NETLINK_ROUTE} {
+		if *c, err = dial(protocol); err != nil {
+			return err
+		}
+	}
+	d.links, err = netlink.NewHandle(unix.NETLINK_ROUTE)
+	return err
+}
+
+func (d *Device) prepareTUN() error {
+	link, err := d.links.LinkByName(d.rules.tun)
+	if err != nil {
+		return err
+	}
+	if link.Type() != "tuntap" || link.Attrs().EncapType == "ether" {
+		return errors.New("the interface is no TUN: give the name of the one that was opened")
+	}
+	d.tunIndex = link.Attrs().Index
+	// Copies have DF set, so they must all fit.
+	if err := d.links.LinkSetMTU(link, dpr.MaxPacket); err != nil {
+		return err
+	}
+	const queueLen, noAddresses = 4096, 1 // IN6_ADDR_GEN_MODE_NONE
+	if err := d.links.LinkSetTxQLen(link, queueLen); err != nil {
+		return err
+	}
+	about := nl.NewIfInfomsg(unix.AF_UNSPEC)
+	about.Index = int32(d.tunIndex)
+	err = d.route.do(unix.RTM_SETLINK, 0, about.Serialize(), nested(unix.IFLA_AF_SPEC, nested(unix.AF_INET6, attr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{noAddresses}))))
+	if err := ignore(err, unix.EAFNOSUPPORT); err != nil {
+		return err
+	}
+	return d.links.LinkSetUp(link)
+}
+
+func (d *Device) openSenders() (err error) {
+	for i, f := range families {
+		if d.control[i], err = openControl(f, d.rules.tun); ignore(err, unix.EAFNOSUPPORT) != nil {
+			return err
+		}
+	}
+	if d.packet, err = unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0); err != nil {
+		return err
+	}
+	mmsg.EnlargeBuffers(d.packet)
+	return errors.Join(unix.SetsockoptInt(d.packet, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1), unix.SetsockoptInt(d.packet, unix.SOL_SOCKET, unix.SO_MARK, signed(markDeliver)))
+}
+
+func (d *Device) tryTable() error {
+	var x transaction
+	d.rules.write(x.table(families[0], tableName+"_trial"))
+	return explainTables(x.try(d.nft))
+}
+
+func explainTables(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("nftables (needs Linux 5.10 and its modules nf_tables, nft_limit, nft_dup_ipv4 and nft_dup_ipv6): %w%s", err, remedy(err, "CAP_NET_ADMIN"))
+}
+
+func (d *Device) closeSockets() {
+	for _, c := range []*conn{d.nft, d.route, d.nftEvents, d.routeEvents} {
+		c.close()
+	}
+	if d.links != nil {
+		d.links.Close()
+	}
+	d.sockets.Lock()
+	defer d.sockets.Unlock()
+	for i, s := range d.control {
+		if s != nil {
+			unix.Close(s.fd)
+		}
+		d.control[i] = nil
+	}
+	if d.packet >= 0 {
+		unix.Close(d.packet)
+	}
+	d.packet = -1
+}
+
+// Apply makes the kernel do what a state says, and keeps none of its memory. The rules change at once. The
+// first call takes the place of an earlier router, whose flows and beats stay. A call with the same state as
+// the last does nothing. After an error, call it again or call Release.
+func (d *Device) Apply(s State) error {
+	s = s.normalized()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.released {
+		return os.ErrClosed
+	}
+	if d.applied && reflect.DeepEqual(s, d.rules.State) {
+		return nil
+	}
+	d.rules.State, d.started, d.applied = s, true, false
+	if err := d.findHomes(); err != nil {
+		return err
+	}
+	// The rules come last, since they send packets to the others.
+	if err := d.syncFilters(); err != nil {
+		return err
+	}
+	if err := d.addRoutes(); err != nil {
+		return err
+	}
+	if err := d.writeTables(false); err != nil {
+		return err
+	}
+	// Not before now, or the last changes of an earlier router would look like damage.
+	if err := errors.Join(d.nftEvents.join(unix.NFNLGRP_NFTABLES), d.routeEvents.join(unix.RTNLGRP_LINK), d.routeEvents.join(unix.RTNLGRP_TC)); err != nil {
+		return fmt.Errorf("netlink events: %w", err)
+	}
+	d.applied = true
+	return nil
+}
+
+// findHomes notes which captured interface has which address.
+func (d *Device) findHomes() error {
+	homes := map[netip.Addr]string{}
+	for _, name := range d.rules.captured() {
+		var addrs []netlink.Addr
+		link, err := d.links.LinkByName(name)
+		if err == nil {
+			err = repeat(func() (err error) {
+				addrs, err = d.links.AddrList(link, netlink.FAMILY_ALL)
+				return err
+			})
+		}
+		if err != nil && !isGone(err) {
+			return fmt.Errorf("addresses of %s: %w", name, err)
+		}
+		for _, a := range addrs {
+			ip, _ := netip.AddrFromSlice(a.IP)
+			homes[ip.Unmap()] = name
+		}
+	}
+	d.rules.homes = homes
+	return nil
+}
+
+// syncFilters puts filters on the interfaces that need them, takes them off all others, and tells Write.
+func (d *Device) syncFilters() error {
+	var errs []error
+	var first nic
+	exits, byIndex, byName := map[int]*exit{}, map[int]nic{}, map[string]nic{}
+	equip := func(link netlink.Link, err error) error {
+		if err != nil || exits[link.Attrs().Index] != nil {
+			return err
+		}
+		a := link.Attrs()
+		e, err := addFilters(d.route, a, d.tunIndex, d.exits[a.Index])
+		if err != nil {
+			return err
+		}
+		n := nic{index: a.Index, name: a.Name}
+		if a.EncapType == "ether" || a.Flags&net.FlagLoopback != 0 {
+			n.mac = make(net.HardwareAddr, 6)
+			copy(n.mac, a.HardwareAddr)
+		}
+		if first.index == 0 {
+			first = n
+		}
+		exits[a.Index], byIndex[a.Index], byName[a.Name] = e, n, n
+		return nil
+	}
+	for _, name := range d.rules.captured() {
+		link, err := d.links.LinkByName(name)
+		if missing := isGone(err); !missing {
+			errs = append(errs, equip(link, err))
+		}
+	}
+	for _, index := range slices.Concat(d.rules.Exits, slices.Sorted(maps.Values(d.rules.Arrival))) {
+		if index > 0 && index != d.tunIndex && exits[index] == nil {
+			_ = equip(d.links.LinkByIndex(index)) // one that will not do is no reason to fail
+		}
+	}
+
+	p := &paths{places: map[netip.Addr]place{}, complete: errors.Join(errs...) == nil}
+	for r, addrs := range map[role][]netip.Addr{
+		roleOwn: addrsOf(d.rules.Services, dpr.TCP, dpr.UDP), roleForeign: addrsOf(d.rules.Foreign, dpr.TCP, dpr.UDP),
+		roleNATSource: d.rules.NATSources,
+	} {
+		for _, a := range addrs {
+			arrival := first
+			for _, better := range []nic{byName[d.rules.homes[a]], byIndex[d.rules.Arrival[a]]} {
+				if better.index != 0 {
+					arrival = better
+				}
+			}
+			p.places[a] = place{p.places[a].role | r, arrival}
+		}
+	}
+	p.canaries = p.makeCanaries(d.rules.Services)
+
+	unneeded := slices.Collect(maps.Keys(d.exits))
+	if d.paths.Swap(p) == nil { // an earlier router may have had other exits
+		var err error
+		unneeded, err = listClsact(d.route)
+		errs = append(errs, err)
+	}
+	for _, index := range unneeded {
+		if exits[index] == nil {
+			errs = append(errs, removeFilters(d.route, index, d.exits[index]))
+		}
+	}
+	d.exits = exits
+	return errors.Join(errs...)
+}
+
+// routeOf returns the route that leads copies to the TUN. It is in the table that is asked first, so that no
+// routing rule leads them elsewhere.
+func (d *Device) routeOf(f *family) *netlink.Route {
+	return &netlink.Route{LinkIndex: d.tunIndex, Dst: netlink.NewIPNet(f.via.AsSlice()), Table: unix.RT_TABLE_LOCAL, Scope: netlink.SCOPE_LINK}
+}
+
+func (d *Device) addRoutes() error {
+	for _, f := range families {
+		if !d.rules.needs(f) {
+			continue
+		}
+		err := d.links.RouteReplace(d.routeOf(f))
+		if errors.Is(err, unix.EACCES) {
+			return fmt.Errorf("IPv6 is turned off on %s: set net.ipv6.conf.default.disable_ipv6 to 0, or give the services no IPv6 address", d.rules.tun)
+		}
+		if err != nil {
+			return fmt.Errorf("route for %s to %s: %w", f.via, d.rules.tun, err)
+		}
+	}
+	return nil
+}
+
+// writeTables writes the rules. The sets of a router's tables stay, unless anew is set.
+func (d *Device) writeTables(anew bool) error {
+	var x transaction
+	var counts [len(families)]int
+	lost := anew
+	for i, f := range families {
+		state, err := f.inspectTable(d.nft)
+		if err != nil {
+			return explainTables(err)
+		}
+		t := x.table(f, tableName)
+		keep := state == stamped && !anew
+		if state != absent && !keep {
+			t.remove()
+		}
+		if keep || d.rules.needs(f) {
+			d.rules.write(t)
+		}
+		counts[i] = t.rules
+		lost = lost || d.counts[i] > 0 && !keep
+	}
+	if err := x.commit(d.nft); err != nil {
+		return explainTables(err)
+	}
+	d.counts = counts
+	for i, f := range families {
+		d.beating[i].Store(d.rules.needs(f))
+	}
+	if lost {
+		notify(d.rebuilt)
+	}
+	return nil
+}
+
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// Release closes the sockets, and ends Run. It leaves the TUN to Close, since its name may be a lock.
+// If keep is set, the tables and filters stay for the next
+// router, and the kernel serves new flows from now on. Otherwise they are removed. If Apply was never
+// called, they are another router's and are not touched. Further calls do nothing.
+func (d *Device) Release(keep bool) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.released {
+		return nil
+	}
+	d.released = true
+	d.paths.Store(nil)
+	for _, f := range families {
+		_ = d.links.RouteDel(d.routeOf(f)) // if it is there; no beat counts from now on
+	}
+	var err error
+	switch {
+	case !d.started:
+	case keep:
+		var x transaction
+		for i, f := range families {
+			if d.counts[i] > 0 {
+				x.table(f, tableName).flushSet(setFresh)
+			}
+		}
+		err = explainTables(ignore(x.commit(d.nft), unix.ENOENT))
+	default:
+		err = removeAll(d.nft, d.route, d.exits)
+	}
+	d.closeSockets()
+	return err
+}
+
+func removeAll(nft, route *conn, exits map[int]*exit) error {
+	var x transaction
+	var errs []error
+	for _, f := range families {
+		state, err := f.inspectTable(nft)
+		errs = append(errs, explainTables(err))
+		if state != absent {
+			x.table(f, tableName).remove()
+		}
+	}
+	errs = append(errs, explainTables(x.commit(nft)))
+	indexes, err := listClsact(route)
+	for _, index := range indexes {
+		if err := removeFilters(route, index, exits[index]); err != nil {
+			errs = append(errs, fmt.Errorf("filters of interface %d: %w", index, err))
+		}
+	}
+	return errors.Join(append(errs, err)...)
+}
+
+// withNetlink calls f, unless the kernel has no nftables, and so nothing of a router.
+func withNetlink(f func(nft, route *conn) error) error {
+	nft, err := dial(unix.NETLINK_NETFILTER)
+	if err != nil {
+		return ignore(err, unix.EPROTONOSUPPORT)
+	}
+	defer nft.close()
+	if _, err := families[0].inspectTable(nft); errors.Is(err, unix.EINVAL) {
+		return nil
+	}
+	route, err := dial(unix.NETLINK_ROUTE)
+	if err != nil {
+		return err
+	}
+	defer route.close()
+	return f(nft, route)
+}
+
+// Remove removes the tables and filters that a router has left in the network namespace of the calling thread.
+// No router may be running there.
+func Remove() error {
+	return withNetlink(func(nft, route *conn) error { return removeAll(nft, route, nil) })
+}
+
+// Left reports whether Remove would find anything.
+func Left() (left bool, err error) {
+	err = withNetlink(func(nft, route *conn) error {
+		for _, f := range families {
+			state, err := f.inspectTable(nft)
+			if err != nil {
+				return explainTables(err)
+			}
+			left = left || state != absent
+		}
+		indexes, err := listClsact(route)
+		for _, index := range indexes {
+			all, err := listFilters(route, index, netlink.HANDLE_MIN_EGRESS)
+			if err != nil {
+				return err
+			}
+			left = left || len(ownFilters(all)) > 0
+		}
+		return err
+	})
+	return left, err
+}

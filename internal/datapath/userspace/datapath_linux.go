@@ -1,0 +1,447 @@
+package userspace
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"os"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Config configures a Datapath.
+type Config struct {
+	// TUN leads from the kernel to the engine, and Name is its interface's. The Datapath owns it if Open succeeds.
+	TUN  dpr.Device
+	Name string
+	// MaxFlows and NAT are the engine's.
+	MaxFlows int
+	NAT      dpr.NAT
+	// SYNRate limits the connection requests that go to the engine in a second; see datapath.DefaultSYNRate.
+	SYNRate int
+	// Keep makes Close leave the kernel's part for the next router, if connections need it.
+	Keep bool
+	// Log gets messages for operators.
+	Log *slog.Logger
+}
+
+// A Datapath implements datapath.Datapath.
+type Datapath struct {
+	*Flows
+	cfg     Config
+	network *network.Host
+	kernel  *steer.Device
+	sockets *network.Sockets // of the packet loop
+	raw     *raw.Socket
+	tunnel  dpr.Writer
+	// counterparts has this host's address for each of its peers'.
+	counterparts atomic.Pointer[map[netip.Addr]netip.Addr]
+	// bypassed says that the kernel may have served connections without asking since the last listing.
+	bypassed atomic.Bool
+	beaten   atomic.Pointer[time.Time] // when Beat was last called
+
+	mu      sync.Mutex
+	state   datapath.State
+	wiring  steer.State // follows from state and the host's interfaces
+	missing []string
+	full    bool
+	closed  bool
+}
+
+// Open opens all sockets in the network namespace of the calling thread, and makes sure that the kernel has what
+// it takes. It changes nothing but the TUN, so another router may be running. Call Attach next, or Close.
+func Open(host *network.Host, cfg Config) (_ *Datapath, err error) {
+	cfg.MaxFlows = cmp.Or(cfg.MaxFlows, dpr.DefaultMaxFlows)
+	view, err := host.View(nil)
+	if err != nil {
+		return nil, err
+	}
+	d := &Datapath{cfg: cfg, network: host}
+	d.counterparts.Store(new(map[netip.Addr]netip.Addr))
+	if d.raw, err = raw.Open(raw.Config{Mark: steer.Mark, Source: d.findCounterpart}); err != nil {
+		return nil, err
+	}
+	// The packet loop has sockets of its own, or it would wait while others list all connections.
+	sockets, err := network.OpenSockets()
+	if err != nil {
+		return nil, errors.Join(err, d.raw.Close())
+	}
+	var captured []string
+	for _, c := range view.Interfaces {
+		if !c.ExitOnly() {
+			captured = append(captured, c.Name)
+		}
+	}
+	d.kernel, err = steer.Open(steer.Config{
+		TUN: cfg.TUN, Name: cfg.Name, Interfaces: captured, MaxFlows: cfg.MaxFlows, SYNRate: max(cmp.Or(cfg.SYNRate, datapath.DefaultSYNRate), 0), Log: cfg.Log,
+	})
+	if err != nil {
+		return nil, errors.Join(err, sockets.Close(), d.raw.Close())
+	}
+	d.sockets, d.Flows = sockets, NewFlows(d.kernel, sockets, host.Sockets)
+	return d, nil
+}
+
+// Attach reads the flows that an earlier router has left, which no longer runs. The first Apply takes its place.
+func (d *Datapath) Attach(tunnel dpr.Writer) error {
+	d.tunnel = tunnel
+	return d.Load()
+}
+
+// Device returns the engine's device.
+func (d *Datapath) Device() dpr.Device { return d.Filter(d.kernel) }
+
+// Link returns the device for packets that leave this host, but not through the tunnel.
+func (d *Datapath) Link() dpr.Device { return d.raw }
+
+func (d *Datapath) findCounterpart(a netip.Addr) netip.Addr {
+	known := *d.counterparts.Load()
+	if own, ok := known[subnet.Of(a)]; ok {
+		return subnet.One(own, a)
+	}
+	return known[a]
+}
+
+// Apply implements datapath.Datapath. The engine must have the state's services and peers.
+func (d *Datapath) Apply(s datapath.State) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return fmt.Errorf("userspace: %w", os.ErrClosed)
+	}
+	s.Holds = coarsen(s.Holds, d.state.Holds, time.Now())
+	d.Prepare(s)
+	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
+	d.state = s
+	if sameNetwork {
+		d.wiring.Holds, d.wiring.Servable, d.wiring.Shared = s.Holds, s.Servable, s.Shared
+		return d.kernel.Apply(d.wiring)
+	}
+	return d.wire()
+}
+
+// coarsen returns the holds, but with their former ends if those are nearly as late. Holds are renewed twice a
+// second, and each change of the rules makes others who list them start again.
+func coarsen(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Addr]time.Time {
+	holds = maps.Clone(holds)
+	for a, until := range holds {
+		if was := former[a]; was.Before(until) && was.Sub(now) > until.Sub(now)/2 {
+			holds[a] = was
+		}
+	}
+	return holds
+}
+
+// wire makes the kernel follow the state and the host's interfaces.
+func (d *Datapath) wire() error {
+	s := &d.state
+	d.wiring = steer.State{} // so that the next Apply tries again
+	defer d.bypassed.Store(true)
+	counterparts := make(map[netip.Addr]netip.Addr)
+	for i := range s.Peers {
+		for _, c := range s.Peers[i].Counterparts {
+			counterparts[c.Frontend] = c.Own
+		}
+	}
+	d.counterparts.Store(&counterparts)
+	view, err := d.network.View(datapath.Dialled(s.Services))
+	if err != nil {
+		return err
+	}
+	next := d.describe(view)
+	if err := errors.Join(d.raw.SetPeers(s.Peers), d.kernel.Apply(next)); err != nil {
+		return err
+	}
+	d.wiring = next
+	d.Restore(s.Peers)
+	return nil
+}
+
+// describe returns what the kernel is to do.
+func (d *Datapath) describe(view *network.View) steer.State {
+	s := &d.state
+	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Shared: s.Shared, Services: []dpr.Service{}}
+	d.missing = nil
+	for _, c := range view.Interfaces {
+		switch {
+		case c.ExitOnly() && c.Link != nil:
+			w.Exits = append(w.Exits, c.Link.Attrs().Index)
+		case !c.ExitOnly() && c.Link == nil:
+			d.missing = append(d.missing, c.Name)
+		}
+		if c.Clients {
+			w.Interfaces = append(w.Interfaces, c.Name)
+		}
+		if c.Node {
+			w.NodeInterface = c.Name
+		}
+	}
+	var foreign []netip.Addr
+	for i := range s.Peers {
+		p := &s.Peers[i]
+		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.Refusal(a) != "" })...)
+		for _, list := range p.Servers {
+			for _, at := range list {
+				w.Backends, w.NATSources = append(w.Backends, at.Addr()), d.cfg.NAT.Sources
+			}
+		}
+	}
+	slices.SortFunc(w.Backends, netip.Addr.Compare)
+	for _, service := range s.Services {
+		own, theirs := service, service
+		// The kernel knows nothing of an address that was taken over, so all of its packets go to the engine.
+		own.Addrs = slices.DeleteFunc(slices.Clone(service.Addrs), func(a netip.Addr) bool { return slices.Contains(foreign, a) })
+		theirs.Addrs = foreign
+		w.Services, w.Foreign = append(w.Services, own), append(w.Foreign, theirs)
+		for _, a := range own.Addrs {
+			if index, _ := view.Arrival(a); index != 0 {
+				w.Arrival[a] = index
+			}
+		}
+	}
+	w.Doors = findDoors(view, s.Peers)
+	return w
+}
+
+// findDoors returns the interfaces by which clients reach the addresses of peers that this host takes over: those
+// of their counterparts. An address whose counterparts do not agree has none.
+func findDoors(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
+	names := make(map[int]string)
+	for _, c := range view.Interfaces {
+		if c.Link != nil {
+			names[c.Link.Attrs().Index] = c.Name
+		}
+	}
+	doors := make(map[netip.Addr]string)
+	for i := range peers {
+		for _, c := range peers[i].Counterparts {
+			index, _ := view.Arrival(c.Own)
+			door := names[index]
+			if other, known := doors[c.Frontend]; known && other != door {
+				door = ""
+			}
+			doors[c.Frontend] = door
+		}
+	}
+	return doors
+}
+
+// Run implements datapath.Datapath.
+func (d *Datapath) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer cancel()
+	running.Go(func() { d.kernel.Run(ctx, d.claimAgain) })
+	running.Go(func() { d.followSockets(ctx) })
+	return d.network.Follow(ctx, func() error {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		if d.closed {
+			return os.ErrClosed
+		}
+		return d.wire()
+	})
+}
+
+// claimAgain tells the kernel about all flows after its tables were removed.
+func (d *Datapath) claimAgain() {
+	d.bypassed.Store(true)
+	d.journal.flush()
+	tracking.Of(d.Engine).ClaimAll()
+	d.journal.claimPending()
+}
+
+const (
+	// The pause between two listings of the host's connections is listCost times as long as the last one took,
+	// and at least listEvery.
+	listCost  = 200
+	listEvery = 5 * time.Second
+	// quietListings is one in how many listings is made while no sign says that the kernel has served a connection.
+	quietListings = 12
+	// lateBeat is a pause between two beats after which the kernel may have.
+	lateBeat = cadence.Period * 3 / 2
+)
+
+// followSockets gives the engine the connections that the kernel has served without asking, so that they count as
+// load: before this router, while it was stuck, or beyond the rate of SYNs. It returns when ctx is done.
+func (d *Datapath) followSockets(ctx context.Context) {
+	var decided uint64
+	for pause, skipped := listEvery, 0; ; {
+		d.restorePending()
+		began, before := time.Now(), decided
+		decided = d.countDecisions()
+		if skipped++; d.bypassed.Swap(false) || decided != before || skipped == quietListings {
+			if err := d.enterConnections(); err != nil && ctx.Err() == nil {
+				d.cfg.Log.Warn("cannot list this host's connections, so some may not count as load", "err", err)
+			}
+			pause, skipped = max(listCost*time.Since(began), listEvery), 0
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(cadence.Wait(time.Now(), pause)):
+		}
+	}
+}
+
+// restorePending drops the inherited flows whose peers have not been named in time.
+func (d *Datapath) restorePending() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !d.closed && d.wiring.Services != nil {
+		d.Restore(d.state.Peers)
+	}
+}
+
+// countDecisions returns how many flows the engine has chosen a host for. Before SYNs exceed their rate, it rises.
+func (d *Datapath) countDecisions() (sum uint64) {
+	for _, s := range d.Engine.Stats().Services {
+		sum += s.Served + s.RedirectedOut + s.Refused
+	}
+	return sum
+}
+
+func (d *Datapath) enterConnections() error {
+	view, err := d.network.View(nil)
+	if err != nil {
+		return err
+	}
+	return d.EnterConnections(func(a netip.Addr) bool { _, own := view.Own[a]; return own })
+}
+
+// Beat implements datapath.Datapath.
+func (d *Datapath) Beat() {
+	now := time.Now()
+	if last := d.beaten.Swap(&now); last == nil || now.Sub(*last) > lateBeat || d.kernel.Blocked() != nil {
+		d.bypassed.Store(true)
+	}
+	d.journal.flush()
+	d.kernel.Beat()
+}
+
+// StepAside implements datapath.Datapath.
+func (d *Datapath) StepAside() {
+	d.bypassed.Store(true)
+	d.kernel.StepAside()
+}
+
+// SendProbe implements datapath.Datapath.
+func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
+	if by == dpr.Unreached {
+		p.Verdict = dpr.Transmit
+		_, err := d.raw.Write([]dpr.Packet{*p})
+		return err
+	}
+	d.mu.Lock()
+	peers := d.state.Peers
+	d.mu.Unlock()
+	i := slices.IndexFunc(peers, func(peer dpr.Peer) bool { return peer.ID == p.Peer })
+	if i < 0 {
+		return errors.New("userspace: SendProbe: there is no such peer")
+	}
+	node := peers[i].Node.Addr()
+	route, routed := d.network.RouteTo(node)
+	out, fits := d.tunnel, route.MTU-gue.Overhead(node.Is6())
+	if by == dpr.ByLink {
+		out, fits = d.raw, min(route.MTU, d.raw.LinkMTU(p.Peer))
+		routed = routed && route.OnLink
+	}
+	if !routed || fits <= 0 {
+		return fmt.Errorf("userspace: SendProbe: no way %v to %s", by, peers[i].Name)
+	}
+	long := datapath.PadProbe(p, by, node, mtu, fits)
+	long.Verdict, long.Way = dpr.Forward, by
+	_, err := out.Write([]dpr.Packet{long})
+	return err
+}
+
+// Stats implements datapath.Datapath.
+func (d *Datapath) Stats() (datapath.Stats, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return datapath.Stats{}, fmt.Errorf("userspace: %w", os.ErrClosed)
+	}
+	s, err := d.Table.Stats()
+	s.Dropped["refused-by-kernel"] = d.kernel.Refused()
+	for why, n := range d.raw.Stats().Dropped {
+		if raw.Reason(why) != raw.OK {
+			s.Dropped["send-"+raw.Reason(why).String()] = n
+		}
+	}
+	// Peers are told before there is no room left, since some flows are on their way.
+	lasting, part := tracking.Of(d.Engine).Lasting(), d.cfg.MaxFlows/32
+	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
+	s.Full, s.Missing = d.full, d.missing
+	if why := d.kernel.Blocked(); why != nil {
+		s.Blocked = why.Error()
+	}
+	return s, err
+}
+
+// lastResets is how long the engine has to translate the resets of aborted connections.
+const lastResets = 50 * time.Millisecond
+
+// Close implements datapath.Datapath. The kernel serves new connections from now on.
+func (d *Datapath) Close() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return nil
+	}
+	d.closed = true
+	needed := d.countDependents()
+	keep := d.cfg.Keep && needed > 0
+	if keep {
+		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
+			`takes them over, or "carom remove" removes the rules`, "connections", needed)
+	} else if needed > 0 {
+		// Their clients would hang otherwise. That is a courtesy, which not all kernels allow.
+		if n, _ := d.abort(func(*dpr.FlowInfo) bool { return true }); n > 0 {
+			time.Sleep(lastResets)
+		}
+	}
+	d.journal.flush()
+	return errors.Join(d.kernel.Release(keep), d.raw.Close(), d.sockets.Close())
+}
+
+// countDependents returns the number of open flows that need a router.
+func (d *Datapath) countDependents() int {
+	if d.Engine == nil {
+		return 0
+	}
+	sum := d.journal.countPending()
+	var served []dpr.Ends
+	for f := range d.Engine.Flows(time.Now()) {
+		switch {
+		case f.State == dpr.Closed, f.Lost, f.Peer == "" && !isTranslated(&f):
+		case f.Peer == "" && f.Proto == dpr.TCP:
+			served = append(served, f.Inner)
+		default:
+			sum++
+		}
+	}
+	lives, err := d.journal.Lives(served)
+	if err != nil {
+		return sum + len(served)
+	}
+	return sum + len(slices.DeleteFunc(lives, func(l tracking.Life) bool { return l == tracking.Gone }))
+}

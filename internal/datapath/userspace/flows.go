@@ -1,0 +1,121 @@
+package userspace
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Tuples is the kernel's list of the flows whose packets it brings to the engine. *steer.Device is one.
+type Tuples interface {
+	Add(t steer.Tuple, value uint32) bool
+	Delete(steer.Tuple)
+	All() (map[steer.Tuple]uint32, error)
+}
+
+// Sockets are the kernel's TCP connections. *network.Sockets is one.
+type Sockets interface {
+	Occupied(c network.Ends, timeWait bool) bool
+	Listens(c network.Ends) bool
+	LookUp([]network.Ends) ([]tracking.Life, error)
+	List(each func(c network.Ends, closing bool)) error
+	Abort(wanted func(network.Ends) bool) (int, error)
+}
+
+// Flows is the part of the datapath that keeps the engine's flows and the kernel's in step. It knows the kernel
+// only by two interfaces, so that it can be tested under faults in virtual time.
+type Flows struct {
+	datapath.Table
+	journal *journal
+}
+
+// NewFlows returns the flows of a kernel. The packet loop asks quick, and all others slow.
+func NewFlows(kernel Tuples, quick, slow Sockets) *Flows {
+	j := newJournal(kernel, quick, slow)
+	return &Flows{datapath.Table{Steering: j}, j}
+}
+
+// Load reads the flows that an earlier router has left, which no longer runs.
+func (d *Flows) Load() error { return d.journal.load(time.Now()) }
+
+// Filter returns the kernel's device as the engine is to see it.
+func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return device{kernel, d.journal} }
+
+// Prepare takes the holds and the peers of a state. Call it before the kernel gets that state.
+func (d *Flows) Prepare(s datapath.State) {
+	d.journal.setHolds(s.Holds)
+	d.journal.setPeers(s.Peers)
+}
+
+// Restore gives the engine the loaded flows that depend on the peers, which it and the kernel know by now.
+func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, time.Now()) }
+
+// EnterConnections gives the engine the connections that the kernel has served without asking, except those
+// from this host's own addresses.
+func (d *Flows) EnterConnections(isOwn func(netip.Addr) bool) error {
+	var open []dpr.Ends
+	err := d.journal.slow.List(func(c network.Ends, closing bool) {
+		if !closing && !isOwn(c.Remote.Addr()) {
+			open = append(open, dpr.Ends{Client: c.Remote, Frontend: c.Local})
+		}
+	})
+	for _, c := range d.journal.withoutPending(open) {
+		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
+		tracking.Of(d.Engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: c.Client, Dialled: c.Frontend, State: dpr.Unconfirmed}, time.Now())
+	}
+	return err
+}
+
+// Lives implements datapath.Datapath.
+func (d *Flows) Lives(flows []tracking.Question, lives []tracking.Life) error {
+	pending := make([]bool, len(flows))
+	for i, f := range flows { // first, since a flow may be restored meanwhile
+		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.Ends{Client: f.Client, Frontend: f.Dialled}})
+	}
+	err := d.Table.Lives(flows, lives)
+	for i := range flows {
+		if pending[i] {
+			lives[i] = tracking.Unsaid
+		}
+	}
+	return err
+}
+
+// Served implements datapath.Datapath.
+func (d *Flows) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
+	pending := d.journal.pendingAt(peers)
+	list, err := d.Table.Served(peers, own)
+	return append(list, pending...), err
+}
+
+// Abort implements datapath.Datapath.
+func (d *Flows) Abort(frontends []netip.Addr) (int, error) {
+	return d.abort(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Dialled.Addr()) })
+}
+
+// abort resets the translated connections of this host's servers that are wanted.
+func (d *Flows) abort(wanted func(*dpr.FlowInfo) bool) (int, error) {
+	inner := make(map[network.Ends]bool)
+	for f := range d.Engine.Flows(time.Now()) {
+		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
+			inner[socketEnds(f.Inner)] = true
+		}
+	}
+	if len(inner) == 0 {
+		return 0, nil
+	}
+	return d.journal.slow.Abort(func(c network.Ends) bool { return inner[c] })
+}
+
+func isTranslated(f *dpr.FlowInfo) bool {
+	return f.Inner.Client.IsValid() && f.Inner != dpr.Ends{Client: f.Client, Frontend: f.Dialled}
+}
+
+// Held implements datapath.Datapath.
+func (d *Flows) Held(addrs []netip.Addr) [][2]netip.AddrPort { return d.journal.takeHeld(addrs) }

@@ -1,0 +1,446 @@
+package userspace
+
+import (
+	"hash/fnv"
+	"maps"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// The kernel has a value for each tuple that it steers. Its two highest bits say what the tuple is, and the
+// others say whose.
+const (
+	redirectedTuple = 1 << 30 // the client's, of a flow that a peer serves; the rest is a hash of the peer's name
+	outerTuple      = 2 << 30 // the client's, of a translated flow; the rest is a serial number
+	innerTuple      = 3 << 30 // the server's, of the flow with the same number
+	kindBits        = 3 << 30
+)
+
+const (
+	// pendingTime is how long the flows of an earlier router wait for their peers to be heard from. By then these
+	// have given them up.
+	pendingTime = 30 * time.Second
+	// handshakeTime is how long a SYN waits for its flow. It may repeat one that the flow's server is answering, and
+	// a client that gets SYN-ACKs from two sockets may be reset. Later the peer is probably gone.
+	handshakeTime = 10 * time.Second
+	// maxHeld limits the connections that are remembered during holds.
+	maxHeld = 1 << 16
+)
+
+// A flowID names a flow by its outer ends.
+type flowID struct {
+	proto dpr.Proto
+	dpr.Ends
+}
+
+// An inherited flow is one of an earlier router.
+type inherited struct {
+	value uint32   // of its client's tuple
+	inner dpr.Ends // zero if it is only redirected
+}
+
+// A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
+// earlier router back.
+type journal struct {
+	kernel      Tuples
+	quick, slow Sockets // for the packet loop, and for all others
+	serial      atomic.Uint32
+	peers       atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
+	holds       atomic.Pointer[map[netip.Addr]time.Time]
+	loaded      time.Time // when pending was read
+	anyPending  atomic.Bool
+
+	// leaving is the flow that was released last, if the kernel still has it. A client that uses its port again ends a
+	// flow and begins the same one. The kernel keeps deleted tuples for a second, and refuses to add more once many
+	// are alike.
+	leavingMu sync.Mutex
+	leaving   tracking.Carried
+
+	mu sync.Mutex
+	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
+	pending map[flowID]inherited
+	replies map[steer.Tuple]bool // the servers' tuples of those that are translated
+	held    map[dpr.Ends]bool
+}
+
+func newJournal(kernel Tuples, quick, slow Sockets) *journal {
+	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.Ends]bool{}}
+	j.serial.Store(rand.Uint32())
+	j.setPeers(nil)
+	j.setHolds(nil)
+	return j
+}
+
+func hashName(name string) uint32 {
+	h := fnv.New32a()
+	h.Write([]byte(name))
+	return h.Sum32() &^ kindBits
+}
+
+func (j *journal) setPeers(peers []dpr.Peer) {
+	hashes := make(map[dpr.PeerID]uint32, len(peers))
+	for i := range peers {
+		hashes[peers[i].ID] = hashName(peers[i].Name)
+	}
+	j.peers.Store(&hashes)
+}
+
+func (f flowID) request() steer.Tuple {
+	return steer.Tuple{Proto: f.proto, Src: f.Client, Dst: f.Frontend}
+}
+func (f flowID) reply() steer.Tuple {
+	return steer.Tuple{Proto: f.proto, Src: f.Frontend, Dst: f.Client}
+}
+
+func idOf(f *tracking.Carried) flowID {
+	return flowID{f.Proto, dpr.Ends{Client: f.Client, Frontend: f.Dialled}}
+}
+
+// Claim implements tracking.Steering.
+func (j *journal) Claim(f tracking.Carried) bool {
+	if j.replaceLeaving(tracking.Carried{}, f) || j.isInherited(&f) {
+		return true
+	}
+	if !f.Inner.Client.IsValid() {
+		return j.add(idOf(&f), inherited{value: redirectedTuple | (*j.peers.Load())[f.Peer]})
+	}
+	return j.add(idOf(&f), inherited{value: outerTuple | j.serial.Add(1)&^kindBits, inner: f.Inner})
+}
+
+// isInherited reports whether the kernel has a flow already, since it is being restored.
+func (j *journal) isInherited(f *tracking.Carried) bool {
+	if !j.anyPending.Load() {
+		return false
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	was, waits := j.pending[idOf(f)]
+	return waits && was.inner == f.Inner && (f.Inner.Client.IsValid() || was.value == redirectedTuple|(*j.peers.Load())[f.Peer])
+}
+
+// add adds both tuples of a flow, or none.
+func (j *journal) add(id flowID, f inherited) bool {
+	added := !f.inner.Client.IsValid() || j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits)
+	added = added && j.kernel.Add(id.request(), f.value)
+	if !added {
+		j.remove(id, f.inner)
+	}
+	return added
+}
+
+// Release implements tracking.Steering.
+func (j *journal) Release(f tracking.Carried) { j.replaceLeaving(f, tracking.Carried{}) }
+
+// flush completes the last Release.
+func (j *journal) flush() { j.Release(tracking.Carried{}) }
+
+// replaceLeaving removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
+func (j *journal) replaceLeaving(next, wanted tracking.Carried) (kept bool) {
+	j.leavingMu.Lock()
+	defer j.leavingMu.Unlock()
+	if f := &j.leaving; f.Client.IsValid() {
+		if kept = *f == wanted; !kept {
+			j.remove(idOf(f), f.Inner)
+		}
+	}
+	j.leaving = next
+	return kept
+}
+
+func (j *journal) remove(id flowID, inner dpr.Ends) {
+	j.kernel.Delete(id.request())
+	if inner.Client.IsValid() {
+		j.kernel.Delete(flowID{id.proto, inner}.reply())
+	}
+}
+
+func socketEnds(e dpr.Ends) network.Ends { return network.Ends{Local: e.Frontend, Remote: e.Client} }
+
+// Occupied implements tracking.Steering.
+func (j *journal) Occupied(inner dpr.Ends, timeWait bool) bool {
+	return j.quick.Occupied(socketEnds(inner), timeWait)
+}
+
+// Listens implements tracking.Steering.
+func (j *journal) Listens(inner dpr.Ends) bool { return j.quick.Listens(socketEnds(inner)) }
+
+// Lives implements tracking.Steering.
+func (j *journal) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
+	pairs := make([]network.Ends, len(inner))
+	for i, e := range inner {
+		pairs[i] = socketEnds(e)
+	}
+	return j.slow.LookUp(pairs)
+}
+
+func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }
+
+// Hold implements tracking.Steering.
+func (j *journal) Hold(outer dpr.Ends, redirected bool) bool {
+	now, holds := time.Now(), false
+	for a, until := range *j.holds.Load() {
+		// While this host answers for a missing one, it also gets what others redirect to that one.
+		holds = holds || now.Before(until) && (redirected || subnet.Covers(a, outer.Frontend.Addr()))
+	}
+	if !holds {
+		return false
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if len(j.held) == maxHeld {
+		clear(j.held) // those that are still there come again
+	}
+	j.held[outer] = true
+	return true
+}
+
+// takeHeld returns and forgets the connections that were held at the addresses.
+func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for f := range j.held {
+		if subnet.Covered(addrs, f.Frontend.Addr()) {
+			flows = append(flows, [2]netip.AddrPort{f.Client, f.Frontend})
+			delete(j.held, f)
+		}
+	}
+	return flows
+}
+
+// dropEnded drops the pending connections that this host served and that have ended. Their entry host would be
+// told that they are open, and send a later connection on the same ports here.
+func (j *journal) dropEnded() {
+	var ids []flowID
+	var inner []dpr.Ends
+	for id, f := range j.pending {
+		if id.proto == dpr.TCP && f.isServedHere(id) {
+			ids, inner = append(ids, id), append(inner, f.inner)
+		}
+	}
+	if len(ids) == 0 {
+		return
+	}
+	lives, _ := j.Lives(inner) // in doubt they stay
+	for i, life := range lives {
+		if life == tracking.Gone {
+			j.remove(ids[i], inner[i])
+			delete(j.pending, ids[i])
+		}
+	}
+}
+
+// pairTuples returns the flows that the kernel's tuples stand for. It leaves in all the halves of those that a
+// router was adding or removing when it ended.
+func pairTuples(all map[steer.Tuple]uint32) map[flowID]inherited {
+	flows, replies := make(map[flowID]inherited), make(map[uint32]steer.Tuple)
+	for t, value := range all {
+		if value&kindBits == innerTuple {
+			replies[value&^kindBits] = t
+		}
+	}
+	for t, value := range all {
+		id := flowID{t.Proto, dpr.Ends{Client: t.Src, Frontend: t.Dst}}
+		reply, paired := replies[value&^kindBits]
+		switch kind := value & kindBits; {
+		case kind == redirectedTuple:
+			flows[id] = inherited{value: value}
+			delete(all, t)
+		case kind == outerTuple && paired:
+			flows[id] = inherited{value: value, inner: dpr.Ends{Client: reply.Dst, Frontend: reply.Src}}
+			delete(all, t)
+			delete(all, reply)
+		}
+	}
+	return flows
+}
+
+// load reads the flows of an earlier router from the kernel.
+func (j *journal) load(now time.Time) error {
+	all, err := j.kernel.All()
+	if err != nil {
+		return err
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.pending, j.replies = pairTuples(all), make(map[steer.Tuple]bool)
+	j.dropEnded()
+	for id, f := range j.pending {
+		if f.inner.Client.IsValid() {
+			j.replies[flowID{id.proto, f.inner}.reply()] = true
+		}
+	}
+	for t := range all {
+		j.kernel.Delete(t)
+	}
+	j.loaded = now
+	j.anyPending.Store(len(j.pending) > 0)
+	return nil
+}
+
+// listPending returns a copy of pending, since the engine calls the journal under its own locks.
+func (j *journal) listPending() map[flowID]inherited {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return maps.Clone(j.pending)
+}
+
+// restore gives the engine the pending flows whose peers it knows. When it is too late, it drops the others.
+func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
+	if !j.anyPending.Load() {
+		return
+	}
+	byHash, byServer := make(map[uint32]dpr.PeerID), make(map[netip.AddrPort]dpr.PeerID)
+	for i := range peers {
+		byHash[hashName(peers[i].Name)] = peers[i].ID
+		for _, list := range peers[i].Servers {
+			for _, at := range list {
+				byServer[at] = peers[i].ID
+			}
+		}
+	}
+	for id, was := range j.listPending() {
+		f := was.describe(id)
+		if f.Proto == dpr.TCP {
+			f.State = dpr.Unconfirmed // it may have ended meanwhile, so the engine is to ask soon
+		}
+		f.Peer = byServer[was.inner.Frontend]
+		if !was.inner.Client.IsValid() {
+			f.Peer = byHash[was.value&^kindBits]
+		}
+		hasServer := f.Peer != 0 || was.isServedHere(id)
+		if entered := hasServer && tracking.Of(e).Enter(&f, now); entered || now.Sub(j.loaded) > pendingTime {
+			j.settle(id, entered)
+		}
+	}
+}
+
+// isServedHere reports whether a flow's server sees the real client.
+func (f inherited) isServedHere(id flowID) bool { return f.inner.Client.Addr() == id.Client.Addr() }
+
+func (f inherited) describe(id flowID) tracking.Carried {
+	c := tracking.Carried{Proto: id.proto, Client: id.Client, Dialled: id.Frontend, Inner: f.inner, State: dpr.Established}
+	if id.proto == dpr.UDP {
+		c.State = dpr.UDPFlow
+	}
+	return c
+}
+
+// settle ends the wait of a pending flow. Unless the engine has it now, the kernel forgets it.
+func (j *journal) settle(id flowID, entered bool) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	f, waits := j.pending[id]
+	if waits && !entered {
+		j.remove(id, f.inner)
+	}
+	delete(j.replies, flowID{id.proto, f.inner}.reply())
+	delete(j.pending, id)
+	j.anyPending.Store(len(j.pending) > 0)
+}
+
+// claimPending adds the pending flows to the kernel again.
+func (j *journal) claimPending() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for id, f := range j.pending {
+		j.add(id, f)
+	}
+}
+
+// isPending reports whether a packet from id.Client to id.Frontend belongs to a pending flow, in either direction.
+func (j *journal) isPending(id flowID) bool {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	_, waits := j.pending[id]
+	return waits || j.replies[id.request()]
+}
+
+func (j *journal) countPending() int {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return len(j.pending)
+}
+
+// pendingAt returns the pending flows that this host serves and that were dialled at the addresses.
+func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Carried) {
+	for id, f := range j.listPending() {
+		if f.isServedHere(id) && subnet.Covered(addrs, id.Frontend.Addr()) {
+			list = append(list, f.describe(id))
+		}
+	}
+	return list
+}
+
+// withoutPending removes those TCP connections from a list that belong to pending flows.
+func (j *journal) withoutPending(inner []dpr.Ends) []dpr.Ends {
+	taken := make(map[dpr.Ends]bool)
+	for _, f := range j.listPending() {
+		taken[f.inner] = true
+	}
+	return slices.DeleteFunc(inner, func(c dpr.Ends) bool { return taken[c] })
+}
+
+// A device is the kernel as the engine is to see it.
+type device struct {
+	dpr.Device
+	journal *journal
+}
+
+// Read leaves out the packets of pending flows, which the engine would take for strays or new flows, or
+// send untranslated.
+func (d device) Read(pkts []dpr.Packet) (int, error) {
+	for {
+		n, err := d.Device.Read(pkts)
+		if d.journal.anyPending.Load() {
+			n = keep(pkts[:n], d.isReady)
+		}
+		if n > 0 || err != nil {
+			return n, err
+		}
+	}
+}
+
+func (d device) isReady(p *dpr.Packet) bool {
+	var h header.Packet
+	if h.Parse(p.Bytes()) != header.OK {
+		return true
+	}
+	id := flowID{dpr.Proto(h.Proto), dpr.Ends{Client: h.Source(), Frontend: h.Destination()}}
+	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN && time.Since(d.journal.loaded) > handshakeTime {
+		d.journal.settle(id, false)
+	}
+	return !d.journal.isPending(id)
+}
+
+// Write leaves out the kernel's copies of FINs and resets, whose originals have gone on.
+func (d device) Write(pkts []dpr.Packet) (int, error) {
+	d.journal.flush() // or the replies of a new flow with the same ends would be steered
+	n := keep(pkts, func(p *dpr.Packet) bool {
+		var h header.Packet
+		return p.Verdict != dpr.Pass || h.Parse(p.Bytes()) != header.OK || h.Fragment || h.TCPFlags&(header.FIN|header.RST) == 0
+	})
+	sent, err := d.Device.Write(pkts[:n])
+	return sent + len(pkts) - n, err
+}
+
+// keep moves the wanted packets to the front, in their order, and returns their number. No buffer gets lost.
+func keep(pkts []dpr.Packet, wanted func(*dpr.Packet) bool) (n int) {
+	for i := range pkts {
+		if wanted(&pkts[i]) {
+			pkts[n], pkts[i] = pkts[i], pkts[n]
+			n++
+		}
+	}
+	return n
+}

@@ -1,0 +1,126 @@
+package userspace
+
+import (
+	"maps"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// countingTuples is a kernel that counts its deletions.
+type countingTuples struct {
+	Tuples
+	has     map[steer.Tuple]uint32
+	deleted int
+}
+
+func (c *countingTuples) Add(t steer.Tuple, value uint32) bool {
+	c.has[t] = value
+	return true
+}
+
+func (c *countingTuples) Delete(t steer.Tuple) {
+	delete(c.has, t)
+	c.deleted++
+}
+
+func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
+	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+	j := newJournal(kernel, nil, nil)
+	client := netip.MustParseAddrPort("192.0.2.1:40000")
+	f := tracking.Carried{
+		Proto: dpr.TCP, Client: client, Dialled: netip.MustParseAddrPort("192.0.2.2:80"),
+		Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+	}
+	require.True(t, j.Claim(f))
+	j.Release(f)
+	require.True(t, j.Claim(f))
+	j.flush()
+	require.Len(t, kernel.has, 2)
+	require.Zero(t, kernel.deleted)
+
+	j.Release(f)
+	f.Inner.Client = netip.MustParseAddrPort("192.0.2.1:50000")
+	require.True(t, j.Claim(f))
+	j.flush()
+	require.Len(t, kernel.has, 2, "the client's tuple is the same, and must stay")
+	require.Contains(t, kernel.has, flowID{dpr.TCP, f.Inner}.reply())
+
+	j.Release(f)
+	j.flush()
+	require.Empty(t, kernel.has)
+}
+
+func (c *countingTuples) All() (map[steer.Tuple]uint32, error) { return maps.Clone(c.has), nil }
+
+// socketsAt has a connection for each client port that is true.
+type socketsAt struct {
+	Sockets
+	open map[uint16]bool
+}
+
+func (s socketsAt) LookUp(list []network.Ends) (lives []tracking.Life, _ error) {
+	for _, c := range list {
+		lives = append(lives, map[bool]tracking.Life{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
+	}
+	return lives, nil
+}
+
+// The next router would report ended connections to their entry host as open ones.
+func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
+	const open, ended = 40000, 40001
+	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+	first, dialled := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
+	for _, port := range []uint16{open, ended} {
+		client := netip.AddrPortFrom(dialled.Addr(), port)
+		require.True(t, first.Claim(tracking.Carried{
+			Proto: dpr.TCP, Client: client, Dialled: dialled,
+			Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+		}))
+	}
+	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{open: true}})
+	require.NoError(t, next.load(time.Now()))
+	inherited := next.pendingAt([]netip.Addr{dialled.Addr()})
+	require.Len(t, inherited, 1)
+	require.EqualValues(t, open, inherited[0].Client.Port())
+	require.Len(t, kernel.has, 2)
+}
+
+// A router stops in the middle of a handshake. The next one must not give the repeated SYN to another server.
+func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
+	f := tracking.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.1:40000"), Dialled: netip.MustParseAddrPort("192.0.2.2:80"), Peer: 1}
+	b := dprtest.TCP(f.Client, f.Dialled, dprtest.Options{Flags: dprtest.SYN})
+	for age, passes := range map[time.Duration]bool{0: false, time.Minute: true} {
+		kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+		require.True(t, newJournal(kernel, nil, nil).Claim(f))
+		next := newJournal(kernel, nil, nil)
+		require.NoError(t, next.load(time.Now().Add(-age)))
+		require.Equal(t, passes, device{journal: next}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
+		require.Equal(t, passes, len(kernel.has) == 0, age)
+	}
+}
+
+// refusingTuples is a kernel that has room for one tuple.
+type refusingTuples struct{ *countingTuples }
+
+func (r refusingTuples) Add(t steer.Tuple, value uint32) bool {
+	return len(r.has) == 0 && r.countingTuples.Add(t, value)
+}
+
+func TestFailedClaimLeavesNothing(t *testing.T) {
+	kernel := refusingTuples{&countingTuples{has: map[steer.Tuple]uint32{}}}
+	client := netip.MustParseAddrPort("192.0.2.1:40000")
+	require.False(t, newJournal(kernel, nil, nil).Claim(tracking.Carried{
+		Proto: dpr.TCP, Client: client, Dialled: netip.MustParseAddrPort("192.0.2.2:80"),
+		Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+	}))
+	require.Empty(t, kernel.has)
+}

@@ -1,0 +1,60 @@
+package userspace
+
+import (
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Left returns the number of flows that a router has left in the calling thread's network namespace, and that
+// [Remove] would end. The kernel does not know whether a redirected one has just ended, so those count, too.
+func Left() (flows int, err error) {
+	err = withLeftFlows(func(served []network.Ends, others int, sockets *network.Sockets) error {
+		lives, err := sockets.LookUp(served)
+		flows = others
+		for _, life := range lives {
+			if life != tracking.Gone {
+				flows++
+			}
+		}
+		return err
+	})
+	return flows, err
+}
+
+// Remove removes what a router has left in the calling thread's network namespace. None may be running there.
+func Remove() error {
+	// Servers would keep their translated connections. To end them is a courtesy, which not all kernels allow.
+	_ = withLeftFlows(func(served []network.Ends, _ int, sockets *network.Sockets) error {
+		translated := make(map[network.Ends]bool, len(served))
+		for _, c := range served {
+			translated[c] = true
+		}
+		_, err := sockets.Abort(func(c network.Ends) bool { return translated[c] })
+		return err
+	})
+	return steer.Remove()
+}
+
+// withLeftFlows calls f if a router has left flows, with the sockets of the TCP connections that this host
+// serves, and the number of all others.
+func withLeftFlows(f func(served []network.Ends, others int, sockets *network.Sockets) error) error {
+	tuples, err := steer.LeftTuples()
+	if err != nil || len(tuples) == 0 {
+		return err
+	}
+	var served []network.Ends
+	flows := pairTuples(tuples)
+	for id, flow := range flows {
+		if id.proto == dpr.TCP && flow.isServedHere(id) {
+			served = append(served, socketEnds(flow.inner))
+		}
+	}
+	sockets, err := network.OpenSockets()
+	if err != nil {
+		return err
+	}
+	defer sockets.Close()
+	return f(served, len(flows)-len(served), sockets)
+}

@@ -1,0 +1,270 @@
+package field
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// In these situations a host with a table of flows could do worse than one without.
+var limitSituations = []situation{
+	{
+		// More forged datagrams reach h1 than its tables have room for.
+		name:    "udp-flood",
+		arrange: func(s *site) { s.configureAll("services", webAndGame) },
+		play: func(s *site) {
+			require.NoError(s.t, s.flood(20_000, func(i int) []byte { return forgePacket(header.ProtoUDP, forgeSource(i), s.host(1)) }))
+			ended := time.Now()
+			holdConnections(s)
+			if s.control {
+				return
+			}
+			await(s.t, "the forged flows have left the counts", func() (string, bool) {
+				flows := 0
+				for _, h := range s.hosts {
+					flows += h.countConnections("game")
+				}
+				return fmt.Sprint(flows, " are left"), flows == 0
+			})
+			s.t.Logf("the forged flows have left the counts after %v", time.Since(ended).Round(time.Second))
+			require.Less(s.t, time.Since(ended), 45*time.Second)
+		},
+	},
+	{
+		// Forged SYNs reach h1, fewer than syn_rate, but more than its starved router can take.
+		name: "syn-flood", hosts: 2, heavy: true,
+		play: func(s *site) {
+			h1 := s.host(1)
+			holdConnections(s)
+			endFlood := s.floodStarvedHost(h1)
+			if !s.control {
+				s.awaitLog("router-behind")
+				await(s.t, "the flood passes the router by", func() (string, bool) {
+					// The router could answer a fifth at most. Its TUN would not tell: that counts packets when they are read.
+					all, answered := h1.countPackets("eth0", "rx"), h1.countPackets("eth0", "tx")
+					time.Sleep(500 * time.Millisecond)
+					all, answered = h1.countPackets("eth0", "rx")-all, h1.countPackets("eth0", "tx")-answered
+					return fmt.Sprint(answered, " of ", all, " packets were answered"), all > 500 && answered > all*9/10
+				})
+			}
+			s.countRedirects(h1, 20, (*connection).Close)
+			endFlood()
+			s.awaitRedirect(h1)
+		},
+	},
+	{
+		// Forged SYNs from all ports of the client reach h2. The client resets half of these connections, and
+		// the others stay half-open. Then it dials h1, and h2 serves.
+		name: "limits-squat", hosts: 2, noNAT: true,
+		arrange: func(s *site) {
+			s.useDefaultTables()
+			s.serveOnlyAt(s.host(2))
+			s.client.shell("nft 'table ip filter { chain input { type filter hook input priority filter; ip saddr 198.51.100.2 tcp dport & 1 == 0 drop; }; }'")
+		},
+		play: func(s *site) {
+			require.NoError(s.t, s.flood(1<<16-1024, func(i int) []byte {
+				return forgePacket(header.ProtoTCP, netip.AddrPortFrom(s.client.Addr4(), uint16(1024+i)), s.host(2))
+			}))
+			holdConnections(s)
+		},
+	},
+	{
+		// h2 has more direct connections than its table has room for.
+		name: "limits-full", hosts: 2,
+		arrange: func(s *site) {
+			s.configureAll("max_flows", "256")
+			s.host(1).config["services"] = webInTurn
+			s.host(2).config["services"] = "[{name: web, port: 80, policy: stay}]"
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			require.Zero(s.t, s.countRedirects(s.host(2), 300, s.hold))
+			if !s.control {
+				s.awaitLog("table is full")
+				isCounted := func() bool { return s.host(2).readMetric(`carom_capture_packets_total{outcome="table-full"}`) > 0 }
+				if s.datapath == userspace { // it sees no handshake end, so for a second each connection makes room for the next
+					await(s.t, "a connection finds no room", func() (string, bool) {
+						require.Zero(s.t, s.countRedirects(s.host(2), 10, s.hold))
+						return "", isCounted()
+					})
+				}
+				require.True(s.t, isCounted())
+				s.host(1).awaitLine("status", "h2", "full")
+			}
+			require.Zero(s.t, s.countRedirects(s.host(1), 30, s.hold))
+			s.exchangeOnAll()
+			s.forget(func(c *connection) bool { return c.dialled == "h2" })
+			s.awaitRedirect(s.host(1))
+		},
+	},
+	{
+		// h2 loses its second address, while clients dial that of h1.
+		name: "limits-lost", hosts: 2,
+		arrange: func(s *site) {
+			s.shellOnAll("ip addr add 198.51.100.1@/24 dev eth0")
+			s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, 198.51.100.1@]}]")
+			s.host(1).frontend = netip.MustParseAddr("198.51.100.11")
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			s.forget((*connection).isRedirected) // they need the address
+			s.host(2).shell("ip addr del 198.51.100.12/24 dev eth0")
+			if !s.control {
+				s.host(1).awaitLine("status", "h2", "198.51.100.11")
+			}
+			require.Zero(s.t, s.countRedirects(s.host(1), 30, s.hold))
+			s.host(1).frontend = s.host(1).Addr4()
+			holdConnections(s)
+		},
+	},
+	{
+		// A proxy makes more short connections than it has ports. Those that it dials at four addresses all
+		// end at one, where they stay in TIME_WAIT.
+		name: "limits-proxy", hosts: 4, noNAT: true, heavy: true,
+		arrange: func(s *site) {
+			s.useDefaultTables()
+			s.serveOnlyAt(s.host(2))
+			require.NoError(s.t, s.client.SetSysctl("net.ipv4.ip_local_port_range", "1024 65535"))
+		},
+		play: actAsProxy,
+	},
+}
+
+// serveOnlyAt makes the other hosts redirect all connections to one.
+func (s *site) serveOnlyAt(h *host) {
+	s.configureAll("weight", "0")
+	delete(h.config, "weight")
+}
+
+func actAsProxy(s *site) {
+	const workers = 20
+	total := 120_000
+	if s.control {
+		total /= 10 // without routers, no two of them compete for a port
+	} else if s.datapath == userspace {
+		total = 70_000 // each costs more there, and this is still more than there are ports
+	}
+	for _, number := range []int{1, 3, 4} {
+		s.awaitRedirect(s.host(number))
+	}
+	var atH2, otherPorts, slow atomic.Int64
+	require.NoError(s.t, inParallel(workers, func(int) error {
+		for i := range total / workers {
+			began := time.Now()
+			c, err := s.dial(s.hosts[i%len(s.hosts)])
+			if err == nil {
+				err = c.closeByServer()
+			}
+			if err != nil {
+				return fmt.Errorf("after %d connections to h2: %w", atH2.Load(), err)
+			}
+			if c.server == "h2" {
+				atH2.Add(1)
+			}
+			if c.hasOtherPort() {
+				otherPorts.Add(1)
+			}
+			if time.Since(began) > time.Second {
+				slow.Add(1)
+			}
+		}
+		return nil
+	}))
+	s.t.Logf("h2 has served %d of %d connections; %d had another port, and %d took over a second", atH2.Load(), total, otherPorts.Load(), slow.Load())
+	require.Equal(s.t, !s.control, atH2.Load() > 1<<16, "whether h2 has served more connections than the client has ports")
+	require.Equal(s.t, !s.control, otherPorts.Load() > 0, "whether ports were changed")
+}
+
+// flood sends n packets from the internet, slowly enough for most to arrive.
+func (s *site) flood(n int, packet func(i int) []byte) error {
+	if s.control {
+		n /= 10 // there is no table to fill
+	}
+	burst := 50
+	if s.datapath == userspace { // each packet passes two routers' queues, which must outlast a busy moment
+		burst = 15
+	}
+	return s.nat.Do(func() error {
+		sender, err := lab.NewSender()
+		if err != nil {
+			return err
+		}
+		defer sender.Close()
+		for i := range n {
+			if err := sender.Send(packet(i)); err != nil {
+				return err
+			}
+			if i%burst == 0 {
+				time.Sleep(5 * time.Millisecond)
+			}
+		}
+		return nil
+	})
+}
+
+// floodStarvedHost sends a host SYNs until end is called. Meanwhile its router gets a fiftieth of the time, in
+// pauses that are too short to count as a hang.
+func (s *site) floodStarvedHost(h *host) (end func()) {
+	ctx, cancel := context.WithCancel(s.t.Context())
+	var running sync.WaitGroup
+	var err error
+	running.Go(func() {
+		const round = 1000
+		for n := 0; ctx.Err() == nil && err == nil; n = (n + round) % 60_000 {
+			err = s.flood(round, func(i int) []byte { return forgePacket(header.ProtoTCP, forgeSource(n+i), h) })
+		}
+	})
+	running.Go(func() {
+		for h.router != nil && ctx.Err() == nil {
+			_ = h.router.Process.Signal(unix.SIGSTOP) // if it has ended, that shows later
+			time.Sleep(98 * time.Millisecond)
+			_ = h.router.Process.Signal(unix.SIGCONT)
+			time.Sleep(2 * time.Millisecond)
+		}
+	})
+	s.t.Cleanup(running.Wait)
+	return func() {
+		cancel()
+		running.Wait()
+		require.NoError(s.t, err)
+	}
+}
+
+// countPackets returns how many packets an interface was given in the direction "rx" or "tx".
+func (h *host) countPackets(name, direction string) int {
+	type counts struct{ Packets, Dropped int }
+	var links []struct{ Stats64 map[string]counts }
+	require.NoError(h.t, json.Unmarshal([]byte(h.shell("ip -json -stats link show "+name)), &links))
+	return links[0].Stats64[direction].Packets + links[0].Stats64[direction].Dropped
+}
+
+// forgeSource returns the i-th of many clients that do not exist.
+func forgeSource(i int) netip.AddrPort {
+	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, byte(i >> 8), byte(i)}), uint16(1024+i))
+}
+
+// forgePacket returns a SYN or a datagram for port 80 of a host.
+func forgePacket(protocol uint8, from netip.AddrPort, to *host) []byte {
+	const size = 20
+	packet := make([]byte, header.IPv4Len+size)
+	src, dst, payload := from.Addr().As16(), to.frontend.As16(), packet[header.IPv4Len:]
+	header.PutIPv4(packet, &header.IPv4Fields{TotalLen: len(packet), TTL: 64, Protocol: protocol, Src: src, Dst: dst})
+	if protocol == header.ProtoTCP {
+		header.PutTCP(payload, &header.TCPFields{SrcPort: from.Port(), DstPort: 80, Seq: rand.Uint32(), Flags: header.SYN, Window: 9999})
+	} else {
+		header.PutUDP(payload, &header.UDPFields{SrcPort: from.Port(), DstPort: 80, Length: size})
+	}
+	header.PutChecksum(payload, protocol, &src, &dst)
+	return packet
+}

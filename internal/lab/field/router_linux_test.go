@@ -1,0 +1,242 @@
+package field
+
+import (
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// buildDir receives the command.
+var buildDir string
+
+func TestMain(m *testing.M) {
+	m.Run()
+	os.RemoveAll(buildDir)
+}
+
+// buildCommand returns the path of the command carom. CAROM_COMMAND names one that is built already.
+var buildCommand = sync.OnceValues(func() (path string, err error) {
+	if path = os.Getenv("CAROM_COMMAND"); path != "" {
+		return path, nil
+	}
+	// go test repeats a test only if a file or folder that it has read has changed.
+	if err := filepath.WalkDir("../../..", func(_ string, d fs.DirEntry, err error) error {
+		if err == nil && d.Name() == ".git" && d.IsDir() {
+			return fs.SkipDir
+		}
+		return err
+	}); err != nil {
+		return "", err
+	}
+	if buildDir, err = os.MkdirTemp("", "field"); err != nil {
+		return "", err
+	}
+	path = filepath.Join(buildDir, "carom")
+	if out, err := exec.Command("go", "build", "-o", path, "../../../examples/carom").CombinedOutput(); err != nil {
+		return "", fmt.Errorf("go build: %w\n%s", err, out)
+	}
+	return path, os.Chmod(buildDir, 0o755) // some routers run as another user
+})
+
+// command returns a call of carom with the host's current configuration.
+func (h *host) command(name string, arguments ...string) *exec.Cmd {
+	h.t.Helper()
+	path, err := buildCommand()
+	require.NoError(h.t, err)
+	args := append(strings.Fields(h.prefix), path, name)
+	args = append(args, arguments...)
+	if slices.Contains([]string{"run", "check", "remove"}, name) {
+		args = append(args, "--config", h.writeConfig())
+	} else {
+		args = append(args, "--socket", h.config["socket"])
+	}
+	return exec.Command(args[0], args[1:]...)
+}
+
+func (h *host) writeConfig() (path string) {
+	var text strings.Builder
+	for _, key := range slices.Sorted(maps.Keys(h.config)) {
+		fmt.Fprintf(&text, "%s: %s\n", key, h.config[key])
+	}
+	path = filepath.Join(h.dir, "carom.yaml")
+	require.NoError(h.t, os.WriteFile(path+".new", []byte(text.String()), 0o644))
+	require.NoError(h.t, os.Rename(path+".new", path)) // another command may be reading it
+	return path
+}
+
+// carom runs one of carom's commands, and returns its output and its exit status.
+func (h *host) carom(name string, arguments ...string) (output string, status int) {
+	h.t.Helper()
+	return h.execute(h.command(name, arguments...))
+}
+
+// A router is a process of "carom run".
+type router struct {
+	*exec.Cmd
+	ended chan struct{}
+
+	mu  sync.Mutex
+	log []byte
+}
+
+func (r *router) Write(b []byte) (int, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.log = append(r.log, b...)
+	return len(b), nil
+}
+
+func (r *router) logged() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return string(r.log)
+}
+
+// spawnRouter starts a router's process, and does not wait for it.
+func (h *host) spawnRouter() *router {
+	h.t.Helper()
+	r := &router{Cmd: h.command("run"), ended: make(chan struct{})}
+	r.Stdout, r.Stderr = r, r
+	require.NoError(h.t, h.Start(r.Cmd))
+	go func() {
+		defer close(r.ended)
+		_ = r.Wait() // ProcessState tells
+	}()
+	h.t.Cleanup(func() {
+		r.stop(unix.SIGKILL)
+		if h.t.Failed() {
+			h.t.Logf("the log of %s:\n%s", h.Name(), r.logged())
+		}
+	})
+	return r
+}
+
+// awaitStart waits until the router runs or has ended, and reports whether it runs.
+func (r *router) awaitStart(t *testing.T) (runs bool) {
+	t.Helper()
+	await(t, "the router runs or ends", func() (string, bool) {
+		select {
+		case <-r.ended:
+			return "", true
+		default:
+			runs = strings.Contains(r.logged(), "the router is running")
+			return r.logged(), runs
+		}
+	})
+	return runs
+}
+
+func (r *router) stop(by unix.Signal) {
+	_ = r.Process.Signal(by) // it may have ended already
+	<-r.ended
+}
+
+// startRouters starts the routers that do not run, and waits until each can redirect to all others. It
+// does nothing in the control.
+func (s *site) startRouters() {
+	s.t.Helper()
+	if s.control {
+		return
+	}
+	s.launchRouters()
+	n := len(s.hosts)
+	await(s.t, "all hosts are up and all paths work", func() (string, bool) {
+		out, _ := s.host(1).carom("status")
+		paths := 0 // each pair of hosts has one for each service and family
+		if match := regexp.MustCompile(`Paths between hosts: (\d+) by [a-z ]+\.`).FindStringSubmatch(out); match != nil {
+			paths, _ = strconv.Atoi(match[1])
+		}
+		return out, paths >= n*(n-1) && strings.Count(out, " up ") == n && !strings.Contains(out, "hands no connections")
+	})
+}
+
+// launchRouters starts the routers that do not run, and does not wait until they have found each other.
+func (s *site) launchRouters() {
+	s.t.Helper()
+	for _, h := range s.hosts {
+		if h.router == nil {
+			h.router = h.spawnRouter()
+		}
+	}
+	for _, h := range s.hosts {
+		require.True(s.t, h.router.awaitStart(s.t), "the router of %s does not start", h.Name())
+	}
+}
+
+// stopRouters ends all routers by a signal.
+func (s *site) stopRouters(by unix.Signal) {
+	s.t.Helper()
+	for _, h := range s.hosts {
+		h.stopRouter(by)
+	}
+}
+
+// stopRouter ends the host's router, if there is one.
+func (h *host) stopRouter(by unix.Signal) {
+	h.t.Helper()
+	if h.router == nil {
+		return
+	}
+	h.router.stop(by)
+	require.True(h.t, by == unix.SIGKILL || h.router.ProcessState.Success(), "the router of %s: %v", h.Name(), h.router.ProcessState)
+	h.router = nil
+}
+
+// awaitLog waits until one of the routers has logged a text.
+func (s *site) awaitLog(text string) {
+	s.t.Helper()
+	await(s.t, "a router logs "+text, func() (string, bool) {
+		return "", slices.ContainsFunc(s.hosts, func(h *host) bool { return h.router != nil && strings.Contains(h.router.logged(), text) })
+	})
+}
+
+// failHost ends a host as a power failure does, and waits until a peer has taken over its address.
+func (s *site) failHost(h *host) {
+	s.t.Helper()
+	h.shell("ip link set group default down")
+	h.stopRouter(unix.SIGKILL)
+	s.forget(func(c *connection) bool { return c.server == h.Name() })
+	s.awaitLog("address-taken")
+}
+
+// countConnections returns how many connections of a service the host serves, according to its router.
+func (h *host) countConnections(service string) int {
+	h.t.Helper()
+	return h.readMetric(`carom_connections{service="` + service + `"}`)
+}
+
+// scrape returns the router's metrics.
+func (h *host) scrape() string {
+	h.t.Helper()
+	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: limit}
+	response, err := client.Get("http://127.0.0.1:6090/metrics")
+	require.NoError(h.t, err)
+	defer response.Body.Close()
+	metrics, err := io.ReadAll(response.Body)
+	require.NoError(h.t, err)
+	return string(metrics)
+}
+
+func (h *host) readMetric(name string) int {
+	h.t.Helper()
+	metrics := h.scrape()
+	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d+)$`).FindStringSubmatch(metrics)
+	require.NotNil(h.t, match, metrics)
+	n, err := strconv.Atoi(match[1])
+	require.NoError(h.t, err)
+	return n
+}

@@ -1,0 +1,64 @@
+package dnat
+
+import (
+	"fmt"
+	"net/netip"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// Each row is where TCP to port 80 of 192.0.2.1, and of 2001:db8::1, is led.
+func TestTargets(t *testing.T) {
+	lab.Require(t)
+	for _, program := range []string{"nft", "iptables-nft", "ip6tables-nft"} {
+		skip.Without(t, program)
+	}
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	h, err := l.AddNode("h")
+	require.NoError(t, err)
+	nft := func(rule string) string {
+		return "nft 'table inet t { chain more { tcp dport 80 redirect to :81; }; chain c { type nat hook prerouting priority dstnat; " + rule + "; }; }'"
+	}
+	const v4, v6 = "iptables-nft -t nat -A PREROUTING ", "ip6tables-nft -t nat -A PREROUTING "
+	for script, want := range map[string]string{
+		"true":                                                             "[] []",
+		nft("tcp dport 80 redirect to :8080"):                              "[192.0.2.1:8080] [[2001:db8::1]:8080]",
+		nft("udp dport 80 redirect to :8080"):                              "[] []",
+		nft("tcp dport { 22, 443 } redirect to :8080"):                     "[] []",
+		nft("tcp dport { 22, 80 } dnat ip to 10.0.0.2"):                    "[10.0.0.2:80] []",
+		nft("tcp dport { 22, 70-90 } dnat ip6 to [fd00::2]:81"):            "[] [[fd00::2]:81]",
+		nft("tcp dport { 22-79, 81-90 } redirect to :8080"):                "[] []",
+		nft("tcp dport != 70-90 redirect to :8080"):                        "[] []",
+		nft("iifname eth0 ip daddr 192.0.2.0/25 dnat to 10.0.0.2"):         "[10.0.0.2:80] []",
+		nft("ip daddr 192.0.2.128/25 dnat to 10.0.0.2"):                    "[] []",
+		nft("ip6 daddr 2001:db8::1 jump more"):                             "[] [[2001:db8::1]:81]",
+		nft("dnat ip to tcp dport map { 80 : 10.0.0.2 }"):                  "[invalid AddrPort] []",
+		v4 + "-p tcp --dport 80 -j REDIRECT --to-ports 8080":               "[192.0.2.1:8080] []",
+		v4 + "-p tcp --dport 81 -j REDIRECT --to-ports 8080":               "[] []",
+		v4 + "-p tcp -m multiport --dports 22,70:90 -j DNAT --to 10.0.0.2": "[10.0.0.2:80] []",
+		v4 + "-p tcp -m multiport --dports 22,443 -j DNAT --to 10.0.0.2":   "[] []",
+		v4 + "-d 192.0.2.1 -p tcp -j DNAT --to 10.0.0.2:81":                "[10.0.0.2:81] []",
+		v6 + "-p tcp --dport 80 -j REDIRECT --to-ports 8080":               "[] [[2001:db8::1]:8080]",
+		v6 + "-p tcp --dport 80 -j DNAT --to [fd00::2]:81":                 "[] [[fd00::2]:81]",
+	} {
+		var said strings.Builder
+		cmd := exec.Command("sh", "-fec", "nft flush ruleset; "+script)
+		cmd.Stderr = &said
+		require.NoError(t, h.Start(cmd))
+		require.NoError(t, cmd.Wait(), "%s: %s", script, &said)
+		var rules *Rules
+		require.NoError(t, h.Do(func() (err error) { rules, err = Read(); return err }), script)
+		got := fmt.Sprint(rules.Targets(unix.IPPROTO_TCP, netip.MustParseAddrPort("192.0.2.1:80")),
+			rules.Targets(unix.IPPROTO_TCP, netip.MustParseAddrPort("[2001:db8::1]:80")))
+		require.Equal(t, want, got, script)
+	}
+}

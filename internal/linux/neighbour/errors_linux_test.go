@@ -1,0 +1,136 @@
+package neighbour
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+func TestOpenPassesOnFailures(t *testing.T) {
+	skip.Long(t, "the kernel takes a while to close each packet socket")
+	_, h := lone(t)
+	check := func(in lab.Injection) {
+		var s *Speaker
+		err := in.Do(func() error {
+			return h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err })
+		})
+		if strings.Contains(in.Site, "joiner") {
+			require.NoError(t, err, "IPv4 works without IPv6")
+		} else {
+			require.ErrorIs(t, err, in.Err(), in.Site)
+		}
+		if err == nil {
+			require.NoError(t, s.Close())
+		}
+	}
+	for in := range lab.Injections(t) {
+		if strings.HasSuffix(in.Site, "packet.Listen") {
+			// This library leaves its socket to the garbage collector, which the loop would take for a leak.
+			t.Cleanup(func() { check(in) })
+		} else {
+			check(in)
+		}
+	}
+}
+
+func TestAnnounceAndResolvePassOnFailures(t *testing.T) {
+	w, h := lone(t)
+	s := w.speak(h)
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for in := range lab.Injections(t) {
+		require.ErrorIs(t, in.Do(func() error { return s.Announce([]netip.Addr{h.Addr4()}) }), in.Err(), in.Site)
+	}
+	for in := range lab.Injections(t) {
+		err := in.Do(func() error { _, err := s.Resolve(ended, h.Addr6().Next()); return err })
+		if s.tapped == idleProtocol { // otherwise only the clean-up has failed
+			require.ErrorIs(t, err, cmp.Or(in.Err(), context.Canceled), in.Site)
+		}
+		require.NoError(t, s.countResolving(0))
+		require.EqualValues(t, idleProtocol, s.tapped)
+	}
+}
+
+func TestBrokenSocketOfARPEndsRun(t *testing.T) {
+	t.Parallel()
+	_, h := lone(t)
+	var s *Speaker
+	require.NoError(t, h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	require.NoError(t, s.arp.Close())
+	require.ErrorContains(t, s.Run(t.Context()), "interface eth0")
+	require.NoError(t, s.countResolving(1), "a closed Speaker taps nothing")
+}
+
+func TestSourcesAndFailures(t *testing.T) {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	defer l.Close()
+	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"), netip.MustParsePrefix("169.254.9.1/24"))
+	require.NoError(t, err)
+	open := func() (*Speaker, error) { return Open(Config{Interface: "eth0"}) }
+	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
+	var s *Speaker
+	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
+	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {
+		from, err := s.sender(netip.MustParseAddr(to))
+		require.NoError(t, err)
+		require.Equal(t, want, from.String())
+	}
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, text := range []string{"::ffff:10.1.0.9", "fe80::1%eth0", "127.0.0.1"} {
+		require.ErrorContains(t, s.Announce([]netip.Addr{netip.MustParseAddr(text)}), "must be a unicast")
+		require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr(text)}), "answer for "+text+": it must be a unicast")
+	}
+	resolve := func(a netip.Addr) error { _, err := s.Resolve(ended, a); return err }
+	require.ErrorContains(t, resolve(netip.Addr{}), "must be a unicast")
+	a := netip.MustParseAddr("169.254.0.1")
+	require.NoError(t, s.arp.Close())
+	require.Error(t, s.Announce([]netip.Addr{a}))
+	require.NotErrorIs(t, resolve(a), context.Canceled)
+	require.Empty(t, s.questions)
+	s.Close()
+	require.ErrorIs(t, resolve(a), net.ErrClosed)
+	s.members = nil
+	require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
+}
+
+func TestBrokenSocketsOfIPv6(t *testing.T) {
+	w := newWorld(t)
+	var s *Speaker
+	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	defer s.Close()
+	a := w.owner.Addr6()
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+
+	s.ifi.Index += 1000
+	require.ErrorIs(t, s.countResolving(1), unix.ENODEV)
+	require.ErrorIs(t, s.countResolving(0), unix.ENODEV, "the next call tries to tap again")
+	s.ifi.Index -= 1000
+	require.NoError(t, errors.Join(s.countResolving(-1), s.joinGroup(a), s.members.Close()))
+
+	s.leaveGroup(a)
+	require.Error(t, s.joinGroup(a))
+	require.Empty(t, s.groups)
+
+	require.NoError(t, s.ndp.Close())
+	require.ErrorContains(t, s.Announce([]netip.Addr{a}), "announce fd01::2")
+	_, err := s.Resolve(ended, a)
+	require.Error(t, err)
+	require.NotErrorIs(t, err, context.Canceled)
+	require.Zero(t, s.resolving)
+	require.ErrorContains(t, s.Run(t.Context()), "interface eth0", "one broken socket ends Run")
+	require.ErrorIs(t, s.Close(), net.ErrClosed)
+}

@@ -1,0 +1,519 @@
+package neighbour
+
+import (
+	"context"
+	"flag"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/mdlayher/arp"
+	"github.com/mdlayher/ndp"
+	"github.com/mdlayher/packet"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// limit is far more than any of these tests takes.
+const limit = time.Minute
+
+func TestMain(m *testing.M) {
+	_ = flag.Set("test.parallel", "12") // only a default: the parallel tests mostly wait
+	goleak.VerifyTestMain(m)
+}
+
+// A world is a link with a client, the owner of some addresses, and another host that
+// answers for them.
+type world struct {
+	*testing.T
+	lab                    *lab.Lab
+	client, owner, adopter *lab.Host
+}
+
+// lone returns a host without neighbours. Unlike newWorld, it does not make the test parallel.
+func lone(t *testing.T) (world, *lab.Host) {
+	lab.Require(t)
+	l, err := lab.New(lab.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	w := world{T: t, lab: l}
+	return w, w.host("client", "1")
+}
+
+func newWorld(t *testing.T) world {
+	t.Parallel() // tests mostly wait for the kernel
+	w, client := lone(t)
+	w.client, w.owner, w.adopter = client, w.host("owner", "2"), w.host("adopter", "3")
+	return w
+}
+
+func (w world) host(name, number string) *lab.Host {
+	h, err := w.lab.AddHost(name, netip.MustParsePrefix("10.1.0."+number+"/24"), netip.MustParsePrefix("fd01::"+number+"/64"))
+	require.NoError(w, err)
+	return h
+}
+
+// speak runs a Speaker on a host until the test ends.
+func (w world) speak(h *lab.Host) *Speaker {
+	var s *Speaker
+	require.NoError(w, h.Do(func() (err error) {
+		s, err = Open(Config{Interface: "eth0"})
+		return err
+	}))
+	ctx, cancel := context.WithCancel(context.Background())
+	ended := make(chan error)
+	go func() { ended <- s.Run(ctx) }()
+	w.Cleanup(func() {
+		cancel()
+		require.NoError(w, <-ended)
+	})
+	return s
+}
+
+func (w world) link(h *lab.Host) netlink.Link {
+	link, err := h.Netlink().LinkByName("eth0")
+	require.NoError(w, err)
+	return link
+}
+
+func (w world) mac(h *lab.Host) net.HardwareAddr { return w.link(h).Attrs().HardwareAddr }
+
+// awaitNeighbour waits until the client's kernel has the host's MAC address for the
+// address.
+func (w world) awaitNeighbour(a netip.Addr, at *lab.Host) {
+	index, mac := w.link(w.client).Attrs().Index, w.mac(at).String()
+	require.Eventually(w, func() bool {
+		list, err := w.client.Netlink().NeighList(index, netlink.FAMILY_ALL)
+		return err == nil && slices.ContainsFunc(list, func(n netlink.Neigh) bool {
+			return n.IP.Equal(a.AsSlice()) && n.HardwareAddr.String() == mac
+		})
+	}, limit, time.Millisecond, "%v is at %s", a, at.Name())
+}
+
+// send sends a datagram from the client.
+func (w world) send(to netip.Addr) {
+	c, err := w.client.DialContext(w.Context(), "udp", netip.AddrPortFrom(to, 9).String())
+	require.NoError(w, err)
+	defer c.Close()
+	_, err = c.Write([]byte("x"))
+	require.NoError(w, err)
+}
+
+// tap opens a packet socket on a host.
+func (w world) tap(h *lab.Host, protocol int) *packet.Conn {
+	var conn *packet.Conn
+	require.NoError(w, h.Do(func() error {
+		ifi, err := net.InterfaceByName("eth0")
+		if err == nil {
+			conn, err = packet.Listen(ifi, packet.Datagram, protocol, nil)
+		}
+		return err
+	}))
+	w.Cleanup(func() { conn.Close() })
+	require.NoError(w, conn.SetReadDeadline(time.Now().Add(limit)))
+	return conn
+}
+
+// receive waits until a UDP datagram to the address has reached the tap's host.
+func (w world) receive(tap *packet.Conn, a netip.Addr) {
+	for b := make([]byte, maxFrame); ; {
+		n, _, err := tap.ReadFrom(b)
+		require.NoError(w, err)
+		var p header.Packet
+		if p.Parse(b[:n]) == header.OK && p.Proto == header.ProtoUDP && p.Destination().Addr() == a {
+			return
+		}
+	}
+}
+
+// adopt makes a Speaker answer for addresses, and waits until it does.
+func (w world) adopt(s *Speaker, addrs ...netip.Addr) {
+	require.NoError(w, s.Answer(addrs))
+	require.Eventually(w, func() bool {
+		return !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return !s.hearQuestion(a.Next(), a) })
+	}, limit, time.Millisecond)
+}
+
+// settle waits until a Speaker has made all announcements of an address.
+func (w world) settle(s *Speaker, a netip.Addr) {
+	require.Eventually(w, func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return s.adoptions[a].unsent == 0
+	}, limit, time.Millisecond)
+}
+
+// give gives a host an address, of which its kernel says nothing.
+func (w world) give(h *lab.Host, a netip.Addr) {
+	net := &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen()-8, a.BitLen())}
+	require.NoError(w, h.Netlink().AddrAdd(w.link(h), &netlink.Addr{IPNet: net, Flags: unix.IFA_F_NODAD}))
+}
+
+// know makes the client's kernel believe that an address is at a host.
+func (w world) know(a netip.Addr, at *lab.Host) {
+	require.NoError(w, w.client.Netlink().NeighSet(&netlink.Neigh{
+		LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(at), State: netlink.NUD_STALE,
+	}))
+}
+
+// inBothFamilies runs a test with an address that nobody has.
+func inBothFamilies(t *testing.T, test func(w world, a netip.Addr)) {
+	t.Parallel()
+	for _, a := range []string{"10.1.0.77", "fd01::77"} {
+		t.Run(a, func(t *testing.T) { test(newWorld(t), netip.MustParseAddr(a)) })
+	}
+}
+
+// Neighbours that know the dead owner send their frames to the adopter, until the owner is back.
+func TestTakeover(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s, back := w.speak(w.adopter), w.speak(w.owner)
+		w.know(a, w.owner)
+		require.NoError(w, s.Answer([]netip.Addr{a}))
+		w.awaitNeighbour(a, w.adopter)
+		tap := w.tap(w.adopter, unix.ETH_P_ALL)
+		w.send(a)
+		w.receive(tap, a)
+		require.NoError(w, back.Announce([]netip.Addr{a})) // its kernel lacks the address, so no look finds it
+		w.awaitNeighbour(a, w.owner)
+		require.Eventually(w, func() bool { return s.Yielded(a) }, limit, time.Millisecond)
+		require.False(w, back.Taken(w.Context(), a))
+		require.NoError(w, s.Answer(nil))
+		require.False(w, s.Yielded(a))
+	})
+}
+
+func TestSilentOwnerIsFound(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s := w.speak(w.adopter)
+		w.adopt(s, a)
+		w.settle(s, a)
+		w.know(a, w.adopter)
+		w.give(w.owner, a)
+		w.awaitNeighbour(a, w.owner)
+		require.True(w, s.Yielded(a))
+	})
+}
+
+// The owner may have come while nobody was looking: before a restart, or between two announcements.
+func TestItLooksBeforeItAnnounces(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s := w.speak(w.adopter)
+		tap := w.tap(w.client, unix.ETH_P_ALL)
+		require.NoError(w, s.Answer([]netip.Addr{a}))
+		var said string
+		for b := make([]byte, maxFrame); strings.Count(said, "announce") < announcements; {
+			n, _, err := tap.ReadFrom(b)
+			require.NoError(w, err)
+			said += describe(b[:n], a)
+		}
+		require.Regexp(w, "^((look )+announce )+$", said) // a busy machine looks more than once
+	})
+}
+
+// describe says what a frame does about an address.
+func describe(frame []byte, a netip.Addr) string {
+	var p arp.Packet
+	if p.UnmarshalBinary(frame) == nil && p.Operation == arp.OperationRequest && p.TargetIP == a {
+		return map[bool]string{false: "look ", true: "announce "}[p.SenderIP == a]
+	}
+	m, _ := ndp.ParseMessage(frame[min(len(frame), header.IPv6Len):])
+	if ns, ok := m.(*ndp.NeighborSolicitation); ok && ns.TargetAddress == a {
+		return "look "
+	}
+	if na, ok := m.(*ndp.NeighborAdvertisement); ok && na.TargetAddress == a {
+		return "announce "
+	}
+	return ""
+}
+
+func TestTakenSparesTheFirstLook(t *testing.T) {
+	w := newWorld(t)
+	s, a := w.speak(w.adopter), netip.MustParseAddr("10.1.0.77")
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.False(t, s.Taken(ended, a))
+	require.Empty(t, s.vacancies, "it has not waited for an answer")
+	require.False(t, s.Taken(t.Context(), a))
+	require.Contains(t, s.vacancies, a)
+	require.Eventually(t, func() bool { return s.Taken(t.Context(), w.owner.Addr4()) }, limit, time.Millisecond)
+}
+
+// Resolve finds hosts and adopted addresses, and fails for unused ones.
+func TestResolve(t *testing.T) {
+	w := newWorld(t)
+	s, asker := w.speak(w.adopter), w.speak(w.client)
+	free := []netip.Addr{netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::7:77"), netip.MustParseAddr("fd01::8:77")}
+	find := func(a netip.Addr) string {
+		ctx, cancel := context.WithTimeout(t.Context(), limit)
+		defer cancel()
+		mac, err := asker.Resolve(ctx, a)
+		require.NoError(t, err)
+		return mac.String()
+	}
+	none := func(addrs ...netip.Addr) {
+		for _, a := range addrs {
+			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+			_, err := asker.Resolve(ctx, a)
+			cancel()
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			require.ErrorContains(t, err, "eth0: no answer for "+a.String())
+		}
+	}
+	for _, a := range []netip.Addr{w.owner.Addr4(), w.owner.Addr6()} {
+		require.Equal(t, w.mac(w.owner).String(), find(a))
+	}
+	none(free...)
+	require.NoError(t, s.Answer(free))
+	for _, a := range free {
+		require.Equal(t, w.mac(w.adopter).String(), find(a))
+	}
+	require.NoError(t, s.Answer(free[:2])) // the second and the third have the same group
+	none(free[2])
+	find(free[1])
+	require.NoError(t, s.Close())
+	none(free...)
+}
+
+// Duplicate address detection gets no answer, and neither do frames for another host's MAC
+// address. Frames stay in order, so a wrong answer would arrive before the expected one.
+func TestWhatIsNotAnswered(t *testing.T) {
+	w := newWorld(t)
+	require.NoError(t, w.adopter.Netlink().SetPromiscOn(w.link(w.adopter)))
+	other := net.HardwareAddr{2, 0, 0, 0, 0, 99}
+	s, asker := w.speak(w.adopter), w.speak(w.client)
+	a4, a6 := netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::77")
+	w.adopt(s, a4, a6)
+
+	tap := w.tap(w.client, unix.ETH_P_ARP)
+	require.NoError(t, asker.askARP(netip.IPv4Unspecified(), a4))
+	require.NoError(t, asker.sendARP(arp.OperationRequest, asker.ifi.HardwareAddr, netip.MustParseAddr("10.1.0.78"), a4, other))
+	require.NoError(t, asker.askARP(w.client.Addr4(), a4))
+	for b := make([]byte, maxFrame); ; {
+		n, _, err := tap.ReadFrom(b)
+		require.NoError(t, err)
+		var p arp.Packet
+		require.NoError(t, p.UnmarshalBinary(b[:n]))
+		if p.Operation == arp.OperationReply && p.SenderIP != p.TargetIP {
+			require.Equal(t, w.client.Addr4(), p.TargetIP)
+			break
+		}
+	}
+
+	tap = w.tap(w.client, unix.ETH_P_IPV6)
+	require.NoError(t, asker.askNDP(netip.IPv6Unspecified(), a6))
+	require.NoError(t, asker.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a6}, netip.MustParseAddr("fd01::78"), a6, other))
+	require.NoError(t, asker.askNDP(w.client.Addr6(), a6))
+	for b := make([]byte, maxFrame); ; {
+		n, _, err := tap.ReadFrom(b)
+		require.NoError(t, err)
+		m, err := ndp.ParseMessage(b[40:n])
+		if na, ok := m.(*ndp.NeighborAdvertisement); ok && err == nil && !na.Override {
+			require.True(t, na.Solicited)
+			require.Equal(t, w.client.Addr6().AsSlice(), b[24:40])
+			break
+		}
+	}
+}
+
+// The owner's kernel can get an adopted address back: duplicate address detection succeeds.
+func TestOwnerPassesDuplicateDetection(t *testing.T) {
+	w := newWorld(t)
+	a := netip.MustParseAddr("fd01::77")
+	s := w.speak(w.adopter)
+	w.adopt(s, a)
+	w.know(a, w.adopter)
+	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.accept_dad", "1"))
+	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.router_solicitation_delay", "0")) // start at once
+	link := w.link(w.owner)
+	require.NoError(t, w.owner.Netlink().AddrAdd(link, &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(64, 128)}}))
+	flags := 0
+	require.Eventually(t, func() bool {
+		list, err := w.owner.Netlink().AddrList(link, netlink.FAMILY_V6)
+		i := slices.IndexFunc(list, func(l netlink.Addr) bool { return l.IP.Equal(a.AsSlice()) })
+		if err != nil || i < 0 {
+			return false
+		}
+		flags = list[i].Flags
+		return flags&unix.IFA_F_TENTATIVE == 0 || flags&unix.IFA_F_DADFAILED != 0
+	}, limit, 10*time.Millisecond)
+	require.Zero(t, flags&unix.IFA_F_DADFAILED)
+	w.awaitNeighbour(a, w.owner)
+	require.True(t, s.Yielded(a))
+}
+
+// A neighbour checks by unicast whether an adopted address is still reachable.
+func TestReachabilityIsConfirmed(t *testing.T) {
+	w := newWorld(t)
+	s, asker := w.speak(w.adopter), w.speak(w.client)
+	a := netip.MustParseAddr("fd01::77")
+	w.adopt(s, a)
+	answer := make(chan net.HardwareAddr, 1)
+	require.NoError(t, asker.countResolving(1))
+	asker.mu.Lock()
+	asker.questions[answer] = a
+	asker.mu.Unlock()
+	require.NoError(t, asker.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a}, w.client.Addr6(), a, w.mac(w.adopter)))
+	select {
+	case mac := <-answer:
+		require.Equal(t, w.mac(w.adopter), mac)
+	case <-time.After(limit):
+		t.Fatal("no answer")
+	}
+}
+
+// If the host has no address of one family, the other one still works.
+func TestOneFamily(t *testing.T) {
+	w := newWorld(t)
+	h, err := w.lab.AddHost("bare")
+	require.NoError(t, err)
+	require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0.disable_ipv6", "1"))
+	s := w.speak(h)
+	mac, err := s.Resolve(t.Context(), w.owner.Addr4())
+	require.NoError(t, err)
+	require.Equal(t, w.mac(w.owner), mac)
+	_, err = s.Resolve(t.Context(), w.owner.Addr6())
+	require.ErrorContains(t, err, "no IPv6 address")
+	a := netip.MustParseAddr("10.1.0.77")
+	require.NoError(t, s.Answer([]netip.Addr{a}))
+	mac, err = w.speak(w.client).Resolve(t.Context(), a)
+	require.NoError(t, err)
+	require.Equal(t, w.mac(h), mac)
+}
+
+func TestErrors(t *testing.T) {
+	w := newWorld(t)
+	err := w.owner.Do(func() error { _, err := Open(Config{Interface: "eth7"}); return err })
+	require.ErrorContains(t, err, "interface eth7: ")
+	err = w.owner.Do(func() error { _, err := Open(Config{Interface: "lo"}); return err })
+	require.ErrorContains(t, err, "interface lo: it is not an Ethernet interface")
+	s := w.speak(w.adopter)
+	good := netip.MustParseAddr("10.1.0.77")
+	err = s.Answer([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
+	require.ErrorContains(t, err, "answer for 224.0.0.1: it must be a unicast address")
+	mac, err := w.speak(w.client).Resolve(t.Context(), good)
+	require.NoError(t, err)
+	require.Equal(t, w.mac(w.adopter), mac)
+}
+
+// The groups of adopted addresses are joined only while they are needed, and Run ends with
+// the interface.
+func TestGroups(t *testing.T) {
+	w := newWorld(t)
+	var s *Speaker
+	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	ended := make(chan error)
+	go func() { ended <- s.Run(context.Background()) }()
+	joined := func() (yes bool) {
+		require.NoError(t, w.adopter.Do(func() error {
+			b, err := os.ReadFile("/proc/thread-self/net/igmp6")
+			yes = strings.Contains(string(b), "ff0200000000000000000001ffab0077")
+			return err
+		}))
+		return yes
+	}
+	a, b := netip.MustParseAddr("fd01::1:ab:77"), netip.MustParseAddr("fd01::2:ab:77")
+	w.adopt(s, a, b)
+	require.True(t, joined())
+	w.adopt(s, b)
+	require.Eventually(t, func() bool {
+		s.kernel.Lock()
+		defer s.kernel.Unlock()
+		return s.groups[netip.MustParseAddr("ff02::1:ffab:77")] == 1
+	}, limit, time.Millisecond)
+	require.True(t, joined())
+	w.adopt(s)
+	require.Eventually(t, func() bool { return !joined() }, limit, 10*time.Millisecond)
+	require.NoError(t, w.adopter.Netlink().LinkSetDown(w.link(w.adopter)))
+	require.ErrorIs(t, <-ended, unix.ENETDOWN)
+}
+
+// A socket for all protocols slows down every packet, so there is one only while IPv6 needs it.
+func TestTapsOnlyWhileNeeded(t *testing.T) {
+	w := newWorld(t)
+	s := w.speak(w.adopter)
+	taps := func() bool {
+		var sockets []byte
+		require.NoError(t, w.adopter.Do(func() (err error) {
+			sockets, err = os.ReadFile("/proc/thread-self/net/packet")
+			return err
+		}))
+		return strings.Contains(string(sockets), " 0003 ") // ETH_P_ALL
+	}
+	w.adopt(s, netip.MustParseAddr("10.1.0.9"))
+	require.False(t, taps())
+	w.adopt(s, netip.MustParseAddr("fd01::9"))
+	require.True(t, taps())
+	w.adopt(s)
+	require.Eventually(t, func() bool { return !taps() }, limit, 10*time.Millisecond)
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	_, err := s.Resolve(ctx, w.owner.Addr6())
+	require.NoError(t, err)
+	require.False(t, taps())
+	var raw []byte
+	require.NoError(t, w.adopter.Do(func() (err error) { raw, err = os.ReadFile("/proc/thread-self/net/raw6"); return err }))
+	require.Contains(t, string(raw), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
+}
+
+// Neighbours return to an owner that says nothing by itself.
+func TestNeighboursAreReferredAfterTheEnd(t *testing.T) {
+	inBothFamilies(t, func(w world, a netip.Addr) {
+		s := w.speak(w.adopter)
+		w.adopt(s, a)
+		w.settle(s, a)
+		w.know(a, w.adopter)
+		w.give(w.owner, a)
+		w.adopt(s)
+		w.awaitNeighbour(a, w.owner)
+		w.know(a, w.adopter)
+		s.Refer([]netip.Addr{a})
+		w.awaitNeighbour(a, w.owner)
+	})
+}
+
+func TestWhereSolicitationsComeFrom(t *testing.T) {
+	t.Parallel()
+	w, h := lone(t)
+	// This removes all addresses, and leaves new ones tentative.
+	for _, setting := range [][2]string{{"disable_ipv6", "1"}, {"addr_gen_mode", "1"}, {"accept_dad", "1"}, {"dad_transmits", "200"}, {"disable_ipv6", "0"}} {
+		require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0."+setting[0], setting[1]))
+	}
+	s := w.speak(h)
+	for _, step := range []struct {
+		add   string
+		flags int
+		want  string
+	}{
+		{"fd01::1/64", unix.IFA_F_NODAD, "fd01::1"},
+		{"fe80::1/64", 0, "fd01::1"},
+		{"fd02::1/64", unix.IFA_F_NODAD, "fd02::1"}, // the kernel lists the newest first
+		{"fe80::2/64", unix.IFA_F_NODAD, "fe80::2"},
+	} {
+		a, err := netlink.ParseAddr(step.add)
+		require.NoError(t, err)
+		a.Flags = step.flags
+		require.NoError(t, h.Netlink().AddrAdd(w.link(h), a))
+		require.Eventually(t, func() bool {
+			from, _ := s.sender(netip.MustParseAddr("fd01::9"))
+			return from.String() == step.want
+		}, limit, time.Millisecond, step.add)
+	}
+}
+
+func TestRunRepeatsAnnouncements(t *testing.T) {
+	t.Parallel()
+	w, h := lone(t)
+	s := w.speak(h)
+	require.NoError(t, s.Announce([]netip.Addr{h.Addr4()}))
+	require.Eventually(t, func() bool { return len(s.again) == 0 }, limit, time.Millisecond)
+}

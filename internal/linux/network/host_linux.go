@@ -1,0 +1,151 @@
+package network
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"github.com/vishvananda/netns"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/neighbour"
+	"github.com/carom-dpr/carom/internal/linux/pathmtu"
+)
+
+// Config says which interfaces of a host concern a router.
+type Config struct {
+	// Node is the address at which peers reach this host, if it has any.
+	Node netip.Addr
+	// Dialled are the addresses of the services.
+	Dialled []netip.Addr
+	// Interfaces are those that clients' packets arrive on. The default is those that have Dialled.
+	Interfaces []string
+	// Log gets messages about repairs. The default is slog.Default.
+	Log *slog.Logger
+}
+
+// A Host is the network of one namespace. Its methods may be called concurrently, on any thread.
+type Host struct {
+	// Sockets finds the host's connections.
+	Sockets *Sockets
+
+	cfg        Config
+	interfaces []Interface       // without their links; mu guards the list
+	loopback   int               // its index
+	changes    *nl.NetlinkSocket // the kernel's notices about links, addresses and routes, for Follow
+	neighbours
+	nat atomic.Pointer[natRules]
+
+	homeMu sync.Mutex     // InNamespace is called both with and without mu
+	home   netns.NsHandle // the network namespace that all of this is in
+
+	mu     sync.Mutex
+	nl     *netlink.Handle
+	pings  *pathmtu.Meter // nil until somebody asks for pings
+	known  knowledge
+	closed bool
+}
+
+var _ Facts = (*Host)(nil)
+
+// Open finds the interfaces in the network namespace of the calling thread, on which the Host works for good.
+// It changes nothing, and needs no privileges. An error is one line that names the cause and the remedy.
+func Open(cfg Config) (*Host, error) {
+	cfg.Log = cmp.Or(cfg.Log, slog.Default())
+	h := &Host{cfg: cfg, home: netns.None()}
+	h.known = knowledge{routes: map[netip.Addr]knownRoute{}, links: map[int]netlink.Link{}}
+	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Dialled)
+	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Speaker{}
+	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findExits} {
+		if err := step(); err != nil {
+			return nil, errors.Join(err, h.Close())
+		}
+	}
+	return h, nil
+}
+
+func (h *Host) openSockets() (err error) {
+	if h.home, err = netns.Get(); err != nil {
+		return fmt.Errorf("network namespace: %w", err)
+	}
+	if h.nl, err = netlink.NewHandle(unix.NETLINK_ROUTE); err != nil {
+		return fmt.Errorf("netlink: %w", err)
+	}
+	h.changes, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR,
+		unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE, unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE)
+	if err != nil {
+		return fmt.Errorf("netlink: subscribe: %w", err)
+	}
+	h.Sockets, err = OpenSockets()
+	return err
+}
+
+// Close releases all sockets. Close the datapath first. It may be called more than once.
+func (h *Host) Close() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil
+	}
+	h.closed = true
+	errs := []error{h.closeSpeakers()}
+	if h.Sockets != nil {
+		errs = append(errs, h.Sockets.Close())
+	}
+	if h.pings != nil {
+		errs = append(errs, h.pings.Close())
+	}
+	if h.changes != nil {
+		h.changes.Close()
+	}
+	if h.nl != nil {
+		h.nl.Close()
+	}
+	h.homeMu.Lock()
+	defer h.homeMu.Unlock()
+	if h.home.IsOpen() {
+		h.home.Close()
+	}
+	return errors.Join(errs...)
+}
+
+// InNamespace calls f on a thread in the network namespace that Open was called in.
+// Interface indexes refer to that namespace.
+func (h *Host) InNamespace(f func() error) error {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	here, err := netns.Get()
+	if err != nil {
+		return fmt.Errorf("network namespace: %w", err)
+	}
+	defer here.Close()
+	moved, err := h.goHome(here)
+	if err != nil {
+		return err
+	}
+	defer func() {
+		if moved && netns.Set(here) != nil {
+			runtime.LockOSThread() // a thread that cannot return stays locked, and ends with its goroutine
+		}
+	}()
+	return f()
+}
+
+// goHome moves this thread to the Host's namespace. That needs CAP_SYS_ADMIN, unless it is there already.
+func (h *Host) goHome(from netns.NsHandle) (moved bool, err error) {
+	h.homeMu.Lock()
+	defer h.homeMu.Unlock()
+	if from.Equal(h.home) {
+		return false, nil
+	}
+	return true, os.NewSyscallError("setns", netns.Set(h.home))
+}

@@ -1,0 +1,190 @@
+package network
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"net/netip"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netns"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// twoInterfaces returns a host with 192.0.2.1 on eth0 and 198.18.0.1 on eth1.
+func twoInterfaces(t *testing.T) *bareHost {
+	h, err := emptyLab(t).AddNode("a", portWith("192.0.2.1/24"), portWith("198.18.0.1/24"))
+	require.NoError(t, err)
+	return &bareHost{h}
+}
+
+func TestWhichInterfacesAreUsed(t *testing.T) {
+	t.Parallel()
+	h := twoInterfaces(t)
+	first, second, absent := ips("192.0.2.1")[0], ips("198.18.0.1")[0], ips("10.3.0.2")[0]
+	for name, tt := range map[string]struct {
+		given         []string
+		service, node netip.Addr
+		want          string // c is for clients, n for the node; or the error
+	}{
+		"without peers":        {nil, first, netip.Addr{}, "eth0:c eth1:"},
+		"peers on another one": {nil, first, second, "eth0:c eth1:cn"},
+		"a prefix is routed":   {nil, ips("2001:db8::")[0], second, "eth1:cn eth0:"},
+		"given":                {[]string{"lo"}, first, second, "lo:c eth1:n eth0:"},
+		"addresses come later": {[]string{"eth1"}, absent, absent, "eth1:c eth0:"},
+		"unknown interface":    {[]string{"eth0", "nosuch"}, first, first, "Interfaces includes nosuch.*"},
+		"foreign address":      {nil, absent, first, "address 10.3.0.2 of a service is on no interface.*"},
+		"address on lo":        {nil, ips("127.0.0.1")[0], first, "address 127.0.0.1 of a service is on lo: set interfaces.*"},
+		"foreign node address": {nil, first, absent, "Addr cannot be used: .*"},
+	} {
+		var got []string
+		if err := h.Do(func() error {
+			n, err := Open(Config{Node: tt.node, Dialled: []netip.Addr{tt.service}, Interfaces: tt.given})
+			if err != nil {
+				return err
+			}
+			view, err := n.View(nil)
+			require.NoError(t, err)
+			for _, c := range view.Interfaces {
+				got = append(got, c.Name+":"+map[bool]string{true: "c"}[c.Clients]+map[bool]string{true: "n"}[c.Node])
+			}
+			return n.Close()
+		}); err != nil {
+			got = []string{err.Error()}
+		}
+		require.Regexp(t, "^"+tt.want+"$", strings.Join(got, " "), name)
+	}
+}
+
+func TestNewAddressesMustBeCaptured(t *testing.T) {
+	t.Parallel()
+	h := twoInterfaces(t)
+	n := h.open(t, "192.0.2.1")
+	check := func(addr string, removed bool) error {
+		return n.CheckServices([]dpr.Service{{Addrs: ips(addr), Removed: removed}})
+	}
+	require.NoError(t, check("198.18.9.9", false), "the operator has named the interfaces")
+	n.cfg.Interfaces = nil
+	require.ErrorContains(t, check("198.18.0.1", false), "on eth1, where nothing is captured")
+	require.ErrorContains(t, check("198.18.9.9", false), "198.18.9.9")
+	require.NoError(t, errors.Join(check("192.0.2.1", false), check("198.18.9.9", true), check("2001:db8::", false)))
+	h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24")
+	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.7/24")
+	require.NoError(t, check("192.0.2.7", false), "the interface counts, not the address by which it was found")
+}
+
+func TestExitsAreFollowed(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a", "192.0.2.1/24")
+	n, ended := h.open(t, "192.0.2.1"), make(chan error)
+	go func() { ended <- n.Follow(t.Context(), func() error { return nil }) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	count := func() int {
+		view, err := n.View(nil)
+		require.NoError(t, err)
+		return len(view.Interfaces)
+	}
+	require.NoError(t, network.AddPort(h.Host, 1, portWith("198.18.0.1/24")))
+	requireSoon(t, "it comes", func() bool { return count() == 2 })
+	require.NoError(t, errors.Join(h.Netlink().LinkDel(h.nic(t, "eth0")), h.Netlink().LinkDel(h.nic(t, "eth1"))))
+	requireSoon(t, "it goes, but that of the clients is waited for", func() bool { return count() == 1 })
+}
+
+// Whichever system call fails, the caller learns of it.
+func TestFailuresOfOpen(t *testing.T) {
+	h := twoInterfaces(t)
+	open := func() (*Host, error) { return Open(Config{Node: h.Addr4(), Dialled: ips("192.0.2.1")}) }
+	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
+	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
+	for in := range lab.Injections(t) {
+		var n *Host
+		err := h.inject(in, func() (err error) { n, err = open(); return err })
+		if err == nil {
+			require.NoError(t, n.Close())
+		}
+		if !strings.Contains(in.Site, "conntrack.Open") { // a host may have no connection tracking
+			require.ErrorIs(t, err, in.Err(), in.Site)
+		}
+	}
+}
+
+func TestPathsArePingedOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+	h := twoInterfaces(t)
+	n, to := h.open(t, "192.0.2.1"), ips("192.0.2.9")[0]
+	for _, ping := range []bool{false, true} {
+		mtu, err := n.PathMTU(to, ping)
+		require.NoError(t, err)
+		require.Equal(t, 1500, mtu)
+		require.Equal(t, ping, n.pings != nil, "only pings need CAP_NET_RAW")
+		asked, err := h.Netlink().NeighList(0, netlink.FAMILY_V4)
+		require.NoError(t, err)
+		require.Equal(t, ping, slices.ContainsFunc(asked, func(n netlink.Neigh) bool { return n.IP.Equal(to.AsSlice()) }))
+	}
+	require.NoError(t, n.Close())
+	require.False(t, n.home.IsOpen())
+	require.Error(t, n.pings.Close(), "it is closed already")
+}
+
+func TestInNamespace(t *testing.T) {
+	n := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24").open(t, "192.0.2.1")
+	locked := func() bool { return bytes.Contains(debug.Stack(), []byte("locked to thread")) }
+	require.NoError(t, n.InNamespace(func() error {
+		require.True(t, locked())
+		_, err := FindInterface("", ips("192.0.2.1")[0])
+		defer dropCapabilities(t)()
+		return errors.Join(err, n.InNamespace(func() error { return nil })) // staying needs no privileges
+	}))
+	require.False(t, locked())
+
+	here, err := netns.Get()
+	require.NoError(t, err)
+	defer here.Close()
+	var restore func()
+	require.NoError(t, n.InNamespace(func() error { restore = dropCapabilities(t); return nil }))
+	require.True(t, locked(), "other goroutines must not get a thread that could not return")
+	restore()
+	require.NoError(t, netns.Set(here))
+	runtime.UnlockOSThread()
+}
+
+func TestRepairWaitsForCalm(t *testing.T) {
+	for changes, want := range map[int]time.Duration{0: repairPeriod, 1: settlePeriod, 40: maxSettle} {
+		synctest.Test(t, func(t *testing.T) {
+			changed, began := make(chan struct{}, changes), time.Now()
+			for i := range time.Duration(changes) {
+				time.AfterFunc(i*settlePeriod/2, func() { changed <- struct{}{} })
+			}
+			awaitChange(t.Context(), changed, repairPeriod)
+			require.Equal(t, want, time.Since(began))
+		})
+	}
+}
+
+func TestInterruptedListsAreRepeated(t *testing.T) {
+	errs := []error{netlink.ErrDumpInterrupted, io.EOF, nil}
+	_, err := Listed(func() ([]int, error) { defer func() { errs = errs[1:] }(); return nil, errs[0] })
+	require.ErrorIs(t, err, io.EOF)
+}
+
+// Only two errors in a row mean that the socket is closed. Lost notices are no errors.
+func TestHearingOutlastsErrors(t *testing.T) {
+	errs := []error{io.EOF, nil, io.EOF, unix.ENOBUFS, io.EOF, io.EOF}
+	changed := make(chan struct{}, 1)
+	hear(func() (_ bool, err error) { err, errs = errs[0], errs[1:]; return true, err }, changed)
+	require.Empty(t, errs)
+	require.Len(t, changed, 1)
+}

@@ -1,0 +1,229 @@
+package network
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/gateway"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/setting"
+)
+
+// An Interface concerns the router. It is identified by its name: if it is deleted and created again, the
+// new one takes its place. One that is neither for Clients nor for the Node is an exit: replies may leave
+// there although their requests came by another.
+type Interface struct {
+	// Name stays the same for the Host's life.
+	Name string
+	// Link is nil while there is no interface with the name.
+	Link netlink.Link
+	// Clients says that clients' packets arrive on it, Node that those of peers do.
+	Clients, Node bool
+}
+
+// ExitOnly reports whether only replies that leave by the interface concern the router.
+func (c *Interface) ExitOnly() bool { return !c.Clients && !c.Node }
+
+// findInterfaces finds the interfaces for clients and for peers.
+func (h *Host) findInterfaces() error {
+	own, err := h.ownAddrs()
+	if err != nil {
+		return err
+	}
+	for _, name := range h.cfg.Interfaces {
+		h.add(name).Clients = true
+	}
+	named := len(h.cfg.Interfaces) > 0
+	for i := 0; !named && i < len(h.cfg.Dialled); i++ {
+		link, err := h.interfaceOf(anchor(h.cfg.Dialled[i], h.cfg.Node), own)
+		if err != nil {
+			return err
+		}
+		h.add(link.Attrs().Name).Clients = true
+	}
+	if h.cfg.Node.IsValid() {
+		switch link, err := h.interfaceOf(h.cfg.Node.Unmap(), own); {
+		case err == nil:
+			c := h.add(link.Attrs().Name)
+			c.Node, c.Clients = true, c.Clients || !named
+		case !named: // otherwise the address may come later, as at boot
+			return setting.Within("Addr", err)
+		}
+	}
+	for _, c := range h.interfaces {
+		if _, err := h.nl.LinkByName(c.Name); err != nil {
+			return setting.Errorf("Interfaces", "includes %s: %w: give those of this host that clients' packets arrive on", c.Name, err)
+		}
+	}
+	lo, err := h.nl.LinkByName("lo")
+	if err != nil {
+		return fmt.Errorf("interface lo: %w", err)
+	}
+	h.loopback = lo.Attrs().Index
+	return nil
+}
+
+// add returns the interface with a name, after adding it if it is new.
+func (h *Host) add(name string) *Interface {
+	i := slices.IndexFunc(h.interfaces, func(c Interface) bool { return c.Name == name })
+	if i < 0 {
+		i, h.interfaces = len(h.interfaces), append(h.interfaces, Interface{Name: name})
+	}
+	return &h.interfaces[i]
+}
+
+// interfaceOf returns the interface that has an address. Nothing arrives on a dummy, so the interface
+// with the default route takes its place.
+func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, error) {
+	index, ok := own[a]
+	if !ok {
+		return nil, fmt.Errorf("address %v of a service is on no interface: set interfaces to those that its packets arrive on", a)
+	}
+	link, err := h.nl.LinkByIndex(index)
+	if err != nil {
+		return nil, fmt.Errorf("interface of %v: %w", a, err)
+	}
+	if receives(link) {
+		return link, nil
+	}
+	gateways, _ := gateway.Defaults(h.nl, []netip.Addr{a}, nil) // without any, the error below has the remedy
+	i := slices.IndexFunc(gateways, func(g gateway.Gateway) bool { return g.Addr.Is4() == a.Is4() })
+	if i < 0 || link.Type() != "dummy" {
+		return nil, fmt.Errorf("address %v of a service is on %s: set interfaces to those that its packets arrive on", a, link.Attrs().Name)
+	}
+	if link, err = h.nl.LinkByIndex(gateways[i].Interface); err != nil {
+		return nil, fmt.Errorf("interface of the default route: %w", err)
+	}
+	return link, nil
+}
+
+// findExits adds the other interfaces that have an address or a default route, and forgets the exits that
+// are gone.
+func (h *Host) findExits() error {
+	view, err := h.View(h.cfg.Dialled)
+	if err != nil {
+		return err
+	}
+	var indexes []int
+	for a, index := range view.Own {
+		if a.IsGlobalUnicast() {
+			indexes = append(indexes, index)
+		}
+	}
+	for _, g := range view.gateways {
+		indexes = append(indexes, g.Interface)
+	}
+	slices.Sort(indexes)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return os.ErrClosed
+	}
+	h.known.indexes = slices.Compact(indexes)
+	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
+		return c.ExitOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
+	})
+	for _, index := range h.known.indexes {
+		switch link, err := h.nl.LinkByIndex(index); {
+		case isGone(err):
+		case err != nil:
+			return fmt.Errorf("interface %d: %w", index, err)
+		case receives(link):
+			h.add(link.Attrs().Name)
+		}
+	}
+	return nil
+}
+
+func isGone(err error) bool { return errors.As(err, new(netlink.LinkNotFoundError)) }
+
+// receives reports whether packets from other hosts can arrive on an interface.
+func receives(link netlink.Link) bool {
+	return link.Attrs().Flags&net.FlagLoopback == 0 && link.Type() != "dummy"
+}
+
+var errNotHere = errors.New("not on any interface of this host")
+
+// FindInterface finds an interface of the calling thread's namespace by name or, if name is empty, by address.
+func FindInterface(name string, addr netip.Addr) (*net.Interface, error) {
+	if name != "" {
+		ifi, err := net.InterfaceByName(name)
+		if err != nil {
+			return nil, setting.Errorf("Interface", "%q: %w: give an interface of this host, or leave it empty to use the one with addr", name, err)
+		}
+		return ifi, nil
+	}
+	all, err := net.Interfaces()
+	if err != nil {
+		return nil, err
+	}
+	for i := range all {
+		addrs, err := all[i].Addrs()
+		if err != nil {
+			return nil, err
+		}
+		if slices.ContainsFunc(addrs, func(a net.Addr) bool { return isAddr(a, addr) }) {
+			return &all[i], nil
+		}
+	}
+	return nil, setting.Errorf("Addr", "%v is %w: give one of its own addresses", addr, errNotHere)
+}
+
+func isAddr(a net.Addr, addr netip.Addr) bool {
+	n, ok := a.(*net.IPNet)
+	if !ok {
+		return false
+	}
+	ip, _ := netip.AddrFromSlice(n.IP)
+	return ip.Unmap() == addr
+}
+
+// CheckServices implements Facts.
+func (h *Host) CheckServices(services []dpr.Service) error {
+	if len(h.cfg.Interfaces) > 0 {
+		return nil // trust the operator's list
+	}
+	view, err := h.View(nil)
+	if err != nil {
+		return err
+	}
+	for _, s := range services {
+		for _, a := range s.Addrs {
+			if s.Removed || subnet.Is(a) { // these need not be on an interface
+				continue
+			}
+			if err := h.checkCaptured(a.Unmap(), view); err != nil {
+				return fmt.Errorf("service %q: %w", s.Name, err)
+			}
+		}
+	}
+	return nil
+}
+
+// checkCaptured returns an error unless the packets for an address arrive on an interface for clients.
+func (h *Host) checkCaptured(a netip.Addr, view *View) error {
+	if _, ok := view.Own[a]; !ok {
+		return fmt.Errorf("address %v is %w: give one of its own addresses", a, errNotHere)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return os.ErrClosed
+	}
+	link, err := h.interfaceOf(a, view.Own)
+	if err != nil {
+		return err
+	}
+	name := link.Attrs().Name
+	if !slices.ContainsFunc(view.Interfaces, func(c Interface) bool { return c.Name == name && c.Clients }) {
+		return fmt.Errorf("address %v is on %s, where nothing is captured: restart, or name %s in interfaces", a, name, name)
+	}
+	return nil
+}

@@ -1,0 +1,56 @@
+package network
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/dnat"
+)
+
+// Listening implements Facts.
+func (h *Host) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
+	at := netip.AddrPortFrom(a, port)
+	if found, err := h.Sockets.diag.Listening(uint8(proto), at); found || err != nil || a.IsUnspecified() {
+		return found, err
+	}
+	for _, target := range h.natRules().Targets(uint8(proto), at) {
+		// The sockets of a container cannot be seen. Its rule is usually removed when it stops.
+		if !target.IsValid() || len(h.Lost([]netip.Addr{target.Addr()})) > 0 {
+			return true, nil
+		}
+		if found, err := h.Sockets.diag.Listening(uint8(proto), target); found || err != nil {
+			return found, err
+		}
+	}
+	return false, nil
+}
+
+// natRules are the host's NAT rules, and when they are read again.
+type natRules struct {
+	*dnat.Rules
+	until time.Time
+}
+
+// natRules returns the host's recent NAT rules. There may be thousands, so they are read less often if
+// that takes long. If they cannot be read, as without nftables or while they are replaced, the last ones stay.
+func (h *Host) natRules() *dnat.Rules {
+	const atLeast, atMost = 2 * time.Second, 10 * time.Second
+	last, began := h.nat.Load(), time.Now()
+	if last == nil {
+		last = &natRules{Rules: new(dnat.Rules)}
+	}
+	if began.Before(last.until) {
+		return last.Rules
+	}
+	rules := last.Rules
+	_ = h.InNamespace(func() error {
+		read, err := dnat.Read()
+		if err == nil {
+			rules = read
+		}
+		return err
+	})
+	h.nat.Store(&natRules{rules, began.Add(min(max(20*time.Since(began), atLeast), atMost))})
+	return rules
+}

@@ -1,0 +1,374 @@
+package network
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/gateway"
+	"github.com/carom-dpr/carom/internal/linux/neighbour"
+)
+
+// neighbours is the part of a Host that speaks ARP and neighbour discovery.
+type neighbours struct {
+	notices *nl.NetlinkSocket // the kernel's notices about links and addresses, for Speak
+	stale   chan struct{}     // signals that networks or speakers may be out of date
+
+	speaking sync.Mutex                    // guards the rest; nothing waits while it is held
+	dialled  []netip.Addr                  // the addresses of the services now
+	networks map[netip.Addr]attachment     // by dialled address
+	speakers map[string]*neighbour.Speaker // by interface
+	answered []netip.Addr                  // as passed to Answer
+	yielded  []netip.Addr                  // those of answered that are known to have been claimed
+}
+
+// An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that
+// a new lease or a restart of an interface does not turn all peers into strangers.
+type attachment struct {
+	network netip.Prefix // the zero Prefix for a single address
+	name    string       // of the interface
+	kind    string       // of the interface, such as "bond"
+}
+
+// JoinNetworks opens a neighbour.Speaker on the network of each dialled address; until then the host has no
+// networks. It needs CAP_NET_RAW. Call it once, and then run Speak.
+func (h *Host) JoinNetworks() error {
+	err := h.InNamespace(func() (err error) {
+		h.notices, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("netlink: subscribe: %w", err)
+	}
+	return h.updateNetworks()
+}
+
+// Speak answers the neighbours until ctx is done. It follows the addresses and interfaces: those that come
+// later, go down, are made again or get another MAC address.
+func (h *Host) Speak(ctx context.Context) error {
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	running := map[*neighbour.Speaker]bool{}
+	runSpeakers := func() {
+		h.speaking.Lock()
+		defer h.speaking.Unlock()
+		maps.DeleteFunc(running, func(s *neighbour.Speaker, _ bool) bool {
+			return !slices.Contains(slices.Collect(maps.Values(h.speakers)), s)
+		})
+		for name, s := range h.speakers {
+			if !running[s] {
+				running[s] = true
+				tasks.Go(func() {
+					_ = s.Run(ctx) // it fails when the interface goes down
+					h.dropSpeaker(name, s)
+					h.markStale()
+				})
+			}
+		}
+	}
+	runSpeakers()
+	return h.follow(ctx, h.notices, h.stale, func() error {
+		defer runSpeakers()
+		return h.updateNetworks()
+	})
+}
+
+func (h *Host) markStale() {
+	select {
+	case h.stale <- struct{}{}:
+	default:
+	}
+}
+
+// SetDialled implements Facts.
+func (h *Host) SetDialled(addrs []netip.Addr) {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	if !slices.Equal(addrs, h.dialled) {
+		h.dialled = slices.Clone(addrs)
+		h.markStale()
+	}
+}
+
+// updateNetworks finds the network of each dialled address, and has a speaker on each of their interfaces
+// that is up.
+func (h *Host) updateNetworks() error {
+	links, addrs, err := h.listLinks()
+	if err != nil {
+		return err
+	}
+	h.speaking.Lock()
+	h.networks = findAttachments(h.dialled, h.networks, links, addrs)
+	needed := map[string]*netlink.LinkAttrs{}
+	for _, l := range links {
+		link := l.Attrs()
+		for _, at := range h.networks {
+			if at.name == link.Name && link.Flags&net.FlagUp != 0 {
+				needed[link.Name] = link
+			}
+		}
+	}
+	speakers := maps.Clone(h.speakers)
+	h.speaking.Unlock()
+
+	var errs []error
+	for name, s := range speakers {
+		if link := needed[name]; link != nil && s.Fits(link.Index, link.HardwareAddr) {
+			delete(needed, name)
+			continue
+		}
+		errs = append(errs, s.Close())
+		h.dropSpeaker(name, s)
+	}
+	for name := range needed {
+		errs = append(errs, h.openSpeaker(name))
+	}
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return errors.Join(append(errs, h.shareAnswers())...)
+}
+
+// listLinks returns the interfaces that can have neighbours, by index, and all addresses.
+func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil, nil, os.ErrClosed
+	}
+	all, err := Listed(h.nl.LinkList)
+	if err != nil {
+		return nil, nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	links := map[int]netlink.Link{}
+	for _, link := range all {
+		if link.Attrs().Flags&net.FlagBroadcast != 0 {
+			links[link.Attrs().Index] = link
+		}
+	}
+	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, nil, fmt.Errorf("list addresses: %w", err)
+	}
+	return links, addrs, nil
+}
+
+// findAttachments returns where the dialled addresses are, or else were before. It leaves out those that
+// are routed here, or come later.
+func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
+	found := maps.Clone(before)
+	for _, a := range addrs {
+		link := links[a.LinkIndex]
+		if link == nil {
+			continue
+		}
+		at := attachment{name: link.Attrs().Name, kind: link.Type()}
+		p, _ := netip.ParsePrefix(a.IPNet.String())
+		if !p.IsSingleIP() {
+			at.network = p.Masked()
+		}
+		found[p.Addr()] = at
+	}
+	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(dialled, a) })
+	return found
+}
+
+func (h *Host) openSpeaker(name string) error {
+	var s *neighbour.Speaker
+	err := h.InNamespace(func() (err error) {
+		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log})
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("neighbours on %s: %w", name, err)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return errors.Join(os.ErrClosed, s.Close())
+	}
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.speakers[name] = s
+	return nil
+}
+
+// dropSpeaker forgets a speaker that is closed, but not what it has yielded.
+func (h *Host) dropSpeaker(name string, s *neighbour.Speaker) {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.collectYielded()
+	if h.speakers[name] == s {
+		delete(h.speakers, name)
+	}
+}
+
+func (h *Host) closeSpeakers() error {
+	if h.notices != nil {
+		h.notices.Close()
+	}
+	h.speaking.Lock()
+	speakers := maps.Clone(h.speakers)
+	h.speaking.Unlock()
+	var errs []error
+	for _, s := range speakers {
+		errs = append(errs, s.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest,
+// as routing would. The caller holds speaking.
+func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
+	for _, own := range h.dialled {
+		if at := h.networks[own]; at.network.Contains(a.Unmap()) && at.network.Bits() > best.network.Bits() {
+			best = at
+		}
+	}
+	return best
+}
+
+// Network implements Facts.
+func (h *Host) Network(a netip.Addr) netip.Prefix {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return h.attachmentOf(a).network
+}
+
+// speakerFor returns the speaker on the network of an address, or nil.
+func (h *Host) speakerFor(a netip.Addr) *neighbour.Speaker {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return h.speakers[h.attachmentOf(a).name]
+}
+
+// tellSpeakers calls f for each interface, with the addresses that are on its networks and have not been
+// yielded. The caller holds speaking.
+func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Speaker, addrs []netip.Addr) error) error {
+	h.collectYielded()
+	var errs []error
+	for name, s := range h.speakers {
+		errs = append(errs, f(s, slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool {
+			return h.attachmentOf(a).name != name || slices.Contains(h.yielded, a)
+		})))
+	}
+	return errors.Join(errs...)
+}
+
+// shareAnswers gives each speaker its part of the answered addresses. The caller holds speaking.
+func (h *Host) shareAnswers() error { return h.tellSpeakers(h.answered, (*neighbour.Speaker).Answer) }
+
+// collectYielded brings yielded up to date. The caller holds speaking.
+func (h *Host) collectYielded() {
+	h.yielded = slices.DeleteFunc(slices.Clone(h.answered), func(a netip.Addr) bool {
+		for _, s := range h.speakers {
+			if s.Yielded(a) {
+				return false
+			}
+		}
+		return !slices.Contains(h.yielded, a)
+	})
+}
+
+// CheckAnswer implements Facts. All ipvlan interfaces of a parent share its MAC address, so the kernel tells
+// them apart by their IP addresses, and leaves the packets for any other to the parent. Adding the address
+// would be no cure: the kernel would defend it against its owner, and keep it if the router is killed.
+func (h *Host) CheckAnswer(a netip.Addr) error {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	if at := h.attachmentOf(a); at.kind == "ipvlan" || at.kind == "ipvtap" {
+		return fmt.Errorf("interface %s is of type %s, which receives packets only for its own addresses: use macvlan or veth", at.name, at.kind)
+	}
+	return nil
+}
+
+// Answer implements Facts.
+func (h *Host) Answer(addrs []netip.Addr) error {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.answered = slices.Clone(addrs)
+	return h.shareAnswers()
+}
+
+// Yielded implements Facts.
+func (h *Host) Yielded() []netip.Addr {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	h.collectYielded()
+	return slices.Clone(h.yielded)
+}
+
+// Refer implements Facts.
+func (h *Host) Refer(addrs []netip.Addr) {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	_ = h.tellSpeakers(addrs, func(s *neighbour.Speaker, addrs []netip.Addr) error {
+		s.Refer(addrs)
+		return nil
+	})
+}
+
+// Announce implements Facts.
+func (h *Host) Announce(addrs []netip.Addr) error {
+	h.speaking.Lock()
+	defer h.speaking.Unlock()
+	return h.tellSpeakers(addrs, (*neighbour.Speaker).Announce)
+}
+
+// Taken implements Facts.
+func (h *Host) Taken(ctx context.Context, a netip.Addr) bool {
+	s := h.speakerFor(a)
+	return s != nil && s.Taken(ctx, a)
+}
+
+// aloneLimit is how long to wait for a gateway's answer.
+const aloneLimit = 300 * time.Millisecond
+
+// Alone implements Facts. A host whose gateway answers is not alone.
+func (h *Host) Alone(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
+	defer cancel()
+	for addr, s := range h.defaultGateways {
+		if _, err := s.Resolve(ctx, addr); err == nil {
+			return false
+		}
+	}
+	return true
+}
+
+// defaultGateways yields the gateways for the family of the node address that are on this host's networks,
+// each with the speaker there. After an error there are none.
+func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Speaker) bool) {
+	h.speaking.Lock()
+	speakers := maps.Clone(h.speakers)
+	h.speaking.Unlock()
+	_ = h.InNamespace(func() error {
+		byIndex := map[int]*neighbour.Speaker{}
+		for name, s := range speakers {
+			if ifi, err := net.InterfaceByName(name); err == nil {
+				byIndex[ifi.Index] = s
+			}
+		}
+		gateways, err := gateway.Defaults(new(netlink.Handle), []netip.Addr{h.cfg.Node}, slices.Sorted(maps.Keys(byIndex)))
+		for _, g := range gateways {
+			s := h.speakerFor(g.Addr)
+			if g.Addr.IsLinkLocalUnicast() { // as most are with IPv6
+				s = byIndex[g.Interface]
+			}
+			if s != nil && g.Addr.Is6() == h.cfg.Node.Is6() && !yield(g.Addr, s) {
+				break
+			}
+		}
+		return err
+	})
+}

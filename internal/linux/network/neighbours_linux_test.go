@@ -1,0 +1,185 @@
+package network
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// requireSoon repeats a question to the neighbours, since a busy machine may miss its time limit.
+func requireSoon(t *testing.T, what string, condition func() bool) {
+	t.Helper()
+	require.Eventually(t, condition, time.Minute, time.Millisecond, what)
+}
+
+func TestNetworksOfALink(t *testing.T) {
+	t.Parallel()
+	h := addBareHost(t, emptyLab(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
+	l := h.runLink(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
+	require.False(t, l.Network(ips("192.0.2.2")[0]).IsValid())
+	require.False(t, l.Network(ips("203.0.113.1")[0]).IsValid())
+	for range 100 { // in any order of the map
+		require.Equal(t, 24, l.Network(ips("198.18.0.2")[0]).Bits())
+		require.Equal(t, 16, l.Network(ips("198.18.1.2")[0]).Bits())
+	}
+}
+
+// A host that could not list its addresses used to start without that network, and never took over there.
+func TestLinkFailsToOpen(t *testing.T) {
+	skip.Long(t, "closing a packet socket takes tens of milliseconds")
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "192.0.2.7/24")
+	for in := range lab.Injections(t) {
+		if strings.Contains(in.Site, "neighbour.open neighbour.") {
+			continue // one failure of neighbour.Open is enough
+		}
+		l := h.open(t, "192.0.2.1", "192.0.2.7")
+		err := h.inject(in, l.JoinNetworks)
+		require.NoError(t, l.Close())
+		require.ErrorIs(t, err, in.Err(), in.Site)
+	}
+}
+
+func TestWhichAddressesAreLost(t *testing.T) {
+	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	l := h.open(t, "192.0.2.1")
+	require.NoError(t, h.AddLocal(netip.MustParsePrefix("fd00::1/128")))
+	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.Lost(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
+	for in := range lab.Injections(t) {
+		var lost []netip.Addr
+		_ = in.Do(func() error { lost = l.Lost(ips("192.0.2.1", "192.0.2.2")); return nil })
+		require.NotContains(t, lost, h.Addr4(), in.Site)
+		if strings.Contains(in.Site, "InterfaceAddrs") {
+			require.Empty(t, lost, "an error proves no loss")
+		}
+	}
+	require.False(t, isAddr(new(net.IPAddr), h.Addr4()))
+}
+
+func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a", "192.0.2.1/24", "198.18.0.1/24", "2001:db8::1/64")
+	addBareHost(t, network, "gateway", "192.0.2.9/24", "198.18.0.9/24", "2001:db8::9/64", "fe80::9/64")
+	v4, v6 := h.runLink(t, "192.0.2.1"), h.runLink(t, "2001:db8::1")
+	h.route(t, "10.0.0.0/8", "192.0.2.9")
+	h.route(t, "0.0.0.0/0", "198.18.0.9")
+	require.True(t, v4.Alone(t.Context()), "no default gateway is on a network of its services")
+	h.route(t, "0.0.0.0/0", "192.0.2.8")
+	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+	defer cancel()
+	require.True(t, v4.Alone(ctx))
+	for _, gateway := range []string{"2001:db8::9", "fe80::9"} {
+		h.route(t, "::/0", gateway)
+		requireSoon(t, gateway, func() bool { return !v6.Alone(t.Context()) })
+	}
+	h.route(t, "0.0.0.0/0", "192.0.2.9")
+	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first answer is enough
+	requireSoon(t, "IPv4", func() bool { return !v4.Alone(t.Context()) })
+}
+
+// leadsTo reports whether this host's kernel sends the packets for an address to another host.
+func (h *bareHost) leadsTo(t *testing.T, a string, other *bareHost) bool {
+	known, _ := h.Netlink().NeighList(0, netlink.FAMILY_V4)
+	return slices.ContainsFunc(known, func(n netlink.Neigh) bool {
+		return n.IP.String() == a && slices.Equal(n.HardwareAddr, other.nic(t, "eth0").Attrs().HardwareAddr)
+	})
+}
+
+func (h *bareHost) change(t *testing.T, how func(*netlink.Handle, netlink.Link, *netlink.Addr) error, prefix string) {
+	a, err := netlink.ParseAddr(prefix)
+	require.NoError(t, err)
+	require.NoError(t, how(h.Netlink(), h.nic(t, "eth0"), a))
+}
+
+func TestYieldedAddressStaysYielded(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h, owner := addBareHost(t, network, "a", "192.0.2.1/24"), addBareHost(t, network, "b", "192.0.2.2/24")
+	client, l := addBareHost(t, network, "client", "192.0.2.9/24"), h.runLink(t, "192.0.2.1")
+	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
+	asker := client.runLink(t, "192.0.2.9")
+	taken := ips("192.0.2.2", "192.0.2.3", "203.0.113.2") // the last is not announced on this network
+	require.NoError(t, l.Answer(taken))
+	requireSoon(t, "referred", func() bool { return client.leadsTo(t, "192.0.2.2", owner) && client.leadsTo(t, "192.0.2.3", h) })
+	require.Equal(t, taken[:1], l.Yielded())
+
+	owner.change(t, (*netlink.Handle).AddrDel, "192.0.2.2/24")
+	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "eth0"), net.HardwareAddr{2, 0, 0, 0, 0, 7}))
+	require.NoError(t, errors.Join(l.Answer(taken), l.Announce(taken)))
+	requireSoon(t, "the new MAC address is announced", func() bool { return client.leadsTo(t, "192.0.2.3", h) })
+	require.Equal(t, taken[:1], l.Yielded())
+	require.False(t, asker.Taken(t.Context(), taken[0]))
+
+	require.NoError(t, l.Answer(taken[1:]))
+	require.Empty(t, l.Yielded())
+	require.NoError(t, l.Answer(taken))
+	requireSoon(t, "named anew", func() bool { return client.leadsTo(t, "192.0.2.2", h) })
+	require.Empty(t, l.Yielded())
+}
+
+func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h, a := addBareHost(t, network, "a", "192.0.2.1/24"), ips("192.0.2.2")[0]
+	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runLink(t, "192.0.2.3")
+	require.NoError(t, l.Answer(ips("192.0.2.2")))
+	require.NoError(t, errors.Join(h.Netlink().LinkSetDown(h.nic(t, "eth0")), h.Netlink().LinkSetUp(h.nic(t, "eth0"))))
+	requireSoon(t, "down and up", func() bool { return other.Taken(t.Context(), a) })
+	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
+	require.NoError(t, err)
+	requireSoon(t, "gone", func() bool { return l.speakerFor(a) == nil })
+	require.True(t, l.Network(a).IsValid(), "peers do not become strangers")
+	require.NoError(t, plug())
+	requireSoon(t, "made again", func() bool { return other.Taken(t.Context(), a) })
+}
+
+func TestNetworksFollowTheAddresses(t *testing.T) {
+	t.Parallel()
+	network := emptyLab(t)
+	h := addBareHost(t, network, "a")
+	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24", "2001:db8::3/64").runLink(t, "192.0.2.3", "2001:db8::3")
+	taken := ips("192.0.2.2", "2001:db8::2")
+	require.NoError(t, l.Answer(taken))
+	require.False(t, l.Network(taken[0]).IsValid())
+	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.1/24")
+	requireSoon(t, "an address comes late", func() bool { return other.Taken(t.Context(), taken[0]) })
+
+	h.change(t, (*netlink.Handle).AddrAdd, "2001:db8::1/64")
+	h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24")
+	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.1/25")
+	requireSoon(t, "another prefix", func() bool { return l.Network(taken[0]).Bits() == 25 })
+	require.False(t, l.Network(taken[1]).IsValid(), "no service is there")
+
+	l.SetDialled(ips("2001:db8::1"))
+	requireSoon(t, "another service", func() bool { return other.Taken(t.Context(), taken[1]) })
+	require.False(t, l.Network(taken[0]).IsValid())
+	require.False(t, other.Taken(t.Context(), taken[0]))
+}
+
+// Not every kernel has ipvlan, so the kernel's listing is made up.
+func TestIPVLANCannotAnswer(t *testing.T) {
+	h := &Host{}
+	h.dialled = ips("192.0.2.1", "198.18.0.1")
+	links := map[int]netlink.Link{
+		1: &netlink.IPVlan{LinkAttrs: netlink.LinkAttrs{Name: "net0"}},
+		2: &netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Name: "net1"}},
+	}
+	var addrs []netlink.Addr
+	for i, a := range h.dialled {
+		addrs = append(addrs, netlink.Addr{LinkIndex: i + 1, IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(24, 32)}})
+	}
+	h.networks = findAttachments(h.dialled, map[netip.Addr]attachment{}, links, addrs)
+	require.ErrorContains(t, h.CheckAnswer(ips("192.0.2.2")[0]), "interface net0 is of type ipvlan")
+	require.NoError(t, h.CheckAnswer(ips("198.18.0.2")[0]))
+}

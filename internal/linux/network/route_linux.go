@@ -1,0 +1,86 @@
+package network
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"time"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/pathmtu"
+)
+
+// A Route leads to an address.
+type Route struct {
+	// Link is the interface by which packets leave.
+	Link netlink.Link
+	// MTU is the length of the longest packet that fits the path, in bytes, as far as the kernel knows.
+	MTU int
+	// OnLink says that the address is on the link itself, not behind a gateway.
+	OnLink bool
+}
+
+// RouteTo returns the route to another host, and whether there is one. While Follow runs it rarely asks the kernel,
+// so the MTU may lack what ICMP has told in the last 10 s.
+func (h *Host) RouteTo(a netip.Addr) (r Route, ok bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if known := h.known.routes[a.Unmap()]; h.known.followed && !h.closed && time.Now().Before(known.until) {
+		return known.Route, true
+	}
+	return h.lookUpRoute(a.Unmap())
+}
+
+// lookUpRoute asks the kernel, and remembers the answer. The caller holds mu.
+func (h *Host) lookUpRoute(a netip.Addr) (r Route, ok bool) {
+	if h.closed {
+		return r, false
+	}
+	if len(h.known.routes) >= maxRoutes {
+		clear(h.known.routes) // the next repair asks for those that are still needed
+	}
+	h.known.routes[a] = knownRoute{}
+	routes, err := h.nl.RouteGet(a.AsSlice())
+	if err != nil || len(routes) == 0 || routes[0].LinkIndex == h.loopback {
+		return r, false
+	}
+	link := h.known.links[routes[0].LinkIndex]
+	if link == nil || !h.known.followed {
+		if link, err = h.nl.LinkByIndex(routes[0].LinkIndex); err != nil {
+			return r, false
+		}
+		h.known.links[routes[0].LinkIndex] = link
+	}
+	r = Route{Link: link, MTU: link.Attrs().MTU, OnLink: routes[0].Gw == nil}
+	if routes[0].MTU > 0 { // set for the route, or learned from an ICMP error
+		r.MTU = min(r.MTU, routes[0].MTU)
+	}
+	h.known.routes[a] = knownRoute{r, time.Now().Add(routeLifetime)}
+	return r, true
+}
+
+// PathMTU implements Facts. Pings need CAP_NET_RAW.
+func (h *Host) PathMTU(to netip.Addr, ping bool) (int, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	r, ok := h.lookUpRoute(to.Unmap())
+	switch {
+	case h.closed:
+		return 0, os.ErrClosed
+	case !ok:
+		return 0, fmt.Errorf("%w to %v", ErrNoRoute, to)
+	case !ping:
+		return min(r.MTU, dpr.MaxPacket), nil
+	case h.pings == nil:
+		if err := h.InNamespace(func() (err error) { h.pings, err = pathmtu.Open(); return err }); err != nil {
+			return 0, err
+		}
+	}
+	return h.pings.MTU(to, min(r.MTU, dpr.MaxPacket)), nil
+}
+
+// ErrNoRoute is in the error of PathMTU if nothing leads to the address.
+var ErrNoRoute = errors.New("no route")

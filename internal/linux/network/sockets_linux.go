@@ -1,0 +1,105 @@
+package network
+
+import (
+	"errors"
+	"net/netip"
+
+	"github.com/carom-dpr/carom/internal/linux/conntrack"
+	"github.com/carom-dpr/carom/internal/linux/sockdiag"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Sockets finds this host's TCP connections: in the kernel's sockets, or, for
+// containers, in connection tracking.
+type Sockets struct {
+	diag    *sockdiag.Socket
+	tracked *conntrack.Socket // nil without connection tracking
+}
+
+// OpenSockets works for good on the network namespace of the calling thread.
+func OpenSockets() (*Sockets, error) {
+	diag, err := sockdiag.Open()
+	if err != nil {
+		return nil, err
+	}
+	tracked, _ := conntrack.Open() // without tracking no port leads to a container
+	return &Sockets{diag, tracked}, nil
+}
+
+// Close releases the sockets. Afterwards all methods fail.
+func (t *Sockets) Close() error {
+	if t.tracked == nil {
+		return t.diag.Close()
+	}
+	return errors.Join(t.tracked.Close(), t.diag.Close())
+}
+
+func (t *Sockets) tracksAny() bool { return t.tracked != nil && t.tracked.Any() }
+
+// LookUp returns the state of each connection.
+func (t *Sockets) LookUp(pairs []Ends) ([]tracking.Life, error) {
+	states, lives := make([]sockdiag.State, len(pairs)), make([]tracking.Life, len(pairs))
+	if err := t.diag.States(pairs, states); err != nil {
+		return nil, err
+	}
+	tracks := len(pairs) > 0 && t.tracksAny()
+	for i, state := range states {
+		lives[i] = lifeOf(state)
+		if lives[i] != tracking.Gone || !tracks {
+			continue
+		}
+		open, err := t.tracked.Translated(pairs[i].Remote, pairs[i].Local)
+		if err != nil {
+			return nil, err
+		}
+		if open {
+			lives[i] = tracking.Open
+		}
+	}
+	return lives, nil
+}
+
+// Occupied reports whether a connection has the ends, or whether that is unknown. timeWait says whether one
+// counts that has just ended.
+func (t *Sockets) Occupied(c Ends, timeWait bool) bool {
+	var state [1]sockdiag.State
+	if err := t.diag.States([]Ends{c}, state[:]); err != nil || lifeOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
+		return true
+	}
+	if !t.tracksAny() {
+		return false
+	}
+	open, _ := t.tracked.Translated(c.Remote, c.Local) // a kernel may track connections without answering about them
+	return open
+}
+
+// Listens reports whether a socket would get a SYN with the ends, or whether that is unknown.
+func (t *Sockets) Listens(c Ends) bool {
+	var state [1]sockdiag.State
+	return t.diag.States([]Ends{c}, state[:]) != nil || state[0] != sockdiag.None
+}
+
+// List calls each with all open connections, and with whether one end has begun to close.
+func (t *Sockets) List(each func(c Ends, closing bool)) error {
+	err := t.diag.Connections(func(p sockdiag.Pair, s sockdiag.State) { each(p, s != sockdiag.Established) })
+	if err != nil || !t.tracksAny() {
+		return err
+	}
+	return t.tracked.Connections(func(client, local netip.AddrPort, closing bool) { each(Ends{Local: local, Remote: client}, closing) })
+}
+
+// Abort resets the wanted connections, and returns their number. It cannot reach those of containers.
+func (t *Sockets) Abort(wanted func(Ends) bool) (int, error) {
+	return t.diag.Abort(wanted)
+}
+
+// lifeOf says what a socket's state means for its connection.
+func lifeOf(state sockdiag.State) tracking.Life {
+	switch state {
+	case sockdiag.SynSent, sockdiag.SynReceived:
+		return tracking.Opening
+	case sockdiag.Established, sockdiag.FinWait1, sockdiag.FinWait2, sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing:
+		return tracking.Open
+	}
+	return tracking.Gone
+}

@@ -1,0 +1,168 @@
+package network
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"syscall"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/internal/linux/gateway"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// A View has a host's interfaces, addresses and default gateways at one moment.
+type View struct {
+	// Interfaces are first those for clients and peers, always in the same order. Then come the exits, which
+	// Follow keeps up to date.
+	Interfaces []Interface
+	// Own has the host's addresses, with the indexes of their interfaces. Do not change it.
+	Own map[netip.Addr]int
+
+	node     netip.Addr
+	gateways []gateway.Gateway
+}
+
+// View asks the kernel, which takes about a millisecond. The addresses of the services are needed to find
+// the gateways that their replies take.
+func (h *Host) View(dialled []netip.Addr) (*View, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed { // a closed netlink handle would list the namespace of the calling thread
+		return nil, os.ErrClosed
+	}
+	v := &View{Interfaces: slices.Clone(h.interfaces), node: h.cfg.Node}
+	var indexes []int
+	for i := range v.Interfaces {
+		c := &v.Interfaces[i]
+		switch link, err := h.nl.LinkByName(c.Name); {
+		case err == nil:
+			c.Link, indexes = link, append(indexes, link.Attrs().Index)
+		case !isGone(err):
+			return nil, fmt.Errorf("interface %s: %w", c.Name, err)
+		}
+	}
+	// The next hops of other routes may well be peers, as with the pod networks of Kubernetes.
+	var err error
+	sources := slices.Compact(slices.SortedFunc(slices.Values(dialled), netip.Addr.Compare))
+	if v.gateways, err = gateway.Defaults(h.nl, sources, indexes); err != nil {
+		return nil, err
+	}
+	v.Own, err = h.ownAddrs()
+	return v, err
+}
+
+// Refusal returns the reason why this host must not answer from a peer's address, or "".
+func (v *View) Refusal(a netip.Addr) string {
+	if !a.IsGlobalUnicast() || a.Zone() != "" {
+		return "not a global unicast address"
+	}
+	for own := range v.Own {
+		if subnet.Covers(a, own) {
+			return "an address of this host"
+		}
+	}
+	if slices.ContainsFunc(v.gateways, func(g gateway.Gateway) bool { return subnet.Covers(a, g.Addr) }) {
+		return "a default gateway of this host"
+	}
+	return ""
+}
+
+// Foreign implements Facts.
+func (h *Host) Foreign(addrs, dialled []netip.Addr) ([]netip.Addr, error) {
+	view, err := h.View(dialled)
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return view.Refusal(a.Unmap()) != "" }), nil
+}
+
+// Arrival returns the index of the interface by which the clients of one of this host's addresses
+// arrive, and whether that interface has the address. It is the one that has the address, if clients use
+// it at all; else the one with a default route; else the first. It is 0 if all are gone.
+func (v *View) Arrival(a netip.Addr) (index int, has bool) {
+	var candidates []int
+	for _, c := range v.Interfaces {
+		if c.Link != nil && c.Clients && receives(c.Link) {
+			candidates = append(candidates, c.Link.Attrs().Index)
+		}
+	}
+	preferred := []int{v.Own[anchor(a, v.node)]}
+	for _, g := range v.gateways {
+		if g.Addr.Is4() == a.Is4() {
+			preferred = append(preferred, g.Interface)
+		}
+	}
+	for _, index := range slices.Concat(preferred, candidates) {
+		if slices.Contains(candidates, index) {
+			return index, index == v.Own[a]
+		}
+	}
+	return 0, false
+}
+
+// anchor returns the address whose interface gets the packets for a service's address. A /64 is on no
+// interface; it is routed to the node address.
+func anchor(a, node netip.Addr) netip.Addr {
+	if subnet.Is(a) {
+		return node
+	}
+	return a.Unmap()
+}
+
+// Listed repeats a netlink listing that was inconsistent because something changed during
+// it.
+func Listed[T any](list func() ([]T, error)) (all []T, err error) {
+	const tries = 10 // the first succeeds unless the listed things keep changing
+	for range tries {
+		if all, err = list(); !errors.Is(err, netlink.ErrDumpInterrupted) {
+			break
+		}
+	}
+	return all, err
+}
+
+// ownAddrs returns this host's addresses, with the indexes of their interfaces. It remembers them for Lost. The
+// caller holds mu.
+func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
+	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, fmt.Errorf("list addresses: %w", err)
+	}
+	own := make(map[netip.Addr]int, len(addrs))
+	for _, a := range addrs {
+		ip, _ := netip.AddrFromSlice(a.IP)
+		own[ip.Unmap()] = a.LinkIndex
+	}
+	h.known.own = own
+	return own, nil
+}
+
+// Lost implements Facts.
+func (h *Host) Lost(addrs []netip.Addr) (lost []netip.Addr) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil
+	}
+	if h.known.own == nil || !h.known.followed {
+		if _, err := h.ownAddrs(); err != nil {
+			return nil // nothing is known to be lost
+		}
+	}
+	for _, a := range addrs {
+		if _, has := h.known.own[a]; !has && !subnet.Is(a) && !h.isRoutedHere(a) {
+			lost = append(lost, a)
+		}
+	}
+	return lost
+}
+
+// isRoutedHere reports whether the kernel accepts an address because of a local route, as some clouds set up.
+func (h *Host) isRoutedHere(a netip.Addr) bool {
+	routes, _ := h.nl.RouteGet(a.AsSlice()) // it fails if there is no route
+	return len(routes) > 0 && routes[0].Type == syscall.RTN_LOCAL
+}

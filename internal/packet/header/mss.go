@@ -1,0 +1,110 @@
+package header
+
+import "github.com/carom-dpr/carom/internal/packet/checksum"
+
+// ClampMSS lowers the MSS that a SYN or a SYN-ACK announces, so that no segment in the
+// other direction makes a packet of more than mtu bytes. The MSS becomes mtu less the fixed
+// headers: 40 bytes in IPv4 and 60 in IPv6. A sender that uses options subtracts them
+// itself (RFC 6691). mtu is the path's MTU less the overhead of a tunnel. It counts as at
+// least 68 or 1280, which every link carries. This limits only the other end, so both
+// packets of a handshake must pass.
+//
+// b is the packet that p describes. partial says that its checksum still covers only the
+// pseudo-header, and so not the option. The result says whether b was changed. Other
+// packets are left alone, as are those without the option, those that announce less, and
+// those whose bytes an authentication header covers.
+func (p *Packet) ClampMSS(b []byte, mtu int, partial bool) bool {
+	if p.TCPFlags&(SYN|RST|FIN) != SYN || p.AH {
+		return false
+	}
+	limit := max(mtu, IPv4MinMTU) - IPv4Len - TCPLen
+	if p.Version == 6 {
+		limit = max(mtu, IPv6MinMTU) - IPv6Len - TCPLen
+	}
+	h := TCP(b[p.L4:p.Len])
+	value, offset, ok := FindMSS(h)
+	if !ok || int(value) <= limit {
+		return false
+	}
+	if partial {
+		be.PutUint16(h[offset:], uint16(limit))
+	} else {
+		SetMSS(h, offset, uint16(limit))
+	}
+	return true
+}
+
+// Kinds of TCP options (RFC 9293, section 3.2).
+const (
+	tcpOptEnd    = 0
+	tcpOptNop    = 1
+	tcpOptMSS    = 2
+	tcpOptMSSLen = 4
+)
+
+// FindMSS looks for the MSS among the options of a TCP header. It returns the value in
+// bytes and the offset of its two bytes from the start of the header, which may be odd. It
+// is safe for any bytes: truncated or malformed options end the search.
+func FindMSS(h TCP) (value uint16, offset int, ok bool) {
+	if len(h) < TCPLen || len(h) < h.HeaderLen() {
+		return 0, 0, false
+	}
+	end := h.HeaderLen()
+	for i := TCPLen; i < end; {
+		switch h[i] {
+		case tcpOptEnd:
+			return 0, 0, false
+		case tcpOptNop:
+			i++
+			continue
+		}
+		if i+1 >= end || h[i+1] < 2 || i+int(h[i+1]) > end {
+			return 0, 0, false
+		}
+		if h[i] == tcpOptMSS && h[i+1] == tcpOptMSSLen {
+			return be.Uint16(h[i+2:]), i + 2, true
+		}
+		i += int(h[i+1])
+	}
+	return 0, 0, false
+}
+
+// SetMSS stores an MSS at the offset that [FindMSS] returned and updates the checksum, even
+// if the offset is odd and the value is in two words.
+func SetMSS(h TCP, offset int, value uint16) {
+	// Both words are in the header, since its length is even.
+	words := h[offset&^1 : (offset+3)&^1]
+	var old [4]byte
+	n := copy(old[:], words)
+	be.PutUint16(h[offset:], value)
+	h.SetChecksum(checksum.Update(h.Checksum(), old[:n], words))
+}
+
+// CutPayload shortens the TCP segment that p describes to its headers, which b begins with, and returns their length.
+// payload is what followed them. A wrong checksum stays wrong. partial is as for ClampMSS.
+func (p *Packet) CutPayload(b, payload []byte, partial bool) int {
+	was := uint16(p.Len - int(p.L4))
+	p.Len, p.PayloadLen = p.Len-p.PayloadLen, 0
+	h, is := TCP(b[p.L4:p.Len]), uint16(p.Len-int(p.L4))
+	if partial {
+		h.SetChecksum(^checksum.Update16(^h.Checksum(), was, is))
+	} else {
+		h.SetChecksum(checksum.Update16(h.Checksum(), checksum.Fold(checksum.Sum(payload, uint32(was))), is))
+	}
+	if p.Version == 6 {
+		IPv6(b).SetPayloadLen(p.Len - IPv6Len)
+	} else {
+		IPv4(b).SetTotalLen(p.Len)
+		IPv4(b).ComputeChecksum()
+	}
+	return p.Len
+}
+
+// SetWindow changes the window of the TCP segment b that p describes. partial is as for ClampMSS.
+func (p *Packet) SetWindow(b []byte, window uint16, partial bool) {
+	h := TCP(b[p.L4:])
+	if !partial {
+		h.SetChecksum(checksum.Update16(h.Checksum(), h.Window(), window))
+	}
+	be.PutUint16(h[14:], window)
+}

@@ -1,0 +1,95 @@
+package segment
+
+import (
+	"bytes"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// Join appends a TCP segment to p if it continues p, and reports whether it did. p becomes a
+// super-frame that a [Splitter] cuts into the same segments again, so it must be an ordinary packet or
+// the result of Join. Segments with a wrong checksum are left alone, since nobody verifies that of a
+// super-frame; so are those with IP options or extension headers.
+func Join(p *dpr.Packet, next []byte) bool {
+	b := p.Bytes()
+	l4, hdr, ok := plainTCP(next)
+	if !ok || p.Len <= hdr || p.GSO.NeedsCsum != (p.GSO.Type != dpr.GSONone) {
+		return false
+	}
+	have, more, size := p.Len-hdr, len(next)-hdr, int(p.GSO.Size)
+	if size == 0 {
+		size = have
+	}
+	fits := 0 < more && more <= size && have%size == 0 && p.Len+more <= min(dpr.MaxPacket, len(p.Buf)-p.Off)
+	if !fits || !sameIP(b, next, have/size) || !continuesTCP(b[l4:hdr], next[l4:hdr], have) || !checksumsOK(next, l4) {
+		return false
+	}
+	if p.GSO.Type == dpr.GSONone {
+		if _, _, ok := plainTCP(b); !ok || !checksumsOK(b, l4) {
+			return false
+		}
+	}
+	p.Len += copy(p.Buf[p.Off+p.Len:], next[hdr:])
+	b = p.Bytes()
+	p.GSO = dpr.GSO{Type: dpr.GSOTCP6, NeedsCsum: true, CsumStart: uint16(l4), CsumOffset: tcpCsumOff, HdrLen: uint16(hdr), Size: uint16(size)}
+	if l4 == header.IPv4Len {
+		p.GSO.Type = dpr.GSOTCP4
+		header.IPv4(b).SetTotalLen(p.Len)
+		header.IPv4(b).ComputeChecksum()
+	} else {
+		header.IPv6(b).SetPayloadLen(p.Len - l4)
+	}
+	tcp := header.TCP(b[l4:])
+	tcp.SetFlags(header.TCP(next[l4:]).Flags())
+	tcp.SetChecksum(checksum.Fold(pseudoSum(b, l4)))
+	return true
+}
+
+// plainTCP returns the offsets of the TCP header and of the payload, if b is exactly one unfragmented
+// packet whose TCP header directly follows the shortest IP header.
+func plainTCP(b []byte) (l4, hdr int, ok bool) {
+	if whole, _ := Whole(b); len(whole) != len(b) || len(b) == 0 {
+		return 0, 0, false
+	}
+	if ip := header.IPv4(b); header.Version(b) == 4 {
+		l4, ok = header.IPv4Len, ip.HeaderLen() == header.IPv4Len && ip.Protocol() == header.ProtoTCP && !ip.More() && ip.FragOffset() == 0
+	} else {
+		l4, ok = header.IPv6Len, header.IPv6(b).NextHeader() == header.ProtoTCP
+	}
+	if !ok || len(b) < l4+header.TCPLen {
+		return 0, 0, false
+	}
+	hdr = l4 + header.TCP(b[l4:]).HeaderLen()
+	return l4, hdr, l4+header.TCPLen <= hdr && hdr <= len(b)
+}
+
+// sameIP reports whether the IP header of next is that of b's segment with the index.
+func sameIP(b, next []byte, index int) bool {
+	if header.Version(next) == 6 { // all but the length
+		return bytes.Equal(b[:4], next[:4]) && bytes.Equal(b[6:header.IPv6Len], next[6:header.IPv6Len])
+	}
+	return bytes.Equal(b[:2], next[:2]) && header.IPv4(next).ID() == header.IPv4(b).ID()+uint16(index) &&
+		bytes.Equal(b[6:ip4CsumOff], next[6:ip4CsumOff]) && bytes.Equal(b[ip4CsumOff+2:header.IPv4Len], next[ip4CsumOff+2:header.IPv4Len])
+}
+
+// continuesTCP reports whether the header next differs from first only by starting so many bytes later,
+// and perhaps by PSH, which ends a super-frame.
+func continuesTCP(first, next header.TCP, later int) bool {
+	return first.Flags()&^header.ECE == header.ACK && next.Flags()&^header.PSH == first.Flags() &&
+		next.Seq() == first.Seq()+uint32(later) && next.Window() == first.Window() &&
+		bytes.Equal(first[:4], next[:4]) && bytes.Equal(first[8:13], next[8:13]) && // ports; acknowledgement and header length
+		bytes.Equal(first[tcpCsumOff+2:], next[tcpCsumOff+2:])
+}
+
+func checksumsOK(b []byte, l4 int) bool {
+	return (l4 != header.IPv4Len || header.IPv4(b).ChecksumOK()) && checksum.Fold(checksum.Sum(b[l4:], pseudoSum(b, l4))) == 0xffff
+}
+
+func pseudoSum(b []byte, l4 int) uint32 {
+	if l4 == header.IPv4Len {
+		return checksum.Pseudo(header.IPv4(b).Src(), header.IPv4(b).Dst(), header.ProtoTCP, uint32(len(b)-l4))
+	}
+	return checksum.Pseudo(header.IPv6(b).Src(), header.IPv6(b).Dst(), header.ProtoTCP, uint32(len(b)-l4))
+}

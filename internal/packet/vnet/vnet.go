@@ -1,0 +1,117 @@
+// Package vnet reads and writes the virtio_net_hdr, which TUN interfaces and packet sockets
+// put before a packet to say how it is segmented and checksummed.
+package vnet
+
+import (
+	"encoding/binary"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// Len is the length of a virtio_net_hdr in bytes: flags, type, header length,
+// segment size, checksum start, checksum offset (virtio 1.2, section 5.1.6). The
+// numbers are in the host's byte order.
+const Len = 10
+
+const (
+	needsCsum = 0x01 // in flags
+
+	gsoNone = 0
+	gsoTCP4 = 1
+	gsoTCP6 = 4
+	gsoUDP  = 5
+	gsoECN  = 0x80 // added to a TCP type when CWR is set
+)
+
+const (
+	tcpCWR     = 0x80
+	tcpFlags   = 13 // offset in the TCP header
+	tcpDataOff = 12
+	tcpCsum    = 16
+	tcpMinLen  = 20
+	udpHdrLen  = 8
+)
+
+var native = binary.NativeEndian
+
+// Parse returns what the virtio_net_hdr h says about the packet b. ok is false if the
+// kernel cannot have sent this with the requested offloads. The header length is computed
+// again, since h has the length of the kernel's linear data. link is the length of the link-layer
+// header between h and b, which counts in the offsets of h.
+func Parse(h, b []byte, link int) (g dpr.GSO, ok bool) {
+	if h[0]&needsCsum != 0 {
+		g.NeedsCsum = true
+		g.CsumStart, g.CsumOffset = native.Uint16(h[6:])-uint16(link), native.Uint16(h[8:])
+		if int(g.CsumStart)+int(g.CsumOffset)+2 > len(b) {
+			return g, false
+		}
+	}
+	hdr := int(g.CsumStart)
+	switch h[1] &^ gsoECN {
+	case gsoNone:
+		return g, true
+	case gsoTCP4, gsoTCP6:
+		g.Type = dpr.GSOTCP4
+		if h[1]&^gsoECN == gsoTCP6 {
+			g.Type = dpr.GSOTCP6
+		}
+		if hdr+tcpMinLen > len(b) {
+			return g, false
+		}
+		hdr += int(b[hdr+tcpDataOff]>>4) * 4
+	case gsoUDP:
+		g.Type = dpr.GSOUDP
+		hdr += udpHdrLen
+	default:
+		return g, false
+	}
+	g.HdrLen, g.Size = uint16(hdr), native.Uint16(h[4:])
+	return g, g.NeedsCsum && g.Size > 0 && hdr <= len(b)
+}
+
+// MakePartial gives a partial checksum to a TCP super-frame that lacks one, and says so in h. Network cards
+// make such frames (LRO), after they have verified the segments' checksums. link is as for [Parse].
+func MakePartial(h, b []byte, link int) {
+	if kind := h[1] &^ gsoECN; h[0]&needsCsum != 0 || kind != gsoTCP4 && kind != gsoTCP6 {
+		return
+	}
+	var p header.Packet
+	if p.Parse(b) != header.OK || p.Proto != header.ProtoTCP || p.Fragment {
+		return
+	}
+	src, dst := p.Src[:], p.Dst[:]
+	if p.Version == 4 {
+		src, dst = src[12:], dst[12:]
+	}
+	header.TCP(b[p.L4:]).SetChecksum(checksum.Fold(checksum.Pseudo(src, dst, p.Proto, uint32(p.Len)-uint32(p.L4))))
+	h[0] = needsCsum
+	native.PutUint16(h[6:], p.L4+uint16(link))
+	native.PutUint16(h[8:], tcpCsum)
+}
+
+// Put writes the virtio_net_hdr of the packet b to h. link is as for [Parse].
+func Put(h, b []byte, g dpr.GSO, link int) {
+	clear(h[:Len])
+	if g.NeedsCsum {
+		h[0] = needsCsum
+		native.PutUint16(h[6:], g.CsumStart+uint16(link))
+		native.PutUint16(h[8:], g.CsumOffset)
+	}
+	switch g.Type {
+	case dpr.GSONone:
+		return
+	case dpr.GSOTCP4:
+		h[1] = gsoTCP4
+	case dpr.GSOTCP6:
+		h[1] = gsoTCP6
+	case dpr.GSOUDP:
+		h[1] = gsoUDP
+	}
+	if at := int(g.CsumStart) + tcpFlags; g.Type != dpr.GSOUDP && at < len(b) && b[at]&tcpCWR != 0 {
+		h[1] |= gsoECN
+	}
+	native.PutUint16(h[2:], g.HdrLen+uint16(link))
+	native.PutUint16(h[4:], g.Size)
+}
