@@ -17,7 +17,7 @@ import (
 
 // enter lets the kernel carry a connection to h2.
 func (c *carrying) enter(port int, state dpr.FlowState) {
-	f := tracking.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: c.PeerID("h2")}
+	f := tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: c.PeerID("h2")}
 	require.True(c.t, c.Enter(&f, c.now))
 	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, tracking.Open
 }
@@ -123,7 +123,7 @@ type keeper func() int
 
 func (k keeper) Build(*lb.Snapshot) lb.Picker        { return k }
 func (keeper) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
-func (k keeper) Keep() int                           { return k() }
+func (k keeper) LocalQuota() int                     { return k() }
 
 func TestReplacedPolicyKeepsNothing(t *testing.T) {
 	c := newCarrying(t)

@@ -43,7 +43,7 @@ type questions struct {
 	urgent chan struct{}
 
 	mu   sync.Mutex
-	list []tracking.Question
+	list []tracking.Query
 	own  []flowtable.Key // for this host's sockets
 }
 
@@ -75,7 +75,7 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 		return flowtable.Class(Established), true
 	case fate == queryFlow && p != nil:
 		ends := v.outerEnds(&entry.Key)
-		e.put(p, now, tracking.Question{Client: ends.Client, Dialled: ends.Frontend})
+		e.put(p, now, tracking.Query{Client: ends.Client, Frontend: ends.Frontend})
 	case fate == queryFlow:
 		e.questions.mu.Lock()
 		e.questions.own = append(e.questions.own, entry.Key)
@@ -130,24 +130,24 @@ func (e *Engine) askSockets(now time.Time) {
 }
 
 // lookUpSockets returns the states of the sockets of flows in the table.
-func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.Life, error) {
+func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.SocketState, error) {
 	if len(keys) == 0 {
 		return nil, nil
 	}
-	inner := make([]Ends, len(keys))
+	inner := make([]FlowKey, len(keys))
 	for i := range keys {
 		inner[i] = e.findInner(&keys[i])
 	}
-	return e.cfg.Steering.Lives(inner)
+	return e.cfg.Steering.SocketStates(inner)
 }
 
-// Lives sets lives[i] to the state of the connection flows[i], which a peer has redirected here.
-func (e control) Lives(flows []tracking.Question, lives []tracking.Life) error {
+// SocketStates sets lives[i] to the state of the connection flows[i], which a peer has redirected here.
+func (e control) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
 	var doubtful []flowtable.Key
 	var at []int
 	v := e.view.Load()
 	for i, f := range flows {
-		key, _ := v.keyOf(TCP, f.Client, f.Dialled) // no flow has the zero key
+		key, _ := v.keyOf(TCP, f.Client, f.Frontend) // no flow has the zero key
 		shard, entry := e.table.Find(&key)
 		life, sure := lifeOf(entry)
 		shard.Unlock()
@@ -164,7 +164,7 @@ func (e control) Lives(flows []tracking.Question, lives []tracking.Life) error {
 }
 
 // lifeOf returns what an entry, which may be nil, says about a connection that this host serves.
-func lifeOf(entry *flowtable.Entry) (life tracking.Life, sure bool) {
+func lifeOf(entry *flowtable.Entry) (life tracking.SocketState, sure bool) {
 	if entry == nil || entry.Peer() != 0 {
 		return tracking.Gone, true
 	}
@@ -180,7 +180,7 @@ func lifeOf(entry *flowtable.Entry) (life tracking.Life, sure bool) {
 }
 
 // put adds a question for a peer, unless the list is full.
-func (e *Engine) put(p *peer, now time.Duration, q tracking.Question) {
+func (e *Engine) put(p *peer, now time.Duration, q tracking.Query) {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	if len(e.questions.list) == maxQuestions {
@@ -192,10 +192,10 @@ func (e *Engine) put(p *peer, now time.Duration, q tracking.Question) {
 	e.questions.list = append(e.questions.list, q)
 }
 
-// Questions appends the questions that are new since the last call to list, and returns it:
+// Queries appends the questions that are new since the last call to list, and returns it:
 // at most 4096 after each Tick, and none unless Options.Confirm is set. If a question or its
 // answer gets lost, the question comes again.
-func (e control) Questions(list []tracking.Question) []tracking.Question {
+func (e control) Queries(list []tracking.Query) []tracking.Query {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	list = append(list, e.questions.list...)
@@ -208,12 +208,12 @@ func (e control) Urgent() <-chan struct{} { return e.questions.urgent }
 
 // Redirected iterates over a question for each connection that a peer serves, as far as this host knows. It
 // leaves out new ones, whose SYN may still be on its way.
-func (e control) Redirected() iter.Seq[tracking.Question] {
+func (e control) Redirected() iter.Seq[tracking.Query] {
 	isOpen := func(s FlowState) bool { return s == Unconfirmed || s == Established || s == Closing }
-	return func(yield func(tracking.Question) bool) {
+	return func(yield func(tracking.Query) bool) {
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
-				if f.Peer != 0 && isOpen(f.State) && !yield(tracking.Question{Peer: f.Peer, Client: f.Client, Dialled: f.Dialled, Mark: f.Mark}) {
+				if f.Peer != 0 && isOpen(f.State) && !yield(tracking.Query{Peer: f.Peer, Client: f.Client, Frontend: f.Frontend, Mark: f.Mark}) {
 					return
 				}
 			}
@@ -223,26 +223,26 @@ func (e control) Redirected() iter.Seq[tracking.Question] {
 				continue
 			}
 			ends := e.view.Load().outerEnds(&entry.Key)
-			if !yield(tracking.Question{Peer: PeerID(entry.Peer()), Client: ends.Client, Dialled: ends.Frontend}) {
+			if !yield(tracking.Query{Peer: PeerID(entry.Peer()), Client: ends.Client, Frontend: ends.Frontend}) {
 				return
 			}
 		}
 	}
 }
 
-// SetLife tells the engine how the peer answered a question. An answer changes nothing if
+// SetSocketState tells the engine how the peer answered a question. An answer changes nothing if
 // the flow is unknown or belongs to another peer by now. Gone takes the flow out of the
 // counts and lets it expire soon, but its packets still go to the peer. A packet that opens
 // or continues a connection brings the flow back, since it may have been on its way when
 // the peer answered.
-func (e control) SetLife(q *tracking.Question, life tracking.Life, now time.Time) {
+func (e control) SetSocketState(q *tracking.Query, life tracking.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
-	if p == nil || life == tracking.Unsaid {
+	if p == nil || life == tracking.Unknown {
 		return
 	}
 	p.noteResponse(time.Duration(e.ticked.Load()))
-	if key, service := v.keyOf(TCP, q.Client, q.Dialled); service != nil {
+	if key, service := v.keyOf(TCP, q.Client, q.Frontend); service != nil {
 		shard, entry := e.table.Find(&key)
 		defer shard.Unlock()
 		e.releaseParked(&key, e.clock(now))
@@ -251,6 +251,6 @@ func (e control) SetLife(q *tracking.Question, life tracking.Life, now time.Time
 		}
 	}
 	if life == tracking.Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
-		e.cfg.Offload.Forget(&tracking.Carried{Proto: TCP, Client: q.Client, Dialled: q.Dialled, Peer: q.Peer, Mark: q.Mark})
+		e.cfg.Offload.Forget(&tracking.Flow{Proto: TCP, Client: q.Client, Frontend: q.Frontend, Peer: q.Peer, Mark: q.Mark})
 	}
 }

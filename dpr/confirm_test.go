@@ -14,8 +14,8 @@ import (
 // A confirmer is a bench whose peers answer questions as the test tells them.
 type confirmer struct {
 	*bench
-	alive map[netip.AddrPort]tracking.Life // by client; if absent, the connection is gone
-	mute  bool                             // answers get lost
+	alive map[netip.AddrPort]tracking.SocketState // by client; if absent, the connection is gone
+	mute  bool                                    // answers get lost
 	asked int
 }
 
@@ -24,7 +24,7 @@ func newConfirmer(t *testing.T, cfg dpr.Config) *confirmer {
 }
 
 func confirming(b *bench) *confirmer {
-	return &confirmer{bench: b, alive: make(map[netip.AddrPort]tracking.Life)}
+	return &confirmer{bench: b, alive: make(map[netip.AddrPort]tracking.SocketState)}
 }
 
 // live lets time pass in ticks, and answers questions.
@@ -32,14 +32,14 @@ func (c *confirmer) live(d time.Duration) {
 	const step = 500 * time.Millisecond
 	for end := c.now.Add(d); c.now.Before(end); {
 		c.pass(min(step, end.Sub(c.now)))
-		for _, q := range c.Questions(nil) {
+		for _, q := range c.Queries(nil) {
 			c.asked++
 			life := c.alive[q.Client]
-			if life == tracking.Unsaid {
+			if life == tracking.Unknown {
 				life = tracking.Gone
 			}
 			if !c.mute {
-				c.SetLife(&q, life, c.now)
+				c.SetSocketState(&q, life, c.now)
 			}
 		}
 	}
@@ -99,7 +99,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 // A connection whose client is never silent is confirmed as soon as any other. While it is
 // busy, it lives even without confirmation.
 func TestBusyFlowIsConfirmed(t *testing.T) {
-	for _, life := range []tracking.Life{tracking.Open, tracking.Opening} {
+	for _, life := range []tracking.SocketState{tracking.Open, tracking.Opening} {
 		c := newConfirmer(t, dpr.Config{})
 		c.introduce()
 		c.alive[client] = life
@@ -309,7 +309,7 @@ func TestMutePeer(t *testing.T) {
 	c.from(tcpFrom(clientPort(1), syn, 1, 0))
 	c.from(tcpFrom(clientPort(1), ack, 2, 0))
 	require.Equal(t, "unconfirmed", c.state(clientPort(1)))
-	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Mute: true}}))
+	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
 	c.from(tcpFrom(clientPort(2), syn, 1, 0))
 	c.from(tcpFrom(clientPort(2), ack, 2, 0))
 	require.Equal(t, "established", c.state(clientPort(2)))
@@ -327,27 +327,27 @@ func TestAnswersThatAreNotTrue(t *testing.T) {
 	c.from(tcp(syn, 1000, 0))
 	c.from(tcp(ack, 1001, 0))
 	c.live(2 * time.Second)
-	q := tracking.Question{Peer: c.PeerID("h2"), Client: client, Dialled: vip}
-	for name, change := range map[string]func(*tracking.Question){
-		"another peer's":      func(q *tracking.Question) { q.Peer = c.PeerID("h3") },
-		"no peer's":           func(q *tracking.Question) { q.Peer = 77 },
-		"no flow's":           func(q *tracking.Question) { q.Client = client6 },
-		"no service's":        func(q *tracking.Question) { q.Dialled = netip.AddrPortFrom(vip.Addr(), 81) },
-		"of no address":       func(q *tracking.Question) { q.Dialled = netip.AddrPort{} },
-		"a datagram's":        func(q *tracking.Question) { q.Dialled = dns },
-		"about nobody at all": func(q *tracking.Question) { *q = tracking.Question{} },
+	q := tracking.Query{Peer: c.PeerID("h2"), Client: client, Frontend: vip}
+	for name, change := range map[string]func(*tracking.Query){
+		"another peer's":      func(q *tracking.Query) { q.Peer = c.PeerID("h3") },
+		"no peer's":           func(q *tracking.Query) { q.Peer = 77 },
+		"no flow's":           func(q *tracking.Query) { q.Client = client6 },
+		"no service's":        func(q *tracking.Query) { q.Frontend = netip.AddrPortFrom(vip.Addr(), 81) },
+		"of no address":       func(q *tracking.Query) { q.Frontend = netip.AddrPort{} },
+		"a datagram's":        func(q *tracking.Query) { q.Frontend = dns },
+		"about nobody at all": func(q *tracking.Query) { *q = tracking.Query{} },
 	} {
 		lie := q
 		change(&lie)
-		c.SetLife(&lie, tracking.Gone, c.now)
+		c.SetSocketState(&lie, tracking.Gone, c.now)
 		require.Equal(t, "established", c.state(client), name)
 	}
-	c.SetLife(&q, tracking.Unsaid, c.now)
+	c.SetSocketState(&q, tracking.Unknown, c.now)
 	require.Equal(t, "established", c.state(client))
-	c.SetLife(&q, tracking.Gone, c.now)
-	c.SetLife(&q, tracking.Gone, c.now)
+	c.SetSocketState(&q, tracking.Gone, c.now)
+	c.SetSocketState(&q, tracking.Gone, c.now)
 	require.Zero(t, c.Live("h2", "web").Load(), "counted once")
-	c.SetLife(&q, tracking.Open, c.now)
+	c.SetSocketState(&q, tracking.Open, c.now)
 	require.Equal(t, "closed", c.state(client), "a late answer")
 }
 
@@ -357,8 +357,8 @@ func TestQuestionsAreBounded(t *testing.T) {
 		c.from(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(1000+n)), syn, 1, 0))
 	}
 	c.pass(1100 * time.Millisecond)
-	require.Len(t, c.Questions(nil), 4096)
-	require.Empty(t, c.Questions(nil))
+	require.Len(t, c.Queries(nil), 4096)
+	require.Empty(t, c.Queries(nil))
 }
 
 // A host that has lost its memory, or answers for another host, learns from its peers which
@@ -367,7 +367,7 @@ func TestEnteredFlows(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
 	c.alive[client] = tracking.Open
-	f := tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: c.PeerID("h2"), State: dpr.Established}
 	require.True(t, c.Enter(&f, c.now))
 	require.True(t, c.Enter(&f, c.now), "it is there already")
 	require.Equal(t, 1, c.open("h2", "web"))
@@ -380,7 +380,7 @@ func TestEnteredFlows(t *testing.T) {
 	require.Zero(t, c.open("h2", "web"))
 
 	stranger := f
-	stranger.Dialled = netip.AddrPortFrom(vip.Addr(), 81)
+	stranger.Frontend = netip.AddrPortFrom(vip.Addr(), 81)
 	require.False(t, c.Enter(&stranger, c.now), "there is no such service")
 	stranger = f
 	stranger.Peer = 4711
@@ -393,7 +393,7 @@ func TestEnteredFlowWasChosenElsewhere(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.choose("h3")
 	c.requireForward(c.from(tcpFrom(client, syn, 1, 0)), "h3")
-	f := tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: c.PeerID("h2"), State: dpr.Established}
 	require.True(t, c.Enter(&f, c.now))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	f.Peer = c.PeerID("h3")

@@ -39,8 +39,8 @@ func translatingPeers() []dpr.Peer {
 		return all
 	}
 	return []dpr.Peer{
-		{Name: "h2", Way: dpr.ByLink, MTU: peerMTU, Addrs: h2Addrs, Counterparts: offers(h2Addrs)},
-		{Name: "h3", Way: dpr.AndBack, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
+		{Name: "h2", Mode: dpr.L2, MTU: peerMTU, Addrs: h2Addrs, Counterparts: offers(h2Addrs)},
+		{Name: "h3", Mode: dpr.TunnelSymmetric, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
 		{Name: "plain", MTU: peerMTU, Servers: map[string][]netip.AddrPort{"web": backends, "dns": backends}},
 	}
 }
@@ -54,7 +54,7 @@ type translator struct {
 // newTranslator returns a translator whose engine has its kernel as a Steering if steered is set.
 func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
 	t.Helper()
-	x := &translator{kernel: &steering{claims: map[tracking.Carried]bool{}, sockets: map[dpr.Ends]tracking.Life{}}}
+	x := &translator{kernel: &steering{claims: map[tracking.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
 	var opts tracking.Options
 	if steered {
 		opts = tracking.Options{Steering: x.kernel, Confirm: true}
@@ -107,15 +107,15 @@ func (x *translator) requireEmpty(after time.Duration) {
 type steering struct {
 	firewall bool // a server listens, so resets come from a firewall
 	mu       sync.Mutex
-	claims   map[tracking.Carried]bool  // nil: they are not noted
-	sockets  map[dpr.Ends]tracking.Life // Gone is TIME_WAIT
+	claims   map[tracking.Flow]bool               // nil: they are not noted
+	sockets  map[dpr.FlowKey]tracking.SocketState // Gone is TIME_WAIT
 	faults   []string
 	full     bool // no claim works
 	holds    bool
 	broken   bool // the sockets cannot be read
 }
 
-func (s *steering) Claim(f tracking.Carried) bool {
+func (s *steering) Claim(f tracking.Flow) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.full && s.claims != nil {
@@ -124,7 +124,7 @@ func (s *steering) Claim(f tracking.Carried) bool {
 	return !s.full
 }
 
-func (s *steering) Release(f tracking.Carried) {
+func (s *steering) Release(f tracking.Flow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.claims[f] && !s.full && s.claims != nil {
@@ -133,14 +133,14 @@ func (s *steering) Release(f tracking.Carried) {
 	delete(s.claims, f)
 }
 
-func (s *steering) Listens(dpr.Ends) bool { return s.firewall }
+func (s *steering) Listens(dpr.FlowKey) bool { return s.firewall }
 
-func (s *steering) Occupied(inner dpr.Ends, timeWait bool) bool {
+func (s *steering) Occupied(inner dpr.FlowKey, timeWait bool) bool {
 	life, exists := s.sockets[inner]
 	return exists && (life != tracking.Gone || timeWait)
 }
 
-func (s *steering) Lives(inner []dpr.Ends) (lives []tracking.Life, err error) {
+func (s *steering) SocketStates(inner []dpr.FlowKey) (lives []tracking.SocketState, err error) {
 	if s.broken {
 		return nil, errors.New("no sockets")
 	}
@@ -154,9 +154,9 @@ func (s *steering) Lives(inner []dpr.Ends) (lives []tracking.Life, err error) {
 	return lives, nil
 }
 
-func (s *steering) Hold(dpr.Ends, bool) bool { return s.holds }
+func (s *steering) Hold(dpr.FlowKey, bool) bool { return s.holds }
 
-func (s *steering) claimed() map[tracking.Carried]bool { return maps.Clone(s.claims) }
+func (s *steering) claimed() map[tracking.Flow]bool { return maps.Clone(s.claims) }
 
 // A route is a way in which a flow is translated, and the verdicts of its packets.
 type route struct {
@@ -190,14 +190,14 @@ func eachRoute(t *testing.T, test func(t *testing.T, c *connection)) {
 type connection struct {
 	*translator
 	route        route
-	outer, inner dpr.Ends
+	outer, inner dpr.FlowKey
 	seq, ack     uint32 // the next numbers of the client and of the server
 }
 
 // plan returns a connection that has sent nothing.
 func (x *translator) plan(r route, from netip.AddrPort) *connection {
 	frontend := r.frontends[map[bool]int{true: 1}[from.Addr().Is6()]]
-	return &connection{translator: x, route: r, outer: dpr.Ends{Client: from, Frontend: netip.AddrPortFrom(frontend, 80)}, seq: 1000, ack: 3 << 30}
+	return &connection{translator: x, route: r, outer: dpr.FlowKey{Client: from, Frontend: netip.AddrPortFrom(frontend, 80)}, seq: 1000, ack: 3 << 30}
 }
 
 // dial returns a connection after its SYN.
@@ -218,17 +218,17 @@ func (c *connection) sendSYN() {
 	c.choose("h2") // for nothing but a SYN that the engine takes for another connection
 }
 
-func endsIn(p dpr.Packet) dpr.Ends {
+func endsIn(p dpr.Packet) dpr.FlowKey {
 	var h header.Packet
 	h.Parse(p.Bytes())
-	return dpr.Ends{Client: h.Source(), Frontend: h.Destination()}
+	return dpr.FlowKey{Client: h.Source(), Frontend: h.Destination()}
 }
 
 // arriving returns a packet as it comes from the client's side.
 func (c *connection) arriving(b []byte) dpr.Packet {
 	p := packet(b)
 	if c.route.via != "" {
-		p.Peer, p.Way = c.PeerID(c.route.via), dpr.AndBack
+		p.Peer, p.Mode = c.PeerID(c.route.via), dpr.TunnelSymmetric
 	}
 	return p
 }
@@ -295,7 +295,7 @@ func (c *connection) accept() *connection {
 }
 
 // setSocket sets the state of the connection's socket, if this host has one.
-func (c *connection) setSocket(life tracking.Life) {
+func (c *connection) setSocket(life tracking.SocketState) {
 	if c.route.chosen == "self" {
 		c.kernel.sockets[c.inner] = life
 	}

@@ -15,7 +15,7 @@ import (
 //
 // For a peer, it is the number of flows that the engine has handed to it, less those that it has
 // seen end. Only differences mean something: flows that time out, or whose peer leaves, are never
-// subtracted. Stats has counts that return to 0. The method fits loadinfo.BoardConfig.Live.
+// subtracted. Stats has counts that return to 0. The method fits loadinfo.TableConfig.Live.
 //
 // The empty host is this one. Its count is the number of open flows in the table that are served
 // here, whoever was dialled, as loadinfo.OwnService.Conns wants it. A node counts its sockets

@@ -233,7 +233,7 @@ func (d *decider) offload(j *job, peer PeerID, isRelayed bool) (serves PeerID, r
 	}
 	f := carriable(j)
 	f.Peer, f.Relayed = peer, isRelayed
-	if repeated, ok := d.engine.cfg.Offload.Carry(&f); ok {
+	if repeated, ok := d.engine.cfg.Offload.Install(&f); ok {
 		return f.Peer, repeated, true
 	}
 	d.count[tableFull]++
@@ -254,9 +254,9 @@ func (d *decider) noteStaying(j *job, shard *flowtable.Shard) {
 }
 
 // carriable describes a packet's flow for the Offload.
-func carriable(j *job) tracking.Carried {
+func carriable(j *job) tracking.Flow {
 	h := j.hdr
-	return tracking.Carried{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), ISN: h.Seq, Path: tracking.PathOf(j.key.Addr)}
+	return tracking.Flow{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), ISN: h.Seq, Path: tracking.PathOf(j.key.Addr)}
 }
 
 // redirect binds a new flow to a peer. It returns nil if this host is to serve the flow after all.
@@ -266,7 +266,7 @@ func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID, isRelaye
 		return nil
 	}
 	// While this SYN waited for the engine, the kernel may have served a copy.
-	if s := d.engine.cfg.Steering; s != nil && opens(h) && s.Occupied(Ends{Client: h.Source(), Frontend: h.Destination()}, false) {
+	if s := d.engine.cfg.Steering; s != nil && opens(h) && s.Occupied(FlowKey{Client: h.Source(), Frontend: h.Destination()}, false) {
 		return nil
 	}
 	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, peer)}
@@ -301,12 +301,12 @@ func (s *serviceState) keep() {
 	if c == nil || s.own.sockets.Load() == nil || needsAllSYNs(s.loadVerdicts()) {
 		return
 	}
-	k, sure := c.picker.(lb.Keeper)
+	k, sure := c.picker.(lb.QuotaPicker)
 	if !sure {
 		return
 	}
 	defer c.survive()
-	s.here.keep(k.Keep() - 1)
+	s.here.keep(k.LocalQuota() - 1)
 	if s.choice.Load() != c {
 		s.here.keep(0) // the snapshot was old
 	}

@@ -103,7 +103,7 @@ func TestUnconfirmedFlowSurvivesALateRecovery(t *testing.T) {
 	c.mute = true
 	c.connect()
 	c.live(59 * time.Second)
-	c.SetLife(&tracking.Question{Peer: c.PeerID("h2"), Client: clientPort(9), Dialled: vip}, tracking.Gone, c.now)
+	c.SetSocketState(&tracking.Query{Peer: c.PeerID("h2"), Client: clientPort(9), Frontend: vip}, tracking.Gone, c.now)
 	c.live(time.Second)
 	require.Equal(t, "established", c.state(client))
 }

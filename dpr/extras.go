@@ -37,7 +37,7 @@ type extra struct {
 	finished bool
 	verdict  Verdict
 	peer     PeerID
-	way      Way
+	way      ForwardingMode
 	ready    bool
 	expires  time.Duration
 }
@@ -104,7 +104,7 @@ func (x *extras) take(p *Packet, c *course) (finished, ok bool) {
 		if !s.ready {
 			continue
 		}
-		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Way: s.way, Verdict: s.verdict}
+		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Mode: s.way, Verdict: s.verdict}
 		*c, finished = s.course, s.finished
 		if Headroom+len(s.data) <= len(p.Buf) {
 			p.Len = copy(p.Buf[Headroom:], s.data)

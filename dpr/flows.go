@@ -17,9 +17,9 @@ type FlowInfo struct {
 	Proto Proto
 	// Client is the client's address and port, Dialled the address and port that it
 	// dialled.
-	Client, Dialled netip.AddrPort
+	Client, Frontend netip.AddrPort
 	// Inner has the ends that the server sees, if this host knows them; otherwise it is zero.
-	Inner Ends
+	Inner FlowKey
 	// State is how far the flow has come.
 	State FlowState
 	// Peer is the host that serves it; empty for this host.
@@ -62,8 +62,8 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 }
 
 // carried describes a flow that the Offload has.
-func (v *view) carried(f *tracking.Carried) FlowInfo {
-	flow := FlowInfo{Service: f.Service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, State: f.State, Idle: f.Idle}
+func (v *view) carried(f *tracking.Flow) FlowInfo {
+	flow := FlowInfo{Service: f.Service, Proto: f.Proto, Client: f.Client, Frontend: f.Frontend, State: f.State, Idle: f.Idle}
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
 	} else {
@@ -79,12 +79,12 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 		return FlowInfo{}, false
 	}
 	f := FlowInfo{
-		Service: v.services[index].Name,
-		Proto:   v.services[index].Proto,
-		Client:  netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort),
-		Dialled: v.at(&e.Key),
-		State:   FlowState(e.Class()),
-		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
+		Service:  v.services[index].Name,
+		Proto:    v.services[index].Proto,
+		Client:   netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort),
+		Frontend: v.at(&e.Key),
+		State:    FlowState(e.Class()),
+		Idle:     time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
 	if p := v.peer(PeerID(e.Peer())); p != nil {
 		f.Peer = p.name
@@ -95,11 +95,11 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 }
 
 // findInner returns the inner ends of a flow that has some, or zero ends if it is gone.
-func (e *Engine) findInner(key *flowtable.Key) Ends {
+func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
 	if entry == nil || !e.hasInnerEnds(PeerID(entry.Peer()), entry.Flags()) {
-		return Ends{}
+		return FlowKey{}
 	}
 	return e.view.Load().innerEnds(e.table.Twin(entry))
 }
@@ -109,15 +109,15 @@ func (e *Engine) findInner(key *flowtable.Key) Ends {
 // Inner if the flow is translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if
 // that peer lost the client's SYN, the client may have come in by another host since. Enter
 // fails if there is no such service or peer, if another flow has the inner ends, or if there is no room.
-func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
+func (e control) Enter(f *tracking.Flow, now time.Time) (ok bool) {
 	c := call{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
-	key, service := c.view.keyOf(f.Proto, f.Client, f.Dialled)
+	key, service := c.view.keyOf(f.Proto, f.Client, f.Frontend)
 	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {
 		return false
 	}
 	f.Service = service.Name
 	if e.cfg.Offload != nil {
-		_, ok = e.cfg.Offload.Carry(f)
+		_, ok = e.cfg.Offload.Install(f)
 		return ok
 	}
 	shard, entry := e.table.Find(&key)
@@ -131,7 +131,7 @@ func (e control) Enter(f *tracking.Carried, now time.Time) (ok bool) {
 	// The next sequence number is unknown, so only the server can say when the flow ends.
 	flow := newFlow{shard: shard, key: &key, hash: e.table.Hash(&key)}
 	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: leapt}
-	inner := Ends{Client: f.Client, Frontend: f.Dialled}
+	inner := FlowKey{Client: f.Client, Frontend: f.Frontend}
 	if f.Inner.Client.IsValid() && f.Inner != inner {
 		inner, flow.start.Flags = f.Inner, leapt|translated
 	}

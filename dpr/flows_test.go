@@ -36,9 +36,9 @@ func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		{dpr.UDPFlow, "h3", "h2", dpr.UDPFlow},
 	} {
 		b := newBench(t, small)
-		f := tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: tt.was}
+		f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: b.PeerID("h2"), State: tt.was}
 		if tt.was == dpr.UDPFlow {
-			f.Proto, f.Dialled = dpr.UDP, dns
+			f.Proto, f.Frontend = dpr.UDP, dns
 		}
 		require.True(t, b.Enter(&f, b.now))
 		f.Peer, f.State = b.PeerID(tt.by), dpr.Established
@@ -110,7 +110,7 @@ func TestFlowsYoungerThanTheListing(t *testing.T) {
 	added := netip.AddrPortFrom(own, 80)
 	var dialled []netip.AddrPort
 	for f := range c.Flows(c.now) { // carried flows come first
-		dialled = append(dialled, f.Dialled)
+		dialled = append(dialled, f.Frontend)
 		require.NoError(t, c.webAt(vip.Addr(), own))
 		c.send(dprtest.TCP(client, added, dprtest.Options{Flags: syn}))
 	}

@@ -94,7 +94,7 @@ func FuzzTranslation(f *testing.F) {
 		}
 		p := packet(data)
 		if uplink {
-			p.Peer, p.Way = x.PeerID("h3"), dpr.AndBack
+			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelSymmetric
 		}
 		x.choose("plain")
 		for _, out := range append([]dpr.Packet{x.process(p)}, x.extra()...) {
@@ -105,7 +105,7 @@ func FuzzTranslation(f *testing.F) {
 		for _, c := range open {
 			p := x.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: ack}))
 			isReplaced := uplink && endsIn(packet(data)) == c.outer // a peer may send a new flow to a shared address
-			require.True(t, isReplaced || endsIn(p) == dpr.Ends{Client: c.outer.Frontend, Frontend: c.outer.Client}, c.route.name)
+			require.True(t, isReplaced || endsIn(p) == dpr.FlowKey{Client: c.outer.Frontend, Frontend: c.outer.Client}, c.route.name)
 		}
 		x.pass(10 * time.Minute)
 		x.pass(forgotten)

@@ -62,7 +62,7 @@ func TestLimitsOfPeers(t *testing.T) {
 	}
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
 	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
-	require.False(t, b.Enter(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: 3}, b.now), "a slot after the last")
+	require.False(t, b.Enter(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: 3}, b.now), "a slot after the last")
 	require.NoError(t, b.SetServices(nil)) // saves their counters
 	require.NoError(t, b.SetPeers(crowd[1:]))
 }
@@ -129,7 +129,7 @@ func TestTooManyAddresses(t *testing.T) {
 	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
 	require.NoError(t, b.webAt(own6, own), "refused addresses make room")
 	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 80), dprtest.Options{Flags: syn}))
-	require.Equal(t, own6, b.only().Dialled.Addr())
+	require.Equal(t, own6, b.only().Frontend.Addr())
 }
 
 func TestAddressesInUseAreNotForgotten(t *testing.T) {
@@ -142,7 +142,7 @@ func TestAddressesInUseAreNotForgotten(t *testing.T) {
 	b.send(tcpFrom(client6, syn, 0, 0))
 	var dialled []netip.AddrPort
 	for f := range b.Flows(b.now) {
-		dialled = append(dialled, f.Dialled)
+		dialled = append(dialled, f.Frontend)
 	}
 	require.ElementsMatch(t, []netip.AddrPort{vip, vip6}, dialled)
 }
@@ -164,14 +164,14 @@ func TestForgottenAddressGetsANewIndex(t *testing.T) {
 	require.NoError(t, b.webAt(own)) // takes the index of vip6
 	require.NoError(t, b.webAt(vip6.Addr()))
 	b.send(tcpFrom(client6, syn, 0, 0))
-	require.Equal(t, vip6, b.only().Dialled)
+	require.Equal(t, vip6, b.only().Frontend)
 }
 
 func TestWhichFlowsMakeRoom(t *testing.T) {
 	for state := range dpr.Unconfirmed + 1 {
 		b := newBench(t, dpr.Config{MaxFlows: 1})
 		enter := func(port int) bool {
-			return b.Enter(&tracking.Carried{Proto: dpr.TCP, Client: clientPort(port), Dialled: vip, Peer: b.PeerID("h2"), State: state}, b.now)
+			return b.Enter(&tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: b.PeerID("h2"), State: state}, b.now)
 		}
 		require.True(t, enter(0))
 		evicted := false

@@ -164,7 +164,7 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 }
 
 // answer applies a serving host's answer.
-func (m *model) answer(q tracking.Question, life tracking.Life, peer string, now time.Time) {
+func (m *model) answer(q tracking.Query, life tracking.SocketState, peer string, now time.Time) {
 	f := m.flows[q.Client]
 	if f == nil || f.host != peer || f.state == "closed" && (life == tracking.Gone || f.denied) {
 		return
@@ -192,7 +192,7 @@ func (m *model) count(host string) (n int) {
 // machine runs an engine and the model side by side.
 type machine struct {
 	*model
-	questions []tracking.Question
+	questions []tracking.Query
 }
 
 func modelClient(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(1000+n)) }
@@ -239,8 +239,8 @@ func (m *machine) wait(t *rapid.T) {
 	b := m.bench
 	b.pass(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
 	m.sync(t)
-	m.questions = b.Questions(m.questions)
-	slices.SortFunc(m.questions, func(a, b tracking.Question) int { // the same order in each run
+	m.questions = b.Queries(m.questions)
+	slices.SortFunc(m.questions, func(a, b tracking.Query) int { // the same order in each run
 		return cmp.Or(cmp.Compare(a.Peer, b.Peer), a.Client.Compare(b.Client))
 	})
 }
@@ -276,14 +276,14 @@ func (m *machine) reply(t *rapid.T) {
 	}
 	i := rapid.IntRange(0, len(m.questions)-1).Draw(t, "question")
 	q := m.questions[i]
-	life := rapid.SampledFrom([]tracking.Life{tracking.Unsaid, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "life")
+	life := rapid.SampledFrom([]tracking.SocketState{tracking.Unknown, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "life")
 	peer := ""
 	for _, h := range m.hosts {
 		if m.bench.PeerID(h) == q.Peer {
 			peer = h
 		}
 	}
-	m.bench.SetLife(&q, life, m.bench.now)
+	m.bench.SetSocketState(&q, life, m.bench.now)
 	m.answer(q, life, peer, m.bench.now)
 	if rapid.Bool().Draw(t, "forget") {
 		m.questions = slices.Delete(m.questions, i, i+1)

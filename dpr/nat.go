@@ -96,7 +96,7 @@ func newNATTable(maxFlows int) (*flowtable.Table, error) {
 
 // innerKey returns the key of a flow in the NAT table. It fails if no server has such an address.
 func (v *view) innerKey(proto uint8, client, server [2]uint64, clientPort, port uint16) (flowtable.Key, bool) {
-	key := flowtable.Key{Client: client, Dialled: server[1], ClientPort: clientPort, Port: port, Service: uint16(proto), Addr: v.prefixOf(server[0])}
+	key := flowtable.Key{Client: client, Frontend: server[1], ClientPort: clientPort, Port: port, Service: uint16(proto), Addr: v.prefixOf(server[0])}
 	return key, key.Addr != noPrefix
 }
 
@@ -106,16 +106,16 @@ func (v *view) prefixOf(upper uint64) uint16 { return uint16(slices.Index(v.pref
 const noPrefix = math.MaxUint16
 
 // innerEnds converts a key of the NAT table.
-func (v *view) innerEnds(k *flowtable.Key) Ends {
-	return Ends{
+func (v *view) innerEnds(k *flowtable.Key) FlowKey {
+	return FlowKey{
 		Client:   netip.AddrPortFrom(addrOf(k.Client), k.ClientPort),
-		Frontend: netip.AddrPortFrom(addrOf([2]uint64{v.prefixes[k.Addr], k.Dialled}), k.Port),
+		Frontend: netip.AddrPortFrom(addrOf([2]uint64{v.prefixes[k.Addr], k.Frontend}), k.Port),
 	}
 }
 
 // outerEnds converts a key of the flow table.
-func (v *view) outerEnds(k *flowtable.Key) Ends {
-	return Ends{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.at(k)}
+func (v *view) outerEnds(k *flowtable.Key) FlowKey {
+	return FlowKey{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.at(k)}
 }
 
 // isTaken reports whether a flow has the inner ends.
@@ -148,7 +148,7 @@ func (c *call) take(f *newFlow) (holder flowtable.Key, taken bool) {
 }
 
 // takeEnds enters a flow into the NAT table with exactly these inner ends.
-func (c *call) takeEnds(f *newFlow, proto Proto, inner Ends) (taken bool) {
+func (c *call) takeEnds(f *newFlow, proto Proto, inner FlowKey) (taken bool) {
 	var ok bool
 	f.inner, ok = c.view.innerKey(uint8(proto), wordsOf(inner.Client.Addr()), wordsOf(inner.Frontend.Addr()), inner.Client.Port(), inner.Frontend.Port())
 	if ok {
@@ -231,7 +231,7 @@ func (c *call) insert(f *newFlow) *flowtable.Entry {
 	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
 		start.Twin = &f.inner
 	}
-	var claim tracking.Carried
+	var claim tracking.Flow
 	needsClaim := e.cfg.Steering != nil && isSteered(start.Peer, start.Flags)
 	if needsClaim {
 		claim = c.engine.view.Load().describe(f.key, &f.inner, &start)
@@ -261,13 +261,13 @@ func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
 }
 
 // describe converts an entry for the Steering. Its shard is locked.
-func (e *Engine) describe(entry *flowtable.Entry) tracking.Carried {
+func (e *Engine) describe(entry *flowtable.Entry) tracking.Flow {
 	return e.view.Load().describe(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
 }
 
-func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) tracking.Carried {
+func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) tracking.Flow {
 	outer := v.outerEnds(key)
-	f := tracking.Carried{Proto: TCP, Client: outer.Client, Dialled: outer.Frontend, Peer: PeerID(s.Peer)}
+	f := tracking.Flow{Proto: TCP, Client: outer.Client, Frontend: outer.Frontend, Peer: PeerID(s.Peer)}
 	if isUDP(FlowState(s.Class)) {
 		f.Proto = UDP
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// Ends are the two ends of a flow, as two fields of type netip.AddrPort: Client is the
+// FlowKey are the two ends of a flow, as two fields of type netip.AddrPort: Client is the
 // client's address and port, and Frontend is the service's.
-type Ends = tracking.Ends
+type FlowKey = tracking.FlowKey
 
 const (
 	// sweepFlows limits how many carried flows one Tick looks at. That many take some
@@ -34,7 +34,7 @@ type sweep struct {
 	gathered      time.Duration // when the last round began that asked about ended flows
 	endedRound    time.Duration // the time since then for this round, or 0 if it does not ask
 	sawNew        bool          // the round has seen a flow that has just begun or ended
-	next          func() (tracking.Carried, bool)
+	next          func() (tracking.Flow, bool)
 	stop          func() // nil between rounds
 	seen          [numStates]int32
 	last          [numStates]atomic.Int32 // what the last complete round saw, for Stats
@@ -90,7 +90,7 @@ func (s *sweep) end() {
 }
 
 // reviewCarried decides about one carried flow. round is the time since the last round.
-func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Carried, round time.Duration) {
+func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Flow, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.ticked.Load())
 	var (
 		peerRemoved  = f.Peer != 0 && p == nil
@@ -113,11 +113,11 @@ func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Carried, round tim
 	case expireFlow:
 		e.cfg.Offload.Forget(f)
 	case queryFlow:
-		e.put(p, now, tracking.Question{Client: f.Client, Dialled: f.Dialled, Mark: f.Mark})
+		e.put(p, now, tracking.Query{Client: f.Client, Frontend: f.Frontend, Mark: f.Mark})
 	}
 }
 
 // failed reports whether the server of a carried flow is known to be down.
-func (v *view) failed(f *tracking.Carried) bool {
+func (v *view) failed(f *tracking.Flow) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.fails(v, f.Peer) })
 }

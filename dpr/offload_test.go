@@ -28,7 +28,7 @@ type kernel struct {
 }
 
 type carriedFlow struct {
-	tracking.Carried
+	tracking.Flow
 	since, seen time.Time
 }
 
@@ -38,9 +38,9 @@ func newKernel() *kernel {
 	}
 }
 
-func ends(f *tracking.Carried) [2]netip.AddrPort { return [2]netip.AddrPort{f.Client, f.Dialled} }
+func ends(f *tracking.Flow) [2]netip.AddrPort { return [2]netip.AddrPort{f.Client, f.Frontend} }
 
-func (k *kernel) Carry(f *tracking.Carried) (known, ok bool) {
+func (k *kernel) Install(f *tracking.Flow) (known, ok bool) {
 	if have := k.flows[ends(f)]; have != nil {
 		f.Peer = have.Peer
 		return true, true
@@ -59,7 +59,7 @@ func (k *kernel) Carry(f *tracking.Carried) (known, ok bool) {
 	return false, true
 }
 
-func (k *kernel) Find(f *tracking.Carried) bool {
+func (k *kernel) Find(f *tracking.Flow) bool {
 	have := k.flows[ends(f)]
 	if have != nil {
 		f.Peer, f.State, f.ISN, f.Relayed = have.Peer, have.State, have.ISN, have.Relayed
@@ -67,24 +67,24 @@ func (k *kernel) Find(f *tracking.Carried) bool {
 	return have != nil
 }
 
-func (k *kernel) Relay(f *tracking.Carried)      { k.flows[ends(f)].Relayed = true }
-func (k *kernel) Assured(*tracking.Carried) bool { return false }
+func (k *kernel) Relay(f *tracking.Flow)      { k.flows[ends(f)].Relayed = true }
+func (k *kernel) Assured(*tracking.Flow) bool { return false }
 
-func (k *kernel) Flows() iter.Seq[tracking.Carried] {
-	return func(yield func(tracking.Carried) bool) {
+func (k *kernel) Flows() iter.Seq[tracking.Flow] {
+	return func(yield func(tracking.Flow) bool) {
 		if k.listing != nil {
 			k.listing()
 		}
 		for _, f := range maps.Clone(k.flows) {
 			f.Age, f.Idle = k.now.Sub(f.since), k.now.Sub(f.seen)
-			if !yield(f.Carried) {
+			if !yield(f.Flow) {
 				return
 			}
 		}
 	}
 }
 
-func (k *kernel) Forget(f *tracking.Carried) {
+func (k *kernel) Forget(f *tracking.Flow) {
 	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, ends(f))
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
@@ -133,7 +133,7 @@ func TestOffload(t *testing.T) {
 	require.Equal(t, 1, c.open("h2", "web"))
 	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
 	for f := range c.Flows(c.now) {
-		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, Client: clientPort(1), Dialled: vip, State: dpr.Embryonic, Peer: "h2"}, f)
+		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, Client: clientPort(1), Frontend: vip, State: dpr.Embryonic, Peer: "h2"}, f)
 	}
 
 	t.Run("an answer in fragments of the tunnel", func(t *testing.T) {
@@ -210,7 +210,7 @@ func TestOffloadTimeouts(t *testing.T) {
 	}
 	t.Run("a mute peer", func(t *testing.T) {
 		c := newCarrying(t)
-		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Mute: true}}))
+		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
 		c.from(tcpFrom(clientPort(1), syn, 1, 0))
 		c.live(59 * time.Second)
 		require.Len(t, c.kernel.flows, 1)
@@ -220,7 +220,7 @@ func TestOffloadTimeouts(t *testing.T) {
 	})
 	t.Run("a client that tries again and again", func(t *testing.T) {
 		c := newCarrying(t)
-		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Mute: true}}))
+		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
 		c.from(tcpFrom(clientPort(1), syn, 1, 0))
 		flow := c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}]
 		for range 61 {

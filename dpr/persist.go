@@ -238,7 +238,7 @@ func (d *decider) takeTemplateAlong(j *job, peer PeerID) {
 }
 
 // findOwnClient returns the key and the rules of a flow, if it was dialled here and its service is persistent.
-func (v *view) findOwnClient(proto Proto, ends Ends) (key flowtable.Key, r rules, found bool) {
+func (v *view) findOwnClient(proto Proto, ends FlowKey) (key flowtable.Key, r rules, found bool) {
 	key, s := v.keyOf(proto, ends.Client, ends.Frontend)
 	if s == nil || v.foreign[key.Addr] {
 		return key, r, false
@@ -248,7 +248,7 @@ func (v *view) findOwnClient(proto Proto, ends Ends) (key flowtable.Key, r rules
 }
 
 // FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e control) FindTemplate(proto Proto, ends Ends) (host tracking.Candidate, found bool) {
+func (e control) FindTemplate(proto Proto, ends FlowKey) (host tracking.Candidate, found bool) {
 	key, r, found := e.view.Load().findOwnClient(proto, ends)
 	if !found {
 		return host, false
@@ -265,7 +265,7 @@ func (e control) FindTemplate(proto Proto, ends Ends) (host tracking.Candidate, 
 
 // RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template
 // is bound to that host: the flow is older than this engine, or the kernel has served it without asking.
-func (e control) RenewTemplate(proto Proto, ends Ends, host string, now time.Time) {
+func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.Time) {
 	key, r, found := e.view.Load().findOwnClient(proto, ends)
 	if !found {
 		return

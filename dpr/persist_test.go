@@ -98,7 +98,7 @@ func TestClientFollowsItsFirstFlow(t *testing.T) {
 		require.Equal(t, []string{"h2", "self"}, []string{v.dial(), other.dial()})
 
 		v.pass(persistence - time.Second)
-		v.RenewTemplate(v.proto(), dpr.Ends{Client: v.from, Frontend: v.to}, "h3", v.now)
+		v.RenewTemplate(v.proto(), dpr.FlowKey{Client: v.from, Frontend: v.to}, "h3", v.now)
 		v.pass(time.Second)
 		v.ExpireTemplates(v.now)
 		require.Equal(t, []string{"h2", "h3"}, []string{v.dial(), other.dial()}, "only the first has a flow, wherever that is")

@@ -50,15 +50,15 @@ func (b *batch) predict(pkts []Packet) (firstReply, others int) {
 		upper, ok := readSegment(p, j, key)
 		switch last := &b.last; {
 		case !ok || p.Peer != 0 && b.engine.nat == nil:
-		case key.Port == last.port && key.Dialled == last.addr[1] && upper == last.addr[0] && last.known,
-			b.view.ports[protoIndex(TCP)].has(key.Port) && b.dials(upper, key.Dialled, key.Port):
+		case key.Port == last.port && key.Frontend == last.addr[1] && upper == last.addr[0] && last.known,
+			b.view.ports[protoIndex(TCP)].has(key.Port) && b.dials(upper, key.Frontend, key.Port):
 			j.predicted, key.Service, key.Addr = fromClient, last.service, last.index
 			continue
 		case p.Peer == 0 && b.engine.nat != nil:
 			firstReply--
 			j.predicted, j.slot = toClient, uint8(firstReply)
 			inner, prefix := &b.keys[j.slot%maxBatch], b.view.prefixOf(key.Client[0])
-			inner.Client[0], inner.Client[1], inner.Dialled = upper, key.Dialled, key.Client[1]
+			inner.Client[0], inner.Client[1], inner.Frontend = upper, key.Frontend, key.Client[1]
 			inner.ClientPort, inner.Port = key.Port, key.ClientPort
 			inner.Service, inner.Addr = header.ProtoTCP, prefix
 			continue
@@ -81,10 +81,10 @@ func readSegment(p *Packet, j *job, key *flowtable.Key) (upper uint64, ok bool) 
 	switch ip := (*[header.IPv6Len]byte)(pkt); {
 	case ip[0] == plainIPv4 && ip[9] == header.ProtoTCP && be.Uint16(ip[6:])&fragmented == 0:
 		l4, length, tcp = header.IPv4Len, int(be.Uint16(ip[2:])), (*[header.TCPLen]byte)(ip[header.IPv4Len:])
-		key.Client[0], key.Client[1], key.Dialled = 0, mappedIPv4|uint64(be.Uint32(ip[12:])), mappedIPv4|uint64(be.Uint32(ip[16:]))
+		key.Client[0], key.Client[1], key.Frontend = 0, mappedIPv4|uint64(be.Uint32(ip[12:])), mappedIPv4|uint64(be.Uint32(ip[16:]))
 	case ip[0]>>4 == 6 && ip[6] == header.ProtoTCP && len(pkt) >= header.IPv6Len+header.TCPLen:
 		l4, length, tcp = header.IPv6Len, header.IPv6Len+int(be.Uint16(ip[4:])), (*[header.TCPLen]byte)(pkt[header.IPv6Len:])
-		key.Client[0], key.Client[1], upper, key.Dialled = be.Uint64(ip[8:]), be.Uint64(ip[16:]), be.Uint64(ip[24:]), be.Uint64(ip[32:])
+		key.Client[0], key.Client[1], upper, key.Frontend = be.Uint64(ip[8:]), be.Uint64(ip[16:]), be.Uint64(ip[24:]), be.Uint64(ip[32:])
 		if key.Client[0] == 0 || upper == 0 { // it may pretend to be IPv4
 			return 0, false
 		}
@@ -146,7 +146,7 @@ func (b *batch) passRequest(p *Packet, j *job, key *flowtable.Key, entry *flowta
 		}
 		header.DecrementHops(pkt)
 		if verdict = Transmit; !isTranslated {
-			p.Peer, p.Way, verdict = peer, to.way, Forward
+			p.Peer, p.Mode, verdict = peer, to.way, Forward
 		}
 	} else if p.Peer != 0 {
 		b.count[fromUplink]++
@@ -187,7 +187,7 @@ func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtabl
 		if p.longest(int(j.payload)) > via.tunnelMTU {
 			return false
 		}
-		p.Peer, p.Way, verdict = via.id, max(via.way, ByTunnel), Forward
+		p.Peer, p.Mode, verdict = via.id, max(via.way, Tunnel), Forward
 	}
 	var ends header.Ends
 	b.view.setOutward(&ends, &outer)

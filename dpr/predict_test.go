@@ -86,10 +86,10 @@ func TestPredictionChangesNothing(t *testing.T) {
 
 // respond returns the queries, after a response to each that changes no flow. Which flow a silent peer is queried
 // about depends on the table's secret hash.
-func (b *bench) respond() []tracking.Question {
-	list := b.Questions(nil)
+func (b *bench) respond() []tracking.Query {
+	list := b.Queries(nil)
 	for i := range list {
-		b.SetLife(&list[i], tracking.Opening, b.now)
+		b.SetSocketState(&list[i], tracking.Opening, b.now)
 	}
 	return list
 }
@@ -187,7 +187,7 @@ func count(err error) int64 {
 }
 
 // clients returns the clients of the flows that are asked about.
-func clients(asked []tracking.Question) (all []netip.AddrPort) {
+func clients(asked []tracking.Query) (all []netip.AddrPort) {
 	for _, q := range asked {
 		all = append(all, q.Client)
 	}
@@ -280,7 +280,7 @@ func TestPredictionOfTranslatedFlows(t *testing.T) {
 		for _, isReply := range []bool{false, true} {
 			in, out, wrap := c.outer, c.inner, c.arriving
 			if isReply {
-				in, out, wrap = dpr.Ends{Client: out.Frontend, Frontend: out.Client}, dpr.Ends{Client: in.Frontend, Frontend: in.Client}, packet
+				in, out, wrap = dpr.FlowKey{Client: out.Frontend, Frontend: out.Client}, dpr.FlowKey{Client: in.Frontend, Frontend: in.Client}, packet
 			}
 			bare := len(dprtest.TCP(in.Client, in.Frontend, dprtest.Options{}))
 			require.True(t, c.Predicts(wrap(dprtest.TCP(in.Client, in.Frontend, dprtest.Options{Flags: ack, Seq: c.seq, Ack: c.seq})), c.now))
@@ -300,7 +300,7 @@ func TestPredictionOfTranslatedFlows(t *testing.T) {
 				o.IPOptions, o.Extensions = bytes.Repeat([]byte{1}, added), []dprtest.Extension{dprtest.HopByHop()}
 				o.Payload = o.Payload[:max(len(o.Payload)-added, 0)]
 				full := run(o)
-				summary := func(p dpr.Packet) []any { return []any{p.Verdict, p.Peer, p.Way, endsIn(p), hopLimit(p.Bytes())} }
+				summary := func(p dpr.Packet) []any { return []any{p.Verdict, p.Peer, p.Mode, endsIn(p), hopLimit(p.Bytes())} }
 				require.Equal(t, summary(full), summary(fast), "%+v", o)
 			}
 		}

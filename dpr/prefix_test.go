@@ -60,7 +60,7 @@ func TestPrefix(t *testing.T) {
 	}
 	var known []netip.AddrPort
 	for f := range b.Flows(b.now) {
-		known = append(known, f.Dialled)
+		known = append(known, f.Frontend)
 	}
 	require.ElementsMatch(t, dialled, known)
 	next := netip.AddrPortFrom(netip.MustParseAddr("2001:db8:1:1::"), 8080)

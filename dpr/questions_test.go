@@ -12,13 +12,13 @@ import (
 
 // roundsAsked lets n rounds pass, with the client's packets before each. It returns the
 // rounds that brought a question, and answers each with life.
-func (b *bench) roundsAsked(n int, round time.Duration, life tracking.Life, pkts ...[]byte) (rounds []int) {
+func (b *bench) roundsAsked(n int, round time.Duration, life tracking.SocketState, pkts ...[]byte) (rounds []int) {
 	for i := range n {
 		b.send(pkts...)
 		b.pass(round)
-		for _, q := range b.Questions(nil) {
+		for _, q := range b.Queries(nil) {
 			rounds = append(rounds, i+1)
-			b.SetLife(&q, life, b.now)
+			b.SetSocketState(&q, life, b.now)
 		}
 	}
 	return rounds
@@ -53,9 +53,9 @@ func TestDeniedFlowIsAskedAboutOnlyIfItComesBack(t *testing.T) {
 func TestPeerThatCannotTellCountsAsSilent(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.connect()
-	c.roundsAsked(30, time.Second, tracking.Unsaid)
+	c.roundsAsked(30, time.Second, tracking.Unknown)
 	require.Equal(t, dpr.Unconfirmed, c.only().State, "an idle flow may still be evicted")
-	c.roundsAsked(30, time.Second, tracking.Unsaid)
+	c.roundsAsked(30, time.Second, tracking.Unknown)
 	require.Equal(t, dpr.Established, c.only().State)
 }
 
@@ -72,7 +72,7 @@ func TestNewTimeoutsHoldWithQuestions(t *testing.T) {
 func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.connect()
-	c.roundsAsked(30, time.Second, tracking.Unsaid)
+	c.roundsAsked(30, time.Second, tracking.Unknown)
 	c.send(tcp(ack, 1, 10))
 	require.Equal(t, dpr.Unconfirmed, c.only().State)
 	c.pass(time.Second)
@@ -88,14 +88,14 @@ func TestHalfClosedFlowIsAskedAboutOncePerTimeout(t *testing.T) {
 
 func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newBench(t, small)
-	require.True(t, b.Enter(&tracking.Carried{Proto: dpr.UDP, Client: client, Dialled: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
+	require.True(t, b.Enter(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
-	b.SetLife(&tracking.Question{Peer: b.PeerID("h2"), Client: client, Dialled: dns}, tracking.Gone, b.now)
+	b.SetSocketState(&tracking.Query{Peer: b.PeerID("h2"), Client: client, Frontend: dns}, tracking.Gone, b.now)
 	require.Equal(t, dpr.UDPFlow, b.only().State)
 }
 
 func TestResetFlowIsAskedAboutBeforeItExpires(t *testing.T) {
 	c := newConfirmer(t, small)
 	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0))
-	require.Equal(t, []int{5}, c.roundsAsked(10, time.Second, tracking.Unsaid))
+	require.Equal(t, []int{5}, c.roundsAsked(10, time.Second, tracking.Unknown))
 }

@@ -135,18 +135,18 @@ func TestServingHostMarksItsResets(t *testing.T) {
 
 func TestRepeatedSYNAsksThePeerFirst(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
-		require.Equal(t, dpr.ByTunnel, h.send(syn, 1000, 0).Way)
+		require.Equal(t, dpr.Tunnel, h.send(syn, 1000, 0).Mode)
 		require.Empty(t, h.after(time.Second))
 		repeat := h.send(syn, 1000, 0)
 		h.requireForward(repeat, "h2")
-		require.Equal(t, dpr.Relayed, repeat.Way)
+		require.Equal(t, dpr.Relayed, repeat.Mode)
 		answer := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
 		require.Equal(t, dpr.Transmit, h.fromPeer("h2", answer).Verdict)
 		require.Empty(t, h.after(time.Second), "no other host may answer now")
 		require.Empty(t, h.remedies(), "the client may be forged")
-		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Way)
+		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
 		require.Equal(t, []tracking.Remedy{tracking.ByRelay}, h.remedies())
-		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Way)
+		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Mode)
 	})
 }
 
@@ -204,9 +204,9 @@ func TestFirstRepeatIsOnlyForwardedWhileOthersGetThrough(t *testing.T) {
 		other := handshake{h.bench, netip.AddrPortFrom(h.from.Addr(), 9), h.to}
 		other.send(syn, 1, 0)
 		other.send(ack, 2, 1)
-		require.Equal(t, dpr.ByTunnel, h.send(syn, 1000, 0).Way)
+		require.Equal(t, dpr.Tunnel, h.send(syn, 1000, 0).Mode)
 		require.Empty(t, h.after(time.Second))
-		require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Way)
+		require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
 	})
 }
 
@@ -226,7 +226,7 @@ func TestForgedSYNsMoveNoConnection(t *testing.T) {
 }
 
 func TestReusedPortRespectsADrain(t *testing.T) {
-	for life, want := range map[tracking.Life]string{tracking.Gone: "h3", tracking.Open: "h2", tracking.Unsaid: "h2"} {
+	for life, want := range map[tracking.SocketState]string{tracking.Gone: "h3", tracking.Open: "h2", tracking.Unknown: "h2"} {
 		eachFamily(t, func(t *testing.T, h handshake) {
 			h.send(syn, 1000, 0)
 			h.send(ack, 1001, 1)
@@ -235,8 +235,8 @@ func TestReusedPortRespectsADrain(t *testing.T) {
 			h.choose("h3")
 			require.Equal(t, dpr.Hold, h.send(syn, 5000, 0).Verdict)
 			require.Len(t, h.Urgent(), 1)
-			h.SetLife(&h.Questions(nil)[0], life, h.now)
-			sent := h.after(map[bool]time.Duration{true: time.Second}[life == tracking.Unsaid])
+			h.SetSocketState(&h.Queries(nil)[0], life, h.now)
+			sent := h.after(map[bool]time.Duration{true: time.Second}[life == tracking.Unknown])
 			require.Len(t, sent, 1)
 			h.requireForward(sent[0], want)
 		})
@@ -264,7 +264,7 @@ func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)
 			if p := h.send(syn, 1000, 0); p.Verdict == dpr.Forward {
 				trials++
-				require.Equal(t, dpr.Relayed, p.Way)
+				require.Equal(t, dpr.Relayed, p.Mode)
 				sent := h.after(150 * time.Millisecond)
 				require.Equal(t, dpr.Local, sent[len(sent)-1].Verdict, "its client need not repeat the SYN")
 			}

@@ -28,7 +28,7 @@ type Router struct {
 	// resets, and packets to be transmitted. It must be safe for concurrent use, and accept
 	// super-frames and partial checksums. Nil drops them.
 	Replies Writer
-	// Link leads to the peers whose Way is ByLink, as a raw socket of package dpr/raw does. Without it their
+	// Link leads to the peers whose Way is L2, as a raw socket of package dpr/raw does. Without it their
 	// packets go to the Uplinks. Run reads from it, too, and closes it.
 	Link Device
 	// Beat, if not nil, is called four times a second as long as the router works: it pauses
@@ -201,7 +201,7 @@ func pathOf(p *Packet) path {
 	switch {
 	case p.Verdict == Local, p.Verdict == Pass:
 		return toDevice
-	case p.Verdict == Forward && p.Way == ByLink:
+	case p.Verdict == Forward && p.Mode == L2:
 		return toLink
 	case p.Verdict == Forward:
 		return toUplink
@@ -217,7 +217,7 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 	sorted := make([]Packet, 0, maxBatch)
 	for {
 		for i := range pkts {
-			pkts[i].Peer, pkts[i].Way = 0, Unreached // only an uplink sets them
+			pkts[i].Peer, pkts[i].Mode = 0, NoPath // only an uplink sets them
 		}
 		n, err := d.Read(pkts)
 		if err != nil {

@@ -310,13 +310,13 @@ type slowSockets struct {
 	asked atomic.Bool
 }
 
-func (*slowSockets) Listens(dpr.Ends) bool        { return false }
-func (*slowSockets) Occupied(dpr.Ends, bool) bool { return false }
+func (*slowSockets) Listens(dpr.FlowKey) bool        { return false }
+func (*slowSockets) Occupied(dpr.FlowKey, bool) bool { return false }
 
-func (s *slowSockets) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
+func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
 	s.asked.Store(true)
 	time.Sleep(5 * time.Second)
-	return make([]tracking.Life, len(inner)), nil
+	return make([]tracking.SocketState, len(inner)), nil
 }
 
 func TestRouterBeatsDuringASlowTick(t *testing.T) {

@@ -44,9 +44,9 @@ func (s sender) deliver(p *Packet, h *header.Packet) {
 func (s sender) forward(p *Packet, j *job, to *peer, mtu int) {
 	if s.fits(p, j.hdr, mtu) && s.hop(p, j.hdr) {
 		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
-		p.Verdict, p.Peer, p.Way = Forward, to.id, to.way
+		p.Verdict, p.Peer, p.Mode = Forward, to.id, to.way
 		if j.course.relayed {
-			p.Way = Relayed
+			p.Mode = Relayed
 		}
 		s.split(p, mtu)
 	}
@@ -144,7 +144,7 @@ func (s sender) split(p *Packet, mtu int) {
 		}
 		slot.data = header.AppendFragment(slot.data, ip, at, room)
 		slot.ready, slot.finished = true, true
-		slot.verdict, slot.peer, slot.way = p.Verdict, p.Peer, p.Way
+		slot.verdict, slot.peer, slot.way = p.Verdict, p.Peer, p.Mode
 		x.ready.Add(1)
 	}
 	p.Len = ip.HeaderLen() + room

@@ -20,10 +20,10 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 		return
 	}
 	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil {
-		from.listener.noteWay(p.Way)
+		from.listener.noteWay(p.Mode)
 	}
 	if entry != nil && entry.Peer() == 0 && !d.reopens(entry, j.hdr) {
-		d.noteRelay(entry, p.Way == Relayed)
+		d.noteRelay(entry, p.Mode == Relayed)
 		d.tracker.track(shard, entry, j.hdr)
 		d.out.route(p, j, entry)
 	} else if d.admit(p, j, shard, entry) && opensFlow(j.hdr) {
@@ -64,14 +64,14 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 	if former != nil {
 		// A client that uses its port again must meet the TIME_WAIT of its own last connection.
 		was := *e.table.Twin(former)
-		if former.Peer() == 0 && was.Dialled == f.inner.Dialled && was.Addr == f.inner.Addr {
+		if former.Peer() == 0 && was.Frontend == f.inner.Frontend && was.Addr == f.inner.Addr {
 			f.inner, socketIsOwn = was, true
 		}
 	}
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= translated
 	}
-	if p.Way == Relayed {
+	if p.Mode == Relayed {
 		f.start.Flags |= relayed
 	}
 	wanted := f.inner
@@ -131,7 +131,7 @@ func mayWait(h *header.Packet) bool { return !opens(h) && h.TCPFlags&header.RST 
 
 func (d *decider) isHeld(p *Packet, j *job) bool {
 	s := d.engine.cfg.Steering
-	return s != nil && s.Hold(Ends{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
+	return s != nil && s.Hold(FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
 }
 
 // isRedirected reports whether a peer has sent a packet here that is for the address with the index.

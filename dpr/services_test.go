@@ -112,7 +112,7 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 	require.Equal(t, dpr.Local, b.from(dprtest.TCP(client, last, dprtest.Options{Flags: syn})).Verdict)
 	var dialled []netip.AddrPort
 	for f := range b.Flows(b.now) {
-		dialled = append(dialled, f.Dialled)
+		dialled = append(dialled, f.Frontend)
 	}
 	require.ElementsMatch(t, []netip.AddrPort{vip, last}, dialled)
 }

@@ -28,10 +28,10 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	require.Empty(t, x.kernel.claims)
 	served, backend := x.dial(byLink, clientPort(2)), x.dial(toBackend, clientPort(3))
 	x.requireForward(x.from(tcp(syn, 0, 0)), "h2")
-	want := map[tracking.Carried]bool{
-		{Proto: dpr.TCP, Client: clientPort(2), Dialled: served.outer.Frontend, Inner: served.inner}:         true,
-		{Proto: dpr.TCP, Client: clientPort(3), Dialled: vip, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
-		{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: x.PeerID("h2")}:                                 true,
+	want := map[tracking.Flow]bool{
+		{Proto: dpr.TCP, Client: clientPort(2), Frontend: served.outer.Frontend, Inner: served.inner}:         true,
+		{Proto: dpr.TCP, Client: clientPort(3), Frontend: vip, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
+		{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: x.PeerID("h2")}:                                 true,
 	}
 	require.Equal(t, want, x.kernel.claims)
 	clear(x.kernel.claims)
@@ -113,9 +113,9 @@ func TestSocketsSettleBypassedConnections(t *testing.T) {
 
 // A socket that the engine does not know keeps its ends.
 func TestSocketsWithoutEntries(t *testing.T) {
-	for _, life := range []tracking.Life{tracking.Open, tracking.Gone} {
+	for _, life := range []tracking.SocketState{tracking.Open, tracking.Gone} {
 		x := newSteered(t)
-		x.kernel.sockets[dpr.Ends{Client: client, Frontend: vip}] = life
+		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = life
 		c := x.dial(byLink, client)
 		require.NotEqual(t, client, c.inner.Client, life)
 		c.accept().exchange()
@@ -124,10 +124,10 @@ func TestSocketsWithoutEntries(t *testing.T) {
 
 // The kernel has served a copy of a SYN while that waited for the engine.
 func TestLateSYNStaysWithItsSocket(t *testing.T) {
-	for life, want := range map[tracking.Life]dpr.Verdict{tracking.Opening: dpr.Local, tracking.Open: dpr.Local, tracking.Gone: dpr.Forward} {
+	for life, want := range map[tracking.SocketState]dpr.Verdict{tracking.Opening: dpr.Local, tracking.Open: dpr.Local, tracking.Gone: dpr.Forward} {
 		x := newSteered(t)
 		x.choose("h2")
-		x.kernel.sockets[dpr.Ends{Client: client, Frontend: vip}] = life
+		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = life
 		p := x.from(tcp(syn, 0, 0))
 		require.Equal(t, []any{want, client}, []any{p.Verdict, endsIn(p).Client}, life)
 	}
@@ -186,12 +186,12 @@ func TestRestoredFlows(t *testing.T) {
 // Peers ask about the connections that they have redirected here.
 func TestLivesOfServedConnections(t *testing.T) {
 	x := newSteered(t)
-	var questions []tracking.Question
-	var want []tracking.Life
-	expect := func(life tracking.Life, play func(c *connection)) {
+	var questions []tracking.Query
+	var want []tracking.SocketState
+	expect := func(life tracking.SocketState, play func(c *connection)) {
 		c := x.plan(byLink, clientPort(1+len(want)))
 		play(c)
-		questions, want = append(questions, tracking.Question{Client: c.outer.Client, Dialled: c.outer.Frontend}), append(want, life)
+		questions, want = append(questions, tracking.Query{Client: c.outer.Client, Frontend: c.outer.Frontend}), append(want, life)
 	}
 	open := func(c *connection) *connection { c.sendSYN(); return c.accept() }
 	expect(tracking.Gone, func(*connection) {})
@@ -201,9 +201,9 @@ func TestLivesOfServedConnections(t *testing.T) {
 	expect(tracking.Gone, func(c *connection) { open(c).close() })
 	expect(tracking.Gone, func(c *connection) { open(c).setSocket(tracking.Gone) }) // the ACK was forged
 	expect(tracking.Open, func(c *connection) { open(c).client(rst, 0) })           // the stack has ignored it
-	lives := make([]tracking.Life, len(want))
-	require.NoError(t, x.Lives(questions, lives))
+	lives := make([]tracking.SocketState, len(want))
+	require.NoError(t, x.SocketStates(questions, lives))
 	require.Equal(t, want, lives)
 	x.kernel.broken = true
-	require.Error(t, x.Lives(questions, lives))
+	require.Error(t, x.SocketStates(questions, lives))
 }

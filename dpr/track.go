@@ -362,7 +362,7 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 }
 
 // applyLife applies the serving host's answer to an entry.
-func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life tracking.Life, now uint32) {
+func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life tracking.SocketState, now uint32) {
 	state := FlowState(entry.Class())
 	switch {
 	case lookEvery(state) == 0: // not asked about: the answer is late

@@ -149,11 +149,11 @@ func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
 	for name, revive := range map[string]func(*bench){
 		"data": func(b *bench) { b.send(tcp(ack, 0, 1)) },
 		"its peer": func(b *bench) {
-			b.SetLife(&tracking.Question{Peer: b.PeerID("h2"), Client: client, Dialled: vip}, tracking.Open, b.now)
+			b.SetSocketState(&tracking.Query{Peer: b.PeerID("h2"), Client: client, Frontend: vip}, tracking.Open, b.now)
 		},
 	} {
 		b := newBench(t, small)
-		require.True(t, b.Enter(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
+		require.True(t, b.Enter(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
 		require.Equal(t, dpr.Closed, b.only().State, "late packets do not")
 		revive(b)

@@ -225,7 +225,7 @@ func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
 		p := &pkts[0]
 		putSegment(p, from, to, flags, seq, ackNumber)
 		if c != nil && c.route.via != "" {
-			p.Peer, p.Way = x.PeerID(c.route.via), dpr.AndBack
+			p.Peer, p.Mode = x.PeerID(c.route.via), dpr.TunnelSymmetric
 		}
 		x.Process(pkts, x.now)
 		return p
@@ -272,7 +272,7 @@ func TestPortsToBackendsRest(t *testing.T) {
 		return x.from(b).Verdict
 	}
 	first := x.dial(toBackend, client).accept()
-	require.Equal(t, dpr.Ends{Client: netip.AddrPortFrom(vip.Addr(), 5000), Frontend: backends[0]}, first.inner)
+	require.Equal(t, dpr.FlowKey{Client: netip.AddrPortFrom(vip.Addr(), 5000), Frontend: backends[0]}, first.inner)
 	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(1), syn, 0, 0)), "the port is in use")
 	first.close()
 	x.wait(65 * time.Second)
@@ -377,8 +377,8 @@ func TestCounterpartsOfServicesWithOnePort(t *testing.T) {
 	toShop := byLink
 	toShop.frontends = []netip.Addr{shopOfH2}
 	a, b := x.dial(byLink, client).accept(), x.dial(toShop, client).accept()
-	require.Equal(t, dpr.Ends{Client: client, Frontend: vip}, a.inner)
-	require.Equal(t, dpr.Ends{Client: client, Frontend: netip.AddrPortFrom(shop, 80)}, b.inner)
+	require.Equal(t, dpr.FlowKey{Client: client, Frontend: vip}, a.inner)
+	require.Equal(t, dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(shop, 80)}, b.inner)
 	require.EqualValues(t, []int32{1, 1}, []int32{x.Live("", "web").Load(), x.Live("", "shop").Load()})
 	require.Equal(t, dpr.Pass, x.from(dprtest.UDP(client, netip.AddrPortFrom(shopOfH2, 53), dprtest.Options{})).Verdict, "it is not offered there")
 

@@ -260,13 +260,13 @@ type Picker interface {
 	Pick(f Flow, now time.Duration) Choice
 }
 
-// A Keeper is a Picker that may know in advance that connections stay. A kernel that
+// A QuotaPicker is a Picker that may know in advance that connections stay. A kernel that
 // carries flows then keeps them by itself, which saves each of them the detour through the
 // router.
-type Keeper interface {
+type QuotaPicker interface {
 	Picker
-	// Keep returns how many of the next connections Pick would leave to the chooser's own
+	// LocalQuota returns how many of the next connections Pick would leave to the chooser's own
 	// host, whatever their flows are, if the other hosts keep the connections that they
 	// have. The rules for calling Pick apply.
-	Keep() int
+	LocalQuota() int
 }

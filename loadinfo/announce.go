@@ -25,8 +25,8 @@ type Transport interface {
 
 // A TransportConfig is what a host tells the function that opens its Transport.
 type TransportConfig struct {
-	// Board makes this host's reports, and gets those of others. Its SetSelf has been called.
-	Board *Board
+	// Table makes this host's reports, and gets those of others. Its SetSelf has been called.
+	Table *Table
 	// Keys protect the reports; nil in a cluster without keys.
 	Keys *Keyring
 	// Addr is this host's address, with the port that all hosts use for reports.
@@ -49,7 +49,7 @@ const DefaultMinInterval = 50 * time.Millisecond
 //
 // When the context is done, it calls send once more to say that the host drains, so
 // that peers need not wait for its silence, and returns. The Run of each Transport uses it.
-func (b *Board) Announce(ctx context.Context, pace func() (period, least time.Duration), send func(r *Report)) {
+func (b *Table) Announce(ctx context.Context, pace func() (period, least time.Duration), send func(r *Report)) {
 	wake := time.NewTimer(0)
 	defer wake.Stop()
 	var last, seen Report
@@ -94,7 +94,7 @@ func isNear(is, was ServiceReport) bool {
 }
 
 // farewell tells peers to send no new connections here.
-func (b *Board) farewell(send func(r *Report)) {
+func (b *Table) farewell(send func(r *Report)) {
 	if r, ok := b.Report(time.Now()); ok {
 		r.State = Draining
 		send(&r)
@@ -104,8 +104,8 @@ func (b *Board) farewell(send func(r *Report)) {
 // largeChange says whether peers should hear of the change from was to is before the next
 // regular report.
 func largeChange(was *Report, is Report) bool {
-	if is.ID != was.ID || is.Boot != was.Boot || is.State != was.State || is.Weight != was.Weight || is.Node != was.Node ||
-		!slices.Equal(is.Dialled, was.Dialled) || len(is.Services) != len(was.Services) {
+	if is.ID != was.ID || is.Incarnation != was.Incarnation || is.State != was.State || is.Weight != was.Weight || is.Node != was.Node ||
+		!slices.Equal(is.Frontends, was.Frontends) || len(is.Services) != len(was.Services) {
 		return true
 	}
 	for i, s := range is.Services {

@@ -33,8 +33,8 @@ type PacketConn interface {
 
 // BroadcasterConfig configures a Broadcaster. Zero fields take the defaults stated.
 type BroadcasterConfig struct {
-	// Board makes this host's reports, and gets those of others. Required.
-	Board *Board
+	// Table makes this host's reports, and gets those of others. Required.
+	Table *Table
 	// Conn is the socket, ready for use. Required. Run closes it.
 	Conn PacketConn
 	// To lists where to send reports: the broadcast address of a network, individual peers,
@@ -89,7 +89,7 @@ func NewBroadcaster(cfg BroadcasterConfig) (*Broadcaster, error) {
 		cfg.Logger = slog.Default()
 	}
 	switch {
-	case cfg.Board == nil:
+	case cfg.Table == nil:
 		return nil, errors.New("loadinfo: BroadcasterConfig.Board is nil: make one with NewBoard")
 	case cfg.Conn == nil:
 		return nil, errors.New("loadinfo: BroadcasterConfig.Conn is nil: open one with Listen")
@@ -141,7 +141,7 @@ func (b *Broadcaster) Run(ctx context.Context) error {
 			cancel(err)
 		}
 	}()
-	b.cfg.Board.Announce(working, b.pace, b.send)
+	b.cfg.Table.Announce(working, b.pace, b.send)
 	b.cfg.Conn.Close()
 	<-received
 	cancel(nil)
@@ -218,16 +218,16 @@ func (b *Broadcaster) receive() error {
 func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 	r, err := ParseReport(msg, b.keys.Load())
 	if err == nil {
-		err = b.cfg.Board.Receive(r, now)
+		err = b.cfg.Table.Receive(r, now)
 	}
 	if errors.Is(err, ErrUnlisted) {
-		b.cfg.Board.NoteOutsider(cmp.Or(r.Node.Addr(), from.Addr()), err, now, b.cfg.Logger)
+		b.cfg.Table.NoteOutsider(cmp.Or(r.Node.Addr(), from.Addr()), err, now, b.cfg.Logger)
 	}
 	if errors.Is(err, ErrCluster) || errors.Is(err, ErrKey) || errors.Is(err, ErrTag) || errors.Is(err, ErrVersion) {
 		// A host with several addresses need not send from the one by which it is listed.
 		if node := claimedNode(msg); !b.lists(from.Addr()) && !b.lists(node) {
 			b.count((*Stats).CountForeign)
-			b.cfg.Board.NoteOutsider(cmp.Or(node, from.Addr()), err, now, b.cfg.Logger)
+			b.cfg.Table.NoteOutsider(cmp.Or(node, from.Addr()), err, now, b.cfg.Logger)
 			return
 		}
 	}

@@ -97,7 +97,7 @@ func TestPeriodIsKeptWithinATenth(t *testing.T) {
 // anyway.
 func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := withSelf(t, BoardConfig{}, Self{ID: "h1", Node: node(1), Services: []OwnService{{Name: "www"}}})
+		board := withSelf(t, TableConfig{}, Self{ID: "h1", Node: node(1), Services: []OwnService{{Name: "www"}}})
 		ctx, cancel := context.WithCancel(t.Context())
 		var woke, sent []time.Time
 		var wg sync.WaitGroup
@@ -158,13 +158,13 @@ func TestLargeChangeIsSentEarly(t *testing.T) {
 }
 
 func TestOwnStateIsSentEarly(t *testing.T) {
-	for name, change := range map[string]func(b *Board){
-		"drain":     func(b *Board) { b.SetState(Draining) },
-		"unhealthy": func(b *Board) { b.SetHealthy("www", false) },
-		"weight": func(b *Board) {
-			_ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: new(0)}}})
+	for name, change := range map[string]func(b *Table){
+		"drain":     func(b *Table) { b.SetState(Draining) },
+		"unhealthy": func(b *Table) { b.SetHealthy("www", false) },
+		"weight": func(b *Table) {
+			_ = b.SetSelf(Self{ID: "h1", Incarnation: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: new(0)}}})
 		},
-		"services": func(b *Board) { _ = b.SetSelf(Self{ID: "h1", Boot: 1 << 62, Node: node(1)}) },
+		"services": func(b *Table) { _ = b.SetSelf(Self{ID: "h1", Incarnation: 1 << 62, Node: node(1)}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -438,7 +438,7 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newNetwork().listen(1)
-				cast, err := NewBroadcaster(BroadcasterConfig{Board: NewBoard(BoardConfig{}), Conn: s, To: []netip.AddrPort{all}})
+				cast, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{all}})
 				require.NoError(t, err)
 				breakIt(s)
 				require.ErrorIs(t, cast.Run(t.Context()), errSocket)
@@ -452,7 +452,7 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 func TestSocketThatGoesAtTheStop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newNetwork().listen(1)
-		cast, err := NewBroadcaster(BroadcasterConfig{Board: NewBoard(BoardConfig{}), Conn: s, To: []netip.AddrPort{all}})
+		cast, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{all}})
 		require.NoError(t, err)
 		ctx, stop := context.WithCancel(t.Context())
 		late := &lateContext{ctx, make(chan struct{})}
@@ -479,12 +479,12 @@ func (c *lateContext) Done() <-chan struct{} { return c.done }
 
 func TestBroadcasterConfigErrors(t *testing.T) {
 	good := func() BroadcasterConfig {
-		return BroadcasterConfig{Board: NewBoard(BoardConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all}}
+		return BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all}}
 	}
 	_, err := NewBroadcaster(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *BroadcasterConfig){
-		"BroadcasterConfig.Board":                          func(c *BroadcasterConfig) { c.Board = nil },
+		"BroadcasterConfig.Board":                          func(c *BroadcasterConfig) { c.Table = nil },
 		"BroadcasterConfig.Conn":                           func(c *BroadcasterConfig) { c.Conn = nil },
 		"BroadcasterConfig.To is empty":                    func(c *BroadcasterConfig) { c.To = nil },
 		`BroadcasterConfig.To: "203.0.113.1:0" is not`:     func(c *BroadcasterConfig) { c.To[0] = netip.AddrPortFrom(node(1).Addr(), 0) },
@@ -501,7 +501,7 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 // A Broadcaster's socket lasts for one Run.
 func TestBroadcasterRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, err := NewBroadcaster(BroadcasterConfig{Board: NewBoard(BoardConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all}})
+		b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all}})
 		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
@@ -528,11 +528,11 @@ func TestUDP(t *testing.T) {
 	var running sync.WaitGroup
 	var heard []<-chan struct{}
 	for i, c := range conns {
-		b := withSelf(t, BoardConfig{}, Self{ID: fmt.Sprint("h", i), Services: []OwnService{{Name: "www"}}})
+		b := withSelf(t, TableConfig{}, Self{ID: fmt.Sprint("h", i), Services: []OwnService{{Name: "www"}}})
 		changes, _ := b.Subscribe()
 		heard = append(heard, changes)
 		peer := conns[1-i].LocalAddr().(*net.UDPAddr).AddrPort()
-		cast, err := NewBroadcaster(BroadcasterConfig{Board: b, Conn: c, To: []netip.AddrPort{peer}, Keys: ring(t, 1)})
+		cast, err := NewBroadcaster(BroadcasterConfig{Table: b, Conn: c, To: []netip.AddrPort{peer}, Keys: ring(t, 1)})
 		require.NoError(t, err)
 		running.Go(func() { _ = cast.Run(ctx) })
 	}
@@ -553,7 +553,7 @@ func TestSlowSendingDoesNotStretchThePeriod(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		last, pace := time.Now(), func() (period, least time.Duration) { return time.Second, time.Second }
-		withSelf(t, BoardConfig{}, servesWWW).Announce(ctx, pace, func(*Report) {
+		withSelf(t, TableConfig{}, servesWWW).Announce(ctx, pace, func(*Report) {
 			require.LessOrEqual(t, time.Since(last), 1100*time.Millisecond)
 			last = time.Now()
 			pass(time.Second / 2)
@@ -580,7 +580,7 @@ func TestRunWaitsForItsReader(t *testing.T) {
 func TestOnlyValidReportsAreSentAndPaidFor(t *testing.T) {
 	var log bytes.Buffer
 	b, err := NewBroadcaster(BroadcasterConfig{
-		Board: NewBoard(BoardConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all},
+		Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), maxRate: 1,
 	})
 	require.NoError(t, err)

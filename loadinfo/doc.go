@@ -4,12 +4,12 @@
 // says who the host is, where its peers reach it, and how many established connections its
 // own sockets have for each service. A [Broadcaster] sends and receives reports over UDP,
 // to the broadcast address of a network or to a list of peers. Package gossip carries them
-// beyond one network, by way of other hosts. A [Board] keeps the latest report of each
+// beyond one network, by way of other hosts. A [Table] keeps the latest report of each
 // host, and makes an [lb.Snapshot] for each service, from which a policy of package lb
 // chooses.
 //
 //	var conns atomic.Int32 // +1 and -1 as connections come and go
-//	board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+//	board := loadinfo.NewTable(loadinfo.TableConfig{})
 //	err := board.SetSelf(loadinfo.Self{
 //		ID:       "web-1",
 //		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
@@ -46,7 +46,7 @@
 //
 // Hosts with different names in [Self.Cluster] never get on each other's boards.
 //
-// Reports contain no times, so the clocks of hosts need not agree. A Board gets the time
+// Reports contain no times, so the clocks of hosts need not agree. A Table gets the time
 // from its caller. time.Now includes the monotonic clock, so a step of the wall clock
 // changes nothing.
 //

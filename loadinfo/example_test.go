@@ -15,7 +15,7 @@ import (
 // decoded, and put on the other's board.
 func Example() {
 	var conns [2]atomic.Int32
-	a := loadinfo.NewBoard(loadinfo.BoardConfig{})
+	a := loadinfo.NewTable(loadinfo.TableConfig{})
 	err := a.SetSelf(loadinfo.Self{
 		ID:       "web-1",
 		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
@@ -26,7 +26,7 @@ func Example() {
 	}
 	conns[0].Add(3) // three connections came
 
-	b := loadinfo.NewBoard(loadinfo.BoardConfig{Blackout: loadinfo.NoBlackout})
+	b := loadinfo.NewTable(loadinfo.TableConfig{HoldDown: loadinfo.NoHoldDown})
 	err = b.SetSelf(loadinfo.Self{
 		ID:       "web-2",
 		Node:     netip.MustParseAddrPort("10.0.0.2:6080"),

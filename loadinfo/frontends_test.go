@@ -37,7 +37,7 @@ func TestCounterpart(t *testing.T) {
 
 func TestFrontendsKeepTheirOrder(t *testing.T) {
 	r := small()
-	r.Dialled = parseAddrs("2001:db8::1 192.0.2.1 10.0.0.1")
+	r.Frontends = parseAddrs("2001:db8::1 192.0.2.1 10.0.0.1")
 	r.Services = []ServiceReport{
 		{ID: 1, Frontends: parseAddrs("10.0.0.1 :: 2001:db8::1 0.0.0.0 192.0.2.1"), Full: true},
 		{ID: 2},
@@ -56,11 +56,11 @@ func TestFrontendsKeepTheirOrder(t *testing.T) {
 func TestFrontendsFitOrAreRefused(t *testing.T) {
 	accepted := 0
 	for services := 1; services <= MaxServices; services++ {
-		for addrs := 1; addrs <= MaxDialled; addrs++ {
+		for addrs := 1; addrs <= MaxFrontends; addrs++ {
 			r := large()
-			r.Services, r.Dialled = r.Services[:services], r.Dialled[:addrs]
+			r.Services, r.Frontends = r.Services[:services], r.Frontends[:addrs]
 			for i := range r.Services {
-				r.Services[i].Frontends = r.Dialled
+				r.Services[i].Frontends = r.Frontends
 			}
 			b, err := r.Append(nil, ring(t, 1))
 			if err != nil {

@@ -20,7 +20,7 @@ type Holdings struct {
 
 // SetHolds sets which objects of a service this host holds. Nil, the default, means all of
 // them. The list is copied and need not be sorted.
-func (b *Board) SetHolds(service string, objects []uint64) {
+func (b *Table) SetHolds(service string, objects []uint64) {
 	list := append([]uint64{}, objects...) // never nil
 	slices.Sort(list)
 	b.change(true, func(o *own) {
@@ -51,7 +51,7 @@ func hashObjects(objects map[ServiceID][]uint64) uint32 {
 }
 
 // Holdings returns what this host holds, to answer those who ask.
-func (b *Board) Holdings() Holdings {
+func (b *Table) Holdings() Holdings {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.self.holds
@@ -59,7 +59,7 @@ func (b *Board) Holdings() Holdings {
 
 // Lacks reports whether the host's last report names a version of its holdings that the
 // board does not have yet.
-func (b *Board) Lacks(host string) bool {
+func (b *Table) Lacks(host string) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	rec := b.hosts[host]
@@ -68,7 +68,7 @@ func (b *Board) Lacks(host string) bool {
 
 // SetHoldings stores what another host holds, by its own answer. The board keeps it until
 // it forgets the host.
-func (b *Board) SetHoldings(host string, h Holdings) {
+func (b *Table) SetHoldings(host string, h Holdings) {
 	for _, list := range h.Objects {
 		slices.Sort(list) // the host may not have sorted it
 	}

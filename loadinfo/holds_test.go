@@ -10,9 +10,9 @@ import (
 
 // Others learn that a host's holdings have changed from their version, and ask for them.
 func TestHolds(t *testing.T) {
-	now, boards := time.Now(), map[string]*Board{}
+	now, boards := time.Now(), map[string]*Table{}
 	for _, id := range []string{"a", "b"} {
-		boards[id] = NewBoard(BoardConfig{Blackout: NoBlackout})
+		boards[id] = NewTable(TableConfig{HoldDown: NoHoldDown})
 		require.NoError(t, boards[id].SetSelf(Self{ID: id, Services: []OwnService{{Name: "films"}, {Name: "music"}}}))
 	}
 	a, b := boards["a"], boards["b"]
@@ -23,7 +23,7 @@ func TestHolds(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, b.Receive(r, now))
 	}
-	holds := func(board *Board, service string) []uint64 { return board.Snapshot(service, now).Hosts[0].Holds }
+	holds := func(board *Table, service string) []uint64 { return board.Snapshot(service, now).Hosts[0].Holds }
 	report()
 	require.Nil(t, holds(b, "films"), "everything")
 	require.False(t, b.Lacks("a"))

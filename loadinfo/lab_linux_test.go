@@ -36,7 +36,7 @@ func TestOnEthernet(t *testing.T) {
 					netip.MustParsePrefix("fd00:7::"+end+"/64"))
 				require.NoError(t, err)
 				require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.7.0.254")))
-				board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+				board := loadinfo.NewTable(loadinfo.TableConfig{})
 				require.NoError(t, board.SetSelf(loadinfo.Self{ID: h.Name()}))
 				to, conn := netip.MustParseAddrPort(tt.to), (*net.UDPConn)(nil)
 				require.NoError(t, h.Do(func() (err error) {
@@ -44,7 +44,7 @@ func TestOnEthernet(t *testing.T) {
 					return err
 				}))
 				cast, err := loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
-					Board: board, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,
+					Table: board, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,
 				})
 				require.NoError(t, err)
 				running.Go(func() { _ = cast.Run(ctx) })
@@ -59,7 +59,7 @@ func TestOnEthernet(t *testing.T) {
 }
 
 // waitFor waits until the board knows n hosts.
-func waitFor(ctx context.Context, b *loadinfo.Board, n int) {
+func waitFor(ctx context.Context, b *loadinfo.Table, n int) {
 	changes, cancel := b.Subscribe()
 	defer cancel()
 	for len(b.Members(time.Now())) < n {

@@ -105,7 +105,7 @@ func (s *sock) Close() error {
 
 // station is a running host.
 type station struct {
-	board *Board
+	board *Table
 	cast  *Broadcaster
 	conns *atomic.Int32
 	stop  func()
@@ -115,10 +115,10 @@ type station struct {
 func run(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *station {
 	t.Helper()
 	conns := new(atomic.Int32)
-	board := withSelf(t, BoardConfig{}, Self{
+	board := withSelf(t, TableConfig{}, Self{
 		ID: fmt.Sprint("h", i), Node: node(i), Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	})
-	cfg := BroadcasterConfig{Board: board, Conn: n.listen(i), To: []netip.AddrPort{all}, Logger: slog.New(slog.DiscardHandler)}
+	cfg := BroadcasterConfig{Table: board, Conn: n.listen(i), To: []netip.AddrPort{all}, Logger: slog.New(slog.DiscardHandler)}
 	if change != nil {
 		change(&cfg)
 	}

@@ -13,8 +13,8 @@ import (
 type NoticesConfig struct {
 	// ID is this host's, as in Self. Required.
 	ID string
-	// Boot must rise with each restart, as in Self. Required.
-	Boot uint64
+	// Incarnation must rise with each restart, as in Self. Required.
+	Incarnation uint64
 	// Period scales all times; 0 means DefaultPeriod. A watch is renewed every two periods, and lapses after five.
 	// In a period, a watcher gets at most 250 notices about a service, apart from a burst of 64.
 	Period time.Duration
@@ -83,7 +83,7 @@ type NoticeStats struct {
 // NewNotices returns Notices that watch nobody yet. An error names the field.
 func NewNotices(cfg NoticesConfig) (*Notices, error) {
 	switch {
-	case cfg.ID == "" || cfg.Boot == 0:
+	case cfg.ID == "" || cfg.Incarnation == 0:
 		return nil, errors.New("loadinfo: NoticesConfig.ID or Boot is missing: give those of this host's reports")
 	case cfg.Send == nil:
 		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")

@@ -45,7 +45,7 @@ func (n *noticeNet) boot(id string, boot uint64, secret string) {
 	require.NoError(n.t, err)
 	h := new(noticeHost)
 	h.Notices, err = NewNotices(NoticesConfig{
-		ID: id, Boot: boot, Keys: keys, Now: func() time.Time { return n.now },
+		ID: id, Incarnation: boot, Keys: keys, Now: func() time.Time { return n.now },
 		Listen: func(on bool) { h.listening = on }, Poll: func() bool { return !h.overflowed },
 		Send: func(list []Message) {
 			for _, m := range list {

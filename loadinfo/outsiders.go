@@ -29,7 +29,7 @@ const (
 
 // NoteOutsider is for a Transport that ignores the host at an address; see [Outsider] for the reasons. A host
 // is logged once, however long it is heard. While 64 are remembered, further ones are neither that nor logged.
-func (b *Board) NoteOutsider(addr netip.Addr, why error, now time.Time, log *slog.Logger) {
+func (b *Table) NoteOutsider(addr netip.Addr, why error, now time.Time, log *slog.Logger) {
 	isNew := b.rememberOutsider(Outsider{addr.Unmap(), why, now})
 	switch {
 	case !isNew:
@@ -40,7 +40,7 @@ func (b *Board) NoteOutsider(addr netip.Addr, why error, now time.Time, log *slo
 	}
 }
 
-func (b *Board) rememberOutsider(o Outsider) (isNew bool) {
+func (b *Table) rememberOutsider(o Outsider) (isNew bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.forgetOutsiders(o.heard)
@@ -52,13 +52,13 @@ func (b *Board) rememberOutsider(o Outsider) (isNew bool) {
 	return !known
 }
 
-func (b *Board) forgetOutsiders(now time.Time) {
+func (b *Table) forgetOutsiders(now time.Time) {
 	maps.DeleteFunc(b.outsiders, func(_ netip.Addr, o Outsider) bool { return age(o.heard, now) >= outsiderMemory })
 }
 
 // Outsiders returns up to 64 of the hosts that were ignored in the last minute and have not been accepted
 // since, in the order of their addresses.
-func (b *Board) Outsiders(now time.Time) []Outsider {
+func (b *Table) Outsiders(now time.Time) []Outsider {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.forgetOutsiders(now)

@@ -35,12 +35,12 @@ func TestClustersDoNotMix(t *testing.T) {
 				var log bytes.Buffer
 				a := run(t, n, 1, func(c *BroadcasterConfig) {
 					c.Keys, c.Logger = tt.ours, slog.New(slog.NewTextHandler(&log, nil))
-					require.NoError(t, c.Board.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
+					require.NoError(t, c.Table.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
 				})
 				defer a.stop()
 				b := run(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
 					c.Keys = tt.theirs
-					require.NoError(t, c.Board.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
+					require.NoError(t, c.Table.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
 				})
 				defer b.stop()
 				pass(3 * time.Minute)
@@ -64,18 +64,18 @@ func TestClustersDoNotMix(t *testing.T) {
 }
 
 func TestUnlistedHostsAreRefusedFirst(t *testing.T) {
-	b := withSelf(t, BoardConfig{Admits: func(a netip.Addr) bool { return a == node(2).Addr() }}, Self{ID: "h1", Boot: 5, Node: node(1)})
+	b := withSelf(t, TableConfig{Admits: func(a netip.Addr) bool { return a == node(2).Addr() }}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
 	require.ErrorIs(t, b.Receive(says("h1", 5, 1, 1, 0), at(0)), ErrOwn)
 	require.NoError(t, b.Receive(says("h2", 5, 1, 2, 0), at(0)))
 	for _, id := range []string{"h1", "h2", "h3"} {
 		require.ErrorIs(t, b.Receive(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
-		require.ErrorIs(t, b.ReceiveProven(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
+		require.ErrorIs(t, b.ReceiveVerified(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
 	}
 }
 
 func TestOutsidersAreBounded(t *testing.T) {
 	var log bytes.Buffer
-	b, logger := NewBoard(BoardConfig{}), slog.New(slog.NewTextHandler(&log, nil))
+	b, logger := NewTable(TableConfig{}), slog.New(slog.NewTextHandler(&log, nil))
 	for second := range time.Duration(100) {
 		for i := range 3 * maxOutsiders {
 			b.NoteOutsider(node(i).Addr(), ErrKey, at(second*time.Second), logger)

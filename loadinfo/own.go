@@ -9,21 +9,21 @@ import (
 
 // own describes this host on its own board.
 type own struct {
-	set       bool
-	cluster   ClusterID
-	ID        string
-	Boot      uint64
-	Node      netip.AddrPort
-	dialled   []netip.Addr
-	weight    uint16
-	state     State
-	resources lb.Resources
-	named     []NamedResource
-	sampled   time.Time // when named was set
-	takeovers []HostID
-	holds     Holdings
-	services  []ownService
-	seq       uint64
+	set         bool
+	cluster     ClusterID
+	ID          string
+	Incarnation uint64
+	Node        netip.AddrPort
+	dialled     []netip.Addr
+	weight      uint16
+	state       State
+	resources   lb.Resources
+	named       []NamedResource
+	sampled     time.Time // when named was set
+	takeovers   []HostID
+	holds       Holdings
+	services    []ownService
+	seq         uint64
 }
 
 type ownService struct {
@@ -71,8 +71,8 @@ func (s *ownService) taking(now time.Time) time.Duration {
 
 func (o *own) report(now time.Time) Report {
 	r := Report{
-		Cluster: o.cluster, ID: o.ID, Boot: o.Boot, Seq: o.seq, Weight: o.weight, State: o.state,
-		Node: o.Node, Dialled: o.dialled, Resources: o.resources, Takeovers: o.takeovers, Holds: o.holds.Version,
+		Cluster: o.cluster, ID: o.ID, Incarnation: o.Incarnation, Seq: o.seq, Weight: o.weight, State: o.state,
+		Node: o.Node, Frontends: o.dialled, Resources: o.resources, Takeovers: o.takeovers, Holds: o.holds.Version,
 	}
 	for _, s := range o.services {
 		r.Services = append(r.Services, s.report(now))

@@ -14,14 +14,14 @@ import (
 var (
 	// ErrOwn: this is one of the host's own reports.
 	ErrOwn = errors.New("loadinfo: own report")
-	// ErrReplayed: the report is not newer than the board's, or BoardConfig.Prove has yet
+	// ErrReplayed: the report is not newer than the board's, or TableConfig.Verify has yet
 	// to confirm it.
 	ErrReplayed = errors.New("loadinfo: report replayed or out of order")
 	// ErrConflict: another live host has the same ID or node address.
 	ErrConflict = errors.New("loadinfo: two hosts claim one ID or node address: give each an ID of its own (by default it is the host's name, which clones share)")
 	// ErrCluster: the sender's Self.Cluster differs from this host's.
 	ErrCluster = errors.New("loadinfo: report with another cluster name")
-	// ErrUnlisted: BoardConfig.Admits refuses the sender.
+	// ErrUnlisted: TableConfig.Admits refuses the sender.
 	ErrUnlisted = errors.New("loadinfo: without a key, only listed peers are accepted: " +
 		"if it belongs to this cluster, give all hosts the same key, or list its address among the peers, or set accept_unlisted")
 	// ErrFull: the board has no room for another host.
@@ -32,14 +32,14 @@ var (
 // relayed, the time when its sender made it. The board keeps the report's slices. An error
 // matches ErrCluster, ErrUnlisted, ErrOwn, ErrReplayed, ErrConflict or ErrFull, or says what
 // is wrong with the report. The board's hosts are then unchanged.
-func (b *Board) Receive(r Report, now time.Time) error { return b.receive(r, now, false) }
+func (b *Table) Receive(r Report, now time.Time) error { return b.receive(r, now, false) }
 
-// ReceiveProven is Receive for a report that BoardConfig.Prove got, after the host itself
+// ReceiveVerified is Receive for a report that TableConfig.Verify got, after the host itself
 // has confirmed that it is at Node, in the life that Boot identifies. Reports from others
 // about the host, and which Boot is higher, then no longer matter. Nor does Cluster.
-func (b *Board) ReceiveProven(r Report, now time.Time) error { return b.receive(r, now, true) }
+func (b *Table) ReceiveVerified(r Report, now time.Time) error { return b.receive(r, now, true) }
 
-func (b *Board) receive(r Report, now time.Time, proven bool) error {
+func (b *Table) receive(r Report, now time.Time, proven bool) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
@@ -55,7 +55,7 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 		at, _ := b.find(r.ID)
 		b.order = slices.Insert(b.order, at, rec)
 	} else if rec.dead(now) {
-		rec.since, rec.times, rec.back = now, 0, r.Boot == rec.report.Boot
+		rec.since, rec.times, rec.back = now, 0, r.Incarnation == rec.report.Incarnation
 	} else if rec.limits.blackout && rec.stale(now) {
 		rec.since, rec.times = now, 0
 	}
@@ -87,7 +87,7 @@ func (b *Board) receive(r Report, now time.Time, proven bool) error {
 }
 
 // admit decides whether a report counts, and makes room for it.
-func (b *Board) admit(r *Report, now time.Time, proven bool) error {
+func (b *Table) admit(r *Report, now time.Time, proven bool) error {
 	// These come first: the IDs of outsiders are in conflict with nobody's.
 	if b.self.set && !proven && r.Cluster != b.self.cluster {
 		return ErrCluster
@@ -109,8 +109,8 @@ func (b *Board) admit(r *Report, now time.Time, proven bool) error {
 	case errors.Is(wrong, ErrConflict): // whatever the host would answer
 		old.rivals.noteClaim(now)
 		return wrong
-	case b.cfg.Prove != nil && !proven && old.begins(r):
-		if !b.cfg.Prove(*r, now) {
+	case b.cfg.Verify != nil && !proven && old.begins(r):
+		if !b.cfg.Verify(*r, now) {
 			return ErrFull
 		}
 		return ErrReplayed
@@ -129,9 +129,9 @@ func (b *Board) admit(r *Report, now time.Time, proven bool) error {
 // heard decides about a report that has this host's own name. made is when it was made.
 func (o *own) heard(r *Report, made time.Time) error {
 	switch {
-	case r.Boot == o.Boot:
+	case r.Incarnation == o.Incarnation:
 		return ErrOwn
-	case r.Boot < o.Boot && (r.Node == o.Node || made.UnixNano() < int64(o.Boot)):
+	case r.Incarnation < o.Incarnation && (r.Node == o.Node || made.UnixNano() < int64(o.Incarnation)):
 		return ErrReplayed // from a former life
 	}
 	return conflict(r, o.ID, o.Node)
@@ -145,28 +145,28 @@ func conflict(r *Report, id string, node netip.AddrPort) error {
 // begins reports whether next, if it is true, says more than that its host goes on. r is
 // nil if the board has no record of the host.
 func (r *record) begins(next *Report) bool {
-	if r == nil || next.Boot != r.report.Boot {
+	if r == nil || next.Incarnation != r.report.Incarnation {
 		return true
 	}
 	return next.Seq > r.report.Seq && next.Node != r.report.Node
 }
 
 // succeeds checks whether r may replace the report in old.
-func (b *Board) succeeds(old *record, r *Report, now time.Time, proven bool) error {
+func (b *Table) succeeds(old *record, r *Report, now time.Time, proven bool) error {
 	was := &old.report
 	switch {
-	case r.Boot != was.Boot && now.Before(old.heard):
+	case r.Incarnation != was.Incarnation && now.Before(old.heard):
 		return ErrReplayed // relayed from a former life, whose clock was ahead of the present one's
-	case r.Boot != was.Boot && r.Node != was.Node:
+	case r.Incarnation != was.Incarnation && r.Node != was.Node:
 		if !old.yieldsID(r, now) {
 			return conflict(r, was.ID, was.Node)
 		}
 		return nil
-	case r.Boot > was.Boot:
+	case r.Incarnation > was.Incarnation:
 		return nil
-	case r.Boot == was.Boot && r.Seq > was.Seq:
+	case r.Incarnation == was.Incarnation && r.Seq > was.Seq:
 		return nil
-	case r.Boot == was.Boot:
+	case r.Incarnation == was.Incarnation:
 		return ErrReplayed
 	case old.dead(now):
 		return nil // its clock went back while it was down
@@ -178,7 +178,7 @@ func (b *Board) succeeds(old *record, r *Report, now time.Time, proven bool) err
 
 // claim checks whether r may have its node address, and deletes the record of a former name
 // there.
-func (b *Board) claim(r *Report, now time.Time, proven bool) error {
+func (b *Table) claim(r *Report, now time.Time, proven bool) error {
 	if !r.Node.IsValid() {
 		return nil
 	}
@@ -187,7 +187,7 @@ func (b *Board) claim(r *Report, now time.Time, proven bool) error {
 		return nil
 	}
 	former := b.hosts[name]
-	if r.Boot <= former.report.Boot && !former.dead(now) && !proven {
+	if r.Incarnation <= former.report.Incarnation && !former.dead(now) && !proven {
 		return conflict(r, name, r.Node)
 	}
 	b.forget(name)
@@ -195,7 +195,7 @@ func (b *Board) claim(r *Report, now time.Time, proven bool) error {
 }
 
 // evict forgets the host that has been silent the longest, if that one is down.
-func (b *Board) evict(now time.Time) bool {
+func (b *Table) evict(now time.Time) bool {
 	oldest, silence := "", time.Duration(-1)
 	for name, rec := range b.hosts {
 		if a := age(rec.heard, now); a > silence && rec.dead(now) {
@@ -210,7 +210,7 @@ func (b *Board) evict(now time.Time) bool {
 }
 
 // move updates the index of node addresses.
-func (b *Board) move(was netip.AddrPort, r *Report) {
+func (b *Table) move(was netip.AddrPort, r *Report) {
 	if b.nodes[was] == r.ID {
 		delete(b.nodes, was)
 	}
@@ -219,20 +219,20 @@ func (b *Board) move(was netip.AddrPort, r *Report) {
 	}
 }
 
-func (b *Board) limits(rec *record) limits {
+func (b *Table) limits(rec *record) limits {
 	patience := b.patience(rec)
 	times := func(d time.Duration) time.Duration { return time.Duration(patience * float64(d)) }
 	return limits{
 		stale: times(b.cfg.staleAfter), down: times(b.cfg.downAfter),
-		blackout: b.cfg.Blackout > 0 &&
-			(rec.times < blackoutReports || rec.heard.Sub(rec.since) < times(b.cfg.Blackout)),
+		blackout: b.cfg.HoldDown > 0 &&
+			(rec.times < blackoutReports || rec.heard.Sub(rec.since) < times(b.cfg.HoldDown)),
 	}
 }
 
 // patience is a factor for the board's times. It is above 1 for a host whose period is
 // longer than the board's. It is limited, so that no host can keep itself from being
 // forgotten.
-func (b *Board) patience(rec *record) float64 {
+func (b *Table) patience(rec *record) float64 {
 	most := float64(b.cfg.forgetAfter) / float64(b.cfg.downAfter)
 	return min(max(float64(rec.report.Period)/float64(b.cfg.Period), 1), most)
 }

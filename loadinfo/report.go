@@ -23,9 +23,9 @@ type Report struct {
 	Cluster ClusterID
 	// ID identifies the host; see ValidID.
 	ID string
-	// Boot orders the lives of one host: it is higher after each restart. It is never
+	// Incarnation orders the lives of one host: it is higher after each restart. It is never
 	// compared with that of another host.
-	Boot uint64
+	Incarnation uint64
 	// Seq orders the reports of one life.
 	Seq uint64
 	// Weight is the capacity of the host relative to others. It is only informative;
@@ -35,9 +35,9 @@ type Report struct {
 	State State
 	// Node is the address of the host's tunnel. The zero AddrPort means that it has none.
 	Node netip.AddrPort
-	// Dialled lists the addresses at which clients dial the host: at most
-	// MaxDialled.
-	Dialled []netip.Addr
+	// Frontends lists the addresses at which clients dial the host: at most
+	// MaxFrontends.
+	Frontends []netip.Addr
 	// Takeovers lists the silent hosts for which this one answers at their addresses: at
 	// most maxTakeovers.
 	Takeovers []HostID
@@ -71,7 +71,7 @@ type ServiceReport struct {
 	Slow bool
 	// Full says that the host cannot record more flows, for example for lack of room, so peers must redirect none to it.
 	Full bool
-	// Frontends lists those of Report.Dialled at which the host offers the service, in the order of its
+	// Frontends lists those of Report.Frontends at which the host offers the service, in the order of its
 	// configuration; see [Counterpart]. The unspecified address of a family holds the place of one that the
 	// host lacks.
 	Frontends []netip.Addr
@@ -142,8 +142,8 @@ const (
 	MaxNamed = 8
 	// MaxResourceName is the longest name of a resource, in bytes.
 	MaxResourceName = 16
-	// MaxDialled is the number of addresses at which one host is dialled.
-	MaxDialled = 16
+	// MaxFrontends is the number of addresses at which one host is dialled.
+	MaxFrontends = 16
 	// maxTakeovers is the number of hosts for which one host answers.
 	maxTakeovers = 8
 	// MaxReport is the longest encoded report, in bytes. With its headers it easily fits
@@ -218,8 +218,8 @@ func (r *Report) validate() error {
 		return fmt.Errorf("loadinfo: State %v: a host reports up, joining or draining", r.State)
 	case r.Node.Addr().Zone() != "":
 		return fmt.Errorf("loadinfo: Node %v: a zone means nothing to other hosts", r.Node)
-	case len(r.Dialled) > MaxDialled:
-		return fmt.Errorf("loadinfo: Dialled: %d addresses, at most %d fit", len(r.Dialled), MaxDialled)
+	case len(r.Frontends) > MaxFrontends:
+		return fmt.Errorf("loadinfo: Dialled: %d addresses, at most %d fit", len(r.Frontends), MaxFrontends)
 	case len(r.Services) > MaxServices:
 		return fmt.Errorf("loadinfo: Services: %d services, at most %d fit", len(r.Services), MaxServices)
 	case len(r.Takeovers) > maxTakeovers:
@@ -227,7 +227,7 @@ func (r *Report) validate() error {
 	case len(r.Named) > MaxNamed:
 		return fmt.Errorf("loadinfo: Named: %d resources, at most %d fit", len(r.Named), MaxNamed)
 	}
-	for _, a := range r.Dialled {
+	for _, a := range r.Frontends {
 		if !a.IsValid() || a.Zone() != "" {
 			return fmt.Errorf("loadinfo: Dialled: %q is not an address that other hosts understand", a)
 		}
@@ -244,20 +244,20 @@ func (r *Report) validate() error {
 }
 
 // validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
-// MaxServices and MaxDialled.
+// MaxServices and MaxFrontends.
 func (r *Report) validateFrontends() error {
-	room := (MaxServices-len(r.Services))*(serviceLen+sinceLen+conductLen) + MaxDialled*16
-	for _, a := range r.Dialled {
+	room := (MaxServices-len(r.Services))*(serviceLen+sinceLen+conductLen) + MaxFrontends*16
+	for _, a := range r.Frontends {
 		room -= a.Unmap().BitLen() / 8
 	}
 	length := 0
 	for i := range r.Services {
 		list := r.Services[i].Frontends
-		if len(list) > MaxDialled {
-			return fmt.Errorf("loadinfo: Frontends: %d addresses, at most %d fit", len(list), MaxDialled)
+		if len(list) > MaxFrontends {
+			return fmt.Errorf("loadinfo: Frontends: %d addresses, at most %d fit", len(list), MaxFrontends)
 		}
 		for _, a := range list {
-			if !a.IsUnspecified() && !slices.Contains(r.Dialled, a) {
+			if !a.IsUnspecified() && !slices.Contains(r.Frontends, a) {
 				return fmt.Errorf("loadinfo: Frontends: %v is not in Dialled", a)
 			}
 		}

@@ -13,18 +13,18 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-var servesWWW = Self{ID: "me", Boot: 5, Node: node(9), Services: []OwnService{{Name: "www"}}}
+var servesWWW = Self{ID: "me", Incarnation: 5, Node: node(9), Services: []OwnService{{Name: "www"}}}
 
 func TestChangesThatAreReportedEarly(t *testing.T) {
 	was := says("a", 1, 1, 1, 0)
 	require.False(t, largeChange(&was, says("a", 1, 2, 1, 7)))
 	for name, change := range map[string]func(*Report){
 		"ID":               func(r *Report) { r.ID = "b" },
-		"boot":             func(r *Report) { r.Boot++ },
+		"boot":             func(r *Report) { r.Incarnation++ },
 		"state":            func(r *Report) { r.State = Draining },
 		"weight":           func(r *Report) { r.Weight++ },
 		"node":             func(r *Report) { r.Node = node(2) },
-		"dialled":          func(r *Report) { r.Dialled = []netip.Addr{node(2).Addr()} },
+		"dialled":          func(r *Report) { r.Frontends = []netip.Addr{node(2).Addr()} },
 		"no service":       func(r *Report) { r.Services = nil },
 		"another service":  func(r *Report) { r.Services[0].ID++ },
 		"service's weight": func(r *Report) { r.Services[0].Weight++ },
@@ -45,7 +45,7 @@ func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
 				looks++
 				conns.Store(looks % 2 * step)
 			}
-			b := withSelf(t, BoardConfig{Count: count}, Self{ID: "me", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
+			b := withSelf(t, TableConfig{Count: count}, Self{ID: "me", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
@@ -55,7 +55,7 @@ func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
 }
 
 func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, servesWWW)
+	b := withSelf(t, TableConfig{}, servesWWW)
 	named := large().Named
 	require.NoError(t, b.SetNamed(named, at(0)))
 	require.ErrorContains(t, b.SetNamed(append(named, NamedResource{Name: "z"}), at(0)), "at most 8")
@@ -63,18 +63,18 @@ func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 	b.SetTakeovers([]string{"a"})
 	changes, cancel := b.Subscribe()
 	defer cancel()
-	require.NoError(t, b.SetSelf(Self{ID: "me", Boot: 6}))
+	require.NoError(t, b.SetSelf(Self{ID: "me", Incarnation: 6}))
 	require.Len(t, changes, 1)
 
 	m := b.Members(at(time.Minute))[0]
 	require.True(t, m.Local)
-	require.EqualValues(t, 6, m.Boot)
+	require.EqualValues(t, 6, m.Incarnation)
 	require.Equal(t, []HostID{HashHost("a")}, m.Takeovers)
 	require.Equal(t, named[0].Age+time.Minute, m.Named[0].Age)
 }
 
 func TestTickReportsEachChangeOnce(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, servesWWW)
+	b := withSelf(t, TableConfig{}, servesWWW)
 	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
 	require.NoError(t, b.Receive(says("b", 1, 1, 2, 0), at(time.Second)))
 	changes, cancel := b.Subscribe()
@@ -103,7 +103,7 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 		self := Self{ID: "self", Services: []OwnService{{Name: "www", Weight: new(0)}, {Name: "mail"}}}
 		dead, other, now := says("dead", 1, 1, 1, 0), says("other", 1, 1, 2, 0), at(time.Minute)
 		tt.change(&self, &dead, &other)
-		b := withSelf(t, BoardConfig{}, self)
+		b := withSelf(t, TableConfig{}, self)
 		require.NoError(t, b.Receive(dead, at(0)))
 		require.NoError(t, b.Receive(other, now))
 		require.Equal(t, tt.want+" self:up", states(b, now), name)
@@ -112,7 +112,7 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 }
 
 // hear gives the board reports from the host a, at times in milliseconds.
-func hear(t *testing.T, b *Board, since time.Duration, times ...int) (last time.Time) {
+func hear(t *testing.T, b *Table, since time.Duration, times ...int) (last time.Time) {
 	t.Helper()
 	for _, ms := range times {
 		r := says("a", 1, uint64(1+ms), 1, 0)
@@ -127,27 +127,27 @@ func TestBlackoutNeedsTimeWithoutGaps(t *testing.T) {
 		times []int
 		want  string
 	}{{[]int{0, 500, 1000}, "a:up"}, {[]int{0, 1, 2}, "a:joining"}, {[]int{0, 500, 2000}, "a:joining"}} {
-		b := withSelf(t, BoardConfig{}, servesWWW)
+		b := withSelf(t, TableConfig{}, servesWWW)
 		require.Equal(t, tt.want+" me:up", states(b, hear(t, b, 0, tt.times...)), tt.times)
 	}
 }
 
 func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
-	b, r := NewBoard(BoardConfig{Blackout: NoBlackout}), says("a", 1, 1, 1, 0)
+	b, r := NewTable(TableConfig{HoldDown: NoHoldDown}), says("a", 1, 1, 1, 0)
 	r.State = Joining
 	require.NoError(t, b.Receive(r, at(0)))
 	require.Equal(t, "a:stale", states(b, at(2*time.Second)))
 }
 
 func TestLateReportEndsSteadiness(t *testing.T) {
-	b := NewBoard(BoardConfig{})
+	b := NewTable(TableConfig{})
 	require.Equal(t, 750*time.Millisecond, b.Member("a", hear(t, b, 0, 0, 750)).Steady)
 	require.Zero(t, b.Member("a", hear(t, b, 0, 1501)).Steady)
 }
 
 func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
 	for says, want := range map[time.Duration]time.Duration{0: time.Second, time.Hour: time.Second, time.Millisecond: time.Millisecond} {
-		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, servesWWW)
+		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
 		b.Fail("a", 1, hear(t, b, says, 0))
 		s := b.Snapshot("www", hear(t, b, says, 100, 1100))
 		require.Equal(t, "a me", ids(s))
@@ -156,8 +156,8 @@ func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
 }
 
 func TestOnlyPlausibleNewsNeedsProof(t *testing.T) {
-	b := withSelf(t, BoardConfig{Prove: func(Report, time.Time) (room bool) { return false }}, servesWWW)
-	require.NoError(t, b.ReceiveProven(says("a", 1, 5, 1, 0), at(0)))
+	b := withSelf(t, TableConfig{Verify: func(Report, time.Time) (room bool) { return false }}, servesWWW)
+	require.NoError(t, b.ReceiveVerified(says("a", 1, 5, 1, 0), at(0)))
 	require.ErrorIs(t, b.Receive(says("a", 1, 6, 2, 0), at(0)), ErrFull, "a move")
 	require.ErrorIs(t, b.Receive(says("a", 1, 5, 2, 0), at(0)), ErrReplayed, "an old address")
 	require.ErrorIs(t, b.Receive(says("a", 2, 1, 2, 0), at(0)), ErrConflict, "a twin")
@@ -171,7 +171,7 @@ func TestOtherHoldingsHaveAnotherVersion(t *testing.T) {
 }
 
 func TestHoldingsOfPeersAreSorted(t *testing.T) {
-	b, r := NewBoard(BoardConfig{}), says("a", 1, 1, 1, 0)
+	b, r := NewTable(TableConfig{}), says("a", 1, 1, 1, 0)
 	r.Holds = 1
 	require.NoError(t, b.Receive(r, at(0)))
 	b.SetHoldings("a", Holdings{1, map[ServiceID][]uint64{HashService("www"): {9, 7}}})
@@ -181,7 +181,7 @@ func TestHoldingsOfPeersAreSorted(t *testing.T) {
 func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	n := newNetwork()
 	to := []netip.AddrPort{netip.AddrPortFrom(netip.AddrFrom16(all.Addr().As16()), all.Port())}
-	b, err := NewBroadcaster(BroadcasterConfig{Board: NewBoard(BoardConfig{}), Conn: n.listen(1), To: to, Period: DefaultMinInterval})
+	b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: n.listen(1), To: to, Period: DefaultMinInterval})
 	require.NoError(t, err)
 	require.NotNil(t, b.cfg.Logger)
 	to[0] = netip.AddrPortFrom(netip.Addr{}, 1)
@@ -195,22 +195,22 @@ func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 
 func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
 	var handed atomic.Int32
-	b := withSelf(t, BoardConfig{Live: func(_, _ string) lb.Gauge { return lb.GaugeOf(&handed) }}, servesWWW)
+	b := withSelf(t, TableConfig{Live: func(_, _ string) lb.Gauge { return lb.GaugeOf(&handed) }}, servesWWW)
 	now := hear(t, b, 0, 0)
 	handed.Add(3)
 	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())
 }
 
 func TestWhichChangesAreMajor(t *testing.T) {
-	receive := func(after time.Duration, change func(*Report)) func(*Board) {
-		return func(b *Board) {
+	receive := func(after time.Duration, change func(*Report)) func(*Table) {
+		return func(b *Table) {
 			r := says("a", 1, 2, 1, 0)
 			change(&r)
 			require.NoError(t, b.Receive(r, at(after)))
 		}
 	}
 	for name, tt := range map[string]struct {
-		change  func(*Board)
+		change  func(*Table)
 		isMajor bool
 	}{
 		"a few connections": {receive(DefaultPeriod, func(r *Report) { r.Services[0].Conns = 7 }), false},
@@ -219,10 +219,10 @@ func TestWhichChangesAreMajor(t *testing.T) {
 		"a takeover":        {receive(DefaultPeriod, func(r *Report) { r.Takeovers = []HostID{1} }), true},
 		"holdings":          {receive(DefaultPeriod, func(r *Report) { r.Holds++ }), true},
 		"a late report":     {receive(2*DefaultPeriod, func(*Report) {}), true},
-		"own resources":     {func(b *Board) { b.SetResources(Unknown) }, false},
-		"own state":         {func(b *Board) { b.SetState(Draining) }, true},
+		"own resources":     {func(b *Table) { b.SetResources(Unknown) }, false},
+		"own state":         {func(b *Table) { b.SetState(Draining) }, true},
 	} {
-		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, servesWWW)
+		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
 		require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
 		all, _ := b.Subscribe()
 		major, _ := b.SubscribeMajor()
@@ -234,7 +234,7 @@ func TestWhichChangesAreMajor(t *testing.T) {
 
 func TestCountsAreNeverNegative(t *testing.T) {
 	var count atomic.Int32
-	b := withSelf(t, BoardConfig{}, Self{ID: "self", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
+	b := withSelf(t, TableConfig{}, Self{ID: "self", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
 	for _, by := range []int32{-1, 1, -1, -1, 1, 1} { // some end out of order, or twice
 		count.Add(by)
 		r, _ := b.Report(at(0))
@@ -246,11 +246,11 @@ func TestCountsAreNeverNegative(t *testing.T) {
 }
 
 func TestUptimeReachesPeers(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	own, _ := b.Report(at(time.Second))
 	heard, err := ParseReport(encode(t, own, nil), nil)
 	require.NoError(t, err)
-	peer := NewBoard(BoardConfig{})
+	peer := NewTable(TableConfig{})
 	require.NoError(t, peer.Receive(heard, at(0)))
 	require.Equal(t, time.Millisecond+time.Second, peer.Snapshot("www", at(time.Second)).Hosts[0].Since)
 	require.Equal(t, time.Duration(1), b.Snapshot("www", at(time.Second)).Hosts[0].Since, "it was not asked before")

@@ -21,13 +21,13 @@ type Self struct {
 	Cluster string
 	// ID identifies the host among its peers and across restarts. Required.
 	ID string
-	// Boot orders the lives of the host; it must rise with each restart. 0 means
+	// Incarnation orders the lives of the host; it must rise with each restart. 0 means
 	// the wall clock in nanoseconds at the first SetSelf with this ID.
-	Boot uint64
+	Incarnation uint64
 	// Node is the address at which peers reach this host's tunnel.
 	Node netip.AddrPort
-	// Dialled lists the addresses at which clients dial this host.
-	Dialled []netip.Addr
+	// Frontends lists the addresses at which clients dial this host.
+	Frontends []netip.Addr
 	// Weight is the host's capacity relative to its peers, up to 65535. Nil means 100.
 	// With 0 the host gets no new connections for any service.
 	Weight *int
@@ -60,7 +60,7 @@ type OwnService struct {
 
 // SetSelf sets who this host is and what it serves, and replaces the settings of an earlier
 // call. An error names the field, and leaves the board unchanged.
-func (b *Board) SetSelf(s Self) error {
+func (b *Table) SetSelf(s Self) error {
 	next, err := s.build()
 	if err != nil {
 		return err
@@ -68,8 +68,8 @@ func (b *Board) SetSelf(s Self) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	next.seq = b.self.seq
-	if s.Boot == 0 && b.self.ID == s.ID {
-		next.Boot = b.self.Boot // a new description does not begin a new life
+	if s.Incarnation == 0 && b.self.ID == s.ID {
+		next.Incarnation = b.self.Incarnation // a new description does not begin a new life
 	}
 	if b.self.set {
 		next.resources, next.named, next.sampled = b.self.resources, b.self.named, b.self.sampled
@@ -90,10 +90,10 @@ func (b *Board) SetSelf(s Self) error {
 }
 
 func (s Self) build() (own, error) {
-	o := own{set: true, cluster: HashCluster(s.Cluster), ID: s.ID, Boot: s.Boot, Node: s.Node, state: s.State, resources: Unknown}
-	o.dialled = slices.Clone(s.Dialled)
-	if o.Boot == 0 {
-		o.Boot = uint64(time.Now().UnixNano())
+	o := own{set: true, cluster: HashCluster(s.Cluster), ID: s.ID, Incarnation: s.Incarnation, Node: s.Node, state: s.State, resources: Unknown}
+	o.dialled = slices.Clone(s.Frontends)
+	if o.Incarnation == 0 {
+		o.Incarnation = uint64(time.Now().UnixNano())
 	}
 	var err error
 	if o.weight, err = weight(s.Weight, defaultWeight); err != nil {
@@ -144,14 +144,14 @@ func weight(w *int, def uint16) (uint16, error) {
 
 // SetState sets whether this host accepts connections: Up, Joining or Draining. Any other
 // state counts as Draining. Like the other setters, it has no effect before SetSelf.
-func (b *Board) SetState(s State) {
+func (b *Table) SetState(s State) {
 	b.change(true, func(o *own) { o.state = min(s, Draining) })
 	b.hurry()
 }
 
 // SetTakeovers sets the silent hosts for which this one answers at their addresses. Only
 // the first maxTakeovers are reported.
-func (b *Board) SetTakeovers(hosts []string) {
+func (b *Table) SetTakeovers(hosts []string) {
 	var list []HostID
 	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
 		list = append(list, HashHost(id))
@@ -160,10 +160,10 @@ func (b *Board) SetTakeovers(hosts []string) {
 }
 
 // SetHealthy sets whether the server of a service answers.
-func (b *Board) SetHealthy(service string, healthy bool) { b.SetHealth(service, healthy, false) }
+func (b *Table) SetHealthy(service string, healthy bool) { b.SetHealth(service, healthy, false) }
 
 // SetHealth is SetHealthy, and also sets whether the server's check times out; see ServiceReport.Slow.
-func (b *Board) SetHealth(service string, healthy, slow bool) {
+func (b *Table) SetHealth(service string, healthy, slow bool) {
 	b.change(true, func(o *own) {
 		if s := o.service(HashService(service)); s != nil {
 			s.healthy, s.slow = healthy, slow
@@ -173,7 +173,7 @@ func (b *Board) SetHealth(service string, healthy, slow bool) {
 }
 
 // SetConduct sets what this host sees of a service's server. It stays until the service is removed.
-func (b *Board) SetConduct(service string, c Conduct) {
+func (b *Table) SetConduct(service string, c Conduct) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s := b.self.service(HashService(service))
@@ -187,7 +187,7 @@ func (b *Board) SetConduct(service string, c Conduct) {
 }
 
 // hurry makes Announce look for a change now. Peers' clients are refused until they know of it.
-func (b *Board) hurry() {
+func (b *Table) hurry() {
 	select {
 	case b.urgent <- struct{}{}:
 	default:
@@ -195,13 +195,13 @@ func (b *Board) hurry() {
 }
 
 // SetResources sets how much of this host's resources is in use.
-func (b *Board) SetResources(r lb.Resources) {
+func (b *Table) SetResources(r lb.Resources) {
 	b.change(false, func(o *own) { o.resources = r })
 }
 
 // SetNamed sets how much of this host's named resources is in use. Their Age is the age of
 // the samples at now. An error names the resource, and leaves the earlier values.
-func (b *Board) SetNamed(list []NamedResource, now time.Time) error {
+func (b *Table) SetNamed(list []NamedResource, now time.Time) error {
 	if len(list) > MaxNamed {
 		return fmt.Errorf("loadinfo: %d resources by name, at most %d fit in a report", len(list), MaxNamed)
 	}
@@ -212,7 +212,7 @@ func (b *Board) SetNamed(list []NamedResource, now time.Time) error {
 	return nil
 }
 
-func (b *Board) change(isMajor bool, f func(*own)) {
+func (b *Table) change(isMajor bool, f func(*own)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.self.set {
@@ -223,7 +223,7 @@ func (b *Board) change(isMajor bool, f func(*own)) {
 
 // Report returns this host's report at now, to be sent. Each has the next sequence number.
 // ok is false before SetSelf.
-func (b *Board) Report(now time.Time) (r Report, ok bool) {
+func (b *Table) Report(now time.Time) (r Report, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.self.set {
@@ -235,7 +235,7 @@ func (b *Board) Report(now time.Time) (r Report, ok bool) {
 }
 
 // draft is Report without a new sequence number, for comparison with the last report.
-func (b *Board) draft() Report {
+func (b *Table) draft() Report {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.self.report(time.Time{})

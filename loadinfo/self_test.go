@@ -14,18 +14,18 @@ import (
 )
 
 func TestOwnReport(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown})
 	_, ok := b.Report(at(0))
 	require.False(t, ok, "before SetSelf there is nothing to say")
 	var www, mail atomic.Int32
 	require.NoError(t, b.SetSelf(Self{
-		ID: "h1", Boot: 5, Node: node(1), Dialled: []netip.Addr{node(1).Addr()},
+		ID: "h1", Incarnation: 5, Node: node(1), Frontends: []netip.Addr{node(1).Addr()},
 		Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&www)}, {Name: "mail", Conns: lb.GaugeOf(&mail), Weight: new(0), Unhealthy: true}},
 	}))
 	www.Store(12)
 	mail.Store(-3)
 	want := Report{
-		ID: "h1", Boot: 5, Seq: 1, Weight: defaultWeight, Node: node(1), Dialled: []netip.Addr{node(1).Addr()},
+		ID: "h1", Incarnation: 5, Seq: 1, Weight: defaultWeight, Node: node(1), Frontends: []netip.Addr{node(1).Addr()},
 		Resources: Unknown,
 		Services: []ServiceReport{
 			{ID: HashService("www"), Conns: 12, Weight: defaultWeight, Healthy: true, Since: 1},
@@ -45,22 +45,22 @@ func TestOwnReport(t *testing.T) {
 	want.Services[0].Since, want.Services[1].Healthy = 0, true
 	require.Equal(t, want, r)
 
-	require.NoError(t, b.SetSelf(Self{ID: "h1", Boot: 5}))
+	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 5}))
 	r, _ = b.Report(at(0))
 	require.Equal(t, uint64(3), r.Seq, "a new description is no new life")
 }
 
 func TestBootFromClock(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "h1"})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1"})
 	first, _ := b.Report(at(0))
 	require.NoError(t, b.SetSelf(Self{ID: "h1"}))
 	second, _ := b.Report(at(0))
-	require.NotZero(t, first.Boot)
-	require.Equal(t, first.Boot, second.Boot, "a new description is no new life")
+	require.NotZero(t, first.Incarnation)
+	require.Equal(t, first.Incarnation, second.Incarnation, "a new description is no new life")
 	before := uint64(time.Now().UnixNano())
 	require.NoError(t, b.SetSelf(Self{ID: "h2"}))
 	third, _ := b.Report(at(0))
-	require.GreaterOrEqual(t, third.Boot, before)
+	require.GreaterOrEqual(t, third.Incarnation, before)
 }
 
 func TestWeights(t *testing.T) {
@@ -77,7 +77,7 @@ func TestWeights(t *testing.T) {
 		{new(0), new(3), 0},
 		{new(65535), new(65535), 65535},
 	} {
-		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{
+		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
 			ID: "a", Weight: tt.host, Services: []OwnService{{Name: "www", Weight: tt.service}},
 		})
 		require.Equal(t, tt.want, b.Snapshot("www", at(0)).Hosts[0].Weight, "%+v", tt)
@@ -93,9 +93,9 @@ func TestSetSelfErrors(t *testing.T) {
 		"a service without a name":                    {ID: "a", Services: []OwnService{{}}},
 		`services "www" and "www" have the same`:      {ID: "a", Services: []OwnService{{Name: "www"}, {Name: "www"}}},
 		`services "costarring" and "liquid" have the`: {ID: "a", Services: []OwnService{{Name: "costarring"}, {Name: "liquid"}}},
-		"Dialled: 17 addresses":                       {ID: "a", Dialled: make([]netip.Addr, 17)},
+		"Dialled: 17 addresses":                       {ID: "a", Frontends: make([]netip.Addr, 17)},
 	} {
-		b := NewBoard(BoardConfig{Blackout: NoBlackout})
+		b := NewTable(TableConfig{HoldDown: NoHoldDown})
 		require.ErrorContains(t, b.SetSelf(self), want)
 		require.Empty(t, b.Members(at(0)), "nothing half set up")
 	}
@@ -105,7 +105,7 @@ func TestSetSelfErrors(t *testing.T) {
 func TestReportsAreCountedFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, counted := new(atomic.Int32), uint32(0)
-		b := withSelf(t, BoardConfig{Count: func(time.Time) { counted++; conns.Store(int32(counted)) }},
+		b := withSelf(t, TableConfig{Count: func(time.Time) { counted++; conns.Store(int32(counted)) }},
 			Self{ID: "a", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}}})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*DefaultPeriod)
 		defer cancel()
@@ -118,7 +118,7 @@ func TestReportsAreCountedFirst(t *testing.T) {
 }
 
 func TestSettersKeepTheReportValid(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	b.SetState(Down)
 	b.SetTakeovers(make([]string, maxTakeovers+1))
 	r, _ := b.Report(at(0))

@@ -23,7 +23,7 @@ func (p pool) doubt() bool { return p.silent > p.heard }
 func (p pool) empty() bool { return p.heard+p.silent == 0 }
 
 // pool counts the hosts of one service.
-func (b *Board) pool(id ServiceID, now time.Time) (p pool) {
+func (b *Table) pool(id ServiceID, now time.Time) (p pool) {
 	for _, rec := range b.order {
 		if s := rec.report.service(id); s != nil {
 			p.add(rec, s, now)
@@ -36,7 +36,7 @@ func (b *Board) pool(id ServiceID, now time.Time) (p pool) {
 }
 
 // pools counts the hosts of all services.
-func (b *Board) pools(now time.Time) map[ServiceID]pool {
+func (b *Table) pools(now time.Time) map[ServiceID]pool {
 	pools := make(map[ServiceID]pool, len(b.services))
 	for _, rec := range b.order {
 		for i := range rec.report.Services {
@@ -110,7 +110,7 @@ func (r *record) silence(now time.Time) State {
 // says otherwise. If no other host is left, hosts in blackout are up. If there are none of
 // those either, hosts that are down are only stale: they may be dead, but there are no
 // others.
-func (b *Board) stateIn(p pool, rec *record, now time.Time) State {
+func (b *Table) stateIn(p pool, rec *record, now time.Time) State {
 	silence, word := rec.silence(now), rec.report.State
 	switch {
 	case silence == Joining && p.empty(), silence == Up:
@@ -124,7 +124,7 @@ func (b *Board) stateIn(p pool, rec *record, now time.Time) State {
 }
 
 // stateAt returns a host's overall state: the best that it has in any service.
-func (b *Board) stateAt(rec *record, pools map[ServiceID]pool, now time.Time) State {
+func (b *Table) stateAt(rec *record, pools map[ServiceID]pool, now time.Time) State {
 	const none = Down + 1
 	state := none
 	for i := range rec.report.Services {

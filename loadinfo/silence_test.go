@@ -15,7 +15,7 @@ import (
 )
 
 // eligible lists the hosts that would get new connections of www.
-func eligible(b *Board, now time.Time) (list string) {
+func eligible(b *Table, now time.Time) (list string) {
 	s := b.Snapshot("www", now)
 	for i := range s.Hosts {
 		if s.Hosts[i].Eligible() {
@@ -25,10 +25,10 @@ func eligible(b *Board, now time.Time) (list string) {
 	return list
 }
 
-var serving = Self{ID: "self", Boot: 1, Services: []OwnService{{Name: "www"}}}
+var serving = Self{ID: "self", Incarnation: 1, Services: []OwnService{{Name: "www"}}}
 
 func TestBlackout(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	hear := func(boot, seq uint64, after time.Duration) {
 		require.NoError(t, b.Receive(says("a", boot, seq, 1, 0), at(after)))
 	}
@@ -59,7 +59,7 @@ func TestBlackout(t *testing.T) {
 // A single recorded datagram brings no host back, neither on a board without history, nor
 // relayed over a network that works only one way.
 func TestReplayWithoutHistory(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	recorded := says("a", 1, 9, 1, 0)
 	require.NoError(t, b.Receive(recorded, at(0)))
 	for i := range 100 {
@@ -71,7 +71,7 @@ func TestReplayWithoutHistory(t *testing.T) {
 }
 
 func TestDetoursDoNotFlap(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	for i := range 40 { // two reports in 15 s come through
 		begin := time.Duration(i) * 15 * time.Second
 		require.NoError(t, b.Receive(says("h3", 1, uint64(2*i+1), 3, 0), at(begin-1200*time.Millisecond)))
@@ -109,7 +109,7 @@ func TestPoolIsNotEmptied(t *testing.T) {
 			if !tt.self {
 				self.Services = nil
 			}
-			b := withSelf(t, BoardConfig{Blackout: NoBlackout}, self)
+			b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, self)
 			hear := func(i int, seq uint64, now time.Time) {
 				require.NoError(t, b.Receive(says(fmt.Sprint("h", i), 1, seq, i, 0), now))
 			}
@@ -125,7 +125,7 @@ func TestPoolIsNotEmptied(t *testing.T) {
 }
 
 func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "router"})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "router"})
 	for i, change := range []func(r *Report){
 		func(*Report) {},
 		func(r *Report) { r.State = Draining },
@@ -143,13 +143,13 @@ func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
 }
 
 func TestRouterTakesWhoIsThereAtOnce(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, Self{ID: "router"})
+	b := withSelf(t, TableConfig{}, Self{ID: "router"})
 	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
 	require.Equal(t, "a ", eligible(b, at(0)), "a blackout would leave nobody")
 }
 
 func TestSilentAndNewHosts(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	for i := range uint64(4) {
 		now := at(time.Duration(i) * DefaultPeriod)
 		require.NoError(t, b.Receive(says("h3", 1, i+1, 3, 0), now))
@@ -163,7 +163,7 @@ func TestSilentAndNewHosts(t *testing.T) {
 
 // A host with a long period is not silent just because its reports are rare.
 func TestPeriodOfTheSender(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, serving)
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, serving)
 	r := says("a", 1, 1, 1, 0)
 	r.Period = 5 * time.Second
 	require.NoError(t, b.Receive(r, at(0)))
@@ -177,7 +177,7 @@ func TestPeriodOfTheSender(t *testing.T) {
 }
 
 func TestFail(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	for i := range uint64(4) {
 		require.NoError(t, b.Receive(says("a", 5, i+1, 1, 0), at(time.Duration(i)*DefaultPeriod)))
 	}
@@ -199,7 +199,7 @@ func TestFail(t *testing.T) {
 }
 
 func TestSince(t *testing.T) {
-	b := withSelf(t, BoardConfig{}, serving)
+	b := withSelf(t, TableConfig{}, serving)
 	own := func(now time.Duration) time.Duration {
 		s := b.Snapshot("www", at(now))
 		return s.Hosts[s.Self()].Since
@@ -237,7 +237,7 @@ func TestSince(t *testing.T) {
 // TestSorted adds, forgets and replaces hosts in any order, and changes this host's name.
 // Members and snapshots must stay sorted by ID.
 func TestSorted(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, forgetAfter: 20 * time.Second, MaxHosts: 40})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown, forgetAfter: 20 * time.Second, MaxHosts: 40})
 	rng := rand.New(rand.NewPCG(1, 2))
 	seen := map[int]bool{}
 	for i := range 3000 {

@@ -14,7 +14,7 @@ import (
 //
 // After the first Snapshot of a service, the board records the counters of Live with each
 // report.
-func (b *Board) Snapshot(service string, now time.Time) *lb.Snapshot {
+func (b *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	id := HashService(service)
@@ -43,7 +43,7 @@ func (b *Board) Snapshot(service string, now time.Time) *lb.Snapshot {
 // ask records a service's name, and the counters of hosts that have already reported it.
 // Nothing can have been handed to them yet, so the counters are the same as when the
 // reports came.
-func (b *Board) ask(id ServiceID, service string) {
+func (b *Table) ask(id ServiceID, service string) {
 	if _, known := b.services[id]; known {
 		return
 	}
@@ -55,7 +55,7 @@ func (b *Board) ask(id ServiceID, service string) {
 	}
 }
 
-func (b *Board) host(rec *record, said *ServiceReport, f lb.Flags, now time.Time) lb.Host {
+func (b *Table) host(rec *record, said *ServiceReport, f lb.Flags, now time.Time) lb.Host {
 	c := rec.live[said.ID]
 	if !said.Healthy {
 		f |= lb.Unhealthy
@@ -94,9 +94,9 @@ type Member struct {
 	ID string
 	// Node is the address at which peers reach the host's tunnel.
 	Node netip.AddrPort
-	// Dialled lists the addresses at which clients dial the host. It belongs to the board:
+	// Frontends lists the addresses at which clients dial the host. It belongs to the board:
 	// do not change it.
-	Dialled []netip.Addr
+	Frontends []netip.Addr
 	// Takeovers lists the silent hosts for which this one answers at their addresses. It
 	// belongs to the board: do not change it.
 	Takeovers []HostID
@@ -108,8 +108,8 @@ type Member struct {
 	Reported State
 	// Local is true for this host.
 	Local bool
-	// Boot orders the lives of a host: the latest has the highest number.
-	Boot uint64
+	// Incarnation orders the lives of a host: the latest has the highest number.
+	Incarnation uint64
 	// Weight is the host's relative capacity; 0 drains it.
 	Weight uint16
 	// Age is the age of the last report, 0 for this host.
@@ -129,7 +129,7 @@ type Member struct {
 
 // Members returns all hosts that the board has not forgotten, sorted by ID, including this
 // host and those that are down.
-func (b *Board) Members(now time.Time) []Member {
+func (b *Table) Members(now time.Time) []Member {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.self.touch(now)
@@ -150,7 +150,7 @@ func (b *Board) Members(now time.Time) []Member {
 
 // Member returns the entry of Members for another host, or the zero Member if the board
 // does not know it.
-func (b *Board) Member(id string, now time.Time) Member {
+func (b *Table) Member(id string, now time.Time) Member {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	rec := b.hosts[id]
@@ -168,8 +168,8 @@ func (b *Board) Member(id string, now time.Time) Member {
 func (r *record) member(s State, now time.Time) Member {
 	said := &r.report
 	return Member{
-		ID: said.ID, Node: said.Node, Dialled: said.Dialled, State: s, Reported: said.State,
-		Boot: said.Boot, Weight: said.Weight, Age: age(r.heard, now), Steady: age(r.steady, now), Period: said.Period,
+		ID: said.ID, Node: said.Node, Frontends: said.Frontends, State: s, Reported: said.State,
+		Incarnation: said.Incarnation, Weight: said.Weight, Age: age(r.heard, now), Steady: age(r.steady, now), Period: said.Period,
 		Resources: said.Resources, Named: said.Named, Services: said.Services, Takeovers: said.Takeovers,
 	}
 }

@@ -24,11 +24,11 @@ type Stats struct {
 	// Foreign counts what came with another cluster name, key or version from hosts that this one does not
 	// list. So BadVersion, BadTag, UnknownKey and OtherCluster count only faults of listed peers.
 	Foreign uint64
-	// Unlisted counts reports of hosts that BoardConfig.Admits refuses.
+	// Unlisted counts reports of hosts that TableConfig.Admits refuses.
 	Unlisted uint64
 }
 
-// Count counts a received report by the error that ParseReport or Board.Receive returned
+// Count counts a received report by the error that ParseReport or Table.Receive returned
 // for it. Nil means that the board accepted it.
 //
 // It reports whether an operator can fix the cause: a key, a version or a name. Other causes

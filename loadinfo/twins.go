@@ -34,7 +34,7 @@ func (r *rivals) noteReport(now time.Time, margin time.Duration) {
 // yieldsID reports whether the sender of next, at another address, replaces the host. That another host has
 // called it dead is not enough: gossip says so of a router that restarts.
 func (r *record) yieldsID(next *Report, now time.Time) bool {
-	if !r.rivals.established && next.Boot < r.report.Boot {
+	if !r.rivals.established && next.Incarnation < r.report.Incarnation {
 		return true // a board that has just started may hear the twin first
 	}
 	patience := r.limits.down

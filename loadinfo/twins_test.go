@@ -10,12 +10,12 @@ import (
 // twins is a board that has heard the host "a" at node 1, with Boot 5, for ten seconds.
 type twins struct {
 	t     *testing.T
-	board *Board
+	board *Table
 	now   time.Duration
 }
 
 func newTwins(t *testing.T) *twins {
-	w := &twins{t: t, board: NewBoard(BoardConfig{})}
+	w := &twins{t: t, board: NewTable(TableConfig{})}
 	w.hear(10*time.Second, says("a", 5, 0, 1, 0))
 	return w
 }
@@ -48,7 +48,7 @@ func TestTwinWaitsUntilTheFirstIsGone(t *testing.T) {
 		w.requireAt(1, "it is known to be a twin")
 		w.board.Fail("a", 5, at(w.now))
 		w.hear(time.Second, twin)
-		first.Boot = 7
+		first.Incarnation = 7
 		w.hear(time.Minute, first, twin)
 		w.requireAt(1, "the router of the first has restarted")
 		w.hear(30*time.Second, twin)
@@ -67,7 +67,7 @@ func TestHostMovesAfterItsTwinIsGone(t *testing.T) {
 func TestNewBoardPrefersTheFirstTwin(t *testing.T) {
 	first, twin := says("a", 5, 0, 1, 0), says("a", 6, 0, 2, 0)
 	for _, order := range [][]Report{{first, twin}, {twin, first}} {
-		w := &twins{t: t, board: NewBoard(BoardConfig{})}
+		w := &twins{t: t, board: NewTable(TableConfig{})}
 		w.hear(time.Minute, order...)
 		w.requireAt(1, "whichever it hears first")
 	}

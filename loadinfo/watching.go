@@ -143,7 +143,7 @@ func (l *watchList) renewWatches(now time.Duration) {
 		if now >= p.asked+l.renewal() {
 			p.asked = now
 			l.stats.SentWatches++
-			l.queue(p.id, notice{kind: kindWatch, service: l.service, boot: l.cfg.Boot, stamp: uint64(now)})
+			l.queue(p.id, notice{kind: kindWatch, service: l.service, boot: l.cfg.Incarnation, stamp: uint64(now)})
 		}
 		due = min(due, p.asked+l.renewal())
 	}
@@ -156,7 +156,7 @@ func (l *watchList) renewWatches(now time.Duration) {
 func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
 	p := l.peers[from]
 	switch {
-	case p == nil || m.boot != l.cfg.Boot || m.stamp > uint64(p.asked):
+	case p == nil || m.boot != l.cfg.Incarnation || m.stamp > uint64(p.asked):
 		return &l.stats.Unwanted
 	case m.stamp < p.stamp || m.stamp == p.stamp && m.seq <= p.seq:
 		return &l.stats.Replayed

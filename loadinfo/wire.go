@@ -103,7 +103,7 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	}
 	start := len(b)
 	b = append(b, magic, version, keys.sendID(), byte(r.State), 0, 0)
-	b = binary.BigEndian.AppendUint64(b, r.Boot)
+	b = binary.BigEndian.AppendUint64(b, r.Incarnation)
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
 	b = r.appendConduct(r.appendFields(b))
@@ -172,7 +172,7 @@ func (r *Report) parseConduct(v []byte) bool {
 
 // appendFrontends appends the services' addresses, if any has some.
 func (r *Report) appendFrontends(b []byte) []byte {
-	onWire := slices.Clone(r.Dialled)
+	onWire := slices.Clone(r.Frontends)
 	slices.SortStableFunc(onWire, func(a, b netip.Addr) int { return a.Unmap().BitLen() - b.Unmap().BitLen() })
 	var list []byte
 	for _, s := range r.Services {
@@ -196,7 +196,7 @@ func (r *Report) appendFrontends(b []byte) []byte {
 
 func (r *Report) appendDialled(b []byte) []byte {
 	var v4, v6 []byte
-	for _, a := range r.Dialled {
+	for _, a := range r.Frontends {
 		if a = a.Unmap(); a.Is4() {
 			v4 = append(v4, a.AsSlice()...)
 		} else {
@@ -301,7 +301,7 @@ func claimedNode(b []byte) netip.Addr {
 // parseBody decodes a report without its trailer. The fixed part must be there.
 func parseBody(body []byte) (r Report, err error) {
 	r.State, r.Resources = State(body[3]), Unknown
-	r.Boot = binary.BigEndian.Uint64(body[6:])
+	r.Incarnation = binary.BigEndian.Uint64(body[6:])
 	r.Weight = binary.BigEndian.Uint16(body[14:])
 	seq, n := binary.Uvarint(body[fixed:])
 	if n <= 0 {
@@ -365,8 +365,8 @@ func (r *Report) parseFrontends(v []byte) bool {
 				s.Frontends = append(s.Frontends, netip.IPv4Unspecified())
 			case index == lacking6:
 				s.Frontends = append(s.Frontends, netip.IPv6Unspecified())
-			case int(index) < len(r.Dialled):
-				s.Frontends = append(s.Frontends, r.Dialled[index])
+			case int(index) < len(r.Frontends):
+				s.Frontends = append(s.Frontends, r.Frontends[index])
 			default:
 				return false
 			}
@@ -439,7 +439,7 @@ func (r *Report) parseDialled(v []byte, size int) bool {
 		if !ok {
 			return false
 		}
-		r.Dialled = append(r.Dialled, addr)
+		r.Frontends = append(r.Frontends, addr)
 	}
 	return len(v) == 0
 }

@@ -37,7 +37,7 @@ func encode(t testing.TB, r Report, k *Keyring) []byte {
 // small returns an ordinary report: one service, four resources.
 func small() Report {
 	return Report{
-		ID: "www-berlin-01.eu", Boot: 1 << 60, Seq: 1_000_000, Weight: 100,
+		ID: "www-berlin-01.eu", Incarnation: 1 << 60, Seq: 1_000_000, Weight: 100,
 		Resources: lb.Resources{CPU: 1, Memory: 0.5, Disk: 0, Network: -1},
 		Services:  []ServiceReport{{ID: HashService("www"), Conns: 70_000, Weight: 100, Healthy: true}},
 	}
@@ -46,11 +46,11 @@ func small() Report {
 // large returns a report with as much of everything as is allowed.
 func large() Report {
 	r := Report{
-		ID: strings.Repeat("x", MaxID), Boot: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
+		ID: strings.Repeat("x", MaxID), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
 		Cluster: math.MaxUint64, State: Draining, Holds: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
-	for i := range MaxDialled {
-		r.Dialled = append(r.Dialled, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
+	for i := range MaxFrontends {
+		r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
 	}
 	for i := range maxTakeovers {
 		r.Takeovers = append(r.Takeovers, HostID(i))
@@ -73,7 +73,7 @@ func reports() map[string]Report {
 	two := small()
 	two.Node = netip.MustParseAddrPort("10.0.0.1:6080")
 	two.State = Joining
-	two.Dialled = []netip.Addr{netip.MustParseAddr("198.51.100.1"), netip.MustParseAddr("2001:db8::2")}
+	two.Frontends = []netip.Addr{netip.MustParseAddr("198.51.100.1"), netip.MustParseAddr("2001:db8::2")}
 	two.Services = append(two.Services, ServiceReport{ID: 7})
 	busy := small()
 	busy.ID, busy.Period = "web-0001", DefaultPeriod
@@ -110,9 +110,9 @@ func TestSmallReportIsSmall(t *testing.T) {
 // The format is a contract between releases: these bytes must not change.
 func TestGolden(t *testing.T) {
 	r := Report{
-		ID: "web-1", Boot: 0x0102030405060708, Seq: 300, Weight: 100, State: Draining,
+		ID: "web-1", Incarnation: 0x0102030405060708, Seq: 300, Weight: 100, State: Draining,
 		Node:      netip.MustParseAddrPort("10.0.0.1:6080"),
-		Dialled:   []netip.Addr{netip.MustParseAddr("198.51.100.1"), netip.MustParseAddr("2001:db8::2")},
+		Frontends: []netip.Addr{netip.MustParseAddr("198.51.100.1"), netip.MustParseAddr("2001:db8::2")},
 		Resources: lb.Resources{CPU: 1, Memory: -1, Disk: 0, Network: -1},
 		Services:  []ServiceReport{{ID: 0xaabbccdd, Conns: 258, Weight: 50, Healthy: true}},
 	}
@@ -297,8 +297,8 @@ func TestFields(t *testing.T) {
 		{"node of 1 byte", with(fieldNode, 1, 10), false},
 		{"node twice", with(fieldNode, 6, 10, 0, 0, 1, 0, 80, fieldNode, 6, 10, 0, 0, 1, 0, 80), false},
 		{"node as IPv4 in IPv6", with(fieldNode, 18, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1, 0, 80), false},
-		{"dialled", list(fieldDialled4, MaxDialled, 4), true},
-		{"dialled too many", list(fieldDialled4, MaxDialled+1, 4), false},
+		{"dialled", list(fieldDialled4, MaxFrontends, 4), true},
+		{"dialled too many", list(fieldDialled4, MaxFrontends+1, 4), false},
 		{"dialled as IPv4 in IPv6", with(fieldDialled6, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1), false},
 		{"dialled cut", with(fieldDialled4, 5, 1, 2, 3, 4, 5), false},
 		{"dialled 6 cut", with(fieldDialled6, 4, 1, 2, 3, 4), false},
@@ -365,13 +365,13 @@ func TestValidate(t *testing.T) {
 		"1 to 64 bytes":          func(r *Report) { r.ID = strings.Repeat("x", MaxID+1) },
 		"State":                  func(r *Report) { r.State = Down },
 		"Node":                   func(r *Report) { r.Node = netip.MustParseAddrPort("[fe80::1%eth0]:1") },
-		"Dialled":                func(r *Report) { r.Dialled = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
-		"addresses, at most 16":  func(r *Report) { r.Dialled = make([]netip.Addr, MaxDialled+1) },
+		"Dialled":                func(r *Report) { r.Frontends = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
+		"addresses, at most 16":  func(r *Report) { r.Frontends = make([]netip.Addr, MaxFrontends+1) },
 		"services, at most 32":   func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
 		"9 resources, at most 8": func(r *Report) { r.Named = make([]NamedResource, MaxNamed+1) },
 		"Named: \"\"":            func(r *Report) { r.Named = make([]NamedResource, 1) },
 		"hosts, at most 8":       func(r *Report) { r.Takeovers = make([]HostID, maxTakeovers+1) },
-		"invalid IP":             func(r *Report) { r.Dialled = make([]netip.Addr, 1) },
+		"invalid IP":             func(r *Report) { r.Frontends = make([]netip.Addr, 1) },
 		"UTF-8":                  func(r *Report) { r.Named = []NamedResource{{Name: "\xff"}} },
 		"16 bytes":               func(r *Report) { r.Named = []NamedResource{{Name: strings.Repeat("x", MaxResourceName+1)}} },
 		"twice":                  func(r *Report) { r.Services = make([]ServiceReport, 2) },
@@ -436,7 +436,7 @@ func FuzzParseReport(f *testing.F) {
 		}
 		again, err := ParseReport(encode(t, r, nil), nil)
 		require.NoError(t, err, "what was read can be said again")
-		slices.SortStableFunc(r.Dialled, byFamily)
+		slices.SortStableFunc(r.Frontends, byFamily)
 		require.Equal(t, r, again)
 	})
 }

@@ -103,13 +103,13 @@ func TestSuperFramesAreJoinedAgain(t *testing.T) {
 	greet(t, a, b)
 	for _, payload := range []int{2500, 65000} { // the second needs two messages
 		want := superFrame(payload, 1000)
-		want.Way = dpr.AndBack
+		want.Mode = dpr.TunnelSymmetric
 		write(t, a, want, packet(inner6, peerB))
 		var got []byte
 		for pkts := dpr.NewPackets(1, dpr.MaxPacket); len(got) < payload; {
 			_, err := b.Read(pkts)
 			require.NoError(t, err)
-			require.Equal(t, dpr.AndBack, pkts[0].Way)
+			require.Equal(t, dpr.TunnelSymmetric, pkts[0].Mode)
 			if len(got) == 0 {
 				require.Equal(t, want.GSO, pkts[0].GSO)
 			}
@@ -127,7 +127,7 @@ func TestBatchesKeepTheirOrder(t *testing.T) {
 	var sent []dpr.Packet
 	for i := range sendBatch + 10 {
 		p := packet(dprtest.UDP(client6, server6, dprtest.Options{Payload: make([]byte, i)}), peerB)
-		p.Way = dpr.ByTunnel + dpr.Way(i%2)
+		p.Mode = dpr.Tunnel + dpr.ForwardingMode(i%2)
 		sent = append(sent, p)
 	}
 	tooLong := packet(dprtest.UDP(client4, server4, dprtest.Options{Payload: make([]byte, 65500)}), peerB)
@@ -141,7 +141,7 @@ func TestBatchesKeepTheirOrder(t *testing.T) {
 		require.NoError(t, err)
 		for i, p := range pkts[:n] {
 			require.Equal(t, rest[i].Bytes(), p.Bytes())
-			require.Equal(t, rest[i].Way, p.Way)
+			require.Equal(t, rest[i].Mode, p.Mode)
 		}
 	}
 	require.Less(t, reads, len(sent))

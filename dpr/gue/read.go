@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
-// Read waits for packets from peers, and returns as many as have arrived together. Their Way is AndBack
-// if the sender wants the replies through the tunnel, and otherwise ByTunnel. They may be super-frames or
+// Read waits for packets from peers, and returns as many as have arrived together. Their Way is TunnelSymmetric
+// if the sender wants the replies through the tunnel, and otherwise Tunnel. They may be super-frames or
 // have partial checksums if Config.GRO is set, or if the kernel's program sent them over a virtual link.
 // Buffers made for [dpr.MaxPacket] bytes hold every packet; longer ones are dropped.
 func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
@@ -35,14 +35,14 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 		inner, why := u.openDatagram(datagram, from, m.tos)
 		switch {
 		case inner == nil:
-		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Way == wayOf(datagram) && segment.Join(&pkts[n-1], inner):
+		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Mode == wayOf(datagram) && segment.Join(&pkts[n-1], inner):
 		case n == len(pkts):
 			return n
 		case len(pkts[n].Buf) < dpr.Headroom+len(inner):
 			why = BadInner
 		default:
 			p := &pkts[n]
-			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Way: wayOf(datagram)}
+			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Mode: wayOf(datagram)}
 			copy(p.Bytes(), inner)
 			p.GSO = offloadOf(inner, m.size)
 			joinable = u.gro && !p.GSO.NeedsCsum
@@ -76,14 +76,14 @@ func (m *message) first() []byte {
 	return m.b[:m.size]
 }
 
-func wayOf(datagram []byte) dpr.Way {
+func wayOf(datagram []byte) dpr.ForwardingMode {
 	switch datagram[backOffset] {
 	case 0:
-		return dpr.ByTunnel
+		return dpr.Tunnel
 	case backForFlow:
 		return dpr.Relayed
 	}
-	return dpr.AndBack
+	return dpr.TunnelSymmetric
 }
 
 // openDatagram returns the packet inside a datagram, which inherits a mark of congestion from the

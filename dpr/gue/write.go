@@ -32,7 +32,7 @@ type outbox struct {
 }
 
 // Write sends each packet to its Peer, with any padding that follows the IP packet, and super-frames as
-// their segments. If a packet's Way is AndBack or Relayed, it asks the peer to send the replies through the tunnel.
+// their segments. If a packet's Way is TunnelSymmetric or Relayed, it asks the peer to send the replies through the tunnel.
 func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -71,8 +71,8 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 	}
 	var head [headerLen]byte
 	u.ring.Load().put(head[:], header.Version(b), u.addr, to.addr.Addr())
-	switch p.Way {
-	case dpr.AndBack:
+	switch p.Mode {
+	case dpr.TunnelSymmetric:
 		head[backOffset] = backForAll
 	case dpr.Relayed:
 		head[backOffset] = backForFlow

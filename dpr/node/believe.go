@@ -41,7 +41,7 @@ func (s *setup) warnOfShared(peers map[string]loadinfo.Member) {
 		hosts[a] = []string{s.ID}
 	}
 	for id, m := range peers {
-		for _, a := range unique(slices.Clone(m.Dialled)) {
+		for _, a := range unique(slices.Clone(m.Frontends)) {
 			hosts[a] = append(hosts[a], id)
 		}
 	}
@@ -58,7 +58,7 @@ func (s *setup) limitAliases(kernel network.Facts, peers map[string]loadinfo.Mem
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
 	for id, m := range peers {
-		all, nodes[m.Node.Addr()] = append(all, m.Dialled...), id
+		all, nodes[m.Node.Addr()] = append(all, m.Frontends...), id
 	}
 	foreign, err := kernel.Foreign(unique(all), s.dialled())
 	if err != nil {
@@ -67,8 +67,8 @@ func (s *setup) limitAliases(kernel network.Facts, peers map[string]loadinfo.Mem
 	own := s.dialled()
 	for id, m := range peers {
 		var doubts []string
-		some := slices.Clone(m.Dialled[:min(len(m.Dialled), max(1, maxAliases/len(peers)))])
-		m.Dialled = slices.DeleteFunc(some, func(a netip.Addr) bool {
+		some := slices.Clone(m.Frontends[:min(len(m.Frontends), max(1, maxAliases/len(peers)))])
+		m.Frontends = slices.DeleteFunc(some, func(a netip.Addr) bool {
 			if subnet.Covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
 				return true
 			}

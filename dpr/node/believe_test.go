@@ -65,12 +65,12 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 			kernel := onNetwork{Prefix: network, own: []netip.Addr{own, management}}
 			addr := netip.MustParseAddr(tt.dialled)
 			peers, err := (&setup{Config: cfg}).believe(kernel, map[string]loadinfo.Member{
-				"peer":  {ID: "peer", Node: netip.AddrPortFrom(netip.MustParseAddr(tt.node), 6080), Dialled: []netip.Addr{addr}},
+				"peer":  {ID: "peer", Node: netip.AddrPortFrom(netip.MustParseAddr(tt.node), 6080), Frontends: []netip.Addr{addr}},
 				"other": {ID: "other", Node: netip.MustParseAddrPort("192.0.2.9:6080")},
 			})
 			require.NoError(t, err)
 			require.Contains(t, peers, "peer")
-			require.Equal(t, tt.want, slices.Contains(peers["peer"].Dialled, addr))
+			require.Equal(t, tt.want, slices.Contains(peers["peer"].Frontends, addr))
 		})
 	}
 }
@@ -96,14 +96,14 @@ func TestWhoCannotBeAPeer(t *testing.T) {
 
 func TestFirstDoubtIsLogged(t *testing.T) {
 	s, loopback := new(stub), ips("127.0.0.1")
-	require.NoError(t, s.node(t).current.Load().limitAliases(onNetwork{own: loopback}, map[string]loadinfo.Member{"b": {Dialled: loopback}}))
+	require.NoError(t, s.node(t).current.Load().limitAliases(onNetwork{own: loopback}, map[string]loadinfo.Member{"b": {Frontends: loopback}}))
 	require.Contains(t, s.logged(), "no client can dial it")
 }
 
 func TestSharedAddressIsNamed(t *testing.T) {
 	s := new(stub)
 	_, err := s.node(t).current.Load().believe(s, map[string]loadinfo.Member{
-		"b": {ID: "b", Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.1", "192.0.2.2", "192.0.2.2")},
+		"b": {ID: "b", Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.2")},
 	})
 	require.NoError(t, err)
 	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, s.logged())

@@ -32,7 +32,7 @@ const (
 
 // A life describes one run of a router to its peers.
 type life struct {
-	Boot uint64 `json:"boot"`
+	Incarnation uint64 `json:"boot"`
 	// Pinned says that the connections that the host serves for others outlive the router.
 	Pinned bool `json:"pinned"`
 }
@@ -103,14 +103,14 @@ type askFunc func(ctx context.Context, m *loadinfo.Member, path string, question
 
 // ask sends a request to a peer.
 func (n *Node) ask(ctx context.Context, m *loadinfo.Member, path string, question, answer any) error {
-	return n.channel.Ask(ctx, control.Target{ID: m.ID, Addr: m.Node}, path, question, answer)
+	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node}, path, question, answer)
 }
 
-// Ask posts a question to another host's Config.Handler, and waits up to 10 seconds for the answer. Both
+// Call posts a question to another host's Config.Handler, and waits up to 10 seconds for the answer. Both
 // are sent as JSON; answer is a pointer, or nil if only success matters. If the handler calls
 // http.Error, the returned error contains its text. A question may arrive twice. The answer is only as
 // trustworthy as the host that sent it.
-func (n *Node) Ask(ctx context.Context, host, path string, question, answer any) error {
+func (n *Node) Call(ctx context.Context, host, path string, question, answer any) error {
 	m := n.board.Member(host, time.Now())
 	if !m.Node.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
@@ -118,9 +118,9 @@ func (n *Node) Ask(ctx context.Context, host, path string, question, answer any)
 	return n.ask(ctx, &m, askProgram+path, question, answer)
 }
 
-// Asker returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
+// Caller returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
-func Asker(r *http.Request) string { return control.From(r) }
+func Caller(r *http.Request) string { return control.From(r) }
 
 // A syncRequest asks for the connections that were dialled at some addresses. It may name none, and only
 // exchange records.
@@ -184,7 +184,7 @@ func (n *Node) serves(ctx context.Context, dialled []netip.Addr) (list []servedF
 	flows, err := n.lister.Served(ctx, n.host.Datapath, dialled, nil)
 	groups := make(map[servedAt][]netip.AddrPort)
 	for _, f := range flows {
-		at := servedAt{f.Proto, f.Dialled, f.State}
+		at := servedAt{f.Proto, f.Frontend, f.State}
 		groups[at] = append(groups[at], f.Client)
 	}
 	for at, clients := range groups {

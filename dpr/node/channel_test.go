@@ -34,7 +34,7 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	n.installFlows("b", []servedFlows{flow(own, 80, dpr.Established)}, []netip.Addr{own})
 	flows := slices.Collect(engine.Flows(time.Now()))
 	require.Len(t, flows, 1)
-	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Dialled, flows[0].Peer})
+	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Frontend, flows[0].Peer})
 }
 
 // looking counts the connections that a kernel is asked about.
@@ -43,7 +43,7 @@ type looking struct {
 	at int
 }
 
-func (l *looking) Lives(flows []tracking.Question, _ []tracking.Life) error {
+func (l *looking) SocketStates(flows []tracking.Query, _ []tracking.SocketState) error {
 	l.at += len(flows)
 	return nil
 }
@@ -66,8 +66,8 @@ type crowded struct {
 	client netip.AddrPort
 }
 
-func (c crowded) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
-	return slices.Repeat([]tracking.Carried{{Proto: dpr.TCP, Client: c.client, Dialled: c.client, State: dpr.Established}}, 1000), nil
+func (c crowded) Served(_, _ []netip.Addr) ([]tracking.Flow, error) {
+	return slices.Repeat([]tracking.Flow{{Proto: dpr.TCP, Client: c.client, Frontend: c.client, State: dpr.Established}}, 1000), nil
 }
 
 // An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.

@@ -163,7 +163,7 @@ func (n *Node) probeOf(peer, service string, frontend netip.Addr) (_ eligibility
 	}
 	for _, r := range (*n.prober.results.Load())[peer] {
 		switch {
-		case r.Service != service || r.Dialled.Addr() != frontend:
+		case r.Service != service || r.Frontend.Addr() != frontend:
 		case r.OK:
 			return eligibility.ProbePassed, ""
 		case r.settled:

@@ -64,7 +64,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 // usesPeer lets ten seconds of the bubble's time pass, and reports whether the second host then gets connections.
 func usesPeer(n *node.Node) bool {
 	<-time.After(10 * time.Second)
-	return len(n.Board().Snapshot("web", time.Now()).Hosts) == 2 && n.Board().Member("b", time.Now()).Age < time.Second
+	return len(n.Table().Snapshot("web", time.Now()).Hosts) == 2 && n.Table().Member("b", time.Now()).Age < time.Second
 }
 
 func TestHostsNeedTheSameClusterName(t *testing.T) {
@@ -86,12 +86,12 @@ func TestWithoutAKeyOnlyListedPeersJoin(t *testing.T) {
 	withTwoNodes(t, func(a, _ *node.Config) { both, a.Report = a.Report, broadcast }, func(t *testing.T, n *node.Node, cfg node.Config) {
 		require.False(t, usesPeer(n), "a broadcast address lists nobody")
 		require.Len(t, n.Status().Members, 1)
-		require.ErrorIs(t, n.Board().Outsiders(time.Now())[0].Why, loadinfo.ErrUnlisted)
+		require.ErrorIs(t, n.Table().Outsiders(time.Now())[0].Why, loadinfo.ErrUnlisted)
 
 		cfg.Report = both
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, usesPeer(n), "it is listed")
-		require.Empty(t, n.Board().Outsiders(time.Now()))
+		require.Empty(t, n.Table().Outsiders(time.Now()))
 
 		cfg.Report = broadcast
 		require.NoError(t, n.Reconfigure(cfg))

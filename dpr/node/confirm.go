@@ -45,16 +45,16 @@ func (c *confirmer) stats() ConfirmStats {
 const confirmLimit = 5 * time.Second
 
 // flowsByPeer lists flows by the peer that serves them.
-type flowsByPeer map[dpr.PeerID][]tracking.Question
+type flowsByPeer map[dpr.PeerID][]tracking.Query
 
 // A question lists connections, each as the client's address and the dialled one.
 type question [][2]netip.AddrPort
 
 // confirmWith asks one peer, and returns the connections that are gone.
-func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question, responded bool) {
-	q, lives := make(question, len(flows)), []tracking.Life(nil)
+func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Query) (gone question, responded bool) {
+	q, lives := make(question, len(flows)), []tracking.SocketState(nil)
 	for i, f := range flows {
-		q[i] = [2]netip.AddrPort{f.Client, f.Dialled}
+		q[i] = [2]netip.AddrPort{f.Client, f.Frontend}
 	}
 	ctx, cancel := context.WithTimeout(ctx, confirmLimit)
 	defer cancel()
@@ -63,8 +63,8 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 		return nil, false // the engine asks again
 	}
 	for i := range flows {
-		tracking.Of(c.engine).SetLife(&flows[i], lives[i], time.Now())
-		if lives[i] != tracking.Unsaid {
+		tracking.Of(c.engine).SetSocketState(&flows[i], lives[i], time.Now())
+		if lives[i] != tracking.Unknown {
 			c.told.Add(1)
 		}
 		if lives[i] == tracking.Gone {
@@ -124,7 +124,7 @@ func (c *confirmer) listRedirected() flowsByPeer {
 }
 
 // findGone is confirmWith for any number of connections.
-func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Question) (gone question) {
+func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Query) (gone question) {
 	for some := range slices.Chunk(flows, maxQuestions) {
 		more, _ := c.confirmWith(ctx, m, some)
 		gone = append(gone, more...)
@@ -136,15 +136,15 @@ func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []tr
 const maxQuestions = 4096
 
 // lives answers a peer's question from this host's sockets.
-func (c *confirmer) lives(q question) ([]tracking.Life, error) {
+func (c *confirmer) lives(q question) ([]tracking.SocketState, error) {
 	if len(q) > maxQuestions {
 		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQuestions)
 	}
-	flows, lives := make([]tracking.Question, len(q)), make([]tracking.Life, len(q))
+	flows, lives := make([]tracking.Query, len(q)), make([]tracking.SocketState, len(q))
 	for i := range q {
-		flows[i] = tracking.Question{Client: q[i][0], Dialled: q[i][1]}
+		flows[i] = tracking.Query{Client: q[i][0], Frontend: q[i][1]}
 	}
-	if err := c.kernel.Lives(flows, lives); err != nil {
+	if err := c.kernel.SocketStates(flows, lives); err != nil {
 		c.log.Warn("cannot tell a peer which connections still exist", "err", err)
 		return nil, err
 	}

@@ -21,7 +21,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
 	for _, p := range n.view.Load().cluster.Peers {
-		peers = append(peers, p.Dialled...)
+		peers = append(peers, p.Frontends...)
 	}
 	served, err := n.lister.Served(context.Background(), n.host.Datapath, unique(peers), s.dialled())
 	if err != nil {
@@ -35,7 +35,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			if service == "" {
 				continue
 			}
-			info := dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, Inner: f.Inner, State: f.State, Idle: f.Idle}
+			info := dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Frontend: f.Frontend, Inner: f.Inner, State: f.State, Idle: f.Idle}
 			if n.host.kind == BPF {
 				info.Began = listed.Add(-f.Age)
 			}
@@ -56,11 +56,11 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 
 // serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
 // services that share its port, the address at which it is served decides.
-func (s *setup) serviceOf(f *tracking.Carried) (name string) {
-	own := cmp.Or(f.Inner.Frontend, f.Dialled).Addr()
+func (s *setup) serviceOf(f *tracking.Flow) (name string) {
+	own := cmp.Or(f.Inner.Frontend, f.Frontend).Addr()
 	for _, list := range [][]Service{s.Services, s.former} {
 		for i := range list {
-			if list[i].Proto != f.Proto || !list[i].has(f.Dialled.Port()) {
+			if list[i].Proto != f.Proto || !list[i].has(f.Frontend.Port()) {
 				continue
 			}
 			if subnet.Covered(list[i].Addrs, own) {

@@ -34,7 +34,7 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 		}
 		ours := n.view.Load().own.frontends(service.Addrs)
 		for _, a := range report.Frontends {
-			mayClaim := slices.Contains(m.Dialled, a) // see believe
+			mayClaim := slices.Contains(m.Frontends, a) // see believe
 			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok && mayClaim {
 				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Own: own})
 			}
@@ -64,7 +64,7 @@ func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) 
 	for _, a := range ours {
 		if !a.IsUnspecified() {
 			why := eligibility.RuledOut(a, lacksCounterpart(a, ours, m, report), report.Full).Why
-			paths = append(paths, Path{Service: service.Name, Dialled: netip.AddrPortFrom(a, service.Port), Why: why})
+			paths = append(paths, Path{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
 		}
 	}
 	return paths

@@ -40,7 +40,7 @@ func (h *host) awaitWhy(t *testing.T, peer string, frontend netip.AddrPort, why 
 	t.Helper()
 	eventually(t, why, func() bool {
 		return slices.ContainsFunc(h.node.Status().Paths[peer], func(p node.Path) bool {
-			return p.Dialled == frontend && !p.OK && strings.Contains(p.Why, why)
+			return p.Frontend == frontend && !p.OK && strings.Contains(p.Why, why)
 		})
 	})
 }
@@ -89,7 +89,7 @@ func (h *host) flowOf(t *testing.T, c net.Conn) dpr.FlowInfo {
 	all, err := h.node.Connections()
 	require.NoError(t, err)
 	for f := range all {
-		if f.Client.String() == c.LocalAddr().String() && f.Dialled.String() == c.RemoteAddr().String() {
+		if f.Client.String() == c.LocalAddr().String() && f.Frontend.String() == c.RemoteAddr().String() {
 			return f
 		}
 	}

@@ -152,12 +152,12 @@ func TestKilledServingRouter(t *testing.T) {
 	kill(t, process)
 	eventually(t, "b misses a's reports", func() bool { return member(b.node, "a").State != loadinfo.Up })
 	require.NoError(t, redirected.echo())
-	killed := member(b.node, "a").Boot
+	killed := member(b.node, "a").Incarnation
 	a.start(t, pinned)
 	require.NoError(t, redirected.echo())
 	eventually(t, "the connection counts", func() bool {
 		m := member(b.node, "a")
-		return m.Boot != killed && m.Services[0].Conns == 1
+		return m.Incarnation != killed && m.Services[0].Conns == 1
 	})
 	w.requireAsNew(t, redirected)
 }

@@ -91,7 +91,7 @@ func TestDeadHostWithoutTakeover(t *testing.T) {
 			h.open(t, cfg)
 		}
 		w.await(t)
-		b.awaitWay(t, "c", dpr.ByLink) // resets that went back through b would be lost
+		b.awaitWay(t, "c", dpr.L2) // resets that went back through b would be lost
 		entered := []*transfer{w.transfer(t, b, "c", opUpload), w.transfer(t, b, "c", opDownload)}
 		others := []*transfer{w.transfer(t, a, "c", opUpload), w.transfer(t, c, "c", opDownload)}
 		for _, x := range slices.Concat(entered, others) {

@@ -18,5 +18,5 @@ package node
 //     and takeovers. wire (wiring.go) makes engine, datapath and tunnel match its output, and requests.go does
 //     the I/O that it asks for.
 //   - A setting goes from Reconfigure to apply (reconfigure.go), which calls wire and the other parts in turn.
-//   - A report goes from its transport to loadinfo.Board.Receive. That wakes the loop, and choose (node.go)
+//   - A report goes from its transport to loadinfo.Table.Receive. That wakes the loop, and choose (node.go)
 //     gives a snapshot of the board to each service's policy.

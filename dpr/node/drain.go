@@ -107,7 +107,7 @@ func (n *Node) redirects() bool {
 		return n.Needs() != Needs{}
 	}
 	for f := range flows {
-		translated := f.Inner != dpr.Ends{} && f.Inner != dpr.Ends{Client: f.Client, Frontend: f.Dialled}
+		translated := f.Inner != dpr.FlowKey{} && f.Inner != dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}
 		inUse := f.State == dpr.Established || f.State == dpr.Unconfirmed || f.State != dpr.Closed && f.Idle < quietTime
 		if (f.Peer != "" || translated) && inUse {
 			return true

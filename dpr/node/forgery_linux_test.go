@@ -24,15 +24,15 @@ func TestForgedReports(t *testing.T) {
 	w := cluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
 	mallory := loadinfo.Report{
-		ID: "mallory", Boot: uint64(time.Now().UnixNano()), Seq: 1, Weight: 100,
-		Node:     netip.AddrPortFrom(w.evil.Addr4(), gue.Port),
-		Dialled:  []netip.Addr{w.evil.Addr4()},
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Weight: 100, Healthy: true, Frontends: []netip.Addr{w.evil.Addr4()}}},
+		ID: "mallory", Incarnation: uint64(time.Now().UnixNano()), Seq: 1, Weight: 100,
+		Node:      netip.AddrPortFrom(w.evil.Addr4(), gue.Port),
+		Frontends: []netip.Addr{w.evil.Addr4()},
+		Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Weight: 100, Healthy: true, Frontends: []netip.Addr{w.evil.Addr4()}}},
 	}
 	drained := mallory // impersonates b, which would get no more connections
 	drained.ID, drained.Node, drained.State = "b", b.at(gue.Port), loadinfo.Draining
 	old := drained
-	old.Boot = 1
+	old.Incarnation = 1
 
 	for _, c := range []struct {
 		name   string

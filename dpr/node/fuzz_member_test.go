@@ -99,19 +99,19 @@ func (m *talker) id() string { return []string{"member", "member", "other", "hea
 func (m *talker) report() (r loadinfo.Report) {
 	m.seq++
 	r = claims(m.id(), netip.AddrPortFrom(memberAddr, 6080), memberAddr)
-	r.Seq, r.State, r.Boot = m.seq, loadinfo.State(m.pick(3)), uint64(lifeOfInsider+m.pick(2))
+	r.Seq, r.State, r.Incarnation = m.seq, loadinfo.State(m.pick(3)), uint64(lifeOfInsider+m.pick(2))
 	if m.pick(4) == 0 {
 		r.Node = m.end()
 	}
 	for range m.pick(8) {
-		r.Dialled = append(r.Dialled, m.addr())
+		r.Frontends = append(r.Frontends, m.addr())
 	}
 	for range m.pick(4) {
 		r.Takeovers = append(r.Takeovers, loadinfo.HashHost(m.id()))
 	}
 	r.Holds, r.Period = uint32(m.pick(3)), time.Duration(m.pick(3))*time.Hour
 	r.Services[0].Conns, r.Services[0].Healthy = uint32(m.pick(256))<<24, m.pick(4) > 0
-	r.Services[0].Frontends = r.Dialled
+	r.Services[0].Frontends = r.Frontends
 	return r
 }
 
@@ -308,7 +308,7 @@ func hearMember(t *testing.T, script []byte) {
 			}
 			path := []string{"/life", "/lives", "/served", "/holds", "/program/x", "/reset", "/keep", "/templates"}[m.pick(8)]
 			asking, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Ask(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
+			_ = channel.Call(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
 			done()
 		default:
 			r := m.report()

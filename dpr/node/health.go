@@ -27,7 +27,7 @@ import (
 type monitor struct {
 	kernel  network.Facts
 	engine  *dpr.Engine
-	board   *loadinfo.Board
+	board   *loadinfo.Table
 	current *atomic.Pointer[setup]
 	log     *slog.Logger
 	changed chan struct{} // tells run to reread the configuration

@@ -74,7 +74,7 @@ func (x *insider) prove(id string, port uint16) {
 // claims returns the report of a host at the address with plenty of spare capacity.
 func claims(id string, at netip.AddrPort, dialled ...netip.Addr) loadinfo.Report {
 	return loadinfo.Report{
-		ID: id, Boot: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Dialled: dialled, Resources: loadinfo.Unknown,
+		ID: id, Incarnation: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Frontends: dialled, Resources: loadinfo.Unknown,
 		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true, Frontends: dialled}},
 	}
 }
@@ -93,8 +93,8 @@ func TestRecordedReports(t *testing.T) {
 	p := newPair(t)
 	x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 	before := memberOf(p.a, "b")
-	ahead := claims("b", before.Node, before.Dialled...)
-	ahead.Boot = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
+	ahead := claims("b", before.Node, before.Frontends...)
+	ahead.Incarnation = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
 	ahead.State = loadinfo.Draining
 	moved := ahead
 	moved.Node = netip.AddrPortFrom(x.addr, gue.Port)
@@ -113,7 +113,7 @@ func TestRecordedReports(t *testing.T) {
 	p.await("b is still heard", func() bool { return p.a.node.Status().Reports.Accepted > accepted+2 })
 	require.Empty(t, memberOf(p.a, "gone"))
 	after := memberOf(p.a, "b")
-	require.Equal(t, []any{before.Boot, before.Node, loadinfo.Up}, []any{after.Boot, after.Node, after.State})
+	require.Equal(t, []any{before.Incarnation, before.Node, loadinfo.Up}, []any{after.Incarnation, after.Node, after.State})
 }
 
 func memberOf(h *changing, id string) loadinfo.Member {
@@ -135,7 +135,7 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	x.prove("other port", 7000)
 	wrong := claims("wrong addresses", at)
 	for _, a := range []string{"0.0.0.0", "::", "224.0.0.1", "ff02::1", "127.0.0.1", "::1", "255.255.255.255", "169.254.1.1", "fe80::1", "198.18.0.1", "198.18.0.2"} {
-		wrong.Dialled = append(wrong.Dialled, netip.MustParseAddr(a))
+		wrong.Frontends = append(wrong.Frontends, netip.MustParseAddr(a))
 	}
 	x.prove(wrong.ID, gue.Port)
 	said = append(said, wrong)

@@ -103,8 +103,8 @@ func (k *kernel) Listens(network.Ends) bool { return false } // it has no firewa
 func (k *kernel) Occupied(c network.Ends, _ bool) bool { return k.stack.Connected(c.Local, c.Remote) }
 
 // LookUp implements userspace.Sockets.
-func (k *kernel) LookUp(list []network.Ends) ([]tracking.Life, error) {
-	lives := make([]tracking.Life, len(list))
+func (k *kernel) LookUp(list []network.Ends) ([]tracking.SocketState, error) {
+	lives := make([]tracking.SocketState, len(list))
 	for i, c := range list {
 		if lives[i] = tracking.Gone; k.stack.Connected(c.Local, c.Remote) {
 			lives[i] = tracking.Open
@@ -159,7 +159,7 @@ func (l *lead) Run(ctx context.Context) error {
 }
 
 // Served implements datapath.Datapath.
-func (l *lead) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
+func (l *lead) Served(peers, own []netip.Addr) ([]tracking.Flow, error) {
 	if l.kernel.host.busy.Load() {
 		return nil, syscall.EBUSY
 	}

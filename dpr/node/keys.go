@@ -62,10 +62,10 @@ func (n *Node) transport() (loadinfo.Transport, error) {
 }
 
 // openTransport opens the configured transport, or else one on the socket.
-func (c *Config) openTransport(board *loadinfo.Board, ring *loadinfo.Keyring, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
+func (c *Config) openTransport(board *loadinfo.Table, ring *loadinfo.Keyring, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
 	if c.Transport != nil {
 		t, err := c.Transport(loadinfo.TransportConfig{
-			Board: board, Keys: ring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
+			Table: board, Keys: ring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("node: Transport returned nil and no error: return a transport")
@@ -73,7 +73,7 @@ func (c *Config) openTransport(board *loadinfo.Board, ring *loadinfo.Keyring, co
 		return t, err
 	}
 	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
-		Board:  board,
+		Table:  board,
 		Conn:   conn,
 		To:     c.targets(),
 		Period: c.Period,

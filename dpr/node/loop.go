@@ -169,7 +169,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 			delete(l.queued, peer)
 		}
 	}
-	for _, q := range tracking.Of(l.engine).Questions(nil) {
+	for _, q := range tracking.Of(l.engine).Queries(nil) {
 		if len(l.queries[q.Peer]) == 0 {
 			l.queued[q.Peer] = now
 		}
@@ -268,7 +268,7 @@ func (n *Node) receiveEvents() (events []cluster.Event) {
 		for range len(queue) {
 			e := <-queue
 			if e.Kind == cluster.Verify && e.OK {
-				_ = n.board.ReceiveProven(*e.Report, e.Sent) // any error recurs with the next report
+				_ = n.board.ReceiveVerified(*e.Report, e.Sent) // any error recurs with the next report
 			}
 			events = append(events, e)
 		}
@@ -312,7 +312,7 @@ func (l *loop) carryOut(out *cluster.Output) {
 		if was == nil {
 			continue
 		}
-		if was.Boot != p.Boot {
+		if was.Incarnation != p.Incarnation {
 			l.calls.Go(func() { l.resetForgotten(l.ctx, *p.Member) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {

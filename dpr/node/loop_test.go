@@ -117,7 +117,7 @@ func (s *scene) Answer(addrs []netip.Addr) error {
 
 func (s *scene) Apply(state datapath.State) error {
 	defer s.locked()()
-	if s.refuse && slices.Contains(datapath.Dialled(state.Services), missing) {
+	if s.refuse && slices.Contains(datapath.Frontends(state.Services), missing) {
 		return errors.New("map is full")
 	}
 	s.applied = state
@@ -129,7 +129,7 @@ func (s *scene) Held(addrs []netip.Addr) [][2]netip.AddrPort {
 }
 
 func (s *sceneState) captures(a netip.Addr) bool {
-	return slices.Contains(datapath.Dialled(s.applied.Services), a)
+	return slices.Contains(datapath.Frontends(s.applied.Services), a)
 }
 
 func (s *sceneState) holds(a netip.Addr) bool { return s.applied.Holds[a].After(time.Now()) }
@@ -198,8 +198,8 @@ func (s *scene) report(ctx context.Context, to *Node) {
 		seq, reporting := s.seq, s.reporting
 		s.mu.Unlock()
 		if reporting {
-			_ = to.board.ReceiveProven(loadinfo.Report{
-				ID: "b", Boot: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(missing, defaultTunnelPort), Dialled: []netip.Addr{missing},
+			_ = to.board.ReceiveVerified(loadinfo.Report{
+				ID: "b", Incarnation: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(missing, defaultTunnelPort), Frontends: []netip.Addr{missing},
 				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: []netip.Addr{missing}}},
 			}, time.Now())
 		}
@@ -217,7 +217,7 @@ func inScene(t *testing.T, edit func(*Config), test func(*testing.T, *scene)) {
 		later := s.after(s.n.cfg.patience() + 5*time.Second)
 		require.False(t, later.holds(s.n.cfg.Addr))
 		require.Equal(t, 4, later.provoked, "a client that was held gets two segments, twice")
-		require.Equal(t, []string{"b"}, s.n.Status().Mute)
+		require.Equal(t, []string{"b"}, s.n.Status().SyncFailed)
 		require.Equal(t, "host-joined", s.events())
 		test(t, s)
 		require.False(t, s.after(0).wrongOrder)
@@ -241,7 +241,7 @@ func TestHostDiesAndReturns(t *testing.T) {
 	inScene(t, nil, func(t *testing.T, s *scene) {
 		handToPeer(s.n, "203.0.113.1:1")
 		s.takeOver(t)
-		require.Equal(t, []string{"b"}, s.n.Status().Missing)
+		require.Equal(t, []string{"b"}, s.n.Status().Unreachable)
 		waiting := s.after(24 * time.Second)
 		require.True(t, waiting.holds(missing))
 
@@ -392,7 +392,7 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 		s.with(func(s *sceneState) { s.occupied = []netip.Addr{missing} })
 		for node, there := range map[string]bool{"192.0.2.3": false, "192.0.2.2": true, "203.0.113.2": true} {
 			began := time.Now()
-			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Dialled: ips(node, "192.0.2.2", "192.0.2.4")}
+			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Frontends: ips(node, "192.0.2.2", "192.0.2.4")}
 			vacant, ownerIsThere := s.n.probeAddrs(t.Context(), b)
 			require.Equal(t, there, ownerIsThere, node)
 			require.NotContains(t, vacant, missing)

@@ -201,7 +201,7 @@ func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "greet only", http.StatusTeapot)
 		return
 	}
-	fmt.Fprintf(w, "%q", m.name()+" greets "+node.Asker(r))
+	fmt.Fprintf(w, "%q", m.name()+" greets "+node.Caller(r))
 }
 
 // stopRouter ends the router, if there is one.

@@ -38,14 +38,14 @@ func TestManyPeers(t *testing.T) {
 	next := netip.MustParseAddr("10.0.0.0")
 	for seq := range uint64(3) {
 		for i := range hosts {
-			r := loadinfo.Report{ID: fmt.Sprint("x", i), Boot: 1, Seq: seq + 1}
+			r := loadinfo.Report{ID: fmt.Sprint("x", i), Incarnation: 1, Seq: seq + 1}
 			r.Node = netip.AddrPortFrom(netip.AddrFrom4([4]byte{11, 0, byte(i >> 8), byte(i)}), caller.Port())
 			for range addrs {
 				next = next.Next()
-				r.Dialled = append(r.Dialled, next)
+				r.Frontends = append(r.Frontends, next)
 			}
-			r.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: r.Dialled}}
-			require.NoError(t, n.board.ReceiveProven(r, time.Now()))
+			r.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: r.Frontends}}
+			require.NoError(t, n.board.ReceiveVerified(r, time.Now()))
 		}
 		for name, work := range map[string]func(){
 			"round":  n.Refresh,

@@ -51,12 +51,12 @@ func TestEveryWay(t *testing.T) {
 		name    string
 		place   byte // b's network
 		guarded bool
-		way     dpr.Way
+		way     dpr.ForwardingMode
 	}{
-		{"same link, direct", near, false, dpr.ByLink},
-		{"same link, through the entry host", near, true, dpr.AndBack},
-		{"routed, direct", far, false, dpr.ByTunnel},
-		{"routed, through the entry host", far, true, dpr.AndBack},
+		{"same link, direct", near, false, dpr.L2},
+		{"same link, through the entry host", near, true, dpr.TunnelSymmetric},
+		{"routed, direct", far, false, dpr.Tunnel},
+		{"routed, through the entry host", far, true, dpr.TunnelSymmetric},
 	} {
 		for family, v6 := range families {
 			t.Run(tt.name+", "+family, func(t *testing.T) {

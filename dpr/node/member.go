@@ -212,7 +212,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// Node returns the member's router, for its Status and Board, or nil while the host serves alone. That can
+// Node returns the member's router, for its Status and Table, or nil while the host serves alone. That can
 // change at any time, so check the result of every call. The member runs and stops the node.
 func (m *Member) Node() *Node {
 	m.mu.Lock()

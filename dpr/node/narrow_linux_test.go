@@ -23,19 +23,19 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 		return w
 	}
 	for _, path := range []struct {
-		way  dpr.Way
+		way  dpr.ForwardingMode
 		make func(t *testing.T, v6 bool) *world
-	}{{dpr.ByLink, onLink}, {dpr.ByTunnel, routed("b", remote)}, {dpr.AndBack, routed("b", remote)}} {
+	}{{dpr.L2, onLink}, {dpr.Tunnel, routed("b", remote)}, {dpr.TunnelSymmetric, routed("b", remote)}} {
 		t.Run(path.way.String(), func(t *testing.T) {
 			t.Parallel()
 			eachFamily(t, func(t *testing.T, v6 bool) {
 				t.Parallel()
 				w := path.make(t, v6)
 				want := header.IPv6MinMTU
-				if path.way != dpr.ByLink {
+				if path.way != dpr.L2 {
 					want -= overhead(v6)
 				}
-				if path.way == dpr.AndBack {
+				if path.way == dpr.TunnelSymmetric {
 					w.guard(t)
 				}
 				for _, r := range w.routers {
@@ -48,7 +48,7 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 				eventually(t, "the node knows", func() bool { return a.node.Status().MTU["b"] == want })
 				c := servedBy(t, w.client, a.at(port), "b")
 				c.upload(t, mebibyte)
-				if path.way == dpr.AndBack { // otherwise the answers take another path
+				if path.way == dpr.TunnelSymmetric { // otherwise the answers take another path
 					c.download(t, mebibyte)
 				}
 			})
@@ -75,8 +75,8 @@ func TestOneHostIsGuarded(t *testing.T) {
 		}
 		w.await(t)
 		a, b := w.hosts["a"], w.hosts["b"]
-		a.awaitWay(t, "b", dpr.AndBack)
-		b.awaitWay(t, "a", dpr.ByLink)
+		a.awaitWay(t, "b", dpr.TunnelSymmetric)
+		b.awaitWay(t, "a", dpr.L2)
 		b.awaitMTU(t, "a", ethernet)
 		c := servedBy(t, w.client, a.at(port), "b")
 		c.upload(t, mebibyte)

@@ -139,7 +139,7 @@ func unheardOf(targets []netip.AddrPort, members []loadinfo.Member, networks []n
 	for _, to := range targets {
 		a := to.Addr().Unmap()
 		heard := slices.ContainsFunc(members, func(m loadinfo.Member) bool {
-			return m.Node.Addr().Unmap() == a || slices.Contains(m.Dialled, a)
+			return m.Node.Addr().Unmap() == a || slices.Contains(m.Frontends, a)
 		})
 		if toAll := network.IsBroadcast(a, networks); !heard && !(toAll && len(members) > 0) {
 			silent = append(silent, a)

@@ -67,9 +67,9 @@ func TestAsk(t *testing.T) {
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			for _, name := range []string{"a", "b", "x"} {
-				errs[name] = c.machines[0].node.Ask(t.Context(), name, "/greet", nil, &said)
+				errs[name] = c.machines[0].node.Call(t.Context(), name, "/greet", nil, &said)
 			}
-			errs["else"] = c.machines[0].node.Ask(t.Context(), "b", "/else", nil, nil)
+			errs["else"] = c.machines[0].node.Call(t.Context(), "b", "/else", nil, nil)
 		})
 		require.NoError(t, errs["b"])
 		require.Equal(t, "b greets a", said)
@@ -103,8 +103,8 @@ func TestConnections(t *testing.T) {
 		for name, flows := range known {
 			for _, f := range flows {
 				require.Equal(t, "web", f.Service)
-				hash := c.machines[0].node.Hash(f.Proto, f.Client, f.Dialled).Conn
-				require.Equal(t, hash, c.machines[2].node.Hash(f.Proto, f.Client, f.Dialled).Conn)
+				hash := c.machines[0].node.Hash(f.Proto, f.Client, f.Frontend).Conn
+				require.Equal(t, hash, c.machines[2].node.Hash(f.Proto, f.Client, f.Frontend).Conn)
 				of, who := handed, f.Peer
 				if who == "" {
 					of, who = served, name

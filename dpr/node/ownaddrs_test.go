@@ -39,7 +39,7 @@ func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihom
 func TestAddressesThatWereNeverThere(t *testing.T) {
 	n, k := new(stub).node(t), &multihomed{absent: ips("192.0.2.7", "2001:db8::1")}
 	k.configure(t, n, "192.0.2.7", "2001:db8::1")
-	require.Equal(t, k.absent[1:], n.Status().Members[0].Dialled, "no neighbour can take over this one")
+	require.Equal(t, k.absent[1:], n.Status().Members[0].Frontends, "no neighbour can take over this one")
 	require.Equal(t, k.absent, n.Status().Lost)
 	require.Equal(t, ips("0.0.0.0", "2001:db8::1"), n.Status().Members[0].Services[0].Frontends, "the second may be routed here")
 	require.NoError(t, n.Reconfigure(n.cfg))
@@ -61,7 +61,7 @@ func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	n.host.system, n.current.Load().Services[0].Addrs = systemOf(link), both
 	reported := func() []netip.Addr {
 		n.checkOffer()
-		return n.board.Members(time.Now())[0].Dialled
+		return n.board.Members(time.Now())[0].Frontends
 	}
 	require.NoError(t, n.introduce(n.current.Load()))
 	require.Equal(t, both[:1], reported())

@@ -136,9 +136,9 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 		p.follow(pathsTo(false, "b"))
 		require.Equal(t, works, x.settled)
 	}
-	off := newProber(true, false, dpr.Unreached)
+	off := newProber(true, false, dpr.NoPath)
 	way, _ := off.wayTo("b")
-	require.Equal(t, dpr.ByLink, way)
+	require.Equal(t, dpr.L2, way)
 	require.NoError(t, (&probeLoop{prober: off}).run(t.Context()))
 }
 
@@ -151,7 +151,7 @@ func TestWhatIsProbed(t *testing.T) {
 			require.Equal(t, after > 0, l.targets()[0].away)
 		}
 		// Only while others are heard does the board count "b" as down.
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{ID: "c", Boot: 1, Dialled: n.wiring.peers["b"].Dialled, Services: n.wiring.peers["b"].Services}, time.Now()))
+		require.NoError(t, n.board.ReceiveVerified(loadinfo.Report{ID: "c", Incarnation: 1, Frontends: n.wiring.peers["b"].Frontends, Services: n.wiring.peers["b"].Services}, time.Now()))
 		require.Equal(t, loadinfo.Down, n.board.Member("b", time.Now()).State)
 		require.True(t, l.targets()[0].away)
 		require.NoError(t, n.engine.SetPeers(nil))

@@ -58,7 +58,7 @@ func (l *loop) expireMTUs() {
 // A way describes how packets reach a peer.
 type way struct {
 	mtu     int // the length of the longest packet that the tunnel carries, in bytes
-	by      dpr.Way
+	by      dpr.ForwardingMode
 	noRelay bool // see dpr.Peer
 }
 
@@ -70,18 +70,18 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 		shares := len(n.view.Load().own.listShared(s, &m)) > 0
 		noRelay := shares || !n.prober.canRelay(id)
 		switch {
-		case by == dpr.Unreached:
-		case s.Path == dpr.Unreached && n.prober.canRelay(id) && n.handshakes.NeedsRelay(id, time.Now()):
-			by = dpr.AndBack
+		case by == dpr.NoPath:
+		case s.Path == dpr.NoPath && n.prober.canRelay(id) && n.handshakes.NeedsRelay(id, time.Now()):
+			by = dpr.TunnelSymmetric
 		case shares:
-			by = max(by, dpr.ByTunnel)
+			by = max(by, dpr.Tunnel)
 		}
 		at := m.Node.Addr()
 		if mtus[at] = n.wiring.mtus[at]; mtus[at] == 0 {
 			mtus[at] = n.pathMTU(at, false)
 		}
 		mtu = min(mtu, mtus[at])
-		if by != dpr.ByLink {
+		if by != dpr.L2 {
 			mtu -= gue.Overhead(at.Is6())
 		}
 		ways[id] = way{mtu, by, noRelay}
@@ -119,7 +119,7 @@ func (n *Node) describePeers(s *setup, peers map[string]loadinfo.Member, ways ma
 	var routers, servers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(peers)) {
 		m := peers[id]
-		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Dialled, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Way: ways[id].by, NoRelay: ways[id].noRelay}
+		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Frontends, Counterparts: n.counterparts(s, &m), MTU: ways[id].mtu, Mode: ways[id].by, NoRelay: ways[id].noRelay}
 		if m.State == loadinfo.Down {
 			p.Dead = true
 			dead = append(dead, p)
@@ -128,7 +128,7 @@ func (n *Node) describePeers(s *setup, peers map[string]loadinfo.Member, ways ma
 		}
 	}
 	for _, server := range s.plain(peers) {
-		servers = append(servers, dpr.Peer{Name: server.ID, MTU: ways[server.ID].mtu, Mute: true, Servers: server.Services})
+		servers = append(servers, dpr.Peer{Name: server.ID, MTU: ways[server.ID].mtu, NoQueries: true, Servers: server.Services})
 	}
 	return slices.Concat(routers, dead, servers), len(routers)
 }

@@ -117,7 +117,7 @@ func limitRoute(t *testing.T, h *lab.Host, to netip.Addr, mtu int) {
 
 // redirecting starts servers and nodes on a and b; a hands all its connections to b in the given way. It
 // returns b's server.
-func (w *world) redirecting(t *testing.T, way dpr.Way) *server {
+func (w *world) redirecting(t *testing.T, way dpr.ForwardingMode) *server {
 	t.Helper()
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)
@@ -130,20 +130,20 @@ func (w *world) redirecting(t *testing.T, way dpr.Way) *server {
 }
 
 // awaitWay returns when the host reaches a peer by that way.
-func (h *host) awaitWay(t *testing.T, peer string, way dpr.Way) {
+func (h *host) awaitWay(t *testing.T, peer string, way dpr.ForwardingMode) {
 	t.Helper()
 	eventually(t, "the way is "+way.String(), func() bool { return h.reaches(peer, way) })
 }
 
 // reaches reports whether the host reaches a peer by that way.
-func (h *host) reaches(peer string, way dpr.Way) bool {
+func (h *host) reaches(peer string, way dpr.ForwardingMode) bool {
 	paths := h.node.Status().Paths[peer]
-	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.Path) bool { return !p.OK || p.Way != way })
+	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.Path) bool { return !p.OK || p.Mode != way })
 }
 
 // servedOver returns a connection to the host that the peer serves, opened while both used the given way
 // and MTU. On a busy machine answers to probes are late, so another way may be chosen for a while.
-func (h *host) servedOver(t *testing.T, peer string, way dpr.Way, mtu int) *conn {
+func (h *host) servedOver(t *testing.T, peer string, way dpr.ForwardingMode, mtu int) *conn {
 	t.Helper()
 	other := h.w.hosts[peer]
 	known := func() bool {
@@ -255,7 +255,7 @@ func TestPaths(t *testing.T) {
 	cases := map[string]struct {
 		make    func(t *testing.T, v6 bool) *world
 		guarded bool
-		way     dpr.Way
+		way     dpr.ForwardingMode
 		// By v6: the MTU of the way, and the path MTUs that the client and the serving host end up with.
 		mtu, upload, download func(v6 bool) int
 		// The client learns the MTU from the entry host, since the serving host does not know it, or
@@ -263,11 +263,11 @@ func TestPaths(t *testing.T) {
 		told, routed bool
 	}{
 		"1500 everywhere": {
-			make: oneLink, way: dpr.ByLink,
+			make: oneLink, way: dpr.L2,
 			mtu: exactly(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"1500 everywhere, and back": {
-			make: oneLink, guarded: true, way: dpr.AndBack,
+			make: oneLink, guarded: true, way: dpr.TunnelSymmetric,
 			mtu: less(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"serving host on 1280": {
@@ -277,7 +277,7 @@ func TestPaths(t *testing.T) {
 				limitRoute(t, w.hosts["a"].Host, w.hosts["b"].addr, 1280)
 				return w
 			},
-			way: dpr.ByLink,
+			way: dpr.L2,
 			mtu: exactly(1280), upload: exactly(ethernet), download: exactly(1280),
 		},
 		"route to the peer of 1280": {
@@ -286,26 +286,26 @@ func TestPaths(t *testing.T) {
 				limitRoute(t, w.hosts["a"].Host, w.hosts["b"].addr, 1280)
 				return w
 			},
-			way: dpr.ByLink,
+			way: dpr.L2,
 			mtu: exactly(1280), upload: exactly(1280), download: exactly(ethernet),
 			told: true,
 		},
 		"remote client": {
-			make: routed("client", remote), way: dpr.ByLink,
+			make: routed("client", remote), way: dpr.L2,
 			mtu: exactly(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
 		"remote client, and back": {
-			make: routed("client", remote), guarded: true, way: dpr.AndBack,
+			make: routed("client", remote), guarded: true, way: dpr.TunnelSymmetric,
 			mtu: less(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
 		"remote serving host": {
-			make: routed("b", remote), way: dpr.ByTunnel,
+			make: routed("b", remote), way: dpr.Tunnel,
 			mtu: less(narrow), upload: exactly(ethernet), download: exactly(narrow),
 		},
 		"remote serving host, and back": {
-			make: routed("b", remote), guarded: true, way: dpr.AndBack,
+			make: routed("b", remote), guarded: true, way: dpr.TunnelSymmetric,
 			mtu: less(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 	}
@@ -359,7 +359,7 @@ func routed(name string, network byte) func(*testing.T, bool) *world {
 }
 
 // waysBack are the best ways on one link, by whether it forbids foreign sources.
-var waysBack = map[bool]dpr.Way{false: dpr.ByLink, true: dpr.AndBack}
+var waysBack = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.TunnelSymmetric}
 
 // eachWayBack runs a test in each family for answers that leave directly, and for those that
 // return through the entry host.
@@ -379,7 +379,7 @@ func TestPathChanges(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
-		server := w.redirecting(t, dpr.ByLink)
+		server := w.redirecting(t, dpr.L2)
 		a, b := w.hosts["a"], w.hosts["b"]
 		c := servedBy(t, w.client, a.at(port), "b")
 		for _, mtu := range []int{1300, 1280, ethernet} {
@@ -400,7 +400,7 @@ func TestPeerMoves(t *testing.T) {
 	w := newRoutedWorld(t, false, nil)
 	a, b, there := w.hosts["a"], w.hosts["b"], at(far, 2)
 	w.reports = append(w.reports, netip.AddrPortFrom(there[0].Addr(), 6082))
-	w.redirecting(t, dpr.ByLink)
+	w.redirecting(t, dpr.L2)
 	c := servedBy(t, w.client, a.at(port), "b")
 	b.stop()
 	plug, err := w.lab.Unplug(b.Host, 0, lab.Port{Segment: segment(far), Addrs: there})
@@ -412,7 +412,7 @@ func TestPeerMoves(t *testing.T) {
 	b.addr = there[0].Addr()
 	b.open(t, b.role("").config())
 	requireReset(t, c)
-	a.awaitWay(t, "b", dpr.ByTunnel)
+	a.awaitWay(t, "b", dpr.Tunnel)
 	c = servedBy(t, w.client, a.at(port), "b")
 	c.download(t, mebibyte)
 	c.upload(t, mebibyte)

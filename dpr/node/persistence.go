@@ -76,7 +76,7 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 // BoundTo returns the ID of the host or Server that a client is bound to by [Service.Persistence], for what it dials
 // at an address and port of this host.
 func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, dialled netip.AddrPort) (host string, isBound bool) {
-	c, isBound := tracking.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.Ends{Client: netip.AddrPortFrom(client, 0), Frontend: dialled})
+	c, isBound := tracking.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: dialled})
 	if !isBound {
 		return "", false
 	}
@@ -133,7 +133,7 @@ func (k *templateKeeper) renew(s *setup) {
 	}
 	for f := range flows {
 		if !f.Lost && f.State != dpr.Embryonic && f.State != dpr.Closed {
-			engine.RenewTemplate(f.Proto, dpr.Ends{Client: f.Client, Frontend: f.Dialled}, f.Peer, began)
+			engine.RenewTemplate(f.Proto, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}, f.Peer, began)
 		}
 	}
 	if !k.listed.IsZero() {
@@ -195,7 +195,7 @@ func findHolders(s *setup, out *cluster.Output) holders {
 		if p.State != cluster.Alive || p.Reported == loadinfo.Joining {
 			continue
 		}
-		h.boots[p.ID], h.byHash[uint32(loadinfo.HashHost(p.ID))] = p.Boot, p
+		h.boots[p.ID], h.byHash[uint32(loadinfo.HashHost(p.ID))] = p.Incarnation, p
 		for j := range s.Services {
 			if name := s.Services[j].Name; serves(p.Member, name) && (h.next[name] == nil || comesSooner(p.ID, h.next[name].ID, s.ID)) {
 				h.next[name] = p
@@ -283,7 +283,7 @@ func (n *Node) keepCopies(from string, groups []templateGroup) error {
 	if peer == nil || tracking.Of(n.engine).PeerID(from) == 0 {
 		return errors.New("this host does not know the sender's addresses yet")
 	}
-	n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Dialled, a) })
+	n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Frontends, a) })
 	return nil
 }
 

@@ -38,14 +38,14 @@ func TestPrefix(t *testing.T) {
 	}
 	w.await(t)
 	a := w.hosts["a"]
-	a.awaitWay(t, "b", dpr.ByLink)
+	a.awaitWay(t, "b", dpr.L2)
 	film := netip.AddrPortFrom(netip.MustParseAddr("2001:db8:a::1:0:0:7"), port)
 	c := servedBy(t, w.client, film, "b")
 	require.NoError(t, c.echo())
 	for _, h := range []*host{a, w.hosts["b"]} {
 		all, err := h.node.Connections()
 		require.NoError(t, err)
-		require.True(t, slices.ContainsFunc(slices.Collect(all), func(f dpr.FlowInfo) bool { return f.Dialled == film }), h.Name())
+		require.True(t, slices.ContainsFunc(slices.Collect(all), func(f dpr.FlowInfo) bool { return f.Frontend == film }), h.Name())
 	}
 
 	a.stop()

@@ -21,12 +21,12 @@ import (
 type Path struct {
 	// Service is the name of the service.
 	Service string
-	// Dialled is its endpoint, at one of this host's addresses.
-	Dialled netip.AddrPort
+	// Frontend is its endpoint, at one of this host's addresses.
+	Frontend netip.AddrPort
 	// OK says that the peer answers. Until it does, it gets no connections that are dialled there.
 	OK bool
-	// Way is the best way that works.
-	Way dpr.Way
+	// Mode is the best way that works.
+	Mode dpr.ForwardingMode
 	// Why describes the problem in words; it is empty if OK.
 	Why string
 }
@@ -79,22 +79,22 @@ type target struct {
 // tunnel and back, which single flows may need.
 type path struct {
 	target
-	only    dpr.Way   // the only way that may be used, unless it is Unreached
-	tries   []try     // best first
-	used    *try      // the best one that works
-	mtu     int       // of the one that was used last, since flows go on while the peer's router is away
-	relays  bool      // the tunnel and back works, with that MTU
-	sent    int       // rounds of probes sent; matters only while it is new
-	probed  time.Time // when the last ones were
-	client  uint32    // numbers the probes, so that each has a new source port
-	why     string    // what is wrong; empty if nothing is
-	settled bool      // the first result is in, good or bad
-	told    bool      // the problem was logged
+	only    dpr.ForwardingMode // the only way that may be used, unless it is Unreached
+	tries   []try              // best first
+	used    *try               // the best one that works
+	mtu     int                // of the one that was used last, since flows go on while the peer's router is away
+	relays  bool               // the tunnel and back works, with that MTU
+	sent    int                // rounds of probes sent; matters only while it is new
+	probed  time.Time          // when the last ones were
+	client  uint32             // numbers the probes, so that each has a new source port
+	why     string             // what is wrong; empty if nothing is
+	settled bool               // the first result is in, good or bad
+	told    bool               // the problem was logged
 }
 
 // A try is the state of one way on a path.
 type try struct {
-	way  dpr.Way
+	way  dpr.ForwardingMode
 	mtu  int    // the probes' length, unless the way's MTU is known to be smaller
 	seq  uint32 // the SYN's sequence number, which identifies the answer
 	open int    // probes that were not answered
@@ -108,10 +108,10 @@ type try struct {
 // One goroutine owns it. Others call only the methods that read results.
 type prober struct {
 	on      bool
-	fixed   dpr.Way       // the only way to try, unless it is Unreached
-	untried dpr.Way       // the way that is assumed to work if probing is off
-	changed chan struct{} // signalled when a path has changed
-	peers   chan struct{} // signalled when peers have come or gone
+	fixed   dpr.ForwardingMode // the only way to try, unless it is Unreached
+	untried dpr.ForwardingMode // the way that is assumed to work if probing is off
+	changed chan struct{}      // signalled when a path has changed
+	peers   chan struct{}      // signalled when peers have come or gone
 	// results is what publish has last found, by peer. It is replaced, never changed.
 	results atomic.Pointer[map[string][]result]
 
@@ -124,16 +124,16 @@ type prober struct {
 // ways lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
 // carries full-size packets, the prober falls back to the minimum MTU.
 var ways = [...]try{
-	{way: dpr.ByLink, mtu: dpr.MaxPacket}, {way: dpr.ByTunnel, mtu: dpr.MaxPacket}, {way: dpr.AndBack, mtu: dpr.MaxPacket},
-	{way: dpr.ByLink, mtu: header.IPv6MinMTU}, {way: dpr.ByTunnel, mtu: header.IPv6MinMTU}, {way: dpr.AndBack, mtu: header.IPv6MinMTU},
+	{way: dpr.L2, mtu: dpr.MaxPacket}, {way: dpr.Tunnel, mtu: dpr.MaxPacket}, {way: dpr.TunnelSymmetric, mtu: dpr.MaxPacket},
+	{way: dpr.L2, mtu: header.IPv6MinMTU}, {way: dpr.Tunnel, mtu: header.IPv6MinMTU}, {way: dpr.TunnelSymmetric, mtu: header.IPv6MinMTU},
 }
 
 // newProber returns a prober. carries says whether the kernel forwards flows to the peers; if not, they
 // all use the tunnel.
-func newProber(carries, check bool, fixed dpr.Way) *prober {
-	untried := dpr.ByTunnel
+func newProber(carries, check bool, fixed dpr.ForwardingMode) *prober {
+	untried := dpr.Tunnel
 	if carries {
-		untried = dpr.ByLink
+		untried = dpr.L2
 	}
 	p := &prober{
 		on: carries && check, fixed: fixed, untried: cmp.Or(fixed, untried), changed: make(chan struct{}, 1), peers: make(chan struct{}, 1),
@@ -159,7 +159,7 @@ func (p *prober) publish() {
 	results := make(map[string][]result)
 	for key, x := range p.paths {
 		for _, about := range x.services {
-			about.OK, about.Way, about.Why = x.why == "", x.way(), x.why
+			about.OK, about.Mode, about.Why = x.why == "", x.way(), x.why
 			results[key.peer] = append(results[key.peer], result{about, x.mtu, x.settled, x.relays})
 		}
 	}
@@ -171,7 +171,7 @@ func (p *prober) publish() {
 // A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
 type probe struct {
 	dpr.Packet
-	way dpr.Way
+	way dpr.ForwardingMode
 	mtu int
 }
 
@@ -204,10 +204,10 @@ func (p *prober) follow(list []target) {
 func (p *prober) add(to target) {
 	x := &path{target: to, only: p.fixed, mtu: dpr.MaxPacket, why: whyTried, client: rand.Uint32()}
 	if x.shared {
-		x.only = dpr.AndBack // no other answer would find this host
+		x.only = dpr.TunnelSymmetric // no other answer would find this host
 	}
 	for _, t := range ways {
-		if !x.mayUse(&t) && t.way != dpr.AndBack {
+		if !x.mayUse(&t) && t.way != dpr.TunnelSymmetric {
 			continue
 		}
 		t.seq = rand.Uint32()
@@ -266,7 +266,7 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 // for want of a neighbour's address. If that way were found only later, flows would move to it that no handshake
 // has tested it for.
 func (x *path) isNew() bool {
-	isSecondBest := x.used != nil && x.only == dpr.Unreached && x.used != &x.tries[0]
+	isSecondBest := x.used != nil && x.only == dpr.NoPath && x.used != &x.tries[0]
 	return !x.settled || isSecondBest && x.sent <= probeFall
 }
 
@@ -321,7 +321,7 @@ func (p *prober) judge(x *path, log func(*path)) {
 		x.mtu = best.mtu
 	case x.away:
 		why = whyTried
-	case p.fixed != dpr.Unreached && !x.shared:
+	case p.fixed != dpr.NoPath && !x.shared:
 		why = fmt.Sprintf(whyFixed, p.fixed)
 	default:
 		why = whyUnanswered
@@ -339,17 +339,17 @@ func (p *prober) judge(x *path, log func(*path)) {
 	}
 }
 
-func (x *path) mayUse(t *try) bool { return x.only == dpr.Unreached || t.way == x.only }
+func (x *path) mayUse(t *try) bool { return x.only == dpr.NoPath || t.way == x.only }
 
-func (x *path) provesRelay(t *try) bool { return t.way == dpr.AndBack && t.mtu == x.mtu }
+func (x *path) provesRelay(t *try) bool { return t.way == dpr.TunnelSymmetric && t.mtu == x.mtu }
 
 // way returns the way that flows take.
-func (x *path) way() dpr.Way {
+func (x *path) way() dpr.ForwardingMode {
 	switch {
 	case x.used == nil:
-		return dpr.Unreached
+		return dpr.NoPath
 	case x.shared:
-		return dpr.ByTunnel
+		return dpr.Tunnel
 	}
 	return x.used.way
 }
@@ -364,13 +364,13 @@ func signal(to chan struct{}) {
 
 // wayTo returns the best way that suits all working paths to a peer, and its MTU according to the
 // probes. The MTU includes tunnel headers.
-func (p *prober) wayTo(peer string) (way dpr.Way, mtu int) {
+func (p *prober) wayTo(peer string) (way dpr.ForwardingMode, mtu int) {
 	mtu = dpr.MaxPacket
 	if !p.on {
 		return p.untried, mtu
 	}
 	for _, r := range (*p.results.Load())[peer] {
-		way, mtu = max(way, r.Way), min(mtu, r.mtu)
+		way, mtu = max(way, r.Mode), min(mtu, r.mtu)
 	}
 	return way, mtu
 }
@@ -390,23 +390,23 @@ func (p *prober) all() map[string][]Path {
 			list[peer] = append(list[peer], r.Path)
 		}
 		slices.SortFunc(list[peer], func(a, b Path) int {
-			return cmp.Or(strings.Compare(a.Service, b.Service), a.Dialled.Compare(b.Dialled))
+			return cmp.Or(strings.Compare(a.Service, b.Service), a.Frontend.Compare(b.Frontend))
 		})
 	}
 	return list
 }
 
 // wayOf returns the way of a probe from a port.
-func wayOf(port uint16) dpr.Way { return dpr.Way(port) & dpr.AndBack }
+func wayOf(port uint16) dpr.ForwardingMode { return dpr.ForwardingMode(port) & dpr.TunnelSymmetric }
 
 // packet returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
 func (x *path) packet(t *try) probe {
 	port := probeport.First + uint16(x.client<<2|uint32(t.way))%probeport.Count
 	fields := header.TCPFields{Seq: t.seq, Flags: header.SYN, Window: probeport.Window}
-	if t.way == dpr.AndBack {
+	if t.way == dpr.TunnelSymmetric {
 		fields.Ack = x.tag
 	}
-	p := segment(netip.AddrPortFrom(x.from, port), x.services[0].Dialled, fields)
+	p := segment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
 	p.Peer, p.Verdict = x.peer, dpr.Forward
 	return probe{p, t.way, t.mtu}
 }

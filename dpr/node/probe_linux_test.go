@@ -20,7 +20,7 @@ func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 		return len(paths) == 1 && paths[0].OK == ok && strings.Contains(paths[0].Why, why)
 	})
 	require.Equal(t, service, paths[0].Service)
-	require.Equal(t, h.at(port), paths[0].Dialled)
+	require.Equal(t, h.at(port), paths[0].Frontend)
 }
 
 // A peer that answers its own clients, but not this host's, gets no connections from here, and the

@@ -21,7 +21,7 @@ import (
 
 // probed returns a prober that knows a path to each of the peers.
 func probed(peers ...string) *prober {
-	p := newProber(true, true, dpr.Unreached)
+	p := newProber(true, true, dpr.NoPath)
 	p.follow(pathsTo(false, peers...))
 	return p
 }
@@ -29,7 +29,7 @@ func probed(peers ...string) *prober {
 func pathsTo(away bool, peers ...string) (list []target) {
 	web := netip.MustParseAddrPort("192.0.2.1:80")
 	for _, peer := range peers {
-		list = append(list, target{key: pathKey{peer, web.Addr()}, services: []Path{{Service: "web", Dialled: web}}, from: web.Addr(), away: away})
+		list = append(list, target{key: pathKey{peer, web.Addr()}, services: []Path{{Service: "web", Frontend: web}}, from: web.Addr(), away: away})
 	}
 	return list
 }
@@ -162,15 +162,15 @@ func TestHostThatWasAway(t *testing.T) {
 		probes, wait := p.next(now.Add(at), func(*path) {})
 		at += wait
 		if silent {
-			require.Equal(t, map[dpr.Way]string{dpr.Unreached: whyTried}[x.way()], x.why)
-			require.Contains(t, []dpr.Way{dpr.ByLink, dpr.Unreached}, x.way())
+			require.Equal(t, map[dpr.ForwardingMode]string{dpr.NoPath: whyTried}[x.way()], x.why)
+			require.Contains(t, []dpr.ForwardingMode{dpr.L2, dpr.NoPath}, x.way())
 			continue
 		}
 		for i := range probes {
 			p.answer(t, &probes[i])
 		}
 		require.Empty(t, x.why)
-		require.Equal(t, dpr.ByLink, x.way())
+		require.Equal(t, dpr.L2, x.way())
 	}
 }
 
@@ -220,9 +220,9 @@ func (p *prober) answerRounds(t *testing.T, works func(*probe) bool) (probes []p
 func TestRelayIsProvenBesideABetterWay(t *testing.T) {
 	p := probed("b")
 	for _, works := range []bool{true, false, true} {
-		require.Len(t, p.answerRounds(t, func(x *probe) bool { return works || x.way == dpr.ByLink }), 2)
+		require.Len(t, p.answerRounds(t, func(x *probe) bool { return works || x.way == dpr.L2 }), 2)
 		way, _ := p.wayTo("b")
-		require.Equal(t, dpr.ByLink, way)
+		require.Equal(t, dpr.L2, way)
 		require.Equal(t, works, p.canRelay("b"))
 	}
 }
@@ -233,7 +233,7 @@ func TestNarrowPathStaysNarrowWithoutAnswers(t *testing.T) {
 	p.answerRounds(t, func(x *probe) bool { return x.mtu == header.IPv6MinMTU })
 	p.answerRounds(t, func(*probe) bool { return false })
 	way, mtu := p.wayTo("b")
-	require.Equal(t, dpr.Unreached, way)
+	require.Equal(t, dpr.NoPath, way)
 	require.Equal(t, header.IPv6MinMTU, mtu)
 }
 
@@ -252,7 +252,7 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 		}
 		p.publish()
 		way, mtu := p.wayTo("b")
-		require.Equal(t, []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack}[best%3], way)
+		require.Equal(t, []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}[best%3], way)
 		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
 		require.Len(t, probes, min(best+2, best/3*3+3), "of the worse ways, only the tunnel and back is probed")
 		require.Equal(t, mtu, probes[best].mtu)
@@ -268,20 +268,20 @@ func TestBestWayThatWorksIsUsed(t *testing.T) {
 }
 
 func TestFixedWayHasNoFallback(t *testing.T) {
-	p := newProber(true, true, dpr.ByTunnel)
+	p := newProber(true, true, dpr.Tunnel)
 	p.follow(pathsTo(false, "b"))
 	for round := range int64(soonProbes + 1) {
 		probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
 		for i := range probes {
-			if probes[i].way != dpr.ByTunnel {
+			if probes[i].way != dpr.Tunnel {
 				p.answer(t, &probes[i])
 			}
 		}
 	}
 	p.publish()
 	require.Contains(t, p.all()["b"][0].Why, "no answer comes by tunnel, and the configuration")
-	way, _ := newProber(true, false, dpr.AndBack).wayTo("b")
-	require.Equal(t, dpr.AndBack, way)
+	way, _ := newProber(true, false, dpr.TunnelSymmetric).wayTo("b")
+	require.Equal(t, dpr.TunnelSymmetric, way)
 }
 
 func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {
@@ -293,7 +293,7 @@ func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {
 		}
 	}
 	p.publish()
-	require.Equal(t, dpr.ByTunnel, p.all()["b"][0].Way)
+	require.Equal(t, dpr.Tunnel, p.all()["b"][0].Mode)
 }
 
 func TestProbesOfBothFamilies(t *testing.T) {
@@ -301,12 +301,12 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		cfg, l := n.current.Load(), n.probeLoop
 		cfg.Services[0].Addrs = ips("2001:db8::1", "192.0.2.7")
 		b := n.wiring.peers["b"]
-		b.Dialled = ips("192.0.2.2", "2001:db8::2")
-		web := []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: b.Dialled}}
-		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2, Node: b.Node, Dialled: b.Dialled, Services: web}, time.Now()))
+		b.Frontends = ips("192.0.2.2", "2001:db8::2")
+		web := []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: b.Frontends}}
+		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2, Node: b.Node, Frontends: b.Frontends, Services: web}, time.Now()))
 		cfg.Services = append(cfg.Services, Service{Name: "not on b", Port: 25, Addrs: ips("192.0.2.7")})
-		b.Services = append(web[:1:1], loadinfo.ServiceReport{ID: loadinfo.HashService("game"), Healthy: true, Weight: 1, Frontends: b.Dialled})
-		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 3, Node: b.Node, Dialled: b.Dialled, Services: b.Services}, time.Now()))
+		b.Services = append(web[:1:1], loadinfo.ServiceReport{ID: loadinfo.HashService("game"), Healthy: true, Weight: 1, Frontends: b.Frontends})
+		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 3, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, time.Now()))
 		cfg.Services = append(cfg.Services, Service{Name: "game", Proto: dpr.UDP, Port: 99, Addrs: ips("192.0.2.7")})
 		require.Len(t, l.targets(), 2, "services share the probes of an address")
 		l.prober.follow(l.targets())
@@ -329,7 +329,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		l.prober.publish()
 		require.Equal(t, map[string][]Path{"b": {
-			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.ByLink, ""}, {"web", at[0], true, dpr.ByLink, ""}, {"web", at[1], true, dpr.ByLink, ""},
+			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, ""}, {"web", at[0], true, dpr.L2, ""}, {"web", at[1], true, dpr.L2, ""},
 		}}, n.Status().Paths)
 		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.heard(&client))

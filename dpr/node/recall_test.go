@@ -105,15 +105,15 @@ func TestClosedChannelIsNamed(t *testing.T) {
 		c.servedBy(a, c.machines[1])
 		end := c.begin(&event{Kind: channelClosed, Host: 1}, nil)
 		<-time.After(30 * time.Second)
-		during = a.node.Status().Mute
+		during = a.node.Status().SyncFailed
 		other := c.machines[2] // a new router never gets as far as a query
 		other.stopRouter()
 		other.startRouter()
 		<-time.After(6 * time.Second)
-		restarted = other.node.Status().Mute
+		restarted = other.node.Status().SyncFailed
 		end()
 		<-time.After(5 * time.Second)
-		after = append(a.node.Status().Mute, other.node.Status().Mute...)
+		after = append(a.node.Status().SyncFailed, other.node.Status().SyncFailed...)
 	})
 	require.Equal(t, []string{"b"}, during)
 	require.Equal(t, []string{"b"}, restarted)

@@ -80,7 +80,7 @@ func (c Config) Validate() error {
 	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
 		return err
 	}
-	return loadinfo.NewBoard(loadinfo.BoardConfig{}).SetSelf(s.self())
+	return loadinfo.NewTable(loadinfo.TableConfig{}).SetSelf(s.self())
 }
 
 // follows returns an error if a running node cannot switch from the old configuration to this one.
@@ -167,7 +167,7 @@ func (c *Config) fieldOf(service string) string {
 // apply passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
 // can see.
 func (n *Node) apply(s *setup) error {
-	n.host.Network.SetDialled(s.dialled())
+	n.host.Network.SetFrontends(s.dialled())
 	n.checkAddrs(s)
 	if err := n.wire(s); err != nil {
 		return err

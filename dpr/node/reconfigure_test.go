@@ -105,7 +105,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 func (c *changing) Abort(lost []netip.Addr) (int, error) {
 	flows, err := c.Served(lost, nil)
 	return c.stack.Abort(func(own, remote netip.AddrPort) bool {
-		return slices.ContainsFunc(flows, func(f tracking.Carried) bool { return f.Inner == dpr.Ends{Client: remote, Frontend: own} })
+		return slices.ContainsFunc(flows, func(f tracking.Flow) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
 	}), err
 }
 
@@ -375,12 +375,12 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 		members := p.a.node.Status().Members
 		return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.ID == "b" })]
 	}
-	boot := seen().Boot
+	boot := seen().Incarnation
 	p.await("a knows", func() bool {
 		m := seen()
 		return m.State == loadinfo.Draining && m.Weight == 5 && m.Services[0].Weight == 7
 	})
-	require.Equal(t, boot, seen().Boot, "it is the same life")
+	require.Equal(t, boot, seen().Incarnation, "it is the same life")
 	p.b.node.Drain(0)
 	for _, ids := range [][]uint8{{1, 2}, {2, 1}, {2}} {
 		for _, c := range []*changing{p.a, p.b} {

@@ -80,7 +80,7 @@ func (r *reflector) reflect(h *header.Packet) {
 	if offers == nil {
 		return
 	}
-	list, back := (*offers)[h.Destination().Addr()], wayOf(h.SrcPort) == dpr.AndBack
+	list, back := (*offers)[h.Destination().Addr()], wayOf(h.SrcPort) == dpr.TunnelSymmetric
 	i := slices.IndexFunc(list, func(o offer) bool {
 		isPeers := h.Src == h.Dst || h.Source().Addr() == o.node
 		if back {
@@ -95,7 +95,7 @@ func (r *reflector) reflect(h *header.Packet) {
 	answer := probe{Packet: segment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})}
 	answer.Peer = list[i].peer
 	if back {
-		answer.way = dpr.ByTunnel
+		answer.way = dpr.Tunnel
 	}
 	select {
 	case r.answers <- answer:

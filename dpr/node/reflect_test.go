@@ -19,21 +19,21 @@ func TestOnlyPeersProbesAreAnswered(t *testing.T) {
 	tag := tagOf(gue.Key{}, ips(b)[0], ips(a)[0])
 	for name, tt := range map[string]struct {
 		from, to        string
-		way             dpr.Way
+		way             dpr.ForwardingMode
 		tag             uint32
 		shared, lost    bool
 		heard, answered bool
 	}{
-		"by link":                    {from: b, to: b + ":80", way: dpr.ByLink, heard: true, answered: true},
-		"and back":                   {from: b, to: b + ":80", way: dpr.AndBack, tag: tag, heard: true, answered: true},
-		"and back, with another tag": {from: b, to: b + ":80", way: dpr.AndBack, heard: true},
-		"a stranger is a client":     {from: stranger, to: b + ":80", way: dpr.ByLink},
-		"not the peer's address":     {from: stranger, to: stranger + ":80", way: dpr.ByLink, heard: true},
-		"no service's port":          {from: b, to: b + ":81", way: dpr.ByLink, heard: true},
-		"this host's address":        {from: b, to: a + ":80", way: dpr.AndBack, tag: tag, heard: true},
-		"shared":                     {from: a, to: a + ":80", way: dpr.AndBack, tag: tag, shared: true, heard: true, answered: true},
-		"shared, from anywhere":      {from: b, to: a + ":80", way: dpr.ByLink, shared: true, heard: true},
-		"shared, but not here":       {from: b, to: a + ":80", way: dpr.AndBack, tag: tag, shared: true, lost: true, heard: true},
+		"by link":                    {from: b, to: b + ":80", way: dpr.L2, heard: true, answered: true},
+		"and back":                   {from: b, to: b + ":80", way: dpr.TunnelSymmetric, tag: tag, heard: true, answered: true},
+		"and back, with another tag": {from: b, to: b + ":80", way: dpr.TunnelSymmetric, heard: true},
+		"a stranger is a client":     {from: stranger, to: b + ":80", way: dpr.L2},
+		"not the peer's address":     {from: stranger, to: stranger + ":80", way: dpr.L2, heard: true},
+		"no service's port":          {from: b, to: b + ":81", way: dpr.L2, heard: true},
+		"this host's address":        {from: b, to: a + ":80", way: dpr.TunnelSymmetric, tag: tag, heard: true},
+		"shared":                     {from: a, to: a + ":80", way: dpr.TunnelSymmetric, tag: tag, shared: true, heard: true, answered: true},
+		"shared, from anywhere":      {from: b, to: a + ":80", way: dpr.L2, shared: true, heard: true},
+		"shared, but not here":       {from: b, to: a + ":80", way: dpr.TunnelSymmetric, tag: tag, shared: true, lost: true, heard: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withPeer(t, func(t *testing.T, n *Node, _ *stub) {
@@ -55,7 +55,7 @@ func TestOnlyPeersProbesAreAnswered(t *testing.T) {
 				require.Equal(t, []netip.AddrPort{to, from}, []netip.AddrPort{h.Source(), h.Destination()})
 				require.EqualValues(t, 8, h.Ack)
 				require.Equal(t, tracking.Of(n.engine).PeerID("b"), answer.Peer)
-				require.Equal(t, tt.way == dpr.AndBack, answer.way == dpr.ByTunnel)
+				require.Equal(t, tt.way == dpr.TunnelSymmetric, answer.way == dpr.Tunnel)
 			})
 		})
 	}

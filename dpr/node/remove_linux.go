@@ -86,7 +86,7 @@ func (c *Config) retire(pinned []dpr.Peer) error {
 	peers, unheard := c.findPeers(ring, pinned)
 	errs, telling := make([]error, len(peers)), sync.WaitGroup{}
 	for i, to := range peers {
-		telling.Go(func() { errs[i] = channel.Ask(context.Background(), to, askLeave, nil, nil) })
+		telling.Go(func() { errs[i] = channel.Call(context.Background(), to, askLeave, nil, nil) })
 	}
 	telling.Wait()
 	if slices.Contains(errs, nil) {
@@ -136,7 +136,7 @@ var errNoReports = errors.New("no reports have arrived")
 
 // hearPeers listens to the reports for a few periods, and returns the other hosts that make them.
 func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
-	board := loadinfo.NewBoard(loadinfo.BoardConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
+	board := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
 	// A transport may have to speak in order to hear. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
 	if err := board.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
@@ -181,7 +181,7 @@ func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
 }
 
 // openListening opens the transport of reports for a host that only listens.
-func (c *Config) openListening(board *loadinfo.Board, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
+func (c *Config) openListening(board *loadinfo.Table, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
 	if c.Transport != nil {
 		return c.openTransport(board, ring, nil)
 	}

@@ -37,7 +37,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
 		}
-		var flows []tracking.Question
+		var flows []tracking.Query
 		if r.Kind == cluster.QueryFlows {
 			peer := tracking.Of(l.engine).PeerID(r.Peer)
 			flows, queries[peer] = queries[peer], nil
@@ -48,7 +48,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 }
 
 // perform makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []tracking.Question, held question) cluster.Event {
+func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []tracking.Query, held question) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -56,7 +56,7 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 	case cluster.PingGateway:
 		e.OK = !n.host.Network.Alone(ctx)
 	case cluster.ProbeAddrs:
-		host.Dialled = r.Addrs
+		host.Frontends = r.Addrs
 		e.Vacant, e.OK = n.probeAddrs(ctx, *host)
 	case cluster.Sync:
 		if e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held); e.OK {
@@ -67,7 +67,7 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 	case cluster.FetchHoldings:
 		e.OK = n.fetchHoldings(ctx, host)
 	case cluster.Verify:
-		pinned, err := n.verify(ctx, host, r.Report.Boot)
+		pinned, err := n.verify(ctx, host, r.Report.Incarnation)
 		e.OK, e.Refused, e.Pinned = err == nil, errors.Is(err, errFormerLife), pinned
 		if err != nil && ctx.Err() == nil {
 			n.logUnverified(host, err)
@@ -99,7 +99,7 @@ func (n *Node) verify(ctx context.Context, host *loadinfo.Member, boot uint64) (
 	for ctx.Err() == nil {
 		var now life
 		switch err := n.ask(ctx, host, askLife, nil, &now); {
-		case err == nil && now.Boot == boot:
+		case err == nil && now.Incarnation == boot:
 			return now.Pinned, nil
 		case err == nil:
 			why = errFormerLife
@@ -167,7 +167,7 @@ func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Ad
 			continue
 		}
 		for _, client := range f.Clients {
-			tracking.Of(n.engine).Enter(&tracking.Carried{Proto: f.Proto, Client: client, Dialled: f.Dialled, State: f.State, Peer: peer}, now)
+			tracking.Of(n.engine).Enter(&tracking.Flow{Proto: f.Proto, Client: client, Frontend: f.Dialled, State: f.State, Peer: peer}, now)
 		}
 	}
 	return true

@@ -46,15 +46,15 @@ func (l line) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 // A serving kernel lists connections, and says the same about the first of any that it is asked about.
 type serving struct {
 	stub
-	flows []tracking.Carried
-	life  tracking.Life
+	flows []tracking.Flow
+	life  tracking.SocketState
 }
 
-func (s *serving) Served(_, _ []netip.Addr) ([]tracking.Carried, error) {
+func (s *serving) Served(_, _ []netip.Addr) ([]tracking.Flow, error) {
 	return s.flows, s.err
 }
 
-func (s *serving) Lives(_ []tracking.Question, lives []tracking.Life) error {
+func (s *serving) SocketStates(_ []tracking.Query, lives []tracking.SocketState) error {
 	lives[0] = s.life
 	return s.err
 }
@@ -66,7 +66,7 @@ func answeringPeer(t *testing.T, a *Node) (*Node, *serving) {
 	b := s.nodeWith(t, cfg)
 	b.host.system, b.confirmer.kernel, b.host.Listener, a.host.Dial = systemOf(s), s, l, l.dial
 	own, _ := a.board.Report(time.Now())
-	require.NoError(t, b.board.ReceiveProven(own, time.Now()))
+	require.NoError(t, b.board.ReceiveVerified(own, time.Now()))
 	b.Refresh()
 	for _, n := range []*Node{a, b} {
 		var err error
@@ -82,7 +82,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		kernel := &serving{flows: []tracking.Carried{{Proto: dpr.TCP, Dialled: at[1]}, {Proto: dpr.TCP, Dialled: at[2]}}}
+		kernel := &serving{flows: []tracking.Flow{{Proto: dpr.TCP, Frontend: at[1]}, {Proto: dpr.TCP, Frontend: at[2]}}}
 		n.host.system = systemOf(kernel)
 		n.installFlows("b", []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Closing}, at[:1]}, {servedAt{dpr.UDP, at[2], dpr.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
 		all, err := n.Connections()
@@ -108,7 +108,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 // The last packet of a handshake may reach a host that has just got the address back, and holds it. The serving
 // host then has only a half-open connection, which used to be reset when the hold ended.
 func TestHandshakeThatStraddlesAMove(t *testing.T) {
-	for life, found := range map[tracking.Life]int{tracking.Opening: 1, tracking.Gone: 0} {
+	for life, found := range map[tracking.SocketState]int{tracking.Opening: 1, tracking.Gone: 0} {
 		withPeer(t, func(t *testing.T, a *Node, s *stub) {
 			_, kernel := answeringPeer(t, a)
 			kernel.life, s.held = life, question{[2]netip.AddrPort(addrPorts("203.0.113.1:9", "192.0.2.1:80"))}

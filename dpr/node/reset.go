@@ -21,7 +21,7 @@ func (n *Node) abandon(s *setup, next, said map[string]loadinfo.Member) {
 	var addrs []netip.Addr
 	for id, m := range n.wiring.peers {
 		_, stays := next[id]
-		gone := slices.DeleteFunc(slices.Clone(m.Dialled), func(a netip.Addr) bool { return stays && slices.Contains(said[id].Dialled, a) })
+		gone := slices.DeleteFunc(slices.Clone(m.Frontends), func(a netip.Addr) bool { return stays && slices.Contains(said[id].Frontends, a) })
 		if len(gone) > 0 {
 			peers, addrs = append(peers, id), append(addrs, gone...)
 		}
@@ -57,7 +57,7 @@ func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPor
 	}
 	for f := range n.engine.Flows(time.Now()) {
 		if gone[f.Peer] && isOpen(f.State) {
-			flows = append(flows, [2]netip.AddrPort{f.Client, f.Dialled})
+			flows = append(flows, [2]netip.AddrPort{f.Client, f.Frontend})
 		}
 		if len(flows) == maxProvoked {
 			break
@@ -137,7 +137,7 @@ func isOpen(s dpr.FlowState) bool {
 // dialledAt reports whether clients dial one of the peers at the address.
 func dialledAt(peers map[string]loadinfo.Member, a netip.Addr) bool {
 	for _, m := range peers {
-		if slices.Contains(m.Dialled, a) {
+		if slices.Contains(m.Frontends, a) {
 			return true
 		}
 	}

@@ -106,7 +106,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		for seq := range uint64(10) { // until the peer has joined
 			now := <-time.After(n.cfg.Period)
 			b := n.wiring.peers["b"]
-			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Dialled: b.Dialled, Services: b.Services}, now))
+			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 3)
@@ -136,8 +136,8 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 
 func TestWhichAddressesAreAbandoned(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.wiring.peers = map[string]loadinfo.Member{"b": {Dialled: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
-		next := map[string]loadinfo.Member{"b": {Dialled: ips("192.0.2.2")}, "c": {Dialled: ips("192.0.2.3")}}
+		n.wiring.peers = map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
+		next := map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
 		n.abandon(n.current.Load(), next, next)
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")

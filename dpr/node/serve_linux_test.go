@@ -318,12 +318,12 @@ func TestBoundServers(t *testing.T) {
 			cfg.Services = onHost.services(h)
 			h.open(t, cfg)
 		}
-		a.awaitWay(t, "b", dpr.ByLink)
+		a.awaitWay(t, "b", dpr.L2)
 		c := servedBy(t, w.client, a.at(onHost.stream), "b")
 		c.upload(t, mebibyte)
 		c.download(t, mebibyte)
-		before := a.node.Status().Capture.Carried
+		before := a.node.Status().Capture.Offloaded
 		eventually(t, "datagrams", func() bool { return echoes(t, w.client, a.at(onHost.datagram), 1000) })
-		require.Greater(t, a.node.Status().Capture.Carried, before, "b has answered")
+		require.Greater(t, a.node.Status().Capture.Offloaded, before, "b has answered")
 	})
 }

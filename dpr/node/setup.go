@@ -117,11 +117,11 @@ func (s *setup) dialled() []netip.Addr {
 // self returns the part of this host's report that comes from the configuration.
 func (s *setup) self() loadinfo.Self {
 	self := loadinfo.Self{
-		Cluster: s.Cluster,
-		ID:      s.ID,
-		Node:    netip.AddrPortFrom(s.Addr, s.TunnelPort),
-		Dialled: s.dialled(),
-		Weight:  s.Weight,
+		Cluster:   s.Cluster,
+		ID:        s.ID,
+		Node:      netip.AddrPortFrom(s.Addr, s.TunnelPort),
+		Frontends: s.dialled(),
+		Weight:    s.Weight,
 	}
 	for _, service := range s.Services {
 		self.Services = append(self.Services, loadinfo.OwnService{

@@ -15,7 +15,7 @@ func TestTargetsWithoutReports(t *testing.T) {
 	targets := addrPorts("192.0.2.2:1", "192.0.2.3:1", "192.0.2.255:1", "255.255.255.255:1", "192.0.2.4:1", "10.0.0.1:1", "10.0.0.255:1")
 	require.Len(t, unheardOf(targets, []loadinfo.Member{{Local: true}}, networks), len(targets))
 	require.False(t, network.IsBroadcast(ips("ffff:ffff::1")[0], networks))
-	peer := loadinfo.Member{Node: targets[0], Dialled: ips("192.0.2.3")}
+	peer := loadinfo.Member{Node: targets[0], Frontends: ips("192.0.2.3")}
 	require.Equal(t, ips("192.0.2.4", "10.0.0.1", "10.0.0.255"), unheardOf(targets, []loadinfo.Member{peer}, networks))
 }
 

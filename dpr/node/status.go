@@ -53,15 +53,15 @@ type Status struct {
 	Lost, Floating []netip.Addr
 	// Targets are the addresses to which reports go. It is empty with a Config.Transport.
 	Targets []netip.Addr
-	// Mute lists the hosts that send reports but do not answer on the control channel. A firewall may be
+	// SyncFailed lists the hosts that send reports but do not answer on the control channel. A firewall may be
 	// blocking their TCP port.
-	Mute []string
+	SyncFailed []string
 	// Unlisted has the node addresses of those in Mute that are not among the Targets, by ID. A host does not
 	// answer another from which it gets no reports.
 	Unlisted map[string]netip.Addr
-	// Missing lists the hosts that neither report nor answer questions. Dead lists those that have been
+	// Unreachable lists the hosts that neither report nor answer questions. Dead lists those that have been
 	// silent for so long that their connections are reset.
-	Missing, Dead []string
+	Unreachable, Dead []string
 	// Takeovers lists the missing hosts whose addresses have been taken over.
 	Takeovers []Takeover
 	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
@@ -89,10 +89,10 @@ type CaptureStats struct {
 	NotService uint64
 	// Local packets are for a service and stayed with the kernel, which knows their flow.
 	Local uint64
-	// Carried packets went to the peer that serves their flow. FromPeers packets were for a
+	// Offloaded packets went to the peer that serves their flow. FromPeers packets were for a
 	// peer's address and went to a server on this host. ToClients packets came back from a
 	// peer inside UDP.
-	Carried, FromPeers, ToClients uint64
+	Offloaded, FromPeers, ToClients uint64
 	// CapturedSYN packets are TCP connection requests that went to the engine,
 	// CapturedOther all others that did.
 	CapturedSYN, CapturedOther uint64
@@ -181,8 +181,8 @@ func (n *Node) Status() Status {
 	s.Paths = n.prober.all()
 	for id, paths := range s.Paths {
 		for i := range paths {
-			if paths[i].OK && v.ways[id].by == dpr.AndBack { // real handshakes may have overruled the probes
-				paths[i].Way = dpr.AndBack
+			if paths[i].OK && v.ways[id].by == dpr.TunnelSymmetric { // real handshakes may have overruled the probes
+				paths[i].Mode = dpr.TunnelSymmetric
 			}
 		}
 	}
@@ -236,9 +236,9 @@ func (s *Status) describeTargets(c *Config, out *cluster.Output) {
 	}
 }
 
-// Board returns the node's board, for code that needs the cluster's state, such as an rrdns.Server. Do
+// Table returns the node's board, for code that needs the cluster's state, such as an rrdns.Server. Do
 // not change this host's own entry: the node maintains it.
-func (n *Node) Board() *loadinfo.Board { return n.board }
+func (n *Node) Table() *loadinfo.Table { return n.board }
 
 // Engine returns the node's engine, for its flows and counters.
 func (n *Node) Engine() *dpr.Engine { return n.engine }

@@ -139,9 +139,9 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 
 // shareLink reports whether a standby shares one of this host's networks with the owner of some addresses.
 func (n *Node) shareLink(owner, standby *loadinfo.Member) bool {
-	return slices.ContainsFunc(owner.Dialled, func(a netip.Addr) bool {
+	return slices.ContainsFunc(owner.Frontends, func(a netip.Addr) bool {
 		network := n.host.Network.Network(a)
-		return n.cfg.Move != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Dialled, network.Contains)
+		return n.cfg.Move != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
 	})
 }
 
@@ -178,7 +178,7 @@ func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 		n.cfg.Logger.Error("cannot find out which addresses of a missing host may be taken over", "host", owner.ID, "err", err)
 		return nil
 	}
-	return slices.DeleteFunc(owners[owner.ID].Dialled, func(a netip.Addr) bool {
+	return slices.DeleteFunc(owners[owner.ID].Frontends, func(a netip.Addr) bool {
 		if subnet.Is(a) {
 			a = owner.Node.Addr() // a prefix is routed to its host
 		}
@@ -207,7 +207,7 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 		return p != nil && (p.State == cluster.Left || !p.Reporting)
 	})
 	s.NoTakeover = explainNoTakeover(&n.current.Load().Config, n.host.Network)
-	s.Mute = slices.Collect(maps.Keys(out.Unverified))
+	s.SyncFailed = slices.Collect(maps.Keys(out.Unverified))
 	for i := range out.Peers {
 		p := &out.Peers[i]
 		if !p.Reporting && p.State != cluster.Left {
@@ -219,14 +219,14 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 		case p.State == cluster.Dead:
 			s.Dead = append(s.Dead, p.ID)
 		case p.State == cluster.Unreachable:
-			s.Missing = append(s.Missing, p.ID)
+			s.Unreachable = append(s.Unreachable, p.ID)
 		case p.SyncFailed:
-			s.Mute = append(s.Mute, p.ID)
+			s.SyncFailed = append(s.SyncFailed, p.ID)
 		}
 	}
 	slices.SortFunc(s.Members, func(a, b loadinfo.Member) int { return cmp.Compare(a.ID, b.ID) })
-	slices.Sort(s.Mute)
-	s.Mute, s.Takeovers = slices.Compact(s.Mute), n.listTakeovers(out, now)
+	slices.Sort(s.SyncFailed)
+	s.SyncFailed, s.Takeovers = slices.Compact(s.SyncFailed), n.listTakeovers(out, now)
 }
 
 // listTakeovers returns the takeovers of this host, and those that peers report.

@@ -42,7 +42,7 @@ func (h *host) since(before node.Status) traffic {
 			CapturedSYN:   now.Capture.CapturedSYN - before.Capture.CapturedSYN,
 			CapturedOther: now.Capture.CapturedOther - before.Capture.CapturedOther,
 			FailOpen:      now.Capture.FailOpen - before.Capture.FailOpen,
-			Carried:       now.Capture.Carried - before.Capture.Carried,
+			Offloaded:     now.Capture.Offloaded - before.Capture.Offloaded,
 			FromPeers:     now.Capture.FromPeers - before.Capture.FromPeers,
 			ToClients:     now.Capture.ToClients - before.Capture.ToClients,
 		},
@@ -108,14 +108,14 @@ func TestRedirectedTransfer(t *testing.T) {
 			var in, out traffic
 			eventually(t, "no packet is under way", func() bool {
 				in, out = a.since(entry), b.since(serving)
-				return in.capture.Carried == out.capture.FromPeers
+				return in.capture.Offloaded == out.capture.FromPeers
 			})
 			report(t, "download", size, took, in, out)
 			sent := uint64(c.info(t).Segs_out)
 			t.Logf("the client sent %d segments and received %d", sent, c.info(t).Segs_in)
 
-			require.NotZero(t, in.capture.Carried)
-			require.LessOrEqual(t, in.capture.Carried, sent, "entry host: the client's packets only")
+			require.NotZero(t, in.capture.Offloaded)
+			require.LessOrEqual(t, in.capture.Offloaded, sent, "entry host: the client's packets only")
 			require.Zero(t, in.capture.ToClients, "entry host: no packet of the answer")
 			for _, host := range []traffic{in, out} {
 				require.Zero(t, host.total, "the kernels carry it all")
@@ -180,7 +180,7 @@ func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 	c := servedBy(t, w.client, a.at(port), "b")
 	before := a.node.Status()
 	forgeSYNs(t, w, c, a)
-	eventually(t, "the forged SYNs have come", func() bool { return a.since(before).capture.Carried >= forgedSYNs })
+	eventually(t, "the forged SYNs have come", func() bool { return a.since(before).capture.Offloaded >= forgedSYNs })
 	c.download(t, 8*mebibyte)
 	require.NoError(t, c.echo())
 	require.Equal(t, before.Engine.Services[service].RedirectedOut, a.node.Status().Engine.Services[service].RedirectedOut)

@@ -15,7 +15,7 @@ import (
 // removal from the configuration.
 type usage struct {
 	engine *dpr.Engine
-	board  *loadinfo.Board
+	board  *loadinfo.Table
 }
 
 // successor returns the setup that replaces old when cfg takes effect.

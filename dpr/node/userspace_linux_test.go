@@ -54,20 +54,20 @@ func TestMixedCluster(t *testing.T) {
 	t.Parallel()
 	type row struct {
 		userspace string // a is the entry host, and b serves
-		way       dpr.Way
+		way       dpr.ForwardingMode
 		v6        bool // of the node addresses
 	}
 	var rows []row
 	for _, hosts := range []string{"a", "b", "ab"} {
-		for _, way := range []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack} {
+		for _, way := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
 			rows = append(rows, row{hosts, way, len(rows)%2 == 1})
 		}
 	}
 	for _, tt := range skip.Variants(t, rows...) {
 		t.Run(inUserspace+tt.userspace+" "+tt.way.String(), func(t *testing.T) {
 			t.Parallel()
-			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.Way]byte{dpr.ByTunnel: far}[tt.way]})
-			if tt.way == dpr.AndBack {
+			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.ForwardingMode]byte{dpr.Tunnel: far}[tt.way]})
+			if tt.way == dpr.TunnelSymmetric {
 				w.guard(t)
 			}
 			a, b := w.hosts["a"], w.hosts["b"]
@@ -95,7 +95,7 @@ func TestMixedCluster(t *testing.T) {
 					for deadline := time.Now().Add(limit); ; { // on a busy machine another way may be chosen for a while
 						before := a.countReceived(t)
 						c.download(t, size)
-						if passed := a.countReceived(t)-before >= size; passed == (tt.way == dpr.AndBack) {
+						if passed := a.countReceived(t)-before >= size; passed == (tt.way == dpr.TunnelSymmetric) {
 							break
 						}
 						require.True(t, time.Now().Before(deadline), "the replies take another way")

@@ -57,7 +57,7 @@ func (c *Config) validateSelf() error {
 		return setting.Errorf("Datapath", "%q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
 	case c.Datapath == BPF && c.TUN != nil:
 		return setting.Errorf("TUN", "is for the datapath in user space, and datapath is %s: remove one of them", BPF)
-	case c.Path > dpr.AndBack:
+	case c.Path > dpr.TunnelSymmetric:
 		return setting.Errorf("Path", "%d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.Path)
 	case c.TakeoverLimit < 0:
 		return setting.Errorf("TakeoverLimit", "%v: give a positive time, or turn takeover off", c.TakeoverLimit)
@@ -146,8 +146,8 @@ func (c *Config) validateServices() error {
 	if n := len(c.Services); n > loadinfo.MaxServices {
 		return setting.Errorf("Services", "has %d items: give at most %d", n, loadinfo.MaxServices)
 	}
-	if n := len(c.dialled()); n > loadinfo.MaxDialled {
-		return setting.Errorf("Services", "has %d addresses in all: give at most %d", n, loadinfo.MaxDialled)
+	if n := len(c.dialled()); n > loadinfo.MaxFrontends {
+		return setting.Errorf("Services", "has %d addresses in all: give at most %d", n, loadinfo.MaxFrontends)
 	}
 	ranges := 0
 	for i := range c.Services {

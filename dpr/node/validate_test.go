@@ -81,11 +81,11 @@ func TestLimitsOfServices(t *testing.T) {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
 	}, []uint16{0, loadinfo.MaxServices}, loadinfo.MaxServices+1)
-	requireRange(t, fmt.Sprintf("%d addresses in all: give at most %d", loadinfo.MaxDialled+1, loadinfo.MaxDialled), func(c *Config, n byte) {
+	requireRange(t, fmt.Sprintf("%d addresses in all: give at most %d", loadinfo.MaxFrontends+1, loadinfo.MaxFrontends), func(c *Config, n byte) {
 		for i := range n {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 		}
-	}, []byte{loadinfo.MaxDialled}, loadinfo.MaxDialled+1)
+	}, []byte{loadinfo.MaxFrontends}, loadinfo.MaxFrontends+1)
 	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name, c.Servers = s, nil }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
 	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
 	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)

@@ -60,8 +60,8 @@ func (n *Node) wire(s *setup) error {
 		err = errors.Join(err, n.engine.SetServices(w.applied.Services))
 	}
 	// A takeover must not attract packets that are not captured, nor block other changes.
-	captured := datapath.Dialled(w.applied.Services)
-	w.refused = slices.DeleteFunc(datapath.Dialled(services), func(a netip.Addr) bool { return slices.Contains(captured, a) })
+	captured := datapath.Frontends(w.applied.Services)
+	w.refused = slices.DeleteFunc(datapath.Frontends(services), func(a netip.Addr) bool { return slices.Contains(captured, a) })
 	return fmt.Errorf("node: %w", setting.Within("Services", err))
 }
 
@@ -219,5 +219,5 @@ func sameWiring(a, b loadinfo.Member) bool {
 	sameOffer := func(x, y loadinfo.ServiceReport) bool {
 		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
 	}
-	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Dialled, b.Dialled) && slices.EqualFunc(a.Services, b.Services, sameOffer)
+	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
 }

@@ -42,14 +42,14 @@ type stub struct {
 
 func (s *stub) StepAside() { s.asides++ }
 
-func (s *stub) PathMTU(netip.Addr, bool) (int, error)            { return s.mtu, nil }
-func (s *stub) Apply(d datapath.State) error                     { s.peers = d.Peers; return s.err }
-func (s *stub) Held([]netip.Addr) [][2]netip.AddrPort            { return s.held }
-func (s *stub) Abort(a []netip.Addr) (int, error)                { s.aborted = a; return len(a), s.err }
-func (s *stub) Lives([]tracking.Question, []tracking.Life) error { return s.err }
-func (s *stub) Write(p []dpr.Packet) (int, error)                { s.sent = append(s.sent, p...); return len(p), nil }
+func (s *stub) PathMTU(netip.Addr, bool) (int, error)                       { return s.mtu, nil }
+func (s *stub) Apply(d datapath.State) error                                { s.peers = d.Peers; return s.err }
+func (s *stub) Held([]netip.Addr) [][2]netip.AddrPort                       { return s.held }
+func (s *stub) Abort(a []netip.Addr) (int, error)                           { s.aborted = a; return len(a), s.err }
+func (s *stub) SocketStates([]tracking.Query, []tracking.SocketState) error { return s.err }
+func (s *stub) Write(p []dpr.Packet) (int, error)                           { s.sent = append(s.sent, p...); return len(p), nil }
 
-func (s *stub) SendProbe(p *dpr.Packet, _ dpr.Way, _ int) error {
+func (s *stub) SendProbe(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
 	s.sent = append(s.sent, *p)
 	return nil
 }
@@ -85,8 +85,8 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := new(stub)
 		n := s.node(t)
-		require.NoError(t, n.board.ReceiveProven(loadinfo.Report{
-			ID: "b", Boot: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Dialled: ips("192.0.2.2"),
+		require.NoError(t, n.board.ReceiveVerified(loadinfo.Report{
+			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2"),
 			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
 		}, time.Now()))
 		n.Refresh()
@@ -96,9 +96,9 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 }
 
 // handToPeer makes an established connection that "b" serves.
-func handToPeer(n *Node, client string) tracking.Question {
-	q := tracking.Question{Peer: tracking.Of(n.engine).PeerID("b"), Client: addrPorts(client)[0], Dialled: addrPorts("192.0.2.1:80")[0]}
-	tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: q.Client, Dialled: q.Dialled, State: dpr.Established, Peer: q.Peer}, time.Now())
+func handToPeer(n *Node, client string) tracking.Query {
+	q := tracking.Query{Peer: tracking.Of(n.engine).PeerID("b"), Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}
+	tracking.Of(n.engine).Enter(&tracking.Flow{Proto: dpr.TCP, Client: q.Client, Frontend: q.Frontend, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
 }
 
@@ -128,12 +128,12 @@ func TestMTUsFollowThePath(t *testing.T) {
 			require.Equal(t, map[string]int{"b": want - gue.Overhead(false), "s": want}, n.Status().MTU)
 			require.Len(t, s.peers, 2)
 			require.NotZero(t, s.peers[1].ID)
-			require.Equal(t, dpr.ByTunnel, s.peers[0].Way)
-			require.True(t, s.peers[1].Mute, "a plain server answers no questions")
+			require.Equal(t, dpr.Tunnel, s.peers[0].Mode)
+			require.True(t, s.peers[1].NoQueries, "a plain server answers no questions")
 		}
 		s.err = errors.New("map is full")
 		require.NoError(t, n.refresh(), "without a change the kernel is left alone")
-		s.mtu, n.prober.untried = 1400, dpr.ByLink
+		s.mtu, n.prober.untried = 1400, dpr.L2
 		for range 2 {
 			require.ErrorContains(t, n.refresh(), "map is full", "it is tried again")
 		}
@@ -147,11 +147,11 @@ func TestMTUsFollowThePath(t *testing.T) {
 func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		c := n.confirmer
-		flows := []tracking.Question{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
-		for _, lives := range [][]tracking.Life{{tracking.Gone}, {tracking.Unsaid, tracking.Open, tracking.Gone}} { // the first is too short
+		flows := []tracking.Query{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
+		for _, lives := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
 			c.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
 				require.Equal(t, flows[2].Client, q.(question)[2][0])
-				*answer.(*[]tracking.Life) = lives
+				*answer.(*[]tracking.SocketState) = lives
 				return s.err
 			}
 			c.confirmWith(t.Context(), nil, flows)
@@ -232,10 +232,10 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		cfg, b, at := n.cfg, n.wiring.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		tracking.Of(n.engine).Enter(&tracking.Carried{Proto: dpr.UDP, Client: at[0], Dialled: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
+		tracking.Of(n.engine).Enter(&tracking.Flow{Proto: dpr.UDP, Client: at[0], Frontend: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
-			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Dialled}}
-			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Boot: 1, Seq: uint64(2 + i), Node: b.Node, Dialled: b.Dialled, Services: services}, time.Now()))
+			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
+			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
 			n.Refresh()
 			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
 			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
@@ -281,14 +281,14 @@ func TestAllEndedFlowsAreSettled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		engine, web := tracking.Of(n.engine), n.current.Load().Services[0]
 		for port := range uint16(2*maxQuestions + 1) {
-			require.True(t, engine.Enter(&tracking.Carried{
+			require.True(t, engine.Enter(&tracking.Flow{
 				Proto: dpr.TCP, State: dpr.Closing, Peer: engine.PeerID("b"),
-				Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Dialled: netip.AddrPortFrom(web.Addrs[0], web.Port),
+				Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port),
 			}, time.Now()))
 		}
 		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
 			require.LessOrEqual(t, len(q.(question)), maxQuestions)
-			*answer.(*[]tracking.Life) = slices.Repeat([]tracking.Life{tracking.Gone}, len(q.(question)))
+			*answer.(*[]tracking.SocketState) = slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q.(question)))
 			return nil
 		}
 		n.confirmer.settle(t.Context(), n.wiring.peers["b"])

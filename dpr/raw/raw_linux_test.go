@@ -203,7 +203,7 @@ func TestReadReturnsOnlyWhatIsForPeers(t *testing.T) {
 			p := w.read(w.atB)
 			require.Equal(t, udp(foreign[i], far[i], 2+2*i).Buf, p.Bytes())
 			require.Equal(t, id, p.Peer)
-			require.Equal(t, dpr.ByLink, p.Way)
+			require.Equal(t, dpr.L2, p.Mode)
 		}
 
 		// The bridge floods frames for an unknown MAC address.

@@ -172,7 +172,7 @@ func (s *Socket) Write(pkts []dpr.Packet) (int, error) {
 }
 
 // Read waits for IP packets that arrive on Config.Interfaces for this host's MAC address and one of the
-// peers' Addrs, and returns as many as are waiting. Their Peer is the address's owner, their Way ByLink.
+// peers' Addrs, and returns as many as are waiting. Their Peer is the address's owner, their Way L2.
 // Buffers made for [dpr.MaxPacket] bytes hold every packet; longer ones are dropped and counted.
 // After Close the error matches os.ErrClosed.
 //

@@ -49,7 +49,7 @@ var (
 	// gossiping returns a transport for a node.
 	gossiping func(p place, seeds []string) transport
 	// answer runs a name server for the cluster's name until ctx is done, and closes the sockets.
-	answer func(ctx context.Context, b *loadinfo.Board, p place) error
+	answer func(ctx context.Context, b *loadinfo.Table, p place) error
 )
 
 // A finder finds hosts through the cluster's name. It caches each answer for its TTL, and uses its

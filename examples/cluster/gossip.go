@@ -23,7 +23,7 @@ func gossipAt(p place, seeds []string) transport {
 	}
 	return func(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
 		g, err := gossip.New(gossip.Config{
-			Board: host.Board, Keys: host.Keys, Logger: host.Logger, Conn: p.conn, Listener: p.ln, Advertise: p.at, Seeds: seeds, Dial: p.dial,
+			Table: host.Table, Keys: host.Keys, Logger: host.Logger, Conn: p.conn, Listener: p.ln, Advertise: p.at, Seeds: seeds, Dial: p.dial,
 		})
 		if err != nil {
 			return nil, errors.Join(err, p.conn.Close(), p.ln.Close())
@@ -32,7 +32,7 @@ func gossipAt(p place, seeds []string) transport {
 	}
 }
 
-func answerAt(ctx context.Context, b *loadinfo.Board, p place) error {
+func answerAt(ctx context.Context, b *loadinfo.Table, p place) error {
 	conn, ln := net.PacketConn(p.conn), p.ln
 	if p.conn == nil {
 		var err error
@@ -40,7 +40,7 @@ func answerAt(ctx context.Context, b *loadinfo.Board, p place) error {
 			return err
 		}
 	}
-	s, err := rrdns.New(rrdns.Config{Board: b, Name: clusterName, TTL: dnsTTL})
+	s, err := rrdns.New(rrdns.Config{Table: b, Name: clusterName, TTL: dnsTTL})
 	if err != nil {
 		return errors.Join(err, conn.Close(), ln.Close())
 	}

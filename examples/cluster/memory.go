@@ -199,7 +199,7 @@ func (c *memoryCluster) answer(h *memoryHost, stack *netstack.Host) error {
 	if err != nil {
 		return errors.Join(err, conn.Close())
 	}
-	c.nodes.run(func(ctx context.Context) error { return answer(ctx, h.node.Board(), place{conn: conn, ln: ln}) })
+	c.nodes.run(func(ctx context.Context) error { return answer(ctx, h.node.Table(), place{conn: conn, ln: ln}) })
 	return nil
 }
 

@@ -124,7 +124,7 @@ func (r *routerRole) play(ctx context.Context, p *printer) error {
 	var dnsErr error
 	if r.DNS {
 		wg.Go(func() {
-			dnsErr = answer(ctx, n.Board(), place{at: netip.AddrPortFrom(r.Addr, dnsPort)})
+			dnsErr = answer(ctx, n.Table(), place{at: netip.AddrPortFrom(r.Addr, dnsPort)})
 			cancel()
 		})
 	}

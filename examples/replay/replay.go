@@ -219,7 +219,7 @@ func (r *replay) state(data []byte) (state string, known bool) {
 		h, client, dialled = quote, quote.Destination(), quote.Source()
 	}
 	for f := range r.engine.Flows(r.now) {
-		if f.Client == client && f.Dialled == dialled && r.proto(f.Service) == dpr.Proto(h.Proto) {
+		if f.Client == client && f.Frontend == dialled && r.proto(f.Service) == dpr.Proto(h.Proto) {
 			return f.State.String(), true
 		}
 	}

@@ -230,13 +230,13 @@ type piece struct {
 // ask returns a film from a peer, or nil if the peer does not have it.
 func (s *site) ask(host string, v int) film {
 	var names []string
-	if s.node.Ask(context.Background(), host, "/film", piece{Film: v}, &names) != nil {
+	if s.node.Call(context.Background(), host, "/film", piece{Film: v}, &names) != nil {
 		return nil
 	}
 	f := film{}
 	for _, name := range names {
 		var data []byte
-		if s.node.Ask(context.Background(), host, "/film", piece{v, name}, &data) != nil {
+		if s.node.Call(context.Background(), host, "/film", piece{v, name}, &data) != nil {
 			return nil // the peer has just deleted it
 		}
 		f[name] = data
@@ -289,17 +289,17 @@ func (s *site) exchange(ctx context.Context) {
 			}
 		} else {
 			is = nil
-			if s.node.Ask(ctx, host, "/state", nil, &is) != nil {
+			if s.node.Call(ctx, host, "/state", nil, &is) != nil {
 				continue // the peer is down: keep its last state
 			}
 		}
 		s.told[host] = is
 	}
-	s.node.Board().SetHolds(service, s.told[s.id].objects())
+	s.node.Table().SetHolds(service, s.told[s.id].objects())
 	s.mu.Lock()
 	s.ready = s.ready || len(s.told) == hosts
 	s.mu.Unlock()
-	s.node.Board().SetResources(lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: min(float32(viewers)/streams, 1)})
+	s.node.Table().SetResources(lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: min(float32(viewers)/streams, 1)})
 }
 
 // objects returns the ports of the films.

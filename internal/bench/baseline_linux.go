@@ -18,7 +18,7 @@ import (
 // These forwarders are compared with the baseline: with BPF, and in user space.
 var (
 	caromWorlds = []string{carom, caromLocal, caromRouted, caromBack}
-	userWorlds  = []string{userRouter{Way: dpr.ByLink}.name(), userRouter{}.name()}
+	userWorlds  = []string{userRouter{Way: dpr.L2}.name(), userRouter{}.name()}
 )
 
 // baselineOf returns the name of the world that differs from the named one only in its routers' build.

@@ -102,7 +102,7 @@ func (s *sentReport) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error)
 func TestReportsOfAClockAhead(t *testing.T) {
 	keys, err := loadinfo.NewKeyring(clusterKey)
 	require.NoError(t, err)
-	report := loadinfo.Report{ID: "h1", Boot: 7, Seq: 1}
+	report := loadinfo.Report{ID: "h1", Incarnation: 7, Seq: 1}
 	b, err := report.Append(nil, keys)
 	require.NoError(t, err)
 	var sent sentReport
@@ -110,7 +110,7 @@ func TestReportsOfAClockAhead(t *testing.T) {
 	require.NoError(t, err)
 	got, err := loadinfo.ParseReport(sent.b, keys)
 	require.NoError(t, err)
-	require.EqualValues(t, 7+time.Hour, got.Boot)
+	require.EqualValues(t, 7+time.Hour, got.Incarnation)
 }
 
 func TestSteadyBytesAreChecked(t *testing.T) {

@@ -79,7 +79,7 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 	c, old := &idleCluster{world: world{ctx: ctx}}, &idleCluster{world: world{ctx: ctx, baseline: o.baseline}}
 	defer func() { err = errors.Join(err, c.close(), old.close()) }()
 	if o.userspace {
-		c.user = &userRouter{Way: dpr.ByLink}
+		c.user = &userRouter{Way: dpr.L2}
 	}
 	if err := c.build(hosts); err != nil {
 		return err

@@ -49,7 +49,7 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 func TestLabMeasuresInUserSpace(t *testing.T) {
 	skip.Long(t, "it measures with several forwarders")
 	lab.Require(t)
-	names := []string{userRouter{Way: dpr.ByLink}.name(), userRouter{Water: true, Way: dpr.ByTunnel}.name()}
+	names := []string{userRouter{Way: dpr.L2}.name(), userRouter{Water: true, Way: dpr.Tunnel}.name()}
 	r, err := runLab(t.Context(), &options{rounds: 1, seconds: 0.3, only: "upload,download", forwarders: append(names, direct)})
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)

@@ -114,7 +114,7 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 	for ctx.Err() == nil {
 		up, reached := 0, 0
 		var s node.Status
-		if len(n.Board().Members(time.Now())) == len(r.Peers) { // a status costs much more
+		if len(n.Table().Members(time.Now())) == len(r.Peers) { // a status costs much more
 			s = n.Status()
 		}
 		for _, m := range s.Members {
@@ -122,7 +122,7 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 				up++
 			}
 			if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool {
-				return p.OK && p.Service == "tcp" && (r.User == nil || p.Way == r.User.Way)
+				return p.OK && p.Service == "tcp" && (r.User == nil || p.Mode == r.User.Way)
 			}) {
 				reached++
 			}
@@ -153,7 +153,7 @@ func (r *routerRole) reportAhead(host loadinfo.TransportConfig) (loadinfo.Transp
 		return nil, err
 	}
 	others := slices.DeleteFunc(slices.Clone(r.Peers), func(p netip.AddrPort) bool { return p.Addr() == r.Addr })
-	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Board: host.Board, Conn: &aheadConn{conn, r.Ahead, host.Keys}, To: others, Keys: host.Keys})
+	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Table: host.Table, Conn: &aheadConn{conn, r.Ahead, host.Keys}, To: others, Keys: host.Keys})
 }
 
 type aheadConn struct {
@@ -167,7 +167,7 @@ func (c *aheadConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error)
 	if err != nil {
 		return 0, err
 	}
-	r.Boot += uint64(c.ahead)
+	r.Incarnation += uint64(c.ahead)
 	if b, err = r.Append(nil, c.keys); err != nil {
 		return 0, err
 	}

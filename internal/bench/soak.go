@@ -51,7 +51,7 @@ type soak struct {
 	gone   int // how often a peer has left
 	asked  int // how many questions peers were asked
 	denied int // how often they said that a connection is gone
-	asking []tracking.Question
+	asking []tracking.Query
 }
 
 func newSoak() (*soak, error) {
@@ -142,7 +142,7 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 // tick lets the engine forget, and brings it the peers' answers to what it asks.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
-	s.asking = tracking.Of(s.engine).Questions(s.asking[:0])
+	s.asking = tracking.Of(s.engine).Queries(s.asking[:0])
 	for i := range s.asking {
 		q := &s.asking[i]
 		if s.asked++; s.asked%soakLoss == 0 {
@@ -153,7 +153,7 @@ func (s *soak) tick(step int) {
 			life = tracking.Gone
 			s.denied++
 		}
-		tracking.Of(s.engine).SetLife(q, life, s.now)
+		tracking.Of(s.engine).SetSocketState(q, life, s.now)
 	}
 }
 

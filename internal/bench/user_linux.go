@@ -10,8 +10,8 @@ import (
 
 // A userRouter describes the routers of a world that have the datapath in user space.
 type userRouter struct {
-	Water bool    `json:",omitempty"` // the TUN is that of songgao/water, not of dpr/tun
-	Way   dpr.Way `json:",omitempty"` // how the entry host reaches the server; Unreached if it serves by itself
+	Water bool               `json:",omitempty"` // the TUN is that of songgao/water, not of dpr/tun
+	Way   dpr.ForwardingMode `json:",omitempty"` // how the entry host reaches the server; Unreached if it serves by itself
 }
 
 // name returns the name of the world.
@@ -20,7 +20,7 @@ func (u userRouter) name() string {
 	if u.Water {
 		tun = "water"
 	}
-	if u.Way != dpr.Unreached {
+	if u.Way != dpr.NoPath {
 		way = u.Way.String()
 	}
 	return tun + ", " + way
@@ -29,9 +29,9 @@ func (u userRouter) name() string {
 // userForwarders returns a forwarder for each TUN and each way. The network leaves the routers no better way.
 func userForwarders() (list []forwarder) {
 	for _, water := range []bool{false, true} {
-		for way, set := range []func(*world) error{dpr.Unreached: setLocal, dpr.ByLink: setAway, dpr.ByTunnel: setAway, dpr.AndBack: setBack} {
-			u := userRouter{water, dpr.Way(way)}
-			list = append(list, forwarder{name: u.name(), set: set, user: &u, routed: u.Way == dpr.ByTunnel})
+		for way, set := range []func(*world) error{dpr.NoPath: setLocal, dpr.L2: setAway, dpr.Tunnel: setAway, dpr.TunnelSymmetric: setBack} {
+			u := userRouter{water, dpr.ForwardingMode(way)}
+			list = append(list, forwarder{name: u.name(), set: set, user: &u, routed: u.Way == dpr.Tunnel})
 		}
 	}
 	return list
@@ -92,8 +92,8 @@ func (l *labRun) userTable() *table {
 
 // userTargets returns the targets for the transfers of routers in user space, by the slower direction.
 func userTargets(all *table) (targets []target) {
-	for way, least := range []float64{dpr.Unreached: 0.7, dpr.ByLink: 0.15, dpr.ByTunnel: 0.1} {
-		name := userRouter{Way: dpr.Way(way)}.name()
+	for way, least := range []float64{dpr.NoPath: 0.7, dpr.L2: 0.15, dpr.Tunnel: 0.1} {
+		name := userRouter{Way: dpr.ForwardingMode(way)}.name()
 		slower := min(all.ratio(rowUpload, name, direct), all.ratio(rowDownload, name, direct))
 		targets = append(targets, atLeast(fmt.Sprintf("slower transfer: %s ÷ %s", name, direct), slower, least))
 	}

@@ -23,7 +23,7 @@ type claim struct {
 	boot uint64
 }
 
-func claimOf(r *loadinfo.Report) claim { return claim{r.ID, r.Node, r.Boot} }
+func claimOf(r *loadinfo.Report) claim { return claim{r.ID, r.Node, r.Incarnation} }
 
 type claims struct {
 	open       map[claim]time.Time // when each request was sent
@@ -69,7 +69,7 @@ func (m *Machine) handleVerified(e *Event) {
 		return
 	}
 	c, key := &m.claims, claimOf(e.Report)
-	if p := m.findPeer(key.id); e.OK && p != nil && p.Boot == key.boot {
+	if p := m.findPeer(key.id); e.OK && p != nil && p.Incarnation == key.boot {
 		p.pinned, m.out.Save = e.Pinned, true
 	}
 	if _, isOpen := c.open[key]; !isOpen {

@@ -56,7 +56,7 @@ func (w *world) startRouter(h *host) {
 			SameLink: func(_, _ *loadinfo.Member) bool { return true },
 		}),
 		out: new(cluster.Output), started: w.now, nextReport: w.now + 1,
-		report: &loadinfo.Report{ID: h.id, Boot: h.boots, Node: h.node, Dialled: h.own},
+		report: &loadinfo.Report{ID: h.id, Incarnation: h.boots, Node: h.node, Frontends: h.own},
 	}
 	if saved := h.kernel.saved; saved != nil {
 		records := saved.Records(saved.Now)
@@ -125,7 +125,7 @@ func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
 		return
 	}
 	switch e := &h.router.board[numberOf(report.ID)]; {
-	case e.report == nil || e.report.Boot != report.Boot:
+	case e.report == nil || e.report.Incarnation != report.Incarnation:
 		h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: report, Sent: w.timeAt(w.now)}})
 	case sent > e.sent:
 		h.acceptReport(report, sent, w.now)
@@ -156,7 +156,7 @@ func (w *world) step(h *host) {
 		if e := &r.board[i]; e.report != nil && w.duration(w.now-e.heard) < time.Hour {
 			in.Members = in.Members[:len(in.Members)+1]
 			m := &in.Members[len(in.Members)-1]
-			m.ID, m.Boot, m.Node, m.Dialled, m.Takeovers = e.report.ID, e.report.Boot, e.report.Node, e.report.Dialled, e.report.Takeovers
+			m.ID, m.Incarnation, m.Node, m.Frontends, m.Takeovers = e.report.ID, e.report.Incarnation, e.report.Node, e.report.Frontends, e.report.Takeovers
 			m.Age, m.Steady = w.duration(w.now-e.heard), w.duration(w.now-e.steady)
 		}
 	}
@@ -299,7 +299,7 @@ func (w *world) verify(h *host, r *router, peer *host, q *cluster.Request, deadl
 		case h.router != r:
 			return
 		case h.runs() && w.admits(peer, h):
-			e.OK, e.Refused, e.Pinned = peer.boots == q.Report.Boot, peer.boots != q.Report.Boot, peer.pinned
+			e.OK, e.Refused, e.Pinned = peer.boots == q.Report.Incarnation, peer.boots != q.Report.Incarnation, peer.pinned
 		case w.now < deadline:
 			w.verify(h, r, peer, q, deadline)
 			return

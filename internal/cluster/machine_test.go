@@ -29,7 +29,7 @@ type bench struct {
 }
 
 func memberOf(i int) loadinfo.Member {
-	return loadinfo.Member{ID: nameOf(i), Boot: 1, Node: netip.AddrPortFrom(addrOf(i), 7000), Dialled: []netip.Addr{addrOf(i)}}
+	return loadinfo.Member{ID: nameOf(i), Incarnation: 1, Node: netip.AddrPortFrom(addrOf(i), 7000), Frontends: []netip.Addr{addrOf(i)}}
 }
 
 // newBench returns a machine that has yet to hear of b and c.
@@ -40,7 +40,7 @@ func newBench(period time.Duration, options ...func(*cluster.Config)) *bench {
 			ID: self.ID, Node: self.Node, Period: period, DeadAfter: 54 * period, Patience: 20 * period, TakeoverLimit: 200 * period,
 			MaxPeers: maxHosts, SameLink: func(_, _ *loadinfo.Member) bool { return true },
 		},
-		in:      cluster.Input{Now: epoch, Own: self.Dialled},
+		in:      cluster.Input{Now: epoch, Own: self.Frontends},
 		members: []loadinfo.Member{memberOf(1), memberOf(2)},
 		respond: func(*cluster.Event) {},
 	}
@@ -106,7 +106,7 @@ func hearsay(records ...cluster.Record) cluster.Event {
 
 func recordOf(i int, state cluster.State, silence time.Duration) cluster.Record {
 	m := memberOf(i)
-	return cluster.Record{ID: m.ID, Boot: m.Boot, Node: m.Node, Dialled: m.Dialled, Pinned: true, State: state, Heard: silence, Seen: silence}
+	return cluster.Record{ID: m.ID, Incarnation: m.Incarnation, Node: m.Node, Frontends: m.Frontends, Pinned: true, State: state, Heard: silence, Seen: silence}
 }
 
 // Flows whose handshakes were under way during the first sync are found only by the second.
@@ -227,7 +227,7 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		want   []netip.Addr
 	}{
 		"all":                   {func(*bench) {}, []netip.Addr{node, other}},
-		"not one of a peer":     {func(b *bench) { b.members[1].Dialled = []netip.Addr{other} }, []netip.Addr{node}},
+		"not one of a peer":     {func(b *bench) { b.members[1].Frontends = []netip.Addr{other} }, []netip.Addr{node}},
 		"not one of this host":  {func(b *bench) { b.in.Own = []netip.Addr{other} }, []netip.Addr{node}},
 		"only those vacant":     {probe(func(e *cluster.Event) { e.Vacant = e.Vacant[:1] }), []netip.Addr{node}},
 		"none if it is there":   {probe(func(e *cluster.Event) { e.OK = true }), nil},
@@ -240,7 +240,7 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := newBench(time.Second)
-			b.members[0].Dialled = []netip.Addr{node, other}
+			b.members[0].Frontends = []netip.Addr{node, other}
 			tt.change(b)
 			b.run(10)
 			b.silent = only(1)
@@ -301,7 +301,7 @@ func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
 }
 
 func claimFrom(id string, boot uint64) cluster.Event {
-	return cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &loadinfo.Report{ID: id, Boot: boot, Node: memberOf(3).Node}}}
+	return cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &loadinfo.Report{ID: id, Incarnation: boot, Node: memberOf(3).Node}}}
 }
 
 func TestClaimsAreVerifiedOnceAndBounded(t *testing.T) {
@@ -326,7 +326,7 @@ func TestTwinDoesNotDisplaceAnInheritedPeer(t *testing.T) {
 	b := newBench(time.Second)
 	b.members = nil
 	twin := claimFrom("d", 2)
-	first := cluster.Record{ID: "d", Boot: 1, Node: memberOf(2).Node}
+	first := cluster.Record{ID: "d", Incarnation: 1, Node: memberOf(2).Node}
 	require.NotEqual(t, first.Node, twin.Report.Node)
 	b.step(0, cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: []cluster.Record{first}}, twin)
 	require.Empty(t, b.out.Verifying)
@@ -378,8 +378,8 @@ func (s *script) addrs() (list []netip.Addr) {
 
 func (s *script) record() cluster.Record {
 	return cluster.Record{
-		ID: choose(s, "d", "e", "f", "g", "a", "b", "c", ""), Boot: uint64(s.next() % 3), Node: memberOf(s.next() % maxHosts).Node,
-		Dialled: s.addrs(), Offers: []cluster.Offer{{Frontends: s.addrs()}}, Pinned: s.flag(), State: cluster.State(s.next() % 7),
+		ID: choose(s, "d", "e", "f", "g", "a", "b", "c", ""), Incarnation: uint64(s.next() % 3), Node: memberOf(s.next() % maxHosts).Node,
+		Frontends: s.addrs(), Offers: []cluster.Offer{{Frontends: s.addrs()}}, Pinned: s.flag(), State: cluster.State(s.next() % 7),
 		Heard: s.duration(), Seen: s.duration(), Retired: s.duration(), GivenUp: s.flag(), Died: s.duration(), Covered: s.flag(), Taken: s.addrs(),
 	}
 }
@@ -428,7 +428,7 @@ func FuzzStep(f *testing.F) {
 				require.True(t, b.out.Next.After(b.in.Now))
 				for _, p := range b.out.Peers {
 					require.NotEqual(t, "a", p.ID)
-					require.Subset(t, p.Dialled, p.Takeover.Addrs)
+					require.Subset(t, p.Frontends, p.Takeover.Addrs)
 					require.False(t, slices.Contains(p.Takeover.Addrs, addrOf(0)))
 				}
 				b.out.Records(b.in.Now)

@@ -200,7 +200,7 @@ func (m *Machine) periodOf(p *peer) time.Duration { return max(p.Period, m.cfg.P
 // same addresses.
 func sameDescription(a, b *loadinfo.Member) bool {
 	sameOffer := func(x, y loadinfo.ServiceReport) bool { return x.ID == y.ID && slices.Equal(x.Frontends, y.Frontends) }
-	return a.Boot == b.Boot && a.Node == b.Node && slices.Equal(a.Dialled, b.Dialled) && slices.EqualFunc(a.Services, b.Services, sameOffer)
+	return a.Incarnation == b.Incarnation && a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
 }
 
 func (m *Machine) describe(p *peer) Peer {

@@ -12,10 +12,10 @@ import (
 // A Record is what a router knows about a host, for its peers or for the next router. Those may never hear
 // from the host, and still have to wait for its flows, answer for it, or leave its addresses alone.
 type Record struct {
-	ID      string         `json:"id"`
-	Boot    uint64         `json:"boot"`
-	Node    netip.AddrPort `json:"node"`
-	Dialled []netip.Addr   `json:"dialled"`
+	ID          string         `json:"id"`
+	Incarnation uint64         `json:"boot"`
+	Node        netip.AddrPort `json:"node"`
+	Frontends   []netip.Addr   `json:"dialled"`
 	// Offers are the host's services.
 	Offers []Offer `json:"offers"`
 	// Pinned says that the flows that the host serves for others outlive its router.
@@ -62,7 +62,7 @@ func (o *Output) Hearsay(now time.Time) (list []Record) {
 
 func (p *Peer) record(now time.Time) Record {
 	r := Record{
-		ID: p.ID, Boot: p.Boot, Node: p.Node, Dialled: p.Dialled, Pinned: p.pinned, State: p.State,
+		ID: p.ID, Incarnation: p.Incarnation, Node: p.Node, Frontends: p.Frontends, Pinned: p.pinned, State: p.State,
 		Heard: now.Sub(p.Heard), Seen: now.Sub(p.seen), Covered: p.Covered, Taken: p.Takeover.Addrs,
 	}
 	if !p.died.IsZero() {
@@ -89,17 +89,17 @@ func (r *Record) isValid() bool {
 	switch {
 	case !loadinfo.ValidID(r.ID), r.State > Left, min(r.Heard, r.Seen, r.Died, r.Retired) < 0:
 		return false
-	case isOdd(r.Node.Addr()), len(r.Dialled) > loadinfo.MaxDialled, slices.ContainsFunc(r.Dialled, isOdd):
+	case isOdd(r.Node.Addr()), len(r.Frontends) > loadinfo.MaxFrontends, slices.ContainsFunc(r.Frontends, isOdd):
 		return false
 	}
 	return len(r.Offers) <= loadinfo.MaxServices && !slices.ContainsFunc(r.Offers, func(o Offer) bool {
-		return len(o.Frontends) > loadinfo.MaxDialled || slices.ContainsFunc(o.Frontends, isOdd)
+		return len(o.Frontends) > loadinfo.MaxFrontends || slices.ContainsFunc(o.Frontends, isOdd)
 	})
 }
 
 // member returns the host as one that gets no new connections.
 func (r *Record) member() *loadinfo.Member {
-	m := &loadinfo.Member{ID: r.ID, Boot: r.Boot, Node: r.Node, Dialled: r.Dialled, State: loadinfo.Down, Resources: loadinfo.Unknown}
+	m := &loadinfo.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: loadinfo.Down, Resources: loadinfo.Unknown}
 	for _, o := range r.Offers {
 		m.Services = append(m.Services, loadinfo.ServiceReport{ID: o.Service, Frontends: o.Frontends})
 	}

@@ -158,10 +158,10 @@ func (m *Machine) handleProbe(p *peer, e *Event) {
 
 // unclaimedAddrs returns the addresses of an owner that no other host has reported as its own since.
 func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
-	return slices.DeleteFunc(slices.Clone(owner.Dialled), func(a netip.Addr) bool {
+	return slices.DeleteFunc(slices.Clone(owner.Frontends), func(a netip.Addr) bool {
 		return a == m.cfg.Node.Addr() || slices.Contains(own, a) || m.anyPeer(func(o *peer) bool {
 			later := o.state == Alive || o.heard.After(owner.heard)
-			return o != owner && (o.Node.Addr() == a || slices.Contains(o.Dialled, a)) && later
+			return o != owner && (o.Node.Addr() == a || slices.Contains(o.Frontends, a)) && later
 		})
 	})
 }

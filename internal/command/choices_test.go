@@ -87,13 +87,13 @@ func TestExplanations(t *testing.T) {
 // The kernel may keep as many connections as without the wrapper, and they are explained, too.
 func TestKeptConnections(t *testing.T) {
 	made, s := new(choices), snapshotOf(2, 9)
-	require.Zero(t, watchedFor(made, policies.Random{}).Build(s).(lb.Keeper).Keep())
+	require.Zero(t, watchedFor(made, policies.Random{}).Build(s).(lb.QuotaPicker).LocalQuota())
 	require.Empty(t, made.all().quotas)
 
-	picker := watchedFor(made, policies.LeastConnections{}).Build(s).(lb.Keeper)
+	picker := watchedFor(made, policies.LeastConnections{}).Build(s).(lb.QuotaPicker)
 	picker.Pick(lb.Flow{Conn: 1}, 0)
 	picker.Pick(lb.Flow{Conn: 2}, -time.Minute)
-	require.Equal(t, policies.LeastConnections{}.Build(s).(lb.Keeper).Keep(), picker.Keep())
+	require.Equal(t, policies.LeastConnections{}.Build(s).(lb.QuotaPicker).LocalQuota(), picker.LocalQuota())
 	now := made.all().quotas["web"][0].at
 	const kept, chosen = "^the kernel kept it without asking: .* h01 had 2 connections", "^h01 .*had 2 connections"
 	for name, tt := range map[string]struct {

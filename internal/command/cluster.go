@@ -119,7 +119,7 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 	}
 	for peer, paths := range s.Paths {
 		for _, p := range paths {
-			view.Paths[peer] = append(view.Paths[peer], pathView{p.Service, p.Dialled, p.Way.String(), p.OK, p.Why, s.MTU[peer]})
+			view.Paths[peer] = append(view.Paths[peer], pathView{p.Service, p.Frontend, p.Mode.String(), p.OK, p.Why, s.MTU[peer]})
 		}
 	}
 	for i := range s.Servers {
@@ -200,7 +200,7 @@ func stateOf(m *loadinfo.Member, s *node.Status) string {
 	switch {
 	case slices.Contains(s.Dead, m.ID):
 		return "dead"
-	case slices.Contains(s.Missing, m.ID):
+	case slices.Contains(s.Unreachable, m.ID):
 		return "missing"
 	}
 	return m.State.String()
@@ -209,7 +209,7 @@ func stateOf(m *loadinfo.Member, s *node.Status) string {
 // lastReport returns the view of a host that does not answer, from its last report.
 func lastReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostView {
 	view := hostView{
-		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Boot)), Drain: []string{}, Services: make(map[string]serviceView),
+		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]serviceView),
 		Handing: make(map[string]int), Paths: make(map[string][]pathView), Servers: make(map[string]serverView),
 		Exclusions: []exclusionView{}, stopView: stopView{Why: "it cannot be reached"},
 	}
@@ -240,7 +240,7 @@ func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
 	list := []addressView{}
 	for i := range members {
 		m := &members[i]
-		for _, a := range m.Dialled {
+		for _, a := range m.Frontends {
 			at := addressView{Addr: a, Owner: m.ID, By: m.ID, Since: hosts[i].Since}
 			if slices.Contains(hosts[i].Lacks, a) {
 				if isOnAnyHost(a, members, hosts) {
@@ -268,7 +268,7 @@ func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
 // isOnAnyHost reports whether a host that answers has an address at which it is dialled.
 func isOnAnyHost(a netip.Addr, members []loadinfo.Member, hosts []hostView) bool {
 	for i := range members {
-		if hosts[i].Error == "" && slices.Contains(members[i].Dialled, a) && !slices.Contains(hosts[i].Lacks, a) {
+		if hosts[i].Error == "" && slices.Contains(members[i].Frontends, a) && !slices.Contains(hosts[i].Lacks, a) {
 			return true
 		}
 	}

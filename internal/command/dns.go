@@ -32,7 +32,7 @@ func (s *settings) readDNS(top *section) {
 	}
 	before := len(top.doc.errs)
 	f := top.doc.section("dns", n)
-	d := &dnsSettings{Config: rrdns.Config{Board: loadinfo.NewBoard(loadinfo.BoardConfig{})}}
+	d := &dnsSettings{Config: rrdns.Config{Table: loadinfo.NewTable(loadinfo.TableConfig{})}}
 	f.scalar("name", func(text string) (err error) { d.Name, err = parseDomain(text); return err })
 	f.scalar("listen", func(text string) (err error) {
 		if d.listen, err = netip.ParseAddrPort(text); err != nil || d.listen.Port() == 0 {
@@ -82,7 +82,7 @@ func (d *dnsSettings) String() string {
 		return ""
 	}
 	plain := *d
-	plain.Board = nil
+	plain.Table = nil
 	return fmt.Sprint(plain)
 }
 
@@ -102,12 +102,12 @@ func (d *doors) openDNS(at netip.AddrPort) (err error) {
 }
 
 // newNameServer returns one that answers with the hosts of the board, or nil if the settings have none.
-func (s *settings) newNameServer(b *loadinfo.Board) (*nameServer, error) {
+func (s *settings) newNameServer(b *loadinfo.Table) (*nameServer, error) {
 	if s.dns == nil {
 		return nil, nil
 	}
 	cfg := s.dns.Config
-	cfg.Board = b
+	cfg.Table = b
 	server, err := rrdns.New(cfg)
 	return &nameServer{server, s.doors.dnsUDP, s.doors.dnsTCP}, err
 }

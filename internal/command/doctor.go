@@ -136,7 +136,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	examineHost(f, &s)
 	examineExclusions(f, &s)
 	f.add("keys and IDs", "", "bad", r.refusal())
-	outsiders := r.node.Board().Outsiders(time.Now())
+	outsiders := r.node.Table().Outsiders(time.Now())
 	examineOutsiders(f, outsiders)
 	for _, id := range hosts {
 		if id == r.id {
@@ -166,7 +166,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	case text == alone:
 		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+r.cureOfSolitude(&s))
 		text = ""
-	case !strings.Contains(text, notWell) && len(s.Mute) == 0:
+	case !strings.Contains(text, notWell) && len(s.SyncFailed) == 0:
 		text = ""
 	default:
 		text = strings.Join(strings.Split(text, "\n")[1:], "; ") // the first line is only the state
@@ -307,12 +307,12 @@ func clockAhead(asked time.Time, took time.Duration, theirs time.Time) time.Dura
 func (r *router) examinePaths(f *findings, id string, theirs *placement, s *node.Status) {
 	back, broken := "", ""
 	for _, p := range s.Paths[id] {
-		at := p.Dialled.Addr()
+		at := p.Frontend.Addr()
 		floats := slices.Contains(s.Floating, at) || slices.Contains(theirs.Lists, at) && !theirs.has(at) // see examineHost
 		if !p.OK && !floats {
 			broken = fmt.Sprintf("%s hands no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
 		}
-		if p.Way == dpr.AndBack && r.opened.Path != dpr.AndBack {
+		if p.Mode == dpr.TunnelSymmetric && r.opened.Path != dpr.TunnelSymmetric {
 			back = fmt.Sprintf("the network drops answers that %s sends from addresses of %s, so they go back through that host: "+
 				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, r.id)
 		}

@@ -50,7 +50,7 @@ func TestDoctorOfUnknownBackup(t *testing.T) {
 func TestStatusBesideVRRP(t *testing.T) {
 	vip := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
 	broken := []pathView{{Service: "web", Dialled: netip.AddrPortFrom(vip[0], 80), Way: "unreached", Why: "blocked"}}
-	members := []loadinfo.Member{{ID: "a", Dialled: vip}, {ID: "b", Dialled: vip}, {ID: "c", Dialled: vip}}
+	members := []loadinfo.Member{{ID: "a", Frontends: vip}, {ID: "b", Frontends: vip}, {ID: "c", Frontends: vip}}
 	hosts := []hostView{
 		{ID: "a", Paths: map[string][]pathView{"b": broken}}, {ID: "b", Lacks: vip, Paths: map[string][]pathView{"c": broken}}, {ID: "c", Lacks: vip},
 	}
@@ -72,7 +72,7 @@ func TestCompareName(t *testing.T) {
 		return list
 	}
 	host := func(id, dialled, alsoLists, alsoHas string) namedHost {
-		h := namedHost{loadinfo.Member{ID: id, Dialled: addrs(dialled), State: loadinfo.Up}, placement{Lists: addrs(dialled + " " + alsoLists)}}
+		h := namedHost{loadinfo.Member{ID: id, Frontends: addrs(dialled), State: loadinfo.Up}, placement{Lists: addrs(dialled + " " + alsoLists)}}
 		for _, a := range addrs(dialled + " " + alsoHas) {
 			h.Has = append(h.Has, netip.PrefixFrom(a, a.BitLen()-8))
 		}
@@ -81,7 +81,7 @@ func TestCompareName(t *testing.T) {
 	hosts := []namedHost{
 		host("a", "192.0.2.1 192.0.2.50 2001:db8::1", "", "192.0.2.60"),
 		host("b", "192.0.2.2 2001:db8::2 2001:db8:2::", "192.0.2.50", ""),
-		{Member: loadinfo.Member{ID: "c", Dialled: addrs("198.18.0.3"), State: loadinfo.Down}},
+		{Member: loadinfo.Member{ID: "c", Frontends: addrs("198.18.0.3"), State: loadinfo.Down}},
 	}
 	const remove = ", but no running host has that address: remove it"
 	for name, tt := range map[string]struct{ found, faults, note string }{

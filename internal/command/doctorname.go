@@ -50,7 +50,7 @@ type namedHost struct {
 }
 
 func (h *namedHost) isDialledAt(a netip.Addr) bool {
-	return subnet.Covered(h.Dialled, a) || subnet.Covered(h.Lists, a)
+	return subnet.Covered(h.Frontends, a) || subnet.Covered(h.Lists, a)
 }
 
 // compareName returns what is wrong with the addresses of a name, and what may be.
@@ -75,7 +75,7 @@ func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete 
 	running := slices.DeleteFunc(slices.Clone(hosts), func(h namedHost) bool { return h.State == loadinfo.Down })
 	var unnamed, additions []string
 	for _, h := range running {
-		own := slices.DeleteFunc(slices.Clone(h.Dialled), func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) })
+		own := slices.DeleteFunc(slices.Clone(h.Frontends), func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) })
 		if len(own) > 0 && !slices.ContainsFunc(found, h.isDialledAt) {
 			unnamed = append(unnamed, h.ID)
 			additions = append(additions, fmt.Sprintf("%s lacks %s of %s: add it", name, joinAddrs(own, " or "), h.ID))

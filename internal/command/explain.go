@@ -67,12 +67,12 @@ func (r *router) unknown() string {
 // explainPersistence returns the reason for a connection that the policy was not asked about, or nil if its client is
 // bound to no host.
 func (r *router) explainPersistence(f *dpr.FlowInfo) *whyView {
-	host, isBound := r.node.BoundTo(f.Proto, f.Client.Addr(), f.Dialled)
+	host, isBound := r.node.BoundTo(f.Proto, f.Client.Addr(), f.Frontend)
 	if !isBound {
 		return nil
 	}
 	why := &whyView{Known: host == cmp.Or(f.Peer, r.id), BoundTo: host, Candidates: []candidateView{}}
-	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Dialled.Addr())
+	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Frontend.Addr())
 	if !why.Known {
 		why.Text = fmt.Sprintf("persistence now binds the client to %s: this connection is older, or could not go there", host)
 	}

@@ -94,15 +94,15 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 		if !q.takes(&f) {
 			continue
 		}
-		if hash := r.node.Hash(f.Proto, f.Client, f.Dialled).Conn; hash > q.After {
+		if hash := r.node.Hash(f.Proto, f.Client, f.Frontend).Conn; hash > q.After {
 			entry := flowEntry{
-				Hash: hash, Service: f.Service, Client: f.Client, Dialled: f.Dialled, State: f.State.String(),
+				Hash: hash, Service: f.Service, Client: f.Client, Dialled: f.Frontend, State: f.State.String(),
 				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),
 			}
 			if q.Why {
 				entry.Why = r.explainPersistence(&f)
 			}
-			if f.Proto == dpr.TCP && f.Inner.Frontend == f.Dialled {
+			if f.Proto == dpr.TCP && f.Inner.Frontend == f.Frontend {
 				entry.began = f.Began
 			}
 			if f.Inner.Client != f.Client {
@@ -240,8 +240,8 @@ func (r *router) flows(ctx context.Context, q flowQuestion, yield func(*flowView
 // owners returns the hosts by the addresses that clients dial.
 func (r *router) owners() map[netip.Addr]string {
 	owners := make(map[netip.Addr]string)
-	for _, m := range r.node.Board().Members(time.Now()) {
-		for _, a := range m.Dialled {
+	for _, m := range r.node.Table().Members(time.Now()) {
+		for _, a := range m.Frontends {
 			if m.State != loadinfo.Down || owners[a] == "" {
 				owners[a] = m.ID
 			}

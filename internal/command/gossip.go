@@ -140,7 +140,7 @@ func (d *doors) openGossip(at netip.AddrPort) error {
 // that "carom check" tests them.
 func (s *settings) newGossip(host loadinfo.TransportConfig) (_ loadinfo.Transport, err error) {
 	s.gossip, err = gossip.New(gossip.Config{
-		Board: host.Board, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
+		Table: host.Table, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
 	})
 	if err != nil {
 		return nil, err

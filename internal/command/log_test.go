@@ -169,7 +169,7 @@ func TestHealthInWords(t *testing.T) {
 		{ID: "b", State: loadinfo.Up, Node: netip.AddrPortFrom(ownAddr, 6080)},
 		{ID: "c", State: loadinfo.Up, Steady: time.Hour}, {ID: "d", State: loadinfo.Down, Steady: time.Hour},
 	}
-	blocked.Mute = []string{"b"}
+	blocked.SyncFailed = []string{"b"}
 	blocked.Paths = map[string][]node.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
 	ill.Services = map[string]node.ServiceStatus{"web": {}, "game": {Healthy: true}}

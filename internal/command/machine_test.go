@@ -105,7 +105,7 @@ type machine struct {
 	calls          callers       // from the peer
 	peerCalls      callers       // to it
 	quiet          atomic.Bool   // the peer does not answer
-	life           atomic.Uint32 // a tracking.Life, of all connections
+	life           atomic.Uint32 // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
 	capture node.CaptureStats
@@ -138,9 +138,9 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 
 // A machine is a fake host: it accepts all settings, and the test controls its answers.
 
-func (m *machine) Lives(_ []tracking.Question, lives []tracking.Life) error {
+func (m *machine) SocketStates(_ []tracking.Query, lives []tracking.SocketState) error {
 	for i := range lives {
-		lives[i] = tracking.Life(m.life.Load())
+		lives[i] = tracking.SocketState(m.life.Load())
 	}
 	return nil
 }
@@ -249,7 +249,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 		var question, lives json.RawMessage
 		err := json.NewDecoder(r.Body).Decode(&question)
 		if err == nil {
-			err = peer.Ask(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
+			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -258,7 +258,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 		answer(w, lives)
 	})
 	mux.HandleFunc("POST /life", func(w http.ResponseWriter, _ *http.Request) {
-		answer(w, map[string]uint64{"boot": peerReport("b", 1).Boot})
+		answer(w, map[string]uint64{"boot": peerReport("b", 1).Incarnation})
 	})
 	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { answer(w, []int{}) })
 	peer, err := control.New(control.Config{
@@ -283,9 +283,9 @@ func (m *machine) change(f func(*machine)) {
 // peerReport returns a report of a peer.
 func peerReport(id string, seq uint64) *loadinfo.Report {
 	return &loadinfo.Report{
-		ID: id, Boot: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.Unknown,
-		Dialled:  []netip.Addr{peerTunnel.Addr()},
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
+		ID: id, Incarnation: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.Unknown,
+		Frontends: []netip.Addr{peerTunnel.Addr()},
+		Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
 	}
 }
 

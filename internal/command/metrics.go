@@ -263,7 +263,7 @@ func (to sink) network(s *node.Status) {
 // captured returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
 func captured(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
 	outcomes := map[string]uint64{
-		"carried": s.Carried, "peer-gone": s.PeerGone,
+		"carried": s.Offloaded, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
 	}
 	if by != node.Userspace {

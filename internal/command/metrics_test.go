@@ -161,7 +161,7 @@ func play(t *testing.T, test func(s *scene), takeover ...netip.Prefix) {
 }
 
 // silent opens a flow that the peer serves and is asked about, since it is silent.
-func silent(life tracking.Life) func(*scene) {
+func silent(life tracking.SocketState) func(*scene) {
 	return func(s *scene) {
 		s.life.Store(uint32(life))
 		s.handed(s.from(client))
@@ -277,7 +277,7 @@ var causes = []cause{
 		}
 	}},
 
-	{"carom_confirm_asked_connections_total", silent(tracking.Unsaid)},
+	{"carom_confirm_asked_connections_total", silent(tracking.Unknown)},
 	{"carom_confirm_told_connections_total", silent(tracking.Open)},
 	{"carom_confirm_gone_connections_total", silent(tracking.Gone)},
 	{"carom_confirm_answered_connections_total", silent(tracking.Open)},
@@ -303,7 +303,7 @@ var causes = []cause{
 	{"carom_capture_packets_total captured-other", func(s *scene) { s.change(func(m *machine) { m.capture.CapturedOther++ }) }},
 	{"carom_capture_packets_total limited-syn", func(s *scene) { s.change(func(m *machine) { m.capture.LimitedSYN++ }) }},
 	{"carom_capture_packets_total tagged", func(s *scene) { s.change(func(m *machine) { m.capture.Tagged++ }) }},
-	{"carom_capture_packets_total carried", func(s *scene) { s.change(func(m *machine) { m.capture.Carried++ }) }},
+	{"carom_capture_packets_total carried", func(s *scene) { s.change(func(m *machine) { m.capture.Offloaded++ }) }},
 	{"carom_capture_packets_total from-peers", func(s *scene) { s.change(func(m *machine) { m.capture.FromPeers++ }) }},
 	{"carom_capture_packets_total to-clients", func(s *scene) { s.change(func(m *machine) { m.capture.ToClients++ }) }},
 	{"carom_capture_packets_total peer-gone", func(s *scene) { s.change(func(m *machine) { m.capture.PeerGone++ }) }},
@@ -328,7 +328,7 @@ var causes = []cause{
 	}},
 	{"carom_reports_received_total own", func(s *scene) {
 		own := peerReport("a", 1)
-		own.Boot = s.ownBoot()
+		own.Incarnation = s.ownBoot()
 		s.hear(encode(s.t, own, nil))
 	}},
 	{"carom_reports_received_total truncated", func(s *scene) { s.hear(encode(s.t, peerReport("b", 9), nil)[:30]) }},
@@ -386,7 +386,7 @@ var causes = []cause{
 
 func (s *scene) ownBoot() uint64 {
 	members := s.node.Status().Members
-	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].Boot
+	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].Incarnation
 }
 
 // scrape returns what Prometheus would get.

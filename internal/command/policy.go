@@ -48,14 +48,14 @@ func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return c
 }
 
-// Keep implements lb.Keeper. It remembers what the policy saw, since the kernel tells nobody of the connections
+// LocalQuota implements lb.QuotaPicker. It remembers what the policy saw, since the kernel tells nobody of the connections
 // that it keeps.
-func (p *watchedPicker) Keep() int {
-	keeper, isKeeper := p.Picker.(lb.Keeper)
+func (p *watchedPicker) LocalQuota() int {
+	keeper, isKeeper := p.Picker.(lb.QuotaPicker)
 	if !isKeeper {
 		return 0
 	}
-	n := keeper.Keep()
+	n := keeper.LocalQuota()
 	if n > 1 { // the first is the connection that was just chosen for
 		p.made.addQuota(p.scene, p.hosts)
 	}

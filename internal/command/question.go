@@ -65,7 +65,7 @@ func (q question[Q, A]) put(ctx context.Context, r *router, host string, ask Q) 
 	if q.changes && !r.keyed() {
 		return a, errNoKey
 	}
-	return a, cure(host, r.node.Ask(ctx, host, q.path, ask, &a))
+	return a, cure(host, r.node.Call(ctx, host, q.path, ask, &a))
 }
 
 // cure returns an error that says what to do if a host has not answered.
@@ -99,7 +99,7 @@ func (q question[Q, A]) putAll(ctx context.Context, r *router, ask Q) map[string
 	var asking sync.WaitGroup
 	var mu sync.Mutex
 	replies := make(map[string]reply[A])
-	for _, m := range r.node.Board().Members(time.Now()) {
+	for _, m := range r.node.Table().Members(time.Now()) {
 		if m.State == loadinfo.Down || !m.Local && !m.Node.IsValid() {
 			continue
 		}

@@ -88,7 +88,7 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 	r.id = r.node.Status().ID
 	r.resumeDrain()
 	r.noteAddrs(s)
-	if r.dns, err = s.newNameServer(r.node.Board()); err != nil {
+	if r.dns, err = s.newNameServer(r.node.Table()); err != nil {
 		return nil, err // it was validated
 	}
 	r.metrics.reloaded(nil)

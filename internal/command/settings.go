@@ -252,8 +252,8 @@ func (s *settings) readServer(f *section) {
 	s.Servers = append(s.Servers, server)
 }
 
-func parsePath(text string) (dpr.Way, error) {
-	way, ok := map[string]dpr.Way{"auto": dpr.Unreached, "link": dpr.ByLink, "tunnel": dpr.ByTunnel, "tunnel-and-back": dpr.AndBack}[text]
+func parsePath(text string) (dpr.ForwardingMode, error) {
+	way, ok := map[string]dpr.ForwardingMode{"auto": dpr.NoPath, "link": dpr.L2, "tunnel": dpr.Tunnel, "tunnel-and-back": dpr.TunnelSymmetric}[text]
 	if !ok {
 		return way, errors.New("give auto, link, tunnel or tunnel-and-back")
 	}

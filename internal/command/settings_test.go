@@ -129,7 +129,7 @@ dns: {name: www.example.org, listen: "192.0.2.1:5353", ttl: 10s, max: 3, rate: 7
 	require.Empty(t, s.Report)
 	require.NotNil(t, s.Transport)
 	require.Equal(t, []string{"192.0.2.2:6082", "www.example.org:6082"}, s.seeds)
-	s.dns.Board = nil
+	s.dns.Table = nil
 	require.Equal(t, &dnsSettings{listen: netip.MustParseAddrPort("192.0.2.1:5353"), Config: rrdns.Config{
 		Name: "www.example.org", TTL: 10 * time.Second, Max: 3, Rate: 7, Weighted: true,
 		NameServers: []string{"ns.example.org"}, Hostmaster: "me.example.org",
@@ -321,8 +321,8 @@ func bad(t *testing.T, old, with string) []byte {
 func TestInWords(t *testing.T) {
 	for text, want := range map[string]string{
 		"node: bpf: set interfaces\nbpf: raw sockets": "set interfaces\nraw sockets",
-		"node: tun: /dev/net/tun: permission denied":      "/dev/net/tun: permission denied",
-		`6080: gue: listen on "node: x": in use`:          `6080: listen on "node: x": in use`,
+		"node: tun: /dev/net/tun: permission denied":  "/dev/net/tun: permission denied",
+		`6080: gue: listen on "node: x": in use`:      `6080: listen on "node: x": in use`,
 	} {
 		require.Equal(t, want, inWords(text))
 	}

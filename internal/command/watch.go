@@ -109,7 +109,7 @@ func (r *router) health(s *node.Status) (string, error) {
 
 // blockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
 func blockedPeers(s *node.Status) (lines []string) {
-	for _, id := range s.Mute {
+	for _, id := range s.SyncFailed {
 		lines = append(lines, fmt.Sprintf("peer %s: %s", id, whyMute(id, s)))
 	}
 	for _, m := range s.Members {

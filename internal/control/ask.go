@@ -32,13 +32,13 @@ func (t Target) expectID(cs tls.ConnectionState) string {
 	return t.ID
 }
 
-// Ask sends a question to a peer's Handler, by POST, and waits for the answer, for at most
+// Call sends a question to a peer's Handler, by POST, and waits for the answer, for at most
 // 10 seconds. Both are encoded as JSON. answer is a pointer, or nil if only success
 // matters. The text that a handler passes to http.Error is in the returned error.
 //
 // A question may arrive twice, if a kept connection turns out to be dead. So it must do no
 // harm to ask twice.
-func (c *Channel) Ask(ctx context.Context, to Target, path string, question, answer any) error {
+func (c *Channel) Call(ctx context.Context, to Target, path string, question, answer any) error {
 	body, err := json.Marshal(question)
 	if err != nil {
 		return fmt.Errorf("control: the question %s for host %s: %w", path, to.ID, err)

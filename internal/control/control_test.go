@@ -26,13 +26,13 @@ func TestAsk(t *testing.T) {
 		run(t, n.config("b", 2, ring(t, 1)))
 		for range 3 {
 			var answer []any
-			require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", "hello", &answer))
+			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", "hello", &answer))
 			require.Equal(t, []any{"a", "/greet", "hello"}, answer)
 		}
-		require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
+		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 1, n.dialled(), "the connection is kept")
 		<-time.After(2 * idleTime)
-		require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
+		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 2, n.dialled(), "but not for long")
 	})
 }
@@ -52,14 +52,14 @@ func TestTCP(t *testing.T) {
 	_, b, stop := start("b", "127.0.0.1:0")
 	for _, question := range []string{"short", strings.Repeat("long", maxBody/64)} {
 		var answer []any
-		require.NoError(t, a.Ask(t.Context(), b, "/", question, &answer))
+		require.NoError(t, a.Call(t.Context(), b, "/", question, &answer))
 		require.Equal(t, []any{"a", "/", question}, answer)
 		stop()
 		_, _, stop = start("b", b.Addr.String())
-		require.NoError(t, a.Ask(t.Context(), b, "/", question, nil))
+		require.NoError(t, a.Call(t.Context(), b, "/", question, nil))
 	}
 	stop()
-	err := a.Ask(t.Context(), b, "/", nil, nil)
+	err := a.Call(t.Context(), b, "/", nil, nil)
 	require.ErrorContains(t, err, "refused")
 }
 
@@ -101,7 +101,7 @@ func TestHandlerErrors(t *testing.T) {
 			{"/text", nil, "control: host b at 203.0.113.2:6081: invalid character 'h' looking for beginning of value"},
 			{"/read", strings.Repeat("x", maxBody+1-len(`""`)), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
 		} {
-			err := a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, tt.path, tt.question, new(any))
+			err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, tt.path, tt.question, new(any))
 			require.EqualError(t, err, tt.want)
 			// If both ends of a pipe hang up at once, TLS holds a lock for 5 s. Waiting for that lock
 			// would stop the bubble's clock for good.
@@ -123,7 +123,7 @@ func TestTimeLimitsFitTogether(t *testing.T) {
 		})
 		a, _ := run(t, cfg)
 		var left time.Duration
-		require.NoError(t, a.Ask(t.Context(), Target{ID: "a", Addr: addr(1)}, "/", nil, &left))
+		require.NoError(t, a.Call(t.Context(), Target{ID: "a", Addr: addr(1)}, "/", nil, &left))
 		require.Equal(t, 10*time.Second, left)
 		s := a.server(t.Context())
 		require.Equal(t, left, max(s.ReadTimeout, s.WriteTimeout), "a slow caller gets no more time than the handler")
@@ -165,7 +165,7 @@ func TestPeerThatDoesNotAnswer(t *testing.T) {
 				a, _ := run(t, n.config("a", 1, ring(t, 1)))
 				tt.there(t, n)
 				began := time.Now()
-				err := a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+				err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
 				require.ErrorContains(t, err, tt.want)
 				require.LessOrEqual(t, time.Since(began), tt.within)
 			})
@@ -179,7 +179,7 @@ func TestRestart(t *testing.T) {
 		a, _ := run(t, n.config("a", 1, nil))
 		for range 3 {
 			_, stop := run(t, n.config("b", 2, nil))
-			require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 			stop()
 		}
 	})
@@ -191,9 +191,9 @@ func TestAskAfterRun(t *testing.T) {
 		run(t, n.config("b", 2, nil))
 		a, stop := run(t, n.config("a", 1, nil))
 		stop()
-		require.ErrorIs(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), net.ErrClosed)
+		require.ErrorIs(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), net.ErrClosed)
 		require.NoError(t, a.SetKeys(nil))
-		require.ErrorIs(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), net.ErrClosed)
+		require.ErrorIs(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), net.ErrClosed)
 	})
 }
 
@@ -219,7 +219,7 @@ func TestSilentConnections(t *testing.T) {
 					require.NoError(t, err)
 					defer c.Close()
 				}
-				require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 				for from, n := range b.countGuests() {
 					require.LessOrEqual(t, n, maxConns, from)
 				}
@@ -248,7 +248,7 @@ func TestManyQuestions(t *testing.T) {
 		run(t, cfg)
 		errs := make(chan error)
 		for range 8 {
-			go func() { errs <- a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil) }()
+			go func() { errs <- a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil) }()
 		}
 		for range 8 {
 			require.NoError(t, <-errs)
@@ -262,7 +262,7 @@ func TestLongHeader(t *testing.T) {
 		n := newNetwork()
 		a, _ := run(t, n.config("a", 1, nil))
 		run(t, n.config("b", 2, nil))
-		err := a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
+		err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
 		require.ErrorContains(t, err, "431 Request Header Fields Too Large")
 	})
 }

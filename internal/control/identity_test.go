@@ -44,7 +44,7 @@ func TestRelay(t *testing.T) {
 					hosts[id], _ = run(t, cfg)
 				}
 				n.relay(t, 2, addr(tt.to))
-				err := hosts["a"].Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+				err := hosts["a"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
 				if tt.want == "" {
 					require.NoError(t, err)
 					return
@@ -62,9 +62,9 @@ func TestAnyIDStillNeedsTheKey(t *testing.T) {
 		a, _ := run(t, n.config("a", 1, ring(t, 1)))
 		run(t, n.config("b", 2, ring(t, 1)))
 		run(t, n.config("stranger", 3, ring(t, 2)))
-		require.NoError(t, a.Ask(t.Context(), Target{Addr: addr(2), AnyID: true}, "/", nil, nil))
-		require.ErrorContains(t, a.Ask(t.Context(), Target{Addr: addr(2)}, "/", nil, nil), "does not prove")
-		require.ErrorContains(t, a.Ask(t.Context(), Target{Addr: addr(3), AnyID: true}, "/", nil, nil), "does not prove")
+		require.NoError(t, a.Call(t.Context(), Target{Addr: addr(2), AnyID: true}, "/", nil, nil))
+		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(2)}, "/", nil, nil), "does not prove")
+		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(3), AnyID: true}, "/", nil, nil), "does not prove")
 	})
 }
 
@@ -121,8 +121,8 @@ func TestRotation(t *testing.T) {
 			t.Helper()
 			before := n.dialled()
 			for range 2 {
-				require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
-				require.NoError(t, b.Ask(t.Context(), Target{ID: "a", Addr: addr(1)}, "/", nil, nil))
+				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+				require.NoError(t, b.Call(t.Context(), Target{ID: "a", Addr: addr(1)}, "/", nil, nil))
 			}
 			require.Equal(t, 2, n.dialled()-before, "connections under the former keys have ended")
 		}
@@ -137,7 +137,7 @@ func TestRotation(t *testing.T) {
 			ask()
 		}
 		require.NoError(t, a.SetKeys(steps[0]))
-		require.Error(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), "the first key is worth nothing any more")
+		require.Error(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), "the first key is worth nothing any more")
 	})
 }
 
@@ -158,8 +158,8 @@ func TestRotationMeanwhile(t *testing.T) {
 					greet(w, r)
 				})
 				hosts["asked"], _ = run(t, cfg)
-				require.NoError(t, hosts["caller"].Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/rotate", nil, nil))
-				require.NoError(t, hosts["caller"].Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/rotate", nil, nil))
+				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 				require.Equal(t, 2, n.dialled())
 			})
 		})
@@ -176,7 +176,7 @@ func TestQuestionClosesItsOutdatedConnection(t *testing.T) {
 		cfg := n.config("b", 2, nil)
 		cfg.Handler = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { a.keys.Store(next) })
 		b, _ := run(t, cfg)
-		require.NoError(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		synctest.Wait()
 		require.Zero(t, b.countGuests()[addr(1).Addr()])
 	})
@@ -190,7 +190,7 @@ func TestFailedHandshakeClosesTheConnection(t *testing.T) {
 	cfg := newNetwork().config("a", 1, nil)
 	cfg.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return here, nil }
 	a, _ := run(t, cfg)
-	require.Error(t, a.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+	require.Error(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 	require.ErrorIs(t, here.SetDeadline(time.Time{}), io.ErrClosedPipe)
 }
 

@@ -38,14 +38,14 @@ func TestBusyCaller(t *testing.T) {
 		for range 4 {
 			asking.Go(func() {
 				for ctx.Err() == nil {
-					_ = busy.Ask(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+					_ = busy.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
 					<-time.After(time.Millisecond)
 				}
 			})
 		}
 		<-time.After(long / 2)
 		began := time.Now()
-		require.NoError(t, other.Ask(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+		require.NoError(t, other.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		require.Equal(t, began, time.Now())
 		asking.Wait()
 		require.InDelta(t, (longAtOnce+long/restFactor)/(100*time.Millisecond), answered.Load(), 5)

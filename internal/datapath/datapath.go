@@ -71,7 +71,7 @@ type Datapath interface {
 	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
 	// of 0 it does not pad. It fails at once if the way cannot be used. Unreached stands for the route of a
 	// reply to a client, and is for answers to probes.
-	SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error
+	SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error
 	// Stats returns the counters. It is called once in each report period, and fails after Close.
 	Stats() (Stats, error)
 
@@ -82,11 +82,11 @@ type Datapath interface {
 	OnMove(f func())
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []tracking.Sample
-	// Lives sets lives[i] to the socket state of flows[i], which a peer has redirected here.
-	Lives(flows []tracking.Question, lives []tracking.Life) error
+	// SocketStates sets lives[i] to the socket state of flows[i], which a peer has redirected here.
+	SocketStates(flows []tracking.Query, lives []tracking.SocketState) error
 	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
 	// fills in their Proto, Client, Dialled and State, and what else it knows. It walks all flows, so call it through a Lister.
-	Served(peers, own []netip.Addr) ([]tracking.Carried, error)
+	Served(peers, own []netip.Addr) ([]tracking.Flow, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply
 	// removes its addresses.
@@ -103,7 +103,7 @@ type Datapath interface {
 // Stats are what a datapath counts. Users see them as node.CaptureStats, which explains each field.
 type Stats struct {
 	// These count packets, by what happened to them.
-	NotService, Local, Carried, FromPeers, ToClients, CapturedSYN, CapturedOther uint64
+	NotService, Local, Offloaded, FromPeers, ToClients, CapturedSYN, CapturedOther uint64
 	// These count packets that were not treated as usual, by the reason.
 	FailOpen, LimitedSYN, Tagged, PeerGone, Held, TableFull uint64
 	// PortsChanged counts the flows that got another client port.

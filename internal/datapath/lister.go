@@ -28,7 +28,7 @@ type request struct {
 
 // A listing has the flows of several requests.
 type listing struct {
-	flows []tracking.Carried
+	flows []tracking.Flow
 	err   error
 }
 
@@ -37,14 +37,14 @@ type listing struct {
 //
 // A caller stops waiting when ctx is done. But a listing runs on the goroutine of one of its callers, who finishes
 // it in any case. So none outlives the calls, and the engine may be closed after them.
-func (l *Lister) Served(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]tracking.Carried, error) {
+func (l *Lister) Served(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]tracking.Flow, error) {
 	shared, err := l.awaitListing(ctx, d, &request{peers: peers, own: own})
 	if err != nil {
 		return nil, err
 	}
-	var flows []tracking.Carried
+	var flows []tracking.Flow
 	for i := range shared.flows {
-		if a := shared.flows[i].Dialled.Addr(); subnet.Covered(peers, a) || subnet.Covered(own, a) {
+		if a := shared.flows[i].Frontend.Addr(); subnet.Covered(peers, a) || subnet.Covered(own, a) {
 			flows = append(flows, shared.flows[i])
 		}
 	}

@@ -24,7 +24,7 @@ type slowTable struct {
 	results  chan error
 }
 
-func (s *slowTable) Served(peers, own []netip.Addr) (list []tracking.Carried, _ error) {
+func (s *slowTable) Served(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
 	number := s.listings.Add(1)
 	for _, a := range slices.Concat(peers, own) {
 		list = append(list, flowAt(a, number))
@@ -32,14 +32,14 @@ func (s *slowTable) Served(peers, own []netip.Addr) (list []tracking.Carried, _ 
 	return list, <-s.results
 }
 
-func flowAt(a netip.Addr, listing uint32) tracking.Carried {
-	return tracking.Carried{Dialled: netip.AddrPortFrom(a, 80), Mark: listing}
+func flowAt(a netip.Addr, listing uint32) tracking.Flow {
+	return tracking.Flow{Frontend: netip.AddrPortFrom(a, 80), Mark: listing}
 }
 
 func host(n int) netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, byte(n)}) }
 
 type result struct {
-	flows []tracking.Carried
+	flows []tracking.Flow
 	err   error
 }
 
@@ -64,10 +64,10 @@ func TestManyCallersCauseTwoListings(t *testing.T) {
 		}
 		require.EqualValues(t, 1, s.listings.Load(), "one at a time")
 		s.results <- nil
-		require.Equal(t, result{flows: []tracking.Carried{flowAt(host(0), 1)}}, <-first)
+		require.Equal(t, result{flows: []tracking.Flow{flowAt(host(0), 1)}}, <-first)
 		s.results <- nil
 		for i, done := range later {
-			want := []tracking.Carried{flowAt(host(i%50), 2), flowAt(host(100+i), 2)}
+			want := []tracking.Flow{flowAt(host(i%50), 2), flowAt(host(100+i), 2)}
 			require.Equal(t, result{flows: want}, <-done, "its own flows, from a listing that began after its call")
 		}
 		require.EqualValues(t, 2, s.listings.Load())

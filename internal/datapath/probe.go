@@ -9,11 +9,11 @@ import (
 
 // PadProbe returns a probe with the padding that Datapath.SendProbe describes. node is the peer's address, and
 // fits the length of the longest packet that the way takes.
-func PadProbe(p *dpr.Packet, by dpr.Way, node netip.Addr, mtu, fits int) dpr.Packet {
+func PadProbe(p *dpr.Packet, by dpr.ForwardingMode, node netip.Addr, mtu, fits int) dpr.Packet {
 	if mtu == 0 {
 		return *p
 	}
-	if by != dpr.ByLink {
+	if by != dpr.L2 {
 		mtu -= header.TunnelOverhead(node.Unmap().Is6())
 	}
 	length := max(p.Len, min(mtu, fits))

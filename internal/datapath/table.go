@@ -15,8 +15,8 @@ import (
 // quarter of what one core takes from a TUN, and more connections than a small server can serve.
 const DefaultSYNRate = 20_000
 
-// Dialled returns the addresses of the services.
-func Dialled(services []dpr.Service) (list []netip.Addr) {
+// Frontends returns the addresses of the services.
+func Frontends(services []dpr.Service) (list []netip.Addr) {
 	for i := range services {
 		list = append(list, services[i].Addrs...)
 	}
@@ -63,7 +63,7 @@ func (t *Table) OnMove(f func()) {
 }
 
 // SendProbe implements Datapath.
-func (*Table) SendProbe(*dpr.Packet, dpr.Way, int) error { return errors.ErrUnsupported }
+func (*Table) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error { return errors.ErrUnsupported }
 
 // Abort implements Datapath.
 func (*Table) Abort([]netip.Addr) (int, error) { return 0, nil }
@@ -80,22 +80,22 @@ func (*Table) Sockets(string) (none tracking.Sockets) { return none }
 // Samples implements Datapath.
 func (t *Table) Samples() []tracking.Sample { return tracking.Of(t.Engine).Samples() }
 
-// Lives implements Datapath.
-func (t *Table) Lives(flows []tracking.Question, lives []tracking.Life) error {
-	return tracking.Of(t.Engine).Lives(flows, lives)
+// SocketStates implements Datapath.
+func (t *Table) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
+	return tracking.Of(t.Engine).SocketStates(flows, lives)
 }
 
 // Served implements Datapath.
-func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ error) {
+func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
 	for f := range t.Engine.Flows(time.Now()) {
 		open := f.State != dpr.Embryonic && f.State != dpr.Closed
-		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Dialled.Addr()) && !subnet.Covered(own, f.Dialled.Addr()) {
+		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
 			continue
 		}
 		if f.State == dpr.Unconfirmed {
 			f.State = dpr.Established
 		}
-		list = append(list, tracking.Carried{Proto: f.Proto, Client: f.Client, Dialled: f.Dialled, Inner: f.Inner, State: f.State, Idle: f.Idle})
+		list = append(list, tracking.Flow{Proto: f.Proto, Client: f.Client, Frontend: f.Frontend, Inner: f.Inner, State: f.State, Idle: f.Idle})
 	}
 	return list, nil
 }
@@ -104,7 +104,7 @@ func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Carried, _ erro
 func (t *Table) Stats() (Stats, error) {
 	e := t.Engine.Stats()
 	return Stats{
-		Carried:  e.Verdicts[dpr.Forward],
-		PeerGone: e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
+		Offloaded: e.Verdicts[dpr.Forward],
+		PeerGone:  e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
 	}, nil
 }

@@ -11,8 +11,8 @@ type Key struct {
 	// Client is the client's address, as two numbers; an IPv4 address in its
 	// IPv6-mapped form.
 	Client [2]uint64
-	// Dialled is the lower half of the address that the client dialled.
-	Dialled uint64
+	// Frontend is the lower half of the address that the client dialled.
+	Frontend uint64
 	// ClientPort and Port are the source and destination port.
 	ClientPort, Port uint16
 	// Service and Addr are the caller's indexes for what else distinguishes flows: the

@@ -389,7 +389,7 @@ func TestHashCoversTheWholeKey(t *testing.T) {
 	seen := map[uint64]bool{}
 	for _, k := range []Key{
 		{}, {Client: [2]uint64{1, 0}}, {Client: [2]uint64{0, 1}},
-		{Dialled: 1}, {ClientPort: 1}, {Port: 1}, {Service: 1}, {Addr: 1},
+		{Frontend: 1}, {ClientPort: 1}, {Port: 1}, {Service: 1}, {Addr: 1},
 	} {
 		seen[tab.Hash(&k)] = true
 	}

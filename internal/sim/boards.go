@@ -22,14 +22,14 @@ func newBoards(s *simulation) *boards {
 	if s.sc.Routers > 0 {
 		for i := range s.choosers {
 			c := &s.choosers[i]
-			v.open(c, loadinfo.NewBoard(v.config(c)))
+			v.open(c, loadinfo.NewTable(v.config(c)))
 		}
 	}
 	return v
 }
 
-func (v *boards) config(c *chooser) loadinfo.BoardConfig {
-	return loadinfo.BoardConfig{
+func (v *boards) config(c *chooser) loadinfo.TableConfig {
+	return loadinfo.TableConfig{
 		Period: v.period(), MaxHosts: len(v.hosts),
 		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(v.count(c, number(host))) },
 	}
@@ -45,7 +45,7 @@ func (v *boards) count(c *chooser, host int32) *atomic.Int32 {
 }
 
 // open gives a chooser an empty board.
-func (v *boards) open(c *chooser, b *loadinfo.Board) {
+func (v *boards) open(c *chooser, b *loadinfo.Table) {
 	n := len(c.sight.peers)
 	if c.sight.peers == nil {
 		n = len(v.hosts)
@@ -58,7 +58,7 @@ func (v *boards) moved(n int32, to state) {
 	h := &v.hosts[n]
 	if v.sc.Routers > 0 {
 		if to != draining {
-			h.board = v.newBoard(n, loadinfo.BoardConfig{})
+			h.board = v.newBoard(n, loadinfo.TableConfig{})
 		}
 		return
 	}

@@ -10,8 +10,8 @@
 // The unit of time is the lifetime: the mean service time of a connection on a host of
 // speed 1. Policies and boards use real units, in which a lifetime is a second.
 //
-// What a chooser knows has four forms, see [Scenario.View]: a Board for each host, with all
-// hosts or a few of them; one Board for all, on which each host sees its own count exactly,
+// What a chooser knows has four forms, see [Scenario.View]: a Table for each host, with all
+// hosts or a few of them; one Table for all, on which each host sees its own count exactly,
 // and its own redirects added; the latest reports of a few hosts, for clusters that are too
 // large for Boards; or the current counts, as if reports were free and instant.
 //

@@ -15,7 +15,7 @@ type exact struct {
 func newExact(s *simulation) *exact {
 	v := &exact{simulation: s}
 	for i := range s.hosts {
-		s.hosts[i].board = s.newBoard(int32(i), loadinfo.BoardConfig{})
+		s.hosts[i].board = s.newBoard(int32(i), loadinfo.TableConfig{})
 	}
 	v.moved(0, up)
 	return v

@@ -59,7 +59,7 @@ type host struct {
 	state   state
 	life    uint32 // counts its lives, to recognize events of a former one
 	conns   atomic.Int32
-	board   *loadinfo.Board   // makes its reports; in some views it hears others too
+	board   *loadinfo.Table   // makes its reports; in some views it hears others too
 	notices *loadinfo.Notices // nil if the scenario has none
 	said    uint32            // the count in its last report
 	saidAt  time.Duration     // when that was

@@ -31,7 +31,7 @@ func newPartial(s *simulation) *partial {
 		v.open(&s.choosers[i])
 	}
 	for i := range s.hosts {
-		s.hosts[i].board = s.newBoard(int32(i), loadinfo.BoardConfig{})
+		s.hosts[i].board = s.newBoard(int32(i), loadinfo.TableConfig{})
 	}
 	return v
 }
@@ -70,7 +70,7 @@ func (v *partial) place(c *chooser, host int32) int {
 func (v *partial) moved(n int32, to state) {
 	h := &v.hosts[n]
 	if to != draining {
-		h.board = v.newBoard(n, loadinfo.BoardConfig{})
+		h.board = v.newBoard(n, loadinfo.TableConfig{})
 	}
 	if v.sc.Routers > 0 {
 		return

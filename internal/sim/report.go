@@ -127,12 +127,12 @@ func (s *simulation) deliver(i int32) {
 }
 
 // newBoard makes a board for one life of a host. It knows no other hosts.
-func (s *simulation) newBoard(n int32, cfg loadinfo.BoardConfig) *loadinfo.Board {
+func (s *simulation) newBoard(n int32, cfg loadinfo.TableConfig) *loadinfo.Table {
 	h := &s.hosts[n]
 	cfg.Period = s.period()
-	b := loadinfo.NewBoard(cfg)
+	b := loadinfo.NewTable(cfg)
 	err := b.SetSelf(loadinfo.Self{
-		ID: h.id, Boot: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
+		ID: h.id, Incarnation: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
 		Services: []loadinfo.OwnService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
 	})
 	if err != nil {

@@ -69,8 +69,8 @@ type Scenario struct {
 	// once. These count as refused. Simulated hosts do not eject them.
 	Failing int `json:"failing,omitempty"`
 
-	// View is what choosers see: "boards", a loadinfo.Board for each of them; "shared", one
-	// Board for all; "partial", the latest reports of the hosts that they know. "" decides
+	// View is what choosers see: "boards", a loadinfo.Table for each of them; "shared", one
+	// Table for all; "partial", the latest reports of the hosts that they know. "" decides
 	// by the number of hosts: boards up to 1,000, or 10,000 if Known is set, shared up to
 	// 10,000 otherwise, and partial above.
 	View string `json:"view,omitempty"`

@@ -15,7 +15,7 @@ import (
 // for a chooser is only what it knows itself.
 type shared struct {
 	*simulation
-	board    *loadinfo.Board
+	board    *loadinfo.Table
 	snapshot *lb.Snapshot
 	news     bool
 	taken    time.Duration
@@ -39,7 +39,7 @@ func newShared(s *simulation) *shared {
 		simulation: s, news: true, place: make([]int32, s.sc.Hosts),
 		heard: make([]time.Duration, s.sc.Hosts), better: make([]atomic.Int32, s.sc.Hosts),
 	}
-	v.board = loadinfo.NewBoard(loadinfo.BoardConfig{
+	v.board = loadinfo.NewTable(loadinfo.TableConfig{
 		Period: s.period(), MaxHosts: s.sc.Hosts,
 		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(&v.better[number(host)]) },
 	})
@@ -55,7 +55,7 @@ func newShared(s *simulation) *shared {
 
 func (v *shared) moved(n int32, to state) {
 	if to != draining {
-		v.hosts[n].board = v.newBoard(n, loadinfo.BoardConfig{})
+		v.hosts[n].board = v.newBoard(n, loadinfo.TableConfig{})
 	}
 	if v.sc.Routers == 0 && to == gone {
 		v.wear(nil)

@@ -33,7 +33,7 @@ type sight struct {
 	news  bool        // something has changed since the snapshot
 
 	// For a view with boards:
-	board      *loadinfo.Board
+	board      *loadinfo.Table
 	taken      time.Duration
 	counts     []atomic.Int32 // its connections, by peer
 	redirected int            // their sum

@@ -35,35 +35,35 @@ func (s FlowState) String() string {
 	return stateNames[s]
 }
 
-// Ends are the two ends of a flow.
-type Ends struct {
+// FlowKey are the two ends of a flow.
+type FlowKey struct {
 	// Client is the client's address and port, and Frontend is the service's.
 	Client, Frontend netip.AddrPort
 }
 
-// A Question asks the peer that serves a TCP flow whether the flow is alive.
-type Question struct {
+// A Query asks the peer that serves a TCP flow whether the flow is alive.
+type Query struct {
 	// Peer serves the flow.
 	Peer PeerID
 	// Client and Dialled are the flow's ends, as the client sees them.
-	Client, Dialled netip.AddrPort
+	Client, Frontend netip.AddrPort
 	// Mark is the flow's Carried.Mark.
 	Mark uint32
 }
 
-// A Life is what the serving host's sockets say about a flow. The zero Life says nothing.
-type Life uint8
+// A SocketState is what the serving host's sockets say about a flow. The zero Life says nothing.
+type SocketState uint8
 
 // The answers to a Question.
 const (
-	Unsaid  Life = iota // the host cannot tell
-	Opening             // a handshake is under way
-	Open                // the connection exists, half closed or not
-	Gone                // there is no such connection
+	Unknown SocketState = iota // the host cannot tell
+	Opening                    // a handshake is under way
+	Open                       // the connection exists, half closed or not
+	Gone                       // there is no such connection
 )
 
 // String returns the life in lower case.
-func (l Life) String() string {
+func (l SocketState) String() string {
 	if l > Gone {
 		return fmt.Sprintf("life %d", uint8(l))
 	}

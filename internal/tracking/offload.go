@@ -16,26 +16,26 @@ import (
 // All methods may be called from several goroutines at once. Most are called under a
 // lock of the flow table and must not call the engine.
 type Offload interface {
-	// Carry starts to carry a flow to f.Peer, including its first packet, which goes back
+	// Install starts to carry a flow to f.Peer, including its first packet, which goes back
 	// to the device that it came from. If a flow with the same ports exists, the new one
 	// goes to the same host: Carry then changes f.Peer. known says whether the flow existed
 	// before, ok whether it is carried. If it is not, for lack of room or of a path to the
 	// peer, it is served here.
-	Carry(f *Carried) (known, ok bool)
+	Install(f *Flow) (known, ok bool)
 	// Find reports whether the flow with f's ends is carried: to a peer or, with UDP, to this host. It sets f's Peer,
 	// State, ISN, Mark, Relayed and Answered.
-	Find(f *Carried) bool
+	Find(f *Flow) bool
 	// Relay sets Relayed for a flow whose handshake is not complete.
-	Relay(f *Carried)
+	Relay(f *Flow)
 	// Assured reports whether this host serves a connection with f's ends, or just did, whose client has
 	// acknowledged the SYN-ACK.
-	Assured(f *Carried) bool
+	Assured(f *Flow) bool
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.
-	Flows() iter.Seq[Carried]
+	Flows() iter.Seq[Flow]
 	// Forget stops carrying a flow, unless a new one has begun on its ports.
-	Forget(f *Carried)
+	Forget(f *Flow)
 	// Counters returns the counters of a service's flows that the host serves. An empty
 	// host is this one. The pointer stays the same for the Offload's life.
 	Counters(host, service string) *Counters
@@ -53,7 +53,7 @@ type Counters struct {
 	// to its host without asking the engine.
 	Again atomic.Uint32
 	// Kept is the number of TCP connections that the Offload left to this host without
-	// asking the engine. It may do so until Kept reaches KeepUntil; see lb.Keeper. Both may
+	// asking the engine. It may do so until Kept reaches KeepUntil; see lb.QuotaPicker. Both may
 	// wrap.
 	Kept, KeepUntil atomic.Uint32
 	// Avoid is 1 while the host must get no new connections, so that the engine sees SYNs on reused ports.
@@ -70,15 +70,15 @@ const Paths = 8
 // PathOf returns the place in Counters.Completed for the engine's index of an address.
 func PathOf(addr uint16) uint8 { return uint8(addr % Paths) }
 
-// A Carried is a flow that an Offload carries, or is about to carry.
-type Carried struct {
+// A Flow is a flow that an Offload carries, or is about to carry.
+type Flow struct {
 	// Service is the service's name.
 	Service string
 	// Proto is the service's protocol.
 	Proto Proto
 	// Client is the client's address and port, Dialled the address and port that it
 	// dialled.
-	Client, Dialled netip.AddrPort
+	Client, Frontend netip.AddrPort
 	// Peer serves the flow; 0 is this host.
 	Peer PeerID
 	// ISN is the sequence number of the client's SYN.
@@ -91,7 +91,7 @@ type Carried struct {
 	// Mark distinguishes the flow from later ones on the same ports.
 	Mark uint32
 	// Inner has the ends that the server sees. Only the serving host knows them.
-	Inner Ends
+	Inner FlowKey
 	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both.
 	Relayed bool

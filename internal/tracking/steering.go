@@ -11,17 +11,17 @@ type Steering interface {
 	// Claim makes the packets of a flow go to the engine. It has Proto, Client, Dialled and Peer. If it is
 	// translated it has Inner, too, and then the server's packets are claimed as well. Claim reports whether
 	// it has worked; if not, nothing is claimed.
-	Claim(f Carried) bool
+	Claim(f Flow) bool
 	// Release undoes Claim.
-	Release(f Carried)
+	Release(f Flow)
 	// Occupied reports whether this host has a TCP connection with the ends. timeWait says whether one
 	// counts that has just ended.
-	Occupied(inner Ends, timeWait bool) bool
+	Occupied(inner FlowKey, timeWait bool) bool
 	// Listens reports whether a socket of this host would get a SYN with the ends, or whether that is unknown.
-	Listens(inner Ends) bool
-	// Lives returns the states of this host's TCP connections.
-	Lives(inner []Ends) ([]Life, error)
+	Listens(inner FlowKey) bool
+	// SocketStates returns the states of this host's TCP connections.
+	SocketStates(inner []FlowKey) ([]SocketState, error)
 	// Hold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
 	// become known. redirected says that a peer has sent the packet here.
-	Hold(outer Ends, redirected bool) bool
+	Hold(outer FlowKey, redirected bool) bool
 }

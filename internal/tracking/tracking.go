@@ -16,7 +16,7 @@ import (
 // Options are the settings of an engine that dpr.Config does not have.
 type Options struct {
 	// Confirm makes the engine ask peers about redirected flows that have been silent: see
-	// Control.Questions and Control.SetLife. Leave it off if nobody takes the questions.
+	// Control.Queries and Control.SetSocketState. Leave it off if nobody takes the questions.
 	Confirm bool
 	// Offload carries flows outside of the engine. Optional.
 	Offload Offload
@@ -28,17 +28,17 @@ type Options struct {
 // package dpr implements them. All may be called from several goroutines at once.
 type Control interface {
 	// Enter adds a flow that has begun without this engine.
-	Enter(f *Carried, now time.Time) (ok bool)
+	Enter(f *Flow, now time.Time) (ok bool)
 	// ClaimAll claims all flows from the Steering again.
 	ClaimAll()
-	// Lives answers a peer's questions from the flow table.
-	Lives(flows []Question, lives []Life) error
+	// SocketStates answers a peer's questions from the flow table.
+	SocketStates(flows []Query, lives []SocketState) error
 	// Served returns the counts of a service's flows in the table that this host serves.
 	Served(service string) Sockets
 	// Lasting returns the number of flows in the table that cannot be evicted.
 	Lasting() int
-	// Questions appends the questions for peers that are new since the last call.
-	Questions(list []Question) []Question
+	// Queries appends the questions for peers that are new since the last call.
+	Queries(list []Query) []Query
 	// Urgent is signalled when a client waits for the response to a question.
 	Urgent() <-chan struct{}
 	// Rescues appends the handshakes that have needed help since the last call.
@@ -46,9 +46,9 @@ type Control interface {
 	// Completed returns a path's count in Counters.Completed.
 	Completed(host, service string, frontend netip.Addr) uint32
 	// Redirected iterates over questions about all connections that peers serve.
-	Redirected() iter.Seq[Question]
-	// SetLife tells the engine how a peer answered a question.
-	SetLife(q *Question, life Life, now time.Time)
+	Redirected() iter.Seq[Query]
+	// SetSocketState tells the engine how a peer answered a question.
+	SetSocketState(q *Query, life SocketState, now time.Time)
 	// SetSockets says where this host's own connections of a TCP service are counted.
 	SetSockets(service string, s Sockets) error
 	// SetVerdicts tells the engine what a snapshot cannot say about the hosts of a service.
@@ -56,11 +56,11 @@ type Control interface {
 	// Templates iterates over the templates of all services.
 	Templates(now time.Time) iter.Seq[Template]
 	// FindTemplate returns the host that a client of this host is bound to.
-	FindTemplate(proto Proto, ends Ends) (host Candidate, found bool)
+	FindTemplate(proto Proto, ends FlowKey) (host Candidate, found bool)
 	// MergeTemplate adds a template that another host has sent.
 	MergeTemplate(t *Template, now time.Time)
 	// RenewTemplate says that a flow is open, and who serves it.
-	RenewTemplate(proto Proto, ends Ends, host string, now time.Time)
+	RenewTemplate(proto Proto, ends FlowKey, host string, now time.Time)
 	// ExpireTemplates removes the templates that had been idle for too long at a time.
 	ExpireTemplates(at time.Time)
 	// Samples returns how some connections have begun and ended since the last call.

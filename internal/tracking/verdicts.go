@@ -34,7 +34,7 @@ type Ejection struct {
 	Frontend netip.Addr
 }
 
-// StayAndAsk is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.Keeper, so the engine
+// StayAndAsk is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.QuotaPicker, so the engine
 // sees all SYNs.
 type StayAndAsk struct{}
 

@@ -27,8 +27,8 @@ func TestKeep(t *testing.T) {
 					own.Store(int32(min(h.Conns, 1000)))
 					h.Conns, h.Live = 0, gaugeOf(own)
 				}
-				picker := policy.Build(s).(lb.Keeper)
-				n := picker.Keep()
+				picker := policy.Build(s).(lb.QuotaPicker)
+				n := picker.LocalQuota()
 				require.GreaterOrEqual(t, n, 0)
 				for range min(n, 40) {
 					require.Equal(t, lb.Choice{}, picker.Pick(flow(rnd), 0), "%+v", s)
@@ -53,7 +53,7 @@ func TestKeep(t *testing.T) {
 func TestKeepOfADrainingHost(t *testing.T) {
 	s := table(0, 1, 90)
 	s.Hosts[0].Flags |= lb.Draining
-	require.Zero(t, PowerOfD{}.Build(s).(lb.Keeper).Keep())
+	require.Zero(t, PowerOfD{}.Build(s).(lb.QuotaPicker).LocalQuota())
 	s.Hosts[1].Flags |= lb.Stale
-	require.Equal(t, math.MaxInt32, PowerOfD{}.Build(s).(lb.Keeper).Keep())
+	require.Equal(t, math.MaxInt32, PowerOfD{}.Build(s).(lb.QuotaPicker).LocalQuota())
 }

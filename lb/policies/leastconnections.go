@@ -125,12 +125,12 @@ func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	}
 }
 
-// Keep implements [lb.Keeper]. With pushed counts it promises only half of the room: peers that watch this host
+// LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that watch this host
 // see that room, too, and will use it.
-func (p *leastConnections) Keep() int {
+func (p *leastConnections) LocalQuota() int {
 	best, pushed := p.lightestFresh(new(draws))
 	if best.host < 0 {
-		return p.old.Keep()
+		return p.old.LocalQuota()
 	}
 	if p.old.home < 0 {
 		return 0

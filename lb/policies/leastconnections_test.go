@@ -75,7 +75,7 @@ func TestLeastConnectionsWithOldCountsIsPowerOfD(t *testing.T) {
 		f := flow(rnd)
 		require.Equal(t, power.Pick(f, 0), least.Pick(f, 0))
 	}
-	require.Equal(t, power.(lb.Keeper).Keep(), least.(lb.Keeper).Keep())
+	require.Equal(t, power.(lb.QuotaPicker).LocalQuota(), least.(lb.QuotaPicker).LocalQuota())
 }
 
 // A picker sees the notices that come after it was built, and its own redirects.

@@ -66,9 +66,9 @@ func (p *powerOfD) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	return p.settle(&best, p.margin)
 }
 
-// Keep implements [lb.Keeper]. Any peer may be drawn, so it compares with the lightest one. Another
+// LocalQuota implements [lb.QuotaPicker]. Any peer may be drawn, so it compares with the lightest one. Another
 // one may be lighter by now, but only by connections that have ended since the snapshot.
-func (p *powerOfD) Keep() int {
+func (p *powerOfD) LocalQuota() int {
 	best := lightest{host: -1}
 	if p.least >= 0 {
 		best.offer(p.least, &p.hosts[p.least], new(draws))

@@ -23,5 +23,5 @@ type stay struct{}
 
 func (stay) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
 
-// Keep implements [lb.Keeper].
-func (stay) Keep() int { return math.MaxInt32 }
+// LocalQuota implements [lb.QuotaPicker].
+func (stay) LocalQuota() int { return math.MaxInt32 }

@@ -21,9 +21,9 @@ const DefaultPort = loadinfo.DefaultPort + 1
 
 // Config configures a Gossip. Zero fields take the defaults stated.
 type Config struct {
-	// Board makes this host's reports, and gets those of others. Call its SetSelf first.
+	// Table makes this host's reports, and gets those of others. Call its SetSelf first.
 	// Required.
-	Board *loadinfo.Board
+	Table *loadinfo.Table
 	// Conn is the socket for datagrams; see Listen. Required. Run closes it.
 	Conn loadinfo.PacketConn
 	// Listener is the socket for streams, on the same port. Required. Run closes it.
@@ -115,7 +115,7 @@ func orElse[T ~int | ~int64](field *T, def T) {
 
 func (c *Config) validate() error {
 	switch {
-	case c.Board == nil:
+	case c.Table == nil:
 		return errors.New("gossip: Config.Board is nil: make one with loadinfo.NewBoard")
 	case c.Conn == nil || c.Listener == nil:
 		return errors.New("gossip: Config.Conn or Listener is nil: open both with Listen")

@@ -17,10 +17,10 @@ import (
 
 func TestConfigErrors(t *testing.T) {
 	good := func() Config {
-		board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+		board := loadinfo.NewTable(loadinfo.TableConfig{})
 		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "h1"}))
 		s := newNetwork().listen(addrOf(1))
-		return Config{Board: board, Conn: s, Listener: s, Keys: ring(t, 1)}
+		return Config{Table: board, Conn: s, Listener: s, Keys: ring(t, 1)}
 	}
 	_, err := New(good())
 	require.NoError(t, err)
@@ -33,8 +33,8 @@ func TestConfigErrors(t *testing.T) {
 	seed := func(s string) func(c *Config) { return func(c *Config) { c.Seeds = []string{"10.0.0.2:6083", s} } }
 	at := func(s string) func(c *Config) { return func(c *Config) { c.Advertise = netip.MustParseAddrPort(s) } }
 	for want, change := range map[string]func(c *Config){
-		"Config.Board is nil":                    func(c *Config) { c.Board = nil },
-		"call its SetSelf first":                 func(c *Config) { c.Board = loadinfo.NewBoard(loadinfo.BoardConfig{}) },
+		"Config.Board is nil":                    func(c *Config) { c.Table = nil },
+		"call its SetSelf first":                 func(c *Config) { c.Table = loadinfo.NewTable(loadinfo.TableConfig{}) },
 		"Config.Conn or":                         func(c *Config) { c.Conn = nil },
 		"or Listener is nil":                     func(c *Config) { c.Listener = nil },
 		"Config.MaxDatagram 1299: want 1300":     func(c *Config) { c.MaxDatagram = 1299 },

@@ -90,7 +90,7 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 	if !ok || n.Name == d.g.name {
 		return
 	}
-	d.g.cfg.Board.Fail(id, boot, time.Now())
+	d.g.cfg.Table.Fail(id, boot, time.Now())
 	if !d.g.table.drained(id, boot) { // memberlist does not tell whether it left or died
 		d.g.lost.add(nodeAddr(n), n.Name)
 	}
@@ -135,14 +135,14 @@ func (g *Gossip) refused(err error, from netip.Addr) {
 	from = from.Unmap()
 	if err == loadinfo.ErrKey && !g.isSeed(from) {
 		g.count((*loadinfo.Stats).CountForeign)
-		g.cfg.Board.NoteOutsider(from, errOtherKey, time.Now(), g.cfg.Logger)
+		g.cfg.Table.NoteOutsider(from, errOtherKey, time.Now(), g.cfg.Logger)
 		return
 	}
 	g.count(func(s *loadinfo.Stats) { s.Count(err) })
 	switch err {
 	case errTooLong:
 		g.warn("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of BoardConfig.MaxHosts hosts can need",
-			"from", from, "hosts", g.cfg.Board.MaxHosts())
+			"from", from, "hosts", g.cfg.Table.MaxHosts())
 	case loadinfo.ErrKey:
 		g.warn("key of "+from.String(), "gossip: undecryptable; the host is not heard: does it have the cluster's name and key?", "event", "report-refused", "from", from)
 	}

@@ -1,14 +1,14 @@
 // Package gossip carries the reports of package loadinfo from host to host, for clusters
 // that span several broadcast domains.
 //
-// A [Gossip] replaces a loadinfo.Broadcaster; both are transports of a loadinfo.Board. It
+// A [Gossip] replaces a loadinfo.Broadcaster; both are transports of a loadinfo.Table. It
 // uses hashicorp/memberlist to find the cluster's members: the SWIM protocol (Das, Gupta,
 // Motivala, DSN 2002) with Lifeguard's extensions (Dadgar, Phillips, Currey, 2017). Reports
 // travel in its datagrams. With package node it takes one line: see [Via]. Without:
 //
 //	conn, listener, err := gossip.Listen(netip.MustParseAddrPort("10.0.0.1:6083"))
 //	g, err := gossip.New(gossip.Config{
-//		Board: board, Conn: conn, Listener: listener, Keys: keys,
+//		Table: board, Conn: conn, Listener: listener, Keys: keys,
 //		Seeds: []string{"10.0.0.2:6083", "www.example.org:6083"},
 //	})
 //	err = g.Run(ctx)

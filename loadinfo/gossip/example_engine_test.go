@@ -20,13 +20,13 @@ var www = netip.MustParseAddrPort("192.0.2.1:80")
 // it gossips. The engine counts connections, the board and gossip exchange the counts, and the
 // policy chooses by them.
 func join(ctx context.Context, running *sync.WaitGroup, engine *dpr.Engine, id string, seeds ...string) string {
-	board := loadinfo.NewBoard(loadinfo.BoardConfig{Live: engine.Live, Blackout: loadinfo.NoBlackout})
+	board := loadinfo.NewTable(loadinfo.TableConfig{Live: engine.Live, HoldDown: loadinfo.NoHoldDown})
 	check(board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.OwnService{{Name: "www", Conns: engine.Live("", "www")}}}))
 	keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
 	check(err)
 	conn, listener, err := gossip.Listen(netip.MustParseAddrPort("127.0.0.1:0"))
 	check(err)
-	g, err := gossip.New(gossip.Config{Board: board, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
+	g, err := gossip.New(gossip.Config{Table: board, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
 	check(err)
 
 	changes, unsubscribe := board.Subscribe()

@@ -21,10 +21,10 @@ func Example() {
 		panic(err)
 	}
 	var seeds []string
-	var boards []*loadinfo.Board
+	var boards []*loadinfo.Table
 	var conns [2]atomic.Int32
 	for i, id := range []string{"web-1", "web-2"} {
-		board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+		board := loadinfo.NewTable(loadinfo.TableConfig{})
 		err := board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
 		if err != nil {
 			panic(err)
@@ -33,7 +33,7 @@ func Example() {
 		if err != nil {
 			panic(err)
 		}
-		g, err := gossip.New(gossip.Config{Board: board, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
+		g, err := gossip.New(gossip.Config{Table: board, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
 		if err != nil {
 			panic(err)
 		}

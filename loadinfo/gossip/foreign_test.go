@@ -154,10 +154,10 @@ func FuzzDatagram(f *testing.F) {
 	recorded := encrypt(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0))
 	f.Add(recorded)
 	f.Add(append([]byte{0}, recorded[1:]...)) // see gcm
-	board := loadinfo.NewBoard(loadinfo.BoardConfig{})
-	require.NoError(f, board.SetSelf(loadinfo.Self{ID: "self", Boot: 1}))
+	board := loadinfo.NewTable(loadinfo.TableConfig{})
+	require.NoError(f, board.SetSelf(loadinfo.Self{ID: "self", Incarnation: 1}))
 	s := newNetwork().listen(addrOf(1))
-	g, err := New(Config{Board: board, Conn: s, Listener: s, Dial: s.dial, Keys: ring(f, 1), Logger: slog.New(slog.DiscardHandler)})
+	g, err := New(Config{Table: board, Conn: s, Listener: s, Dial: s.dial, Keys: ring(f, 1), Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(f, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -174,17 +174,17 @@ func FuzzDatagram(f *testing.F) {
 
 // FuzzReceive takes its input as a message and as a state.
 func FuzzReceive(f *testing.F) {
-	r := loadinfo.Report{ID: "a", Boot: 1, Resources: loadinfo.Unknown}
+	r := loadinfo.Report{ID: "a", Incarnation: 1, Resources: loadinfo.Unknown}
 	report, err := r.Append(nil, nil)
 	require.NoError(f, err)
 	msg := append([]byte{9}, report...)
 	f.Add(msg)
 	f.Add(append([]byte{0, byte(len(msg))}, msg...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+		board := loadinfo.NewTable(loadinfo.TableConfig{})
 		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self"}))
 		s := newNetwork().listen(addrOf(1))
-		g, err := New(Config{Board: board, Conn: s, Listener: s, Keys: ring(t, 1), Logger: slog.New(slog.DiscardHandler)})
+		g, err := New(Config{Table: board, Conn: s, Listener: s, Keys: ring(t, 1), Logger: slog.New(slog.DiscardHandler)})
 		require.NoError(t, err)
 		d := &delegate{g}
 		d.NotifyMsg(b)

@@ -50,13 +50,13 @@ func New(cfg Config) (*Gossip, error) {
 	if err != nil {
 		return nil, err
 	}
-	self, ok := cfg.Board.Report(time.Now())
+	self, ok := cfg.Table.Report(time.Now())
 	if !ok {
 		return nil, errors.New("gossip: Config.Board does not say who this host is: call its SetSelf first")
 	}
 	g := &Gossip{
 		cfg:     cfg,
-		name:    memberName(self.ID, self.Boot),
+		name:    memberName(self.ID, self.Incarnation),
 		ring:    &memberlist.Keyring{},
 		purpose: fmt.Sprintf("carom gossip, AES-256-GCM, cluster %016x", uint64(self.Cluster)),
 		table:   newTable(),
@@ -150,7 +150,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	}
 	var seeking sync.WaitGroup
 	seeking.Go(func() { g.seek(working, list) })
-	g.cfg.Board.Announce(working, g.pace, g.send)
+	g.cfg.Table.Announce(working, g.pace, g.send)
 	err = context.Cause(working)
 	if !errors.Is(err, errSocket) {
 		err = nil
@@ -251,12 +251,12 @@ func (g *Gossip) receive(msg []byte, now time.Time) {
 		r, err = loadinfo.ParseReport(report, nil)
 	}
 	if err == nil {
-		err = g.cfg.Board.Receive(r, made)
+		err = g.cfg.Table.Receive(r, made)
 	}
 	if err == nil {
 		g.table.put(&r, report, made, false)
 		if r.State == loadinfo.Draining {
-			g.lost.left(memberName(r.ID, r.Boot))
+			g.lost.left(memberName(r.ID, r.Incarnation))
 		}
 	}
 	var actionable bool

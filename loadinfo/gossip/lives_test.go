@@ -16,8 +16,8 @@ import (
 // booted makes a host report a boot time that differs from its clock's.
 func booted(boot uint64, id string, addr int) func(c *Config) {
 	return func(c *Config) {
-		_ = c.Board.SetSelf(loadinfo.Self{
-			ID: id, Boot: boot, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []loadinfo.OwnService{{Name: "www"}},
+		_ = c.Table.SetSelf(loadinfo.Self{
+			ID: id, Incarnation: boot, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []loadinfo.OwnService{{Name: "www"}},
 		})
 	}
 }
@@ -36,7 +36,7 @@ func TestRestartWithAnEarlierClock(t *testing.T) {
 				rest := []*station{hosts[0], hosts[2], hosts[3], hosts[4], again}
 				took := within(t, 30*time.Second, func() bool {
 					return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, func(h *station) bool {
-						return h.board.Members(time.Now())[1].Boot != 1
+						return h.board.Members(time.Now())[1].Incarnation != 1
 					})
 				})
 				t.Log("up again after", took)

@@ -163,7 +163,7 @@ type station struct {
 	conns *atomic.Int32
 	i     int
 	sock  *sock
-	board *loadinfo.Board
+	board *loadinfo.Table
 	g     *Gossip
 	log   *safeBuffer
 	stop  func()
@@ -206,14 +206,14 @@ func run(t *testing.T, n *network, i int, h host) *station {
 	if h.keys == nil {
 		h.keys = ring(t, 1)
 	}
-	board, conns := loadinfo.NewBoard(loadinfo.BoardConfig{}), new(atomic.Int32)
+	board, conns := loadinfo.NewTable(loadinfo.TableConfig{}), new(atomic.Int32)
 	require.NoError(t, board.SetSelf(loadinfo.Self{
 		Cluster: h.cluster, ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
 		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	}))
 	s := &station{i: i, sock: n.listen(addrOf(h.addr)), board: board, conns: conns, log: new(safeBuffer)}
 	cfg := Config{
-		Board: board, Conn: s.sock, Listener: s.sock, Dial: s.sock.dial, Keys: h.keys,
+		Table: board, Conn: s.sock, Listener: s.sock, Dial: s.sock.dial, Keys: h.keys,
 		Seeds: []string{addrOf(1).String()}, Logger: slog.New(slog.NewTextHandler(s.log, nil)),
 	}
 	if h.change != nil {

@@ -23,10 +23,10 @@ import (
 // idle returns a Gossip that does not run, and its log. The test calls its parts.
 func idle(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
 	s, log := newNetwork().listen(addrOf(1)), new(safeBuffer)
-	cfg.Board, cfg.Conn, cfg.Listener = loadinfo.NewBoard(loadinfo.BoardConfig{}), s, s
+	cfg.Table, cfg.Conn, cfg.Listener = loadinfo.NewTable(loadinfo.TableConfig{}), s, s
 	cfg.Keys = ring(t, 1)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	require.NoError(t, cfg.Board.SetSelf(loadinfo.Self{ID: "h1"}))
+	require.NoError(t, cfg.Table.SetSelf(loadinfo.Self{ID: "h1"}))
 	g, err := New(cfg)
 	require.NoError(t, err)
 	return g, log
@@ -79,7 +79,7 @@ func TestWhoIsLookedFor(t *testing.T) {
 	g, _ := idle(t, Config{})
 	d := delegate{g}
 	drains := func(id string) {
-		msg, err := (&loadinfo.Report{ID: id, Boot: 1, Seq: 1, State: loadinfo.Draining}).Append([]byte{0}, nil)
+		msg, err := (&loadinfo.Report{ID: id, Incarnation: 1, Seq: 1, State: loadinfo.Draining}).Append([]byte{0}, nil)
 		require.NoError(t, err)
 		d.NotifyMsg(msg)
 	}
@@ -92,7 +92,7 @@ func TestWhoIsLookedFor(t *testing.T) {
 		d.NotifyJoin(n)
 		require.Empty(t, g.lost.some(1))
 	}
-	require.Equal(t, loadinfo.Down, g.cfg.Board.Member("b", time.Now()).State)
+	require.Equal(t, loadinfo.Down, g.cfg.Table.Member("b", time.Now()).State)
 	g.lost.add(addrOf(3), "d@1")
 	drains("d")
 	require.Empty(t, g.lost.some(1), "its last report came late")
@@ -152,13 +152,13 @@ func TestSendingIsCounted(t *testing.T) {
 		const size = 1
 		g, _ := idle(t, Config{MaxRate: 3 * (size + udpOverhead)})
 		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, budget: g.budget, count: g.count}
-		g.send(&loadinfo.Report{ID: "h1", Boot: 1})
+		g.send(&loadinfo.Report{ID: "h1", Incarnation: 1})
 		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
 			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
 			tr.WriteTo([]byte{0}, to)
 		}
 		require.Equal(t, loadinfo.Stats{SendErrors: 2, Sent: 1, SentBytes: size}, g.Stats())
-		g.send(&loadinfo.Report{ID: "h1", Boot: 1})
+		g.send(&loadinfo.Report{ID: "h1", Incarnation: 1})
 		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
 		require.Zero(t, g.budget.left)
 		_, err := tr.DialTimeout("nowhere", time.Second)
@@ -220,7 +220,7 @@ func TestListenNeedsBothPorts(t *testing.T) {
 func TestStateIsExchanged(t *testing.T) {
 	from, _ := idle(t, Config{})
 	to, _ := idle(t, Config{})
-	from.send(&loadinfo.Report{ID: "b", Boot: 1, Seq: 1})
+	from.send(&loadinfo.Report{ID: "b", Incarnation: 1, Seq: 1})
 	state := (&delegate{from}).LocalState(false)
 	(&delegate{to}).MergeRemoteState(slices.Concat(state, state, []byte{0, 1, 0x80}, state[:3]), false)
 	var want loadinfo.Stats

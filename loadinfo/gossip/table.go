@@ -58,7 +58,7 @@ func (t *table) put(r *loadinfo.Report, msg []byte, made time.Time, own bool) {
 		t.unsay(e)
 	}
 	*e = entry{
-		id: r.ID, boot: r.Boot, msg: string(msg), made: made,
+		id: r.ID, boot: r.Incarnation, msg: string(msg), made: made,
 		keep: keepPeriods * max(r.Period, loadinfo.DefaultPeriod),
 		end:  r.State == loadinfo.Draining, own: own, at: e.at,
 	}

@@ -18,7 +18,7 @@ var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 func filled(hosts, length int) *table {
 	t := newTable()
 	for i := range hosts {
-		t.put(&loadinfo.Report{ID: fmt.Sprint(i), Boot: 1}, make([]byte, length), start.Add(time.Duration(i)), false)
+		t.put(&loadinfo.Report{ID: fmt.Sprint(i), Incarnation: 1}, make([]byte, length), start.Add(time.Duration(i)), false)
 	}
 	return t
 }
@@ -101,7 +101,7 @@ func TestNothingIsKept(t *testing.T) {
 	runtime.GC()
 	runtime.ReadMemStats(&before)
 	for i := range skip.Size(20_000, 100_000) {
-		r := loadinfo.Report{ID: fmt.Sprint("u", i), Boot: uint64(i)}
+		r := loadinfo.Report{ID: fmt.Sprint("u", i), Incarnation: uint64(i)}
 		table.put(&r, make([]byte, 60), now, false)
 		if i%1000 == 0 { // exchanges of everything happen all the time
 			now = now.Add(time.Second)

@@ -50,7 +50,7 @@ func newTransport(g *Gossip, broken func(error)) *transport {
 		packets: make(chan *memberlist.Packet, receiveQueue),
 		streams: make(chan net.Conn),
 		calls:   connlimit.Listener(g.cfg.Listener, maxStreams),
-		hosts:   g.cfg.Board.MaxHosts(),
+		hosts:   g.cfg.Table.MaxHosts(),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.dialing, t.hangUp = context.WithCancel(t.ctx)

@@ -21,7 +21,7 @@ func Via(seeds ...string) func(loadinfo.TransportConfig) (loadinfo.Transport, er
 			return nil, err
 		}
 		cfg := Config{
-			Board: host.Board, Conn: conn, Listener: listener, Keys: host.Keys, Logger: host.Logger,
+			Table: host.Table, Conn: conn, Listener: listener, Keys: host.Keys, Logger: host.Logger,
 			Period: host.Period, MinInterval: min(host.Period, loadinfo.DefaultMinInterval),
 		}
 		for _, seed := range seeds {

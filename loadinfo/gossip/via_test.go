@@ -12,8 +12,8 @@ import (
 func TestVia(t *testing.T) {
 	conn, listener, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
 	require.NoError(t, err)
-	host := loadinfo.TransportConfig{Board: loadinfo.NewBoard(loadinfo.BoardConfig{}), Addr: netip.MustParseAddrPort(listener.Addr().String())}
-	require.NoError(t, host.Board.SetSelf(loadinfo.Self{ID: "a"}))
+	host := loadinfo.TransportConfig{Table: loadinfo.NewTable(loadinfo.TableConfig{}), Addr: netip.MustParseAddrPort(listener.Addr().String())}
+	require.NoError(t, host.Table.SetSelf(loadinfo.Self{ID: "a"}))
 	_, err = Via()(host)
 	require.ErrorContains(t, err, "listen for streams on "+host.Addr.String())
 	require.NoError(t, conn.Close())

@@ -138,7 +138,7 @@ type Checker struct {
 	Services []Target
 	// Report is called with each new verdict: the first one, and each change. Several
 	// goroutines call it, but for one service only one at a time. A board's
-	// (*loadinfo.Board).SetHealthy fits. It or ReportSlow is required.
+	// (*loadinfo.Table).SetHealthy fits. It or ReportSlow is required.
 	Report func(service string, healthy bool)
 	// ReportSlow is like Report, but also tells timeouts from other failures, and is called when
 	// either changes. A healthy service is slow if its last check timed out. An unhealthy one is

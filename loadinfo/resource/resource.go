@@ -275,7 +275,7 @@ func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok
 }
 
 // Publish puts all resources, and the health of the services, on the board.
-func (r *Registry) Publish(b *loadinfo.Board, now time.Time) error {
+func (r *Registry) Publish(b *loadinfo.Table, now time.Time) error {
 	four := loadinfo.Unknown
 	var named []loadinfo.NamedResource
 	for _, x := range r.Readings(now) {
@@ -299,7 +299,7 @@ func (r *Registry) Publish(b *loadinfo.Board, now time.Time) error {
 
 // Run samples and publishes once per period, give or take a tenth, until the context is
 // done. period 0 means loadinfo.DefaultPeriod. When a meter begins to fail, that is logged.
-func (r *Registry) Run(ctx context.Context, b *loadinfo.Board, period time.Duration) error {
+func (r *Registry) Run(ctx context.Context, b *loadinfo.Table, period time.Duration) error {
 	if period <= 0 {
 		period = loadinfo.DefaultPeriod
 	}

@@ -149,7 +149,7 @@ func TestErrors(t *testing.T) {
 
 func TestPublish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := loadinfo.NewBoard(loadinfo.BoardConfig{})
+		board := loadinfo.NewTable(loadinfo.TableConfig{})
 		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self", Services: []loadinfo.OwnService{{Name: "www"}}}))
 		r := registry(t, map[string]*gauge{CPU: {Use: Use{1, 4}}, "queue": {Use: Use{8, 16}}})
 		meter := new(flag)
@@ -179,7 +179,7 @@ func TestUnknownShares(t *testing.T) {
 }
 
 func TestFullRegistry(t *testing.T) {
-	r, board := NewRegistry(), loadinfo.NewBoard(loadinfo.BoardConfig{})
+	r, board := NewRegistry(), loadinfo.NewTable(loadinfo.TableConfig{})
 	require.Error(t, r.Add(Resource{Name: "\xff", Meter: new(gauge)}))
 	for i := range loadinfo.MaxNamed {
 		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", loadinfo.MaxResourceName, i), Meter: new(gauge)}))
@@ -217,7 +217,7 @@ func TestEachOutageIsLoggedOnce(t *testing.T) {
 			}
 			return Use{1, 2}, err
 		})}))
-		require.NoError(t, r.Run(ctx, loadinfo.NewBoard(loadinfo.BoardConfig{}), 0))
+		require.NoError(t, r.Run(ctx, loadinfo.NewTable(loadinfo.TableConfig{}), 0))
 		require.Greater(t, time.Since(began), loadinfo.DefaultPeriod)
 	})
 	require.Regexp(t, `^.*err=one\n.*err=two\n$`, logged.String())
@@ -237,5 +237,5 @@ func TestServicesAreSorted(t *testing.T) {
 func TestRunEndsIfTheBoardRefuses(t *testing.T) {
 	r := registry(t, map[string]*gauge{"queue": {Use: Use{1, 2}}})
 	r.resources["queue"].Name = ""
-	require.Error(t, r.Run(t.Context(), loadinfo.NewBoard(loadinfo.BoardConfig{}), 0))
+	require.Error(t, r.Run(t.Context(), loadinfo.NewTable(loadinfo.TableConfig{}), 0))
 }

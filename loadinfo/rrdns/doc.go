@@ -3,7 +3,7 @@
 //
 // Round-robin DNS brings clients to a cluster in which every host is both server and
 // router. A [Server] is an authoritative name server for one name. It knows the live hosts
-// from a loadinfo.Board, and needs no configuration but the name. Delegate the name to some
+// from a loadinfo.Table, and needs no configuration but the name. Delegate the name to some
 // hosts that run one:
 //
 //	www.example.org.    NS  ns1.example.org.
@@ -11,7 +11,7 @@
 //	ns1.example.org.    A   10.0.0.1
 //	ns2.example.org.    A   10.0.0.2
 //
-//	s, err := rrdns.New(rrdns.Config{Board: board, Name: "www.example.org"})
+//	s, err := rrdns.New(rrdns.Config{Table: board, Name: "www.example.org"})
 //	conn, listener, err := rrdns.Listen(netip.MustParseAddrPort("10.0.0.1:53"))
 //	err = s.Run(ctx, conn, listener)
 //

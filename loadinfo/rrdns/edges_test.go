@@ -14,14 +14,14 @@ import (
 
 func TestConfiguredNames(t *testing.T) {
 	s := server(t, Config{
-		Board: board(t, 1, nil), TTL: 24 * time.Hour, Hostmaster: "me.example.net", NameServers: []string{"az-AZ_09.example.net", zone, "ns." + zone},
+		Table: board(t, 1, nil), TTL: 24 * time.Hour, Hostmaster: "me.example.net", NameServers: []string{"az-AZ_09.example.net", zone, "ns." + zone},
 	})
 	require.Contains(t, ask(t, s, question(zone, dns.TypeSOA), byTCP).Answer[0].String(), "az-az_09.example.net. me.example.net.")
 	m := ask(t, s, question(zone, dns.TypeNS), byTCP)
 	require.Len(t, m.Answer, 3)
 	require.Empty(t, m.Extra)
 	for ttl, ok := range map[time.Duration]bool{time.Second: true, 24*time.Hour + 1: false} {
-		_, err := New(Config{Board: s.cfg.Board, Name: zone, TTL: ttl})
+		_, err := New(Config{Table: s.cfg.Table, Name: zone, TTL: ttl})
 		require.Equal(t, ok, err == nil, ttl)
 	}
 	for _, r := range "/:@[`{" {
@@ -45,11 +45,11 @@ func TestNetworksShareALimit(t *testing.T) {
 
 func TestLightestHostIsNamed(t *testing.T) {
 	b := boardOf(t, time.Hour, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
-	require.Contains(t, addrs(ask(t, server(t, Config{Board: b}), question(zone, dns.TypeA), byTCP)), v4(1).String())
+	require.Contains(t, addrs(ask(t, server(t, Config{Table: b}), question(zone, dns.TypeA), byTCP)), v4(1).String())
 }
 
 func TestQueriesShareAView(t *testing.T) {
-	s, now := server(t, Config{Board: board(t, 1, nil)}), time.Now()
+	s, now := server(t, Config{Table: board(t, 1, nil)}), time.Now()
 	s.refresh.Lock()
 	go s.refresh.Unlock()
 	first := s.current(now)
@@ -64,11 +64,11 @@ func TestQueriesShareAView(t *testing.T) {
 // A host that cannot be named does not hide those in a worse state.
 func TestUselessHostsDoNotCount(t *testing.T) {
 	for _, change := range []func(int, *loadinfo.Report){
-		func(_ int, r *loadinfo.Report) { r.Weight = 0 }, func(_ int, r *loadinfo.Report) { r.Dialled = nil },
+		func(_ int, r *loadinfo.Report) { r.Weight = 0 }, func(_ int, r *loadinfo.Report) { r.Frontends = nil },
 	} {
 		b := boardOf(t, time.Hour, 2, change)
 		b.SetState(loadinfo.Joining)
-		require.Equal(t, []string{v4(0).String()}, addrs(ask(t, server(t, Config{Board: b}), question(zone, dns.TypeA), byTCP)))
+		require.Equal(t, []string{v4(0).String()}, addrs(ask(t, server(t, Config{Table: b}), question(zone, dns.TypeA), byTCP)))
 	}
 }
 

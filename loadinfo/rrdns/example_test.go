@@ -15,22 +15,22 @@ import (
 func Example() {
 	// No host reports twice in this example, so the board expects reports only once an
 	// hour.
-	board := loadinfo.NewBoard(loadinfo.BoardConfig{Period: time.Hour, Blackout: loadinfo.NoBlackout})
-	err := board.SetSelf(loadinfo.Self{ID: "web-1", Dialled: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
+	board := loadinfo.NewTable(loadinfo.TableConfig{Period: time.Hour, HoldDown: loadinfo.NoHoldDown})
+	err := board.SetSelf(loadinfo.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
 	if err != nil {
 		panic(err)
 	}
 	for i, state := range []loadinfo.State{loadinfo.Up, loadinfo.Draining} { // normally a Transport receives these
 		err := board.Receive(loadinfo.Report{
 			ID: fmt.Sprint("web-", i+2), Seq: 1, Weight: 100, State: state,
-			Dialled: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 2)})},
+			Frontends: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 2)})},
 		}, time.Now())
 		if err != nil {
 			panic(err)
 		}
 	}
 
-	s, err := rrdns.New(rrdns.Config{Board: board, Name: "www.example.org"})
+	s, err := rrdns.New(rrdns.Config{Table: board, Name: "www.example.org"})
 	if err != nil {
 		panic(err)
 	}

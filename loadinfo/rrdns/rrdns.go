@@ -19,8 +19,8 @@ import (
 
 // Config configures a Server. Zero fields take the defaults stated.
 type Config struct {
-	// Board knows which hosts are up. Required.
-	Board *loadinfo.Board
+	// Table knows which hosts are up. Required.
+	Table *loadinfo.Table
 	// Name is the name that clients look up, such as www.example.org. Required.
 	Name string
 	// NameServers are the names of the servers of Name. They must not be under Name, since
@@ -125,7 +125,7 @@ func New(cfg Config) (*Server, error) {
 
 func (c *Config) validate() error {
 	switch {
-	case c.Board == nil:
+	case c.Table == nil:
 		return errors.New("rrdns: Config.Board is nil: make one with loadinfo.NewBoard")
 	case c.TTL < time.Second || c.TTL > 24*time.Hour:
 		return invalid("TTL", "%v: want 1 s to a day", c.TTL)

@@ -25,27 +25,27 @@ func v6(i int) netip.Addr {
 
 // board returns a board with n hosts. h0 is this host, the others its peers. Each has an
 // address of both families.
-func board(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Board {
+func board(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
 	return boardOf(t, loadinfo.DefaultPeriod, n, change)
 }
 
 // boardOf is board with another reporting period, such as an hour for tests in real time.
-func boardOf(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Board {
+func boardOf(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
-	b := loadinfo.NewBoard(loadinfo.BoardConfig{Period: period, Blackout: loadinfo.NoBlackout})
-	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Boot: 1, Dialled: []netip.Addr{v4(0), v6(0)}}))
+	b := loadinfo.NewTable(loadinfo.TableConfig{Period: period, HoldDown: loadinfo.NoHoldDown})
+	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v6(0)}}))
 	hear(t, b, n, 1, change)
 	return b
 }
 
 // hear adds a report of each peer to the board.
-func hear(t testing.TB, b *loadinfo.Board, n int, seq uint64, change func(i int, r *loadinfo.Report)) {
+func hear(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int, r *loadinfo.Report)) {
 	t.Helper()
 	for i := 1; i < n; i++ {
 		r := loadinfo.Report{
-			ID: fmt.Sprint("h", i), Boot: 1, Seq: seq, Weight: 100, Resources: loadinfo.Unknown,
-			Dialled: []netip.Addr{v4(i), v6(i)},
+			ID: fmt.Sprint("h", i), Incarnation: 1, Seq: seq, Weight: 100, Resources: loadinfo.Unknown,
+			Frontends: []netip.Addr{v4(i), v6(i)},
 		}
 		if change != nil {
 			change(i, &r)
@@ -108,7 +108,7 @@ func server(t testing.TB, cfg Config) *Server {
 }
 
 func TestAnswers(t *testing.T) {
-	s := server(t, Config{Board: board(t, 3, nil)})
+	s := server(t, Config{Table: board(t, 3, nil)})
 	for _, tt := range []struct {
 		name   string
 		kind   uint16
@@ -156,7 +156,7 @@ func TestAnswers(t *testing.T) {
 }
 
 func TestOddQueries(t *testing.T) {
-	s := server(t, Config{Board: board(t, 3, nil)})
+	s := server(t, Config{Table: board(t, 3, nil)})
 	update := new(dns.Msg)
 	update.SetUpdate(zone)
 	two := question(zone, dns.TypeA)
@@ -185,12 +185,12 @@ func TestOddQueries(t *testing.T) {
 // No record appears twice, however many hosts are dialled at an address.
 func TestNoRecordTwice(t *testing.T) {
 	b := board(t, 4, func(i int, r *loadinfo.Report) {
-		r.Dialled = []netip.Addr{v4(1), v4(1), v6(1), netip.MustParseAddr("2001:db8:1::")}
+		r.Frontends = []netip.Addr{v4(1), v4(1), v6(1), netip.MustParseAddr("2001:db8:1::")}
 	})
 	require.NoError(t, b.SetSelf(loadinfo.Self{
-		ID: "h0", Boot: 1, Dialled: []netip.Addr{v4(0), v4(0), netip.AddrFrom16(v4(0).As16()), v6(0), v6(0)},
+		ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v4(0), netip.AddrFrom16(v4(0).As16()), v6(0), v6(0)},
 	}))
-	s := server(t, Config{Board: b, Weighted: true})
+	s := server(t, Config{Table: b, Weighted: true})
 	var first [2]int
 	for range 2000 {
 		m := ask(t, s, question(zone, dns.TypeA), byTCP)
@@ -207,19 +207,19 @@ func TestNoRecordTwice(t *testing.T) {
 func TestLongestName(t *testing.T) {
 	label := strings.Repeat("a", 63) + "."
 	longest := label + label + label + strings.Repeat("b", 254-len("hostmaster.")-3*64-1) + "."
-	s, err := New(Config{Board: board(t, 3, nil), Name: longest})
+	s, err := New(Config{Table: board(t, 3, nil), Name: longest})
 	require.NoError(t, err)
 	for _, kind := range []uint16{dns.TypeA, dns.TypeAAAA, dns.TypeNS, dns.TypeSOA, dns.TypeMX, dns.TypeANY} {
 		require.Zero(t, ask(t, s, question(longest, kind), byUDP).Rcode)
 	}
-	_, err = New(Config{Board: board(t, 3, nil), Name: "b" + longest[:63] + "." + longest[64:]})
+	_, err = New(Config{Table: board(t, 3, nil), Name: "b" + longest[:63] + "." + longest[64:]})
 	require.Error(t, err)
-	_, err = New(Config{Board: board(t, 3, nil), Name: longest[:len(longest)-1] + "b"})
+	_, err = New(Config{Table: board(t, 3, nil), Name: longest[:len(longest)-1] + "b"})
 	require.ErrorContains(t, err, "is 1 bytes too long")
 }
 
 func TestSizes(t *testing.T) {
-	s := server(t, Config{Board: board(t, 200, nil), Max: 200})
+	s := server(t, Config{Table: board(t, 200, nil), Max: 200})
 	q := question(zone, dns.TypeA)
 	m := ask(t, s, q, byUDP)
 	require.True(t, m.Truncated)
@@ -237,7 +237,7 @@ func TestSizes(t *testing.T) {
 		require.Greater(t, m.Len(), want-40)
 		require.Equal(t, uint16(ednsSize), m.IsEdns0().UDPSize())
 	}
-	small := server(t, Config{Board: board(t, 200, nil)})
+	small := server(t, Config{Table: board(t, 200, nil)})
 	for _, kind := range []uint16{dns.TypeA, dns.TypeAAAA} {
 		m := ask(t, small, question(zone, kind), byUDP)
 		require.Len(t, m.Answer, 8)
@@ -276,7 +276,7 @@ func TestWhoIsNamed(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := board(t, 4, tt.change)
 				b.SetState(tt.self)
-				s := server(t, Config{Board: b})
+				s := server(t, Config{Table: b})
 				<-time.After(tt.after)
 				m := ask(t, s, question(zone, dns.TypeA), byUDP)
 				var want []string
@@ -300,7 +300,7 @@ func TestWhoIsNamed(t *testing.T) {
 func TestGoneWithinDetection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := board(t, 3, nil)
-		s := server(t, Config{Board: b})
+		s := server(t, Config{Table: b})
 		names := func() string { return strings.Join(addrs(ask(t, s, question(zone, dns.TypeA), byTCP)), " ") }
 		require.Equal(t, "198.51.100.0 198.51.100.1 198.51.100.2", names())
 		hear(t, b, 2, 2, nil)
@@ -352,7 +352,7 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := board(t, 3, nil)
-				s := server(t, Config{Board: b, TTL: ttl})
+				s := server(t, Config{Table: b, TTL: ttl})
 				resolvers := make([]cache, caches)
 				for i := range resolvers { // they ask one after another, spread over a TTL
 					require.Contains(t, resolvers[i].ask(t, s), v4(2).String())
@@ -384,9 +384,9 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 }
 
 func TestNoAddressOfTheFamily(t *testing.T) {
-	b := loadinfo.NewBoard(loadinfo.BoardConfig{})
-	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Dialled: []netip.Addr{v4(1)}}))
-	m := ask(t, server(t, Config{Board: b}), question(zone, dns.TypeAAAA), byUDP)
+	b := loadinfo.NewTable(loadinfo.TableConfig{})
+	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Frontends: []netip.Addr{v4(1)}}))
+	m := ask(t, server(t, Config{Table: b}), question(zone, dns.TypeAAAA), byUDP)
 	require.Equal(t, dns.RcodeSuccess, m.Rcode)
 	require.Empty(t, m.Answer)
 	require.Len(t, m.Ns, 1)
@@ -423,7 +423,7 @@ func TestSpread(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			tt.cfg.Board, tt.cfg.Rate = board(t, hosts, weight), 1_000_000
+			tt.cfg.Table, tt.cfg.Rate = board(t, hosts, weight), 1_000_000
 			s := server(t, tt.cfg)
 			firsts := map[string]int{}
 			for range queries {
@@ -439,7 +439,7 @@ func TestSpread(t *testing.T) {
 
 func TestLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := server(t, Config{Board: board(t, 3, nil), Rate: 10})
+		s := server(t, Config{Table: board(t, 3, nil), Rate: 10})
 		count := func(n int, from net.Addr) (answered, short, silent int) {
 			for range n {
 				switch m := ask(t, s, question(zone, dns.TypeA), from); {
@@ -470,11 +470,11 @@ func TestLimit(t *testing.T) {
 }
 
 func TestConfigErrors(t *testing.T) {
-	good := func() Config { return Config{Board: loadinfo.NewBoard(loadinfo.BoardConfig{}), Name: "a.example"} }
+	good := func() Config { return Config{Table: loadinfo.NewTable(loadinfo.TableConfig{}), Name: "a.example"} }
 	_, err := New(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *Config){
-		"Config.Board":                     func(c *Config) { c.Board = nil },
+		"Config.Board":                     func(c *Config) { c.Table = nil },
 		`Config.Name "" is not`:            func(c *Config) { c.Name = "" },
 		`Config.Name "." is not`:           func(c *Config) { c.Name = "." },
 		`Config.Name "a..b" is not`:        func(c *Config) { c.Name = "a..b" },
@@ -509,7 +509,7 @@ func FuzzServe(f *testing.F) {
 		require.NoError(f, err)
 		f.Add(b)
 	}
-	s := server(f, Config{Board: boardOf(f, time.Hour, 50, nil), Rate: 1_000_000})
+	s := server(f, Config{Table: boardOf(f, time.Hour, 50, nil), Rate: 1_000_000})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		q := new(dns.Msg)
 		if q.Unpack(b) != nil {
@@ -526,7 +526,7 @@ func FuzzServe(f *testing.F) {
 func BenchmarkServeDNS(b *testing.B) {
 	for _, cfg := range []Config{{}, {Weighted: true}} {
 		b.Run(fmt.Sprintf("hosts=100/weighted=%v", cfg.Weighted), func(b *testing.B) {
-			cfg.Board, cfg.Rate = boardOf(b, time.Hour, 100, nil), 1_000_000_000
+			cfg.Table, cfg.Rate = boardOf(b, time.Hour, 100, nil), 1_000_000_000
 			s := server(b, cfg)
 			q := question(zone, dns.TypeA)
 			b.ReportAllocs()

@@ -40,7 +40,7 @@ func serve(t testing.TB, s *Server) (addr string, stop func()) {
 
 func TestGoResolver(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	addr, stop := start(t, Config{Board: boardOf(t, time.Hour, 100, nil), Max: 100})
+	addr, stop := start(t, Config{Table: boardOf(t, time.Hour, 100, nil), Max: 100})
 	defer stop()
 	r := &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, network, addr)
@@ -59,7 +59,7 @@ func TestGoResolver(t *testing.T) {
 
 func TestDig(t *testing.T) {
 	dig := skip.Without(t, "dig")
-	addr, stop := start(t, Config{Board: boardOf(t, time.Hour, 3, nil)})
+	addr, stop := start(t, Config{Table: boardOf(t, time.Hour, 3, nil)})
 	defer stop()
 	host, port, _ := strings.Cut(addr, ":")
 	for args, want := range map[string]string{
@@ -83,7 +83,7 @@ func TestDig(t *testing.T) {
 // Datagrams that are not queries are counted, too, and answered if possible. But answers
 // are not answered, or two servers would go on for ever.
 func TestForeignDatagrams(t *testing.T) {
-	s := server(t, Config{Board: boardOf(t, time.Hour, 3, nil)})
+	s := server(t, Config{Table: boardOf(t, time.Hour, 3, nil)})
 	addr, stop := serve(t, s)
 	defer stop()
 	c, err := net.Dial("udp", addr)
@@ -126,7 +126,7 @@ func TestForeignDatagrams(t *testing.T) {
 // A client may send many queries over one connection without waiting for answers (RFC 7766,
 // section 6.2.1.1), and gets all answers.
 func TestPipelining(t *testing.T) {
-	addr, stop := start(t, Config{Board: boardOf(t, time.Hour, 3, nil)})
+	addr, stop := start(t, Config{Table: boardOf(t, time.Hour, 3, nil)})
 	defer stop()
 	c, err := dns.Dial("tcp", addr)
 	require.NoError(t, err)
@@ -149,7 +149,7 @@ func TestPipelining(t *testing.T) {
 
 func TestRunEnds(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	s := server(t, Config{Board: board(t, 1, nil)})
+	s := server(t, Config{Table: board(t, 1, nil)})
 	conn, listener, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
 	require.NoError(t, err)
 	conn.Close()
@@ -186,7 +186,7 @@ func (d deaf) WriteTo(b []byte, _ net.Addr) (int, error) { return len(b), nil }
 // Idle connections do not keep clients waiting.
 func TestSilentConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, in := server(t, Config{Board: boardOf(t, time.Hour, 3, nil)}), make(calls)
+		s, in := server(t, Config{Table: boardOf(t, time.Hour, 3, nil)}), make(calls)
 		here, _ := net.Pipe()
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
@@ -218,7 +218,7 @@ func TestSilentConnections(t *testing.T) {
 // BenchmarkLoopback counts queries over UDP on the loopback interface, client and
 // server together.
 func BenchmarkLoopback(b *testing.B) {
-	addr, stop := start(b, Config{Board: boardOf(b, time.Hour, 100, nil), Rate: 1_000_000_000})
+	addr, stop := start(b, Config{Table: boardOf(b, time.Hour, 100, nil), Rate: 1_000_000_000})
 	defer stop()
 	q, err := question(zone, dns.TypeA).Pack()
 	require.NoError(b, err)

@@ -52,14 +52,14 @@ func (s *Server) current(now time.Time) *view {
 
 func (s *Server) build(now time.Time) *view {
 	v := &view{made: now, at: map[netip.Addr]int{}, ttl: s.ttl()}
-	members := s.cfg.Board.Members(now)
+	members := s.cfg.Table.Members(now)
 	best := loadinfo.Draining // the best state of any host; hosts in worse states are left out
 	for _, m := range members {
 		if named(m) && rank(m.State) < rank(best) {
 			best = m.State
 		}
 		if m.Local {
-			v.local = once(m.Dialled)
+			v.local = once(m.Frontends)
 		}
 	}
 	for _, m := range members {
@@ -70,7 +70,7 @@ func (s *Server) build(now time.Time) *view {
 	return v
 }
 
-func named(m loadinfo.Member) bool { return m.Weight > 0 && len(m.Dialled) > 0 }
+func named(m loadinfo.Member) bool { return m.Weight > 0 && len(m.Frontends) > 0 }
 
 // rank orders the states in which answers may include a host. Draining stands for all other
 // states.
@@ -89,7 +89,7 @@ func rank(s loadinfo.State) int {
 // add adds a host. If several hosts are dialled at one address, it has the weight of all,
 // since a set of records must not contain one twice (RFC 2181, section 5).
 func (v *view) add(m loadinfo.Member, zone string) {
-	for _, a := range once(m.Dialled) {
+	for _, a := range once(m.Frontends) {
 		list := &v.v6
 		if a.Is4() {
 			list = &v.v4

@@ -28,7 +28,7 @@ func (e *engine) translate(pkts []dpr.Packet) {
 func openEngine(n *network) (*engine, error) {
 	cfg := dpr.Config{MaxFlows: n.Flows + n.Flows/4}
 	own, peers := n.addr(thisHost), []dpr.Peer{{
-		Name: "entry", Way: dpr.ByLink, Addrs: []netip.Addr{n.addr(frontend)},
+		Name: "entry", Mode: dpr.L2, Addrs: []netip.Addr{n.addr(frontend)},
 		Counterparts: []dpr.Counterpart{{Service: "web", Frontend: n.addr(frontend), Own: n.addr(thisHost)}},
 	}}
 	hosts := []lb.Host{{ID: "here", Flags: lb.Local | lb.Draining}}

@@ -92,27 +92,27 @@ func BenchmarkFlows(b *testing.B) {
 	require.NoError(b, err)
 	before, _ := empty.Memlock()
 
-	each := func(do func(f *tracking.Carried) bool) time.Duration {
+	each := func(do func(f *tracking.Flow) bool) time.Duration {
 		start := time.Now()
 		for i := range uint32(count) {
 			client := netip.AddrFrom4([4]byte{11, byte(i >> 16), byte(i >> 8), byte(i)})
-			require.True(b, do(&tracking.Carried{
+			require.True(b, do(&tracking.Flow{
 				Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1024), Peer: 2,
-				Dialled: netip.MustParseAddrPort("10.1.0.2:80"),
+				Frontend: netip.MustParseAddrPort("10.1.0.2:80"),
 			}))
 		}
 		return time.Since(start) / time.Duration(count)
 	}
 	for b.Loop() {
-		installed := each(func(f *tracking.Carried) bool {
-			_, ok := m.Carry(f)
+		installed := each(func(f *tracking.Flow) bool {
+			_, ok := m.Install(f)
 			return ok
 		})
 		full, err := d.objects.Flows.Info()
 		require.NoError(b, err)
 		after, _ := full.Memlock()
 		found := each(m.Find)
-		each(func(f *tracking.Carried) bool { f.Mark = 1; m.Forget(f); return true })
+		each(func(f *tracking.Flow) bool { f.Mark = 1; m.Forget(f); return true })
 		b.ReportMetric(float64(installed), "ns/installed")
 		b.ReportMetric(float64(found), "ns/found")
 		b.ReportMetric(float64(after-before)/float64(count), "B/flow")

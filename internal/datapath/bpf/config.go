@@ -72,7 +72,7 @@ type Config struct {
 const DefaultPin = "/sys/fs/bpf/carom"
 
 // translated is the datapath's way to dpr.Peer.Servers.
-const translated = uint32(dpr.AndBack) + 1
+const translated = uint32(dpr.TunnelSymmetric) + 1
 
 func dialable(a netip.Addr) bool {
 	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == ""

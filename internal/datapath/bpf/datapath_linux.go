@@ -283,7 +283,7 @@ func (e endpoint) key() datapathEndpoint {
 func (d *programs) stats() (s datapath.Stats, err error) {
 	var noEntry, unknown, cookie, unsolicited uint64
 	for i, field := range []*uint64{
-		&s.NotService, &s.Local, &s.Carried, &s.FromPeers, &s.CapturedSYN, &s.CapturedOther,
+		&s.NotService, &s.Local, &s.Offloaded, &s.FromPeers, &s.CapturedSYN, &s.CapturedOther,
 		&s.FailOpen, &s.LimitedSYN, &s.Tagged, &s.PeerGone, &noEntry, &unknown, &cookie, &unsolicited, &s.ToClients, &s.Held,
 		&s.TableFull, &s.PortsChanged,
 	} {

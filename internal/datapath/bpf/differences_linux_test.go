@@ -250,7 +250,7 @@ var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 // wayHasChanged reports whether a peer has asked for another way back than before, and not only in a SYN.
 func (x *trial) wayHasChanged() bool {
 	for _, p := range x.peers[:back] {
-		wantsBack, ways := p.Way == dpr.AndBack, map[bool]bool{}
+		wantsBack, ways := p.Mode == dpr.TunnelSymmetric, map[bool]bool{}
 		for _, b := range x.before {
 			var h header.Packet
 			if h.Parse(x.inner(b)) != header.OK || !slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, h.Destination().Addr()) }) {

@@ -159,7 +159,7 @@ func sendTagged(t *testing.T, k *kernel, s sight, ingress *ebpf.Program, tags ..
 		goes("engine", b, b)
 	}
 	defer k.carry(t, s, linked)()
-	p.neighbour(t, int(k.nic), s.peer[dpr.ByLink].Addr(), family)
+	p.neighbour(t, int(k.nic), s.peer[dpr.L2].Addr(), family)
 	segment := dprtest.TCP(s.client, s.own, data)
 	goes(family+" by eth0", segment, hopped(segment))
 }

@@ -106,7 +106,7 @@ func TestFailuresOfRequests(t *testing.T) {
 	b := dprtest.TCP(r.config.Node, r.config.Node, syn)
 	for in := range lab.Injections(t) {
 		err := in.Do(func() error {
-			return r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByTunnel, 0, new(written))
+			return r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.Tunnel, 0, new(written))
 		})
 		if strings.Contains(in.Site, "RouteTo") {
 			require.ErrorContains(t, err, "no way")

@@ -91,13 +91,13 @@ func (m *flowMap) Counters(host, service string) *tracking.Counters {
 	return m.counters.at(m.counters.number(host, service))
 }
 
-// Carry implements tracking.Offload.
-func (m *flowMap) Carry(f *tracking.Carried) (known, ok bool) {
+// Install implements tracking.Offload.
+func (m *flowMap) Install(f *tracking.Flow) (known, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	slot, reached := m.slots[target{peer: f.Peer}]
 	if !reached {
-		slot, reached = m.slots[target{peer: f.Peer, service: f.Service, is6: f.Dialled.Addr().Is6()}]
+		slot, reached = m.slots[target{peer: f.Peer, service: f.Service, is6: f.Frontend.Addr().Is6()}]
 	}
 	if !reached && stateOf(f.State) != flowOpening {
 		slot, reached = m.slots[target{peer: f.Peer, recalled: true}]
@@ -140,7 +140,7 @@ func stateOf(s dpr.FlowState) uint32 {
 // enter puts a flow into the map. If a connection with the same ports is there, and nobody
 // has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
 // a flow that a serving host reports replaces one whose handshake is not complete.
-func (m *flowMap) enter(f *tracking.Carried, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
+func (m *flowMap) enter(f *tracking.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
 	var have datapathFlow
 	if m.flows.find(key, &have) {
 		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowOver && !told {
@@ -162,7 +162,7 @@ func (m *flowMap) enter(f *tracking.Carried, key *datapathFlowKey, next *datapat
 }
 
 // Find implements tracking.Offload.
-func (m *flowMap) Find(f *tracking.Carried) bool {
+func (m *flowMap) Find(f *tracking.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -177,7 +177,7 @@ func (m *flowMap) Find(f *tracking.Carried) bool {
 
 // Relay implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
 // packet completes the handshake instead.
-func (m *flowMap) Relay(f *tracking.Carried) {
+func (m *flowMap) Relay(f *tracking.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -189,7 +189,7 @@ func (m *flowMap) Relay(f *tracking.Carried) {
 }
 
 // Assured implements tracking.Offload.
-func (m *flowMap) Assured(f *tracking.Carried) bool {
+func (m *flowMap) Assured(f *tracking.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.slots == nil {
@@ -200,7 +200,7 @@ func (m *flowMap) Assured(f *tracking.Carried) bool {
 }
 
 // Forget implements tracking.Offload.
-func (m *flowMap) Forget(f *tracking.Carried) {
+func (m *flowMap) Forget(f *tracking.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -236,8 +236,8 @@ func (m *flowMap) forget(key *datapathFlowKey, have *datapathFlow) {
 const flowBatch = 1024
 
 // Flows implements tracking.Offload.
-func (m *flowMap) Flows() iter.Seq[tracking.Carried] {
-	return func(yield func(tracking.Carried) bool) {
+func (m *flowMap) Flows() iter.Seq[tracking.Flow] {
+	return func(yield func(tracking.Flow) bool) {
 		for key, value := range m.all() {
 			if f, known := m.carried(key, value); known && !yield(f) {
 				return
@@ -305,7 +305,7 @@ func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, valu
 
 // carried converts a flow of the map for the engine. It fails if the engine does not know
 // the flow's host yet.
-func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Carried, known bool) {
+func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Flow, known bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	host := m.hosts[f.Peer]
@@ -318,9 +318,9 @@ func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Carri
 }
 
 // carried converts a flow of the map for the engine.
-func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Carried {
-	c := tracking.Carried{
-		Proto: dpr.Proto(k.Protocol), Client: k.client(), Dialled: k.frontend(),
+func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Flow {
+	c := tracking.Flow{
+		Proto: dpr.Proto(k.Protocol), Client: k.client(), Frontend: k.frontend(),
 		Peer: peer, ISN: f.Isn, Mark: f.Since,
 		Age: time.Duration(now-f.Since) * flowSecond, Idle: time.Duration(now-f.Seen) * flowSecond,
 		State: states[min(f.State, flowOver)],
@@ -334,10 +334,10 @@ func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) 
 	return c
 }
 
-func keyOf(f *tracking.Carried) datapathFlowKey {
+func keyOf(f *tracking.Flow) datapathFlowKey {
 	return datapathFlowKey{
-		Client: wordsOf(f.Client.Addr()), Dialled: wordsOf(f.Dialled.Addr()),
-		ClientPort: netOrder(f.Client.Port()), Port: netOrder(f.Dialled.Port()), Protocol: uint8(f.Proto),
+		Client: wordsOf(f.Client.Addr()), Dialled: wordsOf(f.Frontend.Addr()),
+		ClientPort: netOrder(f.Client.Port()), Port: netOrder(f.Frontend.Port()), Protocol: uint8(f.Proto),
 	}
 }
 

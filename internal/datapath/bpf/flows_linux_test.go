@@ -29,7 +29,7 @@ func TestWhichFlowGetsThePorts(t *testing.T) {
 		f := r.flow(uint16(i), tt.peer)
 		f.State = tt.state
 		require.NoError(t, r.datapath.flows.add(new(keyOf(f)), &datapathFlow{State: tt.was, Peer: r.flows.slots[target{peer: linked}]}))
-		known, ok := r.flows.Carry(f)
+		known, ok := r.flows.Install(f)
 		require.Equal(t, []bool{!tt.replaces, true, tt.replaces}, []bool{known, ok, f.Peer == tunnelled}, i)
 	}
 }
@@ -78,7 +78,7 @@ func TestFullMapOfFlows(t *testing.T) {
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
 	m := newFlowMap(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil, nil)
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
-	require.False(t, m.Find(new(tracking.Carried)))
+	require.False(t, m.Find(new(tracking.Flow)))
 	require.Empty(t, slices.Collect(m.Flows()))
 }
 

@@ -21,7 +21,7 @@ func TestTunnelToASocket(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
 			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }
-			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.AndBack)
+			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.TunnelSymmetric)
 			cfg.Node, peer.Node = at(addrs(w.a), gue.Port), at(addrs(w.b), gue.Port)
 			a := startEngine(t, w.a, cfg, handOver)
 			require.NoError(t, a.net.setPeers([]dpr.Peer{peer}))
@@ -52,7 +52,7 @@ func TestTunnelToASocket(t *testing.T) {
 			read := func() dpr.Packet {
 				_, err := b.Read(pkts)
 				require.NoError(t, err)
-				require.Equal(t, dpr.AndBack, pkts[0].Way)
+				require.Equal(t, dpr.TunnelSymmetric, pkts[0].Mode)
 				return pkts[0]
 			}
 			write(client, dprtest.TCP(from, at(addrs(w.a), port), dprtest.Options{Flags: dprtest.SYN}), dpr.GSO{})

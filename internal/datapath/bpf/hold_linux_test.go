@@ -27,7 +27,7 @@ func TestHold(t *testing.T) {
 		socket := dprtest.TCP(addrPort(dial(t, k.host, s.own).LocalAddr()), s.own, data)
 		segment := dprtest.TCP(s.client, s.own, data)
 		other := netip.AddrPortFrom(s.client.Addr(), 1)
-		_, ok := k.flows.Carry(&tracking.Carried{Service: "web", Proto: dpr.TCP, Client: other, Dialled: s.own, Peer: linked, State: dpr.Established})
+		_, ok := k.flows.Install(&tracking.Flow{Service: "web", Proto: dpr.TCP, Client: other, Frontend: s.own, Peer: linked, State: dpr.Established})
 		require.True(t, ok)
 		far := data
 		far.Seq = 1 << 31
@@ -76,8 +76,8 @@ func TestExpectedAckCannotBeGuessed(t *testing.T) {
 	k, seen := newKernel(t, 0), map[uint32]bool{}
 	s := k.see(0)
 	for port := range uint16(3) {
-		f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Dialled: s.own, Peer: linked}
-		k.flows.Carry(&f)
+		f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own, Peer: linked}
+		k.flows.Install(&f)
 		var flow datapathFlow
 		require.NoError(t, k.datapath.objects.Flows.Lookup(new(keyOf(&f)), &flow))
 		seen[flow.Answer] = true
@@ -101,8 +101,8 @@ func TestCarriedStates(t *testing.T) {
 		{dpr.UDP, dpr.UDPNew, 1, 1},
 		{dpr.UDP, dpr.UDPFlow, 1, 1},
 	} {
-		f := tracking.Carried{Service: "web", Proto: c.proto, Client: s.client, Dialled: s.own, Peer: linked, State: c.state}
-		known, ok := k.flows.Carry(&f)
+		f := tracking.Flow{Service: "web", Proto: c.proto, Client: s.client, Frontend: s.own, Peer: linked, State: c.state}
+		known, ok := k.flows.Install(&f)
 		require.Equal(t, []bool{false, true}, []bool{known, ok})
 		list := slices.Collect(k.flows.Flows())
 		require.Len(t, list, 1)
@@ -130,7 +130,7 @@ func TestAdoptedAddress(t *testing.T) {
 		k.requireTunnel(t, s)
 		adopted := peerAddrs(back)
 		own, peer := k.ends(back)
-		web := s.peer[dpr.AndBack]
+		web := s.peer[dpr.TunnelSymmetric]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
 		k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
 		k.clearNAT(t)
@@ -139,11 +139,11 @@ func TestAdoptedAddress(t *testing.T) {
 		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
 
 		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
-		for _, f := range []tracking.Carried{
-			{Service: "web", Proto: dpr.TCP, Client: carried, Dialled: web, Peer: linked, State: dpr.Established},
-			{Service: "game", Proto: dpr.UDP, Client: here, Dialled: game},
+		for _, f := range []tracking.Flow{
+			{Service: "web", Proto: dpr.TCP, Client: carried, Frontend: web, Peer: linked, State: dpr.Established},
+			{Service: "game", Proto: dpr.UDP, Client: here, Frontend: game},
 		} {
-			_, ok := k.flows.Carry(&f)
+			_, ok := k.flows.Install(&f)
 			require.True(t, ok)
 		}
 		opens, segment, datagram := dprtest.TCP(s.client, web, syn), dprtest.TCP(s.client, web, data), dprtest.UDP(here, game, data)
@@ -191,12 +191,12 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	})
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
 	gone.Counterparts = counterparts(dead, addrs(w.a))
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
 	gone.Counterparts = counterparts(dead, addrs(w.b))
-	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink), gone}))
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2), gone}))
 	require.NoError(t, a.net.setServices(at(w.a, dead)))
 	gone.ID, gone.Dead, gone.Counterparts = 0, true, counterparts(dead, addrs(w.a))
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink), gone}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
 	for _, e := range []*engine{a, b} {
 		e.net.Beat()
@@ -221,8 +221,8 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
-		known := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Dialled: to, Peer: 1, State: dpr.Established}
-		_, ok := a.net.Offload().Carry(&known)
+		known := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Frontend: to, Peer: 1, State: dpr.Established}
+		_, ok := a.net.Offload().Install(&known)
 		require.True(t, ok)
 		_, err = there.Read(make([]byte, 1))
 		require.NoError(t, err)
@@ -302,14 +302,14 @@ func TestCarriedElsewhere(t *testing.T) {
 	t.Parallel()
 	k := newKernel(t, 0)
 	s := k.see(0)
-	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
-	_, ok := k.flows.Carry(&f)
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: linked}
+	_, ok := k.flows.Install(&f)
 	require.True(t, ok)
 	f.Peer, f.State = tunnelled, dpr.Established
-	known, ok := k.flows.Carry(&f)
+	known, ok := k.flows.Install(&f)
 	require.Equal(t, []bool{false, true}, []bool{known, ok})
 	f.Peer = linked
-	known, _ = k.flows.Carry(&f)
+	known, _ = k.flows.Install(&f)
 	require.True(t, known)
 	require.Equal(t, tunnelled, f.Peer, "one that is open stays")
 	k.flows.Forget(&slices.Collect(k.flows.Flows())[0])

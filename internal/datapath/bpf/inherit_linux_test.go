@@ -81,7 +81,7 @@ func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 	slices.Reverse(state.Peers)
 	for i := range state.Peers {
 		if p := &state.Peers[i]; !p.Dead {
-			p.ID, p.Way, p.MTU = p.ID+100, dpr.Unreached, 0
+			p.ID, p.Mode, p.MTU = p.ID+100, dpr.NoPath, 0
 		}
 	}
 	require.NoError(t, r.Apply(state))
@@ -99,7 +99,7 @@ func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 
 func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
 	stranger, moved, died := member(back), member(plain), member(linked)
-	stranger.Way, moved.Servers["web"][0], died.ID, died.Dead = dpr.Unreached, netip.MustParseAddrPort("10.1.0.99:80"), 0, true
+	stranger.Mode, moved.Servers["web"][0], died.ID, died.Dead = dpr.NoPath, netip.MustParseAddrPort("10.1.0.99:80"), 0, true
 	for name, peers := range map[string][]dpr.Peer{
 		"no peers": nil, "a host that gets an old slot": {stranger}, "a server that has moved": {moved}, "a host that has died": {died},
 	} {

@@ -39,9 +39,9 @@ type kernel struct {
 
 // The peers of a kernel, named after the way to each.
 const (
-	linked    = dpr.PeerID(dpr.ByLink)
-	tunnelled = dpr.PeerID(dpr.ByTunnel)
-	back      = dpr.PeerID(dpr.AndBack)
+	linked    = dpr.PeerID(dpr.L2)
+	tunnelled = dpr.PeerID(dpr.Tunnel)
+	back      = dpr.PeerID(dpr.TunnelSymmetric)
 )
 
 // plain runs no router.
@@ -84,7 +84,7 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
 		p := peerAddrs(id)
 		peers = append(peers, dpr.Peer{
-			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Way: dpr.Way(id), MTU: 1500,
+			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Mode: dpr.ForwardingMode(id), MTU: 1500,
 		})
 	}
 	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}

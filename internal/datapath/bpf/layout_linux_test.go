@@ -21,10 +21,10 @@ func TestStateOfAnotherLayout(t *testing.T) {
 	w := newWorld(t)
 	pin := pinFolder(t)
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
-	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
+	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
 	serveEcho(t, w.b, ":80")
 	a, _ := pinned(t, w, w.a, pin)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
 	echo(t, c, 1000)
 	flows, peers := timeless(a.net), a.net.datapath.cast
@@ -35,13 +35,13 @@ func TestStateOfAnotherLayout(t *testing.T) {
 	a, _ = pinned(t, w, w.a, pin)
 	require.Equal(t, peers, a.net.datapath.cast)
 	echo(t, c, 1000)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	require.Equal(t, flows, timeless(a.net))
 	finish(t, c)
 }
 
 // timeless returns a host's flows without their ages.
-func timeless(n *testNet) (all []tracking.Carried) {
+func timeless(n *testNet) (all []tracking.Flow) {
 	for f := range n.Offload().Flows() {
 		f.Age, f.Idle = 0, 0
 		all = append(all, f)

@@ -229,5 +229,5 @@ func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.port(k.Cli
 func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.port(k.Port) }
 
 func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
-	return keyOf(&tracking.Carried{Proto: dpr.TCP, Client: client, Dialled: frontend})
+	return keyOf(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: frontend})
 }

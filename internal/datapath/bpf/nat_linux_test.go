@@ -82,7 +82,7 @@ func (k *kernel) addAddress(t *testing.T, s sight) netip.Addr {
 
 // A peer's address leads only to the services that the peer offers there, each at its own counterpart.
 func offeredServices(t *testing.T, k *kernel, s sight) {
-	web, second := s.peer[dpr.ByLink], k.addAddress(t, s)
+	web, second := s.peer[dpr.L2], k.addAddress(t, s)
 	game := withPort(web, 1009)
 	parts := fragments(sight{client: s.client, game: game})
 	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Own: s.own.Addr()})
@@ -104,7 +104,7 @@ func offeredServices(t *testing.T, k *kernel, s sight) {
 // Open flows keep their counterpart, also when there is none any more. A new connection on the ports of a
 // closed one gets the new counterpart.
 func changedCounterpart(t *testing.T, k *kernel, s sight) {
-	web, second := s.peer[dpr.ByLink], k.addAddress(t, s)
+	web, second := s.peer[dpr.L2], k.addAddress(t, s)
 	open, datagram := k.connection(t, s.client, web).handshake(), dprtest.UDP(s.client, withPort(web, 1000), data)
 	k.deliver(t, datagram)
 	closed := k.connection(t, withPort(s.client, 1), web).handshake()
@@ -170,12 +170,12 @@ func countsOfConnections(t *testing.T, k *kernel, s sight) {
 		{"ports reused, and half open", "cS sSA cA cR cS sSA", "001000", 1, false},
 		{"ports reused after a silent end", "cS sSA cA cS sSA cA", "001101", 2, true},
 	} {
-		for _, frontend := range []netip.AddrPort{s.own, s.peer[dpr.ByLink]} {
+		for _, frontend := range []netip.AddrPort{s.own, s.peer[dpr.L2]} {
 			k.clearNAT(t)
 			c, opened := k.connection(t, s.client, frontend), k.Sockets("web").Opened.Load()
 			require.Equal(t, tt.counts, c.play(tt.script), "%s at %v", tt.name, frontend)
 			require.Equal(t, tt.opened, k.Sockets("web").Opened.Load()-opened, "%s at %v", tt.name, frontend)
-			k.flood(t, s, dprtest.TCP, s.own, s.peer[dpr.ByLink])
+			k.flood(t, s, dprtest.TCP, s.own, s.peer[dpr.L2])
 			require.Equal(t, tt.survives, c.isKnown(), "%s at %v", tt.name, frontend)
 		}
 	}
@@ -202,7 +202,7 @@ func (k *kernel) flood(t *testing.T, s sight, build func(from, to netip.AddrPort
 // Packets of somebody who does not know the sequence numbers neither open a connection, nor make one evictable.
 func forgedPackets(t *testing.T, k *kernel, s sight) {
 	const blind = 1 << 29
-	c := k.connection(t, s.client, s.peer[dpr.ByLink])
+	c := k.connection(t, s.client, s.peer[dpr.L2])
 	forge := func(flags dprtest.Flags, seq, ack uint32) {
 		k.deliver(t, dprtest.TCP(c.client, c.frontend, dprtest.Options{Flags: flags, Seq: c.clientSeq + seq, Ack: c.serverSeq + ack}))
 	}
@@ -229,7 +229,7 @@ func forgedPackets(t *testing.T, k *kernel, s sight) {
 
 // Floods take a bounded part of the table, and evict neither connections nor UDP flows that have lasted.
 func floods(t *testing.T, k *kernel, s sight) {
-	web, game, limits := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000), divideTable(smallTable)
+	web, game, limits := s.peer[dpr.L2], withPort(s.peer[dpr.L2], 1000), divideTable(smallTable)
 	open := []*connection{k.connection(t, s.client, web).handshake(), k.connection(t, s.client, s.own).handshake()}
 	k.deliver(t, dprtest.UDP(s.client, game, data))
 	k.age(3600)
@@ -265,14 +265,14 @@ func floods(t *testing.T, k *kernel, s sight) {
 func socketInTheWay(t *testing.T, k *kernel, s sight) {
 	serveEcho(t, k.host, s.own.String())
 	client := addrPort(dial(t, k.host, s.own).LocalAddr())
-	require.NotEqual(t, client, k.connection(t, client, s.peer[dpr.ByLink]).handshake().remote)
+	require.NotEqual(t, client, k.connection(t, client, s.peer[dpr.L2]).handshake().remote)
 	require.Equal(t, client, k.connection(t, client, s.own).handshake().remote)
 }
 
 // Peers are told in time that the table is full. Direct flows then pass without an entry, and leave the last
 // ones to translated flows.
 func fullTable(t *testing.T, k *kernel, s sight) {
-	limits, web := divideTable(smallTable), s.peer[dpr.ByLink]
+	limits, web := divideTable(smallTable), s.peer[dpr.L2]
 	var all []*connection
 	fill := func(size int32, frontend netip.AddrPort) {
 		for len(all) < int(size) {
@@ -319,8 +319,8 @@ func sweptConnections(t *testing.T, k *kernel, s sight) {
 	serveEcho(t, k.host, s.own.String())
 	k.age(10) // ahead of the kernel's clock
 	idle := k.connection(t, addrPort(dial(t, k.host, s.own).LocalAddr()), s.own).handshake()
-	vanished := k.connection(t, s.client, s.peer[dpr.ByLink]).handshake()
-	closed := k.connection(t, withPort(s.client, 1), s.peer[dpr.ByLink]).handshake()
+	vanished := k.connection(t, s.client, s.peer[dpr.L2]).handshake()
+	closed := k.connection(t, withPort(s.client, 1), s.peer[dpr.L2]).handshake()
 	closed.request(rstFlag)
 
 	inner, e, _ := k.datapath.nat.find(new(tcpKey(vanished.client, vanished.frontend)))
@@ -343,7 +343,7 @@ func sweptConnections(t *testing.T, k *kernel, s sight) {
 // A UDP flow ends when it has been idle in both directions, and sooner if it was short.
 func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
 	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * flowSecond, UDP: 1000 * flowSecond})
-	game := withPort(s.peer[dpr.ByLink], 1000)
+	game := withPort(s.peer[dpr.L2], 1000)
 	k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
 	k.deliver(t, dprtest.UDP(s.client, game, data))
 	k.sweepAfter(t, 90*flowSecond)
@@ -365,22 +365,22 @@ func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
 
 // Peers and operators ask by outer ends.
 func queries(t *testing.T, k *kernel, s sight) {
-	web := s.peer[dpr.ByLink]
+	web := s.peer[dpr.L2]
 	k.connection(t, s.client, s.own).handshake()
 	changed := k.connection(t, s.client, web).handshake()
 	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
-	lives := make([]tracking.Life, 3)
-	require.NoError(t, k.Lives([]tracking.Question{
-		{Client: s.client, Dialled: web}, {Client: withPort(s.client, 1), Dialled: web}, {Client: s.client, Dialled: s.peer[dpr.AndBack]},
+	lives := make([]tracking.SocketState, 3)
+	require.NoError(t, k.SocketStates([]tracking.Query{
+		{Client: s.client, Frontend: web}, {Client: withPort(s.client, 1), Frontend: web}, {Client: s.client, Frontend: s.peer[dpr.TunnelSymmetric]},
 	}, lives))
-	require.Equal(t, []tracking.Life{tracking.Open, tracking.Gone, tracking.Gone}, lives)
+	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, lives)
 
 	list, err := k.Served([]netip.Addr{web.Addr()}, nil)
 	require.NoError(t, err)
 	require.Len(t, list, 1)
 	list[0].Age, list[0].Idle = 0, 0
-	require.Equal(t, tracking.Carried{
-		Proto: dpr.TCP, Client: s.client, Dialled: web, State: dpr.Established, Inner: dpr.Ends{Client: changed.remote, Frontend: s.own},
+	require.Equal(t, tracking.Flow{
+		Proto: dpr.TCP, Client: s.client, Frontend: web, State: dpr.Established, Inner: dpr.FlowKey{Client: changed.remote, Frontend: s.own},
 	}, list[0])
 }
 

@@ -34,7 +34,7 @@ func openNetwork(cfg Config, interfaces ...string) (*network.Host, error) {
 	for _, s := range cfg.Services {
 		dialled = append(dialled, s.Addrs...)
 	}
-	return network.Open(network.Config{Node: cfg.Node.Addr(), Dialled: dialled, Interfaces: interfaces, Log: cfg.Log})
+	return network.Open(network.Config{Node: cfg.Node.Addr(), Frontends: dialled, Interfaces: interfaces, Log: cfg.Log})
 }
 
 func openOnly(cfg Config, interfaces ...string) (*testNet, error) {
@@ -103,7 +103,7 @@ func (n *testNet) holdFor(addrs []netip.Addr, d time.Duration) error {
 	return n.change(func(s *datapath.State) { s.Holds = holds })
 }
 
-func (n *testNet) sendProbe(p *dpr.Packet, by dpr.Way, mtu int, to dpr.Writer) error {
+func (n *testNet) sendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int, to dpr.Writer) error {
 	n.cfg.Device = to
 	return n.SendProbe(p, by, mtu)
 }

@@ -28,7 +28,7 @@ func TestInterfaceMadeAgain(t *testing.T) {
 			cfg := w.config(w.a, noTCX)
 			cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 			e := startEngine(t, w.a, cfg, nil)
-			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 			e.net.Beat()
 			to := netip.AddrPortFrom(w.a.Addr4(), port)
 			serveEcho(t, w.a, to.String())
@@ -41,7 +41,7 @@ func TestInterfaceMadeAgain(t *testing.T) {
 			}})
 			require.NoError(t, err)
 			require.Eventually(t, func() bool { return slices.Equal(e.missing(t), []string{"eth0"}) }, limit, time.Millisecond)
-			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}), "what is known of peers stays")
+			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}), "what is known of peers stays")
 			require.NoError(t, plug())
 			require.Eventually(t, func() bool { return e.missing(t) == nil }, limit, time.Millisecond)
 

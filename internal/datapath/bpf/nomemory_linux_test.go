@@ -48,7 +48,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		k := newKernel(t, family)
 		s := k.see(family)
 		own, peer := k.ends(back)
-		at, answer := s.peer[dpr.AndBack], dprtest.TCP(s.own, s.client, data)
+		at, answer := s.peer[dpr.TunnelSymmetric], dprtest.TCP(s.own, s.client, data)
 		inside := passage{"inside UDP", enclosed(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
 		raw := sight{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.see(0).own}

@@ -50,15 +50,15 @@ type passage struct {
 
 // A sight has the addresses for packets of one family.
 type sight struct {
-	client, own, game netip.AddrPort                  // services are dialled at own and game here
-	peer              [dpr.AndBack + 1]netip.AddrPort // by the way to the peer
+	client, own, game netip.AddrPort                          // services are dialled at own and game here
+	peer              [dpr.TunnelSymmetric + 1]netip.AddrPort // by the way to the peer
 }
 
 func (k *kernel) see(i int) (s sight) {
 	s.client = netip.AddrPortFrom([]netip.Addr{netip.MustParseAddr("192.0.2.7"), netip.MustParseAddr("2001:db8::7")}[i], 40000)
 	s.own = netip.AddrPortFrom(addrs(k.host)[i], port)
 	s.game = netip.AddrPortFrom(addrs(k.host)[i], 1000)
-	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
 		a := peerAddrs(dpr.PeerID(way))[i]
 		s.peer[way] = netip.AddrPortFrom(a, port)
 	}
@@ -68,12 +68,12 @@ func (k *kernel) see(i int) (s sight) {
 // carry makes a peer serve the client's flows, until the returned function is called.
 func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 	t.Helper()
-	flows := []tracking.Carried{
-		{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: id, State: dpr.Established},
-		{Service: "game", Proto: dpr.UDP, Client: s.client, Dialled: s.game, Peer: id},
+	flows := []tracking.Flow{
+		{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: id, State: dpr.Established},
+		{Service: "game", Proto: dpr.UDP, Client: s.client, Frontend: s.game, Peer: id},
 	}
 	for i := range flows {
-		known, ok := k.flows.Carry(&flows[i])
+		known, ok := k.flows.Install(&flows[i])
 		require.True(t, ok)
 		require.False(t, known)
 	}
@@ -157,7 +157,7 @@ func fragments(s sight) [][]byte {
 
 // errorAbout returns an ICMP error from a router that quotes the least that it must.
 func errorAbout(s sight, b []byte) []byte {
-	return dprtest.TooBig(s.peer[dpr.ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote)
+	return dprtest.TooBig(s.peer[dpr.L2].Addr().Prev(), b, 1280, dprtest.ShortQuote)
 }
 
 // options adds extension headers that change nothing.
@@ -168,18 +168,18 @@ func options(s sight, o dprtest.Options) dprtest.Options {
 }
 
 func packetsToPeers(t *testing.T, k *kernel, s sight) {
-	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
 		t.Run(way.String(), func(t *testing.T) {
 			defer k.carry(t, s, dpr.PeerID(way))()
 			on := func(b []byte) []byte { // after one more hop
-				if way == dpr.ByLink {
+				if way == dpr.L2 {
 					return b
 				}
 				from, to := k.ends(dpr.PeerID(way))
-				return enclosed(from, to, b, way == dpr.AndBack)
+				return enclosed(from, to, b, way == dpr.TunnelSymmetric)
 			}
 			clamped, last, marked := syn, data, data
-			clamped.MSS = k.segmentSize(s, dpr.AndBack)
+			clamped.MSS = k.segmentSize(s, dpr.TunnelSymmetric)
 			last.TTL = 1
 			marked.TOS = 0xb9 // expedited, and ECN-capable
 			long := data
@@ -269,7 +269,7 @@ func errorsToPeers(t *testing.T, k *kernel, s sight) {
 
 // aboutFragment is errorAbout for packets that may have a fragment header.
 func aboutFragment(s sight, b []byte) []byte {
-	return dprtest.TooBig(s.peer[dpr.ByLink].Addr().Prev(), b, 1280, dprtest.ShortQuote+header.IPv6FragmentLen)
+	return dprtest.TooBig(s.peer[dpr.L2].Addr().Prev(), b, 1280, dprtest.ShortQuote+header.IPv6FragmentLen)
 }
 
 // options4 returns options without extension headers, behind which no quoted ports are
@@ -311,7 +311,7 @@ func fragmentsWithoutEngine(t *testing.T, k *kernel, s sight) {
 func segmentSizes(t *testing.T, k *kernel, s sight) {
 	defer k.carry(t, s, back)()
 	from, to := k.ends(back)
-	fits := k.segmentSize(s, dpr.AndBack)
+	fits := k.segmentSize(s, dpr.TunnelSymmetric)
 	size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
 	stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
 	pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }
@@ -351,15 +351,15 @@ func segmentSizes(t *testing.T, k *kernel, s sight) {
 }
 
 // mtu returns the MTU of a way.
-func (k *kernel) mtu(way dpr.Way) int {
-	if way == dpr.ByLink {
+func (k *kernel) mtu(way dpr.ForwardingMode) int {
+	if way == dpr.L2 {
 		return 1500
 	}
 	return 1500 - gue.Overhead(k.cfg.Node.Addr().Is6())
 }
 
 // segmentSize returns the MSS that fits a way.
-func (k *kernel) segmentSize(s sight, way dpr.Way) uint16 {
+func (k *kernel) segmentSize(s sight, way dpr.ForwardingMode) uint16 {
 	return uint16(k.mtu(way) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 }
 

@@ -32,17 +32,17 @@ type written int
 func (w *written) Write(p []dpr.Packet) (int, error) { *w = written(p[0].Len); return 1, nil }
 
 func waysToPeers(t *testing.T, k *kernel, s sight) {
-	nl, near, far := k.host.Netlink(), s.peer[dpr.ByLink], s.client
+	nl, near, far := k.host.Netlink(), s.peer[dpr.L2], s.client
 	overhead := gue.Overhead(far.Addr().Is6())
-	best := func(node netip.AddrPort, way dpr.Way, slot uint32) []int {
-		d := k.bestWay(&dpr.Peer{Name: "1", Node: node, Way: way, MTU: 9000}, slot)
+	best := func(node netip.AddrPort, way dpr.ForwardingMode, slot uint32) []int {
+		d := k.bestWay(&dpr.Peer{Name: "1", Node: node, Mode: way, MTU: 9000}, slot)
 		return []int{int(d.Way), int(d.Mtu)}
 	}
 	used := k.flows.slots[target{peer: linked}]
-	require.Equal(t, []int{int(dpr.ByTunnel), 1500 - overhead}, best(near, dpr.Unreached, 99))
-	require.Equal(t, []int{int(dpr.ByLink), 1500}, best(near, dpr.Unreached, used), "it keeps its way")
+	require.Equal(t, []int{int(dpr.Tunnel), 1500 - overhead}, best(near, dpr.NoPath, 99))
+	require.Equal(t, []int{int(dpr.L2), 1500}, best(near, dpr.NoPath, used), "it keeps its way")
 	for _, unreachable := range []netip.AddrPort{far, s.own} {
-		require.Equal(t, []int{0, 0}, best(unreachable, dpr.ByLink, 99))
+		require.Equal(t, []int{0, 0}, best(unreachable, dpr.L2, 99))
 		_, err := k.network.PathMTU(unreachable.Addr(), false)
 		require.ErrorContains(t, err, "no route")
 		_, err = k.wayToServer("x", unreachable)
@@ -51,7 +51,7 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 	route := &netlink.Route{Dst: hostNet(far.Addr()), Gw: near.Addr().Prev().AsSlice(), MTU: 1400}
 	require.NoError(t, nl.RouteAdd(route))
 	defer nl.RouteDel(route)
-	require.Equal(t, []int{int(dpr.ByTunnel), 1400 - overhead}, best(far, dpr.ByLink, 99))
+	require.Equal(t, []int{int(dpr.Tunnel), 1400 - overhead}, best(far, dpr.L2, 99))
 	mtu, err := k.network.PathMTU(far.Addr(), false)
 	require.NoError(t, err)
 	require.Equal(t, 1400, mtu)
@@ -63,38 +63,38 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 	b := dprtest.TCP(s.own, s.own, syn)
 	p, least := dpr.Packet{Buf: b, Len: len(b), Peer: linked}, map[bool]int{true: 1280, false: 600}[far.Addr().Is6()]
 	for _, tt := range []struct {
-		by        dpr.Way
+		by        dpr.ForwardingMode
 		mtu, want int
-	}{{dpr.ByLink, 0, len(b)}, {dpr.ByLink, 9000, 1500}, {dpr.ByLink, 600, least}, {dpr.ByTunnel, 1400, k.mtu(dpr.ByTunnel) - 100}} {
+	}{{dpr.L2, 0, len(b)}, {dpr.L2, 9000, 1500}, {dpr.L2, 600, least}, {dpr.Tunnel, 1400, k.mtu(dpr.Tunnel) - 100}} {
 		require.NoError(t, k.sendProbe(&p, tt.by, tt.mtu, &length))
 		require.EqualValues(t, tt.want, length)
 		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.datapath.objects.Peers, uint32(probeSlot)).Way)
 	}
-	long := datapath.PadProbe(&p, dpr.ByLink, far.Addr(), 1500, 600)
+	long := datapath.PadProbe(&p, dpr.L2, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
 	require.EqualValues(t, least, long.Len)
 	for peer, want := range map[dpr.PeerID]string{99: "no such peer", plain: "no way"} {
 		p.Peer = peer
-		require.ErrorContains(t, k.sendProbe(&p, dpr.ByLink, 0, &length), want)
+		require.ErrorContains(t, k.sendProbe(&p, dpr.L2, 0, &length), want)
 	}
-	require.ErrorContains(t, k.sendProbe(new(dpr.Packet), dpr.ByLink, 0, &length), "not an IP packet")
+	require.ErrorContains(t, k.sendProbe(new(dpr.Packet), dpr.L2, 0, &length), "not an IP packet")
 }
 
 func flowMapRules(t *testing.T, k *kernel, s sight) {
 	m, peers := k.flows, k.state.Peers
 	defer k.setPeers(peers)
 	changed := slices.Clone(peers)
-	changed[0].Way, changed[1].ID = dpr.Unreached, 0
+	changed[0].Mode, changed[1].ID = dpr.NoPath, 0
 	require.NoError(t, k.setPeers(changed))
 	own, dead := k.ends(tunnelled)
 	k.expect(t, "drop, unknown peer", enclosed(dead, own, dprtest.TCP(s.client, s.own, syn), false))
 	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelled}, "the engine may have to forget its flows")
 
-	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked}
-	_, ok := m.Carry(&f)
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: linked}
+	_, ok := m.Install(&f)
 	require.False(t, ok, "no new flows for a peer that probes do not reach")
 	f.State = dpr.Established
-	_, ok = m.Carry(&f)
+	_, ok = m.Install(&f)
 	require.True(t, ok)
 	key := keyOf(&f)
 	f.Mark, f.Peer = lookUp[datapathFlow](t, m.flows.entries, &key).Since+1, 0
@@ -121,8 +121,8 @@ func natPorts(t *testing.T, k *kernel, s sight) {
 	m.sessions = &sessions{entries: m.sessions.entries, first: 9, last: 9, seconds: func() uint32 { return now }}
 	carries := func(proto dpr.Proto, after uint32) bool {
 		now += after
-		f := tracking.Carried{Service: "web", Proto: proto, Client: s.client, Dialled: s.own, Peer: plain}
-		_, ok := m.Carry(&f)
+		f := tracking.Flow{Service: "web", Proto: proto, Client: s.client, Frontend: s.own, Peer: plain}
+		_, ok := m.Install(&f)
 		if key := keyOf(&f); ok {
 			require.EqualValues(t, 9, k.port(t, proto, s.client, s.own))
 			m.forget(&key, new(lookUp[datapathFlow](t, m.flows.entries, &key)))
@@ -157,11 +157,11 @@ func TestWhatIsInherited(t *testing.T) {
 	require.NoError(t, err)
 	defer old.Close()
 	server := netip.AddrPortFrom(w.client.Addr4(), 8080)
-	peers := []dpr.Peer{peerAt(w.b, dpr.ByLink), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
+	peers := []dpr.Peer{peerAt(w.b, dpr.L2), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
 	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
 		old.datapath.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
-	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: server, Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
-	old.flows.Carry(&f)
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: server, Frontend: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
+	old.flows.Install(&f)
 	old.flows.sessions.take(server, new(keyOf(&f))) // of an earlier connection on the same ports
 	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")
 	require.NoError(t, old.Close())

@@ -58,7 +58,7 @@ func (n *Net) syncPeers() error {
 			return err
 		}
 		reached[target{peer: p.ID, recalled: true}] = slot
-		if p.Way != dpr.Unreached {
+		if p.Mode != dpr.NoPath {
 			reached[target{peer: p.ID}] = slot
 		}
 		if p.ID == 0 {
@@ -222,25 +222,25 @@ func (n *Net) lastWay(name string, slot uint32) (none datapathPeer) {
 // tunnel. If nothing can be used, or no way is known, it is the previous one. If there was
 // none, it is the tunnel, since answers to the peer's probes may have to return through it.
 func (n *Net) bestWay(p *dpr.Peer, slot uint32) datapathPeer {
-	have, way := n.lastWay(p.Name, slot), p.Way
-	if way == dpr.Unreached && have.Way == uint32(dpr.Unreached) {
-		way = dpr.ByTunnel
+	have, way := n.lastWay(p.Name, slot), p.Mode
+	if way == dpr.NoPath && have.Way == uint32(dpr.NoPath) {
+		way = dpr.Tunnel
 	}
-	for ; dpr.ByLink <= way && way <= dpr.AndBack; way++ {
+	for ; dpr.L2 <= way && way <= dpr.TunnelSymmetric; way++ {
 		if d, ok := n.wayTo(p, way); ok {
 			return d
 		}
 	}
-	if have.Way != uint32(dpr.Unreached) {
+	if have.Way != uint32(dpr.NoPath) {
 		have.Cookie = n.cookieFor(have.Node.addr()) // the keys may have changed
 	}
 	return have
 }
 
 // wayTo returns how the datapath reaches a peer in a given way, and whether it can.
-func (n *Net) wayTo(p *dpr.Peer, by dpr.Way) (d datapathPeer, ok bool) {
+func (n *Net) wayTo(p *dpr.Peer, by dpr.ForwardingMode) (d datapathPeer, ok bool) {
 	route, ok := n.network.RouteTo(p.Node.Addr())
-	if !ok || by == dpr.ByLink && !route.OnLink {
+	if !ok || by == dpr.L2 && !route.OnLink {
 		return d, false
 	}
 	d = datapathPeer{Way: uint32(by), Ifindex: uint32(route.Link.Attrs().Index), Node: wordsOf(p.Node.Addr())}
@@ -249,7 +249,7 @@ func (n *Net) wayTo(p *dpr.Peer, by dpr.Way) (d datapathPeer, ok bool) {
 	if p.NoRelay {
 		d.NoRelay = 1
 	}
-	if by == dpr.ByLink {
+	if by == dpr.L2 {
 		n.neighbours(&d, p)
 	} else {
 		route.MTU -= gue.Overhead(!p.Node.Addr().Unmap().Is4())
@@ -327,7 +327,7 @@ func (d *programs) setCast(want *cast) error {
 // peer's stack removes the padding. The packet becomes as long as the longest that fits the
 // way, as far as the kernel knows, but on the wire no longer than mtu, including a tunnel's
 // headers. If mtu is 0, it is not padded.
-func (n *Net) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
+func (n *Net) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
 	var h header.Packet
 	if h.Parse(p.Bytes()) != header.OK {
 		return errors.New("bpf: SendProbe: not an IP packet")
@@ -344,7 +344,7 @@ func (n *Net) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
 	peer := n.state.Peers[i]
 	peer.MTU = dpr.MaxPacket // the MTU of its flows' way does not apply to this one
 	way, ok := n.wayTo(&peer, by)
-	if by == dpr.Unreached {
+	if by == dpr.NoPath {
 		way, ok = n.wayToClient(h.Destination().Addr())
 	}
 	if !ok {

@@ -26,7 +26,7 @@ func TestAddressesOfPeers(t *testing.T) {
 	cfg := hollow(w.config(w.b, false))
 	cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 	n := startEngine(t, w.b, cfg, nil).net
-	peer := peerAt(w.a, dpr.ByLink)
+	peer := peerAt(w.a, dpr.L2)
 	for _, c := range []struct{ addr, reason string }{
 		{"10.1.9.9", ""},
 		{"fd01::9", ""},
@@ -61,7 +61,7 @@ func TestAddressesOfPeers(t *testing.T) {
 
 // Flows to a peer that is left out end, and others go on.
 func TestPeerLeftOut(t *testing.T) {
-	w, a, _ := redirecting(t, dpr.ByLink)
+	w, a, _ := redirecting(t, dpr.L2)
 	ln, err := w.b.Listen("tcp", "10.1.0.3:80") // a server need not listen at all addresses
 	require.NoError(t, err)
 	defer ln.Close()
@@ -86,8 +86,8 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 		require.Equal(t, wire(keys[0].Cookie(own, node)), r.datapath.peers[1].Cookie)
 		require.Equal(t, wire(keys[last].Cookie(node, own)), r.datapath.sources[wordsOf(node)].Cookies[1])
 	}
-	require.EqualValues(t, dpr.ByLink, r.datapath.peers[1].Way)
-	require.EqualValues(t, dpr.ByTunnel, r.bestWay(&dpr.Peer{Node: p.Node}, 2).Way, "for answers to a new peer's probes")
+	require.EqualValues(t, dpr.L2, r.datapath.peers[1].Way)
+	require.EqualValues(t, dpr.Tunnel, r.bestWay(&dpr.Peer{Node: p.Node}, 2).Way, "for answers to a new peer's probes")
 	require.Equal(t, wordsOf(node).Word[3], r.datapath.peers[1].Via4)
 	require.Equal(t, wordsOf(p.Addrs[1]), r.datapath.peers[1].Via6)
 	elsewhere := datapathPeer{Ifindex: 99}
@@ -100,7 +100,7 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 	var length written
 	b := dprtest.TCP(p.Node, p.Node, syn)
 	p.MTU = 1000
-	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.ByLink, 9000, &length)))
+	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.L2, 9000, &length)))
 	require.EqualValues(t, 1500, length, "a probe may find a better way")
 
 	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
@@ -126,8 +126,8 @@ func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
 func TestUnreachedPeerBehindAGateway(t *testing.T) {
 	r, p := newRig(t), member(linked)
 	require.NoError(t, r.host.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
-	p.Node, p.Way = netip.MustParseAddrPort("198.51.100.1:6080"), dpr.Unreached
-	_, ok := r.start(p).wayTo(&p, dpr.ByLink)
+	p.Node, p.Mode = netip.MustParseAddrPort("198.51.100.1:6080"), dpr.NoPath
+	_, ok := r.start(p).wayTo(&p, dpr.L2)
 	require.False(t, ok)
 	f := r.flow(1, linked)
 	require.False(t, r.carries(f), "it gets no new flows")

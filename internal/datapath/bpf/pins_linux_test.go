@@ -51,7 +51,7 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 		w := newWorldAlone(t)
 		pin := pinFolder(t)
 		b := startEngine(t, w.b, w.config(w.b, false), nil)
-		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.ByLink)}))
+		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
 		serveEcho(t, w.b, ":80")
 		before := dump(t, w.a)
 		child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead, Pin: pin})
@@ -67,7 +67,7 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 			cfg.Pin = pin
 			a := startEngine(t, w.a, cfg, nil)
 			echo(t, c, 1000)
-			require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+			require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 			echo(t, c, 1000)
 			flows := slices.Collect(a.net.Offload().Flows())
 			require.Len(t, flows, 1)
@@ -117,7 +117,7 @@ func TestPinsFollowTheKeys(t *testing.T) {
 	w := newWorld(t)
 	pin := pinFolder(t)
 	a, _ := pinned(t, w, w.a, pin, "one")
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	handOver(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
 	require.NoError(t, a.net.setKeys(secrets("two", "one")))
 	require.NoError(t, a.net.setKeys(secrets("two")))
@@ -125,7 +125,7 @@ func TestPinsFollowTheKeys(t *testing.T) {
 		require.NoError(t, a.net.Close())
 		require.NoError(t, a.queue.Close())
 		a, _ = pinned(t, w, w.a, pin, next...)
-		require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+		require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 		require.Len(t, slices.Collect(a.net.Offload().Flows()), 1, next)
 	}
 }
@@ -150,7 +150,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.lab.GuardSources(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.AndBack)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelSymmetric)}))
 	a.net.Beat()
 	serveEcho(t, w.b, ":80")
 	older := dialFrom(t, w.client, 5000, w.b.Addr4())
@@ -159,7 +159,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	cfg := w.config(w.b, false)
 	cfg.Pin, cfg.Log = pinFolder(t), slog.New(slog.DiscardHandler)
 	b := startEngine(t, w.b, cfg, nil)
-	require.NoError(t, b.net.setPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.AndBack)}))
+	require.NoError(t, b.net.setPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.TunnelSymmetric)}))
 	all := []*net.TCPConn{ // of each pair, the second gets another port
 		older, dialFrom(t, w.client, 5000, w.a.Addr4()),
 		dialFrom(t, w.client, 5001, w.a.Addr4()), dialFrom(t, w.client, 5001, w.b.Addr4()),
@@ -191,7 +191,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 		require.Equal(t, next.shares, b.net.datapath.sharesNAT, next)
 		require.EqualValues(t, []int32{4, 0}, []int32{b.net.Sockets("web").Live.Load(), b.net.Sockets("game").Live.Load()}, next)
 		echoAll()
-		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.AndBack)}))
+		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.TunnelSymmetric)}))
 		echoAll()
 	}
 	for _, c := range all {
@@ -226,7 +226,7 @@ func TestAnotherOwner(t *testing.T) {
 	w := newWorld(t)
 	pin := pinFolder(t)
 	first, _ := pinned(t, w, w.a, pin, "one")
-	require.NoError(t, first.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, first.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	handOver(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
 	require.Len(t, slices.Collect(first.net.Offload().Flows()), 1)
 	require.NoError(t, first.net.Close())
@@ -234,7 +234,7 @@ func TestAnotherOwner(t *testing.T) {
 
 	second, log := pinned(t, w, w.a, pin, "two")
 	require.Contains(t, log.String(), "removing what a router")
-	require.NoError(t, second.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, second.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	require.Empty(t, slices.Collect(second.net.Offload().Flows()))
 	entries, err := os.ReadDir(pin)
 	require.NoError(t, err)

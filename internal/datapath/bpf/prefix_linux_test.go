@@ -27,9 +27,9 @@ func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
 // sees the same address of its own prefix.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
-	for _, way := range skip.Variants(t, dpr.ByLink, dpr.ByTunnel, dpr.AndBack) {
+	for _, way := range skip.Variants(t, dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric) {
 		t.Run(way.String(), func(t *testing.T) {
-			if way != dpr.ByLink {
+			if way != dpr.L2 {
 				requireMixedTunnels(t)
 			}
 			w := newWorld(t)
@@ -50,7 +50,7 @@ func TestPrefix(t *testing.T) {
 				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
 				engines[i].net.Beat()
 			}
-			if way == dpr.AndBack {
+			if way == dpr.TunnelSymmetric {
 				require.NoError(t, w.lab.GuardSources(w.b))
 			}
 
@@ -63,7 +63,7 @@ func TestPrefix(t *testing.T) {
 					c.Close()
 				}
 			}()
-			if way == dpr.AndBack {
+			if way == dpr.TunnelSymmetric {
 				prefixes = prefixes[:1] // the network lets b send only from its own addresses
 			}
 			for _, prefix := range prefixes {
@@ -81,7 +81,7 @@ func TestPrefix(t *testing.T) {
 			}
 			stats, err := engines[0].net.Stats()
 			require.NoError(t, err)
-			require.NotZero(t, stats.Carried)
+			require.NotZero(t, stats.Offloaded)
 		})
 	}
 }

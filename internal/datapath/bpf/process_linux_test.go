@@ -48,7 +48,7 @@ func runChild() {
 	fail(err)
 	n.beat.origin += uint64(l.Lead)
 	fail(n.setPeers([]dpr.Peer{{
-		ID: 1, Name: "b", Node: netip.AddrPortFrom(netip.MustParseAddr("10.1.0.3"), 6080), Way: dpr.ByLink, MTU: 1500,
+		ID: 1, Name: "b", Node: netip.AddrPortFrom(netip.MustParseAddr("10.1.0.3"), 6080), Mode: dpr.L2, MTU: 1500,
 		Addrs: []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("fd01::3")},
 	}}))
 	n.Beat()

@@ -20,7 +20,7 @@ import (
 )
 
 // redirecting returns a world whose host a hands all new flows to b.
-func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
+func redirecting(t *testing.T, way dpr.ForwardingMode) (w *world, a, b *engine) {
 	t.Helper()
 	w = newWorld(t)
 	b = startEngine(t, w.b, w.config(w.b, false), nil)
@@ -30,7 +30,7 @@ func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
 	for _, e := range []*engine{a, b} {
 		e.net.Beat()
 	}
-	if way == dpr.AndBack {
+	if way == dpr.TunnelSymmetric {
 		require.NoError(t, w.lab.GuardSources(w.b))
 	}
 	return w, a, b
@@ -40,19 +40,19 @@ func redirecting(t *testing.T, way dpr.Way) (w *world, a, b *engine) {
 func handOver(e *engine, packet []byte) {
 	var h header.Packet
 	if h.Parse(packet) == header.OK {
-		e.net.flows.Carry(&tracking.Carried{
-			Service: "web", Proto: dpr.Proto(h.Proto), Client: h.Source(), Dialled: h.Destination(), Peer: 1, ISN: h.Seq,
+		e.net.flows.Install(&tracking.Flow{
+			Service: "web", Proto: dpr.Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), Peer: 1, ISN: h.Seq,
 		})
 	}
 }
 
 // eachWay runs a test for all ways between two hosts, over both address families.
-func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int)) {
+func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way dpr.ForwardingMode, i int)) {
 	t.Parallel()
-	for _, way := range []dpr.Way{dpr.ByLink, dpr.ByTunnel, dpr.AndBack} {
+	for _, way := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
 		for _, i := range skip.Variants(t, 0, 1) {
 			t.Run(way.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
-				if way != dpr.ByLink && i == 1 {
+				if way != dpr.L2 && i == 1 {
 					requireMixedTunnels(t)
 				}
 				w, a, b := redirecting(t, way)
@@ -63,7 +63,7 @@ func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way d
 }
 
 func TestConnectionsAreRedirected(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
+	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.ForwardingMode, i int) {
 		ln, err := w.b.Listen("tcp", ":80")
 		require.NoError(t, err)
 		defer ln.Close()
@@ -89,7 +89,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.Way, i int) {
+	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.ForwardingMode, i int) {
 		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
 			server, err := w.b.ListenPacket("udp", at)
@@ -99,7 +99,7 @@ func TestDatagramsAreRedirected(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 			for _, size := range []int{10, 1400, 4000} {
-				if size > 1500 && way != dpr.ByLink {
+				if size > 1500 && way != dpr.L2 {
 					continue // the engine handles packets that are too long for a tunnel
 				}
 				_, err = c.Write(make([]byte, size))
@@ -134,7 +134,7 @@ func TestCounterpartOnADummy(t *testing.T) {
 		nl.AddrAdd(holder, &netlink.Addr{IPNet: hostNet(own)}), w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), w.client.Addr4()),
 		w.client.AddRoute(netip.PrefixFrom(own, 32), w.b.Addr4()),
 		nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1", Flags: net.FlagUp}, PeerName: "cable"})))
-	cfg, peer := w.config(w.b, false), peerAt(w.a, dpr.ByLink)
+	cfg, peer := w.config(w.b, false), peerAt(w.a, dpr.L2)
 	cfg.Services[0].Addrs, peer.Counterparts = []netip.Addr{own}, counterparts(peer.Addrs[:1], []netip.Addr{own})
 	if holder.Type() == "dummy" {
 		byDefault := unopened(t, w.b, Config{TUN: "lo", Services: cfg.Services[:1]})

@@ -29,7 +29,7 @@ func (e *engine) write(t *testing.T, b []byte) {
 func TestWhatTheEngineWrites(t *testing.T) {
 	w := newWorld(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	for i, protocol := range []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6} {
 		client, own := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(addrs(w.a)[i], port)
 		segment, other := dprtest.TCP(client, own, data), netip.AddrPortFrom(client.Addr(), 40001)
@@ -63,7 +63,7 @@ func TestWhatTheEngineWrites(t *testing.T) {
 			_, from, err := server.ReadFrom(make([]byte, 10))
 			require.NoError(t, err)
 			require.Equal(t, client.String(), from.String())
-			a.net.flows.Carry(&tracking.Carried{Proto: dpr.UDP, Client: client, Dialled: game})
+			a.net.flows.Install(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: game})
 		}
 	}
 }
@@ -73,7 +73,7 @@ func TestWhatTheEngineWrites(t *testing.T) {
 func TestLateDecision(t *testing.T) {
 	w := newWorld(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	to := netip.AddrPortFrom(w.a.Addr4(), port)
 	serveEcho(t, w.a, to.String())
 	c := dial(t, w.client, to)

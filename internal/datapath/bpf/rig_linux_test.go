@@ -123,15 +123,15 @@ func (r *rig) has(text string) bool {
 }
 
 // flow returns a new connection from a port of a client.
-func (r *rig) flow(from uint16, peer dpr.PeerID) *tracking.Carried {
-	return &tracking.Carried{
+func (r *rig) flow(from uint16, peer dpr.PeerID) *tracking.Flow {
+	return &tracking.Flow{
 		Service: "web", Proto: dpr.TCP, Peer: peer,
-		Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Dialled: netip.AddrPortFrom(r.host.Addr4(), port),
+		Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Frontend: netip.AddrPortFrom(r.host.Addr4(), port),
 	}
 }
 
-func (r *rig) carries(f *tracking.Carried) bool {
-	_, ok := r.flows.Carry(f)
+func (r *rig) carries(f *tracking.Flow) bool {
+	_, ok := r.flows.Install(f)
 	return ok
 }
 
@@ -141,5 +141,5 @@ func member(id dpr.PeerID) dpr.Peer {
 	if id == plain {
 		return dpr.Peer{ID: id, Name: "plain", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
 	}
-	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Way: dpr.Way(id), MTU: 1500}
+	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Mode: dpr.ForwardingMode(id), MTU: 1500}
 }

@@ -143,7 +143,7 @@ func (d *dialogue) proceed() {
 		d.answer(dprtest.PortUnreachable(d.web.Addr(), dprtest.UDP(d.client, d.game, data), quote))
 	}
 	d.answer(dprtest.TooBig(router, dprtest.TCP(d.client, d.web, data), 1280, dprtest.ShortQuote))
-	for _, mtu := range []int{d.mtu(dpr.AndBack), 1500} {
+	for _, mtu := range []int{d.mtu(dpr.TunnelSymmetric), 1500} {
 		fits := mtu - len(dprtest.TCP(d.client, d.web, dprtest.Options{}))
 		d.exchange(dprtest.Options{DF: true, Payload: make([]byte, fits)})
 	}
@@ -172,7 +172,7 @@ func (s *site) scripts(family int) (all []script) {
 			})
 		}
 	}
-	member := s.newDialogue(role{frontend: peerAddrs(linked)[family], server: addrs(s.host)[family]}, withPort(s.see(family).peer[dpr.ByTunnel], 40000))
+	member := s.newDialogue(role{frontend: peerAddrs(linked)[family], server: addrs(s.host)[family]}, withPort(s.see(family).peer[dpr.Tunnel], 40000))
 	member.begin()
 	member.proceed()
 	all = append(all, script{name: "a peer as the client", packets: member.packets})
@@ -183,7 +183,7 @@ func (s *site) scripts(family int) (all []script) {
 func (d *dialogue) reachLimits() {
 	d.begin()
 	d.exchange(dprtest.Options{TTL: 1})
-	for _, mtu := range []int{d.mtu(dpr.AndBack), 1500} {
+	for _, mtu := range []int{d.mtu(dpr.TunnelSymmetric), 1500} {
 		fits := mtu - len(dprtest.TCP(d.client, d.web, dprtest.Options{}))
 		d.exchange(dprtest.Options{DF: true, Payload: make([]byte, fits+1)})
 		d.exchange(dprtest.Options{ID: uint16(mtu), Payload: make([]byte, fits+20)})
@@ -238,7 +238,7 @@ func (s *site) probes(family int) (all []script) {
 		}
 		c := script{name: r.name + ", probes"}
 		own, peer := s.ends(r.via)
-		d := s.newDialogue(r, netip.AddrPortFrom(s.see(family).client.Addr(), probeport.First+1000+uint16(dpr.AndBack)))
+		d := s.newDialogue(r, netip.AddrPortFrom(s.see(family).client.Addr(), probeport.First+1000+uint16(dpr.TunnelSymmetric)))
 		d.ask(dprtest.TCP(d.client, d.web, probeSYN), dprtest.TCP(d.client, d.game, probeSYN))
 		d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
 		d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
@@ -258,7 +258,7 @@ func (s *site) oddities(family int) (all []script) {
 	for _, b := range list {
 		list = append(list, enclosed(peer, own, b, false))
 	}
-	for _, to := range []netip.AddrPort{at.own, at.peer[dpr.ByLink]} {
+	for _, to := range []netip.AddrPort{at.own, at.peer[dpr.L2]} {
 		for _, ext := range []dprtest.Extension{dprtest.Auth(1, 1), dprtest.Routing(0, to.Addr()), dprtest.Routing(1, to.Addr()), dprtest.AtomicFragment(1)}[:4*family] {
 			list = append(list, dprtest.TCP(at.client, to, dprtest.Options{Flags: ackFlag, Seq: 1, Extensions: []dprtest.Extension{ext}}))
 		}
@@ -266,9 +266,9 @@ func (s *site) oddities(family int) (all []script) {
 		list = append(list, append(dprtest.TCP(at.client, to, data), 0, 0, 0), dprtest.TCP(at.client, to, late),
 			dprtest.TCP(withPort(at.client, 9), to, dprtest.Options{Flags: synFlag | dprtest.RST}))
 	}
-	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.peer[dpr.ByLink], at.client, data), 1280, dprtest.ShortQuote))
-	list[len(list)-1] = mended(readdressed(list[len(list)-1], 0, at.peer[dpr.ByLink].Addr(), at.own.Addr()))
-	flagged := dprtest.TCP(at.client, at.peer[dpr.AndBack], data)
+	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.peer[dpr.L2], at.client, data), 1280, dprtest.ShortQuote))
+	list[len(list)-1] = mended(readdressed(list[len(list)-1], 0, at.peer[dpr.L2].Addr(), at.own.Addr()))
+	flagged := dprtest.TCP(at.client, at.peer[dpr.TunnelSymmetric], data)
 	flagged = append(gueHead(peer, own, flagged, true), flagged...)
 	flagged[3] = 1
 	list = append(list, dprtest.UDP(peer, own, dprtest.Options{Payload: flagged}))
@@ -318,11 +318,11 @@ func oddPackets(k *kernel, s sight) [][]byte {
 		errorAbout(s, dprtest.TCP(withPort(s.own, probeport.First), s.own, data)), dprtest.UDP(s.game, withPort(s.own, probeport.First), data),
 		dprtest.TCP(s.game, withPort(s.own, probeport.First), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, probeport.First), data),
 		headed(slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 4)...),
-		dprtest.TCP(s.client, s.peer[dpr.ByLink], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
+		dprtest.TCP(s.client, s.peer[dpr.L2], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
 	}
 	ports := dprtest.Options{ID: 7, Payload: bytes.Repeat(be.AppendUint16(be.AppendUint16(nil, 1000), s.client.Port()), 500)}
 	list = append(list,
-		dprtest.Fragment(dprtest.UDP(s.client, s.peer[dpr.ByLink], ports), 1280)[1],
+		dprtest.Fragment(dprtest.UDP(s.client, s.peer[dpr.L2], ports), 1280)[1],
 		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: answer}), patched(answer, 0, 0x44), cut(about, dprtest.ShortQuote-3),
 		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
 		readdressed(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts

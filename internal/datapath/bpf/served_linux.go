@@ -46,13 +46,13 @@ func (n *Net) isFull() bool {
 // repeatTime is how long a client may take to repeat its SYN for the first time.
 const repeatTime = 2 * time.Second
 
-// Lives sets lives[i] to the state on this host of the TCP connection flows[i].
-func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
+// SocketStates sets lives[i] to the state on this host of the TCP connection flows[i].
+func (n *Net) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
 	return n.useTable("Lives", func(t *natTable) error {
 		var doubtful []datapathFlowKey
 		var at []int
 		for i, f := range flows {
-			outer := tcpKey(f.Client, f.Dialled)
+			outer := tcpKey(f.Client, f.Frontend)
 			switch inner, e, found := t.find(&outer); {
 			case found && !e.has(natAssured) && e.idle(n.beat.seconds()) < repeatTime:
 				lives[i] = tracking.Opening // with or without a socket
@@ -75,7 +75,7 @@ func (n *Net) Lives(flows []tracking.Question, lives []tracking.Life) error {
 // Served returns the open flows that this host serves: those that were dialled at the given addresses of
 // peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner, and
 // Age as the time since the first packet.
-func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err error) {
+func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Flow, err error) {
 	n.mu.Lock()
 	for _, a := range peers {
 		if _, shared := n.state.Shared[a]; shared { // nothing tells which host such a flow has entered by
@@ -92,10 +92,10 @@ func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Carried, err erro
 			}
 			outer := e.outer(inner)
 			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
-				list = append(list, tracking.Carried{
-					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Dialled: outer.frontend(), State: state, Idle: e.idle(now),
+				list = append(list, tracking.Flow{
+					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Frontend: outer.frontend(), State: state, Idle: e.idle(now),
 					Age:   time.Duration(max(int32(now-e.Since), 0)) * flowSecond,
-					Inner: dpr.Ends{Client: inner.client(), Frontend: inner.frontend()},
+					Inner: dpr.FlowKey{Client: inner.client(), Frontend: inner.frontend()},
 				})
 			}
 		}
@@ -119,7 +119,7 @@ func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
 }
 
 // livesOf returns the state of each connection, by its inner ends.
-func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.Life, error) {
+func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.SocketState, error) {
 	ends := make([]network.Ends, len(keys))
 	for i := range keys {
 		ends[i] = network.Ends{Local: keys[i].frontend(), Remote: keys[i].client()}

@@ -33,7 +33,7 @@ func readdressed(b []byte, at int, was, is netip.Addr) []byte {
 // Packets that peers redirect get this host's address, whichever way they come.
 func packetsFromPeers(t *testing.T, k *kernel, s sight) {
 	k.requireTunnel(t, s)
-	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
 		own, peer := k.ends(dpr.PeerID(way))
 		for _, inside := range []bool{false, true} {
 			come := func(b []byte) []byte {
@@ -94,7 +94,7 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 	k.requireTunnel(t, s)
 	own, peer := k.ends(tunnelled)
 	_, other := k.ends(linked)
-	at := s.peer[dpr.ByTunnel]
+	at := s.peer[dpr.Tunnel]
 	inner := dprtest.TCP(s.client, at, data)
 	capable := data
 	capable.TOS = 2 // ECN-capable (RFC 3168)
@@ -156,11 +156,11 @@ func answersFromPeers(t *testing.T, k *kernel, s sight) {
 // Replies leave from the address that was dialled, and inside UDP if that peer wants it.
 func answersToPeers(t *testing.T, k *kernel, s sight) {
 	k.requireTunnel(t, s)
-	for way := dpr.ByLink; way <= dpr.AndBack; way++ {
+	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
 		at := s.peer[way]
 		own, peer := k.ends(dpr.PeerID(way))
 		accepted := accept
-		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.AndBack))
+		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.TunnelSymmetric))
 		for _, inside := range []bool{false, true}[:min(2, int(way))] {
 			k.clearNAT(t)
 			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {
@@ -174,7 +174,7 @@ func answersToPeers(t *testing.T, k *kernel, s sight) {
 				if h.Parse(b); inside && h.Fragment {
 					p.verdict = "redirect, captured other"
 				} else if inside {
-					p.verdict, p.out = "redirect", enclosed(own, peer, p.out, way == dpr.AndBack)
+					p.verdict, p.out = "redirect", enclosed(own, peer, p.out, way == dpr.TunnelSymmetric)
 				}
 				list = append(list, p)
 			}
@@ -192,8 +192,8 @@ func changedPorts(t *testing.T, k *kernel, s sight) {
 	defer k.Beat()
 	k.setAge(time.Second) // the engine gets nothing
 	for name, frontends := range map[string][2]netip.AddrPort{
-		"redirected after direct": {s.own, s.peer[dpr.ByLink]}, "direct after redirected": {s.peer[dpr.ByLink], s.own},
-		"two peers": {s.peer[dpr.ByTunnel], s.peer[dpr.ByLink]},
+		"redirected after direct": {s.own, s.peer[dpr.L2]}, "direct after redirected": {s.peer[dpr.L2], s.own},
+		"two peers": {s.peer[dpr.Tunnel], s.peer[dpr.L2]},
 	} {
 		t.Run(name, func(t *testing.T) {
 			k.clearNAT(t)
@@ -228,7 +228,7 @@ func completeChecksums(t *testing.T, k *kernel, s sight) {
 	skip.BeforeLinux(t, 6, 11, "a test run that checks a card's sum")
 	k.flags = 1 << 2 // BPF_F_TEST_SKB_CHECKSUM_COMPLETE
 	defer func() { k.flags = 0 }()
-	for _, at := range s.peer[dpr.ByLink:] { // all but the first get another port
+	for _, at := range s.peer[dpr.L2:] { // all but the first get another port
 		for _, b := range requests(s.client, s.client, at) {
 			verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
 			require.Regexp(t, "^pass, from peer", verdict)

@@ -140,7 +140,7 @@ var transitions = map[string]map[string]struct {
 }
 
 func flowStates(t *testing.T, k *kernel, s sight) {
-	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Carried{Proto: dpr.TCP, Client: s.client, Dialled: s.own})
+	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Flow{Proto: dpr.TCP, Client: s.client, Frontend: s.own})
 	defer k.Beat()
 	k.setAge(time.Second) // or the engine would get some of the segments
 	now, live := uint32(k.beat.shared.Beat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
@@ -178,7 +178,7 @@ var probeSYN = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
 
 // Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
 func handedOver(t *testing.T, k *kernel, s sight) {
-	at, game := s.peer[dpr.ByLink], withPort(s.peer[dpr.ByLink], 1000)
+	at, game := s.peer[dpr.L2], withPort(s.peer[dpr.L2], 1000)
 	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
 	tcp.Entered.Store(0)
 	udp.Entered.Store(0)
@@ -201,7 +201,7 @@ func probesFromNodes(t *testing.T, k *kernel, s sight) {
 	count := &k.flows.Counters("", "web").Entered
 	count.Store(0)
 	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
-	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.ByLink], probeSYN))
+	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.L2], probeSYN))
 	require.Zero(t, count.Load())
 
 	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
@@ -213,7 +213,7 @@ func probesFromNodes(t *testing.T, k *kernel, s sight) {
 func givenBack(t *testing.T, k *kernel, s sight) {
 	k.mark = givenBackMark
 	defer func() { k.mark = 0 }()
-	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.ByLink], data)
+	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.L2], data)
 	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
 	k.expect(t, "pass, from peer", adopted)
 	put(t, k.datapath.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
@@ -257,7 +257,7 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 func holding(t *testing.T, k *kernel, s sight) {
 	request := dprtest.TCP(s.client, s.own, syn)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
-	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.ByLink], data), pieces(s.client, s.own, data)[0])
+	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.L2], data), pieces(s.client, s.own, data)[0])
 	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)[1])
 	k.expect(t, "redirect, captured SYN", request)
 	k.setAge(time.Second)
@@ -280,7 +280,7 @@ func natEdges(t *testing.T, k *kernel, s sight) {
 		ports.first, ports.last = number, number
 		forget, own := k.carry(t, s, plain), withPort(s.own, number)
 		jumbo, fits := syn, next(syn)
-		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.ByLink)
+		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.L2)
 		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
 		k.pass(t, k.datapath.objects.Ingress, []passage{
 			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.server(), fits)},
@@ -313,8 +313,8 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 	clearMap[datapathSessionKey](t, sessions)
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
-	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: plain, State: dpr.Established}
-	k.flows.Carry(&f)
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: plain, State: dpr.Established}
+	k.flows.Install(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, pieces(s.client, s.own, syn)[0])
 	require.True(t, k.flows.Find(&f), "only a whole SYN counts")

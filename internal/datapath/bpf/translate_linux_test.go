@@ -15,7 +15,7 @@ import (
 func (k *kernel) port(t *testing.T, proto dpr.Proto, client, dialled netip.AddrPort) uint16 {
 	t.Helper()
 	var f datapathFlow
-	key := keyOf(&tracking.Carried{Proto: proto, Client: client, Dialled: dialled})
+	key := keyOf(&tracking.Flow{Proto: proto, Client: client, Frontend: dialled})
 	require.NoError(t, k.datapath.objects.Flows.Lookup(&key, &f))
 	return netOrder(uint16(f.Port))
 }
@@ -30,10 +30,10 @@ func translatedPackets(t *testing.T, k *kernel, s sight) {
 	require.GreaterOrEqual(t, own.Port(), uint16(61000))
 	unsummed, last := data, data
 	unsummed.Checksum, last.TTL = dprtest.None, 1
-	inner := k.segmentSize(s, dpr.ByLink)
+	inner := k.segmentSize(s, dpr.L2)
 	clamped := syn
 	clamped.MSS = min(syn.MSS, inner)
-	router := s.peer[dpr.ByLink].Addr()
+	router := s.peer[dpr.L2].Addr()
 	zero := dprtest.Options{Seq: 1, Payload: []byte{0, 0}} // in TCP, 0 is a checksum like any other
 	b := dprtest.TCP(s.client, s.own, zero)
 	copy(zero.Payload, b[len(b)-6:])
@@ -87,8 +87,8 @@ func refusedByServer(t *testing.T, k *kernel, s sight) {
 	require.Equal(t, "redirect, captured other", run(dprtest.TCP(server, first, refusal)))
 	require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
 
-	f := tracking.Carried{Service: "web", Proto: dpr.TCP, Client: s.client, Dialled: s.own, Peer: linked, ISN: 5000}
-	known, ok := k.flows.Carry(&f)
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: linked, ISN: 5000}
+	known, ok := k.flows.Install(&f)
 	require.True(t, ok)
 	require.False(t, known)
 	require.Equal(t, linked, f.Peer)

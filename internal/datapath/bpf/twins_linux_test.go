@@ -89,7 +89,7 @@ func newSite(t testing.TB, outer int) *site {
 		if id == linked {
 			at = append(at, peerNetwork)
 		}
-		s.peers = append(s.peers, dpr.Peer{Name: peerNames[id], Node: node, Addrs: at, Counterparts: counterparts(at, own), Way: dpr.Way(id), MTU: k.mtu(dpr.Way(id))})
+		s.peers = append(s.peers, dpr.Peer{Name: peerNames[id], Node: node, Addrs: at, Counterparts: counterparts(at, own), Mode: dpr.ForwardingMode(id), MTU: k.mtu(dpr.ForwardingMode(id))})
 	}
 	s.peers = append(s.peers,
 		dpr.Peer{Name: peerNames[plain], MTU: 1500, Servers: map[string][]netip.AddrPort{"web": backends, "game": backends}},
@@ -220,7 +220,7 @@ func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep 
 	h.Process(h.buffer, h.now)
 	for n := 1; n > 0; n = h.Extra(h.buffer, h.now) {
 		switch v := p.Verdict; {
-		case v == dpr.Forward && p.Way == dpr.ByLink:
+		case v == dpr.Forward && p.Mode == dpr.L2:
 			h.sent = append(h.sent, sending{toLink, finished(p)})
 		case v == dpr.Forward:
 			_, err := h.uplink.Write(h.buffer)

@@ -143,7 +143,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 			before := dump(t, w.a)
 			n, err := open(w.a, hollow(w.config(w.a, noTCX)))
 			require.NoError(t, err)
-			require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByTunnel)}))
+			require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.Tunnel)}))
 			require.NotEqual(t, before, dump(t, w.a))
 			require.NoError(t, n.Close())
 			require.NoError(t, n.Close())
@@ -169,14 +169,14 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 	openTUN(t, w.a, "carom0")
 	n, err := open(w.a, hollow(w.config(w.a, false)))
 	require.NoError(t, err)
-	require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
-	o, f := n.Offload(), tracking.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.7:1"), Dialled: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 1}
+	require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	o, f := n.Offload(), tracking.Flow{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.7:1"), Frontend: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 1}
 	carried, done := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(done)
 		for first := true; ; first = false {
 			f := f
-			if _, ok := o.Carry(&f); !ok {
+			if _, ok := o.Install(&f); !ok {
 				break
 			}
 			if first {
@@ -290,7 +290,7 @@ func TestCloseAfterTheTUN(t *testing.T) {
 		require.NoError(t, err)
 		n, err = openAndAttach(hollow(Config{TUN: "carom0", Services: services(w.a)}))
 		require.NoError(t, err)
-		require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.ByLink)}))
+		require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 		return dev.Close()
 	}))
 	require.NoError(t, n.Close())

@@ -25,18 +25,18 @@ type idle struct{ network.Unknown }
 
 func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) { return new(datapath.Table).NewEngine(cfg) }
 
-func (idle) InheritedNote() []byte                                { return nil }
-func (idle) Apply(datapath.State) error                           { return nil }
-func (idle) Run(context.Context) error                            { return nil }
-func (idle) StepAside()                                           {}
-func (idle) OnMove(func())                                        {}
-func (idle) Beat()                                                {}
-func (idle) SendProbe(*dpr.Packet, dpr.Way, int) error            { return errors.ErrUnsupported }
-func (idle) Stats() (s datapath.Stats, err error)                 { return s, nil }
-func (idle) Sockets(string) (s tracking.Sockets)                  { return s }
-func (idle) Samples() []tracking.Sample                           { return nil }
-func (idle) Lives([]tracking.Question, []tracking.Life) error     { return nil }
-func (idle) Served(_, _ []netip.Addr) ([]tracking.Carried, error) { return nil, nil }
-func (idle) Abort([]netip.Addr) (int, error)                      { return 0, nil }
-func (idle) Held([]netip.Addr) [][2]netip.AddrPort                { return nil }
-func (idle) Close() error                                         { return nil }
+func (idle) InheritedNote() []byte                                       { return nil }
+func (idle) Apply(datapath.State) error                                  { return nil }
+func (idle) Run(context.Context) error                                   { return nil }
+func (idle) StepAside()                                                  {}
+func (idle) OnMove(func())                                               {}
+func (idle) Beat()                                                       {}
+func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error        { return errors.ErrUnsupported }
+func (idle) Stats() (s datapath.Stats, err error)                        { return s, nil }
+func (idle) Sockets(string) (s tracking.Sockets)                         { return s }
+func (idle) Samples() []tracking.Sample                                  { return nil }
+func (idle) SocketStates([]tracking.Query, []tracking.SocketState) error { return nil }
+func (idle) Served(_, _ []netip.Addr) ([]tracking.Flow, error)           { return nil, nil }
+func (idle) Abort([]netip.Addr) (int, error)                             { return 0, nil }
+func (idle) Held([]netip.Addr) [][2]netip.AddrPort                       { return nil }
+func (idle) Close() error                                                { return nil }

@@ -161,7 +161,7 @@ func (d *Datapath) wire() error {
 		}
 	}
 	d.counterparts.Store(&counterparts)
-	view, err := d.network.View(datapath.Dialled(s.Services))
+	view, err := d.network.View(datapath.Frontends(s.Services))
 	if err != nil {
 		return err
 	}
@@ -344,8 +344,8 @@ func (d *Datapath) StepAside() {
 }
 
 // SendProbe implements datapath.Datapath.
-func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
-	if by == dpr.Unreached {
+func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
+	if by == dpr.NoPath {
 		p.Verdict = dpr.Transmit
 		_, err := d.raw.Write([]dpr.Packet{*p})
 		return err
@@ -360,7 +360,7 @@ func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
 	node := peers[i].Node.Addr()
 	route, routed := d.network.RouteTo(node)
 	out, fits := d.tunnel, route.MTU-gue.Overhead(node.Is6())
-	if by == dpr.ByLink {
+	if by == dpr.L2 {
 		out, fits = d.raw, min(route.MTU, d.raw.LinkMTU(p.Peer))
 		routed = routed && route.OnLink
 	}
@@ -368,7 +368,7 @@ func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.Way, mtu int) error {
 		return fmt.Errorf("userspace: SendProbe: no way %v to %s", by, peers[i].Name)
 	}
 	long := datapath.PadProbe(p, by, node, mtu, fits)
-	long.Verdict, long.Way = dpr.Forward, by
+	long.Verdict, long.Mode = dpr.Forward, by
 	_, err := out.Write([]dpr.Packet{long})
 	return err
 }
@@ -429,7 +429,7 @@ func (d *Datapath) countDependents() int {
 		return 0
 	}
 	sum := d.journal.countPending()
-	var served []dpr.Ends
+	var served []dpr.FlowKey
 	for f := range d.Engine.Flows(time.Now()) {
 		switch {
 		case f.State == dpr.Closed, f.Lost, f.Peer == "" && !isTranslated(&f):
@@ -439,9 +439,9 @@ func (d *Datapath) countDependents() int {
 			sum++
 		}
 	}
-	lives, err := d.journal.Lives(served)
+	lives, err := d.journal.SocketStates(served)
 	if err != nil {
 		return sum + len(served)
 	}
-	return sum + len(slices.DeleteFunc(lives, func(l tracking.Life) bool { return l == tracking.Gone }))
+	return sum + len(slices.DeleteFunc(lives, func(l tracking.SocketState) bool { return l == tracking.Gone }))
 }

@@ -23,7 +23,7 @@ type Tuples interface {
 type Sockets interface {
 	Occupied(c network.Ends, timeWait bool) bool
 	Listens(c network.Ends) bool
-	LookUp([]network.Ends) ([]tracking.Life, error)
+	LookUp([]network.Ends) ([]tracking.SocketState, error)
 	List(each func(c network.Ends, closing bool)) error
 	Abort(wanted func(network.Ends) bool) (int, error)
 }
@@ -59,36 +59,36 @@ func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, t
 // EnterConnections gives the engine the connections that the kernel has served without asking, except those
 // from this host's own addresses.
 func (d *Flows) EnterConnections(isOwn func(netip.Addr) bool) error {
-	var open []dpr.Ends
+	var open []dpr.FlowKey
 	err := d.journal.slow.List(func(c network.Ends, closing bool) {
 		if !closing && !isOwn(c.Remote.Addr()) {
-			open = append(open, dpr.Ends{Client: c.Remote, Frontend: c.Local})
+			open = append(open, dpr.FlowKey{Client: c.Remote, Frontend: c.Local})
 		}
 	})
 	for _, c := range d.journal.withoutPending(open) {
 		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
-		tracking.Of(d.Engine).Enter(&tracking.Carried{Proto: dpr.TCP, Client: c.Client, Dialled: c.Frontend, State: dpr.Unconfirmed}, time.Now())
+		tracking.Of(d.Engine).Enter(&tracking.Flow{Proto: dpr.TCP, Client: c.Client, Frontend: c.Frontend, State: dpr.Unconfirmed}, time.Now())
 	}
 	return err
 }
 
-// Lives implements datapath.Datapath.
-func (d *Flows) Lives(flows []tracking.Question, lives []tracking.Life) error {
+// SocketStates implements datapath.Datapath.
+func (d *Flows) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
 	pending := make([]bool, len(flows))
 	for i, f := range flows { // first, since a flow may be restored meanwhile
-		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.Ends{Client: f.Client, Frontend: f.Dialled}})
+		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}})
 	}
-	err := d.Table.Lives(flows, lives)
+	err := d.Table.SocketStates(flows, lives)
 	for i := range flows {
 		if pending[i] {
-			lives[i] = tracking.Unsaid
+			lives[i] = tracking.Unknown
 		}
 	}
 	return err
 }
 
 // Served implements datapath.Datapath.
-func (d *Flows) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
+func (d *Flows) Served(peers, own []netip.Addr) ([]tracking.Flow, error) {
 	pending := d.journal.pendingAt(peers)
 	list, err := d.Table.Served(peers, own)
 	return append(list, pending...), err
@@ -96,7 +96,7 @@ func (d *Flows) Served(peers, own []netip.Addr) ([]tracking.Carried, error) {
 
 // Abort implements datapath.Datapath.
 func (d *Flows) Abort(frontends []netip.Addr) (int, error) {
-	return d.abort(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Dialled.Addr()) })
+	return d.abort(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Frontend.Addr()) })
 }
 
 // abort resets the translated connections of this host's servers that are wanted.
@@ -114,7 +114,7 @@ func (d *Flows) abort(wanted func(*dpr.FlowInfo) bool) (int, error) {
 }
 
 func isTranslated(f *dpr.FlowInfo) bool {
-	return f.Inner.Client.IsValid() && f.Inner != dpr.Ends{Client: f.Client, Frontend: f.Dialled}
+	return f.Inner.Client.IsValid() && f.Inner != dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}
 }
 
 // Held implements datapath.Datapath.

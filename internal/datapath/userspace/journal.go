@@ -41,13 +41,13 @@ const (
 // A flowID names a flow by its outer ends.
 type flowID struct {
 	proto dpr.Proto
-	dpr.Ends
+	dpr.FlowKey
 }
 
 // An inherited flow is one of an earlier router.
 type inherited struct {
-	value uint32   // of its client's tuple
-	inner dpr.Ends // zero if it is only redirected
+	value uint32      // of its client's tuple
+	inner dpr.FlowKey // zero if it is only redirected
 }
 
 // A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
@@ -65,17 +65,17 @@ type journal struct {
 	// flow and begins the same one. The kernel keeps deleted tuples for a second, and refuses to add more once many
 	// are alike.
 	leavingMu sync.Mutex
-	leaving   tracking.Carried
+	leaving   tracking.Flow
 
 	mu sync.Mutex
 	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
 	pending map[flowID]inherited
 	replies map[steer.Tuple]bool // the servers' tuples of those that are translated
-	held    map[dpr.Ends]bool
+	held    map[dpr.FlowKey]bool
 }
 
 func newJournal(kernel Tuples, quick, slow Sockets) *journal {
-	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.Ends]bool{}}
+	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.FlowKey]bool{}}
 	j.serial.Store(rand.Uint32())
 	j.setPeers(nil)
 	j.setHolds(nil)
@@ -103,13 +103,13 @@ func (f flowID) reply() steer.Tuple {
 	return steer.Tuple{Proto: f.proto, Src: f.Frontend, Dst: f.Client}
 }
 
-func idOf(f *tracking.Carried) flowID {
-	return flowID{f.Proto, dpr.Ends{Client: f.Client, Frontend: f.Dialled}}
+func idOf(f *tracking.Flow) flowID {
+	return flowID{f.Proto, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}}
 }
 
 // Claim implements tracking.Steering.
-func (j *journal) Claim(f tracking.Carried) bool {
-	if j.replaceLeaving(tracking.Carried{}, f) || j.isInherited(&f) {
+func (j *journal) Claim(f tracking.Flow) bool {
+	if j.replaceLeaving(tracking.Flow{}, f) || j.isInherited(&f) {
 		return true
 	}
 	if !f.Inner.Client.IsValid() {
@@ -119,7 +119,7 @@ func (j *journal) Claim(f tracking.Carried) bool {
 }
 
 // isInherited reports whether the kernel has a flow already, since it is being restored.
-func (j *journal) isInherited(f *tracking.Carried) bool {
+func (j *journal) isInherited(f *tracking.Flow) bool {
 	if !j.anyPending.Load() {
 		return false
 	}
@@ -140,13 +140,13 @@ func (j *journal) add(id flowID, f inherited) bool {
 }
 
 // Release implements tracking.Steering.
-func (j *journal) Release(f tracking.Carried) { j.replaceLeaving(f, tracking.Carried{}) }
+func (j *journal) Release(f tracking.Flow) { j.replaceLeaving(f, tracking.Flow{}) }
 
 // flush completes the last Release.
-func (j *journal) flush() { j.Release(tracking.Carried{}) }
+func (j *journal) flush() { j.Release(tracking.Flow{}) }
 
 // replaceLeaving removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
-func (j *journal) replaceLeaving(next, wanted tracking.Carried) (kept bool) {
+func (j *journal) replaceLeaving(next, wanted tracking.Flow) (kept bool) {
 	j.leavingMu.Lock()
 	defer j.leavingMu.Unlock()
 	if f := &j.leaving; f.Client.IsValid() {
@@ -158,25 +158,25 @@ func (j *journal) replaceLeaving(next, wanted tracking.Carried) (kept bool) {
 	return kept
 }
 
-func (j *journal) remove(id flowID, inner dpr.Ends) {
+func (j *journal) remove(id flowID, inner dpr.FlowKey) {
 	j.kernel.Delete(id.request())
 	if inner.Client.IsValid() {
 		j.kernel.Delete(flowID{id.proto, inner}.reply())
 	}
 }
 
-func socketEnds(e dpr.Ends) network.Ends { return network.Ends{Local: e.Frontend, Remote: e.Client} }
+func socketEnds(e dpr.FlowKey) network.Ends { return network.Ends{Local: e.Frontend, Remote: e.Client} }
 
 // Occupied implements tracking.Steering.
-func (j *journal) Occupied(inner dpr.Ends, timeWait bool) bool {
+func (j *journal) Occupied(inner dpr.FlowKey, timeWait bool) bool {
 	return j.quick.Occupied(socketEnds(inner), timeWait)
 }
 
 // Listens implements tracking.Steering.
-func (j *journal) Listens(inner dpr.Ends) bool { return j.quick.Listens(socketEnds(inner)) }
+func (j *journal) Listens(inner dpr.FlowKey) bool { return j.quick.Listens(socketEnds(inner)) }
 
-// Lives implements tracking.Steering.
-func (j *journal) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
+// SocketStates implements tracking.Steering.
+func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
 	pairs := make([]network.Ends, len(inner))
 	for i, e := range inner {
 		pairs[i] = socketEnds(e)
@@ -187,7 +187,7 @@ func (j *journal) Lives(inner []dpr.Ends) ([]tracking.Life, error) {
 func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }
 
 // Hold implements tracking.Steering.
-func (j *journal) Hold(outer dpr.Ends, redirected bool) bool {
+func (j *journal) Hold(outer dpr.FlowKey, redirected bool) bool {
 	now, holds := time.Now(), false
 	for a, until := range *j.holds.Load() {
 		// While this host answers for a missing one, it also gets what others redirect to that one.
@@ -222,7 +222,7 @@ func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 // told that they are open, and send a later connection on the same ports here.
 func (j *journal) dropEnded() {
 	var ids []flowID
-	var inner []dpr.Ends
+	var inner []dpr.FlowKey
 	for id, f := range j.pending {
 		if id.proto == dpr.TCP && f.isServedHere(id) {
 			ids, inner = append(ids, id), append(inner, f.inner)
@@ -231,7 +231,7 @@ func (j *journal) dropEnded() {
 	if len(ids) == 0 {
 		return
 	}
-	lives, _ := j.Lives(inner) // in doubt they stay
+	lives, _ := j.SocketStates(inner) // in doubt they stay
 	for i, life := range lives {
 		if life == tracking.Gone {
 			j.remove(ids[i], inner[i])
@@ -250,14 +250,14 @@ func pairTuples(all map[steer.Tuple]uint32) map[flowID]inherited {
 		}
 	}
 	for t, value := range all {
-		id := flowID{t.Proto, dpr.Ends{Client: t.Src, Frontend: t.Dst}}
+		id := flowID{t.Proto, dpr.FlowKey{Client: t.Src, Frontend: t.Dst}}
 		reply, paired := replies[value&^kindBits]
 		switch kind := value & kindBits; {
 		case kind == redirectedTuple:
 			flows[id] = inherited{value: value}
 			delete(all, t)
 		case kind == outerTuple && paired:
-			flows[id] = inherited{value: value, inner: dpr.Ends{Client: reply.Dst, Frontend: reply.Src}}
+			flows[id] = inherited{value: value, inner: dpr.FlowKey{Client: reply.Dst, Frontend: reply.Src}}
 			delete(all, t)
 			delete(all, reply)
 		}
@@ -328,8 +328,8 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 // isServedHere reports whether a flow's server sees the real client.
 func (f inherited) isServedHere(id flowID) bool { return f.inner.Client.Addr() == id.Client.Addr() }
 
-func (f inherited) describe(id flowID) tracking.Carried {
-	c := tracking.Carried{Proto: id.proto, Client: id.Client, Dialled: id.Frontend, Inner: f.inner, State: dpr.Established}
+func (f inherited) describe(id flowID) tracking.Flow {
+	c := tracking.Flow{Proto: id.proto, Client: id.Client, Frontend: id.Frontend, Inner: f.inner, State: dpr.Established}
 	if id.proto == dpr.UDP {
 		c.State = dpr.UDPFlow
 	}
@@ -373,7 +373,7 @@ func (j *journal) countPending() int {
 }
 
 // pendingAt returns the pending flows that this host serves and that were dialled at the addresses.
-func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Carried) {
+func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Flow) {
 	for id, f := range j.listPending() {
 		if f.isServedHere(id) && subnet.Covered(addrs, id.Frontend.Addr()) {
 			list = append(list, f.describe(id))
@@ -383,12 +383,12 @@ func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Carried) {
 }
 
 // withoutPending removes those TCP connections from a list that belong to pending flows.
-func (j *journal) withoutPending(inner []dpr.Ends) []dpr.Ends {
-	taken := make(map[dpr.Ends]bool)
+func (j *journal) withoutPending(inner []dpr.FlowKey) []dpr.FlowKey {
+	taken := make(map[dpr.FlowKey]bool)
 	for _, f := range j.listPending() {
 		taken[f.inner] = true
 	}
-	return slices.DeleteFunc(inner, func(c dpr.Ends) bool { return taken[c] })
+	return slices.DeleteFunc(inner, func(c dpr.FlowKey) bool { return taken[c] })
 }
 
 // A device is the kernel as the engine is to see it.
@@ -416,7 +416,7 @@ func (d device) isReady(p *dpr.Packet) bool {
 	if h.Parse(p.Bytes()) != header.OK {
 		return true
 	}
-	id := flowID{dpr.Proto(h.Proto), dpr.Ends{Client: h.Source(), Frontend: h.Destination()}}
+	id := flowID{dpr.Proto(h.Proto), dpr.FlowKey{Client: h.Source(), Frontend: h.Destination()}}
 	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN && time.Since(d.journal.loaded) > handshakeTime {
 		d.journal.settle(id, false)
 	}

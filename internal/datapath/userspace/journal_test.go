@@ -36,9 +36,9 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 	j := newJournal(kernel, nil, nil)
 	client := netip.MustParseAddrPort("192.0.2.1:40000")
-	f := tracking.Carried{
-		Proto: dpr.TCP, Client: client, Dialled: netip.MustParseAddrPort("192.0.2.2:80"),
-		Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+	f := tracking.Flow{
+		Proto: dpr.TCP, Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80"),
+		Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 	}
 	require.True(t, j.Claim(f))
 	j.Release(f)
@@ -67,9 +67,9 @@ type socketsAt struct {
 	open map[uint16]bool
 }
 
-func (s socketsAt) LookUp(list []network.Ends) (lives []tracking.Life, _ error) {
+func (s socketsAt) LookUp(list []network.Ends) (lives []tracking.SocketState, _ error) {
 	for _, c := range list {
-		lives = append(lives, map[bool]tracking.Life{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
+		lives = append(lives, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
 	}
 	return lives, nil
 }
@@ -81,9 +81,9 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	first, dialled := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
 	for _, port := range []uint16{open, ended} {
 		client := netip.AddrPortFrom(dialled.Addr(), port)
-		require.True(t, first.Claim(tracking.Carried{
-			Proto: dpr.TCP, Client: client, Dialled: dialled,
-			Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+		require.True(t, first.Claim(tracking.Flow{
+			Proto: dpr.TCP, Client: client, Frontend: dialled,
+			Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 		}))
 	}
 	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{open: true}})
@@ -96,8 +96,8 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 
 // A router stops in the middle of a handshake. The next one must not give the repeated SYN to another server.
 func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
-	f := tracking.Carried{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.1:40000"), Dialled: netip.MustParseAddrPort("192.0.2.2:80"), Peer: 1}
-	b := dprtest.TCP(f.Client, f.Dialled, dprtest.Options{Flags: dprtest.SYN})
+	f := tracking.Flow{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80"), Peer: 1}
+	b := dprtest.TCP(f.Client, f.Frontend, dprtest.Options{Flags: dprtest.SYN})
 	for age, passes := range map[time.Duration]bool{0: false, time.Minute: true} {
 		kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 		require.True(t, newJournal(kernel, nil, nil).Claim(f))
@@ -118,9 +118,9 @@ func (r refusingTuples) Add(t steer.Tuple, value uint32) bool {
 func TestFailedClaimLeavesNothing(t *testing.T) {
 	kernel := refusingTuples{&countingTuples{has: map[steer.Tuple]uint32{}}}
 	client := netip.MustParseAddrPort("192.0.2.1:40000")
-	require.False(t, newJournal(kernel, nil, nil).Claim(tracking.Carried{
-		Proto: dpr.TCP, Client: client, Dialled: netip.MustParseAddrPort("192.0.2.2:80"),
-		Inner: dpr.Ends{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
+	require.False(t, newJournal(kernel, nil, nil).Claim(tracking.Flow{
+		Proto: dpr.TCP, Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80"),
+		Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 	}))
 	require.Empty(t, kernel.has)
 }

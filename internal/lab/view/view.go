@@ -28,12 +28,12 @@ func Of(n *node.Node, service string) View {
 	for _, open := range s.Engine.Open {
 		v.Conns += open[service]
 	}
-	doubted := slices.Concat(s.Missing, s.Dead, s.Mute)
+	doubted := slices.Concat(s.Unreachable, s.Dead, s.SyncFailed)
 	for _, t := range s.Takeovers {
 		doubted = append(doubted, t.Host)
 	}
 	for _, m := range s.Members {
-		if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool { return p.Service == service && p.OK && p.Way == dpr.ByLink }) {
+		if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
 			v.ByLink = append(v.ByLink, m.ID)
 		}
 		if m.State == loadinfo.Up && !slices.Contains(doubted, m.ID) {

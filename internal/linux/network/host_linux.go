@@ -25,8 +25,8 @@ import (
 type Config struct {
 	// Node is the address at which peers reach this host, if it has any.
 	Node netip.Addr
-	// Dialled are the addresses of the services.
-	Dialled []netip.Addr
+	// Frontends are the addresses of the services.
+	Frontends []netip.Addr
 	// Interfaces are those that clients' packets arrive on. The default is those that have Dialled.
 	Interfaces []string
 	// Log gets messages about repairs. The default is slog.Default.
@@ -63,7 +63,7 @@ func Open(cfg Config) (*Host, error) {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
 	h := &Host{cfg: cfg, home: netns.None()}
 	h.known = knowledge{routes: map[netip.Addr]knownRoute{}, links: map[int]netlink.Link{}}
-	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Dialled)
+	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Frontends)
 	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Speaker{}
 	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findExits} {
 		if err := step(); err != nil {

@@ -51,7 +51,7 @@ func TestWhichInterfacesAreUsed(t *testing.T) {
 	} {
 		var got []string
 		if err := h.Do(func() error {
-			n, err := Open(Config{Node: tt.node, Dialled: []netip.Addr{tt.service}, Interfaces: tt.given})
+			n, err := Open(Config{Node: tt.node, Frontends: []netip.Addr{tt.service}, Interfaces: tt.given})
 			if err != nil {
 				return err
 			}
@@ -106,7 +106,7 @@ func TestExitsAreFollowed(t *testing.T) {
 // Whichever system call fails, the caller learns of it.
 func TestFailuresOfOpen(t *testing.T) {
 	h := twoInterfaces(t)
-	open := func() (*Host, error) { return Open(Config{Node: h.Addr4(), Dialled: ips("192.0.2.1")}) }
+	open := func() (*Host, error) { return Open(Config{Node: h.Addr4(), Frontends: ips("192.0.2.1")}) }
 	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
 	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
 	for in := range lab.Injections(t) {

@@ -41,8 +41,8 @@ func (h *Host) findInterfaces() error {
 		h.add(name).Clients = true
 	}
 	named := len(h.cfg.Interfaces) > 0
-	for i := 0; !named && i < len(h.cfg.Dialled); i++ {
-		link, err := h.interfaceOf(anchor(h.cfg.Dialled[i], h.cfg.Node), own)
+	for i := 0; !named && i < len(h.cfg.Frontends); i++ {
+		link, err := h.interfaceOf(anchor(h.cfg.Frontends[i], h.cfg.Node), own)
 		if err != nil {
 			return err
 		}
@@ -107,7 +107,7 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 // findExits adds the other interfaces that have an address or a default route, and forgets the exits that
 // are gone.
 func (h *Host) findExits() error {
-	view, err := h.View(h.cfg.Dialled)
+	view, err := h.View(h.cfg.Frontends)
 	if err != nil {
 		return err
 	}

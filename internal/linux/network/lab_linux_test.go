@@ -62,7 +62,7 @@ func ips(texts ...string) (addrs []netip.Addr) {
 // open opens the host's network until the test ends. The first of the dialled addresses is the node address.
 func (h *bareHost) open(t *testing.T, dialled ...string) (l *Host) {
 	require.NoError(t, h.Do(func() (err error) {
-		l, err = Open(Config{Node: ips(dialled...)[0], Dialled: ips(dialled...), Interfaces: []string{"eth0"}})
+		l, err = Open(Config{Node: ips(dialled...)[0], Frontends: ips(dialled...), Interfaces: []string{"eth0"}})
 		return err
 	}))
 	t.Cleanup(func() { require.NoError(t, l.Close()) })

@@ -91,8 +91,8 @@ func (h *Host) markStale() {
 	}
 }
 
-// SetDialled implements Facts.
-func (h *Host) SetDialled(addrs []netip.Addr) {
+// SetFrontends implements Facts.
+func (h *Host) SetFrontends(addrs []netip.Addr) {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	if !slices.Equal(addrs, h.dialled) {

@@ -161,7 +161,7 @@ func TestNetworksFollowTheAddresses(t *testing.T) {
 	requireSoon(t, "another prefix", func() bool { return l.Network(taken[0]).Bits() == 25 })
 	require.False(t, l.Network(taken[1]).IsValid(), "no service is there")
 
-	l.SetDialled(ips("2001:db8::1"))
+	l.SetFrontends(ips("2001:db8::1"))
 	requireSoon(t, "another service", func() bool { return other.Taken(t.Context(), taken[1]) })
 	require.False(t, l.Network(taken[0]).IsValid())
 	require.False(t, other.Taken(t.Context(), taken[0]))

@@ -34,9 +34,9 @@ type Facts interface {
 	// errors.ErrUnsupported, that it always will be.
 	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
 
-	// SetDialled replaces the addresses of the services, whose networks are this host's networks. It does not
+	// SetFrontends replaces the addresses of the services, whose networks are this host's networks. It does not
 	// wait: they are known a moment later.
-	SetDialled([]netip.Addr)
+	SetFrontends([]netip.Addr)
 	// Network returns this host's network that contains an address, or the zero Prefix.
 	Network(netip.Addr) netip.Prefix
 	// CheckAnswer returns an error if Answer would not bring the packets for an address on one of this host's
@@ -78,7 +78,7 @@ func (unknown) Network(netip.Addr) netip.Prefix        { return netip.Prefix{} }
 func (unknown) CheckAnswer(netip.Addr) error           { return nil }
 func (unknown) Answer([]netip.Addr) error              { return nil }
 func (unknown) Yielded() []netip.Addr                  { return nil }
-func (unknown) SetDialled([]netip.Addr)                {}
+func (unknown) SetFrontends([]netip.Addr)              {}
 func (unknown) Refer([]netip.Addr)                     {}
 func (unknown) Announce([]netip.Addr) error            { return nil }
 func (unknown) Taken(context.Context, netip.Addr) bool { return false }

@@ -37,8 +37,8 @@ func (t *Sockets) Close() error {
 func (t *Sockets) tracksAny() bool { return t.tracked != nil && t.tracked.Any() }
 
 // LookUp returns the state of each connection.
-func (t *Sockets) LookUp(pairs []Ends) ([]tracking.Life, error) {
-	states, lives := make([]sockdiag.State, len(pairs)), make([]tracking.Life, len(pairs))
+func (t *Sockets) LookUp(pairs []Ends) ([]tracking.SocketState, error) {
+	states, lives := make([]sockdiag.State, len(pairs)), make([]tracking.SocketState, len(pairs))
 	if err := t.diag.States(pairs, states); err != nil {
 		return nil, err
 	}
@@ -94,7 +94,7 @@ func (t *Sockets) Abort(wanted func(Ends) bool) (int, error) {
 }
 
 // lifeOf says what a socket's state means for its connection.
-func lifeOf(state sockdiag.State) tracking.Life {
+func lifeOf(state sockdiag.State) tracking.SocketState {
 	switch state {
 	case sockdiag.SynSent, sockdiag.SynReceived:
 		return tracking.Opening

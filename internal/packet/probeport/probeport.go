@@ -1,7 +1,7 @@
 // Package probeport defines how probes are told from other packets, on which the node and the datapaths must agree.
 //
 // A probe is a SYN by which a host tests a path to a peer. The peer's router answers it with a reset, so its firewall
-// and its servers never see it. The two lowest bits of its source port are its dpr.Way. Clients use these ports, too,
+// and its servers never see it. The two lowest bits of its source port are its dpr.ForwardingMode. Clients use these ports, too,
 // but a probe comes from an address of its host, and has a window of its own.
 package probeport
 

@@ -94,7 +94,7 @@ func (s *Splitter) Next(dst []dpr.Packet) (n int, ok bool) {
 		copy(buf[dpr.Headroom+len(hdr):], payload)
 		dst[n] = dpr.Packet{
 			Buf: buf, Off: dpr.Headroom, Len: len(hdr) + len(payload),
-			Peer: s.pkt.Peer, Way: s.pkt.Way, Verdict: s.pkt.Verdict,
+			Peer: s.pkt.Peer, Mode: s.pkt.Mode, Verdict: s.pkt.Verdict,
 		}
 		n++
 	}

@@ -14,15 +14,15 @@ import (
 // below the lifetime of the connections that matter for balance.
 const DefaultPeriod = 500 * time.Millisecond
 
-// BoardConfig configures a Board. Zero fields take the defaults stated.
-type BoardConfig struct {
+// TableConfig configures a Table. Zero fields take the defaults stated.
+type TableConfig struct {
 	// Period is the time between two reports of a host; 0 means DefaultPeriod.
 	Period time.Duration
-	// Blackout is how long a host that is new to the board, or back from silence, must be
+	// HoldDown is how long a host that is new to the board, or back from silence, must be
 	// heard before it gets new connections. It must be heard at least three times, never 3
-	// periods apart. 0 means 2 periods, NoBlackout none. Without a blackout, a single
+	// periods apart. 0 means 2 periods, NoHoldDown none. Without a blackout, a single
 	// datagram that was recorded or relayed late could bring a dead host back.
-	Blackout time.Duration
+	HoldDown time.Duration
 	// MaxHosts limits the number of hosts, and so the memory; 0 means 4096. When it is
 	// reached, a new host replaces the one that has been down the longest, or is refused.
 	// Package gossip accepts no more data from a peer at once than a cluster of this size
@@ -31,13 +31,13 @@ type BoardConfig struct {
 	// Admits reports whether the host with this node address may be on the board; nil admits all. It is
 	// asked for each report, so a host that is no longer admitted falls silent. It must not call the board.
 	Admits func(node netip.Addr) bool
-	// Prove is called with each report that begins something: from a host that the board
+	// Verify is called with each report that begins something: from a host that the board
 	// does not know, that has restarted, or that has moved. Anybody may have recorded such
 	// a report. So the board refuses it until somebody has asked the host itself and passes
-	// the report to ReceiveProven. If Prove is nil, all reports are believed. The board is
+	// the report to ReceiveVerified. If Prove is nil, all reports are believed. The board is
 	// locked during the call: Prove must neither call it nor block. It returns whether it
 	// has room for another report.
-	Prove func(r Report, now time.Time) (room bool)
+	Verify func(r Report, now time.Time) (room bool)
 	// Live returns the counter of flows that this process has handed to a host for a
 	// service, for lb.Host.Live, as dpr.Engine.Live does. Live may be nil, and its result zero.
 	// The board calls it once and keeps the counter until it forgets the host. The board is
@@ -60,15 +60,15 @@ type BoardConfig struct {
 	forgetAfter time.Duration
 }
 
-// NoBlackout, as a Blackout, accepts every host with its first report.
-const NoBlackout = -1
+// NoHoldDown, as a HoldDown, accepts every host with its first report.
+const NoHoldDown = -1
 
-func (c BoardConfig) withDefaults() BoardConfig {
+func (c TableConfig) withDefaults() TableConfig {
 	c.Period = positive(c.Period, DefaultPeriod)
 	c.staleAfter, c.downAfter = 3*c.Period, 10*c.Period
 	c.forgetAfter = max(positive(c.forgetAfter, time.Hour), c.downAfter)
-	if c.Blackout == 0 {
-		c.Blackout = 2 * c.Period
+	if c.HoldDown == 0 {
+		c.HoldDown = 2 * c.Period
 	}
 	if c.MaxHosts <= 0 {
 		c.MaxHosts = 4096
@@ -83,11 +83,11 @@ func positive(d, def time.Duration) time.Duration {
 	return def
 }
 
-// A Board keeps the latest report of each host. Several goroutines may call its methods at
+// A Table keeps the latest report of each host. Several goroutines may call its methods at
 // once; none blocks. Pass times from time.Now to methods that take one, for the monotonic
 // clock. A time before an earlier one does no harm.
-type Board struct {
-	cfg    BoardConfig
+type Table struct {
+	cfg    TableConfig
 	urgent chan struct{} // tells Announce that this host has begun or stopped to accept connections
 
 	mu       sync.Mutex
@@ -123,10 +123,10 @@ type counter struct {
 	then int32 // its value when the last report came
 }
 
-// NewBoard returns an empty board. Negative fields of the configuration, except Blackout,
+// NewTable returns an empty board. Negative fields of the configuration, except HoldDown,
 // count as zero.
-func NewBoard(cfg BoardConfig) *Board {
-	return &Board{
+func NewTable(cfg TableConfig) *Table {
+	return &Table{
 		cfg:      cfg.withDefaults(),
 		urgent:   make(chan struct{}, 1),
 		hosts:    map[string]*record{},
@@ -137,17 +137,17 @@ func NewBoard(cfg BoardConfig) *Board {
 	}
 }
 
-// MaxHosts returns how many hosts the board has room for; see BoardConfig.
-func (b *Board) MaxHosts() int { return b.cfg.MaxHosts }
+// MaxHosts returns how many hosts the board has room for; see TableConfig.
+func (b *Table) MaxHosts() int { return b.cfg.MaxHosts }
 
 // At returns the ID of the host with the node address, "" if there is none.
-func (b *Board) At(node netip.AddrPort) string {
+func (b *Table) At(node netip.AddrPort) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.nodes[node]
 }
 
-func (b *Board) forget(name string) {
+func (b *Table) forget(name string) {
 	if node := b.hosts[name].report.Node; b.nodes[node] == name {
 		delete(b.nodes, node)
 	}
@@ -158,14 +158,14 @@ func (b *Board) forget(name string) {
 }
 
 // find returns the index of a host in order, or where to insert it.
-func (b *Board) find(id string) (at int, found bool) {
+func (b *Table) find(id string) (at int, found bool) {
 	return slices.BinarySearchFunc(b.order, id, func(rec *record, id string) int {
 		return strings.Compare(rec.report.ID, id)
 	})
 }
 
 // live returns the counter for a host and a service: have, or a new one if that is zero.
-func (b *Board) live(host, service string, have lb.Gauge) lb.Gauge {
+func (b *Table) live(host, service string, have lb.Gauge) lb.Gauge {
 	if have.IsZero() && b.cfg.Live != nil {
 		return b.cfg.Live(host, service)
 	}
@@ -182,10 +182,10 @@ func (r *record) note(id ServiceID, live lb.Gauge) {
 // Fail marks a host as Down at once, before its silence does, because another failure
 // detector found it dead. boot says which of its lives ended. Reports of a later life, or
 // made after now, are still accepted.
-func (b *Board) Fail(id string, boot uint64, now time.Time) {
+func (b *Table) Fail(id string, boot uint64, now time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if rec := b.hosts[id]; rec != nil && rec.report.Boot == boot {
+	if rec := b.hosts[id]; rec != nil && rec.report.Incarnation == boot {
 		rec.failed, rec.state = now, Down
 		b.notify()
 	}
@@ -194,7 +194,7 @@ func (b *Board) Fail(id string, boot uint64, now time.Time) {
 // Tick records which hosts have fallen silent, forgets those that have been silent for too
 // long, and notifies subscribers. A Transport calls it; without one, call it once per
 // period. Snapshot and Members do not depend on it.
-func (b *Board) Tick(now time.Time) {
+func (b *Table) Tick(now time.Time) {
 	if b.cfg.Count != nil {
 		b.cfg.Count(now)
 	}
@@ -203,7 +203,7 @@ func (b *Board) Tick(now time.Time) {
 	b.tick(now)
 }
 
-func (b *Board) tick(now time.Time) {
+func (b *Table) tick(now time.Time) {
 	b.self.touch(now)
 	changed := false
 	pools := b.pools(now)
@@ -228,11 +228,11 @@ func (b *Board) tick(now time.Time) {
 // may have changed: a report came, a host fell silent, or this host's own state was set.
 // Its capacity is 1, so several changes become one if nobody reads them. cancel ends the
 // subscription; it does not close the channel.
-func (b *Board) Subscribe() (changes <-chan struct{}, cancel func()) { return b.subscribe(false) }
+func (b *Table) Subscribe() (changes <-chan struct{}, cancel func()) { return b.subscribe(false) }
 
 // SubscribeMajor is like Subscribe, but leaves out the changes that come all the time: new figures for
 // resources, and reports that are on time and differ from their host's last one only a little, in its load.
-func (b *Board) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return b.subscribe(true) }
+func (b *Table) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return b.subscribe(true) }
 
 // A subscriber is the channel of a subscription.
 type subscriber struct {
@@ -240,7 +240,7 @@ type subscriber struct {
 	onlyMajor bool
 }
 
-func (b *Board) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
+func (b *Table) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
 	s := subscriber{make(chan struct{}, 1), onlyMajor}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -253,9 +253,9 @@ func (b *Board) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func(
 }
 
 // notify tells all subscribers of a change.
-func (b *Board) notify() { b.notifyOf(true) }
+func (b *Table) notify() { b.notifyOf(true) }
 
-func (b *Board) notifyOf(isMajor bool) {
+func (b *Table) notifyOf(isMajor bool) {
 	for _, w := range b.watchers {
 		if w.onlyMajor && !isMajor {
 			continue

@@ -28,7 +28,7 @@ func node(n int) netip.AddrPort {
 // says makes a report from a host that serves www.
 func says(id string, boot, seq uint64, at int, conns uint32) Report {
 	return Report{
-		ID: id, Boot: boot, Seq: seq, Weight: 100, Node: node(at), Resources: Unknown,
+		ID: id, Incarnation: boot, Seq: seq, Weight: 100, Node: node(at), Resources: Unknown,
 		Services: []ServiceReport{{ID: HashService("www"), Conns: conns, Weight: 100, Healthy: true}},
 	}
 }
@@ -42,7 +42,7 @@ func ids(s *lb.Snapshot) string {
 }
 
 // states returns "id:state" for all members.
-func states(b *Board, now time.Time) string {
+func states(b *Table, now time.Time) string {
 	var list []string
 	for _, m := range b.Members(now) {
 		list = append(list, m.ID+":"+m.State.String())
@@ -50,17 +50,17 @@ func states(b *Board, now time.Time) string {
 	return strings.Join(list, " ")
 }
 
-func withSelf(t *testing.T, cfg BoardConfig, s Self) *Board {
+func withSelf(t *testing.T, cfg TableConfig, s Self) *Table {
 	t.Helper()
-	b := NewBoard(cfg)
+	b := NewTable(cfg)
 	require.NoError(t, b.SetSelf(s))
 	return b
 }
 
 func TestSnapshot(t *testing.T) {
 	mine := new(atomic.Int32)
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{
-		ID: "b", Boot: 5, Node: node(2), Weight: new(30),
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
+		ID: "b", Incarnation: 5, Node: node(2), Weight: new(30),
 		Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(mine)}, {Name: "mail", Weight: new(7)}},
 	})
 	c := says("c", 1, 1, 3, 44)
@@ -88,9 +88,9 @@ func TestSnapshot(t *testing.T) {
 }
 
 func TestSnapshotOfRouter(t *testing.T) {
-	for name, b := range map[string]*Board{
-		"without SetSelf":  NewBoard(BoardConfig{Blackout: NoBlackout}),
-		"without services": withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "r", Node: node(9)}),
+	for name, b := range map[string]*Table{
+		"without SetSelf":  NewTable(TableConfig{HoldDown: NoHoldDown}),
+		"without services": withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "r", Node: node(9)}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			require.NoError(t, b.Receive(says("a", 1, 1, 1, 11), at(0)))
@@ -104,7 +104,7 @@ func TestSnapshotOfRouter(t *testing.T) {
 func TestHostsAgreeOnIndexes(t *testing.T) {
 	var want *lb.Snapshot
 	for _, self := range []string{"a", "b", "c"} {
-		b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: self, Services: []OwnService{{Name: "www"}}})
+		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: self, Services: []OwnService{{Name: "www"}}})
 		for i, id := range []string{"c", "a", "b"} {
 			if id != self {
 				require.NoError(t, b.Receive(says(id, 1, 1, 10+i, 0), at(0)))
@@ -121,7 +121,7 @@ func TestHostsAgreeOnIndexes(t *testing.T) {
 }
 
 func TestSilence(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "self", Services: []OwnService{{Name: "www"}}})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "self", Services: []OwnService{{Name: "www"}}})
 	require.NoError(t, b.Receive(says("a", 1, 1, 1, 3), at(0)))
 	for _, tt := range []struct {
 		after time.Duration
@@ -162,7 +162,7 @@ func TestStatesInSnapshot(t *testing.T) {
 		t.Run(fmt.Sprint(tt.state, tt.healthy), func(t *testing.T) {
 			r := says("p", 1, 1, 1, 0)
 			r.State, r.Services[0].Healthy = tt.state, tt.healthy
-			b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{
+			b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
 				ID: "q", State: tt.state, Services: []OwnService{{Name: "www", Unhealthy: !tt.healthy}},
 			})
 			require.NoError(t, b.Receive(r, at(0)))
@@ -201,7 +201,7 @@ func TestOrder(t *testing.T) {
 		{"its address is free once it is down", 4, 1, 2, dead, nil},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			b := NewBoard(BoardConfig{Blackout: NoBlackout})
+			b := NewTable(TableConfig{HoldDown: NoHoldDown})
 			require.NoError(t, b.Receive(says("h2", 5, 10, 1, 7), at(0)))
 			err := b.Receive(says("h2", tt.boot, tt.seq, tt.node, 8), at(tt.after))
 			m := b.Members(at(tt.after))
@@ -224,7 +224,7 @@ func TestOrder(t *testing.T) {
 // A host crashes, its clock goes back, and it is accepted under its lower boot. Then other
 // hosts relay reports from its former life, even some that this board had not seen.
 func TestFormerLifeByADetour(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "a", Services: []OwnService{{Name: "www"}}})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []OwnService{{Name: "www"}}})
 	require.NoError(t, b.Receive(says("b", 5, 1, 1, 0), at(0)))
 	require.NoError(t, b.Receive(says("b", 1, 1, 1, 0), at(6*time.Second)), "its former life is down")
 	require.ErrorIs(t, b.Receive(says("b", 5, 2, 1, 0), at(time.Second)), ErrReplayed)
@@ -234,7 +234,7 @@ func TestFormerLifeByADetour(t *testing.T) {
 }
 
 func TestSameAddressNewName(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown})
 	require.NoError(t, b.Receive(says("h2", 5, 1, 2, 100), at(0)))
 	require.NoError(t, b.Receive(says("h9", 6, 1, 2, 3), at(time.Second)))
 	s := b.Snapshot("www", at(time.Second))
@@ -249,7 +249,7 @@ func TestSameAddressNewName(t *testing.T) {
 }
 
 func TestAddressIsFreeAfterMove(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown})
 	require.NoError(t, b.Receive(says("a", 9, 1, 1, 0), at(0)))
 	require.NoError(t, b.Receive(says("a", 9, 2, 2, 0), at(1)))
 	require.NoError(t, b.Receive(says("b", 1, 1, 1, 0), at(2)), "a has left it")
@@ -257,7 +257,7 @@ func TestAddressIsFreeAfterMove(t *testing.T) {
 }
 
 func TestOwnName(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "h1", Boot: 5, Node: node(1)})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
 	require.ErrorIs(t, b.Receive(says("h1", 5, 1, 1, 0), at(0)), ErrOwn)
 	require.ErrorIs(t, b.Receive(says("h1", 4, 1, 1, 0), at(0)), ErrReplayed)
 	require.ErrorIs(t, b.Receive(says("h1", 4, 1, 2, 0), at(0)), ErrConflict, "this host has started later")
@@ -268,15 +268,15 @@ func TestOwnName(t *testing.T) {
 }
 
 func TestSelfReplacesItsFormerLife(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown})
 	require.NoError(t, b.Receive(says("h1", 1, 1, 1, 50), at(0)), "heard from a relay before SetSelf")
-	require.NoError(t, b.SetSelf(Self{ID: "h1", Boot: 2, Services: []OwnService{{Name: "www"}}}))
+	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 2, Services: []OwnService{{Name: "www"}}}))
 	require.Equal(t, "h1", ids(b.Snapshot("www", at(0))))
 }
 
 func TestLive(t *testing.T) {
 	counters, asked := map[string]*atomic.Int32{}, 0
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, Live: func(host, service string) lb.Gauge {
+	b := NewTable(TableConfig{HoldDown: NoHoldDown, Live: func(host, service string) lb.Gauge {
 		asked++
 		key := host + "/" + service
 		if host == "n" {
@@ -310,7 +310,7 @@ func TestLive(t *testing.T) {
 }
 
 func TestFull(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, MaxHosts: 3})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown, MaxHosts: 3})
 	for i := range 3 {
 		require.NoError(t, b.Receive(says(fmt.Sprint(i), 1, 1, i, 0), at(time.Duration(i))))
 	}
@@ -321,7 +321,7 @@ func TestFull(t *testing.T) {
 }
 
 func TestJoinsAndLeavesAreBounded(t *testing.T) {
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, MaxHosts: 100})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown, MaxHosts: 100})
 	for i := range 20_000 {
 		_ = b.Receive(says(fmt.Sprint("u", i), 1, 1, i%256, 0), at(time.Duration(i)*time.Second))
 		require.LessOrEqual(t, len(b.hosts), 100)
@@ -337,7 +337,7 @@ func TestClockSteps(t *testing.T) {
 		"an hour back": -time.Hour, "an hour on": time.Hour, "25 days on": 25 * 24 * time.Hour,
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := NewBoard(BoardConfig{Blackout: NoBlackout})
+			b := NewTable(TableConfig{HoldDown: NoHoldDown})
 			require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
 			b.Tick(at(step))
 			if step < 0 {
@@ -353,7 +353,7 @@ func TestClockSteps(t *testing.T) {
 }
 
 func TestSubscribe(t *testing.T) {
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout}, Self{ID: "s", Services: []OwnService{{Name: "www"}}})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "s", Services: []OwnService{{Name: "www"}}})
 	changes, cancel := b.Subscribe()
 	told := func() bool {
 		select {
@@ -396,7 +396,7 @@ func TestSubscribe(t *testing.T) {
 
 func TestBoardIsConcurrent(t *testing.T) {
 	live := new(atomic.Int32)
-	b := withSelf(t, BoardConfig{Blackout: NoBlackout, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
 		Self{ID: "s", Services: []OwnService{{Name: "www"}}})
 	var wg sync.WaitGroup
 	for g := range 4 {
@@ -422,7 +422,7 @@ func TestBoardIsConcurrent(t *testing.T) {
 
 func BenchmarkSnapshot(b *testing.B) {
 	for _, n := range []int{10, 1000} {
-		board := NewBoard(BoardConfig{Blackout: NoBlackout})
+		board := NewTable(TableConfig{HoldDown: NoHoldDown})
 		for i := range n {
 			r := says(fmt.Sprintf("host-%04d", i), 1, 1, 0, 5)
 			r.Node = netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 6080)
@@ -439,7 +439,7 @@ func BenchmarkSnapshot(b *testing.B) {
 // An invalid report leaves no trace.
 func TestReceiveValidates(t *testing.T) {
 	now := time.Now()
-	b := NewBoard(BoardConfig{})
+	b := NewTable(TableConfig{})
 	for want, r := range map[string]Report{
 		"ID":    {},
 		"State": {ID: "a", State: 99},
@@ -455,7 +455,7 @@ func TestReceiveValidates(t *testing.T) {
 // count whatever the board has, even after a life whose clock was ahead.
 func TestProof(t *testing.T) {
 	var asked []Report
-	b := NewBoard(BoardConfig{Blackout: NoBlackout, Prove: func(r Report, _ time.Time) bool { asked = append(asked, r); return true }})
+	b := NewTable(TableConfig{HoldDown: NoHoldDown, Verify: func(r Report, _ time.Time) bool { asked = append(asked, r); return true }})
 	refused := func(r Report) {
 		t.Helper()
 		was := len(asked)
@@ -464,7 +464,7 @@ func TestProof(t *testing.T) {
 	}
 	refused(says("h2", 5, 1, 1, 0))
 	require.Empty(t, b.Members(at(0)))
-	require.NoError(t, b.ReceiveProven(says("h2", 5, 1, 1, 0), at(0)))
+	require.NoError(t, b.ReceiveVerified(says("h2", 5, 1, 1, 0), at(0)))
 	require.NoError(t, b.Receive(says("h2", 5, 2, 1, 0), at(0)), "it goes on")
 	refused(says("h2", 9, 1, 1, 0))
 	refused(says("h2", 4, 9, 1, 0))
@@ -473,8 +473,8 @@ func TestProof(t *testing.T) {
 	was := len(asked)
 	require.ErrorIs(t, b.Receive(says("h2", 5, 2, 1, 0), at(0)), ErrReplayed)
 	require.Len(t, asked, was, "nothing new is asked about")
-	require.Equal(t, uint64(5), b.Members(at(0))[0].Boot)
-	require.NoError(t, b.ReceiveProven(says("h2", 4, 1, 1, 0), at(0)), "its clock is right again")
-	require.NoError(t, b.ReceiveProven(says("h9", 3, 1, 1, 0), at(0)), "it has another name now")
+	require.Equal(t, uint64(5), b.Members(at(0))[0].Incarnation)
+	require.NoError(t, b.ReceiveVerified(says("h2", 4, 1, 1, 0), at(0)), "its clock is right again")
+	require.NoError(t, b.ReceiveVerified(says("h9", 3, 1, 1, 0), at(0)), "it has another name now")
 	require.Equal(t, "h9:up", states(b, at(0)))
 }
