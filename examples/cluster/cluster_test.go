@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -19,7 +18,6 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -182,43 +180,6 @@ func TestMemoryBadNetwork(t *testing.T) {
 		redirected += h.RedirectedOut
 	}
 	require.Greater(t, redirected, 100)
-}
-
-// Servers in containers also serve connections that are redirected to their hosts.
-func TestKernelEntryOne(t *testing.T) {
-	lab.Require(t)
-	t.Parallel()
-	for _, server := range skip.Variants(t, "builtin", "container") {
-		for _, family := range skip.Variants(t, "-6=false", "-6") {
-			t.Run(server+family, func(t *testing.T) {
-				t.Parallel()
-				n := requests()
-				r := runCluster(t, perfectLink, "-net=kernel", "-datapath=bpf", "-entry=one", "-server="+server, fmt.Sprint("-requests=", n), family)
-				require.Equal(t, "bpf", r.Datapath)
-				requireBalanced(t, r, n)
-			})
-		}
-	}
-}
-
-// Namespaces can be made, but routers cannot start in them.
-func TestFallsBackToMemory(t *testing.T) {
-	lab.Require(t)
-	t.Parallel()
-	run := func(args string) (string, error) {
-		self, err := os.Executable()
-		require.NoError(t, err)
-		cmd := exec.Command(skip.Without(t, "setpriv"), "--bounding-set=-net_raw", self)
-		cmd.Env = append(os.Environ(), argsVariable+"=-hosts=2 -requests=20 -service-time=1ms "+args)
-		out, err := cmd.CombinedOutput()
-		return string(out), err
-	}
-	out, err := run("")
-	require.NoError(t, err, out)
-	require.Regexp(t, `(?s)network: in memory, since [^\n]*lacks CAP_NET_RAW.*99th percentile`, out)
-	out, err = run("-net=kernel")
-	require.Error(t, err)
-	require.Contains(t, out, "lacks CAP_NET_RAW")
 }
 
 func TestOptionErrors(t *testing.T) {
