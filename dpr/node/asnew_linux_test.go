@@ -34,12 +34,12 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 			fresh = append(fresh, servedBy(t, w.client, h.at(port), h.Name()))
 			continue
 		}
-		told[h] = before.Told
+		told[h] = before.QueryResponses
 		fresh = append(fresh, h.redirect(t, to.Name()))
 	}
 	w.awaitViews(t, "queries about the new connections get responses", func(c *assert.CollectT, h *host, v view.View) {
 		if before, redirects := told[h]; redirects {
-			assert.Greater(c, v.Told, before, "on %s", h.Name())
+			assert.Greater(c, v.QueryResponses, before, "on %s", h.Name())
 		}
 	})
 	for _, c := range fresh {

@@ -29,7 +29,7 @@ func portWith(addrs ...string) (p lab.Port) {
 type bareHost struct{ *lab.Host }
 
 func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHost {
-	h, err := l.AddNode(name, portWith(addrs...))
+	h, err := l.AddHostWithPorts(name, portWith(addrs...))
 	require.NoError(t, err)
 	return &bareHost{Host: h}
 }

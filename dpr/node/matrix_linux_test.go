@@ -87,9 +87,9 @@ func TestEveryWay(t *testing.T) {
 func (w *world) serveSites(t *testing.T) []*lab.Host {
 	t.Helper()
 	b := w.hosts["b"]
-	inner, err := w.lab.AddContainer(b.Host, "b-container", lab.Published{Network: "tcp", Port: inContainer.stream, To: onHost.stream},
-		lab.Published{Network: "tcp", Port: inContainer.web, To: onHost.web},
-		lab.Published{Network: "udp", Port: inContainer.datagram, To: onHost.datagram})
+	inner, err := w.lab.AddContainer(b.Host, "b-container", lab.PublishedPort{Network: "tcp", Port: inContainer.stream, To: onHost.stream},
+		lab.PublishedPort{Network: "tcp", Port: inContainer.web, To: onHost.web},
+		lab.PublishedPort{Network: "udp", Port: inContainer.datagram, To: onHost.datagram})
 	require.NoError(t, err)
 	container := &host{Host: inner, w: w, addr: b.addr}
 	for _, h := range []*host{w.hosts["a"], b, container} {

@@ -63,7 +63,7 @@ func TestOneHostIsGuarded(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := oneLink(t, v6)
-		require.NoError(t, w.lab.GuardSources(w.hosts["b"].Host))
+		require.NoError(t, w.lab.DropSpoofed(w.hosts["b"].Host))
 		for name, to := range map[string]string{"a": "b", "b": "a"} {
 			h := w.hosts[name]
 			h.serve(t, port)

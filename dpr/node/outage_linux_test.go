@@ -418,7 +418,7 @@ func TestUserspaceLosses(t *testing.T) {
 			t.Parallel()
 			w := newFaultWorld(t, false)
 			// If replies went back through a, no reset could reach a silent client without a's router.
-			eventually(t, "b replies directly", func() bool { return slices.Contains(w.a.view(t).ByLink, "b") })
+			eventually(t, "b replies directly", func() bool { return slices.Contains(w.a.view(t).L2Peers, "b") })
 			conns := []*conn{servedBy(t, w.client, w.a.at(port), "b"), servedBy(t, w.client, w.a.at(port), "b")}
 			for _, c := range conns {
 				require.NoError(t, errors.Join(c.SetKeepAlive(false), c.SetDeadline(time.Now().Add(limit)), c.echo()))

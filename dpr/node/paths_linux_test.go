@@ -86,7 +86,7 @@ func newRoutedWorld(t *testing.T, v6 bool, places map[string]byte) *world {
 // addAt adds a host to a network of a world with routers.
 func (w *world) addAt(t *testing.T, network byte, name string, last byte) *lab.Host {
 	t.Helper()
-	h, err := w.lab.AddNode(name, lab.Port{Segment: segment(network), Addrs: at(network, last)})
+	h, err := w.lab.AddHostWithPorts(name, lab.Port{Segment: segment(network), Addrs: at(network, last)})
 	require.NoError(t, err)
 	for i, to := range everywhere {
 		require.NoError(t, h.AddRoute(to, at(network, gateway)[i].Addr()))
@@ -100,7 +100,7 @@ var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), ne
 func (w *world) guard(t *testing.T) {
 	t.Helper()
 	for _, h := range w.hosts {
-		require.NoError(t, w.lab.GuardSources(h.Host))
+		require.NoError(t, w.lab.DropSpoofed(h.Host))
 	}
 }
 

@@ -31,7 +31,7 @@ func TestPrefix(t *testing.T) {
 	}
 	for name, to := range map[string]string{"a": "b", "b": "", "c": ""} {
 		h := w.hosts[name]
-		require.NoError(t, h.AddLocal(prefixes[name]))
+		require.NoError(t, h.AddLocalRoute(prefixes[name]))
 		require.NoError(t, w.client.AddRoute(prefixes[name], h.addr))
 		h.serve(t, port)
 		open(name, to)

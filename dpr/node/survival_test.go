@@ -343,7 +343,7 @@ func (c *testbed) checkAsNew() (faults []string) {
 		c.open(m, 'e')
 		return v.Redirected > before[m].Redirected
 	})
-	awaitViews("gets responses to its queries", func(m *machine, v view.View) bool { return v.Told > before[m].Told })
+	awaitViews("gets responses to its queries", func(m *machine, v view.View) bool { return v.QueryResponses > before[m].QueryResponses })
 	awaitViews("resets a stray packet", func(m *machine, _ view.View) bool { return c.resetsStray(m) })
 	await(dialFor, c.hasDialled)
 	faults = append(faults, c.verdict()...)

@@ -278,7 +278,7 @@ func relayTCP(d dpr.Device) (longest int) {
 func TestCloseWakesReadAndLeaksNothing(t *testing.T) {
 	inNamespace(t, func() {
 		pkts := dpr.NewPackets(1, dpr.MaxPacket)
-		require.NoError(t, lab.Starve(func() (*Interface, error) { return Open(Config{}) })) // also starts Go's poller
+		require.NoError(t, lab.ExhaustDescriptors(func() (*Interface, error) { return Open(Config{}) })) // also starts Go's poller
 		before := descriptors(t)
 		for range skip.Size(5, 200) { // a deletion takes the kernel 30 ms
 			i, err := Open(Config{Name: "cycle0"}) // the name is free again each time

@@ -105,7 +105,7 @@ func (c *kernelCluster) serve(h *kernelHost) (err error) {
 	case "nginx":
 		r.Network, r.Address = "unix", filepath.Join(c.scratch.dir, h.host.Name()+".sock")
 	case "container":
-		published := lab.Published{Network: r.Network, Port: servicePort, To: containerPort}
+		published := lab.PublishedPort{Network: r.Network, Port: servicePort, To: containerPort}
 		if on, err = c.lab.AddContainer(h.host, h.host.Name()+"-web", published); err != nil {
 			return err
 		}

@@ -83,7 +83,7 @@ func (c *cluster) checkRedirects(live []int) error {
 	told := make(map[int]uint64)
 	for _, i := range live {
 		before, _ := c.forwarder[i].view()
-		told[i] = before.Told
+		told[i] = before.QueryResponses
 		open, err := c.reachAll(i, len(live))
 		for _, conn := range open {
 			defer conn.Close()
@@ -92,7 +92,7 @@ func (c *cluster) checkRedirects(live []int) error {
 			return err
 		}
 	}
-	return c.awaitViews(live, "gets responses to its queries", func(i int, v view.View) bool { return v.Told > told[i] || len(live) == 1 })
+	return c.awaitViews(live, "gets responses to its queries", func(i int, v view.View) bool { return v.QueryResponses > told[i] || len(live) == 1 })
 }
 
 // reachAll dials the i-th host until so many hosts have served, and returns a connection to each.

@@ -144,7 +144,7 @@ func split(name string, n, seconds int) event {
 
 // lose makes the switch drop packets for this many seconds.
 func (c *cluster) lose(seconds int, losses ...lab.Loss) error {
-	return errors.Join(c.lab.Lose(losses...), c.after(seconds)(), c.lab.Lose())
+	return errors.Join(c.lab.SetLosses(losses...), c.after(seconds)(), c.lab.SetLosses())
 }
 
 // setClockRight restarts the first router with a clock that is an hour ahead, and after a crash with the

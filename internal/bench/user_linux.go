@@ -104,4 +104,4 @@ func userTargets(all *table) (targets []target) {
 func setAway(w *world) error { return addCarom(w, true, 0) }
 
 // setBack is setAway on a network that lets the server send only from its own addresses.
-func setBack(w *world) error { return errors.Join(w.lab.GuardSources(w.server.Host), setAway(w)) }
+func setBack(w *world) error { return errors.Join(w.lab.DropSpoofed(w.server.Host), setAway(w)) }

@@ -113,8 +113,8 @@ func (c *cluster) serveWeb(i int) error {
 func (c *cluster) contain(h *host) (*host, error) {
 	c.boxes++
 	box, err := c.lab.AddContainer(h.Host, fmt.Sprintf("%s-%d", h.Name(), c.boxes),
-		lab.Published{Network: "tcp", Port: httpPort, To: httpPort}, lab.Published{Network: "tcp", Port: bulkPort, To: bulkPort},
-		lab.Published{Network: "udp", Port: udpPort, To: udpPort})
+		lab.PublishedPort{Network: "tcp", Port: httpPort, To: httpPort}, lab.PublishedPort{Network: "tcp", Port: bulkPort, To: bulkPort},
+		lab.PublishedPort{Network: "udp", Port: udpPort, To: udpPort})
 	return &host{Host: box}, err
 }
 

@@ -144,7 +144,7 @@ func (w *world) addRouter() error {
 }
 
 func (w *world) addHost(name string, p lab.Port) (*host, error) {
-	h, err := w.lab.AddNode(name, p)
+	h, err := w.lab.AddHostWithPorts(name, p)
 	if err != nil {
 		return nil, err
 	}

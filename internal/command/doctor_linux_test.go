@@ -28,13 +28,13 @@ func TestDoctor(t *testing.T) {
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c", "d")
 	a, b, c, d := s.hosts[0], s.hosts[1], s.hosts[2], s.hosts[3]
-	require.NoError(t, s.lab.GuardSources(b.Host))
+	require.NoError(t, s.lab.DropSpoofed(b.Host))
 	require.NoError(t, c.SetMTU("eth0", 1400)) // longer frames vanish
 	for _, h := range s.hosts {
 		h.run(h.settings("") + keys + "peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\n")
 	}
 	a.awaitPeers(3)
-	require.NoError(t, s.lab.Lose(lab.Loss{From: []*lab.Host{b.Host}, To: []*lab.Host{a.Host}, UDPPort: 6082}))
+	require.NoError(t, s.lab.SetLosses(lab.Loss{From: []*lab.Host{b.Host}, To: []*lab.Host{a.Host}, UDPPort: 6082}))
 	d.stop()
 	d.run(d.settings("") + strings.Replace(keys, "0011", "1100", 1))
 	require.EventuallyWithT(t, func(t *assert.CollectT) {

@@ -245,7 +245,7 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 			if away {
 				kill()
 			}
-			require.NoError(t, e.lab.Lose(lab.Loss{TCPPort: 6080, To: []*lab.Host{e.addMachine()}}))
+			require.NoError(t, e.lab.SetLosses(lab.Loss{TCPPort: 6080, To: []*lab.Host{e.addMachine()}}))
 			newcomer := e.hosts[len(e.hosts)-1]
 			if !away {
 				e.requireReaches(newcomer)

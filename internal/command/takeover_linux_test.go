@@ -56,7 +56,7 @@ func (s *site) restart(h *siteHost) {
 	require.NoError(h.t, err)
 	port := lab.Port{MAC: eth0.Attrs().HardwareAddr}
 	require.NoError(h.t, s.lab.PowerOff(h.Host))
-	h.Host, err = s.lab.AddNode(h.Name(), port)
+	h.Host, err = s.lab.AddHostWithPorts(h.Name(), port)
 	require.NoError(h.t, err)
 	h.local = httpClient(h.Host)
 }

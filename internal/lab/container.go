@@ -11,9 +11,9 @@ import (
 	"github.com/vishvananda/netlink"
 )
 
-// A Published port of a container can be reached at all addresses of its host, as with
+// A PublishedPort port of a container can be reached at all addresses of its host, as with
 // docker run -p PORT:TO/NETWORK.
-type Published struct {
+type PublishedPort struct {
 	Network string // tcp or udp
 	Port    uint16 // on the host
 	To      uint16 // in the container
@@ -35,25 +35,25 @@ var gateways = []netip.Prefix{netip.MustParsePrefix("172.17.0.1/16"), netip.Must
 // sockets relay what the rules do not handle, such as connections to a loopback address.
 // These do not: a connection that reaches them has missed the container, and is closed at
 // once so that tests notice.
-func (l *Lab) AddContainer(on *Host, name string, publish ...Published) (*Host, error) {
-	return l.add(name, func(c *Host) error {
+func (l *Lab) AddContainer(on *Host, name string, publish ...PublishedPort) (*Host, error) {
+	return l.addHost(name, func(c *Host) error {
 		on.containers++
 		if err := l.plugContainer(on, c); err != nil {
 			return err
 		}
 		for _, p := range publish {
-			if err := c.occupy(on, p); err != nil {
+			if err := c.bindPublishedPort(on, p); err != nil {
 				return fmt.Errorf("publish %s port %d: %w", p.Network, p.Port, err)
 			}
 		}
-		return on.publish(c, publish)
+		return on.publishPorts(c, publish)
 	})
 }
 
 // plugContainer connects a container to the bridge of its host.
 func (l *Lab) plugContainer(on, c *Host) error {
 	first := on.containers == 1
-	bridge, err := on.bridgeContainers(first)
+	bridge, err := on.containerBridge(first)
 	if err != nil {
 		return err
 	}
@@ -65,13 +65,13 @@ func (l *Lab) plugContainer(on, c *Host) error {
 		}
 		port.Addrs = append(port.Addrs, netip.PrefixFrom(addr, g.Bits()))
 	}
-	if err := l.plug(on, bridge, c, 0, port); err != nil {
+	if err := l.addVeth(on, bridge, c, 0, port); err != nil {
 		return err
 	}
 	// Unlike a switch's bridge, this one is also an interface of a host.
 	err = on.SetMTU(fmt.Sprintf("port%d", l.ports), l.cfg.MTU)
 	if first { // the bridge has a carrier from now on
-		err = errors.Join(err, on.configure(docker0, Port{MTU: l.cfg.MTU, Addrs: gateways}),
+		err = errors.Join(err, on.configureInterface(docker0, Port{MTU: l.cfg.MTU, Addrs: gateways}),
 			on.awaitCarrier(docker0), on.awaitIPv6(docker0))
 	}
 	for _, g := range gateways {
@@ -80,20 +80,20 @@ func (l *Lab) plugContainer(on, c *Host) error {
 	return err
 }
 
-// bridgeContainers returns the bridge. For the first container it creates it, and makes the
+// containerBridge returns the bridge. For the first container it creates it, and makes the
 // host a router.
-func (h *Host) bridgeContainers(first bool) (netlink.Link, error) {
+func (h *Host) containerBridge(first bool) (netlink.Link, error) {
 	if !first {
 		return h.nl.LinkByName(docker0)
 	}
-	if err := errors.Join(h.forward(), h.filterContainers()); err != nil {
+	if err := errors.Join(h.enableForwarding(), h.addDockerRules()); err != nil {
 		return nil, err
 	}
 	return h.addBridge(docker0)
 }
 
-// occupy binds a published port of the container's host.
-func (h *Host) occupy(on *Host, p Published) error {
+// bindPublishedPort binds a published port of the container's host.
+func (h *Host) bindPublishedPort(on *Host, p PublishedPort) error {
 	address := fmt.Sprintf(":%d", p.Port)
 	for _, family := range []string{"4", "6"} {
 		if p.Network == "udp" {
@@ -109,13 +109,13 @@ func (h *Host) occupy(on *Host, p Published) error {
 			return err
 		}
 		h.proxies = append(h.proxies, ln)
-		go hangUp(ln)
+		go closeAccepted(ln)
 	}
 	return nil
 }
 
-// hangUp closes all incoming connections, until the listener is closed.
-func hangUp(ln net.Listener) {
+// closeAccepted closes all incoming connections, until the listener is closed.
+func closeAccepted(ln net.Listener) {
 	for {
 		c, err := ln.Accept()
 		if err != nil {

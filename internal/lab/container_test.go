@@ -12,9 +12,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// tellPeers serves TCP and UDP on a port of the host. It answers with the address that it
+// serveClientAddress serves TCP and UDP on a port of the host. It answers with the address that it
 // sees the client at.
-func tellPeers(t *testing.T, h *Host, address string) {
+func serveClientAddress(t *testing.T, h *Host, address string) {
 	t.Helper()
 	ln, err := h.Listen("tcp", address)
 	require.NoError(t, err)
@@ -43,9 +43,9 @@ func tellPeers(t *testing.T, h *Host, address string) {
 	}()
 }
 
-// seenFrom asks a server of tellPeers and returns the client's own address and the one
+// clientAddresses asks a server of serveClientAddress and returns the client's own address and the one
 // that the server saw.
-func seenFrom(t *testing.T, client *Host, network string, server netip.AddrPort) (own, seen string) {
+func clientAddresses(t *testing.T, client *Host, network string, server netip.AddrPort) (own, seen string) {
 	t.Helper()
 	c, err := client.DialContext(t.Context(), network, server.String())
 	require.NoError(t, err)
@@ -71,14 +71,14 @@ func TestContainers(t *testing.T) {
 	require.NoError(t, err)
 	host, err := l.AddHost("host", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
-	first, err := l.AddContainer(host, "first", Published{"tcp", 80, 8080}, Published{"udp", 53, 8080})
+	first, err := l.AddContainer(host, "first", PublishedPort{"tcp", 80, 8080}, PublishedPort{"udp", 53, 8080})
 	require.NoError(t, err)
-	second, err := l.AddContainer(host, "second", Published{"tcp", 81, 8080}, Published{"udp", 54, 8080})
+	second, err := l.AddContainer(host, "second", PublishedPort{"tcp", 81, 8080}, PublishedPort{"udp", 54, 8080})
 	require.NoError(t, err)
-	_, err = l.AddContainer(host, "third", Published{"tcp", 82, 8080}, Published{"tcp", 81, 8080})
+	_, err = l.AddContainer(host, "third", PublishedPort{"tcp", 82, 8080}, PublishedPort{"tcp", 81, 8080})
 	require.ErrorContains(t, err, "publish tcp port 81: listen tcp4 :81: bind: address already in use")
 	for _, c := range []*Host{first, second, client} {
-		tellPeers(t, c, ":8080")
+		serveClientAddress(t, c, ":8080")
 	}
 	for _, family := range []func(*Host) netip.Addr{(*Host).Addr4, (*Host).Addr6} {
 		for _, to := range []struct {
@@ -87,10 +87,10 @@ func TestContainers(t *testing.T) {
 		}{{"tcp", 80}, {"udp", 53}, {"tcp", 81}, {"udp", 54}} {
 			server := netip.AddrPortFrom(family(host), to.port)
 			for _, from := range []*Host{client, host} {
-				own, seen := seenFrom(t, from, to.network, server)
+				own, seen := clientAddresses(t, from, to.network, server)
 				require.Equal(t, own, seen, "%s asks %s port %d", from.Name(), to.network, to.port)
 			}
-			_, seen := seenFrom(t, second, to.network, netip.AddrPortFrom(family(client), 8080))
+			_, seen := clientAddresses(t, second, to.network, netip.AddrPortFrom(family(client), 8080))
 			require.Equal(t, family(host), netip.MustParseAddrPort(seen).Addr(), "a container goes out by its host's address")
 		}
 	}

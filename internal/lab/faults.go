@@ -38,7 +38,7 @@ func (l *Lab) PowerOff(h *Host) error {
 	if err := l.SetLink(h, false); err != nil {
 		return err
 	}
-	h.kill()
+	h.killProcesses()
 	l.hosts = slices.DeleteFunc(l.hosts, func(other *Host) bool { return other == h })
 	// Open sockets keep the namespace for a while, but not the interface.
 	eth0, err := h.nl.LinkByName("eth0")
@@ -56,10 +56,10 @@ type Loss struct {
 	OneIn    uint32  // only one in so many, at random, unless it is 0
 }
 
-// Lose makes the switch drop what any of the losses describes, and replaces those of an
+// SetLosses makes the switch drop what any of the losses describes, and replaces those of an
 // earlier call. Without arguments everything is forwarded again. Super-frames are lost
 // whole.
-func (l *Lab) Lose(losses ...Loss) error {
+func (l *Lab) SetLosses(losses ...Loss) error {
 	conn, err := nftables.New(nftables.WithNetNSFd(int(l.segments.ns)))
 	if err != nil {
 		return err
@@ -71,28 +71,28 @@ func (l *Lab) Lose(losses ...Loss) error {
 	f.AddChain(&nftables.Chain{Name: "forward", Table: f.table, Type: nftables.ChainTypeFilter,
 		Hooknum: nftables.ChainHookForward, Priority: nftables.ChainPriorityFilter})
 	for _, loss := range losses {
-		if err := f.lose(loss); err != nil {
+		if err := f.addLoss(loss); err != nil {
 			return err
 		}
 	}
 	return f.Flush()
 }
 
-func (f firewall) lose(loss Loss) error {
-	sources, err := ports(expr.MetaKeyIIF, loss.From)
+func (f firewall) addLoss(loss Loss) error {
+	sources, err := matchSwitchPorts(expr.MetaKeyIIF, loss.From)
 	if err != nil {
 		return err
 	}
-	targets, err := ports(expr.MetaKeyOIF, loss.To)
+	targets, err := matchSwitchPorts(expr.MetaKeyOIF, loss.To)
 	if err != nil {
 		return err
 	}
 	var what []expr.Any
 	if loss.UDPPort != 0 {
-		what = port("udp", loss.UDPPort)
+		what = matchPort("udp", loss.UDPPort)
 	}
 	if loss.TCPPort != 0 {
-		what = port("tcp", loss.TCPPort)
+		what = matchPort("tcp", loss.TCPPort)
 	}
 	if loss.OneIn != 0 {
 		what = append(what, &expr.Numgen{Register: reg, Modulus: loss.OneIn, Type: unix.NFT_NG_RANDOM},
@@ -100,16 +100,16 @@ func (f firewall) lose(loss Loss) error {
 	}
 	for _, from := range sources {
 		for _, to := range targets {
-			f.add("forward", from, to, what, verdict(expr.VerdictDrop, ""))
+			f.addRule("forward", from, to, what, verdict(expr.VerdictDrop, ""))
 		}
 	}
 	return nil
 }
 
-// ports returns a match for each of the hosts, or a match for everything if there are none.
-func ports(key expr.MetaKey, hosts []*Host) (matches [][]expr.Any, err error) {
+// matchSwitchPorts returns a match for each of the hosts, or a match for everything if there are none.
+func matchSwitchPorts(key expr.MetaKey, hosts []*Host) (matches [][]expr.Any, err error) {
 	for _, h := range hosts {
-		m, err := h.port(key)
+		m, err := h.matchSwitchPort(key)
 		if err != nil {
 			return nil, err
 		}

@@ -55,24 +55,24 @@ func threeHosts(t *testing.T) (l *Lab, a, b, c *Host) {
 	return l, a, b, c
 }
 
-func TestLose(t *testing.T) {
+func TestSetLosses(t *testing.T) {
 	l, a, b, c := threeHosts(t)
 	in := newInbox(t, b)
 	for _, loss := range []Loss{{}, {From: []*Host{c, a}}, {To: []*Host{b}}, {From: []*Host{a}, To: []*Host{c, b}}, {UDPPort: 7}, {OneIn: 1}} {
 		in.send(a, "before")
 		require.Equal(t, "before", in.next())
-		require.NoError(t, l.Lose(loss))
+		require.NoError(t, l.SetLosses(loss))
 		in.send(a, "lost")
-		require.NoError(t, l.Lose(Loss{From: []*Host{b}, To: []*Host{c}}, Loss{UDPPort: 8}))
+		require.NoError(t, l.SetLosses(Loss{From: []*Host{b}, To: []*Host{c}}, Loss{UDPPort: 8}))
 		in.send(a, "after")
 		require.Equal(t, "after", in.next(), "%+v", loss)
 	}
 	const sent = 100
-	require.NoError(t, l.Lose(Loss{OneIn: 2}))
+	require.NoError(t, l.SetLosses(Loss{OneIn: 2}))
 	for range sent {
 		in.send(a, "perhaps")
 	}
-	require.NoError(t, l.Lose())
+	require.NoError(t, l.SetLosses())
 	in.send(a, "end")
 	came := 0
 	for in.next() == "perhaps" {

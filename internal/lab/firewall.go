@@ -45,8 +45,8 @@ var chains = []nftables.Chain{
 	{Name: "published"},
 }
 
-// filterContainers makes the rules that all containers of the host share.
-func (h *Host) filterContainers() error {
+// addDockerRules makes the rules that all containers of the host share.
+func (h *Host) addDockerRules() error {
 	for _, g := range gateways {
 		f, err := h.firewall(g.Addr())
 		if err != nil {
@@ -58,12 +58,12 @@ func (h *Host) filterContainers() error {
 			f.AddChain(&c)
 		}
 		published := verdict(expr.VerdictJump, "published")
-		f.add("prerouting", toLocal(), published)
-		f.add("output", address(f.dst, expr.CmpOpNeq, f.loopback), toLocal(), published)
-		f.add("forward", known(), verdict(expr.VerdictAccept, ""))
-		f.add("forward", bridge(expr.MetaKeyIIFNAME, expr.CmpOpEq), verdict(expr.VerdictAccept, ""))
-		f.add("postrouting", address(f.src, expr.CmpOpEq, g.Addr().AsSlice()[:g.Bits()/8]),
-			bridge(expr.MetaKeyOIFNAME, expr.CmpOpNeq), []expr.Any{&expr.Masq{}})
+		f.addRule("prerouting", matchLocal(), published)
+		f.addRule("output", matchAddress(f.dst, expr.CmpOpNeq, f.loopback), matchLocal(), published)
+		f.addRule("forward", matchEstablished(), verdict(expr.VerdictAccept, ""))
+		f.addRule("forward", matchBridge(expr.MetaKeyIIFNAME, expr.CmpOpEq), verdict(expr.VerdictAccept, ""))
+		f.addRule("postrouting", matchAddress(f.src, expr.CmpOpEq, g.Addr().AsSlice()[:g.Bits()/8]),
+			matchBridge(expr.MetaKeyOIFNAME, expr.CmpOpNeq), []expr.Any{&expr.Masq{}})
 		if err := f.Flush(); err != nil {
 			return err
 		}
@@ -71,20 +71,20 @@ func (h *Host) filterContainers() error {
 	return nil
 }
 
-// publish adds the rules that lead to a container, and the one that keeps others from
+// publishPorts adds the rules that lead to a container, and the one that keeps others from
 // reaching it by its own address.
-func (h *Host) publish(c *Host, ports []Published) error {
-	outside := bridge(expr.MetaKeyIIFNAME, expr.CmpOpNeq)
+func (h *Host) publishPorts(c *Host, ports []PublishedPort) error {
+	outside := matchBridge(expr.MetaKeyIIFNAME, expr.CmpOpNeq)
 	for _, addr := range c.addrs {
 		f, err := h.firewall(addr)
 		if err != nil {
 			return err
 		}
-		container := address(f.dst, expr.CmpOpEq, addr.AsSlice())
-		f.add("direct", container, outside, verdict(expr.VerdictDrop, ""))
+		container := matchAddress(f.dst, expr.CmpOpEq, addr.AsSlice())
+		f.addRule("direct", container, outside, verdict(expr.VerdictDrop, ""))
 		for _, p := range ports {
-			f.add("published", outside, port(p.Network, p.Port), f.dnat(addr, p.To))
-			f.add("forward", container, port(p.Network, p.To), verdict(expr.VerdictAccept, ""))
+			f.addRule("published", outside, matchPort(p.Network, p.Port), f.dnat(addr, p.To))
+			f.addRule("forward", container, matchPort(p.Network, p.To), verdict(expr.VerdictAccept, ""))
 		}
 		if err := f.Flush(); err != nil {
 			return err
@@ -93,7 +93,7 @@ func (h *Host) publish(c *Host, ports []Published) error {
 	return nil
 }
 
-func (f firewall) add(chain string, parts ...[]expr.Any) {
+func (f firewall) addRule(chain string, parts ...[]expr.Any) {
 	f.AddRule(&nftables.Rule{Table: f.table, Chain: &nftables.Chain{Name: chain}, Exprs: slices.Concat(parts...)})
 }
 
@@ -116,16 +116,16 @@ func compare(op expr.CmpOp, data []byte) *expr.Cmp {
 	return &expr.Cmp{Op: op, Register: reg, Data: data}
 }
 
-// address compares the first bytes of the address at the offset.
-func address(offset uint32, op expr.CmpOp, with []byte) []expr.Any {
+// matchAddress compares the first bytes of the address at the offset.
+func matchAddress(offset uint32, op expr.CmpOp, with []byte) []expr.Any {
 	return []expr.Any{
 		&expr.Payload{DestRegister: reg, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: uint32(len(with))},
 		compare(op, with),
 	}
 }
 
-// port matches packets to a port.
-func port(network string, port uint16) []expr.Any {
+// matchPort matches packets to a port.
+func matchPort(network string, port uint16) []expr.Any {
 	protocol := byte(unix.IPPROTO_TCP)
 	if network == "udp" {
 		protocol = unix.IPPROTO_UDP
@@ -137,23 +137,23 @@ func port(network string, port uint16) []expr.Any {
 	}
 }
 
-// bridge compares a packet's incoming or outgoing interface with the bridge.
-func bridge(key expr.MetaKey, op expr.CmpOp) []expr.Any {
+// matchBridge compares a packet's incoming or outgoing interface with the bridge.
+func matchBridge(key expr.MetaKey, op expr.CmpOp) []expr.Any {
 	name := make([]byte, unix.IFNAMSIZ)
 	copy(name, docker0)
 	return []expr.Any{&expr.Meta{Key: key, Register: reg}, compare(op, name)}
 }
 
-// toLocal matches packets to any address of the host.
-func toLocal() []expr.Any {
+// matchLocal matches packets to any address of the host.
+func matchLocal() []expr.Any {
 	return []expr.Any{
 		&expr.Fib{Register: reg, FlagDADDR: true, ResultADDRTYPE: true},
 		compare(expr.CmpOpEq, binary.NativeEndian.AppendUint32(nil, unix.RTN_LOCAL)),
 	}
 }
 
-// known matches packets of existing connections, and ICMP errors about them.
-func known() []expr.Any {
+// matchEstablished matches packets of existing connections, and ICMP errors about them.
+func matchEstablished() []expr.Any {
 	states := binary.NativeEndian.AppendUint32(nil, expr.CtStateBitESTABLISHED|expr.CtStateBitRELATED)
 	return []expr.Any{
 		&expr.Ct{Key: expr.CtKeySTATE, Register: reg},
@@ -162,10 +162,10 @@ func known() []expr.Any {
 	}
 }
 
-// GuardSources makes the switch drop what a host sends through eth0 from addresses that are
+// DropSpoofed makes the switch drop what a host sends through eth0 from addresses that are
 // not its own, as many clouds do.
-func (l *Lab) GuardSources(h *Host) error {
-	from, err := h.port(expr.MetaKeyIIF)
+func (l *Lab) DropSpoofed(h *Host) error {
+	from, err := h.matchSwitchPort(expr.MetaKeyIIF)
 	if err != nil {
 		return err
 	}
@@ -176,22 +176,22 @@ func (l *Lab) GuardSources(h *Host) error {
 	f := firewall{Conn: conn, table: conn.AddTable(&nftables.Table{Name: "guard", Family: nftables.TableFamilyBridge})}
 	f.AddChain(&nftables.Chain{Name: "sources", Table: f.table, Type: nftables.ChainTypeFilter,
 		Hooknum: nftables.ChainHookPrerouting, Priority: nftables.ChainPriorityFilter})
-	own4, own6 := ethertype(unix.ETH_P_IP), slices.Concat(ethertype(unix.ETH_P_IPV6), address(8, expr.CmpOpNeq, []byte{0xfe, 0x80}))
+	own4, own6 := matchEthertype(unix.ETH_P_IP), slices.Concat(matchEthertype(unix.ETH_P_IPV6), matchAddress(8, expr.CmpOpNeq, []byte{0xfe, 0x80}))
 	for _, a := range h.addrs {
 		if a.Is4() {
-			own4 = append(own4, address(12, expr.CmpOpNeq, a.AsSlice())...)
+			own4 = append(own4, matchAddress(12, expr.CmpOpNeq, a.AsSlice())...)
 		} else {
-			own6 = append(own6, address(8, expr.CmpOpNeq, a.AsSlice())...)
+			own6 = append(own6, matchAddress(8, expr.CmpOpNeq, a.AsSlice())...)
 		}
 	}
 	for _, foreign := range [][]expr.Any{own4, own6} {
-		f.add("sources", from, foreign, verdict(expr.VerdictDrop, ""))
+		f.addRule("sources", from, foreign, verdict(expr.VerdictDrop, ""))
 	}
 	return f.Flush()
 }
 
-// port matches frames that enter or leave the switch at the host's eth0.
-func (h *Host) port(key expr.MetaKey) ([]expr.Any, error) {
+// matchSwitchPort matches frames that enter or leave the switch at the host's eth0.
+func (h *Host) matchSwitchPort(key expr.MetaKey) ([]expr.Any, error) {
 	link, err := h.nl.LinkByName("eth0")
 	if err != nil {
 		return nil, fmt.Errorf("lab: host %s: eth0: %w", h.name, err)
@@ -200,8 +200,8 @@ func (h *Host) port(key expr.MetaKey) ([]expr.Any, error) {
 	return []expr.Any{&expr.Meta{Key: key, Register: reg}, compare(expr.CmpOpEq, index)}, nil
 }
 
-// ethertype matches frames that carry a protocol.
-func ethertype(protocol uint16) []expr.Any {
+// matchEthertype matches frames that carry a protocol.
+func matchEthertype(protocol uint16) []expr.Any {
 	return []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyPROTOCOL, Register: reg}, compare(expr.CmpOpEq, binary.BigEndian.AppendUint16(nil, protocol)),
 	}

@@ -160,8 +160,8 @@ func (h *Host) AddRoute(dst netip.Prefix, via netip.Addr) error {
 	return nil
 }
 
-// AddLocal makes the host accept all packets for a prefix as its own.
-func (h *Host) AddLocal(prefix netip.Prefix) error {
+// AddLocalRoute makes the host accept all packets for a prefix as its own.
+func (h *Host) AddLocalRoute(prefix netip.Prefix) error {
 	lo, err := h.nl.LinkByName("lo")
 	if err == nil {
 		err = h.nl.RouteAdd(&netlink.Route{LinkIndex: lo.Attrs().Index, Dst: ipNet(prefix), Type: unix.RTN_LOCAL, Table: unix.RT_TABLE_LOCAL})
@@ -209,9 +209,9 @@ func (h *Host) Sysctl(key string) (value string, err error) {
 
 func sysctlPath(key string) string { return "/proc/sys/" + strings.ReplaceAll(key, ".", "/") }
 
-// prepare gives a new namespace the same settings on every machine, since namespaces
+// resetSysctls gives a new namespace the same settings on every machine, since namespaces
 // inherit much from the machine's own settings.
-func (h *Host) prepare() error {
+func (h *Host) resetSysctls() error {
 	for _, s := range [][2]string{
 		{"net.ipv4.ip_forward", "0"},
 		{"net.ipv4.conf.all.rp_filter", "0"},
@@ -236,11 +236,11 @@ func (h *Host) prepare() error {
 	return nil
 }
 
-// quietBridges keeps the bridges of the namespace from having addresses, and keeps packets
+// isolateBridges keeps the bridges of the namespace from having addresses, and keeps packets
 // that cross them away from netfilter. If br_netfilter is loaded, netfilter sees them by
 // default, and silently drops packets with a wrong IP header checksum, which a test may
 // have sent on purpose.
-func (h *Host) quietBridges() error {
+func (h *Host) isolateBridges() error {
 	for _, s := range [][2]string{
 		{"net.ipv6.conf.default.disable_ipv6", "1"},
 		{"net.bridge.bridge-nf-call-iptables", "0"},
@@ -254,8 +254,8 @@ func (h *Host) quietBridges() error {
 	return nil
 }
 
-// forward makes the host forward packets of both families.
-func (h *Host) forward() error {
+// enableForwarding makes the host forward packets of both families.
+func (h *Host) enableForwarding() error {
 	return errors.Join(h.SetSysctl("net.ipv4.ip_forward", "1"), h.SetSysctl("net.ipv6.conf.all.forwarding", "1"))
 }
 
@@ -273,8 +273,8 @@ func (h *Host) addBridge(name string) (netlink.Link, error) {
 	return bridge, h.nl.LinkSetUp(bridge)
 }
 
-// configure sets the MTU and addresses of an interface, and brings it up.
-func (h *Host) configure(iface string, p Port) error {
+// configureInterface sets the MTU and addresses of an interface, and brings it up.
+func (h *Host) configureInterface(iface string, p Port) error {
 	link, err := h.nl.LinkByName(iface)
 	if err != nil {
 		return err
@@ -359,9 +359,9 @@ func ipNet(p netip.Prefix) *net.IPNet {
 	return &net.IPNet{IP: p.Masked().Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }
 
-// kill ends the host's processes and waits for them to exit. It leaves alone those that
+// killProcesses ends the host's processes and waits for them to exit. It leaves alone those that
 // have already been waited for.
-func (h *Host) kill() {
+func (h *Host) killProcesses() {
 	h.mu.Lock()
 	for _, p := range h.children {
 		_ = p.Kill() // fails only if it has already ended

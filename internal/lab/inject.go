@@ -40,7 +40,7 @@ type Injection struct {
 //	}
 //
 // The test fails if the loop's body leaves a file descriptor behind, so it must not be parallel.
-// Calls of socket(2) never fail; [Starve] is for those.
+// Calls of socket(2) never fail; [ExhaustDescriptors] is for those.
 func Injections(t skip.TB) iter.Seq[Injection] {
 	return func(yield func(Injection) bool) {
 		t.Helper()
@@ -55,11 +55,11 @@ func Injections(t skip.TB) iter.Seq[Injection] {
 		defer debug.SetMemoryLimit(debug.SetMemoryLimit(512 << 20))
 		defer debug.SetGCPercent(debug.SetGCPercent(-1))
 		for _, in := range seen {
-			before := descriptors()
+			before := openDescriptors()
 			if !yield(in) {
 				return
 			}
-			if left := countNew(descriptors(), before); left > 0 {
+			if left := countNew(openDescriptors(), before); left > 0 {
 				t.Fatal(fmt.Sprintf("lab: %d descriptors are left after a failure in %s", left, in.Site))
 			}
 		}
@@ -85,17 +85,17 @@ func (in Injection) Do(f func() error) (err error) {
 		defer close(done)
 		goroutine, _, _ = strings.Cut(string(debug.Stack()), "[")
 		var failed error
-		listener, failed = intercept()
+		listener, failed = interceptSyscalls()
 		if ready <- failed; failed == nil {
 			err = f()
 		}
 	})
 	skip.Missing(in.t, <-ready)
 	stacks := make([]byte, 1<<20)
-	supervise(listener, func() bool {
+	superviseSyscalls(listener, func() bool {
 		_, stack, _ := strings.Cut(string(stacks[:runtime.Stack(stacks, true)]), "\n"+goroutine)
 		stack, _, _ = strings.Cut(stack, "\ncreated by")
-		names, lines := site(stack)
+		names, lines := callSite(stack)
 		if in.seen != nil && lines != "" && !slices.ContainsFunc(*in.seen, func(s Injection) bool { return s.lines == lines }) {
 			*in.seen = append(*in.seen, Injection{Site: names, t: in.t, lines: lines})
 		}
@@ -120,9 +120,9 @@ func onDisposableThread(f func()) {
 
 var receiverAndPath = regexp.MustCompile(`.*/|\(.*\)\.`)
 
-// site reduces a stack trace to this module's functions and the foreign one that they called. It returns
+// callSite reduces a stack trace to this module's functions and the foreign one that they called. It returns
 // nothing for a test's own calls, and for those whose result is remembered for the whole process.
-func site(stack string) (names, lines string) {
+func callSite(stack string) (names, lines string) {
 	if strings.Contains(stack, "FeatureTest") || strings.Contains(stack, "sync.OnceValue") || strings.Contains(stack, "time.initLocal") {
 		return "", ""
 	}
@@ -147,20 +147,20 @@ func site(stack string) (names, lines string) {
 	return names, lines
 }
 
-// intercepted lists the calls that can be made to fail. Go must expect each of them to block:
+// interceptedSyscalls lists the calls that can be made to fail. Go must expect each of them to block:
 // otherwise it could not stop the world while the call waits for its verdict.
-var intercepted = []uint32{
+var interceptedSyscalls = []uint32{
 	unix.SYS_BPF, unix.SYS_IOCTL, unix.SYS_SETNS, unix.SYS_MOUNT, unix.SYS_FLOCK, unix.SYS_STATFS,
 	unix.SYS_OPENAT, unix.SYS_MKDIRAT, unix.SYS_UNLINKAT, unix.SYS_RENAMEAT2,
 	unix.SYS_BIND, unix.SYS_CONNECT, unix.SYS_LISTEN, unix.SYS_SETSOCKOPT, unix.SYS_GETSOCKOPT,
 	unix.SYS_SENDTO, unix.SYS_SENDMSG, unix.SYS_SENDMMSG, unix.SYS_RECVFROM, unix.SYS_RECVMSG, unix.SYS_RECVMMSG,
 }
 
-// intercept makes this thread's system calls wait for a verdict; see seccomp_unotify(2).
-func intercept() (listener int, err error) {
+// interceptSyscalls makes this thread's system calls wait for a verdict; see seccomp_unotify(2).
+func interceptSyscalls() (listener int, err error) {
 	filter := []unix.SockFilter{{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}} // the call's number
-	for i, call := range intercepted {
-		filter = append(filter, unix.SockFilter{Code: unix.BPF_JMP | unix.BPF_JEQ, K: call, Jt: uint8(len(intercepted) - i)})
+	for i, call := range interceptedSyscalls {
+		filter = append(filter, unix.SockFilter{Code: unix.BPF_JMP | unix.BPF_JEQ, K: call, Jt: uint8(len(interceptedSyscalls) - i)})
 	}
 	filter = append(filter,
 		unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW}, unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF})
@@ -173,8 +173,8 @@ func intercept() (listener int, err error) {
 	return int(fd), nil
 }
 
-// supervise gives verdicts until the thread ends, and closes the listener.
-func supervise(listener int, fails func() bool) {
+// superviseSyscalls gives verdicts until the thread ends, and closes the listener.
+func superviseSyscalls(listener int, fails func() bool) {
 	defer unix.Close(listener)
 	for p := []unix.PollFd{{Fd: int32(listener), Events: unix.POLLIN}}; p[0].Revents&unix.POLLHUP == 0; {
 		if _, err := unix.Poll(p, -1); err != nil || p[0].Revents&unix.POLLIN == 0 {

@@ -10,19 +10,19 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// complaints records fatal messages without ending the test.
-type complaints struct {
+// fatalRecorder records fatal messages without ending the test.
+type fatalRecorder struct {
 	*testing.T
-	said []string
+	messages []string
 }
 
-func (c *complaints) Fatal(args ...any) { c.said = append(c.said, fmt.Sprint(args...)) }
+func (c *fatalRecorder) Fatal(args ...any) { c.messages = append(c.messages, fmt.Sprint(args...)) }
 
 func TestEachSiteFailsOnce(t *testing.T) {
 	var got []string
 	for in := range Injections(t) {
 		require.NoError(t, in.Do(func() error {
-			got = append(got, fmt.Sprintln(len(descriptors()) > 0, len(descriptors()) > 0, in.Err() != nil, in.Site))
+			got = append(got, fmt.Sprintln(len(openDescriptors()) > 0, len(openDescriptors()) > 0, in.Err() != nil, in.Site))
 			_, err := os.ReadDir("/") // the test's own call
 			return err
 		}))
@@ -30,13 +30,13 @@ func TestEachSiteFailsOnce(t *testing.T) {
 	require.Equal(t, []string{"true true false \n", "false true true lab.descriptors os.ReadDir\n", "true false true lab.descriptors os.ReadDir\n"}, got)
 }
 
-func TestInjectionsComplain(t *testing.T) {
-	c := &complaints{T: t}
+func TestInjectionsReportMisuse(t *testing.T) {
+	c := &fatalRecorder{T: t}
 	for range Injections(c) {
 	}
 	for in := range Injections(c) {
 		require.NoError(t, in.Do(func() error {
-			descriptors()
+			openDescriptors()
 			f, err := os.Open("/")
 			t.Cleanup(func() { f.Close() })
 			return err
@@ -45,5 +45,5 @@ func TestInjectionsComplain(t *testing.T) {
 	require.Equal(t, []string{
 		"lab: there was no system call that could fail",
 		"lab: 1 descriptors are left after a failure in lab.descriptors os.ReadDir",
-	}, c.said)
+	}, c.messages)
 }

@@ -67,8 +67,8 @@ type Port struct {
 // segmentsName is the host name of the namespace that holds the bridges.
 const segmentsName = "segments"
 
-// created numbers the labs of this process, for their default names.
-var created atomic.Uint32
+// labCount numbers the labs of this process, for their default names.
+var labCount atomic.Uint32
 
 // New creates an empty lab. On an error nothing is left behind. The lab must be closed.
 func New(cfg Config) (*Lab, error) {
@@ -77,7 +77,7 @@ func New(cfg Config) (*Lab, error) {
 	}
 	if cfg.Name == "" {
 		_ = cleanupDead() // leftovers do no harm, since their names differ
-		cfg.Name = fmt.Sprintf("%s%d.%d", autoPrefix, os.Getpid(), created.Add(1))
+		cfg.Name = fmt.Sprintf("%s%d.%d", autoPrefix, os.Getpid(), labCount.Add(1))
 	} else if err := Cleanup(cfg.Name); err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func New(cfg Config) (*Lab, error) {
 	if l.segments, err = l.addNamespace(segmentsName); err != nil {
 		return nil, err
 	}
-	if err := l.segments.quietBridges(); err != nil {
+	if err := l.segments.isolateBridges(); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
 	return l, nil
@@ -95,16 +95,16 @@ func New(cfg Config) (*Lab, error) {
 // AddHost adds a host with one interface, eth0, on the segment [LAN], that has
 // the given addresses. Without addresses the interface has only a link-local one.
 func (l *Lab) AddHost(name string, addrs ...netip.Prefix) (*Host, error) {
-	return l.AddNode(name, Port{Addrs: addrs})
+	return l.AddHostWithPorts(name, Port{Addrs: addrs})
 }
 
-// AddNode adds a host with one interface per port: eth0, eth1 and so on. It does not
+// AddHostWithPorts adds a host with one interface per port: eth0, eth1 and so on. It does not
 // forward packets, and has routes only to its own networks. On an error the host does not
 // exist.
-func (l *Lab) AddNode(name string, ports ...Port) (*Host, error) {
-	return l.add(name, func(h *Host) error {
+func (l *Lab) AddHostWithPorts(name string, ports ...Port) (*Host, error) {
+	return l.addHost(name, func(h *Host) error {
 		for i, p := range ports {
-			if err := l.attach(h, i, p); err != nil {
+			if err := l.attachPort(h, i, p); err != nil {
 				return fmt.Errorf("eth%d: %w", i, err)
 			}
 		}
@@ -112,8 +112,8 @@ func (l *Lab) AddNode(name string, ports ...Port) (*Host, error) {
 	})
 }
 
-// add adds a host and connects it. If that fails the host does not exist.
-func (l *Lab) add(name string, connect func(*Host) error) (*Host, error) {
+// addHost adds a host and connects it. If that fails the host does not exist.
+func (l *Lab) addHost(name string, connect func(*Host) error) (*Host, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
@@ -130,14 +130,14 @@ func (l *Lab) add(name string, connect func(*Host) error) (*Host, error) {
 	return h, nil
 }
 
-// AddRouter adds a host like [Lab.AddNode] that forwards IPv4 and IPv6 between
+// AddRouter adds a host like [Lab.AddHostWithPorts] that forwards IPv4 and IPv6 between
 // its ports. Traffic between ports of different MTU meets real path MTU discovery.
 func (l *Lab) AddRouter(name string, ports ...Port) (*Host, error) {
-	h, err := l.AddNode(name, ports...)
+	h, err := l.AddHostWithPorts(name, ports...)
 	if err != nil {
 		return nil, err
 	}
-	return h, h.forward()
+	return h, h.enableForwarding()
 }
 
 // Close ends the processes that [Host.Start] started and removes all namespaces, unless
@@ -152,7 +152,7 @@ func (l *Lab) Close() error {
 	l.closed = true
 	var errs []error
 	for _, h := range l.hosts {
-		h.kill()
+		h.killProcesses()
 	}
 	for _, h := range l.hosts {
 		if l.cfg.Keep {
@@ -178,7 +178,7 @@ func (l *Lab) addNamespace(name string) (*Host, error) {
 	if h.nl, err = netlink.NewHandleAt(h.ns); err != nil {
 		return nil, errors.Join(fmt.Errorf("lab: namespace %s: netlink: %w", h.netns, err), h.remove())
 	}
-	if err := h.prepare(); err != nil {
+	if err := h.resetSysctls(); err != nil {
 		return nil, errors.Join(err, h.remove())
 	}
 	l.hosts = append(l.hosts, h)
@@ -189,7 +189,7 @@ func (l *Lab) addNamespace(name string) (*Host, error) {
 func (l *Lab) AddPort(h *Host, i int, p Port) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.attach(h, i, p)
+	return l.attachPort(h, i, p)
 }
 
 // Unplug deletes a host's i-th interface, eth0 being 0. It returns a function that creates
@@ -203,11 +203,11 @@ func (l *Lab) Unplug(h *Host, i int, p Port) (plug func() error, err error) {
 		return nil, fmt.Errorf("lab: delete %s: %w", link.Attrs().Name, err)
 	}
 	p.MAC = link.Attrs().HardwareAddr
-	return func() error { return l.attach(h, i, p) }, nil
+	return func() error { return l.attachPort(h, i, p) }, nil
 }
 
-// attach creates the i-th interface of h and connects it to its segment.
-func (l *Lab) attach(h *Host, i int, p Port) error {
+// attachPort creates the i-th interface of h and connects it to its segment.
+func (l *Lab) attachPort(h *Host, i int, p Port) error {
 	if p.Segment == "" {
 		p.Segment = LAN
 	}
@@ -218,11 +218,11 @@ func (l *Lab) attach(h *Host, i int, p Port) error {
 	if err != nil {
 		return err
 	}
-	return l.plug(l.segments, bridge, h, i, p)
+	return l.addVeth(l.segments, bridge, h, i, p)
 }
 
-// plug creates the i-th interface of h and connects it to a bridge in the namespace of at.
-func (l *Lab) plug(at *Host, bridge netlink.Link, h *Host, i int, p Port) error {
+// addVeth creates the i-th interface of h and connects it to a bridge in the namespace of at.
+func (l *Lab) addVeth(at *Host, bridge netlink.Link, h *Host, i int, p Port) error {
 	// The switch's end has the largest possible MTU, so that only each host's own MTU
 	// limits what it sends.
 	attrs := netlink.NewLinkAttrs()
@@ -246,12 +246,12 @@ func (l *Lab) plug(at *Host, bridge netlink.Link, h *Host, i int, p Port) error 
 	}
 	err = errors.Join(at.nl.LinkSetMTU(port, maxMTU), at.nl.LinkSetMaster(port, bridge))
 	if p.Unplugged {
-		return errors.Join(err, h.configure(veth.PeerName, p))
+		return errors.Join(err, h.configureInterface(veth.PeerName, p))
 	}
 	return errors.Join(
 		err,
 		at.nl.LinkSetUp(port),
-		h.configure(veth.PeerName, p),
+		h.configureInterface(veth.PeerName, p),
 		at.awaitCarrier(attrs.Name),
 		h.awaitCarrier(veth.PeerName),
 		h.awaitIPv6(veth.PeerName),
@@ -274,7 +274,7 @@ func (l *Lab) segment(name string) (netlink.Link, error) {
 // own.
 func newNamespace(name string) (ns netns.NsHandle, err error) {
 	ns = netns.None()
-	if err := shareNames(); err != nil {
+	if err := mountNamespaceDir(); err != nil {
 		return ns, fmt.Errorf("%s: %w", namespaceDir, err)
 	}
 	outer := inNamespace(ns, func() error {

@@ -51,8 +51,8 @@ func echoOnce(t *testing.T, h *Host, address string) {
 	}()
 }
 
-// ask sends size bytes and returns how many come back.
-func ask(t *testing.T, h *Host, address string, size int) int {
+// echo sends size bytes and returns how many come back.
+func echo(t *testing.T, h *Host, address string, size int) int {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -80,7 +80,7 @@ func TestHostsReachEachOther(t *testing.T) {
 	for _, addr := range []netip.Addr{b.Addr4(), b.Addr6()} {
 		address := netip.AddrPortFrom(addr, 80).String()
 		echoOnce(t, b, address)
-		require.Equal(t, 100_000, ask(t, a, address, 100_000))
+		require.Equal(t, 100_000, echo(t, a, address, 100_000))
 	}
 	_, err = a.DialContext(t.Context(), "tcp", "localhost:80")
 	require.ErrorContains(t, err, "unable to parse IP")
@@ -91,7 +91,7 @@ func TestHostsReachEachOther(t *testing.T) {
 func TestRouterWithSmallerMTU(t *testing.T) {
 	l := newLab(t, Config{})
 	prefix := netip.MustParsePrefix
-	client, err := l.AddNode("client", Port{Segment: "out", Addrs: []netip.Prefix{prefix("10.2.0.1/24"), prefix("fd02::1/64")}})
+	client, err := l.AddHostWithPorts("client", Port{Segment: "out", Addrs: []netip.Prefix{prefix("10.2.0.1/24"), prefix("fd02::1/64")}})
 	require.NoError(t, err)
 	server, err := l.AddHost("server", prefix("10.1.0.1/24"), prefix("fd01::1/64"))
 	require.NoError(t, err)
@@ -117,7 +117,7 @@ func TestRouterWithSmallerMTU(t *testing.T) {
 	for _, addr := range []netip.Addr{server.Addr4(), server.Addr6()} {
 		address := netip.AddrPortFrom(addr, 80).String()
 		echoOnce(t, server, address)
-		require.Equal(t, 100_000, ask(t, client, address, 100_000))
+		require.Equal(t, 100_000, echo(t, client, address, 100_000))
 		routes, err := client.Netlink().RouteGet(addr.AsSlice())
 		require.NoError(t, err)
 		require.Equal(t, 1400, routes[0].MTU, "the client has learnt the path's MTU")
@@ -149,20 +149,20 @@ func inode(fi os.FileInfo) string {
 	return strconv.FormatUint(fi.Sys().(*syscall.Stat_t).Ino, 10)
 }
 
-func TestDoReturnsHome(t *testing.T) {
+func TestDoRestoresNamespace(t *testing.T) {
 	l := newLab(t, Config{})
 	h, err := l.AddHost("h")
 	require.NoError(t, err)
-	home := here(t)
+	home := currentNamespace(t)
 	var inside string
-	require.NoError(t, h.Do(func() error { inside = here(t); return nil }))
+	require.NoError(t, h.Do(func() error { inside = currentNamespace(t); return nil }))
 	require.NotEqual(t, home, inside)
-	require.Equal(t, home, here(t))
+	require.Equal(t, home, currentNamespace(t))
 	require.PanicsWithValue(t, "x", func() { _ = h.Do(func() error { panic("x") }) })
-	require.Equal(t, home, here(t))
+	require.Equal(t, home, currentNamespace(t))
 }
 
-func here(t *testing.T) string {
+func currentNamespace(t *testing.T) string {
 	s, err := os.Readlink("/proc/thread-self/ns/net")
 	require.NoError(t, err)
 	return s
@@ -178,24 +178,24 @@ func TestCloseLeavesNothing(t *testing.T) {
 	require.ErrorContains(t, err, "10.1.0.1/24")
 	_, err = l.AddHost("a")
 	require.Error(t, err, "a name is taken once")
-	require.Len(t, left(t, "carom-close-test-*"), 2, "the failed host is gone, the first of its name is not")
+	require.Len(t, namespacesMatching(t, "carom-close-test-*"), 2, "the failed host is gone, the first of its name is not")
 	require.NoError(t, l.Close())
 	require.NoError(t, l.Close())
-	require.Empty(t, left(t, "carom-close-test-*"))
+	require.Empty(t, namespacesMatching(t, "carom-close-test-*"))
 	_, err = l.AddHost("late")
 	require.ErrorIs(t, err, os.ErrClosed)
 }
 
-func TestNewCleansUpAfterTheDead(t *testing.T) {
+func TestNewRemovesLeftovers(t *testing.T) {
 	Require(t)
 	kept, err := New(Config{Name: "carom-keep-test", Keep: true})
 	require.NoError(t, err)
 	require.NoError(t, kept.Close())
-	require.Len(t, left(t, "carom-keep-test-*"), 1)
+	require.Len(t, namespacesMatching(t, "carom-keep-test-*"), 1)
 	again, err := New(Config{Name: "carom-keep-test"})
 	require.NoError(t, err)
 	require.NoError(t, again.Close())
-	require.Empty(t, left(t, "carom-keep-test-*"))
+	require.Empty(t, namespacesMatching(t, "carom-keep-test-*"))
 
 	// No process has an id above the kernel's limit of 4194304.
 	_, err = newNamespace(autoPrefix + "4194305.1-h")
@@ -203,11 +203,11 @@ func TestNewCleansUpAfterTheDead(t *testing.T) {
 	l, err := New(Config{})
 	require.NoError(t, err)
 	require.NoError(t, l.Close())
-	require.Empty(t, left(t, autoPrefix+"4194305.*"))
+	require.Empty(t, namespacesMatching(t, autoPrefix+"4194305.*"))
 }
 
 // A name can be removed even if iproute2 has created its first one meanwhile.
-func TestNamesWithThoseOfOthers(t *testing.T) {
+func TestNamesSurviveIproute2(t *testing.T) {
 	Require(t)
 	done := make(chan error)
 	go func() {
@@ -226,13 +226,13 @@ func TestNamesWithThoseOfOthers(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			return errors.Join(ns.Close(), shareNames(), removeNamespace("first")) // the second call is what iproute2 would do
+			return errors.Join(ns.Close(), mountNamespaceDir(), removeNamespace("first")) // the second call is what iproute2 would do
 		}()
 	}()
 	require.NoError(t, <-done)
 }
 
-func left(t *testing.T, pattern string) []string {
+func namespacesMatching(t *testing.T, pattern string) []string {
 	t.Helper()
 	names, err := filepath.Glob(filepath.Join(namespaceDir, pattern))
 	require.NoError(t, err)

@@ -110,10 +110,10 @@ func removeIf(match func(name string) bool) error {
 	return errors.Join(errs...)
 }
 
-// shareNames makes the directory of names a mount, as iproute2 does before it creates its
+// mountNamespaceDir makes the directory of names a mount, as iproute2 does before it creates its
 // first name, and under the same lock. If that happened later, the new mount would cover
 // existing names, which are mounts themselves, and they could not be removed.
-func shareNames() error {
+func mountNamespaceDir() error {
 	if err := os.MkdirAll(namespaceDir, 0o755); err != nil {
 		return err
 	}

@@ -11,10 +11,10 @@ import (
 	"syscall"
 )
 
-// Starve calls open with room for no file descriptor, then for one more each time, until it succeeds.
+// ExhaustDescriptors calls open with room for no file descriptor, then for one more each time, until it succeeds.
 // So each of its steps fails once. Starve returns an error if open hides the cause, or if open or Close
 // leaves a descriptor behind. The limit applies to the whole process: do not use it in parallel tests.
-func Starve[T io.Closer](open func() (T, error)) error {
+func ExhaustDescriptors[T io.Closer](open func() (T, error)) error {
 	cycle := func() error {
 		c, err := open()
 		if err != nil {
@@ -27,11 +27,11 @@ func Starve[T io.Closer](open func() (T, error)) error {
 	if err := errors.Join(cycle(), syscall.Getrlimit(syscall.RLIMIT_NOFILE, &usual)); err != nil {
 		return err
 	}
-	before := descriptors()
+	before := openDescriptors()
 	for limit := uint64(0); ; limit++ {
 		err := errors.Join(syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: limit, Max: usual.Max}),
 			cycle(), syscall.Setrlimit(syscall.RLIMIT_NOFILE, &usual))
-		switch left := countNew(descriptors(), before); {
+		switch left := countNew(openDescriptors(), before); {
 		case left > 0:
 			return fmt.Errorf("lab: %d descriptors are left after the result %v", left, err)
 		case err == nil && limit == 0:
@@ -42,8 +42,8 @@ func Starve[T io.Closer](open func() (T, error)) error {
 	}
 }
 
-// descriptors returns the open descriptors, each with its file.
-func descriptors() map[string]bool {
+// openDescriptors returns the open descriptors, each with its file.
+func openDescriptors() map[string]bool {
 	const folder = "/proc/self/fd/" // labs need /proc anyway
 	list, _ := os.ReadDir(folder)
 	open := make(map[string]bool)

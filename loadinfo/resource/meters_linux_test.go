@@ -295,7 +295,7 @@ func TestDefaultRouteMoves(t *testing.T) {
 }
 
 func TestMetersCloseTheirFiles(t *testing.T) {
-	require.NoError(t, lab.Starve(func() (io.Closer, error) {
+	require.NoError(t, lab.ExhaustDescriptors(func() (io.Closer, error) {
 		_, errMemory := UsedMemory().Measure(at(0))
 		_, _, errQueue := acceptQueue{root(), 1}.listening("proc/self/comm") // the real list is slow to read
 		return io.NopCloser(nil), errors.Join(errMemory, errQueue)

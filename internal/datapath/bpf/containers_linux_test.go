@@ -17,7 +17,7 @@ func TestConnectionsOfContainers(t *testing.T) {
 	r := newRig(t)
 	r.config.edit, r.config.MaxFlows = nil, fewFlows // a program removes entries
 	r.start()
-	container, err := r.lab.AddContainer(r.host, "container", lab.Published{Network: "tcp", Port: 8000, To: 8080})
+	container, err := r.lab.AddContainer(r.host, "container", lab.PublishedPort{Network: "tcp", Port: 8000, To: 8080})
 	require.NoError(t, err)
 	serveEcho(t, container, ":8080")
 	client, err := r.lab.AddHost("client", netip.MustParsePrefix("10.1.0.1/24"))

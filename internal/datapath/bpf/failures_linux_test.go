@@ -224,6 +224,6 @@ func TestFailuresOfTheFolder(t *testing.T) {
 		}, "removeOrphans")
 	}
 	require.NoError(t, r.host.Do(func() error {
-		return lab.Starve(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
+		return lab.ExhaustDescriptors(func() (io.Closer, error) { return io.NopCloser(nil), Remove("") })
 	}))
 }

@@ -213,7 +213,7 @@ func TestStepsBeforeThePrograms(t *testing.T) {
 	n := unopened(t, w.a, cfg)
 	defer n.Close()
 	require.NoError(t, w.a.Do(func() error {
-		return errors.Join(n.findInterfaces(), lab.Starve(func() (io.Closer, error) {
+		return errors.Join(n.findInterfaces(), lab.ExhaustDescriptors(func() (io.Closer, error) {
 			p, err := openPins(n.nl, &cfg)
 			return closeFunc(p.close), err
 		}))

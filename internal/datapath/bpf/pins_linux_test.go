@@ -148,7 +148,7 @@ func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*e
 func TestServersOutliveTheirRouter(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t)
-	require.NoError(t, w.lab.GuardSources(w.b))
+	require.NoError(t, w.lab.DropSpoofed(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelSymmetric)}))
 	a.net.Beat()

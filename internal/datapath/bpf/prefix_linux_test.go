@@ -18,7 +18,7 @@ import (
 func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
 	t.Helper()
 	p := netip.MustParsePrefix(prefix)
-	require.NoError(t, h.AddLocal(p))
+	require.NoError(t, h.AddLocalRoute(p))
 	require.NoError(t, w.client.AddRoute(p, h.Addr6()))
 	return p.Addr()
 }
@@ -51,7 +51,7 @@ func TestPrefix(t *testing.T) {
 				engines[i].net.Beat()
 			}
 			if way == dpr.TunnelSymmetric {
-				require.NoError(t, w.lab.GuardSources(w.b))
+				require.NoError(t, w.lab.DropSpoofed(w.b))
 			}
 
 			ln, err := w.b.Listen("tcp", ":80")

@@ -31,7 +31,7 @@ func redirecting(t *testing.T, way dpr.ForwardingMode) (w *world, a, b *engine) 
 		e.net.Beat()
 	}
 	if way == dpr.TunnelSymmetric {
-		require.NoError(t, w.lab.GuardSources(w.b))
+		require.NoError(t, w.lab.DropSpoofed(w.b))
 	}
 	return w, a, b
 }

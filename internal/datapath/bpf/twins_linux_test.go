@@ -78,7 +78,7 @@ type site struct {
 func newSite(t testing.TB, outer int) *site {
 	t.Helper()
 	k := newKernel(t, outer)
-	require.NoError(t, k.host.AddLocal(netip.PrefixFrom(ownNetwork, 64)))
+	require.NoError(t, k.host.AddLocalRoute(netip.PrefixFrom(ownNetwork, 64)))
 	s, own := &site{kernel: k, services: services(k.host)}, append(addrs(k.host), ownNetwork)
 	for i := range s.services {
 		s.services[i].Addrs = slices.Concat(own, takenOver)

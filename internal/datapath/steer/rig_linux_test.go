@@ -94,7 +94,7 @@ func newHosts(t testing.TB) *rig {
 	r := &rig{lab: l, taps: map[*lab.Host]map[[2]int]int{}, lost: make(chan struct{}, 100)}
 	r.client, err = l.AddHost("client", prefixes(v4.client, v6.client, v4.backend, v6.backend)...)
 	require.NoError(t, err)
-	r.server, err = l.AddNode("server", lab.Port{Addrs: prefixes(v4.own, v6.own, v4.nat, v6.nat)}, sidePort)
+	r.server, err = l.AddHostWithPorts("server", lab.Port{Addrs: prefixes(v4.own, v6.own, v4.nat, v6.nat)}, sidePort)
 	require.NoError(t, err)
 	lo, err := r.server.Netlink().LinkByName("lo")
 	require.NoError(t, err)
@@ -105,7 +105,7 @@ func newHosts(t testing.TB) *rig {
 			require.NoError(t, r.server.Netlink().AddrAdd(lo, &netlink.Addr{IPNet: netlink.NewIPNet(local.AsSlice())}))
 		}
 	}
-	require.NoError(t, r.server.AddLocal(netip.PrefixFrom(wide, 64)))
+	require.NoError(t, r.server.AddLocalRoute(netip.PrefixFrom(wide, 64)))
 	require.NoError(t, r.server.SetSysctl("net.ipv4.conf.eth0.accept_local", "1")) // for answers to probes
 	for _, h := range []*lab.Host{r.client, r.server} {
 		r.taps[h] = map[[2]int]int{}

@@ -619,7 +619,7 @@ func TestSavedRulesetLoads(t *testing.T) {
 	saved := nft(r.server, "", "list", "ruleset")
 	require.Contains(t, saved, "10.1.0.1 . 10.1.0.10 . tcp . 1 . 80")
 
-	booted, err := r.lab.AddNode("booted")
+	booted, err := r.lab.AddHostWithPorts("booted")
 	require.NoError(t, err)
 	nft(booted, saved, "-f", "-")
 	rules := func(list string) (all []string) {

@@ -28,7 +28,7 @@ var collisionSituations = []situation{
 	collisions{name: "all-back", path: "by tunnel and back", arrange: func(s *site) {
 		for _, h := range s.hosts {
 			delete(h.config, "weight")
-			require.NoError(s.t, s.lab.GuardSources(h.Host))
+			require.NoError(s.t, s.lab.DropSpoofed(h.Host))
 		}
 	}}.situation(),
 }

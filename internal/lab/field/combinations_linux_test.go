@@ -99,7 +99,7 @@ var ingredients = [][]ingredient{
 		{"gateway-filters", func(r recipe) { r.dropAtGateway(r.family("ip", "ip6"), r.host(1).frontend.String()) }},
 		{"source-guard", func(r recipe) {
 			for _, h := range r.hosts {
-				require.NoError(r.t, r.lab.GuardSources(h.Host))
+				require.NoError(r.t, r.lab.DropSpoofed(h.Host))
 			}
 		}},
 		{"no-tunnel", func(r recipe) {

@@ -52,7 +52,7 @@ var healthSituations = []situation{
 		name: "redirect-port",
 		arrange: func(s *site) {
 			s.configureAll("services", webInTurn)
-			container, err := s.lab.AddContainer(s.host(3).Host, "container", lab.Published{Network: "tcp", Port: 8080, To: 8080})
+			container, err := s.lab.AddContainer(s.host(3).Host, "container", lab.PublishedPort{Network: "tcp", Port: 8080, To: 8080})
 			require.NoError(s.t, err)
 			s.host(3).backend = machine{container, s.t}
 			for i, target := range []string{"redirect to :8080", "dnat to 198.51.100.2:8080", "dnat to " + container.Addr4().String() + ":8080"} {

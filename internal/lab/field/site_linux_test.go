@@ -75,14 +75,14 @@ func newSite(t *testing.T, hosts int, datapath string) *site {
 		return machine{h, t}
 	}
 	s := &site{t: t, lab: l, datapath: datapath}
-	s.client = add(l.AddNode, "client", "192.168.1.1", "2001:db8:3::1", port("home", "192.168.1.10/24", "2001:db8:3::10/64"))
+	s.client = add(l.AddHostWithPorts, "client", "192.168.1.1", "2001:db8:3::1", port("home", "192.168.1.10/24", "2001:db8:3::10/64"))
 	s.nat = add(l.AddRouter, "nat", "203.0.113.1", "2001:db8:2::1",
 		port("internet", "203.0.113.10/24", "2001:db8:2::10/64"), port("home", "192.168.1.1/24", "2001:db8:3::1/64"))
 	s.gateway = add(l.AddRouter, "gateway", "203.0.113.10", "2001:db8:2::10",
 		port(lab.LAN, "198.51.100.254/24", "2001:db8:1::254/64"), port("internet", "203.0.113.1/24", "2001:db8:2::1/64"))
 	s.gateway.shell("ip route add blackhole 198.18.0.0/16") // for replies to forged packets
 	for n := 1; n <= hosts; n++ {
-		m := add(l.AddNode, fmt.Sprint("h", n), "198.51.100.254", "2001:db8:1::254",
+		m := add(l.AddHostWithPorts, fmt.Sprint("h", n), "198.51.100.254", "2001:db8:1::254",
 			port(lab.LAN, fmt.Sprintf("198.51.100.%d/24", n), fmt.Sprintf("2001:db8:1::%d/64", n)))
 		s.hosts = append(s.hosts, newHost(m, n))
 		s.host(n).useDatapath(datapath)
@@ -151,7 +151,7 @@ func (s *site) addPrivateNetwork() {
 
 // addNeighbour adds a machine that is on the hosts' network, but not in the cluster.
 func (s *site) addNeighbour() machine {
-	h, err := s.lab.AddNode("neighbour", port(lab.LAN, "198.51.100.200/24"))
+	h, err := s.lab.AddHostWithPorts("neighbour", port(lab.LAN, "198.51.100.200/24"))
 	require.NoError(s.t, err)
 	return machine{h, s.t}
 }
@@ -160,7 +160,7 @@ func (s *site) addNeighbour() machine {
 func (s *site) useContainers() {
 	for _, h := range s.hosts {
 		c, err := s.lab.AddContainer(h.Host, h.fillIn("container@"),
-			lab.Published{Network: "tcp", Port: 80, To: 8080}, lab.Published{Network: "udp", Port: 80, To: 8080})
+			lab.PublishedPort{Network: "tcp", Port: 80, To: 8080}, lab.PublishedPort{Network: "udp", Port: 80, To: 8080})
 		require.NoError(s.t, err)
 		h.backend, h.listen = machine{c, s.t}, ":8080"
 	}

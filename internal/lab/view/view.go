@@ -12,18 +12,18 @@ import (
 
 // A View is such a summary, in a form that a child process can print.
 type View struct {
-	Up          []string // the hosts that are up, and about which it has no doubt
-	ByLink      []string // the peers that it reaches by their MAC addresses
-	Conns       int      // those that it serves, and those that it has redirected
-	Unconfirmed int      // redirected connections that their serving host has not confirmed yet
-	Redirected  uint64   // connections since its start
-	Told        uint64   // responses to its flow queries
+	Up             []string // the hosts that are up, and about which it has no doubt
+	L2Peers        []string // the peers that it reaches by their MAC addresses
+	Conns          int      // those that it serves, and those that it has redirected
+	Unconfirmed    int      // redirected connections that their serving host has not confirmed yet
+	Redirected     uint64   // connections since its start
+	QueryResponses uint64   // responses to its flow queries
 }
 
 // Of returns a router's view for one service.
 func Of(n *node.Node, service string) View {
 	s := n.Status()
-	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, Told: s.Confirm.Told}
+	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.Confirm.Told}
 	v.Unconfirmed = s.Engine.Flows[dpr.Unconfirmed]
 	for _, open := range s.Engine.Open {
 		v.Conns += open[service]
@@ -34,7 +34,7 @@ func Of(n *node.Node, service string) View {
 	}
 	for _, m := range s.Members {
 		if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
-			v.ByLink = append(v.ByLink, m.ID)
+			v.L2Peers = append(v.L2Peers, m.ID)
 		}
 		if m.State == loadinfo.Up && !slices.Contains(doubted, m.ID) {
 			v.Up = append(v.Up, m.ID)

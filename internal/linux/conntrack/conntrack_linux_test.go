@@ -28,7 +28,7 @@ func TestTranslated(t *testing.T) {
 		return h
 	}
 	client, host := add("client", 1), add("host", 2)
-	container, err := l.AddContainer(host, "container", lab.Published{Network: "tcp", Port: 80, To: 80})
+	container, err := l.AddContainer(host, "container", lab.PublishedPort{Network: "tcp", Port: 80, To: 80})
 	require.NoError(t, err)
 	for h, port := range map[*lab.Host]string{container: ":80", host: ":81"} {
 		ln, err := h.Listen("tcp", port)
@@ -41,7 +41,7 @@ func TestTranslated(t *testing.T) {
 		return err
 	}))
 	defer s.Close()
-	require.NoError(t, host.Do(func() error { return lab.Starve(Open) }))
+	require.NoError(t, host.Do(func() error { return lab.ExhaustDescriptors(Open) }))
 	require.NoError(t, client.Do(func() error {
 		untracked, err := Open()
 		require.NoError(t, err)

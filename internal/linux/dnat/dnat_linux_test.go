@@ -23,7 +23,7 @@ func TestTargets(t *testing.T) {
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	h, err := l.AddNode("h")
+	h, err := l.AddHostWithPorts("h")
 	require.NoError(t, err)
 	nft := func(rule string) string {
 		return "nft 'table inet t { chain more { tcp dport 80 redirect to :81; }; chain c { type nat hook prerouting priority dstnat; " + rule + "; }; }'"

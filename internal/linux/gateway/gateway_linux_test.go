@@ -34,7 +34,7 @@ func TestDefaults(t *testing.T) {
 			l, err := lab.New(lab.Config{})
 			require.NoError(t, err)
 			defer l.Close()
-			h, err := l.AddNode("h",
+			h, err := l.AddHostWithPorts("h",
 				lab.Port{Addrs: []netip.Prefix{netip.MustParsePrefix("10.0.0.1/24"), netip.MustParsePrefix("fd00::1/64")}},
 				lab.Port{Addrs: []netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}})
 			require.NoError(t, err)

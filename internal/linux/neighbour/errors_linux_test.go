@@ -79,7 +79,7 @@ func TestSourcesAndFailures(t *testing.T) {
 	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"), netip.MustParsePrefix("169.254.9.1/24"))
 	require.NoError(t, err)
 	open := func() (*Speaker, error) { return Open(Config{Interface: "eth0"}) }
-	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
+	require.NoError(t, h.Do(func() error { return lab.ExhaustDescriptors(open) }))
 	var s *Speaker
 	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
 	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {

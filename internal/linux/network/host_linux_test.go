@@ -25,7 +25,7 @@ import (
 
 // twoInterfaces returns a host with 192.0.2.1 on eth0 and 198.18.0.1 on eth1.
 func twoInterfaces(t *testing.T) *bareHost {
-	h, err := emptyLab(t).AddNode("a", portWith("192.0.2.1/24"), portWith("198.18.0.1/24"))
+	h, err := emptyLab(t).AddHostWithPorts("a", portWith("192.0.2.1/24"), portWith("198.18.0.1/24"))
 	require.NoError(t, err)
 	return &bareHost{h}
 }
@@ -107,7 +107,7 @@ func TestExitsAreFollowed(t *testing.T) {
 func TestFailuresOfOpen(t *testing.T) {
 	h := twoInterfaces(t)
 	open := func() (*Host, error) { return Open(Config{Node: h.Addr4(), Frontends: ips("192.0.2.1")}) }
-	require.NoError(t, h.Do(func() error { return lab.Starve(open) }))
+	require.NoError(t, h.Do(func() error { return lab.ExhaustDescriptors(open) }))
 	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
 	for in := range lab.Injections(t) {
 		var n *Host

@@ -53,7 +53,7 @@ func TestLinkFailsToOpen(t *testing.T) {
 func TestWhichAddressesAreLost(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	l := h.open(t, "192.0.2.1")
-	require.NoError(t, h.AddLocal(netip.MustParsePrefix("fd00::1/128")))
+	require.NoError(t, h.AddLocalRoute(netip.MustParsePrefix("fd00::1/128")))
 	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.Lost(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
 	for in := range lab.Injections(t) {
 		var lost []netip.Addr

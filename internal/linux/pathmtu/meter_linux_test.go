@@ -83,7 +83,7 @@ func TestRounds(t *testing.T) {
 
 func TestOpenPassesOnFailures(t *testing.T) {
 	lab.Require(t)
-	require.NoError(t, lab.Starve(Open))
+	require.NoError(t, lab.ExhaustDescriptors(Open))
 	for in := range lab.Injections(t) {
 		require.ErrorIs(t, in.Do(func() error {
 			m, err := Open()

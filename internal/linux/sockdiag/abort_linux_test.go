@@ -100,7 +100,7 @@ func TestAbortSaysWhatTheKernelSays(t *testing.T) {
 }
 
 func TestErrorsArePassedOn(t *testing.T) {
-	require.NoError(t, lab.Starve(Open))
+	require.NoError(t, lab.ExhaustDescriptors(Open))
 	s, err := Open()
 	require.NoError(t, err)
 	timeout, err := unix.GetsockoptTimeval(s.fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO)
