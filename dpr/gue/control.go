@@ -13,7 +13,7 @@ type Control struct {
 	Peer dpr.PeerID
 	// Data is at most MaxControl bytes long.
 	Data []byte
-	// Deferrable lets the message wait until the peer calls PollControl; see [Config.Defer].
+	// Deferrable lets the message wait until the peer calls PollControl; see [Config.DeferControl].
 	Deferrable bool
 }
 

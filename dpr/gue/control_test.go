@@ -28,12 +28,12 @@ func readBehind(t *testing.T, a, b *Uplink) {
 
 func TestControlMessages(t *testing.T) {
 	for _, addr := range []string{"127.0.0.1", "::1"} {
-		for _, cfg := range []Config{{}, {Defer: true}, {Defer: true, GRO: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}}} {
+		for _, cfg := range []Config{{}, {DeferControl: true}, {DeferControl: true, GRO: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}}} {
 			a, b := pair(t, addr, cfg)
 			got := collect(t, b)
 			a.WriteControl([]Control{{Peer: peerB, Data: []byte("later"), Deferrable: true}, {Peer: peerB, Data: []byte("now")}})
 			readBehind(t, a, b)
-			if cfg.Defer && runtime.GOOS == "linux" {
+			if cfg.DeferControl && runtime.GOOS == "linux" {
 				require.Equal(t, []string{"now"}, *got)
 			}
 			require.True(t, b.PollControl())
@@ -43,7 +43,7 @@ func TestControlMessages(t *testing.T) {
 }
 
 func TestBadControlMessagesAreCounted(t *testing.T) {
-	a, b := pair(t, "127.0.0.1", Config{Defer: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}})
+	a, b := pair(t, "127.0.0.1", Config{DeferControl: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}})
 	got := collect(t, b)
 	require.NoError(t, a.SetKeys(Key{ID: 1, Secret: [16]byte{2}}))
 	a.WriteControl([]Control{{Peer: peerB}, {Peer: peerB, Deferrable: true}, {Peer: 77}, {Peer: peerB, Data: make([]byte, MaxControl+1)}})
@@ -59,7 +59,7 @@ func TestPollControlSaysWhenMessagesWereLost(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("only Linux defers messages")
 	}
-	a, b := pair(t, "127.0.0.1", Config{Defer: true})
+	a, b := pair(t, "127.0.0.1", Config{DeferControl: true})
 	for range 20_000 {
 		a.WriteControl([]Control{{Peer: peerB, Deferrable: true}})
 	}

@@ -21,7 +21,7 @@ const (
 )
 
 // believe returns the peers whose reports are plausible, each with only the addresses that it may claim.
-func (s *setup) believe(kernel network.Facts, said map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
+func (s *setup) believe(kernel network.Stack, said map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
 	peers := make(map[string]loadinfo.Member, len(said))
 	for id, m := range said {
 		if why := s.doubt(&m); why != "" {
@@ -54,13 +54,13 @@ func (s *setup) warnOfShared(peers map[string]loadinfo.Member) {
 
 // limitAliases reduces each peer's addresses to those that this host may answer from on its behalf. It
 // also removes addresses that this host is dialled at itself.
-func (s *setup) limitAliases(kernel network.Facts, peers map[string]loadinfo.Member) error {
+func (s *setup) limitAliases(kernel network.Stack, peers map[string]loadinfo.Member) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
 	for id, m := range peers {
 		all, nodes[m.Node.Addr()] = append(all, m.Frontends...), id
 	}
-	foreign, err := kernel.Foreign(unique(all), s.dialled())
+	foreign, err := kernel.FilterPeerAddrs(unique(all), s.dialled())
 	if err != nil {
 		return fmt.Errorf("addresses of peers: %w", err)
 	}
@@ -109,7 +109,7 @@ func (s *setup) doubt(m *loadinfo.Member) string {
 
 // doubtAlias returns why this host must not answer from a peer's address, or "" if it may. The peer's
 // node address has already been verified.
-func (s *setup) doubtAlias(kernel network.Facts, m *loadinfo.Member, a netip.Addr) string {
+func (s *setup) doubtAlias(kernel network.Stack, m *loadinfo.Member, a netip.Addr) string {
 	switch {
 	case !a.IsGlobalUnicast():
 		return "no client can dial it"
@@ -117,7 +117,7 @@ func (s *setup) doubtAlias(kernel network.Facts, m *loadinfo.Member, a netip.Add
 		if !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return "it is outside alias_prefixes"
 		}
-	case a != m.Node.Addr() && !kernel.Network(a).IsValid():
+	case a != m.Node.Addr() && !kernel.OnLinkPrefix(a).IsValid():
 		return "it is not on a network of this host's services: add its network to alias_prefixes"
 	}
 	return ""

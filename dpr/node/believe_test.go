@@ -20,11 +20,11 @@ type onNetwork struct {
 	own []netip.Addr
 }
 
-func (l onNetwork) Foreign(list, _ []netip.Addr) ([]netip.Addr, error) {
+func (l onNetwork) FilterPeerAddrs(list, _ []netip.Addr) ([]netip.Addr, error) {
 	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(l.own, a) }), nil
 }
 
-func (l onNetwork) Network(a netip.Addr) (p netip.Prefix) {
+func (l onNetwork) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 	if l.Contains(a) {
 		return l.Prefix
 	}

@@ -181,7 +181,7 @@ type servedAt struct {
 // serves returns the connections that this host serves and that were dialled at the given peer
 // addresses.
 func (n *Node) serves(ctx context.Context, dialled []netip.Addr) (list []servedFlows, err error) {
-	flows, err := n.lister.Served(ctx, n.host.Datapath, dialled, nil)
+	flows, err := n.lister.ServedFlows(ctx, n.host.Datapath, dialled, nil)
 	groups := make(map[servedAt][]netip.AddrPort)
 	for _, f := range flows {
 		at := servedAt{f.Proto, f.Frontend, f.State}

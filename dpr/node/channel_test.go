@@ -66,7 +66,7 @@ type crowded struct {
 	client netip.AddrPort
 }
 
-func (c crowded) Served(_, _ []netip.Addr) ([]tracking.Flow, error) {
+func (c crowded) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error) {
 	return slices.Repeat([]tracking.Flow{{Proto: dpr.TCP, Client: c.client, Frontend: c.client, State: dpr.Established}}, 1000), nil
 }
 

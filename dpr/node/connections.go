@@ -23,7 +23,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	for _, p := range n.view.Load().cluster.Peers {
 		peers = append(peers, p.Frontends...)
 	}
-	served, err := n.lister.Served(context.Background(), n.host.Datapath, unique(peers), s.dialled())
+	served, err := n.lister.ServedFlows(context.Background(), n.host.Datapath, unique(peers), s.dialled())
 	if err != nil {
 		return nil, err
 	}

@@ -179,17 +179,17 @@ func (h *hearer) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 func (h *hearer) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
 func (h *hearer) Close() error                                               { return nil }
 
-func (h *hearer) Network(a netip.Addr) (p netip.Prefix) {
+func (h *hearer) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 	if onlyNetwork.Contains(a) {
 		return onlyNetwork
 	}
 	return p
 }
 
-func (h *hearer) Answer(list []netip.Addr) error { h.spare("answer", list); return nil }
-func (h *hearer) Alone(context.Context) bool     { return false }
+func (h *hearer) SetProxied(list []netip.Addr) error { h.spare("answer", list); return nil }
+func (h *hearer) IsIsolated(context.Context) bool    { return false }
 
-func (h *hearer) Foreign(list, _ []netip.Addr) ([]netip.Addr, error) {
+func (h *hearer) FilterPeerAddrs(list, _ []netip.Addr) ([]netip.Addr, error) {
 	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(untouchable, a) }), nil
 }
 

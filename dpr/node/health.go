@@ -25,7 +25,7 @@ import (
 
 // A monitor knows which servers are healthy: this host's own, and plain ones.
 type monitor struct {
-	kernel  network.Facts
+	kernel  network.Stack
 	engine  *dpr.Engine
 	board   *loadinfo.Table
 	current *atomic.Pointer[setup]
@@ -127,7 +127,7 @@ func (m *monitor) ownChecks(services []Service) (list []health.Target) {
 
 // seesServers reports whether the kernel can tell if a server is listening.
 func (m *monitor) seesServers(proto dpr.Proto) bool {
-	_, err := m.kernel.Listening(proto, netip.IPv6Unspecified(), 1)
+	_, err := m.kernel.HasListener(proto, netip.IPv6Unspecified(), 1)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		m.log.Warn("cannot see whether servers are listening: those without a check are assumed to be healthy", "protocol", proto, "err", err)
 	}
@@ -144,7 +144,7 @@ func (m *monitor) listening(s *Service) error {
 	for _, r := range s.Ports() {
 		for port := int(r.First); port <= int(r.Last); port++ {
 			for _, a := range addrs {
-				ok, err := m.kernel.Listening(s.Proto, a, uint16(port))
+				ok, err := m.kernel.HasListener(s.Proto, a, uint16(port))
 				if err != nil {
 					return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(a, uint16(port)), err)
 				}

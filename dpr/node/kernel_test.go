@@ -75,7 +75,7 @@ func (k *kernel) steer(pkt []byte, fresh bool) (toEngine, goesOn bool) {
 	return h.TCPFlags&header.RST != 0, true
 }
 
-// Add implements userspace.Tuples.
+// Add implements userspace.TupleSet.
 func (k *kernel) Add(t steer.Tuple, value uint32) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -83,14 +83,14 @@ func (k *kernel) Add(t steer.Tuple, value uint32) bool {
 	return true
 }
 
-// Delete implements userspace.Tuples.
+// Delete implements userspace.TupleSet.
 func (k *kernel) Delete(t steer.Tuple) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	delete(k.tuples, t)
 }
 
-// All implements userspace.Tuples.
+// All implements userspace.TupleSet.
 func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -158,12 +158,12 @@ func (l *lead) Run(ctx context.Context) error {
 	return nil
 }
 
-// Served implements datapath.Datapath.
-func (l *lead) Served(peers, own []netip.Addr) ([]tracking.Flow, error) {
+// ServedFlows implements datapath.Datapath.
+func (l *lead) ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error) {
 	if l.kernel.host.busy.Load() {
 		return nil, syscall.EBUSY
 	}
-	return l.Flows.Served(peers, own)
+	return l.Flows.ServedFlows(peers, own)
 }
 
 func (l *lead) Read(pkts []dpr.Packet) (int, error) {

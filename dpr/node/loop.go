@@ -110,7 +110,7 @@ func (n *Node) runLoop(ctx context.Context) error {
 	}
 	l.calls.Wait()
 	l.mover.running.Wait()
-	if err := n.host.Network.Answer(nil); err != nil {
+	if err := n.host.Network.SetProxied(nil); err != nil {
 		return fmt.Errorf("node: addresses of missing hosts: %w", err)
 	}
 	return nil
@@ -281,7 +281,7 @@ func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
 		Now: now, Members: n.board.Members(now), Events: events, Joining: v.state == loadinfo.Joining,
-		Own: n.current.Load().dialled(), Lost: v.own.lost, Yielded: slices.Concat(n.host.Network.Yielded(), n.wiring.refused),
+		Own: n.current.Load().dialled(), Lost: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 	}
 	for i := range in.Members {
 		m := &in.Members[i]

@@ -77,17 +77,17 @@ func (s *scene) after(d time.Duration) (state sceneState) {
 // locked locks the scene, and returns the function that unlocks it.
 func (s *scene) locked() func() { s.mu.Lock(); return s.mu.Unlock }
 
-func (s *scene) Network(a netip.Addr) (p netip.Prefix) {
+func (s *scene) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 	if onLink.Contains(a) {
 		return onLink
 	}
 	return p
 }
 
-func (s *scene) Alone(context.Context) bool     { return false }
-func (s *scene) Lost([]netip.Addr) []netip.Addr { defer s.locked()(); return s.lost }
-func (s *scene) InheritedNote() []byte          { defer s.locked()(); return s.applied.Note }
-func (s *scene) Announce(a []netip.Addr) error  { defer s.locked()(); s.announced = a; return nil }
+func (s *scene) IsIsolated(context.Context) bool        { return false }
+func (s *scene) MissingAddrs([]netip.Addr) []netip.Addr { defer s.locked()(); return s.lost }
+func (s *scene) InheritedCheckpoint() []byte            { defer s.locked()(); return s.applied.Checkpoint }
+func (s *scene) Announce(a []netip.Addr) error          { defer s.locked()(); s.announced = a; return nil }
 
 func (s *scene) Abort(a []netip.Addr) (int, error) {
 	defer s.locked()()
@@ -95,18 +95,18 @@ func (s *scene) Abort(a []netip.Addr) (int, error) {
 	return 1, nil
 }
 
-func (s *scene) Taken(_ context.Context, a netip.Addr) bool {
+func (s *scene) IsAddrInUse(_ context.Context, a netip.Addr) bool {
 	<-time.After(200 * time.Millisecond)
 	defer s.locked()()
 	return slices.Contains(s.occupied, a)
 }
 
-func (s *scene) Yielded() []netip.Addr {
+func (s *scene) YieldedAddrs() []netip.Addr {
 	defer s.locked()()
 	return slices.DeleteFunc(slices.Clone(s.answered), func(a netip.Addr) bool { return !slices.Contains(s.occupied, a) })
 }
 
-func (s *scene) Answer(addrs []netip.Addr) error {
+func (s *scene) SetProxied(addrs []netip.Addr) error {
 	defer s.locked()()
 	for _, a := range addrs {
 		s.wrongOrder = s.wrongOrder || !slices.Contains(s.answered, a) && !s.captures(a)
@@ -124,7 +124,7 @@ func (s *scene) Apply(state datapath.State) error {
 	return nil
 }
 
-func (s *scene) Held(addrs []netip.Addr) [][2]netip.AddrPort {
+func (s *scene) TakeHeldFlows(addrs []netip.Addr) [][2]netip.AddrPort {
 	return [][2]netip.AddrPort{{addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(addrs[0], 80)}}
 }
 

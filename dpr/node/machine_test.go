@@ -30,7 +30,7 @@ import (
 // A machine is a host in a cluster: its kernel and its server, which live until it dies, and a
 // router, which may stop and start again, or hang. The router has the datapath in user space.
 type machine struct {
-	network.Unknown
+	network.NopStack
 	*testbed
 	number int
 	addr   netip.Addr // where other hosts reach it
@@ -155,7 +155,7 @@ func (m *machine) startRouter() {
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
 	}.Pinned().On(struct {
 		datapath.Datapath
-		network.Facts
+		network.Stack
 	}{device, m}))
 	must(err)
 	ctx, cancel := context.WithCancel(context.Background())

@@ -23,7 +23,7 @@ func (n *Node) encodeNote(out *cluster.Output) []byte {
 // inherit returns the machine's first event. A host that has moved to another cluster inherits nothing.
 func (n *Node) inherit() cluster.Event {
 	var left note
-	if text := n.host.Datapath.InheritedNote(); len(text) > 0 {
+	if text := n.host.Datapath.InheritedCheckpoint(); len(text) > 0 {
 		if err := json.Unmarshal(text, &left); err != nil {
 			n.cfg.Logger.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
 		}

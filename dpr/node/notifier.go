@@ -28,7 +28,7 @@ type notifier struct {
 }
 
 func (n *Node) newNotifier() (_ *notifier, err error) {
-	t := &notifier{engine: tracking.Of(n.engine), tunnel: n.host.Tunnel, onMove: n.host.Datapath.OnMove}
+	t := &notifier{engine: tracking.Of(n.engine), tunnel: n.host.Tunnel, onMove: n.host.Datapath.OnCountChange}
 	keys, err := n.cfg.keyring()
 	if err != nil {
 		return nil, err

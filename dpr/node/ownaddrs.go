@@ -29,9 +29,9 @@ func (o *ownAddrs) isLost(a netip.Addr) bool { return slices.Contains(o.lost, a)
 // has changed. The caller holds mu.
 func (n *Node) checkAddrs(s *setup) (changed bool) {
 	configured := unique(append(s.dialled(), s.Addr))
-	was, now := n.view.Load().own, &ownAddrs{lost: n.host.Network.Lost(configured)}
+	was, now := n.view.Load().own, &ownAddrs{lost: n.host.Network.MissingAddrs(configured)}
 	for _, a := range configured {
-		network := n.host.Network.Network(a)
+		network := n.host.Network.OnLinkPrefix(a)
 		now.networks = append(now.networks, network)
 		switch {
 		case !now.isLost(a) || slices.Contains(was.had, a):

@@ -16,11 +16,11 @@ type multihomed struct {
 	absent []netip.Addr
 }
 
-func (k *multihomed) Lost(addrs []netip.Addr) []netip.Addr {
+func (k *multihomed) MissingAddrs(addrs []netip.Addr) []netip.Addr {
 	return slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(k.absent, a) })
 }
 
-func (*multihomed) Network(a netip.Addr) (p netip.Prefix) {
+func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 	if a.Is4() {
 		p, _ = a.Prefix(24)
 	}

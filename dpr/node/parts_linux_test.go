@@ -49,17 +49,17 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	_, err = l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, 1))
 	require.ErrorIs(t, err, syscall.ECONNREFUSED)
 	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
-		listens, err := l.network.Listening(proto, cfg.Addr, cfg.ReportPort)
+		listens, err := l.network.HasListener(proto, cfg.Addr, cfg.ReportPort)
 		require.NoError(t, err)
 		require.Equal(t, proto == dpr.UDP, listens)
 	}
 	far := ips("203.0.113.1", "2001:db8::")
-	require.False(t, l.network.Taken(t.Context(), far[0]))
+	require.False(t, l.network.IsAddrInUse(t.Context(), far[0]))
 	require.NoError(t, l.host.close())
 	require.Error(t, l.host.Datapath.SocketStates(make([]tracking.Query, 1), make([]tracking.SocketState, 1)))
-	_, err = l.host.Datapath.Served(nil, nil)
+	_, err = l.host.Datapath.ServedFlows(nil, nil)
 	require.Error(t, err)
-	_, err = l.network.Listening(dpr.TCP, cfg.Addr, 1)
+	_, err = l.network.HasListener(dpr.TCP, cfg.Addr, 1)
 	require.Error(t, err)
 	require.Error(t, l.network.Announce(ips("192.0.2.1")))
 }

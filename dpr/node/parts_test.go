@@ -37,10 +37,10 @@ func (f *fussy) call(name string) error {
 	return errors.New(name + " failed")
 }
 
-func (f *fussy) CheckServices([]dpr.Service) error               { return f.call("check") }
-func (f *fussy) Answer([]netip.Addr) error                       { return f.call("answer") }
-func (f *fussy) Foreign(a, _ []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
-func (f *fussy) Stats() (datapath.Stats, error)                  { return datapath.Stats{Held: 7}, nil }
+func (f *fussy) CheckServices([]dpr.Service) error                       { return f.call("check") }
+func (f *fussy) SetProxied([]netip.Addr) error                           { return f.call("answer") }
+func (f *fussy) FilterPeerAddrs(a, _ []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
+func (f *fussy) Stats() (datapath.Stats, error)                          { return datapath.Stats{Held: 7}, nil }
 
 func (f *fussy) Apply(datapath.State) error { return f.call("apply") }
 

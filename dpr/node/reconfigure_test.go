@@ -51,8 +51,8 @@ const changingPeriod = 200 * time.Millisecond
 // A changing is an in-memory node with two addresses. Its host captures the services last passed to
 // Apply.
 type changing struct {
-	datapath.Table
-	network.Unknown
+	datapath.EngineOnly
+	network.NopStack
 	*memoryHost
 	cfg   node.Config
 	addrs [2]netip.Addr
@@ -103,7 +103,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 
 // Abort implements datapath.Datapath.
 func (c *changing) Abort(lost []netip.Addr) (int, error) {
-	flows, err := c.Served(lost, nil)
+	flows, err := c.ServedFlows(lost, nil)
 	return c.stack.Abort(func(own, remote netip.AddrPort) bool {
 		return slices.ContainsFunc(flows, func(f tracking.Flow) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
 	}), err

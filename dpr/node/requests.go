@@ -54,7 +54,7 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 	case cluster.Ping:
 		e.OK, e.Refused = n.ping(ctx, r.Node)
 	case cluster.PingGateway:
-		e.OK = !n.host.Network.Alone(ctx)
+		e.OK = !n.host.Network.IsIsolated(ctx)
 	case cluster.ProbeAddrs:
 		host.Frontends = r.Addrs
 		e.Vacant, e.OK = n.probeAddrs(ctx, *host)

@@ -50,7 +50,7 @@ type serving struct {
 	life  tracking.SocketState
 }
 
-func (s *serving) Served(_, _ []netip.Addr) ([]tracking.Flow, error) {
+func (s *serving) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error) {
 	return s.flows, s.err
 }
 

@@ -20,7 +20,7 @@ type oneHeld struct {
 	sent int
 }
 
-func (*oneHeld) Held([]netip.Addr) [][2]netip.AddrPort {
+func (*oneHeld) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort {
 	return [][2]netip.AddrPort{{netip.MustParseAddrPort("203.0.113.1:1024"), netip.AddrPortFrom(missing, 80)}}
 }
 
@@ -30,7 +30,7 @@ func (k *oneHeld) Write(pkts []dpr.Packet) (int, error) { k.sent += len(pkts); r
 func TestHeldClientsAreProvokedTwice(t *testing.T) {
 	k := new(oneHeld)
 	p := provoker{replies: k}
-	p.provoke(k.Held(nil))
+	p.provoke(k.TakeHeldFlows(nil))
 	var sent []int
 	for _, after := range []time.Duration{time.Second / 2, time.Second, 2 * time.Second} {
 		p.repeat(p.last.Add(after))
@@ -74,6 +74,6 @@ func TestRepeatsAreBoundedAndOnTime(t *testing.T) {
 	p := provoker{replies: new(oneHeld), again: make(question, maxProvoked-1)}
 	p.provoke(nil)
 	require.Zero(t, p.last, "only new clients put off the repeat")
-	p.provoke(slices.Repeat(new(oneHeld).Held(nil), 2))
+	p.provoke(slices.Repeat(new(oneHeld).TakeHeldFlows(nil), 2))
 	require.Equal(t, maxProvoked, len(p.again))
 }

@@ -52,7 +52,7 @@ type lively struct {
 	beats atomic.Int32
 }
 
-func (k *lively) Beat()        { k.beats.Add(1) }
+func (k *lively) Heartbeat()   { k.beats.Add(1) }
 func (k *lively) Close() error { return io.ErrClosedPipe }
 
 func TestHowRunEnds(t *testing.T) {

@@ -70,11 +70,11 @@ func (l *loop) attract(before, out *cluster.Output) {
 			taken = append(taken, t.Addrs...)
 		}
 	}
-	if err := l.host.Network.Answer(taken); err != nil && l.faults.New(err.Error(), out.Now) {
+	if err := l.host.Network.SetProxied(taken); err != nil && l.faults.New(err.Error(), out.Now) {
 		l.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	if ended := listEndedInheritances(before, out); len(ended) > 0 {
-		l.host.Network.Refer(ended)
+		l.host.Network.AnnounceOwners(ended)
 	}
 	changed := !slices.Equal(taken, l.attracted)
 	if !changed && !out.Announce && !out.Reroute {
@@ -140,7 +140,7 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 // shareLink reports whether a standby shares one of this host's networks with the owner of some addresses.
 func (n *Node) shareLink(owner, standby *loadinfo.Member) bool {
 	return slices.ContainsFunc(owner.Frontends, func(a netip.Addr) bool {
-		network := n.host.Network.Network(a)
+		network := n.host.Network.OnLinkPrefix(a)
 		return n.cfg.Move != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
 	})
 }
@@ -153,7 +153,7 @@ func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (vacant []
 	var probing sync.WaitGroup
 	for i, a := range permitted {
 		probing.Go(func() {
-			if !link.Taken(ctx, a) {
+			if !link.IsAddrInUse(ctx, a) {
 				vacant[i] = a
 			}
 		})
@@ -161,7 +161,7 @@ func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (vacant []
 	probing.Wait()
 	vacant = slices.DeleteFunc(vacant, func(a netip.Addr) bool { return !a.IsValid() })
 	// A host that has lost its node address is missing, even if it keeps others.
-	lostNode := slices.Contains(vacant, owner.Node.Addr()) && link.Network(owner.Node.Addr()).IsValid()
+	lostNode := slices.Contains(vacant, owner.Node.Addr()) && link.OnLinkPrefix(owner.Node.Addr()).IsValid()
 	return vacant, len(vacant) < len(permitted) && !lostNode
 }
 
@@ -182,17 +182,17 @@ func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 		if subnet.Is(a) {
 			a = owner.Node.Addr() // a prefix is routed to its host
 		}
-		return n.cfg.Move == nil && (!n.host.Network.Network(a).IsValid() || n.host.Network.CheckAnswer(a) != nil)
+		return n.cfg.Move == nil && (!n.host.Network.OnLinkPrefix(a).IsValid() || n.host.Network.CheckProxy(a) != nil)
 	})
 }
 
 // explainNoTakeover says why this host cannot take over although it is to, or returns "".
-func explainNoTakeover(c *Config, link network.Facts) string {
+func explainNoTakeover(c *Config, link network.Stack) string {
 	if c.NoTakeover || c.Move != nil {
 		return ""
 	}
 	for _, a := range c.dialled() {
-		if err := link.CheckAnswer(a); err != nil {
+		if err := link.CheckProxy(a); err != nil {
 			return fmt.Sprintf("this host cannot take over addresses on the network of %v: %v", a, err)
 		}
 	}

@@ -135,11 +135,13 @@ func (c *testbed) own(m *machine, a netip.Addr, insist bool) {
 	_ = m.endpoint.Load().Add(a) // fails if the machine has died meanwhile
 }
 
-// Network implements network.Facts.
-func (m *machine) Network(netip.Addr) netip.Prefix { return netip.MustParsePrefix("198.18.0.0/16") }
+// OnLinkPrefix implements network.Stack.
+func (m *machine) OnLinkPrefix(netip.Addr) netip.Prefix {
+	return netip.MustParsePrefix("198.18.0.0/16")
+}
 
-// Answer implements network.Facts. Addresses that are no longer listed return to their owners.
-func (m *machine) Answer(addrs []netip.Addr) error {
+// SetProxied implements network.Stack. Addresses that are no longer listed return to their owners.
+func (m *machine) SetProxied(addrs []netip.Addr) error {
 	m.mu.Lock()
 	before := m.answered
 	m.answered = slices.Clone(addrs)
@@ -161,7 +163,7 @@ func (m *machine) Answer(addrs []netip.Addr) error {
 	return nil
 }
 
-// Announce implements network.Facts.
+// Announce implements network.Stack.
 func (m *machine) Announce(addrs []netip.Addr) error {
 	for _, a := range addrs {
 		if !m.cut(m) {
@@ -171,8 +173,8 @@ func (m *machine) Announce(addrs []netip.Addr) error {
 	return nil
 }
 
-// Alone implements network.Facts. A router that hangs does not ask.
-func (m *machine) Alone(context.Context) bool { return m.cut(m) || m.working() == nil }
+// IsIsolated implements network.Stack. A router that hangs does not ask.
+func (m *machine) IsIsolated(context.Context) bool { return m.cut(m) || m.working() == nil }
 
 // cut reports whether a machine's link is down.
 func (c *testbed) cut(m *machine) bool {

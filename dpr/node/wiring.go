@@ -73,7 +73,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	if !maps.Equal(w.ways, n.view.Load().ways) { // not before the datapath has them
 		defer n.publish(func(v *view) { v.ways = w.ways })
 	}
-	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Note: w.note}
+	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Checkpoint: w.note}
 	next.Servable, next.Shared = n.view.Load().servable, w.shared
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)
@@ -108,7 +108,7 @@ func (n *Node) collectHeld(addrs []netip.Addr) question {
 	for _, f := range w.held {
 		known[f] = true
 	}
-	for _, f := range n.host.Datapath.Held(addrs) {
+	for _, f := range n.host.Datapath.TakeHeldFlows(addrs) {
 		if !known[f] && len(w.held) < maxProvoked {
 			w.held = append(w.held, f)
 		}

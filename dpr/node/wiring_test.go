@@ -40,11 +40,11 @@ type stub struct {
 	asides  int
 }
 
-func (s *stub) StepAside() { s.asides++ }
+func (s *stub) FailOpen() { s.asides++ }
 
 func (s *stub) PathMTU(netip.Addr, bool) (int, error)                       { return s.mtu, nil }
 func (s *stub) Apply(d datapath.State) error                                { s.peers = d.Peers; return s.err }
-func (s *stub) Held([]netip.Addr) [][2]netip.AddrPort                       { return s.held }
+func (s *stub) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort              { return s.held }
 func (s *stub) Abort(a []netip.Addr) (int, error)                           { s.aborted = a; return len(a), s.err }
 func (s *stub) SocketStates([]tracking.Query, []tracking.SocketState) error { return s.err }
 func (s *stub) Write(p []dpr.Packet) (int, error)                           { s.sent = append(s.sent, p...); return len(p), nil }
@@ -54,7 +54,7 @@ func (s *stub) SendProbe(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
 	return nil
 }
 
-func (s *stub) Listening(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
+func (s *stub) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
 	return port == s.port, s.err
 }
 

@@ -64,12 +64,12 @@ func (c Config) withDefaults() (Config, error) {
 type Stats struct {
 	// Read and Written count the packets that passed. A super-frame counts as one.
 	Read, Written uint64
-	// Cut counts packets that were longer than the reader's buffer, Malformed those that
+	// Truncated counts packets that were longer than the reader's buffer, Malformed those that
 	// the kernel should not have sent. Both were dropped.
-	Cut, Malformed uint64
+	Truncated, Malformed uint64
 	// Refused counts packets that the kernel refused, Headless those without room for the
 	// virtio_net_hdr before them. Both were dropped.
-	Refused, Headless uint64
+	Refused, NoHeadroom uint64
 }
 
 var _ dpr.Device = (*Interface)(nil)

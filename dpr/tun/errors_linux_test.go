@@ -35,7 +35,7 @@ func TestReadDropsAndCounts(t *testing.T) {
 	n, err = i.Read(pkts)
 	require.NoError(t, err)
 	require.Equal(t, []dpr.Packet{{Buf: buf, Off: dpr.Headroom, Len: len(fits)}}, pkts[:n])
-	require.Equal(t, Stats{Read: 1, Cut: 1, Malformed: 3}, i.Stats())
+	require.Equal(t, Stats{Read: 1, Truncated: 1, Malformed: 3}, i.Stats())
 }
 
 func TestInterruptedWriteIsCounted(t *testing.T) {

@@ -61,8 +61,8 @@ func newInterface(fd int, name string) *Interface {
 func (i *Interface) Stats() Stats {
 	c := &i.count
 	return Stats{
-		Read: c.read.Load(), Written: c.written.Load(), Cut: c.cut.Load(), Malformed: c.malformed.Load(),
-		Refused: c.refused.Load(), Headless: c.headless.Load(),
+		Read: c.read.Load(), Written: c.written.Load(), Truncated: c.cut.Load(), Malformed: c.malformed.Load(),
+		Refused: c.refused.Load(), NoHeadroom: c.headless.Load(),
 	}
 }
 

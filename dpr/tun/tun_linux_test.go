@@ -240,7 +240,7 @@ func TestTCPSuperFrames(t *testing.T) {
 		require.Equal(t, total, <-sum)
 		c.Close()
 		s := i.Stats()
-		require.Zero(t, s.Refused+s.Malformed+s.Cut)
+		require.Zero(t, s.Refused+s.Malformed+s.Truncated)
 		require.Less(t, s.Read, uint64(total/1448), "fewer packets than segments")
 		i.Close()
 		require.Greater(t, <-stop, 10_000, "longest packet")
@@ -410,7 +410,7 @@ func TestWriteDropsAndCounts(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, 1, n)
 		s := i.Stats()
-		require.Equal(t, []uint64{1, 1, 1}, []uint64{s.Written, s.Refused, s.Headless})
+		require.Equal(t, []uint64{1, 1, 1}, []uint64{s.Written, s.Refused, s.NoHeadroom})
 	})
 }
 

@@ -30,7 +30,7 @@ func (thisHost) listens(proto dpr.Proto, at netip.AddrPort) (bool, error) {
 		return false, err
 	}
 	defer diag.Close()
-	return diag.Listening(uint8(proto), at)
+	return diag.HasListener(uint8(proto), at)
 }
 
 func (thisHost) usesIPVS() bool {

@@ -42,7 +42,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			return err
 		}
 		left, err := bpf.Left(pin)
-		steered, failed := userspace.Left()
+		steered, failed := userspace.CountLeftoverFlows()
 		left.Connections, err = left.Connections+steered, errors.Join(err, failed)
 		switch {
 		case *force:

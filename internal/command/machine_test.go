@@ -145,9 +145,9 @@ func (m *machine) SocketStates(_ []tracking.Query, lives []tracking.SocketState)
 	return nil
 }
 
-func (m *machine) Abort(lost []netip.Addr) (int, error) { return len(lost), nil }
-func (m *machine) Network(a netip.Addr) netip.Prefix    { p, _ := a.Prefix(24); return p }
-func (m *machine) Alone(context.Context) bool           { return false }
+func (m *machine) Abort(lost []netip.Addr) (int, error)   { return len(lost), nil }
+func (m *machine) OnLinkPrefix(a netip.Addr) netip.Prefix { p, _ := a.Prefix(24); return p }
+func (m *machine) IsIsolated(context.Context) bool        { return false }
 
 func (m *machine) Stats() (datapath.Stats, error) {
 	m.mu.Lock()

@@ -24,7 +24,7 @@ type exodus struct {
 	addrs    []netip.Addr // the leaver's
 	settings map[*siteHost]string
 	logs     map[*siteHost]*record
-	asker    *neighbour.Speaker // the client's
+	asker    *neighbour.Proxy // the client's
 }
 
 // newExodus starts a cluster. The configurations are those of siteHost.settings with a pin folder, after edit.
@@ -133,7 +133,7 @@ func (e *exodus) awaitRetired() {
 		h.awaits("carom_takeovers", 0)
 	}
 	require.Eventually(e.t, func() bool {
-		return !slices.ContainsFunc(e.addrs, func(a netip.Addr) bool { return e.asker.Taken(e.t.Context(), a) })
+		return !slices.ContainsFunc(e.addrs, func(a netip.Addr) bool { return e.asker.IsAddrInUse(e.t.Context(), a) })
 	}, limit, time.Millisecond, "nobody answers")
 }
 
@@ -149,7 +149,7 @@ func (e *exodus) requireLeftAlone() {
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitTakeover()
 	for _, a := range retired {
-		require.False(e.t, e.asker.Taken(e.t.Context(), a), a)
+		require.False(e.t, e.asker.IsAddrInUse(e.t.Context(), a), a)
 		for _, log := range e.logs {
 			require.NotRegexp(e.t, "address-taken.*"+a.String(), log.String())
 		}

@@ -22,7 +22,7 @@ type State struct {
 	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this
 	// host's own, and those of missing peers that it has taken over, which Peers must have, too.
 	Services []dpr.Service
-	// Servable names the TCP services whose new connections this host can serve; see Datapath.StepAside.
+	// Servable names the TCP services whose new connections this host can serve; see Datapath.FailOpen.
 	Servable []string
 	// Peers are the hosts that flows go to, and from whose addresses this host answers. They include dead
 	// hosts whose addresses somebody has taken over, with ID 0, and hosts without a router, with Servers.
@@ -42,31 +42,31 @@ type State struct {
 	// host may be known. While any address is held, unknown flows that peers redirect here wait, too.
 	// An address that is left out, or whose time has passed, is not held.
 	Holds map[netip.Addr]time.Time
-	// Note is what the node wants its successor to know; see Datapath.InheritedNote. It means nothing to
+	// Checkpoint is what the node wants its successor to know; see Datapath.InheritedCheckpoint. It means nothing to
 	// the datapath. It may be up to about a megabyte long, and should change rarely.
-	Note []byte
+	Checkpoint []byte
 }
 
-// AsideFor is how long a call of Datapath.StepAside lasts: three beats.
-const AsideFor = 750 * time.Millisecond
+// FailOpenDuration is how long a call of Datapath.FailOpen lasts: three beats.
+const FailOpenDuration = 750 * time.Millisecond
 
 // A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
 type Datapath interface {
 	// NewEngine makes the engine that works with this datapath. Call it once, before all other methods but
 	// Close. The caller closes the engine, after the datapath.
 	NewEngine(dpr.Config) (*dpr.Engine, error)
-	// InheritedNote returns the Note of the last State that an earlier process has applied. It is nil if there
+	// InheritedCheckpoint returns the Note of the last State that an earlier process has applied. It is nil if there
 	// is none, or if the datapath keeps none. Call it once the datapath is attached; Apply does not change it.
-	InheritedNote() []byte
+	InheritedCheckpoint() []byte
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
 	// the state may be in effect, and the next call tries the rest again.
 	Apply(State) error
 	// Run does the background work until ctx is done, which is not an error. Call it once.
 	Run(ctx context.Context) error
-	// Beat is called four times a second while the router works. Without it, the kernel serves new flows.
-	Beat()
-	// StepAside makes the kernel serve the new connections of State.Servable for AsideFor. It does not block.
-	StepAside()
+	// Heartbeat is called four times a second while the router works. Without it, the kernel serves new flows.
+	Heartbeat()
+	// FailOpen makes the kernel serve the new connections of State.Servable for FailOpenDuration. It does not block.
+	FailOpen()
 	// SendProbe sends a TCP packet to its Peer in the given way, whatever way the peer's flows take. It
 	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
 	// of 0 it does not pad. It fails at once if the way cannot be used. Unreached stands for the route of a
@@ -77,23 +77,23 @@ type Datapath interface {
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.Sockets
-	// OnMove makes the datapath call f once, on a goroutine of its own, when a flow that this host serves next
+	// OnCountChange makes the datapath call f once, on a goroutine of its own, when a flow that this host serves next
 	// begins or ends. Nil withdraws that. It does not block.
-	OnMove(f func())
+	OnCountChange(f func())
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []tracking.Sample
 	// SocketStates sets lives[i] to the socket state of flows[i], which a peer has redirected here.
 	SocketStates(flows []tracking.Query, lives []tracking.SocketState) error
-	// Served returns the flows that this host serves, at the given addresses of peers and of its own. It
+	// ServedFlows returns the flows that this host serves, at the given addresses of peers and of its own. It
 	// fills in their Proto, Client, Dialled and State, and what else it knows. It walks all flows, so call it through a Lister.
-	Served(peers, own []netip.Addr) ([]tracking.Flow, error)
+	ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply
 	// removes its addresses.
 	Abort([]netip.Addr) (int, error)
-	// Held returns and forgets the connections whose packets a hold has dropped at the addresses, each as
+	// TakeHeldFlows returns and forgets the connections whose packets a hold has dropped at the addresses, each as
 	// the client's end and the dialled one.
-	Held([]netip.Addr) [][2]netip.AddrPort
+	TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort
 
 	// Close undoes the changes to the host. It is called before the devices are closed, so that no packet
 	// goes to a router that has stopped.

@@ -10,17 +10,17 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A Lister lets one listing of a datapath's flows answer all who are waiting for one. A listing walks the whole
+// A FlowLister lets one listing of a datapath's flows answer all who are waiting for one. A listing walks the whole
 // table. If each caller had its own, they would slow each other down until they time out, and come again.
 //
 // The zero Lister is ready, and may be used by several goroutines at once.
-type Lister struct {
+type FlowLister struct {
 	mu      sync.Mutex
 	waiting []*request
 	running chan struct{} // closed when the current listing ends; nil if there is none
 }
 
-// A request is one call of Lister.Served.
+// A request is one call of Lister.ServedFlows.
 type request struct {
 	peers, own []netip.Addr
 	listing    *listing // nil until one has ended that began after the call
@@ -32,12 +32,12 @@ type listing struct {
 	err   error
 }
 
-// Served returns what d.Served does, from a listing that began after the call: an older one may lack a flow that
+// ServedFlows returns what d.Served does, from a listing that began after the call: an older one may lack a flow that
 // the caller relies on. At most one listing runs at a time, and all calls must have the same d.
 //
 // A caller stops waiting when ctx is done. But a listing runs on the goroutine of one of its callers, who finishes
 // it in any case. So none outlives the calls, and the engine may be closed after them.
-func (l *Lister) Served(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]tracking.Flow, error) {
+func (l *FlowLister) ServedFlows(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]tracking.Flow, error) {
 	shared, err := l.awaitListing(ctx, d, &request{peers: peers, own: own})
 	if err != nil {
 		return nil, err
@@ -51,7 +51,7 @@ func (l *Lister) Served(ctx context.Context, d Datapath, peers, own []netip.Addr
 	return flows, shared.err
 }
 
-func (l *Lister) awaitListing(ctx context.Context, d Datapath, r *request) (*listing, error) {
+func (l *FlowLister) awaitListing(ctx context.Context, d Datapath, r *request) (*listing, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.waiting = append(l.waiting, r)
@@ -75,7 +75,7 @@ func (l *Lister) awaitListing(ctx context.Context, d Datapath, r *request) (*lis
 }
 
 // listForAll makes a listing for the requests that have none. The caller holds the lock.
-func (l *Lister) listForAll(d Datapath) {
+func (l *FlowLister) listForAll(d Datapath) {
 	batch := slices.DeleteFunc(slices.Clone(l.waiting), func(r *request) bool { return r.listing != nil })
 	var peers, own []netip.Addr
 	for _, r := range batch {
@@ -87,13 +87,13 @@ func (l *Lister) listForAll(d Datapath) {
 		l.running = nil
 	}()
 	shared := new(listing)
-	l.runUnlocked(func() { shared.flows, shared.err = d.Served(dropRepeats(peers), dropRepeats(own)) })
+	l.runUnlocked(func() { shared.flows, shared.err = d.ServedFlows(dropRepeats(peers), dropRepeats(own)) })
 	for _, r := range batch {
 		r.listing = shared
 	}
 }
 
-func (l *Lister) runUnlocked(f func()) {
+func (l *FlowLister) runUnlocked(f func()) {
 	l.mu.Unlock()
 	defer l.mu.Lock()
 	f()

@@ -18,13 +18,13 @@ import (
 // A slowTable has one flow at each address, whose Mark is the number of the listing. A listing takes until the
 // test gives it its result.
 type slowTable struct {
-	datapath.Table
-	lister   datapath.Lister
+	datapath.EngineOnly
+	lister   datapath.FlowLister
 	listings atomic.Uint32
 	results  chan error
 }
 
-func (s *slowTable) Served(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
+func (s *slowTable) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
 	number := s.listings.Add(1)
 	for _, a := range slices.Concat(peers, own) {
 		list = append(list, flowAt(a, number))
@@ -47,7 +47,7 @@ type result struct {
 func (s *slowTable) ask(ctx context.Context, peers, own []netip.Addr) <-chan result {
 	done := make(chan result, 1)
 	go func() {
-		flows, err := s.lister.Served(ctx, s, peers, own)
+		flows, err := s.lister.ServedFlows(ctx, s, peers, own)
 		done <- result{flows, err}
 	}()
 	synctest.Wait()

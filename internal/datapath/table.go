@@ -23,9 +23,9 @@ func Frontends(services []dpr.Service) (list []netip.Addr) {
 	return list
 }
 
-// A Table is a Datapath without a kernel: the engine sees all packets of the services, and its table of flows
+// A EngineOnly is a Datapath without a kernel: the engine sees all packets of the services, and its table of flows
 // has all answers. It holds no packets, resets no connections and sends no probes.
-type Table struct {
+type EngineOnly struct {
 	// Steering is for a datapath that embeds the Table, and shows the engine only some packets.
 	Steering tracking.Steering
 	// Engine is set by NewEngine.
@@ -33,28 +33,28 @@ type Table struct {
 }
 
 // NewEngine implements Datapath.
-func (t *Table) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
+func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
 	t.Engine, err = tracking.New[*dpr.Engine](cfg, tracking.Options{Steering: t.Steering, Confirm: true})
 	return t.Engine, err
 }
 
-// InheritedNote implements Datapath. A Table keeps no note.
-func (*Table) InheritedNote() []byte { return nil }
+// InheritedCheckpoint implements Datapath. A Table keeps no note.
+func (*EngineOnly) InheritedCheckpoint() []byte { return nil }
 
 // Apply implements Datapath. The engine has all of the state that matters.
-func (*Table) Apply(State) error { return nil }
+func (*EngineOnly) Apply(State) error { return nil }
 
 // Run implements Datapath.
-func (*Table) Run(context.Context) error { return nil }
+func (*EngineOnly) Run(context.Context) error { return nil }
 
-// Beat implements Datapath.
-func (*Table) Beat() {}
+// Heartbeat implements Datapath.
+func (*EngineOnly) Heartbeat() {}
 
-// StepAside does nothing.
-func (*Table) StepAside() {}
+// FailOpen does nothing.
+func (*EngineOnly) FailOpen() {}
 
-// OnMove implements Datapath.
-func (t *Table) OnMove(f func()) {
+// OnCountChange implements Datapath.
+func (t *EngineOnly) OnCountChange(f func()) {
 	var start *func()
 	if f != nil {
 		start = new(func() { go f() })
@@ -63,30 +63,32 @@ func (t *Table) OnMove(f func()) {
 }
 
 // SendProbe implements Datapath.
-func (*Table) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error { return errors.ErrUnsupported }
+func (*EngineOnly) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error {
+	return errors.ErrUnsupported
+}
 
 // Abort implements Datapath.
-func (*Table) Abort([]netip.Addr) (int, error) { return 0, nil }
+func (*EngineOnly) Abort([]netip.Addr) (int, error) { return 0, nil }
 
-// Held implements Datapath.
-func (*Table) Held([]netip.Addr) [][2]netip.AddrPort { return nil }
+// TakeHeldFlows implements Datapath.
+func (*EngineOnly) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort { return nil }
 
 // Close implements Datapath.
-func (*Table) Close() error { return nil }
+func (*EngineOnly) Close() error { return nil }
 
 // Sockets implements Datapath. The engine does the counting.
-func (*Table) Sockets(string) (none tracking.Sockets) { return none }
+func (*EngineOnly) Sockets(string) (none tracking.Sockets) { return none }
 
 // Samples implements Datapath.
-func (t *Table) Samples() []tracking.Sample { return tracking.Of(t.Engine).Samples() }
+func (t *EngineOnly) Samples() []tracking.Sample { return tracking.Of(t.Engine).Samples() }
 
 // SocketStates implements Datapath.
-func (t *Table) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
+func (t *EngineOnly) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
 	return tracking.Of(t.Engine).SocketStates(flows, lives)
 }
 
-// Served implements Datapath.
-func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
+// ServedFlows implements Datapath.
+func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
 	for f := range t.Engine.Flows(time.Now()) {
 		open := f.State != dpr.Embryonic && f.State != dpr.Closed
 		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
@@ -101,7 +103,7 @@ func (t *Table) Served(peers, own []netip.Addr) (list []tracking.Flow, _ error) 
 }
 
 // Stats implements Datapath. It leaves out what only a kernel can count.
-func (t *Table) Stats() (Stats, error) {
+func (t *EngineOnly) Stats() (Stats, error) {
 	e := t.Engine.Stats()
 	return Stats{
 		Offloaded: e.Verdicts[dpr.Forward],

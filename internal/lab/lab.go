@@ -141,7 +141,7 @@ func (l *Lab) AddRouter(name string, ports ...Port) (*Host, error) {
 }
 
 // Close ends the processes that [Host.Start] started and removes all namespaces, unless
-// Config.Keep is set. It may be called more than once. Sockets that are still open keep
+// Config.KeepRules is set. It may be called more than once. Sockets that are still open keep
 // their namespace alive, without a name, until they are closed.
 func (l *Lab) Close() error {
 	l.mu.Lock()

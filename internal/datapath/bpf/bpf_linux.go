@@ -28,7 +28,7 @@ import (
 // A Net is what Open has set up on this host. Its methods may be called from several
 // goroutines at once, on any thread.
 type Net struct {
-	onMove atomic.Pointer[func()] // see OnMove
+	onMove atomic.Pointer[func()] // see OnCountChange
 
 	cfg     Config
 	network *network.Host
@@ -84,7 +84,7 @@ func Open(host *network.Host, cfg Config) (*Net, error) {
 // taken-over addresses and holds then stay in effect until the first Apply.
 //
 // After an error, Close leaves everything as it was before, except that pinned programs of an earlier
-// router may have been replaced. The engine gets nothing until the first [Net.Beat].
+// router may have been replaced. The engine gets nothing until the first [Net.Heartbeat].
 func (n *Net) Attach() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -129,7 +129,7 @@ func (n *Net) Run(ctx context.Context) error {
 			cancel()
 		}
 	})
-	err := n.network.Follow(ctx, func() error {
+	err := n.network.Watch(ctx, func() error {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if n.closed {
@@ -142,15 +142,15 @@ func (n *Net) Run(ctx context.Context) error {
 	return errors.Join(err, bellErr)
 }
 
-// Beat tells the datapath that the engine's router works. The router's own loop must call
+// Heartbeat tells the datapath that the engine's router works. The router's own loop must call
 // it at least every 250 ms, even when there is nothing to do. After 500 ms without a beat,
 // new connections and datagrams stay with the kernel. Beat costs one store to memory, and
 // does nothing after Close.
-func (n *Net) Beat() { n.beat.beat() }
+func (n *Net) Heartbeat() { n.beat.beat() }
 
-// StepAside makes the kernel serve new connections for 750 ms, of the services that the state calls servable. Call it
+// FailOpen makes the kernel serve new connections for 750 ms, of the services that the state calls servable. Call it
 // with each beat while the router is behind. It costs one store to memory.
-func (n *Net) StepAside() { n.beat.stepAside(datapath.AsideFor) }
+func (n *Net) FailOpen() { n.beat.stepAside(datapath.FailOpenDuration) }
 
 // Apply changes what differs from the last state, and removes whatever the state does not name, even if an
 // earlier process has left it. Connections of services and peers that stay are not touched, and
@@ -163,7 +163,7 @@ func (n *Net) Apply(next datapath.State) error {
 		return fmt.Errorf("bpf: Apply: %w", os.ErrClosed)
 	}
 	// The note comes first, so that a successor finds nothing in the maps that it does not mention.
-	errs := []error{n.saveNote(next.Note)}
+	errs := []error{n.saveNote(next.Checkpoint)}
 	differs := func(a, b any) bool { return !n.inEffect || !reflect.DeepEqual(a, b) }
 	services, holds := differs(n.state.Services, next.Services), differs(n.state.Holds, next.Holds)
 	keys, peers := differs(n.state.Keys, next.Keys), differs(n.state.Peers, next.Peers)
@@ -278,7 +278,7 @@ func (n *Net) findInterfaces() (err error) {
 	}
 	for _, c := range view.Interfaces {
 		switch {
-		case c.ExitOnly() && (c.Link == nil || requireEthernet(c.Link) != nil):
+		case c.IsEgressOnly() && (c.Link == nil || requireEthernet(c.Link) != nil):
 			continue
 		case c.Link == nil:
 			return fmt.Errorf("interface %s has just disappeared: try again", c.Name)
@@ -286,7 +286,7 @@ func (n *Net) findInterfaces() (err error) {
 		if err := requireEthernet(c.Link); err != nil {
 			return err
 		}
-		n.nics = append(n.nics, &nic{name: c.Name, link: c.Link, exitOnly: c.ExitOnly()})
+		n.nics = append(n.nics, &nic{name: c.Name, link: c.Link, exitOnly: c.IsEgressOnly()})
 	}
 	if n.tun, err = n.nl.LinkByName(n.cfg.TUN); err != nil {
 		return fmt.Errorf("TUN %s: %w", n.cfg.TUN, err)

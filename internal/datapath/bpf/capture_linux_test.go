@@ -34,7 +34,7 @@ func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, cl
 		t.Run(v.name, func(t *testing.T) {
 			w := newWorld(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: v.noTCX}, nil)
-			e.net.Beat()
+			e.net.Heartbeat()
 			test(t, w, e, addrs(w.a)[v.family], addrs(w.client)[v.family])
 		})
 	}
@@ -249,7 +249,7 @@ func TestDatagramsAndTheirFragments(t *testing.T) {
 func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 	w := newWorld(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)[:1]}, nil)
-	e.net.Beat()
+	e.net.Heartbeat()
 	for i, a := range addrs(w.a) {
 		from, to := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(a, port)
 		data := dprtest.Options{ID: 7, Payload: make([]byte, 2000)}
@@ -307,7 +307,7 @@ func TestErrorsAreNotCaptured(t *testing.T) {
 func TestSetServices(t *testing.T) {
 	w := newWorld(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
-	e.net.Beat()
+	e.net.Heartbeat()
 	serveEcho(t, w.a, ":80")
 	serveEcho(t, w.a, ":81")
 	captured := func(port uint16) bool {
@@ -352,7 +352,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 		t.Run(family, func(t *testing.T) {
 			w := newWorld(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
-			e.net.Beat()
+			e.net.Heartbeat()
 			a, client := addrs(w.a)[i], addrs(w.client)[i]
 			serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
 			got, took := burst(t, w, e, a, client, syns)
@@ -376,7 +376,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 	w := newWorld(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: -1}, nil)
-	e.net.Beat()
+	e.net.Heartbeat()
 	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String())
 	got, _ := burst(t, w, e, w.a.Addr4(), w.client.Addr4(), 300)
 	require.Zero(t, got.LimitedSYN)

@@ -175,7 +175,7 @@ type datapathPeer struct {
 
 type datapathRouter struct {
 	_           structs.HostLayout
-	Beat        uint64
+	Heartbeat   uint64
 	Aside       uint64
 	Held        uint32
 	Bridged     uint32

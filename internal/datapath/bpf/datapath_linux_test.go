@@ -54,9 +54,9 @@ func TestHoldsOfServices(t *testing.T) {
 		require.NoError(t, r.datapath.objects.Arrivals.Put(&datapathArrivalKey{Client: wordsOf(client.Addr()), Port: uint16(i), Protocol: protocol},
 			&datapathArrival{Frontend: wordsOf(adopted[0]), Port: netOrder(port)}))
 	}
-	require.Empty(t, r.Held(addrs(r.host)))
-	require.Equal(t, [][2]netip.AddrPort{{client, netip.AddrPortFrom(adopted[0], port)}}, r.Held(adopted))
-	require.Empty(t, r.Held(adopted))
+	require.Empty(t, r.TakeHeldFlows(addrs(r.host)))
+	require.Equal(t, [][2]netip.AddrPort{{client, netip.AddrPortFrom(adopted[0], port)}}, r.TakeHeldFlows(adopted))
+	require.Empty(t, r.TakeHeldFlows(adopted))
 }
 
 func TestSharedMemoryIsReleased(t *testing.T) {
@@ -88,9 +88,9 @@ func TestStatsAndClock(t *testing.T) {
 		TableFull: 17, PortsChanged: 18,
 	}, got)
 
-	r.Beat()
+	r.Heartbeat()
 	now, err := monotonic()
 	require.NoError(t, err)
-	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Beat, now})
-	require.Equal(t, datapathRouter{Beat: r.beat.shared.Beat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
+	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Heartbeat, now})
+	require.Equal(t, datapathRouter{Heartbeat: r.beat.shared.Heartbeat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
 }

@@ -5,7 +5,7 @@
 // On the host that a client dialled, a program looks at each packet that arrives on a
 // network interface. If there is a local socket, the packet stays with the kernel. If the
 // engine has handed the flow over, see [Net.Offload], the packet goes to the peer that
-// serves it. Neither enters user space. While the engine does not beat, see [Net.Beat], the
+// serves it. Neither enters user space. While the engine does not beat, see [Net.Heartbeat], the
 // kernel serves new flows itself.
 //
 // On the serving host, a packet for a peer's address, see [Net.Apply], gets this host's

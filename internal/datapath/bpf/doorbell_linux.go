@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OnMove makes Run call f once, when a flow that this host serves next begins or ends. Nil withdraws that. It costs
+// OnCountChange makes Run call f once, when a flow that this host serves next begins or ends. Nil withdraws that. It costs
 // two stores to memory.
-func (n *Net) OnMove(f func()) {
+func (n *Net) OnCountChange(f func()) {
 	var listening uint32
 	if f != nil {
 		n.onMove.Store(&f)
@@ -81,7 +81,7 @@ func (d *doorbell) close() {
 	}
 }
 
-// answerDoorbell carries out OnMove until ctx is done.
+// answerDoorbell carries out OnCountChange until ctx is done.
 func (n *Net) answerDoorbell(ctx context.Context) error {
 	n.mu.Lock()
 	bell, err := (*doorbell)(nil), error(os.ErrClosed)

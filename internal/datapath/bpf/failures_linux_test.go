@@ -101,7 +101,7 @@ func TestFailuresOfApply(t *testing.T) {
 func TestFailuresOfRequests(t *testing.T) {
 	r := newFailingRig(t).start(member(linked))
 	for in := range lab.Injections(t) {
-		r.reports(in, func() error { _, err := r.network.Foreign(nil, nil); return err })
+		r.reports(in, func() error { _, err := r.network.FilterPeerAddrs(nil, nil); return err })
 	}
 	b := dprtest.TCP(r.config.Node, r.config.Node, syn)
 	for in := range lab.Injections(t) {

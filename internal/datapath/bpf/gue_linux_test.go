@@ -26,7 +26,7 @@ func TestTunnelToASocket(t *testing.T) {
 			a := startEngine(t, w.a, cfg, handOver)
 			require.NoError(t, a.net.setPeers([]dpr.Peer{peer}))
 			a.net.Offload()
-			a.net.Beat()
+			a.net.Heartbeat()
 			var b *gue.Uplink
 			require.NoError(t, w.b.Do(func() (err error) {
 				b, err = gue.Open(gue.Config{Addr: peer.Node, GRO: true})

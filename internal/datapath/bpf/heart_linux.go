@@ -44,7 +44,7 @@ func monotonic() (uint64, error) {
 }
 
 // beat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
-func (h *heart) beat() { atomic.StoreUint64(&h.shared.Beat, h.now()) }
+func (h *heart) beat() { atomic.StoreUint64(&h.shared.Heartbeat, h.now()) }
 
 // stepAside leaves SYNs to the kernel until a beat comes that is later by d.
 func (h *heart) stepAside(d time.Duration) { atomic.StoreUint64(&h.shared.Aside, h.now()+uint64(d)) }

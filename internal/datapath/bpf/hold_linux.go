@@ -33,9 +33,9 @@ func (n *Net) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Tim
 // heldTCP is HELD_TCP of maps.h.
 const heldTCP = 0x100 | uint16(protocolTCP)
 
-// Held returns the client and the dialled end of the TCP flows whose packets were held at
+// TakeHeldFlows returns the client and the dialled end of the TCP flows whose packets were held at
 // the addresses, as far as there was room to remember them. It then forgets them.
-func (n *Net) Held(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+func (n *Net) TakeHeldFlows(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {

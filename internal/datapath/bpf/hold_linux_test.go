@@ -47,8 +47,8 @@ func TestHold(t *testing.T) {
 		})
 		require.NoError(t, k.setServices(k.state.Services))
 		passes("segment", "drop, held")
-		require.Contains(t, k.Held(all), [2]netip.AddrPort{s.client, s.own})
-		require.Empty(t, k.Held(all), "once is enough")
+		require.Contains(t, k.TakeHeldFlows(all), [2]netip.AddrPort{s.client, s.own})
+		require.Empty(t, k.TakeHeldFlows(all), "once is enough")
 		require.NoError(t, k.holdFor(all, 0))
 		passes("segment after the end", "pass, local")
 		require.NoError(t, k.holdFor(all, 1))
@@ -66,7 +66,7 @@ func TestHoldWhileRouterStarts(t *testing.T) {
 	k := newKernel(t, 0)
 	s := k.see(0)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
-	atomic.StoreUint64(&k.beat.shared.Beat, 0)
+	atomic.StoreUint64(&k.beat.shared.Heartbeat, 0)
 	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
 }
 
@@ -164,7 +164,7 @@ func TestAdoptedAddress(t *testing.T) {
 		answer := dprtest.TCP(s.own, s.client, accept)
 		k.pass(t, k.datapath.objects.Egress, []passage{{"answer", answer, "pass", dprtest.TCP(web, s.client, accept)}})
 
-		defer k.Beat()
+		defer k.Heartbeat()
 		k.setAge(time.Second)
 		another := withPort(s.client, 5)
 		entered := &k.flows.Counters("", "web").Entered
@@ -199,7 +199,7 @@ func TestAnsweringForADeadHost(t *testing.T) {
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
 	for _, e := range []*engine{a, b} {
-		e.net.Beat()
+		e.net.Heartbeat()
 	}
 	serveEcho(t, w.a, ":80")
 	serveEcho(t, w.b, ":80")

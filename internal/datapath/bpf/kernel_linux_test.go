@@ -79,7 +79,7 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, k.Close()) })
 	k.beat.origin += uint64(lead)
-	k.Beat()
+	k.Heartbeat()
 	var peers []dpr.Peer
 	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
 		p := peerAddrs(id)
@@ -170,8 +170,8 @@ func (k *kernel) hidePort(b []byte) []byte {
 
 // setAge sets the age of the last beat.
 func (n *Net) setAge(age time.Duration) {
-	n.Beat()
-	atomic.AddUint64(&n.beat.shared.Beat, -uint64(lead+age))
+	n.Heartbeat()
+	atomic.AddUint64(&n.beat.shared.Heartbeat, -uint64(lead+age))
 }
 
 func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {

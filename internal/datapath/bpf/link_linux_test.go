@@ -51,7 +51,7 @@ func (s packetSocket) receive(t *testing.T) gopacket.Packet {
 func TestExtensionHeaders(t *testing.T) {
 	w := newWorld(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
-	e.net.Beat()
+	e.net.Heartbeat()
 	tcp := packet(t, w.client.Addr6(), w.a.Addr6(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true})[40:]
 	options := func(kinds ...byte) []byte {
 		kinds = append(kinds, byte(layers.IPProtocolTCP))

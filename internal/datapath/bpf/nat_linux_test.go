@@ -58,8 +58,8 @@ func (n *Net) live(service string) int32 { return n.Sockets(service).Live.Load()
 
 // age moves the programs' clock ahead by some units of flows, and returns the time in that unit.
 func (k *kernel) age(seconds uint32) (now uint32) {
-	k.beat.shared.Beat += uint64(seconds) * uint64(flowSecond)
-	return uint32(k.beat.shared.Beat / uint64(flowSecond))
+	k.beat.shared.Heartbeat += uint64(seconds) * uint64(flowSecond)
+	return uint32(k.beat.shared.Heartbeat / uint64(flowSecond))
 }
 
 // offer replaces the counterparts of the peer linked, until the test ends.
@@ -375,7 +375,7 @@ func queries(t *testing.T, k *kernel, s sight) {
 	}, lives))
 	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, lives)
 
-	list, err := k.Served([]netip.Addr{web.Addr()}, nil)
+	list, err := k.ServedFlows([]netip.Addr{web.Addr()}, nil)
 	require.NoError(t, err)
 	require.Len(t, list, 1)
 	list[0].Age, list[0].Idle = 0, 0

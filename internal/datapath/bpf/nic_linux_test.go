@@ -29,7 +29,7 @@ func TestInterfaceMadeAgain(t *testing.T) {
 			cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 			e := startEngine(t, w.a, cfg, nil)
 			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-			e.net.Beat()
+			e.net.Heartbeat()
 			to := netip.AddrPortFrom(w.a.Addr4(), port)
 			serveEcho(t, w.a, to.String())
 			ctx, cancel := context.WithCancel(t.Context())

@@ -26,9 +26,9 @@ const (
 // notes are the Notes of two states.
 type notes struct{ inherited, pinned []byte }
 
-// InheritedNote returns the Note of the last state that an earlier process has applied with the same
+// InheritedCheckpoint returns the Note of the last state that an earlier process has applied with the same
 // Config.Pin, or nil. Call it after [Net.Attach]. The caller must not change the result.
-func (n *Net) InheritedNote() []byte {
+func (n *Net) InheritedCheckpoint() []byte {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.notes.inherited

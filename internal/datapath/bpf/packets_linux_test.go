@@ -295,7 +295,7 @@ func hopped(b []byte) []byte {
 // Without an engine, fragments follow the first one of their datagram.
 func fragmentsWithoutEngine(t *testing.T, k *kernel, s sight) {
 	defer k.carry(t, s, linked)()
-	defer k.Beat()
+	defer k.Heartbeat()
 	k.setAge(time.Second)
 	all := fragments(s)
 	k.pass(t, k.datapath.objects.Ingress, []passage{

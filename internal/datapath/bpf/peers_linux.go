@@ -40,7 +40,7 @@ func (n *Net) syncPeers() error {
 	if err != nil {
 		return err
 	}
-	n.datapath.arrival = view.Arrival
+	n.datapath.arrival = view.Ingress
 	want, reached := newCast(), map[target]uint32{}
 	if !n.applied {
 		want = n.inheritedCast(view)
@@ -98,7 +98,7 @@ func (c *cast) onlyInterface(index int) int {
 // addPeerAddr makes this host serve flows that were dialled at a peer's address, unless it must not. slot
 // is the peer's.
 func (n *Net) addPeerAddr(c *cast, p *dpr.Peer, a netip.Addr, slot uint32, view *network.View) {
-	if reason := view.Refusal(a); reason != "" {
+	if reason := view.WhyNotPeerAddr(a); reason != "" {
 		if !n.refused[a] {
 			n.cfg.Log.Warn("bpf: this host does not serve connections that clients dialled at this address of a peer",
 				"peer", p.Name, "addr", a, "reason", reason)
@@ -126,7 +126,7 @@ func (n *Net) addPeerAddr(c *cast, p *dpr.Peer, a netip.Addr, slot uint32, view 
 func (n *Net) inheritedCast(view *network.View) cast {
 	have := &n.datapath.cast
 	c := cast{maps.Clone(have.peers), maps.Clone(have.peerAddrs), maps.Clone(have.counterparts), maps.Clone(have.sources)}
-	maps.DeleteFunc(c.peerAddrs, func(a datapathAddr, _ uint32) bool { return view.Refusal(a.addr()) != "" })
+	maps.DeleteFunc(c.peerAddrs, func(a datapathAddr, _ uint32) bool { return view.WhyNotPeerAddr(a.addr()) != "" })
 	return c
 }
 

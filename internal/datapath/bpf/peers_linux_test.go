@@ -52,7 +52,7 @@ func TestAddressesOfPeers(t *testing.T) {
 		require.Equal(t, c.reason == "", served, c.addr)
 		require.Equal(t, min(1, len(c.reason)), strings.Count(log.String(), "does not serve connections"), c.addr)
 		require.Contains(t, log.String(), c.reason)
-		foreign, err := n.network.Foreign(peer.Addrs, nil)
+		foreign, err := n.network.FilterPeerAddrs(peer.Addrs, nil)
 		require.NoError(t, err)
 		require.Equal(t, c.reason == "", slices.Contains(foreign, a), c.addr)
 		require.Contains(t, n.datapath.peerAddrs, wordsOf(w.a.Addr4()), "the others are set")

@@ -139,7 +139,7 @@ func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*e
 	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
 	cfg.Keys, cfg.KeepPinned = secrets(keys...), true
 	e := startEngine(t, h, cfg, handOver)
-	e.net.Beat()
+	e.net.Heartbeat()
 	return e, &log
 }
 
@@ -151,7 +151,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	require.NoError(t, w.lab.DropSpoofed(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), handOver)
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelSymmetric)}))
-	a.net.Beat()
+	a.net.Heartbeat()
 	serveEcho(t, w.b, ":80")
 	older := dialFrom(t, w.client, 5000, w.b.Addr4())
 	echo(t, older, 1)

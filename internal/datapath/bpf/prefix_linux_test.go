@@ -48,7 +48,7 @@ func TestPrefix(t *testing.T) {
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
 				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Own: prefixes[i]})
 				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
-				engines[i].net.Beat()
+				engines[i].net.Heartbeat()
 			}
 			if way == dpr.TunnelSymmetric {
 				require.NoError(t, w.lab.DropSpoofed(w.b))

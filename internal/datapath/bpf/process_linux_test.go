@@ -51,11 +51,11 @@ func runChild() {
 		ID: 1, Name: "b", Node: netip.AddrPortFrom(netip.MustParseAddr("10.1.0.3"), 6080), Mode: dpr.L2, MTU: 1500,
 		Addrs: []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("fd01::3")},
 	}}))
-	n.Beat()
+	n.Heartbeat()
 	go (&engine{net: n, queue: dev, decide: handOver, got: make(chan struct{}, 1)}).run()
 	fmt.Println("ready")
 	for range time.Tick(50 * time.Millisecond) {
-		n.Beat()
+		n.Heartbeat()
 	}
 }
 
@@ -109,7 +109,7 @@ func TestStartAfterKill(t *testing.T) {
 			echo(t, dial(t, w.a, netip.AddrPortFrom(w.b.Addr6(), port)), 1000)
 
 			e := startEngine(t, w.a, w.config(w.a, noTCX), nil)
-			e.net.Beat()
+			e.net.Heartbeat()
 			echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1000)
 			e.onlySYN(t)
 			require.NoError(t, e.net.Close())

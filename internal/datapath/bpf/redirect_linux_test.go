@@ -28,7 +28,7 @@ func redirecting(t *testing.T, way dpr.ForwardingMode) (w *world, a, b *engine) 
 	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, way)}))
 	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, way)}))
 	for _, e := range []*engine{a, b} {
-		e.net.Beat()
+		e.net.Heartbeat()
 	}
 	if way == dpr.TunnelSymmetric {
 		require.NoError(t, w.lab.DropSpoofed(w.b))

@@ -195,7 +195,7 @@ func TestConversionToASmallerTable(t *testing.T) {
 		r.record(r.flow(1+i, 0).Client, frontend, natUDP)
 	}
 	r.config.MaxFlows = translated
-	list, err := r.start().Served(peerAddrs(linked), nil)
+	list, err := r.start().ServedFlows(peerAddrs(linked), nil)
 	require.NoError(t, err)
 	require.Len(t, list, translated)
 

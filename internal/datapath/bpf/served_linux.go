@@ -72,10 +72,10 @@ func (n *Net) SocketStates(flows []tracking.Query, lives []tracking.SocketState)
 	})
 }
 
-// Served returns the open flows that this host serves: those that were dialled at the given addresses of
+// ServedFlows returns the open flows that this host serves: those that were dialled at the given addresses of
 // peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner, and
 // Age as the time since the first packet.
-func (n *Net) Served(peers, own []netip.Addr) (list []tracking.Flow, err error) {
+func (n *Net) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err error) {
 	n.mu.Lock()
 	for _, a := range peers {
 		if _, shared := n.state.Shared[a]; shared { // nothing tells which host such a flow has entered by

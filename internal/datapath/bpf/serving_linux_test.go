@@ -189,7 +189,7 @@ func answersToPeers(t *testing.T, k *kernel, s sight) {
 // When two flows would have the same inner ends, the later one gets another client port, in packets of all
 // kinds. That may be the one that was dialled here.
 func changedPorts(t *testing.T, k *kernel, s sight) {
-	defer k.Beat()
+	defer k.Heartbeat()
 	k.setAge(time.Second) // the engine gets nothing
 	for name, frontends := range map[string][2]netip.AddrPort{
 		"redirected after direct": {s.own, s.peer[dpr.L2]}, "direct after redirected": {s.peer[dpr.L2], s.own},

@@ -141,9 +141,9 @@ var transitions = map[string]map[string]struct {
 
 func flowStates(t *testing.T, k *kernel, s sight) {
 	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Flow{Proto: dpr.TCP, Client: s.client, Frontend: s.own})
-	defer k.Beat()
+	defer k.Heartbeat()
 	k.setAge(time.Second) // or the engine would get some of the segments
-	now, live := uint32(k.beat.shared.Beat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
+	now, live := uint32(k.beat.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
 	for way, list := range transitions {
 		forget := k.carry(t, s, map[bool]dpr.PeerID{true: linked, false: plain}[way == "to a peer"])
 		from, to := s.client, s.own
@@ -229,7 +229,7 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 	others := [][]byte{dprtest.UDP(s.client, s.game, data), pieces(s.client, s.own, syn)[0]}
 	k.expect(t, "pass, local", segment, errorAbout(s, dprtest.UDP(s.game, s.client, data)))
 	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)...)
-	defer k.Beat()
+	defer k.Heartbeat()
 	count.KeepUntil.Add(1)
 	k.expect(t, "redirect, captured other", others...)
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // it may be refused
@@ -265,7 +265,7 @@ func holding(t *testing.T, k *kernel, s sight) {
 	k.expect(t, "pass, local", errorAbout(s, dprtest.TCP(s.own, s.client, data)))
 	serveEcho(t, k.host, s.own.String())
 	k.expect(t, "pass, fail open", request)
-	k.Beat()
+	k.Heartbeat()
 	require.NoError(t, k.holdFor(addrs(k.host), 0))
 	k.beat.shared.Held = 0
 }
@@ -273,7 +273,7 @@ func holding(t *testing.T, k *kernel, s sight) {
 func natEdges(t *testing.T, k *kernel, s sight) {
 	ports, first, last := k.flows.sessions, k.flows.sessions.first, k.flows.sessions.last
 	defer func() { ports.first, ports.last = first, last }()
-	defer k.Beat()
+	defer k.Heartbeat()
 	k.setAge(time.Second) // otherwise fragments go to the engine
 	for _, number := range []uint16{first, last} {
 		clearMap[datapathSessionKey](t, ports.entries)

@@ -43,7 +43,7 @@ func clsactOf(nic netlink.Link) netlink.Qdisc {
 // the calling thread's network namespace, and by hand, since the library does not read egress blocks.
 func checkQdisc(nic netlink.Link) error {
 	name := nic.Attrs().Name
-	messages, err := network.Listed(func() ([][]byte, error) {
+	messages, err := network.RetryDump(func() ([][]byte, error) {
 		request := nl.NewNetlinkRequest(unix.RTM_GETQDISC, unix.NLM_F_DUMP)
 		request.AddData(&nl.TcMsg{})
 		return request.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWQDISC)
@@ -77,7 +77,7 @@ func checkQdisc(nic netlink.Link) error {
 // listFilters returns the filters on both hooks of an interface. One that is gone has none.
 func listFilters(nl *netlink.Handle, nic netlink.Link) (all []netlink.Filter, err error) {
 	for _, parent := range filterParents {
-		filters, err := network.Listed(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
+		filters, err := network.RetryDump(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
 		if err := ignore(err, unix.ENODEV, unix.ENOENT); err != nil {
 			return nil, fmt.Errorf("filters of %s: %w", nic.Attrs().Name, err)
 		}
@@ -161,7 +161,7 @@ func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error 
 
 // removeFilters removes the filters that routers have left, except those with the names.
 func removeFilters(nl *netlink.Handle, except []string) error {
-	links, err := network.Listed(nl.LinkList)
+	links, err := network.RetryDump(nl.LinkList)
 	errs := []error{err}
 	for _, l := range links {
 		if requireEthernet(l) != nil {

@@ -318,7 +318,7 @@ func (h bpfHost) giveBack(t *testing.T, b []byte) {
 		return
 	}
 	h.site.setAge(time.Second)
-	defer h.site.Beat()
+	defer h.site.Heartbeat()
 	verdict, out := h.site.run(t, h.site.datapath.objects.Ingress, b)
 	if !strings.Contains(verdict, "captured") { // returned drops it
 		h.note(verdict, out, false)

@@ -148,7 +148,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 			require.NoError(t, n.Close())
 			require.NoError(t, n.Close())
 			requireSame(t, before, dump(t, w.a))
-			n.Beat()
+			n.Heartbeat()
 			require.ErrorIs(t, n.setPeers(nil), os.ErrClosed)
 			require.ErrorIs(t, n.setKeys(nil), os.ErrClosed)
 			require.ErrorIs(t, n.setServices(services(w.a)), os.ErrClosed)
@@ -157,7 +157,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 			require.ErrorIs(t, n.network.InNamespace(func() error { return nil }), unix.EBADF)
 			_, err = n.network.PathMTU(w.b.Addr4(), false)
 			require.ErrorIs(t, err, os.ErrClosed)
-			_, err = n.network.Foreign(addrs(w.a), nil)
+			_, err = n.network.FilterPeerAddrs(addrs(w.a), nil)
 			require.ErrorIs(t, err, os.ErrClosed)
 		})
 	}
@@ -353,6 +353,6 @@ func TestCloseDuringRequests(t *testing.T) {
 	defer wg.Wait()
 	wg.Go(func() { _, _ = r.network.PathMTU(peerAddrs(linked)[0], false) })
 	wg.Go(func() { _ = r.network.InNamespace(func() error { return nil }) })
-	wg.Go(func() { r.Held(nil) })
+	wg.Go(func() { r.TakeHeldFlows(nil) })
 	require.NoError(t, r.Close())
 }

@@ -15,28 +15,30 @@ import (
 // A System is both parts of a node's host in one value.
 type System interface {
 	datapath.Datapath
-	network.Facts
+	network.Stack
 }
 
 // Idle is a System that does nothing and knows nothing. Doubles embed it.
 type Idle = idle
 
-type idle struct{ network.Unknown }
+type idle struct{ network.NopStack }
 
-func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) { return new(datapath.Table).NewEngine(cfg) }
+func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
+	return new(datapath.EngineOnly).NewEngine(cfg)
+}
 
-func (idle) InheritedNote() []byte                                       { return nil }
+func (idle) InheritedCheckpoint() []byte                                 { return nil }
 func (idle) Apply(datapath.State) error                                  { return nil }
 func (idle) Run(context.Context) error                                   { return nil }
-func (idle) StepAside()                                                  {}
-func (idle) OnMove(func())                                               {}
-func (idle) Beat()                                                       {}
+func (idle) FailOpen()                                                   {}
+func (idle) OnCountChange(func())                                        {}
+func (idle) Heartbeat()                                                  {}
 func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error        { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                        { return s, nil }
 func (idle) Sockets(string) (s tracking.Sockets)                         { return s }
 func (idle) Samples() []tracking.Sample                                  { return nil }
 func (idle) SocketStates([]tracking.Query, []tracking.SocketState) error { return nil }
-func (idle) Served(_, _ []netip.Addr) ([]tracking.Flow, error)           { return nil, nil }
+func (idle) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error)      { return nil, nil }
 func (idle) Abort([]netip.Addr) (int, error)                             { return 0, nil }
-func (idle) Held([]netip.Addr) [][2]netip.AddrPort                       { return nil }
+func (idle) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort              { return nil }
 func (idle) Close() error                                                { return nil }

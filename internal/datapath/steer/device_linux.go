@@ -166,7 +166,7 @@ func (b *batch) flush(fd int) (sent int) {
 
 // Write makes packets arrive at this host's stack, on the interface of their destination's clients. They
 // must be for an address of State.Services or State.NATSources, or be fragments or ICMP errors for one of
-// State.Foreign. Copies of this host's replies count as sent. Others are dropped and counted, as are those
+// State.PeerServices. Copies of this host's replies count as sent. Others are dropped and counted, as are those
 // that are longer than the interface's MTU without being GSO packets. It does not block.
 func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	d.sockets.RLock()
@@ -190,8 +190,8 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	return sent, nil
 }
 
-// Refused returns how many packets Write has dropped.
-func (d *Device) Refused() uint64 { return d.refused.Load() }
+// Dropped returns how many packets Write has dropped.
+func (d *Device) Dropped() uint64 { return d.refused.Load() }
 
 // Close closes the TUN, and ends Read, Write and the effect of Beat. Release must still be called.
 func (d *Device) Close() error {

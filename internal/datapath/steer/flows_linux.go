@@ -158,8 +158,8 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 	return listTuples(d.nft)
 }
 
-// LeftTuples returns what All would, in the network namespace of the calling thread and without a Device.
-func LeftTuples() (all map[Tuple]uint32, err error) {
+// LeftoverTuples returns what All would, in the network namespace of the calling thread and without a Device.
+func LeftoverTuples() (all map[Tuple]uint32, err error) {
 	err = withNetlink(func(nft, _ *conn) (err error) {
 		all, err = listTuples(nft)
 		return err
@@ -209,18 +209,18 @@ func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]
 	})
 }
 
-// Beat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only
+// Heartbeat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only
 // if it gets through the host's firewall to the TUN, as captured packets must, and if these can be delivered. It does not
 // block.
-func (d *Device) Beat() {
+func (d *Device) Heartbeat() {
 	d.sendBeats()
 	notify(d.beaten)
 }
 
-// StepAside leaves the SYNs of State.Servable to the kernel, for as long as a beat lasts. It does not block.
-func (d *Device) StepAside() { d.sendSignal(asidePort) }
+// FailOpen leaves the SYNs of State.Servable to the kernel, for as long as a beat lasts. It does not block.
+func (d *Device) FailOpen() { d.sendSignal(asidePort) }
 
-// The destination ports of beats, and of the packets that StepAside sends the same way.
+// The destination ports of beats, and of the packets that FailOpen sends the same way.
 const beatPort, asidePort = 9, 10
 
 func (d *Device) sendBeats() {

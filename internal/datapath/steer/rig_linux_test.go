@@ -65,10 +65,10 @@ func usualState() State {
 	}
 	return State{
 		Interfaces: []string{"eth0"}, NodeInterface: "eth1",
-		Services:   services(v4.own, v6.own, v4.side, v6.side, wide),
-		Foreign:    services(v4.foreign, v6.foreign, netip.MustParseAddr("10.2.0.21"), netip.MustParseAddr("fd04::"), netip.MustParseAddr("fd05::")),
-		Doors:      map[netip.Addr]string{v4.foreign: "eth0", v6.foreign: "eth0"},
-		NATSources: []netip.Addr{v4.nat, v6.nat}, Backends: []netip.Addr{v4.backend, v6.backend},
+		Services:     services(v4.own, v6.own, v4.side, v6.side, wide),
+		PeerServices: services(v4.foreign, v6.foreign, netip.MustParseAddr("10.2.0.21"), netip.MustParseAddr("fd04::"), netip.MustParseAddr("fd05::")),
+		PeerIngress:  map[netip.Addr]string{v4.foreign: "eth0", v6.foreign: "eth0"},
+		NATSources:   []netip.Addr{v4.nat, v6.nat}, Backends: []netip.Addr{v4.backend, v6.backend},
 	}
 }
 
@@ -346,7 +346,7 @@ func (r *rig) awaitSteering(t testing.TB) {
 	for _, a := range []addrs{v4, v6} {
 		for end, f := time.Now().Add(patience), nobody; f != engine; f, _ = r.send(t, r.client, r.syn(a)) {
 			require.True(t, time.Now().Before(end), "SYNs do not reach the engine")
-			r.Beat()
+			r.Heartbeat()
 		}
 	}
 }

@@ -295,7 +295,7 @@ func (r *ruleset) addOwnRule(t *table, chain string, addrs []netip.Addr, rest ..
 
 // writeArriving sorts the packets that arrive by a captured interface.
 func (r *ruleset) writeArriving(t *table) {
-	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.Foreign, dpr.TCP, dpr.UDP)
+	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.PeerServices, dpr.TCP, dpr.UDP)
 	t.addRule("prerouting", marked(markDeliver), goTo("delivered"))
 	t.addRule("delivered", is(network(t.src, t.size), t.stranger.AsSlice()...), drop)
 	t.addRule("delivered", setMark(0), accept)
@@ -306,7 +306,7 @@ func (r *ruleset) writeArriving(t *table) {
 	t.addRule("arriving", in(t.tuple(false), setFlows), take)
 	for _, name := range r.captured() {
 		if r.NodeInterface != "" && name != r.NodeInterface {
-			barred := slices.DeleteFunc(slices.Clone(foreign), func(a netip.Addr) bool { return r.Doors[a] == name })
+			barred := slices.DeleteFunc(slices.Clone(foreign), func(a netip.Addr) bool { return r.PeerIngress[a] == name })
 			t.addRuleFor("arriving", t.dst, barred, named(expr.MetaKeyIIFNAME, name), accept)
 		}
 	}
@@ -316,7 +316,7 @@ func (r *ruleset) writeArriving(t *table) {
 	t.addRuleFor("arriving", t.dst, own, goTo("own"))
 	t.addRuleFor("arriving", t.dst, foreign, goTo("foreign"))
 
-	for _, s := range r.Foreign {
+	for _, s := range r.PeerServices {
 		t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_TCP), ports(2, s.Port, s.PortEnd), take) // probes are SYNs
 		if s.Proto == dpr.UDP {
 			t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_UDP), ports(2, s.Port, s.PortEnd), take)
@@ -333,7 +333,7 @@ func (r *ruleset) writeArriving(t *table) {
 func (r *ruleset) writePortless(t *table) {
 	for _, p := range []dpr.Proto{dpr.TCP, dpr.UDP} {
 		r.addOwnRule(t, "fragments", addrsOf(r.Services, p), protocol(byte(p)), offer)
-		t.addRuleFor("fragments", t.dst, addrsOf(r.Foreign, p), protocol(byte(p)), take)
+		t.addRuleFor("fragments", t.dst, addrsOf(r.PeerServices, p), protocol(byte(p)), take)
 	}
 	t.addRuleFor("fragments", t.dst, r.NATSources, jump("backends"))
 	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_TCP), offer)
@@ -341,7 +341,7 @@ func (r *ruleset) writePortless(t *table) {
 
 	// What an error quotes is at no fixed offset, so the engine gets all and gives back what is not its own.
 	r.addOwnRule(t, "errors", addrsOf(r.Services, dpr.TCP, dpr.UDP), offer)
-	t.addRuleFor("errors", t.dst, addrsOf(r.Foreign, dpr.TCP, dpr.UDP), take)
+	t.addRuleFor("errors", t.dst, addrsOf(r.PeerServices, dpr.TCP, dpr.UDP), take)
 	if len(r.Backends) > 0 {
 		t.addRuleFor("errors", t.dst, r.NATSources, offer)
 	}

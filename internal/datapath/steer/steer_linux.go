@@ -47,20 +47,20 @@ type State struct {
 	Interfaces    []string
 	NodeInterface string
 	// Services have this host's own addresses, and Foreign those of its peers.
-	Services, Foreign []dpr.Service
-	// Servable names the Services whose SYNs are left to the kernel after StepAside.
+	Services, PeerServices []dpr.Service
+	// Servable names the Services whose SYNs are left to the kernel after FailOpen.
 	Servable []string
 	// Shared has an MTU for some addresses of Services, in bytes. The MSS in their SYN-ACKs is lowered to fit it.
 	Shared map[netip.Addr]int
-	// Doors names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
+	// PeerIngress names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
 	// From any other, a stranger would get to the interface on which they are delivered, which a firewall may trust more.
-	Doors map[netip.Addr]string
-	// Arrival is the index of the interface on which packets for an address are delivered. The default is the
+	PeerIngress map[netip.Addr]string
+	// Ingress is the index of the interface on which packets for an address are delivered. The default is the
 	// captured interface that has the address, or else the first that exists.
-	Arrival map[netip.Addr]int
-	// Exits are the indexes of further interfaces by which replies may leave. Those that cannot have
+	Ingress map[netip.Addr]int
+	// Egress are the indexes of further interfaces by which replies may leave. Those that cannot have
 	// filters are left out.
-	Exits []int
+	Egress []int
 	// NATSources are this host's addresses in flows to Backends.
 	NATSources, Backends []netip.Addr
 	// Holds says until when the kernel's resets for unknown connections to an address of Services are
@@ -90,10 +90,10 @@ func (s State) normalized() State {
 		own[a.Unmap()] = true
 	}
 	return State{
-		Interfaces: slices.Clone(s.Interfaces), NodeInterface: s.NodeInterface, Exits: slices.Sorted(slices.Values(s.Exits)),
-		Services: services(s.Services, nil), Foreign: services(s.Foreign, own), Arrival: unmappedKeys(s.Arrival), Holds: unmappedKeys(s.Holds),
+		Interfaces: slices.Clone(s.Interfaces), NodeInterface: s.NodeInterface, Egress: slices.Sorted(slices.Values(s.Egress)),
+		Services: services(s.Services, nil), PeerServices: services(s.PeerServices, own), Ingress: unmappedKeys(s.Ingress), Holds: unmappedKeys(s.Holds),
 		Servable: slices.Clone(s.Servable), Shared: unmappedKeys(s.Shared),
-		Doors: unmappedKeys(s.Doors), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
+		PeerIngress: unmappedKeys(s.PeerIngress), NATSources: unmapped(s.NATSources, nil), Backends: unmapped(s.Backends, nil),
 	}
 }
 
@@ -113,7 +113,7 @@ func (s *State) captured() []string {
 }
 
 func (s *State) needs(f *family) bool {
-	return slices.ContainsFunc(slices.Concat(addrsOf(s.Services, dpr.TCP, dpr.UDP), addrsOf(s.Foreign, dpr.TCP, dpr.UDP), s.NATSources), f.has)
+	return slices.ContainsFunc(slices.Concat(addrsOf(s.Services, dpr.TCP, dpr.UDP), addrsOf(s.PeerServices, dpr.TCP, dpr.UDP), s.NATSources), f.has)
 }
 
 // A Device is the engine's way to the kernel of its host. One goroutine may Read; all other
@@ -379,7 +379,7 @@ func (d *Device) syncFilters() error {
 			errs = append(errs, equip(link, err))
 		}
 	}
-	for _, index := range slices.Concat(d.rules.Exits, slices.Sorted(maps.Values(d.rules.Arrival))) {
+	for _, index := range slices.Concat(d.rules.Egress, slices.Sorted(maps.Values(d.rules.Ingress))) {
 		if index > 0 && index != d.tunIndex && exits[index] == nil {
 			_ = equip(d.links.LinkByIndex(index)) // one that will not do is no reason to fail
 		}
@@ -387,12 +387,12 @@ func (d *Device) syncFilters() error {
 
 	p := &paths{places: map[netip.Addr]place{}, complete: errors.Join(errs...) == nil}
 	for r, addrs := range map[role][]netip.Addr{
-		roleOwn: addrsOf(d.rules.Services, dpr.TCP, dpr.UDP), roleForeign: addrsOf(d.rules.Foreign, dpr.TCP, dpr.UDP),
+		roleOwn: addrsOf(d.rules.Services, dpr.TCP, dpr.UDP), roleForeign: addrsOf(d.rules.PeerServices, dpr.TCP, dpr.UDP),
 		roleNATSource: d.rules.NATSources,
 	} {
 		for _, a := range addrs {
 			arrival := first
-			for _, better := range []nic{byName[d.rules.homes[a]], byIndex[d.rules.Arrival[a]]} {
+			for _, better := range []nic{byName[d.rules.homes[a]], byIndex[d.rules.Ingress[a]]} {
 				if better.index != 0 {
 					arrival = better
 				}
@@ -557,8 +557,8 @@ func Remove() error {
 	return withNetlink(func(nft, route *conn) error { return removeAll(nft, route, nil) })
 }
 
-// Left reports whether Remove would find anything.
-func Left() (left bool, err error) {
+// HasLeftovers reports whether Remove would find anything.
+func HasLeftovers() (left bool, err error) {
 	err = withNetlink(func(nft, route *conn) error {
 		for _, f := range families {
 			state, err := f.inspectTable(nft)

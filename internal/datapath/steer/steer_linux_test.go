@@ -235,7 +235,7 @@ func TestManyFlowsAndPeers(t *testing.T) {
 	}
 	state := usualState()
 	for a, i := netip.MustParseAddr("fd09::1"), 0; i < 1200; a, i = a.Next(), i+1 {
-		state.Foreign[0].Addrs = append(state.Foreign[0].Addrs, a)
+		state.PeerServices[0].Addrs = append(state.PeerServices[0].Addrs, a)
 	}
 	require.NoError(t, r.Apply(state))
 	all, err := r.All()
@@ -336,11 +336,11 @@ func TestWrite(t *testing.T) {
 			"unknown":                  {r.tcp(client, at(a.unknown, 80), syn), false, false},
 			"too long":                 {r.udp(client, web, 2000), false, false},
 		} {
-			before, sentinel := r.Refused(), dprtest.IP(a.client, a.own, sentinelProto, r.options(0, 0))
+			before, sentinel := r.Dropped(), dprtest.IP(a.client, a.own, sentinelProto, r.options(0, 0))
 			n, err := r.Write(packets(c.packet, nil, sentinel))
 			require.NoError(t, err)
 			require.Equal(t, c.sent, n == 2, name)
-			require.EqualValues(t, 3-n, r.Refused()-before, name)
+			require.EqualValues(t, 3-n, r.Dropped()-before, name)
 			require.Eventually(t, func() bool { return r.received(r.server, sentinel) }, patience, often)
 			require.Equal(t, c.byEth0, r.received(r.server, c.packet), name)
 		}
@@ -408,15 +408,15 @@ func TestFirewallBlocksTUN(t *testing.T) {
 		t.addRule("output", named(unix.NFT_META_OIFNAME, "eth0"), accept)
 		t.addRule("output", drop)
 	}, "firewall")
-	require.Eventually(t, func() bool { r.Beat(); return r.logged("iptables -I OUTPUT -o carom0 -j ACCEPT") > 0 }, patience, often)
+	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("iptables -I OUTPUT -o carom0 -j ACCEPT") > 0 }, patience, often)
 	require.ErrorContains(t, r.Blocked(), "firewall")
 	for _, a := range []addrs{v4, v6} {
-		r.Beat()
+		r.Heartbeat()
 		r.expect(t, stack, r.client, r.syn(a))
 	}
 	r.changeTables(t, (*table).remove, "firewall")
 	r.awaitSteering(t)
-	require.Eventually(t, func() bool { r.Beat(); return r.logged("again") > 0 }, patience, often)
+	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("again") > 0 }, patience, often)
 	require.NoError(t, r.Blocked())
 	require.Equal(t, 2, r.logged("level"))
 	require.Empty(t, r.lost, "other tables are not the router's business")
@@ -447,7 +447,7 @@ func TestTUNClosedByOwner(t *testing.T) {
 		}
 	}
 	r.setBeats(t)
-	require.Eventually(t, func() bool { r.Beat(); return r.logged("carom0 was closed or deleted") == 1 }, patience, often)
+	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("carom0 was closed or deleted") == 1 }, patience, often)
 }
 
 func TestRepairsTables(t *testing.T) {
@@ -500,7 +500,7 @@ func TestRepairsFiltersAndFollowsInterfaces(t *testing.T) {
 	require.NoError(t, r.server.Netlink().LinkSetDown(link)) // which deletes the routes
 	r.setBeats(t)
 	require.Eventually(t, func() bool {
-		r.Beat()
+		r.Heartbeat()
 		link, err := r.server.Netlink().LinkByIndex(r.tunIndex)
 		return err == nil && link.Attrs().Flags&net.FlagUp != 0
 	}, patience, often)
@@ -518,7 +518,7 @@ func (r *rig) stop(t *testing.T, keep bool) {
 
 func (r *rig) left(t *testing.T) (left bool) {
 	require.NoError(t, r.server.Do(func() (err error) {
-		left, err = Left()
+		left, err = HasLeftovers()
 		return err
 	}))
 	return left
@@ -588,7 +588,7 @@ func TestForeignAddressNeedsADoor(t *testing.T) {
 	r := newRig(t, Config{})
 	for door, want := range map[string]fate{"eth0": engine, "": stack} {
 		state := usualState()
-		state.Doors = map[netip.Addr]string{v4.foreign: door, v6.foreign: door}
+		state.PeerIngress = map[netip.Addr]string{v4.foreign: door, v6.foreign: door}
 		require.NoError(t, r.Apply(state))
 		r.setBeats(t, setFresh, setAlive)
 		for _, a := range []addrs{v4, v6} {
@@ -615,7 +615,7 @@ func TestSavedRulesetLoads(t *testing.T) {
 	for _, a := range []addrs{v4, v6} {
 		require.True(t, r.Add(Tuple{dpr.TCP, at(a.client, 1), at(a.own, 80)}, 1<<31))
 	}
-	r.Beat()
+	r.Heartbeat()
 	saved := nft(r.server, "", "list", "ruleset")
 	require.Contains(t, saved, "10.1.0.1 . 10.1.0.10 . tcp . 1 . 80")
 
@@ -663,7 +663,7 @@ func TestOpenNamesRemedy(t *testing.T) {
 				}
 				defer d.Close()
 				defer d.Release(false)
-				return d.Apply(State{Interfaces: cfg.Interfaces, Services: usualState().Services, Exits: []int{link.Attrs().Index}})
+				return d.Apply(State{Interfaces: cfg.Interfaces, Services: usualState().Services, Egress: []int{link.Attrs().Index}})
 			}, capabilities...)
 		})
 	}

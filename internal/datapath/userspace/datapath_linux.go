@@ -36,8 +36,8 @@ type Config struct {
 	NAT      dpr.NAT
 	// SYNRate limits the connection requests that go to the engine in a second; see datapath.DefaultSYNRate.
 	SYNRate int
-	// Keep makes Close leave the kernel's part for the next router, if connections need it.
-	Keep bool
+	// KeepRules makes Close leave the kernel's part for the next router, if connections need it.
+	KeepRules bool
 	// Log gets messages for operators.
 	Log *slog.Logger
 }
@@ -85,7 +85,7 @@ func Open(host *network.Host, cfg Config) (_ *Datapath, err error) {
 	}
 	var captured []string
 	for _, c := range view.Interfaces {
-		if !c.ExitOnly() {
+		if !c.IsEgressOnly() {
 			captured = append(captured, c.Name)
 		}
 	}
@@ -177,13 +177,13 @@ func (d *Datapath) wire() error {
 // describe returns what the kernel is to do.
 func (d *Datapath) describe(view *network.View) steer.State {
 	s := &d.state
-	w := steer.State{Arrival: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Shared: s.Shared, Services: []dpr.Service{}}
+	w := steer.State{Ingress: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Shared: s.Shared, Services: []dpr.Service{}}
 	d.missing = nil
 	for _, c := range view.Interfaces {
 		switch {
-		case c.ExitOnly() && c.Link != nil:
-			w.Exits = append(w.Exits, c.Link.Attrs().Index)
-		case !c.ExitOnly() && c.Link == nil:
+		case c.IsEgressOnly() && c.Link != nil:
+			w.Egress = append(w.Egress, c.Link.Attrs().Index)
+		case !c.IsEgressOnly() && c.Link == nil:
 			d.missing = append(d.missing, c.Name)
 		}
 		if c.Clients {
@@ -196,7 +196,7 @@ func (d *Datapath) describe(view *network.View) steer.State {
 	var foreign []netip.Addr
 	for i := range s.Peers {
 		p := &s.Peers[i]
-		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.Refusal(a) != "" })...)
+		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.WhyNotPeerAddr(a) != "" })...)
 		for _, list := range p.Servers {
 			for _, at := range list {
 				w.Backends, w.NATSources = append(w.Backends, at.Addr()), d.cfg.NAT.Sources
@@ -209,14 +209,14 @@ func (d *Datapath) describe(view *network.View) steer.State {
 		// The kernel knows nothing of an address that was taken over, so all of its packets go to the engine.
 		own.Addrs = slices.DeleteFunc(slices.Clone(service.Addrs), func(a netip.Addr) bool { return slices.Contains(foreign, a) })
 		theirs.Addrs = foreign
-		w.Services, w.Foreign = append(w.Services, own), append(w.Foreign, theirs)
+		w.Services, w.PeerServices = append(w.Services, own), append(w.PeerServices, theirs)
 		for _, a := range own.Addrs {
-			if index, _ := view.Arrival(a); index != 0 {
-				w.Arrival[a] = index
+			if index, _ := view.Ingress(a); index != 0 {
+				w.Ingress[a] = index
 			}
 		}
 	}
-	w.Doors = findDoors(view, s.Peers)
+	w.PeerIngress = findDoors(view, s.Peers)
 	return w
 }
 
@@ -232,7 +232,7 @@ func findDoors(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
 	doors := make(map[netip.Addr]string)
 	for i := range peers {
 		for _, c := range peers[i].Counterparts {
-			index, _ := view.Arrival(c.Own)
+			index, _ := view.Ingress(c.Own)
 			door := names[index]
 			if other, known := doors[c.Frontend]; known && other != door {
 				door = ""
@@ -251,7 +251,7 @@ func (d *Datapath) Run(ctx context.Context) error {
 	defer cancel()
 	running.Go(func() { d.kernel.Run(ctx, d.claimAgain) })
 	running.Go(func() { d.followSockets(ctx) })
-	return d.network.Follow(ctx, func() error {
+	return d.network.Watch(ctx, func() error {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		if d.closed {
@@ -327,20 +327,20 @@ func (d *Datapath) enterConnections() error {
 	return d.EnterConnections(func(a netip.Addr) bool { _, own := view.Own[a]; return own })
 }
 
-// Beat implements datapath.Datapath.
-func (d *Datapath) Beat() {
+// Heartbeat implements datapath.Datapath.
+func (d *Datapath) Heartbeat() {
 	now := time.Now()
 	if last := d.beaten.Swap(&now); last == nil || now.Sub(*last) > lateBeat || d.kernel.Blocked() != nil {
 		d.bypassed.Store(true)
 	}
 	d.journal.flush()
-	d.kernel.Beat()
+	d.kernel.Heartbeat()
 }
 
-// StepAside implements datapath.Datapath.
-func (d *Datapath) StepAside() {
+// FailOpen implements datapath.Datapath.
+func (d *Datapath) FailOpen() {
 	d.bypassed.Store(true)
-	d.kernel.StepAside()
+	d.kernel.FailOpen()
 }
 
 // SendProbe implements datapath.Datapath.
@@ -380,8 +380,8 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 	if d.closed {
 		return datapath.Stats{}, fmt.Errorf("userspace: %w", os.ErrClosed)
 	}
-	s, err := d.Table.Stats()
-	s.Dropped["refused-by-kernel"] = d.kernel.Refused()
+	s, err := d.EngineOnly.Stats()
+	s.Dropped["refused-by-kernel"] = d.kernel.Dropped()
 	for why, n := range d.raw.Stats().Dropped {
 		if raw.Reason(why) != raw.OK {
 			s.Dropped["send-"+raw.Reason(why).String()] = n
@@ -409,7 +409,7 @@ func (d *Datapath) Close() error {
 	}
 	d.closed = true
 	needed := d.countDependents()
-	keep := d.cfg.Keep && needed > 0
+	keep := d.cfg.KeepRules && needed > 0
 	if keep {
 		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
 			`takes them over, or "carom remove" removes the rules`, "connections", needed)

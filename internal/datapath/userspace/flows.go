@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// Tuples is the kernel's list of the flows whose packets it brings to the engine. *steer.Device is one.
-type Tuples interface {
+// TupleSet is the kernel's list of the flows whose packets it brings to the engine. *steer.Device is one.
+type TupleSet interface {
 	Add(t steer.Tuple, value uint32) bool
 	Delete(steer.Tuple)
 	All() (map[steer.Tuple]uint32, error)
@@ -31,14 +31,14 @@ type Sockets interface {
 // Flows is the part of the datapath that keeps the engine's flows and the kernel's in step. It knows the kernel
 // only by two interfaces, so that it can be tested under faults in virtual time.
 type Flows struct {
-	datapath.Table
+	datapath.EngineOnly
 	journal *journal
 }
 
 // NewFlows returns the flows of a kernel. The packet loop asks quick, and all others slow.
-func NewFlows(kernel Tuples, quick, slow Sockets) *Flows {
+func NewFlows(kernel TupleSet, quick, slow Sockets) *Flows {
 	j := newJournal(kernel, quick, slow)
-	return &Flows{datapath.Table{Steering: j}, j}
+	return &Flows{datapath.EngineOnly{Steering: j}, j}
 }
 
 // Load reads the flows that an earlier router has left, which no longer runs.
@@ -78,7 +78,7 @@ func (d *Flows) SocketStates(flows []tracking.Query, lives []tracking.SocketStat
 	for i, f := range flows { // first, since a flow may be restored meanwhile
 		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}})
 	}
-	err := d.Table.SocketStates(flows, lives)
+	err := d.EngineOnly.SocketStates(flows, lives)
 	for i := range flows {
 		if pending[i] {
 			lives[i] = tracking.Unknown
@@ -87,10 +87,10 @@ func (d *Flows) SocketStates(flows []tracking.Query, lives []tracking.SocketStat
 	return err
 }
 
-// Served implements datapath.Datapath.
-func (d *Flows) Served(peers, own []netip.Addr) ([]tracking.Flow, error) {
+// ServedFlows implements datapath.Datapath.
+func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error) {
 	pending := d.journal.pendingAt(peers)
-	list, err := d.Table.Served(peers, own)
+	list, err := d.EngineOnly.ServedFlows(peers, own)
 	return append(list, pending...), err
 }
 
@@ -117,5 +117,7 @@ func isTranslated(f *dpr.FlowInfo) bool {
 	return f.Inner.Client.IsValid() && f.Inner != dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}
 }
 
-// Held implements datapath.Datapath.
-func (d *Flows) Held(addrs []netip.Addr) [][2]netip.AddrPort { return d.journal.takeHeld(addrs) }
+// TakeHeldFlows implements datapath.Datapath.
+func (d *Flows) TakeHeldFlows(addrs []netip.Addr) [][2]netip.AddrPort {
+	return d.journal.takeHeld(addrs)
+}

@@ -53,7 +53,7 @@ type inherited struct {
 // A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
 // earlier router back.
 type journal struct {
-	kernel      Tuples
+	kernel      TupleSet
 	quick, slow Sockets // for the packet loop, and for all others
 	serial      atomic.Uint32
 	peers       atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
@@ -74,7 +74,7 @@ type journal struct {
 	held    map[dpr.FlowKey]bool
 }
 
-func newJournal(kernel Tuples, quick, slow Sockets) *journal {
+func newJournal(kernel TupleSet, quick, slow Sockets) *journal {
 	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.FlowKey]bool{}}
 	j.serial.Store(rand.Uint32())
 	j.setPeers(nil)

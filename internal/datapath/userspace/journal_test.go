@@ -17,7 +17,7 @@ import (
 
 // countingTuples is a kernel that counts its deletions.
 type countingTuples struct {
-	Tuples
+	TupleSet
 	has     map[steer.Tuple]uint32
 	deleted int
 }

@@ -7,9 +7,9 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// Left returns the number of flows that a router has left in the calling thread's network namespace, and that
+// CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
 // [Remove] would end. The kernel does not know whether a redirected one has just ended, so those count, too.
-func Left() (flows int, err error) {
+func CountLeftoverFlows() (flows int, err error) {
 	err = withLeftFlows(func(served []network.Ends, others int, sockets *network.Sockets) error {
 		lives, err := sockets.LookUp(served)
 		flows = others
@@ -40,7 +40,7 @@ func Remove() error {
 // withLeftFlows calls f if a router has left flows, with the sockets of the TCP connections that this host
 // serves, and the number of all others.
 func withLeftFlows(f func(served []network.Ends, others int, sockets *network.Sockets) error) error {
-	tuples, err := steer.LeftTuples()
+	tuples, err := steer.LeftoverTuples()
 	if err != nil || len(tuples) == 0 {
 		return err
 	}

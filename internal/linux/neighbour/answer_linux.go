@@ -36,7 +36,7 @@ const (
 	dropped                // Answer no longer names it
 )
 
-// An adoption is an address of another host that [Speaker.Answer] has named. Speaker.mu guards it.
+// An adoption is an address of another host that [Proxy.SetProxied] has named. Speaker.mu guards it.
 type adoption struct {
 	stage  stage
 	unsent int              // how many announcements are still to be made
@@ -45,15 +45,15 @@ type adoption struct {
 	wake   chan struct{}    // ends the pause between two looks
 }
 
-// Answer replaces the set of addresses that this host answers for. It waits for nothing: Run does the work.
+// SetProxied replaces the set of addresses that this host answers for. It waits for nothing: Run does the work.
 //
 // Run asks whether anybody has a new address. If nobody does, it answers for it and announces it. It asks
 // again before each announcement, and every 3 s. As soon as another machine claims the address, this host
-// yields: see [Speaker.Yielded]. For addresses that are no longer in the set, it stops answering at once.
+// yields: see [Proxy.HasYielded]. For addresses that are no longer in the set, it stops answering at once.
 // In both cases it tells the neighbours who has the address.
 //
 // An error names the addresses that it cannot answer for; the others are not affected.
-func (s *Speaker) Answer(addrs []netip.Addr) error {
+func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for a, ad := range s.adoptions {
@@ -81,18 +81,18 @@ func (s *Speaker) Answer(addrs []netip.Addr) error {
 	return errors.Join(errs...)
 }
 
-// Yielded reports whether another machine has claimed an address that Answer has named. This host answers
+// HasYielded reports whether another machine has claimed an address that Answer has named. This host answers
 // for it again only if one call of Answer leaves it out and a later one names it.
-func (s *Speaker) Yielded(a netip.Addr) bool {
+func (s *Proxy) HasYielded(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	ad := s.adoptions[a]
 	return ad != nil && ad.stage == yielded
 }
 
-// Refer tells the neighbours who has an address, if anybody does, as after [Speaker.Answer] has given it up.
+// AnnounceOwners tells the neighbours who has an address, if anybody does, as after [Proxy.SetProxied] has given it up.
 // Use it for one that an earlier process has answered for. It waits for nothing: Run does the work.
-func (s *Speaker) Refer(addrs []netip.Addr) {
+func (s *Proxy) AnnounceOwners(addrs []netip.Addr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, a := range addrs {
@@ -102,7 +102,7 @@ func (s *Speaker) Refer(addrs []netip.Addr) {
 }
 
 // beginAdoptions returns the adoptions that Run has yet to work on, each of them once.
-func (s *Speaker) beginAdoptions() map[netip.Addr]*adoption {
+func (s *Proxy) beginAdoptions() map[netip.Addr]*adoption {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	begun := s.referrals
@@ -116,7 +116,7 @@ func (s *Speaker) beginAdoptions() map[netip.Addr]*adoption {
 }
 
 // standIn sees an adoption through, until it has ended or ctx is done.
-func (s *Speaker) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
+func (s *Proxy) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
 	if a.Is4() {
 		release, _ := s.useARP() // each look tries again, and reports the error
 		defer release()
@@ -151,7 +151,7 @@ func (s *Speaker) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
 	}
 }
 
-func (s *Speaker) hasEnded(ad *adoption) bool {
+func (s *Proxy) hasEnded(ad *adoption) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return ad.stage >= yielded
@@ -160,7 +160,7 @@ func (s *Speaker) hasEnded(ad *adoption) bool {
 // occupy follows a look. Unless the address was claimed, it answers for it and makes the announcement that
 // is due. It holds the lock meanwhile, so that no announcement follows a claim. It returns the time until
 // the next look.
-func (s *Speaker) occupy(a netip.Addr, ad *adoption) (time.Duration, error) {
+func (s *Proxy) occupy(a netip.Addr, ad *adoption) (time.Duration, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if ad.stage >= yielded {
@@ -183,7 +183,7 @@ func (s *Speaker) occupy(a netip.Addr, ad *adoption) (time.Duration, error) {
 // referToOwner announces an address in the place of its owner, if it has one. An owner without a router
 // announces nothing, and neighbours would go on sending here for as long as any of their connections gets
 // answers.
-func (s *Speaker) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) {
+func (s *Proxy) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) {
 	s.mu.Lock()
 	owner, probed := ad.owner, ad.probed
 	s.mu.Unlock()
@@ -206,7 +206,7 @@ func (s *Speaker) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) 
 // hearQuestion reports whether this host answers a neighbour's question for an address. A question without
 // a sender is duplicate address detection: an owner is coming, and would give its address up if it got an
 // answer or an announcement. That is no claim yet, since it may only be somebody who is curious.
-func (s *Speaker) hearQuestion(sender, addr netip.Addr) (answer bool) {
+func (s *Proxy) hearQuestion(sender, addr netip.Addr) (answer bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	ad := s.adoptions[addr]
@@ -223,7 +223,7 @@ func (s *Speaker) hearQuestion(sender, addr netip.Addr) (answer bool) {
 
 // hearClaim handles a frame which says that an address is at a MAC address. If that is this host's, the
 // frame is its own, or another host refers the neighbours to it.
-func (s *Speaker) hearClaim(by net.HardwareAddr, addr netip.Addr) {
+func (s *Proxy) hearClaim(by net.HardwareAddr, addr netip.Addr) {
 	if bytes.Equal(by, s.ifi.HardwareAddr) {
 		return
 	}
@@ -238,7 +238,7 @@ func (s *Speaker) hearClaim(by net.HardwareAddr, addr netip.Addr) {
 
 // joinGroup joins the multicast group that receives the solicitations for an IPv6 address. Addresses may
 // share a group. For IPv4 it does nothing.
-func (s *Speaker) joinGroup(a netip.Addr) error {
+func (s *Proxy) joinGroup(a netip.Addr) error {
 	group, err := ndp.SolicitedNodeMulticast(a)
 	if err != nil {
 		return nil
@@ -256,7 +256,7 @@ func (s *Speaker) joinGroup(a netip.Addr) error {
 }
 
 // leaveGroup undoes joinGroup. What fails here costs only a little time for each packet.
-func (s *Speaker) leaveGroup(a netip.Addr) {
+func (s *Proxy) leaveGroup(a netip.Addr) {
 	group, err := ndp.SolicitedNodeMulticast(a)
 	if err != nil {
 		return

@@ -18,13 +18,13 @@ var noFrames = []bpf.Instruction{bpf.RetConstant{Val: 0}}
 
 // useARP lets frames of ARP reach this process until a while after release, for the sake of vacancies. Otherwise
 // each broadcast on the link would wake it. Call release even after an error.
-func (s *Speaker) useARP() (release func(), err error) {
+func (s *Proxy) useARP() (release func(), err error) {
 	return func() {
 		time.AfterFunc(2*vacantFor, func() { _ = s.countARPUsers(-1) }) // if that fails, the process only wakes more often
 	}, s.countARPUsers(1)
 }
 
-func (s *Speaker) countARPUsers(change int) error {
+func (s *Proxy) countARPUsers(change int) error {
 	s.kernel.Lock()
 	defer s.kernel.Unlock()
 	s.needARP += change
@@ -46,7 +46,7 @@ func (s *Speaker) countARPUsers(change int) error {
 	return err
 }
 
-func (s *Speaker) hearARP(frame []byte, from net.HardwareAddr) {
+func (s *Proxy) hearARP(frame []byte, from net.HardwareAddr) {
 	var p arp.Packet
 	if p.UnmarshalBinary(frame) != nil || len(p.SenderHardwareAddr) != len(broadcast) || !p.SenderIP.Is4() {
 		return
@@ -66,7 +66,7 @@ func (s *Speaker) hearARP(frame []byte, from net.HardwareAddr) {
 }
 
 // announceARP sends both a request and a reply, since some hosts only notice one of them.
-func (s *Speaker) announceARP(a netip.Addr, at net.HardwareAddr) error {
+func (s *Proxy) announceARP(a netip.Addr, at net.HardwareAddr) error {
 	err := s.sendARP(arp.OperationRequest, at, a, a, broadcast)
 	if err != nil {
 		return err
@@ -74,11 +74,11 @@ func (s *Speaker) announceARP(a netip.Addr, at net.HardwareAddr) error {
 	return s.sendARP(arp.OperationReply, at, a, a, broadcast)
 }
 
-func (s *Speaker) askARP(sender, addr netip.Addr) error {
+func (s *Proxy) askARP(sender, addr netip.Addr) error {
 	return s.sendARP(arp.OperationRequest, s.ifi.HardwareAddr, sender, addr, broadcast)
 }
 
-func (s *Speaker) sendARP(op arp.Operation, from net.HardwareAddr, sender, target netip.Addr, to net.HardwareAddr) error {
+func (s *Proxy) sendARP(op arp.Operation, from net.HardwareAddr, sender, target netip.Addr, to net.HardwareAddr) error {
 	p, err := arp.NewPacket(op, from, sender, to, target)
 	if err != nil {
 		return err

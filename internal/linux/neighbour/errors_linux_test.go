@@ -20,7 +20,7 @@ func TestOpenPassesOnFailures(t *testing.T) {
 	skip.Long(t, "the kernel takes a while to close each packet socket")
 	_, h := lone(t)
 	check := func(in lab.Injection) {
-		var s *Speaker
+		var s *Proxy
 		err := in.Do(func() error {
 			return h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err })
 		})
@@ -64,7 +64,7 @@ func TestAnnounceAndResolvePassOnFailures(t *testing.T) {
 func TestBrokenSocketOfARPEndsRun(t *testing.T) {
 	t.Parallel()
 	_, h := lone(t)
-	var s *Speaker
+	var s *Proxy
 	require.NoError(t, h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	require.NoError(t, s.arp.Close())
 	require.ErrorContains(t, s.Run(t.Context()), "interface eth0")
@@ -78,9 +78,9 @@ func TestSourcesAndFailures(t *testing.T) {
 	defer l.Close()
 	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"), netip.MustParsePrefix("169.254.9.1/24"))
 	require.NoError(t, err)
-	open := func() (*Speaker, error) { return Open(Config{Interface: "eth0"}) }
+	open := func() (*Proxy, error) { return Open(Config{Interface: "eth0"}) }
 	require.NoError(t, h.Do(func() error { return lab.ExhaustDescriptors(open) }))
-	var s *Speaker
+	var s *Proxy
 	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
 	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {
 		from, err := s.sender(netip.MustParseAddr(to))
@@ -91,7 +91,7 @@ func TestSourcesAndFailures(t *testing.T) {
 	cancel()
 	for _, text := range []string{"::ffff:10.1.0.9", "fe80::1%eth0", "127.0.0.1"} {
 		require.ErrorContains(t, s.Announce([]netip.Addr{netip.MustParseAddr(text)}), "must be a unicast")
-		require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr(text)}), "answer for "+text+": it must be a unicast")
+		require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.MustParseAddr(text)}), "answer for "+text+": it must be a unicast")
 	}
 	resolve := func(a netip.Addr) error { _, err := s.Resolve(ended, a); return err }
 	require.ErrorContains(t, resolve(netip.Addr{}), "must be a unicast")
@@ -103,12 +103,12 @@ func TestSourcesAndFailures(t *testing.T) {
 	s.Close()
 	require.ErrorIs(t, resolve(a), net.ErrClosed)
 	s.members = nil
-	require.ErrorContains(t, s.Answer([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
+	require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
 }
 
 func TestBrokenSocketsOfIPv6(t *testing.T) {
 	w := newWorld(t)
-	var s *Speaker
+	var s *Proxy
 	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	defer s.Close()
 	a := w.owner.Addr6()

@@ -25,13 +25,13 @@ type reaction struct {
 }
 
 // react gives a frame from otherMAC to a Speaker that answers for an address and asks for it.
-func react(hear func(*Speaker, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) reaction {
+func react(hear func(*Proxy, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) reaction {
 	s, r, _, _ := record()
 	answer := make(chan net.HardwareAddr, 1)
 	s.questions = map[chan<- net.HardwareAddr]netip.Addr{answer: addr}
 	hear(s, frame, otherMAC)
 	close(answer)
-	return reaction{r.frames, s.Yielded(addr), <-answer}
+	return reaction{r.frames, s.HasYielded(addr), <-answer}
 }
 
 func TestReactionsToARP(t *testing.T) {
@@ -63,14 +63,14 @@ func TestReactionsToARP(t *testing.T) {
 		"request of the owner":  {frame(request, otherMAC, addr, broadcast, other), reaction{yielded: true}},
 		"not Ethernet":          {frame(request, long, addr, long, addr), reaction{}},
 	} {
-		require.Equal(t, tt.want, react((*Speaker).hearARP, addr, tt.frame), name)
+		require.Equal(t, tt.want, react((*Proxy).hearARP, addr, tt.frame), name)
 	}
 }
 
 func TestARPClaimsNoIPv6Address(t *testing.T) {
 	_, _, _, addr := record()
 	frame := slices.Concat([]byte{0, 1, 8, 0, 6, 16, 0, 1}, otherMAC, addr.AsSlice(), broadcast, addr.AsSlice())
-	require.Zero(t, react((*Speaker).hearARP, addr, frame))
+	require.Zero(t, react((*Proxy).hearARP, addr, frame))
 }
 
 func TestReactionsToNeighbourDiscovery(t *testing.T) {
@@ -107,7 +107,7 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 		"wrong checksum":        {damaged, reaction{}},
 		"fragment (RFC 6980)":   {fragment, reaction{}},
 	} {
-		require.Equal(t, tt.want, react((*Speaker).hearNDP, addr, tt.frame), name)
+		require.Equal(t, tt.want, react((*Proxy).hearNDP, addr, tt.frame), name)
 	}
 }
 

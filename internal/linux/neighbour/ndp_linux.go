@@ -42,7 +42,7 @@ func joiner(ifi *net.Interface) *ndp.Conn {
 	return conn
 }
 
-func (s *Speaker) hearNDP(frame []byte, from net.HardwareAddr) {
+func (s *Proxy) hearNDP(frame []byte, from net.HardwareAddr) {
 	var p header.Packet
 	if p.Parse(frame) != header.OK || p.Proto != header.ProtoICMPv6 || p.Fragment {
 		return
@@ -94,14 +94,14 @@ func linkLayer(d ndp.Direction, at net.HardwareAddr) []ndp.Option {
 	return []ndp.Option{&ndp.LinkLayerAddress{Direction: d, Addr: at}}
 }
 
-func (s *Speaker) announceNDP(a netip.Addr, at net.HardwareAddr) error {
+func (s *Proxy) announceNDP(a netip.Addr, at net.HardwareAddr) error {
 	na := advertise(a, at)
 	na.Override = true
 	all := netip.IPv6LinkLocalAllNodes()
 	return s.sendNDP(na, a, all, groupMAC(all))
 }
 
-func (s *Speaker) askNDP(sender, addr netip.Addr) error {
+func (s *Proxy) askNDP(sender, addr netip.Addr) error {
 	group, err := ndp.SolicitedNodeMulticast(addr)
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func groupMAC(group netip.Addr) net.HardwareAddr {
 	return append(net.HardwareAddr{0x33, 0x33}, group.AsSlice()[12:]...)
 }
 
-func (s *Speaker) sendNDP(m ndp.Message, src, dst netip.Addr, to net.HardwareAddr) error {
+func (s *Proxy) sendNDP(m ndp.Message, src, dst netip.Addr, to net.HardwareAddr) error {
 	body, err := ndp.MarshalMessageChecksum(m, src, dst)
 	if err != nil {
 		return err

@@ -63,8 +63,8 @@ func (w world) host(name, number string) *lab.Host {
 }
 
 // speak runs a Speaker on a host until the test ends.
-func (w world) speak(h *lab.Host) *Speaker {
-	var s *Speaker
+func (w world) speak(h *lab.Host) *Proxy {
+	var s *Proxy
 	require.NoError(w, h.Do(func() (err error) {
 		s, err = Open(Config{Interface: "eth0"})
 		return err
@@ -136,15 +136,15 @@ func (w world) receive(tap *packet.Conn, a netip.Addr) {
 }
 
 // adopt makes a Speaker answer for addresses, and waits until it does.
-func (w world) adopt(s *Speaker, addrs ...netip.Addr) {
-	require.NoError(w, s.Answer(addrs))
+func (w world) adopt(s *Proxy, addrs ...netip.Addr) {
+	require.NoError(w, s.SetProxied(addrs))
 	require.Eventually(w, func() bool {
 		return !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return !s.hearQuestion(a.Next(), a) })
 	}, limit, time.Millisecond)
 }
 
 // settle waits until a Speaker has made all announcements of an address.
-func (w world) settle(s *Speaker, a netip.Addr) {
+func (w world) settle(s *Proxy, a netip.Addr) {
 	require.Eventually(w, func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -178,17 +178,17 @@ func TestTakeover(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
 		s, back := w.speak(w.adopter), w.speak(w.owner)
 		w.know(a, w.owner)
-		require.NoError(w, s.Answer([]netip.Addr{a}))
+		require.NoError(w, s.SetProxied([]netip.Addr{a}))
 		w.awaitNeighbour(a, w.adopter)
 		tap := w.tap(w.adopter, unix.ETH_P_ALL)
 		w.send(a)
 		w.receive(tap, a)
 		require.NoError(w, back.Announce([]netip.Addr{a})) // its kernel lacks the address, so no look finds it
 		w.awaitNeighbour(a, w.owner)
-		require.Eventually(w, func() bool { return s.Yielded(a) }, limit, time.Millisecond)
-		require.False(w, back.Taken(w.Context(), a))
-		require.NoError(w, s.Answer(nil))
-		require.False(w, s.Yielded(a))
+		require.Eventually(w, func() bool { return s.HasYielded(a) }, limit, time.Millisecond)
+		require.False(w, back.IsAddrInUse(w.Context(), a))
+		require.NoError(w, s.SetProxied(nil))
+		require.False(w, s.HasYielded(a))
 	})
 }
 
@@ -200,7 +200,7 @@ func TestSilentOwnerIsFound(t *testing.T) {
 		w.know(a, w.adopter)
 		w.give(w.owner, a)
 		w.awaitNeighbour(a, w.owner)
-		require.True(w, s.Yielded(a))
+		require.True(w, s.HasYielded(a))
 	})
 }
 
@@ -209,7 +209,7 @@ func TestItLooksBeforeItAnnounces(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
 		s := w.speak(w.adopter)
 		tap := w.tap(w.client, unix.ETH_P_ALL)
-		require.NoError(w, s.Answer([]netip.Addr{a}))
+		require.NoError(w, s.SetProxied([]netip.Addr{a}))
 		var said string
 		for b := make([]byte, maxFrame); strings.Count(said, "announce") < announcements; {
 			n, _, err := tap.ReadFrom(b)
@@ -241,11 +241,11 @@ func TestTakenSparesTheFirstLook(t *testing.T) {
 	s, a := w.speak(w.adopter), netip.MustParseAddr("10.1.0.77")
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.False(t, s.Taken(ended, a))
+	require.False(t, s.IsAddrInUse(ended, a))
 	require.Empty(t, s.vacancies, "it has not waited for an answer")
-	require.False(t, s.Taken(t.Context(), a))
+	require.False(t, s.IsAddrInUse(t.Context(), a))
 	require.Contains(t, s.vacancies, a)
-	require.Eventually(t, func() bool { return s.Taken(t.Context(), w.owner.Addr4()) }, limit, time.Millisecond)
+	require.Eventually(t, func() bool { return s.IsAddrInUse(t.Context(), w.owner.Addr4()) }, limit, time.Millisecond)
 }
 
 // Resolve finds hosts and adopted addresses, and fails for unused ones.
@@ -273,11 +273,11 @@ func TestResolve(t *testing.T) {
 		require.Equal(t, w.mac(w.owner).String(), find(a))
 	}
 	none(free...)
-	require.NoError(t, s.Answer(free))
+	require.NoError(t, s.SetProxied(free))
 	for _, a := range free {
 		require.Equal(t, w.mac(w.adopter).String(), find(a))
 	}
-	require.NoError(t, s.Answer(free[:2])) // the second and the third have the same group
+	require.NoError(t, s.SetProxied(free[:2])) // the second and the third have the same group
 	none(free[2])
 	find(free[1])
 	require.NoError(t, s.Close())
@@ -348,7 +348,7 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	}, limit, 10*time.Millisecond)
 	require.Zero(t, flags&unix.IFA_F_DADFAILED)
 	w.awaitNeighbour(a, w.owner)
-	require.True(t, s.Yielded(a))
+	require.True(t, s.HasYielded(a))
 }
 
 // A neighbour checks by unicast whether an adopted address is still reachable.
@@ -384,7 +384,7 @@ func TestOneFamily(t *testing.T) {
 	_, err = s.Resolve(t.Context(), w.owner.Addr6())
 	require.ErrorContains(t, err, "no IPv6 address")
 	a := netip.MustParseAddr("10.1.0.77")
-	require.NoError(t, s.Answer([]netip.Addr{a}))
+	require.NoError(t, s.SetProxied([]netip.Addr{a}))
 	mac, err = w.speak(w.client).Resolve(t.Context(), a)
 	require.NoError(t, err)
 	require.Equal(t, w.mac(h), mac)
@@ -398,7 +398,7 @@ func TestErrors(t *testing.T) {
 	require.ErrorContains(t, err, "interface lo: it is not an Ethernet interface")
 	s := w.speak(w.adopter)
 	good := netip.MustParseAddr("10.1.0.77")
-	err = s.Answer([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
+	err = s.SetProxied([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
 	require.ErrorContains(t, err, "answer for 224.0.0.1: it must be a unicast address")
 	mac, err := w.speak(w.client).Resolve(t.Context(), good)
 	require.NoError(t, err)
@@ -409,7 +409,7 @@ func TestErrors(t *testing.T) {
 // the interface.
 func TestGroups(t *testing.T) {
 	w := newWorld(t)
-	var s *Speaker
+	var s *Proxy
 	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	ended := make(chan error)
 	go func() { ended <- s.Run(context.Background()) }()
@@ -476,7 +476,7 @@ func TestNeighboursAreReferredAfterTheEnd(t *testing.T) {
 		w.adopt(s)
 		w.awaitNeighbour(a, w.owner)
 		w.know(a, w.adopter)
-		s.Refer([]netip.Addr{a})
+		s.AnnounceOwners([]netip.Addr{a})
 		w.awaitNeighbour(a, w.owner)
 	})
 }

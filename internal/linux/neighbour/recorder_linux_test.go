@@ -23,7 +23,7 @@ func (r *recorder) WriteTo(b []byte, _ net.Addr) (int, error) {
 }
 
 // record returns a Speaker that answers for two addresses, and a recorder of what it sends.
-func record() (s *Speaker, r *recorder, a4, a6 netip.Addr) {
+func record() (s *Proxy, r *recorder, a4, a6 netip.Addr) {
 	r, a4, a6 = new(recorder), netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("fd01::2")
 	s = newSpeaker(Config{})
 	s.ifi, s.arp, s.ndp = &net.Interface{HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 1}}, r, r
@@ -111,8 +111,8 @@ func TestOnlyNewAddressesAreAdopted(t *testing.T) {
 	s, r, kept, gone := record()
 	added, ended := kept.Next(), s.adoptions[gone]
 	s.hearClaim(otherMAC, kept)
-	require.ErrorContains(t, s.Answer([]netip.Addr{netip.IPv4Unspecified(), kept, added}), "answer for 0.0.0.0")
-	require.True(t, s.Yielded(kept))
+	require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.IPv4Unspecified(), kept, added}), "answer for 0.0.0.0")
+	require.True(t, s.HasYielded(kept))
 	require.True(t, s.hasEnded(ended))
 	require.Equal(t, map[netip.Addr]*adoption{added: s.adoptions[added]}, s.beginAdoptions())
 	require.Empty(t, s.beginAdoptions())

@@ -23,8 +23,8 @@ const (
 	vacantFor = 500 * time.Millisecond
 )
 
-// Taken reports whether a neighbour answers at an address within 200 ms. Run must be running.
-func (s *Speaker) Taken(ctx context.Context, a netip.Addr) bool {
+// IsAddrInUse reports whether a neighbour answers at an address within 200 ms. Run must be running.
+func (s *Proxy) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
 	taken, err := s.look(ctx, a)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -36,7 +36,7 @@ func (s *Speaker) Taken(ctx context.Context, a netip.Addr) bool {
 }
 
 // useVacancy reports, once, that Taken has just found nobody at an address.
-func (s *Speaker) useVacancy(a netip.Addr) bool {
+func (s *Proxy) useVacancy(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	at := s.vacancies[a]
@@ -45,7 +45,7 @@ func (s *Speaker) useVacancy(a netip.Addr) bool {
 }
 
 // look asks once whether anybody has an address. After an error that is unknown.
-func (s *Speaker) look(ctx context.Context, a netip.Addr) (taken bool, err error) {
+func (s *Proxy) look(ctx context.Context, a netip.Addr) (taken bool, err error) {
 	mac, err := s.resolve(ctx, a, lookLimit, 1)
 	return mac != nil, err
 }
@@ -58,7 +58,7 @@ func (s *Speaker) look(ctx context.Context, a netip.Addr) (taken bool, err error
 // It asks like an ordinary neighbour, not like duplicate address detection. An owner that
 // is just checking its address would take that for another host's check, and give the
 // address up.
-func (s *Speaker) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
+func (s *Proxy) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
 	mac, err := s.resolve(ctx, addr.WithZone(""), interval, math.MaxInt)
 	if err != nil {
 		return nil, fmt.Errorf("neighbour: interface %s: no answer for %v: %w", s.cfg.Interface, addr, err)
@@ -68,7 +68,7 @@ func (s *Speaker) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAdd
 
 // resolve returns nil if it has asked a number of times in vain. Each wait begins when the question has left,
 // since getting ready for IPv6 takes a while.
-func (s *Speaker) resolve(ctx context.Context, addr netip.Addr, wait time.Duration, times int) (net.HardwareAddr, error) {
+func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration, times int) (net.HardwareAddr, error) {
 	if err := check(addr); err != nil {
 		return nil, err
 	}
@@ -119,7 +119,7 @@ func (s *Speaker) resolve(ctx context.Context, addr netip.Addr, wait time.Durati
 	return nil, nil
 }
 
-func (s *Speaker) countResolving(change int) error {
+func (s *Proxy) countResolving(change int) error {
 	s.kernel.Lock()
 	defer s.kernel.Unlock()
 	s.resolving += change
@@ -130,7 +130,7 @@ func (s *Speaker) countResolving(change int) error {
 // network, if there is one, since some hosts answer no others. If the interface has none,
 // it is 0.0.0.0, as in duplicate address detection. For IPv6 it is the link-local address,
 // for which no other host ever answers.
-func (s *Speaker) sender(addr netip.Addr) (best netip.Addr, err error) {
+func (s *Proxy) sender(addr netip.Addr) (best netip.Addr, err error) {
 	family := netlink.FAMILY_V6
 	if addr.Is4() {
 		family, best = netlink.FAMILY_V4, netip.IPv4Unspecified()
@@ -163,7 +163,7 @@ func (s *Speaker) sender(addr netip.Addr) (best netip.Addr, err error) {
 }
 
 // answered passes an answer to everybody who has asked for the address.
-func (s *Speaker) answered(addr netip.Addr, by net.HardwareAddr) {
+func (s *Proxy) answered(addr netip.Addr, by net.HardwareAddr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for question, a := range s.questions {

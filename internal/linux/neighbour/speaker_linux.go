@@ -41,9 +41,9 @@ type Config struct {
 	Log *slog.Logger
 }
 
-// A Speaker answers for addresses on one link. Several goroutines may call its methods at
+// A Proxy answers for addresses on one link. Several goroutines may call its methods at
 // once, from any network namespace.
-type Speaker struct {
+type Proxy struct {
 	cfg      Config
 	ifi      *net.Interface
 	arp, ndp net.PacketConn
@@ -71,7 +71,7 @@ type Speaker struct {
 
 // Open opens the sockets of a Speaker, which needs CAP_NET_RAW. It answers only while Run
 // runs. Call either Run or Close.
-func Open(cfg Config) (*Speaker, error) {
+func Open(cfg Config) (*Proxy, error) {
 	s := newSpeaker(cfg)
 	if err := s.open(); err != nil {
 		return nil, fmt.Errorf("neighbour: interface %s: %w", cfg.Interface, errors.Join(err, s.Close()))
@@ -79,9 +79,9 @@ func Open(cfg Config) (*Speaker, error) {
 	return s, nil
 }
 
-func newSpeaker(cfg Config) *Speaker {
+func newSpeaker(cfg Config) *Proxy {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
-	s := &Speaker{
+	s := &Proxy{
 		cfg: cfg, again: make(chan struct{}, 1), added: make(chan struct{}, 1),
 		adoptions: map[netip.Addr]*adoption{}, vacancies: map[netip.Addr]time.Time{}, repeats: map[netip.Addr]int{},
 		referrals: map[netip.Addr]*adoption{}, questions: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
@@ -90,13 +90,13 @@ func newSpeaker(cfg Config) *Speaker {
 	return s
 }
 
-// Fits reports whether an interface is still as it was when the Speaker was opened. If it is not, the
+// Matches reports whether an interface is still as it was when the Speaker was opened. If it is not, the
 // Speaker would give the neighbours a wrong MAC address: close it, and open another.
-func (s *Speaker) Fits(index int, mac net.HardwareAddr) bool {
+func (s *Proxy) Matches(index int, mac net.HardwareAddr) bool {
 	return index == s.ifi.Index && slices.Equal(mac, s.ifi.HardwareAddr)
 }
 
-func (s *Speaker) open() (err error) {
+func (s *Proxy) open() (err error) {
 	if s.ifi, err = net.InterfaceByName(s.cfg.Interface); err != nil {
 		return err
 	}
@@ -153,7 +153,7 @@ const idleProtocol = unix.ETH_P_LOOP
 // The socket taps all protocols, and so comes before the interface's BPF programs. A socket for IPv6 would
 // share each frame with the kernel's stack, which then works on a copy. That copy lacks the server's
 // socket that a program may have chosen.
-func (s *Speaker) tap() error {
+func (s *Proxy) tap() error {
 	protocol := uint16(idleProtocol)
 	if len(s.groups) > 0 || s.resolving > 0 {
 		protocol = unix.ETH_P_ALL
@@ -177,9 +177,9 @@ func (s *Speaker) tap() error {
 }
 
 // Close ends Run and stops answering for all addresses. It may be called more than once.
-func (s *Speaker) Close() error { return s.close() }
+func (s *Proxy) Close() error { return s.close() }
 
-func (s *Speaker) release() error {
+func (s *Proxy) release() error {
 	s.closed.Store(true)
 	var errs []error
 	if s.arp != nil {
@@ -202,7 +202,7 @@ func (s *Speaker) release() error {
 // Run answers until the context is done or the Speaker is closed, which is not an error. It
 // returns an error if the interface goes down or disappears; open another Speaker once it
 // is back. The Speaker is closed when Run returns.
-func (s *Speaker) Run(ctx context.Context) error {
+func (s *Proxy) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var tasks sync.WaitGroup
@@ -216,7 +216,7 @@ func (s *Speaker) Run(ctx context.Context) error {
 }
 
 // speak sends all that is not an answer, until the context is done.
-func (s *Speaker) speak(ctx context.Context) {
+func (s *Proxy) speak(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	tasks.Go(func() { s.repeat(ctx) })
@@ -233,7 +233,7 @@ func (s *Speaker) speak(ctx context.Context) {
 }
 
 // hear passes all frames of a socket to handle, until the socket is closed.
-func (s *Speaker) hear(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
+func (s *Proxy) hear(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
 	b := make([]byte, maxFrame)
 	for {
 		n, from, err := conn.ReadFrom(b)
@@ -251,7 +251,7 @@ func (s *Speaker) hear(conn net.PacketConn, handle func(frame []byte, from net.H
 // next seconds. Use it for the host's own addresses when it comes back after another host
 // has answered for them. An address that Answer has named is announced a little later, and only if
 // nobody else turns out to have it.
-func (s *Speaker) Announce(addrs []netip.Addr) error {
+func (s *Proxy) Announce(addrs []netip.Addr) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var errs []error
@@ -274,7 +274,7 @@ func (s *Speaker) Announce(addrs []netip.Addr) error {
 	return errors.Join(errs...)
 }
 
-func (s *Speaker) announce(a netip.Addr, at net.HardwareAddr) error {
+func (s *Proxy) announce(a netip.Addr, at net.HardwareAddr) error {
 	if a.Is4() {
 		return s.announceARP(a, at)
 	}
@@ -282,7 +282,7 @@ func (s *Speaker) announce(a netip.Addr, at net.HardwareAddr) error {
 }
 
 // repeat repeats announcements until the context is done.
-func (s *Speaker) repeat(ctx context.Context) {
+func (s *Proxy) repeat(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -301,7 +301,7 @@ func (s *Speaker) repeat(ctx context.Context) {
 }
 
 // announceAgain makes the announcements that are due, and reports whether any are left.
-func (s *Speaker) announceAgain() (more bool) {
+func (s *Proxy) announceAgain() (more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for a := range s.repeats {

@@ -24,10 +24,10 @@ const (
 	maxSettle = time.Second
 )
 
-// Follow calls repair when those of the host's interfaces, addresses or routes have changed that concern the router,
+// Watch calls repair when those of the host's interfaces, addresses or routes have changed that concern the router,
 // and now and then in any case. It logs repair's errors, and tries again after 10 s. It returns when ctx is done, which is
 // not an error, or when repair returns os.ErrClosed. Call it once.
-func (h *Host) Follow(ctx context.Context, repair func() error) error {
+func (h *Host) Watch(ctx context.Context, repair func() error) error {
 	h.setFollowed(true)
 	defer h.setFollowed(false)
 	return h.follow(ctx, h.changes, make(chan struct{}, 1), func() error {

@@ -55,7 +55,7 @@ type Host struct {
 	closed bool
 }
 
-var _ Facts = (*Host)(nil)
+var _ Stack = (*Host)(nil)
 
 // Open finds the interfaces in the network namespace of the calling thread, on which the Host works for good.
 // It changes nothing, and needs no privileges. An error is one line that names the cause and the remedy.
@@ -64,7 +64,7 @@ func Open(cfg Config) (*Host, error) {
 	h := &Host{cfg: cfg, home: netns.None()}
 	h.known = knowledge{routes: map[netip.Addr]knownRoute{}, links: map[int]netlink.Link{}}
 	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Frontends)
-	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Speaker{}
+	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Proxy{}
 	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findExits} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, h.Close())

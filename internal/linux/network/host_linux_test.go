@@ -90,7 +90,7 @@ func TestExitsAreFollowed(t *testing.T) {
 	network := emptyLab(t)
 	h := addBareHost(t, network, "a", "192.0.2.1/24")
 	n, ended := h.open(t, "192.0.2.1"), make(chan error)
-	go func() { ended <- n.Follow(t.Context(), func() error { return nil }) }()
+	go func() { ended <- n.Watch(t.Context(), func() error { return nil }) }()
 	t.Cleanup(func() { require.NoError(t, <-ended) })
 	count := func() int {
 		view, err := n.View(nil)
@@ -176,7 +176,7 @@ func TestRepairWaitsForCalm(t *testing.T) {
 
 func TestInterruptedListsAreRepeated(t *testing.T) {
 	errs := []error{netlink.ErrDumpInterrupted, io.EOF, nil}
-	_, err := Listed(func() ([]int, error) { defer func() { errs = errs[1:] }(); return nil, errs[0] })
+	_, err := RetryDump(func() ([]int, error) { defer func() { errs = errs[1:] }(); return nil, errs[0] })
 	require.ErrorIs(t, err, io.EOF)
 }
 

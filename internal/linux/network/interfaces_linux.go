@@ -28,8 +28,8 @@ type Interface struct {
 	Clients, Node bool
 }
 
-// ExitOnly reports whether only replies that leave by the interface concern the router.
-func (c *Interface) ExitOnly() bool { return !c.Clients && !c.Node }
+// IsEgressOnly reports whether only replies that leave by the interface concern the router.
+func (c *Interface) IsEgressOnly() bool { return !c.Clients && !c.Node }
 
 // findInterfaces finds the interfaces for clients and for peers.
 func (h *Host) findInterfaces() error {
@@ -128,7 +128,7 @@ func (h *Host) findExits() error {
 	}
 	h.known.indexes = slices.Compact(indexes)
 	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
-		return c.ExitOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
+		return c.IsEgressOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
 	})
 	for _, index := range h.known.indexes {
 		switch link, err := h.nl.LinkByIndex(index); {

@@ -44,7 +44,7 @@ func TestWhichNoticesConcernTheRouter(t *testing.T) {
 	require.True(t, concerns(unix.RTNLGRP_LINK, func() { require.NoError(t, h.SetMTU("eth0", 1400)) }))
 	require.Equal(t, 1400, known().MTU)
 
-	require.Empty(t, n.Lost(ips("192.0.2.1")))
+	require.Empty(t, n.MissingAddrs(ips("192.0.2.1")))
 	require.True(t, concerns(unix.RTNLGRP_IPV4_IFADDR, func() { h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24") }))
-	require.Len(t, n.Lost(ips("192.0.2.1")), 1)
+	require.Len(t, n.MissingAddrs(ips("192.0.2.1")), 1)
 }

@@ -72,8 +72,8 @@ func (h *bareHost) open(t *testing.T, dialled ...string) (l *Host) {
 // runLink speaks on the networks of the addresses until the test ends.
 func (h *bareHost) runLink(t *testing.T, addrs ...string) *Host {
 	l, ended := h.open(t, addrs...), make(chan error)
-	require.NoError(t, h.Do(l.JoinNetworks))
-	go func() { ended <- l.Speak(t.Context()) }()
+	require.NoError(t, h.Do(l.OpenProxies))
+	go func() { ended <- l.RunProxies(t.Context()) }()
 	t.Cleanup(func() { require.NoError(t, <-ended) })
 	return l
 }

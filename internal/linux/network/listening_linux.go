@@ -8,18 +8,18 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/dnat"
 )
 
-// Listening implements Facts.
-func (h *Host) Listening(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
+// HasListener implements Facts.
+func (h *Host) HasListener(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
 	at := netip.AddrPortFrom(a, port)
-	if found, err := h.Sockets.diag.Listening(uint8(proto), at); found || err != nil || a.IsUnspecified() {
+	if found, err := h.Sockets.diag.HasListener(uint8(proto), at); found || err != nil || a.IsUnspecified() {
 		return found, err
 	}
 	for _, target := range h.natRules().Targets(uint8(proto), at) {
 		// The sockets of a container cannot be seen. Its rule is usually removed when it stops.
-		if !target.IsValid() || len(h.Lost([]netip.Addr{target.Addr()})) > 0 {
+		if !target.IsValid() || len(h.MissingAddrs([]netip.Addr{target.Addr()})) > 0 {
 			return true, nil
 		}
-		if found, err := h.Sockets.diag.Listening(uint8(proto), target); found || err != nil {
+		if found, err := h.Sockets.diag.HasListener(uint8(proto), target); found || err != nil {
 			return found, err
 		}
 	}

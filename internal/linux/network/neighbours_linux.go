@@ -25,12 +25,12 @@ type neighbours struct {
 	notices *nl.NetlinkSocket // the kernel's notices about links and addresses, for Speak
 	stale   chan struct{}     // signals that networks or speakers may be out of date
 
-	speaking sync.Mutex                    // guards the rest; nothing waits while it is held
-	dialled  []netip.Addr                  // the addresses of the services now
-	networks map[netip.Addr]attachment     // by dialled address
-	speakers map[string]*neighbour.Speaker // by interface
-	answered []netip.Addr                  // as passed to Answer
-	yielded  []netip.Addr                  // those of answered that are known to have been claimed
+	speaking sync.Mutex                  // guards the rest; nothing waits while it is held
+	dialled  []netip.Addr                // the addresses of the services now
+	networks map[netip.Addr]attachment   // by dialled address
+	speakers map[string]*neighbour.Proxy // by interface
+	answered []netip.Addr                // as passed to Answer
+	yielded  []netip.Addr                // those of answered that are known to have been claimed
 }
 
 // An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that
@@ -41,9 +41,9 @@ type attachment struct {
 	kind    string       // of the interface, such as "bond"
 }
 
-// JoinNetworks opens a neighbour.Speaker on the network of each dialled address; until then the host has no
+// OpenProxies opens a neighbour.Proxy on the network of each dialled address; until then the host has no
 // networks. It needs CAP_NET_RAW. Call it once, and then run Speak.
-func (h *Host) JoinNetworks() error {
+func (h *Host) OpenProxies() error {
 	err := h.InNamespace(func() (err error) {
 		h.notices, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR)
 		return err
@@ -54,16 +54,16 @@ func (h *Host) JoinNetworks() error {
 	return h.updateNetworks()
 }
 
-// Speak answers the neighbours until ctx is done. It follows the addresses and interfaces: those that come
+// RunProxies answers the neighbours until ctx is done. It follows the addresses and interfaces: those that come
 // later, go down, are made again or get another MAC address.
-func (h *Host) Speak(ctx context.Context) error {
+func (h *Host) RunProxies(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
-	running := map[*neighbour.Speaker]bool{}
+	running := map[*neighbour.Proxy]bool{}
 	runSpeakers := func() {
 		h.speaking.Lock()
 		defer h.speaking.Unlock()
-		maps.DeleteFunc(running, func(s *neighbour.Speaker, _ bool) bool {
+		maps.DeleteFunc(running, func(s *neighbour.Proxy, _ bool) bool {
 			return !slices.Contains(slices.Collect(maps.Values(h.speakers)), s)
 		})
 		for name, s := range h.speakers {
@@ -124,7 +124,7 @@ func (h *Host) updateNetworks() error {
 
 	var errs []error
 	for name, s := range speakers {
-		if link := needed[name]; link != nil && s.Fits(link.Index, link.HardwareAddr) {
+		if link := needed[name]; link != nil && s.Matches(link.Index, link.HardwareAddr) {
 			delete(needed, name)
 			continue
 		}
@@ -146,7 +146,7 @@ func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 	if h.closed {
 		return nil, nil, os.ErrClosed
 	}
-	all, err := Listed(h.nl.LinkList)
+	all, err := RetryDump(h.nl.LinkList)
 	if err != nil {
 		return nil, nil, fmt.Errorf("list interfaces: %w", err)
 	}
@@ -156,7 +156,7 @@ func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 			links[link.Attrs().Index] = link
 		}
 	}
-	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
+	addrs, err := RetryDump(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
 	if err != nil {
 		return nil, nil, fmt.Errorf("list addresses: %w", err)
 	}
@@ -184,7 +184,7 @@ func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, lin
 }
 
 func (h *Host) openSpeaker(name string) error {
-	var s *neighbour.Speaker
+	var s *neighbour.Proxy
 	err := h.InNamespace(func() (err error) {
 		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log})
 		return err
@@ -204,7 +204,7 @@ func (h *Host) openSpeaker(name string) error {
 }
 
 // dropSpeaker forgets a speaker that is closed, but not what it has yielded.
-func (h *Host) dropSpeaker(name string, s *neighbour.Speaker) {
+func (h *Host) dropSpeaker(name string, s *neighbour.Proxy) {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	h.collectYielded()
@@ -238,15 +238,15 @@ func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
 	return best
 }
 
-// Network implements Facts.
-func (h *Host) Network(a netip.Addr) netip.Prefix {
+// OnLinkPrefix implements Facts.
+func (h *Host) OnLinkPrefix(a netip.Addr) netip.Prefix {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	return h.attachmentOf(a).network
 }
 
 // speakerFor returns the speaker on the network of an address, or nil.
-func (h *Host) speakerFor(a netip.Addr) *neighbour.Speaker {
+func (h *Host) speakerFor(a netip.Addr) *neighbour.Proxy {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	return h.speakers[h.attachmentOf(a).name]
@@ -254,7 +254,7 @@ func (h *Host) speakerFor(a netip.Addr) *neighbour.Speaker {
 
 // tellSpeakers calls f for each interface, with the addresses that are on its networks and have not been
 // yielded. The caller holds speaking.
-func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Speaker, addrs []netip.Addr) error) error {
+func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs []netip.Addr) error) error {
 	h.collectYielded()
 	var errs []error
 	for name, s := range h.speakers {
@@ -266,13 +266,13 @@ func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Speaker, add
 }
 
 // shareAnswers gives each speaker its part of the answered addresses. The caller holds speaking.
-func (h *Host) shareAnswers() error { return h.tellSpeakers(h.answered, (*neighbour.Speaker).Answer) }
+func (h *Host) shareAnswers() error { return h.tellSpeakers(h.answered, (*neighbour.Proxy).SetProxied) }
 
 // collectYielded brings yielded up to date. The caller holds speaking.
 func (h *Host) collectYielded() {
 	h.yielded = slices.DeleteFunc(slices.Clone(h.answered), func(a netip.Addr) bool {
 		for _, s := range h.speakers {
-			if s.Yielded(a) {
+			if s.HasYielded(a) {
 				return false
 			}
 		}
@@ -280,10 +280,10 @@ func (h *Host) collectYielded() {
 	})
 }
 
-// CheckAnswer implements Facts. All ipvlan interfaces of a parent share its MAC address, so the kernel tells
+// CheckProxy implements Facts. All ipvlan interfaces of a parent share its MAC address, so the kernel tells
 // them apart by their IP addresses, and leaves the packets for any other to the parent. Adding the address
 // would be no cure: the kernel would defend it against its owner, and keep it if the router is killed.
-func (h *Host) CheckAnswer(a netip.Addr) error {
+func (h *Host) CheckProxy(a netip.Addr) error {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	if at := h.attachmentOf(a); at.kind == "ipvlan" || at.kind == "ipvtap" {
@@ -292,28 +292,28 @@ func (h *Host) CheckAnswer(a netip.Addr) error {
 	return nil
 }
 
-// Answer implements Facts.
-func (h *Host) Answer(addrs []netip.Addr) error {
+// SetProxied implements Facts.
+func (h *Host) SetProxied(addrs []netip.Addr) error {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	h.answered = slices.Clone(addrs)
 	return h.shareAnswers()
 }
 
-// Yielded implements Facts.
-func (h *Host) Yielded() []netip.Addr {
+// YieldedAddrs implements Facts.
+func (h *Host) YieldedAddrs() []netip.Addr {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
 	h.collectYielded()
 	return slices.Clone(h.yielded)
 }
 
-// Refer implements Facts.
-func (h *Host) Refer(addrs []netip.Addr) {
+// AnnounceOwners implements Facts.
+func (h *Host) AnnounceOwners(addrs []netip.Addr) {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
-	_ = h.tellSpeakers(addrs, func(s *neighbour.Speaker, addrs []netip.Addr) error {
-		s.Refer(addrs)
+	_ = h.tellSpeakers(addrs, func(s *neighbour.Proxy, addrs []netip.Addr) error {
+		s.AnnounceOwners(addrs)
 		return nil
 	})
 }
@@ -322,20 +322,20 @@ func (h *Host) Refer(addrs []netip.Addr) {
 func (h *Host) Announce(addrs []netip.Addr) error {
 	h.speaking.Lock()
 	defer h.speaking.Unlock()
-	return h.tellSpeakers(addrs, (*neighbour.Speaker).Announce)
+	return h.tellSpeakers(addrs, (*neighbour.Proxy).Announce)
 }
 
-// Taken implements Facts.
-func (h *Host) Taken(ctx context.Context, a netip.Addr) bool {
+// IsAddrInUse implements Facts.
+func (h *Host) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
 	s := h.speakerFor(a)
-	return s != nil && s.Taken(ctx, a)
+	return s != nil && s.IsAddrInUse(ctx, a)
 }
 
 // aloneLimit is how long to wait for a gateway's answer.
 const aloneLimit = 300 * time.Millisecond
 
-// Alone implements Facts. A host whose gateway answers is not alone.
-func (h *Host) Alone(ctx context.Context) bool {
+// IsIsolated implements Facts. A host whose gateway answers is not alone.
+func (h *Host) IsIsolated(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
 	defer cancel()
 	for addr, s := range h.defaultGateways {
@@ -348,12 +348,12 @@ func (h *Host) Alone(ctx context.Context) bool {
 
 // defaultGateways yields the gateways for the family of the node address that are on this host's networks,
 // each with the speaker there. After an error there are none.
-func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Speaker) bool) {
+func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Proxy) bool) {
 	h.speaking.Lock()
 	speakers := maps.Clone(h.speakers)
 	h.speaking.Unlock()
 	_ = h.InNamespace(func() error {
-		byIndex := map[int]*neighbour.Speaker{}
+		byIndex := map[int]*neighbour.Proxy{}
 		for name, s := range speakers {
 			if ifi, err := net.InterfaceByName(name); err == nil {
 				byIndex[ifi.Index] = s

@@ -27,11 +27,11 @@ func TestNetworksOfALink(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
 	l := h.runLink(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
-	require.False(t, l.Network(ips("192.0.2.2")[0]).IsValid())
-	require.False(t, l.Network(ips("203.0.113.1")[0]).IsValid())
+	require.False(t, l.OnLinkPrefix(ips("192.0.2.2")[0]).IsValid())
+	require.False(t, l.OnLinkPrefix(ips("203.0.113.1")[0]).IsValid())
 	for range 100 { // in any order of the map
-		require.Equal(t, 24, l.Network(ips("198.18.0.2")[0]).Bits())
-		require.Equal(t, 16, l.Network(ips("198.18.1.2")[0]).Bits())
+		require.Equal(t, 24, l.OnLinkPrefix(ips("198.18.0.2")[0]).Bits())
+		require.Equal(t, 16, l.OnLinkPrefix(ips("198.18.1.2")[0]).Bits())
 	}
 }
 
@@ -44,7 +44,7 @@ func TestLinkFailsToOpen(t *testing.T) {
 			continue // one failure of neighbour.Open is enough
 		}
 		l := h.open(t, "192.0.2.1", "192.0.2.7")
-		err := h.inject(in, l.JoinNetworks)
+		err := h.inject(in, l.OpenProxies)
 		require.NoError(t, l.Close())
 		require.ErrorIs(t, err, in.Err(), in.Site)
 	}
@@ -54,10 +54,10 @@ func TestWhichAddressesAreLost(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	l := h.open(t, "192.0.2.1")
 	require.NoError(t, h.AddLocalRoute(netip.MustParsePrefix("fd00::1/128")))
-	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.Lost(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
+	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.MissingAddrs(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
 	for in := range lab.Injections(t) {
 		var lost []netip.Addr
-		_ = in.Do(func() error { lost = l.Lost(ips("192.0.2.1", "192.0.2.2")); return nil })
+		_ = in.Do(func() error { lost = l.MissingAddrs(ips("192.0.2.1", "192.0.2.2")); return nil })
 		require.NotContains(t, lost, h.Addr4(), in.Site)
 		if strings.Contains(in.Site, "InterfaceAddrs") {
 			require.Empty(t, lost, "an error proves no loss")
@@ -74,18 +74,18 @@ func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {
 	v4, v6 := h.runLink(t, "192.0.2.1"), h.runLink(t, "2001:db8::1")
 	h.route(t, "10.0.0.0/8", "192.0.2.9")
 	h.route(t, "0.0.0.0/0", "198.18.0.9")
-	require.True(t, v4.Alone(t.Context()), "no default gateway is on a network of its services")
+	require.True(t, v4.IsIsolated(t.Context()), "no default gateway is on a network of its services")
 	h.route(t, "0.0.0.0/0", "192.0.2.8")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
-	require.True(t, v4.Alone(ctx))
+	require.True(t, v4.IsIsolated(ctx))
 	for _, gateway := range []string{"2001:db8::9", "fe80::9"} {
 		h.route(t, "::/0", gateway)
-		requireSoon(t, gateway, func() bool { return !v6.Alone(t.Context()) })
+		requireSoon(t, gateway, func() bool { return !v6.IsIsolated(t.Context()) })
 	}
 	h.route(t, "0.0.0.0/0", "192.0.2.9")
 	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first answer is enough
-	requireSoon(t, "IPv4", func() bool { return !v4.Alone(t.Context()) })
+	requireSoon(t, "IPv4", func() bool { return !v4.IsIsolated(t.Context()) })
 }
 
 // leadsTo reports whether this host's kernel sends the packets for an address to another host.
@@ -110,22 +110,22 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
 	asker := client.runLink(t, "192.0.2.9")
 	taken := ips("192.0.2.2", "192.0.2.3", "203.0.113.2") // the last is not announced on this network
-	require.NoError(t, l.Answer(taken))
+	require.NoError(t, l.SetProxied(taken))
 	requireSoon(t, "referred", func() bool { return client.leadsTo(t, "192.0.2.2", owner) && client.leadsTo(t, "192.0.2.3", h) })
-	require.Equal(t, taken[:1], l.Yielded())
+	require.Equal(t, taken[:1], l.YieldedAddrs())
 
 	owner.change(t, (*netlink.Handle).AddrDel, "192.0.2.2/24")
 	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "eth0"), net.HardwareAddr{2, 0, 0, 0, 0, 7}))
-	require.NoError(t, errors.Join(l.Answer(taken), l.Announce(taken)))
+	require.NoError(t, errors.Join(l.SetProxied(taken), l.Announce(taken)))
 	requireSoon(t, "the new MAC address is announced", func() bool { return client.leadsTo(t, "192.0.2.3", h) })
-	require.Equal(t, taken[:1], l.Yielded())
-	require.False(t, asker.Taken(t.Context(), taken[0]))
+	require.Equal(t, taken[:1], l.YieldedAddrs())
+	require.False(t, asker.IsAddrInUse(t.Context(), taken[0]))
 
-	require.NoError(t, l.Answer(taken[1:]))
-	require.Empty(t, l.Yielded())
-	require.NoError(t, l.Answer(taken))
+	require.NoError(t, l.SetProxied(taken[1:]))
+	require.Empty(t, l.YieldedAddrs())
+	require.NoError(t, l.SetProxied(taken))
 	requireSoon(t, "named anew", func() bool { return client.leadsTo(t, "192.0.2.2", h) })
-	require.Empty(t, l.Yielded())
+	require.Empty(t, l.YieldedAddrs())
 }
 
 func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
@@ -133,15 +133,15 @@ func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
 	network := emptyLab(t)
 	h, a := addBareHost(t, network, "a", "192.0.2.1/24"), ips("192.0.2.2")[0]
 	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runLink(t, "192.0.2.3")
-	require.NoError(t, l.Answer(ips("192.0.2.2")))
+	require.NoError(t, l.SetProxied(ips("192.0.2.2")))
 	require.NoError(t, errors.Join(h.Netlink().LinkSetDown(h.nic(t, "eth0")), h.Netlink().LinkSetUp(h.nic(t, "eth0"))))
-	requireSoon(t, "down and up", func() bool { return other.Taken(t.Context(), a) })
+	requireSoon(t, "down and up", func() bool { return other.IsAddrInUse(t.Context(), a) })
 	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
 	require.NoError(t, err)
 	requireSoon(t, "gone", func() bool { return l.speakerFor(a) == nil })
-	require.True(t, l.Network(a).IsValid(), "peers do not become strangers")
+	require.True(t, l.OnLinkPrefix(a).IsValid(), "peers do not become strangers")
 	require.NoError(t, plug())
-	requireSoon(t, "made again", func() bool { return other.Taken(t.Context(), a) })
+	requireSoon(t, "made again", func() bool { return other.IsAddrInUse(t.Context(), a) })
 }
 
 func TestNetworksFollowTheAddresses(t *testing.T) {
@@ -150,21 +150,21 @@ func TestNetworksFollowTheAddresses(t *testing.T) {
 	h := addBareHost(t, network, "a")
 	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24", "2001:db8::3/64").runLink(t, "192.0.2.3", "2001:db8::3")
 	taken := ips("192.0.2.2", "2001:db8::2")
-	require.NoError(t, l.Answer(taken))
-	require.False(t, l.Network(taken[0]).IsValid())
+	require.NoError(t, l.SetProxied(taken))
+	require.False(t, l.OnLinkPrefix(taken[0]).IsValid())
 	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.1/24")
-	requireSoon(t, "an address comes late", func() bool { return other.Taken(t.Context(), taken[0]) })
+	requireSoon(t, "an address comes late", func() bool { return other.IsAddrInUse(t.Context(), taken[0]) })
 
 	h.change(t, (*netlink.Handle).AddrAdd, "2001:db8::1/64")
 	h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24")
 	h.change(t, (*netlink.Handle).AddrAdd, "192.0.2.1/25")
-	requireSoon(t, "another prefix", func() bool { return l.Network(taken[0]).Bits() == 25 })
-	require.False(t, l.Network(taken[1]).IsValid(), "no service is there")
+	requireSoon(t, "another prefix", func() bool { return l.OnLinkPrefix(taken[0]).Bits() == 25 })
+	require.False(t, l.OnLinkPrefix(taken[1]).IsValid(), "no service is there")
 
 	l.SetFrontends(ips("2001:db8::1"))
-	requireSoon(t, "another service", func() bool { return other.Taken(t.Context(), taken[1]) })
-	require.False(t, l.Network(taken[0]).IsValid())
-	require.False(t, other.Taken(t.Context(), taken[0]))
+	requireSoon(t, "another service", func() bool { return other.IsAddrInUse(t.Context(), taken[1]) })
+	require.False(t, l.OnLinkPrefix(taken[0]).IsValid())
+	require.False(t, other.IsAddrInUse(t.Context(), taken[0]))
 }
 
 // Not every kernel has ipvlan, so the kernel's listing is made up.
@@ -180,6 +180,6 @@ func TestIPVLANCannotAnswer(t *testing.T) {
 		addrs = append(addrs, netlink.Addr{LinkIndex: i + 1, IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(24, 32)}})
 	}
 	h.networks = findAttachments(h.dialled, map[netip.Addr]attachment{}, links, addrs)
-	require.ErrorContains(t, h.CheckAnswer(ips("192.0.2.2")[0]), "interface net0 is of type ipvlan")
-	require.NoError(t, h.CheckAnswer(ips("198.18.0.2")[0]))
+	require.ErrorContains(t, h.CheckProxy(ips("192.0.2.2")[0]), "interface net0 is of type ipvlan")
+	require.NoError(t, h.CheckProxy(ips("198.18.0.2")[0]))
 }

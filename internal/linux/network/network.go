@@ -14,14 +14,14 @@ import (
 // Ends are those of a TCP connection as this host's server sees them.
 type Ends = sockdiag.Pair
 
-// Facts are the questions that a node asks about its host's network, and what it tells the neighbours.
+// Stack are the questions that a node asks about its host's network, and what it tells the neighbours.
 // All methods may be called concurrently.
-type Facts interface {
-	// Foreign returns those of the addresses that can belong to a peer, in their order: not this host's, nor
+type Stack interface {
+	// FilterPeerAddrs returns those of the addresses that can belong to a peer, in their order: not this host's, nor
 	// those of the default gateways that replies from the dialled addresses take.
-	Foreign(addrs, dialled []netip.Addr) ([]netip.Addr, error)
-	// Lost returns those of the addresses that this host's kernel does not accept.
-	Lost([]netip.Addr) []netip.Addr
+	FilterPeerAddrs(addrs, dialled []netip.Addr) ([]netip.Addr, error)
+	// MissingAddrs returns those of the addresses that this host's kernel does not accept.
+	MissingAddrs([]netip.Addr) []netip.Addr
 	// CheckServices returns an error if the packets of a service would arrive on an interface that the router
 	// does not watch. The set of interfaces is fixed when the node is opened.
 	CheckServices([]dpr.Service) error
@@ -29,57 +29,57 @@ type Facts interface {
 	// the interface, the route and routers on the path say (RFC 1191, RFC 8201). With ping, it also sends
 	// echo requests to measure the path. There is no notice of changes, so call it now and then.
 	PathMTU(to netip.Addr, ping bool) (int, error)
-	// Listening reports whether a server gets new connections, or datagrams from any client, at an address
+	// HasListener reports whether a server gets new connections, or datagrams from any client, at an address
 	// and a port, also if destination NAT leads them to it. An error means that this is unknown;
 	// errors.ErrUnsupported, that it always will be.
-	Listening(dpr.Proto, netip.Addr, uint16) (bool, error)
+	HasListener(dpr.Proto, netip.Addr, uint16) (bool, error)
 
 	// SetFrontends replaces the addresses of the services, whose networks are this host's networks. It does not
 	// wait: they are known a moment later.
 	SetFrontends([]netip.Addr)
-	// Network returns this host's network that contains an address, or the zero Prefix.
-	Network(netip.Addr) netip.Prefix
-	// CheckAnswer returns an error if Answer would not bring the packets for an address on one of this host's
+	// OnLinkPrefix returns this host's network that contains an address, or the zero Prefix.
+	OnLinkPrefix(netip.Addr) netip.Prefix
+	// CheckProxy returns an error if Answer would not bring the packets for an address on one of this host's
 	// networks to its router. The error names the interface and the remedy.
-	CheckAnswer(netip.Addr) error
-	// Answer sets the addresses of others for which this host answers ARP and neighbour discovery, as long as
+	CheckProxy(netip.Addr) error
+	// SetProxied sets the addresses of others for which this host answers ARP and neighbour discovery, as long as
 	// nobody else does. It tells the neighbours who has those that it gives up. It waits for nothing, and
 	// costs little if nothing has changed.
-	Answer([]netip.Addr) error
-	// Yielded returns those of the addresses last passed to Answer that another machine has claimed. This
+	SetProxied([]netip.Addr) error
+	// YieldedAddrs returns those of the addresses last passed to Answer that another machine has claimed. This
 	// host answers for one again only if a call of Answer leaves it out and a later one names it. It waits
 	// for nothing.
-	Yielded() []netip.Addr
-	// Refer tells the neighbours who has addresses for which an earlier router has answered. It waits for nothing.
-	Refer([]netip.Addr)
+	YieldedAddrs() []netip.Addr
+	// AnnounceOwners tells the neighbours who has addresses for which an earlier router has answered. It waits for nothing.
+	AnnounceOwners([]netip.Addr)
 	// Announce tells the neighbours that addresses are here. Of those passed to Answer, it first makes sure
 	// that nobody else has them.
 	Announce([]netip.Addr) error
-	// Taken reports whether any neighbour answers at an address.
-	Taken(context.Context, netip.Addr) bool
-	// Alone reports whether nobody answers this host, not even its gateway.
-	Alone(context.Context) bool
+	// IsAddrInUse reports whether any neighbour answers at an address.
+	IsAddrInUse(context.Context, netip.Addr) bool
+	// IsIsolated reports whether nobody answers this host, not even its gateway.
+	IsIsolated(context.Context) bool
 }
 
-// Unknown is the network of a host that is only devices and sockets, such as one in memory. It has no
+// NopStack is the network of a host that is only devices and sockets, such as one in memory. It has no
 // neighbours, and loses no address.
-type Unknown = unknown
+type NopStack = nopStack
 
-type unknown struct{}
+type nopStack struct{}
 
-func (unknown) Foreign(addrs, _ []netip.Addr) ([]netip.Addr, error) { return addrs, nil }
-func (unknown) CheckServices([]dpr.Service) error                   { return nil }
-func (unknown) Lost([]netip.Addr) []netip.Addr                      { return nil }
-func (unknown) PathMTU(netip.Addr, bool) (int, error)               { return 0, errors.ErrUnsupported }
-func (unknown) Listening(dpr.Proto, netip.Addr, uint16) (bool, error) {
+func (nopStack) FilterPeerAddrs(addrs, _ []netip.Addr) ([]netip.Addr, error) { return addrs, nil }
+func (nopStack) CheckServices([]dpr.Service) error                           { return nil }
+func (nopStack) MissingAddrs([]netip.Addr) []netip.Addr                      { return nil }
+func (nopStack) PathMTU(netip.Addr, bool) (int, error)                       { return 0, errors.ErrUnsupported }
+func (nopStack) HasListener(dpr.Proto, netip.Addr, uint16) (bool, error) {
 	return false, errors.ErrUnsupported
 }
-func (unknown) Network(netip.Addr) netip.Prefix        { return netip.Prefix{} }
-func (unknown) CheckAnswer(netip.Addr) error           { return nil }
-func (unknown) Answer([]netip.Addr) error              { return nil }
-func (unknown) Yielded() []netip.Addr                  { return nil }
-func (unknown) SetFrontends([]netip.Addr)              {}
-func (unknown) Refer([]netip.Addr)                     {}
-func (unknown) Announce([]netip.Addr) error            { return nil }
-func (unknown) Taken(context.Context, netip.Addr) bool { return false }
-func (unknown) Alone(context.Context) bool             { return true }
+func (nopStack) OnLinkPrefix(netip.Addr) netip.Prefix         { return netip.Prefix{} }
+func (nopStack) CheckProxy(netip.Addr) error                  { return nil }
+func (nopStack) SetProxied([]netip.Addr) error                { return nil }
+func (nopStack) YieldedAddrs() []netip.Addr                   { return nil }
+func (nopStack) SetFrontends([]netip.Addr)                    {}
+func (nopStack) AnnounceOwners([]netip.Addr)                  {}
+func (nopStack) Announce([]netip.Addr) error                  { return nil }
+func (nopStack) IsAddrInUse(context.Context, netip.Addr) bool { return false }
+func (nopStack) IsIsolated(context.Context) bool              { return true }

@@ -55,8 +55,8 @@ func (h *Host) View(dialled []netip.Addr) (*View, error) {
 	return v, err
 }
 
-// Refusal returns the reason why this host must not answer from a peer's address, or "".
-func (v *View) Refusal(a netip.Addr) string {
+// WhyNotPeerAddr returns the reason why this host must not answer from a peer's address, or "".
+func (v *View) WhyNotPeerAddr(a netip.Addr) string {
 	if !a.IsGlobalUnicast() || a.Zone() != "" {
 		return "not a global unicast address"
 	}
@@ -71,19 +71,19 @@ func (v *View) Refusal(a netip.Addr) string {
 	return ""
 }
 
-// Foreign implements Facts.
-func (h *Host) Foreign(addrs, dialled []netip.Addr) ([]netip.Addr, error) {
+// FilterPeerAddrs implements Facts.
+func (h *Host) FilterPeerAddrs(addrs, dialled []netip.Addr) ([]netip.Addr, error) {
 	view, err := h.View(dialled)
 	if err != nil {
 		return nil, err
 	}
-	return slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return view.Refusal(a.Unmap()) != "" }), nil
+	return slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return view.WhyNotPeerAddr(a.Unmap()) != "" }), nil
 }
 
-// Arrival returns the index of the interface by which the clients of one of this host's addresses
+// Ingress returns the index of the interface by which the clients of one of this host's addresses
 // arrive, and whether that interface has the address. It is the one that has the address, if clients use
 // it at all; else the one with a default route; else the first. It is 0 if all are gone.
-func (v *View) Arrival(a netip.Addr) (index int, has bool) {
+func (v *View) Ingress(a netip.Addr) (index int, has bool) {
 	var candidates []int
 	for _, c := range v.Interfaces {
 		if c.Link != nil && c.Clients && receives(c.Link) {
@@ -113,9 +113,9 @@ func anchor(a, node netip.Addr) netip.Addr {
 	return a.Unmap()
 }
 
-// Listed repeats a netlink listing that was inconsistent because something changed during
+// RetryDump repeats a netlink listing that was inconsistent because something changed during
 // it.
-func Listed[T any](list func() ([]T, error)) (all []T, err error) {
+func RetryDump[T any](list func() ([]T, error)) (all []T, err error) {
 	const tries = 10 // the first succeeds unless the listed things keep changing
 	for range tries {
 		if all, err = list(); !errors.Is(err, netlink.ErrDumpInterrupted) {
@@ -128,7 +128,7 @@ func Listed[T any](list func() ([]T, error)) (all []T, err error) {
 // ownAddrs returns this host's addresses, with the indexes of their interfaces. It remembers them for Lost. The
 // caller holds mu.
 func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
-	addrs, err := Listed(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
+	addrs, err := RetryDump(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
 	if err != nil {
 		return nil, fmt.Errorf("list addresses: %w", err)
 	}
@@ -141,8 +141,8 @@ func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 	return own, nil
 }
 
-// Lost implements Facts.
-func (h *Host) Lost(addrs []netip.Addr) (lost []netip.Addr) {
+// MissingAddrs implements Facts.
+func (h *Host) MissingAddrs(addrs []netip.Addr) (lost []netip.Addr) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.closed {

@@ -15,11 +15,11 @@ const (
 	attrV6Only  = 11 // INET_DIAG_SKV6ONLY
 )
 
-// Listening reports whether a socket gets new connections at an address and a port or, for
+// HasListener reports whether a socket gets new connections at an address and a port or, for
 // unix.IPPROTO_UDP, datagrams from any client. Such a socket is bound to that address or to the wildcard of
 // its family. The IPv6 wildcard includes IPv4, unless the socket is restricted to IPv6. Sockets that are
 // bound to an interface count like any other. For UDP the kernel needs CONFIG_INET_UDP_DIAG.
-func (s *Socket) Listening(protocol uint8, at netip.AddrPort) (found bool, err error) {
+func (s *Socket) HasListener(protocol uint8, at netip.AddrPort) (found bool, err error) {
 	servers := selection{protocol: protocol, states: 1 << Listen, port: at.Port()}
 	if protocol == unix.IPPROTO_UDP {
 		servers.states = 1 << unconnected

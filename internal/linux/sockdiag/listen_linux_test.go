@@ -38,7 +38,7 @@ func TestListening(t *testing.T) {
 				port = ln.Addr().(*net.TCPAddr).Port
 			}
 			for i, a := range []string{"127.0.0.1", "127.0.0.2", "::1"} {
-				gets, err := s.Listening(protocol, netip.AddrPortFrom(netip.MustParseAddr(a), uint16(port)))
+				gets, err := s.HasListener(protocol, netip.AddrPortFrom(netip.MustParseAddr(a), uint16(port)))
 				require.NoError(t, err)
 				require.Equal(t, row.gets[i], gets, a)
 			}
