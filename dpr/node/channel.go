@@ -47,16 +47,18 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	})
 	mux.HandleFunc("POST "+askHolds, handleJSON(func(struct{}) (loadinfo.Holdings, error) { return n.board.Holdings(), nil }))
 	mux.HandleFunc("POST "+askLeave, func(w http.ResponseWriter, r *http.Request) {
-		if err := n.postRetirement(r.Context(), control.From(r)); err != nil {
+		if err := n.postRetirement(r.Context(), control.CallerID(r)); err != nil {
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		}
 	})
 	mux.HandleFunc("POST "+askSettle, func(_ http.ResponseWriter, r *http.Request) {
-		n.confirmer.settle(r.Context(), n.board.Member(control.From(r), time.Now()))
+		n.confirmer.settle(r.Context(), n.board.Member(control.CallerID(r), time.Now()))
 	})
 	mux.HandleFunc("POST "+askTemplates, handleJSON(n.listTemplates))
 	mux.HandleFunc("POST "+askKeep, func(w http.ResponseWriter, r *http.Request) {
-		handleJSON(func(list []templateGroup) (struct{}, error) { return struct{}{}, n.keepCopies(control.From(r), list) })(w, r)
+		handleJSON(func(list []templateGroup) (struct{}, error) {
+			return struct{}{}, n.keepCopies(control.CallerID(r), list)
+		})(w, r)
 	})
 	if n.cfg.Handler != nil {
 		mux.Handle("POST "+askProgram+"/", http.StripPrefix(askProgram, n.cfg.Handler))
@@ -120,7 +122,7 @@ func (n *Node) Call(ctx context.Context, host, path string, question, answer any
 
 // Caller returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
-func Caller(r *http.Request) string { return control.From(r) }
+func Caller(r *http.Request) string { return control.CallerID(r) }
 
 // A syncRequest asks for the connections that were dialled at some addresses. It may name none, and only
 // exchange records.
@@ -139,7 +141,7 @@ type syncResponse struct {
 
 func (n *Node) serveSync(ctx context.Context, q syncRequest) (response syncResponse, err error) {
 	if len(q.Records) > 0 {
-		err = n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Sent: time.Now()}, Records: limitRecords(q.Records)})
+		err = n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: limitRecords(q.Records)})
 	}
 	var opening []servedFlows
 	if err == nil && len(q.Held) > 0 { // first, since they may be established meanwhile
@@ -149,7 +151,7 @@ func (n *Node) serveSync(ctx context.Context, q syncRequest) (response syncRespo
 		response.Flows, err = n.serves(ctx, q.Dialled)
 		response.Flows = append(response.Flows, opening...)
 	}
-	response.Records = n.view.Load().cluster.Hearsay(time.Now())
+	response.Records = n.view.Load().cluster.SyncRecords(time.Now())
 	return response, err
 }
 

@@ -52,7 +52,7 @@ func (n *Node) choose(now time.Time) {
 		evidence := n.gatherEvidence(&s, snap, members)
 		n.addHandshakes(&s, evidence)
 		n.reviewServers(s.Name, evidence, now)
-		verdicts := eligibility.Judge(evidence, s.Proto == dpr.UDP)
+		verdicts := eligibility.Evaluate(evidence, s.Proto == dpr.UDP)
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		told := n.applyVerdicts(snap, verdicts)
 		n.addStandings(&told, &s, evidence, verdicts, now)
@@ -93,7 +93,7 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 			Backup: slices.Index(s.Backup, from.ID) + 1, Strict: s.RefuseIfNoneHealthy,
 		}
 		if p := v.cluster.Peer(h.ID); p != nil {
-			h.Missing = p.State >= cluster.Unreachable
+			h.Unreachable = p.State >= cluster.Unreachable
 		}
 		if server := n.current.Load().server(h.ID); server != nil {
 			h.Check, _ = n.monitor.checkOf(server, s.Name)
@@ -106,7 +106,7 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 			continue
 		}
 		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.Conduct.Ejected)
-		h.Figures = eligibility.Figures{Lasts: report.Conduct.Lasts, Bytes: report.Conduct.Bytes}
+		h.Stats = eligibility.Stats{Duration: report.Conduct.Lasts, Bytes: report.Conduct.Bytes}
 		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == loadinfo.Joining) // the board has one flag for both
 		if !h.Local {
 			n.gatherPaths(h, s.Name, ours, taken)
@@ -119,7 +119,7 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 func reportedCheck(r *loadinfo.ServiceReport) eligibility.Check {
 	switch {
 	case r.Healthy && r.Slow:
-		return eligibility.CheckLags
+		return eligibility.CheckSlow
 	case r.Healthy:
 		return eligibility.CheckPasses
 	case r.Slow:
@@ -137,7 +137,7 @@ func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Add
 		h.Joining = true
 		return
 	}
-	h.Full, h.Addressless = report.Full, all(report.Frontends, netip.Addr.IsUnspecified)
+	h.TableFull, h.NoAddrs = report.Full, all(report.Frontends, netip.Addr.IsUnspecified)
 	best := eligibility.Path{Probe: eligibility.ProbePending}
 	for _, a := range ours {
 		p := eligibility.Path{Frontend: a, NoCounterpart: lacksCounterpart(a, ours, &m, report)}
@@ -185,7 +185,7 @@ func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) 
 		if !v.Eligible() {
 			snap.Excluded[h.ID] = v.Why
 		}
-		if v.Unfit {
+		if v.Excluded {
 			h.Flags |= lb.Unhealthy
 		}
 		for _, u := range v.Unserved {

@@ -63,7 +63,7 @@ func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) 
 	ours := o.frontends(service.Addrs)
 	for _, a := range ours {
 		if !a.IsUnspecified() {
-			why := eligibility.RuledOut(a, lacksCounterpart(a, ours, m, report), report.Full).Why
+			why := eligibility.CauseFromReport(a, lacksCounterpart(a, ours, m, report), report.Full).Why
 			paths = append(paths, Path{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
 		}
 	}

@@ -26,7 +26,7 @@ func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
 	completed := func(key eligibility.PathKey) (uint32, bool) {
 		return engine.Completed(key.Host, key.Service, key.Frontend), engine.PeerID(key.Host) != 0
 	}
-	for _, key := range n.handshakes.Review(completed, now) {
+	for _, key := range n.handshakes.Sweep(completed, now) {
 		note(key, eligibility.Reinstated)
 	}
 	return changed

@@ -302,7 +302,7 @@ func (m *monitor) serverStatus() (list []ServerStatus) {
 		}
 		for name, at := range s.Services {
 			check, _ := m.checkOf(&s, name)
-			answers := check <= eligibility.CheckLags
+			answers := check <= eligibility.CheckSlow
 			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).Open(s.ID, name)}
 		}
 		list = append(list, status)

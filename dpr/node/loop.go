@@ -40,7 +40,7 @@ func (c *Config) patience() time.Duration { return max(patiencePeriods*c.Period,
 func (n *Node) newMachine() *cluster.Machine {
 	return cluster.New(cluster.Config{
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
-		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, Patience: n.cfg.patience(),
+		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.patience(),
 		TakeoverLimit: n.cfg.TakeoverLimit, NoTakeover: n.cfg.NoTakeover || !n.host.canHold(),
 		SameLink: n.shareLink, Admits: func(node netip.AddrPort) bool { return n.current.Load().admits(node.Addr()) },
 	})
@@ -249,11 +249,11 @@ func (n *Node) post(ctx context.Context, e cluster.Event) error {
 
 // postClaim hands the loop a report that needs verifying, if there is room. It never blocks.
 func (n *Node) postClaim(r loadinfo.Report, at time.Time) (room bool) {
-	if len(n.view.Load().cluster.Verifying) >= cluster.MaxClaims {
+	if len(n.view.Load().cluster.Verifying) >= cluster.MaxVerifications {
 		return false
 	}
 	select {
-	case n.claims <- cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &r, Sent: at}}:
+	case n.claims <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
 		signal(n.wake)
 		return true
 	default:
@@ -281,7 +281,7 @@ func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
 		Now: now, Members: n.board.Members(now), Events: events, Joining: v.state == loadinfo.Joining,
-		Own: n.current.Load().dialled(), Lost: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
+		Frontends: n.current.Load().dialled(), LostAddrs: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 	}
 	for i := range in.Members {
 		m := &in.Members[i]
@@ -316,7 +316,7 @@ func (l *loop) carryOut(out *cluster.Output) {
 			l.calls.Go(func() { l.resetForgotten(l.ctx, *p.Member) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
-			l.channel.Renew()
+			l.channel.CloseIdleConnections()
 		}
 	}
 	if l.State() != loadinfo.Joining { // until then it may not have heard from all hosts

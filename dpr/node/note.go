@@ -32,7 +32,7 @@ func (n *Node) inherit() cluster.Event {
 		left.Records = nil
 	}
 	for i := range left.Records {
-		left.Records[i].Age(time.Since(left.Written))
+		left.Records[i].AddAge(time.Since(left.Written))
 	}
 	return cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: left.Records}
 }

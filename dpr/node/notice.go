@@ -73,8 +73,8 @@ func (c *Config) logChanges(before, now *cluster.Output) {
 			if t.to != to || !slices.Contains(t.from, from) {
 				continue
 			}
-			if hosts[j] == nil || p.Heard.Before(since[j]) {
-				since[j] = p.Heard
+			if hosts[j] == nil || p.LastReport.Before(since[j]) {
+				since[j] = p.LastReport
 			}
 			hosts[j] = append(hosts[j], p.ID)
 		}
@@ -98,11 +98,11 @@ func (c *Config) logChanges(before, now *cluster.Output) {
 
 // logTakeover logs that a takeover has begun or ended. Either peer may be nil.
 func (c *Config) logTakeover(was, p *cluster.Peer, now time.Time) {
-	had, has := was != nil && was.Takeover.Attracts(), p != nil && p.Takeover.Attracts()
+	had, has := was != nil && was.Takeover.IsAnnounced(), p != nil && p.Takeover.IsAnnounced()
 	switch {
 	case has && !had:
 		c.Logger.Warn("a host is missing: this one answers at its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
-			"silent", now.Sub(p.Heard).Round(time.Millisecond))
+			"silent", now.Sub(p.LastReport).Round(time.Millisecond))
 	case had && !has:
 		c.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", was.ID,
 			"back", p != nil && p.State == cluster.Alive)

@@ -138,7 +138,7 @@ func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
 	defer cancel()
 	b, err := control.New(control.Config{
 		ID: "b", Listener: hangUp{ln, cancel}, Known: netip.Addr.IsLoopback,
-		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { heard <- control.From(r) + r.URL.Path }),
+		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { heard <- control.CallerID(r) + r.URL.Path }),
 	})
 	require.NoError(t, err)
 	ended := make(chan error, 1)

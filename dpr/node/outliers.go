@@ -23,11 +23,11 @@ func (n *Node) takeSamples(now time.Time) {
 		}
 		samples[key] = append(samples[key], s)
 	}
-	watches := make(map[serverKey]*eligibility.Watch, len(n.watches))
-	keep := func(key serverKey, add func(*eligibility.Watch, []tracking.Sample, time.Time)) {
+	watches := make(map[serverKey]*eligibility.OutlierDetector, len(n.watches))
+	keep := func(key serverKey, add func(*eligibility.OutlierDetector, []tracking.Sample, time.Time)) {
 		w := n.watches[key]
 		if w == nil {
-			w = new(eligibility.Watch)
+			w = new(eligibility.OutlierDetector)
 		}
 		add(w, samples[key], now)
 		watches[key] = w
@@ -36,13 +36,13 @@ func (n *Node) takeSamples(now time.Time) {
 	for i := range current.Services {
 		s := &current.Services[i]
 		if s.Proto == dpr.UDP {
-			keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.Watch).AddDatagrams)
+			keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).AddDatagrams)
 			continue
 		}
-		keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.Watch).Add)
+		keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).Add)
 		for _, server := range current.Servers {
 			if len(server.Services[s.Name]) > 0 {
-				keep(serverKey{server.ID, s.Name}, (*eligibility.Watch).Add)
+				keep(serverKey{server.ID, s.Name}, (*eligibility.OutlierDetector).Add)
 			}
 		}
 	}
@@ -54,7 +54,7 @@ func (n *Node) takeSamples(now time.Time) {
 func (n *Node) reviewServers(service string, hosts []eligibility.Host, now time.Time) {
 	for i := range hosts {
 		if w := n.watches[serverKey{hosts[i].ID, service}]; w != nil {
-			hosts[i].Figures, hosts[i].Ejection = w.Figures(), w.Ejection()
+			hosts[i].Stats, hosts[i].Ejection = w.Stats(), w.Ejection()
 		}
 	}
 	for i := range hosts {
@@ -64,13 +64,13 @@ func (n *Node) reviewServers(service string, hosts []eligibility.Host, now time.
 			continue
 		}
 		was := h.Ejection
-		w.Review(h.ID, hosts, now)
+		w.Update(h.ID, hosts, now)
 		h.Ejection = w.Ejection()
 		if reason := h.Ejection.Reason(); h.Ejection != was && reason.IsFault() {
-			n.cfg.Logger.Warn("a server gets no connections for a while: "+reason.Words(), "host", h.ID, "service", service, "event", "server-ejected")
+			n.cfg.Logger.Warn("a server gets no connections for a while: "+reason.Description(), "host", h.ID, "service", service, "event", "server-ejected")
 		}
 		if h.Local {
-			n.board.SetConduct(service, loadinfo.Conduct{Lasts: h.Figures.Lasts, Bytes: h.Figures.Bytes, Ejected: uint8(h.Ejection)})
+			n.board.SetConduct(service, loadinfo.Conduct{Lasts: h.Stats.Duration, Bytes: h.Stats.Bytes, Ejected: uint8(h.Ejection)})
 		}
 	}
 }

@@ -41,13 +41,13 @@ func (n *Node) addStandings(r *tracking.Verdicts, s *Service, hosts []eligibilit
 		return
 	}
 	v := n.view.Load()
-	n.pauses[s.Name] = cmp.Or(n.pauses[s.Name], new(eligibility.Pauses))
+	n.pauses[s.Name] = cmp.Or(n.pauses[s.Name], new(eligibility.Outages))
 	r.Persistence, r.Unsure = s.Persistence, v.isUnsure()
-	for i, standing := range n.pauses[s.Name].Judge(hosts, verdicts, now) {
-		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: standing.Usable, Awaited: standing.Awaited}
+	for i, standing := range n.pauses[s.Name].Evaluate(hosts, verdicts, now) {
+		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: standing.Usable, Awaited: standing.ReturnsSoon}
 		switch {
 		case hosts[i].Local:
-			r.Barred = verdicts[i].Barred
+			r.Barred = verdicts[i].NoFallback
 		case v.drain&HandNothing != 0:
 			continue
 		default:

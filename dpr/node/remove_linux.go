@@ -82,7 +82,7 @@ func (c *Config) retire(pinned []dpr.Peer) error {
 	if err != nil {
 		return err
 	}
-	defer channel.Renew()
+	defer channel.CloseIdleConnections()
 	peers, unheard := c.findPeers(ring, pinned)
 	errs, telling := make([]error, len(peers)), sync.WaitGroup{}
 	for i, to := range peers {

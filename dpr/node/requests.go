@@ -57,7 +57,7 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 		e.OK = !n.host.Network.IsIsolated(ctx)
 	case cluster.ProbeAddrs:
 		host.Frontends = r.Addrs
-		e.Vacant, e.OK = n.probeAddrs(ctx, *host)
+		e.FreeAddrs, e.OK = n.probeAddrs(ctx, *host)
 	case cluster.Sync:
 		if e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held); e.OK {
 			n.fetchTemplates(ctx, host, r.Addrs)
@@ -143,7 +143,7 @@ func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, dialled []ne
 	ctx, cancel := context.WithTimeout(ctx, syncLimit)
 	defer cancel()
 	var response syncResponse
-	if n.ask(ctx, host, askSync, syncRequest{dialled, held, n.view.Load().cluster.Hearsay(time.Now())}, &response) != nil {
+	if n.ask(ctx, host, askSync, syncRequest{dialled, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
 		return nil, false
 	}
 	return limitRecords(response.Records), len(response.Flows) == 0 || n.installFlows(host.ID, response.Flows, dialled)

@@ -66,7 +66,7 @@ func (l *loop) attract(before, out *cluster.Output) {
 	}
 	var taken []netip.Addr
 	for i := range out.Peers {
-		if t := &out.Peers[i].Takeover; t.Attracts() {
+		if t := &out.Peers[i].Takeover; t.IsAnnounced() {
 			taken = append(taken, t.Addrs...)
 		}
 	}
@@ -212,7 +212,7 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 		p := &out.Peers[i]
 		if !p.Reporting && p.State != cluster.Left {
 			m := *p.Member
-			m.State, m.Age = loadinfo.Down, now.Sub(p.Heard)
+			m.State, m.Age = loadinfo.Down, now.Sub(p.LastReport)
 			s.Members = append(s.Members, m)
 		}
 		switch {
@@ -233,11 +233,11 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 func (n *Node) listTakeovers(out *cluster.Output, now time.Time) (list []Takeover) {
 	for i := range out.Peers {
 		owner := &out.Peers[i]
-		why := fmt.Sprintf("silent for %v", now.Sub(owner.Heard).Round(time.Second))
+		why := fmt.Sprintf("silent for %v", now.Sub(owner.LastReport).Round(time.Second))
 		if owner.State == cluster.Dead {
 			why = "dead: " + why
 		}
-		if t := &owner.Takeover; t.Attracts() {
+		if t := &owner.Takeover; t.IsAnnounced() {
 			list = append(list, Takeover{Host: owner.ID, By: n.cfg.ID, Addrs: t.Addrs, Since: t.Since, Why: why})
 		}
 		id := loadinfo.HashHost(owner.ID)

@@ -203,7 +203,7 @@ func listPeers(out *cluster.Output) map[string]loadinfo.Member {
 		switch {
 		case p.State < cluster.Dead:
 			m.State = loadinfo.Up
-		case p.Covered:
+		case p.HasStandby:
 			m.State = loadinfo.Down
 		default:
 			continue

@@ -24,9 +24,9 @@ type Config struct {
 	Period time.Duration
 	// DeadAfter is the silence after which a host is dead, and its connections are reset.
 	DeadAfter time.Duration
-	// Patience is how long packets wait for a peer that reports but does not sync, and how long a host that
+	// GracePeriod is how long packets wait for a peer that reports but does not sync, and how long a host that
 	// is back may take to start its router.
-	Patience time.Duration
+	GracePeriod time.Duration
 	// TakeoverLimit is how long after a host's last sign of life its addresses may be taken over.
 	TakeoverLimit time.Duration
 	// NoTakeover keeps this host from answering for others.
@@ -51,9 +51,9 @@ type Input struct {
 	// Wanted are the requests that the driver wants to make; only Kind and Peer matter. Those whose turn has
 	// come are in the Output.
 	Wanted []Request
-	// Own are the addresses at which this host is dialled. Lost are those of its addresses that it no longer
+	// Frontends are the addresses at which this host is dialled. Lost are those of its addresses that it no longer
 	// has, perhaps with its node address.
-	Own, Lost []netip.Addr
+	Frontends, LostAddrs []netip.Addr
 	// Yielded are the addresses of other hosts that this one cannot answer for, mostly because another
 	// machine has claimed them.
 	Yielded []netip.Addr
@@ -104,10 +104,10 @@ type Machine struct {
 	// stall is the last time in which a step was overdue, from the step before until the socket has been read.
 	stall struct{ from, to time.Time }
 
-	peers  []*peer // sorted by ID
-	quorum quorum
-	sync   flowSync
-	claims claims
+	peers    []*peer // sorted by ID
+	quorum   quorum
+	sync     flowSync
+	verifier verifier
 }
 
 // New returns a machine without peers. Its first input should have an [Inherit] event, if an earlier router
@@ -138,21 +138,21 @@ func (m *Machine) Step(in Input) *Output {
 		m.stepTakeover(p, &in)
 	}
 	m.stepSync(&in)
-	m.stepClaims()
+	m.stepVerifier()
 	for _, r := range in.Wanted {
 		if p := m.findPeer(r.Peer); p != nil && p.state < Dead {
 			m.request(p, r.Kind, nil)
 		}
 	}
-	m.describePeers()
+	m.exportPeers()
 	return m.out
 }
 
-// describePeers fills in the output's Peers and Save.
-func (m *Machine) describePeers() {
+// exportPeers fills in the output's Peers and Save.
+func (m *Machine) exportPeers() {
 	m.out.Peers = make([]Peer, len(m.peers))
 	for i, p := range m.peers {
-		m.out.Peers[i] = m.describe(p)
+		m.out.Peers[i] = m.exportPeer(p)
 	}
 	// Records also say when each peer was last seen, and that must not become too old.
 	const savesPerLimit = 16

@@ -11,8 +11,8 @@ import (
 // this host hears most of the others.
 
 const (
-	// maxMisses is how many lost pings in a row make a host unreachable. Random loss rarely hits three.
-	maxMisses = 3
+	// maxLostPings is how many lost pings in a row make a host unreachable. Random loss rarely hits three.
+	maxLostPings = 3
 	// pausePeriods is the longest normal gap between two steps, and the longest loss of quorum that one late
 	// report explains, in periods.
 	pausePeriods = 4
@@ -26,35 +26,35 @@ const (
 
 // A detector holds the evidence about a peer since its last timely report.
 type detector struct {
-	misses     int           // pings that were lost in a row
-	pinged     time.Time     // when the last ping that has ended was sent
-	responded  time.Time     // the last response
-	responding time.Time     // the first response since it was last unreachable
-	routerless bool          // the last response said that its flows have ended with its router
-	silence    time.Duration // how long this host has listened without a sign that the peer's flows go on
-	dead       bool
+	lostPings       int           // pings that were lost in a row
+	lastPing        time.Time     // when the last ping that has ended was sent
+	lastResponse    time.Time     // the last response
+	respondingSince time.Time     // the first response since it was last unreachable
+	routerless      bool          // the last response said that its flows have ended with its router
+	silence         time.Duration // how long this host has listened without a sign that the peer's flows go on
+	dead            bool
 }
 
 // A quorum says whether this host can tell a peer's failure from that of the network.
 type quorum struct {
-	lost        time.Time // since when there is none; zero while there is one
-	lastLacked  time.Time // the last step without one
-	gateway     bool      // it responded to the last ping
+	lostSince   time.Time // since when there is none; zero while there is one
+	lastWithout time.Time // the last step without one
+	gatewayUp   bool      // it responded to the last ping
 	gatewayCall call
 }
 
-func (q *quorum) holds() bool { return q.lost.IsZero() }
+func (q *quorum) holds() bool { return q.lostSince.IsZero() }
 
 func (m *Machine) handlePing(p *peer, e *Event) {
 	d := &p.detector
-	d.pinged = e.Sent
+	d.lastPing = e.Sent
 	if e.OK {
-		m.noteResponse(p, e.Refused && !p.pinned)
+		m.recordResponse(p, e.Refused && !p.pinned)
 	} else {
-		d.misses++
+		d.lostPings++
 	}
-	if d.misses >= maxMisses {
-		d.responding = time.Time{}
+	if d.lostPings >= maxLostPings {
+		d.respondingSince = time.Time{}
 	}
 	p.calls[Ping].notBefore = e.Sent.Add(m.cfg.Period / 2)
 	if d.dead {
@@ -62,25 +62,25 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 	}
 }
 
-// noteResponse records that a peer's kernel is there.
-func (m *Machine) noteResponse(p *peer, routerless bool) {
+// recordResponse records that a peer's kernel is there.
+func (m *Machine) recordResponse(p *peer, routerless bool) {
 	d := &p.detector
-	d.misses, d.responded, d.routerless = 0, m.earliestArrival(m.now), routerless
-	if d.responding.IsZero() {
-		d.responding = m.now
+	d.lostPings, d.lastResponse, d.routerless = 0, m.earliestArrival(m.now), routerless
+	if d.respondingSince.IsZero() {
+		d.respondingSince = m.now
 	}
 	if !routerless {
 		d.silence, d.dead = 0, false
 	}
-	if !m.isGivenUp(p) {
-		p.seen = m.now
+	if !m.isDeclaredDead(p) {
+		p.lastSeen = m.now
 	}
 }
 
 func (m *Machine) handleGateway(e *Event) {
 	q := &m.quorum
 	if q.gatewayCall.endCall(e) {
-		q.gateway, q.gatewayCall.notBefore = e.OK, e.Sent.Add(m.cfg.Period)
+		q.gatewayUp, q.gatewayCall.notBefore = e.OK, e.Sent.Add(m.cfg.Period)
 	}
 }
 
@@ -95,64 +95,64 @@ func (m *Machine) detectFailures(listened time.Duration) {
 		} else if pinged.IsZero() || m.since(pinged) <= m.periods(pausePeriods) { // while a result is overdue, nobody listens
 			p.detector.silence += listened
 		}
-		p.state = m.judge(p)
+		p.state = m.stateOf(p)
 	}
 	if m.hasQuorum() {
-		m.quorum.lost = time.Time{}
+		m.quorum.lostSince = time.Time{}
 	} else if m.quorum.holds() {
-		m.quorum.lost = m.now
+		m.quorum.lostSince = m.now
 	}
 	if !m.quorum.holds() {
-		m.quorum.lastLacked = m.now
+		m.quorum.lastWithout = m.now
 	}
 	for _, p := range m.peers {
 		if p.state == Alive || p.state == Left {
 			continue
 		}
-		m.weighSilence(p)
-		if p.state = m.judge(p); p.state != Left {
+		m.checkSilence(p)
+		if p.state = m.stateOf(p); p.state != Left {
 			m.request(p, Ping, nil)
 		}
 	}
 }
 
-// weighSilence declares a late peer dead, and later retires it.
-func (m *Machine) weighSilence(p *peer) {
+// checkSilence declares a late peer dead, and later retires it.
+func (m *Machine) checkSilence(p *peer) {
 	d := &p.detector
 	switch {
 	case d.dead:
 	case !m.quorum.holds():
-		d.misses = 0
-		if m.since(m.quorum.lost) >= m.periods(pausePeriods) {
+		d.lostPings = 0
+		if m.since(m.quorum.lostSince) >= m.periods(pausePeriods) {
 			d.silence = 0
 		}
-	case d.silence-m.since(d.pinged) < m.cfg.DeadAfter: // pings from before a suspension prove nothing
-	case d.misses >= maxMisses || d.routerless:
-		d.dead, p.died, m.sync.news = true, m.now, m.now
-		p.covered = latest(p.covered, m.quorum.lastLacked) // no standby could act until then
+	case d.silence-m.since(d.lastPing) < m.cfg.DeadAfter: // pings from before a suspension prove nothing
+	case d.lostPings >= maxLostPings || d.routerless:
+		d.dead, p.diedAt, m.sync.lastDeparture = true, m.now, m.now
+		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout) // no standby could act until then
 	}
-	if m.isGivenUp(p) && m.since(p.seen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.seen) > absenceLimit) {
+	if m.isDeclaredDead(p) && m.since(p.lastSeen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.lastSeen) > absenceLimit) {
 		m.retire(p, m.now)
 	}
 }
 
-// isGivenUp reports whether some host has declared a peer dead, and no report contradicts that. Such a peer has no
+// isDeclaredDead reports whether some host has declared a peer dead, and no report contradicts that. Such a peer has no
 // vote, and no packets wait for it. Whatever responds at its address may be another machine.
-func (m *Machine) isGivenUp(p *peer) bool {
-	return !p.timely && (p.detector.dead || p.died.After(p.heard.Add(m.cfg.DeadAfter/2)))
+func (m *Machine) isDeclaredDead(p *peer) bool {
+	return !p.timely && (p.detector.dead || p.diedAt.After(p.lastReport.Add(m.cfg.DeadAfter/2)))
 }
 
-func (m *Machine) judge(p *peer) State {
+func (m *Machine) stateOf(p *peer) State {
 	switch d := &p.detector; {
 	case p.timely:
 		return Alive
-	case !p.retired.IsZero():
+	case !p.retiredAt.IsZero():
 		return Left
 	case d.dead:
 		return Dead
-	case d.misses >= maxMisses:
+	case d.lostPings >= maxLostPings:
 		return Unreachable
-	case m.since(d.responded) < cadence.LateAfter(m.cfg.Period):
+	case m.since(d.lastResponse) < cadence.LateAfter(m.cfg.Period):
 		return Silent
 	}
 	return Suspect
@@ -168,7 +168,7 @@ func (m *Machine) hasQuorum() bool {
 		case p.state == Left:
 		case p.state <= Silent:
 			present++
-		case p.state == Dead, m.isGivenUp(p), m.since(p.seen) > absenceLimit:
+		case p.state == Dead, m.isDeclaredDead(p), m.since(p.lastSeen) > absenceLimit:
 			voteless++
 		default:
 			absent++
@@ -176,11 +176,11 @@ func (m *Machine) hasQuorum() bool {
 	}
 	q := &m.quorum
 	if present > 1 || absent > 1 || absent+voteless == 0 {
-		q.gateway, q.gatewayCall = false, call{}
+		q.gatewayUp, q.gatewayCall = false, call{}
 		return present > absent
 	}
 	if m.startCall(&q.gatewayCall) {
 		m.out.Requests = append(m.out.Requests, Request{Kind: PingGateway, Sent: m.now})
 	}
-	return q.gateway
+	return q.gatewayUp
 }

@@ -51,7 +51,7 @@ func (w *world) startRouter(h *host) {
 	h.boots++
 	r := &router{
 		machine: cluster.New(cluster.Config{
-			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), Patience: w.duration(w.patience),
+			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), GracePeriod: w.duration(w.patience),
 			TakeoverLimit: w.duration(w.takeoverLimit), NoTakeover: h.noTakeover, MaxPeers: maxHosts,
 			SameLink: func(_, _ *loadinfo.Member) bool { return true },
 		}),
@@ -61,7 +61,7 @@ func (w *world) startRouter(h *host) {
 	if saved := h.kernel.saved; saved != nil {
 		records := saved.Records(saved.Now)
 		for i := range records {
-			records[i].Age(w.timeAt(w.now).Sub(saved.Now))
+			records[i].AddAge(w.timeAt(w.now).Sub(saved.Now))
 		}
 		r.post(cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: records})
 	}
@@ -126,7 +126,7 @@ func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
 	}
 	switch e := &h.router.board[numberOf(report.ID)]; {
 	case e.report == nil || e.report.Incarnation != report.Incarnation:
-		h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: report, Sent: w.timeAt(w.now)}})
+		h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: report, Sent: w.timeAt(w.now)}})
 	case sent > e.sent:
 		h.acceptReport(report, sent, w.now)
 	}
@@ -149,7 +149,7 @@ func (h *host) acceptReport(report *loadinfo.Report, sent, heard int) {
 func (w *world) step(h *host) {
 	r := h.router
 	in := cluster.Input{
-		Now: w.timeAt(w.now), Events: r.events, Own: h.own, Joining: w.now < r.started+joinTime,
+		Now: w.timeAt(w.now), Events: r.events, Frontends: h.own, Joining: w.now < r.started+joinTime,
 		Members: make([]loadinfo.Member, 0, len(w.hosts)-1),
 	}
 	for i := range w.hosts {
@@ -161,7 +161,7 @@ func (w *world) step(h *host) {
 		}
 	}
 	if h.addrless {
-		in.Lost = h.own
+		in.LostAddrs = h.own
 	}
 	for i := range r.yielded.all() {
 		in.Yielded = append(in.Yielded, addrOf(i))
@@ -184,7 +184,7 @@ func describe(out *cluster.Output) string {
 	var b strings.Builder
 	for _, p := range out.Peers {
 		fmt.Fprintf(&b, "%s %v%s", p.ID, p.State, [...]string{"", " INHERITED", " SYNCING", " ACTIVE", " FINAL"}[p.Takeover.Phase])
-		if p.Covered {
+		if p.HasStandby {
 			b.WriteString(" covered")
 		}
 		if p.SyncFailed {
@@ -202,13 +202,13 @@ func (w *world) applyOutput(h *host) {
 		p := &r.out.Peers[i]
 		peer := w.hosts[numberOf(p.ID)]
 		captured |= setOf(p.Takeover.Addrs)
-		if p.Takeover.Attracts() {
+		if p.Takeover.IsAnnounced() {
 			attracted |= setOf(p.Takeover.Addrs)
 		}
 		if p.State >= cluster.Dead {
 			w.resetFlows(h, k.known&peer.served, "their serving host is gone")
 		}
-		if p.State >= cluster.Dead && !p.Covered {
+		if p.State >= cluster.Dead && !p.HasStandby {
 			w.abortFlows(h, peer)
 		}
 	}
@@ -274,7 +274,7 @@ func (w *world) startRequest(h *host, q *cluster.Request) {
 		}
 	case cluster.ProbeAddrs:
 		if e.OK = len(q.Addrs) > 0 && w.isAnswered(h, peer); !e.OK {
-			e.Vacant = q.Addrs
+			e.FreeAddrs = q.Addrs
 		}
 		w.respond(r, period/2, e)
 	case cluster.Verify:
@@ -325,9 +325,9 @@ func (w *world) sync(h *host, r *router, peer *host, q *cluster.Request) {
 		return
 	}
 	now := w.timeAt(w.now)
-	e.OK, e.Records = true, peer.router.out.Hearsay(now)
-	if records := r.out.Hearsay(now); len(records) > 0 {
-		peer.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Peer: h.id}, Records: records})
+	e.OK, e.Records = true, peer.router.out.SyncRecords(now)
+	if records := r.out.SyncRecords(now); len(records) > 0 {
+		peer.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Peer: h.id}, Records: records})
 	}
 	h.kernel.known |= w.flowsAt(q.Addrs) & peer.served &^ w.young
 	if w.sloppy == 0 { // otherwise the Machine may not learn of the success

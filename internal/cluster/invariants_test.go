@@ -228,7 +228,7 @@ func agrees(p *cluster.Peer, f fate, covered bool) bool {
 	case lives:
 		return p != nil && p.State == cluster.Alive && !p.SyncFailed
 	case dead:
-		return p != nil && p.State == cluster.Dead && p.Covered == covered
+		return p != nil && p.State == cluster.Dead && p.HasStandby == covered
 	case retired:
 		return p == nil || p.State == cluster.Left
 	}

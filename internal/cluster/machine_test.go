@@ -37,10 +37,10 @@ func newBench(period time.Duration, options ...func(*cluster.Config)) *bench {
 	self := memberOf(0)
 	b := &bench{
 		cfg: cluster.Config{
-			ID: self.ID, Node: self.Node, Period: period, DeadAfter: 54 * period, Patience: 20 * period, TakeoverLimit: 200 * period,
+			ID: self.ID, Node: self.Node, Period: period, DeadAfter: 54 * period, GracePeriod: 20 * period, TakeoverLimit: 200 * period,
 			MaxPeers: maxHosts, SameLink: func(_, _ *loadinfo.Member) bool { return true },
 		},
-		in:      cluster.Input{Now: epoch, Own: self.Frontends},
+		in:      cluster.Input{Now: epoch, Frontends: self.Frontends},
 		members: []loadinfo.Member{memberOf(1), memberOf(2)},
 		respond: func(*cluster.Event) {},
 	}
@@ -73,7 +73,7 @@ func (b *bench) step(d time.Duration, events ...cluster.Event) {
 		there := slices.ContainsFunc(b.members, func(m loadinfo.Member) bool { return m.ID == q.Peer && !b.silent.has(numberOf(m.ID)) })
 		e := cluster.Event{Request: q, OK: there || q.Kind == cluster.PingGateway}
 		if q.Kind == cluster.ProbeAddrs && !there {
-			e.Vacant = q.Addrs
+			e.FreeAddrs = q.Addrs
 		}
 		b.respond(&e)
 		b.in.Events, b.requests = append(b.in.Events, e), append(b.requests, q)
@@ -101,19 +101,19 @@ func (b *bench) failSyncsWith(peer string) {
 }
 
 func hearsay(records ...cluster.Record) cluster.Event {
-	return cluster.Event{Request: cluster.Request{Kind: cluster.Hearsay, Peer: "c"}, Records: records}
+	return cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Peer: "c"}, Records: records}
 }
 
 func recordOf(i int, state cluster.State, silence time.Duration) cluster.Record {
 	m := memberOf(i)
-	return cluster.Record{ID: m.ID, Incarnation: m.Incarnation, Node: m.Node, Frontends: m.Frontends, Pinned: true, State: state, Heard: silence, Seen: silence}
+	return cluster.Record{ID: m.ID, Incarnation: m.Incarnation, Node: m.Node, Frontends: m.Frontends, Pinned: true, State: state, SinceReport: silence, SinceSeen: silence}
 }
 
 // Flows whose handshakes were under way during the first sync are found only by the second.
 func TestHoldEndsAfterTheSecondSync(t *testing.T) {
 	b := newBench(time.Second)
 	b.run(2)
-	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Equal(t, b.in.Frontends, b.out.Hold)
 	b.run(1)
 	require.Empty(t, b.out.Hold)
 	b.run(100)
@@ -124,7 +124,7 @@ func TestHostThatIsAloneHoldsForItsPatience(t *testing.T) {
 	b := newBench(time.Second)
 	b.members = nil
 	b.run(19)
-	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Equal(t, b.in.Frontends, b.out.Hold)
 	b.run(2)
 	require.Empty(t, b.out.Hold)
 }
@@ -148,7 +148,7 @@ func TestContestedAddressesAreHeldAndAnnounced(t *testing.T) {
 	b.run(10)
 	b.members[0].Takeovers, b.announced = hashesOf(only(0)), nil
 	b.run(10)
-	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Equal(t, b.in.Frontends, b.out.Hold)
 	require.Len(t, b.announced, 10)
 	b.members[0].Takeovers, b.requests = nil, nil
 	b.run(3)
@@ -160,7 +160,7 @@ func TestFailingSyncsBackOff(t *testing.T) {
 	b := newBench(time.Second)
 	b.failSyncsWith("b")
 	b.run(19)
-	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Equal(t, b.in.Frontends, b.out.Hold)
 	require.False(t, b.out.Peer("b").SyncFailed)
 	var pauses []float64
 	for times := b.sentAt(cluster.Sync, "b"); len(times) > 1; times = times[1:] {
@@ -187,7 +187,7 @@ func TestFailingQueriesBackOffAndRevealAClosedPort(t *testing.T) {
 
 // A host's death does not show that an unknown flow was its own, until all others have synced.
 func TestDeathWaitsForSyncs(t *testing.T) {
-	b := newBench(time.Second, func(c *cluster.Config) { c.Patience = 100 * time.Second })
+	b := newBench(time.Second, func(c *cluster.Config) { c.GracePeriod = 100 * time.Second })
 	b.run(10)
 	b.silent = only(1)
 	b.failSyncsWith("c")
@@ -228,10 +228,10 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 	}{
 		"all":                   {func(*bench) {}, []netip.Addr{node, other}},
 		"not one of a peer":     {func(b *bench) { b.members[1].Frontends = []netip.Addr{other} }, []netip.Addr{node}},
-		"not one of this host":  {func(b *bench) { b.in.Own = []netip.Addr{other} }, []netip.Addr{node}},
-		"only those vacant":     {probe(func(e *cluster.Event) { e.Vacant = e.Vacant[:1] }), []netip.Addr{node}},
+		"not one of this host":  {func(b *bench) { b.in.Frontends = []netip.Addr{other} }, []netip.Addr{node}},
+		"only those vacant":     {probe(func(e *cluster.Event) { e.FreeAddrs = e.FreeAddrs[:1] }), []netip.Addr{node}},
 		"none if it is there":   {probe(func(e *cluster.Event) { e.OK = true }), nil},
-		"none that it has not":  {probe(func(e *cluster.Event) { e.Vacant = []netip.Addr{addrOf(7)} }), nil},
+		"none that it has not":  {probe(func(e *cluster.Event) { e.FreeAddrs = []netip.Addr{addrOf(7)} }), nil},
 		"none if a peer has it": {func(b *bench) { b.members[1].Takeovers = hashesOf(only(1)) }, nil},
 		"none if not admitted": {func(b *bench) {
 			b.cfg.Admits = func(at netip.AddrPort) bool { return at.Addr() != node }
@@ -255,7 +255,7 @@ func TestHostComesBackWithAnotherID(t *testing.T) {
 	b.run(10)
 	b.silent = only(1)
 	b.run(15)
-	require.True(t, b.out.Peer("b").Takeover.Attracts())
+	require.True(t, b.out.Peer("b").Takeover.IsAnnounced())
 	b.members[0].ID = "d"
 	b.run(5)
 	b.step(0, hearsay(recordOf(1, cluster.Dead, time.Minute)))
@@ -279,43 +279,43 @@ func TestHearsayKillsNoHostThatReports(t *testing.T) {
 	b := newBench(time.Second)
 	b.run(10)
 	dead, left := recordOf(1, cluster.Dead, time.Hour), recordOf(2, cluster.Left, time.Hour)
-	dead.GivenUp = true
+	dead.DeclaredDead = true
 	b.step(0, hearsay(dead, left))
 	b.run(3)
 	b.silent = only(1) | only(2)
 	b.run(3)
 	require.Equal(t, []cluster.State{cluster.Suspect, cluster.Suspect}, []cluster.State{b.out.Peer("b").State, b.out.Peer("c").State})
-	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Equal(t, b.in.Frontends, b.out.Hold)
 }
 
 // Its peers have given up its flows by then, and no sync can tell it more.
 func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
 	b := newBench(time.Second)
-	b.in.Own = []netip.Addr{addrOf(0), addrOf(8)}
+	b.in.Frontends = []netip.Addr{addrOf(0), addrOf(8)}
 	b.run(10)
-	b.in.Lost, b.silent = b.in.Own[:1], only(1)|only(2)
+	b.in.LostAddrs, b.silent = b.in.Frontends[:1], only(1)|only(2)
 	b.run(50)
-	require.Equal(t, b.in.Own, b.out.Hold)
+	require.Equal(t, b.in.Frontends, b.out.Hold)
 	b.run(10)
-	require.Equal(t, b.in.Lost, b.out.Hold)
+	require.Equal(t, b.in.LostAddrs, b.out.Hold)
 }
 
 func claimFrom(id string, boot uint64) cluster.Event {
-	return cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &loadinfo.Report{ID: id, Incarnation: boot, Node: memberOf(3).Node}}}
+	return cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: id, Incarnation: boot, Node: memberOf(3).Node}}}
 }
 
 func TestClaimsAreVerifiedOnceAndBounded(t *testing.T) {
 	b := newBench(time.Second)
 	b.members = nil
-	b.step(0, claimFrom("d", 1), claimFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.Claim, Report: &loadinfo.Report{ID: "e"}}})
+	b.step(0, claimFrom("d", 1), claimFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: "e"}}})
 	require.Len(t, b.out.Requests, 1)
 	require.Equal(t, []netip.AddrPort{memberOf(3).Node}, b.out.Verifying)
 	require.Empty(t, b.out.Peers)
-	for i := range 2 * cluster.MaxClaims {
+	for i := range 2 * cluster.MaxVerifications {
 		b.in.Events = append(b.in.Events, claimFrom(fmt.Sprint(i), 1))
 	}
 	b.step(0)
-	require.Len(t, b.out.Requests, cluster.MaxClaims)
+	require.Len(t, b.out.Requests, cluster.MaxVerifications)
 	b.in.Events = nil // all results are lost
 	b.run(20)
 	require.Empty(t, b.out.Verifying)
@@ -380,7 +380,7 @@ func (s *script) record() cluster.Record {
 	return cluster.Record{
 		ID: choose(s, "d", "e", "f", "g", "a", "b", "c", ""), Incarnation: uint64(s.next() % 3), Node: memberOf(s.next() % maxHosts).Node,
 		Frontends: s.addrs(), Offers: []cluster.Offer{{Frontends: s.addrs()}}, Pinned: s.flag(), State: cluster.State(s.next() % 7),
-		Heard: s.duration(), Seen: s.duration(), Retired: s.duration(), GivenUp: s.flag(), Died: s.duration(), Covered: s.flag(), Taken: s.addrs(),
+		SinceReport: s.duration(), SinceSeen: s.duration(), SinceRetired: s.duration(), DeclaredDead: s.flag(), SinceDead: s.duration(), HasStandby: s.flag(), TakenOver: s.addrs(),
 	}
 }
 
@@ -394,7 +394,7 @@ func (s *script) event(b *bench) cluster.Event {
 		e.Kind, e.Peer, e.Sent = cluster.Kind(s.next()%int(cluster.Inherit+2)), choose(s, "a", "b", "c", "d", ""), b.in.Now.Add(s.duration())
 		e.Report = choose(s, e.Report, nil)
 	}
-	e.OK, e.Refused, e.Pinned, e.Vacant = s.flag(), s.flag(), s.flag(), s.addrs()
+	e.OK, e.Refused, e.Pinned, e.FreeAddrs = s.flag(), s.flag(), s.flag(), s.addrs()
 	for range s.next() % 4 {
 		e.Records = append(e.Records, s.record())
 	}
@@ -420,7 +420,7 @@ func FuzzStep(f *testing.F) {
 			case 1:
 				b.members[s.next()%2].Takeovers = hashesOf(set(s.next()))
 			case 2:
-				b.in.Events, b.in.Yielded, b.in.Lost, b.in.Joining = nil, s.addrs(), s.addrs(), s.flag()
+				b.in.Events, b.in.Yielded, b.in.LostAddrs, b.in.Joining = nil, s.addrs(), s.addrs(), s.flag()
 			case 3:
 				b.run(s.next() % 16)
 			default:
@@ -434,7 +434,7 @@ func FuzzStep(f *testing.F) {
 				b.out.Records(b.in.Now)
 			}
 		}
-		b.silent, b.in.Yielded, b.in.Lost, b.in.Joining = 0, nil, nil, false
+		b.silent, b.in.Yielded, b.in.LostAddrs, b.in.Joining = 0, nil, nil, false
 		b.members[0].Takeovers, b.members[1].Takeovers = nil, nil
 		b.run(10)
 		// Hosts that were made up may outvote the real ones for an hour, and are remembered for another.
@@ -444,7 +444,7 @@ func FuzzStep(f *testing.F) {
 		b.run(30)
 		require.Equal(t, "b alive, c alive, holds []", describe(b.out))
 		require.Empty(t, b.out.Verifying)
-		require.Empty(t, b.out.Hearsay(b.in.Now))
+		require.Empty(t, b.out.SyncRecords(b.in.Now))
 		b.requests = nil
 		b.run(20)
 		require.Empty(t, b.requests)

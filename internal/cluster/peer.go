@@ -43,17 +43,17 @@ type Peer struct {
 	State State
 	// Reporting says that Member is among the input's Members.
 	Reporting bool
-	// Heard is when its last report came, here or at the host that told of it.
-	Heard time.Time
-	// Covered says that some host answers at its addresses, did a moment ago, or may yet have to take its turn.
-	Covered bool
+	// LastReport is when its last report came, here or at the host that told of it.
+	LastReport time.Time
+	// HasStandby says that some host answers at its addresses, did a moment ago, or may yet have to take its turn.
+	HasStandby bool
 	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
 	SyncFailed bool
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover
 
-	pinned              bool
-	seen, died, retired time.Time
+	pinned                      bool
+	lastSeen, diedAt, retiredAt time.Time
 }
 
 // A peer holds all evidence about one host.
@@ -61,30 +61,30 @@ type peer struct {
 	inherited bool // the last router knew it, and had not given it up
 
 	*loadinfo.Member
-	state     State
-	reporting bool      // Member is among the input's Members
-	timely    bool      // and its report is not late
-	pinned    bool      // the flows that it serves for others outlive its router
-	received  time.Time // when its last report was read here
-	heard     time.Time // when it is known to have reported, here or elsewhere
-	seen      time.Time // its last sign of life
-	died      time.Time // when this host or another last declared it dead
-	retired   time.Time // since when it is gone for good; zero if it is not
-	covered   time.Time // when some host last answered at its addresses
+	state        State
+	reporting    bool      // Member is among the input's Members
+	timely       bool      // and its report is not late
+	pinned       bool      // the flows that it serves for others outlive its router
+	lastReceived time.Time // when its last report was read here
+	lastReport   time.Time // when it is known to have reported, here or elsewhere
+	lastSeen     time.Time // its last sign of life
+	diedAt       time.Time // when this host or another last declared it dead
+	retiredAt    time.Time // since when it is gone for good; zero if it is not
+	lastStandby  time.Time // when some host last answered at its addresses
 
 	detector detector
 	sync     peerSync
 	takeover takeover
 	calls    [peerCalls]call
-	saved    summary
+	saved    savedState
 }
 
-// A summary is what makes a peer's record worth saving again when it changes.
-type summary struct {
-	state    State
-	phase    Phase
-	covered  bool
-	expected bool // it is not given up
+// A savedState is what makes a peer's record worth saving again when it changes.
+type savedState struct {
+	state      State
+	phase      Phase
+	hasStandby bool
+	expected   bool // it is not given up
 }
 
 func (m *Machine) findIndex(id string) (int, bool) {
@@ -100,7 +100,7 @@ func (m *Machine) findPeer(id string) *peer {
 
 func (m *Machine) addPeer(member *loadinfo.Member) *peer {
 	p := &peer{Member: member, state: Suspect, pinned: true}
-	p.takeover.turnsBegan = m.now
+	p.takeover.electionStart = m.now
 	i, _ := m.findIndex(member.ID)
 	m.peers, m.out.Save = slices.Insert(m.peers, i, p), true
 	return p
@@ -134,7 +134,7 @@ func (m *Machine) observeMembers(members []loadinfo.Member) {
 	m.peers = slices.DeleteFunc(m.peers, func(p *peer) bool {
 		renamed := !p.reporting && slices.Contains(claimed, p.Node)
 		// By then no other host may take its addresses, or wait for its flows.
-		outdated := p.state == Left && !p.timely && m.since(p.retired) > m.retention()+m.cfg.DeadAfter
+		outdated := p.state == Left && !p.timely && m.since(p.retiredAt) > m.retention()+m.cfg.DeadAfter
 		m.out.Save = m.out.Save || renamed || outdated
 		return renamed || outdated
 	})
@@ -145,19 +145,19 @@ func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
 	p.timely = member.Age <= lateAfter
 	if p.timely {
 		m.wakeAt(heard.Add(lateAfter + time.Millisecond))
-	} else if p.heard.Sub(heard) > lateAfter {
+	} else if p.lastReport.Sub(heard) > lateAfter {
 		return // a peer has told of a later report
 	}
 	m.out.Save = m.out.Save || !sameDescription(p.Member, member)
 	p.Member, p.reporting = member, true
-	if heard.Sub(p.received) < time.Millisecond {
+	if heard.Sub(p.lastReceived) < time.Millisecond {
 		return
 	}
-	if heard.Sub(p.received) > lateAfter+m.periodOf(p) {
-		m.sync.dirty = m.now // it had the time to take this host over, and to give the addresses back
+	if heard.Sub(p.lastReceived) > lateAfter+m.periodOf(p) {
+		m.sync.dirtyAt = m.now // it had the time to take this host over, and to give the addresses back
 	}
-	p.received = heard
-	m.noteReport(p, m.earliestArrival(heard))
+	p.lastReceived = heard
+	m.recordReport(p, m.earliestArrival(heard))
 }
 
 // earliestArrival returns when a message that was read at a time may have arrived. After a stall it may have
@@ -169,25 +169,25 @@ func (m *Machine) earliestArrival(read time.Time) time.Time {
 	return read
 }
 
-// noteReport records that a peer has reported at a time.
-func (m *Machine) noteReport(p *peer, at time.Time) {
-	p.heard, p.seen = latest(p.heard, at), latest(p.seen, at)
-	if !p.retired.IsZero() && m.reportedAfter(p, p.retired) {
-		p.retired, m.out.Save = time.Time{}, true
+// recordReport records that a peer has reported at a time.
+func (m *Machine) recordReport(p *peer, at time.Time) {
+	p.lastReport, p.lastSeen = latest(p.lastReport, at), latest(p.lastSeen, at)
+	if !p.retiredAt.IsZero() && m.reportedAfter(p, p.retiredAt) {
+		p.retiredAt, m.out.Save = time.Time{}, true
 	}
 }
 
 // reportedAfter reports whether a peer's router ran after a time. A report that comes a little later may
 // have been on its way.
 func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
-	return p.heard.Sub(t) > cadence.LateAfter(m.periodOf(p))
+	return p.lastReport.Sub(t) > cadence.LateAfter(m.periodOf(p))
 }
 
 // retire records that a peer has been gone for good since a time, unless it has reported since. The other
 // hosts are told.
 func (m *Machine) retire(p *peer, at time.Time) {
 	if !m.reportedAfter(p, at) {
-		p.retired, m.sync.news, m.out.Save = at, m.now, true
+		p.retiredAt, m.sync.lastDeparture, m.out.Save = at, m.now, true
 	}
 }
 
@@ -203,18 +203,18 @@ func sameDescription(a, b *loadinfo.Member) bool {
 	return a.Incarnation == b.Incarnation && a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
 }
 
-func (m *Machine) describe(p *peer) Peer {
+func (m *Machine) exportPeer(p *peer) Peer {
 	// The grace period lets another standby step in, or a host that is back start its router.
-	covered := p.state != Left && m.since(p.covered) < m.cfg.Patience+m.periods(2*turnPeriods)
+	covered := p.state != Left && m.since(p.lastStandby) < m.cfg.GracePeriod+m.periods(2*turnPeriods)
 	var died time.Time
-	if m.isGivenUp(p) {
-		died = p.died
+	if m.isDeclaredDead(p) {
+		died = p.diedAt
 	}
-	if now := (summary{p.state, p.takeover.Phase, covered, died.IsZero()}); now != p.saved {
+	if now := (savedState{p.state, p.takeover.Phase, covered, died.IsZero()}); now != p.saved {
 		p.saved, m.out.Save = now, true
 	}
 	return Peer{
-		Member: p.Member, State: p.state, Reporting: p.reporting, Heard: p.heard, Covered: covered, SyncFailed: p.sync.failed,
-		Takeover: p.takeover.Takeover, pinned: p.pinned, seen: p.seen, died: died, retired: p.retired,
+		Member: p.Member, State: p.state, Reporting: p.reporting, LastReport: p.lastReport, HasStandby: covered, SyncFailed: p.sync.failed,
+		Takeover: p.takeover.Takeover, pinned: p.pinned, lastSeen: p.lastSeen, diedAt: died, retiredAt: p.retiredAt,
 	}
 }

@@ -21,17 +21,17 @@ type Record struct {
 	// Pinned says that the flows that the host serves for others outlive its router.
 	Pinned bool  `json:"pinned"`
 	State  State `json:"state"`
-	// Heard, Seen and Retired are the times since its last report, since its last sign of life and, if it has
+	// SinceReport, Seen and Retired are the times since its last report, since its last sign of life and, if it has
 	// Left, since then. Hosts share no clock.
-	Heard   time.Duration `json:"heard"`
-	Seen    time.Duration `json:"seen"`
-	Retired time.Duration `json:"retired,omitzero"`
-	// GivenUp says that it was declared dead, Died ago, and has not reported since, whatever its State is by now.
-	GivenUp bool          `json:"given_up,omitzero"`
-	Died    time.Duration `json:"died,omitzero"`
-	// Covered and Taken matter only to the next router. Taken lists the addresses that this host has taken over.
-	Covered bool         `json:"covered,omitzero"`
-	Taken   []netip.Addr `json:"taken,omitempty"`
+	SinceReport  time.Duration `json:"heard"`
+	SinceSeen    time.Duration `json:"seen"`
+	SinceRetired time.Duration `json:"retired,omitzero"`
+	// DeclaredDead says that it was declared dead, Died ago, and has not reported since, whatever its State is by now.
+	DeclaredDead bool          `json:"given_up,omitzero"`
+	SinceDead    time.Duration `json:"died,omitzero"`
+	// HasStandby and Taken matter only to the next router. Taken lists the addresses that this host has taken over.
+	HasStandby bool         `json:"covered,omitzero"`
+	TakenOver  []netip.Addr `json:"taken,omitempty"`
 }
 
 // An Offer lists the addresses at which a host offers a service; see loadinfo.ServiceReport.
@@ -49,11 +49,11 @@ func (o *Output) Records(now time.Time) []Record {
 	return list
 }
 
-// Hearsay returns the records that a [Sync] carries in both directions: those of the peers that do not
+// SyncRecords returns the records that a [Sync] carries in both directions: those of the peers that do not
 // speak for themselves.
-func (o *Output) Hearsay(now time.Time) (list []Record) {
+func (o *Output) SyncRecords(now time.Time) (list []Record) {
 	for i := range o.Peers {
-		if p := &o.Peers[i]; p.State != Alive || !p.retired.IsZero() {
+		if p := &o.Peers[i]; p.State != Alive || !p.retiredAt.IsZero() {
 			list = append(list, p.record(now))
 		}
 	}
@@ -63,13 +63,13 @@ func (o *Output) Hearsay(now time.Time) (list []Record) {
 func (p *Peer) record(now time.Time) Record {
 	r := Record{
 		ID: p.ID, Incarnation: p.Incarnation, Node: p.Node, Frontends: p.Frontends, Pinned: p.pinned, State: p.State,
-		Heard: now.Sub(p.Heard), Seen: now.Sub(p.seen), Covered: p.Covered, Taken: p.Takeover.Addrs,
+		SinceReport: now.Sub(p.LastReport), SinceSeen: now.Sub(p.lastSeen), HasStandby: p.HasStandby, TakenOver: p.Takeover.Addrs,
 	}
-	if !p.died.IsZero() {
-		r.GivenUp, r.Died = true, now.Sub(p.died)
+	if !p.diedAt.IsZero() {
+		r.DeclaredDead, r.SinceDead = true, now.Sub(p.diedAt)
 	}
-	if !p.retired.IsZero() {
-		r.State, r.Retired = Left, now.Sub(p.retired)
+	if !p.retiredAt.IsZero() {
+		r.State, r.SinceRetired = Left, now.Sub(p.retiredAt)
 	}
 	for i := range p.Services {
 		r.Offers = append(r.Offers, Offer{p.Services[i].ID, p.Services[i].Frontends})
@@ -77,17 +77,17 @@ func (p *Peer) record(now time.Time) Record {
 	return r
 }
 
-// Age makes a record older, as it has to be after it was stored.
-func (r *Record) Age(by time.Duration) {
+// AddAge makes a record older, as it has to be after it was stored.
+func (r *Record) AddAge(by time.Duration) {
 	by = max(by, 0) // the clock may have been set back
-	r.Heard, r.Seen, r.Died, r.Retired = r.Heard+by, r.Seen+by, r.Died+by, r.Retired+by
+	r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired = r.SinceReport+by, r.SinceSeen+by, r.SinceDead+by, r.SinceRetired+by
 }
 
 // isValid reports whether a report could say what the record says.
 func (r *Record) isValid() bool {
 	isOdd := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
 	switch {
-	case !loadinfo.ValidID(r.ID), r.State > Left, min(r.Heard, r.Seen, r.Died, r.Retired) < 0:
+	case !loadinfo.ValidID(r.ID), r.State > Left, min(r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired) < 0:
 		return false
 	case isOdd(r.Node.Addr()), len(r.Frontends) > loadinfo.MaxFrontends, slices.ContainsFunc(r.Frontends, isOdd):
 		return false
@@ -119,48 +119,48 @@ func (m *Machine) mergeRecords(e *Event) {
 		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node || !inherited && !m.cfg.Admits(r.Node) {
 			continue
 		}
-		p, heard := m.findPeer(r.ID), made.Add(-r.Heard)
+		p, heard := m.findPeer(r.ID), made.Add(-r.SinceReport)
 		switch {
-		case p != nil && (p.timely || !m.isNews(p, heard)):
+		case p != nil && (p.timely || !m.isNewer(p, heard)):
 		case m.anyPeer(func(o *peer) bool { return o != p && o.Node == r.Node }):
 			continue // the machine has another name now
 		case p != nil: // it was back while this host was cut off
 			p.Member, p.pinned, p.reporting, p.detector, m.out.Save = r.member(), r.Pinned, false, detector{}, true
-			m.noteReport(p, heard)
-			p.seen = latest(p.seen, m.now.Add(-r.Seen))
-		case len(m.peers) >= m.cfg.MaxPeers, r.State == Left && r.Retired > m.retention():
+			m.recordReport(p, heard)
+			p.lastSeen = latest(p.lastSeen, m.now.Add(-r.SinceSeen))
+		case len(m.peers) >= m.cfg.MaxPeers, r.State == Left && r.SinceRetired > m.retention():
 			continue
 		default:
 			p = m.addRecord(r, heard, inherited)
 		}
 		// A much later retirement means that it has joined and left again, unnoticed.
-		if at := m.now.Add(-r.Retired); r.State == Left && (p.retired.IsZero() || at.Sub(p.retired) > m.cfg.Patience) {
+		if at := m.now.Add(-r.SinceRetired); r.State == Left && (p.retiredAt.IsZero() || at.Sub(p.retiredAt) > m.cfg.GracePeriod) {
 			m.retire(p, at)
 		}
-		if r.GivenUp {
-			p.died = latest(p.died, m.now.Add(-r.Died))
+		if r.DeclaredDead {
+			p.diedAt = latest(p.diedAt, m.now.Add(-r.SinceDead))
 		}
 	}
 }
 
-// isNews reports whether a report that another host has heard changes what is known of a peer. Small differences
+// isNewer reports whether a report that another host has heard changes what is known of a peer. Small differences
 // do not, or the time would creep forward as hosts pass it on.
-func (m *Machine) isNews(p *peer, heard time.Time) bool {
+func (m *Machine) isNewer(p *peer, heard time.Time) bool {
 	isLater := func(t time.Time) bool { return !t.IsZero() && heard.Sub(t) > cadence.LateAfter(m.periodOf(p)) }
-	return isLater(p.heard) || isLater(p.retired)
+	return isLater(p.lastReport) || isLater(p.retiredAt)
 }
 
 // addRecord adds a host that this router has never heard from.
 func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p := m.addPeer(r.member())
-	p.pinned, p.heard, p.seen = r.Pinned, heard, m.now.Add(-r.Seen)
+	p.pinned, p.lastReport, p.lastSeen = r.Pinned, heard, m.now.Add(-r.SinceSeen)
 	p.detector.dead = r.State == Dead
 	p.inherited = inherited && r.State < Dead
-	if inherited && r.Covered {
-		p.covered = m.now
+	if inherited && r.HasStandby {
+		p.lastStandby = m.now
 	}
-	if inherited && len(r.Taken) > 0 {
-		p.takeover.Takeover = Takeover{Inherited, r.Taken, m.now}
+	if inherited && len(r.TakenOver) > 0 {
+		p.takeover.Takeover = Takeover{Inherited, r.TakenOver, m.now}
 	}
 	return p
 }

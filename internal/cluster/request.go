@@ -28,12 +28,12 @@ const (
 	// Verify asks the host that a Report names whether it runs the router that the report is from.
 	Verify
 
-	// Claim is a Report of a new host, address or router. It may be a replay, so it needs verifying.
-	Claim
+	// UnverifiedReport is a Report of a new host, address or router. It may be a replay, so it needs verifying.
+	UnverifiedReport
 	// Retire says that Peer is gone for good.
 	Retire
-	// Hearsay brings Records from a peer.
-	Hearsay
+	// PeerRecords brings Records from a peer.
+	PeerRecords
 	// Inherit brings Records from this host's last router.
 	Inherit
 
@@ -63,9 +63,9 @@ type Event struct {
 	Refused bool
 	// Pinned says for Verify that the flows that the host serves for others outlive its router.
 	Pinned bool
-	// Vacant lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel
+	// FreeAddrs lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel
 	// is there, although nothing else gets through.
-	Vacant []netip.Addr
+	FreeAddrs []netip.Addr
 	// Records are those of Sync, Hearsay and Inherit.
 	Records []Record
 }
@@ -78,8 +78,8 @@ type call struct {
 }
 
 const (
-	// callLimit is how long a request may be in flight before its event counts as lost.
-	callLimit = 15 * time.Second
+	// callTimeout is how long a request may be in flight before its event counts as lost.
+	callTimeout = 15 * time.Second
 	// maxBackoff is the longest pause after a failed request, in periods.
 	maxBackoff = 4
 )
@@ -93,7 +93,7 @@ func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) {
 
 // startCall reports whether a request may be sent now, and notes it if so.
 func (m *Machine) startCall(c *call) bool {
-	if !c.sent.IsZero() && m.since(c.sent) < callLimit {
+	if !c.sent.IsZero() && m.since(c.sent) < callTimeout {
 		return false
 	}
 	if m.now.Before(c.notBefore) {
@@ -128,11 +128,11 @@ func (m *Machine) handleEvent(e *Event) {
 	switch e.Kind {
 	case PingGateway:
 		m.handleGateway(e)
-	case Claim:
-		m.handleClaim(e)
+	case UnverifiedReport:
+		m.startVerification(e)
 	case Verify:
-		m.handleVerified(e)
-	case Hearsay, Inherit:
+		m.finishVerification(e)
+	case PeerRecords, Inherit:
 		m.mergeRecords(e)
 	case Retire:
 		if p := m.findPeer(e.Peer); p != nil {
@@ -156,8 +156,8 @@ func (m *Machine) handleResult(p *peer, e *Event) {
 	default:
 		m.backOff(&p.calls[e.Kind], e.OK)
 		// Syncs go on until one succeeds, so operators learn of a closed port before a failover needs it.
-		if !e.OK && p.sync.failing.IsZero() {
-			p.sync.failing = m.now
+		if !e.OK && p.sync.failingSince.IsZero() {
+			p.sync.failingSince = m.now
 		}
 	}
 }

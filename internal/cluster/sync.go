@@ -17,36 +17,36 @@ import (
 const settlePeriods = 2
 
 type flowSync struct {
-	dirty     time.Time // when a flow could last begin unnoticed, on any peer
-	contested bool      // at that time another host claimed addresses of this one
-	news      time.Time // when this host last learnt of a death or a retirement
-	offline   time.Time // since when it lacks its node address; zero while it has it
+	dirtyAt       time.Time // when a flow could last begin unnoticed, on any peer
+	conflict      bool      // at that time another host claimed addresses of this one
+	lastDeparture time.Time // when this host last learnt of a death or a retirement
+	offlineSince  time.Time // since when it lacks its node address; zero while it has it
 }
 
 type peerSync struct {
-	done      time.Time // when the last successful sync of flows was sent
-	exchanged time.Time // the same for any sync, since each exchanges records
-	failing   time.Time // since when requests fail; zero if they do not
-	missed    bool      // it is late, and packets wait for it
-	failed    bool      // they have failed for so long that no packets wait for them
+	lastFlows    time.Time // when the last successful sync of flows was sent
+	lastRecords  time.Time // the same for any sync, since each exchanges records
+	failingSince time.Time // since when requests fail; zero if they do not
+	overdue      bool      // it is late, and packets wait for it
+	failed       bool      // they have failed for so long that no packets wait for them
 }
 
 func (m *Machine) stepSync(in *Input) {
-	m.noteRivals()
-	offline := slices.Contains(in.Lost, m.cfg.Node.Addr())
+	m.detectConflicts()
+	offline := slices.Contains(in.LostAddrs, m.cfg.Node.Addr())
 	if !offline {
-		m.sync.offline = time.Time{}
-	} else if m.sync.offline.IsZero() {
-		m.sync.offline = m.now
+		m.sync.offlineSince = time.Time{}
+	} else if m.sync.offlineSince.IsZero() {
+		m.sync.offlineSince = m.now
 	}
-	addrs, owed := slices.Clip(in.Own), []netip.Addr(nil) // at owed, flows wait for their owner
-	unsure := m.since(m.started) < m.cfg.Patience && (in.Joining || len(m.peers) == 0 || len(m.claims.open) > 0)
+	addrs, owed := slices.Clip(in.Frontends), []netip.Addr(nil) // at owed, flows wait for their owner
+	unsure := m.since(m.started) < m.cfg.GracePeriod && (in.Joining || len(m.peers) == 0 || len(m.verifier.inFlight) > 0)
 	for _, p := range m.peers {
 		// A peer that has failed out of sight may have answered for this host until then.
-		if p.sync.missed && !m.awaits(p) {
-			m.sync.dirty = m.now
+		if p.sync.overdue && !m.holdsFor(p) {
+			m.sync.dirtyAt = m.now
 		}
-		p.sync.missed = p.state != Alive && m.awaits(p)
+		p.sync.overdue = p.state != Alive && m.holdsFor(p)
 		addrs = append(addrs, p.takeover.Addrs...)
 		if p.takeover.Phase != Final {
 			owed = append(owed, p.takeover.Addrs...)
@@ -57,14 +57,14 @@ func (m *Machine) stepSync(in *Input) {
 		if p.state == Alive && !offline { // or all syncs would fail, and the peers get the blame
 			synced = m.syncWith(p, addrs)
 		} else {
-			p.sync.failing, p.sync.failed = time.Time{}, p.sync.failed && p.state < Unreachable
+			p.sync.failingSince, p.sync.failed = time.Time{}, p.sync.failed && p.state < Unreachable
 			p.calls[Sync].failures, p.calls[Sync].notBefore = 0, time.Time{}
 		}
-		unsure = unsure || !synced && m.awaits(p)
+		unsure = unsure || !synced && m.holdsFor(p)
 	}
 	switch {
-	case offline && m.since(m.sync.offline) > m.cfg.DeadAfter: // the peers have given up its flows
-		m.out.Hold = slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(in.Lost, a) })
+	case offline && m.since(m.sync.offlineSince) > m.cfg.DeadAfter: // the peers have given up its flows
+		m.out.Hold = slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(in.LostAddrs, a) })
 	case unsure:
 		m.out.Hold = addrs
 	default:
@@ -72,33 +72,33 @@ func (m *Machine) stepSync(in *Input) {
 	}
 }
 
-// noteRivals notices if a peer claims this host's addresses, or some that this host has taken over. Flows may
+// detectConflicts notices if a peer claims this host's addresses, or some that this host has taken over. Flows may
 // begin there until it stops.
-func (m *Machine) noteRivals() {
+func (m *Machine) detectConflicts() {
 	contested := m.anyPeer(func(rival *peer) bool {
 		if rival.state != Alive || len(rival.Takeovers) == 0 {
 			return false
 		}
 		return rival.claimsID(m.cfg.ID) || m.anyPeer(func(owner *peer) bool { return owner.takeover.Phase != Idle && rival.claims(owner) })
 	})
-	if s := &m.sync; contested != s.contested || contested && m.since(s.dirty) >= m.cfg.Period {
-		s.dirty, s.contested, m.out.Announce = m.now, contested, true
+	if s := &m.sync; contested != s.conflict || contested && m.since(s.dirtyAt) >= m.cfg.Period {
+		s.dirtyAt, s.conflict, m.out.Announce = m.now, contested, true
 	}
 }
 
 // syncWith requests the sync that is due, and reports whether all flows that a peer serves are known.
 func (m *Machine) syncWith(p *peer, addrs []netip.Addr) (synced bool) {
 	s := &p.sync
-	first := latest(m.steadySince(p), m.sync.dirty)
+	first := latest(m.steadySince(p), m.sync.dirtyAt)
 	second := first.Add(m.periods(settlePeriods))
-	synced = !s.done.Before(second)
+	synced = !s.lastFlows.Before(second)
 	if !synced {
 		m.wakeAt(second)
 	}
 	switch {
-	case s.done.Before(first), !synced && !m.now.Before(second), s.failed, !s.failing.IsZero():
+	case s.lastFlows.Before(first), !synced && !m.now.Before(second), s.failed, !s.failingSince.IsZero():
 		m.request(p, Sync, addrs)
-	case !s.exchanged.After(m.sync.news), m.since(s.exchanged) >= m.periods(idlePeriods) && m.knowsLess(p):
+	case !s.lastRecords.After(m.sync.lastDeparture), m.since(s.lastRecords) >= m.periods(idlePeriods) && m.needsRecordsOf(p):
 		m.request(p, Sync, nil)
 	}
 	return synced
@@ -108,9 +108,9 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) (synced bool) {
 // this host's addresses.
 func (m *Machine) steadySince(p *peer) time.Time { return m.now.Add(-p.Steady) }
 
-// knowsLess reports whether a peer's records may help: it may have seen hosts die that this one still counts,
+// needsRecordsOf reports whether a peer's records may help: it may have seen hosts die that this one still counts,
 // or it has taken over a host that is unknown here, or has left.
-func (m *Machine) knowsLess(than *peer) bool {
+func (m *Machine) needsRecordsOf(than *peer) bool {
 	return !m.quorum.holds() || slices.ContainsFunc(than.Takeovers, func(owner loadinfo.HostID) bool {
 		return owner != loadinfo.HashHost(m.cfg.ID) && !m.anyPeer(func(p *peer) bool { return p.state != Left && loadinfo.HashHost(p.ID) == owner })
 	})
@@ -123,22 +123,22 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 	case e.OK:
 		if len(e.Addrs) > 0 {
 			// A peer that returns may have claimed an address too briefly for its reports to show it.
-			isFirstSince := func(t time.Time) bool { return s.done.Before(t) && !e.Sent.Before(t) }
+			isFirstSince := func(t time.Time) bool { return s.lastFlows.Before(t) && !e.Sent.Before(t) }
 			returned := m.steadySince(p)
 			m.out.Reroute = m.out.Reroute || isFirstSince(returned)
 			m.out.Announce = m.out.Announce || isFirstSince(returned) || isFirstSince(returned.Add(m.periods(settlePeriods)))
-			s.done = e.Sent
+			s.lastFlows = e.Sent
 		}
-		s.exchanged, s.failing, s.failed = e.Sent, time.Time{}, false
+		s.lastRecords, s.failingSince, s.failed = e.Sent, time.Time{}, false
 		m.mergeRecords(e)
-	case s.failing.IsZero():
-		s.failing = e.Sent
-	case m.since(s.failing) > m.cfg.Patience:
+	case s.failingSince.IsZero():
+		s.failingSince = e.Sent
+	case m.since(s.failingSince) > m.cfg.GracePeriod:
 		s.failed = true
 	}
 }
 
-// awaits reports whether packets of unknown flows wait for a sync with a peer.
-func (m *Machine) awaits(p *peer) bool {
-	return p.state < Dead && !m.isGivenUp(p) && !p.sync.failed && m.since(p.heard) < absenceLimit
+// holdsFor reports whether packets of unknown flows wait for a sync with a peer.
+func (m *Machine) holdsFor(p *peer) bool {
+	return p.state < Dead && !m.isDeclaredDead(p) && !p.sync.failed && m.since(p.lastReport) < absenceLimit
 }

@@ -39,13 +39,13 @@ const (
 	Final
 )
 
-// Attracts reports whether the neighbours should send the addresses' packets here.
-func (t *Takeover) Attracts() bool { return t.Phase >= Active }
+// IsAnnounced reports whether the neighbours should send the addresses' packets here.
+func (t *Takeover) IsAnnounced() bool { return t.Phase >= Active }
 
 type takeover struct {
 	Takeover
-	turnsBegan time.Time    // the last time at which no standby had to act
-	previous   [2]time.Time // when the last two began
+	electionStart time.Time    // the last time at which no standby had to act
+	previous      [2]time.Time // when the last two began
 }
 
 const (
@@ -64,64 +64,66 @@ func (m *Machine) stepTakeover(p *peer, in *Input) {
 	if t.Phase == Idle && (p.state == Alive || p.state == Left) {
 		return
 	}
-	if t.Phase != Idle && !m.mayKeep(p, in) {
-		t.Takeover, t.turnsBegan, m.sync.dirty = Takeover{}, m.now, m.now
+	if t.Phase != Idle && !m.mayContinueTakeover(p, in) {
+		t.Takeover, t.electionStart, m.sync.dirtyAt = Takeover{}, m.now, m.now
 		m.backOff(&p.calls[ProbeAddrs], false)
 	}
 	switch t.Phase {
 	case Idle:
-		if !m.quorum.holds() || m.anyPeer(func(o *peer) bool { return m.answersFor(o, p) }) {
-			t.turnsBegan = m.now
+		if !m.quorum.holds() || m.anyPeer(func(o *peer) bool { return m.isStandbyFor(o, p) }) {
+			t.electionStart = m.now
 		}
 		if m.shouldTakeOver(p) {
-			m.request(p, ProbeAddrs, m.unclaimedAddrs(p, in.Own))
+			m.request(p, ProbeAddrs, m.unclaimedAddrs(p, in.Frontends))
 		}
 	case Inherited:
 		m.request(p, ProbeAddrs, t.Addrs)
 	case Syncing: // the responses may also say that the owner has left
 		m.wakeAt(t.Since.Add(time.Millisecond))
 		captured := m.now.After(t.Since) // or the driver would have yielded the addresses
-		if captured && !in.Joining && !m.anyPeer(func(o *peer) bool { return o.state == Alive && o.sync.failing.IsZero() && o.sync.done.Before(t.Since) }) {
+		if captured && !in.Joining && !m.anyPeer(func(o *peer) bool {
+			return o.state == Alive && o.sync.failingSince.IsZero() && o.sync.lastFlows.Before(t.Since)
+		}) {
 			t.Phase = Active
 		}
 	case Active:
-		if p.state == Dead && !m.anyPeer(func(o *peer) bool { return m.awaits(o) && o.sync.done.Before(t.Since) }) {
+		if p.state == Dead && !m.anyPeer(func(o *peer) bool { return m.holdsFor(o) && o.sync.lastFlows.Before(t.Since) }) {
 			t.Phase = Final
 		}
 	}
 	// A standby that is silent may still forward, or else another one takes over from it.
-	if t.Phase != Idle || m.anyPeer(func(o *peer) bool { return o.state < Dead && o.claims(p) && !m.isGivenUp(o) }) {
-		p.covered = m.now
+	if t.Phase != Idle || m.anyPeer(func(o *peer) bool { return o.state < Dead && o.claims(p) && !m.isDeclaredDead(o) }) {
+		p.lastStandby = m.now
 	}
 }
 
-// mayTake reports whether anything but other standbys keeps this host from answering for an owner.
-func (m *Machine) mayTake(owner *peer) bool {
+// mayTakeOver reports whether anything but other standbys keeps this host from answering for an owner.
+func (m *Machine) mayTakeOver(owner *peer) bool {
 	d := &owner.detector
-	backWithoutRouter := !d.responding.IsZero() && d.responded.Sub(d.responding) > m.cfg.Patience
-	expired := m.since(owner.seen) > m.cfg.TakeoverLimit
+	backWithoutRouter := !d.respondingSince.IsZero() && d.lastResponse.Sub(d.respondingSince) > m.cfg.GracePeriod
+	expired := m.since(owner.lastSeen) > m.cfg.TakeoverLimit
 	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired && m.cfg.Admits(owner.Node)
 }
 
-// mayKeep reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank
+// mayContinueTakeover reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank
 // decides.
-func (m *Machine) mayKeep(owner *peer, in *Input) bool {
-	unclaimed := m.unclaimedAddrs(owner, in.Own)
+func (m *Machine) mayContinueTakeover(owner *peer, in *Input) bool {
+	unclaimed := m.unclaimedAddrs(owner, in.Frontends)
 	lost := func(a netip.Addr) bool { return slices.Contains(in.Yielded, a) || !slices.Contains(unclaimed, a) }
-	outranked := m.anyPeer(func(o *peer) bool { return m.answersFor(o, owner) && m.outranks(o, owner) })
-	return m.mayTake(owner) && !outranked && !slices.ContainsFunc(owner.takeover.Addrs, lost)
+	outranked := m.anyPeer(func(o *peer) bool { return m.isStandbyFor(o, owner) && m.outranks(o, owner) })
+	return m.mayTakeOver(owner) && !outranked && !slices.ContainsFunc(owner.takeover.Addrs, lost)
 }
 
 // shouldTakeOver reports whether it is this host's turn. Standbys take turns by rank.
 func (m *Machine) shouldTakeOver(owner *peer) bool {
 	t := &owner.takeover
-	flapping := m.since(t.previous[0]) < dampingWindow && m.since(owner.heard) < m.cfg.Patience
-	if owner.detector.misses < maxMisses || !m.quorum.holds() || flapping || !m.mayTake(owner) {
+	flapping := m.since(t.previous[0]) < dampingWindow && m.since(owner.lastReport) < m.cfg.GracePeriod
+	if owner.detector.lostPings < maxLostPings || !m.quorum.holds() || flapping || !m.mayTakeOver(owner) {
 		return false
 	}
 	ahead, ours := 0, 0
 	for _, o := range m.peers {
-		if m.answersFor(o, owner) {
+		if m.isStandbyFor(o, owner) {
 			return false
 		}
 		if o.state == Alive && m.outranks(o, owner) && m.cfg.SameLink(owner.Member, o.Member) {
@@ -132,8 +134,8 @@ func (m *Machine) shouldTakeOver(owner *peer) bool {
 		}
 	}
 	period := m.periodOf(owner)
-	missed := latest(owner.heard, owner.detector.responded).Add(cadence.LateAfter(period))
-	turn := latest(missed, t.turnsBegan).Add(time.Duration(ahead*turnPeriods) * period)
+	missed := latest(owner.lastReport, owner.detector.lastResponse).Add(cadence.LateAfter(period))
+	turn := latest(missed, t.electionStart).Add(time.Duration(ahead*turnPeriods) * period)
 	m.wakeAt(turn)
 	return ours < maxTakeovers && !m.now.Before(turn)
 }
@@ -141,18 +143,18 @@ func (m *Machine) shouldTakeOver(owner *peer) bool {
 func (m *Machine) handleProbe(p *peer, e *Event) {
 	t := &p.takeover
 	inherited := t.Phase == Inherited
-	begins := len(e.Vacant) > 0 && !e.OK && (inherited || t.Phase == Idle && m.shouldTakeOver(p))
+	begins := len(e.FreeAddrs) > 0 && !e.OK && (inherited || t.Phase == Idle && m.shouldTakeOver(p))
 	if !begins {
 		m.backOff(&p.calls[ProbeAddrs], false)
 	}
 	switch {
 	case begins:
-		t.Takeover, m.sync.dirty = Takeover{Syncing, e.Vacant, m.now}, m.now
+		t.Takeover, m.sync.dirtyAt = Takeover{Syncing, e.FreeAddrs, m.now}, m.now
 		t.previous = [2]time.Time{t.previous[1], m.now}
 	case inherited:
-		t.Takeover, t.turnsBegan, m.sync.dirty = Takeover{}, m.now, m.now
+		t.Takeover, t.electionStart, m.sync.dirtyAt = Takeover{}, m.now, m.now
 	case e.OK && !p.detector.dead:
-		m.noteResponse(p, false)
+		m.recordResponse(p, false)
 	}
 }
 
@@ -160,15 +162,15 @@ func (m *Machine) handleProbe(p *peer, e *Event) {
 func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
 	return slices.DeleteFunc(slices.Clone(owner.Frontends), func(a netip.Addr) bool {
 		return a == m.cfg.Node.Addr() || slices.Contains(own, a) || m.anyPeer(func(o *peer) bool {
-			later := o.state == Alive || o.heard.After(owner.heard)
+			later := o.state == Alive || o.lastReport.After(owner.lastReport)
 			return o != owner && (o.Node.Addr() == a || slices.Contains(o.Frontends, a)) && later
 		})
 	})
 }
 
-// answersFor reports whether a peer is the standby for an owner. Only a running router answers for others.
-func (m *Machine) answersFor(standby, owner *peer) bool {
-	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.received) < turnPeriods*m.periodOf(standby)
+// isStandbyFor reports whether a peer is the standby for an owner. Only a running router answers for others.
+func (m *Machine) isStandbyFor(standby, owner *peer) bool {
+	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.lastReceived) < turnPeriods*m.periodOf(standby)
 }
 
 // claims reports whether a peer's last report says that it has taken over an owner.

@@ -339,7 +339,7 @@ func (w *world) openFlow(owner *host) {
 // acceptsFrom reports whether a host takes redirected packets from another, or for its address.
 func (h *host) acceptsFrom(o *host) bool {
 	p := h.router.out.Peer(o.id)
-	return h == o || p != nil && (p.State < cluster.Dead || p.Covered)
+	return h == o || p != nil && (p.State < cluster.Dead || p.HasStandby)
 }
 
 func (w *world) closeFlows(flows set) {

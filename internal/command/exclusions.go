@@ -39,7 +39,7 @@ func (x *exclusionView) sentence(by ...string) string {
 
 // isShownAsPath reports whether the list of paths says the same.
 func (x *exclusionView) isShownAsPath() bool {
-	return slices.Contains([]eligibility.Reason{eligibility.NoCounterpart, eligibility.Full, eligibility.Unprobed, eligibility.PathBroken}, eligibility.Reason(x.Reason))
+	return slices.Contains([]eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}, eligibility.Reason(x.Reason))
 }
 
 // exclusionRemarks returns one sentence for each exclusion, however many hosts have made it.

@@ -27,7 +27,7 @@ type Target struct {
 // expectID returns the ID that the other side of a connection must prove to have.
 func (t Target) expectID(cs tls.ConnectionState) string {
 	if t.AnyID {
-		return caller(cs)
+		return claimedID(cs)
 	}
 	return t.ID
 }
@@ -43,7 +43,7 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, question, an
 	if err != nil {
 		return fmt.Errorf("control: the question %s for host %s: %w", path, to.ID, err)
 	}
-	ctx, cancel := context.WithTimeout(ctx, questionTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	status, said, err := c.exchange(ctx, to, path, body)
 	switch {
@@ -59,9 +59,9 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, question, an
 	return fmt.Errorf("control: host %s at %s: %w", cmp.Or(to.ID, "of unknown ID"), to.Addr, err)
 }
 
-// Renew makes the next questions use new connections. Call it after a peer was silent: old
+// CloseIdleConnections makes the next questions use new connections. Call it after a peer was silent: old
 // connections may be dead without showing it.
-func (c *Channel) Renew() {
+func (c *Channel) CloseIdleConnections() {
 	if k := c.keys.Load(); k.client != nil {
 		k.client.CloseIdleConnections()
 	}
@@ -120,9 +120,9 @@ func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, er
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
+	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	conn := tls.Client(raw, k.config(to.expectID))
+	conn := tls.Client(raw, k.tlsConfig(to.expectID))
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
 		return nil, fmt.Errorf("it accepts connections, but: %w", err)

@@ -7,10 +7,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// busy runs f and returns how much processor time it took. Time spent waiting does not
+// measureCPU runs f and returns how much processor time it took. Time spent waiting does not
 // count, nor does time in which other threads ran: on a busy host that may be most of the
 // time.
-func busy(f func()) time.Duration {
+func measureCPU(f func()) time.Duration {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	began := threadTime()

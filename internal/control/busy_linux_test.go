@@ -14,13 +14,13 @@ func TestBusy(t *testing.T) {
 		for began := threadTime(); threadTime()-began < 2*time.Millisecond; {
 		}
 	}
-	require.GreaterOrEqual(t, busy(work), 2*time.Millisecond)
-	require.Less(t, busy(func() { <-time.After(100 * time.Millisecond) }), 50*time.Millisecond)
+	require.GreaterOrEqual(t, measureCPU(work), 2*time.Millisecond)
+	require.Less(t, measureCPU(func() { <-time.After(100 * time.Millisecond) }), 50*time.Millisecond)
 }
 
 // Otherwise the work of other goroutines would count.
 func TestBusyHasItsThreadToItself(t *testing.T) {
-	busy(func() {
+	measureCPU(func() {
 		own, other := unix.Gettid(), make(chan int)
 		for range 10 {
 			go func() { other <- unix.Gettid() }()

@@ -4,9 +4,9 @@ package control
 
 import "time"
 
-// busy runs f and returns how long that took, which is the most processor time that it can
+// measureCPU runs f and returns how long that took, which is the most processor time that it can
 // have used.
-func busy(f func()) time.Duration {
+func measureCPU(f func()) time.Duration {
 	began := time.Now()
 	f()
 	return time.Since(began)

@@ -55,14 +55,14 @@ type Config struct {
 }
 
 const (
-	// handshakeTime limits the time for the other side to prove its identity, and then the
+	// handshakeTimeout limits the time for the other side to prove its identity, and then the
 	// time for a question's header.
-	handshakeTime = time.Second
-	// questionTime limits the time for a question and its answer.
-	questionTime = 10 * time.Second
-	// idleTime is how long the asked host keeps a connection without questions. The caller
+	handshakeTimeout = time.Second
+	// callTimeout limits the time for a question and its answer.
+	callTimeout = 10 * time.Second
+	// idleTimeout is how long the asked host keeps a connection without questions. The caller
 	// closes it earlier, so that questions seldom arrive just as it ends.
-	idleTime = time.Minute
+	idleTimeout = time.Minute
 	// maxHeader and maxBody are in bytes. A body has room for a list of tens of thousands of
 	// connections.
 	maxHeader = 4 << 10
@@ -70,20 +70,20 @@ const (
 	// maxConns limits the connections from one host to another, in each direction. With
 	// two, short questions can be asked while a long one is being answered.
 	maxConns = 2
-	// maxGuests limits the connections from all hosts to this one.
-	maxGuests = 1024
+	// maxInbound limits the connections from all hosts to this one.
+	maxInbound = 1024
 )
 
 // A Channel asks and answers for one host. Several goroutines may call its methods at once.
 type Channel struct {
-	cfg     Config
-	keys    atomic.Pointer[keys] // empty after Run has returned
-	serving sync.WaitGroup       // connections from peers
-	work    work
-	busy    func(func()) time.Duration // runs a function and returns how much processor time it took
+	cfg        Config
+	keys       atomic.Pointer[keys] // empty after Run has returned
+	serving    sync.WaitGroup       // connections from peers
+	limiter    cpuLimiter
+	measureCPU func(func()) time.Duration // runs a function and returns how much processor time it took
 
-	mu     sync.Mutex // also held to change keys
-	guests map[netip.Addr][]*guest
+	mu      sync.Mutex // also held to change keys
+	inbound map[netip.Addr][]*inboundConn
 }
 
 // New returns a Channel that can ask. It answers while Run runs.
@@ -110,7 +110,7 @@ func New(cfg Config) (*Channel, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Channel{cfg: cfg, guests: make(map[netip.Addr][]*guest), work: work{rested: make(map[netip.Addr]time.Time)}, busy: busy}
+	c := &Channel{cfg: cfg, inbound: make(map[netip.Addr][]*inboundConn), limiter: cpuLimiter{paidOffAt: make(map[netip.Addr]time.Time)}, measureCPU: measureCPU}
 	c.keys.Store(k)
 	return c, nil
 }
@@ -120,9 +120,9 @@ func New(cfg Config) (*Channel, error) {
 // done. After that Ask fails. Run can be called once.
 func (c *Channel) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
-	server := c.server(ctx)
+	server := c.newServer(ctx)
 	context.AfterFunc(ctx, func() { _ = server.Close() })
-	err := server.ServeTLS(door{connlimit.Listener(c.cfg.Listener, maxGuests), c}, "", "")
+	err := server.ServeTLS(admittingListener{connlimit.Listener(c.cfg.Listener, maxInbound), c}, "", "")
 	cancel() // needed if the listener failed
 	c.replaceKeys(new(keys))
 	c.serving.Wait()
@@ -132,17 +132,17 @@ func (c *Channel) Run(ctx context.Context) error {
 	return fmt.Errorf("control: answering at %s: %w", c.cfg.Listener.Addr(), err)
 }
 
-func (c *Channel) server(ctx context.Context) *http.Server {
+func (c *Channel) newServer(ctx context.Context) *http.Server {
 	s := &http.Server{
-		Handler:           http.HandlerFunc(c.answer),
+		Handler:           http.HandlerFunc(c.handleCall),
 		TLSConfig:         &tls.Config{GetConfigForClient: c.configForCaller},
 		Protocols:         new(http.Protocols),
-		ReadHeaderTimeout: handshakeTime, // also limits the handshake, as the shortest timeout
-		ReadTimeout:       questionTime,
-		WriteTimeout:      questionTime,
-		IdleTimeout:       idleTime,
+		ReadHeaderTimeout: handshakeTimeout, // also limits the handshake, as the shortest timeout
+		ReadTimeout:       callTimeout,
+		WriteTimeout:      callTimeout,
+		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    maxHeader,
-		ConnState:         c.track,
+		ConnState:         c.trackConnState,
 		ErrorLog:          slog.NewLogLogger(c.cfg.Log.Handler(), slog.LevelDebug),
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 	}
@@ -151,17 +151,17 @@ func (c *Channel) server(ctx context.Context) *http.Server {
 }
 
 func (c *Channel) configForCaller(*tls.ClientHelloInfo) (*tls.Config, error) {
-	return c.keys.Load().config(caller), nil
+	return c.keys.Load().tlsConfig(claimedID), nil
 }
 
-func (c *Channel) answer(w http.ResponseWriter, r *http.Request) {
+func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 	defer func() {
 		if p := recover(); p != nil {
-			c.cfg.Log.Error("control: a handler panicked", "path", r.URL.Path, "from", From(r), "panic", p, "stack", string(debug.Stack()))
+			c.cfg.Log.Error("control: a handler panicked", "path", r.URL.Path, "from", CallerID(r), "panic", p, "stack", string(debug.Stack()))
 			http.Error(w, "the handler panicked: see the log of that host", http.StatusInternalServerError)
 		}
 	}()
-	ctx, cancel := context.WithTimeout(r.Context(), questionTime)
+	ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 	defer cancel()
 	question, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody)) // so that the handler does not wait for the network
 	if err != nil {
@@ -170,21 +170,21 @@ func (c *Channel) answer(w http.ResponseWriter, r *http.Request) {
 	}
 	r.Body = io.NopCloser(bytes.NewReader(question))
 	from := addrOf(r.RemoteAddr)
-	if c.work.wait(ctx, from) != nil {
+	if c.limiter.wait(ctx, from) != nil {
 		http.Error(w, "this address asks too many questions", http.StatusTooManyRequests)
 		return
 	}
-	c.work.spend(from, questionWork)
-	c.work.spend(from, c.busy(func() { c.cfg.Handler.ServeHTTP(w, r.WithContext(ctx)) }))
+	c.limiter.charge(from, callCost)
+	c.limiter.charge(from, c.measureCPU(func() { c.cfg.Handler.ServeHTTP(w, r.WithContext(ctx)) }))
 }
 
-// From returns the ID of the host that asks, which has been proved, or "" for a request
+// CallerID returns the ID of the host that asks, which has been proved, or "" for a request
 // that did not come through a Channel.
-func From(r *http.Request) string {
+func CallerID(r *http.Request) string {
 	if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
 		return ""
 	}
-	return caller(*r.TLS)
+	return claimedID(*r.TLS)
 }
 
 // SetKeys changes the cluster's keys. Connections with the old keys are closed; if a
@@ -208,7 +208,7 @@ func (c *Channel) replaceKeys(k *keys) {
 	}
 	c.keys.Store(k)
 	old.client.CloseIdleConnections()
-	for _, list := range c.guests {
+	for _, list := range c.inbound {
 		for _, g := range list {
 			if g.state != http.StateActive {
 				_ = g.Close()

@@ -31,7 +31,7 @@ func TestAsk(t *testing.T) {
 		}
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 1, n.dialled(), "the connection is kept")
-		<-time.After(2 * idleTime)
+		<-time.After(2 * idleTimeout)
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 2, n.dialled(), "but not for long")
 	})
@@ -125,7 +125,7 @@ func TestTimeLimitsFitTogether(t *testing.T) {
 		var left time.Duration
 		require.NoError(t, a.Call(t.Context(), Target{ID: "a", Addr: addr(1)}, "/", nil, &left))
 		require.Equal(t, 10*time.Second, left)
-		s := a.server(t.Context())
+		s := a.newServer(t.Context())
 		require.Equal(t, left, max(s.ReadTimeout, s.WriteTimeout), "a slow caller gets no more time than the handler")
 		require.Less(t, a.keys.Load().client.IdleConnTimeout, s.IdleTimeout, "the caller closes first")
 	})
@@ -155,8 +155,8 @@ func TestPeerThatDoesNotAnswer(t *testing.T) {
 		within time.Duration
 	}{
 		{"nobody listens", func(*testing.T, *network) {}, "connection refused", 0},
-		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded", handshakeTime},
-		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and does not prove to be "b"`, handshakeTime},
+		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded", handshakeTimeout},
+		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and does not prove to be "b"`, handshakeTimeout},
 		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded", 10 * time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -223,7 +223,7 @@ func TestSilentConnections(t *testing.T) {
 				for from, n := range b.countGuests() {
 					require.LessOrEqual(t, n, maxConns, from)
 				}
-				<-time.After(handshakeTime)
+				<-time.After(handshakeTimeout)
 				synctest.Wait()
 				require.Equal(t, 1, b.countGuests()[addr(1).Addr()])
 				require.Zero(t, b.countGuests()[addr(3).Addr()], "only who has asked is still there")
@@ -272,7 +272,7 @@ func (c *Channel) countGuests() map[netip.Addr]int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	counts := map[netip.Addr]int{}
-	for from, list := range c.guests {
+	for from, list := range c.inbound {
 		counts[from] = len(list)
 	}
 	return counts

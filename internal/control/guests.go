@@ -8,21 +8,21 @@ import (
 	"slices"
 )
 
-// A guest is a connection from a known address.
-type guest struct {
+// A inboundConn is a connection from a known address.
+type inboundConn struct {
 	net.Conn
 	from  netip.Addr
 	keys  *keys          // this host's keys when it came
 	state http.ConnState // new until it has proved its identity and asked
 }
 
-// A door accepts the connections that the channel admits, and closes the rest.
-type door struct {
+// A admittingListener accepts the connections that the channel admits, and closes the rest.
+type admittingListener struct {
 	net.Listener
 	c *Channel
 }
 
-func (d door) Accept() (net.Conn, error) {
+func (d admittingListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := d.Listener.Accept()
 		if err != nil {
@@ -36,18 +36,18 @@ func (d door) Accept() (net.Conn, error) {
 }
 
 // admit returns nil for a connection that must be closed.
-func (c *Channel) admit(conn net.Conn) *guest {
-	g := &guest{Conn: conn, from: addrOf(conn.RemoteAddr().String()), keys: c.keys.Load()}
-	if !c.cfg.Known(g.from) || c.work.pause(g.from) > 0 {
+func (c *Channel) admit(conn net.Conn) *inboundConn {
+	g := &inboundConn{Conn: conn, from: addrOf(conn.RemoteAddr().String()), keys: c.keys.Load()}
+	if !c.cfg.Known(g.from) || c.limiter.delay(g.from) > 0 {
 		return nil
 	}
-	c.work.spend(g.from, handshakeWork)
+	c.limiter.charge(g.from, handshakeCost)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.guests[g.from]) >= maxConns && !c.makeRoom(g.from) {
+	if len(c.inbound[g.from]) >= maxConns && !c.evictConn(g.from) {
 		return nil
 	}
-	c.guests[g.from] = append(c.guests[g.from], g)
+	c.inbound[g.from] = append(c.inbound[g.from], g)
 	return g
 }
 
@@ -57,24 +57,24 @@ func addrOf(remote string) netip.Addr {
 	return from.Addr().Unmap()
 }
 
-// makeRoom closes the oldest connection from an address that has not asked anything yet, or
+// evictConn closes the oldest connection from an address that has not asked anything yet, or
 // else one that is idle now. So neither idle connections, nor connections left over from a
 // dead host, keep out a host that wants to ask.
-func (c *Channel) makeRoom(from netip.Addr) bool {
+func (c *Channel) evictConn(from netip.Addr) bool {
 	for _, state := range []http.ConnState{http.StateNew, http.StateIdle} {
-		list := c.guests[from]
-		if i := slices.IndexFunc(list, func(g *guest) bool { return g.state == state }); i >= 0 {
+		list := c.inbound[from]
+		if i := slices.IndexFunc(list, func(g *inboundConn) bool { return g.state == state }); i >= 0 {
 			_ = list[i].Close()
-			c.guests[from] = slices.Delete(list, i, i+1)
+			c.inbound[from] = slices.Delete(list, i, i+1)
 			return true
 		}
 	}
 	return false
 }
 
-// track is called by the server when a connection's state changes.
-func (c *Channel) track(conn net.Conn, state http.ConnState) {
-	g := conn.(*tls.Conn).NetConn().(*guest)
+// trackConnState is called by the server when a connection's state changes.
+func (c *Channel) trackConnState(conn net.Conn, state http.ConnState) {
+	g := conn.(*tls.Conn).NetConn().(*inboundConn)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g.state = state
@@ -86,7 +86,7 @@ func (c *Channel) track(conn net.Conn, state http.ConnState) {
 			_ = g.Close()
 		}
 	case http.StateClosed, http.StateHijacked:
-		c.guests[g.from] = slices.DeleteFunc(c.guests[g.from], func(other *guest) bool { return other == g })
+		c.inbound[g.from] = slices.DeleteFunc(c.inbound[g.from], func(other *inboundConn) bool { return other == g })
 		c.serving.Done()
 	}
 }

@@ -16,11 +16,11 @@ import (
 func TestWhoMakesRoom(t *testing.T) {
 	b, err := New(newNetwork().config("b", 2, nil))
 	require.NoError(t, err)
-	call := func(from int) *guest {
+	call := func(from int) *inboundConn {
 		_, there := net.Pipe()
 		return b.admit(conn{there, net.TCPAddrFromAddrPort(addr(from))})
 	}
-	open := func(g *guest) bool { return g.SetDeadline(time.Time{}) == nil }
+	open := func(g *inboundConn) bool { return g.SetDeadline(time.Time{}) == nil }
 	require.Nil(t, call(200), "a stranger")
 	idle, silent := call(1), call(1)
 	idle.state = http.StateIdle
@@ -48,15 +48,15 @@ func TestEveryQuestionCosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, err := New(newNetwork().config("b", 2, nil))
 		require.NoError(t, err)
-		b.busy = func(f func()) time.Duration { f(); return 0 }
+		b.measureCPU = func(f func()) time.Duration { f(); return 0 }
 		r := httptest.NewRequest("POST", "/", strings.NewReader("1"))
-		b.answer(httptest.NewRecorder(), r)
-		require.Equal(t, restFactor*questionWork, time.Until(b.work.rested[addrOf(r.RemoteAddr)]))
-		b.work.rested[addrOf(r.RemoteAddr)] = time.Now().Add(time.Hour)
+		b.handleCall(httptest.NewRecorder(), r)
+		require.Equal(t, costFactor*callCost, time.Until(b.limiter.paidOffAt[addrOf(r.RemoteAddr)]))
+		b.limiter.paidOffAt[addrOf(r.RemoteAddr)] = time.Now().Add(time.Hour)
 		w := httptest.NewRecorder()
-		b.answer(w, r)
+		b.handleCall(w, r)
 		require.Equal(t, http.StatusTooManyRequests, w.Code)
-		require.Empty(t, From(httptest.NewRequest("POST", "https://b/", nil)))
+		require.Empty(t, CallerID(httptest.NewRequest("POST", "https://b/", nil)))
 	})
 }
 
@@ -68,12 +68,12 @@ func TestRenewAndBadQuestions(t *testing.T) {
 		for i := range 2 {
 			require.NoError(t, a.Call(t.Context(), b, "/", nil, nil))
 			require.Equal(t, i+1, n.dialled())
-			a.Renew()
+			a.CloseIdleConnections()
 		}
 		require.ErrorContains(t, a.Call(t.Context(), b, "/", func() {}, nil), "unsupported type")
 		require.ErrorContains(t, a.Call(t.Context(), b, "/%", nil, nil), "invalid URL")
 		stop()
-		a.Renew()
+		a.CloseIdleConnections()
 	})
 }
 
@@ -94,6 +94,6 @@ func TestRunWaitsForHandlers(t *testing.T) {
 		began := time.Now()
 		require.Error(t, b.Run(t.Context()))
 		require.True(t, ended)
-		require.Less(t, time.Since(began), questionTime/2)
+		require.Less(t, time.Since(began), callTimeout/2)
 	})
 }

@@ -21,7 +21,7 @@ import (
 // keys change. They also include the connections that it has made with them.
 type keys struct {
 	secrets [][]byte // one from each of the cluster's keys, in their order
-	own     tls.Certificate
+	cert    tls.Certificate
 	client  *http.Transport
 }
 
@@ -30,28 +30,28 @@ func newKeys(id string, ring *loadinfo.Keyring) (*keys, error) {
 	if len(k.secrets) == 0 {
 		k.secrets = [][]byte{make([]byte, sha256.Size)} // without a key: what anybody can compute
 	}
-	key := identity(k.secrets[0], id)
+	key := derivePrivateKey(k.secrets[0], id)
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: id}}
 	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
 		return nil, fmt.Errorf("control: a certificate for Config.ID %q: %w", id, err)
 	}
-	k.own = tls.Certificate{Certificate: [][]byte{cert}, PrivateKey: key}
+	k.cert = tls.Certificate{Certificate: [][]byte{cert}, PrivateKey: key}
 	k.client = &http.Transport{
 		DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return ctx.Value(connectKey{}).(func() (net.Conn, error))()
 		},
 		MaxConnsPerHost:        maxConns,
 		MaxIdleConnsPerHost:    maxConns,
-		IdleConnTimeout:        idleTime * 3 / 4,
+		IdleConnTimeout:        idleTimeout * 3 / 4,
 		MaxResponseHeaderBytes: maxHeader,
 		DisableCompression:     true,
 	}
 	return k, nil
 }
 
-// identity returns the private key of the host with the given ID.
-func identity(secret []byte, id string) ed25519.PrivateKey {
+// derivePrivateKey returns the private key of the host with the given ID.
+func derivePrivateKey(secret []byte, id string) ed25519.PrivateKey {
 	seed, err := hkdf.Key(sha256.New, secret, nil, id, ed25519.SeedSize)
 	if err != nil {
 		panic(err) // fails only for more than 255 hashes' worth of bytes
@@ -59,16 +59,16 @@ func identity(secret []byte, id string) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(seed)
 }
 
-// caller returns the ID that the other side claims to have.
-func caller(cs tls.ConnectionState) string { return cs.PeerCertificates[0].Subject.CommonName }
+// claimedID returns the ID that the other side claims to have.
+func claimedID(cs tls.ConnectionState) string { return cs.PeerCertificates[0].Subject.CommonName }
 
-// config returns the TLS configuration for either side of a connection. The other side must
+// tlsConfig returns the TLS configuration for either side of a connection. The other side must
 // have the private key of the host whose ID expected returns. No authority signs these
 // certificates: they only carry a public key and, from callers, an ID.
-func (k *keys) config(expected func(tls.ConnectionState) string) *tls.Config {
+func (k *keys) tlsConfig(expected func(tls.ConnectionState) string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
-		Certificates:           []tls.Certificate{k.own},
+		Certificates:           []tls.Certificate{k.cert},
 		ClientAuth:             tls.RequireAnyClientCert,
 		InsecureSkipVerify:     true, // VerifyConnection does
 		VerifyConnection:       func(cs tls.ConnectionState) error { return k.verify(cs, expected(cs)) },
@@ -77,15 +77,15 @@ func (k *keys) config(expected func(tls.ConnectionState) string) *tls.Config {
 }
 
 func (k *keys) verify(cs tls.ConnectionState, id string) error {
-	if !loadinfo.ValidID(caller(cs)) {
-		return fmt.Errorf("the host there says it is %q, which is no valid ID", caller(cs))
+	if !loadinfo.ValidID(claimedID(cs)) {
+		return fmt.Errorf("the host there says it is %q, which is no valid ID", claimedID(cs))
 	}
 	key, _ := cs.PeerCertificates[0].PublicKey.(ed25519.PublicKey)
 	for _, secret := range k.secrets {
-		if key.Equal(identity(secret, id).Public()) {
+		if key.Equal(derivePrivateKey(secret, id).Public()) {
 			return nil
 		}
 	}
 	return fmt.Errorf("the host there says it is %q and does not prove to be %q: is it another host, or are the cluster's keys different?",
-		caller(cs), id)
+		claimedID(cs), id)
 }

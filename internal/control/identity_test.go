@@ -78,17 +78,17 @@ func TestFalseCaller(t *testing.T) {
 	require.NoError(t, err)
 	odd, err := newKeys("a\x1b[2J", ring(t, 1))
 	require.NoError(t, err)
-	stolen := other.own
-	stolen.Certificate = member.own.Certificate
+	stolen := other.cert
+	stolen.Certificate = member.cert.Certificate
 	for _, tt := range []struct {
 		name  string
 		certs []tls.Certificate
 		ok    bool
 	}{
-		{"the member", []tls.Certificate{member.own}, true},
+		{"the member", []tls.Certificate{member.cert}, true},
 		{"none", nil, false},
-		{"an ID with control characters", []tls.Certificate{odd.own}, false},
-		{"made without the cluster's key", []tls.Certificate{stranger.own}, false},
+		{"an ID with control characters", []tls.Certificate{odd.cert}, false},
+		{"made without the cluster's key", []tls.Certificate{stranger.cert}, false},
 		{"a member's, without its private key", []tls.Certificate{stolen}, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -126,7 +126,7 @@ func greet(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	_ = json.NewEncoder(w).Encode([]any{From(r), r.URL.Path, question})
+	_ = json.NewEncoder(w).Encode([]any{CallerID(r), r.URL.Path, question})
 }
 
 // run runs a channel until the test ends or stop is called. stop waits for its end.

@@ -9,51 +9,51 @@ import (
 )
 
 const (
-	// On average, an address may use a tenth of a processor, and longAtOnce at once: a host
+	// On average, an address may use a tenth of a processor, and maxBurst at once: a host
 	// that has lost its state asks many questions at first.
-	restFactor = 10
-	longAtOnce = time.Second
+	costFactor = 10
+	maxBurst   = time.Second
 	// The minimum cost of connections and questions: otherwise somebody could send thousands
 	// of empty questions a second.
-	handshakeWork = time.Millisecond
-	questionWork  = 100 * time.Microsecond
-	// With manyDebtors addresses, those that no longer have to wait are forgotten.
-	manyDebtors = 1024
+	handshakeCost = time.Millisecond
+	callCost      = 100 * time.Microsecond
+	// With sweepThreshold addresses, those that no longer have to wait are forgotten.
+	sweepThreshold = 1024
 )
 
-// work limits how much processor time each address can use. For each address it stores when
+// cpuLimiter limits how much processor time each address can use. For each address it stores when
 // its debt will be paid off.
-type work struct {
-	mu     sync.Mutex
-	rested map[netip.Addr]time.Time
+type cpuLimiter struct {
+	mu        sync.Mutex
+	paidOffAt map[netip.Addr]time.Time
 }
 
-// spend records the time that an address has used. A single question never delays the next
+// charge records the time that an address has used. A single question never delays the next
 // one, since it may have taken long for other reasons.
-func (w *work) spend(from netip.Addr, d time.Duration) {
+func (w *cpuLimiter) charge(from netip.Addr, d time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	now := time.Now()
-	if len(w.rested) >= manyDebtors {
-		maps.DeleteFunc(w.rested, func(_ netip.Addr, t time.Time) bool { return t.Before(now) })
+	if len(w.paidOffAt) >= sweepThreshold {
+		maps.DeleteFunc(w.paidOffAt, func(_ netip.Addr, t time.Time) bool { return t.Before(now) })
 	}
-	if w.rested[from].Before(now) {
-		w.rested[from] = now
+	if w.paidOffAt[from].Before(now) {
+		w.paidOffAt[from] = now
 	}
-	w.rested[from] = w.rested[from].Add(restFactor * min(d, longAtOnce))
+	w.paidOffAt[from] = w.paidOffAt[from].Add(costFactor * min(d, maxBurst))
 }
 
-// pause returns how long an address has to wait before it may ask again.
-func (w *work) pause(from netip.Addr) time.Duration {
+// delay returns how long an address has to wait before it may ask again.
+func (w *cpuLimiter) delay(from netip.Addr) time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return max(time.Until(w.rested[from].Add(-restFactor*longAtOnce)), 0)
+	return max(time.Until(w.paidOffAt[from].Add(-costFactor*maxBurst)), 0)
 }
 
 // wait waits until the address may ask, or ctx is done.
-func (w *work) wait(ctx context.Context, from netip.Addr) error {
+func (w *cpuLimiter) wait(ctx context.Context, from netip.Addr) error {
 	for {
-		d := w.pause(from)
+		d := w.delay(from)
 		if d == 0 {
 			return ctx.Err()
 		}

@@ -24,13 +24,13 @@ func TestBusyCaller(t *testing.T) {
 		cfg := n.config("b", 2, nil)
 		var answered atomic.Int32
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if From(r) == "a" {
+			if CallerID(r) == "a" {
 				answered.Add(1)
 			}
 			greet(w, r)
 		})
 		b, _ := run(t, cfg)
-		b.busy = func(f func()) time.Duration { f(); return 100 * time.Millisecond }
+		b.measureCPU = func(f func()) time.Duration { f(); return 100 * time.Millisecond }
 		const long = 20 * time.Second
 		ctx, cancel := context.WithTimeout(t.Context(), long)
 		defer cancel()
@@ -48,7 +48,7 @@ func TestBusyCaller(t *testing.T) {
 		require.NoError(t, other.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		require.Equal(t, began, time.Now())
 		asking.Wait()
-		require.InDelta(t, (longAtOnce+long/restFactor)/(100*time.Millisecond), answered.Load(), 5)
+		require.InDelta(t, (maxBurst+long/costFactor)/(100*time.Millisecond), answered.Load(), 5)
 	})
 }
 
@@ -76,21 +76,21 @@ func TestBusyHandshakes(t *testing.T) {
 // Addresses that owe nothing are forgotten.
 func TestWorkForgets(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := work{rested: make(map[netip.Addr]time.Time)}
+		w := cpuLimiter{paidOffAt: make(map[netip.Addr]time.Time)}
 		a := netip.MustParseAddr("2001:db8::1")
-		w.spend(addr(1).Addr(), longAtOnce)
-		for range manyDebtors - 1 {
-			w.spend(a, time.Millisecond)
+		w.charge(addr(1).Addr(), maxBurst)
+		for range sweepThreshold - 1 {
+			w.charge(a, time.Millisecond)
 			a = a.Next()
 		}
 		<-time.After(time.Second)
-		w.spend(a, time.Millisecond)
-		require.Len(t, w.rested, 2, "the first and the last")
+		w.charge(a, time.Millisecond)
+		require.Len(t, w.paidOffAt, 2, "the first and the last")
 	})
 }
 
 func TestOneLongQuestionCausesNoPause(t *testing.T) {
-	w := work{rested: map[netip.Addr]time.Time{}}
-	w.spend(addr(1).Addr(), time.Hour)
-	require.Zero(t, w.pause(addr(1).Addr()))
+	w := cpuLimiter{paidOffAt: map[netip.Addr]time.Time{}}
+	w.charge(addr(1).Addr(), time.Hour)
+	require.Zero(t, w.delay(addr(1).Addr()))
 }

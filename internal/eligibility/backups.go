@@ -2,15 +2,15 @@ package eligibility
 
 import "slices"
 
-// judgeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
+// excludeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
 // That is what HAProxy's backup and keepalived's sorry_server do.
 //
 // It comes before ejections, which compare servers that should be alike. A backup may only show an apology.
-func judgeBackups(hosts []Host, verdicts []Verdict) {
+func excludeBackups(hosts []Host, verdicts []Verdict) {
 	if slices.ContainsFunc(hosts, func(h Host) bool { return h.Local && h.Joining }) { // it may not have heard of the others yet
 		for i := range hosts {
 			if hosts[i].Backup > 0 {
-				verdicts[i].exclude(because(Unprobed))
+				verdicts[i].exclude(newCause(Unprobed))
 			}
 		}
 		return
@@ -26,7 +26,7 @@ func judgeBackups(hosts []Host, verdicts []Verdict) {
 			if v.Reason == NoHandshake { // or some clients would try it
 				v.Cause = Cause{}
 			}
-			v.exclude(because(Backup, first.ID))
+			v.exclude(newCause(Backup, first.ID))
 		}
 	}
 }

@@ -22,16 +22,16 @@ func TestBackups(t *testing.T) {
 		"ffpf": "xx.x",
 		"ffff": "xxxx",
 	} {
-		require.Equal(t, excluded, marks(Judge(withBackups(checks), false), isExcluded), checks)
+		require.Equal(t, excluded, marks(Evaluate(withBackups(checks), false), isExcluded), checks)
 	}
 
 	hosts := withBackups("pfpp")
 	hosts[0].Joining = true
-	require.Equal(t, "xxxx", marks(Judge(hosts, false), isExcluded), "a router that starts may hear of a backup first")
+	require.Equal(t, "xxxx", marks(Evaluate(hosts, false), isExcluded), "a router that starts may hear of a backup first")
 
 	hosts = withBackups("fppp")
-	hosts[1].Ejection, hosts[3].Paths = EjectedOnTrial, []Path{{Frontend: first, Ejected: true}}
-	verdicts := Judge(hosts, false)
+	hosts[1].Ejection, hosts[3].Paths = EjectedFirstTime, []Path{{Frontend: first, Ejected: true}}
+	verdicts := Evaluate(hosts, false)
 	require.True(t, verdicts[1].Eligible(), "a backup is nothing to compare the last primary host with")
 	require.Equal(t, Cause{Backup, "it is a backup, and b can serve"}, verdicts[3].Cause, "not even for a trial")
 }
@@ -39,8 +39,8 @@ func TestBackups(t *testing.T) {
 func TestStrictHostsAreBarredWhileUnhealthy(t *testing.T) {
 	for checks, barred := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "xx", "ll": "..", "df": ".x"} {
 		hosts := checked(checks)
-		require.NotContains(t, marks(Judge(hosts, true), func(v *Verdict) bool { return v.Barred }), "x", checks)
+		require.NotContains(t, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback }), "x", checks)
 		hosts[0].Strict, hosts[1].Strict = true, true
-		require.Equal(t, barred, marks(Judge(hosts, true), func(v *Verdict) bool { return v.Barred && v.Failing }), checks)
+		require.Equal(t, barred, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback && v.Failing }), checks)
 	}
 }

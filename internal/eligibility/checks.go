@@ -6,13 +6,13 @@ type Check uint8
 // The states of a check, from good to bad.
 const (
 	CheckPasses   Check = iota // or there is none
-	CheckLags                  // the last one timed out, but not yet enough of them in a row
+	CheckSlow                  // the last one timed out, but not yet enough of them in a row
 	CheckTimesOut              // several in a row have timed out
 	CheckPending               // there is no result yet
 	CheckFails                 // it was refused, or answered with an error
 )
 
-// judgeTimeouts excludes the hosts whose checks time out, unless most do, which it reports.
+// excludeTimeouts excludes the hosts whose checks time out, unless most do, which it reports.
 //
 // A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
 // others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at
@@ -21,7 +21,7 @@ const (
 //
 // A host whose own server answers in time believes all timeouts. The others may hang, and its own clients
 // are no more than it would have without a cluster.
-func judgeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
+func excludeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
 	candidates, prompt, promptHere := 0, 0, false
 	for i := range hosts {
 		if !verdicts[i].Eligible() {
@@ -38,7 +38,7 @@ func judgeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
 	}
 	for i := range hosts {
 		if hosts[i].Check == CheckTimesOut {
-			verdicts[i].exclude(because(TimedOut))
+			verdicts[i].exclude(newCause(TimedOut))
 		}
 	}
 	return false

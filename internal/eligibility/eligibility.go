@@ -1,10 +1,10 @@
 // Package eligibility alone says whether a host may get new connections of a service, and if not, why.
 //
-// The node gathers what it knows about each [Host], and [Judge] returns a [Verdict] for each. The package
+// The node gathers what it knows about each [Host], and [Evaluate] returns a [Verdict] for each. The package
 // has no I/O, goroutine or clock, so its rules can be tested as tables.
 //
 // A new kind of evidence needs a field in Host or Path, a [Reason] with its words, and a case in
-// Host.cause or Path.cause.
+// Host.healthCause or Path.cause.
 package eligibility
 
 import (
@@ -22,9 +22,9 @@ type Host struct {
 	Weight uint16
 	// Joining, Draining and Stale are its state, as the board of reports has it.
 	Joining, Draining, Stale bool
-	// Missing says that it responds to no ping either, and Age is that of its last report.
-	Missing bool
-	Age     time.Duration
+	// Unreachable says that it responds to no ping either, and Age is that of its last report.
+	Unreachable bool
+	Age         time.Duration
 	// Backup is its place among the service's backup hosts, counting from 1. It is 0 for a primary host.
 	Backup int
 	// Check is the result of its server's health check.
@@ -33,13 +33,13 @@ type Host struct {
 	Strict bool
 	// Conns is the number of its connections.
 	Conns uint32
-	// Figures and Ejection are what its server's [Watch] says, here or on that host.
-	Figures  Figures
+	// Stats and Ejection are what its server's [OutlierDetector] says, here or on that host.
+	Stats    Stats
 	Ejection Ejection
-	// Full says that a peer can record no more flows.
-	Full bool
-	// Addressless says that a peer has none of its addresses for the service.
-	Addressless bool
+	// TableFull says that a peer can record no more flows.
+	TableFull bool
+	// NoAddrs says that a peer has none of its addresses for the service.
+	NoAddrs bool
 	// Paths has one entry for each frontend at which this host is dialled. This host has none.
 	Paths []Path
 }
@@ -70,15 +70,15 @@ const (
 type Verdict struct {
 	// Cause is why it may get none. It is zero if it may get some.
 	Cause
-	// Unfit says that it would get none even if it had weight, did not drain and sent reports. Some policies
+	// Excluded says that it would get none even if it had weight, did not drain and sent reports. Some policies
 	// fall back on hosts that lack only that.
-	Unfit bool
+	Excluded bool
 	// Unserved lists the frontends whose connections must not go to it.
 	Unserved []Unserved
 	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
-	// Barred says that it is not even the last resort, which the dialled host otherwise is.
-	Barred bool
+	// NoFallback says that it is not even the last resort, which the dialled host otherwise is.
+	NoFallback bool
 	// MinConns is the least number of connections that policies should see at the host.
 	MinConns uint32
 }
@@ -92,35 +92,35 @@ type Unserved struct {
 // Eligible reports whether the host may get new connections, at least of one frontend.
 func (v *Verdict) Eligible() bool { return v.Reason == None }
 
-// Judge returns a verdict for each host of a service, in the same order.
-func Judge(hosts []Host, udp bool) []Verdict {
+// Evaluate returns a verdict for each host of a service, in the same order.
+func Evaluate(hosts []Host, udp bool) []Verdict {
 	verdicts := make([]Verdict, len(hosts))
 	for i := range hosts {
-		verdicts[i] = hosts[i].judge()
+		verdicts[i] = hosts[i].evaluate()
 	}
-	allBusy := judgeTimeouts(hosts, verdicts)
-	judgeBackups(hosts, verdicts)
+	allBusy := excludeTimeouts(hosts, verdicts)
+	excludeBackups(hosts, verdicts)
 	if !allBusy {
-		judgeEjections(hosts, verdicts)
+		excludeOutliers(hosts, verdicts)
 	}
-	levelLoads(hosts, verdicts)
+	setMinConns(hosts, verdicts)
 	alternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
 	for i := range hosts {
 		// Nothing tells a UDP client that its server is gone. Silence is no proof of that: a router may be
 		// restarting while its server works. With no alternative, this host keeps its flows.
 		h, v := &hosts[i], &verdicts[i]
 		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
-		v.Barred = h.Strict && serverGone
-		if udp && (serverGone || v.Reason == Silent) && (alternative || !h.Local || v.Barred) {
+		v.NoFallback = h.Strict && serverGone
+		if udp && (serverGone || v.Reason == NoReplies) && (alternative || !h.Local || v.NoFallback) {
 			v.Failing = true
 		}
 	}
 	return verdicts
 }
 
-// judge returns the verdict that follows from the host's own evidence, whatever the others do.
-func (h *Host) judge() Verdict {
-	v := Verdict{Cause: h.cause(), Failing: h.Addressless}
+// evaluate returns the verdict that follows from the host's own evidence, whatever the others do.
+func (h *Host) evaluate() Verdict {
+	v := Verdict{Cause: h.healthCause(), Failing: h.NoAddrs}
 	for i := range h.Paths {
 		if cause := h.Paths[i].cause(h); cause.Reason != None {
 			v.Unserved = append(v.Unserved, Unserved{h.Paths[i].Frontend, cause})
@@ -130,38 +130,38 @@ func (h *Host) judge() Verdict {
 		v.Cause = cmp.Or(v.Cause, v.Unserved[0].Cause)
 		v.Failing = v.Failing || slices.ContainsFunc(h.Paths, func(p Path) bool { return p.Probe == ProbeFailed })
 	}
-	v.Unfit = !v.Eligible()
-	v.Cause = cmp.Or(h.absence(), v.Cause)
+	v.Excluded = !v.Eligible()
+	v.Cause = cmp.Or(h.stateCause(), v.Cause)
 	return v
 }
 
 // exclude keeps new connections away from an unfit host. An earlier cause stays.
-func (v *Verdict) exclude(c Cause) { v.Cause, v.Unfit = cmp.Or(v.Cause, c), true }
+func (v *Verdict) exclude(c Cause) { v.Cause, v.Excluded = cmp.Or(v.Cause, c), true }
 
-// absence returns why the host is no candidate, however well its server is.
-func (h *Host) absence() Cause {
+// stateCause returns why the host is no candidate, however well its server is.
+func (h *Host) stateCause() Cause {
 	switch {
 	case h.Draining:
-		return because(Draining)
+		return newCause(Draining)
 	case h.Weight == 0:
-		return because(NoWeight)
+		return newCause(NoWeight)
 	case h.Stale:
-		return because(Stale)
+		return newCause(Stale)
 	}
 	return Cause{}
 }
 
-// cause returns why the host cannot serve, wherever a connection is dialled.
-func (h *Host) cause() Cause {
+// healthCause returns why the host cannot serve, wherever a connection is dialled.
+func (h *Host) healthCause() Cause {
 	switch {
 	case h.Joining:
-		return because(Joining)
+		return newCause(Joining)
 	case h.Check == CheckFails:
-		return because(Unhealthy)
+		return newCause(Unhealthy)
 	case h.Check == CheckPending:
-		return because(Unchecked)
+		return newCause(Unchecked)
 	case h.Check == CheckTimesOut && h.Strict: // there is no panic threshold
-		return because(TimedOut)
+		return newCause(TimedOut)
 	}
 	return Cause{}
 }
@@ -170,20 +170,20 @@ func (h *Host) cause() Cause {
 func (p *Path) cause(peer *Host) Cause {
 	switch {
 	case p.NoCounterpart:
-		return because(NoCounterpart, p.Frontend)
-	case peer.Full:
-		return because(Full)
+		return newCause(NoCounterpart, p.Frontend)
+	case peer.TableFull:
+		return newCause(TableFull)
 	case p.Probe == ProbePending:
-		return because(Unprobed)
+		return newCause(Unprobed)
 	case p.Probe == ProbeFailed:
-		return because(PathBroken, p.Problem)
+		return newCause(PathBroken, p.Problem)
 	case p.Ejected:
-		return because(NoHandshake, p.Frontend)
+		return newCause(NoHandshake, p.Frontend)
 	}
 	return Cause{}
 }
 
-// RuledOut returns why a peer's report alone rules a path out, so that it need not be probed.
-func RuledOut(frontend netip.Addr, noCounterpart, full bool) Cause {
-	return (&Path{Frontend: frontend, NoCounterpart: noCounterpart}).cause(&Host{Full: full})
+// CauseFromReport returns why a peer's report alone rules a path out, so that it need not be probed.
+func CauseFromReport(frontend netip.Addr, noCounterpart, full bool) Cause {
+	return (&Path{Frontend: frontend, NoCounterpart: noCounterpart}).cause(&Host{TableFull: full})
 }

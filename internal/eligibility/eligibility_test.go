@@ -22,28 +22,28 @@ func TestOneHost(t *testing.T) {
 		"joining":          {host: Host{Joining: true}, want: Joining},
 		"unhealthy":        {host: Host{Check: CheckFails}, want: Unhealthy},
 		"unchecked":        {host: Host{Check: CheckPending}, want: Unchecked},
-		"full":             {host: Host{Full: true, Paths: []Path{{Frontend: first}}}, want: Full, unserved: 1},
+		"full":             {host: Host{TableFull: true, Paths: []Path{{Frontend: first}}}, want: TableFull, unserved: 1},
 		"one path of two":  {host: Host{Paths: []Path{{Frontend: first}, {Frontend: second, Probe: ProbeFailed, Problem: "lost"}}}, unserved: 1},
 		"not probed yet":   {host: Host{Paths: []Path{{Frontend: first, Probe: ProbePending}}}, want: Unprobed, unserved: 1},
 		"no path":          {host: Host{Paths: []Path{{Frontend: first, Probe: ProbeFailed, Problem: "lost"}}}, want: PathBroken, unserved: 1, failing: true},
-		"lost its address": {host: Host{Addressless: true, Paths: []Path{{Frontend: first, NoCounterpart: true}}}, want: NoCounterpart, unserved: 1, failing: true},
+		"lost its address": {host: Host{NoAddrs: true, Paths: []Path{{Frontend: first, NoCounterpart: true}}}, want: NoCounterpart, unserved: 1, failing: true},
 	} {
 		tt.host.Weight = 1
-		v := Judge([]Host{tt.host}, false)[0]
+		v := Evaluate([]Host{tt.host}, false)[0]
 		require.Equal(t, tt.want, v.Reason, name)
 		require.Equal(t, tt.want == None, v.Why == "", name)
 		require.NotContains(t, v.Why, "%!", name)
 		require.Len(t, v.Unserved, tt.unserved, name)
 		require.Equal(t, tt.failing, v.Failing, name)
 	}
-	require.Equal(t, NoWeight, Judge([]Host{{}}, false)[0].Reason)
+	require.Equal(t, NoWeight, Evaluate([]Host{{}}, false)[0].Reason)
 }
 
 // checked returns a host for each letter: its check passes, lags, times out or fails, or it drains. The first is
 // this one.
 func checked(letters string) (hosts []Host) {
 	for i, c := range letters {
-		check := map[rune]Check{'l': CheckLags, 't': CheckTimesOut, 'f': CheckFails}[c]
+		check := map[rune]Check{'l': CheckSlow, 't': CheckTimesOut, 'f': CheckFails}[c]
 		hosts = append(hosts, Host{ID: string(rune('a' + i)), Local: i == 0, Weight: 1, Check: check, Draining: c == 'd'})
 	}
 	return hosts
@@ -74,15 +74,15 @@ func TestPanicThreshold(t *testing.T) {
 		"tffp":  "xxx.",
 		"ttpdd": "...xx",
 	} {
-		require.Equal(t, excluded, marks(Judge(checked(checks), false), isExcluded), checks)
+		require.Equal(t, excluded, marks(Evaluate(checked(checks), false), isExcluded), checks)
 	}
 }
 
 func TestWhoseFlowsMove(t *testing.T) {
 	isFailing := func(v *Verdict) bool { return v.Failing }
 	for checks, failing := range map[string]string{"ffp": "xx.", "ff": ".x", "ptd": ".x.", "ttp": "..."} {
-		require.Equal(t, failing, marks(Judge(checked(checks), true), isFailing), checks)
-		require.NotContains(t, marks(Judge(checked(checks), false), isFailing), "x", "a TCP client is reset")
+		require.Equal(t, failing, marks(Evaluate(checked(checks), true), isFailing), checks)
+		require.NotContains(t, marks(Evaluate(checked(checks), false), isFailing), "x", "a TCP client is reset")
 	}
-	require.False(t, Judge([]Host{{Weight: 1, Stale: true}, {Weight: 1, Joining: true}}, true)[1].Failing, "only its router restarts")
+	require.False(t, Evaluate([]Host{{Weight: 1, Stale: true}, {Weight: 1, Joining: true}}, true)[1].Failing, "only its router restarts")
 }

@@ -12,15 +12,15 @@ import (
 // decide: each that needed help is a strike against its path, and any that needed none clears them.
 
 const (
-	// A verdict needs minStrikes, over at least minStrikeSpan. A short outage makes many clients repeat their
+	// A verdict needs minFailures, over at least minFailureSpan. A short outage makes many clients repeat their
 	// SYNs, but all at once.
-	minStrikes    = 4
-	minStrikeSpan = 500 * time.Millisecond
-	// strikeLife is how long strikes count if no more follow.
-	strikeLife = 10 * time.Minute
-	// A peer's replies are relayed for firstRelay, and twice as long after each further verdict. Only clients can
+	minFailures    = 4
+	minFailureSpan = 500 * time.Millisecond
+	// failureTTL is how long strikes count if no more follow.
+	failureTTL = 10 * time.Minute
+	// A peer's replies are relayed for baseRelayTime, and twice as long after each further verdict. Only clients can
 	// find out that they are no longer dropped, and those wait a second if they still are.
-	firstRelay, longestRelay = 10 * time.Minute, 24 * time.Hour
+	baseRelayTime, maxRelayTime = 10 * time.Minute, 24 * time.Hour
 )
 
 // A PathKey names the path to a host for the connections of a service that are dialled at a frontend.
@@ -36,23 +36,23 @@ type Handshakes struct {
 }
 
 type pathRecord struct {
-	completed       uint32 // the path's count, which has not changed since the first strike
-	relayed, silent strikes
-	ejected         bool
-	last            time.Time
+	completed             uint32 // the path's count, which has not changed since the first strike
+	relayed, redispatched failureCount
+	ejected               bool
+	last                  time.Time
 }
 
-type strikes struct {
+type failureCount struct {
 	n     int
 	first time.Time
 }
 
 // add counts a strike, and reports whether there are enough.
-func (s *strikes) add(now time.Time) bool {
+func (s *failureCount) add(now time.Time) bool {
 	if s.n++; s.n == 1 {
 		s.first = now
 	}
-	return s.n >= minStrikes && now.Sub(s.first) >= minStrikeSpan
+	return s.n >= minFailures && now.Sub(s.first) >= minFailureSpan
 }
 
 type relay struct {
@@ -88,16 +88,16 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 	}
 	p.last = now
 	if r.Remedy != tracking.Elsewhere {
-		p.silent, p.ejected = strikes{}, false
+		p.redispatched, p.ejected = failureCount{}, false
 	}
 	switch {
 	case r.CompletedBefore != r.CompletedAfter: // others have got through meanwhile
-	case r.Remedy == tracking.Elsewhere && p.silent.add(now) && !wasEjected:
+	case r.Remedy == tracking.Elsewhere && p.redispatched.add(now) && !wasEjected:
 		p.ejected = true
 		return Ejected
 	case r.Remedy == tracking.ByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
-		span := min(max(2*h.relays[r.Host].span, firstRelay), longestRelay)
-		h.relays[r.Host], p.relayed = relay{now.Add(span), span}, strikes{}
+		span := min(max(2*h.relays[r.Host].span, baseRelayTime), maxRelayTime)
+		h.relays[r.Host], p.relayed = relay{now.Add(span), span}, failureCount{}
 		return Rerouted
 	}
 	if wasEjected && !p.ejected {
@@ -106,19 +106,19 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 	return Unchanged
 }
 
-// Review reinstates the hosts that have completed a handshake without help, and returns their paths. It forgets what
+// Sweep reinstates the hosts that have completed a handshake without help, and returns their paths. It forgets what
 // is old. completed returns a path's count in tracking.Counters.Completed, and whether the host is still a peer.
-func (h *Handshakes) Review(completed func(PathKey) (n uint32, isPeer bool), now time.Time) (reinstated []PathKey) {
+func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now time.Time) (reinstated []PathKey) {
 	for key, p := range h.paths {
 		n, isPeer := completed(key)
 		if isPeer && n != p.completed && p.ejected {
 			reinstated = append(reinstated, key)
 		}
-		if !isPeer || n != p.completed || !p.ejected && now.Sub(p.last) > strikeLife {
+		if !isPeer || n != p.completed || !p.ejected && now.Sub(p.last) > failureTTL {
 			delete(h.paths, key)
 		}
 	}
-	maps.DeleteFunc(h.relays, func(_ string, r relay) bool { return now.Sub(r.until) > longestRelay })
+	maps.DeleteFunc(h.relays, func(_ string, r relay) bool { return now.Sub(r.until) > maxRelayTime })
 	return reinstated
 }
 

@@ -32,7 +32,7 @@ func (s *story) rescue(n int, how tracking.Remedy, gap time.Duration) (changes [
 }
 
 func (s *story) review() []PathKey {
-	return s.Review(func(PathKey) (uint32, bool) { return s.completed, true }, s.now)
+	return s.Sweep(func(PathKey) (uint32, bool) { return s.completed, true }, s.now)
 }
 
 func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {

@@ -17,32 +17,32 @@ import (
 // the same, it is acquitted.
 
 const (
-	// A server is judged by its last runLength connections, and by all of the last runSpan, so that a burst
+	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan, so that a burst
 	// of bad ones does not hide the good ones.
-	runLength = 8
-	runSpan   = 400 * time.Millisecond
-	// Those must have ended within quickRun, which monitors that dial an idle host do not achieve. If at least
-	// minRedirected came from the clients of other hosts, slowRun will do.
-	quickRun      = 3 * time.Second
-	slowRun       = time.Minute
-	minRedirected = 2
-	// muchSooner is how many times longer the others' connections must last.
-	muchSooner = 10
-	// longest caps the durations that are compared, since the ends of long connections may be missed.
-	longest = 8 * time.Second
-	// patient is how long a client must have waited before the lack of an answer is the server's fault.
-	patient = 250 * time.Millisecond
-	// A server's Figures are those of its last figuresOf connections within slowRun, and need minFigures.
-	figuresOf, minFigures = 16, 3
-	// The first ejection lasts firstEjection, and each further one four times as long, up to longestEjection.
-	firstEjection   = 2 * time.Second
-	longestEjection = 30 * time.Second
-	// acquittal is how long a server is not suspected of the same again.
-	acquittal = 30 * time.Second
-	// maxNotes bounds the samples that a Watch keeps.
-	maxNotes = 256
-	// A UDP request counts as unanswered after replyTime, if the server has sent nothing to anybody for quietTime.
-	replyTime, quietTime = time.Second, 10 * time.Second
+	minWindowConns = 8
+	minWindowSpan  = 400 * time.Millisecond
+	// Those must have ended within maxLocalWindow, which monitors that dial an idle host do not achieve. If at least
+	// minRedirected came from the clients of other hosts, maxWindow will do.
+	maxLocalWindow = 3 * time.Second
+	maxWindow      = time.Minute
+	minRedirected  = 2
+	// durationRatio is how many times longer the others' connections must last.
+	durationRatio = 10
+	// maxDuration caps the durations that are compared, since the ends of long connections may be missed.
+	maxDuration = 8 * time.Second
+	// minClientWait is how long a client must have waited before the lack of an answer is the server's fault.
+	minClientWait = 250 * time.Millisecond
+	// A server's Figures are those of its last statsSamples connections within maxWindow, and need minStatsSamples.
+	statsSamples, minStatsSamples = 16, 3
+	// The first ejection lasts baseEjectionTime, and each further one four times as long, up to maxEjectionTime.
+	baseEjectionTime = 2 * time.Second
+	maxEjectionTime  = 30 * time.Second
+	// suppressTime is how long a server is not suspected of the same again.
+	suppressTime = 30 * time.Second
+	// maxSamples bounds the samples that a Watch keeps.
+	maxSamples = 256
+	// A UDP request counts as unanswered after replyTimeout, if the server has sent nothing to anybody for quietTime.
+	replyTimeout, quietTime = time.Second, 10 * time.Second
 )
 
 // An Ejection says why a server gets no connections for a while.
@@ -50,104 +50,106 @@ type Ejection uint8
 
 // The ejections. Reports carry these numbers.
 const (
-	NotEjected      Ejection = iota
-	EjectedOnTrial           // for the first time: its clients may be at fault
-	EjectedSilent            // again, because it does not answer
-	EjectedTooQuick          // again, because it ends connections far sooner than the others
+	NotEjected       Ejection = iota
+	EjectedFirstTime          // for the first time: its clients may be at fault
+	EjectedNoReplies          // again, because it does not answer
+	EjectedTooQuick           // again, because it ends connections far sooner than the others
 )
 
-// Figures describe a server's recent connections. They are zero if too few have ended lately.
-type Figures struct {
-	// Lasts is a duration that three quarters of them reach.
-	Lasts time.Duration
+// Stats describe a server's recent connections. They are zero if too few have ended lately.
+type Stats struct {
+	// Duration is a duration that three quarters of them reach.
+	Duration time.Duration
 	// Bytes is the median length of their answers; 0 if a quarter get none.
 	Bytes uint32
 }
 
-// A Watch judges one server of one service. The zero Watch is ready.
-type Watch struct {
-	notes []note    // the latest samples, oldest first
-	last  time.Time // of the last Add
-	since time.Time // connections that began earlier are no evidence
+// A OutlierDetector judges one server of one service. The zero Watch is ready.
+type OutlierDetector struct {
+	samples []timedSample // the latest samples, oldest first
+	lastAdd time.Time     // of the last Add
+	since   time.Time     // connections that began earlier are no evidence
 
-	waiting []note    // UDP requests since the last reply
-	replied time.Time // when that was
+	pending   []timedSample // UDP requests since the last reply
+	lastReply time.Time     // when that was
 
-	ejection  Ejection
-	until     time.Time     // when the ejection ends, or has ended
-	length    time.Duration // of the last ejection
-	evidence  run           // for it
-	acquitted run           // the evidence that has turned out to mean nothing
-	calm      time.Time     // until when such evidence is ignored
+	ejection      Ejection
+	until         time.Time     // when the ejection ends, or has ended
+	ejectionTime  time.Duration // of the last ejection
+	evidence      window        // for it
+	falseAlarm    window        // the evidence that has turned out to mean nothing
+	suppressUntil time.Time     // until when such evidence is ignored
 }
 
-// A note is a sample that was taken between two times.
-type note struct {
+// A timedSample is a sample that was taken between two times.
+type timedSample struct {
 	tracking.Sample
 	after, before time.Time
 }
 
-// isMeaningless reports whether the client left before it could expect an answer, as probes and port checks do.
-func (n *note) isMeaningless() bool {
-	return n.Ended && n.Bytes == 0 && !n.ByServer && n.Lasted < patient
+// isAborted reports whether the client left before it could expect an answer, as probes and port checks do.
+func (n *timedSample) isAborted() bool {
+	return n.Ended && n.Bytes == 0 && !n.ByServer && n.Lasted < minClientWait
 }
 
 // Add adds the samples since the last call. Call it regularly, also without any.
-func (w *Watch) Add(samples []tracking.Sample, now time.Time) {
+func (w *OutlierDetector) Add(samples []tracking.Sample, now time.Time) {
 	for _, s := range samples {
-		w.notes = append(w.notes, note{s, cmp.Or(w.last, now), now})
+		w.samples = append(w.samples, timedSample{s, cmp.Or(w.lastAdd, now), now})
 	}
-	w.last = now
-	w.notes = w.notes[max(len(w.notes)-maxNotes, 0):]
-	w.notes = slices.DeleteFunc(w.notes, func(n note) bool { return now.Sub(n.before) > slowRun })
+	w.lastAdd = now
+	w.samples = w.samples[max(len(w.samples)-maxSamples, 0):]
+	w.samples = slices.DeleteFunc(w.samples, func(n timedSample) bool { return now.Sub(n.before) > maxWindow })
 }
 
 // AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that were
 // answered, and requests as ones that were not, but only while the server is silent to all. So requests that deserve no
 // reply cannot make a server look bad that has real clients.
-func (w *Watch) AddDatagrams(samples []tracking.Sample, now time.Time) {
+func (w *OutlierDetector) AddDatagrams(samples []tracking.Sample, now time.Time) {
 	var ends []tracking.Sample
 	for _, s := range samples {
 		if s.Ended {
-			w.waiting, w.replied = nil, now
-			ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTime, Bytes: 1})
-		} else if len(w.waiting) < maxNotes {
-			w.waiting = append(w.waiting, note{Sample: s, before: now})
+			w.pending, w.lastReply = nil, now
+			ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTimeout, Bytes: 1})
+		} else if len(w.pending) < maxSamples {
+			w.pending = append(w.pending, timedSample{Sample: s, before: now})
 		}
 	}
-	for len(w.waiting) > 0 && now.Sub(w.waiting[0].before) >= replyTime && now.Sub(w.replied) >= quietTime {
-		ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTime, Redirected: w.waiting[0].Redirected})
-		w.waiting = w.waiting[1:]
+	for len(w.pending) > 0 && now.Sub(w.pending[0].before) >= replyTimeout && now.Sub(w.lastReply) >= quietTime {
+		ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTimeout, Redirected: w.pending[0].Redirected})
+		w.pending = w.pending[1:]
 	}
 	w.Add(ends, now)
 }
 
 // Ejection returns the verdict of the last Review.
-func (w *Watch) Ejection() Ejection { return w.ejection }
+func (w *OutlierDetector) Ejection() Ejection { return w.ejection }
 
-// Figures returns what other servers are compared with.
-func (w *Watch) Figures() Figures {
+// Stats returns what other servers are compared with.
+func (w *OutlierDetector) Stats() Stats {
 	var ends []tracking.Sample
-	for _, n := range slices.Backward(w.notes) {
-		if n.Ended && !n.isMeaningless() && len(ends) < figuresOf {
+	for _, n := range slices.Backward(w.samples) {
+		if n.Ended && !n.isAborted() && len(ends) < statsSamples {
 			ends = append(ends, n.Sample)
 		}
 	}
-	if len(ends) < minFigures {
-		return Figures{}
+	if len(ends) < minStatsSamples {
+		return Stats{}
 	}
 	// A server is suspected only of what is rare at the others. If they have both kinds of connections, it
 	// would now and then have a run of the worse kind by chance.
-	f := Figures{Lasts: quantile(ends, 4, lasted)}
-	if quantile(ends, 4, sent) > 0 {
+	f := Stats{Duration: quantile(ends, 4, durationOf)}
+	if quantile(ends, 4, bytesOf) > 0 {
 		ends = slices.DeleteFunc(ends, func(s tracking.Sample) bool { return s.Bytes == 0 })
-		f = Figures{quantile(ends, 4, lasted), quantile(ends, 2, sent)}
+		f = Stats{quantile(ends, 4, durationOf), quantile(ends, 2, bytesOf)}
 	}
 	return f
 }
 
-func lasted(s tracking.Sample) time.Duration { return min(max(s.Lasted, time.Microsecond), longest) }
-func sent(s tracking.Sample) uint32          { return s.Bytes }
+func durationOf(s tracking.Sample) time.Duration {
+	return min(max(s.Lasted, time.Microsecond), maxDuration)
+}
+func bytesOf(s tracking.Sample) uint32 { return s.Bytes }
 
 // quantile returns the lower median of a property if parts is 2, and its first quartile if it is 4. The list must
 // not be empty.
@@ -160,17 +162,17 @@ func quantile[T any, V cmp.Ordered](list []T, parts int, of func(T) V) V {
 	return values[(len(values)-1)/parts]
 }
 
-// A run is a server's latest connections.
-type run struct {
-	Figures                   // their medians
-	begun   int               // some of these may still be open
-	ends    []tracking.Sample // none is meaningless
+// A window is a server's latest connections.
+type window struct {
+	Stats                   // their medians
+	begun int               // some of these may still be open
+	ends  []tracking.Sample // none is meaningless
 }
 
-// latestRun returns the shortest run that is long enough to judge by, if there is one.
-func (w *Watch) latestRun(now time.Time) (r run, ok bool) {
+// latestWindow returns the shortest run that is long enough to judge by, if there is one.
+func (w *OutlierDetector) latestWindow(now time.Time) (r window, ok bool) {
 	redirected := 0
-	for i, n := range slices.Backward(w.notes) {
+	for i, n := range slices.Backward(w.samples) {
 		if !n.before.After(w.since) {
 			break
 		}
@@ -178,7 +180,7 @@ func (w *Watch) latestRun(now time.Time) (r run, ok bool) {
 		case !n.Ended:
 			r.begun++
 		case n.before.Add(-n.Lasted).Before(w.since):
-		case n.isMeaningless():
+		case n.isAborted():
 			r.begun--
 		default:
 			r.ends = append(r.ends, n.Sample)
@@ -186,16 +188,16 @@ func (w *Watch) latestRun(now time.Time) (r run, ok bool) {
 				redirected++
 			}
 		}
-		firstOfItsTime := i == 0 || w.notes[i-1].before.Before(n.before)
-		if firstOfItsTime && len(r.ends) >= runLength && now.Sub(n.after) >= runSpan {
-			r.Figures = Figures{quantile(r.ends, 2, lasted), quantile(r.ends, 2, sent)}
-			return r, redirected >= minRedirected || now.Sub(n.before) <= quickRun
+		firstOfItsTime := i == 0 || w.samples[i-1].before.Before(n.before)
+		if firstOfItsTime && len(r.ends) >= minWindowConns && now.Sub(n.after) >= minWindowSpan {
+			r.Stats = Stats{quantile(r.ends, 2, durationOf), quantile(r.ends, 2, bytesOf)}
+			return r, redirected >= minRedirected || now.Sub(n.before) <= maxLocalWindow
 		}
 	}
 	return r, false
 }
 
-func (r *run) count(is func(tracking.Sample) bool) (n int) {
+func (r *window) count(is func(tracking.Sample) bool) (n int) {
 	for _, s := range r.ends {
 		if is(s) {
 			n++
@@ -205,100 +207,100 @@ func (r *run) count(is func(tracking.Sample) bool) (n int) {
 }
 
 // resembles reports whether a run is no worse than an earlier one.
-func (r *run) resembles(earlier *run) bool {
-	return (r.Bytes == 0) == (earlier.Bytes == 0) && r.Lasts >= earlier.Lasts/4
+func (r *window) resembles(earlier *window) bool {
+	return (r.Bytes == 0) == (earlier.Bytes == 0) && r.Duration >= earlier.Duration/4
 }
 
-// judge compares a run with the other servers, and returns what is wrong with it, if anything. Connections that
+// compare compares a run with the other servers, and returns what is wrong with it, if anything. Connections that
 // are still open count in its favour.
-func (r *run) judge(others *reference) Ejection {
+func (r *window) compare(others *baseline) Ejection {
 	all := max(r.begun, len(r.ends))
 	unanswered := r.count(func(s tracking.Sample) bool { return s.Bytes == 0 })
 	if unanswered == len(r.ends) && 4*unanswered >= 3*all {
 		// If no connection has ended at the others, they can only be compared with one that slams the door.
-		if others.Bytes > 0 || others.onlyHold && r.Lasts < patient {
-			return EjectedSilent
+		if others.Bytes > 0 || others.onlyOpenConns && r.Duration < minClientWait {
+			return EjectedNoReplies
 		}
 	}
 	// A server that gives the same answers is merely fast, and the others may be overloaded.
 	sameAnswers := max(r.Bytes, others.Bytes)-min(r.Bytes, others.Bytes) <= 2+others.Bytes/64
-	if others.Bytes == 0 || r.Bytes == 0 || sameAnswers || r.Lasts*muchSooner > others.Lasts {
+	if others.Bytes == 0 || r.Bytes == 0 || sameAnswers || r.Duration*durationRatio > others.Duration {
 		return NotEjected
 	}
 	// Good connections are what a malicious client cannot take away, so very few of them clear a server.
-	usual := r.count(func(s tracking.Sample) bool { return s.Lasted >= others.Lasts })
-	quick := r.count(func(s tracking.Sample) bool { return s.Lasted < others.Lasts/2 })
+	usual := r.count(func(s tracking.Sample) bool { return s.Lasted >= others.Duration })
+	quick := r.count(func(s tracking.Sample) bool { return s.Lasted < others.Duration/2 })
 	if usual <= all/64 && 8*quick >= 7*all {
 		return EjectedTooQuick
 	}
 	return NotEjected
 }
 
-// A reference is what the other servers of a service are like.
-type reference struct {
-	Figures       // the lower medians of theirs
-	onlyHold bool // they have connections, but none has figures
+// A baseline is what the other servers of a service are like.
+type baseline struct {
+	Stats              // the lower medians of theirs
+	onlyOpenConns bool // they have connections, but none has figures
 }
 
-// compareWith returns the reference for a host: all others that are known to be well.
-func compareWith(id string, hosts []Host) (ref reference) {
-	var known []Figures
+// baselineFor returns the reference for a host: all others that are known to be well.
+func baselineFor(id string, hosts []Host) (ref baseline) {
+	var known []Stats
 	for i := range hosts {
 		h := &hosts[i]
-		if h.ID == id || h.Ejection != NotEjected || h.Check != CheckPasses || h.absence().Reason != None || h.cause().Reason != None {
+		if h.ID == id || h.Ejection != NotEjected || h.Check != CheckPasses || h.stateCause().Reason != None || h.healthCause().Reason != None {
 			continue
 		}
-		ref.onlyHold = ref.onlyHold || h.Conns > 1
-		if h.Figures.Lasts > 0 {
-			known = append(known, h.Figures)
+		ref.onlyOpenConns = ref.onlyOpenConns || h.Conns > 1
+		if h.Stats.Duration > 0 {
+			known = append(known, h.Stats)
 		}
 	}
 	if len(known) == 0 {
 		return ref
 	}
-	return reference{Figures: Figures{
-		Lasts: quantile(known, 2, func(f Figures) time.Duration { return f.Lasts }),
-		Bytes: quantile(known, 2, func(f Figures) uint32 { return f.Bytes }),
+	return baseline{Stats: Stats{
+		Duration: quantile(known, 2, func(f Stats) time.Duration { return f.Duration }),
+		Bytes:    quantile(known, 2, func(f Stats) uint32 { return f.Bytes }),
 	}}
 }
 
-// Review ejects the server, or ends its ejection. id is its host's among the hosts of the service.
-func (w *Watch) Review(id string, hosts []Host, now time.Time) {
+// Update ejects the server, or ends its ejection. id is its host's among the hosts of the service.
+func (w *OutlierDetector) Update(id string, hosts []Host, now time.Time) {
 	if w.ejection != NotEjected {
-		others := compareWith(id, hosts)
-		others.Lasts *= 3 // chance alone moves it a little
-		innocent := w.evidence.judge(&others) == NotEjected
-		if innocent && others.Lasts > 0 {
-			w.acquitted, w.calm, w.length = w.evidence, now.Add(acquittal), 0
+		others := baselineFor(id, hosts)
+		others.Duration *= 3 // chance alone moves it a little
+		innocent := w.evidence.compare(&others) == NotEjected
+		if innocent && others.Duration > 0 {
+			w.falseAlarm, w.suppressUntil, w.ejectionTime = w.evidence, now.Add(suppressTime), 0
 		}
 		if innocent || !now.Before(w.until) { // it is tried again
 			w.ejection, w.until, w.since = NotEjected, now, now
 		}
 		return
 	}
-	r, ok := w.latestRun(now)
-	if !ok || now.Before(w.calm) && r.resembles(&w.acquitted) {
+	r, ok := w.latestWindow(now)
+	if !ok || now.Before(w.suppressUntil) && r.resembles(&w.falseAlarm) {
 		return
 	}
-	others := compareWith(id, hosts)
-	fault := r.judge(&others)
-	if now.Sub(w.until) > slowRun || fault == NotEjected && !r.resembles(&w.evidence) {
-		w.length = 0
+	others := baselineFor(id, hosts)
+	fault := r.compare(&others)
+	if now.Sub(w.until) > maxWindow || fault == NotEjected && !r.resembles(&w.evidence) {
+		w.ejectionTime = 0
 	}
 	switch {
 	case fault == NotEjected:
 		return
-	case w.length == 0:
-		w.ejection, w.length = EjectedOnTrial, firstEjection
+	case w.ejectionTime == 0:
+		w.ejection, w.ejectionTime = EjectedFirstTime, baseEjectionTime
 	default:
-		w.ejection, w.length = fault, min(4*w.length, longestEjection)
+		w.ejection, w.ejectionTime = fault, min(4*w.ejectionTime, maxEjectionTime)
 	}
-	w.evidence, w.until = r, now.Add(w.length)
+	w.evidence, w.until = r, now.Add(w.ejectionTime)
 }
 
-// judgeEjections excludes the servers that were ejected, but no more than half of the candidates. Those that were
+// excludeOutliers excludes the servers that were ejected, but no more than half of the candidates. Those that were
 // ejected more than once go first.
-func judgeEjections(hosts []Host, verdicts []Verdict) {
+func excludeOutliers(hosts []Host, verdicts []Verdict) {
 	room := 0
 	for i := range verdicts {
 		if verdicts[i].Eligible() {
@@ -306,10 +308,10 @@ func judgeEjections(hosts []Host, verdicts []Verdict) {
 		}
 	}
 	room /= 2
-	for _, ejection := range []Ejection{EjectedSilent, EjectedTooQuick, EjectedOnTrial} {
+	for _, ejection := range []Ejection{EjectedNoReplies, EjectedTooQuick, EjectedFirstTime} {
 		for i := range hosts {
 			if room > 0 && hosts[i].Ejection == ejection && verdicts[i].Eligible() {
-				verdicts[i].exclude(because(ejection.Reason()))
+				verdicts[i].exclude(newCause(ejection.Reason()))
 				room--
 			}
 		}
@@ -318,19 +320,19 @@ func judgeEjections(hosts []Host, verdicts []Verdict) {
 
 // Reason returns the reason that goes with an ejection.
 func (e Ejection) Reason() Reason {
-	return map[Ejection]Reason{EjectedOnTrial: Suspect, EjectedSilent: Silent, EjectedTooQuick: TooQuick}[e]
+	return map[Ejection]Reason{EjectedFirstTime: Suspect, EjectedNoReplies: NoReplies, EjectedTooQuick: TooQuick}[e]
 }
 
-// levelLoads keeps a server with quick connections from attracting all new ones before any other has figures to
+// setMinConns keeps a server with quick connections from attracting all new ones before any other has figures to
 // compare with. It counts as no less loaded than the lightest of those, so some connections go there.
-func levelLoads(hosts []Host, verdicts []Verdict) {
+func setMinConns(hosts []Host, verdicts []Verdict) {
 	var lightest *Host
 	var known []int
 	for i := range hosts {
 		h := &hosts[i]
 		switch {
 		case !verdicts[i].Eligible():
-		case h.Figures.Lasts > 0:
+		case h.Stats.Duration > 0:
 			known = append(known, i)
 		case lightest == nil || uint64(h.Conns)*uint64(lightest.Weight) < uint64(lightest.Conns)*uint64(h.Weight):
 			lightest = h
@@ -339,7 +341,7 @@ func levelLoads(hosts []Host, verdicts []Verdict) {
 	if lightest == nil || len(known) != 1 { // two can be compared
 		return
 	}
-	if h := &hosts[known[0]]; !h.Local && h.Figures.Lasts < patient {
+	if h := &hosts[known[0]]; !h.Local && h.Stats.Duration < minClientWait {
 		verdicts[known[0]].MinConns = uint32(min(uint64(lightest.Conns)*uint64(h.Weight)/uint64(lightest.Weight), 1<<30))
 	}
 }

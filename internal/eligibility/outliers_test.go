@@ -65,7 +65,7 @@ func (w world) play(length time.Duration) outcome {
 		at time.Time
 	}
 	r, n := rand.New(rand.NewPCG(1, 2)), len(w.servers)
-	hosts, watches, due := checked("pppppppp"[:n]), make([]Watch, n), make([][]pending, n)
+	hosts, watches, due := checked("pppppppp"[:n]), make([]OutlierDetector, n), make([][]pending, n)
 	o, start := outcome{rounds: map[Reason]int{}}, time.Unix(1e9, 0)
 	for now := start; now.Sub(start) < length; now = now.Add(round) {
 		var eligible []int
@@ -76,10 +76,10 @@ func (w world) play(length time.Duration) outcome {
 				samples = append(samples, due[i][0].Sample)
 			}
 			watches[i].Add(samples, now)
-			watches[i].Review(hosts[i].ID, hosts, now)
-			hosts[i].Figures, hosts[i].Ejection = watches[i].Figures(), watches[i].Ejection()
+			watches[i].Update(hosts[i].ID, hosts, now)
+			hosts[i].Stats, hosts[i].Ejection = watches[i].Stats(), watches[i].Ejection()
 		}
-		for i, v := range Judge(hosts, false) {
+		for i, v := range Evaluate(hosts, false) {
 			switch {
 			case v.Eligible():
 				eligible = append(eligible, i)
@@ -121,7 +121,7 @@ func TestFailingServerIsEjected(t *testing.T) {
 	for name, tt := range map[string]struct {
 		server server
 		want   Reason
-	}{"slams": {slams, Silent}, "hangs": {hangs, Silent}, "errs": {errs, TooQuick}} {
+	}{"slams": {slams, NoReplies}, "hangs": {hangs, NoReplies}, "errs": {errs, TooQuick}} {
 		for _, hosts := range skip.Size([]int{2}, []int{2, 3, 8}) {
 			for _, rate := range []int{4 * hosts, 50 * hosts} {
 				o := world{servers: oneOf(hosts, tt.server, well), rate: rate}.play(5 * time.Minute)
@@ -145,7 +145,7 @@ func TestHealthyServersStay(t *testing.T) {
 		"all fail":               oneOf(3, slams, slams),
 	} {
 		o := world{servers: servers, rate: 40}.play(skip.Size(4, time.Duration(20)) * time.Minute)
-		require.Zero(t, o.rounds[Silent]+o.rounds[TooQuick], name)
+		require.Zero(t, o.rounds[NoReplies]+o.rounds[TooQuick], name)
 		require.LessOrEqual(t, o.rounds[Suspect]+o.othersOut, 8, name)
 	}
 }
@@ -171,7 +171,7 @@ func TestRepairedServerComesBack(t *testing.T) {
 		}
 		return well(r)
 	}, well)}.play(10 * time.Minute)
-	require.Positive(t, o.rounds[Silent])
+	require.Positive(t, o.rounds[NoReplies])
 	require.Greater(t, o.first, o.all/3)
 }
 
@@ -179,19 +179,19 @@ func TestMostAreNeverEjected(t *testing.T) {
 	for checks, excluded := range map[string]string{"p": ".", "pp": "x.", "ppp": "x..", "pppp": "xx..", "pf": ".x", "lll": "..."} {
 		hosts := checked(checks)
 		for i := range hosts {
-			hosts[i].Ejection = EjectedSilent
+			hosts[i].Ejection = EjectedNoReplies
 		}
-		require.Equal(t, excluded, marks(Judge(hosts, false), isExcluded), checks)
+		require.Equal(t, excluded, marks(Evaluate(hosts, false), isExcluded), checks)
 	}
 }
 
 // A server that attracts all connections leaves nothing to compare it with.
 func TestLoadsAreLevelled(t *testing.T) {
 	hosts := checked("ppp")
-	hosts[0].Conns, hosts[2].Conns, hosts[1].Figures = 30, 20, Figures{Lasts: ms}
-	require.EqualValues(t, 20, Judge(hosts, false)[1].MinConns)
-	hosts[0].Figures = Figures{Lasts: ms}
-	require.Zero(t, Judge(hosts, false)[1].MinConns)
+	hosts[0].Conns, hosts[2].Conns, hosts[1].Stats = 30, 20, Stats{Duration: ms}
+	require.EqualValues(t, 20, Evaluate(hosts, false)[1].MinConns)
+	hosts[0].Stats = Stats{Duration: ms}
+	require.Zero(t, Evaluate(hosts, false)[1].MinConns)
 }
 
 func TestUDPServerThatNobodyHears(t *testing.T) {
@@ -203,11 +203,11 @@ func TestUDPServerThatNobodyHears(t *testing.T) {
 		reason        Reason
 		flowsMustMove bool
 	}{
-		"its firewall drops all":         {0, true, Silent, true},
+		"its firewall drops all":         {0, true, NoReplies, true},
 		"a rare reply amid junk":         {19, true, None, false},
 		"no server of this kind replies": {0, false, None, false},
 	} {
-		hosts, watches, start := checked("pp"), make([]Watch, 2), time.Unix(1e9, 0)
+		hosts, watches, start := checked("pp"), make([]OutlierDetector, 2), time.Unix(1e9, 0)
 		var reason Reason
 		var moved bool
 		for round := range 60 {
@@ -220,12 +220,12 @@ func TestUDPServerThatNobodyHears(t *testing.T) {
 			}
 			for i := range hosts {
 				watches[i].AddDatagrams(samples[i], now)
-				watches[i].Review(hosts[i].ID, hosts, now)
-				hosts[i].Figures, hosts[i].Ejection = watches[i].Figures(), watches[i].Ejection()
+				watches[i].Update(hosts[i].ID, hosts, now)
+				hosts[i].Stats, hosts[i].Ejection = watches[i].Stats(), watches[i].Ejection()
 			}
-			v := Judge(hosts, true)
+			v := Evaluate(hosts, true)
 			require.True(t, v[1].Eligible(), name)
-			require.Equal(t, v[0].Reason == Silent, v[0].Failing, "%s: a trial moves no flow", name)
+			require.Equal(t, v[0].Reason == NoReplies, v[0].Failing, "%s: a trial moves no flow", name)
 			reason, moved = cmp.Or(v[0].Reason, reason), moved || v[0].Failing
 		}
 		require.Equal(t, []any{tt.reason, tt.flowsMustMove}, []any{reason, moved}, name)

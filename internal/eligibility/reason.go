@@ -16,10 +16,10 @@ const (
 	Unhealthy     Reason = "unhealthy"
 	TimedOut      Reason = "check-timeout"
 	Suspect       Reason = "suspect"
-	Silent        Reason = "no-answers"
+	NoReplies     Reason = "no-answers"
 	TooQuick      Reason = "too-quick"
 	NoCounterpart Reason = "no-counterpart"
-	Full          Reason = "table-full"
+	TableFull     Reason = "table-full"
 	Unprobed      Reason = "unprobed"
 	PathBroken    Reason = "path-broken"
 	NoHandshake   Reason = "no-handshake"
@@ -41,12 +41,12 @@ var reasons = map[Reason]struct {
 	Unhealthy: {true, "its server is unhealthy: it does not listen, or fails its check"},
 	TimedOut:  {true, "its server does not answer its check in time: it hangs, or is overloaded"},
 	Suspect:   {false, "its server's last connections have ended strangely, so the others get its clients for a moment, to compare"},
-	Silent:    {true, "its server, unlike the others, does not answer the clients that it gets: look at that server and, with UDP, at its firewall"},
+	NoReplies: {true, "its server, unlike the others, does not answer the clients that it gets: look at that server and, with UDP, at its firewall"},
 	TooQuick:  {true, "its server ends connections much sooner than the others, and with another answer, such as an error: look at that server"},
 	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
 		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them;" +
 		" this is no fault if the address moves between hosts, as with VRRP"},
-	Full:       {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
+	TableFull:  {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
 	Unprobed:   {false, "the host is new or was silent, and is being probed"},
 	PathBroken: {true, "%s"},
 	NoHandshake: {true, "it does not answer the clients of %v, which other hosts then serve, so only a few try it:" +
@@ -56,8 +56,8 @@ var reasons = map[Reason]struct {
 // IsFault reports whether an operator should look into the reason.
 func (r Reason) IsFault() bool { return reasons[r].fault }
 
-// Words returns the words for a reason that has no details.
-func (r Reason) Words() string { return reasons[r].words }
+// Description returns the words for a reason that has no details.
+func (r Reason) Description() string { return reasons[r].words }
 
 // A Cause is a reason with words for the operator. The zero Cause means that there is none.
 type Cause struct {
@@ -65,6 +65,6 @@ type Cause struct {
 	Why    string
 }
 
-func because(r Reason, details ...any) Cause {
+func newCause(r Reason, details ...any) Cause {
 	return Cause{r, fmt.Sprintf(reasons[r].words, details...)}
 }

@@ -24,24 +24,24 @@ func TestStandings(t *testing.T) {
 	}{
 		"a router restarts":      {[]Host{draining, {Draining: true, Age: time.Second}, joining, broken, unprobed, well}, "wait wait wait wait wait go"},
 		"it stays away":          {[]Host{stale, stale, stale, stale, stale, stale, stale, joining, well, stale}, "wait wait wait wait wait wait move move go wait"},
-		"the host dies":          {[]Host{stale, {Stale: true, Missing: true}}, "wait move"},
+		"the host dies":          {[]Host{stale, {Stale: true, Unreachable: true}}, "wait move"},
 		"it drains, and stops":   {[]Host{draining, draining, {Draining: true, Age: time.Second}}, "wait move move"},
 		"this host drains":       {[]Host{{Local: true, Draining: true}}, "move"},
 		"its server fails":       {[]Host{{Check: CheckFails}, joining}, "move move"},
 		"its path breaks":        {[]Host{broken, broken}, "move move"},
-		"it is suspect":          {[]Host{{Ejection: EjectedOnTrial}, {Ejection: EjectedSilent}}, "go move"},
+		"it is suspect":          {[]Host{{Ejection: EjectedFirstTime}, {Ejection: EjectedNoReplies}}, "go move"},
 		"this router starts":     {[]Host{{Local: true, Joining: true}, {Local: true, Joining: true, Check: CheckFails}}, "go wait"},
 		"it is no longer needed": {[]Host{{Backup: 1}}, "move"},
 	} {
-		var p Pauses
+		var p Outages
 		var got []string
 		for second, h := range tt.story {
 			h.Weight = 1
 			hosts := []Host{h, {ID: "other", Weight: 1}}
-			switch s := p.Judge(hosts, Judge(hosts, false), time.Unix(int64(second), 0))[0]; {
+			switch s := p.Evaluate(hosts, Evaluate(hosts, false), time.Unix(int64(second), 0))[0]; {
 			case s.Usable:
 				got = append(got, "go")
-			case s.Awaited:
+			case s.ReturnsSoon:
 				got = append(got, "wait")
 			default:
 				got = append(got, "move")

@@ -114,7 +114,7 @@ func forgeHandshakes(s *site) {
 	if !s.control {
 		time.Sleep(judgingTime)
 		v := h1.readVerdicts()
-		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake, eligibility.Silent, eligibility.TooQuick))
+		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake, eligibility.NoReplies, eligibility.TooQuick))
 		for _, peer := range []string{"h2", "h3"} {
 			require.Equal(s.t, "by link", v.Paths[peer][0].Way, peer)
 		}

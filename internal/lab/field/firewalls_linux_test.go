@@ -249,7 +249,7 @@ func leaveClosedPeer(s *site) {
 	}
 	await(s.t, "h2 is ejected", func() (string, bool) {
 		ask(4)
-		return fmt.Sprint(servers), s.control || slices.Contains(h1.readVerdicts().listExcluded(eligibility.Silent), "h2")
+		return fmt.Sprint(servers), s.control || slices.Contains(h1.readVerdicts().listExcluded(eligibility.NoReplies), "h2")
 	})
 	await(s.t, "all clients are served", func() (string, bool) { return fmt.Sprint(servers), ask(0) == 0 })
 	if s.control {
