@@ -23,11 +23,11 @@ import (
 )
 
 const (
-	// reviewEvery is how often a plan is made without a change in the API: the node's own ports may have changed, or
+	// resyncInterval is how often a plan is made without a change in the API: the node's own ports may have changed, or
 	// a write may have failed.
-	reviewEvery = 10 * time.Second
-	// minRest is the least time between two plans. In a large cluster something changes all the time.
-	minRest = 50 * time.Millisecond
+	resyncInterval = 10 * time.Second
+	// minPlanInterval is the least time between two plans. In a large cluster something changes all the time.
+	minPlanInterval = 50 * time.Millisecond
 )
 
 // A controller implements command.Controller.
@@ -51,7 +51,7 @@ type controller struct {
 // A routing is the part of the configuration that follows the API.
 type routing struct {
 	peers    []netip.AddrPort
-	services []balanced
+	services []routedService
 }
 
 // Start implements command.Controller.
@@ -133,12 +133,12 @@ func (c *controller) steer(ctx context.Context, r router, reconfigure func(node.
 			}
 			plans <- p
 		}
-		time.Sleep(minRest)
+		time.Sleep(minPlanInterval)
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-c.changed:
-		case <-time.After(reviewEvery):
+		case <-time.After(resyncInterval):
 		}
 	}
 }
@@ -150,7 +150,7 @@ func (c *controller) apply(p plan, reconfigure func(node.Config) error) error {
 	try := func(offers []*offer) error {
 		next := routing{peers: peers}
 		for _, o := range offers {
-			next.services = append(next.services, o.balanced...)
+			next.services = append(next.services, o.routed...)
 		}
 		slices.SortFunc(next.services, compareNames)
 		if reflect.DeepEqual(next, c.applied) {
@@ -169,20 +169,20 @@ func (c *controller) apply(p plan, reconfigure func(node.Config) error) error {
 	if try(p.offers) == nil {
 		return nil
 	}
-	var taken, doubted []*offer
+	var taken, pending []*offer
 	for _, o := range p.offers {
 		if c.isApplied(o) {
 			taken = append(taken, o)
 		} else {
-			doubted = append(doubted, o)
+			pending = append(pending, o)
 		}
 	}
 	if err := try(taken); err != nil {
 		return err
 	}
-	for _, o := range doubted {
+	for _, o := range pending {
 		if err := try(append(taken, o)); err != nil {
-			o.balanced, o.refusal = nil, explainRejection(err)
+			o.routed, o.refusal = nil, explainRejection(err)
 			continue
 		}
 		taken = append(taken, o)
@@ -190,7 +190,7 @@ func (c *controller) apply(p plan, reconfigure func(node.Config) error) error {
 	return nil
 }
 
-func compareNames(a, b balanced) int { return strings.Compare(a.name, b.name) }
+func compareNames(a, b routedService) int { return strings.Compare(a.name, b.name) }
 
 // explainRejection leaves out the place in the router's configuration, which means nothing to a Service's owner, and
 // replaces advice that a Service cannot follow.
@@ -213,7 +213,7 @@ func explainRejection(err error) *refusal {
 
 // isApplied reports whether the router has an offer's addresses and ports already.
 func (c *controller) isApplied(o *offer) bool {
-	for _, b := range o.balanced {
+	for _, b := range o.routed {
 		i, found := slices.BinarySearchFunc(c.applied.services, b, compareNames)
 		if !found || !slices.Equal(b.ports, c.applied.services[i].ports) || !slices.Equal(b.addrs, c.applied.services[i].addrs) {
 			return false
@@ -223,7 +223,7 @@ func (c *controller) isApplied(o *offer) bool {
 }
 
 // validate returns why the router would not take these services, even if it had no others.
-func (c *controller) validate(services []balanced) error {
+func (c *controller) validate(services []routedService) error {
 	return c.configure(routing{c.listPeers(plan{}), services}).Validate()
 }
 
@@ -253,7 +253,7 @@ var errNoPod = errors.New("no pod of the Service is ready on this node")
 
 // service returns what the router gets. The weight follows the API, so it falls as soon as a pod begins to
 // terminate. The check follows kube-proxy, which drops a Service's packets until its rules have a pod.
-func (b balanced) service() node.Service {
+func (b routedService) service() node.Service {
 	weight, check := 0, health.Check(func(context.Context) error { return errNoPod })
 	if b.listed {
 		weight = b.pods

@@ -36,7 +36,7 @@ type world struct {
 	mu sync.Mutex
 	cluster
 	changed   func()
-	away      bool              // the API is
+	apiDown   bool              // the API is
 	events    map[string]string // the last one, by Service
 	writes    int
 	listening uint16
@@ -61,7 +61,7 @@ func (w *world) read() cluster {
 
 func (w *world) setIngress(ctx context.Context, s *corev1.Service, ingress []corev1.LoadBalancerIngress) error {
 	w.mu.Lock()
-	if w.away {
+	if w.apiDown {
 		w.mu.Unlock()
 		<-ctx.Done()
 		return ctx.Err()
@@ -246,7 +246,7 @@ func TestWeightIsReadyPods(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		require.Equal(t, 1, *w.cfg.Services[0].Weight)
 		w.edit(func() {
-			w.away = true
+			w.apiDown = true
 			w.services = append(w.services, newService("www", 81))
 			w.endpoints = append(w.endpoints, newSlice("www", pod(9, "n1", true)))
 		})

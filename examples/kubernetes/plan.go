@@ -29,14 +29,14 @@ type plan struct {
 
 // An offer is how this node serves a Service, or why it does not.
 type offer struct {
-	service  *corev1.Service
-	addrs    []netip.Addr // this node's, one for each of the Service's families
-	balanced []balanced   // one for each of its protocols
-	refusal  *refusal
+	service *corev1.Service
+	addrs   []netip.Addr    // this node's, one for each of the Service's families
+	routed  []routedService // one for each of its protocols
+	refusal *refusal
 }
 
-// A balanced is a node.Service in a form that can be compared.
-type balanced struct {
+// A routedService is a node.Service in a form that can be compared.
+type routedService struct {
 	name        string
 	proto       dpr.Proto
 	ports       []node.PortRange
@@ -157,13 +157,13 @@ func portStatus(s *corev1.Service) (ports []corev1.PortStatus) {
 
 // claimForeignPorts notes the ports that kube-proxy gives a Service at this node's addresses without carom.
 func (p *planner) claimForeignPorts(s *corev1.Service) {
-	dialled := slices.Clone(s.Spec.ExternalIPs)
+	frontends := slices.Clone(s.Spec.ExternalIPs)
 	if !isOurs(s) {
 		for _, in := range s.Status.LoadBalancer.Ingress {
-			dialled = append(dialled, in.IP)
+			frontends = append(frontends, in.IP)
 		}
 	}
-	if slices.ContainsFunc(dialled, p.isOwnAddr) {
+	if slices.ContainsFunc(frontends, p.isOwnAddr) {
 		p.claimPorts(s)
 	}
 	for _, sp := range s.Spec.Ports {
@@ -213,7 +213,7 @@ func (p *planner) fill(o *offer) {
 	s := o.service
 	o.addrs = slices.DeleteFunc(addrsOf(p.self), func(a netip.Addr) bool { return !slices.Contains(s.Spec.IPFamilies, familyOf(a)) })
 	if o.refusal = p.check(o); o.refusal == nil {
-		o.balanced = p.listBalanced(o)
+		o.routed = p.listRouted(o)
 		p.claimPorts(s)
 	}
 }
@@ -229,7 +229,7 @@ func (p *planner) check(o *offer) *refusal {
 			return r
 		}
 	}
-	if err := p.validate(p.listBalanced(o)); err != nil {
+	if err := p.validate(p.listRouted(o)); err != nil {
 		return explainRejection(err)
 	}
 	for _, what := range portsOf(o.service) {
@@ -240,9 +240,9 @@ func (p *planner) check(o *offer) *refusal {
 	return nil
 }
 
-func (p *planner) listBalanced(o *offer) (services []balanced) {
+func (p *planner) listRouted(o *offer) (services []routedService) {
 	s := o.service
-	common := balanced{
+	common := routedService{
 		addrs: o.addrs, pods: p.countPods(s, familyOf(o.addrs[0])), persistence: persistenceOf(s),
 		listed:      slices.ContainsFunc(s.Status.LoadBalancer.Ingress, func(in corev1.LoadBalancerIngress) bool { return p.isOwnAddr(in.IP) }),
 		healthCheck: netip.AddrPortFrom(o.addrs[0], uint16(s.Spec.HealthCheckNodePort)),

@@ -23,10 +23,10 @@ import (
 )
 
 const (
-	// writeLimit is how long the writes for one plan may take.
-	writeLimit = 10 * time.Second
-	// remindEvery is how often an Event is created again. The API server deletes them after an hour.
-	remindEvery = 10 * time.Minute
+	// writeTimeout is how long the writes for one plan may take.
+	writeTimeout = 10 * time.Second
+	// eventInterval is how often an Event is created again. The API server deletes them after an hour.
+	eventInterval = 10 * time.Minute
 )
 
 // A router is what a publisher needs of a *node.Node.
@@ -37,11 +37,11 @@ type router interface {
 
 // A publisher tells the API what this node serves and refuses, and the router which nodes are gone.
 type publisher struct {
-	api    api
-	router router
-	id     string // of this host
-	log    *slog.Logger
-	told   map[string]time.Time // when Events were created, by their names
+	api      api
+	router   router
+	id       string // of this host
+	log      *slog.Logger
+	reported map[string]time.Time // when Events were created, by their names
 }
 
 func newPublisher(a api, r router, id string, log *slog.Logger) *publisher {
@@ -63,9 +63,9 @@ func (p *publisher) run(ctx context.Context, plans <-chan plan) {
 }
 
 func (p *publisher) publish(ctx context.Context, now plan) error {
-	ctx, cancel := context.WithTimeout(ctx, writeLimit)
+	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
-	maps.DeleteFunc(p.told, func(_ string, at time.Time) bool { return time.Since(at) > remindEvery })
+	maps.DeleteFunc(p.reported, func(_ string, at time.Time) bool { return time.Since(at) > eventInterval })
 	others := p.reviewPeers(now.peers)
 	var errs []error
 	for _, o := range now.offers {
@@ -74,7 +74,7 @@ func (p *publisher) publish(ctx context.Context, now plan) error {
 			errs = append(errs, p.api.setIngress(ctx, o.service, ingress))
 		}
 		if o.refusal != nil {
-			errs = append(errs, p.tell(ctx, o))
+			errs = append(errs, p.reportRefusal(ctx, o))
 		}
 	}
 	return errors.Join(errs...)
@@ -84,9 +84,9 @@ func (p *publisher) publish(ctx context.Context, now plan) error {
 // It returns the addresses of the other nodes that may stay in a status. A Node that is not ready stays while its
 // router is heard: it may only lack the API.
 func (p *publisher) reviewPeers(peers map[string]*corev1.Node) (others map[netip.Addr]bool) {
-	heard := make(map[string]bool)
+	isReporting := make(map[string]bool)
 	for _, m := range p.router.Status().Members {
-		heard[m.ID] = m.State < loadinfo.Stale
+		isReporting[m.ID] = m.State < loadinfo.Stale
 		if m.State == loadinfo.Down && peers[m.ID] == nil {
 			if err := p.router.Forget(m.ID); err != nil {
 				p.log.Warn("cannot retire a node that has left", "peer", m.ID, "err", err)
@@ -96,7 +96,7 @@ func (p *publisher) reviewPeers(peers map[string]*corev1.Node) (others map[netip
 	others = make(map[netip.Addr]bool)
 	for id, n := range peers {
 		for _, a := range addrsOf(n) {
-			others[a] = id != p.id && (heard[id] || isReady(n))
+			others[a] = id != p.id && (isReporting[id] || isReady(n))
 		}
 	}
 	return others
@@ -124,12 +124,12 @@ func listIngress(o *offer, isSelected bool, others map[netip.Addr]bool) []corev1
 	return ingress
 }
 
-// tell creates the Event for a refusal. Its name follows from its content, so nodes that agree create only one.
-func (p *publisher) tell(ctx context.Context, o *offer) error {
+// reportRefusal creates the Event for a refusal. Its name follows from its content, so nodes that agree create only one.
+func (p *publisher) reportRefusal(ctx context.Context, o *offer) error {
 	s, now := o.service, metav1.Now()
 	sum := sha256.Sum256([]byte(string(s.UID) + o.refusal.message))
 	name := fmt.Sprintf("%s.%x", s.Name, sum[:8])
-	if _, told := p.told[name]; told {
+	if _, reported := p.reported[name]; reported {
 		return nil
 	}
 	err := p.api.createEvent(ctx, &corev1.Event{
@@ -139,7 +139,7 @@ func (p *publisher) tell(ctx context.Context, o *offer) error {
 		Source: corev1.EventSource{Component: ownName}, FirstTimestamp: now, LastTimestamp: now, Count: 1,
 	})
 	if err == nil {
-		p.told[name] = now.Time
+		p.reported[name] = now.Time
 		p.log.Warn("a Service is refused", "service", keyOf(s), "why", o.refusal.message)
 	}
 	return err

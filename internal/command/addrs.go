@@ -23,7 +23,7 @@ func (s *settings) readAddr(top *section) {
 	var err error
 	if top.fields["addr"] == nil || top.fields["addr"].Tag == "!!null" {
 		if addrs, err = s.findAddrs(""); err != nil && !s.controlled {
-			s.refuse("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
+			s.failField("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
 		}
 	}
 	top.scalar("addr", func(text string) error { addrs, err = s.parseAddrs(text); return err })
@@ -68,39 +68,39 @@ func (s *settings) parseAddrs(text string) ([]netip.Addr, error) {
 
 // findAddrs is network.FindAddrs with a memory.
 func (s *settings) findAddrs(place string) (addrs []netip.Addr, err error) {
-	if addrs = s.found[place]; len(addrs) > 0 {
+	if addrs = s.addrCache[place]; len(addrs) > 0 {
 		return addrs, nil
 	}
 	if addrs, err = network.FindAddrs(place); err != nil {
-		s.unfound++
+		s.failedLookups++
 		return nil, err
 	}
-	s.found[place] = addrs
+	s.addrCache[place] = addrs
 	return addrs, nil
 }
 
-// foundFile returns where the router notes the addresses that it has found, or "" if it has no folder for that.
+// addrCacheFile returns where the router notes the addresses that it has found, or "" if it has no folder for that.
 // The guard needs them at boot, before any interface has one.
-func (s *settings) foundFile() string {
+func (s *settings) addrCacheFile() string {
 	if folder := cmp.Or(s.state, os.Getenv("STATE_DIRECTORY")); folder != "" { // see systemd.exec(5)
 		return filepath.Join(folder, "addresses.json")
 	}
 	return ""
 }
 
-// saveFound notes the addresses for the guard.
-func (s *settings) saveFound() error {
-	if s.foundFile() == "" || len(s.found) == 0 || s.controlled {
+// saveAddrCache notes the addresses for the guard.
+func (s *settings) saveAddrCache() error {
+	if s.addrCacheFile() == "" || len(s.addrCache) == 0 || s.controlled {
 		return nil
 	}
-	text, _ := json.Marshal(s.found) // addresses cannot fail
-	return errors.Join(os.MkdirAll(filepath.Dir(s.foundFile()), 0o700), os.WriteFile(s.foundFile(), text, 0o644))
+	text, _ := json.Marshal(s.addrCache) // addresses cannot fail
+	return errors.Join(os.MkdirAll(filepath.Dir(s.addrCacheFile()), 0o700), os.WriteFile(s.addrCacheFile(), text, 0o644))
 }
 
-// loadFound starts from the addresses that the last router has found, if it has left any.
-func (s *settings) loadFound() {
+// loadAddrCache starts from the addresses that the last router has found, if it has left any.
+func (s *settings) loadAddrCache() {
 	var found map[string][]netip.Addr
-	if text, err := os.ReadFile(s.foundFile()); err == nil && json.Unmarshal(text, &found) == nil && found != nil {
-		s.found = found
+	if text, err := os.ReadFile(s.addrCacheFile()); err == nil && json.Unmarshal(text, &found) == nil && found != nil {
+		s.addrCache = found
 	}
 }

@@ -25,23 +25,23 @@ import (
 // figures are shown.
 
 func (r *router) socketHandler() http.Handler {
-	mux := r.handler(func(*http.Request) bool { return true })
+	mux := r.apiHandler(func(*http.Request) bool { return true })
 	mux.HandleFunc("GET /api/page", r.servePage)
-	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) { answer(w, r.opened.listenAddrs()) })
+	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, r.initial.listenAddrs()) })
 	return mux
 }
 
 func (r *router) httpHandler() http.Handler {
-	mux := r.handler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // see knows
+	mux := r.apiHandler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // see knows
 	mux.Handle("GET /", page.Handler())
-	return http.NewCrossOriginProtection().Handler(r.checkHost(r.knows(mux)))
+	return http.NewCrossOriginProtection().Handler(r.checkHostHeader(r.checkSecret(mux)))
 }
 
-// checkHost refuses requests for foreign names. Otherwise any site that an operator visits could point its own
+// checkHostHeader refuses requests for foreign names. Otherwise any site that an operator visits could point its own
 // name at this host, and read the page through the browser (DNS rebinding). Monitoring uses whichever names it
 // has, so its two paths are exempt.
-func (r *router) checkHost(h http.Handler) http.Handler {
-	own := append([]string{"localhost", r.id}, r.opened.httpNames...)
+func (r *router) checkHostHeader(h http.Handler) http.Handler {
+	own := append([]string{"localhost", r.id}, r.initial.httpNames...)
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		host := (&url.URL{Host: req.Host}).Hostname()
 		_, notAddr := netip.ParseAddr(host)
@@ -49,45 +49,45 @@ func (r *router) checkHost(h http.Handler) http.Handler {
 			return strings.EqualFold(strings.TrimSuffix(name, "."), strings.TrimSuffix(host, "."))
 		})
 		if notAddr != nil && !isOwn && req.URL.Path != "/metrics" && req.URL.Path != "/healthz" {
-			refuse(w, http.StatusMisdirectedRequest, fmt.Errorf("%q is not known as a name of this host: use its address, or add the name to http_names", host))
+			writeError(w, http.StatusMisdirectedRequest, fmt.Errorf("%q is not known as a name of this host: use its address, or add the name to http_names", host))
 			return
 		}
 		h.ServeHTTP(w, req)
 	})
 }
 
-// knows refuses requests with a wrong secret.
-func (r *router) knows(h http.Handler) http.Handler {
+// checkSecret refuses requests with a wrong secret.
+func (r *router) checkSecret(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		given := req.Header.Get("Authorization")
 		if given != "" && subtle.ConstantTimeCompare([]byte(given), []byte("Bearer "+r.secret)) != 1 {
-			refuse(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
+			writeError(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
 			return
 		}
 		h.ServeHTTP(w, req)
 	})
 }
 
-func (r *router) handler(trusts func(*http.Request) bool) *http.ServeMux {
+func (r *router) apiHandler(isAuthorized func(*http.Request) bool) *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(r.metrics.registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", r.serveHealth)
 	mux.HandleFunc("GET /api/cluster", func(w http.ResponseWriter, req *http.Request) {
-		answer(w, r.cluster(req.Context(), trusts(req)))
+		writeJSON(w, r.viewCluster(req.Context(), isAuthorized(req)))
 	})
 	guarded := func(h http.HandlerFunc) http.HandlerFunc {
 		return func(w http.ResponseWriter, req *http.Request) {
-			if !trusts(req) {
-				refuse(w, http.StatusForbidden, errors.New(figuresOnly))
+			if !isAuthorized(req) {
+				writeError(w, http.StatusForbidden, errors.New(secretRequired))
 				return
 			}
 			h(w, req)
 		}
 	}
-	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { answer(w, map[string]string{"id": r.id}) })
+	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"id": r.id}) })
 	mux.HandleFunc("GET /api/hosts/{id}", r.serveHost)
-	mux.HandleFunc("GET /api/events", func(w http.ResponseWriter, req *http.Request) { r.serveEvents(w, req, trusts(req)) })
-	mux.HandleFunc("GET /api/history", func(w http.ResponseWriter, req *http.Request) { answer(w, r.past(req.Context(), time.Now())) })
+	mux.HandleFunc("GET /api/events", func(w http.ResponseWriter, req *http.Request) { r.serveEvents(w, req, isAuthorized(req)) })
+	mux.HandleFunc("GET /api/history", func(w http.ResponseWriter, req *http.Request) { writeJSON(w, r.viewHistory(req.Context(), time.Now())) })
 	mux.HandleFunc("GET /api/flows", guarded(r.serveFlows))
 	mux.HandleFunc("GET /api/explain", guarded(r.serveExplain))
 	mux.HandleFunc("GET /api/doctor", guarded(r.serveDoctor))
@@ -97,52 +97,52 @@ func (r *router) handler(trusts func(*http.Request) bool) *http.ServeMux {
 	return mux
 }
 
-// figuresOnly is the error for requests without the secret.
-const figuresOnly = "only figures are shown here: open the link that \"carom page\" prints on this host"
+// secretRequired is the error for requests without the secret.
+const secretRequired = "only figures are shown here: open the link that \"carom page\" prints on this host"
 
 // serveHost answers with one host's view.
 func (r *router) serveHost(w http.ResponseWriter, req *http.Request) {
-	r.serveOne(w, req, func(id string) (hostView, error) { return askHost.put(req.Context(), r, id, struct{}{}) })
+	r.serveHostView(w, req, func(id string) (hostView, error) { return hostRPC.call(req.Context(), r, id, struct{}{}) })
 }
 
 // serveDrain drains a host, or ends that.
 func (r *router) serveDrain(w http.ResponseWriter, req *http.Request) {
-	var order drainOrder
+	var order drainRequest
 	if strings.HasSuffix(req.URL.Path, "/drain") {
-		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&order); err != nil || !order.Take && !order.Hand {
-			refuse(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true}, {"hand":true} or both`))
+		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&order); err != nil || !order.NoNewFlows && !order.NoRedirects {
+			writeError(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true}, {"hand":true} or both`))
 			return
 		}
 	}
 	order.By = r.id
-	r.serveOne(w, req, func(id string) (hostView, error) { return askDrain.put(req.Context(), r, id, order) })
+	r.serveHostView(w, req, func(id string) (hostView, error) { return drainRPC.call(req.Context(), r, id, order) })
 }
 
-// serveOne answers with what one host answers.
-func (r *router) serveOne(w http.ResponseWriter, req *http.Request, ask func(id string) (hostView, error)) {
+// serveHostView answers with what one host answers.
+func (r *router) serveHostView(w http.ResponseWriter, req *http.Request, ask func(id string) (hostView, error)) {
 	id := req.PathValue("id")
-	if err := r.knowsHost(id); err != nil {
-		refuse(w, http.StatusNotFound, err)
+	if err := r.checkHostID(id); err != nil {
+		writeError(w, http.StatusNotFound, err)
 		return
 	}
 	view, err := ask(id)
 	if err != nil {
-		refuse(w, http.StatusBadGateway, err)
+		writeError(w, http.StatusBadGateway, err)
 		return
 	}
-	answer(w, view)
+	writeJSON(w, view)
 }
 
-// knowsHost returns an error if there is no such host. It lists the existing ones.
-func (r *router) knowsHost(id string) error {
+// checkHostID returns an error if there is no such host. It lists the existing ones.
+func (r *router) checkHostID(id string) error {
 	var names []string
 	for _, m := range r.node.Status().Members {
 		names = append(names, m.ID)
 	}
-	return oneOf("host", id, names)
+	return checkOneOf("host", id, names)
 }
 
-func oneOf(what, name string, names []string) error {
+func checkOneOf(what, name string, names []string) error {
 	if slices.Contains(names, name) {
 		return nil
 	}
@@ -153,15 +153,15 @@ func oneOf(what, name string, names []string) error {
 func (r *router) serveFlows(w http.ResponseWriter, req *http.Request) {
 	get := req.URL.Query().Get
 	host := get("host")
-	filter, limit, err := r.parseFlows(get)
+	filter, limit, err := r.parseFlowQuery(get)
 	if err != nil {
-		refuse(w, http.StatusBadRequest, err)
+		writeError(w, http.StatusBadRequest, err)
 		return
 	}
 	w.Header().Set("Content-Type", "application/x-ndjson")
 	lines := json.NewEncoder(w)
-	err = r.flows(req.Context(), flowQuestion{flowFilter: filter}, func(v *flowView) bool {
-		if host != "" && host != v.Dialled && host != v.Served {
+	err = r.flows(req.Context(), flowRequest{flowFilter: filter}, func(v *flowView) bool {
+		if host != "" && host != v.EntryHost && host != v.ServingHost {
 			return true
 		}
 		limit--
@@ -172,16 +172,16 @@ func (r *router) serveFlows(w http.ResponseWriter, req *http.Request) {
 	}
 }
 
-// parseFlows returns which connections the client wants, and how many at most.
-func (r *router) parseFlows(get func(string) string) (f flowFilter, limit int, err error) {
+// parseFlowQuery returns which connections the client wants, and how many at most.
+func (r *router) parseFlowQuery(get func(string) string) (f flowFilter, limit int, err error) {
 	if text := get("client"); text != "" {
 		f, err = parseClient(text)
 	}
 	if host := get("host"); host != "" && err == nil {
-		err = r.knowsHost(host)
+		err = r.checkHostID(host)
 	}
 	if f.Service = get("service"); f.Service != "" && err == nil {
-		err = oneOf("service", f.Service, sortedKeys(r.node.Status().Services))
+		err = checkOneOf("service", f.Service, sortedKeys(r.node.Status().Services))
 	}
 	if text := get("limit"); text != "" && err == nil {
 		if limit, err = strconv.Atoi(text); err != nil || limit < 0 {
@@ -198,15 +198,15 @@ func (r *router) parseFlows(get func(string) string) (f flowFilter, limit int, e
 func (r *router) serveExplain(w http.ResponseWriter, req *http.Request) {
 	filter, err := parseClient(req.URL.Query().Get("client"))
 	if err != nil {
-		refuse(w, http.StatusBadRequest, err)
+		writeError(w, http.StatusBadRequest, err)
 		return
 	}
 	list, err := r.explain(req.Context(), filter)
 	if len(list) == 0 && err != nil {
-		refuse(w, http.StatusBadGateway, err)
+		writeError(w, http.StatusBadGateway, err)
 		return
 	}
-	answer(w, list)
+	writeJSON(w, list)
 }
 
 // newSecret returns the secret that gives full access to the page. Each start of the router makes a new one.
@@ -214,24 +214,24 @@ func newSecret() string { return rand.Text() }
 
 // servePage answers with the page's URL. The secret is in the fragment, which browsers do not send.
 func (r *router) servePage(w http.ResponseWriter, _ *http.Request) {
-	if r.opened.doors.http == nil {
-		refuse(w, http.StatusNotFound, errors.New("http is empty in the configuration: give an address and a port, and restart the router"))
+	if r.initial.listeners.http == nil {
+		writeError(w, http.StatusNotFound, errors.New("http is empty in the configuration: give an address and a port, and restart the router"))
 		return
 	}
-	at := url.URL{Scheme: "http", Host: r.opened.doors.http.Addr().String(), Path: "/", Fragment: "key=" + r.secret}
-	answer(w, map[string]string{"url": at.String()})
+	at := url.URL{Scheme: "http", Host: r.initial.listeners.http.Addr().String(), Path: "/", Fragment: "key=" + r.secret}
+	writeJSON(w, map[string]string{"url": at.String()})
 }
 
-func answer(w http.ResponseWriter, v any) {
+func writeJSON(w http.ResponseWriter, v any) {
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(v) // fails only if the client is gone
 }
 
-// refuse answers with an error.
-func refuse(w http.ResponseWriter, code int, err error) {
+// writeError answers with an error.
+func writeError(w http.ResponseWriter, code int, err error) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(code)
-	answer(w, map[string]string{"error": err.Error()})
+	writeJSON(w, map[string]string{"error": err.Error()})
 }
 
 // serveHealth answers with the router's state in words.
@@ -247,12 +247,12 @@ func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
 
 // serveEvents writes the events of all hosts, one per line, newest last. Only trusted clients see what programs
 // have printed, and warnings about the configuration.
-func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, trusted bool) {
+func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, authorized bool) {
 	var since time.Time
 	if text := req.URL.Query().Get("since"); text != "" {
 		var err error
 		if since, err = time.Parse(time.RFC3339, text); err != nil {
-			refuse(w, http.StatusBadRequest, fmt.Errorf("since %q: give a time such as %s", text, time.Now().UTC().Format(time.RFC3339)))
+			writeError(w, http.StatusBadRequest, fmt.Errorf("since %q: give a time such as %s", text, time.Now().UTC().Format(time.RFC3339)))
 			return
 		}
 	}
@@ -260,10 +260,10 @@ func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, trusted b
 	lines := json.NewEncoder(w)
 	all, err := r.events(req.Context(), since)
 	for _, e := range all {
-		if !trusted && e.Event == eventWeakness {
+		if !authorized && e.Event == eventWeakConfig {
 			continue
 		}
-		if trusted && e.Output != "" {
+		if authorized && e.Output != "" {
 			e.Text += ": " + e.Output
 		}
 		e.Output = ""

@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// askingCommands returns the commands that ask the running router.
-func askingCommands() []*cobra.Command {
+// clientCommands returns the commands that ask the running router.
+func clientCommands() []*cobra.Command {
 	return []*cobra.Command{
 		statusCommand(), explainCommand(), flowsCommand(), eventsCommand(), drainCommand(), undrainCommand(), forgetCommand(), doctorCommand(), pageCommand(),
 	}
@@ -25,23 +25,23 @@ func jsonFlag(cmd *cobra.Command) *bool {
 	return cmd.Flags().Bool("json", false, "print JSON; for lists, one object per line")
 }
 
-// watchEvery is the interval of "carom status --watch".
-const watchEvery = 2 * time.Second
+// watchInterval is the interval of "carom status --watch".
+const watchInterval = 2 * time.Second
 
 func statusCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "status", Short: "Show the whole cluster: hosts, connections, addresses, and whether this host may be stopped", Args: takes(0, 0),
+		Use: "status", Short: "Show the whole cluster: hosts, connections, addresses, and whether this host may be stopped", Args: argCount(0, 0),
 		Long: `Show the whole cluster, as this host sees it. OPEN is the number of connections that a host serves now.
 The other figures count since its router started: connections that clients dialled there, that it served,
 that it handed over to other hosts, and that it took from them.`,
 	}
-	ask, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	watch := cmd.Flags().BoolP("watch", "w", false, "update every two seconds")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, out := cmd.Context(), cmd.OutOrStdout()
 		for {
 			var v clusterView
-			err := ask().do(ctx, "GET", "/api/cluster", nil, &v)
+			err := connect().do(ctx, "GET", "/api/cluster", nil, &v)
 			switch {
 			case ctx.Err() != nil:
 				return nil // interrupted by the user
@@ -60,7 +60,7 @@ that it handed over to other hosts, and that it took from them.`,
 			select {
 			case <-ctx.Done():
 				return nil
-			case <-time.After(watchEvery):
+			case <-time.After(watchInterval):
 			}
 		}
 	}
@@ -69,18 +69,18 @@ that it handed over to other hosts, and that it took from them.`,
 
 func explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "explain CLIENT[:PORT]", Short: "Show which host serves a client, and why", Args: takes(1, 1),
+		Use: "explain CLIENT[:PORT]", Short: "Show which host serves a client, and why", Args: argCount(1, 1),
 		Long: fmt.Sprintf(`Show which host serves a client's connections, which host was dialled, since when, and what the policy
-knew about the candidates when it chose. Each host remembers its last %d choices.`, keptChoices),
+knew about the candidates when it chose. Each host remembers its last %d choices.`, maxChoices),
 	}
-	ask, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if _, err := parseClient(args[0]); err != nil {
 			return usageError(cmd, err)
 		}
 		path := "/api/explain?client=" + url.QueryEscape(args[0])
 		var list []explanation
-		if err := ask().do(cmd.Context(), "GET", path, nil, &list); err != nil {
+		if err := connect().do(cmd.Context(), "GET", path, nil, &list); err != nil {
 			return err
 		}
 		if len(list) == 0 {
@@ -103,8 +103,8 @@ knew about the candidates when it chose. Each host remembers its last %d choices
 }
 
 func flowsCommand() *cobra.Command {
-	cmd := &cobra.Command{Use: "flows", Short: "List the connections of the whole cluster", Args: takes(0, 0)}
-	ask, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	cmd := &cobra.Command{Use: "flows", Short: "List the connections of the whole cluster", Args: argCount(0, 0)}
+	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	filters := make(map[string]*string)
 	for name, what := range map[string]string{
 		"service": "only those of this `service`", "client": "only those from this client: `address` or address:port",
@@ -112,7 +112,7 @@ func flowsCommand() *cobra.Command {
 	} {
 		filters[name] = cmd.Flags().String(name, "", what)
 	}
-	_ = cmd.RegisterFlagCompletionFunc("host", hostNames(ask)) // there is such a flag
+	_ = cmd.RegisterFlagCompletionFunc("host", completeHostIDs(connect)) // there is such a flag
 	limit := cmd.Flags().Int("limit", 0, "show at most this `many`; 0 for all")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		query := make(url.Values)
@@ -120,7 +120,7 @@ func flowsCommand() *cobra.Command {
 			query.Set(name, *value)
 		}
 		query.Set("limit", strconv.Itoa(*limit))
-		in, err := ask().open(cmd.Context(), "GET", "/api/flows?"+query.Encode(), nil)
+		in, err := connect().open(cmd.Context(), "GET", "/api/flows?"+query.Encode(), nil)
 		if err != nil {
 			return err
 		}
@@ -168,14 +168,14 @@ func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
 
 func eventsCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "events", Short: "Show what has happened in the cluster", Args: takes(0, 0),
-		Long: fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", keptEvents),
+		Use: "events", Short: "Show what has happened in the cluster", Args: argCount(0, 0),
+		Long: fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", maxEvents),
 	}
-	ask, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	since := cmd.Flags().Duration("since", 24*time.Hour, "show only events newer than this `duration`, such as 90m")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		begin := time.Now().Add(-*since).UTC().Format(time.RFC3339Nano)
-		in, err := ask().open(cmd.Context(), "GET", "/api/events?since="+begin, nil)
+		in, err := connect().open(cmd.Context(), "GET", "/api/events?since="+begin, nil)
 		if err != nil {
 			return err
 		}
@@ -195,7 +195,7 @@ func eventsCommand() *cobra.Command {
 			case *asJSON:
 				err = json.NewEncoder(cmd.OutOrStdout()).Encode(&e.event)
 			default:
-				_, err = fmt.Fprintf(plain{cmd.OutOrStdout()}, "%s  %s  %-5s %s\n", e.Time.Local().Format(time.DateTime), e.Host, e.Level, e.Text)
+				_, err = fmt.Fprintf(sanitizer{cmd.OutOrStdout()}, "%s  %s  %-5s %s\n", e.Time.Local().Format(time.DateTime), e.Host, e.Level, e.Text)
 			}
 			if err != nil {
 				return err
@@ -205,11 +205,11 @@ func eventsCommand() *cobra.Command {
 	return cmd
 }
 
-// hostNames completes the name of a host.
-func hostNames(ask func() *asker) cobra.CompletionFunc {
+// completeHostIDs completes the name of a host.
+func completeHostIDs(connect func() *apiClient) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, _ []string, _ string) (names []string, _ cobra.ShellCompDirective) {
 		var v clusterView
-		_ = ask().do(cmd.Context(), "GET", "/api/cluster", nil, &v) // without a router, no name is completed
+		_ = connect().do(cmd.Context(), "GET", "/api/cluster", nil, &v) // without a router, no name is completed
 		for i := range v.Hosts {
 			names = append(names, v.Hosts[i].ID)
 		}
@@ -217,8 +217,8 @@ func hostNames(ask func() *asker) cobra.CompletionFunc {
 	}
 }
 
-// thisHost returns the host that the arguments name, or this one if they name none.
-func thisHost(ctx context.Context, c *asker, args []string) (string, error) {
+// hostOrSelf returns the host that the arguments name, or this one if they name none.
+func hostOrSelf(ctx context.Context, c *apiClient, args []string) (string, error) {
 	if len(args) > 0 {
 		return args[0], nil
 	}
@@ -228,38 +228,38 @@ func thisHost(ctx context.Context, c *asker, args []string) (string, error) {
 
 func drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "drain [HOST]", Short: "Keep new connections away from a host; default: this one", Args: takes(0, 1),
+		Use: "drain [HOST]", Short: "Keep new connections away from a host; default: this one", Args: argCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts hand it none, and it hands over those that clients
 still dial there. Its open connections continue. It stays drained if its router restarts, until undrain.`,
 	}
-	ask := clientFlag(cmd)
-	cmd.ValidArgsFunction = hostNames(ask)
+	connect := clientFlag(cmd)
+	cmd.ValidArgsFunction = completeHostIDs(connect)
 	keep := cmd.Flags().Bool("keep", false, "hand nothing over, either: the host then serves the clients that still dial it")
 	wait := cmd.Flags().Bool("wait", false, "wait until the host may be stopped")
 	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "with --wait: wait at most this long")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		host, err := thisHost(cmd.Context(), ask(), args)
+		host, err := hostOrSelf(cmd.Context(), connect(), args)
 		if err != nil {
 			return err
 		}
 		var h hostView
-		if err := ask().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", drainOrder{Take: true, Hand: *keep}, &h); err != nil {
+		if err := connect().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", drainRequest{NoNewFlows: true, NoRedirects: *keep}, &h); err != nil {
 			return err
 		}
-		out := plain{cmd.OutOrStdout()}
+		out := sanitizer{cmd.OutOrStdout()}
 		if !*wait {
-			fmt.Fprintf(out, "%s takes no new connections. %s\n", host, leftOver(&h))
+			fmt.Fprintf(out, "%s takes no new connections. %s\n", host, describeRemaining(&h))
 			return nil
 		}
 		ctx, cancel := context.WithTimeout(cmd.Context(), *timeout)
 		defer cancel()
-		return awaitDrained(ctx, ask(), host, out)
+		return awaitDrained(ctx, connect(), host, out)
 	}
 	return cmd
 }
 
-// leftOver says which connections a draining host still has.
-func leftOver(h *hostView) string {
+// describeRemaining says which connections a draining host still has.
+func describeRemaining(h *hostView) string {
 	if h.WouldBreak == 0 {
 		return "No connection needs it."
 	}
@@ -267,50 +267,50 @@ func leftOver(h *hostView) string {
 }
 
 const (
-	// heardAfter is the longest time that other hosts take to learn that a host is draining.
-	heardAfter = 2 * time.Second
-	drainEvery = time.Second
+	// drainPropagation is the longest time that other hosts take to learn that a host is draining.
+	drainPropagation  = 2 * time.Second
+	drainPollInterval = time.Second
 )
 
 // awaitDrained waits until a host has no connections, and prints how many are left.
-func awaitDrained(ctx context.Context, c *asker, host string, out io.Writer) error {
-	heard, last := time.Now().Add(heardAfter), ""
+func awaitDrained(ctx context.Context, c *apiClient, host string, out io.Writer) error {
+	propagated, last := time.Now().Add(drainPropagation), ""
 	for {
 		var h hostView
 		err := c.do(ctx, "GET", "/api/hosts/"+url.PathEscape(host), nil, &h)
 		if err != nil && ctx.Err() == nil {
 			return err
 		}
-		if now := leftOver(&h); err == nil && now != last {
+		if now := describeRemaining(&h); err == nil && now != last {
 			fmt.Fprintf(out, "%s  %s\n", time.Now().Format(time.TimeOnly), now)
 			last = now
 		}
-		if err == nil && h.WouldBreak == 0 && time.Now().After(heard) {
+		if err == nil && h.WouldBreak == 0 && time.Now().After(propagated) {
 			fmt.Fprintf(out, "%s may be stopped.\n", host)
 			return nil
 		}
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("%s still has connections: wait longer with --timeout, or stop it and break them; it stays drained", host)
-		case <-time.After(drainEvery):
+		case <-time.After(drainPollInterval):
 		}
 	}
 }
 
 func undrainCommand() *cobra.Command {
-	cmd := &cobra.Command{Use: "undrain [HOST]", Short: "Let a host take new connections again", Args: takes(0, 1)}
-	ask := clientFlag(cmd)
-	cmd.ValidArgsFunction = hostNames(ask)
+	cmd := &cobra.Command{Use: "undrain [HOST]", Short: "Let a host take new connections again", Args: argCount(0, 1)}
+	connect := clientFlag(cmd)
+	cmd.ValidArgsFunction = completeHostIDs(connect)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		host, err := thisHost(cmd.Context(), ask(), args)
+		host, err := hostOrSelf(cmd.Context(), connect(), args)
 		if err != nil {
 			return err
 		}
 		var h hostView
-		if err := ask().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/undrain", nil, &h); err != nil {
+		if err := connect().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/undrain", nil, &h); err != nil {
 			return err
 		}
-		fmt.Fprintf(plain{cmd.OutOrStdout()}, "%s takes connections again.\n", host)
+		fmt.Fprintf(sanitizer{cmd.OutOrStdout()}, "%s takes connections again.\n", host)
 		return nil
 	}
 	return cmd
@@ -318,17 +318,17 @@ func undrainCommand() *cobra.Command {
 
 func doctorCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "doctor", Short: "Find common problems, on hosts and between them, and say how to fix them", Args: takes(0, 0),
+		Use: "doctor", Short: "Find common problems, on hosts and between them, and say how to fix them", Args: argCount(0, 0),
 		Long: `Check what often goes wrong, on each host and from each host to each other: privileges, kernel, firewalls,
 source filters, full-size packets, keys and IDs, clocks, a full connection tracking table, the cluster's
 name in DNS. The exit status is 1 if something is wrong. If no router is running, only this host is checked.`,
 	}
-	ask, asJSON, config := clientFlag(cmd), jsonFlag(cmd), configFlag(cmd)
+	connect, asJSON, config := clientFlag(cmd), jsonFlag(cmd), configFlag(cmd)
 	name := cmd.Flags().String("name", "", "compare this `name` in DNS with the hosts; default: dns.name of the configuration")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		out, f := cmd.OutOrStdout(), new(findings)
-		err := ask().do(cmd.Context(), "GET", "/api/doctor?name="+url.QueryEscape(*name), nil, &f.list)
-		if errors.Is(err, errUnasked) {
+		err := connect().do(cmd.Context(), "GET", "/api/doctor?name="+url.QueryEscape(*name), nil, &f.list)
+		if errors.Is(err, errUnreachable) {
 			if s, wrong := readSettings(*config); wrong == nil {
 				f = s.examineAlone(cmd.Context())
 			} else {
@@ -342,7 +342,7 @@ name in DNS. The exit status is 1 if something is wrong. If no router is running
 		} else {
 			err = errors.Join(err, showFindings(out, f.list))
 		}
-		if n := f.bad(); err == nil && n > 0 {
+		if n := f.countBad(); err == nil && n > 0 {
 			err = fmt.Errorf("%d of %d checks failed", n, len(f.list))
 		}
 		return err
@@ -352,12 +352,12 @@ name in DNS. The exit status is 1 if something is wrong. If no router is running
 
 func pageCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "page", Short: "Print the link to the cluster's page, with the secret that gives full access", Args: takes(0, 0),
+		Use: "page", Short: "Print the link to the cluster's page, with the secret that gives full access", Args: argCount(0, 0),
 	}
-	ask := clientFlag(cmd)
+	connect := clientFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		var page struct{ URL string }
-		if err := ask().do(cmd.Context(), "GET", "/api/page", nil, &page); err != nil {
+		if err := connect().do(cmd.Context(), "GET", "/api/page", nil, &page); err != nil {
 			return err
 		}
 		fmt.Fprintln(cmd.OutOrStdout(), page.URL)

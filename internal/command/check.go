@@ -41,17 +41,17 @@ func readCheck(f *section, service *node.Service) {
 	}
 	var c checkSettings
 	if n.Kind == yaml.MappingNode {
-		if !c.read(f.doc.section(f.at("check"), n), &service.CheckSchedule) {
+		if !c.read(f.doc.section(f.pathOf("check"), n), &service.CheckSchedule) {
 			return
 		}
 	} else {
-		f.doc.scalar(n, f.at("check"), c.parse)
+		f.doc.scalar(n, f.pathOf("check"), c.parse)
 	}
 	if len(c.program) > 0 {
-		f.doc.warnOfWriters(f.at("check"), c.program[0])
-		f.doc.warnOfArguments(f.at("check"), c.program[1:])
+		f.doc.warnOfWriters(f.pathOf("check"), c.program[0])
+		f.doc.warnOfArguments(f.pathOf("check"), c.program[1:])
 	}
-	service.Check = c.at
+	service.Check = c.newCheck
 }
 
 var errCheck = errors.New("give tcp, http with a path and perhaps a status, such as http /healthz 204, or the absolute path of a program")
@@ -64,7 +64,7 @@ func (c *checkSettings) parse(text string) (err error) {
 		return nil
 	case strings.HasPrefix(text, "/"):
 		c.program = words
-		return cmp.Or(isProgram(words[0]), checkPlaceholders(words[1:]...))
+		return cmp.Or(checkProgram(words[0]), checkPlaceholders(words[1:]...))
 	case len(words) < 2 || words[0] != "http":
 		return errCheck
 	}
@@ -84,16 +84,16 @@ func (c *checkSettings) parse(text string) (err error) {
 // read reads a check's section. It returns false if that has only a schedule, for the default check.
 func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 	f.scalar("http", func(text string) (err error) { c.path, err = parseRequestPath(text); return err })
-	items(f, "status", &c.statuses, parseStatus)
+	readList(f, "status", &c.statuses, parseStatus)
 	f.scalar("host", func(text string) (err error) { c.host, err = parseHostHeader(text); return err })
-	f.yes("tls", &c.tls)
+	f.boolean("tls", &c.tls)
 	f.scalar("ca", func(text string) (err error) { c.roots, err = readRoots(text); return err })
 	f.list("program", func(n *yaml.Node, path string) {
 		f.doc.scalar(n, path, func(text string) error {
 			if c.program = append(c.program, text); len(c.program) > 1 {
 				return checkPlaceholders(text)
 			}
-			return isProgram(text)
+			return checkProgram(text)
 		})
 	})
 	f.port("port", &c.port)
@@ -101,7 +101,7 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 	f.durationFrom("timeout", &schedule.Timeout, minCheckTime)
 	f.number("rise", &schedule.Rise, 1, 1000)
 	f.number("fall", &schedule.Fall, 1, 1000)
-	f.done()
+	f.rejectUnknown()
 	isHTTP, isRun := f.get("http") != nil, f.get("program") != nil
 	for _, rule := range []struct {
 		key    string
@@ -115,7 +115,7 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 		{"ca", !c.tls, "only TLS has certificates: set tls: yes"},
 	} {
 		if n := f.get(rule.key); n != nil && rule.broken {
-			f.doc.fail(n, f.at(rule.key), "%s", rule.why)
+			f.doc.fail(n, f.pathOf(rule.key), "%s", rule.why)
 		}
 	}
 	return isHTTP || isRun || c.tls || c.port != 0
@@ -171,8 +171,8 @@ func readRoots(file string) (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// at implements node.Service.Check.
-func (c *checkSettings) at(server netip.AddrPort) health.Check {
+// newCheck implements node.Service.Check.
+func (c *checkSettings) newCheck(server netip.AddrPort) health.Check {
 	at := netip.AddrPortFrom(server.Addr(), cmp.Or(c.port, server.Port()))
 	switch {
 	case len(c.program) > 0:

@@ -21,7 +21,7 @@ import (
 )
 
 func withCheck(t *testing.T, check string) []byte {
-	return bad(t, "    port: 80", "    port: 80\n    check: "+check)
+	return editedSettings(t, "    port: 80", "    port: 80\n    check: "+check)
 }
 
 func checkOf(t *testing.T, check string) node.Service {

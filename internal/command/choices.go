@@ -10,55 +10,55 @@ import (
 )
 
 const (
-	// keptChoices is how many of its last choices a host remembers.
-	keptChoices = 10000
-	// maxSeen is how many candidates are remembered with a choice. In a larger cluster these are this
+	// maxChoices is how many of its last choices a host remembers.
+	maxChoices = 10000
+	// maxCandidates is how many candidates are remembered with a choice. In a larger cluster these are this
 	// host and those with the fewest connections.
-	maxSeen = 8
+	maxCandidates = 8
 )
 
-// choices are the last choices of this host's policies, with what the policies saw. Adding a choice never
+// choiceLog are the last choices of this host's policies, with what the policies saw. Adding a choice never
 // waits for readers.
-type choices struct {
+type choiceLog struct {
 	next atomic.Uint64
-	ring [keptChoices]choice
+	ring [maxChoices]choiceSlot
 }
 
-// A choice is an entry of the ring.
-type choice struct {
-	mu    sync.Mutex
-	flow  lb.Flow
-	at    time.Duration // by the clock of Pick
-	scene *scenery      // nil: unused
-	quota bool          // it stands for the connections that the kernel kept after it, and has no flow
-	do    lb.Action
-	host  int32          // index of the chosen host in the snapshot
-	conns [maxSeen]int32 // of the scene's candidates, when it was made
-	fresh [maxSeen]bool  // whether these were pushed
-	more  int32          // connections of the chosen host, if the cluster has more hosts than candidates
+// A choiceSlot is an entry of the ring.
+type choiceSlot struct {
+	mu          sync.Mutex
+	flow        lb.Flow
+	at          time.Duration    // by the clock of Pick
+	summary     *snapshotSummary // nil: unused
+	isQuota     bool             // it stands for the connections that the kernel kept after it, and has no flow
+	do          lb.Action
+	host        int32                // index of the chosen host in the snapshot
+	conns       [maxCandidates]int32 // of the scene's candidates, when it was made
+	fresh       [maxCandidates]bool  // whether these were pushed
+	chosenConns int32                // connections of the chosen host, if the cluster has more hosts than candidates
 }
 
-// A scenery is what all choices from one snapshot have in common.
-type scenery struct {
-	service string
-	policy  lb.Policy
-	built   time.Time     // wall clock time when the pickers' clock showed
-	clock   time.Duration // this
-	whole   bool          // the candidates are all hosts
-	hosts   []lb.Host     // the candidates as reported, without live counts
-	index   []int32       // their indexes in the snapshot
+// A snapshotSummary is what all choices from one snapshot have in common.
+type snapshotSummary struct {
+	service    string
+	policy     lb.Policy
+	built      time.Time     // wall clock time when the pickers' clock showed
+	clock      time.Duration // this
+	isComplete bool          // the candidates are all hosts
+	hosts      []lb.Host     // the candidates as reported, without live counts
+	index      []int32       // their indexes in the snapshot
 
 	excluded map[string]string // see lb.Snapshot
 }
 
-func newScenery(service string, policy lb.Policy, s *lb.Snapshot) *scenery {
-	x := &scenery{service: service, policy: policy, built: time.Now(), clock: s.Taken, whole: len(s.Hosts) <= maxSeen, excluded: s.Excluded}
+func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapshotSummary {
+	x := &snapshotSummary{service: service, policy: policy, built: time.Now(), clock: s.Taken, isComplete: len(s.Hosts) <= maxCandidates, excluded: s.Excluded}
 	for i := range s.Hosts {
 		x.index = append(x.index, int32(i))
 	}
-	if !x.whole {
-		slices.SortStableFunc(x.index, func(a, b int32) int { return rank(s, a) - rank(s, b) })
-		x.index = slices.Clone(x.index[:maxSeen])
+	if !x.isComplete {
+		slices.SortStableFunc(x.index, func(a, b int32) int { return rankCandidate(s, a) - rankCandidate(s, b) })
+		x.index = slices.Clone(x.index[:maxCandidates])
 	}
 	for _, i := range x.index {
 		h := s.Hosts[i]
@@ -68,8 +68,8 @@ func newScenery(service string, policy lb.Policy, s *lb.Snapshot) *scenery {
 	return x
 }
 
-// rank sorts this host first, then those that it watches, then by connections, and hosts that may get no connections last.
-func rank(s *lb.Snapshot, i int32) int {
+// rankCandidate sorts this host first, then those that it watches, then by connections, and hosts that may get no connections last.
+func rankCandidate(s *lb.Snapshot, i int32) int {
 	switch h := &s.Hosts[i]; {
 	case s.Hosts[i].IsLocal():
 		return -1
@@ -84,95 +84,95 @@ func rank(s *lb.Snapshot, i int32) int {
 
 // add remembers a choice in place of the oldest. It neither waits nor allocates: if that entry is
 // being read, the new choice is dropped.
-func (c *choices) add(x *scenery, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice) {
+func (c *choiceLog) add(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice) {
 	c.put(x, hosts, f, now, made, false)
 }
 
 // addQuota is like add, and remembers that the kernel may keep the next connections without asking.
-func (c *choices) addQuota(x *scenery, hosts []lb.Host) {
+func (c *choiceLog) addQuota(x *snapshotSummary, hosts []lb.Host) {
 	c.put(x, hosts, lb.Flow{}, x.clock+time.Since(x.built), lb.Choice{}, true)
 }
 
-func (c *choices) put(x *scenery, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice, isQuota bool) {
-	entry := &c.ring[c.next.Add(1)%keptChoices]
+func (c *choiceLog) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice, isQuota bool) {
+	entry := &c.ring[c.next.Add(1)%maxChoices]
 	if !entry.mu.TryLock() {
 		return
 	}
-	entry.flow, entry.at, entry.scene, entry.quota, entry.do, entry.host = f, now, x, isQuota, made.Do, int32(made.Host)
+	entry.flow, entry.at, entry.summary, entry.isQuota, entry.do, entry.host = f, now, x, isQuota, made.Do, int32(made.Host)
 	for k, i := range x.index {
 		entry.conns[k] = int32(hosts[i].Estimate())
 		_, entry.fresh[k] = hosts[i].Fresh()
 	}
-	if made.Do == lb.Send && !x.whole {
-		entry.more = int32(hosts[made.Host].Estimate())
+	if made.Do == lb.Send && !x.isComplete {
+		entry.chosenConns = int32(hosts[made.Host].Estimate())
 	}
 	entry.mu.Unlock()
 }
 
-// A madeChoice is a copy of a remembered choice.
-type madeChoice struct {
-	flow   lb.Flow
-	at     time.Time
-	scene  *scenery
-	choice lb.Choice
-	conns  [maxSeen]int32
-	fresh  [maxSeen]bool
-	more   int32
-	quota  bool
+// A choiceRecord is a copy of a remembered choice.
+type choiceRecord struct {
+	flow        lb.Flow
+	at          time.Time
+	summary     *snapshotSummary
+	choice      lb.Choice
+	conns       [maxCandidates]int32
+	fresh       [maxCandidates]bool
+	chosenConns int32
+	isQuota     bool
 }
 
-// A recollection is a copy of all that is remembered.
-type recollection struct {
-	byHash map[uint64]madeChoice   // the last choice for each connection
-	quotas map[string][]madeChoice // by service, the oldest first
+// A choiceIndex is a copy of all that is remembered.
+type choiceIndex struct {
+	byHash map[uint64]choiceRecord   // the last choice for each connection
+	quotas map[string][]choiceRecord // by service, the oldest first
 }
 
-// all returns the remembered choices and quotas.
-func (c *choices) all() recollection {
-	r := recollection{make(map[uint64]madeChoice), make(map[string][]madeChoice)}
+// index returns the remembered choices and quotas.
+func (c *choiceLog) index() choiceIndex {
+	r := choiceIndex{make(map[uint64]choiceRecord), make(map[string][]choiceRecord)}
 	for i := range c.ring {
 		switch made := c.ring[i].read(); {
-		case made.scene == nil:
-		case made.quota:
-			r.quotas[made.scene.service] = append(r.quotas[made.scene.service], made)
+		case made.summary == nil:
+		case made.isQuota:
+			r.quotas[made.summary.service] = append(r.quotas[made.summary.service], made)
 		case r.byHash[made.flow.Conn].at.Before(made.at):
 			r.byHash[made.flow.Conn] = made
 		}
 	}
 	for _, list := range r.quotas {
-		slices.SortFunc(list, func(a, b madeChoice) int { return a.at.Compare(b.at) })
+		slices.SortFunc(list, func(a, b choiceRecord) int { return a.at.Compare(b.at) })
 	}
 	return r
 }
 
-func (e *choice) read() madeChoice {
+func (e *choiceSlot) read() choiceRecord {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.scene == nil {
-		return madeChoice{}
+	if e.summary == nil {
+		return choiceRecord{}
 	}
-	return madeChoice{e.flow, e.scene.built.Add(e.at - e.scene.clock), e.scene, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.fresh, e.more, e.quota}
+	return choiceRecord{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.fresh, e.chosenConns, e.isQuota}
 }
 
 const (
-	// beganWithin is how far dpr.FlowInfo.Began may be off.
-	beganWithin = 1100 * time.Millisecond
-	// choiceLasts is how long before its first packet here a connection may have been chosen for: a peer may have
+	// beganTolerance is how far dpr.FlowInfo.Began may be off.
+	beganTolerance = 1100 * time.Millisecond
+	// maxChoiceAge is how long before its first packet here a connection may have been chosen for: a peer may have
 	// had it first. A quota lasts no longer, since it ends with its snapshot.
-	choiceLasts = 4 * time.Second
+	maxChoiceAge = 4 * time.Second
 )
 
 // find returns why a connection is where it is. began is zero unless the kernel may have kept it. Then a much
 // older choice was for another connection with the same ports.
-func (r recollection) find(hash uint64, service string, began time.Time) (c madeChoice, known bool) {
-	earliest := began.Add(-beganWithin - choiceLasts)
+func (r choiceIndex) find(hash uint64, service string, began time.Time) (c choiceRecord, known bool) {
+	earliest := began.Add(-beganTolerance - maxChoiceAge)
 	if c, known = r.byHash[hash]; began.IsZero() || known && c.at.After(earliest) {
 		return c, known
 	}
 	quotas := r.quotas[service]
-	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganWithin), func(q madeChoice, t time.Time) int { return q.at.Compare(t) })
+	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganTolerance), func(q choiceRecord, t time.Time) int { return q.at.Compare(t) })
 	if n == 0 || quotas[n-1].at.Before(earliest) {
-		return madeChoice{}, false
+		return choiceRecord{}, false
 	}
 	return quotas[n-1], true
 }

@@ -24,24 +24,24 @@ func snapshotOf(conns ...int32) *lb.Snapshot {
 	return s
 }
 
-func watchedFor(c *choices, p lb.Policy) watched {
-	return watched{p, "web", c, prometheus.NewHistogram(prometheus.HistogramOpts{})}
+func recordingInto(c *choiceLog, p lb.Policy) recordingPolicy {
+	return recordingPolicy{p, "web", c, prometheus.NewHistogram(prometheus.HistogramOpts{})}
 }
 
 // What the policy saw is remembered, even if the counts have changed since.
 func TestChoicesAreRemembered(t *testing.T) {
-	made := new(choices)
+	made := new(choiceLog)
 	s := snapshotOf(14, 10, 3)
 	s.Hosts[2].Flags = lb.Draining
-	var handed atomic.Int32
-	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&handed), time.Minute
-	picker := watchedFor(made, policies.PowerOfD{}).Build(s)
-	for conn := range uint64(keptChoices + 10) {
+	var redirected atomic.Int32
+	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&redirected), time.Minute
+	picker := recordingInto(made, policies.PowerOfD{}).Build(s)
+	for conn := range uint64(maxChoices + 10) {
 		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
 	}
-	handed.Store(99)
-	all := made.all().byHash
-	require.Len(t, all, keptChoices)
+	redirected.Store(99)
+	all := made.index().byHash
+	require.Len(t, all, maxChoices)
 	require.NotContains(t, all, uint64(9))
 	c := all[10]
 	why := c.explain("h01")
@@ -73,11 +73,11 @@ func TestExplanations(t *testing.T) {
 		{"it goes", policies.LeastConnections{}, snapshotOf(5, 1, 2), "h02 had 1 connections, and h01 had 5", 3},
 		{"this host gets none", policies.PowerOfD{}, drained, "h01 may get no new connections: its weight is 0", 2},
 		{"a policy that does not say", policies.Stay{}, snapshotOf(5, 1), "h01 was dialled, and had 5 connections: no other host was clearly better", 2},
-		{"a large cluster", policies.PowerOfD{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxSeen},
+		{"a large cluster", policies.PowerOfD{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxCandidates},
 	} {
-		made := new(choices)
-		watchedFor(made, tt.policy).Build(tt.seen).Pick(lb.Flow{Conn: 7}, 0)
-		c := made.all().byHash[7]
+		made := new(choiceLog)
+		recordingInto(made, tt.policy).Build(tt.seen).Pick(lb.Flow{Conn: 7}, 0)
+		c := made.index().byHash[7]
 		why := c.explain("h01")
 		require.Regexp(t, tt.want, why.Text, tt.name)
 		require.Len(t, why.Candidates, tt.count, tt.name)
@@ -85,16 +85,16 @@ func TestExplanations(t *testing.T) {
 }
 
 // The kernel may keep as many connections as without the wrapper, and they are explained, too.
-func TestKeptConnections(t *testing.T) {
-	made, s := new(choices), snapshotOf(2, 9)
-	require.Zero(t, watchedFor(made, policies.Random{}).Build(s).(lb.QuotaPicker).LocalQuota())
-	require.Empty(t, made.all().quotas)
+func TestLocalQuotaIsExplained(t *testing.T) {
+	made, s := new(choiceLog), snapshotOf(2, 9)
+	require.Zero(t, recordingInto(made, policies.Random{}).Build(s).(lb.QuotaPicker).LocalQuota())
+	require.Empty(t, made.index().quotas)
 
-	picker := watchedFor(made, policies.LeastConnections{}).Build(s).(lb.QuotaPicker)
+	picker := recordingInto(made, policies.LeastConnections{}).Build(s).(lb.QuotaPicker)
 	picker.Pick(lb.Flow{Conn: 1}, 0)
 	picker.Pick(lb.Flow{Conn: 2}, -time.Minute)
 	require.Equal(t, policies.LeastConnections{}.Build(s).(lb.QuotaPicker).LocalQuota(), picker.LocalQuota())
-	now := made.all().quotas["web"][0].at
+	now := made.index().quotas["web"][0].at
 	const kept, chosen = "^the kernel kept it without asking: .* h01 had 2 connections", "^h01 .*had 2 connections"
 	for name, tt := range map[string]struct {
 		hash    uint64
@@ -111,7 +111,7 @@ func TestKeptConnections(t *testing.T) {
 		"another service":             {3, "mail", now, ""},
 		"the kernel cannot have done": {3, "web", time.Time{}, ""},
 	} {
-		c, known := made.all().find(tt.hash, tt.service, tt.began)
+		c, known := made.index().find(tt.hash, tt.service, tt.began)
 		require.Equal(t, tt.want != "", known, name)
 		if known {
 			require.Regexp(t, tt.want, c.explain("h01").Text, name)
@@ -121,19 +121,19 @@ func TestKeptConnections(t *testing.T) {
 
 // Pickers run at the same time as readers. They neither wait nor allocate.
 func TestChoicesDoNotWait(t *testing.T) {
-	made := new(choices)
-	picker := watchedFor(made, policies.PowerOfD{}).Build(snapshotOf(3, 2, 1))
+	made := new(choiceLog)
+	picker := recordingInto(made, policies.PowerOfD{}).Build(snapshotOf(3, 2, 1))
 	require.Zero(t, testing.AllocsPerRun(100, func() { picker.Pick(lb.Flow{Conn: 1}, 0) }))
 	var wg sync.WaitGroup
 	for i := range uint64(4) {
 		wg.Go(func() {
-			for n := range uint64(10 * keptChoices) {
+			for n := range uint64(10 * maxChoices) {
 				picker.Pick(lb.Flow{Conn: n<<2 | i}, 0)
 			}
 		})
 	}
 	for range 10 {
-		for hash, c := range made.all().byHash {
+		for hash, c := range made.index().byHash {
 			require.Equal(t, hash, c.flow.Conn)
 		}
 	}
@@ -150,7 +150,7 @@ func TestChoicesDoNotWait(t *testing.T) {
 // The cost of remembering choices: the policy alone, and watched.
 func BenchmarkPick(b *testing.B) {
 	for _, hosts := range []int{4, 100} {
-		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "watched": watchedFor(new(choices), policies.PowerOfD{})} {
+		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "watched": recordingInto(new(choiceLog), policies.PowerOfD{})} {
 			b.Run(fmt.Sprintf("%s/%d", name, hosts), func(b *testing.B) {
 				picker := policy.Build(snapshotOf(make([]int32, hosts)...))
 				for i := uint64(1); b.Loop(); i++ {
@@ -162,12 +162,12 @@ func BenchmarkPick(b *testing.B) {
 }
 
 func TestPushedCountsAreExplained(t *testing.T) {
-	made, s := new(choices), snapshotOf(7, 9, 6)
+	made, s := new(choiceLog), snapshotOf(7, 9, 6)
 	s.Hosts[1].Age, s.Hosts[1].Notice, s.Hosts[2].Age = time.Second, new(lb.Notice), time.Second
 	s.Hosts[1].Notice.Store(5, 0)
-	watchedFor(made, policies.LeastConnections{}).Build(s).Pick(lb.Flow{Conn: 1}, 0)
+	recordingInto(made, policies.LeastConnections{}).Build(s).Pick(lb.Flow{Conn: 1}, 0)
 	s.Hosts[1].Notice.Store(50, 0)
-	c := made.all().byHash[1]
+	c := made.index().byHash[1]
 	why := c.explain("h01")
 	require.Equal(t, "h02 had 5 connections, and h01 had 7", why.Text)
 	require.True(t, why.Candidates[1].Fresh && why.Candidates[1].Compared)

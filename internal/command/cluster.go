@@ -27,23 +27,23 @@ type clusterView struct {
 
 // A hostView is what a host says about itself. If it does not answer, its last report is used.
 type hostView struct {
-	ID       string                 `json:"id"`
-	State    string                 `json:"state"`
-	Addr     netip.Addr             `json:"addr"`
-	Version  string                 `json:"version"`
-	Datapath string                 `json:"datapath"` // bpf or userspace
-	Since    time.Time              `json:"since"`    // when its router started
-	Error    string                 `json:"error,omitempty"`
-	Services map[string]serviceView `json:"services"`
-	Handing  map[string]int         `json:"handing"` // open connections by the peer that serves them
-	Paths    map[string][]pathView  `json:"paths"`   // by peer
-	Servers  map[string]serverView  `json:"servers"` // hosts without a router, by name
-	Drain    []string               `json:"drain"`   // what it was told to stop doing: take, hand
+	ID           string                 `json:"id"`
+	State        string                 `json:"state"`
+	Addr         netip.Addr             `json:"addr"`
+	Version      string                 `json:"version"`
+	Datapath     string                 `json:"datapath"` // bpf or userspace
+	Since        time.Time              `json:"since"`    // when its router started
+	Error        string                 `json:"error,omitempty"`
+	Services     map[string]serviceView `json:"services"`
+	RedirectedTo map[string]int         `json:"handing"` // open connections by the peer that serves them
+	Paths        map[string][]pathView  `json:"paths"`   // by peer
+	Servers      map[string]serverView  `json:"servers"` // hosts without a router, by name
+	Drain        []string               `json:"drain"`   // what it was told to stop doing: take, hand
 	// Exclusions says to which hosts it gives no new connections, and why.
 	Exclusions []exclusionView `json:"exclusions"`
 	stopView
-	// Holds are the addresses of missing hosts at which it answers, by owner.
-	Holds map[string]heldView `json:"holds,omitempty"`
+	// Takeovers are the addresses of missing hosts at which it answers, by owner.
+	Takeovers map[string]takeoverView `json:"holds,omitempty"`
 	// Lacks are the addresses of its configuration that it does not have now, as beside VRRP.
 	Lacks []netip.Addr `json:"lacks,omitempty"`
 }
@@ -51,24 +51,24 @@ type hostView struct {
 // A serviceView counts the connections of a service on a host. Connections is the number of open ones;
 // the others count since the router started.
 type serviceView struct {
-	Connections int          `json:"connections"`
-	Healthy     bool         `json:"healthy"`
-	Weight      int          `json:"weight"`
-	Dialled     uint64       `json:"dialled"`
-	Served      uint64       `json:"served"`
-	HandedOver  uint64       `json:"handed_over"`
-	Taken       uint64       `json:"taken"`
-	Refused     uint64       `json:"refused"`
-	Forecast    forecastView `json:"forecast"`
+	Connections   int          `json:"connections"`
+	Healthy       bool         `json:"healthy"`
+	Weight        int          `json:"weight"`
+	Dialled       uint64       `json:"dialled"`
+	Served        uint64       `json:"served"`
+	RedirectedOut uint64       `json:"handed_over"`
+	RedirectedIn  uint64       `json:"taken"`
+	Refused       uint64       `json:"refused"`
+	Forecast      forecastView `json:"forecast"`
 }
 
 type pathView struct {
-	Service string         `json:"service"`
-	Dialled netip.AddrPort `json:"dialled"`
-	Way     string         `json:"way"`
-	OK      bool           `json:"ok"`
-	Why     string         `json:"why"`
-	MTU     int            `json:"mtu_bytes"`
+	Service  string         `json:"service"`
+	Frontend netip.AddrPort `json:"dialled"`
+	Mode     string         `json:"way"`
+	OK       bool           `json:"ok"`
+	Why      string         `json:"why"`
+	MTU      int            `json:"mtu_bytes"`
 }
 
 type serverView struct {
@@ -76,7 +76,7 @@ type serverView struct {
 	Connections int  `json:"connections"`
 }
 
-type heldView struct {
+type takeoverView struct {
 	Addrs []netip.Addr `json:"addrs"`
 	Since time.Time    `json:"since"`
 	Why   string       `json:"why"`
@@ -91,30 +91,30 @@ type addressView struct {
 	Why   string     `json:"why"`
 }
 
-var askHost = question[struct{}, hostView]{path: "/host", answer: (*router).describe}
+var hostRPC = rpc[struct{}, hostView]{path: "/host", respond: (*router).viewSelf}
 
-// describe returns this host's own view.
-func (r *router) describe(context.Context, struct{}) (hostView, error) {
+// viewSelf returns this host's own view.
+func (r *router) viewSelf(context.Context, struct{}) (hostView, error) {
 	s := r.node.Status()
 	view := hostView{
-		ID: s.ID, State: s.State.String(), Addr: r.opened.Addr, Version: version(), Datapath: string(s.Datapath), Since: r.started,
-		Services: make(map[string]serviceView), Handing: make(map[string]int), Paths: make(map[string][]pathView),
-		Servers: make(map[string]serverView), Holds: make(map[string]heldView),
-		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.mayStop(&s),
+		ID: s.ID, State: s.State.String(), Addr: r.initial.Addr, Version: version(), Datapath: string(s.Datapath), Since: r.started,
+		Services: make(map[string]serviceView), RedirectedTo: make(map[string]int), Paths: make(map[string][]pathView),
+		Servers: make(map[string]serverView), Takeovers: make(map[string]takeoverView),
+		Drain: drainWords(s.Drain), Exclusions: viewExclusions(s.Exclusions), stopView: r.viewStop(&s),
 		Lacks: slices.Concat(s.Lost, s.Floating),
 	}
 	var own map[string]loadinfo.ServiceReport
 	if i := slices.IndexFunc(s.Members, func(m loadinfo.Member) bool { return m.Local }); i >= 0 {
-		own = reported(&s.Members[i], s.Services)
+		own = serviceReports(&s.Members[i], s.Services)
 	}
 	for name := range s.Services {
 		service := viewService(&s, name)
-		service.Forecast, service.Weight = r.outlook.view(name), int(own[name].Weight)
+		service.Forecast, service.Weight = r.forecaster.view(name), int(own[name].Weight)
 		view.Services[name] = service
 	}
 	for peer, open := range s.Engine.Open {
 		for _, n := range open {
-			view.Handing[peer] += n
+			view.RedirectedTo[peer] += n
 		}
 	}
 	for peer, paths := range s.Paths {
@@ -127,7 +127,7 @@ func (r *router) describe(context.Context, struct{}) (hostView, error) {
 	}
 	for _, t := range s.Takeovers {
 		if t.By == s.ID {
-			view.Holds[t.Host] = heldView{t.Addrs, t.Since, t.Why}
+			view.Takeovers[t.Host] = takeoverView{t.Addrs, t.Since, t.Why}
 		}
 	}
 	return view, nil
@@ -139,7 +139,7 @@ func viewService(s *node.Status, name string) serviceView {
 	return serviceView{
 		Connections: own.Conns, Healthy: own.Healthy,
 		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
-		HandedOver: n.RedirectedOut, Taken: n.RedirectedIn, Refused: n.Refused,
+		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
 	}
 }
 
@@ -164,34 +164,34 @@ func drainWords(d node.Drain) []string {
 	return words
 }
 
-// cluster asks all hosts for their views.
-func (r *router) cluster(ctx context.Context, trusted bool) clusterView {
+// viewCluster asks all hosts for their views.
+func (r *router) viewCluster(ctx context.Context, authorized bool) clusterView {
 	s := r.node.Status()
 	view := clusterView{
-		Time: time.Now(), Host: r.id, Changeable: trusted, OthersChangeable: trusted && r.keyed(),
+		Time: time.Now(), Host: r.id, Changeable: authorized, OthersChangeable: authorized && r.hasKeys(),
 		Hosts: []hostView{}, Addresses: []addressView{},
 	}
 	switch {
-	case !trusted:
-		view.WhyNot = figuresOnly
-	case !r.keyed():
+	case !authorized:
+		view.WhyNot = secretRequired
+	case !r.hasKeys():
 		view.WhyNot = errNoKey.Error()
 	}
-	replies := askHost.putAll(ctx, r, struct{}{})
+	results := hostRPC.callAll(ctx, r, struct{}{})
 	for i := range s.Members {
 		m := &s.Members[i]
-		h, asked := replies[m.ID]
+		h, asked := results[m.ID]
 		if !asked || h.err != nil {
-			h.answer = lastReport(m, s.Services)
-			h.answer.Error = "it is silent: these figures are from its last report"
+			h.response = viewFromReport(m, s.Services)
+			h.response.Error = "it is silent: these figures are from its last report"
 		}
 		if h.err != nil {
-			h.answer.Error = h.err.Error()
+			h.response.Error = h.err.Error()
 		}
-		h.answer.ID, h.answer.State = m.ID, stateOf(m, &s)
-		view.Hosts = append(view.Hosts, h.answer)
+		h.response.ID, h.response.State = m.ID, stateOf(m, &s)
+		view.Hosts = append(view.Hosts, h.response)
 	}
-	view.Addresses = addresses(s.Members, view.Hosts)
+	view.Addresses = viewAddresses(s.Members, view.Hosts)
 	return view
 }
 
@@ -206,22 +206,22 @@ func stateOf(m *loadinfo.Member, s *node.Status) string {
 	return m.State.String()
 }
 
-// lastReport returns the view of a host that does not answer, from its last report.
-func lastReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostView {
+// viewFromReport returns the view of a host that does not answer, from its last report.
+func viewFromReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostView {
 	view := hostView{
 		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]serviceView),
-		Handing: make(map[string]int), Paths: make(map[string][]pathView), Servers: make(map[string]serverView),
+		RedirectedTo: make(map[string]int), Paths: make(map[string][]pathView), Servers: make(map[string]serverView),
 		Exclusions: []exclusionView{}, stopView: stopView{Why: "it cannot be reached"},
 	}
-	for name, r := range reported(m, known) {
+	for name, r := range serviceReports(m, known) {
 		view.Services[name] = serviceView{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}
 	}
 	return view
 }
 
-// reported returns a member's reports about the services that this host has, by name. The
+// serviceReports returns a member's reports about the services that this host has, by name. The
 // reports themselves contain only hashes of the names.
-func reported(m *loadinfo.Member, known map[string]node.ServiceStatus) map[string]loadinfo.ServiceReport {
+func serviceReports(m *loadinfo.Member, known map[string]node.ServiceStatus) map[string]loadinfo.ServiceReport {
 	named := make(map[string]loadinfo.ServiceReport)
 	for name := range known {
 		id := loadinfo.HashService(name)
@@ -234,9 +234,9 @@ func reported(m *loadinfo.Member, known map[string]node.ServiceStatus) map[strin
 	return named
 }
 
-// addresses returns which host answers at each address that clients dial: its owner, or the host that
+// viewAddresses returns which host answers at each address that clients dial: its owner, or the host that
 // has taken it over.
-func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
+func viewAddresses(members []loadinfo.Member, hosts []hostView) []addressView {
 	list := []addressView{}
 	for i := range members {
 		m := &members[i]
@@ -255,7 +255,7 @@ func addresses(members []loadinfo.Member, hosts []hostView) []addressView {
 				at.Since, at.Why = time.Time{}, "its router is silent; the host itself serves the clients that dial it"
 			}
 			for _, other := range hosts {
-				if held := other.Holds[m.ID]; slices.Contains(held.Addrs, a) {
+				if held := other.Takeovers[m.ID]; slices.Contains(held.Addrs, a) {
 					at.By, at.Since, at.Why = other.ID, held.Since, cmp.Or(held.Why, at.Why)
 				}
 			}
@@ -282,12 +282,12 @@ type stopView struct {
 	Why        string `json:"why"`
 }
 
-// mayStop returns whether this host may be switched off now. Its router may be restarted at any time.
-func (r *router) mayStop(s *node.Status) stopView {
+// viewStop returns whether this host may be switched off now. Its router may be restarted at any time.
+func (r *router) viewStop(s *node.Status) stopView {
 	served, entered := s.Needs.Serves, s.Needs.Enters
 	others := slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool { return !m.Local && m.State == loadinfo.Up })
 	// What keeps this host from taking over probably keeps the others, too.
-	if others && s.NoTakeover == "" && r.opened.goesOn(s.Members) {
+	if others && s.NoTakeover == "" && r.initial.hasStandby(s.Members) {
 		entered = 0
 	}
 	view := stopView{WouldBreak: served + entered}
@@ -295,19 +295,19 @@ func (r *router) mayStop(s *node.Status) stopView {
 	case !others:
 		view.Why = "no other host is up to take its connections"
 	case served > 0 && entered > 0:
-		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host may answer at its address", conns(served), entered)
+		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host may answer at its address", formatConns(served), entered)
 	case served > 0:
-		view.Why = "it serves " + conns(served)
+		view.Why = "it serves " + formatConns(served)
 	case entered > 0:
-		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them may answer at its address", conns(entered))
+		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them may answer at its address", formatConns(entered))
 	default:
 		view.MayStop, view.Why = true, "no connection needs it"
 	}
 	return view
 }
 
-// goesOn reports whether another host may answer at this host's address when this one is gone.
-func (s *settings) goesOn(members []loadinfo.Member) bool {
+// hasStandby reports whether another host may answer at this host's address when this one is gone.
+func (s *settings) hasStandby(members []loadinfo.Member) bool {
 	if s.NoTakeover || len(s.Keys) == 0 && !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(s.Addr) }) {
 		return false
 	}

@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	exitOK      = 0
-	exitFailed  = 1
-	exitUsage   = 2
-	exitUnasked = 3
+	exitOK          = 0
+	exitFailed      = 1
+	exitUsage       = 2
+	exitUnreachable = 3
 )
 
 // Run runs the command with the given arguments, and returns its exit status. It handles signals meanwhile.
@@ -37,8 +37,8 @@ func RunWith(controller Controller, args []string, out, errs io.Writer) int {
 	switch {
 	case errors.Is(err, errSettings), errors.Is(err, errUsage):
 		return exitUsage
-	case errors.Is(err, errUnasked):
-		return exitUnasked
+	case errors.Is(err, errUnreachable):
+		return exitUnreachable
 	}
 	return exitFailed
 }

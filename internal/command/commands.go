@@ -50,7 +50,7 @@ configuration; 3 the router cannot be reached.`,
 	root.SetFlagErrorFunc(usageError)
 	root.AddCommand(runCommand(controller), checkCommand(controller), versionCommand(), manCommand())
 	root.AddCommand(kernelCommands()...)
-	root.AddCommand(askingCommands()...)
+	root.AddCommand(clientCommands()...)
 	root.InitDefaultHelpCmd()
 	help, _, _ := root.Find([]string{"help"}) // there is such a command
 	help.Args = func(_ *cobra.Command, args []string) error {
@@ -60,8 +60,8 @@ configuration; 3 the router cannot be reached.`,
 	return root
 }
 
-// takes limits the number of a command's arguments.
-func takes(least, most int) cobra.PositionalArgs {
+// argCount limits the number of a command's arguments.
+func argCount(least, most int) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		err := cobra.RangeArgs(least, most)(cmd, args)
 		if err != nil && cmd.Flags().Lookup("config") != nil {
@@ -86,17 +86,17 @@ func configFlag(cmd *cobra.Command) *string {
 }
 
 // clientFlag adds the flag that names the router's socket. The function that it returns connects there.
-func clientFlag(cmd *cobra.Command) func() *asker {
+func clientFlag(cmd *cobra.Command) func() *apiClient {
 	socket := cmd.Flags().String("socket", defaultSocket, "ask the router at this `socket`")
-	return func() *asker { return newAsker(*socket) }
+	return func() *apiClient { return newAPIClient(*socket) }
 }
 
 func runCommand(controller Controller) *cobra.Command {
-	cmd := &cobra.Command{Use: "run", Short: "Run the router", Args: takes(0, 0)}
+	cmd := &cobra.Command{Use: "run", Short: "Run the router", Args: argCount(0, 0)}
 	config := configFlag(cmd)
 	log := logFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		lines := newSpool(cmd.ErrOrStderr())
+		lines := newAsyncWriter(cmd.ErrOrStderr())
 		defer lines.close()
 		logger, err := log.logger(lines)
 		if err != nil {
@@ -115,7 +115,7 @@ func runCommand(controller Controller) *cobra.Command {
 
 func checkCommand(controller Controller) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "check", Short: "Check a configuration, and whether this host is ready for it", Args: takes(0, 0),
+		Use: "check", Short: "Check a configuration, and whether this host is ready for it", Args: argCount(0, 0),
 		Long: `Check a configuration, and whether a router with this configuration could run on this host as this user.
 It takes the steps of "carom run" up to the first that would affect traffic, and undoes them. Beside a running
 router it is harmless, and says whether a restart would succeed.
@@ -145,14 +145,14 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 
 func versionCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "version", Short: "Print the version of this program", Args: takes(0, 0),
+		Use: "version", Short: "Print the version of this program", Args: argCount(0, 0),
 		Run: func(cmd *cobra.Command, _ []string) { fmt.Fprintln(cmd.OutOrStdout(), version()) },
 	}
 }
 
 func manCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "man FOLDER", Short: "Write the manual pages into a folder, one for each command", Args: takes(1, 1), Hidden: true,
+		Use: "man FOLDER", Short: "Write the manual pages into a folder, one for each command", Args: argCount(1, 1), Hidden: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return doc.GenManTree(cmd.Root(), &doc.GenManHeader{Section: "8", Source: "carom " + version(), Manual: "carom"}, args[0])
 		},

@@ -25,7 +25,7 @@ func TestExitStatus(t *testing.T) {
 	keyless := write("keyless", "addr: 192.0.2.11\nservices: [{name: web, port: 80}]\n")
 	key := secretFile(t)
 	require.NoError(t, os.Chmod(key, 0o644))
-	open := write("open", string(bad(t, "secret: 00112233445566778899aabbccddeeff", "file: "+key)))
+	open := write("open", string(editedSettings(t, "secret: 00112233445566778899aabbccddeeff", "file: "+key)))
 	for _, tt := range []struct {
 		args string
 		want int
@@ -48,7 +48,7 @@ func TestExitStatus(t *testing.T) {
 		{"run word", exitUsage, "see carom run --help"},
 		{"run --log xml", exitUsage, "give one of text, json"},
 		{"run --level loud", exitUsage, "give one of debug, info, warn, error"},
-		{"page --socket " + dir + "/none", exitUnasked, "no router listens on the socket " + dir + "/none"},
+		{"page --socket " + dir + "/none", exitUnreachable, "no router listens on the socket " + dir + "/none"},
 		{"guard --config " + unpinned, exitFailed, "without pin"},
 		{"guard --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},

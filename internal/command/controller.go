@@ -94,7 +94,7 @@ func (s *settings) with(cfg node.Config) *settings {
 func (r *router) reconfigure(cfg node.Config) error {
 	r.reloading.Lock()
 	defer r.reloading.Unlock()
-	err := r.apply(r.opened.with(cfg))
-	r.metrics.reloaded(err)
+	err := r.apply(r.initial.with(cfg))
+	r.metrics.countReload(err)
 	return err
 }

@@ -16,26 +16,26 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// A scripted controller starts without services, and then does what a test says.
-type scripted struct {
+// A scriptedController controller starts without services, and then does what a test says.
+type scriptedController struct {
 	cfg   node.Config
 	steer func(cfg node.Config, n *node.Node, reconfigure func(node.Config) error) error
 }
 
-func (c *scripted) Start(_ context.Context, base node.Config) (node.Config, error) {
+func (c *scriptedController) Start(_ context.Context, base node.Config) (node.Config, error) {
 	c.cfg = base
 	c.cfg.ID, c.cfg.Addr = "steered", netip.MustParseAddr("192.0.2.11")
 	c.cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.12:0")}
 	return c.cfg, nil
 }
 
-func (c *scripted) Steer(_ context.Context, n *node.Node, reconfigure func(node.Config) error) error {
+func (c *scriptedController) Steer(_ context.Context, n *node.Node, reconfigure func(node.Config) error) error {
 	return c.steer(c.cfg, n, reconfigure)
 }
 
 // runControlled runs a router in memory until the controller ends it.
 func runControlled(t *testing.T, path, text string, c Controller) error {
-	require.NoError(t, os.WriteFile(path, []byte(text+doorsFor(path)), 0o600))
+	require.NoError(t, os.WriteFile(path, []byte(text+listenersFor(path)), 0o600))
 	return serveControlled(t.Context(), path, newMachine().open, c, slog.New(slog.DiscardHandler))
 }
 
@@ -46,7 +46,7 @@ func TestController(t *testing.T) {
 	var cfg node.Config
 	var good, bad error
 	status := []string{"status", "--json", "--socket", filepath.Join(filepath.Dir(path), "s")}
-	err := runControlled(t, path, "cluster: blue", &scripted{steer: func(first node.Config, _ *node.Node, reconfigure func(node.Config) error) error {
+	err := runControlled(t, path, "cluster: blue", &scriptedController{steer: func(first node.Config, _ *node.Node, reconfigure func(node.Config) error) error {
 		Run(status, &before, &errs)
 		cfg = first
 		cfg.Services = []node.Service{{Name: "shop", Port: 80, Weight: new(7)}}
@@ -71,7 +71,7 @@ func TestCheckOfControlledFile(t *testing.T) {
 	for text, want := range map[string]int{"cluster: blue": 0, "clutser: blue": 2, "services: [{name: web, port: 80}]": 2} {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 		var out strings.Builder
-		require.Equal(t, want, RunWith(new(scripted), []string{"check", "--config", path}, &out, &out), "%s: %s", text, &out)
+		require.Equal(t, want, RunWith(new(scriptedController), []string{"check", "--config", path}, &out, &out), "%s: %s", text, &out)
 	}
 }
 
@@ -85,7 +85,7 @@ func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
 
 func TestControlledFieldsAreRefused(t *testing.T) {
 	for _, name := range controlledFields {
-		err := runControlled(t, filepath.Join(t.TempDir(), "carom.yaml"), "cluster: blue\n"+name+": x", new(scripted))
+		err := runControlled(t, filepath.Join(t.TempDir(), "carom.yaml"), "cluster: blue\n"+name+": x", new(scriptedController))
 		require.ErrorIs(t, err, errSettings)
 		require.ErrorContains(t, err, "carom.yaml:2: "+name+": this program does not take that")
 	}

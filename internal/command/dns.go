@@ -43,12 +43,12 @@ func (s *settings) readDNS(top *section) {
 	f.duration("ttl", &d.TTL)
 	f.number("max", &d.Max, 1, 1000)
 	f.number("rate", &d.Rate, 1, 1<<30)
-	f.yes("weighted", &d.Weighted)
-	items(f, "name_servers", &d.NameServers, parseDomain)
+	f.boolean("weighted", &d.Weighted)
+	readList(f, "name_servers", &d.NameServers, parseDomain)
 	f.scalar("hostmaster", func(text string) (err error) { d.Hostmaster, err = parseDomain(text); return err })
-	f.done()
+	f.rejectUnknown()
 	if f.get("name") == nil && n.Kind == yaml.MappingNode {
-		f.doc.fail(n, f.at("name"), "is missing: give the cluster's name, such as www.example.org")
+		f.doc.fail(n, f.pathOf("name"), "is missing: give the cluster's name, such as www.example.org")
 	}
 	if len(f.doc.errs) == before {
 		if _, err := rrdns.New(d.Config); err != nil {
@@ -93,7 +93,7 @@ type nameServer struct {
 	ln   net.Listener
 }
 
-func (d *doors) openDNS(at netip.AddrPort) (err error) {
+func (d *listeners) openDNS(at netip.AddrPort) (err error) {
 	if d.dnsUDP, d.dnsTCP, err = rrdns.Listen(at); err != nil {
 		return setting.Errorf("DNS", "cannot listen: %w: choose another address or port with listen", err)
 	}
@@ -109,7 +109,7 @@ func (s *settings) newNameServer(b *loadinfo.Table) (*nameServer, error) {
 	cfg := s.dns.Config
 	cfg.Table = b
 	server, err := rrdns.New(cfg)
-	return &nameServer{server, s.doors.dnsUDP, s.doors.dnsTCP}, err
+	return &nameServer{server, s.listeners.dnsUDP, s.listeners.dnsTCP}, err
 }
 
 // run answers until ctx is done.

@@ -75,11 +75,11 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 			a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
 			a.run(a.settings("") + tt.ours)
 			c.run(c.settings("") + tt.theirs)
-			a.says(tt.note, "note", "10.2.0.3")
-			a.says(tt.note, "note", tt.cure)
+			a.awaitFinding(tt.note, "note", "10.2.0.3")
+			a.awaitFinding(tt.note, "note", tt.cure)
 			if tt.theirFault != "" {
-				c.says("keys and IDs", "bad", tt.theirFault)
-				c.says("keys and IDs", "bad", "name and key")
+				c.awaitFinding("keys and IDs", "bad", tt.theirFault)
+				c.awaitFinding("keys and IDs", "bad", "name and key")
 			}
 			for _, f := range a.doctor() {
 				require.NotEqual(t, "bad", f.Level, f)
@@ -96,8 +96,8 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 	}
 }
 
-// says waits until the doctor has a finding with this text, and returns all that it says then.
-func (h *siteHost) says(what, level, text string) (list []finding) {
+// awaitFinding waits until the doctor has a finding with this text, and returns all that it says then.
+func (h *siteHost) awaitFinding(what, level, text string) (list []finding) {
 	h.t.Helper()
 	require.EventuallyWithT(h.t, func(t *assert.CollectT) {
 		list = h.doctor()
@@ -115,12 +115,12 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]
 	a.run(a.settings("") + keys)
-	a.says("other hosts", "note", "list all hosts in peers")
+	a.awaitFinding("other hosts", "note", "list all hosts in peers")
 	a.stop()
 	a.run(a.settings("") + keys + "peers: 10.2.0.2\n")
 	b.run(b.settings("") + keys + "peers: 10.2.0.9\n")
-	a.says("other hosts", "note", "see that their peers include 10.2.0.1")
-	require.NotContains(t, fmt.Sprint(b.says("health", "bad", "add 10.2.0.1 to peers here")), " port ")
+	a.awaitFinding("other hosts", "note", "see that their peers include 10.2.0.1")
+	require.NotContains(t, fmt.Sprint(b.awaitFinding("health", "bad", "add 10.2.0.1 to peers here")), " port ")
 
 	reload := func(peers string) {
 		require.NoError(t, os.WriteFile(b.config, []byte(b.settings("")+keys+"peers: "+peers), 0o600))
@@ -129,7 +129,7 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 	reload("10.2.0.1")
 	a.awaitPeers(1)
 	reload("10.2.0.9")
-	a.says("reports", "bad", "add 10.2.0.1 to peers on b")
+	a.awaitFinding("reports", "bad", "add 10.2.0.1 to peers on b")
 }
 
 // An address that one host has at a time is no fault of either.
@@ -150,7 +150,7 @@ func TestDoctorBesideVRRP(t *testing.T) {
 			require.NotEqual(t, "bad", f.Level, f)
 		}
 	}, limit, 200*time.Millisecond)
-	b.says("floating addresses", "note", "another host has 10.2.0.50")
+	b.awaitFinding("floating addresses", "note", "another host has 10.2.0.50")
 }
 
 // If two hosts have the same ID, each names the other, and reports no further problems.
@@ -160,9 +160,9 @@ func TestDoctorOfClones(t *testing.T) {
 	s := newSiteOf(t, "a", "b", "c")
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
 	a.run(a.settings("") + keys)
-	a.awaits(`carom_state{state="up"}`, 1)
+	a.awaitMetric(`carom_state{state="up"}`, 1)
 	b.run(strings.Replace(b.settings(""), "id: b", "id: a", 1) + keys)
-	b.awaits(`carom_state{state="up"}`, 1)
+	b.awaitMetric(`carom_state{state="up"}`, 1)
 	c.run(c.settings("") + keys)
 	for clone, other := range map[*siteHost]*siteHost{a: b, b: a} {
 		require.EventuallyWithT(t, func(t *assert.CollectT) {
@@ -190,7 +190,7 @@ func TestNoRouterThere(t *testing.T) {
 	a.awaitPeers(1)
 	require.NoError(t, b.router.Process.Kill())
 	_ = b.router.Wait()
-	a.awaits(`carom_peers{state="down"}`, 1)
+	a.awaitMetric(`carom_peers{state="down"}`, 1)
 	const cure = "host b: no router is running there: start it"
 	said, err := a.call("drain b --socket " + a.socket())
 	require.Error(t, err)

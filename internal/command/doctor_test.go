@@ -38,7 +38,7 @@ bad   paths                  1
 }
 
 func TestDoctorOfUnknownBackup(t *testing.T) {
-	r := start(t, string(bad(t, "port: 80", "port: 80\n    backup: [a, sorry, h9]"))+"servers: [{id: sorry, services: [{name: web, at: 192.0.2.31:80}]}]")
+	r := start(t, string(editedSettings(t, "port: 80", "port: 80\n    backup: [a, sorry, h9]"))+"servers: [{id: sorry, services: [{name: web, at: 192.0.2.31:80}]}]")
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		_, out, _ := r.call("doctor")
 		require.Contains(c, out, `service web has the backup "h9", but no such host or server is known: start it, or give one of a, sorry`)
@@ -49,19 +49,19 @@ func TestDoctorOfUnknownBackup(t *testing.T) {
 // All hosts list an address, and only one has it.
 func TestStatusBesideVRRP(t *testing.T) {
 	vip := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
-	broken := []pathView{{Service: "web", Dialled: netip.AddrPortFrom(vip[0], 80), Way: "unreached", Why: "blocked"}}
+	broken := []pathView{{Service: "web", Frontend: netip.AddrPortFrom(vip[0], 80), Mode: "unreached", Why: "blocked"}}
 	members := []loadinfo.Member{{ID: "a", Frontends: vip}, {ID: "b", Frontends: vip}, {ID: "c", Frontends: vip}}
 	hosts := []hostView{
 		{ID: "a", Paths: map[string][]pathView{"b": broken}}, {ID: "b", Lacks: vip, Paths: map[string][]pathView{"c": broken}}, {ID: "c", Lacks: vip},
 	}
-	require.Equal(t, []addressView{{Addr: vip[0], Owner: "a", By: "a"}}, addresses(members, hosts))
-	text := strings.Join(remarks(&clusterView{Host: "a", Hosts: hosts}), "\n")
+	require.Equal(t, []addressView{{Addr: vip[0], Owner: "a", By: "a"}}, viewAddresses(members, hosts))
+	text := strings.Join(clusterRemarks(&clusterView{Host: "a", Hosts: hosts}), "\n")
 	require.Contains(t, text, "a hands no connections of web to b: b does not have 192.0.2.100 now")
 	require.NotContains(t, text, "blocked")
 	require.NotContains(t, text, "b hands")
 
 	hosts[0].Lacks = vip
-	require.Contains(t, addresses(members, hosts), addressView{Addr: vip[0], Owner: "a", Why: "a does not have it"})
+	require.Contains(t, viewAddresses(members, hosts), addressView{Addr: vip[0], Owner: "a", Why: "a does not have it"})
 }
 
 func TestCompareName(t *testing.T) {
@@ -72,7 +72,7 @@ func TestCompareName(t *testing.T) {
 		return list
 	}
 	host := func(id, dialled, alsoLists, alsoHas string) namedHost {
-		h := namedHost{loadinfo.Member{ID: id, Frontends: addrs(dialled), State: loadinfo.Up}, placement{Lists: addrs(dialled + " " + alsoLists)}}
+		h := namedHost{loadinfo.Member{ID: id, Frontends: addrs(dialled), State: loadinfo.Up}, addressing{Lists: addrs(dialled + " " + alsoLists)}}
 		for _, a := range addrs(dialled + " " + alsoHas) {
 			h.Has = append(h.Has, netip.PrefixFrom(a, a.BitLen()-8))
 		}
@@ -105,10 +105,10 @@ func TestCompareName(t *testing.T) {
 
 // If a client has dialled an address in a prefix, the prefix's host is named.
 func TestFlowAtPrefix(t *testing.T) {
-	film := &flowEntry{Dialled: netip.MustParseAddrPort("[2001:db8:2::7]:80")}
-	view := merge(map[string]*flowEntry{"a": film}, map[netip.Addr]string{netip.MustParseAddr("2001:db8:2::"): "b"})
-	require.Equal(t, "b", view.Dialled)
-	require.Equal(t, "a", view.Served)
+	film := &flowEntry{Frontend: netip.MustParseAddrPort("[2001:db8:2::7]:80")}
+	view := mergeFlow(map[string]*flowEntry{"a": film}, map[netip.Addr]string{netip.MustParseAddr("2001:db8:2::"): "b"})
+	require.Equal(t, "b", view.EntryHost)
+	require.Equal(t, "a", view.ServingHost)
 }
 
 func TestClockAhead(t *testing.T) {
@@ -121,21 +121,21 @@ func TestClockAhead(t *testing.T) {
 	}
 }
 
-func TestTrackedConnections(t *testing.T) {
+func TestConntrackRoom(t *testing.T) {
 	dir := t.TempDir()
-	require.NoError(t, trackingHasRoom(dir), "nothing is tracked")
+	require.NoError(t, checkConntrackRoom(dir), "nothing is tracked")
 	write := func(name, text string) {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 	}
 	write("nf_conntrack_max", "1000\n")
 	write("nf_conntrack_count", "900\n")
-	require.NoError(t, trackingHasRoom(dir))
+	require.NoError(t, checkConntrackRoom(dir))
 	write("nf_conntrack_count", "901\n")
-	require.ErrorContains(t, trackingHasRoom(dir), "901 of 1000 entries")
+	require.ErrorContains(t, checkConntrackRoom(dir), "901 of 1000 entries")
 }
 
 // If a command fails, it prints one line that says how to fix it.
-func TestCures(t *testing.T) {
+func TestErrorsSayWhatToDo(t *testing.T) {
 	r := start(t, goodSettings)
 	for args, want := range map[string]struct {
 		status int
@@ -160,18 +160,18 @@ func TestCures(t *testing.T) {
 	}
 	for _, args := range []string{"undrain ", "flows --host "} {
 		var out, errs bytes.Buffer
-		require.Equal(t, exitOK, Run(append([]string{"__complete"}, strings.Split("--socket "+r.opened.socket+" "+args, " ")...), &out, &errs))
+		require.Equal(t, exitOK, Run(append([]string{"__complete"}, strings.Split("--socket "+r.initial.socket+" "+args, " ")...), &out, &errs))
 		require.Equal(t, "a\n:4\n", out.String())
 	}
 	refused := &net.OpError{Op: "dial", Net: "unix", Err: os.NewSyscallError("connect", syscall.EACCES)}
-	require.ErrorContains(t, newAsker("/run/s").unasked(refused), "only root and the router's group may open /run/s: use sudo")
+	require.ErrorContains(t, newAPIClient("/run/s").explainDialError(refused), "only root and the router's group may open /run/s: use sudo")
 }
 
 // A peer of another version is shown with the figures of its reports, and how to fix it.
 func TestOldPeer(t *testing.T) {
-	play(t, func(s *scene) {
+	withNode(t, func(s *testNode) {
 		r := s.router()
-		view := r.cluster(s.t.Context(), true)
+		view := r.viewCluster(s.t.Context(), true)
 		require.Equal(t, 3, view.Hosts[1].Services["web"].Connections)
 		require.Contains(t, view.Hosts[1].Error, "its version of carom does not support this: upgrade it")
 		require.Equal(t, errNoKey.Error(), view.WhyNot)
@@ -179,15 +179,15 @@ func TestOldPeer(t *testing.T) {
 }
 
 // If another host does not answer, the error says what to do, not just what the network reported.
-func TestCureOfSilence(t *testing.T) {
+func TestCallErrorsSayWhatToDo(t *testing.T) {
 	for _, tt := range []struct{ said, want error }{
-		{nil, nil}, {syscall.ECONNREFUSED, errNone}, {context.DeadlineExceeded, errMute}, {io.EOF, errForeign},
-		{errors.New("/host: 404 page not found"), errOld}, {errNoKey, errNoKey},
+		{nil, nil}, {syscall.ECONNREFUSED, errNoRouter}, {context.DeadlineExceeded, errNoResponse}, {io.EOF, errClosed},
+		{errors.New("/host: 404 page not found"), errUnsupported}, {errNoKey, errNoKey},
 	} {
 		said := tt.said
 		if said != nil {
 			said = fmt.Errorf("control: %w", said)
 		}
-		require.ErrorIs(t, cure("b", said), tt.want)
+		require.ErrorIs(t, explainCallError("b", said), tt.want)
 	}
 }

@@ -12,44 +12,44 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A placement says where a host is in the network. Its reports say too little to tell a mistake from NAT or VRRP.
-type placement struct {
+// A addressing says where a host is in the network. Its reports say too little to tell a mistake from NAT or VRRP.
+type addressing struct {
 	Has     []netip.Prefix `json:"has"`     // the addresses of its interfaces
 	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
 	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
 }
 
-var askPlacement = question[struct{}, placement]{path: "/placement", answer: func(r *router, _ context.Context, _ struct{}) (placement, error) {
+var addressingRPC = rpc[struct{}, addressing]{path: "/placement", respond: func(r *router, _ context.Context, _ struct{}) (addressing, error) {
 	s := r.node.Status()
-	p := placement{Has: network.Prefixes(), Targets: s.Targets}
+	p := addressing{Has: network.Prefixes(), Targets: s.Targets}
 	for _, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)
 	}
 	return p, nil
 }}
 
-func (p *placement) has(a netip.Addr) bool {
+func (p *addressing) has(a netip.Addr) bool {
 	return slices.ContainsFunc(p.Has, func(own netip.Prefix) bool { return own.Addr() == a })
 }
 
 // broadcast returns the broadcast address to which the host sends its reports, if there is one.
-func (p *placement) broadcast() (a netip.Addr, ok bool) {
+func (p *addressing) broadcast() (a netip.Addr, ok bool) {
 	if i := slices.IndexFunc(p.Targets, func(a netip.Addr) bool { return network.IsBroadcast(a, p.Has) }); i >= 0 {
 		return p.Targets[i], true
 	}
 	return a, false
 }
 
-// someAddresses is the smallest number of addresses at which an answer may be incomplete.
-const someAddresses = 8
+// partialAnswerSize is the smallest number of addresses at which an answer may be incomplete.
+const partialAnswerSize = 8
 
 // A namedHost is a host as far as a name in DNS is concerned.
 type namedHost struct {
 	loadinfo.Member
-	placement // empty if it has not answered
+	addressing // empty if it has not answered
 }
 
-func (h *namedHost) isDialledAt(a netip.Addr) bool {
+func (h *namedHost) hasFrontend(a netip.Addr) bool {
 	return subnet.Covered(h.Frontends, a) || subnet.Covered(h.Lists, a)
 }
 
@@ -63,7 +63,7 @@ func compareName(name string, found []netip.Addr, hosts []namedHost) (faults, no
 			}
 		}
 		if len(family) > 0 {
-			f, n := compareFamily(name, family, hosts, len(found) < someAddresses)
+			f, n := compareFamily(name, family, hosts, len(found) < partialAnswerSize)
 			faults, notes = append(faults, f...), append(notes, n...)
 		}
 	}
@@ -76,7 +76,7 @@ func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete 
 	var unnamed, additions []string
 	for _, h := range running {
 		own := slices.DeleteFunc(slices.Clone(h.Frontends), func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) })
-		if len(own) > 0 && !slices.ContainsFunc(found, h.isDialledAt) {
+		if len(own) > 0 && !slices.ContainsFunc(found, h.hasFrontend) {
 			unnamed = append(unnamed, h.ID)
 			additions = append(additions, fmt.Sprintf("%s lacks %s of %s: add it", name, joinAddrs(own, " or "), h.ID))
 		}
@@ -85,10 +85,10 @@ func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete 
 	for _, a := range found {
 		holder := slices.IndexFunc(running, func(h namedHost) bool { return h.has(a) })
 		isNear := func(h namedHost) bool {
-			return h.isDialledAt(a) || slices.ContainsFunc(h.Has, func(p netip.Prefix) bool { return p.Contains(a) })
+			return h.hasFrontend(a) || slices.ContainsFunc(h.Has, func(p netip.Prefix) bool { return p.Contains(a) })
 		}
 		switch {
-		case slices.ContainsFunc(running, func(h namedHost) bool { return h.isDialledAt(a) }):
+		case slices.ContainsFunc(running, func(h namedHost) bool { return h.hasFrontend(a) }):
 		case holder >= 0:
 			notes = append(notes, fmt.Sprintf("%s includes %v, which %s has but no service lists, so its connections are not balanced: "+
 				"add it to addrs, on all hosts if it moves between them", name, a, running[holder].ID))

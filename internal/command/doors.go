@@ -24,8 +24,8 @@ const (
 	socketMode = 0o660
 )
 
-// readDoors reads the addresses of the HTTP server and of the socket.
-func (s *settings) readDoors(top *section) {
+// readListeners reads the addresses of the HTTP server and of the socket.
+func (s *settings) readListeners(top *section) {
 	s.http, s.socket = netip.MustParseAddrPort(defaultHTTP), defaultSocket
 	top.scalar("http", func(text string) (err error) {
 		if text == "" {
@@ -37,7 +37,7 @@ func (s *settings) readDoors(top *section) {
 		}
 		return nil
 	})
-	items(top, "http_names", &s.httpNames, parseDomain)
+	readList(top, "http_names", &s.httpNames, parseDomain)
 	top.scalar("socket", func(text string) error {
 		if s.socket = text; !filepath.IsAbs(text) {
 			return errors.New("give an absolute path, such as " + defaultSocket)
@@ -46,8 +46,8 @@ func (s *settings) readDoors(top *section) {
 	})
 }
 
-// doors are the listeners that the command has besides those of its node. Those that are not needed are nil.
-type doors struct {
+// listeners are the listeners that the command has besides those of its node. Those that are not needed are nil.
+type listeners struct {
 	socket, http      net.Listener
 	dnsUDP            net.PacketConn
 	gossipUDP         *net.UDPConn
@@ -55,45 +55,45 @@ type doors struct {
 	closers           []io.Closer
 }
 
-// openDoors opens the listeners. replaced has the addresses of a running router that a check must leave
+// openListeners opens the listeners. replaced has the addresses of a running router that a check must leave
 // alone, like its socket. Close the doors after an error, too.
-func (s *settings) openDoors(replaced []netip.AddrPort) (err error) {
-	d := &s.doors
+func (s *settings) openListeners(replaced []netip.AddrPort) (err error) {
+	d := &s.listeners
 	if len(replaced) == 0 {
 		if d.socket, err = listenSocket(s.socket); err != nil {
 			return setting.Errorf("Socket", "%s: %w", s.socket, err)
 		}
 		d.closers = append(d.closers, d.socket)
 	}
-	for _, door := range s.networkDoors() {
-		if network.Overlaps(door.at, replaced...) {
+	for _, port := range s.listenPorts() {
+		if network.Overlaps(port.at, replaced...) {
 			// Any free port shows whether the address will do. If not, the real one fails as it would in a start.
-			if err := door.open(d, netip.AddrPortFrom(door.at.Addr(), 0)); err == nil {
+			if err := port.open(d, netip.AddrPortFrom(port.at.Addr(), 0)); err == nil {
 				continue
 			}
 		}
-		if err := door.open(d, door.at); err != nil {
+		if err := port.open(d, port.at); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// A networkDoor is a port that the settings ask for.
-type networkDoor struct {
+// A listenPort is a port that the settings ask for.
+type listenPort struct {
 	at   netip.AddrPort
-	open func(*doors, netip.AddrPort) error
+	open func(*listeners, netip.AddrPort) error
 }
 
-func (s *settings) networkDoors() (list []networkDoor) {
+func (s *settings) listenPorts() (list []listenPort) {
 	if s.http.IsValid() {
-		list = append(list, networkDoor{s.http, (*doors).openHTTP})
+		list = append(list, listenPort{s.http, (*listeners).openHTTP})
 	}
 	if s.dns != nil {
-		list = append(list, networkDoor{s.dns.at(s.Addr), (*doors).openDNS})
+		list = append(list, listenPort{s.dns.at(s.Addr), (*listeners).openDNS})
 	}
 	if s.Transport != nil {
-		list = append(list, networkDoor{netip.AddrPortFrom(s.Addr, s.reportPort()), (*doors).openGossip})
+		list = append(list, listenPort{netip.AddrPortFrom(s.Addr, s.reportPort()), (*listeners).openGossip})
 	}
 	return list
 }
@@ -104,13 +104,13 @@ func (s *settings) listenAddrs() []netip.AddrPort {
 	if s.Transport == nil {
 		addrs = append(addrs, netip.AddrPortFrom(netip.IPv6Unspecified(), s.reportPort()))
 	}
-	for _, door := range s.networkDoors() {
-		addrs = append(addrs, door.at)
+	for _, port := range s.listenPorts() {
+		addrs = append(addrs, port.at)
 	}
 	return addrs
 }
 
-func (d *doors) openHTTP(at netip.AddrPort) error {
+func (d *listeners) openHTTP(at netip.AddrPort) error {
 	ln, err := net.Listen("tcp", at.String())
 	if errors.Is(err, syscall.EADDRINUSE) {
 		err = fmt.Errorf("%w: another process uses it: stop that process", syscall.EADDRINUSE)
@@ -123,7 +123,7 @@ func (d *doors) openHTTP(at netip.AddrPort) error {
 }
 
 // close closes the listeners. Those that served may be closed already.
-func (d *doors) close() {
+func (d *listeners) close() {
 	for _, c := range d.closers {
 		c.Close()
 	}

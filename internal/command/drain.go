@@ -13,30 +13,30 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A drainOrder says what a host should stop doing.
-type drainOrder struct {
-	Take bool `json:"take"` // take new connections
-	Hand bool `json:"hand"` // hand connections to others
+// A drainRequest says what a host should stop doing.
+type drainRequest struct {
+	NoNewFlows  bool `json:"take"` // take new connections
+	NoRedirects bool `json:"hand"` // hand connections to others
 	// By is the host that gave the order. HTTP clients may leave it empty.
 	By string `json:"by"`
 }
 
-var askDrain = question[drainOrder, hostView]{path: "/drain", changes: true, answer: (*router).drain}
+var drainRPC = rpc[drainRequest, hostView]{path: "/drain", mutates: true, respond: (*router).drain}
 
 // drain makes this host stop doing what the order says, and resume everything else.
-func (r *router) drain(ctx context.Context, o drainOrder) (hostView, error) {
+func (r *router) drain(ctx context.Context, o drainRequest) (hostView, error) {
 	if o.By != "" && !loadinfo.ValidID(o.By) {
 		return hostView{}, fmt.Errorf("the order is by %q, which is no valid ID", o.By)
 	}
 	var what node.Drain
-	if o.Take {
+	if o.NoNewFlows {
 		what |= node.TakeNothing
 	}
-	if o.Hand {
+	if o.NoRedirects {
 		what |= node.HandNothing
 	}
 	r.node.Drain(what)
-	if err := saveDrain(r.opened.socket, what); err != nil {
+	if err := saveDrain(r.initial.socket, what); err != nil {
 		r.log.Warn("the next router will not know of this change", "err", err)
 	}
 	r.log.Info(map[node.Drain]string{
@@ -45,7 +45,7 @@ func (r *router) drain(ctx context.Context, o drainOrder) (hostView, error) {
 		node.HandNothing:                    "this host hands no connections over",
 		node.TakeNothing | node.HandNothing: "this host takes no new connections, and hands none over",
 	}[what], "event", "drain", "by", o.By)
-	return r.describe(ctx, struct{}{})
+	return r.viewSelf(ctx, struct{}{})
 }
 
 // drainFile returns where a drain outlives the router. It is beside the socket, usually in /run, so that
@@ -67,10 +67,10 @@ func saveDrain(socket string, what node.Drain) error {
 
 // resumeDrain goes on with the drain of the last router, if there was one.
 func (r *router) resumeDrain() {
-	if r.opened.socket == "" {
+	if r.initial.socket == "" {
 		return
 	}
-	text, _ := os.ReadFile(drainFile(r.opened.socket)) // usually there is none
+	text, _ := os.ReadFile(drainFile(r.initial.socket)) // usually there is none
 	if what, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 32); what != 0 {
 		r.node.Drain(node.Drain(what))
 	}

@@ -24,44 +24,44 @@ type event struct {
 	Output string `json:"output,omitempty"`
 }
 
-// keptEvents is how many events a host remembers. That is enough for weeks, since each is logged once.
-const keptEvents = 1000
+// maxEvents is how many events a host remembers. That is enough for weeks, since each is logged once.
+const maxEvents = 1000
 
-// A diary keeps the last events.
-type diary struct {
+// A eventLog keeps the last events.
+type eventLog struct {
 	mu     sync.Mutex
 	events []event
 }
 
-func (d *diary) add(e event) {
+func (d *eventLog) add(e event) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if len(d.events) == keptEvents {
+	if len(d.events) == maxEvents {
 		d.events = slices.Delete(d.events, 0, 1)
 	}
 	d.events = append(d.events, e)
 }
 
-func (d *diary) since(t time.Time) []event {
+func (d *eventLog) since(t time.Time) []event {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(d.events), func(e event) bool { return !e.Time.After(t) })
 }
 
-// A diarist is a log handler that also writes to a diary.
-type diarist struct {
+// A eventHandler is a log handler that also writes to a diary.
+type eventHandler struct {
 	slog.Handler
-	diary *diary
+	events *eventLog
 }
 
 // Handle implements slog.Handler.
-func (d diarist) Handle(ctx context.Context, r slog.Record) error {
+func (d eventHandler) Handle(ctx context.Context, r slog.Record) error {
 	if output := outputIn(&r); output != "" {
 		r = r.Clone()
 		r.AddAttrs(slog.String("output", output))
 	}
 	if r.Level >= slog.LevelInfo {
-		d.diary.add(newEvent(&r))
+		d.events.add(newEvent(&r))
 	}
 	if !d.Handler.Enabled(ctx, r.Level) {
 		return nil
@@ -82,18 +82,18 @@ func outputIn(r *slog.Record) (output string) {
 }
 
 // Enabled implements slog.Handler. The diary keeps events regardless of the log's level.
-func (d diarist) Enabled(ctx context.Context, l slog.Level) bool {
+func (d eventHandler) Enabled(ctx context.Context, l slog.Level) bool {
 	return l >= slog.LevelInfo || d.Handler.Enabled(ctx, l)
 }
 
 // WithAttrs implements slog.Handler.
-func (d diarist) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return diarist{d.Handler.WithAttrs(attrs), d.diary}
+func (d eventHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return eventHandler{d.Handler.WithAttrs(attrs), d.events}
 }
 
 // WithGroup implements slog.Handler.
-func (d diarist) WithGroup(name string) slog.Handler {
-	return diarist{d.Handler.WithGroup(name), d.diary}
+func (d eventHandler) WithGroup(name string) slog.Handler {
+	return eventHandler{d.Handler.WithGroup(name), d.events}
 }
 
 func newEvent(r *slog.Record) event {
@@ -110,7 +110,7 @@ func newEvent(r *slog.Record) event {
 			e.Output = a.Value.String()
 			return true
 		case "err":
-			why = ": " + inWords(value)
+			why = ": " + stripPackageNames(value)
 			return true
 		case "host", "peer", "hosts", "peers", "from":
 			e.About = value
@@ -127,15 +127,15 @@ func newEvent(r *slog.Record) event {
 	return e
 }
 
-var askEvents = question[time.Time, []event]{path: "/events", answer: func(r *router, _ context.Context, since time.Time) ([]event, error) {
-	return r.diary.since(since), nil
+var eventsRPC = rpc[time.Time, []event]{path: "/events", respond: func(r *router, _ context.Context, since time.Time) ([]event, error) {
+	return r.eventLog.since(since), nil
 }}
 
 // events returns the events of the whole cluster, newest last.
 func (r *router) events(ctx context.Context, since time.Time) (all []event, err error) {
-	for host, said := range askEvents.putAll(ctx, r, since) {
-		err = errors.Join(err, said.err)
-		for _, e := range said.answer {
+	for host, result := range eventsRPC.callAll(ctx, r, since) {
+		err = errors.Join(err, result.err)
+		for _, e := range result.response {
 			e.Host = host
 			all = append(all, e)
 		}

@@ -30,10 +30,10 @@ func TestExclusionsAreShown(t *testing.T) {
 	m.registry.MustRegister(collector(func() node.Status { return s }))
 	require.Contains(t, scrape(t, m), `carom_host_excluded{fault="true",frontend="",host="b",reason="unhealthy",service="web"} 1`)
 
-	made, seen := new(choices), snapshotOf(0, 1)
+	made, seen := new(choiceLog), snapshotOf(0, 1)
 	seen.Hosts[0].Flags |= lb.Unhealthy
 	seen.Excluded = map[string]string{"h01": "it is ill"}
-	watchedFor(made, policies.PowerOfD{}).Build(seen).Pick(lb.Flow{Conn: 7}, 0)
-	c := made.all().byHash[7]
+	recordingInto(made, policies.PowerOfD{}).Build(seen).Pick(lb.Flow{Conn: 7}, 0)
+	c := made.index().byHash[7]
 	require.Equal(t, "h01 may get no new connections: it is ill", c.explain("h01").Text)
 }

@@ -48,8 +48,8 @@ type explanation struct {
 // explain returns a client's connections, with the reasons for their hosts, newest first.
 func (r *router) explain(ctx context.Context, f flowFilter) ([]explanation, error) {
 	list := []explanation{}
-	err := r.flows(ctx, flowQuestion{flowFilter: f, Why: true}, func(v *flowView) bool {
-		x := explanation{flowView: *v, Why: whyView{Text: r.unknown(), Candidates: []candidateView{}}}
+	err := r.flows(ctx, flowRequest{flowFilter: f, Why: true}, func(v *flowView) bool {
+		x := explanation{flowView: *v, Why: whyView{Text: r.forgottenReason(), Candidates: []candidateView{}}}
 		if v.why != nil {
 			x.Why = *v.why
 		}
@@ -60,8 +60,8 @@ func (r *router) explain(ctx context.Context, f flowFilter) ([]explanation, erro
 	return list, err
 }
 
-func (r *router) unknown() string {
-	return fmt.Sprintf("the reason is no longer known: each host remembers its last %d choices since its router started", keptChoices)
+func (r *router) forgottenReason() string {
+	return fmt.Sprintf("the reason is no longer known: each host remembers its last %d choices since its router started", maxChoices)
 }
 
 // explainPersistence returns the reason for a connection that the policy was not asked about, or nil if its client is
@@ -89,21 +89,21 @@ func (v *whyView) joinPersistence(bound *whyView) *whyView {
 }
 
 // explain returns the reason for a choice. It is called on the host that made the choice.
-func (c *madeChoice) explain(self string) *whyView {
-	x := c.scene
+func (c *choiceRecord) explain(self string) *whyView {
+	x := c.summary
 	view := &whyView{Known: true, Policy: policyName(x.policy)}
-	compared := c.compared()
+	compared := c.findCompared()
 	for i := range x.hosts {
 		h := &x.hosts[i]
 		view.Candidates = append(view.Candidates, candidateView{
-			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: flagWords(h.Flags), Why: x.excluded[h.ID],
+			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: describeFlags(h.Flags), Why: x.excluded[h.ID],
 			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
 		})
 		if h.IsLocal() {
 			view.Candidates[i].Age = 0
 		}
 	}
-	view.Text = c.text(view.Candidates, self)
+	view.Text = c.describe(view.Candidates, self)
 	return view
 }
 
@@ -113,7 +113,7 @@ func policyName(p lb.Policy) string {
 	return name[strings.LastIndex(name, ".")+1:]
 }
 
-func flagWords(f lb.Flags) string {
+func describeFlags(f lb.Flags) string {
 	switch {
 	case f&lb.Unhealthy != 0:
 		return "excluded"
@@ -125,24 +125,24 @@ func flagWords(f lb.Flags) string {
 	return "up"
 }
 
-// text returns the reason for the choice, as a sentence.
-func (c *madeChoice) text(seen []candidateView, self string) string {
+// describe returns the reason for the choice, as a sentence.
+func (c *choiceRecord) describe(seen []candidateView, self string) string {
 	own := slices.IndexFunc(seen, func(v candidateView) bool { return v.ID == self })
-	chosen := slices.IndexFunc(c.scene.index, func(i int32) bool { return int(i) == c.choice.Host })
+	chosen := slices.IndexFunc(c.summary.index, func(i int32) bool { return int(i) == c.choice.Host })
 	switch {
 	case c.choice.Do == lb.Refuse:
 		return "the policy refused it"
-	case c.quota && own >= 0:
+	case c.isQuota && own >= 0:
 		return fmt.Sprintf("the kernel kept it without asking: at about that time %s had %d connections, and the policy would have left the next ones there",
 			self, seen[own].Connections)
 	case own < 0:
 		return "this host serves no connections itself"
 	case c.choice.Do == lb.Send && !seen[own].Eligible:
-		return fmt.Sprintf("%s may get no new connections: %s", self, excuse(&seen[own]))
+		return fmt.Sprintf("%s may get no new connections: %s", self, ineligibleReason(&seen[own]))
 	case c.choice.Do == lb.Send && chosen >= 0:
 		return fmt.Sprintf("%s had %d connections, and %s had %d", seen[chosen].ID, seen[chosen].Connections, self, seen[own].Connections)
 	case c.choice.Do == lb.Send:
-		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.more, self, seen[own].Connections)
+		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.chosenConns, self, seen[own].Connections)
 	}
 	for i := range seen {
 		if i != own && seen[i].Compared && !seen[i].Fresh {
@@ -153,30 +153,30 @@ func (c *madeChoice) text(seen []candidateView, self string) string {
 	return fmt.Sprintf("%s was dialled, and had %d connections: no other host was clearly better", self, seen[own].Connections)
 }
 
-func excuse(v *candidateView) string {
+func ineligibleReason(v *candidateView) string {
 	if v.Weight == 0 {
 		return "its weight is 0"
 	}
 	return cmp.Or(v.Why, v.State)
 }
 
-// compared finds out which hosts the policy compared. It asks the policy again for each host: if this
+// findCompared finds out which hosts the policy compared. It asks the policy again for each host: if this
 // host were full and that one were empty, would it be chosen? This works only for policies that choose
 // by connections and the flow's hash, and have no memory.
-func (c *madeChoice) compared() (list [maxSeen]bool) {
-	x := c.scene
+func (c *choiceRecord) findCompared() (list [maxCandidates]bool) {
+	x := c.summary
 	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.IsLocal() })
 	switch x.policy.(type) {
 	case policies.PowerOfD, policies.LeastConnections:
 	default:
 		return list
 	}
-	if own >= 0 && !c.quota && c.fresh != list { // least connections looks at all fresh counts
+	if own >= 0 && !c.isQuota && c.fresh != list { // least connections looks at all fresh counts
 		list = c.fresh
 		list[own] = true
 		return list
 	}
-	if own < 0 || !x.whole || c.quota {
+	if own < 0 || !x.isComplete || c.isQuota {
 		return list
 	}
 	list[own] = true

@@ -46,7 +46,7 @@ type cluster struct {
 	nodes     map[string]netip.Addr // of the hosts of site, by their names
 	ids       map[string]string     // what their routers call themselves, if they run
 	keys      map[string]string
-	conns     []*kept
+	conns     []*keepAliveConn
 }
 
 func newCluster(t *testing.T, transport string) *cluster {
@@ -60,9 +60,9 @@ func newCluster(t *testing.T, transport string) *cluster {
 	for _, h := range c.hosts {
 		c.start(h, h.Name())
 	}
-	c.agree("at the start")
-	c.pathsAreWell()
-	c.conns = []*kept{c.keep(c.hosts[0], "b"), c.keep(c.hosts[2], "c"), c.keep(c.hosts[3], "d")}
+	c.awaitAgreement("at the start")
+	c.awaitPaths()
+	c.conns = []*keepAliveConn{c.openServedBy(c.hosts[0], "b"), c.openServedBy(c.hosts[2], "c"), c.openServedBy(c.hosts[3], "d")}
 	return c
 }
 
@@ -71,13 +71,13 @@ const (
 	key2 = "{id: 2, secret: ffeeddccbbaa99887766554433221100}"
 )
 
-// write returns the configuration of a host. Host a hands over all new connections, the others none.
-func (c *cluster) write(h *siteHost) string {
+// config returns the configuration of a host. Host a hands over all new connections, the others none.
+func (c *cluster) config(h *siteHost) string {
 	var peers []string
 	for _, other := range c.hosts {
 		peers = append(peers, c.nodes[other.Name()].String())
 	}
-	if c.transport == byGossip {
+	if c.transport == transportGossip {
 		peers = peers[:2]
 	}
 	weight := ", policy: stay"
@@ -91,14 +91,14 @@ func (c *cluster) write(h *siteHost) string {
 
 func (c *cluster) start(h *siteHost, id string) {
 	c.ids[h.Name()] = id
-	h.run(c.write(h))
+	h.run(c.config(h))
 }
 
 // reload gives a router other keys.
 func (c *cluster) reload(h *siteHost, keys ...string) {
 	c.keys[h.Name()] = strings.Join(keys, ", ")
-	require.NoError(c.t, os.WriteFile(h.config, []byte(c.write(h)), 0o600))
-	h.hangUp("success")
+	require.NoError(c.t, os.WriteFile(h.config, []byte(c.config(h)), 0o600))
+	h.reloadBySignal("success")
 }
 
 // kill kills a router, so that it cannot clean up.
@@ -126,8 +126,8 @@ func (h *siteHost) cluster() (v clusterView, err error) {
 	return v, json.Unmarshal([]byte(text), &v)
 }
 
-// pathsAreWell waits until all paths between hosts work.
-func (c *cluster) pathsAreWell() {
+// awaitPaths waits until all paths between hosts work.
+func (c *cluster) awaitPaths() {
 	require.Eventually(c.t, func() bool {
 		v, err := c.hosts[0].cluster()
 		for _, h := range v.Hosts {
@@ -135,24 +135,24 @@ func (c *cluster) pathsAreWell() {
 				return false
 			}
 			for _, paths := range h.Paths {
-				err = errors.Join(err, well(paths))
+				err = errors.Join(err, checkPaths(paths))
 			}
 		}
 		return err == nil && len(v.Hosts) == len(c.hosts)
 	}, limit, 10*time.Millisecond, "the paths of all hosts")
 }
 
-func well(paths []pathView) error {
+func checkPaths(paths []pathView) error {
 	for _, p := range paths {
 		if !p.OK {
-			return fmt.Errorf("%v: %s", p.Dialled, p.Why)
+			return fmt.Errorf("%v: %s", p.Frontend, p.Why)
 		}
 	}
 	return nil
 }
 
-// seen returns what a router sees.
-func (h *siteHost) seen() (view, error) {
+// liveHosts returns what a router sees.
+func (h *siteHost) liveHosts() (view, error) {
 	s, err := h.cluster()
 	if err != nil {
 		return nil, err
@@ -166,10 +166,10 @@ func (h *siteHost) seen() (view, error) {
 	return v, nil
 }
 
-// agree waits until all running routers see the same.
-func (c *cluster) agree(what string) {
+// awaitAgreement waits until all running routers see the same.
+func (c *cluster) awaitAgreement(what string) {
 	c.t.Helper()
-	c.sees(what, c.expected(), c.running()...)
+	c.awaitView(what, c.expected(), c.running()...)
 }
 
 func (c *cluster) running() (list []*siteHost) {
@@ -181,42 +181,42 @@ func (c *cluster) running() (list []*siteHost) {
 	return list
 }
 
-// sees waits until the routers see that, and then checks that no kept connection has failed.
-func (c *cluster) sees(what string, want view, hosts ...*siteHost) {
+// awaitView waits until the routers see that, and then checks that no kept connection has failed.
+func (c *cluster) awaitView(what string, want view, hosts ...*siteHost) {
 	c.t.Helper()
 	began := time.Now()
 	for _, h := range hosts {
 		require.Eventually(c.t, func() bool {
-			v, err := h.seen()
+			v, err := h.liveHosts()
 			return err == nil && maps.Equal(v, want)
 		}, agreeTime, 10*time.Millisecond, "%s: %s sees %v", what, h.Name(), want)
 	}
 	c.t.Logf("%-40s seen by all after %v", what, time.Since(began).Round(10*time.Millisecond))
-	c.undisturbed(what)
+	c.requireConnsAlive(what)
 }
 
-func (c *cluster) undisturbed(what string) {
+func (c *cluster) requireConnsAlive(what string) {
 	c.t.Helper()
 	for _, k := range c.conns {
-		require.NoError(c.t, k.ask(), "%s: a connection of living hosts", what)
+		require.NoError(c.t, k.check(), "%s: a connection of living hosts", what)
 	}
 }
 
-// A kept connection stays open, and is checked after each fault.
-type kept struct {
+// A keepAliveConn connection stays open, and is checked after each fault.
+type keepAliveConn struct {
 	net.Conn
 	in     *bufio.Reader
 	served string
 }
 
-// keep dials a host until that one serves.
-func (c *cluster) keep(h *siteHost, served string) (k *kept) {
+// openServedBy dials a host until that one serves.
+func (c *cluster) openServedBy(h *siteHost, served string) (k *keepAliveConn) {
 	c.t.Helper()
 	require.Eventually(c.t, func() bool {
 		conn, err := c.client.DialContext(c.t.Context(), "tcp", netip.AddrPortFrom(h.Addr4(), 80).String())
 		require.NoError(c.t, err)
-		k = &kept{Conn: conn, in: bufio.NewReader(conn), served: served}
-		if k.ask() == nil {
+		k = &keepAliveConn{Conn: conn, in: bufio.NewReader(conn), served: served}
+		if k.check() == nil {
 			return true
 		}
 		conn.Close()
@@ -226,17 +226,17 @@ func (c *cluster) keep(h *siteHost, served string) (k *kept) {
 	return k
 }
 
-// ask sends a request on the same connection.
-func (k *kept) ask() error {
-	name, err := k.answer()
+// check sends a request on the same connection.
+func (k *keepAliveConn) check() error {
+	name, err := k.request()
 	if err == nil && name != k.served {
 		err = fmt.Errorf("served by %q, not %s", name, k.served)
 	}
 	return err
 }
 
-// answer returns who answers a request.
-func (k *kept) answer() (name string, err error) {
+// request returns who answers a request.
+func (k *keepAliveConn) request() (name string, err error) {
 	if err := k.SetDeadline(time.Now().Add(limit)); err != nil {
 		return "", err
 	}
@@ -252,15 +252,15 @@ func (k *kept) answer() (name string, err error) {
 	return string(body), err
 }
 
-// mute keeps packets of a host from the others, with wrong MAC addresses in its neighbour table. hear
+// blackhole keeps packets of a host from the others, with wrong MAC addresses in its neighbour table. hear
 // ends this.
-func (c *cluster) mute(from *siteHost, to ...*siteHost) {
+func (c *cluster) blackhole(from *siteHost, to ...*siteHost) {
 	for _, n := range c.neighbours(from, to) {
 		require.NoError(c.t, from.Netlink().NeighSet(n))
 	}
 }
 
-func (c *cluster) hear(from *siteHost, to ...*siteHost) {
+func (c *cluster) unblackhole(from *siteHost, to ...*siteHost) {
 	for _, n := range c.neighbours(from, to) {
 		require.NoError(c.t, from.Netlink().NeighDel(n))
 	}
@@ -283,18 +283,18 @@ func (c *cluster) neighbours(from *siteHost, to []*siteHost) (list []*netlink.Ne
 func TestFaults(t *testing.T) {
 	skip.Long(t, "five hosts wait for eight faults in turn")
 	t.Parallel()
-	for _, transport := range []string{byGossip, byBroadcast} {
+	for _, transport := range []string{transportGossip, transportBroadcast} {
 		t.Run(transport, func(t *testing.T) {
 			t.Parallel() // most of it is waiting
 			c := newCluster(t, transport)
 			c.killAndRestart()
-			c.stopAndGoOn()
+			c.freezeAndResume()
 			c.cutOneWay()
-			c.cutInTwo()
-			c.newAddress()
-			c.newName()
+			c.partition()
+			c.changeAddress()
+			c.changeID()
 			c.rotateKeys()
-			c.entryDies()
+			c.powerOffEntryHost()
 		})
 	}
 }
@@ -302,40 +302,40 @@ func TestFaults(t *testing.T) {
 func (c *cluster) killAndRestart() {
 	e := c.hosts[4]
 	c.kill(e)
-	c.agree("killed")
+	c.awaitAgreement("killed")
 	c.start(e, "e")
-	c.agree("started again")
+	c.awaitAgreement("started again")
 }
 
-func (c *cluster) stopAndGoOn() {
+func (c *cluster) freezeAndResume() {
 	e := c.hosts[4]
 	all := c.expected()
 	require.NoError(c.t, e.router.Process.Signal(unix.SIGSTOP))
 	without := maps.Clone(all)
 	delete(without, "e")
-	c.sees("stopped", without, c.hosts[:4]...)
+	c.awaitView("stopped", without, c.hosts[:4]...)
 	require.NoError(c.t, e.router.Process.Signal(unix.SIGCONT))
-	c.agree("goes on")
+	c.awaitAgreement("goes on")
 }
 
 func (c *cluster) cutOneWay() {
 	e := c.hosts[4]
 	without := c.expected()
 	delete(without, "e")
-	c.mute(e, c.hosts[:4]...)
-	c.sees("not heard by the others", without, c.hosts[:4]...)
-	c.hear(e, c.hosts[:4]...)
-	c.agree("heard again")
+	c.blackhole(e, c.hosts[:4]...)
+	c.awaitView("not heard by the others", without, c.hosts[:4]...)
+	c.unblackhole(e, c.hosts[:4]...)
+	c.awaitAgreement("heard again")
 }
 
-func (c *cluster) cutInTwo() {
+func (c *cluster) partition() {
 	two, three := c.hosts[:2], c.hosts[2:]
 	ends := time.Now().Add(*cutTime)
 	for _, h := range two {
-		c.mute(h, three...)
+		c.blackhole(h, three...)
 	}
 	for _, h := range three {
-		c.mute(h, two...)
+		c.blackhole(h, two...)
 	}
 	all := c.expected()
 	ofTwo, ofThree := maps.Clone(all), maps.Clone(all)
@@ -346,22 +346,22 @@ func (c *cluster) cutInTwo() {
 			delete(ofTwo, name)
 		}
 	}
-	c.sees("cut in 2|3: the two", ofTwo, two...)
-	c.sees("cut in 2|3: the three", ofThree, three...)
+	c.awaitView("cut in 2|3: the two", ofTwo, two...)
+	c.awaitView("cut in 2|3: the three", ofThree, three...)
 	for time.Now().Before(ends) {
 		<-time.After(time.Second)
-		c.undisturbed("while the network is cut") // nor idle for longer than their servers let them
+		c.requireConnsAlive("while the network is cut") // nor idle for longer than their servers let them
 	}
 	for _, h := range two {
-		c.hear(h, three...)
+		c.unblackhole(h, three...)
 	}
 	for _, h := range three {
-		c.hear(h, two...)
+		c.unblackhole(h, two...)
 	}
-	c.agree("healed")
+	c.awaitAgreement("healed")
 }
 
-func (c *cluster) newAddress() {
+func (c *cluster) changeAddress() {
 	e := c.hosts[4]
 	c.kill(e)
 	addr := netip.MustParseAddr("10.2.0.25")
@@ -375,14 +375,14 @@ func (c *cluster) newAddress() {
 		c.reload(h, c.keys[h.Name()]) // with broadcast they must know where to send
 	}
 	c.start(e, "e")
-	c.agree("the same name at a new address")
+	c.awaitAgreement("the same name at a new address")
 }
 
-func (c *cluster) newName() {
+func (c *cluster) changeID() {
 	e := c.hosts[4]
 	c.kill(e)
 	c.start(e, "f")
-	c.agree("a new name at the same address")
+	c.awaitAgreement("a new name at the same address")
 }
 
 // rotateKeys changes the cluster's key while one host is down. That host then returns with the old key.
@@ -394,21 +394,21 @@ func (c *cluster) rotateKeys() {
 			c.reload(h, keys...)
 		}
 	}
-	c.agree("another key")
+	c.awaitAgreement("another key")
 	c.start(e, "f")
 	unknown := func() float64 {
 		m, err := c.hosts[0].metrics()
 		require.NoError(c.t, err)
-		if c.transport == byGossip { // e is not among the seeds
+		if c.transport == transportGossip { // e is not among the seeds
 			return m[`carom_reports_received_total{result="foreign"}`]
 		}
 		return m[`carom_reports_received_total{result="unknown-key"}`]
 	}
 	require.Eventually(c.t, func() bool { return unknown() > 0 }, limit, 10*time.Millisecond, "the stranger is counted")
 	delete(c.ids, "e")
-	c.sees("a host with the old key", c.expected(), c.hosts[:4]...)
+	c.awaitView("a host with the old key", c.expected(), c.hosts[:4]...)
 	c.ids["e"] = "f"
 	c.reload(e, key1, key2)
 	c.reload(e, key2, key1)
-	c.agree("it has the new key")
+	c.awaitAgreement("it has the new key")
 }

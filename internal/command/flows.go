@@ -25,7 +25,7 @@ type flowFilter struct {
 	Port    uint16     `json:"port,omitempty"` // the client's, or the one that the server sees in its place
 }
 
-func (f *flowFilter) takes(x *dpr.FlowInfo) bool {
+func (f *flowFilter) matches(x *dpr.FlowInfo) bool {
 	return (f.Service == "" || f.Service == x.Service) && (!f.Client.IsValid() || f.Client == x.Client.Addr()) &&
 		(f.Port == 0 || f.Port == x.Client.Port() || f.Port == x.Inner.Client.Port())
 }
@@ -42,8 +42,8 @@ func parseClient(text string) (f flowFilter, err error) {
 	return flowFilter{Client: a.Unmap()}, nil
 }
 
-// A flowQuestion asks for at most maxPage connections with hashes above After.
-type flowQuestion struct {
+// A flowRequest asks for at most maxPage connections with hashes above After.
+type flowRequest struct {
 	flowFilter
 	After uint64 `json:"after,string"`
 	Why   bool   `json:"why,omitempty"` // with the reasons for the choices
@@ -59,44 +59,44 @@ type flowPage struct {
 
 // A flowEntry is what one host knows about a connection.
 type flowEntry struct {
-	Hash    uint64         `json:"hash,string"`
-	Service string         `json:"service"`
-	Client  netip.AddrPort `json:"client"`
-	Dialled netip.AddrPort `json:"dialled"`
-	SeenAs  netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if that differs
-	State   string         `json:"state"`
-	Peer    string         `json:"peer,omitempty"` // the one that serves it; empty: this host
-	Lost    bool           `json:"lost,omitempty"` // the host that served it is gone
-	Kept    bool           `json:"kept,omitempty"` // Since and Why assume that the kernel kept it
-	Idle    float64        `json:"idle,omitempty"`
-	Since   time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
-	Why     *whyView       `json:"why,omitempty"`
+	Hash     uint64         `json:"hash,string"`
+	Service  string         `json:"service"`
+	Client   netip.AddrPort `json:"client"`
+	Frontend netip.AddrPort `json:"dialled"`
+	SeenAs   netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if that differs
+	State    string         `json:"state"`
+	Peer     string         `json:"peer,omitempty"` // the one that serves it; empty: this host
+	Lost     bool           `json:"lost,omitempty"` // the host that served it is gone
+	ByQuota  bool           `json:"kept,omitempty"` // Since and Why assume that the kernel kept it
+	Idle     float64        `json:"idle,omitempty"`
+	Since    time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
+	Why      *whyView       `json:"why,omitempty"`
 
 	began time.Time // see recollection.find
 }
 
-var askFlows = question[flowQuestion, flowPage]{path: "/flows", answer: (*router).listFlows}
+var flowsRPC = rpc[flowRequest, flowPage]{path: "/flows", respond: (*router).listFlows}
 
 // listFlows returns a page of the connections that this host knows.
-func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, err error) {
+func (r *router) listFlows(ctx context.Context, q flowRequest) (page flowPage, err error) {
 	flows, err := r.node.Connections()
 	if err != nil {
 		return page, err
 	}
 	byHash := func(a, b flowEntry) int { return cmp.Compare(a.Hash, b.Hash) }
-	keep := func() { // only the lowest hashes
+	truncate := func() { // only the lowest hashes
 		slices.SortStableFunc(page.Flows, byHash)
 		if len(page.Flows) > maxPage {
 			page.Flows, page.More = page.Flows[:maxPage], true
 		}
 	}
 	for f := range flows {
-		if !q.takes(&f) {
+		if !q.matches(&f) {
 			continue
 		}
 		if hash := r.node.Hash(f.Proto, f.Client, f.Frontend).Conn; hash > q.After {
 			entry := flowEntry{
-				Hash: hash, Service: f.Service, Client: f.Client, Dialled: f.Frontend, State: f.State.String(),
+				Hash: hash, Service: f.Service, Client: f.Client, Frontend: f.Frontend, State: f.State.String(),
 				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),
 			}
 			if q.Why {
@@ -111,19 +111,19 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 			page.Flows = append(page.Flows, entry)
 		}
 		if len(page.Flows) == 4*maxPage {
-			keep()
+			truncate()
 		}
 		if ctx.Err() != nil {
 			return page, ctx.Err()
 		}
 	}
-	keep()
-	made := r.choices.all()
+	truncate()
+	made := r.choices.index()
 	for i := range page.Flows {
 		f := &page.Flows[i]
 		if c, known := made.find(f.Hash, f.Service, f.began); known {
-			f.Since, f.Kept = c.at, c.quota
-			if f.Kept {
+			f.Since, f.ByQuota = c.at, c.isQuota
+			if f.ByQuota {
 				f.Since = f.began
 			}
 			if q.Why {
@@ -136,38 +136,38 @@ func (r *router) listFlows(ctx context.Context, q flowQuestion) (page flowPage, 
 
 // A flowView is a connection as the cluster sees it.
 type flowView struct {
-	Service   string         `json:"service"`
-	Client    netip.AddrPort `json:"client"`
-	DialledAt netip.AddrPort `json:"dialled_at"`
-	Dialled   string         `json:"dialled"`          // the host
-	Served    string         `json:"served"`           // "" if that host is gone
-	SeenAs    netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if its port was changed
-	State     string         `json:"state"`
-	Since     time.Time      `json:"since,omitzero"`
-	Idle      float64        `json:"idle_seconds"`
+	Service     string         `json:"service"`
+	Client      netip.AddrPort `json:"client"`
+	Frontend    netip.AddrPort `json:"dialled_at"`
+	EntryHost   string         `json:"dialled"`          // the host
+	ServingHost string         `json:"served"`           // "" if that host is gone
+	SeenAs      netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if its port was changed
+	State       string         `json:"state"`
+	Since       time.Time      `json:"since,omitzero"`
+	Idle        float64        `json:"idle_seconds"`
 
 	why *whyView
 }
 
-// A reader reads the connections of one host, page after page.
-type reader struct {
+// A flowReader reads the connections of one host, page after page.
+type flowReader struct {
 	host string
 	page flowPage
 	at   int
-	q    flowQuestion
+	q    flowRequest
 }
 
 // next returns the next connection, or nil at the end.
-func (d *reader) next(ctx context.Context, r *router) (*flowEntry, error) {
+func (d *flowReader) next(ctx context.Context, r *router) (*flowEntry, error) {
 	if d.at == len(d.page.Flows) {
 		if !d.page.More {
 			return nil, nil
 		}
-		page, err := askFlows.put(ctx, r, d.host, d.q)
+		page, err := flowsRPC.call(ctx, r, d.host, d.q)
 		if err != nil {
 			return nil, err
 		}
-		d.take(page)
+		d.setPage(page)
 		if len(page.Flows) == 0 {
 			return nil, nil
 		}
@@ -175,9 +175,9 @@ func (d *reader) next(ctx context.Context, r *router) (*flowEntry, error) {
 	return &d.page.Flows[d.at], nil
 }
 
-// take begins a page. It drops entries that are out of order: with them a host could make this one read
+// setPage begins a page. It drops entries that are out of order: with them a host could make this one read
 // for ever.
-func (d *reader) take(page flowPage) {
+func (d *flowReader) setPage(page flowPage) {
 	after := d.q.After
 	page.Flows = slices.DeleteFunc(page.Flows, func(f flowEntry) bool {
 		if f.Hash <= after {
@@ -191,22 +191,22 @@ func (d *reader) take(page flowPage) {
 
 // flows calls yield for each connection of the cluster that q selects, until it returns false. The error
 // names the hosts that did not answer; the answers of the others are complete.
-func (r *router) flows(ctx context.Context, q flowQuestion, yield func(*flowView) bool) error {
+func (r *router) flows(ctx context.Context, q flowRequest, yield func(*flowView) bool) error {
 	var errs []error
-	var readers []*reader
-	for host, first := range askFlows.putAll(ctx, r, q) {
+	var readers []*flowReader
+	for host, first := range flowsRPC.callAll(ctx, r, q) {
 		if first.err != nil {
 			errs = append(errs, first.err)
 			continue
 		}
-		d := &reader{host: host, q: q}
-		d.take(first.answer)
+		d := &flowReader{host: host, q: q}
+		d.setPage(first.response)
 		readers = append(readers, d)
 	}
-	slices.SortFunc(readers, func(a, b *reader) int { return cmp.Compare(a.host, b.host) })
-	owners := r.owners()
+	slices.SortFunc(readers, func(a, b *flowReader) int { return cmp.Compare(a.host, b.host) })
+	owners := r.frontendOwners()
 	for {
-		said := make(map[string]*flowEntry) // about the connection with the lowest hash, by host
+		entries := make(map[string]*flowEntry) // about the connection with the lowest hash, by host
 		var lowest uint64
 		for _, d := range readers {
 			f, err := d.next(ctx, r)
@@ -216,29 +216,29 @@ func (r *router) flows(ctx context.Context, q flowQuestion, yield func(*flowView
 				d.page = flowPage{}
 				d.at = 0
 			case f == nil:
-			case len(said) == 0 || f.Hash < lowest:
+			case len(entries) == 0 || f.Hash < lowest:
 				lowest = f.Hash
-				said = map[string]*flowEntry{d.host: f}
+				entries = map[string]*flowEntry{d.host: f}
 			case f.Hash == lowest:
-				said[d.host] = f
+				entries[d.host] = f
 			}
 		}
-		if len(said) == 0 {
+		if len(entries) == 0 {
 			return errors.Join(errs...)
 		}
 		for _, d := range readers {
-			if said[d.host] != nil {
+			if entries[d.host] != nil {
 				d.at++
 			}
 		}
-		if !yield(merge(said, owners)) {
+		if !yield(mergeFlow(entries, owners)) {
 			return errors.Join(errs...)
 		}
 	}
 }
 
-// owners returns the hosts by the addresses that clients dial.
-func (r *router) owners() map[netip.Addr]string {
+// frontendOwners returns the hosts by the addresses that clients dial.
+func (r *router) frontendOwners() map[netip.Addr]string {
 	owners := make(map[netip.Addr]string)
 	for _, m := range r.node.Table().Members(time.Now()) {
 		for _, a := range m.Frontends {
@@ -250,27 +250,27 @@ func (r *router) owners() map[netip.Addr]string {
 	return owners
 }
 
-// merge combines the entries of several hosts about one connection. The host that has handed it over knows
+// mergeFlow combines the entries of several hosts about one connection. The host that has handed it over knows
 // who should serve it, and the serving host confirms that.
-func merge(said map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
+func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
 	var view *flowView
 	// At an address that several hosts have, the serving host may take a redirected connection for a kept one.
-	isRedirected := slices.ContainsFunc(slices.Collect(maps.Values(said)), func(f *flowEntry) bool { return f.Peer != "" })
-	for _, host := range sortedKeys(said) {
-		f := said[host]
-		if at := f.Dialled.Addr(); view == nil {
-			view = &flowView{Service: f.Service, Client: f.Client, DialledAt: f.Dialled, Dialled: cmp.Or(owners[at], owners[subnet.Of(at)]), State: f.State, Idle: f.Idle}
+	isRedirected := slices.ContainsFunc(slices.Collect(maps.Values(entries)), func(f *flowEntry) bool { return f.Peer != "" })
+	for _, host := range sortedKeys(entries) {
+		f := entries[host]
+		if at := f.Frontend.Addr(); view == nil {
+			view = &flowView{Service: f.Service, Client: f.Client, Frontend: f.Frontend, EntryHost: cmp.Or(owners[at], owners[subnet.Of(at)]), State: f.State, Idle: f.Idle}
 		}
 		switch {
 		case f.Peer == "" && !f.Lost:
-			view.Served, view.State, view.SeenAs = host, f.State, f.SeenAs
-		case view.Served == "":
-			view.Served = f.Peer
+			view.ServingHost, view.State, view.SeenAs = host, f.State, f.SeenAs
+		case view.ServingHost == "":
+			view.ServingHost = f.Peer
 		}
 		if f.Peer != "" || f.Lost {
-			view.Dialled, view.Idle = host, f.Idle
+			view.EntryHost, view.Idle = host, f.Idle
 		}
-		if f.Kept && isRedirected {
+		if f.ByQuota && isRedirected {
 			continue
 		}
 		if view.Since.Before(f.Since) || view.Since.IsZero() && f.Why != nil {

@@ -19,23 +19,23 @@ import (
 
 // The values of transport.
 const (
-	byBroadcast = "broadcast"
-	byGossip    = "gossip"
+	transportBroadcast = "broadcast"
+	transportGossip    = "gossip"
 )
 
 // readPeers reads the transport of reports, and their destinations. With gossip, these are the hosts
 // through which this one finds the others.
 func (s *settings) readPeers(top *section) {
-	word := byBroadcast
+	transport := transportBroadcast
 	top.scalar("transport", func(text string) error {
-		if text != byBroadcast && text != byGossip {
+		if text != transportBroadcast && text != transportGossip {
 			return errors.New("give broadcast or gossip")
 		}
-		word = text
+		transport = text
 		return nil
 	})
-	if word == byGossip {
-		items(top, "peers", &s.seeds, s.parseSeed)
+	if transport == transportGossip {
+		readList(top, "peers", &s.seeds, s.parseSeed)
 		s.Transport = s.newGossip
 		return
 	}
@@ -51,7 +51,7 @@ func (s *settings) readPeers(top *section) {
 // of all peers is the way to do without keys, so it gets no warning.
 func (s *settings) readAdmission(top *section) {
 	const makeKey = `give all hosts the same key, from "openssl rand -hex 32"`
-	top.yes("accept_unlisted", &s.AcceptUnlisted)
+	top.boolean("accept_unlisted", &s.AcceptUnlisted)
 	switch {
 	case len(s.Keys) > 0, s.controlled:
 	case s.Transport != nil:
@@ -122,7 +122,7 @@ func portError(err error, at netip.AddrPort) error {
 	return setting.Errorf("ReportPort", "%d: %w: stop the process that uses it, or choose another port on all hosts", at.Port(), err)
 }
 
-func (d *doors) openGossip(at netip.AddrPort) error {
+func (d *listeners) openGossip(at netip.AddrPort) error {
 	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
 	if err != nil {
 		return portError(err, at)
@@ -140,7 +140,7 @@ func (d *doors) openGossip(at netip.AddrPort) error {
 // that "carom check" tests them.
 func (s *settings) newGossip(host loadinfo.TransportConfig) (_ loadinfo.Transport, err error) {
 	s.gossip, err = gossip.New(gossip.Config{
-		Table: host.Table, Conn: s.doors.gossipUDP, Listener: s.doors.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
+		Table: host.Table, Conn: s.listeners.gossipUDP, Listener: s.listeners.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
 	})
 	if err != nil {
 		return nil, err

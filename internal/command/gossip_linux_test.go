@@ -17,9 +17,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// gossiping returns the host's configuration with gossip instead of broadcast, with the first host as
+// gossipSettings returns the host's configuration with gossip instead of broadcast, with the first host as
 // the seed, and with a name server.
-func (h *siteHost) gossiping(more string) string {
+func (h *siteHost) gossipSettings(more string) string {
 	text := h.settings(more) + "peers: 10.2.0.1\ntransport: gossip\n"
 	return text + "dns: {name: www.example.org, ttl: 1s}\n" + keys
 }
@@ -30,12 +30,12 @@ func TestGossipAndDNS(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]
-	before := a.wiring()
-	a.run(a.gossiping(", weight: 0"))
-	b.run(b.gossiping(""))
+	before := a.kernelState()
+	a.run(a.gossipSettings(", weight: 0"))
+	b.run(b.gossipSettings(""))
 	a.awaitPeers(1)
 	b.awaitPeers(1)
-	s.servedBy(httpClient(s.client), a.Addr4(), "b")
+	s.awaitServedBy(httpClient(s.client), a.Addr4(), "b")
 
 	both := []netip.Addr{a.Addr4(), b.Addr4(), a.Addr6(), b.Addr6()}
 	slices.SortFunc(both, netip.Addr.Compare)
@@ -47,17 +47,17 @@ func TestGossipAndDNS(t *testing.T) {
 	require.Positive(t, m[`carom_dns_queries_total{result="answered"}`])
 
 	// The seeds can change while the router runs, but the transport cannot.
-	require.NoError(t, os.WriteFile(a.config, []byte(strings.Replace(a.gossiping(""), "peers: 10.2.0.1", "peers: 10.2.0.2", 1)), 0o600))
-	a.hangUp("success")
+	require.NoError(t, os.WriteFile(a.config, []byte(strings.Replace(a.gossipSettings(""), "peers: 10.2.0.1", "peers: 10.2.0.2", 1)), 0o600))
+	a.reloadBySignal("success")
 	require.NoError(t, os.WriteFile(a.config, []byte(a.settings("")+keys), 0o600))
-	a.hangUp("failure")
+	a.reloadBySignal("failure")
 
 	b.stop() // takes leave
 	require.Eventually(t, func() bool {
 		return !slices.Contains(s.lookUp(t, a), b.Addr4())
 	}, limit, 10*time.Millisecond, "who has left is named no more")
 	a.stop()
-	require.Equal(t, before, a.wiring())
+	require.Equal(t, before, a.kernelState())
 }
 
 // lookUp asks a host's name server like a client, and returns the sorted answer.
@@ -77,8 +77,8 @@ func (s *site) lookUp(t *testing.T, h *siteHost) []netip.Addr {
 	return addrs
 }
 
-// hangUp makes the router reload its configuration, and waits for this result.
-func (h *siteHost) hangUp(result string) {
+// reloadBySignal makes the router reload its configuration, and waits for this result.
+func (h *siteHost) reloadBySignal(result string) {
 	h.t.Helper()
 	count := fmt.Sprintf(`carom_config_reloads_total{result=%q}`, result)
 	was, err := h.metrics()

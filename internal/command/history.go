@@ -18,8 +18,8 @@ const (
 	historySteps = 300
 )
 
-// A course is the history of a host. All hosts number the steps in the same way.
-type course struct {
+// A ownTimeline is the history of a host. All hosts number the steps in the same way.
+type ownTimeline struct {
 	Last int64 `json:"last"` // the number of the last step since 1970
 	timeline
 }
@@ -35,10 +35,10 @@ type timeline struct {
 // A history has the last minutes of a host.
 type history struct {
 	mu      sync.Mutex
-	course  course
+	own     ownTimeline
 	counted sample // at the last step
 	// peers has what the other hosts have reported, by ID. So their curves outlive them and their routers.
-	peers  map[string]*trace
+	peers  map[string]*peerHistory
 	timing timing
 }
 
@@ -48,8 +48,8 @@ type sample struct {
 	dialled, served uint64 // since the router started
 }
 
-// A trace has the connections of a peer, each at its step modulo historySteps.
-type trace [historySteps]struct{ step, connections uint32 }
+// A peerHistory has the connections of a peer, each at its step modulo historySteps.
+type peerHistory [historySteps]struct{ step, connections uint32 }
 
 // timing sums up the durations of choices, and passes them on to a histogram.
 type timing struct {
@@ -78,7 +78,7 @@ func (t *timing) mean() *float64 {
 func (h *history) add(now time.Time, s sample, members []loadinfo.Member) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	c, step := &h.course, now.UnixNano()/int64(historyStep)
+	c, step := &h.own, now.UnixNano()/int64(historyStep)
 	if step <= c.Last {
 		return
 	}
@@ -86,33 +86,33 @@ func (h *history) add(now time.Time, s sample, members []loadinfo.Member) {
 	if c.Last == 0 {
 		missed = 0
 	}
-	c.Connections = extended(c.Connections, missed, &s.connections)
-	c.Dialled = extended(c.Dialled, missed, growth(h.counted.dialled, s.dialled))
-	c.Served = extended(c.Served, missed, growth(h.counted.served, s.served))
-	c.DecisionUS = extended(c.DecisionUS, missed, h.timing.mean())
+	c.Connections = appendStep(c.Connections, missed, &s.connections)
+	c.Dialled = appendStep(c.Dialled, missed, increase(h.counted.dialled, s.dialled))
+	c.Served = appendStep(c.Served, missed, increase(h.counted.served, s.served))
+	c.DecisionUS = appendStep(c.DecisionUS, missed, h.timing.mean())
 	c.Last, h.counted = step, s
-	h.tracePeers(step, members)
+	h.recordPeers(step, members)
 }
 
-// growth returns by how much a sum of counters has grown. It falls if a service is removed.
-func growth(was, is uint64) *int { return new(int(is - min(was, is))) }
+// increase returns by how much a sum of counters has grown. It falls if a service is removed.
+func increase(was, is uint64) *int { return new(int(is - min(was, is))) }
 
-// extended returns a new list with the last historySteps values, after adding unknown ones and then x.
-func extended[T any](list []*T, unknown int64, x *T) []*T {
+// appendStep returns a new list with the last historySteps values, after adding unknown ones and then x.
+func appendStep[T any](list []*T, unknown int64, x *T) []*T {
 	list = slices.Concat(list, make([]*T, unknown), []*T{x})
 	return list[max(0, len(list)-historySteps):]
 }
 
-// tracePeers notes the connections of the peers that report, and forgets hosts that are no members any more.
-func (h *history) tracePeers(step int64, members []loadinfo.Member) {
-	peers := make(map[string]*trace, len(members))
+// recordPeers notes the connections of the peers that report, and forgets hosts that are no members any more.
+func (h *history) recordPeers(step int64, members []loadinfo.Member) {
+	peers := make(map[string]*peerHistory, len(members))
 	for i := range members {
 		m := &members[i]
 		if m.Local {
 			continue
 		}
 		if peers[m.ID] = h.peers[m.ID]; peers[m.ID] == nil {
-			peers[m.ID] = new(trace)
+			peers[m.ID] = new(peerHistory)
 		}
 		if m.State == loadinfo.Down || m.State == loadinfo.Stale {
 			continue
@@ -126,13 +126,13 @@ func (h *history) tracePeers(step int64, members []loadinfo.Member) {
 	h.peers = peers
 }
 
-// complete fills the gaps in the timelines, which end at a step, with what this host remembers of its peers.
-func (h *history) complete(hosts map[string]timeline, end int64) {
+// fillGaps fills the gaps in the timelines, which end at a step, with what this host remembers of its peers.
+func (h *history) fillGaps(hosts map[string]timeline, end int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for id, peer := range h.peers {
 		if _, answered := hosts[id]; !answered {
-			hosts[id] = new(course).upTo(end)
+			hosts[id] = new(ownTimeline).upTo(end)
 		}
 		for i, known := range hosts[id].Connections {
 			step := end - historySteps + 1 + int64(i)
@@ -143,10 +143,10 @@ func (h *history) complete(hosts map[string]timeline, end int64) {
 	}
 }
 
-var askHistory = question[struct{}, course]{path: "/history", answer: func(r *router, _ context.Context, _ struct{}) (course, error) {
+var historyRPC = rpc[struct{}, ownTimeline]{path: "/history", respond: func(r *router, _ context.Context, _ struct{}) (ownTimeline, error) {
 	r.history.mu.Lock()
 	defer r.history.mu.Unlock()
-	return r.history.course, nil // its values never change
+	return r.history.own, nil // its values never change
 }}
 
 // A historyView is the history of the whole cluster.
@@ -156,29 +156,29 @@ type historyView struct {
 	Hosts map[string]timeline `json:"hosts"`
 }
 
-func (r *router) past(ctx context.Context, now time.Time) historyView {
+func (r *router) viewHistory(ctx context.Context, now time.Time) historyView {
 	end := now.UnixNano() / int64(historyStep)
 	view := historyView{
 		Step: historyStep.Seconds(), Start: time.Unix(0, (end-historySteps+1)*int64(historyStep)).UTC(), Hosts: make(map[string]timeline),
 	}
-	for host, said := range askHistory.putAll(ctx, r, struct{}{}) {
-		if said.err == nil {
-			view.Hosts[host] = said.answer.upTo(end)
+	for host, result := range historyRPC.callAll(ctx, r, struct{}{}) {
+		if result.err == nil {
+			view.Hosts[host] = result.response.upTo(end)
 		}
 	}
-	r.history.complete(view.Hosts, end)
+	r.history.fillGaps(view.Hosts, end)
 	return view
 }
 
 // upTo returns the historySteps steps that end with this one.
-func (c *course) upTo(end int64) timeline {
+func (c *ownTimeline) upTo(end int64) timeline {
 	old := end - c.Last
-	return timeline{aligned(c.Connections, old), aligned(c.Dialled, old), aligned(c.Served, old), aligned(c.DecisionUS, old)}
+	return timeline{alignSteps(c.Connections, old), alignSteps(c.Dialled, old), alignSteps(c.Served, old), alignSteps(c.DecisionUS, old)}
 }
 
-// aligned returns historySteps values up to now, from a list whose last value is old steps ago. old may be
+// alignSteps returns historySteps values up to now, from a list whose last value is old steps ago. old may be
 // negative, since clocks may differ.
-func aligned[T any](list []*T, old int64) []*T {
+func alignSteps[T any](list []*T, old int64) []*T {
 	all := make([]*T, historySteps)
 	for i, x := range list {
 		if at := int64(historySteps-len(list)+i) - old; at >= 0 && at < historySteps {

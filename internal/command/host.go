@@ -15,27 +15,27 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// checkTime limits how long a check waits for a running router to name its ports.
-const checkTime = 10 * time.Second
+// checkTimeout limits how long a check waits for a running router to name its ports.
+const checkTimeout = 10 * time.Second
 
 // checkStart is newRouter without the running: it returns the error with which a router would fail to
 // start, and passes on its warnings. If a router is running, this is about the one that replaces it.
 func (s *settings) checkStart(ctx context.Context, warn func(text string)) error {
-	ctx, cancel := context.WithTimeout(ctx, checkTime)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	var replaced []netip.AddrPort
 	// Without an answer there is no router, or one that is in the way; Check and the doors find out which.
-	_ = newAsker(s.socket).do(ctx, "GET", "/api/listeners", nil, &replaced)
-	var log diary
-	s.Logger = slog.New(diarist{slog.DiscardHandler, &log})
+	_ = newAPIClient(s.socket).do(ctx, "GET", "/api/listeners", nil, &replaced)
+	var log eventLog
+	s.Logger = slog.New(eventHandler{slog.DiscardHandler, &log})
 	s.BeforeAttach = func() error {
-		defer s.doors.close() // a router that starts meanwhile waits only until Check returns
-		return s.openDoors(replaced)
+		defer s.listeners.close() // a router that starts meanwhile waits only until Check returns
+		return s.openListeners(replaced)
 	}
 	err := node.Check(s.Config, replaced)
 	for _, e := range log.since(time.Time{}) {
 		if e.Level != "info" {
-			warn(inWords(e.Text))
+			warn(stripPackageNames(e.Text))
 		}
 	}
 	if err != nil {
@@ -47,8 +47,8 @@ func (s *settings) checkStart(ctx context.Context, warn func(text string)) error
 // examineAlone checks a host on which no router is running.
 func (s *settings) examineAlone(ctx context.Context) *findings {
 	f := &findings{host: s.ID}
-	f.tried("start", s.checkStart(ctx, func(text string) { f.add("start", "", "note", text) }))
-	f.tried("connection tracking", trackingHasRoom(trackingFolder))
+	f.addResult("start", s.checkStart(ctx, func(text string) { f.add("start", "", "note", text) }))
+	f.addResult("connection tracking", checkConntrackRoom(conntrackFolder))
 	return f
 }
 
@@ -73,7 +73,7 @@ func examineHost(f *findings, s *node.Status) {
 	if s.Datapath != node.Userspace {
 		f.add("BPF file system", "", "bad", unpinned)
 	}
-	f.tried("connection tracking", trackingHasRoom(trackingFolder))
+	f.addResult("connection tracking", checkConntrackRoom(conntrackFolder))
 }
 
 // examineBackups notes the backups that are unknown. That is no fault, since one may not have started yet.
@@ -95,10 +95,10 @@ func examineBackups(f *findings, s *node.Status) {
 	}
 }
 
-const trackingFolder = "/proc/sys/net/netfilter"
+const conntrackFolder = "/proc/sys/net/netfilter"
 
-// trackingHasRoom returns an error if the kernel's connection tracking table is almost full.
-func trackingHasRoom(folder string) error {
+// checkConntrackRoom returns an error if the kernel's connection tracking table is almost full.
+func checkConntrackRoom(folder string) error {
 	number := func(name string) int {
 		text, _ := os.ReadFile(filepath.Join(folder, name)) // missing if nothing is tracked
 		n, _ := strconv.Atoi(strings.TrimSpace(string(text)))

@@ -20,7 +20,7 @@ func kernelCommands() []*cobra.Command { return []*cobra.Command{removeCommand()
 
 func removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: takes(0, 0),
+		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: argCount(0, 0),
 		Long: `Tell the cluster that this host has left for good, so that no other host takes over its addresses, and
 remove what its stopped router has left in the kernel. Connections that need that end: those that were
 redirected, from this host or to it, and those whose client port was changed. If there are any, this
@@ -49,7 +49,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		case err != nil:
 			return fmt.Errorf("cannot count the connections that this would end (--force does without): %w", err)
 		case left.Connections > 0:
-			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", conns(left.Connections))
+			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", formatConns(left.Connections))
 		}
 		if wrong == nil {
 			err = s.retire()
@@ -57,7 +57,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrPeersNotTold, wrong)
 		}
 		if errors.Is(err, node.ErrPeersNotTold) {
-			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+inWords(err.Error()))
+			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+stripPackageNames(err.Error()))
 		} else if err != nil {
 			return err
 		}
@@ -65,7 +65,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			return err
 		}
 		if left.Connections > 0 {
-			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", conns(left.Connections))
+			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", formatConns(left.Connections))
 		}
 		fmt.Fprintln(cmd.OutOrStdout(), "Nothing is left of a router on this host.")
 		return nil
@@ -83,12 +83,12 @@ func (s *settings) retire() error {
 	return node.Remove(cfg)
 }
 
-// guardTime is how long the kernel waits for the router after the host's network is up.
-const guardTime = time.Minute
+// guardTimeout is how long the kernel waits for the router after the host's network is up.
+const guardTimeout = time.Minute
 
 func guardCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: takes(0, 0),
+		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: argCount(0, 0),
 		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
 serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.
 Addresses that the configuration does not spell out are those that the last router has noted in its state folder.`,
@@ -103,14 +103,14 @@ Addresses that the configuration does not spell out are those that the last rout
 		s := newSettings(*config)
 		s.Logger, s.atBoot = logger, true
 		err = s.load()
-		if s.unfound > 0 && s.unfound == len(s.doc.errs) {
+		if s.failedLookups > 0 && s.failedLookups == len(s.doc.errs) {
 			logger.Info("nothing guards this host, since its addresses are not known yet: the router notes them if state is set", "err", err)
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		err = node.Guard(s.Config, guardTime)
+		err = node.Guard(s.Config, guardTimeout)
 		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, bpf.ErrUnavailable) {
 			s.Logger.Info("nothing guards this host, since only the BPF datapath can") // which is no reason for its unit to fail
 			return nil

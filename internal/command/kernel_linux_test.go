@@ -176,8 +176,8 @@ func (h *siteHost) awaitPeers(n int) {
 	}, limit, 10*time.Millisecond, "peers are up")
 }
 
-// awaits waits until a metric of the host has this value.
-func (h *siteHost) awaits(metric string, value float64) {
+// awaitMetric waits until a metric of the host has this value.
+func (h *siteHost) awaitMetric(metric string, value float64) {
 	h.t.Helper()
 	require.Eventually(h.t, func() bool {
 		m, err := h.metrics()
@@ -205,8 +205,8 @@ func (h *siteHost) stop() {
 	require.NoError(h.t, h.router.Wait())
 }
 
-// wiring returns what a router must undo when it stops.
-func (h *siteHost) wiring() string {
+// kernelState returns what a router must undo when it stops.
+func (h *siteHost) kernelState() string {
 	h.t.Helper()
 	var all strings.Builder
 	links, err := h.Netlink().LinkList()
@@ -222,9 +222,9 @@ func (h *siteHost) wiring() string {
 	return all.String()
 }
 
-// servedBy repeats a client's request to a host until the named one answers. A host gets no
+// awaitServedBy repeats a client's request to a host until the named one answers. A host gets no
 // connections until the paths to it have been probed, and that may be after it is up.
-func (s *site) servedBy(c *http.Client, addr netip.Addr, name string) {
+func (s *site) awaitServedBy(c *http.Client, addr netip.Addr, name string) {
 	s.hosts[0].t.Helper()
 	var err error // another host may serve first, but no request may fail
 	require.Eventually(s.hosts[0].t, func() bool {
@@ -241,7 +241,7 @@ func TestBesideNginx(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]
-	before := a.wiring()
+	before := a.kernelState()
 	a.run(a.settings(", weight: 0") + keys)
 	b.run(b.settings("") + keys)
 	a.awaitPeers(1)
@@ -256,7 +256,7 @@ func TestBesideNginx(t *testing.T) {
 			}
 			return conn, err
 		}
-		s.servedBy(c, addr, "b")
+		s.awaitServedBy(c, addr, "b")
 		require.Equal(t, netip.AddrPortFrom(addr, 80).String(), remote.String())
 	}
 	m, err := a.metrics()
@@ -267,7 +267,7 @@ func TestBesideNginx(t *testing.T) {
 	}
 	b.stop() // tells the others that it drains
 	a.stop()
-	require.Equal(t, before, a.wiring())
+	require.Equal(t, before, a.kernelState())
 	body, err := get(httpClient(s.client), netip.AddrPortFrom(a.Addr4(), 80), "/")
 	require.NoError(t, err)
 	require.Equal(t, "a", body, "nginx serves as if no router had been there")

@@ -16,11 +16,11 @@ import (
 )
 
 // logOptions are the format and the level of the log.
-type logOptions struct{ form, level string }
+type logOptions struct{ format, level string }
 
 func logFlags(cmd *cobra.Command) *logOptions {
 	o := new(logOptions)
-	cmd.Flags().StringVar(&o.form, "log", "text", "log in this `format`: text or json")
+	cmd.Flags().StringVar(&o.format, "log", "text", "log in this `format`: text or json")
 	cmd.Flags().StringVar(&o.level, "level", "info", "log messages of this `level` and above: debug, info, warn or error")
 	return o
 }
@@ -32,10 +32,10 @@ func (o *logOptions) logger(to io.Writer) (*slog.Logger, error) {
 		return nil, fmt.Errorf("--level %q: give one of debug, info, warn, error", o.level)
 	}
 	how.Level = level
-	if forms := []string{"text", "json"}; !slices.Contains(forms, o.form) {
-		return nil, fmt.Errorf("--log %q: give one of %s", o.form, strings.Join(forms, ", "))
+	if forms := []string{"text", "json"}; !slices.Contains(forms, o.format) {
+		return nil, fmt.Errorf("--log %q: give one of %s", o.format, strings.Join(forms, ", "))
 	}
-	if o.form == "json" {
+	if o.format == "json" {
 		return slog.New(slog.NewJSONHandler(to, how)), nil
 	}
 	if isJournal(os.Getenv("JOURNAL_STREAM"), to) {
@@ -52,7 +52,7 @@ func (o *logOptions) logger(to io.Writer) (*slog.Logger, error) {
 
 // isJournal reports whether a file is the stream that systemd has connected to the journal.
 func isJournal(stream string, to io.Writer) bool {
-	if s, ok := to.(*spool); ok {
+	if s, ok := to.(*asyncWriter); ok {
 		to = s.to
 	}
 	f, ok := to.(*os.File)
@@ -80,9 +80,9 @@ func (j journal) Write(line []byte) (int, error) {
 	return j.Writer.Write(line)
 }
 
-// A spool buffers lines for a writer that may be slow or hang, so that logging never blocks. When spoolLines
+// A asyncWriter buffers lines for a writer that may be slow or hang, so that logging never blocks. When maxQueuedLines
 // are waiting, further lines are lost, and it logs how many.
-type spool struct {
+type asyncWriter struct {
 	to    io.Writer
 	lines chan []byte
 	lost  atomic.Uint64
@@ -90,14 +90,14 @@ type spool struct {
 }
 
 const (
-	spoolLines = 1000
-	// spoolEnd is how long close waits for the last lines.
-	spoolEnd = time.Second
+	maxQueuedLines = 1000
+	// flushTimeout is how long close waits for the last lines.
+	flushTimeout = time.Second
 )
 
-// newSpool returns a spool, which the caller must close.
-func newSpool(to io.Writer) *spool {
-	s := &spool{to: to, lines: make(chan []byte, spoolLines), done: make(chan struct{})}
+// newAsyncWriter returns a spool, which the caller must close.
+func newAsyncWriter(to io.Writer) *asyncWriter {
+	s := &asyncWriter{to: to, lines: make(chan []byte, maxQueuedLines), done: make(chan struct{})}
 	go func() {
 		defer close(s.done)
 		for line := range s.lines {
@@ -111,7 +111,7 @@ func newSpool(to io.Writer) *spool {
 }
 
 // Write implements io.Writer. It never blocks.
-func (s *spool) Write(line []byte) (int, error) {
+func (s *asyncWriter) Write(line []byte) (int, error) {
 	select {
 	case s.lines <- slices.Clone(line):
 	default:
@@ -120,11 +120,11 @@ func (s *spool) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// close returns when all lines are written, or after spoolEnd. Do not call Write after it.
-func (s *spool) close() {
+// close returns when all lines are written, or after flushTimeout. Do not call Write after it.
+func (s *asyncWriter) close() {
 	close(s.lines)
 	select {
 	case <-s.done:
-	case <-time.After(spoolEnd):
+	case <-time.After(flushTimeout):
 	}
 }

@@ -22,9 +22,9 @@ import (
 // A log that nobody reads blocks nobody. When it is read again, it says how many lines were lost.
 func TestBlockedLog(t *testing.T) {
 	in, out := io.Pipe()
-	s := newSpool(out)
+	s := newAsyncWriter(out)
 	log := slog.New(slog.NewTextHandler(s, nil))
-	for range 2 * spoolLines {
+	for range 2 * maxQueuedLines {
 		log.Info("line")
 	}
 	text := make(chan string, 1)
@@ -38,7 +38,7 @@ func TestBlockedLog(t *testing.T) {
 
 	synctest.Test(t, func(t *testing.T) {
 		in, out := io.Pipe()
-		s := newSpool(out)
+		s := newAsyncWriter(out)
 		slog.New(slog.NewTextHandler(s, nil)).Info("last words")
 		s.close() // nobody reads at all
 		in.Close()
@@ -68,8 +68,8 @@ func TestJournal(t *testing.T) {
 }
 
 func TestEvents(t *testing.T) {
-	d := new(diary)
-	log := slog.New(diarist{slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError}), d})
+	d := new(eventLog)
+	log := slog.New(eventHandler{slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError}), d})
 	log.Debug("not this")
 	log.Warn("a host is silent", "event", "host-silent", "hosts", []string{"h2", "h3"}, "since", "12:03:10")
 	log.Info("configuration changed", "id", "", "err", errors.New("node: pin is wrong"))
@@ -80,10 +80,10 @@ func TestEvents(t *testing.T) {
 	}, all[0])
 	require.Equal(t, event{Time: all[1].Time, Level: "info", Event: "log", Text: "configuration changed: pin is wrong"}, all[1])
 	require.Len(t, d.since(all[0].Time), 1)
-	for range 2 * keptEvents {
+	for range 2 * maxEvents {
 		log.Info("again")
 	}
-	require.Len(t, d.since(time.Time{}), keptEvents)
+	require.Len(t, d.since(time.Time{}), maxEvents)
 }
 
 // The steps of all hosts are aligned, even if one has sampled later, or missed some.
@@ -93,19 +93,19 @@ func TestHistory(t *testing.T) {
 	h.add(now, sample{1, 10, 4}, nil)
 	h.add(now, sample{7, 11, 5}, nil)
 	h.add(now.Add(3*historyStep), sample{2, 15, 3}, nil)
-	require.Equal(t, []any{10, nil, nil, 5}, values(h.course.Dialled))
-	require.Equal(t, []any{4, nil, nil, 0}, values(h.course.Served), "a service was removed")
-	seven := aligned(h.course.Connections, 1)
+	require.Equal(t, []any{10, nil, nil, 5}, values(h.own.Dialled))
+	require.Equal(t, []any{4, nil, nil, 0}, values(h.own.Served), "a service was removed")
+	seven := alignSteps(h.own.Connections, 1)
 	require.Len(t, seven, historySteps)
 	require.Equal(t, []any{1, nil, nil, 2, nil}, values(seven[historySteps-5:]))
-	require.Equal(t, []any{nil, nil, 1, nil, nil}, values(aligned(h.course.Connections, -1)[historySteps-5:]))
+	require.Equal(t, []any{nil, nil, 1, nil, nil}, values(alignSteps(h.own.Connections, -1)[historySteps-5:]))
 	h.add(now.Add(10*historySteps*historyStep), sample{connections: 3}, nil)
-	require.Len(t, h.course.Connections, historySteps)
-	require.Equal(t, 3, *h.course.Connections[historySteps-1])
+	require.Len(t, h.own.Connections, historySteps)
+	require.Equal(t, 3, *h.own.Connections[historySteps-1])
 }
 
 // The curve of a host that does not answer comes from its reports, and ends with them.
-func TestHistoryOfAMissingHost(t *testing.T) {
+func TestHistoryOfUnreachableHost(t *testing.T) {
 	var h history
 	now := time.Unix(1e9, 0)
 	for i, state := range []loadinfo.State{loadinfo.Up, loadinfo.Up, loadinfo.Stale, loadinfo.Down} {
@@ -114,12 +114,12 @@ func TestHistoryOfAMissingHost(t *testing.T) {
 	}
 	curve := func(end int64) []any {
 		hosts := map[string]timeline{}
-		h.complete(hosts, end)
+		h.fillGaps(hosts, end)
 		require.Len(t, hosts, 1)
 		return values(hosts["b"].Connections[historySteps-5:])
 	}
-	require.Equal(t, []any{nil, 5, 6, nil, nil}, curve(h.course.Last))
-	require.Equal(t, make([]any, 5), curve(h.course.Last+historySteps), "it does not come round again")
+	require.Equal(t, []any{nil, 5, 6, nil, nil}, curve(h.own.Last))
+	require.Equal(t, make([]any, 5), curve(h.own.Last+historySteps), "it does not come round again")
 	h.add(now.Add(time.Hour), sample{}, nil)
 	require.Empty(t, h.peers, "it was retired")
 }
@@ -158,7 +158,7 @@ func TestNotify(t *testing.T) {
 	}
 }
 
-func TestHealthInWords(t *testing.T) {
+func TestHealth(t *testing.T) {
 	up := node.Status{State: loadinfo.Up, Members: []loadinfo.Member{{ID: "a", Local: true}, {ID: "b", State: loadinfo.Up}}}
 	apart := up
 	apart.Members = []loadinfo.Member{{ID: "a", Local: true}, {ID: "b", State: loadinfo.Down}}

@@ -102,10 +102,10 @@ type machine struct {
 	datapathtest.Idle
 	kernel, uplink *pipe
 	reports        *reportPipe
-	calls          callers       // from the peer
-	peerCalls      callers       // to it
-	quiet          atomic.Bool   // the peer does not answer
-	life           atomic.Uint32 // a tracking.SocketState, of all connections
+	calls          pipeListener  // from the peer
+	peerCalls      pipeListener  // to it
+	peerDown       atomic.Bool   // the peer does not answer
+	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
 	capture node.CaptureStats
@@ -117,7 +117,7 @@ func newMachine() *machine {
 	return &machine{
 		kernel: newPipe(), uplink: newPipe(),
 		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
-		calls:   newCallers(ownAddr), peerCalls: newCallers(peerTunnel.Addr()),
+		calls:   newPipeListener(ownAddr), peerCalls: newPipeListener(peerTunnel.Addr()),
 		capture: node.CaptureStats{Dropped: map[string]uint64{"bad-cookie": 0}},
 	}
 }
@@ -138,9 +138,9 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 
 // A machine is a fake host: it accepts all settings, and the test controls its answers.
 
-func (m *machine) SocketStates(_ []tracking.Query, lives []tracking.SocketState) error {
-	for i := range lives {
-		lives[i] = tracking.SocketState(m.life.Load())
+func (m *machine) SocketStates(_ []tracking.Query, states []tracking.SocketState) error {
+	for i := range states {
+		states[i] = tracking.SocketState(m.socketState.Load())
 	}
 	return nil
 }
@@ -183,19 +183,19 @@ func (t tunnel) Stats() gue.Stats {
 	return t.m.tunnel
 }
 
-// callers are the connections to a host's control channel.
-type callers struct {
+// pipeListener are the connections to a host's control channel.
+type pipeListener struct {
 	at     netip.Addr
 	conns  chan net.Conn
 	closed chan struct{}
 	once   *sync.Once
 }
 
-func newCallers(at netip.Addr) callers {
-	return callers{at, make(chan net.Conn), make(chan struct{}), new(sync.Once)}
+func newPipeListener(at netip.Addr) pipeListener {
+	return pipeListener{at, make(chan net.Conn), make(chan struct{}), new(sync.Once)}
 }
 
-func (c callers) Accept() (net.Conn, error) {
+func (c pipeListener) Accept() (net.Conn, error) {
 	select {
 	case conn := <-c.conns:
 		return conn, nil
@@ -204,18 +204,18 @@ func (c callers) Accept() (net.Conn, error) {
 	}
 }
 
-func (c callers) Addr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.at, 6080)) }
+func (c pipeListener) Addr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.at, 6080)) }
 
-func (c callers) Close() error {
+func (c pipeListener) Close() error {
 	c.once.Do(func() { close(c.closed) })
 	return nil
 }
 
 // dial connects the host at an address.
-func (c callers) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
+func (c pipeListener) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
 	here, there := net.Pipe()
 	select {
-	case c.conns <- call{there, from}:
+	case c.conns <- pipeConn{there, from}:
 		return here, nil
 	case <-c.closed:
 		return nil, syscall.ECONNREFUSED
@@ -224,16 +224,18 @@ func (c callers) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
 	}
 }
 
-// A call is a connection that came from an address.
-type call struct {
+// A pipeConn is a connection that came from an address.
+type pipeConn struct {
 	net.Conn
 	from netip.Addr
 }
 
-func (c call) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.from, 1024)) }
+func (c pipeConn) RemoteAddr() net.Addr {
+	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.from, 1024))
+}
 
 func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
-	if m.quiet.Load() {
+	if m.peerDown.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -246,21 +248,21 @@ func (m *machine) runPeer(ctx context.Context) error {
 	var peer *control.Channel
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /lives", func(w http.ResponseWriter, r *http.Request) {
-		var question, lives json.RawMessage
-		err := json.NewDecoder(r.Body).Decode(&question)
+		var query, states json.RawMessage
+		err := json.NewDecoder(r.Body).Decode(&query)
 		if err == nil {
-			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", question, &lives)
+			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", query, &states)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
 		}
-		answer(w, lives)
+		writeJSON(w, states)
 	})
 	mux.HandleFunc("POST /life", func(w http.ResponseWriter, _ *http.Request) {
-		answer(w, map[string]uint64{"boot": peerReport("b", 1).Incarnation})
+		writeJSON(w, map[string]uint64{"boot": peerReport("b", 1).Incarnation})
 	})
-	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { answer(w, []int{}) })
+	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
 	peer, err := control.New(control.Config{
 		ID: "b", Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
 		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {

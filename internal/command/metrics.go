@@ -51,16 +51,16 @@ func newMetrics() *metrics {
 	return m
 }
 
-// follow adds the metrics of the node, and of the name server if there is one.
-func (m *metrics) follow(n *node.Node, d *nameServer) {
+// registerNode adds the metrics of the node, and of the name server if there is one.
+func (m *metrics) registerNode(n *node.Node, d *nameServer) {
 	m.registry.MustRegister(collector(n.Status))
 	if d != nil {
 		m.registry.MustRegister(dnsCollector(d.Stats))
 	}
 }
 
-// reloaded counts an attempt to read the configuration.
-func (m *metrics) reloaded(err error) {
+// countReload counts an attempt to read the configuration.
+func (m *metrics) countReload(err error) {
 	if err != nil {
 		m.reloads.WithLabelValues("failure").Inc()
 		return
@@ -88,10 +88,10 @@ var (
 
 	descAborted = newDesc("connections_aborted_total", "Connections served here that were reset because they had been dialled at a peer that is dead.")
 
-	descAsked    = newDesc("confirm_asked_connections_total", "Connections about which this host asked peers.")
-	descTold     = newDesc("confirm_told_connections_total", "Connections about which peers gave an answer.")
-	descGone     = newDesc("confirm_gone_connections_total", "Connections that no longer exist, according to the peer.")
-	descAnswered = newDesc("confirm_answered_connections_total", "Connections about which peers asked this host.")
+	descQuerySent     = newDesc("confirm_asked_connections_total", "Connections about which this host asked peers.")
+	descQueryResolved = newDesc("confirm_told_connections_total", "Connections about which peers gave an answer.")
+	descQueryGone     = newDesc("confirm_gone_connections_total", "Connections that no longer exist, according to the peer.")
+	descQueryReceived = newDesc("confirm_answered_connections_total", "Connections about which peers asked this host.")
 
 	descTakeovers = newDesc("takeovers", "Missing hosts at whose addresses this one answers.")
 
@@ -121,11 +121,11 @@ var (
 
 	descServerUp = newDesc("server_healthy", "Whether the server without a router answers.", "service", "server")
 
-	descPeers     = newDesc("peers", "Other hosts of the cluster.", "state")
-	descAge       = newDesc("peer_report_age_seconds", "Age of the peer's last report.", "peer")
-	descQueries   = newDesc("dns_queries_total", "DNS queries, by result.", "result")
-	descPath      = newDesc("peer_path_ok", "Whether the peer answers connections that are handed to it, according to probes of all paths.", "service", "peer")
-	descPeerConns = newDesc("peer_connections", "Established connections that the peer serves, according to its last report.", "service", "peer")
+	descPeers      = newDesc("peers", "Other hosts of the cluster.", "state")
+	descAge        = newDesc("peer_report_age_seconds", "Age of the peer's last report.", "peer")
+	descDNSQueries = newDesc("dns_queries_total", "DNS queries, by result.", "result")
+	descPath       = newDesc("peer_path_ok", "Whether the peer answers connections that are handed to it, according to probes of all paths.", "service", "peer")
+	descPeerConns  = newDesc("peer_connections", "Established connections that the peer serves, according to its last report.", "service", "peer")
 )
 
 // states are the possible states of a host.
@@ -145,32 +145,32 @@ func (collector) Describe(chan<- *prometheus.Desc) {}
 func (c collector) Collect(to chan<- prometheus.Metric) {
 	s := c()
 	out := sink(to)
-	out.own(&s)
-	out.engine(&s)
-	out.confirm(&s.Confirm)
-	out.network(&s)
-	out.reports(&s)
-	out.notices(&s.Notices)
-	out.peers(&s)
-	out.servers(&s)
-	out.exclusions(&s)
+	out.collectSelf(&s)
+	out.collectEngine(&s)
+	out.collectFlowQueries(&s.Confirm)
+	out.collectDatapath(&s)
+	out.collectReports(&s)
+	out.collectNotices(&s.Notices)
+	out.collectPeers(&s)
+	out.collectBackends(&s)
+	out.collectExclusions(&s)
 }
 
 // A dnsCollector makes metrics of a name server's counts.
 type dnsCollector func() rrdns.Stats
 
 // Describe implements [prometheus.Collector].
-func (dnsCollector) Describe(to chan<- *prometheus.Desc) { to <- descQueries }
+func (dnsCollector) Describe(to chan<- *prometheus.Desc) { to <- descDNSQueries }
 
 // Collect implements [prometheus.Collector].
 func (c dnsCollector) Collect(to chan<- prometheus.Metric) {
 	s, out := c(), sink(to)
-	out.count(descQueries, s.Answered, "answered")
-	out.count(descQueries, s.Empty, "empty")
-	out.count(descQueries, s.Refused, "refused")
-	out.count(descQueries, s.Invalid, "invalid")
-	out.count(descQueries, s.Failed, "failed")
-	out.count(descQueries, s.Limited, "limited")
+	out.count(descDNSQueries, s.Answered, "answered")
+	out.count(descDNSQueries, s.Empty, "empty")
+	out.count(descDNSQueries, s.Refused, "refused")
+	out.count(descDNSQueries, s.Invalid, "invalid")
+	out.count(descDNSQueries, s.Failed, "failed")
+	out.count(descDNSQueries, s.Limited, "limited")
 }
 
 // A sink takes metrics.
@@ -192,7 +192,7 @@ func (to sink) flag(d *prometheus.Desc, is bool, labels ...string) {
 	to.gauge(d, x, labels...)
 }
 
-func (to sink) own(s *node.Status) {
+func (to sink) collectSelf(s *node.Status) {
 	for _, state := range states[:3] { // only peers can see the others
 		to.flag(descState, s.State == state, state.String())
 	}
@@ -209,7 +209,7 @@ func (to sink) own(s *node.Status) {
 	}
 }
 
-func (to sink) engine(s *node.Status) {
+func (to sink) collectEngine(s *node.Status) {
 	for name, n := range s.Engine.Services {
 		to.count(descDecided, n.Served, name, "served")
 		to.count(descDecided, n.RedirectedOut, name, "redirected")
@@ -241,15 +241,15 @@ func (to sink) engine(s *node.Status) {
 	to.count(descAborted, s.Aborted)
 }
 
-func (to sink) confirm(s *node.ConfirmStats) {
-	to.count(descAsked, s.Asked)
-	to.count(descTold, s.Told)
-	to.count(descGone, s.Gone)
-	to.count(descAnswered, s.Answered)
+func (to sink) collectFlowQueries(s *node.ConfirmStats) {
+	to.count(descQuerySent, s.Asked)
+	to.count(descQueryResolved, s.Told)
+	to.count(descQueryGone, s.Gone)
+	to.count(descQueryReceived, s.Answered)
 }
 
-func (to sink) network(s *node.Status) {
-	for outcome, n := range captured(&s.Capture, s.Datapath) {
+func (to sink) collectDatapath(s *node.Status) {
+	for outcome, n := range captureOutcomes(&s.Capture, s.Datapath) {
 		to.count(descCaptured, n, outcome)
 	}
 	to.flag(descBlocked, s.Capture.Blocked != "")
@@ -260,8 +260,8 @@ func (to sink) network(s *node.Status) {
 	}
 }
 
-// captured returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
-func captured(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
+// captureOutcomes returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
+func captureOutcomes(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
 	outcomes := map[string]uint64{
 		"carried": s.Offloaded, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
@@ -277,8 +277,8 @@ func captured(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
 	return outcomes
 }
 
-// received returns the counts of reports by result.
-func received(r *loadinfo.Stats) map[string]uint64 {
+// reportResults returns the counts of reports by result.
+func reportResults(r *loadinfo.Stats) map[string]uint64 {
 	return map[string]uint64{
 		"accepted": r.Accepted, "own": r.Own, "truncated": r.Truncated, "bad-version": r.BadVersion,
 		"bad-tag": r.BadTag, "unknown-key": r.UnknownKey, "malformed": r.Malformed,
@@ -287,7 +287,7 @@ func received(r *loadinfo.Stats) map[string]uint64 {
 	}
 }
 
-func (to sink) notices(s *loadinfo.NoticeStats) {
+func (to sink) collectNotices(s *loadinfo.NoticeStats) {
 	to.count(descNoticesOut, s.SentNotices, "notice")
 	to.count(descNoticesOut, s.SentWatches, "watch")
 	for result, n := range map[string]uint64{"notice": s.Notices, "watch": s.Watches, "invalid": s.Invalid, "replayed": s.Replayed, "unwanted": s.Unwanted} {
@@ -295,18 +295,18 @@ func (to sink) notices(s *loadinfo.NoticeStats) {
 	}
 }
 
-func (to sink) reports(s *node.Status) {
+func (to sink) collectReports(s *node.Status) {
 	r := &s.Reports
 	to.count(descReportsOut, r.Sent)
 	to.count(descReportSize, r.SentBytes)
 	to.count(descSendErrors, r.SendErrors)
 	to.count(descReadErrors, r.ReadErrors)
-	for result, n := range received(r) {
+	for result, n := range reportResults(r) {
 		to.count(descReportsIn, n, result)
 	}
 }
 
-func (to sink) peers(s *node.Status) {
+func (to sink) collectPeers(s *node.Status) {
 	for peer, paths := range s.Paths {
 		for service, ok := range pathsOK(paths) {
 			to.flag(descPath, ok, service, peer)
@@ -320,7 +320,7 @@ func (to sink) peers(s *node.Status) {
 		}
 		byState[m.State.String()]++
 		to.gauge(descAge, m.Age.Seconds(), m.ID)
-		for name, r := range reported(m, s.Services) {
+		for name, r := range serviceReports(m, s.Services) {
 			to.gauge(descPeerConns, float64(r.Conns), name, m.ID)
 		}
 	}
@@ -329,7 +329,7 @@ func (to sink) peers(s *node.Status) {
 	}
 }
 
-func (to sink) servers(s *node.Status) {
+func (to sink) collectBackends(s *node.Status) {
 	for i := range s.Servers {
 		for name, service := range s.Servers[i].Services {
 			to.flag(descServerUp, service.Healthy, name, s.Servers[i].ID)
@@ -337,7 +337,7 @@ func (to sink) servers(s *node.Status) {
 	}
 }
 
-func (to sink) exclusions(s *node.Status) {
+func (to sink) collectExclusions(s *node.Status) {
 	for _, x := range s.Exclusions {
 		frontend, _ := x.Frontend.MarshalText() // it never fails
 		to.gauge(descExcluded, 1, x.Service, x.Host, string(frontend), x.Reason, strconv.FormatBool(x.Fault))

@@ -37,17 +37,17 @@ import (
 )
 
 var (
-	client  = netip.MustParseAddr("198.51.100.1")
-	client6 = netip.MustParseAddr("2001:db8:c::1")
-	nobody  = netip.MustParseAddr("127.0.0.9") // who cannot be answered
-	web     = netip.AddrPortFrom(ownAddr, 80)
-	web6    = netip.AddrPortFrom(ownAddr6, 80)
-	game    = netip.AddrPortFrom(ownAddr, 27015)
-	game6   = netip.AddrPortFrom(ownAddr6, 27015)
+	client         = netip.MustParseAddr("198.51.100.1")
+	client6        = netip.MustParseAddr("2001:db8:c::1")
+	loopbackClient = netip.MustParseAddr("127.0.0.9") // who cannot be answered
+	web            = netip.AddrPortFrom(ownAddr, 80)
+	web6           = netip.AddrPortFrom(ownAddr6, 80)
+	game           = netip.AddrPortFrom(ownAddr, 27015)
+	game6          = netip.AddrPortFrom(ownAddr6, 27015)
 )
 
-// A scene is a node on a machine, with a peer, and methods that change its counters.
-type scene struct {
+// A testNode is a node on a machine, with a peer, and methods that change its counters.
+type testNode struct {
 	*machine
 	cfg     node.Config
 	t       *testing.T
@@ -59,113 +59,113 @@ type scene struct {
 }
 
 // router returns one that answers for the scene's host.
-func (s *scene) router() *router {
-	r := &router{id: "a", opened: new(settings), log: slog.New(slog.DiscardHandler), node: s.node}
-	r.outlook = newOutlook(r.opened, r.log)
+func (s *testNode) router() *router {
+	r := &router{id: "a", initial: new(settings), log: slog.New(slog.DiscardHandler), node: s.node}
+	r.forecaster = newForecaster(r.initial, r.log)
 	return r
 }
 
 const (
-	scenePeriod = 500 * time.Millisecond
-	sceneFlows  = 64
+	testPeriod = 500 * time.Millisecond
+	testFlows  = 64
 	// deathPeriods of silence have a host taken for dead.
 	deathPeriods = 70
 )
 
-func (s *scene) from(addr netip.Addr) netip.AddrPort {
+func (s *testNode) from(addr netip.Addr) netip.AddrPort {
 	s.port++
 	return netip.AddrPortFrom(addr, 1024+s.port)
 }
 
-// get injects a packet from the kernel, fromPeer from the tunnel.
-func (s *scene) get(pkt []byte) {
+// fromKernel injects a packet from the kernel, fromPeer from the tunnel.
+func (s *testNode) fromKernel(pkt []byte) {
 	s.kernel.in <- dpr.Packet{Buf: pkt}
 	synctest.Wait()
 }
 
-func (s *scene) fromPeer(pkt []byte) {
+func (s *testNode) fromPeer(pkt []byte) {
 	s.uplink.in <- dpr.Packet{Buf: pkt, Peer: s.peer}
 	synctest.Wait()
 }
 
-func (s *scene) hear(msg []byte) {
+func (s *testNode) receiveReport(msg []byte) {
 	s.reports.in <- msg
 	synctest.Wait()
 }
 
 // decide sets the policy's answer for every new connection.
-func (s *scene) decide(do lb.Action) { s.do.Store(int32(do)) }
+func (s *testNode) decide(do lb.Action) { s.do.Store(int32(do)) }
 
-func (s *scene) syn(from netip.AddrPort) []byte {
+func (s *testNode) syn(from netip.AddrPort) []byte {
 	return dprtest.TCP(from, web, dprtest.Options{Flags: dprtest.SYN, Seq: 1, DF: true})
 }
 
-func (s *scene) ack(from netip.AddrPort, payload int) []byte {
+func (s *testNode) ack(from netip.AddrPort, payload int) []byte {
 	return dprtest.TCP(from, web, dprtest.Options{Flags: dprtest.ACK, Seq: 2, Payload: make([]byte, payload), DF: true})
 }
 
-func (s *scene) answer(to netip.AddrPort) []byte {
+func (s *testNode) reply(to netip.AddrPort) []byte {
 	return dprtest.TCP(web, to, dprtest.Options{Flags: dprtest.ACK, DF: true})
 }
 
-// handed opens a flow that the peer serves.
-func (s *scene) handed(from netip.AddrPort) netip.AddrPort {
+// redirect opens a flow that the peer serves.
+func (s *testNode) redirect(from netip.AddrPort) netip.AddrPort {
 	s.decide(lb.Send)
-	s.get(s.syn(from))
-	s.get(s.ack(from, 0))
+	s.fromKernel(s.syn(from))
+	s.fromKernel(s.ack(from, 0))
 	return from
 }
 
-func (s *scene) speak() {
-	if !s.quiet.Load() {
-		s.hear(encode(s.t, peerReport("b", s.seq.Add(1)), nil))
+func (s *testNode) sendPeerReport() {
+	if !s.peerDown.Load() {
+		s.receiveReport(encode(s.t, peerReport("b", s.seq.Add(1)), nil))
 	}
 }
 
-// pass lets time pass, in which the peer reports.
-func (s *scene) pass(periods int) {
+// advance lets time pass, in which the peer reports.
+func (s *testNode) advance(periods int) {
 	for range periods {
-		s.speak()
-		<-time.After(scenePeriod) // virtual
+		s.sendPeerReport()
+		<-time.After(testPeriod) // virtual
 		synctest.Wait()
 	}
 }
 
-// play runs a test beside a peer, at whose addresses within the prefixes this host may
+// withNode runs a test beside a peer, at whose addresses within the prefixes this host may
 // answer.
-func play(t *testing.T, test func(s *scene), takeover ...netip.Prefix) {
+func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &scene{machine: newMachine(), t: t, metrics: newMetrics(), do: new(atomic.Int32)}
+		s := &testNode{machine: newMachine(), t: t, metrics: newMetrics(), do: new(atomic.Int32)}
 		addrs := []netip.Addr{ownAddr, ownAddr6}
 		s.cfg = node.Config{
-			ID: "a", Addr: ownAddr, Period: scenePeriod, MaxFlows: sceneFlows,
+			ID: "a", Addr: ownAddr, Period: testPeriod, MaxFlows: testFlows,
 			Report: []netip.AddrPort{peerReports}, AliasPrefixes: takeover,
 			Services: []node.Service{
-				{Name: "web", Port: 80, Addrs: addrs, Policy: watched{switchable{s.do}, "web", new(choices), s.metrics.decisions}},
+				{Name: "web", Port: 80, Addrs: addrs, Policy: recordingPolicy{switchable{s.do}, "web", new(choiceLog), s.metrics.decisions}},
 				{Name: "game", Proto: dpr.UDP, Port: 27015, Addrs: addrs, Policy: policies.Stay{}},
 			},
 		}
 		n, err := s.open(s.cfg)
 		require.NoError(t, err)
 		s.node = n
-		s.metrics.follow(n, nil)
+		s.metrics.registerNode(n, nil)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 2)
 		go func() { done <- n.Run(ctx) }()
 		go func() { done <- s.runPeer(ctx) }()
-		s.pass(6) // both take part
+		s.advance(6) // both take part
 		test(s)
 		cancel()
 		require.NoError(t, errors.Join(<-done, <-done))
 	})
 }
 
-// silent opens a flow that the peer serves and is asked about, since it is silent.
-func silent(life tracking.SocketState) func(*scene) {
-	return func(s *scene) {
-		s.life.Store(uint32(life))
-		s.handed(s.from(client))
-		s.pass(4)
+// idleFlow opens a flow that the peer serves and is asked about, since it is silent.
+func idleFlow(state tracking.SocketState) func(*testNode) {
+	return func(s *testNode) {
+		s.socketState.Store(uint32(state))
+		s.redirect(s.from(client))
+		s.advance(4)
 	}
 }
 
@@ -176,18 +176,18 @@ func changed(pkt []byte, at int, value ...byte) []byte {
 }
 
 // refuseAtPeer redirects a connection to a peer where no server listens.
-func (s *scene) refuseAtPeer() {
+func (s *testNode) refuseAtPeer() {
 	to := s.from(client)
 	s.decide(lb.Send)
-	s.get(s.syn(to))
+	s.fromKernel(s.syn(to))
 	s.fromPeer(dprtest.TCP(web, to, dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 2, Window: 0xca80}))
 }
 
-func (s *scene) web6With(ext ...dprtest.Extension) []byte {
+func (s *testNode) web6With(ext ...dprtest.Extension) []byte {
 	return dprtest.TCP(s.from(client6), web6, dprtest.Options{Flags: dprtest.SYN, Extensions: ext})
 }
 
-func (s *scene) synWith(options ...byte) []byte {
+func (s *testNode) synWith(options ...byte) []byte {
 	return dprtest.TCP(s.from(client), web, dprtest.Options{Flags: dprtest.SYN, IPOptions: options})
 }
 
@@ -201,190 +201,190 @@ func malformed() []byte {
 
 type cause struct {
 	counter string
-	happens func(s *scene)
+	happens func(s *testNode)
 }
 
 // causes says for each counter what makes it move. The order matters: the last ones leave
 // the node broken.
 var causes = []cause{
-	{"carom_flows_decided_total redirected web", func(s *scene) { s.handed(s.from(client)) }},
-	{"carom_packets_total forward", func(s *scene) { s.handed(s.from(client)) }},
-	{"carom_flows_decided_total served web", func(s *scene) { s.decide(lb.Serve); s.get(s.syn(s.from(client))) }},
-	{"carom_packets_total local", func(s *scene) { s.decide(lb.Serve); s.get(s.syn(s.from(client))) }},
-	{"carom_flows_decided_total refused web", func(s *scene) { s.decide(lb.Refuse); s.get(s.syn(s.from(client))) }},
-	{"carom_packets_dropped_total refused", func(s *scene) { s.decide(lb.Refuse); s.get(s.syn(s.from(nobody))) }},
-	{"carom_flows_decided_total in web", func(s *scene) { s.fromPeer(s.syn(s.from(client))) }},
-	{"carom_packets_from_peers_total", func(s *scene) { s.fromPeer(s.syn(s.from(client))) }},
-	{"carom_flows_decided_total served game", func(s *scene) { s.get(dprtest.UDP(s.from(client), game, dprtest.Options{})) }},
-	{"carom_flows_decided_total in game", func(s *scene) { s.fromPeer(dprtest.UDP(s.from(client), game, dprtest.Options{})) }},
-	{"carom_packets_total pass", func(s *scene) {
-		s.get(dprtest.TCP(s.from(client), netip.AddrPortFrom(ownAddr, 22), dprtest.Options{}))
+	{"carom_flows_decided_total redirected web", func(s *testNode) { s.redirect(s.from(client)) }},
+	{"carom_packets_total forward", func(s *testNode) { s.redirect(s.from(client)) }},
+	{"carom_flows_decided_total served web", func(s *testNode) { s.decide(lb.Serve); s.fromKernel(s.syn(s.from(client))) }},
+	{"carom_packets_total local", func(s *testNode) { s.decide(lb.Serve); s.fromKernel(s.syn(s.from(client))) }},
+	{"carom_flows_decided_total refused web", func(s *testNode) { s.decide(lb.Refuse); s.fromKernel(s.syn(s.from(client))) }},
+	{"carom_packets_dropped_total refused", func(s *testNode) { s.decide(lb.Refuse); s.fromKernel(s.syn(s.from(loopbackClient))) }},
+	{"carom_flows_decided_total in web", func(s *testNode) { s.fromPeer(s.syn(s.from(client))) }},
+	{"carom_packets_from_peers_total", func(s *testNode) { s.fromPeer(s.syn(s.from(client))) }},
+	{"carom_flows_decided_total served game", func(s *testNode) { s.fromKernel(dprtest.UDP(s.from(client), game, dprtest.Options{})) }},
+	{"carom_flows_decided_total in game", func(s *testNode) { s.fromPeer(dprtest.UDP(s.from(client), game, dprtest.Options{})) }},
+	{"carom_packets_total pass", func(s *testNode) {
+		s.fromKernel(dprtest.TCP(s.from(client), netip.AddrPortFrom(ownAddr, 22), dprtest.Options{}))
 	}},
-	{"carom_packets_total drop", func(s *scene) { s.get([]byte{0}) }},
-	{"carom_packets_unknown_total", func(s *scene) { s.get(s.ack(s.from(client), 1)) }},
-	{"carom_packets_total reply", func(s *scene) { s.get(s.ack(s.handed(s.from(client)), 1420)) }},
-	{"carom_errors_sent_total", func(s *scene) { s.get(s.ack(s.handed(s.from(client)), 1420)) }},
-	{"carom_packets_dropped_total too-big", func(s *scene) { s.get(s.ack(s.handed(s.from(nobody)), 1420)) }},
-	{"carom_packets_dropped_total hop-limit", func(s *scene) {
-		s.get(dprtest.TCP(s.handed(s.from(nobody)), web, dprtest.Options{Flags: dprtest.ACK, Seq: 2, TTL: 1}))
+	{"carom_packets_total drop", func(s *testNode) { s.fromKernel([]byte{0}) }},
+	{"carom_packets_unknown_total", func(s *testNode) { s.fromKernel(s.ack(s.from(client), 1)) }},
+	{"carom_packets_total reply", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(client)), 1420)) }},
+	{"carom_errors_sent_total", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(client)), 1420)) }},
+	{"carom_packets_dropped_total too-big", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(loopbackClient)), 1420)) }},
+	{"carom_packets_dropped_total hop-limit", func(s *testNode) {
+		s.fromKernel(dprtest.TCP(s.redirect(s.from(loopbackClient)), web, dprtest.Options{Flags: dprtest.ACK, Seq: 2, TTL: 1}))
 	}},
-	{"carom_packets_total hold", func(s *scene) {
-		s.get(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 1, Payload: make([]byte, 2000)}), 1500)[1])
+	{"carom_packets_total hold", func(s *testNode) {
+		s.fromKernel(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 1, Payload: make([]byte, 2000)}), 1500)[1])
 	}},
-	{"carom_packets_dropped_total fragment-lost", func(s *scene) {
-		s.get(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 2, Payload: make([]byte, 2000)}), 1500)[1])
-		s.pass(4)
+	{"carom_packets_dropped_total fragment-lost", func(s *testNode) {
+		s.fromKernel(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 2, Payload: make([]byte, 2000)}), 1500)[1])
+		s.advance(4)
 	}},
-	{"carom_packets_dropped_total not-service", func(s *scene) {
+	{"carom_packets_dropped_total not-service", func(s *testNode) {
 		s.fromPeer(dprtest.TCP(s.from(client), netip.AddrPortFrom(ownAddr, 22), dprtest.Options{}))
 	}},
-	{"carom_packets_dropped_total no-nat-entry", func(s *scene) {
+	{"carom_packets_dropped_total no-nat-entry", func(s *testNode) {
 		s.fromPeer(dprtest.TCP(s.from(client), netip.AddrPortFrom(peerTunnel.Addr(), 80), dprtest.Options{Flags: dprtest.RST}))
 	}},
-	{"carom_packets_dropped_total redispatched", (*scene).refuseAtPeer},
-	{"carom_connections_redispatched_total", (*scene).refuseAtPeer},
-	{"carom_connections_relayed_total", func(s *scene) {
+	{"carom_packets_dropped_total redispatched", (*testNode).refuseAtPeer},
+	{"carom_connections_redispatched_total", (*testNode).refuseAtPeer},
+	{"carom_connections_relayed_total", func(s *testNode) {
 		from := s.from(client)
 		s.decide(lb.Send)
-		s.get(s.syn(from))
-		s.get(s.syn(from))
+		s.fromKernel(s.syn(from))
+		s.fromKernel(s.syn(from))
 	}},
-	{"carom_packets_total transmit", func(s *scene) { s.fromPeer(s.answer(s.handed(s.from(client)))) }},
-	{"carom_packets_dropped_total unsolicited", func(s *scene) { s.fromPeer(s.answer(s.from(client))) }},
-	{"carom_packets_dropped_total no-checksum", func(s *scene) {
-		s.get(dprtest.UDP(s.from(client6), game6, dprtest.Options{Checksum: dprtest.None}))
+	{"carom_packets_total transmit", func(s *testNode) { s.fromPeer(s.reply(s.redirect(s.from(client)))) }},
+	{"carom_packets_dropped_total unsolicited", func(s *testNode) { s.fromPeer(s.reply(s.from(client))) }},
+	{"carom_packets_dropped_total no-checksum", func(s *testNode) {
+		s.fromKernel(dprtest.UDP(s.from(client6), game6, dprtest.Options{Checksum: dprtest.None}))
 	}},
-	{"carom_packets_dropped_total short", func(s *scene) { s.get(s.syn(s.from(client))[:30]) }},
-	{"carom_packets_dropped_total bad-version", func(s *scene) { s.get(changed(s.syn(s.from(client)), 0, 0x55)) }},
-	{"carom_packets_dropped_total bad-header-length", func(s *scene) { s.get(changed(s.syn(s.from(client)), 0, 0x44)) }},
-	{"carom_packets_dropped_total bad-total-length", func(s *scene) { s.get(changed(s.syn(s.from(client)), 2, 0, 0)) }},
-	{"carom_packets_dropped_total bad-option", func(s *scene) { s.get(s.synWith(7, 0, 0, 0)) }},
-	{"carom_packets_dropped_total source-route", func(s *scene) { s.get(s.synWith(131, 7, 4, 1, 2, 3, 4)) }},
-	{"carom_packets_dropped_total bad-extension-header", func(s *scene) { s.get(s.web6With(dprtest.DestOpts(8), dprtest.HopByHop())) }},
-	{"carom_packets_dropped_total too-many-extension-headers", func(s *scene) {
-		s.get(s.web6With(slices.Repeat([]dprtest.Extension{dprtest.AtomicFragment(1)}, 100)...))
+	{"carom_packets_dropped_total short", func(s *testNode) { s.fromKernel(s.syn(s.from(client))[:30]) }},
+	{"carom_packets_dropped_total bad-version", func(s *testNode) { s.fromKernel(changed(s.syn(s.from(client)), 0, 0x55)) }},
+	{"carom_packets_dropped_total bad-header-length", func(s *testNode) { s.fromKernel(changed(s.syn(s.from(client)), 0, 0x44)) }},
+	{"carom_packets_dropped_total bad-total-length", func(s *testNode) { s.fromKernel(changed(s.syn(s.from(client)), 2, 0, 0)) }},
+	{"carom_packets_dropped_total bad-option", func(s *testNode) { s.fromKernel(s.synWith(7, 0, 0, 0)) }},
+	{"carom_packets_dropped_total source-route", func(s *testNode) { s.fromKernel(s.synWith(131, 7, 4, 1, 2, 3, 4)) }},
+	{"carom_packets_dropped_total bad-extension-header", func(s *testNode) { s.fromKernel(s.web6With(dprtest.DestOpts(8), dprtest.HopByHop())) }},
+	{"carom_packets_dropped_total too-many-extension-headers", func(s *testNode) {
+		s.fromKernel(s.web6With(slices.Repeat([]dprtest.Extension{dprtest.AtomicFragment(1)}, 100)...))
 	}},
-	{"carom_packets_dropped_total short-first-fragment", func(s *scene) { s.get(dprtest.Fragment(s.syn(s.from(client)), 28)[0]) }},
-	{"carom_packets_dropped_total bad-fragment", func(s *scene) { s.get(dprtest.Fragment(s.syn(s.from(client)), 28)[1]) }},
-	{"carom_packets_dropped_total bad-tcp-data-offset", func(s *scene) { s.get(changed(s.syn(s.from(client)), 32, 0x40)) }},
-	{"carom_packets_dropped_total bad-udp-length", func(s *scene) {
-		s.get(changed(dprtest.UDP(s.from(client), game, dprtest.Options{}), 24, 0, 99))
+	{"carom_packets_dropped_total short-first-fragment", func(s *testNode) { s.fromKernel(dprtest.Fragment(s.syn(s.from(client)), 28)[0]) }},
+	{"carom_packets_dropped_total bad-fragment", func(s *testNode) { s.fromKernel(dprtest.Fragment(s.syn(s.from(client)), 28)[1]) }},
+	{"carom_packets_dropped_total bad-tcp-data-offset", func(s *testNode) { s.fromKernel(changed(s.syn(s.from(client)), 32, 0x40)) }},
+	{"carom_packets_dropped_total bad-udp-length", func(s *testNode) {
+		s.fromKernel(changed(dprtest.UDP(s.from(client), game, dprtest.Options{}), 24, 0, 99))
 	}},
-	{"carom_decision_duration_seconds", func(s *scene) {
+	{"carom_decision_duration_seconds", func(s *testNode) {
 		s.decide(lb.Refuse)
 		for range 200 {
-			s.get(s.syn(s.from(nobody)))
+			s.fromKernel(s.syn(s.from(loopbackClient)))
 		}
 	}},
 
-	{"carom_confirm_asked_connections_total", silent(tracking.Unknown)},
-	{"carom_confirm_told_connections_total", silent(tracking.Open)},
-	{"carom_confirm_gone_connections_total", silent(tracking.Gone)},
-	{"carom_confirm_answered_connections_total", silent(tracking.Open)},
-	{"carom_connections_reset_total", func(s *scene) {
-		flow := s.handed(s.from(client))
-		s.quiet.Store(true)
-		s.pass(deathPeriods)
-		s.get(s.ack(flow, 1))
-		s.quiet.Store(false)
-		s.pass(6)
+	{"carom_confirm_asked_connections_total", idleFlow(tracking.Unknown)},
+	{"carom_confirm_told_connections_total", idleFlow(tracking.Open)},
+	{"carom_confirm_gone_connections_total", idleFlow(tracking.Gone)},
+	{"carom_confirm_answered_connections_total", idleFlow(tracking.Open)},
+	{"carom_connections_reset_total", func(s *testNode) {
+		flow := s.redirect(s.from(client))
+		s.peerDown.Store(true)
+		s.advance(deathPeriods)
+		s.fromKernel(s.ack(flow, 1))
+		s.peerDown.Store(false)
+		s.advance(6)
 	}},
 
-	{"carom_connections_aborted_total", func(s *scene) {
-		s.quiet.Store(true)
-		s.pass(deathPeriods)
-		s.quiet.Store(false)
-		s.pass(6)
+	{"carom_connections_aborted_total", func(s *testNode) {
+		s.peerDown.Store(true)
+		s.advance(deathPeriods)
+		s.peerDown.Store(false)
+		s.advance(6)
 	}},
 
-	{"carom_capture_packets_total not-service", func(s *scene) { s.change(func(m *machine) { m.capture.NotService++ }) }},
-	{"carom_capture_packets_total local", func(s *scene) { s.change(func(m *machine) { m.capture.Local++ }) }},
-	{"carom_capture_packets_total captured-syn", func(s *scene) { s.change(func(m *machine) { m.capture.CapturedSYN++ }) }},
-	{"carom_capture_packets_total captured-other", func(s *scene) { s.change(func(m *machine) { m.capture.CapturedOther++ }) }},
-	{"carom_capture_packets_total limited-syn", func(s *scene) { s.change(func(m *machine) { m.capture.LimitedSYN++ }) }},
-	{"carom_capture_packets_total tagged", func(s *scene) { s.change(func(m *machine) { m.capture.Tagged++ }) }},
-	{"carom_capture_packets_total carried", func(s *scene) { s.change(func(m *machine) { m.capture.Offloaded++ }) }},
-	{"carom_capture_packets_total from-peers", func(s *scene) { s.change(func(m *machine) { m.capture.FromPeers++ }) }},
-	{"carom_capture_packets_total to-clients", func(s *scene) { s.change(func(m *machine) { m.capture.ToClients++ }) }},
-	{"carom_capture_packets_total peer-gone", func(s *scene) { s.change(func(m *machine) { m.capture.PeerGone++ }) }},
-	{"carom_capture_packets_total held", func(s *scene) { s.change(func(m *machine) { m.capture.Held++ }) }},
-	{"carom_capture_packets_total table-full", func(s *scene) { s.change(func(m *machine) { m.capture.TableFull++ }) }},
-	{"carom_capture_packets_total port-changed", func(s *scene) { s.change(func(m *machine) { m.capture.PortsChanged++ }) }},
-	{"carom_capture_packets_total bad-cookie", func(s *scene) { s.change(func(m *machine) { m.capture.Dropped["bad-cookie"]++ }) }},
-	{"carom_capture_packets_total fail-open", func(s *scene) { s.change(func(m *machine) { m.capture.FailOpen++ }) }},
-	{"carom_tunnel_sent_packets_total", func(s *scene) { s.change(func(m *machine) { m.tunnel.Sent++ }) }},
-	{"carom_tunnel_received_packets_total", func(s *scene) { s.change(func(m *machine) { m.tunnel.Received++ }) }},
+	{"carom_capture_packets_total not-service", func(s *testNode) { s.change(func(m *machine) { m.capture.NotService++ }) }},
+	{"carom_capture_packets_total local", func(s *testNode) { s.change(func(m *machine) { m.capture.Local++ }) }},
+	{"carom_capture_packets_total captured-syn", func(s *testNode) { s.change(func(m *machine) { m.capture.CapturedSYN++ }) }},
+	{"carom_capture_packets_total captured-other", func(s *testNode) { s.change(func(m *machine) { m.capture.CapturedOther++ }) }},
+	{"carom_capture_packets_total limited-syn", func(s *testNode) { s.change(func(m *machine) { m.capture.LimitedSYN++ }) }},
+	{"carom_capture_packets_total tagged", func(s *testNode) { s.change(func(m *machine) { m.capture.Tagged++ }) }},
+	{"carom_capture_packets_total carried", func(s *testNode) { s.change(func(m *machine) { m.capture.Offloaded++ }) }},
+	{"carom_capture_packets_total from-peers", func(s *testNode) { s.change(func(m *machine) { m.capture.FromPeers++ }) }},
+	{"carom_capture_packets_total to-clients", func(s *testNode) { s.change(func(m *machine) { m.capture.ToClients++ }) }},
+	{"carom_capture_packets_total peer-gone", func(s *testNode) { s.change(func(m *machine) { m.capture.PeerGone++ }) }},
+	{"carom_capture_packets_total held", func(s *testNode) { s.change(func(m *machine) { m.capture.Held++ }) }},
+	{"carom_capture_packets_total table-full", func(s *testNode) { s.change(func(m *machine) { m.capture.TableFull++ }) }},
+	{"carom_capture_packets_total port-changed", func(s *testNode) { s.change(func(m *machine) { m.capture.PortsChanged++ }) }},
+	{"carom_capture_packets_total bad-cookie", func(s *testNode) { s.change(func(m *machine) { m.capture.Dropped["bad-cookie"]++ }) }},
+	{"carom_capture_packets_total fail-open", func(s *testNode) { s.change(func(m *machine) { m.capture.FailOpen++ }) }},
+	{"carom_tunnel_sent_packets_total", func(s *testNode) { s.change(func(m *machine) { m.tunnel.Sent++ }) }},
+	{"carom_tunnel_received_packets_total", func(s *testNode) { s.change(func(m *machine) { m.tunnel.Received++ }) }},
 
-	{"carom_reports_sent_total", func(s *scene) { s.pass(2) }},
-	{"carom_reports_sent_bytes_total", func(s *scene) { s.pass(2) }},
-	{"carom_reports_send_errors_total", func(s *scene) { s.reports.refuse.Store(true); s.pass(2) }},
-	{"carom_reports_read_errors_total", func(s *scene) { s.hear(nil) }},
-	{"carom_reports_received_total accepted", func(s *scene) { s.speak() }},
-	{"carom_reports_received_total replayed", func(s *scene) { s.hear(encode(s.t, peerReport("b", 1), nil)) }},
-	{"carom_reports_received_total conflict", func(s *scene) {
+	{"carom_reports_sent_total", func(s *testNode) { s.advance(2) }},
+	{"carom_reports_sent_bytes_total", func(s *testNode) { s.advance(2) }},
+	{"carom_reports_send_errors_total", func(s *testNode) { s.reports.refuse.Store(true); s.advance(2) }},
+	{"carom_reports_read_errors_total", func(s *testNode) { s.receiveReport(nil) }},
+	{"carom_reports_received_total accepted", func(s *testNode) { s.sendPeerReport() }},
+	{"carom_reports_received_total replayed", func(s *testNode) { s.receiveReport(encode(s.t, peerReport("b", 1), nil)) }},
+	{"carom_reports_received_total conflict", func(s *testNode) {
 		r := peerReport("c", 1)
 		r.Node = netip.AddrPortFrom(ownAddr, 6080)
-		s.hear(encode(s.t, r, nil))
+		s.receiveReport(encode(s.t, r, nil))
 	}},
-	{"carom_reports_received_total own", func(s *scene) {
+	{"carom_reports_received_total own", func(s *testNode) {
 		own := peerReport("a", 1)
-		own.Incarnation = s.ownBoot()
-		s.hear(encode(s.t, own, nil))
+		own.Incarnation = s.ownIncarnation()
+		s.receiveReport(encode(s.t, own, nil))
 	}},
-	{"carom_reports_received_total truncated", func(s *scene) { s.hear(encode(s.t, peerReport("b", 9), nil)[:30]) }},
-	{"carom_reports_received_total bad-version", func(s *scene) { s.hear(changed(encode(s.t, peerReport("b", 9), nil), 1, 99)) }},
-	{"carom_reports_received_total bad-tag", func(s *scene) { s.hear(changed(encode(s.t, peerReport("b", 9), nil), 14, 9)) }},
-	{"carom_reports_received_total unknown-key", func(s *scene) {
+	{"carom_reports_received_total truncated", func(s *testNode) { s.receiveReport(encode(s.t, peerReport("b", 9), nil)[:30]) }},
+	{"carom_reports_received_total bad-version", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 1, 99)) }},
+	{"carom_reports_received_total bad-tag", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 14, 9)) }},
+	{"carom_reports_received_total unknown-key", func(s *testNode) {
 		ring, err := loadinfo.NewKeyring(loadinfo.Key{ID: 9, Secret: make([]byte, 16)})
 		require.NoError(s.t, err)
-		s.hear(encode(s.t, peerReport("b", 9), ring))
+		s.receiveReport(encode(s.t, peerReport("b", 9), ring))
 	}},
-	{"carom_reports_received_total other-cluster", func(s *scene) {
+	{"carom_reports_received_total other-cluster", func(s *testNode) {
 		r := peerReport("b", 9)
 		r.Cluster = loadinfo.HashCluster("green")
-		s.hear(encode(s.t, r, nil))
+		s.receiveReport(encode(s.t, r, nil))
 	}},
-	{"carom_reports_received_total unlisted", func(s *scene) {
+	{"carom_reports_received_total unlisted", func(s *testNode) {
 		r := peerReport("c", 1)
 		r.Node = netip.MustParseAddrPort("192.0.2.99:6080")
-		s.hear(encode(s.t, r, nil))
+		s.receiveReport(encode(s.t, r, nil))
 	}},
-	{"carom_reports_received_total foreign", func(s *scene) {
+	{"carom_reports_received_total foreign", func(s *testNode) {
 		cfg := s.cfg
 		cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.255:6082")}
 		require.NoError(s.t, s.node.Reconfigure(cfg))
-		s.hear(changed(encode(s.t, peerReport("b", 9), nil), 1, 99))
+		s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 1, 99))
 		require.NoError(s.t, s.node.Reconfigure(s.cfg))
 	}},
-	{"carom_reports_received_total malformed", func(s *scene) { s.hear(malformed()) }},
-	{"carom_config_reloads_total success", func(s *scene) { s.metrics.reloaded(nil) }},
-	{"carom_config_reloads_total failure", func(s *scene) { s.metrics.reloaded(errors.New("a mistake")) }},
+	{"carom_reports_received_total malformed", func(s *testNode) { s.receiveReport(malformed()) }},
+	{"carom_config_reloads_total success", func(s *testNode) { s.metrics.countReload(nil) }},
+	{"carom_config_reloads_total failure", func(s *testNode) { s.metrics.countReload(errors.New("a mistake")) }},
 
-	{"carom_flow_table_full_total", func(s *scene) {
+	{"carom_flow_table_full_total", func(s *testNode) {
 		for range 2 {
-			for range sceneFlows {
-				s.handed(s.from(client))
+			for range testFlows {
+				s.redirect(s.from(client))
 			}
-			silent(tracking.Open)(s) // established flows do not give way
+			idleFlow(tracking.Open)(s) // established flows do not give way
 		}
 	}},
-	{"carom_flows_lost_total", func(s *scene) {
-		s.quiet.Store(true)
-		s.pass(deathPeriods)
+	{"carom_flows_lost_total", func(s *testNode) {
+		s.peerDown.Store(true)
+		s.advance(deathPeriods)
 		for range s.port { // whichever flows are in the table
 			s.port--
-			s.get(s.ack(netip.AddrPortFrom(client, 1025+s.port), 1))
+			s.fromKernel(s.ack(netip.AddrPortFrom(client, 1025+s.port), 1))
 		}
 	}},
-	{"carom_reports_received_total board-full", func(s *scene) {
+	{"carom_reports_received_total board-full", func(s *testNode) {
 		for i := range 5000 {
 			r := peerReport(fmt.Sprint("x", i), 1) // hosts that nobody can ask so soon
-			s.hear(encode(s.t, r, nil))
+			s.receiveReport(encode(s.t, r, nil))
 		}
 	}},
 }
 
-func (s *scene) ownBoot() uint64 {
+func (s *testNode) ownIncarnation() uint64 {
 	members := s.node.Status().Members
 	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].Incarnation
 }
@@ -401,7 +401,7 @@ func scrape(t *testing.T, m *metrics) string {
 // tunnelCauses has the tunnel drop a packet for each reason.
 func tunnelCauses() (list []cause) {
 	for reason := gue.OK + 1; reason < gue.NumReasons; reason++ {
-		list = append(list, cause{"carom_tunnel_dropped_packets_total " + reason.String(), func(s *scene) {
+		list = append(list, cause{"carom_tunnel_dropped_packets_total " + reason.String(), func(s *testNode) {
 			s.change(func(m *machine) { m.tunnel.Dropped[reason]++ })
 		}})
 	}
@@ -409,7 +409,7 @@ func tunnelCauses() (list []cause) {
 }
 
 func TestEveryCounterMoves(t *testing.T) {
-	play(t, func(s *scene) {
+	withNode(t, func(s *testNode) {
 		caused := make(map[string]bool)
 		for _, c := range slices.Concat(causes, tunnelCauses()) {
 			before := counters(t, s.metrics.registry)
@@ -439,9 +439,9 @@ func TestMetricsAreExplained(t *testing.T) {
 	for _, d := range []*prometheus.Desc{descPath, descServerUp, descExcluded, descExpected, descFull} {
 		exist = append(exist, metric.FindString(d.String()))
 	}
-	play(t, func(s *scene) {
+	withNode(t, func(s *testNode) {
 		s.metrics.registry.MustRegister(dnsCollector(func() (_ rrdns.Stats) { return }))
-		s.handed(s.from(client))
+		s.redirect(s.from(client))
 		families, err := s.metrics.registry.Gather()
 		require.NoError(t, err)
 		for _, f := range families {
@@ -476,8 +476,8 @@ func TestAlertsAreListed(t *testing.T) {
 }
 
 func TestGauges(t *testing.T) {
-	play(t, func(s *scene) {
-		silent(tracking.Open)(s)
+	withNode(t, func(s *testNode) {
+		idleFlow(tracking.Open)(s)
 		text := scrape(t, s.metrics)
 		for _, line := range []string{
 			`carom_state{state="up"} 1`, `carom_state{state="draining"} 0`,
@@ -493,27 +493,27 @@ func TestGauges(t *testing.T) {
 
 // While a peer is missing, this host answers at its addresses and says so.
 func TestTakeoverIsShown(t *testing.T) {
-	play(t, func(s *scene) {
+	withNode(t, func(s *testNode) {
 		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 0\n")
-		s.quiet.Store(true)
-		s.pass(10)
+		s.peerDown.Store(true)
+		s.advance(10)
 		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 1\n")
 		r := s.router()
-		view := r.cluster(s.t.Context(), false)
+		view := r.viewCluster(s.t.Context(), false)
 		require.Equal(t, "missing", view.Hosts[1].State)
 		at := view.Addresses[slices.IndexFunc(view.Addresses, func(a addressView) bool { return a.Owner == "b" })]
 		require.Regexp(t, "^silent for ", at.Why)
-		require.WithinDuration(t, time.Now(), at.Since, 10*scenePeriod)
+		require.WithinDuration(t, time.Now(), at.Since, 10*testPeriod)
 		at.Since, at.Why = time.Time{}, ""
 		require.Equal(t, addressView{Addr: peerTunnel.Addr(), Owner: "b", By: "a"}, at)
-		s.quiet.Store(false)
-		s.pass(6)
+		s.peerDown.Store(false)
+		s.advance(6)
 		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 0\n")
 	}, netip.PrefixFrom(peerTunnel.Addr(), 24))
 }
 
 func TestMetricsAreLintFree(t *testing.T) {
-	play(t, func(s *scene) {
+	withNode(t, func(s *testNode) {
 		families, err := s.metrics.registry.Gather()
 		require.NoError(t, err)
 		problems, err := promlint.NewWithMetricFamilies(families).Lint()

@@ -30,17 +30,17 @@ var write = flag.Bool("write", false, "write the output of the commands into doc
 
 const operating = "../../docs/OPERATING.md"
 
-// A four is a site of four hosts with nginx, configured as an operator would do it.
-type four struct {
+// A fourHosts is a site of four hosts with nginx, configured as an operator would do it.
+type fourHosts struct {
 	*site
 	t     *testing.T
 	pins  string
-	log   record // the first router's
+	log   syncBuffer // the first router's
 	conns map[string][]net.Conn
 }
 
-func newFour(t *testing.T) *four {
-	s := &four{site: newSiteOf(t, "h1", "h2", "h3", "h4"), t: t, pins: bpfFolder(t), conns: make(map[string][]net.Conn)}
+func newFourHosts(t *testing.T) *fourHosts {
+	s := &fourHosts{site: newSiteOf(t, "h1", "h2", "h3", "h4"), t: t, pins: bpfFolder(t), conns: make(map[string][]net.Conn)}
 	s.hosts[0].log = &s.log
 	for _, h := range s.hosts {
 		h.run(s.config(h))
@@ -49,7 +49,7 @@ func newFour(t *testing.T) *four {
 		v, err := s.hosts[0].cluster()
 		for _, h := range v.Hosts {
 			for _, paths := range h.Paths {
-				if well(paths) != nil {
+				if checkPaths(paths) != nil {
 					return false
 				}
 			}
@@ -64,31 +64,31 @@ func newFour(t *testing.T) *four {
 
 // config returns the three lines that make a host a member, and the settings that must differ because the hosts
 // share a file system.
-func (s *four) config(h *siteHost) string {
+func (s *fourHosts) config(h *siteHost) string {
 	return fmt.Sprintf("id: %s\ndatapath: bpf\npin: %s\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s",
 		h.Name(), s.pins+h.Name(), h.socket(), h.Addr4(), keys)
 }
 
-// A record keeps the output of a process.
-type record struct {
+// A syncBuffer keeps the output of a process.
+type syncBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (r *record) Write(b []byte) (int, error) {
+func (r *syncBuffer) Write(b []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.text.Write(b)
 }
 
-func (r *record) String() string {
+func (r *syncBuffer) String() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.text.String()
 }
 
 // open opens a connection from a port, or any if it is 0, and returns which host serves it.
-func (s *four) open(at *siteHost, port int) (conn net.Conn, served string) {
+func (s *fourHosts) open(at *siteHost, port int) (conn net.Conn, served string) {
 	s.t.Helper()
 	require.NoError(s.t, s.client.Do(func() (err error) {
 		from := net.Dialer{LocalAddr: &net.TCPAddr{IP: s.client.Addr4().AsSlice(), Port: port}}
@@ -96,8 +96,8 @@ func (s *four) open(at *siteHost, port int) (conn net.Conn, served string) {
 		return err
 	}))
 	s.t.Cleanup(func() { conn.Close() })
-	k := &kept{Conn: conn, in: bufio.NewReader(conn)}
-	served, err := k.answer()
+	k := &keepAliveConn{Conn: conn, in: bufio.NewReader(conn)}
+	served, err := k.request()
 	require.NoError(s.t, err)
 	s.conns[served] = append(s.conns[served], conn)
 	return conn, served
@@ -114,8 +114,8 @@ func (h *siteHost) command(args string) string {
 func TestOperating(t *testing.T) {
 	skip.Long(t, "it runs each documented command on four hosts")
 	t.Parallel()
-	s := newFour(t)
-	s.scene()
+	s := newFourHosts(t)
+	s.loadFirstHost()
 	text, err := os.ReadFile(operating)
 	require.NoError(t, err)
 	var documented []string
@@ -124,7 +124,7 @@ func TestOperating(t *testing.T) {
 	now := shown.ReplaceAllStringFunc(string(text), func(block string) string {
 		m := shown.FindStringSubmatch(block)
 		documented = append(documented, m[1])
-		prints := s.prints(m[1], m[1]+m[2])
+		prints := s.outputOf(m[1], m[1]+m[2])
 		if !*write {
 			require.Equal(t, shape(prints), shape(m[3]), "carom %s%s prints\n%s", m[1], m[2], prints)
 		}
@@ -139,21 +139,21 @@ func TestOperating(t *testing.T) {
 }
 
 // Any host can say which host serves a connection, and which one was dialled.
-func (s *four) explains() {
-	t, handed := s.t, 0
+func (s *fourHosts) requireExplanations() {
+	t, redirected := s.t, 0
 	for range 200 {
 		at := s.hosts[rand.N(2)*rand.N(len(s.hosts))] // mostly the first one
 		conn, served := s.open(at, 0)
 		x := s.hosts[rand.N(len(s.hosts))].explain(conn)
-		require.Equal(t, []string{conn.LocalAddr().String(), at.Name(), served}, []string{x.Client.String(), x.Dialled, x.Served})
+		require.Equal(t, []string{conn.LocalAddr().String(), at.Name(), served}, []string{x.Client.String(), x.EntryHost, x.ServingHost})
 		require.True(t, x.Why.Known)
 		require.Len(t, x.Why.Candidates, len(s.hosts))
 		if served != at.Name() {
-			handed++
+			redirected++
 		}
 	}
-	require.Positive(t, handed)
-	t.Logf("200 of 200 are right, %d of them handed over", handed)
+	require.Positive(t, redirected)
+	t.Logf("200 of 200 are right, %d of them handed over", redirected)
 }
 
 // explain asks a host about a connection.
@@ -163,8 +163,8 @@ func (h *siteHost) explain(conn net.Conn) (x explanation) {
 	return x
 }
 
-// without waits until the others serve no connections that were dialled at a host that has left.
-func (s *four) without(left *siteHost) {
+// awaitRemoval waits until the others serve no connections that were dialled at a host that has left.
+func (s *fourHosts) awaitRemoval(left *siteHost) {
 	for _, h := range s.hosts {
 		stay := 0
 		for _, conn := range s.conns[h.Name()] {
@@ -173,21 +173,21 @@ func (s *four) without(left *siteHost) {
 			}
 		}
 		if h != left {
-			h.awaits(`carom_connections{service="web"}`, float64(stay))
+			h.awaitMetric(`carom_connections{service="web"}`, float64(stay))
 		}
 	}
 }
 
-// end closes the connections that a host serves.
-func (s *four) end(served string) {
+// closeServedBy closes the connections that a host serves.
+func (s *fourHosts) closeServedBy(served string) {
 	for _, conn := range s.conns[served] {
 		conn.Close()
 	}
 	delete(s.conns, served)
 }
 
-// scene makes the first host serve more connections than the others, so that it hands over the last one.
-func (s *four) scene() {
+// loadFirstHost makes the first host serve more connections than the others, so that it hands over the last one.
+func (s *fourHosts) loadFirstHost() {
 	h1, others := s.hosts[0], s.hosts[1:]
 	for _, h := range others {
 		for range 2 {
@@ -196,7 +196,7 @@ func (s *four) scene() {
 		}
 		h1.command("drain " + h.Name())
 	}
-	h1.awaits(`carom_peers{state="draining"}`, 3)
+	h1.awaitMetric(`carom_peers{state="draining"}`, 3)
 	s.awaitPolicy("draining")
 	require.Eventually(s.t, func() bool {
 		asked, _ := s.open(h1, 0)
@@ -211,9 +211,9 @@ func (s *four) scene() {
 	}
 	for _, h := range others {
 		h1.command("undrain " + h.Name())
-		h1.awaits(fmt.Sprintf(`carom_peer_connections{peer=%q,service="web"}`, h.Name()), 2)
+		h1.awaitMetric(fmt.Sprintf(`carom_peer_connections{peer=%q,service="web"}`, h.Name()), 2)
 	}
-	h1.awaits(`carom_peers{state="up"}`, 3)
+	h1.awaitMetric(`carom_peers{state="up"}`, 3)
 	s.awaitPolicy("up")
 	_, served := s.open(h1, 50123)
 	require.NotEqual(s.t, "h1", served)
@@ -221,7 +221,7 @@ func (s *four) scene() {
 
 // awaitPolicy waits until the first host's policy sees all others in a state, with fresh counts if they are
 // eligible. It learns that later than the metrics do.
-func (s *four) awaitPolicy(state string) {
+func (s *fourHosts) awaitPolicy(state string) {
 	h1 := s.hosts[0]
 	require.Eventually(s.t, func() bool {
 		conn, _ := s.open(h1, 0)
@@ -233,8 +233,8 @@ func (s *four) awaitPolicy(state string) {
 	}, limit, 10*time.Millisecond)
 }
 
-// prints returns the output of a command on the first host.
-func (s *four) prints(name, args string) string {
+// outputOf returns the output of a command on the first host.
+func (s *fourHosts) outputOf(name, args string) string {
 	h := s.hosts[0]
 	switch name {
 	case "run":
@@ -246,9 +246,9 @@ func (s *four) prints(name, args string) string {
 	case "version":
 		return h.mustCall(args)
 	case "remove": // only forget may follow
-		s.explains()
+		s.requireExplanations()
 		h.stop()
-		defer s.without(h)
+		defer s.awaitRemoval(h)
 		return h.mustCall(args + " --config " + h.config)
 	case "forget":
 		failed, other := s.hosts[3], s.hosts[1]
@@ -256,7 +256,7 @@ func (s *four) prints(name, args string) string {
 		other.awaitState(failed, "missing", "dead")
 		return other.command(args)
 	case "drain":
-		defer time.AfterFunc(2*time.Second, func() { s.end("h3") }).Stop()
+		defer time.AfterFunc(2*time.Second, func() { s.closeServedBy("h3") }).Stop()
 	}
 	return h.command(args)
 }

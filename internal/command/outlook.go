@@ -20,13 +20,13 @@ import (
 )
 
 const (
-	// The connections are counted every outlookSample. Their mean over each outlookStep is kept for
-	// outlookPast.
-	outlookSample = time.Minute
-	outlookStep   = 10 * time.Minute
-	outlookPast   = 8 * 7 * 24 * time.Hour
-	// outlookHours is the number of hours in a forecast. All must fit on a small screen.
-	outlookHours = 5
+	// The connections are counted every forecastSample. Their mean over each forecastStep is kept for
+	// forecastHistory.
+	forecastSample  = time.Minute
+	forecastStep    = 10 * time.Minute
+	forecastHistory = 8 * 7 * 24 * time.Hour
+	// forecastHours is the number of hours in a forecast. All must fit on a small screen.
+	forecastHours = 5
 	// The log warns when the probability of an overload within a day reaches fullChance.
 	fullChance = 0.05
 )
@@ -54,55 +54,55 @@ type hourView struct {
 	Band95 [2]float64 `json:"band95"`
 }
 
-// An outlook predicts the load of this host's services from their history.
-type outlook struct {
+// An forecaster predicts the load of this host's services from their history.
+type forecaster struct {
 	folder string // where the past is stored; empty: only in memory
 	log    *slog.Logger
 
 	mu       sync.Mutex
 	capacity map[string]int // in connections, by service
-	services map[string]*prospect
+	services map[string]*serviceForecast
 }
 
-// A prospect holds a service's history, which only run uses, and its forecast.
-type prospect struct {
+// A serviceForecast holds a service's history, which only run uses, and its forecast.
+type serviceForecast struct {
 	series     *forecast.Series
 	file       string // empty for none
 	step       time.Time
 	sum, count int // of the samples of this step
 	model      *forecast.Model
-	learned    time.Time
+	trained    time.Time
 
 	expected *forecast.Forecast // nil for the first days
 	hours    []hourView         // of the next hours
 	full     time.Time          // when the capacity is reached; zero if not within a day
 }
 
-func newOutlook(s *settings, log *slog.Logger) *outlook {
-	return &outlook{folder: s.state, log: log, capacity: s.capacity, services: make(map[string]*prospect)}
+func newForecaster(s *settings, log *slog.Logger) *forecaster {
+	return &forecaster{folder: s.state, log: log, capacity: s.capacity, services: make(map[string]*serviceForecast)}
 }
 
-// limit sets the capacities.
-func (o *outlook) limit(capacity map[string]int) {
+// setCapacities sets the capacities.
+func (o *forecaster) setCapacities(capacity map[string]int) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.capacity = capacity
 }
 
 // run follows the services until ctx is done.
-func (o *outlook) run(ctx context.Context, status func() node.Status) {
-	tick := time.NewTicker(outlookSample)
+func (o *forecaster) run(ctx context.Context, status func() node.Status) {
+	tick := time.NewTicker(forecastSample)
 	defer tick.Stop()
-	for thought := (time.Time{}); ; {
+	for updated := (time.Time{}); ; {
 		now := time.Now()
 		services := status().Services
 		for name, service := range services {
-			o.note(name, now, service.Conns)
+			o.addSample(name, now, service.Conns)
 		}
-		o.only(services)
-		if hour := now.Truncate(time.Hour); hour != thought {
-			o.think(ctx, now)
-			thought = hour
+		o.pruneServices(services)
+		if hour := now.Truncate(time.Hour); hour != updated {
+			o.updateForecasts(ctx, now)
+			updated = hour
 		}
 		select {
 		case <-tick.C:
@@ -112,25 +112,25 @@ func (o *outlook) run(ctx context.Context, status func() node.Status) {
 	}
 }
 
-// only forgets services that no longer exist. Their files stay.
-func (o *outlook) only(services map[string]node.ServiceStatus) {
+// pruneServices forgets services that no longer exist. Their files stay.
+func (o *forecaster) pruneServices(services map[string]node.ServiceStatus) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	maps.DeleteFunc(o.services, func(name string, _ *prospect) bool { _, there := services[name]; return !there })
+	maps.DeleteFunc(o.services, func(name string, _ *serviceForecast) bool { _, there := services[name]; return !there })
 }
 
-// note adds a sample of a service's connections.
-func (o *outlook) note(service string, now time.Time, conns int) {
+// addSample adds a sample of a service's connections.
+func (o *forecaster) addSample(service string, now time.Time, conns int) {
 	o.mu.Lock()
 	p := o.services[service]
 	o.mu.Unlock()
 	if p == nil {
-		p = o.recall(service, now)
+		p = o.loadHistory(service, now)
 		o.mu.Lock()
 		o.services[service] = p
 		o.mu.Unlock()
 	}
-	if step := now.Truncate(outlookStep); step != p.step {
+	if step := now.Truncate(forecastStep); step != p.step {
 		if p.count > 0 {
 			o.record(p, float64(p.sum)/float64(p.count))
 		}
@@ -140,7 +140,7 @@ func (o *outlook) note(service string, now time.Time, conns int) {
 }
 
 // record adds the mean of a step to the history, in memory and on disk.
-func (o *outlook) record(p *prospect, mean float64) {
+func (o *forecaster) record(p *serviceForecast, mean float64) {
 	if p.series.Add(p.step, mean) != nil || p.file == "" {
 		return // the clock has gone back by weeks, or there is no file
 	}
@@ -151,77 +151,77 @@ func (o *outlook) record(p *prospect, mean float64) {
 			err = closed
 		}
 	}
-	o.inMemory(p, err)
+	o.dropFileOnError(p, err)
 }
 
-// inMemory logs an error with a history file, and stops using that file.
-func (o *outlook) inMemory(p *prospect, err error) {
+// dropFileOnError logs an error with a history file, and stops using that file.
+func (o *forecaster) dropFileOnError(p *serviceForecast, err error) {
 	if err != nil {
 		o.log.Warn("the load history of a service is kept only in memory until the router restarts", "file", p.file, "err", err)
 		p.file = ""
 	}
 }
 
-// recall reads a service's history from its file, and removes old entries.
-func (o *outlook) recall(service string, now time.Time) *prospect {
-	series, err := forecast.NewSeries(now.Add(-outlookPast).Truncate(time.Hour), time.Hour, int(outlookPast/time.Hour)+1)
+// loadHistory reads a service's history from its file, and removes old entries.
+func (o *forecaster) loadHistory(service string, now time.Time) *serviceForecast {
+	series, err := forecast.NewSeries(now.Add(-forecastHistory).Truncate(time.Hour), time.Hour, int(forecastHistory/time.Hour)+1)
 	if err != nil {
 		panic(err) // the constants above are valid
 	}
-	p := &prospect{series: series}
+	p := &serviceForecast{series: series}
 	if o.folder == "" {
 		return p
 	}
 	p.file = filepath.Join(o.folder, url.PathEscape(service)+".load")
 	if err := os.MkdirAll(o.folder, 0o755); err != nil {
-		o.inMemory(p, err)
+		o.dropFileOnError(p, err)
 		return p
 	}
 	old, err := os.ReadFile(p.file)
 	if os.IsNotExist(err) {
 		return p
 	}
-	var kept strings.Builder
+	var recent strings.Builder
 	for lines := bufio.NewScanner(strings.NewReader(string(old))); lines.Scan(); {
 		var at int64
 		var mean float64
 		if n, _ := fmt.Sscanf(lines.Text(), "%d %g", &at, &mean); n == 2 && at <= now.Unix() && series.Add(time.Unix(at, 0), mean) == nil {
-			fmt.Fprintln(&kept, lines.Text())
+			fmt.Fprintln(&recent, lines.Text())
 		}
 	}
-	if err == nil && kept.Len() < len(old) {
-		if err = os.WriteFile(p.file+".new", []byte(kept.String()), 0o644); err == nil {
+	if err == nil && recent.Len() < len(old) {
+		if err = os.WriteFile(p.file+".new", []byte(recent.String()), 0o644); err == nil {
 			err = os.Rename(p.file+".new", p.file)
 		}
 	}
-	o.inMemory(p, err)
+	o.dropFileOnError(p, err)
 	return p
 }
 
-// think updates the forecasts. Once a day it also trains their models, which takes seconds.
-func (o *outlook) think(ctx context.Context, now time.Time) {
+// updateForecasts updates the forecasts. Once a day it also trains their models, which takes seconds.
+func (o *forecaster) updateForecasts(ctx context.Context, now time.Time) {
 	for name, p := range o.services { // only this goroutine changes the map
-		if now.Sub(p.learned) >= 24*time.Hour {
+		if now.Sub(p.trained) >= 24*time.Hour {
 			if m, err := forecast.Web().Learn(ctx, p.series); err == nil { // otherwise there is too little data
-				p.model, p.learned = m, now
+				p.model, p.trained = m, now
 			}
 		}
 		if p.model == nil {
 			continue
 		}
 		if f, err := p.model.Fit(p.series); err == nil {
-			o.expect(name, p, f, now)
+			o.storeForecast(name, p, f, now)
 		}
 	}
 }
 
-// expect stores a forecast, and warns if the service will reach its capacity.
-func (o *outlook) expect(name string, p *prospect, f *forecast.Forecast, now time.Time) {
+// storeForecast stores a forecast, and warns if the service will reach its capacity.
+func (o *forecaster) storeForecast(name string, p *serviceForecast, f *forecast.Forecast, now time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	before, capacity := p.full, o.capacity[name]
 	p.expected, p.full, p.hours = f, time.Time{}, nil // a new slice, since others may still read the old one
-	for i := range outlookHours {
+	for i := range forecastHours {
 		start := now.Truncate(time.Hour).Add(time.Duration(i) * time.Hour)
 		e := f.At(start)
 		p.hours = append(p.hours, hourView{start.UTC(), e.Mean, e.Band80, e.Band95})
@@ -236,7 +236,7 @@ func (o *outlook) expect(name string, p *prospect, f *forecast.Forecast, now tim
 }
 
 // view returns the forecast of a service.
-func (o *outlook) view(service string) forecastView {
+func (o *forecaster) view(service string) forecastView {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	v := forecastView{Capacity: o.capacity[service]}
@@ -247,12 +247,12 @@ func (o *outlook) view(service string) forecastView {
 }
 
 // Describe implements [prometheus.Collector].
-func (o *outlook) Describe(to chan<- *prometheus.Desc) { to <- descExpected; to <- descFull }
+func (o *forecaster) Describe(to chan<- *prometheus.Desc) { to <- descExpected; to <- descFull }
 
 // Collect implements [prometheus.Collector].
-func (o *outlook) Collect(to chan<- prometheus.Metric) { o.collect(sink(to), time.Now()) }
+func (o *forecaster) Collect(to chan<- prometheus.Metric) { o.collect(sink(to), time.Now()) }
 
-func (o *outlook) collect(out sink, now time.Time) {
+func (o *forecaster) collect(out sink, now time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for name, p := range o.services {

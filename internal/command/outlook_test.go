@@ -19,13 +19,13 @@ import (
 
 // After two weeks a router can forecast a service's daily peak, and warns before it. It still can after a
 // restart.
-func TestOutlook(t *testing.T) {
+func TestForecast(t *testing.T) {
 	skip.Long(t, "it learns from two weeks of load")
 	t.Parallel()
 	var said bytes.Buffer
 	log := slog.New(slog.NewTextHandler(&said, nil))
 	s := &settings{state: filepath.Join(t.TempDir(), "carom"), capacity: map[string]int{"a/b": 10_000}}
-	o := newOutlook(s, log)
+	o := newForecaster(s, log)
 	luck, now := 1., time.Date(2026, 3, 2, 0, 0, 0, 0, time.UTC)
 	random := rand.New(rand.NewPCG(1, 2))
 	load := func(at time.Time) float64 { // a peak at noon, with random noise in each hour
@@ -34,14 +34,14 @@ func TestOutlook(t *testing.T) {
 		}
 		return luck * (1000 - 500*math.Cos(2*math.Pi*at.Sub(now).Hours()/24))
 	}
-	o.think(t.Context(), now)
+	o.updateForecasts(t.Context(), now)
 	end := now.Add(14 * 24 * time.Hour)
 	for at := now; !at.After(end); at = at.Add(5 * time.Minute) {
-		o.note("a/b", at, int(load(at)))
+		o.addSample("a/b", at, int(load(at)))
 	}
-	values := func(o *outlook, at time.Time) map[string]float64 {
-		o.think(t.Context(), end)
-		return gathered(t, then{o, at})
+	values := func(o *forecaster, at time.Time) map[string]float64 {
+		o.updateForecasts(t.Context(), end)
+		return gathered(t, collectorAt{o, at})
 	}
 	noon := end.Add(12 * time.Hour)
 	first := values(o, noon)
@@ -53,10 +53,10 @@ func TestOutlook(t *testing.T) {
 	seen := o.view("a/b")
 	require.Equal(t, 10_000, seen.Capacity)
 	require.Zero(t, seen.Full)
-	require.Len(t, seen.Hours, outlookHours)
+	require.Len(t, seen.Hours, forecastHours)
 	require.Equal(t, end, seen.Hours[0].Start)
 	require.InDelta(t, 500, seen.Hours[0].Mean, 100)
-	require.Greater(t, seen.Hours[outlookHours-1].Mean, seen.Hours[0].Mean+200, "towards noon")
+	require.Greater(t, seen.Hours[forecastHours-1].Mean, seen.Hours[0].Mean+200, "towards noon")
 	require.Zero(t, o.view("another"))
 
 	file := filepath.Join(s.state, "a%2Fb.load")
@@ -66,8 +66,8 @@ func TestOutlook(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, append([]byte("7 1\n"), append(text, "177"...)...), 0o600)) // too old, and cut off
 
 	s.capacity["a/b"] = 1400
-	again := newOutlook(s, log)
-	again.note("a/b", end, 500)
+	again := newForecaster(s, log)
+	again.addSample("a/b", end, 500)
 	second := values(again, noon)
 	require.InDelta(t, first["mean"], second["mean"], 1)
 	require.InDelta(t, float64(noon.Unix()), second[""], 4*3600, "when it is full")
@@ -81,29 +81,29 @@ func TestOutlook(t *testing.T) {
 }
 
 // If the history cannot be written, the log says so once, and it stays in memory.
-func TestOutlookWithoutDisk(t *testing.T) {
+func TestForecastWithoutDisk(t *testing.T) {
 	t.Parallel()
 	var said bytes.Buffer
 	file := filepath.Join(t.TempDir(), "file")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
-	o := newOutlook(&settings{state: file}, slog.New(slog.NewTextHandler(&said, nil)))
+	o := newForecaster(&settings{state: file}, slog.New(slog.NewTextHandler(&said, nil)))
 	for i := range 5 {
-		o.note("web", time.Now().Add(time.Duration(i)*outlookStep), 1)
+		o.addSample("web", time.Now().Add(time.Duration(i)*forecastStep), 1)
 	}
 	require.Equal(t, 1, strings.Count(said.String(), "\n"), said.String())
 	require.Contains(t, said.String(), file)
 }
 
-// then collects an outlook as of a given time.
-type then struct {
-	*outlook
+// collectorAt collects an outlook as of a given time.
+type collectorAt struct {
+	*forecaster
 	at time.Time
 }
 
-func (o then) Collect(to chan<- prometheus.Metric) { o.collect(to, o.at) }
+func (o collectorAt) Collect(to chan<- prometheus.Metric) { o.collect(to, o.at) }
 
 // gathered returns metrics by their value label, "" for those without.
-func gathered(t *testing.T, o then) map[string]float64 {
+func gathered(t *testing.T, o collectorAt) map[string]float64 {
 	t.Helper()
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(o)

@@ -123,7 +123,7 @@ func (d *debian) files() (all []string) {
 	}))
 	users, err := os.ReadFile(filepath.Join(d.root, "etc/passwd"))
 	require.NoError(d.t, err)
-	return append(all, string(users), d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.wiring())
+	return append(all, string(users), d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.kernelState())
 }
 
 // The test installs the Debian package, configures it with three lines, upgrades it while a hundred connections
@@ -146,22 +146,22 @@ func TestPackage(t *testing.T) {
 		fmt.Appendf(nil, "datapath: bpf\naddr: %v\nservices: [{name: web, port: 80}]\n%s", d.Addr4(), keys), 0o644))
 	d.do("systemctl", "start", "carom-guard", "carom")
 	d.awaitPeers(1)
-	d.awaits(`carom_peer_path_ok{peer="b",service="web"}`, 1)
+	d.awaitMetric(`carom_peer_path_ok{peer="b",service="web"}`, 1)
 	d.do("systemctl", "reload", "carom")
-	d.awaits(`carom_config_reloads_total{result="success"}`, 2)
+	d.awaitMetric(`carom_config_reloads_total{result="success"}`, 2)
 
-	conns := s.hundred(t, d.siteHost)
+	conns := s.openHundred(t, d.siteHost)
 	first := d.do("carom", "version")
 	upgraded := make(chan struct{})
 	asked := make(chan error)
-	go func() { asked <- askUntil(upgraded, conns) }()
+	go func() { asked <- requestUntil(upgraded, conns) }()
 	d.install(filepath.Join(folder, "2.deb"))
 	d.awaitPeers(1)
 	close(upgraded)
 	require.NoError(t, <-asked)
 	second := strings.TrimSpace(d.do("carom", "version"))
 	require.NotEqual(t, strings.TrimSpace(first), second)
-	d.awaits(fmt.Sprintf("carom_build_info{version=%q}", second), 1)
+	d.awaitMetric(fmt.Sprintf("carom_build_info{version=%q}", second), 1)
 
 	d.do("systemctl", "kill", "--signal=QUIT", "carom") // it ends with status 2, as after a panic
 	require.Eventually(t, func() bool {
@@ -173,15 +173,15 @@ func TestPackage(t *testing.T) {
 	require.Equal(t, before, d.files())
 }
 
-// hundred opens a hundred connections to a host, of which others serve some.
-func (s *site) hundred(t *testing.T, h *siteHost) (conns []*kept) {
+// openHundred opens a hundred connections to a host, of which others serve some.
+func (s *site) openHundred(t *testing.T, h *siteHost) (conns []*keepAliveConn) {
 	served := make(map[string]int)
 	for range 100 {
 		conn, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(h.Addr4(), 80).String())
 		require.NoError(t, err)
 		t.Cleanup(func() { conn.Close() })
-		k := &kept{Conn: conn, in: bufio.NewReader(conn)}
-		k.served, err = k.answer()
+		k := &keepAliveConn{Conn: conn, in: bufio.NewReader(conn)}
+		k.served, err = k.request()
 		require.NoError(t, err)
 		conns = append(conns, k)
 		served[k.served]++
@@ -191,8 +191,8 @@ func (s *site) hundred(t *testing.T, h *siteHost) (conns []*kept) {
 	return conns
 }
 
-// askUntil asks on all connections again and again, the last time after ended.
-func askUntil(ended <-chan struct{}, conns []*kept) error {
+// requestUntil asks on all connections again and again, the last time after ended.
+func requestUntil(ended <-chan struct{}, conns []*keepAliveConn) error {
 	for last := false; !last; {
 		select {
 		case <-ended:
@@ -200,7 +200,7 @@ func askUntil(ended <-chan struct{}, conns []*kept) error {
 		case <-time.After(20 * time.Millisecond): // nginx ends a connection after 1,000 requests
 		}
 		for _, k := range conns {
-			if err := k.ask(); err != nil {
+			if err := k.check(); err != nil {
 				return err
 			}
 		}

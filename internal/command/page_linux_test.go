@@ -22,7 +22,7 @@ func TestPage(t *testing.T) {
 	skip.Long(t, "it needs a browser and four hosts")
 	path := skip.Without(t, "chromium")
 	t.Parallel()
-	s := newFour(t)
+	s := newFourHosts(t)
 	for range 20 {
 		s.open(s.hosts[0], 0)
 	}

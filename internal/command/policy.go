@@ -14,50 +14,50 @@ import (
 // shared.
 const sampleMask = 1<<4 - 1
 
-// watched is a policy whose decisions are remembered, and some of them timed.
-type watched struct {
+// recordingPolicy is a policy whose decisions are remembered, and some of them timed.
+type recordingPolicy struct {
 	lb.Policy
 	service string
-	made    *choices
+	choices *choiceLog
 	seconds prometheus.Observer
 }
 
 // Build implements lb.Policy.
-func (w watched) Build(s *lb.Snapshot) lb.Picker {
-	return &watchedPicker{w.Policy.Build(s), w, newScenery(w.service, w.Policy, s), s.Hosts}
+func (w recordingPolicy) Build(s *lb.Snapshot) lb.Picker {
+	return &recordingPicker{w.Policy.Build(s), w, summarizeSnapshot(w.service, w.Policy, s), s.Hosts}
 }
 
-type watchedPicker struct {
+type recordingPicker struct {
 	lb.Picker
-	watched
-	scene *scenery
-	hosts []lb.Host
+	recordingPolicy
+	summary *snapshotSummary
+	hosts   []lb.Host
 }
 
 // Pick implements lb.Picker.
-func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
+func (p *recordingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if f.Conn&sampleMask != 0 {
 		c := p.Picker.Pick(f, now)
-		p.made.add(p.scene, p.hosts, f, now, c)
+		p.choices.add(p.summary, p.hosts, f, now, c)
 		return c
 	}
 	began := time.Now()
 	c := p.Picker.Pick(f, now)
 	p.seconds.Observe(time.Since(began).Seconds())
-	p.made.add(p.scene, p.hosts, f, now, c)
+	p.choices.add(p.summary, p.hosts, f, now, c)
 	return c
 }
 
 // LocalQuota implements lb.QuotaPicker. It remembers what the policy saw, since the kernel tells nobody of the connections
 // that it keeps.
-func (p *watchedPicker) LocalQuota() int {
-	keeper, isKeeper := p.Picker.(lb.QuotaPicker)
-	if !isKeeper {
+func (p *recordingPicker) LocalQuota() int {
+	picker, hasQuota := p.Picker.(lb.QuotaPicker)
+	if !hasQuota {
 		return 0
 	}
-	n := keeper.LocalQuota()
+	n := picker.LocalQuota()
 	if n > 1 { // the first is the connection that was just chosen for
-		p.made.addQuota(p.scene, p.hosts)
+		p.choices.addQuota(p.summary, p.hosts)
 	}
 	return n
 }
@@ -68,22 +68,22 @@ type parsedPolicy struct {
 	policy lb.Policy
 }
 
-// watch wraps the policies of the settings in watched ones. It keeps the policies in use whose
+// wrapPolicies wraps the policies of the settings in watched ones. It keeps the policies in use whose
 // text has not changed, since some keep state.
-func (r *router) watch(s *settings) map[string]parsedPolicy {
+func (r *router) wrapPolicies(s *settings) map[string]parsedPolicy {
 	next := make(map[string]parsedPolicy)
 	for i := range s.Services {
 		service := &s.Services[i]
-		kept, known := r.policies[service.Name]
-		if spec := s.policies[service.Name]; !known || kept.spec != spec {
+		current, known := r.policies[service.Name]
+		if spec := s.policies[service.Name]; !known || current.spec != spec {
 			policy := service.Policy
 			if policy == nil {
 				policy = policies.LeastConnections{}
 			}
-			kept = parsedPolicy{spec, watched{policy, service.Name, &r.choices, &r.history.timing}}
+			current = parsedPolicy{spec, recordingPolicy{policy, service.Name, &r.choices, &r.history.timing}}
 		}
-		next[service.Name] = kept
-		service.Policy = kept.policy
+		next[service.Name] = current
+		service.Policy = current.policy
 	}
 	return next
 }

@@ -25,11 +25,11 @@ func (s *settings) checkPorts() {
 	port := s.reportPort()
 	for i, to := range s.Report {
 		if cmp.Or(to.Port(), port) != port {
-			s.refuse(cmp.Or(s.doc.origins[setting.Item("peers", i)], "peers"), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
+			s.failField(cmp.Or(s.doc.origins[setting.Item("peers", i)], "peers"), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
 		}
 	}
 	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {
-		s.refuse("report_port", "%d is a port of service %q, but gossip needs it for TCP: choose another on all hosts, or change the service's", port, name)
+		s.failField("report_port", "%d is a port of service %q, but gossip needs it for TCP: choose another on all hosts, or change the service's", port, name)
 	}
 	streams := []netip.AddrPort{netip.AddrPortFrom(s.Addr, s.tunnelPort())}
 	if s.Transport != nil {
@@ -40,7 +40,7 @@ func (s *settings) checkPorts() {
 		streams = append(streams, s.dns.at(s.Addr))
 	}
 	if network.Overlaps(s.http, streams...) {
-		s.refuse("http", "%v has the port of tunnel_port, report_port or dns: choose another port or address", s.http)
+		s.failField("http", "%v has the port of tunnel_port, report_port or dns: choose another port or address", s.http)
 	}
 }
 
@@ -49,19 +49,19 @@ func (s *settings) checkPorts() {
 func (s *settings) checkDNSPort(at netip.AddrPort) {
 	const choose = "choose another port or address with listen"
 	if name, ok := s.serviceAt(at.Port(), 0); ok {
-		s.refuse("dns.listen", "port %d is a port of service %q: %s", at.Port(), name, choose)
+		s.failField("dns.listen", "port %d is a port of service %q: %s", at.Port(), name, choose)
 	}
 	own := at.Addr().IsUnspecified() || at.Addr().Unmap() == s.Addr
 	if at.Port() == s.reportPort() && (own || s.Transport == nil) {
-		s.refuse("dns.listen", "%v has the port of report_port: %s", at, choose)
+		s.failField("dns.listen", "%v has the port of report_port: %s", at, choose)
 	}
 	if at.Port() == s.tunnelPort() && own {
-		s.refuse("dns.listen", "%v has the port of tunnel_port: %s", at, choose)
+		s.failField("dns.listen", "%v has the port of tunnel_port: %s", at, choose)
 	}
 }
 
-// refuse adds an error, with the line of the field or of its section, if the file has either.
-func (s *settings) refuse(field, format string, args ...any) {
+// failField adds an error, with the line of the field or of its section, if the file has either.
+func (s *settings) failField(field, format string, args ...any) {
 	s.doc.errs = append(s.doc.errs, fmt.Errorf("%s: %s: %s", s.doc.place(field), field, fmt.Sprintf(format, args...)))
 }
 

@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// isProgram returns an error unless the path names an executable program.
-func isProgram(path string) error {
+// checkProgram returns an error unless the path names an executable program.
+func checkProgram(path string) error {
 	if !filepath.IsAbs(path) {
 		return errors.New("give the absolute path of a program, such as /etc/carom/move")
 	}
@@ -91,9 +91,9 @@ type program struct {
 // run runs the program. When ctx is done, it kills the program and everything that it has started:
 // otherwise they could still move an address away from its next holder.
 func (p *program) run(ctx context.Context) error {
-	var said ending
+	var output tailBuffer
 	cmd := exec.CommandContext(ctx, p.path, p.args...)
-	cmd.Stdout, cmd.Stderr = &said, &said
+	cmd.Stdout, cmd.Stderr = &output, &output
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = time.Second // for background processes that keep its output open
@@ -111,7 +111,7 @@ func (p *program) run(ctx context.Context) error {
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	return &programError{fmt.Errorf("%s %s: %w", p.path, p.about, err), said.lines()}
+	return &programError{fmt.Errorf("%s %s: %w", p.path, p.about, err), output.lines()}
 }
 
 // A programError says how a program has failed. Its text lacks the output, which may have secrets, so that no
@@ -124,19 +124,19 @@ type programError struct {
 func (e *programError) Unwrap() error { return e.error }
 
 // The last lines of a program's output say why it failed.
-const maxSaid, saidLines = 1024, 3
+const maxOutput, outputLines = 1024, 3
 
-// An ending keeps the end of what is written to it.
-type ending []byte
+// An tailBuffer keeps the end of what is written to it.
+type tailBuffer []byte
 
-func (e *ending) Write(b []byte) (int, error) {
+func (e *tailBuffer) Write(b []byte) (int, error) {
 	all := append(*e, b...)
-	*e = append((*e)[:0], all[max(0, len(all)-maxSaid):]...)
+	*e = append((*e)[:0], all[max(0, len(all)-maxOutput):]...)
 	return len(b), nil
 }
 
 // lines returns the last lines, joined to one.
-func (e ending) lines() string {
+func (e tailBuffer) lines() string {
 	lines := strings.Split(strings.TrimSpace(string(e)), "\n")
-	return strings.Join(lines[max(0, len(lines)-saidLines):], "; ")
+	return strings.Join(lines[max(0, len(lines)-outputLines):], "; ")
 }

@@ -48,8 +48,8 @@ scrape_configs: [{job_name: carom, static_configs: [{targets: [%s]}]}]
 	return &monitor{t, s.client}
 }
 
-// ask asks the API, and has its data.
-func (m *monitor) ask(path string, data any) error {
+// get asks the API, and has its data.
+func (m *monitor) get(path string, data any) error {
 	text, err := get(httpClient(m.on), monitorAt, "/api/v1/"+path)
 	if err != nil {
 		return err
@@ -57,14 +57,14 @@ func (m *monitor) ask(path string, data any) error {
 	return json.Unmarshal([]byte(text), &struct{ Data any }{data})
 }
 
-// finds waits until an expression has a value, and returns the labels of one.
-func (m *monitor) finds(expression string) map[string]string {
+// awaitValue waits until an expression has a value, and returns the labels of one.
+func (m *monitor) awaitValue(expression string) map[string]string {
 	m.t.Helper()
 	var found struct {
 		Result []struct{ Metric map[string]string }
 	}
 	require.Eventually(m.t, func() bool {
-		return m.ask("query?query="+url.QueryEscape(expression), &found) == nil && len(found.Result) > 0
+		return m.get("query?query="+url.QueryEscape(expression), &found) == nil && len(found.Result) > 0
 	}, limit, 50*time.Millisecond, "%s has a value", expression)
 	return found.Result[0].Metric
 }
@@ -74,7 +74,7 @@ func (m *monitor) alerts() (expressions []string) {
 	type rule struct{ Query, Health string }
 	require.Eventually(m.t, func() bool {
 		var all struct{ Groups []struct{ Rules []rule } }
-		if m.ask("rules", &all) != nil || len(all.Groups) == 0 {
+		if m.get("rules", &all) != nil || len(all.Groups) == 0 {
 			return false
 		}
 		expressions = nil
@@ -93,14 +93,14 @@ func (m *monitor) alerts() (expressions []string) {
 func plots(t *testing.T) map[string]string {
 	text, err := os.ReadFile("../../examples/carom/dist/dashboard.json")
 	require.NoError(t, err)
-	var board struct {
+	var dashboard struct {
 		Panels []struct {
 			Targets []struct{ Expr, LegendFormat string }
 		}
 	}
 	legends := make(map[string]string)
-	require.NoError(t, json.Unmarshal(text, &board))
-	for _, p := range board.Panels {
+	require.NoError(t, json.Unmarshal(text, &dashboard))
+	for _, p := range dashboard.Panels {
 		for _, target := range p.Targets {
 			legends[strings.NewReplacer("$__rate_interval", "10s", "$service", ".*").Replace(target.Expr)] = target.LegendFormat
 		}
@@ -125,7 +125,7 @@ func TestPrometheus(t *testing.T) {
 			if strings.Contains(plot, "up{") != ofFailures {
 				continue
 			}
-			labels := m.finds(plot)
+			labels := m.awaitValue(plot)
 			for _, label := range regexp.MustCompile(`{{(\w+)}}`).FindAllStringSubmatch(legend, -1) {
 				require.Contains(t, labels, label[1], plot)
 			}
@@ -135,10 +135,10 @@ func TestPrometheus(t *testing.T) {
 	metric := regexp.MustCompile(`\b(carom_\w+|up)(\{[^}]*\})?`)
 	for _, alert := range m.alerts() { // has no value while all is well, but what it looks at does
 		for _, name := range metric.FindAllString(alert, -1) {
-			m.finds(name)
+			m.awaitValue(name)
 		}
 	}
 	s.hosts[1].stop()
 	findPlots(true)
-	m.finds(fmt.Sprintf(`ALERTS{alertname="CaromRouterDown", instance="%v:6090"}`, s.hosts[1].Addr4()))
+	m.awaitValue(fmt.Sprintf(`ALERTS{alertname="CaromRouterDown", instance="%v:6090"}`, s.hosts[1].Addr4()))
 }

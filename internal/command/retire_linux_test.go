@@ -15,28 +15,28 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
 
-// An exodus is a cluster that its last host leaves, in one way or another.
-type exodus struct {
+// An departure is a cluster that its last host leaves, in one way or another.
+type departure struct {
 	*site
 	t        *testing.T
 	leaver   *siteHost
 	others   []*siteHost
 	addrs    []netip.Addr // the leaver's
 	settings map[*siteHost]string
-	logs     map[*siteHost]*record
-	asker    *neighbour.Proxy // the client's
+	logs     map[*siteHost]*syncBuffer
+	speaker  *neighbour.Proxy // the client's
 }
 
-// newExodus starts a cluster. The configurations are those of siteHost.settings with a pin folder, after edit.
-func newExodus(t *testing.T, edit func(string) string, names ...string) *exodus {
+// newDeparture starts a cluster. The configurations are those of siteHost.settings with a pin folder, after edit.
+func newDeparture(t *testing.T, edit func(string) string, names ...string) *departure {
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
-	e := &exodus{site: newSiteOf(t, names...), t: t, settings: map[*siteHost]string{}, logs: map[*siteHost]*record{}}
+	e := &departure{site: newSiteOf(t, names...), t: t, settings: map[*siteHost]string{}, logs: map[*siteHost]*syncBuffer{}}
 	e.others, e.leaver = e.hosts[:len(names)-1], e.hosts[len(names)-1]
 	e.addrs = []netip.Addr{e.leaver.Addr4(), e.leaver.Addr6()}
 	pins := bpfFolder(t)
 	for _, h := range e.hosts {
-		e.logs[h] = new(record)
+		e.logs[h] = new(syncBuffer)
 		h.log = e.logs[h]
 		e.settings[h] = edit(strings.Replace(h.settings(""), `pin: ""`, "max_flows: 1024\npin: "+pins+h.Name(), 1))
 		h.run(e.settings[h])
@@ -49,11 +49,11 @@ func newExodus(t *testing.T, edit func(string) string, names ...string) *exodus 
 		}
 	})
 	require.NoError(t, e.client.Do(func() (err error) {
-		e.asker, err = neighbour.Open(neighbour.Config{Interface: "eth0"})
+		e.speaker, err = neighbour.Open(neighbour.Config{Interface: "eth0"})
 		return err
 	}))
 	ended := make(chan error)
-	go func() { ended <- e.asker.Run(t.Context()) }()
+	go func() { ended <- e.speaker.Run(t.Context()) }()
 	t.Cleanup(func() { require.NoError(t, <-ended) })
 	for _, h := range e.hosts {
 		h.awaitPeers(len(e.others))
@@ -80,13 +80,13 @@ func (h *siteHost) awaitState(other *siteHost, states ...string) {
 }
 
 // remove stops the leaver's router and retires it.
-func (e *exodus) remove() {
+func (e *departure) remove() {
 	e.leaver.stop()
 	require.Equal(e.t, "Nothing is left of a router on this host.\n", e.leaver.mustCall("remove --config "+e.leaver.config))
 }
 
 // awaitTakeover waits until clients are served at the leaver's addresses, and returns who answers there.
-func (e *exodus) awaitTakeover() (standby *siteHost) {
+func (e *departure) awaitTakeover() (standby *siteHost) {
 	e.t.Helper()
 	require.Eventually(e.t, func() bool {
 		i := slices.IndexFunc(e.others, func(h *siteHost) bool {
@@ -109,7 +109,7 @@ func (e *exodus) awaitTakeover() (standby *siteHost) {
 }
 
 // nudge makes the client's kernel look for an address, by a datagram to the discard port.
-func (e *exodus) nudge(a netip.Addr) {
+func (e *departure) nudge(a netip.Addr) {
 	if c, err := e.client.DialContext(e.t.Context(), "udp", netip.AddrPortFrom(a, 9).String()); err == nil {
 		_, _ = c.Write(nil)
 		c.Close()
@@ -117,7 +117,7 @@ func (e *exodus) nudge(a netip.Addr) {
 }
 
 // leadsTo reports whether the client's kernel sends the packets for an address to a host.
-func (e *exodus) leadsTo(a netip.Addr, h *lab.Host) bool {
+func (e *departure) leadsTo(a netip.Addr, h *lab.Host) bool {
 	eth0, err := h.Netlink().LinkByName("eth0")
 	known, _ := e.client.Netlink().NeighList(0, netlink.FAMILY_ALL)
 	return err == nil && slices.ContainsFunc(known, func(n netlink.Neigh) bool {
@@ -126,20 +126,20 @@ func (e *exodus) leadsTo(a netip.Addr, h *lab.Host) bool {
 }
 
 // awaitRetired waits until no host knows the leaver, and nobody answers at its addresses.
-func (e *exodus) awaitRetired() {
+func (e *departure) awaitRetired() {
 	e.t.Helper()
 	for _, h := range e.others {
 		h.awaitState(e.leaver, "")
-		h.awaits("carom_takeovers", 0)
+		h.awaitMetric("carom_takeovers", 0)
 	}
 	require.Eventually(e.t, func() bool {
-		return !slices.ContainsFunc(e.addrs, func(a netip.Addr) bool { return e.asker.IsAddrInUse(e.t.Context(), a) })
+		return !slices.ContainsFunc(e.addrs, func(a netip.Addr) bool { return e.speaker.IsAddrInUse(e.t.Context(), a) })
 	}, limit, time.Millisecond, "nobody answers")
 }
 
 // requireLeftAlone switches the retired leaver off, and then another host. When that one has been taken over,
 // the leaver would have been, too.
-func (e *exodus) requireLeftAlone() {
+func (e *departure) requireLeftAlone() {
 	e.t.Helper()
 	retired, last := e.addrs, len(e.others)-1
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
@@ -149,7 +149,7 @@ func (e *exodus) requireLeftAlone() {
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitTakeover()
 	for _, a := range retired {
-		require.False(e.t, e.asker.IsAddrInUse(e.t.Context(), a), a)
+		require.False(e.t, e.speaker.IsAddrInUse(e.t.Context(), a), a)
 		for _, log := range e.logs {
 			require.NotRegexp(e.t, "address-taken.*"+a.String(), log.String())
 		}
@@ -169,7 +169,7 @@ func TestRemovedHostIsNotTakenOver(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e := newExodus(t, edit, "a", "b", "c", "d")
+			e := newDeparture(t, edit, "a", "b", "c", "d")
 			e.remove()
 			e.requireLeftAlone()
 			for _, log := range e.logs {
@@ -181,7 +181,7 @@ func TestRemovedHostIsNotTakenOver(t *testing.T) {
 
 // Routers that were away, and remember the host, hear of its retirement from the one that was told.
 func TestRetirementReachesStoppedRouters(t *testing.T) {
-	e := newExodus(t, adding(keys), "a", "b", "c", "d")
+	e := newDeparture(t, adding(keys), "a", "b", "c", "d")
 	away := e.others[:2]
 	for _, h := range away {
 		require.NoError(t, h.router.Process.Kill()) // so that its state stays pinned
@@ -199,7 +199,7 @@ func TestRetirementReachesStoppedRouters(t *testing.T) {
 }
 
 func TestRemoveSaysIfNobodyWasTold(t *testing.T) {
-	e := newExodus(t, adding(keys), "a", "b")
+	e := newDeparture(t, adding(keys), "a", "b")
 	for _, h := range e.hosts {
 		h.stop()
 	}
@@ -208,7 +208,7 @@ func TestRemoveSaysIfNobodyWasTold(t *testing.T) {
 
 // A host that is stopped and switched off may be rebooting. So it is taken over, until somebody knows better.
 func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
-	e := newExodus(t, adding(keys), "a", "b", "c")
+	e := newDeparture(t, adding(keys), "a", "b", "c")
 	out, err := e.others[0].call("forget c --socket " + e.others[0].socket())
 	require.Error(t, err)
 	require.Contains(t, out, "still reports")
@@ -226,7 +226,7 @@ func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
 }
 
 func TestTakeoverEndsAtItsLimit(t *testing.T) {
-	e := newExodus(t, adding(keys+"takeover_limit: 20s\n"), "a", "b", "c")
+	e := newDeparture(t, adding(keys+"takeover_limit: 20s\n"), "a", "b", "c")
 	require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitTakeover()
 	e.awaitRetired()
@@ -237,7 +237,7 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"while the router runs", "while the router is away"} {
 		t.Run(name, func(t *testing.T) {
-			e := newExodus(t, adding(keys), "a", "b", "c")
+			e := newDeparture(t, adding(keys), "a", "b", "c")
 			require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 			standby := e.awaitTakeover()
 			kill := func() { require.NoError(t, standby.router.Process.Kill()); _ = standby.router.Wait() }
@@ -259,31 +259,31 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 }
 
 // addMachine gives the leaver's addresses to a web server that has nothing to do with the cluster.
-func (e *exodus) addMachine() *lab.Host {
+func (e *departure) addMachine() *lab.Host {
 	host, err := e.lab.AddHost("new", netip.PrefixFrom(e.addrs[0], 24), netip.PrefixFrom(e.addrs[1], 64))
 	require.NoError(e.t, err)
 	h := &siteHost{Host: host, t: e.t, local: httpClient(host)}
 	h.startNginx(skip.Without(e.t, "nginx"))
-	e.hosts, e.logs[h] = append(e.hosts, h), new(record)
+	e.hosts, e.logs[h] = append(e.hosts, h), new(syncBuffer)
 	return host
 }
 
 // requireReaches waits until the takeover has ended, and the client has been referred to a machine. From then
 // on, all of its connections must arrive there, also if it has to ask who has the address.
-func (e *exodus) requireReaches(h *siteHost) {
+func (e *departure) requireReaches(h *siteHost) {
 	e.t.Helper()
 	for _, a := range e.addrs {
 		require.Eventually(e.t, func() bool { return e.leadsTo(a, h.Host) }, limit, 10*time.Millisecond, "%v is at the new machine", a)
 	}
 	for _, other := range e.others {
-		other.awaits("carom_takeovers", 0)
+		other.awaitMetric("carom_takeovers", 0)
 	}
 	for range 10 {
 		for _, a := range e.addrs {
 			body, err := get(httpClient(e.client), netip.AddrPortFrom(a, 80), "/")
 			require.NoError(e.t, err)
 			require.Equal(e.t, h.Name(), body)
-			mac, err := e.asker.Resolve(e.t.Context(), a)
+			mac, err := e.speaker.Resolve(e.t.Context(), a)
 			require.NoError(e.t, err)
 			eth0, err := h.Netlink().LinkByName("eth0")
 			require.NoError(e.t, err)

@@ -18,20 +18,20 @@ import (
 
 // A router is the running program.
 type router struct {
-	config  string
-	id      string // of this host
-	started time.Time
-	secret  string // gives full access by HTTP
-	log     *slog.Logger
-	opened  *settings // with which the router was started
-	node    *node.Node
-	dns     *nameServer
-	metrics *metrics
-	choices choices
-	diary   diary
-	history history
-	outlook *outlook
-	ended   atomic.Pointer[error] // why the node has ended; nil while it runs
+	config     string
+	id         string // of this host
+	started    time.Time
+	secret     string // gives full access by HTTP
+	log        *slog.Logger
+	initial    *settings // with which the router was started
+	node       *node.Node
+	dns        *nameServer
+	metrics    *metrics
+	choices    choiceLog
+	eventLog   eventLog
+	history    history
+	forecaster *forecaster
+	ended      atomic.Pointer[error] // why the node has ended; nil while it runs
 	// refusing is set if reports were refused recently.
 	refusing atomic.Bool
 
@@ -40,12 +40,12 @@ type router struct {
 }
 
 const (
-	// shutdownTime is how long running requests get to finish at shutdown.
-	shutdownTime = time.Second
-	// maxConns and idleTime limit the memory for HTTP clients: each connection takes about
+	// shutdownTimeout is how long running requests get to finish at shutdown.
+	shutdownTimeout = time.Second
+	// maxConns and idleTimeout limit the memory for HTTP clients: each connection takes about
 	// 30 KB.
-	maxConns = 64
-	idleTime = time.Minute
+	maxConns    = 64
+	idleTimeout = time.Minute
 )
 
 // serve runs a router until ctx is done. open creates the node.
@@ -71,42 +71,42 @@ func newRouter(config string, open opener, log *slog.Logger) (*router, error) {
 
 // openRouter is newRouter for settings that have been read.
 func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err error) {
-	r := &router{config: s.doc.file, opened: s, metrics: newMetrics(), started: time.Now(), secret: newSecret()}
-	r.log = slog.New(diarist{log.Handler(), &r.diary})
+	r := &router{config: s.doc.file, initial: s, metrics: newMetrics(), started: time.Now(), secret: newSecret()}
+	r.log = slog.New(eventHandler{log.Handler(), &r.eventLog})
 	r.history.timing.Observer = r.metrics.decisions
 	s.warn(r.log)
-	s.Logger, s.Resources, s.Handler = r.log, resources(), r.peerHandler()
-	r.policies = r.watch(s)
+	s.Logger, s.Resources, s.Handler = r.log, newResources(), r.peerHandler()
+	r.policies = r.wrapPolicies(s)
 	if s.socket != "" {
 		s.TemplateFile = s.socket + ".templates" // like a drain, they outlive the router but no reboot
 	}
-	s.BeforeAttach = func() error { return s.openDoors(nil) }
+	s.BeforeAttach = func() error { return s.openListeners(nil) }
 	if r.node, err = open(s.Config); err != nil {
-		s.doors.close()
+		s.listeners.close()
 		return nil, s.locate(err)
 	}
 	r.id = r.node.Status().ID
 	r.resumeDrain()
-	r.noteAddrs(s)
+	r.cacheAddrs(s)
 	if r.dns, err = s.newNameServer(r.node.Table()); err != nil {
 		return nil, err // it was validated
 	}
-	r.metrics.reloaded(nil)
-	r.metrics.follow(r.node, r.dns)
-	r.outlook = newOutlook(s, r.log)
-	r.metrics.registry.MustRegister(r.outlook)
+	r.metrics.countReload(nil)
+	r.metrics.registerNode(r.node, r.dns)
+	r.forecaster = newForecaster(s, r.log)
+	r.metrics.registry.MustRegister(r.forecaster)
 	return r, nil
 }
 
-func (r *router) noteAddrs(s *settings) {
-	if err := s.saveFound(); err != nil {
+func (r *router) cacheAddrs(s *settings) {
+	if err := s.saveAddrCache(); err != nil {
 		r.log.Warn("at the next boot, the guard will not know this host's addresses", "err", err)
 	}
 }
 
-// resources returns what this host reports besides its connections. The network is missing, since
+// newResources returns what this host reports besides its connections. The network is missing, since
 // virtual machines do not know its capacity.
-func resources() *resource.Registry {
+func newResources() *resource.Registry {
 	r := resource.NewRegistry()
 	for name, meter := range map[string]resource.Meter{
 		resource.CPU: resource.CPUs(), resource.Memory: resource.UsedMemory(), resource.Disk: resource.BusyDisk(""),
@@ -123,9 +123,9 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var others sync.WaitGroup
-	answering := r.answerAll(&others)
-	others.Go(func() { r.look(ctx) })
-	others.Go(func() { r.outlook.run(ctx, r.node.Status) })
+	servers := r.startServers(&others)
+	others.Go(func() { r.monitor(ctx) })
+	others.Go(func() { r.forecaster.run(ctx, r.node.Status) })
 	others.Go(func() { r.reloadOn(ctx, reload) })
 	for _, task := range append(tasks, r.dns.run) {
 		others.Go(func() {
@@ -140,9 +140,9 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 	}
 	r.ended.Store(&err)
 	cancel(nil)
-	quick, done := context.WithTimeout(context.WithoutCancel(ctx), shutdownTime)
+	quick, done := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
 	defer done()
-	for _, server := range answering {
+	for _, server := range servers {
 		if server.Shutdown(quick) != nil {
 			server.Close()
 		}
@@ -154,34 +154,34 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 	return err
 }
 
-// answerAll starts the servers for the socket and for HTTP.
-func (r *router) answerAll(running *sync.WaitGroup) (servers []*http.Server) {
+// startServers starts the servers for the socket and for HTTP.
+func (r *router) startServers(running *sync.WaitGroup) (servers []*http.Server) {
 	serve := func(ln net.Listener, h http.Handler) {
-		server := &http.Server{Handler: h, ReadHeaderTimeout: shutdownTime, IdleTimeout: idleTime}
+		server := &http.Server{Handler: h, ReadHeaderTimeout: shutdownTimeout, IdleTimeout: idleTimeout}
 		servers = append(servers, server)
 		running.Go(func() { _ = server.Serve(connlimit.Listener(ln, maxConns)) }) // ends by Shutdown
 	}
-	serve(r.opened.doors.socket, r.socketHandler())
-	if r.opened.doors.http != nil {
-		serve(r.opened.doors.http, r.httpHandler())
+	serve(r.initial.listeners.socket, r.socketHandler())
+	if r.initial.listeners.http != nil {
+		serve(r.initial.listeners.http, r.httpHandler())
 	}
 	return servers
 }
 
-// keyed reports whether the cluster has a key. This cannot change while the router runs.
-func (r *router) keyed() bool { return len(r.opened.Keys) > 0 }
+// hasKeys reports whether the cluster has a key. This cannot change while the router runs.
+func (r *router) hasKeys() bool { return len(r.initial.Keys) > 0 }
 
 // peerHandler answers questions from the routers of other hosts.
 func (r *router) peerHandler() http.Handler {
 	mux := http.NewServeMux()
-	askHost.handle(mux, r)
-	askFlows.handle(mux, r)
-	askDrain.handle(mux, r)
-	askEvents.handle(mux, r)
-	askHistory.handle(mux, r)
-	askDoctor.handle(mux, r)
-	askClock.handle(mux, r)
-	askPlacement.handle(mux, r)
+	hostRPC.register(mux, r)
+	flowsRPC.register(mux, r)
+	drainRPC.register(mux, r)
+	eventsRPC.register(mux, r)
+	historyRPC.register(mux, r)
+	doctorRPC.register(mux, r)
+	clockRPC.register(mux, r)
+	addressingRPC.register(mux, r)
 	return mux
 }
 
@@ -205,7 +205,7 @@ func (r *router) reloadOn(ctx context.Context, signals <-chan os.Signal) {
 func (r *router) reload() (err error) {
 	r.reloading.Lock()
 	defer r.reloading.Unlock()
-	defer func() { r.metrics.reloaded(err) }()
+	defer func() { r.metrics.countReload(err) }()
 	s, err := readSettings(r.config)
 	if err != nil {
 		return err
@@ -216,18 +216,18 @@ func (r *router) reload() (err error) {
 
 // apply puts valid settings in force. The caller holds reloading.
 func (r *router) apply(s *settings) error {
-	if err := s.follows(r.opened); err != nil {
+	if err := s.checkReloadable(r.initial); err != nil {
 		return err
 	}
-	policies := r.watch(s)
+	policies := r.wrapPolicies(s)
 	if err := r.node.Reconfigure(s.Config); err != nil {
 		return s.locate(err)
 	}
 	r.policies = policies
-	r.noteAddrs(s)
-	r.outlook.limit(s.capacity)
-	if r.opened.gossip == nil {
+	r.cacheAddrs(s)
+	r.forecaster.setCapacities(s.capacity)
+	if r.initial.gossip == nil {
 		return nil
 	}
-	return r.opened.gossip.SetSeeds(s.seeds)
+	return r.initial.gossip.SetSeeds(s.seeds)
 }

@@ -36,8 +36,8 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// A running is a router on a machine in memory, with HTTP on the loopback interface.
-type running struct {
+// A testRouter is a router on a machine in memory, with HTTP on the loopback interface.
+type testRouter struct {
 	*router
 	*machine
 	t    *testing.T
@@ -46,15 +46,15 @@ type running struct {
 	stop func() error
 }
 
-func start(t *testing.T, settings string) *running {
+func start(t *testing.T, settings string) *testRouter {
 	t.Helper()
-	r := &running{machine: newMachine(), t: t, hup: make(chan os.Signal)}
+	r := &testRouter{machine: newMachine(), t: t, hup: make(chan os.Signal)}
 	path := filepath.Join(t.TempDir(), "carom.yaml")
-	require.NoError(t, os.WriteFile(path, []byte(settings+doorsFor(path)), 0o600))
+	require.NoError(t, os.WriteFile(path, []byte(settings+listenersFor(path)), 0o600))
 	var err error
 	r.router, err = newRouter(path, r.open, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
-	r.url = "http://" + r.opened.doors.http.Addr().String()
+	r.url = "http://" + r.initial.listeners.http.Addr().String()
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- r.run(ctx, r.hup) }()
@@ -63,30 +63,30 @@ func start(t *testing.T, settings string) *running {
 	return r
 }
 
-// doorsFor returns settings with unique addresses for the router's API.
-func doorsFor(config string) string {
+// listenersFor returns settings with unique addresses for the router's API.
+func listenersFor(config string) string {
 	return "\nhttp: 127.0.0.1:0\nsocket: " + filepath.Join(filepath.Dir(config), "s") + "\n"
 }
 
-func (r *running) write(text string) {
+func (r *testRouter) write(text string) {
 	r.t.Helper()
-	require.NoError(r.t, os.WriteFile(r.config, []byte(text+doorsFor(r.config)), 0o600))
+	require.NoError(r.t, os.WriteFile(r.config, []byte(text+listenersFor(r.config)), 0o600))
 }
 
 // call runs a command with the router's socket.
-func (r *running) call(args string) (status int, out, errs string) {
+func (r *testRouter) call(args string) (status int, out, errs string) {
 	var o, e bytes.Buffer
-	status = Run(append(strings.Fields(args), "--socket", r.opened.socket), &o, &e)
+	status = Run(append(strings.Fields(args), "--socket", r.initial.socket), &o, &e)
 	return status, o.String(), e.String()
 }
 
-func (r *running) request(method, path string) (code int, body string) {
+func (r *testRouter) request(method, path string) (code int, body string) {
 	r.t.Helper()
 	return r.requestWith(method, path, "")
 }
 
 // requestWith sends a request with an Authorization header, like the page.
-func (r *running) requestWith(method, path, authorization string) (code int, body string) {
+func (r *testRouter) requestWith(method, path, authorization string) (code int, body string) {
 	r.t.Helper()
 	req, err := http.NewRequest(method, r.url+path, nil)
 	require.NoError(r.t, err)
@@ -104,7 +104,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 	r := start(t, goodSettings)
 	before := r.node.Status().Services
 	for i, tt := range badSettings {
-		r.write(string(bad(t, tt.old, tt.new)))
+		r.write(string(editedSettings(t, tt.old, tt.new)))
 		require.Error(t, r.reload(), tt.name)
 		require.Equal(t, before, r.node.Status().Services, tt.name)
 		require.EqualValues(t, i+1, counters(t, r.metrics.registry)["carom_config_reloads_total failure"])
@@ -130,7 +130,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 		{"{id: 1, ", "{id: 2, ", ":7: keys cannot switch from key 1 to key 2 in one step"},
 		{"keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", "cannot be turned on or off"},
 	} {
-		r.write(string(bad(t, tt.old, tt.new)))
+		r.write(string(editedSettings(t, tt.old, tt.new)))
 		require.ErrorContains(t, r.reload(), tt.says)
 		require.Equal(t, before, r.node.Status().Services)
 	}
@@ -145,7 +145,7 @@ func TestReloadKeepsPolicies(t *testing.T) {
 	r := start(t, strings.Replace(goodSettings, "port: 80", "port: 80\n    policy: rr", 1))
 	was := r.policies["web"]
 	require.NoError(t, r.reload())
-	require.Same(t, was.policy.(watched).Policy, r.policies["web"].policy.(watched).Policy)
+	require.Same(t, was.policy.(recordingPolicy).Policy, r.policies["web"].policy.(recordingPolicy).Policy)
 	r.write(strings.Replace(goodSettings, "port: 80", "port: 80\n    policy: random", 1))
 	require.NoError(t, r.reload())
 	require.NotEqual(t, was, r.policies["web"])
@@ -185,7 +185,7 @@ func TestIdleConnections(t *testing.T) {
 		c, err := net.Dial("tcp", strings.TrimPrefix(r.url, "http://"))
 		require.NoError(t, err)
 		defer c.Close()
-		require.NoError(t, c.SetDeadline(time.Now().Add(idleTime/2)))
+		require.NoError(t, c.SetDeadline(time.Now().Add(idleTimeout/2)))
 		_, err = io.WriteString(c, "GET /healthz HTTP/1.1\r\nHost: here\r\n\r\n")
 		require.NoError(t, err)
 		_, err = io.ReadFull(c, make([]byte, len("HTTP/1.1 200 OK")))
@@ -224,7 +224,7 @@ func TestHealthWithoutAnInterface(t *testing.T) {
 // If something cannot be opened, nothing stays behind.
 func TestOpenFails(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "carom.yaml")
-	require.NoError(t, os.WriteFile(path, []byte(goodSettings+doorsFor(path)), 0o600))
+	require.NoError(t, os.WriteFile(path, []byte(goodSettings+listenersFor(path)), 0o600))
 	broken := errors.New("no rights")
 	open := func(node.Config) (*node.Node, error) { return nil, broken }
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

@@ -91,16 +91,16 @@ type section struct {
 func (d *document) section(path string, n *yaml.Node) *section {
 	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node), gone: make(map[string]string)}
 	if n.Kind != yaml.MappingNode {
-		d.fail(n, path, "%s: give fields of the form name: value", describe(n))
+		d.fail(n, path, "%s: give fields of the form name: value", describeNode(n))
 		return s
 	}
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		key, value := n.Content[i], followAlias(n.Content[i+1])
 		if s.fields[key.Value] != nil {
-			d.fail(key, s.at(key.Value), "appears twice: remove one")
+			d.fail(key, s.pathOf(key.Value), "appears twice: remove one")
 		}
 		s.fields[key.Value] = value
-		d.lines[s.at(key.Value)] = key.Line
+		d.lines[s.pathOf(key.Value)] = key.Line
 	}
 	return s
 }
@@ -112,7 +112,7 @@ func followAlias(n *yaml.Node) *yaml.Node {
 	return n
 }
 
-func describe(n *yaml.Node) string {
+func describeNode(n *yaml.Node) string {
 	switch n.Kind {
 	case yaml.MappingNode:
 		return "these are fields"
@@ -122,15 +122,15 @@ func describe(n *yaml.Node) string {
 	return fmt.Sprintf("%q", n.Value)
 }
 
-func (s *section) at(key string) string {
+func (s *section) pathOf(key string) string {
 	if s.path == "" {
 		return key
 	}
 	return s.path + "." + key
 }
 
-// done reports unknown fields.
-func (s *section) done() {
+// rejectUnknown reports unknown fields.
+func (s *section) rejectUnknown() {
 	if s.node.Kind != yaml.MappingNode {
 		return
 	}
@@ -138,9 +138,9 @@ func (s *section) done() {
 		key := s.node.Content[i]
 		switch why := s.gone[key.Value]; {
 		case why != "":
-			s.doc.fail(key, s.at(key.Value), "this field is gone, %s", why)
+			s.doc.fail(key, s.pathOf(key.Value), "this field is gone, %s", why)
 		case !slices.Contains(s.known, key.Value):
-			s.doc.fail(key, s.at(key.Value), "there is no such field: give one of %s", strings.Join(s.known, ", "))
+			s.doc.fail(key, s.pathOf(key.Value), "there is no such field: give one of %s", strings.Join(s.known, ", "))
 		}
 	}
 }
@@ -158,7 +158,7 @@ func (s *section) get(key string) *yaml.Node {
 // scalar reads a field with parse. The error of parse says what the field must be.
 func (s *section) scalar(key string, parse func(text string) error) {
 	if n := s.get(key); n != nil {
-		s.doc.scalar(n, s.at(key), parse)
+		s.doc.scalar(n, s.pathOf(key), parse)
 	}
 }
 
@@ -168,7 +168,7 @@ func (d *document) scalar(n *yaml.Node, path string, parse func(text string) err
 		err = parse(n.Value)
 	}
 	if err != nil {
-		d.fail(n, path, "%s: %s", describe(n), beyond(describe(n), err))
+		d.fail(n, path, "%s: %s", describeNode(n), beyond(describeNode(n), err))
 	}
 }
 
@@ -187,11 +187,11 @@ func (s *section) list(key string, item func(n *yaml.Node, path string)) {
 		return
 	}
 	if n.Kind != yaml.SequenceNode {
-		item(n, s.at(key))
+		item(n, s.pathOf(key))
 		return
 	}
 	for i, x := range n.Content {
-		path := fmt.Sprintf("%s[%d]", s.at(key), i)
+		path := fmt.Sprintf("%s[%d]", s.pathOf(key), i)
 		s.doc.lines[path] = x.Line
 		item(followAlias(x), path)
 	}
@@ -243,8 +243,8 @@ func (s *section) durationFrom(key string, to *time.Duration, least time.Duratio
 	})
 }
 
-// yes reads a field that is yes or no; true and false are accepted too, as in YAML.
-func (s *section) yes(key string, to *bool) {
+// boolean reads a field that is yes or no; true and false are accepted too, as in YAML.
+func (s *section) boolean(key string, to *bool) {
 	s.scalar(key, func(text string) error {
 		*to = text == "yes" || text == "true"
 		if !*to && text != "no" && text != "false" {
@@ -254,8 +254,8 @@ func (s *section) yes(key string, to *bool) {
 	})
 }
 
-// items reads a list without duplicates. The error of parse says what an item must be.
-func items[T comparable](s *section, key string, to *[]T, parse func(text string) (T, error)) {
+// readList reads a list without duplicates. The error of parse says what an item must be.
+func readList[T comparable](s *section, key string, to *[]T, parse func(text string) (T, error)) {
 	s.list(key, func(n *yaml.Node, path string) {
 		s.doc.scalar(n, path, func(text string) error {
 			x, err := parse(text)

@@ -38,12 +38,12 @@ type settings struct {
 	socket    string            // path of the socket for commands
 	capacity  map[string]int    // by service: connections that this host can serve; 0 if unknown
 	state     string            // folder for the load history; empty for none
-	doors     doors             // open only in the settings that a router was started with
+	listeners listeners         // open only in the settings that a router was started with
 	doc       *document
 
-	found   map[string][]netip.Addr // by the place where they were looked for; see network.FindAddrs
-	unfound int                     // how many places had none
-	atBoot  bool                    // the network is not up, so found starts as the last router has left it
+	addrCache     map[string][]netip.Addr // by the place where they were looked for; see network.FindAddrs
+	failedLookups int                     // how many places had none
+	atBoot        bool                    // the network is not up, so found starts as the last router has left it
 
 	controlled bool // a Controller supplies what the file lacks
 }
@@ -73,18 +73,18 @@ func (s *settings) load() error {
 	return nil
 }
 
-// eventWeakness is the event of a warning about the file. It may say where a key can be read.
-const eventWeakness = "configuration-weak"
+// eventWeakConfig is the event of a warning about the file. It may say where a key can be read.
+const eventWeakConfig = "configuration-weak"
 
 // warn logs what is valid in the file, but should be changed.
 func (s *settings) warn(log *slog.Logger) {
 	for _, w := range s.doc.warns {
-		log.Warn("configuration: "+w, "event", eventWeakness)
+		log.Warn("configuration: "+w, "event", eventWeakConfig)
 	}
 }
 
 func newSettings(file string) *settings {
-	return &settings{policies: make(map[string]string), capacity: make(map[string]int), found: make(map[string][]netip.Addr), doc: &document{file: file}}
+	return &settings{policies: make(map[string]string), capacity: make(map[string]int), addrCache: make(map[string][]netip.Addr), doc: &document{file: file}}
 }
 
 func (s *settings) parse(text []byte) error {
@@ -118,7 +118,7 @@ func (s *settings) read(top *section) {
 	s.readState(top)
 	s.readAddr(top)
 	top.text("interface", &s.Interface)
-	items(top, "interfaces", &s.Interfaces, func(text string) (string, error) { return text, nil })
+	readList(top, "interfaces", &s.Interfaces, func(text string) (string, error) { return text, nil })
 	top.list("services", func(n *yaml.Node, path string) { s.readService(top.doc.section(path, n)) })
 	top.list("servers", func(n *yaml.Node, path string) { s.readServer(top.doc.section(path, n)) })
 	top.scalar("nat_ports", func(text string) (err error) {
@@ -128,12 +128,12 @@ func (s *settings) read(top *section) {
 	top.port("tunnel_port", &s.TunnelPort)
 	top.port("report_port", &s.ReportPort)
 	s.readPeers(top)
-	s.readDoors(top)
+	s.readListeners(top)
 	s.readDNS(top)
 	top.list("keys", func(n *yaml.Node, path string) { s.readKey(top.doc.section(path, n)) })
 	s.readAdmission(top)
 	s.Weight = readWeight(top)
-	items(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
+	readList(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
 	top.text("datapath", (*string)(&s.Datapath))
@@ -148,13 +148,13 @@ func (s *settings) read(top *section) {
 	top.number("max_flows", &s.MaxFlows, 1, 1<<30)
 	top.number("syn_rate", &s.SYNRate, 1, 1<<30)
 	s.readTimeouts(top)
-	top.done()
+	top.rejectUnknown()
 }
 
 func (s *settings) readState(top *section) {
 	top.text("state", &s.state)
 	if s.atBoot {
-		s.loadFound()
+		s.loadAddrCache()
 	}
 }
 
@@ -172,7 +172,7 @@ func (s *settings) readTimeouts(top *section) {
 	t.duration("udp_new", &s.Timeouts.UDPNew)
 	t.duration("udp", &s.Timeouts.UDP)
 	t.duration("fragment", &s.Timeouts.Fragment)
-	t.done()
+	t.rejectUnknown()
 }
 
 func (s *settings) readService(f *section) {
@@ -195,13 +195,13 @@ func (s *settings) readService(f *section) {
 		return err
 	})
 	f.duration("persistence", &service.Persistence)
-	items(f, "backup", &service.Backup, parseBackup)
-	f.yes("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
+	readList(f, "backup", &service.Backup, parseBackup)
+	f.boolean("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
 	service.Weight = readWeight(f)
 	readCheck(f, &service)
 	capacity := 0
 	f.number("capacity", &capacity, 1, 1<<30)
-	f.done()
+	f.rejectUnknown()
 	s.Services = append(s.Services, service)
 	s.capacity[service.Name] = capacity
 	s.policies[service.Name] = policy
@@ -218,7 +218,7 @@ func parseBackup(text string) (string, error) {
 // readPorts reads a port or a range, or a list of these.
 func readPorts(f *section, service *node.Service) {
 	var all []node.PortRange
-	items(f, "port", &all, func(text string) (r node.PortRange, err error) {
+	readList(f, "port", &all, func(text string) (r node.PortRange, err error) {
 		if r.First, r.Last, err = parsePorts(text); err != nil {
 			return r, err
 		}
@@ -240,24 +240,24 @@ func (s *settings) readServer(f *section) {
 		var at []netip.AddrPort
 		service := f.doc.section(path, n)
 		service.text("name", &name)
-		items(service, "at", &at, parseEndpoint)
-		service.done()
+		readList(service, "at", &at, parseEndpoint)
+		service.rejectUnknown()
 		if _, twice := server.Services[name]; twice {
 			f.doc.fail(n, path, "%q appears twice: remove one", name)
 		}
 		server.Services[name] = at
 	})
 	server.Weight = readWeight(f)
-	f.done()
+	f.rejectUnknown()
 	s.Servers = append(s.Servers, server)
 }
 
 func parsePath(text string) (dpr.ForwardingMode, error) {
-	way, ok := map[string]dpr.ForwardingMode{"auto": dpr.NoPath, "link": dpr.L2, "tunnel": dpr.Tunnel, "tunnel-and-back": dpr.TunnelSymmetric}[text]
+	mode, ok := map[string]dpr.ForwardingMode{"auto": dpr.NoPath, "link": dpr.L2, "tunnel": dpr.Tunnel, "tunnel-and-back": dpr.TunnelSymmetric}[text]
 	if !ok {
-		return way, errors.New("give auto, link, tunnel or tunnel-and-back")
+		return mode, errors.New("give auto, link, tunnel or tunnel-and-back")
 	}
-	return way, nil
+	return mode, nil
 }
 
 func parseEndpoint(text string) (netip.AddrPort, error) {
@@ -315,9 +315,9 @@ func (s *settings) readKey(f *section) {
 	if n := f.get("secret"); n != nil {
 		var err error
 		if secret, err = parseSecret(n.Value); err != nil {
-			f.doc.fail(n, f.at("secret"), "%v", err)
+			f.doc.fail(n, f.pathOf("secret"), "%v", err)
 		}
-		f.doc.warnOfReaders(f.at("secret"), f.doc.file)
+		f.doc.warnOfReaders(f.pathOf("secret"), f.doc.file)
 	}
 	f.scalar("file", func(text string) error {
 		if f.fields["secret"] != nil {
@@ -327,19 +327,19 @@ func (s *settings) readKey(f *section) {
 		if err != nil {
 			return fmt.Errorf("%w: name a readable file", err)
 		}
-		f.doc.warnOfReaders(f.at("file"), text)
+		f.doc.warnOfReaders(f.pathOf("file"), text)
 		secret, err = parseSecret(strings.TrimSpace(string(content)))
 		return err
 	})
-	f.done()
+	f.rejectUnknown()
 	if f.node.Kind == yaml.MappingNode && f.fields["id"] == nil {
-		f.doc.fail(f.node, f.at("id"), "is missing: number the cluster's keys from 1")
+		f.doc.fail(f.node, f.pathOf("id"), "is missing: number the cluster's keys from 1")
 	}
 	if f.node.Kind == yaml.MappingNode && f.fields["secret"] == nil && f.fields["file"] == nil {
 		f.doc.fail(f.node, f.path, "secret or file is missing: make one with \"openssl rand -hex 32\"")
 	}
 	if id != 0 && slices.ContainsFunc(s.Keys, func(k loadinfo.Key) bool { return k.ID == uint8(id) }) {
-		f.doc.fail(f.fields["id"], f.at("id"), "another key has the number %d, too: give each its own", id)
+		f.doc.fail(f.fields["id"], f.pathOf("id"), "another key has the number %d, too: give each its own", id)
 	}
 	s.Keys = append(s.Keys, loadinfo.Key{ID: uint8(id), Secret: secret})
 }

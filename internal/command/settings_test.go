@@ -298,7 +298,7 @@ func TestBadSettings(t *testing.T) {
 	require.NoError(t, err)
 	for _, tt := range badSettings {
 		t.Run(tt.name, func(t *testing.T) {
-			_, err := parseSettings("f", bad(t, tt.old, tt.new))
+			_, err := parseSettings("f", editedSettings(t, tt.old, tt.new))
 			require.Error(t, err)
 			require.True(t, strings.HasPrefix(err.Error(), tt.where), "%v does not begin with %q", err, tt.where)
 			require.ErrorContains(t, err, tt.says)
@@ -311,20 +311,20 @@ func TestBadSettings(t *testing.T) {
 	}
 }
 
-func bad(t *testing.T, old, with string) []byte {
+func editedSettings(t *testing.T, old, with string) []byte {
 	t.Helper()
 	require.Contains(t, goodSettings, old)
 	return []byte(strings.Replace(goodSettings, old, with, 1))
 }
 
 // Messages of other packages lose the names of these, but keep quoted text.
-func TestInWords(t *testing.T) {
+func TestStripPackageNames(t *testing.T) {
 	for text, want := range map[string]string{
 		"node: bpf: set interfaces\nbpf: raw sockets": "set interfaces\nraw sockets",
 		"node: tun: /dev/net/tun: permission denied":  "/dev/net/tun: permission denied",
 		`6080: gue: listen on "node: x": in use`:      `6080: listen on "node: x": in use`,
 	} {
-		require.Equal(t, want, inWords(text))
+		require.Equal(t, want, stripPackageNames(text))
 	}
 }
 
@@ -341,7 +341,7 @@ func TestSettingsWarn(t *testing.T) {
 	for mode, warned := range map[os.FileMode]bool{0o600: false, 0o641: false, 0o644: true} {
 		file := secretFile(t)
 		require.NoError(t, os.Chmod(file, mode))
-		s, err := parseSettings("f", bad(t, "secret: 00112233445566778899aabbccddeeff", "file: "+file))
+		s, err := parseSettings("f", editedSettings(t, "secret: 00112233445566778899aabbccddeeff", "file: "+file))
 		require.NoError(t, err)
 		require.Equal(t, warned, len(s.doc.warns) == 1, "%v: %v", mode, s.doc.warns)
 		if warned {
@@ -373,7 +373,7 @@ func TestSettingsBesideOneAnother(t *testing.T) {
 		"port: 80\n  - {name: a, protocol: udp, port: 9}\n  - {name: b, protocol: udp, port: 9, addrs: 192.0.2.12}\n",
 		"port: 80\n  - {name: " + strings.Repeat("x", 63) + ", port: 81}\n",
 	} {
-		_, err := parseSettings("f", bad(t, "port: 80\n", with))
+		_, err := parseSettings("f", editedSettings(t, "port: 80\n", with))
 		require.NoError(t, err)
 	}
 }

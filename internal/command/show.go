@@ -13,11 +13,11 @@ import (
 	"unicode"
 )
 
-// A plain writer replaces control characters. Names and reasons come from other hosts, and could
+// A sanitizer writer replaces control characters. Names and reasons come from other hosts, and could
 // otherwise control the terminal.
-type plain struct{ io.Writer }
+type sanitizer struct{ io.Writer }
 
-func (p plain) Write(b []byte) (int, error) {
+func (p sanitizer) Write(b []byte) (int, error) {
 	clean := strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) && r != '\n' {
 			return '?'
@@ -31,7 +31,7 @@ func (p plain) Write(b []byte) (int, error) {
 }
 
 func newTable(out io.Writer) *tabwriter.Writer {
-	return tabwriter.NewWriter(plain{out}, 0, 0, 2, ' ', 0)
+	return tabwriter.NewWriter(sanitizer{out}, 0, 0, 2, ' ', 0)
 }
 
 // ago returns how long ago t was, with about two digits.
@@ -39,10 +39,10 @@ func ago(t, now time.Time) string {
 	if t.IsZero() {
 		return "-"
 	}
-	return span(now.Sub(t))
+	return formatDuration(now.Sub(t))
 }
 
-func span(d time.Duration) string {
+func formatDuration(d time.Duration) string {
 	switch {
 	case d < time.Minute:
 		return fmt.Sprintf("%ds", max(int(d.Seconds()), 0))
@@ -69,12 +69,12 @@ func showCluster(out io.Writer, v *clusterView) error {
 	if err := table.Flush(); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(plain{out}, "\n%s\n", strings.Join(remarks(v), "\n"))
+	_, err := fmt.Fprintf(sanitizer{out}, "\n%s\n", strings.Join(clusterRemarks(v), "\n"))
 	return err
 }
 
-// conns returns a number of connections with its noun.
-func conns(n int) string {
+// formatConns returns a number of connections with its noun.
+func formatConns(n int) string {
 	if n == 1 {
 		return "1 connection"
 	}
@@ -116,13 +116,13 @@ func showHost(table io.Writer, h *hostView, now time.Time) {
 			name += " (unhealthy)"
 		}
 		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%s\n",
-			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.HandedOver, s.Taken, stop)
+			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.RedirectedOut, s.RedirectedIn, stop)
 	}
 }
 
-// remarks returns sentences about problems, paths, and whether this host may be switched off.
-func remarks(v *clusterView) (lines []string) {
-	ways, silent, lacks := make(map[string]int), make(map[string]bool), make(map[string][]netip.Addr)
+// clusterRemarks returns sentences about problems, paths, and whether this host may be switched off.
+func clusterRemarks(v *clusterView) (lines []string) {
+	modes, silent, lacks := make(map[string]int), make(map[string]bool), make(map[string][]netip.Addr)
 	for i := range v.Hosts {
 		lacks[v.Hosts[i].ID] = v.Hosts[i].Lacks
 		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", "missing", "dead"}, v.Hosts[i].State)
@@ -137,28 +137,28 @@ func remarks(v *clusterView) (lines []string) {
 		}
 		for _, peer := range sortedKeys(h.Paths) {
 			for _, p := range h.Paths[peer] {
-				at := p.Dialled.Addr()
+				at := p.Frontend.Addr()
 				if !p.OK && slices.Contains(h.Lacks, at) {
 					continue // no client can take this path
 				}
 				if !p.OK && slices.Contains(lacks[peer], at) {
 					p.Why = fmt.Sprintf("%s does not have %v now; this is no fault if the address moves between hosts, as with VRRP", peer, at)
 				}
-				if ways[p.Way]++; !p.OK && !silent[peer] {
+				if modes[p.Mode]++; !p.OK && !silent[peer] {
 					lines = append(lines, fmt.Sprintf("%s hands no connections of %s to %s: %s", h.ID, p.Service, peer, orDash(p.Why)))
 				}
 			}
 		}
 		for _, id := range sortedKeys(h.Servers) {
 			s := h.Servers[id]
-			lines = append(lines, fmt.Sprintf("%s has handed %s to %s, which has no router%s", h.ID, conns(s.Connections), id,
+			lines = append(lines, fmt.Sprintf("%s has handed %s to %s, which has no router%s", h.ID, formatConns(s.Connections), id,
 				map[bool]string{true: "", false: " and does not answer"}[s.Healthy]))
 		}
 	}
 	lines = append(lines, exclusionRemarks(v.Hosts)...)
 	var paths []string
-	for _, way := range sortedKeys(ways) {
-		paths = append(paths, strconv.Itoa(ways[way])+" "+way)
+	for _, mode := range sortedKeys(modes) {
+		paths = append(paths, strconv.Itoa(modes[mode])+" "+mode)
 	}
 	if len(paths) > 0 {
 		lines = append(lines, "Paths between hosts: "+strings.Join(paths, ", ")+".")
@@ -174,7 +174,7 @@ func remarks(v *clusterView) (lines []string) {
 
 // showFlow prints one line of "carom flows".
 func showFlow(table io.Writer, v *flowView, now time.Time) {
-	fmt.Fprintf(table, "%s\t%v\t%v\t%s\t%s\t%s\t%s\n", v.Service, v.Client, v.DialledAt, orDash(v.Dialled), orDash(v.Served), v.State, ago(v.Since, now))
+	fmt.Fprintf(table, "%s\t%v\t%v\t%s\t%s\t%s\t%s\n", v.Service, v.Client, v.Frontend, orDash(v.EntryHost), orDash(v.ServingHost), v.State, ago(v.Since, now))
 }
 
 // showExplanation prints the output of "carom explain" for one connection.
@@ -183,13 +183,13 @@ func showExplanation(out io.Writer, x *explanation, now time.Time) error {
 	if !x.Since.IsZero() {
 		since = fmt.Sprintf(" since %s (%s)", x.Since.Local().Format(time.DateTime), ago(x.Since, now))
 	}
-	served := "is served by " + x.Served
-	if x.Served == "" {
+	served := "is served by " + x.ServingHost
+	if x.ServingHost == "" {
 		served = "was served by a host that is gone"
 	}
-	fmt.Fprintf(plain{out}, "%v dialled %s at %v and %s%s: %s.\n", x.Client, orDash(x.Dialled), x.DialledAt, served, since, x.Why.Text)
+	fmt.Fprintf(sanitizer{out}, "%v dialled %s at %v and %s%s: %s.\n", x.Client, orDash(x.EntryHost), x.Frontend, served, since, x.Why.Text)
 	if x.SeenAs.IsValid() {
-		fmt.Fprintf(plain{out}, "Another connection had the same client port there, so the server sees %v.\n", x.SeenAs)
+		fmt.Fprintf(sanitizer{out}, "Another connection had the same client port there, so the server sees %v.\n", x.SeenAs)
 	}
 	if len(x.Why.Candidates) == 0 {
 		return nil
@@ -206,7 +206,7 @@ func showExplanation(out io.Writer, x *explanation, now time.Time) error {
 	err := table.Flush()
 	for _, c := range x.Why.Candidates {
 		if c.Why != "" {
-			fmt.Fprintf(plain{out}, "  %s could not be chosen: %s\n", c.ID, c.Why)
+			fmt.Fprintf(sanitizer{out}, "  %s could not be chosen: %s\n", c.ID, c.Why)
 		}
 	}
 	return err
@@ -217,7 +217,7 @@ func showFindings(out io.Writer, list []finding) error {
 	if len(list) == 0 {
 		return nil
 	}
-	out = plain{out}
+	out = sanitizer{out}
 	tried, wrong, level := make(map[string]int), make(map[string][]string), make(map[string]string)
 	for i := range list {
 		f := &list[i]

@@ -10,11 +10,11 @@ import (
 // readTakeover reads whether this host takes over addresses of others, and the program that moves them.
 func (s *settings) readTakeover(top *section) {
 	takeover := true
-	top.yes("takeover", &takeover)
+	top.boolean("takeover", &takeover)
 	s.NoTakeover = !takeover
 	top.duration("takeover_limit", &s.TakeoverLimit)
 	top.scalar("move", func(text string) error {
-		if err := isProgram(text); err != nil {
+		if err := checkProgram(text); err != nil {
 			return err
 		}
 		top.doc.warnOfWriters("move", text)
@@ -24,13 +24,13 @@ func (s *settings) readTakeover(top *section) {
 	})
 }
 
-// moveLimit is how long the program may take. If it hangs, it is killed and run again.
-const moveLimit = time.Minute
+// moveTimeout is how long the program may take. If it hangs, it is killed and run again.
+const moveTimeout = time.Minute
 
 // runMove runs the program that moves an address to this host. It has the router's capabilities, since it may
 // have to configure the address or a route.
 func runMove(ctx context.Context, path string, addr netip.Addr) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, moveLimit, fmt.Errorf("ended after %v", moveLimit))
+	ctx, cancel := context.WithTimeoutCause(ctx, moveTimeout, fmt.Errorf("ended after %v", moveTimeout))
 	defer cancel()
 	p := program{path: path, args: []string{addr.String()}, about: addr.String()}
 	if err := p.run(ctx); err != nil {
@@ -39,9 +39,9 @@ func runMove(ctx context.Context, path string, addr netip.Addr) error {
 	return nil
 }
 
-// follows returns an error if these settings change something that needs a restart. The node checks
+// checkReloadable returns an error if these settings change something that needs a restart. The node checks
 // its own settings.
-func (s *settings) follows(old *settings) error {
+func (s *settings) checkReloadable(old *settings) error {
 	for _, f := range []struct {
 		name     string
 		was, now any

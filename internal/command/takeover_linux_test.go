@@ -100,11 +100,11 @@ func TestGuard(t *testing.T) {
 }
 
 // If the dialled host dies, the connection continues: another host answers at its address, and says so.
-func (c *cluster) entryDies() {
+func (c *cluster) powerOffEntryHost() {
 	t, a := c.t, c.hosts[0]
 	require.NoError(t, c.lab.PowerOff(a.Host))
 	began := time.Now()
-	c.undisturbed("its entry host is dead")
+	c.requireConnsAlive("its entry host is dead")
 	t.Logf("the connection goes on after %v", time.Since(began).Round(10*time.Millisecond))
 	for _, h := range c.hosts[1:] {
 		require.Eventually(t, func() bool {

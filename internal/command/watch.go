@@ -16,17 +16,17 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// look records the state of this host every two seconds, and reports it to systemd, until ctx is done. If
+// monitor records the state of this host every two seconds, and reports it to systemd, until ctx is done. If
 // the node hangs, so does look, and systemd's watchdog (WatchdogSec) restarts the router.
-func (r *router) look(ctx context.Context) {
+func (r *router) monitor(ctx context.Context) {
 	r.notify(daemon.SdNotifyReady)
 	defer r.notify(daemon.SdNotifyStopping)
 	var until time.Time
 	for before := uint64(0); ; {
 		s := r.node.Status()
-		now := refused(&s.Reports)
-		if now > before && r.opened.gossip != nil {
-			until = time.Now().Add(seedsTriedWithin)
+		now := countRefused(&s.Reports)
+		if now > before && r.initial.gossip != nil {
+			until = time.Now().Add(maxSeedRetry)
 		}
 		r.refusing.Store(now > before || time.Now().Before(until))
 		before = now
@@ -52,9 +52,9 @@ func sampleOf(s *node.Status) (sum sample) {
 	return sum
 }
 
-// seedsTriedWithin is the longest time between two attempts of gossip to reach a seed. Only those show that
+// maxSeedRetry is the longest time between two attempts of gossip to reach a seed. Only those show that
 // the seed is still refused.
-const seedsTriedWithin = 30 * time.Second
+const maxSeedRetry = 30 * time.Second
 
 // notify sends a state to systemd, if systemd has started this program.
 func (r *router) notify(what ...string) {
@@ -89,7 +89,7 @@ func (r *router) health(s *node.Status) (string, error) {
 			others++
 		}
 	}
-	if why := r.refusal(); others == 0 && why != "" {
+	if why := r.describeRefusal(); others == 0 && why != "" {
 		return "", fmt.Errorf("this host cannot join the others: %s", why)
 	}
 	lines := []string{s.State.String()}
@@ -104,36 +104,36 @@ func (r *router) health(s *node.Status) (string, error) {
 			lines = append(lines, fmt.Sprintf("service %s: %s", name, notWell))
 		}
 	}
-	return strings.Join(append(lines, blockedPeers(s)...), "\n"), nil
+	return strings.Join(append(lines, describeBlockedPeers(s)...), "\n"), nil
 }
 
-// blockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
-func blockedPeers(s *node.Status) (lines []string) {
+// describeBlockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
+func describeBlockedPeers(s *node.Status) (lines []string) {
 	for _, id := range s.SyncFailed {
-		lines = append(lines, fmt.Sprintf("peer %s: %s", id, whyMute(id, s)))
+		lines = append(lines, fmt.Sprintf("peer %s: %s", id, explainSyncFailure(id, s)))
 	}
 	for _, m := range s.Members {
 		if m.State != loadinfo.Up {
 			continue
 		}
-		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.Steady > probedWithin {
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.Steady > maxProbeDelay {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
 		}
 	}
 	return lines
 }
 
-// whyMute says why a host that reports may not answer: it answers only those whose reports it gets.
-func whyMute(id string, s *node.Status) string {
+// explainSyncFailure says why a host that reports may not answer: it answers only those whose reports it gets.
+func explainSyncFailure(id string, s *node.Status) string {
 	addr, isUnlisted := s.Unlisted[id]
 	if !isUnlisted {
 		return noChannel
 	}
-	if broadcasts(s) {
-		return noChannel + "; or it misses this host's reports: " + noBroadcasts
+	if usesBroadcast(s) {
+		return noChannel + "; or it misses this host's reports: " + broadcastHint
 	}
 	return fmt.Sprintf("it reports, but gets no reports from this host: add %v to peers here", addr)
 }
 
-// probedWithin is how long the first probes of a peer may take.
-const probedWithin = 5 * time.Second
+// maxProbeDelay is how long the first probes of a peer may take.
+const maxProbeDelay = 5 * time.Second

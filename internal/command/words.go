@@ -24,11 +24,11 @@ func (s *settings) locate(err error) error {
 func (d *document) locate(prefix string, err error) error {
 	wrong, ok := errors.AsType[*node.FieldError](err)
 	if !ok {
-		return &locatedError{d.file + ": " + inWords(err.Error()), err}
+		return &locatedError{d.file + ": " + stripPackageNames(err.Error()), err}
 	}
 	key := prefix + keyOf(wrong.Field)
 	key = cmp.Or(d.origins[key], key)
-	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, inWords(wrong.Err.Error())), err}
+	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, stripPackageNames(wrong.Err.Error())), err}
 }
 
 // place returns the file's name with the line of a key or, if the file lacks it, of the innermost section
@@ -51,8 +51,8 @@ type locatedError struct {
 func (e *locatedError) Error() string { return e.text }
 func (e *locatedError) Unwrap() error { return e.err }
 
-// renamed has the keys that are not just their fields' names in snake case.
-var renamed = map[string]string{
+// irregularKeys has the keys that are not just their fields' names in snake case.
+var irregularKeys = map[string]string{
 	"Proto": "protocol", "PortEnd": "port", "NAT": "nat_ports", "Report": "peers", "NoTakeover": "takeover",
 }
 
@@ -61,14 +61,14 @@ func keyOf(field string) string {
 	parts := strings.Split(field, ".")
 	for i, part := range parts {
 		name := strings.TrimRight(part, "[0123456789]")
-		parts[i] = cmp.Or(renamed[name], snake(name)) + part[len(name):]
+		parts[i] = cmp.Or(irregularKeys[name], snakeCase(name)) + part[len(name):]
 	}
 	return strings.Join(parts, ".")
 }
 
-// snake converts the name of a Go field to snake case. A word begins with a capital before a small letter,
+// snakeCase converts the name of a Go field to snake case. A word begins with a capital before a small letter,
 // as in SYNRate.
-func snake(field string) string {
+func snakeCase(field string) string {
 	var key strings.Builder
 	for i, r := range field {
 		if i > 0 && i+1 < len(field) && unicode.IsUpper(r) && unicode.IsLower(rune(field[i+1])) {
@@ -79,14 +79,14 @@ func snake(field string) string {
 	return key.String()
 }
 
-// packages are those whose names begin errors. They mean nothing to an operator.
-var packages = []string{"node", "dpr", "loadinfo", "bpf", "tun", "gue", "gossip", "rrdns"}
+// packageNames are those whose names begin errors. They mean nothing to an operator.
+var packageNames = []string{"node", "dpr", "loadinfo", "bpf", "tun", "gue", "gossip", "rrdns"}
 
-// inWords removes the names of packages from the text of an error.
-func inWords(text string) string {
+// stripPackageNames removes the names of packages from the text of an error.
+func stripPackageNames(text string) string {
 	lines := strings.Split(text, "\n")
 	for i, line := range lines {
-		parts := slices.DeleteFunc(strings.Split(line, ": "), func(part string) bool { return slices.Contains(packages, part) })
+		parts := slices.DeleteFunc(strings.Split(line, ": "), func(part string) bool { return slices.Contains(packageNames, part) })
 		lines[i] = strings.Join(parts, ": ")
 	}
 	return strings.Join(lines, "\n")

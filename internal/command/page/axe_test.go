@@ -23,8 +23,8 @@ func axe(t *testing.T) string {
 	return string(text)
 }
 
-// clean requires that axe-core, which must be loaded, finds no problem with the current page.
-func (t *tab) clean(state string) {
+// requireAccessible requires that axe-core, which must be loaded, finds no problem with the current page.
+func (t *tab) requireAccessible(state string) {
 	t.Helper()
 	found := value[[]string](t, `axe.run({runOnly: ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice']}).then(r =>
 		r.violations.flatMap(v => v.nodes.map(n => v.id + ': ' + n.html + ' ' + n.failureSummary)))`)

@@ -13,11 +13,11 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// A stop is a position of the head, and the time when it gets there.
-type stop struct{ at, u, v float64 }
+// A headPosition is a position of the head, and the time when it gets there.
+type headPosition struct{ at, u, v float64 }
 
 // along moves a head from stop to stop, each time within a third of a second.
-func along(stops []stop) func(float64) (u, v float64) {
+func along(stops []headPosition) func(float64) (u, v float64) {
 	return func(t float64) (u, v float64) {
 		u, v = .5, .5
 		for _, s := range stops {
@@ -31,18 +31,18 @@ func along(stops []stop) func(float64) (u, v float64) {
 
 // Small movements reach each tile: a new user chooses the pointer and does the test.
 func testPointer(t *testing.T, b *browser) {
-	stops := []stop{{1, 0, .5}, {1.5, 1, .5}, {2, .5, 0}, {2.5, .5, 1}, {3, 0, 0}, {3.5, 1, 1}, {4, .5, .5}}
-	var want []stop
+	stops := []headPosition{{1, 0, .5}, {1.5, 1, .5}, {2, .5, 0}, {2.5, .5, 1}, {3, 0, 0}, {3.5, 1, 1}, {4, .5, .5}}
+	var want []headPosition
 	for i, at := range [][2]float64{{2, 0}, {2, 1}, {1, 0}, {0, 1}, {1, 2}, {0, 2}, {0, 0}, {2, 2}} {
-		s := stop{5 + 1.9*float64(i), (at[0] + .5) / 3, (at[1] + .5) / 3}
+		s := headPosition{5 + 1.9*float64(i), (at[0] + .5) / 3, (at[1] + .5) / 3}
 		want, stops = append(want, s), append(stops, s)
 	}
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/console/"))
-	tab.title("How do you want to work?")
+	tab.awaitTitle("How do you want to work?")
 	tab.do(chromedp.KeyEvent(kb.ArrowDown), chromedp.KeyEvent(kb.Enter))
-	tab.title("Press “Here”")
-	presses := tab.play(&film{seconds: 20, across: 3, down: 2, aim: along(stops)})
+	tab.awaitTitle("Press “Here”")
+	presses := tab.play(&video{seconds: 20, across: 3, down: 2, aim: along(stops)})
 	require.Len(t, presses, len(want))
 	for i, p := range presses {
 		require.InDelta(t, want[i].u, p.U, .1)
@@ -53,19 +53,19 @@ func testPointer(t *testing.T, b *browser) {
 // With the pointer, changes need a step: the head returns to the middle, leans, and stays still.
 func testPointerCareful(t *testing.T, b *browser) {
 	tab := b.console(t, "pointer", "{}")
-	presses := tab.play(&film{seconds: 17, across: 3, down: 2, aim: along([]stop{
+	presses := tab.play(&video{seconds: 17, across: 3, down: 2, aim: along([]headPosition{
 		{1, 0, .5}, {1.5, 1, .5}, {2, .5, 0}, {2.5, .5, 1}, {3, 0, 0}, {3.5, 1, 1}, {4, .5, .5},
 		{5, .5, .1}, {7, .9, .5}, {9, .5, .1}, // Hosts, h3, Drain
 		{11, .5, .5}, {12.5, .5, 1}, {13, .5, .5}, // Yes
 	})})
 	require.Len(t, presses, 4)
 	require.Greater(t, presses[3].At, 15.0, "keeping still after the step")
-	tab.title("h3 is draining.")
-	require.Equal(t, []string{"drain h3"}, tab.told())
+	tab.awaitTitle("h3 is draining.")
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 
 // leaning moves the head to each place and back within 0.8 s.
-func leaning(leans []stop) func(float64) (u, v float64) {
+func leaning(leans []headPosition) func(float64) (u, v float64) {
 	return func(t float64) (u, v float64) {
 		for _, l := range leans {
 			if d := (t - l.at) / .8; d > 0 && d < 1 {
@@ -77,26 +77,26 @@ func leaning(leans []stop) func(float64) (u, v float64) {
 	}
 }
 
-var films = flag.Uint64("films", 2, "how many rough films somebody drains a host in, by leaning")
+var videos = flag.Uint64("films", 2, "how many rough films somebody drains a host in, by leaning")
 
 // The user can drain h3 even while rolling the head, coming nearer, with a hand in front of the face, and with
 // a bad camera. Nothing is pressed while the face is hidden.
 func testSteps(t *testing.T, b *browser) {
-	leans := []stop{
+	leans := []headPosition{
 		{1, .5, 0},    // Hosts
 		{5, 1, .5},    // h3; then a hand comes
 		{8.2, 1, .5},  // h3 again
 		{12.2, .5, 0}, // Drain
 		{16.2, .5, 1}, // Yes
 	}
-	for seed := range *films {
+	for seed := range *videos {
 		t.Run(fmt.Sprint("film ", seed), func(t *testing.T) {
 			t.Parallel()
-			f := &film{seconds: 21, across: 6, down: 6, aim: leaning(leans), hand: [2]float64{6.2, 7.6}, rough: true, seed: seed}
+			f := &video{seconds: 21, across: 6, down: 6, aim: leaning(leans), hand: [2]float64{6.2, 7.6}, rough: true, seed: seed}
 			tab := b.console(t, "steps", "{}")
 			presses := tab.play(f)
-			tab.title("h3 is draining.")
-			require.Equal(t, []string{"drain h3"}, tab.told())
+			tab.awaitTitle("h3 is draining.")
+			require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 			require.Len(t, presses, 4)
 			for _, p := range presses {
 				require.False(t, p.At > f.hand[0]+.1 && p.At < f.hand[1], "pressed while the face was hidden")
@@ -107,8 +107,8 @@ func testSteps(t *testing.T, b *browser) {
 
 // A user who leaves presses nothing, and can continue from another place.
 func testAbsence(t *testing.T, b *browser) {
-	lean := leaning([]stop{{9, .5, 0}})
-	presses := b.console(t, "steps", "{}").play(&film{seconds: 13, across: 60, down: 6, hand: [2]float64{1, 3}, aim: func(t float64) (u, v float64) {
+	lean := leaning([]headPosition{{9, .5, 0}})
+	presses := b.console(t, "steps", "{}").play(&video{seconds: 13, across: 60, down: 6, hand: [2]float64{1, 3}, aim: func(t float64) (u, v float64) {
 		u, v = lean(t)
 		if t > 2 {
 			u = .9
@@ -124,7 +124,7 @@ func TestCamera(t *testing.T) {
 	skip.Long(t, "a browser takes seconds to start")
 	t.Parallel()
 	file := t.TempDir() + "/film.mjpeg"
-	(&film{seconds: 5, across: 6, down: 6, aim: leaning([]stop{{1.5, .5, 0}})}).write(t, file)
+	(&video{seconds: 5, across: 6, down: 6, aim: leaning([]headPosition{{1.5, .5, 0}})}).write(t, file)
 	b := newBrowser(t, chromedp.Flag("use-fake-ui-for-media-stream", true), chromedp.Flag("use-fake-device-for-media-stream", "fps=30"),
 		chromedp.Flag("use-file-for-fake-video-capture", file))
 	tab := b.console(t, "steps", "{hold: 1500}")
@@ -139,12 +139,12 @@ func TestCameraRefused(t *testing.T) {
 	tab := b.console(t, "steps", "{scan: 300}")
 	tab.wait("document.querySelector('#camera p').textContent === 'The browser may not use the camera. Allow it next to the address bar and load the page again.'")
 	tab.do(chromedp.KeyEvent(kb.ArrowUp), chromedp.KeyEvent(kb.Enter))
-	tab.title("Which host?")
+	tab.awaitTitle("Which host?")
 	tab.do(chromedp.MouseClickXY(700, 400)) // Back
-	tab.title("4 of 4 hosts up")
-	tab.tile("My way")
-	tab.tile("Input")
-	tab.tile("One switch")
+	tab.awaitTitle("4 of 4 hosts up")
+	tab.pressTile("My way")
+	tab.pressTile("Input")
+	tab.pressTile("One switch")
 	tab.wait("document.querySelector('#camera').hidden")
 	tab.wait("document.activeElement.matches('button')") // lit in turn
 }

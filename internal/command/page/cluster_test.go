@@ -23,28 +23,28 @@ type cluster struct {
 	drained map[string]bool
 	silent  string // a host that is missing
 	rename  string // another ID for h2
-	film    *film  // that is shown at /film/
+	video   *video // that is shown at /film/
 }
 
 func newCluster() *cluster { return &cluster{drained: map[string]bool{}} }
 
-// told returns the requested changes, in order.
-func (c *cluster) told() []string {
+// requestedChanges returns the requested changes, in order.
+func (c *cluster) requestedChanges() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.changes)
 }
 
-func (c *cluster) show(f *film) {
+func (c *cluster) setVideo(f *video) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.film = f
+	c.video = f
 }
 
-// serveFilm answers with some pictures of the film.
-func (c *cluster) serveFilm(w http.ResponseWriter, r *http.Request) {
+// serveVideo answers with some pictures of the film.
+func (c *cluster) serveVideo(w http.ResponseWriter, r *http.Request) {
 	c.mu.Lock()
-	f := c.film
+	f := c.video
 	c.mu.Unlock()
 	var first, count, step int
 	if _, err := fmt.Sscanf(r.URL.RawQuery, "first=%d&count=%d&step=%d", &first, &count, &step); err != nil {
@@ -67,10 +67,10 @@ func (c *cluster) renameH2(id string) {
 	c.rename = id
 }
 
-func (c *cluster) renamed(answer string) string {
+func (c *cluster) renamed(response string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return strings.ReplaceAll(answer, "h2", cmp.Or(c.rename, "h2"))
+	return strings.ReplaceAll(response, "h2", cmp.Or(c.rename, "h2"))
 }
 
 type object = map[string]any
@@ -84,7 +84,7 @@ func (c *cluster) handler() http.Handler {
 	mux.HandleFunc("GET /api/events", c.serve(false, func(*http.Request) any { return lines(events()) }))
 	mux.HandleFunc("GET /api/flows", c.serve(true, func(r *http.Request) any { return flows(r.FormValue("host")) }))
 	mux.HandleFunc("GET /api/explain", c.serve(true, func(r *http.Request) any { return explain(r.FormValue("client")) }))
-	mux.HandleFunc("GET /film/", c.serveFilm)
+	mux.HandleFunc("GET /film/", c.serveVideo)
 	mux.HandleFunc("POST /api/hosts/{id}/{what}", c.serve(true, c.change))
 	return mux
 }
@@ -109,15 +109,15 @@ func (c *cluster) serve(guarded bool, fn func(*http.Request) any) http.HandlerFu
 			_ = enc.Encode(object{"error": figuresOnly})
 			return
 		}
-		answer := fn(r)
-		if list, ok := answer.(lines); ok {
+		response := fn(r)
+		if list, ok := response.(lines); ok {
 			w.Header().Set("Content-Type", "application/x-ndjson")
 			for _, line := range list {
 				_ = enc.Encode(line)
 			}
 			return
 		}
-		_ = enc.Encode(answer)
+		_ = enc.Encode(response)
 	}
 }
 
@@ -149,7 +149,7 @@ func (c *cluster) state(r *http.Request) object {
 			"services": object{
 				"web": object{"connections": conns, "healthy": true, "dialled": 48210 + 931*i, "served": 47100 + 1200*i, "handed_over": 9100 - 700*i, "taken": 8000 + 300*i, "refused": 0, "forecast": forecast(i, now)},
 			},
-			"handing": handing(i), "paths": paths(i), "drain": []string{}, "exclusions": c.exclusions(),
+			"handing": redirectedTo(i), "paths": paths(i), "drain": []string{}, "exclusions": c.exclusions(),
 			"may_stop": conns == 0, "would_break": conns, "why": fmt.Sprintf("%d connections are served here", conns),
 		}
 		if c.drained[id] {
@@ -163,11 +163,11 @@ func (c *cluster) state(r *http.Request) object {
 		addresses = append(addresses, address)
 		list = append(list, h)
 	}
-	answer := object{"time": now, "host": "h1", "changeable": allowed(r), "others_changeable": allowed(r), "hosts": list, "addresses": addresses}
+	response := object{"time": now, "host": "h1", "changeable": allowed(r), "others_changeable": allowed(r), "hosts": list, "addresses": addresses}
 	if !allowed(r) {
-		answer["why_not"] = figuresOnly
+		response["why_not"] = figuresOnly
 	}
-	return answer
+	return response
 }
 
 // exclusions are the same on all hosts. The caller holds mu.
@@ -205,7 +205,7 @@ func forecast(host int, now time.Time) object {
 	}[host]
 }
 
-func handing(from int) object {
+func redirectedTo(from int) object {
 	to := object{}
 	for i, id := range hosts {
 		if i != from {

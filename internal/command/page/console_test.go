@@ -19,12 +19,12 @@ func (b *browser) console(t *testing.T, input, settings string) *tab {
 	tab.do(chromedp.Navigate(tab.url + "/icon.svg"))
 	value[any](tab, "localStorage.setItem('console', JSON.stringify("+settings+"))")
 	tab.do(chromedp.Navigate(tab.url + "/console/?input=" + input + "#key=" + secret))
-	tab.title("4 of 4 hosts up")
+	tab.awaitTitle("4 of 4 hosts up")
 	return tab
 }
 
-// title waits for the screen with this title.
-func (t *tab) title(text string) {
+// awaitTitle waits for the screen with this title.
+func (t *tab) awaitTitle(text string) {
 	t.Helper()
 	t.wait("document.querySelector('h1').textContent === " + quote(text))
 }
@@ -36,19 +36,19 @@ func testConsoleKeyboard(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
 	press := func(keys string) { tab.do(chromedp.KeyEvent(keys), chromedp.KeyEvent(kb.Enter)) }
 	press(kb.ArrowUp)
-	tab.title("Which host?")
+	tab.awaitTitle("Which host?")
 	press(kb.ArrowRight)
-	tab.title("h3")
+	tab.awaitTitle("h3")
 	tab.do(chromedp.KeyEvent(kb.ArrowUp))
 	drain := value[float64](tab, "document.activeElement.getBoundingClientRect().bottom")
 	tab.do(chromedp.KeyEvent(kb.Enter))
-	tab.title("Drain h3?")
-	require.Empty(t, tab.told(), "asks first")
+	tab.awaitTitle("Drain h3?")
+	require.Empty(t, tab.requestedChanges(), "asks first")
 	tab.do(chromedp.KeyEvent(kb.ArrowDown))
 	require.Greater(t, value[float64](tab, "document.activeElement.getBoundingClientRect().top"), drain)
 	tab.do(chromedp.KeyEvent(kb.Enter))
-	tab.title("h3 is draining.")
-	require.Equal(t, []string{"drain h3"}, tab.told())
+	tab.awaitTitle("h3 is draining.")
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 
 // One switch is enough: any key, while the right tile is lit. JavaScript in the page presses the key, since the
@@ -62,12 +62,12 @@ func testConsoleSwitch(t *testing.T, b *browser) {
 				setTimeout(() => e.target.dispatchEvent(new KeyboardEvent('keydown', {key: 'x', bubbles: true, cancelable: true})))
 		})
 	}; null`)
-	tab.title("h3 is draining.")
-	require.Equal(t, []string{"drain h3"}, tab.told())
+	tab.awaitTitle("h3 is draining.")
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 
-// tile presses the tile with a name, as a click does, and waits for the next screen.
-func (t *tab) tile(name string) {
+// pressTile presses the tile with a name, as a click does, and waits for the next screen.
+func (t *tab) pressTile(name string) {
 	t.Helper()
 	t.wait(fmt.Sprintf(tileNamed, quote(name)))
 	value[any](t, fmt.Sprintf(`import('/console/board.js').then(async board => {
@@ -82,27 +82,27 @@ const tileNamed = "Array.from(document.querySelectorAll('#board button span')).f
 // Each task takes at most four choices. On each screen you can go back, and axe-core finds no problems, in light and
 // dark mode.
 func testConsoleTasks(t *testing.T, b *browser) {
-	judge := axe(t)
+	axeSource := axe(t)
 	tab := b.console(t, "hands", "{}")
-	value[any](tab, judge+";null")
-	for i, way := range []string{
+	value[any](tab, axeSource+";null")
+	for i, route := range []string{
 		"Hosts > h3 > Drain", "Hosts > h3 > How it is", "Connections > h2 > 198.18.0.9:41000", "Events",
 		"Forecast > web on h1", "Forecast > web on h2", "My way > Tasks > Events", "My way > Input", "My way > Tiles", "My way > Start over", "My way > Try it",
 	} {
-		tab.scheme([]string{"light", "dark"}[i%2])
-		tab.clean("the first screen")
-		names := strings.Split(way, " > ")
+		tab.setColorScheme([]string{"light", "dark"}[i%2])
+		tab.requireAccessible("the first screen")
+		names := strings.Split(route, " > ")
 		require.Less(t, len(names), 4)
 		for _, name := range names {
-			tab.tile(name)
-			tab.clean(way + ": " + name)
+			tab.pressTile(name)
+			tab.requireAccessible(route + ": " + name)
 		}
 		for range names {
-			tab.tile(value[string](tab, "[...document.querySelectorAll('#board button span')].at(-1).textContent"))
+			tab.pressTile(value[string](tab, "[...document.querySelectorAll('#board button span')].at(-1).textContent"))
 		}
-		tab.title("4 of 4 hosts up")
+		tab.awaitTitle("4 of 4 hosts up")
 	}
-	require.Empty(t, tab.told())
+	require.Empty(t, tab.requestedChanges())
 }
 
 // The forecast is shown by hour, and explained.
@@ -115,20 +115,20 @@ func testConsoleForecast(t *testing.T, b *browser) {
 		"h3": "The configuration sets no capacity",
 		"h4": "Its capacity is 1,000. The chance of more within a day is below 5 %.",
 	} {
-		tab.tile("Forecast")
-		tab.tile("web on " + host)
-		tab.title("web on " + host)
+		tab.pressTile("Forecast")
+		tab.pressTile("web on " + host)
+		tab.awaitTitle("web on " + host)
 		require.True(t, value[bool](tab, "/"+says+"/.test(document.querySelector('#text').innerText)"), "%s: %s", host, value[string](tab, "document.querySelector('#text').innerText"))
 		for _, size := range [][2]int64{{360, 740}, {800, 500}} {
 			tab.do(chromedp.EmulateViewport(size[0], size[1]))
 			tab.wait("innerWidth === " + strconv.FormatInt(size[0], 10))
 			require.True(t, value[bool](tab, "document.querySelector('#text').scrollHeight <= document.querySelector('#text').clientHeight"), "all of it is seen")
 			if *look != "" {
-				tab.picture(fmt.Sprint("forecast-", host, size[0]))
+				tab.saveScreenshot(fmt.Sprint("forecast-", host, size[0]))
 			}
 		}
-		tab.tile("Back")
-		tab.tile("Back")
+		tab.pressTile("Back")
+		tab.pressTile("Back")
 	}
 }
 
@@ -136,38 +136,38 @@ func testConsoleForecast(t *testing.T, b *browser) {
 func testConsoleTry(t *testing.T, b *browser) {
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/console/"))
-	tab.tile("One switch")
+	tab.pressTile("One switch")
 	for range 5 {
-		tab.tile("Here")
+		tab.pressTile("Here")
 	}
-	tab.title("Five of five")
+	tab.awaitTitle("Five of five")
 	require.NotEqual(t, 1500, value[int](tab, "JSON.parse(localStorage.getItem('console')).scan"))
-	tab.tile("Begin")
-	tab.title("4 of 4 hosts up")
+	tab.pressTile("Begin")
+	tab.awaitTitle("4 of 4 hosts up")
 }
 
 // If the host does not answer there is still a tile. Without it, users of a switch could not continue.
 func testConsoleTrouble(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
-	tab.tile("My way")
+	tab.pressTile("My way")
 	value[any](tab, "window.really = fetch; window.fetch = () => Promise.reject(Error()); null")
-	tab.tile("Back")
-	tab.title("That did not work")
+	tab.pressTile("Back")
+	tab.awaitTitle("That did not work")
 	tab.wait("document.querySelector('#text').textContent === 'This host does not answer: is its router running?'")
 	value[any](tab, "window.fetch = really; null")
-	tab.tile("Try again")
-	tab.title("4 of 4 hosts up")
+	tab.pressTile("Try again")
+	tab.awaitTitle("4 of 4 hosts up")
 }
 
 // Settings are remembered.
 func testConsoleSettings(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
-	tab.tile("My way")
-	tab.tile("Tiles")
-	tab.tile("large")
+	tab.pressTile("My way")
+	tab.pressTile("Tiles")
+	tab.pressTile("large")
 	tab.wait("document.querySelector('#board').dataset.size === 'large'")
 	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
-	tab.title("4 of 4 hosts up")
+	tab.awaitTitle("4 of 4 hosts up")
 	require.Equal(t, "large", value[string](tab, "document.querySelector('#board').dataset.size"))
 }
 
@@ -180,6 +180,6 @@ func testConsoleWithoutCamera(t *testing.T, b *browser) {
 	tab.do(chromedp.Navigate("http://h1.example:" + at.Port() + "/console/?input=pointer#key=" + secret))
 	tab.wait("document.querySelector('#camera p').textContent.includes('ssh -L 6090:h1.example:" + at.Port() + " h1.example')")
 	require.Equal(t, "http://localhost:6090/console/?input=pointer#key="+secret, value[string](tab, "document.querySelector('#camera a').href"))
-	tab.tile("Hosts")
-	tab.title("Which host?")
+	tab.pressTile("Hosts")
+	tab.awaitTitle("Which host?")
 }

@@ -18,17 +18,17 @@ func TestHandler(t *testing.T) {
 	server := httptest.NewServer(Handler())
 	defer server.Close()
 	for _, path := range []string{"/", "/console/", "/page.js", "/uplot/LICENSE"} {
-		answer, err := http.Get(server.URL + path)
+		response, err := http.Get(server.URL + path)
 		require.NoError(t, err)
-		require.NoError(t, answer.Body.Close())
-		require.Equal(t, http.StatusOK, answer.StatusCode, path)
-		require.Contains(t, answer.Header.Get("Content-Security-Policy"), "default-src 'none'; script-src 'self'; style-src 'self';")
+		require.NoError(t, response.Body.Close())
+		require.Equal(t, http.StatusOK, response.StatusCode, path)
+		require.Contains(t, response.Header.Get("Content-Security-Policy"), "default-src 'none'; script-src 'self'; style-src 'self';")
 	}
 }
 
 const dashboardReady = "document.querySelectorAll('#events li').length > 1 && document.querySelector('#rows canvas')"
 
-func (t *tab) scheme(name string) {
+func (t *tab) setColorScheme(name string) {
 	t.Helper()
 	_, err := chromedp.Call(t.ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
 		Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: name}}})
@@ -71,12 +71,12 @@ func testDashboardKeyboard(t *testing.T, b *browser) {
 	tab.tabTo("Drain…")
 	tab.do(chromedp.KeyEvent(kb.Enter))
 	tab.wait("document.querySelector('#sure').open")
-	require.Empty(t, tab.told(), "asks first")
+	require.Empty(t, tab.requestedChanges(), "asks first")
 	tab.tabTo("Drain h3")
 	tab.do(chromedp.KeyEvent(kb.Enter))
 	tab.wait("document.querySelector('[data-state=draining]')")
 	require.Equal(t, "Gets nothing of web: it is draining.", value[string](tab, "document.querySelector('[data-state=draining] .why').textContent"))
-	require.Equal(t, []string{"drain h3"}, tab.told())
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 
 // tabTo presses Tab until the control with this text has the focus.
@@ -92,16 +92,16 @@ func (t *tab) tabTo(text string) {
 }
 
 func testDashboardAxe(t *testing.T, b *browser) {
-	judge := axe(t)
+	axeSource := axe(t)
 	tab := b.open(t, 390, 844)
 	tab.do(chromedp.Navigate(tab.url + "/#key=" + secret))
 	tab.wait(dashboardReady)
 	tab.silence("h2")
 	tab.wait("document.querySelector('#troubles li')")
-	value[any](tab, judge+"; document.querySelectorAll('.name').forEach(b => b.click())")
+	value[any](tab, axeSource+"; document.querySelectorAll('.name').forEach(b => b.click())")
 	for _, scheme := range []string{"light", "dark"} {
-		tab.scheme(scheme)
-		tab.clean(scheme)
+		tab.setColorScheme(scheme)
+		tab.requireAccessible(scheme)
 	}
 }
 

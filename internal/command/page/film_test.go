@@ -20,8 +20,8 @@ const (
 	width, height = 320, 240
 )
 
-// A film shows a head with given movements to a camera.
-type film struct {
+// A video shows a head with given movements to a camera.
+type video struct {
 	seconds float64
 	across  float64 // how far the head moves to each side, in pixels of 320 x 240
 	down    float64
@@ -32,7 +32,7 @@ type film struct {
 }
 
 // strip returns several pictures of the film in one image, one below the other.
-func (f *film) strip(first, count, step int) []byte {
+func (f *video) strip(first, count, step int) []byte {
 	strip := image.NewGray(image.Rect(0, 0, width, count*height))
 	for i := range count {
 		copy(strip.Pix[i*width*height:], f.frame(first+i*step).Pix)
@@ -45,7 +45,7 @@ func (f *film) strip(first, count, step int) []byte {
 }
 
 // write writes a file that a browser can use as its camera. It repeats.
-func (f *film) write(t *testing.T, path string) {
+func (f *video) write(t *testing.T, path string) {
 	t.Helper()
 	var all []byte
 	for n := range int(f.seconds * fps) {
@@ -111,7 +111,7 @@ var scenery = sync.OnceValue(func() (s struct {
 	return s
 })
 
-func (f *film) frame(n int) *image.Gray {
+func (f *video) frame(n int) *image.Gray {
 	t, rng := float64(n)/fps, rand.New(rand.NewPCG(f.seed, uint64(n)))
 	u, v := f.aim(t)
 	dx, dy := -f.across*(2*u-1), f.down*(2*v-1) // the picture is not mirrored
@@ -174,8 +174,8 @@ const play = `async frames => {
 	return seen
 }`
 
-// seen is the result of a film.
-type seen struct {
+// playResult is the result of a film.
+type playResult struct {
 	Presses []press
 	Work    []float64 // for a picture, in ms
 }
@@ -188,10 +188,10 @@ type press struct {
 
 // play returns the tiles that are pressed during a film, and logs the processing time of a picture: at most 15 ms on
 // an idle machine.
-func (t *tab) play(f *film) []press {
+func (t *tab) play(f *video) []press {
 	t.Helper()
-	t.show(f)
-	s := value[seen](t, fmt.Sprintf("(%s)(%d)", play, int(f.seconds*fps)))
+	t.setVideo(f)
+	s := value[playResult](t, fmt.Sprintf("(%s)(%d)", play, int(f.seconds*fps)))
 	slices.Sort(s.Work)
 	t.Logf("work for a picture: median %.1f ms, 95 %% within %.1f ms", s.Work[len(s.Work)/2], s.Work[len(s.Work)*95/100])
 	for _, p := range s.Presses {

@@ -32,15 +32,15 @@ func testSizes(t *testing.T, b *browser) {
 			require.Empty(t, value[[]string](tab, `[...document.querySelectorAll('html, button, h1, h2, h3, li, p')]
 				.filter(e => e.scrollWidth > e.clientWidth && e.clientWidth).map(e => e.outerHTML.slice(0, 200))`), "%s on a %s", p.name, size.name)
 			if *look != "" {
-				tab.picture(p.name + "-" + size.name)
+				tab.saveScreenshot(p.name + "-" + size.name)
 			}
 		}
 	}
 }
 
-func (t *tab) picture(name string) {
+func (t *tab) saveScreenshot(name string) {
 	for _, scheme := range []string{"light", "dark"} {
-		t.scheme(scheme)
+		t.setColorScheme(scheme)
 		png, err := chromedp.Run(t.ctx, chromedp.FullScreenshot(100))
 		require.NoError(t, err)
 		require.NoError(t, os.WriteFile(filepath.Join(*look, name+"-"+scheme+".png"), png, 0o644))
