@@ -118,7 +118,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 // them.
 func TestEntryHostTransmitsAnswers(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBenchWith(t, dpr.Config{}, tracking.Options{Confirm: true})
+		b := newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true})
 		b.requireForward(b.from(tcpFrom(x.client, syn, 1000, 0)), "h2")
 		b.requireForward(b.from(datagram(x.client, 10, dprtest.Options{})), "h2")
 		for _, answer := range [][]byte{
@@ -164,7 +164,7 @@ func TestAnswersEndAtTheEntryHost(t *testing.T) {
 // The flow follows the server's packets: data opens the connection, a reset ends it.
 func TestEntryHostFollowsTheServer(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBenchWith(t, dpr.Config{}, tracking.Options{Confirm: true})
+		b := newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true})
 		answer := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
 			return b.fromPeer("h2", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: flags, Seq: 10, Ack: toSeq, Payload: make([]byte, n)}))
 		}

@@ -18,7 +18,7 @@ import (
 // enter lets the kernel carry a connection to h2.
 func (c *carrying) enter(port int, state dpr.FlowState) {
 	f := tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: c.PeerID("h2")}
-	require.True(c.t, c.Enter(&f, c.now))
+	require.True(c.t, c.AddFlow(&f, c.now))
 	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, tracking.Open
 }
 
@@ -88,10 +88,10 @@ func TestOnlyCarriedUDPFlowsLeaveAFailingServer(t *testing.T) {
 	c.enter(1, dpr.Established)
 	c.enter(2, dpr.Embryonic)
 	c.send(datagram(client, 1, dprtest.Options{}))
-	require.NoError(t, c.SetVerdicts("dns", tracking.Verdicts{Failing: []string{"h2"}}))
+	require.NoError(t, c.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
 	c.live(time.Second)
 	require.Equal(t, 2, c.flows())
-	require.NoError(t, c.SetVerdicts("web", tracking.Verdicts{Failing: []string{"h2"}}))
+	require.NoError(t, c.SetConstraints("web", tracking.Constraints{Failing: []string{"h2"}}))
 	c.live(time.Second)
 	require.Equal(t, 2, c.flows())
 }
@@ -127,7 +127,7 @@ func (k keeper) LocalQuota() int                     { return k() }
 
 func TestReplacedPolicyKeepsNothing(t *testing.T) {
 	c := newCarrying(t)
-	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	var err error
 	require.NoError(t, c.SetSnapshot("web", keeper(func() int {
 		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, c.now)
@@ -135,7 +135,7 @@ func TestReplacedPolicyKeepsNothing(t *testing.T) {
 	}), &lb.Snapshot{}, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.NoError(t, err)
-	require.Zero(t, c.kernel.Counters("", "web").KeepUntil.Load())
+	require.Zero(t, c.kernel.Counters("", "web").QuotaLimit.Load())
 }
 
 // No timeout ends a carried flow while its peer answers questions.
@@ -151,7 +151,7 @@ func TestCarriedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 
 func TestKeeperWithAFault(t *testing.T) {
 	b := newBench(t, small)
-	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	require.NoError(t, b.SetSnapshot("web", keeper(func() int { panic("not today") }), &lb.Snapshot{}, b.now))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
 	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "not today")
@@ -191,10 +191,10 @@ func TestOldCarriedFlowIsAskedAboutAfterASilence(t *testing.T) {
 // The kernel compares counters that wrap, so more would look like less.
 func TestKeeperGetsLessThanHalfOfTheCounter(t *testing.T) {
 	c := newCarrying(t)
-	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	require.NoError(t, c.SetSnapshot("web", keeper(func() int { return math.MaxInt }), &lb.Snapshot{}, c.now))
 	c.send(tcp(syn, 0, 0))
-	require.Positive(t, int32(c.kernel.Counters("", "web").KeepUntil.Load()))
+	require.Positive(t, int32(c.kernel.Counters("", "web").QuotaLimit.Load()))
 }
 
 func TestPiecesOfAnAnswerBypassTheKernel(t *testing.T) {

@@ -61,7 +61,7 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 	facts, p := e.countRound(entry), v.peer(PeerID(entry.Peer()))
 	switch {
 	case p != nil: // the flows of a peer that is gone stay, so that their packets get a reset
-		facts.server = p.describe(e.cfg.Confirm, now)
+		facts.server = p.describe(e.cfg.QueryPeers, now)
 	case entry.Peer() == 0:
 		facts.server = serverFacts{canQuery: e.cfg.Steering != nil, sinceRecovery: forever}
 	}
@@ -192,10 +192,10 @@ func (e *Engine) put(p *peer, now time.Duration, q tracking.Query) {
 	e.questions.list = append(e.questions.list, q)
 }
 
-// Queries appends the questions that are new since the last call to list, and returns it:
-// at most 4096 after each Tick, and none unless Options.Confirm is set. If a question or its
+// TakeQueries appends the questions that are new since the last call to list, and returns it:
+// at most 4096 after each Tick, and none unless Options.QueryPeers is set. If a question or its
 // answer gets lost, the question comes again.
-func (e control) Queries(list []tracking.Query) []tracking.Query {
+func (e control) TakeQueries(list []tracking.Query) []tracking.Query {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	list = append(list, e.questions.list...)
@@ -203,17 +203,17 @@ func (e control) Queries(list []tracking.Query) []tracking.Query {
 	return list
 }
 
-// Urgent is signalled when a client waits for the response to one of the Questions.
-func (e control) Urgent() <-chan struct{} { return e.questions.urgent }
+// UrgentQueries is signalled when a client waits for the response to one of the Questions.
+func (e control) UrgentQueries() <-chan struct{} { return e.questions.urgent }
 
-// Redirected iterates over a question for each connection that a peer serves, as far as this host knows. It
+// RedirectedFlows iterates over a question for each connection that a peer serves, as far as this host knows. It
 // leaves out new ones, whose SYN may still be on its way.
-func (e control) Redirected() iter.Seq[tracking.Query] {
+func (e control) RedirectedFlows() iter.Seq[tracking.Query] {
 	isOpen := func(s FlowState) bool { return s == Unconfirmed || s == Established || s == Closing }
 	return func(yield func(tracking.Query) bool) {
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
-				if f.Peer != 0 && isOpen(f.State) && !yield(tracking.Query{Peer: f.Peer, Client: f.Client, Frontend: f.Frontend, Mark: f.Mark}) {
+				if f.Peer != 0 && isOpen(f.State) && !yield(tracking.Query{Peer: f.Peer, Client: f.Client, Frontend: f.Frontend, Generation: f.Generation}) {
 					return
 				}
 			}
@@ -251,6 +251,6 @@ func (e control) SetSocketState(q *tracking.Query, life tracking.SocketState, no
 		}
 	}
 	if life == tracking.Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
-		e.cfg.Offload.Forget(&tracking.Flow{Proto: TCP, Client: q.Client, Frontend: q.Frontend, Peer: q.Peer, Mark: q.Mark})
+		e.cfg.Offload.Delete(&tracking.Flow{Proto: TCP, Client: q.Client, Frontend: q.Frontend, Peer: q.Peer, Generation: q.Generation})
 	}
 }

@@ -20,7 +20,7 @@ type confirmer struct {
 }
 
 func newConfirmer(t *testing.T, cfg dpr.Config) *confirmer {
-	return confirming(newBenchWith(t, cfg, tracking.Options{Confirm: true}))
+	return confirming(newBenchWith(t, cfg, tracking.Options{QueryPeers: true}))
 }
 
 func confirming(b *bench) *confirmer {
@@ -32,7 +32,7 @@ func (c *confirmer) live(d time.Duration) {
 	const step = 500 * time.Millisecond
 	for end := c.now.Add(d); c.now.Before(end); {
 		c.pass(min(step, end.Sub(c.now)))
-		for _, q := range c.Queries(nil) {
+		for _, q := range c.TakeQueries(nil) {
 			c.asked++
 			life := c.alive[q.Client]
 			if life == tracking.Unknown {
@@ -357,8 +357,8 @@ func TestQuestionsAreBounded(t *testing.T) {
 		c.from(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(1000+n)), syn, 1, 0))
 	}
 	c.pass(1100 * time.Millisecond)
-	require.Len(t, c.Queries(nil), 4096)
-	require.Empty(t, c.Queries(nil))
+	require.Len(t, c.TakeQueries(nil), 4096)
+	require.Empty(t, c.TakeQueries(nil))
 }
 
 // A host that has lost its memory, or answers for another host, learns from its peers which
@@ -368,8 +368,8 @@ func TestEnteredFlows(t *testing.T) {
 	c.choose("self") // a new flow would be served here
 	c.alive[client] = tracking.Open
 	f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: c.PeerID("h2"), State: dpr.Established}
-	require.True(t, c.Enter(&f, c.now))
-	require.True(t, c.Enter(&f, c.now), "it is there already")
+	require.True(t, c.AddFlow(&f, c.now))
+	require.True(t, c.AddFlow(&f, c.now), "it is there already")
 	require.Equal(t, 1, c.open("h2", "web"))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	c.requireForward(c.from(tcpFrom(client, rst, 7_000_010, 0)), "h2")
@@ -381,10 +381,10 @@ func TestEnteredFlows(t *testing.T) {
 
 	stranger := f
 	stranger.Frontend = netip.AddrPortFrom(vip.Addr(), 81)
-	require.False(t, c.Enter(&stranger, c.now), "there is no such service")
+	require.False(t, c.AddFlow(&stranger, c.now), "there is no such service")
 	stranger = f
 	stranger.Peer = 4711
-	require.False(t, c.Enter(&stranger, c.now), "there is no such peer")
+	require.False(t, c.AddFlow(&stranger, c.now), "there is no such peer")
 }
 
 // A client's SYN came here, but another host, which stood in for this one, may have handed
@@ -394,10 +394,10 @@ func TestEnteredFlowWasChosenElsewhere(t *testing.T) {
 	c.choose("h3")
 	c.requireForward(c.from(tcpFrom(client, syn, 1, 0)), "h3")
 	f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: c.PeerID("h2"), State: dpr.Established}
-	require.True(t, c.Enter(&f, c.now))
+	require.True(t, c.AddFlow(&f, c.now))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	f.Peer = c.PeerID("h3")
-	require.True(t, c.Enter(&f, c.now))
+	require.True(t, c.AddFlow(&f, c.now))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_010, 10)), "h2")
 }
 

@@ -34,7 +34,7 @@ const peerMTU = 1400
 func translatingPeers() []dpr.Peer {
 	offers := func(frontends []netip.Addr) (all []dpr.Counterpart) {
 		for i, a := range frontends {
-			all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Own: ownAddrs[i]}, dpr.Counterpart{Service: "dns", Frontend: a, Own: ownAddrs[i]})
+			all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Local: ownAddrs[i]}, dpr.Counterpart{Service: "dns", Frontend: a, Local: ownAddrs[i]})
 		}
 		return all
 	}
@@ -57,7 +57,7 @@ func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
 	x := &translator{kernel: &steering{claims: map[tracking.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
 	var opts tracking.Options
 	if steered {
-		opts = tracking.Options{Steering: x.kernel, Confirm: true}
+		opts = tracking.Options{Steering: x.kernel, QueryPeers: true}
 	}
 	cfg.NAT.Sources = ownAddrs
 	if cfg.MaxFlows == 0 {
@@ -133,9 +133,9 @@ func (s *steering) Release(f tracking.Flow) {
 	delete(s.claims, f)
 }
 
-func (s *steering) Listens(dpr.FlowKey) bool { return s.firewall }
+func (s *steering) HasListener(dpr.FlowKey) bool { return s.firewall }
 
-func (s *steering) Occupied(inner dpr.FlowKey, timeWait bool) bool {
+func (s *steering) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
 	life, exists := s.sockets[inner]
 	return exists && (life != tracking.Gone || timeWait)
 }
@@ -154,7 +154,7 @@ func (s *steering) SocketStates(inner []dpr.FlowKey) (lives []tracking.SocketSta
 	return lives, nil
 }
 
-func (s *steering) Hold(dpr.FlowKey, bool) bool { return s.holds }
+func (s *steering) ShouldHold(dpr.FlowKey, bool) bool { return s.holds }
 
 func (s *steering) claimed() map[tracking.Flow]bool { return maps.Clone(s.claims) }
 

@@ -37,9 +37,9 @@ func (e *Engine) stateOf(service string) *serviceState {
 	return e.stateByName[service]
 }
 
-// Open returns the number of the service's flows that were handed to the host, are still
+// OpenFlows returns the number of the service's flows that were handed to the host, are still
 // open and are in the table; 0 if the host is not a peer.
-func (e control) Open(host, service string) int {
+func (e control) OpenFlows(host, service string) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()
@@ -84,9 +84,9 @@ func (e *Engine) counters(host, service string) *tracking.Counters {
 	return e.counted[key]
 }
 
-// SetSockets tells the engine where this host's own connections of a TCP service are
+// SetSocketCounts tells the engine where this host's own connections of a TCP service are
 // counted, so that Serving is right.
-func (e control) SetSockets(service string, s tracking.Sockets) error {
+func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
 			have.own.sockets.Store(&s)
@@ -96,15 +96,15 @@ func (e control) SetSockets(service string, s tracking.Sockets) error {
 	return fmt.Errorf("dpr: there is no service %q", service)
 }
 
-// Serving returns the number of open connections of the service that this host serves.
+// ServingGauge returns the number of open connections of the service that this host serves.
 // Point lb.Host.Live of this host to it. The engine updates it before each choice, in Count
 // and in Tick. It is zero if there is no such service.
 //
-// For a TCP service it is the count of SetSockets. If that includes Opened, connections
+// For a TCP service it is the count of SetSocketCounts. If that includes Opened, connections
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
 // each must see those before it, or the whole burst stays here. For a UDP service, and for
-// TCP without SetSockets, it is the number of the engine's entries.
-func (e control) Serving(service string) lb.Gauge {
+// TCP without SetSocketCounts, it is the number of the engine's entries.
+func (e control) ServingGauge(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
 			return lb.GaugeOf(&s.own.serving)
@@ -116,7 +116,7 @@ func (e control) Serving(service string) lb.Gauge {
 // ownCount counts what this host serves of a service.
 type ownCount struct {
 	serving atomic.Int32
-	sockets atomic.Pointer[tracking.Sockets]
+	sockets atomic.Pointer[tracking.SocketCounts]
 	// floor and last are the least difference between connections chosen for this host and
 	// connections opened, in this window of time and in the one before. That many will
 	// never open.
@@ -138,7 +138,7 @@ func (s *service) refreshServing(now time.Duration) {
 	case sockets.Opened == nil:
 		s.own.serving.Store(sockets.Live.Load())
 	default:
-		chosen := uint32(s.count.served.Load()+s.count.in.Load()) + s.here.Entered.Load() + s.here.Kept.Load()
+		chosen := uint32(s.count.served.Load()+s.count.in.Load()) + s.here.RedirectedIn.Load() + s.here.QuotaUsed.Load()
 		under := s.own.underWay(int32(chosen-sockets.Opened.Load()), now)
 		s.own.serving.Store(sockets.Live.Load() + under)
 	}
@@ -159,20 +159,20 @@ func (o *ownCount) underWay(gap int32, now time.Duration) int32 {
 	return max(gap-o.floor.Load(), gap-o.last.Load(), 0)
 }
 
-// Served returns the counts of the service's flows in the table that this host serves.
-func (e control) Served(service string) tracking.Sockets {
+// ServedCounts returns the counts of the service's flows in the table that this host serves.
+func (e control) ServedCounts(service string) tracking.SocketCounts {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	here := &e.stateOf(service).here
-	return tracking.Sockets{Live: &here.open, Opened: &here.opened}
+	return tracking.SocketCounts{Live: &here.open, Opened: &here.opened}
 }
 
-// OnMove makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
+// OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
 // on the packet path, and must neither block nor call the engine. Nil withdraws it.
-func (e control) OnMove(f *func()) { e.onMove.Store(f) }
+func (e control) OnCountChange(f *func()) { e.onMove.Store(f) }
 
-// Lasting returns the number of flows in the table that cannot be evicted.
-func (e control) Lasting() int {
+// UnevictableFlows returns the number of flows in the table that cannot be evicted.
+func (e control) UnevictableFlows() int {
 	sum := e.table.Len()
 	for _, class := range e.cfg.evictionOrder() {
 		sum -= e.table.Count(class)

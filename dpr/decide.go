@@ -72,9 +72,9 @@ func (d *decider) decide(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 func (d *decider) reopens(entry *flowtable.Entry, h *header.Packet) bool {
 	switch FlowState(entry.Class()) {
 	case Closing:
-		learnsEnd := entry.Flags()&translated != 0 || d.engine.cfg.Confirm && entry.Peer() != 0
+		learnsEnd := entry.Flags()&translated != 0 || d.engine.cfg.QueryPeers && entry.Peer() != 0
 		return !learnsEnd && opens(h) && h.Seq != entry.ISN
-	case Closed, Staying:
+	case Closed, LocalPending:
 		return opens(h) && h.Seq != entry.ISN
 	}
 	return false
@@ -83,7 +83,7 @@ func (d *decider) reopens(entry *flowtable.Entry, h *header.Packet) bool {
 // mustMove reports whether a flow is to leave a host that fails. A handshake with a peer does that by itself; see
 // redispatch.go.
 func (d *decider) mustMove(j *job, entry *flowtable.Entry) bool {
-	if FlowState(entry.Class()) == Staying {
+	if FlowState(entry.Class()) == LocalPending {
 		// It may have stayed for lack of peers, as when the router starts. The Offload passes a repeated SYN on only
 		// if this host has not answered it, so no client gets two SYN-ACKs.
 		c := j.service.choice.Load()
@@ -141,7 +141,7 @@ func (d *decider) bind(p *Packet, j *job, shard *flowtable.Shard, peer PeerID, i
 		isBound = true
 	}
 	switch {
-	case !isBound && j.service.getRules().Barred:
+	case !isBound && j.service.getRules().LocalExcluded:
 		d.refuse(p, j)
 		return 0
 	case d.engine.cfg.Offload != nil:
@@ -244,7 +244,7 @@ func (d *decider) offload(j *job, peer PeerID, isRelayed bool) (serves PeerID, r
 func (d *decider) noteStaying(j *job, shard *flowtable.Shard) {
 	start := firstOf(j.hdr, 0)
 	if j.hdr.Proto == header.ProtoTCP {
-		start.Class = flowtable.Class(Staying)
+		start.Class = flowtable.Class(LocalPending)
 	}
 	if entry := shard.Insert(j.key, *j.hash, d.millis, &start); entry != nil {
 		d.view.begin(entry)
@@ -256,7 +256,7 @@ func (d *decider) noteStaying(j *job, shard *flowtable.Shard) {
 // carriable describes a packet's flow for the Offload.
 func carriable(j *job) tracking.Flow {
 	h := j.hdr
-	return tracking.Flow{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), ISN: h.Seq, Path: tracking.PathOf(j.key.Addr)}
+	return tracking.Flow{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), ISN: h.Seq, Path: tracking.PathIndex(j.key.Addr)}
 }
 
 // redirect binds a new flow to a peer. It returns nil if this host is to serve the flow after all.
@@ -266,7 +266,7 @@ func (d *decider) redirect(j *job, shard *flowtable.Shard, peer PeerID, isRelaye
 		return nil
 	}
 	// While this SYN waited for the engine, the kernel may have served a copy.
-	if s := d.engine.cfg.Steering; s != nil && opens(h) && s.Occupied(FlowKey{Client: h.Source(), Frontend: h.Destination()}, false) {
+	if s := d.engine.cfg.Steering; s != nil && opens(h) && s.HasConnection(FlowKey{Client: h.Source(), Frontend: h.Destination()}, false) {
 		return nil
 	}
 	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, peer)}
@@ -294,7 +294,7 @@ func firstOf(h *header.Packet, peer PeerID) flowtable.Start {
 }
 
 // keep lets the Offload leave connections to this host without asking: as many as the
-// policy is sure about, if SetSockets counts them. The connection that was just left here
+// policy is sure about, if SetSocketCounts counts them. The connection that was just left here
 // is not counted yet.
 func (s *serviceState) keep() {
 	c := s.choice.Load()
@@ -313,11 +313,11 @@ func (s *serviceState) keep() {
 }
 
 // needsAllSYNs reports whether more than the policy decides about new connections.
-func needsAllSYNs(v *tracking.Verdicts) bool {
-	return len(v.Ejected) > 0 || v.Persistence > 0 || v.Barred
+func needsAllSYNs(v *tracking.Constraints) bool {
+	return len(v.Ejected) > 0 || v.Persistence > 0 || v.LocalExcluded
 }
 
 // keep lets the Offload leave the next n connections to this host.
 func (c *flowCounters) keep(n int) {
-	c.KeepUntil.Store(c.Kept.Load() + uint32(min(max(n, 0), math.MaxInt32)))
+	c.QuotaLimit.Store(c.QuotaUsed.Load() + uint32(min(max(n, 0), math.MaxInt32)))
 }

@@ -20,7 +20,7 @@
 // An engine has to be told three things, each of which replaces what it was told before:
 // [Engine.SetServices] says what clients dial, [Engine.SetPeers] which hosts there are, and
 // [Engine.SetSnapshot] how loaded they are and which policy chooses among them. It needs
-// [Engine.Process], [Engine.Extra] and [Engine.Tick] to be called, which a Router does. In return
+// [Engine.Process], [Engine.TakeDeferred] and [Engine.Tick] to be called, which a Router does. In return
 // [Engine.Live] counts the connections of each host, this one included, in the form that package
 // loadinfo reports. An example of package loadinfo/gossip joins these parts to a cluster.
 //

@@ -408,8 +408,8 @@ func TestUDPFlow(t *testing.T) {
 
 func TestUDPFlowsServedHereAreCounted(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	serving := b.Serving("dns")
-	require.Zero(t, b.Serving("nothing"))
+	serving := b.ServingGauge("dns")
+	require.Zero(t, b.ServingGauge("nothing"))
 	b.choose("self")
 	b.from(datagram(client, 10, dprtest.Options{}))
 	b.Tick(b.now)
@@ -428,10 +428,10 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	var live atomic.Int32
 	var opened atomic.Uint32
-	require.ErrorContains(t, b.SetSockets("nothing", tracking.Sockets{Live: &live}), `no service "nothing"`)
-	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live, Opened: &opened}))
-	serving := b.Serving("web")
-	count := func() int32 { b.Count(b.now); return serving.Load() }
+	require.ErrorContains(t, b.SetSocketCounts("nothing", tracking.SocketCounts{Live: &live}), `no service "nothing"`)
+	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live, Opened: &opened}))
+	serving := b.ServingGauge("web")
+	count := func() int32 { b.RefreshCounts(b.now); return serving.Load() }
 	b.choose("self")
 	for port := range 10 { // a burst: none is established yet
 		b.from(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(1000+port)), syn, 1, 0))
@@ -453,7 +453,7 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	opened.Add(1)
 	require.Equal(t, int32(1), count())
 	// Without Opened, only the sockets count.
-	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live}))
+	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
 	b.from(tcp(syn, 1, 0))
 	require.Equal(t, int32(1), count())
 }
@@ -600,25 +600,25 @@ func TestFailingServer(t *testing.T) {
 	b.requireForward(b.from(datagram), "h2")
 	b.choose("h3")
 	b.requireForward(b.from(datagram), "h2")
-	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{"h2"}}))
+	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
 	b.requireForward(b.from(datagram), "h3")
-	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{""}}))
+	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
 	b.requireForward(b.from(datagram), "h3")
 	b.choose("self")
-	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{"h3"}}))
+	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h3"}}))
 	require.Equal(t, dpr.Local, b.from(datagram).Verdict)
 	b.choose("h2")
 	require.Equal(t, dpr.Local, b.from(datagram).Verdict)
-	require.NoError(t, b.SetVerdicts("dns", tracking.Verdicts{Failing: []string{""}}))
+	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
 	b.requireForward(b.from(datagram), "h2")
 	require.Equal(t, 1, b.flows())
-	require.ErrorContains(t, b.SetVerdicts("other", tracking.Verdicts{}), "no service")
+	require.ErrorContains(t, b.SetConstraints("other", tracking.Constraints{}), "no service")
 }
 
 // A flow stays here if the policy insists on a host that cannot serve its address.
 func TestUnservedAddress(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	require.NoError(t, b.SetVerdicts("web", tracking.Verdicts{Unserved: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
+	require.NoError(t, b.SetConstraints("web", tracking.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
 	b.choose("h3")
 	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
@@ -629,7 +629,7 @@ func TestConnectionsStayOnAFailingServer(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
 	b.choose("h3")
-	require.NoError(t, b.SetVerdicts("web", tracking.Verdicts{Failing: []string{"h2"}}))
+	require.NoError(t, b.SetConstraints("web", tracking.Constraints{Failing: []string{"h2"}}))
 	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
 	b.requireForward(b.from(tcp(ack, 2, 0)), "h2")
 }

@@ -23,7 +23,7 @@ func eachStore(t *testing.T, test func(t *testing.T, newStore func(timeout time.
 	for _, name := range []string{"table", "kernel"} {
 		t.Run(name, func(t *testing.T) {
 			test(t, func(timeout time.Duration) *store {
-				s, opts := new(store), tracking.Options{Confirm: true}
+				s, opts := new(store), tracking.Options{QueryPeers: true}
 				if name == "kernel" {
 					s.kernel = newKernel()
 					opts.Offload = s.kernel

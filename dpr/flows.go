@@ -104,12 +104,12 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	return e.view.Load().innerEnds(e.table.Twin(entry))
 }
 
-// Enter adds a flow that has begun without this engine: an earlier one had it, this host answers for the
+// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host answers for the
 // one that redirected it, or the kernel has served it. Set Proto, Client, Dialled, State and Peer of f, and
 // Inner if the flow is translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if
 // that peer lost the client's SYN, the client may have come in by another host since. Enter
 // fails if there is no such service or peer, if another flow has the inner ends, or if there is no room.
-func (e control) Enter(f *tracking.Flow, now time.Time) (ok bool) {
+func (e control) AddFlow(f *tracking.Flow, now time.Time) (ok bool) {
 	c := call{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
 	key, service := c.view.keyOf(f.Proto, f.Client, f.Frontend)
 	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {

@@ -40,9 +40,9 @@ func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		if tt.was == dpr.UDPFlow {
 			f.Proto, f.Frontend = dpr.UDP, dns
 		}
-		require.True(t, b.Enter(&f, b.now))
+		require.True(t, b.AddFlow(&f, b.now))
 		f.Peer, f.State = b.PeerID(tt.by), dpr.Established
-		require.True(t, b.Enter(&f, b.now))
+		require.True(t, b.AddFlow(&f, b.now))
 		require.Equal(t, tt.want, b.only().Peer, tt)
 		require.Equal(t, tt.state, b.only().State, tt)
 	}
@@ -53,9 +53,9 @@ func TestCountsOfAPeerOutlastChangesOfServices(t *testing.T) {
 	b.connect()
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr()), service("mail", 25, vip.Addr())}))
 	require.Equal(t, map[string]int{"web": 1, "mail": 0}, b.Stats().Open["h2"])
-	require.Equal(t, 1, b.Open("h2", "web"))
-	require.Zero(t, b.Open("h2", "unknown"))
-	require.Zero(t, b.Open("unknown", "web"))
+	require.Equal(t, 1, b.OpenFlows("h2", "web"))
+	require.Zero(t, b.OpenFlows("h2", "unknown"))
+	require.Zero(t, b.OpenFlows("unknown", "web"))
 	require.Zero(t, b.Stats().PeerGone)
 }
 
@@ -64,16 +64,16 @@ func TestServingIsTheCountOfSockets(t *testing.T) {
 	require.NoError(t, b.SetServices([]dpr.Service{service("new", 80, vip.Addr())}))
 	var live atomic.Int32
 	live.Store(7)
-	require.NoError(t, b.SetSockets("new", tracking.Sockets{Live: &live}))
+	require.NoError(t, b.SetSocketCounts("new", tracking.SocketCounts{Live: &live}))
 	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
-	b.Count(b.now)
-	require.EqualValues(t, 7, b.Serving("new").Load())
+	b.RefreshCounts(b.now)
+	require.EqualValues(t, 7, b.ServingGauge("new").Load())
 }
 
 func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 	b := newBench(t, small)
 	var opened atomic.Uint32
-	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32), Opened: &opened}))
+	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32), Opened: &opened}))
 	port := 1000
 	serving := func(syns int, after time.Duration) int {
 		for range syns {
@@ -81,7 +81,7 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 			b.fromPeer("h2", tcpFrom(clientPort(port), syn, 0, 0))
 		}
 		b.pass(after)
-		return int(b.Serving("web").Load())
+		return int(b.ServingGauge("web").Load())
 	}
 	require.Equal(t, 5, serving(5, 2*time.Second))
 	opened.Add(1)
@@ -91,7 +91,7 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 
 func TestPolicyNeedNotKeep(t *testing.T) {
 	b := newBench(t, small)
-	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	b.choose("self")
 	b.connect()
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "that is no fault")

@@ -78,7 +78,7 @@ func TestExtraFillsOnlyWhatItGets(t *testing.T) {
 	for length, want := range map[int]dpr.Verdict{len(second): dpr.Forward, len(second) - 1: dpr.Drop} {
 		pkts := dpr.NewPackets(1, length)
 		pkts[0].Verdict = dpr.Local // of the buffer's last packet
-		require.Equal(t, 1, b.Extra(pkts, b.now))
+		require.Equal(t, 1, b.TakeDeferred(pkts, b.now))
 		require.Equal(t, want, pkts[0].Verdict)
 	}
 	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost])

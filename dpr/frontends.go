@@ -69,7 +69,7 @@ func (e *Engine) addServers(v *view, services []Service, peers []Peer) error {
 	v.translates = false
 	for i := range peers {
 		for _, c := range peers[i].Counterparts {
-			servers, v.translates = append(servers, c.Own), true
+			servers, v.translates = append(servers, c.Local), true
 			e.addCounterpart(v, c)
 		}
 	}
@@ -103,7 +103,7 @@ func (e *Engine) addCounterpart(v *view, c Counterpart) {
 		if s.counterparts == nil {
 			s.counterparts = make(map[uint16]netip.Addr)
 		}
-		s.counterparts[index] = c.Own.Unmap()
+		s.counterparts[index] = c.Local.Unmap()
 	}
 }
 

@@ -118,7 +118,7 @@ func (r *fragmentRun) fragment(datagram, index int) {
 		require.True(r.t, known)
 		r.requireWay(&waiter{datagram, in, r.uplink, r.now}, &p)
 	}
-	for n := r.Extra(r.room, r.now); n > 0; n = r.Extra(r.room, r.now) {
+	for n := r.TakeDeferred(r.room, r.now); n > 0; n = r.TakeDeferred(r.room, r.now) {
 		for i := range r.room[:n] {
 			r.free(&r.room[i])
 		}

@@ -63,7 +63,7 @@ func FuzzProcess(f *testing.F) {
 			require.Equal(t, client.Addr().AsSlice(), out.Bytes()[16:20], "an answer goes to the client of the peer's flow")
 		}
 		more := dpr.NewPackets(8, 8192)
-		for b.Extra(more, b.now.Add(time.Millisecond)) > 0 {
+		for b.TakeDeferred(more, b.now.Add(time.Millisecond)) > 0 {
 		}
 	})
 }

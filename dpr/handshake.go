@@ -170,8 +170,8 @@ func (t *handshakes) takeDue(pkts []Packet, now time.Duration) (n int) {
 	return n
 }
 
-// Rescues appends the handshakes that have needed help and were completed since the last call, at most 1024.
-func (e control) Rescues(list []tracking.Rescue) []tracking.Rescue {
+// TakeRescues appends the handshakes that have needed help and were completed since the last call, at most 1024.
+func (e control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
 	for range maxRescues {
 		select {
 		case r := <-e.handshakes.rescues:
@@ -183,12 +183,12 @@ func (e control) Rescues(list []tracking.Rescue) []tracking.Rescue {
 	return list
 }
 
-// Completed returns how many handshakes that were dialled at an address a peer has completed without help. It may
+// CompletedHandshakes returns how many handshakes that were dialled at an address a peer has completed without help. It may
 // wrap.
-func (e control) Completed(host, service string, frontend netip.Addr) uint32 {
+func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.counters(host, service).Completed[tracking.PathOf(e.addrIndex[frontend.As16()])].Load()
+	return e.counters(host, service).Completed[tracking.PathIndex(e.addrIndex[frontend.As16()])].Load()
 }
 
 // releaseParked lets a SYN go on that has waited for the end of the last connection on its ports.

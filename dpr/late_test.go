@@ -46,7 +46,7 @@ func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
 	reset.Peer = b.PeerID("h2")
 	late([]dpr.Packet{reset})
 	b.pass(time.Minute)
-	require.Zero(t, b.Open("h2", "web"))
+	require.Zero(t, b.OpenFlows("h2", "web"))
 }
 
 func TestDatagramYoungerThanTheBatch(t *testing.T) {

@@ -62,7 +62,7 @@ func TestLimitsOfPeers(t *testing.T) {
 	}
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
 	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
-	require.False(t, b.Enter(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: 3}, b.now), "a slot after the last")
+	require.False(t, b.AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: 3}, b.now), "a slot after the last")
 	require.NoError(t, b.SetServices(nil)) // saves their counters
 	require.NoError(t, b.SetPeers(crowd[1:]))
 }
@@ -86,14 +86,14 @@ func TestServiceComesBackWithoutSocketsAndVerdicts(t *testing.T) {
 	b.send(tcp(syn, 0, 0))
 	var live atomic.Int32
 	live.Store(7)
-	require.NoError(t, b.SetSockets("web", tracking.Sockets{Live: &live}))
-	require.NoError(t, b.SetVerdicts("web", tracking.Verdicts{Unserved: map[string][]netip.Addr{"h2": {vip.Addr()}}}))
+	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
+	require.NoError(t, b.SetConstraints("web", tracking.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}}}))
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h2", Weight: 1}}}, b.now))
 	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 0, 0)), "h2")
-	b.Count(b.now)
-	require.Zero(t, b.Serving("web").Load())
+	b.RefreshCounts(b.now)
+	require.Zero(t, b.ServingGauge("web").Load())
 }
 
 // Higher indexes would be taken for those of fragments.
@@ -125,7 +125,7 @@ func TestTooManyAddresses(t *testing.T) {
 
 	b := newBench(t, small)
 	require.Error(t, b.SetServices(tooMany))
-	require.Zero(t, b.Open("h2", "new"))
+	require.Zero(t, b.OpenFlows("h2", "new"))
 	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
 	require.NoError(t, b.webAt(own6, own), "refused addresses make room")
 	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 80), dprtest.Options{Flags: syn}))
@@ -171,7 +171,7 @@ func TestWhichFlowsMakeRoom(t *testing.T) {
 	for state := range dpr.Unconfirmed + 1 {
 		b := newBench(t, dpr.Config{MaxFlows: 1})
 		enter := func(port int) bool {
-			return b.Enter(&tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: b.PeerID("h2"), State: state}, b.now)
+			return b.AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: b.PeerID("h2"), State: state}, b.now)
 		}
 		require.True(t, enter(0))
 		evicted := false

@@ -239,7 +239,7 @@ func (m *machine) wait(t *rapid.T) {
 	b := m.bench
 	b.pass(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
 	m.sync(t)
-	m.questions = b.Queries(m.questions)
+	m.questions = b.TakeQueries(m.questions)
 	slices.SortFunc(m.questions, func(a, b tracking.Query) int { // the same order in each run
 		return cmp.Or(cmp.Compare(a.Peer, b.Peer), a.Client.Compare(b.Client))
 	})
@@ -329,7 +329,7 @@ func (m *machine) check(t *rapid.T) {
 // end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		b := newBenchWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, tracking.Options{Confirm: true})
+		b := newBenchWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, tracking.Options{QueryPeers: true})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
 			"send": m.send, "sent": m.send, "sand": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,

@@ -201,7 +201,7 @@ func givesWay(entry *flowtable.Entry, lastTry bool) bool {
 // engine, came while that was away, or has just ended.
 func (c *call) isOccupied(inner *flowtable.Key, timeWait bool) bool {
 	s := c.engine.cfg.Steering
-	return s != nil && Proto(inner.Service) == TCP && s.Occupied(c.view.innerEnds(inner), timeWait)
+	return s != nil && Proto(inner.Service) == TCP && s.HasConnection(c.view.innerEnds(inner), timeWait)
 }
 
 // sourcePortTries is how many ports a flow to a server without a router tries: with 9 of 10 in use, one flow in a
@@ -322,4 +322,4 @@ func (e control) ClaimAll() {
 	}
 }
 
-func wordsOf(a netip.Addr) [2]uint64 { return header.Words(new(a.As16())) }
+func wordsOf(a netip.Addr) [2]uint64 { return header.AddrWords(new(a.As16())) }

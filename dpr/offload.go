@@ -107,13 +107,13 @@ func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Flow, round time.D
 		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
 	}
 	if p != nil && f.Proto == TCP {
-		facts.server = p.describe(e.cfg.Confirm, now)
+		facts.server = p.describe(e.cfg.QueryPeers, now)
 	}
 	switch facts.judge() {
 	case expireFlow:
-		e.cfg.Offload.Forget(f)
+		e.cfg.Offload.Delete(f)
 	case queryFlow:
-		e.put(p, now, tracking.Query{Client: f.Client, Frontend: f.Frontend, Mark: f.Mark})
+		e.put(p, now, tracking.Query{Client: f.Client, Frontend: f.Frontend, Generation: f.Generation})
 	}
 }
 

@@ -67,8 +67,8 @@ func (k *kernel) Find(f *tracking.Flow) bool {
 	return have != nil
 }
 
-func (k *kernel) Relay(f *tracking.Flow)      { k.flows[ends(f)].Relayed = true }
-func (k *kernel) Assured(*tracking.Flow) bool { return false }
+func (k *kernel) SetRelayed(f *tracking.Flow)   { k.flows[ends(f)].Relayed = true }
+func (k *kernel) IsAssured(*tracking.Flow) bool { return false }
 
 func (k *kernel) Flows() iter.Seq[tracking.Flow] {
 	return func(yield func(tracking.Flow) bool) {
@@ -84,7 +84,7 @@ func (k *kernel) Flows() iter.Seq[tracking.Flow] {
 	}
 }
 
-func (k *kernel) Forget(f *tracking.Flow) {
+func (k *kernel) Delete(f *tracking.Flow) {
 	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, ends(f))
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
@@ -108,7 +108,7 @@ type carrying struct {
 
 func newCarrying(t *testing.T) *carrying {
 	k := newKernel()
-	c := &carrying{confirming(newBenchWith(t, dpr.Config{}, tracking.Options{Confirm: true, Offload: k})), k}
+	c := &carrying{confirming(newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true, Offload: k})), k}
 	k.now = c.now
 	for _, peer := range []string{"h2", "h3"} {
 		k.names[c.PeerID(peer)] = peer
@@ -145,7 +145,7 @@ func TestOffload(t *testing.T) {
 		c.choose("h1")
 		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
-		require.Equal(t, 1, c.Stats().Flows[dpr.Staying], "for a SYN that comes twice")
+		require.Equal(t, 1, c.Stats().Flows[dpr.LocalPending], "for a SYN that comes twice")
 	})
 	t.Run("what comes up of a known flow", func(t *testing.T) {
 		c.choose("h3")
@@ -158,7 +158,7 @@ func TestOffload(t *testing.T) {
 		require.Len(t, c.kernel.flows, 1)
 		require.EqualValues(t, 1, c.Stats().TableFull)
 		require.EqualValues(t, 2, c.Stats().Services["web"].Served)
-		require.Equal(t, 2, c.Stats().Flows[dpr.Staying])
+		require.Equal(t, 2, c.Stats().Flows[dpr.LocalPending])
 	})
 	t.Run("to its own client", func(t *testing.T) {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))
@@ -261,10 +261,10 @@ func TestOffloadPeerGone(t *testing.T) {
 func TestOffloadKeeps(t *testing.T) {
 	c := newCarrying(t)
 	own := c.kernel.Counters("", "web")
-	left := func() int32 { return int32(own.KeepUntil.Load() - own.Kept.Load()) }
+	left := func() int32 { return int32(own.QuotaLimit.Load() - own.QuotaUsed.Load()) }
 	snapshot := func(policy lb.Policy, peer uint32) {
 		require.NoError(t, c.SetSnapshot("web", policy, &lb.Snapshot{Hosts: []lb.Host{
-			{ID: "h1", Weight: 1, Live: c.Serving("web"), Flags: lb.Local}, {ID: "h2", Weight: 1, Conns: peer},
+			{ID: "h1", Weight: 1, Live: c.ServingGauge("web"), Flags: lb.Local}, {ID: "h2", Weight: 1, Conns: peer},
 		}}, c.now))
 		require.Zero(t, left())
 	}
@@ -279,10 +279,10 @@ func TestOffloadKeeps(t *testing.T) {
 	snapshot(policies.LeastConnections{}, 9)
 	require.Zero(t, connect())
 	require.Zero(t, left(), "nobody would count them")
-	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}))
+	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}))
 	require.Zero(t, connect())
 	require.EqualValues(t, 8, left(), "with ten here it is one more than there")
-	own.Kept.Add(8)
+	own.QuotaUsed.Add(8)
 	require.EqualValues(t, 10, c.Stats().Services["web"].Served)
 	require.NotZero(t, connect(), "those that the kernel kept count, though they are not established yet")
 	snapshot(policies.LeastConnections{}, 0)
@@ -311,5 +311,5 @@ func TestRepeatedSYNLeavesAnUnhealthyHost(t *testing.T) {
 	h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
 	h.send(syn, 1000, 0)
 	require.Equal(t, 1, c.open("h2", "web"))
-	require.Zero(t, c.Stats().Flows[dpr.Staying])
+	require.Zero(t, c.Stats().Flows[dpr.LocalPending])
 }

@@ -36,7 +36,7 @@ func (b *bench) extra() []dpr.Packet {
 	pkts := dpr.NewPackets(8, 2048)
 	var all []dpr.Packet
 	for {
-		n := b.Extra(pkts, b.now)
+		n := b.TakeDeferred(pkts, b.now)
 		if n == 0 {
 			return all
 		}

@@ -134,7 +134,7 @@ func (d *decider) placeClient(j *job, r rules) placement {
 	switch host := d.findCandidate(r, at.peer); {
 	case slot.entry == nil:
 	case host != nil && at.how < denial:
-		slot.bind(host.Hash, d.millis, isNew && r.Unsure)
+		slot.bind(host.Hash, d.millis, isNew && r.TemplatesUnsynced)
 		slot.noteSYN(j.hdr.Seq)
 	case isNew:
 		slot.Delete(slot.entry)
@@ -274,7 +274,7 @@ func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.
 	defer slot.Unlock()
 	if slot.entry != nil {
 		slot.entry.SetSeq(e.millis(now))
-	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.Unsure) {
+	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.TemplatesUnsynced) {
 		e.templates.noteFull(e.clock(now))
 	}
 }
@@ -298,7 +298,7 @@ func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 	slot, used := e.templates.lock(&key), e.millis(now.Add(-t.Idle))
 	defer slot.Unlock()
 	if slot.entry == nil {
-		slot.bind(t.Host, used, t.Guessed)
+		slot.bind(t.Host, used, t.Provisional)
 		return
 	}
 	isGuess, isNewer := slot.entry.Flags()&guessed != 0, int32(used-slot.entry.Seq()) > 0
@@ -307,9 +307,9 @@ func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 	}
 	switch {
 	case slot.entry.Peer() == t.Host:
-		slot.bind(t.Host, used, isGuess && t.Guessed)
-	case isGuess && !t.Guessed, isGuess == t.Guessed && isNewer:
-		slot.bind(t.Host, used, t.Guessed)
+		slot.bind(t.Host, used, isGuess && t.Provisional)
+	case isGuess && !t.Provisional, isGuess == t.Provisional && isNewer:
+		slot.bind(t.Host, used, t.Provisional)
 	}
 }
 
@@ -321,7 +321,7 @@ func (e control) Templates(now time.Time) iter.Seq[tracking.Template] {
 			s := v.services[entry.Key.Service]
 			if s != nil && !yield(tracking.Template{
 				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.at(&entry.Key).Addr(),
-				Host: entry.Peer(), Idle: idleTime(&entry, e.millis(now)), Guessed: entry.Flags()&guessed != 0,
+				Host: entry.Peer(), Idle: idleTime(&entry, e.millis(now)), Provisional: entry.Flags()&guessed != 0,
 			}) {
 				return
 			}

@@ -21,8 +21,8 @@ const persistence = 5 * time.Minute
 const dropped, wasReset = "dropped", "reset"
 
 // setStandings makes both services persistent. Hosts are usable, unless a word says otherwise.
-func (b *bench) setStandings(standings map[string]string, edits ...func(*tracking.Verdicts)) {
-	r := &tracking.Verdicts{Persistence: persistence}
+func (b *bench) setStandings(standings map[string]string, edits ...func(*tracking.Constraints)) {
+	r := &tracking.Constraints{Persistence: persistence}
 	for i, id := range []string{"self", "h2", "h3"} {
 		c := tracking.Candidate{ID: id, Hash: uint32(i + 1), Usable: standings[id] == "", Awaited: standings[id] == "awaited"}
 		if i == 0 {
@@ -33,8 +33,8 @@ func (b *bench) setStandings(standings map[string]string, edits ...func(*trackin
 	for _, edit := range edits {
 		edit(r)
 	}
-	require.NoError(b.t, b.SetVerdicts("web", *r))
-	require.NoError(b.t, b.SetVerdicts("dns", *r))
+	require.NoError(b.t, b.SetConstraints("web", *r))
+	require.NoError(b.t, b.SetConstraints("dns", *r))
 }
 
 // A visitor is a client that opens flows from ever new ports.
@@ -103,7 +103,7 @@ func TestClientFollowsItsFirstFlow(t *testing.T) {
 		v.ExpireTemplates(v.now)
 		require.Equal(t, []string{"h2", "h3"}, []string{v.dial(), other.dial()}, "only the first has a flow, wherever that is")
 
-		require.NoError(t, v.SetVerdicts(map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()], tracking.Verdicts{}))
+		require.NoError(t, v.SetConstraints(map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()], tracking.Constraints{}))
 		require.Equal(t, "h3", v.dial())
 		v.ExpireTemplates(v.now)
 		require.Empty(t, slices.Collect(v.Templates(v.now)))
@@ -190,7 +190,7 @@ func TestOnlyTheFirstSYNTakesItsClientAlong(t *testing.T) {
 func TestTrialsKeepClientsTogether(t *testing.T) {
 	v := &visitor{newBench(t, dpr.Config{}), client, vip}
 	v.choose("h3")
-	v.setStandings(map[string]string{"h2": "ejected"}, func(r *tracking.Verdicts) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
+	v.setStandings(map[string]string{"h2": "ejected"}, func(r *tracking.Constraints) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
 	for first := ""; first != "h2"; {
 		v = v.next()
 		first = v.dial()
@@ -208,12 +208,12 @@ func TestTrialsKeepClientsTogether(t *testing.T) {
 func TestMergedTemplates(t *testing.T) {
 	v := &visitor{newBench(t, dpr.Config{}), client, vip}
 	merge := func(host uint32, idle time.Duration, guessed bool) string {
-		v.MergeTemplate(&tracking.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Guessed: guessed}, v.now)
+		v.MergeTemplate(&tracking.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Provisional: guessed}, v.now)
 		defer v.pass(time.Second)
 		return v.dial()
 	}
 	require.Equal(t, "h2", merge(3, 0, false), "the service is not persistent")
-	v.setStandings(nil, func(r *tracking.Verdicts) { r.Unsure = true })
+	v.setStandings(nil, func(r *tracking.Constraints) { r.TemplatesUnsynced = true })
 	require.Equal(t, "h2", v.dial())
 	require.Equal(t, "h3", merge(3, time.Minute, false), "a guess gives way")
 	require.Equal(t, "h3", merge(2, time.Minute, false), "an older one")
@@ -227,7 +227,7 @@ func TestMergedTemplates(t *testing.T) {
 }
 
 func TestBarredHostServesNobody(t *testing.T) {
-	bar := func(r *tracking.Verdicts) { r.Persistence, r.Barred = 0, true }
+	bar := func(r *tracking.Constraints) { r.Persistence, r.LocalExcluded = 0, true }
 	eachVisitor(t, dpr.Config{MaxFlows: 64}, func(t *testing.T, v *visitor) {
 		v.choose("self")
 		v.setStandings(nil, bar)
@@ -261,7 +261,7 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 
 func TestKernelKeepsNoConnectionOfAPersistentService(t *testing.T) {
 	c := newCarrying(t)
-	require.NoError(t, c.SetSockets("web", tracking.Sockets{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	v := &visitor{c.bench, client, vip}
 	for _, isPersistent := range []bool{false, true} {
 		if isPersistent {
@@ -269,6 +269,6 @@ func TestKernelKeepsNoConnectionOfAPersistentService(t *testing.T) {
 		}
 		require.NoError(t, c.SetSnapshot("web", keeper(func() int { return 9 }), &lb.Snapshot{}, c.now))
 		v.dial()
-		require.Equal(t, isPersistent, c.kernel.Counters("", "web").KeepUntil.Load() == 0)
+		require.Equal(t, isPersistent, c.kernel.Counters("", "web").QuotaLimit.Load() == 0)
 	}
 }

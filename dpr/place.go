@@ -22,7 +22,7 @@ const (
 )
 
 // rules are a service's verdicts, as they apply to new flows.
-type rules struct{ *tracking.Verdicts }
+type rules struct{ *tracking.Constraints }
 
 // getRules returns the rules of an endpoint. A removed one has none.
 func (s *service) getRules() rules {
@@ -68,7 +68,7 @@ func (d *decider) placeByLoad(j *job, r rules) placement {
 	switch {
 	case isRefused:
 		return placement{how: denial}
-	case peer != 0 || !r.Barred:
+	case peer != 0 || !r.LocalExcluded:
 		return placement{peer: peer}
 	}
 	if c := j.service.choice.Load(); c != nil {

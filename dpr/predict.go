@@ -152,7 +152,7 @@ func (b *batch) passRequest(p *Packet, j *job, key *flowtable.Key, entry *flowta
 		b.count[fromUplink]++
 	}
 	if isTranslated {
-		var ends header.Ends
+		var ends header.PackedTuple
 		b.view.setInward(&ends, &inner)
 		header.RewriteTCP(pkt, int(j.l4), &ends, p.GSO.NeedsCsum)
 	}
@@ -189,7 +189,7 @@ func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtabl
 		}
 		p.Peer, p.Mode, verdict = via.id, max(via.way, Tunnel), Forward
 	}
-	var ends header.Ends
+	var ends header.PackedTuple
 	b.view.setOutward(&ends, &outer)
 	header.RewriteTCP(pkt, int(j.l4), &ends, p.GSO.NeedsCsum)
 	p.Verdict = verdict

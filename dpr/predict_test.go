@@ -27,7 +27,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 			MaxFlows:        100,
 			ErrorsPerSecond: 1_000_000_000,
 		}
-		opts := tracking.Options{Confirm: rapid.Bool().Draw(rt, "confirm")}
+		opts := tracking.Options{QueryPeers: rapid.Bool().Draw(rt, "confirm")}
 		plain, other := newBenchWith(t, cfg, opts), newBenchWith(t, cfg, opts)
 		plain.now = other.now // both began at different times
 		peers := func(names []string) {
@@ -87,7 +87,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 // respond returns the queries, after a response to each that changes no flow. Which flow a silent peer is queried
 // about depends on the table's secret hash.
 func (b *bench) respond() []tracking.Query {
-	list := b.Queries(nil)
+	list := b.TakeQueries(nil)
 	for i := range list {
 		b.SetSocketState(&list[i], tracking.Opening, b.now)
 	}

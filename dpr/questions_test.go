@@ -16,7 +16,7 @@ func (b *bench) roundsAsked(n int, round time.Duration, life tracking.SocketStat
 	for i := range n {
 		b.send(pkts...)
 		b.pass(round)
-		for _, q := range b.Queries(nil) {
+		for _, q := range b.TakeQueries(nil) {
 			rounds = append(rounds, i+1)
 			b.SetSocketState(&q, life, b.now)
 		}
@@ -88,7 +88,7 @@ func TestHalfClosedFlowIsAskedAboutOncePerTimeout(t *testing.T) {
 
 func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newBench(t, small)
-	require.True(t, b.Enter(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
+	require.True(t, b.AddFlow(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
 	b.SetSocketState(&tracking.Query{Peer: b.PeerID("h2"), Client: client, Frontend: dns}, tracking.Gone, b.now)
 	require.Equal(t, dpr.UDPFlow, b.only().State)

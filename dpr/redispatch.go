@@ -67,7 +67,7 @@ func (d *decider) isBan(key *flowtable.Key, peer PeerID) bool {
 	if c == nil {
 		return true
 	}
-	b, completed := &c.bans[tracking.PathOf(key.Addr)], d.view.countCompleted(key, peer)
+	b, completed := &c.bans[tracking.PathIndex(key.Addr)], d.view.countCompleted(key, peer)
 	if b.completed != completed {
 		*b = bans{completed: completed}
 	}
@@ -112,7 +112,7 @@ func (d *decider) unbind(shard *flowtable.Shard, b *binding) {
 		d.view.end(b.entry)
 		shard.Delete(b.entry)
 	} else if b.Peer != 0 {
-		d.engine.cfg.Offload.Forget(&b.Flow)
+		d.engine.cfg.Offload.Delete(&b.Flow)
 	}
 }
 
@@ -136,14 +136,14 @@ func (d *decider) relay(b *binding) {
 	if b.entry != nil {
 		b.entry.Mark(relayed)
 	} else {
-		d.engine.cfg.Offload.Relay(&b.Flow)
+		d.engine.cfg.Offload.SetRelayed(&b.Flow)
 	}
 }
 
 // countCompleted returns how many handshakes were completed without help on the path of a flow.
 func (v *view) countCompleted(key *flowtable.Key, peer PeerID) uint32 {
 	if c := v.counts(key.Service, peer); c != nil {
-		return c.Completed[tracking.PathOf(key.Addr)].Load()
+		return c.Completed[tracking.PathIndex(key.Addr)].Load()
 	}
 	return 0
 }
@@ -163,7 +163,7 @@ func (d *decider) revise(p *Packet, j *job, b *binding) (kept bool) {
 		d.noteAck(s, j)
 	case b.State == Embryonic:
 		d.noteRepeat(p, j, b, s)
-	case b.State == Closing && !to.mute && to.count[j.key.Service].Avoid.Load() != 0:
+	case b.State == Closing && !to.mute && to.count[j.key.Service].Quiesced.Load() != 0:
 		return d.park(p, j, b, s)
 	}
 	return false
@@ -198,24 +198,24 @@ func (d *decider) noteAck(s *handshake, j *job) {
 		return
 	}
 	if s.stage == answered && h.Ack == s.serverISN+1 { // which nobody can guess
-		d.reportRescue(s, j, s.host(), s.completed, tracking.ByRelay)
-		d.reportRescue(s, j, s.silent, s.silentAt, tracking.Elsewhere)
+		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
+		d.reportRescue(s, j, s.silent, s.silentAt, tracking.RescuedByRedispatch)
 	}
 	s.stage = forgotten
 }
 
 // reportRescue tells the node that a peer has not served a client without help. completed is its path's count from
 // when it got the SYN.
-func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint32, how tracking.Remedy) {
+func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint32, how tracking.RescueKind) {
 	to := d.view.peer(peer)
 	if to == nil {
 		return
 	}
-	if how == tracking.ByRelay && (s.repeats == 0 || peer != s.tried[0]) {
-		how = tracking.Answered // no other way was tried
+	if how == tracking.RescuedByRelay && (s.repeats == 0 || peer != s.tried[0]) {
+		how = tracking.TrialPassed // no other way was tried
 	}
 	r := tracking.Rescue{
-		Host: to.name, Service: j.service.Name, Frontend: d.view.addrs[j.key.Addr], Remedy: how,
+		Host: to.name, Service: j.service.Name, Frontend: d.view.addrs[j.key.Addr], Kind: how,
 		CompletedBefore: completed, CompletedAfter: d.view.countCompleted(j.key, peer),
 	}
 	select {
@@ -228,7 +228,7 @@ func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint
 func (d *decider) park(p *Packet, j *job, b *binding, s *handshake) (kept bool) {
 	t, to := &d.engine.handshakes, d.view.peer(b.Peer)
 	if s == nil || s.stage != parked {
-		if !d.engine.cfg.Confirm || !to.answers(d.now) {
+		if !d.engine.cfg.QueryPeers || !to.answers(d.now) {
 			return false
 		}
 		if s = t.begin(p, j, d.now); s == nil {
@@ -236,7 +236,7 @@ func (d *decider) park(p *Packet, j *job, b *binding, s *handshake) (kept bool) 
 		}
 		s.tried[0], s.tries = b.Peer, 1
 		t.enter(s, parked, d.now, parkTime)
-		d.engine.put(to, d.now, tracking.Query{Client: b.Client, Frontend: b.Frontend, Mark: b.Mark})
+		d.engine.put(to, d.now, tracking.Query{Client: b.Client, Frontend: b.Frontend, Generation: b.Generation})
 		signal(d.engine.questions.urgent)
 	}
 	p.Verdict = Hold
@@ -307,7 +307,7 @@ func (d *decider) resume(p *Packet, j *job, shard *flowtable.Shard, entry *flowt
 		d.dispatch(p, j, shard, s, d.orHome(s.next), s.silent != 0)
 	case b.Peer != s.host() || b.State != Embryonic:
 		s.stage = forgotten
-	case b.Answered: // the SYN-ACK waits in the engine's queue
+	case b.SeenReply: // the SYN-ACK waits in the engine's queue
 	case s.stage == asked, d.isLate(s):
 		t.enter(s, askedAgain, d.now, silentAfter)
 		d.pass(p, j, b)
@@ -361,12 +361,12 @@ func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *
 func (d *decider) lookAtHome(s *handshake, j *job, b *binding) {
 	var isComplete bool
 	if o := d.engine.cfg.Offload; o != nil {
-		isComplete = o.Assured(&b.Flow)
+		isComplete = o.IsAssured(&b.Flow)
 	} else if b.entry != nil && b.Peer == 0 {
 		isComplete = b.State == Established || b.entry.Flags()&finished != 0
 	}
 	if isComplete {
-		d.reportRescue(s, j, s.silent, s.silentAt, tracking.Elsewhere)
+		d.reportRescue(s, j, s.silent, s.silentAt, tracking.RescuedByRedispatch)
 	}
 	if isComplete || d.now-s.since > rescueTime {
 		s.stage = forgotten

@@ -26,7 +26,7 @@ type handshake struct {
 func eachFamily(t *testing.T, test func(t *testing.T, h handshake)) {
 	for name, ends := range map[string][2]netip.AddrPort{"IPv4": {client, vip}, "IPv6": {client6, vip6}} {
 		t.Run(name, func(t *testing.T) {
-			test(t, handshake{newBenchWith(t, dpr.Config{}, tracking.Options{Confirm: true}), ends[0], ends[1]})
+			test(t, handshake{newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true}), ends[0], ends[1]})
 		})
 	}
 }
@@ -61,10 +61,10 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, h.now))
 }
 
-func (h handshake) remedies() (list []tracking.Remedy) {
-	for _, r := range h.Rescues(nil) {
-		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Remedy: r.Remedy}, r)
-		list = append(list, r.Remedy)
+func (h handshake) remedies() (list []tracking.RescueKind) {
+	for _, r := range h.TakeRescues(nil) {
+		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Kind: r.Kind}, r)
+		list = append(list, r.Kind)
 	}
 	return list
 }
@@ -145,7 +145,7 @@ func TestRepeatedSYNAsksThePeerFirst(t *testing.T) {
 		require.Empty(t, h.after(time.Second), "no other host may answer now")
 		require.Empty(t, h.remedies(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
-		require.Equal(t, []tracking.Remedy{tracking.ByRelay}, h.remedies())
+		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRelay}, h.remedies())
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Mode)
 	})
 }
@@ -173,7 +173,7 @@ func TestSYNLeavesASilentPeer(t *testing.T) {
 		require.Empty(t, h.remedies())
 		require.Equal(t, dpr.Local, h.send(ack, 1001, 5).Verdict)
 		require.Empty(t, h.after(time.Second))
-		require.Equal(t, []tracking.Remedy{tracking.Elsewhere}, h.remedies())
+		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.remedies())
 	})
 }
 
@@ -234,8 +234,8 @@ func TestReusedPortRespectsADrain(t *testing.T) {
 			h.setFlags(map[string]lb.Flags{"h2": lb.Draining})
 			h.choose("h3")
 			require.Equal(t, dpr.Hold, h.send(syn, 5000, 0).Verdict)
-			require.Len(t, h.Urgent(), 1)
-			h.SetSocketState(&h.Queries(nil)[0], life, h.now)
+			require.Len(t, h.UrgentQueries(), 1)
+			h.SetSocketState(&h.TakeQueries(nil)[0], life, h.now)
 			sent := h.after(map[bool]time.Duration{true: time.Second}[life == tracking.Unknown])
 			require.Len(t, sent, 1)
 			h.requireForward(sent[0], want)
@@ -258,7 +258,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetVerdicts("web", tracking.Verdicts{Ejected: []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}}))
+		require.NoError(t, h.SetConstraints("web", tracking.Constraints{Ejected: []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

@@ -31,14 +31,14 @@ type Router struct {
 	// Link leads to the peers whose Way is L2, as a raw socket of package dpr/raw does. Without it their
 	// packets go to the Uplinks. Run reads from it, too, and closes it.
 	Link Device
-	// Beat, if not nil, is called four times a second as long as the router works: it pauses
+	// Heartbeat, if not nil, is called four times a second as long as the router works: it pauses
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
-	Beat func(now time.Time)
-	// Behind, if not nil, is called before Beat if packets have lately been waiting at one of the Devices for
+	Heartbeat func(now time.Time)
+	// OnBacklog, if not nil, is called before Beat if packets have lately been waiting at one of the Devices for
 	// 200 ms on end, or for a second if they were fewer than a thousand. A burst that is over sooner does not count.
 	// Use it to let the kernel serve new connections.
-	Behind func(now time.Time)
+	OnBacklog func(now time.Time)
 }
 
 // tickPeriod is much shorter than every timeout, and than the 500 ms after which a capture
@@ -150,11 +150,11 @@ func (r *Router) beat(now time.Time, loops []*progress) {
 		stuck = loop.checkStuck() || stuck
 		behind = loop.behind.Swap(false) && i < len(r.Devices) || behind
 	}
-	if r.Behind != nil && behind {
-		r.Behind(now)
+	if r.OnBacklog != nil && behind {
+		r.OnBacklog(now)
 	}
-	if r.Beat != nil && !stuck {
-		r.Beat(now)
+	if r.Heartbeat != nil && !stuck {
+		r.Heartbeat(now)
 	}
 }
 
@@ -231,7 +231,7 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 			if err := out.write(pkts[:n], sorted); err != nil {
 				return fmt.Errorf("dpr: writing packets: %w", err)
 			}
-			n = r.Engine.Extra(pkts, now)
+			n = r.Engine.TakeDeferred(pkts, now)
 		}
 		batches.steps.Add(1)
 	}
@@ -252,7 +252,7 @@ func (r *Router) resumeHandshakes(ctx context.Context, out paths) error {
 			return context.Cause(ctx)
 		case <-t.wake:
 		case <-timer.C:
-			if err := out.write(pkts[:r.Engine.Extra(pkts, time.Now())], sorted); err != nil {
+			if err := out.write(pkts[:r.Engine.TakeDeferred(pkts, time.Now())], sorted); err != nil {
 				return fmt.Errorf("dpr: writing packets: %w", err)
 			}
 		}

@@ -79,7 +79,7 @@ func TestRouterMovesPacketsByVerdict(t *testing.T) {
 	var beats atomic.Int32
 	r := &dpr.Router{
 		Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: replies,
-		Beat: func(time.Time) { beats.Add(1) },
+		Heartbeat: func(time.Time) { beats.Add(1) },
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
@@ -154,7 +154,7 @@ func TestRouterIsBehindOnlyAfterALongBacklog(t *testing.T) {
 			var behind atomic.Bool
 			r := &dpr.Router{
 				Engine: newBench(t, dpr.Config{}).Engine, Devices: []dpr.Device{&backlog{newPipe(), tt.waiting, tt.pause}},
-				Behind: func(time.Time) { behind.Store(true) },
+				OnBacklog: func(time.Time) { behind.Store(true) },
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			defer cancel()
@@ -172,7 +172,7 @@ func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
 		var beats atomic.Int32
 		r := &dpr.Router{
 			Engine: newBench(t, dpr.Config{}).Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink},
-			Beat: func(time.Time) { beats.Add(1) },
+			Heartbeat: func(time.Time) { beats.Add(1) },
 		}
 		go r.Run(t.Context())
 		beatsInASecond := func() int32 {
@@ -296,7 +296,7 @@ var (
 func TestRouterBeatsFourTimesASecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		beats := 0
-		r := &dpr.Router{Engine: newBench(t, small).Engine, Devices: []dpr.Device{newPipe()}, Beat: func(time.Time) { beats++ }}
+		r := &dpr.Router{Engine: newBench(t, small).Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		require.NoError(t, r.Run(ctx))
@@ -310,8 +310,8 @@ type slowSockets struct {
 	asked atomic.Bool
 }
 
-func (*slowSockets) Listens(dpr.FlowKey) bool        { return false }
-func (*slowSockets) Occupied(dpr.FlowKey, bool) bool { return false }
+func (*slowSockets) HasListener(dpr.FlowKey) bool         { return false }
+func (*slowSockets) HasConnection(dpr.FlowKey, bool) bool { return false }
 
 func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
 	s.asked.Store(true)
@@ -322,10 +322,10 @@ func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState,
 func TestRouterBeatsDuringASlowTick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		beats, sockets := 0, new(slowSockets)
-		b := newBenchWith(t, small, tracking.Options{Steering: sockets, Confirm: true})
+		b := newBenchWith(t, small, tracking.Options{Steering: sockets, QueryPeers: true})
 		b.choose("self")
 		b.send(tcp(syn, 0, 0))
-		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Beat: func(time.Time) { beats++ }}
+		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		require.NoError(t, r.Run(ctx))

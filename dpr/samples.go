@@ -32,8 +32,8 @@ type watched struct {
 	began                    time.Duration
 }
 
-// Samples returns the samples since the last call. The first call starts the sampling.
-func (e control) Samples() []tracking.Sample {
+// TakeSamples returns the samples since the last call. The first call starts the sampling.
+func (e control) TakeSamples() []tracking.Sample {
 	s := e.sampler.Load()
 	if s == nil {
 		e.sampler.CompareAndSwap(nil, &sampler{next: make(map[series]time.Duration)})
@@ -76,14 +76,14 @@ func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer boo
 	case !ok || len(s.samples) >= tracking.MaxSamples, begins && t.now < s.next[server]:
 		return
 	case begins:
-		s.next[server] = t.now + tracking.SampleEvery
+		s.next[server] = t.now + tracking.SampleInterval
 		*w = watched{key: *key, open: true, serverFirst: h.Seq + 1, clientFirst: h.Ack, began: t.now}
 	case fromServer:
 		// The client's FIN may have bypassed the engine. It takes one sequence number, and no request is that short.
 		sample.ByServer = h.Ack != w.clientFirst+1
-		sample.Lasted, sample.Bytes = t.now-w.began, h.Seq+uint32(h.PayloadLen)-w.serverFirst
+		sample.Duration, sample.Bytes = t.now-w.began, h.Seq+uint32(h.PayloadLen)-w.serverFirst
 	case h.TCPFlags&header.ACK != 0:
-		sample.Lasted, sample.Bytes = t.now-w.began, h.Ack-w.serverFirst
+		sample.Duration, sample.Bytes = t.now-w.began, h.Ack-w.serverFirst
 	}
 	sample.Ended = !begins
 	s.samples = append(s.samples, sample)
@@ -104,7 +104,7 @@ func (t tracker) sampleDatagram(entry *flowtable.Entry, fromServer bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if ok && len(s.samples) < tracking.MaxSamples && t.now >= s.next[kind] {
-		s.next[kind], s.samples = t.now+tracking.SampleEvery, append(s.samples, sample)
+		s.next[kind], s.samples = t.now+tracking.SampleInterval, append(s.samples, sample)
 	}
 }
 

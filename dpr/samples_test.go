@@ -21,25 +21,25 @@ func TestSamples(t *testing.T) {
 		{toBackend, tracking.Sample{Host: "plain", Service: "web", Redirected: true}},
 	} {
 		x := newSteered(t)
-		require.Empty(t, x.Samples())
+		require.Empty(t, x.TakeSamples())
 		var open []*connection
 		for port := range 20 { // they are open together, and none displaces another
 			open = append(open, x.dial(tt.route, clientPort(2*port)).accept())
 			open[port].setSocket(tracking.Open)
 			x.dial(tt.route, clientPort(100+port)).accept().close()
-			require.Equal(t, []tracking.Sample{tt.begun}, x.Samples(), "the second one came too soon")
+			require.Equal(t, []tracking.Sample{tt.begun}, x.TakeSamples(), "the second one came too soon")
 		}
 		x.wait(time.Second)
 		for i, c := range open {
 			want := tt.begun
-			want.Ended, want.ByServer, want.Lasted, want.Bytes = true, i%2 == 0, time.Second, uint32(i)
+			want.Ended, want.ByServer, want.Duration, want.Bytes = true, i%2 == 0, time.Second, uint32(i)
 			c.client(dprtest.ACK, 10)
 			c.server(dprtest.ACK, i)
 			if want.ByServer {
 				c.server(finAck, 0)
 			}
 			c.client(finAck, 0)
-			require.Equal(t, []tracking.Sample{want}, x.Samples())
+			require.Equal(t, []tracking.Sample{want}, x.TakeSamples())
 		}
 	}
 }
@@ -48,21 +48,21 @@ func TestSamples(t *testing.T) {
 func TestSamplesOfDatagrams(t *testing.T) {
 	for _, r := range []route{direct, byLink} {
 		x := newSteered(t)
-		require.Empty(t, x.Samples())
+		require.Empty(t, x.TakeSamples())
 		c := x.plan(r, client)
 		x.choose(r.chosen)
 		request := dprtest.UDP(client, netip.AddrPortFrom(c.outer.Frontend.Addr(), 53), dprtest.Options{})
 		inner := endsIn(c.inject(request))
 		asked, replied := tracking.Sample{Service: "dns", Redirected: r.name == byLink.name}, tracking.Sample{Service: "dns", Ended: true}
-		require.Equal(t, []tracking.Sample{asked}, x.Samples())
+		require.Equal(t, []tracking.Sample{asked}, x.TakeSamples())
 		for range 2 {
 			c.inject(request)
 		}
 		for range 2 {
 			x.from(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
 		}
-		require.Equal(t, []tracking.Sample{asked, replied}, x.Samples())
+		require.Equal(t, []tracking.Sample{asked, replied}, x.TakeSamples())
 		c.inject(request)
-		require.Empty(t, x.Samples())
+		require.Empty(t, x.TakeSamples())
 	}
 }

@@ -59,7 +59,7 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 	}
 	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, 0)}
 	f.inner, _ = d.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
-	movesAddr := own != header.Words(&h.Dst)
+	movesAddr := own != header.AddrWords(&h.Dst)
 	socketIsOwn := !movesAddr
 	if former != nil {
 		// A client that uses its port again must meet the TIME_WAIT of its own last connection.
@@ -131,7 +131,7 @@ func mayWait(h *header.Packet) bool { return !opens(h) && h.TCPFlags&header.RST 
 
 func (d *decider) isHeld(p *Packet, j *job) bool {
 	s := d.engine.cfg.Steering
-	return s != nil && s.Hold(FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
+	return s != nil && s.ShouldHold(FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
 }
 
 // isRedirected reports whether a peer has sent a packet here that is for the address with the index.
@@ -141,7 +141,7 @@ func (v *view) isRedirected(p *Packet, addr uint16) bool { return p.Peer != 0 ||
 // index. It fails if that is a peer's, which does not offer the service there.
 func (s *service) counterpart(v *view, addr uint16, h *header.Packet) (own [2]uint64, offered bool) {
 	if a, ok := s.counterparts[addr]; ok {
-		return wordsOf(subnet.One(a, netip.AddrFrom16(h.Dst))), true
+		return wordsOf(subnet.WithInterfaceID(a, netip.AddrFrom16(h.Dst))), true
 	}
-	return header.Words(&h.Dst), !v.foreign[addr]
+	return header.AddrWords(&h.Dst), !v.foreign[addr]
 }

@@ -32,11 +32,11 @@ func TestFlowsOfAServiceThatComesBack(t *testing.T) {
 			b.pass(tt.away)
 			require.NoError(t, b.SetServices(web))
 			b.pass(0)
-			require.Equal(t, tt.left, b.Serving("web").Load())
+			require.Equal(t, tt.left, b.ServingGauge("web").Load())
 			require.Equal(t, uint64(1), b.Stats().Services["web"].Served, "since the engine was made")
 			b.pass(time.Hour)
 			require.Zero(t, b.flows())
-			require.Zero(t, b.Serving("web").Load())
+			require.Zero(t, b.ServingGauge("web").Load())
 		})
 	}
 }
@@ -56,13 +56,13 @@ func TestServicesAfterRefusedOnes(t *testing.T) {
 	b := newBench(t, dpr.Config{})
 	bad := dpr.Service{Name: "new", Proto: dpr.TCP, Addrs: []netip.Addr{vip.Addr()}}
 	require.Error(t, b.SetServices([]dpr.Service{bad}))
-	require.Zero(t, b.Open("h2", "new"))
+	require.Zero(t, b.OpenFlows("h2", "new"))
 	b.requireForward(b.from(tcp(syn, 1, 0)), "h2") // nothing changed
 	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
-	require.Zero(t, b.Serving("new"))
+	require.Zero(t, b.ServingGauge("new"))
 	good := dpr.Service{Name: "new", Proto: dpr.TCP, Port: 8080, Addrs: []netip.Addr{vip.Addr()}}
 	require.NoError(t, b.SetServices([]dpr.Service{good}))
-	require.NotZero(t, b.Serving("new"))
+	require.NotZero(t, b.ServingGauge("new"))
 }
 
 // A batch began before its peer went and came back. It must not change the counts of the
@@ -82,7 +82,7 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 			late([]dpr.Packet{packet(tt.late)})
 			require.Zero(t, b.open("h2", "web"))
-			require.Zero(t, b.Open("h2", "web"))
+			require.Zero(t, b.OpenFlows("h2", "web"))
 			b.pass(3 * time.Hour)
 			require.Zero(t, b.flows())
 			require.Zero(t, b.open("h2", "web"))

@@ -44,7 +44,7 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	}
 	dated := *snap
 	dated.Taken = e.clock(now)
-	next := &choice{snap: &dated, picker: tracking.StayAndAsk{}, self: self}
+	next := &choice{snap: &dated, picker: tracking.StayWithoutQuota{}, self: self}
 	next.build(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -69,7 +69,7 @@ func (v *view) markAvoided(service uint16, c *choice) {
 			if !h.Eligible() && h.Flags&lb.Stale == 0 {
 				avoid = 1
 			}
-			p.count[service].Avoid.Store(avoid)
+			p.count[service].Quiesced.Store(avoid)
 		}
 	}
 }
@@ -95,9 +95,9 @@ func (c *choice) err(service string) error {
 	return nil
 }
 
-// SetVerdicts tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
+// SetConstraints tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
 // before. The engine keeps the verdicts' map and lists: do not change them.
-func (e control) SetVerdicts(service string, verdicts tracking.Verdicts) error {
+func (e control) SetConstraints(service string, verdicts tracking.Constraints) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	s := e.view.Load().named(service, e.serviceIndex)
@@ -113,15 +113,15 @@ func (e control) SetVerdicts(service string, verdicts tracking.Verdicts) error {
 	return nil
 }
 
-var noVerdicts tracking.Verdicts
+var noVerdicts tracking.Constraints
 
-func (s *serviceState) loadVerdicts() *tracking.Verdicts {
+func (s *serviceState) loadVerdicts() *tracking.Constraints {
 	return cmp.Or(s.verdicts.Load(), &noVerdicts)
 }
 
 // serves reports whether a peer can serve the flows that were dialled at an address.
 func (s *serviceState) serves(p *peer, frontend netip.Addr) bool {
-	return !slices.ContainsFunc(s.loadVerdicts().Unserved[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
+	return !slices.ContainsFunc(s.loadVerdicts().UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
 }
 
 // fails reports whether a host cannot serve the UDP flows that it has.

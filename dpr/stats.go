@@ -200,10 +200,10 @@ func (v *view) addTo(s *Stats) {
 		}
 		c := &service.count
 		s.Services[service.Name] = ServiceStats{
-			Served:        c.served.Load() + uint64(service.here.Kept.Load()),
-			RedirectedOut: c.out.Load() + uint64(service.here.Again.Load()),
+			Served:        c.served.Load() + uint64(service.here.QuotaUsed.Load()),
+			RedirectedOut: c.out.Load() + uint64(service.here.PortReuses.Load()),
 			Refused:       c.refused.Load(),
-			RedirectedIn:  c.in.Load() + uint64(service.here.Entered.Load()),
+			RedirectedIn:  c.in.Load() + uint64(service.here.RedirectedIn.Load()),
 		}
 		for slot := range v.peers {
 			p := &v.peers[slot]

@@ -166,10 +166,10 @@ func TestRestoredFlows(t *testing.T) {
 			c.setSocket(tracking.Open)
 			for f := range last.kernel.claimed() {
 				f.State = dpr.Established
-				require.True(t, x.Enter(&f, x.now))
-				require.True(t, x.Enter(&f, x.now), "again")
+				require.True(t, x.AddFlow(&f, x.now))
+				require.True(t, x.AddFlow(&f, x.now), "again")
 				f.Client = clientPort(1)
-				require.False(t, x.Enter(&f, x.now), "its inner ends are taken")
+				require.False(t, x.AddFlow(&f, x.now), "its inner ends are taken")
 			}
 			require.Equal(t, last.kernel.claims, x.kernel.claims)
 			require.Equal(t, 1, x.load())

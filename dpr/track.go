@@ -14,15 +14,15 @@ type FlowState = tracking.FlowState
 
 // The states of a flow. Each has its own idle timeout; see Timeouts.
 const (
-	Embryonic   FlowState = iota // a SYN, and nothing after it
-	Established                  // an ACK, and no sign of an end
-	Closing                      // the client's FIN
-	Closed                       // the client's RST
-	UDPNew                       // one datagram
-	UDPFlow                      // more than one
-	Fragment                     // not a flow, but the fragments of one datagram
-	Staying                      // a TCP flow that the kernel takes over once it has a socket
-	Unconfirmed                  // an ACK, but the serving host has not confirmed the connection
+	Embryonic    FlowState = iota // a SYN, and nothing after it
+	Established                   // an ACK, and no sign of an end
+	Closing                       // the client's FIN
+	Closed                        // the client's RST
+	UDPNew                        // one datagram
+	UDPFlow                       // more than one
+	Fragment                      // not a flow, but the fragments of one datagram
+	LocalPending                  // a TCP flow that the kernel takes over once it has a socket
+	Unconfirmed                   // an ACK, but the serving host has not confirmed the connection
 
 	numStates
 )
@@ -100,7 +100,7 @@ func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
 	state, bound := FlowState(entry.Class()), entry.Binding()
 	seq := bound.Seq()
 	switch {
-	case state == Staying:
+	case state == LocalPending:
 		return state
 	case opens(h):
 		return t.repeatedSYN(entry, h, state)
@@ -285,7 +285,7 @@ func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, ex
 		return state
 	case state == Embryonic:
 		if c := t.view.countsOf(entry); c != nil && entry.Flags()&relayed == 0 {
-			c.Completed[tracking.PathOf(entry.Key.Addr)].Add(1)
+			c.Completed[tracking.PathIndex(entry.Key.Addr)].Add(1)
 		}
 	case state == Closed && entry.Flags()&finished != 0:
 		return state
@@ -305,7 +305,7 @@ func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, ex
 // opened returns the state of a flow that is open according to its client.
 func (t tracker) opened(entry *flowtable.Entry) FlowState {
 	p := t.view.peer(PeerID(entry.Peer()))
-	canAsk := t.engine.cfg.Confirm && p != nil && p.answers(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil
+	canAsk := t.engine.cfg.QueryPeers && p != nil && p.answers(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil
 	if canAsk && entry.Flags()&finished == 0 {
 		return Unconfirmed
 	}

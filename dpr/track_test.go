@@ -153,7 +153,7 @@ func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
 		},
 	} {
 		b := newBench(t, small)
-		require.True(t, b.Enter(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
+		require.True(t, b.AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
 		require.Equal(t, dpr.Closed, b.only().State, "late packets do not")
 		revive(b)

@@ -372,7 +372,7 @@ func TestCounterpartsOfServicesWithOnePort(t *testing.T) {
 	x := newTranslator(t, dpr.Config{Services: []dpr.Service{service("shop", 80, shop)}}, false)
 	peers := translatingPeers()
 	peers[0].Addrs = append(slices.Clone(h2Addrs), shopOfH2)
-	peers[0].Counterparts = append(peers[0].Counterparts, dpr.Counterpart{Service: "shop", Frontend: shopOfH2, Own: shop})
+	peers[0].Counterparts = append(peers[0].Counterparts, dpr.Counterpart{Service: "shop", Frontend: shopOfH2, Local: shop})
 	require.NoError(t, x.SetPeers(peers))
 	toShop := byLink
 	toShop.frontends = []netip.Addr{shopOfH2}
@@ -399,7 +399,7 @@ func TestOpenFlowKeepsItsInnerEnds(t *testing.T) {
 	}{
 		"the offer is withdrawn": {func(_ *translator, h2 *dpr.Peer) error { h2.Counterparts = nil; return nil }, netip.Addr{}},
 		"another counterpart": {func(x *translator, h2 *dpr.Peer) error {
-			h2.Counterparts = []dpr.Counterpart{{Service: "web", Frontend: h2Addrs[1], Own: other}}
+			h2.Counterparts = []dpr.Counterpart{{Service: "web", Frontend: h2Addrs[1], Local: other}}
 			return x.SetServices(web(other))
 		}, other},
 		"the service is removed": {func(x *translator, _ *dpr.Peer) error {

@@ -70,7 +70,7 @@ func (m *message) first() []byte {
 		return m.b
 	}
 	// If the kernel's program sent a super-frame of UDP uncut, the size is that of the inner datagrams.
-	if inner, _ := segment.Whole(m.b[headerLen:]); headerLen+len(inner) == len(m.b) {
+	if inner, _ := segment.TrimPadding(m.b[headerLen:]); headerLen+len(inner) == len(m.b) {
 		return m.b
 	}
 	return m.b[:m.size]

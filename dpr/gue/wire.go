@@ -69,7 +69,7 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	if isReminder(b) {
 		return nil, OK
 	}
-	inner, ok := segment.Whole(b[headerLen:])
+	inner, ok := segment.TrimPadding(b[headerLen:])
 	if !ok || (b[1] == header.ProtoIPv6) != (header.Version(inner) == 6) {
 		return nil, BadInner
 	}

@@ -60,7 +60,7 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 		return NoPeer
 	}
 	o, whole := &u.out, *p
-	b, ok := segment.Whole(p.Bytes())
+	b, ok := segment.TrimPadding(p.Bytes())
 	whole.Len = len(b)
 	if !ok || p.Len > dpr.MaxPacket || !o.split.Start(&whole) {
 		return Malformed

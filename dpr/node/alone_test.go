@@ -70,13 +70,13 @@ func alone() (node.Config, node.Host) {
 // counting is a kernel that counts connections.
 type counting struct {
 	datapathtest.Idle
-	sockets tracking.Sockets
+	sockets tracking.SocketCounts
 }
 
-func (c counting) Sockets(string) tracking.Sockets { return c.sockets }
+func (c counting) Sockets(string) tracking.SocketCounts { return c.sockets }
 
 // lonely is a node whose host counts sockets as given.
-func lonely(t *testing.T, sockets tracking.Sockets) *node.Node {
+func lonely(t *testing.T, sockets tracking.SocketCounts) *node.Node {
 	t.Helper()
 	cfg, host := alone()
 	host = host.On(counting{sockets: sockets})
@@ -93,7 +93,7 @@ func lonely(t *testing.T, sockets tracking.Sockets) *node.Node {
 func TestDrainedWaitsForConnections(t *testing.T) {
 	t.Parallel()
 	live := new(atomic.Int32)
-	n := lonely(t, tracking.Sockets{Live: live})
+	n := lonely(t, tracking.SocketCounts{Live: live})
 	live.Store(1)
 	n.Engine().Tick(time.Now())
 	n.Drain(node.TakeNothing)

@@ -56,14 +56,14 @@ func (n *Node) choose(now time.Time) {
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		told := n.applyVerdicts(snap, verdicts)
 		n.addStandings(&told, &s, evidence, verdicts, now)
-		if err := tracking.Of(n.engine).SetVerdicts(s.Name, told); err != nil && n.faults.New(err.Error(), now) {
+		if err := tracking.Of(n.engine).SetConstraints(s.Name, told); err != nil && n.faults.New(err.Error(), now) {
 			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
 		n.notifier.attach(s.Name, snap, verdicts)
 		if s.Proto == dpr.TCP && s.Persistence == 0 && canServe(snap, verdicts) { // the kernel knows no templates
 			servable = append(servable, s.Name)
 			if behind {
-				policy = tracking.StayAndAsk{} // so that it shows whether the router keeps up again
+				policy = tracking.StayWithoutQuota{} // so that it shows whether the router keeps up again
 			}
 		}
 		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.New(err.Error(), now) {
@@ -174,7 +174,7 @@ func (n *Node) probeOf(peer, service string, frontend netip.Addr) (_ eligibility
 }
 
 // applyVerdicts marks the hosts of a snapshot, and returns what a snapshot cannot say.
-func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) tracking.Verdicts {
+func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) tracking.Constraints {
 	var failing []string
 	unserved := make(map[string][]netip.Addr)
 	snap.Excluded = make(map[string]string)
@@ -207,7 +207,7 @@ func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) 
 			}
 		}
 	}
-	return tracking.Verdicts{Failing: failing, Unserved: unserved, Ejected: trials}
+	return tracking.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: trials}
 }
 
 // listExclusions returns the verdicts that an operator may ask about.

@@ -115,7 +115,7 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 // listRedirected returns the connections that each peer serves for this host, up to maxSettled.
 func (c *confirmer) listRedirected() flowsByPeer {
 	flows := make(flowsByPeer)
-	for q := range tracking.Of(c.engine).Redirected() {
+	for q := range tracking.Of(c.engine).RedirectedFlows() {
 		if len(flows[q.Peer]) < maxSettled {
 			flows[q.Peer] = append(flows[q.Peer], q)
 		}

@@ -36,7 +36,7 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 		for _, a := range report.Frontends {
 			mayClaim := slices.Contains(m.Frontends, a) // see believe
 			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok && mayClaim {
-				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Own: own})
+				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Local: own})
 			}
 		}
 	}

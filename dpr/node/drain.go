@@ -55,7 +55,7 @@ type Needs struct {
 
 // Needs returns how many connections need this host.
 func (n *Node) Needs() (needs Needs) {
-	tracking.Of(n.engine).Count(time.Now())
+	tracking.Of(n.engine).RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
 		needs.Serves += n.usage.conns(s.Name)
 		needs.Enters += n.usage.handedOver(s.Name)

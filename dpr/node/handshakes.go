@@ -20,11 +20,11 @@ func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
 			changed, n.wiring.measured = true, false
 		}
 	}
-	for _, r := range engine.Rescues(nil) {
+	for _, r := range engine.TakeRescues(nil) {
 		note(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, n.handshakes.Add(&r, now))
 	}
 	completed := func(key eligibility.PathKey) (uint32, bool) {
-		return engine.Completed(key.Host, key.Service, key.Frontend), engine.PeerID(key.Host) != 0
+		return engine.CompletedHandshakes(key.Host, key.Service, key.Frontend), engine.PeerID(key.Host) != 0
 	}
 	for _, key := range n.handshakes.Sweep(completed, now) {
 		note(key, eligibility.Reinstated)

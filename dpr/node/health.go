@@ -303,7 +303,7 @@ func (m *monitor) serverStatus() (list []ServerStatus) {
 		for name, at := range s.Services {
 			check, _ := m.checkOf(&s, name)
 			answers := check <= eligibility.CheckSlow
-			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).Open(s.ID, name)}
+			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).OpenFlows(s.ID, name)}
 		}
 		list = append(list, status)
 	}

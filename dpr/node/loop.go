@@ -99,7 +99,7 @@ func (n *Node) runLoop(ctx context.Context) error {
 		case <-figures:
 			l.outdated, isRoundDue = true, false
 		case <-n.wake:
-		case <-tracking.Of(n.engine).Urgent():
+		case <-tracking.Of(n.engine).UrgentQueries():
 		case <-changes:
 			l.outdated = true
 		case <-n.prober.changed:
@@ -169,7 +169,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 			delete(l.queued, peer)
 		}
 	}
-	for _, q := range tracking.Of(l.engine).Queries(nil) {
+	for _, q := range tracking.Of(l.engine).TakeQueries(nil) {
 		if len(l.queries[q.Peer]) == 0 {
 			l.queued[q.Peer] = now
 		}

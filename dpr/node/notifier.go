@@ -57,7 +57,7 @@ func (t *notifier) setPeers(peers []dpr.Peer) {
 func (t *notifier) setServices(services []Service) {
 	conns := make(map[string]lb.Gauge, len(services))
 	for i := range services {
-		conns[services[i].Name] = t.engine.Serving(services[i].Name)
+		conns[services[i].Name] = t.engine.ServingGauge(services[i].Name)
 	}
 	t.SetServices(conns)
 }
@@ -66,7 +66,7 @@ func (t *notifier) setServices(services []Service) {
 func (t *notifier) attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) {
 	redirected := 0
 	for i := range snap.Hosts {
-		redirected += t.engine.Open(snap.Hosts[i].ID, service)
+		redirected += t.engine.OpenFlows(snap.Hosts[i].ID, service)
 	}
 	t.Attach(service, snap, redirected)
 	for i := range verdicts {
@@ -98,7 +98,7 @@ func (t *notifier) listen(on bool) {
 		return
 	}
 	t.onMove(t.notify)
-	t.engine.Count(time.Now())
+	t.engine.RefreshCounts(time.Now())
 }
 
 func (t *notifier) notify() {

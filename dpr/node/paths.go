@@ -28,7 +28,7 @@ func (l *loop) findPeersInUse(now time.Time) {
 	}
 	engine, services := tracking.Of(l.engine), l.current.Load().Services
 	for id := range l.wiring.ways {
-		if slices.ContainsFunc(services, func(s Service) bool { return engine.Open(id, s.Name) > 0 }) {
+		if slices.ContainsFunc(services, func(s Service) bool { return engine.OpenFlows(id, s.Name) > 0 }) {
 			l.used[id] = now
 		}
 	}

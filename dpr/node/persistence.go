@@ -35,19 +35,19 @@ const (
 )
 
 // addStandings adds what persistence and refusals need to the engine's verdicts. The caller holds mu.
-func (n *Node) addStandings(r *tracking.Verdicts, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
+func (n *Node) addStandings(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
 	if s.Persistence == 0 && !s.RefuseIfNoneHealthy {
 		delete(n.pauses, s.Name)
 		return
 	}
 	v := n.view.Load()
 	n.pauses[s.Name] = cmp.Or(n.pauses[s.Name], new(eligibility.Outages))
-	r.Persistence, r.Unsure = s.Persistence, v.isUnsure()
+	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isUnsure()
 	for i, standing := range n.pauses[s.Name].Evaluate(hosts, verdicts, now) {
 		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: standing.Usable, Awaited: standing.ReturnsSoon}
 		switch {
 		case hosts[i].Local:
-			r.Barred = verdicts[i].NoFallback
+			r.LocalExcluded = verdicts[i].NoFallback
 		case v.drain&HandNothing != 0:
 			continue
 		default:
@@ -249,7 +249,7 @@ type templateTerms struct {
 func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templateGroup) {
 	index := make(map[templateTerms]int)
 	for _, t := range list {
-		terms := templateTerms{t.Service, t.Frontend, t.Host, t.Guessed}
+		terms := templateTerms{t.Service, t.Frontend, t.Host, t.Provisional}
 		i, known := index[terms]
 		if !known {
 			i, index[terms], groups = len(groups), len(groups), append(groups, templateGroup{templateTerms: terms})
@@ -269,7 +269,7 @@ func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWante
 		}
 		for i, client := range g.Clients {
 			tracking.Of(n.engine).MergeTemplate(&tracking.Template{
-				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Guessed: g.Guessed,
+				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Provisional: g.Guessed,
 				Idle: time.Duration(g.Idle[i])*time.Millisecond + ago,
 			}, now)
 		}

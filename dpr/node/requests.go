@@ -167,7 +167,7 @@ func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Ad
 			continue
 		}
 		for _, client := range f.Clients {
-			tracking.Of(n.engine).Enter(&tracking.Flow{Proto: f.Proto, Client: client, Frontend: f.Dialled, State: f.State, Peer: peer}, now)
+			tracking.Of(n.engine).AddFlow(&tracking.Flow{Proto: f.Proto, Client: client, Frontend: f.Dialled, State: f.State, Peer: peer}, now)
 		}
 	}
 	return true

@@ -52,10 +52,10 @@ func TestDoomedConnections(t *testing.T) {
 	for i, p := range peers {
 		client := netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), uint16(1024+i))
 		flows = append(flows, [2]netip.AddrPort{client, web})
-		require.True(t, tracking.Of(engine).Enter(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: web, State: dpr.Established, Peer: tracking.Of(engine).PeerID(p.Name)}, time.Now()))
+		require.True(t, tracking.Of(engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: web, State: dpr.Established, Peer: tracking.Of(engine).PeerID(p.Name)}, time.Now()))
 	}
 	enter := func(client netip.Addr, state dpr.FlowState) {
-		tracking.Of(engine).Enter(&tracking.Flow{Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1), Frontend: web, State: state, Peer: tracking.Of(engine).PeerID("gone")}, time.Now())
+		tracking.Of(engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1), Frontend: web, State: state, Peer: tracking.Of(engine).PeerID("gone")}, time.Now())
 	}
 	client := netip.MustParseAddr("198.18.0.0")
 	enter(client, dpr.Closed)

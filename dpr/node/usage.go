@@ -56,7 +56,7 @@ func (u usage) busy(service string) bool { return u.conns(service) > 0 || u.hand
 
 // conns returns the number of the service's connections that this host serves.
 func (u usage) conns(service string) int {
-	return int(tracking.Of(u.engine).Serving(service).Load())
+	return int(tracking.Of(u.engine).ServingGauge(service).Load())
 }
 
 // handedOver returns the number of the service's connections that peers serve.

@@ -98,7 +98,7 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 // handToPeer makes an established connection that "b" serves.
 func handToPeer(n *Node, client string) tracking.Query {
 	q := tracking.Query{Peer: tracking.Of(n.engine).PeerID("b"), Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}
-	tracking.Of(n.engine).Enter(&tracking.Flow{Proto: dpr.TCP, Client: q.Client, Frontend: q.Frontend, State: dpr.Established, Peer: q.Peer}, time.Now())
+	tracking.Of(n.engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: q.Client, Frontend: q.Frontend, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
 }
 
@@ -211,7 +211,7 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, web := n.cfg, n.sockets["web"]
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}, {Name: "web", Port: 80}, {Name: "mail", Port: 25}}
-		counted := countingKernel{sockets: tracking.Sockets{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
+		counted := countingKernel{sockets: tracking.SocketCounts{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
 		n.host.system = systemOf(counted)
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Same(t, counted.sockets.Live, n.sockets["dns"].Live)
@@ -222,17 +222,17 @@ func TestCountersSurviveReconfigure(t *testing.T) {
 
 type countingKernel struct {
 	datapathtest.Idle
-	sockets tracking.Sockets
+	sockets tracking.SocketCounts
 }
 
-func (k countingKernel) Sockets(string) tracking.Sockets { return k.sockets }
+func (k countingKernel) Sockets(string) tracking.SocketCounts { return k.sockets }
 
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, b, at := n.cfg, n.wiring.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		tracking.Of(n.engine).Enter(&tracking.Flow{Proto: dpr.UDP, Client: at[0], Frontend: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
+		tracking.Of(n.engine).AddFlow(&tracking.Flow{Proto: dpr.UDP, Client: at[0], Frontend: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
 			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
@@ -269,7 +269,7 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 		first.Weight = new(-1)
 		require.ErrorContains(t, n.equip(first), "Weight")
 		first.Services[0].Name = "unknown"
-		n.host.system = systemOf(countingKernel{sockets: tracking.Sockets{Live: new(atomic.Int32)}})
+		n.host.system = systemOf(countingKernel{sockets: tracking.SocketCounts{Live: new(atomic.Int32)}})
 		require.ErrorContains(t, n.equip(first), "no service")
 		n.choose(time.Now())
 		require.Regexp(t, "cannot tell the engine.*no service", s.logged())
@@ -281,7 +281,7 @@ func TestAllEndedFlowsAreSettled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		engine, web := tracking.Of(n.engine), n.current.Load().Services[0]
 		for port := range uint16(2*maxQuestions + 1) {
-			require.True(t, engine.Enter(&tracking.Flow{
+			require.True(t, engine.AddFlow(&tracking.Flow{
 				Proto: dpr.TCP, State: dpr.Closing, Peer: engine.PeerID("b"),
 				Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port),
 			}, time.Now()))

@@ -177,7 +177,7 @@ func (r *receiver) read(pkts []dpr.Packet) (n int, _ error) {
 
 // accept turns the frame that ends at an offset of p.Buf into a packet, if it is a good one for a peer's address.
 func (r *receiver) accept(p *dpr.Packet, end int) bool {
-	b, ok := segment.Whole(p.Buf[dpr.Headroom:max(end, dpr.Headroom)])
+	b, ok := segment.TrimPadding(p.Buf[dpr.Headroom:max(end, dpr.Headroom)])
 	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(b), Mode: dpr.L2}
 	if ok {
 		vnet.MakePartial(p.Buf[frameStart:], b, ethernetLen)

@@ -93,7 +93,7 @@ func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, now time.Time) 
 }
 
 func (c *routeCache) pathOf(p *dpr.Packet) (path, Reason) {
-	b, ok := segment.Whole(p.Bytes())
+	b, ok := segment.TrimPadding(p.Bytes())
 	is6 := ok && header.Version(b) == 6
 	switch {
 	case !ok:

@@ -136,7 +136,7 @@ func (s *sender) countResult(why Reason) {
 
 // sendPieces sends a packet's segments with complete checksums, until one fails.
 func (s *sender) sendPieces(p *dpr.Packet, path *path) Reason {
-	b, _ := segment.Whole(p.Bytes())
+	b, _ := segment.TrimPadding(p.Bytes())
 	padded, otherFamily := len(b) < p.Len, path.to.Is6() != (header.Version(b) == 6)
 	switch {
 	case padded && p.Len > path.link.mtu:

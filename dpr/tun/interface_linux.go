@@ -129,7 +129,7 @@ func readNow(fd uintptr, b []byte) (int, error) {
 // accept turns the n bytes that were read into p into a packet, or counts why it cannot.
 func (i *Interface) accept(p *dpr.Packet, n int) bool {
 	end := dpr.Headroom + max(n, 0)
-	b, ok := segment.Whole(p.Buf[dpr.Headroom:end])
+	b, ok := segment.TrimPadding(p.Buf[dpr.Headroom:end])
 	if !ok && end == len(p.Buf) {
 		i.count.cut.Add(1)
 		return false

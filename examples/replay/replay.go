@@ -112,7 +112,7 @@ const headerRoom = 128
 func (r *replay) released(at time.Time) error {
 	for {
 		p := dpr.NewPackets(1, dpr.MaxPacket)
-		if r.engine.Extra(p, r.now) == 0 {
+		if r.engine.TakeDeferred(p, r.now) == 0 {
 			return nil
 		}
 		if err := r.tell("     +", at, p[0].Bytes(), &p[0]); err != nil {

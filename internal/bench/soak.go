@@ -63,7 +63,7 @@ func newSoak() (*soak, error) {
 			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 		},
-	}, tracking.Options{Confirm: true})
+	}, tracking.Options{QueryPeers: true})
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +142,7 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 // tick lets the engine forget, and brings it the peers' answers to what it asks.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
-	s.asking = tracking.Of(s.engine).Queries(s.asking[:0])
+	s.asking = tracking.Of(s.engine).TakeQueries(s.asking[:0])
 	for i := range s.asking {
 		q := &s.asking[i]
 		if s.asked++; s.asked%soakLoss == 0 {
@@ -184,7 +184,7 @@ func (s *soak) step(step, connections int) {
 		}
 	}
 	s.engine.Process(s.pkts[:n], s.now)
-	for s.engine.Extra(s.extra, s.now) > 0 {
+	for s.engine.TakeDeferred(s.extra, s.now) > 0 {
 	}
 }
 
@@ -205,7 +205,7 @@ func (s *soak) open() (n int) {
 		}
 	}
 	for _, service := range []string{"tcp", "udp"} {
-		n += abs(int(tracking.Of(s.engine).Serving(service).Load()))
+		n += abs(int(tracking.Of(s.engine).ServingGauge(service).Load()))
 	}
 	return n
 }

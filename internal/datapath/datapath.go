@@ -76,7 +76,7 @@ type Datapath interface {
 	Stats() (Stats, error)
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
-	Sockets(service string) tracking.Sockets
+	Sockets(service string) tracking.SocketCounts
 	// OnCountChange makes the datapath call f once, on a goroutine of its own, when a flow that this host serves next
 	// begins or ends. Nil withdraws that. It does not block.
 	OnCountChange(f func())

@@ -33,7 +33,7 @@ func (s *slowTable) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, 
 }
 
 func flowAt(a netip.Addr, listing uint32) tracking.Flow {
-	return tracking.Flow{Frontend: netip.AddrPortFrom(a, 80), Mark: listing}
+	return tracking.Flow{Frontend: netip.AddrPortFrom(a, 80), Generation: listing}
 }
 
 func host(n int) netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, byte(n)}) }

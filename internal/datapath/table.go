@@ -34,7 +34,7 @@ type EngineOnly struct {
 
 // NewEngine implements Datapath.
 func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
-	t.Engine, err = tracking.New[*dpr.Engine](cfg, tracking.Options{Steering: t.Steering, Confirm: true})
+	t.Engine, err = tracking.New[*dpr.Engine](cfg, tracking.Options{Steering: t.Steering, QueryPeers: true})
 	return t.Engine, err
 }
 
@@ -59,7 +59,7 @@ func (t *EngineOnly) OnCountChange(f func()) {
 	if f != nil {
 		start = new(func() { go f() })
 	}
-	tracking.Of(t.Engine).OnMove(start)
+	tracking.Of(t.Engine).OnCountChange(start)
 }
 
 // SendProbe implements Datapath.
@@ -77,10 +77,10 @@ func (*EngineOnly) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort { return nil 
 func (*EngineOnly) Close() error { return nil }
 
 // Sockets implements Datapath. The engine does the counting.
-func (*EngineOnly) Sockets(string) (none tracking.Sockets) { return none }
+func (*EngineOnly) Sockets(string) (none tracking.SocketCounts) { return none }
 
 // Samples implements Datapath.
-func (t *EngineOnly) Samples() []tracking.Sample { return tracking.Of(t.Engine).Samples() }
+func (t *EngineOnly) Samples() []tracking.Sample { return tracking.Of(t.Engine).TakeSamples() }
 
 // SocketStates implements Datapath.
 func (t *EngineOnly) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {

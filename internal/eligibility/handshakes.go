@@ -87,15 +87,15 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 		*p = pathRecord{completed: r.CompletedAfter}
 	}
 	p.last = now
-	if r.Remedy != tracking.Elsewhere {
+	if r.Kind != tracking.RescuedByRedispatch {
 		p.redispatched, p.ejected = failureCount{}, false
 	}
 	switch {
 	case r.CompletedBefore != r.CompletedAfter: // others have got through meanwhile
-	case r.Remedy == tracking.Elsewhere && p.redispatched.add(now) && !wasEjected:
+	case r.Kind == tracking.RescuedByRedispatch && p.redispatched.add(now) && !wasEjected:
 		p.ejected = true
 		return Ejected
-	case r.Remedy == tracking.ByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
+	case r.Kind == tracking.RescuedByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
 		span := min(max(2*h.relays[r.Host].span, baseRelayTime), maxRelayTime)
 		h.relays[r.Host], p.relayed = relay{now.Add(span), span}, failureCount{}
 		return Rerouted

@@ -89,7 +89,7 @@ type timedSample struct {
 
 // isAborted reports whether the client left before it could expect an answer, as probes and port checks do.
 func (n *timedSample) isAborted() bool {
-	return n.Ended && n.Bytes == 0 && !n.ByServer && n.Lasted < minClientWait
+	return n.Ended && n.Bytes == 0 && !n.ByServer && n.Duration < minClientWait
 }
 
 // Add adds the samples since the last call. Call it regularly, also without any.
@@ -110,13 +110,13 @@ func (w *OutlierDetector) AddDatagrams(samples []tracking.Sample, now time.Time)
 	for _, s := range samples {
 		if s.Ended {
 			w.pending, w.lastReply = nil, now
-			ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTimeout, Bytes: 1})
+			ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
 		} else if len(w.pending) < maxSamples {
 			w.pending = append(w.pending, timedSample{Sample: s, before: now})
 		}
 	}
 	for len(w.pending) > 0 && now.Sub(w.pending[0].before) >= replyTimeout && now.Sub(w.lastReply) >= quietTime {
-		ends = append(ends, tracking.Sample{Ended: true, Lasted: replyTimeout, Redirected: w.pending[0].Redirected})
+		ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Redirected: w.pending[0].Redirected})
 		w.pending = w.pending[1:]
 	}
 	w.Add(ends, now)
@@ -147,7 +147,7 @@ func (w *OutlierDetector) Stats() Stats {
 }
 
 func durationOf(s tracking.Sample) time.Duration {
-	return min(max(s.Lasted, time.Microsecond), maxDuration)
+	return min(max(s.Duration, time.Microsecond), maxDuration)
 }
 func bytesOf(s tracking.Sample) uint32 { return s.Bytes }
 
@@ -179,7 +179,7 @@ func (w *OutlierDetector) latestWindow(now time.Time) (r window, ok bool) {
 		switch {
 		case !n.Ended:
 			r.begun++
-		case n.before.Add(-n.Lasted).Before(w.since):
+		case n.before.Add(-n.Duration).Before(w.since):
 		case n.isAborted():
 			r.begun--
 		default:
@@ -228,8 +228,8 @@ func (r *window) compare(others *baseline) Ejection {
 		return NotEjected
 	}
 	// Good connections are what a malicious client cannot take away, so very few of them clear a server.
-	usual := r.count(func(s tracking.Sample) bool { return s.Lasted >= others.Duration })
-	quick := r.count(func(s tracking.Sample) bool { return s.Lasted < others.Duration/2 })
+	usual := r.count(func(s tracking.Sample) bool { return s.Duration >= others.Duration })
+	quick := r.count(func(s tracking.Sample) bool { return s.Duration < others.Duration/2 })
 	if usual <= all/64 && 8*quick >= 7*all {
 		return EjectedTooQuick
 	}

@@ -20,7 +20,7 @@ type server func(*rand.Rand) tracking.Sample
 
 func answersAfter(mean time.Duration) server {
 	return func(r *rand.Rand) tracking.Sample {
-		return tracking.Sample{Lasted: time.Duration(r.ExpFloat64() * float64(mean)), Bytes: 500, ByServer: true}
+		return tracking.Sample{Duration: time.Duration(r.ExpFloat64() * float64(mean)), Bytes: 500, ByServer: true}
 	}
 }
 
@@ -37,10 +37,10 @@ func either(percent int, a, b server) server {
 
 var (
 	well     = answersAfter(100 * ms)
-	slams    = always(tracking.Sample{Lasted: ms / 5, ByServer: true})
-	errs     = always(tracking.Sample{Lasted: ms / 2, Bytes: 60, ByServer: true})
-	hangs    = always(tracking.Sample{Lasted: 3 * time.Second})
-	uploaded = always(tracking.Sample{Lasted: time.Second})
+	slams    = always(tracking.Sample{Duration: ms / 5, ByServer: true})
+	errs     = always(tracking.Sample{Duration: ms / 2, Bytes: 60, ByServer: true})
+	hangs    = always(tracking.Sample{Duration: 3 * time.Second})
+	uploaded = always(tracking.Sample{Duration: time.Second})
 )
 
 // A world is a cluster in which honest clients go to random eligible hosts. The first host's server may be odd.
@@ -92,7 +92,7 @@ func (w world) play(length time.Duration) outcome {
 		connect := func(i int, end tracking.Sample) {
 			began := now.Add(time.Duration(r.Int64N(int64(round))))
 			end.Ended, end.Redirected = true, r.IntN(2) == 0
-			due[i] = append(due[i], pending{at: began}, pending{end, began.Add(end.Lasted)})
+			due[i] = append(due[i], pending{at: began}, pending{end, began.Add(end.Duration)})
 		}
 		for range w.rate / 2 {
 			i := eligible[r.IntN(len(eligible))]

@@ -47,8 +47,8 @@ type Query struct {
 	Peer PeerID
 	// Client and Dialled are the flow's ends, as the client sees them.
 	Client, Frontend netip.AddrPort
-	// Mark is the flow's Carried.Mark.
-	Mark uint32
+	// Generation is the flow's Carried.Mark.
+	Generation uint32
 }
 
 // A SocketState is what the serving host's sockets say about a flow. The zero Life says nothing.

@@ -25,17 +25,17 @@ type Offload interface {
 	// Find reports whether the flow with f's ends is carried: to a peer or, with UDP, to this host. It sets f's Peer,
 	// State, ISN, Mark, Relayed and Answered.
 	Find(f *Flow) bool
-	// Relay sets Relayed for a flow whose handshake is not complete.
-	Relay(f *Flow)
-	// Assured reports whether this host serves a connection with f's ends, or just did, whose client has
+	// SetRelayed sets Relayed for a flow whose handshake is not complete.
+	SetRelayed(f *Flow)
+	// IsAssured reports whether this host serves a connection with f's ends, or just did, whose client has
 	// acknowledged the SYN-ACK.
-	Assured(f *Flow) bool
+	IsAssured(f *Flow) bool
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.
 	Flows() iter.Seq[Flow]
-	// Forget stops carrying a flow, unless a new one has begun on its ports.
-	Forget(f *Flow)
+	// Delete stops carrying a flow, unless a new one has begun on its ports.
+	Delete(f *Flow)
 	// Counters returns the counters of a service's flows that the host serves. An empty
 	// host is this one. The pointer stays the same for the Offload's life.
 	Counters(host, service string) *Counters
@@ -47,28 +47,28 @@ type Counters struct {
 	// Live is the number of flows that no packet has ended, Open the number of all known
 	// flows. They differ because packets that end a flow may be forged.
 	Live, Open atomic.Int32
-	// Entered is the number of connections that peers handed to this host.
-	Entered atomic.Uint32
-	// Again is the number of connections that reused the ports of a carried flow, and went
+	// RedirectedIn is the number of connections that peers handed to this host.
+	RedirectedIn atomic.Uint32
+	// PortReuses is the number of connections that reused the ports of a carried flow, and went
 	// to its host without asking the engine.
-	Again atomic.Uint32
-	// Kept is the number of TCP connections that the Offload left to this host without
-	// asking the engine. It may do so until Kept reaches KeepUntil; see lb.QuotaPicker. Both may
+	PortReuses atomic.Uint32
+	// QuotaUsed is the number of TCP connections that the Offload left to this host without
+	// asking the engine. It may do so until Kept reaches QuotaLimit; see lb.QuotaPicker. Both may
 	// wrap.
-	Kept, KeepUntil atomic.Uint32
-	// Avoid is 1 while the host must get no new connections, so that the engine sees SYNs on reused ports.
-	Avoid atomic.Uint32
-	_     uint32
-	// Completed counts the handshakes that were completed with the host without being relayed, by the PathOf the
+	QuotaUsed, QuotaLimit atomic.Uint32
+	// Quiesced is 1 while the host must get no new connections, so that the engine sees SYNs on reused ports.
+	Quiesced atomic.Uint32
+	_        uint32
+	// Completed counts the handshakes that were completed with the host without being relayed, by the PathIndex the
 	// address that was dialled. They may wrap, and may be forged.
-	Completed [Paths]atomic.Uint32
+	Completed [NumPaths]atomic.Uint32
 }
 
-// Paths is how many of this host's addresses have separate counts of handshakes. Further ones share them.
-const Paths = 8
+// NumPaths is how many of this host's addresses have separate counts of handshakes. Further ones share them.
+const NumPaths = 8
 
-// PathOf returns the place in Counters.Completed for the engine's index of an address.
-func PathOf(addr uint16) uint8 { return uint8(addr % Paths) }
+// PathIndex returns the place in Counters.Completed for the engine's index of an address.
+func PathIndex(addr uint16) uint8 { return uint8(addr % NumPaths) }
 
 // A Flow is a flow that an Offload carries, or is about to carry.
 type Flow struct {
@@ -88,22 +88,22 @@ type Flow struct {
 	// Age is the time since the flow entered its state, Idle the time since its last
 	// packet, both to the second.
 	Age, Idle time.Duration
-	// Mark distinguishes the flow from later ones on the same ports.
-	Mark uint32
+	// Generation distinguishes the flow from later ones on the same ports.
+	Generation uint32
 	// Inner has the ends that the server sees. Only the serving host knows them.
 	Inner FlowKey
 	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both.
 	Relayed bool
-	// Answered says that a SYN-ACK has passed this host.
-	Answered bool
+	// SeenReply says that a SYN-ACK has passed this host.
+	SeenReply bool
 	// Path is the flow's place in Counters.Completed.
 	Path uint8
 }
 
-// Sockets are the counts of this host's own sockets of a service, as kept by the kernel or
+// SocketCounts are the counts of this host's own sockets of a service, as kept by the kernel or
 // by the engine.
-type Sockets struct {
+type SocketCounts struct {
 	// Live is the number of established connections.
 	Live *atomic.Int32
 	// Opened is the number of connections that have been established so far; it may wrap.

@@ -23,6 +23,6 @@ type Template struct {
 	Host uint32
 	// Idle is the time since the client was last known to have a flow.
 	Idle time.Duration
-	// Guessed says that it was made while the Verdicts were Unsure, so that any other takes its place.
-	Guessed bool
+	// Provisional says that it was made while the Verdicts were Unsure, so that any other takes its place.
+	Provisional bool
 }

@@ -8,20 +8,20 @@ type Rescue struct {
 	// Host is the peer, and Frontend is the address of the service that was dialled.
 	Host, Service string
 	Frontend      netip.Addr
-	Remedy        Remedy
+	Kind          RescueKind
 	// CompletedBefore and CompletedAfter are the path's count in Counters.Completed when the peer got the first SYN,
 	// and now.
 	CompletedBefore, CompletedAfter uint32
 }
 
-// A Remedy says what has helped.
-type Remedy uint8
+// A RescueKind says what has helped.
+type RescueKind uint8
 
 const (
-	// ByRelay means that the peer's SYN-ACK got through only when the entry host relayed it.
-	ByRelay Remedy = iota
-	// Elsewhere means that the peer was silent, and another host has served the client.
-	Elsewhere
-	// Answered means that the peer was doubted and asked by relay at once, and has served the client.
-	Answered
+	// RescuedByRelay means that the peer's SYN-ACK got through only when the entry host relayed it.
+	RescuedByRelay RescueKind = iota
+	// RescuedByRedispatch means that the peer was silent, and another host has served the client.
+	RescuedByRedispatch
+	// TrialPassed means that the peer was doubted and asked by relay at once, and has served the client.
+	TrialPassed
 )

@@ -4,10 +4,10 @@ import "time"
 
 // A Sample is the beginning or the end of a TCP connection whose replies pass this host: one that it serves, or
 // that it has given to a NAT backend. For each service and server, at most one new connection is sampled per
-// SampleEvery. The end of one that lasts for minutes may be missed.
+// SampleInterval. The end of one that lasts for minutes may be missed.
 //
 // For a UDP service of this host it is a datagram: any reply, for which Ended is true, or else a request of a flow that
-// has had no reply. At most one of each kind is sampled per SampleEvery. They have no duration and no length,
+// has had no reply. At most one of each kind is sampled per SampleInterval. They have no duration and no length,
 // and replies are never Redirected.
 type Sample struct {
 	// Host is the name of the NAT backend, or empty for this host.
@@ -18,15 +18,15 @@ type Sample struct {
 	ByServer bool
 	// Redirected says that a policy has sent the connection there, and not the client.
 	Redirected bool
-	// Lasted is the time from the SYN-ACK to the end, and Bytes how much the server had sent by then, as far
+	// Duration is the time from the SYN-ACK to the end, and Bytes how much the server had sent by then, as far
 	// as the last segment tells. Both are 0 if it tells nothing.
-	Lasted time.Duration
-	Bytes  uint32
+	Duration time.Duration
+	Bytes    uint32
 }
 
 const (
-	// SampleEvery is SAMPLE_EVERY of samples.h.
-	SampleEvery = 20 * time.Millisecond
+	// SampleInterval is SAMPLE_EVERY of samples.h.
+	SampleInterval = 20 * time.Millisecond
 	// MaxSamples is how many connections are watched at once, and how many samples wait to be taken.
 	MaxSamples = 4096
 )

@@ -14,14 +14,14 @@ type Steering interface {
 	Claim(f Flow) bool
 	// Release undoes Claim.
 	Release(f Flow)
-	// Occupied reports whether this host has a TCP connection with the ends. timeWait says whether one
+	// HasConnection reports whether this host has a TCP connection with the ends. timeWait says whether one
 	// counts that has just ended.
-	Occupied(inner FlowKey, timeWait bool) bool
-	// Listens reports whether a socket of this host would get a SYN with the ends, or whether that is unknown.
-	Listens(inner FlowKey) bool
+	HasConnection(inner FlowKey, timeWait bool) bool
+	// HasListener reports whether a socket of this host would get a SYN with the ends, or whether that is unknown.
+	HasListener(inner FlowKey) bool
 	// SocketStates returns the states of this host's TCP connections.
 	SocketStates(inner []FlowKey) ([]SocketState, error)
-	// Hold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
+	// ShouldHold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
 	// become known. redirected says that a peer has sent the packet here.
-	Hold(outer FlowKey, redirected bool) bool
+	ShouldHold(outer FlowKey, redirected bool) bool
 }

@@ -15,9 +15,9 @@ import (
 
 // Options are the settings of an engine that dpr.Config does not have.
 type Options struct {
-	// Confirm makes the engine ask peers about redirected flows that have been silent: see
-	// Control.Queries and Control.SetSocketState. Leave it off if nobody takes the questions.
-	Confirm bool
+	// QueryPeers makes the engine ask peers about redirected flows that have been silent: see
+	// Control.TakeQueries and Control.SetSocketState. Leave it off if nobody takes the questions.
+	QueryPeers bool
 	// Offload carries flows outside of the engine. Optional.
 	Offload Offload
 	// Steering brings packets to an engine without an Offload. Without it, all packets come.
@@ -27,32 +27,32 @@ type Options struct {
 // Control has the methods of an engine that embedders do not need. They are documented where
 // package dpr implements them. All may be called from several goroutines at once.
 type Control interface {
-	// Enter adds a flow that has begun without this engine.
-	Enter(f *Flow, now time.Time) (ok bool)
+	// AddFlow adds a flow that has begun without this engine.
+	AddFlow(f *Flow, now time.Time) (ok bool)
 	// ClaimAll claims all flows from the Steering again.
 	ClaimAll()
 	// SocketStates answers a peer's questions from the flow table.
 	SocketStates(flows []Query, lives []SocketState) error
-	// Served returns the counts of a service's flows in the table that this host serves.
-	Served(service string) Sockets
-	// Lasting returns the number of flows in the table that cannot be evicted.
-	Lasting() int
-	// Queries appends the questions for peers that are new since the last call.
-	Queries(list []Query) []Query
-	// Urgent is signalled when a client waits for the response to a question.
-	Urgent() <-chan struct{}
-	// Rescues appends the handshakes that have needed help since the last call.
-	Rescues(list []Rescue) []Rescue
-	// Completed returns a path's count in Counters.Completed.
-	Completed(host, service string, frontend netip.Addr) uint32
-	// Redirected iterates over questions about all connections that peers serve.
-	Redirected() iter.Seq[Query]
+	// ServedCounts returns the counts of a service's flows in the table that this host serves.
+	ServedCounts(service string) SocketCounts
+	// UnevictableFlows returns the number of flows in the table that cannot be evicted.
+	UnevictableFlows() int
+	// TakeQueries appends the questions for peers that are new since the last call.
+	TakeQueries(list []Query) []Query
+	// UrgentQueries is signalled when a client waits for the response to a question.
+	UrgentQueries() <-chan struct{}
+	// TakeRescues appends the handshakes that have needed help since the last call.
+	TakeRescues(list []Rescue) []Rescue
+	// CompletedHandshakes returns a path's count in Counters.Completed.
+	CompletedHandshakes(host, service string, frontend netip.Addr) uint32
+	// RedirectedFlows iterates over questions about all connections that peers serve.
+	RedirectedFlows() iter.Seq[Query]
 	// SetSocketState tells the engine how a peer answered a question.
 	SetSocketState(q *Query, life SocketState, now time.Time)
-	// SetSockets says where this host's own connections of a TCP service are counted.
-	SetSockets(service string, s Sockets) error
-	// SetVerdicts tells the engine what a snapshot cannot say about the hosts of a service.
-	SetVerdicts(service string, verdicts Verdicts) error
+	// SetSocketCounts says where this host's own connections of a TCP service are counted.
+	SetSocketCounts(service string, s SocketCounts) error
+	// SetConstraints tells the engine what a snapshot cannot say about the hosts of a service.
+	SetConstraints(service string, verdicts Constraints) error
 	// Templates iterates over the templates of all services.
 	Templates(now time.Time) iter.Seq[Template]
 	// FindTemplate returns the host that a client of this host is bound to.
@@ -63,19 +63,19 @@ type Control interface {
 	RenewTemplate(proto Proto, ends FlowKey, host string, now time.Time)
 	// ExpireTemplates removes the templates that had been idle for too long at a time.
 	ExpireTemplates(at time.Time)
-	// Samples returns how some connections have begun and ended since the last call.
-	Samples() []Sample
-	// Open returns how many of the service's flows that were handed to the host are still open.
-	Open(host, service string) int
+	// TakeSamples returns how some connections have begun and ended since the last call.
+	TakeSamples() []Sample
+	// OpenFlows returns how many of the service's flows that were handed to the host are still open.
+	OpenFlows(host, service string) int
 	// PeerID returns the ID of the peer with this name, or 0.
 	PeerID(host string) PeerID
-	// Serving returns the number of connections that this host serves, by its sockets if these
+	// ServingGauge returns the number of connections that this host serves, by its sockets if these
 	// are counted. It is as old as the last choice, Tick or Count.
-	Serving(service string) lb.Gauge
-	// OnMove makes the engine call f once, when a flow in its table that this host serves next begins or ends.
-	OnMove(f *func())
-	// Count updates the counts of the connections that this host serves.
-	Count(now time.Time)
+	ServingGauge(service string) lb.Gauge
+	// OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends.
+	OnCountChange(f *func())
+	// RefreshCounts updates the counts of the connections that this host serves.
+	RefreshCounts(now time.Time)
 	// Hash returns what policies see of a flow.
 	Hash(proto Proto, client, dialled netip.AddrPort) lb.Flow
 }

@@ -7,23 +7,23 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Verdicts are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows away
+// Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows away
 // from whole hosts.
-type Verdicts struct {
+type Constraints struct {
 	// Failing names the hosts that cannot serve the UDP flows that they have; "" is this host. Nothing tells the
 	// clients, so the policy is asked again about these flows, within about a second.
 	Failing []string
-	// Unserved has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
+	// UnservedFrontends has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
 	// engine chooses among the others.
-	Unserved map[string][]netip.Addr
+	UnservedFrontends map[string][]netip.Addr
 	// Ejected lists the peers that a small share of the connections is to try, although all others are kept away.
 	Ejected []Ejection
-	// Barred says that this host must serve no new flow. One that no other host can serve is refused.
-	Barred bool
+	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
+	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
 	Persistence time.Duration
-	// Unsure says that peers may have templates that this host has yet to fetch.
-	Unsure bool
+	// TemplatesUnsynced says that peers may have templates that this host has yet to fetch.
+	TemplatesUnsynced bool
 	// Hosts are those of the snapshot. Only Barred and Persistence need them.
 	Hosts []Candidate
 }
@@ -34,12 +34,12 @@ type Ejection struct {
 	Frontend netip.Addr
 }
 
-// StayAndAsk is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.QuotaPicker, so the engine
+// StayWithoutQuota is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.QuotaPicker, so the engine
 // sees all SYNs.
-type StayAndAsk struct{}
+type StayWithoutQuota struct{}
 
 // Build implements lb.Policy.
-func (p StayAndAsk) Build(*lb.Snapshot) lb.Picker { return p }
+func (p StayWithoutQuota) Build(*lb.Snapshot) lb.Picker { return p }
 
 // Pick implements lb.Picker.
-func (StayAndAsk) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
+func (StayWithoutQuota) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }

@@ -29,7 +29,7 @@ func openEngine(n *network) (*engine, error) {
 	cfg := dpr.Config{MaxFlows: n.Flows + n.Flows/4}
 	own, peers := n.addr(thisHost), []dpr.Peer{{
 		Name: "entry", Mode: dpr.L2, Addrs: []netip.Addr{n.addr(frontend)},
-		Counterparts: []dpr.Counterpart{{Service: "web", Frontend: n.addr(frontend), Own: n.addr(thisHost)}},
+		Counterparts: []dpr.Counterpart{{Service: "web", Frontend: n.addr(frontend), Local: n.addr(thisHost)}},
 	}}
 	hosts := []lb.Host{{ID: "here", Flags: lb.Local | lb.Draining}}
 	if n.Backend {

@@ -20,7 +20,7 @@ type tuple[A address] struct {
 // safe for concurrent use.
 type gopacketNAT[A address] struct {
 	*network
-	table   map[tuple[A]]header.Ends // by both directions
+	table   map[tuple[A]]header.PackedTuple // by both directions
 	parser  *gopacket.DecodingLayerParser
 	ip4     layers.IPv4
 	ip6     layers.IPv6
@@ -32,7 +32,7 @@ type gopacketNAT[A address] struct {
 
 // addGopacket adds both contestants that use gopacket. They share the map.
 func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
-	g := &gopacketNAT[A]{network: n, table: make(map[tuple[A]]header.Ends, 2*n.Flows)}
+	g := &gopacketNAT[A]{network: n, table: make(map[tuple[A]]header.PackedTuple, 2*n.Flows)}
 	first := layers.LayerTypeIPv4
 	if n.IPv6 {
 		first = layers.LayerTypeIPv6
@@ -48,7 +48,7 @@ func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
 		src, dst, toSrc, toDst := from.src.Addr().As16(), from.dst.Addr().As16(), back.dst.Addr().As16(), back.src.Addr().As16()
 		var key tuple[A]
 		key = tuple[A]{A(src[16-len(key.src):]), A(dst[16-len(key.dst):]), layers.TCPPort(from.src.Port()), layers.TCPPort(from.dst.Port())}
-		g.table[key] = header.Ends{Src: header.Words(&toSrc), Dst: header.Words(&toDst), SrcPort: back.dst.Port(), DstPort: back.src.Port()}
+		g.table[key] = header.PackedTuple{Src: header.AddrWords(&toSrc), Dst: header.AddrWords(&toDst), SrcPort: back.dst.Port(), DstPort: back.src.Port()}
 	}
 	for i := range n.flows {
 		there, back := n.arriving(&n.flows[i], request), n.arriving(&n.flows[i], reply)
@@ -60,9 +60,9 @@ func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
 }
 
 // find decodes a packet and returns its new ends.
-func (g *gopacketNAT[A]) find(pkt []byte) (header.Ends, bool) {
+func (g *gopacketNAT[A]) find(pkt []byte) (header.PackedTuple, bool) {
 	if g.parser.DecodeLayers(pkt, &g.decoded) != nil || len(g.decoded) < 2 {
-		return header.Ends{}, false
+		return header.PackedTuple{}, false
 	}
 	src, dst := g.ip4.SrcIP, g.ip4.DstIP
 	if g.IPv6 {

@@ -112,7 +112,7 @@ func BenchmarkFlows(b *testing.B) {
 		require.NoError(b, err)
 		after, _ := full.Memlock()
 		found := each(m.Find)
-		each(func(f *tracking.Flow) bool { f.Mark = 1; m.Forget(f); return true })
+		each(func(f *tracking.Flow) bool { f.Generation = 1; m.Delete(f); return true })
 		b.ReportMetric(float64(installed), "ns/installed")
 		b.ReportMetric(float64(found), "ns/found")
 		b.ReportMetric(float64(after-before)/float64(count), "B/flow")

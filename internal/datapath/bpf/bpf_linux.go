@@ -213,7 +213,7 @@ func (n *Net) Unpinned() error { return n.unpinned }
 
 // NewEngine makes an engine that leaves its flows to the kernel.
 func (n *Net) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
-	return tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: n.Offload(), Confirm: true})
+	return tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: n.Offload(), QueryPeers: true})
 }
 
 // Offload returns the tracking.Offload of such an engine. It makes the kernel carry flows to the

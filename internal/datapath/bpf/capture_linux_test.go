@@ -105,15 +105,15 @@ func TestKeptConnections(t *testing.T) {
 		require.NoError(t, e.net.setServices(append(services(w.a), other)))
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
-		e.net.Offload().Counters("", "other").KeepUntil.Store(100)
+		e.net.Offload().Counters("", "other").QuotaLimit.Store(100)
 		count := e.net.Offload().Counters("", services(w.a)[0].Name)
-		count.KeepUntil.Store(2)
+		count.QuotaLimit.Store(2)
 		for range 3 {
 			require.Empty(t, e.take())
 			echo(t, dial(t, w.client, to), 1000)
 		}
 		e.onlySYN(t)
-		require.EqualValues(t, 2, count.Kept.Load())
+		require.EqualValues(t, 2, count.QuotaUsed.Load())
 	})
 }
 

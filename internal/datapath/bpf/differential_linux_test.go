@@ -253,7 +253,7 @@ func withEnds(b []byte, e ends) []byte {
 	var h header.Packet
 	if b = slices.Clone(b); h.Parse(b) == header.OK {
 		from, to := e.from.Addr().As16(), e.to.Addr().As16()
-		h.Rewrite(b, &header.Ends{Src: header.Words(&from), Dst: header.Words(&to), SrcPort: e.from.Port(), DstPort: e.to.Port()}, false)
+		h.Rewrite(b, &header.PackedTuple{Src: header.AddrWords(&from), Dst: header.AddrWords(&to), SrcPort: e.from.Port(), DstPort: e.to.Port()}, false)
 	}
 	return b
 }

@@ -171,13 +171,13 @@ func (m *flowMap) Find(f *tracking.Flow) bool {
 		return false
 	}
 	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, states[min(have.State, flowOver)], have.Isn
-	f.Mark, f.Relayed, f.Answered = have.Since, have.Relayed != 0, have.Answered != 0
+	f.Generation, f.Relayed, f.SeenReply = have.Since, have.Relayed != 0, have.Answered != 0
 	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
 }
 
-// Relay implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
+// SetRelayed implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
 // packet completes the handshake instead.
-func (m *flowMap) Relay(f *tracking.Flow) {
+func (m *flowMap) SetRelayed(f *tracking.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -188,8 +188,8 @@ func (m *flowMap) Relay(f *tracking.Flow) {
 	}
 }
 
-// Assured implements tracking.Offload.
-func (m *flowMap) Assured(f *tracking.Flow) bool {
+// IsAssured implements tracking.Offload.
+func (m *flowMap) IsAssured(f *tracking.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.slots == nil {
@@ -199,13 +199,13 @@ func (m *flowMap) Assured(f *tracking.Flow) bool {
 	return found && e.has(natAssured)
 }
 
-// Forget implements tracking.Offload.
-func (m *flowMap) Forget(f *tracking.Flow) {
+// Delete implements tracking.Offload.
+func (m *flowMap) Delete(f *tracking.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
 	key := keyOf(f)
-	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Mark {
+	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Generation {
 		m.forget(&key, &have)
 	}
 }
@@ -321,7 +321,7 @@ func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Flow,
 func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Flow {
 	c := tracking.Flow{
 		Proto: dpr.Proto(k.Protocol), Client: k.client(), Frontend: k.frontend(),
-		Peer: peer, ISN: f.Isn, Mark: f.Since,
+		Peer: peer, ISN: f.Isn, Generation: f.Since,
 		Age: time.Duration(now-f.Since) * flowSecond, Idle: time.Duration(now-f.Seen) * flowSecond,
 		State: states[min(f.State, flowOver)],
 	}

@@ -53,7 +53,7 @@ func TestFullMapOfFlows(t *testing.T) {
 	for _, f := range all {
 		require.Equal(t, "web", f.Service)
 		have := lookUp[datapathFlow](t, r.datapath.objects.Flows, new(keyOf(&f)))
-		r.flows.Forget(&f)
+		r.flows.Delete(&f)
 		r.flows.forget(new(keyOf(&f)), &have) // as if another goroutine had been faster
 	}
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
@@ -70,7 +70,7 @@ func TestFullMapOfFlows(t *testing.T) {
 	r.flows.close()
 	require.False(t, r.flows.Find(&f))
 	require.Empty(t, slices.Collect(r.flows.Flows()))
-	r.flows.Forget(&f)
+	r.flows.Delete(&f)
 	require.NotZero(t, r.datapath.flows.size(), "after close nothing touches the map")
 }
 
@@ -112,7 +112,7 @@ func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 			require.Equal(t, state == dpr.Embryonic || state == dpr.UDPNew, have.State == flowOpening, state)
 			got, known := r.flows.carried(new(keyOf(f)), &have)
 			require.Equal(t, []any{true, state, peer}, []any{known, got.State, got.Peer})
-			r.flows.Forget(&got)
+			r.flows.Delete(&got)
 		}
 	}
 }

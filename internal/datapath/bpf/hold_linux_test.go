@@ -109,7 +109,7 @@ func TestCarriedStates(t *testing.T) {
 		require.Equal(t, c.state, list[0].State)
 		count := k.flows.Counters("1", "web")
 		require.Equal(t, []int32{c.live, c.open}, []int32{count.Live.Load(), count.Open.Load()}, c.state)
-		k.flows.Forget(&list[0])
+		k.flows.Delete(&list[0])
 		require.Zero(t, count.Live.Load()+count.Open.Load())
 	}
 }
@@ -167,7 +167,7 @@ func TestAdoptedAddress(t *testing.T) {
 		defer k.Heartbeat()
 		k.setAge(time.Second)
 		another := withPort(s.client, 5)
-		entered := &k.flows.Counters("", "web").Entered
+		entered := &k.flows.Counters("", "web").RedirectedIn
 		entered.Store(0)
 		k.pass(t, k.datapath.objects.Ingress, []passage{
 			{"SYN without engine", dprtest.TCP(another, web, syn), "pass, from peer, fail open", dprtest.TCP(another, s.own, syn)},
@@ -216,7 +216,7 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		echo(t, there, 1<<20)
 		flows := slices.Collect(a.net.Offload().Flows())
 		require.Len(t, flows, 1)
-		a.net.Offload().Forget(&flows[0])
+		a.net.Offload().Delete(&flows[0])
 		before := a.held(t)
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
@@ -229,7 +229,7 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		echo(t, there, 1<<20)
 		finish(t, there)
 		finish(t, here)
-		a.net.Offload().Forget(&slices.Collect(a.net.Offload().Flows())[0])
+		a.net.Offload().Delete(&slices.Collect(a.net.Offload().Flows())[0])
 	}
 }
 
@@ -312,7 +312,7 @@ func TestCarriedElsewhere(t *testing.T) {
 	known, _ = k.flows.Install(&f)
 	require.True(t, known)
 	require.Equal(t, tunnelled, f.Peer, "one that is open stays")
-	k.flows.Forget(&slices.Collect(k.flows.Flows())[0])
+	k.flows.Delete(&slices.Collect(k.flows.Flows())[0])
 	for _, id := range []dpr.PeerID{linked, tunnelled} {
 		require.Zero(t, k.flows.Counters(fmt.Sprint(id), "web").Open.Load())
 	}

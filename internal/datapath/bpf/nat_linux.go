@@ -93,9 +93,9 @@ func (t *natTable) release() error {
 func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
 
 // counts returns the counts at a place of the summary.
-func (t *natTable) counts(place uint32) tracking.Sockets {
+func (t *natTable) counts(place uint32) tracking.SocketCounts {
 	load := &t.summary.Loads[place]
-	return tracking.Sockets{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
+	return tracking.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
 // loadOf returns a service's place in the summary: the one that it had under an earlier process, or else

@@ -85,19 +85,19 @@ func offeredServices(t *testing.T, k *kernel, s sight) {
 	web, second := s.peer[dpr.L2], k.addAddress(t, s)
 	game := withPort(web, 1009)
 	parts := fragments(sight{client: s.client, game: game})
-	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Own: s.own.Addr()})
+	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Local: s.own.Addr()})
 	k.expect(t, "pass, from peer", dprtest.TCP(s.client, web, syn))
 	k.expect(t, "pass, not service", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, web, data), dprtest.TCP(s.client, game, syn))
 	k.expect(t, "pass, not service", parts...) // a gateway forwards them
 
-	k.offer(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Own: second})...)
+	k.offer(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Local: second})...)
 	for _, b := range [][]byte{parts[1], parts[0], parts[2]} { // one overtakes the first
 		_, local := k.deliver(t, b)
 		require.Equal(t, second, local.Addr(), dprtest.Describe(b))
 	}
 	k.expect(t, "pass, not service", dprtest.UDP(s.client, withPort(web, 999), data), dprtest.UDP(s.client, withPort(web, 1010), data))
 
-	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Own: second.Next()})
+	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Local: second.Next()})
 	k.expect(t, "pass, not service", dprtest.TCP(withPort(s.client, 9), web, syn)) // this host has no service there
 }
 

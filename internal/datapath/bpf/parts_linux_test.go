@@ -97,14 +97,14 @@ func flowMapRules(t *testing.T, k *kernel, s sight) {
 	_, ok = m.Install(&f)
 	require.True(t, ok)
 	key := keyOf(&f)
-	f.Mark, f.Peer = lookUp[datapathFlow](t, m.flows.entries, &key).Since+1, 0
-	m.Forget(&f)
+	f.Generation, f.Peer = lookUp[datapathFlow](t, m.flows.entries, &key).Since+1, 0
+	m.Delete(&f)
 	require.True(t, m.Find(&f), "that was about another connection on these ports")
 	require.Equal(t, linked, f.Peer)
 	for range m.Flows() {
 		break
 	}
-	m.Forget(&f)
+	m.Delete(&f)
 	require.False(t, m.Find(&f))
 	_, known := m.carried(&key, &datapathFlow{Peer: 99})
 	require.False(t, known)

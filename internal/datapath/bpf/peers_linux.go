@@ -115,7 +115,7 @@ func (n *Net) addPeerAddr(c *cast, p *dpr.Peer, a netip.Addr, slot uint32, view 
 	for _, pair := range p.Counterparts {
 		for _, s := range n.state.Services {
 			if s.Name == pair.Service && !s.Removed && pair.Frontend.Unmap() == a && key.Index < maxServices {
-				c.counterparts[key] = datapathCounterpart{Own: wordsOf(pair.Own), FirstPort: s.Port, LastPort: lastPort(s), Protocol: uint32(s.Proto)}
+				c.counterparts[key] = datapathCounterpart{Own: wordsOf(pair.Local), FirstPort: s.Port, LastPort: lastPort(s), Protocol: uint32(s.Proto)}
 				key.Index++
 			}
 		}

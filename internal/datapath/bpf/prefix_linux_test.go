@@ -46,7 +46,7 @@ func TestPrefix(t *testing.T) {
 			for i, h := range []*lab.Host{w.b, w.a} {
 				peer := peerAt(h, way)
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
-				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Own: prefixes[i]})
+				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Local: prefixes[i]})
 				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
 				engines[i].net.Heartbeat()
 			}

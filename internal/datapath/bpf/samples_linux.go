@@ -34,7 +34,7 @@ func (n *Net) Samples() (list []tracking.Sample) {
 		server := n.serverOf(&s)
 		next := tracking.Sample{Host: server.host, Service: server.service, Redirected: s.Flags&sampleRedirected != 0, Ended: s.Flags&sampleEnded != 0}
 		if next.Ended && s.Flags&sampleDatagram == 0 {
-			next.ByServer, next.Lasted, next.Bytes = s.Flags&sampleByServer != 0, time.Duration(s.Time), s.Bytes
+			next.ByServer, next.Duration, next.Bytes = s.Flags&sampleByServer != 0, time.Duration(s.Time), s.Bytes
 		}
 		list = append(list, next)
 	}

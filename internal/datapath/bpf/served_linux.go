@@ -29,7 +29,7 @@ func (n *Net) useTable(method string, f func(*natTable) error) error {
 // dialled: established TCP connections, or UDP flows. With Config.Pin they go on from those of the last
 // process. Connections that come by no interface of the Config, such as those of this host itself, do not
 // count. The counts may be read at any time, also after Close, and must not be written.
-func (n *Net) Sockets(service string) tracking.Sockets {
+func (n *Net) Sockets(service string) tracking.SocketCounts {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.datapath.nat.counts(n.datapath.nat.loadOf(service))

@@ -167,7 +167,7 @@ func flowStates(t *testing.T, k *kernel, s sight) {
 				}
 				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
 				require.Equal(t, live[tt.is], count.Load())
-				require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").Again.Swap(0))
+				require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").PortReuses.Swap(0))
 			})
 		}
 		forget()
@@ -180,25 +180,25 @@ var probeSYN = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
 func handedOver(t *testing.T, k *kernel, s sight) {
 	at, game := s.peer[dpr.L2], withPort(s.peer[dpr.L2], 1000)
 	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
-	tcp.Entered.Store(0)
-	udp.Entered.Store(0)
+	tcp.RedirectedIn.Store(0)
+	udp.RedirectedIn.Store(0)
 	k.expect(t, "drop, no entry", errorAbout(s, dprtest.UDP(game, s.client, data)))
 	k.expect(t, "pass, from peer", dprtest.TCP(s.client, at, data))
 	k.expect(t, "redirect", dprtest.TCP(withPort(at, probeport.First), at, probeSYN), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, probeSYN))
-	require.Zero(t, tcp.Entered.Load()+udp.Entered.Load())
+	require.Zero(t, tcp.RedirectedIn.Load()+udp.RedirectedIn.Load())
 	k.expect(t, "pass, from peer", dprtest.TCP(withPort(at, probeport.First), at, syn))
-	require.EqualValues(t, 1, tcp.Entered.Swap(0), "a peer may be a client")
+	require.EqualValues(t, 1, tcp.RedirectedIn.Swap(0), "a peer may be a client")
 	for _, client := range []netip.AddrPort{withPort(s.client, probeport.First+1), withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count)} {
 		k.expect(t, "pass, from peer", dprtest.TCP(client, at, probeSYN))
-		require.EqualValues(t, 1, tcp.Entered.Swap(0), client)
+		require.EqualValues(t, 1, tcp.RedirectedIn.Swap(0), client)
 	}
 	k.expect(t, "pass, from peer", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, game, data))
-	require.EqualValues(t, 1, udp.Entered.Load())
+	require.EqualValues(t, 1, udp.RedirectedIn.Load())
 }
 
 // A host probes from its node address, which need not be the one that is dialled.
 func probesFromNodes(t *testing.T, k *kernel, s sight) {
-	count := &k.flows.Counters("", "web").Entered
+	count := &k.flows.Counters("", "web").RedirectedIn
 	count.Store(0)
 	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
 	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.L2], probeSYN))
@@ -230,7 +230,7 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 	k.expect(t, "pass, local", segment, errorAbout(s, dprtest.UDP(s.game, s.client, data)))
 	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)...)
 	defer k.Heartbeat()
-	count.KeepUntil.Add(1)
+	count.QuotaLimit.Add(1)
 	k.expect(t, "redirect, captured other", others...)
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // it may be refused
 	var server net.Listener

@@ -218,7 +218,7 @@ func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep 
 		unfinish(p)
 	}
 	h.Process(h.buffer, h.now)
-	for n := 1; n > 0; n = h.Extra(h.buffer, h.now) {
+	for n := 1; n > 0; n = h.TakeDeferred(h.buffer, h.now) {
 		switch v := p.Verdict; {
 		case v == dpr.Forward && p.Mode == dpr.L2:
 			h.sent = append(h.sent, sending{toLink, finished(p)})

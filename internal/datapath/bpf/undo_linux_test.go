@@ -184,7 +184,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 			}
 			for f := range o.Flows() {
 				o.Find(&f)
-				o.Forget(&f)
+				o.Delete(&f)
 			}
 		}
 	}()
@@ -192,7 +192,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 	require.NoError(t, n.Close())
 	<-done
 	require.False(t, o.Find(&f))
-	o.Forget(&f)
+	o.Delete(&f)
 	require.Empty(t, slices.Collect(o.Flows()))
 }
 

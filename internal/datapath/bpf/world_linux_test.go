@@ -108,7 +108,7 @@ func peerAt(h *lab.Host, way dpr.ForwardingMode) dpr.Peer {
 // counterparts pairs a peer's addresses with this host's, for both services.
 func counterparts(frontends, own []netip.Addr) (all []dpr.Counterpart) {
 	for i, a := range frontends {
-		all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Own: own[i]}, dpr.Counterpart{Service: "game", Frontend: a, Own: own[i]})
+		all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Local: own[i]}, dpr.Counterpart{Service: "game", Frontend: a, Local: own[i]})
 	}
 	return all
 }

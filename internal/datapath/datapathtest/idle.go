@@ -35,7 +35,7 @@ func (idle) OnCountChange(func())                                        {}
 func (idle) Heartbeat()                                                  {}
 func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error        { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                        { return s, nil }
-func (idle) Sockets(string) (s tracking.Sockets)                         { return s }
+func (idle) Sockets(string) (s tracking.SocketCounts)                    { return s }
 func (idle) Samples() []tracking.Sample                                  { return nil }
 func (idle) SocketStates([]tracking.Query, []tracking.SocketState) error { return nil }
 func (idle) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error)      { return nil, nil }

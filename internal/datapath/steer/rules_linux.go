@@ -412,7 +412,7 @@ func (r *ruleset) writeLeaving(t *table) {
 	for _, s := range r.Services {
 		// The engine needs some SYN-ACKs to see how connections end, and some datagrams to see that a server replies; see
 		// tracking.Sample.
-		some := match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(time.Second / tracking.SampleEvery), Unit: expr.LimitTimeSecond, Burst: 1}}
+		some := match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(time.Second / tracking.SampleInterval), Unit: expr.LimitTimeSecond, Burst: 1}}
 		if s.Proto == dpr.TCP {
 			t.addRuleFor("closing", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), goTo("own_closing"))
 			t.addRuleFor("accepting", t.src, s.Addrs, protocol(unix.IPPROTO_TCP), ports(0, s.Port, s.PortEnd), some, fresh, setMark(markCopy))

@@ -114,7 +114,7 @@ func (d *Datapath) Link() dpr.Device { return d.raw }
 func (d *Datapath) findCounterpart(a netip.Addr) netip.Addr {
 	known := *d.counterparts.Load()
 	if own, ok := known[subnet.Of(a)]; ok {
-		return subnet.One(own, a)
+		return subnet.WithInterfaceID(own, a)
 	}
 	return known[a]
 }
@@ -157,7 +157,7 @@ func (d *Datapath) wire() error {
 	counterparts := make(map[netip.Addr]netip.Addr)
 	for i := range s.Peers {
 		for _, c := range s.Peers[i].Counterparts {
-			counterparts[c.Frontend] = c.Own
+			counterparts[c.Frontend] = c.Local
 		}
 	}
 	d.counterparts.Store(&counterparts)
@@ -232,7 +232,7 @@ func findDoors(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
 	doors := make(map[netip.Addr]string)
 	for i := range peers {
 		for _, c := range peers[i].Counterparts {
-			index, _ := view.Ingress(c.Own)
+			index, _ := view.Ingress(c.Local)
 			door := names[index]
 			if other, known := doors[c.Frontend]; known && other != door {
 				door = ""
@@ -388,7 +388,7 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 		}
 	}
 	// Peers are told before there is no room left, since some flows are on their way.
-	lasting, part := tracking.Of(d.Engine).Lasting(), d.cfg.MaxFlows/32
+	lasting, part := tracking.Of(d.Engine).UnevictableFlows(), d.cfg.MaxFlows/32
 	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
 	s.Full, s.Missing = d.full, d.missing
 	if why := d.kernel.Blocked(); why != nil {

@@ -67,7 +67,7 @@ func (d *Flows) EnterConnections(isOwn func(netip.Addr) bool) error {
 	})
 	for _, c := range d.journal.withoutPending(open) {
 		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
-		tracking.Of(d.Engine).Enter(&tracking.Flow{Proto: dpr.TCP, Client: c.Client, Frontend: c.Frontend, State: dpr.Unconfirmed}, time.Now())
+		tracking.Of(d.Engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: c.Client, Frontend: c.Frontend, State: dpr.Unconfirmed}, time.Now())
 	}
 	return err
 }

@@ -167,13 +167,13 @@ func (j *journal) remove(id flowID, inner dpr.FlowKey) {
 
 func socketEnds(e dpr.FlowKey) network.Ends { return network.Ends{Local: e.Frontend, Remote: e.Client} }
 
-// Occupied implements tracking.Steering.
-func (j *journal) Occupied(inner dpr.FlowKey, timeWait bool) bool {
+// HasConnection implements tracking.Steering.
+func (j *journal) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
 	return j.quick.Occupied(socketEnds(inner), timeWait)
 }
 
-// Listens implements tracking.Steering.
-func (j *journal) Listens(inner dpr.FlowKey) bool { return j.quick.Listens(socketEnds(inner)) }
+// HasListener implements tracking.Steering.
+func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.quick.Listens(socketEnds(inner)) }
 
 // SocketStates implements tracking.Steering.
 func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
@@ -186,8 +186,8 @@ func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, err
 
 func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }
 
-// Hold implements tracking.Steering.
-func (j *journal) Hold(outer dpr.FlowKey, redirected bool) bool {
+// ShouldHold implements tracking.Steering.
+func (j *journal) ShouldHold(outer dpr.FlowKey, redirected bool) bool {
 	now, holds := time.Now(), false
 	for a, until := range *j.holds.Load() {
 		// While this host answers for a missing one, it also gets what others redirect to that one.
@@ -319,7 +319,7 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 			f.Peer = byHash[was.value&^kindBits]
 		}
 		hasServer := f.Peer != 0 || was.isServedHere(id)
-		if entered := hasServer && tracking.Of(e).Enter(&f, now); entered || now.Sub(j.loaded) > pendingTime {
+		if entered := hasServer && tracking.Of(e).AddFlow(&f, now); entered || now.Sub(j.loaded) > pendingTime {
 			j.settle(id, entered)
 		}
 	}

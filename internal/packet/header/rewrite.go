@@ -6,15 +6,15 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 )
 
-// Ends are the addresses and ports that translation gives a packet. An address is two numbers, the upper
+// PackedTuple are the addresses and ports that translation gives a packet. An address is two numbers, the upper
 // half first; IPv4 is mapped into IPv6.
-type Ends struct {
+type PackedTuple struct {
 	Src, Dst         [2]uint64
 	SrcPort, DstPort uint16
 }
 
-// Words returns an address in the form that Ends has.
-func Words(a *Addr) [2]uint64 { return [2]uint64{be.Uint64(a[:]), be.Uint64(a[8:])} }
+// AddrWords returns an address in the form that Ends has.
+func AddrWords(a *Addr) [2]uint64 { return [2]uint64{be.Uint64(a[:]), be.Uint64(a[8:])} }
 
 // Rewrite replaces the addresses and ports of b, which p describes, and corrects the checksums that cover
 // them (RFC 3022, section 4). partial says that the transport checksum covers only the pseudo-header so far.
@@ -23,7 +23,7 @@ func Words(a *Addr) [2]uint64 { return [2]uint64{be.Uint64(a[:]), be.Uint64(a[8:
 // An ICMP error quotes a packet that went the other way, which gets the ends in reverse (RFC 5508, section 4).
 // The error's own source changes only with the quoted destination, since it may be a router's. Rewrite
 // fails, and changes nothing, if the quote is too short or an authentication header covers the addresses.
-func (p *Packet) Rewrite(b []byte, to *Ends, partial bool) bool {
+func (p *Packet) Rewrite(b []byte, to *PackedTuple, partial bool) bool {
 	switch {
 	case p.AH:
 		return false
@@ -46,7 +46,7 @@ func (p *Packet) Rewrite(b []byte, to *Ends, partial bool) bool {
 }
 
 // RewriteTCP is [Packet.Rewrite] for a segment whose TCP header is known to be at the offset l4.
-func RewriteTCP(b []byte, l4 int, to *Ends, partial bool) {
+func RewriteTCP(b []byte, l4 int, to *PackedTuple, partial bool) {
 	addrs, tcp := rewriteAddrs(b, &to.Src, &to.Dst), (*[TCPLen]byte)(b[l4:])
 	be.PutUint16(tcp[16:], updateSum(be.Uint16(tcp[16:]), addrs, replacePorts(tcp[:], to.SrcPort, to.DstPort), partial))
 }
@@ -79,18 +79,18 @@ func rewriteAddrs(b []byte, src, dst *[2]uint64) change {
 	return replaceWord(ip[8:], src[0]) + replaceWord(ip[16:], src[1]) + replaceWord(ip[24:], dst[0]) + replaceWord(ip[32:], dst[1])
 }
 
-func (p *Packet) rewriteError(b []byte, to *Ends, partial bool) bool {
+func (p *Packet) rewriteError(b []byte, to *PackedTuple, partial bool) bool {
 	var quote Packet
 	message := ICMP(b[p.L4:p.Len])
 	if quote.ParseQuote(message.Body()) != OK || quote.Version != p.Version || quote.FragOffset > 0 {
 		return false
 	}
 	src, dst := to.Src, to.Dst
-	if src == Words(&quote.Dst) {
-		src = Words(&p.Src)
+	if src == AddrWords(&quote.Dst) {
+		src = AddrWords(&p.Src)
 	}
-	if dst == Words(&quote.Src) {
-		dst = Words(&p.Dst)
+	if dst == AddrWords(&quote.Src) {
+		dst = AddrWords(&p.Dst)
 	}
 	pseudo, quoted := rewriteAddrs(b, &src, &dst), rewriteAddrs(message.Body(), &to.Dst, &to.Src)
 	if p.Version == 4 { // ICMP has no pseudo-header, and the quoted header's checksum makes up for its addresses

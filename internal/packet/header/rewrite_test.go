@@ -19,7 +19,7 @@ func rewritten(t require.TestingT, b []byte, from, to netip.AddrPort, partial bo
 	b = slices.Clone(b)
 	require.Equal(t, header.OK, h.Parse(b))
 	src, dst := from.Addr().As16(), to.Addr().As16()
-	ok := h.Rewrite(b, &header.Ends{Src: header.Words(&src), Dst: header.Words(&dst), SrcPort: from.Port(), DstPort: to.Port()}, partial)
+	ok := h.Rewrite(b, &header.PackedTuple{Src: header.AddrWords(&src), Dst: header.AddrWords(&dst), SrcPort: from.Port(), DstPort: to.Port()}, partial)
 	return b, ok
 }
 

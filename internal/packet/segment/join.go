@@ -50,7 +50,7 @@ func Join(p *dpr.Packet, next []byte) bool {
 // plainTCP returns the offsets of the TCP header and of the payload, if b is exactly one unfragmented
 // packet whose TCP header directly follows the shortest IP header.
 func plainTCP(b []byte) (l4, hdr int, ok bool) {
-	if whole, _ := Whole(b); len(whole) != len(b) || len(b) == 0 {
+	if whole, _ := TrimPadding(b); len(whole) != len(b) || len(b) == 0 {
 		return 0, 0, false
 	}
 	if ip := header.IPv4(b); header.Version(b) == 4 {

@@ -23,10 +23,10 @@ const (
 
 var be = binary.BigEndian
 
-// Whole returns the IP packet at the front of b without trailing bytes, such as the padding
+// TrimPadding returns the IP packet at the front of b without trailing bytes, such as the padding
 // of a short Ethernet frame. ok is false if there is no IP packet, or if it is shorter than
 // its header says: such a packet must not be sent on.
-func Whole(b []byte) (packet []byte, ok bool) {
+func TrimPadding(b []byte) (packet []byte, ok bool) {
 	n := 0
 	switch {
 	case len(b) >= header.IPv4Len && header.Version(b) == 4:
@@ -40,11 +40,11 @@ func Whole(b []byte) (packet []byte, ok bool) {
 	return b[:n], true
 }
 
-// Complete computes the transport checksum of an ordinary packet whose GSO says that it is
+// CompleteChecksum computes the transport checksum of an ordinary packet whose GSO says that it is
 // partial, and clears that flag. A packet without the flag is left alone. Complete returns
 // false, and changes nothing, if the checksum would be outside the packet or p is a
 // super-frame.
-func Complete(p *dpr.Packet) bool {
+func CompleteChecksum(p *dpr.Packet) bool {
 	if p.GSO.Type != dpr.GSONone {
 		return false
 	}

@@ -168,15 +168,15 @@ func TestComplete(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p := s.super(1)
 			p.GSO.Type = dpr.GSONone
-			require.True(t, segment.Complete(&p))
+			require.True(t, segment.CompleteChecksum(&p))
 			require.Equal(t, s.bytes(false), p.Bytes())
 			require.Zero(t, p.GSO)
 		})
 	}
 	p := tcp4(10).super(5)
-	require.False(t, segment.Complete(&p), "a super-frame is not one packet")
+	require.False(t, segment.CompleteChecksum(&p), "a super-frame is not one packet")
 	p.GSO.Type, p.GSO.CsumStart = dpr.GSONone, uint16(p.Len-17)
-	require.False(t, segment.Complete(&p), "the field ends one byte beyond the packet")
+	require.False(t, segment.CompleteChecksum(&p), "the field ends one byte beyond the packet")
 }
 
 func TestWhole(t *testing.T) {
@@ -201,7 +201,7 @@ func TestWhole(t *testing.T) {
 		"empty":                  {nil, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			got, ok := segment.Whole(tc.b)
+			got, ok := segment.TrimPadding(tc.b)
 			require.Equal(t, tc.want != 0, ok)
 			require.Len(t, got, tc.want)
 		})

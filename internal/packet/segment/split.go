@@ -31,7 +31,7 @@ type Splitter struct {
 func (s *Splitter) Start(p *dpr.Packet) bool {
 	*s = Splitter{}
 	if p.GSO.Type == dpr.GSONone {
-		if !Complete(p) || p.Len == 0 {
+		if !CompleteChecksum(p) || p.Len == 0 {
 			return false
 		}
 		s.pkt, s.size, s.n = *p, p.Len, 1

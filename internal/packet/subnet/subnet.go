@@ -33,9 +33,9 @@ func Covered(list []netip.Addr, a netip.Addr) bool {
 	return slices.ContainsFunc(list, func(b netip.Addr) bool { return Covers(b, a) })
 }
 
-// One returns the address itself or, if it stands for a /64, the address there with the
+// WithInterfaceID returns the address itself or, if it stands for a /64, the address there with the
 // lower half of another one.
-func One(of, like netip.Addr) netip.Addr {
+func WithInterfaceID(of, like netip.Addr) netip.Addr {
 	if !Is(of) {
 		return of
 	}

@@ -25,7 +25,7 @@ func TestSubnet(t *testing.T) {
 		a := netip.MustParseAddr(tt.a)
 		require.Equal(t, tt.of, Of(a).String(), tt.a)
 		require.Equal(t, tt.is, Is(a), tt.a)
-		require.Equal(t, tt.one, One(a, netip.MustParseAddr("fd00::1:2:3:4")).String(), tt.a)
+		require.Equal(t, tt.one, WithInterfaceID(a, netip.MustParseAddr("fd00::1:2:3:4")).String(), tt.a)
 		require.Equal(t, tt.covers, Covers(a, netip.MustParseAddr("2001:db8:1::5")), tt.a)
 	}
 	require.True(t, Covers(netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("::ffff:192.0.2.1")))
