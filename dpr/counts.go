@@ -18,7 +18,7 @@ import (
 // subtracted. Stats has counts that return to 0. The method fits loadinfo.TableConfig.Live.
 //
 // The empty host is this one. Its count is the number of open flows in the table that are served
-// here, whoever was dialled, as loadinfo.OwnService.Conns wants it. A node counts its sockets
+// here, whoever was dialled, as loadinfo.LocalService.Conns wants it. A node counts its sockets
 // instead, and has the result in its status.
 func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()

@@ -210,10 +210,10 @@ type choice struct {
 func (c *choice) pick(flow lb.Flow, now time.Duration) (peer PeerID, refused bool) {
 	defer c.survive()
 	chosen := c.picker.Pick(flow, now)
-	if chosen.Do == lb.Send {
+	if chosen.Action == lb.Redirect {
 		return c.peers[chosen.Host], false
 	}
-	return 0, chosen.Do == lb.Refuse
+	return 0, chosen.Action == lb.Refuse
 }
 
 // survive must be deferred wherever the policy's code runs. Users write policies, and their

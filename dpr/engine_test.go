@@ -46,13 +46,13 @@ type toPicker struct {
 func (t toPicker) Pick(lb.Flow, time.Duration) lb.Choice {
 	switch id := *t.id.Load(); id {
 	case "":
-		return lb.Choice{Do: lb.Refuse}
+		return lb.Choice{Action: lb.Refuse}
 	case "self":
 		return lb.Choice{}
 	default:
 		for i := range t.s.Hosts {
 			if t.s.Hosts[i].ID == id {
-				return lb.Choice{Do: lb.Send, Host: i}
+				return lb.Choice{Action: lb.Redirect, Host: i}
 			}
 		}
 		return lb.Choice{}

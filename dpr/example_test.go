@@ -43,7 +43,7 @@ func ExampleEngine() {
 	}
 	live := engine.Live("idle", "www")
 	snapshot := &lb.Snapshot{Hosts: []lb.Host{
-		{ID: "idle", Weight: 100, Live: live, LiveThen: live.Load()},
+		{ID: "idle", Weight: 100, Live: live, LiveAtReport: live.Load()},
 		{ID: "self", Weight: 100, Conns: 30, Flags: lb.Local},
 	}}
 	if err := engine.SetSnapshot("www", policies.PowerOfD{}, snapshot, time.Now()); err != nil {

@@ -18,7 +18,7 @@ type byObject struct{}
 
 func (o byObject) Build(*lb.Snapshot) lb.Picker { return o }
 func (byObject) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	return lb.Choice{Do: lb.Send, Host: 1 + int(f.Object%2)}
+	return lb.Choice{Action: lb.Redirect, Host: 1 + int(f.Object%2)}
 }
 
 // film returns the address of a film in a host's prefix.

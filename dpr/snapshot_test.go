@@ -46,7 +46,7 @@ func TestPolicyWithAFault(t *testing.T) {
 		"no picker":    {build: func() lb.Picker { return nil }},
 		"not today":    {build: func() lb.Picker { panic("not today") }},
 		"not this one": {pick: func() lb.Choice { panic("not this one") }},
-		"out of range": {pick: func() lb.Choice { return lb.Choice{Do: lb.Send, Host: 7} }},
+		"out of range": {pick: func() lb.Choice { return lb.Choice{Action: lb.Redirect, Host: 7} }},
 	} {
 		t.Run(fault, func(t *testing.T) {
 			b := newBench(t, dpr.Config{})

@@ -34,7 +34,7 @@ func (p *idlePicker) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 		// first idle peer.
 		i := p.peers[(f.Conn+uint64(k))%uint64(len(p.peers))]
 		if p.hosts[i].Estimate() == 0 {
-			return lb.Choice{Do: lb.Send, Host: i}
+			return lb.Choice{Action: lb.Redirect, Host: i}
 		}
 	}
 	return lb.Choice{}
@@ -47,6 +47,6 @@ func ExamplePolicy() {
 		{ID: "c", Weight: 1},
 	}}
 	c := idleFirst{}.Build(s).Pick(lb.Flow{Conn: 42}, 0)
-	fmt.Println(c.Do == lb.Send, s.Hosts[c.Host].ID)
+	fmt.Println(c.Action == lb.Redirect, s.Hosts[c.Host].ID)
 	// Output: true c
 }

@@ -10,7 +10,7 @@
 // Every host of a cluster chooses for itself, from reports that are always a little old.
 // [Host.Estimate] makes up for that: a chooser knows exactly how many connections it has
 // handed to a peer, so it adds the change since that peer's report. A few peers also push their
-// counts when these move; see [Host.Fresh].
+// counts when these move; see [Host.FreshConns].
 //
 // Package lb/policies has ready-made policies. To write your own, begin with the example of
 // Policy.
@@ -44,23 +44,23 @@ type Host struct {
 	// current, as for the chooser's own host and for a server whose connections only it counts.
 	Age time.Duration
 	// Live counts the connections that this chooser has handed to the host, less those that
-	// have ended. Only the change since LiveThen means something. It keeps counting after
+	// have ended. Only the change since LiveAtReport means something. It keeps counting after
 	// the snapshot was made, and later snapshots share it. For the chooser's own host it
-	// counts the connections that the host serves, and Conns and LiveThen are 0, so this
+	// counts the connections that the host serves, and Conns and LiveAtReport are 0, so this
 	// count is always exact. With the zero Gauge, counts are not corrected.
 	Live Gauge
-	// LiveThen is the value of Live when the report arrived.
-	LiveThen int32
+	// LiveAtReport is the value of Live when the report arrived.
+	LiveAtReport int32
 	// Notice has the count that the host pushes whenever it moves, if the chooser watches this host.
-	// Otherwise it is nil. Read it with [Host.Fresh].
+	// Otherwise it is nil. Read it with [Host.FreshConns].
 	Notice *Notice
-	// Since is how long the host had been accepting connections when the snapshot was made:
+	// Uptime is how long the host had been accepting connections when the snapshot was made:
 	// since it joined, restarted or recovered. 0 means unknown, and counts as a long time.
 	// SlowStart needs it.
-	Since time.Duration
-	// Holds lists the objects that the host says it holds, in ascending order; see
+	Uptime time.Duration
+	// Objects lists the objects that the host says it holds, in ascending order; see
 	// [Flow.Object]. Nil means that it holds all of them. Holders needs it.
-	Holds []uint64
+	Objects []uint64
 	// Flags is the host's state.
 	Flags Flags
 }
@@ -119,19 +119,19 @@ const (
 // Counting only what was handed over would be wrong once the report is older than a typical
 // connection. If the host has pushed a count, the result is that of Fresh.
 func (h *Host) Estimate() int64 {
-	if conns, ok := h.Fresh(); ok {
+	if conns, ok := h.FreshConns(); ok {
 		return conns
 	}
-	return max(int64(h.Conns)+h.Change(), 0)
+	return max(int64(h.Conns)+h.LiveDelta(), 0)
 }
 
-// Change returns by how much the live count has grown since the host's report. It is
+// LiveDelta returns by how much the live count has grown since the host's report. It is
 // negative if more connections have ended than were handed over.
-func (h *Host) Change() int64 {
+func (h *Host) LiveDelta() int64 {
 	if h.Live.n == nil {
 		return 0
 	}
-	return int64(h.Live.n.Load() - h.LiveThen) // wraps like the counter does
+	return int64(h.Live.n.Load() - h.LiveAtReport) // wraps like the counter does
 }
 
 // IsLocal reports whether the host is the chooser's own.
@@ -148,9 +148,9 @@ func (h *Host) Eligible() bool {
 type Snapshot struct {
 	// Hosts are all members that the chooser knows, eligible or not.
 	Hosts []Host
-	// Members is a hash of all IDs. It is equal on hosts that know the same members, and
+	// MembersHash is a hash of all IDs. It is equal on hosts that know the same members, and
 	// changes when these do.
-	Members uint64
+	MembersHash uint64
 	// Taken is when the snapshot was made, on the clock of Pick's now. Policies that use
 	// the age of reports need it to know their current age. 0 means unknown.
 	// An engine sets it in the snapshots that it passes to policies.
@@ -175,7 +175,7 @@ func (s *Snapshot) Self() int {
 	return -1
 }
 
-// HashMembers returns the value of Snapshot.Members for hosts that are sorted by ID: FNV-1a
+// HashMembers returns the value of Snapshot.MembersHash for hosts that are sorted by ID: FNV-1a
 // over the IDs, with a zero byte after each. Use it to make snapshots, so that all hosts
 // agree.
 func HashMembers(hosts []Host) uint64 {
@@ -209,16 +209,16 @@ type Action uint8
 const (
 	// Serve leaves the connection to the chooser's own host.
 	Serve Action = iota
-	// Send hands the connection to the chosen host.
-	Send
+	// Redirect hands the connection to the chosen host.
+	Redirect
 	// Refuse refuses the connection.
 	Refuse
 )
 
 // A Choice is a picker's answer. The zero Choice serves the connection here.
 type Choice struct {
-	// Do is what to do with the connection.
-	Do Action
+	// Action is what to do with the connection.
+	Action Action
 	// Host is the index of the chosen host in the snapshot, for Send. It is never the
 	// chooser's own host: use Serve for that.
 	Host int

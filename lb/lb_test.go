@@ -26,7 +26,7 @@ func TestEstimate(t *testing.T) {
 		{name: "no correction", conns: 7, then: 4, noLive: true, want: 7},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			h := Host{Conns: tt.conns, Live: GaugeOf(&live), LiveThen: int32(tt.then)}
+			h := Host{Conns: tt.conns, Live: GaugeOf(&live), LiveAtReport: int32(tt.then)}
 			live.Store(int32(tt.live))
 			if tt.noLive {
 				h.Live = Gauge{}

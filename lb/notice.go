@@ -20,11 +20,11 @@ func (n *Notice) Store(conns uint32, live int32) {
 // Clear forgets the count, since it may be out of date.
 func (n *Notice) Clear() { n.word.Store(0) }
 
-// Fresh returns the number of connections in the host's latest notice, plus those that this chooser has
+// FreshConns returns the number of connections in the host's latest notice, plus those that this chooser has
 // redirected to it since. ok is false if there is no current notice. Call [Snapshot.Watch] first.
 //
 // Connections that have ended are not subtracted, since the host sees them end first, and says so itself.
-func (h *Host) Fresh() (conns int64, ok bool) {
+func (h *Host) FreshConns() (conns int64, ok bool) {
 	if h.Notice == nil {
 		return 0, false
 	}

@@ -164,7 +164,7 @@ func (b *Broadcaster) pace() (period, least time.Duration) {
 const udpOverhead = 28
 
 func (b *Broadcaster) send(r *Report) {
-	msg, err := r.Append(make([]byte, 0, MaxReport), b.keys.Load())
+	msg, err := r.Append(make([]byte, 0, MaxReportLen), b.keys.Load())
 	if err != nil { // cannot happen, since SetSelf validated it
 		b.cfg.Logger.Error("own report cannot be sent", "err", err)
 		return
@@ -198,7 +198,7 @@ func (b *Broadcaster) Stats() Stats {
 
 // receive reads until the socket is closed or broken.
 func (b *Broadcaster) receive() error {
-	buf := make([]byte, MaxReport+1) // one more byte reveals a datagram that is too long
+	buf := make([]byte, MaxReportLen+1) // one more byte reveals a datagram that is too long
 	for failed := 0; ; {
 		n, from, err := b.cfg.Conn.ReadFromUDPAddrPort(buf)
 		switch {
@@ -221,13 +221,13 @@ func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 		err = b.cfg.Table.Receive(r, now)
 	}
 	if errors.Is(err, ErrUnlisted) {
-		b.cfg.Table.NoteOutsider(cmp.Or(r.Node.Addr(), from.Addr()), err, now, b.cfg.Logger)
+		b.cfg.Table.RecordIgnored(cmp.Or(r.Node.Addr(), from.Addr()), err, now, b.cfg.Logger)
 	}
 	if errors.Is(err, ErrCluster) || errors.Is(err, ErrKey) || errors.Is(err, ErrTag) || errors.Is(err, ErrVersion) {
 		// A host with several addresses need not send from the one by which it is listed.
 		if node := claimedNode(msg); !b.lists(from.Addr()) && !b.lists(node) {
 			b.count((*Stats).CountForeign)
-			b.cfg.Table.NoteOutsider(cmp.Or(node, from.Addr()), err, now, b.cfg.Logger)
+			b.cfg.Table.RecordIgnored(cmp.Or(node, from.Addr()), err, now, b.cfg.Logger)
 			return
 		}
 	}

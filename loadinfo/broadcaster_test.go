@@ -97,7 +97,7 @@ func TestPeriodIsKeptWithinATenth(t *testing.T) {
 // anyway.
 func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := withSelf(t, TableConfig{}, Self{ID: "h1", Node: node(1), Services: []OwnService{{Name: "www"}}})
+		board := withSelf(t, TableConfig{}, Self{ID: "h1", Node: node(1), Services: []LocalService{{Name: "www"}}})
 		ctx, cancel := context.WithCancel(t.Context())
 		var woke, sent []time.Time
 		var wg sync.WaitGroup
@@ -162,7 +162,7 @@ func TestOwnStateIsSentEarly(t *testing.T) {
 		"drain":     func(b *Table) { b.SetState(Draining) },
 		"unhealthy": func(b *Table) { b.SetHealthy("www", false) },
 		"weight": func(b *Table) {
-			_ = b.SetSelf(Self{ID: "h1", Incarnation: 1 << 62, Node: node(1), Services: []OwnService{{Name: "www", Weight: new(0)}}})
+			_ = b.SetSelf(Self{ID: "h1", Incarnation: 1 << 62, Node: node(1), Services: []LocalService{{Name: "www", Weight: new(0)}}})
 		},
 		"services": func(b *Table) { _ = b.SetSelf(Self{ID: "h1", Incarnation: 1 << 62, Node: node(1)}) },
 	} {
@@ -528,7 +528,7 @@ func TestUDP(t *testing.T) {
 	var running sync.WaitGroup
 	var heard []<-chan struct{}
 	for i, c := range conns {
-		b := withSelf(t, TableConfig{}, Self{ID: fmt.Sprint("h", i), Services: []OwnService{{Name: "www"}}})
+		b := withSelf(t, TableConfig{}, Self{ID: fmt.Sprint("h", i), Services: []LocalService{{Name: "www"}}})
 		changes, _ := b.Subscribe()
 		heard = append(heard, changes)
 		peer := conns[1-i].LocalAddr().(*net.UDPAddr).AddrPort()

@@ -13,7 +13,7 @@
 //	err := board.SetSelf(loadinfo.Self{
 //		ID:       "web-1",
 //		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
-//		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}},
+//		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns)}},
 //	})
 //
 // Between reports, [Notices] push the counts of a few peers whenever they move.
@@ -28,7 +28,7 @@
 // that no single datagram, old or relayed, brings a dead host back. When three reports in a
 // row are missing it is Stale, and gets no new connections. When ten are missing it is
 // Down: it leaves all snapshots, and its flows are probably lost. If it is heard again it
-// is treated like a new host. It is forgotten after an hour. [lb.Host.Since] says how long
+// is treated like a new host. It is forgotten after an hour. [lb.Host.Uptime] says how long
 // it has been taking connections, for policies that start a host slowly.
 //
 // A bad network never empties the cluster. If more than half of a service's hosts are Stale

@@ -19,7 +19,7 @@ func Example() {
 	err := a.SetSelf(loadinfo.Self{
 		ID:       "web-1",
 		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
-		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[0])}},
+		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[0])}},
 	})
 	if err != nil {
 		panic(err)
@@ -30,7 +30,7 @@ func Example() {
 	err = b.SetSelf(loadinfo.Self{
 		ID:       "web-2",
 		Node:     netip.MustParseAddrPort("10.0.0.2:6080"),
-		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[1])}},
+		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[1])}},
 	})
 	if err != nil {
 		panic(err)

@@ -69,7 +69,7 @@ func TestFrontendsFitOrAreRefused(t *testing.T) {
 				continue
 			}
 			accepted++
-			require.LessOrEqual(t, len(b), MaxReport)
+			require.LessOrEqual(t, len(b), MaxReportLen)
 		}
 	}
 	require.Positive(t, accepted)

@@ -18,9 +18,9 @@ type Holdings struct {
 	Objects map[ServiceID][]uint64 `json:"objects"`
 }
 
-// SetHolds sets which objects of a service this host holds. Nil, the default, means all of
+// SetObjects sets which objects of a service this host holds. Nil, the default, means all of
 // them. The list is copied and need not be sorted.
-func (b *Table) SetHolds(service string, objects []uint64) {
+func (b *Table) SetObjects(service string, objects []uint64) {
 	list := append([]uint64{}, objects...) // never nil
 	slices.Sort(list)
 	b.change(true, func(o *own) {
@@ -57,13 +57,13 @@ func (b *Table) Holdings() Holdings {
 	return b.self.holds
 }
 
-// Lacks reports whether the host's last report names a version of its holdings that the
+// NeedsHoldings reports whether the host's last report names a version of its holdings that the
 // board does not have yet.
-func (b *Table) Lacks(host string) bool {
+func (b *Table) NeedsHoldings(host string) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	rec := b.hosts[host]
-	return rec != nil && rec.report.Holds != 0 && rec.report.Holds != rec.holds.Version
+	return rec != nil && rec.report.HoldingsVersion != 0 && rec.report.HoldingsVersion != rec.holds.Version
 }
 
 // SetHoldings stores what another host holds, by its own answer. The board keeps it until

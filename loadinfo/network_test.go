@@ -116,7 +116,7 @@ func run(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *stat
 	t.Helper()
 	conns := new(atomic.Int32)
 	board := withSelf(t, TableConfig{}, Self{
-		ID: fmt.Sprint("h", i), Node: node(i), Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
+		ID: fmt.Sprint("h", i), Node: node(i), Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	})
 	cfg := BroadcasterConfig{Table: board, Conn: n.listen(i), To: []netip.AddrPort{all}, Logger: slog.New(slog.DiscardHandler)}
 	if change != nil {

@@ -25,10 +25,10 @@ type NoticesConfig struct {
 	// Poll passes the notices that have arrived to Receive, without blocking, and reports whether none was lost
 	// for lack of room. It is called before choices. Nil means that Receive gets them as they arrive.
 	Poll func() (complete bool)
-	// Listen is called with true before Notify reads this host's counts. It brings them up to date, and arranges
+	// ArmNotify is called with true before Notify reads this host's counts. It brings them up to date, and arranges
 	// for one more call of Notify when one of them next changes. With false it withdraws that. It must not
 	// call the Notices itself. Nil means that Notify is called after each change.
-	Listen func(on bool)
+	ArmNotify func(on bool)
 	// Now is the clock; nil means time.Now.
 	Now func() time.Time
 }
@@ -51,7 +51,7 @@ type Message struct {
 // blocks for longer than Send and Poll take.
 type Notices struct {
 	cfg    NoticesConfig
-	self   HostID
+	self   HostHash
 	began  time.Time // the zero of all times below
 	keys   atomic.Pointer[Keyring]
 	polled atomic.Int64 // when Poll was last called
@@ -89,8 +89,8 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
 	}
 	cfg.Period = positive(cfg.Period, DefaultPeriod)
-	if cfg.Listen == nil {
-		cfg.Listen = func(bool) {}
+	if cfg.ArmNotify == nil {
+		cfg.ArmNotify = func(bool) {}
 	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -115,7 +115,7 @@ func (n *Notices) gap() time.Duration { return n.cfg.Period / 250 }
 // SetKeys replaces the keyring; see Keyring.
 func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(k) }
 
-// SetServices names this host's services, with the counts of their connections as in OwnService. The Notices forget
+// SetServices names this host's services, with the counts of their connections as in LocalService. The Notices forget
 // all other services.
 func (n *Notices) SetServices(conns map[string]lb.Gauge) {
 	n.mu.Lock()

@@ -46,7 +46,7 @@ func (n *noticeNet) boot(id string, boot uint64, secret string) {
 	h := new(noticeHost)
 	h.Notices, err = NewNotices(NoticesConfig{
 		ID: id, Incarnation: boot, Keys: keys, Now: func() time.Time { return n.now },
-		Listen: func(on bool) { h.listening = on }, Poll: func() bool { return !h.overflowed },
+		ArmNotify: func(on bool) { h.listening = on }, Poll: func() bool { return !h.overflowed },
 		Send: func(list []Message) {
 			for _, m := range list {
 				n.sent = append(n.sent, parcel{id, m.To, slices.Clone(m.Data)})
@@ -104,7 +104,7 @@ func (n *noticeNet) move(conns int32) []parcel {
 
 // fresh returns h1's fresh count, or -1.
 func fresh(s *lb.Snapshot) int {
-	if conns, ok := s.Hosts[1].Fresh(); ok {
+	if conns, ok := s.Hosts[1].FreshConns(); ok {
 		return int(conns)
 	}
 	return -1
@@ -160,7 +160,7 @@ func TestWatchedPeersGrowWithDemand(t *testing.T) {
 	watched := func(redirected int) int {
 		s := n.snapshot(redirected)
 		n.dial(s)
-		return len(slices.DeleteFunc(s.Hosts, func(h lb.Host) bool { _, ok := h.Fresh(); return !ok }))
+		return len(slices.DeleteFunc(s.Hosts, func(h lb.Host) bool { _, ok := h.FreshConns(); return !ok }))
 	}
 	require.Equal(t, 8, watched(5))
 	require.Equal(t, 24, watched(30), "three hosts' worth")

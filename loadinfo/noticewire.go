@@ -31,7 +31,7 @@ const (
 // A notice is a watch or a notice, decoded.
 type notice struct {
 	kind             uint8
-	from, to         HostID
+	from, to         HostHash
 	service          ServiceID
 	boot, stamp, seq uint64
 	conns            uint32
@@ -67,7 +67,7 @@ func parseNotice(b []byte, keys *Keyring) (notice, error) {
 	}
 	be := binary.BigEndian
 	return notice{
-		kind: b[3], from: HostID(be.Uint32(b[4:])), to: HostID(be.Uint32(b[8:])), service: ServiceID(be.Uint32(b[12:])),
+		kind: b[3], from: HostHash(be.Uint32(b[4:])), to: HostHash(be.Uint32(b[8:])), service: ServiceID(be.Uint32(b[12:])),
 		boot: be.Uint64(b[16:]), stamp: be.Uint64(b[24:]), seq: be.Uint64(b[32:]), conns: be.Uint32(b[40:]),
 	}, nil
 }

@@ -9,13 +9,13 @@ import (
 	"time"
 )
 
-// An Outsider is a host that this one hears, and ignores. That is no fault, since clusters may share a
+// An IgnoredHost is a host that this one hears, and ignores. That is no fault, since clusters may share a
 // network. But it may be the reason why a host is alone.
-type Outsider struct {
+type IgnoredHost struct {
 	// Addr is its address. Nothing confirms it.
 	Addr netip.Addr
-	// Why matches ErrUnlisted or, for a foreign host, ErrCluster, ErrKey, ErrTag or ErrVersion.
-	Why error
+	// Reason matches ErrUnlisted or, for a foreign host, ErrCluster, ErrKey, ErrTag or ErrVersion.
+	Reason error
 
 	heard time.Time
 }
@@ -27,10 +27,10 @@ const (
 	outsiderMemory = time.Minute
 )
 
-// NoteOutsider is for a Transport that ignores the host at an address; see [Outsider] for the reasons. A host
+// RecordIgnored is for a Transport that ignores the host at an address; see [IgnoredHost] for the reasons. A host
 // is logged once, however long it is heard. While 64 are remembered, further ones are neither that nor logged.
-func (b *Table) NoteOutsider(addr netip.Addr, why error, now time.Time, log *slog.Logger) {
-	isNew := b.rememberOutsider(Outsider{addr.Unmap(), why, now})
+func (b *Table) RecordIgnored(addr netip.Addr, why error, now time.Time, log *slog.Logger) {
+	isNew := b.rememberOutsider(IgnoredHost{addr.Unmap(), why, now})
 	switch {
 	case !isNew:
 	case errors.Is(why, ErrUnlisted):
@@ -40,7 +40,7 @@ func (b *Table) NoteOutsider(addr netip.Addr, why error, now time.Time, log *slo
 	}
 }
 
-func (b *Table) rememberOutsider(o Outsider) (isNew bool) {
+func (b *Table) rememberOutsider(o IgnoredHost) (isNew bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.forgetOutsiders(o.heard)
@@ -53,14 +53,14 @@ func (b *Table) rememberOutsider(o Outsider) (isNew bool) {
 }
 
 func (b *Table) forgetOutsiders(now time.Time) {
-	maps.DeleteFunc(b.outsiders, func(_ netip.Addr, o Outsider) bool { return age(o.heard, now) >= outsiderMemory })
+	maps.DeleteFunc(b.outsiders, func(_ netip.Addr, o IgnoredHost) bool { return age(o.heard, now) >= outsiderMemory })
 }
 
-// Outsiders returns up to 64 of the hosts that were ignored in the last minute and have not been accepted
+// IgnoredHosts returns up to 64 of the hosts that were ignored in the last minute and have not been accepted
 // since, in the order of their addresses.
-func (b *Table) Outsiders(now time.Time) []Outsider {
+func (b *Table) IgnoredHosts(now time.Time) []IgnoredHost {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.forgetOutsiders(now)
-	return slices.SortedFunc(maps.Values(b.outsiders), func(x, y Outsider) int { return x.Addr.Compare(y.Addr) })
+	return slices.SortedFunc(maps.Values(b.outsiders), func(x, y IgnoredHost) int { return x.Addr.Compare(y.Addr) })
 }

@@ -48,14 +48,14 @@ func TestClustersDoNotMix(t *testing.T) {
 				require.Positive(t, stats.Foreign)
 				require.Equal(t, stats.Received, stats.Own+stats.Foreign)
 				require.Regexp(t, `^.*INFO.*host-foreign from=203.0.113.7 .*\n$`, log.String())
-				require.ErrorIs(t, a.board.Outsiders(time.Now())[0].Why, tt.want)
+				require.ErrorIs(t, a.board.IgnoredHosts(time.Now())[0].Reason, tt.want)
 
 				log.Reset()
 				require.NoError(t, a.cast.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
 				pass(3 * time.Minute)
 				require.Equal(t, stats.Foreign, a.cast.Stats().Foreign, "a listed peer is not foreign")
 				require.Regexp(t, `^.*WARN.*report-refused.*`+tt.want.Error()+`.*\n$`, log.String())
-				require.Empty(t, a.board.Outsiders(time.Now()))
+				require.Empty(t, a.board.IgnoredHosts(time.Now()))
 				require.Equal(t, "h1:up", a.states())
 				require.Equal(t, "h1:up", b.states())
 			})
@@ -78,12 +78,12 @@ func TestOutsidersAreBounded(t *testing.T) {
 	b, logger := NewTable(TableConfig{}), slog.New(slog.NewTextHandler(&log, nil))
 	for second := range time.Duration(100) {
 		for i := range 3 * maxOutsiders {
-			b.NoteOutsider(node(i).Addr(), ErrKey, at(second*time.Second), logger)
+			b.RecordIgnored(node(i).Addr(), ErrKey, at(second*time.Second), logger)
 		}
 	}
-	require.Len(t, b.Outsiders(at(100*time.Second)), maxOutsiders)
+	require.Len(t, b.IgnoredHosts(at(100*time.Second)), maxOutsiders)
 	require.Equal(t, maxOutsiders, strings.Count(log.String(), "\n"))
 	require.NoError(t, b.Receive(says("h0", 1, 1, 0, 0), at(100*time.Second)))
-	require.Equal(t, node(1).Addr(), b.Outsiders(at(100 * time.Second))[0].Addr, "the first has joined")
-	require.Empty(t, b.Outsiders(at(time.Hour)))
+	require.Equal(t, node(1).Addr(), b.IgnoredHosts(at(100 * time.Second))[0].Addr, "the first has joined")
+	require.Empty(t, b.IgnoredHosts(at(time.Hour)))
 }

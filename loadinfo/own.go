@@ -20,7 +20,7 @@ type own struct {
 	resources   lb.Resources
 	named       []NamedResource
 	sampled     time.Time // when named was set
-	takeovers   []HostID
+	takeovers   []HostHash
 	holds       Holdings
 	services    []ownService
 	seq         uint64
@@ -34,7 +34,7 @@ type ownService struct {
 	healthy   bool
 	slow      bool
 	full      bool
-	conduct   Conduct
+	conduct   ConnStats
 	frontends []netip.Addr
 	since     time.Time // when it began to accept connections; zero if it does not
 }
@@ -72,14 +72,14 @@ func (s *ownService) taking(now time.Time) time.Duration {
 func (o *own) report(now time.Time) Report {
 	r := Report{
 		Cluster: o.cluster, ID: o.ID, Incarnation: o.Incarnation, Seq: o.seq, Weight: o.weight, State: o.state,
-		Node: o.Node, Frontends: o.dialled, Resources: o.resources, Takeovers: o.takeovers, Holds: o.holds.Version,
+		Node: o.Node, Frontends: o.dialled, Resources: o.resources, Takeovers: o.takeovers, HoldingsVersion: o.holds.Version,
 	}
 	for _, s := range o.services {
 		r.Services = append(r.Services, s.report(now))
 	}
 	for _, x := range o.named {
 		x.Age += age(o.sampled, now)
-		r.Named = append(r.Named, x)
+		r.NamedResources = append(r.NamedResources, x)
 	}
 	return r
 }
@@ -87,6 +87,6 @@ func (o *own) report(now time.Time) Report {
 func (s *ownService) report(now time.Time) ServiceReport {
 	return ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
-		Full: s.full, Frontends: s.frontends, Since: s.taking(now), Conduct: s.conduct,
+		Full: s.full, Frontends: s.frontends, Uptime: s.taking(now), ConnStats: s.conduct,
 	}
 }

@@ -60,7 +60,7 @@ func (b *Table) receive(r Report, now time.Time, proven bool) error {
 		rec.since, rec.times = now, 0
 	}
 	was, isLate := rec.state, age(rec.heard, now) > cadence.LateAfter(max(r.Period, b.cfg.Period))
-	isMajor := isLate || largeChange(&rec.report, r) || r.Holds != rec.report.Holds || !slices.Equal(r.Takeovers, rec.report.Takeovers)
+	isMajor := isLate || largeChange(&rec.report, r) || r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers)
 	if isLate {
 		rec.steady = now
 	}

@@ -40,17 +40,17 @@ type Report struct {
 	Frontends []netip.Addr
 	// Takeovers lists the silent hosts for which this one answers at their addresses: at
 	// most maxTakeovers.
-	Takeovers []HostID
-	// Holds changes whenever the host holds something else; see Holdings. 0 means that it
+	Takeovers []HostHash
+	// HoldingsVersion changes whenever the host holds something else; see Holdings. 0 means that it
 	// holds everything.
-	Holds uint32
+	HoldingsVersion uint32
 	// Period is the time until the sender's next regular report, give or take a tenth.
 	// Receivers judge its silence by it. 0 means the receiver's own period.
 	Period time.Duration
 	// Resources are the used shares of the host's resources.
 	Resources lb.Resources
-	// Named lists more resources, each once: at most MaxNamed.
-	Named []NamedResource
+	// NamedResources lists more resources, each once: at most MaxNamedResources.
+	NamedResources []NamedResource
 	// Services lists the services that the host serves, each once: at most
 	// MaxServices.
 	Services []ServiceReport
@@ -75,24 +75,24 @@ type ServiceReport struct {
 	// configuration; see [Counterpart]. The unspecified address of a family holds the place of one that the
 	// host lacks.
 	Frontends []netip.Addr
-	// Since is how long the host has been accepting connections of the service without a
+	// Uptime is how long the host has been accepting connections of the service without a
 	// break. 0 means unknown.
-	Since time.Duration
-	// Conduct says how the server treats its connections.
-	Conduct Conduct
+	Uptime time.Duration
+	// ConnStats says how the server treats its connections.
+	ConnStats ConnStats
 }
 
-// Conduct is what a host sees of its own server's TCP connections. Nodes compare it to find servers that accept
+// ConnStats is what a host sees of its own server's TCP connections. Nodes compare it to find servers that accept
 // connections but fail them.
-type Conduct struct {
-	// Lasts is a duration that three quarters of the recent connections reach. It is 0 if that is unknown.
-	Lasts time.Duration
-	// Bytes is the median length of their answers. It is 0 if a quarter get none, or if Lasts is.
-	Bytes uint32
-	// Ejected is 0, or why the host wants no connections for a while: 1 if it is comparing its server
+type ConnStats struct {
+	// Duration is a duration that three quarters of the recent connections reach. It is 0 if that is unknown.
+	Duration time.Duration
+	// ResponseBytes is the median length of their answers. It is 0 if a quarter get none, or if Lasts is.
+	ResponseBytes uint32
+	// Ejection is 0, or why the host wants no connections for a while: 1 if it is comparing its server
 	// with the others, 2 if the server does not answer, 3 if it ends connections much too soon. Snapshots ignore
 	// it, since a chooser must not heed it for most hosts at once.
-	Ejected uint8
+	Ejection uint8
 }
 
 // Counterpart returns the address in to that corresponds to an address in from: the one of the same family
@@ -114,14 +114,14 @@ func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, o
 
 // sameTerms reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) sameTerms(o *ServiceReport) bool {
-	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.Conduct.Ejected == o.Conduct.Ejected &&
+	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.Ejection == o.ConnStats.Ejection &&
 		s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
 }
 
 // A NamedResource is what a host says about a resource beyond the four of lb.Resources,
 // such as an accept queue or a licence.
 type NamedResource struct {
-	// Name identifies the resource, in 1 to MaxResourceName bytes of UTF-8. It must mean
+	// Name identifies the resource, in 1 to MaxResourceNameLen bytes of UTF-8. It must mean
 	// the same resource and unit on all hosts of a cluster.
 	Name string
 	// Used is the used share of the capacity, from 0 to 1; negative means unknown.
@@ -132,23 +132,23 @@ type NamedResource struct {
 	Age time.Duration
 }
 
-// The limits of a report. Together they keep it below MaxReport.
+// The limits of a report. Together they keep it below MaxReportLen.
 const (
-	// MaxID is the longest ID, in bytes. A DNS label, of up to 63 bytes, fits.
-	MaxID = 64
+	// MaxIDLen is the longest ID, in bytes. A DNS label, of up to 63 bytes, fits.
+	MaxIDLen = 64
 	// MaxServices is the number of services of one host.
 	MaxServices = 32
-	// MaxNamed is the number of named resources.
-	MaxNamed = 8
-	// MaxResourceName is the longest name of a resource, in bytes.
-	MaxResourceName = 16
+	// MaxNamedResources is the number of named resources.
+	MaxNamedResources = 8
+	// MaxResourceNameLen is the longest name of a resource, in bytes.
+	MaxResourceNameLen = 16
 	// MaxFrontends is the number of addresses at which one host is dialled.
 	MaxFrontends = 16
 	// maxTakeovers is the number of hosts for which one host answers.
 	maxTakeovers = 8
-	// MaxReport is the longest encoded report, in bytes. With its headers it easily fits
+	// MaxReportLen is the longest encoded report, in bytes. With its headers it easily fits
 	// IPv6's smallest MTU, 1280 bytes.
-	MaxReport = 1200
+	MaxReportLen = 1200
 )
 
 // A ServiceID is the compact name of a service: the 32-bit FNV-1a hash of its name. It is
@@ -162,11 +162,11 @@ func HashService(name string) ServiceID {
 	return ServiceID(h.Sum32())
 }
 
-// A HostID is the compact form of a host's ID: its 32-bit FNV-1a hash.
-type HostID uint32
+// A HostHash is the compact form of a host's ID: its 32-bit FNV-1a hash.
+type HostHash uint32
 
 // HashHost returns the compact form of a host's ID.
-func HashHost(id string) HostID { return HostID(HashService(id)) }
+func HashHost(id string) HostHash { return HostHash(HashService(id)) }
 
 // A ClusterID is the compact form of a cluster's name: the first 8 bytes of its SHA-256 hash, or 0 for a
 // cluster without a name.
@@ -206,14 +206,14 @@ func (s State) String() string {
 	return [...]string{"up", "joining", "draining", "stale", "down"}[s]
 }
 
-// Unknown is the value of Resources if nothing is known about them.
-var Unknown = lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1}
+// UnknownResources is the value of Resources if nothing is known about them.
+var UnknownResources = lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1}
 
 // validate returns an error that names the field that is invalid.
 func (r *Report) validate() error {
 	switch {
 	case !ValidID(r.ID):
-		return fmt.Errorf("loadinfo: ID %q: want 1 to %d bytes of UTF-8 without control characters", r.ID, MaxID)
+		return fmt.Errorf("loadinfo: ID %q: want 1 to %d bytes of UTF-8 without control characters", r.ID, MaxIDLen)
 	case r.State > Draining:
 		return fmt.Errorf("loadinfo: State %v: a host reports up, joining or draining", r.State)
 	case r.Node.Addr().Zone() != "":
@@ -224,8 +224,8 @@ func (r *Report) validate() error {
 		return fmt.Errorf("loadinfo: Services: %d services, at most %d fit", len(r.Services), MaxServices)
 	case len(r.Takeovers) > maxTakeovers:
 		return fmt.Errorf("loadinfo: Takeovers: %d hosts, at most %d fit", len(r.Takeovers), maxTakeovers)
-	case len(r.Named) > MaxNamed:
-		return fmt.Errorf("loadinfo: Named: %d resources, at most %d fit", len(r.Named), MaxNamed)
+	case len(r.NamedResources) > MaxNamedResources:
+		return fmt.Errorf("loadinfo: Named: %d resources, at most %d fit", len(r.NamedResources), MaxNamedResources)
 	}
 	for _, a := range r.Frontends {
 		if !a.IsValid() || a.Zone() != "" {
@@ -240,7 +240,7 @@ func (r *Report) validate() error {
 	if err := r.validateFrontends(); err != nil {
 		return err
 	}
-	return validNamed(r.Named)
+	return validNamed(r.NamedResources)
 }
 
 // validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
@@ -273,8 +273,8 @@ func (r *Report) validateFrontends() error {
 
 func validNamed(list []NamedResource) error {
 	for i, x := range list {
-		if len(x.Name) == 0 || len(x.Name) > MaxResourceName || !utf8.ValidString(x.Name) {
-			return fmt.Errorf("loadinfo: Named: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceName)
+		if len(x.Name) == 0 || len(x.Name) > MaxResourceNameLen || !utf8.ValidString(x.Name) {
+			return fmt.Errorf("loadinfo: Named: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceNameLen)
 		}
 		if slices.ContainsFunc(list[:i], func(y NamedResource) bool { return y.Name == x.Name }) {
 			return fmt.Errorf("loadinfo: Named: %q appears twice", x.Name)
@@ -293,9 +293,9 @@ func (r *Report) service(id ServiceID) *ServiceReport {
 	return nil
 }
 
-// ValidID reports whether a host can have the ID: 1 to MaxID bytes of UTF-8, without control characters or
+// ValidID reports whether a host can have the ID: 1 to MaxIDLen bytes of UTF-8, without control characters or
 // those that change the direction of text. IDs reach terminals and logs, where these could forge lines.
 func ValidID(id string) bool {
 	isControl := func(r rune) bool { return unicode.In(r, unicode.Cc, unicode.Bidi_Control, unicode.Zl, unicode.Zp) }
-	return id != "" && len(id) <= MaxID && utf8.ValidString(id) && !strings.ContainsFunc(id, isControl)
+	return id != "" && len(id) <= MaxIDLen && utf8.ValidString(id) && !strings.ContainsFunc(id, isControl)
 }

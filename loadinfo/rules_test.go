@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-var servesWWW = Self{ID: "me", Incarnation: 5, Node: node(9), Services: []OwnService{{Name: "www"}}}
+var servesWWW = Self{ID: "me", Incarnation: 5, Node: node(9), Services: []LocalService{{Name: "www"}}}
 
 func TestChangesThatAreReportedEarly(t *testing.T) {
 	was := says("a", 1, 1, 1, 0)
@@ -45,7 +45,7 @@ func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
 				looks++
 				conns.Store(looks % 2 * step)
 			}
-			b := withSelf(t, TableConfig{Count: count}, Self{ID: "me", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
+			b := withSelf(t, TableConfig{UpdateCounts: count}, Self{ID: "me", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
@@ -56,10 +56,10 @@ func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
 
 func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 	b := withSelf(t, TableConfig{}, servesWWW)
-	named := large().Named
-	require.NoError(t, b.SetNamed(named, at(0)))
-	require.ErrorContains(t, b.SetNamed(append(named, NamedResource{Name: "z"}), at(0)), "at most 8")
-	require.ErrorContains(t, b.SetNamed([]NamedResource{{}}, at(0)), "UTF-8")
+	named := large().NamedResources
+	require.NoError(t, b.SetNamedResources(named, at(0)))
+	require.ErrorContains(t, b.SetNamedResources(append(named, NamedResource{Name: "z"}), at(0)), "at most 8")
+	require.ErrorContains(t, b.SetNamedResources([]NamedResource{{}}, at(0)), "UTF-8")
 	b.SetTakeovers([]string{"a"})
 	changes, cancel := b.Subscribe()
 	defer cancel()
@@ -69,8 +69,8 @@ func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 	m := b.Members(at(time.Minute))[0]
 	require.True(t, m.Local)
 	require.EqualValues(t, 6, m.Incarnation)
-	require.Equal(t, []HostID{HashHost("a")}, m.Takeovers)
-	require.Equal(t, named[0].Age+time.Minute, m.Named[0].Age)
+	require.Equal(t, []HostHash{HashHost("a")}, m.Takeovers)
+	require.Equal(t, named[0].Age+time.Minute, m.NamedResources[0].Age)
 }
 
 func TestTickReportsEachChangeOnce(t *testing.T) {
@@ -100,7 +100,7 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 		"it said goodbye":     {func(_ *Self, d, o *Report) { d.State, o.Services = Draining, nil }, "dead:down other:joining"},
 		"this host":           {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = new(1), Draining }, "dead:down other:draining"},
 	} {
-		self := Self{ID: "self", Services: []OwnService{{Name: "www", Weight: new(0)}, {Name: "mail"}}}
+		self := Self{ID: "self", Services: []LocalService{{Name: "www", Weight: new(0)}, {Name: "mail"}}}
 		dead, other, now := says("dead", 1, 1, 1, 0), says("other", 1, 1, 2, 0), at(time.Minute)
 		tt.change(&self, &dead, &other)
 		b := withSelf(t, TableConfig{}, self)
@@ -116,7 +116,7 @@ func hear(t *testing.T, b *Table, since time.Duration, times ...int) (last time.
 	t.Helper()
 	for _, ms := range times {
 		r := says("a", 1, uint64(1+ms), 1, 0)
-		r.Services[0].Since, last = since, at(time.Duration(ms)*time.Millisecond)
+		r.Services[0].Uptime, last = since, at(time.Duration(ms)*time.Millisecond)
 		require.NoError(t, b.Receive(r, last))
 	}
 	return last
@@ -141,17 +141,17 @@ func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
 
 func TestLateReportEndsSteadiness(t *testing.T) {
 	b := NewTable(TableConfig{})
-	require.Equal(t, 750*time.Millisecond, b.Member("a", hear(t, b, 0, 0, 750)).Steady)
-	require.Zero(t, b.Member("a", hear(t, b, 0, 1501)).Steady)
+	require.Equal(t, 750*time.Millisecond, b.Member("a", hear(t, b, 0, 0, 750)).OnTimeFor)
+	require.Zero(t, b.Member("a", hear(t, b, 0, 1501)).OnTimeFor)
 }
 
 func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
 	for says, want := range map[time.Duration]time.Duration{0: time.Second, time.Hour: time.Second, time.Millisecond: time.Millisecond} {
 		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
-		b.Fail("a", 1, hear(t, b, says, 0))
+		b.MarkDown("a", 1, hear(t, b, says, 0))
 		s := b.Snapshot("www", hear(t, b, says, 100, 1100))
 		require.Equal(t, "a me", ids(s))
-		require.Equal(t, want, s.Hosts[0].Since)
+		require.Equal(t, want, s.Hosts[0].Uptime)
 	}
 }
 
@@ -172,10 +172,10 @@ func TestOtherHoldingsHaveAnotherVersion(t *testing.T) {
 
 func TestHoldingsOfPeersAreSorted(t *testing.T) {
 	b, r := NewTable(TableConfig{}), says("a", 1, 1, 1, 0)
-	r.Holds = 1
+	r.HoldingsVersion = 1
 	require.NoError(t, b.Receive(r, at(0)))
 	b.SetHoldings("a", Holdings{1, map[ServiceID][]uint64{HashService("www"): {9, 7}}})
-	require.Equal(t, []uint64{7, 9}, b.Snapshot("www", at(0)).Hosts[0].Holds)
+	require.Equal(t, []uint64{7, 9}, b.Snapshot("www", at(0)).Hosts[0].Objects)
 }
 
 func TestBroadcasterWithTheLeastSettings(t *testing.T) {
@@ -216,10 +216,10 @@ func TestWhichChangesAreMajor(t *testing.T) {
 		"a few connections": {receive(DefaultPeriod, func(r *Report) { r.Services[0].Conns = 7 }), false},
 		"many":              {receive(DefaultPeriod, func(r *Report) { r.Services[0].Conns = 8 }), true},
 		"health":            {receive(DefaultPeriod, func(r *Report) { r.Services[0].Healthy = false }), true},
-		"a takeover":        {receive(DefaultPeriod, func(r *Report) { r.Takeovers = []HostID{1} }), true},
-		"holdings":          {receive(DefaultPeriod, func(r *Report) { r.Holds++ }), true},
+		"a takeover":        {receive(DefaultPeriod, func(r *Report) { r.Takeovers = []HostHash{1} }), true},
+		"holdings":          {receive(DefaultPeriod, func(r *Report) { r.HoldingsVersion++ }), true},
 		"a late report":     {receive(2*DefaultPeriod, func(*Report) {}), true},
-		"own resources":     {func(b *Table) { b.SetResources(Unknown) }, false},
+		"own resources":     {func(b *Table) { b.SetResources(UnknownResources) }, false},
 		"own state":         {func(b *Table) { b.SetState(Draining) }, true},
 	} {
 		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
@@ -234,7 +234,7 @@ func TestWhichChangesAreMajor(t *testing.T) {
 
 func TestCountsAreNeverNegative(t *testing.T) {
 	var count atomic.Int32
-	b := withSelf(t, TableConfig{}, Self{ID: "self", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
+	b := withSelf(t, TableConfig{}, Self{ID: "self", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
 	for _, by := range []int32{-1, 1, -1, -1, 1, 1} { // some end out of order, or twice
 		count.Add(by)
 		r, _ := b.Report(at(0))
@@ -252,6 +252,6 @@ func TestUptimeReachesPeers(t *testing.T) {
 	require.NoError(t, err)
 	peer := NewTable(TableConfig{})
 	require.NoError(t, peer.Receive(heard, at(0)))
-	require.Equal(t, time.Millisecond+time.Second, peer.Snapshot("www", at(time.Second)).Hosts[0].Since)
-	require.Equal(t, time.Duration(1), b.Snapshot("www", at(time.Second)).Hosts[0].Since, "it was not asked before")
+	require.Equal(t, time.Millisecond+time.Second, peer.Snapshot("www", at(time.Second)).Hosts[0].Uptime)
+	require.Equal(t, time.Duration(1), b.Snapshot("www", at(time.Second)).Hosts[0].Uptime, "it was not asked before")
 }

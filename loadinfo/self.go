@@ -34,11 +34,11 @@ type Self struct {
 	// State is Up, Joining or Draining.
 	State State
 	// Services lists what this host serves; a host that only routes has none.
-	Services []OwnService
+	Services []LocalService
 }
 
-// An OwnService is a service that this host serves.
-type OwnService struct {
+// An LocalService is a service that this host serves.
+type LocalService struct {
 	// Name is the service's name, the same on all hosts.
 	Name string
 	// Conns is the number of established connections of the service that this host serves.
@@ -90,7 +90,7 @@ func (b *Table) SetSelf(s Self) error {
 }
 
 func (s Self) build() (own, error) {
-	o := own{set: true, cluster: HashCluster(s.Cluster), ID: s.ID, Incarnation: s.Incarnation, Node: s.Node, state: s.State, resources: Unknown}
+	o := own{set: true, cluster: HashCluster(s.Cluster), ID: s.ID, Incarnation: s.Incarnation, Node: s.Node, state: s.State, resources: UnknownResources}
 	o.dialled = slices.Clone(s.Frontends)
 	if o.Incarnation == 0 {
 		o.Incarnation = uint64(time.Now().UnixNano())
@@ -114,7 +114,7 @@ func (s Self) build() (own, error) {
 	return o, r.validate()
 }
 
-func (s OwnService) build(host uint16) (ownService, error) {
+func (s LocalService) build(host uint16) (ownService, error) {
 	o := ownService{
 		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
 		slow: s.Slow, full: s.Full, frontends: slices.Clone(s.Frontends),
@@ -152,7 +152,7 @@ func (b *Table) SetState(s State) {
 // SetTakeovers sets the silent hosts for which this one answers at their addresses. Only
 // the first maxTakeovers are reported.
 func (b *Table) SetTakeovers(hosts []string) {
-	var list []HostID
+	var list []HostHash
 	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
 		list = append(list, HashHost(id))
 	}
@@ -172,15 +172,15 @@ func (b *Table) SetHealth(service string, healthy, slow bool) {
 	b.hurry()
 }
 
-// SetConduct sets what this host sees of a service's server. It stays until the service is removed.
-func (b *Table) SetConduct(service string, c Conduct) {
+// SetConnStats sets what this host sees of a service's server. It stays until the service is removed.
+func (b *Table) SetConnStats(service string, c ConnStats) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s := b.self.service(HashService(service))
 	if s == nil {
 		return
 	}
-	if s.conduct.Ejected != c.Ejected {
+	if s.conduct.Ejection != c.Ejection {
 		b.hurry()
 	}
 	s.conduct = c
@@ -199,11 +199,11 @@ func (b *Table) SetResources(r lb.Resources) {
 	b.change(false, func(o *own) { o.resources = r })
 }
 
-// SetNamed sets how much of this host's named resources is in use. Their Age is the age of
+// SetNamedResources sets how much of this host's named resources is in use. Their Age is the age of
 // the samples at now. An error names the resource, and leaves the earlier values.
-func (b *Table) SetNamed(list []NamedResource, now time.Time) error {
-	if len(list) > MaxNamed {
-		return fmt.Errorf("loadinfo: %d resources by name, at most %d fit in a report", len(list), MaxNamed)
+func (b *Table) SetNamedResources(list []NamedResource, now time.Time) error {
+	if len(list) > MaxNamedResources {
+		return fmt.Errorf("loadinfo: %d resources by name, at most %d fit in a report", len(list), MaxNamedResources)
 	}
 	if err := validNamed(list); err != nil {
 		return err

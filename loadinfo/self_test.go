@@ -20,15 +20,15 @@ func TestOwnReport(t *testing.T) {
 	var www, mail atomic.Int32
 	require.NoError(t, b.SetSelf(Self{
 		ID: "h1", Incarnation: 5, Node: node(1), Frontends: []netip.Addr{node(1).Addr()},
-		Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(&www)}, {Name: "mail", Conns: lb.GaugeOf(&mail), Weight: new(0), Unhealthy: true}},
+		Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&www)}, {Name: "mail", Conns: lb.GaugeOf(&mail), Weight: new(0), Unhealthy: true}},
 	}))
 	www.Store(12)
 	mail.Store(-3)
 	want := Report{
 		ID: "h1", Incarnation: 5, Seq: 1, Weight: defaultWeight, Node: node(1), Frontends: []netip.Addr{node(1).Addr()},
-		Resources: Unknown,
+		Resources: UnknownResources,
 		Services: []ServiceReport{
-			{ID: HashService("www"), Conns: 12, Weight: defaultWeight, Healthy: true, Since: 1},
+			{ID: HashService("www"), Conns: 12, Weight: defaultWeight, Healthy: true, Uptime: 1},
 			{ID: HashService("mail")}, // a count is never negative
 		},
 	}
@@ -42,7 +42,7 @@ func TestOwnReport(t *testing.T) {
 	b.SetResources(lb.Resources{CPU: 0.5})
 	r, _ = b.Report(at(0))
 	want.Seq, want.State, want.Resources = 2, Draining, lb.Resources{CPU: 0.5}
-	want.Services[0].Since, want.Services[1].Healthy = 0, true
+	want.Services[0].Uptime, want.Services[1].Healthy = 0, true
 	require.Equal(t, want, r)
 
 	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 5}))
@@ -78,7 +78,7 @@ func TestWeights(t *testing.T) {
 		{new(65535), new(65535), 65535},
 	} {
 		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
-			ID: "a", Weight: tt.host, Services: []OwnService{{Name: "www", Weight: tt.service}},
+			ID: "a", Weight: tt.host, Services: []LocalService{{Name: "www", Weight: tt.service}},
 		})
 		require.Equal(t, tt.want, b.Snapshot("www", at(0)).Hosts[0].Weight, "%+v", tt)
 	}
@@ -89,10 +89,10 @@ func TestSetSelfErrors(t *testing.T) {
 		"ID":          {},
 		"State stale": {ID: "a", State: Stale},
 		"Self.Weight: 65536 is outside 0 to 65535":    {ID: "a", Weight: new(65536)},
-		`weight of service "www": -1 is outside`:      {ID: "a", Services: []OwnService{{Name: "www", Weight: new(-1)}}},
-		"a service without a name":                    {ID: "a", Services: []OwnService{{}}},
-		`services "www" and "www" have the same`:      {ID: "a", Services: []OwnService{{Name: "www"}, {Name: "www"}}},
-		`services "costarring" and "liquid" have the`: {ID: "a", Services: []OwnService{{Name: "costarring"}, {Name: "liquid"}}},
+		`weight of service "www": -1 is outside`:      {ID: "a", Services: []LocalService{{Name: "www", Weight: new(-1)}}},
+		"a service without a name":                    {ID: "a", Services: []LocalService{{}}},
+		`services "www" and "www" have the same`:      {ID: "a", Services: []LocalService{{Name: "www"}, {Name: "www"}}},
+		`services "costarring" and "liquid" have the`: {ID: "a", Services: []LocalService{{Name: "costarring"}, {Name: "liquid"}}},
 		"Dialled: 17 addresses":                       {ID: "a", Frontends: make([]netip.Addr, 17)},
 	} {
 		b := NewTable(TableConfig{HoldDown: NoHoldDown})
@@ -105,8 +105,8 @@ func TestSetSelfErrors(t *testing.T) {
 func TestReportsAreCountedFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, counted := new(atomic.Int32), uint32(0)
-		b := withSelf(t, TableConfig{Count: func(time.Time) { counted++; conns.Store(int32(counted)) }},
-			Self{ID: "a", Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}}})
+		b := withSelf(t, TableConfig{UpdateCounts: func(time.Time) { counted++; conns.Store(int32(counted)) }},
+			Self{ID: "a", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}}})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*DefaultPeriod)
 		defer cancel()
 		pace := func() (period, least time.Duration) { return DefaultPeriod, DefaultMinInterval }

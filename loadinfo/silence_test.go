@@ -25,7 +25,7 @@ func eligible(b *Table, now time.Time) (list string) {
 	return list
 }
 
-var serving = Self{ID: "self", Incarnation: 1, Services: []OwnService{{Name: "www"}}}
+var serving = Self{ID: "self", Incarnation: 1, Services: []LocalService{{Name: "www"}}}
 
 func TestBlackout(t *testing.T) {
 	b := withSelf(t, TableConfig{}, serving)
@@ -182,12 +182,12 @@ func TestFail(t *testing.T) {
 		require.NoError(t, b.Receive(says("a", 5, i+1, 1, 0), at(time.Duration(i)*DefaultPeriod)))
 	}
 	now := at(1600 * time.Millisecond)
-	b.Fail("a", 4, now)
-	b.Fail("nobody", 4, now)
+	b.MarkDown("a", 4, now)
+	b.MarkDown("nobody", 4, now)
 	require.Equal(t, "a:up self:up", states(b, now), "it was a former life")
 	changes, cancel := b.Subscribe()
 	defer cancel()
-	b.Fail("a", 5, now)
+	b.MarkDown("a", 5, now)
 	require.Len(t, changes, 1)
 	require.Equal(t, "a:down self:up", states(b, now))
 	require.NoError(t, b.Receive(says("a", 5, 5, 1, 0), now.Add(-50*time.Millisecond)))
@@ -202,7 +202,7 @@ func TestSince(t *testing.T) {
 	b := withSelf(t, TableConfig{}, serving)
 	own := func(now time.Duration) time.Duration {
 		s := b.Snapshot("www", at(now))
-		return s.Hosts[s.Self()].Since
+		return s.Hosts[s.Self()].Uptime
 	}
 	require.Equal(t, time.Duration(1), own(0))
 	require.Equal(t, time.Minute, own(time.Minute))
@@ -214,7 +214,7 @@ func TestSince(t *testing.T) {
 	require.NoError(t, b.SetSelf(serving))
 	require.Equal(t, 2*time.Minute, own(4*time.Minute), "a new description is no new start")
 
-	peer := func(now time.Duration) time.Duration { return b.Snapshot("www", at(now)).Hosts[0].Since }
+	peer := func(now time.Duration) time.Duration { return b.Snapshot("www", at(now)).Hosts[0].Uptime }
 	r := says("a", 1, 1, 1, 0)
 	hear := func(d time.Duration) {
 		r.Seq++
@@ -224,7 +224,7 @@ func TestSince(t *testing.T) {
 	hear(500 * time.Millisecond)
 	hear(time.Second)
 	require.Zero(t, peer(time.Second), "it does not say")
-	r.Services[0].Since = time.Hour
+	r.Services[0].Uptime = time.Hour
 	r.Seq++
 	require.NoError(t, b.Receive(r, at(time.Second)))
 	require.Equal(t, time.Hour+time.Second, peer(2*time.Second), "by its own word")
@@ -245,7 +245,7 @@ func TestSorted(t *testing.T) {
 		r := says(fmt.Sprint("h", rng.IntN(60)), uint64(i+1), 1, rng.IntN(200), 0)
 		_ = b.Receive(r, now) // some are refused
 		if rng.IntN(100) == 0 {
-			self := Self{ID: fmt.Sprint("h", rng.IntN(60)), Services: []OwnService{{Name: "www"}}}
+			self := Self{ID: fmt.Sprint("h", rng.IntN(60)), Services: []LocalService{{Name: "www"}}}
 			require.NoError(t, b.SetSelf(self))
 		}
 		b.Tick(now)

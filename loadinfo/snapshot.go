@@ -36,7 +36,7 @@ func (b *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	if pending {
 		s.Hosts = append(s.Hosts, own)
 	}
-	s.Members = lb.HashMembers(s.Hosts)
+	s.MembersHash = lb.HashMembers(s.Hosts)
 	return s
 }
 
@@ -61,23 +61,23 @@ func (b *Table) host(rec *record, said *ServiceReport, f lb.Flags, now time.Time
 		f |= lb.Unhealthy
 	}
 	return lb.Host{
-		ID:       rec.report.ID,
-		Weight:   said.Weight,
-		Conns:    said.Conns,
-		Load:     rec.report.Resources,
-		Age:      max(age(rec.heard, now), 1), // 0 would mean that it never gets old
-		Live:     c.live,
-		LiveThen: c.then,
-		Since:    rec.servingSince(said, now),
-		Holds:    rec.held(said.ID),
-		Flags:    f,
+		ID:           rec.report.ID,
+		Weight:       said.Weight,
+		Conns:        said.Conns,
+		Load:         rec.report.Resources,
+		Age:          max(age(rec.heard, now), 1), // 0 would mean that it never gets old
+		Live:         c.live,
+		LiveAtReport: c.then,
+		Uptime:       rec.servingSince(said, now),
+		Objects:      rec.held(said.ID),
+		Flags:        f,
 	}
 }
 
 // servingSince returns how long the host has been accepting connections, by its own report.
 // If this board lost sight of the host, it is no longer than since the host came back.
 func (r *record) servingSince(said *ServiceReport, now time.Time) time.Duration {
-	since := said.Since
+	since := said.Uptime
 	if since > 0 {
 		since += age(r.heard, now)
 	}
@@ -99,7 +99,7 @@ type Member struct {
 	Frontends []netip.Addr
 	// Takeovers lists the silent hosts for which this one answers at their addresses. It
 	// belongs to the board: do not change it.
-	Takeovers []HostID
+	Takeovers []HostHash
 	// State is what the host says about itself or, if it is silent, what the board
 	// concludes from that.
 	State State
@@ -114,15 +114,15 @@ type Member struct {
 	Weight uint16
 	// Age is the age of the last report, 0 for this host.
 	Age time.Duration
-	// Steady is how long its reports have come without one being half a period late.
-	Steady time.Duration
+	// OnTimeFor is how long its reports have come without one being half a period late.
+	OnTimeFor time.Duration
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration
 	// Resources are the used shares of the host's resources.
 	Resources lb.Resources
-	// Named lists the resources that an application has named. It belongs to the board: do
+	// NamedResources lists the resources that an application has named. It belongs to the board: do
 	// not change it.
-	Named []NamedResource
+	NamedResources []NamedResource
 	// Services lists what the host serves. It belongs to the board: do not change it.
 	Services []ServiceReport
 }
@@ -169,15 +169,15 @@ func (r *record) member(s State, now time.Time) Member {
 	said := &r.report
 	return Member{
 		ID: said.ID, Node: said.Node, Frontends: said.Frontends, State: s, Reported: said.State,
-		Incarnation: said.Incarnation, Weight: said.Weight, Age: age(r.heard, now), Steady: age(r.steady, now), Period: said.Period,
-		Resources: said.Resources, Named: said.Named, Services: said.Services, Takeovers: said.Takeovers,
+		Incarnation: said.Incarnation, Weight: said.Weight, Age: age(r.heard, now), OnTimeFor: age(r.steady, now), Period: said.Period,
+		Resources: said.Resources, NamedResources: said.NamedResources, Services: said.Services, Takeovers: said.Takeovers,
 	}
 }
 
 // held returns what the host holds of a service, as far as known: nil for everything.
 func (r *record) held(id ServiceID) []uint64 {
 	switch {
-	case r.report.Holds == 0:
+	case r.report.HoldingsVersion == 0:
 		return nil
 	case r.holds.Version == 0:
 		return []uint64{} // nothing, until it has been asked
@@ -208,13 +208,13 @@ func (o *own) host(id ServiceID, now time.Time) (lb.Host, bool) {
 	}
 	said := s.report(now)
 	h := lb.Host{
-		ID:     o.ID,
-		Weight: s.weight,
-		Load:   o.resources,
-		Live:   s.conns,
-		Since:  said.Since,
-		Holds:  o.holds.Objects[id],
-		Flags:  lb.Local | pool{}.flags(o.state, o.state),
+		ID:      o.ID,
+		Weight:  s.weight,
+		Load:    o.resources,
+		Live:    s.conns,
+		Uptime:  said.Uptime,
+		Objects: o.holds.Objects[id],
+		Flags:   lb.Local | pool{}.flags(o.state, o.state),
 	}
 	if !s.healthy {
 		h.Flags |= lb.Unhealthy

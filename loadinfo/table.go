@@ -43,9 +43,9 @@ type TableConfig struct {
 	// The board calls it once and keeps the counter until it forgets the host. The board is
 	// locked during the call, so Live must not call it.
 	Live func(host, service string) lb.Gauge
-	// Count, if not nil, brings this host's own counts up to date, if they have to be polled.
+	// UpdateCounts, if not nil, brings this host's own counts up to date, if they have to be polled.
 	// Tick calls it, and so it runs before each report.
-	Count func(now time.Time)
+	UpdateCounts func(now time.Time)
 
 	// These times are longer for a host that reports a longer period of its own.
 
@@ -98,7 +98,7 @@ type Table struct {
 	self     own
 	watchers []subscriber
 
-	outsiders map[netip.Addr]Outsider
+	outsiders map[netip.Addr]IgnoredHost
 }
 
 // record is one host on the board.
@@ -133,15 +133,15 @@ func NewTable(cfg TableConfig) *Table {
 		nodes:    map[netip.AddrPort]string{},
 		services: map[ServiceID]string{},
 
-		outsiders: map[netip.Addr]Outsider{},
+		outsiders: map[netip.Addr]IgnoredHost{},
 	}
 }
 
 // MaxHosts returns how many hosts the board has room for; see TableConfig.
 func (b *Table) MaxHosts() int { return b.cfg.MaxHosts }
 
-// At returns the ID of the host with the node address, "" if there is none.
-func (b *Table) At(node netip.AddrPort) string {
+// HostAt returns the ID of the host with the node address, "" if there is none.
+func (b *Table) HostAt(node netip.AddrPort) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.nodes[node]
@@ -179,10 +179,10 @@ func (r *record) note(id ServiceID, live lb.Gauge) {
 	}
 }
 
-// Fail marks a host as Down at once, before its silence does, because another failure
+// MarkDown marks a host as Down at once, before its silence does, because another failure
 // detector found it dead. boot says which of its lives ended. Reports of a later life, or
 // made after now, are still accepted.
-func (b *Table) Fail(id string, boot uint64, now time.Time) {
+func (b *Table) MarkDown(id string, boot uint64, now time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if rec := b.hosts[id]; rec != nil && rec.report.Incarnation == boot {
@@ -195,8 +195,8 @@ func (b *Table) Fail(id string, boot uint64, now time.Time) {
 // long, and notifies subscribers. A Transport calls it; without one, call it once per
 // period. Snapshot and Members do not depend on it.
 func (b *Table) Tick(now time.Time) {
-	if b.cfg.Count != nil {
-		b.cfg.Count(now)
+	if b.cfg.UpdateCounts != nil {
+		b.cfg.UpdateCounts(now)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -28,7 +28,7 @@ func node(n int) netip.AddrPort {
 // says makes a report from a host that serves www.
 func says(id string, boot, seq uint64, at int, conns uint32) Report {
 	return Report{
-		ID: id, Incarnation: boot, Seq: seq, Weight: 100, Node: node(at), Resources: Unknown,
+		ID: id, Incarnation: boot, Seq: seq, Weight: 100, Node: node(at), Resources: UnknownResources,
 		Services: []ServiceReport{{ID: HashService("www"), Conns: conns, Weight: 100, Healthy: true}},
 	}
 }
@@ -61,7 +61,7 @@ func TestSnapshot(t *testing.T) {
 	mine := new(atomic.Int32)
 	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
 		ID: "b", Incarnation: 5, Node: node(2), Weight: new(30),
-		Services: []OwnService{{Name: "www", Conns: lb.GaugeOf(mine)}, {Name: "mail", Weight: new(7)}},
+		Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(mine)}, {Name: "mail", Weight: new(7)}},
 	})
 	c := says("c", 1, 1, 3, 44)
 	c.Resources = lb.Resources{CPU: 0.25, Memory: -1, Disk: -1, Network: 1}
@@ -71,12 +71,12 @@ func TestSnapshot(t *testing.T) {
 
 	s := b.Snapshot("www", at(time.Second))
 	require.Equal(t, []lb.Host{
-		{ID: "a", Weight: 100, Conns: 11, Load: Unknown, Age: 1},
-		{ID: "b", Weight: 30, Load: Unknown, Live: lb.GaugeOf(mine), Since: 1, Flags: lb.Local},
+		{ID: "a", Weight: 100, Conns: 11, Load: UnknownResources, Age: 1},
+		{ID: "b", Weight: 30, Load: UnknownResources, Live: lb.GaugeOf(mine), Uptime: 1, Flags: lb.Local},
 		{ID: "c", Weight: 100, Conns: 44, Load: c.Resources, Age: time.Second},
 	}, s.Hosts)
 	require.Equal(t, 1, s.Self())
-	require.Equal(t, lb.HashMembers(s.Hosts), s.Members)
+	require.Equal(t, lb.HashMembers(s.Hosts), s.MembersHash)
 	require.Equal(t, int64(9), s.Hosts[1].Estimate())
 
 	mail := b.Snapshot("mail", at(0))
@@ -104,7 +104,7 @@ func TestSnapshotOfRouter(t *testing.T) {
 func TestHostsAgreeOnIndexes(t *testing.T) {
 	var want *lb.Snapshot
 	for _, self := range []string{"a", "b", "c"} {
-		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: self, Services: []OwnService{{Name: "www"}}})
+		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: self, Services: []LocalService{{Name: "www"}}})
 		for i, id := range []string{"c", "a", "b"} {
 			if id != self {
 				require.NoError(t, b.Receive(says(id, 1, 1, 10+i, 0), at(0)))
@@ -116,12 +116,12 @@ func TestHostsAgreeOnIndexes(t *testing.T) {
 		if want == nil {
 			want = s
 		}
-		require.Equal(t, want.Members, s.Members)
+		require.Equal(t, want.MembersHash, s.MembersHash)
 	}
 }
 
 func TestSilence(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "self", Services: []OwnService{{Name: "www"}}})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "self", Services: []LocalService{{Name: "www"}}})
 	require.NoError(t, b.Receive(says("a", 1, 1, 1, 3), at(0)))
 	for _, tt := range []struct {
 		after time.Duration
@@ -163,7 +163,7 @@ func TestStatesInSnapshot(t *testing.T) {
 			r := says("p", 1, 1, 1, 0)
 			r.State, r.Services[0].Healthy = tt.state, tt.healthy
 			b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
-				ID: "q", State: tt.state, Services: []OwnService{{Name: "www", Unhealthy: !tt.healthy}},
+				ID: "q", State: tt.state, Services: []LocalService{{Name: "www", Unhealthy: !tt.healthy}},
 			})
 			require.NoError(t, b.Receive(r, at(0)))
 			s := b.Snapshot("www", at(0))
@@ -224,7 +224,7 @@ func TestOrder(t *testing.T) {
 // A host crashes, its clock goes back, and it is accepted under its lower boot. Then other
 // hosts relay reports from its former life, even some that this board had not seen.
 func TestFormerLifeByADetour(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []OwnService{{Name: "www"}}})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []LocalService{{Name: "www"}}})
 	require.NoError(t, b.Receive(says("b", 5, 1, 1, 0), at(0)))
 	require.NoError(t, b.Receive(says("b", 1, 1, 1, 0), at(6*time.Second)), "its former life is down")
 	require.ErrorIs(t, b.Receive(says("b", 5, 2, 1, 0), at(time.Second)), ErrReplayed)
@@ -270,7 +270,7 @@ func TestOwnName(t *testing.T) {
 func TestSelfReplacesItsFormerLife(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown})
 	require.NoError(t, b.Receive(says("h1", 1, 1, 1, 50), at(0)), "heard from a relay before SetSelf")
-	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 2, Services: []OwnService{{Name: "www"}}}))
+	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 2, Services: []LocalService{{Name: "www"}}}))
 	require.Equal(t, "h1", ids(b.Snapshot("www", at(0))))
 }
 
@@ -297,7 +297,7 @@ func TestLive(t *testing.T) {
 	require.Equal(t, int64(14), s.Hosts[0].Estimate(), "four handed over since the report")
 	require.NoError(t, b.Receive(says("a", 1, 2, 1, 13), at(1)))
 	s = b.Snapshot("www", at(1))
-	require.Equal(t, int32(4), s.Hosts[0].LiveThen)
+	require.Equal(t, int32(4), s.Hosts[0].LiveAtReport)
 	require.Equal(t, int64(13), s.Hosts[0].Estimate(), "the report has them")
 	live.Store(1)
 	require.Equal(t, int64(10), s.Hosts[0].Estimate(), "three ended")
@@ -353,7 +353,7 @@ func TestClockSteps(t *testing.T) {
 }
 
 func TestSubscribe(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "s", Services: []OwnService{{Name: "www"}}})
+	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "s", Services: []LocalService{{Name: "www"}}})
 	changes, cancel := b.Subscribe()
 	told := func() bool {
 		select {
@@ -397,7 +397,7 @@ func TestSubscribe(t *testing.T) {
 func TestBoardIsConcurrent(t *testing.T) {
 	live := new(atomic.Int32)
 	b := withSelf(t, TableConfig{HoldDown: NoHoldDown, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
-		Self{ID: "s", Services: []OwnService{{Name: "www"}}})
+		Self{ID: "s", Services: []LocalService{{Name: "www"}}})
 	var wg sync.WaitGroup
 	for g := range 4 {
 		wg.Go(func() {

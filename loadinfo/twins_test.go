@@ -46,7 +46,7 @@ func TestTwinWaitsUntilTheFirstIsGone(t *testing.T) {
 		w.hear(time.Minute, twin, first)
 		w.hear(25*time.Second, twin)
 		w.requireAt(1, "it is known to be a twin")
-		w.board.Fail("a", 5, at(w.now))
+		w.board.MarkDown("a", 5, at(w.now))
 		w.hear(time.Second, twin)
 		first.Incarnation = 7
 		w.hear(time.Minute, first, twin)

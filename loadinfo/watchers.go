@@ -48,7 +48,7 @@ func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 const noticeBurst = 64
 
 // Notify sends a notice to each watcher whose count has moved enough, or whose watch is new. Call it when Receive
-// says so, and as NoticesConfig.Listen asks.
+// says so, and as NoticesConfig.ArmNotify asks.
 //
 // If wait is not 0, the limit on the rate is reached and nothing was sent. Call it again after that time.
 func (n *Notices) Notify() (wait time.Duration) {
@@ -59,7 +59,7 @@ func (n *Notices) Notify() (wait time.Duration) {
 		return wait
 	}
 	n.credit = max(n.credit, now) + n.gap()
-	n.cfg.Listen(true)
+	n.cfg.ArmNotify(true)
 	n.seq++
 	for _, p := range n.published {
 		conns := int64(max(p.conns.Load(), 0))
@@ -78,7 +78,7 @@ func (n *Notices) Notify() (wait time.Duration) {
 	}
 	n.flush()
 	if !watched {
-		n.cfg.Listen(false)
+		n.cfg.ArmNotify(false)
 	}
 	return 0
 }

@@ -65,7 +65,7 @@ const (
 	flagFull
 	flagSlow
 
-	ejectedShift, ejectedMask = iota, 3 // Conduct.Ejected takes the next two bits
+	ejectedShift, ejectedMask = iota, 3 // Conduct.Ejection takes the next two bits
 )
 
 // conductLen is the length of a server's conduct, in bytes: two quantities, microseconds and bytes.
@@ -120,22 +120,22 @@ func (r *Report) appendFields(b []byte) []byte {
 		b = append(b, fieldPeriod, 2)
 		b = binary.BigEndian.AppendUint16(b, encodeTime(r.Period, time.Millisecond))
 	}
-	if r.Resources != Unknown {
+	if r.Resources != UnknownResources {
 		b = append(b, fieldResources, 8)
 		for _, x := range []float32{r.Resources.CPU, r.Resources.Memory, r.Resources.Disk, r.Resources.Network} {
 			b = binary.BigEndian.AppendUint16(b, encodeShare(x))
 		}
 	}
 	b = r.appendServices(b)
-	if len(r.Named) > 0 {
-		b = appendField(b, fieldNamed, appendNamed(nil, r.Named))
+	if len(r.NamedResources) > 0 {
+		b = appendField(b, fieldNamed, appendNamed(nil, r.NamedResources))
 	}
 	if r.Node.IsValid() {
 		node := append(r.Node.Addr().Unmap().AsSlice(), byte(r.Node.Port()>>8), byte(r.Node.Port()))
 		b = appendField(b, fieldNode, node)
 	}
-	if r.Holds != 0 {
-		b = binary.BigEndian.AppendUint32(append(b, fieldHolds, 4), r.Holds)
+	if r.HoldingsVersion != 0 {
+		b = binary.BigEndian.AppendUint32(append(b, fieldHolds, 4), r.HoldingsVersion)
 	}
 	var hosts []byte
 	for _, id := range r.Takeovers {
@@ -146,13 +146,13 @@ func (r *Report) appendFields(b []byte) []byte {
 
 // appendConduct appends the figures of the servers' conduct, if any are known.
 func (r *Report) appendConduct(b []byte) []byte {
-	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.Conduct.Lasts > 0 || s.Conduct.Bytes > 0 }) {
+	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }) {
 		return b
 	}
 	var list []byte
 	for _, s := range r.Services {
-		list = binary.BigEndian.AppendUint16(list, encodeTime(s.Conduct.Lasts, time.Microsecond))
-		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(s.Conduct.Bytes)))
+		list = binary.BigEndian.AppendUint16(list, encodeTime(s.ConnStats.Duration, time.Microsecond))
+		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(s.ConnStats.ResponseBytes)))
 	}
 	return appendList(b, fieldConduct, list, conductLen)
 }
@@ -163,9 +163,9 @@ func (r *Report) parseConduct(v []byte) bool {
 		return len(v) == 0
 	}
 	for i := range r.Services {
-		c, w := &r.Services[i].Conduct, v[i*conductLen:]
-		c.Lasts = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
-		c.Bytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
+		c, w := &r.Services[i].ConnStats, v[i*conductLen:]
+		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
+		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
 	}
 	return true
 }
@@ -213,8 +213,8 @@ func (r *Report) appendServices(b []byte) []byte {
 	tell := false
 	for _, s := range r.Services {
 		services = appendService(services, s)
-		since = binary.BigEndian.AppendUint16(since, encodeTime(s.Since, time.Millisecond))
-		tell = tell || s.Since > 0
+		since = binary.BigEndian.AppendUint16(since, encodeTime(s.Uptime, time.Millisecond))
+		tell = tell || s.Uptime > 0
 	}
 	b = appendList(b, fieldServices, services, serviceLen)
 	if tell {
@@ -237,7 +237,7 @@ func appendService(b []byte, s ServiceReport) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
 	b = binary.BigEndian.AppendUint32(b, s.Conns)
 	b = binary.BigEndian.AppendUint16(b, s.Weight)
-	flags := s.Conduct.Ejected & ejectedMask << ejectedShift
+	flags := s.ConnStats.Ejection & ejectedMask << ejectedShift
 	if s.Healthy {
 		flags |= flagHealthy
 	}
@@ -273,7 +273,7 @@ func ParseReport(b []byte, keys *Keyring) (Report, error) {
 		return r, ErrTruncated
 	case b[0] != magic || b[1] != version:
 		return r, ErrVersion
-	case len(b) < fixed+keys.trailer() || len(b) > MaxReport,
+	case len(b) < fixed+keys.trailer() || len(b) > MaxReportLen,
 		int(binary.BigEndian.Uint16(b[4:])) != len(b):
 		return r, ErrTruncated
 	}
@@ -300,7 +300,7 @@ func claimedNode(b []byte) netip.Addr {
 
 // parseBody decodes a report without its trailer. The fixed part must be there.
 func parseBody(body []byte) (r Report, err error) {
-	r.State, r.Resources = State(body[3]), Unknown
+	r.State, r.Resources = State(body[3]), UnknownResources
 	r.Incarnation = binary.BigEndian.Uint64(body[6:])
 	r.Weight = binary.BigEndian.Uint16(body[14:])
 	seq, n := binary.Uvarint(body[fixed:])
@@ -422,11 +422,11 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 		if len(v) != 4 {
 			return false
 		}
-		r.Holds = binary.BigEndian.Uint32(v)
+		r.HoldingsVersion = binary.BigEndian.Uint32(v)
 		return true
 	case fieldTakeovers:
 		for ; len(v) >= 4; v = v[4:] {
-			r.Takeovers = append(r.Takeovers, HostID(binary.BigEndian.Uint32(v)))
+			r.Takeovers = append(r.Takeovers, HostHash(binary.BigEndian.Uint32(v)))
 		}
 		return len(v) == 0
 	}
@@ -454,13 +454,13 @@ func parseAddr(v []byte) (netip.Addr, bool) {
 func (r *Report) parseServices(v []byte) bool {
 	for ; len(v) >= serviceLen; v = v[serviceLen:] {
 		r.Services = append(r.Services, ServiceReport{
-			ID:      ServiceID(binary.BigEndian.Uint32(v)),
-			Conns:   binary.BigEndian.Uint32(v[4:]),
-			Weight:  binary.BigEndian.Uint16(v[8:]),
-			Healthy: v[10]&flagHealthy != 0,
-			Conduct: Conduct{Ejected: v[10] >> ejectedShift & ejectedMask},
-			Slow:    v[10]&flagSlow != 0,
-			Full:    v[10]&flagFull != 0,
+			ID:        ServiceID(binary.BigEndian.Uint32(v)),
+			Conns:     binary.BigEndian.Uint32(v[4:]),
+			Weight:    binary.BigEndian.Uint16(v[8:]),
+			Healthy:   v[10]&flagHealthy != 0,
+			ConnStats: ConnStats{Ejection: v[10] >> ejectedShift & ejectedMask},
+			Slow:      v[10]&flagSlow != 0,
+			Full:      v[10]&flagFull != 0,
 		})
 	}
 	return len(v) == 0
@@ -475,7 +475,7 @@ func (r *Report) parseSince(v []byte) bool {
 		return false
 	}
 	for i := range r.Services {
-		r.Services[i].Since = decodeTime(binary.BigEndian.Uint16(v[i*sinceLen:]), time.Millisecond)
+		r.Services[i].Uptime = decodeTime(binary.BigEndian.Uint16(v[i*sinceLen:]), time.Millisecond)
 	}
 	return true
 }
@@ -487,7 +487,7 @@ func (r *Report) parseNamed(v []byte) bool {
 			return false
 		}
 		x := v[name:]
-		r.Named = append(r.Named, NamedResource{
+		r.NamedResources = append(r.NamedResources, NamedResource{
 			Name:     string(v[1:name]),
 			Used:     decodeShare(binary.BigEndian.Uint16(x)),
 			Capacity: decodeQuantity(binary.BigEndian.Uint16(x[2:])),

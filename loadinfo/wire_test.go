@@ -46,24 +46,24 @@ func small() Report {
 // large returns a report with as much of everything as is allowed.
 func large() Report {
 	r := Report{
-		ID: strings.Repeat("x", MaxID), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
-		Cluster: math.MaxUint64, State: Draining, Holds: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
+		ID: strings.Repeat("x", MaxIDLen), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
+		Cluster: math.MaxUint64, State: Draining, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
 	for i := range MaxFrontends {
 		r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
 	}
 	for i := range maxTakeovers {
-		r.Takeovers = append(r.Takeovers, HostID(i))
+		r.Takeovers = append(r.Takeovers, HostHash(i))
 	}
 	for i := range MaxServices {
 		r.Services = append(r.Services, ServiceReport{
 			ID: ServiceID(i), Conns: math.MaxUint32, Weight: uint16(i),
-			Since: 2047 << 31 * time.Millisecond, Slow: true, Conduct: Conduct{Lasts: 2 * time.Millisecond, Bytes: 1500, Ejected: 3},
+			Uptime: 2047 << 31 * time.Millisecond, Slow: true, ConnStats: ConnStats{Duration: 2 * time.Millisecond, ResponseBytes: 1500, Ejection: 3},
 		})
 	}
-	for i := range MaxNamed {
-		r.Named = append(r.Named, NamedResource{
-			Name: strings.Repeat(string(rune('a'+i)), MaxResourceName), Used: -1, Capacity: 2047 << 31, Age: time.Second,
+	for i := range MaxNamedResources {
+		r.NamedResources = append(r.NamedResources, NamedResource{
+			Name: strings.Repeat(string(rune('a'+i)), MaxResourceNameLen), Used: -1, Capacity: 2047 << 31, Age: time.Second,
 		})
 	}
 	return r
@@ -77,12 +77,12 @@ func reports() map[string]Report {
 	two.Services = append(two.Services, ServiceReport{ID: 7})
 	busy := small()
 	busy.ID, busy.Period = "web-0001", DefaultPeriod
-	busy.Services[0].Since = time.Second
+	busy.Services[0].Uptime = time.Second
 	named := two
-	named.Named = []NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
+	named.NamedResources = []NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
 	return map[string]Report{
 		"small": small(), "large": large(), "two services": two, "busy": busy, "named": named,
-		"least": {ID: "a", Resources: Unknown}, "one named": {ID: "a", Named: named.Named[:1]},
+		"least": {ID: "a", Resources: UnknownResources}, "one named": {ID: "a", NamedResources: named.NamedResources[:1]},
 	}
 }
 
@@ -91,7 +91,7 @@ func TestRoundTrip(t *testing.T) {
 		for _, keys := range []*Keyring{nil, ring(t, 3)} {
 			t.Run(fmt.Sprintf("%s/key %d", name, keys.sendID()), func(t *testing.T) {
 				b := encode(t, r, keys)
-				require.LessOrEqual(t, len(b), MaxReport)
+				require.LessOrEqual(t, len(b), MaxReportLen)
 				got, err := ParseReport(b, keys)
 				require.NoError(t, err)
 				require.InDelta(t, r.Resources.Memory, got.Resources.Memory, 1e-4)
@@ -223,7 +223,7 @@ func TestDerivedSecrets(t *testing.T) {
 }
 
 func TestSinceOfOneServiceIsSent(t *testing.T) {
-	r := Report{ID: "a", Services: []ServiceReport{{Since: time.Second}, {ID: 1}}}
+	r := Report{ID: "a", Services: []ServiceReport{{Uptime: time.Second}, {ID: 1}}}
 	got, err := ParseReport(encode(t, r, nil), nil)
 	require.NoError(t, err)
 	require.Equal(t, r, got)
@@ -237,8 +237,8 @@ func TestLimitsOfLength(t *testing.T) {
 		b    []byte
 		want error
 	}{
-		"the longest":       {ofLength(MaxReport), nil},
-		"too long":          {ofLength(MaxReport + 1), ErrTruncated},
+		"the longest":       {ofLength(MaxReportLen), nil},
+		"too long":          {ofLength(MaxReportLen + 1), ErrTruncated},
 		"two foreign bytes": {[]byte("hi"), ErrVersion},
 	} {
 		_, err := ParseReport(tt.b, nil)
@@ -284,7 +284,7 @@ func TestFields(t *testing.T) {
 		{"two IDs", with(id...), false},
 		{"ID with a control character", []byte{fieldID, 1, 0x1b}, false},
 		{"ID that is not UTF-8", []byte{fieldID, 1, 0xff}, false},
-		{"ID too long", append([]byte{fieldID, MaxID + 1}, make([]byte, MaxID+1)...), false},
+		{"ID too long", append([]byte{fieldID, MaxIDLen + 1}, make([]byte, MaxIDLen+1)...), false},
 		{"unknown field before", append([]byte{200, 3, 1, 2, 3}, id...), true},
 		{"unknown field after", with(200, 3, 1, 2, 3), true},
 		{"unknown field, empty", with(255, 0), true},
@@ -362,18 +362,18 @@ func TestHeader(t *testing.T) {
 func TestValidate(t *testing.T) {
 	for want, change := range map[string]func(r *Report){
 		"ID":                     func(r *Report) { r.ID = "" },
-		"1 to 64 bytes":          func(r *Report) { r.ID = strings.Repeat("x", MaxID+1) },
+		"1 to 64 bytes":          func(r *Report) { r.ID = strings.Repeat("x", MaxIDLen+1) },
 		"State":                  func(r *Report) { r.State = Down },
 		"Node":                   func(r *Report) { r.Node = netip.MustParseAddrPort("[fe80::1%eth0]:1") },
 		"Dialled":                func(r *Report) { r.Frontends = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
 		"addresses, at most 16":  func(r *Report) { r.Frontends = make([]netip.Addr, MaxFrontends+1) },
 		"services, at most 32":   func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
-		"9 resources, at most 8": func(r *Report) { r.Named = make([]NamedResource, MaxNamed+1) },
-		"Named: \"\"":            func(r *Report) { r.Named = make([]NamedResource, 1) },
-		"hosts, at most 8":       func(r *Report) { r.Takeovers = make([]HostID, maxTakeovers+1) },
+		"9 resources, at most 8": func(r *Report) { r.NamedResources = make([]NamedResource, MaxNamedResources+1) },
+		"Named: \"\"":            func(r *Report) { r.NamedResources = make([]NamedResource, 1) },
+		"hosts, at most 8":       func(r *Report) { r.Takeovers = make([]HostHash, maxTakeovers+1) },
 		"invalid IP":             func(r *Report) { r.Frontends = make([]netip.Addr, 1) },
-		"UTF-8":                  func(r *Report) { r.Named = []NamedResource{{Name: "\xff"}} },
-		"16 bytes":               func(r *Report) { r.Named = []NamedResource{{Name: strings.Repeat("x", MaxResourceName+1)}} },
+		"UTF-8":                  func(r *Report) { r.NamedResources = []NamedResource{{Name: "\xff"}} },
+		"16 bytes":               func(r *Report) { r.NamedResources = []NamedResource{{Name: strings.Repeat("x", MaxResourceNameLen+1)}} },
 		"twice":                  func(r *Report) { r.Services = make([]ServiceReport, 2) },
 	} {
 		r := small()

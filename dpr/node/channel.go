@@ -78,7 +78,7 @@ func (n *Node) newChannel() (*control.Channel, error) {
 func (n *Node) known(from netip.Addr) bool {
 	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
 	out := n.view.Load().cluster
-	return n.board.At(node) != "" || slices.Contains(out.Verifying, node) ||
+	return n.board.HostAt(node) != "" || slices.Contains(out.Verifying, node) ||
 		slices.ContainsFunc(out.Peers, func(p cluster.Peer) bool { return p.Node == node })
 }
 

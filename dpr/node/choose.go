@@ -105,8 +105,8 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 			h.Stale = true
 			continue
 		}
-		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.Conduct.Ejected)
-		h.Stats = eligibility.Stats{Duration: report.Conduct.Lasts, Bytes: report.Conduct.Bytes}
+		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
+		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
 		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == loadinfo.Joining) // the board has one flag for both
 		if !h.Local {
 			n.gatherPaths(h, s.Name, ours, taken)

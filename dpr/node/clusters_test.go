@@ -86,12 +86,12 @@ func TestWithoutAKeyOnlyListedPeersJoin(t *testing.T) {
 	withTwoNodes(t, func(a, _ *node.Config) { both, a.Report = a.Report, broadcast }, func(t *testing.T, n *node.Node, cfg node.Config) {
 		require.False(t, usesPeer(n), "a broadcast address lists nobody")
 		require.Len(t, n.Status().Members, 1)
-		require.ErrorIs(t, n.Table().Outsiders(time.Now())[0].Why, loadinfo.ErrUnlisted)
+		require.ErrorIs(t, n.Table().IgnoredHosts(time.Now())[0].Reason, loadinfo.ErrUnlisted)
 
 		cfg.Report = both
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, usesPeer(n), "it is listed")
-		require.Empty(t, n.Table().Outsiders(time.Now()))
+		require.Empty(t, n.Table().IgnoredHosts(time.Now()))
 
 		cfg.Report = broadcast
 		require.NoError(t, n.Reconfigure(cfg))

@@ -109,7 +109,7 @@ func (m *talker) report() (r loadinfo.Report) {
 	for range m.pick(4) {
 		r.Takeovers = append(r.Takeovers, loadinfo.HashHost(m.id()))
 	}
-	r.Holds, r.Period = uint32(m.pick(3)), time.Duration(m.pick(3))*time.Hour
+	r.HoldingsVersion, r.Period = uint32(m.pick(3)), time.Duration(m.pick(3))*time.Hour
 	r.Services[0].Conns, r.Services[0].Healthy = uint32(m.pick(256))<<24, m.pick(4) > 0
 	r.Services[0].Frontends = r.Frontends
 	return r

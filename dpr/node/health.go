@@ -279,16 +279,16 @@ func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
 		}
 		live := m.engine.Live(s.ID, service)
 		h := lb.Host{
-			ID: s.ID, Weight: s.weight(), Live: live, LiveThen: live.Load(),
+			ID: s.ID, Weight: s.weight(), Live: live, LiveAtReport: live.Load(),
 			Conns: uint32(max(live.Load(), 0)), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1},
 		}
 		if _, since := m.checkOf(s, service); !since.IsZero() {
-			h.Since = max(now.Sub(since), 1)
+			h.Uptime = max(now.Sub(since), 1)
 		}
 		snap.Hosts = append(snap.Hosts, h)
 	}
 	slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-	snap.Members = lb.HashMembers(snap.Hosts)
+	snap.MembersHash = lb.HashMembers(snap.Hosts)
 }
 
 // serverStatus returns the state of all plain servers, including removed ones that still have

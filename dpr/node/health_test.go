@@ -70,8 +70,8 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		require.Equal(t, []string{"1 unhealthy", "2 no-weight", "a joining"}, excluded(n))
 		require.Len(t, snap.Hosts, 4, "a server hides a peer with its ID")
 		require.Equal(t, 3, snap.Self())
-		require.Equal(t, lb.HashMembers(snap.Hosts), snap.Members)
-		require.Equal(t, time.Minute, snap.Hosts[0].Since)
+		require.Equal(t, lb.HashMembers(snap.Hosts), snap.MembersHash)
+		require.Equal(t, time.Minute, snap.Hosts[0].Uptime)
 		require.Zero(t, snap.Hosts[0].Conns)
 		status := n.Status().Servers
 		for i, weight := range []uint16{100, 7, 0} {

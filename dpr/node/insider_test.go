@@ -74,7 +74,7 @@ func (x *insider) prove(id string, port uint16) {
 // claims returns the report of a host at the address with plenty of spare capacity.
 func claims(id string, at netip.AddrPort, dialled ...netip.Addr) loadinfo.Report {
 	return loadinfo.Report{
-		ID: id, Incarnation: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Frontends: dialled, Resources: loadinfo.Unknown,
+		ID: id, Incarnation: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Frontends: dialled, Resources: loadinfo.UnknownResources,
 		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true, Frontends: dialled}},
 	}
 }

@@ -22,15 +22,15 @@ func TestHoldsSpread(t *testing.T) {
 		c.run(func() {
 			seen := func() []uint64 {
 				<-time.After(5 * time.Second)
-				return a.node.Table().Snapshot("web", time.Now()).Hosts[1].Holds
+				return a.node.Table().Snapshot("web", time.Now()).Hosts[1].Objects
 			}
 			got[0] = seen()
-			b.node.Table().SetHolds("web", many)
+			b.node.Table().SetObjects("web", many)
 			got[1] = seen()
 			a.stopRouter()
 			a.startRouter()
 			got[2] = seen()
-			b.node.Table().SetHolds("web", many[:1])
+			b.node.Table().SetObjects("web", many[:1])
 			got[3] = seen()
 		})
 		require.Equal(t, [4][]uint64{nil, many, many, many[:1]}, got)

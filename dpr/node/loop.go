@@ -288,7 +288,7 @@ func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output
 		if len(queries) > 0 && len(queries[tracking.Of(n.engine).PeerID(m.ID)]) > 0 {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
-		if !m.Local && m.State < loadinfo.Stale && n.board.Lacks(m.ID) {
+		if !m.Local && m.State < loadinfo.Stale && n.board.NeedsHoldings(m.ID) {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
 		}
 	}

@@ -34,7 +34,7 @@ func (n *Node) newNotifier() (_ *notifier, err error) {
 		return nil, err
 	}
 	t.Notices, err = loadinfo.NewNotices(loadinfo.NoticesConfig{
-		ID: n.cfg.ID, Incarnation: n.boot, Keys: keys, Send: t.send, Poll: t.tunnel.PollControl, Listen: t.listen,
+		ID: n.cfg.ID, Incarnation: n.boot, Keys: keys, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.listen,
 	})
 	if err != nil {
 		return nil, err

@@ -70,7 +70,7 @@ func (n *Node) reviewServers(service string, hosts []eligibility.Host, now time.
 			n.cfg.Logger.Warn("a server gets no connections for a while: "+reason.Description(), "host", h.ID, "service", service, "event", "server-ejected")
 		}
 		if h.Local {
-			n.board.SetConduct(service, loadinfo.Conduct{Lasts: h.Stats.Duration, Bytes: h.Stats.Bytes, Ejected: uint8(h.Ejection)})
+			n.board.SetConnStats(service, loadinfo.ConnStats{Duration: h.Stats.Duration, ResponseBytes: h.Stats.Bytes, Ejection: uint8(h.Ejection)})
 		}
 	}
 }

@@ -32,7 +32,7 @@ func readable(v reflect.Value, names map[any]string) any {
 		return said
 	case time.Duration:
 		return said.Round(time.Millisecond).String()
-	case loadinfo.ServiceID, loadinfo.HostID:
+	case loadinfo.ServiceID, loadinfo.HostHash:
 		return cmp.Or(names[said], fmt.Sprintf("#%08x", said))
 	case fmt.Stringer:
 		return said.String()

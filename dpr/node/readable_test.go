@@ -54,7 +54,7 @@ func TestStatusHasNamesForHashes(t *testing.T) {
 	s := node.Status{
 		Services: map[string]node.ServiceStatus{"web": {}},
 		Members: []loadinfo.Member{{ID: "b"}, {
-			Takeovers: []loadinfo.HostID{loadinfo.HashHost("b"), 0xabc},
+			Takeovers: []loadinfo.HostHash{loadinfo.HashHost("b"), 0xabc},
 			Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}},
 			Resources: lb.Resources{CPU: -1, Memory: 0.5, Network: -1},
 		}},

@@ -42,7 +42,7 @@ func (p handTo) Build(s *lb.Snapshot) lb.Picker {
 type sameHost int
 
 func (i sameHost) Pick(lb.Flow, time.Duration) lb.Choice {
-	return lb.Choice{Do: lb.Send, Host: int(i)}
+	return lb.Choice{Action: lb.Redirect, Host: int(i)}
 }
 
 // changingPeriod is short enough for a host to be declared dead after 12 seconds.

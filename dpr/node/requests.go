@@ -118,7 +118,7 @@ func (n *Node) logUnverified(host *loadinfo.Member, why error) {
 	if last != nil && now.Sub(*last) < time.Minute || !n.warned.CompareAndSwap(last, &now) {
 		return
 	}
-	if other := n.board.At(host.Node); other != "" && other != host.ID {
+	if other := n.board.HostAt(host.Node); other != "" && other != host.ID {
 		n.cfg.Logger.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, host.ID}, "node", host.Node)
 		return
 	}

@@ -124,7 +124,7 @@ func (s *setup) self() loadinfo.Self {
 		Weight:    s.Weight,
 	}
 	for _, service := range s.Services {
-		self.Services = append(self.Services, loadinfo.OwnService{
+		self.Services = append(self.Services, loadinfo.LocalService{
 			Name: service.Name, Weight: service.Weight, Frontends: service.Addrs,
 		})
 	}

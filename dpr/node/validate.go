@@ -68,7 +68,7 @@ func (c *Config) validateSelf() error {
 }
 
 func invalidID(id string) error {
-	return setting.Errorf("ID", "%q: give 1 to %d bytes of UTF-8 without control characters", id, loadinfo.MaxID)
+	return setting.Errorf("ID", "%q: give 1 to %d bytes of UTF-8 without control characters", id, loadinfo.MaxIDLen)
 }
 
 // unicast reports whether other hosts can send to the address.
@@ -186,7 +186,7 @@ func (c *Config) validateService(s *Service) error {
 	case s.Persistence != 0 && (s.Persistence < minPersistence || s.Persistence > maxPersistence):
 		return setting.Errorf("Persistence", "%v: give %v to %v", s.Persistence, minPersistence, maxPersistence)
 	case slices.ContainsFunc(s.Backup, func(id string) bool { return !loadinfo.ValidID(id) }):
-		return setting.Errorf("Backup", "%q: give the names of hosts or servers, of 1 to %d bytes each", s.Backup, loadinfo.MaxID)
+		return setting.Errorf("Backup", "%q: give the names of hosts or servers, of 1 to %d bytes each", s.Backup, loadinfo.MaxIDLen)
 	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
 		return setting.Errorf("Port", "includes %d, which is the tunnel_port: give others", c.TunnelPort)
 	case s.Proto == dpr.UDP && s.has(c.ReportPort):

@@ -209,7 +209,7 @@ type sendTo string
 func (p sendTo) Build(s *lb.Snapshot) lb.Picker {
 	for i := range s.Hosts {
 		if h := &s.Hosts[i]; h.ID == string(p) && h.Eligible() && !s.Hosts[i].IsLocal() {
-			return always(lb.Choice{Do: lb.Send, Host: i})
+			return always(lb.Choice{Action: lb.Redirect, Host: i})
 		}
 	}
 	return always{}

@@ -40,9 +40,9 @@ func (p *packer) Pick(f lb.Flow, now time.Duration) lb.Choice {
 		switch h := &p.s.Hosts[i]; {
 		case !h.Eligible() || h.Estimate() >= p.full:
 		case h.IsLocal():
-			return lb.Choice{Do: lb.Serve}
+			return lb.Choice{Action: lb.Serve}
 		default:
-			return lb.Choice{Do: lb.Send, Host: i}
+			return lb.Choice{Action: lb.Redirect, Host: i}
 		}
 	}
 	return p.then.Pick(f, now)
@@ -77,7 +77,7 @@ func day(w io.Writer, policy lb.Policy) {
 		}
 		for len(open) < want {
 			h := 1
-			if c := picker.Pick(lb.Flow{Conn: random.Uint64()}, 0); c.Do == lb.Send {
+			if c := picker.Pick(lb.Flow{Conn: random.Uint64()}, 0); c.Action == lb.Redirect {
 				h = c.Host
 			}
 			conns[h].Add(1)

@@ -186,7 +186,7 @@ func (o *options) parsePolicy(spec string) (lb.Policy, error) {
 		if !o.known(id) {
 			return nil, fmt.Errorf("-policy %q: add -peer %s", spec, id)
 		}
-		return always{do: lb.Send, id: id}, nil
+		return always{do: lb.Redirect, id: id}, nil
 	}
 	if spec == "refuse" {
 		return always{do: lb.Refuse}, nil
@@ -209,7 +209,7 @@ type always struct {
 }
 
 func (a always) Build(s *lb.Snapshot) lb.Picker {
-	a.choice.Do = a.do
+	a.choice.Action = a.do
 	for i := range s.Hosts {
 		if s.Hosts[i].ID == a.id {
 			a.choice.Host = i

@@ -56,7 +56,7 @@ func (r *replay) configure() error {
 			snap.Hosts = append(snap.Hosts, h)
 		}
 		slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-		snap.Members = lb.HashMembers(snap.Hosts)
+		snap.MembersHash = lb.HashMembers(snap.Hosts)
 		if err := r.engine.SetSnapshot(s.Name, r.policy, snap, r.now); err != nil {
 			return err
 		}

@@ -32,8 +32,8 @@ const (
 
 // policy chooses a holder with room. If there is none, the host with the most room fetches the film.
 func policy() lb.Policy {
-	load := policies.ResourceLoad{Demand: lb.Resources{Network: 1. / streams}, D: policies.EveryHost}
-	return policies.Holders{Load: load, Then: load}
+	load := policies.ResourceLoad{Demand: lb.Resources{Network: 1. / streams}, D: policies.AllHosts}
+	return policies.Holders{Load: load, Fallback: load}
 }
 
 // A site is the web server of a host, with its films.
@@ -295,7 +295,7 @@ func (s *site) exchange(ctx context.Context) {
 		}
 		s.told[host] = is
 	}
-	s.node.Table().SetHolds(service, s.told[s.id].objects())
+	s.node.Table().SetObjects(service, s.told[s.id].objects())
 	s.mu.Lock()
 	s.ready = s.ready || len(s.told) == hosts
 	s.mu.Unlock()
@@ -326,7 +326,7 @@ func (s *site) plan(ctx context.Context) {
 		for v, f := range is {
 			demand[v].Demand += float64(f.Viewers)
 		}
-		all = append(all, placement.Host{Room: max(s.room(), len(is)), Conns: streams, Holds: is.objects()})
+		all = append(all, placement.Host{MaxObjects: max(s.room(), len(is)), MaxConns: streams, Objects: is.objects()})
 	}
 	steps, err := placement.Plan(demand, all, placement.Options{})
 	if err != nil {
@@ -344,7 +344,7 @@ func (s *site) plan(ctx context.Context) {
 	}
 	for _, c := range steps.Spare {
 		if f := s.films[int(c.Object)-firstPort]; names[c.Host] == s.id && f != nil {
-			f.worth, f.spare = c.Worth, !f.ours && c.Worth < 0.1
+			f.worth, f.spare = c.Value, !f.ours && c.Value < 0.1
 		}
 	}
 	s.prune()

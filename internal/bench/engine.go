@@ -31,7 +31,7 @@ var peerNames = []string{"h1", "h2", "h3", "h4", "h5", "h6", "h7", "h8", "h9"}
 type always struct{}
 
 func (always) Build(*lb.Snapshot) lb.Picker          { return always{} }
-func (always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.Send, Host: 1} }
+func (always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Action: lb.Redirect, Host: 1} }
 
 func packetTemplate(flags dprtest.Flags, payload int) []byte {
 	return dprtest.TCP(benchClient, benchVIP, dprtest.Options{Flags: flags, Seq: 1, Payload: make([]byte, payload)})

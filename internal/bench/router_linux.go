@@ -189,7 +189,9 @@ func (away) Build(s *lb.Snapshot) lb.Picker {
 // to is the index of the host that gets all connections.
 type to int
 
-func (t to) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.Send, Host: int(t)} }
+func (t to) Pick(lb.Flow, time.Duration) lb.Choice {
+	return lb.Choice{Action: lb.Redirect, Host: int(t)}
+}
 
 // addCarom adds carom as a world's forwarder, with a router on the entry host and one on the server's. The
 // latter serves all connections. Without away the entry host serves, and has the only router.

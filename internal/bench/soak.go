@@ -101,9 +101,9 @@ func (soakPolicy) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	case 0:
 		return lb.Choice{}
 	case 4:
-		return lb.Choice{Do: lb.Refuse}
+		return lb.Choice{Action: lb.Refuse}
 	default:
-		return lb.Choice{Do: lb.Send, Host: n}
+		return lb.Choice{Action: lb.Redirect, Host: n}
 	}
 }
 

@@ -157,7 +157,7 @@ func (w *world) step(h *host) {
 			in.Members = in.Members[:len(in.Members)+1]
 			m := &in.Members[len(in.Members)-1]
 			m.ID, m.Incarnation, m.Node, m.Frontends, m.Takeovers = e.report.ID, e.report.Incarnation, e.report.Node, e.report.Frontends, e.report.Takeovers
-			m.Age, m.Steady = w.duration(w.now-e.heard), w.duration(w.now-e.steady)
+			m.Age, m.OnTimeFor = w.duration(w.now-e.heard), w.duration(w.now-e.steady)
 		}
 	}
 	if h.addrless {

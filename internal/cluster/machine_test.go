@@ -57,11 +57,11 @@ func (b *bench) step(d time.Duration, events ...cluster.Event) {
 	for i := range b.members {
 		switch m := &b.members[i]; {
 		case b.silent.has(numberOf(m.ID)):
-			m.Age, m.Steady = m.Age+d, m.Steady+d
+			m.Age, m.OnTimeFor = m.Age+d, m.OnTimeFor+d
 		case m.Age > b.cfg.Period*3/2:
-			m.Age, m.Steady = 0, 0
+			m.Age, m.OnTimeFor = 0, 0
 		default:
-			m.Age, m.Steady = 0, m.Steady+d
+			m.Age, m.OnTimeFor = 0, m.OnTimeFor+d
 		}
 	}
 	b.in.Members = slices.Clone(b.members)

@@ -99,7 +99,7 @@ func (r *Record) isValid() bool {
 
 // member returns the host as one that gets no new connections.
 func (r *Record) member() *loadinfo.Member {
-	m := &loadinfo.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: loadinfo.Down, Resources: loadinfo.Unknown}
+	m := &loadinfo.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: loadinfo.Down, Resources: loadinfo.UnknownResources}
 	for _, o := range r.Offers {
 		m.Services = append(m.Services, loadinfo.ServiceReport{ID: o.Service, Frontends: o.Frontends})
 	}

@@ -106,12 +106,12 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) (synced bool) {
 
 // steadySince returns since when a peer's reports have come without a gap. Before that it may have answered at
 // this host's addresses.
-func (m *Machine) steadySince(p *peer) time.Time { return m.now.Add(-p.Steady) }
+func (m *Machine) steadySince(p *peer) time.Time { return m.now.Add(-p.OnTimeFor) }
 
 // needsRecordsOf reports whether a peer's records may help: it may have seen hosts die that this one still counts,
 // or it has taken over a host that is unknown here, or has left.
 func (m *Machine) needsRecordsOf(than *peer) bool {
-	return !m.quorum.holds() || slices.ContainsFunc(than.Takeovers, func(owner loadinfo.HostID) bool {
+	return !m.quorum.holds() || slices.ContainsFunc(than.Takeovers, func(owner loadinfo.HostHash) bool {
 		return owner != loadinfo.HashHost(m.cfg.ID) && !m.anyPeer(func(p *peer) bool { return p.state != Left && loadinfo.HashHost(p.ID) == owner })
 	})
 }

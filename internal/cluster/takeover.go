@@ -188,6 +188,6 @@ func (m *Machine) outranks(standby, owner *peer) bool {
 // rank orders the standbys of an owner. All hosts agree on the order, and it differs for each owner
 // (rendezvous hashing, Thaler and Ravishankar 1998).
 func rank(owner, standby string) uint64 {
-	var room [2*loadinfo.MaxID + 1]byte
+	var room [2*loadinfo.MaxIDLen + 1]byte
 	return siphash.Sum64(siphash.Key{}, append(append(append(room[:0], owner...), 0), standby...))
 }

@@ -429,7 +429,7 @@ func (w *world) reuse(h *host, firewalled, announced bool) {
 	}
 }
 
-func hashesOf(hosts set) (list []loadinfo.HostID) {
+func hashesOf(hosts set) (list []loadinfo.HostHash) {
 	for i := range hosts.all() {
 		list = append(list, loadinfo.HashHost(nameOf(i)))
 	}

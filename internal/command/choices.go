@@ -98,12 +98,12 @@ func (c *choiceLog) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time
 	if !entry.mu.TryLock() {
 		return
 	}
-	entry.flow, entry.at, entry.summary, entry.isQuota, entry.do, entry.host = f, now, x, isQuota, made.Do, int32(made.Host)
+	entry.flow, entry.at, entry.summary, entry.isQuota, entry.do, entry.host = f, now, x, isQuota, made.Action, int32(made.Host)
 	for k, i := range x.index {
 		entry.conns[k] = int32(hosts[i].Estimate())
-		_, entry.fresh[k] = hosts[i].Fresh()
+		_, entry.fresh[k] = hosts[i].FreshConns()
 	}
-	if made.Do == lb.Send && !x.isComplete {
+	if made.Action == lb.Redirect && !x.isComplete {
 		entry.chosenConns = int32(hosts[made.Host].Estimate())
 	}
 	entry.mu.Unlock()
@@ -151,7 +151,7 @@ func (e *choiceSlot) read() choiceRecord {
 	if e.summary == nil {
 		return choiceRecord{}
 	}
-	return choiceRecord{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Do: e.do, Host: int(e.host)}, e.conns, e.fresh, e.chosenConns, e.isQuota}
+	return choiceRecord{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.fresh, e.chosenConns, e.isQuota}
 }
 
 const (

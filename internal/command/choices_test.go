@@ -37,7 +37,7 @@ func TestChoicesAreRemembered(t *testing.T) {
 	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&redirected), time.Minute
 	picker := recordingInto(made, policies.PowerOfD{}).Build(s)
 	for conn := range uint64(maxChoices + 10) {
-		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
+		require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
 	}
 	redirected.Store(99)
 	all := made.index().byHash

@@ -136,7 +136,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	examineHost(f, &s)
 	examineExclusions(f, &s)
 	f.add("keys and IDs", "", "bad", r.describeRefusal())
-	outsiders := r.node.Table().Outsiders(time.Now())
+	outsiders := r.node.Table().IgnoredHosts(time.Now())
 	examineOutsiders(f, outsiders)
 	for _, id := range hosts {
 		if id == r.id {
@@ -145,8 +145,8 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 		state := loadinfo.Down.String()
 		if i := slices.IndexFunc(s.Members, func(m loadinfo.Member) bool { return m.ID == id }); i >= 0 {
 			state = stateOf(&s.Members[i], &s)
-			if o := slices.IndexFunc(outsiders, func(o loadinfo.Outsider) bool { return o.Addr == s.Members[i].Node.Addr() }); o >= 0 {
-				f.add("reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", r.id, id, stripPackageNames(outsiders[o].Why.Error())))
+			if o := slices.IndexFunc(outsiders, func(o loadinfo.IgnoredHost) bool { return o.Addr == s.Members[i].Node.Addr() }); o >= 0 {
+				f.add("reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", r.id, id, stripPackageNames(outsiders[o].Reason.Error())))
 				continue
 			}
 		}
@@ -247,10 +247,10 @@ func countRefused(s *loadinfo.Stats) uint64 {
 }
 
 // examineOutsiders notes the hosts that this one ignores. They are no fault, but may have been meant to join.
-func examineOutsiders(f *findings, outsiders []loadinfo.Outsider) {
+func examineOutsiders(f *findings, outsiders []loadinfo.IgnoredHost) {
 	var unlisted, foreign []netip.Addr
 	for _, o := range outsiders {
-		if errors.Is(o.Why, loadinfo.ErrUnlisted) {
+		if errors.Is(o.Reason, loadinfo.ErrUnlisted) {
 			unlisted = append(unlisted, o.Addr)
 		} else {
 			foreign = append(foreign, o.Addr)

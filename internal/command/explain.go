@@ -130,18 +130,18 @@ func (c *choiceRecord) describe(seen []candidateView, self string) string {
 	own := slices.IndexFunc(seen, func(v candidateView) bool { return v.ID == self })
 	chosen := slices.IndexFunc(c.summary.index, func(i int32) bool { return int(i) == c.choice.Host })
 	switch {
-	case c.choice.Do == lb.Refuse:
+	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
 	case c.isQuota && own >= 0:
 		return fmt.Sprintf("the kernel kept it without asking: at about that time %s had %d connections, and the policy would have left the next ones there",
 			self, seen[own].Connections)
 	case own < 0:
 		return "this host serves no connections itself"
-	case c.choice.Do == lb.Send && !seen[own].Eligible:
+	case c.choice.Action == lb.Redirect && !seen[own].Eligible:
 		return fmt.Sprintf("%s may get no new connections: %s", self, ineligibleReason(&seen[own]))
-	case c.choice.Do == lb.Send && chosen >= 0:
+	case c.choice.Action == lb.Redirect && chosen >= 0:
 		return fmt.Sprintf("%s had %d connections, and %s had %d", seen[chosen].ID, seen[chosen].Connections, self, seen[own].Connections)
-	case c.choice.Do == lb.Send:
+	case c.choice.Action == lb.Redirect:
 		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.chosenConns, self, seen[own].Connections)
 	}
 	for i := range seen {
@@ -190,7 +190,7 @@ func (c *choiceRecord) findCompared() (list [maxCandidates]bool) {
 		}
 		hosts[i].Conns = 0
 		again := x.policy.Build(&lb.Snapshot{Hosts: hosts}).Pick(c.flow, time.Duration(0))
-		list[i] = again.Do == lb.Send && again.Host == i
+		list[i] = again.Action == lb.Redirect && again.Host == i
 	}
 	return list
 }

@@ -167,7 +167,7 @@ func TestHealth(t *testing.T) {
 	blocked := up
 	blocked.Members = []loadinfo.Member{
 		{ID: "b", State: loadinfo.Up, Node: netip.AddrPortFrom(ownAddr, 6080)},
-		{ID: "c", State: loadinfo.Up, Steady: time.Hour}, {ID: "d", State: loadinfo.Down, Steady: time.Hour},
+		{ID: "c", State: loadinfo.Up, OnTimeFor: time.Hour}, {ID: "d", State: loadinfo.Down, OnTimeFor: time.Hour},
 	}
 	blocked.SyncFailed = []string{"b"}
 	blocked.Paths = map[string][]node.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}

@@ -285,7 +285,7 @@ func (m *machine) change(f func(*machine)) {
 // peerReport returns a report of a peer.
 func peerReport(id string, seq uint64) *loadinfo.Report {
 	return &loadinfo.Report{
-		ID: id, Incarnation: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.Unknown,
+		ID: id, Incarnation: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.UnknownResources,
 		Frontends: []netip.Addr{peerTunnel.Addr()},
 		Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
 	}
@@ -313,10 +313,10 @@ type switchablePicker struct {
 
 func (p switchablePicker) Pick(lb.Flow, time.Duration) lb.Choice {
 	do := lb.Action(p.do.Load())
-	if do == lb.Send && p.other < 0 {
+	if do == lb.Redirect && p.other < 0 {
 		return lb.Choice{}
 	}
-	return lb.Choice{Do: do, Host: p.other}
+	return lb.Choice{Action: do, Host: p.other}
 }
 
 // counters returns the current values of the router's own counters, by name and labels. For histograms

@@ -110,7 +110,7 @@ func (s *testNode) reply(to netip.AddrPort) []byte {
 
 // redirect opens a flow that the peer serves.
 func (s *testNode) redirect(from netip.AddrPort) netip.AddrPort {
-	s.decide(lb.Send)
+	s.decide(lb.Redirect)
 	s.fromKernel(s.syn(from))
 	s.fromKernel(s.ack(from, 0))
 	return from
@@ -178,7 +178,7 @@ func changed(pkt []byte, at int, value ...byte) []byte {
 // refuseAtPeer redirects a connection to a peer where no server listens.
 func (s *testNode) refuseAtPeer() {
 	to := s.from(client)
-	s.decide(lb.Send)
+	s.decide(lb.Redirect)
 	s.fromKernel(s.syn(to))
 	s.fromPeer(dprtest.TCP(web, to, dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 2, Window: 0xca80}))
 }
@@ -245,7 +245,7 @@ var causes = []cause{
 	{"carom_connections_redispatched_total", (*testNode).refuseAtPeer},
 	{"carom_connections_relayed_total", func(s *testNode) {
 		from := s.from(client)
-		s.decide(lb.Send)
+		s.decide(lb.Redirect)
 		s.fromKernel(s.syn(from))
 		s.fromKernel(s.syn(from))
 	}},

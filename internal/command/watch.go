@@ -116,7 +116,7 @@ func describeBlockedPeers(s *node.Status) (lines []string) {
 		if m.State != loadinfo.Up {
 			continue
 		}
-		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.Steady > maxProbeDelay {
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
 		}
 	}

@@ -44,7 +44,7 @@ func (v *exact) pick(c *chooser, f lb.Flow) (int32, bool) {
 	}
 	if c.sight.built != v.version {
 		c.snapshot = &lb.Snapshot{
-			Hosts: v.hosts, Members: lb.HashMembers(v.hosts), Taken: origin + v.now,
+			Hosts: v.hosts, MembersHash: lb.HashMembers(v.hosts), Taken: origin + v.now,
 		}
 		c.picker, c.sight.built = c.policy.Build(c.snapshot), v.version
 	}

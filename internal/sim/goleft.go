@@ -32,5 +32,5 @@ func (p goLeft) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 			best = x
 		}
 	}
-	return lb.Choice{Do: lb.Send, Host: best}
+	return lb.Choice{Action: lb.Redirect, Host: best}
 }

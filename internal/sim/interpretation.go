@@ -62,7 +62,7 @@ func (p *levels) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	arrived := p.rate * elapsed.Seconds()
 	lowest := sort.Search(len(p.hosts), func(k int) bool { return p.hosts[k].cost > arrived })
 	if host := p.hosts[hash(1, f.Conn)%uint64(lowest)].host; host != p.self {
-		return lb.Choice{Do: lb.Send, Host: host}
+		return lb.Choice{Action: lb.Redirect, Host: host}
 	}
 	return lb.Choice{}
 }

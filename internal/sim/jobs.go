@@ -32,7 +32,7 @@ func MaxLoad(j Jobs, trials int, seed uint64) []int {
 		p := j.Policy().Build(&c.snapshot)
 		for range j.Conns {
 			x := flows.Uint64()
-			if choice := p.Pick(lb.Flow{Conn: x, Client: ^x}, 0); choice.Do == lb.Send {
+			if choice := p.Pick(lb.Flow{Conn: x, Client: ^x}, 0); choice.Action == lb.Redirect {
 				c.counts[choice.Host].Add(1)
 			}
 		}
@@ -55,7 +55,7 @@ func newCrew(n int, seed uint64, trial int) *crew {
 		id = strconv.AppendInt(id[:len(prefix)], int64(i)+1e8, 10) // all have the same length, so they are sorted
 		c.snapshot.Hosts[i] = lb.Host{ID: string(id), Weight: 1, Live: lb.GaugeOf(&c.counts[i])}
 	}
-	c.snapshot.Members = lb.HashMembers(c.snapshot.Hosts)
+	c.snapshot.MembersHash = lb.HashMembers(c.snapshot.Hosts)
 	return c
 }
 

@@ -22,9 +22,9 @@ func (s *simulation) newNotices(n int32) *loadinfo.Notices {
 	h := &s.hosts[n]
 	notices, err := loadinfo.NewNotices(loadinfo.NoticesConfig{
 		ID: h.id, Incarnation: uint64(h.life) + 1, Period: s.period(),
-		Send:   func(list []loadinfo.Message) { s.sendNotices(n, list) },
-		Listen: func(on bool) { h.watched = on },
-		Now:    func() time.Time { return clock(s.now) },
+		Send:      func(list []loadinfo.Message) { s.sendNotices(n, list) },
+		ArmNotify: func(on bool) { h.watched = on },
+		Now:       func() time.Time { return clock(s.now) },
 	})
 	if err != nil {
 		panic(err) // cannot happen, since we made it

@@ -54,7 +54,7 @@ func (v *partial) open(c *chooser) {
 			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: lb.GaugeOf(&h.conns), Flags: lb.Local}
 		}
 	}
-	own.Members = lb.HashMembers(own.Hosts)
+	own.MembersHash = lb.HashMembers(own.Hosts)
 	c.snapshot, c.picker = own, nil
 }
 
@@ -91,8 +91,8 @@ func (v *partial) receive(hearer int32, r *loadinfo.Report) {
 	}
 	at, said := v.place(c, number(r.ID)), &r.Services[0]
 	h := &c.sight.own.Hosts[at]
-	h.Weight, h.Conns, h.LiveThen, h.Load = said.Weight, said.Conns, h.Live.Load(), r.Resources
-	h.Since = said.Since
+	h.Weight, h.Conns, h.LiveAtReport, h.Load = said.Weight, said.Conns, h.Live.Load(), r.Resources
+	h.Uptime = said.Uptime
 	h.Flags = 0
 	if r.State == loadinfo.Draining {
 		h.Flags = lb.Draining

@@ -97,7 +97,7 @@ func (s *simulation) counted(n int32) {
 // resources returns a host's load. Its processor's is the share of busy slots, its memory's
 // the share of its connection limit in use.
 func (s *simulation) resources(h *host) lb.Resources {
-	r := loadinfo.Unknown
+	r := loadinfo.UnknownResources
 	r.CPU = float32(min(h.busy(s.slots, s.now), 1))
 	if s.sc.Limit > 0 {
 		r.Memory = float32(h.conns.Load()) / float32(s.sc.Limit)
@@ -133,7 +133,7 @@ func (s *simulation) newBoard(n int32, cfg loadinfo.TableConfig) *loadinfo.Table
 	b := loadinfo.NewTable(cfg)
 	err := b.SetSelf(loadinfo.Self{
 		ID: h.id, Incarnation: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
-		Services: []loadinfo.OwnService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
+		Services: []loadinfo.LocalService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
 	})
 	if err != nil {
 		panic(err) // cannot happen, since we made it

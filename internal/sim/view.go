@@ -65,9 +65,9 @@ func (s *simulation) newView() view {
 func (s *simulation) choose(c *chooser, f lb.Flow) (server int32, ok bool) {
 	choice := c.picker.Pick(f, origin+s.now)
 	switch {
-	case choice.Do == lb.Send:
+	case choice.Action == lb.Redirect:
 		return number(c.snapshot.Hosts[choice.Host].ID), true
-	case choice.Do == lb.Refuse || c.home == none:
+	case choice.Action == lb.Refuse || c.home == none:
 		return 0, false
 	}
 	return c.home, true

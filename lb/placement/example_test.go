@@ -11,8 +11,8 @@ import (
 func ExamplePlan() {
 	films := []placement.Object{{ID: 1, Demand: 150}, {ID: 2, Demand: 10}}
 	hosts := []placement.Host{
-		{Room: 1, Conns: 100, Holds: []uint64{1}},
-		{Room: 2, Conns: 100, Holds: []uint64{2}},
+		{MaxObjects: 1, MaxConns: 100, Objects: []uint64{1}},
+		{MaxObjects: 2, MaxConns: 100, Objects: []uint64{2}},
 	}
 	steps, err := placement.Plan(films, hosts, placement.Options{})
 	if err != nil {

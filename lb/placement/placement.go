@@ -28,25 +28,25 @@ type Object struct {
 
 // A Host holds objects and serves them.
 type Host struct {
-	// Room is the number of objects that fit on the host.
-	Room int
-	// Conns is the number of connections that it can serve simultaneously.
-	Conns float64
-	// Holds lists the objects that the host holds, in any order, including those that it is
+	// MaxObjects is the number of objects that fit on the host.
+	MaxObjects int
+	// MaxConns is the number of connections that it can serve simultaneously.
+	MaxConns float64
+	// Objects lists the objects that the host holds, in any order, including those that it is
 	// copying.
-	Holds []uint64
+	Objects []uint64
 }
 
 // Options say which copies are worth making. Zero fields take the defaults stated.
 type Options struct {
-	// Copies is the maximum number of copies to make; 0 means one for each host.
-	Copies int
-	// Gain is how many of the expected simultaneous connections a copy must save from being
+	// MaxCopies is the maximum number of copies to make; 0 means one for each host.
+	MaxCopies int
+	// MinValue is how many of the expected simultaneous connections a copy must save from being
 	// refused; 0 means a fifth.
-	Gain float64
-	// Origin says that all objects are also available elsewhere, so that hosts may drop
+	MinValue float64
+	// HasOrigin says that all objects are also available elsewhere, so that hosts may drop
 	// even the last copy.
-	Origin bool
+	HasOrigin bool
 }
 
 // A Copy is an object on a host.
@@ -55,8 +55,8 @@ type Copy struct {
 	Object uint64
 	// Host is the host's index.
 	Host int
-	// Worth is the number of connections that would be refused without the copy.
-	Worth float64
+	// Value is the number of connections that would be refused without the copy.
+	Value float64
 }
 
 // Steps are the result of a Plan.
@@ -80,7 +80,7 @@ func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 	var s Steps
 	for range p.copies {
 		c, victim := p.best()
-		if c.Worth < p.Gain {
+		if c.Value < p.MinValue {
 			break
 		}
 		if victim >= 0 {
@@ -98,13 +98,13 @@ func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 }
 
 func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
-	if o.Copies < 0 || !(o.Gain >= 0) {
-		return nil, fmt.Errorf("placement: Options: Copies %d, Gain %g: neither can be negative", o.Copies, o.Gain)
+	if o.MaxCopies < 0 || !(o.MinValue >= 0) {
+		return nil, fmt.Errorf("placement: Options: Copies %d, Gain %g: neither can be negative", o.MaxCopies, o.MinValue)
 	}
-	if o.Gain == 0 {
-		o.Gain = 0.2
+	if o.MinValue == 0 {
+		o.MinValue = 0.2
 	}
-	p := &plan{Options: o, copies: cmp.Or(o.Copies, len(hosts)), objects: objects, index: make(map[uint64]int, len(objects)), fresh: map[place]bool{}}
+	p := &plan{Options: o, copies: cmp.Or(o.MaxCopies, len(hosts)), objects: objects, index: make(map[uint64]int, len(objects)), fresh: map[place]bool{}}
 	for v, x := range objects {
 		if !(x.Demand >= 0 && x.Demand <= math.MaxFloat32) {
 			return nil, fmt.Errorf("placement: objects[%d].Demand is %g: give a number from 0", v, x.Demand)
@@ -117,13 +117,13 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	p.holders = make([][]share, len(objects))
 	for i, h := range hosts {
 		switch {
-		case h.Room < len(h.Holds):
-			return nil, fmt.Errorf("placement: hosts[%d].Room is %d, and the host holds %d objects", i, h.Room, len(h.Holds))
-		case !(h.Conns > 0 && h.Conns <= math.MaxFloat32):
-			return nil, fmt.Errorf("placement: hosts[%d].Conns is %g: give a number above 0", i, h.Conns)
+		case h.MaxObjects < len(h.Objects):
+			return nil, fmt.Errorf("placement: hosts[%d].Room is %d, and the host holds %d objects", i, h.MaxObjects, len(h.Objects))
+		case !(h.MaxConns > 0 && h.MaxConns <= math.MaxFloat32):
+			return nil, fmt.Errorf("placement: hosts[%d].Conns is %g: give a number above 0", i, h.MaxConns)
 		}
-		p.hosts = append(p.hosts, server{conns: h.Conns, free: h.Room})
-		for _, id := range h.Holds {
+		p.hosts = append(p.hosts, server{conns: h.MaxConns, free: h.MaxObjects})
+		for _, id := range h.Objects {
 			v, known := p.index[id]
 			if !known {
 				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d is not among the objects", i, id)
@@ -147,17 +147,17 @@ const gone = -1
 func (p *plan) spare(hosts []Host) (list []Copy) {
 	kept := make(map[int]Copy)
 	for i, h := range hosts {
-		for _, id := range h.Holds {
-			c := Copy{Object: id, Host: i, Worth: gone}
+		for _, id := range h.Objects {
+			c := Copy{Object: id, Host: i, Value: gone}
 			v := p.index[id]
 			if p.at(v, i) != nil {
-				c.Worth = p.worth(v, i)
+				c.Value = p.worth(v, i)
 			}
-			if best, have := kept[v]; p.Origin {
+			if best, have := kept[v]; p.HasOrigin {
 				list = append(list, c)
 			} else if !have {
 				kept[v] = c
-			} else if best.Worth < c.Worth {
+			} else if best.Value < c.Value {
 				kept[v], list = c, append(list, best)
 			} else {
 				list = append(list, c)
@@ -165,8 +165,8 @@ func (p *plan) spare(hosts []Host) (list []Copy) {
 		}
 	}
 	for k := range list {
-		list[k].Worth = max(list[k].Worth, 0)
+		list[k].Value = max(list[k].Value, 0)
 	}
-	slices.SortStableFunc(list, func(a, b Copy) int { return cmp.Compare(a.Worth, b.Worth) })
+	slices.SortStableFunc(list, func(a, b Copy) int { return cmp.Compare(a.Value, b.Value) })
 	return list
 }

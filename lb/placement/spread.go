@@ -137,8 +137,8 @@ func (p *plan) best() (most Copy, victim int) {
 				moved = min(moved, (uses[v]-h.use())/(1/conns[v]+1/h.conns))
 			}
 			after := (h.load + moved/2) / h.conns
-			if gain := moved*(price(uses[v])-price(after)) - cost; gain > most.Worth {
-				most, victim = Copy{Object: uint64(v), Host: i, Worth: gain}, goes
+			if gain := moved*(price(uses[v])-price(after)) - cost; gain > most.Value {
+				most, victim = Copy{Object: uint64(v), Host: i, Value: gain}, goes
 			}
 		}
 	}
@@ -160,7 +160,7 @@ func (p *plan) last(object int) bool {
 func (p *plan) cheapest(host int) (cost float64, victim int) {
 	cost, victim = math.Inf(1), -1
 	for v := range p.holders {
-		if p.at(v, host) == nil || p.fresh[place{v, host}] || p.last(v) && !p.Origin {
+		if p.at(v, host) == nil || p.fresh[place{v, host}] || p.last(v) && !p.HasOrigin {
 			continue
 		}
 		if w := p.worth(v, host); w < cost {

@@ -11,7 +11,7 @@ import (
 // The worths are computed by hand: connections that move, times the difference in price.
 func TestWorthOfCopies(t *testing.T) {
 	objects := []Object{{ID: 1, Demand: 10}, {ID: 2, Demand: 2}, {ID: 3}}
-	holding := func(ids ...uint64) Host { return Host{Room: max(len(ids), 1), Conns: 10, Holds: ids} }
+	holding := func(ids ...uint64) Host { return Host{MaxObjects: max(len(ids), 1), MaxConns: 10, Objects: ids} }
 	half := 5 * (1 - price(.25))
 	for name, tt := range map[string]struct {
 		objects []Object
@@ -21,13 +21,13 @@ func TestWorthOfCopies(t *testing.T) {
 	}{
 		"half, then a third": {objects[:1], []Host{holding(1), holding(), holding()}, Options{},
 			Steps{Copies: []Copy{{1, 1, half}, {1, 2, 10. / 3 * (price(.5) - price(1./6))}}}},
-		"just worth it":     {objects[:1], []Host{holding(1), holding()}, Options{Gain: half}, Steps{Copies: []Copy{{1, 1, half}}}},
+		"just worth it":     {objects[:1], []Host{holding(1), holding()}, Options{MinValue: half}, Steps{Copies: []Copy{{1, 1, half}}}},
 		"a last copy stays": {objects, []Host{holding(1), holding(2)}, Options{}, Steps{}},
-		"unless it has an origin": {objects, []Host{holding(1), holding(2)}, Options{Origin: true, Copies: 1},
+		"unless it has an origin": {objects, []Host{holding(1), holding(2)}, Options{HasOrigin: true, MaxCopies: 1},
 			Steps{[]Copy{{1, 1, 4*(1-price(.4)) - 2*(1-price(.2))}}, []Copy{{2, 1, 0}, {1, 0, 5 * (1 - price(.5))}}}},
 		"a second copy goes": {[]Object{{ID: 3}, objects[0]}, []Host{holding(1, 3), holding(3)}, Options{},
 			Steps{[]Copy{{1, 1, half}}, []Copy{{3, 1, 0}}}},
-		"two share the load": {objects[1:2], []Host{holding(2), {Room: 1, Conns: 30, Holds: []uint64{2}}}, Options{},
+		"two share the load": {objects[1:2], []Host{holding(2), {MaxObjects: 1, MaxConns: 30, Objects: []uint64{2}}}, Options{},
 			Steps{Spare: []Copy{{2, 0, .5 * (price(2./30) - price(.05))}}}},
 	} {
 		got, err := Plan(tt.objects, tt.hosts, tt.o)
@@ -58,7 +58,7 @@ func TestDemandGoesToTheLeastUsedHolders(t *testing.T) {
 
 func TestPlannedCopyIsNeitherDroppedNorReliedOn(t *testing.T) {
 	for host, origin := range []bool{false, true} {
-		p, err := newPlan([]Object{{}}, []Host{{Room: 1, Conns: 1, Holds: []uint64{0}}, {Room: 1, Conns: 1}}, Options{Origin: origin})
+		p, err := newPlan([]Object{{}}, []Host{{MaxObjects: 1, MaxConns: 1, Objects: []uint64{0}}, {MaxObjects: 1, MaxConns: 1}}, Options{HasOrigin: origin})
 		require.NoError(t, err)
 		p.add(0, 1)
 		p.fresh[place{0, 1}] = true

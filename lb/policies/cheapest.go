@@ -14,7 +14,7 @@ func reported(s *lb.Snapshot) *lb.Snapshot {
 	if self := s.Self(); self >= 0 && !s.Hosts[self].Live.IsZero() {
 		own.Hosts = slices.Clone(s.Hosts)
 		h := &own.Hosts[self]
-		h.LiveThen = h.Live.Load()
+		h.LiveAtReport = h.Live.Load()
 	}
 	return &own
 }

@@ -47,7 +47,7 @@ func to(i, self int) lb.Choice {
 	if i < 0 || i == self {
 		return lb.Choice{}
 	}
-	return lb.Choice{Do: lb.Send, Host: i}
+	return lb.Choice{Action: lb.Redirect, Host: i}
 }
 
 // settle chooses between this host and best. It chooses best only if this host has more
@@ -60,7 +60,7 @@ func (c *candidates) settle(best *lightest, margin int64) lb.Choice {
 	if c.home >= 0 && !best.beats(&c.hosts[c.home], margin) {
 		return lb.Choice{}
 	}
-	return lb.Choice{Do: lb.Send, Host: best.host}
+	return lb.Choice{Action: lb.Redirect, Host: best.host}
 }
 
 // keeps returns how many of the next connections settle would leave to this host if best

@@ -64,7 +64,7 @@ func served(t *testing.T, s *lb.Snapshot, c lb.Choice) int {
 	switch {
 	case c == lb.Choice{}:
 		return s.Self()
-	case c.Do != lb.Send || c.Host == s.Self():
+	case c.Action != lb.Redirect || c.Host == s.Self():
 		require.Fail(t, "neither serves here nor sends to a peer", "%+v", c)
 	}
 	return c.Host
@@ -162,8 +162,8 @@ func choosing() map[string]lb.Policy {
 func rating() map[string]lb.Policy {
 	return map[string]lb.Policy{
 		"resource":                ResourceLoad{},
-		"resources":               ResourceLoad{D: EveryHost},
-		"holders":                 Holders{Then: ResourceLoad{}},
+		"resources":               ResourceLoad{D: AllHosts},
+		"holders":                 Holders{Fallback: ResourceLoad{}},
 		"least-connections, slow": &SlowStart{Policy: LeastConnections{}},
 		"rendezvous, slow":        &SlowStart{Policy: Rendezvous{}},
 	}
@@ -219,7 +219,7 @@ func TestOneEligible(t *testing.T) {
 				}
 				picker, rnd := p.Build(s), seeded(2)
 				for range 100 {
-					require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, picker.Pick(flow(rnd), 0), "self %d", self)
+					require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 1}, picker.Pick(flow(rnd), 0), "self %d", self)
 				}
 			}
 		})
@@ -381,7 +381,7 @@ func TestOwnRedirectsCountAtOnce(t *testing.T) {
 
 func TestPickDoesNotAllocate(t *testing.T) {
 	s := saying(table(3, 9, 9, 9, 20, 1, 9, 0, 0, 0, 9))
-	s.Hosts[4].Since, s.Taken = time.Second, time.Second
+	s.Hosts[4].Uptime, s.Taken = time.Second, time.Second
 	for policy, p := range every() {
 		picker, n := p.Build(s), uint64(0)
 		require.Zero(t, testing.AllocsPerRun(1000, func() {
@@ -404,7 +404,7 @@ func BenchmarkPick(b *testing.B) {
 			h.Conns, h.Live = uint32(rnd.IntN(50)), newGauge()
 			h.Load.CPU, h.Age = rnd.Float32(), 250*time.Millisecond
 		}
-		s.Hosts[n/2].Since = 20 * time.Second
+		s.Hosts[n/2].Uptime = 20 * time.Second
 		for _, spec := range specs {
 			p, err := Parse(spec)
 			require.NoError(b, err)

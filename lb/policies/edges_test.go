@@ -87,21 +87,21 @@ func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {
 
 func TestFullHostLooksAtAllOthers(t *testing.T) {
 	s := library(0, [3]float32{1, 1, 0}, nil, nil, nil)
-	require.Equal(t, lb.Choice{Do: lb.Send, Host: 2}, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0))
+	require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 2}, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0))
 	s = library(0, [3]float32{0.5, 1, 0}, nil, nil, nil)
 	require.Zero(t, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0), "one with room does not")
 }
 
 func TestSlowStartChecksBothPolicies(t *testing.T) {
 	require.NoError(t, lb.Validate(&SlowStart{Policy: Stay{}}))
-	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, Settled: (*Maglev)(nil)}), "SlowStart.Settled")
+	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, WarmPolicy: (*Maglev)(nil)}), "SlowStart.Settled")
 }
 
 func TestNewHostKeepsItsOwnKeys(t *testing.T) {
 	s := table(0, 0, 0, 0)
-	s.Hosts[0].Since = 1
+	s.Hosts[0].Uptime = 1
 	require.Equal(t, shares(t, Rendezvous{}, s, 100, 1), shares(t, &SlowStart{Policy: Rendezvous{}}, s, 100, 1))
-	s.Hosts[1].Since = 1
+	s.Hosts[1].Uptime = 1
 	require.Less(t, shares(t, Rendezvous{}, s, 100, 1)[0], shares(t, &SlowStart{Policy: Rendezvous{}}, s, 100, 1)[0], "and helps another new one")
 }
 
@@ -141,7 +141,7 @@ func TestAveragesOfOneReport(t *testing.T) {
 
 func TestLoneHostRefusesOnlyWhenFull(t *testing.T) {
 	s, p := table(0, 0), ResourceLoad{Demand: lb.Resources{CPU: 0.25}, WhenFull: lb.Refuse}
-	for used, want := range map[float32]lb.Choice{0.625: {}, 0.875: {Do: lb.Refuse}} {
+	for used, want := range map[float32]lb.Choice{0.625: {}, 0.875: {Action: lb.Refuse}} {
 		s.Hosts[0].Load.CPU = used
 		require.Equal(t, want, p.Build(s).Pick(lb.Flow{}, 0), used)
 	}

@@ -24,20 +24,20 @@ import (
 type Holders struct {
 	// Load says how much room hosts have: its Demand, DemandAt and Headroom.
 	Load ResourceLoad
-	// Then chooses who fetches an object that no host with room holds. Use a policy that
+	// Fallback chooses who fetches an object that no host with room holds. Use a policy that
 	// hashes [ByObject], so that all choosers agree and an object is not fetched twice at
 	// the same time. It should itself avoid hosts without room. Required; see
 	// [lb.Validate].
-	Then lb.Policy
+	Fallback lb.Policy
 }
 
 // Build implements [lb.Policy].
 func (p Holders) Build(s *lb.Snapshot) lb.Picker {
-	return &holders{p.Load.Build(s).(*resourceLoad), p.Then.Build(s), s.Self()}
+	return &holders{p.Load.Build(s).(*resourceLoad), p.Fallback.Build(s), s.Self()}
 }
 
 // Validate returns an error if Then is missing.
-func (p Holders) Validate() error { return inner("Holders.Then", p.Then) }
+func (p Holders) Validate() error { return inner("Holders.Then", p.Fallback) }
 
 func inner(field string, p lb.Policy) error {
 	if err := lb.Validate(p); err != nil {
@@ -53,14 +53,14 @@ type holders struct {
 }
 
 func (p *holders) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	if i := p.cheapest(f, EveryHost, noRoom, p); i >= 0 {
+	if i := p.cheapest(f, AllHosts, noRoom, p); i >= 0 {
 		return to(i, p.self)
 	}
 	c, at := p.then.Pick(f, now), p.self
-	if c.Do == lb.Send {
+	if c.Action == lb.Redirect {
 		at = c.Host
 	}
-	c.Fetch = c.Do != lb.Refuse && at >= 0 && at < len(p.hosts) && !holds(&p.hosts[at], f.Object)
+	c.Fetch = c.Action != lb.Refuse && at >= 0 && at < len(p.hosts) && !holds(&p.hosts[at], f.Object)
 	return c
 }
 
@@ -74,9 +74,9 @@ func (p *holders) score(i int, object uint64) float64 {
 
 // holds reports whether the host holds an object, as far as the chooser knows.
 func holds(h *lb.Host, object uint64) bool {
-	if h.Holds == nil {
+	if h.Objects == nil {
 		return true
 	}
-	_, found := slices.BinarySearch(h.Holds, object)
+	_, found := slices.BinarySearch(h.Objects, object)
 	return found
 }

@@ -13,7 +13,7 @@ func library(self int, used [3]float32, holds ...[]uint64) *lb.Snapshot {
 	s := &lb.Snapshot{}
 	for i, id := range []string{"a", "b", "c"} {
 		s.Hosts = append(s.Hosts, lb.Host{
-			ID: id, Weight: 1, Holds: holds[i], Live: newGauge(), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: used[i]},
+			ID: id, Weight: 1, Objects: holds[i], Live: newGauge(), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: used[i]},
 		})
 	}
 	if self >= 0 {
@@ -24,8 +24,8 @@ func library(self int, used [3]float32, holds ...[]uint64) *lb.Snapshot {
 
 func TestHolders(t *testing.T) {
 	policy := Holders{
-		Load: ResourceLoad{Demand: lb.Resources{Network: 0.1}},
-		Then: ResourceLoad{Demand: lb.Resources{Network: 0.1}, D: EveryHost, WhenFull: lb.Refuse},
+		Load:     ResourceLoad{Demand: lb.Resources{Network: 0.1}},
+		Fallback: ResourceLoad{Demand: lb.Resources{Network: 0.1}, D: AllHosts, WhenFull: lb.Refuse},
 	}
 	tests := []struct {
 		name  string
@@ -33,15 +33,15 @@ func TestHolders(t *testing.T) {
 		want  lb.Choice
 		title uint64
 	}{
-		{"the only holder", library(0, [3]float32{0, .5, .1}, []uint64{1}, []uint64{1, 7}, []uint64{2}), lb.Choice{Do: lb.Send, Host: 1}, 7},
-		{"the holder with most room", library(0, [3]float32{0, .5, .4}, []uint64{}, []uint64{7}, []uint64{5, 7, 9}), lb.Choice{Do: lb.Send, Host: 2}, 7},
+		{"the only holder", library(0, [3]float32{0, .5, .1}, []uint64{1}, []uint64{1, 7}, []uint64{2}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
+		{"the holder with most room", library(0, [3]float32{0, .5, .4}, []uint64{}, []uint64{7}, []uint64{5, 7, 9}), lb.Choice{Action: lb.Redirect, Host: 2}, 7},
 		{"here", library(0, [3]float32{.2, .2, .2}, nil, nil, nil), lb.Choice{}, 7},
-		{"holders are full: fetch elsewhere", library(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Do: lb.Send, Host: 2, Fetch: true}, 7},
+		{"holders are full: fetch elsewhere", library(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 2, Fetch: true}, 7},
 		{"nobody holds it: fetch here", library(0, [3]float32{.1, .5, .5}, []uint64{}, []uint64{}, []uint64{}), lb.Choice{Fetch: true}, 7},
-		{"all are full", library(0, [3]float32{1, 1, 1}, []uint64{7}, []uint64{7}, []uint64{}), lb.Choice{Do: lb.Refuse}, 7},
-		{"only this host holds it, and is full", library(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Do: lb.Send, Host: 1, Fetch: true}, 7},
-		{"what is refused is not fetched", library(0, [3]float32{1, 1, 1}, []uint64{}, nil, nil), lb.Choice{Do: lb.Refuse}, 7},
-		{"a router that serves nothing", library(-1, [3]float32{.1, .5, .5}, []uint64{1}, []uint64{7}, []uint64{1}), lb.Choice{Do: lb.Send, Host: 1}, 7},
+		{"all are full", library(0, [3]float32{1, 1, 1}, []uint64{7}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Refuse}, 7},
+		{"only this host holds it, and is full", library(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 1, Fetch: true}, 7},
+		{"what is refused is not fetched", library(0, [3]float32{1, 1, 1}, []uint64{}, nil, nil), lb.Choice{Action: lb.Refuse}, 7},
+		{"a router that serves nothing", library(-1, [3]float32{.1, .5, .5}, []uint64{1}, []uint64{7}, []uint64{1}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -53,10 +53,10 @@ func TestHolders(t *testing.T) {
 // Connections handed over since the report fill a holder, too.
 func TestHoldersCount(t *testing.T) {
 	s := library(0, [3]float32{0, .5, 0}, []uint64{}, []uint64{7}, []uint64{})
-	policy := Holders{Load: ResourceLoad{Demand: lb.Resources{Network: 0.125}}, Then: Stay{}}
+	policy := Holders{Load: ResourceLoad{Demand: lb.Resources{Network: 0.125}}, Fallback: Stay{}}
 	p := policy.Build(s)
 	for range 3 { // one more would leave no room
-		require.Equal(t, lb.Choice{Do: lb.Send, Host: 1}, p.Pick(lb.Flow{Object: 7}, 0))
+		require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 1}, p.Pick(lb.Flow{Object: 7}, 0))
 		counter(s.Hosts[1].Live).Add(1)
 	}
 	require.Equal(t, lb.Choice{Fetch: true}, p.Pick(lb.Flow{Object: 7}, 0))
@@ -64,7 +64,7 @@ func TestHoldersCount(t *testing.T) {
 
 func TestHoldersNeedAPolicy(t *testing.T) {
 	require.ErrorContains(t, lb.Validate(Holders{}), "Holders.Then")
-	require.NoError(t, lb.Validate(Holders{Then: Stay{}}))
+	require.NoError(t, lb.Validate(Holders{Fallback: Stay{}}))
 }
 
 // Connections for one object stay together, whichever client opens them.

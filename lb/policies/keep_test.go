@@ -40,7 +40,7 @@ func TestKeep(t *testing.T) {
 				bounded++
 				sent := false
 				for range 300 {
-					sent = sent || picker.Pick(flow(rnd), 0).Do == lb.Send
+					sent = sent || picker.Pick(flow(rnd), 0).Action == lb.Redirect
 				}
 				require.True(t, sent, "after %d connections: %+v", n, s)
 			}

@@ -9,7 +9,7 @@ import (
 )
 
 // LeastConnections is the default policy. It gives a connection to the host with the fewest for its weight, among
-// those whose counts are fresh: this host, the peers that push their counts (see [lb.Host.Fresh]), and hosts whose
+// those whose counts are fresh: this host, the peers that push their counts (see [lb.Host.FreshConns]), and hosts whose
 // Age is 0. Idle hosts come first, whatever their weight, and in a tie the connection stays. That balances as well
 // as a central balancer does.
 //
@@ -64,14 +64,14 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	}
 	p.offerUnwatched(&best, &d)
 	if p.old.home < 0 {
-		return lb.Choice{Do: lb.Send, Host: best.host}
+		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
 	own, margin := p.old.hosts[p.old.home].Estimate(), p.margin
 	switch {
 	case own == 0 && !best.isIdle():
 		return lb.Choice{}
 	case own > margin && best.isIdle():
-		return lb.Choice{Do: lb.Send, Host: best.host}
+		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
 	if pushed {
 		margin += lb.NoticeStep(own) - 1
@@ -87,7 +87,7 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 	idle, busy := lightest{host: -1}, lightest{host: -1}
 	for _, i := range p.watched {
 		h := &p.old.hosts[i]
-		conns, pushed := h.Fresh()
+		conns, pushed := h.FreshConns()
 		if !pushed && h.Age > p.maxAge {
 			continue
 		}
@@ -113,7 +113,7 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	i := p.old.peers[d.below(uint64(len(p.old.peers)))]
 	h := &p.old.hosts[i]
-	if _, pushed := h.Fresh(); pushed || h.Age <= p.maxAge || best.load <= 2*powerGain {
+	if _, pushed := h.FreshConns(); pushed || h.Age <= p.maxAge || best.load <= 2*powerGain {
 		return
 	}
 	conns, doubt := h.Estimate(), int64(powerGain)

@@ -84,7 +84,7 @@ func TestLeastConnectionsNeedsNoNewSnapshot(t *testing.T) {
 	s.Hosts[1].Live = lb.GaugeOf(live)
 	s.Watch = sync.OnceFunc(func() { s.Hosts[1].Notice.Store(2, live.Load()) })
 	picker := LeastConnections{}.Build(s)
-	for now := time.Hour; picker.Pick(lb.Flow{}, now).Do == lb.Send; now += time.Hour {
+	for now := time.Hour; picker.Pick(lb.Flow{}, now).Action == lb.Redirect; now += time.Hour {
 		live.Add(1)
 	}
 	require.EqualValues(t, 2, live.Load())

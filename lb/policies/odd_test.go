@@ -84,7 +84,7 @@ func requireChooses(t *testing.T, p lb.Policy) {
 		for i := range n {
 			s.Hosts = append(s.Hosts, lb.Host{
 				ID: string(rune('a' + i)), Weight: uint16(1 + i), Conns: uint32(3 * i), Load: lb.Resources{CPU: 0.5},
-				Since: time.Duration(i+1) * time.Second, Age: time.Second,
+				Uptime: time.Duration(i+1) * time.Second, Age: time.Second,
 			})
 		}
 		if n > 0 {
@@ -94,7 +94,7 @@ func requireChooses(t *testing.T, p lb.Policy) {
 		d := draws(n)
 		for range 100 {
 			c := q.Pick(lb.Flow{Conn: d.next(), Client: d.next(), Object: d.next()}, 2*time.Second)
-			require.True(t, c.Do != lb.Send || c.Host >= 0 && c.Host < n && c.Host != s.Self(), "%+v of %d", c, n)
+			require.True(t, c.Action != lb.Redirect || c.Host >= 0 && c.Host < n && c.Host != s.Self(), "%+v of %d", c, n)
 		}
 	}
 }

@@ -50,7 +50,7 @@ func resourceLoadOf(p *params) lb.Policy {
 		},
 		DemandAt: uint16(p.integer("at", 0, 0, math.MaxUint16)),
 		Headroom: share("headroom"),
-		D:        p.integer("d", 2, EveryHost, MaxD),
+		D:        p.integer("d", 2, AllHosts, MaxD),
 	}
 	if p.word("full", "serve", "refuse") == 1 {
 		r.WhenFull = lb.Refuse
@@ -95,7 +95,7 @@ func build(name, list string, from func(*params) lb.Policy) (lb.Policy, error) {
 	p.split(list)
 	policy := from(&p)
 	if window := p.duration("slow-start", 0, 0, 24*time.Hour); window > 0 {
-		policy = &SlowStart{Policy: policy, Settled: from(&params{given: p.given}), Window: window}
+		policy = &SlowStart{Policy: policy, WarmPolicy: from(&params{given: p.given}), Window: window}
 	}
 	for _, key := range slices.Sorted(maps.Keys(p.given)) {
 		if !slices.Contains(p.known, key) {

@@ -29,10 +29,10 @@ func TestParse(t *testing.T) {
 		"geometric:ties=left": &Geometric{D: 2, Points: 1, Ties: ToLeft},
 		"resource":            ResourceLoad{D: 2},
 		"resource:cpu=.5,memory=.25,disk=.125,network=1,headroom=.5,at=100,d=-1,full=refuse": ResourceLoad{
-			Demand: lb.Resources{CPU: .5, Memory: .25, Disk: .125, Network: 1}, DemandAt: 100, Headroom: .5, D: EveryHost, WhenFull: lb.Refuse,
+			Demand: lb.Resources{CPU: .5, Memory: .25, Disk: .125, Network: 1}, DemandAt: 100, Headroom: .5, D: AllHosts, WhenFull: lb.Refuse,
 		},
 		"least-connections:slow-start=30s": &SlowStart{
-			Policy: LeastConnections{Gain: 1}, Settled: LeastConnections{Gain: 1}, Window: 30 * time.Second,
+			Policy: LeastConnections{Gain: 1}, WarmPolicy: LeastConnections{Gain: 1}, Window: 30 * time.Second,
 		},
 		"stay":  Stay{},
 		"stay:": Stay{},
@@ -95,7 +95,7 @@ func TestParseSharesNoState(t *testing.T) {
 	b, _ := Parse("rr")
 	require.NotSame(t, a, b)
 	slow, _ := Parse("maglev:slow-start=1m")
-	require.NotSame(t, slow.(*SlowStart).Policy, slow.(*SlowStart).Settled)
+	require.NotSame(t, slow.(*SlowStart).Policy, slow.(*SlowStart).WarmPolicy)
 }
 
 func FuzzParse(f *testing.F) {

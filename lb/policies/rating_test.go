@@ -93,7 +93,7 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 	return rated(s, p.D, full, func(i int) float64 {
 		h, sent := &s.Hosts[i], 0.0
 		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
-			sent = float64(h.Live.Load() - h.LiveThen)
+			sent = float64(h.Live.Load() - h.LiveAtReport)
 		}
 		memory := float64(h.Load.Memory)
 		if memory < 0 {
@@ -117,7 +117,7 @@ func TestRatingAgainstOracle(t *testing.T) {
 		"resource":        {ResourceLoad{Demand: demand}, ResourceLoad{D: 2}.slow},
 		"resource refuse": {ResourceLoad{Demand: demand, WhenFull: lb.Refuse}, ResourceLoad{D: 2, WhenFull: lb.Refuse}.slow},
 		"resource of 3":   {ResourceLoad{Demand: demand, D: 3}, ResourceLoad{D: 3}.slow},
-		"resource of all": {ResourceLoad{Demand: demand, D: EveryHost}, ResourceLoad{D: 99}.slow},
+		"resource of all": {ResourceLoad{Demand: demand, D: AllHosts}, ResourceLoad{D: 99}.slow},
 	} {
 		t.Run(name, func(t *testing.T) {
 			rnd := seeded(90)
@@ -128,7 +128,7 @@ func TestRatingAgainstOracle(t *testing.T) {
 				picker, got := tt.policy.Build(s), make([]int, len(want))
 				for range 600 {
 					c := picker.Pick(flow(rnd), 0)
-					if c.Do == lb.Refuse {
+					if c.Action == lb.Refuse {
 						got[len(s.Hosts)]++
 					} else if i := served(t, s, c); i < 0 {
 						got[len(s.Hosts)]++
@@ -177,9 +177,9 @@ func TestResourceAdmission(t *testing.T) {
 		full     lb.Choice
 	}{
 		{"serve", ResourceLoad{}, 100, 4, lb.Choice{}},
-		{"refuse", ResourceLoad{WhenFull: lb.Refuse}, 100, 4, lb.Choice{Do: lb.Refuse}},
-		{"headroom", ResourceLoad{Headroom: 0.25, WhenFull: lb.Refuse}, 100, 2, lb.Choice{Do: lb.Refuse}},
-		{"twice the host", ResourceLoad{DemandAt: 100, WhenFull: lb.Refuse}, 200, 9, lb.Choice{Do: lb.Refuse}},
+		{"refuse", ResourceLoad{WhenFull: lb.Refuse}, 100, 4, lb.Choice{Action: lb.Refuse}},
+		{"headroom", ResourceLoad{Headroom: 0.25, WhenFull: lb.Refuse}, 100, 2, lb.Choice{Action: lb.Refuse}},
+		{"twice the host", ResourceLoad{DemandAt: 100, WhenFull: lb.Refuse}, 200, 9, lb.Choice{Action: lb.Refuse}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := table(-1, 0)
@@ -187,12 +187,12 @@ func TestResourceAdmission(t *testing.T) {
 			tt.policy.Demand = lb.Resources{CPU: 0.1}
 			picker := tt.policy.Build(s)
 			for range tt.admitted {
-				require.Equal(t, lb.Choice{Do: lb.Send}, picker.Pick(lb.Flow{}, 0))
+				require.Equal(t, lb.Choice{Action: lb.Redirect}, picker.Pick(lb.Flow{}, 0))
 				counter(s.Hosts[0].Live).Add(1)
 			}
 			require.Equal(t, tt.full, picker.Pick(lb.Flow{}, 0))
 			counter(s.Hosts[0].Live).Add(-1)
-			require.Equal(t, lb.Choice{Do: lb.Send}, picker.Pick(lb.Flow{}, 0), "one has ended")
+			require.Equal(t, lb.Choice{Action: lb.Redirect}, picker.Pick(lb.Flow{}, 0), "one has ended")
 		})
 	}
 }

@@ -33,7 +33,7 @@ type ResourceLoad struct {
 	DemandAt uint16
 	// Headroom is the share of each resource that connections must leave free.
 	Headroom float32
-	// D is the number of hosts compared, as in [PowerOfD]; 0 means 2. [EveryHost]
+	// D is the number of hosts compared, as in [PowerOfD]; 0 means 2. [AllHosts]
 	// compares all. If none of the D hosts has room for one more connection, all hosts are
 	// compared.
 	D int
@@ -41,9 +41,9 @@ type ResourceLoad struct {
 	WhenFull lb.Action
 }
 
-// EveryHost, as a ResourceLoad's D, compares all hosts, as in the paper. Every negative D
+// AllHosts, as a ResourceLoad's D, compares all hosts, as in the paper. Every negative D
 // means the same.
-const EveryHost = -1
+const AllHosts = -1
 
 // defaultDemand is so small that the most used resource decides.
 const defaultDemand = 0.001
@@ -61,10 +61,10 @@ func (p ResourceLoad) Build(s *lb.Snapshot) lb.Picker {
 	r := &resourceLoad{candidates: candidatesOf(s), full: lb.Choice{}}
 	r.draw = r.others(p.D)
 	if p.D < 0 {
-		r.draw = EveryHost
+		r.draw = AllHosts
 	}
 	if p.WhenFull == lb.Refuse {
-		r.full.Do = lb.Refuse
+		r.full.Action = lb.Refuse
 	}
 	if p.Demand == (lb.Resources{}) {
 		p.Demand = lb.Resources{CPU: defaultDemand, Memory: defaultDemand, Disk: defaultDemand, Network: defaultDemand}
@@ -125,7 +125,7 @@ func (p *resourceLoad) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	i := p.cheapest(f, p.draw, noRoom, p)
 	if i < 0 && p.draw >= 0 {
 		f.Conn = ^f.Conn // with the same draws, ties would be biased
-		i = p.cheapest(f, EveryHost, noRoom, p)
+		i = p.cheapest(f, AllHosts, noRoom, p)
 	}
 	switch i {
 	case -1:
@@ -133,7 +133,7 @@ func (p *resourceLoad) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	case p.home:
 		return lb.Choice{}
 	}
-	return lb.Choice{Do: lb.Send, Host: i}
+	return lb.Choice{Action: lb.Redirect, Host: i}
 }
 
 // noRoom is the score of a host that this connection would fill completely: its load factor
@@ -142,5 +142,5 @@ const noRoom = -1
 
 // score is lower if more connections still fit.
 func (p *resourceLoad) score(i int, _ uint64) float64 {
-	return float64(max(p.hosts[i].Change(), 0)) - p.room[i]
+	return float64(max(p.hosts[i].LiveDelta(), 0)) - p.room[i]
 }

@@ -32,20 +32,20 @@ import (
 type SlowStart struct {
 	// Policy chooses. Required; see [lb.Validate].
 	Policy lb.Policy
-	// Settled chooses among the hosts that are not new. It should be the same kind of
+	// WarmPolicy chooses among the hosts that are not new. It should be the same kind of
 	// policy as Policy; if that is used by pointer, it should be another instance. Nil
 	// means Policy.
-	Settled lb.Policy
+	WarmPolicy lb.Policy
 	// Window is how long a host is new. 0 means 60 s.
 	Window time.Duration
 	// Aggression shapes the ramp: above 1 it is steep at first, below 1 at the end. 0 means
 	// 1, a straight line.
 	Aggression float64
-	// Floor is where the ramp starts, from 0 to 1. 0 means 0.1.
-	Floor float64
-	// Share limits what a new host gets, as a multiple of its weighted share. 0 means 2, which
+	// MinFactor is where the ramp starts, from 0 to 1. 0 means 0.1.
+	MinFactor float64
+	// MaxShare limits what a new host gets, as a multiple of its weighted share. 0 means 2, which
 	// is the most that two random choices would give it.
-	Share float64
+	MaxShare float64
 
 	mu    sync.Mutex
 	young map[string]*pace
@@ -75,7 +75,7 @@ func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
 	if q.young == nil || len(ready(others)) == 0 {
 		return q.full
 	}
-	settled := p.Settled
+	settled := p.WarmPolicy
 	if settled == nil {
 		settled = p.Policy
 	}
@@ -88,8 +88,8 @@ func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
 
 // Validate returns an error if Policy, or a pointer in Settled, is missing.
 func (p *SlowStart) Validate() error {
-	if p.Settled != nil {
-		if err := inner("SlowStart.Settled", p.Settled); err != nil {
+	if p.WarmPolicy != nil {
+		if err := inner("SlowStart.Settled", p.WarmPolicy); err != nil {
 			return err
 		}
 	}
@@ -101,7 +101,7 @@ type keyer interface{ key(f lb.Flow) uint64 }
 
 // ramp returns the factor for the time since a host joined, not yet relative to the others.
 func (p *SlowStart) ramp(since time.Duration) float64 {
-	window, aggression, floor := p.Window, p.Aggression, p.Floor
+	window, aggression, floor := p.Window, p.Aggression, p.MinFactor
 	if window <= 0 {
 		window = slowWindow
 	}
@@ -121,12 +121,12 @@ func (p *SlowStart) ramp(since time.Duration) float64 {
 func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
 	all, sum := ready(s), 0.0
 	for _, i := range all {
-		sum += p.ramp(s.Hosts[i].Since)
+		sum += p.ramp(s.Hosts[i].Uptime)
 	}
 	average := sum / float64(len(all))
 	factors := make([]float64, len(s.Hosts))
 	for i := range factors {
-		factors[i] = min(1, p.ramp(s.Hosts[i].Since)/average)
+		factors[i] = min(1, p.ramp(s.Hosts[i].Uptime)/average)
 	}
 	return factors
 }
@@ -163,7 +163,7 @@ func (p *SlowStart) paced(s *lb.Snapshot, factors []float64) (young []youngster)
 	for _, i := range all {
 		conns, weight = conns+float64(s.Hosts[i].Estimate()), weight+float64(s.Hosts[i].Weight)
 	}
-	share := p.Share
+	share := p.MaxShare
 	if share <= 0 {
 		share = slowShare
 	}
@@ -232,7 +232,7 @@ type slowStart struct {
 func (p *slowStart) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	at := p.picks.Add(1) * pick
 	c := p.full.Pick(f, now)
-	if c.Do == lb.Send {
+	if c.Action == lb.Redirect {
 		if y := &p.young[c.Host]; y.pace != nil && !y.pace.allow(at, y.interval) {
 			f.Conn = ^f.Conn // with the same draws, the connection would go to the host's neighbours
 			return p.settled.Pick(f, now)
@@ -249,7 +249,7 @@ type slowKeys struct {
 
 func (p *slowKeys) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	c := p.full.Pick(f, now)
-	if c.Do == lb.Send {
+	if c.Action == lb.Redirect {
 		if y := &p.young[c.Host]; y.seed != 0 && scramble(p.key(f)^y.seed) >= y.share {
 			return p.settled.Pick(f, now)
 		}

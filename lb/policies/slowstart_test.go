@@ -69,7 +69,7 @@ func (c *cluster) second(p lb.Policy) []int {
 	for range 2 {
 		s := &lb.Snapshot{Hosts: slices.Clone(c.hosts), Taken: c.now}
 		for i := range s.Hosts {
-			s.Hosts[i].Since = c.now - c.came[i]
+			s.Hosts[i].Uptime = c.now - c.came[i]
 		}
 		picker := p.Build(s)
 		for range 50 {
@@ -139,7 +139,7 @@ func sum(of []int) (total int) {
 // The limit also holds if several goroutines pick at high rates.
 func TestSlowStartBoundHoldsConcurrently(t *testing.T) {
 	s := table(-1, 1000, 1000, 1000, 1000, 0)
-	s.Hosts[4].Since = 30 * time.Second // factor 0.5, relative to an average of 0.9
+	s.Hosts[4].Uptime = 30 * time.Second // factor 0.5, relative to an average of 0.9
 	picker := (&SlowStart{Policy: LeastConnections{}}).Build(s)
 	var got atomic.Int32
 	done := make(chan struct{})
@@ -167,10 +167,10 @@ func TestSlowStartIsRelative(t *testing.T) {
 	inner := PowerOfD{Gain: 1}.Build(table(0, 0, 0))
 	for name, s := range map[string]*lb.Snapshot{"all young": table(-1, 1, 2, 3), "alone": table(-1, 5), "own": table(0, 0, 0)} {
 		for i := range s.Hosts {
-			s.Hosts[i].Since = 10*time.Second + time.Duration(i)*100*time.Millisecond
+			s.Hosts[i].Uptime = 10*time.Second + time.Duration(i)*100*time.Millisecond
 		}
 		if name == "own" {
-			s.Hosts[1].Since = 0
+			s.Hosts[1].Uptime = 0
 		}
 		require.IsType(t, inner, (&SlowStart{Policy: PowerOfD{Gain: 1}}).Build(s), name)
 	}
@@ -182,13 +182,13 @@ func TestSlowStartOfKeys(t *testing.T) {
 	for name := range hashing() {
 		t.Run(name, func(t *testing.T) {
 			const keys = 20_000
-			p := &SlowStart{Policy: hashing()[name], Settled: hashing()[name]}
+			p := &SlowStart{Policy: hashing()[name], WarmPolicy: hashing()[name]}
 			s := crowd(10)
 			alone := owners(hashing()[name], away(s, 3, lb.Stale), keys)
 			whole := owners(hashing()[name], s, keys)
 			there := map[int]bool{}
 			for _, since := range []time.Duration{1, 20 * time.Second, 40 * time.Second, time.Minute} {
-				s.Hosts[3].Since = since
+				s.Hosts[3].Uptime = since
 				now, moved := owners(p, s, keys), 0
 				require.Equal(t, now, owners(&SlowStart{Policy: hashing()[name]}, s, keys), "choosers agree")
 				for k := range now {
@@ -222,8 +222,8 @@ func TestSlowStartSpreadsTheRest(t *testing.T) {
 	for name, inner := range spreading() {
 		t.Run(name, func(t *testing.T) {
 			s := crowd(5)
-			s.Hosts[2].Since = time.Second
-			got := shares(t, &SlowStart{Policy: inner, Settled: spreading()[name]}, s, 10_000, 102)
+			s.Hosts[2].Uptime = time.Second
+			got := shares(t, &SlowStart{Policy: inner, WarmPolicy: spreading()[name]}, s, 10_000, 102)
 			require.InDelta(t, 10_000*2*0.2*0.1/0.82, got[2], 10)
 			rest := slices.Delete(got, 2, 3)
 			require.Less(t, chiSquare(rest, uniform(4)), limit(3), "%v", rest)
@@ -234,10 +234,10 @@ func TestSlowStartSpreadsTheRest(t *testing.T) {
 func TestSlowStartForgets(t *testing.T) {
 	p := &SlowStart{Policy: PowerOfD{Gain: 1}}
 	s := table(-1, 9, 9, 0)
-	s.Hosts[2].Since = 1
+	s.Hosts[2].Uptime = 1
 	p.Build(s)
 	require.Len(t, p.young, 1)
-	s.Hosts[2].Since = time.Hour
+	s.Hosts[2].Uptime = time.Hour
 	p.Build(s)
 	require.Len(t, p.young, 1, "behind")
 	s.Hosts[2].Conns = 9
@@ -250,8 +250,8 @@ func TestSlowStartForgets(t *testing.T) {
 
 func TestSlowStartNeedsASettledHost(t *testing.T) {
 	p, s := &SlowStart{Policy: new(RoundRobin)}, table(-1, 0, 9)
-	s.Hosts[0].Since = 1
+	s.Hosts[0].Uptime = 1
 	p.Build(s)
-	s.Hosts[0].Since, s.Hosts[1].Since = time.Hour, 1 // the first has not caught up yet
+	s.Hosts[0].Uptime, s.Hosts[1].Uptime = time.Hour, 1 // the first has not caught up yet
 	require.Equal(t, []int{50, 50}, shares(t, p, s, 100, 1))
 }

@@ -137,9 +137,9 @@ func (f *Forecast) Reaches(level, chance float64, until time.Time) (at time.Time
 	return time.Time{}, false
 }
 
-// Surprise returns the probability, from 0 to 1, that the load at a time is at least as far
+// PValue returns the probability, from 0 to 1, that the load at a time is at least as far
 // from the prediction as value is.
-func (f *Forecast) Surprise(t time.Time, value float64) float64 {
+func (f *Forecast) PValue(t time.Time, value float64) float64 {
 	above := f.above(int(math.Floor(f.place(t))), value)
 	return 2 * min(above, 1-above)
 }

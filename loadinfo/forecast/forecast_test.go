@@ -140,10 +140,10 @@ func TestQuestions(t *testing.T) {
 	p := f.At(noon)
 	require.InEpsilon(t, p.Mean, g.At(noon).Mean/1e6, 1e-4)
 
-	require.InDelta(t, 1, f.Surprise(noon, p.Mean), 1e-6)
-	require.InDelta(t, 0.2, f.Surprise(noon, p.Band80[1]), 1e-3)
-	require.InDelta(t, 0.05, f.Surprise(noon, p.Band95[0]), 1e-3)
-	require.Less(t, f.Surprise(noon, 400), 1e-6)
+	require.InDelta(t, 1, f.PValue(noon, p.Mean), 1e-6)
+	require.InDelta(t, 0.2, f.PValue(noon, p.Band80[1]), 1e-3)
+	require.InDelta(t, 0.05, f.PValue(noon, p.Band95[0]), 1e-3)
+	require.Less(t, f.PValue(noon, 400), 1e-6)
 
 	at, ok := f.Reaches(130, 0.5, noon.Add(day))
 	require.True(t, ok)

@@ -101,7 +101,7 @@ func TestBandsWouldHaveHeld(t *testing.T) {
 		f := m.fit(s, end)
 		for i := end; i < end+8; i++ {
 			for band, chance := range []float64{0.1999, 0.0499} {
-				if f.Surprise(s.time(i), loads[i]) > chance {
+				if f.PValue(s.time(i), loads[i]) > chance {
 					within[band]++
 				}
 			}
@@ -154,7 +154,7 @@ func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
 func TestCalibrationLooksOnlyADayAhead(t *testing.T) {
 	s, m := seriesOf(t, day, 1, 9, 4, 5), &Model{kernel: Web()[4:5], variances: []float64{0.1, 0.01}}
 	require.NoError(t, m.calibrate(t.Context(), s, 1))
-	require.InDelta(t, 0.2, m.fit(s, 3).Surprise(s.time(3), 5), 1e-3, "the only error is the edge of the band")
+	require.InDelta(t, 0.2, m.fit(s, 3).PValue(s.time(3), 5), 1e-3, "the only error is the edge of the band")
 }
 
 func TestLearningNeedsFourWholeDays(t *testing.T) {

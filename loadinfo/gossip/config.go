@@ -78,7 +78,7 @@ const (
 	defaultProbeInterval = time.Second
 	defaultSeedInterval  = 15 * time.Second
 	// leastDatagram holds the largest report and its overhead.
-	leastDatagram = loadinfo.MaxReport + 100
+	leastDatagram = loadinfo.MaxReportLen + 100
 )
 
 // withDefaults returns the configuration with its zero fields set, or an error that names

@@ -90,7 +90,7 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 	if !ok || n.Name == d.g.name {
 		return
 	}
-	d.g.cfg.Table.Fail(id, boot, time.Now())
+	d.g.cfg.Table.MarkDown(id, boot, time.Now())
 	if !d.g.table.drained(id, boot) { // memberlist does not tell whether it left or died
 		d.g.lost.add(nodeAddr(n), n.Name)
 	}
@@ -135,7 +135,7 @@ func (g *Gossip) refused(err error, from netip.Addr) {
 	from = from.Unmap()
 	if err == loadinfo.ErrKey && !g.isSeed(from) {
 		g.count((*loadinfo.Stats).CountForeign)
-		g.cfg.Table.NoteOutsider(from, errOtherKey, time.Now(), g.cfg.Logger)
+		g.cfg.Table.RecordIgnored(from, errOtherKey, time.Now(), g.cfg.Logger)
 		return
 	}
 	g.count(func(s *loadinfo.Stats) { s.Count(err) })

@@ -21,7 +21,7 @@ var www = netip.MustParseAddrPort("192.0.2.1:80")
 // policy chooses by them.
 func join(ctx context.Context, running *sync.WaitGroup, engine *dpr.Engine, id string, seeds ...string) string {
 	board := loadinfo.NewTable(loadinfo.TableConfig{Live: engine.Live, HoldDown: loadinfo.NoHoldDown})
-	check(board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.OwnService{{Name: "www", Conns: engine.Live("", "www")}}}))
+	check(board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: engine.Live("", "www")}}}))
 	keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
 	check(err)
 	conn, listener, err := gossip.Listen(netip.MustParseAddrPort("127.0.0.1:0"))

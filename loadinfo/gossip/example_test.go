@@ -25,7 +25,7 @@ func Example() {
 	var conns [2]atomic.Int32
 	for i, id := range []string{"web-1", "web-2"} {
 		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		err := board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
+		err := board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
 		if err != nil {
 			panic(err)
 		}

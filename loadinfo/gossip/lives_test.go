@@ -17,7 +17,7 @@ import (
 func booted(boot uint64, id string, addr int) func(c *Config) {
 	return func(c *Config) {
 		_ = c.Table.SetSelf(loadinfo.Self{
-			ID: id, Incarnation: boot, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []loadinfo.OwnService{{Name: "www"}},
+			ID: id, Incarnation: boot, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []loadinfo.LocalService{{Name: "www"}},
 		})
 	}
 }

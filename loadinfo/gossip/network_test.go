@@ -209,7 +209,7 @@ func run(t *testing.T, n *network, i int, h host) *station {
 	board, conns := loadinfo.NewTable(loadinfo.TableConfig{}), new(atomic.Int32)
 	require.NoError(t, board.SetSelf(loadinfo.Self{
 		Cluster: h.cluster, ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
-		Services: []loadinfo.OwnService{{Name: "www", Conns: lb.GaugeOf(conns)}},
+		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	}))
 	s := &station{i: i, sock: n.listen(addrOf(h.addr)), board: board, conns: conns, log: new(safeBuffer)}
 	cfg := Config{

@@ -64,9 +64,9 @@ var errNoWord = errors.New("gossip: no answer; if that host refuses this one, it
 
 // Limits for an exchange of everything, in bytes.
 const (
-	perMember = 256                             // its name, address and versions, with their field names
-	perReport = 2 + maxAge + loadinfo.MaxReport // including its length
-	perStream = 1024                            // everything around them
+	perMember = 256                                // its name, address and versions, with their field names
+	perReport = 2 + maxAge + loadinfo.MaxReportLen // including its length
+	perStream = 1024                               // everything around them
 )
 
 // lives is how many members there may be for each host: memberlist keeps dead members for

@@ -72,7 +72,7 @@ func quiet() *slog.Logger { return slog.New(slog.DiscardHandler) }
 func TestChecker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "a", Services: []loadinfo.OwnService{{Name: "www", Unhealthy: true}}}))
+		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "a", Services: []loadinfo.LocalService{{Name: "www", Unhealthy: true}}}))
 		healthy := func() bool {
 			s := board.Snapshot("www", time.Now())
 			return s.Hosts[0].Eligible()

@@ -47,7 +47,7 @@ func (f MeterFunc) Measure(now time.Time) (Use, error) { return f(now) }
 
 // A Resource is something that a host may run out of.
 type Resource struct {
-	// Name is CPU, Memory, Disk, Network, or another name of 1 to loadinfo.MaxResourceName
+	// Name is CPU, Memory, Disk, Network, or another name of 1 to loadinfo.MaxResourceNameLen
 	// bytes of UTF-8. It must mean the same on all hosts.
 	Name string
 	// Unit is the unit of use and capacity, for people.
@@ -121,8 +121,8 @@ func NewRegistry() *Registry {
 // Add adds a resource, or replaces one with the same name.
 func (r *Registry) Add(x Resource) error {
 	switch {
-	case len(x.Name) == 0 || len(x.Name) > loadinfo.MaxResourceName || !utf8.ValidString(x.Name):
-		return fmt.Errorf("resource: Resource.Name %q: want 1 to %d bytes of UTF-8", x.Name, loadinfo.MaxResourceName)
+	case len(x.Name) == 0 || len(x.Name) > loadinfo.MaxResourceNameLen || !utf8.ValidString(x.Name):
+		return fmt.Errorf("resource: Resource.Name %q: want 1 to %d bytes of UTF-8", x.Name, loadinfo.MaxResourceNameLen)
 	case x.Meter == nil:
 		return fmt.Errorf("resource: Resource.Meter of %q is nil", x.Name)
 	}
@@ -131,8 +131,8 @@ func (r *Registry) Add(x Resource) error {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, known := r.resources[x.Name]; !known && !wellKnown(x.Name) && r.named() >= loadinfo.MaxNamed {
-		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", x.Name, loadinfo.MaxNamed)
+	if _, known := r.resources[x.Name]; !known && !wellKnown(x.Name) && r.named() >= loadinfo.MaxNamedResources {
+		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", x.Name, loadinfo.MaxNamedResources)
 	}
 	r.resources[x.Name] = &entry{Resource: x, err: errUnsampled}
 	return nil
@@ -276,7 +276,7 @@ func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok
 
 // Publish puts all resources, and the health of the services, on the board.
 func (r *Registry) Publish(b *loadinfo.Table, now time.Time) error {
-	four := loadinfo.Unknown
+	four := loadinfo.UnknownResources
 	var named []loadinfo.NamedResource
 	for _, x := range r.Readings(now) {
 		share := float32(x.Share())
@@ -294,7 +294,7 @@ func (r *Registry) Publish(b *loadinfo.Table, now time.Time) error {
 		}
 	}
 	b.SetResources(four)
-	return b.SetNamed(named, now)
+	return b.SetNamedResources(named, now)
 }
 
 // Run samples and publishes once per period, give or take a tenth, until the context is

@@ -131,7 +131,7 @@ func TestErrors(t *testing.T) {
 	} {
 		require.ErrorContains(t, r.Add(x), want)
 	}
-	for i := range loadinfo.MaxNamed {
+	for i := range loadinfo.MaxNamedResources {
 		require.NoError(t, r.Add(Resource{Name: strings.Repeat("x", i+1), Meter: g}))
 	}
 	require.ErrorContains(t, r.Add(Resource{Name: "one more", Meter: g}), "room for 8")
@@ -150,7 +150,7 @@ func TestErrors(t *testing.T) {
 func TestPublish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self", Services: []loadinfo.OwnService{{Name: "www"}}}))
+		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self", Services: []loadinfo.LocalService{{Name: "www"}}}))
 		r := registry(t, map[string]*gauge{CPU: {Use: Use{1, 4}}, "queue": {Use: Use{8, 16}}})
 		meter := new(flag)
 		require.NoError(t, r.Add(Resource{Name: Memory, Meter: meter}))
@@ -160,9 +160,9 @@ func TestPublish(t *testing.T) {
 		synctest.Wait()
 		said, _ := board.Report(time.Now())
 		require.Equal(t, lb.Resources{CPU: 0.25, Memory: 0.75, Disk: -1, Network: -1}, said.Resources)
-		require.Equal(t, []loadinfo.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, said.Named)
+		require.Equal(t, []loadinfo.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, said.NamedResources)
 		later, _ := board.Report(time.Now().Add(time.Second))
-		require.Equal(t, time.Second, later.Named[0].Age, "ages go on")
+		require.Equal(t, time.Second, later.NamedResources[0].Age, "ages go on")
 		meter.failing.Store(true)
 		<-time.After(1200 * time.Millisecond)
 		synctest.Wait()
@@ -181,8 +181,8 @@ func TestUnknownShares(t *testing.T) {
 func TestFullRegistry(t *testing.T) {
 	r, board := NewRegistry(), loadinfo.NewTable(loadinfo.TableConfig{})
 	require.Error(t, r.Add(Resource{Name: "\xff", Meter: new(gauge)}))
-	for i := range loadinfo.MaxNamed {
-		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", loadinfo.MaxResourceName, i), Meter: new(gauge)}))
+	for i := range loadinfo.MaxNamedResources {
+		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", loadinfo.MaxResourceNameLen, i), Meter: new(gauge)}))
 	}
 	for i, name := range []string{CPU, Memory, Disk, Network} {
 		require.NoError(t, r.Add(Resource{Name: name, Meter: &gauge{Use: Use{float64(i), 2}}}), "it has its own field")

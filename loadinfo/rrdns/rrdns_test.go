@@ -44,7 +44,7 @@ func hear(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int,
 	t.Helper()
 	for i := 1; i < n; i++ {
 		r := loadinfo.Report{
-			ID: fmt.Sprint("h", i), Incarnation: 1, Seq: seq, Weight: 100, Resources: loadinfo.Unknown,
+			ID: fmt.Sprint("h", i), Incarnation: 1, Seq: seq, Weight: 100, Resources: loadinfo.UnknownResources,
 			Frontends: []netip.Addr{v4(i), v6(i)},
 		}
 		if change != nil {

@@ -149,8 +149,10 @@ type engineHost struct {
 // always is a policy that chooses the host with this index.
 type always int
 
-func (a always) Build(*lb.Snapshot) lb.Picker          { return a }
-func (a always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.Send, Host: int(a)} }
+func (a always) Build(*lb.Snapshot) lb.Picker { return a }
+func (a always) Pick(lb.Flow, time.Duration) lb.Choice {
+	return lb.Choice{Action: lb.Redirect, Host: int(a)}
+}
 
 // newEngineHost returns a host at which one peer gets all new flows, or the host itself for 0.
 func (s *site) newEngineHost(t testing.TB, offload tracking.Offload, chosen dpr.PeerID) *engineHost {

@@ -32,14 +32,14 @@ func (p *planner) plan() {
 	hosts := make([]placement.Host, len(p.hosts))
 	for i := range p.hosts {
 		h := &p.hosts[i]
-		hosts[i] = placement.Host{Room: h.Room, Conns: float64(h.Streams), Holds: h.list()}
+		hosts[i] = placement.Host{MaxObjects: h.Room, MaxConns: float64(h.Streams), Objects: h.list()}
 	}
-	steps, err := placement.Plan(objects, hosts, placement.Options{Origin: true})
+	steps, err := placement.Plan(objects, hosts, placement.Options{HasOrigin: true})
 	if err != nil {
 		panic(err) // the scenario was checked
 	}
 	for _, c := range steps.Spare {
-		p.hosts[c.Host].titles[c.Object].worth = c.Worth
+		p.hosts[c.Host].titles[c.Object].worth = c.Value
 	}
 	want := make([][]int, len(hosts))
 	for _, c := range steps.Copies {

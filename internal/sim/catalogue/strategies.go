@@ -34,7 +34,7 @@ var strategies = map[string]func(*world) strategy{
 	"P2": func(w *world) strategy {
 		g := newGreedy(w)
 		g.all = true
-		return strategy{policy: policies.Holders{Load: streams, Then: refuse{}}, plan: g.plan, every: hour}
+		return strategy{policy: policies.Holders{Load: streams, Fallback: refuse{}}, plan: g.plan, every: hour}
 	},
 	// P3 does both.
 	"P3": func(w *world) strategy { return strategy{policy: onDemand, plan: newGreedy(w).plan, every: hour} },
@@ -65,16 +65,16 @@ func Strategies() []string { return slices.Sorted(maps.Keys(strategies)) }
 const stream = 0.0099
 
 var (
-	streams  = policies.ResourceLoad{Demand: lb.Resources{Network: stream}, DemandAt: 100, D: policies.EveryHost, WhenFull: lb.Refuse}
-	room     = policies.ResourceLoad{Demand: lb.Resources{Network: stream, Disk: stream}, DemandAt: 100, D: policies.EveryHost, WhenFull: lb.Refuse}
-	onDemand = policies.Holders{Load: streams, Then: room}
+	streams  = policies.ResourceLoad{Demand: lb.Resources{Network: stream}, DemandAt: 100, D: policies.AllHosts, WhenFull: lb.Refuse}
+	room     = policies.ResourceLoad{Demand: lb.Resources{Network: stream, Disk: stream}, DemandAt: 100, D: policies.AllHosts, WhenFull: lb.Refuse}
+	onDemand = policies.Holders{Load: streams, Fallback: room}
 )
 
 // refuse refuses all viewers.
 type refuse struct{}
 
 func (refuse) Build(*lb.Snapshot) lb.Picker          { return refuse{} }
-func (refuse) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Do: lb.Refuse} }
+func (refuse) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Action: lb.Refuse} }
 
 // choose returns the host to which the dialled one sends a viewer, or none if it refuses.
 func (w *world) choose(dialled, title int) int {
@@ -90,10 +90,10 @@ func (w *world) choose(dialled, title int) int {
 	s.Hosts[dialled].Flags |= lb.Local
 	now := time.Duration(w.now * float64(time.Minute))
 	c := w.strategy.policy.Build(s).Pick(lb.Flow{Conn: w.flows.Uint64(), Object: uint64(title)}, now)
-	switch c.Do {
+	switch c.Action {
 	case lb.Refuse:
 		return none
-	case lb.Send:
+	case lb.Redirect:
 		return c.Host
 	}
 	return dialled
@@ -101,7 +101,7 @@ func (w *world) choose(dialled, title int) int {
 
 // full reports whether a host cannot serve a title, or has no room for it, as far as the chooser knows.
 func (w *world) full(h *lb.Host, title int) bool {
-	_, holds := slices.BinarySearch(h.Holds, uint64(title))
+	_, holds := slices.BinarySearch(h.Objects, uint64(title))
 	return h.Estimate() >= int64(h.Weight) || !holds && h.Load.Disk >= 1
 }
 
