@@ -60,7 +60,7 @@ func alone() (node.Config, node.Host) {
 			ID:       "a",
 			Addr:     netip.MustParseAddr("198.18.0.1"),
 			Services: []node.Service{{Name: "web", Port: 80}},
-			Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
+			Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
 			Period:   shortPeriod,
 		}, node.Host{
 			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
@@ -96,14 +96,14 @@ func TestDrainedWaitsForConnections(t *testing.T) {
 	n := lonely(t, tracking.SocketCounts{Live: live})
 	live.Store(1)
 	n.Engine().Tick(time.Now())
-	n.Drain(node.TakeNothing)
+	n.Drain(node.StopServing)
 
 	ctx, cancel := context.WithTimeout(t.Context(), 5*shortPeriod)
 	defer cancel()
-	require.ErrorIs(t, n.Drained(ctx), context.DeadlineExceeded)
+	require.ErrorIs(t, n.WaitDrained(ctx), context.DeadlineExceeded)
 	live.Store(0)
 	n.Engine().Tick(time.Now())
-	require.NoError(t, n.Drained(t.Context()))
+	require.NoError(t, n.WaitDrained(t.Context()))
 }
 
 // A host that is only devices and sockets has the engine's word on what it serves.

@@ -101,7 +101,7 @@ func (s *setup) doubt(m *loadinfo.Member) string {
 		return "its address is not usable from this host"
 	case m.Node.Port() != s.TunnelPort:
 		return "its tunnel_port differs from this host's"
-	case slices.ContainsFunc(s.Servers, func(o Server) bool { return o.ID == m.ID }):
+	case slices.ContainsFunc(s.NATBackends, func(o NATBackend) bool { return o.ID == m.ID }):
 		return "an entry in servers has the same ID: rename one of them"
 	}
 	return ""

@@ -79,7 +79,7 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 func TestWhoCannotBeAPeer(t *testing.T) {
 	cfg := Config{
 		Addr: netip.MustParseAddr("192.0.2.1"), TunnelPort: 6080, Logger: slog.New(slog.DiscardHandler),
-		Servers: []Server{{ID: "plain"}},
+		NATBackends: []NATBackend{{ID: "plain"}},
 	}
 	said := make(map[string]loadinfo.Member)
 	for _, at := range []string{

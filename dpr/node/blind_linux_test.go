@@ -92,7 +92,7 @@ func TestBlindAttacks(t *testing.T) {
 			growth = live() - before
 			return growth < 4<<20
 		})
-		t.Logf("%d pairs, %d bytes more: %d flows, %v", *pairs, growth, a.node.Status().Engine.Flows, a.node.Status().Confirm)
+		t.Logf("%d pairs, %d bytes more: %d flows, %v", *pairs, growth, a.node.Status().Engine.Flows, a.node.Status().FlowQueries)
 	})
 	eventually(t, "what was pretended is known to be nothing", func() bool {
 		return a.node.Status().Engine.Open["b"][service] == real

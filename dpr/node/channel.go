@@ -120,9 +120,9 @@ func (n *Node) Call(ctx context.Context, host, path string, question, answer any
 	return n.ask(ctx, &m, askProgram+path, question, answer)
 }
 
-// Caller returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
+// CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
-func Caller(r *http.Request) string { return control.CallerID(r) }
+func CallerID(r *http.Request) string { return control.CallerID(r) }
 
 // A syncRequest asks for the connections that were dialled at some addresses. It may name none, and only
 // exchange records.

@@ -34,7 +34,7 @@ type Exclusion struct {
 // choose gives each service a picker that knows the latest load. The caller holds mu.
 func (n *Node) choose(now time.Time) {
 	v := n.view.Load()
-	alone := v.state == loadinfo.Joining || v.drain&HandNothing != 0
+	alone := v.state == loadinfo.Joining || v.drain&StopRedirecting != 0
 	members := make(map[string]loadinfo.Member)
 	for _, m := range n.board.Members(now) {
 		members[m.ID] = m
@@ -199,7 +199,7 @@ func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) 
 		}
 	}
 	trials := listTrials(snap, verdicts)
-	if n.view.Load().drain&HandNothing != 0 { // not even what is refused here
+	if n.view.Load().drain&StopRedirecting != 0 { // not even what is refused here
 		trials = nil
 		for i := range snap.Hosts {
 			if !snap.Hosts[i].IsLocal() {

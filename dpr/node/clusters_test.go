@@ -83,17 +83,17 @@ func TestHostsNeedTheSameClusterName(t *testing.T) {
 func TestWithoutAKeyOnlyListedPeersJoin(t *testing.T) {
 	var both []netip.AddrPort
 	broadcast := []netip.AddrPort{netip.MustParseAddrPort("198.18.255.255:0")}
-	withTwoNodes(t, func(a, _ *node.Config) { both, a.Report = a.Report, broadcast }, func(t *testing.T, n *node.Node, cfg node.Config) {
+	withTwoNodes(t, func(a, _ *node.Config) { both, a.Peers = a.Peers, broadcast }, func(t *testing.T, n *node.Node, cfg node.Config) {
 		require.False(t, usesPeer(n), "a broadcast address lists nobody")
 		require.Len(t, n.Status().Members, 1)
 		require.ErrorIs(t, n.Table().IgnoredHosts(time.Now())[0].Reason, loadinfo.ErrUnlisted)
 
-		cfg.Report = both
+		cfg.Peers = both
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, usesPeer(n), "it is listed")
 		require.Empty(t, n.Table().IgnoredHosts(time.Now()))
 
-		cfg.Report = broadcast
+		cfg.Peers = broadcast
 		require.NoError(t, n.Reconfigure(cfg))
 		require.False(t, usesPeer(n), "it is no longer listed")
 

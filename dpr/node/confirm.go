@@ -17,14 +17,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// ConfirmStats counts the connections that hosts have asked each other about. A connection counts each
+// FlowQueryStats counts the connections that hosts have asked each other about. A connection counts each
 // time it is asked about.
-type ConfirmStats struct {
-	// Asked counts the connections that this host asked its peers about, Told those whose state a peer
+type FlowQueryStats struct {
+	// Sent counts the connections that this host asked its peers about, Told those whose state a peer
 	// reported, and Gone those that it reported as gone.
-	Asked, Told, Gone uint64
-	// Answered counts the connections that peers asked this host about.
-	Answered uint64
+	Sent, Resolved, Gone uint64
+	// Received counts the connections that peers asked this host about.
+	Received uint64
 }
 
 // A confirmer asks serving hosts which of the connections handed to them still exist.
@@ -37,8 +37,8 @@ type confirmer struct {
 	asked, told, gone, answered atomic.Uint64
 }
 
-func (c *confirmer) stats() ConfirmStats {
-	return ConfirmStats{Asked: c.asked.Load(), Told: c.told.Load(), Gone: c.gone.Load(), Answered: c.answered.Load()}
+func (c *confirmer) stats() FlowQueryStats {
+	return FlowQueryStats{Sent: c.asked.Load(), Resolved: c.told.Load(), Gone: c.gone.Load(), Received: c.answered.Load()}
 }
 
 // confirmLimit is how long a peer may take to answer. After that the engine asks again.

@@ -62,7 +62,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 		require.Equal(t, conns, a.node.Status().Engine.Open["b"][service])
 		served.abort(t)
 		eventually(t, "all are known to be gone", func() bool { return a.node.Status().Engine.Open["b"][service] == 0 })
-		require.GreaterOrEqual(t, a.node.Status().Confirm.Gone, uint64(conns))
+		require.GreaterOrEqual(t, a.node.Status().FlowQueries.Gone, uint64(conns))
 	})
 }
 
@@ -82,7 +82,7 @@ func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
 	w.await(t)
 	c := servedBy(t, w.client, a.at(port), "b")
 	eventually(t, "it is confirmed", func() bool { return a.flows(dpr.Established) == 1 && a.flows(dpr.Unconfirmed) == 0 })
-	eventually(t, "b has said so", func() bool { return a.node.Status().Confirm.Told > 0 })
-	require.Zero(t, a.node.Status().Confirm.Gone)
+	eventually(t, "b has said so", func() bool { return a.node.Status().FlowQueries.Resolved > 0 })
+	require.Zero(t, a.node.Status().FlowQueries.Gone)
 	require.NoError(t, c.echo())
 }

@@ -72,7 +72,7 @@ func (s *setup) serviceOf(f *tracking.Flow) (name string) {
 	return name
 }
 
-// Hash returns a connection as policies see it. The result is the same on all hosts.
-func (n *Node) Hash(proto dpr.Proto, client, dialled netip.AddrPort) lb.Flow {
+// HashFlow returns a connection as policies see it. The result is the same on all hosts.
+func (n *Node) HashFlow(proto dpr.Proto, client, dialled netip.AddrPort) lb.Flow {
 	return tracking.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), client, dialled)
 }

@@ -55,7 +55,7 @@ func lacksCounterpart(a netip.Addr, frontends []netip.Addr, m *loadinfo.Member, 
 
 // pathsTo returns a path for each of a service's addresses that this host has. Why is set if the peer's
 // report rules it out; the others are to be probed. There are none if the peer lacks the service.
-func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) {
+func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []PathStatus) {
 	report := reportOf(m, service.Name)
 	if report == nil {
 		return nil
@@ -64,7 +64,7 @@ func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []Path) 
 	for _, a := range ours {
 		if !a.IsUnspecified() {
 			why := eligibility.CauseFromReport(a, lacksCounterpart(a, ours, m, report), report.Full).Why
-			paths = append(paths, Path{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
+			paths = append(paths, PathStatus{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
 		}
 	}
 	return paths

@@ -39,7 +39,7 @@ func (h *host) withSecond(t *testing.T, sendTo string) node.Config {
 func (h *host) awaitWhy(t *testing.T, peer string, frontend netip.AddrPort, why string) {
 	t.Helper()
 	eventually(t, why, func() bool {
-		return slices.ContainsFunc(h.node.Status().Paths[peer], func(p node.Path) bool {
+		return slices.ContainsFunc(h.node.Status().Paths[peer], func(p node.PathStatus) bool {
 			return p.Frontend == frontend && !p.OK && strings.Contains(p.Why, why)
 		})
 	})

@@ -13,18 +13,18 @@ import (
 type Drain uint32
 
 const (
-	// TakeNothing keeps new connections away from this host. Peers hand it none, and it hands those of
+	// StopServing keeps new connections away from this host. Peers hand it none, and it hands those of
 	// its own clients to peers.
-	TakeNothing Drain = 1 << iota
-	// HandNothing keeps this host from handing connections over, so that fewer and fewer connections
-	// pass through it. Together with TakeNothing it still serves the clients that dial it: take its
+	StopServing Drain = 1 << iota
+	// StopRedirecting keeps this host from handing connections over, so that fewer and fewer connections
+	// pass through it. Together with StopServing it still serves the clients that dial it: take its
 	// address out of the DNS first.
-	HandNothing
+	StopRedirecting
 )
 
 // String describes the flags in words.
 func (d Drain) String() string {
-	return [...]string{"nothing", "take nothing", "hand nothing", "take and hand nothing"}[d&(TakeNothing|HandNothing)]
+	return [...]string{"nothing", "take nothing", "hand nothing", "take and hand nothing"}[d&(StopServing|StopRedirecting)]
 }
 
 // Drain sets what this host should stop doing. Existing connections continue. It may be called
@@ -35,7 +35,7 @@ func (n *Node) Drain(what Drain) {
 	n.publish(func(v *view) { v.drain = what })
 	state := n.State()
 	switch {
-	case what&TakeNothing != 0:
+	case what&StopServing != 0:
 		state = loadinfo.Draining
 	case state == loadinfo.Draining:
 		state = loadinfo.Up
@@ -43,22 +43,22 @@ func (n *Node) Drain(what Drain) {
 	n.setState(state) // this wakes the loop, even if the state stays
 }
 
-// Needs counts the connections that need this host. Unless Config.NoPin is set, none of them needs its
+// ConnCounts counts the connections that need this host. Unless Config.NoPin is set, none of them needs its
 // router.
-type Needs struct {
-	// Serves counts the connections that this host serves. They end if it goes down.
-	Serves int
-	// Enters counts the connections that were dialled here and that peers serve. They survive this host
+type ConnCounts struct {
+	// Served counts the connections that this host serves. They end if it goes down.
+	Served int
+	// Redirected counts the connections that were dialled here and that peers serve. They survive this host
 	// if another one may take over its addresses; see Config.NoTakeover.
-	Enters int
+	Redirected int
 }
 
-// Needs returns how many connections need this host.
-func (n *Node) Needs() (needs Needs) {
+// countConns returns how many connections need this host.
+func (n *Node) countConns() (needs ConnCounts) {
 	tracking.Of(n.engine).RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
-		needs.Serves += n.usage.conns(s.Name)
-		needs.Enters += n.usage.handedOver(s.Name)
+		needs.Served += n.usage.conns(s.Name)
+		needs.Redirected += n.usage.handedOver(s.Name)
 	}
 	return needs
 }
@@ -66,17 +66,17 @@ func (n *Node) Needs() (needs Needs) {
 // drainedEvery is how often Drained polls. The engine updates its counts at the same rate.
 const drainedEvery = 100 * time.Millisecond
 
-// Drained waits until no connection needs this host any more. It waits for at least two report periods,
+// WaitDrained waits until no connection needs this host any more. It waits for at least two report periods,
 // so that the peers learn of the drain. If ctx is done first, it returns ctx's error. The node and the
 // server must keep running meanwhile. The server should close idle connections, as an http.Server does
 // after SetKeepAlivesEnabled(false).
 //
 // If clients still dial this host, that can take for ever: take its address out of the DNS first.
-func (n *Node) Drained(ctx context.Context) error {
+func (n *Node) WaitDrained(ctx context.Context) error {
 	tick := time.NewTicker(drainedEvery)
 	defer tick.Stop()
 	heard := time.Now().Add(joinPeriods * n.cfg.Period)
-	for time.Now().Before(heard) || n.Needs() != (Needs{}) {
+	for time.Now().Before(heard) || n.countConns() != (ConnCounts{}) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -104,7 +104,7 @@ const quietTime = 2 * time.Second
 func (n *Node) redirects() bool {
 	flows, err := n.Connections()
 	if err != nil {
-		return n.Needs() != Needs{}
+		return n.countConns() != ConnCounts{}
 	}
 	for f := range flows {
 		translated := f.Inner != dpr.FlowKey{} && f.Inner != dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}

@@ -13,18 +13,18 @@ func TestDrainLeavesOff(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	open := p.redirected(80)
-	p.await("a counts what b serves", func() bool { return p.a.node.Needs() == node.Needs{Enters: 1} })
-	p.await("b counts it, too", func() bool { return p.b.node.Needs() == node.Needs{Serves: 1} })
+	p.await("a counts what b serves", func() bool { return p.a.node.Status().Conns == node.ConnCounts{Redirected: 1} })
+	p.await("b counts it, too", func() bool { return p.b.node.Status().Conns == node.ConnCounts{Served: 1} })
 	for _, tt := range []struct {
 		name   string
 		a, b   node.Drain
 		served string // the host that serves a's clients
 	}{
-		{"b takes nothing", 0, node.TakeNothing, "a"},
-		{"b hands nothing", 0, node.HandNothing, "b"},
-		{"a hands nothing", node.HandNothing, 0, "a"},
-		{"a takes nothing", node.TakeNothing, 0, "b"},
-		{"a neither", node.TakeNothing | node.HandNothing, 0, "a"},
+		{"b takes nothing", 0, node.StopServing, "a"},
+		{"b hands nothing", 0, node.StopRedirecting, "b"},
+		{"a hands nothing", node.StopRedirecting, 0, "a"},
+		{"a takes nothing", node.StopServing, 0, "b"},
+		{"a neither", node.StopServing | node.StopRedirecting, 0, "a"},
 		{"nobody leaves off anything", 0, 0, "b"},
 	} {
 		p.a.node.Drain(tt.a)

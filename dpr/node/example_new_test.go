@@ -93,7 +93,7 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		ID:       name,
 		Addr:     addr,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{addr}}},
-		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
+		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
 		Period:   100 * time.Millisecond,
 	}, node.Host{
 		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: h.dial,

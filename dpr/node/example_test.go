@@ -24,8 +24,8 @@ func ExampleOpen() {
 			{Name: "web", Port: 80},
 			{Name: "game", Port: 7000, PortEnd: 7099, Policy: policies.PowerOfD{D: 3, Gain: 1}},
 		},
-		Report: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.255:6082")}, // a broadcast address
-		Keys:   []loadinfo.Key{{ID: 1, Secret: []byte("thirty-two bytes of randomness..")}},
+		Peers: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.255:6082")}, // a broadcast address
+		Keys:  []loadinfo.Key{{ID: 1, Secret: []byte("thirty-two bytes of randomness..")}},
 		// This host answers only from peer addresses in these networks.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
 	})
@@ -43,7 +43,7 @@ func ExampleListen() {
 	ln, err := node.Listen(node.Config{
 		Addr:     netip.MustParseAddr("10.0.0.1"),
 		Services: []node.Service{{Name: "web", Port: 80}},
-		Report:   []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
+		Peers:    []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
 	})
 	if err != nil {
 		log.Fatal(err)
@@ -64,7 +64,7 @@ func ExampleJoin() {
 	m, err := node.Join(node.Config{
 		Addr:     netip.MustParseAddr("10.0.0.1"),
 		Services: []node.Service{{Name: "http", Port: 80}, {Name: "https", Port: 443}},
-		Report:   []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
+		Peers:    []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
 		Keys:     loadinfo.KeyFrom(os.Getenv("CLUSTER_KEY")),
 	})
 	if err != nil {
@@ -91,7 +91,7 @@ func ExampleJoin() {
 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	if err := m.Ready(ctx); err != nil {
+	if err := m.WaitReady(ctx); err != nil {
 		log.Println("serving alone:", err)
 	}
 }

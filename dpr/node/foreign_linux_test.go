@@ -29,9 +29,9 @@ func TestNetworkForbidsForeignSources(t *testing.T) {
 		c.upload(t, mebibyte)
 		c.download(t, mebibyte)
 		s := a.node.Status()
-		require.NotZero(t, s.Capture.ToClients-before.Capture.ToClients)
-		require.Equal(t, before.Capture.Dropped["unsolicited"], s.Capture.Dropped["unsolicited"])
-		require.Zero(t, s.Confirm.Gone)
+		require.NotZero(t, s.DatapathStats.ToClients-before.DatapathStats.ToClients)
+		require.Equal(t, before.DatapathStats.Dropped["unsolicited"], s.DatapathStats.Dropped["unsolicited"])
+		require.Zero(t, s.FlowQueries.Gone)
 	})
 }
 

@@ -119,15 +119,15 @@ func TestForgedTunnelPackets(t *testing.T) {
 		before, heard := a.node.Status(), tcpReceived(t, a.Host)
 		w.forge(t, tunnelled(t, peer, a.at(gue.Port), syn(port), right))
 		eventually(t, "the kernel has got it", func() bool { return tcpReceived(t, a.Host) > heard })
-		require.Equal(t, before.Capture.FromPeers+1, a.node.Status().Capture.FromPeers)
+		require.Equal(t, before.DatapathStats.FromPeers+1, a.node.Status().DatapathStats.FromPeers)
 	})
 }
 
 func dropped(why string) func(node.Status) uint64 {
-	return func(s node.Status) uint64 { return s.Capture.Dropped[why] }
+	return func(s node.Status) uint64 { return s.DatapathStats.Dropped[why] }
 }
 
-func notService(s node.Status) uint64 { return s.Capture.NotService }
+func notService(s node.Status) uint64 { return s.DatapathStats.NotService }
 
 // tunnelled returns the packet as a peer with those keys sends it.
 func tunnelled(t *testing.T, from, to netip.AddrPort, packet []byte, keys ...gue.Key) []byte {

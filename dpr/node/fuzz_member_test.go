@@ -270,7 +270,7 @@ func hearMember(t *testing.T, script []byte) {
 	key := loadinfo.Key{ID: 1, Secret: make([]byte, 32)}
 	n, err := node.New(node.Config{
 		ID: "hearer", Addr: hearerAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
-		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{hearerAddr}}}, Report: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
+		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{hearerAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
 	}, node.Host{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: his,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {

@@ -10,9 +10,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// guard calls node.Guard on the host, as after a reboot.
+// guard calls node.SuppressResets on the host, as after a reboot.
 func (h *host) guard(cfg node.Config) error {
-	return h.Do(func() error { return node.Guard(cfg, time.Hour) })
+	return h.Do(func() error { return node.SuppressResets(cfg, time.Hour) })
 }
 
 // A host reboots after a power cut, and its kernel is up before its router. A connection that it had

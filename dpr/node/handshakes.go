@@ -34,7 +34,7 @@ func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
 
 func (n *Node) logVerdict(key eligibility.PathKey, change eligibility.Change) {
 	log := n.cfg.Logger.With("peer", key.Host, "service", key.Service, "dialled", key.Frontend)
-	if change == eligibility.Rerouted && n.cfg.Path != dpr.NoPath {
+	if change == eligibility.Rerouted && n.cfg.ForwardingMode != dpr.NoPath {
 		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
 			"remove Path (path) from the configuration, or give tunnel and back", "event", "way-unfit")
 		return

@@ -76,8 +76,8 @@ func (m *monitor) run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		setup := m.current.Load()
 		own.Services, others.Services = m.ownChecks(setup.Services), nil
-		for i := range setup.Servers {
-			others.Services = append(others.Services, setup.Servers[i].checks(setup.Services)...)
+		for i := range setup.NATBackends {
+			others.Services = append(others.Services, setup.NATBackends[i].checks(setup.Services)...)
 		}
 		m.forgetChecks(others.Services)
 		working, stop := context.WithCancel(ctx)
@@ -209,7 +209,7 @@ func serverCheck(id, service string, at netip.AddrPort) string {
 }
 
 // checks returns the checks of a plain server's endpoints.
-func (s *Server) checks(services []Service) (list []health.Target) {
+func (s *NATBackend) checks(services []Service) (list []health.Target) {
 	for i := range services {
 		service := &services[i]
 		for _, at := range s.Services[service.Name] {
@@ -255,7 +255,7 @@ func (m *monitor) forgetChecks(checked []health.Target) {
 
 // checkOf returns the worst state of a plain server's endpoints for a service, and when the last of them began
 // to answer, as far as is known.
-func (m *monitor) checkOf(s *Server, service string) (check eligibility.Check, since time.Time) {
+func (m *monitor) checkOf(s *NATBackend, service string) (check eligibility.Check, since time.Time) {
 	for _, at := range s.Services[service] {
 		e := m.results.Load().endpoints[serverCheck(s.ID, service, at)]
 		check = max(check, e.check)
@@ -269,7 +269,7 @@ func (m *monitor) checkOf(s *Server, service string) (check eligibility.Check, s
 // addServers adds the service's plain servers to a snapshot. Their load is the number of connections
 // that they have from this host.
 func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
-	servers := m.current.Load().Servers
+	servers := m.current.Load().NATBackends
 	for i := range servers {
 		s := &servers[i]
 		same := func(h lb.Host) bool { return h.ID == s.ID }
@@ -293,17 +293,17 @@ func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
 
 // serverStatus returns the state of all plain servers, including removed ones that still have
 // connections.
-func (m *monitor) serverStatus() (list []ServerStatus) {
+func (m *monitor) serverStatus() (list []NATBackendStatus) {
 	current := m.current.Load()
 	for _, s := range current.plain(nil) {
-		status := ServerStatus{ID: s.ID, Weight: s.weight(), Services: make(map[string]ServerService)}
-		if slices.ContainsFunc(current.gone, func(o Server) bool { return o.ID == s.ID }) {
+		status := NATBackendStatus{ID: s.ID, Weight: s.weight(), Services: make(map[string]NATBackendService)}
+		if slices.ContainsFunc(current.gone, func(o NATBackend) bool { return o.ID == s.ID }) {
 			status.Weight = 0
 		}
 		for name, at := range s.Services {
 			check, _ := m.checkOf(&s, name)
 			answers := check <= eligibility.CheckSlow
-			status.Services[name] = ServerService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).OpenFlows(s.ID, name)}
+			status.Services[name] = NATBackendService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).OpenFlows(s.ID, name)}
 		}
 		list = append(list, status)
 	}

@@ -53,9 +53,9 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 func TestPlainServersInSnapshots(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, m := n.current.Load(), n.monitor
-		cfg.Servers = []Server{webServer("0", "192.0.2.9:80"), webServer("1", "192.0.2.9:81"), webServer("2", "192.0.2.9:82"), {ID: "b"}}
-		cfg.Servers[1].Weight, cfg.Servers[2].Weight = new(7), new(0)
-		cfg.gone = []Server{webServer("removed", "192.0.2.9:83")}
+		cfg.NATBackends = []NATBackend{webServer("0", "192.0.2.9:80"), webServer("1", "192.0.2.9:81"), webServer("2", "192.0.2.9:82"), {ID: "b"}}
+		cfg.NATBackends[1].Weight, cfg.NATBackends[2].Weight = new(7), new(0)
+		cfg.gone = []NATBackend{webServer("removed", "192.0.2.9:83")}
 		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
 			return func(ctx context.Context) error {
 				if at.Port() == 82 {
@@ -73,11 +73,11 @@ func TestPlainServersInSnapshots(t *testing.T) {
 		require.Equal(t, lb.HashMembers(snap.Hosts), snap.MembersHash)
 		require.Equal(t, time.Minute, snap.Hosts[0].Uptime)
 		require.Zero(t, snap.Hosts[0].Conns)
-		status := n.Status().Servers
+		status := n.Status().NATBackends
 		for i, weight := range []uint16{100, 7, 0} {
 			require.Equal(t, weight, snap.Hosts[i].Weight)
 			require.Equal(t, weight, status[i].Weight)
-			require.Equal(t, ServerService{Proto: dpr.TCP, Endpoints: cfg.Servers[i].Services["web"], Healthy: i == 0}, status[i].Services["web"])
+			require.Equal(t, NATBackendService{Proto: dpr.TCP, Endpoints: cfg.NATBackends[i].Services["web"], Healthy: i == 0}, status[i].Services["web"])
 		}
 		require.Zero(t, status[4].Weight, "it was removed")
 	})
@@ -88,7 +88,7 @@ func TestCheckSchedule(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		var calls [2]atomic.Int32
 		cfg := n.current.Load()
-		cfg.Servers = []Server{webServer("s", "192.0.2.9:81")}
+		cfg.NATBackends = []NATBackend{webServer("s", "192.0.2.9:81")}
 		cfg.Services[0].CheckSchedule = health.Schedule{Interval: 10 * time.Second, Timeout: 20 * time.Second, Fall: 2}
 		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
 			return func(ctx context.Context) error {

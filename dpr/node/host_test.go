@@ -17,7 +17,7 @@ import (
 )
 
 func TestIdleServerIsRemovedAtOnce(t *testing.T) {
-	n, was := new(stub).node(t), &setup{Config: Config{Servers: []Server{{ID: "s"}}}}
+	n, was := new(stub).node(t), &setup{Config: Config{NATBackends: []NATBackend{{ID: "s"}}}}
 	require.NoError(t, n.engine.SetPeers([]dpr.Peer{{Name: "s"}}))
 	require.Empty(t, n.usage.goneServers(was, nil))
 }
@@ -27,7 +27,7 @@ func TestFailedMovesAreSpaced(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		began, calls := time.Now(), 0
-		n.cfg.Move = func(context.Context, netip.Addr) error {
+		n.cfg.MoveAddr = func(context.Context, netip.Addr) error {
 			if calls++; calls == 2 {
 				cancel()
 			}
@@ -39,13 +39,13 @@ func TestFailedMovesAreSpaced(t *testing.T) {
 	})
 }
 
-// Config.Move is called until it succeeds, or until the address is no longer wanted.
+// Config.MoveAddr is called until it succeeds, or until the address is no longer wanted.
 func TestMove(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		calls, ended := 0, false
 		m := newMover(&Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
-		m.cfg.Move = func(ctx context.Context, a netip.Addr) error {
+		m.cfg.MoveAddr = func(ctx context.Context, a netip.Addr) error {
 			require.Equal(t, missing, a)
 			if calls++; calls < 3 {
 				return errors.New("the provider is busy")

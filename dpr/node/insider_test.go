@@ -160,7 +160,7 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	x.run(c.stack.Run)
 	x.run(c.node.Run)
 	c.echo(t, 80)
-	p.a.cfg.Report = c.cfg.Report
+	p.a.cfg.Peers = c.cfg.Peers
 	p.a.cfg.Services[0].Policy = handTo("c")
 	p.reconfigure(p.a)
 	p.await("a hands connections to a host that came later", func() bool { return servedAt(p, p.a, "c") })

@@ -66,7 +66,7 @@ func TestListenWithoutARouter(t *testing.T) {
 	ln, err := node.Listen(node.Config{
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
 		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
-		Report:   []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
+		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
 		NoPin:    true,
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
 	})
@@ -75,7 +75,7 @@ func TestListenWithoutARouter(t *testing.T) {
 	require.NoError(t, err)
 	m := ln.Member()
 	require.Nil(t, m.Node())
-	require.Error(t, m.Ready(t.Context()))
+	require.Error(t, m.WaitReady(t.Context()))
 	c, err := ln.Accept()
 	require.NoError(t, err)
 	require.IsType(t, new(net.TCPConn), c)

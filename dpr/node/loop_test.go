@@ -375,7 +375,7 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 func TestMoveFollowsTakeovers(t *testing.T) {
 	var moves sync.Map
 	move := func(ctx context.Context, a netip.Addr) error { moves.Store(a, ctx); return nil }
-	inScene(t, func(c *Config) { c.Move = move }, func(t *testing.T, s *scene) {
+	inScene(t, func(c *Config) { c.MoveAddr = move }, func(t *testing.T, s *scene) {
 		s.takeOver(t)
 		moving, _ := moves.Load(missing)
 		require.NoError(t, moving.(context.Context).Err())
@@ -388,7 +388,7 @@ func TestMoveFollowsTakeovers(t *testing.T) {
 // A host that still answers at one address is taken over only if it has evidently lost its node address. All
 // addresses are probed at once.
 func TestHostThatKeepsAnAddress(t *testing.T) {
-	inScene(t, func(c *Config) { c.Move = func(context.Context, netip.Addr) error { return nil } }, func(t *testing.T, s *scene) {
+	inScene(t, func(c *Config) { c.MoveAddr = func(context.Context, netip.Addr) error { return nil } }, func(t *testing.T, s *scene) {
 		s.with(func(s *sceneState) { s.occupied = []netip.Addr{missing} })
 		for node, there := range map[string]bool{"192.0.2.3": false, "192.0.2.2": true, "203.0.113.2": true} {
 			began := time.Now()

@@ -187,7 +187,7 @@ func (m *machine) config() node.Config {
 		Logger:   slog.New(slog.NewTextHandler(&m.log, nil)).With("on", m.name()),
 	}
 	for _, o := range m.machines {
-		c.Report = append(c.Report, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort))
+		c.Peers = append(c.Peers, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort))
 	}
 	if m.configure != nil {
 		m.configure(m, &c)
@@ -201,7 +201,7 @@ func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "greet only", http.StatusTeapot)
 		return
 	}
-	fmt.Fprintf(w, "%q", m.name()+" greets "+node.Caller(r))
+	fmt.Fprintf(w, "%q", m.name()+" greets "+node.CallerID(r))
 }
 
 // stopRouter ends the router, if there is one.

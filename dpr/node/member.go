@@ -51,7 +51,7 @@ type Member struct {
 // Config.TUN when it has no more use for it, and so does Join if it fails.
 //
 // A router needs Linux, and root or the capabilities listed at [Open]. If none can run, or it fails later,
-// the host serves alone, and Config.Logger gets one line that says why. [Member.Ready] tells that, too.
+// the host serves alone, and Config.Logger gets one line that says why. [Member.WaitReady] tells that, too.
 //
 // A host has room for one router. If another program has it, such as the one that this one replaces, the
 // host serves alone until that router ends; the member then starts its own at once. If another process
@@ -220,12 +220,12 @@ func (m *Member) Node() *Node {
 	return m.node
 }
 
-// Ready waits until the router has heard its peers and shares connections with them, which takes two report
+// WaitReady waits until the router has heard its peers and shares connections with them, which takes two report
 // periods. If the host serves alone for good, Ready returns the reason. If ctx is done first, the error
 // wraps ctx's, and also what the member waits for: [ErrRouterRunning], or the error about a port that is taken.
 //
 // Listeners work before that. So a program that replaces another tells it to stop first, and then calls Ready.
-func (m *Member) Ready(ctx context.Context) error {
+func (m *Member) WaitReady(ctx context.Context) error {
 	for {
 		m.mu.Lock()
 		n, why := m.node, m.why
@@ -293,7 +293,7 @@ func (m *Member) retire(ctx context.Context, n *Node) {
 	if ctx.Err() != nil {
 		return
 	}
-	n.Drain(TakeNothing)
+	n.Drain(StopServing)
 	// A listener that closes resets the connections in its queue, so first none must be on their way here.
 	if m.hasListeners() && !sleep(ctx, joinPeriods*m.cfg.Period) {
 		return
@@ -306,7 +306,7 @@ func (m *Member) retire(ctx context.Context, n *Node) {
 		}
 	}
 	// As long as clients that dial this host are redirected, some connection will need the router.
-	n.Drain(TakeNothing | HandNothing)
+	n.Drain(StopServing | StopRedirecting)
 	for began := time.Now(); sleep(ctx, drainedEvery) && n.redirects(); {
 		if time.Since(began) >= lastWords && n.connectionsSurvive(m.hasSuccessor(n)) {
 			return

@@ -87,14 +87,14 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 		m := ln.Member()
 		t.Cleanup(func() { require.NoError(t, m.Close()) })
 		b.serveOn(t, ln)
-		require.NoError(t, m.Ready(limited(t, limit)))
+		require.NoError(t, m.WaitReady(limited(t, limit)))
 		served, entered := servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "a")
 
 		require.NoError(t, ln.Close())
 		require.Equal(t, "a", mustDialOnce(t, w, b.at(port)), "its own clients are redirected")
 		awaitServer(t, w.client, a.at(port))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)), "the peer is told")
-		require.ErrorIs(t, m.Ready(t.Context()), net.ErrClosed)
+		require.ErrorIs(t, m.WaitReady(t.Context()), net.ErrClosed)
 		for _, c := range []*conn{served, entered} {
 			for range 5 {
 				time.Sleep(period)
@@ -141,7 +141,7 @@ func TestListenersCloseSeparately(t *testing.T) {
 		listen(service)
 		tls := listen("tls")
 		quic := on(t, b, func() (net.PacketConn, error) { return m.ListenPacket("quic") })
-		require.NoError(t, m.Ready(limited(t, limit)))
+		require.NoError(t, m.WaitReady(limited(t, limit)))
 		old := servedBy(t, w.client, a.at(tlsPort), "b")
 		require.Equal(t, "b", mustDialOnce(t, w, b.at(tlsPort)))
 		healthy := func(service string) bool { return m.Node().Status().Services[service].Healthy }
@@ -176,14 +176,14 @@ func TestMemberOutlivesRouters(t *testing.T) {
 		m := a.join(t, cfg)
 		a.serveOn(t, on(t, a, func() (*node.Listener, error) { return m.Listen(service) }))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
-		err := m.Ready(limited(t, period))
+		err := m.WaitReady(limited(t, period))
 		require.ErrorIs(t, err, node.ErrRouterRunning)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Nil(t, m.Node())
 		require.Equal(t, 1, strings.Count(log.String(), "starts its own when the other one ends"), log.String())
 
 		require.NoError(t, first.Close())
-		require.NoError(t, m.Ready(limited(t, limit)))
+		require.NoError(t, m.WaitReady(limited(t, limit)))
 
 		if cfg.TUN != nil {
 			require.NoError(t, cfg.TUN.Close())
@@ -192,7 +192,7 @@ func TestMemberOutlivesRouters(t *testing.T) {
 		}
 		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
 		require.Nil(t, m.Node(), "a failed node would still report that it is up")
-		require.ErrorContains(t, m.Ready(t.Context()), "restart the program")
+		require.ErrorContains(t, m.WaitReady(t.Context()), "restart the program")
 		require.Equal(t, 1, strings.Count(log.String(), "restart the program"), log.String())
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
 		require.NoError(t, m.Shutdown(limited(t, limit)))

@@ -25,7 +25,7 @@ func TestNewRefuses(t *testing.T) {
 		"no listener": {func(_ *node.Config, h *node.Host) { h.Listener = nil }, "Host.Listener is nil"},
 		"no dial":     {func(_ *node.Config, h *node.Host) { h.Dial = nil }, "Host.Dial is nil"},
 		"no transport": {func(c *node.Config, _ *node.Host) {
-			c.Report = nil
+			c.Peers = nil
 			c.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 		}, "Transport returned nil"},
 		"policy": {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},

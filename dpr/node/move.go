@@ -8,10 +8,10 @@ import (
 	"time"
 )
 
-// moveAgain is the time after which a failed call of Config.Move is repeated.
+// moveAgain is the time after which a failed call of Config.MoveAddr is repeated.
 const moveAgain = 5 * time.Second
 
-// A mover calls Config.Move for the addresses that should lead to this host.
+// A mover calls Config.MoveAddr for the addresses that should lead to this host.
 type mover struct {
 	cfg     *Config
 	cancel  map[netip.Addr]context.CancelFunc
@@ -24,7 +24,7 @@ func newMover(cfg *Config) *mover {
 
 // want starts to move the addresses that are new in the list, and stops moving those that have left it.
 func (m *mover) want(ctx context.Context, addrs []netip.Addr) {
-	if m.cfg.Move == nil {
+	if m.cfg.MoveAddr == nil {
 		return
 	}
 	for a, cancel := range m.cancel {
@@ -42,10 +42,10 @@ func (m *mover) want(ctx context.Context, addrs []netip.Addr) {
 	}
 }
 
-// move calls Config.Move until it succeeds.
+// move calls Config.MoveAddr until it succeeds.
 func (m *mover) move(ctx context.Context, a netip.Addr) {
 	for ctx.Err() == nil {
-		err := m.cfg.Move(ctx, a)
+		err := m.cfg.MoveAddr(ctx, a)
 		if err == nil || ctx.Err() != nil {
 			return
 		}

@@ -119,7 +119,7 @@ func (c *Config) logSync(was, p *cluster.Peer) {
 	}
 }
 
-// expectedWithin is how soon after startup each peer in Config.Report should have reported.
+// expectedWithin is how soon after startup each peer in Config.Peers should have reported.
 const expectedWithin = 10 * time.Second
 
 // missPeers logs the peers that have not reported since startup.

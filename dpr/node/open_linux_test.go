@@ -88,7 +88,7 @@ func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
 	h, cfg := addBareHost(t, emptyLab(t), "a"), linuxAt("192.0.2.1").cfg
 	cfg.Pin, cfg.NoPin = bpfFolder(t), false
 	limit, sites := time.Duration(0), ""
-	guard := func() error { limit += time.Hour; return Guard(cfg, limit) }
+	guard := func() error { limit += time.Hour; return SuppressResets(cfg, limit) }
 	for in := range lab.Injections(t) {
 		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|bpf\.setEndpoints`).MatchString(in.Site) {
 			require.ErrorIs(t, h.inject(in, guard), in.Err(), in.Site)
@@ -151,10 +151,10 @@ func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
 	require.ErrorIs(t, cfg.retire(away), syscall.EADDRINUSE, "a node is still running")
 	cfg.Addr = at.Addr().Prev()
 	require.ErrorContains(t, cfg.retire(away), "ID is empty")
-	cfg.ID, cfg.Report = "a", addrPorts("127.0.60.1:9", "255.255.255.255:9")
+	cfg.ID, cfg.Peers = "a", addrPorts("127.0.60.1:9", "255.255.255.255:9")
 	require.NoError(t, cfg.retire(nil), "without a key it can have no peers but those that it lists")
 	require.ErrorContains(t, cfg.retire(away), "away")
-	cfg.Report = append(cfg.Report, at)
+	cfg.Peers = append(cfg.Peers, at)
 	require.NoError(t, cfg.retire(away), "one is enough, and its ID need not be known")
 	require.Equal(t, "a"+askLeave, <-heard)
 	require.NoError(t, <-ended)

@@ -59,7 +59,7 @@ func (r role) addFaultServices(cfg *node.Config) {
 		node.Service{Name: "peer-udp", Proto: dpr.UDP, Port: peerUDPPort, Policy: r.policy(), Check: believed},
 		node.Service{Name: "backend-udp", Proto: dpr.UDP, Port: backendUDPPort, Policy: sendTo("n"), Check: believed})
 	cfg.Timeouts.Closed = time.Second
-	cfg.Servers = []node.Server{{ID: "n", Services: map[string][]netip.AddrPort{
+	cfg.NATBackends = []node.NATBackend{{ID: "n", Services: map[string][]netip.AddrPort{
 		"backend":     {netip.AddrPortFrom(r.Backend, plainPort(backendPort))},
 		"backend-udp": {netip.AddrPortFrom(r.Backend, plainPort(backendUDPPort))},
 	}}}

@@ -40,7 +40,7 @@ func (n *Node) takeSamples(now time.Time) {
 			continue
 		}
 		keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).Add)
-		for _, server := range current.Servers {
+		for _, server := range current.NATBackends {
 			if len(server.Services[s.Name]) > 0 {
 				keep(serverKey{server.ID, s.Name}, (*eligibility.OutlierDetector).Add)
 			}

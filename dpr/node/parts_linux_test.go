@@ -17,13 +17,13 @@ import (
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
-	require.ErrorContains(t, Guard(cfg, 0), "Guard without pin")
+	require.ErrorContains(t, SuppressResets(cfg, 0), "Guard without pin")
 	require.ErrorContains(t, Remove(Config{}), "Addr is missing")
-	cfg.Report = nil
-	for want, cfg := range map[string]Config{"Addr is missing": {}, "Report is empty": cfg} {
+	cfg.Peers = nil
+	for want, cfg := range map[string]Config{"Addr is missing": {}, "Peers is empty": cfg} {
 		_, err := Open(cfg)
 		require.ErrorContains(t, err, want)
-		require.ErrorContains(t, Guard(cfg, 0), want)
+		require.ErrorContains(t, SuppressResets(cfg, 0), want)
 	}
 	require.Empty(t, remedy(io.EOF))
 	require.Contains(t, network.Prefixes(), netip.MustParsePrefix("127.0.0.1/8"))

@@ -66,7 +66,7 @@ func TestKernelErrorsAreReported(t *testing.T) {
 		k.failing = "answer"
 		require.ErrorContains(t, n.runLoop(ended), "answer failed")
 		status := n.Status()
-		require.Equal(t, []uint64{7, 1}, []uint64{status.Capture.Held, status.Tunnel.Sent})
+		require.Equal(t, []uint64{7, 1}, []uint64{status.DatapathStats.Held, status.Tunnel.Sent})
 		require.Len(t, status.Tunnel.Dropped, int(gue.NumReasons)-1)
 	})
 }
@@ -82,18 +82,18 @@ func TestDefaultsOfAHost(t *testing.T) {
 		return new(loadinfo.Broadcaster), nil
 	}
 	require.ErrorContains(t, cfg.Validate(), "give only one")
-	cfg.Report = nil
+	cfg.Peers = nil
 	require.NoError(t, cfg.Validate())
 	n := new(stub).nodeWith(t, cfg)
 	n.host.Reports = nil
 	at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
-	require.Equal(t, n.Hash(dpr.TCP, at[0], at[1]), n.Hash(0, at[0], at[1]))
+	require.Equal(t, n.HashFlow(dpr.TCP, at[0], at[1]), n.HashFlow(0, at[0], at[1]))
 	require.Equal(t, 10*time.Second, cfg.patience())
 	require.Len(t, n.Status().Tunnel.Dropped, int(gue.NumReasons)-1, "all reasons are listed")
 	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
 	cfg = n.cfg
 	require.NoError(t, n.Reconfigure(cfg), "and its own targets")
-	cfg.Transport, cfg.Report = nil, smallConfig().Report
+	cfg.Transport, cfg.Peers = nil, smallConfig().Peers
 	require.ErrorContains(t, n.Reconfigure(cfg), "from custom to broadcast")
 	n.cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, io.EOF }
 	require.ErrorIs(t, n.equip(n.current.Load()), io.EOF)
@@ -208,16 +208,16 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 			require.Len(t, next.former, min(i, 1))
 			require.Contains(t, next.dialled(), own[0])
 		}
-		old.Servers = []Server{{ID: "b"}, {ID: "idle"}}
-		require.Empty(t, n.usage.goneServers(old, old.Servers))
-		require.Equal(t, old.Servers[1:], old.plain(n.wiring.peers))
+		old.NATBackends = []NATBackend{{ID: "b"}, {ID: "idle"}}
+		require.Empty(t, n.usage.goneServers(old, old.NATBackends))
+		require.Equal(t, old.NATBackends[1:], old.plain(n.wiring.peers))
 		next, _ := n.usage.successor(old, n.cfg)
-		require.Equal(t, old.Servers[:1], next.gone)
-		next.gone = old.Servers
+		require.Equal(t, old.NATBackends[:1], next.gone)
+		next.gone = old.NATBackends
 		n.current.Store(next)
 		n.dropUnused()
 		kept := n.current.Load()
-		require.Equal(t, old.Servers[:1], kept.gone)
+		require.Equal(t, old.NATBackends[:1], kept.gone)
 		n.dropUnused()
 		require.Same(t, kept, n.current.Load())
 	})

@@ -71,7 +71,7 @@ func (n *Node) measure(s *setup, peers map[string]loadinfo.Member) map[string]wa
 		noRelay := shares || !n.prober.canRelay(id)
 		switch {
 		case by == dpr.NoPath:
-		case s.Path == dpr.NoPath && n.prober.canRelay(id) && n.handshakes.NeedsRelay(id, time.Now()):
+		case s.ForwardingMode == dpr.NoPath && n.prober.canRelay(id) && n.handshakes.NeedsRelay(id, time.Now()):
 			by = dpr.TunnelSymmetric
 		case shares:
 			by = max(by, dpr.Tunnel)

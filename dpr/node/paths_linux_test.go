@@ -138,7 +138,7 @@ func (h *host) awaitWay(t *testing.T, peer string, way dpr.ForwardingMode) {
 // reaches reports whether the host reaches a peer by that way.
 func (h *host) reaches(peer string, way dpr.ForwardingMode) bool {
 	paths := h.node.Status().Paths[peer]
-	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.Path) bool { return !p.OK || p.Mode != way })
+	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.PathStatus) bool { return !p.OK || p.Mode != way })
 }
 
 // servedOver returns a connection to the host that the peer serves, opened while both used the given way

@@ -48,7 +48,7 @@ func (n *Node) addStandings(r *tracking.Constraints, s *Service, hosts []eligibi
 		switch {
 		case hosts[i].Local:
 			r.LocalExcluded = verdicts[i].NoFallback
-		case v.drain&HandNothing != 0:
+		case v.drain&StopRedirecting != 0:
 			continue
 		default:
 			c.ID = hosts[i].ID

@@ -247,7 +247,7 @@ func TestPersistenceYields(t *testing.T) {
 		second := c.visit()
 		c.expect(strings.ReplaceAll(first, "b", "[ac]"), second, "while b is unhealthy")
 		checks.fail("")
-		c.machines[2].node.Drain(node.TakeNothing)
+		c.machines[2].node.Drain(node.StopServing)
 		time.Sleep(time.Second / 10)
 		c.expect(strings.ReplaceAll(second, "c", "[ab]"), c.visit(), "while c drains")
 	})

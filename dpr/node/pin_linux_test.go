@@ -134,9 +134,9 @@ func TestOpenConnectionKeepsThePins(t *testing.T) {
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 	_, err := c.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)
-	require.ErrorIs(t, remove(p.a), node.ErrPeersNotTold)
+	require.ErrorIs(t, remove(p.a), node.ErrNoPeerNotified)
 	p.requireNothingLeft(t)
-	require.ErrorIs(t, remove(p.a), node.ErrPeersNotTold, "it tries although nothing is pinned")
+	require.ErrorIs(t, remove(p.a), node.ErrNoPeerNotified, "it tries although nothing is pinned")
 	p.reopen(t, p.a, p.b)
 	p.requireAsNew(t)
 }

@@ -16,9 +16,9 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
-// A Path is the result of probing the route that a client's packets take: to a peer, and back from the
+// A PathStatus is the result of probing the route that a client's packets take: to a peer, and back from the
 // dialled address. Services with the same address share their probes.
-type Path struct {
+type PathStatus struct {
 	// Service is the name of the service.
 	Service string
 	// Frontend is its endpoint, at one of this host's addresses.
@@ -67,12 +67,12 @@ type pathKey struct {
 type target struct {
 	key      pathKey
 	peer     dpr.PeerID
-	services []Path     // those that take it; probes go to the port of the first, which filters between the hosts admit
-	from     netip.Addr // the probes' source, an address of this host
-	tag      uint32     // see tagOf
-	shared   bool       // the peer has the frontend, too
-	away     bool       // the peer is silent, so lost probes are expected
-	unused   bool       // the peer has had no flows of this host lately
+	services []PathStatus // those that take it; probes go to the port of the first, which filters between the hosts admit
+	from     netip.Addr   // the probes' source, an address of this host
+	tag      uint32       // see tagOf
+	shared   bool         // the peer has the frontend, too
+	away     bool         // the peer is silent, so lost probes are expected
+	unused   bool         // the peer has had no flows of this host lately
 }
 
 // A path is the state of probing one peer for one frontend. Probes test the way in use, all better ones, and the
@@ -145,7 +145,7 @@ func newProber(carries, check bool, fixed dpr.ForwardingMode) *prober {
 
 // A result is what others may know about a path.
 type result struct {
-	Path
+	PathStatus
 	mtu     int  // of Way, including tunnel headers
 	settled bool // it is not just untried
 	relays  bool
@@ -383,13 +383,13 @@ func (p *prober) canRelay(peer string) bool {
 }
 
 // all returns each peer's paths, sorted.
-func (p *prober) all() map[string][]Path {
-	list := make(map[string][]Path)
+func (p *prober) all() map[string][]PathStatus {
+	list := make(map[string][]PathStatus)
 	for peer, results := range *p.results.Load() {
 		for _, r := range results {
-			list[peer] = append(list[peer], r.Path)
+			list[peer] = append(list[peer], r.PathStatus)
 		}
-		slices.SortFunc(list[peer], func(a, b Path) int {
+		slices.SortFunc(list[peer], func(a, b PathStatus) int {
 			return cmp.Or(strings.Compare(a.Service, b.Service), a.Frontend.Compare(b.Frontend))
 		})
 	}

@@ -14,7 +14,7 @@ import (
 // awaitPath waits until the host's path to a peer has the given state and reason.
 func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 	t.Helper()
-	var paths []node.Path
+	var paths []node.PathStatus
 	eventually(t, "the path is as it should be", func() bool {
 		paths = h.node.Status().Paths[peer]
 		return len(paths) == 1 && paths[0].OK == ok && strings.Contains(paths[0].Why, why)

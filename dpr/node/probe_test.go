@@ -29,7 +29,7 @@ func probed(peers ...string) *prober {
 func pathsTo(away bool, peers ...string) (list []target) {
 	web := netip.MustParseAddrPort("192.0.2.1:80")
 	for _, peer := range peers {
-		list = append(list, target{key: pathKey{peer, web.Addr()}, services: []Path{{Service: "web", Frontend: web}}, from: web.Addr(), away: away})
+		list = append(list, target{key: pathKey{peer, web.Addr()}, services: []PathStatus{{Service: "web", Frontend: web}}, from: web.Addr(), away: away})
 	}
 	return list
 }
@@ -328,7 +328,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		l.prober.publish()
-		require.Equal(t, map[string][]Path{"b": {
+		require.Equal(t, map[string][]PathStatus{"b": {
 			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, ""}, {"web", at[0], true, dpr.L2, ""}, {"web", at[1], true, dpr.L2, ""},
 		}}, n.Status().Paths)
 		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)

@@ -18,16 +18,16 @@ import (
 // People read a status in words, and programs read it as JSON.
 func TestStatusIsReadable(t *testing.T) {
 	text, err := json.Marshal(&node.Status{
-		ID:        "a \"b\"\x01",
-		State:     loadinfo.Draining,
-		Drain:     node.TakeNothing,
-		Members:   []loadinfo.Member{{ID: "b", Node: netip.MustParseAddrPort("10.0.0.2:6080"), Age: 394335564}},
-		Servers:   []node.ServerStatus{{}},
-		Engine:    dpr.Stats{Flows: map[dpr.FlowState]int{dpr.Established: 3}},
-		Takeovers: []node.Takeover{{}},
-		Capture:   node.CaptureStats{Missing: []string{"eth1"}},
-		MTU:       map[string]int{"b": 1456},
-		Paths:     map[string][]node.Path{"b": {{}}},
+		ID:            "a \"b\"\x01",
+		State:         loadinfo.Draining,
+		Drain:         node.StopServing,
+		Members:       []loadinfo.Member{{ID: "b", Node: netip.MustParseAddrPort("10.0.0.2:6080"), Age: 394335564}},
+		NATBackends:   []node.NATBackendStatus{{}},
+		Engine:        dpr.Stats{Flows: map[dpr.FlowState]int{dpr.Established: 3}},
+		Takeovers:     []node.Takeover{{}},
+		DatapathStats: node.DatapathStats{Missing: []string{"eth1"}},
+		MTU:           map[string]int{"b": 1456},
+		Paths:         map[string][]node.PathStatus{"b": {{}}},
 	})
 	require.NoError(t, err)
 	var said struct {

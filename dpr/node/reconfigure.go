@@ -17,7 +17,7 @@ import (
 // it returns, new connections follow the new configuration. On an error the old one stays fully in
 // effect. It fails after Run has returned.
 //
-// Services and Servers can be added, removed and changed. Report, ReportNames, AcceptUnlisted, Keys, Weight,
+// Services and Servers can be added, removed and changed. Report, PeerNames, AcceptUnlisted, Keys, Weight,
 // AliasPrefixes and Timeouts can change, too. Logger and Resources are ignored. Any other change is an error that names
 // the field. The Drain setting is kept. A custom Transport keeps running, with the new Keys.
 //
@@ -71,10 +71,10 @@ func (c Config) Validate() error {
 		return err
 	}
 	switch {
-	case len(c.Report)+len(c.ReportNames) == 0 && c.Transport == nil:
-		return fmt.Errorf("node: %w", setting.Errorf("Report", "is empty: give the peers' addresses, or a broadcast address"))
-	case len(c.Report)+len(c.ReportNames) > 0 && c.Transport != nil:
-		return fmt.Errorf("node: %w", setting.Errorf("Report", "and a transport are both set: give only one"))
+	case len(c.Peers)+len(c.PeerNames) == 0 && c.Transport == nil:
+		return fmt.Errorf("node: %w", setting.Errorf("Peers", "is empty: give the peers' addresses, or a broadcast address"))
+	case len(c.Peers)+len(c.PeerNames) > 0 && c.Transport != nil:
+		return fmt.Errorf("node: %w", setting.Errorf("Peers", "and a transport are both set: give only one"))
 	}
 	s := &setup{Config: c}
 	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
@@ -99,7 +99,7 @@ func (c *Config) follows(old *Config) error {
 		{"Interfaces", old.Interfaces, c.Interfaces},
 		{"Period", old.Period, c.Period},
 		{"Datapath", old.Datapath, c.Datapath},
-		{"Path", old.Path, c.Path},
+		{"ForwardingMode", old.ForwardingMode, c.ForwardingMode},
 		{"NoPathCheck", old.NoPathCheck, c.NoPathCheck},
 		{"Pin", old.Pin, c.Pin},
 		{"NoTakeover", old.NoTakeover, c.NoTakeover},
@@ -208,7 +208,7 @@ func (n *Node) dropUnused() {
 		return
 	}
 	n.engine.Tick(time.Now()) // updates its connection counts
-	next := &setup{Config: old.Config, gone: n.usage.goneServers(old, old.Servers)}
+	next := &setup{Config: old.Config, gone: n.usage.goneServers(old, old.NATBackends)}
 	for _, was := range old.former {
 		if n.usage.busy(was.Name) {
 			next.former = append(next.former, was)

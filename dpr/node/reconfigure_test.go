@@ -88,7 +88,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")},
 	}
 	for n := range hosts {
-		c.cfg.Report = append(c.cfg.Report, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082))
+		c.cfg.Peers = append(c.cfg.Peers, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082))
 	}
 	c.memoryHost = &memoryHost{stack: stack}
 	ln, err := stack.Listen(gue.Port)
@@ -269,7 +269,7 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		"weight of a service": {func(c *changing) { c.cfg.Services[0].Weight = new(7) }, false},
 		"timeouts":            {func(c *changing) { c.cfg.Timeouts.Established = time.Hour }, false},
 		"reports": {func(c *changing) {
-			c.cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
+			c.cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
 		}, false},
 		"a key comes":   {func(c *changing) { c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: 2, Secret: make([]byte, 16)}) }, false},
 		"alias allowed": {func(c *changing) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
@@ -323,7 +323,7 @@ func TestReconfigureRefuses(t *testing.T) {
 		"Pin cannot change from /sys/fs/bpf/carom to /x": func(c *node.Config) { c.Pin = "/x" },
 		"MaxFlows cannot change from 0 to 9":             func(c *node.Config) { c.MaxFlows = 9 },
 		"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
-		"Report is empty":                                func(c *node.Config) { c.Report = nil },
+		"Peers is empty":                                 func(c *node.Config) { c.Peers = nil },
 		"cannot be turned on or off":                     func(c *node.Config) { c.Keys = nil },
 		"from key 1 to key 2 in one step":                func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },
 		"add the new key after the old one":              func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
@@ -367,7 +367,7 @@ func TestReconfigureIsAllOrNothing(t *testing.T) {
 func TestReconfigureTellsTheCluster(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
-	p.b.node.Drain(node.TakeNothing)
+	p.b.node.Drain(node.StopServing)
 	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
 	p.reconfigure(p.b)
 	require.Equal(t, loadinfo.Draining, p.b.node.State())
@@ -437,7 +437,7 @@ func TestServerWithoutARouter(t *testing.T) {
 	t.Cleanup(running.Wait)
 	plain.echo(t, at.Port())
 	p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: handTo("s")}}
-	p.a.cfg.Servers = []node.Server{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
+	p.a.cfg.NATBackends = []node.NATBackend{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
 	p.reconfigure(p.a)
 	p.await("s serves", func() bool { return p.connect(p.a.addrs[0], 80).served == "s" })
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// ErrPeersNotTold is in the error of a [Remove] that has done its work on this host, but has reached no peer.
-var ErrPeersNotTold = errors.New("node: no other host has been told that this one is retired")
+// ErrNoPeerNotified is in the error of a [Remove] that has done its work on this host, but has reached no peer.
+var ErrNoPeerNotified = errors.New("node: no other host has been told that this one is retired")
 
 // Remove retires this host: it tells the cluster that the host has left for good, and removes what stopped
 // nodes have left in its kernel; see Config.Pin. Pass the node's configuration. No peer takes over the
@@ -35,7 +35,7 @@ var ErrPeersNotTold = errors.New("node: no other host has been told that this on
 // The connections that need what is removed end: Remove resets them here, and the peers do the same.
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
-// Config.Report and those that are pinned. One that is told tells the others. That takes a few seconds, and
+// Config.Peers and those that are pinned. One that is told tells the others. That takes a few seconds, and
 // up to 40 if peers do not answer.
 //
 // Remove needs the privileges of [Open], and fails while a node is running.
@@ -54,7 +54,7 @@ func Remove(cfg Config) error {
 		return err
 	}
 	return fmt.Errorf("%w: if the cluster has other hosts, make one of them forget this one (\"carom forget %s\"), or they may take over its addresses: %w",
-		ErrPeersNotTold, cfg.ID, untold)
+		ErrNoPeerNotified, cfg.ID, untold)
 }
 
 // retire tells the peers that this host has left for good. They cannot find that out, since its kernel

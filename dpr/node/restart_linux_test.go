@@ -60,8 +60,8 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		configs := w.openPinned(t, map[string]string{"a": "b"}, func(c *node.Config) { c.Timeouts.Established = timeout })
 		old := servedBy(t, w.client, a.at(port), "b")
 		b.stop()
-		if asked := a.node.Status().Confirm.Asked; fault {
-			eventually(t, "a queries b in vain", func() bool { return a.node.Status().Confirm.Asked > asked })
+		if asked := a.node.Status().FlowQueries.Sent; fault {
+			eventually(t, "a queries b in vain", func() bool { return a.node.Status().FlowQueries.Sent > asked })
 			<-time.After(outage) // this is the fault, and nothing is waited for
 		}
 		b.open(t, configs[b])
@@ -72,7 +72,7 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		for range 20 {
 			require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
 		}
-		eventually(t, "only one flow is left", func() bool { return a.node.Needs().Enters == 1 && a.flows(dpr.Closing) == 0 })
+		eventually(t, "only one flow is left", func() bool { return a.node.Status().Conns.Redirected == 1 && a.flows(dpr.Closing) == 0 })
 		eventually(t, "it has been idle for longer than the timeout", func() bool {
 			return time.Duration(idle.info(t).Last_data_sent)*time.Millisecond > timeout+3*time.Second
 		})
@@ -158,7 +158,7 @@ func TestRetiredHostsHaveNoVote(t *testing.T) {
 			h := w.hosts[name]
 			h.stop()
 			err := h.Do(func() error { return node.Remove(configs[h]) })
-			if name == retired[0] || !errors.Is(err, node.ErrPeersNotTold) { // those before it cannot be told
+			if name == retired[0] || !errors.Is(err, node.ErrNoPeerNotified) { // those before it cannot be told
 				require.NoError(t, err)
 			}
 		}

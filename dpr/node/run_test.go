@@ -90,14 +90,14 @@ func (s *spy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return nil }
 func TestWhatPoliciesSee(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		policy, cfg := new(spy), n.current.Load()
-		cfg.Services[0].Policy, cfg.Servers = policy, []Server{webServer("s", "192.0.2.9:80")}
+		cfg.Services[0].Policy, cfg.NATBackends = policy, []NATBackend{webServer("s", "192.0.2.9:80")}
 		n.choose(time.Now())
 		require.Nil(t, policy.last, "a host that is joining serves its own clients")
 		n.setState(loadinfo.Up)
-		for _, drain := range []Drain{HandNothing, TakeNothing, 0} {
+		for _, drain := range []Drain{StopRedirecting, StopServing, 0} {
 			n.Drain(drain)
 			n.choose(time.Now())
-			require.Equal(t, drain == HandNothing, policy.last == nil)
+			require.Equal(t, drain == StopRedirecting, policy.last == nil)
 		}
 		usable := func() bool {
 			require.NoError(t, n.replace(cfg, cfg))
@@ -129,8 +129,8 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 		require.NotNil(t, reports.keys)
 		cfg.Services[0].Proto = dpr.UDP
 		require.ErrorContains(t, n.Reconfigure(cfg), "give it another name")
-		cfg.Report = nil
-		require.ErrorContains(t, n.Reconfigure(cfg), "Report is empty")
+		cfg.Peers = nil
+		require.ErrorContains(t, n.Reconfigure(cfg), "Peers is empty")
 	})
 }
 

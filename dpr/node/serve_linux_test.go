@@ -322,8 +322,8 @@ func TestBoundServers(t *testing.T) {
 		c := servedBy(t, w.client, a.at(onHost.stream), "b")
 		c.upload(t, mebibyte)
 		c.download(t, mebibyte)
-		before := a.node.Status().Capture.Offloaded
+		before := a.node.Status().DatapathStats.Offloaded
 		eventually(t, "datagrams", func() bool { return echoes(t, w.client, a.at(onHost.datagram), 1000) })
-		require.Greater(t, a.node.Status().Capture.Offloaded, before, "b has answered")
+		require.Greater(t, a.node.Status().DatapathStats.Offloaded, before, "b has answered")
 	})
 }

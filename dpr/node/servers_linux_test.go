@@ -43,7 +43,7 @@ func plainIn(t *testing.T, in *world) *plainWorld {
 	for i := range w.cfg.Services {
 		w.cfg.Services[i].Check = w.check
 	}
-	w.cfg.Servers = []node.Server{w.server()}
+	w.cfg.NATBackends = []node.NATBackend{w.server()}
 	w.a.open(t, w.cfg)
 	return w
 }
@@ -66,8 +66,8 @@ func downIf(down *atomic.Bool) health.Check {
 	}
 }
 
-func (w *plainWorld) server() node.Server {
-	s := node.Server{ID: "b", Services: make(map[string][]netip.AddrPort)}
+func (w *plainWorld) server() node.NATBackend {
+	s := node.NATBackend{ID: "b", Services: make(map[string][]netip.AddrPort)}
 	for _, service := range onHost.services(w.a) {
 		for _, dialled := range service.Addrs {
 			at := w.b.Addr4()
@@ -123,9 +123,9 @@ func TestPlainServerIsDown(t *testing.T) {
 	t.Parallel()
 	w := newPlainWorld(t, false)
 	at, name := w.a.at(onHost.stream), onHost.services(w.a)[0].Name
-	status := func() node.ServerService { return w.a.node.Status().Servers[0].Services[name] }
+	status := func() node.NATBackendService { return w.a.node.Status().NATBackends[0].Services[name] }
 	open := servedBy(t, w.client, at, "b")
-	require.Equal(t, node.ServerService{
+	require.Equal(t, node.NATBackendService{
 		Proto: dpr.TCP, Endpoints: []netip.AddrPort{w.b.at(plainPort(onHost.stream))}, Healthy: true, Conns: 1,
 	}, status())
 	w.down.Store(true)
@@ -140,20 +140,20 @@ func TestPlainServerIsDown(t *testing.T) {
 func TestReconfigureServers(t *testing.T) {
 	t.Parallel()
 	w := newPlainWorld(t, false)
-	at, servers := w.a.at(onHost.stream), w.cfg.Servers
+	at, servers := w.a.at(onHost.stream), w.cfg.NATBackends
 	open := servedBy(t, w.client, at, "b")
-	w.cfg.Servers = nil
+	w.cfg.NATBackends = nil
 	w.reconfigure(t)
 	require.NoError(t, open.echo())
 	require.NoError(t, servedBy(t, w.client, at, "a").echo())
-	require.Len(t, w.a.node.Status().Servers, 1)
-	w.cfg.Servers = servers // back again
+	require.Len(t, w.a.node.Status().NATBackends, 1)
+	w.cfg.NATBackends = servers // back again
 	w.reconfigure(t)
 	require.NoError(t, open.echo())
 	require.NoError(t, servedBy(t, w.client, at, "b").echo())
-	w.cfg.Servers[0].Weight = new(0)
+	w.cfg.NATBackends[0].Weight = new(0)
 	w.reconfigure(t)
 	require.NoError(t, servedBy(t, w.client, at, "a").echo())
-	require.Zero(t, w.a.node.Status().Servers[0].Weight)
+	require.Zero(t, w.a.node.Status().NATBackends[0].Weight)
 	require.NoError(t, open.echo())
 }

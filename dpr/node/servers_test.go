@@ -17,7 +17,7 @@ func TestServerErrors(t *testing.T) {
 		}
 		return m
 	}
-	for want, list := range map[string][]node.Server{
+	for want, list := range map[string][]node.NATBackend{
 		`Servers[0].ID "": give 1 to`:            {{Services: at("192.0.2.3:8080")}},
 		`Servers[0].ID is this host's own`:       {{ID: "a", Services: at("192.0.2.3:8080")}},
 		`Servers[1].ID is used twice`:            {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
@@ -36,13 +36,13 @@ func TestServerErrors(t *testing.T) {
 	} {
 		cfg := node.Config{
 			ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), Services: []node.Service{{Name: "web", Port: 80}},
-			Report: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:6082")}, Servers: list,
+			Peers: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:6082")}, NATBackends: list,
 		}
 		require.ErrorContains(t, cfg.Validate(), want)
 	}
 	cfg := node.Config{
 		ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), Services: []node.Service{{Name: "web", Port: 60000, PortEnd: 62000}},
-		Report: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:6082")}, Servers: []node.Server{{ID: "c", Services: at("192.0.2.3:8080")}},
+		Peers: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:6082")}, NATBackends: []node.NATBackend{{ID: "c", Services: at("192.0.2.3:8080")}},
 	}
 	require.ErrorContains(t, cfg.Validate(), `NAT 61000-65535, the source ports of connections to servers, overlap with service "web": give another range`)
 	cfg.NAT.First = 62001

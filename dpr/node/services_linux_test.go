@@ -70,7 +70,7 @@ func TestDrain(t *testing.T) {
 	w.await(t)
 	local := servedBy(t, w.client, a.at(port), "a")
 
-	a.node.Drain(node.TakeNothing)
+	a.node.Drain(node.StopServing)
 	eventually(t, "b knows", func() bool { return member(b.node, "a").State == loadinfo.Draining })
 	eventually(t, "b keeps its connections", func() bool { // its picker is updated a moment later
 		for range 10 {

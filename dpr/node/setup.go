@@ -17,7 +17,7 @@ type setup struct {
 	// those of current services.
 	former []Service
 	// gone holds removed servers that still have connections.
-	gone []Server
+	gone []NATBackend
 }
 
 // endpoints returns this host's endpoints. Removed ones are included unless a current one covers them.

@@ -91,7 +91,7 @@ func TestReportsAreForOthers(t *testing.T) {
 		"[10.0.0.1:6082]":                 {own},
 		"[10.0.0.255:6082 10.0.0.2:6082]": {netip.MustParseAddrPort("10.0.0.255:6082"), peer},
 	} {
-		c := Config{Addr: own.Addr(), ReportPort: own.Port(), Report: report}
+		c := Config{Addr: own.Addr(), ReportPort: own.Port(), Peers: report}
 		require.Equal(t, want, fmt.Sprint(c.targets()))
 	}
 }

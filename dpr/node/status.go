@@ -29,12 +29,12 @@ type Status struct {
 	Datapath Datapath
 	// Drain is what this host no longer does.
 	Drain Drain
-	// Needs counts the connections that need this host.
-	Needs Needs
+	// Conns counts the connections that need this host.
+	Conns ConnCounts
 	// Members are all hosts that this one knows of, itself included, but not those that were retired.
 	Members []loadinfo.Member
-	// Servers are the hosts that run no node.
-	Servers []ServerStatus
+	// NATBackends are the hosts that run no node.
+	NATBackends []NATBackendStatus
 	// Services holds this host's services, by name.
 	Services map[string]ServiceStatus
 	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
@@ -46,8 +46,8 @@ type Status struct {
 	Reports loadinfo.Stats
 	// Notices counts load notices, and the watches that ask for them.
 	Notices loadinfo.NoticeStats
-	// Confirm counts the questions to serving hosts about their connections.
-	Confirm ConfirmStats
+	// FlowQueries counts the questions to serving hosts about their connections.
+	FlowQueries FlowQueryStats
 	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
 	// now, as with VRRP, are in Floating instead.
 	Lost, Floating []netip.Addr
@@ -69,22 +69,22 @@ type Status struct {
 	NoTakeover string
 	// Aborted counts the connections that this host has reset because their entry host died.
 	Aborted uint64
-	// Capture counts incoming packets before they reach the engine. It is zero if the host does not
+	// DatapathStats counts incoming packets before they reach the engine. It is zero if the host does not
 	// count them, and after Run has returned.
-	Capture CaptureStats
+	DatapathStats DatapathStats
 	// Tunnel counts the packets between the hosts that the kernel does not carry.
 	Tunnel TunnelStats
 	// MTU is the length of the longest packet that fits the tunnel to each peer, in
 	// bytes, by the peer's ID.
 	MTU map[string]int
 	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
-	Paths map[string][]Path
+	Paths map[string][]PathStatus
 }
 
-// CaptureStats counts the packets that the datapath has seen since Open, by what happened to them.
+// DatapathStats counts the packets that the datapath has seen since Open, by what happened to them.
 // A super-frame counts as one packet. The datapath in user space sees only the packets that reach the engine, and
 // leaves NotService, Local, FromPeers, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
-type CaptureStats struct {
+type DatapathStats struct {
 	// NotService packets were not for an endpoint of a service.
 	NotService uint64
 	// Local packets are for a service and stayed with the kernel, which knows their flow.
@@ -162,22 +162,22 @@ type ServiceStatus struct {
 func (n *Node) Status() Status {
 	v := n.view.Load()
 	s := Status{
-		ID:       n.cfg.ID,
-		State:    v.state,
-		Drain:    v.drain,
-		Lost:     v.own.wanted(&n.current.Load().Config),
-		Datapath: n.host.kind,
-		Services: make(map[string]ServiceStatus),
-		Engine:   n.engine.Stats(),
-		Reports:  n.reports.Stats(),
-		Notices:  n.notifier.Stats(),
-		Confirm:  n.confirmer.stats(),
-		Aborted:  n.aborted.Load(),
+		ID:          n.cfg.ID,
+		State:       v.state,
+		Drain:       v.drain,
+		Lost:        v.own.wanted(&n.current.Load().Config),
+		Datapath:    n.host.kind,
+		Services:    make(map[string]ServiceStatus),
+		Engine:      n.engine.Stats(),
+		Reports:     n.reports.Stats(),
+		Notices:     n.notifier.Stats(),
+		FlowQueries: n.confirmer.stats(),
+		Aborted:     n.aborted.Load(),
 	}
 	n.describeCluster(&s, v.cluster)
 	s.separateFloating(n.cfg.Addr)
 	s.describeTargets(&n.current.Load().Config, v.cluster)
-	s.Needs, s.Exclusions = n.Needs(), slices.Clone(v.exclusions)
+	s.Conns, s.Exclusions = n.countConns(), slices.Clone(v.exclusions)
 	s.Paths = n.prober.all()
 	for id, paths := range s.Paths {
 		for i := range paths {
@@ -187,9 +187,9 @@ func (n *Node) Status() Status {
 		}
 	}
 	n.addRuledOut(&s)
-	s.Servers = n.monitor.serverStatus()
+	s.NATBackends = n.monitor.serverStatus()
 	capture, _ := n.host.Datapath.Stats() // the only error is that the host is closed
-	s.Capture = CaptureStats(capture)
+	s.DatapathStats = DatapathStats(capture)
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
 	s.MTU = make(map[string]int, len(v.ways))
 	for id, w := range v.ways {

@@ -141,7 +141,7 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 func (n *Node) shareLink(owner, standby *loadinfo.Member) bool {
 	return slices.ContainsFunc(owner.Frontends, func(a netip.Addr) bool {
 		network := n.host.Network.OnLinkPrefix(a)
-		return n.cfg.Move != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
+		return n.cfg.MoveAddr != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
 	})
 }
 
@@ -182,13 +182,13 @@ func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 		if subnet.Is(a) {
 			a = owner.Node.Addr() // a prefix is routed to its host
 		}
-		return n.cfg.Move == nil && (!n.host.Network.OnLinkPrefix(a).IsValid() || n.host.Network.CheckProxy(a) != nil)
+		return n.cfg.MoveAddr == nil && (!n.host.Network.OnLinkPrefix(a).IsValid() || n.host.Network.CheckProxy(a) != nil)
 	})
 }
 
 // explainNoTakeover says why this host cannot take over although it is to, or returns "".
 func explainNoTakeover(c *Config, link network.Stack) string {
-	if c.NoTakeover || c.Move != nil {
+	if c.NoTakeover || c.MoveAddr != nil {
 		return ""
 	}
 	for _, a := range c.dialled() {

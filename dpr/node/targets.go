@@ -10,16 +10,16 @@ import (
 )
 
 const (
-	// resolveEvery is the time between two lookups of Config.ReportNames.
+	// resolveEvery is the time between two lookups of Config.PeerNames.
 	resolveEvery = 15 * time.Second
 	// resolveTime limits a lookup that a start or a reload waits for.
 	resolveTime = 2 * time.Second
 )
 
-// listed returns Report, and the addresses of ReportNames that a peer can have.
+// listed returns Report, and the addresses of PeerNames that a peer can have.
 func (c *Config) listed() []netip.AddrPort {
-	list := slices.Clip(c.Report)
-	for _, name := range c.ReportNames {
+	list := slices.Clip(c.Peers)
+	for _, name := range c.PeerNames {
 		for _, a := range c.names.Addrs(name) {
 			// A host's own name often leads to a loopback address.
 			if to := netip.AddrPortFrom(a, c.ReportPort); unicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
@@ -50,7 +50,7 @@ func (c *Config) admits(node netip.Addr) bool {
 	return len(c.Keys) > 0 || c.AcceptUnlisted || slices.ContainsFunc(c.listed(), isListed)
 }
 
-// resolve looks up ReportNames, for at most limit.
+// resolve looks up PeerNames, for at most limit.
 func (c *Config) resolve(ctx context.Context, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -58,16 +58,16 @@ func (c *Config) resolve(ctx context.Context, limit time.Duration) {
 	if c.Addr.Unmap().Is4() {
 		family = "ip4"
 	}
-	c.names.Refresh(ctx, family, c.ReportNames, c.Logger)
+	c.names.Refresh(ctx, family, c.PeerNames, c.Logger)
 }
 
-// followNames sends reports to wherever ReportNames lead, until ctx is done.
+// followNames sends reports to wherever PeerNames lead, until ctx is done.
 func (n *Node) followNames(ctx context.Context) (err error) {
 	for ; ctx.Err() == nil && err == nil; pause(ctx, resolveEvery) {
 		n.current.Load().resolve(ctx, resolveEvery)
 		n.mu.Lock()
 		s := n.current.Load()
-		s.names.Keep(s.ReportNames)
+		s.names.Keep(s.PeerNames)
 		err = n.setTargets(s)
 		n.mu.Unlock()
 	}

@@ -23,10 +23,10 @@ func TestWhoIsAdmitted(t *testing.T) {
 		cfg  Config
 		want bool
 	}{
-		"listed":              {Config{Report: list("192.0.2.2")}, true},
-		"listed in IPv6 form": {Config{Report: list("::ffff:192.0.2.2")}, true},
-		"another is listed":   {Config{Report: list("192.0.2.3")}, false},
-		"broadcast":           {Config{Report: list("192.0.2.255")}, false},
+		"listed":              {Config{Peers: list("192.0.2.2")}, true},
+		"listed in IPv6 form": {Config{Peers: list("::ffff:192.0.2.2")}, true},
+		"another is listed":   {Config{Peers: list("192.0.2.3")}, false},
+		"broadcast":           {Config{Peers: list("192.0.2.255")}, false},
 		"with a key":          {Config{Keys: make([]loadinfo.Key, 1)}, true},
 		"in so many words":    {Config{AcceptUnlisted: true}, true},
 	} {
@@ -46,7 +46,7 @@ func TestReportNames(t *testing.T) {
 			return nil, errors.New("no such host")
 		}
 		cfg := n.cfg
-		cfg.Report, cfg.ReportNames, cfg.AcceptUnlisted = nil, []string{"www.example.org"}, false
+		cfg.Peers, cfg.PeerNames, cfg.AcceptUnlisted = nil, []string{"www.example.org"}, false
 		require.NoError(t, n.Reconfigure(cfg), "a name need not resolve yet")
 		require.Equal(t, ips("192.0.2.1"), n.Status().Targets)
 		runUntilEnd(t, n.followNames)

@@ -13,7 +13,7 @@ import (
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		n.Drain(TakeNothing)
+		n.Drain(StopServing)
 		n.Drain(0) // it has joined
 		n.Refresh()
 		require.Equal(t, []string{"web"}, n.view.Load().servable)

@@ -28,7 +28,7 @@ type traffic struct {
 	engine  map[dpr.Verdict]uint64
 	total   uint64
 	errors  uint64
-	capture node.CaptureStats
+	capture node.DatapathStats
 }
 
 // since returns what the host has counted since the given status.
@@ -37,14 +37,14 @@ func (h *host) since(before node.Status) traffic {
 	d := traffic{
 		engine: make(map[dpr.Verdict]uint64),
 		errors: now.Engine.Errors - before.Engine.Errors,
-		capture: node.CaptureStats{
-			Local:         now.Capture.Local - before.Capture.Local,
-			CapturedSYN:   now.Capture.CapturedSYN - before.Capture.CapturedSYN,
-			CapturedOther: now.Capture.CapturedOther - before.Capture.CapturedOther,
-			FailOpen:      now.Capture.FailOpen - before.Capture.FailOpen,
-			Offloaded:     now.Capture.Offloaded - before.Capture.Offloaded,
-			FromPeers:     now.Capture.FromPeers - before.Capture.FromPeers,
-			ToClients:     now.Capture.ToClients - before.Capture.ToClients,
+		capture: node.DatapathStats{
+			Local:         now.DatapathStats.Local - before.DatapathStats.Local,
+			CapturedSYN:   now.DatapathStats.CapturedSYN - before.DatapathStats.CapturedSYN,
+			CapturedOther: now.DatapathStats.CapturedOther - before.DatapathStats.CapturedOther,
+			FailOpen:      now.DatapathStats.FailOpen - before.DatapathStats.FailOpen,
+			Offloaded:     now.DatapathStats.Offloaded - before.DatapathStats.Offloaded,
+			FromPeers:     now.DatapathStats.FromPeers - before.DatapathStats.FromPeers,
+			ToClients:     now.DatapathStats.ToClients - before.DatapathStats.ToClients,
 		},
 	}
 	for v, n := range now.Engine.Verdicts {

@@ -22,7 +22,7 @@ type usage struct {
 func (u usage) successor(old *setup, cfg Config) (*setup, error) {
 	next := &setup{Config: cfg}
 	u.engine.Tick(time.Now()) // updates its connection counts
-	next.gone = u.goneServers(old, cfg.Servers)
+	next.gone = u.goneServers(old, cfg.NATBackends)
 	for _, was := range slices.Concat(old.former, old.Services) {
 		for i := range cfg.Services {
 			if err := u.succeeds(&was, &cfg.Services[i]); err != nil {
@@ -46,9 +46,9 @@ func (u usage) succeeds(was, is *Service) error {
 	if was.Name == is.Name || shared == 0 || u.handedOver(was.Name) == 0 {
 		return nil
 	}
-	return setting.Errorf("Name", "%q would take %v port %d from %q, which still has %d connections on peers:"+
+	return setting.Errorf("Name", "%q would take %v port %d from %q, which still has %d %w:"+
 		" keep the name, or remove the port first and wait until they have ended",
-		is.Name, is.Proto, shared, was.Name, u.handedOver(was.Name))
+		is.Name, is.Proto, shared, was.Name, u.handedOver(was.Name), ErrPortBusy)
 }
 
 // busy reports whether the service has connections, served here or by peers.
@@ -65,9 +65,9 @@ func (u usage) handedOver(service string) int {
 }
 
 // goneServers returns the servers that are not in next but still have connections.
-func (u usage) goneServers(was *setup, next []Server) (gone []Server) {
-	for _, s := range slices.Concat(was.Servers, was.gone) {
-		stays := slices.ContainsFunc(next, func(o Server) bool { return o.ID == s.ID })
+func (u usage) goneServers(was *setup, next []NATBackend) (gone []NATBackend) {
+	for _, s := range slices.Concat(was.NATBackends, was.gone) {
+		stays := slices.ContainsFunc(next, func(o NATBackend) bool { return o.ID == s.ID })
 		if !stays && u.hasServer(s.ID) {
 			gone = append(gone, s)
 		}

@@ -147,7 +147,7 @@ func TestUserspacePlainServerRefuses(t *testing.T) {
 		a.serveDatagrams(t, closedPort) // so that only b refuses
 		cfg := a.role("").config()
 		cfg.Services = []node.Service{{Name: "closed", Proto: dpr.UDP, Port: closedPort, Policy: sendTo("b"), Check: believed}}
-		cfg.Servers = []node.Server{{ID: "b", Services: map[string][]netip.AddrPort{"closed": {w.hosts["b"].at(plainPort(closedPort))}}}}
+		cfg.NATBackends = []node.NATBackend{{ID: "b", Services: map[string][]netip.AddrPort{"closed": {w.hosts["b"].at(plainPort(closedPort))}}}}
 		a.open(t, cfg)
 		requireRefused(t, w.client, a.at(closedPort))
 	})

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -16,11 +17,26 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A FieldError is in every error that one field of a [Config] is to blame for; get it with errors.As. Its
-// Field is the path to that field, such as "Services[0].Addrs[1]", and its Err continues a sentence that
-// begins with the field, such as "is 0: give the port that clients dial". Where errors and the log advise
-// other settings, they spell them as carom.yaml does: max_flows is MaxFlows, and peers is Report.
-type FieldError = setting.Error
+// A FieldError is wrapped by every error that is caused by one field of a [Config]. Get it with [errors.As].
+//
+// Where errors and log lines recommend another setting, they spell it as the command's carom.yaml does:
+// max_flows is MaxFlows, servers is NATBackends, and path is ForwardingMode.
+type FieldError interface {
+	error
+	// Field returns the path of the field, such as "Services[0].Addrs[1]".
+	Field() string
+	// Unwrap returns the error without that path, such as "is 0: give the port that clients dial".
+	Unwrap() error
+}
+
+// Reasons for rejecting a [Service] that is valid by itself. Test for them with [errors.Is].
+var (
+	// ErrTooManyPorts means that the services have more than 32 ports or ranges in all.
+	ErrTooManyPorts = fmt.Errorf("more than %d ports or ranges in all", maxRanges)
+	// ErrPortBusy means that [Node.Reconfigure] cannot move a port to another service yet, because peers
+	// still serve connections that were redirected from it. The call succeeds once these have ended.
+	ErrPortBusy = errors.New("connections on peers")
+)
 
 // Limits for the fields of a Config.
 const (
@@ -57,8 +73,8 @@ func (c *Config) validateSelf() error {
 		return setting.Errorf("Datapath", "%q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
 	case c.Datapath == BPF && c.TUN != nil:
 		return setting.Errorf("TUN", "is for the datapath in user space, and datapath is %s: remove one of them", BPF)
-	case c.Path > dpr.TunnelSymmetric:
-		return setting.Errorf("Path", "%d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.Path)
+	case c.ForwardingMode > dpr.TunnelSymmetric:
+		return setting.Errorf("ForwardingMode", "%d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.ForwardingMode)
 	case c.TakeoverLimit < 0:
 		return setting.Errorf("TakeoverLimit", "%v: give a positive time, or turn takeover off", c.TakeoverLimit)
 	case c.Period < minPeriod || c.Period > maxPeriod:
@@ -82,20 +98,20 @@ func (c *Config) validateNetwork() error {
 	if c.TunnelPort == c.ReportPort {
 		return setting.Errorf("TunnelPort", "and report_port are both %d: give different ports", c.TunnelPort)
 	}
-	for i, to := range c.Report {
+	for i, to := range c.Peers {
 		if !to.Addr().IsValid() || to.Addr().IsUnspecified() {
-			return setting.Errorf(setting.Item("Report", i), "is %v: give an address to send reports to", to)
+			return setting.Errorf(setting.Item("Peers", i), "is %v: give an address to send reports to", to)
 		}
 		if to.Addr().IsMulticast() {
-			return setting.Errorf(setting.Item("Report", i), "is %v, a multicast group, which no host joins: give the address of each peer, or a broadcast address", to)
+			return setting.Errorf(setting.Item("Peers", i), "is %v, a multicast group, which no host joins: give the address of each peer, or a broadcast address", to)
 		}
 		if c.Addr.Unmap().Is4() && to.Addr().Unmap().Is6() { // reports are sent from a socket of Addr's family
-			return setting.Errorf(setting.Item("Report", i), "%v is IPv6 and addr %v is not: give IPv4 addresses, or an IPv6 addr", to, c.Addr)
+			return setting.Errorf(setting.Item("Peers", i), "%v is IPv6 and addr %v is not: give IPv4 addresses, or an IPv6 addr", to, c.Addr)
 		}
 	}
-	for i, name := range c.ReportNames {
+	for i, name := range c.PeerNames {
 		if !resolve.IsName(name) {
-			return setting.Errorf(setting.Item("ReportNames", i), "%q: give a name in DNS, such as www.example.org", name)
+			return setting.Errorf(setting.Item("PeerNames", i), "%q: give a name in DNS, such as www.example.org", name)
 		}
 	}
 	for i, p := range c.AliasPrefixes {
@@ -153,7 +169,7 @@ func (c *Config) validateServices() error {
 	for i := range c.Services {
 		err := c.validateService(&c.Services[i])
 		if ranges += len(c.Services[i].Ports()); err == nil && ranges > maxRanges {
-			err = setting.Errorf("Port", "brings the services to more than %d ports or ranges in all: join some into a range", maxRanges)
+			err = setting.Errorf("Port", "brings the services to %w: join some into a range", ErrTooManyPorts)
 		}
 		for j := 0; err == nil && j < i; j++ {
 			err = c.Services[i].conflict(&c.Services[j])

@@ -29,11 +29,11 @@ func addrPorts(list ...string) (addrs []netip.AddrPort) {
 }
 
 func smallConfig() Config {
-	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Report: addrPorts("192.0.2.2:0"), NoPin: true, AcceptUnlisted: true}
+	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true, AcceptUnlisted: true}
 }
 
-func webServer(id string, at ...string) Server {
-	return Server{ID: id, Services: map[string][]netip.AddrPort{"web": addrPorts(at...)}}
+func webServer(id string, at ...string) NATBackend {
+	return NATBackend{ID: id, Services: map[string][]netip.AddrPort{"web": addrPorts(at...)}}
 }
 
 // requireRange checks that a field accepts the good values, and that the errors for the bad ones name it.
@@ -41,13 +41,13 @@ func requireRange[T any](t *testing.T, field string, set func(*Config, T), good 
 	t.Helper()
 	for i, value := range slices.Concat(good, bad) {
 		cfg := smallConfig()
-		cfg.Servers = []Server{webServer("s", "192.0.2.9:80")}
+		cfg.NATBackends = []NATBackend{webServer("s", "192.0.2.9:80")}
 		set(&cfg, value)
 		if _, err := cfg.withDefaults(); i < len(good) {
 			require.NoError(t, err, "%s %v", field, value)
 		} else {
 			require.ErrorContains(t, err, field, "%v", value)
-			require.ErrorAs(t, err, new(*FieldError))
+			require.ErrorAs(t, err, new(FieldError))
 		}
 	}
 }
@@ -56,7 +56,7 @@ func letters(n int) string { return strings.Repeat("x", n) }
 
 func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, "ID", func(c *Config, s string) { c.ID = s }, []string{letters(64)}, letters(65), "\xff", "a\n", "\x1b[2J", "\u009b", "a\u202e")
-	addr := func(c *Config, a netip.Addr) { c.Addr, c.Servers = a, nil }
+	addr := func(c *Config, a netip.Addr) { c.Addr, c.NATBackends = a, nil }
 	requireRange(t, "Addr is missing", addr, nil, netip.Addr{})
 	requireRange(t, "node: Addr", addr, ips("169.254.0.1", "2001:db8::1"),
 		ips("127.0.0.1", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1", "2001:db8::1%eth0")...)
@@ -65,9 +65,9 @@ func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, "tunnel_port", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 60999}, 80, 61000, 65535)
 	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, nil, defaultReportPort)
 	requireRange(t, "report_port", func(c *Config, p uint16) { c.ReportPort = p }, []uint16{80, 60999}, 61000)
-	requireRange(t, "Report[0]", func(c *Config, to netip.AddrPort) { c.Report[0] = to }, addrPorts("255.255.255.255:1"),
+	requireRange(t, "Peers[0]", func(c *Config, to netip.AddrPort) { c.Peers[0] = to }, addrPorts("255.255.255.255:1"),
 		append(addrPorts("0.0.0.0:1", "224.0.0.1:1", "[2001:db8::2]:1"), netip.AddrPort{})...)
-	requireRange(t, "Report[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Report = addrPorts("[2001:db8::2]:1") }, ips("2001:db8::1"))
+	requireRange(t, "Peers[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Peers = addrPorts("[2001:db8::2]:1") }, ips("2001:db8::1"))
 	requireRange(t, "AliasPrefixes[0]", func(c *Config, bits int) { c.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(c.Addr, bits)} }, []int{32}, 33)
 	requireRange(t, `Interface "`, func(c *Config, s string) { c.Interface = s }, []string{letters(15)}, letters(16), "a/b", "a b")
 	requireRange(t, "Interfaces[1]", func(c *Config, s string) { c.Interfaces = []string{"eth0", s} }, []string{"eth1"}, "", "a/b", "eth0")
@@ -76,7 +76,7 @@ func TestLimitsOfAHost(t *testing.T) {
 
 func TestLimitsOfServices(t *testing.T) {
 	requireRange(t, "node: Services", func(c *Config, n uint16) {
-		c.Services, c.Servers = nil, nil
+		c.Services, c.NATBackends = nil, nil
 		for i := range n {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
@@ -86,7 +86,7 @@ func TestLimitsOfServices(t *testing.T) {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 		}
 	}, []byte{loadinfo.MaxFrontends}, loadinfo.MaxFrontends+1)
-	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name, c.Servers = s, nil }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
+	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name, c.NATBackends = s, nil }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
 	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
 	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)
 	requireRange(t, "Weight", func(c *Config, n int) { c.Services[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
@@ -111,25 +111,25 @@ func TestLimitsOfServices(t *testing.T) {
 }
 
 func TestLimitsOfServers(t *testing.T) {
-	requireRange(t, "Servers[0].ID", func(c *Config, s string) { c.Servers[0].ID = s }, []string{letters(64)}, letters(65), "a\r")
-	requireRange(t, "Weight", func(c *Config, n int) { c.Servers[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
-	requireRange(t, "NAT", func(c *Config, n int) { c.Servers, c.TunnelPort = c.Servers[:n], 61000 }, []int{0}, 1)
+	requireRange(t, "NATBackends[0].ID", func(c *Config, s string) { c.NATBackends[0].ID = s }, []string{letters(64)}, letters(65), "a\r")
+	requireRange(t, "Weight", func(c *Config, n int) { c.NATBackends[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
+	requireRange(t, "NAT", func(c *Config, n int) { c.NATBackends, c.TunnelPort = c.NATBackends[:n], 61000 }, []int{0}, 1)
 	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)
-	requireRange(t, "Servers[1]", func(c *Config, at string) {
+	requireRange(t, "NATBackends[1]", func(c *Config, at string) {
 		c.Services[0].Addrs = ips("192.0.2.7", "2001:db8::1")
-		c.Servers = append(c.Servers, webServer("t", at))
+		c.NATBackends = append(c.NATBackends, webServer("t", at))
 	}, []string{"192.0.2.9:81", "192.0.2.8:80", "[2001:db8::9]:80"}, "[::ffff:192.0.2.9]:80", "224.0.0.1:80", "192.0.2.7:80")
 }
 
 func TestConfigIsCopied(t *testing.T) {
 	given := smallConfig()
-	given.Interface, given.Servers = "eth0", []Server{webServer("s", "192.0.2.9:80")}
+	given.Interface, given.NATBackends = "eth0", []NATBackend{webServer("s", "192.0.2.9:80")}
 	cfg, err := given.withDefaults()
 	require.NoError(t, err)
-	clear(given.Servers[0].Services["web"])
-	clear(given.Report)
-	require.Equal(t, []Server{webServer("s", "192.0.2.9:80")}, cfg.Servers)
-	require.EqualValues(t, defaultReportPort, cfg.Report[0].Port())
+	clear(given.NATBackends[0].Services["web"])
+	clear(given.Peers)
+	require.Equal(t, []NATBackend{webServer("s", "192.0.2.9:80")}, cfg.NATBackends)
+	require.EqualValues(t, defaultReportPort, cfg.Peers[0].Port())
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
 	require.NotNil(t, cfg.Logger)
 

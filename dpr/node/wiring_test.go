@@ -110,18 +110,18 @@ func parsed(t *testing.T, p dpr.Packet) (h header.Packet) {
 
 func TestDrainBeforeRun(t *testing.T) {
 	n := new(stub).node(t)
-	n.Drain(HandNothing)
+	n.Drain(StopRedirecting)
 	require.Equal(t, loadinfo.Joining, n.State())
-	n.Drain(TakeNothing)
+	n.Drain(StopServing)
 	require.Equal(t, loadinfo.Draining, n.State())
-	require.Equal(t, TakeNothing, n.Status().Drain)
+	require.Equal(t, StopServing, n.Status().Drain)
 	n.Drain(0)
 	require.Equal(t, loadinfo.Up, n.board.Members(time.Now())[0].Reported)
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.current.Load().Servers = []Server{webServer("s", "192.0.2.9:80")}
+		n.current.Load().NATBackends = []NATBackend{webServer("s", "192.0.2.9:80")}
 		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: etherMTU} {
 			s.mtu = path
 			n.Refresh()
@@ -163,7 +163,7 @@ func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
 			require.Equal(t, s.err, err)
 		}
 		require.Contains(t, s.logged(), "no netlink")
-		require.Equal(t, ConfirmStats{Asked: 9, Told: 2, Gone: 1, Answered: 4}, n.Status().Confirm)
+		require.Equal(t, FlowQueryStats{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, n.Status().FlowQueries)
 	})
 }
 
@@ -190,20 +190,20 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 
 func TestRemovedServerIsForgottenOnceIdle(t *testing.T) {
 	n := new(stub).node(t)
-	n.current.Load().gone = []Server{webServer("s", "192.0.2.9:80")}
+	n.current.Load().gone = []NATBackend{webServer("s", "192.0.2.9:80")}
 	n.dropUnused()
-	require.Empty(t, n.Status().Servers)
+	require.Empty(t, n.Status().NATBackends)
 }
 
 func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		began := time.Now()
-		require.NoError(t, n.Drained(t.Context()))
+		require.NoError(t, n.WaitDrained(t.Context()))
 		require.Equal(t, joinPeriods*n.cfg.Period, time.Since(began))
 		handToPeer(n, "203.0.113.1:1")
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		require.ErrorIs(t, n.Drained(ctx), context.DeadlineExceeded)
+		require.ErrorIs(t, n.WaitDrained(ctx), context.DeadlineExceeded)
 	})
 }
 
@@ -256,7 +256,7 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
 			"Timeouts":      func(s *setup) { s.Timeouts.Closing = -1 },
 			"Keys":          func(s *setup) { s.Keys = make([]loadinfo.Key, 1) },
-			"to send to":    func(s *setup) { s.Report = addrPorts("192.0.2.2:0") },
+			"to send to":    func(s *setup) { s.Peers = addrPorts("192.0.2.2:0") },
 		} {
 			next := &setup{Config: n.cfg}
 			spoil(next)

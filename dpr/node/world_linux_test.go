@@ -182,7 +182,7 @@ func (r role) config() node.Config {
 		Datapath: r.Datapath,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: service, Port: port, Policy: r.policy()}},
-		Report:   r.Report,
+		Peers:    r.Report,
 		Keys:     []loadinfo.Key{{ID: 1, Secret: secret}},
 		Period:   period,
 		Pin:      r.Pin,

@@ -152,7 +152,7 @@ func (c *memoryCluster) addHost(i int, reports []netip.AddrPort) error {
 		ID:       h.name,
 		Addr:     h.addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Addrs: []netip.Addr{h.addr}, Policy: policy}},
-		Report:   to, Transport: transport,
+		Peers:    to, Transport: transport,
 		Keys:   []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, // gossip needs one, though nobody else is on this network
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, node.Host{

@@ -104,13 +104,13 @@ func (r *routerRole) play(ctx context.Context, p *printer) error {
 		Datapath: r.Datapath,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Policy: policy}},
-		Report:   r.Peers,
+		Peers:    r.Peers,
 		NoPin:    true, // the namespaces end with the example
 		Keys:     []loadinfo.Key{{ID: 1, Secret: r.Secret}},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
 	if r.Gossip {
-		cfg.Report, cfg.Transport = nil, gossiping(place{}, seeds(r.Peers))
+		cfg.Peers, cfg.Transport = nil, gossiping(place{}, seeds(r.Peers))
 	}
 	n, err := node.Open(cfg)
 	if err != nil {

@@ -196,17 +196,16 @@ func compareNames(a, b routedService) int { return strings.Compare(a.name, b.nam
 // replaces advice that a Service cannot follow.
 func explainRejection(err error) *refusal {
 	why := err.Error()
-	if wrong, ok := errors.AsType[*node.FieldError](err); ok {
-		why = fmt.Sprintf("%s %v", wrong.Field[strings.LastIndex(wrong.Field, ".")+1:], wrong.Err)
+	if wrong, ok := errors.AsType[node.FieldError](err); ok {
+		why = fmt.Sprintf("%s %v", wrong.Field()[strings.LastIndex(wrong.Field(), ".")+1:], wrong.Unwrap())
 	}
 	switch {
-	case strings.Contains(why, "connections on peers"): // without their number, or each change of it would be an Event
+	case errors.Is(err, node.ErrPortBusy): // without their number, or each change of it would be an Event
 		why = "a node still has redirected connections of the Service that had one of its ports before. " +
 			"That node does not serve this one until they have ended, which takes UDP flows up to 5 idle minutes: " +
 			"wait, give this Service the former one's name and namespace, or choose another port"
-	case strings.Contains(why, "ports or ranges in all"):
-		why, _, _ = strings.Cut(strings.TrimPrefix(why, "Port "), " or ranges")
-		why = "it " + why + " in all, of which a Service's adjacent ones count as one: remove some"
+	case errors.Is(err, node.ErrTooManyPorts):
+		why = fmt.Sprintf("it brings the services to %v, and a Service's adjacent ports count as one range: remove some", node.ErrTooManyPorts)
 	}
 	return refuse(reasonRejected, "The router cannot take this Service: %s", why)
 }
@@ -242,7 +241,7 @@ func (c *controller) listPeers(p plan) []netip.AddrPort {
 
 func (c *controller) configure(r routing) node.Config {
 	cfg := c.base
-	cfg.Report = r.peers
+	cfg.Peers = r.peers
 	for _, b := range r.services {
 		cfg.Services = append(cfg.Services, b.service())
 	}

@@ -115,7 +115,7 @@ func (w *world) reconfigure(cfg node.Config) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if slices.ContainsFunc(cfg.Services, func(s node.Service) bool { return s.Name == w.rejected }) {
-		return errors.New("its port still has 3 connections on peers: keep the name, or remove the port first")
+		return fmt.Errorf("its port still has 3 %w: keep the name, or remove the port first", node.ErrPortBusy)
 	}
 	w.cfg = cfg
 	return nil
@@ -369,7 +369,7 @@ func TestTooManyPorts(t *testing.T) {
 		}
 		w.add(newService("wide", ports...))
 		require.Equal(t, []string{"web"}, w.served())
-		require.Regexp(t, "Service: it brings .* more than 32 ports in all, .*: remove some$", w.events["wide"])
+		require.Regexp(t, "Service: it brings .* more than 32 ports or ranges in all, .*: remove some$", w.events["wide"])
 	})
 }
 
@@ -384,7 +384,7 @@ func TestNodesComeAndGo(t *testing.T) {
 			}
 			w.services[0] = s
 		})
-		require.Len(t, w.cfg.Report, 6)
+		require.Len(t, w.cfg.Peers, 6)
 		require.Len(t, w.listed(0), 6)
 		w.edit(func() {
 			for i := 1; i < 5; i++ {
@@ -394,7 +394,7 @@ func TestNodesComeAndGo(t *testing.T) {
 			w.nodes[3].Labels, w.nodes[4].Labels[corev1.LabelNodeExcludeBalancers] = nil, ""
 			w.members = []loadinfo.Member{member("n2", loadinfo.Up), member("n3", loadinfo.Down), member("n4", loadinfo.Down), member("n6", loadinfo.Down)}
 		})
-		require.Len(t, w.cfg.Report, 4)
+		require.Len(t, w.cfg.Peers, 4)
 		require.Equal(t, []string{"192.0.2.1", "192.0.2.2", "192.0.2.6"}, w.listed(0), "n2 is not ready but heard, and n6 the reverse")
 		require.Equal(t, []string{"n4"}, w.forgotten)
 	})

@@ -39,7 +39,7 @@ func (thisHost) usesIPVS() bool {
 }
 
 func (thisHost) remove(cfg node.Config) error {
-	if err := node.Remove(cfg); !errors.Is(err, node.ErrPeersNotTold) { // those that stay learn it from the API
+	if err := node.Remove(cfg); !errors.Is(err, node.ErrNoPeerNotified) { // those that stay learn it from the API
 		return err
 	}
 	return nil

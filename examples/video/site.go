@@ -90,7 +90,7 @@ func hostName(i int) string { return fmt.Sprintf("h%d", i+1) }
 // config returns the configuration of the site's node.
 func (s *site) config(addr netip.Addr, reports []netip.AddrPort) node.Config {
 	return node.Config{
-		ID: s.id, Addr: addr, Report: reports, Period: period, Handler: http.HandlerFunc(s.answer),
+		ID: s.id, Addr: addr, Peers: reports, Period: period, Handler: http.HandlerFunc(s.answer),
 		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.titles - 1), Policy: policy()}},
 	}
 }

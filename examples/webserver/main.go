@@ -31,7 +31,7 @@ func main() {
 	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and peers")
 	flag.Func("peer", "a peer's address, once for each", func(s string) error {
 		peer, err := netip.ParseAddr(s)
-		cfg.Report = append(cfg.Report, netip.AddrPortFrom(peer, 0))
+		cfg.Peers = append(cfg.Peers, netip.AddrPortFrom(peer, 0))
 		return err
 	})
 	flag.Parse()

@@ -66,20 +66,20 @@ func (r *routerRole) play(ctx context.Context) error {
 			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Dialled, Policy: policy},
 			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Dialled, Policy: policy},
 		},
-		Report:   r.Peers,
+		Peers:    r.Peers,
 		Keys:     []loadinfo.Key{clusterKey},
 		MaxFlows: r.MaxFlows,
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
 	if r.Ahead != 0 {
-		cfg.Report, cfg.Transport = nil, r.reportAhead
+		cfg.Peers, cfg.Transport = nil, r.reportAhead
 	}
 	if r.Gossip {
-		cfg.Report, cfg.Transport = nil, gossip.Via(r.seeds()...)
+		cfg.Peers, cfg.Transport = nil, gossip.Via(r.seeds()...)
 	}
 	if r.Guard {
-		return node.Guard(cfg, time.Minute)
+		return node.SuppressResets(cfg, time.Minute)
 	}
 	if r.User != nil {
 		cfg.Datapath = node.Userspace
@@ -121,7 +121,7 @@ func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
 			if m.State == loadinfo.Up {
 				up++
 			}
-			if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool {
+			if slices.ContainsFunc(s.Paths[m.ID], func(p node.PathStatus) bool {
 				return p.OK && p.Service == "tcp" && (r.User == nil || p.Mode == r.User.Way)
 			}) {
 				reached++

@@ -122,8 +122,8 @@ func (r *router) viewSelf(context.Context, struct{}) (hostView, error) {
 			view.Paths[peer] = append(view.Paths[peer], pathView{p.Service, p.Frontend, p.Mode.String(), p.OK, p.Why, s.MTU[peer]})
 		}
 	}
-	for i := range s.Servers {
-		view.Servers[s.Servers[i].ID] = newServerView(&s.Servers[i])
+	for i := range s.NATBackends {
+		view.Servers[s.NATBackends[i].ID] = newServerView(&s.NATBackends[i])
 	}
 	for _, t := range s.Takeovers {
 		if t.By == s.ID {
@@ -143,7 +143,7 @@ func viewService(s *node.Status, name string) serviceView {
 	}
 }
 
-func newServerView(s *node.ServerStatus) serverView {
+func newServerView(s *node.NATBackendStatus) serverView {
 	view := serverView{Healthy: true}
 	for _, service := range s.Services {
 		view.Healthy = view.Healthy && service.Healthy
@@ -155,10 +155,10 @@ func newServerView(s *node.ServerStatus) serverView {
 // drainWords returns what a host no longer does: take new connections, or hand them over.
 func drainWords(d node.Drain) []string {
 	words := []string{}
-	if d&node.TakeNothing != 0 {
+	if d&node.StopServing != 0 {
 		words = append(words, "take")
 	}
-	if d&node.HandNothing != 0 {
+	if d&node.StopRedirecting != 0 {
 		words = append(words, "hand")
 	}
 	return words
@@ -284,7 +284,7 @@ type stopView struct {
 
 // viewStop returns whether this host may be switched off now. Its router may be restarted at any time.
 func (r *router) viewStop(s *node.Status) stopView {
-	served, entered := s.Needs.Serves, s.Needs.Enters
+	served, entered := s.Conns.Served, s.Conns.Redirected
 	others := slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool { return !m.Local && m.State == loadinfo.Up })
 	// What keeps this host from taking over probably keeps the others, too.
 	if others && s.NoTakeover == "" && r.initial.hasStandby(s.Members) {
@@ -312,7 +312,7 @@ func (s *settings) hasStandby(members []loadinfo.Member) bool {
 		return false
 	}
 	network := networkOf(s.Addr)
-	return s.Move != nil || slices.ContainsFunc(members, func(m loadinfo.Member) bool {
+	return s.MoveAddr != nil || slices.ContainsFunc(members, func(m loadinfo.Member) bool {
 		return !m.Local && m.State == loadinfo.Up && network.Contains(m.Node.Addr())
 	})
 }

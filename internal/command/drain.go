@@ -30,20 +30,20 @@ func (r *router) drain(ctx context.Context, o drainRequest) (hostView, error) {
 	}
 	var what node.Drain
 	if o.NoNewFlows {
-		what |= node.TakeNothing
+		what |= node.StopServing
 	}
 	if o.NoRedirects {
-		what |= node.HandNothing
+		what |= node.StopRedirecting
 	}
 	r.node.Drain(what)
 	if err := saveDrain(r.initial.socket, what); err != nil {
 		r.log.Warn("the next router will not know of this change", "err", err)
 	}
 	r.log.Info(map[node.Drain]string{
-		0:                                   "this host takes connections again",
-		node.TakeNothing:                    "this host takes no new connections",
-		node.HandNothing:                    "this host hands no connections over",
-		node.TakeNothing | node.HandNothing: "this host takes no new connections, and hands none over",
+		0:                                       "this host takes connections again",
+		node.StopServing:                        "this host takes no new connections",
+		node.StopRedirecting:                    "this host hands no connections over",
+		node.StopServing | node.StopRedirecting: "this host takes no new connections, and hands none over",
 	}[what], "event", "drain", "by", o.By)
 	return r.viewSelf(ctx, struct{}{})
 }

@@ -9,9 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/dpr/node"
 )
 
 // Each line has at most one mistake, and gets exactly one message for it.
@@ -70,11 +69,11 @@ func TestSettingsOfTheCommand(t *testing.T) {
 	require.Equal(t, []any{netip.AddrPort{}, defaultSocket, 7, program}, []any{s.http, s.socket, s.capacity["a"], s.move})
 	require.Zero(t, s.capacity["b"])
 	require.False(t, s.NoTakeover)
-	require.NotNil(t, s.Move)
+	require.NotNil(t, s.MoveAddr)
 	require.Equal(t, "least-connections", s.policies["a"])
 	require.EqualError(t, s.locate(errors.New("80 is taken")), "f: 80 is taken")
 	require.NotNil(t, s.Services[0].Check)
-	require.EqualError(t, s.locate(&node.FieldError{Field: "Services[1].Proto", Err: errors.New("cannot change")}), "f:5: services[1].protocol cannot change")
+	require.EqualError(t, s.locate(setting.Errorf("Services[1].Proto", "cannot change")), "f:5: services[1].protocol cannot change")
 	var log bytes.Buffer
 	s.warn(slog.New(slog.NewTextHandler(&log, nil)))
 	require.Contains(t, log.String(), "keys: there are none, so this host ignores all hosts that peers does not list")

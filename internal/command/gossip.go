@@ -42,8 +42,8 @@ func (s *settings) readPeers(top *section) {
 	top.list("peers", func(n *yaml.Node, path string) {
 		top.doc.scalar(n, path, func(text string) error { return s.addPeer(text, path) })
 	})
-	if len(s.Report)+len(s.ReportNames) == 0 && s.Addr.Is4() {
-		s.Report = []netip.AddrPort{netip.AddrPortFrom(broadcastOf(s.Addr), s.reportPort())}
+	if len(s.Peers)+len(s.PeerNames) == 0 && s.Addr.Is4() {
+		s.Peers = []netip.AddrPort{netip.AddrPortFrom(broadcastOf(s.Addr), s.reportPort())}
 	}
 }
 
@@ -58,7 +58,7 @@ func (s *settings) readAdmission(top *section) {
 		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
 	case s.AcceptUnlisted:
 		top.doc.warn("keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
-	case slices.ContainsFunc(s.Report, func(to netip.AddrPort) bool { return network.IsBroadcast(to.Addr(), network.Prefixes()) }):
+	case slices.ContainsFunc(s.Peers, func(to netip.AddrPort) bool { return network.IsBroadcast(to.Addr(), network.Prefixes()) }):
 		top.doc.warn("keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
 			makeKey+", or list each host's addr in peers, or set accept_unlisted: yes")
 	}
@@ -73,15 +73,15 @@ func (s *settings) addPeer(text, path string) error {
 	}
 	name := strings.TrimSuffix(text, ":"+strconv.Itoa(int(s.reportPort())))
 	switch {
-	case slices.Contains(s.Report, a) || slices.Contains(s.ReportNames, name):
+	case slices.Contains(s.Peers, a) || slices.Contains(s.PeerNames, name):
 		return errors.New("it appears twice: remove one")
 	case resolve.IsName(name):
-		s.ReportNames = append(s.ReportNames, name)
+		s.PeerNames = append(s.PeerNames, name)
 	case err != nil || a.Port() == 0 || a.Addr().IsUnspecified():
 		return errors.New("give an address, such as 192.0.2.12 or 192.0.2.255 for its whole network, or a name in DNS")
 	default:
-		s.doc.origins[setting.Item("peers", len(s.Report))] = path
-		s.Report = append(s.Report, a)
+		s.doc.origins[setting.Item("peers", len(s.Peers))] = path
+		s.Peers = append(s.Peers, a)
 	}
 	return nil
 }

@@ -58,8 +58,8 @@ func examineHost(f *findings, s *node.Status) {
 	if len(s.Lost) > 0 {
 		lost = fmt.Sprintf("no interface of this host has %v: restore them, or change the configuration", s.Lost)
 	}
-	if s.Capture.Unpinned != "" {
-		unpinned = "redirected connections end with this router: pin " + s.Capture.Unpinned
+	if s.DatapathStats.Unpinned != "" {
+		unpinned = "redirected connections end with this router: pin " + s.DatapathStats.Unpinned
 	}
 	f.add("address", "", "bad", lost)
 	if len(s.Floating) > 0 {
@@ -82,8 +82,8 @@ func examineBackups(f *findings, s *node.Status) {
 	for i := range s.Members {
 		known = append(known, s.Members[i].ID)
 	}
-	for i := range s.Servers {
-		known = append(known, s.Servers[i].ID)
+	for i := range s.NATBackends {
+		known = append(known, s.NATBackends[i].ID)
 	}
 	for _, name := range sortedKeys(s.Services) {
 		for _, id := range s.Services[name].Backup {

@@ -54,9 +54,9 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		if wrong == nil {
 			err = s.retire()
 		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove()); err == nil {
-			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrPeersNotTold, wrong)
+			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrNoPeerNotified, wrong)
 		}
-		if errors.Is(err, node.ErrPeersNotTold) {
+		if errors.Is(err, node.ErrNoPeerNotified) {
 			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+stripPackageNames(err.Error()))
 		} else if err != nil {
 			return err
@@ -110,7 +110,7 @@ Addresses that the configuration does not spell out are those that the last rout
 		if err != nil {
 			return err
 		}
-		err = node.Guard(s.Config, guardTimeout)
+		err = node.SuppressResets(s.Config, guardTimeout)
 		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, bpf.ErrUnavailable) {
 			s.Logger.Info("nothing guards this host, since only the BPF datapath can") // which is no reason for its unit to fail
 			return nil

@@ -170,7 +170,7 @@ func TestHealth(t *testing.T) {
 		{ID: "c", State: loadinfo.Up, OnTimeFor: time.Hour}, {ID: "d", State: loadinfo.Down, OnTimeFor: time.Hour},
 	}
 	blocked.SyncFailed = []string{"b"}
-	blocked.Paths = map[string][]node.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
+	blocked.Paths = map[string][]node.PathStatus{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
 	ill.Services = map[string]node.ServiceStatus{"web": {}, "game": {Healthy: true}}
 	director := ill

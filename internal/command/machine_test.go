@@ -108,7 +108,7 @@ type machine struct {
 	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
-	capture node.CaptureStats
+	capture node.DatapathStats
 	tunnel  gue.Stats
 	peer    dpr.PeerID
 }
@@ -118,7 +118,7 @@ func newMachine() *machine {
 		kernel: newPipe(), uplink: newPipe(),
 		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
 		calls:   newPipeListener(ownAddr), peerCalls: newPipeListener(peerTunnel.Addr()),
-		capture: node.CaptureStats{Dropped: map[string]uint64{"bad-cookie": 0}},
+		capture: node.DatapathStats{Dropped: map[string]uint64{"bad-cookie": 0}},
 	}
 }
 

@@ -147,7 +147,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	out := sink(to)
 	out.collectSelf(&s)
 	out.collectEngine(&s)
-	out.collectFlowQueries(&s.Confirm)
+	out.collectFlowQueries(&s.FlowQueries)
 	out.collectDatapath(&s)
 	out.collectReports(&s)
 	out.collectNotices(&s.Notices)
@@ -241,18 +241,18 @@ func (to sink) collectEngine(s *node.Status) {
 	to.count(descAborted, s.Aborted)
 }
 
-func (to sink) collectFlowQueries(s *node.ConfirmStats) {
-	to.count(descQuerySent, s.Asked)
-	to.count(descQueryResolved, s.Told)
+func (to sink) collectFlowQueries(s *node.FlowQueryStats) {
+	to.count(descQuerySent, s.Sent)
+	to.count(descQueryResolved, s.Resolved)
 	to.count(descQueryGone, s.Gone)
-	to.count(descQueryReceived, s.Answered)
+	to.count(descQueryReceived, s.Received)
 }
 
 func (to sink) collectDatapath(s *node.Status) {
-	for outcome, n := range captureOutcomes(&s.Capture, s.Datapath) {
+	for outcome, n := range captureOutcomes(&s.DatapathStats, s.Datapath) {
 		to.count(descCaptured, n, outcome)
 	}
-	to.flag(descBlocked, s.Capture.Blocked != "")
+	to.flag(descBlocked, s.DatapathStats.Blocked != "")
 	to.count(descTunnelOut, s.Tunnel.Sent)
 	to.count(descTunnelIn, s.Tunnel.Received)
 	for reason, n := range s.Tunnel.Dropped {
@@ -261,7 +261,7 @@ func (to sink) collectDatapath(s *node.Status) {
 }
 
 // captureOutcomes returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
-func captureOutcomes(s *node.CaptureStats, by node.Datapath) map[string]uint64 {
+func captureOutcomes(s *node.DatapathStats, by node.Datapath) map[string]uint64 {
 	outcomes := map[string]uint64{
 		"carried": s.Offloaded, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
@@ -330,9 +330,9 @@ func (to sink) collectPeers(s *node.Status) {
 }
 
 func (to sink) collectBackends(s *node.Status) {
-	for i := range s.Servers {
-		for name, service := range s.Servers[i].Services {
-			to.flag(descServerUp, service.Healthy, name, s.Servers[i].ID)
+	for i := range s.NATBackends {
+		for name, service := range s.NATBackends[i].Services {
+			to.flag(descServerUp, service.Healthy, name, s.NATBackends[i].ID)
 		}
 	}
 }
@@ -345,7 +345,7 @@ func (to sink) collectExclusions(s *node.Status) {
 }
 
 // pathsOK returns for each service whether all of its paths work.
-func pathsOK(paths []node.Path) map[string]bool {
+func pathsOK(paths []node.PathStatus) map[string]bool {
 	ok := make(map[string]bool)
 	for _, p := range paths {
 		was, known := ok[p.Service]

@@ -139,7 +139,7 @@ func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 		addrs := []netip.Addr{ownAddr, ownAddr6}
 		s.cfg = node.Config{
 			ID: "a", Addr: ownAddr, Period: testPeriod, MaxFlows: testFlows,
-			Report: []netip.AddrPort{peerReports}, AliasPrefixes: takeover,
+			Peers: []netip.AddrPort{peerReports}, AliasPrefixes: takeover,
 			Services: []node.Service{
 				{Name: "web", Port: 80, Addrs: addrs, Policy: recordingPolicy{switchable{s.do}, "web", new(choiceLog), s.metrics.decisions}},
 				{Name: "game", Proto: dpr.UDP, Port: 27015, Addrs: addrs, Policy: policies.Stay{}},
@@ -351,7 +351,7 @@ var causes = []cause{
 	}},
 	{"carom_reports_received_total foreign", func(s *testNode) {
 		cfg := s.cfg
-		cfg.Report = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.255:6082")}
+		cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.255:6082")}
 		require.NoError(s.t, s.node.Reconfigure(cfg))
 		s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 1, 99))
 		require.NoError(s.t, s.node.Reconfigure(s.cfg))

@@ -23,7 +23,7 @@ func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, defaultTunn
 // with the other listeners of this program.
 func (s *settings) checkPorts() {
 	port := s.reportPort()
-	for i, to := range s.Report {
+	for i, to := range s.Peers {
 		if cmp.Or(to.Port(), port) != port {
 			s.failField(cmp.Or(s.doc.origins[setting.Item("peers", i)], "peers"), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
 		}

@@ -137,7 +137,7 @@ func (s *settings) read(top *section) {
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
 	top.text("datapath", (*string)(&s.Datapath))
-	top.scalar("path", func(text string) (err error) { s.Path, err = parsePath(text); return err })
+	top.scalar("path", func(text string) (err error) { s.ForwardingMode, err = parsePath(text); return err })
 	s.Pin = bpf.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
@@ -233,7 +233,7 @@ func readPorts(f *section, service *node.Service) {
 }
 
 func (s *settings) readServer(f *section) {
-	server := node.Server{Services: make(map[string][]netip.AddrPort)}
+	server := node.NATBackend{Services: make(map[string][]netip.AddrPort)}
 	f.text("id", &server.ID)
 	f.list("services", func(n *yaml.Node, path string) {
 		var name string
@@ -249,7 +249,7 @@ func (s *settings) readServer(f *section) {
 	})
 	server.Weight = readWeight(f)
 	f.rejectUnknown()
-	s.Servers = append(s.Servers, server)
+	s.NATBackends = append(s.NATBackends, server)
 }
 
 func parsePath(text string) (dpr.ForwardingMode, error) {

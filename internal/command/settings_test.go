@@ -95,10 +95,10 @@ pin: /sys/fs/bpf/x
 			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
 				MorePorts: []node.PortRange{{First: 443, Last: 443}}},
 		},
-		Report:   []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
+		Peers:    []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
 		Keys:     []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
 		Timeouts: dpr.Timeouts{UDPNew: 90 * time.Second},
-		Servers: []node.Server{{
+		NATBackends: []node.NATBackend{{
 			ID: "c", Weight: new(0),
 			Services: map[string][]netip.AddrPort{"a": {netip.MustParseAddrPort("192.0.2.31:81")}},
 		}},
@@ -126,7 +126,7 @@ keys: {id: 3, secret: 000102030405060708090a0b0c0d0e0f}
 dns: {name: www.example.org, listen: "192.0.2.1:5353", ttl: 10s, max: 3, rate: 7, weighted: true, name_servers: ns.example.org, hostmaster: me.example.org}
 `))
 	require.NoError(t, err)
-	require.Empty(t, s.Report)
+	require.Empty(t, s.Peers)
 	require.NotNil(t, s.Transport)
 	require.Equal(t, []string{"192.0.2.2:6082", "www.example.org:6082"}, s.seeds)
 	s.dns.Table = nil
@@ -330,7 +330,7 @@ func TestStripPackageNames(t *testing.T) {
 
 func TestKeyOf(t *testing.T) {
 	for field, want := range map[string]string{
-		"ID": "id", "SYNRate": "syn_rate", "Timeouts.UDPNew": "timeouts.udp_new", "Report[10]": "peers[10]", "Services[0].Proto": "services[0].protocol",
+		"ID": "id", "SYNRate": "syn_rate", "Timeouts.UDPNew": "timeouts.udp_new", "Peers[10]": "peers[10]", "Services[0].Proto": "services[0].protocol",
 	} {
 		require.Equal(t, want, keyOf(field))
 	}

@@ -19,7 +19,7 @@ func (s *settings) readTakeover(top *section) {
 		}
 		top.doc.warnOfWriters("move", text)
 		s.move = text
-		s.Move = func(ctx context.Context, addr netip.Addr) error { return runMove(ctx, text, addr) }
+		s.MoveAddr = func(ctx context.Context, addr netip.Addr) error { return runMove(ctx, text, addr) }
 		return nil
 	})
 }

@@ -25,7 +25,7 @@ func moveOf(t *testing.T, text string) func(context.Context, netip.Addr) error {
 	t.Helper()
 	s, err := parseSettings("f", []byte(goodSettings+"move: "+writeProgram(t, text)+"\n"))
 	require.NoError(t, err)
-	return s.Move
+	return s.MoveAddr
 }
 
 func TestMove(t *testing.T) {

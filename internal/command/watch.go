@@ -74,11 +74,11 @@ func (r *router) health(s *node.Status) (string, error) {
 	if err := r.ended.Load(); err != nil {
 		return "", errors.Join(errors.New("the router has ended"), *err)
 	}
-	if gone := s.Capture.Missing; len(gone) > 0 {
+	if gone := s.DatapathStats.Missing; len(gone) > 0 {
 		return "", fmt.Errorf("no packets are captured on %s until there is an interface with that name again", strings.Join(gone, ", "))
 	}
-	if s.Capture.Blocked != "" {
-		return "", fmt.Errorf("no packets reach the router, so this host serves only its own clients: %s", s.Capture.Blocked)
+	if s.DatapathStats.Blocked != "" {
+		return "", fmt.Errorf("no packets reach the router, so this host serves only its own clients: %s", s.DatapathStats.Blocked)
 	}
 	if len(s.Lost) > 0 {
 		return "", fmt.Errorf("this host has lost the addresses %v: add them again, or change the configuration", s.Lost)
@@ -116,7 +116,7 @@ func describeBlockedPeers(s *node.Status) (lines []string) {
 		if m.State != loadinfo.Up {
 			continue
 		}
-		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.Path) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.PathStatus) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
 		}
 	}

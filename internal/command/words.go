@@ -14,7 +14,7 @@ import (
 // locate adds the place in the file to an error of another package. If a field is at fault, it gets the
 // name that it has in the file.
 func (s *settings) locate(err error) error {
-	if wrong, ok := errors.AsType[*node.FieldError](err); ok && s.controlled && s.doc.place(keyOf(wrong.Field)) == s.doc.file {
+	if wrong, ok := errors.AsType[node.FieldError](err); ok && s.controlled && s.doc.place(keyOf(wrong.Field())) == s.doc.file {
 		return err // the field is the controller's
 	}
 	return s.doc.locate("", err)
@@ -22,13 +22,13 @@ func (s *settings) locate(err error) error {
 
 // locate is for an error about the struct whose fields are in the file below prefix, such as "dns.".
 func (d *document) locate(prefix string, err error) error {
-	wrong, ok := errors.AsType[*node.FieldError](err)
+	wrong, ok := errors.AsType[node.FieldError](err)
 	if !ok {
 		return &locatedError{d.file + ": " + stripPackageNames(err.Error()), err}
 	}
-	key := prefix + keyOf(wrong.Field)
+	key := prefix + keyOf(wrong.Field())
 	key = cmp.Or(d.origins[key], key)
-	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, stripPackageNames(wrong.Err.Error())), err}
+	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, stripPackageNames(wrong.Unwrap().Error())), err}
 }
 
 // place returns the file's name with the line of a key or, if the file lacks it, of the innermost section
@@ -53,7 +53,8 @@ func (e *locatedError) Unwrap() error { return e.err }
 
 // irregularKeys has the keys that are not just their fields' names in snake case.
 var irregularKeys = map[string]string{
-	"Proto": "protocol", "PortEnd": "port", "NAT": "nat_ports", "Report": "peers", "NoTakeover": "takeover",
+	"Proto": "protocol", "PortEnd": "port", "NAT": "nat_ports", "NoTakeover": "takeover",
+	"NATBackends": "servers", "ForwardingMode": "path",
 }
 
 // keyOf converts a path in Go, such as Services[0].Proto, to that in the file.

@@ -100,7 +100,7 @@ type Datapath interface {
 	Close() error
 }
 
-// Stats are what a datapath counts. Users see them as node.CaptureStats, which explains each field.
+// Stats are what a datapath counts. Users see them as node.DatapathStats, which explains each field.
 type Stats struct {
 	// These count packets, by what happened to them.
 	NotService, Local, Offloaded, FromPeers, ToClients, CapturedSYN, CapturedOther uint64

@@ -3,21 +3,24 @@
 //
 // Only the field at fault has its Go name. Where the text of an error or a log line advises another
 // setting, it spells it as the command's file does, such as max_flows: programmers can guess MaxFlows,
-// but operators cannot guess that Report is peers.
+// but operators cannot guess that NATBackends is servers.
 package setting
 
 import "fmt"
 
-// An Error says what is wrong with a field.
+// An Error says what is wrong with a field. Other programs see it as a node.FieldError.
 type Error struct {
-	// Field is the field's path in Go, such as Services[0].Addrs[1].
-	Field string
-	// Err continues a sentence that begins with the field, such as "is 0: give a port".
-	Err error
+	field string
+	err   error
 }
 
-func (e *Error) Error() string { return e.Field + " " + e.Err.Error() }
-func (e *Error) Unwrap() error { return e.Err }
+func (e *Error) Error() string { return e.field + " " + e.err.Error() }
+
+// Field returns the field's path in Go, such as Services[0].Addrs[1].
+func (e *Error) Field() string { return e.field }
+
+// Unwrap returns the rest of a sentence that begins with the field, such as "is 0: give a port".
+func (e *Error) Unwrap() error { return e.err }
 
 // Errorf returns an Error. The format is that of fmt.Errorf.
 func Errorf(field, format string, args ...any) error {
@@ -30,7 +33,7 @@ func Item(list string, i int) string { return fmt.Sprintf("%s[%d]", list, i) }
 // Within returns an Error for a struct's field, from the error of that struct's own validation.
 func Within(field string, err error) error {
 	if inner, ok := err.(*Error); ok {
-		return &Error{field + "." + inner.Field, inner.Err}
+		return &Error{field + "." + inner.field, inner.err}
 	}
 	return Errorf(field, "cannot be used: %w", err)
 }

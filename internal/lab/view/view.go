@@ -23,7 +23,7 @@ type View struct {
 // Of returns a router's view for one service.
 func Of(n *node.Node, service string) View {
 	s := n.Status()
-	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.Confirm.Told}
+	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.FlowQueries.Resolved}
 	v.Unconfirmed = s.Engine.Flows[dpr.Unconfirmed]
 	for _, open := range s.Engine.Open {
 		v.Conns += open[service]
@@ -33,7 +33,7 @@ func Of(n *node.Node, service string) View {
 		doubted = append(doubted, t.Host)
 	}
 	for _, m := range s.Members {
-		if slices.ContainsFunc(s.Paths[m.ID], func(p node.Path) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
+		if slices.ContainsFunc(s.Paths[m.ID], func(p node.PathStatus) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
 			v.L2Peers = append(v.L2Peers, m.ID)
 		}
 		if m.State == loadinfo.Up && !slices.Contains(doubted, m.ID) {
