@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-// superFrame returns a packet for peerB with a TCP payload in segments of a size.
-func superFrame(payload, size int) dpr.Packet {
+// gsoPacket returns a packet for peerB with a TCP payload in segments of a size.
+func gsoPacket(payload, size int) dpr.Packet {
 	data := make([]byte, payload)
 	for i := range data {
 		data[i] = byte(i % 251)
@@ -60,13 +60,13 @@ func TestGSOIsOnlyForPeersThatOfferGRO(t *testing.T) {
 	for _, addr := range []string{"127.0.0.1", "::1"} {
 		a, b := pair(t, addr, Config{GRO: true})
 		messages := func() int {
-			write(t, a, superFrame(5000, 1000))
+			write(t, a, gsoPacket(5000, 1000))
 			return len(receive(t, b, bytes))
 		}
 		require.Equal(t, 5, messages(), "nothing is known about the peer")
 		greet(t, a, b)
 		require.Equal(t, 1, messages())
-		a.opened = a.opened.Add(-groLife)
+		a.opened = a.opened.Add(-groTTL)
 		require.Equal(t, 5, messages(), "the peer has been silent")
 		greet(t, a, b)
 		b.gro = false
@@ -93,16 +93,16 @@ func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
 		a.unread = msgs[:1]
 		require.Zero(t, a.unpack(dpr.NewPackets(1, dpr.MaxPacket)))
 		require.Zero(t, a.Stats().Dropped)
-		write(t, a, superFrame(5000, 1000))
+		write(t, a, gsoPacket(5000, 1000))
 		require.Len(t, receive(t, b, 5*(headerLen+1040)), 1)
 	}
 }
 
-func TestSuperFramesAreJoinedAgain(t *testing.T) {
+func TestGSOPacketsAreJoinedAgain(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{GRO: true, Keys: []Key{keyOne}})
 	greet(t, a, b)
 	for _, payload := range []int{2500, 65000} { // the second needs two messages
-		want := superFrame(payload, 1000)
+		want := gsoPacket(payload, 1000)
 		want.Mode = dpr.TunnelSymmetric
 		write(t, a, want, packet(inner6, peerB))
 		var got []byte
@@ -175,19 +175,19 @@ func TestCongestionIsPassedOn(t *testing.T) {
 func TestBatchesDoNotAllocate(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{GRO: true})
 	greet(t, a, b)
-	out, in := []dpr.Packet{superFrame(5000, 1000)}, dpr.NewPackets(4, dpr.MaxPacket)
+	out, in := []dpr.Packet{gsoPacket(5000, 1000)}, dpr.NewPackets(4, dpr.MaxPacket)
 	require.Zero(t, testing.AllocsPerRun(50, func() {
 		a.Write(out)
 		b.Read(in)
 	}))
 }
 
-func BenchmarkSuperFrames(b *testing.B) {
+func BenchmarkGSOPackets(b *testing.B) {
 	for _, gro := range []bool{false, true} {
 		b.Run(fmt.Sprintf("GRO=%v", gro), func(b *testing.B) {
 			from, to := pair(b, "127.0.0.1", Config{GRO: gro})
 			greet(b, from, to)
-			out, in := []dpr.Packet{superFrame(44*1400, 1400)}, dpr.NewPackets(16, dpr.MaxPacket)
+			out, in := []dpr.Packet{gsoPacket(44*1400, 1400)}, dpr.NewPackets(16, dpr.MaxPacket)
 			b.SetBytes(44 * 1400)
 			for b.Loop() {
 				from.Write(out)

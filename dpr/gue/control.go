@@ -24,7 +24,7 @@ const MaxControl = 240
 // control messages, so that they never wait behind packets.
 type sideSocket interface {
 	// poll passes on the datagrams that have arrived, and reports whether the socket has dropped none.
-	poll(take func(b []byte, from netip.Addr)) (complete bool)
+	poll(handle func(b []byte, from netip.Addr)) (complete bool)
 	// send sends what it can without blocking, and returns how many messages that was.
 	send([]message) int
 	close()
@@ -57,7 +57,7 @@ func (u *Uplink) WriteControl(list []Control) {
 		default:
 			start := len(o.buf)
 			o.buf = append(append(o.buf, make([]byte, headerLen)...), c.Data...)
-			u.ring.Load().putControl(o.buf[start:], c.Deferrable, u.addr, to.addr.Addr())
+			u.ring.Load().putControlHeader(o.buf[start:], c.Deferrable, u.addr, to.addr.Addr())
 			o.msgs = append(o.msgs, message{b: o.buf[start:], addr: to.addr})
 		}
 	}
@@ -78,21 +78,21 @@ func (u *Uplink) sendControls(msgs []message) (sent int) {
 
 // PollControl passes the deferred control messages to the handler, without waiting for any. It reports whether all of
 // them have found room since the last call; a few hundred do. Any goroutine may call it.
-func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.poll(u.takeDeferred) }
+func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.poll(u.onDeferred) }
 
-// openDeferred passes on a datagram of the side socket, which gets only control messages.
-func (u *Uplink) openDeferred(b []byte, addr netip.Addr) {
-	if why := u.openControl(b, u.peers.Load().byAddr[addr.Unmap()]); why != OK {
+// receiveDeferred passes on a datagram of the side socket, which gets only control messages.
+func (u *Uplink) receiveDeferred(b []byte, addr netip.Addr) {
+	if why := u.receiveControl(b, u.peers.Load().byAddr[addr.Unmap()]); why != OK {
 		u.count.dropped[why].Add(1)
 	}
 }
 
-// openControl passes a datagram's control message to the handler.
-func (u *Uplink) openControl(b []byte, from *peer) Reason {
+// receiveControl passes a datagram's control message to the handler.
+func (u *Uplink) receiveControl(b []byte, from *peer) Reason {
 	if from == nil {
 		return UnknownPeer
 	}
-	data, why := u.ring.Load().openControl(b, from.addr.Addr(), u.addr)
+	data, why := u.ring.Load().decapControl(b, from.addr.Addr(), u.addr)
 	if handle := u.handler.Load(); why == OK && handle != nil {
 		(*handle)(from.id, data)
 	}

@@ -55,9 +55,9 @@ func newKeyring(keys []Key) (*keyring, error) {
 	return r, nil
 }
 
-// known reports whether datagrams with this key ID can be verified. Without keys they
+// checkKeyID reports whether datagrams with this key ID can be verified. Without keys they
 // cannot be, and need not be.
-func (r *keyring) known(id uint8) Reason {
+func (r *keyring) checkKeyID(id uint8) Reason {
 	switch {
 	case r.send == 0:
 		return OK

@@ -45,7 +45,7 @@ func TestNarrowPath(t *testing.T) {
 
 	// The system refuses to send such datagrams with GSO.
 	greet(t, a, b)
-	write(t, a, superFrame(2800, 1400))
+	write(t, a, gsoPacket(2800, 1400))
 	for got := 0; got < 2800; {
 		got += len(read(t, b)) - 40
 	}

@@ -20,26 +20,26 @@ type peer struct {
 	addr netip.AddrPort
 	// groUntil is until when the peer takes UDP GSO, as a time.Duration since Uplink.opened.
 	groUntil atomic.Int64
-	// remindAt is when the peer must hear from this host again, by the same clock, to go on with UDP GSO.
-	remindAt atomic.Int64
+	// keepaliveAt is when the peer must hear from this host again, by the same clock, to go on with UDP GSO.
+	keepaliveAt atomic.Int64
 }
 
-// groLife is how long a peer's GRO option holds. The peer may be replaced by one that runs the kernel's
+// groTTL is how long a peer's GRO option holds. The peer may be replaced by one that runs the kernel's
 // program, and has nothing to send.
-const groLife = 3 * time.Second
+const groTTL = 3 * time.Second
 
 func (p *peer) takesGSO(now time.Duration) bool { return int64(now) < p.groUntil.Load() }
 
 func (p *peer) noteGRO(offered bool, now time.Duration) {
 	var until time.Duration
 	if offered {
-		until = now + groLife
+		until = now + groTTL
 	}
 	p.groUntil.Store(int64(until))
 }
 
 // noteSent puts off the next reminder.
-func (p *peer) noteSent(now time.Duration) { p.remindAt.Store(int64(now + groLife/2)) }
+func (p *peer) noteSent(now time.Duration) { p.keepaliveAt.Store(int64(now + groTTL/2)) }
 
 // SetPeers replaces all peers at once. On an error they stay as they were.
 //

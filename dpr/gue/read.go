@@ -17,7 +17,7 @@ func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
 	for n == 0 && len(pkts) > 0 {
 		if len(u.unread) == 0 || u.closed.Load() {
 			if u.unread, err = u.socket.receive(); err != nil {
-				return 0, u.fault("read", err)
+				return 0, u.wrapError("read", err)
 			}
 		}
 		n = u.unpack(pkts)
@@ -32,17 +32,17 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 	for len(u.unread) > 0 {
 		m := &u.unread[0]
 		from, datagram := peers.byAddr[m.addr.Addr().Unmap()], m.first()
-		inner, why := u.openDatagram(datagram, from, m.tos)
+		inner, why := u.decapDatagram(datagram, from, m.tos)
 		switch {
 		case inner == nil:
-		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Mode == wayOf(datagram) && segment.Join(&pkts[n-1], inner):
+		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Mode == modeOf(datagram) && segment.Join(&pkts[n-1], inner):
 		case n == len(pkts):
 			return n
 		case len(pkts[n].Buf) < dpr.Headroom+len(inner):
 			why = BadInner
 		default:
 			p := &pkts[n]
-			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Mode: wayOf(datagram)}
+			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Mode: modeOf(datagram)}
 			copy(p.Bytes(), inner)
 			p.GSO = offloadOf(inner, m.size)
 			joinable = u.gro && !p.GSO.NeedsCsum
@@ -55,7 +55,7 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 			u.count.dropped[why].Add(1)
 		} else if inner != nil {
 			u.count.received.Add(1)
-			u.remind(from, now)
+			u.sendKeepalive(from, now)
 		}
 		if m.b = m.b[len(datagram):]; len(m.b) == 0 {
 			u.unread = u.unread[1:]
@@ -76,27 +76,27 @@ func (m *message) first() []byte {
 	return m.b[:m.size]
 }
 
-func wayOf(datagram []byte) dpr.ForwardingMode {
-	switch datagram[backOffset] {
+func modeOf(datagram []byte) dpr.ForwardingMode {
+	switch datagram[modeOffset] {
 	case 0:
 		return dpr.Tunnel
-	case backForFlow:
+	case modeRelayed:
 		return dpr.Relayed
 	}
 	return dpr.TunnelSymmetric
 }
 
-// openDatagram returns the packet inside a datagram, which inherits a mark of congestion from the
+// decapDatagram returns the packet inside a datagram, which inherits a mark of congestion from the
 // outer header (RFC 6040, section 4.2).
-func (u *Uplink) openDatagram(b []byte, from *peer, outerTOS uint8) (inner []byte, why Reason) {
+func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []byte, why Reason) {
 	const ce = 3 // both bits of ECN
 	if from == nil {
 		return nil, UnknownPeer
 	}
 	if isControl(b) {
-		return nil, u.openControl(b, from)
+		return nil, u.receiveControl(b, from)
 	}
-	inner, why = u.ring.Load().open(b, from.addr.Addr(), u.addr)
+	inner, why = u.ring.Load().decap(b, from.addr.Addr(), u.addr)
 	if inner == nil || outerTOS&ce != ce {
 		return inner, why
 	}

@@ -29,7 +29,7 @@ type rawSideSocket struct {
 var steering = []unix.SockFilter{
 	{Code: unix.BPF_LD | unix.BPF_B | unix.BPF_ABS, K: 0},
 	{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: controlFirstByte, Jf: 3},
-	{Code: unix.BPF_LD | unix.BPF_B | unix.BPF_ABS, K: backOffset},
+	{Code: unix.BPF_LD | unix.BPF_B | unix.BPF_ABS, K: modeOffset},
 	{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: deferrable, Jf: 1},
 	{Code: unix.BPF_RET | unix.BPF_K, K: 1},
 	{Code: unix.BPF_RET | unix.BPF_K, K: 0},
@@ -93,7 +93,7 @@ func sharePort(first int, gro bool) (fd int, err error) {
 // maxPolled keeps a flood from holding up the caller. It is more than the socket's buffer holds by default.
 const maxPolled = 512
 
-func (s *rawSideSocket) poll(take func([]byte, netip.Addr)) (complete bool) {
+func (s *rawSideSocket) poll(handle func([]byte, netip.Addr)) (complete bool) {
 	if !s.inMu.TryLock() {
 		return true // another goroutine is at it
 	}
@@ -105,7 +105,7 @@ func (s *rawSideSocket) poll(take func([]byte, netip.Addr)) (complete bool) {
 		}
 		n = s.in.Poll(s.fd)
 		for i := range n {
-			take(s.bufs[i][:s.in.At(i).Len()], s.in.At(i).Addr())
+			handle(s.bufs[i][:s.in.At(i).Len()], s.in.At(i).Addr())
 		}
 	}
 	if total < receiveBatch { // the buffer was far from full

@@ -78,7 +78,7 @@ func TestUplink(t *testing.T) {
 }
 
 // A super-frame is sent as its segments, each with its own checksum.
-func TestSuperFrame(t *testing.T) {
+func TestGSOPacket(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{})
 	p := packet(dprtest.TCP(client4, server4, dprtest.Options{
 		Flags: dprtest.ACK, Seq: 1000, Payload: make([]byte, 2500), Checksum: dprtest.Partial,
@@ -110,7 +110,7 @@ func TestDropsByReason(t *testing.T) {
 	require.Zero(t, n)
 	require.EqualValues(t, 1, a.Stats().Dropped[Refused])
 
-	_, why := b.openDatagram(inner4, nil, 0)
+	_, why := b.decapDatagram(inner4, nil, 0)
 	require.Equal(t, UnknownPeer, why)
 }
 

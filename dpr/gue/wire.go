@@ -23,9 +23,9 @@ const (
 
 	hlenMask = 0x1f // header length beyond the base, in words of 4 bytes
 
-	backOffset    = 6
-	backForAll    = 1
-	backForFlow   = 2
+	modeOffset    = 6
+	modeSymmetric = 1
+	modeRelayed   = 2
 	optionsOffset = 7
 	optionGRO     = 0x01
 
@@ -40,8 +40,8 @@ var be = binary.BigEndian
 // headers: 44 over IPv4 and 64 over IPv6.
 func Overhead(outerIs6 bool) int { return header.TunnelOverhead(outerIs6) }
 
-// put writes the header for a packet of an IP version to the start of b.
-func (r *keyring) put(b []byte, version uint8, src, dst netip.Addr) {
+// putHeader writes the header for a packet of an IP version to the start of b.
+func (r *keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {
 	clear(b[:headerLen])
 	b[0], b[1], b[5] = privateLen/4, header.ProtoIPIP, r.send
 	if version == 6 {
@@ -52,12 +52,12 @@ func (r *keyring) put(b []byte, version uint8, src, dst netip.Addr) {
 	}
 }
 
-// open returns the packet inside a datagram, as a slice of it, or nil for a reminder.
-func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
+// decap returns the packet inside a datagram, as a slice of it, or nil for a reminder.
+func (r *keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
 		return nil, Short
-	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isReminder(b) || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
+	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isKeepalive(b) || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
 		return nil, BadHeader
 	}
 	if why := r.checkCookie(b, src, dst); why != OK {
@@ -66,7 +66,7 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 	if b[4] > maxHops {
 		return nil, TooManyHops
 	}
-	if isReminder(b) {
+	if isKeepalive(b) {
 		return nil, OK
 	}
 	inner, ok := segment.TrimPadding(b[headerLen:])
@@ -77,28 +77,28 @@ func (r *keyring) open(b []byte, src, dst netip.Addr) (inner []byte, why Reason)
 }
 
 func (r *keyring) checkCookie(b []byte, src, dst netip.Addr) Reason {
-	why := r.known(b[5])
+	why := r.checkKeyID(b[5])
 	if why == OK && r.send != 0 && be.Uint64(b[8:]) != r.keys[b[5]].Cookie(src, dst) {
 		return BadCookie
 	}
 	return why
 }
 
-// putControl writes the header for a control message to the start of b.
-func (r *keyring) putControl(b []byte, isDeferrable bool, src, dst netip.Addr) {
-	r.put(b, 0, src, dst)
+// putControlHeader writes the header for a control message to the start of b.
+func (r *keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.Addr) {
+	r.putHeader(b, 0, src, dst)
 	b[0], b[1] = controlFirstByte, controlType
 	if isDeferrable {
-		b[backOffset] = deferrable
+		b[modeOffset] = deferrable
 	}
 }
 
-// openControl returns the control message inside a datagram, as a slice of it.
-func (r *keyring) openControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
+// receiveControl returns the control message inside a datagram, as a slice of it.
+func (r *keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
 	switch {
 	case len(b) < headerLen:
 		return nil, Short
-	case !isControl(b) || b[2]|b[3]|b[4]|b[optionsOffset] != 0 || b[backOffset] > deferrable:
+	case !isControl(b) || b[2]|b[3]|b[4]|b[optionsOffset] != 0 || b[modeOffset] > deferrable:
 		return nil, BadHeader
 	}
 	return b[headerLen:], r.checkCookie(b, src, dst)
@@ -106,7 +106,7 @@ func (r *keyring) openControl(b []byte, src, dst netip.Addr) (data []byte, why R
 
 func isControl(b []byte) bool { return len(b) > 1 && b[0] == controlFirstByte && b[1] == controlType }
 
-func isReminder(b []byte) bool { return len(b) == headerLen && b[1] == header.ProtoNone }
+func isKeepalive(b []byte) bool { return len(b) == headerLen && b[1] == header.ProtoNone }
 
 // A Reason says why a packet was dropped. The zero Reason is OK: it was not dropped.
 type Reason uint8

@@ -38,7 +38,7 @@ func ring(t testing.TB, keys ...Key) *keyring {
 // datagram returns the datagram that a host with this keyring sends for a packet.
 func (r *keyring) datagram(inner []byte, src, dst netip.Addr) []byte {
 	b := append(bytes.Repeat([]byte{0xff}, headerLen), inner...) // buffers are reused
-	r.put(b, inner[0]>>4, src, dst)
+	r.putHeader(b, inner[0]>>4, src, dst)
 	return b
 }
 
@@ -60,7 +60,7 @@ func TestWire(t *testing.T) {
 			r := ring(t, tc.keys...)
 			b := r.datagram(tc.inner, tc.src, tc.dst)
 			require.Equal(t, strings.ReplaceAll(tc.want, " ", ""), hex.EncodeToString(b[:headerLen]))
-			inner, why := r.open(b, tc.src, tc.dst)
+			inner, why := r.decap(b, tc.src, tc.dst)
 			require.Equal(t, OK, why)
 			require.Equal(t, tc.inner, inner)
 		})
@@ -72,7 +72,7 @@ func TestOverhead(t *testing.T) {
 	require.Equal(t, 64, Overhead(true))
 }
 
-func TestOpenRefuses(t *testing.T) {
+func TestDecapRefuses(t *testing.T) {
 	const (
 		gue4    = "\x03\x04\x00\x00" // GUE's own fields before an IPv4 packet
 		private = "\x00\x00\x00\x00" + "\x00\x00\x00\x00\x00\x00\x00\x00"
@@ -111,7 +111,7 @@ func TestOpenRefuses(t *testing.T) {
 		"wrong cookie":              {gue4 + "\x00\x01\x00\x00" + private[4:] + good, []Key{keyOne}, BadCookie},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inner, why := ring(t, tc.keys...).open([]byte(tc.datagram), hostA4, hostB4)
+			inner, why := ring(t, tc.keys...).decap([]byte(tc.datagram), hostA4, hostB4)
 			require.Equal(t, tc.want, why)
 			if why == OK {
 				require.Equal(t, inner4, inner)
@@ -120,16 +120,16 @@ func TestOpenRefuses(t *testing.T) {
 	}
 }
 
-// TestCookieIsOfItsEnds uses a cookie between other hosts than its own.
-func TestCookieIsOfItsEnds(t *testing.T) {
+// TestCookieIsBoundToItsAddresses uses a cookie between other hosts than its own.
+func TestCookieIsBoundToItsAddresses(t *testing.T) {
 	r := ring(t, keyOne, keyTwo)
 	b := r.datagram(inner6, hostA4, hostB4)
 	for _, ends := range [][2]netip.Addr{{hostB4, hostA4}, {hostB4, hostB4}, {hostA4, hostA4}} {
-		_, why := r.open(b, ends[0], ends[1])
+		_, why := r.decap(b, ends[0], ends[1])
 		require.Equal(t, BadCookie, why)
 	}
 	b[5] = keyTwo.ID
-	_, why := r.open(b, hostA4, hostB4)
+	_, why := r.decap(b, hostA4, hostB4)
 	require.Equal(t, BadCookie, why)
 }
 
@@ -160,9 +160,9 @@ func FuzzDatagram(f *testing.F) {
 		f.Add(r.datagram(inner6, hostA4, hostB4))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		keyed.open(b, hostA4, hostB4)
-		if inner, why := plain.open(b, hostA4, hostB4); why == OK {
-			again, why := plain.open(plain.datagram(inner, hostA4, hostB4), hostA4, hostB4)
+		keyed.decap(b, hostA4, hostB4)
+		if inner, why := plain.decap(b, hostA4, hostB4); why == OK {
+			again, why := plain.decap(plain.datagram(inner, hostA4, hostB4), hostA4, hostB4)
 			require.Equal(t, OK, why)
 			require.Equal(t, inner, again)
 		}

@@ -22,10 +22,10 @@ const (
 
 // An outbox collects the datagrams of one Write.
 type outbox struct {
-	split segment.Splitter
-	buf   []byte
-	msgs  []message
-	of    [sendBatch]int // the index of each message's packet
+	split       segment.Splitter
+	buf         []byte
+	msgs        []message
+	packetIndex [sendBatch]int // the index of each message's packet
 
 	refused     int // how many packets had a message that failed
 	lastRefused int // the index of the last one
@@ -48,7 +48,7 @@ func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	u.flush()
 	sent -= u.out.refused
 	if u.closed.Load() {
-		return sent, u.fault("write", os.ErrClosed)
+		return sent, u.wrapError("write", os.ErrClosed)
 	}
 	u.count.dropped[Refused].Add(uint64(u.out.refused))
 	return sent, nil
@@ -70,12 +70,12 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 		padding = p.Bytes()[len(b):]
 	}
 	var head [headerLen]byte
-	u.ring.Load().put(head[:], header.Version(b), u.addr, to.addr.Addr())
+	u.ring.Load().putHeader(head[:], header.Version(b), u.addr, to.addr.Addr())
 	switch p.Mode {
 	case dpr.TunnelSymmetric:
-		head[backOffset] = backForAll
+		head[modeOffset] = modeSymmetric
 	case dpr.Relayed:
-		head[backOffset] = backForFlow
+		head[modeOffset] = modeRelayed
 	}
 	if u.gro {
 		head[optionsOffset] = optionGRO
@@ -100,21 +100,21 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 		if n > 1 {
 			m.size = size
 		}
-		o.of[len(o.msgs)] = index
+		o.packetIndex[len(o.msgs)] = index
 		o.msgs = append(o.msgs, m)
 	}
 	return OK
 }
 
-// remind offers GRO to a peer that gets nothing else from this host, such as an entry host without a server.
+// sendKeepalive offers GRO to a peer that gets nothing else from this host, such as an entry host without a server.
 // Only peers that offer it themselves understand that.
-func (u *Uplink) remind(to *peer, now time.Duration) {
-	if !u.gro || int64(now) < to.remindAt.Load() || !to.takesGSO(now) {
+func (u *Uplink) sendKeepalive(to *peer, now time.Duration) {
+	if !u.gro || int64(now) < to.keepaliveAt.Load() || !to.takesGSO(now) {
 		return
 	}
 	to.noteSent(now)
 	head := make([]byte, headerLen)
-	u.ring.Load().put(head, 0, u.addr, to.addr.Addr())
+	u.ring.Load().putHeader(head, 0, u.addr, to.addr.Addr())
 	head[1], head[optionsOffset] = header.ProtoNone, optionGRO
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -128,9 +128,9 @@ func (u *Uplink) flush() {
 		for _, m := range o.msgs[at : at+n] {
 			u.count.sent.Add(uint64(1 + (len(m.b)-1)/cmp.Or(m.size, len(m.b))))
 		}
-		if n == 0 && o.of[at] != o.lastRefused {
+		if n == 0 && o.packetIndex[at] != o.lastRefused {
 			o.refused++
-			o.lastRefused = o.of[at]
+			o.lastRefused = o.packetIndex[at]
 		}
 		at += max(n, 1)
 	}

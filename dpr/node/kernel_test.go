@@ -153,7 +153,7 @@ func (l *lead) Apply(s datapath.State) error {
 func (l *lead) Run(ctx context.Context) error {
 	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
 		l.kernel.host.hangs()
-		must(l.EnterConnections(func(netip.Addr) bool { return false }))
+		must(l.AdoptConnections(func(netip.Addr) bool { return false }))
 	}
 	return nil
 }

@@ -35,7 +35,7 @@ var (
 
 	// The elements are for IPv4 and IPv6.
 	foreign = []netip.Addr{addr("198.51.100.7"), addr("2001:db8::7")}
-	far     = []netip.Addr{addr("203.0.113.9"), addr("2001:db8:1::9")}
+	remote  = []netip.Addr{addr("203.0.113.9"), addr("2001:db8:1::9")}
 )
 
 // A world is three hosts on one segment. Host a sends, and b receives for the addresses in far.
@@ -83,7 +83,7 @@ func (w *world) open(h *lab.Host, cfg Config) (s *Socket) {
 
 func (w *world) receiver(h *lab.Host) *Socket {
 	s := w.open(h, Config{Interfaces: []string{"eth0"}})
-	require.NoError(w.t, s.SetPeers([]dpr.Peer{{ID: peerA, Addrs: []netip.Addr{far[0], addr("2001:db8:1::")}}}))
+	require.NoError(w.t, s.SetPeers([]dpr.Peer{{ID: peerA, Addrs: []netip.Addr{remote[0], addr("2001:db8:1::")}}}))
 	return s
 }
 
@@ -173,12 +173,12 @@ func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen
 
 func TestPacketsGoWholeToAPeer(t *testing.T) {
 	w := newWorld(t, Config{})
-	for _, own := range [][]netip.Addr{addrs(w.b), {far[0], w.b.Addr6()}, {w.b.Addr4()}} {
+	for _, own := range [][]netip.Addr{addrs(w.b), {remote[0], w.b.Addr6()}, {w.b.Addr4()}} {
 		require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: own}}))
 		require.Equal(t, 1500, w.out.LinkMTU(peerB))
 		var sent []dpr.Packet
 		for i := range batchSize {
-			sent = append(sent, toPeer(udp(foreign[i%2], far[i%2], i)), toPeer(gsoPacket(foreign[i%2], far[i%2])))
+			sent = append(sent, toPeer(udp(foreign[i%2], remote[i%2], i)), toPeer(gsoPacket(foreign[i%2], remote[i%2])))
 		}
 		w.write(sent[:batchSize+4]...)
 		for _, p := range sent[:batchSize+4] {
@@ -191,17 +191,17 @@ func TestPacketsGoWholeToAPeer(t *testing.T) {
 func TestReadReturnsOnlyWhatIsForPeers(t *testing.T) {
 	w := newWorld(t, Config{})
 	for _, others := range []int{0, 5000} { // too many for a filter
-		peers := []dpr.Peer{{ID: peerA, Addrs: []netip.Addr{far[0]}}, {ID: 3, Addrs: far[1:]}}
+		peers := []dpr.Peer{{ID: peerA, Addrs: []netip.Addr{remote[0]}}, {ID: 3, Addrs: remote[1:]}}
 		for a := addr("fd09::1"); len(peers[0].Addrs) <= others; a = a.Next() {
 			peers[0].Addrs = append(peers[0].Addrs, a)
 		}
 		require.NoError(t, w.atB.SetPeers(peers))
 		atC := w.receiver(w.c)
-		w.write(toPeer(udp(foreign[0], far[0].Next(), 1)), toPeer(udp(foreign[0], far[0], 2)),
-			toPeer(udp(foreign[1], far[1].Next(), 3)), toPeer(udp(foreign[1], far[1], 4)))
+		w.write(toPeer(udp(foreign[0], remote[0].Next(), 1)), toPeer(udp(foreign[0], remote[0], 2)),
+			toPeer(udp(foreign[1], remote[1].Next(), 3)), toPeer(udp(foreign[1], remote[1], 4)))
 		for i, id := range []dpr.PeerID{peerA, 3} {
 			p := w.read(w.atB)
-			require.Equal(t, udp(foreign[i], far[i], 2+2*i).Buf, p.Bytes())
+			require.Equal(t, udp(foreign[i], remote[i], 2+2*i).Buf, p.Bytes())
 			require.Equal(t, id, p.Peer)
 			require.Equal(t, dpr.L2, p.Mode)
 		}
@@ -212,10 +212,10 @@ func TestReadReturnsOnlyWhatIsForPeers(t *testing.T) {
 		}))
 		for i, at := range []*lab.Host{w.c, w.b} {
 			w.expire()
-			w.write(toPeer(udp(foreign[0], far[0], 5+i)))
+			w.write(toPeer(udp(foreign[0], remote[0], 5+i)))
 			w.setNeighbour(w.b.Addr4(), at, unix.NUD_PERMANENT)
 		}
-		w.requireRead(atC, udp(foreign[0], far[0], 6))
+		w.requireRead(atC, udp(foreign[0], remote[0], 6))
 		w.expire()
 	}
 }
@@ -223,8 +223,8 @@ func TestReadReturnsOnlyWhatIsForPeers(t *testing.T) {
 func TestPaddingIsSent(t *testing.T) {
 	w := newWorld(t, Config{})
 	before := w.eth0(w.b).Statistics.RxBytes
-	w.write(toPeer(padded(udp(foreign[0], far[0], 1), 1500)))
-	w.requireRead(w.atB, udp(foreign[0], far[0], 1))
+	w.write(toPeer(padded(udp(foreign[0], remote[0], 1), 1500)))
+	w.requireRead(w.atB, udp(foreign[0], remote[0], 1))
 	require.GreaterOrEqual(t, w.eth0(w.b).Statistics.RxBytes-before, uint64(1500))
 }
 
@@ -260,28 +260,28 @@ func TestRoutesFollowMarkAndSource(t *testing.T) {
 	atC := w.receiver(w.c)
 	for i, own := range addrs(w.a) {
 		counterparts[foreign[i]] = own
-		require.NoError(t, w.a.AddRoute(hostPrefix(far[i]), addrs(w.b)[i]))
+		require.NoError(t, w.a.AddRoute(hostPrefix(remote[i]), addrs(w.b)[i]))
 		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{
-			Table: 9, Dst: netlink.NewIPNet(far[i].AsSlice()), Gw: addrs(w.c)[i].AsSlice(),
+			Table: 9, Dst: netlink.NewIPNet(remote[i].AsSlice()), Gw: addrs(w.c)[i].AsSlice(),
 		}))
 		rule := netlink.NewRule()
 		rule.Table, rule.Mark, rule.Src = 9, 5, netlink.NewIPNet(own.AsSlice())
 		require.NoError(t, w.a.Netlink().RuleAdd(rule))
 		for src, at := range map[netip.Addr]*Socket{own: atC, foreign[i]: atC, foreign[i].Next(): w.atB} {
-			w.write(udp(src, far[i], 1))
-			w.requireRead(at, udp(src, far[i], 1))
+			w.write(udp(src, remote[i], 1))
+			w.requireRead(at, udp(src, remote[i], 1))
 		}
 	}
 }
 
 func TestNeighboursAreFollowedAndKeptFresh(t *testing.T) {
 	w := newWorld(t, Config{})
-	atC, p := w.receiver(w.c), toPeer(udp(foreign[0], far[0], 1))
+	atC, p := w.receiver(w.c), toPeer(udp(foreign[0], remote[0], 1))
 	w.write(p)
 	w.requireRead(w.atB, p)
 
 	w.setNeighbour(w.b.Addr4(), w.c, unix.NUD_STALE) // as after a gratuitous ARP
-	time.Sleep(cacheLife + time.Millisecond)
+	time.Sleep(cacheTTL + time.Millisecond)
 	w.write(p)
 	w.requireRead(atC, p)
 	require.NotEqual(t, unix.NUD_STALE, w.neighbour(w.b.Addr4()).State, "the kernel verifies it")
@@ -319,7 +319,7 @@ func TestCapabilities(t *testing.T) {
 	require.ErrorContains(t, err, "CAP_NET_RAW")
 
 	w.setNeighbour(w.b.Addr4(), w.b, unix.NUD_STALE)
-	p := toPeer(udp(foreign[0], far[0], 1))
+	p := toPeer(udp(foreign[0], remote[0], 1))
 	w.without(unix.CAP_NET_ADMIN, func() { _, err = w.out.Write([]dpr.Packet{p}) })
 	require.NoError(t, err)
 	w.requireRead(w.atB, p)
@@ -337,7 +337,7 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 	}))
 	defer dev.Close()
 	defer time.AfterFunc(limit, func() { dev.Close() }).Stop()
-	for i, dst := range far {
+	for i, dst := range remote {
 		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{LinkIndex: dev.Index, Dst: netlink.NewIPNet(dst.AsSlice())}))
 		want := gsoPacket(foreign[i], dst)
 		w.write(want)
@@ -348,13 +348,13 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 		require.Equal(t, want.Bytes(), got.Bytes())
 		require.Equal(t, want.GSO, got.GSO)
 	}
-	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: far}}))
+	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: remote}}))
 	require.Zero(t, w.out.LinkMTU(peerB))
 }
 
 func TestSegmentsAreCutToTheMTU(t *testing.T) {
 	w := newWorld(t, Config{})
-	p := toPeer(gsoPacket(foreign[0], far[0]))
+	p := toPeer(gsoPacket(foreign[0], remote[0]))
 	p.GSO.Size = 2000
 	w.write(p)
 	require.EqualValues(t, 1460, w.read(w.atB).GSO.Size)
@@ -363,18 +363,18 @@ func TestSegmentsAreCutToTheMTU(t *testing.T) {
 func TestDropsByReason(t *testing.T) {
 	w := newWorld(t, Config{})
 	silent := addr("10.1.0.99")
-	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}, {ID: 3, Addrs: []netip.Addr{silent}}, {ID: 4, Addrs: far}}))
+	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}, {ID: 3, Addrs: []netip.Addr{silent}}, {ID: 4, Addrs: remote}}))
 	to := func(id dpr.PeerID, p dpr.Packet) dpr.Packet {
 		p.Verdict, p.Peer = dpr.Forward, id
 		return p
 	}
-	short := func() dpr.Packet { return udp(foreign[0], far[0], 1) }
-	df, badGSO, badSum := gsoPacket(foreign[0], far[0]), short(), short()
+	short := func() dpr.Packet { return udp(foreign[0], remote[0], 1) }
+	df, badGSO, badSum := gsoPacket(foreign[0], remote[0]), short(), short()
 	df.GSO, badGSO.GSO.Type, badSum.GSO = dpr.GSO{}, dpr.GSOTCP6, dpr.GSO{NeedsCsum: true, CsumStart: 900}
 	n, err := w.out.Write([]dpr.Packet{
 		{}, toPeer(badGSO), toPeer(badSum), to(9, short()), short(), to(4, short()),
-		to(3, padded(short(), 100)), to(3, udp(foreign[1], far[1], 1)),
-		toPeer(df), toPeer(udp(foreign[1], far[1], 1500)), toPeer(padded(short(), 1501)),
+		to(3, padded(short(), 100)), to(3, udp(foreign[1], remote[1], 1)),
+		toPeer(df), toPeer(udp(foreign[1], remote[1], 1500)), toPeer(padded(short(), 1501)),
 		toPeer(short()),
 	})
 	require.NoError(t, err)
@@ -387,7 +387,7 @@ func TestDropsByReason(t *testing.T) {
 func TestCostPerPacket(t *testing.T) {
 	w := newWorld(t, Config{})
 	require.NoError(t, w.a.AddRoute(prefix("0.0.0.0/0"), w.b.Addr4()))
-	pkts, in := []dpr.Packet{udp(foreign[0], far[0], 1), toPeer(gsoPacket(foreign[1], far[1]))}, dpr.NewPackets(2, dpr.MaxPacket)
+	pkts, in := []dpr.Packet{udp(foreign[0], remote[0], 1), toPeer(gsoPacket(foreign[1], remote[1]))}, dpr.NewPackets(2, dpr.MaxPacket)
 	before := w.out.Stats().Lookups
 	require.Zero(t, testing.AllocsPerRun(500, func() {
 		w.out.Write(pkts)

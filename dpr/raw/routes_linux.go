@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// cacheLife is how long the kernel's answers are used, and so how late a change is followed.
-	cacheLife = 500 * time.Millisecond
-	// maxRoutes bounds the cache to a few megabytes. Beyond that many destinations within cacheLife,
+	// cacheTTL is how long the kernel's answers are used, and so how late a change is followed.
+	cacheTTL = 500 * time.Millisecond
+	// maxRoutes bounds the cache to a few megabytes. Beyond that many destinations within cacheTTL,
 	// some are looked up more often, which takes a few microseconds each time.
 	maxRoutes = 1 << 14
 	// resolveEvery is how often an unresolved neighbour is looked up while there are packets for it.
@@ -50,7 +50,7 @@ type routeKey struct{ src, dst netip.Addr }
 type neighbour struct {
 	mac      macAddr
 	resolved bool
-	asked    time.Time
+	lookedUp time.Time
 }
 
 func openRouteCache(cfg Config, count *counters) (*routeCache, error) {
@@ -67,12 +67,12 @@ func openRouteCache(cfg Config, count *counters) (*routeCache, error) {
 func (c *routeCache) setTime(now time.Time) {
 	c.now = now
 	if now.After(c.expires) {
-		c.forget()
+		c.invalidate()
 	}
 }
 
-func (c *routeCache) forget() {
-	c.expires = c.now.Add(cacheLife)
+func (c *routeCache) invalidate() {
+	c.expires = c.now.Add(cacheTTL)
 	clear(c.routes)
 	clear(c.sources)
 	clear(c.links)
@@ -83,7 +83,7 @@ func (c *routeCache) forget() {
 func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, now time.Time) {
 	old := c.peers
 	c.peers, c.now = peers, now
-	c.forget() // Config.Source probably changes with the peers
+	c.invalidate() // Config.Source probably changes with the peers
 	for id := range peers {
 		if old[id] == nil {
 			c.pathToPeer(id, false)
@@ -162,7 +162,7 @@ func (c *routeCache) routeTo(src, dst netip.Addr) route {
 	r, known := c.routes[key]
 	if !known {
 		if len(c.routes) >= maxRoutes {
-			c.forget()
+			c.invalidate()
 		}
 		r = c.kernel.getRoute(c.ownSource(src), dst, c.mark)
 		c.routes[key] = r
@@ -204,7 +204,7 @@ func (c *routeCache) resolve(hop nextHop) (macAddr, bool) {
 		busy   = usable | unix.NUD_INCOMPLETE
 	)
 	n := c.neighbours[hop]
-	if n.resolved || c.now.Sub(n.asked) < resolveEvery {
+	if n.resolved || c.now.Sub(n.lookedUp) < resolveEvery {
 		return n.mac, n.resolved
 	}
 	mac, state := c.kernel.getNeighbour(hop)

@@ -32,7 +32,7 @@ type sender struct {
 		head   frameHead
 	}
 
-	piece    *mmsg.Batch // of one message
+	single   *mmsg.Batch // of one message
 	head     frameHead
 	split    segment.Splitter
 	segment  []dpr.Packet // one
@@ -42,7 +42,7 @@ type sender struct {
 func openSender(mark uint32, count *counters) (_ *sender, err error) {
 	s := &sender{
 		ip4: -1, ip6: -1, count: count,
-		batch: mmsg.NewBatch(batchSize), piece: mmsg.NewBatch(1), segment: dpr.NewPackets(1, dpr.MaxPacket),
+		batch: mmsg.NewBatch(batchSize), single: mmsg.NewBatch(1), segment: dpr.NewPackets(1, dpr.MaxPacket),
 	}
 	// With these protocols the sockets receive nothing.
 	if s.frames, err = openSocket(unix.AF_PACKET, 0, mark); err != nil {
@@ -83,7 +83,7 @@ func (s *sender) send(p *dpr.Packet, path *path) {
 	}
 	if !path.framed || longest > path.link.mtu {
 		s.flush() // keeps the order
-		s.countResult(s.sendPieces(p, path))
+		s.countResult(s.sendSegments(p, path))
 		return
 	}
 	q := &s.queued[s.batch.Len()]
@@ -117,7 +117,7 @@ func (s *sender) flush() {
 			continue
 		}
 		if q := &s.queued[at]; errors.Is(err, unix.EINVAL) && q.packet.GSO.Type != dpr.GSONone {
-			s.countResult(s.sendPieces(q.packet, &q.path)) // UDP needs Linux 6.2
+			s.countResult(s.sendSegments(q.packet, &q.path)) // UDP needs Linux 6.2
 		} else {
 			s.countResult(reasonOf(err))
 		}
@@ -134,8 +134,8 @@ func (s *sender) countResult(why Reason) {
 	}
 }
 
-// sendPieces sends a packet's segments with complete checksums, until one fails.
-func (s *sender) sendPieces(p *dpr.Packet, path *path) Reason {
+// sendSegments sends a packet's segments with complete checksums, until one fails.
+func (s *sender) sendSegments(p *dpr.Packet, path *path) Reason {
 	b, _ := segment.TrimPadding(p.Bytes())
 	padded, otherFamily := len(b) < p.Len, path.to.Is6() != (header.Version(b) == 6)
 	switch {
@@ -164,7 +164,7 @@ func (s *sender) sendPieces(p *dpr.Packet, path *path) Reason {
 // sendFragments sends an ordinary packet, in fragments if it needs and allows that.
 func (s *sender) sendFragments(b []byte, path *path) Reason {
 	if len(b) <= path.link.mtu {
-		return s.sendPiece(b, path)
+		return s.sendOne(b, path)
 	}
 	var h header.Packet
 	if h.Parse(b) != header.OK {
@@ -177,29 +177,29 @@ func (s *sender) sendFragments(b []byte, path *path) Reason {
 	room := header.FragmentRoom(ip, path.link.mtu)
 	for at := 0; at < len(ip.Payload()); at += room {
 		s.fragment = header.AppendFragment(s.fragment[:0], ip, at, room)
-		if why := s.sendPiece(s.fragment, path); why != OK {
+		if why := s.sendOne(s.fragment, path); why != OK {
 			return why
 		}
 	}
 	return OK
 }
 
-func (s *sender) sendPiece(b []byte, path *path) Reason {
-	s.piece.Reset()
+func (s *sender) sendOne(b []byte, path *path) Reason {
+	s.single.Reset()
 	fd := s.frames
 	if path.framed {
-		addFrame(s.piece, &s.head, b, dpr.GSO{}, path)
+		addFrame(s.single, &s.head, b, dpr.GSO{}, path)
 	} else {
 		fd = s.addRouted(b, path)
 	}
-	_, err := s.piece.Send(fd, 0)
+	_, err := s.single.Send(fd, 0)
 	return reasonOf(err)
 }
 
 // addRouted prepares a packet for a raw IP socket, which it returns. The kernel routes by the addresses
 // of the message, not by those in the packet.
 func (s *sender) addRouted(b []byte, path *path) (fd int) {
-	m := s.piece.Add(nil, b)
+	m := s.single.Add(nil, b)
 	m.SetAddr(netip.AddrPortFrom(path.to, 0))
 	source := path.source.As16() // zero lets the kernel choose
 	if path.to.Is6() {

@@ -59,11 +59,11 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 
 func TestErrorsOfTheKernel(t *testing.T) {
 	for errno, want := range map[unix.Errno]error{unix.EIO: ErrDown, unix.EBADFD: ErrGone, unix.EFAULT: ErrGone, unix.ENOBUFS: unix.ENOBUFS} {
-		err := new(Interface).fault("write", &os.PathError{Err: errno})
+		err := new(Interface).wrapError("write", &os.PathError{Err: errno})
 		require.ErrorIs(t, err, want)
-		require.Equal(t, errno != unix.ENOBUFS, fatal(err), errno)
+		require.Equal(t, errno != unix.ENOBUFS, isFatal(err), errno)
 	}
-	require.ErrorIs(t, new(Interface).fault("read", errors.New("not pollable")), ErrGone)
+	require.ErrorIs(t, new(Interface).wrapError("read", errors.New("not pollable")), ErrGone)
 	require.ErrorIs(t, newInterface(math.MaxInt32, "").Close(), unix.EBADF)
 	_, err := attach(-1, "a%d")
 	require.EqualError(t, err, "tun: create an interface: bad file descriptor")
@@ -71,7 +71,7 @@ func TestErrorsOfTheKernel(t *testing.T) {
 	require.ErrorIs(t, err, unix.EINVAL)
 	inNamespace(t, func() {
 		i := open(t, Config{Name: "a-name-of-15-by", MTU: maxMTU})
-		require.NoError(t, offload(int(i.file.Fd()), 1<<30), "an offload that this kernel does not know")
+		require.NoError(t, enableOffloads(int(i.file.Fd()), 1<<30), "an offload that this kernel does not know")
 		require.ErrorIs(t, (&Interface{Name: "a-name-of-16-byt"}).setUp(Config{}), unix.EINVAL)
 		for name, want := range map[string]string{"a-name-of-15-by": "another process", "lo": "another kind"} {
 			_, err := Open(Config{Name: name, MTU: minMTU})

@@ -46,7 +46,7 @@ type Interface struct {
 		b     []byte
 		errno unix.Errno
 	}
-	count struct{ read, written, cut, malformed, refused, headless atomic.Uint64 }
+	count struct{ read, written, truncated, malformed, refused, noHeadroom atomic.Uint64 }
 }
 
 // newInterface makes an interface from a non-blocking descriptor, and owns it.
@@ -61,8 +61,8 @@ func newInterface(fd int, name string) *Interface {
 func (i *Interface) Stats() Stats {
 	c := &i.count
 	return Stats{
-		Read: c.read.Load(), Written: c.written.Load(), Truncated: c.cut.Load(), Malformed: c.malformed.Load(),
-		Refused: c.refused.Load(), NoHeadroom: c.headless.Load(),
+		Read: c.read.Load(), Written: c.written.Load(), Truncated: c.truncated.Load(), Malformed: c.malformed.Load(),
+		Refused: c.refused.Load(), NoHeadroom: c.noHeadroom.Load(),
 	}
 }
 
@@ -87,7 +87,7 @@ func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
 	err := cmp.Or(i.conn.Read(r.try), r.err)
 	r.pkts = nil
 	if r.n == 0 {
-		return 0, i.fault("read", err)
+		return 0, i.wrapError("read", err)
 	}
 	i.count.read.Add(uint64(r.n))
 	return r.n, nil // an error shows again in the next Read
@@ -131,7 +131,7 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 	end := dpr.Headroom + max(n, 0)
 	b, ok := segment.TrimPadding(p.Buf[dpr.Headroom:end])
 	if !ok && end == len(p.Buf) {
-		i.count.cut.Add(1)
+		i.count.truncated.Add(1)
 		return false
 	}
 	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(b)}
@@ -155,14 +155,14 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	for k := range pkts {
 		p := &pkts[k]
 		if p.Off < vnet.Len {
-			i.count.headless.Add(1)
+			i.count.noHeadroom.Add(1)
 			continue
 		}
 		b := p.Buf[p.Off-vnet.Len : p.Off+p.Len]
 		vnet.Put(b, p.Bytes(), p.GSO, 0)
 		if _, err := write(b); err == nil {
 			sent++
-		} else if err = i.fault("write", err); fatal(err) {
+		} else if err = i.wrapError("write", err); isFatal(err) {
 			i.count.written.Add(uint64(sent))
 			return sent, err
 		} else {
@@ -200,12 +200,12 @@ func (i *Interface) writeNow(fd uintptr) bool {
 	return w.errno != unix.EAGAIN
 }
 
-func fatal(err error) bool {
+func isFatal(err error) bool {
 	return errors.Is(err, os.ErrClosed) || errors.Is(err, ErrDown) || errors.Is(err, ErrGone)
 }
 
-// fault converts an error of the kernel for the caller.
-func (i *Interface) fault(op string, err error) error {
+// wrapError converts an error of the kernel for the caller.
+func (i *Interface) wrapError(op string, err error) error {
 	var errno unix.Errno
 	switch {
 	case i.closed.Load():

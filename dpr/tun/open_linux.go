@@ -44,7 +44,7 @@ func attach(fd int, name string) (string, error) {
 	}
 	req.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, req); err != nil {
-		return "", fmt.Errorf("tun: %s: %w%s", creating(name), err, remedy(err))
+		return "", fmt.Errorf("tun: %s: %w%s", describeCreation(name), err, remedy(err))
 	}
 	name = req.Name()
 	// Without an owner, anybody who may open the device may attach to the interface.
@@ -54,14 +54,14 @@ func attach(fd int, name string) (string, error) {
 	if err := unix.IoctlSetPointerInt(fd, unix.TUNSETVNETHDRSZ, vnet.Len); err != nil {
 		return "", fmt.Errorf("tun: interface %q: header size: %w", name, err)
 	}
-	if err := offload(fd, unix.TUN_F_USO4|unix.TUN_F_USO6); err != nil { // UDP needs Linux 6.2
+	if err := enableOffloads(fd, unix.TUN_F_USO4|unix.TUN_F_USO6); err != nil { // UDP needs Linux 6.2
 		return "", fmt.Errorf("tun: interface %q: offload: %w", name, err)
 	}
 	return name, nil
 }
 
-// offload turns on the offloads of TCP, and the optional ones if the kernel knows them.
-func offload(fd, optional int) error {
+// enableOffloads turns on the offloads of TCP, and the optional ones if the kernel knows them.
+func enableOffloads(fd, optional int) error {
 	// The flags are passed directly, not through a pointer.
 	const tcp = unix.TUN_F_CSUM | unix.TUN_F_TSO4 | unix.TUN_F_TSO6 | unix.TUN_F_TSO_ECN
 	err := unix.IoctlSetInt(fd, unix.TUNSETOFFLOAD, tcp|optional)
@@ -71,9 +71,9 @@ func offload(fd, optional int) error {
 	return err
 }
 
-// creating describes the action for errors. Until the kernel has numbered the interface,
+// describeCreation describes the action for errors. Until the kernel has numbered the interface,
 // its name is a pattern.
-func creating(name string) string {
+func describeCreation(name string) string {
 	if strings.Contains(name, "%d") {
 		return "create an interface"
 	}

@@ -201,9 +201,9 @@ func bounce(d dpr.Device, got chan<- int) {
 	}
 }
 
-// TestTCPSuperFrames runs a TCP connection out of the interface and back into it, and
+// TestTCPGSOPackets runs a TCP connection out of the interface and back into it, and
 // checks that super-frames pass in both directions.
-func TestTCPSuperFrames(t *testing.T) {
+func TestTCPGSOPackets(t *testing.T) {
 	inNamespace(t, func() {
 		i := open(t, Config{Up: true})
 		l, err := net.Listen("tcp", "10.9.0.1:80")
@@ -393,7 +393,7 @@ func udpDatagram(payload int) []byte {
 	return b
 }
 
-func udpSuper(payload, size int) dpr.Packet {
+func udpGSOPacket(payload, size int) dpr.Packet {
 	return packet(udpDatagram(payload), dpr.GSO{
 		Type: dpr.GSOUDP, NeedsCsum: true, CsumStart: 20, CsumOffset: 6, HdrLen: 28, Size: uint16(size),
 	})
@@ -402,11 +402,11 @@ func udpSuper(payload, size int) dpr.Packet {
 func TestWriteDropsAndCounts(t *testing.T) {
 	inNamespace(t, func() {
 		i := open(t, Config{Up: true})
-		headless := packet(udpDatagram(5), dpr.GSO{})
-		headless.Off = vnet.Len - 1
-		bad := udpSuper(2500, 1000)
+		noHeadroom := packet(udpDatagram(5), dpr.GSO{})
+		noHeadroom.Off = vnet.Len - 1
+		bad := udpGSOPacket(2500, 1000)
 		bad.GSO.CsumStart = 60000
-		n, err := i.Write([]dpr.Packet{headless, bad, packet(udpDatagram(8), dpr.GSO{})})
+		n, err := i.Write([]dpr.Packet{noHeadroom, bad, packet(udpDatagram(8), dpr.GSO{})})
 		require.NoError(t, err)
 		require.Equal(t, 1, n)
 		s := i.Stats()
@@ -418,7 +418,7 @@ func TestNothingAllocates(t *testing.T) {
 	q, far := fake(t)
 	pkts := dpr.NewPackets(4, dpr.MaxPacket)
 	in := append(make([]byte, vnet.Len), udpDatagram(100)...)
-	out := []dpr.Packet{packet(udpDatagram(100), dpr.GSO{}), udpSuper(3000, 1000)}
+	out := []dpr.Packet{packet(udpDatagram(100), dpr.GSO{}), udpGSOPacket(3000, 1000)}
 	buf := make([]byte, 70000)
 	require.Zero(t, testing.AllocsPerRun(100, func() {
 		unix.Write(far, in)

@@ -71,7 +71,7 @@ type Datapath interface {
 	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
 	// of 0 it does not pad. It fails at once if the way cannot be used. Unreached stands for the route of a
 	// reply to a client, and is for answers to probes.
-	SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error
+	SendProbe(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) error
 	// Stats returns the counters. It is called once in each report period, and fails after Close.
 	Stats() (Stats, error)
 
@@ -83,7 +83,7 @@ type Datapath interface {
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []tracking.Sample
 	// SocketStates sets lives[i] to the socket state of flows[i], which a peer has redirected here.
-	SocketStates(flows []tracking.Query, lives []tracking.SocketState) error
+	SocketStates(flows []tracking.Query, states []tracking.SocketState) error
 	// ServedFlows returns the flows that this host serves, at the given addresses of peers and of its own. It
 	// fills in their Proto, Client, Dialled and State, and what else it knows. It walks all flows, so call it through a Lister.
 	ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error)

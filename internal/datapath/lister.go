@@ -87,7 +87,7 @@ func (l *FlowLister) listForAll(d Datapath) {
 		l.running = nil
 	}()
 	shared := new(listing)
-	l.runUnlocked(func() { shared.flows, shared.err = d.ServedFlows(dropRepeats(peers), dropRepeats(own)) })
+	l.runUnlocked(func() { shared.flows, shared.err = d.ServedFlows(dedupAddrs(peers), dedupAddrs(own)) })
 	for _, r := range batch {
 		r.listing = shared
 	}
@@ -99,7 +99,7 @@ func (l *FlowLister) runUnlocked(f func()) {
 	f()
 }
 
-func dropRepeats(addrs []netip.Addr) []netip.Addr {
+func dedupAddrs(addrs []netip.Addr) []netip.Addr {
 	slices.SortFunc(addrs, netip.Addr.Compare)
 	return slices.Compact(addrs)
 }

@@ -15,16 +15,16 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A slowTable has one flow at each address, whose Mark is the number of the listing. A listing takes until the
+// A slowDatapath has one flow at each address, whose Mark is the number of the listing. A listing takes until the
 // test gives it its result.
-type slowTable struct {
+type slowDatapath struct {
 	datapath.EngineOnly
 	lister   datapath.FlowLister
 	listings atomic.Uint32
 	results  chan error
 }
 
-func (s *slowTable) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
+func (s *slowDatapath) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
 	number := s.listings.Add(1)
 	for _, a := range slices.Concat(peers, own) {
 		list = append(list, flowAt(a, number))
@@ -43,8 +43,8 @@ type result struct {
 	err   error
 }
 
-// ask calls the lister, and returns once that call waits.
-func (s *slowTable) ask(ctx context.Context, peers, own []netip.Addr) <-chan result {
+// startCall calls the lister, and returns once that call waits.
+func (s *slowDatapath) startCall(ctx context.Context, peers, own []netip.Addr) <-chan result {
 	done := make(chan result, 1)
 	go func() {
 		flows, err := s.lister.ServedFlows(ctx, s, peers, own)
@@ -56,11 +56,11 @@ func (s *slowTable) ask(ctx context.Context, peers, own []netip.Addr) <-chan res
 
 func TestManyCallersCauseTwoListings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &slowTable{results: make(chan error)}
-		first := s.ask(t.Context(), []netip.Addr{host(0)}, nil)
+		s := &slowDatapath{results: make(chan error)}
+		first := s.startCall(t.Context(), []netip.Addr{host(0)}, nil)
 		var later []<-chan result
 		for i := range 100 {
-			later = append(later, s.ask(t.Context(), []netip.Addr{host(i % 50)}, []netip.Addr{host(100 + i)}))
+			later = append(later, s.startCall(t.Context(), []netip.Addr{host(i % 50)}, []netip.Addr{host(100 + i)}))
 		}
 		require.EqualValues(t, 1, s.listings.Load(), "one at a time")
 		s.results <- nil
@@ -76,27 +76,27 @@ func TestManyCallersCauseTwoListings(t *testing.T) {
 
 func TestCallerThatGivesUpCausesNoListing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &slowTable{results: make(chan error)}
-		first := s.ask(t.Context(), nil, nil)
+		s := &slowDatapath{results: make(chan error)}
+		first := s.startCall(t.Context(), nil, nil)
 		ctx, cancel := context.WithCancel(t.Context())
-		impatient := s.ask(ctx, nil, nil)
+		impatient := s.startCall(ctx, nil, nil)
 		cancel()
 		require.ErrorIs(t, (<-impatient).err, context.Canceled)
 		s.results <- nil
 		require.NoError(t, (<-first).err)
-		require.ErrorIs(t, (<-s.ask(ctx, nil, nil)).err, context.Canceled)
+		require.ErrorIs(t, (<-s.startCall(ctx, nil, nil)).err, context.Canceled)
 		require.EqualValues(t, 1, s.listings.Load())
 	})
 }
 
 func TestFailedListingFailsOnlyItsCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &slowTable{results: make(chan error)}
-		first, second, third := s.ask(t.Context(), nil, nil), s.ask(t.Context(), nil, nil), s.ask(t.Context(), nil, nil)
+		s := &slowDatapath{results: make(chan error)}
+		first, second, third := s.startCall(t.Context(), nil, nil), s.startCall(t.Context(), nil, nil), s.startCall(t.Context(), nil, nil)
 		s.results <- nil
 		require.NoError(t, (<-first).err)
 		synctest.Wait()
-		fourth := s.ask(t.Context(), nil, nil)
+		fourth := s.startCall(t.Context(), nil, nil)
 		s.results <- io.ErrNoProgress
 		require.ErrorIs(t, (<-second).err, io.ErrNoProgress)
 		require.ErrorIs(t, (<-third).err, io.ErrNoProgress)

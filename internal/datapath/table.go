@@ -83,8 +83,8 @@ func (*EngineOnly) Sockets(string) (none tracking.SocketCounts) { return none }
 func (t *EngineOnly) Samples() []tracking.Sample { return tracking.Of(t.Engine).TakeSamples() }
 
 // SocketStates implements Datapath.
-func (t *EngineOnly) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
-	return tracking.Of(t.Engine).SocketStates(flows, lives)
+func (t *EngineOnly) SocketStates(flows []tracking.Query, states []tracking.SocketState) error {
+	return tracking.Of(t.Engine).SocketStates(flows, states)
 }
 
 // ServedFlows implements Datapath.

@@ -23,26 +23,26 @@ type canary struct {
 }
 
 // makeCanaries returns one for each service, family and interface of arrival.
-func (p *paths) makeCanaries(services []dpr.Service) (list []canary) {
+func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 	for _, s := range services {
 		covered := map[[2]int]bool{}
 		for _, a := range s.Addrs {
-			on := p.places[a].arrival
+			on := p.addrs[a].ingress
 			if kind := [2]int{on.index, a.BitLen()}; on.index != 0 && !covered[kind] {
 				covered[kind] = true
-				list = append(list, canary{makeRequest(s.Proto, netip.AddrPortFrom(a, s.Port)), on})
+				list = append(list, canary{makeCanaryPacket(s.Proto, netip.AddrPortFrom(a, s.Port)), on})
 			}
 		}
 	}
 	return list
 }
 
-// makeRequest returns a stranger's first packet.
-func makeRequest(proto dpr.Proto, to netip.AddrPort) dpr.Packet {
+// makeCanaryPacket returns a stranger's first packet.
+func makeCanaryPacket(proto dpr.Proto, to netip.AddrPort) dpr.Packet {
 	const port, length, hops = 49152, header.TCPLen, 64
 	f := families[to.Addr().BitLen()/128]
 	b := make([]byte, f.headerLen+length)
-	src, dst, l4 := f.stranger.As16(), to.Addr().As16(), b[f.headerLen:]
+	src, dst, l4 := f.canarySource.As16(), to.Addr().As16(), b[f.headerLen:]
 	if to.Addr().Is4() {
 		header.PutIPv4(b, &header.IPv4Fields{TotalLen: len(b), TTL: hops, Protocol: uint8(proto), Src: src, Dst: dst})
 	} else {
@@ -59,9 +59,9 @@ func makeRequest(proto dpr.Proto, to netip.AddrPort) dpr.Packet {
 
 // checkDelivery sends the canaries, and returns an error if one is dropped.
 func (d *Device) checkDelivery() error {
-	d.sockets.RLock()
-	defer d.sockets.RUnlock()
-	p := d.paths.Load()
+	d.socketsMu.RLock()
+	defer d.socketsMu.RUnlock()
+	p := d.addrs.Load()
 	if p == nil || !p.complete || d.packet < 0 { // without the filters, they would leave the host
 		return nil
 	}

@@ -24,31 +24,31 @@ type nic struct {
 	mac   net.HardwareAddr // nil without Ethernet headers
 }
 
-// A role says what an address is to this host.
-type role uint8
+// A addrRole says what an address is to this host.
+type addrRole uint8
 
 const (
-	roleOwn role = 1 << iota
+	roleOwn addrRole = 1 << iota
 	roleNATSource
 	roleForeign
 )
 
-type place struct {
-	role    role
-	arrival nic
+type addrInfo struct {
+	role    addrRole
+	ingress nic
 }
 
-// paths is what Read and Write need of the state. It is never changed.
-type paths struct {
-	places   map[netip.Addr]place
+// addrTable is what Read and Write need of the state. It is never changed.
+type addrTable struct {
+	addrs    map[netip.Addr]addrInfo
 	canaries []canary
 	complete bool // the captured interfaces that exist have their filters
 }
 
-func (p *paths) lookUp(a netip.Addr) place {
-	found := p.places[a]
+func (p *addrTable) lookUp(a netip.Addr) addrInfo {
+	found := p.addrs[a]
 	if found.role == 0 && a.Is6() {
-		return p.places[subnet.Of(a)]
+		return p.addrs[subnet.Of(a)]
 	}
 	return found
 }
@@ -61,7 +61,7 @@ func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 		n, err := d.tun.Read(pkts)
 		kept := 0
 		for i := range n {
-			if restore(pkts[i].Bytes(), d.paths.Load()) {
+			if undoDup(pkts[i].Bytes(), d.addrs.Load()) {
 				pkts[kept], pkts[i] = pkts[i], pkts[kept]
 				kept++
 			}
@@ -72,9 +72,9 @@ func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	}
 }
 
-// restore undoes what the kernel does to a packet when it copies it: it lowers the hop limit and sets DF.
+// undoDup undoes what the kernel does to a packet when it copies it: it lowers the hop limit and sets DF.
 // It returns false for what is not meant for the engine.
-func restore(b []byte, p *paths) bool {
+func undoDup(b []byte, p *addrTable) bool {
 	f, hops := families[0], 8
 	if header.Version(b) == 6 {
 		f, hops = families[1], 7
@@ -84,7 +84,7 @@ func restore(b []byte, p *paths) bool {
 	}
 	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
-	if dst.IsMulticast() || dst == f.via || isControl(b, f, b[hops]) {
+	if dst.IsMulticast() || dst == f.tunNextHop || isControl(b, f, b[hops]) {
 		return false
 	}
 	// A reply to a peer that is a client has a foreign destination, too.
@@ -103,9 +103,9 @@ func restore(b []byte, p *paths) bool {
 	return true
 }
 
-// arrivalOf returns the interface on which a packet from the engine arrives, or that it is the copy of a reply, whose
+// ingressOf returns the interface on which a packet from the engine arrives, or that it is the copy of a reply, whose
 // original has left.
-func (p *paths) arrivalOf(b []byte) (on nic, isCopy bool) {
+func (p *addrTable) ingressOf(b []byte) (on nic, isCopy bool) {
 	var h header.Packet
 	f := families[0]
 	if header.Version(b) == 6 {
@@ -119,11 +119,11 @@ func (p *paths) arrivalOf(b []byte) (on nic, isCopy bool) {
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
 	switch to := p.lookUp(dst); {
 	case to.role&(roleOwn|roleNATSource) != 0:
-		return to.arrival, false
+		return to.ingress, false
 	case p.lookUp(src).role&roleOwn != 0:
 		return nic{}, true
 	case to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError()):
-		return to.arrival, false
+		return to.ingress, false
 	}
 	return nic{}, false
 }
@@ -169,15 +169,15 @@ func (b *batch) flush(fd int) (sent int) {
 // State.PeerServices. Copies of this host's replies count as sent. Others are dropped and counted, as are those
 // that are longer than the interface's MTU without being GSO packets. It does not block.
 func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
-	d.sockets.RLock()
-	defer d.sockets.RUnlock()
+	d.socketsMu.RLock()
+	defer d.socketsMu.RUnlock()
 	if d.closed.Load() {
 		return 0, os.ErrClosed
 	}
-	b, p := batches.Get().(*batch), d.paths.Load()
+	b, p := batches.Get().(*batch), d.addrs.Load()
 	defer batches.Put(b)
 	for i := range pkts {
-		if on, isCopy := p.arrivalOf(pkts[i].Bytes()); isCopy {
+		if on, isCopy := p.ingressOf(pkts[i].Bytes()); isCopy {
 			sent++
 		} else if on.index != 0 {
 			b.add(&pkts[i], on)
@@ -186,12 +186,12 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 			sent += b.flush(d.packet)
 		}
 	}
-	d.refused.Add(uint64(len(pkts) - sent))
+	d.dropped.Add(uint64(len(pkts) - sent))
 	return sent, nil
 }
 
 // Dropped returns how many packets Write has dropped.
-func (d *Device) Dropped() uint64 { return d.refused.Load() }
+func (d *Device) Dropped() uint64 { return d.dropped.Load() }
 
 // Close closes the TUN, and ends Read, Write and the effect of Beat. Release must still be called.
 func (d *Device) Close() error {

@@ -42,12 +42,12 @@ func tcHeader(index int, handle, parent uint32, priority uint16) []byte {
 }
 
 func listFilters(c *conn, index int, parent uint32) (all []filter, err error) {
-	list, err := c.list(unix.RTM_GETTFILTER, tcHeader(index, 0, parent, 0))
+	list, err := c.dump(unix.RTM_GETTFILTER, tcHeader(index, 0, parent, 0))
 	for _, body := range list {
 		m, rest := nl.DeserializeTcMsg(body), body[nl.SizeofTcMsg:]
 		f := filter{handle: m.Handle, priority: uint16(m.Info >> 16)}
-		f.own = unix.ByteSliceToString(find(rest, nl.TCA_KIND)) == "bpf" && slices.Contains(filterMarks, m.Handle)
-		if class := find(rest, nl.TCA_OPTIONS, nl.TCA_BPF_CLASSID); f.own && len(class) == 4 {
+		f.own = unix.ByteSliceToString(findAttr(rest, nl.TCA_KIND)) == "bpf" && slices.Contains(filterMarks, m.Handle)
+		if class := findAttr(rest, nl.TCA_OPTIONS, nl.TCA_BPF_CLASSID); f.own && len(class) == 4 {
 			f.class = native.Uint32(class)
 		}
 		all = append(all, f)
@@ -61,7 +61,7 @@ func ownFilters(all []filter) []filter {
 
 // checkQdisc returns an error if an interface has a qdisc in the place of clsact that will not do.
 func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
-	list, err := c.list(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
+	list, err := c.dump(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
 	if err != nil {
 		return fmt.Errorf("qdiscs of %s: %w", link.Name, err)
 	}
@@ -69,22 +69,22 @@ func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
 		m, rest := nl.DeserializeTcMsg(body), body[nl.SizeofTcMsg:]
 		switch {
 		case int(m.Ifindex) != link.Index || m.Parent != netlink.HANDLE_CLSACT:
-		case unix.ByteSliceToString(find(rest, nl.TCA_KIND)) == "ingress":
+		case unix.ByteSliceToString(findAttr(rest, nl.TCA_KIND)) == "ingress":
 			return fmt.Errorf("interface %[1]s has an ingress qdisc, which has no hook for leaving packets: "+
 				"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", link.Name)
-		case find(rest, nl.TCA_EGRESS_BLOCK) != nil:
+		case findAttr(rest, nl.TCA_EGRESS_BLOCK) != nil:
 			return fmt.Errorf("interface %s shares its egress filters with others: give it a clsact qdisc without a block", link.Name)
 		}
 	}
 	return nil
 }
 
-// An exit is an interface on which this process has put filters.
-type exit struct{ ownQdisc bool }
+// An egressFilters is an interface on which this process has put filters.
+type egressFilters struct{ ownQdisc bool }
 
 // addFilters puts the filters on an interface, in the place of those of an earlier process. It does nothing
 // if this process has done so, as known says, and they are still there.
-func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *exit) (*exit, error) {
+func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *egressFilters) (*egressFilters, error) {
 	all, err := listFilters(c, link.Index, netlink.HANDLE_MIN_EGRESS)
 	if err != nil {
 		return nil, fmt.Errorf("filters of %s: %w", link.Name, err)
@@ -96,11 +96,11 @@ func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *exit) (*exit, 
 	if err := checkQdisc(c, link); err != nil {
 		return nil, err
 	}
-	err = c.do(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_EXCL, tcHeader(link.Index, clsactHandle, netlink.HANDLE_CLSACT, 0), text(nl.TCA_KIND, "clsact"))
-	if ignore(err, unix.EEXIST) != nil {
+	err = c.do(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_EXCL, tcHeader(link.Index, clsactHandle, netlink.HANDLE_CLSACT, 0), stringAttr(nl.TCA_KIND, "clsact"))
+	if ignoreErrors(err, unix.EEXIST) != nil {
 		return nil, fmt.Errorf("clsact qdisc on %s (needs the kernel's module sch_ingress): %w", link.Name, err)
 	}
-	e := &exit{ownQdisc: err == nil || known != nil && known.ownQdisc || len(own) > 0 && own[0].class == classOwnQdisc}
+	e := &egressFilters{ownQdisc: err == nil || known != nil && known.ownQdisc || len(own) > 0 && own[0].class == classOwnQdisc}
 
 	priority := uint16(firstPriority)
 	for slices.ContainsFunc(all, func(f filter) bool { return f.priority == priority }) {
@@ -116,7 +116,7 @@ func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *exit) (*exit, 
 		markDeliver: {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_INGRESS_REDIR), Ifindex: uint32(link.Index)},
 	} {
 		err := c.do(unix.RTM_NEWTFILTER, unix.NLM_F_CREATE|unix.NLM_F_REPLACE, tcHeader(link.Index, mark, netlink.HANDLE_MIN_EGRESS, priority),
-			text(nl.TCA_KIND, "bpf"), filterOptions(mark, action, e.ownQdisc))
+			stringAttr(nl.TCA_KIND, "bpf"), filterOptions(mark, action, e.ownQdisc))
 		if err != nil {
 			return nil, errors.Join(fmt.Errorf("filter on %s (needs the kernel's modules cls_bpf and act_mirred): %w", link.Name, err), removeFilters(c, link.Index, e))
 		}
@@ -140,18 +140,18 @@ func filterOptions(mark uint32, action nl.TcMirred, ownQdisc bool) []byte {
 	if ownQdisc {
 		class = attr(nl.TCA_BPF_CLASSID, native.AppendUint32(nil, classOwnQdisc))
 	}
-	return nested(nl.TCA_OPTIONS, class, attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(program)))), attr(nl.TCA_BPF_OPS, code),
-		nested(nl.TCA_BPF_ACT, nested(1, text(nl.TCA_ACT_KIND, "mirred"), nested(nl.TCA_ACT_OPTIONS, attr(nl.TCA_MIRRED_PARMS, action.Serialize())))))
+	return nestedAttr(nl.TCA_OPTIONS, class, attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(program)))), attr(nl.TCA_BPF_OPS, code),
+		nestedAttr(nl.TCA_BPF_ACT, nestedAttr(1, stringAttr(nl.TCA_ACT_KIND, "mirred"), nestedAttr(nl.TCA_ACT_OPTIONS, attr(nl.TCA_MIRRED_PARMS, action.Serialize())))))
 }
 
 // removeFilters removes any router's filters from an interface, and the qdisc if a router has made it
 // and nobody else uses it. known may be nil.
-func removeFilters(c *conn, index int, known *exit) error {
+func removeFilters(c *conn, index int, known *egressFilters) error {
 	all, err := listFilters(c, index, netlink.HANDLE_MIN_EGRESS)
 	ownQdisc := known != nil && known.ownQdisc
 	for _, f := range ownFilters(all) {
 		ownQdisc = ownQdisc || f.class == classOwnQdisc
-		err = errors.Join(err, ignore(c.do(unix.RTM_DELTFILTER, 0, tcHeader(index, f.handle, netlink.HANDLE_MIN_EGRESS, f.priority), text(nl.TCA_KIND, "bpf")), unix.ENODEV, unix.ENOENT))
+		err = errors.Join(err, ignoreErrors(c.do(unix.RTM_DELTFILTER, 0, tcHeader(index, f.handle, netlink.HANDLE_MIN_EGRESS, f.priority), stringAttr(nl.TCA_KIND, "bpf")), unix.ENODEV, unix.ENOENT))
 	}
 	if err != nil || !ownQdisc {
 		return err
@@ -161,14 +161,14 @@ func removeFilters(c *conn, index int, known *exit) error {
 			return err
 		}
 	}
-	return ignore(c.do(unix.RTM_DELQDISC, 0, tcHeader(index, clsactHandle, netlink.HANDLE_CLSACT, 0)), unix.ENODEV, unix.ENOENT, unix.EINVAL)
+	return ignoreErrors(c.do(unix.RTM_DELQDISC, 0, tcHeader(index, clsactHandle, netlink.HANDLE_CLSACT, 0)), unix.ENODEV, unix.ENOENT, unix.EINVAL)
 }
 
 // listClsact returns the interfaces that may have filters.
 func listClsact(c *conn) (indexes []int, err error) {
-	list, err := c.list(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
+	list, err := c.dump(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
 	for _, body := range list {
-		if unix.ByteSliceToString(find(body[nl.SizeofTcMsg:], nl.TCA_KIND)) == "clsact" {
+		if unix.ByteSliceToString(findAttr(body[nl.SizeofTcMsg:], nl.TCA_KIND)) == "clsact" {
 			indexes = append(indexes, int(nl.DeserializeTcMsg(body).Ifindex))
 		}
 	}

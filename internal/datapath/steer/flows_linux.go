@@ -63,13 +63,13 @@ func openControl(f *family, tun string) (*controlSocket, error) {
 		return nil, err
 	}
 	s := &controlSocket{fd: fd}
-	err = errors.Join(unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, signed(markControl)), unix.BindToDevice(fd, tun))
-	if f.via.Is4() {
-		*(*unix.RawSockaddrInet4)(unsafe.Pointer(&s.to)) = unix.RawSockaddrInet4{Family: unix.AF_INET, Addr: f.via.As4()}
+	err = errors.Join(unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, markOption(markControl)), unix.BindToDevice(fd, tun))
+	if f.tunNextHop.Is4() {
+		*(*unix.RawSockaddrInet4)(unsafe.Pointer(&s.to)) = unix.RawSockaddrInet4{Family: unix.AF_INET, Addr: f.tunNextHop.As4()}
 	} else {
 		// Otherwise the kernel searches a source address for each packet, and may find none.
-		s.to = unix.RawSockaddrInet6{Family: unix.AF_INET6, Addr: f.via.As16()}
-		err = errors.Join(err, unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1), unix.Bind(fd, &unix.SockaddrInet6{Addr: f.via.As16()}))
+		s.to = unix.RawSockaddrInet6{Family: unix.AF_INET6, Addr: f.tunNextHop.As16()}
+		err = errors.Join(err, unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1), unix.Bind(fd, &unix.SockaddrInet6{Addr: f.tunNextHop.As16()}))
 	}
 	if err != nil {
 		unix.Close(fd)
@@ -78,8 +78,8 @@ func openControl(f *family, tun string) (*controlSocket, error) {
 	return s, nil
 }
 
-// signed makes a mark fit an int of 32 bits.
-func signed(mark uint32) int { return int(int32(mark)) }
+// markOption makes a mark fit an int of 32 bits.
+func markOption(mark uint32) int { return int(int32(mark)) }
 
 // sendControl reports whether a rule has consumed the packet, which the kernel tells by EPERM.
 func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l4 []byte) bool {
@@ -93,8 +93,8 @@ func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l
 	}
 	n += copy(b[n:], l4)
 
-	d.sockets.RLock()
-	defer d.sockets.RUnlock()
+	d.socketsMu.RLock()
+	defer d.socketsMu.RUnlock()
 	s := d.control[i]
 	if s == nil {
 		return false
@@ -128,21 +128,21 @@ func (d *Device) Add(t Tuple, value uint32) bool {
 	}
 	// The kernel refuses elements while its hash table waits to be enlarged. A table that is full or gone looks
 	// the same, so after a wait in vain there is none for a while.
-	if last := d.waitedInVain.Load(); last != nil && time.Since(*last) < time.Second {
+	if last := d.lastFailedWait.Load(); last != nil && time.Since(*last) < time.Second {
 		return false
 	}
-	for pause := 50 * time.Microsecond; pause < cmp.Or(d.growthLimit, growthLimit)/2; pause *= 2 {
+	for pause := 50 * time.Microsecond; pause < cmp.Or(d.resizeTimeout, resizeTimeout)/2; pause *= 2 {
 		time.Sleep(pause)
 		if d.changeFlow(t, addFlow, value) {
 			return true
 		}
 	}
-	d.waitedInVain.Store(new(time.Now()))
+	d.lastFailedWait.Store(new(time.Now()))
 	return false
 }
 
-// growthLimit is how long Add waits. A busy kernel's worker may be delayed by several time slices.
-const growthLimit = 200 * time.Millisecond
+// resizeTimeout is how long Add waits. A busy kernel's worker may be delayed by several time slices.
+const resizeTimeout = 200 * time.Millisecond
 
 // Delete undoes Add, at the same cost. The tuple need not be there.
 func (d *Device) Delete(t Tuple) { d.changeFlow(t, deleteFlow, 0) }
@@ -181,13 +181,13 @@ func listTuples(nft *conn) (map[Tuple]uint32, error) {
 	return all, nil
 }
 
-// maxListings ends the listing of a set that a router is changing.
-const maxListings = 4
+// maxDumps ends the listing of a set that a router is changing.
+const maxDumps = 4
 
 func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
 	values := map[digest]uint32{}
 	// The kernel resumes a listing by counting, so it skips elements if it sweeps or resizes a set meanwhile.
-	for known, round := -1, 0; known != len(values)+len(all) && round < maxListings; round++ {
+	for known, round := -1, 0; known != len(values)+len(all) && round < maxDumps; round++ {
 		known = len(values) + len(all)
 		if err := f.listFlowsOnce(c, values, all); err != nil {
 			return err
@@ -213,31 +213,31 @@ func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]
 // if it gets through the host's firewall to the TUN, as captured packets must, and if these can be delivered. It does not
 // block.
 func (d *Device) Heartbeat() {
-	d.sendBeats()
-	notify(d.beaten)
+	d.sendHeartbeats()
+	notify(d.heartbeatSent)
 }
 
 // FailOpen leaves the SYNs of State.Servable to the kernel, for as long as a beat lasts. It does not block.
-func (d *Device) FailOpen() { d.sendSignal(asidePort) }
+func (d *Device) FailOpen() { d.sendSignal(failOpenPort) }
 
 // The destination ports of beats, and of the packets that FailOpen sends the same way.
-const beatPort, asidePort = 9, 10
+const heartbeatPort, failOpenPort = 9, 10
 
-func (d *Device) sendBeats() {
+func (d *Device) sendHeartbeats() {
 	if d.checkDelivery() == nil {
-		d.sendSignal(beatPort)
+		d.sendSignal(heartbeatPort)
 	}
 }
 
 func (d *Device) sendSignal(port uint16) {
-	if p := d.paths.Load(); p == nil || !p.complete || d.closed.Load() {
+	if p := d.addrs.Load(); p == nil || !p.complete || d.closed.Load() {
 		return
 	}
 	var syn [header.TCPLen]byte
-	header.PutTCP(syn[:], &header.TCPFields{SrcPort: beatPort, DstPort: port, Flags: header.SYN})
+	header.PutTCP(syn[:], &header.TCPFields{SrcPort: heartbeatPort, DstPort: port, Flags: header.SYN})
 	for _, f := range families {
-		if d.beating[f.index()].Load() {
-			d.sendControl(dpr.TCP, f.via, f.via, 1, syn[:])
+		if d.familyInUse[f.index()].Load() {
+			d.sendControl(dpr.TCP, f.tunNextHop, f.tunNextHop, 1, syn[:])
 		}
 	}
 }

@@ -29,12 +29,12 @@ func attr(kind uint16, parts ...[]byte) []byte {
 	return append(append(b, data...), make([]byte, -len(data)&3)...)
 }
 
-func nested(kind uint16, parts ...[]byte) []byte { return attr(kind|unix.NLA_F_NESTED, parts...) }
-func text(kind uint16, s string) []byte          { return attr(kind, []byte(s), []byte{0}) }
-func number(kind uint16, n uint32) []byte        { return attr(kind, big.AppendUint32(nil, n)) }
+func nestedAttr(kind uint16, parts ...[]byte) []byte { return attr(kind|unix.NLA_F_NESTED, parts...) }
+func stringAttr(kind uint16, s string) []byte        { return attr(kind, []byte(s), []byte{0}) }
+func uint32Attr(kind uint16, n uint32) []byte        { return attr(kind, big.AppendUint32(nil, n)) }
 
-// attrs decodes a list of attributes.
-func attrs(b []byte) iter.Seq2[uint16, []byte] {
+// parseAttrs decodes a list of attributes.
+func parseAttrs(b []byte) iter.Seq2[uint16, []byte] {
 	return func(yield func(uint16, []byte) bool) {
 		for len(b) >= 4 {
 			n := int(native.Uint16(b))
@@ -46,21 +46,21 @@ func attrs(b []byte) iter.Seq2[uint16, []byte] {
 	}
 }
 
-// find returns the attribute at the end of a path of nested ones, or nil.
-func find(b []byte, path ...uint16) []byte {
+// findAttr returns the attribute at the end of a path of nested ones, or nil.
+func findAttr(b []byte, path ...uint16) []byte {
 	if len(path) == 0 {
 		return b
 	}
-	for kind, data := range attrs(b) {
+	for kind, data := range parseAttrs(b) {
 		if kind == path[0] {
-			return find(data, path[1:]...)
+			return findAttr(data, path[1:]...)
 		}
 	}
 	return nil
 }
 
-// messages decodes a datagram.
-func messages(b []byte) iter.Seq[message] {
+// parseMessages decodes a datagram.
+func parseMessages(b []byte) iter.Seq[message] {
 	return func(yield func(message) bool) {
 		for len(b) >= unix.NLMSG_HDRLEN {
 			n := int(native.Uint32(b))
@@ -139,7 +139,7 @@ func (c *conn) exchange(list []message, each func(message)) error {
 		case err != nil:
 			return err
 		}
-		for m := range messages(c.buf[:n]) {
+		for m := range parseMessages(c.buf[:n]) {
 			switch {
 			case m.seq != c.seq || first != nil:
 			case m.flags&unix.NLM_F_DUMP_INTR != 0:
@@ -160,19 +160,19 @@ func (c *conn) do(kind, flags uint16, body ...[]byte) error {
 	return c.exchange([]message{{kind: kind, flags: flags, body: slices.Concat(body...)}}, nil)
 }
 
-// list returns the bodies of a listing. What does not exist has an empty one.
-func (c *conn) list(kind uint16, body ...[]byte) (all [][]byte, err error) {
-	err = repeat(func() error {
+// dump returns the bodies of a listing. What does not exist has an empty one.
+func (c *conn) dump(kind uint16, body ...[]byte) (all [][]byte, err error) {
+	err = retryDump(func() error {
 		all = nil
 		return c.exchange([]message{{kind: kind, flags: unix.NLM_F_DUMP, body: slices.Concat(body...)}}, func(m message) {
 			all = append(all, slices.Clone(m.body))
 		})
 	})
-	return all, ignore(err, unix.ENOENT, unix.ENODEV)
+	return all, ignoreErrors(err, unix.ENOENT, unix.ENODEV)
 }
 
-// repeat lists again if the listed things changed meanwhile.
-func repeat(list func() error) (err error) {
+// retryDump lists again if the listed things changed meanwhile.
+func retryDump(list func() error) (err error) {
 	for range 10 {
 		if err = list(); !errors.Is(err, unix.EINTR) {
 			break
@@ -181,7 +181,7 @@ func repeat(list func() error) (err error) {
 	return err
 }
 
-func ignore(err error, harmless ...error) error {
+func ignoreErrors(err error, harmless ...error) error {
 	if slices.ContainsFunc(harmless, func(h error) bool { return errors.Is(err, h) }) {
 		return nil
 	}

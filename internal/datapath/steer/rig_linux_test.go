@@ -25,7 +25,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-const patience, often = 20 * time.Second, 2 * time.Millisecond
+const timeout, tick = 20 * time.Second, 2 * time.Millisecond
 
 // addrs are those of one family.
 type addrs struct {
@@ -59,7 +59,7 @@ func eachFamily(t *testing.T, f func(*testing.T, addrs)) {
 	t.Run("IPv6", func(t *testing.T) { f(t, v6) })
 }
 
-func usualState() State {
+func defaultState() State {
 	services := func(list ...netip.Addr) []dpr.Service {
 		return []dpr.Service{{Proto: dpr.TCP, Port: 80, PortEnd: 82, Addrs: list}, {Proto: dpr.UDP, Port: 53, Addrs: list}}
 	}
@@ -72,8 +72,8 @@ func usualState() State {
 	}
 }
 
-// A rig is a client and a server, which has the device.
-type rig struct {
+// A testbed is a client and a server, which has the device.
+type testbed struct {
 	*Device
 	lab            *lab.Lab
 	client, server *lab.Host
@@ -86,12 +86,12 @@ type rig struct {
 	lines strings.Builder
 }
 
-func newHosts(t testing.TB) *rig {
+func newHosts(t testing.TB) *testbed {
 	skip.Missing(t, lab.Available())
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	r := &rig{lab: l, taps: map[*lab.Host]map[[2]int]int{}, lost: make(chan struct{}, 100)}
+	r := &testbed{lab: l, taps: map[*lab.Host]map[[2]int]int{}, lost: make(chan struct{}, 100)}
 	r.client, err = l.AddHost("client", prefixes(v4.client, v6.client, v4.backend, v6.backend)...)
 	require.NoError(t, err)
 	r.server, err = l.AddHostWithPorts("server", lab.Port{Addrs: prefixes(v4.own, v6.own, v4.nat, v6.nat)}, sidePort)
@@ -129,16 +129,16 @@ func openSocket(t testing.TB, h *lab.Host, domain, proto int) (fd int) {
 	return fd
 }
 
-// newRig has applied the usual state.
-func newRig(t testing.TB, cfg Config) *rig {
+// newTestbed has applied the usual state.
+func newTestbed(t testing.TB, cfg Config) *testbed {
 	r := newHosts(t)
 	r.open(t, cfg)
-	require.NoError(t, r.Apply(usualState()))
+	require.NoError(t, r.Apply(defaultState()))
 	return r
 }
 
-// withOnly calls f on a thread that has no other capabilities.
-func withOnly(f func() error, capabilities ...int) error {
+// withCapabilities calls f on a thread that has no other capabilities.
+func withCapabilities(f func() error, capabilities ...int) error {
 	about := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
 	var all [2]unix.CapUserData
 	if err := unix.Capget(&about, &all[0]); err != nil {
@@ -166,11 +166,11 @@ func openTUN(t testing.TB, h *lab.Host, cfg tun.Config) (i *tun.Interface) {
 }
 
 // open starts a router's use of the server.
-func (r *rig) open(t testing.TB, cfg Config) {
+func (r *testbed) open(t testing.TB, cfg Config) {
 	i := openTUN(t, r.server, tun.Config{})
 	cfg.TUN, cfg.Name, cfg.Log = i, i.Name, slog.New(slog.NewTextHandler(logWriter{r}, nil))
 	require.NoError(t, r.server.Do(func() error {
-		return withOnly(func() (err error) {
+		return withCapabilities(func() (err error) {
 			r.Device, err = Open(cfg)
 			return err
 		}, unix.CAP_NET_ADMIN, unix.CAP_NET_RAW)
@@ -201,7 +201,7 @@ func (r *rig) open(t testing.TB, cfg Config) {
 	})
 }
 
-type logWriter struct{ *rig }
+type logWriter struct{ *testbed }
 
 func (w logWriter) Write(b []byte) (int, error) {
 	w.logMu.Lock()
@@ -209,14 +209,14 @@ func (w logWriter) Write(b []byte) (int, error) {
 	return w.lines.Write(b)
 }
 
-func (r *rig) logged(words string) int {
+func (r *testbed) logged(words string) int {
 	r.logMu.Lock()
 	defer r.logMu.Unlock()
 	return strings.Count(r.lines.String(), words)
 }
 
-// setBeats makes the named sets of beats last for the rest of the test, and empties the other.
-func (r *rig) setBeats(t testing.TB, sets ...string) {
+// setHeartbeats makes the named sets of beats last for the rest of the test, and empties the other.
+func (r *testbed) setHeartbeats(t testing.TB, sets ...string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var x transaction
@@ -226,15 +226,15 @@ func (r *rig) setBeats(t testing.TB, sets ...string) {
 		table.flushSet(setAlive)
 		key := big.AppendUint16(nil, []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6}[i])
 		for _, set := range sets {
-			table.addElements(set, 0, [][]byte{nested(unix.NFTA_LIST_ELEM,
-				nested(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, key)), duration(unix.NFTA_SET_ELEM_TIMEOUT, time.Hour))})
+			table.addElements(set, 0, [][]byte{nestedAttr(unix.NFTA_LIST_ELEM,
+				nestedAttr(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, key)), durationAttr(unix.NFTA_SET_ELEM_TIMEOUT, time.Hour))})
 		}
 	}
 	require.NoError(t, x.commit(r.nft))
 }
 
 // changeTables is another program.
-func (r *rig) changeTables(t testing.TB, change func(*table), name string) {
+func (r *testbed) changeTables(t testing.TB, change func(*table), name string) {
 	var x transaction
 	for _, f := range families {
 		change(x.table(f, name))
@@ -242,29 +242,29 @@ func (r *rig) changeTables(t testing.TB, change func(*table), name string) {
 	require.NoError(t, r.server.Do(func() error { return withNetlink(func(nft, _ *conn) error { return x.commit(nft) }) }))
 }
 
-// A fate says who has got a packet.
-type fate string
+// A receiver says who has got a packet.
+type receiver string
 
 const (
-	nobody fate = ""
-	stack  fate = "stack" // of the host at the other end
-	engine fate = "engine"
-	both        = stack + engine
+	nobody receiver = ""
+	stack  receiver = "stack" // of the host at the other end
+	engine receiver = "engine"
+	both            = stack + engine
 )
 
 const sentinelProto = 253
 
 // options returns options whose payload no other packet has.
-func (r *rig) options(flags dprtest.Flags, padding int) dprtest.Options {
+func (r *testbed) options(flags dprtest.Flags, padding int) dprtest.Options {
 	r.tokens++
 	return dprtest.Options{Flags: flags, ID: uint16(r.tokens), Payload: fmt.Appendf(make([]byte, padding), "token%03d", r.tokens)}
 }
 
-func (r *rig) tcp(src, dst netip.AddrPort, flags dprtest.Flags) []byte {
+func (r *testbed) tcp(src, dst netip.AddrPort, flags dprtest.Flags) []byte {
 	return dprtest.TCP(src, dst, r.options(flags, 0))
 }
 
-func (r *rig) udp(src, dst netip.AddrPort, padding int) []byte {
+func (r *testbed) udp(src, dst netip.AddrPort, padding int) []byte {
 	return dprtest.UDP(src, dst, r.options(0, padding))
 }
 
@@ -274,7 +274,7 @@ func parse(b []byte) (h header.Packet) {
 }
 
 // received empties a host's raw socket, and reports whether something there ended like the packet.
-func (r *rig) received(h *lab.Host, packet []byte) (found bool) {
+func (r *testbed) received(h *lab.Host, packet []byte) (found bool) {
 	p, b := parse(packet), make([]byte, dpr.MaxPacket)
 	for {
 		n, err := unix.Read(r.taps[h][[2]int{int(families[p.Version/6].id), int(p.Proto)}], b)
@@ -287,7 +287,7 @@ func (r *rig) received(h *lab.Host, packet []byte) (found bool) {
 
 // send sends a packet, in fragments if it is long, and returns its fate and what the engine got of it. Sentinels follow it
 // to the other host and through the TUN, so that nothing depends on waiting.
-func (r *rig) send(t testing.TB, from *lab.Host, packet []byte) (f fate, got []byte) {
+func (r *testbed) send(t testing.TB, from *lab.Host, packet []byte) (f receiver, got []byte) {
 	t.Helper()
 	p, pieces := parse(packet), [][]byte{packet}
 	if len(packet) > 1500 {
@@ -300,7 +300,7 @@ func (r *rig) send(t testing.TB, from *lab.Host, packet []byte) (f fate, got []b
 	}
 	for _, list := range [][][]byte{nil, pieces} { // the first sentinel finds the neighbour
 		require.NoError(t, from.Send(append(list, sentinel)...))
-		require.Eventually(t, func() bool { return r.received(to, sentinel) }, patience, often)
+		require.Eventually(t, func() bool { return r.received(to, sentinel) }, timeout, tick)
 	}
 	if r.received(to, packet) {
 		f = stack
@@ -321,30 +321,30 @@ func (r *rig) send(t testing.TB, from *lab.Host, packet []byte) (f fate, got []b
 	}
 }
 
-func (r *rig) next(t testing.TB) dpr.Packet {
+func (r *testbed) next(t testing.TB) dpr.Packet {
 	t.Helper()
 	select {
 	case p := <-r.engine:
 		return p
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		require.FailNow(t, "the engine got no packet")
 		return dpr.Packet{}
 	}
 }
 
-func (r *rig) expect(t testing.TB, want fate, from *lab.Host, packet []byte) {
+func (r *testbed) expect(t testing.TB, want receiver, from *lab.Host, packet []byte) {
 	t.Helper()
 	f, _ := r.send(t, from, packet)
 	require.Equal(t, want, f, dprtest.Describe(packet))
 }
 
-func (r *rig) syn(a addrs) []byte { return r.tcp(at(a.client, 30000), at(a.own, 80), dprtest.SYN) }
+func (r *testbed) syn(a addrs) []byte { return r.tcp(at(a.client, 30000), at(a.own, 80), dprtest.SYN) }
 
 // awaitSteering beats until SYNs of both families reach the engine.
-func (r *rig) awaitSteering(t testing.TB) {
+func (r *testbed) awaitSteering(t testing.TB) {
 	t.Helper()
 	for _, a := range []addrs{v4, v6} {
-		for end, f := time.Now().Add(patience), nobody; f != engine; f, _ = r.send(t, r.client, r.syn(a)) {
+		for end, f := time.Now().Add(timeout), nobody; f != engine; f, _ = r.send(t, r.client, r.syn(a)) {
 			require.True(t, time.Now().Before(end), "SYNs do not reach the engine")
 			r.Heartbeat()
 		}

@@ -32,10 +32,10 @@ const (
 
 // The named sets.
 const (
-	setFresh = "fresh"
-	setAlive = "alive"
-	setAside = "aside"
-	setHeld  = "held"
+	setFresh    = "fresh"
+	setAlive    = "alive"
+	setFailOpen = "aside"
+	setHeld     = "held"
 	// The flows' values are in a map of their own, by a digest of the tuple: nft 1.0.6 aborts when it loads a
 	// rule that adds a key of more than 16 bytes to a map. Also, a value is replaced by deleting and adding
 	// it, while the flow must be known throughout.
@@ -45,8 +45,8 @@ const (
 
 // How long a beat lasts.
 const (
-	freshFor = 750 * time.Millisecond
-	aliveFor = 30 * time.Second
+	freshTimeout = 750 * time.Millisecond
+	aliveTimeout = 30 * time.Second
 )
 
 // A match is a part of a rule.
@@ -91,14 +91,14 @@ func ports(offset uint32, first, last uint16) match {
 	return between(transport(offset, 2), big.AppendUint16(nil, first), big.AppendUint16(nil, max(first, last)))
 }
 
-func named(key expr.MetaKey, name string) match {
+func interfaceIs(key expr.MetaKey, name string) match {
 	b := make([]byte, unix.IFNAMSIZ)
 	copy(b, name)
 	return is(meta(key), b...)
 }
 
 func protocol(p byte) match    { return is(meta(expr.MetaKeyL4PROTO), p) }
-func marked(mark uint32) match { return is(meta(expr.MetaKeyMARK), native.AppendUint32(nil, mark)...) }
+func markIs(mark uint32) match { return is(meta(expr.MetaKeyMARK), native.AppendUint32(nil, mark)...) }
 
 func tcpFlags(mask byte) match {
 	return slices.Concat(protocol(unix.IPPROTO_TCP), masked(transport(13, 1), mask))
@@ -111,8 +111,8 @@ func setMark(mark uint32) match {
 func goTo(chain string) match { return match{&expr.Verdict{Kind: expr.VerdictGoto, Chain: chain}} }
 func jump(chain string) match { return match{&expr.Verdict{Kind: expr.VerdictJump, Chain: chain}} }
 
-// change changes a set from the packet path, with the key that was loaded last.
-func change(operation uint32, set string) match {
+// updateSet changes a set from the packet path, with the key that was loaded last.
+func updateSet(operation uint32, set string) match {
 	return match{&expr.Dynset{Operation: operation, SetName: set, SrcRegKey: register}}
 }
 
@@ -122,12 +122,12 @@ var (
 	accept = match{&expr.Verdict{Kind: expr.VerdictAccept}}
 	drop   = match{&expr.Verdict{Kind: expr.VerdictDrop}}
 
-	// beatKey is the same for all packets of a table. nft would refuse to load "meta nfproto" in these families.
-	beatKey      = meta(expr.MetaKeyPROTOCOL)
-	fresh, alive = in(beatKey, setFresh), in(beatKey, setAlive)
-	stale        = slices.Concat(beatKey, match{&expr.Lookup{SourceRegister: register, SetName: setFresh, Invert: true}})
+	// heartbeatKey is the same for all packets of a table. nft would refuse to load "meta nfproto" in these families.
+	heartbeatKey = meta(expr.MetaKeyPROTOCOL)
+	fresh, alive = in(heartbeatKey, setFresh), in(heartbeatKey, setAlive)
+	stale        = slices.Concat(heartbeatKey, match{&expr.Lookup{SourceRegister: register, SetName: setFresh, Invert: true}})
 
-	lowerHalfOff = append(bytes.Repeat([]byte{0xff}, 8), make([]byte, 8)...)
+	mask64 = append(bytes.Repeat([]byte{0xff}, 8), make([]byte, 8)...)
 )
 
 // tuple loads the key of the flows: the packet's own, or that of the opposite direction.
@@ -146,8 +146,8 @@ func (f *family) tuple(reversed bool) match {
 	}
 }
 
-// changeValue changes the map of values as a control packet says.
-func changeValue(operation uint32) match {
+// updateValues changes the map of values as a control packet says.
+func updateValues(operation uint32) match {
 	const value = unix.NFT_REG_2
 	return append(transport(controlDigest, digestLen),
 		&expr.Payload{DestRegister: value, Base: expr.PayloadBaseTransportHeader, Offset: controlValue, Len: 4},
@@ -163,7 +163,7 @@ func (f *family) fragment() match {
 
 // copyToEngine sends a copy through the host's output and postrouting chains to the TUN. It changes the mark.
 func (f *family) copyToEngine() match {
-	return append(setMark(markEngine), &expr.Immediate{Register: register, Data: f.via.AsSlice()}, &expr.Dup{RegAddr: register})
+	return append(setMark(markEngine), &expr.Immediate{Register: register, Data: f.tunNextHop.AsSlice()}, &expr.Dup{RegAddr: register})
 }
 
 func (t *table) addErrorRules(chain, target string) {
@@ -187,7 +187,7 @@ func (t *table) addRuleFor(chain string, offset uint32, addrs []netip.Addr, rest
 		}
 		load := network(offset, t.size)
 		if wide {
-			load = masked(load, lowerHalfOff...)
+			load = masked(load, mask64...)
 		}
 		t.addRule(chain, t.oneOf(load, some), slices.Concat(rest...))
 	}
@@ -205,7 +205,7 @@ func (t *table) oneOf(load match, addrs []netip.Addr) match {
 	for _, a := range addrs {
 		elements = append(elements, element(a))
 	}
-	id := t.addSet(name, t.addrType, unix.NFT_SET_ANONYMOUS|unix.NFT_SET_CONSTANT, capacity(len(addrs)))
+	id := t.addSet(name, t.addrType, unix.NFT_SET_ANONYMOUS|unix.NFT_SET_CONSTANT, sizeAttr(len(addrs)))
 	t.addElements(name, id, elements)
 	return slices.Concat(load, match{&expr.Lookup{SourceRegister: register, SetName: name, SetID: id}})
 }
@@ -225,7 +225,7 @@ type ruleset struct {
 	State
 	tun               string
 	maxFlows, synRate int
-	homes             map[netip.Addr]string // the captured interface that has an address, if any
+	interfaces        map[netip.Addr]string // the captured interface that has an address, if any
 }
 
 // write makes the table, or replaces the rules in it. The flows and the beats stay.
@@ -244,28 +244,28 @@ func (r *ruleset) write(t *table) {
 	} {
 		t.addChain(name)
 	}
-	r.writeArriving(t)
+	r.writeIngress(t)
 	r.writePortless(t)
 	r.writeOwn(t)
 	r.writeControl(t)
-	r.writeLeaving(t)
+	r.writeEgress(t)
 }
 
 func (r *ruleset) writeSets(t *table) {
 	// Only sets with timeouts are swept, and deleted elements take room until then.
 	const dynamic = unix.NFT_SET_EVAL | unix.NFT_SET_TIMEOUT
 	key := nftables.MustConcatSetType(t.addrType, t.addrType, nftables.TypeInetProto, nftables.TypeInetService, nftables.TypeInetService)
-	room := capacity(min(r.maxFlows, math.MaxInt32/tuplesPerFlow) * tuplesPerFlow)
+	room := sizeAttr(min(r.maxFlows, math.MaxInt32/tuplesPerFlow) * tuplesPerFlow)
 	t.addSet(setFlows, key, dynamic, room)
-	t.addSet(setValues, nftables.TypeIP6Addr, dynamic|unix.NFT_SET_MAP, room, number(unix.NFTA_SET_DATA_TYPE, nftables.TypeMark.GetNFTMagic()), number(unix.NFTA_SET_DATA_LEN, 4))
-	t.addSet(setFresh, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
-	t.addSet(setAside, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, freshFor))
-	t.addSet(setAlive, nftables.TypeEtherType, dynamic, capacity(64), duration(unix.NFTA_SET_TIMEOUT, aliveFor))
+	t.addSet(setValues, nftables.TypeIP6Addr, dynamic|unix.NFT_SET_MAP, room, uint32Attr(unix.NFTA_SET_DATA_TYPE, nftables.TypeMark.GetNFTMagic()), uint32Attr(unix.NFTA_SET_DATA_LEN, 4))
+	t.addSet(setFresh, nftables.TypeEtherType, dynamic, sizeAttr(64), durationAttr(unix.NFTA_SET_TIMEOUT, freshTimeout))
+	t.addSet(setFailOpen, nftables.TypeEtherType, dynamic, sizeAttr(64), durationAttr(unix.NFTA_SET_TIMEOUT, freshTimeout))
+	t.addSet(setAlive, nftables.TypeEtherType, dynamic, sizeAttr(64), durationAttr(unix.NFTA_SET_TIMEOUT, aliveTimeout))
 
 	var held [][]byte
 	for a, until := range r.Holds {
 		if left := time.Until(until); t.has(a) && left >= 10*time.Millisecond { // less than a tick would mean for ever
-			held = append(held, element(a, duration(unix.NFTA_SET_ELEM_TIMEOUT, left)))
+			held = append(held, element(a, durationAttr(unix.NFTA_SET_ELEM_TIMEOUT, left)))
 		}
 	}
 	id := t.addSet(setHeld, t.addrType, unix.NFT_SET_TIMEOUT)
@@ -275,56 +275,56 @@ func (r *ruleset) writeSets(t *table) {
 
 // A packet that is offered goes to the engine if the router runs, and else to the kernel. One that is taken must not get
 // to the kernel, so it is dropped until the next router is overdue.
-var take, offer = goTo("take"), goTo("offer")
+var capture, tryCapture = goTo("take"), goTo("offer")
 
 // addOwnRule is addRuleFor for this host's addresses. It leaves packets to the kernel that came by another interface
 // than their address's. A peer would deliver them on the address's own, which its firewall may trust more.
 func (r *ruleset) addOwnRule(t *table, chain string, addrs []netip.Addr, rest ...match) {
-	byHome := map[string][]netip.Addr{}
+	byInterface := map[string][]netip.Addr{}
 	for _, a := range addrs {
-		byHome[r.homes[a]] = append(byHome[r.homes[a]], a)
+		byInterface[r.interfaces[a]] = append(byInterface[r.interfaces[a]], a)
 	}
-	for _, home := range slices.Sorted(maps.Keys(byHome)) {
+	for _, name := range slices.Sorted(maps.Keys(byInterface)) {
 		var there match
-		if home != "" {
-			there = named(expr.MetaKeyIIFNAME, home)
+		if name != "" {
+			there = interfaceIs(expr.MetaKeyIIFNAME, name)
 		}
-		t.addRuleFor(chain, t.dst, byHome[home], there, slices.Concat(rest...))
+		t.addRuleFor(chain, t.dst, byInterface[name], there, slices.Concat(rest...))
 	}
 }
 
-// writeArriving sorts the packets that arrive by a captured interface.
-func (r *ruleset) writeArriving(t *table) {
+// writeIngress sorts the packets that arrive by a captured interface.
+func (r *ruleset) writeIngress(t *table) {
 	own, foreign := addrsOf(r.Services, dpr.TCP, dpr.UDP), addrsOf(r.PeerServices, dpr.TCP, dpr.UDP)
-	t.addRule("prerouting", marked(markDeliver), goTo("delivered"))
-	t.addRule("delivered", is(network(t.src, t.size), t.stranger.AsSlice()...), drop)
+	t.addRule("prerouting", markIs(markDeliver), goTo("delivered"))
+	t.addRule("delivered", is(network(t.src, t.size), t.canarySource.AsSlice()...), drop)
 	t.addRule("delivered", setMark(0), accept)
 	for _, name := range r.captured() {
-		t.addRule("prerouting", named(expr.MetaKeyIIFNAME, name), goTo("arriving"))
+		t.addRule("prerouting", interfaceIs(expr.MetaKeyIIFNAME, name), goTo("arriving"))
 	}
 
-	t.addRule("arriving", in(t.tuple(false), setFlows), take)
+	t.addRule("arriving", in(t.tuple(false), setFlows), capture)
 	for _, name := range r.captured() {
 		if r.NodeInterface != "" && name != r.NodeInterface {
 			barred := slices.DeleteFunc(slices.Clone(foreign), func(a netip.Addr) bool { return r.PeerIngress[a] == name })
-			t.addRuleFor("arriving", t.dst, barred, named(expr.MetaKeyIIFNAME, name), accept)
+			t.addRuleFor("arriving", t.dst, barred, interfaceIs(expr.MetaKeyIIFNAME, name), accept)
 		}
 	}
 	t.addRule("arriving", t.fragment(), goTo("fragments"))
 	t.addErrorRules("arriving", "errors")
-	t.addRuleFor("arriving", t.src, own, protocol(unix.IPPROTO_TCP), ports(2, probeport.First, probeport.First+probeport.Count-1), offer)
+	t.addRuleFor("arriving", t.src, own, protocol(unix.IPPROTO_TCP), ports(2, probeport.First, probeport.First+probeport.Count-1), tryCapture)
 	t.addRuleFor("arriving", t.dst, own, goTo("own"))
 	t.addRuleFor("arriving", t.dst, foreign, goTo("foreign"))
 
 	for _, s := range r.PeerServices {
-		t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_TCP), ports(2, s.Port, s.PortEnd), take) // probes are SYNs
+		t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_TCP), ports(2, s.Port, s.PortEnd), capture) // probes are SYNs
 		if s.Proto == dpr.UDP {
-			t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_UDP), ports(2, s.Port, s.PortEnd), take)
+			t.addRuleFor("foreign", t.dst, s.Addrs, protocol(unix.IPPROTO_UDP), ports(2, s.Port, s.PortEnd), capture)
 		}
 	}
 
 	t.addRule("take", stale, alive, drop)
-	t.addRule("take", offer)
+	t.addRule("take", tryCapture)
 	t.addRule("offer", fresh, t.copyToEngine(), drop)
 	t.addRule("offer", accept)
 }
@@ -332,18 +332,18 @@ func (r *ruleset) writeArriving(t *table) {
 // writePortless adds the rules for fragments and ICMP errors, in which no rule can find the ports.
 func (r *ruleset) writePortless(t *table) {
 	for _, p := range []dpr.Proto{dpr.TCP, dpr.UDP} {
-		r.addOwnRule(t, "fragments", addrsOf(r.Services, p), protocol(byte(p)), offer)
-		t.addRuleFor("fragments", t.dst, addrsOf(r.PeerServices, p), protocol(byte(p)), take)
+		r.addOwnRule(t, "fragments", addrsOf(r.Services, p), protocol(byte(p)), tryCapture)
+		t.addRuleFor("fragments", t.dst, addrsOf(r.PeerServices, p), protocol(byte(p)), capture)
 	}
 	t.addRuleFor("fragments", t.dst, r.NATSources, jump("backends"))
-	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_TCP), offer)
-	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_UDP), offer)
+	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_TCP), tryCapture)
+	t.addRuleFor("backends", t.src, r.Backends, protocol(unix.IPPROTO_UDP), tryCapture)
 
 	// What an error quotes is at no fixed offset, so the engine gets all and gives back what is not its own.
-	r.addOwnRule(t, "errors", addrsOf(r.Services, dpr.TCP, dpr.UDP), offer)
-	t.addRuleFor("errors", t.dst, addrsOf(r.PeerServices, dpr.TCP, dpr.UDP), take)
+	r.addOwnRule(t, "errors", addrsOf(r.Services, dpr.TCP, dpr.UDP), tryCapture)
+	t.addRuleFor("errors", t.dst, addrsOf(r.PeerServices, dpr.TCP, dpr.UDP), capture)
 	if len(r.Backends) > 0 {
-		t.addRuleFor("errors", t.dst, r.NATSources, offer)
+		t.addRuleFor("errors", t.dst, r.NATSources, tryCapture)
 	}
 }
 
@@ -353,7 +353,7 @@ func (r *ruleset) writeOwn(t *table) {
 	t.addRule("own", stale, alive, collides, drop)
 	t.addRule("own", is(tcpFlags(header.SYN|header.RST), 0), accept)
 	for _, s := range r.Services {
-		target := offer
+		target := tryCapture
 		switch {
 		case s.Proto == dpr.TCP && slices.Contains(r.Servable, s.Name):
 			target = goTo("servable")
@@ -368,42 +368,42 @@ func (r *ruleset) writeOwn(t *table) {
 		limit = match{&expr.Limit{Type: expr.LimitTypePkts, Rate: uint64(r.synRate), Unit: expr.LimitTimeSecond, Burst: uint32(r.synRate)}}
 	}
 	opens := is(tcpFlags(header.SYN|header.ACK|header.RST), header.SYN)
-	aside := in(beatKey, setAside)
-	t.addRule("servable", aside, opens, collides, drop)
-	t.addRule("servable", aside, opens, accept)
+	failOpen := in(heartbeatKey, setFailOpen)
+	t.addRule("servable", failOpen, opens, collides, drop)
+	t.addRule("servable", failOpen, opens, accept)
 	t.addRule("servable", goTo("own_tcp"))
 	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), fresh, t.copyToEngine(), setMark(0), accept)
-	t.addRule("own_tcp", opens, limit, offer)
+	t.addRule("own_tcp", opens, limit, tryCapture)
 	t.addRule("own_tcp", opens, alive, collides, drop)
 }
 
 func (r *ruleset) writeControl(t *table) {
-	toVia := is(network(t.dst, t.size), t.via.AsSlice()...)
-	orders := func(operation byte) match { return is(transport(controlOperation, 1), operation) }
+	toNextHop := is(network(t.dst, t.size), t.tunNextHop.AsSlice()...)
+	operationIs := func(operation byte) match { return is(transport(controlOperation, 1), operation) }
 
-	t.addRule("output", marked(markControl), goTo("control"))
-	t.addRule("control", toVia, t.copyToEngine(), drop)
-	t.addRule("control", changeValue(dynsetDelete))
-	t.addRule("control", orders(deleteFlow), t.tuple(false), change(dynsetDelete, setFlows), drop)
-	t.addRule("control", orders(addFlow), changeValue(unix.NFT_DYNSET_OP_ADD), t.tuple(false), change(unix.NFT_DYNSET_OP_ADD, setFlows), drop)
+	t.addRule("output", markIs(markControl), goTo("control"))
+	t.addRule("control", toNextHop, t.copyToEngine(), drop)
+	t.addRule("control", updateValues(dynsetDelete))
+	t.addRule("control", operationIs(deleteFlow), t.tuple(false), updateSet(dynsetDelete, setFlows), drop)
+	t.addRule("control", operationIs(addFlow), updateValues(unix.NFT_DYNSET_OP_ADD), t.tuple(false), updateSet(unix.NFT_DYNSET_OP_ADD, setFlows), drop)
 
 	// If the TUN has gone, copies follow the default route.
-	t.addRule("postrouting", marked(markEngine), goTo("copies"))
-	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), toVia, protocol(unix.IPPROTO_TCP), ports(2, asidePort, asidePort),
-		beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setAside), drop)
-	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), toVia,
-		beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setAlive), beatKey, change(unix.NFT_DYNSET_OP_UPDATE, setFresh), drop)
-	t.addRule("copies", named(expr.MetaKeyOIFNAME, r.tun), accept)
+	t.addRule("postrouting", markIs(markEngine), goTo("copies"))
+	t.addRule("copies", interfaceIs(expr.MetaKeyOIFNAME, r.tun), toNextHop, protocol(unix.IPPROTO_TCP), ports(2, failOpenPort, failOpenPort),
+		heartbeatKey, updateSet(unix.NFT_DYNSET_OP_UPDATE, setFailOpen), drop)
+	t.addRule("copies", interfaceIs(expr.MetaKeyOIFNAME, r.tun), toNextHop,
+		heartbeatKey, updateSet(unix.NFT_DYNSET_OP_UPDATE, setAlive), heartbeatKey, updateSet(unix.NFT_DYNSET_OP_UPDATE, setFresh), drop)
+	t.addRule("copies", interfaceIs(expr.MetaKeyOIFNAME, r.tun), accept)
 	t.addRule("copies", drop)
 }
 
-// writeLeaving needs no rule for fragments: the kernel makes them later, and they inherit the mark.
-func (r *ruleset) writeLeaving(t *table) {
-	t.addRule("postrouting", marked(Mark), accept)
-	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, "lo"), accept)
-	t.addRule("postrouting", marked(markControl), accept)             // to be dropped would mean success
-	t.addRule("postrouting", named(expr.MetaKeyOIFNAME, r.tun), drop) // any user may bind a socket to the TUN
-	r.writeClamps(t)
+// writeEgress needs no rule for fragments: the kernel makes them later, and they inherit the mark.
+func (r *ruleset) writeEgress(t *table) {
+	t.addRule("postrouting", markIs(Mark), accept)
+	t.addRule("postrouting", interfaceIs(expr.MetaKeyOIFNAME, "lo"), accept)
+	t.addRule("postrouting", markIs(markControl), accept)                   // to be dropped would mean success
+	t.addRule("postrouting", interfaceIs(expr.MetaKeyOIFNAME, r.tun), drop) // any user may bind a socket to the TUN
+	r.writeMSSClamps(t)
 	t.addRule("postrouting", in(t.tuple(false), setFlows), alive, setMark(markSteal), accept)
 	t.addRule("postrouting", isNot(tcpFlags(header.FIN|header.RST), 0), goTo("closing"))
 	t.addRule("postrouting", is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK), goTo("accepting"))
@@ -426,15 +426,15 @@ func (r *ruleset) writeLeaving(t *table) {
 	refuses := is(tcpFlags(header.RST|header.ACK), header.RST)
 	t.addRule("own_closing", refuses, in(network(t.src, t.size), setHeld), setMark(markSteal), accept)
 	if t.size == 16 {
-		t.addRule("own_closing", refuses, in(masked(network(t.src, t.size), lowerHalfOff...), setHeld), setMark(markSteal), accept)
+		t.addRule("own_closing", refuses, in(masked(network(t.src, t.size), mask64...), setHeld), setMark(markSteal), accept)
 	}
-	answersSYN := slices.Concat(is(tcpFlags(header.RST|header.ACK), header.RST|header.ACK), is(transport(4, 4), 0, 0, 0, 0))
-	t.addRule("own_closing", answersSYN, fresh, setMark(markSteal), accept) // the SYN may go to another host
+	refusesSYN := slices.Concat(is(tcpFlags(header.RST|header.ACK), header.RST|header.ACK), is(transport(4, 4), 0, 0, 0, 0))
+	t.addRule("own_closing", refusesSYN, fresh, setMark(markSteal), accept) // the SYN may go to another host
 	t.addRule("own_closing", fresh, setMark(markCopy))
 }
 
-// writeClamps lowers the MSS of servers at shared addresses. The engine does not see their SYN-ACKs.
-func (r *ruleset) writeClamps(t *table) {
+// writeMSSClamps lowers the MSS of servers at shared addresses. The engine does not see their SYN-ACKs.
+func (r *ruleset) writeMSSClamps(t *table) {
 	const optionMSS = 2
 	accepts := is(tcpFlags(header.SYN|header.ACK), header.SYN|header.ACK)
 	for _, s := range r.Services {

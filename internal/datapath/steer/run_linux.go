@@ -24,11 +24,11 @@ func (d *Device) Blocked() error {
 // and may call any method. It also puts filters back, and on interfaces that appear.
 func (d *Device) Run(ctx context.Context, lost func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	touched, unsure, linksChanged := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{}, 1)
+	touched, eventsLost, linksChanged := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{}, 1)
 	var watchers sync.WaitGroup
 	watchers.Go(func() {
 		defer cancel()
-		d.watchTables(touched, unsure)
+		d.watchTables(touched, eventsLost)
 	})
 	watchers.Go(func() {
 		d.routeEvents.watch(func(message) { notify(linksChanged) }, func() { notify(linksChanged) })
@@ -40,7 +40,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 		watchers.Wait()
 	}()
 
-	var lastBeat time.Time
+	var lastHeartbeat time.Time
 	var misses int
 	for {
 		// An error in a repair makes beats fail. Then the repair is tried again, and the error is logged.
@@ -49,24 +49,24 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 			return
 		case <-touched:
 			_ = d.whileApplied(func() error { return d.writeTables(true) })
-		case <-unsure:
+		case <-eventsLost:
 			_ = d.whileApplied(d.repairTables)
 		case <-linksChanged:
 			_ = d.whileApplied(d.syncFilters)
 		case <-d.rebuilt:
-			if time.Since(lastBeat) < freshFor {
-				d.sendBeats()
+			if time.Since(lastHeartbeat) < freshTimeout {
+				d.sendHeartbeats()
 			}
 			lost()
 			d.log.Warn("another program has changed the nftables table " + tableName + ", which was made anew; redirected connections may have been reset")
-		case <-d.beaten:
-			lastBeat = time.Now()
-			err := d.whileApplied(d.checkBeats)
+		case <-d.heartbeatSent:
+			lastHeartbeat = time.Now()
+			err := d.whileApplied(d.checkHeartbeats)
 			misses++
 			if err == nil {
 				misses = 0
 			}
-			d.reportBeats(misses, err)
+			d.reportHeartbeats(misses, err)
 		}
 	}
 }
@@ -74,7 +74,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 func (d *Device) whileApplied(f func() error) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.counts == [len(families)]int{} || d.released || d.closed.Load() {
+	if d.ruleCounts == [len(families)]int{} || d.released || d.closed.Load() {
 		return nil
 	}
 	return f()
@@ -91,14 +91,14 @@ func (c *conn) watch(each func(message), missed func()) {
 		if err != nil {
 			return
 		}
-		for m := range messages(c.buf[:n]) {
+		for m := range parseMessages(c.buf[:n]) {
 			each(m)
 		}
 	}
 }
 
 // watchTables tells when a transaction of another process has touched the tables, and when events were lost.
-func (d *Device) watchTables(touched, unsure chan<- struct{}) {
+func (d *Device) watchTables(touched, eventsLost chan<- struct{}) {
 	var ours bool
 	endTransaction := func() {
 		if ours {
@@ -113,40 +113,40 @@ func (d *Device) watchTables(touched, unsure chan<- struct{}) {
 		case m.sender == d.nft.port || m.sender == 0 || len(m.body) < 4:
 		case m.body[0] == unix.NFPROTO_IPV4 || m.body[0] == unix.NFPROTO_IPV6:
 			// All kinds of message have the table's name in this attribute.
-			ours = ours || unix.ByteSliceToString(find(m.body[4:], unix.NFTA_TABLE_NAME)) == tableName
+			ours = ours || unix.ByteSliceToString(findAttr(m.body[4:], unix.NFTA_TABLE_NAME)) == tableName
 		}
 	}, func() {
 		endTransaction()
-		notify(unsure)
+		notify(eventsLost)
 	})
 }
 
 // repairTables makes the tables anew if they are not as they were written.
 func (d *Device) repairTables() error {
 	for i, f := range families {
-		if d.counts[i] == 0 {
+		if d.ruleCounts[i] == 0 {
 			continue
 		}
 		state, err := f.inspectTable(d.nft)
-		rules, listErr := d.nft.list(nftKind(unix.NFT_MSG_GETRULE), f.about(tableName))
+		rules, listErr := d.nft.dump(nftKind(unix.NFT_MSG_GETRULE), f.tableHeader(tableName))
 		if err := errors.Join(err, listErr); err != nil {
-			return explainTables(err)
+			return wrapNftError(err)
 		}
-		if state != stamped || len(rules) != d.counts[i] {
+		if state != stamped || len(rules) != d.ruleCounts[i] {
 			return d.writeTables(true)
 		}
 	}
 	return nil
 }
 
-// checkBeats returns why the last beat has not counted, after it has repaired what it can for the next.
-func (d *Device) checkBeats() error {
+// checkHeartbeats returns why the last beat has not counted, after it has repaired what it can for the next.
+func (d *Device) checkHeartbeats() error {
 	arrived := true
 	for i, f := range families {
-		found := !d.beating[i].Load()
+		found := !d.familyInUse[i].Load()
 		if !found {
 			if err := f.listElements(d.nft, setFresh, func(_, _ []byte) { found = true }); err != nil {
-				return explainTables(err)
+				return wrapNftError(err)
 			}
 		}
 		arrived = arrived && found
@@ -171,13 +171,13 @@ func (d *Device) checkBeats() error {
 		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
 }
 
-// reportBeats logs when beats stop counting, and when they count again.
-func (d *Device) reportBeats(misses int, why error) {
-	const patience = 2 // the first miss may have been repaired
+// reportHeartbeats logs when beats stop counting, and when they count again.
+func (d *Device) reportHeartbeats(misses int, why error) {
+	const timeout = 2 // the first miss may have been repaired
 	switch {
 	case misses == 0 && d.blocked.Swap(nil) != nil:
 		d.log.Info("packets reach the router again")
-	case misses >= patience && d.blocked.Swap(&why) == nil:
+	case misses >= timeout && d.blocked.Swap(&why) == nil:
 		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)
 	}
 }

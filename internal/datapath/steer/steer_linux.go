@@ -123,18 +123,18 @@ type Device struct {
 	tunIndex int
 	log      *slog.Logger
 
-	paths           atomic.Pointer[paths]
-	beating         [len(families)]atomic.Bool // the state needs the family
-	closed          atomic.Bool
-	blocked         atomic.Pointer[error]
-	waitedInVain    atomic.Pointer[time.Time] // when Add last did
-	growthLimit     time.Duration             // 0 for the constant
-	refused         atomic.Uint64
-	beaten, rebuilt chan struct{} // for Run
+	addrs                  atomic.Pointer[addrTable]
+	familyInUse            [len(families)]atomic.Bool // the state needs the family
+	closed                 atomic.Bool
+	blocked                atomic.Pointer[error]
+	lastFailedWait         atomic.Pointer[time.Time] // when Add last did
+	resizeTimeout          time.Duration             // 0 for the constant
+	dropped                atomic.Uint64
+	heartbeatSent, rebuilt chan struct{} // for Run
 
-	sockets sync.RWMutex // keeps these open
-	control [len(families)]*controlSocket
-	packet  int
+	socketsMu sync.RWMutex // keeps these open
+	control   [len(families)]*controlSocket
+	packet    int
 
 	nftEvents, routeEvents *conn // read by Run
 
@@ -144,8 +144,8 @@ type Device struct {
 	rules             ruleset
 	started, released bool               // started: Apply has begun to change the kernel
 	applied           bool               // rules is what the kernel was last given
-	counts            [len(families)]int // of the rules in each table
-	exits             map[int]*exit
+	ruleCounts        [len(families)]int // of the rules in each table
+	egress            map[int]*egressFilters
 }
 
 // Open prepares the TUN and opens all sockets, in the network namespace of the calling thread. It tests whether the
@@ -155,8 +155,8 @@ func Open(cfg Config) (_ *Device, err error) {
 		return nil, errors.New("steer: Config.TUN is nil")
 	}
 	d := &Device{
-		tun: cfg.TUN, log: cmp.Or(cfg.Log, slog.New(slog.DiscardHandler)), packet: -1, exits: map[int]*exit{},
-		beaten: make(chan struct{}, 1), rebuilt: make(chan struct{}, 1),
+		tun: cfg.TUN, log: cmp.Or(cfg.Log, slog.New(slog.DiscardHandler)), packet: -1, egress: map[int]*egressFilters{},
+		heartbeatSent: make(chan struct{}, 1), rebuilt: make(chan struct{}, 1),
 		rules: ruleset{tun: cfg.Name, maxFlows: cmp.Or(max(cfg.MaxFlows, 0), 1<<16), synRate: cfg.SYNRate},
 	}
 	defer func() {
@@ -173,7 +173,7 @@ func Open(cfg Config) (_ *Device, err error) {
 	if err := d.openSenders(); err != nil {
 		return nil, fmt.Errorf("raw socket: %w%s", err, remedy(err, "CAP_NET_RAW"))
 	}
-	if err := d.tryTable(); err != nil {
+	if err := d.dryRunTable(); err != nil {
 		return nil, err
 	}
 	for _, name := range cfg.Interfaces {
@@ -235,8 +235,8 @@ func (d *Device) prepareTUN() error {
 	}
 	about := nl.NewIfInfomsg(unix.AF_UNSPEC)
 	about.Index = int32(d.tunIndex)
-	err = d.route.do(unix.RTM_SETLINK, 0, about.Serialize(), nested(unix.IFLA_AF_SPEC, nested(unix.AF_INET6, attr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{noAddresses}))))
-	if err := ignore(err, unix.EAFNOSUPPORT); err != nil {
+	err = d.route.do(unix.RTM_SETLINK, 0, about.Serialize(), nestedAttr(unix.IFLA_AF_SPEC, nestedAttr(unix.AF_INET6, attr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{noAddresses}))))
+	if err := ignoreErrors(err, unix.EAFNOSUPPORT); err != nil {
 		return err
 	}
 	return d.links.LinkSetUp(link)
@@ -244,7 +244,7 @@ func (d *Device) prepareTUN() error {
 
 func (d *Device) openSenders() (err error) {
 	for i, f := range families {
-		if d.control[i], err = openControl(f, d.rules.tun); ignore(err, unix.EAFNOSUPPORT) != nil {
+		if d.control[i], err = openControl(f, d.rules.tun); ignoreErrors(err, unix.EAFNOSUPPORT) != nil {
 			return err
 		}
 	}
@@ -252,16 +252,16 @@ func (d *Device) openSenders() (err error) {
 		return err
 	}
 	mmsg.EnlargeBuffers(d.packet)
-	return errors.Join(unix.SetsockoptInt(d.packet, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1), unix.SetsockoptInt(d.packet, unix.SOL_SOCKET, unix.SO_MARK, signed(markDeliver)))
+	return errors.Join(unix.SetsockoptInt(d.packet, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1), unix.SetsockoptInt(d.packet, unix.SOL_SOCKET, unix.SO_MARK, markOption(markDeliver)))
 }
 
-func (d *Device) tryTable() error {
+func (d *Device) dryRunTable() error {
 	var x transaction
 	d.rules.write(x.table(families[0], tableName+"_trial"))
-	return explainTables(x.try(d.nft))
+	return wrapNftError(x.dryRun(d.nft))
 }
 
-func explainTables(err error) error {
+func wrapNftError(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -275,8 +275,8 @@ func (d *Device) closeSockets() {
 	if d.links != nil {
 		d.links.Close()
 	}
-	d.sockets.Lock()
-	defer d.sockets.Unlock()
+	d.socketsMu.Lock()
+	defer d.socketsMu.Unlock()
 	for i, s := range d.control {
 		if s != nil {
 			unix.Close(s.fd)
@@ -303,7 +303,7 @@ func (d *Device) Apply(s State) error {
 		return nil
 	}
 	d.rules.State, d.started, d.applied = s, true, false
-	if err := d.findHomes(); err != nil {
+	if err := d.findAddrInterfaces(); err != nil {
 		return err
 	}
 	// The rules come last, since they send packets to the others.
@@ -324,14 +324,14 @@ func (d *Device) Apply(s State) error {
 	return nil
 }
 
-// findHomes notes which captured interface has which address.
-func (d *Device) findHomes() error {
-	homes := map[netip.Addr]string{}
+// findAddrInterfaces notes which captured interface has which address.
+func (d *Device) findAddrInterfaces() error {
+	interfaces := map[netip.Addr]string{}
 	for _, name := range d.rules.captured() {
 		var addrs []netlink.Addr
 		link, err := d.links.LinkByName(name)
 		if err == nil {
-			err = repeat(func() (err error) {
+			err = retryDump(func() (err error) {
 				addrs, err = d.links.AddrList(link, netlink.FAMILY_ALL)
 				return err
 			})
@@ -341,10 +341,10 @@ func (d *Device) findHomes() error {
 		}
 		for _, a := range addrs {
 			ip, _ := netip.AddrFromSlice(a.IP)
-			homes[ip.Unmap()] = name
+			interfaces[ip.Unmap()] = name
 		}
 	}
-	d.rules.homes = homes
+	d.rules.interfaces = interfaces
 	return nil
 }
 
@@ -352,13 +352,13 @@ func (d *Device) findHomes() error {
 func (d *Device) syncFilters() error {
 	var errs []error
 	var first nic
-	exits, byIndex, byName := map[int]*exit{}, map[int]nic{}, map[string]nic{}
-	equip := func(link netlink.Link, err error) error {
+	exits, byIndex, byName := map[int]*egressFilters{}, map[int]nic{}, map[string]nic{}
+	install := func(link netlink.Link, err error) error {
 		if err != nil || exits[link.Attrs().Index] != nil {
 			return err
 		}
 		a := link.Attrs()
-		e, err := addFilters(d.route, a, d.tunIndex, d.exits[a.Index])
+		e, err := addFilters(d.route, a, d.tunIndex, d.egress[a.Index])
 		if err != nil {
 			return err
 		}
@@ -376,51 +376,51 @@ func (d *Device) syncFilters() error {
 	for _, name := range d.rules.captured() {
 		link, err := d.links.LinkByName(name)
 		if missing := isGone(err); !missing {
-			errs = append(errs, equip(link, err))
+			errs = append(errs, install(link, err))
 		}
 	}
 	for _, index := range slices.Concat(d.rules.Egress, slices.Sorted(maps.Values(d.rules.Ingress))) {
 		if index > 0 && index != d.tunIndex && exits[index] == nil {
-			_ = equip(d.links.LinkByIndex(index)) // one that will not do is no reason to fail
+			_ = install(d.links.LinkByIndex(index)) // one that will not do is no reason to fail
 		}
 	}
 
-	p := &paths{places: map[netip.Addr]place{}, complete: errors.Join(errs...) == nil}
-	for r, addrs := range map[role][]netip.Addr{
+	p := &addrTable{addrs: map[netip.Addr]addrInfo{}, complete: errors.Join(errs...) == nil}
+	for r, addrs := range map[addrRole][]netip.Addr{
 		roleOwn: addrsOf(d.rules.Services, dpr.TCP, dpr.UDP), roleForeign: addrsOf(d.rules.PeerServices, dpr.TCP, dpr.UDP),
 		roleNATSource: d.rules.NATSources,
 	} {
 		for _, a := range addrs {
 			arrival := first
-			for _, better := range []nic{byName[d.rules.homes[a]], byIndex[d.rules.Ingress[a]]} {
+			for _, better := range []nic{byName[d.rules.interfaces[a]], byIndex[d.rules.Ingress[a]]} {
 				if better.index != 0 {
 					arrival = better
 				}
 			}
-			p.places[a] = place{p.places[a].role | r, arrival}
+			p.addrs[a] = addrInfo{p.addrs[a].role | r, arrival}
 		}
 	}
 	p.canaries = p.makeCanaries(d.rules.Services)
 
-	unneeded := slices.Collect(maps.Keys(d.exits))
-	if d.paths.Swap(p) == nil { // an earlier router may have had other exits
+	unneeded := slices.Collect(maps.Keys(d.egress))
+	if d.addrs.Swap(p) == nil { // an earlier router may have had other exits
 		var err error
 		unneeded, err = listClsact(d.route)
 		errs = append(errs, err)
 	}
 	for _, index := range unneeded {
 		if exits[index] == nil {
-			errs = append(errs, removeFilters(d.route, index, d.exits[index]))
+			errs = append(errs, removeFilters(d.route, index, d.egress[index]))
 		}
 	}
-	d.exits = exits
+	d.egress = exits
 	return errors.Join(errs...)
 }
 
 // routeOf returns the route that leads copies to the TUN. It is in the table that is asked first, so that no
 // routing rule leads them elsewhere.
 func (d *Device) routeOf(f *family) *netlink.Route {
-	return &netlink.Route{LinkIndex: d.tunIndex, Dst: netlink.NewIPNet(f.via.AsSlice()), Table: unix.RT_TABLE_LOCAL, Scope: netlink.SCOPE_LINK}
+	return &netlink.Route{LinkIndex: d.tunIndex, Dst: netlink.NewIPNet(f.tunNextHop.AsSlice()), Table: unix.RT_TABLE_LOCAL, Scope: netlink.SCOPE_LINK}
 }
 
 func (d *Device) addRoutes() error {
@@ -433,24 +433,24 @@ func (d *Device) addRoutes() error {
 			return fmt.Errorf("IPv6 is turned off on %s: set net.ipv6.conf.default.disable_ipv6 to 0, or give the services no IPv6 address", d.rules.tun)
 		}
 		if err != nil {
-			return fmt.Errorf("route for %s to %s: %w", f.via, d.rules.tun, err)
+			return fmt.Errorf("route for %s to %s: %w", f.tunNextHop, d.rules.tun, err)
 		}
 	}
 	return nil
 }
 
 // writeTables writes the rules. The sets of a router's tables stay, unless anew is set.
-func (d *Device) writeTables(anew bool) error {
+func (d *Device) writeTables(recreate bool) error {
 	var x transaction
 	var counts [len(families)]int
-	lost := anew
+	lost := recreate
 	for i, f := range families {
 		state, err := f.inspectTable(d.nft)
 		if err != nil {
-			return explainTables(err)
+			return wrapNftError(err)
 		}
 		t := x.table(f, tableName)
-		keep := state == stamped && !anew
+		keep := state == stamped && !recreate
 		if state != absent && !keep {
 			t.remove()
 		}
@@ -458,14 +458,14 @@ func (d *Device) writeTables(anew bool) error {
 			d.rules.write(t)
 		}
 		counts[i] = t.rules
-		lost = lost || d.counts[i] > 0 && !keep
+		lost = lost || d.ruleCounts[i] > 0 && !keep
 	}
 	if err := x.commit(d.nft); err != nil {
-		return explainTables(err)
+		return wrapNftError(err)
 	}
-	d.counts = counts
+	d.ruleCounts = counts
 	for i, f := range families {
-		d.beating[i].Store(d.rules.needs(f))
+		d.familyInUse[i].Store(d.rules.needs(f))
 	}
 	if lost {
 		notify(d.rebuilt)
@@ -491,7 +491,7 @@ func (d *Device) Release(keep bool) error {
 		return nil
 	}
 	d.released = true
-	d.paths.Store(nil)
+	d.addrs.Store(nil)
 	for _, f := range families {
 		_ = d.links.RouteDel(d.routeOf(f)) // if it is there; no beat counts from now on
 	}
@@ -501,29 +501,29 @@ func (d *Device) Release(keep bool) error {
 	case keep:
 		var x transaction
 		for i, f := range families {
-			if d.counts[i] > 0 {
+			if d.ruleCounts[i] > 0 {
 				x.table(f, tableName).flushSet(setFresh)
 			}
 		}
-		err = explainTables(ignore(x.commit(d.nft), unix.ENOENT))
+		err = wrapNftError(ignoreErrors(x.commit(d.nft), unix.ENOENT))
 	default:
-		err = removeAll(d.nft, d.route, d.exits)
+		err = removeAll(d.nft, d.route, d.egress)
 	}
 	d.closeSockets()
 	return err
 }
 
-func removeAll(nft, route *conn, exits map[int]*exit) error {
+func removeAll(nft, route *conn, exits map[int]*egressFilters) error {
 	var x transaction
 	var errs []error
 	for _, f := range families {
 		state, err := f.inspectTable(nft)
-		errs = append(errs, explainTables(err))
+		errs = append(errs, wrapNftError(err))
 		if state != absent {
 			x.table(f, tableName).remove()
 		}
 	}
-	errs = append(errs, explainTables(x.commit(nft)))
+	errs = append(errs, wrapNftError(x.commit(nft)))
 	indexes, err := listClsact(route)
 	for _, index := range indexes {
 		if err := removeFilters(route, index, exits[index]); err != nil {
@@ -537,7 +537,7 @@ func removeAll(nft, route *conn, exits map[int]*exit) error {
 func withNetlink(f func(nft, route *conn) error) error {
 	nft, err := dial(unix.NETLINK_NETFILTER)
 	if err != nil {
-		return ignore(err, unix.EPROTONOSUPPORT)
+		return ignoreErrors(err, unix.EPROTONOSUPPORT)
 	}
 	defer nft.close()
 	if _, err := families[0].inspectTable(nft); errors.Is(err, unix.EINVAL) {
@@ -563,7 +563,7 @@ func HasLeftovers() (left bool, err error) {
 		for _, f := range families {
 			state, err := f.inspectTable(nft)
 			if err != nil {
-				return explainTables(err)
+				return wrapNftError(err)
 			}
 			left = left || state != absent
 		}

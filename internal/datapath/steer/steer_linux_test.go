@@ -29,8 +29,8 @@ const syn, ack, fin, rst = dprtest.SYN, dprtest.ACK, dprtest.FIN, dprtest.RST
 
 func TestRules(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
-	state := usualState()
+	r := newTestbed(t, Config{})
+	state := defaultState()
 	state.Holds = map[netip.Addr]time.Time{v4.own: time.Now()}
 	for _, a := range []netip.Addr{v4.side, v6.side, wide} {
 		state.Holds[a] = time.Now().Add(time.Hour)
@@ -49,7 +49,7 @@ func TestRules(t *testing.T) {
 			name                string
 			from                *lab.Host
 			packet              []byte
-			fresh, alive, ended fate
+			fresh, alive, ended receiver
 		}
 		rows := func() []row {
 			in, out := r.client, r.server
@@ -100,10 +100,10 @@ func TestRules(t *testing.T) {
 			return all
 		}
 		for i, sets := range [][]string{{setFresh, setAlive}, {setAlive}, nil} {
-			r.setBeats(t, sets...)
+			r.setHeartbeats(t, sets...)
 			for _, c := range rows() {
 				f, got := r.send(t, c.from, c.packet)
-				require.Equal(t, []fate{c.fresh, c.alive, c.ended}[i], f, "%s, with %v", c.name, sets)
+				require.Equal(t, []receiver{c.fresh, c.alive, c.ended}[i], f, "%s, with %v", c.name, sets)
 				if got != nil {
 					require.EqualValues(t, 64, parse(got).HopLimit, c.name)
 					require.True(t, parse(got).Fragment || dprtest.Check(got) == nil, c.name)
@@ -112,22 +112,22 @@ func TestRules(t *testing.T) {
 			}
 		}
 
-		r.setBeats(t, setFresh, setAlive)
+		r.setHeartbeats(t, setFresh, setAlive)
 		own := r.tcp(web, translated, ack|fin)
 		fd := openSocket(t, r.server, int(families[a.own.BitLen()/128].id), unix.IPPROTO_RAW)
-		require.NoError(t, unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, signed(Mark)))
+		require.NoError(t, unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, markOption(Mark)))
 		var to unix.Sockaddr = &unix.SockaddrInet6{Addr: a.client.As16()}
 		if a.client.Is4() {
 			to = &unix.SockaddrInet4{Addr: a.client.As4()}
 		}
 		require.NoError(t, unix.Sendto(fd, own, 0, to))
-		require.Eventually(t, func() bool { return r.received(r.client, own) }, patience, often, "the router's own packets are left alone")
+		require.Eventually(t, func() bool { return r.received(r.client, own) }, timeout, tick, "the router's own packets are left alone")
 	})
 }
 
 func TestUsersCannotReachEngine(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
+	r := newTestbed(t, Config{})
 	fd := openSocket(t, r.server, unix.AF_INET, unix.IPPROTO_UDP)
 	require.NoError(t, unix.BindToDevice(fd, "carom0"))
 	send := func() error { return unix.Sendto(fd, make([]byte, 8), 0, &unix.SockaddrInet4{Addr: v4.client.As4()}) }
@@ -138,8 +138,8 @@ func TestUsersCannotReachEngine(t *testing.T) {
 
 func TestLongReplyIsStolenInFragments(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
-	r.setBeats(t, setAlive)
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setAlive)
 	eachFamily(t, func(t *testing.T, a addrs) {
 		flow := Tuple{dpr.UDP, at(a.own, 53), at(a.client, 30000)}
 		require.True(t, r.Add(flow, 0))
@@ -158,18 +158,18 @@ func TestLongReplyIsStolenInFragments(t *testing.T) {
 
 func TestSYNRate(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{SYNRate: 1})
-	r.setBeats(t, setFresh, setAlive)
+	r := newTestbed(t, Config{SYNRate: 1})
+	r.setHeartbeats(t, setFresh, setAlive)
 	r.expect(t, engine, r.client, r.syn(v4))
 	last := r.syn(v4)
-	require.Eventually(t, func() bool { return r.client.Send(last) == nil && r.received(r.server, last) }, patience, often)
+	require.Eventually(t, func() bool { return r.client.Send(last) == nil && r.received(r.server, last) }, timeout, tick)
 }
 
-func TestStepAside(t *testing.T) {
-	r := newRig(t, Config{})
-	r.setBeats(t, setFresh, setAlive, setAside)
+func TestFailOpenOnRequest(t *testing.T) {
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive, setFailOpen)
 	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, engine, r.client, r.syn(a)) })
-	s := usualState()
+	s := defaultState()
 	for i := range s.Services {
 		s.Services[i].Name, s.Servable = "all", []string{"all"}
 	}
@@ -178,8 +178,8 @@ func TestStepAside(t *testing.T) {
 }
 
 func TestFlows(t *testing.T) {
-	r := newRig(t, Config{MaxFlows: 2})
-	r.setBeats(t, setFresh, setAlive)
+	r := newTestbed(t, Config{MaxFlows: 2})
+	r.setHeartbeats(t, setFresh, setAlive)
 	want := map[Tuple]uint32{}
 	eachFamily(t, func(t *testing.T, a addrs) {
 		flow := func(i uint16) Tuple { return Tuple{dpr.UDP, at(a.client, 1000+i), at(a.own, 9)} }
@@ -211,7 +211,7 @@ func TestFlows(t *testing.T) {
 }
 
 func BenchmarkAddAndDelete(b *testing.B) {
-	r := newRig(b, Config{MaxFlows: 1 << 20})
+	r := newTestbed(b, Config{MaxFlows: 1 << 20})
 	for name, a := range map[string]addrs{"IPv4": v4, "IPv6": v6} {
 		b.Run(name, func(b *testing.B) {
 			for i := 0; b.Loop(); i++ {
@@ -228,12 +228,12 @@ func BenchmarkAddAndDelete(b *testing.B) {
 func TestManyFlowsAndPeers(t *testing.T) {
 	t.Parallel()
 	const flows = 20000
-	r := newRig(t, Config{MaxFlows: flows})
-	r.growthLimit = time.Minute
+	r := newTestbed(t, Config{MaxFlows: flows})
+	r.resizeTimeout = time.Minute
 	for i := range uint16(flows) {
 		require.True(t, r.Add(Tuple{dpr.TCP, at(v6.client, i), at(v6.own, 80)}, uint32(i)), i)
 	}
-	state := usualState()
+	state := defaultState()
 	for a, i := netip.MustParseAddr("fd09::1"), 0; i < 1200; a, i = a.Next(), i+1 {
 		state.PeerServices[0].Addrs = append(state.PeerServices[0].Addrs, a)
 	}
@@ -248,8 +248,8 @@ func TestManyFlowsAndPeers(t *testing.T) {
 func TestBurstsOfFlows(t *testing.T) {
 	t.Parallel()
 	const flows = 6000
-	r := newRig(t, Config{MaxFlows: 100000})
-	r.growthLimit = time.Minute // however busy this machine is
+	r := newTestbed(t, Config{MaxFlows: 100000})
+	r.resizeTimeout = time.Minute // however busy this machine is
 	for round := range uint32(12) {
 		for i := range uint16(flows) {
 			require.True(t, r.Add(Tuple{dpr.TCP, at(v4.client, i), at(v4.own, 80)}, round), "round %d, flow %d", round, i)
@@ -263,13 +263,13 @@ func TestBurstsOfFlows(t *testing.T) {
 
 func TestConnectionThroughDevice(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
-	r.setBeats(t, setFresh, setAlive)
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive)
 	// The firewall knows that delivered packets come by eth0, from an Ethernet, and without a mark.
 	r.changeTables(t, func(t *table) {
 		t.create()
 		t.addHook("input", unix.NF_INET_LOCAL_IN, 0)
-		t.addRule("input", named(unix.NFT_META_IIFNAME, "eth0"), marked(0), is(meta(unix.NFT_META_PKTTYPE), unix.PACKET_HOST), accept)
+		t.addRule("input", interfaceIs(unix.NFT_META_IIFNAME, "eth0"), markIs(0), is(meta(unix.NFT_META_PKTTYPE), unix.PACKET_HOST), accept)
 		t.addRule("input", protocol(unix.IPPROTO_TCP), drop)
 	}, "firewall")
 	long := make(chan struct{}, 1)
@@ -296,7 +296,7 @@ func TestConnectionThroughDevice(t *testing.T) {
 		s, err := ln.Accept()
 		require.NoError(t, err)
 		defer s.Close()
-		require.NoError(t, s.SetDeadline(time.Now().Add(patience)))
+		require.NoError(t, s.SetDeadline(time.Now().Add(timeout)))
 		got, err := io.ReadAll(s)
 		require.NoError(t, err)
 		require.True(t, bytes.Equal(data, got))
@@ -314,12 +314,12 @@ func packets(list ...[]byte) (all []dpr.Packet) {
 
 func TestWrite(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
-	r.setBeats(t, setFresh, setAlive)
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive)
 	r.changeTables(t, func(t *table) {
 		t.create()
 		t.addHook("input", unix.NF_INET_LOCAL_IN, 0)
-		t.addRule("input", named(unix.NFT_META_IIFNAME, "eth1"), drop)
+		t.addRule("input", interfaceIs(unix.NFT_META_IIFNAME, "eth1"), drop)
 	}, "firewall")
 	eachFamily(t, func(t *testing.T, a addrs) {
 		client, web := at(a.client, 30000), at(a.own, 80)
@@ -341,7 +341,7 @@ func TestWrite(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, c.sent, n == 2, name)
 			require.EqualValues(t, 3-n, r.Dropped()-before, name)
-			require.Eventually(t, func() bool { return r.received(r.server, sentinel) }, patience, often)
+			require.Eventually(t, func() bool { return r.received(r.server, sentinel) }, timeout, tick)
 			require.Equal(t, c.byEth0, r.received(r.server, c.packet), name)
 		}
 	})
@@ -359,13 +359,13 @@ func TestWrite(t *testing.T) {
 
 func TestInterfaceWithoutEthernet(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
+	r := newTestbed(t, Config{})
 	wire := openTUN(t, r.server, tun.Config{Name: "wg0", Up: true})
-	defer time.AfterFunc(patience, func() { wire.Close() }).Stop()
-	state := usualState()
+	defer time.AfterFunc(timeout, func() { wire.Close() }).Stop()
+	state := defaultState()
 	state.Interfaces, state.NodeInterface = []string{"wg0"}, ""
 	require.NoError(t, r.Apply(state))
-	r.setBeats(t, setFresh, setAlive)
+	r.setHeartbeats(t, setFresh, setAlive)
 	eachFamily(t, func(t *testing.T, a addrs) {
 		r.expect(t, stack, r.client, r.syn(a)) // eth0 is captured no more
 		client, web := at(a.unknown.Next(), 30000), at(a.own, 80)
@@ -386,14 +386,14 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 	})
 }
 
-func TestFailsOpen(t *testing.T) {
+func TestFailOpenWithoutHeartbeats(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
+	r := newTestbed(t, Config{})
 	r.expect(t, stack, r.client, r.syn(v4))
 	r.awaitSteering(t)
 	for _, a := range []addrs{v4, v6} {
 		request := r.syn(a)
-		require.Eventually(t, func() bool { return r.client.Send(request) == nil && r.received(r.server, request) }, patience, 50*time.Millisecond)
+		require.Eventually(t, func() bool { return r.client.Send(request) == nil && r.received(r.server, request) }, timeout, 50*time.Millisecond)
 	}
 	r.awaitSteering(t)
 	require.Zero(t, r.logged("level"))
@@ -401,14 +401,14 @@ func TestFailsOpen(t *testing.T) {
 
 func TestFirewallBlocksTUN(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
+	r := newTestbed(t, Config{})
 	r.changeTables(t, func(t *table) {
 		t.create()
 		t.addHook("output", unix.NF_INET_LOCAL_OUT, 0)
-		t.addRule("output", named(unix.NFT_META_OIFNAME, "eth0"), accept)
+		t.addRule("output", interfaceIs(unix.NFT_META_OIFNAME, "eth0"), accept)
 		t.addRule("output", drop)
 	}, "firewall")
-	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("iptables -I OUTPUT -o carom0 -j ACCEPT") > 0 }, patience, often)
+	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("iptables -I OUTPUT -o carom0 -j ACCEPT") > 0 }, timeout, tick)
 	require.ErrorContains(t, r.Blocked(), "firewall")
 	for _, a := range []addrs{v4, v6} {
 		r.Heartbeat()
@@ -416,7 +416,7 @@ func TestFirewallBlocksTUN(t *testing.T) {
 	}
 	r.changeTables(t, (*table).remove, "firewall")
 	r.awaitSteering(t)
-	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("again") > 0 }, patience, often)
+	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("again") > 0 }, timeout, tick)
 	require.NoError(t, r.Blocked())
 	require.Equal(t, 2, r.logged("level"))
 	require.Empty(t, r.lost, "other tables are not the router's business")
@@ -424,20 +424,20 @@ func TestFirewallBlocksTUN(t *testing.T) {
 
 func TestTUNClosedByOwner(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
-	r.setBeats(t, setFresh, setAlive)
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive)
 	require.NoError(t, r.tun.Close())
 	// A copy must not follow the default route, and a FIN must survive that it cannot be copied.
 	for _, a := range []addrs{v4, v6} {
 		link, err := r.client.Netlink().LinkByName("eth0")
 		require.NoError(t, err)
-		via := families[a.own.BitLen()/128].via
+		via := families[a.own.BitLen()/128].tunNextHop
 		require.NoError(t, r.client.Netlink().AddrAdd(link, &netlink.Addr{IPNet: netlink.NewIPNet(via.AsSlice()), Flags: unix.IFA_F_NODAD}))
 		wire := openSocket(t, r.client, unix.AF_PACKET, int(mmsg.NetOrder(unix.ETH_P_ALL)))
 		request, closing := r.syn(a), r.tcp(at(a.own, 80), at(a.client, 1), ack|fin)
 		require.NoError(t, r.client.Send(request))
 		require.NoError(t, r.server.Send(closing))
-		require.Eventually(t, func() bool { return r.received(r.client, closing) }, patience, often)
+		require.Eventually(t, func() bool { return r.received(r.client, closing) }, timeout, tick)
 		for b := make([]byte, 2000); ; {
 			n, from, err := unix.Recvfrom(wire, b, 0)
 			if err != nil {
@@ -446,13 +446,13 @@ func TestTUNClosedByOwner(t *testing.T) {
 			require.False(t, from.(*unix.SockaddrLinklayer).Pkttype != unix.PACKET_OUTGOING && bytes.HasSuffix(b[:n], request[len(request)-8:]))
 		}
 	}
-	r.setBeats(t)
-	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("carom0 was closed or deleted") == 1 }, patience, often)
+	r.setHeartbeats(t)
+	require.Eventually(t, func() bool { r.Heartbeat(); return r.logged("carom0 was closed or deleted") == 1 }, timeout, tick)
 }
 
 func TestRepairsTables(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
+	r := newTestbed(t, Config{})
 	flow := Tuple{dpr.TCP, at(v4.client, 1), at(v4.own, 80)}
 	for name, damage := range map[string]func(*table){
 		"deleted":       (*table).remove,
@@ -461,7 +461,7 @@ func TestRepairsTables(t *testing.T) {
 	} {
 		require.True(t, r.Add(flow, 1))
 		r.changeTables(t, damage, tableName)
-		require.Eventually(t, func() bool { return len(r.lost) > 0 }, patience, often, name)
+		require.Eventually(t, func() bool { return len(r.lost) > 0 }, timeout, tick, name)
 		<-r.lost
 		all, err := r.All()
 		require.NoError(t, err)
@@ -470,9 +470,9 @@ func TestRepairsTables(t *testing.T) {
 	}
 }
 
-func TestRepairsFiltersAndFollowsInterfaces(t *testing.T) {
+func TestRepairsFiltersAndWatchesInterfaces(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
+	r := newTestbed(t, Config{})
 	equipped := func(name string) func() bool {
 		return func() bool {
 			link, err := r.server.Netlink().LinkByName(name)
@@ -486,24 +486,24 @@ func TestRepairsFiltersAndFollowsInterfaces(t *testing.T) {
 	link, err := r.server.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
 	require.NoError(t, r.server.Netlink().QdiscDel(clsact(link)))
-	require.Eventually(t, equipped("eth0"), patience, often)
-	r.setBeats(t, setFresh, setAlive)
+	require.Eventually(t, equipped("eth0"), timeout, tick)
+	r.setHeartbeats(t, setFresh, setAlive)
 	r.expect(t, both, r.server, r.tcp(at(v4.own, 80), at(v4.client, 1), ack|fin))
 
 	plug, err := r.lab.Unplug(r.server, 1, sidePort)
 	require.NoError(t, err)
 	require.NoError(t, plug())
-	require.Eventually(t, equipped("eth1"), patience, often)
+	require.Eventually(t, equipped("eth1"), timeout, tick)
 
 	link, err = r.server.Netlink().LinkByIndex(r.tunIndex)
 	require.NoError(t, err)
 	require.NoError(t, r.server.Netlink().LinkSetDown(link)) // which deletes the routes
-	r.setBeats(t)
+	r.setHeartbeats(t)
 	require.Eventually(t, func() bool {
 		r.Heartbeat()
 		link, err := r.server.Netlink().LinkByIndex(r.tunIndex)
 		return err == nil && link.Attrs().Flags&net.FlagUp != 0
-	}, patience, often)
+	}, timeout, tick)
 	r.awaitSteering(t)
 }
 
@@ -511,12 +511,12 @@ func clsact(link netlink.Link) netlink.Qdisc {
 	return &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Handle: clsactHandle, Parent: netlink.HANDLE_CLSACT}}
 }
 
-func (r *rig) stop(t *testing.T, keep bool) {
+func (r *testbed) stop(t *testing.T, keep bool) {
 	require.NoError(t, r.Release(keep))
 	require.NoError(t, r.Close())
 }
 
-func (r *rig) left(t *testing.T) (left bool) {
+func (r *testbed) hasLeftovers(t *testing.T) (left bool) {
 	require.NoError(t, r.server.Do(func() (err error) {
 		left, err = HasLeftovers()
 		return err
@@ -524,7 +524,7 @@ func (r *rig) left(t *testing.T) (left bool) {
 	return left
 }
 
-func (r *rig) countClsact(t *testing.T) (n int) {
+func (r *testbed) countClsact(t *testing.T) (n int) {
 	qdiscs, err := r.server.Netlink().QdiscList(nil)
 	require.NoError(t, err)
 	for _, q := range qdiscs {
@@ -535,21 +535,21 @@ func (r *rig) countClsact(t *testing.T) (n int) {
 	return n
 }
 
-func TestSuccession(t *testing.T) {
+func TestRestart(t *testing.T) {
 	t.Parallel()
 	r := newHosts(t)
 	link, err := r.server.Netlink().LinkByName("eth1")
 	require.NoError(t, err)
 	require.NoError(t, r.server.Netlink().QdiscAdd(clsact(link))) // somebody else's
 	r.open(t, Config{})
-	require.False(t, r.left(t), "Open changes nothing")
-	require.NoError(t, r.Apply(usualState()))
+	require.False(t, r.hasLeftovers(t), "Open changes nothing")
+	require.NoError(t, r.Apply(defaultState()))
 	client, web := at(v6.client, 1), at(v6.own, 80)
 	want := map[Tuple]uint32{{dpr.TCP, client, web}: 7, {dpr.TCP, web, client}: 8}
 	for flow, value := range want {
 		require.True(t, r.Add(flow, value))
 	}
-	r.setBeats(t, setFresh, setAlive)
+	r.setHeartbeats(t, setFresh, setAlive)
 
 	first, packets := r.Device, r.engine
 	r.open(t, Config{})
@@ -558,7 +558,7 @@ func TestSuccession(t *testing.T) {
 	r.expect(t, engine, r.client, r.syn(v6)) // a check beside the router has done no harm
 
 	r.stop(t, true)
-	require.True(t, r.left(t))
+	require.True(t, r.hasLeftovers(t))
 	r.expect(t, stack, r.client, r.syn(v6))
 	r.expect(t, nobody, r.client, r.tcp(client, web, ack))
 
@@ -566,31 +566,31 @@ func TestSuccession(t *testing.T) {
 	all, err := r.All()
 	require.NoError(t, err)
 	require.Equal(t, want, all)
-	require.NoError(t, r.Apply(usualState()))
+	require.NoError(t, r.Apply(defaultState()))
 	r.expect(t, engine, r.server, r.tcp(web, client, ack))
 	r.awaitSteering(t)
 	require.Empty(t, r.lost)
 	require.Equal(t, 2, r.countClsact(t))
 	r.stop(t, false)
-	require.False(t, r.left(t))
+	require.False(t, r.hasLeftovers(t))
 	require.Equal(t, 1, r.countClsact(t))
 
 	r.open(t, Config{})
-	require.NoError(t, r.Apply(usualState()))
+	require.NoError(t, r.Apply(defaultState()))
 	r.stop(t, true)
 	require.NoError(t, r.server.Do(Remove))
-	require.False(t, r.left(t))
+	require.False(t, r.hasLeftovers(t))
 	require.Equal(t, 1, r.countClsact(t))
 }
 
-func TestForeignAddressNeedsADoor(t *testing.T) {
+func TestPeerAddressIsCapturedOnlyOnItsIngress(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, Config{})
-	for door, want := range map[string]fate{"eth0": engine, "": stack} {
-		state := usualState()
-		state.PeerIngress = map[netip.Addr]string{v4.foreign: door, v6.foreign: door}
+	r := newTestbed(t, Config{})
+	for ingress, want := range map[string]receiver{"eth0": engine, "": stack} {
+		state := defaultState()
+		state.PeerIngress = map[netip.Addr]string{v4.foreign: ingress, v6.foreign: ingress}
 		require.NoError(t, r.Apply(state))
-		r.setBeats(t, setFresh, setAlive)
+		r.setHeartbeats(t, setFresh, setAlive)
 		for _, a := range []addrs{v4, v6} {
 			r.expect(t, want, r.client, r.tcp(at(a.client, 30000), at(a.foreign, 80), ack))
 		}
@@ -608,8 +608,8 @@ func TestSavedRulesetLoads(t *testing.T) {
 		require.NoError(t, cmd.Wait(), "%s", &out)
 		return out.String()
 	}
-	r := newRig(t, Config{SYNRate: 1000})
-	state := usualState()
+	r := newTestbed(t, Config{SYNRate: 1000})
+	state := defaultState()
 	state.Holds = map[netip.Addr]time.Time{v4.own: time.Now().Add(time.Hour), wide: time.Now().Add(time.Hour)}
 	require.NoError(t, r.Apply(state))
 	for _, a := range []addrs{v4, v6} {
@@ -632,7 +632,7 @@ func TestSavedRulesetLoads(t *testing.T) {
 	require.Equal(t, rules(saved), rules(nft(booted, "", "list", "ruleset")))
 
 	nft(r.server, "flush ruleset\n"+saved, "-f", "-")
-	require.Eventually(t, func() bool { return len(r.lost) > 0 }, patience, often)
+	require.Eventually(t, func() bool { return len(r.lost) > 0 }, timeout, tick)
 	r.awaitSteering(t)
 
 	r.stop(t, false)
@@ -641,7 +641,7 @@ func TestSavedRulesetLoads(t *testing.T) {
 	all, err := r.All()
 	require.NoError(t, err)
 	require.Empty(t, all, "saved flows are of another time")
-	require.NoError(t, r.Apply(usualState()))
+	require.NoError(t, r.Apply(defaultState()))
 	r.awaitSteering(t)
 	r.expect(t, stack, r.client, r.tcp(at(v4.client, 1), at(v4.own, 80), ack))
 }
@@ -656,14 +656,14 @@ func TestOpenNamesRemedy(t *testing.T) {
 	open := func(cfg Config, capabilities ...int) error {
 		cfg.TUN = i
 		return r.server.Do(func() error {
-			return withOnly(func() error {
+			return withCapabilities(func() error {
 				d, err := Open(cfg)
 				if err != nil {
 					return err
 				}
 				defer d.Close()
 				defer d.Release(false)
-				return d.Apply(State{Interfaces: cfg.Interfaces, Services: usualState().Services, Egress: []int{link.Attrs().Index}})
+				return d.Apply(State{Interfaces: cfg.Interfaces, Services: defaultState().Services, Egress: []int{link.Attrs().Index}})
 			}, capabilities...)
 		})
 	}

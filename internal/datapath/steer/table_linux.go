@@ -14,23 +14,23 @@ import (
 
 const tableName = "carom"
 
-// stamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
+// versionStamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
 // know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
 // process. Its last byte is the version of the named sets and the chains.
-var stamp = []byte{0xca, 1, 1}
+var versionStamp = []byte{0xca, 1, 1}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {
-	name      string // in nft's language
-	id        byte   // both NFPROTO_ and AF_
-	size      uint32 // of an address
-	src, dst  uint32 // offsets in the header
-	headerLen uint32
-	addrType  nftables.SetDatatype
-	icmp      byte
-	errors    [][2]byte  // ranges of ICMP types
-	via       netip.Addr // what is routed to the TUN; no host has it (RFC 6890, RFC 6666)
-	stranger  netip.Addr // the source of canaries: no client has it (RFC 7534), and no list of bogons
+	name         string // in nft's language
+	id           byte   // both NFPROTO_ and AF_
+	size         uint32 // of an address
+	src, dst     uint32 // offsets in the header
+	headerLen    uint32
+	addrType     nftables.SetDatatype
+	icmp         byte
+	errors       [][2]byte  // ranges of ICMP types
+	tunNextHop   netip.Addr // what is routed to the TUN; no host has it (RFC 6890, RFC 6666)
+	canarySource netip.Addr // the source of canaries: no client has it (RFC 7534), and no list of bogons
 }
 
 var families = [...]*family{
@@ -42,9 +42,9 @@ func (f *family) has(a netip.Addr) bool { return a.BitLen() == int(8*f.size) }
 
 func nftKind(kind uint16) uint16 { return unix.NFNL_SUBSYS_NFTABLES<<8 | kind }
 
-// about begins a message about a table, or about something in it.
-func (f *family) about(table string) []byte {
-	return append([]byte{f.id, unix.NFNETLINK_V0, 0, 0}, text(unix.NFTA_TABLE_NAME, table)...)
+// tableHeader begins a message about a table, or about something in it.
+func (f *family) tableHeader(table string) []byte {
+	return append([]byte{f.id, unix.NFNETLINK_V0, 0, 0}, stringAttr(unix.NFTA_TABLE_NAME, table)...)
 }
 
 // A tableState says what is under the name of a router's table.
@@ -58,27 +58,27 @@ const (
 
 func (f *family) inspectTable(c *conn) (tableState, error) {
 	var flags, data []byte
-	err := c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETTABLE), body: f.about(tableName)}}, func(m message) {
-		flags = slices.Clone(find(m.body[4:], unix.NFTA_TABLE_FLAGS))
+	err := c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETTABLE), body: f.tableHeader(tableName)}}, func(m message) {
+		flags = slices.Clone(findAttr(m.body[4:], unix.NFTA_TABLE_FLAGS))
 	})
 	if err != nil {
-		return absent, ignore(err, unix.ENOENT, unix.EAFNOSUPPORT)
+		return absent, ignoreErrors(err, unix.ENOENT, unix.EAFNOSUPPORT)
 	}
-	err = c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETSET), body: append(f.about(tableName), text(unix.NFTA_SET_NAME, setValues)...)}}, func(m message) {
-		data = slices.Clone(find(m.body[4:], unix.NFTA_SET_USERDATA))
+	err = c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETSET), body: append(f.tableHeader(tableName), stringAttr(unix.NFTA_SET_NAME, setValues)...)}}, func(m message) {
+		data = slices.Clone(findAttr(m.body[4:], unix.NFTA_SET_USERDATA))
 	})
-	if bytes.Equal(data, stamp) && bytes.Equal(flags, make([]byte, 4)) { // a flag would make it dormant
+	if bytes.Equal(data, versionStamp) && bytes.Equal(flags, make([]byte, 4)) { // a flag would make it dormant
 		return stamped, nil
 	}
-	return foreign, ignore(err, unix.ENOENT)
+	return foreign, ignoreErrors(err, unix.ENOENT)
 }
 
 // listElements calls each with the key and the value of all elements of a set.
 func (f *family) listElements(c *conn, set string, each func(key, value []byte)) error {
-	list, err := c.list(nftKind(unix.NFT_MSG_GETSETELEM), f.about(tableName), text(unix.NFTA_SET_ELEM_LIST_SET, set))
+	list, err := c.dump(nftKind(unix.NFT_MSG_GETSETELEM), f.tableHeader(tableName), stringAttr(unix.NFTA_SET_ELEM_LIST_SET, set))
 	for _, body := range list {
-		for _, e := range attrs(find(body[4:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
-			each(find(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), find(e, unix.NFTA_SET_ELEM_DATA, unix.NFTA_DATA_VALUE))
+		for _, e := range parseAttrs(findAttr(body[4:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
+			each(findAttr(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), findAttr(e, unix.NFTA_SET_ELEM_DATA, unix.NFTA_DATA_VALUE))
 		}
 	}
 	return err
@@ -97,8 +97,8 @@ func batchEdge(kind uint16) message {
 
 func (x *transaction) commit(c *conn) error { return x.send(c, batchEdge(unix.NFNL_MSG_BATCH_END)) }
 
-// try has the kernel check the transaction. Without an end, it takes everything back.
-func (x *transaction) try(c *conn) error { return x.send(c) }
+// dryRun has the kernel check the transaction. Without an end, it takes everything back.
+func (x *transaction) dryRun(c *conn) error { return x.send(c) }
 
 func (x *transaction) send(c *conn, end ...message) error {
 	if x.err != nil || len(x.list) == 0 {
@@ -110,17 +110,17 @@ func (x *transaction) send(c *conn, end ...message) error {
 // A table adds the changes of one table to a transaction.
 type table struct {
 	*family
-	x     *transaction
-	title string
-	rules int // how many were added
+	x         *transaction
+	tableName string
+	rules     int // how many were added
 }
 
 func (x *transaction) table(f *family, name string) *table {
-	return &table{family: f, x: x, title: name}
+	return &table{family: f, x: x, tableName: name}
 }
 
 func (t *table) queue(kind, flags uint16, attrs ...[]byte) {
-	t.x.list = append(t.x.list, message{kind: nftKind(kind), flags: flags, body: append(t.about(t.title), slices.Concat(attrs...)...)})
+	t.x.list = append(t.x.list, message{kind: nftKind(kind), flags: flags, body: append(t.tableHeader(t.tableName), slices.Concat(attrs...)...)})
 }
 
 func (t *table) create() { t.queue(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) }
@@ -132,12 +132,12 @@ func (t *table) remove() {
 }
 
 func (t *table) addChain(name string, attrs ...[]byte) {
-	t.queue(unix.NFT_MSG_NEWCHAIN, unix.NLM_F_CREATE, text(unix.NFTA_CHAIN_NAME, name), slices.Concat(attrs...))
+	t.queue(unix.NFT_MSG_NEWCHAIN, unix.NLM_F_CREATE, stringAttr(unix.NFTA_CHAIN_NAME, name), slices.Concat(attrs...))
 }
 
 func (t *table) addHook(name string, hook uint32, priority int32) {
-	t.addChain(name, text(unix.NFTA_CHAIN_TYPE, "filter"),
-		nested(unix.NFTA_CHAIN_HOOK, number(unix.NFTA_HOOK_HOOKNUM, hook), number(unix.NFTA_HOOK_PRIORITY, uint32(priority))))
+	t.addChain(name, stringAttr(unix.NFTA_CHAIN_TYPE, "filter"),
+		nestedAttr(unix.NFTA_CHAIN_HOOK, uint32Attr(unix.NFTA_HOOK_HOOKNUM, hook), uint32Attr(unix.NFTA_HOOK_PRIORITY, uint32(priority))))
 }
 
 func (t *table) addRule(chain string, parts ...match) {
@@ -145,39 +145,39 @@ func (t *table) addRule(chain string, parts ...match) {
 	for _, e := range slices.Concat(parts...) {
 		b, err := expr.Marshal(t.id, e)
 		t.x.err = errors.Join(t.x.err, err)
-		list = append(list, nested(unix.NFTA_LIST_ELEM, b)...)
+		list = append(list, nestedAttr(unix.NFTA_LIST_ELEM, b)...)
 	}
 	t.rules++
-	t.queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, text(unix.NFTA_RULE_CHAIN, chain), nested(unix.NFTA_RULE_EXPRESSIONS, list))
+	t.queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, stringAttr(unix.NFTA_RULE_CHAIN, chain), nestedAttr(unix.NFTA_RULE_EXPRESSIONS, list))
 }
 
 // addSet returns the number by which the rest of the transaction may refer to the set.
 func (t *table) addSet(name string, key nftables.SetDatatype, flags uint32, attrs ...[]byte) uint32 {
 	t.x.sets++
-	t.queue(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE, text(unix.NFTA_SET_NAME, name), number(unix.NFTA_SET_ID, t.x.sets), number(unix.NFTA_SET_FLAGS, flags),
-		number(unix.NFTA_SET_KEY_TYPE, key.GetNFTMagic()), number(unix.NFTA_SET_KEY_LEN, key.Bytes), attr(unix.NFTA_SET_USERDATA, stamp), slices.Concat(attrs...))
+	t.queue(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE, stringAttr(unix.NFTA_SET_NAME, name), uint32Attr(unix.NFTA_SET_ID, t.x.sets), uint32Attr(unix.NFTA_SET_FLAGS, flags),
+		uint32Attr(unix.NFTA_SET_KEY_TYPE, key.GetNFTMagic()), uint32Attr(unix.NFTA_SET_KEY_LEN, key.Bytes), attr(unix.NFTA_SET_USERDATA, versionStamp), slices.Concat(attrs...))
 	return t.x.sets
 }
 
 func (t *table) flushSet(name string) {
-	t.queue(unix.NFT_MSG_DELSETELEM, 0, text(unix.NFTA_SET_ELEM_LIST_SET, name))
+	t.queue(unix.NFT_MSG_DELSETELEM, 0, stringAttr(unix.NFTA_SET_ELEM_LIST_SET, name))
 }
 
 func (t *table) addElements(name string, id uint32, elements [][]byte) {
 	for some := range slices.Chunk(elements, 1000) { // an attribute holds 64 KiB
-		t.queue(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE, text(unix.NFTA_SET_ELEM_LIST_SET, name), number(unix.NFTA_SET_ELEM_LIST_SET_ID, id),
-			nested(unix.NFTA_SET_ELEM_LIST_ELEMENTS, some...))
+		t.queue(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE, stringAttr(unix.NFTA_SET_ELEM_LIST_SET, name), uint32Attr(unix.NFTA_SET_ELEM_LIST_SET_ID, id),
+			nestedAttr(unix.NFTA_SET_ELEM_LIST_ELEMENTS, some...))
 	}
 }
 
 func element(a netip.Addr, attrs ...[]byte) []byte {
-	return nested(unix.NFTA_LIST_ELEM, nested(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, a.AsSlice())), slices.Concat(attrs...))
+	return nestedAttr(unix.NFTA_LIST_ELEM, nestedAttr(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, a.AsSlice())), slices.Concat(attrs...))
 }
 
-func duration(kind uint16, d time.Duration) []byte {
+func durationAttr(kind uint16, d time.Duration) []byte {
 	return attr(kind, big.AppendUint64(nil, uint64(d.Milliseconds())))
 }
 
-func capacity(n int) []byte {
-	return nested(unix.NFTA_SET_DESC, number(unix.NFTA_SET_DESC_SIZE, uint32(n)))
+func sizeAttr(n int) []byte {
+	return nestedAttr(unix.NFTA_SET_DESC, uint32Attr(unix.NFTA_SET_DESC_SIZE, uint32(n)))
 }

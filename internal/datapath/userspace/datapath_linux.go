@@ -54,15 +54,15 @@ type Datapath struct {
 	// counterparts has this host's address for each of its peers'.
 	counterparts atomic.Pointer[map[netip.Addr]netip.Addr]
 	// bypassed says that the kernel may have served connections without asking since the last listing.
-	bypassed atomic.Bool
-	beaten   atomic.Pointer[time.Time] // when Beat was last called
+	bypassed      atomic.Bool
+	lastHeartbeat atomic.Pointer[time.Time] // when Beat was last called
 
-	mu      sync.Mutex
-	state   datapath.State
-	wiring  steer.State // follows from state and the host's interfaces
-	missing []string
-	full    bool
-	closed  bool
+	mu                sync.Mutex
+	state             datapath.State
+	applied           steer.State // follows from state and the host's interfaces
+	missingInterfaces []string
+	full              bool
+	closed            bool
 }
 
 // Open opens all sockets in the network namespace of the calling thread, and makes sure that the kernel has what
@@ -126,20 +126,20 @@ func (d *Datapath) Apply(s datapath.State) error {
 	if d.closed {
 		return fmt.Errorf("userspace: %w", os.ErrClosed)
 	}
-	s.Holds = coarsen(s.Holds, d.state.Holds, time.Now())
+	s.Holds = coarsenHolds(s.Holds, d.state.Holds, time.Now())
 	d.Prepare(s)
-	sameNetwork := d.wiring.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
+	sameNetwork := d.applied.Services != nil && reflect.DeepEqual(s.Services, d.state.Services) && reflect.DeepEqual(s.Peers, d.state.Peers)
 	d.state = s
 	if sameNetwork {
-		d.wiring.Holds, d.wiring.Servable, d.wiring.Shared = s.Holds, s.Servable, s.Shared
-		return d.kernel.Apply(d.wiring)
+		d.applied.Holds, d.applied.Servable, d.applied.Shared = s.Holds, s.Servable, s.Shared
+		return d.kernel.Apply(d.applied)
 	}
-	return d.wire()
+	return d.syncKernel()
 }
 
-// coarsen returns the holds, but with their former ends if those are nearly as late. Holds are renewed twice a
+// coarsenHolds returns the holds, but with their former ends if those are nearly as late. Holds are renewed twice a
 // second, and each change of the rules makes others who list them start again.
-func coarsen(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Addr]time.Time {
+func coarsenHolds(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Addr]time.Time {
 	holds = maps.Clone(holds)
 	for a, until := range holds {
 		if was := former[a]; was.Before(until) && was.Sub(now) > until.Sub(now)/2 {
@@ -149,10 +149,10 @@ func coarsen(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Ad
 	return holds
 }
 
-// wire makes the kernel follow the state and the host's interfaces.
-func (d *Datapath) wire() error {
+// syncKernel makes the kernel follow the state and the host's interfaces.
+func (d *Datapath) syncKernel() error {
 	s := &d.state
-	d.wiring = steer.State{} // so that the next Apply tries again
+	d.applied = steer.State{} // so that the next Apply tries again
 	defer d.bypassed.Store(true)
 	counterparts := make(map[netip.Addr]netip.Addr)
 	for i := range s.Peers {
@@ -165,26 +165,26 @@ func (d *Datapath) wire() error {
 	if err != nil {
 		return err
 	}
-	next := d.describe(view)
+	next := d.steerState(view)
 	if err := errors.Join(d.raw.SetPeers(s.Peers), d.kernel.Apply(next)); err != nil {
 		return err
 	}
-	d.wiring = next
+	d.applied = next
 	d.Restore(s.Peers)
 	return nil
 }
 
-// describe returns what the kernel is to do.
-func (d *Datapath) describe(view *network.View) steer.State {
+// steerState returns what the kernel is to do.
+func (d *Datapath) steerState(view *network.View) steer.State {
 	s := &d.state
 	w := steer.State{Ingress: make(map[netip.Addr]int), Holds: s.Holds, Servable: s.Servable, Shared: s.Shared, Services: []dpr.Service{}}
-	d.missing = nil
+	d.missingInterfaces = nil
 	for _, c := range view.Interfaces {
 		switch {
 		case c.IsEgressOnly() && c.Link != nil:
 			w.Egress = append(w.Egress, c.Link.Attrs().Index)
 		case !c.IsEgressOnly() && c.Link == nil:
-			d.missing = append(d.missing, c.Name)
+			d.missingInterfaces = append(d.missingInterfaces, c.Name)
 		}
 		if c.Clients {
 			w.Interfaces = append(w.Interfaces, c.Name)
@@ -216,31 +216,31 @@ func (d *Datapath) describe(view *network.View) steer.State {
 			}
 		}
 	}
-	w.PeerIngress = findDoors(view, s.Peers)
+	w.PeerIngress = peerIngress(view, s.Peers)
 	return w
 }
 
-// findDoors returns the interfaces by which clients reach the addresses of peers that this host takes over: those
+// peerIngress returns the interfaces by which clients reach the addresses of peers that this host takes over: those
 // of their counterparts. An address whose counterparts do not agree has none.
-func findDoors(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
+func peerIngress(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
 	names := make(map[int]string)
 	for _, c := range view.Interfaces {
 		if c.Link != nil {
 			names[c.Link.Attrs().Index] = c.Name
 		}
 	}
-	doors := make(map[netip.Addr]string)
+	ingress := make(map[netip.Addr]string)
 	for i := range peers {
 		for _, c := range peers[i].Counterparts {
 			index, _ := view.Ingress(c.Local)
-			door := names[index]
-			if other, known := doors[c.Frontend]; known && other != door {
-				door = ""
+			name := names[index]
+			if other, known := ingress[c.Frontend]; known && other != name {
+				name = ""
 			}
-			doors[c.Frontend] = door
+			ingress[c.Frontend] = name
 		}
 	}
-	return doors
+	return ingress
 }
 
 // Run implements datapath.Datapath.
@@ -249,50 +249,50 @@ func (d *Datapath) Run(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
-	running.Go(func() { d.kernel.Run(ctx, d.claimAgain) })
-	running.Go(func() { d.followSockets(ctx) })
+	running.Go(func() { d.kernel.Run(ctx, d.reclaimFlows) })
+	running.Go(func() { d.scanSockets(ctx) })
 	return d.network.Watch(ctx, func() error {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		if d.closed {
 			return os.ErrClosed
 		}
-		return d.wire()
+		return d.syncKernel()
 	})
 }
 
-// claimAgain tells the kernel about all flows after its tables were removed.
-func (d *Datapath) claimAgain() {
+// reclaimFlows tells the kernel about all flows after its tables were removed.
+func (d *Datapath) reclaimFlows() {
 	d.bypassed.Store(true)
-	d.journal.flush()
+	d.journal.flushRelease()
 	tracking.Of(d.Engine).ClaimAll()
 	d.journal.claimPending()
 }
 
 const (
-	// The pause between two listings of the host's connections is listCost times as long as the last one took,
-	// and at least listEvery.
-	listCost  = 200
-	listEvery = 5 * time.Second
-	// quietListings is one in how many listings is made while no sign says that the kernel has served a connection.
-	quietListings = 12
-	// lateBeat is a pause between two beats after which the kernel may have.
-	lateBeat = cadence.Period * 3 / 2
+	// The pause between two listings of the host's connections is scanBackoff times as long as the last one took,
+	// and at least minScanInterval.
+	scanBackoff     = 200
+	minScanInterval = 5 * time.Second
+	// idleScanRatio is one in how many listings is made while no sign says that the kernel has served a connection.
+	idleScanRatio = 12
+	// maxHeartbeatGap is a pause between two beats after which the kernel may have.
+	maxHeartbeatGap = cadence.Period * 3 / 2
 )
 
-// followSockets gives the engine the connections that the kernel has served without asking, so that they count as
+// scanSockets gives the engine the connections that the kernel has served without asking, so that they count as
 // load: before this router, while it was stuck, or beyond the rate of SYNs. It returns when ctx is done.
-func (d *Datapath) followSockets(ctx context.Context) {
+func (d *Datapath) scanSockets(ctx context.Context) {
 	var decided uint64
-	for pause, skipped := listEvery, 0; ; {
+	for pause, skipped := minScanInterval, 0; ; {
 		d.restorePending()
 		began, before := time.Now(), decided
 		decided = d.countDecisions()
-		if skipped++; d.bypassed.Swap(false) || decided != before || skipped == quietListings {
-			if err := d.enterConnections(); err != nil && ctx.Err() == nil {
+		if skipped++; d.bypassed.Swap(false) || decided != before || skipped == idleScanRatio {
+			if err := d.adoptConnections(); err != nil && ctx.Err() == nil {
 				d.cfg.Log.Warn("cannot list this host's connections, so some may not count as load", "err", err)
 			}
-			pause, skipped = max(listCost*time.Since(began), listEvery), 0
+			pause, skipped = max(scanBackoff*time.Since(began), minScanInterval), 0
 		}
 		select {
 		case <-ctx.Done():
@@ -306,7 +306,7 @@ func (d *Datapath) followSockets(ctx context.Context) {
 func (d *Datapath) restorePending() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !d.closed && d.wiring.Services != nil {
+	if !d.closed && d.applied.Services != nil {
 		d.Restore(d.state.Peers)
 	}
 }
@@ -319,21 +319,21 @@ func (d *Datapath) countDecisions() (sum uint64) {
 	return sum
 }
 
-func (d *Datapath) enterConnections() error {
+func (d *Datapath) adoptConnections() error {
 	view, err := d.network.View(nil)
 	if err != nil {
 		return err
 	}
-	return d.EnterConnections(func(a netip.Addr) bool { _, own := view.Own[a]; return own })
+	return d.AdoptConnections(func(a netip.Addr) bool { _, own := view.Own[a]; return own })
 }
 
 // Heartbeat implements datapath.Datapath.
 func (d *Datapath) Heartbeat() {
 	now := time.Now()
-	if last := d.beaten.Swap(&now); last == nil || now.Sub(*last) > lateBeat || d.kernel.Blocked() != nil {
+	if last := d.lastHeartbeat.Swap(&now); last == nil || now.Sub(*last) > maxHeartbeatGap || d.kernel.Blocked() != nil {
 		d.bypassed.Store(true)
 	}
-	d.journal.flush()
+	d.journal.flushRelease()
 	d.kernel.Heartbeat()
 }
 
@@ -344,8 +344,8 @@ func (d *Datapath) FailOpen() {
 }
 
 // SendProbe implements datapath.Datapath.
-func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
-	if by == dpr.NoPath {
+func (d *Datapath) SendProbe(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) error {
+	if mode == dpr.NoPath {
 		p.Verdict = dpr.Transmit
 		_, err := d.raw.Write([]dpr.Packet{*p})
 		return err
@@ -359,17 +359,17 @@ func (d *Datapath) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) erro
 	}
 	node := peers[i].Node.Addr()
 	route, routed := d.network.RouteTo(node)
-	out, fits := d.tunnel, route.MTU-gue.Overhead(node.Is6())
-	if by == dpr.L2 {
-		out, fits = d.raw, min(route.MTU, d.raw.LinkMTU(p.Peer))
+	out, pathMTU := d.tunnel, route.MTU-gue.Overhead(node.Is6())
+	if mode == dpr.L2 {
+		out, pathMTU = d.raw, min(route.MTU, d.raw.LinkMTU(p.Peer))
 		routed = routed && route.OnLink
 	}
-	if !routed || fits <= 0 {
-		return fmt.Errorf("userspace: SendProbe: no way %v to %s", by, peers[i].Name)
+	if !routed || pathMTU <= 0 {
+		return fmt.Errorf("userspace: SendProbe: no way %v to %s", mode, peers[i].Name)
 	}
-	long := datapath.PadProbe(p, by, node, mtu, fits)
-	long.Verdict, long.Mode = dpr.Forward, by
-	_, err := out.Write([]dpr.Packet{long})
+	padded := datapath.PadProbe(p, mode, node, mtu, pathMTU)
+	padded.Verdict, padded.Mode = dpr.Forward, mode
+	_, err := out.Write([]dpr.Packet{padded})
 	return err
 }
 
@@ -390,15 +390,15 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 	// Peers are told before there is no room left, since some flows are on their way.
 	lasting, part := tracking.Of(d.Engine).UnevictableFlows(), d.cfg.MaxFlows/32
 	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
-	s.Full, s.Missing = d.full, d.missing
+	s.Full, s.Missing = d.full, d.missingInterfaces
 	if why := d.kernel.Blocked(); why != nil {
 		s.Blocked = why.Error()
 	}
 	return s, err
 }
 
-// lastResets is how long the engine has to translate the resets of aborted connections.
-const lastResets = 50 * time.Millisecond
+// resetDrainTime is how long the engine has to translate the resets of aborted connections.
+const resetDrainTime = 50 * time.Millisecond
 
 // Close implements datapath.Datapath. The kernel serves new connections from now on.
 func (d *Datapath) Close() error {
@@ -408,23 +408,23 @@ func (d *Datapath) Close() error {
 		return nil
 	}
 	d.closed = true
-	needed := d.countDependents()
+	needed := d.countDependentFlows()
 	keep := d.cfg.KeepRules && needed > 0
 	if keep {
 		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
 			`takes them over, or "carom remove" removes the rules`, "connections", needed)
 	} else if needed > 0 {
 		// Their clients would hang otherwise. That is a courtesy, which not all kernels allow.
-		if n, _ := d.abort(func(*dpr.FlowInfo) bool { return true }); n > 0 {
-			time.Sleep(lastResets)
+		if n, _ := d.abortTranslated(func(*dpr.FlowInfo) bool { return true }); n > 0 {
+			time.Sleep(resetDrainTime)
 		}
 	}
-	d.journal.flush()
+	d.journal.flushRelease()
 	return errors.Join(d.kernel.Release(keep), d.raw.Close(), d.sockets.Close())
 }
 
-// countDependents returns the number of open flows that need a router.
-func (d *Datapath) countDependents() int {
+// countDependentFlows returns the number of open flows that need a router.
+func (d *Datapath) countDependentFlows() int {
 	if d.Engine == nil {
 		return 0
 	}
@@ -439,9 +439,9 @@ func (d *Datapath) countDependents() int {
 			sum++
 		}
 	}
-	lives, err := d.journal.SocketStates(served)
+	states, err := d.journal.SocketStates(served)
 	if err != nil {
 		return sum + len(served)
 	}
-	return sum + len(slices.DeleteFunc(lives, func(l tracking.SocketState) bool { return l == tracking.Gone }))
+	return sum + len(slices.DeleteFunc(states, func(l tracking.SocketState) bool { return l == tracking.Gone }))
 }

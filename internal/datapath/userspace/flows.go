@@ -36,8 +36,8 @@ type Flows struct {
 }
 
 // NewFlows returns the flows of a kernel. The packet loop asks quick, and all others slow.
-func NewFlows(kernel TupleSet, quick, slow Sockets) *Flows {
-	j := newJournal(kernel, quick, slow)
+func NewFlows(kernel TupleSet, fastPath, slowPath Sockets) *Flows {
+	j := newJournal(kernel, fastPath, slowPath)
 	return &Flows{datapath.EngineOnly{Steering: j}, j}
 }
 
@@ -45,7 +45,7 @@ func NewFlows(kernel TupleSet, quick, slow Sockets) *Flows {
 func (d *Flows) Load() error { return d.journal.load(time.Now()) }
 
 // Filter returns the kernel's device as the engine is to see it.
-func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return device{kernel, d.journal} }
+func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return filteredDevice{kernel, d.journal} }
 
 // Prepare takes the holds and the peers of a state. Call it before the kernel gets that state.
 func (d *Flows) Prepare(s datapath.State) {
@@ -56,11 +56,11 @@ func (d *Flows) Prepare(s datapath.State) {
 // Restore gives the engine the loaded flows that depend on the peers, which it and the kernel know by now.
 func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, time.Now()) }
 
-// EnterConnections gives the engine the connections that the kernel has served without asking, except those
+// AdoptConnections gives the engine the connections that the kernel has served without asking, except those
 // from this host's own addresses.
-func (d *Flows) EnterConnections(isOwn func(netip.Addr) bool) error {
+func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 	var open []dpr.FlowKey
-	err := d.journal.slow.List(func(c network.Ends, closing bool) {
+	err := d.journal.slowPath.List(func(c network.Ends, closing bool) {
 		if !closing && !isOwn(c.Remote.Addr()) {
 			open = append(open, dpr.FlowKey{Client: c.Remote, Frontend: c.Local})
 		}
@@ -73,15 +73,15 @@ func (d *Flows) EnterConnections(isOwn func(netip.Addr) bool) error {
 }
 
 // SocketStates implements datapath.Datapath.
-func (d *Flows) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
+func (d *Flows) SocketStates(flows []tracking.Query, states []tracking.SocketState) error {
 	pending := make([]bool, len(flows))
 	for i, f := range flows { // first, since a flow may be restored meanwhile
 		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}})
 	}
-	err := d.EngineOnly.SocketStates(flows, lives)
+	err := d.EngineOnly.SocketStates(flows, states)
 	for i := range flows {
 		if pending[i] {
-			lives[i] = tracking.Unknown
+			states[i] = tracking.Unknown
 		}
 	}
 	return err
@@ -96,11 +96,11 @@ func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error) {
 
 // Abort implements datapath.Datapath.
 func (d *Flows) Abort(frontends []netip.Addr) (int, error) {
-	return d.abort(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Frontend.Addr()) })
+	return d.abortTranslated(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Frontend.Addr()) })
 }
 
-// abort resets the translated connections of this host's servers that are wanted.
-func (d *Flows) abort(wanted func(*dpr.FlowInfo) bool) (int, error) {
+// abortTranslated resets the translated connections of this host's servers that are wanted.
+func (d *Flows) abortTranslated(wanted func(*dpr.FlowInfo) bool) (int, error) {
 	inner := make(map[network.Ends]bool)
 	for f := range d.Engine.Flows(time.Now()) {
 		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
@@ -110,7 +110,7 @@ func (d *Flows) abort(wanted func(*dpr.FlowInfo) bool) (int, error) {
 	if len(inner) == 0 {
 		return 0, nil
 	}
-	return d.journal.slow.Abort(func(c network.Ends) bool { return inner[c] })
+	return d.journal.slowPath.Abort(func(c network.Ends) bool { return inner[c] })
 }
 
 func isTranslated(f *dpr.FlowInfo) bool {

@@ -28,12 +28,12 @@ const (
 )
 
 const (
-	// pendingTime is how long the flows of an earlier router wait for their peers to be heard from. By then these
+	// pendingTimeout is how long the flows of an earlier router wait for their peers to be heard from. By then these
 	// have given them up.
-	pendingTime = 30 * time.Second
-	// handshakeTime is how long a SYN waits for its flow. It may repeat one that the flow's server is answering, and
+	pendingTimeout = 30 * time.Second
+	// pendingSYNTimeout is how long a SYN waits for its flow. It may repeat one that the flow's server is answering, and
 	// a client that gets SYN-ACKs from two sockets may be reset. Later the peer is probably gone.
-	handshakeTime = 10 * time.Second
+	pendingSYNTimeout = 10 * time.Second
 	// maxHeld limits the connections that are remembered during holds.
 	maxHeld = 1 << 16
 )
@@ -44,8 +44,8 @@ type flowID struct {
 	dpr.FlowKey
 }
 
-// An inherited flow is one of an earlier router.
-type inherited struct {
+// An journalEntry flow is one of an earlier router.
+type journalEntry struct {
 	value uint32      // of its client's tuple
 	inner dpr.FlowKey // zero if it is only redirected
 }
@@ -53,29 +53,29 @@ type inherited struct {
 // A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
 // earlier router back.
 type journal struct {
-	kernel      TupleSet
-	quick, slow Sockets // for the packet loop, and for all others
-	serial      atomic.Uint32
-	peers       atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
-	holds       atomic.Pointer[map[netip.Addr]time.Time]
-	loaded      time.Time // when pending was read
-	anyPending  atomic.Bool
+	kernel             TupleSet
+	fastPath, slowPath Sockets // for the packet loop, and for all others
+	serial             atomic.Uint32
+	peerHashes         atomic.Pointer[map[dpr.PeerID]uint32] // hashes of their names
+	holds              atomic.Pointer[map[netip.Addr]time.Time]
+	loadedAt           time.Time // when pending was read
+	anyPending         atomic.Bool
 
 	// leaving is the flow that was released last, if the kernel still has it. A client that uses its port again ends a
 	// flow and begins the same one. The kernel keeps deleted tuples for a second, and refuses to add more once many
 	// are alike.
-	leavingMu sync.Mutex
-	leaving   tracking.Flow
+	releasedMu sync.Mutex
+	released   tracking.Flow
 
 	mu sync.Mutex
 	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
-	pending map[flowID]inherited
-	replies map[steer.Tuple]bool // the servers' tuples of those that are translated
-	held    map[dpr.FlowKey]bool
+	pending        map[flowID]journalEntry
+	pendingReplies map[steer.Tuple]bool // the servers' tuples of those that are translated
+	held           map[dpr.FlowKey]bool
 }
 
-func newJournal(kernel TupleSet, quick, slow Sockets) *journal {
-	j := &journal{kernel: kernel, quick: quick, slow: slow, pending: map[flowID]inherited{}, held: map[dpr.FlowKey]bool{}}
+func newJournal(kernel TupleSet, fastPath, slowPath Sockets) *journal {
+	j := &journal{kernel: kernel, fastPath: fastPath, slowPath: slowPath, pending: map[flowID]journalEntry{}, held: map[dpr.FlowKey]bool{}}
 	j.serial.Store(rand.Uint32())
 	j.setPeers(nil)
 	j.setHolds(nil)
@@ -93,7 +93,7 @@ func (j *journal) setPeers(peers []dpr.Peer) {
 	for i := range peers {
 		hashes[peers[i].ID] = hashName(peers[i].Name)
 	}
-	j.peers.Store(&hashes)
+	j.peerHashes.Store(&hashes)
 }
 
 func (f flowID) request() steer.Tuple {
@@ -109,13 +109,13 @@ func idOf(f *tracking.Flow) flowID {
 
 // Claim implements tracking.Steering.
 func (j *journal) Claim(f tracking.Flow) bool {
-	if j.replaceLeaving(tracking.Flow{}, f) || j.isInherited(&f) {
+	if j.replaceReleased(tracking.Flow{}, f) || j.isInherited(&f) {
 		return true
 	}
 	if !f.Inner.Client.IsValid() {
-		return j.add(idOf(&f), inherited{value: redirectedTuple | (*j.peers.Load())[f.Peer]})
+		return j.add(idOf(&f), journalEntry{value: redirectedTuple | (*j.peerHashes.Load())[f.Peer]})
 	}
-	return j.add(idOf(&f), inherited{value: outerTuple | j.serial.Add(1)&^kindBits, inner: f.Inner})
+	return j.add(idOf(&f), journalEntry{value: outerTuple | j.serial.Add(1)&^kindBits, inner: f.Inner})
 }
 
 // isInherited reports whether the kernel has a flow already, since it is being restored.
@@ -125,12 +125,12 @@ func (j *journal) isInherited(f *tracking.Flow) bool {
 	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	was, waits := j.pending[idOf(f)]
-	return waits && was.inner == f.Inner && (f.Inner.Client.IsValid() || was.value == redirectedTuple|(*j.peers.Load())[f.Peer])
+	was, isPending := j.pending[idOf(f)]
+	return isPending && was.inner == f.Inner && (f.Inner.Client.IsValid() || was.value == redirectedTuple|(*j.peerHashes.Load())[f.Peer])
 }
 
 // add adds both tuples of a flow, or none.
-func (j *journal) add(id flowID, f inherited) bool {
+func (j *journal) add(id flowID, f journalEntry) bool {
 	added := !f.inner.Client.IsValid() || j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits)
 	added = added && j.kernel.Add(id.request(), f.value)
 	if !added {
@@ -140,21 +140,21 @@ func (j *journal) add(id flowID, f inherited) bool {
 }
 
 // Release implements tracking.Steering.
-func (j *journal) Release(f tracking.Flow) { j.replaceLeaving(f, tracking.Flow{}) }
+func (j *journal) Release(f tracking.Flow) { j.replaceReleased(f, tracking.Flow{}) }
 
-// flush completes the last Release.
-func (j *journal) flush() { j.Release(tracking.Flow{}) }
+// flushRelease completes the last Release.
+func (j *journal) flushRelease() { j.Release(tracking.Flow{}) }
 
-// replaceLeaving removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
-func (j *journal) replaceLeaving(next, wanted tracking.Flow) (kept bool) {
-	j.leavingMu.Lock()
-	defer j.leavingMu.Unlock()
-	if f := &j.leaving; f.Client.IsValid() {
+// replaceReleased removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
+func (j *journal) replaceReleased(next, wanted tracking.Flow) (kept bool) {
+	j.releasedMu.Lock()
+	defer j.releasedMu.Unlock()
+	if f := &j.released; f.Client.IsValid() {
 		if kept = *f == wanted; !kept {
 			j.remove(idOf(f), f.Inner)
 		}
 	}
-	j.leaving = next
+	j.released = next
 	return kept
 }
 
@@ -169,11 +169,11 @@ func socketEnds(e dpr.FlowKey) network.Ends { return network.Ends{Local: e.Front
 
 // HasConnection implements tracking.Steering.
 func (j *journal) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
-	return j.quick.Occupied(socketEnds(inner), timeWait)
+	return j.fastPath.Occupied(socketEnds(inner), timeWait)
 }
 
 // HasListener implements tracking.Steering.
-func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.quick.Listens(socketEnds(inner)) }
+func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.fastPath.Listens(socketEnds(inner)) }
 
 // SocketStates implements tracking.Steering.
 func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
@@ -181,7 +181,7 @@ func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, err
 	for i, e := range inner {
 		pairs[i] = socketEnds(e)
 	}
-	return j.slow.LookUp(pairs)
+	return j.slowPath.LookUp(pairs)
 }
 
 func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }
@@ -218,9 +218,9 @@ func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	return flows
 }
 
-// dropEnded drops the pending connections that this host served and that have ended. Their entry host would be
+// dropEndedFlows drops the pending connections that this host served and that have ended. Their entry host would be
 // told that they are open, and send a later connection on the same ports here.
-func (j *journal) dropEnded() {
+func (j *journal) dropEndedFlows() {
 	var ids []flowID
 	var inner []dpr.FlowKey
 	for id, f := range j.pending {
@@ -231,9 +231,9 @@ func (j *journal) dropEnded() {
 	if len(ids) == 0 {
 		return
 	}
-	lives, _ := j.SocketStates(inner) // in doubt they stay
-	for i, life := range lives {
-		if life == tracking.Gone {
+	states, _ := j.SocketStates(inner) // in doubt they stay
+	for i, state := range states {
+		if state == tracking.Gone {
 			j.remove(ids[i], inner[i])
 			delete(j.pending, ids[i])
 		}
@@ -242,8 +242,8 @@ func (j *journal) dropEnded() {
 
 // pairTuples returns the flows that the kernel's tuples stand for. It leaves in all the halves of those that a
 // router was adding or removing when it ended.
-func pairTuples(all map[steer.Tuple]uint32) map[flowID]inherited {
-	flows, replies := make(map[flowID]inherited), make(map[uint32]steer.Tuple)
+func pairTuples(all map[steer.Tuple]uint32) map[flowID]journalEntry {
+	flows, replies := make(map[flowID]journalEntry), make(map[uint32]steer.Tuple)
 	for t, value := range all {
 		if value&kindBits == innerTuple {
 			replies[value&^kindBits] = t
@@ -254,10 +254,10 @@ func pairTuples(all map[steer.Tuple]uint32) map[flowID]inherited {
 		reply, paired := replies[value&^kindBits]
 		switch kind := value & kindBits; {
 		case kind == redirectedTuple:
-			flows[id] = inherited{value: value}
+			flows[id] = journalEntry{value: value}
 			delete(all, t)
 		case kind == outerTuple && paired:
-			flows[id] = inherited{value: value, inner: dpr.FlowKey{Client: reply.Dst, Frontend: reply.Src}}
+			flows[id] = journalEntry{value: value, inner: dpr.FlowKey{Client: reply.Dst, Frontend: reply.Src}}
 			delete(all, t)
 			delete(all, reply)
 		}
@@ -273,23 +273,23 @@ func (j *journal) load(now time.Time) error {
 	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.pending, j.replies = pairTuples(all), make(map[steer.Tuple]bool)
-	j.dropEnded()
+	j.pending, j.pendingReplies = pairTuples(all), make(map[steer.Tuple]bool)
+	j.dropEndedFlows()
 	for id, f := range j.pending {
 		if f.inner.Client.IsValid() {
-			j.replies[flowID{id.proto, f.inner}.reply()] = true
+			j.pendingReplies[flowID{id.proto, f.inner}.reply()] = true
 		}
 	}
 	for t := range all {
 		j.kernel.Delete(t)
 	}
-	j.loaded = now
+	j.loadedAt = now
 	j.anyPending.Store(len(j.pending) > 0)
 	return nil
 }
 
 // listPending returns a copy of pending, since the engine calls the journal under its own locks.
-func (j *journal) listPending() map[flowID]inherited {
+func (j *journal) listPending() map[flowID]journalEntry {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return maps.Clone(j.pending)
@@ -310,7 +310,7 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 		}
 	}
 	for id, was := range j.listPending() {
-		f := was.describe(id)
+		f := was.flow(id)
 		if f.Proto == dpr.TCP {
 			f.State = dpr.Unconfirmed // it may have ended meanwhile, so the engine is to ask soon
 		}
@@ -319,16 +319,16 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 			f.Peer = byHash[was.value&^kindBits]
 		}
 		hasServer := f.Peer != 0 || was.isServedHere(id)
-		if entered := hasServer && tracking.Of(e).AddFlow(&f, now); entered || now.Sub(j.loaded) > pendingTime {
-			j.settle(id, entered)
+		if entered := hasServer && tracking.Of(e).AddFlow(&f, now); entered || now.Sub(j.loadedAt) > pendingTimeout {
+			j.finishPending(id, entered)
 		}
 	}
 }
 
 // isServedHere reports whether a flow's server sees the real client.
-func (f inherited) isServedHere(id flowID) bool { return f.inner.Client.Addr() == id.Client.Addr() }
+func (f journalEntry) isServedHere(id flowID) bool { return f.inner.Client.Addr() == id.Client.Addr() }
 
-func (f inherited) describe(id flowID) tracking.Flow {
+func (f journalEntry) flow(id flowID) tracking.Flow {
 	c := tracking.Flow{Proto: id.proto, Client: id.Client, Frontend: id.Frontend, Inner: f.inner, State: dpr.Established}
 	if id.proto == dpr.UDP {
 		c.State = dpr.UDPFlow
@@ -336,15 +336,15 @@ func (f inherited) describe(id flowID) tracking.Flow {
 	return c
 }
 
-// settle ends the wait of a pending flow. Unless the engine has it now, the kernel forgets it.
-func (j *journal) settle(id flowID, entered bool) {
+// finishPending ends the wait of a pending flow. Unless the engine has it now, the kernel forgets it.
+func (j *journal) finishPending(id flowID, entered bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	f, waits := j.pending[id]
-	if waits && !entered {
+	f, isPending := j.pending[id]
+	if isPending && !entered {
 		j.remove(id, f.inner)
 	}
-	delete(j.replies, flowID{id.proto, f.inner}.reply())
+	delete(j.pendingReplies, flowID{id.proto, f.inner}.reply())
 	delete(j.pending, id)
 	j.anyPending.Store(len(j.pending) > 0)
 }
@@ -362,8 +362,8 @@ func (j *journal) claimPending() {
 func (j *journal) isPending(id flowID) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	_, waits := j.pending[id]
-	return waits || j.replies[id.request()]
+	_, isPending := j.pending[id]
+	return isPending || j.pendingReplies[id.request()]
 }
 
 func (j *journal) countPending() int {
@@ -376,7 +376,7 @@ func (j *journal) countPending() int {
 func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Flow) {
 	for id, f := range j.listPending() {
 		if f.isServedHere(id) && subnet.Covered(addrs, id.Frontend.Addr()) {
-			list = append(list, f.describe(id))
+			list = append(list, f.flow(id))
 		}
 	}
 	return list
@@ -391,19 +391,19 @@ func (j *journal) withoutPending(inner []dpr.FlowKey) []dpr.FlowKey {
 	return slices.DeleteFunc(inner, func(c dpr.FlowKey) bool { return taken[c] })
 }
 
-// A device is the kernel as the engine is to see it.
-type device struct {
+// A filteredDevice is the kernel as the engine is to see it.
+type filteredDevice struct {
 	dpr.Device
 	journal *journal
 }
 
 // Read leaves out the packets of pending flows, which the engine would take for strays or new flows, or
 // send untranslated.
-func (d device) Read(pkts []dpr.Packet) (int, error) {
+func (d filteredDevice) Read(pkts []dpr.Packet) (int, error) {
 	for {
 		n, err := d.Device.Read(pkts)
 		if d.journal.anyPending.Load() {
-			n = keep(pkts[:n], d.isReady)
+			n = filterPackets(pkts[:n], d.isReady)
 		}
 		if n > 0 || err != nil {
 			return n, err
@@ -411,22 +411,22 @@ func (d device) Read(pkts []dpr.Packet) (int, error) {
 	}
 }
 
-func (d device) isReady(p *dpr.Packet) bool {
+func (d filteredDevice) isReady(p *dpr.Packet) bool {
 	var h header.Packet
 	if h.Parse(p.Bytes()) != header.OK {
 		return true
 	}
 	id := flowID{dpr.Proto(h.Proto), dpr.FlowKey{Client: h.Source(), Frontend: h.Destination()}}
-	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN && time.Since(d.journal.loaded) > handshakeTime {
-		d.journal.settle(id, false)
+	if h.TCPFlags&(header.SYN|header.ACK) == header.SYN && time.Since(d.journal.loadedAt) > pendingSYNTimeout {
+		d.journal.finishPending(id, false)
 	}
 	return !d.journal.isPending(id)
 }
 
 // Write leaves out the kernel's copies of FINs and resets, whose originals have gone on.
-func (d device) Write(pkts []dpr.Packet) (int, error) {
-	d.journal.flush() // or the replies of a new flow with the same ends would be steered
-	n := keep(pkts, func(p *dpr.Packet) bool {
+func (d filteredDevice) Write(pkts []dpr.Packet) (int, error) {
+	d.journal.flushRelease() // or the replies of a new flow with the same ends would be steered
+	n := filterPackets(pkts, func(p *dpr.Packet) bool {
 		var h header.Packet
 		return p.Verdict != dpr.Pass || h.Parse(p.Bytes()) != header.OK || h.Fragment || h.TCPFlags&(header.FIN|header.RST) == 0
 	})
@@ -434,8 +434,8 @@ func (d device) Write(pkts []dpr.Packet) (int, error) {
 	return sent + len(pkts) - n, err
 }
 
-// keep moves the wanted packets to the front, in their order, and returns their number. No buffer gets lost.
-func keep(pkts []dpr.Packet, wanted func(*dpr.Packet) bool) (n int) {
+// filterPackets moves the wanted packets to the front, in their order, and returns their number. No buffer gets lost.
+func filterPackets(pkts []dpr.Packet, wanted func(*dpr.Packet) bool) (n int) {
 	for i := range pkts {
 		if wanted(&pkts[i]) {
 			pkts[n], pkts[i] = pkts[i], pkts[n]

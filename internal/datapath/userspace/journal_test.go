@@ -43,19 +43,19 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	require.True(t, j.Claim(f))
 	j.Release(f)
 	require.True(t, j.Claim(f))
-	j.flush()
+	j.flushRelease()
 	require.Len(t, kernel.has, 2)
 	require.Zero(t, kernel.deleted)
 
 	j.Release(f)
 	f.Inner.Client = netip.MustParseAddrPort("192.0.2.1:50000")
 	require.True(t, j.Claim(f))
-	j.flush()
+	j.flushRelease()
 	require.Len(t, kernel.has, 2, "the client's tuple is the same, and must stay")
 	require.Contains(t, kernel.has, flowID{dpr.TCP, f.Inner}.reply())
 
 	j.Release(f)
-	j.flush()
+	j.flushRelease()
 	require.Empty(t, kernel.has)
 }
 
@@ -67,28 +67,28 @@ type socketsAt struct {
 	open map[uint16]bool
 }
 
-func (s socketsAt) LookUp(list []network.Ends) (lives []tracking.SocketState, _ error) {
+func (s socketsAt) LookUp(list []network.Ends) (states []tracking.SocketState, _ error) {
 	for _, c := range list {
-		lives = append(lives, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
+		states = append(states, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
 	}
-	return lives, nil
+	return states, nil
 }
 
 // The next router would report ended connections to their entry host as open ones.
 func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	const open, ended = 40000, 40001
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
-	first, dialled := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
+	first, frontend := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
 	for _, port := range []uint16{open, ended} {
-		client := netip.AddrPortFrom(dialled.Addr(), port)
+		client := netip.AddrPortFrom(frontend.Addr(), port)
 		require.True(t, first.Claim(tracking.Flow{
-			Proto: dpr.TCP, Client: client, Frontend: dialled,
+			Proto: dpr.TCP, Client: client, Frontend: frontend,
 			Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 		}))
 	}
 	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{open: true}})
 	require.NoError(t, next.load(time.Now()))
-	inherited := next.pendingAt([]netip.Addr{dialled.Addr()})
+	inherited := next.pendingAt([]netip.Addr{frontend.Addr()})
 	require.Len(t, inherited, 1)
 	require.EqualValues(t, open, inherited[0].Client.Port())
 	require.Len(t, kernel.has, 2)
@@ -103,7 +103,7 @@ func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
 		require.True(t, newJournal(kernel, nil, nil).Claim(f))
 		next := newJournal(kernel, nil, nil)
 		require.NoError(t, next.load(time.Now().Add(-age)))
-		require.Equal(t, passes, device{journal: next}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
+		require.Equal(t, passes, filteredDevice{journal: next}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
 		require.Equal(t, passes, len(kernel.has) == 0, age)
 	}
 }

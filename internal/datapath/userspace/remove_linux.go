@@ -10,11 +10,11 @@ import (
 // CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
 // [Remove] would end. The kernel does not know whether a redirected one has just ended, so those count, too.
 func CountLeftoverFlows() (flows int, err error) {
-	err = withLeftFlows(func(served []network.Ends, others int, sockets *network.Sockets) error {
-		lives, err := sockets.LookUp(served)
+	err = withLeftoverFlows(func(served []network.Ends, others int, sockets *network.Sockets) error {
+		states, err := sockets.LookUp(served)
 		flows = others
-		for _, life := range lives {
-			if life != tracking.Gone {
+		for _, state := range states {
+			if state != tracking.Gone {
 				flows++
 			}
 		}
@@ -26,7 +26,7 @@ func CountLeftoverFlows() (flows int, err error) {
 // Remove removes what a router has left in the calling thread's network namespace. None may be running there.
 func Remove() error {
 	// Servers would keep their translated connections. To end them is a courtesy, which not all kernels allow.
-	_ = withLeftFlows(func(served []network.Ends, _ int, sockets *network.Sockets) error {
+	_ = withLeftoverFlows(func(served []network.Ends, _ int, sockets *network.Sockets) error {
 		translated := make(map[network.Ends]bool, len(served))
 		for _, c := range served {
 			translated[c] = true
@@ -37,9 +37,9 @@ func Remove() error {
 	return steer.Remove()
 }
 
-// withLeftFlows calls f if a router has left flows, with the sockets of the TCP connections that this host
+// withLeftoverFlows calls f if a router has left flows, with the sockets of the TCP connections that this host
 // serves, and the number of all others.
-func withLeftFlows(f func(served []network.Ends, others int, sockets *network.Sockets) error) error {
+func withLeftoverFlows(f func(served []network.Ends, others int, sockets *network.Sockets) error) error {
 	tuples, err := steer.LeftoverTuples()
 	if err != nil || len(tuples) == 0 {
 		return err

@@ -15,13 +15,13 @@ import (
 
 // Rules are the NAT rules that arriving packets can reach, at one moment. The zero Rules have none.
 type Rules struct {
-	bases  []name
-	chains map[name][]*nftables.Rule
-	sets   map[name][]nftables.SetElement // in ascending order; only those of ports and addresses
+	bases  []objectName
+	chains map[objectName][]*nftables.Rule
+	sets   map[objectName][]nftables.SetElement // in ascending order; only those of ports and addresses
 }
 
-// A name is that of a chain or a set.
-type name struct {
+// A objectName is that of a chain or a set.
+type objectName struct {
 	family      nftables.TableFamily
 	table, name string
 }
@@ -37,12 +37,12 @@ func Read() (*Rules, error) {
 	if err != nil {
 		return nil, fmt.Errorf("dnat: list the chains of nftables: %w", err)
 	}
-	r := &Rules{chains: make(map[name][]*nftables.Rule), sets: make(map[name][]nftables.SetElement)}
+	r := &Rules{chains: make(map[objectName][]*nftables.Rule), sets: make(map[objectName][]nftables.SetElement)}
 	for _, c := range chains {
 		if c.Type != nftables.ChainTypeNAT || c.Hooknum == nil || *c.Hooknum != unix.NF_INET_PRE_ROUTING {
 			continue
 		}
-		base := name{c.Table.Family, c.Table.Name, c.Name}
+		base := objectName{c.Table.Family, c.Table.Name, c.Name}
 		r.bases = append(r.bases, base)
 		if err := r.readChain(conn, base); err != nil {
 			return nil, err
@@ -52,7 +52,7 @@ func Read() (*Rules, error) {
 }
 
 // readChain reads a chain, and the chains and sets that it names.
-func (r *Rules) readChain(conn *nftables.Conn, chain name) error {
+func (r *Rules) readChain(conn *nftables.Conn, chain objectName) error {
 	if _, known := r.chains[chain]; known {
 		return nil
 	}
@@ -66,7 +66,7 @@ func (r *Rules) readChain(conn *nftables.Conn, chain name) error {
 		var loaded *expr.Payload
 		for _, e := range rule.Exprs {
 			if v, ok := e.(*expr.Verdict); ok && v.Chain != "" {
-				if err := r.readChain(conn, name{chain.family, chain.table, v.Chain}); err != nil {
+				if err := r.readChain(conn, objectName{chain.family, chain.table, v.Chain}); err != nil {
 					return err
 				}
 			}
@@ -99,13 +99,13 @@ func (r *Rules) readSet(conn *nftables.Conn, table *nftables.Table, set string) 
 		}
 		return map[bool]int{true: -1, false: 1}[a.IntervalEnd] // one interval ends where the next begins
 	})
-	r.sets[name{table.Family, table.Name, set}] = elements
+	r.sets[objectName{table.Family, table.Name, set}] = elements
 }
 
 // Targets returns where the rules may lead a packet of an IP protocol. The zero AddrPort stands for a target that
 // is computed, such as one from a map.
 func (r *Rules) Targets(protocol uint8, to netip.AddrPort) []netip.AddrPort {
-	w := walk{Rules: r, protocol: protocol, to: to, seen: make(map[name]bool), family: unix.NFPROTO_IPV6}
+	w := walk{Rules: r, protocol: protocol, to: to, seen: make(map[objectName]bool), family: unix.NFPROTO_IPV6}
 	if to.Addr().Is4() {
 		w.family = unix.NFPROTO_IPV4
 	}
@@ -122,11 +122,11 @@ type walk struct {
 	*Rules
 	family, protocol uint8
 	to               netip.AddrPort
-	seen             map[name]bool
+	seen             map[objectName]bool
 	targets          []netip.AddrPort
 }
 
-func (w *walk) visit(chain name) {
+func (w *walk) visit(chain objectName) {
 	if w.seen[chain] {
 		return
 	}
@@ -137,27 +137,27 @@ func (w *walk) visit(chain name) {
 }
 
 // evaluate follows a rule until one of its conditions is known to fail.
-func (w *walk) evaluate(chain name, rule *nftables.Rule) {
+func (w *walk) evaluate(chain objectName, rule *nftables.Rule) {
 	var value []byte // what was last loaded from the packet; nil if that is unknown
 	constants := make(map[uint32][]byte)
 	for _, e := range rule.Exprs {
-		holds := true
+		matches := true
 		switch e := e.(type) {
 		case *expr.Cmp:
-			holds = len(value) != len(e.Data) || compare(value, e.Op, e.Data)
+			matches = len(value) != len(e.Data) || compare(value, e.Op, e.Data)
 		case *expr.Range:
 			within := compare(value, expr.CmpOpGte, e.FromData) && compare(value, expr.CmpOpLte, e.ToData)
-			holds = len(value) != len(e.FromData) || within == (e.Op == expr.CmpOpEq)
+			matches = len(value) != len(e.FromData) || within == (e.Op == expr.CmpOpEq)
 		case *expr.Lookup:
-			set := w.sets[name{chain.family, chain.table, e.SetName}]
-			holds = len(set) == 0 || len(set[0].Key) != len(value) || contains(set, value) != e.Invert
+			set := w.sets[objectName{chain.family, chain.table, e.SetName}]
+			matches = len(set) == 0 || len(set[0].Key) != len(value) || contains(set, value) != e.Invert
 			value = nil
 		case *expr.Match:
-			holds = admitsPort(e, w.to.Port())
+			matches = admitsPort(e, w.to.Port())
 		case *expr.Immediate:
 			constants[e.Register] = e.Data
 		case *expr.Verdict:
-			w.visit(name{chain.family, chain.table, e.Chain})
+			w.visit(objectName{chain.family, chain.table, e.Chain})
 		case *expr.Redir:
 			w.addTarget(constants, 0, e.RegisterProtoMin)
 		case *expr.NAT:
@@ -169,7 +169,7 @@ func (w *walk) evaluate(chain name, rule *nftables.Rule) {
 		default:
 			value = w.load(e, value)
 		}
-		if !holds {
+		if !matches {
 			return
 		}
 	}

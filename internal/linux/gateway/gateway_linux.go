@@ -20,8 +20,8 @@ type Gateway struct {
 // The kernel finds routes only by destination. So these are addresses that hardly ever have a route of their
 // own: unannounced or unassigned ones, and those for documentation. Nothing is sent there.
 var (
-	far4 = parseAll("25.255.255.1", "192.88.99.1", "203.0.113.1", "192.0.2.1")
-	far6 = parseAll("3fff::1", "2d00::1", "2001:db8::1")
+	remote4 = parseAll("25.255.255.1", "192.88.99.1", "203.0.113.1", "192.0.2.1")
+	remote6 = parseAll("3fff::1", "2d00::1", "2001:db8::1")
 )
 
 func parseAll(texts ...string) (addrs []netip.Addr) {
@@ -39,18 +39,18 @@ const MaxDefaultBits = 3
 // of the host's addresses in sources, and through each of the interfaces. It cannot see a spare route
 // that has the same interface as a better one, nor one that only marked packets take.
 func Defaults(nl *netlink.Handle, sources []netip.Addr, interfaces []int) (gateways []Gateway, err error) {
-	for _, far := range [][]netip.Addr{far4, far6} {
+	for _, remote := range [][]netip.Addr{remote4, remote6} {
 		queries := []netlink.RouteGetOptions{{}}
 		for _, index := range interfaces {
 			queries = append(queries, netlink.RouteGetOptions{OifIndex: index})
 		}
 		for _, a := range sources {
-			if a.Unmap().Is4() == far[0].Is4() {
+			if a.Unmap().Is4() == remote[0].Is4() {
 				queries = append(queries, netlink.RouteGetOptions{SrcAddr: a.Unmap().AsSlice()})
 			}
 		}
 		for _, query := range queries {
-			route, err := findDefaultRoute(nl, far, query)
+			route, err := findDefaultRoute(nl, remote, query)
 			if err != nil {
 				return nil, fmt.Errorf("find the default route: %w", err)
 			}
@@ -73,8 +73,8 @@ type Route struct {
 
 // DefaultRoutes returns the default route of each family that has one. Of several next hops it has the first.
 func DefaultRoutes(nl *netlink.Handle) (routes []Route, err error) {
-	for _, far := range [][]netip.Addr{far4, far6} {
-		r, err := findDefaultRoute(nl, far, netlink.RouteGetOptions{})
+	for _, remote := range [][]netip.Addr{remote4, remote6} {
+		r, err := findDefaultRoute(nl, remote, netlink.RouteGetOptions{})
 		if err != nil {
 			return nil, fmt.Errorf("find the default route: %w", err)
 		}
@@ -84,7 +84,7 @@ func DefaultRoutes(nl *netlink.Handle) (routes []Route, err error) {
 		next, _ := netip.AddrFromSlice(r.Gw)
 		source, _ := netip.AddrFromSlice(r.Src)
 		if r.LinkIndex != 0 {
-			routes = append(routes, Route{Gateway{next.Unmap(), r.LinkIndex}, far[0].Is6(), source.Unmap()})
+			routes = append(routes, Route{Gateway{next.Unmap(), r.LinkIndex}, remote[0].Is6(), source.Unmap()})
 		}
 	}
 	return routes, nil
@@ -95,9 +95,9 @@ func DefaultRoutes(nl *netlink.Handle) (routes []Route, err error) {
 var noRoute = []unix.Errno{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EINVAL, unix.EACCES, unix.ENODEV, unix.EAFNOSUPPORT, unix.EOPNOTSUPP}
 
 // findDefaultRoute returns the zero Route if there is none.
-func findDefaultRoute(nl *netlink.Handle, far []netip.Addr, query netlink.RouteGetOptions) (netlink.Route, error) {
+func findDefaultRoute(nl *netlink.Handle, remote []netip.Addr, query netlink.RouteGetOptions) (netlink.Route, error) {
 	query.FIBMatch = true // the table's entry, with its prefix and all of its next hops
-	for _, to := range far {
+	for _, to := range remote {
 		routes, err := nl.RouteGetWithOptions(to.AsSlice(), &query)
 		if errno, _ := errors.AsType[unix.Errno](err); err != nil && !slices.Contains(noRoute, errno) {
 			return netlink.Route{}, err

@@ -81,7 +81,7 @@ func (c *Conn) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, err er
 	for hasPaused := false; ; hasPaused = true {
 		m.hdr.Namelen = unix.SizeofSockaddrInet6
 		var errno unix.Errno
-		if c.raw.Control(func(fd uintptr) { _, errno = call(unix.SYS_RECVMMSG, fd, c.in.hdrs) }) != nil {
+		if c.raw.Control(func(fd uintptr) { _, errno = rawSyscall(unix.SYS_RECVMMSG, fd, c.in.hdrs) }) != nil {
 			return 0, from, net.ErrClosed
 		}
 		switch {

@@ -31,9 +31,9 @@ type Batch struct {
 	n    int
 
 	// The state of Receive. A closure with it would be allocated in each call.
-	try      func(fd uintptr) bool
-	received int
-	errno    unix.Errno
+	tryReceive func(fd uintptr) bool
+	received   int
+	errno      unix.Errno
 }
 
 // NewBatch returns an empty batch with room for size messages.
@@ -42,7 +42,7 @@ func NewBatch(size int) *Batch {
 	for i := range b.msgs {
 		b.msgs[i].hdr = &b.hdrs[i]
 	}
-	b.try = b.receiveWaiting
+	b.tryReceive = b.receiveWaiting
 	return b
 }
 
@@ -76,7 +76,7 @@ func (b *Batch) Add(head, body []byte) *Message {
 // Send sends the messages from an index on, without blocking, and returns how many it sent. If that
 // is none, the error is that of the first.
 func (b *Batch) Send(fd, from int) (int, error) {
-	n, errno := call(unix.SYS_SENDMMSG, uintptr(fd), b.hdrs[from:b.n])
+	n, errno := rawSyscall(unix.SYS_SENDMMSG, uintptr(fd), b.hdrs[from:b.n])
 	if errno != 0 {
 		return 0, errno
 	}
@@ -86,8 +86,8 @@ func (b *Batch) Send(fd, from int) (int, error) {
 // Receive waits for a message, and fills as many of the batch's as are waiting. There must be one.
 // The error is a [unix.Errno] if it is the socket's, and not the connection's.
 func (b *Batch) Receive(conn syscall.RawConn) (int, error) {
-	b.makeRoom()
-	if err := conn.Read(b.try); err != nil {
+	b.resetLengths()
+	if err := conn.Read(b.tryReceive); err != nil {
 		return 0, err
 	}
 	if b.errno != 0 {
@@ -98,15 +98,15 @@ func (b *Batch) Receive(conn syscall.RawConn) (int, error) {
 
 // Poll is Receive without waiting. It returns 0 if no message is there, or the socket fails.
 func (b *Batch) Poll(fd int) int {
-	b.makeRoom()
+	b.resetLengths()
 	if b.receiveWaiting(uintptr(fd)); b.errno != 0 {
 		return 0
 	}
 	return b.received
 }
 
-// makeRoom lets the kernel write addresses and control messages.
-func (b *Batch) makeRoom() {
+// resetLengths lets the kernel write addresses and control messages.
+func (b *Batch) resetLengths() {
 	for i := range b.msgs[:b.n] {
 		m := &b.msgs[i]
 		m.hdr.Namelen = unix.SizeofSockaddrInet6
@@ -115,13 +115,13 @@ func (b *Batch) makeRoom() {
 }
 
 func (b *Batch) receiveWaiting(fd uintptr) bool {
-	b.received, b.errno = call(unix.SYS_RECVMMSG, fd, b.hdrs[:b.n])
+	b.received, b.errno = rawSyscall(unix.SYS_RECVMMSG, fd, b.hdrs[:b.n])
 	return b.errno != unix.EAGAIN
 }
 
-// call never blocks, so it does not tell Go's scheduler. That would wake a monitor, which hands the processor
+// rawSyscall never blocks, so it does not tell Go's scheduler. That would wake a monitor, which hands the processor
 // to another thread during each long batch.
-func call(trap, fd uintptr, hdrs []mmsghdr) (int, unix.Errno) {
+func rawSyscall(trap, fd uintptr, hdrs []mmsghdr) (int, unix.Errno) {
 	for {
 		n, _, errno := unix.RawSyscall6(trap, fd, uintptr(unsafe.Pointer(&hdrs[0])), uintptr(len(hdrs)), unix.MSG_DONTWAIT, 0, 0)
 		if errno != unix.EINTR {

@@ -14,35 +14,35 @@ import (
 )
 
 const (
-	// lookEvery is how often this host asks for an address that it answers for. That finds an owner that
+	// recheckInterval is how often this host asks for an address that it answers for. That finds an owner that
 	// says nothing by itself.
-	lookEvery = 3 * time.Second
-	// quietTime is how long an address is not announced after somebody has checked whether it is free. It
+	recheckInterval = 3 * time.Second
+	// announceHoldDown is how long an address is not announced after somebody has checked whether it is free. It
 	// covers the pauses of such a check (PROBE_MAX and ANNOUNCE_WAIT of RFC 5227), which an announcement
 	// would make fail.
-	quietTime = 2500 * time.Millisecond
-	// referLimit is how long the owner of an address that was given up is looked for.
-	referLimit = 3 * interval
+	announceHoldDown = 2500 * time.Millisecond
+	// ownerLookupTimeout is how long the owner of an address that was given up is looked for.
+	ownerLookupTimeout = 3 * retransTimer
 )
 
-// A stage says how far an adoption is. It only moves forward.
-type stage uint8
+// A entryState says how far an adoption is. It only moves forward.
+type entryState uint8
 
 const (
-	wanted    stage = iota // Run has not begun to work on it
-	looking                // somebody else may have the address
-	answering              // nobody had it
-	yielded                // another machine has claimed it
-	dropped                // Answer no longer names it
+	pending  entryState = iota // Run has not begun to work on it
+	checking                   // somebody else may have the address
+	active                     // nobody had it
+	yielded                    // another machine has claimed it
+	removed                    // Answer no longer names it
 )
 
-// An adoption is an address of another host that [Proxy.SetProxied] has named. Speaker.mu guards it.
-type adoption struct {
-	stage  stage
-	unsent int              // how many announcements are still to be made
-	probed time.Time        // when somebody last checked whether the address is free
-	owner  net.HardwareAddr // of the machine that has claimed the address
-	wake   chan struct{}    // ends the pause between two looks
+// An entry is an address of another host that [Proxy.SetProxied] has named. Speaker.mu guards it.
+type entry struct {
+	state     entryState
+	unsent    int              // how many announcements are still to be made
+	lastProbe time.Time        // when somebody last checked whether the address is free
+	owner     net.HardwareAddr // of the machine that has claimed the address
+	wake      chan struct{}    // ends the pause between two looks
 }
 
 // SetProxied replaces the set of addresses that this host answers for. It waits for nothing: Run does the work.
@@ -56,26 +56,26 @@ type adoption struct {
 func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for a, ad := range s.adoptions {
+	for a, e := range s.entries {
 		if !slices.Contains(addrs, a) {
-			ad.stage = dropped
-			signal(ad.wake)
-			delete(s.adoptions, a)
+			e.state = removed
+			signal(e.wake)
+			delete(s.entries, a)
 		}
 	}
 	var errs []error
 	for _, a := range addrs {
-		err := check(a)
-		if err == nil && a.Is6() && s.members == nil {
+		err := validateAddr(a)
+		if err == nil && a.Is6() && s.groupSocket == nil {
 			err = errors.New("IPv6 is not available on this host")
 		}
 		switch {
 		case err != nil:
 			errs = append(errs, fmt.Errorf("neighbour: interface %s: answer for %v: %w", s.cfg.Interface, a, err))
-		case s.adoptions[a] == nil:
-			s.adoptions[a] = &adoption{unsent: announcements, wake: make(chan struct{}, 1)}
+		case s.entries[a] == nil:
+			s.entries[a] = &entry{unsent: announceCount, wake: make(chan struct{}, 1)}
 			delete(s.repeats, a)
-			signal(s.added)
+			signal(s.entriesAdded)
 		}
 	}
 	return errors.Join(errs...)
@@ -86,8 +86,8 @@ func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 func (s *Proxy) HasYielded(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	ad := s.adoptions[a]
-	return ad != nil && ad.stage == yielded
+	e := s.entries[a]
+	return e != nil && e.state == yielded
 }
 
 // AnnounceOwners tells the neighbours who has an address, if anybody does, as after [Proxy.SetProxied] has given it up.
@@ -96,44 +96,44 @@ func (s *Proxy) AnnounceOwners(addrs []netip.Addr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, a := range addrs {
-		s.referrals[a] = &adoption{stage: dropped}
-		signal(s.added)
+		s.ownerLookups[a] = &entry{state: removed}
+		signal(s.entriesAdded)
 	}
 }
 
-// beginAdoptions returns the adoptions that Run has yet to work on, each of them once.
-func (s *Proxy) beginAdoptions() map[netip.Addr]*adoption {
+// takeNewEntries returns the adoptions that Run has yet to work on, each of them once.
+func (s *Proxy) takeNewEntries() map[netip.Addr]*entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	begun := s.referrals
-	s.referrals = map[netip.Addr]*adoption{}
-	for a, ad := range s.adoptions {
-		if ad.stage == wanted {
-			ad.stage, begun[a] = looking, ad
+	begun := s.ownerLookups
+	s.ownerLookups = map[netip.Addr]*entry{}
+	for a, e := range s.entries {
+		if e.state == pending {
+			e.state, begun[a] = checking, e
 		}
 	}
 	return begun
 }
 
-// standIn sees an adoption through, until it has ended or ctx is done.
-func (s *Proxy) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
+// runEntry sees an adoption through, until it has ended or ctx is done.
+func (s *Proxy) runEntry(ctx context.Context, a netip.Addr, e *entry) {
 	if a.Is4() {
 		release, _ := s.useARP() // each look tries again, and reports the error
 		defer release()
 	}
 	joined, warned := false, false
-	for ctx.Err() == nil && !s.hasEnded(ad) {
+	for ctx.Err() == nil && !s.hasEnded(e) {
 		var err error
 		if !joined {
 			err = s.joinGroup(a)
 			joined = err == nil
 		}
-		if err == nil && !s.useVacancy(a) {
-			_, err = s.look(ctx, a) // an answer is a claim, like any other
+		if err == nil && !s.takeUnusedResult(a) {
+			_, err = s.checkInUse(ctx, a) // an answer is a claim, like any other
 		}
-		wait := interval
+		wait := retransTimer
 		if err == nil {
-			wait, err = s.occupy(a, ad)
+			wait, err = s.activate(a, e)
 		}
 		if err != nil && !warned && ctx.Err() == nil {
 			s.cfg.Log.Warn("cannot answer for the address of another host: it will be tried again", "addr", a, "interface", s.cfg.Interface, "err", err)
@@ -141,53 +141,53 @@ func (s *Proxy) standIn(ctx context.Context, a netip.Addr, ad *adoption) {
 		warned = err != nil
 		select {
 		case <-ctx.Done():
-		case <-ad.wake:
+		case <-e.wake:
 		case <-time.After(wait):
 		}
 	}
-	s.referToOwner(ctx, a, ad)
+	s.announceOwner(ctx, a, e)
 	if joined {
 		s.leaveGroup(a)
 	}
 }
 
-func (s *Proxy) hasEnded(ad *adoption) bool {
+func (s *Proxy) hasEnded(e *entry) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return ad.stage >= yielded
+	return e.state >= yielded
 }
 
-// occupy follows a look. Unless the address was claimed, it answers for it and makes the announcement that
+// activate follows a look. Unless the address was claimed, it answers for it and makes the announcement that
 // is due. It holds the lock meanwhile, so that no announcement follows a claim. It returns the time until
 // the next look.
-func (s *Proxy) occupy(a netip.Addr, ad *adoption) (time.Duration, error) {
+func (s *Proxy) activate(a netip.Addr, e *entry) (time.Duration, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if ad.stage >= yielded {
+	if e.state >= yielded {
 		return 0, nil
 	}
-	ad.stage = answering
+	e.state = active
 	switch {
-	case time.Since(ad.probed) < quietTime:
-		return lookLimit, nil // an owner is about to appear
-	case ad.unsent == 0:
-		return lookEvery, nil
+	case time.Since(e.lastProbe) < announceHoldDown:
+		return replyTimeout, nil // an owner is about to appear
+	case e.unsent == 0:
+		return recheckInterval, nil
 	}
 	err := s.announce(a, s.ifi.HardwareAddr)
 	if err == nil {
-		ad.unsent--
+		e.unsent--
 	}
-	return interval - lookLimit, err
+	return retransTimer - replyTimeout, err
 }
 
-// referToOwner announces an address in the place of its owner, if it has one. An owner without a router
+// announceOwner announces an address in the place of its owner, if it has one. An owner without a router
 // announces nothing, and neighbours would go on sending here for as long as any of their connections gets
 // answers.
-func (s *Proxy) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) {
+func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 	s.mu.Lock()
-	owner, probed := ad.owner, ad.probed
+	owner, probed := e.owner, e.lastProbe
 	s.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, referLimit)
+	ctx, cancel := context.WithTimeout(ctx, ownerLookupTimeout)
 	defer cancel()
 	if owner == nil && ctx.Err() == nil {
 		owner, _ = s.Resolve(ctx, a) // it fails if nobody has the address
@@ -195,7 +195,7 @@ func (s *Proxy) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) {
 	if a.Is6() { // an owner may use an address while it still checks it (RFC 4429), for a second
 		select {
 		case <-ctx.Done():
-		case <-time.After(time.Until(probed.Add(interval + lookLimit))):
+		case <-time.After(time.Until(probed.Add(retransTimer + replyTimeout))):
 		}
 	}
 	if owner != nil {
@@ -203,36 +203,36 @@ func (s *Proxy) referToOwner(ctx context.Context, a netip.Addr, ad *adoption) {
 	}
 }
 
-// hearQuestion reports whether this host answers a neighbour's question for an address. A question without
+// handleSolicitation reports whether this host answers a neighbour's question for an address. A question without
 // a sender is duplicate address detection: an owner is coming, and would give its address up if it got an
 // answer or an announcement. That is no claim yet, since it may only be somebody who is curious.
-func (s *Proxy) hearQuestion(sender, addr netip.Addr) (answer bool) {
+func (s *Proxy) handleSolicitation(sender, addr netip.Addr) (reply bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	ad := s.adoptions[addr]
+	e := s.entries[addr]
 	if !sender.IsUnspecified() {
-		return ad != nil && ad.stage == answering
+		return e != nil && e.state == active
 	}
-	delete(s.vacancies, addr)
-	if ad != nil {
-		ad.probed = time.Now()
-		signal(ad.wake)
+	delete(s.unusedSince, addr)
+	if e != nil {
+		e.lastProbe = time.Now()
+		signal(e.wake)
 	}
 	return false
 }
 
-// hearClaim handles a frame which says that an address is at a MAC address. If that is this host's, the
+// handleClaim handles a frame which says that an address is at a MAC address. If that is this host's, the
 // frame is its own, or another host refers the neighbours to it.
-func (s *Proxy) hearClaim(by net.HardwareAddr, addr netip.Addr) {
+func (s *Proxy) handleClaim(by net.HardwareAddr, addr netip.Addr) {
 	if bytes.Equal(by, s.ifi.HardwareAddr) {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(s.vacancies, addr)
-	if ad := s.adoptions[addr]; ad != nil && ad.stage < yielded {
-		ad.stage, ad.owner = yielded, slices.Clone(by)
-		signal(ad.wake)
+	delete(s.unusedSince, addr)
+	if e := s.entries[addr]; e != nil && e.state < yielded {
+		e.state, e.owner = yielded, slices.Clone(by)
+		signal(e.wake)
 	}
 }
 
@@ -243,15 +243,15 @@ func (s *Proxy) joinGroup(a netip.Addr) error {
 	if err != nil {
 		return nil
 	}
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
 	if s.groups[group] == 0 {
-		if err := s.members.JoinGroup(group); err != nil {
+		if err := s.groupSocket.JoinGroup(group); err != nil {
 			return err
 		}
 	}
 	s.groups[group]++
-	_ = s.tap() // each look tries again, and reports the error
+	_ = s.updateTap() // each look tries again, and reports the error
 	return nil
 }
 
@@ -261,13 +261,13 @@ func (s *Proxy) leaveGroup(a netip.Addr) {
 	if err != nil {
 		return
 	}
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
 	s.groups[group]--
 	if s.groups[group] == 0 {
 		delete(s.groups, group)
-		_ = s.members.LeaveGroup(group)
-		_ = s.tap()
+		_ = s.groupSocket.LeaveGroup(group)
+		_ = s.updateTap()
 	}
 }
 

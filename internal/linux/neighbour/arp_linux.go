@@ -20,20 +20,20 @@ var noFrames = []bpf.Instruction{bpf.RetConstant{Val: 0}}
 // each broadcast on the link would wake it. Call release even after an error.
 func (s *Proxy) useARP() (release func(), err error) {
 	return func() {
-		time.AfterFunc(2*vacantFor, func() { _ = s.countARPUsers(-1) }) // if that fails, the process only wakes more often
+		time.AfterFunc(2*unusedResultTTL, func() { _ = s.countARPUsers(-1) }) // if that fails, the process only wakes more often
 	}, s.countARPUsers(1)
 }
 
 func (s *Proxy) countARPUsers(change int) error {
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
-	s.needARP += change
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
+	s.arpUsers += change
 	socket, hasFilter := s.arp.(bpf.Setter)
-	if !hasFilter || s.hearsARP == (s.needARP > 0) || s.closed.Load() {
+	if !hasFilter || s.arpEnabled == (s.arpUsers > 0) || s.closed.Load() {
 		return nil
 	}
 	var program []bpf.Instruction
-	if s.needARP == 0 {
+	if s.arpUsers == 0 {
 		program = noFrames
 	}
 	filter, err := assemble(program)
@@ -41,25 +41,25 @@ func (s *Proxy) countARPUsers(change int) error {
 		err = socket.SetBPF(filter)
 	}
 	if err == nil {
-		s.hearsARP = s.needARP > 0
+		s.arpEnabled = s.arpUsers > 0
 	}
 	return err
 }
 
-func (s *Proxy) hearARP(frame []byte, from net.HardwareAddr) {
+func (s *Proxy) handleARP(frame []byte, from net.HardwareAddr) {
 	var p arp.Packet
 	if p.UnmarshalBinary(frame) != nil || len(p.SenderHardwareAddr) != len(broadcast) || !p.SenderIP.Is4() {
 		return
 	}
-	s.hearClaim(p.SenderHardwareAddr, p.SenderIP)
+	s.handleClaim(p.SenderHardwareAddr, p.SenderIP)
 	switch p.Operation {
 	case arp.OperationReply:
 		if bytes.Equal(p.TargetHardwareAddr, s.ifi.HardwareAddr) {
-			s.answered(p.SenderIP, p.SenderHardwareAddr)
+			s.notifyWaiters(p.SenderIP, p.SenderHardwareAddr)
 		}
 	case arp.OperationRequest:
 		// A request for the sender's own address is an announcement.
-		if p.SenderIP != p.TargetIP && s.hearQuestion(p.SenderIP, p.TargetIP) {
+		if p.SenderIP != p.TargetIP && s.handleSolicitation(p.SenderIP, p.TargetIP) {
 			_ = s.sendARP(arp.OperationReply, s.ifi.HardwareAddr, p.TargetIP, p.SenderIP, from) // a host that misses it asks again
 		}
 	}
@@ -74,7 +74,7 @@ func (s *Proxy) announceARP(a netip.Addr, at net.HardwareAddr) error {
 	return s.sendARP(arp.OperationReply, at, a, a, broadcast)
 }
 
-func (s *Proxy) askARP(sender, addr netip.Addr) error {
+func (s *Proxy) solicitARP(sender, addr netip.Addr) error {
 	return s.sendARP(arp.OperationRequest, s.ifi.HardwareAddr, sender, addr, broadcast)
 }
 

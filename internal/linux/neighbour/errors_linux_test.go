@@ -18,7 +18,7 @@ import (
 
 func TestOpenPassesOnFailures(t *testing.T) {
 	skip.Long(t, "the kernel takes a while to close each packet socket")
-	_, h := lone(t)
+	_, h := newLoneHost(t)
 	check := func(in lab.Injection) {
 		var s *Proxy
 		err := in.Do(func() error {
@@ -44,8 +44,8 @@ func TestOpenPassesOnFailures(t *testing.T) {
 }
 
 func TestAnnounceAndResolvePassOnFailures(t *testing.T) {
-	w, h := lone(t)
-	s := w.speak(h)
+	w, h := newLoneHost(t)
+	s := w.runProxy(h)
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	for in := range lab.Injections(t) {
@@ -63,7 +63,7 @@ func TestAnnounceAndResolvePassOnFailures(t *testing.T) {
 
 func TestBrokenSocketOfARPEndsRun(t *testing.T) {
 	t.Parallel()
-	_, h := lone(t)
+	_, h := newLoneHost(t)
 	var s *Proxy
 	require.NoError(t, h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	require.NoError(t, s.arp.Close())
@@ -83,7 +83,7 @@ func TestSourcesAndFailures(t *testing.T) {
 	var s *Proxy
 	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
 	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {
-		from, err := s.sender(netip.MustParseAddr(to))
+		from, err := s.sourceAddr(netip.MustParseAddr(to))
 		require.NoError(t, err)
 		require.Equal(t, want, from.String())
 	}
@@ -99,17 +99,17 @@ func TestSourcesAndFailures(t *testing.T) {
 	require.NoError(t, s.arp.Close())
 	require.Error(t, s.Announce([]netip.Addr{a}))
 	require.NotErrorIs(t, resolve(a), context.Canceled)
-	require.Empty(t, s.questions)
+	require.Empty(t, s.waiters)
 	s.Close()
 	require.ErrorIs(t, resolve(a), net.ErrClosed)
-	s.members = nil
+	s.groupSocket = nil
 	require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.MustParseAddr("fd01::1")}), "IPv6 is not available")
 }
 
 func TestBrokenSocketsOfIPv6(t *testing.T) {
 	w := newWorld(t)
 	var s *Proxy
-	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	require.NoError(t, w.standby.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	defer s.Close()
 	a := w.owner.Addr6()
 	ended, cancel := context.WithCancel(t.Context())
@@ -119,7 +119,7 @@ func TestBrokenSocketsOfIPv6(t *testing.T) {
 	require.ErrorIs(t, s.countResolving(1), unix.ENODEV)
 	require.ErrorIs(t, s.countResolving(0), unix.ENODEV, "the next call tries to tap again")
 	s.ifi.Index -= 1000
-	require.NoError(t, errors.Join(s.countResolving(-1), s.joinGroup(a), s.members.Close()))
+	require.NoError(t, errors.Join(s.countResolving(-1), s.joinGroup(a), s.groupSocket.Close()))
 
 	s.leaveGroup(a)
 	require.Error(t, s.joinGroup(a))

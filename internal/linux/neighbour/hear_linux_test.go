@@ -25,17 +25,17 @@ type reaction struct {
 }
 
 // react gives a frame from otherMAC to a Speaker that answers for an address and asks for it.
-func react(hear func(*Proxy, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) reaction {
-	s, r, _, _ := record()
-	answer := make(chan net.HardwareAddr, 1)
-	s.questions = map[chan<- net.HardwareAddr]netip.Addr{answer: addr}
-	hear(s, frame, otherMAC)
-	close(answer)
-	return reaction{r.frames, s.HasYielded(addr), <-answer}
+func react(handle func(*Proxy, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) reaction {
+	s, r, _, _ := newRecordedProxy()
+	reply := make(chan net.HardwareAddr, 1)
+	s.waiters = map[chan<- net.HardwareAddr]netip.Addr{reply: addr}
+	handle(s, frame, otherMAC)
+	close(reply)
+	return reaction{r.frames, s.HasYielded(addr), <-reply}
 }
 
 func TestReactionsToARP(t *testing.T) {
-	s, r, addr, _ := record()
+	s, r, addr, _ := newRecordedProxy()
 	own, other := s.ifi.HardwareAddr, addr.Next()
 	frame := func(op arp.Operation, from net.HardwareAddr, sender netip.Addr, to net.HardwareAddr, target netip.Addr) []byte {
 		p, err := arp.NewPacket(op, from, sender, to, target)
@@ -63,18 +63,18 @@ func TestReactionsToARP(t *testing.T) {
 		"request of the owner":  {frame(request, otherMAC, addr, broadcast, other), reaction{yielded: true}},
 		"not Ethernet":          {frame(request, long, addr, long, addr), reaction{}},
 	} {
-		require.Equal(t, tt.want, react((*Proxy).hearARP, addr, tt.frame), name)
+		require.Equal(t, tt.want, react((*Proxy).handleARP, addr, tt.frame), name)
 	}
 }
 
 func TestARPClaimsNoIPv6Address(t *testing.T) {
-	_, _, _, addr := record()
+	_, _, _, addr := newRecordedProxy()
 	frame := slices.Concat([]byte{0, 1, 8, 0, 6, 16, 0, 1}, otherMAC, addr.AsSlice(), broadcast, addr.AsSlice())
-	require.Zero(t, react((*Proxy).hearARP, addr, frame))
+	require.Zero(t, react((*Proxy).handleARP, addr, frame))
 }
 
 func TestReactionsToNeighbourDiscovery(t *testing.T) {
-	s, r, _, addr := record()
+	s, r, _, addr := newRecordedProxy()
 	other := addr.Next()
 	frame := func(m ndp.Message, src, dst netip.Addr) []byte {
 		require.NoError(t, s.sendNDP(m, src, dst, nil))
@@ -107,7 +107,7 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 		"wrong checksum":        {damaged, reaction{}},
 		"fragment (RFC 6980)":   {fragment, reaction{}},
 	} {
-		require.Equal(t, tt.want, react((*Proxy).hearNDP, addr, tt.frame), name)
+		require.Equal(t, tt.want, react((*Proxy).handleNDP, addr, tt.frame), name)
 	}
 }
 

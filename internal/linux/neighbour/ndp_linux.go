@@ -28,10 +28,10 @@ var neighbourDiscovery = []bpf.Instruction{
 	bpf.RetConstant{Val: 0},
 }
 
-// joiner returns a socket that receives nothing and only joins multicast groups. Then the
+// openGroupSocket returns a socket that receives nothing and only joins multicast groups. Then the
 // interface accepts their frames, and switches with multicast snooping forward them. It
 // returns nil on a host without IPv6.
-func joiner(ifi *net.Interface) *ndp.Conn {
+func openGroupSocket(ifi *net.Interface) *ndp.Conn {
 	conn, _, err := ndp.Listen(ifi, ndp.Unspecified)
 	if err != nil {
 		return nil
@@ -42,7 +42,7 @@ func joiner(ifi *net.Interface) *ndp.Conn {
 	return conn
 }
 
-func (s *Proxy) hearNDP(frame []byte, from net.HardwareAddr) {
+func (s *Proxy) handleNDP(frame []byte, from net.HardwareAddr) {
 	var p header.Packet
 	if p.Parse(frame) != header.OK || p.Proto != header.ProtoICMPv6 || p.Fragment {
 		return
@@ -58,26 +58,26 @@ func (s *Proxy) hearNDP(frame []byte, from net.HardwareAddr) {
 	switch m := m.(type) {
 	case *ndp.NeighborSolicitation:
 		sender := netip.AddrFrom16(p.Src)
-		s.hearClaim(from, sender)
-		if s.hearQuestion(sender, m.TargetAddress) {
+		s.handleClaim(from, sender)
+		if s.handleSolicitation(sender, m.TargetAddress) {
 			// Without the override flag, as required of a host that answers for others (RFC
 			// 4861, section 7.2.4). Then the owner's answer counts, whichever comes first.
-			na := advertise(m.TargetAddress, s.ifi.HardwareAddr)
+			na := newAdvertisement(m.TargetAddress, s.ifi.HardwareAddr)
 			na.Solicited = true
 			_ = s.sendNDP(na, m.TargetAddress, sender, from) // a host that misses it asks again
 		}
 	case *ndp.NeighborAdvertisement:
-		by := target(m, from)
-		s.hearClaim(by, m.TargetAddress)
+		by := targetMAC(m, from)
+		s.handleClaim(by, m.TargetAddress)
 		if m.Solicited {
-			s.answered(m.TargetAddress, by)
+			s.notifyWaiters(m.TargetAddress, by)
 		}
 	}
 }
 
-// target returns the MAC address in an advertisement, or that of its sender if there is
+// targetMAC returns the MAC address in an advertisement, or that of its sender if there is
 // none.
-func target(na *ndp.NeighborAdvertisement, from net.HardwareAddr) net.HardwareAddr {
+func targetMAC(na *ndp.NeighborAdvertisement, from net.HardwareAddr) net.HardwareAddr {
 	for _, o := range na.Options {
 		if a, ok := o.(*ndp.LinkLayerAddress); ok && a.Direction == ndp.Target {
 			return a.Addr
@@ -86,7 +86,7 @@ func target(na *ndp.NeighborAdvertisement, from net.HardwareAddr) net.HardwareAd
 	return from
 }
 
-func advertise(a netip.Addr, at net.HardwareAddr) *ndp.NeighborAdvertisement {
+func newAdvertisement(a netip.Addr, at net.HardwareAddr) *ndp.NeighborAdvertisement {
 	return &ndp.NeighborAdvertisement{TargetAddress: a, Options: linkLayer(ndp.Target, at)}
 }
 
@@ -95,13 +95,13 @@ func linkLayer(d ndp.Direction, at net.HardwareAddr) []ndp.Option {
 }
 
 func (s *Proxy) announceNDP(a netip.Addr, at net.HardwareAddr) error {
-	na := advertise(a, at)
+	na := newAdvertisement(a, at)
 	na.Override = true
 	all := netip.IPv6LinkLocalAllNodes()
 	return s.sendNDP(na, a, all, groupMAC(all))
 }
 
-func (s *Proxy) askNDP(sender, addr netip.Addr) error {
+func (s *Proxy) solicitNDP(sender, addr netip.Addr) error {
 	group, err := ndp.SolicitedNodeMulticast(addr)
 	if err != nil {
 		return err

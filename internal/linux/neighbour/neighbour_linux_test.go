@@ -36,11 +36,11 @@ func TestMain(m *testing.M) {
 type world struct {
 	*testing.T
 	lab                    *lab.Lab
-	client, owner, adopter *lab.Host
+	client, owner, standby *lab.Host
 }
 
-// lone returns a host without neighbours. Unlike newWorld, it does not make the test parallel.
-func lone(t *testing.T) (world, *lab.Host) {
+// newLoneHost returns a host without neighbours. Unlike newWorld, it does not make the test parallel.
+func newLoneHost(t *testing.T) (world, *lab.Host) {
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
@@ -51,8 +51,8 @@ func lone(t *testing.T) (world, *lab.Host) {
 
 func newWorld(t *testing.T) world {
 	t.Parallel() // tests mostly wait for the kernel
-	w, client := lone(t)
-	w.client, w.owner, w.adopter = client, w.host("owner", "2"), w.host("adopter", "3")
+	w, client := newLoneHost(t)
+	w.client, w.owner, w.standby = client, w.host("owner", "2"), w.host("adopter", "3")
 	return w
 }
 
@@ -62,8 +62,8 @@ func (w world) host(name, number string) *lab.Host {
 	return h
 }
 
-// speak runs a Speaker on a host until the test ends.
-func (w world) speak(h *lab.Host) *Proxy {
+// runProxy runs a Speaker on a host until the test ends.
+func (w world) runProxy(h *lab.Host) *Proxy {
 	var s *Proxy
 	require.NoError(w, h.Do(func() (err error) {
 		s, err = Open(Config{Interface: "eth0"})
@@ -135,31 +135,31 @@ func (w world) receive(tap *packet.Conn, a netip.Addr) {
 	}
 }
 
-// adopt makes a Speaker answer for addresses, and waits until it does.
-func (w world) adopt(s *Proxy, addrs ...netip.Addr) {
+// setProxied makes a Speaker answer for addresses, and waits until it does.
+func (w world) setProxied(s *Proxy, addrs ...netip.Addr) {
 	require.NoError(w, s.SetProxied(addrs))
 	require.Eventually(w, func() bool {
-		return !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return !s.hearQuestion(a.Next(), a) })
+		return !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return !s.handleSolicitation(a.Next(), a) })
 	}, limit, time.Millisecond)
 }
 
-// settle waits until a Speaker has made all announcements of an address.
-func (w world) settle(s *Proxy, a netip.Addr) {
+// awaitAnnounced waits until a Speaker has made all announcements of an address.
+func (w world) awaitAnnounced(s *Proxy, a netip.Addr) {
 	require.Eventually(w, func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return s.adoptions[a].unsent == 0
+		return s.entries[a].unsent == 0
 	}, limit, time.Millisecond)
 }
 
-// give gives a host an address, of which its kernel says nothing.
-func (w world) give(h *lab.Host, a netip.Addr) {
+// addAddr gives a host an address, of which its kernel says nothing.
+func (w world) addAddr(h *lab.Host, a netip.Addr) {
 	net := &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen()-8, a.BitLen())}
 	require.NoError(w, h.Netlink().AddrAdd(w.link(h), &netlink.Addr{IPNet: net, Flags: unix.IFA_F_NODAD}))
 }
 
-// know makes the client's kernel believe that an address is at a host.
-func (w world) know(a netip.Addr, at *lab.Host) {
+// setNeighbour makes the client's kernel believe that an address is at a host.
+func (w world) setNeighbour(a netip.Addr, at *lab.Host) {
 	require.NoError(w, w.client.Netlink().NeighSet(&netlink.Neigh{
 		LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(at), State: netlink.NUD_STALE,
 	}))
@@ -176,11 +176,11 @@ func inBothFamilies(t *testing.T, test func(w world, a netip.Addr)) {
 // Neighbours that know the dead owner send their frames to the adopter, until the owner is back.
 func TestTakeover(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
-		s, back := w.speak(w.adopter), w.speak(w.owner)
-		w.know(a, w.owner)
+		s, back := w.runProxy(w.standby), w.runProxy(w.owner)
+		w.setNeighbour(a, w.owner)
 		require.NoError(w, s.SetProxied([]netip.Addr{a}))
-		w.awaitNeighbour(a, w.adopter)
-		tap := w.tap(w.adopter, unix.ETH_P_ALL)
+		w.awaitNeighbour(a, w.standby)
+		tap := w.tap(w.standby, unix.ETH_P_ALL)
 		w.send(a)
 		w.receive(tap, a)
 		require.NoError(w, back.Announce([]netip.Addr{a})) // its kernel lacks the address, so no look finds it
@@ -194,29 +194,29 @@ func TestTakeover(t *testing.T) {
 
 func TestSilentOwnerIsFound(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
-		s := w.speak(w.adopter)
-		w.adopt(s, a)
-		w.settle(s, a)
-		w.know(a, w.adopter)
-		w.give(w.owner, a)
+		s := w.runProxy(w.standby)
+		w.setProxied(s, a)
+		w.awaitAnnounced(s, a)
+		w.setNeighbour(a, w.standby)
+		w.addAddr(w.owner, a)
 		w.awaitNeighbour(a, w.owner)
 		require.True(w, s.HasYielded(a))
 	})
 }
 
 // The owner may have come while nobody was looking: before a restart, or between two announcements.
-func TestItLooksBeforeItAnnounces(t *testing.T) {
+func TestSolicitsBeforeEachAnnouncement(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
-		s := w.speak(w.adopter)
+		s := w.runProxy(w.standby)
 		tap := w.tap(w.client, unix.ETH_P_ALL)
 		require.NoError(w, s.SetProxied([]netip.Addr{a}))
-		var said string
-		for b := make([]byte, maxFrame); strings.Count(said, "announce") < announcements; {
+		var frames string
+		for b := make([]byte, maxFrame); strings.Count(frames, "announce") < announceCount; {
 			n, _, err := tap.ReadFrom(b)
 			require.NoError(w, err)
-			said += describe(b[:n], a)
+			frames += describe(b[:n], a)
 		}
-		require.Regexp(w, "^((look )+announce )+$", said) // a busy machine looks more than once
+		require.Regexp(w, "^((look )+announce )+$", frames) // a busy machine looks more than once
 	})
 }
 
@@ -236,34 +236,34 @@ func describe(frame []byte, a netip.Addr) string {
 	return ""
 }
 
-func TestTakenSparesTheFirstLook(t *testing.T) {
+func TestIsAddrInUseSavesTheFirstSolicitation(t *testing.T) {
 	w := newWorld(t)
-	s, a := w.speak(w.adopter), netip.MustParseAddr("10.1.0.77")
+	s, a := w.runProxy(w.standby), netip.MustParseAddr("10.1.0.77")
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.False(t, s.IsAddrInUse(ended, a))
-	require.Empty(t, s.vacancies, "it has not waited for an answer")
+	require.Empty(t, s.unusedSince, "it has not waited for an answer")
 	require.False(t, s.IsAddrInUse(t.Context(), a))
-	require.Contains(t, s.vacancies, a)
+	require.Contains(t, s.unusedSince, a)
 	require.Eventually(t, func() bool { return s.IsAddrInUse(t.Context(), w.owner.Addr4()) }, limit, time.Millisecond)
 }
 
 // Resolve finds hosts and adopted addresses, and fails for unused ones.
 func TestResolve(t *testing.T) {
 	w := newWorld(t)
-	s, asker := w.speak(w.adopter), w.speak(w.client)
+	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
 	free := []netip.Addr{netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::7:77"), netip.MustParseAddr("fd01::8:77")}
 	find := func(a netip.Addr) string {
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
 		defer cancel()
-		mac, err := asker.Resolve(ctx, a)
+		mac, err := resolver.Resolve(ctx, a)
 		require.NoError(t, err)
 		return mac.String()
 	}
 	none := func(addrs ...netip.Addr) {
 		for _, a := range addrs {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-			_, err := asker.Resolve(ctx, a)
+			_, err := resolver.Resolve(ctx, a)
 			cancel()
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			require.ErrorContains(t, err, "eth0: no answer for "+a.String())
@@ -275,7 +275,7 @@ func TestResolve(t *testing.T) {
 	none(free...)
 	require.NoError(t, s.SetProxied(free))
 	for _, a := range free {
-		require.Equal(t, w.mac(w.adopter).String(), find(a))
+		require.Equal(t, w.mac(w.standby).String(), find(a))
 	}
 	require.NoError(t, s.SetProxied(free[:2])) // the second and the third have the same group
 	none(free[2])
@@ -286,18 +286,18 @@ func TestResolve(t *testing.T) {
 
 // Duplicate address detection gets no answer, and neither do frames for another host's MAC
 // address. Frames stay in order, so a wrong answer would arrive before the expected one.
-func TestWhatIsNotAnswered(t *testing.T) {
+func TestWhatGetsNoReply(t *testing.T) {
 	w := newWorld(t)
-	require.NoError(t, w.adopter.Netlink().SetPromiscOn(w.link(w.adopter)))
+	require.NoError(t, w.standby.Netlink().SetPromiscOn(w.link(w.standby)))
 	other := net.HardwareAddr{2, 0, 0, 0, 0, 99}
-	s, asker := w.speak(w.adopter), w.speak(w.client)
+	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
 	a4, a6 := netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::77")
-	w.adopt(s, a4, a6)
+	w.setProxied(s, a4, a6)
 
 	tap := w.tap(w.client, unix.ETH_P_ARP)
-	require.NoError(t, asker.askARP(netip.IPv4Unspecified(), a4))
-	require.NoError(t, asker.sendARP(arp.OperationRequest, asker.ifi.HardwareAddr, netip.MustParseAddr("10.1.0.78"), a4, other))
-	require.NoError(t, asker.askARP(w.client.Addr4(), a4))
+	require.NoError(t, resolver.solicitARP(netip.IPv4Unspecified(), a4))
+	require.NoError(t, resolver.sendARP(arp.OperationRequest, resolver.ifi.HardwareAddr, netip.MustParseAddr("10.1.0.78"), a4, other))
+	require.NoError(t, resolver.solicitARP(w.client.Addr4(), a4))
 	for b := make([]byte, maxFrame); ; {
 		n, _, err := tap.ReadFrom(b)
 		require.NoError(t, err)
@@ -310,9 +310,9 @@ func TestWhatIsNotAnswered(t *testing.T) {
 	}
 
 	tap = w.tap(w.client, unix.ETH_P_IPV6)
-	require.NoError(t, asker.askNDP(netip.IPv6Unspecified(), a6))
-	require.NoError(t, asker.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a6}, netip.MustParseAddr("fd01::78"), a6, other))
-	require.NoError(t, asker.askNDP(w.client.Addr6(), a6))
+	require.NoError(t, resolver.solicitNDP(netip.IPv6Unspecified(), a6))
+	require.NoError(t, resolver.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a6}, netip.MustParseAddr("fd01::78"), a6, other))
+	require.NoError(t, resolver.solicitNDP(w.client.Addr6(), a6))
 	for b := make([]byte, maxFrame); ; {
 		n, _, err := tap.ReadFrom(b)
 		require.NoError(t, err)
@@ -329,9 +329,9 @@ func TestWhatIsNotAnswered(t *testing.T) {
 func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	w := newWorld(t)
 	a := netip.MustParseAddr("fd01::77")
-	s := w.speak(w.adopter)
-	w.adopt(s, a)
-	w.know(a, w.adopter)
+	s := w.runProxy(w.standby)
+	w.setProxied(s, a)
+	w.setNeighbour(a, w.standby)
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.accept_dad", "1"))
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.router_solicitation_delay", "0")) // start at once
 	link := w.link(w.owner)
@@ -354,18 +354,18 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 // A neighbour checks by unicast whether an adopted address is still reachable.
 func TestReachabilityIsConfirmed(t *testing.T) {
 	w := newWorld(t)
-	s, asker := w.speak(w.adopter), w.speak(w.client)
+	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
 	a := netip.MustParseAddr("fd01::77")
-	w.adopt(s, a)
-	answer := make(chan net.HardwareAddr, 1)
-	require.NoError(t, asker.countResolving(1))
-	asker.mu.Lock()
-	asker.questions[answer] = a
-	asker.mu.Unlock()
-	require.NoError(t, asker.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a}, w.client.Addr6(), a, w.mac(w.adopter)))
+	w.setProxied(s, a)
+	reply := make(chan net.HardwareAddr, 1)
+	require.NoError(t, resolver.countResolving(1))
+	resolver.mu.Lock()
+	resolver.waiters[reply] = a
+	resolver.mu.Unlock()
+	require.NoError(t, resolver.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a}, w.client.Addr6(), a, w.mac(w.standby)))
 	select {
-	case mac := <-answer:
-		require.Equal(t, w.mac(w.adopter), mac)
+	case mac := <-reply:
+		require.Equal(t, w.mac(w.standby), mac)
 	case <-time.After(limit):
 		t.Fatal("no answer")
 	}
@@ -377,7 +377,7 @@ func TestOneFamily(t *testing.T) {
 	h, err := w.lab.AddHost("bare")
 	require.NoError(t, err)
 	require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0.disable_ipv6", "1"))
-	s := w.speak(h)
+	s := w.runProxy(h)
 	mac, err := s.Resolve(t.Context(), w.owner.Addr4())
 	require.NoError(t, err)
 	require.Equal(t, w.mac(w.owner), mac)
@@ -385,7 +385,7 @@ func TestOneFamily(t *testing.T) {
 	require.ErrorContains(t, err, "no IPv6 address")
 	a := netip.MustParseAddr("10.1.0.77")
 	require.NoError(t, s.SetProxied([]netip.Addr{a}))
-	mac, err = w.speak(w.client).Resolve(t.Context(), a)
+	mac, err = w.runProxy(w.client).Resolve(t.Context(), a)
 	require.NoError(t, err)
 	require.Equal(t, w.mac(h), mac)
 }
@@ -396,13 +396,13 @@ func TestErrors(t *testing.T) {
 	require.ErrorContains(t, err, "interface eth7: ")
 	err = w.owner.Do(func() error { _, err := Open(Config{Interface: "lo"}); return err })
 	require.ErrorContains(t, err, "interface lo: it is not an Ethernet interface")
-	s := w.speak(w.adopter)
+	s := w.runProxy(w.standby)
 	good := netip.MustParseAddr("10.1.0.77")
 	err = s.SetProxied([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
 	require.ErrorContains(t, err, "answer for 224.0.0.1: it must be a unicast address")
-	mac, err := w.speak(w.client).Resolve(t.Context(), good)
+	mac, err := w.runProxy(w.client).Resolve(t.Context(), good)
 	require.NoError(t, err)
-	require.Equal(t, w.mac(w.adopter), mac)
+	require.Equal(t, w.mac(w.standby), mac)
 }
 
 // The groups of adopted addresses are joined only while they are needed, and Run ends with
@@ -410,11 +410,11 @@ func TestErrors(t *testing.T) {
 func TestGroups(t *testing.T) {
 	w := newWorld(t)
 	var s *Proxy
-	require.NoError(t, w.adopter.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	require.NoError(t, w.standby.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	ended := make(chan error)
 	go func() { ended <- s.Run(context.Background()) }()
 	joined := func() (yes bool) {
-		require.NoError(t, w.adopter.Do(func() error {
+		require.NoError(t, w.standby.Do(func() error {
 			b, err := os.ReadFile("/proc/thread-self/net/igmp6")
 			yes = strings.Contains(string(b), "ff0200000000000000000001ffab0077")
 			return err
@@ -422,38 +422,38 @@ func TestGroups(t *testing.T) {
 		return yes
 	}
 	a, b := netip.MustParseAddr("fd01::1:ab:77"), netip.MustParseAddr("fd01::2:ab:77")
-	w.adopt(s, a, b)
+	w.setProxied(s, a, b)
 	require.True(t, joined())
-	w.adopt(s, b)
+	w.setProxied(s, b)
 	require.Eventually(t, func() bool {
-		s.kernel.Lock()
-		defer s.kernel.Unlock()
+		s.kernelMu.Lock()
+		defer s.kernelMu.Unlock()
 		return s.groups[netip.MustParseAddr("ff02::1:ffab:77")] == 1
 	}, limit, time.Millisecond)
 	require.True(t, joined())
-	w.adopt(s)
+	w.setProxied(s)
 	require.Eventually(t, func() bool { return !joined() }, limit, 10*time.Millisecond)
-	require.NoError(t, w.adopter.Netlink().LinkSetDown(w.link(w.adopter)))
+	require.NoError(t, w.standby.Netlink().LinkSetDown(w.link(w.standby)))
 	require.ErrorIs(t, <-ended, unix.ENETDOWN)
 }
 
 // A socket for all protocols slows down every packet, so there is one only while IPv6 needs it.
 func TestTapsOnlyWhileNeeded(t *testing.T) {
 	w := newWorld(t)
-	s := w.speak(w.adopter)
+	s := w.runProxy(w.standby)
 	taps := func() bool {
 		var sockets []byte
-		require.NoError(t, w.adopter.Do(func() (err error) {
+		require.NoError(t, w.standby.Do(func() (err error) {
 			sockets, err = os.ReadFile("/proc/thread-self/net/packet")
 			return err
 		}))
 		return strings.Contains(string(sockets), " 0003 ") // ETH_P_ALL
 	}
-	w.adopt(s, netip.MustParseAddr("10.1.0.9"))
+	w.setProxied(s, netip.MustParseAddr("10.1.0.9"))
 	require.False(t, taps())
-	w.adopt(s, netip.MustParseAddr("fd01::9"))
+	w.setProxied(s, netip.MustParseAddr("fd01::9"))
 	require.True(t, taps())
-	w.adopt(s)
+	w.setProxied(s)
 	require.Eventually(t, func() bool { return !taps() }, limit, 10*time.Millisecond)
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
@@ -461,21 +461,21 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	require.NoError(t, err)
 	require.False(t, taps())
 	var raw []byte
-	require.NoError(t, w.adopter.Do(func() (err error) { raw, err = os.ReadFile("/proc/thread-self/net/raw6"); return err }))
+	require.NoError(t, w.standby.Do(func() (err error) { raw, err = os.ReadFile("/proc/thread-self/net/raw6"); return err }))
 	require.Contains(t, string(raw), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
 }
 
 // Neighbours return to an owner that says nothing by itself.
-func TestNeighboursAreReferredAfterTheEnd(t *testing.T) {
+func TestOwnerIsAnnouncedAfterTheEnd(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
-		s := w.speak(w.adopter)
-		w.adopt(s, a)
-		w.settle(s, a)
-		w.know(a, w.adopter)
-		w.give(w.owner, a)
-		w.adopt(s)
+		s := w.runProxy(w.standby)
+		w.setProxied(s, a)
+		w.awaitAnnounced(s, a)
+		w.setNeighbour(a, w.standby)
+		w.addAddr(w.owner, a)
+		w.setProxied(s)
 		w.awaitNeighbour(a, w.owner)
-		w.know(a, w.adopter)
+		w.setNeighbour(a, w.standby)
 		s.AnnounceOwners([]netip.Addr{a})
 		w.awaitNeighbour(a, w.owner)
 	})
@@ -483,12 +483,12 @@ func TestNeighboursAreReferredAfterTheEnd(t *testing.T) {
 
 func TestWhereSolicitationsComeFrom(t *testing.T) {
 	t.Parallel()
-	w, h := lone(t)
+	w, h := newLoneHost(t)
 	// This removes all addresses, and leaves new ones tentative.
 	for _, setting := range [][2]string{{"disable_ipv6", "1"}, {"addr_gen_mode", "1"}, {"accept_dad", "1"}, {"dad_transmits", "200"}, {"disable_ipv6", "0"}} {
 		require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0."+setting[0], setting[1]))
 	}
-	s := w.speak(h)
+	s := w.runProxy(h)
 	for _, step := range []struct {
 		add   string
 		flags int
@@ -504,7 +504,7 @@ func TestWhereSolicitationsComeFrom(t *testing.T) {
 		a.Flags = step.flags
 		require.NoError(t, h.Netlink().AddrAdd(w.link(h), a))
 		require.Eventually(t, func() bool {
-			from, _ := s.sender(netip.MustParseAddr("fd01::9"))
+			from, _ := s.sourceAddr(netip.MustParseAddr("fd01::9"))
 			return from.String() == step.want
 		}, limit, time.Millisecond, step.add)
 	}
@@ -512,8 +512,8 @@ func TestWhereSolicitationsComeFrom(t *testing.T) {
 
 func TestRunRepeatsAnnouncements(t *testing.T) {
 	t.Parallel()
-	w, h := lone(t)
-	s := w.speak(h)
+	w, h := newLoneHost(t)
+	s := w.runProxy(h)
 	require.NoError(t, s.Announce([]netip.Addr{h.Addr4()}))
-	require.Eventually(t, func() bool { return len(s.again) == 0 }, limit, time.Millisecond)
+	require.Eventually(t, func() bool { return len(s.repeatsAdded) == 0 }, limit, time.Millisecond)
 }

@@ -15,38 +15,38 @@ import (
 )
 
 const (
-	// lookLimit is how long a neighbour has to answer before its address counts as vacant.
-	lookLimit = 200 * time.Millisecond
-	// maxLateLooks is how often a question is repeated because its wait has ended late.
-	maxLateLooks = 3
-	// vacantFor is how long such a finding spares the look before the first announcement.
-	vacantFor = 500 * time.Millisecond
+	// replyTimeout is how long a neighbour has to answer before its address counts as vacant.
+	replyTimeout = 200 * time.Millisecond
+	// maxLateRetries is how often a question is repeated because its wait has ended late.
+	maxLateRetries = 3
+	// unusedResultTTL is how long such a finding spares the look before the first announcement.
+	unusedResultTTL = 500 * time.Millisecond
 )
 
 // IsAddrInUse reports whether a neighbour answers at an address within 200 ms. Run must be running.
 func (s *Proxy) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
-	taken, err := s.look(ctx, a)
+	taken, err := s.checkInUse(ctx, a)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	maps.DeleteFunc(s.vacancies, func(_ netip.Addr, at time.Time) bool { return time.Since(at) > vacantFor })
-	if err == nil && !taken && s.adoptions[a] == nil {
-		s.vacancies[a] = time.Now()
+	maps.DeleteFunc(s.unusedSince, func(_ netip.Addr, at time.Time) bool { return time.Since(at) > unusedResultTTL })
+	if err == nil && !taken && s.entries[a] == nil {
+		s.unusedSince[a] = time.Now()
 	}
 	return taken
 }
 
-// useVacancy reports, once, that Taken has just found nobody at an address.
-func (s *Proxy) useVacancy(a netip.Addr) bool {
+// takeUnusedResult reports, once, that Taken has just found nobody at an address.
+func (s *Proxy) takeUnusedResult(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	at := s.vacancies[a]
-	delete(s.vacancies, a)
-	return time.Since(at) <= vacantFor
+	at := s.unusedSince[a]
+	delete(s.unusedSince, a)
+	return time.Since(at) <= unusedResultTTL
 }
 
-// look asks once whether anybody has an address. After an error that is unknown.
-func (s *Proxy) look(ctx context.Context, a netip.Addr) (taken bool, err error) {
-	mac, err := s.resolve(ctx, a, lookLimit, 1)
+// checkInUse asks once whether anybody has an address. After an error that is unknown.
+func (s *Proxy) checkInUse(ctx context.Context, a netip.Addr) (taken bool, err error) {
+	mac, err := s.resolve(ctx, a, replyTimeout, 1)
 	return mac != nil, err
 }
 
@@ -59,7 +59,7 @@ func (s *Proxy) look(ctx context.Context, a netip.Addr) (taken bool, err error) 
 // is just checking its address would take that for another host's check, and give the
 // address up.
 func (s *Proxy) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
-	mac, err := s.resolve(ctx, addr.WithZone(""), interval, math.MaxInt)
+	mac, err := s.resolve(ctx, addr.WithZone(""), retransTimer, math.MaxInt)
 	if err != nil {
 		return nil, fmt.Errorf("neighbour: interface %s: no answer for %v: %w", s.cfg.Interface, addr, err)
 	}
@@ -69,16 +69,16 @@ func (s *Proxy) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr,
 // resolve returns nil if it has asked a number of times in vain. Each wait begins when the question has left,
 // since getting ready for IPv6 takes a while.
 func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration, times int) (net.HardwareAddr, error) {
-	if err := check(addr); err != nil {
+	if err := validateAddr(addr); err != nil {
 		return nil, err
 	}
-	sender, err := s.sender(addr)
+	sender, err := s.sourceAddr(addr)
 	if err != nil {
 		return nil, err
 	}
-	ask := s.askARP
+	solicit := s.solicitARP
 	if addr.Is6() {
-		ask = s.askNDP
+		solicit = s.solicitNDP
 		defer s.countResolving(-1) // if that fails, the next call tries again
 		if err := s.countResolving(1); err != nil {
 			return nil, err
@@ -90,29 +90,29 @@ func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration
 			return nil, err
 		}
 	}
-	answer := make(chan net.HardwareAddr, 1)
+	reply := make(chan net.HardwareAddr, 1)
 	s.mu.Lock()
-	s.questions[answer] = addr
+	s.waiters[reply] = addr
 	s.mu.Unlock()
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		delete(s.questions, answer)
+		delete(s.waiters, reply)
 	}()
-	for extra := maxLateLooks; times > 0; times-- {
-		asked := time.Now()
-		if err := ask(sender, addr); err != nil {
+	for extra := maxLateRetries; times > 0; times-- {
+		sentAt := time.Now()
+		if err := solicit(sender, addr); err != nil {
 			return nil, err
 		}
 		select {
-		case mac := <-answer:
+		case mac := <-reply:
 			return mac, nil
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		case <-time.After(wait):
 		}
 		// If this process was held up, the answer may still be in the socket.
-		if time.Since(asked) > wait+wait/8 && extra > 0 {
+		if time.Since(sentAt) > wait+wait/8 && extra > 0 {
 			extra, times = extra-1, min(times, math.MaxInt-1)+1
 		}
 	}
@@ -120,23 +120,23 @@ func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration
 }
 
 func (s *Proxy) countResolving(change int) error {
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
 	s.resolving += change
-	return s.tap()
+	return s.updateTap()
 }
 
-// sender returns the address of this interface to ask from. For IPv4 it is one in the same
+// sourceAddr returns the address of this interface to ask from. For IPv4 it is one in the same
 // network, if there is one, since some hosts answer no others. If the interface has none,
 // it is 0.0.0.0, as in duplicate address detection. For IPv6 it is the link-local address,
 // for which no other host ever answers.
-func (s *Proxy) sender(addr netip.Addr) (best netip.Addr, err error) {
+func (s *Proxy) sourceAddr(addr netip.Addr) (best netip.Addr, err error) {
 	family := netlink.FAMILY_V6
 	if addr.Is4() {
 		family, best = netlink.FAMILY_V4, netip.IPv4Unspecified()
 	}
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
 	if s.closed.Load() {
 		return best, net.ErrClosed
 	}
@@ -162,14 +162,14 @@ func (s *Proxy) sender(addr netip.Addr) (best netip.Addr, err error) {
 	return best, nil
 }
 
-// answered passes an answer to everybody who has asked for the address.
-func (s *Proxy) answered(addr netip.Addr, by net.HardwareAddr) {
+// notifyWaiters passes an answer to everybody who has asked for the address.
+func (s *Proxy) notifyWaiters(addr netip.Addr, by net.HardwareAddr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for question, a := range s.questions {
+	for waiter, a := range s.waiters {
 		if a == addr {
 			select {
-			case question <- by:
+			case waiter <- by:
 			default: // it already has an answer
 			}
 		}

@@ -22,12 +22,12 @@ import (
 )
 
 const (
-	// interval is the time between two questions or announcements for one address
+	// retransTimer is the time between two questions or announcements for one address
 	// (RetransTimer of RFC 4861).
-	interval = time.Second
-	// announcements is how often an address is announced, since a frame can be lost
+	retransTimer = time.Second
+	// announceCount is how often an address is announced, since a frame can be lost
 	// (MAX_NEIGHBOR_ADVERTISEMENT of RFC 4861).
-	announcements = 3
+	announceCount = 3
 	// maxFrame is how much of a frame is read, in bytes. Messages that do not fit into an
 	// Ethernet frame are not valid neighbour discovery (RFC 6980).
 	maxFrame = 1500
@@ -44,49 +44,49 @@ type Config struct {
 // A Proxy answers for addresses on one link. Several goroutines may call its methods at
 // once, from any network namespace.
 type Proxy struct {
-	cfg      Config
-	ifi      *net.Interface
-	arp, ndp net.PacketConn
-	again    chan struct{} // signals that repeats is not empty
-	added    chan struct{} // signals that there are new adoptions
-	members  *ndp.Conn     // holds the memberships of multicast groups; nil without IPv6
-	closed   atomic.Bool
-	close    func() error
+	cfg          Config
+	ifi          *net.Interface
+	arp, ndp     net.PacketConn
+	repeatsAdded chan struct{} // signals that repeats is not empty
+	entriesAdded chan struct{} // signals that there are new adoptions
+	groupSocket  *ndp.Conn     // holds the memberships of multicast groups; nil without IPv6
+	closed       atomic.Bool
+	close        func() error
 
-	mu        sync.Mutex
-	adoptions map[netip.Addr]*adoption               // the addresses that Answer has named
-	referrals map[netip.Addr]*adoption               // those that Refer has named, until Run takes them
-	vacancies map[netip.Addr]time.Time               // when Taken found nobody at an address
-	repeats   map[netip.Addr]int                     // how many more announcements each address of this host needs
-	questions map[chan<- net.HardwareAddr]netip.Addr // those that still wait for an answer
+	mu           sync.Mutex
+	entries      map[netip.Addr]*entry                  // the addresses that Answer has named
+	ownerLookups map[netip.Addr]*entry                  // those that Refer has named, until Run takes them
+	unusedSince  map[netip.Addr]time.Time               // when Taken found nobody at an address
+	repeats      map[netip.Addr]int                     // how many more announcements each address of this host needs
+	waiters      map[chan<- net.HardwareAddr]netip.Addr // those that still wait for an answer
 
-	kernel    sync.Mutex         // guards the rest; taken before mu
-	nl        *netlink.Handle    // for the interface's own addresses, which may change
-	groups    map[netip.Addr]int // how many adoptions need each multicast group
-	tapped    uint16             // the protocol that ndp receives; see tap
-	needARP   int                // users of arp; see useARP
-	hearsARP  bool               // its filter lets frames pass
-	resolving int                // calls of Resolve that wait for neighbour discovery
+	kernelMu   sync.Mutex         // guards the rest; taken before mu
+	nl         *netlink.Handle    // for the interface's own addresses, which may change
+	groups     map[netip.Addr]int // how many adoptions need each multicast group
+	tapped     uint16             // the protocol that ndp receives; see tap
+	arpUsers   int                // users of arp; see useARP
+	arpEnabled bool               // its filter lets frames pass
+	resolving  int                // calls of Resolve that wait for neighbour discovery
 }
 
 // Open opens the sockets of a Speaker, which needs CAP_NET_RAW. It answers only while Run
 // runs. Call either Run or Close.
 func Open(cfg Config) (*Proxy, error) {
-	s := newSpeaker(cfg)
+	s := newProxy(cfg)
 	if err := s.open(); err != nil {
 		return nil, fmt.Errorf("neighbour: interface %s: %w", cfg.Interface, errors.Join(err, s.Close()))
 	}
 	return s, nil
 }
 
-func newSpeaker(cfg Config) *Proxy {
+func newProxy(cfg Config) *Proxy {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
 	s := &Proxy{
-		cfg: cfg, again: make(chan struct{}, 1), added: make(chan struct{}, 1),
-		adoptions: map[netip.Addr]*adoption{}, vacancies: map[netip.Addr]time.Time{}, repeats: map[netip.Addr]int{},
-		referrals: map[netip.Addr]*adoption{}, questions: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
+		cfg: cfg, repeatsAdded: make(chan struct{}, 1), entriesAdded: make(chan struct{}, 1),
+		entries: map[netip.Addr]*entry{}, unusedSince: map[netip.Addr]time.Time{}, repeats: map[netip.Addr]int{},
+		ownerLookups: map[netip.Addr]*entry{}, waiters: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
 	}
-	s.close = sync.OnceValue(s.release)
+	s.close = sync.OnceValue(s.closeSockets)
 	return s
 }
 
@@ -112,8 +112,8 @@ func (s *Proxy) open() (err error) {
 	if s.ndp, err = listen(s.ifi, unix.ETH_P_IPV6, neighbourDiscovery); err != nil {
 		return err
 	}
-	s.members = joiner(s.ifi)
-	return s.tap()
+	s.groupSocket = openGroupSocket(s.ifi)
+	return s.updateTap()
 }
 
 // listen opens a socket for the frames of a protocol that a program accepts. The sockets of
@@ -147,13 +147,13 @@ func assemble(program []bpf.Instruction) ([]bpf.RawInstruction, error) {
 // are rare, and its filter drops them.
 const idleProtocol = unix.ETH_P_LOOP
 
-// tap lets the socket for neighbour discovery see frames only while there is an IPv6 address to answer or
+// updateTap lets the socket for neighbour discovery see frames only while there is an IPv6 address to answer or
 // to ask for, since that slows down every packet of the interface. The caller holds kernel.
 //
 // The socket taps all protocols, and so comes before the interface's BPF programs. A socket for IPv6 would
 // share each frame with the kernel's stack, which then works on a copy. That copy lacks the server's
 // socket that a program may have chosen.
-func (s *Proxy) tap() error {
+func (s *Proxy) updateTap() error {
 	protocol := uint16(idleProtocol)
 	if len(s.groups) > 0 || s.resolving > 0 {
 		protocol = unix.ETH_P_ALL
@@ -179,7 +179,7 @@ func (s *Proxy) tap() error {
 // Close ends Run and stops answering for all addresses. It may be called more than once.
 func (s *Proxy) Close() error { return s.close() }
 
-func (s *Proxy) release() error {
+func (s *Proxy) closeSockets() error {
 	s.closed.Store(true)
 	var errs []error
 	if s.arp != nil {
@@ -188,10 +188,10 @@ func (s *Proxy) release() error {
 	if s.ndp != nil {
 		errs = append(errs, s.ndp.Close())
 	}
-	s.kernel.Lock()
-	defer s.kernel.Unlock()
-	if s.members != nil {
-		errs = append(errs, s.members.Close())
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
+	if s.groupSocket != nil {
+		errs = append(errs, s.groupSocket.Close())
 	}
 	if s.nl != nil {
 		s.nl.Close()
@@ -207,33 +207,33 @@ func (s *Proxy) Run(ctx context.Context) error {
 	defer cancel()
 	var tasks sync.WaitGroup
 	var arpErr, ndpErr error
-	tasks.Go(func() { defer cancel(); arpErr = s.hear(s.arp, s.hearARP) })
-	tasks.Go(func() { defer cancel(); ndpErr = s.hear(s.ndp, s.hearNDP) })
-	s.speak(ctx)
+	tasks.Go(func() { defer cancel(); arpErr = s.handle(s.arp, s.handleARP) })
+	tasks.Go(func() { defer cancel(); ndpErr = s.handle(s.ndp, s.handleNDP) })
+	s.runEntries(ctx)
 	err := s.Close()
 	tasks.Wait()
 	return cmp.Or(arpErr, ndpErr, err) // an error of one socket ends the other, too
 }
 
-// speak sends all that is not an answer, until the context is done.
-func (s *Proxy) speak(ctx context.Context) {
+// runEntries sends all that is not an answer, until the context is done.
+func (s *Proxy) runEntries(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
-	tasks.Go(func() { s.repeat(ctx) })
+	tasks.Go(func() { s.repeatAnnouncements(ctx) })
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-s.added:
+		case <-s.entriesAdded:
 		}
-		for a, ad := range s.beginAdoptions() {
-			tasks.Go(func() { s.standIn(ctx, a, ad) })
+		for a, e := range s.takeNewEntries() {
+			tasks.Go(func() { s.runEntry(ctx, a, e) })
 		}
 	}
 }
 
-// hear passes all frames of a socket to handle, until the socket is closed.
-func (s *Proxy) hear(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
+// handle passes all frames of a socket to handle, until the socket is closed.
+func (s *Proxy) handle(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
 	b := make([]byte, maxFrame)
 	for {
 		n, from, err := conn.ReadFrom(b)
@@ -256,21 +256,21 @@ func (s *Proxy) Announce(addrs []netip.Addr) error {
 	defer s.mu.Unlock()
 	var errs []error
 	for _, a := range addrs {
-		if ad := s.adoptions[a]; ad != nil {
-			ad.unsent = announcements
-			signal(ad.wake)
+		if e := s.entries[a]; e != nil {
+			e.unsent = announceCount
+			signal(e.wake)
 			continue
 		}
-		err := check(a)
+		err := validateAddr(a)
 		if err == nil {
-			s.repeats[a] = announcements - 1
+			s.repeats[a] = announceCount - 1
 			err = s.announce(a, s.ifi.HardwareAddr)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("neighbour: interface %s: announce %v: %w", s.cfg.Interface, a, err))
 		}
 	}
-	signal(s.again)
+	signal(s.repeatsAdded)
 	return errors.Join(errs...)
 }
 
@@ -281,19 +281,19 @@ func (s *Proxy) announce(a netip.Addr, at net.HardwareAddr) error {
 	return s.announceNDP(a, at)
 }
 
-// repeat repeats announcements until the context is done.
-func (s *Proxy) repeat(ctx context.Context) {
+// repeatAnnouncements repeats announcements until the context is done.
+func (s *Proxy) repeatAnnouncements(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-s.again:
+		case <-s.repeatsAdded:
 		}
 		for more := true; more; {
 			select {
 			case <-ctx.Done():
 				return
-			case <-time.After(interval):
+			case <-time.After(retransTimer):
 			}
 			more = s.announceAgain()
 		}
@@ -313,8 +313,8 @@ func (s *Proxy) announceAgain() (more bool) {
 	return len(s.repeats) > 0
 }
 
-// check returns an error for addresses that no single host can have.
-func check(a netip.Addr) error {
+// validateAddr returns an error for addresses that no single host can have.
+func validateAddr(a netip.Addr) error {
 	if a.Is4In6() || a.Zone() != "" || !a.IsGlobalUnicast() && !a.IsLinkLocalUnicast() {
 		return errors.New("it must be a unicast address, without a zone")
 	}

@@ -30,17 +30,17 @@ func FindAddrs(place string) (found []netip.Addr, err error) {
 		return !addrOf(&a).IsGlobalUnicast() || isTemporary || a.Flags&unix.IFA_F_DADFAILED != 0
 	})
 	slices.SortStableFunc(all, compareAddrs)
-	isThere, none, err := matchPlace(nl, place, all)
+	matches, noMatch, err := matchPlace(nl, place, all)
 	if err != nil {
 		return nil, err
 	}
 	for _, is4 := range []bool{true, false} {
-		if i := slices.IndexFunc(all, func(a netlink.Addr) bool { return addrOf(&a).Is4() == is4 && isThere(&a) }); i >= 0 {
+		if i := slices.IndexFunc(all, func(a netlink.Addr) bool { return addrOf(&a).Is4() == is4 && matches(&a) }); i >= 0 {
 			found = append(found, addrOf(&all[i]))
 		}
 	}
 	if len(found) == 0 {
-		return nil, errors.New(none)
+		return nil, errors.New(noMatch)
 	}
 	return found, nil
 }
@@ -72,7 +72,7 @@ func compareAddrs(a, b netlink.Addr) int {
 }
 
 // matchPlace returns a function that tells whether an address is in a place, and what to say if none is.
-func matchPlace(nl *netlink.Handle, place string, all []netlink.Addr) (isThere func(*netlink.Addr) bool, none string, err error) {
+func matchPlace(nl *netlink.Handle, place string, all []netlink.Addr) (matches func(*netlink.Addr) bool, noMatch string, err error) {
 	if network, err := netip.ParsePrefix(place); err == nil {
 		return func(a *netlink.Addr) bool { return network.Contains(addrOf(a)) }, "this host has no address in that network", nil
 	}

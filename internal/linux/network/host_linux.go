@@ -42,16 +42,16 @@ type Host struct {
 	interfaces []Interface       // without their links; mu guards the list
 	loopback   int               // its index
 	changes    *nl.NetlinkSocket // the kernel's notices about links, addresses and routes, for Follow
-	neighbours
+	proxyState
 	nat atomic.Pointer[natRules]
 
-	homeMu sync.Mutex     // InNamespace is called both with and without mu
-	home   netns.NsHandle // the network namespace that all of this is in
+	nsMu sync.Mutex     // InNamespace is called both with and without mu
+	ns   netns.NsHandle // the network namespace that all of this is in
 
 	mu     sync.Mutex
 	nl     *netlink.Handle
-	pings  *pathmtu.Meter // nil until somebody asks for pings
-	known  knowledge
+	meter  *pathmtu.Meter // nil until somebody asks for pings
+	cache  kernelCache
 	closed bool
 }
 
@@ -61,11 +61,11 @@ var _ Stack = (*Host)(nil)
 // It changes nothing, and needs no privileges. An error is one line that names the cause and the remedy.
 func Open(cfg Config) (*Host, error) {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
-	h := &Host{cfg: cfg, home: netns.None()}
-	h.known = knowledge{routes: map[netip.Addr]knownRoute{}, links: map[int]netlink.Link{}}
-	h.stale, h.dialled = make(chan struct{}, 1), slices.Clone(cfg.Frontends)
-	h.networks, h.speakers = map[netip.Addr]attachment{}, map[string]*neighbour.Proxy{}
-	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findExits} {
+	h := &Host{cfg: cfg, ns: netns.None()}
+	h.cache = kernelCache{routes: map[netip.Addr]cachedRoute{}, links: map[int]netlink.Link{}}
+	h.stale, h.frontends = make(chan struct{}, 1), slices.Clone(cfg.Frontends)
+	h.networks, h.proxies = map[netip.Addr]attachment{}, map[string]*neighbour.Proxy{}
+	for _, step := range []func() error{h.openSockets, h.findInterfaces, h.findEgressInterfaces} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, h.Close())
 		}
@@ -74,7 +74,7 @@ func Open(cfg Config) (*Host, error) {
 }
 
 func (h *Host) openSockets() (err error) {
-	if h.home, err = netns.Get(); err != nil {
+	if h.ns, err = netns.Get(); err != nil {
 		return fmt.Errorf("network namespace: %w", err)
 	}
 	if h.nl, err = netlink.NewHandle(unix.NETLINK_ROUTE); err != nil {
@@ -97,12 +97,12 @@ func (h *Host) Close() error {
 		return nil
 	}
 	h.closed = true
-	errs := []error{h.closeSpeakers()}
+	errs := []error{h.closeProxies()}
 	if h.Sockets != nil {
 		errs = append(errs, h.Sockets.Close())
 	}
-	if h.pings != nil {
-		errs = append(errs, h.pings.Close())
+	if h.meter != nil {
+		errs = append(errs, h.meter.Close())
 	}
 	if h.changes != nil {
 		h.changes.Close()
@@ -110,10 +110,10 @@ func (h *Host) Close() error {
 	if h.nl != nil {
 		h.nl.Close()
 	}
-	h.homeMu.Lock()
-	defer h.homeMu.Unlock()
-	if h.home.IsOpen() {
-		h.home.Close()
+	h.nsMu.Lock()
+	defer h.nsMu.Unlock()
+	if h.ns.IsOpen() {
+		h.ns.Close()
 	}
 	return errors.Join(errs...)
 }
@@ -128,7 +128,7 @@ func (h *Host) InNamespace(f func() error) error {
 		return fmt.Errorf("network namespace: %w", err)
 	}
 	defer here.Close()
-	moved, err := h.goHome(here)
+	moved, err := h.enterNamespace(here)
 	if err != nil {
 		return err
 	}
@@ -140,12 +140,12 @@ func (h *Host) InNamespace(f func() error) error {
 	return f()
 }
 
-// goHome moves this thread to the Host's namespace. That needs CAP_SYS_ADMIN, unless it is there already.
-func (h *Host) goHome(from netns.NsHandle) (moved bool, err error) {
-	h.homeMu.Lock()
-	defer h.homeMu.Unlock()
-	if from.Equal(h.home) {
+// enterNamespace moves this thread to the Host's namespace. That needs CAP_SYS_ADMIN, unless it is there already.
+func (h *Host) enterNamespace(from netns.NsHandle) (moved bool, err error) {
+	h.nsMu.Lock()
+	defer h.nsMu.Unlock()
+	if from.Equal(h.ns) {
 		return false, nil
 	}
-	return true, os.NewSyscallError("setns", netns.Set(h.home))
+	return true, os.NewSyscallError("setns", netns.Set(h.ns))
 }

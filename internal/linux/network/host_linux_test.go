@@ -85,7 +85,7 @@ func TestNewAddressesMustBeCaptured(t *testing.T) {
 	require.NoError(t, check("192.0.2.7", false), "the interface counts, not the address by which it was found")
 }
 
-func TestExitsAreFollowed(t *testing.T) {
+func TestEgressInterfacesAreWatched(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
 	h := addBareHost(t, network, "a", "192.0.2.1/24")
@@ -129,14 +129,14 @@ func TestPathsArePingedOnlyOnRequest(t *testing.T) {
 		mtu, err := n.PathMTU(to, ping)
 		require.NoError(t, err)
 		require.Equal(t, 1500, mtu)
-		require.Equal(t, ping, n.pings != nil, "only pings need CAP_NET_RAW")
+		require.Equal(t, ping, n.meter != nil, "only pings need CAP_NET_RAW")
 		asked, err := h.Netlink().NeighList(0, netlink.FAMILY_V4)
 		require.NoError(t, err)
 		require.Equal(t, ping, slices.ContainsFunc(asked, func(n netlink.Neigh) bool { return n.IP.Equal(to.AsSlice()) }))
 	}
 	require.NoError(t, n.Close())
-	require.False(t, n.home.IsOpen())
-	require.Error(t, n.pings.Close(), "it is closed already")
+	require.False(t, n.ns.IsOpen())
+	require.Error(t, n.meter.Close(), "it is closed already")
 }
 
 func TestInNamespace(t *testing.T) {
@@ -161,14 +161,14 @@ func TestInNamespace(t *testing.T) {
 	runtime.UnlockOSThread()
 }
 
-func TestRepairWaitsForCalm(t *testing.T) {
-	for changes, want := range map[int]time.Duration{0: repairPeriod, 1: settlePeriod, 40: maxSettle} {
+func TestChangesAreDebounced(t *testing.T) {
+	for changes, want := range map[int]time.Duration{0: resyncPeriod, 1: debouncePeriod, 40: maxDebounce} {
 		synctest.Test(t, func(t *testing.T) {
 			changed, began := make(chan struct{}, changes), time.Now()
 			for i := range time.Duration(changes) {
-				time.AfterFunc(i*settlePeriod/2, func() { changed <- struct{}{} })
+				time.AfterFunc(i*debouncePeriod/2, func() { changed <- struct{}{} })
 			}
-			awaitChange(t.Context(), changed, repairPeriod)
+			awaitChange(t.Context(), changed, resyncPeriod)
 			require.Equal(t, want, time.Since(began))
 		})
 	}
@@ -181,10 +181,10 @@ func TestInterruptedListsAreRepeated(t *testing.T) {
 }
 
 // Only two errors in a row mean that the socket is closed. Lost notices are no errors.
-func TestHearingOutlastsErrors(t *testing.T) {
+func TestNotificationsSurviveSingleErrors(t *testing.T) {
 	errs := []error{io.EOF, nil, io.EOF, unix.ENOBUFS, io.EOF, io.EOF}
 	changed := make(chan struct{}, 1)
-	hear(func() (_ bool, err error) { err, errs = errs[0], errs[1:]; return true, err }, changed)
+	forwardNotifications(func() (_ bool, err error) { err, errs = errs[0], errs[1:]; return true, err }, changed)
 	require.Empty(t, errs)
 	require.Len(t, changed, 1)
 }

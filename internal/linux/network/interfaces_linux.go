@@ -38,20 +38,20 @@ func (h *Host) findInterfaces() error {
 		return err
 	}
 	for _, name := range h.cfg.Interfaces {
-		h.add(name).Clients = true
+		h.addInterface(name).Clients = true
 	}
 	named := len(h.cfg.Interfaces) > 0
 	for i := 0; !named && i < len(h.cfg.Frontends); i++ {
-		link, err := h.interfaceOf(anchor(h.cfg.Frontends[i], h.cfg.Node), own)
+		link, err := h.interfaceOf(interfaceAddr(h.cfg.Frontends[i], h.cfg.Node), own)
 		if err != nil {
 			return err
 		}
-		h.add(link.Attrs().Name).Clients = true
+		h.addInterface(link.Attrs().Name).Clients = true
 	}
 	if h.cfg.Node.IsValid() {
 		switch link, err := h.interfaceOf(h.cfg.Node.Unmap(), own); {
 		case err == nil:
-			c := h.add(link.Attrs().Name)
+			c := h.addInterface(link.Attrs().Name)
 			c.Node, c.Clients = true, c.Clients || !named
 		case !named: // otherwise the address may come later, as at boot
 			return setting.Within("Addr", err)
@@ -70,8 +70,8 @@ func (h *Host) findInterfaces() error {
 	return nil
 }
 
-// add returns the interface with a name, after adding it if it is new.
-func (h *Host) add(name string) *Interface {
+// addInterface returns the interface with a name, after adding it if it is new.
+func (h *Host) addInterface(name string) *Interface {
 	i := slices.IndexFunc(h.interfaces, func(c Interface) bool { return c.Name == name })
 	if i < 0 {
 		i, h.interfaces = len(h.interfaces), append(h.interfaces, Interface{Name: name})
@@ -90,7 +90,7 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	if err != nil {
 		return nil, fmt.Errorf("interface of %v: %w", a, err)
 	}
-	if receives(link) {
+	if canReceive(link) {
 		return link, nil
 	}
 	gateways, _ := gateway.Defaults(h.nl, []netip.Addr{a}, nil) // without any, the error below has the remedy
@@ -104,9 +104,9 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	return link, nil
 }
 
-// findExits adds the other interfaces that have an address or a default route, and forgets the exits that
+// findEgressInterfaces adds the other interfaces that have an address or a default route, and forgets the exits that
 // are gone.
-func (h *Host) findExits() error {
+func (h *Host) findEgressInterfaces() error {
 	view, err := h.View(h.cfg.Frontends)
 	if err != nil {
 		return err
@@ -126,17 +126,17 @@ func (h *Host) findExits() error {
 	if h.closed {
 		return os.ErrClosed
 	}
-	h.known.indexes = slices.Compact(indexes)
+	h.cache.indexes = slices.Compact(indexes)
 	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
 		return c.IsEgressOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
 	})
-	for _, index := range h.known.indexes {
+	for _, index := range h.cache.indexes {
 		switch link, err := h.nl.LinkByIndex(index); {
 		case isGone(err):
 		case err != nil:
 			return fmt.Errorf("interface %d: %w", index, err)
-		case receives(link):
-			h.add(link.Attrs().Name)
+		case canReceive(link):
+			h.addInterface(link.Attrs().Name)
 		}
 	}
 	return nil
@@ -144,12 +144,12 @@ func (h *Host) findExits() error {
 
 func isGone(err error) bool { return errors.As(err, new(netlink.LinkNotFoundError)) }
 
-// receives reports whether packets from other hosts can arrive on an interface.
-func receives(link netlink.Link) bool {
+// canReceive reports whether packets from other hosts can arrive on an interface.
+func canReceive(link netlink.Link) bool {
 	return link.Attrs().Flags&net.FlagLoopback == 0 && link.Type() != "dummy"
 }
 
-var errNotHere = errors.New("not on any interface of this host")
+var errNotLocal = errors.New("not on any interface of this host")
 
 // FindInterface finds an interface of the calling thread's namespace by name or, if name is empty, by address.
 func FindInterface(name string, addr netip.Addr) (*net.Interface, error) {
@@ -173,7 +173,7 @@ func FindInterface(name string, addr netip.Addr) (*net.Interface, error) {
 			return &all[i], nil
 		}
 	}
-	return nil, setting.Errorf("Addr", "%v is %w: give one of its own addresses", addr, errNotHere)
+	return nil, setting.Errorf("Addr", "%v is %w: give one of its own addresses", addr, errNotLocal)
 }
 
 func isAddr(a net.Addr, addr netip.Addr) bool {
@@ -210,7 +210,7 @@ func (h *Host) CheckServices(services []dpr.Service) error {
 // checkCaptured returns an error unless the packets for an address arrive on an interface for clients.
 func (h *Host) checkCaptured(a netip.Addr, view *View) error {
 	if _, ok := view.Own[a]; !ok {
-		return fmt.Errorf("address %v is %w: give one of its own addresses", a, errNotHere)
+		return fmt.Errorf("address %v is %w: give one of its own addresses", a, errNotLocal)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()

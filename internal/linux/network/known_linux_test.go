@@ -10,20 +10,20 @@ import (
 )
 
 // While changes are followed, answers come from memory, and are as right as the kernel's.
-func TestWhichNoticesConcernTheRouter(t *testing.T) {
+func TestWhichNotificationsAreRelevant(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	n, peer := h.open(t, "192.0.2.1"), ips("192.0.2.2")[0]
-	n.setFollowed(true)
+	n.setWatching(true)
 	// concerns makes a change, and reports whether its first notice in a group concerns the router.
 	concerns := func(group uint, change func()) bool {
-		var notices *nl.NetlinkSocket
-		require.NoError(t, h.Do(func() (err error) { notices, err = nl.Subscribe(unix.NETLINK_ROUTE, group); return err }))
-		defer notices.Close()
+		var notifications *nl.NetlinkSocket
+		require.NoError(t, h.Do(func() (err error) { notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, group); return err }))
+		defer notifications.Close()
 		change()
-		concern, err := n.receiveNotices(notices)
+		relevant, err := n.receiveNotifications(notifications)
 		require.NoError(t, err)
-		return concern
+		return relevant
 	}
 	route := func(to string) func() { return func() { h.route(t, to, "192.0.2.254") } }
 	known := func() Route {

@@ -60,17 +60,17 @@ func ips(texts ...string) (addrs []netip.Addr) {
 }
 
 // open opens the host's network until the test ends. The first of the dialled addresses is the node address.
-func (h *bareHost) open(t *testing.T, dialled ...string) (l *Host) {
+func (h *bareHost) open(t *testing.T, frontends ...string) (l *Host) {
 	require.NoError(t, h.Do(func() (err error) {
-		l, err = Open(Config{Node: ips(dialled...)[0], Frontends: ips(dialled...), Interfaces: []string{"eth0"}})
+		l, err = Open(Config{Node: ips(frontends...)[0], Frontends: ips(frontends...), Interfaces: []string{"eth0"}})
 		return err
 	}))
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	return l
 }
 
-// runLink speaks on the networks of the addresses until the test ends.
-func (h *bareHost) runLink(t *testing.T, addrs ...string) *Host {
+// runProxies speaks on the networks of the addresses until the test ends.
+func (h *bareHost) runProxies(t *testing.T, addrs ...string) *Host {
 	l, ended := h.open(t, addrs...), make(chan error)
 	require.NoError(t, h.Do(l.OpenProxies))
 	go func() { ended <- l.RunProxies(t.Context()) }()
@@ -84,8 +84,8 @@ func dropCapabilities(t *testing.T) (restore func()) {
 	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
 	var all [2]unix.CapUserData
 	require.NoError(t, unix.Capget(&header, &all[0]))
-	none := all
-	none[0].Effective, none[1].Effective = 0, 0
-	require.NoError(t, unix.Capset(&header, &none[0]))
+	noMatch := all
+	noMatch[0].Effective, noMatch[1].Effective = 0, 0
+	require.NoError(t, unix.Capset(&header, &noMatch[0]))
 	return func() { require.NoError(t, unix.Capset(&header, &all[0])) }
 }

@@ -20,17 +20,17 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
 
-// neighbours is the part of a Host that speaks ARP and neighbour discovery.
-type neighbours struct {
-	notices *nl.NetlinkSocket // the kernel's notices about links and addresses, for Speak
-	stale   chan struct{}     // signals that networks or speakers may be out of date
+// proxyState is the part of a Host that speaks ARP and neighbour discovery.
+type proxyState struct {
+	notifications *nl.NetlinkSocket // the kernel's notices about links and addresses, for Speak
+	stale         chan struct{}     // signals that networks or speakers may be out of date
 
-	speaking sync.Mutex                  // guards the rest; nothing waits while it is held
-	dialled  []netip.Addr                // the addresses of the services now
-	networks map[netip.Addr]attachment   // by dialled address
-	speakers map[string]*neighbour.Proxy // by interface
-	answered []netip.Addr                // as passed to Answer
-	yielded  []netip.Addr                // those of answered that are known to have been claimed
+	proxyMu   sync.Mutex                  // guards the rest; nothing waits while it is held
+	frontends []netip.Addr                // the addresses of the services now
+	networks  map[netip.Addr]attachment   // by dialled address
+	proxies   map[string]*neighbour.Proxy // by interface
+	proxied   []netip.Addr                // as passed to Answer
+	yielded   []netip.Addr                // those of answered that are known to have been claimed
 }
 
 // An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that
@@ -45,7 +45,7 @@ type attachment struct {
 // networks. It needs CAP_NET_RAW. Call it once, and then run Speak.
 func (h *Host) OpenProxies() error {
 	err := h.InNamespace(func() (err error) {
-		h.notices, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR)
+		h.notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR)
 		return err
 	})
 	if err != nil {
@@ -60,26 +60,26 @@ func (h *Host) RunProxies(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	running := map[*neighbour.Proxy]bool{}
-	runSpeakers := func() {
-		h.speaking.Lock()
-		defer h.speaking.Unlock()
+	startProxies := func() {
+		h.proxyMu.Lock()
+		defer h.proxyMu.Unlock()
 		maps.DeleteFunc(running, func(s *neighbour.Proxy, _ bool) bool {
-			return !slices.Contains(slices.Collect(maps.Values(h.speakers)), s)
+			return !slices.Contains(slices.Collect(maps.Values(h.proxies)), s)
 		})
-		for name, s := range h.speakers {
+		for name, s := range h.proxies {
 			if !running[s] {
 				running[s] = true
 				tasks.Go(func() {
 					_ = s.Run(ctx) // it fails when the interface goes down
-					h.dropSpeaker(name, s)
+					h.dropProxy(name, s)
 					h.markStale()
 				})
 			}
 		}
 	}
-	runSpeakers()
-	return h.follow(ctx, h.notices, h.stale, func() error {
-		defer runSpeakers()
+	startProxies()
+	return h.watch(ctx, h.notifications, h.stale, func() error {
+		defer startProxies()
 		return h.updateNetworks()
 	})
 }
@@ -93,10 +93,10 @@ func (h *Host) markStale() {
 
 // SetFrontends implements Facts.
 func (h *Host) SetFrontends(addrs []netip.Addr) {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	if !slices.Equal(addrs, h.dialled) {
-		h.dialled = slices.Clone(addrs)
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	if !slices.Equal(addrs, h.frontends) {
+		h.frontends = slices.Clone(addrs)
 		h.markStale()
 	}
 }
@@ -108,8 +108,8 @@ func (h *Host) updateNetworks() error {
 	if err != nil {
 		return err
 	}
-	h.speaking.Lock()
-	h.networks = findAttachments(h.dialled, h.networks, links, addrs)
+	h.proxyMu.Lock()
+	h.networks = findAttachments(h.frontends, h.networks, links, addrs)
 	needed := map[string]*netlink.LinkAttrs{}
 	for _, l := range links {
 		link := l.Attrs()
@@ -119,24 +119,24 @@ func (h *Host) updateNetworks() error {
 			}
 		}
 	}
-	speakers := maps.Clone(h.speakers)
-	h.speaking.Unlock()
+	proxies := maps.Clone(h.proxies)
+	h.proxyMu.Unlock()
 
 	var errs []error
-	for name, s := range speakers {
+	for name, s := range proxies {
 		if link := needed[name]; link != nil && s.Matches(link.Index, link.HardwareAddr) {
 			delete(needed, name)
 			continue
 		}
 		errs = append(errs, s.Close())
-		h.dropSpeaker(name, s)
+		h.dropProxy(name, s)
 	}
 	for name := range needed {
-		errs = append(errs, h.openSpeaker(name))
+		errs = append(errs, h.openProxy(name))
 	}
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	return errors.Join(append(errs, h.shareAnswers())...)
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	return errors.Join(append(errs, h.distributeProxied())...)
 }
 
 // listLinks returns the interfaces that can have neighbours, by index, and all addresses.
@@ -165,7 +165,7 @@ func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 
 // findAttachments returns where the dialled addresses are, or else were before. It leaves out those that
 // are routed here, or come later.
-func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
+func findAttachments(frontends []netip.Addr, before map[netip.Addr]attachment, links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
 	found := maps.Clone(before)
 	for _, a := range addrs {
 		link := links[a.LinkIndex]
@@ -179,11 +179,11 @@ func findAttachments(dialled []netip.Addr, before map[netip.Addr]attachment, lin
 		}
 		found[p.Addr()] = at
 	}
-	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(dialled, a) })
+	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(frontends, a) })
 	return found
 }
 
-func (h *Host) openSpeaker(name string) error {
+func (h *Host) openProxy(name string) error {
 	var s *neighbour.Proxy
 	err := h.InNamespace(func() (err error) {
 		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log})
@@ -197,31 +197,31 @@ func (h *Host) openSpeaker(name string) error {
 	if h.closed {
 		return errors.Join(os.ErrClosed, s.Close())
 	}
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	h.speakers[name] = s
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	h.proxies[name] = s
 	return nil
 }
 
-// dropSpeaker forgets a speaker that is closed, but not what it has yielded.
-func (h *Host) dropSpeaker(name string, s *neighbour.Proxy) {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
+// dropProxy forgets a speaker that is closed, but not what it has yielded.
+func (h *Host) dropProxy(name string, s *neighbour.Proxy) {
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
 	h.collectYielded()
-	if h.speakers[name] == s {
-		delete(h.speakers, name)
+	if h.proxies[name] == s {
+		delete(h.proxies, name)
 	}
 }
 
-func (h *Host) closeSpeakers() error {
-	if h.notices != nil {
-		h.notices.Close()
+func (h *Host) closeProxies() error {
+	if h.notifications != nil {
+		h.notifications.Close()
 	}
-	h.speaking.Lock()
-	speakers := maps.Clone(h.speakers)
-	h.speaking.Unlock()
+	h.proxyMu.Lock()
+	proxies := maps.Clone(h.proxies)
+	h.proxyMu.Unlock()
 	var errs []error
-	for _, s := range speakers {
+	for _, s := range proxies {
 		errs = append(errs, s.Close())
 	}
 	return errors.Join(errs...)
@@ -230,7 +230,7 @@ func (h *Host) closeSpeakers() error {
 // attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest,
 // as routing would. The caller holds speaking.
 func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
-	for _, own := range h.dialled {
+	for _, own := range h.frontends {
 		if at := h.networks[own]; at.network.Contains(a.Unmap()) && at.network.Bits() > best.network.Bits() {
 			best = at
 		}
@@ -240,24 +240,24 @@ func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
 
 // OnLinkPrefix implements Facts.
 func (h *Host) OnLinkPrefix(a netip.Addr) netip.Prefix {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
 	return h.attachmentOf(a).network
 }
 
-// speakerFor returns the speaker on the network of an address, or nil.
-func (h *Host) speakerFor(a netip.Addr) *neighbour.Proxy {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	return h.speakers[h.attachmentOf(a).name]
+// proxyFor returns the speaker on the network of an address, or nil.
+func (h *Host) proxyFor(a netip.Addr) *neighbour.Proxy {
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	return h.proxies[h.attachmentOf(a).name]
 }
 
-// tellSpeakers calls f for each interface, with the addresses that are on its networks and have not been
+// forEachProxy calls f for each interface, with the addresses that are on its networks and have not been
 // yielded. The caller holds speaking.
-func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs []netip.Addr) error) error {
+func (h *Host) forEachProxy(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs []netip.Addr) error) error {
 	h.collectYielded()
 	var errs []error
-	for name, s := range h.speakers {
+	for name, s := range h.proxies {
 		errs = append(errs, f(s, slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool {
 			return h.attachmentOf(a).name != name || slices.Contains(h.yielded, a)
 		})))
@@ -265,13 +265,15 @@ func (h *Host) tellSpeakers(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs
 	return errors.Join(errs...)
 }
 
-// shareAnswers gives each speaker its part of the answered addresses. The caller holds speaking.
-func (h *Host) shareAnswers() error { return h.tellSpeakers(h.answered, (*neighbour.Proxy).SetProxied) }
+// distributeProxied gives each speaker its part of the answered addresses. The caller holds speaking.
+func (h *Host) distributeProxied() error {
+	return h.forEachProxy(h.proxied, (*neighbour.Proxy).SetProxied)
+}
 
 // collectYielded brings yielded up to date. The caller holds speaking.
 func (h *Host) collectYielded() {
-	h.yielded = slices.DeleteFunc(slices.Clone(h.answered), func(a netip.Addr) bool {
-		for _, s := range h.speakers {
+	h.yielded = slices.DeleteFunc(slices.Clone(h.proxied), func(a netip.Addr) bool {
+		for _, s := range h.proxies {
 			if s.HasYielded(a) {
 				return false
 			}
@@ -284,8 +286,8 @@ func (h *Host) collectYielded() {
 // them apart by their IP addresses, and leaves the packets for any other to the parent. Adding the address
 // would be no cure: the kernel would defend it against its owner, and keep it if the router is killed.
 func (h *Host) CheckProxy(a netip.Addr) error {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
 	if at := h.attachmentOf(a); at.kind == "ipvlan" || at.kind == "ipvtap" {
 		return fmt.Errorf("interface %s is of type %s, which receives packets only for its own addresses: use macvlan or veth", at.name, at.kind)
 	}
@@ -294,25 +296,25 @@ func (h *Host) CheckProxy(a netip.Addr) error {
 
 // SetProxied implements Facts.
 func (h *Host) SetProxied(addrs []netip.Addr) error {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	h.answered = slices.Clone(addrs)
-	return h.shareAnswers()
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	h.proxied = slices.Clone(addrs)
+	return h.distributeProxied()
 }
 
 // YieldedAddrs implements Facts.
 func (h *Host) YieldedAddrs() []netip.Addr {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
 	h.collectYielded()
 	return slices.Clone(h.yielded)
 }
 
 // AnnounceOwners implements Facts.
 func (h *Host) AnnounceOwners(addrs []netip.Addr) {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	_ = h.tellSpeakers(addrs, func(s *neighbour.Proxy, addrs []netip.Addr) error {
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	_ = h.forEachProxy(addrs, func(s *neighbour.Proxy, addrs []netip.Addr) error {
 		s.AnnounceOwners(addrs)
 		return nil
 	})
@@ -320,23 +322,23 @@ func (h *Host) AnnounceOwners(addrs []netip.Addr) {
 
 // Announce implements Facts.
 func (h *Host) Announce(addrs []netip.Addr) error {
-	h.speaking.Lock()
-	defer h.speaking.Unlock()
-	return h.tellSpeakers(addrs, (*neighbour.Proxy).Announce)
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	return h.forEachProxy(addrs, (*neighbour.Proxy).Announce)
 }
 
 // IsAddrInUse implements Facts.
 func (h *Host) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
-	s := h.speakerFor(a)
+	s := h.proxyFor(a)
 	return s != nil && s.IsAddrInUse(ctx, a)
 }
 
-// aloneLimit is how long to wait for a gateway's answer.
-const aloneLimit = 300 * time.Millisecond
+// gatewayTimeout is how long to wait for a gateway's answer.
+const gatewayTimeout = 300 * time.Millisecond
 
 // IsIsolated implements Facts. A host whose gateway answers is not alone.
 func (h *Host) IsIsolated(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, aloneLimit)
+	ctx, cancel := context.WithTimeout(ctx, gatewayTimeout)
 	defer cancel()
 	for addr, s := range h.defaultGateways {
 		if _, err := s.Resolve(ctx, addr); err == nil {
@@ -349,19 +351,19 @@ func (h *Host) IsIsolated(ctx context.Context) bool {
 // defaultGateways yields the gateways for the family of the node address that are on this host's networks,
 // each with the speaker there. After an error there are none.
 func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Proxy) bool) {
-	h.speaking.Lock()
-	speakers := maps.Clone(h.speakers)
-	h.speaking.Unlock()
+	h.proxyMu.Lock()
+	proxies := maps.Clone(h.proxies)
+	h.proxyMu.Unlock()
 	_ = h.InNamespace(func() error {
 		byIndex := map[int]*neighbour.Proxy{}
-		for name, s := range speakers {
+		for name, s := range proxies {
 			if ifi, err := net.InterfaceByName(name); err == nil {
 				byIndex[ifi.Index] = s
 			}
 		}
 		gateways, err := gateway.Defaults(new(netlink.Handle), []netip.Addr{h.cfg.Node}, slices.Sorted(maps.Keys(byIndex)))
 		for _, g := range gateways {
-			s := h.speakerFor(g.Addr)
+			s := h.proxyFor(g.Addr)
 			if g.Addr.IsLinkLocalUnicast() { // as most are with IPv6
 				s = byIndex[g.Interface]
 			}

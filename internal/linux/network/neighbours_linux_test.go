@@ -23,10 +23,10 @@ func requireSoon(t *testing.T, what string, condition func() bool) {
 	require.Eventually(t, condition, time.Minute, time.Millisecond, what)
 }
 
-func TestNetworksOfALink(t *testing.T) {
+func TestOnLinkPrefix(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
-	l := h.runLink(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
+	l := h.runProxies(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
 	require.False(t, l.OnLinkPrefix(ips("192.0.2.2")[0]).IsValid())
 	require.False(t, l.OnLinkPrefix(ips("203.0.113.1")[0]).IsValid())
 	for range 100 { // in any order of the map
@@ -36,7 +36,7 @@ func TestNetworksOfALink(t *testing.T) {
 }
 
 // A host that could not list its addresses used to start without that network, and never took over there.
-func TestLinkFailsToOpen(t *testing.T) {
+func TestOpenProxiesPassesOnFailures(t *testing.T) {
 	skip.Long(t, "closing a packet socket takes tens of milliseconds")
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "192.0.2.7/24")
 	for in := range lab.Injections(t) {
@@ -50,7 +50,7 @@ func TestLinkFailsToOpen(t *testing.T) {
 	}
 }
 
-func TestWhichAddressesAreLost(t *testing.T) {
+func TestMissingAddrs(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	l := h.open(t, "192.0.2.1")
 	require.NoError(t, h.AddLocalRoute(netip.MustParsePrefix("fd00::1/128")))
@@ -66,12 +66,12 @@ func TestWhichAddressesAreLost(t *testing.T) {
 	require.False(t, isAddr(new(net.IPAddr), h.Addr4()))
 }
 
-func TestHostIsAloneUnlessItsGatewayAnswers(t *testing.T) {
+func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
 	h := addBareHost(t, network, "a", "192.0.2.1/24", "198.18.0.1/24", "2001:db8::1/64")
 	addBareHost(t, network, "gateway", "192.0.2.9/24", "198.18.0.9/24", "2001:db8::9/64", "fe80::9/64")
-	v4, v6 := h.runLink(t, "192.0.2.1"), h.runLink(t, "2001:db8::1")
+	v4, v6 := h.runProxies(t, "192.0.2.1"), h.runProxies(t, "2001:db8::1")
 	h.route(t, "10.0.0.0/8", "192.0.2.9")
 	h.route(t, "0.0.0.0/0", "198.18.0.9")
 	require.True(t, v4.IsIsolated(t.Context()), "no default gateway is on a network of its services")
@@ -106,9 +106,9 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
 	h, owner := addBareHost(t, network, "a", "192.0.2.1/24"), addBareHost(t, network, "b", "192.0.2.2/24")
-	client, l := addBareHost(t, network, "client", "192.0.2.9/24"), h.runLink(t, "192.0.2.1")
+	client, l := addBareHost(t, network, "client", "192.0.2.9/24"), h.runProxies(t, "192.0.2.1")
 	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
-	asker := client.runLink(t, "192.0.2.9")
+	neighbour := client.runProxies(t, "192.0.2.9")
 	taken := ips("192.0.2.2", "192.0.2.3", "203.0.113.2") // the last is not announced on this network
 	require.NoError(t, l.SetProxied(taken))
 	requireSoon(t, "referred", func() bool { return client.leadsTo(t, "192.0.2.2", owner) && client.leadsTo(t, "192.0.2.3", h) })
@@ -119,7 +119,7 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	require.NoError(t, errors.Join(l.SetProxied(taken), l.Announce(taken)))
 	requireSoon(t, "the new MAC address is announced", func() bool { return client.leadsTo(t, "192.0.2.3", h) })
 	require.Equal(t, taken[:1], l.YieldedAddrs())
-	require.False(t, asker.IsAddrInUse(t.Context(), taken[0]))
+	require.False(t, neighbour.IsAddrInUse(t.Context(), taken[0]))
 
 	require.NoError(t, l.SetProxied(taken[1:]))
 	require.Empty(t, l.YieldedAddrs())
@@ -128,17 +128,17 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	require.Empty(t, l.YieldedAddrs())
 }
 
-func TestLinkAnswersAgainWhenItsInterfaceIsBack(t *testing.T) {
+func TestProxyResumesWhenItsInterfaceIsBack(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
 	h, a := addBareHost(t, network, "a", "192.0.2.1/24"), ips("192.0.2.2")[0]
-	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runLink(t, "192.0.2.3")
+	l, other := h.runProxies(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runProxies(t, "192.0.2.3")
 	require.NoError(t, l.SetProxied(ips("192.0.2.2")))
 	require.NoError(t, errors.Join(h.Netlink().LinkSetDown(h.nic(t, "eth0")), h.Netlink().LinkSetUp(h.nic(t, "eth0"))))
 	requireSoon(t, "down and up", func() bool { return other.IsAddrInUse(t.Context(), a) })
 	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
 	require.NoError(t, err)
-	requireSoon(t, "gone", func() bool { return l.speakerFor(a) == nil })
+	requireSoon(t, "gone", func() bool { return l.proxyFor(a) == nil })
 	require.True(t, l.OnLinkPrefix(a).IsValid(), "peers do not become strangers")
 	require.NoError(t, plug())
 	requireSoon(t, "made again", func() bool { return other.IsAddrInUse(t.Context(), a) })
@@ -148,7 +148,7 @@ func TestNetworksFollowTheAddresses(t *testing.T) {
 	t.Parallel()
 	network := emptyLab(t)
 	h := addBareHost(t, network, "a")
-	l, other := h.runLink(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24", "2001:db8::3/64").runLink(t, "192.0.2.3", "2001:db8::3")
+	l, other := h.runProxies(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24", "2001:db8::3/64").runProxies(t, "192.0.2.3", "2001:db8::3")
 	taken := ips("192.0.2.2", "2001:db8::2")
 	require.NoError(t, l.SetProxied(taken))
 	require.False(t, l.OnLinkPrefix(taken[0]).IsValid())
@@ -168,18 +168,18 @@ func TestNetworksFollowTheAddresses(t *testing.T) {
 }
 
 // Not every kernel has ipvlan, so the kernel's listing is made up.
-func TestIPVLANCannotAnswer(t *testing.T) {
+func TestIPVLANCannotProxy(t *testing.T) {
 	h := &Host{}
-	h.dialled = ips("192.0.2.1", "198.18.0.1")
+	h.frontends = ips("192.0.2.1", "198.18.0.1")
 	links := map[int]netlink.Link{
 		1: &netlink.IPVlan{LinkAttrs: netlink.LinkAttrs{Name: "net0"}},
 		2: &netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Name: "net1"}},
 	}
 	var addrs []netlink.Addr
-	for i, a := range h.dialled {
+	for i, a := range h.frontends {
 		addrs = append(addrs, netlink.Addr{LinkIndex: i + 1, IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(24, 32)}})
 	}
-	h.networks = findAttachments(h.dialled, map[netip.Addr]attachment{}, links, addrs)
+	h.networks = findAttachments(h.frontends, map[netip.Addr]attachment{}, links, addrs)
 	require.ErrorContains(t, h.CheckProxy(ips("192.0.2.2")[0]), "interface net0 is of type ipvlan")
 	require.NoError(t, h.CheckProxy(ips("198.18.0.2")[0]))
 }

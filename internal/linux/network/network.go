@@ -19,7 +19,7 @@ type Ends = sockdiag.Pair
 type Stack interface {
 	// FilterPeerAddrs returns those of the addresses that can belong to a peer, in their order: not this host's, nor
 	// those of the default gateways that replies from the dialled addresses take.
-	FilterPeerAddrs(addrs, dialled []netip.Addr) ([]netip.Addr, error)
+	FilterPeerAddrs(addrs, frontends []netip.Addr) ([]netip.Addr, error)
 	// MissingAddrs returns those of the addresses that this host's kernel does not accept.
 	MissingAddrs([]netip.Addr) []netip.Addr
 	// CheckServices returns an error if the packets of a service would arrive on an interface that the router

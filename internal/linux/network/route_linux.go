@@ -28,7 +28,7 @@ type Route struct {
 func (h *Host) RouteTo(a netip.Addr) (r Route, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if known := h.known.routes[a.Unmap()]; h.known.followed && !h.closed && time.Now().Before(known.until) {
+	if known := h.cache.routes[a.Unmap()]; h.cache.watching && !h.closed && time.Now().Before(known.until) {
 		return known.Route, true
 	}
 	return h.lookUpRoute(a.Unmap())
@@ -39,26 +39,26 @@ func (h *Host) lookUpRoute(a netip.Addr) (r Route, ok bool) {
 	if h.closed {
 		return r, false
 	}
-	if len(h.known.routes) >= maxRoutes {
-		clear(h.known.routes) // the next repair asks for those that are still needed
+	if len(h.cache.routes) >= maxRoutes {
+		clear(h.cache.routes) // the next repair asks for those that are still needed
 	}
-	h.known.routes[a] = knownRoute{}
+	h.cache.routes[a] = cachedRoute{}
 	routes, err := h.nl.RouteGet(a.AsSlice())
 	if err != nil || len(routes) == 0 || routes[0].LinkIndex == h.loopback {
 		return r, false
 	}
-	link := h.known.links[routes[0].LinkIndex]
-	if link == nil || !h.known.followed {
+	link := h.cache.links[routes[0].LinkIndex]
+	if link == nil || !h.cache.watching {
 		if link, err = h.nl.LinkByIndex(routes[0].LinkIndex); err != nil {
 			return r, false
 		}
-		h.known.links[routes[0].LinkIndex] = link
+		h.cache.links[routes[0].LinkIndex] = link
 	}
 	r = Route{Link: link, MTU: link.Attrs().MTU, OnLink: routes[0].Gw == nil}
 	if routes[0].MTU > 0 { // set for the route, or learned from an ICMP error
 		r.MTU = min(r.MTU, routes[0].MTU)
 	}
-	h.known.routes[a] = knownRoute{r, time.Now().Add(routeLifetime)}
+	h.cache.routes[a] = cachedRoute{r, time.Now().Add(routeLifetime)}
 	return r, true
 }
 
@@ -74,12 +74,12 @@ func (h *Host) PathMTU(to netip.Addr, ping bool) (int, error) {
 		return 0, fmt.Errorf("%w to %v", ErrNoRoute, to)
 	case !ping:
 		return min(r.MTU, dpr.MaxPacket), nil
-	case h.pings == nil:
-		if err := h.InNamespace(func() (err error) { h.pings, err = pathmtu.Open(); return err }); err != nil {
+	case h.meter == nil:
+		if err := h.InNamespace(func() (err error) { h.meter, err = pathmtu.Open(); return err }); err != nil {
 			return 0, err
 		}
 	}
-	return h.pings.MTU(to, min(r.MTU, dpr.MaxPacket)), nil
+	return h.meter.MTU(to, min(r.MTU, dpr.MaxPacket)), nil
 }
 
 // ErrNoRoute is in the error of PathMTU if nothing leads to the address.

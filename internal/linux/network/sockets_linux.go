@@ -12,8 +12,8 @@ import (
 // Sockets finds this host's TCP connections: in the kernel's sockets, or, for
 // containers, in connection tracking.
 type Sockets struct {
-	diag    *sockdiag.Socket
-	tracked *conntrack.Socket // nil without connection tracking
+	diag      *sockdiag.Socket
+	conntrack *conntrack.Socket // nil without connection tracking
 }
 
 // OpenSockets works for good on the network namespace of the calling thread.
@@ -28,48 +28,48 @@ func OpenSockets() (*Sockets, error) {
 
 // Close releases the sockets. Afterwards all methods fail.
 func (t *Sockets) Close() error {
-	if t.tracked == nil {
+	if t.conntrack == nil {
 		return t.diag.Close()
 	}
-	return errors.Join(t.tracked.Close(), t.diag.Close())
+	return errors.Join(t.conntrack.Close(), t.diag.Close())
 }
 
-func (t *Sockets) tracksAny() bool { return t.tracked != nil && t.tracked.Any() }
+func (t *Sockets) hasConntrackEntries() bool { return t.conntrack != nil && t.conntrack.Any() }
 
 // LookUp returns the state of each connection.
 func (t *Sockets) LookUp(pairs []Ends) ([]tracking.SocketState, error) {
-	states, lives := make([]sockdiag.State, len(pairs)), make([]tracking.SocketState, len(pairs))
+	states, results := make([]sockdiag.State, len(pairs)), make([]tracking.SocketState, len(pairs))
 	if err := t.diag.States(pairs, states); err != nil {
 		return nil, err
 	}
-	tracks := len(pairs) > 0 && t.tracksAny()
+	tracks := len(pairs) > 0 && t.hasConntrackEntries()
 	for i, state := range states {
-		lives[i] = lifeOf(state)
-		if lives[i] != tracking.Gone || !tracks {
+		results[i] = socketStateOf(state)
+		if results[i] != tracking.Gone || !tracks {
 			continue
 		}
-		open, err := t.tracked.Translated(pairs[i].Remote, pairs[i].Local)
+		open, err := t.conntrack.Translated(pairs[i].Remote, pairs[i].Local)
 		if err != nil {
 			return nil, err
 		}
 		if open {
-			lives[i] = tracking.Open
+			results[i] = tracking.Open
 		}
 	}
-	return lives, nil
+	return results, nil
 }
 
 // Occupied reports whether a connection has the ends, or whether that is unknown. timeWait says whether one
 // counts that has just ended.
 func (t *Sockets) Occupied(c Ends, timeWait bool) bool {
 	var state [1]sockdiag.State
-	if err := t.diag.States([]Ends{c}, state[:]); err != nil || lifeOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
+	if err := t.diag.States([]Ends{c}, state[:]); err != nil || socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
 		return true
 	}
-	if !t.tracksAny() {
+	if !t.hasConntrackEntries() {
 		return false
 	}
-	open, _ := t.tracked.Translated(c.Remote, c.Local) // a kernel may track connections without answering about them
+	open, _ := t.conntrack.Translated(c.Remote, c.Local) // a kernel may track connections without answering about them
 	return open
 }
 
@@ -82,10 +82,10 @@ func (t *Sockets) Listens(c Ends) bool {
 // List calls each with all open connections, and with whether one end has begun to close.
 func (t *Sockets) List(each func(c Ends, closing bool)) error {
 	err := t.diag.Connections(func(p sockdiag.Pair, s sockdiag.State) { each(p, s != sockdiag.Established) })
-	if err != nil || !t.tracksAny() {
+	if err != nil || !t.hasConntrackEntries() {
 		return err
 	}
-	return t.tracked.Connections(func(client, local netip.AddrPort, closing bool) { each(Ends{Local: local, Remote: client}, closing) })
+	return t.conntrack.Connections(func(client, local netip.AddrPort, closing bool) { each(Ends{Local: local, Remote: client}, closing) })
 }
 
 // Abort resets the wanted connections, and returns their number. It cannot reach those of containers.
@@ -93,8 +93,8 @@ func (t *Sockets) Abort(wanted func(Ends) bool) (int, error) {
 	return t.diag.Abort(wanted)
 }
 
-// lifeOf says what a socket's state means for its connection.
-func lifeOf(state sockdiag.State) tracking.SocketState {
+// socketStateOf says what a socket's state means for its connection.
+func socketStateOf(state sockdiag.State) tracking.SocketState {
 	switch state {
 	case sockdiag.SynSent, sockdiag.SynReceived:
 		return tracking.Opening

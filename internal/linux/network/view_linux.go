@@ -28,7 +28,7 @@ type View struct {
 
 // View asks the kernel, which takes about a millisecond. The addresses of the services are needed to find
 // the gateways that their replies take.
-func (h *Host) View(dialled []netip.Addr) (*View, error) {
+func (h *Host) View(frontends []netip.Addr) (*View, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.closed { // a closed netlink handle would list the namespace of the calling thread
@@ -47,7 +47,7 @@ func (h *Host) View(dialled []netip.Addr) (*View, error) {
 	}
 	// The next hops of other routes may well be peers, as with the pod networks of Kubernetes.
 	var err error
-	sources := slices.Compact(slices.SortedFunc(slices.Values(dialled), netip.Addr.Compare))
+	sources := slices.Compact(slices.SortedFunc(slices.Values(frontends), netip.Addr.Compare))
 	if v.gateways, err = gateway.Defaults(h.nl, sources, indexes); err != nil {
 		return nil, err
 	}
@@ -72,8 +72,8 @@ func (v *View) WhyNotPeerAddr(a netip.Addr) string {
 }
 
 // FilterPeerAddrs implements Facts.
-func (h *Host) FilterPeerAddrs(addrs, dialled []netip.Addr) ([]netip.Addr, error) {
-	view, err := h.View(dialled)
+func (h *Host) FilterPeerAddrs(addrs, frontends []netip.Addr) ([]netip.Addr, error) {
+	view, err := h.View(frontends)
 	if err != nil {
 		return nil, err
 	}
@@ -86,11 +86,11 @@ func (h *Host) FilterPeerAddrs(addrs, dialled []netip.Addr) ([]netip.Addr, error
 func (v *View) Ingress(a netip.Addr) (index int, has bool) {
 	var candidates []int
 	for _, c := range v.Interfaces {
-		if c.Link != nil && c.Clients && receives(c.Link) {
+		if c.Link != nil && c.Clients && canReceive(c.Link) {
 			candidates = append(candidates, c.Link.Attrs().Index)
 		}
 	}
-	preferred := []int{v.Own[anchor(a, v.node)]}
+	preferred := []int{v.Own[interfaceAddr(a, v.node)]}
 	for _, g := range v.gateways {
 		if g.Addr.Is4() == a.Is4() {
 			preferred = append(preferred, g.Interface)
@@ -104,9 +104,9 @@ func (v *View) Ingress(a netip.Addr) (index int, has bool) {
 	return 0, false
 }
 
-// anchor returns the address whose interface gets the packets for a service's address. A /64 is on no
+// interfaceAddr returns the address whose interface gets the packets for a service's address. A /64 is on no
 // interface; it is routed to the node address.
-func anchor(a, node netip.Addr) netip.Addr {
+func interfaceAddr(a, node netip.Addr) netip.Addr {
 	if subnet.Is(a) {
 		return node
 	}
@@ -137,7 +137,7 @@ func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 		ip, _ := netip.AddrFromSlice(a.IP)
 		own[ip.Unmap()] = a.LinkIndex
 	}
-	h.known.own = own
+	h.cache.own = own
 	return own, nil
 }
 
@@ -148,13 +148,13 @@ func (h *Host) MissingAddrs(addrs []netip.Addr) (lost []netip.Addr) {
 	if h.closed {
 		return nil
 	}
-	if h.known.own == nil || !h.known.followed {
+	if h.cache.own == nil || !h.cache.watching {
 		if _, err := h.ownAddrs(); err != nil {
 			return nil // nothing is known to be lost
 		}
 	}
 	for _, a := range addrs {
-		if _, has := h.known.own[a]; !has && !subnet.Is(a) && !h.isRoutedHere(a) {
+		if _, has := h.cache.own[a]; !has && !subnet.Is(a) && !h.isRoutedHere(a) {
 			lost = append(lost, a)
 		}
 	}

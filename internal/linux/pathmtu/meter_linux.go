@@ -27,11 +27,11 @@ import (
 var sizes = []int{8900, 4352, 1500, 1492, 1480, 1460, 1440, 1420, 1400, 1350, 1300, 1280, 576}
 
 const (
-	// patience is how many rounds must agree before packets get shorter, since pings get
+	// maxShortRounds is how many rounds must agree before packets get shorter, since pings get
 	// lost, too. A host that answers no pings is also asked that many times.
-	patience = 3
-	// forgotten is the time after which a host is forgotten if nobody asks about it.
-	forgotten = time.Minute
+	maxShortRounds = 3
+	// pathTTL is the time after which a host is forgotten if nobody asks about it.
+	pathTTL = time.Minute
 )
 
 // A Meter measures path MTUs. Several goroutines may call its methods at once, and none
@@ -41,23 +41,23 @@ type Meter struct {
 	id    uint16
 	token [8]byte // answers must contain it, so that nobody else can fake them
 	// The times between rounds of pings, until the result is clear and after that.
-	soon, later time.Duration
+	fastInterval, slowInterval time.Duration
 
 	mu    sync.Mutex
 	paths map[netip.Addr]*path
 }
 
 type path struct {
-	mtu      int // the measured value; 0 if it is unknown
-	answered int // the longest ping of this round that was answered
-	short    int // successive rounds without an answer of even that length
-	next     time.Time
-	asked    time.Time
+	mtu          int // the measured value; 0 if it is unknown
+	longestReply int // the longest ping of this round that was answered
+	shortRounds  int // successive rounds without an answer of even that length
+	nextRound    time.Time
+	lastUsed     time.Time
 }
 
 // Open opens the sockets of a Meter, in the network namespace of the calling thread. It needs CAP_NET_RAW.
 func Open() (*Meter, error) {
-	m := &Meter{paths: map[netip.Addr]*path{}, id: uint16(rand.Uint32()), soon: 500 * time.Millisecond, later: 10 * time.Second}
+	m := &Meter{paths: map[netip.Addr]*path{}, id: uint16(rand.Uint32()), fastInterval: 500 * time.Millisecond, slowInterval: 10 * time.Second}
 	_, _ = crand.Read(m.token[:]) // cannot fail
 	for i, network := range []string{"ip4:icmp", "ip6:ipv6-icmp"} {
 		headers := []int{ipv4.HeaderLen, ipv6.HeaderLen}[i]
@@ -67,26 +67,26 @@ func Open() (*Meter, error) {
 		}
 		if err == nil {
 			m.conns[i] = conn.(*net.IPConn)
-			err = prepare(m.conns[i], i == 1)
+			err = setOptions(m.conns[i], i == 1)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("pathmtu: %w", errors.Join(err, m.Close()))
 		}
-		go m.hear(m.conns[i], headers)
+		go m.readReplies(m.conns[i], headers)
 	}
 	return m, nil
 }
 
-// prepare makes a socket send packets unfragmented, whatever MTU the kernel believes a path
+// setOptions makes a socket send packets unfragmented, whatever MTU the kernel believes a path
 // to have, and receive only echo replies.
-func prepare(conn *net.IPConn, six bool) error {
+func setOptions(conn *net.IPConn, is6 bool) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return err
 	}
 	var set error
 	err = raw.Control(func(fd uintptr) {
-		if six {
+		if is6 {
 			set = unix.SetsockoptInt(int(fd), unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)
 			return
 		}
@@ -97,7 +97,7 @@ func prepare(conn *net.IPConn, six bool) error {
 			unix.SetsockoptInt(int(fd), unix.SOL_RAW, icmpFilter, all),
 		)
 	})
-	if six {
+	if is6 {
 		var filter ipv6.ICMPFilter
 		filter.SetAll(true)
 		filter.Accept(ipv6.ICMPTypeEchoReply)
@@ -121,59 +121,59 @@ func (m *Meter) Close() error {
 // limit is most, the kernel's estimate. For a new host, or one that answers no pings, it
 // returns most. MTU itself sends the pings, so call it now and then. A nil Meter believes
 // the kernel.
-func (m *Meter) MTU(to netip.Addr, most int) int {
+func (m *Meter) MTU(to netip.Addr, limit int) int {
 	if m == nil {
-		return most
+		return limit
 	}
 	to = to.Unmap()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now, p := time.Now(), m.paths[to]
 	if p == nil {
-		m.forget(now)
+		m.expirePaths(now)
 		p = new(path)
 		m.paths[to] = p
-		m.ping(to, most)
-		p.next = now.Add(m.soon)
+		m.ping(to, limit)
+		p.nextRound = now.Add(m.fastInterval)
 	}
-	p.asked = now
-	if !now.Before(p.next) {
-		m.judge(p, most, now)
-		m.ping(to, most)
+	p.lastUsed = now
+	if !now.Before(p.nextRound) {
+		m.endRound(p, limit, now)
+		m.ping(to, limit)
 	}
 	if p.mtu == 0 {
-		return most
+		return limit
 	}
-	return min(p.mtu, most)
+	return min(p.mtu, limit)
 }
 
-func (m *Meter) forget(now time.Time) {
+func (m *Meter) expirePaths(now time.Time) {
 	for a, p := range m.paths {
-		if now.Sub(p.asked) > forgotten {
+		if now.Sub(p.lastUsed) > pathTTL {
 			delete(m.paths, a)
 		}
 	}
 }
 
-// judge evaluates a round of pings, the longest of which had most bytes.
-func (m *Meter) judge(p *path, most int, now time.Time) {
-	expected := most
+// endRound evaluates a round of pings, the longest of which had most bytes.
+func (m *Meter) endRound(p *path, limit int, now time.Time) {
+	expected := limit
 	if p.mtu > 0 {
-		expected = min(p.mtu, most)
+		expected = min(p.mtu, limit)
 	}
-	p.short++
-	p.next = now.Add(m.soon)
-	if p.answered >= expected || p.short == patience {
-		if p.answered > 0 {
-			p.mtu = p.answered
+	p.shortRounds++
+	p.nextRound = now.Add(m.fastInterval)
+	if p.longestReply >= expected || p.shortRounds == maxShortRounds {
+		if p.longestReply > 0 {
+			p.mtu = p.longestReply
 		}
-		p.short, p.next = 0, now.Add(m.later)
+		p.shortRounds, p.nextRound = 0, now.Add(m.slowInterval)
 	}
-	p.answered = 0
+	p.longestReply = 0
 }
 
 // ping sends one ping of each size. Errors count as lost pings.
-func (m *Meter) ping(to netip.Addr, most int) {
+func (m *Meter) ping(to netip.Addr, limit int) {
 	conn, kind, headers := m.conns[0], icmp.Type(ipv4.ICMPTypeEcho), ipv4.HeaderLen
 	if to.Is6() {
 		conn, kind, headers = m.conns[1], ipv6.ICMPTypeEchoRequest, ipv6.HeaderLen
@@ -181,8 +181,8 @@ func (m *Meter) ping(to netip.Addr, most int) {
 	if conn == nil {
 		return
 	}
-	for _, size := range append([]int{most}, sizes...) {
-		if size > most {
+	for _, size := range append([]int{limit}, sizes...) {
+		if size > limit {
 			continue
 		}
 		data := make([]byte, size-headers-echoHeader)
@@ -196,8 +196,8 @@ func (m *Meter) ping(to netip.Addr, most int) {
 
 const echoHeader = 8
 
-// hear records the answers until the socket is closed.
-func (m *Meter) hear(conn *net.IPConn, headers int) {
+// readReplies records the answers until the socket is closed.
+func (m *Meter) readReplies(conn *net.IPConn, headers int) {
 	b := make([]byte, 1<<16)
 	for {
 		n, from, err := conn.ReadFromIP(b)
@@ -210,7 +210,7 @@ func (m *Meter) hear(conn *net.IPConn, headers int) {
 		addr, _ := netip.AddrFromSlice(from.IP)
 		m.mu.Lock()
 		if p := m.paths[addr.Unmap()]; p != nil {
-			p.answered = max(p.answered, headers+n)
+			p.longestReply = max(p.longestReply, headers+n)
 		}
 		m.mu.Unlock()
 	}

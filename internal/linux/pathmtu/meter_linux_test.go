@@ -31,7 +31,7 @@ func TestSilentLink(t *testing.T) {
 	var m *Meter
 	require.NoError(t, here.Do(func() (err error) { m, err = Open(); return err }))
 	t.Cleanup(func() { require.NoError(t, m.Close()) })
-	m.soon, m.later = 100*time.Millisecond, 200*time.Millisecond
+	m.fastInterval, m.slowInterval = 100*time.Millisecond, 200*time.Millisecond
 
 	await := func(to netip.Addr, want int) {
 		t.Helper()
@@ -55,23 +55,23 @@ func TestSilentLink(t *testing.T) {
 
 func TestRounds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, to := &Meter{paths: map[netip.Addr]*path{}, soon: time.Second, later: time.Minute}, netip.MustParseAddr("10.0.0.2")
+		m, to := &Meter{paths: map[netip.Addr]*path{}, fastInterval: time.Second, slowInterval: time.Minute}, netip.MustParseAddr("10.0.0.2")
 		m.MTU(netip.AddrFrom16(to.As16()), 1500)
 		p := m.paths[to]
 		for i, round := range []struct {
-			after          time.Duration
-			answered, want int
+			after              time.Duration
+			longestReply, want int
 		}{
-			{m.soon, 1400, 1500}, {m.soon, 1400, 1500}, {m.soon, 1400, 1400}, {m.later, 1400, 1400},
-			{m.later, 0, 1400}, {m.soon, 0, 1400}, {m.soon, 0, 1400}, {m.later, 1500, 1500},
+			{m.fastInterval, 1400, 1500}, {m.fastInterval, 1400, 1500}, {m.fastInterval, 1400, 1400}, {m.slowInterval, 1400, 1400},
+			{m.slowInterval, 0, 1400}, {m.fastInterval, 0, 1400}, {m.fastInterval, 0, 1400}, {m.slowInterval, 1500, 1500},
 		} {
-			require.Equal(t, round.after, time.Until(p.next), i)
+			require.Equal(t, round.after, time.Until(p.nextRound), i)
 			<-time.After(round.after)
-			p.answered = max(p.answered, round.answered)
+			p.longestReply = max(p.longestReply, round.longestReply)
 			require.Equal(t, round.want, m.MTU(to, 1500), i)
 		}
 		for _, known := range []int{2, 2} { // each new path makes it forget old ones
-			<-time.After(forgotten)
+			<-time.After(pathTTL)
 			to = to.Next()
 			m.MTU(to, 1500)
 			require.Len(t, m.paths, known)
@@ -93,7 +93,7 @@ func TestOpenPassesOnFailures(t *testing.T) {
 			return m.Close()
 		}), in.Err(), in.Site)
 	}
-	require.Error(t, prepare(new(net.IPConn), false))
+	require.Error(t, setOptions(new(net.IPConn), false))
 }
 
 func openMeter(t *testing.T) (m *Meter) {
@@ -108,16 +108,16 @@ func openMeter(t *testing.T) (m *Meter) {
 	return m
 }
 
-// awaitAnswer waits until the longest answer from an address has the given length.
-func awaitAnswer(t *testing.T, m *Meter, from netip.Addr, length int) {
+// awaitReply waits until the longest answer from an address has the given length.
+func awaitReply(t *testing.T, m *Meter, from netip.Addr, length int) {
 	t.Helper()
-	answered := func() int {
+	longestReply := func() int {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		return m.paths[from].answered
+		return m.paths[from].longestReply
 	}
-	require.Eventually(t, func() bool { return answered() >= length }, time.Minute, time.Millisecond)
-	require.Equal(t, length, answered())
+	require.Eventually(t, func() bool { return longestReply() >= length }, time.Minute, time.Millisecond)
+	require.Equal(t, length, longestReply())
 }
 
 func TestOnlyRepliesWithTheTokenCount(t *testing.T) {
@@ -134,12 +134,12 @@ func TestOnlyRepliesWithTheTokenCount(t *testing.T) {
 			require.NoError(t, err)
 		}
 		m.MTU(to, 1001)
-		awaitAnswer(t, m, to, 1001)
+		awaitReply(t, m, to, 1001)
 		const otherType = 14
 		send(otherType, m.token, 1200)
 		send(tt.reply, [8]byte{}, 1100)
 		send(tt.reply, m.token, 1002)
-		awaitAnswer(t, m, to, 1002)
+		awaitReply(t, m, to, 1002)
 	}
 }
 

@@ -12,8 +12,8 @@ import (
 
 const (
 	sockDestroy = 21 // SOCK_DESTROY
-	// open has the states of connections that can be aborted with a reset.
-	open = 1<<Established | 1<<FinWait1 | 1<<FinWait2 | 1<<CloseWait | 1<<LastAck | 1<<Closing
+	// openStates has the states of connections that can be aborted with a reset.
+	openStates = 1<<Established | 1<<FinWait1 | 1<<FinWait2 | 1<<CloseWait | 1<<LastAck | 1<<Closing
 	// abortPause is the time between two batches. It limits aborts to 32,000 a second,
 	// since each sends a packet to somebody.
 	abortPause = time.Millisecond
@@ -33,13 +33,13 @@ type identity struct {
 // It takes about 6 ms for each thousand sockets of the host, and 50 ms for each thousand
 // that it aborts.
 func (s *Socket) Abort(wanted func(Pair) bool) (n int, err error) {
-	list, err := s.find(wanted)
-	for ; err == nil && len(list) > 0; list = list[min(batch, len(list)):] {
+	list, err := s.findConnections(wanted)
+	for ; err == nil && len(list) > 0; list = list[min(batchSize, len(list)):] {
 		if n > 0 {
 			time.Sleep(abortPause)
 		}
 		var ended int
-		ended, err = s.destroy(list[:min(batch, len(list))])
+		ended, err = s.destroy(list[:min(batchSize, len(list))])
 		n += ended
 	}
 	if err != nil {
@@ -48,8 +48,8 @@ func (s *Socket) Abort(wanted func(Pair) bool) (n int, err error) {
 	return n, nil
 }
 
-// find returns the wanted open connections.
-func (s *Socket) find(wanted func(Pair) bool) (list []identity, err error) {
+// findConnections returns the wanted open connections.
+func (s *Socket) findConnections(wanted func(Pair) bool) (list []identity, err error) {
 	err = s.dump(openConnections, func(msg []byte) {
 		if wanted(pairOf(msg)) {
 			list = append(list, identity{msg[0], [sizeofID]byte(msg[offMsgID:])})
@@ -76,7 +76,7 @@ type selection struct {
 	port     uint16 // the local one; 0 for all
 }
 
-var openConnections = selection{protocol: unix.IPPROTO_TCP, states: open}
+var openConnections = selection{protocol: unix.IPPROTO_TCP, states: openStates}
 
 // dump calls each with the struct inet_diag_msg of every selected socket, and its attributes.
 func (s *Socket) dump(of selection, each func(msg []byte)) error {

@@ -54,7 +54,7 @@ func TestAbort(t *testing.T) {
 				t.Cleanup(func() { client.Close(); server.Close() })
 				return client, server
 			}
-			clients, servers := make([]net.Conn, 2*batch+3), make([]net.Conn, 2*batch+3)
+			clients, servers := make([]net.Conn, 2*batchSize+3), make([]net.Conn, 2*batchSize+3)
 			for i := range clients {
 				clients[i], servers[i] = dial(client, tt.aborted)
 			}
@@ -90,7 +90,7 @@ func TestAbort(t *testing.T) {
 }
 
 // Abort returns an error if the kernel cannot abort connections, or does not allow it.
-func TestAbortSaysWhatTheKernelSays(t *testing.T) {
+func TestParseError(t *testing.T) {
 	for _, errno := range []unix.Errno{unix.EPERM, unix.EOPNOTSUPP} {
 		body := binary.NativeEndian.AppendUint32(nil, uint32(-int32(errno)))
 		require.ErrorIs(t, parseError(body), errno)
@@ -153,7 +153,7 @@ func scripted(t *testing.T, datagrams ...[]byte) *Socket {
 	return &Socket{fd: fds[0], in: make([]byte, bufferLen)}
 }
 
-func TestAbortWithUnusualAnswers(t *testing.T) {
+func TestAbortWithUnusualResponses(t *testing.T) {
 	done, ack := code(unix.NLMSG_DONE, 1, 0), code(unix.NLMSG_ERROR, 2, 0)
 	for name, tt := range map[string]struct {
 		ipv6, destroyed []byte // after a dump with one socket of IPv4
@@ -176,7 +176,7 @@ func TestAbortWithUnusualAnswers(t *testing.T) {
 
 func TestAbortPausesBetweenBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const count = 2*batch + 1
+		const count = 2*batchSize + 1
 		script := [][]byte{bytes.Repeat(message(sockDiagFamily, 0, sizeofMsg), count), code(unix.NLMSG_DONE, 0, 0), code(unix.NLMSG_DONE, 1, 0)}
 		for i := range uint32(count) {
 			script = append(script, code(unix.NLMSG_ERROR, 2+i, 0))

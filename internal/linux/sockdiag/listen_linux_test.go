@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestListening(t *testing.T) {
+func TestHasListener(t *testing.T) {
 	s, err := Open()
 	require.NoError(t, err)
 	defer s.Close()

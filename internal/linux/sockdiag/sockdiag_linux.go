@@ -46,14 +46,14 @@ const (
 	offReqID       = 8  // in struct inet_diag_req_v2
 	offMsgID       = 4  // in struct inet_diag_msg
 	sockDiagFamily = 20 // SOCK_DIAG_BY_FAMILY
-	// batch is how many requests are sent at once: their answers, of 1 to 2 KiB including
+	// batchSize is how many requests are sent at once: their answers, of 1 to 2 KiB including
 	// the kernel's overhead, fit the smallest receive buffer.
-	batch = 32
+	batchSize = 32
 	// bufferLen is the most that the kernel puts into one message of a dump, in bytes.
 	bufferLen = 32 << 10
-	// patience only matters if an answer was lost, since the kernel answers during the
+	// receiveTimeout only matters if an answer was lost, since the kernel answers during the
 	// request.
-	patience = 5 * time.Second
+	receiveTimeout = 5 * time.Second
 )
 
 // Open opens a socket.
@@ -62,7 +62,7 @@ func Open() (*Socket, error) {
 	if err != nil {
 		return nil, fmt.Errorf("sockdiag: netlink socket: %w", err)
 	}
-	tv := unix.NsecToTimeval(patience.Nanoseconds())
+	tv := unix.NsecToTimeval(receiveTimeout.Nanoseconds())
 	if err := unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &tv); err != nil {
 		unix.Close(fd)
 		return nil, os.NewSyscallError("setsockopt SO_RCVTIMEO", err)
@@ -91,8 +91,8 @@ func (s *Socket) States(pairs []Pair, states []State) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for len(pairs) > 0 {
-		n := min(len(pairs), batch)
-		if err := s.ask(pairs[:n], states[:n]); err != nil {
+		n := min(len(pairs), batchSize)
+		if err := s.queryStates(pairs[:n], states[:n]); err != nil {
 			return fmt.Errorf("sockdiag: %w", err)
 		}
 		pairs, states = pairs[n:], states[n:]
@@ -100,8 +100,8 @@ func (s *Socket) States(pairs []Pair, states []State) error {
 	return nil
 }
 
-// ask sends a batch of requests in one message, and reads the answers.
-func (s *Socket) ask(pairs []Pair, states []State) error {
+// queryStates sends a batch of requests in one message, and reads the answers.
+func (s *Socket) queryStates(pairs []Pair, states []State) error {
 	return s.exchange(len(pairs), func(b []byte, i int, seq uint32) []byte {
 		return appendRequest(b, seq, &pairs[i])
 	}, func(i int, kind uint16, body []byte) (err error) {
@@ -112,7 +112,7 @@ func (s *Socket) ask(pairs []Pair, states []State) error {
 
 // exchange sends n requests in one message, and reads an answer to each. It skips answers
 // to an earlier batch that failed, by their sequence numbers.
-func (s *Socket) exchange(n int, request func(b []byte, i int, seq uint32) []byte, take func(i int, kind uint16, body []byte) error) error {
+func (s *Socket) exchange(n int, request func(b []byte, i int, seq uint32) []byte, handle func(i int, kind uint16, body []byte) error) error {
 	first := s.seq
 	s.seq += uint32(n)
 	s.out = s.out[:0]
@@ -123,7 +123,7 @@ func (s *Socket) exchange(n int, request func(b []byte, i int, seq uint32) []byt
 		return err
 	}
 	for left := n; left > 0; {
-		got, err := s.receive(first, n, take)
+		got, err := s.receive(first, n, handle)
 		if err != nil {
 			return err
 		}
@@ -139,7 +139,7 @@ func (s *Socket) send() error {
 
 // receive reads one datagram, and passes on the messages that answer the n requests
 // starting at a sequence number. It returns how many there were.
-func (s *Socket) receive(first uint32, n int, take func(i int, kind uint16, body []byte) error) (got int, err error) {
+func (s *Socket) receive(first uint32, n int, handle func(i int, kind uint16, body []byte) error) (got int, err error) {
 	for {
 		size, _, err := unix.Recvfrom(s.fd, s.in, 0)
 		if errors.Is(err, unix.EINTR) {
@@ -148,7 +148,7 @@ func (s *Socket) receive(first uint32, n int, take func(i int, kind uint16, body
 		if err != nil {
 			return 0, os.NewSyscallError("recvfrom", err)
 		}
-		return parse(s.in[:size], first, n, take)
+		return parse(s.in[:size], first, n, handle)
 	}
 }
 
@@ -187,7 +187,7 @@ var errShort = errors.New("truncated netlink message")
 
 // parse passes on the messages of a datagram that answer the n requests starting at the
 // sequence number first, and returns how many there were.
-func parse(b []byte, first uint32, n int, take func(i int, kind uint16, body []byte) error) (got int, err error) {
+func parse(b []byte, first uint32, n int, handle func(i int, kind uint16, body []byte) error) (got int, err error) {
 	ne := binary.NativeEndian
 	for len(b) >= unix.SizeofNlMsghdr {
 		length := int(ne.Uint32(b))
@@ -201,7 +201,7 @@ func parse(b []byte, first uint32, n int, take func(i int, kind uint16, body []b
 			continue
 		}
 		got++
-		if err = take(int(i), kind, body); err != nil {
+		if err = handle(int(i), kind, body); err != nil {
 			return got, err
 		}
 	}

@@ -66,14 +66,14 @@ func TestStates(t *testing.T) {
 }
 
 // A listener does not count as a connection, whatever the other end.
-func TestListenerIsNone(t *testing.T) {
+func TestListenerIsNoConnection(t *testing.T) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer ln.Close()
 	s, err := Open()
 	require.NoError(t, err)
 	defer s.Close()
-	pairs := make([]Pair, 3*batch+1) // more than one batch
+	pairs := make([]Pair, 3*batchSize+1) // more than one batch
 	for i := range pairs {
 		pairs[i] = Pair{addrPort(ln.Addr()), netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
 	}
@@ -88,8 +88,8 @@ func TestListenerIsNone(t *testing.T) {
 func FuzzParse(f *testing.F) {
 	f.Add(appendRequest(nil, 7, &Pair{netip.MustParseAddrPort("127.0.0.1:1"), netip.MustParseAddrPort("127.0.0.1:2")}), uint32(7))
 	f.Fuzz(func(t *testing.T, b []byte, first uint32) {
-		var states [batch]State
-		n, _ := parse(b, first, batch, func(i int, kind uint16, body []byte) (err error) {
+		var states [batchSize]State
+		n, _ := parse(b, first, batchSize, func(i int, kind uint16, body []byte) (err error) {
 			states[i], err = parseState(kind, body)
 			return err
 		})
@@ -136,7 +136,7 @@ func message(kind uint16, seq uint32, body int) []byte {
 	return b
 }
 
-func TestParseTakesOnlyWholeAnswersToItsRequests(t *testing.T) {
+func TestParseAcceptsOnlyWholeResponsesToItsRequests(t *testing.T) {
 	good := message(sockDiagFamily, 7, sizeofMsg)
 	for name, tt := range map[string]struct {
 		b    []byte
