@@ -53,7 +53,7 @@ func (l *linux) claimTUN() (*tun.Interface, error) {
 var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, bpf.TUNName)
 
 func refuseOtherRouter() error {
-	if err := bpf.RefuseRunning(); err != nil {
+	if err := bpf.CheckNoRouter(); err != nil {
 		return fmt.Errorf("%w, or let all programs share one: run the carom command with a service for each, and let the programs just listen", err)
 	}
 	if hasInterface(bpf.TUNName) {

@@ -64,7 +64,7 @@ func on[T any](t *testing.T, h *host, f func() (T, error)) (result T) {
 }
 
 func (h *host) hasRouter() bool {
-	return errors.Is(h.Do(bpf.RefuseRunning), node.ErrRouterRunning)
+	return errors.Is(h.Do(bpf.CheckNoRouter), node.ErrRouterRunning)
 }
 
 func limited(t *testing.T, d time.Duration) context.Context {

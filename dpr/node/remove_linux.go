@@ -44,10 +44,10 @@ func Remove(cfg Config) error {
 	if err != nil {
 		return err
 	}
-	if err := bpf.RefuseRunning(); err != nil {
+	if err := bpf.CheckNoRouter(); err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
-	left, _ := bpf.Left(cfg.Pin) // there are other ways to find the peers
+	left, _ := bpf.ReadLeftovers(cfg.Pin) // there are other ways to find the peers
 	cfg.resolve(context.Background(), resolveTime)
 	untold := cfg.retire(left.Peers)
 	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {

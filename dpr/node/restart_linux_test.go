@@ -132,7 +132,7 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 		requireReset(t, c)
 		require.EventuallyWithT(t, func(t *assert.CollectT) {
 			require.NoError(t, a.Do(func() error {
-				left, err := bpf.Left(configs[a].Pin)
+				left, err := bpf.ReadLeftovers(configs[a].Pin)
 				assert.Len(t, left.Peers, 1)
 				return err
 			}))

@@ -38,10 +38,10 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			conn.Close()
 			return fmt.Errorf("a router is running, with the socket %s: stop it first", socket)
 		}
-		if err := bpf.RefuseRunning(); err != nil {
+		if err := bpf.CheckNoRouter(); err != nil {
 			return err
 		}
-		left, err := bpf.Left(pin)
+		left, err := bpf.ReadLeftovers(pin)
 		steered, failed := userspace.CountLeftoverFlows()
 		left.Connections, err = left.Connections+steered, errors.Join(err, failed)
 		switch {

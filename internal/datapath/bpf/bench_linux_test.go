@@ -43,14 +43,14 @@ func BenchmarkCapture(b *testing.B) {
 	} {
 		b.Run(bench.name, func(b *testing.B) {
 			require.NoError(b, h.Do(func() error {
-				d, err := openDatapath(settings{synRate: datapath.DefaultSYNRate, maxFlows: 1})
+				d, err := openPrograms(settings{synRate: datapath.DefaultSYNRate, maxFlows: 1})
 				require.NoError(b, err)
 				defer d.close()
 				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}, nil))
-				var beat heart
+				var beat routerState
 				require.NoError(b, beat.open(d.objects.Routers))
 				beat.origin += uint64(time.Hour) // more than the benchmark takes
-				beat.beat()
+				beat.writeHeartbeat()
 				_, each, err := d.objects.Ingress.Benchmark(ackFrame(bench.sport, bench.dport), b.N, nil)
 				require.NoError(b, err)
 				b.ReportMetric(float64(each)/float64(time.Nanosecond), "ns/packet")
@@ -83,10 +83,10 @@ func BenchmarkFlows(b *testing.B) {
 	if skip.Short() {
 		count = 1000
 	}
-	d, err := openDatapath(settings{synRate: datapath.DefaultSYNRate, maxFlows: dpr.DefaultMaxFlows})
+	d, err := openPrograms(settings{synRate: datapath.DefaultSYNRate, maxFlows: dpr.DefaultMaxFlows})
 	require.NoError(b, err)
 	defer d.close()
-	m := newFlowMap(d.flows, d.nat, nil, d.counters, func() uint32 { return 1 })
+	m := newOffload(d.flows, d.nat, nil, d.counters, func() uint32 { return 1 })
 	m.setHosts(map[uint32]slotHost{1: {name: "b", id: 2}}, map[target]uint32{{peer: 2}: 1})
 	empty, err := d.objects.Flows.Info()
 	require.NoError(b, err)
@@ -122,8 +122,8 @@ func BenchmarkFlows(b *testing.B) {
 
 // BenchmarkBeat shows that a heartbeat needs no system call.
 func BenchmarkBeat(b *testing.B) {
-	h := heart{shared: new(datapathRouter), start: time.Now()}
+	h := routerState{shared: new(datapathRouter), start: time.Now()}
 	for b.Loop() {
-		h.beat()
+		h.writeHeartbeat()
 	}
 }

@@ -25,52 +25,52 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A Net is what Open has set up on this host. Its methods may be called from several
+// A Datapath is what Open has set up on this host. Its methods may be called from several
 // goroutines at once, on any thread.
-type Net struct {
+type Datapath struct {
 	onMove atomic.Pointer[func()] // see OnCountChange
 
 	cfg     Config
 	network *network.Host
 	nl      *netlink.Handle
 	tun     netlink.Link
-	// unpinned is the reason why Config.Pin cannot be used, nil if it can.
-	unpinned error
-	beat     heart
+	// pinErr is the reason why Config.Pin cannot be used, nil if it can.
+	pinErr   error
+	router   routerState
 	timeouts atomic.Pointer[dpr.Timeouts] // those of state, with defaults, for the sweep
 
-	tableMu     sync.RWMutex // see useTable; it is taken after mu
-	tableClosed bool
+	natMu     sync.RWMutex // see withNATTable; it is taken after mu
+	natClosed bool
 
-	mu       sync.Mutex
-	state    datapath.State // as last applied
-	applied  bool           // state has come from Apply; until then what an earlier process has left is in effect
-	inEffect bool           // the maps are known to equal state
-	notes    notes
-	nics     []*nic
-	datapath *programs
-	flows    *flowMap
-	hosts    map[uint32]slotHost // by slot in the datapath
-	lastSlot uint32              // the last one assigned
-	refused  map[netip.Addr]bool // addresses of peers that this host does not answer from
-	full     bool                // see isFull
-	attached bool                // Attach has succeeded
-	closed   bool
+	mu           sync.Mutex
+	state        datapath.State // as last applied
+	applied      bool           // state has come from Apply; until then what an earlier process has left is in effect
+	inSync       bool           // the maps are known to equal state
+	notes        notes
+	nics         []*nic
+	progs        *programs
+	flows        *offload
+	hosts        map[uint32]slotHost // by slot in the datapath
+	lastSlot     uint32              // the last one assigned
+	refusedAddrs map[netip.Addr]bool // addresses of peers that this host does not answer from
+	full         bool                // see updateFull
+	attached     bool                // Attach has succeeded
+	closed       bool
 }
 
-var _ datapath.Datapath = (*Net)(nil)
+var _ datapath.Datapath = (*Datapath)(nil)
 
 // Open loads the datapath for the services, and makes sure that it can be attached. Call it in the
 // namespace of the host, which must stay open until after Close. It changes nothing but Config.TUN, so it is harmless beside
-// a running router. Call [Net.Attach] next, or [Net.Close]. An error is one line that names the cause
+// a running router. Call [Datapath.Attach] next, or [Datapath.Close]. An error is one line that names the cause
 // and the remedy.
-func Open(host *network.Host, cfg Config) (*Net, error) {
+func Open(host *network.Host, cfg Config) (*Datapath, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
-	n := newNet(host, cfg)
-	for _, step := range []func() error{n.findInterfaces, n.raiseTUN, n.loadDatapath} {
+	n := newDatapath(host, cfg)
+	for _, step := range []func() error{n.findInterfaces, n.bringUpTUN, n.loadPrograms} {
 		if err := step(); err != nil {
 			return nil, errors.Join(fmt.Errorf("bpf: %w", err), n.Close())
 		}
@@ -79,26 +79,26 @@ func Open(host *network.Host, cfg Config) (*Net, error) {
 }
 
 // Attach puts the datapath to work. Call it once, in the network namespace of Open, and before
-// [Net.Apply]. No other router may be running; see [TUNName]. If an earlier one
+// [Datapath.Apply]. No other router may be running; see [TUNName]. If an earlier one
 // was killed, Attach removes what it left, or takes it over; see Config.Pin. Its peers, flows,
 // taken-over addresses and holds then stay in effect until the first Apply.
 //
 // After an error, Close leaves everything as it was before, except that pinned programs of an earlier
-// router may have been replaced. The engine gets nothing until the first [Net.Heartbeat].
-func (n *Net) Attach() error {
+// router may have been replaced. The engine gets nothing until the first [Datapath.Heartbeat].
+func (n *Datapath) Attach() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
 		return fmt.Errorf("bpf: Attach: %w", os.ErrClosed)
 	}
-	d := n.datapath
-	if n.cfg.Pin != "" && n.unpinned == nil {
+	d := n.progs
+	if n.cfg.Pin != "" && n.pinErr == nil {
 		var err error
 		d.pins, err = openPins(n.nl, &n.cfg)
-		n.noteUnpinned(err)
+		n.setPinError(err)
 	}
 	inherits := d.pins != nil && exists(filepath.Join(d.pins.dir, pinnedMaps))
-	err := n.attachDatapath()
+	err := n.attachPrograms()
 	n.attached = err == nil
 	if err != nil && d.pins != nil && !inherits { // no connection needs what is pinned so far
 		err = errors.Join(err, removePinned(n.nl, d.pins.dir), removeIfEmpty(n.cfg.Pin))
@@ -106,10 +106,10 @@ func (n *Net) Attach() error {
 	return wrap(err, "bpf")
 }
 
-func newNet(host *network.Host, cfg Config) *Net {
-	n := &Net{
+func newDatapath(host *network.Host, cfg Config) *Datapath {
+	n := &Datapath{
 		cfg: cfg, network: host, state: datapath.State{Services: cfg.Services, Keys: cfg.Keys, Holds: cfg.Holds},
-		hosts: map[uint32]slotHost{}, refused: map[netip.Addr]bool{},
+		hosts: map[uint32]slotHost{}, refusedAddrs: map[netip.Addr]bool{},
 	}
 	n.timeouts.Store(new(dpr.Timeouts{}.WithDefaults()))
 	return n
@@ -119,13 +119,13 @@ func newNet(host *network.Host, cfg Config) *Net {
 // an error. When an interface is deleted and created again with the same name, Run captures
 // on it again. It updates the paths to peers, and removes the NAT entries of flows that
 // are over. Call it once.
-func (n *Net) Run(ctx context.Context) error {
+func (n *Datapath) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var others sync.WaitGroup
 	var bellErr error
-	others.Go(func() { n.sweepTable(ctx) })
+	others.Go(func() { n.runSweeper(ctx) })
 	others.Go(func() {
-		if bellErr = n.answerDoorbell(ctx); bellErr != nil {
+		if bellErr = n.watchLoad(ctx); bellErr != nil {
 			cancel()
 		}
 	})
@@ -135,7 +135,7 @@ func (n *Net) Run(ctx context.Context) error {
 		if n.closed {
 			return fmt.Errorf("bpf: Run: %w", os.ErrClosed)
 		}
-		return errors.Join(n.followNICs(), n.addExits(), n.syncPeers())
+		return errors.Join(n.syncNICs(), n.addEgressNICs(), n.syncPeers())
 	})
 	cancel()
 	others.Wait()
@@ -146,17 +146,17 @@ func (n *Net) Run(ctx context.Context) error {
 // it at least every 250 ms, even when there is nothing to do. After 500 ms without a beat,
 // new connections and datagrams stay with the kernel. Beat costs one store to memory, and
 // does nothing after Close.
-func (n *Net) Heartbeat() { n.beat.beat() }
+func (n *Datapath) Heartbeat() { n.router.writeHeartbeat() }
 
 // FailOpen makes the kernel serve new connections for 750 ms, of the services that the state calls servable. Call it
 // with each beat while the router is behind. It costs one store to memory.
-func (n *Net) FailOpen() { n.beat.stepAside(datapath.FailOpenDuration) }
+func (n *Datapath) FailOpen() { n.router.failOpen(datapath.FailOpenDuration) }
 
 // Apply changes what differs from the last state, and removes whatever the state does not name, even if an
 // earlier process has left it. Connections of services and peers that stay are not touched, and
 // open flows keep their counterparts. A peer's addresses that are also this host's own or a
 // default gateway's are ignored, and logged.
-func (n *Net) Apply(next datapath.State) error {
+func (n *Datapath) Apply(next datapath.State) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
@@ -164,22 +164,22 @@ func (n *Net) Apply(next datapath.State) error {
 	}
 	// The note comes first, so that a successor finds nothing in the maps that it does not mention.
 	errs := []error{n.saveNote(next.Checkpoint)}
-	differs := func(a, b any) bool { return !n.inEffect || !reflect.DeepEqual(a, b) }
+	differs := func(a, b any) bool { return !n.inSync || !reflect.DeepEqual(a, b) }
 	services, holds := differs(n.state.Services, next.Services), differs(n.state.Holds, next.Holds)
 	keys, peers := differs(n.state.Keys, next.Keys), differs(n.state.Peers, next.Peers)
-	n.inEffect = false
+	n.inSync = false
 	var before map[datapathEndpoint]datapathService
 	if services {
-		before = maps.Clone(n.datapath.services)
+		before = maps.Clone(n.progs.services)
 	}
 	if services || holds || !slices.Equal(n.state.Servable, next.Servable) || !maps.Equal(n.state.Shared, next.Shared) {
-		n.datapath.servable, n.datapath.shared = next.Servable, next.Shared
+		n.progs.servable, n.progs.shared = next.Servable, next.Shared
 		if err := n.setEndpoints(next.Services, next.Holds); err != nil {
 			return err
 		}
 	}
 	if !n.applied {
-		n.flows.forgetAllBut(hostsOf(next.Peers)) // before other hosts get their slots
+		n.flows.deleteFlowsExcept(hostsOf(next.Peers)) // before other hosts get their slots
 	}
 	n.state, n.applied = next, true
 	n.timeouts.Store(new(next.Timeouts.WithDefaults()))
@@ -187,13 +187,13 @@ func (n *Net) Apply(next datapath.State) error {
 		errs = append(errs, n.syncPeers())
 	}
 	if keys {
-		errs = append(errs, n.datapath.pins.claim(&n.cfg, next.Keys))
+		errs = append(errs, n.progs.pins.renameForKey(&n.cfg, next.Keys))
 	}
-	if services && n.datapath.hasNewEndpoints(before) {
-		errs = append(errs, n.recordOlderConnections())
+	if services && n.progs.hasNewEndpoints(before) {
+		errs = append(errs, n.importConnections())
 	}
 	err := errors.Join(errs...)
-	n.inEffect = err == nil
+	n.inSync = err == nil
 	return wrap(err, "bpf: Apply")
 }
 
@@ -207,33 +207,33 @@ func (d *programs) hasNewEndpoints(before map[datapathEndpoint]datapathService) 
 	return false
 }
 
-// Unpinned returns the reason why Config.Pin cannot be used, in which case nothing outlives
+// PinError returns the reason why Config.Pin cannot be used, in which case nothing outlives
 // this process; nil if it can.
-func (n *Net) Unpinned() error { return n.unpinned }
+func (n *Datapath) PinError() error { return n.pinErr }
 
 // NewEngine makes an engine that leaves its flows to the kernel.
-func (n *Net) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
+func (n *Datapath) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 	return tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: n.Offload(), QueryPeers: true})
 }
 
 // Offload returns the tracking.Offload of such an engine. It makes the kernel carry flows to the
-// peers of [Net.Apply].
-func (n *Net) Offload() tracking.Offload { return n.flows }
+// peers of [Datapath.Apply].
+func (n *Datapath) Offload() tracking.Offload { return n.flows }
 
 // Stats returns the datapath's counters, and the interfaces that are missing.
-func (n *Net) Stats() (s datapath.Stats, err error) {
+func (n *Datapath) Stats() (s datapath.Stats, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
 		return datapath.Stats{}, fmt.Errorf("bpf: Stats: %w", os.ErrClosed)
 	}
-	s, err = n.datapath.stats()
-	s.Full = n.isFull()
-	if n.unpinned != nil {
-		s.Unpinned = n.unpinned.Error()
+	s, err = n.progs.stats()
+	s.Full = n.updateFull()
+	if n.pinErr != nil {
+		s.Unpinned = n.pinErr.Error()
 	}
 	for _, c := range n.nics {
-		if c.link == nil && !c.exitOnly {
+		if c.link == nil && !c.egressOnly {
 			s.Missing = append(s.Missing, c.name)
 		}
 	}
@@ -244,19 +244,19 @@ func (n *Net) Stats() (s datapath.Stats, err error) {
 // stays if a connection needs it, and one line in the log says so. Without, redirected connections end, and
 // so do those whose client port was changed; all others go on. Close may be called more than once. Call
 // it before closing the TUN, or packets on their way to the engine are lost.
-func (n *Net) Close() error {
+func (n *Datapath) Close() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
 		return nil
 	}
 	n.closed = true
-	n.tableMu.Lock()
-	n.tableClosed = true
-	n.tableMu.Unlock()
+	n.natMu.Lock()
+	n.natClosed = true
+	n.natMu.Unlock()
 	var errs []error
-	if n.datapath != nil {
-		errs = append(errs, n.stopDatapath())
+	if n.progs != nil {
+		errs = append(errs, n.stopPrograms())
 	}
 	if n.tun != nil && n.tun.Attrs().Flags&net.FlagUp == 0 {
 		errs = append(errs, ignore(n.nl.LinkSetDown(n.tun), unix.ENODEV))
@@ -268,7 +268,7 @@ func (n *Net) Close() error {
 }
 
 // findInterfaces finds the interfaces to attach to. An exit without Ethernet headers is no reason to fail.
-func (n *Net) findInterfaces() (err error) {
+func (n *Datapath) findInterfaces() (err error) {
 	if n.nl, err = netlink.NewHandle(unix.NETLINK_ROUTE); err != nil {
 		return fmt.Errorf("netlink: %w", err)
 	}
@@ -286,7 +286,7 @@ func (n *Net) findInterfaces() (err error) {
 		if err := requireEthernet(c.Link); err != nil {
 			return err
 		}
-		n.nics = append(n.nics, &nic{name: c.Name, link: c.Link, exitOnly: c.IsEgressOnly()})
+		n.nics = append(n.nics, &nic{name: c.Name, link: c.Link, egressOnly: c.IsEgressOnly()})
 	}
 	if n.tun, err = n.nl.LinkByName(n.cfg.TUN); err != nil {
 		return fmt.Errorf("TUN %s: %w", n.cfg.TUN, err)
@@ -299,9 +299,9 @@ func (n *Net) findInterfaces() (err error) {
 // again.
 const tunQueue = 10_000
 
-// raiseTUN brings the TUN up. It has no addresses, and so none of the packets that come
+// bringUpTUN brings the TUN up. It has no addresses, and so none of the packets that come
 // with them.
-func (n *Net) raiseTUN() error {
+func (n *Datapath) bringUpTUN() error {
 	const modeNone = 1 // IN6_ADDR_GEN_MODE_NONE
 	err := n.nl.LinkSetIP6AddrGenMode(n.tun, modeNone)
 	if err := ignore(err, unix.EAFNOSUPPORT, unix.EOPNOTSUPP); err != nil {
@@ -311,7 +311,7 @@ func (n *Net) raiseTUN() error {
 		return fmt.Errorf("%s: length of its queue: %w", n.cfg.TUN, err)
 	}
 	if n.cfg.ID != "" {
-		if err := n.nl.LinkSetAlias(n.tun, DescribeRouter(n.cfg.ID)); err != nil {
+		if err := n.nl.LinkSetAlias(n.tun, TUNAlias(n.cfg.ID)); err != nil {
 			return fmt.Errorf("%s: alias: %w", n.cfg.TUN, err)
 		}
 	}
@@ -321,29 +321,29 @@ func (n *Net) raiseTUN() error {
 	return nil
 }
 
-// loadDatapath loads the programs, and tests what attaching them needs.
-func (n *Net) loadDatapath() (err error) {
+// loadPrograms loads the programs, and tests what attaching them needs.
+func (n *Datapath) loadPrograms() (err error) {
 	set := n.settings()
 	if n.cfg.Pin != "" {
-		n.unpinned = checkFolder(n.cfg.Pin)
+		n.pinErr = checkPinRoot(n.cfg.Pin)
 	}
-	if n.cfg.Pin != "" && n.unpinned == nil {
-		if set.earlier, err = findOwner(&n.cfg); err != nil {
+	if n.cfg.Pin != "" && n.pinErr == nil {
+		if set.pinDir, err = findPinDir(&n.cfg); err != nil {
 			return err
 		}
 	}
-	if n.datapath, err = openDatapath(set); err != nil {
+	if n.progs, err = openPrograms(set); err != nil {
 		return err
 	}
-	n.datapath.noTCX = n.cfg.noTCX
+	n.progs.noTCX = n.cfg.noTCX
 	first, last := n.cfg.NAT.Ports()
-	ports := &sessions{entries: n.datapath.objects.Sessions, first: first, last: last, seconds: n.beat.seconds}
-	n.flows = newFlowMap(n.datapath.flows, n.datapath.nat, ports, n.datapath.counters, n.beat.seconds)
-	if err := n.beat.open(n.datapath.objects.Routers); err != nil {
+	ports := &backendPorts{entries: n.progs.objects.Sessions, first: first, last: last, ticks: n.router.ticks}
+	n.flows = newOffload(n.progs.flows, n.progs.nat, ports, n.progs.counters, n.router.ticks)
+	if err := n.router.open(n.progs.objects.Routers); err != nil {
 		return err
 	}
-	if set.earlier != "" && !n.datapath.sharesNAT {
-		if err := checkRoom(set.earlier, n.cfg.MaxFlows); err != nil {
+	if set.pinDir != "" && !n.progs.sharesNAT {
+		if err := checkMaxFlows(set.pinDir, n.cfg.MaxFlows); err != nil {
 			return err
 		}
 	}
@@ -352,34 +352,34 @@ func (n *Net) loadDatapath() (err error) {
 		return err
 	}
 	// This also shows whether the kernel can attach programs, and in which way.
-	if err := n.datapath.attachToTUN(n.nl, n.tun); err != nil {
+	if err := n.progs.attachToTUN(n.nl, n.tun); err != nil {
 		return err
 	}
-	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.exitOnly && n.checkInterface(c.link) != nil })
+	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.egressOnly && n.checkInterface(c.link) != nil })
 	for _, c := range n.nics {
 		if err := n.checkInterface(c.link); err != nil {
 			return err
 		}
 	}
-	n.noteUnpinned(n.unpinned) // only now, since it is no matter if the programs cannot be used
+	n.setPinError(n.pinErr) // only now, since it is no matter if the programs cannot be used
 	return nil
 }
 
-// noteUnpinned records and logs the reason why Config.Pin cannot be used, if there is one.
-func (n *Net) noteUnpinned(reason error) {
-	n.unpinned = reason
+// setPinError records and logs the reason why Config.Pin cannot be used, if there is one.
+func (n *Datapath) setPinError(reason error) {
+	n.pinErr = reason
 	if reason != nil {
 		n.cfg.Log.Warn("bpf: pin cannot be used, so redirected connections end with this process", "err", reason)
 	}
 }
 
-// attachDatapath takes over what an earlier process has left, and attaches the programs.
-func (n *Net) attachDatapath() error {
+// attachPrograms takes over what an earlier process has left, and attaches the programs.
+func (n *Datapath) attachPrograms() error {
 	for _, step := range []func() error{
 		func() error { return n.setEndpoints(n.state.Services, n.state.Holds) },
-		n.adopt, n.adoptNote,
-		func() error { _, err := n.convertNAT(); return err },
-		n.syncPeers, n.captureOnAll, n.finishNAT, n.recordOlderConnections, n.datapath.pinMaps,
+		n.restorePinned, n.restoreNote,
+		func() error { _, err := n.migrateNAT(); return err },
+		n.syncPeers, n.attachToNICs, n.finishNATMigration, n.importConnections, n.progs.pinMaps,
 	} {
 		if err := step(); err != nil {
 			return err
@@ -388,28 +388,28 @@ func (n *Net) attachDatapath() error {
 	return nil
 }
 
-func (n *Net) captureOnAll() error {
+func (n *Datapath) attachToNICs() error {
 	var attached []string
 	for _, c := range n.nics {
-		if err := n.captureOn(c); err != nil {
+		if err := n.attachToNIC(c); err != nil {
 			return err
 		}
 		attached = append(attached, attachmentName(ebpf.AttachTCXEgress, c.link.Attrs().Index))
-		if !c.exitOnly {
+		if !c.egressOnly {
 			attached = append(attached, attachmentName(ebpf.AttachTCXIngress, c.link.Attrs().Index))
 		}
 	}
-	return n.datapath.detachOthers(n.nl, attached)
+	return n.progs.detachOthers(n.nl, attached)
 }
 
 // settings are the constants of the datapath's programs.
-func (n *Net) settings() settings {
+func (n *Datapath) settings() settings {
 	s := settings{
 		tun: n.tun.Attrs().Index, nic: n.nics[0].link.Attrs().Index,
-		synRate: n.cfg.SYNRate, node: n.cfg.Node, nat: n.cfg.NAT, maxFlows: n.cfg.MaxFlows, edit: n.cfg.edit,
+		synRate: n.cfg.SYNRate, node: n.cfg.Node, nat: n.cfg.NAT, maxFlows: n.cfg.MaxFlows, editSpec: n.cfg.editSpec,
 	}
 	if len(n.state.Keys) > 0 {
-		s.key = n.state.Keys[0].ID
+		s.keyID = n.state.Keys[0].ID
 	}
 	return s
 }
@@ -419,19 +419,19 @@ func (n *Net) settings() settings {
 // notice.
 const drainTime = 20 * time.Millisecond
 
-// stopDatapath first closes the path to the engine. Then it detaches and unloads the
+// stopPrograms first closes the path to the engine. Then it detaches and unloads the
 // programs, unless they stay pinned.
-func (n *Net) stopDatapath() error {
-	errs := []error{n.datapath.quiet()}
+func (n *Datapath) stopPrograms() error {
+	errs := []error{n.progs.disconnectEngine()}
 	time.Sleep(drainTime)
 	if n.attached && !n.cfg.KeepPinned {
-		errs = append(errs, n.leaveNoLitter())
+		errs = append(errs, n.removeUnneededState())
 	}
 	for _, c := range n.nics {
 		errs = append(errs, c.release())
 	}
 	n.flows.close()
-	errs = append(errs, n.datapath.close())
+	errs = append(errs, n.progs.close())
 	return errors.Join(errs...)
 }
 

@@ -22,7 +22,7 @@ import (
 )
 
 // eachFamily runs a test over IPv4 and IPv6, attached by TCX and by clsact.
-func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, client netip.Addr)) {
+func eachFamily(t *testing.T, test func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr)) {
 	t.Parallel()
 	type variant struct {
 		name   string
@@ -32,9 +32,9 @@ func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, cl
 	all := []variant{{"tcx/IPv4", false, 0}, {"tcx/IPv6", false, 1}, {"clsact/IPv4", true, 0}, {"clsact/IPv6", true, 1}}
 	for _, v := range skip.Variants(t, all...) {
 		t.Run(v.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: v.noTCX}, nil)
-			e.net.Heartbeat()
+			e.dp.Heartbeat()
 			test(t, w, e, addrs(w.a)[v.family], addrs(w.client)[v.family])
 		})
 	}
@@ -42,25 +42,25 @@ func eachFamily(t *testing.T, test func(t *testing.T, w *world, e *engine, a, cl
 
 // awaitStats waits until so is true of the program's counters, and returns them. Packets
 // from several senders may overtake each other, even from one host.
-func (e *engine) awaitStats(t *testing.T, what string, so func(datapath.Stats) bool) (stats datapath.Stats) {
+func (e *fakeEngine) awaitStats(t *testing.T, what string, so func(datapath.Stats) bool) (stats datapath.Stats) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		var err error
-		stats, err = e.net.Stats()
+		stats, err = e.dp.Stats()
 		return err == nil && so(stats)
 	}, limit, time.Millisecond, what)
 	return stats
 }
 
 func TestLocalConnectionStaysInKernel(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		c := dial(t, w.client, to)
 		echo(t, c, 1<<20)
 		finish(t, c)
-		e.onlySYN(t)
-		stats, err := e.net.Stats()
+		e.requireOnlySYN(t)
+		stats, err := e.dp.Stats()
 		require.NoError(t, err)
 		require.Positive(t, stats.CapturedSYN)
 		require.Zero(t, stats.CapturedOther)
@@ -71,7 +71,7 @@ func TestLocalConnectionStaysInKernel(t *testing.T) {
 // A firewall that accepts SYNs only from the network interface sees them come from there.
 // So does the reverse path filter, which is strict in all worlds.
 func TestSYNReturnsToItsInterface(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		require.NoError(t, w.a.SetSysctl("net.ipv4.ip_forward", "0"))
 		require.NoError(t, w.a.Do(func() error {
 			conn, err := nftables.New()
@@ -92,33 +92,33 @@ func TestSYNReturnsToItsInterface(t *testing.T) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		echo(t, dial(t, w.client, to), 1000)
-		e.onlySYN(t)
+		e.requireOnlySYN(t)
 	})
 }
 
 // As many connections as the engine has allowed in advance stay in the kernel. What it
 // allows for one service does not apply to another on the same port.
-func TestKeptConnections(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+func TestLocalQuota(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		other := services(w.a)[0]
 		other.Name, other.Addrs = "other", []netip.Addr{netip.MustParseAddr("192.0.2.77")}
-		require.NoError(t, e.net.setServices(append(services(w.a), other)))
+		require.NoError(t, e.dp.setServices(append(services(w.a), other)))
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
-		e.net.Offload().Counters("", "other").QuotaLimit.Store(100)
-		count := e.net.Offload().Counters("", services(w.a)[0].Name)
+		e.dp.Offload().Counters("", "other").QuotaLimit.Store(100)
+		count := e.dp.Offload().Counters("", services(w.a)[0].Name)
 		count.QuotaLimit.Store(2)
 		for range 3 {
 			require.Empty(t, e.take())
 			echo(t, dial(t, w.client, to), 1000)
 		}
-		e.onlySYN(t)
+		e.requireOnlySYN(t)
 		require.EqualValues(t, 2, count.QuotaUsed.Load())
 	})
 }
 
 func TestOwnConnectionIsNotCaptured(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		c := dial(t, w.a, to)
@@ -128,20 +128,20 @@ func TestOwnConnectionIsNotCaptured(t *testing.T) {
 }
 
 func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		c := dial(t, w.client, to)
 		echo(t, c, 1000)
-		e.onlySYN(t)
-		before, err := e.net.Stats()
+		e.requireOnlySYN(t)
+		before, err := e.dp.Stats()
 		require.NoError(t, err)
 		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{
 			SrcPort: layers.TCPPort(addrPort(c.LocalAddr()).Port()), DstPort: port, Seq: 12345, SYN: true, Window: 1000,
 		}))
 		e.awaitStats(t, "it met the socket", func(s datapath.Stats) bool { return s.Local > before.Local })
 		echo(t, c, 100_000)
-		after, err := e.net.Stats()
+		after, err := e.dp.Stats()
 		require.NoError(t, err)
 		require.Equal(t, before.CapturedSYN, after.CapturedSYN)
 		require.Empty(t, e.take())
@@ -149,19 +149,19 @@ func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
 }
 
 func TestSYNCookiesReachTheListener(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2")) // always
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		c := dial(t, w.client, to)
 		echo(t, c, 100_000)
 		finish(t, c)
-		e.onlySYN(t)
+		e.requireOnlySYN(t)
 	})
 }
 
 func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		ln, err := w.a.Listen("tcp", to.String())
 		require.NoError(t, err)
@@ -189,24 +189,24 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 }
 
 func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
 		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
 		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.Local == 1 })
 		echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1)
-		e.onlySYN(t)
+		e.requireOnlySYN(t)
 	})
 }
 
-func TestSilentEngineLeavesNewConnectionsToTheKernel(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+func TestStaleHeartbeatFailsOpen(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		for _, c := range []struct {
 			age  time.Duration
 			want []string
-		}{{-lead, []string{"S"}}, {600 * time.Millisecond, []string{}}, {-lead, []string{"S"}}, {time.Hour, []string{}}} {
-			e.net.setAge(c.age)
+		}{{-heartbeatLead, []string{"S"}}, {600 * time.Millisecond, []string{}}, {-heartbeatLead, []string{"S"}}, {time.Hour, []string{}}} {
+			e.dp.setAge(c.age)
 			conn := dial(t, w.client, to)
 			echo(t, conn, 1000)
 			require.Equal(t, c.want, slices.Compact(tcpFlags(t, e.take())), "last beat %v ago", c.age)
@@ -215,7 +215,7 @@ func TestSilentEngineLeavesNewConnectionsToTheKernel(t *testing.T) {
 }
 
 func TestDatagramsAndTheirFragments(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		for _, c := range []struct {
 			name          string
 			port          uint16
@@ -247,9 +247,9 @@ func TestDatagramsAndTheirFragments(t *testing.T) {
 // Fragments of a protocol that no service has, such as a tunnel's, may be many, and never
 // go to the engine.
 func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)[:1]}, nil)
-	e.net.Heartbeat()
+	e.dp.Heartbeat()
 	for i, a := range addrs(w.a) {
 		from, to := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(a, port)
 		data := dprtest.Options{ID: 7, Payload: make([]byte, 2000)}
@@ -274,7 +274,7 @@ func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 }
 
 func TestErrorsAreNotCaptured(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
 		c := dial(t, w.client, to)
@@ -300,14 +300,14 @@ func TestErrorsAreNotCaptured(t *testing.T) {
 			quote(port, addrPort(c.LocalAddr()).Port()), // a local connection
 			quote(port, 40000))                          // an unknown one
 		echo(t, dial(t, w.client, to), 1) // its SYN comes after them
-		e.onlySYN(t)
+		e.requireOnlySYN(t)
 	})
 }
 
 func TestSetServices(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
-	e.net.Heartbeat()
+	e.dp.Heartbeat()
 	serveEcho(t, w.a, ":80")
 	serveEcho(t, w.a, ":81")
 	captured := func(port uint16) bool {
@@ -317,17 +317,17 @@ func TestSetServices(t *testing.T) {
 	}
 	require.True(t, captured(80))
 	require.False(t, captured(81))
-	require.NoError(t, e.net.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
+	require.NoError(t, e.dp.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
 	require.False(t, captured(80))
 	require.True(t, captured(81))
-	err := e.net.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
+	err := e.dp.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
 	require.ErrorContains(t, err, "Services[0]: ports 82 to 81")
 	require.True(t, captured(81), "a refused set changes nothing")
 }
 
-// burst sends SYNs to a from unused ports of the client. It returns what the program
+// sendSYNBurst sends SYNs to a from unused ports of the client. It returns what the program
 // counted and how long they took.
-func burst(t *testing.T, w *world, e *engine, a, client netip.Addr, syns int) (datapath.Stats, time.Duration) {
+func sendSYNBurst(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr, syns int) (datapath.Stats, time.Duration) {
 	t.Helper()
 	var packets [][]byte
 	for i := range syns {
@@ -336,7 +336,7 @@ func burst(t *testing.T, w *world, e *engine, a, client netip.Addr, syns int) (d
 	}
 	c := dial(t, w.client, netip.AddrPortFrom(a, port))
 	echo(t, c, 1)
-	before, err := e.net.Stats()
+	before, err := e.dp.Stats()
 	require.NoError(t, err)
 	start := time.Now()
 	send(t, w.client, packets...)
@@ -350,17 +350,17 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 	const syns, rate = 300, 5 // a minute's worth
 	for i, family := range []string{"IPv4", "IPv6"} {
 		t.Run(family, func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
-			e.net.Heartbeat()
+			e.dp.Heartbeat()
 			a, client := addrs(w.a)[i], addrs(w.client)[i]
 			serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
-			got, took := burst(t, w, e, a, client, syns)
+			got, took := sendSYNBurst(t, w, e, a, client, syns)
 			require.Positive(t, got.LimitedSYN)
 			require.LessOrEqual(t, float64(got.CapturedSYN), 1+rate*(took+synBurst).Seconds())
 
 			// With no token left, clients connect, and other packets reach the engine.
-			bucket, empty := e.net.datapath.objects.SynBucket, datapathBucket{FullAt: 1 << 62}
+			bucket, empty := e.dp.progs.objects.SynBucket, datapathBucket{FullAt: 1 << 62}
 			require.NoError(t, bucket.Put(uint32(0), &empty))
 			for range 10 {
 				echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1000)
@@ -374,18 +374,18 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 }
 
 func TestNegativeSYNRateIsNoLimit(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: -1}, nil)
-	e.net.Heartbeat()
+	e.dp.Heartbeat()
 	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String())
-	got, _ := burst(t, w, e, w.a.Addr4(), w.client.Addr4(), 300)
+	got, _ := sendSYNBurst(t, w, e, w.a.Addr4(), w.client.Addr4(), 300)
 	require.Zero(t, got.LimitedSYN)
 	require.Equal(t, uint64(300), got.CapturedSYN)
 }
 
 // Only answers to this host's own probes go to the engine.
-func TestAnswersToProbes(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+func TestProbeReplies(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		answer := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
 			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Seq: 1, Ack: 1, SYN: true, ACK: true})
 		}

@@ -29,13 +29,13 @@ func TestDifferentialCaptures(t *testing.T) {
 	requireMixedTunnels(t)
 	paths, err := filepath.Glob(filepath.Join(dir, "*.pcap*"))
 	require.NoError(t, err)
-	s, seen := newSite(t, 0), tally{}
+	s, seen := newDiffHost(t, 0), coverage{}
 	for _, path := range paths {
 		packets := readCapture(t, path)
 		for i := range s.captureRoles(0) {
 			roles := [2]role{s.captureRoles(0)[i], s.captureRoles(1)[i]}
 			name := fmt.Sprint(filepath.Base(path), ", ", roles[0].name)
-			s.play(t, script{name: name, chosen: roles[0].chosen, packets: s.recast(packets, roles), fragile: true}, seen)
+			s.play(t, script{name: name, chosen: roles[0].chosen, packets: s.rewriteForRoles(packets, roles), restartOnDifference: true}, seen)
 		}
 	}
 	for _, family := range []string{"IPv4", "IPv6"} {
@@ -45,31 +45,31 @@ func TestDifferentialCaptures(t *testing.T) {
 	}
 }
 
-func (s *site) captureRoles(family int) []role {
+func (s *diffHost) captureRoles(family int) []role {
 	own := addrs(s.host)[family]
 	return []role{
-		{name: "entry host", frontend: own, chosen: back},
-		{name: "for a backend", frontend: own, chosen: plain},
-		{name: "serving by link", frontend: peerAddrs(linked)[family], server: own},
-		{name: "serving and back", frontend: peerAddrs(back)[family], server: own, via: back, wantsBack: true},
+		{name: "entry host", frontend: own, chosen: symmetricPeer},
+		{name: "for a backend", frontend: own, chosen: natBackend},
+		{name: "serving by link", frontend: peerAddrs(l2Peer)[family], server: own},
+		{name: "serving and back", frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true},
 	}
 }
 
-// recast returns captured packets as a host gets them in the roles for each family. The end of a flow with the
+// rewriteForRoles returns captured packets as a host gets them in the roles for each family. The end of a flow with the
 // lower port is its server. Packets that a test run cannot take are left out.
-func (s *site) recast(packets [][]byte, roles [2]role) (all [][]byte) {
+func (s *diffHost) rewriteForRoles(packets [][]byte, roles [2]role) (all [][]byte) {
 	servers := map[netip.Addr]bool{}
 	for _, b := range packets {
 		if !canRun(b) || len(b) > longestRun-100 {
 			continue
 		}
 		family := map[bool]int{true: 1}[b[0]>>4 == 6]
-		r, client := roles[family], s.see(family).client.Addr()
+		r, client := roles[family], s.addrsOf(family).client.Addr()
 		e, hasPorts := endsOf(b)
 		src, dst := addrsIn(b)
 		isReply := hasPorts && e.from.Port() < e.to.Port() || !hasPorts && servers[src]
 		if isReply {
-			e = e.turned()
+			e = e.reversed()
 		}
 		servers[e.to.Addr()] = true
 		frontend := netip.AddrPortFrom(r.frontend, map[bool]uint16{false: port, true: 1000}[e.proto == uint8(dpr.UDP)])
@@ -84,7 +84,7 @@ func (s *site) recast(packets [][]byte, roles [2]role) (all [][]byte) {
 			at := [2]int{16, 24}[family]
 			all = append(all, s.request(r, slices.Concat(b[:at], r.frontend.AsSlice(), b[at+dst.BitLen()/8:])))
 		case isReply:
-			all = append(all, s.reply(r, e.turned(), withEnds(b, e.turned())))
+			all = append(all, s.reply(r, e.reversed(), withEnds(b, e.reversed())))
 		default:
 			all = append(all, s.request(r, withEnds(b, e)))
 		}

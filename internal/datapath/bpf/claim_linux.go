@@ -19,16 +19,16 @@ const TUNName = "carom0"
 // aliasPrefix begins the alias of a router's TUN, which says whose it is.
 const aliasPrefix = "carom router "
 
-// DescribeRouter returns the alias for this process's TUN, by which [RefuseRunning] finds it once it is up.
-func DescribeRouter(id string) string {
+// TUNAlias returns the alias for this process's TUN, by which [CheckNoRouter] finds it once it is up.
+func TUNAlias(id string) string {
 	const longest = 255 // IFALIASZ
 	alias := fmt.Sprintf("%s%q, process %d, %s", aliasPrefix, id, os.Getpid(), filepath.Base(os.Args[0]))
 	return alias[:min(len(alias), longest)]
 }
 
-// RefuseRunning returns [ErrRouterRunning] and names the router that runs in the calling thread's network
+// CheckNoRouter returns [ErrRouterRunning] and names the router that runs in the calling thread's network
 // namespace, or nil if there is none. It needs no privileges.
-func RefuseRunning() error {
+func CheckNoRouter() error {
 	tun, err := netlink.LinkByName(TUNName)
 	if errors.As(err, new(netlink.LinkNotFoundError)) {
 		return nil

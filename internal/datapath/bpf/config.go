@@ -22,11 +22,11 @@ type Config struct {
 	// it up once its settings are in place, and Close takes it down again. Nothing else may
 	// use it.
 	TUN string
-	// ID names the router in the TUN's alias, by which [RefuseRunning] finds it.
+	// ID names the router in the TUN's alias, by which [CheckNoRouter] finds it.
 	ID string
-	// Device writes to the TUN, for [Net.SendProbe].
+	// Device writes to the TUN, for [Datapath.SendProbe].
 	Device dpr.Writer
-	// Services are the endpoints whose packets go to the engine until the first [Net.Apply].
+	// Services are the endpoints whose packets go to the engine until the first [Datapath.Apply].
 	//
 	// Their Addrs are those that clients dial on this host. They may include addresses of a
 	// missing peer (see dpr.Peer.Addrs) for which this host answers; the caller must direct
@@ -51,7 +51,7 @@ type Config struct {
 	MaxFlows int
 	// Pin is a folder in a BPF file system, such as [DefaultPin]. With it, redirected connections
 	// outlive this process: the kernel keeps forwarding and translating them, and the next
-	// [Net.Attach] takes them over. [Remove] ends that. If no connection needs what is pinned, Close
+	// [Datapath.Attach] takes them over. [Remove] ends that. If no connection needs what is pinned, Close
 	// removes it. Routers of several network namespaces may share the folder. Attach removes what a
 	// router of another address or cluster has left for this namespace, but nothing of other programs.
 	// Without Pin, everything ends with the process.
@@ -64,17 +64,17 @@ type Config struct {
 	// Log gets messages about repairs. The default is slog.Default.
 	Log *slog.Logger
 
-	noTCX bool                       // for tests: attach as on a kernel before 6.6
-	edit  func(*ebpf.CollectionSpec) // for tests: changes programs and maps before they are loaded
+	noTCX    bool                       // for tests: attach as on a kernel before 6.6
+	editSpec func(*ebpf.CollectionSpec) // for tests: changes programs and maps before they are loaded
 }
 
 // DefaultPin is in the BPF file system of most Linux distributions.
 const DefaultPin = "/sys/fs/bpf/carom"
 
-// translated is the datapath's way to dpr.Peer.Servers.
-const translated = uint32(dpr.TunnelSymmetric) + 1
+// modeNAT is the datapath's way to dpr.Peer.Servers.
+const modeNAT = uint32(dpr.TunnelSymmetric) + 1
 
-func dialable(a netip.Addr) bool {
+func isValidFrontend(a netip.Addr) bool {
 	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == ""
 }
 
@@ -83,10 +83,10 @@ func dialable(a netip.Addr) bool {
 // no Ethernet headers.
 var ErrUnavailable = errors.New("bpf: the BPF datapath is unavailable")
 
-// unavailable marks an error as ErrUnavailable, and keeps its text.
-type unavailable struct{ error }
+// unavailableError marks an error as ErrUnavailable, and keeps its text.
+type unavailableError struct{ error }
 
-func (u unavailable) Unwrap() []error { return []error{u.error, ErrUnavailable} }
+func (u unavailableError) Unwrap() []error { return []error{u.error, ErrUnavailable} }
 
 const (
 	maxMaxFlows = 1 << 26       // a gigabyte before the first one
@@ -158,7 +158,7 @@ func validateService(s dpr.Service) error {
 		return fmt.Errorf("port %d: Addrs is empty", s.Port)
 	}
 	for _, a := range s.Addrs {
-		if !dialable(a) {
+		if !isValidFrontend(a) {
 			return fmt.Errorf("port %d: address %v is not one that a client could dial", s.Port, a)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 // loaded after the start, so it is recorded and no sweep removes it.
 func TestConnectionsOfContainers(t *testing.T) {
 	r := newRig(t)
-	r.config.edit, r.config.MaxFlows = nil, fewFlows // a program removes entries
+	r.config.editSpec, r.config.MaxFlows = nil, fewFlows // a program removes entries
 	r.start()
 	container, err := r.lab.AddContainer(r.host, "container", lab.PublishedPort{Network: "tcp", Port: 8000, To: 8080})
 	require.NoError(t, err)
@@ -28,10 +28,10 @@ func TestConnectionsOfContainers(t *testing.T) {
 	require.NoError(t, r.setServices([]dpr.Service{{Name: "app", Proto: dpr.TCP, Port: 8000, Addrs: addrs(r.host)}}))
 	require.EqualValues(t, 1, r.Sockets("app").Live.Load())
 	sweepMuchLater := func() (entries int32) {
-		now := r.beat.seconds()
-		_, sweepErr := r.sweep(r.datapath.nat, now, now, now+3600)
+		now := r.router.ticks()
+		_, sweepErr := r.sweep(r.progs.nat, now, now, now+3600)
 		require.NoError(t, sweepErr)
-		return r.datapath.nat.size()
+		return r.progs.nat.size()
 	}
 	require.EqualValues(t, 1, sweepMuchLater())
 

@@ -12,14 +12,14 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A counterMemory is the memory of the datapath's counters. There is one for each pair of a
+// A counterArray is the memory of the datapath's counters. There is one for each pair of a
 // host and a service. The datapath counts the ends of flows as it sees them, so a policy
 // can read the counts without a system call.
-type counterMemory struct {
+type counterArray struct {
 	cells []tracking.Counters
 
 	mu      sync.RWMutex
-	numbers map[hostService]uint32
+	indexes map[hostService]uint32
 	names   []hostService // by number
 }
 
@@ -29,20 +29,20 @@ type hostService struct{ host, service string }
 // maxCounters is MAX_COUNTERS of maps.h. Pairs beyond it share counter 0.
 const maxCounters = 16384
 
-func mapCounters(m *ebpf.Map) (*counterMemory, error) {
+func mapCounters(m *ebpf.Map) (*counterArray, error) {
 	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(tracking.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("map the counters: %w", os.NewSyscallError("mmap", err))
 	}
-	return &counterMemory{
+	return &counterArray{
 		cells:   unsafe.Slice((*tracking.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
-		numbers: map[hostService]uint32{}, names: make([]hostService, 1),
+		indexes: map[hostService]uint32{}, names: make([]hostService, 1),
 	}, nil
 }
 
 // release gives the memory back to the kernel. Pointers to counters stay valid, since
 // memory of the process replaces it.
-func (m *counterMemory) release() error {
+func (m *counterArray) release() error {
 	type cell struct{ live, open int32 }
 	last := make([]cell, len(m.names))
 	for i := range last {
@@ -64,30 +64,30 @@ func makePrivate(at unsafe.Pointer, size uintptr) error {
 	return os.NewSyscallError("mmap", err)
 }
 
-// number returns the number of a pair's counter. It stays the same for the memory's life.
-func (m *counterMemory) number(host, service string) uint32 {
+// index returns the number of a pair's counter. It stays the same for the memory's life.
+func (m *counterArray) index(host, service string) uint32 {
 	key := hostService{host, service}
 	m.mu.RLock()
-	n, known := m.numbers[key]
+	n, known := m.indexes[key]
 	m.mu.RUnlock()
 	if known {
 		return n
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if n, known = m.numbers[key]; known || len(m.names) == maxCounters {
+	if n, known = m.indexes[key]; known || len(m.names) == maxCounters {
 		return n
 	}
 	n = uint32(len(m.names))
-	m.numbers[key], m.names = n, append(m.names, key)
+	m.indexes[key], m.names = n, append(m.names, key)
 	return n
 }
 
 // service returns the name of the service that a counter counts.
-func (m *counterMemory) service(number uint32) string { return m.name(number).service }
+func (m *counterArray) service(number uint32) string { return m.name(number).service }
 
 // name returns what a counter counts.
-func (m *counterMemory) name(number uint32) hostService {
+func (m *counterArray) name(number uint32) hostService {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if int(number) >= len(m.names) {
@@ -96,13 +96,13 @@ func (m *counterMemory) name(number uint32) hostService {
 	return m.names[number]
 }
 
-func (m *counterMemory) at(number uint32) *tracking.Counters { return &m.cells[number%maxCounters] }
+func (m *counterArray) at(number uint32) *tracking.Counters { return &m.cells[number%maxCounters] }
 
-// begin counts a flow that is added to the map, forget one that is removed.
-func (m *counterMemory) begin(f *datapathFlow)  { m.count(f, 1) }
-func (m *counterMemory) forget(f *datapathFlow) { m.count(f, -1) }
+// addFlow counts a flow that is added to the map, forget one that is removed.
+func (m *counterArray) addFlow(f *datapathFlow)    { m.count(f, 1) }
+func (m *counterArray) removeFlow(f *datapathFlow) { m.count(f, -1) }
 
-func (m *counterMemory) count(f *datapathFlow, change int32) {
+func (m *counterArray) count(f *datapathFlow, change int32) {
 	c := m.at(f.Counter)
 	c.Open.Add(change)
 	if f.State <= flowOpen {

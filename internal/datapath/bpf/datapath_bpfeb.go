@@ -272,7 +272,7 @@ const (
 	datapathVarTunnelPort    = "tunnel_port"
 )
 
-// loadDatapath returns the embedded CollectionSpec for datapath.
+// loadPrograms returns the embedded CollectionSpec for datapath.
 func loadDatapath() (*ebpf.CollectionSpec, error) {
 	reader := bytes.NewReader(_DatapathBytes)
 	spec, err := ebpf.LoadCollectionSpecFromReader(reader)

@@ -30,7 +30,7 @@ import (
 // The programs are the loaded object of src/datapath.c, with its maps and attachments.
 type programs struct {
 	objects   datapathObjects
-	counters  *counterMemory
+	counters  *counterArray
 	flows     *flowTable
 	nat       *natTable
 	sharesNAT bool           // the NAT table is that of an earlier process
@@ -40,15 +40,15 @@ type programs struct {
 
 	// The contents of the maps with the same names.
 	services map[datapathEndpoint]datapathService
-	cast
+	peerMaps
 
 	// See datapath.State.
 	servable []string
 	shared   map[netip.Addr]int
 
-	// arrival returns the index of the interface by which the clients of one of this host's addresses arrive,
+	// ingressOf returns the index of the interface by which the clients of one of this host's addresses arrive,
 	// and whether that interface has the address.
-	arrival func(netip.Addr) (index int, has bool)
+	ingressOf func(netip.Addr) (index int, has bool)
 }
 
 // settings are constants of the programs.
@@ -56,15 +56,15 @@ type settings struct {
 	tun, nic int            // indexes of interfaces
 	synRate  int            // the most SYNs a second to the TUN; no limit if negative
 	node     netip.AddrPort // this host's end of the tunnels
-	key      uint8          // the number of the tunnels' key
+	keyID    uint8          // the number of the tunnels' key
 	nat      dpr.NAT
 	maxFlows int
-	earlier  string // the folder of an earlier process, if there may be one
-	edit     func(*ebpf.CollectionSpec)
+	pinDir   string // the folder of an earlier process, if there may be one
+	editSpec func(*ebpf.CollectionSpec)
 }
 
-// openDatapath loads the programs.
-func openDatapath(set settings) (*programs, error) {
+// openPrograms loads the programs.
+func openPrograms(set settings) (*programs, error) {
 	// Before Linux 5.11 maps count as locked memory. If the limit cannot be raised,
 	// creating the maps fails. On later kernels it does not matter.
 	_ = rlimit.RemoveMemlock()
@@ -75,17 +75,17 @@ func openDatapath(set settings) (*programs, error) {
 	if err != nil {
 		return nil, fmt.Errorf("datapath: %w", err)
 	}
-	shared := openSharedMaps(set.earlier, spec)
+	shared := openSharedMaps(set.pinDir, spec)
 	defer closeAll(shared)
 	d := &programs{
-		services: map[datapathEndpoint]datapathService{}, cast: newCast(), sharesNAT: len(shared) > 0,
-		arrival: func(netip.Addr) (int, bool) { return set.nic, false },
+		services: map[datapathEndpoint]datapathService{}, peerMaps: newPeerMaps(), sharesNAT: len(shared) > 0,
+		ingressOf: func(netip.Addr) (int, bool) { return set.nic, false },
 	}
 	err = spec.LoadAndAssign(&d.objects, &ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: shared})
 	if err != nil {
 		return nil, explainLoadError(err)
 	}
-	if err := d.open(); err != nil {
+	if err := d.connect(); err != nil {
 		return nil, errors.Join(err, d.objects.Close())
 	}
 	return d, nil
@@ -108,13 +108,13 @@ func explainLoadError(err error) error {
 	case errors.As(err, &refusal) && len(refusal.Log) > 0:
 		// The verifier's usual error is "permission denied", which would mislead both people and errors.Is.
 		reason := strings.Replace(err.Error(), refusal.Cause.Error()+": ", "", 1)
-		return unavailable{fmt.Errorf("the verifier of %s refuses the datapath (%s): %s", kernel, reason, remedy)}
+		return unavailableError{fmt.Errorf("the verifier of %s refuses the datapath (%s): %s", kernel, reason, remedy)}
 	case errors.Is(err, os.ErrPermission):
 		// The library's text blames a limit that has not been there since Linux 5.11.
-		return unavailable{fmt.Errorf("%s lets this process load no BPF programs (%w): run it with CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, "+
+		return unavailableError{fmt.Errorf("%s lets this process load no BPF programs (%w): run it with CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, "+
 			"outside of user namespaces, let seccomp and security modules allow bpf(2), and before Linux 5.11 lift the limit on locked memory", kernel, os.ErrPermission)}
 	}
-	return unavailable{fmt.Errorf("%s cannot load the datapath (%w): %s", kernel, err, remedy)}
+	return unavailableError{fmt.Errorf("%s cannot load the datapath (%w): %s", kernel, err, remedy)}
 }
 
 // apply writes the settings into the programs.
@@ -125,11 +125,11 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 	spec.Maps[datapathMapNatEntries].MaxEntries = uint32(s.maxFlows)
 	spec.Maps[datapathMapNatInner].MaxEntries = uint32(s.maxFlows)
 	const processors = 512 // that may add to a queue at the same time
-	limits := divideTable(s.maxFlows)
+	limits := natLimitsFor(s.maxFlows)
 	spec.Maps[datapathMapNatCheap].MaxEntries = uint32(limits.queued + processors)
 	spec.Maps[datapathMapNatDear].MaxEntries = uint32(limits.queued + processors)
-	if s.edit != nil {
-		s.edit(spec)
+	if s.editSpec != nil {
+		s.editSpec(spec)
 	}
 	first, last := s.nat.Ports()
 	set := map[string]any{
@@ -141,14 +141,14 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 		datapathVarProbePorts:    uint16(probeport.Count),
 		datapathVarProbeWindow:   uint16(probeport.Window),
 		datapathVarTunnelPort:    s.node.Port(),
-		datapathVarKeyId:         s.key,
+		datapathVarKeyId:         s.keyID,
 		datapathVarMaxQueued:     limits.queued,
-		datapathVarMaxForeign:    limits.foreign,
+		datapathVarMaxForeign:    limits.redirected,
 		datapathVarMaxDirect:     limits.direct,
 		datapathVarMaxAssuredUdp: limits.assuredUDP,
 	}
 	if s.node.IsValid() {
-		set[datapathVarNode] = wordsOf(s.node.Addr())
+		set[datapathVarNode] = encodeAddr(s.node.Addr())
 	}
 	if s.synRate >= 0 {
 		set[datapathVarSynInterval] = uint64(time.Second) / uint64(s.synRate)
@@ -162,8 +162,8 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 	return nil
 }
 
-// open maps the counters and opens the path to the engine, which ends with this process.
-func (d *programs) open() (err error) {
+// connect maps the counters and opens the path to the engine, which ends with this process.
+func (d *programs) connect() (err error) {
 	if err := d.objects.Engine.Put(uint32(0), d.objects.IntoTun); err != nil {
 		return fmt.Errorf("datapath: way to the engine: %w", err)
 	}
@@ -179,8 +179,8 @@ func (d *programs) open() (err error) {
 	return nil
 }
 
-// quiet closes the path to the engine.
-func (d *programs) quiet() error {
+// disconnectEngine closes the path to the engine.
+func (d *programs) disconnectEngine() error {
 	return ignore(d.objects.Engine.Delete(uint32(0)), ebpf.ErrKeyNotExist)
 }
 
@@ -193,7 +193,7 @@ func (d *programs) setServices(services []dpr.Service, holds map[datapathAddr]ui
 	}
 	here := map[datapathEndpoint]datapathService{}
 	for e, name := range want {
-		s := datapathService{Until: holds[wordsOf(e.addr)], Counter: d.counters.number("", name), Load: d.nat.loadOf(name)}
+		s := datapathService{Until: holds[encodeAddr(e.addr)], Counter: d.counters.index("", name), Load: d.nat.loadIndex(name)}
 		s.SharedMtu = uint32(d.shared[e.addr.Unmap()])
 		if slices.Contains(d.servable, name) {
 			s.Servable = 1
@@ -221,10 +221,10 @@ func (d *programs) putServices(want map[datapathEndpoint]datapathService) error 
 // describeAddr returns the fields of a service that follow from its address. The clients of a peer's address
 // arrive like those of its counterpart.
 func (d *programs) describeAddr(a datapathAddr) (s datapathService) {
-	if _, peers := find(d.peerAddrs, a.addr()); peers {
+	if _, peers := findByAddr(d.peerFrontends, a.addr()); peers {
 		s.TakenOver, a = 1, d.counterparts[datapathCounterpartKey{Frontend: a}].Own
 	}
-	index, has := d.arrival(a.addr())
+	index, has := d.ingressOf(a.addr())
 	s.Ifindex = uint32(index)
 	if has {
 		s.OnlyThere = 1
@@ -236,7 +236,7 @@ func (d *programs) describeAddr(a datapathAddr) (s datapathService) {
 func (d *programs) serviceAt(inner *datapathFlowKey) (s datapathService, ok bool) {
 	e := datapathEndpoint{Addr: inner.Dialled, Port: inner.Port, Protocol: inner.Protocol}
 	if s, ok = d.services[e]; !ok {
-		e.Addr = wordsOf(subnet.Of(e.Addr.addr()))
+		e.Addr = encodeAddr(subnet.Of(e.Addr.addr()))
 		s, ok = d.services[e]
 	}
 	return s, ok
@@ -263,8 +263,8 @@ func reconcile[K, V comparable](m *ebpf.Map, have, want map[K]V) error {
 	return nil
 }
 
-// isDialled reports whether this host has a service at the address.
-func (d *programs) isDialled(a datapathAddr) bool {
+// hasFrontend reports whether this host has a service at the address.
+func (d *programs) hasFrontend(a datapathAddr) bool {
 	_, tcp := d.services[datapathEndpoint{Addr: a, Protocol: protocolTCP, Fragment: 1}]
 	_, udp := d.services[datapathEndpoint{Addr: a, Protocol: protocolUDP, Fragment: 1}]
 	return tcp || udp
@@ -272,7 +272,7 @@ func (d *programs) isDialled(a datapathAddr) bool {
 
 // key converts an endpoint to a key of the datapath.
 func (e endpoint) key() datapathEndpoint {
-	k := datapathEndpoint{Addr: wordsOf(e.addr), Port: netOrder(e.port), Protocol: e.protocol}
+	k := datapathEndpoint{Addr: encodeAddr(e.addr), Port: htons(e.port), Protocol: e.protocol}
 	if e.fragment {
 		k.Fragment = 1
 	}
@@ -301,8 +301,8 @@ func (d *programs) stats() (s datapath.Stats, err error) {
 
 // attachTo attaches the programs for packets that a network interface receives and sends, or only
 // for the latter.
-func (d *programs) attachTo(nl *netlink.Handle, nic netlink.Link, exitOnly bool) (detach func() error, err error) {
-	if exitOnly {
+func (d *programs) attachTo(nl *netlink.Handle, nic netlink.Link, egressOnly bool) (detach func() error, err error) {
+	if egressOnly {
 		return d.attach(nl, nic, d.objects.Egress, ebpf.AttachTCXEgress)
 	}
 	in, err := d.attach(nl, nic, d.objects.Ingress, ebpf.AttachTCXIngress)
@@ -320,7 +320,7 @@ func (d *programs) attachTo(nl *netlink.Handle, nic netlink.Link, exitOnly bool)
 // ends the chain.
 func (d *programs) attach(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType) (detach func() error, err error) {
 	name := attachmentName(at, nic.Attrs().Index)
-	detach, err = d.pins.link(name, p, func() (link.Link, error) {
+	detach, err = d.pins.attachLink(name, p, func() (link.Link, error) {
 		if d.noTCX {
 			return nil, ebpf.ErrNotSupported
 		}
@@ -361,7 +361,7 @@ func (d *programs) attachToTUN(nl *netlink.Handle, tun netlink.Link) error {
 	case err == nil:
 		d.detach = append(d.detach, detach)
 	case ignore(err, unix.ENOENT, unix.EOPNOTSUPP) == nil: // the kernel lacks the qdisc or the classifier
-		return unavailable{err}
+		return unavailableError{err}
 	}
 	return err
 }

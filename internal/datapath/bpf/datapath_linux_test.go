@@ -36,23 +36,23 @@ func TestSettings(t *testing.T) {
 }
 
 func TestHoldsOfServices(t *testing.T) {
-	r := newRig(t).start(member(linked))
-	own, adopted := r.host.Addr4(), peerAddrs(linked)[:1]
+	r := newRig(t).start(testPeer(l2Peer))
+	own, adopted := r.host.Addr4(), peerAddrs(l2Peer)[:1]
 	web := func(a netip.Addr) datapathService {
-		return lookUp[datapathService](t, r.datapath.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
+		return lookUp[datapathService](t, r.progs.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
 	}
-	require.NoError(t, r.setServices(at(r.host, adopted)))
+	require.NoError(t, r.setServices(servicesAt(r.host, adopted)))
 	require.Zero(t, web(adopted[0]).Until)
 	require.NoError(t, r.holdFor(adopted, time.Hour))
-	require.Greater(t, web(adopted[0]).Until, r.beat.seconds())
+	require.Greater(t, web(adopted[0]).Until, r.router.ticks())
 	require.NoError(t, r.holdFor(nil, 0))
 	require.Zero(t, web(adopted[0]).Until+web(own).Until)
-	require.Greater(t, r.beat.shared.Held, r.beat.seconds())
+	require.Greater(t, r.router.shared.Held, r.router.ticks())
 
 	client := r.flow(0, 0).Client
 	for i, protocol := range []uint16{heldTCP, protocolTCP} {
-		require.NoError(t, r.datapath.objects.Arrivals.Put(&datapathArrivalKey{Client: wordsOf(client.Addr()), Port: uint16(i), Protocol: protocol},
-			&datapathArrival{Frontend: wordsOf(adopted[0]), Port: netOrder(port)}))
+		require.NoError(t, r.progs.objects.Arrivals.Put(&datapathArrivalKey{Client: encodeAddr(client.Addr()), Port: uint16(i), Protocol: protocol},
+			&datapathArrival{Frontend: encodeAddr(adopted[0]), Port: htons(port)}))
 	}
 	require.Empty(t, r.TakeHeldFlows(addrs(r.host)))
 	require.Equal(t, [][2]netip.AddrPort{{client, netip.AddrPortFrom(adopted[0], port)}}, r.TakeHeldFlows(adopted))
@@ -60,11 +60,11 @@ func TestHoldsOfServices(t *testing.T) {
 }
 
 func TestSharedMemoryIsReleased(t *testing.T) {
-	r := newRigAlone(t)
+	r := newSerialRig(t)
 	n, err := open(r.host, r.config)
 	require.NoError(t, err)
 	require.NoError(t, n.Close())
-	mapped := regexp.MustCompile(fmt.Sprintf(`(%#p|%#p|%#p|%#p)-.*bpf-map`, n.beat.shared, n.datapath.flows.filter, n.datapath.counters.cells, n.datapath.nat.summary))
+	mapped := regexp.MustCompile(fmt.Sprintf(`(%#p|%#p|%#p|%#p)-.*bpf-map`, n.router.shared, n.progs.flows.filter, n.progs.counters.cells, n.progs.nat.summary))
 	require.Eventually(t, func() bool {
 		runtime.GC()
 		list, err := os.ReadFile("/proc/self/maps")
@@ -74,11 +74,11 @@ func TestSharedMemoryIsReleased(t *testing.T) {
 
 func TestStatsAndClock(t *testing.T) {
 	r := newRig(t).start()
-	for i := range uint32(len(names)) {
+	for i := range uint32(len(statNames)) {
 		perCPU := make([]uint64, ebpf.MustPossibleCPU())
 		perCPU[0] = uint64(i)
 		perCPU[len(perCPU)-1]++
-		require.NoError(t, r.datapath.objects.Outcomes.Put(i, perCPU))
+		require.NoError(t, r.progs.objects.Outcomes.Put(i, perCPU))
 	}
 	got, err := r.Stats()
 	require.NoError(t, err)
@@ -91,6 +91,6 @@ func TestStatsAndClock(t *testing.T) {
 	r.Heartbeat()
 	now, err := monotonic()
 	require.NoError(t, err)
-	require.IsNonDecreasing(t, []uint64{r.beat.origin, r.beat.shared.Heartbeat, now})
-	require.Equal(t, datapathRouter{Heartbeat: r.beat.shared.Heartbeat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.datapath.objects.Routers, new(uint32)))
+	require.IsNonDecreasing(t, []uint64{r.router.origin, r.router.shared.Heartbeat, now})
+	require.Equal(t, datapathRouter{Heartbeat: r.router.shared.Heartbeat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.progs.objects.Routers, new(uint32)))
 }

@@ -53,7 +53,7 @@ var differences = []difference{
 		"The engine may quote a partial checksum. With BPF an error about a reply quotes the translated one, and is translated back " +
 			"except for that checksum. Nobody may verify it (RFC 5508, REQ-3).",
 		func(x *trial) bool {
-			if x.hdr.IsICMPError() || !(x.leaves(x.in) && x.bothTo(toStack) || x.script.partial && x.bothTo(toNetwork)) {
+			if x.hdr.IsICMPError() || !(x.isOutbound(x.in) && x.bothTo(toStack) || x.script.partial && x.bothTo(toNetwork)) {
 				return false
 			}
 			var a, b header.Packet
@@ -62,7 +62,7 @@ var differences = []difference{
 			a.Parse(x.engine[0].b)
 			b.Parse(x.bpf[0].b)
 			b.FragID = a.FragID // it counts the errors
-			mtu := func(h *header.Packet, s sending) uint32 { return be.Uint32(s.b[h.L4+4:]) }
+			mtu := func(h *header.Packet, s output) uint32 { return be.Uint32(s.b[h.L4+4:]) }
 			return a.IsICMPError() && a == b && e == f && mtu(&a, x.engine[0]) == mtu(&b, x.bpf[0])
 		},
 	},
@@ -121,8 +121,8 @@ var differences = []difference{
 		"the way back",
 		"The programs learn from a peer's new flows whether it wants replies back. The engine learns from others, too, since it forgets that in a restart.",
 		func(x *trial) bool {
-			goesBack := func(sent []sending) bool { return len(sent) > 0 && sent[0].to != toNetwork }
-			return x.leaves(x.in) && goesBack(x.engine) != goesBack(x.bpf) && x.wayHasChanged()
+			goesBack := func(sent []output) bool { return len(sent) > 0 && sent[0].to != toNetwork }
+			return x.isOutbound(x.in) && goesBack(x.engine) != goesBack(x.bpf) && x.replyModeChanged()
 		},
 	},
 	{
@@ -145,7 +145,7 @@ var differences = []difference{
 				var h header.Packet
 				const window = 1 << 16
 				return h.Parse(b) == header.OK && h.TCPFlags&header.SYN != 0 && h.Source() == x.hdr.Source() && h.Destination() == x.hdr.Destination() &&
-					(x.hdr.Seq-h.Seq-1 >= window || x.script.chosen == plain)
+					(x.hdr.Seq-h.Seq-1 >= window || x.script.chosen == natBackend)
 			})
 			return isOpening && x.script.chosen != 0 && len(x.engine) > 0 && x.engine[0].to != toStack && len(x.bpf) == 1 && x.bpf[0].to == toStack
 		},
@@ -211,17 +211,17 @@ func (x *trial) differInEnds() bool {
 }
 
 // bothTo reports whether each host has sent one packet, to a place.
-func (x *trial) bothTo(p place) bool {
+func (x *trial) bothTo(p destination) bool {
 	return len(x.engine) == 1 && len(x.bpf) == 1 && x.engine[0].to == p && x.bpf[0].to == p
 }
 
 // unchanged reports whether a host has let the packet go where it would have gone without carom, with or without padding.
-func (x *trial) unchanged(sent []sending) bool {
-	return len(sent) == 1 && sent[0].to == map[bool]place{false: toStack, true: toNetwork}[x.leaves(x.in)] && bytes.HasPrefix(x.packet, sent[0].b)
+func (x *trial) unchanged(sent []output) bool {
+	return len(sent) == 1 && sent[0].to == map[bool]destination{false: toStack, true: toNetwork}[x.isOutbound(x.in)] && bytes.HasPrefix(x.packet, sent[0].b)
 }
 
 // ignored reports whether a host has taken the packet for none of its business.
-func (x *trial) ignored(sent []sending) bool {
+func (x *trial) ignored(sent []output) bool {
 	return x.unchanged(sent) || x.fromTunnel() && len(sent) == 0
 }
 
@@ -247,9 +247,9 @@ func (x *trial) isTooDeep() bool {
 // skippedChains matches the numbers of headers: hop-by-hop options are 0, a fragment is 44, destination options are 60.
 var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 
-// wayHasChanged reports whether a peer has asked for another way back than before, and not only in a SYN.
-func (x *trial) wayHasChanged() bool {
-	for _, p := range x.peers[:back] {
+// replyModeChanged reports whether a peer has asked for another way back than before, and not only in a SYN.
+func (x *trial) replyModeChanged() bool {
+	for _, p := range x.peers[:symmetricPeer] {
 		wantsBack, ways := p.Mode == dpr.TunnelSymmetric, map[bool]bool{}
 		for _, b := range x.before {
 			var h header.Packet

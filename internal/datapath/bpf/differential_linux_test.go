@@ -26,7 +26,7 @@ func TestDifferential(t *testing.T) {
 	requireMixedTunnels(t)
 	for _, outer := range skip.Variants(t, 0, 1) {
 		t.Run([]string{"tunnels over IPv4", "tunnels over IPv6"}[outer], func(t *testing.T) {
-			s, seen := newSite(t, outer), tally{}
+			s, seen := newDiffHost(t, outer), coverage{}
 			for _, script := range slices.Concat(s.scripts(0), s.scripts(1)) {
 				s.play(t, script, seen)
 			}
@@ -50,7 +50,7 @@ func TestDifferential(t *testing.T) {
 // have begun. Then those flows must go on in the same way.
 func FuzzDifferential(f *testing.F) {
 	requireMixedTunnels(f)
-	sites := []*site{newSite(f, 0), newSite(f, 1)}
+	sites := []*diffHost{newDiffHost(f, 0), newDiffHost(f, 1)}
 	n := 0
 	for outer, s := range sites {
 		for _, script := range slices.Concat(s.scripts(0), s.scripts(1)) {
@@ -63,21 +63,21 @@ func FuzzDifferential(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte, chosen uint8, outer bool) {
 		if s := sites[map[bool]int{true: 1}[outer]]; canRun(b) && !s.isCongested(b) {
-			s.fuzz(t, b, chosen, tally{})
+			s.fuzz(t, b, chosen, coverage{})
 		}
 	})
 }
 
-func (s *site) fuzz(t *testing.T, b []byte, chosen uint8, seen tally) {
+func (s *diffHost) fuzz(t *testing.T, b []byte, chosen uint8, seen coverage) {
 	t.Helper()
-	c := script{name: "fuzz", chosen: dpr.PeerID(chosen) % (plain + 1), partial: chosen >= 128, fragile: true}
+	c := script{name: "fuzz", chosen: dpr.PeerID(chosen) % (natBackend + 1), partial: chosen >= 128, restartOnDifference: true}
 	begin, proceed := s.flowsOfAllKinds(map[bool]int{true: 1}[b[0]>>4 == 6], c.chosen)
-	c.setUp, c.packets = begin, append([][]byte{b, mended(b)}, proceed...)
+	c.setUp, c.packets = begin, append([][]byte{b, withChecksums(b)}, proceed...)
 	s.play(t, c, seen)
 }
 
 // isCongested reports whether a router has marked a datagram of the tunnel. Only a real socket would tell the uplink.
-func (s *site) isCongested(b []byte) bool {
+func (s *diffHost) isCongested(b []byte) bool {
 	var h header.Packet
 	datagram, _ := s.datagramIn(b)
 	return datagram != nil && h.Parse(b) == header.OK && h.TOS&3 == 3
@@ -88,8 +88,8 @@ func canRun(b []byte) bool {
 	return len(b) >= header.IPv4Len && (len(b) >= header.IPv6Len || b[0]>>4 != 6) && len(b) <= longestRun
 }
 
-// mended returns the packet with correct checksums.
-func mended(b []byte) []byte {
+// withChecksums returns the packet with correct checksums.
+func withChecksums(b []byte) []byte {
 	var h header.Packet
 	if b = slices.Clone(b); h.Parse(b) != header.OK {
 		return b
@@ -111,17 +111,17 @@ type script struct {
 	packets [][]byte
 	partial bool // checksums are left to devices where they can be
 	// After a difference the hosts may know different flows. A fragile script then goes on with new hosts.
-	fragile bool
-	setUp   [][]byte // comes first for each pair of hosts
+	restartOnDifference bool
+	setUp               [][]byte // comes first for each pair of hosts
 }
 
-// A tally counts the intended differences, and the packets that both hosts sent, by their kind.
-type tally map[string]int
+// A coverage counts the intended differences, and the packets that both hosts sent, by their kind.
+type coverage map[string]int
 
 const changedPort = "changed port"
 
 // play requires that both hosts do the same with each packet of a script.
-func (s *site) play(t *testing.T, c script, seen tally) {
+func (s *diffHost) play(t *testing.T, c script, seen coverage) {
 	t.Helper()
 	for len(c.packets) > 0 {
 		c.packets = c.packets[s.playPart(t, c, seen):]
@@ -130,7 +130,7 @@ func (s *site) play(t *testing.T, c script, seen tally) {
 
 // playPart plays a script with new hosts, and returns how many packets are done: none if a host has drawn a port
 // that the script uses, too.
-func (s *site) playPart(t *testing.T, c script, seen tally) (done int) {
+func (s *diffHost) playPart(t *testing.T, c script, seen coverage) (done int) {
 	t.Helper()
 	packets := slices.Concat(c.setUp, c.packets)
 	engine, bpf := s.newEngineHost(t, nil, c.chosen), s.newBPFHost(t, c.chosen)
@@ -141,15 +141,15 @@ func (s *site) playPart(t *testing.T, c script, seen tally) (done int) {
 		e, _ := endsOf(s.inner(b))
 		used[e.from.Port()], used[e.to.Port()] = true, true
 	}
-	hosts := [2]*renamer{newRenamer(s, engine, used), newRenamer(s, bpf, used)}
+	hosts := [2]*portMasker{newPortMasker(s, engine, used), newPortMasker(s, bpf, used)}
 	for i, b := range packets {
-		x := &trial{site: s, script: &c, before: packets[:i], in: b, packet: s.inner(b)}
+		x := &trial{diffHost: s, script: &c, before: packets[:i], in: b, packet: s.inner(b)}
 		x.invalid = x.hdr.Parse(x.packet)
 		x.engine, x.bpf = hosts[0].handle(t, b, c.partial), hosts[1].handle(t, b, c.partial)
-		if hosts[0].unlucky || hosts[1].unlucky {
+		if hosts[0].collided || hosts[1].collided {
 			return 0
 		}
-		if slices.EqualFunc(x.engine, x.bpf, func(a, b sending) bool { return a.to == b.to && slices.Equal(a.b, b.b) }) {
+		if slices.EqualFunc(x.engine, x.bpf, func(a, b output) bool { return a.to == b.to && slices.Equal(a.b, b.b) }) {
 			x.count(seen)
 			continue
 		}
@@ -159,7 +159,7 @@ func (s *site) playPart(t *testing.T, c script, seen tally) (done int) {
 		} else {
 			seen[differences[at].name]++
 		}
-		if c.fragile && i >= len(c.setUp) {
+		if c.restartOnDifference && i >= len(c.setUp) {
 			return i + 1 - len(c.setUp)
 		}
 	}
@@ -168,7 +168,7 @@ func (s *site) playPart(t *testing.T, c script, seen tally) (done int) {
 }
 
 // inner returns the packet inside a datagram of the tunnel, and other packets as they are.
-func (s *site) inner(b []byte) []byte {
+func (s *diffHost) inner(b []byte) []byte {
 	if datagram, _ := s.datagramIn(b); len(datagram) > gueLen {
 		return datagram[gueLen:]
 	}
@@ -177,20 +177,20 @@ func (s *site) inner(b []byte) []byte {
 
 // A trial is one packet of a script, and what each host has made of it.
 type trial struct {
-	*site
+	*diffHost
 	script      *script
 	before      [][]byte
 	in          []byte
 	packet      []byte // without the tunnel's headers
 	hdr         header.Packet
 	invalid     header.Reason
-	engine, bpf []sending
+	engine, bpf []output
 }
 
 func (x *trial) String() string {
 	var text strings.Builder
 	fmt.Fprintf(&text, "%s (%v, from a tunnel: %v)", dprtest.Describe(x.packet), x.invalid, x.fromTunnel())
-	for i, sent := range [][]sending{x.engine, x.bpf} {
+	for i, sent := range [][]output{x.engine, x.bpf} {
 		fmt.Fprintf(&text, "\n%s:", []string{"engine", "BPF"}[i])
 		for _, s := range sent {
 			fmt.Fprintf(&text, " to %s, %s;", s.to, dprtest.Describe(s.packet()))
@@ -205,7 +205,7 @@ func (x *trial) String() string {
 func (x *trial) fromTunnel() bool { return len(x.packet) != len(x.in) }
 
 // count counts a packet that both hosts have sent on.
-func (x *trial) count(seen tally) {
+func (x *trial) count(seen coverage) {
 	var out header.Packet
 	if len(x.engine) == 0 || x.invalid != header.OK || out.Parse(x.engine[0].packet()) != header.OK || out.Proto != x.hdr.Proto {
 		return
@@ -231,7 +231,7 @@ type ends struct {
 	from, to netip.AddrPort
 }
 
-func (e ends) turned() ends { return ends{e.proto, e.to, e.from} }
+func (e ends) reversed() ends { return ends{e.proto, e.to, e.from} }
 
 // endsOf fails unless a packet has ports, or quotes one that does.
 func endsOf(b []byte) (e ends, ok bool) {
@@ -263,54 +263,54 @@ func alias(client, frontend netip.AddrPort) uint16 {
 	return uint16(100 + crc32.ChecksumIEEE([]byte(client.String()+frontend.String()))%900)
 }
 
-// A renamer hides which ports a host has drawn: what goes to and comes from a server has their aliases. It also
+// A portMasker hides which ports a host has drawn: what goes to and comes from a server has their aliases. It also
 // requires that valid packets stay valid.
-type renamer struct {
-	twin
-	site    *site
-	used    map[uint16]bool
-	unlucky bool            // it has drawn a used port
-	drawn   map[ends]uint16 // by the inner ends with the alias
-	aliases map[ends]uint16 // by the real ones
+type portMasker struct {
+	packetHandler
+	site     *diffHost
+	used     map[uint16]bool
+	collided bool            // it has drawn a used port
+	drawn    map[ends]uint16 // by the inner ends with the alias
+	aliases  map[ends]uint16 // by the real ones
 }
 
-func newRenamer(s *site, host twin, used map[uint16]bool) *renamer {
-	return &renamer{twin: host, site: s, used: used, drawn: map[ends]uint16{}, aliases: map[ends]uint16{}}
+func newPortMasker(s *diffHost, host packetHandler, used map[uint16]bool) *portMasker {
+	return &portMasker{packetHandler: host, site: s, used: used, drawn: map[ends]uint16{}, aliases: map[ends]uint16{}}
 }
 
-func (r *renamer) handle(t *testing.T, b []byte, partial bool) []sending {
+func (r *portMasker) handle(t *testing.T, b []byte, partial bool) []output {
 	t.Helper()
 	packet := r.site.inner(b)
 	outer, hasPorts := endsOf(packet)
-	if port, known := r.drawn[outer.turned()]; known && len(packet) == len(b) {
+	if port, known := r.drawn[outer.reversed()]; known && len(packet) == len(b) {
 		b = withEnds(b, ends{outer.proto, outer.from, withPort(outer.to, port)})
 	}
-	sent := r.twin.handle(t, b, partial)
+	sent := r.packetHandler.handle(t, b, partial)
 	for i, s := range sent {
 		if dprtest.Check(packet) == nil {
 			var h header.Packet
 			require.Equal(t, header.OK, h.Parse(s.packet())) // what follows a packet in the tunnel may stay
-			require.NoError(t, dprtest.Check(s.packet()[:h.Len]), "%T: %s", r.twin, dprtest.Describe(packet))
+			require.NoError(t, dprtest.Check(s.packet()[:h.Len]), "%T: %s", r.packetHandler, dprtest.Describe(packet))
 		}
 		inner, ok := endsOf(s.b)
 		if s.tunnelled() || !ok {
 			continue
 		}
 		changed := s.to == toStack && inner.to.Port() == outer.to.Port() && inner.from.Port() != outer.from.Port() && r.site.isOwn(inner.to.Addr())
-		if hasPorts && (changed || inner.to != outer.to && slices.Contains(backends, inner.to) && inner != outer.turned()) {
+		if hasPorts && (changed || inner.to != outer.to && slices.Contains(backends, inner.to) && inner != outer.reversed()) {
 			r.learn(inner, alias(outer.from, outer.to))
 		}
 		if port, known := r.aliases[inner]; known {
 			sent[i].b = withEnds(s.b, ends{inner.proto, withPort(inner.from, port), inner.to})
-		} else if port, known := r.aliases[inner.turned()]; known {
+		} else if port, known := r.aliases[inner.reversed()]; known {
 			sent[i].b = withEnds(s.b, ends{inner.proto, inner.from, withPort(inner.to, port)})
 		}
 	}
 	return sent
 }
 
-func (r *renamer) learn(inner ends, alias uint16) {
-	r.unlucky = r.unlucky || r.used[inner.from.Port()]
+func (r *portMasker) learn(inner ends, alias uint16) {
+	r.collided = r.collided || r.used[inner.from.Port()]
 	r.aliases[inner] = alias
 	r.drawn[ends{inner.proto, withPort(inner.from, alias), inner.to}] = inner.from.Port()
 }

@@ -14,29 +14,29 @@ import (
 
 // OnCountChange makes Run call f once, when a flow that this host serves next begins or ends. Nil withdraws that. It costs
 // two stores to memory.
-func (n *Net) OnCountChange(f func()) {
+func (n *Datapath) OnCountChange(f func()) {
 	var listening uint32
 	if f != nil {
 		n.onMove.Store(&f)
 		listening = 1
 	}
-	atomic.StoreUint32(&n.datapath.nat.summary.Listening, listening)
+	atomic.StoreUint32(&n.progs.nat.summary.Listening, listening)
 }
 
-// A doorbell is a BPF ring buffer whose records say nothing. Go's poller waits for it: the library's reader blocks in
+// A loadEvents is a BPF ring buffer whose records say nothing. Go's poller waits for it: the library's reader blocks in
 // a system call, which would wake the scheduler's monitor thread with each ring.
-type doorbell struct {
+type loadEvents struct {
 	file  *os.File
 	pages [2][]byte // begin with the positions of the consumer and of the producer
 }
 
-func openDoorbell(m *ebpf.Map) (_ *doorbell, err error) {
+func openLoadEvents(m *ebpf.Map) (_ *loadEvents, err error) {
 	fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return nil, os.NewSyscallError("fcntl", err)
 	}
 	err = unix.SetNonblock(fd, true)
-	d, size := &doorbell{file: os.NewFile(uintptr(fd), "doorbell")}, os.Getpagesize()
+	d, size := &loadEvents{file: os.NewFile(uintptr(fd), "doorbell")}, os.Getpagesize()
 	for i, access := range [...]int{unix.PROT_READ | unix.PROT_WRITE, unix.PROT_READ} {
 		if err == nil {
 			d.pages[i], err = unix.Mmap(fd, int64(i*size), size, access, unix.MAP_SHARED)
@@ -49,8 +49,8 @@ func openDoorbell(m *ebpf.Map) (_ *doorbell, err error) {
 	return d, nil
 }
 
-// answer calls f after each ring, until ctx is done. Then it closes the doorbell.
-func (d *doorbell) answer(ctx context.Context, f func()) error {
+// watch calls f after each ring, until ctx is done. Then it closes the doorbell.
+func (d *loadEvents) watch(ctx context.Context, f func()) error {
 	defer d.close()
 	defer context.AfterFunc(ctx, func() { d.file.Close() })()
 	raw, err := d.file.SyscallConn()
@@ -66,13 +66,13 @@ func (d *doorbell) answer(ctx context.Context, f func()) error {
 }
 
 // discardRecords empties the ring, and reports whether it had records.
-func (d *doorbell) discardRecords(uintptr) bool {
+func (d *loadEvents) discardRecords(uintptr) bool {
 	consumer, producer := (*uintptr)(unsafe.Pointer(&d.pages[0][0])), (*uintptr)(unsafe.Pointer(&d.pages[1][0]))
 	end := atomic.LoadUintptr(producer)
 	return atomic.SwapUintptr(consumer, end) != end
 }
 
-func (d *doorbell) close() {
+func (d *loadEvents) close() {
 	d.file.Close()
 	for _, page := range d.pages {
 		if page != nil {
@@ -81,16 +81,16 @@ func (d *doorbell) close() {
 	}
 }
 
-// answerDoorbell carries out OnCountChange until ctx is done.
-func (n *Net) answerDoorbell(ctx context.Context) error {
+// watchLoad carries out OnCountChange until ctx is done.
+func (n *Datapath) watchLoad(ctx context.Context) error {
 	n.mu.Lock()
-	bell, err := (*doorbell)(nil), error(os.ErrClosed)
+	bell, err := (*loadEvents)(nil), error(os.ErrClosed)
 	if !n.closed {
-		bell, err = openDoorbell(n.datapath.objects.Doorbell)
+		bell, err = openLoadEvents(n.progs.objects.Doorbell)
 	}
 	n.mu.Unlock()
 	if err == nil {
-		err = bell.answer(ctx, func() {
+		err = bell.watch(ctx, func() {
 			if f := n.onMove.Load(); f != nil {
 				(*f)()
 			}

@@ -23,14 +23,14 @@ import (
 // A tap sees where packets really go, which a test run does not tell. It gives a kernel's host a
 // second interface, eth1, and holds the other end of its cable.
 type tap struct {
-	*kernel
+	*runner
 	fd          int
 	eth1, cable netlink.Link
 }
 
-func newTap(t *testing.T, k *kernel) *tap {
+func newTap(t *testing.T, k *runner) *tap {
 	t.Helper()
-	p, nl := &tap{kernel: k, fd: openLink(t, k.host, unix.ETH_P_ALL).fd}, k.host.Netlink()
+	p, nl := &tap{runner: k, fd: openLink(t, k.host, unix.ETH_P_ALL).fd}, k.host.Netlink()
 	require.NoError(t, ignore(nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1"}, PeerName: "cable"}), unix.EEXIST))
 	for name, link := range map[string]*netlink.Link{"eth1": &p.eth1, "cable": &p.cable} {
 		var err error
@@ -49,16 +49,16 @@ func newTap(t *testing.T, k *kernel) *tap {
 	return p
 }
 
-// neighbour gives an address a MAC address that spells a name of up to five letters.
-func (p *tap) neighbour(t *testing.T, index int, a netip.Addr, name string) {
+// addNeighbour gives an address a MAC address that spells a name of up to five letters.
+func (p *tap) addNeighbour(t *testing.T, index int, a netip.Addr, name string) {
 	t.Helper()
 	require.NoError(t, p.host.Netlink().NeighSet(&netlink.Neigh{
 		LinkIndex: index, IP: a.AsSlice(), HardwareAddr: fmt.Appendf(nil, "\x02%5s", name), State: netlink.NUD_PERMANENT,
 	}))
 }
 
-// where waits for a packet to leave, or also to enter if enters is set, and says where it went.
-func (p *tap) where(t *testing.T, packet []byte, enters bool) string {
+// awaitDestination waits for a packet to leave, or also to enter if enters is set, and says where it went.
+func (p *tap) awaitDestination(t *testing.T, packet []byte, enters bool) string {
 	t.Helper()
 	for b, aux := make([]byte, 2000), make([]byte, 100); ; {
 		n, _, _, from, err := unix.Recvmsg(p.fd, b, aux, 0)
@@ -85,17 +85,17 @@ func (p *tap) where(t *testing.T, packet []byte, enters bool) string {
 }
 
 // Packets that the engine writes take the right interface and next hop.
-func exits(t *testing.T, k *kernel, s sight) {
-	p, e, nl := newTap(t, k), engine{queue: k.tun}, k.host.Netlink()
+func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
+	p, e, nl := newTap(t, k), fakeEngine{tun: k.tun}, k.host.Netlink()
 	eth0, eth1 := int(k.nic), p.eth1.Attrs().Index
 	goes := func(want string, in, out []byte) {
 		t.Helper()
 		e.write(t, in)
-		require.Equal(t, want, p.where(t, out, true), dprtest.Describe(in))
+		require.Equal(t, want, p.awaitDestination(t, out, true), dprtest.Describe(in))
 	}
 	gateway := s.own.Addr().Next()
-	p.neighbour(t, eth0, gateway, "gate")
-	p.neighbour(t, eth1, s.client.Addr(), "far")
+	p.addNeighbour(t, eth0, gateway, "gate")
+	p.addNeighbour(t, eth1, s.client.Addr(), "far")
 	route := &netlink.Route{Dst: hostNet(s.client.Addr()), Gw: gateway.AsSlice()}
 	require.NoError(t, nl.RouteAdd(route))
 	defer nl.RouteDel(route)
@@ -104,7 +104,7 @@ func exits(t *testing.T, k *kernel, s sight) {
 	reset := dprtest.Options{Flags: rstFlag} // which nobody answers
 	in, out := dprtest.TCP(s.client, s.own, reset), dprtest.TCP(s.own, s.client, reset)
 	came := func(index int) {
-		require.NoError(t, k.datapath.objects.Arrivals.Put(arrivalOf(s.client, protocolTCP), &datapathArrival{Ifindex: uint32(index)}))
+		require.NoError(t, k.progs.objects.Arrivals.Put(arrivalOf(s.client, protocolTCP), &datapathArrival{Ifindex: uint32(index)}))
 	}
 	came(0)
 	goes("stack by eth0", in, in)
@@ -120,31 +120,31 @@ func exits(t *testing.T, k *kernel, s sight) {
 	goes("stack by eth0", in, in)
 	goes("gate by eth0", out, out)
 
-	defer k.carry(t, s, plain)()
-	goes("gate by eth0", dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), reset), hopped(out))
+	defer k.install(t, s, natBackend)()
+	goes("gate by eth0", dprtest.TCP(s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own)), reset), afterHop(out))
 }
 
 // A priority tag is removed from all packets that go to a peer or to the engine.
-func priorityTags(t *testing.T, k *kernel, s sight) {
-	sendTagged(t, k, s, k.datapath.objects.Ingress, priorityTag)
+func priorityTags(t *testing.T, k *runner, s testAddrs) {
+	sendTagged(t, k, s, k.progs.objects.Ingress, priorityTag)
 }
 
 var priorityTag = be.AppendUint32(nil, customerTag|priority)
 
 // sendTagged sends such packets to a program, once with each tag. The first to come out must have none.
-func sendTagged(t *testing.T, k *kernel, s sight, ingress *ebpf.Program, tags ...[]byte) {
+func sendTagged(t *testing.T, k *runner, s testAddrs, ingress *ebpf.Program, tags ...[]byte) {
 	p, family := newTap(t, k), map[bool]string{true: "four", false: "six"}[s.own.Addr().Is4()]
 	var detach func() error
 	require.NoError(t, k.host.Do(func() (err error) {
-		detach, err = k.datapath.attach(k.host.Netlink(), p.eth1, ingress, ebpf.AttachTCXIngress)
+		detach, err = k.progs.attach(k.host.Netlink(), p.eth1, ingress, ebpf.AttachTCXIngress)
 		return err
 	}))
 	defer detach()
 	arrive := func(by func(netip.Addr) (int, bool)) {
-		k.datapath.arrival = by
-		require.NoError(t, k.datapath.putServices(maps.Clone(k.datapath.services)))
+		k.progs.ingressOf = by
+		require.NoError(t, k.progs.putServices(maps.Clone(k.progs.services)))
 	}
-	defer arrive(k.datapath.arrival)
+	defer arrive(k.progs.ingressOf)
 	arrive(func(netip.Addr) (int, bool) { return p.eth1.Attrs().Index, true })
 	sender := openLink(t, k.host, 0) // a socket does not see its own packets
 	goes := func(want string, in, out []byte) {
@@ -153,13 +153,13 @@ func sendTagged(t *testing.T, k *kernel, s sight, ingress *ebpf.Program, tags ..
 			frame := slices.Concat(p.eth1.Attrs().HardwareAddr, p.cable.Attrs().HardwareAddr, tag, be.AppendUint16(nil, frameType(in)), in)
 			require.NoError(t, unix.Sendto(sender.fd, frame, 0, &unix.SockaddrLinklayer{Ifindex: p.cable.Attrs().Index}))
 		}
-		require.Equal(t, want, p.where(t, out, false), dprtest.Describe(in))
+		require.Equal(t, want, p.awaitDestination(t, out, false), dprtest.Describe(in))
 	}
 	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, probeport.First), accept)} {
 		goes("engine", b, b)
 	}
-	defer k.carry(t, s, linked)()
-	p.neighbour(t, int(k.nic), s.peer[dpr.L2].Addr(), family)
+	defer k.install(t, s, l2Peer)()
+	p.addNeighbour(t, int(k.nic), s.peer[dpr.L2].Addr(), family)
 	segment := dprtest.TCP(s.client, s.own, data)
-	goes(family+" by eth0", segment, hopped(segment))
+	goes(family+" by eth0", segment, afterHop(segment))
 }

@@ -24,11 +24,11 @@ import (
 func TestFailuresBeforeThePrograms(t *testing.T) {
 	r := newFailingRig(t)
 	for in := range lab.Injections(t) {
-		n := unopened(t, r.host, r.config)
-		r.reports(in, func() error {
+		n := newUnopened(t, r.host, r.config)
+		r.requireReported(in, func() error {
 			err := n.findInterfaces()
 			if err == nil {
-				err = n.raiseTUN()
+				err = n.bringUpTUN()
 			}
 			return errors.Join(err, n.Close())
 		})
@@ -41,10 +41,10 @@ func TestFailuresOfStart(t *testing.T) {
 	cfg, err := r.config.withDefaults()
 	require.NoError(t, err)
 	for in := range lab.Injections(t) {
-		n := unopened(t, r.host, cfg)
+		n := newUnopened(t, r.host, cfg)
 		require.NoError(t, r.host.Do(n.findInterfaces))
-		r.reports(in, func() error {
-			if err := n.loadDatapath(); err != nil {
+		r.requireReported(in, func() error {
+			if err := n.loadPrograms(); err != nil {
 				return err
 			}
 			return n.Attach()
@@ -64,7 +64,7 @@ func TestFailuresOfLoading(t *testing.T) {
 		"map the summary":   func(s *ebpf.CollectionSpec) { s.Maps[datapathMapNatSummaries].Flags = 0 },
 		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarKeyId] = s.Variables[datapathVarNode] },
 	} {
-		r.config.edit = func(s *ebpf.CollectionSpec) { hollowOut(s); edit(s) }
+		r.config.editSpec = func(s *ebpf.CollectionSpec) { stubPrograms(s); edit(s) }
 		_, err := open(r.host, r.config)
 		require.ErrorContains(t, err, want)
 	}
@@ -77,36 +77,36 @@ func TestFailuresOfClose(t *testing.T) {
 	for in := range lab.Injections(t) {
 		require.NoError(t, r.host.Do(func() error { return Remove("") }))
 		require.NoError(t, r.host.Netlink().LinkSetDown(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: r.config.TUN}}))
-		r.reports(in, r.start().Close)
+		r.requireReported(in, r.start().Close)
 	}
 }
 
 func TestFailuresOfApply(t *testing.T) {
-	r, peer := newFailingRig(t).start(), member(linked)
+	r, peer := newFailingRig(t).start(), testPeer(l2Peer)
 	peer.Counterparts = counterparts(peer.Addrs, addrs(r.host))
 	for in := range lab.Injections(t) {
-		r.reports(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its way
+		r.requireReported(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its way
 		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
-		require.Equal(t, len(peer.Counterparts), countKeys(t, r.datapath.objects.Counterparts), in.Site)
+		require.Equal(t, len(peer.Counterparts), countKeys(t, r.progs.objects.Counterparts), in.Site)
 		require.NoError(t, r.setPeers(nil))
 	}
 	for in := range lab.Injections(t) {
 		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
-		r.reports(in, func() error { return r.setPeers(nil) })
+		r.requireReported(in, func() error { return r.setPeers(nil) })
 		require.NoError(t, r.setPeers(nil))
-		require.Zero(t, countKeys(t, r.datapath.objects.Counterparts)+countKeys(t, r.datapath.objects.PeerAddrs), in.Site)
+		require.Zero(t, countKeys(t, r.progs.objects.Counterparts)+countKeys(t, r.progs.objects.PeerAddrs), in.Site)
 	}
 }
 
 func TestFailuresOfRequests(t *testing.T) {
-	r := newFailingRig(t).start(member(linked))
+	r := newFailingRig(t).start(testPeer(l2Peer))
 	for in := range lab.Injections(t) {
-		r.reports(in, func() error { _, err := r.network.FilterPeerAddrs(nil, nil); return err })
+		r.requireReported(in, func() error { _, err := r.network.FilterPeerAddrs(nil, nil); return err })
 	}
 	b := dprtest.TCP(r.config.Node, r.config.Node, syn)
 	for in := range lab.Injections(t) {
 		err := in.Do(func() error {
-			return r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.Tunnel, 0, new(written))
+			return r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, dpr.Tunnel, 0, new(lengthRecorder))
 		})
 		if strings.Contains(in.Site, "RouteTo") {
 			require.ErrorContains(t, err, "no way")
@@ -121,34 +121,34 @@ func TestFailuresOfRepair(t *testing.T) {
 	r.config.noTCX = true
 	r.start()
 	for in := range lab.Injections(t) {
-		r.reports(in, r.followNICs)
+		r.requireReported(in, r.syncNICs)
 		require.True(t, r.has("filter eth0"), "it is not taken to be gone")
 	}
 	for in := range lab.Injections(t) {
 		require.NoError(t, r.nics[0].release())
-		r.reports(in, r.followNICs)
+		r.requireReported(in, r.syncNICs)
 		require.Equal(t, in.Err() == nil, r.has("qdisc eth0"), in.Site)
 		require.Equal(t, in.Err() == nil, r.nics[0].link != nil, "it will be tried again")
 	}
 }
 
-func TestFailuresOfAdoption(t *testing.T) {
+func TestFailuresOfRestore(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
-	r.start(member(linked), member(plain))
-	require.True(t, r.carries(r.flow(1, plain)))
-	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.datapath.objects.Returning.Put(uint32(1), uint32(1))))
-	pins := r.datapath.pins
+	r.start(testPeer(l2Peer), testPeer(natBackend))
+	require.True(t, r.installs(r.flow(1, natBackend)))
+	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.Returning.Put(uint32(1), uint32(1))))
+	pins := r.progs.pins
 	r.config.Pin = "" // so that the old maps stay
-	d := r.start().datapath
+	d := r.start().progs
 	require.NoError(t, r.holdFor(nil, 0)) // the first Apply would claim the folder
 	d.pins = pins
 	defer func() { d.pins = nil }()
 	for in := range lab.Injections(t) {
-		d.cast = newCast()
+		d.peerMaps = newPeerMaps()
 		require.NoError(t, r.holdFor(addrs(r.host), 0))
-		_ = d.flows.remove(new(keyOf(r.flow(1, plain))))          // the last round may not have added it
-		r.reports(in, r.adopt, "adoptSessions.func1 ebpf.Lookup") // the port then rests
+		_ = d.flows.remove(new(keyOf(r.flow(1, natBackend))))                     // the last round may not have added it
+		r.requireReported(in, r.restorePinned, "adoptSessions.func1 ebpf.Lookup") // the port then rests
 	}
 }
 
@@ -156,13 +156,13 @@ func TestFailuresOfAdoption(t *testing.T) {
 func TestFailuresOfPinning(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin = pinFolder(t)
-	r.start(member(linked))
+	r.start(testPeer(l2Peer))
 	for in := range lab.Injections(t) {
-		d, err := openDatapath(r.settings())
-		require.NoError(t, errors.Join(err, d.setCast(&r.datapath.cast)))
-		d.pins = r.datapath.pins
-		r.reports(in, d.pinMaps, "Renameat2")
-		require.Len(t, leftOn(t, r.host, r.config.Pin).Peers, 1, in.Site)
+		d, err := openPrograms(r.settings())
+		require.NoError(t, errors.Join(err, d.setPeerMaps(&r.progs.peerMaps)))
+		d.pins = r.progs.pins
+		r.requireReported(in, d.pinMaps, "Renameat2")
+		require.Len(t, leftoversOn(t, r.host, r.config.Pin).Peers, 1, in.Site)
 		d.pins = nil
 		require.NoError(t, d.close())
 	}
@@ -171,9 +171,9 @@ func TestFailuresOfPinning(t *testing.T) {
 func TestFailuresOfPinnedLinks(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin = pinFolder(t)
-	d := r.start().datapath
+	d := r.start().progs
 	attach := func(to netlink.Link) error {
-		detach, err := d.pins.link("test", d.objects.Ingress, func() (link.Link, error) {
+		detach, err := d.pins.attachLink("test", d.objects.Ingress, func() (link.Link, error) {
 			return link.AttachTCX(link.TCXOptions{Interface: to.Attrs().Index, Program: d.objects.Ingress, Attach: ebpf.AttachTCXIngress})
 		})
 		if err != nil {
@@ -184,21 +184,21 @@ func TestFailuresOfPinnedLinks(t *testing.T) {
 	for in := range lab.Injections(t) {
 		gone, next := r.addLink("gone"), r.addLink("next")
 		require.NoError(t, errors.Join(r.host.Do(func() error { return attach(gone) }), r.nl.LinkDel(gone)))
-		r.reports(in, func() error { return attach(next) }, "Update")
+		r.requireReported(in, func() error { return attach(next) }, "Update")
 		require.Equal(t, in.Site == "" || strings.Contains(in.Site, "Update"), r.has("tcx next TCXIngress 1"), in.Site)
 		require.NoError(t, r.nl.LinkDel(next))
 	}
 	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 9999}}) }), unix.ENODEV)
 }
 
-// strangersFolder returns the part of a folder that a router of another cluster has on the rig's host.
-func (r *rig) strangersFolder() string {
+// otherClustersDir returns the part of a folder that a router of another cluster has on the rig's host.
+func (r *rig) otherClustersDir() string {
 	var p pins
 	require.NoError(r.t, r.host.Do(func() (err error) {
 		p.netns, err = identifyNamespace()
 		return err
 	}))
-	return p.folder(&r.config, secrets("stranger")[0])
+	return p.dirFor(&r.config, keysOf("stranger")[0])
 }
 
 func TestFailuresOfRemoval(t *testing.T) {
@@ -206,9 +206,9 @@ func TestFailuresOfRemoval(t *testing.T) {
 	r.config.Pin = pinFolder(t)
 	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
-			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.datapath.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
-			require.NoError(t, errors.Join(err, os.MkdirAll(r.strangersFolder(), 0o700)))
-			r.reports(in, func() error { return Remove(folder) }, "conntrack.Open", "readPinned") // they only count connections
+			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.progs.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
+			require.NoError(t, errors.Join(err, os.MkdirAll(r.otherClustersDir(), 0o700)))
+			r.requireReported(in, func() error { return Remove(folder) }, "conntrack.Open", "readPinned") // they only count connections
 		}
 	}
 }
@@ -217,8 +217,8 @@ func TestFailuresOfTheFolder(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin = pinFolder(t)
 	for in := range lab.Injections(t) {
-		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.strangersFolder(), 0o700)))
-		r.reports(in, func() error {
+		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.otherClustersDir(), 0o700)))
+		r.requireReported(in, func() error {
 			p, err := openPins(r.host.Netlink(), &r.config)
 			return errors.Join(err, p.close())
 		}, "removeOrphans")

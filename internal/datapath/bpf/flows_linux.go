@@ -16,14 +16,14 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A flowMap is the engine's view of the kernel's map of flows. Flows are stored only there;
+// A offload is the engine's view of the kernel's map of flows. Flows are stored only there;
 // this type gives names to the numbers in the map.
-type flowMap struct {
+type offload struct {
 	flows    *flowTable
 	nat      *natTable
-	sessions *sessions
-	counters *counterMemory
-	seconds  func() uint32 // the current time, in the unit of flows
+	ports    *backendPorts
+	counters *counterArray
+	ticks    func() uint32 // the current time, in the unit of flows
 
 	mu    sync.RWMutex
 	slots map[target]uint32   // slots that the datapath can use, including this host's; nil after close
@@ -36,43 +36,43 @@ type target struct {
 	peer    dpr.PeerID
 	service string
 	is6     bool
-	// recalled is for flows that the peer serves already. They have nowhere else to go, so they are
+	// established is for flows that the peer serves already. They have nowhere else to go, so they are
 	// carried even while no probe reaches the peer.
-	recalled bool
+	established bool
 }
 
 // A slotHost is what a slot of the peers' map stands for: a host, or a server of a host
 // that runs no router. Its ID is 0 while the engine does not know it, which for a host of an
 // earlier process is until the first Apply.
 type slotHost struct {
-	name   string
-	server netip.AddrPort
-	id     dpr.PeerID
+	name    string
+	backend netip.AddrPort
+	id      dpr.PeerID
 }
 
-var _ tracking.Offload = (*flowMap)(nil)
+var _ tracking.Offload = (*offload)(nil)
 
-// flowSecond is the unit of time in the map.
-const flowSecond = time.Duration(1 << 30)
+// tick is the unit of time in the map.
+const tick = time.Duration(1 << 30)
 
 // The states of flows in the map, as in maps.h.
 const (
 	flowOpening = iota
 	flowOpen
-	flowEndedByServer // only for translated flows, since their servers' packets pass here
-	flowEnded
-	flowOver
+	flowServerClosed // only for translated flows, since their servers' packets pass here
+	flowClientClosed
+	flowClosed
 )
 
-var states = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
+var engineStates = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
 
-// newFlowMap returns a map that carries nothing until setHosts.
-func newFlowMap(flows *flowTable, nat *natTable, sessions *sessions, counters *counterMemory, seconds func() uint32) *flowMap {
-	return &flowMap{flows: flows, nat: nat, sessions: sessions, counters: counters, seconds: seconds}
+// newOffload returns a map that carries nothing until setHosts.
+func newOffload(flows *flowTable, nat *natTable, sessions *backendPorts, counters *counterArray, ticks func() uint32) *offload {
+	return &offload{flows: flows, nat: nat, ports: sessions, counters: counters, ticks: ticks}
 }
 
 // setHosts sets which host each slot stands for, and which targets the datapath can reach.
-func (m *flowMap) setHosts(hosts map[uint32]slotHost, slots map[target]uint32) {
+func (m *offload) setHosts(hosts map[uint32]slotHost, slots map[target]uint32) {
 	hosts[0], slots[target{}] = slotHost{}, 0
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -80,34 +80,34 @@ func (m *flowMap) setHosts(hosts map[uint32]slotHost, slots map[target]uint32) {
 }
 
 // close stops the use of the maps. The engine may still be processing packets.
-func (m *flowMap) close() {
+func (m *offload) close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.slots = nil
 }
 
 // Counters implements tracking.Offload.
-func (m *flowMap) Counters(host, service string) *tracking.Counters {
-	return m.counters.at(m.counters.number(host, service))
+func (m *offload) Counters(host, service string) *tracking.Counters {
+	return m.counters.at(m.counters.index(host, service))
 }
 
 // Install implements tracking.Offload.
-func (m *flowMap) Install(f *tracking.Flow) (known, ok bool) {
+func (m *offload) Install(f *tracking.Flow) (known, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	slot, reached := m.slots[target{peer: f.Peer}]
 	if !reached {
 		slot, reached = m.slots[target{peer: f.Peer, service: f.Service, is6: f.Frontend.Addr().Is6()}]
 	}
-	if !reached && stateOf(f.State) != flowOpening {
-		slot, reached = m.slots[target{peer: f.Peer, recalled: true}]
+	if !reached && initialState(f.State) != flowOpening {
+		slot, reached = m.slots[target{peer: f.Peer, established: true}]
 	}
 	if !reached {
 		return false, false
 	}
-	key, now := keyOf(f), m.seconds()
+	key, now := keyOf(f), m.ticks()
 	next := datapathFlow{
-		Isn: f.ISN, Seen: now, Since: now, Peer: slot, Counter: m.counters.number(m.hosts[slot].name, f.Service), State: stateOf(f.State),
+		Isn: f.ISN, Seen: now, Since: now, Peer: slot, Counter: m.counters.index(m.hosts[slot].name, f.Service), State: initialState(f.State),
 		Answer: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
 		Path:   uint16(f.Path),
 	}
@@ -117,52 +117,52 @@ func (m *flowMap) Install(f *tracking.Flow) (known, ok bool) {
 	if f.State == dpr.UDPFlow {
 		next.Since -= 2 // so that carried can tell it from a new flow
 	}
-	if known, err := m.enter(f, &key, &next); known || err != nil {
+	if known, err := m.insertFlow(f, &key, &next); known || err != nil {
 		return known, known
 	}
-	m.counters.begin(&next)
+	m.counters.addFlow(&next)
 	return false, true
 }
 
-// stateOf returns the state with which a flow enters the map. If a peer reported the flow,
+// initialState returns the state with which a flow enters the map. If a peer reported the flow,
 // it may have been open for long. Then its sequence numbers are unknown, and need not
 // follow a SYN.
-func stateOf(s dpr.FlowState) uint32 {
+func initialState(s dpr.FlowState) uint32 {
 	switch s {
 	case dpr.Established, dpr.UDPFlow:
 		return flowOpen
 	case dpr.Closing:
-		return flowEnded
+		return flowClientClosed
 	}
 	return flowOpening
 }
 
-// enter puts a flow into the map. If a connection with the same ports is there, and nobody
+// insertFlow puts a flow into the map. If a connection with the same ports is there, and nobody
 // has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
 // a flow that a serving host reports replaces one whose handshake is not complete.
-func (m *flowMap) enter(f *tracking.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
+func (m *offload) insertFlow(f *tracking.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
 	var have datapathFlow
 	if m.flows.find(key, &have) {
-		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowOver && !told {
+		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowClosed && !told {
 			f.Peer = m.hosts[have.Peer].id
 			return true, nil
 		}
-		m.forget(key, &have)
+		m.deleteFlow(key, &have)
 	}
-	server := m.hosts[next.Peer].server
+	server := m.hosts[next.Peer].backend
 	if server.IsValid() {
-		if next.Port, err = m.sessions.take(server, key); err != nil {
+		if next.Port, err = m.ports.allocate(server, key); err != nil {
 			return false, err
 		}
 	}
 	if err = m.flows.add(key, next); err != nil && next.Port != 0 { // the map is full
-		m.sessions.release(server, key.Protocol, next.Port)
+		m.ports.release(server, key.Protocol, next.Port)
 	}
 	return false, err
 }
 
 // Find implements tracking.Offload.
-func (m *flowMap) Find(f *tracking.Flow) bool {
+func (m *offload) Find(f *tracking.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -170,14 +170,14 @@ func (m *flowMap) Find(f *tracking.Flow) bool {
 	if m.slots == nil || !m.flows.find(&key, &have) {
 		return false
 	}
-	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, states[min(have.State, flowOver)], have.Isn
+	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, engineStates[min(have.State, flowClosed)], have.Isn
 	f.Generation, f.Relayed, f.SeenReply = have.Since, have.Relayed != 0, have.Answered != 0
 	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
 }
 
 // SetRelayed implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
 // packet completes the handshake instead.
-func (m *flowMap) SetRelayed(f *tracking.Flow) {
+func (m *offload) SetRelayed(f *tracking.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -189,7 +189,7 @@ func (m *flowMap) SetRelayed(f *tracking.Flow) {
 }
 
 // IsAssured implements tracking.Offload.
-func (m *flowMap) IsAssured(f *tracking.Flow) bool {
+func (m *offload) IsAssured(f *tracking.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.slots == nil {
@@ -200,35 +200,35 @@ func (m *flowMap) IsAssured(f *tracking.Flow) bool {
 }
 
 // Delete implements tracking.Offload.
-func (m *flowMap) Delete(f *tracking.Flow) {
+func (m *offload) Delete(f *tracking.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
 	key := keyOf(f)
 	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Generation {
-		m.forget(&key, &have)
+		m.deleteFlow(&key, &have)
 	}
 }
 
-// forgetAllBut removes the flows that go neither to one of the hosts nor to this one. The engine does that for
+// deleteFlowsExcept removes the flows that go neither to one of the hosts nor to this one. The engine does that for
 // hosts that it has known, but never sees the other flows of an earlier process.
-func (m *flowMap) forgetAllBut(hosts map[slotHost]bool) {
+func (m *offload) deleteFlowsExcept(hosts map[slotHost]bool) {
 	for key, f := range m.all() {
 		m.mu.RLock()
 		if f.Peer != 0 && !hosts[m.hosts[f.Peer]] {
-			m.forget(key, f)
+			m.deleteFlow(key, f)
 		}
 		m.mu.RUnlock()
 	}
 }
 
-func (m *flowMap) forget(key *datapathFlowKey, have *datapathFlow) {
+func (m *offload) deleteFlow(key *datapathFlowKey, have *datapathFlow) {
 	if m.flows.remove(key) != nil {
 		return
 	}
-	m.counters.forget(have)
+	m.counters.removeFlow(have)
 	if have.Port != 0 {
-		m.sessions.release(m.hosts[have.Peer].server, key.Protocol, have.Port)
+		m.ports.release(m.hosts[have.Peer].backend, key.Protocol, have.Port)
 	}
 }
 
@@ -236,10 +236,10 @@ func (m *flowMap) forget(key *datapathFlowKey, have *datapathFlow) {
 const flowBatch = 1024
 
 // Flows implements tracking.Offload.
-func (m *flowMap) Flows() iter.Seq[tracking.Flow] {
+func (m *offload) Flows() iter.Seq[tracking.Flow] {
 	return func(yield func(tracking.Flow) bool) {
 		for key, value := range m.all() {
-			if f, known := m.carried(key, value); known && !yield(f) {
+			if f, known := m.decodeFlow(key, value); known && !yield(f) {
 				return
 			}
 		}
@@ -247,11 +247,11 @@ func (m *flowMap) Flows() iter.Seq[tracking.Flow] {
 }
 
 // all iterates over the map, until it is closed.
-func (m *flowMap) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
+func (m *offload) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
 	return func(yield func(*datapathFlowKey, *datapathFlow) bool) {
 		keys, values, isAll := m.lookUpAll()
 		if !isAll {
-			inBatches(m.read)(yield)
+			inBatches(m.readBatch)(yield)
 			return
 		}
 		for i := range keys {
@@ -262,7 +262,7 @@ func (m *flowMap) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
 	}
 }
 
-func (m *flowMap) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
+func (m *offload) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.slots == nil {
@@ -289,8 +289,8 @@ func inBatches[V any](read func(*ebpf.MapBatchCursor, []datapathFlowKey, []V) (i
 	}
 }
 
-// read reads the next flows.
-func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathFlow) (n int, err error) {
+// readBatch reads the next flows.
+func (m *offload) readBatch(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathFlow) (n int, err error) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.slots == nil {
@@ -298,32 +298,32 @@ func (m *flowMap) read(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, valu
 	}
 	n, err = m.flows.entries.BatchLookup(cursor, keys, values, nil)
 	for i := range n {
-		m.flows.noteKey(&keys[i])
+		m.flows.addHint(&keys[i])
 	}
 	return n, err
 }
 
-// carried converts a flow of the map for the engine. It fails if the engine does not know
+// decodeFlow converts a flow of the map for the engine. It fails if the engine does not know
 // the flow's host yet.
-func (m *flowMap) carried(k *datapathFlowKey, f *datapathFlow) (c tracking.Flow, known bool) {
+func (m *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (c tracking.Flow, known bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	host := m.hosts[f.Peer]
 	if f.Peer != 0 && host.id == 0 {
 		return c, false
 	}
-	c = k.carried(f, host.id, m.seconds())
+	c = k.decodeFlow(f, host.id, m.ticks())
 	c.Service = m.counters.service(f.Counter)
 	return c, true
 }
 
-// carried converts a flow of the map for the engine.
-func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Flow {
+// decodeFlow converts a flow of the map for the engine.
+func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Flow {
 	c := tracking.Flow{
 		Proto: dpr.Proto(k.Protocol), Client: k.client(), Frontend: k.frontend(),
 		Peer: peer, ISN: f.Isn, Generation: f.Since,
-		Age: time.Duration(now-f.Since) * flowSecond, Idle: time.Duration(now-f.Seen) * flowSecond,
-		State: states[min(f.State, flowOver)],
+		Age: time.Duration(now-f.Since) * tick, Idle: time.Duration(now-f.Seen) * tick,
+		State: engineStates[min(f.State, flowClosed)],
 	}
 	if c.Proto == dpr.UDP {
 		c.State = dpr.UDPNew
@@ -336,14 +336,14 @@ func (k *datapathFlowKey) carried(f *datapathFlow, peer dpr.PeerID, now uint32) 
 
 func keyOf(f *tracking.Flow) datapathFlowKey {
 	return datapathFlowKey{
-		Client: wordsOf(f.Client.Addr()), Dialled: wordsOf(f.Frontend.Addr()),
-		ClientPort: netOrder(f.Client.Port()), Port: netOrder(f.Frontend.Port()), Protocol: uint8(f.Proto),
+		Client: encodeAddr(f.Client.Addr()), Dialled: encodeAddr(f.Frontend.Addr()),
+		ClientPort: htons(f.Client.Port()), Port: htons(f.Frontend.Port()), Protocol: uint8(f.Proto),
 	}
 }
 
-// wordsOf converts an address for the datapath: in network byte order, with IPv4 mapped
+// encodeAddr converts an address for the datapath: in network byte order, with IPv4 mapped
 // into IPv6.
-func wordsOf(addr netip.Addr) (w datapathAddr) {
+func encodeAddr(addr netip.Addr) (w datapathAddr) {
 	b := addr.As16()
 	for i := range w.Word {
 		w.Word[i] = binary.NativeEndian.Uint32(b[i*4:])
@@ -359,19 +359,19 @@ func (w *datapathAddr) addr() netip.Addr {
 	return netip.AddrFrom16(b).Unmap()
 }
 
-// find returns the value for an address, or else for its /64, as find in maps.h does.
-func find[V any](known map[datapathAddr]V, a netip.Addr) (v V, ok bool) {
-	if v, ok = known[wordsOf(a)]; !ok {
-		v, ok = known[wordsOf(subnet.Of(a))]
+// findByAddr returns the value for an address, or else for its /64, as find in maps.h does.
+func findByAddr[V any](known map[datapathAddr]V, a netip.Addr) (v V, ok bool) {
+	if v, ok = known[encodeAddr(a)]; !ok {
+		v, ok = known[encodeAddr(subnet.Of(a))]
 	}
 	return v, ok
 }
 
-func (w *datapathAddr) port(port uint16) netip.AddrPort {
-	return netip.AddrPortFrom(w.addr(), netOrder(port))
+func (w *datapathAddr) withPort(port uint16) netip.AddrPort {
+	return netip.AddrPortFrom(w.addr(), htons(port))
 }
 
-// netOrder converts a port to network byte order, or back.
-func netOrder(port uint16) uint16 {
+// htons converts a port to network byte order, or back.
+func htons(port uint16) uint16 {
 	return binary.NativeEndian.Uint16([]byte{byte(port >> 8), byte(port)})
 }

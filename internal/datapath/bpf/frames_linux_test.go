@@ -17,11 +17,11 @@ import (
 // Many network cards put only the outer headers into the linear part of a buffer. So does a socket
 // with UDP_SEGMENT. The datapath used to miss the headers behind them.
 func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	own, peer := netip.AddrPortFrom(w.a.Addr4(), gue.Port), netip.AddrPortFrom(w.b.Addr4(), gue.Port)
 	cfg := w.config(w.a, false)
 	cfg.Node, cfg.Keys = own, []gue.Key{testKey}
-	require.NoError(t, startEngine(t, w.a, cfg, nil).net.setPeers([]dpr.Peer{peerAt(w.b, dpr.Tunnel)}))
+	require.NoError(t, startEngine(t, w.a, cfg, nil).dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.Tunnel)}))
 	server, err := w.a.ListenPacket("udp4", ":1000")
 	require.NoError(t, err)
 	defer server.Close()
@@ -46,11 +46,11 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 
 // On an interface like WireGuard's the programs would read and write at the wrong offsets.
 func TestInterfaceWithoutEthernet(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	cfg := w.config(w.a, false)
 	openTUN(t, w.a, cfg.TUN)
 	openTUN(t, w.a, "vpn0")
-	_, err := open(w.a, hollow(cfg), "vpn0")
+	_, err := open(w.a, withStubs(cfg), "vpn0")
 	require.ErrorIs(t, err, ErrUnavailable)
 	require.ErrorContains(t, err, "interface vpn0 has no Ethernet headers")
 }

@@ -19,14 +19,14 @@ import (
 func TestTunnelToASocket(t *testing.T) {
 	for i, name := range []string{"IPv4", "IPv6"} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }
 			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.TunnelSymmetric)
 			cfg.Node, peer.Node = at(addrs(w.a), gue.Port), at(addrs(w.b), gue.Port)
-			a := startEngine(t, w.a, cfg, handOver)
-			require.NoError(t, a.net.setPeers([]dpr.Peer{peer}))
-			a.net.Offload()
-			a.net.Heartbeat()
+			a := startEngine(t, w.a, cfg, redirectToPeer)
+			require.NoError(t, a.dp.setPeers([]dpr.Peer{peer}))
+			a.dp.Offload()
+			a.dp.Heartbeat()
 			var b *gue.Uplink
 			require.NoError(t, w.b.Do(func() (err error) {
 				b, err = gue.Open(gue.Config{Addr: peer.Node, GRO: true})

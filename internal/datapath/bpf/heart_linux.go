@@ -13,14 +13,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A heart is what this process tells the datapath about itself, in shared memory.
-type heart struct {
+// A routerState is what this process tells the datapath about itself, in shared memory.
+type routerState struct {
 	shared *datapathRouter
 	origin uint64 // the kernel's monotonic clock, in nanoseconds, at start
 	start  time.Time
 }
 
-func (h *heart) open(m *ebpf.Map) error {
+func (h *routerState) open(m *ebpf.Map) error {
 	page, err := unix.Mmap(m.FD(), 0, os.Getpagesize(), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return fmt.Errorf("map the heartbeat: %w", err)
@@ -43,20 +43,22 @@ func monotonic() (uint64, error) {
 	return uint64(now.Nano()), wrap(err, "monotonic clock")
 }
 
-// beat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
-func (h *heart) beat() { atomic.StoreUint64(&h.shared.Heartbeat, h.now()) }
+// writeHeartbeat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
+func (h *routerState) writeHeartbeat() { atomic.StoreUint64(&h.shared.Heartbeat, h.now()) }
 
-// stepAside leaves SYNs to the kernel until a beat comes that is later by d.
-func (h *heart) stepAside(d time.Duration) { atomic.StoreUint64(&h.shared.Aside, h.now()+uint64(d)) }
+// failOpen leaves SYNs to the kernel until a beat comes that is later by d.
+func (h *routerState) failOpen(d time.Duration) {
+	atomic.StoreUint64(&h.shared.Aside, h.now()+uint64(d))
+}
 
-func (h *heart) now() uint64 { return h.origin + uint64(time.Since(h.start)) }
+func (h *routerState) now() uint64 { return h.origin + uint64(time.Since(h.start)) }
 
-// seconds returns the current time in the unit of flows.
-func (h *heart) seconds() uint32 { return uint32(h.now() / uint64(flowSecond)) }
+// ticks returns the current time in the unit of flows.
+func (h *routerState) ticks() uint32 { return uint32(h.now() / uint64(tick)) }
 
 // setInterfaces tells the datapath whether one of its interfaces is a bridge, and by which one the packets
 // of peers arrive; 0 stands for any.
-func (h *heart) setInterfaces(bridged bool, node int) {
+func (h *routerState) setInterfaces(bridged bool, node int) {
 	value := uint32(0)
 	if bridged {
 		value = 1
@@ -67,6 +69,6 @@ func (h *heart) setInterfaces(bridged bool, node int) {
 
 // holdRedirected makes packets of unknown flows that peers redirect here wait until a time, in the unit of
 // flows, unless they wait longer already.
-func (h *heart) holdRedirected(until uint32) {
+func (h *routerState) holdRedirected(until uint32) {
 	atomic.StoreUint32(&h.shared.Held, max(until, atomic.LoadUint32(&h.shared.Held)))
 }

@@ -11,7 +11,7 @@ import (
 
 // setEndpoints sets the services, and until when packets of unknown flows wait at their addresses, or up to a
 // second less. A hold ends by itself, even without this process.
-func (n *Net) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Time) error {
+func (n *Datapath) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Time) error {
 	now, err := monotonic()
 	if err != nil {
 		return err
@@ -20,14 +20,14 @@ func (n *Net) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Tim
 	for a, end := range holds {
 		until := uint32(0)
 		if d := time.Until(end); d > 0 {
-			until = uint32(min((now+uint64(d))/uint64(flowSecond), math.MaxUint32))
+			until = uint32(min((now+uint64(d))/uint64(tick), math.MaxUint32))
 		}
 		// Packets from peers wait until the longest hold ends, since the address may belong to
 		// another host by then.
-		n.beat.holdRedirected(until)
-		ends[wordsOf(a)] = until
+		n.router.holdRedirected(until)
+		ends[encodeAddr(a)] = until
 	}
-	return n.datapath.setServices(services, ends)
+	return n.progs.setServices(services, ends)
 }
 
 // heldTCP is HELD_TCP of maps.h.
@@ -35,7 +35,7 @@ const heldTCP = 0x100 | uint16(protocolTCP)
 
 // TakeHeldFlows returns the client and the dialled end of the TCP flows whose packets were held at
 // the addresses, as far as there was room to remember them. It then forgets them.
-func (n *Net) TakeHeldFlows(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+func (n *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
@@ -43,17 +43,17 @@ func (n *Net) TakeHeldFlows(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
 	}
 	var key datapathArrivalKey
 	var value datapathArrival
-	arrivals := n.datapath.objects.Arrivals
+	arrivals := n.progs.objects.Arrivals
 	for each := arrivals.Iterate(); each.Next(&key, &value); {
 		if key.Protocol != heldTCP {
 			continue
 		}
 		if subnet.Covered(addrs, value.Frontend.addr()) {
-			flows = append(flows, [2]netip.AddrPort{key.Client.port(key.Port), value.Frontend.port(value.Port)})
+			flows = append(flows, [2]netip.AddrPort{key.Client.withPort(key.Port), value.Frontend.withPort(value.Port)})
 		}
 	}
 	for _, f := range flows {
-		_ = arrivals.Delete(&datapathArrivalKey{Client: wordsOf(f[0].Addr()), Port: netOrder(f[0].Port()), Protocol: heldTCP})
+		_ = arrivals.Delete(&datapathArrivalKey{Client: encodeAddr(f[0].Addr()), Port: htons(f[0].Port()), Protocol: heldTCP})
 	}
 	return flows
 }

@@ -21,29 +21,29 @@ import (
 
 // A packet of an unknown flow waits for a time, unless it opens one.
 func TestHold(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		all := addrs(k.host)
 		serveEcho(t, k.host, s.own.String())
 		socket := dprtest.TCP(addrPort(dial(t, k.host, s.own).LocalAddr()), s.own, data)
 		segment := dprtest.TCP(s.client, s.own, data)
 		other := netip.AddrPortFrom(s.client.Addr(), 1)
-		_, ok := k.flows.Install(&tracking.Flow{Service: "web", Proto: dpr.TCP, Client: other, Frontend: s.own, Peer: linked, State: dpr.Established})
+		_, ok := k.flows.Install(&tracking.Flow{Service: "web", Proto: dpr.TCP, Client: other, Frontend: s.own, Peer: l2Peer, State: dpr.Established})
 		require.True(t, ok)
 		far := data
 		far.Seq = 1 << 31
 		passes := func(name, verdict string) {
-			k.pass(t, k.datapath.objects.Ingress, []passage{{name, segment, verdict, nil}})
+			k.check(t, k.progs.objects.Ingress, []packetCase{{name, segment, verdict, nil}})
 		}
 
 		require.NoError(t, k.holdFor(all, time.Hour))
-		k.pass(t, k.datapath.objects.Ingress, []passage{
+		k.check(t, k.progs.objects.Ingress, []packetCase{
 			{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
 			{"reset", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.RST}), "pass, local", nil},
 			{"SYN and ACK", dprtest.TCP(s.client, s.own, accept), "drop, held", nil},
 			{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
 			{"error", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},
 			{"segment of a socket", socket, "pass, local", nil},
-			{"segment of a carried flow", dprtest.TCP(other, s.own, far), "redirect, carried", hopped(dprtest.TCP(other, s.own, far))},
+			{"segment of a carried flow", dprtest.TCP(other, s.own, far), "redirect, carried", afterHop(dprtest.TCP(other, s.own, far))},
 		})
 		require.NoError(t, k.setServices(k.state.Services))
 		passes("segment", "drop, held")
@@ -63,33 +63,33 @@ func TestHold(t *testing.T) {
 // A router that starts replaces the guard's programs before it calls Beat. Packets that
 // came in between used to be refused.
 func TestHoldWhileRouterStarts(t *testing.T) {
-	k := newKernel(t, 0)
-	s := k.see(0)
+	k := newRunner(t, 0)
+	s := k.addrsOf(0)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
-	atomic.StoreUint64(&k.beat.shared.Heartbeat, 0)
-	k.pass(t, k.datapath.objects.Ingress, []passage{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
+	atomic.StoreUint64(&k.router.shared.Heartbeat, 0)
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
 }
 
 // The acknowledgement number that a new flow expects used to be 1 until its server had answered.
 func TestExpectedAckCannotBeGuessed(t *testing.T) {
 	t.Parallel()
-	k, seen := newKernel(t, 0), map[uint32]bool{}
-	s := k.see(0)
+	k, seen := newRunner(t, 0), map[uint32]bool{}
+	s := k.addrsOf(0)
 	for port := range uint16(3) {
-		f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own, Peer: linked}
+		f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own, Peer: l2Peer}
 		k.flows.Install(&f)
 		var flow datapathFlow
-		require.NoError(t, k.datapath.objects.Flows.Lookup(new(keyOf(&f)), &flow))
+		require.NoError(t, k.progs.objects.Flows.Lookup(new(keyOf(&f)), &flow))
 		seen[flow.Answer] = true
 	}
 	require.Greater(t, len(seen), 1)
 }
 
 // A flow is carried and counted in the state that it is reported in.
-func TestCarriedStates(t *testing.T) {
+func TestInstalledStates(t *testing.T) {
 	t.Parallel()
-	k := newKernel(t, 0)
-	s := k.see(0)
+	k := newRunner(t, 0)
+	s := k.addrsOf(0)
 	for _, c := range []struct {
 		proto      dpr.Proto
 		state      dpr.FlowState
@@ -101,7 +101,7 @@ func TestCarriedStates(t *testing.T) {
 		{dpr.UDP, dpr.UDPNew, 1, 1},
 		{dpr.UDP, dpr.UDPFlow, 1, 1},
 	} {
-		f := tracking.Flow{Service: "web", Proto: c.proto, Client: s.client, Frontend: s.own, Peer: linked, State: c.state}
+		f := tracking.Flow{Service: "web", Proto: c.proto, Client: s.client, Frontend: s.own, Peer: l2Peer, State: c.state}
 		known, ok := k.flows.Install(&f)
 		require.Equal(t, []bool{false, true}, []bool{known, ok})
 		list := slices.Collect(k.flows.Flows())
@@ -114,8 +114,8 @@ func TestCarriedStates(t *testing.T) {
 	}
 }
 
-// at returns a host's services as they are dialled at other addresses.
-func at(h *lab.Host, others []netip.Addr) []dpr.Service {
+// servicesAt returns a host's services as they are dialled at other addresses.
+func servicesAt(h *lab.Host, others []netip.Addr) []dpr.Service {
 	list := services(h)
 	for i := range list {
 		list[i].Addrs = slices.Concat(others, list[i].Addrs)
@@ -125,22 +125,22 @@ func at(h *lab.Host, others []netip.Addr) []dpr.Service {
 
 // This host answers for a peer's address as it does for its own, except that packets that
 // stay get this host's address.
-func TestAdoptedAddress(t *testing.T) {
-	eachKernel(t, func(t *testing.T, k *kernel, s sight) {
+func TestTakenOverAddress(t *testing.T) {
+	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		k.requireTunnel(t, s)
-		adopted := peerAddrs(back)
-		own, peer := k.ends(back)
+		adopted := peerAddrs(symmetricPeer)
+		own, peer := k.tunnelEnds(symmetricPeer)
 		web := s.peer[dpr.TunnelSymmetric]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
-		k.run(t, k.datapath.objects.Ingress, enclosed(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
+		k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
 		k.clearNAT(t)
 		served := k.connection(t, withPort(s.client, 3), web).handshake().client
-		require.NoError(t, k.setServices(at(k.host, adopted)))
+		require.NoError(t, k.setServices(servicesAt(k.host, adopted)))
 		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
 
 		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
 		for _, f := range []tracking.Flow{
-			{Service: "web", Proto: dpr.TCP, Client: carried, Frontend: web, Peer: linked, State: dpr.Established},
+			{Service: "web", Proto: dpr.TCP, Client: carried, Frontend: web, Peer: l2Peer, State: dpr.Established},
 			{Service: "game", Proto: dpr.UDP, Client: here, Frontend: game},
 		} {
 			_, ok := k.flows.Install(&f)
@@ -148,28 +148,28 @@ func TestAdoptedAddress(t *testing.T) {
 		}
 		opens, segment, datagram := dprtest.TCP(s.client, web, syn), dprtest.TCP(s.client, web, data), dprtest.UDP(here, game, data)
 
-		always := []passage{
+		always := []packetCase{
 			{"SYN", opens, "redirect, captured SYN", nil},
 			{"datagram", dprtest.UDP(s.client, game, data), "redirect, captured other", nil},
 			{"datagram of a flow here", datagram, "pass, local, from peer", dprtest.UDP(here, s.game, data)},
-			{"segment of a carried flow", dprtest.TCP(carried, web, data), "redirect, carried", hopped(dprtest.TCP(carried, web, data))},
+			{"segment of a carried flow", dprtest.TCP(carried, web, data), "redirect, carried", afterHop(dprtest.TCP(carried, web, data))},
 			{"segment of a connection here", dprtest.TCP(served, web, data), "pass, local, from peer", dprtest.TCP(served, s.own, data)},
 			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
 		}
-		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
+		k.check(t, k.progs.objects.Ingress, append(always, packetCase{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
 		require.NoError(t, k.holdFor(adopted, time.Hour))
 		defer func() { require.NoError(t, k.holdFor(nil, 0)) }()
-		k.pass(t, k.datapath.objects.Ingress, append(always, passage{"segment that waits", segment, "drop, held", nil}))
-		k.expect(t, "pass, from peer", enclosed(peer, own, opens, true)) // that no longer counts
+		k.check(t, k.progs.objects.Ingress, append(always, packetCase{"segment that waits", segment, "drop, held", nil}))
+		k.expect(t, "pass, from peer", encapsulated(peer, own, opens, true)) // that no longer counts
 		answer := dprtest.TCP(s.own, s.client, accept)
-		k.pass(t, k.datapath.objects.Egress, []passage{{"answer", answer, "pass", dprtest.TCP(web, s.client, accept)}})
+		k.check(t, k.progs.objects.Egress, []packetCase{{"answer", answer, "pass", dprtest.TCP(web, s.client, accept)}})
 
 		defer k.Heartbeat()
 		k.setAge(time.Second)
 		another := withPort(s.client, 5)
 		entered := &k.flows.Counters("", "web").RedirectedIn
 		entered.Store(0)
-		k.pass(t, k.datapath.objects.Ingress, []passage{
+		k.check(t, k.progs.objects.Ingress, []packetCase{
 			{"SYN without engine", dprtest.TCP(another, web, syn), "pass, from peer, fail open", dprtest.TCP(another, s.own, syn)},
 			{"segment without engine", dprtest.TCP(withPort(s.client, 4), web, data), "drop, held", nil},
 		})
@@ -179,34 +179,34 @@ func TestAdoptedAddress(t *testing.T) {
 
 // A host answers for a dead one: it serves new connections, and carries connections that
 // others serve as soon as they report them.
-func TestAnsweringForADeadHost(t *testing.T) {
-	w := newWorld(t)
+func TestTakeoverOfADeadHost(t *testing.T) {
+	w := newTopology(t)
 	dead := []netip.Addr{netip.MustParseAddr("10.1.0.9"), netip.MustParseAddr("fd01::9")}
 	gone := dpr.Peer{ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead[0], 6080), Addrs: dead, MTU: 1500}
 	var hands atomic.Bool
-	a := startEngine(t, w.a, w.config(w.a, false), func(e *engine, packet []byte) {
+	a := startEngine(t, w.a, w.config(w.a, false), func(e *fakeEngine, packet []byte) {
 		if hands.Load() {
-			handOver(e, packet)
+			redirectToPeer(e, packet)
 		}
 	})
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
 	gone.Counterparts = counterparts(dead, addrs(w.a))
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
 	gone.Counterparts = counterparts(dead, addrs(w.b))
-	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2), gone}))
-	require.NoError(t, a.net.setServices(at(w.a, dead)))
+	require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2), gone}))
+	require.NoError(t, a.dp.setServices(servicesAt(w.a, dead)))
 	gone.ID, gone.Dead, gone.Counterparts = 0, true, counterparts(dead, addrs(w.a))
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2), gone}))
 	require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2"))
-	for _, e := range []*engine{a, b} {
-		e.net.Heartbeat()
+	for _, e := range []*fakeEngine{a, b} {
+		e.dp.Heartbeat()
 	}
 	serveEcho(t, w.a, ":80")
 	serveEcho(t, w.b, ":80")
 	for _, addr := range dead {
-		sendTo(t, w.client, addr, w.a)
+		setNeighbour(t, w.client, addr, w.a)
 		to := netip.AddrPortFrom(addr, port)
-		require.NoError(t, a.net.holdFor(dead, time.Hour))
+		require.NoError(t, a.dp.holdFor(dead, time.Hour))
 		hands.Store(false)
 		here := dial(t, w.client, to)
 		echo(t, here, 1<<20)
@@ -214,46 +214,46 @@ func TestAnsweringForADeadHost(t *testing.T) {
 		hands.Store(true)
 		there := dial(t, w.client, to)
 		echo(t, there, 1<<20)
-		flows := slices.Collect(a.net.Offload().Flows())
+		flows := slices.Collect(a.dp.Offload().Flows())
 		require.Len(t, flows, 1)
-		a.net.Offload().Delete(&flows[0])
+		a.dp.Offload().Delete(&flows[0])
 		before := a.held(t)
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
 		known := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Frontend: to, Peer: 1, State: dpr.Established}
-		_, ok := a.net.Offload().Install(&known)
+		_, ok := a.dp.Offload().Install(&known)
 		require.True(t, ok)
 		_, err = there.Read(make([]byte, 1))
 		require.NoError(t, err)
 		echo(t, there, 1<<20)
 		finish(t, there)
 		finish(t, here)
-		a.net.Offload().Delete(&slices.Collect(a.net.Offload().Flows())[0])
+		a.dp.Offload().Delete(&slices.Collect(a.dp.Offload().Flows())[0])
 	}
 }
 
 // The next router takes over adopted addresses and waiting packets before it knows of them.
-func TestAdoptionOutlivesTheRouter(t *testing.T) {
+func TestTakeoverOutlivesTheRouter(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
-	w := newWorld(t)
+	w := newTopology(t)
 	pin, dead := pinFolder(t), netip.MustParseAddr("10.1.0.9")
-	sendTo(t, w.client, dead, w.a)
-	a, _ := pinned(t, w, w.a, pin)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{{
+	setNeighbour(t, w.client, dead, w.a)
+	a, _ := startPinnedEngine(t, w, w.a, pin)
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{{
 		ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead, 6080), Addrs: []netip.Addr{dead}, Counterparts: counterparts([]netip.Addr{dead}, addrs(w.a)),
 	}}))
-	require.NoError(t, a.net.setServices(at(w.a, []netip.Addr{dead})))
-	require.NoError(t, a.net.holdFor([]netip.Addr{dead}, time.Hour))
+	require.NoError(t, a.dp.setServices(servicesAt(w.a, []netip.Addr{dead})))
+	require.NoError(t, a.dp.holdFor([]netip.Addr{dead}, time.Hour))
 	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String()) // at this address only
 	to := netip.AddrPortFrom(dead, port)
 	c := dial(t, w.client, to)
 	echo(t, c, 1000)
 	for range 2 {
-		require.NoError(t, a.net.Close())
-		require.NoError(t, a.queue.Close())
+		require.NoError(t, a.dp.Close())
+		require.NoError(t, a.tun.Close())
 		echo(t, c, 1000)
-		a, _ = pinned(t, w, w.a, pin)
+		a, _ = startPinnedEngine(t, w, w.a, pin)
 		echo(t, c, 1000)
 		another := dial(t, w.client, to)
 		echo(t, another, 1000)
@@ -261,32 +261,32 @@ func TestAdoptionOutlivesTheRouter(t *testing.T) {
 		send(t, w.client, dprtest.TCP(netip.AddrPortFrom(w.client.Addr4(), 1), to, data))
 		require.Eventually(t, func() bool { return a.held(t) == 1 }, limit, time.Millisecond)
 	}
-	finish(t, c)                                         // otherwise its server would never learn of the end
-	require.NoError(t, a.net.setServices(services(w.a))) // the services of Open, but the address is given back
-	require.Empty(t, a.net.datapath.counterparts)
-	require.False(t, a.net.datapath.isDialled(wordsOf(dead)))
+	finish(t, c)                                        // otherwise its server would never learn of the end
+	require.NoError(t, a.dp.setServices(services(w.a))) // the services of Open, but the address is given back
+	require.Empty(t, a.dp.progs.counterparts)
+	require.False(t, a.dp.progs.hasFrontend(encodeAddr(dead)))
 }
 
 // Packets that come back from the engine wait as well.
-func TestHoldWhatTheEngineReturns(t *testing.T) {
-	w := newWorld(t)
+func TestReinjectedPacketsAreHeld(t *testing.T) {
+	w := newTopology(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.holdFor(addrs(w.a), time.Hour))
+	require.NoError(t, a.dp.holdFor(addrs(w.a), time.Hour))
 	for i, own := range addrs(w.a) {
 		a.write(t, dprtest.TCP(netip.AddrPortFrom(addrs(w.client)[i], 1), netip.AddrPortFrom(own, port), data))
 		require.Eventually(t, func() bool { return a.held(t) == uint64(i+1) }, limit, time.Millisecond)
 	}
 }
 
-func (e *engine) held(t *testing.T) uint64 {
+func (e *fakeEngine) held(t *testing.T) uint64 {
 	t.Helper()
-	s, err := e.net.Stats()
+	s, err := e.dp.Stats()
 	require.NoError(t, err)
 	return s.Held
 }
 
-// sendTo makes a host send packets for an address to another host.
-func sendTo(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
+// setNeighbour makes a host send packets for an address to another host.
+func setNeighbour(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
 	t.Helper()
 	eth0, err := from.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
@@ -298,22 +298,22 @@ func sendTo(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
 }
 
 // A flow that a serving host reports replaces one whose SYN nobody has answered.
-func TestCarriedElsewhere(t *testing.T) {
+func TestSyncedFlowReplacesOpeningOne(t *testing.T) {
 	t.Parallel()
-	k := newKernel(t, 0)
-	s := k.see(0)
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: linked}
+	k := newRunner(t, 0)
+	s := k.addrsOf(0)
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: l2Peer}
 	_, ok := k.flows.Install(&f)
 	require.True(t, ok)
-	f.Peer, f.State = tunnelled, dpr.Established
+	f.Peer, f.State = tunnelPeer, dpr.Established
 	known, ok := k.flows.Install(&f)
 	require.Equal(t, []bool{false, true}, []bool{known, ok})
-	f.Peer = linked
+	f.Peer = l2Peer
 	known, _ = k.flows.Install(&f)
 	require.True(t, known)
-	require.Equal(t, tunnelled, f.Peer, "one that is open stays")
+	require.Equal(t, tunnelPeer, f.Peer, "one that is open stays")
 	k.flows.Delete(&slices.Collect(k.flows.Flows())[0])
-	for _, id := range []dpr.PeerID{linked, tunnelled} {
+	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer} {
 		require.Zero(t, k.flows.Counters(fmt.Sprint(id), "web").Open.Load())
 	}
 }

@@ -17,20 +17,20 @@ import (
 // addresses of a dead host, where packets are held. It also returns that router's state.
 func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned, r.config.Keys = pinFolder(t), true, secrets("one")
-	narrow, dead := member(linked), member(back)
+	r.config.Pin, r.config.KeepPinned, r.config.Keys = pinFolder(t), true, keysOf("one")
+	narrow, dead := testPeer(l2Peer), testPeer(symmetricPeer)
 	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
 	state := datapath.State{
-		Services: at(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, member(tunnelled), member(plain), dead}, Keys: r.config.Keys,
+		Services: servicesAt(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, testPeer(tunnelPeer), testPeer(natBackend), dead}, Keys: r.config.Keys,
 		Holds: map[netip.Addr]time.Time{dead.Addrs[0]: time.Now().Add(time.Hour), r.host.Addr4(): time.Now().Add(time.Hour)},
 	}
 	require.NoError(t, r.start().Apply(state))
-	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, tunnelled)) && r.carries(r.flow(3, plain)))
+	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, tunnelPeer)) && r.installs(r.flow(3, natBackend)))
 	return r, state
 }
 
-// A picture is what decides about packets, without the numbers that differ from one process to the next.
-type picture struct {
+// A mapSnapshot is what decides about packets, without the numbers that differ from one process to the next.
+type mapSnapshot struct {
 	peers        map[string]datapathPeer
 	owners       map[netip.Addr]string // by dialled address; "" for this host, or for a dead one
 	sources      map[netip.Addr][4]uint64
@@ -39,9 +39,9 @@ type picture struct {
 	flows        map[uint16]string // the serving host, by the client's port
 }
 
-func (r *rig) takePicture() picture {
-	d := r.datapath
-	p := picture{
+func (r *rig) takeSnapshot() mapSnapshot {
+	d := r.progs
+	p := mapSnapshot{
 		map[string]datapathPeer{}, map[netip.Addr]string{}, map[netip.Addr][4]uint64{}, maps.Clone(d.counterparts),
 		map[datapathEndpoint]struct{ held, takenOver bool }{}, map[uint16]string{},
 	}
@@ -51,10 +51,10 @@ func (r *rig) takePicture() picture {
 			p.peers[peer.name()] = peer
 		}
 	}
-	for a, slot := range d.peerAddrs {
+	for a, slot := range d.peerFrontends {
 		p.owners[a.addr()] = nameOf(slot)
 	}
-	for a, s := range d.sources {
+	for a, s := range d.tunnelSources {
 		p.sources[a.addr()] = s.Cookies
 	}
 	for e, s := range d.services {
@@ -69,13 +69,13 @@ func (r *rig) takePicture() picture {
 // A router knows the names and addresses of its predecessor's peers at once, but not yet the ways there.
 func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 	r, state := newBusyRig(t)
-	before := r.takePicture()
+	before := r.takeSnapshot()
 	r.config.Holds = map[netip.Addr]time.Time{r.host.Addr4(): time.Now().Add(time.Minute)} // as a guard does
-	require.Equal(t, before, r.start().takePicture())
+	require.Equal(t, before, r.start().takeSnapshot())
 	r.config.Holds = nil
-	require.Equal(t, before, r.start().takePicture())
+	require.Equal(t, before, r.start().takeSnapshot())
 	require.NoError(t, r.syncPeers()) // as when a route changes
-	require.Equal(t, before, r.takePicture())
+	require.Equal(t, before, r.takeSnapshot())
 
 	state.Peers = slices.Clone(state.Peers)
 	slices.Reverse(state.Peers)
@@ -85,20 +85,20 @@ func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 		}
 	}
 	require.NoError(t, r.Apply(state))
-	require.Equal(t, before, r.takePicture())
+	require.Equal(t, before, r.takeSnapshot())
 	var peers []dpr.PeerID
 	for f := range r.flows.Flows() {
 		peers = append(peers, f.Peer)
 	}
-	require.ElementsMatch(t, []dpr.PeerID{linked + 100, tunnelled + 100, plain + 100}, peers)
+	require.ElementsMatch(t, []dpr.PeerID{l2Peer + 100, tunnelPeer + 100, natBackend + 100}, peers)
 
-	state.Keys = secrets("two", "one")
+	state.Keys = keysOf("two", "one")
 	require.NoError(t, r.Apply(state))
-	require.Equal(t, wire(state.Keys[0].Cookie(r.host.Addr4(), peerAddrs(linked)[0])), r.takePicture().peers["1"].Cookie)
+	require.Equal(t, encodeCookie(state.Keys[0].Cookie(r.host.Addr4(), peerAddrs(l2Peer)[0])), r.takeSnapshot().peers["1"].Cookie)
 }
 
 func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
-	stranger, moved, died := member(back), member(plain), member(linked)
+	stranger, moved, died := testPeer(symmetricPeer), testPeer(natBackend), testPeer(l2Peer)
 	stranger.Mode, moved.Servers["web"][0], died.ID, died.Dead = dpr.NoPath, netip.MustParseAddrPort("10.1.0.99:80"), 0, true
 	for name, peers := range map[string][]dpr.Peer{
 		"no peers": nil, "a host that gets an old slot": {stranger}, "a server that has moved": {moved}, "a host that has died": {died},
@@ -107,13 +107,13 @@ func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
 			r, _ := newBusyRig(t)
 			state := datapath.State{Services: r.config.Services, Keys: r.config.Keys, Peers: peers}
 			require.NoError(t, r.start().Apply(state))
-			after := r.takePicture()
+			after := r.takeSnapshot()
 			require.Zero(t, r.flows.Counters("1", "web").Open.Load())
-			require.Len(t, r.flows.sessions.resting, 1)
+			require.Len(t, r.flows.ports.quarantined, 1)
 
 			r.config.Pin = pinFolder(t)
 			require.NoError(t, r.start().Apply(state))
-			require.Equal(t, r.takePicture(), after, "it is as good as new")
+			require.Equal(t, r.takeSnapshot(), after, "it is as good as new")
 		})
 	}
 }

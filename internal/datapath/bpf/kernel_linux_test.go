@@ -22,10 +22,10 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A kernel runs the datapath's programs on single packets (BPF_PROG_TEST_RUN), which are
+// A runner runs the datapath's programs on single packets (BPF_PROG_TEST_RUN), which are
 // not sent anywhere.
-type kernel struct {
-	*testNet
+type runner struct {
+	*testDatapath
 	host *lab.Host
 	head []byte // Ethernet header of packets for the host
 	nic  uint32
@@ -39,32 +39,32 @@ type kernel struct {
 
 // The peers of a kernel, named after the way to each.
 const (
-	linked    = dpr.PeerID(dpr.L2)
-	tunnelled = dpr.PeerID(dpr.Tunnel)
-	back      = dpr.PeerID(dpr.TunnelSymmetric)
+	l2Peer        = dpr.PeerID(dpr.L2)
+	tunnelPeer    = dpr.PeerID(dpr.Tunnel)
+	symmetricPeer = dpr.PeerID(dpr.TunnelSymmetric)
 )
 
-// plain runs no router.
-const plain = back + 1
+// natBackend runs no router.
+const natBackend = symmetricPeer + 1
 
-// ofPeer is the last byte of a peer's addresses.
-func ofPeer(id dpr.PeerID) byte { return byte(10 + id) }
+// lastByteOf is the last byte of a peer's addresses.
+func lastByteOf(id dpr.PeerID) byte { return byte(10 + id) }
 
 func peerAddrs(id dpr.PeerID) []netip.Addr {
-	last := ofPeer(id)
+	last := lastByteOf(id)
 	return []netip.Addr{netip.AddrFrom4([4]byte{10, 1, 0, last}), netip.AddrFrom16([16]byte{0: 0xfd, 1: 1, 15: last})}
 }
 
 var testKey = gue.Key{ID: 7, Secret: [16]byte{1, 2, 3}}
 
-// newKernel opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
-func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
+// newRunner opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
+func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	t.Helper()
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	k := &kernel{}
+	k := &runner{}
 	k.host, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
 	k.tun = openTUN(t, k.host, "carom0")
@@ -75,20 +75,20 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	for _, change := range changes {
 		change(&cfg)
 	}
-	k.testNet, err = open(k.host, cfg)
+	k.testDatapath, err = open(k.host, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, k.Close()) })
-	k.beat.origin += uint64(lead)
+	k.router.origin += uint64(heartbeatLead)
 	k.Heartbeat()
 	var peers []dpr.Peer
-	for _, id := range []dpr.PeerID{linked, tunnelled, back} {
+	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer, symmetricPeer} {
 		p := peerAddrs(id)
 		peers = append(peers, dpr.Peer{
 			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Mode: dpr.ForwardingMode(id), MTU: 1500,
 		})
 	}
 	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
-	peers = append(peers, dpr.Peer{ID: plain, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
+	peers = append(peers, dpr.Peer{ID: natBackend, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
 	require.NoError(t, k.setPeers(peers))
 	link, err := k.host.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
@@ -97,8 +97,8 @@ func newKernel(t testing.TB, family int, changes ...func(*Config)) *kernel {
 	return k
 }
 
-// names are the names of the outcomes, as in maps.h.
-var names = [...]string{
+// statNames are the names of the outcomes, as in maps.h.
+var statNames = [...]string{
 	"not service", "local", "carried", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
 	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
 }
@@ -112,7 +112,7 @@ const (
 
 // run gives a program a packet that arrived on the network interface. It returns the
 // verdict in words, including what was counted, and the resulting packet.
-func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict string, out []byte) {
+func (k *runner) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict string, out []byte) {
 	t.Helper()
 	binary.BigEndian.PutUint16(k.head[12:], frameType(packet))
 	before, skb := k.counts(t), &[64]uint32{2: k.mark, 10: k.nic, 44: k.gsoSize} // struct __sk_buff
@@ -133,21 +133,21 @@ func (k *kernel) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 	words := []string{map[uint32]string{unspec: "pass", shot: "drop", redirect: "redirect"}[code]}
 	for i, n := range k.counts(t) {
 		if n != before[i] {
-			words = append(words, names[i])
+			words = append(words, statNames[i])
 		}
 	}
 	return strings.Join(words, ", "), k.hidePort(opts.DataOut[14:])
 }
 
 // clearNAT removes all NAT entries, and what is known about fragments.
-func (k *kernel) clearNAT(t *testing.T) {
+func (k *runner) clearNAT(t *testing.T) {
 	t.Helper()
-	for inner, e := range k.datapath.nat.all() {
-		require.NoError(t, k.datapath.nat.remove(inner, e))
+	for inner, e := range k.progs.nat.all() {
+		require.NoError(t, k.progs.nat.remove(inner, e))
 	}
-	require.Zero(t, k.datapath.nat.size())
-	clearMap[datapathFragmentKey](t, k.datapath.objects.NatFragments)
-	clearMap[datapathFragmentKey](t, k.datapath.objects.Fragments)
+	require.Zero(t, k.progs.nat.size())
+	clearMap[datapathFragmentKey](t, k.progs.objects.NatFragments)
+	clearMap[datapathFragmentKey](t, k.progs.objects.Fragments)
 }
 
 func frameType(packet []byte) uint16 {
@@ -160,7 +160,7 @@ func frameType(packet []byte) uint16 {
 // hidePort puts the port of this host's end into a packet that it sends inside UDP. The
 // datapath uses a hash of the packet's flow as the source port, so that flows spread over
 // paths (RFC 7510).
-func (k *kernel) hidePort(b []byte) []byte {
+func (k *runner) hidePort(b []byte) []byte {
 	var h header.Packet
 	if h.Parse(b) == header.OK && h.Proto == header.ProtoUDP && h.Source().Addr() == k.cfg.Node.Addr() && h.DstPort == k.cfg.Node.Port() && h.SrcPort >= 0xc000 {
 		binary.BigEndian.PutUint16(b[h.L4:], k.cfg.Node.Port())
@@ -169,16 +169,16 @@ func (k *kernel) hidePort(b []byte) []byte {
 }
 
 // setAge sets the age of the last beat.
-func (n *Net) setAge(age time.Duration) {
+func (n *Datapath) setAge(age time.Duration) {
 	n.Heartbeat()
-	atomic.AddUint64(&n.beat.shared.Heartbeat, -uint64(lead+age))
+	atomic.AddUint64(&n.router.shared.Heartbeat, -uint64(heartbeatLead+age))
 }
 
-func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {
+func (k *runner) counts(t testing.TB) (all [len(statNames)]uint64) {
 	t.Helper()
 	for i := range all {
 		var perCPU []uint64
-		require.NoError(t, k.datapath.objects.Outcomes.Lookup(uint32(i), &perCPU))
+		require.NoError(t, k.progs.objects.Outcomes.Lookup(uint32(i), &perCPU))
 		for _, n := range perCPU {
 			all[i] += n
 		}
@@ -187,7 +187,7 @@ func (k *kernel) counts(t testing.TB) (all [len(names)]uint64) {
 }
 
 // requireTunnel skips a test if this kernel cannot take the sight's packets out of its tunnels.
-func (k *kernel) requireTunnel(t testing.TB, s sight) {
+func (k *runner) requireTunnel(t testing.TB, s testAddrs) {
 	t.Helper()
 	if k.cfg.Node.Addr().Is4() != s.client.Addr().Is4() {
 		requireMixedTunnels(t)
@@ -199,8 +199,8 @@ func requireMixedTunnels(t testing.TB) {
 	skip.BeforeLinux(t, 6, 3, "a tunnel for the other address family")
 }
 
-// ends returns both ends of the tunnel between a kernel and a peer.
-func (k *kernel) ends(id dpr.PeerID) (own, peer netip.AddrPort) {
+// tunnelEnds returns both ends of the tunnel between a kernel and a peer.
+func (k *runner) tunnelEnds(id dpr.PeerID) (own, peer netip.AddrPort) {
 	own = k.cfg.Node
 	a := peerAddrs(id)[0]
 	if own.Addr().Is6() {
@@ -221,8 +221,8 @@ func gueHead(from, to netip.AddrPort, inner []byte, back bool) []byte {
 	return binary.BigEndian.AppendUint64(b, testKey.Cookie(from.Addr(), to.Addr()))
 }
 
-// enclosed returns a packet inside UDP, without a UDP checksum, even over IPv6 (RFC 6935).
-func enclosed(from, to netip.AddrPort, inner []byte, back bool) []byte {
+// encapsulated returns a packet inside UDP, without a UDP checksum, even over IPv6 (RFC 6935).
+func encapsulated(from, to netip.AddrPort, inner []byte, back bool) []byte {
 	return dprtest.UDP(from, to, dprtest.Options{
 		DF: true, Checksum: dprtest.None, Payload: append(gueHead(from, to, inner, back), inner...),
 	})

@@ -23,11 +23,11 @@ import (
 func readMap[K, V any](m *ebpf.Map, types *btf.Spec, key, value string, each func(*K, *V)) error {
 	var k K
 	var v V
-	fromKey, err := movesTo(types, key, reflect.TypeOf(k))
+	fromKey, err := planCopies(types, key, reflect.TypeOf(k))
 	if err != nil {
 		return err
 	}
-	fromValue, err := movesTo(types, value, reflect.TypeOf(v))
+	fromValue, err := planCopies(types, value, reflect.TypeOf(v))
 	if err != nil {
 		return err
 	}
@@ -116,13 +116,13 @@ func sameLayouts(was, is *btf.Spec, names ...string) bool {
 	return true
 }
 
-// moves copy the fields that two structures have in common.
-type moves []struct{ from, to, size int }
+// fieldCopies copy the fields that two structures have in common.
+type fieldCopies []struct{ from, to, size int }
 
-// movesTo returns how to convert a structure with that name to a Go structure.
-func movesTo(types *btf.Spec, name string, to reflect.Type) (list moves, err error) {
+// planCopies returns how to convert a structure with that name to a Go structure.
+func planCopies(types *btf.Spec, name string, to reflect.Type) (list fieldCopies, err error) {
 	if name == "" {
-		return moves{{size: int(to.Size())}}, nil
+		return fieldCopies{{size: int(to.Size())}}, nil
 	}
 	from, err := findStruct(types, name)
 	if err != nil {
@@ -143,7 +143,7 @@ func movesTo(types *btf.Spec, name string, to reflect.Type) (list moves, err err
 }
 
 // apply copies the fields from a byte array to the structure behind a pointer.
-func (list moves) apply(from, to reflect.Value) {
+func (list fieldCopies) apply(from, to reflect.Value) {
 	src := from.Slice(0, from.Len()).Bytes()
 	dst := reflect.NewAt(reflect.ArrayOf(int(to.Type().Elem().Size()), reflect.TypeFor[byte]()), to.UnsafePointer()).Elem()
 	for _, m := range list {

@@ -18,30 +18,30 @@ import (
 // State from another version, whose structures differ, is read by field names.
 func TestStateOfAnotherLayout(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
-	w := newWorld(t)
+	w := newTopology(t)
 	pin := pinFolder(t)
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
-	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
+	require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
 	serveEcho(t, w.b, ":80")
-	a, _ := pinned(t, w, w.a, pin)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	a, _ := startPinnedEngine(t, w, w.a, pin)
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
 	echo(t, c, 1000)
-	flows, peers := timeless(a.net), a.net.datapath.cast
-	require.NoError(t, a.net.Close())
-	require.NoError(t, a.queue.Close())
+	flows, peers := flowsWithoutTimes(a.dp), a.dp.progs.peerMaps
+	require.NoError(t, a.dp.Close())
+	require.NoError(t, a.tun.Close())
 
 	require.NoError(t, relayout.Relayout(pin))
-	a, _ = pinned(t, w, w.a, pin)
-	require.Equal(t, peers, a.net.datapath.cast)
+	a, _ = startPinnedEngine(t, w, w.a, pin)
+	require.Equal(t, peers, a.dp.progs.peerMaps)
 	echo(t, c, 1000)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	require.Equal(t, flows, timeless(a.net))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	require.Equal(t, flows, flowsWithoutTimes(a.dp))
 	finish(t, c)
 }
 
-// timeless returns a host's flows without their ages.
-func timeless(n *testNet) (all []tracking.Flow) {
+// flowsWithoutTimes returns a host's flows without their ages.
+func flowsWithoutTimes(n *testDatapath) (all []tracking.Flow) {
 	for f := range n.Offload().Flows() {
 		f.Age, f.Idle = 0, 0
 		all = append(all, f)
@@ -49,7 +49,7 @@ func timeless(n *testNet) (all []tracking.Flow) {
 	return all
 }
 
-func TestMovesBetweenLayouts(t *testing.T) {
+func TestFieldsAreCopiedByName(t *testing.T) {
 	short, long := &btf.Int{Name: "short", Size: 1}, &btf.Int{Name: "long", Size: 2}
 	b, err := btf.NewBuilder([]btf.Type{
 		&btf.Struct{Name: "old", Size: 5, Members: []btf.Member{
@@ -61,7 +61,7 @@ func TestMovesBetweenLayouts(t *testing.T) {
 	types, err := b.Spec()
 	require.NoError(t, err)
 	var got struct{ WasMoved, Added, Shrunk, Last uint8 }
-	list, err := movesTo(types, "old", reflect.TypeOf(got))
+	list, err := planCopies(types, "old", reflect.TypeOf(got))
 	require.NoError(t, err)
 	list.apply(reflect.ValueOf(&[5]byte{1, 2, 3, 4, 5}).Elem(), reflect.ValueOf(&got))
 	require.Equal(t, "{2 0 0 5}", fmt.Sprint(got))

@@ -49,9 +49,9 @@ func (s packetSocket) receive(t *testing.T) gopacket.Packet {
 }
 
 func TestExtensionHeaders(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
-	e.net.Heartbeat()
+	e.dp.Heartbeat()
 	tcp := packet(t, w.client.Addr6(), w.a.Addr6(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true})[40:]
 	options := func(kinds ...byte) []byte {
 		kinds = append(kinds, byte(layers.IPProtocolTCP))
@@ -67,7 +67,7 @@ func TestExtensionHeaders(t *testing.T) {
 		options(0, 60),
 		options(60, 60, 60, 60))
 	require.Len(t, e.await(t, 2), 2)
-	stats, err := e.net.Stats()
+	stats, err := e.dp.Stats()
 	require.NoError(t, err)
 	require.Equal(t, uint64(2), stats.CapturedSYN)
 }

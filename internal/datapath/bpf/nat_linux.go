@@ -21,10 +21,10 @@ import (
 // A natTable is the kernel's table of the flows that this host serves; see src/nat.h. Its keys are inner
 // ends, as this host's sockets have them.
 type natTable struct {
-	entries, inner *ebpf.Map
-	expire         *ebpf.Program
-	summary        *datapathNatSummary // shared with the kernel
-	loads          map[string]uint32   // places in the summary, by service
+	entries, byOuter *ebpf.Map
+	expire           *ebpf.Program
+	summary          *datapathNatSummary // shared with the kernel
+	loads            map[string]uint32   // places in the summary, by service
 }
 
 // The flags of an entry, as in nat.h.
@@ -46,18 +46,18 @@ type natLimits struct {
 	queued     int32 // in each of the two queues of entries that may be evicted
 	assuredUDP int32 // further UDP flows may be evicted
 	direct     int32 // beyond this, only translated flows get an entry
-	foreign    int32 // and beyond this, only those that were dialled here and need another port
+	redirected int32 // and beyond this, only those that were dialled here and need another port
 	// Peers are told to send nothing from full on, until there are fewer entries than relieved. The rest is
 	// for what is on its way.
-	full, relieved int32
+	highWater, lowWater int32
 }
 
-func divideTable(maxFlows int) natLimits {
+func natLimitsFor(maxFlows int) natLimits {
 	const longestQueue = 1 << 15 // a second of SYNs from a peer at its limit, and more
 	parts := func(n int) int32 { return int32(max(int64(maxFlows)*int64(n)/32, 1)) }
 	return natLimits{
 		queued: min(parts(4), longestQueue), assuredUDP: parts(16),
-		relieved: parts(26), full: parts(28), direct: parts(29), foreign: parts(30),
+		lowWater: parts(26), highWater: parts(28), direct: parts(29), redirected: parts(30),
 	}
 }
 
@@ -67,7 +67,7 @@ func openNATTable(objects *datapathObjects) (*natTable, error) {
 		return nil, fmt.Errorf("map the summary of the NAT table: %w", os.NewSyscallError("mmap", err))
 	}
 	return &natTable{
-		entries: objects.NatEntries, inner: objects.NatInner, expire: objects.Expire,
+		entries: objects.NatEntries, byOuter: objects.NatInner, expire: objects.Expire,
 		summary: (*datapathNatSummary)(unsafe.Pointer(unsafe.SliceData(b))), loads: map[string]uint32{},
 	}, nil
 }
@@ -98,9 +98,9 @@ func (t *natTable) counts(place uint32) tracking.SocketCounts {
 	return tracking.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
-// loadOf returns a service's place in the summary: the one that it had under an earlier process, or else
+// loadIndex returns a service's place in the summary: the one that it had under an earlier process, or else
 // one that no service of this process and no connection has. Place 0 is for all that get none.
-func (t *natTable) loadOf(service string) uint32 {
+func (t *natTable) loadIndex(service string) uint32 {
 	if place, known := t.loads[service]; known || service == "" {
 		return place
 	}
@@ -143,14 +143,14 @@ func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
 		return nil
 	}
 	outer := e.outer(inner)
-	return t.inner.Put(&outer, &datapathInnerEnds{Addr: inner.Dialled, ClientPort: inner.ClientPort})
+	return t.byOuter.Put(&outer, &datapathInnerEnds{Addr: inner.Dialled, ClientPort: inner.ClientPort})
 }
 
 // find returns the entry of the flow with the outer ends, and its key.
 func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapathNatEntry, found bool) {
 	inner = *outer
 	var ends datapathInnerEnds
-	if t.inner.Lookup(outer, &ends) == nil {
+	if t.byOuter.Lookup(outer, &ends) == nil {
 		inner.Dialled, inner.ClientPort = ends.Addr, ends.ClientPort
 	}
 	found = t.entries.Lookup(&inner, &e) == nil && e.outer(&inner) == *outer
@@ -198,7 +198,7 @@ func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {
 
 // idle returns the time since the last packet. now is in the unit of flows.
 func (e *datapathNatEntry) idle(now uint32) time.Duration {
-	return time.Duration(max(int32(now-e.Seen), 0)) * flowSecond
+	return time.Duration(max(int32(now-e.Seen), 0)) * tick
 }
 
 // udpTimeout returns how long a UDP flow may be idle.
@@ -225,8 +225,8 @@ func (e *datapathNatEntry) state() (s dpr.FlowState, open bool) {
 	return dpr.Established, true
 }
 
-func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.port(k.ClientPort) }
-func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.port(k.Port) }
+func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.withPort(k.ClientPort) }
+func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.withPort(k.Port) }
 
 func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
 	return keyOf(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: frontend})

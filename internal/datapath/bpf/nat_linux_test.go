@@ -23,25 +23,25 @@ const smallTable = 256
 // The life of NAT entries. The parts share a kernel, since loading the programs takes longer than all of them.
 func TestNATTable(t *testing.T) {
 	t.Parallel()
-	k := newKernel(t, 0, func(cfg *Config) { cfg.MaxFlows = smallTable })
+	k := newRunner(t, 0, func(cfg *Config) { cfg.MaxFlows = smallTable })
 	for i, family := range []string{"IPv4", "IPv6"} {
 		for _, part := range []struct {
 			name string
-			test func(*testing.T, *kernel, sight)
+			test func(*testing.T, *runner, testAddrs)
 		}{
 			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
-			{"forged packets", forgedPackets}, {"floods", floods}, {"socket in the way", socketInTheWay}, {"full", fullTable},
+			{"forged packets", forgedPackets}, {"floods", floods}, {"socket in the way", conflictingSocket}, {"full", fullTable},
 			{"sweep of connections", sweptConnections}, {"sweep of UDP flows", sweptUDPFlows}, {"queries", queries},
 		} {
 			k.setAge(0) // no entry ages, unless a part moves the clock
-			t.Run(family+"/"+part.name, func(t *testing.T) { part.test(t, k, k.see(i)) })
+			t.Run(family+"/"+part.name, func(t *testing.T) { part.test(t, k, k.addrsOf(i)) })
 			k.clearNAT(t)
-			require.Zero(t, k.live("web")+k.live("game")+k.datapath.nat.summary.AssuredUdp, part.name)
-			require.Zero(t, countKeys(t, k.datapath.nat.entries)+countKeys(t, k.datapath.nat.inner), part.name)
+			require.Zero(t, k.live("web")+k.live("game")+k.progs.nat.summary.AssuredUdp, part.name)
+			require.Zero(t, countKeys(t, k.progs.nat.entries)+countKeys(t, k.progs.nat.byOuter), part.name)
 		}
 	}
 	t.Run("Run sweeps", func(t *testing.T) {
-		s := k.see(0)
+		s := k.addrsOf(0)
 		k.deliver(t, dprtest.UDP(s.client, s.game, data))
 		require.EqualValues(t, 1, k.live("game"))
 		k.setTimeouts(dpr.Timeouts{UDP: 1, UDPNew: 1})
@@ -54,16 +54,16 @@ func TestNATTable(t *testing.T) {
 	})
 }
 
-func (n *Net) live(service string) int32 { return n.Sockets(service).Live.Load() }
+func (n *Datapath) live(service string) int32 { return n.Sockets(service).Live.Load() }
 
-// age moves the programs' clock ahead by some units of flows, and returns the time in that unit.
-func (k *kernel) age(seconds uint32) (now uint32) {
-	k.beat.shared.Heartbeat += uint64(seconds) * uint64(flowSecond)
-	return uint32(k.beat.shared.Heartbeat / uint64(flowSecond))
+// advanceClock moves the programs' clock ahead by some units of flows, and returns the time in that unit.
+func (k *runner) advanceClock(seconds uint32) (now uint32) {
+	k.router.shared.Heartbeat += uint64(seconds) * uint64(tick)
+	return uint32(k.router.shared.Heartbeat / uint64(tick))
 }
 
-// offer replaces the counterparts of the peer linked, until the test ends.
-func (k *kernel) offer(t *testing.T, list ...dpr.Counterpart) {
+// setCounterparts replaces the counterparts of the peer linked, until the test ends.
+func (k *runner) setCounterparts(t *testing.T, list ...dpr.Counterpart) {
 	t.Helper()
 	was, peers := k.state.Peers, slices.Clone(k.state.Peers)
 	peers[0].Counterparts = list
@@ -72,45 +72,45 @@ func (k *kernel) offer(t *testing.T, list ...dpr.Counterpart) {
 }
 
 // addAddress offers both services at a second address, until the test ends.
-func (k *kernel) addAddress(t *testing.T, s sight) netip.Addr {
+func (k *runner) addAddress(t *testing.T, s testAddrs) netip.Addr {
 	t.Helper()
 	second := s.own.Addr().Next()
-	require.NoError(t, k.setServices(at(k.host, []netip.Addr{second})))
+	require.NoError(t, k.setServices(servicesAt(k.host, []netip.Addr{second})))
 	t.Cleanup(func() { require.NoError(t, k.setServices(services(k.host))) })
 	return second
 }
 
 // A peer's address leads only to the services that the peer offers there, each at its own counterpart.
-func offeredServices(t *testing.T, k *kernel, s sight) {
+func offeredServices(t *testing.T, k *runner, s testAddrs) {
 	web, second := s.peer[dpr.L2], k.addAddress(t, s)
 	game := withPort(web, 1009)
-	parts := fragments(sight{client: s.client, game: game})
-	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Local: s.own.Addr()})
+	parts := fragments(testAddrs{client: s.client, game: game})
+	k.setCounterparts(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Local: s.own.Addr()})
 	k.expect(t, "pass, from peer", dprtest.TCP(s.client, web, syn))
 	k.expect(t, "pass, not service", dprtest.UDP(s.client, game, data), dprtest.UDP(s.client, web, data), dprtest.TCP(s.client, game, syn))
 	k.expect(t, "pass, not service", parts...) // a gateway forwards them
 
-	k.offer(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Local: second})...)
+	k.setCounterparts(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Local: second})...)
 	for _, b := range [][]byte{parts[1], parts[0], parts[2]} { // one overtakes the first
 		_, local := k.deliver(t, b)
 		require.Equal(t, second, local.Addr(), dprtest.Describe(b))
 	}
 	k.expect(t, "pass, not service", dprtest.UDP(s.client, withPort(web, 999), data), dprtest.UDP(s.client, withPort(web, 1010), data))
 
-	k.offer(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Local: second.Next()})
+	k.setCounterparts(t, dpr.Counterpart{Service: "web", Frontend: web.Addr(), Local: second.Next()})
 	k.expect(t, "pass, not service", dprtest.TCP(withPort(s.client, 9), web, syn)) // this host has no service there
 }
 
 // Open flows keep their counterpart, also when there is none any more. A new connection on the ports of a
 // closed one gets the new counterpart.
-func changedCounterpart(t *testing.T, k *kernel, s sight) {
+func changedCounterpart(t *testing.T, k *runner, s testAddrs) {
 	web, second := s.peer[dpr.L2], k.addAddress(t, s)
 	open, datagram := k.connection(t, s.client, web).handshake(), dprtest.UDP(s.client, withPort(web, 1000), data)
 	k.deliver(t, datagram)
 	closed := k.connection(t, withPort(s.client, 1), web).handshake()
 	closed.request(rstFlag)
 	for _, list := range [][]dpr.Counterpart{nil, counterparts([]netip.Addr{web.Addr()}, []netip.Addr{second})} {
-		k.offer(t, list...)
+		k.setCounterparts(t, list...)
 		open.request(ackFlag)
 		open.reply(ackFlag)
 		_, game := k.deliver(t, datagram)
@@ -141,13 +141,13 @@ func (c *connection) play(script string) (counts string) {
 
 // isKnown reports whether a connection has a NAT entry.
 func (c *connection) isKnown() bool {
-	_, _, found := c.k.datapath.nat.find(new(tcpKey(c.client, c.frontend)))
+	_, _, found := c.k.progs.nat.find(new(tcpKey(c.client, c.frontend)))
 	return found
 }
 
 // A connection counts from its handshake until either end begins to close it. A flood evicts it only
 // before the former, and after both ends are done.
-func countsOfConnections(t *testing.T, k *kernel, s sight) {
+func countsOfConnections(t *testing.T, k *runner, s testAddrs) {
 	for _, tt := range []struct {
 		name, script, counts string
 		opened               uint32
@@ -182,15 +182,15 @@ func countsOfConnections(t *testing.T, k *kernel, s sight) {
 }
 
 // flood sends SYNs or datagrams of forged clients to each frontend, twice as many as a queue of entries holds.
-func (k *kernel) flood(t *testing.T, s sight, build func(from, to netip.AddrPort, o dprtest.Options) []byte, frontends ...netip.AddrPort) {
+func (k *runner) flood(t *testing.T, s testAddrs, build func(from, to netip.AddrPort, o dprtest.Options) []byte, frontends ...netip.AddrPort) {
 	t.Helper()
 	require.NoError(t, k.host.Do(func() error {
 		for _, to := range frontends {
-			for range 2 * divideTable(smallTable).queued {
+			for range 2 * natLimitsFor(smallTable).queued {
 				k.forged++
 				b := build(netip.AddrPortFrom(s.client.Addr().Next(), k.forged), to, syn)
 				frame := slices.Concat(k.head[:12], be.AppendUint16(nil, frameType(b)), b)
-				if _, err := k.datapath.objects.Ingress.Run(&ebpf.RunOptions{Data: frame, Context: &[64]uint32{2: givenBackMark, 10: k.nic}}); err != nil {
+				if _, err := k.progs.objects.Ingress.Run(&ebpf.RunOptions{Data: frame, Context: &[64]uint32{2: reinjectedMark, 10: k.nic}}); err != nil {
 					return err
 				}
 			}
@@ -200,7 +200,7 @@ func (k *kernel) flood(t *testing.T, s sight, build func(from, to netip.AddrPort
 }
 
 // Packets of somebody who does not know the sequence numbers neither open a connection, nor make one evictable.
-func forgedPackets(t *testing.T, k *kernel, s sight) {
+func forgedPackets(t *testing.T, k *runner, s testAddrs) {
 	const blind = 1 << 29
 	c := k.connection(t, s.client, s.peer[dpr.L2])
 	forge := func(flags dprtest.Flags, seq, ack uint32) {
@@ -228,11 +228,11 @@ func forgedPackets(t *testing.T, k *kernel, s sight) {
 }
 
 // Floods take a bounded part of the table, and evict neither connections nor UDP flows that have lasted.
-func floods(t *testing.T, k *kernel, s sight) {
-	web, game, limits := s.peer[dpr.L2], withPort(s.peer[dpr.L2], 1000), divideTable(smallTable)
+func floods(t *testing.T, k *runner, s testAddrs) {
+	web, game, limits := s.peer[dpr.L2], withPort(s.peer[dpr.L2], 1000), natLimitsFor(smallTable)
 	open := []*connection{k.connection(t, s.client, web).handshake(), k.connection(t, s.client, s.own).handshake()}
 	k.deliver(t, dprtest.UDP(s.client, game, data))
-	k.age(3600)
+	k.advanceClock(3600)
 	k.deliver(t, dprtest.UDP(s.client, game, data))
 	k.setAge(0)
 
@@ -244,15 +244,15 @@ func floods(t *testing.T, k *kernel, s sight) {
 		k.flood(t, s, dprtest.TCP, s.own, web)
 		k.flood(t, s, dprtest.UDP, s.game, game)
 	}
-	require.EqualValues(t, 3+2*limits.queued, countKeys(t, k.datapath.nat.entries))
-	require.EqualValues(t, 3+limits.queued, countKeys(t, k.datapath.nat.inner))
-	require.Equal(t, []int32{3 + 2*limits.queued, 1 + 2*limits.queued}, []int32{k.datapath.nat.size(), k.live("game")})
+	require.EqualValues(t, 3+2*limits.queued, countKeys(t, k.progs.nat.entries))
+	require.EqualValues(t, 3+limits.queued, countKeys(t, k.progs.nat.byOuter))
+	require.Equal(t, []int32{3 + 2*limits.queued, 1 + 2*limits.queued}, []int32{k.progs.nat.size(), k.live("game")})
 	for _, c := range open {
 		require.Equal(t, "22", c.play("sA cA"))
 	}
-	k.translates(t, k.datapath.objects.Egress, [][]byte{dprtest.UDP(s.game, s.client, data)}, [][]byte{dprtest.UDP(game, s.client, data)})
+	k.requireTranslated(t, k.progs.objects.Egress, [][]byte{dprtest.UDP(s.game, s.client, data)}, [][]byte{dprtest.UDP(game, s.client, data)})
 
-	k.age(3600) // so that each further UDP flow seems to have lasted
+	k.advanceClock(3600) // so that each further UDP flow seems to have lasted
 	for range 5 {
 		k.flood(t, s, dprtest.UDP, game)
 	}
@@ -262,7 +262,7 @@ func floods(t *testing.T, k *kernel, s sight) {
 }
 
 // A socket without a NAT entry keeps its ends.
-func socketInTheWay(t *testing.T, k *kernel, s sight) {
+func conflictingSocket(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
 	client := addrPort(dial(t, k.host, s.own).LocalAddr())
 	require.NotEqual(t, client, k.connection(t, client, s.peer[dpr.L2]).handshake().remote)
@@ -271,62 +271,62 @@ func socketInTheWay(t *testing.T, k *kernel, s sight) {
 
 // Peers are told in time that the table is full. Direct flows then pass without an entry, and leave the last
 // ones to translated flows.
-func fullTable(t *testing.T, k *kernel, s sight) {
-	limits, web := divideTable(smallTable), s.peer[dpr.L2]
+func fullTable(t *testing.T, k *runner, s testAddrs) {
+	limits, web := natLimitsFor(smallTable), s.peer[dpr.L2]
 	var all []*connection
 	fill := func(size int32, frontend netip.AddrPort) {
 		for len(all) < int(size) {
 			all = append(all, k.connection(t, withPort(s.client, uint16(1+len(all))), frontend).handshake())
 		}
 	}
-	fill(limits.full-1, s.own)
+	fill(limits.highWater-1, s.own)
 	require.False(t, k.tableFull())
-	fill(limits.full, s.own)
+	fill(limits.highWater, s.own)
 	require.True(t, k.tableFull())
 	fill(limits.direct, s.own)
-	k.pass(t, k.datapath.objects.Ingress, []passage{{"direct", dprtest.TCP(s.client, s.own, data), "pass, local, table full", nil}})
-	fill(limits.foreign, web)
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"direct", dprtest.TCP(s.client, s.own, data), "pass, local, table full", nil}})
+	fill(limits.redirected, web)
 	k.expect(t, "drop, no entry, table full", dprtest.TCP(s.client, web, syn))
 	redirected := all[limits.direct:]
 	for _, c := range redirected { // the rest is for flows that were dialled here, and collide
-		verdict, _ := k.run(t, k.datapath.objects.Ingress, dprtest.TCP(c.client, s.own, data))
+		verdict, _ := k.run(t, k.progs.objects.Ingress, dprtest.TCP(c.client, s.own, data))
 		require.Equal(t, "pass, local, port changed", verdict)
 	}
 	for i := range int32(len(redirected)) {
-		inner, e, _ := k.datapath.nat.find(new(tcpKey(redirected[i].client, s.own)))
-		require.NoError(t, k.datapath.nat.remove(&inner, &e))
+		inner, e, _ := k.progs.nat.find(new(tcpKey(redirected[i].client, s.own)))
+		require.NoError(t, k.progs.nat.remove(&inner, &e))
 	}
-	require.Equal(t, limits.foreign, k.live("web"))
+	require.Equal(t, limits.redirected, k.live("web"))
 
-	for _, c := range all[:limits.foreign-limits.relieved+1] {
+	for _, c := range all[:limits.redirected-limits.lowWater+1] {
 		require.True(t, k.tableFull())
-		inner, e, _ := k.datapath.nat.find(new(tcpKey(c.client, c.frontend)))
-		require.NoError(t, k.datapath.nat.remove(&inner, &e))
+		inner, e, _ := k.progs.nat.find(new(tcpKey(c.client, c.frontend)))
+		require.NoError(t, k.progs.nat.remove(&inner, &e))
 	}
 	require.False(t, k.tableFull())
 }
 
 // sweepAfter moves the clock ahead, and sweeps as a router does that has been running for long.
-func (k *kernel) sweepAfter(t *testing.T, d time.Duration) {
+func (k *runner) sweepAfter(t *testing.T, d time.Duration) {
 	t.Helper()
-	last := k.age(0)
-	_, sweepErr := k.sweep(k.datapath.nat, 0, last, k.age(uint32(d/flowSecond)))
+	last := k.advanceClock(0)
+	_, sweepErr := k.sweep(k.progs.nat, 0, last, k.advanceClock(uint32(d/tick)))
 	require.NoError(t, sweepErr)
 }
 
 // Age never ends a connection, but the loss of its socket does.
-func sweptConnections(t *testing.T, k *kernel, s sight) {
+func sweptConnections(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
-	k.age(10) // ahead of the kernel's clock
+	k.advanceClock(10) // ahead of the kernel's clock
 	idle := k.connection(t, addrPort(dial(t, k.host, s.own).LocalAddr()), s.own).handshake()
 	vanished := k.connection(t, s.client, s.peer[dpr.L2]).handshake()
 	closed := k.connection(t, withPort(s.client, 1), s.peer[dpr.L2]).handshake()
 	closed.request(rstFlag)
 
-	inner, e, _ := k.datapath.nat.find(new(tcpKey(vanished.client, vanished.frontend)))
-	k.age(1)
+	inner, e, _ := k.progs.nat.find(new(tcpKey(vanished.client, vanished.frontend)))
+	k.advanceClock(1)
 	vanished.request(ackFlag)
-	require.NoError(t, k.datapath.nat.remove(&inner, &e))
+	require.NoError(t, k.progs.nat.remove(&inner, &e))
 	require.True(t, vanished.isKnown(), "a packet has come since the sweep read it")
 
 	for _, step := range []struct {
@@ -341,22 +341,22 @@ func sweptConnections(t *testing.T, k *kernel, s sight) {
 }
 
 // A UDP flow ends when it has been idle in both directions, and sooner if it was short.
-func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
-	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * flowSecond, UDP: 1000 * flowSecond})
+func sweptUDPFlows(t *testing.T, k *runner, s testAddrs) {
+	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * tick, UDP: 1000 * tick})
 	game := withPort(s.peer[dpr.L2], 1000)
 	k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
 	k.deliver(t, dprtest.UDP(s.client, game, data))
-	k.sweepAfter(t, 90*flowSecond)
+	k.sweepAfter(t, 90*tick)
 	k.deliver(t, dprtest.UDP(s.client, game, data))
 	require.EqualValues(t, 2, k.live("game"))
-	k.sweepAfter(t, 900*flowSecond)
+	k.sweepAfter(t, 900*tick)
 	require.EqualValues(t, 1, k.live("game"))
-	k.run(t, k.datapath.objects.Egress, dprtest.UDP(s.game, s.client, data))
-	k.sweepAfter(t, 999*flowSecond)
+	k.run(t, k.progs.objects.Egress, dprtest.UDP(s.game, s.client, data))
+	k.sweepAfter(t, 999*tick)
 	require.EqualValues(t, 1, k.live("game"))
 
-	now := k.age(1)
-	_, sweepErr := k.sweep(k.datapath.nat, now-1, now-1, now)
+	now := k.advanceClock(1)
+	_, sweepErr := k.sweep(k.progs.nat, now-1, now-1, now)
 	require.NoError(t, sweepErr)
 	require.EqualValues(t, 1, k.live("game"), "a router that has just started does not know how long it was idle")
 	k.sweepAfter(t, 0)
@@ -364,7 +364,7 @@ func sweptUDPFlows(t *testing.T, k *kernel, s sight) {
 }
 
 // Peers and operators ask by outer ends.
-func queries(t *testing.T, k *kernel, s sight) {
+func queries(t *testing.T, k *runner, s testAddrs) {
 	web := s.peer[dpr.L2]
 	k.connection(t, s.client, s.own).handshake()
 	changed := k.connection(t, s.client, web).handshake()
@@ -387,13 +387,13 @@ func queries(t *testing.T, k *kernel, s sight) {
 // A connection plays both ends of a TCP connection that a kernel serves.
 type connection struct {
 	t                    *testing.T
-	k                    *kernel
+	k                    *runner
 	client, frontend     netip.AddrPort // the outer ends
 	remote, local        netip.AddrPort // the inner ends, as the last packet of the client had them
 	clientSeq, serverSeq uint32         // the next sequence numbers
 }
 
-func (k *kernel) connection(t *testing.T, client, frontend netip.AddrPort) *connection {
+func (k *runner) connection(t *testing.T, client, frontend netip.AddrPort) *connection {
 	return &connection{t: t, k: k, client: client, frontend: frontend, clientSeq: 1 << 30, serverSeq: 3 << 30}
 }
 
@@ -424,19 +424,19 @@ func (c *connection) request(flags dprtest.Flags) {
 func (c *connection) reply(flags dprtest.Flags) {
 	c.t.Helper()
 	o := segment(flags, &c.serverSeq, c.clientSeq)
-	_, out := c.k.run(c.t, c.k.datapath.objects.Egress, dprtest.TCP(c.local, c.remote, o))
+	_, out := c.k.run(c.t, c.k.progs.objects.Egress, dprtest.TCP(c.local, c.remote, o))
 	want := dprtest.TCP(c.frontend, c.client, o)
 	require.Empty(c.t, dprtest.Diff(want, out[len(out)-len(want):]))
 }
 
 // deliver requires that a packet reaches the stack, after the engine has given it back if it went there. It
 // returns the inner ends.
-func (k *kernel) deliver(t *testing.T, packet []byte) (remote, local netip.AddrPort) {
+func (k *runner) deliver(t *testing.T, packet []byte) (remote, local netip.AddrPort) {
 	t.Helper()
-	verdict, out := k.run(t, k.datapath.objects.Ingress, packet)
+	verdict, out := k.run(t, k.progs.objects.Ingress, packet)
 	if strings.Contains(verdict, "captured") {
-		k.mark = givenBackMark
-		verdict, out = k.run(t, k.datapath.objects.Ingress, packet)
+		k.mark = reinjectedMark
+		verdict, out = k.run(t, k.progs.objects.Ingress, packet)
 		k.mark = 0
 	}
 	require.Regexp(t, "^pass", verdict, dprtest.Describe(packet))
@@ -445,7 +445,7 @@ func (k *kernel) deliver(t *testing.T, packet []byte) (remote, local netip.AddrP
 	return e.from, e.to
 }
 
-const givenBackMark = 0xca803a1d
+const reinjectedMark = 0xca803a1d
 
 func countKeys(t *testing.T, m *ebpf.Map) (n int) {
 	t.Helper()

@@ -17,11 +17,11 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
-// A testNet is a Net with a network of its own. Its methods change one part of the state each.
-type testNet struct{ *Net }
+// A testDatapath is a Net with a network of its own. Its methods change one part of the state each.
+type testDatapath struct{ *Datapath }
 
 // open opens and attaches a Net on a host. The interfaces are those for clients, if not the default ones.
-func open(h *lab.Host, cfg Config, interfaces ...string) (n *testNet, err error) {
+func open(h *lab.Host, cfg Config, interfaces ...string) (n *testDatapath, err error) {
 	err = h.Do(func() (err error) {
 		n, err = openAndAttach(cfg, interfaces...)
 		return err
@@ -37,7 +37,7 @@ func openNetwork(cfg Config, interfaces ...string) (*network.Host, error) {
 	return network.Open(network.Config{Node: cfg.Node.Addr(), Frontends: dialled, Interfaces: interfaces, Log: cfg.Log})
 }
 
-func openOnly(cfg Config, interfaces ...string) (*testNet, error) {
+func openOnly(cfg Config, interfaces ...string) (*testDatapath, error) {
 	host, err := openNetwork(cfg, interfaces...)
 	if err != nil {
 		return nil, err
@@ -46,10 +46,10 @@ func openOnly(cfg Config, interfaces ...string) (*testNet, error) {
 	if err != nil {
 		return nil, errors.Join(err, host.Close())
 	}
-	return &testNet{n}, nil
+	return &testDatapath{n}, nil
 }
 
-func openAndAttach(cfg Config, interfaces ...string) (*testNet, error) {
+func openAndAttach(cfg Config, interfaces ...string) (*testDatapath, error) {
 	n, err := openOnly(cfg, interfaces...)
 	if err != nil {
 		return nil, err
@@ -60,17 +60,17 @@ func openAndAttach(cfg Config, interfaces ...string) (*testNet, error) {
 	return n, nil
 }
 
-// unopened returns a Net that has nothing but its network.
-func unopened(t *testing.T, h *lab.Host, cfg Config) *testNet {
+// newUnopened returns a Net that has nothing but its network.
+func newUnopened(t *testing.T, h *lab.Host, cfg Config) *testDatapath {
 	t.Helper()
 	var host *network.Host
 	require.NoError(t, h.Do(func() (err error) { host, err = openNetwork(cfg); return err }))
-	return &testNet{newNet(host, cfg)}
+	return &testDatapath{newDatapath(host, cfg)}
 }
 
-func (n *testNet) Close() error { return errors.Join(n.Net.Close(), n.network.Close()) }
+func (n *testDatapath) Close() error { return errors.Join(n.Datapath.Close(), n.network.Close()) }
 
-func (n *testNet) change(edit func(*datapath.State)) error {
+func (n *testDatapath) change(edit func(*datapath.State)) error {
 	n.mu.Lock()
 	s := n.state
 	n.mu.Unlock()
@@ -78,24 +78,24 @@ func (n *testNet) change(edit func(*datapath.State)) error {
 	return n.Apply(s)
 }
 
-func (n *testNet) setServices(list []dpr.Service) error {
+func (n *testDatapath) setServices(list []dpr.Service) error {
 	return n.change(func(s *datapath.State) { s.Services = slices.Clone(list) })
 }
 
-func (n *testNet) setPeers(list []dpr.Peer) error {
+func (n *testDatapath) setPeers(list []dpr.Peer) error {
 	return n.change(func(s *datapath.State) { s.Peers = slices.Clone(list) })
 }
 
-func (n *testNet) setKeys(list []gue.Key) error {
+func (n *testDatapath) setKeys(list []gue.Key) error {
 	return n.change(func(s *datapath.State) { s.Keys = list })
 }
 
-func (n *testNet) setTimeouts(t dpr.Timeouts) {
+func (n *testDatapath) setTimeouts(t dpr.Timeouts) {
 	_ = n.change(func(s *datapath.State) { s.Timeouts = t }) // nothing else changes
 }
 
 // holdFor replaces all holds.
-func (n *testNet) holdFor(addrs []netip.Addr, d time.Duration) error {
+func (n *testDatapath) holdFor(addrs []netip.Addr, d time.Duration) error {
 	holds := map[netip.Addr]time.Time{}
 	for _, a := range addrs {
 		holds[a] = time.Now().Add(d)
@@ -103,22 +103,22 @@ func (n *testNet) holdFor(addrs []netip.Addr, d time.Duration) error {
 	return n.change(func(s *datapath.State) { s.Holds = holds })
 }
 
-func (n *testNet) sendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int, to dpr.Writer) error {
+func (n *testDatapath) sendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int, to dpr.Writer) error {
 	n.cfg.Device = to
 	return n.SendProbe(p, by, mtu)
 }
 
-func (n *testNet) tableFull() bool {
+func (n *testDatapath) tableFull() bool {
 	s, _ := n.Stats()
 	return s.Full
 }
 
 // The node applies its state twice a second.
 func TestOnlyChangesAreApplied(t *testing.T) {
-	r := newRig(t).start(member(linked))
+	r := newRig(t).start(testPeer(l2Peer))
 	require.NoError(t, r.holdFor(addrs(r.host), time.Hour))
 	require.NoError(t, r.network.Close()) // from now on the peers cannot be updated
-	require.NoError(t, r.setPeers([]dpr.Peer{member(linked)}))
+	require.NoError(t, r.setPeers([]dpr.Peer{testPeer(l2Peer)}))
 	require.NoError(t, r.holdFor(addrs(r.host), 0))
 	for range 2 { // what has failed is tried again
 		require.ErrorIs(t, r.setPeers(nil), os.ErrClosed)

@@ -14,8 +14,8 @@ type nic struct {
 	name   string
 	link   netlink.Link // nil while there is no interface with the name
 	detach func() error // removes the datapath there; nil if there is none
-	// exitOnly says that only replies that leave by it concern the datapath.
-	exitOnly bool
+	// egressOnly says that only replies that leave by it concern the datapath.
+	egressOnly bool
 }
 
 // release removes the datapath from the interface.
@@ -31,30 +31,30 @@ func requireEthernet(link netlink.Link) error {
 	if kind := link.Attrs().EncapType; kind == "ether" || kind == "loopback" {
 		return nil
 	}
-	return unavailable{fmt.Errorf("interface %s has no Ethernet headers, which the BPF datapath needs: use the one in user space, "+
+	return unavailableError{fmt.Errorf("interface %s has no Ethernet headers, which the BPF datapath needs: use the one in user space, "+
 		"or give clients and peers an address on another interface", link.Attrs().Name)}
 }
 
 // checkInterface returns an error if the datapath cannot work on an interface.
-func (n *Net) checkInterface(link netlink.Link) error {
-	if err := requireEthernet(link); err != nil || !n.datapath.noTCX {
+func (n *Datapath) checkInterface(link netlink.Link) error {
+	if err := requireEthernet(link); err != nil || !n.progs.noTCX {
 		return err
 	}
 	return checkQdisc(link)
 }
 
-// captureOn attaches the datapath to an interface.
-func (n *Net) captureOn(c *nic) (err error) {
+// attachToNIC attaches the datapath to an interface.
+func (n *Datapath) attachToNIC(c *nic) (err error) {
 	if err := n.checkInterface(c.link); err != nil {
 		return err
 	}
-	c.detach, err = n.datapath.attachTo(n.nl, c.link, c.exitOnly)
+	c.detach, err = n.progs.attachTo(n.nl, c.link, c.egressOnly)
 	return err
 }
 
-// followNICs releases interfaces that are gone, and attaches the programs to those that
+// syncNICs releases interfaces that are gone, and attaches the programs to those that
 // have come back.
-func (n *Net) followNICs() error {
+func (n *Datapath) syncNICs() error {
 	var errs []error
 	for _, c := range n.nics {
 		link, err := n.nl.LinkByName(c.name)
@@ -65,22 +65,22 @@ func (n *Net) followNICs() error {
 		if err == nil && c.link != nil && c.link.Attrs().Index == link.Attrs().Index {
 			continue
 		}
-		if c.link != nil && !c.exitOnly {
+		if c.link != nil && !c.egressOnly {
 			n.cfg.Log.Warn("bpf: the interface is gone, and nothing is captured on it until it is back", "interface", c.name)
 		}
 		if c.link != nil {
 			_ = c.release() // fails, since the interface is gone
 		}
 		if err == nil {
-			errs = append(errs, n.resume(c, link))
+			errs = append(errs, n.reattach(c, link))
 		}
 	}
-	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.exitOnly && c.link == nil })
+	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.egressOnly && c.link == nil })
 	return errors.Join(errs...)
 }
 
-// addExits attaches the datapath to the exits that have appeared, such as an uplink that gets its address late.
-func (n *Net) addExits() error {
+// addEgressNICs attaches the datapath to the exits that have appeared, such as an uplink that gets its address late.
+func (n *Datapath) addEgressNICs() error {
 	view, err := n.network.View(nil)
 	if err != nil {
 		return err
@@ -91,12 +91,12 @@ func (n *Net) addExits() error {
 		if known || exit.Link == nil {
 			continue
 		}
-		c := &nic{name: exit.Name, link: exit.Link, exitOnly: true}
+		c := &nic{name: exit.Name, link: exit.Link, egressOnly: true}
 		errs = append(errs, n.network.InNamespace(func() error {
 			if n.checkInterface(c.link) != nil { // as at the start, that is no reason to complain
 				return nil
 			}
-			if err := n.captureOn(c); err != nil {
+			if err := n.attachToNIC(c); err != nil {
 				return fmt.Errorf("interface %s, by which replies may leave: %w", c.name, errors.Join(err, c.release()))
 			}
 			n.nics = append(n.nics, c)
@@ -106,10 +106,10 @@ func (n *Net) addExits() error {
 	return errors.Join(errs...)
 }
 
-// resume captures on an interface again.
-func (n *Net) resume(c *nic, link netlink.Link) error {
+// reattach captures on an interface again.
+func (n *Datapath) reattach(c *nic, link netlink.Link) error {
 	c.link = link
-	if err := n.network.InNamespace(func() error { return n.captureOn(c) }); err != nil {
+	if err := n.network.InNamespace(func() error { return n.attachToNIC(c) }); err != nil {
 		return fmt.Errorf("interface %s, which is back: %w", c.name, errors.Join(err, c.release()))
 	}
 	n.cfg.Log.Info("bpf: the interface is back, and packets are captured on it", "interface", c.name)

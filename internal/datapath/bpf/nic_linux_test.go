@@ -19,29 +19,29 @@ import (
 
 // Deleting an interface removes the program and all settings with it. When it is created
 // again with the same name, packets are captured on it as before.
-func TestInterfaceMadeAgain(t *testing.T) {
+func TestInterfaceIsRecreated(t *testing.T) {
 	t.Parallel()
 	for name, noTCX := range map[string]bool{"tcx": false, "clsact": true} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			var log bytes.Buffer
 			cfg := w.config(w.a, noTCX)
 			cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 			e := startEngine(t, w.a, cfg, nil)
-			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-			e.net.Heartbeat()
+			require.NoError(t, e.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+			e.dp.Heartbeat()
 			to := netip.AddrPortFrom(w.a.Addr4(), port)
 			serveEcho(t, w.a, to.String())
 			ctx, cancel := context.WithCancel(t.Context())
 			done := make(chan error, 1)
-			go func() { done <- e.net.Run(ctx) }()
+			go func() { done <- e.dp.Run(ctx) }()
 
 			plug, err := w.lab.Unplug(w.a, 0, lab.Port{Addrs: []netip.Prefix{
 				netip.PrefixFrom(w.a.Addr4(), 24), netip.PrefixFrom(w.a.Addr6(), 64),
 			}})
 			require.NoError(t, err)
 			require.Eventually(t, func() bool { return slices.Equal(e.missing(t), []string{"eth0"}) }, limit, time.Millisecond)
-			require.NoError(t, e.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}), "what is known of peers stays")
+			require.NoError(t, e.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}), "what is known of peers stays")
 			require.NoError(t, plug())
 			require.Eventually(t, func() bool { return e.missing(t) == nil }, limit, time.Millisecond)
 
@@ -57,9 +57,9 @@ func TestInterfaceMadeAgain(t *testing.T) {
 }
 
 // missing returns the interfaces that are gone.
-func (e *engine) missing(t *testing.T) []string {
+func (e *fakeEngine) missing(t *testing.T) []string {
 	t.Helper()
-	stats, err := e.net.Stats()
+	stats, err := e.dp.Stats()
 	require.NoError(t, err)
 	return stats.Missing
 }
@@ -68,19 +68,19 @@ func TestInterfaceReplacedBetweenRepairs(t *testing.T) {
 	r := newRig(t)
 	r.interfaces = []string{"lo", "eth1"}
 	old := r.addLink("eth1")
-	require.NoError(t, r.start().followNICs())
+	require.NoError(t, r.start().syncNICs())
 	require.Empty(t, r.log.String())
 	require.NoError(t, r.nl.LinkDel(old))
 	old = r.addLink("eth1")
-	require.NoError(t, r.followNICs())
+	require.NoError(t, r.syncNICs())
 	require.True(t, r.has("tcx eth1 TCXIngress 1") || r.has("filter eth1 TCXIngress"))
 	require.Regexp(t, "interface is gone.*\n.*interface is back", r.log.String())
-	require.NoError(t, errors.Join(r.nl.LinkDel(old), r.followNICs()))
-	require.Equal(t, []string{"eth1"}, (&engine{net: r.testNet}).missing(t))
+	require.NoError(t, errors.Join(r.nl.LinkDel(old), r.syncNICs()))
+	require.Equal(t, []string{"eth1"}, (&fakeEngine{dp: r.testDatapath}).missing(t))
 }
 
 // An uplink may get its address after the router has started.
-func TestExitComesLate(t *testing.T) {
+func TestEgressInterfaceComesLate(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
 		r := newRig(t)
 		r.config.noTCX = noTCX

@@ -17,8 +17,8 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/kerneltypes"
 )
 
-// without loads the programs again, on the same maps. Their calls of these helpers fail.
-func (k *kernel) without(t *testing.T, helpers ...asm.BuiltinFunc) (programs datapathPrograms) {
+// withFailingHelpers loads the programs again, on the same maps. Their calls of these helpers fail.
+func (k *runner) withFailingHelpers(t *testing.T, helpers ...asm.BuiltinFunc) (programs datapathPrograms) {
 	t.Helper()
 	spec, err := loadDatapath()
 	require.NoError(t, err)
@@ -31,7 +31,7 @@ func (k *kernel) without(t *testing.T, helpers ...asm.BuiltinFunc) (programs dat
 		}
 	}
 	opts := ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: map[string]*ebpf.Map{}}
-	maps := reflect.ValueOf(k.datapath.objects.datapathMaps)
+	maps := reflect.ValueOf(k.progs.objects.datapathMaps)
 	for i := range maps.NumField() {
 		opts.MapReplacements[maps.Type().Field(i).Tag.Get("ebpf")] = maps.Field(i).Interface().(*ebpf.Map)
 	}
@@ -45,13 +45,13 @@ func TestKernelHelpersFail(t *testing.T) {
 	skip.Long(t, "it loads the programs several times")
 	t.Parallel()
 	for family := range 2 {
-		k := newKernel(t, family)
-		s := k.see(family)
-		own, peer := k.ends(back)
+		k := newRunner(t, family)
+		s := k.addrsOf(family)
+		own, peer := k.tunnelEnds(symmetricPeer)
 		at, answer := s.peer[dpr.TunnelSymmetric], dprtest.TCP(s.own, s.client, data)
-		inside := passage{"inside UDP", enclosed(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
+		inside := packetCase{"inside UDP", encapsulated(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
-		raw := sight{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.see(0).own}
+		raw := testAddrs{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.addrsOf(0).own}
 		returns := func(p *ebpf.Program) uint32 {
 			var code uint32
 			require.NoError(t, k.host.Do(func() (err error) {
@@ -61,22 +61,22 @@ func TestKernelHelpersFail(t *testing.T) {
 			return code
 		}
 
-		p := k.without(t, asm.FnSkbStoreBytes)
-		k.pass(t, p.Ingress, []passage{inside})
+		p := k.withFailingHelpers(t, asm.FnSkbStoreBytes)
+		k.check(t, p.Ingress, []packetCase{inside})
 		require.EqualValues(t, shot, returns(p.Returned))
 
-		p = k.without(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
-		forget, long := k.carry(t, s, back), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
-		k.expect(t, "pass, from peer", enclosed(peer, own, dprtest.TCP(s.client, at, syn), true))
-		k.pass(t, p.Ingress, []passage{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
-		k.pass(t, p.Egress, []passage{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
-		k.pass(t, p.Returned, []passage{{"from the engine", answer, "drop", nil}})
+		p = k.withFailingHelpers(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
+		forget, long := k.install(t, s, symmetricPeer), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
+		k.expect(t, "pass, from peer", encapsulated(peer, own, dprtest.TCP(s.client, at, syn), true))
+		k.check(t, p.Ingress, []packetCase{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
+		k.check(t, p.Egress, []packetCase{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
+		k.check(t, p.Returned, []packetCase{{"from the engine", answer, "drop", nil}})
 		forget()
 
-		p = k.without(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)
+		p = k.withFailingHelpers(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)
 		sendTagged(t, k, s, p.Ingress, priorityTag, nil)
 		k.clearNAT(t)
-		k.pass(t, p.Ingress, []passage{{"for a peer", dprtest.UDP(s.client, withPort(at, 1000), data), "drop, no entry, table full", nil}})
-		require.Zero(t, k.datapath.nat.size()+k.Sockets("game").Live.Load())
+		k.check(t, p.Ingress, []packetCase{{"for a peer", dprtest.UDP(s.client, withPort(at, 1000), data), "drop, no entry, table full", nil}})
+		require.Zero(t, k.progs.nat.size()+k.Sockets("game").Live.Load())
 	}
 }

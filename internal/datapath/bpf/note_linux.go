@@ -27,27 +27,27 @@ const (
 type notes struct{ inherited, pinned []byte }
 
 // InheritedCheckpoint returns the Note of the last state that an earlier process has applied with the same
-// Config.Pin, or nil. Call it after [Net.Attach]. The caller must not change the result.
-func (n *Net) InheritedCheckpoint() []byte {
+// Config.Pin, or nil. Call it after [Datapath.Attach]. The caller must not change the result.
+func (n *Datapath) InheritedCheckpoint() []byte {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.notes.inherited
 }
 
-// adoptNote reads the note that an earlier process has left.
-func (n *Net) adoptNote() error {
-	if n.datapath.pins == nil {
+// restoreNote reads the note that an earlier process has left.
+func (n *Datapath) restoreNote() error {
+	if n.progs.pins == nil {
 		return nil
 	}
-	note, err := readNote(filepath.Join(n.datapath.pins.dir, pinnedNote))
+	note, err := readNote(filepath.Join(n.progs.pins.dir, pinnedNote))
 	n.notes = notes{inherited: note, pinned: note}
 	return wrap(ignore(err, fs.ErrNotExist), "read the last router's note")
 }
 
 // saveNote replaces the pinned note, unless it is the same. Whenever the process is killed, the old one
 // or the new one is there, whole.
-func (n *Net) saveNote(note []byte) error {
-	pins := n.datapath.pins
+func (n *Datapath) saveNote(note []byte) error {
+	pins := n.progs.pins
 	if pins == nil || bytes.Equal(note, n.notes.pinned) {
 		return nil
 	}

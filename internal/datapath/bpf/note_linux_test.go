@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 )
 
-func (n *testNet) setNote(note []byte) error {
+func (n *testDatapath) setNote(note []byte) error {
 	return n.change(func(s *datapath.State) { s.Checkpoint = note })
 }
 
@@ -23,7 +23,7 @@ func TestNoteReachesTheNextRouter(t *testing.T) {
 		note, inherited := make([]byte, size), r.InheritedCheckpoint()
 		rand.Read(note)
 		require.NoError(t, r.setNote([]byte("an earlier one")))
-		require.NoError(t, pinNote(filepath.Join(r.datapath.pins.dir, nextNote), []byte("of a router that was killed")))
+		require.NoError(t, pinNote(filepath.Join(r.progs.pins.dir, nextNote), []byte("of a router that was killed")))
 		require.NoError(t, r.setNote(note))
 		require.Equal(t, inherited, r.InheritedCheckpoint())
 		require.Equal(t, note, r.start().InheritedCheckpoint())

@@ -23,15 +23,15 @@ import (
 // What the programs do with single packets. The parts share a kernel, since loading the programs
 // takes longer than all of them.
 func TestPackets(t *testing.T) {
-	onKernels(t, []int{0, 1}, func(t *testing.T, k *kernel, s sight) {
+	onRunners(t, []int{0, 1}, func(t *testing.T, k *runner, s testAddrs) {
 		for _, part := range []struct {
 			name string
-			test func(*testing.T, *kernel, sight)
+			test func(*testing.T, *runner, testAddrs)
 		}{
 			{"of no flow", packetsOfNoFlow}, {"to peers", packetsToPeers}, {"malformed packets", malformedPackets},
 			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
-			{"from peers", packetsFromPeers}, {"inside UDP", packetsInsideUDP}, {"answers from peers", answersFromPeers},
-			{"answers to peers", answersToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByServer},
+			{"from peers", packetsFromPeers}, {"inside UDP", tunnelledPackets}, {"answers from peers", repliesFromPeers},
+			{"answers to peers", repliesToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByBackend},
 			{"checksums", checksumCarries}, {"changed ports", changedPorts}, {"sums of network cards", completeChecksums},
 		} {
 			k.clearNAT(t)
@@ -40,21 +40,21 @@ func TestPackets(t *testing.T) {
 	})
 }
 
-// A passage is one packet's run through a program.
-type passage struct {
+// A packetCase is one packet's run through a program.
+type packetCase struct {
 	name    string
 	in      []byte
 	verdict string
 	out     []byte // nil: unchanged
 }
 
-// A sight has the addresses for packets of one family.
-type sight struct {
+// A testAddrs has the addresses for packets of one family.
+type testAddrs struct {
 	client, own, game netip.AddrPort                          // services are dialled at own and game here
 	peer              [dpr.TunnelSymmetric + 1]netip.AddrPort // by the way to the peer
 }
 
-func (k *kernel) see(i int) (s sight) {
+func (k *runner) addrsOf(i int) (s testAddrs) {
 	s.client = netip.AddrPortFrom([]netip.Addr{netip.MustParseAddr("192.0.2.7"), netip.MustParseAddr("2001:db8::7")}[i], 40000)
 	s.own = netip.AddrPortFrom(addrs(k.host)[i], port)
 	s.game = netip.AddrPortFrom(addrs(k.host)[i], 1000)
@@ -65,8 +65,8 @@ func (k *kernel) see(i int) (s sight) {
 	return s
 }
 
-// carry makes a peer serve the client's flows, until the returned function is called.
-func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
+// install makes a peer serve the client's flows, until the returned function is called.
+func (k *runner) install(t testing.TB, s testAddrs, id dpr.PeerID) (forget func()) {
 	t.Helper()
 	flows := []tracking.Flow{
 		{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: id, State: dpr.Established},
@@ -80,30 +80,30 @@ func (k *kernel) carry(t testing.TB, s sight, id dpr.PeerID) (forget func()) {
 	return func() {
 		for i := range flows {
 			key := keyOf(&flows[i])
-			require.NoError(t, k.datapath.flows.remove(&key))
+			require.NoError(t, k.progs.flows.remove(&key))
 		}
 	}
 }
 
-// eachKernel runs a test over both families, with tunnels over both.
-func eachKernel(t *testing.T, test func(t *testing.T, k *kernel, s sight)) {
-	onKernels(t, skip.Variants(t, 0, 1), test)
+// eachRunner runs a test over both families, with tunnels over both.
+func eachRunner(t *testing.T, test func(t *testing.T, k *runner, s testAddrs)) {
+	onRunners(t, skip.Variants(t, 0, 1), test)
 }
 
-func onKernels(t *testing.T, outers []int, test func(t *testing.T, k *kernel, s sight)) {
+func onRunners(t *testing.T, outers []int, test func(t *testing.T, k *runner, s testAddrs)) {
 	t.Parallel()
 	for _, outer := range outers {
 		t.Run([]string{"tunnels over IPv4", "tunnels over IPv6"}[outer], func(t *testing.T) {
-			k := newKernel(t, outer)
+			k := newRunner(t, outer)
 			for i, family := range []string{"IPv4", "IPv6"} {
-				t.Run(family, func(t *testing.T) { test(t, k, k.see(i)) })
+				t.Run(family, func(t *testing.T) { test(t, k, k.addrsOf(i)) })
 			}
 		})
 	}
 }
 
-// pass runs a program on the packets.
-func (k *kernel) pass(t *testing.T, program *ebpf.Program, list []passage) {
+// check runs a program on the packets.
+func (k *runner) check(t *testing.T, program *ebpf.Program, list []packetCase) {
 	for _, p := range list {
 		t.Run(p.name, func(t *testing.T) {
 			verdict, out := k.run(t, program, p.in)
@@ -118,8 +118,8 @@ func (k *kernel) pass(t *testing.T, program *ebpf.Program, list []passage) {
 	}
 }
 
-// next returns the options of a packet after one more hop.
-func next(o dprtest.Options) dprtest.Options {
+// withLowerTTL returns the options of a packet after one more hop.
+func withLowerTTL(o dprtest.Options) dprtest.Options {
 	o.TTL = 63
 	return o
 }
@@ -131,12 +131,12 @@ var (
 )
 
 // A packet of an unknown flow goes to the engine if it opens a flow. Otherwise it stays.
-func packetsOfNoFlow(t *testing.T, k *kernel, s sight) {
-	var list []passage
+func packetsOfNoFlow(t *testing.T, k *runner, s testAddrs) {
+	var list []packetCase
 	for _, b := range fragments(s) {
-		list = append(list, passage{"fragment", b, "redirect, captured other", nil})
+		list = append(list, packetCase{"fragment", b, "redirect, captured other", nil})
 	}
-	k.pass(t, k.datapath.objects.Ingress, append(list, []passage{
+	k.check(t, k.progs.objects.Ingress, append(list, []packetCase{
 		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, captured SYN", nil},
 		{"segment", dprtest.TCP(s.client, s.own, data), "pass, local", nil},
 		{"SYN and ACK", dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN | dprtest.ACK}), "pass, local", nil},
@@ -151,32 +151,32 @@ func packetsOfNoFlow(t *testing.T, k *kernel, s sight) {
 }
 
 // fragments returns the fragments of a long datagram.
-func fragments(s sight) [][]byte {
+func fragments(s testAddrs) [][]byte {
 	return dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 7, Payload: make([]byte, 3000)}), 1280)
 }
 
 // errorAbout returns an ICMP error from a router that quotes the least that it must.
-func errorAbout(s sight, b []byte) []byte {
+func errorAbout(s testAddrs, b []byte) []byte {
 	return dprtest.TooBig(s.peer[dpr.L2].Addr().Prev(), b, 1280, dprtest.ShortQuote)
 }
 
-// options adds extension headers that change nothing.
-func options(s sight, o dprtest.Options) dprtest.Options {
+// withOptions adds extension headers that change nothing.
+func withOptions(s testAddrs, o dprtest.Options) dprtest.Options {
 	o.IPOptions = []byte{1, 1, 1}
 	o.Extensions = []dprtest.Extension{dprtest.HopByHop(), dprtest.DestOpts(24)}
 	return o
 }
 
-func packetsToPeers(t *testing.T, k *kernel, s sight) {
+func packetsToPeers(t *testing.T, k *runner, s testAddrs) {
 	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
 		t.Run(way.String(), func(t *testing.T) {
-			defer k.carry(t, s, dpr.PeerID(way))()
+			defer k.install(t, s, dpr.PeerID(way))()
 			on := func(b []byte) []byte { // after one more hop
 				if way == dpr.L2 {
 					return b
 				}
-				from, to := k.ends(dpr.PeerID(way))
-				return enclosed(from, to, b, way == dpr.TunnelSymmetric)
+				from, to := k.tunnelEnds(dpr.PeerID(way))
+				return encapsulated(from, to, b, way == dpr.TunnelSymmetric)
 			}
 			clamped, last, marked := syn, data, data
 			clamped.MSS = k.segmentSize(s, dpr.TunnelSymmetric)
@@ -186,14 +186,14 @@ func packetsToPeers(t *testing.T, k *kernel, s sight) {
 			long.Payload = make([]byte, k.mtu(way)-len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 			longer := long
 			longer.Payload = append(longer.Payload, 0)
-			k.pass(t, k.datapath.objects.Ingress, []passage{
-				{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(clamped)))},
-				{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(data)))},
-				{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", on(dprtest.UDP(s.client, s.game, next(data)))},
-				{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried",
-					on(dprtest.TCP(s.client, s.own, options(s, next(data))))},
-				{"class", dprtest.UDP(s.client, s.game, marked), "redirect, carried", ofClass(on(dprtest.UDP(s.client, s.game, next(marked))), marked.TOS)},
-				{"longest", dprtest.TCP(s.client, s.own, long), "redirect, carried", on(dprtest.TCP(s.client, s.own, next(long)))},
+			k.check(t, k.progs.objects.Ingress, []packetCase{
+				{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", on(dprtest.TCP(s.client, s.own, withLowerTTL(clamped)))},
+				{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", on(dprtest.TCP(s.client, s.own, withLowerTTL(data)))},
+				{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", on(dprtest.UDP(s.client, s.game, withLowerTTL(data)))},
+				{"headers between", dprtest.TCP(s.client, s.own, withOptions(s, data)), "redirect, carried",
+					on(dprtest.TCP(s.client, s.own, withOptions(s, withLowerTTL(data))))},
+				{"class", dprtest.UDP(s.client, s.game, marked), "redirect, carried", withTOS(on(dprtest.UDP(s.client, s.game, withLowerTTL(marked))), marked.TOS)},
+				{"longest", dprtest.TCP(s.client, s.own, long), "redirect, carried", on(dprtest.TCP(s.client, s.own, withLowerTTL(long)))},
 				{"too long", dprtest.TCP(s.client, s.own, longer), "redirect, captured other", nil},
 				{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
 			})
@@ -202,35 +202,35 @@ func packetsToPeers(t *testing.T, k *kernel, s sight) {
 }
 
 // The checksums of IPv4 headers are right where a carry causes another one (RFC 1624).
-func checksumCarries(t *testing.T, k *kernel, s sight) {
-	own, peer := k.ends(tunnelled)
+func checksumCarries(t *testing.T, k *runner, s testAddrs) {
+	own, peer := k.tunnelEnds(tunnelPeer)
 	if s.own.Addr().Is6() || own.Addr().Is6() {
 		return
 	}
-	defer k.carry(t, s, tunnelled)()
+	defer k.install(t, s, tunnelPeer)()
 	// lack returns what must be added to a header to make its checksum 0xfeff.
 	lack := func(b []byte) uint16 { return checksum.Fold(checksum.Sum(b[10:12], 0x100)) }
 	o := data
 	o.ID = lack(dprtest.TCP(s.client, s.own, o))
 	b, node := dprtest.TCP(s.client, s.own, o), [4]byte{10, 255}
 	out := func() []byte {
-		return ofClass(readdressed(enclosed(own, peer, hopped(b), false), 0, peer.Addr(), netip.AddrFrom4(node)), 0)
+		return withTOS(replaceAddr(encapsulated(own, peer, afterHop(b), false), 0, peer.Addr(), netip.AddrFrom4(node)), 0)
 	}
 	be.PutUint16(node[2:], lack(out()))
-	slot := k.flows.slots[target{peer: tunnelled}]
-	to := lookUp[datapathPeer](t, k.datapath.objects.Peers, slot)
-	to.Node = wordsOf(netip.AddrFrom4(node))
-	put(t, k.datapath.objects.Peers, slot, to)
-	k.pass(t, k.datapath.objects.Ingress, []passage{{"inner and outer", b, "redirect, carried", out()}})
+	slot := k.flows.slots[target{peer: tunnelPeer}]
+	to := lookUp[datapathPeer](t, k.progs.objects.Peers, slot)
+	to.Node = encodeAddr(netip.AddrFrom4(node))
+	put(t, k.progs.objects.Peers, slot, to)
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"inner and outer", b, "redirect, carried", out()}})
 }
 
 // Malformed packets and packets for no service are left alone, whatever the map contains.
-func malformedPackets(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, back)()
-	whole := dprtest.TCP(s.client, s.own, options4(s, data))
+func malformedPackets(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, symmetricPeer)()
+	whole := dprtest.TCP(s.client, s.own, withIPv4Options(s, data))
 	about := errorAbout(s, dprtest.TCP(s.own, s.client, data))
 	long := dprtest.TCP(s.client, s.own, dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 5)})
-	var list []passage
+	var list []packetCase
 	for name, b := range map[string][]byte{
 		"cut in the TCP header":    cut(whole, len(data.Payload)+1),
 		"cut in the UDP header":    cut(dprtest.UDP(s.client, s.game, dprtest.Options{}), 1),
@@ -238,50 +238,50 @@ func malformedPackets(t *testing.T, k *kernel, s sight) {
 		"cut in the quoted header": cut(about, dprtest.ShortQuote+1),
 		"cut in the quoted ports":  cut(about, dprtest.ShortQuote-3),
 	} {
-		list = append(list, passage{name, b, "pass, not service", nil})
+		list = append(list, packetCase{name, b, "pass, not service", nil})
 	}
 	if s.own.Addr().Is4() {
 		short := slices.Clone(whole)
 		short[0] = 0x44
-		list = append(list, passage{"header shorter than it is", short, "pass, not service", nil})
+		list = append(list, packetCase{"header shorter than it is", short, "pass, not service", nil})
 	} else {
-		list = append(list, passage{"more extension headers than the program reads", long, "pass, not service", nil})
+		list = append(list, packetCase{"more extension headers than the program reads", long, "pass, not service", nil})
 	}
-	k.pass(t, k.datapath.objects.Ingress, list)
+	k.check(t, k.progs.objects.Ingress, list)
 }
 
 func cut(b []byte, n int) []byte { return b[:len(b)-n] }
 
 // ICMP errors about answers follow the flow.
-func errorsToPeers(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, linked)()
+func errorsToPeers(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, l2Peer)()
 	answer, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
 	long := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1500)
-	var list []passage
+	var list []packetCase
 	for name, quoted := range map[string][]byte{
-		"segment": answer, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, options4(s, data)), "first fragment": long[0],
+		"segment": answer, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, withIPv4Options(s, data)), "first fragment": long[0],
 	} {
 		b := aboutFragment(s, quoted)
-		list = append(list, passage{name, b, "redirect, carried", hopped(b)})
+		list = append(list, packetCase{name, b, "redirect, carried", afterHop(b)})
 	}
-	k.pass(t, k.datapath.objects.Ingress, append(list, passage{"second fragment", aboutFragment(s, long[1]), "pass, not service", nil}))
+	k.check(t, k.progs.objects.Ingress, append(list, packetCase{"second fragment", aboutFragment(s, long[1]), "pass, not service", nil}))
 }
 
 // aboutFragment is errorAbout for packets that may have a fragment header.
-func aboutFragment(s sight, b []byte) []byte {
+func aboutFragment(s testAddrs, b []byte) []byte {
 	return dprtest.TooBig(s.peer[dpr.L2].Addr().Prev(), b, 1280, dprtest.ShortQuote+header.IPv6FragmentLen)
 }
 
-// options4 returns options without extension headers, behind which no quoted ports are
+// withIPv4Options returns options without extension headers, behind which no quoted ports are
 // found.
-func options4(s sight, o dprtest.Options) dprtest.Options {
-	o = options(s, o)
+func withIPv4Options(s testAddrs, o dprtest.Options) dprtest.Options {
+	o = withOptions(s, o)
 	o.Extensions = nil
 	return o
 }
 
-// hopped returns a packet after one more hop.
-func hopped(b []byte) []byte {
+// afterHop returns a packet after one more hop.
+func afterHop(b []byte) []byte {
 	b = slices.Clone(b)
 	if b[0]>>4 == 6 {
 		b[7]--
@@ -293,29 +293,29 @@ func hopped(b []byte) []byte {
 }
 
 // Without an engine, fragments follow the first one of their datagram.
-func fragmentsWithoutEngine(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, linked)()
+func fragmentsWithoutEngine(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, l2Peer)()
 	defer k.Heartbeat()
 	k.setAge(time.Second)
 	all := fragments(s)
-	k.pass(t, k.datapath.objects.Ingress, []passage{
+	k.check(t, k.progs.objects.Ingress, []packetCase{
 		{"before the first", all[1], "pass, fail open", nil},
-		{"first", all[0], "redirect, carried", hopped(all[0])},
-		{"second", all[1], "redirect, carried", hopped(all[1])},
+		{"first", all[0], "redirect, carried", afterHop(all[0])},
+		{"second", all[1], "redirect, carried", afterHop(all[1])},
 		{"of another datagram", dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 8, Payload: make([]byte, 2000)}), 1280)[1], "pass, fail open", nil},
-		{"last", all[2], "redirect, carried", hopped(all[2])},
+		{"last", all[2], "redirect, carried", afterHop(all[2])},
 	})
 }
 
 // The MSS in a SYN is lowered wherever the option is, and nothing else is changed.
-func segmentSizes(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, back)()
-	from, to := k.ends(back)
+func segmentSizes(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, symmetricPeer)()
+	from, to := k.tunnelEnds(symmetricPeer)
 	fits := k.segmentSize(s, dpr.TunnelSymmetric)
 	size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
 	stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
 	pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }
-	var list []passage
+	var list []packetCase
 	for _, c := range []struct {
 		name         string
 		before, rest []byte // around what is changed
@@ -335,23 +335,23 @@ func segmentSizes(t *testing.T, k *kernel, s sight) {
 		{"in an option", []byte{30, 6}, nil, 1460, 1460},
 		{"behind one of a wrong length", []byte{2, 3, 0xff}, nil, 1460, fits},
 	} {
-		was, is := syn, next(syn)
+		was, is := syn, withLowerTTL(syn)
 		was.MSS, is.MSS = 0, 0
 		was.TCPOptions = slices.Concat(c.before, size(c.was), c.rest)
 		is.TCPOptions = slices.Concat(c.before, size(c.is), c.rest)
-		list = append(list, passage{c.name, dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
+		list = append(list, packetCase{c.name, dprtest.TCP(s.client, s.own, was), "redirect, carried", encapsulated(from, to, dprtest.TCP(s.client, s.own, is), true)})
 	}
 	// The header cuts an option off, and the data looks like the rest of it.
-	was, is := syn, next(syn)
+	was, is := syn, withLowerTTL(syn)
 	was.MSS, is.MSS = 0, 0
 	was.TCPOptions, was.Payload = []byte{1, 1, 2, 4}, []byte{0xff, 0xff}
 	is.TCPOptions, is.Payload = was.TCPOptions, was.Payload
-	list = append(list, passage{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, carried", enclosed(from, to, dprtest.TCP(s.client, s.own, is), true)})
-	k.pass(t, k.datapath.objects.Ingress, list)
+	list = append(list, packetCase{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, carried", encapsulated(from, to, dprtest.TCP(s.client, s.own, is), true)})
+	k.check(t, k.progs.objects.Ingress, list)
 }
 
 // mtu returns the MTU of a way.
-func (k *kernel) mtu(way dpr.ForwardingMode) int {
+func (k *runner) mtu(way dpr.ForwardingMode) int {
 	if way == dpr.L2 {
 		return 1500
 	}
@@ -359,12 +359,12 @@ func (k *kernel) mtu(way dpr.ForwardingMode) int {
 }
 
 // segmentSize returns the MSS that fits a way.
-func (k *kernel) segmentSize(s sight, way dpr.ForwardingMode) uint16 {
+func (k *runner) segmentSize(s testAddrs, way dpr.ForwardingMode) uint16 {
 	return uint16(k.mtu(way) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 }
 
-// ofClass sets the DSCP and ECN byte of an IP header.
-func ofClass(b []byte, tos uint8) []byte {
+// withTOS sets the DSCP and ECN byte of an IP header.
+func withTOS(b []byte, tos uint8) []byte {
 	if b[0]>>4 == 6 {
 		b[0], b[1] = 0x60|tos>>4, tos<<4
 		return b

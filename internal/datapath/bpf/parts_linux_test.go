@@ -26,26 +26,29 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// written records the length of the last packet.
-type written int
+// lengthRecorder records the length of the last packet.
+type lengthRecorder int
 
-func (w *written) Write(p []dpr.Packet) (int, error) { *w = written(p[0].Len); return 1, nil }
+func (w *lengthRecorder) Write(p []dpr.Packet) (int, error) {
+	*w = lengthRecorder(p[0].Len)
+	return 1, nil
+}
 
-func waysToPeers(t *testing.T, k *kernel, s sight) {
+func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	nl, near, far := k.host.Netlink(), s.peer[dpr.L2], s.client
 	overhead := gue.Overhead(far.Addr().Is6())
 	best := func(node netip.AddrPort, way dpr.ForwardingMode, slot uint32) []int {
-		d := k.bestWay(&dpr.Peer{Name: "1", Node: node, Mode: way, MTU: 9000}, slot)
+		d := k.bestPath(&dpr.Peer{Name: "1", Node: node, Mode: way, MTU: 9000}, slot)
 		return []int{int(d.Way), int(d.Mtu)}
 	}
-	used := k.flows.slots[target{peer: linked}]
+	used := k.flows.slots[target{peer: l2Peer}]
 	require.Equal(t, []int{int(dpr.Tunnel), 1500 - overhead}, best(near, dpr.NoPath, 99))
 	require.Equal(t, []int{int(dpr.L2), 1500}, best(near, dpr.NoPath, used), "it keeps its way")
 	for _, unreachable := range []netip.AddrPort{far, s.own} {
 		require.Equal(t, []int{0, 0}, best(unreachable, dpr.L2, 99))
 		_, err := k.network.PathMTU(unreachable.Addr(), false)
 		require.ErrorContains(t, err, "no route")
-		_, err = k.wayToServer("x", unreachable)
+		_, err = k.pathToBackend("x", unreachable)
 		require.ErrorIs(t, err, network.ErrNoRoute)
 	}
 	route := &netlink.Route{Dst: hostNet(far.Addr()), Gw: near.Addr().Prev().AsSlice(), MTU: 1400}
@@ -55,42 +58,42 @@ func waysToPeers(t *testing.T, k *kernel, s sight) {
 	mtu, err := k.network.PathMTU(far.Addr(), false)
 	require.NoError(t, err)
 	require.Equal(t, 1400, mtu)
-	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(linked)
-	k.neighbours(&d, &dpr.Peer{Node: far, Addrs: []netip.Addr{first[0], first[0].Next(), first[1], first[1].Next()}})
-	require.Equal(t, datapathPeer{Ifindex: k.nic, Via4: wordsOf(first[0]).Word[3], Via6: wordsOf(first[1])}, d)
+	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(l2Peer)
+	k.setNextHops(&d, &dpr.Peer{Node: far, Addrs: []netip.Addr{first[0], first[0].Next(), first[1], first[1].Next()}})
+	require.Equal(t, datapathPeer{Ifindex: k.nic, Via4: encodeAddr(first[0]).Word[3], Via6: encodeAddr(first[1])}, d)
 
-	var length written
+	var length lengthRecorder
 	b := dprtest.TCP(s.own, s.own, syn)
-	p, least := dpr.Packet{Buf: b, Len: len(b), Peer: linked}, map[bool]int{true: 1280, false: 600}[far.Addr().Is6()]
+	p, least := dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, map[bool]int{true: 1280, false: 600}[far.Addr().Is6()]
 	for _, tt := range []struct {
 		by        dpr.ForwardingMode
 		mtu, want int
 	}{{dpr.L2, 0, len(b)}, {dpr.L2, 9000, 1500}, {dpr.L2, 600, least}, {dpr.Tunnel, 1400, k.mtu(dpr.Tunnel) - 100}} {
 		require.NoError(t, k.sendProbe(&p, tt.by, tt.mtu, &length))
 		require.EqualValues(t, tt.want, length)
-		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.datapath.objects.Peers, uint32(probeSlot)).Way)
+		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.progs.objects.Peers, uint32(probeSlot)).Way)
 	}
 	long := datapath.PadProbe(&p, dpr.L2, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
 	require.EqualValues(t, least, long.Len)
-	for peer, want := range map[dpr.PeerID]string{99: "no such peer", plain: "no way"} {
+	for peer, want := range map[dpr.PeerID]string{99: "no such peer", natBackend: "no way"} {
 		p.Peer = peer
 		require.ErrorContains(t, k.sendProbe(&p, dpr.L2, 0, &length), want)
 	}
 	require.ErrorContains(t, k.sendProbe(new(dpr.Packet), dpr.L2, 0, &length), "not an IP packet")
 }
 
-func flowMapRules(t *testing.T, k *kernel, s sight) {
+func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	m, peers := k.flows, k.state.Peers
 	defer k.setPeers(peers)
 	changed := slices.Clone(peers)
 	changed[0].Mode, changed[1].ID = dpr.NoPath, 0
 	require.NoError(t, k.setPeers(changed))
-	own, dead := k.ends(tunnelled)
-	k.expect(t, "drop, unknown peer", enclosed(dead, own, dprtest.TCP(s.client, s.own, syn), false))
-	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelled}, "the engine may have to forget its flows")
+	own, dead := k.tunnelEnds(tunnelPeer)
+	k.expect(t, "drop, unknown peer", encapsulated(dead, own, dprtest.TCP(s.client, s.own, syn), false))
+	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelPeer}, "the engine may have to forget its flows")
 
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: linked}
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: l2Peer}
 	_, ok := m.Install(&f)
 	require.False(t, ok, "no new flows for a peer that probes do not reach")
 	f.State = dpr.Established
@@ -100,56 +103,56 @@ func flowMapRules(t *testing.T, k *kernel, s sight) {
 	f.Generation, f.Peer = lookUp[datapathFlow](t, m.flows.entries, &key).Since+1, 0
 	m.Delete(&f)
 	require.True(t, m.Find(&f), "that was about another connection on these ports")
-	require.Equal(t, linked, f.Peer)
+	require.Equal(t, l2Peer, f.Peer)
 	for range m.Flows() {
 		break
 	}
 	m.Delete(&f)
 	require.False(t, m.Find(&f))
-	_, known := m.carried(&key, &datapathFlow{Peer: 99})
+	_, known := m.decodeFlow(&key, &datapathFlow{Peer: 99})
 	require.False(t, known)
 	key.Protocol = protocolUDP
-	c := key.carried(&datapathFlow{Since: 3, Seen: 4}, 0, 10)
-	require.Equal(t, []any{dpr.UDPNew, 7 * flowSecond, 6 * flowSecond}, []any{c.State, c.Age, c.Idle})
+	c := key.decodeFlow(&datapathFlow{Since: 3, Seen: 4}, 0, 10)
+	require.Equal(t, []any{dpr.UDPNew, 7 * tick, 6 * tick}, []any{c.State, c.Age, c.Idle})
 	require.Empty(t, m.counters.service(uint32(len(m.counters.names))))
 }
 
 // The port of a translated TCP flow rests before it is used again.
-func natPorts(t *testing.T, k *kernel, s sight) {
+func natPorts(t *testing.T, k *runner, s testAddrs) {
 	m, now := k.flows, uint32(0)
-	defer func(was *sessions) { m.sessions = was }(m.sessions)
-	m.sessions = &sessions{entries: m.sessions.entries, first: 9, last: 9, seconds: func() uint32 { return now }}
+	defer func(was *backendPorts) { m.ports = was }(m.ports)
+	m.ports = &backendPorts{entries: m.ports.entries, first: 9, last: 9, ticks: func() uint32 { return now }}
 	carries := func(proto dpr.Proto, after uint32) bool {
 		now += after
-		f := tracking.Flow{Service: "web", Proto: proto, Client: s.client, Frontend: s.own, Peer: plain}
+		f := tracking.Flow{Service: "web", Proto: proto, Client: s.client, Frontend: s.own, Peer: natBackend}
 		_, ok := m.Install(&f)
 		if key := keyOf(&f); ok {
-			require.EqualValues(t, 9, k.port(t, proto, s.client, s.own))
-			m.forget(&key, new(lookUp[datapathFlow](t, m.flows.entries, &key)))
+			require.EqualValues(t, 9, k.natPort(t, proto, s.client, s.own))
+			m.deleteFlow(&key, new(lookUp[datapathFlow](t, m.flows.entries, &key)))
 		}
 		return ok
 	}
 	require.Equal(t, []bool{true, true, true, false, true},
-		[]bool{carries(dpr.UDP, 0), carries(dpr.UDP, 0), carries(dpr.TCP, 0), carries(dpr.TCP, portRest-1), carries(dpr.TCP, 1)})
+		[]bool{carries(dpr.UDP, 0), carries(dpr.UDP, 0), carries(dpr.TCP, 0), carries(dpr.TCP, quarantineTicks-1), carries(dpr.TCP, 1)})
 }
 
 func TestSlotsAreReusedLast(t *testing.T) {
-	n := newNet(nil, Config{})
+	n := newDatapath(nil, Config{})
 	n.lastSlot, n.hosts[1], n.hosts[2], n.state.Peers = probeSlot-2, slotHost{name: "b"}, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
 	for _, want := range []uint32{probeSlot - 1, 3, 4, 3} {
-		slot, err := n.slotOf(slotHost{name: fmt.Sprint(want)})
+		slot, err := n.assignSlot(slotHost{name: fmt.Sprint(want)})
 		require.NoError(t, err)
 		require.Equal(t, want, slot)
 	}
 	n.state.Peers = []dpr.Peer{{}, {Name: "b"}, {Name: "3"}, {Name: "4"}, {Name: fmt.Sprint(probeSlot - 1)}}
-	require.ErrorContains(t, n.addServers(nil, &dpr.Peer{Name: "s", Servers: map[string][]netip.AddrPort{"web": {{}}}}, nil), "more than 4094")
+	require.ErrorContains(t, n.addBackends(nil, &dpr.Peer{Name: "s", Servers: map[string][]netip.AddrPort{"web": {{}}}}, nil), "more than 4094")
 }
 
 // A new router starts with all that the last one knew. When its maps fail, it says so.
-func TestWhatIsInherited(t *testing.T) {
-	w := newWorld(t)
+func TestPinnedStateIsRestored(t *testing.T) {
+	w := newTopology(t)
 	var log bytes.Buffer
-	cfg := hollow(w.config(w.a, false))
+	cfg := withStubs(w.config(w.a, false))
 	cfg.Pin, cfg.NAT.Sources, cfg.Log = pinFolder(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
 	cfg.KeepPinned = true
 	openTUN(t, w.a, cfg.TUN)
@@ -158,11 +161,11 @@ func TestWhatIsInherited(t *testing.T) {
 	defer old.Close()
 	server := netip.AddrPortFrom(w.client.Addr4(), 8080)
 	peers := []dpr.Peer{peerAt(w.b, dpr.L2), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
-	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.datapath.objects.Returning.Put(uint32(1), uint32(1)),
-		old.datapath.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
+	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.Returning.Put(uint32(1), uint32(1)),
+		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
 	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: server, Frontend: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
 	old.flows.Install(&f)
-	old.flows.sessions.take(server, new(keyOf(&f))) // of an earlier connection on the same ports
+	old.flows.ports.allocate(server, new(keyOf(&f))) // of an earlier connection on the same ports
 	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")
 	require.NoError(t, old.Close())
 	require.Empty(t, log.String())
@@ -172,22 +175,22 @@ func TestWhatIsInherited(t *testing.T) {
 	for _, err := range []error{old.holdFor(nil, 0), old.sendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
 		require.ErrorIs(t, err, os.ErrClosed)
 	}
-	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, leftOn(t, w.a, cfg.Pin).Peers)
+	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, leftoversOn(t, w.a, cfg.Pin).Peers)
 
 	n, err := open(w.a, cfg)
 	require.NoError(t, err)
 	defer n.Close()
-	d := n.datapath
-	require.Equal(t, old.datapath.cast, d.cast)
-	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "s", server: server}}, n.hosts)
+	d := n.progs
+	require.Equal(t, old.progs.peerMaps, d.peerMaps)
+	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "s", backend: server}}, n.hosts)
 	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.Returning, uint32(1)))
 	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].Until)
-	require.Len(t, n.flows.sessions.resting, 1)
-	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.Sessions, &n.flows.sessions.resting[0].key))
+	require.Len(t, n.flows.ports.quarantined, 1)
+	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.Sessions, &n.flows.ports.quarantined[0].key))
 	require.Contains(t, log.String(), "connections=1")
-	require.Error(t, n.adoptFlows(d.pins.dir), "they are there already")
+	require.Error(t, n.restoreFlows(d.pins.dir), "they are there already")
 	require.NoError(t, errors.Join(n.setPeers(peers), n.setPeers(peers[1:])))
-	require.Empty(t, d.sources, "the peer is left out")
+	require.Empty(t, d.tunnelSources, "the peer is left out")
 	require.NoError(t, n.setPeers(peers))
 
 	zero := map[datapathAddr]datapathSource{{}: {}}
@@ -206,11 +209,11 @@ type closeFunc func() error
 func (f closeFunc) Close() error { return f() }
 
 func TestStepsBeforeThePrograms(t *testing.T) {
-	w := newWorldAlone(t)
+	w := newSerialTopology(t)
 	cfg := w.config(w.a, false)
 	cfg.Pin = pinFolder(t)
 	openTUN(t, w.a, cfg.TUN)
-	n := unopened(t, w.a, cfg)
+	n := newUnopened(t, w.a, cfg)
 	defer n.Close()
 	require.NoError(t, w.a.Do(func() error {
 		return errors.Join(n.findInterfaces(), lab.ExhaustDescriptors(func() (io.Closer, error) {
@@ -219,7 +222,7 @@ func TestStepsBeforeThePrograms(t *testing.T) {
 		}))
 	}))
 	require.Len(t, n.nics, 1)
-	require.NoError(t, n.raiseTUN())
+	require.NoError(t, n.bringUpTUN())
 	dev, err := n.nl.LinkByName(cfg.TUN)
 	require.NoError(t, err)
 	require.Equal(t, tunQueue, dev.Attrs().TxQLen)

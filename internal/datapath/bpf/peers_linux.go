@@ -16,22 +16,22 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A cast is all that the datapath knows about peers, map by map.
-type cast struct {
-	peers        map[uint32]datapathPeer
-	peerAddrs    map[datapathAddr]uint32
-	counterparts map[datapathCounterpartKey]datapathCounterpart
-	sources      map[datapathAddr]datapathSource
+// A peerMaps is all that the datapath knows about peers, map by map.
+type peerMaps struct {
+	peers         map[uint32]datapathPeer
+	peerFrontends map[datapathAddr]uint32
+	counterparts  map[datapathCounterpartKey]datapathCounterpart
+	tunnelSources map[datapathAddr]datapathSource
 }
 
-func newCast() cast {
-	return cast{
+func newPeerMaps() peerMaps {
+	return peerMaps{
 		map[uint32]datapathPeer{}, map[datapathAddr]uint32{}, map[datapathCounterpartKey]datapathCounterpart{}, map[datapathAddr]datapathSource{},
 	}
 }
 
 // syncPeers updates the datapath for the peers, and for this host's addresses and routes.
-func (n *Net) syncPeers() error {
+func (n *Datapath) syncPeers() error {
 	var dialled []netip.Addr
 	for _, s := range n.state.Services {
 		dialled = append(dialled, s.Addrs...)
@@ -40,45 +40,45 @@ func (n *Net) syncPeers() error {
 	if err != nil {
 		return err
 	}
-	n.datapath.arrival = view.Ingress
-	want, reached := newCast(), map[target]uint32{}
+	n.progs.ingressOf = view.Ingress
+	want, reached := newPeerMaps(), map[target]uint32{}
 	if !n.applied {
-		want = n.inheritedCast(view)
+		want = n.inheritedPeerMaps(view)
 	}
 	for i := range n.state.Peers {
 		p := &n.state.Peers[i]
 		if len(p.Servers) > 0 {
-			if err := n.addServers(&want, p, reached); err != nil {
+			if err := n.addBackends(&want, p, reached); err != nil {
 				return err
 			}
 			continue
 		}
-		slot, err := n.slotOf(slotHost{p.Name, netip.AddrPort{}, p.ID})
+		slot, err := n.assignSlot(slotHost{p.Name, netip.AddrPort{}, p.ID})
 		if err != nil {
 			return err
 		}
-		reached[target{peer: p.ID, recalled: true}] = slot
+		reached[target{peer: p.ID, established: true}] = slot
 		if p.Mode != dpr.NoPath {
 			reached[target{peer: p.ID}] = slot
 		}
 		if p.ID == 0 {
 			want.peers[slot] = datapathPeer{}
 		} else {
-			want.peers[slot] = n.bestWay(p, slot)
-			want.sources[wordsOf(p.Node.Addr())] = n.sourceOf(p, slot)
+			want.peers[slot] = n.bestPath(p, slot)
+			want.tunnelSources[encodeAddr(p.Node.Addr())] = n.tunnelSourceOf(p, slot)
 		}
 		for _, a := range p.Addrs {
-			n.addPeerAddr(&want, p, a.Unmap(), slot, view)
+			n.addPeerFrontend(&want, p, a.Unmap(), slot, view)
 		}
 	}
-	for slot := range n.datapath.peers {
+	for slot := range n.progs.peers {
 		if _, there := want.peers[slot]; !there {
 			want.peers[slot] = datapathPeer{} // entries of an array cannot be deleted
 		}
 	}
 	bridged := slices.ContainsFunc(n.nics, func(c *nic) bool { return c.link != nil && c.link.Type() == "bridge" })
-	n.beat.setInterfaces(bridged, want.onlyInterface(view.Own[n.cfg.Node.Addr().Unmap()]))
-	if err := n.datapath.setCast(&want); err != nil {
+	n.router.setInterfaces(bridged, want.onlyInterface(view.Own[n.cfg.Node.Addr().Unmap()]))
+	if err := n.progs.setPeerMaps(&want); err != nil {
 		return err
 	}
 	n.flows.setHosts(maps.Clone(n.hosts), reached)
@@ -86,47 +86,47 @@ func (n *Net) syncPeers() error {
 }
 
 // onlyInterface returns the index of an interface if it leads to all peers, and otherwise 0.
-func (c *cast) onlyInterface(index int) int {
+func (c *peerMaps) onlyInterface(index int) int {
 	for _, p := range c.peers {
-		if p.Way != 0 && p.Way != translated && int(p.Ifindex) != index {
+		if p.Way != 0 && p.Way != modeNAT && int(p.Ifindex) != index {
 			return 0
 		}
 	}
 	return index
 }
 
-// addPeerAddr makes this host serve flows that were dialled at a peer's address, unless it must not. slot
+// addPeerFrontend makes this host serve flows that were dialled at a peer's address, unless it must not. slot
 // is the peer's.
-func (n *Net) addPeerAddr(c *cast, p *dpr.Peer, a netip.Addr, slot uint32, view *network.View) {
+func (n *Datapath) addPeerFrontend(c *peerMaps, p *dpr.Peer, a netip.Addr, slot uint32, view *network.View) {
 	if reason := view.WhyNotPeerAddr(a); reason != "" {
-		if !n.refused[a] {
+		if !n.refusedAddrs[a] {
 			n.cfg.Log.Warn("bpf: this host does not serve connections that clients dialled at this address of a peer",
 				"peer", p.Name, "addr", a, "reason", reason)
 		}
-		n.refused[a] = true
+		n.refusedAddrs[a] = true
 		return
 	}
-	delete(n.refused, a)
-	key := datapathCounterpartKey{Frontend: wordsOf(a)}
-	if n.datapath.isDialled(key.Frontend) {
+	delete(n.refusedAddrs, a)
+	key := datapathCounterpartKey{Frontend: encodeAddr(a)}
+	if n.progs.hasFrontend(key.Frontend) {
 		slot = 0
 	}
-	c.peerAddrs[key.Frontend] = slot
+	c.peerFrontends[key.Frontend] = slot
 	for _, pair := range p.Counterparts {
 		for _, s := range n.state.Services {
 			if s.Name == pair.Service && !s.Removed && pair.Frontend.Unmap() == a && key.Index < maxServices {
-				c.counterparts[key] = datapathCounterpart{Own: wordsOf(pair.Local), FirstPort: s.Port, LastPort: lastPort(s), Protocol: uint32(s.Proto)}
+				c.counterparts[key] = datapathCounterpart{Own: encodeAddr(pair.Local), FirstPort: s.Port, LastPort: lastPort(s), Protocol: uint32(s.Proto)}
 				key.Index++
 			}
 		}
 	}
 }
 
-// inheritedCast returns the peers of an earlier process, without the addresses that this host must not answer from.
-func (n *Net) inheritedCast(view *network.View) cast {
-	have := &n.datapath.cast
-	c := cast{maps.Clone(have.peers), maps.Clone(have.peerAddrs), maps.Clone(have.counterparts), maps.Clone(have.sources)}
-	maps.DeleteFunc(c.peerAddrs, func(a datapathAddr, _ uint32) bool { return view.WhyNotPeerAddr(a.addr()) != "" })
+// inheritedPeerMaps returns the peers of an earlier process, without the addresses that this host must not answer from.
+func (n *Datapath) inheritedPeerMaps(view *network.View) peerMaps {
+	have := &n.progs.peerMaps
+	c := peerMaps{maps.Clone(have.peers), maps.Clone(have.peerFrontends), maps.Clone(have.counterparts), maps.Clone(have.tunnelSources)}
+	maps.DeleteFunc(c.peerFrontends, func(a datapathAddr, _ uint32) bool { return view.WhyNotPeerAddr(a.addr()) != "" })
 	return c
 }
 
@@ -138,7 +138,7 @@ func hostsOf(peers []dpr.Peer) map[slotHost]bool {
 		hosts[slotHost{name: p.Name}] = p.ID != 0 && len(p.Servers) == 0
 		for _, list := range p.Servers {
 			for _, at := range list {
-				hosts[slotHost{name: p.Name, server: unmapPort(at)}] = p.ID != 0
+				hosts[slotHost{name: p.Name, backend: unmapPort(at)}] = p.ID != 0
 			}
 		}
 	}
@@ -149,11 +149,11 @@ func unmapPort(at netip.AddrPort) netip.AddrPort {
 	return netip.AddrPortFrom(at.Addr().Unmap(), at.Port())
 }
 
-// slotOf returns the slot of a host or server. When a host goes, its slot is reused only
+// assignSlot returns the slot of a host or server. When a host goes, its slot is reused only
 // after all others, so that no flow refers to it any more.
-func (n *Net) slotOf(h slotHost) (uint32, error) {
+func (n *Datapath) assignSlot(h slotHost) (uint32, error) {
 	for slot, have := range n.hosts {
-		if have.name == h.name && have.server == h.server {
+		if have.name == h.name && have.backend == h.backend {
 			if h.id == 0 {
 				h.id = have.id // the engine knows flows by this ID, and may have to forget them
 			}
@@ -172,17 +172,17 @@ func (n *Net) slotOf(h slotHost) (uint32, error) {
 	return 0, fmt.Errorf("peer %s: there are more than %d peers and servers", h.name, probeSlot-1)
 }
 
-// addServers adds the servers of a host that runs no router.
-func (n *Net) addServers(want *cast, p *dpr.Peer, reached map[target]uint32) error {
+// addBackends adds the servers of a host that runs no router.
+func (n *Datapath) addBackends(want *peerMaps, p *dpr.Peer, reached map[target]uint32) error {
 	for service, list := range p.Servers {
 		for _, at := range list {
 			at = unmapPort(at)
-			slot, err := n.slotOf(slotHost{p.Name, at, p.ID})
+			slot, err := n.assignSlot(slotHost{p.Name, at, p.ID})
 			if err != nil {
 				return err
 			}
-			want.peers[slot] = n.lastWay(p.Name, slot)
-			d, err := n.wayToServer(p.Name, at)
+			want.peers[slot] = n.currentPath(p.Name, slot)
+			d, err := n.pathToBackend(p.Name, at)
 			if ignore(err, network.ErrNoRoute) != nil {
 				return err
 			}
@@ -194,8 +194,8 @@ func (n *Net) addServers(want *cast, p *dpr.Peer, reached map[target]uint32) err
 	return nil
 }
 
-// wayToServer returns how the datapath reaches a server, or network.ErrNoRoute.
-func (n *Net) wayToServer(name string, at netip.AddrPort) (d datapathPeer, err error) {
+// pathToBackend returns how the datapath reaches a server, or network.ErrNoRoute.
+func (n *Datapath) pathToBackend(name string, at netip.AddrPort) (d datapathPeer, err error) {
 	route, routed := n.network.RouteTo(at.Addr())
 	own, ok := n.cfg.NAT.Source(at.Addr())
 	if !routed || !ok {
@@ -203,31 +203,31 @@ func (n *Net) wayToServer(name string, at netip.AddrPort) (d datapathPeer, err e
 	}
 	mtu, err := n.network.PathMTU(at.Addr(), true)
 	d = datapathPeer{
-		Way: translated, Ifindex: uint32(route.Link.Attrs().Index), Mtu: uint32(mtu),
-		Node: wordsOf(at.Addr()), Port: uint32(netOrder(at.Port())), Own: wordsOf(own),
+		Way: modeNAT, Ifindex: uint32(route.Link.Attrs().Index), Mtu: uint32(mtu),
+		Node: encodeAddr(at.Addr()), Port: uint32(htons(at.Port())), Own: encodeAddr(own),
 	}
 	copy(d.Name[:], name)
 	return d, err
 }
 
-// lastWay returns how the datapath reaches a host so far. It is zero if the slot has been another host's.
-func (n *Net) lastWay(name string, slot uint32) (none datapathPeer) {
-	if have := n.datapath.peers[slot]; have.name() == name {
+// currentPath returns how the datapath reaches a host so far. It is zero if the slot has been another host's.
+func (n *Datapath) currentPath(name string, slot uint32) (none datapathPeer) {
+	if have := n.progs.peers[slot]; have.name() == name {
 		return have
 	}
 	return none
 }
 
-// bestWay returns how the datapath reaches a peer. If the link cannot be used, it is the
+// bestPath returns how the datapath reaches a peer. If the link cannot be used, it is the
 // tunnel. If nothing can be used, or no way is known, it is the previous one. If there was
 // none, it is the tunnel, since answers to the peer's probes may have to return through it.
-func (n *Net) bestWay(p *dpr.Peer, slot uint32) datapathPeer {
-	have, way := n.lastWay(p.Name, slot), p.Mode
+func (n *Datapath) bestPath(p *dpr.Peer, slot uint32) datapathPeer {
+	have, way := n.currentPath(p.Name, slot), p.Mode
 	if way == dpr.NoPath && have.Way == uint32(dpr.NoPath) {
 		way = dpr.Tunnel
 	}
 	for ; dpr.L2 <= way && way <= dpr.TunnelSymmetric; way++ {
-		if d, ok := n.wayTo(p, way); ok {
+		if d, ok := n.pathTo(p, way); ok {
 			return d
 		}
 	}
@@ -237,20 +237,20 @@ func (n *Net) bestWay(p *dpr.Peer, slot uint32) datapathPeer {
 	return have
 }
 
-// wayTo returns how the datapath reaches a peer in a given way, and whether it can.
-func (n *Net) wayTo(p *dpr.Peer, by dpr.ForwardingMode) (d datapathPeer, ok bool) {
+// pathTo returns how the datapath reaches a peer in a given way, and whether it can.
+func (n *Datapath) pathTo(p *dpr.Peer, by dpr.ForwardingMode) (d datapathPeer, ok bool) {
 	route, ok := n.network.RouteTo(p.Node.Addr())
 	if !ok || by == dpr.L2 && !route.OnLink {
 		return d, false
 	}
-	d = datapathPeer{Way: uint32(by), Ifindex: uint32(route.Link.Attrs().Index), Node: wordsOf(p.Node.Addr())}
+	d = datapathPeer{Way: uint32(by), Ifindex: uint32(route.Link.Attrs().Index), Node: encodeAddr(p.Node.Addr())}
 	copy(d.Name[:], p.Name)
 	d.Cookie = n.cookieFor(p.Node.Addr())
 	if p.NoRelay {
 		d.NoRelay = 1
 	}
 	if by == dpr.L2 {
-		n.neighbours(&d, p)
+		n.setNextHops(&d, p)
 	} else {
 		route.MTU -= gue.Overhead(!p.Node.Addr().Unmap().Is4())
 	}
@@ -258,8 +258,8 @@ func (n *Net) wayTo(p *dpr.Peer, by dpr.ForwardingMode) (d datapathPeer, ok bool
 	return d, true
 }
 
-// wayToClient returns a way that names only the interface by which an address is reached.
-func (n *Net) wayToClient(a netip.Addr) (d datapathPeer, ok bool) {
+// pathToClient returns a way that names only the interface by which an address is reached.
+func (n *Datapath) pathToClient(a netip.Addr) (d datapathPeer, ok bool) {
 	route, ok := n.network.RouteTo(a)
 	if ok {
 		d.Ifindex = uint32(route.Link.Attrs().Index)
@@ -268,21 +268,21 @@ func (n *Net) wayToClient(a netip.Addr) (d datapathPeer, ok bool) {
 }
 
 // cookieFor returns the cookie that a peer expects of this host, 0 without keys.
-func (n *Net) cookieFor(node netip.Addr) uint64 {
+func (n *Datapath) cookieFor(node netip.Addr) uint64 {
 	if len(n.state.Keys) == 0 {
 		return 0
 	}
-	return wire(n.state.Keys[0].Cookie(n.cfg.Node.Addr(), node))
+	return encodeCookie(n.state.Keys[0].Cookie(n.cfg.Node.Addr(), node))
 }
 
-// neighbours finds the peer's first address of each family on the link.
-func (n *Net) neighbours(d *datapathPeer, p *dpr.Peer) {
+// setNextHops finds the peer's first address of each family on the link.
+func (n *Datapath) setNextHops(d *datapathPeer, p *dpr.Peer) {
 	for _, a := range slices.Insert(slices.Clone(p.Addrs), 0, p.Node.Addr()) {
 		route, _ := n.network.RouteTo(a)
 		if !route.OnLink || uint32(route.Link.Attrs().Index) != d.Ifindex {
 			continue
 		}
-		switch w := wordsOf(a); {
+		switch w := encodeAddr(a); {
 		case a.Unmap().Is4() && d.Via4 == 0:
 			d.Via4 = w.Word[3]
 		case !a.Unmap().Is4() && d.Via6 == datapathAddr{}:
@@ -291,29 +291,29 @@ func (n *Net) neighbours(d *datapathPeer, p *dpr.Peer) {
 	}
 }
 
-// sourceOf returns what the peer's packets inside UDP must look like.
-func (n *Net) sourceOf(p *dpr.Peer, slot uint32) datapathSource {
+// tunnelSourceOf returns what the peer's packets inside UDP must look like.
+func (n *Datapath) tunnelSourceOf(p *dpr.Peer, slot uint32) datapathSource {
 	s := datapathSource{Peer: slot}
 	for i := range s.Cookies {
 		if len(n.state.Keys) > 0 { // a cookie of 0 is for clusters without a key
-			s.Cookies[i] = wire(n.state.Keys[min(i, len(n.state.Keys)-1)].Cookie(p.Node.Addr(), n.cfg.Node.Addr()))
+			s.Cookies[i] = encodeCookie(n.state.Keys[min(i, len(n.state.Keys)-1)].Cookie(p.Node.Addr(), n.cfg.Node.Addr()))
 		}
 	}
 	return s
 }
 
-// wire converts a cookie for the datapath: its bytes in the order of the wire.
-func wire(cookie uint64) uint64 {
+// encodeCookie converts a cookie for the datapath: its bytes in the order of the wire.
+func encodeCookie(cookie uint64) uint64 {
 	return binary.NativeEndian.Uint64(binary.BigEndian.AppendUint64(nil, cookie))
 }
 
-// setCast makes the datapath's maps equal to want.
-func (d *programs) setCast(want *cast) error {
+// setPeerMaps makes the datapath's maps equal to want.
+func (d *programs) setPeerMaps(want *peerMaps) error {
 	return errors.Join(
 		reconcile(d.objects.Counterparts, d.counterparts, want.counterparts),
-		reconcile(d.objects.PeerAddrs, d.peerAddrs, want.peerAddrs),
+		reconcile(d.objects.PeerAddrs, d.peerFrontends, want.peerFrontends),
 		d.putServices(maps.Clone(d.services)),
-		reconcile(d.objects.Sources, d.sources, want.sources),
+		reconcile(d.objects.Sources, d.tunnelSources, want.tunnelSources),
 		reconcile(d.objects.Peers, d.peers, want.peers),
 	)
 }
@@ -327,7 +327,7 @@ func (d *programs) setCast(want *cast) error {
 // peer's stack removes the padding. The packet becomes as long as the longest that fits the
 // way, as far as the kernel knows, but on the wire no longer than mtu, including a tunnel's
 // headers. If mtu is 0, it is not padded.
-func (n *Net) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
+func (n *Datapath) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
 	var h header.Packet
 	if h.Parse(p.Bytes()) != header.OK {
 		return errors.New("bpf: SendProbe: not an IP packet")
@@ -343,9 +343,9 @@ func (n *Net) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
 	}
 	peer := n.state.Peers[i]
 	peer.MTU = dpr.MaxPacket // the MTU of its flows' way does not apply to this one
-	way, ok := n.wayTo(&peer, by)
+	way, ok := n.pathTo(&peer, by)
 	if by == dpr.NoPath {
-		way, ok = n.wayToClient(h.Destination().Addr())
+		way, ok = n.pathToClient(h.Destination().Addr())
 	}
 	if !ok {
 		return fmt.Errorf("bpf: SendProbe: no way %v to %s", by, peer.Name)
@@ -353,7 +353,7 @@ func (n *Net) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) error {
 	long := datapath.PadProbe(p, by, peer.Node.Addr(), mtu, int(way.Mtu))
 	way.Mtu = max(way.Mtu, uint32(long.Len))
 	// The kernel handles the packet during the write, so the slot is needed only until then.
-	err := n.datapath.objects.Peers.Put(uint32(probeSlot), &way)
+	err := n.progs.objects.Peers.Put(uint32(probeSlot), &way)
 	if err == nil {
 		_, err = n.cfg.Device.Write([]dpr.Packet{long})
 	}

@@ -18,14 +18,14 @@ import (
 
 // This host answers from a peer's address, unless it is its own, a default gateway's, or not global.
 func TestAddressesOfPeers(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
 	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("10.244.0.0/24"), netip.MustParseAddr("10.1.0.253")))
 	require.NoError(t, w.b.Netlink().AddrAdd(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}, &netlink.Addr{IPNet: hostNet(netip.MustParseAddr("fd03::8000:0:0:1"))}))
 	var log bytes.Buffer
-	cfg := hollow(w.config(w.b, false))
+	cfg := withStubs(w.config(w.b, false))
 	cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
-	n := startEngine(t, w.b, cfg, nil).net
+	n := startEngine(t, w.b, cfg, nil).dp
 	peer := peerAt(w.a, dpr.L2)
 	for _, c := range []struct{ addr, reason string }{
 		{"10.1.9.9", ""},
@@ -48,89 +48,89 @@ func TestAddressesOfPeers(t *testing.T) {
 		for range 2 { // it is logged once
 			require.NoError(t, n.setPeers([]dpr.Peer{peer}))
 		}
-		_, served := n.datapath.peerAddrs[wordsOf(a)]
+		_, served := n.progs.peerFrontends[encodeAddr(a)]
 		require.Equal(t, c.reason == "", served, c.addr)
 		require.Equal(t, min(1, len(c.reason)), strings.Count(log.String(), "does not serve connections"), c.addr)
 		require.Contains(t, log.String(), c.reason)
 		foreign, err := n.network.FilterPeerAddrs(peer.Addrs, nil)
 		require.NoError(t, err)
 		require.Equal(t, c.reason == "", slices.Contains(foreign, a), c.addr)
-		require.Contains(t, n.datapath.peerAddrs, wordsOf(w.a.Addr4()), "the others are set")
+		require.Contains(t, n.progs.peerFrontends, encodeAddr(w.a.Addr4()), "the others are set")
 	}
 }
 
 // Flows to a peer that is left out end, and others go on.
 func TestPeerLeftOut(t *testing.T) {
-	w, a, _ := redirecting(t, dpr.L2)
+	w, a, _ := newRedirectingPair(t, dpr.L2)
 	ln, err := w.b.Listen("tcp", "10.1.0.3:80") // a server need not listen at all addresses
 	require.NoError(t, err)
 	defer ln.Close()
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
-	require.NoError(t, a.net.setPeers(nil))
+	require.NoError(t, a.dp.setPeers(nil))
 	_, err = c.Write([]byte("x"))
 	require.NoError(t, err)
 	_, err = c.Read(make([]byte, 1))
 	require.ErrorContains(t, err, "reset")
-	stats, err := a.net.Stats()
+	stats, err := a.dp.Stats()
 	require.NoError(t, err)
 	require.Positive(t, stats.PeerGone)
 }
 
-func TestWhatTheDatapathKnowsOfPeers(t *testing.T) {
-	p, server := member(linked), member(plain)
+func TestPeerMaps(t *testing.T) {
+	p, server := testPeer(l2Peer), testPeer(natBackend)
 	r := newRig(t).start(p)
-	keys, own, node := secrets("new", "old"), r.host.Addr4(), p.Node.Addr()
+	keys, own, node := keysOf("new", "old"), r.host.Addr4(), p.Node.Addr()
 	for last := range keys {
 		require.NoError(t, r.setKeys(keys[:last+1]))
-		require.Equal(t, keys[0].ID, r.settings().key)
-		require.Equal(t, wire(keys[0].Cookie(own, node)), r.datapath.peers[1].Cookie)
-		require.Equal(t, wire(keys[last].Cookie(node, own)), r.datapath.sources[wordsOf(node)].Cookies[1])
+		require.Equal(t, keys[0].ID, r.settings().keyID)
+		require.Equal(t, encodeCookie(keys[0].Cookie(own, node)), r.progs.peers[1].Cookie)
+		require.Equal(t, encodeCookie(keys[last].Cookie(node, own)), r.progs.tunnelSources[encodeAddr(node)].Cookies[1])
 	}
-	require.EqualValues(t, dpr.L2, r.datapath.peers[1].Way)
-	require.EqualValues(t, dpr.Tunnel, r.bestWay(&dpr.Peer{Node: p.Node}, 2).Way, "for answers to a new peer's probes")
-	require.Equal(t, wordsOf(node).Word[3], r.datapath.peers[1].Via4)
-	require.Equal(t, wordsOf(p.Addrs[1]), r.datapath.peers[1].Via6)
+	require.EqualValues(t, dpr.L2, r.progs.peers[1].Way)
+	require.EqualValues(t, dpr.Tunnel, r.bestPath(&dpr.Peer{Node: p.Node}, 2).Way, "for answers to a new peer's probes")
+	require.Equal(t, encodeAddr(node).Word[3], r.progs.peers[1].Via4)
+	require.Equal(t, encodeAddr(p.Addrs[1]), r.progs.peers[1].Via6)
 	elsewhere := datapathPeer{Ifindex: 99}
-	r.neighbours(&elsewhere, &p)
+	r.setNextHops(&elsewhere, &p)
 	require.Equal(t, datapathPeer{Ifindex: 99}, elsewhere)
-	only6 := datapathPeer{Ifindex: r.datapath.peers[1].Ifindex}
-	r.neighbours(&only6, &dpr.Peer{Node: netip.AddrPortFrom(p.Addrs[1], 6080)})
+	only6 := datapathPeer{Ifindex: r.progs.peers[1].Ifindex}
+	r.setNextHops(&only6, &dpr.Peer{Node: netip.AddrPortFrom(p.Addrs[1], 6080)})
 	require.Zero(t, only6.Via4)
 
-	var length written
+	var length lengthRecorder
 	b := dprtest.TCP(p.Node, p.Node, syn)
 	p.MTU = 1000
-	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: linked}, dpr.L2, 9000, &length)))
+	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, dpr.L2, 9000, &length)))
 	require.EqualValues(t, 1500, length, "a probe may find a better way")
 
 	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
 	require.NoError(t, r.setPeers([]dpr.Peer{p, server}))
-	require.Zero(t, r.datapath.peers[1])
-	require.Equal(t, linked, r.hosts[1].id, "the engine knows its flows by that")
-	require.True(t, r.carries(r.flow(1, plain)))
-	way := r.datapath.peers[2]
+	require.Zero(t, r.progs.peers[1])
+	require.Equal(t, l2Peer, r.hosts[1].id, "the engine knows its flows by that")
+	require.True(t, r.installs(r.flow(1, natBackend)))
+	way := r.progs.peers[2]
 	r.cfg.NAT.Sources = nil
 	require.NoError(t, r.setPeers([]dpr.Peer{server}))
-	require.False(t, r.carries(r.flow(2, plain)), "there is no way for new flows")
-	require.Equal(t, way, r.datapath.peers[2], "old ones keep theirs")
+	require.False(t, r.installs(r.flow(2, natBackend)), "there is no way for new flows")
+	require.Equal(t, way, r.progs.peers[2], "old ones keep theirs")
 
 	for slot := range uint32(probeSlot) {
-		r.hosts[slot] = slotHost{name: "another", server: p.Node}
+		r.hosts[slot] = slotHost{name: "another", backend: p.Node}
 	}
-	for _, another := range []dpr.Peer{member(back), member(plain)} {
+	for _, another := range []dpr.Peer{testPeer(symmetricPeer), testPeer(natBackend)} {
 		another.Name = "another"
 		require.ErrorContains(t, r.setPeers([]dpr.Peer{another}), "more than 4094")
 	}
 }
 
-func TestUnreachedPeerBehindAGateway(t *testing.T) {
-	r, p := newRig(t), member(linked)
+func TestPeerWithoutPathBehindAGateway(t *testing.T) {
+	r, p := newRig(t), testPeer(l2Peer)
 	require.NoError(t, r.host.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
 	p.Node, p.Mode = netip.MustParseAddrPort("198.51.100.1:6080"), dpr.NoPath
-	_, ok := r.start(p).wayTo(&p, dpr.L2)
+	_, ok := r.start(p).pathTo(&p, dpr.L2)
 	require.False(t, ok)
-	f := r.flow(1, linked)
-	require.False(t, r.carries(f), "it gets no new flows")
+	f := r.flow(1, l2Peer)
+	require.False(t, r.installs(f), "it gets no new flows")
 	f.State = dpr.Established
-	require.True(t, r.carries(f), "those that it serves have nowhere else to go")
+	require.True(t, r.installs(f), "those that it serves have nowhere else to go")
 }

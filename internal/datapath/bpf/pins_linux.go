@@ -48,19 +48,19 @@ const (
 	pinnedTypes = "types" // in the folder of the maps
 )
 
-// findOwner returns the owner's part of the folder, which need not exist. It may still be named after an
+// findPinDir returns the owner's part of the folder, which need not exist. It may still be named after an
 // older key.
-func findOwner(cfg *Config) (dir string, err error) {
+func findPinDir(cfg *Config) (dir string, err error) {
 	p := new(pins)
 	if p.netns, err = identifyNamespace(); err != nil {
 		return "", err
 	}
 	for _, key := range cfg.Keys {
-		if dir = p.folder(cfg, key); exists(dir) {
+		if dir = p.dirFor(cfg, key); exists(dir) {
 			return dir, nil
 		}
 	}
-	return p.folder(cfg, firstKey(cfg.Keys)), nil
+	return p.dirFor(cfg, firstKey(cfg.Keys)), nil
 }
 
 func firstKey(keys []gue.Key) (first gue.Key) {
@@ -93,7 +93,7 @@ func openPins(nl *netlink.Handle, cfg *Config) (p *pins, err error) {
 	if p.netns, err = identifyNamespace(); err != nil {
 		return nil, err
 	}
-	if p.dir, err = findOwner(cfg); err != nil {
+	if p.dir, err = findPinDir(cfg); err != nil {
 		return nil, err
 	}
 	if err = os.MkdirAll(p.dir, 0o700); errors.Is(err, fs.ErrNotExist) {
@@ -102,27 +102,27 @@ func openPins(nl *netlink.Handle, cfg *Config) (p *pins, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.lock, err = lockOwner(p.dir); err != nil {
+	if p.lock, err = lockPinDir(p.dir); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(p.claim(cfg, cfg.Keys), p.removeOthers(nl, cfg.Log)); err != nil {
+	if err := errors.Join(p.renameForKey(cfg, cfg.Keys), p.removeOthers(nl, cfg.Log)); err != nil {
 		return nil, errors.Join(err, removeIfEmpty(p.dir), p.close())
 	}
 	_ = removeOrphans(cfg.Pin) // they may be another user's
 	return p, nil
 }
 
-// folder returns the owner's part of the folder. It depends on the address and the key.
-func (p *pins) folder(cfg *Config, key gue.Key) string {
+// dirFor returns the owner's part of the folder. It depends on the address and the key.
+func (p *pins) dirFor(cfg *Config, key gue.Key) string {
 	return filepath.Join(cfg.Pin, fmt.Sprintf("%x-%016x", p.netns, key.Cookie(cfg.Node.Addr(), cfg.Node.Addr())))
 }
 
-// claim renames the owner's part of the folder after the first of the cluster's keys.
-func (p *pins) claim(cfg *Config, keys []gue.Key) error {
+// renameForKey renames the owner's part of the folder after the first of the cluster's keys.
+func (p *pins) renameForKey(cfg *Config, keys []gue.Key) error {
 	if p == nil {
 		return nil
 	}
-	dir := p.folder(cfg, firstKey(keys))
+	dir := p.dirFor(cfg, firstKey(keys))
 	if dir != p.dir {
 		if err := os.Rename(p.dir, dir); err != nil {
 			return err
@@ -137,8 +137,8 @@ func exists(dir string) bool {
 	return err == nil
 }
 
-// checkFolder returns an error unless this process can pin in a folder, which need not exist yet.
-func checkFolder(dir string) error {
+// checkPinRoot returns an error unless this process can pin in a folder, which need not exist yet.
+func checkPinRoot(dir string) error {
 	var s unix.Statfs_t
 	there := dir // if dir does not exist yet, its parent
 	for !exists(there) && there != filepath.Dir(there) {
@@ -159,8 +159,8 @@ func checkFolder(dir string) error {
 	return nil
 }
 
-// lockOwner keeps other processes from using or removing an owner's part until the file is closed.
-func lockOwner(dir string) (*os.File, error) {
+// lockPinDir keeps other processes from using or removing an owner's part until the file is closed.
+func lockPinDir(dir string) (*os.File, error) {
 	f, err := os.Open(dir)
 	if err != nil {
 		return nil, err
@@ -171,12 +171,12 @@ func lockOwner(dir string) (*os.File, error) {
 	return f, nil
 }
 
-// ownerName matches the names that pins.folder returns.
-var ownerName = regexp.MustCompile(`^[0-9a-f]{1,16}-[0-9a-f]{16}$`)
+// pinDirName matches the names that pins.dirFor returns.
+var pinDirName = regexp.MustCompile(`^[0-9a-f]{1,16}-[0-9a-f]{16}$`)
 
-// listOwners returns the parts of a folder that routers have made, in this thread's network namespace and
+// listPinDirs returns the parts of a folder that routers have made, in this thread's network namespace and
 // in others. All else belongs to other programs.
-func listOwners(folder string) (here, elsewhere []string, err error) {
+func listPinDirs(folder string) (here, elsewhere []string, err error) {
 	netns, err := identifyNamespace()
 	if err != nil {
 		return nil, nil, err
@@ -184,7 +184,7 @@ func listOwners(folder string) (here, elsewhere []string, err error) {
 	entries, err := os.ReadDir(folder)
 	for _, e := range entries {
 		switch dir := filepath.Join(folder, e.Name()); {
-		case !e.IsDir() || !ownerName.MatchString(e.Name()):
+		case !e.IsDir() || !pinDirName.MatchString(e.Name()):
 		case strings.HasPrefix(e.Name(), fmt.Sprintf("%x-", netns)):
 			here = append(here, dir)
 		default:
@@ -196,7 +196,7 @@ func listOwners(folder string) (here, elsewhere []string, err error) {
 
 // removeOthers removes what routers of another cluster or address have left in this network namespace.
 func (p *pins) removeOthers(nl *netlink.Handle, log *slog.Logger) error {
-	dirs, _, err := listOwners(filepath.Dir(p.dir))
+	dirs, _, err := listPinDirs(filepath.Dir(p.dir))
 	if err != nil {
 		return err
 	}
@@ -213,10 +213,10 @@ func (p *pins) removeOthers(nl *netlink.Handle, log *slog.Logger) error {
 
 func (p *datapathPeer) name() string { return string(bytes.TrimRight(p.Name[:], "\x00")) }
 
-// link replaces the program that is pinned under the name. If there is none, it attaches
+// attachLink replaces the program that is pinned under the name. If there is none, it attaches
 // the program and pins it. Without pins the program stays until it is detached, or until
 // this process ends.
-func (p *pins) link(name string, program *ebpf.Program, attach func() (link.Link, error)) (detach func() error, err error) {
+func (p *pins) attachLink(name string, program *ebpf.Program, attach func() (link.Link, error)) (detach func() error, err error) {
 	if p == nil {
 		l, err := attach()
 		if err != nil {
@@ -276,7 +276,7 @@ func (d *programs) pinMaps() error {
 		datapathMapNatEntries: d.objects.NatEntries, datapathMapNatInner: d.objects.NatInner, datapathMapNatSummaries: d.objects.NatSummaries,
 		datapathMapNatCheap: d.objects.NatCheap, datapathMapNatDear: d.objects.NatDear,
 	} {
-		if err := pinAgain(m, filepath.Join(next, name)); err != nil {
+		if err := pinDuplicate(m, filepath.Join(next, name)); err != nil {
 			return err
 		}
 	}
@@ -287,8 +287,8 @@ func (d *programs) pinMaps() error {
 	return errors.Join(os.RemoveAll(now), os.Rename(next, now))
 }
 
-// pinAgain pins a map. Map.Pin would move the pin of a shared one, which must stay until all are replaced.
-func pinAgain(m *ebpf.Map, path string) error {
+// pinDuplicate pins a map. Map.Pin would move the pin of a shared one, which must stay until all are replaced.
+func pinDuplicate(m *ebpf.Map, path string) error {
 	fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return os.NewSyscallError("fcntl", err)
@@ -330,8 +330,8 @@ func closeAll(shared map[string]*ebpf.Map) {
 	}
 }
 
-// checkRoom returns an error if the flows that need an earlier process's maps do not fit into new ones.
-func checkRoom(dir string, maxFlows int) error {
+// checkMaxFlows returns an error if the flows that need an earlier process's maps do not fit into new ones.
+func checkMaxFlows(dir string, maxFlows int) error {
 	redirected, translated := 0, 0 // maps that cannot be read are left to Attach
 	_ = readPinned(dir, datapathMapFlows, "flow_key", "flow", func(*datapathFlowKey, *datapathFlow) { redirected++ })
 	_ = readPinned(dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
@@ -345,11 +345,11 @@ func checkRoom(dir string, maxFlows int) error {
 	return nil
 }
 
-// convertNAT copies the NAT table of an earlier process, unless it is shared. Entries that are there
+// migrateNAT copies the NAT table of an earlier process, unless it is shared. Entries that are there
 // already stay. Packets of flows that are still missing wait for the next copy. It returns how many
 // translated flows have found no room.
-func (n *Net) convertNAT() (lost int, err error) {
-	d := n.datapath
+func (n *Datapath) migrateNAT() (lost int, err error) {
+	d := n.progs
 	if d.pins == nil || d.sharesNAT {
 		return 0, nil
 	}
@@ -359,7 +359,7 @@ func (n *Net) convertNAT() (lost int, err error) {
 	}
 	var spare []entry // their flows do not need them, so they get the room that is left
 	err = readPinned(d.pins.dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
-		e.Load = uint16(d.nat.loadOf(n.serviceOf(inner)))
+		e.Load = uint16(d.nat.loadIndex(n.serviceOf(inner)))
 		switch {
 		case e.has(natRemoved):
 		case !e.isTranslated(inner), e.isClosed():
@@ -371,17 +371,17 @@ func (n *Net) convertNAT() (lost int, err error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
-	for i := 0; i < len(spare) && d.nat.size() < divideTable(n.cfg.MaxFlows).direct; i++ {
+	for i := 0; i < len(spare) && d.nat.size() < natLimitsFor(n.cfg.MaxFlows).direct; i++ {
 		_ = d.nat.add(&spare[i].inner, &spare[i].datapathNatEntry)
 	}
 	const copyTime = 3 // in the unit of flows
-	n.beat.holdRedirected(n.beat.seconds() + copyTime)
+	n.router.holdRedirected(n.router.ticks() + copyTime)
 	return lost, wrap(err, "copy the NAT table")
 }
 
-// finishNAT copies what the programs of an earlier process have added until they were replaced.
-func (n *Net) finishNAT() error {
-	lost, err := n.convertNAT()
+// finishNATMigration copies what the programs of an earlier process have added until they were replaced.
+func (n *Datapath) finishNATMigration() error {
+	lost, err := n.migrateNAT()
 	if lost > 0 {
 		n.cfg.Log.Warn("bpf: connections of an earlier process end, since the NAT table has no room for them: raise max_flows", "connections", lost)
 	}
@@ -395,17 +395,17 @@ func (p *pins) close() error {
 	return p.lock.Close()
 }
 
-// adopt takes over the peers and flows that an earlier process has left.
-func (n *Net) adopt() error {
-	if n.datapath.pins == nil {
+// restorePinned takes over the peers and flows that an earlier process has left.
+func (n *Datapath) restorePinned() error {
+	if n.progs.pins == nil {
 		return nil
 	}
-	dir, left, slot := n.datapath.pins.dir, newCast(), uint32(0)
+	dir, left, slot := n.progs.pins.dir, newPeerMaps(), uint32(0)
 	err := readPinned(dir, datapathMapPeers, "", "peer", func(_ *uint32, p *datapathPeer) {
 		if p.Way != 0 && slot != probeSlot {
 			h := slotHost{name: p.name()}
-			if p.Way == translated {
-				h.server = netip.AddrPortFrom(p.Node.addr(), netOrder(uint16(p.Port)))
+			if p.Way == modeNAT {
+				h.backend = netip.AddrPortFrom(p.Node.addr(), htons(uint16(p.Port)))
 			}
 			n.hosts[slot] = h
 			left.peers[slot] = *p
@@ -416,69 +416,69 @@ func (n *Net) adopt() error {
 		return nil
 	}
 	err = errors.Join(err,
-		readPinned(dir, datapathMapPeerAddrs, "addr", "", func(a *datapathAddr, slot *uint32) { left.peerAddrs[*a] = *slot }),
+		readPinned(dir, datapathMapPeerAddrs, "addr", "", func(a *datapathAddr, slot *uint32) { left.peerFrontends[*a] = *slot }),
 		readPinned(dir, datapathMapCounterparts, "counterpart_key", "counterpart", func(k *datapathCounterpartKey, c *datapathCounterpart) {
 			left.counterparts[*k] = *c
 		}),
-		readPinned(dir, datapathMapSources, "addr", "source", func(from *datapathAddr, s *datapathSource) { left.sources[*from] = *s }),
+		readPinned(dir, datapathMapSources, "addr", "source", func(from *datapathAddr, s *datapathSource) { left.tunnelSources[*from] = *s }),
 	)
 	if err := ignore(err, fs.ErrNotExist); err != nil { // another version may have other maps
 		return err
 	}
-	return errors.Join(n.datapath.setCast(&left), n.adoptServices(dir), n.adoptReturning(dir), n.adoptFlows(dir), n.adoptSessions(dir))
+	return errors.Join(n.progs.setPeerMaps(&left), n.restoreServices(dir), n.restoreSymmetricPeers(dir), n.restoreFlows(dir), n.restoreBackendPorts(dir))
 }
 
-// adoptServices copies the services at addresses that were taken over, and the holds that Config.Holds does
+// restoreServices copies the services at addresses that were taken over, and the holds that Config.Holds does
 // not replace.
-func (n *Net) adoptServices(dir string) error {
-	want := maps.Clone(n.datapath.services)
+func (n *Datapath) restoreServices(dir string) error {
+	want := maps.Clone(n.progs.services)
 	err := readPinned(dir, datapathMapServices, "endpoint", "service", func(e *datapathEndpoint, left *datapathService) {
 		s, here := want[*e]
-		if _, peers := n.datapath.peerAddrs[e.Addr]; here || peers {
+		if _, peers := n.progs.peerFrontends[e.Addr]; here || peers {
 			s.Until = cmp.Or(s.Until, left.Until)
 			want[*e] = s
 		}
 	})
-	return errors.Join(ignore(err, fs.ErrNotExist), n.datapath.putServices(want))
+	return errors.Join(ignore(err, fs.ErrNotExist), n.progs.putServices(want))
 }
 
-// adoptReturning copies which peers want answers back through the tunnel.
-func (n *Net) adoptReturning(dir string) error {
+// restoreSymmetricPeers copies which peers want answers back through the tunnel.
+func (n *Datapath) restoreSymmetricPeers(dir string) error {
 	var failed error
 	err := readPinned(dir, datapathMapReturning, "", "", func(slot, back *uint32) {
 		if *back != 0 {
-			failed = errors.Join(failed, n.datapath.objects.Returning.Put(slot, back))
+			failed = errors.Join(failed, n.progs.objects.Returning.Put(slot, back))
 		}
 	})
 	return errors.Join(ignore(err, fs.ErrNotExist), failed)
 }
 
-// adoptSessions copies the ports of translated flows, including those that rest.
-func (n *Net) adoptSessions(dir string) error {
-	s := n.flows.sessions
+// restoreBackendPorts copies the ports of translated flows, including those that rest.
+func (n *Datapath) restoreBackendPorts(dir string) error {
+	s := n.flows.ports
 	var failed error
 	err := readPinned(dir, datapathMapSessions, "session_key", "flow_key", func(k *datapathSessionKey, f *datapathFlowKey) {
 		var flow datapathFlow
 		failed = errors.Join(failed, s.entries.Put(k, f))
-		if n.datapath.objects.Flows.Lookup(f, &flow) != nil || flow.Port != uint32(k.Own) {
-			s.rest(*k)
+		if n.progs.objects.Flows.Lookup(f, &flow) != nil || flow.Port != uint32(k.Own) {
+			s.quarantine(*k)
 		}
 	})
 	return errors.Join(ignore(err, fs.ErrNotExist), failed)
 }
 
-// adoptFlows copies the flows and counts them.
-func (n *Net) adoptFlows(dir string) error {
+// restoreFlows copies the flows and counts them.
+func (n *Datapath) restoreFlows(dir string) error {
 	flows := 0
 	var failed error
 	err := readPinned(dir, datapathMapFlows, "flow_key", "flow", func(k *datapathFlowKey, f *datapathFlow) {
-		f.Counter = n.datapath.counters.number(n.hosts[f.Peer].name, n.serviceOf(k))
-		if err := n.datapath.flows.adopt(k, f); err != nil {
+		f.Counter = n.progs.counters.index(n.hosts[f.Peer].name, n.serviceOf(k))
+		if err := n.progs.flows.restore(k, f); err != nil {
 			failed = cmp.Or(ignore(err, errUDPShare), failed)
 			return
 		}
 		flows++
-		n.datapath.counters.begin(f)
+		n.progs.counters.addFlow(f)
 	})
 	if flows > 0 {
 		n.cfg.Log.Info("bpf: connections of an earlier process go on", "connections", flows)
@@ -488,9 +488,9 @@ func (n *Net) adoptFlows(dir string) error {
 
 // serviceOf returns the name of the service that has a flow's port, "" if there is none. If several share
 // it, the address decides.
-func (n *Net) serviceOf(k *datapathFlowKey) (name string) {
+func (n *Datapath) serviceOf(k *datapathFlowKey) (name string) {
 	for _, s := range n.state.Services {
-		if port := netOrder(k.Port); uint8(s.Proto) != k.Protocol || port < s.Port || port > lastPort(s) {
+		if port := htons(k.Port); uint8(s.Proto) != k.Protocol || port < s.Port || port > lastPort(s) {
 			continue
 		}
 		if subnet.Covered(s.Addrs, k.Dialled.addr()) {

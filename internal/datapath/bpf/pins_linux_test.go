@@ -48,13 +48,13 @@ func eachHook(t *testing.T, test func(t *testing.T, noTCX bool)) {
 // them over.
 func TestConnectionsOutliveTheirRouter(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
-		w := newWorldAlone(t)
+		w := newSerialTopology(t)
 		pin := pinFolder(t)
 		b := startEngine(t, w.b, w.config(w.b, false), nil)
-		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
+		require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
 		serveEcho(t, w.b, ":80")
 		before := dump(t, w.a)
-		child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead, Pin: pin})
+		child := startChild(t, w.a, childConfig{NoTCX: noTCX, Lead: heartbeatLead, Pin: pin})
 		c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
 		echo(t, c, 1000)
 
@@ -67,14 +67,14 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 			cfg.Pin = pin
 			a := startEngine(t, w.a, cfg, nil)
 			echo(t, c, 1000)
-			require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+			require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 			echo(t, c, 1000)
-			flows := slices.Collect(a.net.Offload().Flows())
+			flows := slices.Collect(a.dp.Offload().Flows())
 			require.Len(t, flows, 1)
 			require.Equal(t, []any{"web", dpr.PeerID(1), addrPort(c.LocalAddr())}, []any{flows[0].Service, flows[0].Peer, flows[0].Client})
-			require.EqualValues(t, 1, a.net.Offload().Counters("b", "web").Open.Load())
-			require.NoError(t, a.net.Close())
-			require.NoError(t, a.queue.Close())
+			require.EqualValues(t, 1, a.dp.Offload().Counters("b", "web").Open.Load())
+			require.NoError(t, a.dp.Close())
+			require.NoError(t, a.tun.Close())
 			echo(t, c, 1000)
 		}
 		finish(t, c)
@@ -89,9 +89,9 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 // Remove also removes what a killed router without a folder leaves.
 func TestRemoveWithoutPins(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
-		w := newWorldAlone(t)
+		w := newSerialTopology(t)
 		before := dump(t, w.a)
-		child := startChild(t, w.a, life{NoTCX: noTCX})
+		child := startChild(t, w.a, childConfig{NoTCX: noTCX})
 		require.NoError(t, child.Process.Kill())
 		require.Error(t, child.Wait())
 		if noTCX { // links end with their process
@@ -102,7 +102,7 @@ func TestRemoveWithoutPins(t *testing.T) {
 	})
 }
 
-func secrets(names ...string) (keys []gue.Key) {
+func keysOf(names ...string) (keys []gue.Key) {
 	for _, name := range names {
 		k := gue.Key{ID: name[0]}
 		copy(k.Secret[:], name)
@@ -114,32 +114,32 @@ func secrets(names ...string) (keys []gue.Key) {
 // A cluster changes its key while its routers run, or while one is down.
 func TestPinsFollowTheKeys(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
-	w := newWorld(t)
+	w := newTopology(t)
 	pin := pinFolder(t)
-	a, _ := pinned(t, w, w.a, pin, "one")
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	handOver(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
-	require.NoError(t, a.net.setKeys(secrets("two", "one")))
-	require.NoError(t, a.net.setKeys(secrets("two")))
+	a, _ := startPinnedEngine(t, w, w.a, pin, "one")
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	redirectToPeer(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
+	require.NoError(t, a.dp.setKeys(keysOf("two", "one")))
+	require.NoError(t, a.dp.setKeys(keysOf("two")))
 	for _, next := range [][]string{{"two"}, {"three", "two"}, {"three"}} {
-		require.NoError(t, a.net.Close())
-		require.NoError(t, a.queue.Close())
-		a, _ = pinned(t, w, w.a, pin, next...)
-		require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-		require.Len(t, slices.Collect(a.net.Offload().Flows()), 1, next)
+		require.NoError(t, a.dp.Close())
+		require.NoError(t, a.tun.Close())
+		a, _ = startPinnedEngine(t, w, w.a, pin, next...)
+		require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+		require.Len(t, slices.Collect(a.dp.Offload().Flows()), 1, next)
 	}
 }
 
-// pinned opens a router that keeps its datapath in a folder. It also returns the router's
+// startPinnedEngine opens a router that keeps its datapath in a folder. It also returns the router's
 // log.
-func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*engine, *bytes.Buffer) {
+func startPinnedEngine(t *testing.T, w *topology, h *lab.Host, pin string, keys ...string) (*fakeEngine, *bytes.Buffer) {
 	t.Helper()
 	var log bytes.Buffer
 	cfg := w.config(h, false)
 	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
-	cfg.Keys, cfg.KeepPinned = secrets(keys...), true
-	e := startEngine(t, h, cfg, handOver)
-	e.net.Heartbeat()
+	cfg.Keys, cfg.KeepPinned = keysOf(keys...), true
+	e := startEngine(t, h, cfg, redirectToPeer)
+	e.dp.Heartbeat()
 	return e, &log
 }
 
@@ -147,11 +147,11 @@ func pinned(t *testing.T, w *world, h *lab.Host, pin string, keys ...string) (*e
 // goes on counting.
 func TestServersOutliveTheirRouter(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
-	w := newWorld(t)
+	w := newTopology(t)
 	require.NoError(t, w.lab.DropSpoofed(w.b))
-	a := startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelSymmetric)}))
-	a.net.Heartbeat()
+	a := startEngine(t, w.a, w.config(w.a, false), redirectToPeer)
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelSymmetric)}))
+	a.dp.Heartbeat()
 	serveEcho(t, w.b, ":80")
 	older := dialFrom(t, w.client, 5000, w.b.Addr4())
 	echo(t, older, 1)
@@ -159,7 +159,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	cfg := w.config(w.b, false)
 	cfg.Pin, cfg.Log = pinFolder(t), slog.New(slog.DiscardHandler)
 	b := startEngine(t, w.b, cfg, nil)
-	require.NoError(t, b.net.setPeers([]dpr.Peer{member(tunnelled), peerAt(w.a, dpr.TunnelSymmetric)}))
+	require.NoError(t, b.dp.setPeers([]dpr.Peer{testPeer(tunnelPeer), peerAt(w.a, dpr.TunnelSymmetric)}))
 	all := []*net.TCPConn{ // of each pair, the second gets another port
 		older, dialFrom(t, w.client, 5000, w.a.Addr4()),
 		dialFrom(t, w.client, 5001, w.a.Addr4()), dialFrom(t, w.client, 5001, w.b.Addr4()),
@@ -171,7 +171,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 		}
 	}
 	echoAll()
-	stats, err := b.net.Stats()
+	stats, err := b.dp.Stats()
 	require.NoError(t, err)
 	require.EqualValues(t, 2, stats.PortsChanged)
 	for _, next := range []struct {
@@ -179,8 +179,8 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 		maxFlows int
 		shares   bool
 	}{{false, fewFlows, true}, {true, fewFlows, false}, {false, fewFlows / 2, false}} {
-		require.NoError(t, errors.Join(b.net.Close(), b.queue.Close()))
-		require.Equal(t, 3, leftOn(t, w.b, cfg.Pin).Connections)
+		require.NoError(t, errors.Join(b.dp.Close(), b.tun.Close()))
+		require.Equal(t, 3, leftoversOn(t, w.b, cfg.Pin).Connections)
 		echoAll()
 		if next.relayout {
 			require.NoError(t, relayout.Relayout(cfg.Pin))
@@ -188,18 +188,18 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 		cfg.MaxFlows = next.maxFlows
 		cfg.Services[0], cfg.Services[1] = cfg.Services[1], cfg.Services[0]
 		b = startEngine(t, w.b, cfg, nil)
-		require.Equal(t, next.shares, b.net.datapath.sharesNAT, next)
-		require.EqualValues(t, []int32{4, 0}, []int32{b.net.Sockets("web").Live.Load(), b.net.Sockets("game").Live.Load()}, next)
+		require.Equal(t, next.shares, b.dp.progs.sharesNAT, next)
+		require.EqualValues(t, []int32{4, 0}, []int32{b.dp.Sockets("web").Live.Load(), b.dp.Sockets("game").Live.Load()}, next)
 		echoAll()
-		require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, dpr.TunnelSymmetric)}))
+		require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.TunnelSymmetric)}))
 		echoAll()
 	}
 	for _, c := range all {
 		finish(t, c)
 	}
-	require.Zero(t, b.net.Sockets("web").Live.Load())
-	require.Eventually(t, func() bool { return leftOn(t, w.b, cfg.Pin).Connections == 0 }, limit, time.Millisecond, "the last ACKs arrive")
-	require.NoError(t, b.net.Close())
+	require.Zero(t, b.dp.Sockets("web").Live.Load())
+	require.Eventually(t, func() bool { return leftoversOn(t, w.b, cfg.Pin).Connections == 0 }, limit, time.Millisecond, "the last ACKs arrive")
+	require.NoError(t, b.dp.Close())
 	require.NoDirExists(t, cfg.Pin)
 }
 
@@ -223,19 +223,19 @@ func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
 // Nobody else takes over what an owner has left.
 func TestAnotherOwner(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
-	w := newWorld(t)
+	w := newTopology(t)
 	pin := pinFolder(t)
-	first, _ := pinned(t, w, w.a, pin, "one")
-	require.NoError(t, first.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	handOver(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
-	require.Len(t, slices.Collect(first.net.Offload().Flows()), 1)
-	require.NoError(t, first.net.Close())
-	require.NoError(t, first.queue.Close())
+	first, _ := startPinnedEngine(t, w, w.a, pin, "one")
+	require.NoError(t, first.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	redirectToPeer(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
+	require.Len(t, slices.Collect(first.dp.Offload().Flows()), 1)
+	require.NoError(t, first.dp.Close())
+	require.NoError(t, first.tun.Close())
 
-	second, log := pinned(t, w, w.a, pin, "two")
+	second, log := startPinnedEngine(t, w, w.a, pin, "two")
 	require.Contains(t, log.String(), "removing what a router")
-	require.NoError(t, second.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	require.Empty(t, slices.Collect(second.net.Offload().Flows()))
+	require.NoError(t, second.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	require.Empty(t, slices.Collect(second.dp.Offload().Flows()))
 	entries, err := os.ReadDir(pin)
 	require.NoError(t, err)
 	require.Len(t, entries, 1)
@@ -244,19 +244,19 @@ func TestAnotherOwner(t *testing.T) {
 // If nothing can be pinned, a router works as without Pin, and logs it.
 func TestPinCannotBeUsed(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
-	w := newWorld(t)
+	w := newTopology(t)
 	pin := pinFolder(t)
 	for folder, reason := range map[string]string{
 		pin + ".d":           "names with dots",
 		t.TempDir():          "is in no BPF file system",
 		"/proc/nosuch/carom": "is in no BPF file system",
 	} {
-		e, log := pinned(t, w, w.a, folder)
+		e, log := startPinnedEngine(t, w, w.a, folder)
 		require.Contains(t, log.String(), "pin cannot be used")
 		require.Contains(t, log.String(), reason)
-		require.ErrorContains(t, e.net.Unpinned(), reason)
-		require.NoError(t, e.net.Close())
-		require.NoError(t, e.queue.Close())
+		require.ErrorContains(t, e.dp.PinError(), reason)
+		require.NoError(t, e.dp.Close())
+		require.NoError(t, e.tun.Close())
 	}
 }
 
@@ -265,7 +265,7 @@ func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t)
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
 	before := listNetwork(t, r.start().host)
-	r.config.Keys = secrets("two")
+	r.config.Keys = keysOf("two")
 	requireSame(t, before, listNetwork(t, r.start().host))
 	require.Contains(t, r.log.String(), "removing what a router")
 }
@@ -275,10 +275,10 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	cfg := &r.config
 	cfg.Pin = filepath.Join(pinFolder(t), "below")
 	reopen := func(keys ...string) *pins {
-		cfg.Keys = secrets(keys...)
+		cfg.Keys = keysOf(keys...)
 		p, err := openPins(r.host.Netlink(), cfg)
 		require.NoError(t, errors.Join(err, p.close()))
-		require.Equal(t, p.folder(cfg, cfg.Keys[0]), p.dir)
+		require.Equal(t, p.dirFor(cfg, cfg.Keys[0]), p.dir)
 		return p
 	}
 	require.NoError(t, os.Mkdir(filepath.Join(reopen("a").dir, "mark"), 0o700))
@@ -286,8 +286,8 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	reopen("b", "a", "c")
 	p := reopen("b")
 	require.Empty(t, r.log.String())
-	require.NoError(t, os.Mkdir(p.folder(cfg, secrets("c")[0]), 0o700))
-	require.ErrorIs(t, p.claim(cfg, secrets("c")), os.ErrExist)
+	require.NoError(t, os.Mkdir(p.dirFor(cfg, keysOf("c")[0]), 0o700))
+	require.ErrorIs(t, p.renameForKey(cfg, keysOf("c")), os.ErrExist)
 	require.DirExists(t, filepath.Join(p.dir, "mark"))
 	reopen("d")
 	require.NoDirExists(t, p.dir)
@@ -296,25 +296,25 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 
 // What a router leaves stays until its successor applies a state.
 func TestWhatStaysUntilTheFirstApply(t *testing.T) {
-	r := newRigAlone(t)
+	r := newSerialRig(t)
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
-	r.start(member(linked), member(tunnelled), member(plain))
-	adopted, eth0 := peerAddrs(tunnelled), r.nics[0].link
-	require.NoError(t, r.setServices(at(r.host, adopted)))
-	require.True(t, r.carries(r.flow(1, linked)) && r.carries(r.flow(2, plain)))
-	_, err := r.flows.sessions.take(r.config.Node, new(keyOf(r.flow(3, plain))))
+	r.start(testPeer(l2Peer), testPeer(tunnelPeer), testPeer(natBackend))
+	adopted, eth0 := peerAddrs(tunnelPeer), r.nics[0].link
+	require.NoError(t, r.setServices(servicesAt(r.host, adopted)))
+	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, natBackend)))
+	_, err := r.flows.ports.allocate(r.config.Node, new(keyOf(r.flow(3, natBackend))))
 	require.NoError(t, err)
 
 	r.config.Services = r.config.Services[:1]
-	d := r.start().datapath
+	d := r.start().progs
 	require.Contains(t, d.services, endpoint{addr: adopted[0], protocol: protocolUDP, port: 1000}.key())
 	require.NotContains(t, d.services, endpoint{addr: r.host.Addr4(), protocol: protocolUDP, port: 1000}.key())
-	require.Len(t, r.flows.sessions.resting, 1)
-	require.Equal(t, r.host.Addr4(), r.flows.sessions.resting[0].key.Server.addr(), "the port without a flow")
+	require.Len(t, r.flows.ports.quarantined, 1)
+	require.Equal(t, r.host.Addr4(), r.flows.ports.quarantined[0].key.Server.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
-	require.NoError(t, r.Apply(datapath.State{Services: at(r.host, peerAddrs(linked)), Peers: []dpr.Peer{member(linked)}}))
-	require.Zero(t, d.peerAddrs[wordsOf(peerAddrs(linked)[0])], "this host answers for it now")
+	require.NoError(t, r.Apply(datapath.State{Services: servicesAt(r.host, peerAddrs(l2Peer)), Peers: []dpr.Peer{testPeer(l2Peer)}}))
+	require.Zero(t, d.peerFrontends[encodeAddr(peerAddrs(l2Peer)[0])], "this host answers for it now")
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))
@@ -327,7 +327,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	}
 
 	t.Chdir(r.config.Pin)
-	left, err := Left("")
+	left, err := ReadLeftovers("")
 	require.NoError(t, err)
 	require.Empty(t, left)
 }
@@ -339,15 +339,15 @@ func TestRoutersInSuccession(t *testing.T) {
 	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
 	links := map[link.ID]bool{}
 	for range 3 {
-		r.start(member(linked))
-		l, err := link.LoadPinnedLink(filepath.Join(r.datapath.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.nics[0].link.Attrs().Index)), nil)
+		r.start(testPeer(l2Peer))
+		l, err := link.LoadPinnedLink(filepath.Join(r.progs.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.nics[0].link.Attrs().Index)), nil)
 		require.NoError(t, err)
 		info, err := l.Info()
 		require.NoError(t, errors.Join(err, l.Close()))
 		links[info.ID] = true
 	}
 	require.Len(t, links, 1)
-	for _, dir := range []string{r.config.Pin, r.datapath.pins.dir, filepath.Join(r.datapath.pins.dir, pinnedMaps)} {
+	for _, dir := range []string{r.config.Pin, r.progs.pins.dir, filepath.Join(r.progs.pins.dir, pinnedMaps)} {
 		info, err := os.Stat(dir)
 		require.NoError(t, err)
 		require.EqualValues(t, 0o700, info.Mode().Perm(), "the maps hold the tunnels' cookies")

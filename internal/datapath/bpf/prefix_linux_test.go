@@ -15,7 +15,7 @@ import (
 
 // ownPrefix makes a host accept all packets for a /64 that the client routes to it. It
 // returns the address that stands for the prefix.
-func ownPrefix(t *testing.T, w *world, h *lab.Host, prefix string) netip.Addr {
+func ownPrefix(t *testing.T, w *topology, h *lab.Host, prefix string) netip.Addr {
 	t.Helper()
 	p := netip.MustParsePrefix(prefix)
 	require.NoError(t, h.AddLocalRoute(p))
@@ -32,11 +32,11 @@ func TestPrefix(t *testing.T) {
 			if way != dpr.L2 {
 				requireMixedTunnels(t)
 			}
-			w := newWorld(t)
+			w := newTopology(t)
 			prefixes := []netip.Addr{ownPrefix(t, w, w.a, "2001:db8:a::/64"), ownPrefix(t, w, w.b, "2001:db8:b::/64")}
-			engines := make([]*engine, 2)
+			engines := make([]*fakeEngine, 2)
 			for i, h := range []*lab.Host{w.a, w.b} {
-				cfg, decide := w.config(h, false), handOver
+				cfg, decide := w.config(h, false), redirectToPeer
 				cfg.Services[0].Addrs = append(addrs(h), prefixes[i])
 				if h == w.b {
 					decide = nil
@@ -47,8 +47,8 @@ func TestPrefix(t *testing.T) {
 				peer := peerAt(h, way)
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
 				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Local: prefixes[i]})
-				require.NoError(t, engines[i].net.setPeers([]dpr.Peer{peer}))
-				engines[i].net.Heartbeat()
+				require.NoError(t, engines[i].dp.setPeers([]dpr.Peer{peer}))
+				engines[i].dp.Heartbeat()
 			}
 			if way == dpr.TunnelSymmetric {
 				require.NoError(t, w.lab.DropSpoofed(w.b))
@@ -79,7 +79,7 @@ func TestPrefix(t *testing.T) {
 					require.NoError(t, c.Close())
 				}
 			}
-			stats, err := engines[0].net.Stats()
+			stats, err := engines[0].dp.Stats()
 			require.NoError(t, err)
 			require.NotZero(t, stats.Offloaded)
 		})

@@ -19,11 +19,11 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// lifeEnv makes a process of this test run a life instead of the tests.
-const lifeEnv = "CAROM_HOSTNET_LIFE"
+// childEnv makes a process of this test run a life instead of the tests.
+const childEnv = "CAROM_HOSTNET_LIFE"
 
-// A life describes a router's process on host a, which hands all new flows to b.
-type life struct {
+// A childConfig describes a router's process on host a, which hands all new flows to b.
+type childConfig struct {
 	Own   netip.Addr
 	NoTCX bool
 	Lead  time.Duration // how far its beats are ahead of the clock
@@ -37,8 +37,8 @@ func runChild() {
 			os.Exit(1)
 		}
 	}
-	var l life
-	fail(json.Unmarshal([]byte(os.Getenv(lifeEnv)), &l))
+	var l childConfig
+	fail(json.Unmarshal([]byte(os.Getenv(childEnv)), &l))
 	dev, err := tun.Open(tun.Config{Name: "carom0"})
 	fail(err)
 	n, err := openAndAttach(Config{
@@ -46,13 +46,13 @@ func runChild() {
 		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: port, Addrs: []netip.Addr{l.Own}}},
 	})
 	fail(err)
-	n.beat.origin += uint64(l.Lead)
+	n.router.origin += uint64(l.Lead)
 	fail(n.setPeers([]dpr.Peer{{
 		ID: 1, Name: "b", Node: netip.AddrPortFrom(netip.MustParseAddr("10.1.0.3"), 6080), Mode: dpr.L2, MTU: 1500,
 		Addrs: []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("fd01::3")},
 	}}))
 	n.Heartbeat()
-	go (&engine{net: n, queue: dev, decide: handOver, got: make(chan struct{}, 1)}).run()
+	go (&fakeEngine{dp: n, tun: dev, decide: redirectToPeer, got: make(chan struct{}, 1)}).run()
 	fmt.Println("ready")
 	for range time.Tick(50 * time.Millisecond) {
 		n.Heartbeat()
@@ -60,13 +60,13 @@ func runChild() {
 }
 
 // startChild starts a process that runs a life on h.
-func startChild(t *testing.T, h *lab.Host, l life) *exec.Cmd {
+func startChild(t *testing.T, h *lab.Host, l childConfig) *exec.Cmd {
 	t.Helper()
 	l.Own = h.Addr4()
 	text, err := json.Marshal(l)
 	require.NoError(t, err)
 	child := exec.Command("/proc/self/exe")
-	child.Env = append(os.Environ(), lifeEnv+"="+string(text))
+	child.Env = append(os.Environ(), childEnv+"="+string(text))
 	out, err := child.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, h.Start(child))
@@ -78,11 +78,11 @@ func startChild(t *testing.T, h *lab.Host, l life) *exec.Cmd {
 
 // A stopped process still holds the TUN and the program. Only the missing heartbeat shows
 // that it is stopped.
-func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
+func TestStoppedProcessFailsOpen(t *testing.T) {
 	skip.Long(t, "it waits for a repeated SYN, and nothing can run beside it")
-	w := newWorldAlone(t)
+	w := newSerialTopology(t)
 	serveEcho(t, w.a, ":80")
-	child := startChild(t, w.a, life{})
+	child := startChild(t, w.a, childConfig{})
 	require.NoError(t, child.Process.Signal(unix.SIGSTOP))
 	_, err := unix.Wait4(child.Process.Pid, nil, unix.WUNTRACED, nil)
 	require.NoError(t, err)
@@ -94,9 +94,9 @@ func TestStoppedProcessLeavesConnectionsToTheKernel(t *testing.T) {
 func TestStartAfterKill(t *testing.T) {
 	for _, noTCX := range skip.Variants(t, false, true) {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
-			w := newWorldAlone(t)
+			w := newSerialTopology(t)
 			before := dump(t, w.a)
-			child := startChild(t, w.a, life{NoTCX: noTCX, Lead: lead})
+			child := startChild(t, w.a, childConfig{NoTCX: noTCX, Lead: heartbeatLead})
 			require.NoError(t, child.Process.Kill())
 			require.Error(t, child.Wait())
 
@@ -109,11 +109,11 @@ func TestStartAfterKill(t *testing.T) {
 			echo(t, dial(t, w.a, netip.AddrPortFrom(w.b.Addr6(), port)), 1000)
 
 			e := startEngine(t, w.a, w.config(w.a, noTCX), nil)
-			e.net.Heartbeat()
+			e.dp.Heartbeat()
 			echo(t, dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port)), 1000)
-			e.onlySYN(t)
-			require.NoError(t, e.net.Close())
-			require.NoError(t, e.queue.Close())
+			e.requireOnlySYN(t)
+			require.NoError(t, e.dp.Close())
+			require.NoError(t, e.tun.Close())
 			requireSame(t, before, dump(t, w.a))
 		})
 	}

@@ -19,16 +19,16 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// redirecting returns a world whose host a hands all new flows to b.
-func redirecting(t *testing.T, way dpr.ForwardingMode) (w *world, a, b *engine) {
+// newRedirectingPair returns a world whose host a hands all new flows to b.
+func newRedirectingPair(t *testing.T, way dpr.ForwardingMode) (w *topology, a, b *fakeEngine) {
 	t.Helper()
-	w = newWorld(t)
+	w = newTopology(t)
 	b = startEngine(t, w.b, w.config(w.b, false), nil)
-	a = startEngine(t, w.a, w.config(w.a, false), handOver)
-	require.NoError(t, b.net.setPeers([]dpr.Peer{peerAt(w.a, way)}))
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, way)}))
-	for _, e := range []*engine{a, b} {
-		e.net.Heartbeat()
+	a = startEngine(t, w.a, w.config(w.a, false), redirectToPeer)
+	require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, way)}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, way)}))
+	for _, e := range []*fakeEngine{a, b} {
+		e.dp.Heartbeat()
 	}
 	if way == dpr.TunnelSymmetric {
 		require.NoError(t, w.lab.DropSpoofed(w.b))
@@ -36,18 +36,18 @@ func redirecting(t *testing.T, way dpr.ForwardingMode) (w *world, a, b *engine) 
 	return w, a, b
 }
 
-// handOver makes the datapath carry a packet's flow to peer 1.
-func handOver(e *engine, packet []byte) {
+// redirectToPeer makes the datapath carry a packet's flow to peer 1.
+func redirectToPeer(e *fakeEngine, packet []byte) {
 	var h header.Packet
 	if h.Parse(packet) == header.OK {
-		e.net.flows.Install(&tracking.Flow{
+		e.dp.flows.Install(&tracking.Flow{
 			Service: "web", Proto: dpr.Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), Peer: 1, ISN: h.Seq,
 		})
 	}
 }
 
-// eachWay runs a test for all ways between two hosts, over both address families.
-func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way dpr.ForwardingMode, i int)) {
+// eachMode runs a test for all ways between two hosts, over both address families.
+func eachMode(t *testing.T, test func(t *testing.T, w *topology, a, b *fakeEngine, way dpr.ForwardingMode, i int)) {
 	t.Parallel()
 	for _, way := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
 		for _, i := range skip.Variants(t, 0, 1) {
@@ -55,7 +55,7 @@ func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way d
 				if way != dpr.L2 && i == 1 {
 					requireMixedTunnels(t)
 				}
-				w, a, b := redirecting(t, way)
+				w, a, b := newRedirectingPair(t, way)
 				test(t, w, a, b, way, i)
 			})
 		}
@@ -63,7 +63,7 @@ func eachWay(t *testing.T, test func(t *testing.T, w *world, a, b *engine, way d
 }
 
 func TestConnectionsAreRedirected(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.ForwardingMode, i int) {
+	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, way dpr.ForwardingMode, i int) {
 		ln, err := w.b.Listen("tcp", ":80")
 		require.NoError(t, err)
 		defer ln.Close()
@@ -80,16 +80,16 @@ func TestConnectionsAreRedirected(t *testing.T) {
 			_ = s.Close()
 		}()
 		echo(t, c, 1<<20)
-		a.onlySYN(t)
+		a.requireOnlySYN(t)
 		require.Empty(t, b.take())
-		require.Equal(t, mac(t, w.a), neighbour(t, w.client, dialled.Addr()))
+		require.Equal(t, mac(t, w.a), neighbourMAC(t, w.client, dialled.Addr()))
 		finish(t, c)
 		<-done
 	})
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, a, b *engine, way dpr.ForwardingMode, i int) {
+	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, way dpr.ForwardingMode, i int) {
 		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
 			server, err := w.b.ListenPacket("udp", at)
@@ -123,7 +123,7 @@ func TestDatagramsAreRedirected(t *testing.T) {
 // Nothing arrives on a dummy, so its address is served on the interface with the default route. On any
 // other, the reverse path filter would drop the packets.
 func TestCounterpartOnADummy(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	own, nl := netip.MustParseAddr("10.9.0.3"), w.b.Netlink()
 	var holder netlink.Link = &netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Name: "dummy0", Flags: net.FlagUp}}
 	if err := nl.LinkAdd(holder); err != nil { // this kernel has no dummies, but nothing arrives on lo either
@@ -137,21 +137,21 @@ func TestCounterpartOnADummy(t *testing.T) {
 	cfg, peer := w.config(w.b, false), peerAt(w.a, dpr.L2)
 	cfg.Services[0].Addrs, peer.Counterparts = []netip.Addr{own}, counterparts(peer.Addrs[:1], []netip.Addr{own})
 	if holder.Type() == "dummy" {
-		byDefault := unopened(t, w.b, Config{TUN: "lo", Services: cfg.Services[:1]})
+		byDefault := newUnopened(t, w.b, Config{TUN: "lo", Services: cfg.Services[:1]})
 		require.NoError(t, errors.Join(w.b.Do(byDefault.findInterfaces), byDefault.Close()))
 		require.Equal(t, "eth0", byDefault.nics[0].name)
 	}
 
-	require.NoError(t, startEngine(t, w.b, cfg, nil, "eth1", holder.Attrs().Name, "eth0").net.setPeers([]dpr.Peer{peer}))
+	require.NoError(t, startEngine(t, w.b, cfg, nil, "eth1", holder.Attrs().Name, "eth0").dp.setPeers([]dpr.Peer{peer}))
 	serveEcho(t, w.b, netip.AddrPortFrom(own, port).String())
-	sendTo(t, w.client, w.a.Addr4(), w.b) // as a peer would
+	setNeighbour(t, w.client, w.a.Addr4(), w.b) // as a peer would
 	c := dial(t, w.client, netip.AddrPortFrom(w.a.Addr4(), port))
 	echo(t, c, 1000)
 	finish(t, c)
 }
 
-// neighbour returns the MAC address that a host knows for an IP address.
-func neighbour(t *testing.T, h *lab.Host, a netip.Addr) string {
+// neighbourMAC returns the MAC address that a host knows for an IP address.
+func neighbourMAC(t *testing.T, h *lab.Host, a netip.Addr) string {
 	t.Helper()
 	list, err := h.Netlink().NeighList(0, netlink.FAMILY_ALL)
 	require.NoError(t, err)

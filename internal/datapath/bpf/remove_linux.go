@@ -19,16 +19,16 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// dependents are the flows that end if the datapath is removed.
-type dependents struct {
+// dependentFlows are the flows that end if the datapath is removed.
+type dependentFlows struct {
 	redirected, halfClosed int // peers serve them; the clients of halfClosed ones have sent their last
 	udp                    int // translated here
 	tcp                    []datapathFlowKey
 }
 
-func (d *dependents) addFlow(f *datapathFlow) {
+func (d *dependentFlows) addFlow(f *datapathFlow) {
 	switch {
-	case f.Peer == 0, f.State == flowOver:
+	case f.Peer == 0, f.State == flowClosed:
 	case f.State <= flowOpen:
 		d.redirected++
 	default:
@@ -36,7 +36,7 @@ func (d *dependents) addFlow(f *datapathFlow) {
 	}
 }
 
-func (d *dependents) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
+func (d *dependentFlows) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
 	switch {
 	case !e.isTranslated(inner), e.isClosed():
 	case e.has(natUDP):
@@ -47,8 +47,8 @@ func (d *dependents) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
 }
 
 // count returns the number of open flows. Connections count only if their sockets are still there.
-func (d *dependents) count(sockets *network.Sockets) (int, error) {
-	lives, err := livesOf(sockets, d.tcp)
+func (d *dependentFlows) count(sockets *network.Sockets) (int, error) {
+	lives, err := lookUpSockets(sockets, d.tcp)
 	sum := d.redirected + d.udp
 	for _, life := range lives {
 		if life != tracking.Gone {
@@ -60,7 +60,7 @@ func (d *dependents) count(sockets *network.Sockets) (int, error) {
 
 // abort resets the translated connections, whose clients would hang otherwise. That is a courtesy, which
 // not all kernels allow.
-func (d *dependents) abort(sockets *network.Sockets) {
+func (d *dependentFlows) abort(sockets *network.Sockets) {
 	translated := make(map[datapathFlowKey]bool, len(d.tcp))
 	for _, inner := range d.tcp {
 		translated[inner] = true
@@ -70,14 +70,14 @@ func (d *dependents) abort(sockets *network.Sockets) {
 	}
 }
 
-// leaveNoLitter ends the translated connections if nothing is pinned, and otherwise removes what is pinned
+// removeUnneededState ends the translated connections if nothing is pinned, and otherwise removes what is pinned
 // unless a connection needs it.
-func (n *Net) leaveNoLitter() error {
-	var d dependents
-	for inner, e := range n.datapath.nat.all() {
+func (n *Datapath) removeUnneededState() error {
+	var d dependentFlows
+	for inner, e := range n.progs.nat.all() {
 		d.addEntry(inner, e)
 	}
-	pins := n.datapath.pins
+	pins := n.progs.pins
 	if pins == nil {
 		d.abort(n.network.Sockets)
 		return nil
@@ -102,13 +102,13 @@ type Leftovers struct {
 	Connections int
 }
 
-// Left reads what routers have left in a folder of a BPF file system, "" for none; see Config.Pin.
-func Left(folder string) (left Leftovers, err error) {
-	err = eachOwner(folder, func(dir string, d *dependents, sockets *network.Sockets) error {
+// ReadLeftovers reads what routers have left in a folder of a BPF file system, "" for none; see Config.Pin.
+func ReadLeftovers(folder string) (left Leftovers, err error) {
+	err = eachPinDir(folder, func(dir string, d *dependentFlows, sockets *network.Sockets) error {
 		open, err := d.count(sockets)
 		left.Connections += open
 		return errors.Join(err, ignore(readPinned(dir, datapathMapPeers, "", "peer", func(slot *uint32, p *datapathPeer) {
-			if p.Way != 0 && p.Way != translated && *slot != probeSlot {
+			if p.Way != 0 && p.Way != modeNAT && *slot != probeSlot {
 				left.Peers = append(left.Peers, dpr.Peer{Name: p.name(), Node: netip.AddrPortFrom(p.Node.addr(), 0)})
 			}
 		}), fs.ErrNotExist))
@@ -118,10 +118,10 @@ func Left(folder string) (left Leftovers, err error) {
 
 // Remove removes everything that routers of the calling thread's network namespace have left in the
 // network and in a folder of a BPF file system, "" for none; see Config.Pin. The connections that need it
-// end; see [Left]. What other namespaces and programs have in the folder stays. Remove fails while a
+// end; see [ReadLeftovers]. What other namespaces and programs have in the folder stays. Remove fails while a
 // router is running.
 func Remove(folder string) error {
-	if err := RefuseRunning(); err != nil {
+	if err := CheckNoRouter(); err != nil {
 		return fmt.Errorf("bpf: Remove: %w", err)
 	}
 	nl, err := netlink.NewHandle(unix.NETLINK_ROUTE)
@@ -129,8 +129,8 @@ func Remove(folder string) error {
 		return fmt.Errorf("bpf: Remove: %w", err)
 	}
 	defer nl.Close()
-	err = eachOwner(folder, func(dir string, d *dependents, sockets *network.Sockets) error {
-		lock, err := lockOwner(dir)
+	err = eachPinDir(folder, func(dir string, d *dependentFlows, sockets *network.Sockets) error {
+		lock, err := lockPinDir(dir)
 		if err != nil {
 			return err
 		}
@@ -147,13 +147,13 @@ func Remove(folder string) error {
 	return wrap(errors.Join(err, removeFilters(nl, nil)), "bpf: Remove")
 }
 
-// eachOwner calls f for each part of a folder that a router of this network namespace has made, with the
+// eachPinDir calls f for each part of a folder that a router of this network namespace has made, with the
 // flows that depend on it.
-func eachOwner(folder string, f func(dir string, d *dependents, sockets *network.Sockets) error) error {
+func eachPinDir(folder string, f func(dir string, d *dependentFlows, sockets *network.Sockets) error) error {
 	if folder == "" {
 		return nil
 	}
-	dirs, _, err := listOwners(folder)
+	dirs, _, err := listPinDirs(folder)
 	if err != nil || len(dirs) == 0 {
 		return err
 	}
@@ -164,7 +164,7 @@ func eachOwner(folder string, f func(dir string, d *dependents, sockets *network
 	defer sockets.Close()
 	for _, dir := range dirs {
 		// Maps that are missing or unreadable must not keep anybody from removing them.
-		var d dependents
+		var d dependentFlows
 		_ = readPinned(dir, datapathMapFlows, "flow_key", "flow", func(_ *datapathFlowKey, f *datapathFlow) { d.addFlow(f) })
 		_ = readPinned(dir, datapathMapNatEntries, "flow_key", "nat_entry", d.addEntry)
 		err = errors.Join(err, f(dir, &d, sockets))
@@ -202,13 +202,13 @@ func removeIfEmpty(folder string) error {
 // removeOrphans removes what routers have left in network namespaces that no longer exist, as when a
 // container was killed. Only links show that, so before Linux 6.6 it stays.
 func removeOrphans(folder string) error {
-	_, others, err := listOwners(folder)
+	_, others, err := listPinDirs(folder)
 	for _, dir := range others {
 		links, _ := filepath.Glob(filepath.Join(dir, filterPrefix+"*"))
 		if len(links) == 0 || slices.ContainsFunc(links, isAttached) {
 			continue
 		}
-		if lock, busy := lockOwner(dir); busy == nil {
+		if lock, busy := lockPinDir(dir); busy == nil {
 			err = errors.Join(err, os.RemoveAll(dir), lock.Close())
 		}
 	}

@@ -19,23 +19,23 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-func leftOn(t *testing.T, h *lab.Host, folder string) (left Leftovers) {
+func leftoversOn(t *testing.T, h *lab.Host, folder string) (left Leftovers) {
 	t.Helper()
 	require.NoError(t, h.Do(func() (err error) {
-		left, err = Left(folder)
+		left, err = ReadLeftovers(folder)
 		return err
 	}))
 	return left
 }
 
-// record adds the NAT entry of a flow that a client has dialled at a frontend.
-func (r *rig) record(client netip.AddrPort, frontend netip.Addr, flags uint32) {
+// addNATEntry adds the NAT entry of a flow that a client has dialled at a frontend.
+func (r *rig) addNATEntry(client netip.AddrPort, frontend netip.Addr, flags uint32) {
 	r.t.Helper()
 	inner := tcpKey(client, netip.AddrPortFrom(r.host.Addr4(), port))
 	if flags&natUDP != 0 {
 		inner.Protocol = protocolUDP
 	}
-	require.NoError(r.t, r.datapath.nat.add(&inner, &datapathNatEntry{Flags: flags, Frontend: wordsOf(frontend), ClientPort: inner.ClientPort}))
+	require.NoError(r.t, r.progs.nat.add(&inner, &datapathNatEntry{Flags: flags, Frontend: encodeAddr(frontend), ClientPort: inner.ClientPort}))
 }
 
 // connect opens a connection on the rig's host, and records it as dialled at a frontend.
@@ -43,17 +43,17 @@ func (r *rig) connect(frontend netip.Addr) net.Conn {
 	r.t.Helper()
 	c := dial(r.t, r.host, netip.AddrPortFrom(r.host.Addr4(), port))
 	echo(r.t, c, 1)
-	r.record(addrPort(c.LocalAddr()), frontend, natAssured)
+	r.addNATEntry(addrPort(c.LocalAddr()), frontend, natAssured)
 	return c
 }
 
 // A clean end removes everything, unless a flow needs it. Then one line says so, and Remove does it.
 func TestCleanEnd(t *testing.T) {
-	peer, client := peerAddrs(linked)[0], netip.MustParseAddrPort("192.0.2.7:1")
+	peer, client := peerAddrs(l2Peer)[0], netip.MustParseAddrPort("192.0.2.7:1")
 	redirect := func(r *rig, state dpr.FlowState) {
-		f := r.flow(1, linked)
+		f := r.flow(1, l2Peer)
 		f.State = state
-		require.True(r.t, r.carries(f))
+		require.True(r.t, r.installs(f))
 	}
 	for name, tt := range map[string]struct {
 		flows func(*rig)
@@ -64,8 +64,8 @@ func TestCleanEnd(t *testing.T) {
 		"no flow":                {func(*rig) {}, false, 0, false},
 		"direct":                 {func(r *rig) { r.connect(r.host.Addr4()) }, false, 0, true},
 		"translated":             {func(r *rig) { r.connect(peer) }, true, 1, false},
-		"translated UDP":         {func(r *rig) { r.record(client, peer, natUDP) }, true, 1, false},
-		"without a socket":       {func(r *rig) { r.record(client, peer, natAssured) }, false, 0, false},
+		"translated UDP":         {func(r *rig) { r.addNATEntry(client, peer, natUDP) }, true, 1, false},
+		"without a socket":       {func(r *rig) { r.addNATEntry(client, peer, natAssured) }, false, 0, false},
 		"redirected":             {func(r *rig) { redirect(r, dpr.Established) }, true, 1, true},
 		"redirected half closed": {func(r *rig) { redirect(r, dpr.Closing) }, true, 0, false},
 	} {
@@ -74,9 +74,9 @@ func TestCleanEnd(t *testing.T) {
 			serveEcho(t, r.host, ":80")
 			r.config.Pin, r.config.noTCX = pinFolder(t), tt.noTCX
 			before := listNetwork(t, r.host)
-			tt.flows(r.start(member(linked)))
+			tt.flows(r.start(testPeer(l2Peer)))
 			require.NoError(t, r.Close())
-			require.Equal(t, tt.open, leftOn(t, r.host, r.config.Pin).Connections)
+			require.Equal(t, tt.open, leftoversOn(t, r.host, r.config.Pin).Connections)
 			if tt.stays {
 				require.Regexp(t, "^[^\n]*the datapath stays[^\n]*carom remove[^\n]*connections=1 folder="+r.config.Pin+"[^\n]*\n$", r.log.String())
 				require.NotEqual(t, before, listNetwork(t, r.host))
@@ -92,7 +92,7 @@ func TestCleanEnd(t *testing.T) {
 
 // Translated connections are reset when they lose their translation, or on request. Others go on.
 func TestTranslatedConnectionsAreReset(t *testing.T) {
-	peer := peerAddrs(linked)[0]
+	peer := peerAddrs(l2Peer)[0]
 	for name, end := range map[string]func(*rig) error{
 		"Close": (*rig).Close,
 		"Remove": func(r *rig) error {
@@ -142,19 +142,19 @@ func TestStateOfOtherNamespaces(t *testing.T) {
 	cfg.KeepPinned = true
 	n, err := open(twin, cfg)
 	require.NoError(t, err)
-	require.NoError(t, errors.Join(n.setPeers([]dpr.Peer{member(linked)}), n.Close(), dev.Close()))
+	require.NoError(t, errors.Join(n.setPeers([]dpr.Peer{testPeer(l2Peer)}), n.Close(), dev.Close()))
 	unrelated := filepath.Join(pin, "unrelated")
 	require.NoError(t, os.Mkdir(unrelated, 0o700))
 
 	remove := func() error { return r.host.Do(func() error { return Remove(pin) }) }
 	require.NoError(t, errors.Join(r.start().Close(), remove()))
 	require.Empty(t, r.log.String())
-	require.Empty(t, leftOn(t, r.host, pin))
-	require.Len(t, leftOn(t, twin, pin).Peers, 1)
+	require.Empty(t, leftoversOn(t, r.host, pin))
+	require.Len(t, leftoversOn(t, twin, pin).Peers, 1)
 
 	require.NoError(t, l.Close())
 	require.Eventually(t, func() bool { // the kernel removes a namespace with a delay
-		return remove() == nil && !exists(n.datapath.pins.dir)
+		return remove() == nil && !exists(n.progs.pins.dir)
 	}, limit, 10*time.Millisecond)
 	require.DirExists(t, unrelated)
 }
@@ -190,12 +190,12 @@ func TestConversionToASmallerTable(t *testing.T) {
 	for i := range uint16(translated + direct) {
 		frontend := r.host.Addr4()
 		if i < translated {
-			frontend = peerAddrs(linked)[0]
+			frontend = peerAddrs(l2Peer)[0]
 		}
-		r.record(r.flow(1+i, 0).Client, frontend, natUDP)
+		r.addNATEntry(r.flow(1+i, 0).Client, frontend, natUDP)
 	}
 	r.config.MaxFlows = translated
-	list, err := r.start().ServedFlows(peerAddrs(linked), nil)
+	list, err := r.start().ServedFlows(peerAddrs(l2Peer), nil)
 	require.NoError(t, err)
 	require.Len(t, list, translated)
 

@@ -17,29 +17,29 @@ import (
 )
 
 // write makes the engine write a packet to the TUN.
-func (e *engine) write(t *testing.T, b []byte) {
+func (e *fakeEngine) write(t *testing.T, b []byte) {
 	t.Helper()
 	p := dpr.Packet{Buf: append(make([]byte, dpr.Headroom), b...), Off: dpr.Headroom, Len: len(b)}
-	_, err := e.queue.Write([]dpr.Packet{p})
+	_, err := e.tun.Write([]dpr.Packet{p})
 	require.NoError(t, err)
 }
 
 // A packet that the engine writes follows its flow, goes to a client, or goes to this
 // host's stack.
-func TestWhatTheEngineWrites(t *testing.T) {
-	w := newWorld(t)
+func TestPacketsFromEngine(t *testing.T) {
+	w := newTopology(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	for i, protocol := range []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6} {
 		client, own := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(addrs(w.a)[i], port)
 		segment, other := dprtest.TCP(client, own, data), netip.AddrPortFrom(client.Addr(), 40001)
-		handOver(a, dprtest.TCP(client, own, syn))
+		redirectToPeer(a, dprtest.TCP(client, own, syn))
 		for _, c := range []struct {
 			name    string
 			in, out []byte
 			at      *lab.Host
 		}{
-			{"segment of a flow", segment, hopped(segment), w.b},
+			{"segment of a flow", segment, afterHop(segment), w.b},
 			{"reset", dprtest.TCP(own, other, data), nil, w.client},
 			{"error", dprtest.PortUnreachable(own.Addr(), dprtest.TCP(other, own, data), dprtest.ShortQuote), nil, w.client},
 		} {
@@ -63,7 +63,7 @@ func TestWhatTheEngineWrites(t *testing.T) {
 			_, from, err := server.ReadFrom(make([]byte, 10))
 			require.NoError(t, err)
 			require.Equal(t, client.String(), from.String())
-			a.net.flows.Install(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: game})
+			a.dp.flows.Install(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: game})
 		}
 	}
 }
@@ -71,19 +71,19 @@ func TestWhatTheEngineWrites(t *testing.T) {
 // If the kernel served a connection while the engine was away, the connection stays here,
 // and a flow that the engine has handed over meanwhile is forgotten.
 func TestLateDecision(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
-	require.NoError(t, a.net.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	to := netip.AddrPortFrom(w.a.Addr4(), port)
 	serveEcho(t, w.a, to.String())
 	c := dial(t, w.client, to)
 	again := dprtest.TCP(addrPort(c.LocalAddr()), to, syn)
-	count := a.net.Offload().Counters("b", "web")
-	handOver(a, again)
+	count := a.dp.Offload().Counters("b", "web")
+	redirectToPeer(a, again)
 	require.EqualValues(t, 1, count.Open.Load())
 	a.write(t, again)
-	require.Empty(t, slices.Collect(a.net.Offload().Flows()))
-	require.Zero(t, a.net.datapath.flows.size())
+	require.Empty(t, slices.Collect(a.dp.Offload().Flows()))
+	require.Zero(t, a.dp.progs.flows.size())
 	require.Zero(t, count.Live.Load())
 	require.Zero(t, count.Open.Load())
 	echo(t, c, 1000)

@@ -20,14 +20,14 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// hollow replaces the programs with ones that let everything pass, and shrinks the maps. Such a
+// withStubs replaces the programs with ones that let everything pass, and shrinks the maps. Such a
 // datapath loads several times as fast.
-func hollow(cfg Config) Config {
-	cfg.edit = hollowOut
+func withStubs(cfg Config) Config {
+	cfg.editSpec = stubPrograms
 	return cfg
 }
 
-func hollowOut(spec *ebpf.CollectionSpec) {
+func stubPrograms(spec *ebpf.CollectionSpec) {
 	for _, p := range spec.Programs {
 		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}
 	}
@@ -42,7 +42,7 @@ func hollowOut(spec *ebpf.CollectionSpec) {
 
 // A rig is a single host for tests that send no packets. It has a Net, which is hollow, after start.
 type rig struct {
-	*testNet
+	*testDatapath
 	t          *testing.T
 	lab        *lab.Lab
 	host       *lab.Host
@@ -54,17 +54,17 @@ type rig struct {
 func newRig(t *testing.T) *rig {
 	t.Helper()
 	t.Parallel()
-	return newRigAlone(t)
+	return newSerialRig(t)
 }
 
 // newFailingRig is for tests that use lab.Injections.
 func newFailingRig(t *testing.T) *rig {
 	t.Helper()
 	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
-	return newRigAlone(t)
+	return newSerialRig(t)
 }
 
-func newRigAlone(t *testing.T) *rig {
+func newSerialRig(t *testing.T) *rig {
 	t.Helper()
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
@@ -73,7 +73,7 @@ func newRigAlone(t *testing.T) *rig {
 	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
 	r := &rig{t: t, lab: l, host: h}
-	r.config = hollow(Config{
+	r.config = withStubs(Config{
 		TUN: openTUN(t, h, "carom0").Name, Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080),
 		NAT: dpr.NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),
 	})
@@ -83,21 +83,21 @@ func newRigAlone(t *testing.T) *rig {
 // start opens a Net, after closing the last one.
 func (r *rig) start(peers ...dpr.Peer) *rig {
 	r.t.Helper()
-	if r.testNet != nil {
+	if r.testDatapath != nil {
 		require.NoError(r.t, r.Close())
 	}
 	n, err := open(r.host, r.config, r.interfaces...)
 	require.NoError(r.t, err)
 	r.t.Cleanup(func() { require.NoError(r.t, n.Close()) })
-	if r.testNet = n; peers != nil {
+	if r.testDatapath = n; peers != nil {
 		require.NoError(r.t, r.setPeers(peers))
 	}
 	return r
 }
 
-// reports runs op on the host, and requires that it returns the injected error, or none if the
+// requireReported runs op on the host, and requires that it returns the injected error, or none if the
 // site contains one of the harmless strings.
-func (r *rig) reports(in lab.Injection, op func() error, harmless ...string) {
+func (r *rig) requireReported(in lab.Injection, op func() error, harmless ...string) {
 	r.t.Helper()
 	want := in.Err()
 	if slices.ContainsFunc(harmless, func(s string) bool { return strings.Contains(in.Site, s) }) {
@@ -130,15 +130,15 @@ func (r *rig) flow(from uint16, peer dpr.PeerID) *tracking.Flow {
 	}
 }
 
-func (r *rig) carries(f *tracking.Flow) bool {
+func (r *rig) installs(f *tracking.Flow) bool {
 	_, ok := r.flows.Install(f)
 	return ok
 }
 
-// member returns the peer linked, tunnelled, back or plain.
-func member(id dpr.PeerID) dpr.Peer {
+// testPeer returns the peer linked, tunnelled, back or plain.
+func testPeer(id dpr.PeerID) dpr.Peer {
 	a := peerAddrs(id)
-	if id == plain {
+	if id == natBackend {
 		return dpr.Peer{ID: id, Name: "plain", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
 	}
 	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Mode: dpr.ForwardingMode(id), MTU: 1500}

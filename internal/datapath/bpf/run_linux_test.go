@@ -34,7 +34,7 @@ func TestRunLogsFailedRepairs(t *testing.T) {
 
 func TestRunEndsAfterClose(t *testing.T) {
 	r := newRig(t)
-	n := unopened(t, r.host, r.config)
+	n := newUnopened(t, r.host, r.config)
 	require.NoError(t, errors.Join(r.host.Do(n.findInterfaces), n.Close()))
 	synctest.Test(t, func(t *testing.T) {
 		require.ErrorIs(t, n.Run(t.Context()), os.ErrClosed)

@@ -23,12 +23,12 @@ const (
 )
 
 // Samples returns how some connections have begun and ended since the last call. After Close there are none.
-func (n *Net) Samples() (list []tracking.Sample) {
+func (n *Datapath) Samples() (list []tracking.Sample) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	var s sample
 	for range tracking.MaxSamples {
-		if n.datapath.objects.Samples.LookupAndDelete(nil, &s) != nil {
+		if n.progs.objects.Samples.LookupAndDelete(nil, &s) != nil {
 			break
 		}
 		server := n.serverOf(&s)
@@ -42,11 +42,11 @@ func (n *Net) Samples() (list []tracking.Sample) {
 }
 
 // serverOf returns the host and the service of a sample. They are empty if they are no longer known.
-func (n *Net) serverOf(s *sample) hostService {
+func (n *Datapath) serverOf(s *sample) hostService {
 	if s.Flags&sampleBackend != 0 {
-		return n.datapath.counters.name(uint32(s.Server))
+		return n.progs.counters.name(uint32(s.Server))
 	}
-	for service, place := range n.datapath.nat.loads {
+	for service, place := range n.progs.nat.loads {
 		if place == uint32(s.Server) && place != 0 {
 			return hostService{service: service}
 		}

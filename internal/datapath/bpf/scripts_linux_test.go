@@ -19,14 +19,14 @@ type role struct {
 	chosen   dpr.PeerID
 	frontend netip.Addr // what the client dials
 	server   netip.Addr // this host's address, if it serves the flows
-	// via is the peer from whose tunnel the client's packets come, if any, and wantsBack what its header says.
-	via       dpr.PeerID
-	wantsBack bool
-	displaced bool // the flows get another client port
+	// via is the peer from whose tunnel the client's packets come, if any, and symmetric what its header says.
+	via         dpr.PeerID
+	symmetric   bool
+	portChanged bool // the flows get another client port
 }
 
 // roles returns all roles of an address family.
-func (s *site) roles(family int) (all []role) {
+func (s *diffHost) roles(family int) (all []role) {
 	own := addrs(s.host)[family]
 	entered := [][2]netip.Addr{{own, own}, {takenOver[family], own}}
 	if family == 1 {
@@ -42,64 +42,64 @@ func (s *site) roles(family int) (all []role) {
 			all = append(all, r)
 		}
 	}
-	for id := linked; id <= back; id++ {
+	for id := l2Peer; id <= symmetricPeer; id++ {
 		name, at := "serving "+peerNames[id], peerAddrs(id)[family]
 		all = append(all,
 			role{name: name + " by link", frontend: at, server: own},
 			role{name: name + " by tunnel", frontend: at, server: own, via: id},
-			role{name: name + " and back", frontend: at, server: own, via: id, wantsBack: true})
+			role{name: name + " and back", frontend: at, server: own, via: id, symmetric: true})
 	}
 	return all
 }
 
 // request returns a packet from the client to the frontend as it reaches the host.
-func (s *site) request(r role, b []byte) []byte {
+func (s *diffHost) request(r role, b []byte) []byte {
 	if r.via == 0 {
 		return b
 	}
-	own, peer := s.ends(r.via)
-	return enclosed(peer, own, b, r.wantsBack)
+	own, peer := s.tunnelEnds(r.via)
+	return encapsulated(peer, own, b, r.symmetric)
 }
 
 // reply returns a packet from the frontend to the client as the host gets it from the server. outer has its ends.
-func (s *site) reply(r role, outer ends, b []byte) []byte {
+func (s *diffHost) reply(r role, outer ends, b []byte) []byte {
 	inner := outer
 	switch family := map[bool]int{true: 1}[r.frontend.Is6()]; {
 	case r.server.IsValid():
 		inner.from = netip.AddrPortFrom(r.server, outer.from.Port())
-		if r.displaced {
+		if r.portChanged {
 			inner.to = withPort(outer.to, alias(outer.to, outer.from))
 		}
-	case r.chosen == plain:
+	case r.chosen == natBackend:
 		inner.from, inner.to = backends[family], netip.AddrPortFrom(addrs(s.host)[family], alias(outer.to, outer.from))
 	default:
-		own, peer := s.ends(r.chosen)
-		return enclosed(peer, own, b, false)
+		own, peer := s.tunnelEnds(r.chosen)
+		return encapsulated(peer, own, b, false)
 	}
 	return withEnds(b, inner)
 }
 
 // A dialogue collects the packets of a client's connection and UDP flow in a role.
 type dialogue struct {
-	*site
+	*diffHost
 	role              role
 	client, web, game netip.AddrPort
 	packets           [][]byte
 }
 
-func (s *site) newDialogue(r role, client netip.AddrPort) *dialogue {
-	return &dialogue{site: s, role: r, client: client, web: netip.AddrPortFrom(r.frontend, port), game: netip.AddrPortFrom(r.frontend, 1000)}
+func (s *diffHost) newDialogue(r role, client netip.AddrPort) *dialogue {
+	return &dialogue{diffHost: s, role: r, client: client, web: netip.AddrPortFrom(r.frontend, port), game: netip.AddrPortFrom(r.frontend, 1000)}
 }
 
-// ask adds packets for the server.
-func (d *dialogue) ask(packets ...[]byte) {
+// addRequests adds packets for the server.
+func (d *dialogue) addRequests(packets ...[]byte) {
 	for _, b := range packets {
 		d.packets = append(d.packets, d.request(d.role, b))
 	}
 }
 
-// answer adds packets for the client. Those without ports take the ends of the first.
-func (d *dialogue) answer(packets ...[]byte) {
+// addReplies adds packets for the client. Those without ports take the ends of the first.
+func (d *dialogue) addReplies(packets ...[]byte) {
 	outer, _ := endsOf(packets[0])
 	for _, b := range packets {
 		d.packets = append(d.packets, d.reply(d.role, outer, b))
@@ -109,22 +109,22 @@ func (d *dialogue) answer(packets ...[]byte) {
 // exchange adds a segment and a datagram in each direction.
 func (d *dialogue) exchange(o dprtest.Options) {
 	o.Flags, o.Seq, o.Ack = ackFlag, 1, 1
-	d.ask(dprtest.TCP(d.client, d.web, o), dprtest.UDP(d.client, d.game, o))
-	d.answer(dprtest.TCP(d.web, d.client, o))
-	d.answer(dprtest.UDP(d.game, d.client, o))
+	d.addRequests(dprtest.TCP(d.client, d.web, o), dprtest.UDP(d.client, d.game, o))
+	d.addReplies(dprtest.TCP(d.web, d.client, o))
+	d.addReplies(dprtest.UDP(d.game, d.client, o))
 }
 
 // begin opens both flows.
 func (d *dialogue) begin() {
-	d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: synFlag, MSS: 9000}))
-	d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000, TCPOptions: []byte{1}}))
+	d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: synFlag, MSS: 9000}))
+	d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000, TCPOptions: []byte{1}}))
 	d.exchange(dprtest.Options{})
 }
 
 // proceed adds all that may happen in open flows, and ends the connection.
 func (d *dialogue) proceed() {
 	d.exchange(data)
-	d.exchange(options(sight{}, data))
+	d.exchange(withOptions(testAddrs{}, data))
 	d.exchange(dprtest.Options{TOS: 0xb9, Checksum: dprtest.Wrong})
 	d.exchange(dprtest.Options{TTL: 2})
 	if d.client.Addr().Is4() {
@@ -133,28 +133,28 @@ func (d *dialogue) proceed() {
 	for i, order := range [][]int{{0, 1, 2}, {0, 2, 1}} {
 		long := dprtest.Options{ID: uint16(i + 7), Payload: make([]byte, 3000+i)}
 		in, out := dprtest.Fragment(dprtest.UDP(d.client, d.game, long), 1280), dprtest.Fragment(dprtest.UDP(d.game, d.client, long), 1280)
-		d.ask(in[order[0]], in[order[1]], in[order[2]])
-		d.answer(out[order[0]], out[order[1]], out[order[2]])
+		d.addRequests(in[order[0]], in[order[1]], in[order[2]])
+		d.addReplies(out[order[0]], out[order[1]], out[order[2]])
 	}
-	router := d.see(map[bool]int{true: 1}[d.client.Addr().Is6()]).client.Addr().Next()
+	router := d.addrsOf(map[bool]int{true: 1}[d.client.Addr().Is6()]).client.Addr().Next()
 	for _, quote := range []int{dprtest.ShortQuote, dprtest.LongQuote} {
-		d.ask(dprtest.TooBig(router, dprtest.TCP(d.web, d.client, data), 1280, quote),
+		d.addRequests(dprtest.TooBig(router, dprtest.TCP(d.web, d.client, data), 1280, quote),
 			dprtest.PortUnreachable(d.client.Addr(), dprtest.UDP(d.game, d.client, data), quote))
-		d.answer(dprtest.PortUnreachable(d.web.Addr(), dprtest.UDP(d.client, d.game, data), quote))
+		d.addReplies(dprtest.PortUnreachable(d.web.Addr(), dprtest.UDP(d.client, d.game, data), quote))
 	}
-	d.answer(dprtest.TooBig(router, dprtest.TCP(d.client, d.web, data), 1280, dprtest.ShortQuote))
+	d.addReplies(dprtest.TooBig(router, dprtest.TCP(d.client, d.web, data), 1280, dprtest.ShortQuote))
 	for _, mtu := range []int{d.mtu(dpr.TunnelSymmetric), 1500} {
 		fits := mtu - len(dprtest.TCP(d.client, d.web, dprtest.Options{}))
 		d.exchange(dprtest.Options{DF: true, Payload: make([]byte, fits)})
 	}
-	d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.FIN | ackFlag, Seq: 1500, Ack: 1}))
-	d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: dprtest.FIN | ackFlag, Seq: 1500, Ack: 1501}))
-	d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: ackFlag, Seq: 1501, Ack: 1501}))
+	d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.FIN | ackFlag, Seq: 1500, Ack: 1}))
+	d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: dprtest.FIN | ackFlag, Seq: 1500, Ack: 1501}))
+	d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: ackFlag, Seq: 1501, Ack: 1501}))
 }
 
 // scripts returns the scripts of an address family.
-func (s *site) scripts(family int) (all []script) {
-	client := s.see(family).client
+func (s *diffHost) scripts(family int) (all []script) {
+	client := s.addrsOf(family).client
 	for i, r := range s.roles(family) {
 		add := func(name string, partial bool, write func(d *dialogue)) {
 			d := s.newDialogue(r, client)
@@ -163,20 +163,20 @@ func (s *site) scripts(family int) (all []script) {
 		}
 		add("whole flows", i%2 == 0, func(d *dialogue) { d.begin(); d.proceed() })
 		add("limits", false, (*dialogue).reachLimits)
-		add("strays", false, (*dialogue).stray)
+		add("strays", false, (*dialogue).addStrays)
 		if r.chosen != 0 {
 			add("repeated SYN", false, func(d *dialogue) {
-				d.ask(dprtest.TCP(d.client, d.web, syn))
+				d.addRequests(dprtest.TCP(d.client, d.web, syn))
 				d.begin()
 				d.exchange(data)
 			})
 		}
 	}
-	member := s.newDialogue(role{frontend: peerAddrs(linked)[family], server: addrs(s.host)[family]}, withPort(s.see(family).peer[dpr.Tunnel], 40000))
+	member := s.newDialogue(role{frontend: peerAddrs(l2Peer)[family], server: addrs(s.host)[family]}, withPort(s.addrsOf(family).peer[dpr.Tunnel], 40000))
 	member.begin()
 	member.proceed()
 	all = append(all, script{name: "a peer as the client", packets: member.packets})
-	return slices.Concat(all, s.collisions(family), s.probes(family), s.oddities(family))
+	return slices.Concat(all, s.collisions(family), s.probes(family), s.edgeCases(family))
 }
 
 // reachLimits adds packets that cannot go on as they are.
@@ -190,35 +190,35 @@ func (d *dialogue) reachLimits() {
 	}
 	d.exchange(dprtest.Options{Checksum: dprtest.None})
 	late := dprtest.Fragment(dprtest.UDP(d.client, d.game, dprtest.Options{ID: 9, Payload: make([]byte, 2000)}), 1280)
-	d.ask(late[1], late[0])
+	d.addRequests(late[1], late[0])
 }
 
-// stray adds packets of unknown flows, and a refused connection.
-func (d *dialogue) stray() {
+// addStrays adds packets of unknown flows, and a refused connection.
+func (d *dialogue) addStrays() {
 	reset := dprtest.Options{Flags: dprtest.RST, Seq: 1}
-	d.ask(dprtest.TCP(d.client, d.web, reset), dprtest.TooBig(d.client.Addr(), dprtest.TCP(d.web, d.client, data), 1280, dprtest.ShortQuote),
+	d.addRequests(dprtest.TCP(d.client, d.web, reset), dprtest.TooBig(d.client.Addr(), dprtest.TCP(d.web, d.client, data), 1280, dprtest.ShortQuote),
 		dprtest.TCP(d.client, withPort(d.web, 81), syn), dprtest.UDP(d.client, d.web, data), dprtest.IP(d.client.Addr(), d.web.Addr(), 47, data))
-	d.answer(dprtest.TCP(d.web, d.client, data))
-	d.ask(dprtest.TCP(d.client, d.web, data))
+	d.addReplies(dprtest.TCP(d.web, d.client, data))
+	d.addRequests(dprtest.TCP(d.client, d.web, data))
 	own := role{frontend: d.web.Addr(), server: cmp.Or(d.role.server, d.web.Addr())} // the stack refuses it
 	if i := slices.Index(takenOver, own.server); i >= 0 {
 		own.server = addrs(d.host)[i]
 	}
 	d.packets = append(d.packets, d.reply(own, ends{header.ProtoTCP, d.web, d.client}, dprtest.TCP(d.web, d.client, reset)))
 	for _, seq := range []uint32{1000, 1000, 5000} {
-		d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: synFlag, Seq: seq}))
-		d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: dprtest.RST | ackFlag, Ack: seq + 1}))
+		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: synFlag, Seq: seq}))
+		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: dprtest.RST | ackFlag, Ack: seq + 1}))
 	}
 }
 
 // collisions returns scripts in which a client dials two addresses from one port, and this host serves both.
-func (s *site) collisions(family int) (all []script) {
+func (s *diffHost) collisions(family int) (all []script) {
 	own := addrs(s.host)[family]
-	direct, byLink := role{frontend: own, server: own}, role{frontend: peerAddrs(linked)[family], server: own}
-	andBack := role{frontend: peerAddrs(back)[family], server: own, via: back, wantsBack: true}
+	direct, byLink := role{frontend: own, server: own}, role{frontend: peerAddrs(l2Peer)[family], server: own}
+	andBack := role{frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true}
 	for i, pair := range [][2]role{{direct, byLink}, {byLink, direct}, {byLink, andBack}, {andBack, {frontend: takenOver[family], server: own}}} {
-		pair[1].displaced = true
-		first, second := s.newDialogue(pair[0], s.see(family).client), s.newDialogue(pair[1], s.see(family).client)
+		pair[1].portChanged = true
+		first, second := s.newDialogue(pair[0], s.addrsOf(family).client), s.newDialogue(pair[1], s.addrsOf(family).client)
 		first.begin()
 		second.begin()
 		second.proceed()
@@ -231,32 +231,32 @@ func (s *site) collisions(family int) (all []script) {
 }
 
 // probes returns scripts with clients that use the ports of probes, and answers to this host's probes.
-func (s *site) probes(family int) (all []script) {
+func (s *diffHost) probes(family int) (all []script) {
 	for _, r := range s.roles(family) {
 		if r.via == 0 {
 			continue
 		}
 		c := script{name: r.name + ", probes"}
-		own, peer := s.ends(r.via)
-		d := s.newDialogue(r, netip.AddrPortFrom(s.see(family).client.Addr(), probeport.First+1000+uint16(dpr.TunnelSymmetric)))
-		d.ask(dprtest.TCP(d.client, d.web, probeSYN), dprtest.TCP(d.client, d.game, probeSYN))
-		d.answer(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
-		d.ask(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
+		own, peer := s.tunnelEnds(r.via)
+		d := s.newDialogue(r, netip.AddrPortFrom(s.addrsOf(family).client.Addr(), probeport.First+1000+uint16(dpr.TunnelSymmetric)))
+		d.addRequests(dprtest.TCP(d.client, d.web, probeSYN), dprtest.TCP(d.client, d.game, probeSYN))
+		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
+		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
 		c.packets = d.packets
-		answer := dprtest.TCP(s.see(family).own, withPort(s.see(family).own, probeport.First), accept)
-		c.packets = append(c.packets, answer, enclosed(peer, own, answer, false))
+		answer := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, probeport.First), accept)
+		c.packets = append(c.packets, answer, encapsulated(peer, own, answer, false))
 		all = append(all, c)
 	}
 	return all
 }
 
-// oddities returns scripts with one unusual packet each, in the middle of flows of all kinds.
-func (s *site) oddities(family int) (all []script) {
-	at := s.see(family)
-	own, peer := s.ends(back)
-	list := oddPackets(s.kernel, at)
+// edgeCases returns scripts with one unusual packet each, in the middle of flows of all kinds.
+func (s *diffHost) edgeCases(family int) (all []script) {
+	at := s.addrsOf(family)
+	own, peer := s.tunnelEnds(symmetricPeer)
+	list := edgePackets(s.runner, at)
 	for _, b := range list {
-		list = append(list, enclosed(peer, own, b, false))
+		list = append(list, encapsulated(peer, own, b, false))
 	}
 	for _, to := range []netip.AddrPort{at.own, at.peer[dpr.L2]} {
 		for _, ext := range []dprtest.Extension{dprtest.Auth(1, 1), dprtest.Routing(0, to.Addr()), dprtest.Routing(1, to.Addr()), dprtest.AtomicFragment(1)}[:4*family] {
@@ -267,21 +267,21 @@ func (s *site) oddities(family int) (all []script) {
 			dprtest.TCP(withPort(at.client, 9), to, dprtest.Options{Flags: synFlag | dprtest.RST}))
 	}
 	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.peer[dpr.L2], at.client, data), 1280, dprtest.ShortQuote))
-	list[len(list)-1] = mended(readdressed(list[len(list)-1], 0, at.peer[dpr.L2].Addr(), at.own.Addr()))
+	list[len(list)-1] = withChecksums(replaceAddr(list[len(list)-1], 0, at.peer[dpr.L2].Addr(), at.own.Addr()))
 	flagged := dprtest.TCP(at.client, at.peer[dpr.TunnelSymmetric], data)
 	flagged = append(gueHead(peer, own, flagged, true), flagged...)
 	flagged[3] = 1
 	list = append(list, dprtest.UDP(peer, own, dprtest.Options{Payload: flagged}))
-	begin, _ := s.flowsOfAllKinds(family, back)
+	begin, _ := s.flowsOfAllKinds(family, symmetricPeer)
 	early := [][]byte{dprtest.TCP(at.client, at.own, syn), dprtest.TCP(at.client, at.own, dprtest.Options{Flags: ackFlag, Seq: 1 << 20})}
 	gone := netip.AddrPortFrom(takenOver[family], port)
 	stray := [][]byte{dprtest.TCP(at.client, gone, data), dprtest.TCP(at.client, gone, syn)}
-	return append(all, script{name: "far from the SYN", chosen: linked, packets: early}, script{name: "a SYN after a stray", chosen: linked, packets: stray},
-		script{name: "oddities", chosen: back, fragile: true, setUp: begin, packets: list})
+	return append(all, script{name: "far from the SYN", chosen: l2Peer, packets: early}, script{name: "a SYN after a stray", chosen: l2Peer, packets: stray},
+		script{name: "oddities", chosen: symmetricPeer, restartOnDifference: true, setUp: begin, packets: list})
 }
 
 // flowsOfAllKinds returns packets that begin flows of one client at several frontends, and others that continue them.
-func (s *site) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, proceed [][]byte) {
+func (s *diffHost) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, proceed [][]byte) {
 	own := addrs(s.host)[family]
 	entry := role{frontend: own, chosen: chosen}
 	if chosen == 0 {
@@ -289,10 +289,10 @@ func (s *site) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, proceed []
 	}
 	for _, r := range []role{
 		entry,
-		{frontend: peerAddrs(linked)[family], server: own, displaced: chosen == 0},
-		{frontend: peerAddrs(back)[family], server: own, via: back, wantsBack: true, displaced: true},
+		{frontend: peerAddrs(l2Peer)[family], server: own, portChanged: chosen == 0},
+		{frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true, portChanged: true},
 	} {
-		d := s.newDialogue(r, s.see(family).client)
+		d := s.newDialogue(r, s.addrsOf(family).client)
 		d.begin()
 		begin, d.packets = append(begin, d.packets...), nil
 		d.exchange(data)
@@ -301,9 +301,9 @@ func (s *site) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, proceed []
 	return begin, proceed
 }
 
-// oddPackets returns packets that are cut short, or nearly match a rule.
-func oddPackets(k *kernel, s sight) [][]byte {
-	own, peer := k.ends(back)
+// edgePackets returns packets that are cut short, or nearly match a rule.
+func edgePackets(k *runner, s testAddrs) [][]byte {
+	own, peer := k.tunnelEnds(symmetricPeer)
 	answer, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
 	about := errorAbout(s, answer)
 	patched := func(b []byte, at int, with ...byte) []byte { return slices.Concat(b[:at], with, b[at+len(with):]) }
@@ -313,8 +313,8 @@ func oddPackets(k *kernel, s sight) [][]byte {
 	list := [][]byte{
 		patched(about, len(about)/2, 0x55), patched(about, len(about)/2, 0x44),
 		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: answer[bare-20:]})),
-		enclosed(peer, own, answer[:bare-1], false), enclosed(peer, peer, answer, false), dprtest.TCP(peer, own, data),
-		dprtest.UDP(peer, withPort(own, 9), data), fragments(sight{client: peer, game: own})[0],
+		encapsulated(peer, own, answer[:bare-1], false), encapsulated(peer, peer, answer, false), dprtest.TCP(peer, own, data),
+		dprtest.UDP(peer, withPort(own, 9), data), fragments(testAddrs{client: peer, game: own})[0],
 		errorAbout(s, dprtest.TCP(withPort(s.own, probeport.First), s.own, data)), dprtest.UDP(s.game, withPort(s.own, probeport.First), data),
 		dprtest.TCP(s.game, withPort(s.own, probeport.First), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, probeport.First), data),
 		headed(slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 4)...),
@@ -325,8 +325,8 @@ func oddPackets(k *kernel, s sight) [][]byte {
 		dprtest.Fragment(dprtest.UDP(s.client, s.peer[dpr.L2], ports), 1280)[1],
 		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: answer}), patched(answer, 0, 0x44), cut(about, dprtest.ShortQuote-3),
 		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
-		readdressed(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
-		enclosed(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
+		replaceAddr(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
+		encapsulated(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
 	for _, kind := range []byte{3, 5, 11, 12, 127, 128} {
 		list = append(list, patched(about, bare-20, kind))
 	}
@@ -334,7 +334,7 @@ func oddPackets(k *kernel, s sight) [][]byte {
 		list = append(list, dprtest.TooBig(peer.Addr(), quoted, 1280, dprtest.ShortQuote))
 	}
 	for i := 0; own.Addr().Is6() && i < 16; i += 4 { // each word of the address counts
-		list = append(list, patched(enclosed(peer, own, answer, false), 24+i, 0x20))
+		list = append(list, patched(encapsulated(peer, own, answer, false), 24+i, 0x20))
 	}
 	for _, o := range [][]byte{{0, 2, 2, 4, 99, 99}, {30, 1, 2, 4, 99, 99}, {30, 2, 30, 4, 99, 99, 2, 4, 99, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 30, 4, 99, 99, 99, 99, 99, 99}} {
 		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o}))
@@ -347,6 +347,6 @@ func oddPackets(k *kernel, s sight) [][]byte {
 			list = append(list, b[:n])
 		}
 	}
-	return append(list, dprtest.TCP(s.own, s.client, dprtest.Options{MSS: 9000}), pieces(s.own, s.client, data)[1],
+	return append(list, dprtest.TCP(s.own, s.client, dprtest.Options{MSS: 9000}), segmentFragments(s.own, s.client, data)[1],
 		cut(dprtest.PortUnreachable(s.own.Addr(), dprtest.UDP(s.client, s.own, data), 0), 1))
 }

@@ -14,47 +14,47 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// useTable calls f while the NAT table and the sockets are open. It does not hold up changes of peers and
+// withNATTable calls f while the NAT table and the sockets are open. It does not hold up changes of peers and
 // services, so f may take long.
-func (n *Net) useTable(method string, f func(*natTable) error) error {
-	n.tableMu.RLock()
-	defer n.tableMu.RUnlock()
-	if n.tableClosed {
+func (n *Datapath) withNATTable(method string, f func(*natTable) error) error {
+	n.natMu.RLock()
+	defer n.natMu.RUnlock()
+	if n.natClosed {
 		return fmt.Errorf("bpf: %s: %w", method, os.ErrClosed)
 	}
-	return wrap(f(n.datapath.nat), "bpf: %s", method)
+	return wrap(f(n.progs.nat), "bpf: %s", method)
 }
 
 // Sockets returns the counts of the flows that this host serves of a service, wherever they were
 // dialled: established TCP connections, or UDP flows. With Config.Pin they go on from those of the last
 // process. Connections that come by no interface of the Config, such as those of this host itself, do not
 // count. The counts may be read at any time, also after Close, and must not be written.
-func (n *Net) Sockets(service string) tracking.SocketCounts {
+func (n *Datapath) Sockets(service string) tracking.SocketCounts {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.datapath.nat.counts(n.datapath.nat.loadOf(service))
+	return n.progs.nat.counts(n.progs.nat.loadIndex(service))
 }
 
-// isFull reports whether this host serves so many flows that peers should redirect no more to it. The
+// updateFull reports whether this host serves so many flows that peers should redirect no more to it. The
 // table still has room for those that are on their way.
-func (n *Net) isFull() bool {
-	limits, size := divideTable(n.cfg.MaxFlows), n.datapath.nat.size()
-	n.full = size >= limits.full || n.full && size >= limits.relieved
+func (n *Datapath) updateFull() bool {
+	limits, size := natLimitsFor(n.cfg.MaxFlows), n.progs.nat.size()
+	n.full = size >= limits.highWater || n.full && size >= limits.lowWater
 	return n.full
 }
 
-// repeatTime is how long a client may take to repeat its SYN for the first time.
-const repeatTime = 2 * time.Second
+// synRetransmitTime is how long a client may take to repeat its SYN for the first time.
+const synRetransmitTime = 2 * time.Second
 
 // SocketStates sets lives[i] to the state on this host of the TCP connection flows[i].
-func (n *Net) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
-	return n.useTable("Lives", func(t *natTable) error {
+func (n *Datapath) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
+	return n.withNATTable("Lives", func(t *natTable) error {
 		var doubtful []datapathFlowKey
 		var at []int
 		for i, f := range flows {
 			outer := tcpKey(f.Client, f.Frontend)
 			switch inner, e, found := t.find(&outer); {
-			case found && !e.has(natAssured) && e.idle(n.beat.seconds()) < repeatTime:
+			case found && !e.has(natAssured) && e.idle(n.router.ticks()) < synRetransmitTime:
 				lives[i] = tracking.Opening // with or without a socket
 			case !found, e.isClosed():
 				lives[i] = tracking.Gone
@@ -64,7 +64,7 @@ func (n *Net) SocketStates(flows []tracking.Query, lives []tracking.SocketState)
 				doubtful, at = append(doubtful, inner), append(at, i)
 			}
 		}
-		states, err := livesOf(n.network.Sockets, doubtful)
+		states, err := lookUpSockets(n.network.Sockets, doubtful)
 		for i, state := range states {
 			lives[at[i]] = state
 		}
@@ -75,7 +75,7 @@ func (n *Net) SocketStates(flows []tracking.Query, lives []tracking.SocketState)
 // ServedFlows returns the open flows that this host serves: those that were dialled at the given addresses of
 // peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner, and
 // Age as the time since the first packet.
-func (n *Net) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err error) {
+func (n *Datapath) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err error) {
 	n.mu.Lock()
 	for _, a := range peers {
 		if _, shared := n.state.Shared[a]; shared { // nothing tells which host such a flow has entered by
@@ -83,8 +83,8 @@ func (n *Net) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err er
 		}
 	}
 	n.mu.Unlock()
-	err = n.useTable("Served", func(t *natTable) error {
-		now := n.beat.seconds()
+	err = n.withNATTable("Served", func(t *natTable) error {
+		now := n.router.ticks()
 		for inner, e := range t.all() {
 			wanted := peers
 			if e.Frontend == inner.Dialled {
@@ -94,7 +94,7 @@ func (n *Net) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err er
 			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
 				list = append(list, tracking.Flow{
 					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Frontend: outer.frontend(), State: state, Idle: e.idle(now),
-					Age:   time.Duration(max(int32(now-e.Since), 0)) * flowSecond,
+					Age:   time.Duration(max(int32(now-e.Since), 0)) * tick,
 					Inner: dpr.FlowKey{Client: inner.client(), Frontend: inner.frontend()},
 				})
 			}
@@ -106,8 +106,8 @@ func (n *Net) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err er
 
 // Abort resets this host's TCP connections that were dialled at the addresses of peers, and returns their
 // number. It cannot reach those of containers.
-func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
-	err = n.useTable("Abort", func(t *natTable) error {
+func (n *Datapath) Abort(frontends []netip.Addr) (aborted int, err error) {
+	err = n.withNATTable("Abort", func(t *natTable) error {
 		aborted, err = n.network.Sockets.Abort(func(c network.Ends) bool {
 			inner := tcpKey(c.Remote, c.Local)
 			var e datapathNatEntry
@@ -118,8 +118,8 @@ func (n *Net) Abort(frontends []netip.Addr) (aborted int, err error) {
 	return aborted, err
 }
 
-// livesOf returns the state of each connection, by its inner ends.
-func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.SocketState, error) {
+// lookUpSockets returns the state of each connection, by its inner ends.
+func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.SocketState, error) {
 	ends := make([]network.Ends, len(keys))
 	for i := range keys {
 		ends[i] = network.Ends{Local: keys[i].frontend(), Remote: keys[i].client()}
@@ -127,15 +127,15 @@ func livesOf(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.Socke
 	return sockets.LookUp(ends)
 }
 
-// recordOlderConnections gives the services' connections an entry if they have none. They began before
+// importConnections gives the services' connections an entry if they have none. They began before
 // the programs saw their packets; without an entry they would not count, and a redirected flow could
 // take the ends of a container's connection.
-func (n *Net) recordOlderConnections() error {
-	t, now, limit := n.datapath.nat, n.beat.seconds(), divideTable(n.cfg.MaxFlows).direct
+func (n *Datapath) importConnections() error {
+	t, now, limit := n.progs.nat, n.router.ticks(), natLimitsFor(n.cfg.MaxFlows).direct
 	var failed error
 	err := n.network.Sockets.List(func(c network.Ends, closing bool) {
 		inner := tcpKey(c.Remote, c.Local)
-		s, isService := n.datapath.serviceAt(&inner)
+		s, isService := n.progs.serviceAt(&inner)
 		if !isService || t.size() >= limit || failed != nil {
 			return
 		}

@@ -16,9 +16,9 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// readdressed replaces one address with another in the IP header that begins at byte at. It
+// replaceAddr replaces one address with another in the IP header that begins at byte at. It
 // changes no checksum.
-func readdressed(b []byte, at int, was, is netip.Addr) []byte {
+func replaceAddr(b []byte, at int, was, is netip.Addr) []byte {
 	b = slices.Clone(b)
 	for _, field := range [][2]int{{12, 4}, {16, 4}, {8, 16}, {24, 16}} {
 		f := b[at+field[0]:][:field[1]]
@@ -31,26 +31,26 @@ func readdressed(b []byte, at int, was, is netip.Addr) []byte {
 }
 
 // Packets that peers redirect get this host's address, whichever way they come.
-func packetsFromPeers(t *testing.T, k *kernel, s sight) {
+func packetsFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
 	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
-		own, peer := k.ends(dpr.PeerID(way))
+		own, peer := k.tunnelEnds(dpr.PeerID(way))
 		for _, inside := range []bool{false, true} {
 			come := func(b []byte) []byte {
 				if inside {
-					return enclosed(peer, own, b, false)
+					return encapsulated(peer, own, b, false)
 				}
 				return b
 			}
-			list, inner := []passage{}, requests(s.client, s.client, s.own)
+			list, inner := []packetCase{}, requests(s.client, s.client, s.own)
 			for i, b := range requests(s.client, s.client, s.peer[way]) {
-				list = append(list, passage{dprtest.Describe(b), come(b), "pass, from peer", inner[i]})
+				list = append(list, packetCase{dprtest.Describe(b), come(b), "pass, from peer", inner[i]})
 			}
 			other := dprtest.TCP(s.client, withPort(s.peer[way], 81), syn)
-			list = append(list, passage{"another port", come(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[inside], nil})
+			list = append(list, packetCase{"another port", come(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[inside], nil})
 			t.Run(way.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
 				k.clearNAT(t)
-				k.pass(t, k.datapath.objects.Ingress, list)
+				k.check(t, k.progs.objects.Ingress, list)
 			})
 		}
 	}
@@ -75,12 +75,12 @@ func replies(web, client, udpClient netip.AddrPort) [][]byte {
 // exchange returns segments, datagrams and fragments of one direction.
 func exchange(from, to, udpFrom, udpTo netip.AddrPort, first dprtest.Options) [][]byte {
 	all := [][]byte{
-		dprtest.TCP(from, to, first), dprtest.TCP(from, to, data), dprtest.TCP(from, to, options(sight{}, data)), dprtest.UDP(udpFrom, udpTo, data),
+		dprtest.TCP(from, to, first), dprtest.TCP(from, to, data), dprtest.TCP(from, to, withOptions(testAddrs{}, data)), dprtest.UDP(udpFrom, udpTo, data),
 	}
 	if from.Addr().Is4() {
 		all = append(all, dprtest.UDP(udpFrom, udpTo, dprtest.Options{Checksum: dprtest.None}))
 	}
-	for _, b := range fragments(sight{client: udpFrom, game: udpTo}) {
+	for _, b := range fragments(testAddrs{client: udpFrom, game: udpTo}) {
 		if from.Addr().Is6() {
 			copy(b[44:], "same") // the identification, which would depend on the addresses
 		}
@@ -90,17 +90,17 @@ func exchange(from, to, udpFrom, udpTo netip.AddrPort, first dprtest.Options) []
 }
 
 // Packets for this host's end of the tunnels are accepted only from members.
-func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
+func tunnelledPackets(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	own, peer := k.ends(tunnelled)
-	_, other := k.ends(linked)
+	own, peer := k.tunnelEnds(tunnelPeer)
+	_, other := k.tunnelEnds(l2Peer)
 	at := s.peer[dpr.Tunnel]
 	inner := dprtest.TCP(s.client, at, data)
 	capable := data
 	capable.TOS = 2 // ECN-capable (RFC 3168)
 	marked := dprtest.TCP(s.client, at, capable)
-	congested := ofClass(dprtest.TCP(s.client, s.own, capable), 3)
-	good := enclosed(peer, own, inner, false)
+	congested := withTOS(dprtest.TCP(s.client, s.own, capable), 3)
+	good := encapsulated(peer, own, inner, false)
 	gueAt := len(good) - len(inner) - 16
 	with := func(at int, value ...byte) []byte {
 		b := slices.Clone(good)
@@ -108,79 +108,79 @@ func packetsInsideUDP(t *testing.T, k *kernel, s sight) {
 		return b
 	}
 	stranger := netip.AddrPortFrom(peer.Addr().Prev().Prev().Prev().Prev(), 6080)
-	k.pass(t, k.datapath.objects.Ingress, []passage{
+	k.check(t, k.progs.objects.Ingress, []packetCase{
 		{"right", good, "pass, from peer", dprtest.TCP(s.client, s.own, data)},
-		{"congested on its way", ofClass(enclosed(peer, own, marked, false), 3), "pass, from peer", congested},
-		{"congested, and cannot say so", ofClass(slices.Clone(good), 3), "drop", nil},
+		{"congested on its way", withTOS(encapsulated(peer, own, marked, false), 3), "pass, from peer", congested},
+		{"congested, and cannot say so", withTOS(slices.Clone(good), 3), "drop", nil},
 		{"wrong cookie", with(8, good[gueAt+8]+1), "drop, bad cookie", nil},
-		{"another one's cookie", readdressed(good, 0, peer.Addr(), other.Addr()), "drop, bad cookie", nil},
+		{"another one's cookie", replaceAddr(good, 0, peer.Addr(), other.Addr()), "drop, bad cookie", nil},
 		{"no cookie", with(8, make([]byte, 8)...), "drop, bad cookie", nil},
-		{"what follows the cookies", with(8, binary.NativeEndian.AppendUint64(nil, uint64(k.flows.slots[target{peer: tunnelled}]))...), "drop, bad cookie", nil},
+		{"what follows the cookies", with(8, binary.NativeEndian.AppendUint64(nil, uint64(k.flows.slots[target{peer: tunnelPeer}]))...), "drop, bad cookie", nil},
 		{"no private field", with(0, 0), "drop, bad cookie", nil},
 		{"another version", with(0, 0x43), "drop, bad cookie", nil},
 		{"neither IPv4 nor IPv6", with(1, 6), "drop, bad cookie", nil},
-		{"stranger", enclosed(stranger, own, inner, false), "drop, unknown peer", nil},
+		{"stranger", encapsulated(stranger, own, inner, false), "drop, unknown peer", nil},
 		{"with the C bit", with(0, 0x23), "drop, bad cookie", nil},
 		{"a control message", with(0, 0x23, 255), "pass", nil},
 		{"a forged control message", with(0, 0x23, 255, 0, 0, 0, 0, 0, 0, good[gueAt+8]+1), "drop, bad cookie", nil},
 		{"too short", dprtest.UDP(peer, own, dprtest.Options{Payload: []byte{3}}), "pass", nil},
-		{"for another port", enclosed(peer, netip.AddrPortFrom(own.Addr(), 6081), inner, false), "pass, not service", nil},
+		{"for another port", encapsulated(peer, netip.AddrPortFrom(own.Addr(), 6081), inner, false), "pass, not service", nil},
 	})
 }
 
 // Answers that come back inside UDP go to their clients if the flow was handed to the peer
 // that sends them.
-func answersFromPeers(t *testing.T, k *kernel, s sight) {
+func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	defer k.carry(t, s, back)()
-	own, peer := k.ends(back)
-	_, other := k.ends(tunnelled)
+	defer k.install(t, s, symmetricPeer)()
+	own, peer := k.tunnelEnds(symmetricPeer)
+	_, other := k.tunnelEnds(tunnelPeer)
 	answer, last := dprtest.TCP(s.own, s.client, data), data
 	last.TTL = 1
 	game := dprtest.UDP(s.game, s.client, data)
 	none := dprtest.TCP(s.own, s.game, data)
 	parts := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1280)
-	k.pass(t, k.datapath.objects.Ingress, []passage{
-		{"segment", enclosed(peer, own, answer, false), "redirect, to client", hopped(answer)},
-		{"datagram", enclosed(peer, own, game, false), "redirect, to client", hopped(game)},
-		{"later fragment", enclosed(peer, own, parts[1], false), "drop, unsolicited", nil},
-		{"first fragment", enclosed(peer, own, parts[0], false), "redirect, to client", hopped(parts[0])},
-		{"later fragment behind it", enclosed(peer, own, parts[1], false), "redirect, to client", hopped(parts[1])},
-		{"no fragment of it", enclosed(peer, own, dprtest.UDP(s.game, withPort(s.client, 9), data), false), "drop, unsolicited", nil},
-		{"last hop", enclosed(peer, own, dprtest.TCP(s.own, s.client, last), false), "drop, unsolicited", nil},
-		{"of no flow", enclosed(peer, own, none, false), "drop, unsolicited", nil},
-		{"of another peer's", enclosed(other, own, answer, false), "drop, unsolicited", nil},
+	k.check(t, k.progs.objects.Ingress, []packetCase{
+		{"segment", encapsulated(peer, own, answer, false), "redirect, to client", afterHop(answer)},
+		{"datagram", encapsulated(peer, own, game, false), "redirect, to client", afterHop(game)},
+		{"later fragment", encapsulated(peer, own, parts[1], false), "drop, unsolicited", nil},
+		{"first fragment", encapsulated(peer, own, parts[0], false), "redirect, to client", afterHop(parts[0])},
+		{"later fragment behind it", encapsulated(peer, own, parts[1], false), "redirect, to client", afterHop(parts[1])},
+		{"no fragment of it", encapsulated(peer, own, dprtest.UDP(s.game, withPort(s.client, 9), data), false), "drop, unsolicited", nil},
+		{"last hop", encapsulated(peer, own, dprtest.TCP(s.own, s.client, last), false), "drop, unsolicited", nil},
+		{"of no flow", encapsulated(peer, own, none, false), "drop, unsolicited", nil},
+		{"of another peer's", encapsulated(other, own, answer, false), "drop, unsolicited", nil},
 	})
 }
 
 // Replies leave from the address that was dialled, and inside UDP if that peer wants it.
-func answersToPeers(t *testing.T, k *kernel, s sight) {
+func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
 	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
 		at := s.peer[way]
-		own, peer := k.ends(dpr.PeerID(way))
+		own, peer := k.tunnelEnds(dpr.PeerID(way))
 		accepted := accept
 		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.TunnelSymmetric))
 		for _, inside := range []bool{false, true}[:min(2, int(way))] {
 			k.clearNAT(t)
 			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {
-				k.expect(t, "pass, from peer", enclosed(peer, own, b, inside))
+				k.expect(t, "pass, from peer", encapsulated(peer, own, b, inside))
 			}
-			var list []passage
+			var list []packetCase
 			outer := append(replies(at, s.client, s.client), dprtest.TCP(at, s.client, accepted))
 			for i, b := range append(replies(s.own, s.client, s.client), dprtest.TCP(s.own, s.client, accept)) {
-				p := passage{dprtest.Describe(b), b, "pass", outer[i]}
+				p := packetCase{dprtest.Describe(b), b, "pass", outer[i]}
 				var h header.Packet
 				if h.Parse(b); inside && h.Fragment {
 					p.verdict = "redirect, captured other"
 				} else if inside {
-					p.verdict, p.out = "redirect", enclosed(own, peer, p.out, way == dpr.TunnelSymmetric)
+					p.verdict, p.out = "redirect", encapsulated(own, peer, p.out, way == dpr.TunnelSymmetric)
 				}
 				list = append(list, p)
 			}
-			list = append(list, passage{"of another flow", dprtest.TCP(s.own, withPort(s.client, 9), accept), "pass", nil})
+			list = append(list, packetCase{"of another flow", dprtest.TCP(s.own, withPort(s.client, 9), accept), "pass", nil})
 			t.Run(way.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
-				k.pass(t, k.datapath.objects.Egress, list)
+				k.check(t, k.progs.objects.Egress, list)
 			})
 		}
 	}
@@ -188,7 +188,7 @@ func answersToPeers(t *testing.T, k *kernel, s sight) {
 
 // When two flows would have the same inner ends, the later one gets another client port, in packets of all
 // kinds. That may be the one that was dialled here.
-func changedPorts(t *testing.T, k *kernel, s sight) {
+func changedPorts(t *testing.T, k *runner, s testAddrs) {
 	defer k.Heartbeat()
 	k.setAge(time.Second) // the engine gets nothing
 	for name, frontends := range map[string][2]netip.AddrPort{
@@ -205,15 +205,15 @@ func changedPorts(t *testing.T, k *kernel, s sight) {
 			require.Equal(t, []netip.AddrPort{s.client, s.client}, []netip.AddrPort{tcp[0], udp[0]})
 			require.NotContains(t, []netip.AddrPort{tcp[1], udp[1]}, s.client)
 			for i, at := range frontends {
-				k.translates(t, k.datapath.objects.Ingress, requests(s.client, s.client, at), requests(tcp[i], udp[i], s.own))
-				k.translates(t, k.datapath.objects.Egress, replies(s.own, tcp[i], udp[i]), replies(at, s.client, s.client))
+				k.requireTranslated(t, k.progs.objects.Ingress, requests(s.client, s.client, at), requests(tcp[i], udp[i], s.own))
+				k.requireTranslated(t, k.progs.objects.Egress, replies(s.own, tcp[i], udp[i]), replies(at, s.client, s.client))
 			}
 		})
 	}
 }
 
-// translates requires that a program turns each packet into its counterpart, and lets it pass.
-func (k *kernel) translates(t *testing.T, program *ebpf.Program, packets, want [][]byte) {
+// requireTranslated requires that a program turns each packet into its counterpart, and lets it pass.
+func (k *runner) requireTranslated(t *testing.T, program *ebpf.Program, packets, want [][]byte) {
 	t.Helper()
 	for i, b := range packets {
 		verdict, out := k.run(t, program, b)
@@ -224,22 +224,22 @@ func (k *kernel) translates(t *testing.T, program *ebpf.Program, packets, want [
 
 // A network card may have summed a packet (CHECKSUM_COMPLETE). Such a test run fails unless that sum is
 // right afterwards.
-func completeChecksums(t *testing.T, k *kernel, s sight) {
+func completeChecksums(t *testing.T, k *runner, s testAddrs) {
 	skip.BeforeLinux(t, 6, 11, "a test run that checks a card's sum")
 	k.flags = 1 << 2 // BPF_F_TEST_SKB_CHECKSUM_COMPLETE
 	defer func() { k.flags = 0 }()
 	for _, at := range s.peer[dpr.L2:] { // all but the first get another port
 		for _, b := range requests(s.client, s.client, at) {
-			verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+			verdict, _ := k.run(t, k.progs.objects.Ingress, b)
 			require.Regexp(t, "^pass, from peer", verdict)
 		}
 	}
-	for _, id := range []dpr.PeerID{linked, plain} {
-		forget, jumbo := k.carry(t, s, id), dprtest.Options{Flags: synFlag, MSS: 9000}
+	for _, id := range []dpr.PeerID{l2Peer, natBackend} {
+		forget, jumbo := k.install(t, s, id), dprtest.Options{Flags: synFlag, MSS: 9000}
 		k.expect(t, "redirect, carried", dprtest.TCP(s.client, s.own, jumbo), dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.TCP(s.own, s.client, data)))
-		if id == plain {
-			own := withPort(s.own, k.port(t, dpr.TCP, s.client, s.own))
-			k.expect(t, "redirect, to client", dprtest.TCP(s.server(), own, jumbo), errorAbout(s, dprtest.TCP(own, s.server(), data)))
+		if id == natBackend {
+			own := withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
+			k.expect(t, "redirect, to client", dprtest.TCP(s.backend(), own, jumbo), errorAbout(s, dprtest.TCP(own, s.backend(), data)))
 		}
 		forget()
 	}

@@ -20,15 +20,15 @@ import (
 // What the programs remember and count, and packets at the edges of their rules. The parts share a
 // kernel, since loading the programs takes longer than all of them.
 func TestProgramState(t *testing.T) {
-	onKernels(t, []int{0, 1}, func(t *testing.T, k *kernel, s sight) {
+	onRunners(t, []int{0, 1}, func(t *testing.T, k *runner, s testAddrs) {
 		for _, part := range []struct {
 			name string
-			test func(*testing.T, *kernel, sight)
+			test func(*testing.T, *runner, testAddrs)
 		}{
-			{"flow states", flowStates}, {"handed over", handedOver}, {"heartbeat", heartbeat},
-			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", superFrames},
-			{"probes", probesFromNodes}, {"given back", givenBack}, {"exits", exits}, {"tags", priorityTags},
-			{"ways", waysToPeers}, {"flow map", flowMapRules}, {"NAT ports", natPorts},
+			{"flow states", flowStates}, {"handed over", countsOfRedirects}, {"heartbeat", heartbeat},
+			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", gsoPackets},
+			{"probes", probesFromNodes}, {"given back", reinjectedPackets}, {"exits", packetsFromEngine}, {"tags", priorityTags},
+			{"ways", pathsToPeers}, {"flow map", offloadRules}, {"NAT ports", natPorts},
 		} {
 			k.clearNAT(t)
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
@@ -37,10 +37,10 @@ func TestProgramState(t *testing.T) {
 }
 
 // expect gives packets to the ingress program, and checks the verdict for each.
-func (k *kernel) expect(t *testing.T, want string, packets ...[]byte) {
+func (k *runner) expect(t *testing.T, want string, packets ...[]byte) {
 	t.Helper()
 	for _, b := range packets {
-		verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+		verdict, _ := k.run(t, k.progs.objects.Ingress, b)
 		require.Equal(t, want, verdict, dprtest.Describe(b))
 	}
 }
@@ -67,20 +67,20 @@ func put(t *testing.T, m *ebpf.Map, key, value any) {
 }
 
 func arrivalOf(client netip.AddrPort, protocol uint16) datapathArrivalKey {
-	return datapathArrivalKey{Client: wordsOf(client.Addr()), Port: netOrder(client.Port()), Protocol: protocol}
+	return datapathArrivalKey{Client: encodeAddr(client.Addr()), Port: htons(client.Port()), Protocol: protocol}
 }
 
 func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
 	return netip.AddrPortFrom(at.Addr(), port)
 }
 
-// server returns the endpoint of the peer plain.
-func (s sight) server() netip.AddrPort {
+// backend returns the endpoint of the peer plain.
+func (s testAddrs) backend() netip.AddrPort {
 	return netip.MustParseAddrPort(map[bool]string{true: "10.1.0.20:8080", false: "[fd01::20]:8080"}[s.own.Addr().Is4()])
 }
 
-// pieces returns a TCP segment in two fragments.
-func pieces(from, to netip.AddrPort, o dprtest.Options) [][]byte {
+// segmentFragments returns a TCP segment in two fragments.
+func segmentFragments(from, to netip.AddrPort, o dprtest.Options) [][]byte {
 	o.ID, o.Payload = 9, make([]byte, 1400)
 	return dprtest.Fragment(dprtest.TCP(from, to, o), 1280)
 }
@@ -105,11 +105,11 @@ var transitions = map[string]map[string]struct {
 		"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100, 200},
 		"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100, 200},
 		"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100, 200},
-		"FIN":               {flowOpen, finFlag, 7, 0, flowEnded, 100, 200},
-		"RST":               {flowOpen, rstFlag, 101, 0, flowEnded, 100, 200},
-		"second FIN":        {flowEnded, finFlag, 7, 0, flowEnded, 100, 200},
-		"last ACK":          {flowEnded, ackFlag, 7, 0, flowEnded, 100, 200},
-		"ports used again":  {flowOver, synFlag, 7, 0, flowOpen, 100, 200},
+		"FIN":               {flowOpen, finFlag, 7, 0, flowClientClosed, 100, 200},
+		"RST":               {flowOpen, rstFlag, 101, 0, flowClientClosed, 100, 200},
+		"second FIN":        {flowClientClosed, finFlag, 7, 0, flowClientClosed, 100, 200},
+		"last ACK":          {flowClientClosed, ackFlag, 7, 0, flowClientClosed, 100, 200},
+		"ports used again":  {flowClosed, synFlag, 7, 0, flowOpen, 100, 200},
 	},
 	"to a server": {
 		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
@@ -117,47 +117,47 @@ var transitions = map[string]map[string]struct {
 		"ACK of nothing":   {flowOpening, ackFlag, 101, 200, flowOpening, 100, 200},
 		"early data":       {flowOpening, ackFlag, 101, 301, flowOpen, 100, 300},
 		"ACK":              {flowOpen, ackFlag, 101, 301, flowOpen, 100, 300},
-		"FIN":              {flowOpen, finFlag, 101, 0, flowEnded, 100, 200},
+		"FIN":              {flowOpen, finFlag, 101, 0, flowClientClosed, 100, 200},
 		"blind FIN":        {flowOpen, finFlag, 101 + firstWindow, 0, flowOpen, 100, 200},
-		"exact RST":        {flowOpen, rstFlag, 101, 0, flowOver, 100, 200},
-		"nearby RST":       {flowOpen, rstFlag, 100 + firstWindow, 0, flowEnded, 100, 200},
-		"second FIN":       {flowEndedByServer, finFlag, 101, 0, flowOver, 100, 200},
-		"last ACK":         {flowOver, ackFlag, 101, 202, flowOver, 100, 201},
-		"ports used again": {flowEnded, synFlag, 7, 0, flowOpen, 100, 200},
+		"exact RST":        {flowOpen, rstFlag, 101, 0, flowClosed, 100, 200},
+		"nearby RST":       {flowOpen, rstFlag, 100 + firstWindow, 0, flowClientClosed, 100, 200},
+		"second FIN":       {flowServerClosed, finFlag, 101, 0, flowClosed, 100, 200},
+		"last ACK":         {flowClosed, ackFlag, 101, 202, flowClosed, 100, 201},
+		"ports used again": {flowClientClosed, synFlag, 7, 0, flowOpen, 100, 200},
 	},
 	"from a server": {
 		"accepted":          {flowOpening, synFlag | ackFlag, 7, 101, flowOpening, 100, 7},
-		"refused":           {flowOpening, rstFlag | ackFlag, 0, 101, flowOver, 100, 200},
+		"refused":           {flowOpening, rstFlag | ackFlag, 0, 101, flowClosed, 100, 200},
 		"another refused":   {flowOpening, rstFlag | ackFlag, 0, 102, flowOpening, 101, 200},
 		"RST without ACK":   {flowOpening, rstFlag, 0, 101, flowOpening, 100, 200},
 		"refused when open": {flowOpen, rstFlag | ackFlag, 0, 101, flowOpen, 100, 200},
 		"ACK":               {flowOpen, ackFlag, 201, 151, flowOpen, 150, 200},
-		"FIN":               {flowOpen, finFlag, 200 + firstWindow, 0, flowEndedByServer, 100, 200},
+		"FIN":               {flowOpen, finFlag, 200 + firstWindow, 0, flowServerClosed, 100, 200},
 		"blind FIN":         {flowOpen, finFlag, 201 + firstWindow, 0, flowOpen, 100, 200},
-		"RST":               {flowOpen, rstFlag, 201, 0, flowOver, 100, 200},
-		"second FIN":        {flowEnded, finFlag, 201, 0, flowOver, 100, 200},
+		"RST":               {flowOpen, rstFlag, 201, 0, flowClosed, 100, 200},
+		"second FIN":        {flowClientClosed, finFlag, 201, 0, flowClosed, 100, 200},
 	},
 }
 
-func flowStates(t *testing.T, k *kernel, s sight) {
-	flows, key := k.datapath.objects.Flows, keyOf(&tracking.Flow{Proto: dpr.TCP, Client: s.client, Frontend: s.own})
+func flowStates(t *testing.T, k *runner, s testAddrs) {
+	flows, key := k.progs.objects.Flows, keyOf(&tracking.Flow{Proto: dpr.TCP, Client: s.client, Frontend: s.own})
 	defer k.Heartbeat()
 	k.setAge(time.Second) // or the engine would get some of the segments
-	now, live := uint32(k.beat.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
+	now, live := uint32(k.router.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
 	for way, list := range transitions {
-		forget := k.carry(t, s, map[bool]dpr.PeerID{true: linked, false: plain}[way == "to a peer"])
+		forget := k.install(t, s, map[bool]dpr.PeerID{true: l2Peer, false: natBackend}[way == "to a peer"])
 		from, to := s.client, s.own
 		if way == "from a server" {
-			from, to = s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own))
+			from, to = s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
 		}
 		for name, tt := range list {
 			t.Run(way+", "+name, func(t *testing.T) {
 				f := lookUp[datapathFlow](t, flows, &key)
 				f.State, f.Isn, f.Answer, f.Seen, f.Since = tt.was, 100, 200, 0, 0
 				require.NoError(t, flows.Put(&key, &f))
-				count := &k.datapath.counters.at(f.Counter).Live
+				count := &k.progs.counters.at(f.Counter).Live
 				count.Store(live[tt.was])
-				k.run(t, k.datapath.objects.Ingress, dprtest.TCP(from, to, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
+				k.run(t, k.progs.objects.Ingress, dprtest.TCP(from, to, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
 				f.State, f.Isn, f.Answer, f.Seen = tt.is, tt.clients, tt.servers, now
 				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 					f.Since = now
@@ -177,7 +177,7 @@ func flowStates(t *testing.T, k *kernel, s sight) {
 var probeSYN = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
 
 // Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
-func handedOver(t *testing.T, k *kernel, s sight) {
+func countsOfRedirects(t *testing.T, k *runner, s testAddrs) {
 	at, game := s.peer[dpr.L2], withPort(s.peer[dpr.L2], 1000)
 	tcp, udp := k.flows.Counters("", "web"), k.flows.Counters("", "game")
 	tcp.RedirectedIn.Store(0)
@@ -197,38 +197,38 @@ func handedOver(t *testing.T, k *kernel, s sight) {
 }
 
 // A host probes from its node address, which need not be the one that is dialled.
-func probesFromNodes(t *testing.T, k *kernel, s sight) {
+func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 	count := &k.flows.Counters("", "web").RedirectedIn
 	count.Store(0)
-	put(t, k.datapath.objects.Sources, wordsOf(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: linked}]})
+	put(t, k.progs.objects.Sources, encodeAddr(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: l2Peer}]})
 	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.L2], probeSYN))
 	require.Zero(t, count.Load())
 
 	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
-	put(t, k.datapath.objects.Services, endpoint{addr: second.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{})
+	put(t, k.progs.objects.Services, endpoint{addr: second.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{})
 	k.expect(t, "redirect, not service", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), accept))
 }
 
 // What the engine has given back is not captured again, and loses its mark.
-func givenBack(t *testing.T, k *kernel, s sight) {
-	k.mark = givenBackMark
+func reinjectedPackets(t *testing.T, k *runner, s testAddrs) {
+	k.mark = reinjectedMark
 	defer func() { k.mark = 0 }()
 	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.L2], data)
 	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
 	k.expect(t, "pass, from peer", adopted)
-	put(t, k.datapath.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
+	put(t, k.progs.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
 	k.expect(t, "drop, held", segment)
-	code, _, err := k.datapath.objects.Returned.Test(make([]byte, 60))
+	code, _, err := k.progs.objects.Returned.Test(make([]byte, 60))
 	require.NoError(t, err)
 	require.EqualValues(t, shot, code, "not a packet")
 }
 
 // An engine that is late gets nothing.
-func heartbeat(t *testing.T, k *kernel, s sight) {
+func heartbeat(t *testing.T, k *runner, s testAddrs) {
 	segment, count := dprtest.TCP(s.client, s.own, data), k.flows.Counters("", "web")
-	others := [][]byte{dprtest.UDP(s.client, s.game, data), pieces(s.client, s.own, syn)[0]}
+	others := [][]byte{dprtest.UDP(s.client, s.game, data), segmentFragments(s.client, s.own, syn)[0]}
 	k.expect(t, "pass, local", segment, errorAbout(s, dprtest.UDP(s.game, s.client, data)))
-	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)...)
+	k.expect(t, "redirect, captured other", segmentFragments(s.client, s.own, data)...)
 	defer k.Heartbeat()
 	count.QuotaLimit.Add(1)
 	k.expect(t, "redirect, captured other", others...)
@@ -241,11 +241,11 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 	defer server.Close()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
-	k.beat.stepAside(time.Hour)
+	k.router.failOpen(time.Hour)
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // this host cannot serve it
 	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = []string{"web"} }))
 	k.expect(t, "pass, limited SYN", dprtest.TCP(s.client, s.own, syn))
-	k.beat.shared.Aside = 0
+	k.router.shared.Aside = 0
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
 	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = nil }))
 	k.setAge(time.Second)
@@ -254,11 +254,11 @@ func heartbeat(t *testing.T, k *kernel, s sight) {
 }
 
 // During a hold, a SYN waits only if neither a router nor a server is there.
-func holding(t *testing.T, k *kernel, s sight) {
+func holding(t *testing.T, k *runner, s testAddrs) {
 	request := dprtest.TCP(s.client, s.own, syn)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
-	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.L2], data), pieces(s.client, s.own, data)[0])
-	k.expect(t, "redirect, captured other", pieces(s.client, s.own, data)[1])
+	k.expect(t, "drop, held", dprtest.TCP(s.client, s.peer[dpr.L2], data), segmentFragments(s.client, s.own, data)[0])
+	k.expect(t, "redirect, captured other", segmentFragments(s.client, s.own, data)[1])
 	k.expect(t, "redirect, captured SYN", request)
 	k.setAge(time.Second)
 	k.expect(t, "drop, held", request)
@@ -267,38 +267,38 @@ func holding(t *testing.T, k *kernel, s sight) {
 	k.expect(t, "pass, fail open", request)
 	k.Heartbeat()
 	require.NoError(t, k.holdFor(addrs(k.host), 0))
-	k.beat.shared.Held = 0
+	k.router.shared.Held = 0
 }
 
-func natEdges(t *testing.T, k *kernel, s sight) {
-	ports, first, last := k.flows.sessions, k.flows.sessions.first, k.flows.sessions.last
+func natEdges(t *testing.T, k *runner, s testAddrs) {
+	ports, first, last := k.flows.ports, k.flows.ports.first, k.flows.ports.last
 	defer func() { ports.first, ports.last = first, last }()
 	defer k.Heartbeat()
 	k.setAge(time.Second) // otherwise fragments go to the engine
 	for _, number := range []uint16{first, last} {
 		clearMap[datapathSessionKey](t, ports.entries)
 		ports.first, ports.last = number, number
-		forget, own := k.carry(t, s, plain), withPort(s.own, number)
-		jumbo, fits := syn, next(syn)
+		forget, own := k.install(t, s, natBackend), withPort(s.own, number)
+		jumbo, fits := syn, withLowerTTL(syn)
 		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.L2)
 		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
-		k.pass(t, k.datapath.objects.Ingress, []passage{
-			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.server(), fits)},
-			{"SYN back", dprtest.TCP(s.server(), own, jumbo), "redirect, to client", dprtest.TCP(s.own, s.client, fits)},
-			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, carried", dprtest.TCP(own, s.server(), next(late))},
-			{"segment back", dprtest.TCP(s.server(), own, late), "redirect, to client", dprtest.TCP(s.own, s.client, next(late))},
+		k.check(t, k.progs.objects.Ingress, []packetCase{
+			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.backend(), fits)},
+			{"SYN back", dprtest.TCP(s.backend(), own, jumbo), "redirect, to client", dprtest.TCP(s.own, s.client, fits)},
+			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, carried", dprtest.TCP(own, s.backend(), withLowerTTL(late))},
+			{"segment back", dprtest.TCP(s.backend(), own, late), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(late))},
 		})
-		want := fragments(sight{client: s.game, game: s.client})
-		for i, b := range fragments(sight{client: s.server(), game: own}) {
-			verdict, out := k.run(t, k.datapath.objects.Ingress, b)
+		want := fragments(testAddrs{client: s.game, game: s.client})
+		for i, b := range fragments(testAddrs{client: s.backend(), game: own}) {
+			verdict, out := k.run(t, k.progs.objects.Ingress, b)
 			require.Equal(t, "redirect, to client", verdict)
 			if s.own.Addr().Is6() {
 				copy(want[i][44:48], b[44:]) // the fragment's ID
 			}
-			require.Empty(t, dprtest.Diff(hopped(want[i]), out))
+			require.Empty(t, dprtest.Diff(afterHop(want[i]), out))
 		}
 		if s.own.Addr().Is4() { // there, datagrams of different protocols may have the same ID
-			other := dprtest.TCP(s.server(), own, dprtest.Options{ID: 7, Payload: make([]byte, 1400)})
+			other := dprtest.TCP(s.backend(), own, dprtest.Options{ID: 7, Payload: make([]byte, 1400)})
 			k.expect(t, "pass, fail open", dprtest.Fragment(other, 1280)[1])
 		}
 		forget()
@@ -306,24 +306,24 @@ func natEdges(t *testing.T, k *kernel, s sight) {
 }
 
 // The engine has decided about a SYN whose connection the kernel has accepted meanwhile.
-func lateSYN(t *testing.T, k *kernel, s sight) {
+func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
 	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
-	sessions, count, e := k.datapath.objects.Sessions, k.flows.Counters("plain", "web"), engine{queue: k.tun}
+	sessions, count, e := k.progs.objects.Sessions, k.flows.Counters("plain", "web"), fakeEngine{tun: k.tun}
 	clearMap[datapathSessionKey](t, sessions)
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: plain, State: dpr.Established}
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: natBackend, State: dpr.Established}
 	k.flows.Install(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
-	e.write(t, pieces(s.client, s.own, syn)[0])
+	e.write(t, segmentFragments(s.client, s.own, syn)[0])
 	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
 
 	before := k.counts(t)
-	e.write(t, dprtest.TCP(s.server(), withPort(s.own, k.port(t, dpr.TCP, s.client, s.own)), data))
+	e.write(t, dprtest.TCP(s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own)), data))
 	e.write(t, dprtest.TCP(s.client, s.own, dprtest.Options{TTL: 1}))
 	for outcome, more := range map[string]uint64{"to client": 1, "captured other": 0} { // nothing returns to the engine
-		i := slices.Index(names[:], outcome)
+		i := slices.Index(statNames[:], outcome)
 		require.Equal(t, before[i]+more, k.counts(t)[i], outcome)
 	}
 	e.write(t, dprtest.TCP(s.client, s.own, syn))
@@ -333,8 +333,8 @@ func lateSYN(t *testing.T, k *kernel, s sight) {
 }
 
 // A super-frame fits a way if its segments do.
-func superFrames(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, linked)()
+func gsoPackets(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, l2Peer)()
 	defer func() { k.gsoSize = 0 }()
 	long := dprtest.Options{Seq: 1, TCPOptions: []byte{1, 1, 1, 1}, Payload: make([]byte, 3000)}
 	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, long), dprtest.UDP(s.client, s.game, long)} {

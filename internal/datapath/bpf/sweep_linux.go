@@ -22,19 +22,19 @@ const (
 	shortestPause, longestPause = time.Second, 5 * time.Second
 )
 
-// sweepTable removes the entries of flows that are over, until ctx is done.
-func (n *Net) sweepTable(ctx context.Context) {
+// runSweeper removes the entries of flows that are over, until ctx is done.
+func (n *Datapath) runSweeper(ctx context.Context) {
 	// Without a router the programs have no clock, so idle times count from this one's start.
-	start := n.beat.seconds()
+	start := n.router.ticks()
 	for last, pause := start, shortestPause; ; {
 		select {
 		case <-ctx.Done():
 			return
 		case <-time.After(cadence.Wait(time.Now(), pause+cadence.Period)):
 		}
-		began, now := time.Now(), n.beat.seconds()
+		began, now := time.Now(), n.router.ticks()
 		var due time.Duration
-		err := n.useTable("sweep", func(t *natTable) (err error) {
+		err := n.withNATTable("sweep", func(t *natTable) (err error) {
 			due, err = n.sweep(t, start, last, now)
 			return err
 		})
@@ -48,8 +48,8 @@ func (n *Net) sweepTable(ctx context.Context) {
 // sweep looks at each entry once. The times, in the unit of flows, are those of this process's start, of
 // the last sweep, and of this one. It returns the time until the next entry is due, which may be one that is yet to come.
 // Closed connections are in no hurry: they are no load, and are evicted if they are many.
-func (n *Net) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
-	running, round, timeouts := time.Duration(now-start)*flowSecond, time.Duration(now-last)*flowSecond, n.timeouts.Load()
+func (n *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
+	running, round, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, n.timeouts.Load()
 	due = min(firstLookUp, timeouts.UDPNew, timeouts.UDP)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
@@ -72,7 +72,7 @@ func (n *Net) sweep(t *natTable, start, last, now uint32) (due time.Duration, er
 			err = t.remove(inner, e)
 		}
 	}
-	lives, failed := livesOf(n.network.Sockets, keys)
+	lives, failed := lookUpSockets(n.network.Sockets, keys)
 	for i, life := range lives {
 		if life == tracking.Gone && err == nil {
 			err = t.remove(&keys[i], &entries[i])

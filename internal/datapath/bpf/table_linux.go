@@ -43,23 +43,23 @@ func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
 	return t, nil
 }
 
-// count changes the filter's count for a flow, and returns the result.
-func (t *flowTable) count(key *datapathFlowKey, change int32) uint32 {
+// adjustFilter changes the filter's count for a flow, and returns the result.
+func (t *flowTable) adjustFilter(key *datapathFlowKey, change int32) uint32 {
 	defer runtime.KeepAlive(t)
 	if key.Protocol == protocolUDP && change != 0 { // the programs remove only TCP flows
 		t.udp.Add(change)
 	}
-	return t.filter[int(netOrder(key.ClientPort))%len(t.filter)].Add(uint32(change))
+	return t.filter[int(htons(key.ClientPort))%len(t.filter)].Add(uint32(change))
 }
 
 // find reads a flow, and reports whether it is there.
 func (t *flowTable) find(key *datapathFlowKey, f *datapathFlow) bool {
-	return t.count(key, 0) != 0 && t.call(unix.BPF_MAP_LOOKUP_ELEM, key, f, 0) == nil
+	return t.adjustFilter(key, 0) != 0 && t.rawMapCall(unix.BPF_MAP_LOOKUP_ELEM, key, f, 0) == nil
 }
 
-// call runs a command for one flow. It never blocks, so unlike the library it does not tell Go's scheduler, whose
+// rawMapCall runs a command for one flow. It never blocks, so unlike the library it does not tell Go's scheduler, whose
 // monitor thread would wake for each new connection.
-func (t *flowTable) call(command uintptr, key *datapathFlowKey, f *datapathFlow, flags uint64) error {
+func (t *flowTable) rawMapCall(command uintptr, key *datapathFlowKey, f *datapathFlow, flags uint64) error {
 	var pinned runtime.Pinner
 	defer pinned.Unpin()
 	pinned.Pin(key)
@@ -79,24 +79,24 @@ var errUDPShare = errors.New("bpf: UDP flows fill their half of the map")
 // add fails if the flow is there already, or if the map is full. UDP flows get only half of it, since
 // anybody can forge them.
 func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
-	return t.addBy(key, func() error { return t.call(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST) })
+	return t.addWith(key, func() error { return t.rawMapCall(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST) })
 }
 
-// adopt is add for the flows of an earlier process. There may be a million, so other goroutines must get their turn.
-func (t *flowTable) adopt(key *datapathFlowKey, f *datapathFlow) error {
-	return t.addBy(key, func() error { return t.entries.Update(key, f, ebpf.UpdateNoExist) })
+// restore is add for the flows of an earlier process. There may be a million, so other goroutines must get their turn.
+func (t *flowTable) restore(key *datapathFlowKey, f *datapathFlow) error {
+	return t.addWith(key, func() error { return t.entries.Update(key, f, ebpf.UpdateNoExist) })
 }
 
-func (t *flowTable) addBy(key *datapathFlowKey, update func() error) error {
+func (t *flowTable) addWith(key *datapathFlowKey, update func() error) error {
 	if key.Protocol == protocolUDP && int(t.udp.Load()) >= max(int(t.entries.MaxEntries())/2, 1) {
 		return errUDPShare
 	}
-	t.count(key, 1)
+	t.adjustFilter(key, 1)
 	if err := update(); err != nil {
-		t.count(key, -1)
+		t.adjustFilter(key, -1)
 		return err
 	}
-	t.noteKey(key)
+	t.addHint(key)
 	return nil
 }
 
@@ -104,8 +104,8 @@ func (t *flowTable) addBy(key *datapathFlowKey, update func() error) error {
 func (t *flowTable) remove(key *datapathFlowKey) error {
 	err := t.entries.Delete(key)
 	if err == nil {
-		t.dropKey(key)
-		t.count(key, -1)
+		t.removeHint(key)
+		t.adjustFilter(key, -1)
 	}
 	return err
 }
@@ -119,7 +119,7 @@ func (t *flowTable) size() (n int) {
 	return n
 }
 
-func (t *flowTable) noteKey(key *datapathFlowKey) {
+func (t *flowTable) addHint(key *datapathFlowKey) {
 	t.keysMu.Lock()
 	defer t.keysMu.Unlock()
 	if len(t.keys) < t.maxKeys {
@@ -127,7 +127,7 @@ func (t *flowTable) noteKey(key *datapathFlowKey) {
 	}
 }
 
-func (t *flowTable) dropKey(key *datapathFlowKey) {
+func (t *flowTable) removeHint(key *datapathFlowKey) {
 	t.keysMu.Lock()
 	defer t.keysMu.Unlock()
 	delete(t.keys, *key)
@@ -148,7 +148,7 @@ func (t *flowTable) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, 
 		if t.entries.Lookup(&hints[i], &values[len(keys)]) == nil {
 			keys = append(keys, hints[i])
 		} else {
-			t.dropKey(&hints[i]) // the programs have removed it
+			t.removeHint(&hints[i]) // the programs have removed it
 		}
 	}
 	return keys, values, len(keys) >= size

@@ -12,16 +12,16 @@ import (
 
 // The filter hides no flow that shares its count with others, whoever adds or removes these.
 func TestFlowsThatShareACount(t *testing.T) {
-	k := newKernel(t, 0)
-	table, s, other := k.datapath.flows, k.see(0), k.see(0)
+	k := newRunner(t, 0)
+	table, s, other := k.progs.flows, k.addrsOf(0), k.addrsOf(0)
 	other.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+uint16(len(table.filter)))
-	verdict := func(s sight) string {
-		v, _ := k.run(t, k.datapath.objects.Ingress, dprtest.TCP(s.client, s.own, data))
+	verdict := func(s testAddrs) string {
+		v, _ := k.run(t, k.progs.objects.Ingress, dprtest.TCP(s.client, s.own, data))
 		return v
 	}
-	forget := k.carry(t, s, linked)
+	forget := k.install(t, s, l2Peer)
 	require.Equal(t, "pass, local", verdict(other))
-	k.carry(t, other, linked)()
+	k.install(t, other, l2Peer)()
 	for f := range k.flows.Flows() {
 		key := keyOf(&f)
 		require.Error(t, table.add(&key, new(datapathFlow)))
@@ -36,8 +36,8 @@ func TestFlowsThatShareACount(t *testing.T) {
 // A few flows are found without a walk over the map, whoever has removed others. A flow whose key is not known
 // causes one.
 func TestFewFlowsAreLookedUp(t *testing.T) {
-	k := newKernel(t, 0)
-	table := k.datapath.flows
+	k := newRunner(t, 0)
+	table := k.progs.flows
 	table.maxKeys = 4
 	requireFlows := func(n int, isLookedUp bool) {
 		t.Helper()
@@ -46,15 +46,15 @@ func TestFewFlowsAreLookedUp(t *testing.T) {
 		require.Len(t, slices.Collect(k.flows.Flows()), n)
 	}
 	requireFlows(0, true)
-	s := k.see(0)
+	s := k.addrsOf(0)
 	for n := 2; n <= 6; n += 2 {
 		s.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+1)
-		k.carry(t, s, linked)
+		k.install(t, s, l2Peer)
 		requireFlows(n, n <= table.maxKeys)
 	}
 	for key := range table.keys { // as the programs would
 		require.NoError(t, table.entries.Delete(&key))
-		table.count(&key, -1)
+		table.adjustFilter(&key, -1)
 	}
 	requireFlows(2, false)
 	requireFlows(2, true)

@@ -11,22 +11,22 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// port returns the port that stands for a flow.
-func (k *kernel) port(t *testing.T, proto dpr.Proto, client, dialled netip.AddrPort) uint16 {
+// natPort returns the port that stands for a flow.
+func (k *runner) natPort(t *testing.T, proto dpr.Proto, client, dialled netip.AddrPort) uint16 {
 	t.Helper()
 	var f datapathFlow
 	key := keyOf(&tracking.Flow{Proto: proto, Client: client, Frontend: dialled})
-	require.NoError(t, k.datapath.objects.Flows.Lookup(&key, &f))
-	return netOrder(uint16(f.Port))
+	require.NoError(t, k.progs.objects.Flows.Lookup(&key, &f))
+	return htons(uint16(f.Port))
 }
 
 // Packets to and from servers whose hosts run no router get other addresses and ports, and
 // are valid afterwards.
-func translatedPackets(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, plain)()
-	server := s.server()
-	own := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
-	ownGame := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.UDP, s.client, s.game))
+func translatedPackets(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, natBackend)()
+	server := s.backend()
+	own := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.TCP, s.client, s.own))
+	ownGame := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.UDP, s.client, s.game))
 	require.GreaterOrEqual(t, own.Port(), uint16(61000))
 	unsummed, last := data, data
 	unsummed.Checksum, last.TTL = dprtest.None, 1
@@ -38,60 +38,60 @@ func translatedPackets(t *testing.T, k *kernel, s sight) {
 	b := dprtest.TCP(s.client, s.own, zero)
 	copy(zero.Payload, b[len(b)-6:])
 
-	list := []passage{
-		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, next(clamped))},
-		{"SYN and ACK", dprtest.TCP(server, own, accept), "redirect, to client", dprtest.TCP(s.own, s.client, next(dprtest.Options{Flags: accept.Flags, MSS: clamped.MSS}))},
-		{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", dprtest.TCP(own, server, next(data))},
-		{"segment back", dprtest.TCP(server, own, data), "redirect, to client", dprtest.TCP(s.own, s.client, next(data))},
-		{"headers between", dprtest.TCP(s.client, s.own, options(s, data)), "redirect, carried", dprtest.TCP(own, server, next(options(s, data)))},
-		{"headers between, back", dprtest.TCP(server, own, options(s, data)), "redirect, to client", dprtest.TCP(s.own, s.client, next(options(s, data)))},
-		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", dprtest.UDP(ownGame, server, next(data))},
-		{"datagram back", dprtest.UDP(server, ownGame, data), "redirect, to client", dprtest.UDP(s.game, s.client, next(data))},
-		{"checksum 0", dprtest.TCP(s.client, s.own, zero), "redirect, carried", dprtest.TCP(own, server, next(zero))},
-		{"fragment back", pieces(server, own, data)[0], "redirect, captured other", nil},
+	list := []packetCase{
+		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(clamped))},
+		{"SYN and ACK", dprtest.TCP(server, own, accept), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(dprtest.Options{Flags: accept.Flags, MSS: clamped.MSS}))},
+		{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(data))},
+		{"segment back", dprtest.TCP(server, own, data), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(data))},
+		{"headers between", dprtest.TCP(s.client, s.own, withOptions(s, data)), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(withOptions(s, data)))},
+		{"headers between, back", dprtest.TCP(server, own, withOptions(s, data)), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(withOptions(s, data)))},
+		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", dprtest.UDP(ownGame, server, withLowerTTL(data))},
+		{"datagram back", dprtest.UDP(server, ownGame, data), "redirect, to client", dprtest.UDP(s.game, s.client, withLowerTTL(data))},
+		{"checksum 0", dprtest.TCP(s.client, s.own, zero), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(zero))},
+		{"fragment back", segmentFragments(server, own, data)[0], "redirect, captured other", nil},
 		{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
 		{"last hop back", dprtest.TCP(server, own, last), "drop", nil},
 		{"of another server", dprtest.TCP(netip.AddrPortFrom(server.Addr(), 8081), own, data), "pass, not service", nil},
 		{"error about an answer", dprtest.TooBig(router, dprtest.TCP(s.own, s.client, data), 1280, dprtest.ShortQuote),
-			"redirect, carried", hopped(dprtest.TooBig(own.Addr(), dprtest.TCP(server, own, data), 1280, dprtest.ShortQuote))},
+			"redirect, carried", afterHop(dprtest.TooBig(own.Addr(), dprtest.TCP(server, own, data), 1280, dprtest.ShortQuote))},
 		{"error on the way to the server", dprtest.TooBig(router, dprtest.TCP(own, server, data), 1280, dprtest.ShortQuote),
-			"redirect, to client", hopped(dprtest.TooBig(s.own.Addr(), dprtest.TCP(s.client, s.own, data), 1280, dprtest.ShortQuote))},
+			"redirect, to client", afterHop(dprtest.TooBig(s.own.Addr(), dprtest.TCP(s.client, s.own, data), 1280, dprtest.ShortQuote))},
 	}
 	if s.own.Addr().Is4() {
 		list = append(list,
-			passage{"without sum", dprtest.UDP(s.client, s.game, unsummed), "redirect, carried", dprtest.UDP(ownGame, server, next(unsummed))},
-			passage{"without sum, back", dprtest.UDP(server, ownGame, unsummed), "redirect, to client", dprtest.UDP(s.game, s.client, next(unsummed))})
+			packetCase{"without sum", dprtest.UDP(s.client, s.game, unsummed), "redirect, carried", dprtest.UDP(ownGame, server, withLowerTTL(unsummed))},
+			packetCase{"without sum, back", dprtest.UDP(server, ownGame, unsummed), "redirect, to client", dprtest.UDP(s.game, s.client, withLowerTTL(unsummed))})
 	}
-	k.pass(t, k.datapath.objects.Ingress, list)
+	k.check(t, k.progs.objects.Ingress, list)
 }
 
 // A client that a server has refused may try again from the same port, and may be sent to
 // another server. Late packets from the first one do not belong to the new connection.
-func refusedByServer(t *testing.T, k *kernel, s sight) {
-	defer k.carry(t, s, plain)()
+func refusedByBackend(t *testing.T, k *runner, s testAddrs) {
+	defer k.install(t, s, natBackend)()
 	key := tcpKey(s.client, s.own)
-	opening := lookUp[datapathFlow](t, k.datapath.objects.Flows, &key)
+	opening := lookUp[datapathFlow](t, k.progs.objects.Flows, &key)
 	opening.State, opening.Isn = flowOpening, 1000
-	require.NoError(t, k.datapath.objects.Flows.Put(&key, &opening))
-	server := s.server()
-	first := netip.AddrPortFrom(s.own.Addr(), k.port(t, dpr.TCP, s.client, s.own))
+	require.NoError(t, k.progs.objects.Flows.Put(&key, &opening))
+	server := s.backend()
+	first := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.TCP, s.client, s.own))
 	refusal := dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1001}
 	try := func(seq uint32) []byte {
 		return dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN, Seq: seq})
 	}
 	run := func(b []byte) string {
-		verdict, _ := k.run(t, k.datapath.objects.Ingress, b)
+		verdict, _ := k.run(t, k.progs.objects.Ingress, b)
 		return verdict
 	}
 	require.Equal(t, "redirect, captured other", run(try(1000)), "the engine sees a repeat")
 	require.Equal(t, "redirect, captured other", run(dprtest.TCP(server, first, refusal)))
 	require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
 
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: linked, ISN: 5000}
+	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: l2Peer, ISN: 5000}
 	known, ok := k.flows.Install(&f)
 	require.True(t, ok)
 	require.False(t, known)
-	require.Equal(t, linked, f.Peer)
+	require.Equal(t, l2Peer, f.Peer)
 	require.Equal(t, "redirect, captured other", run(try(5000)))
 	require.Equal(t, "pass, not service", run(dprtest.TCP(server, first, refusal)))
 }

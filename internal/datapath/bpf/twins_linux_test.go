@@ -35,64 +35,64 @@ var (
 // peerNames are by the constants linked, tunnelled, back and plain; the first is this host's.
 var peerNames = []string{"self", "linked", "tunnelled", "back", "plain"}
 
-// A place is where a packet goes. That of a tunnel is the peer's end.
-type place string
+// A destination is where a packet goes. That of a tunnel is the peer's end.
+type destination string
 
 const (
-	toStack   place = "stack"
-	toLink    place = "link"    // to a peer's MAC address
-	toNetwork place = "network" // by its destination
+	toStack   destination = "stack"
+	toLink    destination = "link"    // to a peer's MAC address
+	toNetwork destination = "network" // by its destination
 )
 
-// A sending is a packet that a host has finished with. In a tunnel it begins with GUE's header.
-type sending struct {
-	to place
+// A output is a packet that a host has finished with. In a tunnel it begins with GUE's header.
+type output struct {
+	to destination
 	b  []byte
 }
 
 const gueLen = 16
 
-func (s sending) tunnelled() bool { return s.to != toStack && s.to != toLink && s.to != toNetwork }
+func (s output) tunnelled() bool { return s.to != toStack && s.to != toLink && s.to != toNetwork }
 
 // packet returns the IP packet.
-func (s sending) packet() []byte {
+func (s output) packet() []byte {
 	if s.tunnelled() {
 		return s.b[gueLen:]
 	}
 	return s.b
 }
 
-// A twin is one of the two hosts.
-type twin interface {
+// A packetHandler is one of the two hosts.
+type packetHandler interface {
 	// handle returns all that comes of a packet. If partial is set, a stack may have left its checksum to a device.
-	handle(t *testing.T, b []byte, partial bool) []sending
+	handle(t *testing.T, b []byte, partial bool) []output
 }
 
-// A site is a kernel with all kinds of addresses and peers.
-type site struct {
-	*kernel
+// A diffHost is a kernel with all kinds of addresses and peers.
+type diffHost struct {
+	*runner
 	services []dpr.Service
 	peers    []dpr.Peer
 }
 
-func newSite(t testing.TB, outer int) *site {
+func newDiffHost(t testing.TB, outer int) *diffHost {
 	t.Helper()
-	k := newKernel(t, outer)
+	k := newRunner(t, outer)
 	require.NoError(t, k.host.AddLocalRoute(netip.PrefixFrom(ownNetwork, 64)))
-	s, own := &site{kernel: k, services: services(k.host)}, append(addrs(k.host), ownNetwork)
+	s, own := &diffHost{runner: k, services: services(k.host)}, append(addrs(k.host), ownNetwork)
 	for i := range s.services {
 		s.services[i].Addrs = slices.Concat(own, takenOver)
 	}
-	for id := linked; id <= back; id++ {
-		_, node := k.ends(id)
+	for id := l2Peer; id <= symmetricPeer; id++ {
+		_, node := k.tunnelEnds(id)
 		at := peerAddrs(id)
-		if id == linked {
+		if id == l2Peer {
 			at = append(at, peerNetwork)
 		}
 		s.peers = append(s.peers, dpr.Peer{Name: peerNames[id], Node: node, Addrs: at, Counterparts: counterparts(at, own), Mode: dpr.ForwardingMode(id), MTU: k.mtu(dpr.ForwardingMode(id))})
 	}
 	s.peers = append(s.peers,
-		dpr.Peer{Name: peerNames[plain], MTU: 1500, Servers: map[string][]netip.AddrPort{"web": backends, "game": backends}},
+		dpr.Peer{Name: peerNames[natBackend], MTU: 1500, Servers: map[string][]netip.AddrPort{"web": backends, "game": backends}},
 		dpr.Peer{Name: "dead", Dead: true, Node: netip.AddrPortFrom(takenOver[outer], gue.Port), Addrs: takenOver, Counterparts: counterparts(takenOver, own)})
 	require.NoError(t, s.newEngineHost(t, nil, 0).Close()) // all engines give the peers the same IDs
 	require.NoError(t, errors.Join(k.setPeers(nil), k.setServices(s.services), k.setPeers(s.peers)))
@@ -100,12 +100,12 @@ func newSite(t testing.TB, outer int) *site {
 }
 
 // isOwn reports whether this host's stack has an address.
-func (s *site) isOwn(a netip.Addr) bool {
+func (s *diffHost) isOwn(a netip.Addr) bool {
 	return slices.Contains(addrs(s.host), a) || subnet.Covers(ownNetwork, a)
 }
 
-// leaves reports whether a packet comes from this host's stack, and not from the network.
-func (s *site) leaves(b []byte) bool {
+// isOutbound reports whether a packet comes from this host's stack, and not from the network.
+func (s *diffHost) isOutbound(b []byte) bool {
 	src, dst := addrsIn(b)
 	isFrontend := slices.ContainsFunc(s.peers, func(p dpr.Peer) bool {
 		return slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, dst) })
@@ -125,7 +125,7 @@ func addrsIn(b []byte) (src, dst netip.Addr) {
 }
 
 // datagramIn returns the payload and the sender of a datagram for this host's end of the tunnels, or nil.
-func (s *site) datagramIn(b []byte) (payload []byte, from netip.AddrPort) {
+func (s *diffHost) datagramIn(b []byte) (payload []byte, from netip.AddrPort) {
 	var h header.Packet
 	if h.Parse(b) != header.OK || h.Proto != header.ProtoUDP || h.Fragment || h.Destination() != s.cfg.Node {
 		return nil, from
@@ -136,41 +136,41 @@ func (s *site) datagramIn(b []byte) (payload []byte, from netip.AddrPort) {
 // An engineHost is an engine with a tunnel. It is the socket of that tunnel.
 type engineHost struct {
 	*dpr.Engine
-	site   *site
+	site   *diffHost
 	uplink *gue.Uplink
 	now    time.Time
 	buffer []dpr.Packet
 
 	unread []byte
 	from   netip.AddrPort
-	sent   []sending
+	sent   []output
 }
 
-// always is a policy that chooses the host with this index.
-type always int
+// fixedPolicy is a policy that chooses the host with this index.
+type fixedPolicy int
 
-func (a always) Build(*lb.Snapshot) lb.Picker { return a }
-func (a always) Pick(lb.Flow, time.Duration) lb.Choice {
+func (a fixedPolicy) Build(*lb.Snapshot) lb.Picker { return a }
+func (a fixedPolicy) Pick(lb.Flow, time.Duration) lb.Choice {
 	return lb.Choice{Action: lb.Redirect, Host: int(a)}
 }
 
 // newEngineHost returns a host at which one peer gets all new flows, or the host itself for 0.
-func (s *site) newEngineHost(t testing.TB, offload tracking.Offload, chosen dpr.PeerID) *engineHost {
+func (s *diffHost) newEngineHost(t testing.TB, offload tracking.Offload, chosen dpr.PeerID) *engineHost {
 	t.Helper()
 	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, NAT: dpr.NAT{Sources: addrs(s.host)}, ErrorsPerSecond: 1e9}
 	e, err := tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: offload})
 	require.NoError(t, err)
 	h := &engineHost{Engine: e, site: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
-	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: socketOf{h}, Keys: []gue.Key{testKey}})
+	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: []gue.Key{testKey}})
 	require.NoError(t, err)
-	require.NoError(t, errors.Join(e.SetPeers(s.peers), h.uplink.SetPeers(s.peers[:back])))
+	require.NoError(t, errors.Join(e.SetPeers(s.peers), h.uplink.SetPeers(s.peers[:symmetricPeer])))
 	snapshot := &lb.Snapshot{}
 	for _, name := range peerNames {
 		snapshot.Hosts = append(snapshot.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snapshot.Hosts[0].Flags = lb.Local
 	for _, service := range s.services {
-		require.NoError(t, e.SetSnapshot(service.Name, always(chosen), snapshot, h.now))
+		require.NoError(t, e.SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, h.now))
 	}
 	return h
 }
@@ -178,9 +178,9 @@ func (s *site) newEngineHost(t testing.TB, offload tracking.Offload, chosen dpr.
 // longestRun is the length of the longest packet, in bytes, that kernels take for a test run, with some to spare.
 const longestRun = 3200
 
-type socketOf struct{ *engineHost }
+type fakeSocket struct{ *engineHost }
 
-func (s socketOf) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+func (s fakeSocket) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 	if s.unread == nil {
 		return 0, s.from, io.EOF
 	}
@@ -189,19 +189,19 @@ func (s socketOf) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 	return n, s.from, nil
 }
 
-func (s socketOf) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	s.sent = append(s.sent, sending{place(to.String()), slices.Clone(b)})
+func (s fakeSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	s.sent = append(s.sent, output{destination(to.String()), slices.Clone(b)})
 	return len(b), nil
 }
 
-func (socketOf) Close() error { return nil }
+func (fakeSocket) Close() error { return nil }
 
-func (h *engineHost) handle(t *testing.T, b []byte, partial bool) []sending {
-	h.process(t, b, partial, h.site.leaves(b), func(p *dpr.Packet) { h.sent = append(h.sent, sending{toStack, finished(p)}) })
+func (h *engineHost) handle(t *testing.T, b []byte, partial bool) []output {
+	h.process(t, b, partial, h.site.isOutbound(b), func(p *dpr.Packet) { h.sent = append(h.sent, output{toStack, completeChecksum(p)}) })
 	return h.takeSent()
 }
 
-func (h *engineHost) takeSent() []sending {
+func (h *engineHost) takeSent() []output {
 	sent := h.sent
 	h.sent = nil
 	return sent
@@ -217,26 +217,26 @@ func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep 
 			return // it was dropped
 		}
 	} else if partial {
-		unfinish(p)
+		makeChecksumPartial(p)
 	}
 	h.Process(h.buffer, h.now)
 	for n := 1; n > 0; n = h.TakeDeferred(h.buffer, h.now) {
 		switch v := p.Verdict; {
 		case v == dpr.Forward && p.Mode == dpr.L2:
-			h.sent = append(h.sent, sending{toLink, finished(p)})
+			h.sent = append(h.sent, output{toLink, completeChecksum(p)})
 		case v == dpr.Forward:
 			_, err := h.uplink.Write(h.buffer)
 			require.NoError(t, err)
 		case v == dpr.Transmit, v == dpr.Reply, v == dpr.Pass && leaves:
-			h.sent = append(h.sent, sending{toNetwork, finished(p)})
+			h.sent = append(h.sent, output{toNetwork, completeChecksum(p)})
 		case v == dpr.Local, v == dpr.Pass:
 			keep(p)
 		}
 	}
 }
 
-// unfinish leaves the checksum of a valid segment or datagram to a device.
-func unfinish(p *dpr.Packet) {
+// makeChecksumPartial leaves the checksum of a valid segment or datagram to a device.
+func makeChecksumPartial(p *dpr.Packet) {
 	var h header.Packet
 	b := p.Bytes()
 	if dprtest.Check(b) != nil || h.Parse(b) != header.OK || h.Fragment || h.RouteDst || h.SrcPort == 0 {
@@ -250,8 +250,8 @@ func unfinish(p *dpr.Packet) {
 	}
 }
 
-// finished returns a packet as a device would send it.
-func finished(p *dpr.Packet) []byte {
+// completeChecksum returns a packet as a device would send it.
+func completeChecksum(p *dpr.Packet) []byte {
 	b := slices.Clone(p.Bytes())
 	if g := p.GSO; g.NeedsCsum {
 		sum := ^checksum.Fold(checksum.Sum(b[g.CsumStart:], 0))
@@ -267,18 +267,18 @@ func finished(p *dpr.Packet) []byte {
 type bpfHost struct{ *engineHost }
 
 // newBPFHost makes the programs forget all flows.
-func (s *site) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
+func (s *diffHost) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
 	t.Helper()
-	objects := &s.datapath.objects
+	objects := &s.progs.objects
 	for key := new(datapathFlowKey); objects.Flows.NextKey(nil, key) == nil; {
-		require.NoError(t, s.datapath.flows.remove(key))
+		require.NoError(t, s.progs.flows.remove(key))
 	}
 	s.clearNAT(t)
 	clearMap[datapathSessionKey](t, objects.Sessions)
-	s.flows.sessions.resting = nil
+	s.flows.ports.quarantined = nil
 	clearMap[datapathFragmentKey](t, objects.Answers)
 	for slot, h := range s.hosts {
-		require.NoError(t, objects.Returning.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[back]]))
+		require.NoError(t, objects.Returning.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[symmetricPeer]]))
 	}
 	return bpfHost{s.newEngineHost(t, s.flows, chosen)}
 }
@@ -291,49 +291,49 @@ func clearMap[K any](t *testing.T, m *ebpf.Map) {
 }
 
 // handle ignores partial: a test run has no such packets.
-func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []sending {
+func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []output {
 	s := h.site
-	program, leaves := s.datapath.objects.Ingress, s.leaves(b)
+	program, leaves := s.progs.objects.Ingress, s.isOutbound(b)
 	if leaves {
-		program = s.datapath.objects.Egress
+		program = s.progs.objects.Egress
 	}
 	verdict, out := s.run(t, program, b)
 	datagram, _ := s.datagramIn(out)
 	isProbeAnswer := !leaves && (verdict == "redirect" || verdict == "redirect, not service")
 	switch {
 	case isProbeAnswer: // the node takes it out before the engine
-		return []sending{{toStack, out}}
+		return []output{{toStack, out}}
 	case strings.Contains(verdict, "captured"), datagram != nil && strings.HasPrefix(verdict, "pass"):
-		h.process(t, out, false, false, func(p *dpr.Packet) { h.giveBack(t, finished(p)) })
+		h.process(t, out, false, false, func(p *dpr.Packet) { h.reinject(t, completeChecksum(p)) })
 	default:
-		h.note(verdict, out, leaves)
+		h.recordOutput(verdict, out, leaves)
 	}
 	return h.takeSent()
 }
 
-// giveBack stands for the program returned, which a test run cannot give a packet without an Ethernet header.
+// reinject stands for the program returned, which a test run cannot give a packet without an Ethernet header.
 // While the engine is away, ingress takes the same steps.
-func (h bpfHost) giveBack(t *testing.T, b []byte) {
+func (h bpfHost) reinject(t *testing.T, b []byte) {
 	t.Helper()
-	if e, _ := endsOf(b); e.proto == header.ProtoTCP && e.from.Port() == port && answersSYN(b) {
-		h.sent = append(h.sent, sending{toNetwork, b})
+	if e, _ := endsOf(b); e.proto == header.ProtoTCP && e.from.Port() == port && isReplyToSYN(b) {
+		h.sent = append(h.sent, output{toNetwork, b})
 		return
 	}
 	h.site.setAge(time.Second)
 	defer h.site.Heartbeat()
-	verdict, out := h.site.run(t, h.site.datapath.objects.Ingress, b)
+	verdict, out := h.site.run(t, h.site.progs.objects.Ingress, b)
 	if !strings.Contains(verdict, "captured") { // returned drops it
-		h.note(verdict, out, false)
+		h.recordOutput(verdict, out, false)
 	}
 }
 
-func answersSYN(b []byte) bool {
+func isReplyToSYN(b []byte) bool {
 	var h header.Packet
 	return h.Parse(b) == header.OK && h.TCPFlags&header.ACK != 0 && h.TCPFlags&(header.SYN|header.RST) != 0
 }
 
-// note records where a program has sent a packet.
-func (h bpfHost) note(verdict string, out []byte, leaves bool) {
+// recordOutput records where a program has sent a packet.
+func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
 	s, to := h.site, toNetwork
 	src, dst := addrsIn(out)
 	outer := gue.Overhead(src.Is6()) - gueLen
@@ -345,9 +345,9 @@ func (h bpfHost) note(verdict string, out []byte, leaves bool) {
 	case !redirected && !leaves:
 		to = toStack
 	case redirected && isEnclosed:
-		to, out = place(netip.AddrPortFrom(dst, s.cfg.Node.Port()).String()), out[outer:]
+		to, out = destination(netip.AddrPortFrom(dst, s.cfg.Node.Port()).String()), out[outer:]
 	case strings.Contains(verdict, "carried") && !isBackend:
 		to = toLink
 	}
-	h.sent = append(h.sent, sending{to, out})
+	h.sent = append(h.sent, output{to, out})
 }

@@ -137,11 +137,11 @@ func TestCloseRestoresEverything(t *testing.T) {
 	t.Parallel()
 	for _, noTCX := range []bool{false, true} {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			openTUN(t, w.a, "carom0")
 			require.NoError(t, w.a.SetSysctl("net.ipv4.conf.eth0.arp_ignore", "0"))
 			before := dump(t, w.a)
-			n, err := open(w.a, hollow(w.config(w.a, noTCX)))
+			n, err := open(w.a, withStubs(w.config(w.a, noTCX)))
 			require.NoError(t, err)
 			require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.Tunnel)}))
 			require.NotEqual(t, before, dump(t, w.a))
@@ -165,9 +165,9 @@ func TestCloseRestoresEverything(t *testing.T) {
 
 // While Close runs, the engine may still process packets and look up its flows.
 func TestCloseWhileTheEngineWorks(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	openTUN(t, w.a, "carom0")
-	n, err := open(w.a, hollow(w.config(w.a, false)))
+	n, err := open(w.a, withStubs(w.config(w.a, false)))
 	require.NoError(t, err)
 	require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	o, f := n.Offload(), tracking.Flow{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.7:1"), Frontend: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 1}
@@ -201,13 +201,13 @@ func TestFailedAttachLeavesNothing(t *testing.T) {
 	t.Parallel()
 	for _, noTCX := range []bool{false, true} {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			openTUN(t, w.a, "carom0")
 			before := dump(t, w.a)
 			for _, pin := range []string{"", pinFolder(t)} {
 				gone := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "gone"}, PeerName: "gone1"}
 				require.NoError(t, w.a.Netlink().LinkAdd(gone))
-				cfg := hollow(w.config(w.a, noTCX))
+				cfg := withStubs(w.config(w.a, noTCX))
 				cfg.Pin = pin
 				require.NoError(t, w.a.Do(func() error {
 					n, err := openOnly(cfg, "eth0", "gone")
@@ -228,8 +228,8 @@ func TestFailedAttachLeavesNothing(t *testing.T) {
 // The verifier says "permission denied", but no capability would help.
 func TestRefusedProgramIsNotAMissingCapability(t *testing.T) {
 	r := newRig(t)
-	r.config.edit = func(spec *ebpf.CollectionSpec) {
-		hollowOut(spec)
+	r.config.editSpec = func(spec *ebpf.CollectionSpec) {
+		stubPrograms(spec)
 		spec.Programs[datapathProgIngress].Instructions = asm.Instructions{asm.Return()} // R0 has no value
 	}
 	_, err := open(r.host, r.config)
@@ -282,13 +282,13 @@ func TestOtherUsersOfTheQdisc(t *testing.T) {
 // A router that ends closes its TUN, so the interface may disappear before the Net is
 // closed.
 func TestCloseAfterTheTUN(t *testing.T) {
-	w := newWorld(t)
+	w := newTopology(t)
 	before := dump(t, w.a)
-	var n *testNet
+	var n *testDatapath
 	require.NoError(t, w.a.Do(func() error {
 		dev, err := tun.Open(tun.Config{Name: "carom0"})
 		require.NoError(t, err)
-		n, err = openAndAttach(hollow(Config{TUN: "carom0", Services: services(w.a)}))
+		n, err = openAndAttach(withStubs(Config{TUN: "carom0", Services: services(w.a)}))
 		require.NoError(t, err)
 		require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 		return dev.Close()
@@ -307,7 +307,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"unknown TUN", "TUN nosuch", func(t *testing.T, h *lab.Host, cfg *Config) { cfg.TUN = "nosuch" }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newTopology(t)
 			openTUN(t, w.a, "carom0")
 			cfg := Config{TUN: "carom0", Services: services(w.a)}
 			c.change(t, w.a, &cfg)
@@ -325,11 +325,11 @@ func TestCloseRemovesOnlyItsOwn(t *testing.T) {
 	r := newRig(t)
 	r.config.noTCX = true
 	require.NoError(t, r.host.Netlink().LinkSetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: r.config.TUN}}))
-	r.start(member(linked))
-	require.NoError(t, r.setServices(at(r.host, peerAddrs(linked))))
+	r.start(testPeer(l2Peer))
+	require.NoError(t, r.setServices(servicesAt(r.host, peerAddrs(l2Peer))))
 	require.NoError(t, r.nl.FilterAdd(&netlink.BpfFilter{
 		FilterAttrs: netlink.FilterAttrs{LinkIndex: r.nics[0].link.Attrs().Index, Parent: netlink.HANDLE_MIN_EGRESS, Protocol: unix.ETH_P_ALL},
-		Fd:          r.datapath.objects.Egress.FD(), Name: "other",
+		Fd:          r.progs.objects.Egress.FD(), Name: "other",
 	}))
 	require.NoError(t, r.nl.FilterAdd(&netlink.U32{
 		FilterAttrs: netlink.FilterAttrs{LinkIndex: r.nics[0].link.Attrs().Index, Parent: netlink.HANDLE_MIN_EGRESS, Protocol: unix.ETH_P_ALL},
@@ -351,7 +351,7 @@ func TestCloseDuringRequests(t *testing.T) {
 	r := newRig(t).start()
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { _, _ = r.network.PathMTU(peerAddrs(linked)[0], false) })
+	wg.Go(func() { _, _ = r.network.PathMTU(peerAddrs(l2Peer)[0], false) })
 	wg.Go(func() { _ = r.network.InNamespace(func() error { return nil }) })
 	wg.Go(func() { r.TakeHeldFlows(nil) })
 	require.NoError(t, r.Close())

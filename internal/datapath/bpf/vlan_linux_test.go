@@ -26,7 +26,7 @@ type framer struct {
 	from, to   netip.Addr
 }
 
-func newFramer(t *testing.T, w *world, from, to netip.Addr) *framer {
+func newFramer(t *testing.T, w *topology, from, to netip.Addr) *framer {
 	t.Helper()
 	f := &framer{link: openLink(t, w.client, 0), from: from, to: to}
 	var err error
@@ -94,7 +94,7 @@ func TestFrames(t *testing.T) {
 		{"three tags", []uint32{serviceTag | 7, customerTag | 8, customerTag | 9}, false},
 		{"three priorities", []uint32{customerTag | priority, customerTag | priority, customerTag | priority}, false},
 	}
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		f := newFramer(t, w, client, a)
 		f.send(t, 999, net.HardwareAddr{2, 0, 0, 0, 0, 9}) // flooded by the bridge
 		var want []int
@@ -118,7 +118,7 @@ func TestFrames(t *testing.T) {
 // The MTU does not include the Ethernet header and its tags: a packet of that length
 // arrives whole from a tagged frame.
 func TestTagIsNotInTheMTU(t *testing.T) {
-	eachFamily(t, func(t *testing.T, w *world, e *engine, a, client netip.Addr) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		f, headers := newFramer(t, w, client, a), 40
 		if a.Is6() {
 			headers = 60

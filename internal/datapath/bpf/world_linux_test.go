@@ -26,7 +26,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	if os.Getenv(lifeEnv) != "" {
+	if os.Getenv(childEnv) != "" {
 		runChild()
 		return
 	}
@@ -39,28 +39,28 @@ const (
 	fewFlows = 4096 // room for a million takes longer to make than most tests
 )
 
-// A world is a client and two hosts, a and b, on one segment.
-type world struct {
+// A topology is a client and two hosts, a and b, on one segment.
+type topology struct {
 	lab          *lab.Lab
 	client, a, b *lab.Host
 }
 
-func newWorld(t *testing.T) *world {
+func newTopology(t *testing.T) *topology {
 	t.Helper()
 	t.Parallel() // half of each test is waiting for the kernel
-	return newWorldAlone(t)
+	return newSerialTopology(t)
 }
 
-// newWorldAlone is for tests that start a process, and so must not run beside others.
+// newSerialTopology is for tests that start a process, and so must not run beside others.
 // Between fork and exec a child holds all descriptors of this process. A TUN or BPF link
 // that another test closes then would outlive its Close.
-func newWorldAlone(t *testing.T) *world {
+func newSerialTopology(t *testing.T) *topology {
 	t.Helper()
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	w := &world{lab: l}
+	w := &topology{lab: l}
 	for _, h := range []struct {
 		host   **lab.Host
 		name   string
@@ -89,7 +89,7 @@ func services(h *lab.Host) []dpr.Service {
 }
 
 // config returns the configuration of a router on a host of the world.
-func (w *world) config(h *lab.Host, noTCX bool) Config {
+func (w *topology) config(h *lab.Host, noTCX bool) Config {
 	return Config{TUN: "carom0", Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080), MaxFlows: fewFlows, noTCX: noTCX}
 }
 
@@ -117,12 +117,12 @@ func hostNet(a netip.Addr) *net.IPNet {
 	return &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen(), a.BitLen())}
 }
 
-// An engine stands in for the real one: it records what it reads from the TUN and writes it
+// An fakeEngine stands in for the real one: it records what it reads from the TUN and writes it
 // back.
-type engine struct {
-	net    *testNet
-	queue  *tun.Interface
-	decide func(e *engine, packet []byte) // called before the packet is written back; may be nil
+type fakeEngine struct {
+	dp     *testDatapath
+	tun    *tun.Interface
+	decide func(e *fakeEngine, packet []byte) // called before the packet is written back; may be nil
 
 	mu   sync.Mutex
 	seen []gopacket.Packet
@@ -131,21 +131,21 @@ type engine struct {
 
 // startEngine sets up a host and starts an engine on it. The engine beats only when told
 // to, and each beat is dated an hour ahead, so that no test is too slow for it.
-func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, packet []byte), interfaces ...string) *engine {
+func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *fakeEngine, packet []byte), interfaces ...string) *fakeEngine {
 	t.Helper()
-	e := &engine{decide: decide, got: make(chan struct{}, 1)}
+	e := &fakeEngine{decide: decide, got: make(chan struct{}, 1)}
 	require.NoError(t, h.Do(func() error {
 		dev, err := tun.Open(tun.Config{Name: "carom0"})
 		if err != nil {
 			return err
 		}
-		e.queue = dev
+		e.tun = dev
 		cfg.TUN, cfg.MaxFlows = dev.Name, cmp.Or(cfg.MaxFlows, fewFlows)
-		e.net, err = openAndAttach(cfg, interfaces...)
+		e.dp, err = openAndAttach(cfg, interfaces...)
 		if err != nil {
 			return errors.Join(err, dev.Close())
 		}
-		e.net.beat.origin += uint64(lead)
+		e.dp.router.origin += uint64(heartbeatLead)
 		return nil
 	}))
 	done := make(chan struct{})
@@ -154,17 +154,17 @@ func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *engine, p
 		e.run()
 	}()
 	t.Cleanup(func() {
-		require.NoError(t, e.net.Close())
-		require.NoError(t, e.queue.Close())
+		require.NoError(t, e.dp.Close())
+		require.NoError(t, e.tun.Close())
 		<-done
 	})
 	return e
 }
 
-func (e *engine) run() {
+func (e *fakeEngine) run() {
 	pkts := dpr.NewPackets(1, dpr.MaxPacket)
 	for {
-		n, err := e.queue.Read(pkts)
+		n, err := e.tun.Read(pkts)
 		if err != nil {
 			return
 		}
@@ -174,13 +174,13 @@ func (e *engine) run() {
 				e.decide(e, pkts[i].Bytes())
 			}
 		}
-		if _, err := e.queue.Write(pkts[:n]); err != nil {
+		if _, err := e.tun.Write(pkts[:n]); err != nil {
 			return
 		}
 	}
 }
 
-func (e *engine) record(b []byte) {
+func (e *fakeEngine) record(b []byte) {
 	if h := new(header.Packet); h.Parse(b) == header.OK && h.SrcPort == port && h.TCPFlags&header.RST != 0 {
 		return // no server listens
 	}
@@ -198,7 +198,7 @@ func (e *engine) record(b []byte) {
 }
 
 // take returns the packets that the engine has read, and clears the list.
-func (e *engine) take() []gopacket.Packet {
+func (e *fakeEngine) take() []gopacket.Packet {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	seen := e.seen
@@ -207,7 +207,7 @@ func (e *engine) take() []gopacket.Packet {
 }
 
 // await waits until n packets have been read since the last take, and returns them.
-func (e *engine) await(t *testing.T, n int) []gopacket.Packet {
+func (e *fakeEngine) await(t *testing.T, n int) []gopacket.Packet {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
@@ -229,8 +229,8 @@ func (e *engine) await(t *testing.T, n int) []gopacket.Packet {
 // limit ends a test that hangs; no result depends on it.
 const limit = time.Minute
 
-// lead is how far the beats of a test's engine are ahead of the clock.
-const lead = time.Hour
+// heartbeatLead is how far the beats of a test's engine are ahead of the clock.
+const heartbeatLead = time.Hour
 
 // tcpFlags returns S, A, F, R of each TCP packet and fails on any other packet.
 func tcpFlags(t *testing.T, pkts []gopacket.Packet) []string {
@@ -253,9 +253,9 @@ func tcpFlags(t *testing.T, pkts []gopacket.Packet) []string {
 	return all
 }
 
-// onlySYN requires that the engine has read nothing but the SYN of a connection. A client
+// requireOnlySYN requires that the engine has read nothing but the SYN of a connection. A client
 // that waits long for the answer repeats it.
-func (e *engine) onlySYN(t *testing.T) {
+func (e *fakeEngine) requireOnlySYN(t *testing.T) {
 	t.Helper()
 	require.Equal(t, []string{"S"}, slices.Compact(tcpFlags(t, e.take())))
 }
