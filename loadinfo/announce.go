@@ -49,68 +49,68 @@ const DefaultMinInterval = 50 * time.Millisecond
 //
 // When the context is done, it calls send once more to say that the host drains, so
 // that peers need not wait for its silence, and returns. The Run of each Transport uses it.
-func (b *Table) Announce(ctx context.Context, pace func() (period, least time.Duration), send func(r *Report)) {
+func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval time.Duration), send func(r *Report)) {
 	wake := time.NewTimer(0)
 	defer wake.Stop()
-	var last, seen Report
+	var lastSent, previous Report
 	var earliest time.Time // of the next look
-	due, rest := time.Now(), time.Duration(0)
+	due, pollInterval := time.Now(), time.Duration(0)
 	for {
 		select {
 		case <-ctx.Done():
-			b.farewell(send)
+			t.sendFinalReport(send)
 			return
-		case <-b.urgent:
+		case <-t.announceNow:
 			wake.Reset(time.Until(earliest))
 		case now := <-wake.C:
-			b.Tick(now)
-			period, least := pace()
-			earliest = now.Add(least)
-			is := b.draft()
-			if !now.Before(due) || largeChange(&last, is) {
-				if r, ok := b.Report(now); ok {
+			t.Tick(now)
+			period, minInterval := pace()
+			earliest = now.Add(minInterval)
+			next := t.peekReport()
+			if !now.Before(due) || isLargeChange(&lastSent, next) {
+				if r, ok := t.Report(now); ok {
 					r.Period = period
 					send(&r)
-					last = r
+					lastSent = r
 				}
 				due = now.Add(cadence.Next(now, period))
 			}
 			// Look less often while little changes, or a host with a light load would do little else.
-			rest = min(2*rest, period/2)
-			if !slices.EqualFunc(is.Services, seen.Services, isNear) {
-				rest = 0
+			pollInterval = min(2*pollInterval, period/2)
+			if !slices.EqualFunc(next.Services, previous.Services, isSmallChange) {
+				pollInterval = 0
 			}
-			rest, seen = max(rest, least), is
+			pollInterval, previous = max(pollInterval, minInterval), next
 			now = time.Now()
-			wake.Reset(min(due.Sub(now), max(cadence.Wait(now, rest), least)))
+			wake.Reset(min(due.Sub(now), max(cadence.Wait(now, pollInterval), minInterval)))
 		}
 	}
 }
 
-// isNear reports whether a service has changed so little between two looks that the next is unlikely to find a
+// isSmallChange reports whether a service has changed so little between two looks that the next is unlikely to find a
 // large change.
-func isNear(is, was ServiceReport) bool {
-	return is.sameTerms(&was) && !cadence.HalfLargeMove(is.Conns, was.Conns)
+func isSmallChange(next, prev ServiceReport) bool {
+	return next.equalExceptLoad(&prev) && !cadence.HalfLargeMove(next.Conns, prev.Conns)
 }
 
-// farewell tells peers to send no new connections here.
-func (b *Table) farewell(send func(r *Report)) {
-	if r, ok := b.Report(time.Now()); ok {
+// sendFinalReport tells peers to send no new connections here.
+func (t *Table) sendFinalReport(send func(r *Report)) {
+	if r, ok := t.Report(time.Now()); ok {
 		r.State = Draining
 		send(&r)
 	}
 }
 
-// largeChange says whether peers should hear of the change from was to is before the next
+// isLargeChange says whether peers should hear of the change from was to is before the next
 // regular report.
-func largeChange(was *Report, is Report) bool {
-	if is.ID != was.ID || is.Incarnation != was.Incarnation || is.State != was.State || is.Weight != was.Weight || is.Node != was.Node ||
-		!slices.Equal(is.Frontends, was.Frontends) || len(is.Services) != len(was.Services) {
+func isLargeChange(prev *Report, next Report) bool {
+	if next.ID != prev.ID || next.Incarnation != prev.Incarnation || next.State != prev.State || next.Weight != prev.Weight || next.Node != prev.Node ||
+		!slices.Equal(next.Frontends, prev.Frontends) || len(next.Services) != len(prev.Services) {
 		return true
 	}
-	for i, s := range is.Services {
-		old := was.Services[i]
-		if !s.sameTerms(&old) || cadence.LargeMove(s.Conns, old.Conns) {
+	for i, s := range next.Services {
+		old := prev.Services[i]
+		if !s.equalExceptLoad(&old) || cadence.LargeMove(s.Conns, old.Conns) {
 			return true
 		}
 	}

@@ -65,12 +65,12 @@ const DefaultMaxRate = 64 << 10
 
 // A Broadcaster sends this host's reports and receives those of others.
 type Broadcaster struct {
-	cfg    BroadcasterConfig
-	keys   atomic.Pointer[Keyring]
-	to     atomic.Pointer[[]netip.AddrPort]
-	length int         // of the last report, in bytes
-	warned once.Memory // which senders were logged
-	ran    atomic.Bool
+	cfg       BroadcasterConfig
+	keys      atomic.Pointer[Keyring]
+	targets   atomic.Pointer[[]netip.AddrPort]
+	reportLen int         // of the last report, in bytes
+	warned    once.Memory // which senders were logged
+	started   atomic.Bool
 
 	mu    sync.Mutex
 	stats Stats
@@ -81,7 +81,7 @@ var _ Transport = (*Broadcaster)(nil)
 // NewBroadcaster returns a broadcaster that does nothing until Run. An error names the
 // field of the configuration; the caller then still owns the socket.
 func NewBroadcaster(cfg BroadcasterConfig) (*Broadcaster, error) {
-	cfg.Period = positive(cfg.Period, DefaultPeriod)
+	cfg.Period = durationOr(cfg.Period, DefaultPeriod)
 	if cfg.maxRate <= 0 {
 		cfg.maxRate = DefaultMaxRate
 	}
@@ -117,7 +117,7 @@ func (b *Broadcaster) SetTargets(to []netip.AddrPort) error {
 		}
 		to[i] = netip.AddrPortFrom(t.Addr().Unmap(), t.Port())
 	}
-	b.to.Store(&to)
+	b.targets.Store(&to)
 	return nil
 }
 
@@ -130,18 +130,18 @@ func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(k) }
 // need not wait for its silence. Run closes the socket and ends all its goroutines. It can
 // be called once: another call returns an error and does nothing.
 func (b *Broadcaster) Run(ctx context.Context) error {
-	if b.ran.Swap(true) {
+	if b.started.Swap(true) {
 		return errors.New("loadinfo: Run was called already: make another Broadcaster")
 	}
 	working, cancel := context.WithCancelCause(ctx)
 	received := make(chan struct{})
 	go func() {
 		defer close(received)
-		if err := b.receive(); ctx.Err() == nil { // after ctx is done, the socket may fail because the network was removed
+		if err := b.receiveLoop(); ctx.Err() == nil { // after ctx is done, the socket may fail because the network was removed
 			cancel(err)
 		}
 	}()
-	b.cfg.Table.Announce(working, b.pace, b.send)
+	b.cfg.Table.Announce(working, b.pace, b.sendReport)
 	b.cfg.Conn.Close()
 	<-received
 	cancel(nil)
@@ -154,25 +154,25 @@ func (b *Broadcaster) Run(ctx context.Context) error {
 var errSocket = errors.New("loadinfo: the socket for reports is broken")
 
 // pace returns the configured period and interval, or longer ones to stay within maxRate.
-func (b *Broadcaster) pace() (period, least time.Duration) {
-	perReport := (b.length + udpOverhead) * len(*b.to.Load())
-	full := time.Duration(perReport) * time.Second / time.Duration(b.cfg.maxRate)
-	return max(b.cfg.Period, full), max(DefaultMinInterval, full)
+func (b *Broadcaster) pace() (period, minInterval time.Duration) {
+	perReport := (b.reportLen + udpOverhead) * len(*b.targets.Load())
+	atMaxRate := time.Duration(perReport) * time.Second / time.Duration(b.cfg.maxRate)
+	return max(b.cfg.Period, atMaxRate), max(DefaultMinInterval, atMaxRate)
 }
 
 // udpOverhead is what IPv4 and UDP add to a report, in bytes.
 const udpOverhead = 28
 
-func (b *Broadcaster) send(r *Report) {
+func (b *Broadcaster) sendReport(r *Report) {
 	msg, err := r.Append(make([]byte, 0, MaxReportLen), b.keys.Load())
 	if err != nil { // cannot happen, since SetSelf validated it
 		b.cfg.Logger.Error("own report cannot be sent", "err", err)
 		return
 	}
-	b.length = len(msg)
-	for _, to := range *b.to.Load() {
+	b.reportLen = len(msg)
+	for _, to := range *b.targets.Load() {
 		_, err := b.cfg.Conn.WriteToUDPAddrPort(msg, to)
-		b.count(func(s *Stats) {
+		b.updateStats(func(s *Stats) {
 			if err != nil {
 				s.SendErrors++
 				return
@@ -183,7 +183,7 @@ func (b *Broadcaster) send(r *Report) {
 	}
 }
 
-func (b *Broadcaster) count(f func(s *Stats)) {
+func (b *Broadcaster) updateStats(f func(s *Stats)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	f(&b.stats)
@@ -196,26 +196,26 @@ func (b *Broadcaster) Stats() Stats {
 	return b.stats
 }
 
-// receive reads until the socket is closed or broken.
-func (b *Broadcaster) receive() error {
+// receiveLoop reads until the socket is closed or broken.
+func (b *Broadcaster) receiveLoop() error {
 	buf := make([]byte, MaxReportLen+1) // one more byte reveals a datagram that is too long
 	for failed := 0; ; {
 		n, from, err := b.cfg.Conn.ReadFromUDPAddrPort(buf)
 		switch {
 		case err == nil:
 			failed = 0
-			b.take(buf[:n], from, time.Now())
+			b.handleDatagram(buf[:n], from, time.Now())
 		case errors.Is(err, net.ErrClosed) || failed == maxReadErrors:
 			return fmt.Errorf("%w: %w", errSocket, err)
 		default:
 			failed++
-			b.count(func(s *Stats) { s.ReadErrors++ })
+			b.updateStats(func(s *Stats) { s.ReadErrors++ })
 		}
 	}
 }
 
-// take handles one datagram and counts the result.
-func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
+// handleDatagram handles one datagram and counts the result.
+func (b *Broadcaster) handleDatagram(msg []byte, from netip.AddrPort, now time.Time) {
 	r, err := ParseReport(msg, b.keys.Load())
 	if err == nil {
 		err = b.cfg.Table.Receive(r, now)
@@ -225,14 +225,14 @@ func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 	}
 	if errors.Is(err, ErrCluster) || errors.Is(err, ErrKey) || errors.Is(err, ErrTag) || errors.Is(err, ErrVersion) {
 		// A host with several addresses need not send from the one by which it is listed.
-		if node := claimedNode(msg); !b.lists(from.Addr()) && !b.lists(node) {
-			b.count((*Stats).CountForeign)
+		if node := claimedNode(msg); !b.isTarget(from.Addr()) && !b.isTarget(node) {
+			b.updateStats((*Stats).CountForeign)
 			b.cfg.Table.RecordIgnored(cmp.Or(node, from.Addr()), err, now, b.cfg.Logger)
 			return
 		}
 	}
 	var actionable bool
-	b.count(func(s *Stats) { actionable = s.Count(err) })
+	b.updateStats(func(s *Stats) { actionable = s.Count(err) })
 	if actionable && b.warned.New(from.Addr().String()+err.Error(), now) {
 		switch {
 		case errors.Is(err, ErrCluster):
@@ -245,7 +245,7 @@ func (b *Broadcaster) take(msg []byte, from netip.AddrPort, now time.Time) {
 	}
 }
 
-// lists reports whether reports are sent to this very address.
-func (b *Broadcaster) lists(a netip.Addr) bool {
-	return slices.ContainsFunc(*b.to.Load(), func(to netip.AddrPort) bool { return to.Addr() == a.Unmap() })
+// isTarget reports whether reports are sent to this very address.
+func (b *Broadcaster) isTarget(a netip.Addr) bool {
+	return slices.ContainsFunc(*b.targets.Load(), func(to netip.AddrPort) bool { return to.Addr() == a.Unmap() })
 }

@@ -11,7 +11,7 @@
 //	var conns atomic.Int32 // +1 and -1 as connections come and go
 //	board := loadinfo.NewTable(loadinfo.TableConfig{})
 //	err := board.SetSelf(loadinfo.Self{
-//		ID:       "web-1",
+//		id:       "web-1",
 //		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
 //		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns)}},
 //	})

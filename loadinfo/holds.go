@@ -20,11 +20,11 @@ type Holdings struct {
 
 // SetObjects sets which objects of a service this host holds. Nil, the default, means all of
 // them. The list is copied and need not be sorted.
-func (b *Table) SetObjects(service string, objects []uint64) {
+func (t *Table) SetObjects(service string, objects []uint64) {
 	list := append([]uint64{}, objects...) // never nil
 	slices.Sort(list)
-	b.change(true, func(o *own) {
-		next := maps.Clone(o.holds.Objects)
+	t.updateSelf(true, func(o *localHost) {
+		next := maps.Clone(o.holdings.Objects)
 		if next == nil {
 			next = make(map[ServiceID][]uint64)
 		}
@@ -33,7 +33,7 @@ func (b *Table) SetObjects(service string, objects []uint64) {
 		} else {
 			next[HashService(service)] = list
 		}
-		o.holds = Holdings{hashObjects(next), next}
+		o.holdings = Holdings{hashObjects(next), next}
 	})
 }
 
@@ -51,31 +51,31 @@ func hashObjects(objects map[ServiceID][]uint64) uint32 {
 }
 
 // Holdings returns what this host holds, to answer those who ask.
-func (b *Table) Holdings() Holdings {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.self.holds
+func (t *Table) Holdings() Holdings {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.self.holdings
 }
 
 // NeedsHoldings reports whether the host's last report names a version of its holdings that the
 // board does not have yet.
-func (b *Table) NeedsHoldings(host string) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	rec := b.hosts[host]
-	return rec != nil && rec.report.HoldingsVersion != 0 && rec.report.HoldingsVersion != rec.holds.Version
+func (t *Table) NeedsHoldings(host string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	rec := t.hosts[host]
+	return rec != nil && rec.report.HoldingsVersion != 0 && rec.report.HoldingsVersion != rec.holdings.Version
 }
 
 // SetHoldings stores what another host holds, by its own answer. The board keeps it until
 // it forgets the host.
-func (b *Table) SetHoldings(host string, h Holdings) {
+func (t *Table) SetHoldings(host string, h Holdings) {
 	for _, list := range h.Objects {
 		slices.Sort(list) // the host may not have sorted it
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if rec := b.hosts[host]; rec != nil {
-		rec.holds = h
-		b.notify()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if rec := t.hosts[host]; rec != nil {
+		rec.holdings = h
+		t.notifyMajor()
 	}
 }

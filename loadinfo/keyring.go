@@ -17,24 +17,24 @@ import (
 // A Key is a secret that all hosts of a cluster share, and a number that tells in reports
 // which key was used.
 type Key struct {
-	// ID is any number but 0.
+	// id is any number but 0.
 	ID uint8
 	// Secret is 16 random bytes or more.
 	Secret []byte
 }
 
 // KeyFrom returns the keys of a cluster that has one secret, such as from a file or the environment. The
-// key's ID is 1. White space around the secret is ignored.
+// key's id is 1. White space around the secret is ignored.
 //
 // A secret of 32 or more hexadecimal digits, as "openssl rand -hex 32" makes, is decoded. Any other is a
 // passphrase: it is stretched with PBKDF2, which takes some tens of milliseconds. If it has fewer than 16
 // bytes, [NewKeyring] refuses the key.
 func KeyFrom(secret string) []Key {
 	secret = strings.TrimSpace(secret)
-	if decoded, err := hex.DecodeString(secret); err == nil && len(decoded) >= minSecret {
+	if decoded, err := hex.DecodeString(secret); err == nil && len(decoded) >= minSecretLen {
 		return []Key{{ID: 1, Secret: decoded}}
 	}
-	if len(secret) < minSecret {
+	if len(secret) < minSecretLen {
 		return []Key{{ID: 1, Secret: []byte(secret)}}
 	}
 	// Whoever sees one report can test guesses, so each must cost something.
@@ -46,8 +46,8 @@ func KeyFrom(secret string) []Key {
 	return []Key{{ID: 1, Secret: stretched}}
 }
 
-// minSecret is the shortest secret, in bytes: as long as the tag.
-const minSecret = 16
+// minSecretLen is the shortest secret, in bytes: as long as the tag.
+const minSecretLen = 16
 
 // tagLen and crcLen are the lengths, in bytes, of a report's trailer with and without a
 // key.
@@ -63,10 +63,10 @@ const (
 // first, then drop the old one. For each step give each host a new keyring, by
 // Broadcaster.SetKeys or a restart, and finish it on all hosts before the next step.
 type Keyring struct {
-	send    uint8
-	order   []uint8 // key IDs in the given order
-	secrets map[uint8][]byte
-	macs    map[uint8]*sync.Pool // of *mac; making one costs several times as much as a tag
+	primaryID uint8
+	order     []uint8 // key IDs in the given order
+	secrets   map[uint8][]byte
+	macs      map[uint8]*sync.Pool // of *mac; making one costs several times as much as a tag
 }
 
 // A mac makes tags with one key.
@@ -80,16 +80,16 @@ func NewKeyring(keys ...Key) (*Keyring, error) {
 	if len(keys) == 0 {
 		return nil, fmt.Errorf("loadinfo: a keyring needs a key; use a nil *Keyring for none")
 	}
-	k := &Keyring{send: keys[0].ID, secrets: make(map[uint8][]byte, len(keys)), macs: make(map[uint8]*sync.Pool, len(keys))}
+	k := &Keyring{primaryID: keys[0].ID, secrets: make(map[uint8][]byte, len(keys)), macs: make(map[uint8]*sync.Pool, len(keys))}
 	for _, key := range keys {
 		switch _, twice := k.secrets[key.ID]; {
 		case key.ID == 0:
 			return nil, fmt.Errorf("loadinfo: key ID 0 is reserved: use 1 to 255")
 		case twice:
 			return nil, fmt.Errorf("loadinfo: two keys have the ID %d", key.ID)
-		case len(key.Secret) < minSecret:
+		case len(key.Secret) < minSecretLen:
 			return nil, fmt.Errorf("loadinfo: the secret of key %d has %d bytes, fewer than %d",
-				key.ID, len(key.Secret), minSecret)
+				key.ID, len(key.Secret), minSecretLen)
 		}
 		secret := slices.Clone(key.Secret)
 		k.secrets[key.ID] = secret
@@ -116,16 +116,16 @@ func (k *Keyring) Derive(purpose string) (secrets [][]byte) {
 	return secrets
 }
 
-// sendID returns the ID of the key to tag with, 0 for none.
+// sendID returns the id of the key to tag with, 0 for none.
 func (k *Keyring) sendID() uint8 {
 	if k == nil {
 		return 0
 	}
-	return k.send
+	return k.primaryID
 }
 
-// trailer returns the length of a report's trailer, in bytes.
-func (k *Keyring) trailer() int {
+// trailerLen returns the length of a report's trailer, in bytes.
+func (k *Keyring) trailerLen() int {
 	if k == nil {
 		return crcLen
 	}

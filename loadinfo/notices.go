@@ -11,7 +11,7 @@ import (
 
 // NoticesConfig configures Notices. Zero fields take the defaults stated.
 type NoticesConfig struct {
-	// ID is this host's, as in Self. Required.
+	// id is this host's, as in Self. Required.
 	ID string
 	// Incarnation must rise with each restart, as in Self. Required.
 	Incarnation uint64
@@ -35,7 +35,7 @@ type NoticesConfig struct {
 
 // A Message is a watch or a notice on its way out. Each is one datagram of at most 60 bytes.
 type Message struct {
-	// To is the ID of the peer.
+	// To is the id of the peer.
 	To string
 	// Data is the datagram's payload.
 	Data []byte
@@ -50,20 +50,20 @@ type Message struct {
 // Notices start no goroutine and do no I/O of their own. Several goroutines may call the methods at once, and none
 // blocks for longer than Send and Poll take.
 type Notices struct {
-	cfg    NoticesConfig
-	self   HostHash
-	began  time.Time // the zero of all times below
-	keys   atomic.Pointer[Keyring]
-	polled atomic.Int64 // when Poll was last called
+	cfg      NoticesConfig
+	self     HostHash
+	epoch    time.Time // the zero of all times below
+	keys     atomic.Pointer[Keyring]
+	lastPoll atomic.Int64 // when Poll was last called
 
-	mu        sync.Mutex
-	watching  map[ServiceID]*watchList
-	published map[ServiceID]*publication
-	seq       uint64
-	credit    time.Duration // when Notify has its whole burst again
-	out       []Message
-	buf       []byte // of out
-	stats     NoticeStats
+	mu          sync.Mutex
+	watching    map[ServiceID]*watchList
+	published   map[ServiceID]*publication
+	seq         uint64
+	burstFullAt time.Duration // when Notify has its whole burst again
+	out         []Message
+	buf         []byte // of out
+	stats       NoticeStats
 }
 
 // NoticeStats count the messages of Notices.
@@ -88,7 +88,7 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 	case cfg.Send == nil:
 		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
 	}
-	cfg.Period = positive(cfg.Period, DefaultPeriod)
+	cfg.Period = durationOr(cfg.Period, DefaultPeriod)
 	if cfg.ArmNotify == nil {
 		cfg.ArmNotify = func(bool) {}
 	}
@@ -96,21 +96,21 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 		cfg.Now = time.Now
 	}
 	n := &Notices{
-		cfg: cfg, self: HashHost(cfg.ID), began: cfg.Now().Add(-time.Hour), // so that 0 is long ago
+		cfg: cfg, self: HashHost(cfg.ID), epoch: cfg.Now().Add(-time.Hour), // so that 0 is long ago
 		watching: map[ServiceID]*watchList{}, published: map[ServiceID]*publication{},
 	}
 	n.keys.Store(cfg.Keys)
 	return n, nil
 }
 
-func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.began) }
+func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.epoch) }
 
-// renewal is the time between two watches, and lease how long one lasts. One of them may be lost.
-func (n *Notices) renewal() time.Duration { return 2 * n.cfg.Period }
-func (n *Notices) lease() time.Duration   { return 5 * n.cfg.Period }
+// renewInterval is the time between two watches, and lease how long one lasts. One of them may be lost.
+func (n *Notices) renewInterval() time.Duration { return 2 * n.cfg.Period }
+func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
 
-// gap is the least time between two looks at this host's counts, on average.
-func (n *Notices) gap() time.Duration { return n.cfg.Period / 250 }
+// notifyInterval is the least time between two looks at this host's counts, on average.
+func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
 
 // SetKeys replaces the keyring; see Keyring.
 func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(k) }
@@ -139,7 +139,7 @@ func (n *Notices) Stats() NoticeStats {
 	return n.stats
 }
 
-// Receive takes a message from the peer with an ID, and does not keep it. The caller must know the sender as a member
+// Receive takes a message from the peer with an id, and does not keep it. The caller must know the sender as a member
 // of the cluster. Bad messages are dropped and counted. If the result is true, a watch was accepted: call Notify,
 // which answers it.
 func (n *Notices) Receive(from string, data []byte) (notify bool) {
@@ -161,8 +161,8 @@ func (n *Notices) Receive(from string, data []byte) (notify bool) {
 	return count == &n.stats.Watches
 }
 
-// queue adds a message to those that flush sends. The caller holds mu.
-func (n *Notices) queue(to string, m notice) {
+// enqueue adds a message to those that flush sends. The caller holds mu.
+func (n *Notices) enqueue(to string, m notice) {
 	m.from, m.to = n.self, HashHost(to)
 	start := len(n.buf)
 	n.buf = m.appendTo(n.buf, n.keys.Load())

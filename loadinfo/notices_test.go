@@ -262,7 +262,7 @@ func TestOverflowAsksAgain(t *testing.T) {
 }
 
 func FuzzNotice(f *testing.F) {
-	m := notice{kind: kindNotice, from: 1, to: 2, service: 3, boot: 4, stamp: 5, seq: 6, conns: 7}
+	m := notice{kind: kindNotice, from: 1, to: 2, service: 3, incarnation: 4, watchTime: 5, seq: 6, conns: 7}
 	f.Add(m.appendTo(nil, nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m, err := parseNotice(b, nil); err == nil {

@@ -9,9 +9,9 @@ import (
 //
 //	0   magic 0xcb
 //	1   version 1
-//	2   key ID, 0 for none
+//	2   key id, 0 for none
 //	3   kind: 0 for a watch, 1 for a notice
-//	4   hashes of the sender's ID, the receiver's ID and the service's name, 4 bytes each
+//	4   hashes of the sender's id, the receiver's id and the service's name, 4 bytes each
 //	16  the watcher's boot, 8 bytes
 //	24  stamp: when the watch was sent, in nanoseconds on the watcher's clock, 8 bytes
 //	32  seq, 8 bytes; 0 in a watch
@@ -30,11 +30,11 @@ const (
 
 // A notice is a watch or a notice, decoded.
 type notice struct {
-	kind             uint8
-	from, to         HostHash
-	service          ServiceID
-	boot, stamp, seq uint64
-	conns            uint32
+	kind                        uint8
+	from, to                    HostHash
+	service                     ServiceID
+	incarnation, watchTime, seq uint64
+	conns                       uint32
 }
 
 // appendTo appends the encoded message to b, tagged with the keyring's first key.
@@ -44,7 +44,7 @@ func (m *notice) appendTo(b []byte, keys *Keyring) []byte {
 	for _, word := range [...]uint32{uint32(m.from), uint32(m.to), uint32(m.service)} {
 		b = binary.BigEndian.AppendUint32(b, word)
 	}
-	for _, word := range [...]uint64{m.boot, m.stamp, m.seq} {
+	for _, word := range [...]uint64{m.incarnation, m.watchTime, m.seq} {
 		b = binary.BigEndian.AppendUint64(b, word)
 	}
 	b = binary.BigEndian.AppendUint32(b, m.conns)
@@ -68,6 +68,6 @@ func parseNotice(b []byte, keys *Keyring) (notice, error) {
 	be := binary.BigEndian
 	return notice{
 		kind: b[3], from: HostHash(be.Uint32(b[4:])), to: HostHash(be.Uint32(b[8:])), service: ServiceID(be.Uint32(b[12:])),
-		boot: be.Uint64(b[16:]), stamp: be.Uint64(b[24:]), seq: be.Uint64(b[32:]), conns: be.Uint32(b[40:]),
+		incarnation: be.Uint64(b[16:]), watchTime: be.Uint64(b[24:]), seq: be.Uint64(b[32:]), conns: be.Uint32(b[40:]),
 	}, nil
 }

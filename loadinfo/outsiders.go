@@ -17,50 +17,50 @@ type IgnoredHost struct {
 	// Reason matches ErrUnlisted or, for a foreign host, ErrCluster, ErrKey, ErrTag or ErrVersion.
 	Reason error
 
-	heard time.Time
+	lastSeen time.Time
 }
 
 const (
-	// maxOutsiders limits the memory and the log, since strangers decide how many addresses there are.
-	maxOutsiders = 64
-	// outsiderMemory is how long an outsider is remembered after it was last heard.
-	outsiderMemory = time.Minute
+	// maxIgnored limits the memory and the log, since strangers decide how many addresses there are.
+	maxIgnored = 64
+	// ignoredTTL is how long an outsider is remembered after it was last heard.
+	ignoredTTL = time.Minute
 )
 
 // RecordIgnored is for a Transport that ignores the host at an address; see [IgnoredHost] for the reasons. A host
 // is logged once, however long it is heard. While 64 are remembered, further ones are neither that nor logged.
-func (b *Table) RecordIgnored(addr netip.Addr, why error, now time.Time, log *slog.Logger) {
-	isNew := b.rememberOutsider(IgnoredHost{addr.Unmap(), why, now})
+func (t *Table) RecordIgnored(addr netip.Addr, reason error, now time.Time, log *slog.Logger) {
+	isNew := t.storeIgnored(IgnoredHost{addr.Unmap(), reason, now})
 	switch {
 	case !isNew:
-	case errors.Is(why, ErrUnlisted):
-		log.Warn("a host is ignored", "event", "host-unlisted", "from", addr.Unmap(), "err", why)
+	case errors.Is(reason, ErrUnlisted):
+		log.Warn("a host is ignored", "event", "host-unlisted", "from", addr.Unmap(), "err", reason)
 	default:
-		log.Info("a host of another cluster is ignored", "event", "host-foreign", "from", addr.Unmap(), "err", why)
+		log.Info("a host of another cluster is ignored", "event", "host-foreign", "from", addr.Unmap(), "err", reason)
 	}
 }
 
-func (b *Table) rememberOutsider(o IgnoredHost) (isNew bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.forgetOutsiders(o.heard)
-	_, known := b.outsiders[o.Addr]
-	if !known && len(b.outsiders) == maxOutsiders {
+func (t *Table) storeIgnored(h IgnoredHost) (isNew bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.expireIgnored(h.lastSeen)
+	_, known := t.ignored[h.Addr]
+	if !known && len(t.ignored) == maxIgnored {
 		return false
 	}
-	b.outsiders[o.Addr] = o
+	t.ignored[h.Addr] = h
 	return !known
 }
 
-func (b *Table) forgetOutsiders(now time.Time) {
-	maps.DeleteFunc(b.outsiders, func(_ netip.Addr, o IgnoredHost) bool { return age(o.heard, now) >= outsiderMemory })
+func (t *Table) expireIgnored(now time.Time) {
+	maps.DeleteFunc(t.ignored, func(_ netip.Addr, h IgnoredHost) bool { return age(h.lastSeen, now) >= ignoredTTL })
 }
 
 // IgnoredHosts returns up to 64 of the hosts that were ignored in the last minute and have not been accepted
 // since, in the order of their addresses.
-func (b *Table) IgnoredHosts(now time.Time) []IgnoredHost {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.forgetOutsiders(now)
-	return slices.SortedFunc(maps.Values(b.outsiders), func(x, y IgnoredHost) int { return x.Addr.Compare(y.Addr) })
+func (t *Table) IgnoredHosts(now time.Time) []IgnoredHost {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.expireIgnored(now)
+	return slices.SortedFunc(maps.Values(t.ignored), func(x, y IgnoredHost) int { return x.Addr.Compare(y.Addr) })
 }

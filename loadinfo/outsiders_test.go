@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The second host has the ID of the first, as a copy of a cluster would.
+// The second host has the id of the first, as a copy of a cluster would.
 func TestClustersDoNotMix(t *testing.T) {
 	otherSecret, err := NewKeyring(KeyFrom(strings.Repeat("ab", 16))...)
 	require.NoError(t, err)
@@ -77,12 +77,12 @@ func TestOutsidersAreBounded(t *testing.T) {
 	var log bytes.Buffer
 	b, logger := NewTable(TableConfig{}), slog.New(slog.NewTextHandler(&log, nil))
 	for second := range time.Duration(100) {
-		for i := range 3 * maxOutsiders {
+		for i := range 3 * maxIgnored {
 			b.RecordIgnored(node(i).Addr(), ErrKey, at(second*time.Second), logger)
 		}
 	}
-	require.Len(t, b.IgnoredHosts(at(100*time.Second)), maxOutsiders)
-	require.Equal(t, maxOutsiders, strings.Count(log.String(), "\n"))
+	require.Len(t, b.IgnoredHosts(at(100*time.Second)), maxIgnored)
+	require.Equal(t, maxIgnored, strings.Count(log.String(), "\n"))
 	require.NoError(t, b.Receive(says("h0", 1, 1, 0, 0), at(100*time.Second)))
 	require.Equal(t, node(1).Addr(), b.IgnoredHosts(at(100 * time.Second))[0].Addr, "the first has joined")
 	require.Empty(t, b.IgnoredHosts(at(time.Hour)))

@@ -7,26 +7,26 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// own describes this host on its own board.
-type own struct {
-	set         bool
+// localHost describes this host on its own board.
+type localHost struct {
+	isSet       bool
 	cluster     ClusterID
-	ID          string
-	Incarnation uint64
-	Node        netip.AddrPort
-	dialled     []netip.Addr
+	id          string
+	incarnation uint64
+	node        netip.AddrPort
+	frontends   []netip.Addr
 	weight      uint16
 	state       State
 	resources   lb.Resources
 	named       []NamedResource
-	sampled     time.Time // when named was set
+	namedAt     time.Time // when named was set
 	takeovers   []HostHash
-	holds       Holdings
-	services    []ownService
+	holdings    Holdings
+	services    []localService
 	seq         uint64
 }
 
-type ownService struct {
+type localService struct {
 	name      string
 	id        ServiceID
 	conns     lb.Gauge
@@ -34,59 +34,59 @@ type ownService struct {
 	healthy   bool
 	slow      bool
 	full      bool
-	conduct   ConnStats
+	connStats ConnStats
 	frontends []netip.Addr
-	since     time.Time // when it began to accept connections; zero if it does not
+	upSince   time.Time // when it began to accept connections; zero if it does not
 }
 
-func (o *own) service(id ServiceID) *ownService {
-	for i := range o.services {
-		if o.services[i].id == id {
-			return &o.services[i]
+func (l *localHost) service(id ServiceID) *localService {
+	for i := range l.services {
+		if l.services[i].id == id {
+			return &l.services[i]
 		}
 	}
 	return nil
 }
 
-// touch updates since when each service accepts connections.
-func (o *own) touch(now time.Time) {
-	for i := range o.services {
-		s := &o.services[i]
-		if open := o.state == Up && s.healthy && s.weight > 0; !open {
-			s.since = time.Time{}
-		} else if s.since.IsZero() {
-			s.since = now
+// updateUptimes updates since when each service accepts connections.
+func (l *localHost) updateUptimes(now time.Time) {
+	for i := range l.services {
+		s := &l.services[i]
+		if accepting := l.state == Up && s.healthy && s.weight > 0; !accepting {
+			s.upSince = time.Time{}
+		} else if s.upSince.IsZero() {
+			s.upSince = now
 		}
 	}
 }
 
-// taking returns how long the service has been accepting connections at now; at least 1 ns,
+// uptime returns how long the service has been accepting connections at now; at least 1 ns,
 // or 0 if it does not.
-func (s *ownService) taking(now time.Time) time.Duration {
-	if s.since.IsZero() {
+func (s *localService) uptime(now time.Time) time.Duration {
+	if s.upSince.IsZero() {
 		return 0
 	}
-	return max(age(s.since, now), 1)
+	return max(age(s.upSince, now), 1)
 }
 
-func (o *own) report(now time.Time) Report {
+func (l *localHost) report(now time.Time) Report {
 	r := Report{
-		Cluster: o.cluster, ID: o.ID, Incarnation: o.Incarnation, Seq: o.seq, Weight: o.weight, State: o.state,
-		Node: o.Node, Frontends: o.dialled, Resources: o.resources, Takeovers: o.takeovers, HoldingsVersion: o.holds.Version,
+		Cluster: l.cluster, ID: l.id, Incarnation: l.incarnation, Seq: l.seq, Weight: l.weight, State: l.state,
+		Node: l.node, Frontends: l.frontends, Resources: l.resources, Takeovers: l.takeovers, HoldingsVersion: l.holdings.Version,
 	}
-	for _, s := range o.services {
+	for _, s := range l.services {
 		r.Services = append(r.Services, s.report(now))
 	}
-	for _, x := range o.named {
-		x.Age += age(o.sampled, now)
+	for _, x := range l.named {
+		x.Age += age(l.namedAt, now)
 		r.NamedResources = append(r.NamedResources, x)
 	}
 	return r
 }
 
-func (s *ownService) report(now time.Time) ServiceReport {
+func (s *localService) report(now time.Time) ServiceReport {
 	return ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
-		Full: s.full, Frontends: s.frontends, Uptime: s.taking(now), ConnStats: s.conduct,
+		Full: s.full, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
 	}
 }

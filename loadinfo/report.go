@@ -21,7 +21,7 @@ import (
 type Report struct {
 	// Cluster is the hash of the name of the host's cluster.
 	Cluster ClusterID
-	// ID identifies the host; see ValidID.
+	// id identifies the host; see ValidID.
 	ID string
 	// Incarnation orders the lives of one host: it is higher after each restart. It is never
 	// compared with that of another host.
@@ -58,7 +58,7 @@ type Report struct {
 
 // A ServiceReport is what a host says about one of its services.
 type ServiceReport struct {
-	// ID is the hash of the service's name.
+	// id is the hash of the service's name.
 	ID ServiceID
 	// Conns is the number of established connections that the host serves.
 	Conns uint32
@@ -112,8 +112,8 @@ func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, o
 	return b, true
 }
 
-// sameTerms reports whether two reports of a service differ at most in its load.
-func (s *ServiceReport) sameTerms(o *ServiceReport) bool {
+// equalExceptLoad reports whether two reports of a service differ at most in its load.
+func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
 	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.Ejection == o.ConnStats.Ejection &&
 		s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
 }
@@ -134,7 +134,7 @@ type NamedResource struct {
 
 // The limits of a report. Together they keep it below MaxReportLen.
 const (
-	// MaxIDLen is the longest ID, in bytes. A DNS label, of up to 63 bytes, fits.
+	// MaxIDLen is the longest id, in bytes. A DNS label, of up to 63 bytes, fits.
 	MaxIDLen = 64
 	// MaxServices is the number of services of one host.
 	MaxServices = 32
@@ -155,17 +155,17 @@ const (
 // an error to set two names on one host that have the same hash.
 type ServiceID uint32
 
-// HashService returns the ID of the named service.
+// HashService returns the id of the named service.
 func HashService(name string) ServiceID {
 	h := fnv.New32a()
 	h.Write([]byte(name))
 	return ServiceID(h.Sum32())
 }
 
-// A HostHash is the compact form of a host's ID: its 32-bit FNV-1a hash.
+// A HostHash is the compact form of a host's id: its 32-bit FNV-1a hash.
 type HostHash uint32
 
-// HashHost returns the compact form of a host's ID.
+// HashHost returns the compact form of a host's id.
 func HashHost(id string) HostHash { return HostHash(HashService(id)) }
 
 // A ClusterID is the compact form of a cluster's name: the first 8 bytes of its SHA-256 hash, or 0 for a
@@ -240,13 +240,13 @@ func (r *Report) validate() error {
 	if err := r.validateFrontends(); err != nil {
 		return err
 	}
-	return validNamed(r.NamedResources)
+	return validateNamedResources(r.NamedResources)
 }
 
 // validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
 // MaxServices and MaxFrontends.
 func (r *Report) validateFrontends() error {
-	room := (MaxServices-len(r.Services))*(serviceLen+sinceLen+conductLen) + MaxFrontends*16
+	room := (MaxServices-len(r.Services))*(serviceLen+uptimeLen+connStatsLen) + MaxFrontends*16
 	for _, a := range r.Frontends {
 		room -= a.Unmap().BitLen() / 8
 	}
@@ -271,7 +271,7 @@ func (r *Report) validateFrontends() error {
 	return nil
 }
 
-func validNamed(list []NamedResource) error {
+func validateNamedResources(list []NamedResource) error {
 	for i, x := range list {
 		if len(x.Name) == 0 || len(x.Name) > MaxResourceNameLen || !utf8.ValidString(x.Name) {
 			return fmt.Errorf("loadinfo: Named: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceNameLen)
@@ -293,7 +293,7 @@ func (r *Report) service(id ServiceID) *ServiceReport {
 	return nil
 }
 
-// ValidID reports whether a host can have the ID: 1 to MaxIDLen bytes of UTF-8, without control characters or
+// ValidID reports whether a host can have the id: 1 to MaxIDLen bytes of UTF-8, without control characters or
 // those that change the direction of text. IDs reach terminals and logs, where these could forge lines.
 func ValidID(id string) bool {
 	isControl := func(r rune) bool { return unicode.In(r, unicode.Cc, unicode.Bidi_Control, unicode.Zl, unicode.Zp) }

@@ -17,7 +17,7 @@ var servesWWW = Self{ID: "me", Incarnation: 5, Node: node(9), Services: []LocalS
 
 func TestChangesThatAreReportedEarly(t *testing.T) {
 	was := says("a", 1, 1, 1, 0)
-	require.False(t, largeChange(&was, says("a", 1, 2, 1, 7)))
+	require.False(t, isLargeChange(&was, says("a", 1, 2, 1, 7)))
 	for name, change := range map[string]func(*Report){
 		"ID":               func(r *Report) { r.ID = "b" },
 		"boot":             func(r *Report) { r.Incarnation++ },
@@ -32,7 +32,7 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 	} {
 		is := says("a", 1, 1, 1, 0)
 		change(&is)
-		require.True(t, largeChange(&was, is), name)
+		require.True(t, isLargeChange(&was, is), name)
 	}
 }
 
@@ -186,10 +186,10 @@ func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	require.NotNil(t, b.cfg.Logger)
 	to[0] = netip.AddrPortFrom(netip.Addr{}, 1)
 	require.Error(t, b.SetTargets(to))
-	b.send(&Report{ID: "a"})
+	b.sendReport(&Report{ID: "a"})
 	require.EqualValues(t, 1, b.Stats().Sent, "to its own copy of the address, as IPv4")
 	b.cfg.Conn.Close()
-	require.Error(t, b.receive())
+	require.Error(t, b.receiveLoop())
 	require.Zero(t, b.Stats().ReadErrors, "a closed socket is not tried again")
 }
 

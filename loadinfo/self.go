@@ -19,10 +19,10 @@ type Self struct {
 	// Cluster is the name of the host's cluster, which may be empty. The board refuses reports of hosts
 	// with another one. It is no secret. Do not change it once a Transport has been made.
 	Cluster string
-	// ID identifies the host among its peers and across restarts. Required.
+	// id identifies the host among its peers and across restarts. Required.
 	ID string
 	// Incarnation orders the lives of the host; it must rise with each restart. 0 means
-	// the wall clock in nanoseconds at the first SetSelf with this ID.
+	// the wall clock in nanoseconds at the first SetSelf with this id.
 	Incarnation uint64
 	// Node is the address at which peers reach this host's tunnel.
 	Node netip.AddrPort
@@ -60,79 +60,79 @@ type LocalService struct {
 
 // SetSelf sets who this host is and what it serves, and replaces the settings of an earlier
 // call. An error names the field, and leaves the board unchanged.
-func (b *Table) SetSelf(s Self) error {
+func (t *Table) SetSelf(s Self) error {
 	next, err := s.build()
 	if err != nil {
 		return err
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	next.seq = b.self.seq
-	if s.Incarnation == 0 && b.self.ID == s.ID {
-		next.Incarnation = b.self.Incarnation // a new description does not begin a new life
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	next.seq = t.self.seq
+	if s.Incarnation == 0 && t.self.id == s.ID {
+		next.incarnation = t.self.incarnation // a new description does not begin a new life
 	}
-	if b.self.set {
-		next.resources, next.named, next.sampled = b.self.resources, b.self.named, b.self.sampled
-		next.takeovers, next.holds = b.self.takeovers, b.self.holds
+	if t.self.isSet {
+		next.resources, next.named, next.namedAt = t.self.resources, t.self.named, t.self.namedAt
+		next.takeovers, next.holdings = t.self.takeovers, t.self.holdings
 	}
 	for i, svc := range next.services {
-		b.ask(svc.id, svc.name)
-		if was := b.self.service(svc.id); was != nil {
-			next.services[i].since, next.services[i].conduct = was.since, was.conduct
+		t.trackService(svc.id, svc.name)
+		if was := t.self.service(svc.id); was != nil {
+			next.services[i].upSince, next.services[i].connStats = was.upSince, was.connStats
 		}
 	}
-	b.self = next
-	if b.hosts[s.ID] != nil { // a former life of this host
-		b.forget(s.ID)
+	t.self = next
+	if t.hosts[s.ID] != nil { // a former life of this host
+		t.removeHost(s.ID)
 	}
-	b.notify()
+	t.notifyMajor()
 	return nil
 }
 
-func (s Self) build() (own, error) {
-	o := own{set: true, cluster: HashCluster(s.Cluster), ID: s.ID, Incarnation: s.Incarnation, Node: s.Node, state: s.State, resources: UnknownResources}
-	o.dialled = slices.Clone(s.Frontends)
-	if o.Incarnation == 0 {
-		o.Incarnation = uint64(time.Now().UnixNano())
+func (s Self) build() (localHost, error) {
+	l := localHost{isSet: true, cluster: HashCluster(s.Cluster), id: s.ID, incarnation: s.Incarnation, node: s.Node, state: s.State, resources: UnknownResources}
+	l.frontends = slices.Clone(s.Frontends)
+	if l.incarnation == 0 {
+		l.incarnation = uint64(time.Now().UnixNano())
 	}
 	var err error
-	if o.weight, err = weight(s.Weight, defaultWeight); err != nil {
-		return own{}, fmt.Errorf("loadinfo: Self.Weight: %w", err)
+	if l.weight, err = weightOr(s.Weight, defaultWeight); err != nil {
+		return localHost{}, fmt.Errorf("loadinfo: Self.Weight: %w", err)
 	}
 	for _, svc := range s.Services {
-		built, err := svc.build(o.weight)
+		built, err := svc.build(l.weight)
 		if err != nil {
-			return own{}, err
+			return localHost{}, err
 		}
-		if twin := o.service(built.id); twin != nil {
-			return own{}, fmt.Errorf("loadinfo: services %q and %q have the same hash: rename one",
-				twin.name, svc.Name)
+		if other := l.service(built.id); other != nil {
+			return localHost{}, fmt.Errorf("loadinfo: services %q and %q have the same hash: rename one",
+				other.name, svc.Name)
 		}
-		o.services = append(o.services, built)
+		l.services = append(l.services, built)
 	}
-	r := o.report(time.Time{})
-	return o, r.validate()
+	r := l.report(time.Time{})
+	return l, r.validate()
 }
 
-func (s LocalService) build(host uint16) (ownService, error) {
-	o := ownService{
+func (s LocalService) build(host uint16) (localService, error) {
+	l := localService{
 		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
 		slow: s.Slow, full: s.Full, frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {
-		return o, fmt.Errorf("loadinfo: Self.Services: a service without a name")
+		return l, fmt.Errorf("loadinfo: Self.Services: a service without a name")
 	}
 	var err error
-	if o.weight, err = weight(s.Weight, host); err != nil {
-		return o, fmt.Errorf("loadinfo: weight of service %q: %w", s.Name, err)
+	if l.weight, err = weightOr(s.Weight, host); err != nil {
+		return l, fmt.Errorf("loadinfo: weight of service %q: %w", s.Name, err)
 	}
 	if host == 0 {
-		o.weight = 0 // applies to all services
+		l.weight = 0 // applies to all services
 	}
-	return o, nil
+	return l, nil
 }
 
-func weight(w *int, def uint16) (uint16, error) {
+func weightOr(w *int, def uint16) (uint16, error) {
 	switch {
 	case w == nil:
 		return def, nil
@@ -144,99 +144,99 @@ func weight(w *int, def uint16) (uint16, error) {
 
 // SetState sets whether this host accepts connections: Up, Joining or Draining. Any other
 // state counts as Draining. Like the other setters, it has no effect before SetSelf.
-func (b *Table) SetState(s State) {
-	b.change(true, func(o *own) { o.state = min(s, Draining) })
-	b.hurry()
+func (t *Table) SetState(s State) {
+	t.updateSelf(true, func(l *localHost) { l.state = min(s, Draining) })
+	t.wakeAnnouncer()
 }
 
 // SetTakeovers sets the silent hosts for which this one answers at their addresses. Only
 // the first maxTakeovers are reported.
-func (b *Table) SetTakeovers(hosts []string) {
+func (t *Table) SetTakeovers(hosts []string) {
 	var list []HostHash
 	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
 		list = append(list, HashHost(id))
 	}
-	b.change(true, func(o *own) { o.takeovers = list })
+	t.updateSelf(true, func(l *localHost) { l.takeovers = list })
 }
 
 // SetHealthy sets whether the server of a service answers.
-func (b *Table) SetHealthy(service string, healthy bool) { b.SetHealth(service, healthy, false) }
+func (t *Table) SetHealthy(service string, healthy bool) { t.SetHealth(service, healthy, false) }
 
 // SetHealth is SetHealthy, and also sets whether the server's check times out; see ServiceReport.Slow.
-func (b *Table) SetHealth(service string, healthy, slow bool) {
-	b.change(true, func(o *own) {
-		if s := o.service(HashService(service)); s != nil {
+func (t *Table) SetHealth(service string, healthy, slow bool) {
+	t.updateSelf(true, func(l *localHost) {
+		if s := l.service(HashService(service)); s != nil {
 			s.healthy, s.slow = healthy, slow
 		}
 	})
-	b.hurry()
+	t.wakeAnnouncer()
 }
 
 // SetConnStats sets what this host sees of a service's server. It stays until the service is removed.
-func (b *Table) SetConnStats(service string, c ConnStats) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	s := b.self.service(HashService(service))
+func (t *Table) SetConnStats(service string, c ConnStats) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.self.service(HashService(service))
 	if s == nil {
 		return
 	}
-	if s.conduct.Ejection != c.Ejection {
-		b.hurry()
+	if s.connStats.Ejection != c.Ejection {
+		t.wakeAnnouncer()
 	}
-	s.conduct = c
+	s.connStats = c
 }
 
-// hurry makes Announce look for a change now. Peers' clients are refused until they know of it.
-func (b *Table) hurry() {
+// wakeAnnouncer makes Announce look for a change now. Peers' clients are refused until they know of it.
+func (t *Table) wakeAnnouncer() {
 	select {
-	case b.urgent <- struct{}{}:
+	case t.announceNow <- struct{}{}:
 	default:
 	}
 }
 
 // SetResources sets how much of this host's resources is in use.
-func (b *Table) SetResources(r lb.Resources) {
-	b.change(false, func(o *own) { o.resources = r })
+func (t *Table) SetResources(r lb.Resources) {
+	t.updateSelf(false, func(l *localHost) { l.resources = r })
 }
 
 // SetNamedResources sets how much of this host's named resources is in use. Their Age is the age of
 // the samples at now. An error names the resource, and leaves the earlier values.
-func (b *Table) SetNamedResources(list []NamedResource, now time.Time) error {
+func (t *Table) SetNamedResources(list []NamedResource, now time.Time) error {
 	if len(list) > MaxNamedResources {
 		return fmt.Errorf("loadinfo: %d resources by name, at most %d fit in a report", len(list), MaxNamedResources)
 	}
-	if err := validNamed(list); err != nil {
+	if err := validateNamedResources(list); err != nil {
 		return err
 	}
-	b.change(false, func(o *own) { o.named, o.sampled = slices.Clone(list), now })
+	t.updateSelf(false, func(l *localHost) { l.named, l.namedAt = slices.Clone(list), now })
 	return nil
 }
 
-func (b *Table) change(isMajor bool, f func(*own)) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.self.set {
-		f(&b.self)
-		b.notifyOf(isMajor)
+func (t *Table) updateSelf(isMajor bool, f func(*localHost)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.self.isSet {
+		f(&t.self)
+		t.notify(isMajor)
 	}
 }
 
 // Report returns this host's report at now, to be sent. Each has the next sequence number.
 // ok is false before SetSelf.
-func (b *Table) Report(now time.Time) (r Report, ok bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if !b.self.set {
+func (t *Table) Report(now time.Time) (r Report, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !t.self.isSet {
 		return Report{}, false
 	}
-	b.self.seq++
-	b.self.touch(now)
-	return b.self.report(now), true
+	t.self.seq++
+	t.self.updateUptimes(now)
+	return t.self.report(now), true
 }
 
-// draft is Report without a new sequence number, for comparison with the last report.
-func (b *Table) draft() Report {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.self.report(time.Time{})
+// peekReport is Report without a new sequence number, for comparison with the last report.
+func (t *Table) peekReport() Report {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.self.report(time.Time{})
 }

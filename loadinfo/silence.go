@@ -5,100 +5,100 @@ import (
 	"time"
 )
 
-// pool counts the hosts that serve one service and accept connections, this host included,
+// livenessCounts counts the hosts that serve one service and accept connections, this host included,
 // by whether they are heard. It keeps a bad network from emptying the cluster: a silent
 // host is to blame for its silence only while most hosts are heard.
-type pool struct {
-	heard  int // heard recently
-	silent int // stale, but not dead
-	fresh  int // in blackout
+type livenessCounts struct {
+	up       int // up recently
+	stale    int // stale, but not dead
+	heldDown int // in blackout
 }
 
-// doubt says that so many hosts are silent that the network must be the cause. Silent hosts
+// inPanic says that so many hosts are silent that the network must be the cause. Silent hosts
 // then stay eligible: otherwise the few that are heard would get all their connections and
 // be overloaded, and most of the silent ones do serve.
-func (p pool) doubt() bool { return p.silent > p.heard }
+func (c livenessCounts) inPanic() bool { return c.stale > c.up }
 
-// empty says that there is no host left, heard or silent.
-func (p pool) empty() bool { return p.heard+p.silent == 0 }
+// isEmpty says that there is no host left, heard or silent.
+func (c livenessCounts) isEmpty() bool { return c.up+c.stale == 0 }
 
-// pool counts the hosts of one service.
-func (b *Table) pool(id ServiceID, now time.Time) (p pool) {
-	for _, rec := range b.order {
+// countLiveness counts the hosts of one service.
+func (t *Table) countLiveness(id ServiceID, now time.Time) (c livenessCounts) {
+	for _, rec := range t.sorted {
 		if s := rec.report.service(id); s != nil {
-			p.add(rec, s, now)
+			c.add(rec, s, now)
 		}
 	}
-	if slices.ContainsFunc(b.self.services, func(s ownService) bool { return s.id == id && !s.since.IsZero() }) {
-		p.heard++
+	if slices.ContainsFunc(t.self.services, func(s localService) bool { return s.id == id && !s.upSince.IsZero() }) {
+		c.up++
 	}
-	return p
+	return c
 }
 
-// pools counts the hosts of all services.
-func (b *Table) pools(now time.Time) map[ServiceID]pool {
-	pools := make(map[ServiceID]pool, len(b.services))
-	for _, rec := range b.order {
+// byService counts the hosts of all services.
+func (t *Table) byService(now time.Time) map[ServiceID]livenessCounts {
+	byService := make(map[ServiceID]livenessCounts, len(t.services))
+	for _, rec := range t.sorted {
 		for i := range rec.report.Services {
 			s := &rec.report.Services[i]
-			p := pools[s.ID]
-			p.add(rec, s, now)
-			pools[s.ID] = p
+			c := byService[s.ID]
+			c.add(rec, s, now)
+			byService[s.ID] = c
 		}
 	}
-	for i := range b.self.services {
-		if s := &b.self.services[i]; !s.since.IsZero() {
-			p := pools[s.id]
-			p.heard++
-			pools[s.id] = p
+	for i := range t.self.services {
+		if s := &t.self.services[i]; !s.upSince.IsZero() {
+			c := byService[s.id]
+			c.up++
+			byService[s.id] = c
 		}
 	}
-	return pools
+	return byService
 }
 
-func (p *pool) add(rec *record, s *ServiceReport, now time.Time) {
+func (c *livenessCounts) add(rec *record, s *ServiceReport, now time.Time) {
 	if rec.report.State != Up || !s.Healthy || s.Weight == 0 {
 		return
 	}
-	switch rec.silence(now) {
+	switch rec.liveness(now) {
 	case Up:
-		p.heard++
+		c.up++
 	case Stale:
-		p.silent++
+		c.stale++
 	case Joining:
-		p.fresh++
+		c.heldDown++
 	}
 }
 
-// limits are the times by which a host's silence is judged, and whether the host is in
+// timeouts are the times by which a host's silence is judged, and whether the host is in
 // blackout. They depend on its last report, so they are computed once per report.
-type limits struct {
+type timeouts struct {
 	stale, down time.Duration
-	blackout    bool
+	inHoldDown  bool
 }
 
-// dead reports whether the host has been silent for so long, or another host said that it
+// isDown reports whether the host has been silent for so long, or another host said that it
 // is dead, that others may take its name and address.
-func (r *record) dead(now time.Time) bool {
-	return !r.failed.IsZero() || age(r.heard, now) >= r.limits.down
+func (r *record) isDown(now time.Time) bool {
+	return !r.markedDownAt.IsZero() || age(r.lastReport, now) >= r.timeouts.down
 }
 
-func (r *record) stale(now time.Time) bool { return age(r.heard, now) >= r.limits.stale }
+func (r *record) isStale(now time.Time) bool { return age(r.lastReport, now) >= r.timeouts.stale }
 
-// blackoutReports is how often a host must be heard in its blackout. One or two reports may
+// holdDownReports is how often a host must be heard in its blackout. One or two reports may
 // come from a relay, such as an exchange of all that hosts know.
-const blackoutReports = 3
+const holdDownReports = 3
 
-// silence judges a host by its silence alone: Up, Joining while it is in blackout, Stale or
+// liveness judges a host by its silence alone: Up, Joining while it is in blackout, Stale or
 // Down. In blackout there is no second chance: a host that falls silent is Down, and a host
 // that came back from silence stays Down until the blackout is over.
-func (r *record) silence(now time.Time) State {
-	silent := age(r.heard, now)
-	stale := silent >= r.limits.stale
+func (r *record) liveness(now time.Time) State {
+	silent := age(r.lastReport, now)
+	stale := silent >= r.timeouts.stale
 	switch {
-	case !r.failed.IsZero(), silent >= r.limits.down, r.limits.blackout && (r.back || stale):
+	case !r.markedDownAt.IsZero(), silent >= r.timeouts.down, r.timeouts.inHoldDown && (r.rejoined || stale):
 		return Down
-	case r.limits.blackout:
+	case r.timeouts.inHoldDown:
 		return Joining
 	case stale:
 		return Stale
@@ -106,32 +106,32 @@ func (r *record) silence(now time.Time) State {
 	return Up
 }
 
-// stateIn returns a host's state for one service: what the host says, unless its silence
+// serviceState returns a host's state for one service: what the host says, unless its silence
 // says otherwise. If no other host is left, hosts in blackout are up. If there are none of
 // those either, hosts that are down are only stale: they may be dead, but there are no
 // others.
-func (b *Table) stateIn(p pool, rec *record, now time.Time) State {
-	silence, word := rec.silence(now), rec.report.State
+func (t *Table) serviceState(c livenessCounts, rec *record, now time.Time) State {
+	liveness, reported := rec.liveness(now), rec.report.State
 	switch {
-	case silence == Joining && p.empty(), silence == Up:
-		return word
-	case silence == Joining:
-		return max(word, Joining)
-	case silence == Down && p.empty() && p.fresh == 0 && word == Up:
+	case liveness == Joining && c.isEmpty(), liveness == Up:
+		return reported
+	case liveness == Joining:
+		return max(reported, Joining)
+	case liveness == Down && c.isEmpty() && c.heldDown == 0 && reported == Up:
 		return Stale
 	}
-	return silence
+	return liveness
 }
 
-// stateAt returns a host's overall state: the best that it has in any service.
-func (b *Table) stateAt(rec *record, pools map[ServiceID]pool, now time.Time) State {
+// overallState returns a host's overall state: the best that it has in any service.
+func (t *Table) overallState(rec *record, byService map[ServiceID]livenessCounts, now time.Time) State {
 	const none = Down + 1
 	state := none
 	for i := range rec.report.Services {
-		state = min(state, b.stateIn(pools[rec.report.Services[i].ID], rec, now))
+		state = min(state, t.serviceState(byService[rec.report.Services[i].ID], rec, now))
 	}
 	if state == none {
-		return b.stateIn(pool{heard: 1}, rec, now)
+		return t.serviceState(livenessCounts{up: 1}, rec, now)
 	}
 	return state
 }

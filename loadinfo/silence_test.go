@@ -235,7 +235,7 @@ func TestSince(t *testing.T) {
 }
 
 // TestSorted adds, forgets and replaces hosts in any order, and changes this host's name.
-// Members and snapshots must stay sorted by ID.
+// Members and snapshots must stay sorted by id.
 func TestSorted(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown, forgetAfter: 20 * time.Second, MaxHosts: 40})
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -254,14 +254,14 @@ func TestSorted(t *testing.T) {
 			names = append(names, m.ID)
 		}
 		want := slices.Sorted(maps.Keys(b.hosts))
-		if b.self.set {
-			want = slices.Sorted(slices.Values(append(want, b.self.ID)))
+		if b.self.isSet {
+			want = slices.Sorted(slices.Values(append(want, b.self.id)))
 		}
 		require.Equal(t, want, names)
 		s := b.Snapshot("www", now)
 		require.True(t, slices.IsSortedFunc(s.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) }))
-		if b.self.set {
-			require.Equal(t, b.self.ID, s.Hosts[s.Self()].ID)
+		if b.self.isSet {
+			require.Equal(t, b.self.id, s.Hosts[s.Self()].ID)
 		}
 		seen[len(names)] = true
 	}

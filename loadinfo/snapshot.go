@@ -9,79 +9,79 @@ import (
 )
 
 // Snapshot returns the state of one service at now, as policies see it: the hosts that
-// serve it and are not down, sorted by ID, including this host if it serves it. If nobody
+// serve it and are not down, sorted by id, including this host if it serves it. If nobody
 // serves the service, the snapshot has no hosts.
 //
 // After the first Snapshot of a service, the board records the counters of Live with each
 // report.
-func (b *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	id := HashService(service)
-	b.ask(id, service)
-	b.self.touch(now)
-	s := &lb.Snapshot{Hosts: make([]lb.Host, 0, len(b.order)+1)}
-	own, pending := b.self.host(id, now)
-	pool := b.pool(id, now)
-	for _, rec := range b.order {
-		if pending && own.ID < rec.report.ID {
-			s.Hosts, pending = append(s.Hosts, own), false
+	t.trackService(id, service)
+	t.self.updateUptimes(now)
+	s := &lb.Snapshot{Hosts: make([]lb.Host, 0, len(t.sorted)+1)}
+	local, pending := t.self.host(id, now)
+	counts := t.countLiveness(id, now)
+	for _, rec := range t.sorted {
+		if pending && local.ID < rec.report.ID {
+			s.Hosts, pending = append(s.Hosts, local), false
 		}
-		if said := rec.report.service(id); said != nil {
-			if state := b.stateIn(pool, rec, now); state != Down {
-				s.Hosts = append(s.Hosts, b.host(rec, said, pool.flags(rec.report.State, state), now))
+		if reported := rec.report.service(id); reported != nil {
+			if state := t.serviceState(counts, rec, now); state != Down {
+				s.Hosts = append(s.Hosts, t.peerHost(rec, reported, counts.flags(rec.report.State, state), now))
 			}
 		}
 	}
 	if pending {
-		s.Hosts = append(s.Hosts, own)
+		s.Hosts = append(s.Hosts, local)
 	}
 	s.MembersHash = lb.HashMembers(s.Hosts)
 	return s
 }
 
-// ask records a service's name, and the counters of hosts that have already reported it.
+// trackService records a service's name, and the counters of hosts that have already reported it.
 // Nothing can have been handed to them yet, so the counters are the same as when the
 // reports came.
-func (b *Table) ask(id ServiceID, service string) {
-	if _, known := b.services[id]; known {
+func (t *Table) trackService(id ServiceID, service string) {
+	if _, known := t.services[id]; known {
 		return
 	}
-	b.services[id] = service
-	for name, rec := range b.hosts {
+	t.services[id] = service
+	for name, rec := range t.hosts {
 		if rec.report.service(id) != nil {
-			rec.note(id, b.live(name, service, lb.Gauge{}))
+			rec.recordLive(id, t.liveGauge(name, service, lb.Gauge{}))
 		}
 	}
 }
 
-func (b *Table) host(rec *record, said *ServiceReport, f lb.Flags, now time.Time) lb.Host {
-	c := rec.live[said.ID]
-	if !said.Healthy {
+func (t *Table) peerHost(rec *record, reported *ServiceReport, f lb.Flags, now time.Time) lb.Host {
+	c := rec.live[reported.ID]
+	if !reported.Healthy {
 		f |= lb.Unhealthy
 	}
 	return lb.Host{
 		ID:           rec.report.ID,
-		Weight:       said.Weight,
-		Conns:        said.Conns,
+		Weight:       reported.Weight,
+		Conns:        reported.Conns,
 		Load:         rec.report.Resources,
-		Age:          max(age(rec.heard, now), 1), // 0 would mean that it never gets old
-		Live:         c.live,
-		LiveAtReport: c.then,
-		Uptime:       rec.servingSince(said, now),
-		Objects:      rec.held(said.ID),
+		Age:          max(age(rec.lastReport, now), 1), // 0 would mean that it never gets old
+		Live:         c.gauge,
+		LiveAtReport: c.atReport,
+		Uptime:       rec.uptime(reported, now),
+		Objects:      rec.objects(reported.ID),
 		Flags:        f,
 	}
 }
 
-// servingSince returns how long the host has been accepting connections, by its own report.
+// uptime returns how long the host has been accepting connections, by its own report.
 // If this board lost sight of the host, it is no longer than since the host came back.
-func (r *record) servingSince(said *ServiceReport, now time.Time) time.Duration {
-	since := said.Uptime
+func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
+	since := reported.Uptime
 	if since > 0 {
-		since += age(r.heard, now)
+		since += age(r.lastReport, now)
 	}
-	if back := max(age(r.since, now), 1); r.back && (since == 0 || back < since) {
+	if back := max(age(r.joinedAt, now), 1); r.rejoined && (since == 0 || back < since) {
 		return back
 	}
 	return since
@@ -90,7 +90,7 @@ func (r *record) servingSince(said *ServiceReport, now time.Time) time.Duration 
 // A Member is what the board knows about one host. It is for programs that connect hosts,
 // and for people.
 type Member struct {
-	// ID is the host's ID.
+	// id is the host's id.
 	ID string
 	// Node is the address at which peers reach the host's tunnel.
 	Node netip.AddrPort
@@ -127,22 +127,22 @@ type Member struct {
 	Services []ServiceReport
 }
 
-// Members returns all hosts that the board has not forgotten, sorted by ID, including this
+// Members returns all hosts that the board has not forgotten, sorted by id, including this
 // host and those that are down.
-func (b *Table) Members(now time.Time) []Member {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.self.touch(now)
-	list := make([]Member, 0, len(b.order)+1)
-	pools := b.pools(now)
-	for _, rec := range b.order {
-		list = append(list, rec.member(b.stateAt(rec, pools, now), now))
+func (t *Table) Members(now time.Time) []Member {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.self.updateUptimes(now)
+	list := make([]Member, 0, len(t.sorted)+1)
+	byService := t.byService(now)
+	for _, rec := range t.sorted {
+		list = append(list, rec.member(t.overallState(rec, byService, now), now))
 	}
-	if b.self.set {
-		own := record{report: b.self.report(now), heard: now, steady: now}
-		m := own.member(own.report.State, now)
+	if t.self.isSet {
+		local := record{report: t.self.report(now), lastReport: now, onTimeSince: now}
+		m := local.member(local.report.State, now)
 		m.Local = true
-		at, _ := b.find(m.ID)
+		at, _ := t.find(m.ID)
 		list = slices.Insert(list, at, m)
 	}
 	return list
@@ -150,71 +150,71 @@ func (b *Table) Members(now time.Time) []Member {
 
 // Member returns the entry of Members for another host, or the zero Member if the board
 // does not know it.
-func (b *Table) Member(id string, now time.Time) Member {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	rec := b.hosts[id]
+func (t *Table) Member(id string, now time.Time) Member {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	rec := t.hosts[id]
 	if rec == nil {
 		return Member{}
 	}
-	pools := make(map[ServiceID]pool)
+	byService := make(map[ServiceID]livenessCounts)
 	for i := range rec.report.Services {
 		service := rec.report.Services[i].ID
-		pools[service] = b.pool(service, now)
+		byService[service] = t.countLiveness(service, now)
 	}
-	return rec.member(b.stateAt(rec, pools, now), now)
+	return rec.member(t.overallState(rec, byService, now), now)
 }
 
 func (r *record) member(s State, now time.Time) Member {
-	said := &r.report
+	reported := &r.report
 	return Member{
-		ID: said.ID, Node: said.Node, Frontends: said.Frontends, State: s, Reported: said.State,
-		Incarnation: said.Incarnation, Weight: said.Weight, Age: age(r.heard, now), OnTimeFor: age(r.steady, now), Period: said.Period,
-		Resources: said.Resources, NamedResources: said.NamedResources, Services: said.Services, Takeovers: said.Takeovers,
+		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State,
+		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
+		Resources: reported.Resources, NamedResources: reported.NamedResources, Services: reported.Services, Takeovers: reported.Takeovers,
 	}
 }
 
-// held returns what the host holds of a service, as far as known: nil for everything.
-func (r *record) held(id ServiceID) []uint64 {
+// objects returns what the host holds of a service, as far as known: nil for everything.
+func (r *record) objects(id ServiceID) []uint64 {
 	switch {
 	case r.report.HoldingsVersion == 0:
 		return nil
-	case r.holds.Version == 0:
+	case r.holdings.Version == 0:
 		return []uint64{} // nothing, until it has been asked
 	}
-	return r.holds.Objects[id]
+	return r.holdings.Objects[id]
 }
 
 // flags converts what a host says about itself, word, and its state into flags for new
 // connections.
-func (p pool) flags(word, state State) (f lb.Flags) {
-	if word == Draining {
+func (c livenessCounts) flags(reported, state State) (f lb.Flags) {
+	if reported == Draining {
 		f = lb.Draining
 	}
-	if word == Joining || state == Joining {
+	if reported == Joining || state == Joining {
 		f |= lb.Unhealthy // it does not serve yet
 	}
-	if state == Stale && !p.doubt() && !p.empty() {
+	if state == Stale && !c.inPanic() && !c.isEmpty() {
 		f |= lb.Stale
 	}
 	return f
 }
 
 // host returns this host as its own policies see it. Its count is always exact.
-func (o *own) host(id ServiceID, now time.Time) (lb.Host, bool) {
-	s := o.service(id)
+func (l *localHost) host(id ServiceID, now time.Time) (lb.Host, bool) {
+	s := l.service(id)
 	if s == nil {
 		return lb.Host{}, false
 	}
-	said := s.report(now)
+	reported := s.report(now)
 	h := lb.Host{
-		ID:      o.ID,
+		ID:      l.id,
 		Weight:  s.weight,
-		Load:    o.resources,
+		Load:    l.resources,
 		Live:    s.conns,
-		Uptime:  said.Uptime,
-		Objects: o.holds.Objects[id],
-		Flags:   lb.Local | pool{}.flags(o.state, o.state),
+		Uptime:  reported.Uptime,
+		Objects: l.holdings.Objects[id],
+		Flags:   lb.Local | livenessCounts{}.flags(l.state, l.state),
 	}
 	if !s.healthy {
 		h.Flags |= lb.Unhealthy

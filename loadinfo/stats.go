@@ -34,7 +34,7 @@ type Stats struct {
 // It reports whether an operator can fix the cause: a key, a version or a name. Other causes
 // are normal on networks.
 func (s *Stats) Count(err error) (actionable bool) {
-	count := s.of(err)
+	count := s.counterFor(err)
 	s.Received++
 	*count++
 	return count == &s.UnknownKey || count == &s.BadTag || count == &s.BadVersion ||
@@ -47,7 +47,7 @@ func (s *Stats) CountForeign() {
 	s.Foreign++
 }
 
-func (s *Stats) of(err error) *uint64 {
+func (s *Stats) counterFor(err error) *uint64 {
 	if err == nil {
 		return &s.Accepted
 	}

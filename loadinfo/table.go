@@ -64,9 +64,9 @@ type TableConfig struct {
 const NoHoldDown = -1
 
 func (c TableConfig) withDefaults() TableConfig {
-	c.Period = positive(c.Period, DefaultPeriod)
+	c.Period = durationOr(c.Period, DefaultPeriod)
 	c.staleAfter, c.downAfter = 3*c.Period, 10*c.Period
-	c.forgetAfter = max(positive(c.forgetAfter, time.Hour), c.downAfter)
+	c.forgetAfter = max(durationOr(c.forgetAfter, time.Hour), c.downAfter)
 	if c.HoldDown == 0 {
 		c.HoldDown = 2 * c.Period
 	}
@@ -76,7 +76,7 @@ func (c TableConfig) withDefaults() TableConfig {
 	return c
 }
 
-func positive(d, def time.Duration) time.Duration {
+func durationOr(d, def time.Duration) time.Duration {
 	if d > 0 {
 		return d
 	}
@@ -87,140 +87,140 @@ func positive(d, def time.Duration) time.Duration {
 // once; none blocks. Pass times from time.Now to methods that take one, for the monotonic
 // clock. A time before an earlier one does no harm.
 type Table struct {
-	cfg    TableConfig
-	urgent chan struct{} // tells Announce that this host has begun or stopped to accept connections
+	cfg         TableConfig
+	announceNow chan struct{} // tells Announce that this host has begun or stopped to accept connections
 
-	mu       sync.Mutex
-	hosts    map[string]*record
-	order    []*record                 // the same, sorted by ID
-	nodes    map[netip.AddrPort]string // the ID of the host at each node address
-	services map[ServiceID]string      // the services that Snapshot was called for
-	self     own
-	watchers []subscriber
+	mu          sync.Mutex
+	hosts       map[string]*record
+	sorted      []*record                 // the same, sorted by id
+	nodes       map[netip.AddrPort]string // the id of the host at each node address
+	services    map[ServiceID]string      // the services that Snapshot was called for
+	self        localHost
+	subscribers []subscriber
 
-	outsiders map[netip.Addr]IgnoredHost
+	ignored map[netip.Addr]IgnoredHost
 }
 
 // record is one host on the board.
 type record struct {
-	report Report
-	heard  time.Time
-	since  time.Time // when it was first heard, or came back
-	steady time.Time // since when no report has been late
-	times  int       // number of reports since then, up to blackoutReports
-	back   bool      // it came back from silence
-	failed time.Time // when another host said that it is dead; zero if none did
-	state  State     // at the last Tick, to notice changes
-	limits limits
-	live   map[ServiceID]counter
-	holds  Holdings // what the host said when it was asked
-	rivals rivals
+	report       Report
+	lastReport   time.Time
+	joinedAt     time.Time // when it was first heard, or came back
+	onTimeSince  time.Time // since when no report has been late
+	reportCount  int       // number of reports since then, up to holdDownReports
+	rejoined     bool      // it came back from silence
+	markedDownAt time.Time // when another host said that it is dead; zero if none did
+	state        State     // at the last Tick, to notice changes
+	timeouts     timeouts
+	live         map[ServiceID]liveCounter
+	holdings     Holdings // what the host said when it was asked
+	conflicts    idConflicts
 }
 
-// counter is what this process itself knows about a host and a service.
-type counter struct {
-	live lb.Gauge
-	then int32 // its value when the last report came
+// liveCounter is what this process itself knows about a host and a service.
+type liveCounter struct {
+	gauge    lb.Gauge
+	atReport int32 // its value when the last report came
 }
 
 // NewTable returns an empty board. Negative fields of the configuration, except HoldDown,
 // count as zero.
 func NewTable(cfg TableConfig) *Table {
 	return &Table{
-		cfg:      cfg.withDefaults(),
-		urgent:   make(chan struct{}, 1),
-		hosts:    map[string]*record{},
-		nodes:    map[netip.AddrPort]string{},
-		services: map[ServiceID]string{},
+		cfg:         cfg.withDefaults(),
+		announceNow: make(chan struct{}, 1),
+		hosts:       map[string]*record{},
+		nodes:       map[netip.AddrPort]string{},
+		services:    map[ServiceID]string{},
 
-		outsiders: map[netip.Addr]IgnoredHost{},
+		ignored: map[netip.Addr]IgnoredHost{},
 	}
 }
 
 // MaxHosts returns how many hosts the board has room for; see TableConfig.
-func (b *Table) MaxHosts() int { return b.cfg.MaxHosts }
+func (t *Table) MaxHosts() int { return t.cfg.MaxHosts }
 
-// HostAt returns the ID of the host with the node address, "" if there is none.
-func (b *Table) HostAt(node netip.AddrPort) string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.nodes[node]
+// HostAt returns the id of the host with the node address, "" if there is none.
+func (t *Table) HostAt(node netip.AddrPort) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.nodes[node]
 }
 
-func (b *Table) forget(name string) {
-	if node := b.hosts[name].report.Node; b.nodes[node] == name {
-		delete(b.nodes, node)
+func (t *Table) removeHost(name string) {
+	if node := t.hosts[name].report.Node; t.nodes[node] == name {
+		delete(t.nodes, node)
 	}
-	delete(b.hosts, name)
-	if at, found := b.find(name); found {
-		b.order = slices.Delete(b.order, at, at+1)
+	delete(t.hosts, name)
+	if at, found := t.find(name); found {
+		t.sorted = slices.Delete(t.sorted, at, at+1)
 	}
 }
 
 // find returns the index of a host in order, or where to insert it.
-func (b *Table) find(id string) (at int, found bool) {
-	return slices.BinarySearchFunc(b.order, id, func(rec *record, id string) int {
+func (t *Table) find(id string) (at int, found bool) {
+	return slices.BinarySearchFunc(t.sorted, id, func(rec *record, id string) int {
 		return strings.Compare(rec.report.ID, id)
 	})
 }
 
-// live returns the counter for a host and a service: have, or a new one if that is zero.
-func (b *Table) live(host, service string, have lb.Gauge) lb.Gauge {
-	if have.IsZero() && b.cfg.Live != nil {
-		return b.cfg.Live(host, service)
+// liveGauge returns the counter for a host and a service: have, or a new one if that is zero.
+func (t *Table) liveGauge(host, service string, have lb.Gauge) lb.Gauge {
+	if have.IsZero() && t.cfg.Live != nil {
+		return t.cfg.Live(host, service)
 	}
 	return have
 }
 
-// note records the counter's value at the time of a report.
-func (r *record) note(id ServiceID, live lb.Gauge) {
+// recordLive records the counter's value at the time of a report.
+func (r *record) recordLive(id ServiceID, live lb.Gauge) {
 	if !live.IsZero() {
-		r.live[id] = counter{live, live.Load()}
+		r.live[id] = liveCounter{live, live.Load()}
 	}
 }
 
 // MarkDown marks a host as Down at once, before its silence does, because another failure
 // detector found it dead. boot says which of its lives ended. Reports of a later life, or
 // made after now, are still accepted.
-func (b *Table) MarkDown(id string, boot uint64, now time.Time) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if rec := b.hosts[id]; rec != nil && rec.report.Incarnation == boot {
-		rec.failed, rec.state = now, Down
-		b.notify()
+func (t *Table) MarkDown(id string, incarnation uint64, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if rec := t.hosts[id]; rec != nil && rec.report.Incarnation == incarnation {
+		rec.markedDownAt, rec.state = now, Down
+		t.notifyMajor()
 	}
 }
 
 // Tick records which hosts have fallen silent, forgets those that have been silent for too
 // long, and notifies subscribers. A Transport calls it; without one, call it once per
 // period. Snapshot and Members do not depend on it.
-func (b *Table) Tick(now time.Time) {
-	if b.cfg.UpdateCounts != nil {
-		b.cfg.UpdateCounts(now)
+func (t *Table) Tick(now time.Time) {
+	if t.cfg.UpdateCounts != nil {
+		t.cfg.UpdateCounts(now)
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.tick(now)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.tick(now)
 }
 
-func (b *Table) tick(now time.Time) {
-	b.self.touch(now)
+func (t *Table) tick(now time.Time) {
+	t.self.updateUptimes(now)
 	changed := false
-	pools := b.pools(now)
+	pools := t.byService(now)
 	var old []string
-	for _, rec := range b.order {
-		state := b.stateAt(rec, pools, now)
+	for _, rec := range t.sorted {
+		state := t.overallState(rec, pools, now)
 		changed = changed || state != rec.state
 		rec.state = state
-		if age(rec.heard, now) >= b.cfg.forgetAfter {
+		if age(rec.lastReport, now) >= t.cfg.forgetAfter {
 			old = append(old, rec.report.ID)
 		}
 	}
 	for _, name := range old {
-		b.forget(name)
+		t.removeHost(name)
 	}
 	if changed || len(old) > 0 {
-		b.notify()
+		t.notifyMajor()
 	}
 }
 
@@ -228,11 +228,11 @@ func (b *Table) tick(now time.Time) {
 // may have changed: a report came, a host fell silent, or this host's own state was set.
 // Its capacity is 1, so several changes become one if nobody reads them. cancel ends the
 // subscription; it does not close the channel.
-func (b *Table) Subscribe() (changes <-chan struct{}, cancel func()) { return b.subscribe(false) }
+func (t *Table) Subscribe() (changes <-chan struct{}, cancel func()) { return t.subscribe(false) }
 
 // SubscribeMajor is like Subscribe, but leaves out the changes that come all the time: new figures for
 // resources, and reports that are on time and differ from their host's last one only a little, in its load.
-func (b *Table) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return b.subscribe(true) }
+func (t *Table) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return t.subscribe(true) }
 
 // A subscriber is the channel of a subscription.
 type subscriber struct {
@@ -240,23 +240,23 @@ type subscriber struct {
 	onlyMajor bool
 }
 
-func (b *Table) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
+func (t *Table) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
 	s := subscriber{make(chan struct{}, 1), onlyMajor}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.watchers = append(b.watchers, s)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.subscribers = append(t.subscribers, s)
 	return s.changes, func() {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		b.watchers = slices.DeleteFunc(b.watchers, func(w subscriber) bool { return w == s })
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.subscribers = slices.DeleteFunc(t.subscribers, func(w subscriber) bool { return w == s })
 	}
 }
 
-// notify tells all subscribers of a change.
-func (b *Table) notify() { b.notifyOf(true) }
+// notifyMajor tells all subscribers of a change.
+func (t *Table) notifyMajor() { t.notify(true) }
 
-func (b *Table) notifyOf(isMajor bool) {
-	for _, w := range b.watchers {
+func (t *Table) notify(isMajor bool) {
+	for _, w := range t.subscribers {
 		if w.onlyMajor && !isMajor {
 			continue
 		}

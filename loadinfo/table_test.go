@@ -391,7 +391,7 @@ func TestSubscribe(t *testing.T) {
 	cancel()
 	b.SetState(Up)
 	require.False(t, told())
-	require.Empty(t, b.watchers)
+	require.Empty(t, b.subscribers)
 }
 
 func TestBoardIsConcurrent(t *testing.T) {

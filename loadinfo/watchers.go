@@ -16,20 +16,20 @@ type publication struct {
 
 // A watcher is a peer that watches this host, or did so lately.
 type watcher struct {
-	id          string
-	boot, stamp uint64 // of its latest watch
-	until       time.Duration
-	told        int64 // the count in its latest notice; untold if its watch is not answered yet
+	id                     string
+	incarnation, watchTime uint64 // of its latest watch
+	expires                time.Duration
+	lastSent               int64 // the count in its latest notice; untold if its watch is not answered yet
 }
 
-const untold = -1
+const noneSent = -1
 
 // receiveWatch records a watch, and returns where to count it.
 func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 	p, now := n.published[m.service], n.now()
 	// Lapsed watchers are kept for a while, to recognize replays. A later one only causes notices that nobody wants.
-	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.until+20*n.lease() })
-	next := watcher{id: from, boot: m.boot, stamp: m.stamp, until: now + n.lease(), told: untold}
+	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+20*n.lease() })
+	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), lastSent: noneSent}
 	i := slices.IndexFunc(p.watchers, func(w watcher) bool { return w.id == from })
 	if i < 0 {
 		p.watchers = append(p.watchers, next)
@@ -37,7 +37,7 @@ func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 	}
 	w := &p.watchers[i]
 	// A lower boot is believed after the lease, since a clock may go back during a restart.
-	if m.boot == w.boot && m.stamp <= w.stamp || m.boot < w.boot && now < w.until {
+	if m.incarnation == w.incarnation && m.watchTime <= w.watchTime || m.incarnation < w.incarnation && now < w.expires {
 		return &n.stats.Replayed
 	}
 	*w = next
@@ -55,24 +55,24 @@ func (n *Notices) Notify() (wait time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	now, watched := n.now(), false
-	if wait = n.credit - now - (noticeBurst-1)*n.gap(); wait > 0 {
+	if wait = n.burstFullAt - now - (noticeBurst-1)*n.notifyInterval(); wait > 0 {
 		return wait
 	}
-	n.credit = max(n.credit, now) + n.gap()
+	n.burstFullAt = max(n.burstFullAt, now) + n.notifyInterval()
 	n.cfg.ArmNotify(true)
 	n.seq++
 	for _, p := range n.published {
 		conns := int64(max(p.conns.Load(), 0))
 		for i := range p.watchers {
 			w := &p.watchers[i]
-			if now >= w.until {
+			if now >= w.expires {
 				continue
 			}
 			watched = true
-			if w.told == untold || max(conns-w.told, w.told-conns) >= lb.NoticeStep(min(conns, w.told)) {
-				w.told = conns
+			if w.lastSent == noneSent || max(conns-w.lastSent, w.lastSent-conns) >= lb.NoticeStep(min(conns, w.lastSent)) {
+				w.lastSent = conns
 				n.stats.SentNotices++
-				n.queue(w.id, notice{kind: kindNotice, service: p.service, boot: w.boot, stamp: w.stamp, seq: n.seq, conns: uint32(conns)})
+				n.enqueue(w.id, notice{kind: kindNotice, service: p.service, incarnation: w.incarnation, watchTime: w.watchTime, seq: n.seq, conns: uint32(conns)})
 			}
 		}
 	}

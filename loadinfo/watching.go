@@ -18,16 +18,16 @@ type watchList struct {
 	peers   map[string]*watchedPeer // including those that are no longer wanted, until their watch lapses
 	wanted  []*watchedPeer
 	size    float64       // how many peers are wanted
-	sized   time.Duration // when size was set
+	sizedAt time.Duration // when size was set
 	due     atomic.Int64  // when a watch must be renewed, or a count lapses
 }
 
 type watchedPeer struct {
-	id         string
-	notice     lb.Notice
-	live       lb.Gauge
-	asked      time.Duration // when the last watch was sent
-	stamp, seq uint64        // of its latest notice
+	id             string
+	notice         lb.Notice
+	live           lb.Gauge
+	watchSentAt    time.Duration // when the last watch was sent
+	watchTime, seq uint64        // of its latest notice
 }
 
 // minWatched is how many peers a host watches at least. The best of eight is nearly as good as the best of all.
@@ -57,9 +57,9 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 		return
 	}
 	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
-	l.size, l.sized = max(minWatched*hostsWorth, l.size*math.Exp2(-float64(now-l.sized)/float64(n.renewal())), minWatched), now
+	l.size, l.sizedAt = max(minWatched*hostsWorth, l.size*math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval())), minWatched), now
 	l.size = min(l.size, float64(max(len(peers), minWatched)))
-	l.want(peers[:min(int(l.size), len(peers))], now)
+	l.setWanted(peers[:min(int(l.size), len(peers))], now)
 	snap.Watch = l.watch
 }
 
@@ -76,10 +76,10 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// want replaces the peers to watch.
-func (l *watchList) want(hosts []rankedHost, now time.Duration) {
+// setWanted replaces the peers to watch.
+func (l *watchList) setWanted(hosts []rankedHost, now time.Duration) {
 	maps.DeleteFunc(l.peers, func(_ string, p *watchedPeer) bool {
-		return now >= p.asked+l.lease() && !slices.Contains(l.wanted, p)
+		return now >= p.watchSentAt+l.lease() && !slices.Contains(l.wanted, p)
 	})
 	if l.peers == nil {
 		l.peers = map[string]*watchedPeer{}
@@ -91,7 +91,7 @@ func (l *watchList) want(hosts []rankedHost, now time.Duration) {
 			p = &watchedPeer{id: h.ID}
 			l.peers[h.ID] = p
 		}
-		if now >= time.Duration(p.stamp)+l.lease() { // the policy may never call Watch again
+		if now >= time.Duration(p.watchTime)+l.lease() { // the policy may never call Watch again
 			p.notice.Clear()
 		}
 		p.live, h.Notice = h.Live, &p.notice
@@ -100,13 +100,13 @@ func (l *watchList) want(hosts []rankedHost, now time.Duration) {
 	l.due.Store(0)
 }
 
-// pollsPerGap limits how often a flood of new connections calls Poll.
-const pollsPerGap = 20
+// pollsPerInterval limits how often a flood of new connections calls Poll.
+const pollsPerInterval = 20
 
 // watch is lb.Snapshot.Watch.
 func (l *watchList) watch() {
 	now := l.now()
-	if last := l.polled.Load(); l.cfg.Poll != nil && now-time.Duration(last) >= l.gap()/pollsPerGap && l.polled.CompareAndSwap(last, int64(now)) {
+	if last := l.lastPoll.Load(); l.cfg.Poll != nil && now-time.Duration(last) >= l.notifyInterval()/pollsPerInterval && l.lastPoll.CompareAndSwap(last, int64(now)) {
 		if !l.cfg.Poll() {
 			l.restartWatches()
 		}
@@ -123,7 +123,7 @@ func (n *Notices) restartWatches() {
 	for _, l := range n.watching {
 		for _, p := range l.peers {
 			p.notice.Clear()
-			p.asked = min(p.asked, n.now()-n.renewal())
+			p.watchSentAt = min(p.watchSentAt, n.now()-n.renewInterval())
 		}
 		l.due.Store(0)
 	}
@@ -133,19 +133,19 @@ func (n *Notices) restartWatches() {
 func (l *watchList) renewWatches(now time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	due := now + l.renewal()
+	due := now + l.renewInterval()
 	for _, p := range l.wanted {
-		if lapses := time.Duration(p.stamp) + l.lease(); now >= lapses {
+		if expires := time.Duration(p.watchTime) + l.lease(); now >= expires {
 			p.notice.Clear()
 		} else {
-			due = min(due, lapses)
+			due = min(due, expires)
 		}
-		if now >= p.asked+l.renewal() {
-			p.asked = now
+		if now >= p.watchSentAt+l.renewInterval() {
+			p.watchSentAt = now
 			l.stats.SentWatches++
-			l.queue(p.id, notice{kind: kindWatch, service: l.service, boot: l.cfg.Incarnation, stamp: uint64(now)})
+			l.enqueue(p.id, notice{kind: kindWatch, service: l.service, incarnation: l.cfg.Incarnation, watchTime: uint64(now)})
 		}
-		due = min(due, p.asked+l.renewal())
+		due = min(due, p.watchSentAt+l.renewInterval())
 	}
 	l.due.Store(int64(due))
 	l.flush()
@@ -156,17 +156,17 @@ func (l *watchList) renewWatches(now time.Duration) {
 func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
 	p := l.peers[from]
 	switch {
-	case p == nil || m.boot != l.cfg.Incarnation || m.stamp > uint64(p.asked):
+	case p == nil || m.incarnation != l.cfg.Incarnation || m.watchTime > uint64(p.watchSentAt):
 		return &l.stats.Unwanted
-	case m.stamp < p.stamp || m.stamp == p.stamp && m.seq <= p.seq:
+	case m.watchTime < p.watchTime || m.watchTime == p.watchTime && m.seq <= p.seq:
 		return &l.stats.Replayed
 	}
-	lapses := time.Duration(m.stamp) + l.lease()
-	if l.now() >= lapses {
+	expires := time.Duration(m.watchTime) + l.lease()
+	if l.now() >= expires {
 		return &l.stats.Unwanted
 	}
-	p.stamp, p.seq = m.stamp, m.seq
+	p.watchTime, p.seq = m.watchTime, m.seq
 	p.notice.Store(m.conns, p.live.Load())
-	l.due.Store(min(l.due.Load(), int64(lapses)))
+	l.due.Store(min(l.due.Load(), int64(expires)))
 	return &l.stats.Notices
 }

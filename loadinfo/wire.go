@@ -17,7 +17,7 @@ import (
 //
 //	0   magic 0xca
 //	1   version 1
-//	2   key ID, 0 for none
+//	2   key id, 0 for none
 //	3   state
 //	4   length of the whole datagram, 2 bytes
 //	6   boot, 8 bytes
@@ -30,33 +30,33 @@ import (
 // without a new version. The version defines how to find the fields and the tag; a reader
 // accepts only its own.
 const (
-	magic   = 0xca
-	version = 1
-	fixed   = 16 // bytes before seq
+	magic    = 0xca
+	version  = 1
+	fixedLen = 16 // bytes before seq
 )
 
 // The types of fields. A list longer than 255 bytes, the limit of a field, takes several.
 const (
-	fieldID        = 1  // the name
-	fieldNode      = 2  // address of 4 or 16 bytes, port
-	fieldResources = 3  // four shares of 2 bytes: CPU, memory, disk, network
-	fieldDialled4  = 4  // addresses of 4 bytes
-	fieldDialled6  = 5  // addresses of 16 bytes
-	fieldServices  = 6  // entries of serviceLen bytes
-	fieldSince     = 7  // entries of sinceLen bytes, in the order of the services
-	fieldPeriod    = 8  // milliseconds, as a quantity of 2 bytes
-	fieldNamed     = 9  // entries: length of the name, name, namedLen bytes
-	fieldTakeovers = 10 // hashes of 4 bytes
-	fieldHolds     = 11 // 4 bytes
-	fieldFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
-	fieldCluster   = 13 // 8 bytes; absent in a cluster without a name
-	fieldConduct   = 14 // entries of conductLen bytes, in the order of the services
+	fieldID               = 1  // the name
+	fieldNode             = 2  // address of 4 or 16 bytes, port
+	fieldResources        = 3  // four shares of 2 bytes: CPU, memory, disk, network
+	fieldFrontends4       = 4  // addresses of 4 bytes
+	fieldFrontends6       = 5  // addresses of 16 bytes
+	fieldServices         = 6  // entries of serviceLen bytes
+	fieldUptime           = 7  // entries of uptimeLen bytes, in the order of the services
+	fieldPeriod           = 8  // milliseconds, as a quantity of 2 bytes
+	fieldNamed            = 9  // entries: length of the name, name, namedLen bytes
+	fieldTakeovers        = 10 // hashes of 4 bytes
+	fieldHoldings         = 11 // 4 bytes
+	fieldServiceFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
+	fieldCluster          = 13 // 8 bytes; absent in a cluster without a name
+	fieldConnStats        = 14 // entries of connStatsLen bytes, in the order of the services
 )
 
 // The indexes of addresses that a host lacks.
 const (
-	lacking4 = 0xfe
-	lacking6 = 0xff
+	absent4 = 0xfe
+	absent6 = 0xff
 )
 
 // The flags of a service.
@@ -65,18 +65,18 @@ const (
 	flagFull
 	flagSlow
 
-	ejectedShift, ejectedMask = iota, 3 // Conduct.Ejection takes the next two bits
+	ejectionShift, ejectionMask = iota, 3 // Conduct.Ejection takes the next two bits
 )
 
-// conductLen is the length of a server's conduct, in bytes: two quantities, microseconds and bytes.
-const conductLen = 2 + 2
+// connStatsLen is the length of a server's conduct, in bytes: two quantities, microseconds and bytes.
+const connStatsLen = 2 + 2
 
-// serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
+// serviceLen is the length of one service, in bytes: id, connections, weight and a byte of
 // flags.
 const serviceLen = 4 + 4 + 2 + 1
 
-// sinceLen is the length of one quantity: the milliseconds since the host began to accept a service's connections.
-const sinceLen = 2
+// uptimeLen is the length of one quantity: the milliseconds since the host began to accept a service's connections.
+const uptimeLen = 2
 
 // namedLen is the length of a resource after its name, in bytes: the used share, then the
 // capacity and the age in milliseconds as quantities.
@@ -106,8 +106,8 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	b = binary.BigEndian.AppendUint64(b, r.Incarnation)
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
-	b = r.appendConduct(r.appendFields(b))
-	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+keys.trailer()))
+	b = r.appendConnStats(r.appendFields(b))
+	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+keys.trailerLen()))
 	return keys.appendTag(b, keys.sendID(), b[start:]), nil
 }
 
@@ -135,17 +135,17 @@ func (r *Report) appendFields(b []byte) []byte {
 		b = appendField(b, fieldNode, node)
 	}
 	if r.HoldingsVersion != 0 {
-		b = binary.BigEndian.AppendUint32(append(b, fieldHolds, 4), r.HoldingsVersion)
+		b = binary.BigEndian.AppendUint32(append(b, fieldHoldings, 4), r.HoldingsVersion)
 	}
 	var hosts []byte
 	for _, id := range r.Takeovers {
 		hosts = binary.BigEndian.AppendUint32(hosts, uint32(id))
 	}
-	return r.appendFrontends(r.appendDialled(appendList(b, fieldTakeovers, hosts, 4)))
+	return r.appendServiceFrontends(r.appendFrontends(appendList(b, fieldTakeovers, hosts, 4)))
 }
 
-// appendConduct appends the figures of the servers' conduct, if any are known.
-func (r *Report) appendConduct(b []byte) []byte {
+// appendConnStats appends the figures of the servers' conduct, if any are known.
+func (r *Report) appendConnStats(b []byte) []byte {
 	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }) {
 		return b
 	}
@@ -154,24 +154,24 @@ func (r *Report) appendConduct(b []byte) []byte {
 		list = binary.BigEndian.AppendUint16(list, encodeTime(s.ConnStats.Duration, time.Microsecond))
 		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(s.ConnStats.ResponseBytes)))
 	}
-	return appendList(b, fieldConduct, list, conductLen)
+	return appendList(b, fieldConnStats, list, connStatsLen)
 }
 
-// parseConduct reads the figures of the servers' conduct. They are present for all services or for none.
-func (r *Report) parseConduct(v []byte) bool {
-	if len(v) != conductLen*len(r.Services) {
+// parseConnStats reads the figures of the servers' conduct. They are present for all services or for none.
+func (r *Report) parseConnStats(v []byte) bool {
+	if len(v) != connStatsLen*len(r.Services) {
 		return len(v) == 0
 	}
 	for i := range r.Services {
-		c, w := &r.Services[i].ConnStats, v[i*conductLen:]
+		c, w := &r.Services[i].ConnStats, v[i*connStatsLen:]
 		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
 		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
 	}
 	return true
 }
 
-// appendFrontends appends the services' addresses, if any has some.
-func (r *Report) appendFrontends(b []byte) []byte {
+// appendServiceFrontends appends the services' addresses, if any has some.
+func (r *Report) appendServiceFrontends(b []byte) []byte {
 	onWire := slices.Clone(r.Frontends)
 	slices.SortStableFunc(onWire, func(a, b netip.Addr) int { return a.Unmap().BitLen() - b.Unmap().BitLen() })
 	var list []byte
@@ -180,9 +180,9 @@ func (r *Report) appendFrontends(b []byte) []byte {
 		for _, a := range s.Frontends {
 			switch a {
 			case netip.IPv4Unspecified():
-				list = append(list, lacking4)
+				list = append(list, absent4)
 			case netip.IPv6Unspecified():
-				list = append(list, lacking6)
+				list = append(list, absent6)
 			default:
 				list = append(list, byte(slices.Index(onWire, a)))
 			}
@@ -191,10 +191,10 @@ func (r *Report) appendFrontends(b []byte) []byte {
 	if len(list) == len(r.Services) {
 		return b
 	}
-	return appendList(b, fieldFrontends, list, 1)
+	return appendList(b, fieldServiceFrontends, list, 1)
 }
 
-func (r *Report) appendDialled(b []byte) []byte {
+func (r *Report) appendFrontends(b []byte) []byte {
 	var v4, v6 []byte
 	for _, a := range r.Frontends {
 		if a = a.Unmap(); a.Is4() {
@@ -203,22 +203,22 @@ func (r *Report) appendDialled(b []byte) []byte {
 			v6 = append(v6, a.AsSlice()...)
 		}
 	}
-	b = appendList(b, fieldDialled4, v4, 4)
-	return appendList(b, fieldDialled6, v6, 16)
+	b = appendList(b, fieldFrontends4, v4, 4)
+	return appendList(b, fieldFrontends6, v6, 16)
 }
 
 // appendServices appends the services, and their Since if any is known.
 func (r *Report) appendServices(b []byte) []byte {
-	var services, since []byte
-	tell := false
+	var services, uptimes []byte
+	anyUptime := false
 	for _, s := range r.Services {
 		services = appendService(services, s)
-		since = binary.BigEndian.AppendUint16(since, encodeTime(s.Uptime, time.Millisecond))
-		tell = tell || s.Uptime > 0
+		uptimes = binary.BigEndian.AppendUint16(uptimes, encodeTime(s.Uptime, time.Millisecond))
+		anyUptime = anyUptime || s.Uptime > 0
 	}
 	b = appendList(b, fieldServices, services, serviceLen)
-	if tell {
-		b = appendList(b, fieldSince, since, sinceLen)
+	if anyUptime {
+		b = appendList(b, fieldUptime, uptimes, uptimeLen)
 	}
 	return b
 }
@@ -237,7 +237,7 @@ func appendService(b []byte, s ServiceReport) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
 	b = binary.BigEndian.AppendUint32(b, s.Conns)
 	b = binary.BigEndian.AppendUint16(b, s.Weight)
-	flags := s.ConnStats.Ejection & ejectedMask << ejectedShift
+	flags := s.ConnStats.Ejection & ejectionMask << ejectionShift
 	if s.Healthy {
 		flags |= flagHealthy
 	}
@@ -273,11 +273,11 @@ func ParseReport(b []byte, keys *Keyring) (Report, error) {
 		return r, ErrTruncated
 	case b[0] != magic || b[1] != version:
 		return r, ErrVersion
-	case len(b) < fixed+keys.trailer() || len(b) > MaxReportLen,
+	case len(b) < fixedLen+keys.trailerLen() || len(b) > MaxReportLen,
 		int(binary.BigEndian.Uint16(b[4:])) != len(b):
 		return r, ErrTruncated
 	}
-	body := b[:len(b)-keys.trailer()]
+	body := b[:len(b)-keys.trailerLen()]
 	if err := keys.verify(b[2], body, b[len(body):]); err != nil {
 		return r, err
 	}
@@ -287,7 +287,7 @@ func ParseReport(b []byte, keys *Keyring) (Report, error) {
 // claimedNode returns the node address that a datagram states, whatever its key and tag, or the zero Addr.
 // It is good only for naming the sender.
 func claimedNode(b []byte) netip.Addr {
-	if len(b) < fixed+tagLen || b[0] != magic || b[1] != version {
+	if len(b) < fixedLen+tagLen || b[0] != magic || b[1] != version {
 		return netip.Addr{}
 	}
 	trailer := tagLen
@@ -303,12 +303,12 @@ func parseBody(body []byte) (r Report, err error) {
 	r.State, r.Resources = State(body[3]), UnknownResources
 	r.Incarnation = binary.BigEndian.Uint64(body[6:])
 	r.Weight = binary.BigEndian.Uint16(body[14:])
-	seq, n := binary.Uvarint(body[fixed:])
+	seq, n := binary.Uvarint(body[fixedLen:])
 	if n <= 0 {
 		return r, fmt.Errorf("%w: seq", ErrMalformed)
 	}
 	r.Seq = seq
-	if err := r.parseFields(body[fixed+n:]); err != nil {
+	if err := r.parseFields(body[fixedLen+n:]); err != nil {
 		return r, err
 	}
 	if err := r.validate(); err != nil {
@@ -318,7 +318,7 @@ func parseBody(body []byte) (r Report, err error) {
 }
 
 func (r *Report) parseFields(b []byte) error {
-	var since, frontends, conduct []byte
+	var uptimes, frontends, connStats []byte
 	for len(b) > 0 {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
@@ -328,29 +328,29 @@ func (r *Report) parseFields(b []byte) error {
 			return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
 		}
 		switch kind {
-		case fieldSince:
-			since = append(since, value...)
-		case fieldConduct:
-			conduct = append(conduct, value...)
-		case fieldFrontends:
+		case fieldUptime:
+			uptimes = append(uptimes, value...)
+		case fieldConnStats:
+			connStats = append(connStats, value...)
+		case fieldServiceFrontends:
 			frontends = append(frontends, value...)
 		}
 		b = b[2+len(value):]
 	}
-	if !r.parseSince(since) {
-		return fmt.Errorf("%w: times of %d bytes on %d services", ErrMalformed, len(since), len(r.Services))
+	if !r.parseUptimes(uptimes) {
+		return fmt.Errorf("%w: times of %d bytes on %d services", ErrMalformed, len(uptimes), len(r.Services))
 	}
-	if !r.parseConduct(conduct) {
-		return fmt.Errorf("%w: conduct of %d bytes on %d services", ErrMalformed, len(conduct), len(r.Services))
+	if !r.parseConnStats(connStats) {
+		return fmt.Errorf("%w: conduct of %d bytes on %d services", ErrMalformed, len(connStats), len(r.Services))
 	}
-	if !r.parseFrontends(frontends) {
+	if !r.parseServiceFrontends(frontends) {
 		return fmt.Errorf("%w: addresses of %d services in %d bytes", ErrMalformed, len(r.Services), len(frontends))
 	}
 	return nil
 }
 
-// parseFrontends reads the services' addresses. They are present for all services or for none.
-func (r *Report) parseFrontends(v []byte) bool {
+// parseServiceFrontends reads the services' addresses. They are present for all services or for none.
+func (r *Report) parseServiceFrontends(v []byte) bool {
 	if len(v) == 0 {
 		return true
 	}
@@ -361,9 +361,9 @@ func (r *Report) parseFrontends(v []byte) bool {
 		s, end := &r.Services[i], 1+int(v[0])
 		for _, index := range v[1:end] {
 			switch {
-			case index == lacking4:
+			case index == absent4:
 				s.Frontends = append(s.Frontends, netip.IPv4Unspecified())
-			case index == lacking6:
+			case index == absent6:
 				s.Frontends = append(s.Frontends, netip.IPv6Unspecified())
 			case int(index) < len(r.Frontends):
 				s.Frontends = append(s.Frontends, r.Frontends[index])
@@ -381,9 +381,9 @@ func (r *Report) parseFrontends(v []byte) bool {
 func (r *Report) parseField(kind byte, v []byte) bool {
 	switch kind {
 	case fieldID:
-		once := r.ID == ""
+		isFirst := r.ID == ""
 		r.ID = string(v)
-		return once
+		return isFirst
 	case fieldNode:
 		if r.Node.IsValid() || (len(v) != 6 && len(v) != 18) {
 			return false
@@ -398,10 +398,10 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 		share := func(i int) float32 { return decodeShare(binary.BigEndian.Uint16(v[2*i:])) }
 		r.Resources = lb.Resources{CPU: share(0), Memory: share(1), Disk: share(2), Network: share(3)}
 		return true
-	case fieldDialled4:
-		return r.parseDialled(v, 4)
-	case fieldDialled6:
-		return r.parseDialled(v, 16)
+	case fieldFrontends4:
+		return r.parseFrontends(v, 4)
+	case fieldFrontends6:
+		return r.parseFrontends(v, 16)
 	case fieldServices:
 		return r.parseServices(v)
 	case fieldPeriod:
@@ -418,7 +418,7 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 		}
 		r.Cluster = ClusterID(binary.BigEndian.Uint64(v))
 		return true
-	case fieldHolds:
+	case fieldHoldings:
 		if len(v) != 4 {
 			return false
 		}
@@ -433,7 +433,7 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 	return true
 }
 
-func (r *Report) parseDialled(v []byte, size int) bool {
+func (r *Report) parseFrontends(v []byte, size int) bool {
 	for ; len(v) >= size; v = v[size:] {
 		addr, ok := parseAddr(v[:size])
 		if !ok {
@@ -458,7 +458,7 @@ func (r *Report) parseServices(v []byte) bool {
 			Conns:     binary.BigEndian.Uint32(v[4:]),
 			Weight:    binary.BigEndian.Uint16(v[8:]),
 			Healthy:   v[10]&flagHealthy != 0,
-			ConnStats: ConnStats{Ejection: v[10] >> ejectedShift & ejectedMask},
+			ConnStats: ConnStats{Ejection: v[10] >> ejectionShift & ejectionMask},
 			Slow:      v[10]&flagSlow != 0,
 			Full:      v[10]&flagFull != 0,
 		})
@@ -466,16 +466,16 @@ func (r *Report) parseServices(v []byte) bool {
 	return len(v) == 0
 }
 
-// parseSince reads the services' Since. It is present for all services or for none.
-func (r *Report) parseSince(v []byte) bool {
+// parseUptimes reads the services' Since. It is present for all services or for none.
+func (r *Report) parseUptimes(v []byte) bool {
 	if len(v) == 0 {
 		return true
 	}
-	if len(v) != sinceLen*len(r.Services) {
+	if len(v) != uptimeLen*len(r.Services) {
 		return false
 	}
 	for i := range r.Services {
-		r.Services[i].Uptime = decodeTime(binary.BigEndian.Uint16(v[i*sinceLen:]), time.Millisecond)
+		r.Services[i].Uptime = decodeTime(binary.BigEndian.Uint16(v[i*uptimeLen:]), time.Millisecond)
 	}
 	return true
 }
@@ -520,23 +520,23 @@ func decodeShare(n uint16) float32 {
 
 // A quantity is encoded in 16 bits: 5 for the exponent, 11 for the mantissa. It is exact up
 // to 2047, has an error of at most 1 in 2000 up to 4e12, and is limited to that.
-const mantissa = 11
+const mantissaBits = 11
 
 func encodeQuantity(x uint64) uint16 {
-	exp := max(bits.Len64(x)-mantissa, 0)
+	exp := max(bits.Len64(x)-mantissaBits, 0)
 	if exp > 0 {
-		if x += 1 << (exp - 1); bits.Len64(x)-mantissa != exp { // rounding reached a power of two
+		if x += 1 << (exp - 1); bits.Len64(x)-mantissaBits != exp { // rounding reached a power of two
 			exp++
 		}
 	}
 	if exp >= 32 {
 		return math.MaxUint16
 	}
-	return uint16(exp<<mantissa) | uint16(x>>exp)
+	return uint16(exp<<mantissaBits) | uint16(x>>exp)
 }
 
 func decodeQuantity(n uint16) uint64 {
-	return uint64(n&(1<<mantissa-1)) << (n >> mantissa)
+	return uint64(n&(1<<mantissaBits-1)) << (n >> mantissaBits)
 }
 
 // encodeTime encodes a duration in units. Only 0 is encoded as 0.

@@ -244,7 +244,7 @@ func TestLimitsOfLength(t *testing.T) {
 		_, err := ParseReport(tt.b, nil)
 		require.ErrorIs(t, err, tt.want, name)
 	}
-	_, err := ParseReport(retag(header[:fixed], nil), nil)
+	_, err := ParseReport(retag(header[:fixedLen], nil), nil)
 	require.ErrorContains(t, err, "malformed: seq")
 }
 
@@ -297,23 +297,23 @@ func TestFields(t *testing.T) {
 		{"node of 1 byte", with(fieldNode, 1, 10), false},
 		{"node twice", with(fieldNode, 6, 10, 0, 0, 1, 0, 80, fieldNode, 6, 10, 0, 0, 1, 0, 80), false},
 		{"node as IPv4 in IPv6", with(fieldNode, 18, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1, 0, 80), false},
-		{"dialled", list(fieldDialled4, MaxFrontends, 4), true},
-		{"dialled too many", list(fieldDialled4, MaxFrontends+1, 4), false},
-		{"dialled as IPv4 in IPv6", with(fieldDialled6, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1), false},
-		{"dialled cut", with(fieldDialled4, 5, 1, 2, 3, 4, 5), false},
-		{"dialled 6 cut", with(fieldDialled6, 4, 1, 2, 3, 4), false},
+		{"dialled", list(fieldFrontends4, MaxFrontends, 4), true},
+		{"dialled too many", list(fieldFrontends4, MaxFrontends+1, 4), false},
+		{"dialled as IPv4 in IPv6", with(fieldFrontends6, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1), false},
+		{"dialled cut", with(fieldFrontends4, 5, 1, 2, 3, 4, 5), false},
+		{"dialled 6 cut", with(fieldFrontends6, 4, 1, 2, 3, 4), false},
 		{"services", list(fieldServices, MaxServices, serviceLen), true},
 		{"services too many", list(fieldServices, MaxServices+1, serviceLen), false},
 		{"service cut", with(fieldServices, 3, 1, 2, 3), false},
-		{"since", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldSince, make([]byte, 2*sinceLen))...), true},
-		{"since before the services", append(appendField(nil, fieldSince, make([]byte, sinceLen)), list(fieldServices, 1, serviceLen)...), true},
-		{"since on fewer services", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldSince, make([]byte, sinceLen))...), false},
-		{"since on none", with(fieldSince, 2, 0, 0), false},
-		{"since cut", append(list(fieldServices, 1, serviceLen), fieldSince, 1, 0), false},
+		{"since", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldUptime, make([]byte, 2*uptimeLen))...), true},
+		{"since before the services", append(appendField(nil, fieldUptime, make([]byte, uptimeLen)), list(fieldServices, 1, serviceLen)...), true},
+		{"since on fewer services", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldUptime, make([]byte, uptimeLen))...), false},
+		{"since on none", with(fieldUptime, 2, 0, 0), false},
+		{"since cut", append(list(fieldServices, 1, serviceLen), fieldUptime, 1, 0), false},
 		{"period", with(fieldPeriod, 2, 255, 255), true},
 		{"period cut", with(fieldPeriod, 1, 255), false},
 		{"takeovers", with(fieldTakeovers, 4, 1, 2, 3, 4), true},
-		{"holdings cut", with(fieldHolds, 3, 1, 2, 3), false},
+		{"holdings cut", with(fieldHoldings, 3, 1, 2, 3), false},
 		{"takeovers cut", with(fieldTakeovers, 3, 1, 2, 3), false},
 		{"named", with(fieldNamed, 8, 1, 'q', 0, 0, 255, 255, 255, 255), true},
 		{"named with a byte left over", with(fieldNamed, 9, 1, 'q', 0, 0, 0, 0, 0, 0, 0), false},
@@ -350,7 +350,7 @@ func TestHeader(t *testing.T) {
 		"state stale":         {set(3, byte(Stale)), ErrMalformed},
 		"state of the future": {set(3, 99), ErrMalformed},
 		"key":                 {set(2, 1), ErrKey},
-		"seq without an end":  {append(slices.Clone(header[:fixed]), slices.Repeat([]byte{0xff}, 11)...), ErrMalformed},
+		"seq without an end":  {append(slices.Clone(header[:fixedLen]), slices.Repeat([]byte{0xff}, 11)...), ErrMalformed},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := ParseReport(retag(tt.head, id), nil)

@@ -79,7 +79,7 @@ func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 	}
 	var s Steps
 	for range p.copies {
-		c, victim := p.best()
+		c, victim := p.bestCopy()
 		if c.Value < p.MinValue {
 			break
 		}
@@ -88,12 +88,12 @@ func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 		}
 		v := int(c.Object)
 		p.add(v, c.Host)
-		p.fresh[place{v, c.Host}] = true
+		p.planned[copyKey{v, c.Host}] = true
 		p.spread()
 		c.Object = objects[v].ID
 		s.Copies = append(s.Copies, c)
 	}
-	s.Spare = p.spare(hosts)
+	s.Spare = p.spareCopies(hosts)
 	return s, nil
 }
 
@@ -104,7 +104,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	if o.MinValue == 0 {
 		o.MinValue = 0.2
 	}
-	p := &plan{Options: o, copies: cmp.Or(o.MaxCopies, len(hosts)), objects: objects, index: make(map[uint64]int, len(objects)), fresh: map[place]bool{}}
+	p := &plan{Options: o, copies: cmp.Or(o.MaxCopies, len(hosts)), objects: objects, index: make(map[uint64]int, len(objects)), planned: map[copyKey]bool{}}
 	for v, x := range objects {
 		if !(x.Demand >= 0 && x.Demand <= math.MaxFloat32) {
 			return nil, fmt.Errorf("placement: objects[%d].Demand is %g: give a number from 0", v, x.Demand)
@@ -128,7 +128,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 			if !known {
 				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d is not among the objects", i, id)
 			}
-			if p.at(v, i) != nil {
+			if p.shareOf(v, i) != nil {
 				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d appears twice", i, id)
 			}
 			p.add(v, i)
@@ -140,18 +140,18 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	return p, nil
 }
 
-// gone is the worth of copies that make room for something better.
-const gone = -1
+// dropped is the worth of copies that make room for something better.
+const dropped = -1
 
-// spare lists what may be dropped. The most valuable copy of each object stays.
-func (p *plan) spare(hosts []Host) (list []Copy) {
+// spareCopies lists what may be dropped. The most valuable copy of each object stays.
+func (p *plan) spareCopies(hosts []Host) (list []Copy) {
 	kept := make(map[int]Copy)
 	for i, h := range hosts {
 		for _, id := range h.Objects {
-			c := Copy{Object: id, Host: i, Value: gone}
+			c := Copy{Object: id, Host: i, Value: dropped}
 			v := p.index[id]
-			if p.at(v, i) != nil {
-				c.Value = p.worth(v, i)
+			if p.shareOf(v, i) != nil {
+				c.Value = p.value(v, i)
 			}
 			if best, have := kept[v]; p.HasOrigin {
 				list = append(list, c)

@@ -14,10 +14,10 @@ type plan struct {
 	index   map[uint64]int // of objects, by ID
 	hosts   []server
 	holders [][]share // by object
-	fresh   map[place]bool
+	planned map[copyKey]bool
 }
 
-type place struct{ object, host int }
+type copyKey struct{ object, host int }
 
 type server struct {
 	conns float64 // that the host can serve
@@ -25,7 +25,7 @@ type server struct {
 	free  int     // room
 }
 
-func (s *server) use() float64 { return s.load / s.conns }
+func (s *server) utilization() float64 { return s.load / s.conns }
 
 // share is one holder's part of the demand for an object.
 type share struct {
@@ -33,14 +33,14 @@ type share struct {
 	load float64
 }
 
-// price is, roughly, the probability that a host refuses a connection: none if it is idle,
+// refusalRisk is, roughly, the probability that a host refuses a connection: none if it is idle,
 // one if the expected load exceeds its capacity. What matters is that it is convex.
-func price(use float64) float64 {
+func refusalRisk(use float64) float64 {
 	return math.Pow(min(use, 1), 4)
 }
 
-// at returns a host's share of an object, nil if it does not hold it.
-func (p *plan) at(object, host int) *share {
+// shareOf returns a host's share of an object, nil if it does not hold it.
+func (p *plan) shareOf(object, host int) *share {
 	for k := range p.holders[object] {
 		if s := &p.holders[object][k]; s.host == host {
 			return s
@@ -55,7 +55,7 @@ func (p *plan) add(object, host int) {
 }
 
 func (p *plan) remove(object, host int) {
-	p.hosts[host].load -= p.at(object, host).load
+	p.hosts[host].load -= p.shareOf(object, host).load
 	p.hosts[host].free++
 	p.holders[object] = slices.DeleteFunc(p.holders[object], func(s share) bool { return s.host == host })
 }
@@ -70,7 +70,7 @@ func (p *plan) spread() {
 			p.hosts[s.host].load -= s.load
 		}
 		slices.SortFunc(list, func(a, b share) int {
-			return cmp.Or(cmp.Compare(p.hosts[a.host].use(), p.hosts[b.host].use()), a.host-b.host)
+			return cmp.Or(cmp.Compare(p.hosts[a.host].utilization(), p.hosts[b.host].utilization()), a.host-b.host)
 		})
 		level := p.level(list, p.objects[v].Demand)
 		for k := range list {
@@ -89,81 +89,81 @@ func (p *plan) level(list []share, demand float64) (level float64) {
 		h := &p.hosts[s.host]
 		load, conns = load+h.load, conns+h.conns
 		level = load / conns
-		if k+1 < len(list) && level <= p.hosts[list[k+1].host].use() {
+		if k+1 < len(list) && level <= p.hosts[list[k+1].host].utilization() {
 			break
 		}
 	}
 	return level
 }
 
-// worth returns how many connections would be refused if a host dropped an object.
-func (p *plan) worth(object, host int) float64 {
-	load, other := p.at(object, host).load, math.Inf(1)
+// value returns how many connections would be refused if a host dropped an object.
+func (p *plan) value(object, host int) float64 {
+	load, other := p.shareOf(object, host).load, math.Inf(1)
 	for _, s := range p.holders[object] {
 		if h := &p.hosts[s.host]; s.host != host {
 			other = min(other, (h.load+load)/h.conns)
 		}
 	}
-	return load * max(price(other)-price(p.hosts[host].use()), 0)
+	return load * max(refusalRisk(other)-refusalRisk(p.hosts[host].utilization()), 0)
 }
 
-// best returns the copy that saves most, with the object's index as its ID. It also returns
+// bestCopy returns the copy that saves most, with the object's index as its ID. It also returns
 // the index of the object to drop for it, or -1 if there is room.
-func (p *plan) best() (most Copy, victim int) {
+func (p *plan) bestCopy() (most Copy, victim int) {
 	victim = -1
 	uses := make([]float64, len(p.objects)) // mean use of each object's holders
 	conns := make([]float64, len(p.objects))
 	for v, list := range p.holders {
 		uses[v] = math.Inf(1)
 		for _, s := range list {
-			uses[v] = min(uses[v], p.hosts[s.host].use())
+			uses[v] = min(uses[v], p.hosts[s.host].utilization())
 			conns[v] += p.hosts[s.host].conns
 		}
 	}
 	for i := range p.hosts {
 		h := &p.hosts[i]
-		cost, goes := 0.0, -1
+		cost, drop := 0.0, -1
 		if h.free == 0 {
-			if cost, goes = p.cheapest(i); goes < 0 {
+			if cost, drop = p.leastValuable(i); drop < 0 {
 				continue
 			}
 		}
 		for v := range p.objects {
-			if uses[v] <= h.use() || p.at(v, i) != nil {
+			if uses[v] <= h.utilization() || p.shareOf(v, i) != nil {
 				continue
 			}
 			moved := min(p.objects[v].Demand, max(h.conns-h.load, 0))
 			if conns[v] > 0 {
-				moved = min(moved, (uses[v]-h.use())/(1/conns[v]+1/h.conns))
+				moved = min(moved, (uses[v]-h.utilization())/(1/conns[v]+1/h.conns))
 			}
 			after := (h.load + moved/2) / h.conns
-			if gain := moved*(price(uses[v])-price(after)) - cost; gain > most.Value {
-				most, victim = Copy{Object: uint64(v), Host: i, Value: gain}, goes
+			if gain := moved*(refusalRisk(uses[v])-refusalRisk(after)) - cost; gain > most.Value {
+				most, victim = Copy{Object: uint64(v), Host: i, Value: gain}, drop
 			}
 		}
 	}
 	return most, victim
 }
 
-// last reports whether there is only one copy of an object.
-func (p *plan) last(object int) bool {
+// isLastCopy reports whether there is only one copy of an object.
+func (p *plan) isLastCopy(object int) bool {
 	there := 0
 	for _, s := range p.holders[object] {
-		if !p.fresh[place{object, s.host}] {
+		if !p.planned[copyKey{object, s.host}] {
 			there++
 		}
 	}
 	return there < 2
 }
 
-// cheapest returns what a host should drop first, -1 if it may drop nothing.
-func (p *plan) cheapest(host int) (cost float64, victim int) {
+// leastValuable returns what a host should drop first, -1 if it may drop nothing.
+func (p *plan) leastValuable(host int) (cost float64, victim int) {
 	cost, victim = math.Inf(1), -1
 	for v := range p.holders {
-		if p.at(v, host) == nil || p.fresh[place{v, host}] || p.last(v) && !p.HasOrigin {
+		if p.shareOf(v, host) == nil || p.planned[copyKey{v, host}] || p.isLastCopy(v) && !p.HasOrigin {
 			continue
 		}
-		if w := p.worth(v, host); w < cost {
+		if w := p.value(v, host); w < cost {
 			cost, victim = w, v
 		}
 	}

@@ -12,7 +12,7 @@ import (
 func TestWorthOfCopies(t *testing.T) {
 	objects := []Object{{ID: 1, Demand: 10}, {ID: 2, Demand: 2}, {ID: 3}}
 	holding := func(ids ...uint64) Host { return Host{MaxObjects: max(len(ids), 1), MaxConns: 10, Objects: ids} }
-	half := 5 * (1 - price(.25))
+	half := 5 * (1 - refusalRisk(.25))
 	for name, tt := range map[string]struct {
 		objects []Object
 		hosts   []Host
@@ -20,15 +20,15 @@ func TestWorthOfCopies(t *testing.T) {
 		want    Steps
 	}{
 		"half, then a third": {objects[:1], []Host{holding(1), holding(), holding()}, Options{},
-			Steps{Copies: []Copy{{1, 1, half}, {1, 2, 10. / 3 * (price(.5) - price(1./6))}}}},
+			Steps{Copies: []Copy{{1, 1, half}, {1, 2, 10. / 3 * (refusalRisk(.5) - refusalRisk(1./6))}}}},
 		"just worth it":     {objects[:1], []Host{holding(1), holding()}, Options{MinValue: half}, Steps{Copies: []Copy{{1, 1, half}}}},
 		"a last copy stays": {objects, []Host{holding(1), holding(2)}, Options{}, Steps{}},
 		"unless it has an origin": {objects, []Host{holding(1), holding(2)}, Options{HasOrigin: true, MaxCopies: 1},
-			Steps{[]Copy{{1, 1, 4*(1-price(.4)) - 2*(1-price(.2))}}, []Copy{{2, 1, 0}, {1, 0, 5 * (1 - price(.5))}}}},
+			Steps{[]Copy{{1, 1, 4*(1-refusalRisk(.4)) - 2*(1-refusalRisk(.2))}}, []Copy{{2, 1, 0}, {1, 0, 5 * (1 - refusalRisk(.5))}}}},
 		"a second copy goes": {[]Object{{ID: 3}, objects[0]}, []Host{holding(1, 3), holding(3)}, Options{},
 			Steps{[]Copy{{1, 1, half}}, []Copy{{3, 1, 0}}}},
 		"two share the load": {objects[1:2], []Host{holding(2), {MaxObjects: 1, MaxConns: 30, Objects: []uint64{2}}}, Options{},
-			Steps{Spare: []Copy{{2, 0, .5 * (price(2./30) - price(.05))}}}},
+			Steps{Spare: []Copy{{2, 0, .5 * (refusalRisk(2./30) - refusalRisk(.05))}}}},
 	} {
 		got, err := Plan(tt.objects, tt.hosts, tt.o)
 		require.NoError(t, err)
@@ -47,7 +47,7 @@ func TestDemandGoesToTheLeastUsedHolders(t *testing.T) {
 		for _, s := range p.holders[last] {
 			left -= s.load
 			for _, other := range p.holders[last] {
-				require.True(t, s.load < 1e-9 || p.hosts[s.host].use() <= p.hosts[other.host].use()+1e-9)
+				require.True(t, s.load < 1e-9 || p.hosts[s.host].utilization() <= p.hosts[other.host].utilization()+1e-9)
 			}
 		}
 		if len(p.holders[last]) > 0 {
@@ -61,8 +61,8 @@ func TestPlannedCopyIsNeitherDroppedNorReliedOn(t *testing.T) {
 		p, err := newPlan([]Object{{}}, []Host{{MaxObjects: 1, MaxConns: 1, Objects: []uint64{0}}, {MaxObjects: 1, MaxConns: 1}}, Options{HasOrigin: origin})
 		require.NoError(t, err)
 		p.add(0, 1)
-		p.fresh[place{0, 1}] = true
-		_, victim := p.cheapest(host)
+		p.planned[copyKey{0, 1}] = true
+		_, victim := p.leastValuable(host)
 		require.Equal(t, -1, victim)
 	}
 }

@@ -6,10 +6,10 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// reported returns the snapshot with this host's live count starting now, as the counts of
+// rebaseLocalCount returns the snapshot with this host's live count starting now, as the counts of
 // the others start at their reports. Except for its connections, what this host says about
 // itself is as old as the snapshot.
-func reported(s *lb.Snapshot) *lb.Snapshot {
+func rebaseLocalCount(s *lb.Snapshot) *lb.Snapshot {
 	own := *s
 	if self := s.Self(); self >= 0 && !s.Hosts[self].Live.IsZero() {
 		own.Hosts = slices.Clone(s.Hosts)
@@ -26,13 +26,13 @@ type scorer interface {
 	score(i int, object uint64) (score float64)
 }
 
-// cheapest compares this host and draw random peers, or all peers if draw is negative, and
+// lowestScore compares this host and draw random peers, or all peers if draw is negative, and
 // returns the one with the lowest score. In a tie this host wins, and equal peers are
 // equally likely. It returns -1 if no score is below limit.
-func (c *candidates) cheapest(f lb.Flow, draw int, limit float64, of scorer) int {
+func (c *candidates) lowestScore(f lb.Flow, draw int, limit float64, s scorer) int {
 	d, best, least, ties := draws(f.Conn), -1, limit, uint64(0)
 	offer := func(i int) {
-		switch score := of.score(i, f.Object); {
+		switch score := s.score(i, f.Object); {
 		case score < least:
 			best, least, ties = i, score, 1
 		case score == least && ties > 0:
@@ -51,9 +51,9 @@ func (c *candidates) cheapest(f lb.Flow, draw int, limit float64, of scorer) int
 			offer(int(c.peers[k]))
 		}
 	}
-	if c.home >= 0 {
-		if own := of.score(c.home, f.Object); own < limit && own <= least {
-			return c.home
+	if c.local >= 0 {
+		if own := s.score(c.local, f.Object); own < limit && own <= least {
+			return c.local
 		}
 	}
 	return best

@@ -11,17 +11,17 @@ import (
 // candidates are the hosts of a snapshot that may get a new connection.
 type candidates struct {
 	hosts []lb.Host
-	home  int     // the chooser's own host, or -1 if it may not get a connection
+	local int     // the chooser's own host, or -1 if it may not get a connection
 	peers []int32 // the others, in the snapshot's order
 }
 
 func candidatesOf(s *lb.Snapshot) candidates {
-	c := candidates{hosts: s.Hosts, home: -1, peers: make([]int32, 0, len(s.Hosts))}
+	c := candidates{hosts: s.Hosts, local: -1, peers: make([]int32, 0, len(s.Hosts))}
 	for i := range s.Hosts {
 		switch {
 		case !s.Hosts[i].Eligible():
 		case s.Hosts[i].IsLocal():
-			c.home = i
+			c.local = i
 		default:
 			c.peers = append(c.peers, int32(i))
 		}
@@ -29,52 +29,52 @@ func candidatesOf(s *lb.Snapshot) candidates {
 	return c
 }
 
-// others returns how many peers to draw if d hosts are to be compared. This host is one of
+// peersToDraw returns how many peers to draw if d hosts are to be compared. This host is one of
 // them, if it may serve. A d of 0 means 2, and MaxD is the limit.
-func (c *candidates) others(d int) int {
+func (c *candidates) peersToDraw(d int) int {
 	if d <= 0 {
 		d = 2
 	}
 	d = min(d, MaxD)
-	if c.home >= 0 {
+	if c.local >= 0 {
 		d--
 	}
 	return min(d, len(c.peers))
 }
 
-// to returns the choice for host i. A negative i means that there is no host.
-func to(i, self int) lb.Choice {
+// choiceFor returns the choice for host i. A negative i means that there is no host.
+func choiceFor(i, self int) lb.Choice {
 	if i < 0 || i == self {
 		return lb.Choice{}
 	}
 	return lb.Choice{Action: lb.Redirect, Host: i}
 }
 
-// settle chooses between this host and best. It chooses best only if this host has more
+// localOr chooses between this host and best. It chooses best only if this host has more
 // than margin connections above it, relative to weight, or may get none. Without a peer the
 // connection stays.
-func (c *candidates) settle(best *lightest, margin int64) lb.Choice {
+func (c *candidates) localOr(best *lightest, margin int64) lb.Choice {
 	if best.host < 0 {
 		return lb.Choice{}
 	}
-	if c.home >= 0 && !best.beats(&c.hosts[c.home], margin) {
+	if c.local >= 0 && !best.beats(&c.hosts[c.local], margin) {
 		return lb.Choice{}
 	}
 	return lb.Choice{Action: lb.Redirect, Host: best.host}
 }
 
-// keeps returns how many of the next connections settle would leave to this host if best
+// localQuota returns how many of the next connections settle would leave to this host if best
 // stays the lightest peer.
-func (c *candidates) keeps(best *lightest, margin int64) int {
+func (c *candidates) localQuota(best *lightest, margin int64) int {
 	if best.host < 0 {
 		return math.MaxInt32
 	}
-	if c.home < 0 {
+	if c.local < 0 {
 		return 0
 	}
-	home := &c.hosts[c.home]
+	local := &c.hosts[c.local]
 	// The greatest n for which beats is false after n-1 more connections.
-	n := best.load*int64(home.Weight)/best.weight + margin - home.Estimate()
+	n := best.load*int64(local.Weight)/best.weight + margin - local.Estimate()
 	return int(min(max(n, 0), math.MaxInt32))
 }
 
@@ -99,7 +99,7 @@ type lightest struct {
 // offer stores host i if it has less load than the stored one. Of k equal hosts each is
 // kept with probability 1/k (reservoir sampling). Otherwise the first or last of several
 // idle hosts would get everything.
-func (l *lightest) offer(i int, h *lb.Host, d *draws) { l.take(i, h.Estimate(), h, d) }
+func (l *lightest) offer(i int, h *lb.Host, d *draws) { l.offerCount(i, h.Estimate(), h, d) }
 
 // offerAll offers several hosts. It reads all counts before it compares any: with many
 // hosts they are not in the cache, and this way the processor waits for all of them at
@@ -110,13 +110,13 @@ func (l *lightest) offerAll(list []int32, hosts []lb.Host, d *draws) {
 		counts[k] = hosts[i].Estimate()
 	}
 	for k, i := range list {
-		l.take(int(i), counts[k], &hosts[i], d)
+		l.offerCount(int(i), counts[k], &hosts[i], d)
 	}
 }
 
-func (l *lightest) take(i int, conns int64, h *lb.Host, d *draws) {
+func (l *lightest) offerCount(i int, conns int64, h *lb.Host, d *draws) {
 	load, weight := conns+1, int64(h.Weight)
-	switch order := l.order(load, weight); {
+	switch order := l.compare(load, weight); {
 	case order < 0:
 		*l = lightest{host: i, load: load, weight: weight, ties: 1}
 	case order == 0:
@@ -128,9 +128,9 @@ func (l *lightest) take(i int, conns int64, h *lb.Host, d *draws) {
 
 func (l *lightest) isIdle() bool { return l.load == 1 }
 
-// order compares a load with that of the stored host, both relative to weight. It is
+// compare compares a load with that of the stored host, both relative to weight. It is
 // negative if the load is less, and 0 if they are equal.
-func (l *lightest) order(load, weight int64) int {
+func (l *lightest) compare(load, weight int64) int {
 	if l.host < 0 {
 		return -1
 	}
@@ -162,8 +162,8 @@ func (d *draws) below(n uint64) uint64 {
 	return hi
 }
 
-// unit turns a random number into one between 0 and 1, both excluded.
-func unit(x uint64) float64 { return (float64(x>>11) + 0.5) / (1 << 53) }
+// unitInterval turns a random number into one between 0 and 1, both excluded.
+func unitInterval(x uint64) float64 { return (float64(x>>11) + 0.5) / (1 << 53) }
 
 // subset draws k distinct numbers from 0 to n-1 and returns them in set; every
 // subset is as likely as any other (Floyd; Bentley, CACM 30(9), 1987). k is at

@@ -16,7 +16,7 @@ func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 	counter(s.Hosts[0].Live).Store(7)
 	ResourceLoad{}.Build(s)
 	require.EqualValues(t, 7, s.Hosts[0].Estimate())
-	require.Zero(t, reported(s).Hosts[0].Estimate(), "the copy counts from now")
+	require.Zero(t, rebaseLocalCount(s).Hosts[0].Estimate(), "the copy counts from now")
 }
 
 func TestUnusableNumbersAreReplaced(t *testing.T) {
@@ -60,9 +60,9 @@ func TestPlacesOfKeysDoNotChange(t *testing.T) {
 }
 
 func TestAliasTableHasExactShares(t *testing.T) {
-	slots, got := newAlias([]int32{0, 1, 2, 3}, []float64{1, 3, 5, 7}), make([]int, 4)
+	slots, got := newAliasTable([]int32{0, 1, 2, 3}, []float64{1, 3, 5, 7}), make([]int, 4)
 	for i := range uint64(16) {
-		got[slots.at(i<<60)]++
+		got[slots.draw(i<<60)]++
 	}
 	require.Equal(t, []int{1, 3, 5, 7}, got)
 }
@@ -72,7 +72,7 @@ func TestMaglevTableDoesNotChange(t *testing.T) {
 	s := table(-1, 0, 0, 0)
 	s.Hosts[0].Weight = 5
 	require.Equal(t, "[2 2 1 2 0 1 2 0 1 1 2 1 0 0 1 1 2 1 0 2 2 1 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
-	inOrder := []walk{{skip: 1, weight: 2}, {skip: 1, weight: 3}}
+	inOrder := []permutation{{skip: 1, weight: 2}, {skip: 1, weight: 3}}
 	require.Equal(t, maglev{1, 0, 1, 0, 1, 1, 0}, populate(inOrder, 7), "whose turn it is")
 }
 

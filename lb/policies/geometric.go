@@ -34,7 +34,7 @@ type Geometric struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept cache[regions]
+	cached cache[regions]
 }
 
 // A Space is where [Geometric] places the hosts.
@@ -83,7 +83,7 @@ func (p *Geometric) Build(s *lb.Snapshot) lb.Picker {
 		d = 2
 	}
 	return &geometric{
-		regions: p.kept.get(m, p.regions), hosts: s.Hosts,
+		regions: p.cached.get(m, p.regions), hosts: s.Hosts,
 		d: min(d, MaxD), ties: p.Ties, by: p.By, self: s.Self(),
 	}
 }
@@ -117,9 +117,9 @@ type geometric struct {
 }
 
 func (p *geometric) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	var room [MaxD]int32
+	var buf [MaxD]int32
 	d, best, at := draws(f.Conn^1), lightest{host: -1}, int32(0) // ^1 for other numbers than the points' draws
-	sites := p.sites(f, &room)
+	sites := p.sites(f, &buf)
 	var counts [MaxD]int64 // see lightest.offerAll
 	for k, site := range sites {
 		counts[k] = p.hosts[p.owner[site]].Estimate()
@@ -127,18 +127,18 @@ func (p *geometric) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	for k, site := range sites {
 		i := int(p.owner[site])
 		load, weight := counts[k]+1, int64(p.hosts[i].Weight)
-		switch order := best.order(load, weight); {
+		switch order := best.compare(load, weight); {
 		case order < 0:
 			best, at = lightest{host: i, load: load, weight: weight, ties: 1}, site
-		case order == 0 && p.prefers(site, at, &best, &d):
+		case order == 0 && p.winsTie(site, at, &best, &d):
 			best.host, at = i, site
 		}
 	}
-	return to(best.host, p.self)
+	return choiceFor(best.host, p.self)
 }
 
-// prefers decides a tie between a site and the one before.
-func (p *geometric) prefers(site, before int32, best *lightest, d *draws) bool {
+// winsTie decides a tie between a site and the one before.
+func (p *geometric) winsTie(site, before int32, best *lightest, d *draws) bool {
 	switch p.ties {
 	case ToSmaller:
 		return p.size[site] < p.size[before]
@@ -152,16 +152,16 @@ func (p *geometric) prefers(site, before int32, best *lightest, d *draws) bool {
 }
 
 // sites lists the sites that own the flow's points, but only the first site of each host.
-func (p *geometric) sites(f lb.Flow, room *[MaxD]int32) []int32 {
-	of := room[:0]
+func (p *geometric) sites(f lb.Flow, buf *[MaxD]int32) []int32 {
+	sites := buf[:0]
 	if len(p.owner) == 0 {
-		return of
+		return sites
 	}
-	d := draws(p.by.of(f))
+	d := draws(p.by.hash(f))
 	for i := range p.d {
-		of = p.appendNew(of, int32(p.space.nearest(p.point(i, d.next()))))
+		sites = p.appendNew(sites, int32(p.space.nearest(p.point(i, d.next()))))
 	}
-	return of
+	return sites
 }
 
 // point makes the flow's i-th point from a random number.
@@ -174,13 +174,13 @@ func (p *geometric) point(i int, x uint64) uint64 {
 	return uint64(i)*part + in
 }
 
-func (p *geometric) appendNew(of []int32, site int32) []int32 {
-	for _, s := range of {
+func (p *geometric) appendNew(sites []int32, site int32) []int32 {
+	for _, s := range sites {
 		if p.owner[s] == p.owner[site] {
-			return of
+			return sites
 		}
 	}
-	return append(of, site)
+	return append(sites, site)
 }
 
-func (p *geometric) key(f lb.Flow) uint64 { return p.by.of(f) }
+func (p *geometric) key(f lb.Flow) uint64 { return p.by.hash(f) }

@@ -115,7 +115,7 @@ func slowGeometric(p *Geometric, s *lb.Snapshot, f lb.Flow) []int {
 		size uint64
 	}
 	var of []found
-	d := draws(p.By.of(f))
+	d := draws(p.By.hash(f))
 	for i := range p.D {
 		x := d.next()
 		if p.Ties == ToLeft {

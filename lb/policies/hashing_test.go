@@ -93,7 +93,7 @@ func TestAllHostsAgree(t *testing.T) {
 				f := flow(rnd)
 				want := a.Pick(f, 0).Host
 				for self, b := range others {
-					require.Equal(t, to(want, self), b.Pick(f, 0))
+					require.Equal(t, choiceFor(want, self), b.Pick(f, 0))
 				}
 			}
 		})
@@ -161,7 +161,7 @@ func TestRendezvousAgainstOracle(t *testing.T) {
 		picker := Rendezvous{}.Build(s)
 		for range 50 {
 			f := flow(rnd)
-			require.Equal(t, to(slowRendezvous(s, f.Conn), s.Self()), picker.Pick(f, 0), "%+v", s)
+			require.Equal(t, choiceFor(slowRendezvous(s, f.Conn), s.Self()), picker.Pick(f, 0), "%+v", s)
 		}
 	}
 }
@@ -204,17 +204,17 @@ func TestHashingBalance(t *testing.T) {
 
 // The table of the Maglev paper, before and after B1 goes.
 func TestMaglevGolden(t *testing.T) {
-	b0, b1, b2 := walk{at: 3, skip: 4, weight: 1}, walk{at: 0, skip: 2, weight: 1}, walk{at: 3, skip: 1, weight: 1}
-	require.Equal(t, maglev{1, 0, 1, 0, 2, 2, 0}, populate([]walk{b0, b1, b2}, 7))
-	require.Equal(t, maglev{0, 0, 0, 0, 1, 1, 1}, populate([]walk{b0, b2}, 7), "1 is B2 here")
+	b0, b1, b2 := permutation{offset: 3, skip: 4, weight: 1}, permutation{offset: 0, skip: 2, weight: 1}, permutation{offset: 3, skip: 1, weight: 1}
+	require.Equal(t, maglev{1, 0, 1, 0, 2, 2, 0}, populate([]permutation{b0, b1, b2}, 7))
+	require.Equal(t, maglev{0, 0, 0, 0, 1, 1, 1}, populate([]permutation{b0, b2}, 7), "1 is B2 here")
 }
 
 // slowMaglev is the paper's pseudocode with the permutations written out.
-func slowMaglev(walks []walk, size uint64) maglev {
+func slowMaglev(walks []permutation, size uint64) maglev {
 	permutation := make([][]uint64, len(walks))
 	for i, w := range walks {
 		for j := range size {
-			permutation[i] = append(permutation[i], (w.at+j*w.skip)%size)
+			permutation[i] = append(permutation[i], (w.offset+j*w.skip)%size)
 		}
 	}
 	next, entry := make([]int, len(walks)), make(maglev, size)
@@ -241,9 +241,9 @@ func TestMaglevAgainstOracle(t *testing.T) {
 	rnd := seeded(38)
 	for _, size := range []uint64{3, 7, 101, 1009} {
 		for n := 1; n < 12; n++ {
-			var walks []walk
+			var walks []permutation
 			for range n {
-				walks = append(walks, walk{at: rnd.Uint64N(size), skip: 1 + rnd.Uint64N(size-1), weight: 5})
+				walks = append(walks, permutation{offset: rnd.Uint64N(size), skip: 1 + rnd.Uint64N(size-1), weight: 5})
 			}
 			want := slowMaglev(walks, size)
 			require.Equal(t, want, populate(walks, size))
@@ -306,7 +306,7 @@ func TestMaglevDisruption(t *testing.T) {
 
 func TestMaglevKeepsItsTable(t *testing.T) {
 	p, s := new(Maglev), crowd(3)
-	table := func() *int32 { return &p.Build(s).(*placed).table.(maglev)[0] }
+	table := func() *int32 { return &p.Build(s).(*hashPicker).table.(maglev)[0] }
 	first := table()
 	s.Hosts[0].Conns = 50
 	require.Same(t, first, table(), "loads do not matter")

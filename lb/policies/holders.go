@@ -37,9 +37,9 @@ func (p Holders) Build(s *lb.Snapshot) lb.Picker {
 }
 
 // Validate returns an error if Then is missing.
-func (p Holders) Validate() error { return inner("Holders.Then", p.Fallback) }
+func (p Holders) Validate() error { return validateInner("Holders.Then", p.Fallback) }
 
-func inner(field string, p lb.Policy) error {
+func validateInner(field string, p lb.Policy) error {
 	if err := lb.Validate(p); err != nil {
 		return fmt.Errorf("%s: %w", field, err)
 	}
@@ -48,32 +48,32 @@ func inner(field string, p lb.Policy) error {
 
 type holders struct {
 	*resourceLoad
-	then lb.Picker
-	self int
+	fallback lb.Picker
+	self     int
 }
 
 func (p *holders) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	if i := p.cheapest(f, AllHosts, noRoom, p); i >= 0 {
-		return to(i, p.self)
+	if i := p.lowestScore(f, AllHosts, noRoom, p); i >= 0 {
+		return choiceFor(i, p.self)
 	}
-	c, at := p.then.Pick(f, now), p.self
+	c, at := p.fallback.Pick(f, now), p.self
 	if c.Action == lb.Redirect {
 		at = c.Host
 	}
-	c.Fetch = c.Action != lb.Refuse && at >= 0 && at < len(p.hosts) && !holds(&p.hosts[at], f.Object)
+	c.Fetch = c.Action != lb.Refuse && at >= 0 && at < len(p.hosts) && !hasObject(&p.hosts[at], f.Object)
 	return c
 }
 
 // score returns the load factor for hosts that hold the object.
 func (p *holders) score(i int, object uint64) float64 {
-	if !holds(&p.hosts[i], object) {
+	if !hasObject(&p.hosts[i], object) {
 		return math.Inf(1)
 	}
 	return p.resourceLoad.score(i, object)
 }
 
-// holds reports whether the host holds an object, as far as the chooser knows.
-func holds(h *lb.Host, object uint64) bool {
+// hasObject reports whether the host holds an object, as far as the chooser knows.
+func hasObject(h *lb.Host, object uint64) bool {
 	if h.Objects == nil {
 		return true
 	}

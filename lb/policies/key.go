@@ -22,7 +22,7 @@ const (
 	ByObject
 )
 
-func (k Key) of(f lb.Flow) uint64 {
+func (k Key) hash(f lb.Flow) uint64 {
 	switch k {
 	case ByClient:
 		return f.Client
@@ -32,23 +32,23 @@ func (k Key) of(f lb.Flow) uint64 {
 	return f.Conn
 }
 
-// placed is the picker of policies that hash: a table maps each key to its host.
-type placed struct {
-	table placer
+// hashPicker is the picker of policies that hash: a table maps each key to its host.
+type hashPicker struct {
+	table keyTable
 	by    Key
 	self  int
 }
 
-type placer interface {
-	// place returns the host of a key, -1 if there are no hosts.
-	place(key uint64) int
+type keyTable interface {
+	// lookup returns the host of a key, -1 if there are no hosts.
+	lookup(key uint64) int
 }
 
-func (p *placed) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	return to(p.table.place(p.by.of(f)), p.self)
+func (p *hashPicker) Pick(f lb.Flow, _ time.Duration) lb.Choice {
+	return choiceFor(p.table.lookup(p.by.hash(f)), p.self)
 }
 
-func (p *placed) key(f lb.Flow) uint64 { return p.by.of(f) }
+func (p *hashPicker) key(f lb.Flow) uint64 { return p.by.hash(f) }
 
 // numbers returns a stream of random numbers for a host, the same on every chooser. The
 // seed is the FNV-1a hash of its ID.

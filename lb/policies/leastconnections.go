@@ -29,23 +29,23 @@ type LeastConnections struct {
 
 // Build implements [lb.Policy].
 func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker {
-	l := &leastConnections{old: PowerOfD{}.build(s), watch: s.Watch, maxAge: p.MaxAge, margin: margin(p.Gain, 1)}
-	for _, i := range l.old.peers {
+	l := &leastConnections{fallback: PowerOfD{}.build(s), watch: s.Watch, maxAge: p.MaxAge, margin: marginFor(p.Gain, 1)}
+	for _, i := range l.fallback.peers {
 		if h := &s.Hosts[i]; h.Notice != nil || h.Age <= p.MaxAge {
 			l.watched = append(l.watched, i)
 		}
 	}
-	l.last.Store(math.MinInt64)
+	l.lastPick.Store(math.MinInt64)
 	return l
 }
 
 type leastConnections struct {
-	old     *powerOfD // chooses by old counts
-	watched []int32   // the peers whose counts may be fresh
-	watch   func()
-	maxAge  time.Duration
-	margin  int64
-	last    atomic.Int64 // the time of the last choice
+	fallback *powerOfD // chooses by old counts
+	watched  []int32   // the peers whose counts may be fresh
+	watch    func()
+	maxAge   time.Duration
+	margin   int64
+	lastPick atomic.Int64 // the time of the last choice
 }
 
 // burstGap is the longest time between two connections of a burst. Peers are probably dialled as well then, and
@@ -56,17 +56,17 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if p.watch != nil {
 		p.watch()
 	}
-	inBurst := p.last.Swap(int64(now)) > int64(now-burstGap)
+	inBurst := p.lastPick.Swap(int64(now)) > int64(now-burstGap)
 	d := draws(f.Conn)
 	best, pushed := p.lightestFresh(&d)
 	if best.host < 0 {
-		return p.old.Pick(f, now)
+		return p.fallback.Pick(f, now)
 	}
 	p.offerUnwatched(&best, &d)
-	if p.old.home < 0 {
+	if p.fallback.local < 0 {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
-	own, margin := p.old.hosts[p.old.home].Estimate(), p.margin
+	own, margin := p.fallback.hosts[p.fallback.local].Estimate(), p.margin
 	switch {
 	case own == 0 && !best.isIdle():
 		return lb.Choice{}
@@ -79,14 +79,14 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if pushed && inBurst {
 		margin++
 	}
-	return p.old.settle(&best, margin)
+	return p.fallback.localOr(&best, margin)
 }
 
 // lightestFresh returns the lightest of the peers whose counts are fresh, and whether any of these was pushed.
 func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) {
 	idle, busy := lightest{host: -1}, lightest{host: -1}
 	for _, i := range p.watched {
-		h := &p.old.hosts[i]
+		h := &p.fallback.hosts[i]
 		conns, pushed := h.FreshConns()
 		if !pushed && h.Age > p.maxAge {
 			continue
@@ -96,9 +96,9 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 		}
 		anyPushed = anyPushed || pushed
 		if conns == 0 {
-			idle.take(int(i), conns, h, d)
+			idle.offerCount(int(i), conns, h, d)
 		} else {
-			busy.take(int(i), conns, h, d)
+			busy.offerCount(int(i), conns, h, d)
 		}
 	}
 	if idle.host >= 0 {
@@ -111,17 +111,17 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 // doubled since. So a sudden crowd reaches all hosts, and not only the watched ones. A watched peer whose
 // notices are lost must not stay empty either, so its report is taken as it is.
 func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
-	i := p.old.peers[d.below(uint64(len(p.old.peers)))]
-	h := &p.old.hosts[i]
-	if _, pushed := h.FreshConns(); pushed || h.Age <= p.maxAge || best.load <= 2*powerGain {
+	i := p.fallback.peers[d.below(uint64(len(p.fallback.peers)))]
+	h := &p.fallback.hosts[i]
+	if _, pushed := h.FreshConns(); pushed || h.Age <= p.maxAge || best.load <= 2*defaultGain {
 		return
 	}
-	conns, doubt := h.Estimate(), int64(powerGain)
+	conns, allowance := h.Estimate(), int64(defaultGain)
 	if h.Notice == nil {
-		doubt += int64(h.Conns)
+		allowance += int64(h.Conns)
 	}
-	if best.order(conns+1+doubt, int64(h.Weight)) < 0 {
-		best.take(int(i), conns, h, d)
+	if best.compare(conns+1+allowance, int64(h.Weight)) < 0 {
+		best.offerCount(int(i), conns, h, d)
 	}
 }
 
@@ -130,12 +130,12 @@ func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 func (p *leastConnections) LocalQuota() int {
 	best, pushed := p.lightestFresh(new(draws))
 	if best.host < 0 {
-		return p.old.LocalQuota()
+		return p.fallback.LocalQuota()
 	}
-	if p.old.home < 0 {
+	if p.fallback.local < 0 {
 		return 0
 	}
-	room, own := p.old.keeps(&best, p.margin), p.old.hosts[p.old.home].Estimate()
+	room, own := p.fallback.localQuota(&best, p.margin), p.fallback.hosts[p.fallback.local].Estimate()
 	switch {
 	case best.isIdle():
 		room = min(room, int(max(p.margin+1-own, 0)))

@@ -23,7 +23,7 @@ type Maglev struct {
 	// By says what is hashed. The default is ByConn.
 	By Key
 
-	kept cache[maglev]
+	cached cache[maglev]
 }
 
 // maglevSize is the small size of the paper, enough for some 650 hosts.
@@ -34,15 +34,15 @@ const maxMaglevSize = 1 << 24
 
 // Build implements [lb.Policy].
 func (p *Maglev) Build(s *lb.Snapshot) lb.Picker {
-	table := p.kept.get(membersOf(s), func(m members) maglev {
+	table := p.cached.get(membersOf(s), func(m members) maglev {
 		return newMaglev(m, p.Size)
 	})
-	return &placed{table, p.By, s.Self()}
+	return &hashPicker{table, p.By, s.Self()}
 }
 
 type maglev []int32 // the hosts
 
-func (t maglev) place(key uint64) int {
+func (t maglev) lookup(key uint64) int {
 	if len(t) == 0 {
 		return -1
 	}
@@ -57,43 +57,43 @@ func newMaglev(m members, size int) maglev {
 		size = maglevSize
 	}
 	size = nextPrime(min(size, maxMaglevSize))
-	walks := make([]walk, len(m))
+	perms := make([]permutation, len(m))
 	for k, h := range m {
 		n := numbers(h.id)
-		walks[k] = walk{at: n.below(uint64(size)), skip: 1 + n.below(uint64(size)-1), weight: h.weight}
+		perms[k] = permutation{offset: n.below(uint64(size)), skip: 1 + n.below(uint64(size)-1), weight: h.weight}
 	}
-	table := populate(walks, uint64(size))
+	table := populate(perms, uint64(size))
 	for i, k := range table {
 		table[i] = m[k].host
 	}
 	return table
 }
 
-// A walk is the order in which a host wants the entries. Since size is prime, steps of any
+// A permutation is the order in which a host wants the entries. Since size is prime, steps of any
 // length visit all of them.
-type walk struct {
-	at, skip uint64
-	weight   uint16
-	credit   int64 // a host has a turn when it has saved the greatest weight
+type permutation struct {
+	offset, skip uint64
+	weight       uint16
+	credit       int64 // a host has a turn when it has saved the greatest weight
 }
 
 // populate is the paper's procedure of that name, with turns by weight.
-func populate(walks []walk, size uint64) maglev {
-	table, price := make(maglev, size), int64(0)
+func populate(perms []permutation, size uint64) maglev {
+	table, maxWeight := make(maglev, size), int64(0)
 	for i := range table {
 		table[i] = -1
 	}
-	for k := range walks {
-		price = max(price, int64(walks[k].weight))
+	for k := range perms {
+		maxWeight = max(maxWeight, int64(perms[k].weight))
 	}
 	for filled := uint64(0); ; {
-		for k := range walks {
-			w := &walks[k]
-			if w.credit += int64(w.weight); w.credit < price {
+		for k := range perms {
+			w := &perms[k]
+			if w.credit += int64(w.weight); w.credit < maxWeight {
 				continue
 			}
-			w.credit -= price
-			table[w.free(table)] = int32(k)
+			w.credit -= maxWeight
+			table[w.nextFree(table)] = int32(k)
 			if filled++; filled == size {
 				return table
 			}
@@ -101,25 +101,25 @@ func populate(walks []walk, size uint64) maglev {
 	}
 }
 
-// free continues the walk to the next free entry.
-func (w *walk) free(table maglev) uint64 {
-	for table[w.at] >= 0 {
-		if w.at += w.skip; w.at >= uint64(len(table)) {
-			w.at -= uint64(len(table))
+// nextFree continues the walk to the next free entry.
+func (w *permutation) nextFree(table maglev) uint64 {
+	for table[w.offset] >= 0 {
+		if w.offset += w.skip; w.offset >= uint64(len(table)) {
+			w.offset -= uint64(len(table))
 		}
 	}
-	return w.at
+	return w.offset
 }
 
 // nextPrime returns the smallest prime that is not below n, at least 3 so that a walk can
 // have steps.
 func nextPrime(n int) int {
-	for n = max(n, 3); !prime(n); n++ {
+	for n = max(n, 3); !isPrime(n); n++ {
 	}
 	return n
 }
 
-func prime(n int) bool {
+func isPrime(n int) bool {
 	for d := 2; d*d <= n; d++ {
 		if n%d == 0 {
 			return false

@@ -34,14 +34,14 @@ type cache[T any] struct {
 	mu    sync.Mutex
 	from  members
 	built T
-	some  bool
+	valid bool
 }
 
 func (c *cache[T]) get(from members, build func(members) T) T {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.some || !slices.Equal(c.from, from) {
-		c.from, c.built, c.some = from, build(from), true
+	if !c.valid || !slices.Equal(c.from, from) {
+		c.from, c.built, c.valid = from, build(from), true
 	}
 	return c.built
 }

@@ -20,22 +20,22 @@ var policies = []struct {
 	build func(p *params) lb.Policy
 }{
 	{"least-connections", func(p *params) lb.Policy {
-		return LeastConnections{Gain: gain(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour)}
+		return LeastConnections{Gain: gainParam(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour)}
 	}},
 	{"power-of-d", func(p *params) lb.Policy {
-		return PowerOfD{D: p.integer("d", 2, 1, MaxD), Gain: gain(p, powerGain)}
+		return PowerOfD{D: p.integer("d", 2, 1, MaxD), Gain: gainParam(p, defaultGain)}
 	}},
 	{"random", func(*params) lb.Policy { return Random{} }},
 	{"rr", func(*params) lb.Policy { return new(RoundRobin) }},
-	{"rendezvous", func(p *params) lb.Policy { return Rendezvous{By: by(p)} }},
+	{"rendezvous", func(p *params) lb.Policy { return Rendezvous{By: keyParam(p)} }},
 	{"maglev", func(p *params) lb.Policy {
-		return &Maglev{Size: p.integer("size", maglevSize, 3, maxMaglevSize), By: by(p)}
+		return &Maglev{Size: p.integer("size", maglevSize, 3, maxMaglevSize), By: keyParam(p)}
 	}},
 	{"geometric", func(p *params) lb.Policy {
 		return &Geometric{
-			Space: Space(p.word("space", "ring", "torus")), D: p.integer("d", 2, 1, MaxD),
-			Ties:   Ties(p.word("ties", "smaller", "larger", "left", "any")),
-			Points: p.integer("points", 1, 1, maxPoints), By: by(p),
+			Space: Space(p.enum("space", "ring", "torus")), D: p.integer("d", 2, 1, MaxD),
+			Ties:   Ties(p.enum("ties", "smaller", "larger", "left", "any")),
+			Points: p.integer("points", 1, 1, maxPoints), By: keyParam(p),
 		}
 	}},
 	{"resource", resourceLoadOf},
@@ -43,7 +43,7 @@ var policies = []struct {
 }
 
 func resourceLoadOf(p *params) lb.Policy {
-	share := func(key string) float32 { return float32(p.real(key, 0, 0, 1)) }
+	share := func(key string) float32 { return float32(p.float(key, 0, 0, 1)) }
 	r := ResourceLoad{
 		Demand: lb.Resources{
 			CPU: share("cpu"), Memory: share("memory"), Disk: share("disk"), Network: share("network"),
@@ -52,15 +52,15 @@ func resourceLoadOf(p *params) lb.Policy {
 		Headroom: share("headroom"),
 		D:        p.integer("d", 2, AllHosts, MaxD),
 	}
-	if p.word("full", "serve", "refuse") == 1 {
+	if p.enum("full", "serve", "refuse") == 1 {
 		r.WhenFull = lb.Refuse
 	}
 	return r
 }
 
-func gain(p *params, def int) int { return p.integer("gain", def, 1, math.MaxInt32) }
+func gainParam(p *params, def int) int { return p.integer("gain", def, 1, math.MaxInt32) }
 
-func by(p *params) Key { return Key(p.word("by", "conn", "client", "object")) }
+func keyParam(p *params) Key { return Key(p.enum("by", "conn", "client", "object")) }
 
 // Names returns the names that [Parse] knows.
 func Names() []string {
@@ -134,7 +134,7 @@ func (p *params) split(list string) {
 
 // integer returns the parameter key, or def if it is not given.
 func (p *params) integer(key string, def, lo, hi int) int {
-	value, ok := p.take(key, fmt.Sprintf("%d to %d, default %d", lo, hi, def))
+	value, ok := p.lookup(key, fmt.Sprintf("%d to %d, default %d", lo, hi, def))
 	if !ok {
 		return def
 	}
@@ -146,9 +146,9 @@ func (p *params) integer(key string, def, lo, hi int) int {
 	return n
 }
 
-// real returns the parameter key, or def if it is not given.
-func (p *params) real(key string, def, lo, hi float64) float64 {
-	value, ok := p.take(key, fmt.Sprintf("%g to %g, default %g", lo, hi, def))
+// float returns the parameter key, or def if it is not given.
+func (p *params) float(key string, def, lo, hi float64) float64 {
+	value, ok := p.lookup(key, fmt.Sprintf("%g to %g, default %g", lo, hi, def))
 	if !ok {
 		return def
 	}
@@ -162,7 +162,7 @@ func (p *params) real(key string, def, lo, hi float64) float64 {
 
 // duration returns the parameter key, or def if it is not given.
 func (p *params) duration(key string, def, lo, hi time.Duration) time.Duration {
-	value, ok := p.take(key, fmt.Sprintf("%v to %v, default %v", lo, hi, def))
+	value, ok := p.lookup(key, fmt.Sprintf("%v to %v, default %v", lo, hi, def))
 	if !ok {
 		return def
 	}
@@ -174,10 +174,10 @@ func (p *params) duration(key string, def, lo, hi time.Duration) time.Duration {
 	return d
 }
 
-// word returns the index in words of the parameter key, or 0 if it is not given.
-func (p *params) word(key string, words ...string) int {
+// enum returns the index in words of the parameter key, or 0 if it is not given.
+func (p *params) enum(key string, words ...string) int {
 	list := strings.Join(words, " or ")
-	value, ok := p.take(key, fmt.Sprintf("%s, default %s", list, words[0]))
+	value, ok := p.lookup(key, fmt.Sprintf("%s, default %s", list, words[0]))
 	if !ok {
 		return 0
 	}
@@ -189,8 +189,8 @@ func (p *params) word(key string, words ...string) int {
 	return i
 }
 
-// take returns the text of the parameter key, and records its usage.
-func (p *params) take(key, usage string) (value string, given bool) {
+// lookup returns the text of the parameter key, and records its usage.
+func (p *params) lookup(key, usage string) (value string, given bool) {
 	p.known = append(p.known, key)
 	p.usage = append(p.usage, key+" ("+usage+")")
 	value, given = p.given[key]

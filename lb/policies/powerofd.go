@@ -38,14 +38,14 @@ type PowerOfD struct {
 // pick needs no memory beyond its stack. More than eight choices would hardly help.
 const MaxD = 8
 
-const powerGain = 2
+const defaultGain = 2
 
 // Build implements [lb.Policy].
 func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker { return p.build(s) }
 
 func (p PowerOfD) build(s *lb.Snapshot) *powerOfD {
 	c := candidatesOf(s)
-	return &powerOfD{c, c.others(p.D), margin(p.Gain, powerGain), c.lightestPeer(0).host}
+	return &powerOfD{c, c.peersToDraw(p.D), marginFor(p.Gain, defaultGain), c.lightestPeer(0).host}
 }
 
 type powerOfD struct {
@@ -58,12 +58,12 @@ type powerOfD struct {
 func (p *powerOfD) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	var set [MaxD]int32
 	d, best := draws(f.Conn), lightest{host: -1}
-	some := d.subset(p.draw, len(p.peers), &set)
-	for n, k := range some {
-		some[n] = p.peers[k]
+	drawn := d.subset(p.draw, len(p.peers), &set)
+	for n, k := range drawn {
+		drawn[n] = p.peers[k]
 	}
-	best.offerAll(some, p.hosts, &d)
-	return p.settle(&best, p.margin)
+	best.offerAll(drawn, p.hosts, &d)
+	return p.localOr(&best, p.margin)
 }
 
 // LocalQuota implements [lb.QuotaPicker]. Any peer may be drawn, so it compares with the lightest one. Another
@@ -73,12 +73,12 @@ func (p *powerOfD) LocalQuota() int {
 	if p.least >= 0 {
 		best.offer(p.least, &p.hosts[p.least], new(draws))
 	}
-	return p.keeps(&best, p.margin)
+	return p.localQuota(&best, p.margin)
 }
 
-// margin is how many more connections this host may have and still keep the new one,
+// marginFor is how many more connections this host may have and still keep the new one,
 // limited to what settle can multiply by a weight.
-func margin(gain, def int) int64 {
+func marginFor(gain, def int) int64 {
 	if gain <= 0 {
 		gain = def
 	}

@@ -15,16 +15,16 @@ type Random struct{}
 
 // Build implements [lb.Policy].
 func (Random) Build(s *lb.Snapshot) lb.Picker {
-	all := ready(s)
+	all := eligibleHosts(s)
 	weights := make([]float64, len(all))
 	for k, i := range all {
 		weights[k] = float64(s.Hosts[i].Weight)
 	}
-	return &random{newAlias(all, weights), s.Self()}
+	return &random{newAliasTable(all, weights), s.Self()}
 }
 
 type random struct {
-	hosts alias
+	hosts aliasTable
 	self  int
 }
 
@@ -33,11 +33,11 @@ func (p *random) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 		return lb.Choice{}
 	}
 	d := draws(f.Conn)
-	return to(p.hosts.at(d.next()), p.self)
+	return choiceFor(p.hosts.draw(d.next()), p.self)
 }
 
-// ready lists the eligible hosts, including this host, in the snapshot's order.
-func ready(s *lb.Snapshot) []int32 {
+// eligibleHosts lists the eligible hosts, including this host, in the snapshot's order.
+func eligibleHosts(s *lb.Snapshot) []int32 {
 	all := make([]int32, 0, len(s.Hosts))
 	for i := range s.Hosts {
 		if s.Hosts[i].Eligible() {

@@ -156,7 +156,7 @@ func TestLoadFactor(t *testing.T) {
 		{"more used than there is", lb.Resources{CPU: 0.1}, lb.Resources{CPU: 1.5}, math.Inf(1)},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			room := ResourceLoad{Demand: tt.demand}.room(&lb.Host{Load: tt.used}, [resources]float64{})
+			room := ResourceLoad{Demand: tt.demand}.room(&lb.Host{Load: tt.used}, [numResources]float64{})
 			if factor := 1 / max(room, 0); math.IsInf(tt.want, 1) {
 				require.True(t, math.IsInf(factor, 1))
 			} else {

@@ -27,29 +27,29 @@ type Rendezvous struct {
 // Build implements [lb.Policy].
 func (p Rendezvous) Build(s *lb.Snapshot) lb.Picker {
 	m := membersOf(s)
-	r := &rendezvous{equal: true}
+	r := &rendezvous{equalWeights: true}
 	for _, h := range m {
 		n := numbers(h.id)
-		r.hosts = append(r.hosts, scored{n.next(), 1 / float64(h.weight), int(h.host)})
-		r.equal = r.equal && h.weight == m[0].weight
+		r.hosts = append(r.hosts, rendezvousHost{n.next(), 1 / float64(h.weight), int(h.host)})
+		r.equalWeights = r.equalWeights && h.weight == m[0].weight
 	}
-	return &placed{r, p.By, s.Self()}
+	return &hashPicker{r, p.By, s.Self()}
 }
 
 type rendezvous struct {
-	hosts []scored
-	equal bool // all weights are equal
+	hosts        []rendezvousHost
+	equalWeights bool // all weights are equal
 }
 
-type scored struct {
+type rendezvousHost struct {
 	seed    uint64
 	inverse float64 // of the weight
 	host    int
 }
 
-func (r *rendezvous) place(key uint64) int {
-	if !r.equal {
-		return r.weighted(key)
+func (r *rendezvous) lookup(key uint64) int {
+	if !r.equalWeights {
+		return r.lookupWeighted(key)
 	}
 	best, host := uint64(0), -1
 	for i := range r.hosts {
@@ -60,13 +60,13 @@ func (r *rendezvous) place(key uint64) int {
 	return host
 }
 
-// weighted picks a host by weight: -ln(u)/w, where u is uniform, is the time until an event
+// lookupWeighted picks a host by weight: -ln(u)/w, where u is uniform, is the time until an event
 // that happens at rate w, so host i is first with probability w_i / sum.
-func (r *rendezvous) weighted(key uint64) int {
+func (r *rendezvous) lookupWeighted(key uint64) int {
 	first, host := math.Inf(1), -1
 	for i := range r.hosts {
 		h := &r.hosts[i]
-		if t := -math.Log(unit(scramble(key^h.seed))) * h.inverse; t < first {
+		if t := -math.Log(unitInterval(scramble(key^h.seed))) * h.inverse; t < first {
 			first, host = t, h.host
 		}
 	}

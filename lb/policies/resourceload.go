@@ -48,23 +48,23 @@ const AllHosts = -1
 // defaultDemand is so small that the most used resource decides.
 const defaultDemand = 0.001
 
-// resources is the number of resources.
-const resources = 4
+// numResources is the number of resources.
+const numResources = 4
 
-func list(r lb.Resources) [resources]float64 {
-	return [resources]float64{float64(r.CPU), float64(r.Memory), float64(r.Disk), float64(r.Network)}
+func resourceArray(r lb.Resources) [numResources]float64 {
+	return [numResources]float64{float64(r.CPU), float64(r.Memory), float64(r.Disk), float64(r.Network)}
 }
 
 // Build implements [lb.Policy].
 func (p ResourceLoad) Build(s *lb.Snapshot) lb.Picker {
-	s = reported(s)
-	r := &resourceLoad{candidates: candidatesOf(s), full: lb.Choice{}}
-	r.draw = r.others(p.D)
+	s = rebaseLocalCount(s)
+	r := &resourceLoad{candidates: candidatesOf(s), whenFull: lb.Choice{}}
+	r.draw = r.peersToDraw(p.D)
 	if p.D < 0 {
 		r.draw = AllHosts
 	}
 	if p.WhenFull == lb.Refuse {
-		r.full.Action = lb.Refuse
+		r.whenFull.Action = lb.Refuse
 	}
 	if p.Demand == (lb.Resources{}) {
 		p.Demand = lb.Resources{CPU: defaultDemand, Memory: defaultDemand, Disk: defaultDemand, Network: defaultDemand}
@@ -78,12 +78,12 @@ func (p ResourceLoad) Build(s *lb.Snapshot) lb.Picker {
 }
 
 // room returns how many more connections fit on a host, according to its report.
-func (p ResourceLoad) room(h *lb.Host, average [resources]float64) float64 {
-	demand, scale, least := list(p.Demand), 1.0, math.Inf(1)
+func (p ResourceLoad) room(h *lb.Host, average [numResources]float64) float64 {
+	demand, scale, least := resourceArray(p.Demand), 1.0, math.Inf(1)
 	if p.DemandAt > 0 && h.Weight > 0 {
 		scale = float64(p.DemandAt) / float64(h.Weight)
 	}
-	for k, used := range list(h.Load) {
+	for k, used := range resourceArray(h.Load) {
 		if used < 0 {
 			used = average[k]
 		}
@@ -96,41 +96,41 @@ func (p ResourceLoad) room(h *lb.Host, average [resources]float64) float64 {
 
 // averageUse returns the mean of each resource over the eligible hosts that report it, or 0
 // if none does.
-func averageUse(s *lb.Snapshot) (mean [resources]float64) {
-	var know [resources]float64
-	for _, i := range ready(s) {
-		for k, used := range list(s.Hosts[i].Load) {
+func averageUse(s *lb.Snapshot) (mean [numResources]float64) {
+	var reporting [numResources]float64
+	for _, i := range eligibleHosts(s) {
+		for k, used := range resourceArray(s.Hosts[i].Load) {
 			if used >= 0 {
-				mean[k], know[k] = mean[k]+used, know[k]+1
+				mean[k], reporting[k] = mean[k]+used, reporting[k]+1
 			}
 		}
 	}
 	for k := range mean {
-		mean[k] /= max(know[k], 1)
+		mean[k] /= max(reporting[k], 1)
 	}
 	return mean
 }
 
 type resourceLoad struct {
 	candidates
-	room []float64 // by host
-	draw int
-	full lb.Choice
+	room     []float64 // by host
+	draw     int
+	whenFull lb.Choice
 }
 
 func (p *resourceLoad) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	if p.home < 0 && len(p.peers) == 0 {
+	if p.local < 0 && len(p.peers) == 0 {
 		return lb.Choice{}
 	}
-	i := p.cheapest(f, p.draw, noRoom, p)
+	i := p.lowestScore(f, p.draw, noRoom, p)
 	if i < 0 && p.draw >= 0 {
 		f.Conn = ^f.Conn // with the same draws, ties would be biased
-		i = p.cheapest(f, AllHosts, noRoom, p)
+		i = p.lowestScore(f, AllHosts, noRoom, p)
 	}
 	switch i {
 	case -1:
-		return p.full
-	case p.home:
+		return p.whenFull
+	case p.local:
 		return lb.Choice{}
 	}
 	return lb.Choice{Action: lb.Redirect, Host: i}

@@ -20,8 +20,8 @@ import (
 // if connections differ in length, since it does not see that a host is full. It redirects
 // all but one connection in n.
 type RoundRobin struct {
-	turn atomic.Uint64
-	kept cache[[]int32]
+	turn   atomic.Uint64
+	cached cache[[]int32]
 }
 
 // maxTurns limits the schedule if the weights have no useful common divisor. Each host's
@@ -30,7 +30,7 @@ const maxTurns = 4096
 
 // Build implements [lb.Policy].
 func (p *RoundRobin) Build(s *lb.Snapshot) lb.Picker {
-	order := p.kept.get(membersOf(s), schedule)
+	order := p.cached.get(membersOf(s), schedule)
 	r := &roundRobin{turn: &p.turn, self: s.Self(), order: order}
 	if r.self >= 0 && len(order) > 0 {
 		r.start = uint64(len(order) * r.self / len(s.Hosts))
@@ -50,7 +50,7 @@ func (r *roundRobin) Pick(lb.Flow, time.Duration) lb.Choice {
 		return lb.Choice{}
 	}
 	t := r.turn.Add(1) - 1 + r.start
-	return to(int(r.order[t%uint64(len(r.order))]), r.self)
+	return choiceFor(int(r.order[t%uint64(len(r.order))]), r.self)
 }
 
 // schedule returns one round. At each turn every host gains its weight; the host that has most gets

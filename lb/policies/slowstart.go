@@ -47,41 +47,41 @@ type SlowStart struct {
 	// is the most that two random choices would give it.
 	MaxShare float64
 
-	mu    sync.Mutex
-	young map[string]*pace
-	picks atomic.Int64
+	mu     sync.Mutex
+	pacers map[string]*pacer
+	picks  atomic.Int64
 }
 
 const (
-	slowWindow = time.Minute
-	slowFloor  = 0.1
-	slowShare  = 2
-	// warm is the factor at which a host counts as settled. It allows for differences
+	defaultWindow    = time.Minute
+	defaultMinFactor = 0.1
+	defaultMaxShare  = 2
+	// warmFactor is the factor at which a host counts as settled. It allows for differences
 	// between hosts that start together.
-	warm = 0.9
+	warmFactor = 0.9
 )
 
 // Build implements [lb.Policy].
 func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
-	q := &slowStart{full: p.Policy.Build(s), picks: &p.picks, self: s.Self()}
-	keyed, hashes := q.full.(keyer)
+	q := &slowStart{all: p.Policy.Build(s), picks: &p.picks, self: s.Self()}
+	keyed, hashes := q.all.(keyer)
 	factors := p.factors(s)
 	if hashes {
-		q.young = movers(s, factors)
+		q.cold = coldHostsByKey(s, factors)
 	} else {
-		q.young = p.paced(s, factors)
+		q.cold = p.coldHostsByRate(s, factors)
 	}
-	others := q.without(s)
-	if q.young == nil || len(ready(others)) == 0 {
-		return q.full
+	others := q.warmHosts(s)
+	if q.cold == nil || len(eligibleHosts(others)) == 0 {
+		return q.all
 	}
-	settled := p.WarmPolicy
-	if settled == nil {
-		settled = p.Policy
+	warmPolicy := p.WarmPolicy
+	if warmPolicy == nil {
+		warmPolicy = p.Policy
 	}
-	q.settled = settled.Build(others)
+	q.warm = warmPolicy.Build(others)
 	if hashes {
-		return &slowKeys{*q, keyed}
+		return &slowStartByKey{*q, keyed}
 	}
 	return q
 }
@@ -89,11 +89,11 @@ func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
 // Validate returns an error if Policy, or a pointer in Settled, is missing.
 func (p *SlowStart) Validate() error {
 	if p.WarmPolicy != nil {
-		if err := inner("SlowStart.Settled", p.WarmPolicy); err != nil {
+		if err := validateInner("SlowStart.Settled", p.WarmPolicy); err != nil {
 			return err
 		}
 	}
-	return inner("SlowStart.Policy", p.Policy)
+	return validateInner("SlowStart.Policy", p.Policy)
 }
 
 // A keyer is a picker that hashes.
@@ -101,25 +101,25 @@ type keyer interface{ key(f lb.Flow) uint64 }
 
 // ramp returns the factor for the time since a host joined, not yet relative to the others.
 func (p *SlowStart) ramp(since time.Duration) float64 {
-	window, aggression, floor := p.Window, p.Aggression, p.MinFactor
+	window, aggression, minFactor := p.Window, p.Aggression, p.MinFactor
 	if window <= 0 {
-		window = slowWindow
+		window = defaultWindow
 	}
 	if aggression <= 0 {
 		aggression = 1
 	}
-	if floor <= 0 {
-		floor = slowFloor
+	if minFactor <= 0 {
+		minFactor = defaultMinFactor
 	}
 	if since <= 0 || since >= window {
 		return 1
 	}
-	return max(floor, math.Pow(float64(since)/float64(window), 1/aggression))
+	return max(minFactor, math.Pow(float64(since)/float64(window), 1/aggression))
 }
 
 // factors returns each host's factor, relative to the average of those eligible.
 func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
-	all, sum := ready(s), 0.0
+	all, sum := eligibleHosts(s), 0.0
 	for _, i := range all {
 		sum += p.ramp(s.Hosts[i].Uptime)
 	}
@@ -131,127 +131,127 @@ func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
 	return factors
 }
 
-// A youngster is what a picker knows about a new host; the zero value is a settled host.
-type youngster struct {
-	pace     *pace
+// A coldHost is what a picker knows about a new host; the zero value is a settled host.
+type coldHost struct {
+	pacer    *pacer
 	interval int64  // time between two of its connections, in fractions of a pick
 	seed     uint64 // the host's, for policies that hash
 	share    uint64 // the part of its keys that have moved to it, of 2^64
 }
 
-// movers lists the new hosts for policies that hash, nil if there are none.
-func movers(s *lb.Snapshot, factors []float64) (young []youngster) {
-	for _, i := range ready(s) {
-		if factors[i] >= warm || s.Hosts[i].IsLocal() {
+// coldHostsByKey lists the new hosts for policies that hash, nil if there are none.
+func coldHostsByKey(s *lb.Snapshot, factors []float64) (cold []coldHost) {
+	for _, i := range eligibleHosts(s) {
+		if factors[i] >= warmFactor || s.Hosts[i].IsLocal() {
 			continue
 		}
-		if young == nil {
-			young = make([]youngster, len(s.Hosts))
+		if cold == nil {
+			cold = make([]coldHost, len(s.Hosts))
 		}
 		n := numbers(s.Hosts[i].ID)
-		young[i] = youngster{seed: ^n.next(), share: uint64(factors[i] * (1 << 63) * 2)}
+		cold[i] = coldHost{seed: ^n.next(), share: uint64(factors[i] * (1 << 63) * 2)}
 	}
-	return young
+	return cold
 }
 
-// paced lists the new hosts for other policies, nil if there are none.
-func (p *SlowStart) paced(s *lb.Snapshot, factors []float64) (young []youngster) {
+// coldHostsByRate lists the new hosts for other policies, nil if there are none.
+func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []coldHost) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	conns, weight := 0.0, 0.0
-	all, still := ready(s), map[string]*pace{}
+	all, pacers := eligibleHosts(s), map[string]*pacer{}
 	for _, i := range all {
 		conns, weight = conns+float64(s.Hosts[i].Estimate()), weight+float64(s.Hosts[i].Weight)
 	}
 	share := p.MaxShare
 	if share <= 0 {
-		share = slowShare
+		share = defaultMaxShare
 	}
 	for _, i := range all {
 		h := &s.Hosts[i]
-		has, known := p.young[h.ID]
+		hostPacer, known := p.pacers[h.ID]
 		behind := float64(h.Estimate())*weight < conns*float64(h.Weight)
-		if s.Hosts[i].IsLocal() || factors[i] >= warm && !(known && behind) {
+		if s.Hosts[i].IsLocal() || factors[i] >= warmFactor && !(known && behind) {
 			continue
 		}
 		if !known {
-			has = new(pace)
+			hostPacer = new(pacer)
 		}
-		if young == nil {
-			young = make([]youngster, len(s.Hosts))
+		if cold == nil {
+			cold = make([]coldHost, len(s.Hosts))
 		}
-		still[h.ID] = has
-		young[i] = youngster{pace: has, interval: int64(pick * weight / (share * factors[i] * float64(h.Weight)))}
+		pacers[h.ID] = hostPacer
+		cold[i] = coldHost{pacer: hostPacer, interval: int64(pickUnits * weight / (share * factors[i] * float64(h.Weight)))}
 	}
-	p.young = still
-	return young
+	p.pacers = pacers
+	return cold
 }
 
-// without returns the snapshot with the new hosts marked as not eligible.
-func (p *slowStart) without(s *lb.Snapshot) *lb.Snapshot {
+// warmHosts returns the snapshot with the new hosts marked as not eligible.
+func (p *slowStart) warmHosts(s *lb.Snapshot) *lb.Snapshot {
 	t := *s
 	t.Hosts = append([]lb.Host(nil), s.Hosts...)
-	for i := range p.young {
-		if p.young[i] != (youngster{}) {
+	for i := range p.cold {
+		if p.cold[i] != (coldHost{}) {
 			t.Hosts[i].Flags |= lb.Unhealthy
 		}
 	}
 	return &t
 }
 
-// A pace spaces the connections of a new host.
-type pace struct {
+// A pacer spaces the connections of a new host.
+type pacer struct {
 	next atomic.Int64 // when the next one would be due, in fractions of a pick
 }
 
 const (
-	pick = 1 << 16 // fractions: a host may get only one connection in several thousand
-	// burst is how many connections a host may be ahead of its pace. Random choices bunch
+	pickUnits = 1 << 16 // fractions: a host may get only one connection in several thousand
+	// pacerBurst is how many connections a host may be ahead of its pace. Random choices bunch
 	// connections, and a lower limit would turn connections away from hosts that are within
 	// bounds.
-	burst = 4
+	pacerBurst = 4
 )
 
 // allow counts a connection at a time if the pace permits it. It refuses if another
 // goroutine counts one at the same moment.
-func (p *pace) allow(at, interval int64) bool {
+func (p *pacer) allow(at, interval int64) bool {
 	due := p.next.Load()
-	if due-(burst-1)*interval > at {
+	if due-(pacerBurst-1)*interval > at {
 		return false
 	}
 	return p.next.CompareAndSwap(due, max(due, at)+interval)
 }
 
 type slowStart struct {
-	full, settled lb.Picker
-	young         []youngster // by host
-	picks         *atomic.Int64
-	self          int
+	all, warm lb.Picker
+	cold      []coldHost // by host
+	picks     *atomic.Int64
+	self      int
 }
 
 func (p *slowStart) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	at := p.picks.Add(1) * pick
-	c := p.full.Pick(f, now)
+	at := p.picks.Add(1) * pickUnits
+	c := p.all.Pick(f, now)
 	if c.Action == lb.Redirect {
-		if y := &p.young[c.Host]; y.pace != nil && !y.pace.allow(at, y.interval) {
+		if y := &p.cold[c.Host]; y.pacer != nil && !y.pacer.allow(at, y.interval) {
 			f.Conn = ^f.Conn // with the same draws, the connection would go to the host's neighbours
-			return p.settled.Pick(f, now)
+			return p.warm.Pick(f, now)
 		}
 	}
 	return c
 }
 
-// slowKeys is slowStart for policies that hash.
-type slowKeys struct {
+// slowStartByKey is slowStart for policies that hash.
+type slowStartByKey struct {
 	slowStart
 	keyer
 }
 
-func (p *slowKeys) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	c := p.full.Pick(f, now)
+func (p *slowStartByKey) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	c := p.all.Pick(f, now)
 	if c.Action == lb.Redirect {
-		if y := &p.young[c.Host]; y.seed != 0 && scramble(p.key(f)^y.seed) >= y.share {
-			return p.settled.Pick(f, now)
+		if y := &p.cold[c.Host]; y.seed != 0 && scramble(p.key(f)^y.seed) >= y.share {
+			return p.warm.Pick(f, now)
 		}
 	}
 	return c

@@ -42,7 +42,7 @@ func TestEnvoyWeightIsTheSameOrder(t *testing.T) {
 		var d draws
 		best := lightest{host: -1}
 		best.offer(0, a, &d)
-		order := best.order(b.Estimate()+1, int64(b.Weight))
+		order := best.compare(b.Estimate()+1, int64(b.Weight))
 		require.Equal(t, envoy(b) > envoy(a)*(1+1e-12), order < 0)
 		require.Equal(t, envoy(b) < envoy(a)*(1-1e-12), order > 0)
 	}
@@ -116,7 +116,7 @@ func TestNewHostIsNotFlooded(t *testing.T) {
 			for i := range c.hosts {
 				require.InDelta(t, float64(4000+30100)/6, c.hosts[i].Estimate(), 300, "in the end all are level")
 			}
-			require.Empty(t, p.young, "and settled")
+			require.Empty(t, p.pacers, "and settled")
 		})
 	}
 	t.Run("without it, it is", func(t *testing.T) {
@@ -236,16 +236,16 @@ func TestSlowStartForgets(t *testing.T) {
 	s := table(-1, 9, 9, 0)
 	s.Hosts[2].Uptime = 1
 	p.Build(s)
-	require.Len(t, p.young, 1)
+	require.Len(t, p.pacers, 1)
 	s.Hosts[2].Uptime = time.Hour
 	p.Build(s)
-	require.Len(t, p.young, 1, "behind")
+	require.Len(t, p.pacers, 1, "behind")
 	s.Hosts[2].Conns = 9
 	p.Build(s)
-	require.Empty(t, p.young, "caught up")
+	require.Empty(t, p.pacers, "caught up")
 	s.Hosts[2].Conns = 0
 	p.Build(s)
-	require.Empty(t, p.young, "once settled, always")
+	require.Empty(t, p.pacers, "once settled, always")
 }
 
 func TestSlowStartNeedsASettledHost(t *testing.T) {

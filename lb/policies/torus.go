@@ -13,42 +13,42 @@ import (
 type torus struct {
 	// sites are sorted by cell, row by row, so that neighbours in a row are neighbours in
 	// memory.
-	sites []spot
+	sites []coord
 	first []int32 // by cell: index of its first site; one more at the end
 	m     int     // cells in a row, and number of rows: a power of two
 	shift int     // from a coordinate to its column or row
-	near  []listed
+	near  []nearSite
 	list  []int32 // by cell: where its list begins in near; one more at the end
 }
 
-type spot struct{ x, y uint32 }
+type coord struct{ x, y uint32 }
 
-type listed struct {
-	spot
+type nearSite struct {
+	coord
 	site int32
 }
 
 // newTorus places each host at points sites; sizes says whether to measure their regions.
 func newTorus(m members, points int, sizes bool) regions {
-	var sites []spot
+	var sites []coord
 	var owner []int32
 	for _, h := range m {
 		n := numbers(h.id)
 		for range points {
-			sites, owner = append(sites, spotOf(n.next())), append(owner, h.host)
+			sites, owner = append(sites, coordOf(n.next())), append(owner, h.host)
 		}
 	}
-	t := &torus{sites: make([]spot, len(sites)), shift: 32 - columns(len(sites))}
+	t := &torus{sites: make([]coord, len(sites)), shift: 32 - columnBits(len(sites))}
 	t.m = 1 << (32 - t.shift)
 	g := regions{space: t, owner: make([]int32, len(sites))}
-	next := t.count(sites)
+	next := t.countSites(sites)
 	for i, s := range sites {
 		c := t.cell(s)
 		t.sites[next[c]], g.owner[next[c]] = s, owner[i]
 		next[c]++
 	}
 	if len(sites) > 0 {
-		t.lists()
+		t.buildLists()
 	}
 	if sizes {
 		for i := range t.sites {
@@ -58,19 +58,19 @@ func newTorus(m members, points int, sizes bool) regions {
 	return g
 }
 
-// columns returns how many cells a row has, a power of two. There are four cells per site,
+// columnBits returns how many cells a row has, a power of two. There are four cells per site,
 // or sixteen as long as their index of four bytes each fits a cache. Then most lists have
 // only one site.
-func columns(sites int) int {
+func columnBits(sites int) int {
 	root := math.Sqrt(float64(sites))
 	return bits.Len(uint(max(1, 2*root, min(4*root, 256))) - 1)
 }
 
-// spotOf converts a random number to a spot.
-func spotOf(p uint64) spot { return spot{uint32(p >> 32), uint32(p)} }
+// coordOf converts a random number to a spot.
+func coordOf(p uint64) coord { return coord{uint32(p >> 32), uint32(p)} }
 
-// count sets first and returns a copy of it.
-func (t *torus) count(sites []spot) []int32 {
+// countSites sets first and returns a copy of it.
+func (t *torus) countSites(sites []coord) []int32 {
 	t.first = make([]int32, t.m*t.m+1)
 	for _, s := range sites {
 		t.first[t.cell(s)+1]++
@@ -81,7 +81,7 @@ func (t *torus) count(sites []spot) []int32 {
 	return append([]int32(nil), t.first...)
 }
 
-func (t *torus) cell(s spot) int { return t.column(s.y)*t.m + t.column(s.x) }
+func (t *torus) cell(s coord) int { return t.column(s.y)*t.m + t.column(s.x) }
 
 func (t *torus) column(x uint32) int { return int(x >> t.shift) }
 
@@ -90,7 +90,7 @@ func (t *torus) width() uint64 { return 1 << t.shift }
 
 // nearest returns the site that is nearest to the point p.
 func (t *torus) nearest(p uint64) int {
-	to := spotOf(p)
+	to := coordOf(p)
 	c := t.cell(to)
 	list := t.near[t.list[c]:t.list[c+1]]
 	best := list[0]
@@ -106,22 +106,22 @@ func (t *torus) nearest(p uint64) int {
 }
 
 // distance returns the square of the distance, the shorter way around.
-func (s spot) distance(to spot) uint64 {
+func (s coord) distance(to coord) uint64 {
 	dx, dy := int64(int32(s.x-to.x)), int64(int32(s.y-to.y))
 	return uint64(dx*dx + dy*dy)
 }
 
-// lists fills near. For each cell it lists those nearby sites that no other site beats
+// buildLists fills near. For each cell it lists those nearby sites that no other site beats
 // everywhere in the cell.
-func (t *torus) lists() {
-	var around []listed
+func (t *torus) buildLists() {
+	var around []nearSite
 	for y := range t.m {
 		for x := range t.m {
 			t.list = append(t.list, int32(len(t.near)))
-			low, high := spot{t.edge(x), t.edge(y)}, spot{t.edge(x+1) - 1, t.edge(y+1) - 1}
+			low, high := coord{t.edge(x), t.edge(y)}, coord{t.edge(x+1) - 1, t.edge(y+1) - 1}
 			around = t.reachable(low, high, around[:0])
 			for i := range around {
-				if !slices.ContainsFunc(around, func(a listed) bool { return a.beats(&around[i], low, high) }) {
+				if !slices.ContainsFunc(around, func(a nearSite) bool { return a.beats(&around[i], low, high) }) {
 					t.near = append(t.near, around[i])
 				}
 			}
@@ -137,8 +137,8 @@ func (t *torus) edge(column int) uint32 { return uint32(column << t.shift) }
 // reachable lists the sites that may be nearest to some point of a cell. If the site
 // nearest to the cell's middle is dist away, they are within dist plus twice the distance
 // from the middle to a corner.
-func (t *torus) reachable(low, high spot, list []listed) []listed {
-	middle := spot{low.x + (high.x-low.x)/2, low.y + (high.y-low.y)/2}
+func (t *torus) reachable(low, high coord, list []nearSite) []nearSite {
+	middle := coord{low.x + (high.x-low.x)/2, low.y + (high.y-low.y)/2}
 	corner := math.Sqrt(float64(middle.distance(high)))
 	for r := 2; ; r += 2 {
 		list = t.around(middle, r, list[:0])
@@ -148,7 +148,7 @@ func (t *torus) reachable(low, high spot, list []listed) []listed {
 		}
 		radius := math.Sqrt(float64(least)) + 2*corner + 2
 		if 2*r+1 >= t.m || radius <= float64(r)*float64(t.width()) {
-			return slices.DeleteFunc(list, func(s listed) bool {
+			return slices.DeleteFunc(list, func(s nearSite) bool {
 				return math.Sqrt(float64(s.distance(middle))) > radius
 			})
 		}
@@ -156,27 +156,27 @@ func (t *torus) reachable(low, high spot, list []listed) []listed {
 }
 
 // around lists the sites in the cells up to r columns and rows away from at's own cell.
-func (t *torus) around(at spot, r int, list []listed) []listed {
+func (t *torus) around(at coord, r int, list []nearSite) []nearSite {
 	if 2*r+1 >= t.m {
-		return t.append(list, 0, int32(len(t.sites)))
+		return t.appendSites(list, 0, int32(len(t.sites)))
 	}
 	left, right := t.column(at.x)-r, t.column(at.x)+r+1
 	for y := t.column(at.y) - r; y <= t.column(at.y)+r; y++ {
 		row := (y + t.m) % t.m * t.m
-		list = t.append(list, t.first[row+max(left, 0)], t.first[row+min(right, t.m)])
+		list = t.appendSites(list, t.first[row+max(left, 0)], t.first[row+min(right, t.m)])
 		if left < 0 {
-			list = t.append(list, t.first[row+left+t.m], t.first[row+t.m])
+			list = t.appendSites(list, t.first[row+left+t.m], t.first[row+t.m])
 		}
 		if right > t.m {
-			list = t.append(list, t.first[row], t.first[row+right-t.m])
+			list = t.appendSites(list, t.first[row], t.first[row+right-t.m])
 		}
 	}
 	return list
 }
 
-func (t *torus) append(list []listed, from, until int32) []listed {
+func (t *torus) appendSites(list []nearSite, from, until int32) []nearSite {
 	for i := from; i < until; i++ {
-		list = append(list, listed{t.sites[i], i})
+		list = append(list, nearSite{t.sites[i], i})
 	}
 	return list
 }
@@ -184,9 +184,9 @@ func (t *torus) append(list []listed, from, until int32) []listed {
 // beats reports whether s is nearer than o to all corners of a cell, and so to all its
 // points, since the points that are nearer to s form a half plane. If sites are so far away
 // that the other way around might be shorter for some points, it returns false.
-func (s *listed) beats(o *listed, low, high spot) bool {
+func (s *nearSite) beats(o *nearSite, low, high coord) bool {
 	const far = 1 << 29
-	for _, corner := range [...]spot{low, {high.x, low.y}, {low.x, high.y}, high} {
+	for _, corner := range [...]coord{low, {high.x, low.y}, {low.x, high.y}, high} {
 		mine, theirs := s.distance(corner), o.distance(corner)
 		if mine >= theirs || theirs > far*far {
 			return false
@@ -218,7 +218,7 @@ func (t *torus) area(site int) uint64 {
 
 // cut cuts p by the sites of the cell that is x columns and y rows away from the cell of
 // at. If that goes around the torus, it meets images of the same sites, which is correct.
-func (t *torus) cut(p polygon, at spot, x, y int) polygon {
+func (t *torus) cut(p polygon, at coord, x, y int) polygon {
 	x, y = x+t.column(at.x), y+t.column(at.y)
 	turnsX, turnsY := floorDiv(x, t.m), floorDiv(y, t.m)
 	cell := (y-turnsY*t.m)*t.m + x - turnsX*t.m

@@ -19,7 +19,7 @@ type data struct {
 }
 
 func (s *Series) data(end int) *data {
-	d := &data{axis: s.axis, first: s.seen(), end: end}
+	d := &data{axis: s.axis, first: s.firstObserved(), end: end}
 	sum, n := 0.0, 0.0
 	for i := d.first; i < end; i++ {
 		c := *s.cell(i)

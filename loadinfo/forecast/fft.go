@@ -44,7 +44,7 @@ func (t *toeplitz) mul(x []float64) {
 	for i, v := range t.values {
 		t.buf[i] *= complex(v, 0)
 	}
-	t.back()
+	t.inverse()
 	for i := range x {
 		x[i] = real(t.buf[i])
 	}
@@ -86,7 +86,7 @@ func (t *toeplitz) forward() {
 	}
 }
 
-func (t *toeplitz) back() {
+func (t *toeplitz) inverse() {
 	n := len(t.buf)
 	for size := 2; size <= n; size *= 2 {
 		for from := 0; from < n; from += size {

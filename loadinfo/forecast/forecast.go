@@ -58,15 +58,15 @@ func (f *Forecast) regress(r *regression) {
 	r.k = newToeplitz(len(r.b), func(cells int) float64 { return f.model.covariance(f.days(float64(cells))) })
 	f.weights = make([]float64, len(r.b))
 	r.solve(f.weights, r.b, 1e-5)
-	r.lower(f.weights)
+	r.mulLower(f.weights)
 	q := make([]float64, len(r.b))
 	for i, sign := range randomSigns(1, 24)[0] {
 		add(q, sign, f.covariances(f.end+i*f.perDay()/24))
 	}
-	r.upper(q)
+	r.mulUpper(q)
 	f.basis, f.diag, f.off = r.lanczos(q, 100)
 	for _, q := range f.basis {
-		r.lower(q)
+		r.mulLower(q)
 	}
 }
 
@@ -105,8 +105,8 @@ func (f *Forecast) smoothed(cell int) float64 {
 	return f.hours[max(i, 0)]
 }
 
-// expect returns the mean and standard deviation in a cell, on the scale.
-func (f *Forecast) expect(cell int) (mean, deviation float64) {
+// predict returns the mean and standard deviation in a cell, on the scale.
+func (f *Forecast) predict(cell int) (mean, deviation float64) {
 	mean, deviation = f.process(cell)
 	if cell >= f.end {
 		mean += (1 - f.model.weight) * (f.smoothed(cell) - mean)
@@ -117,7 +117,7 @@ func (f *Forecast) expect(cell int) (mean, deviation float64) {
 // At returns the prediction for a time. For times that the series covers, it returns the
 // observed load without noise.
 func (f *Forecast) At(t time.Time) Prediction {
-	mean, deviation := f.expect(int(math.Floor(f.place(t))))
+	mean, deviation := f.predict(int(math.Floor(f.position(t))))
 	band := func(i int) [2]float64 {
 		half := f.model.bands[i] * deviation
 		return [2]float64{f.from(mean - half), f.from(mean + half)}
@@ -128,9 +128,9 @@ func (f *Forecast) At(t time.Time) Prediction {
 // Reaches returns the first time after the series and before until at which the load is at
 // or above the level with at least the given probability, from 0 to 1. ok is false if there
 // is none.
-func (f *Forecast) Reaches(level, chance float64, until time.Time) (at time.Time, ok bool) {
+func (f *Forecast) Reaches(level, probability float64, until time.Time) (at time.Time, ok bool) {
 	for cell := f.end; f.time(cell).Before(until); cell++ {
-		if f.above(cell, level) >= chance {
+		if f.probAbove(cell, level) >= probability {
 			return f.time(cell), true
 		}
 	}
@@ -140,18 +140,18 @@ func (f *Forecast) Reaches(level, chance float64, until time.Time) (at time.Time
 // PValue returns the probability, from 0 to 1, that the load at a time is at least as far
 // from the prediction as value is.
 func (f *Forecast) PValue(t time.Time, value float64) float64 {
-	above := f.above(int(math.Floor(f.place(t))), value)
+	above := f.probAbove(int(math.Floor(f.position(t))), value)
 	return 2 * min(above, 1-above)
 }
 
-// above returns the probability that the load reaches the given value. Errors are assumed
+// probAbove returns the probability that the load reaches the given value. Errors are assumed
 // to be normal, except for the widths of the bands.
-func (f *Forecast) above(cell int, load float64) float64 {
-	mean, deviation := f.expect(cell)
+func (f *Forecast) probAbove(cell int, load float64) float64 {
+	mean, deviation := f.predict(cell)
 	x, b := (f.to(load)-mean)/deviation, f.model.bands
-	n := math.Abs(x) / b[0] * normal[0]
+	n := math.Abs(x) / b[0] * normalBands[0]
 	if math.Abs(x) > b[0] {
-		n = normal[0] + (math.Abs(x)-b[0])/(b[1]-b[0])*(normal[1]-normal[0])
+		n = normalBands[0] + (math.Abs(x)-b[0])/(b[1]-b[0])*(normalBands[1]-normalBands[0])
 	}
 	return math.Erfc(math.Copysign(n, x)/math.Sqrt2) / 2
 }

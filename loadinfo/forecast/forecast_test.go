@@ -28,7 +28,7 @@ func BenchmarkFit(b *testing.B) {
 				at := rng.Float64() * cells
 				s.Add(monday.Add(time.Duration(at*float64(time.Hour))), 5+math.Sin(at*math.Pi/12)+0.3*rng.NormFloat64())
 			}
-			m := &Model{kernel: Web(), variances: []float64{0.1, 0.2, 0.1, 0.01, 0.01, 0.01, 0.02}, bands: normal}
+			m := &Model{kernel: Web(), variances: []float64{0.1, 0.2, 0.1, 0.01, 0.01, 0.01, 0.02}, bands: normalBands}
 			b.ReportAllocs()
 			for b.Loop() {
 				if _, err := m.Fit(s); err != nil {

@@ -14,7 +14,7 @@ type Kernel []part
 // A part is a component of a load. It has similar values at times that are close to each
 // other, or a number of periods apart; the longer ago, the less similar. All fields are in
 // days, except the roughness within a period.
-type part struct{ period, rough, decay float64 }
+type part struct{ period, roughness, decay float64 }
 
 // Web returns a kernel for services that people use: daily and weekly rhythms that change
 // over the months, and fluctuations of hours, days and months.
@@ -28,7 +28,7 @@ func (p part) covariance(days float64) float64 {
 	days = math.Abs(days)
 	e := -days / p.decay
 	if p.period > 0 {
-		s := math.Sin(math.Pi*days/p.period) / p.rough
+		s := math.Sin(math.Pi*days/p.period) / p.roughness
 		e -= 2 * s * s
 	}
 	return math.Exp(e)
@@ -56,12 +56,12 @@ var errShort = errors.New("series: learning needs at least four days of observat
 // Learn learns the components of a series, which takes seconds for a few thousand cells. It
 // returns an error if the series is shorter than four days, or if ctx ends.
 func (k Kernel) Learn(ctx context.Context, s *Series) (*Model, error) {
-	days := (s.end - s.seen()) / s.perDay()
+	days := (s.end - s.firstObserved()) / s.perDay()
 	if days < 4 {
 		return nil, errShort
 	}
 	m := &Model{kernel: k}
-	if err := m.vary(ctx, s.data(s.end)); err != nil {
+	if err := m.fitVariances(ctx, s.data(s.end)); err != nil {
 		return nil, err
 	}
 	return m, m.calibrate(ctx, s, min(14, days/2))
@@ -78,12 +78,12 @@ func (m *Model) covariance(days float64) (sum float64) {
 // noise returns the variance of the differences between neighbouring cells.
 func (m *Model) noise() float64 { return m.variances[len(m.kernel)] }
 
-// vary finds the variances with the greatest marginal likelihood. Each step multiplies a
+// fitVariances finds the variances with the greatest marginal likelihood. Each step multiplies a
 // variance by the square root of a ratio: how much of that part the data have, over how
 // much they are expected to have (Zhou, Hu, Zhou and Lange, MM Algorithms for Variance
 // Components Models, 2019). The expected amount is a trace, estimated with random signs; no
 // determinant is needed.
-func (m *Model) vary(ctx context.Context, d *data) error {
+func (m *Model) fitVariances(ctx context.Context, d *data) error {
 	const probes, steps = 6, 50
 	r := newRegression(d.cells)
 	parts := m.kernel.spectra(len(r.b), d.axis)
@@ -125,8 +125,8 @@ func randomSigns(vectors, length int) [][]float64 {
 	return signs
 }
 
-// normal has half the widths of the 80 and 95 % bands if errors are as expected.
-var normal = [2]float64{1.2816, 1.96}
+// normalBands has half the widths of the 80 and 95 % bands if errors are as expected.
+var normalBands = [2]float64{1.2816, 1.96}
 
 // A trial is a forecast of the past.
 type trial struct {
@@ -157,7 +157,7 @@ func (m *Model) calibrate(ctx context.Context, s *Series, last int) error {
 		}
 	}
 	m.weight = bestWeight(trials)
-	m.bands = normal
+	m.bands = normalBands
 	if len(trials) == 0 {
 		return nil
 	}

@@ -81,7 +81,7 @@ func TestNoiseIsLearned(t *testing.T) {
 		d.cells[i%60].add(x, 2*rhythm((float64(i%60)+x)/24)+0.5*rng.NormFloat64())
 	}
 	m := &Model{kernel: Kernel{{1, 2, 400}, {0, 1, 0.15}}}
-	require.NoError(t, m.vary(t.Context(), d))
+	require.NoError(t, m.fitVariances(t.Context(), d))
 	require.InEpsilon(t, 0.25, m.noise(), 0.1)
 	require.Greater(t, m.variances[0], 1.0, "there is a daily rhythm")
 	require.Less(t, m.variances[1], 0.02, "there are no fluctuations")
@@ -110,11 +110,11 @@ func TestBandsWouldHaveHeld(t *testing.T) {
 	require.Equal(t, [2]int{26, 30}, within, "just over 80 and 95 percent of 31")
 
 	require.NoError(t, m.calibrate(t.Context(), s, 0))
-	require.Equal(t, normal, m.bands, "there is nothing to go by")
+	require.Equal(t, normalBands, m.bands, "there is nothing to go by")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.ErrorIs(t, m.calibrate(ctx, s, 1), context.Canceled)
-	require.ErrorIs(t, m.vary(ctx, s.data(8)), context.Canceled)
+	require.ErrorIs(t, m.fitVariances(ctx, s.data(8)), context.Canceled)
 }
 
 func TestBestWeight(t *testing.T) {
@@ -141,7 +141,7 @@ func TestOldCellsAreForgotten(t *testing.T) {
 
 func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
 	s := seriesOf(t, 6*time.Hour, 1, 9, 4, 2, 2, 8, 5, 3)
-	f, err := (&Model{kernel: Web()[3:4], variances: []float64{1, 1e-6}, weight: 0.25, bands: normal}).Fit(s)
+	f, err := (&Model{kernel: Web()[3:4], variances: []float64{1, 1e-6}, weight: 0.25, bands: normalBands}).Fit(s)
 	require.NoError(t, err)
 	require.InEpsilon(t, 3, f.At(s.time(7)).Mean, 0.15)
 	process, _ := f.process(8)

@@ -5,9 +5,9 @@ import (
 	"slices"
 )
 
-// keys has the weights of cubic convolution (Keys, 1981): at the place x in a cell, point a
+// cubicWeights has the weights of cubic convolution (Keys, 1981): at the place x in a cell, point a
 // of the four around it has the weight keys[a][0] + keys[a][1]x + ...
-var keys = [4][4]float64{{0, -0.5, 1, -0.5}, {1, 0, -2.5, 1.5}, {0, 0.5, 2, -1.5}, {0, 0, -0.5, 0.5}}
+var cubicWeights = [4][4]float64{{0, -0.5, 1, -0.5}, {1, 0, -2.5, 1.5}, {0, 0.5, 2, -1.5}, {0, 0, -0.5, 0.5}}
 
 // A regression is a Gaussian process that is interpolated from a grid: observations y = W f
 // + noise, where f is the process at the grid's points. With W'W = LL', all computations
@@ -33,10 +33,10 @@ func newRegression(cells []cell) *regression {
 		r.n += c.x[0]
 		r.yy += c.yy
 		for a := range 4 {
-			for k, w := range keys[a] {
+			for k, w := range cubicWeights[a] {
 				r.b[i+a] += w * c.xy[k]
 				for b := range a + 1 {
-					for l, v := range keys[b] {
+					for l, v := range cubicWeights[b] {
 						r.low[a-b][i+a] += w * v * c.x[k+l]
 					}
 				}
@@ -67,8 +67,8 @@ func (r *regression) factorize() {
 	}
 }
 
-// lower stores Lx in x, upper L'x.
-func (r *regression) lower(x []float64) {
+// mulLower stores Lx in x, upper L'x.
+func (r *regression) mulLower(x []float64) {
 	for i := len(x) - 1; i >= 0; i-- {
 		x[i] *= r.low[0][i]
 		for k := 1; k <= min(i, 3); k++ {
@@ -77,7 +77,7 @@ func (r *regression) lower(x []float64) {
 	}
 }
 
-func (r *regression) upper(x []float64) {
+func (r *regression) mulUpper(x []float64) {
 	for i := range x {
 		x[i] *= r.low[0][i]
 		for k := 1; k <= min(len(x)-1-i, 3); k++ {
@@ -89,9 +89,9 @@ func (r *regression) upper(x []float64) {
 // mul stores Mx in dst.
 func (r *regression) mul(dst, x []float64) {
 	copy(dst, x)
-	r.lower(dst)
+	r.mulLower(dst)
 	r.k.mul(dst)
-	r.upper(dst)
+	r.mulUpper(dst)
 	add(dst, r.noise, x)
 }
 
@@ -111,8 +111,8 @@ func (r *regression) set(parts [][]float64, variances []float64) {
 // shares returns x'L'KLy for the K of each part, and x'y for the noise.
 func (r *regression) shares(parts [][]float64, x, y []float64) (shares []float64) {
 	u, v := slices.Clone(x), slices.Clone(y)
-	r.lower(u)
-	r.lower(v)
+	r.mulLower(u)
+	r.mulLower(v)
 	spectrum := r.k.cross(u, v)
 	for _, p := range parts {
 		shares = append(shares, dot(p, spectrum))

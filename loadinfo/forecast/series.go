@@ -28,8 +28,8 @@ type axis struct {
 	step  time.Duration
 }
 
-// place returns the position of a time, in cells from the start.
-func (a axis) place(t time.Time) float64 { return float64(t.Sub(a.start)) / float64(a.step) }
+// position returns the position of a time, in cells from the start.
+func (a axis) position(t time.Time) float64 { return float64(t.Sub(a.start)) / float64(a.step) }
 
 // time returns the start of a cell.
 func (a axis) time(cell int) time.Time { return a.start.Add(time.Duration(cell) * a.step) }
@@ -75,7 +75,7 @@ func (s *Series) Add(at time.Time, value float64) error {
 	if !(value >= 0 && value <= math.MaxFloat32) {
 		return fmt.Errorf("value %v at %v: a load is a number from 0 to %g", value, at, math.MaxFloat32)
 	}
-	x := s.place(at)
+	x := s.position(at)
 	i := int(math.Floor(x))
 	if first := s.first(); i < first {
 		return fmt.Errorf("time %v: the series begins at %v", at, s.time(first))
@@ -106,9 +106,9 @@ func (s *Series) cell(i int) *cell { return &s.cells[i%len(s.cells)] }
 // first returns the number of the oldest cell.
 func (s *Series) first() int { return max(0, s.end-len(s.cells)) }
 
-// seen returns the number of the oldest cell with an observation, since a series may begin
+// firstObserved returns the number of the oldest cell with an observation, since a series may begin
 // long before it.
-func (s *Series) seen() int {
+func (s *Series) firstObserved() int {
 	i := s.first()
 	for i < s.end && s.cell(i).x[0] == 0 {
 		i++

@@ -9,14 +9,14 @@ import (
 
 // However much had to be sent at once, a second later reports can be sent again.
 func TestBudgetForgivesDebts(t *testing.T) {
-	b := &budget{perSecond: 1000}
-	require.True(t, b.open(start))
+	b := &tokenBucket{perSecond: 1000}
+	require.True(t, b.hasTokens(start))
 	b.spend(1000, start)
-	require.False(t, b.open(start), "nothing is left")
+	require.False(t, b.hasTokens(start), "nothing is left")
 	b.spend(500, start)
-	require.False(t, b.open(start.Add(400*time.Millisecond)), "what was sent counts")
-	require.True(t, b.open(start.Add(600*time.Millisecond)))
+	require.False(t, b.hasTokens(start.Add(400*time.Millisecond)), "what was sent counts")
+	require.True(t, b.hasTokens(start.Add(600*time.Millisecond)))
 	b.spend(1_000_000, start.Add(time.Second))
-	require.False(t, b.open(start.Add(1900*time.Millisecond)))
-	require.True(t, b.open(start.Add(2100*time.Millisecond)))
+	require.False(t, b.hasTokens(start.Add(1900*time.Millisecond)))
+	require.True(t, b.hasTokens(start.Add(2100*time.Millisecond)))
 }

@@ -77,22 +77,22 @@ const (
 	defaultMaxDatagram   = 1400
 	defaultProbeInterval = time.Second
 	defaultSeedInterval  = 15 * time.Second
-	// leastDatagram holds the largest report and its overhead.
-	leastDatagram = loadinfo.MaxReportLen + 100
+	// minDatagram holds the largest report and its overhead.
+	minDatagram = loadinfo.MaxReportLen + 100
 )
 
 // withDefaults returns the configuration with its zero fields set, or an error that names
 // the invalid field.
 func (c Config) withDefaults() (Config, error) {
-	orElse(&c.Period, loadinfo.DefaultPeriod)
-	orElse(&c.MinInterval, loadinfo.DefaultMinInterval)
-	orElse(&c.MaxRate, loadinfo.DefaultMaxRate)
-	orElse(&c.MaxDatagram, defaultMaxDatagram)
-	orElse(&c.Fanout, defaultFanout)
-	orElse(&c.Interval, defaultInterval)
-	orElse(&c.ProbeInterval, defaultProbeInterval)
-	orElse(&c.ProbeTimeout, c.ProbeInterval/2)
-	orElse(&c.SeedInterval, defaultSeedInterval)
+	setDefault(&c.Period, loadinfo.DefaultPeriod)
+	setDefault(&c.MinInterval, loadinfo.DefaultMinInterval)
+	setDefault(&c.MaxRate, loadinfo.DefaultMaxRate)
+	setDefault(&c.MaxDatagram, defaultMaxDatagram)
+	setDefault(&c.Fanout, defaultFanout)
+	setDefault(&c.Interval, defaultInterval)
+	setDefault(&c.ProbeInterval, defaultProbeInterval)
+	setDefault(&c.ProbeTimeout, c.ProbeInterval/2)
+	setDefault(&c.SeedInterval, defaultSeedInterval)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
@@ -104,10 +104,10 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	round := time.Duration(c.Fanout*(c.MaxDatagram+udpOverhead)) * time.Second / time.Duration(c.MaxRate)
 	c.Interval = max(c.Interval, round)
-	return c, c.advertise()
+	return c, c.setAdvertise()
 }
 
-func orElse[T ~int | ~int64](field *T, def T) {
+func setDefault[T ~int | ~int64](field *T, def T) {
 	if *field <= 0 {
 		*field = def
 	}
@@ -119,8 +119,8 @@ func (c *Config) validate() error {
 		return errors.New("gossip: Config.Board is nil: make one with loadinfo.NewBoard")
 	case c.Conn == nil || c.Listener == nil:
 		return errors.New("gossip: Config.Conn or Listener is nil: open both with Listen")
-	case c.MaxDatagram < leastDatagram || c.MaxDatagram > 65000:
-		return fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, leastDatagram)
+	case c.MaxDatagram < minDatagram || c.MaxDatagram > 65000:
+		return fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, minDatagram)
 	case c.MinInterval > c.Period:
 		return fmt.Errorf("gossip: Config.MinInterval %v is above Period %v", c.MinInterval, c.Period)
 	case c.ProbeTimeout > c.ProbeInterval:
@@ -128,10 +128,10 @@ func (c *Config) validate() error {
 	case c.Keys == nil:
 		return errors.New("gossip: Config.Keys is missing, and gossip needs a key: give all hosts the same one, as \"openssl rand -hex 32\" makes")
 	}
-	return validSeeds(c.Seeds)
+	return validateSeeds(c.Seeds)
 }
 
-func validSeeds(seeds []string) error {
+func validateSeeds(seeds []string) error {
 	for _, s := range seeds {
 		if err := ValidateSeed(s); err != nil {
 			return fmt.Errorf("gossip: Config.Seeds: %q: %w", s, err)
@@ -143,35 +143,35 @@ func validSeeds(seeds []string) error {
 // ValidateSeed returns why a text cannot be one of Config.Seeds. It does not look up names.
 func ValidateSeed(seed string) error {
 	host, port, err := net.SplitHostPort(seed)
-	n, numeric := strconv.Atoi(port)
+	n, notNumeric := strconv.Atoi(port)
 	switch {
 	case err != nil || host == "" || port == "" || strings.ContainsFunc(seed, unicode.IsSpace):
 		return errors.New("give host:port, with an address or a name and the port of its gossip")
-	case numeric == nil && (n < 1 || n > math.MaxUint16):
+	case notNumeric == nil && (n < 1 || n > math.MaxUint16):
 		return fmt.Errorf("port %d: give one from 1 to %d", n, math.MaxUint16)
 	}
-	if a, err := netip.ParseAddr(host); err == nil && !oneHost(a) {
+	if a, err := netip.ParseAddr(host); err == nil && !isUnicast(a) {
 		return errors.New("that is not a host's address: give the addresses of some hosts, or a name")
 	}
 	return nil
 }
 
-// oneHost reports whether other hosts can reach a single host at the address. They cannot
+// isUnicast reports whether other hosts can reach a single host at the address. They cannot
 // use its zone, and memberlist supports none.
-func oneHost(a netip.Addr) bool {
+func isUnicast(a netip.Addr) bool {
 	return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() && a.Zone() == "" &&
 		a.Unmap() != netip.AddrFrom4([4]byte{255, 255, 255, 255})
 }
 
-// advertise fills in the address at which peers reach this host.
-func (c *Config) advertise() error {
+// setAdvertise fills in the address at which peers reach this host.
+func (c *Config) setAdvertise() error {
 	if !c.Advertise.IsValid() {
 		if tcp, ok := c.Listener.Addr().(*net.TCPAddr); ok {
 			c.Advertise = tcp.AddrPort()
 		}
 	}
 	c.Advertise = netip.AddrPortFrom(c.Advertise.Addr().Unmap(), c.Advertise.Port())
-	if !oneHost(c.Advertise.Addr()) || c.Advertise.Port() == 0 {
+	if !isUnicast(c.Advertise.Addr()) || c.Advertise.Port() == 0 {
 		return fmt.Errorf("gossip: Config.Advertise %v: peers cannot reach that: give this host's address and port", c.Advertise)
 	}
 	return nil

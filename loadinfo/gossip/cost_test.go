@@ -78,7 +78,7 @@ func measureCost(t *testing.T, n int) (rates, int) {
 	c := tap.during(window, n)
 	streamed := float64(net.streamed.Load()) / window.Seconds() / float64(n)
 	period, _ := hosts[0].g.pace()
-	_, length := hosts[0].g.table.size()
+	_, length := hosts[0].g.queue.size()
 	stopAll(hosts...)
 	return rates{c.datagrams, c.bytes + streamed, streamed, period}, length
 }
@@ -92,15 +92,15 @@ func expectedCost(n, length int) rates {
 	g := &Gossip{cfg: Config{
 		Period: loadinfo.DefaultPeriod, MinInterval: loadinfo.DefaultMinInterval,
 		Interval: defaultInterval, Fanout: defaultFanout, MaxDatagram: defaultMaxDatagram,
-	}, table: newTable()}
+	}, queue: newRelayQueue()}
 	for i := range n {
-		g.table.put(&loadinfo.Report{ID: strconv.Itoa(i)}, make([]byte, length), time.Time{}, false)
+		g.queue.put(&loadinfo.Report{ID: strconv.Itoa(i)}, make([]byte, length), time.Time{}, false)
 	}
 	period, _ := g.pace()
 	packets := defaultFanout/defaultInterval.Seconds() + 2
 	message := float64(length + messageOverhead)
 	fits := packets * (defaultMaxDatagram - roundOverhead)
-	told := min(fits, float64(n*g.copies())/period.Seconds()*message)
+	told := min(fits, float64(n*g.retransmitLimit())/period.Seconds()*message)
 	const around = udpOverhead + 29 + crcLen + 2 // encryption; type and number of parts of a compound message
 	exchange := 30 * time.Second * time.Duration(1+math.Ceil(max(0, math.Log2(float64(n)/32))))
 	const member = 110 // for a name of usual length

@@ -20,21 +20,21 @@ type delegate struct{ g *Gossip }
 func (d *delegate) NodeMeta(int) []byte { return nil }
 
 // NotifyMsg receives a report.
-func (d *delegate) NotifyMsg(msg []byte) { d.g.receive(msg, time.Now()) }
+func (d *delegate) NotifyMsg(msg []byte) { d.g.handleReport(msg, time.Now()) }
 
 // GetBroadcasts returns the reports for a datagram. limit is what news of members has left
 // of its share of the datagram; the reports' own share is added. memberlist calls this
 // unless the news has filled its share to the last three bytes.
 func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
 	now := time.Now()
-	if !d.g.budget.open(now) {
+	if !d.g.budget.hasTokens(now) {
 		return nil
 	}
-	return d.g.table.take(now, overhead, limit+d.g.reserved(), d.g.copies())
+	return d.g.queue.take(now, overhead, limit+d.g.reservedLen(), d.g.retransmitLimit())
 }
 
 // LocalState returns all reports, for an exchange by a stream.
-func (d *delegate) LocalState(bool) []byte { return d.g.table.all(time.Now(), nil) }
+func (d *delegate) LocalState(bool) []byte { return d.g.queue.appendAll(time.Now(), nil) }
 
 // MergeRemoteState receives the reports of a peer.
 func (d *delegate) MergeRemoteState(state []byte, _ bool) {
@@ -42,10 +42,10 @@ func (d *delegate) MergeRemoteState(state []byte, _ bool) {
 	for len(state) > 0 {
 		msg, rest, ok := nextMessage(state)
 		if !ok {
-			d.g.count(func(s *loadinfo.Stats) { s.Count(loadinfo.ErrTruncated) })
+			d.g.updateStats(func(s *loadinfo.Stats) { s.Count(loadinfo.ErrTruncated) })
 			return
 		}
-		d.g.receive(msg, now)
+		d.g.handleReport(msg, now)
 		state = rest
 	}
 }
@@ -79,19 +79,19 @@ func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 }
 
 // NotifyJoin records that a host need not be looked for.
-func (d *delegate) NotifyJoin(n *memberlist.Node) { d.g.lost.found(nodeAddr(n)) }
+func (d *delegate) NotifyJoin(n *memberlist.Node) { d.g.lost.removeAddr(nodeAddr(n)) }
 
 // NotifyUpdate is called for changes of NodeMeta, which is not used.
 func (d *delegate) NotifyUpdate(*memberlist.Node) {}
 
 // NotifyLeave marks a host as down on the board.
 func (d *delegate) NotifyLeave(n *memberlist.Node) {
-	id, boot, ok := parseMemberName(n.Name)
+	id, incarnation, ok := parseMemberName(n.Name)
 	if !ok || n.Name == d.g.name {
 		return
 	}
-	d.g.cfg.Table.MarkDown(id, boot, time.Now())
-	if !d.g.table.drained(id, boot) { // memberlist does not tell whether it left or died
+	d.g.cfg.Table.MarkDown(id, incarnation, time.Now())
+	if !d.g.queue.isDraining(id, incarnation) { // memberlist does not tell whether it left or died
 		d.g.lost.add(nodeAddr(n), n.Name)
 	}
 }
@@ -112,38 +112,38 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	sender, _, _ = strings.Cut(sender, " ")
 	from, err := netip.ParseAddrPort(sender)
 	switch {
-	case err == nil && undecryptable(text):
-		w.g.refused(loadinfo.ErrKey, from.Addr())
+	case err == nil && isDecryptError(text):
+		w.g.recordRefusal(loadinfo.ErrKey, from.Addr())
 	case strings.Contains(text, "gnoring an alive message"), strings.Contains(text, "ignoring alive message"):
-		w.g.count(func(s *loadinfo.Stats) { s.Count(loadinfo.ErrVersion) })
-		w.g.warn("member", "gossip: a member was refused", "why", text)
+		w.g.updateStats(func(s *loadinfo.Stats) { s.Count(loadinfo.ErrVersion) })
+		w.g.warnOnce("member", "gossip: a member was refused", "why", text)
 	default:
 		w.g.cfg.Logger.Debug(text)
 	}
 	return len(line), nil
 }
 
-// undecryptable reports whether a message of memberlist says that no key fits. Its errors have no types.
-func undecryptable(text string) bool {
+// isDecryptError reports whether a message of memberlist says that no key fits. Its errors have no types.
+func isDecryptError(text string) bool {
 	return strings.Contains(text, "keys could decrypt") || strings.Contains(text, "Decrypt packet failed")
 }
 
 var errOtherKey = fmt.Errorf("%w, or with another cluster name", loadinfo.ErrKey)
 
-// refused counts data from an address that was not accepted. It logs a host of another or of a larger cluster.
-func (g *Gossip) refused(err error, from netip.Addr) {
+// recordRefusal counts data from an address that was not accepted. It logs a host of another or of a larger cluster.
+func (g *Gossip) recordRefusal(err error, from netip.Addr) {
 	from = from.Unmap()
 	if err == loadinfo.ErrKey && !g.isSeed(from) {
-		g.count((*loadinfo.Stats).CountForeign)
+		g.updateStats((*loadinfo.Stats).CountForeign)
 		g.cfg.Table.RecordIgnored(from, errOtherKey, time.Now(), g.cfg.Logger)
 		return
 	}
-	g.count(func(s *loadinfo.Stats) { s.Count(err) })
+	g.updateStats(func(s *loadinfo.Stats) { s.Count(err) })
 	switch err {
 	case errTooLong:
-		g.warn("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of BoardConfig.MaxHosts hosts can need",
+		g.warnOnce("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of BoardConfig.MaxHosts hosts can need",
 			"from", from, "hosts", g.cfg.Table.MaxHosts())
 	case loadinfo.ErrKey:
-		g.warn("key of "+from.String(), "gossip: undecryptable; the host is not heard: does it have the cluster's name and key?", "event", "report-refused", "from", from)
+		g.warnOnce("key of "+from.String(), "gossip: undecryptable; the host is not heard: does it have the cluster's name and key?", "event", "report-refused", "from", from)
 	}
 }

@@ -248,7 +248,7 @@ func dissemination(t *testing.T, hosts []*station) (ticks []float64) {
 		var changes []*change
 		for i := begin; i < min(begin+together, 10); i++ {
 			h := hosts[i*len(hosts)/10]
-			changes = append(changes, &change{of: h, id: h.id(), before: h.g.table.entry(h.id()).made})
+			changes = append(changes, &change{of: h, id: h.id(), before: h.g.queue.entry(h.id()).made})
 			h.board.SetHealthy("www", false)
 		}
 		within(t, time.Minute, func() bool {
@@ -279,7 +279,7 @@ type change struct {
 // look checks whether all hosts know of the change.
 func (c *change) look(hosts []*station) {
 	if c.made.IsZero() {
-		if made := c.of.g.table.entry(c.id).made; made.After(c.before) {
+		if made := c.of.g.queue.entry(c.id).made; made.After(c.before) {
 			c.made = made
 		}
 	}
@@ -288,7 +288,7 @@ func (c *change) look(hosts []*station) {
 	}
 	c.took = time.Since(c.made)
 	c.known = !slices.ContainsFunc(hosts, func(o *station) bool {
-		return o.g.table.entry(c.id).made.Before(c.made.Add(-20 * time.Millisecond))
+		return o.g.queue.entry(c.id).made.Before(c.made.Add(-20 * time.Millisecond))
 	})
 }
 

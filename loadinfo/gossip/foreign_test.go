@@ -65,7 +65,7 @@ func TestPlainDatagrams(t *testing.T) {
 		hosts := five(t, newNetwork(), host{})
 		one, before := hosts[0], hosts[0].g.Stats()
 		member := alive("stranger@1", addrOf(50), 1, 5, 5, 0, 0, 0)
-		hugeField := []byte{gcm, 0x81, 0xa1, 'x', 0xc9, 255, 255, 255, 255, 5}
+		hugeField := []byte{encryptionVersion, 0x81, 0xa1, 'x', 0xc9, 255, 255, 255, 255, 5}
 		one.inject(member, hugeField, []byte("GET / HTTP/1.1\r\n\r\n"))
 		require.Equal(t, before.Foreign+3, one.g.Stats().Foreign)
 		pass(time.Minute)
@@ -123,7 +123,7 @@ func TestAgesAddUp(t *testing.T) {
 		compared := 0
 		for range 100 {
 			pass(100 * time.Millisecond)
-			origin, far := hosts[0].g.table.entry("h1"), hosts[4].g.table.entry("h1")
+			origin, far := hosts[0].g.queue.entry("h1"), hosts[4].g.queue.entry("h1")
 			if origin.msg == far.msg {
 				compared++
 				require.InDelta(t, 0, origin.made.Sub(far.made), float64(5*time.Millisecond))
@@ -134,13 +134,13 @@ func TestAgesAddUp(t *testing.T) {
 	})
 }
 
-func (t *table) entry(id string) entry {
+func (t *relayQueue) entry(id string) entry {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return *t.hosts[id]
 }
 
-func (l *lost) has(a netip.AddrPort) bool {
+func (l *lostHosts) has(a netip.AddrPort) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	_, ok := l.addrs[a]
@@ -189,10 +189,10 @@ func FuzzReceive(f *testing.F) {
 		d := &delegate{g}
 		d.NotifyMsg(b)
 		d.MergeRemoteState(b, true)
-		hosts, _ := g.table.size()
+		hosts, _ := g.queue.size()
 		require.Equal(t, len(board.Members(time.Now()))-1, hosts, "what is believed is sent on, and nothing else")
 		nothing := d.LocalState(false) == nil // a report that is too old to be sent on is forgotten
-		hosts, _ = g.table.size()
+		hosts, _ = g.queue.size()
 		require.Equal(t, nothing, hosts == 0)
 	})
 }

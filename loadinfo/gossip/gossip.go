@@ -24,17 +24,17 @@ import (
 
 // A Gossip sends this host's reports, receives those of others, and relays them.
 type Gossip struct {
-	cfg      Config
-	name     string // this host's name as a member
-	ring     *memberlist.Keyring
-	purpose  string // what keys are derived for
-	table    *table
-	budget   *budget
-	lost     lost
-	seeds    atomic.Pointer[[]string]
-	resolved atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
-	names    resolve.Cache
-	ran      atomic.Bool
+	cfg        Config
+	name       string // this host's name as a member
+	keyring    *memberlist.Keyring
+	keyPurpose string // what keys are derived for
+	queue      *relayQueue
+	budget     *tokenBucket
+	lost       lostHosts
+	seeds      atomic.Pointer[[]string]
+	resolved   atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
+	names      resolve.Cache
+	started    atomic.Bool
 
 	mu     sync.Mutex
 	stats  loadinfo.Stats
@@ -55,12 +55,12 @@ func New(cfg Config) (*Gossip, error) {
 		return nil, errors.New("gossip: Config.Board does not say who this host is: call its SetSelf first")
 	}
 	g := &Gossip{
-		cfg:     cfg,
-		name:    memberName(self.ID, self.Incarnation),
-		ring:    &memberlist.Keyring{},
-		purpose: fmt.Sprintf("carom gossip, AES-256-GCM, cluster %016x", uint64(self.Cluster)),
-		table:   newTable(),
-		budget:  &budget{perSecond: float64(cfg.MaxRate)},
+		cfg:        cfg,
+		name:       memberName(self.ID, self.Incarnation),
+		keyring:    &memberlist.Keyring{},
+		keyPurpose: fmt.Sprintf("carom gossip, AES-256-GCM, cluster %016x", uint64(self.Cluster)),
+		queue:      newRelayQueue(),
+		budget:     &tokenBucket{perSecond: float64(cfg.MaxRate)},
 	}
 	g.resolved.Store(new([]netip.AddrPort))
 	g.SetKeys(cfg.Keys)
@@ -70,7 +70,7 @@ func New(cfg Config) (*Gossip, error) {
 // SetSeeds changes the seeds, beginning with the next attempt; see Config.Seeds. It may be
 // called at any time. On an error nothing changes.
 func (g *Gossip) SetSeeds(seeds []string) error {
-	if err := validSeeds(seeds); err != nil {
+	if err := validateSeeds(seeds); err != nil {
 		return err
 	}
 	seeds = slices.Clone(seeds)
@@ -79,31 +79,33 @@ func (g *Gossip) SetSeeds(seeds []string) error {
 }
 
 // memberName distinguishes the lives of a host.
-func memberName(id string, boot uint64) string { return id + "@" + strconv.FormatUint(boot, 16) }
+func memberName(id string, incarnation uint64) string {
+	return id + "@" + strconv.FormatUint(incarnation, 16)
+}
 
-func parseMemberName(name string) (id string, boot uint64, ok bool) {
+func parseMemberName(name string) (id string, incarnation uint64, ok bool) {
 	at := strings.LastIndexByte(name, '@')
 	if at < 1 {
 		return "", 0, false
 	}
-	boot, err := strconv.ParseUint(name[at+1:], 16, 64)
-	return name[:at], boot, err == nil
+	incarnation, err := strconv.ParseUint(name[at+1:], 16, 64)
+	return name[:at], incarnation, err == nil
 }
 
 // SetKeys replaces the keyring. It may be called at any time. If k is nil, the keys stay as they are.
 func (g *Gossip) SetKeys(k *loadinfo.Keyring) {
-	keys := k.Derive(g.purpose)
+	keys := k.Derive(g.keyPurpose)
 	if len(keys) == 0 {
 		g.cfg.Logger.Warn("gossip: it needs a key, so the keys stay as they are")
 		return
 	}
 	for _, key := range keys {
-		_ = g.ring.AddKey(key) // fails only for lengths other than Derive's
+		_ = g.keyring.AddKey(key) // fails only for lengths other than Derive's
 	}
-	_ = g.ring.UseKey(keys[0])
-	for _, key := range slices.Clone(g.ring.GetKeys()) {
+	_ = g.keyring.UseKey(keys[0])
+	for _, key := range slices.Clone(g.keyring.GetKeys()) {
 		if !slices.ContainsFunc(keys, func(k []byte) bool { return string(k) == string(key) }) {
-			_ = g.ring.RemoveKey(key) // works, since it is not the one in use
+			_ = g.keyring.RemoveKey(key) // works, since it is not the one in use
 		}
 	}
 }
@@ -117,7 +119,7 @@ func (g *Gossip) Stats() loadinfo.Stats {
 	return g.stats
 }
 
-func (g *Gossip) count(f func(s *loadinfo.Stats)) {
+func (g *Gossip) updateStats(f func(s *loadinfo.Stats)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	f(&g.stats)
@@ -125,8 +127,8 @@ func (g *Gossip) count(f func(s *loadinfo.Stats)) {
 
 var errSocket = errors.New("gossip: a socket is broken")
 
-// leaveTime is how long a host that stops waits for that news to go out.
-const leaveTime = 2 * time.Second
+// leaveTimeout is how long a host that stops waits for that news to go out.
+const leaveTimeout = 2 * time.Second
 
 // Run takes part in the cluster until the context is done, and then returns nil. If a
 // socket breaks, it returns an error. At the end it leaves the cluster, which takes about a
@@ -134,7 +136,7 @@ const leaveTime = 2 * time.Second
 // another call returns an error and does nothing. Goroutines of memberlist that are then
 // waiting for a peer end within its timeouts.
 func (g *Gossip) Run(ctx context.Context) error {
-	if g.ran.Swap(true) {
+	if g.started.Swap(true) {
 		return errors.New("gossip: Run was called already: make another Gossip")
 	}
 	working, cancel := context.WithCancelCause(ctx)
@@ -148,36 +150,36 @@ func (g *Gossip) Run(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("gossip: %w", err), t.Shutdown())
 	}
-	var seeking sync.WaitGroup
-	seeking.Go(func() { g.seek(working, list) })
-	g.cfg.Table.Announce(working, g.pace, g.send)
+	var joining sync.WaitGroup
+	joining.Go(func() { g.joinLoop(working, list) })
+	g.cfg.Table.Announce(working, g.pace, g.queueOwnReport)
 	err = context.Cause(working)
 	if !errors.Is(err, errSocket) {
 		err = nil
-		t.hangUp()                                     // do not wait for seeds that do not answer
-		<-time.After(min(2*g.cfg.Interval, leaveTime)) // let the last report go out first
-		_ = list.Leave(leaveTime)                      // hosts that miss it will notice by themselves
+		t.stopDialing()                                   // do not wait for seeds that do not answer
+		<-time.After(min(2*g.cfg.Interval, leaveTimeout)) // let the last report go out first
+		_ = list.Leave(leaveTimeout)                      // hosts that miss it will notice by themselves
 	}
-	seeking.Wait()
+	joining.Wait()
 	_ = list.Shutdown()
 	return err
 }
 
-// reserved is the part of each datagram that is reserved for reports: half.
-func (g *Gossip) reserved() int { return g.cfg.MaxDatagram / 2 }
+// reservedLen is the part of each datagram that is reserved for reports: half.
+func (g *Gossip) reservedLen() int { return g.cfg.MaxDatagram / 2 }
 
 // crcLen is the length of a datagram's CRC and its type, in bytes, which memberlist does
 // not count.
 const crcLen = 5
 
-// streamTime limits an exchange over a stream.
-const streamTime = 10 * time.Second
+// streamTimeout limits an exchange over a stream.
+const streamTimeout = 10 * time.Second
 
 func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c := memberlist.DefaultLANConfig()
 	c.Name = g.name
 	c.Transport = t
-	c.Keyring = g.ring
+	c.Keyring = g.keyring
 	c.BindPort, c.AdvertisePort = int(g.cfg.Advertise.Port()), int(g.cfg.Advertise.Port())
 	c.ProtocolVersion = protocol
 	c.EnableCompression = false // reports hardly compress
@@ -185,10 +187,10 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c.GossipNodes = g.cfg.Fanout
 	c.ProbeInterval = g.cfg.ProbeInterval
 	c.ProbeTimeout = g.cfg.ProbeTimeout
-	c.TCPTimeout = streamTime
+	c.TCPTimeout = streamTimeout
 	// memberlist fills datagrams up to this size with news of members; delegate adds
 	// reports.
-	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reserved()
+	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reservedLen()
 	c.Logger = log.New(&logWriter{g}, "", 0)
 	d := &delegate{g}
 	c.Delegate, c.Events, c.Alive = d, d, d
@@ -201,8 +203,8 @@ const redundancy = 4
 
 // pace makes the period grow with the cluster, so that all reports of a period fit into the
 // datagrams of a period.
-func (g *Gossip) pace() (period, least time.Duration) {
-	hosts, length := g.table.size()
+func (g *Gossip) pace() (period, minInterval time.Duration) {
+	hosts, length := g.queue.size()
 	perRound := g.cfg.Fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
 	rounds := float64(hosts*redundancy) / float64(perRound)
 	period = max(g.cfg.Period, time.Duration(rounds*float64(g.cfg.Interval)))
@@ -215,37 +217,37 @@ const (
 	messageOverhead = 3 + 2 // compound and type; age
 )
 
-// copies is how often this host sends a version of a report: as often as memberlist sends
+// retransmitLimit is how often this host sends a version of a report: as often as memberlist sends
 // news of a member, 4 ceil(log10(n+1)) times.
-func (g *Gossip) copies() int {
-	hosts, _ := g.table.size()
+func (g *Gossip) retransmitLimit() int {
+	hosts, _ := g.queue.size()
 	return 4 * int(math.Ceil(math.Log10(float64(hosts)+1)))
 }
 
-// send stores this host's report for the next round.
-func (g *Gossip) send(r *loadinfo.Report) {
+// queueOwnReport stores this host's report for the next round.
+func (g *Gossip) queueOwnReport(r *loadinfo.Report) {
 	msg, err := r.Append(nil, nil)
 	if err != nil { // cannot happen, since SetSelf validated it
 		g.cfg.Logger.Error("gossip: own report cannot be sent", "err", err)
 		return
 	}
-	g.table.put(r, msg, time.Now(), true)
+	g.queue.put(r, msg, time.Now(), true)
 }
 
-// tooOld is older than any report that still matters.
-const tooOld = time.Hour
+// maxReportAge is older than any report that still matters.
+const maxReportAge = time.Hour
 
-var errMessage = fmt.Errorf("%w: age", loadinfo.ErrMalformed)
+var errBadAge = fmt.Errorf("%w: age", loadinfo.ErrMalformed)
 
-// receive handles a report as sent between hosts: its age in milliseconds as a varint, then
+// handleReport handles a report as sent between hosts: its age in milliseconds as a varint, then
 // the report. New reports are relayed. Most are not new: since all tell all, a report
 // arrives several times, and copies need not be parsed again.
-func (g *Gossip) receive(msg []byte, now time.Time) {
+func (g *Gossip) handleReport(msg []byte, now time.Time) {
 	report, made, err := parseAge(msg, now)
 	var r loadinfo.Report
 	switch {
 	case err != nil:
-	case g.table.has(report):
+	case g.queue.has(report):
 		err = loadinfo.ErrReplayed
 	default:
 		r, err = loadinfo.ParseReport(report, nil)
@@ -254,28 +256,28 @@ func (g *Gossip) receive(msg []byte, now time.Time) {
 		err = g.cfg.Table.Receive(r, made)
 	}
 	if err == nil {
-		g.table.put(&r, report, made, false)
+		g.queue.put(&r, report, made, false)
 		if r.State == loadinfo.Draining {
-			g.lost.left(memberName(r.ID, r.Incarnation))
+			g.lost.removeMember(memberName(r.ID, r.Incarnation))
 		}
 	}
 	var actionable bool
-	g.count(func(s *loadinfo.Stats) { actionable = s.Count(err) })
+	g.updateStats(func(s *loadinfo.Stats) { actionable = s.Count(err) })
 	if actionable {
-		g.warn("report of "+r.ID, "gossip: report refused; the host is not heard", "event", "report-refused", "id", r.ID, "node", r.Node, "err", err)
+		g.warnOnce("report of "+r.ID, "gossip: report refused; the host is not heard", "event", "report-refused", "id", r.ID, "node", r.Node, "err", err)
 	}
 }
 
 func parseAge(msg []byte, now time.Time) (report []byte, made time.Time, err error) {
 	age, n := binary.Uvarint(msg)
-	if n <= 0 || age > uint64(tooOld/time.Millisecond) {
-		return nil, now, errMessage
+	if n <= 0 || age > uint64(maxReportAge/time.Millisecond) {
+		return nil, now, errBadAge
 	}
 	return msg[n:], now.Add(-time.Duration(age) * time.Millisecond), nil
 }
 
-// warn logs a message, unless the same problem was logged and has persisted since.
-func (g *Gossip) warn(kind, msg string, args ...any) {
+// warnOnce logs a message, unless the same problem was logged and has persisted since.
+func (g *Gossip) warnOnce(kind, msg string, args ...any) {
 	if g.warned.New(kind, time.Now()) {
 		g.cfg.Logger.Warn(msg, args...)
 	}

@@ -312,4 +312,4 @@ var testCipher = sync.OnceValue(func() cipher.AEAD {
 })
 
 // encrypt makes a datagram as a member would.
-func encrypt(msg []byte) []byte { return testCipher().Seal([]byte{gcm}, nil, msg, nil) }
+func encrypt(msg []byte) []byte { return testCipher().Seal([]byte{encryptionVersion}, nil, msg, nil) }

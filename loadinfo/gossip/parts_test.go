@@ -49,10 +49,10 @@ func TestSettingsReachMemberlist(t *testing.T) {
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
 	g.SetKeys(nil)
 	require.Contains(t, log.String(), "the keys stay")
-	require.Equal(t, ring(t, 1).Derive(testPurpose), g.ring.GetKeys())
+	require.Equal(t, ring(t, 1).Derive(testPurpose), g.keyring.GetKeys())
 	g.SetKeys(ring(t, 1, 2))
 	g.SetKeys(ring(t, 2))
-	require.Equal(t, ring(t, 2).Derive(testPurpose), g.ring.GetKeys())
+	require.Equal(t, ring(t, 2).Derive(testPurpose), g.keyring.GetKeys())
 	seeds := []string{"a:1"}
 	require.NoError(t, g.SetSeeds(seeds))
 	seeds[0] = "a:"
@@ -90,12 +90,12 @@ func TestWhoIsLookedFor(t *testing.T) {
 		d.NotifyLeave(n)
 		require.Equal(t, want, g.lost.has(addrOf(2)), name)
 		d.NotifyJoin(n)
-		require.Empty(t, g.lost.some(1))
+		require.Empty(t, g.lost.sample(1))
 	}
 	require.Equal(t, loadinfo.Down, g.cfg.Table.Member("b", time.Now()).State)
 	g.lost.add(addrOf(3), "d@1")
 	drains("d")
-	require.Empty(t, g.lost.some(1), "its last report came late")
+	require.Empty(t, g.lost.sample(1), "its last report came late")
 }
 
 func TestLogOfMemberlist(t *testing.T) {
@@ -133,13 +133,13 @@ func (f *flaky) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 func (f *flaky) WriteToUDPAddrPort([]byte, netip.AddrPort) (int, error) { return 0, f.err() }
 
 func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
-	for _, loop := range []func(*transport){(*transport).receive, (*transport).accept} {
+	for _, loop := range []func(*transport){(*transport).receiveLoop, (*transport).acceptLoop} {
 		synctest.Test(t, func(t *testing.T) {
 			g, _ := idle(t, Config{})
 			s, broken := &flaky{every: maxReadErrors + 1}, error(nil)
 			loop(&transport{
-				cfg: &Config{Conn: s}, calls: s, ctx: t.Context(), streams: make(chan net.Conn, 3),
-				count: g.count, refused: g.refused, broken: func(err error) { broken = err },
+				cfg: &Config{Conn: s}, listener: s, ctx: t.Context(), streams: make(chan net.Conn, 3),
+				updateStats: g.updateStats, recordRefusal: g.recordRefusal, onBroken: func(err error) { broken = err },
 			})
 			require.ErrorIs(t, broken, errSocket)
 			require.EqualValues(t, 4*maxReadErrors, g.Stats().ReadErrors)
@@ -151,16 +151,16 @@ func TestSendingIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1
 		g, _ := idle(t, Config{MaxRate: 3 * (size + udpOverhead)})
-		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, budget: g.budget, count: g.count}
-		g.send(&loadinfo.Report{ID: "h1", Incarnation: 1})
+		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, budget: g.budget, updateStats: g.updateStats}
+		g.queueOwnReport(&loadinfo.Report{ID: "h1", Incarnation: 1})
 		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
 			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
 			tr.WriteTo([]byte{0}, to)
 		}
 		require.Equal(t, loadinfo.Stats{SendErrors: 2, Sent: 1, SentBytes: size}, g.Stats())
-		g.send(&loadinfo.Report{ID: "h1", Incarnation: 1})
+		g.queueOwnReport(&loadinfo.Report{ID: "h1", Incarnation: 1})
 		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
-		require.Zero(t, g.budget.left)
+		require.Zero(t, g.budget.tokens)
 		_, err := tr.DialTimeout("nowhere", time.Second)
 		require.Error(t, err)
 	})
@@ -190,19 +190,19 @@ func TestSeedsAreTriedLessOften(t *testing.T) {
 
 func TestSeedsWithNames(t *testing.T) {
 	g, log := idle(t, Config{})
-	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolve(t.Context(), []string{"10.0.0.2:http"}))
+	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolveSeeds(t.Context(), []string{"10.0.0.2:http"}))
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.Empty(t, g.resolve(ended, []string{"10.0.0.2:no-such-port"}))
+	require.Empty(t, g.resolveSeeds(ended, []string{"10.0.0.2:no-such-port"}))
 	require.Empty(t, log.String())
-	require.Empty(t, g.resolve(t.Context(), []string{"10.0.0.2:no-such-port"}))
+	require.Empty(t, g.resolveSeeds(t.Context(), []string{"10.0.0.2:no-such-port"}))
 	require.Contains(t, log.String(), "no-such-port")
 
 	seeds, want := []string{"www.example.org:7"}, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.3:7")}
 	g.names.Lookup = func(context.Context, string, string) ([]netip.Addr, error) { return []netip.Addr{want[0].Addr()}, nil }
-	require.Equal(t, want, g.resolve(t.Context(), seeds))
+	require.Equal(t, want, g.resolveSeeds(t.Context(), seeds))
 	g.names.Lookup = func(context.Context, string, string) ([]netip.Addr, error) { return nil, context.DeadlineExceeded }
-	require.Equal(t, want, g.resolve(t.Context(), seeds), "it keeps its addresses")
+	require.Equal(t, want, g.resolveSeeds(t.Context(), seeds), "it keeps its addresses")
 	require.Contains(t, log.String(), "name=www.example.org")
 }
 
@@ -220,11 +220,11 @@ func TestListenNeedsBothPorts(t *testing.T) {
 func TestStateIsExchanged(t *testing.T) {
 	from, _ := idle(t, Config{})
 	to, _ := idle(t, Config{})
-	from.send(&loadinfo.Report{ID: "b", Incarnation: 1, Seq: 1})
+	from.queueOwnReport(&loadinfo.Report{ID: "b", Incarnation: 1, Seq: 1})
 	state := (&delegate{from}).LocalState(false)
 	(&delegate{to}).MergeRemoteState(slices.Concat(state, state, []byte{0, 1, 0x80}, state[:3]), false)
 	var want loadinfo.Stats
-	for _, err := range []error{nil, loadinfo.ErrReplayed, errMessage, loadinfo.ErrTruncated} {
+	for _, err := range []error{nil, loadinfo.ErrReplayed, errBadAge, loadinfo.ErrTruncated} {
 		want.Count(err)
 	}
 	require.Equal(t, want, to.Stats())
@@ -268,15 +268,15 @@ func TestAnyAddressMayComeFirst(t *testing.T) {
 
 func TestInvalidOwnReportIsLogged(t *testing.T) {
 	g, log := idle(t, Config{})
-	g.send(&loadinfo.Report{})
+	g.queueOwnReport(&loadinfo.Report{})
 	require.Contains(t, log.String(), "cannot be sent")
-	require.Empty(t, g.table.hosts)
+	require.Empty(t, g.queue.hosts)
 }
 
 func TestPeriodGrowsUntilAllReportsFit(t *testing.T) {
 	for room, fit := range map[int]time.Duration{1399: 13, 1400: 14} {
 		g, _ := idle(t, Config{Fanout: 1, MaxDatagram: room + roundOverhead})
-		g.table = filled(13*14, 100-messageOverhead)
+		g.queue = filled(13*14, 100-messageOverhead)
 		period, _ := g.pace()
 		require.Equal(t, 13*14/fit*redundancy*defaultInterval, period)
 	}

@@ -16,9 +16,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// lost remembers the addresses of hosts that died without leaving, to try them again when a
+// lostHosts remembers the addresses of hosts that died without leaving, to try them again when a
 // partition may have healed.
-type lost struct {
+type lostHosts struct {
 	mu    sync.Mutex
 	addrs map[netip.AddrPort]string // the member's name
 }
@@ -26,7 +26,7 @@ type lost struct {
 // maxLost limits the number of addresses. When it is reached, a random one is forgotten.
 const maxLost = 256
 
-func (l *lost) add(a netip.AddrPort, name string) {
+func (l *lostHosts) add(a netip.AddrPort, name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.addrs == nil {
@@ -41,22 +41,22 @@ func (l *lost) add(a netip.AddrPort, name string) {
 	l.addrs[a] = name
 }
 
-// found removes an address at which there is a host again.
-func (l *lost) found(a netip.AddrPort) {
+// removeAddr removes an address at which there is a host again.
+func (l *lostHosts) removeAddr(a netip.AddrPort) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.addrs, a)
 }
 
-// left removes a member whose farewell arrived after it was declared dead.
-func (l *lost) left(name string) {
+// removeMember removes a member whose farewell arrived after it was declared dead.
+func (l *lostHosts) removeMember(name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	maps.DeleteFunc(l.addrs, func(_ netip.AddrPort, n string) bool { return n == name })
 }
 
-// some returns up to n random addresses.
-func (l *lost) some(n int) (list []netip.AddrPort) {
+// sample returns up to n random addresses.
+func (l *lostHosts) sample(n int) (list []netip.AddrPort) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for a := range l.addrs {
@@ -71,18 +71,18 @@ func shuffled(list []netip.AddrPort) []netip.AddrPort {
 }
 
 const (
-	// firstSeek is the wait after the first attempt. It doubles up to SeedInterval as long
+	// firstJoinWait is the wait after the first attempt. It doubles up to SeedInterval as long
 	// as this host is alone.
-	firstSeek = time.Second
+	firstJoinWait = time.Second
 	// maxSeeds and maxLostTargets limit the addresses that are tried at once. One that does
-	// not answer takes streamTime.
+	// not answer takes streamTimeout.
 	maxSeeds       = 16
 	maxLostTargets = 4
 )
 
-// seek keeps joining seeds and lost hosts that are not members, until the context is done.
-func (g *Gossip) seek(ctx context.Context, list *memberlist.Memberlist) {
-	wait := min(firstSeek, g.cfg.SeedInterval)
+// joinLoop keeps joining seeds and lost hosts that are not members, until the context is done.
+func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
+	wait := min(firstJoinWait, g.cfg.SeedInterval)
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -91,7 +91,7 @@ func (g *Gossip) seek(ctx context.Context, list *memberlist.Memberlist) {
 			return
 		case <-timer.C:
 		}
-		g.join(ctx, list)
+		g.joinTargets(ctx, list)
 		if list.NumMembers() > 1 {
 			wait = g.cfg.SeedInterval
 		}
@@ -100,8 +100,8 @@ func (g *Gossip) seek(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// join tries all targets at once and returns when each has answered or failed.
-func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
+// joinTargets tries all targets at once and returns when each has answered or failed.
+func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 	var trying sync.WaitGroup
 	seeds, lost := g.targets(ctx, list)
 	for _, a := range seeds {
@@ -110,11 +110,11 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 				if first := errors.Unwrap(err); first != nil {
 					err = first // memberlist wraps it in a list that takes several lines
 				}
-				if undecryptable(err.Error()) {
-					g.refused(loadinfo.ErrKey, a.Addr())
+				if isDecryptError(err.Error()) {
+					g.recordRefusal(loadinfo.ErrKey, a.Addr())
 					return
 				}
-				g.warn("join "+a.String(), "gossip: a seed does not answer, and will be tried again", "addr", a, "err", err)
+				g.warnOnce("join "+a.String(), "gossip: a seed does not answer, and will be tried again", "addr", a, "err", err)
 			}
 		})
 	}
@@ -130,20 +130,20 @@ func (g *Gossip) targets(ctx context.Context, list *memberlist.Memberlist) (seed
 	for _, n := range list.Members() {
 		known[nodeAddr(n)] = true
 	}
-	unknown := func(a netip.AddrPort) bool {
+	markNew := func(a netip.AddrPort) bool {
 		was := known[a]
 		known[a] = true
 		return !was
 	}
-	resolved := g.resolve(ctx, *g.seeds.Load())
+	resolved := g.resolveSeeds(ctx, *g.seeds.Load())
 	g.resolved.Store(&resolved)
 	for _, a := range resolved {
-		if unknown(a) && len(seeds) < maxSeeds {
+		if markNew(a) && len(seeds) < maxSeeds {
 			seeds = append(seeds, a)
 		}
 	}
-	for _, a := range g.lost.some(maxLostTargets) {
-		if unknown(a) {
+	for _, a := range g.lost.sample(maxLostTargets) {
+		if markNew(a) {
 			lost = append(lost, a)
 		}
 	}
@@ -159,11 +159,11 @@ func (g *Gossip) isSeed(a netip.Addr) bool {
 	})
 }
 
-// resolve returns the addresses of the seeds; those of each one are in random order.
-func (g *Gossip) resolve(ctx context.Context, seeds []string) (addrs []netip.AddrPort) {
+// resolveSeeds returns the addresses of the seeds; those of each one are in random order.
+func (g *Gossip) resolveSeeds(ctx context.Context, seeds []string) (addrs []netip.AddrPort) {
 	var names []string
 	for _, seed := range seeds {
-		host, _, _ := net.SplitHostPort(seed) // cannot fail, since validSeeds has checked it
+		host, _, _ := net.SplitHostPort(seed) // cannot fail, since validateSeeds has checked it
 		names = append(names, host)
 	}
 	g.names.Keep(names)
@@ -173,7 +173,7 @@ func (g *Gossip) resolve(ctx context.Context, seeds []string) (addrs []netip.Add
 		port, err := net.DefaultResolver.LookupPort(ctx, "tcp", service)
 		if err != nil {
 			if ctx.Err() == nil {
-				g.warn("port "+seed, "gossip: cannot find the port of a seed, and will try again", "seed", seed, "err", err)
+				g.warnOnce("port "+seed, "gossip: cannot find the port of a seed, and will try again", "seed", seed, "err", err)
 			}
 			continue
 		}

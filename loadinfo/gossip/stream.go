@@ -22,10 +22,10 @@ const maxStreams = 32
 // side sends exactly one message.
 type stream struct {
 	net.Conn
-	t     *transport
-	taken bool // the message has been read
-	in    bytes.Reader
-	err   error // the reason why it could not be read
+	t      *transport
+	loaded bool // the message has been read
+	in     bytes.Reader
+	err    error // the reason why it could not be read
 }
 
 func (s *stream) Write(b []byte) (int, error) {
@@ -34,9 +34,9 @@ func (s *stream) Write(b []byte) (int, error) {
 }
 
 func (s *stream) Read(b []byte) (int, error) {
-	if !s.taken {
-		s.taken = true
-		s.take()
+	if !s.loaded {
+		s.loaded = true
+		s.load()
 	}
 	if s.err != nil {
 		return 0, s.err
@@ -44,34 +44,34 @@ func (s *stream) Read(b []byte) (int, error) {
 	return s.in.Read(b)
 }
 
-func (s *stream) take() {
-	msg, err := readMessage(s.Conn, s.t.hosts)
+func (s *stream) load() {
+	msg, err := readMessage(s.Conn, s.t.maxHosts)
 	switch {
 	case err == nil:
 		s.in.Reset(msg)
 	case len(msg) > 0: // the peer has sent something
 		from, _ := netip.ParseAddrPort(s.RemoteAddr().String())
-		s.t.refused(err, from.Addr())
+		s.t.recordRefusal(err, from.Addr())
 		s.err = err
 	default:
-		s.err = errNoWord
+		s.err = errNoResponse
 	}
 }
 
-// errNoWord tells the operator where to look, since a host does not tell others why it
+// errNoResponse tells the operator where to look, since a host does not tell others why it
 // hangs up.
-var errNoWord = errors.New("gossip: no answer; if that host refuses this one, its log says why")
+var errNoResponse = errors.New("gossip: no answer; if that host refuses this one, its log says why")
 
 // Limits for an exchange of everything, in bytes.
 const (
-	perMember = 256                                // its name, address and versions, with their field names
-	perReport = 2 + maxAge + loadinfo.MaxReportLen // including its length
-	perStream = 1024                               // everything around them
+	perMember = 256                                   // its name, address and versions, with their field names
+	perReport = 2 + maxAgeLen + loadinfo.MaxReportLen // including its length
+	perStream = 1024                                  // everything around them
 )
 
-// lives is how many members there may be for each host: memberlist keeps dead members for
+// membersPerHost is how many members there may be for each host: memberlist keeps dead members for
 // some time, and a restarted host is a new member.
-const lives = 4
+const membersPerHost = 4
 
 // errTooLong is logged, since the cluster may really be that large.
 var errTooLong = fmt.Errorf("%w: longer than any message that a cluster needs", loadinfo.ErrMalformed)
@@ -97,11 +97,11 @@ func readMessage(from io.Reader, hosts int) ([]byte, error) {
 	head := msg.Bytes()
 	length := int64(binary.BigEndian.Uint32(head[1:]))
 	switch {
-	case head[0] != encryptMsg || head[5] != gcm:
+	case head[0] != encryptMsg || head[5] != encryptionVersion:
 		return head, loadinfo.ErrKey
 	case length == 0:
 		return head, loadinfo.ErrMalformed
-	case length > perStream+int64(hosts)*(lives*perMember+perReport):
+	case length > perStream+int64(hosts)*(membersPerHost*perMember+perReport):
 		return head, errTooLong
 	}
 	err := read(length - 1)

@@ -18,12 +18,12 @@ import (
 
 // stated returns the beginning of an encrypted message of that length.
 func stated(length uint32) []byte {
-	return append(binary.BigEndian.AppendUint32([]byte{encryptMsg}, length), gcm)
+	return append(binary.BigEndian.AppendUint32([]byte{encryptMsg}, length), encryptionVersion)
 }
 
 func TestReadMessage(t *testing.T) {
 	const hosts = 100
-	const most = perStream + hosts*(lives*perMember+perReport)
+	const most = perStream + hosts*(membersPerHost*perMember+perReport)
 	for name, tt := range map[string]struct {
 		in   []byte
 		want error
@@ -34,7 +34,7 @@ func TestReadMessage(t *testing.T) {
 		"only stated":   {stated(most), loadinfo.ErrTruncated},
 		"empty":         {stated(0), loadinfo.ErrMalformed},
 		"with padding":  {[]byte{encryptMsg, 0, 0, 0, 3, 0, 7, 7}, loadinfo.ErrKey},
-		"not encrypted": {[]byte{6, 0, 0, 0, 3, gcm, 7, 7}, loadinfo.ErrKey},
+		"not encrypted": {[]byte{6, 0, 0, 0, 3, encryptionVersion, 7, 7}, loadinfo.ErrKey},
 		"HTTP":          {[]byte("GET / HTTP/1.1\r\n\r\n"), loadinfo.ErrKey},
 	} {
 		msg, err := readMessage(iotest.OneByteReader(bytes.NewReader(tt.in)), hosts)

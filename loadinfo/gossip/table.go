@@ -9,138 +9,138 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// table holds the latest report of each host, including this one, for relaying. The top of
+// relayQueue holds the latest report of each host, including this one, for relaying. The top of
 // its heap is the report that was sent the fewest times, and of those the youngest.
-type table struct {
-	mu    sync.Mutex
-	hosts map[string]*entry
-	heard map[string]*entry // reports of other hosts, by content
-	heap  entries
-	bytes int // of all reports
+type relayQueue struct {
+	mu        sync.Mutex
+	hosts     map[string]*entry
+	byContent map[string]*entry // reports of other hosts, by content
+	heap      entryHeap
+	bytes     int // of all reports
 }
 
 // entry is one report, as it came.
 type entry struct {
-	id   string
-	boot uint64
-	msg  string    // encoded, without a key's tag
-	made time.Time // when its sender made it, on this host's clock
-	keep time.Duration
-	end  bool // it says that the host drains
-	own  bool
-	sent int // number of copies; see lastWord
-	at   int // index in the heap
+	id          string
+	incarnation uint64
+	msg         string    // encoded, without a key's tag
+	made        time.Time // when its sender made it, on this host's clock
+	ttl         time.Duration
+	draining    bool // it says that the host drains
+	own         bool
+	transmits   int // number of copies; see extraDrainTransmits
+	index       int // index in the heap
 }
 
-// lastWord is how many more copies are sent of a report that says that its host drains. It
+// extraDrainTransmits is how many more copies are sent of a report that says that its host drains. It
 // also goes before others. It may be the host's last report, so no later one makes up for a
 // lost one. With 4 copies to random hosts one host in 55 gets none, with 12 one in 160,000.
-const lastWord = 8
+const extraDrainTransmits = 8
 
-// keepPeriods is how long a report is relayed, in its sender's periods: twice as long as
+// ttlPeriods is how long a report is relayed, in its sender's periods: twice as long as
 // boards take to consider the sender dead.
-const keepPeriods = 20
+const ttlPeriods = 20
 
-func newTable() *table {
-	return &table{hosts: map[string]*entry{}, heard: map[string]*entry{}}
+func newRelayQueue() *relayQueue {
+	return &relayQueue{hosts: map[string]*entry{}, byContent: map[string]*entry{}}
 }
 
 // put stores a report that is newer than the table's. own says that it is this host's.
-func (t *table) put(r *loadinfo.Report, msg []byte, made time.Time, own bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	e := t.hosts[r.ID]
+func (q *relayQueue) put(r *loadinfo.Report, msg []byte, made time.Time, own bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	e := q.hosts[r.ID]
 	if e == nil {
 		e = &entry{}
-		t.hosts[r.ID] = e
-		heap.Push(&t.heap, e)
+		q.hosts[r.ID] = e
+		heap.Push(&q.heap, e)
 	} else {
-		t.unsay(e)
+		q.unindex(e)
 	}
 	*e = entry{
-		id: r.ID, boot: r.Incarnation, msg: string(msg), made: made,
-		keep: keepPeriods * max(r.Period, loadinfo.DefaultPeriod),
-		end:  r.State == loadinfo.Draining, own: own, at: e.at,
+		id: r.ID, incarnation: r.Incarnation, msg: string(msg), made: made,
+		ttl:      ttlPeriods * max(r.Period, loadinfo.DefaultPeriod),
+		draining: r.State == loadinfo.Draining, own: own, index: e.index,
 	}
-	if e.end {
-		e.sent = -lastWord
+	if e.draining {
+		e.transmits = -extraDrainTransmits
 	}
 	if !own {
-		t.heard[e.msg] = e
+		q.byContent[e.msg] = e
 	}
-	t.bytes += len(msg)
-	heap.Fix(&t.heap, e.at)
+	q.bytes += len(msg)
+	heap.Fix(&q.heap, e.index)
 }
 
 // has reports whether the report is the latest one of another host.
-func (t *table) has(report []byte) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.heard[string(report)] != nil
+func (q *relayQueue) has(report []byte) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.byContent[string(report)] != nil
 }
 
-// drained reports whether the host's last report in that life said that it drains.
-func (t *table) drained(id string, boot uint64) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	e := t.hosts[id]
-	return e != nil && e.boot == boot && e.end
+// isDraining reports whether the host's last report in that life said that it drains.
+func (q *relayQueue) isDraining(id string, incarnation uint64) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	e := q.hosts[id]
+	return e != nil && e.incarnation == incarnation && e.draining
 }
 
-func (t *table) drop(id string) {
-	if e := t.hosts[id]; e != nil {
-		heap.Remove(&t.heap, e.at)
-		t.forget(e)
+func (q *relayQueue) remove(id string) {
+	if e := q.hosts[id]; e != nil {
+		heap.Remove(&q.heap, e.index)
+		q.forget(e)
 	}
 }
 
 // forget removes an entry that is not in the heap.
-func (t *table) forget(e *entry) {
-	delete(t.hosts, e.id)
-	t.unsay(e)
+func (q *relayQueue) forget(e *entry) {
+	delete(q.hosts, e.id)
+	q.unindex(e)
 }
 
-// unsay removes an entry's message from heard and from the total size.
-func (t *table) unsay(e *entry) {
-	if t.heard[e.msg] == e {
-		delete(t.heard, e.msg)
+// unindex removes an entry's message from heard and from the total size.
+func (q *relayQueue) unindex(e *entry) {
+	if q.byContent[e.msg] == e {
+		delete(q.byContent, e.msg)
 	}
-	t.bytes -= len(e.msg)
+	q.bytes -= len(e.msg)
 }
 
 // size returns the number of hosts and the mean length of a report, in bytes.
-func (t *table) size() (hosts, length int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	n := len(t.hosts)
-	return n, t.bytes / max(n, 1)
+func (q *relayQueue) size() (hosts, length int) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	n := len(q.hosts)
+	return n, q.bytes / max(n, 1)
 }
 
 // take returns messages to send. With overhead bytes for each they fit into room bytes. It
 // leaves out reports that were already sent limit times.
-func (t *table) take(now time.Time, overhead, room, limit int) (msgs [][]byte) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	var passed []*entry // removed from the heap for now
+func (q *relayQueue) take(now time.Time, overhead, room, limit int) (msgs [][]byte) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	var popped []*entry // removed from the heap for now
 	left := room
-	for misses := 0; misses < maxMisses && len(t.heap) > 0 && t.heap[0].sent < limit; {
-		e := heap.Pop(&t.heap).(*entry)
-		if now.Sub(e.made) > e.keep {
-			t.forget(e)
+	for misses := 0; misses < maxMisses && len(q.heap) > 0 && q.heap[0].transmits < limit; {
+		e := heap.Pop(&q.heap).(*entry)
+		if now.Sub(e.made) > e.ttl {
+			q.forget(e)
 			continue
 		}
-		passed = append(passed, e)
-		switch need := overhead + maxAge + len(e.msg); {
+		popped = append(popped, e)
+		switch need := overhead + maxAgeLen + len(e.msg); {
 		case need <= left:
 			left -= need
-			e.sent++
+			e.transmits++
 			msgs = append(msgs, e.encode(now, nil))
 		case need <= room:
 			misses++ // a smaller one may fit
 		} // otherwise it waits until there is less news of members, without blocking others
 	}
-	for _, e := range passed {
-		heap.Push(&t.heap, e)
+	for _, e := range popped {
+		heap.Push(&q.heap, e)
 	}
 	return msgs
 }
@@ -148,21 +148,21 @@ func (t *table) take(now time.Time, overhead, room, limit int) (msgs [][]byte) {
 // maxMisses limits the search for a report that fits the remaining room.
 const maxMisses = 4
 
-// maxAge is the longest encoding of a report's age, in bytes: milliseconds as a varint.
-const maxAge = binary.MaxVarintLen32
+// maxAgeLen is the longest encoding of a report's age, in bytes: milliseconds as a varint.
+const maxAgeLen = binary.MaxVarintLen32
 
 func (e *entry) encode(now time.Time, b []byte) []byte {
-	age := min(max(now.Sub(e.made), 0), tooOld)
+	age := min(max(now.Sub(e.made), 0), maxReportAge)
 	return append(binary.AppendUvarint(b, uint64(age/time.Millisecond)), e.msg...)
 }
 
-// all appends all reports, each after its length, and forgets those that are too old.
-func (t *table) all(now time.Time, b []byte) []byte {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for id, e := range t.hosts {
-		if now.Sub(e.made) > e.keep {
-			t.drop(id)
+// appendAll appends all reports, each after its length, and forgets those that are too old.
+func (q *relayQueue) appendAll(now time.Time, b []byte) []byte {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for id, e := range q.hosts {
+		if now.Sub(e.made) > e.ttl {
+			q.remove(id)
 			continue
 		}
 		msg := e.encode(now, nil)
@@ -171,31 +171,31 @@ func (t *table) all(now time.Time, b []byte) []byte {
 	return b
 }
 
-// entries implements heap.Interface.
-type entries []*entry
+// entryHeap implements heap.Interface.
+type entryHeap []*entry
 
-func (h entries) Len() int { return len(h) }
+func (h entryHeap) Len() int { return len(h) }
 
-func (h entries) Less(i, j int) bool {
+func (h entryHeap) Less(i, j int) bool {
 	a, b := h[i], h[j]
-	if a.sent != b.sent {
-		return a.sent < b.sent
+	if a.transmits != b.transmits {
+		return a.transmits < b.transmits
 	}
 	return a.made.After(b.made)
 }
 
-func (h entries) Swap(i, j int) {
+func (h entryHeap) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]
-	h[i].at, h[j].at = i, j
+	h[i].index, h[j].index = i, j
 }
 
-func (h *entries) Push(x any) {
+func (h *entryHeap) Push(x any) {
 	e := x.(*entry)
-	e.at = len(*h)
+	e.index = len(*h)
 	*h = append(*h, e)
 }
 
-func (h *entries) Pop() any {
+func (h *entryHeap) Pop() any {
 	last := len(*h) - 1
 	e := (*h)[last]
 	(*h)[last] = nil

@@ -15,8 +15,8 @@ import (
 
 var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
-func filled(hosts, length int) *table {
-	t := newTable()
+func filled(hosts, length int) *relayQueue {
+	t := newRelayQueue()
 	for i := range hosts {
 		t.put(&loadinfo.Report{ID: fmt.Sprint(i), Incarnation: 1}, make([]byte, length), start.Add(time.Duration(i)), false)
 	}
@@ -28,7 +28,7 @@ func filled(hosts, length int) *table {
 func TestReportsHaveTheirShare(t *testing.T) {
 	const hosts, length, reserved, overhead = 1000, 40, defaultMaxDatagram / 2, 3
 	table := filled(hosts, length)
-	perDatagram := reserved / (length + maxAge + overhead)
+	perDatagram := reserved / (length + maxAgeLen + overhead)
 	seen := map[string]int{}
 	for range (hosts + perDatagram - 1) / perDatagram {
 		msgs := table.take(start, overhead, reserved, 16)
@@ -39,8 +39,8 @@ func TestReportsHaveTheirShare(t *testing.T) {
 		require.LessOrEqual(t, bytes, reserved)
 		require.GreaterOrEqual(t, len(msgs), min(perDatagram, hosts-len(seen)))
 		for id, e := range table.hosts {
-			if e.sent > 0 {
-				seen[id] = e.sent
+			if e.transmits > 0 {
+				seen[id] = e.transmits
 			}
 		}
 	}
@@ -52,16 +52,16 @@ func TestReportsHaveTheirShare(t *testing.T) {
 
 func TestTableOrder(t *testing.T) {
 	table := filled(3, 10)
-	room := 10 + maxAge
+	room := 10 + maxAgeLen
 	table.put(&loadinfo.Report{ID: "large"}, make([]byte, 500), start.Add(time.Hour), false)
 	taken := func() (id string) {
 		before := map[string]int{}
 		for id, e := range table.hosts {
-			before[id] = e.sent
+			before[id] = e.transmits
 		}
 		require.Len(t, table.take(start, 0, room, 2), 1)
 		for i, e := range table.hosts {
-			if e.sent > before[i] {
+			if e.transmits > before[i] {
 				id = i
 			}
 		}
@@ -83,20 +83,20 @@ func TestTableOrder(t *testing.T) {
 func TestTableLastWord(t *testing.T) {
 	table, sent := filled(3, 10), []string(nil)
 	table.put(&loadinfo.Report{ID: "1", State: loadinfo.Draining}, []byte("last word "), start, false)
-	for range 3*2 + lastWord {
-		msgs := table.take(start, 0, 10+maxAge, 2)
+	for range 3*2 + extraDrainTransmits {
+		msgs := table.take(start, 0, 10+maxAgeLen, 2)
 		require.Len(t, msgs, 1)
 		sent = append(sent, string(msgs[0][len(msgs[0])-10:]))
 	}
-	for i := range lastWord {
+	for i := range extraDrainTransmits {
 		require.Equal(t, "last word ", sent[i])
 	}
-	require.Equal(t, 2, strings.Count(strings.Join(sent[lastWord:], ""), "last word "))
-	require.Empty(t, table.take(start, 0, 10+maxAge, 2))
+	require.Equal(t, 2, strings.Count(strings.Join(sent[extraDrainTransmits:], ""), "last word "))
+	require.Empty(t, table.take(start, 0, 10+maxAgeLen, 2))
 }
 
 func TestNothingIsKept(t *testing.T) {
-	table, now := newTable(), start
+	table, now := newRelayQueue(), start
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
@@ -105,11 +105,11 @@ func TestNothingIsKept(t *testing.T) {
 		table.put(&r, make([]byte, 60), now, false)
 		if i%1000 == 0 { // exchanges of everything happen all the time
 			now = now.Add(time.Second)
-			table.all(now, nil)
+			table.appendAll(now, nil)
 		}
 		require.LessOrEqual(t, len(table.hosts), 12_000)
 	}
-	require.Empty(t, table.all(now.Add(time.Minute), nil))
+	require.Empty(t, table.appendAll(now.Add(time.Minute), nil))
 	hosts, length := table.size()
 	require.Zero(t, hosts)
 	require.Zero(t, length)
@@ -119,7 +119,7 @@ func TestNothingIsKept(t *testing.T) {
 	require.Less(t, int64(after.HeapAlloc)-int64(before.HeapAlloc), int64(8<<20))
 	runtime.KeepAlive(table)
 
-	var l lost
+	var l lostHosts
 	for i := range 10_000 {
 		l.add(addrOf(i), "x")
 	}
@@ -140,7 +140,7 @@ func BenchmarkTake(b *testing.B) {
 // A report is recognized by its content until another report of its host arrives, or it is
 // too old to be relayed. This host's own reports are left to the board.
 func TestTableHas(t *testing.T) {
-	table, first, second, own := newTable(), []byte("first"), []byte("second"), []byte("own")
+	table, first, second, own := newRelayQueue(), []byte("first"), []byte("second"), []byte("own")
 	table.put(&loadinfo.Report{ID: "1"}, first, start, false)
 	table.put(&loadinfo.Report{ID: "2"}, own, start, true)
 	require.True(t, table.has(first))
@@ -149,12 +149,12 @@ func TestTableHas(t *testing.T) {
 	table.put(&loadinfo.Report{ID: "1"}, second, start, false)
 	require.False(t, table.has(first))
 	require.True(t, table.has(second))
-	table.all(start.Add(time.Hour), nil)
+	table.appendAll(start.Add(time.Hour), nil)
 	require.False(t, table.has(second))
-	require.Empty(t, table.heard)
+	require.Empty(t, table.byContent)
 	table.put(&loadinfo.Report{ID: "1"}, first, start, false)
 	table.take(start.Add(time.Hour), 0, 1000, 1)
-	require.Empty(t, table.heard)
+	require.Empty(t, table.byContent)
 }
 
 // Reports that do not fit next to a storm of news wait until it is over, and hold up no
@@ -177,15 +177,15 @@ func TestSearchForASmallerReportIsLimited(t *testing.T) {
 		table := filled(large, 100)
 		table.put(&loadinfo.Report{ID: "first"}, []byte("a"), start.Add(time.Second), false)
 		table.put(&loadinfo.Report{ID: "last"}, []byte("z"), start.Add(-time.Second), false)
-		require.Len(t, table.take(start, 0, 100+maxAge, 1), want)
+		require.Len(t, table.take(start, 0, 100+maxAgeLen, 1), want)
 	}
 }
 
 func TestEachReportIsKeptForItsOwnTime(t *testing.T) {
-	table, end := filled(1, 10), start.Add(keepPeriods*loadinfo.DefaultPeriod)
+	table, end := filled(1, 10), start.Add(ttlPeriods*loadinfo.DefaultPeriod)
 	table.put(&loadinfo.Report{ID: "older"}, []byte("x"), start.Add(-1), false)
-	require.NotEmpty(t, table.all(end, nil))
-	require.Equal(t, entries{table.hosts["0"], nil}, table.heap[:2], "nothing refers to the older one")
+	require.NotEmpty(t, table.appendAll(end, nil))
+	require.Equal(t, entryHeap{table.hosts["0"], nil}, table.heap[:2], "nothing refers to the older one")
 	require.Equal(t, 10, table.bytes)
 	require.Len(t, table.take(end, 0, 100, 1), 1)
 }

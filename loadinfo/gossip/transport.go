@@ -25,20 +25,20 @@ const maxReadErrors = 100
 // transport is what memberlist uses to send and receive: the configured sockets, a budget
 // of bytes, and a filter for what strangers could do harm with.
 type transport struct {
-	cfg     *Config
-	budget  *budget
-	count   func(f func(s *loadinfo.Stats))
-	refused func(err error, from netip.Addr)
-	broken  func(err error) // called when a socket is broken
-	packets chan *memberlist.Packet
-	streams chan net.Conn
-	calls   net.Listener    // streams that peers open
-	hosts   int             // the most that the cluster may have
-	ctx     context.Context // done after Shutdown
-	cancel  context.CancelFunc
-	dialing context.Context // done before that, when no more peers need to be reached
-	hangUp  context.CancelFunc
-	readers sync.WaitGroup
+	cfg           *Config
+	budget        *tokenBucket
+	updateStats   func(f func(s *loadinfo.Stats))
+	recordRefusal func(err error, from netip.Addr)
+	onBroken      func(err error) // called when a socket is broken
+	packets       chan *memberlist.Packet
+	streams       chan net.Conn
+	listener      net.Listener    // streams that peers open
+	maxHosts      int             // the most that the cluster may have
+	ctx           context.Context // done after Shutdown
+	cancel        context.CancelFunc
+	dialing       context.Context // done before that, when no more peers need to be reached
+	stopDialing   context.CancelFunc
+	readers       sync.WaitGroup
 }
 
 // receiveQueue is how many datagrams may wait for memberlist: a few MB.
@@ -46,16 +46,16 @@ const receiveQueue = 1024
 
 func newTransport(g *Gossip, broken func(error)) *transport {
 	t := &transport{
-		cfg: &g.cfg, budget: g.budget, count: g.count, refused: g.refused, broken: broken,
-		packets: make(chan *memberlist.Packet, receiveQueue),
-		streams: make(chan net.Conn),
-		calls:   connlimit.Listener(g.cfg.Listener, maxStreams),
-		hosts:   g.cfg.Table.MaxHosts(),
+		cfg: &g.cfg, budget: g.budget, updateStats: g.updateStats, recordRefusal: g.recordRefusal, onBroken: broken,
+		packets:  make(chan *memberlist.Packet, receiveQueue),
+		streams:  make(chan net.Conn),
+		listener: connlimit.Listener(g.cfg.Listener, maxStreams),
+		maxHosts: g.cfg.Table.MaxHosts(),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	t.dialing, t.hangUp = context.WithCancel(t.ctx)
-	t.readers.Go(t.receive)
-	t.readers.Go(t.accept)
+	t.dialing, t.stopDialing = context.WithCancel(t.ctx)
+	t.readers.Go(t.receiveLoop)
+	t.readers.Go(t.acceptLoop)
 	return t
 }
 
@@ -79,7 +79,7 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	now := time.Now()
 	t.budget.spend(len(b)+udpOverhead, now)
 	_, err = t.cfg.Conn.WriteToUDPAddrPort(b, to)
-	t.count(func(s *loadinfo.Stats) {
+	t.updateStats(func(s *loadinfo.Stats) {
 		if err != nil {
 			s.SendErrors++
 			return
@@ -111,26 +111,26 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 // Shutdown closes the sockets and returns when nobody reads them any more.
 func (t *transport) Shutdown() error {
 	t.cancel()
-	err := errors.Join(t.cfg.Conn.Close(), t.calls.Close())
+	err := errors.Join(t.cfg.Conn.Close(), t.listener.Close())
 	t.readers.Wait()
 	return err
 }
 
-// receive reads datagrams until the socket is closed or broken.
-func (t *transport) receive() {
+// receiveLoop reads datagrams until the socket is closed or broken.
+func (t *transport) receiveLoop() {
 	buf := make([]byte, 65536) // the largest datagram
 	for failed := 0; t.ctx.Err() == nil; {
 		n, from, err := t.cfg.Conn.ReadFromUDPAddrPort(buf)
 		if err != nil {
 			failed++
-			if t.failed(err, failed) {
+			if t.handleError(err, failed) {
 				return
 			}
 			continue
 		}
 		failed = 0
-		if err := admit(buf[:n]); err != nil {
-			t.refused(err, from.Addr())
+		if err := checkDatagram(buf[:n]); err != nil {
+			t.recordRefusal(err, from.Addr())
 			continue
 		}
 		packet := &memberlist.Packet{
@@ -143,13 +143,13 @@ func (t *transport) receive() {
 	}
 }
 
-// accept accepts streams until the listener is closed or broken.
-func (t *transport) accept() {
+// acceptLoop accepts streams until the listener is closed or broken.
+func (t *transport) acceptLoop() {
 	for failed := 0; t.ctx.Err() == nil; {
-		conn, err := t.calls.Accept()
+		conn, err := t.listener.Accept()
 		if err != nil {
 			failed++
-			if t.failed(err, failed) {
+			if t.handleError(err, failed) {
 				return
 			}
 			continue
@@ -164,17 +164,17 @@ func (t *transport) accept() {
 	}
 }
 
-// failed counts a socket error and reports whether to give up. An accept may fail because
+// handleError counts a socket error and reports whether to give up. An accept may fail because
 // there are no free file descriptors, so the wait grows with each error.
-func (t *transport) failed(err error, times int) bool {
+func (t *transport) handleError(err error, times int) bool {
 	if t.ctx.Err() != nil {
 		return true
 	}
 	if errors.Is(err, net.ErrClosed) || times > maxReadErrors {
-		t.broken(fmt.Errorf("%w: %w", errSocket, err))
+		t.onBroken(fmt.Errorf("%w: %w", errSocket, err))
 		return true
 	}
-	t.count(func(s *loadinfo.Stats) { s.ReadErrors++ })
+	t.updateStats(func(s *loadinfo.Stats) { s.ReadErrors++ })
 	select {
 	case <-time.After(time.Duration(times) * time.Millisecond):
 	case <-t.ctx.Done():
@@ -182,17 +182,17 @@ func (t *transport) failed(err error, times int) bool {
 	return false
 }
 
-// gcm is the version of memberlist's encryption that this package sends. Version 0 adds
+// encryptionVersion is the version of memberlist's encryption that this package sends. Version 0 adds
 // padding. The version is not authenticated: a recorded message whose version is changed to
 // 0 can be decrypted, and makes memberlist 0.7.0 panic.
-const gcm = 1
+const encryptionVersion = 1
 
-// admit returns why memberlist must not see a datagram. It decodes nothing that it could not decrypt.
-func admit(b []byte) error {
+// checkDatagram returns why memberlist must not see a datagram. It decodes nothing that it could not decrypt.
+func checkDatagram(b []byte) error {
 	switch {
 	case len(b) == 0:
 		return loadinfo.ErrTruncated
-	case b[0] != gcm:
+	case b[0] != encryptionVersion:
 		return loadinfo.ErrKey
 	}
 	return nil

@@ -36,7 +36,7 @@ func TestMemberNamesNeedAnID(t *testing.T) {
 }
 
 func TestAgesOutOfRange(t *testing.T) {
-	const oldest = uint64(tooOld / time.Millisecond)
+	const oldest = uint64(maxReportAge / time.Millisecond)
 	for msg, valid := range map[string]bool{
 		"":     false,
 		"\x80": false,
@@ -54,16 +54,16 @@ func TestAncientReportsAreSentWithAValidAge(t *testing.T) {
 }
 
 func TestAdmit(t *testing.T) {
-	require.NoError(t, admit([]byte{gcm, 7}))
-	require.Equal(t, loadinfo.ErrTruncated, admit(nil))
-	require.Equal(t, loadinfo.ErrKey, admit([]byte{0, 7}), "with padding")
+	require.NoError(t, checkDatagram([]byte{encryptionVersion, 7}))
+	require.Equal(t, loadinfo.ErrTruncated, checkDatagram(nil))
+	require.Equal(t, loadinfo.ErrKey, checkDatagram([]byte{0, 7}), "with padding")
 }
 
 func TestStreamCarriesOneMessageAndPaysForIt(t *testing.T) {
 	here, there := net.Pipe()
 	defer there.Close()
-	tr := &transport{budget: &budget{perSecond: 100}}
-	ping, sent := []byte{encryptMsg, 0, 0, 0, 2, gcm, 7}, make(chan error, 1)
+	tr := &transport{budget: &tokenBucket{perSecond: 100}}
+	ping, sent := []byte{encryptMsg, 0, 0, 0, 2, encryptionVersion, 7}, make(chan error, 1)
 	go func() {
 		defer here.Close()
 		_, err := (&stream{Conn: here, t: tr}).Write(ping)
@@ -73,5 +73,5 @@ func TestStreamCarriesOneMessageAndPaysForIt(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, ping, got)
 	require.NoError(t, <-sent)
-	require.EqualValues(t, 100-len(ping), tr.budget.left)
+	require.EqualValues(t, 100-len(ping), tr.budget.tokens)
 }

@@ -155,7 +155,7 @@ type Checker struct {
 // check. If a field is invalid it returns at once, with an error that names the field. No
 // goroutine outlives it.
 func (c *Checker) Run(ctx context.Context) error {
-	services, err := c.complete()
+	services, err := c.targetsWithDefaults()
 	if err != nil {
 		return err
 	}
@@ -164,7 +164,7 @@ func (c *Checker) Run(ctx context.Context) error {
 	for _, s := range services {
 		last := cmp.Or(c.logged[s.Name], new(verdict))
 		logged[s.Name] = last
-		watching.Go(func() { c.watch(ctx, s, last) })
+		watching.Go(func() { c.checkLoop(ctx, s, last) })
 	}
 	c.logged = logged
 	<-ctx.Done()
@@ -172,18 +172,18 @@ func (c *Checker) Run(ctx context.Context) error {
 	return nil
 }
 
-// complete returns the services with their defaults.
-func (c *Checker) complete() ([]Target, error) {
+// targetsWithDefaults returns the services with their defaults.
+func (c *Checker) targetsWithDefaults() ([]Target, error) {
 	if c.Report == nil && c.ReportSlow == nil {
 		return nil, errors.New("health: Checker.Report is nil: want a function such as a board's SetHealthy")
 	}
 	names := map[string]bool{}
 	var list []Target
 	for _, s := range c.Services {
-		orElse(&s.Interval, defaultInterval)
-		orElse(&s.Timeout, s.Interval/2)
-		orElse(&s.Fall, defaultFall)
-		orElse(&s.Rise, defaultRise)
+		setDefault(&s.Interval, defaultInterval)
+		setDefault(&s.Timeout, s.Interval/2)
+		setDefault(&s.Fall, defaultFall)
+		setDefault(&s.Rise, defaultRise)
 		switch {
 		case s.Name == "":
 			return nil, errors.New("health: Checker.Services: a service without a Name")
@@ -198,14 +198,14 @@ func (c *Checker) complete() ([]Target, error) {
 	return list, nil
 }
 
-func orElse[T ~int | ~int64](field *T, def T) {
+func setDefault[T ~int | ~int64](field *T, def T) {
 	if *field <= 0 {
 		*field = def
 	}
 }
 
-// watch checks one service until the context is done.
-func (c *Checker) watch(ctx context.Context, s Target, logged *verdict) {
+// checkLoop checks one service until the context is done.
+func (c *Checker) checkLoop(ctx context.Context, s Target, logged *verdict) {
 	logger := c.Logger
 	if logger == nil {
 		logger = slog.Default()
@@ -219,20 +219,20 @@ func (c *Checker) watch(ctx context.Context, s Target, logged *verdict) {
 			return
 		case <-timer.C:
 		}
-		err := s.run(ctx)
+		err := s.checkOnce(ctx)
 		if ctx.Err() != nil {
 			return // the check was interrupted
 		}
-		wasSlow := v.slow()
+		wasSlow := v.isSlow()
 		changed := v.add(err == nil)
-		v.noteFailure(err)
-		if c.ReportSlow != nil && (changed || v.slow() != wasSlow) {
-			c.ReportSlow(s.Name, v.healthy, v.slow())
+		v.recordFailure(err)
+		if c.ReportSlow != nil && (changed || v.isSlow() != wasSlow) {
+			c.ReportSlow(s.Name, v.healthy, v.isSlow())
 		}
 		if changed && c.Report != nil {
 			c.Report(s.Name, v.healthy)
 		}
-		if !logged.some || logged.healthy != v.healthy {
+		if !logged.known || logged.healthy != v.healthy {
 			*logged = v
 			if v.healthy {
 				logger.Info("the server answers", "service", s.Name)
@@ -244,8 +244,8 @@ func (c *Checker) watch(ctx context.Context, s Target, logged *verdict) {
 	}
 }
 
-// run makes one check, within its timeout.
-func (s *Target) run(ctx context.Context) error {
+// checkOnce makes one check, within its timeout.
+func (s *Target) checkOnce(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
 	err := s.Check(ctx)
@@ -268,44 +268,44 @@ func isTimeout(err error) bool {
 // verdict is the conclusion from several results in a row.
 type verdict struct {
 	fall, rise int
-	some       bool // false until the first result
+	known      bool // false until the first result
 	healthy    bool
-	against    int // results in a row that contradict it
+	contrary   int // results in a row that contradict it
 
-	timedOut bool // the last check did
-	denied   bool // a check has failed in another way since the service was last healthy and passed one
+	timedOut    bool // the last check did
+	hardFailure bool // a check has failed in another way since the service was last healthy and passed one
 }
 
-// noteFailure records how the check that was just added has failed, if it has.
-func (v *verdict) noteFailure(err error) {
+// recordFailure records how the check that was just added has failed, if it has.
+func (v *verdict) recordFailure(err error) {
 	v.timedOut = isTimeout(err)
 	switch {
 	case err == nil && v.healthy:
-		v.denied = false
+		v.hardFailure = false
 	case err != nil && !v.timedOut:
-		v.denied = true
+		v.hardFailure = true
 	}
 }
 
-// slow reports whether timeouts are all that is wrong.
-func (v *verdict) slow() bool {
-	return v.some && !v.denied && (v.timedOut || !v.healthy)
+// isSlow reports whether timeouts are all that is wrong.
+func (v *verdict) isSlow() bool {
+	return v.known && !v.hardFailure && (v.timedOut || !v.healthy)
 }
 
 // add adds a result and reports whether the verdict is new.
 func (v *verdict) add(ok bool) (changed bool) {
-	if !v.some {
-		v.some, v.healthy = true, ok
+	if !v.known {
+		v.known, v.healthy = true, ok
 		return true
 	}
 	if ok == v.healthy {
-		v.against = 0
+		v.contrary = 0
 		return false
 	}
-	v.against++
-	if needed := map[bool]int{true: v.rise, false: v.fall}[ok]; v.against < needed {
+	v.contrary++
+	if needed := map[bool]int{true: v.rise, false: v.fall}[ok]; v.contrary < needed {
 		return false
 	}
-	v.healthy, v.against = ok, 0
+	v.healthy, v.contrary = ok, 0
 	return true
 }

@@ -29,13 +29,13 @@ func TestTimeoutsAreToldFromFailures(t *testing.T) {
 		v, got := verdict{fall: 3, rise: 2}, ""
 		for _, c := range checks {
 			v.add(results[c] == nil)
-			v.noteFailure(results[c])
-			got += map[bool]string{true: "s", false: "."}[v.slow()]
+			v.recordFailure(results[c])
+			got += map[bool]string{true: "s", false: "."}[v.isSlow()]
 		}
 		require.Equal(t, slow, got, checks)
 	}
 	killed := Target{Schedule: Schedule{Timeout: time.Millisecond}, Check: func(ctx context.Context) error { <-ctx.Done(); return errors.New("killed") }}
-	require.True(t, isTimeout(killed.run(t.Context())))
+	require.True(t, isTimeout(killed.checkOnce(t.Context())))
 }
 
 func TestVerdict(t *testing.T) {
@@ -293,7 +293,7 @@ func TestSwitchingProtocolsIsNoSuccess(t *testing.T) {
 func TestContextEndsWithItsCheck(t *testing.T) {
 	var given context.Context
 	s := Target{Schedule: Schedule{Timeout: time.Hour}, Check: func(ctx context.Context) error { given = ctx; return nil }}
-	require.NoError(t, s.run(t.Context()))
+	require.NoError(t, s.checkOnce(t.Context()))
 	require.ErrorIs(t, given.Err(), context.Canceled)
 }
 

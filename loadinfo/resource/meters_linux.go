@@ -17,8 +17,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// root returns the file system that meters read.
-func root() fs.FS { return hostFiles{} }
+// hostRoot returns the file system that meters read.
+func hostRoot() fs.FS { return hostFiles{} }
 
 // hostFiles are the files of this host. Reading them bypasses the runtime's poller, which
 // would wake a second thread for each file in /proc.
@@ -50,44 +50,44 @@ func (hostFiles) ReadFile(name string) ([]byte, error) {
 
 // CPUs returns a meter of the processors in use, in CPUs: of the host or of the control
 // group of this process, whichever is closer to its limit.
-func CPUs() Meter { return &cpus{root: root()} }
+func CPUs() Meter { return &cpus{root: hostRoot()} }
 
 // UsedMemory returns a meter of memory in bytes: of the host or of the control group of
 // this process, whichever is closer to its limit. Memory that the kernel can reclaim, such
 // as cached files, does not count as used.
-func UsedMemory() Meter { return memory{root()} }
+func UsedMemory() Meter { return memory{hostRoot()} }
 
 // BusyDisk returns a meter of the time during which a block device such as sda is busy, in
 // seconds per second; "" means the busiest of all disks.
-func BusyDisk(device string) Meter { return &disk{root: root(), device: device} }
+func BusyDisk(device string) Meter { return &disk{root: hostRoot(), device: device} }
 
 // NetworkRate returns a meter of a network interface, in bytes per second of the busier
 // direction; "" means the interface of the IPv4 default route. bytesPerSecond is its
 // capacity; 0 means the speed that the interface reports, which virtual ones do not.
 func NetworkRate(ifname string, bytesPerSecond float64) Meter {
-	return &network{root: root(), ifname: ifname, capacity: bytesPerSecond}
+	return &network{root: hostRoot(), ifname: ifname, capacity: bytesPerSecond}
 }
 
 // AcceptQueue returns a meter of the connections that wait to be accepted on a TCP port of
 // this network namespace. The capacity is net.core.somaxconn for each listening socket,
 // which is what package net requests.
-func AcceptQueue(port uint16) Meter { return acceptQueue{root(), port} }
+func AcceptQueue(port uint16) Meter { return acceptQueue{hostRoot(), port} }
 
 // rate turns a counter into a rate.
 type rate struct {
-	was  float64
-	at   time.Time
-	some bool
+	last    float64
+	at      time.Time
+	started bool
 }
 
-// per returns the increase per second since the last call.
-func (r *rate) per(count float64, now time.Time) (float64, error) {
-	was, at, some := r.was, r.at, r.some
-	r.was, r.at, r.some = count, now, true
+// update returns the increase per second since the last call.
+func (r *rate) update(count float64, now time.Time) (float64, error) {
+	was, at, some := r.last, r.at, r.started
+	r.last, r.at, r.started = count, now, true
 	passed := now.Sub(at).Seconds()
 	switch {
 	case !some:
-		return 0, errFirst
+		return 0, errFirstSample
 	case passed <= 0:
 		return 0, fmt.Errorf("resource: no time has passed since the last sample")
 	case count < was:
@@ -96,9 +96,9 @@ func (r *rate) per(count float64, now time.Time) (float64, error) {
 	return (count - was) / passed, nil
 }
 
-// nearer returns the use with the larger share. A limit that does not exist has a capacity
+// fuller returns the use with the larger share. A limit that does not exist has a capacity
 // of 0.
-func nearer(a, b Use) Use {
+func fuller(a, b Use) Use {
 	if b.Capacity > 0 && b.Used*a.Capacity > a.Used*b.Capacity {
 		return b
 	}
@@ -112,13 +112,13 @@ type cpus struct {
 }
 
 func (m *cpus) Measure(now time.Time) (Use, error) {
-	busy, idle, err := m.host()
+	busy, idle, err := m.hostTicks()
 	if err != nil {
 		return Use{}, err
 	}
-	b, errB := m.busy.per(busy, now)
-	i, errI := m.idle.per(idle, now)
-	groups, errG := m.limited(now)
+	b, errB := m.busy.update(busy, now)
+	i, errI := m.idle.update(idle, now)
+	groups, errG := m.cgroupUse(now)
 	if err := errors.Join(errB, errI); err != nil {
 		return Use{}, err
 	}
@@ -133,16 +133,16 @@ func (m *cpus) Measure(now time.Time) (Use, error) {
 	if errG != nil {
 		return Use{}, errG
 	}
-	return nearer(host, groups), nil
+	return fuller(host, groups), nil
 }
 
-// host returns the ticks during which all processors were busy and idle.
-func (m *cpus) host() (busy, idle float64, err error) {
+// hostTicks returns the ticks during which all processors were busy and idle.
+func (m *cpus) hostTicks() (busy, idle float64, err error) {
 	line, err := firstLine(m.root, "proc/stat", "cpu ")
 	if err != nil {
 		return 0, 0, err
 	}
-	ticks := numbers(line)
+	ticks := parseNumbers(line)
 	if len(ticks) < 5 {
 		return 0, 0, fmt.Errorf("resource: /proc/stat: %q", line)
 	}
@@ -169,15 +169,15 @@ func countCPUs(root fs.FS) (n float64) {
 	return n
 }
 
-// limited returns the use of the tightest limit of the control groups, if there is one.
-func (m *cpus) limited(now time.Time) (Use, error) {
+// cgroupUse returns the use of the tightest limit of the control groups, if there is one.
+func (m *cpus) cgroupUse(now time.Time) (Use, error) {
 	best, dir := 0.0, ""
-	for d := range groups(m.root) {
-		f := fields(m.root, d+"/cpu.max")
+	for d := range cgroupDirs(m.root) {
+		f := readFields(m.root, d+"/cpu.max")
 		if len(f) != 2 || f[0] == "max" {
 			continue
 		}
-		quota, period := number(f[0]), number(f[1])
+		quota, period := parseNumber(f[0]), parseNumber(f[1])
 		if quota > 0 && period > 0 && (best == 0 || quota/period < best) {
 			best, dir = quota/period, d
 		}
@@ -189,39 +189,39 @@ func (m *cpus) limited(now time.Time) (Use, error) {
 	if err != nil {
 		return Use{}, err
 	}
-	used, err := m.group.per(number(strings.TrimSpace(line))/1e6, now)
+	used, err := m.group.update(parseNumber(strings.TrimSpace(line))/1e6, now)
 	return Use{Used: used, Capacity: best}, err
 }
 
 type memory struct{ root fs.FS }
 
 func (m memory) Measure(time.Time) (Use, error) {
-	total, errT := kibibytes(m.root, "MemTotal:")
-	free, errF := kibibytes(m.root, "MemAvailable:")
+	total, errT := meminfoBytes(m.root, "MemTotal:")
+	free, errF := meminfoBytes(m.root, "MemAvailable:")
 	if err := errors.Join(errT, errF); err != nil {
 		return Use{}, err
 	}
 	use := Use{Used: total - free, Capacity: total}
-	for d := range groups(m.root) {
-		limit, current := fields(m.root, d+"/memory.max"), fields(m.root, d+"/memory.current")
+	for d := range cgroupDirs(m.root) {
+		limit, current := readFields(m.root, d+"/memory.max"), readFields(m.root, d+"/memory.current")
 		if len(limit) != 1 || len(current) != 1 || limit[0] == "max" {
 			continue
 		}
 		cached := 0.0
 		if line, err := firstLine(m.root, d+"/memory.stat", "inactive_file"); err == nil {
-			cached = number(strings.TrimSpace(line))
+			cached = parseNumber(strings.TrimSpace(line))
 		}
-		use = nearer(use, Use{Used: max(number(current[0])-cached, 0), Capacity: number(limit[0])})
+		use = fuller(use, Use{Used: max(parseNumber(current[0])-cached, 0), Capacity: parseNumber(limit[0])})
 	}
 	return use, nil
 }
 
-func kibibytes(root fs.FS, key string) (float64, error) {
+func meminfoBytes(root fs.FS, key string) (float64, error) {
 	line, err := firstLine(root, "proc/meminfo", key)
 	if err != nil {
 		return 0, err
 	}
-	if n := numbers(line); len(n) == 1 {
+	if n := parseNumbers(line); len(n) == 1 {
 		return n[0] * 1024, nil
 	}
 	return 0, fmt.Errorf("resource: /proc/meminfo: %s%q", key, line)
@@ -245,13 +245,13 @@ func (m *disk) Measure(now time.Time) (Use, error) {
 	for line := range strings.Lines(string(stats)) {
 		// major minor name, reads: 4 numbers, writes: 4, in flight, milliseconds busy
 		f := strings.Fields(line)
-		if len(f) < 13 || !m.wanted(f[2]) {
+		if len(f) < 13 || !m.isMeasured(f[2]) {
 			continue
 		}
 		if m.busy[f[2]] == nil {
 			m.busy[f[2]] = &rate{}
 		}
-		share, err := m.busy[f[2]].per(number(f[12])/1000, now)
+		share, err := m.busy[f[2]].update(parseNumber(f[12])/1000, now)
 		if err != nil {
 			found = err
 			continue
@@ -264,9 +264,9 @@ func (m *disk) Measure(now time.Time) (Use, error) {
 	return Use{Used: min(most, 1), Capacity: 1}, nil // ticks are rounded
 }
 
-// wanted reports whether a device should be measured: a whole disk, not one backed by
+// isMeasured reports whether a device should be measured: a whole disk, not one backed by
 // memory or a file.
-func (m *disk) wanted(name string) bool {
+func (m *disk) isMeasured(name string) bool {
 	if m.device != "" {
 		return name == m.device
 	}
@@ -298,16 +298,16 @@ func (m *network) Measure(now time.Time) (Use, error) {
 		m.rx, m.tx, m.last = rate{}, rate{}, name
 	}
 	dir := "sys/class/net/" + name
-	in, out := fields(m.root, dir+"/statistics/rx_bytes"), fields(m.root, dir+"/statistics/tx_bytes")
+	in, out := readFields(m.root, dir+"/statistics/rx_bytes"), readFields(m.root, dir+"/statistics/tx_bytes")
 	if len(in) != 1 || len(out) != 1 {
 		return Use{}, fmt.Errorf("resource: no statistics of interface %q", name)
 	}
-	rx, errR := m.rx.per(number(in[0]), now)
-	tx, errT := m.tx.per(number(out[0]), now)
+	rx, errR := m.rx.update(parseNumber(in[0]), now)
+	tx, errT := m.tx.update(parseNumber(out[0]), now)
 	capacity := m.capacity
 	if capacity <= 0 {
-		if speed := fields(m.root, dir+"/speed"); len(speed) == 1 {
-			capacity = number(speed[0]) * 1e6 / 8
+		if speed := readFields(m.root, dir+"/speed"); len(speed) == 1 {
+			capacity = parseNumber(speed[0]) * 1e6 / 8
 		}
 	}
 	if !(capacity > 0) {
@@ -336,18 +336,18 @@ type acceptQueue struct {
 const listenState = "0A"
 
 func (m acceptQueue) Measure(time.Time) (Use, error) {
-	depth := fields(m.root, "proc/sys/net/core/somaxconn")
+	depth := readFields(m.root, "proc/sys/net/core/somaxconn")
 	if len(depth) != 1 {
 		return Use{}, errors.New("resource: /proc/sys/net/core/somaxconn cannot be read")
 	}
 	var use Use
 	for _, file := range []string{"proc/net/tcp", "proc/net/tcp6"} {
-		waiting, sockets, err := m.listening(file)
+		waiting, sockets, err := m.countListeners(file)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // IPv6 may be off
 			return Use{}, fmt.Errorf("resource: %w", err)
 		}
 		use.Used += waiting
-		use.Capacity += float64(sockets) * number(depth[0])
+		use.Capacity += float64(sockets) * parseNumber(depth[0])
 	}
 	if use.Capacity == 0 {
 		return Use{}, fmt.Errorf("resource: nobody listens on TCP port %d", m.port)
@@ -355,7 +355,7 @@ func (m acceptQueue) Measure(time.Time) (Use, error) {
 	return use, nil
 }
 
-func (m acceptQueue) listening(file string) (waiting float64, sockets int, err error) {
+func (m acceptQueue) countListeners(file string) (waiting float64, sockets int, err error) {
 	f, err := m.root.Open(file)
 	if err != nil {
 		return 0, 0, err
@@ -386,9 +386,9 @@ func (m acceptQueue) listening(file string) (waiting float64, sockets int, err e
 	return waiting, sockets, lines.Err()
 }
 
-// groups yields the control groups (version 2) of this process, from its own up to the one
+// cgroupDirs yields the control groups (version 2) of this process, from its own up to the one
 // below the root.
-func groups(root fs.FS) func(yield func(dir string) bool) {
+func cgroupDirs(root fs.FS) func(yield func(dir string) bool) {
 	return func(yield func(string) bool) {
 		b, _ := fs.ReadFile(root, "proc/self/cgroup")
 		for line := range strings.Lines(string(b)) {
@@ -419,13 +419,13 @@ func firstLine(root fs.FS, file, key string) (string, error) {
 	return "", fmt.Errorf("resource: %s: no %q", file, key)
 }
 
-func fields(root fs.FS, file string) []string {
+func readFields(root fs.FS, file string) []string {
 	b, _ := fs.ReadFile(root, file) // callers check the number of fields
 	return strings.Fields(string(b))
 }
 
-// numbers returns the numbers in a line, and skips everything else.
-func numbers(line string) (list []float64) {
+// parseNumbers returns the numbers in a line, and skips everything else.
+func parseNumbers(line string) (list []float64) {
 	for _, f := range strings.Fields(line) {
 		if x, err := strconv.ParseFloat(f, 64); err == nil {
 			list = append(list, x)
@@ -434,8 +434,8 @@ func numbers(line string) (list []float64) {
 	return slices.Clip(list)
 }
 
-// number returns a number, or -1, which no meter accepts as a capacity.
-func number(s string) float64 {
+// parseNumber returns a number, or -1, which no meter accepts as a capacity.
+func parseNumber(s string) float64 {
 	x, err := strconv.ParseFloat(s, 64)
 	if err != nil {
 		return -1

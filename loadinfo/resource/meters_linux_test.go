@@ -242,12 +242,12 @@ func FuzzMeters(f *testing.F) {
 func TestHostFiles(t *testing.T) {
 	dir, want := t.TempDir(), bytes.Repeat([]byte("longer than a page "), 500)
 	require.NoError(t, os.WriteFile(dir+"/file", want, 0o600))
-	got, err := fs.ReadFile(root(), dir[1:]+"/file")
+	got, err := fs.ReadFile(hostRoot(), dir[1:]+"/file")
 	require.NoError(t, err)
 	require.Equal(t, want, got)
-	_, err = fs.ReadFile(root(), dir[1:]+"/missing")
+	_, err = fs.ReadFile(hostRoot(), dir[1:]+"/missing")
 	require.ErrorIs(t, err, fs.ErrNotExist)
-	_, err = fs.ReadFile(root(), dir[1:])
+	_, err = fs.ReadFile(hostRoot(), dir[1:])
 	require.ErrorContains(t, err, "is a directory")
 }
 
@@ -259,7 +259,7 @@ func TestMissingFilesAreErrors(t *testing.T) {
 }
 
 func TestRateNeedsTime(t *testing.T) {
-	_, err := (&rate{at: at(0), some: true}).per(1, at(0))
+	_, err := (&rate{at: at(0), started: true}).update(1, at(0))
 	require.ErrorContains(t, err, "no time has passed")
 }
 
@@ -297,24 +297,24 @@ func TestDefaultRouteMoves(t *testing.T) {
 func TestMetersCloseTheirFiles(t *testing.T) {
 	require.NoError(t, lab.ExhaustDescriptors(func() (io.Closer, error) {
 		_, errMemory := UsedMemory().Measure(at(0))
-		_, _, errQueue := acceptQueue{root(), 1}.listening("proc/self/comm") // the real list is slow to read
+		_, _, errQueue := acceptQueue{hostRoot(), 1}.countListeners("proc/self/comm") // the real list is slow to read
 		return io.NopCloser(nil), errors.Join(errMemory, errQueue)
 	}))
 }
 
 func TestNonsenseIsNoNumber(t *testing.T) {
 	root := files(map[string]string{"proc/self/cgroup": "0::/", "sys/fs/cgroup/cpu.max": "1 0", "tcp": "0: 0:FFFFF 0:0 0A 0:2"})
-	use, err := (&cpus{root: root}).limited(at(0))
+	use, err := (&cpus{root: root}).cgroupUse(at(0))
 	require.NoError(t, err)
 	require.Zero(t, use)
-	_, sockets, err := acceptQueue{root, 0xffff}.listening("tcp")
+	_, sockets, err := acceptQueue{root, 0xffff}.countListeners("tcp")
 	require.NoError(t, err)
 	require.Zero(t, sockets)
-	require.Negative(t, number("1e999"))
+	require.Negative(t, parseNumber("1e999"))
 }
 
 func TestInnermostOfEqualLimitsCounts(t *testing.T) {
 	root := files(map[string]string{"proc/self/cgroup": "0::/a", "sys/fs/cgroup/cpu.max": "1 1", "sys/fs/cgroup/a/cpu.max": "1 1"})
-	_, err := (&cpus{root: root}).limited(at(0))
+	_, err := (&cpus{root: root}).cgroupUse(at(0))
 	require.ErrorContains(t, err, "a/cpu.stat")
 }

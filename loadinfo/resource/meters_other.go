@@ -47,7 +47,7 @@ func (m *cpus) Measure(time.Time) (Use, error) {
 	all, unused := total-m.total, idle-m.idle
 	m.total, m.idle = total, idle
 	if all <= 0 || total == all { // no garbage collection since the last sample, or this is the first one
-		return Use{}, errFirst
+		return Use{}, errFirstSample
 	}
 	n := float64(runtime.GOMAXPROCS(0))
 	return Use{Used: n * min(max(1-unused/all, 0), 1), Capacity: n}, nil

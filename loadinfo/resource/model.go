@@ -17,16 +17,16 @@ type Model interface {
 
 // LastValue predicts the last sample. It suits uses that do not fluctuate, such as memory.
 type LastValue struct {
-	x    float64
-	some bool
+	x       float64
+	started bool
 }
 
 // Observe implements Model.
-func (m *LastValue) Observe(x float64, _ time.Time) { m.x, m.some = x, true }
+func (m *LastValue) Observe(x float64, _ time.Time) { m.x, m.started = x, true }
 
 // Forecast implements Model.
 func (m *LastValue) Forecast(time.Time) (mean, deviation float64) {
-	if !m.some {
+	if !m.started {
 		return math.NaN(), math.NaN()
 	}
 	return m.x, math.NaN()
@@ -40,7 +40,7 @@ type EWMA struct {
 
 	mean, square float64 // of x and of (x-mean)
 	last         time.Time
-	some         bool
+	started      bool
 }
 
 // ewmaMemory smooths the scheduler's noise, but follows a sudden load within seconds.
@@ -48,19 +48,19 @@ const ewmaMemory = 5 * time.Second
 
 // Observe implements Model.
 func (m *EWMA) Observe(x float64, at time.Time) {
-	if !m.some {
-		m.mean, m.last, m.some = x, at, true
+	if !m.started {
+		m.mean, m.last, m.started = x, at, true
 		return
 	}
-	keep := fade(at.Sub(m.last), m.Memory, ewmaMemory)
+	keep := decayWeight(at.Sub(m.last), m.Memory, ewmaMemory)
 	d := x - m.mean
 	m.mean += (1 - keep) * d
 	m.square = keep * (m.square + (1-keep)*d*d)
 	m.last = at
 }
 
-// fade returns the weight that a sample still has after d.
-func fade(d, memory, def time.Duration) float64 {
+// decayWeight returns the weight that a sample still has after d.
+func decayWeight(d, memory, def time.Duration) float64 {
 	if memory <= 0 {
 		memory = def
 	}
@@ -69,7 +69,7 @@ func fade(d, memory, def time.Duration) float64 {
 
 // Forecast implements Model.
 func (m *EWMA) Forecast(time.Time) (mean, deviation float64) {
-	if !m.some {
+	if !m.started {
 		return math.NaN(), math.NaN()
 	}
 	return m.mean, math.Sqrt(m.square)
@@ -123,15 +123,15 @@ func (m *AR1) correlation() float64 {
 	return min(max(m.covariance/m.variance, 0), 1)
 }
 
-// leastSamples is how many samples a useful fit takes.
-const leastSamples = 10
+// minSamples is how many samples a useful fit takes.
+const minSamples = 10
 
 // Forecast implements Model.
 func (m *AR1) Forecast(at time.Time) (mean, deviation float64) {
 	switch {
 	case m.samples == 0:
 		return math.NaN(), math.NaN()
-	case m.samples < leastSamples || !(m.period > 0):
+	case m.samples < minSamples || !(m.period > 0):
 		return m.x, math.NaN()
 	}
 	ahead := max(at.Sub(m.last).Seconds(), 0) / m.period

@@ -106,11 +106,11 @@ func TestAR1OfOrnsteinUhlenbeck(t *testing.T) {
 
 func TestAR1NeedsSamples(t *testing.T) {
 	m := &AR1{}
-	for i := range leastSamples - 1 {
+	for i := range minSamples - 1 {
 		m.Observe(float64(i), at(i))
 	}
 	mean, _ := m.Forecast(at(100))
-	require.InDelta(t, leastSamples-2, mean, 0, "the last value until then")
+	require.InDelta(t, minSamples-2, mean, 0, "the last value until then")
 	still := &AR1{}
 	for range 20 {
 		still.Observe(4, at(0)) // at the same time

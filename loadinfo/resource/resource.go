@@ -131,21 +131,21 @@ func (r *Registry) Add(x Resource) error {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, known := r.resources[x.Name]; !known && !wellKnown(x.Name) && r.named() >= loadinfo.MaxNamedResources {
+	if _, known := r.resources[x.Name]; !known && !isStandard(x.Name) && r.countNamed() >= loadinfo.MaxNamedResources {
 		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", x.Name, loadinfo.MaxNamedResources)
 	}
 	r.resources[x.Name] = &entry{Resource: x, err: errUnsampled}
 	return nil
 }
 
-func wellKnown(name string) bool {
+func isStandard(name string) bool {
 	return name == CPU || name == Memory || name == Disk || name == Network
 }
 
-// named counts the resources that are reported by name.
-func (r *Registry) named() (n int) {
+// countNamed counts the resources that are reported by name.
+func (r *Registry) countNamed() (n int) {
 	for name := range r.resources {
-		if !wellKnown(name) {
+		if !isStandard(name) {
 			n++
 		}
 	}
@@ -184,7 +184,7 @@ func (r *Registry) entries() []*entry {
 	for _, e := range r.resources {
 		list = append(list, e)
 	}
-	slices.SortFunc(list, func(a, b *entry) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(list, func(a, table *entry) int { return cmp.Compare(a.Name, table.Name) })
 	return list
 }
 
@@ -244,7 +244,7 @@ func (r *Registry) Services() []Service {
 	for _, s := range r.services {
 		list = append(list, s)
 	}
-	slices.SortFunc(list, func(a, b Service) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(list, func(a, table Service) int { return cmp.Compare(a.Name, table.Name) })
 	return list
 }
 
@@ -275,31 +275,31 @@ func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok
 }
 
 // Publish puts all resources, and the health of the services, on the board.
-func (r *Registry) Publish(b *loadinfo.Table, now time.Time) error {
-	four := loadinfo.UnknownResources
+func (r *Registry) Publish(table *loadinfo.Table, now time.Time) error {
+	standard := loadinfo.UnknownResources
 	var named []loadinfo.NamedResource
 	for _, x := range r.Readings(now) {
 		share := float32(x.Share())
 		switch x.Name {
 		case CPU:
-			four.CPU = share
+			standard.CPU = share
 		case Memory:
-			four.Memory = share
+			standard.Memory = share
 		case Disk:
-			four.Disk = share
+			standard.Disk = share
 		case Network:
-			four.Network = share
+			standard.Network = share
 		default:
 			named = append(named, loadinfo.NamedResource{Name: x.Name, Used: share, Capacity: uint64(x.Capacity), Age: x.Age})
 		}
 	}
-	b.SetResources(four)
-	return b.SetNamedResources(named, now)
+	table.SetResources(standard)
+	return table.SetNamedResources(named, now)
 }
 
 // Run samples and publishes once per period, give or take a tenth, until the context is
 // done. period 0 means loadinfo.DefaultPeriod. When a meter begins to fail, that is logged.
-func (r *Registry) Run(ctx context.Context, b *loadinfo.Table, period time.Duration) error {
+func (r *Registry) Run(ctx context.Context, table *loadinfo.Table, period time.Duration) error {
 	if period <= 0 {
 		period = loadinfo.DefaultPeriod
 	}
@@ -315,18 +315,18 @@ func (r *Registry) Run(ctx context.Context, b *loadinfo.Table, period time.Durat
 		now := time.Now()
 		r.Sample(now)
 		for _, x := range r.Readings(now) {
-			failed := x.Err != nil && !errors.Is(x.Err, errFirst)
+			failed := x.Err != nil && !errors.Is(x.Err, errFirstSample)
 			if failed && !failing[x.Name] {
 				slog.Warn("resource: use is unknown", "name", x.Name, "err", x.Err)
 			}
 			failing[x.Name] = failed
 		}
-		if err := r.Publish(b, now); err != nil {
+		if err := r.Publish(table, now); err != nil {
 			return err
 		}
 		timer.Reset(cadence.Next(time.Now(), period))
 	}
 }
 
-// errFirst is the first result of meters that measure a change.
-var errFirst = errors.New("resource: measuring a change needs a second sample")
+// errFirstSample is the first result of meters that measure a change.
+var errFirstSample = errors.New("resource: measuring a change needs a second sample")

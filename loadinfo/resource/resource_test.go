@@ -173,7 +173,7 @@ func TestPublish(t *testing.T) {
 }
 
 func TestUnknownShares(t *testing.T) {
-	for _, r := range []Reading{{Use: Use{1, 2}, Err: errFirst}, {Use: Use{1, 2}, Forecast: math.NaN()}, {Forecast: 1}} {
+	for _, r := range []Reading{{Use: Use{1, 2}, Err: errFirstSample}, {Use: Use{1, 2}, Forecast: math.NaN()}, {Forecast: 1}} {
 		require.Equal(t, -1.0, r.Share(), "%+v", r)
 	}
 }
@@ -209,7 +209,7 @@ func TestEachOutageIsLoggedOnce(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		r, began := NewRegistry(), time.Now()
-		results := []error{errFirst, nil, errors.New("one"), errors.New("still"), nil, errors.New("two")}
+		results := []error{errFirstSample, nil, errors.New("one"), errors.New("still"), nil, errors.New("two")}
 		require.NoError(t, r.Add(Resource{Name: CPU, Meter: MeterFunc(func(time.Time) (Use, error) {
 			err := results[0]
 			if results = results[1:]; len(results) == 0 {

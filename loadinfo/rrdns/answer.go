@@ -14,12 +14,12 @@ func (s *Server) ServeDNS(w dns.ResponseWriter, q *dns.Msg) {
 	client, udp := clientOf(w.RemoteAddr())
 	if udp && !s.limiter.allow(client, time.Now()) {
 		s.stats.limited.Add(1)
-		if s.limiter.slips() {
+		if s.limiter.shouldSlip() {
 			_ = w.WriteMsg(truncated(q))
 		}
 		return
 	}
-	m := s.answer(q)
+	m := s.respond(q)
 	size := dns.MinMsgSize
 	if opt := q.IsEdns0(); opt != nil {
 		addEDNS(m, opt)
@@ -55,8 +55,8 @@ func addEDNS(m *dns.Msg, opt *dns.OPT) {
 	m.Extra = append(m.Extra, own)
 }
 
-// accept lets all queries through, so that ServeDNS refuses and counts invalid ones.
-func accept(h dns.Header) dns.MsgAcceptAction {
+// acceptQueries lets all queries through, so that ServeDNS refuses and counts invalid ones.
+func acceptQueries(h dns.Header) dns.MsgAcceptAction {
 	const response = 1 << 15
 	if h.Bits&response != 0 {
 		return dns.MsgIgnore
@@ -64,15 +64,15 @@ func accept(h dns.Header) dns.MsgAcceptAction {
 	return dns.MsgAccept
 }
 
-// answer makes the reply, without EDNS.
-func (s *Server) answer(q *dns.Msg) *dns.Msg {
+// respond makes the reply, without EDNS.
+func (s *Server) respond(q *dns.Msg) *dns.Msg {
 	m := new(dns.Msg)
 	m.SetReply(q)
 	opt := q.IsEdns0()
 	switch {
 	case q.Opcode != dns.OpcodeQuery:
 		m.Rcode = dns.RcodeNotImplemented
-	case len(q.Question) != 1 || options(q) > 1:
+	case len(q.Question) != 1 || countOPT(q) > 1:
 		m.Rcode = dns.RcodeFormatError
 	case opt != nil && opt.Version() != 0:
 		m.Rcode = dns.RcodeBadVers
@@ -84,8 +84,8 @@ func (s *Server) answer(q *dns.Msg) *dns.Msg {
 	return m
 }
 
-// options counts the OPT records. At most one is allowed (RFC 6891, section 6.1.1).
-func options(q *dns.Msg) (n int) {
+// countOPT counts the OPT records. At most one is allowed (RFC 6891, section 6.1.1).
+func countOPT(q *dns.Msg) (n int) {
 	for _, rr := range q.Extra {
 		if rr.Header().Rrtype == dns.TypeOPT {
 			n++
@@ -103,12 +103,12 @@ func (s *Server) resolve(m *dns.Msg, q dns.Question) {
 		return
 	}
 	m.Authoritative = true
-	v := s.current(time.Now())
+	v := s.currentView(time.Now())
 	switch name {
 	case s.zone:
-		s.apex(m, q, v)
+		s.answerApex(m, q, v)
 	case s.ownServer():
-		m.Answer = v.own(q)
+		m.Answer = v.localRecords(q)
 	default:
 		m.Rcode = dns.RcodeNameError
 	}
@@ -124,29 +124,29 @@ func (s *Server) resolve(m *dns.Msg, q dns.Question) {
 	}
 }
 
-// apex answers for the cluster's name itself.
-func (s *Server) apex(m *dns.Msg, q dns.Question, v *view) {
+// answerApex answers for the cluster's name itself.
+func (s *Server) answerApex(m *dns.Msg, q dns.Question, v *view) {
 	switch q.Qtype {
 	case dns.TypeA:
-		s.hosts(m, v, v.v4)
+		s.answerHosts(m, v, v.v4)
 	case dns.TypeAAAA:
-		s.hosts(m, v, v.v6)
+		s.answerHosts(m, v, v.v6)
 	case dns.TypeSOA:
 		m.Answer = []dns.RR{s.soa}
 	case dns.TypeNS:
 		m.Answer = s.ns
 		if len(s.cfg.NameServers) == 0 {
-			m.Extra = append(v.own(dns.Question{Name: s.ownServer(), Qtype: dns.TypeA}),
-				v.own(dns.Question{Name: s.ownServer(), Qtype: dns.TypeAAAA})...)
+			m.Extra = append(v.localRecords(dns.Question{Name: s.ownServer(), Qtype: dns.TypeA}),
+				v.localRecords(dns.Question{Name: s.ownServer(), Qtype: dns.TypeAAAA})...)
 		}
 	case dns.TypeANY:
 		m.Answer = []dns.RR{&dns.HINFO{Hdr: s.header(dns.TypeHINFO), Cpu: "RFC8482"}}
 	}
 }
 
-// hosts answers with the addresses of some hosts. If the cluster has no address of this
+// answerHosts answers with the addresses of some hosts. If the cluster has no address of this
 // family, the answer is empty; if no host is up, the query fails.
-func (s *Server) hosts(m *dns.Msg, v *view, from []address) {
+func (s *Server) answerHosts(m *dns.Msg, v *view, from []address) {
 	if len(v.v4)+len(v.v6) == 0 {
 		m.Rcode = dns.RcodeServerFailure
 		return

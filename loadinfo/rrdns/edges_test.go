@@ -25,7 +25,7 @@ func TestConfiguredNames(t *testing.T) {
 		require.Equal(t, ok, err == nil, ttl)
 	}
 	for _, r := range "/:@[`{" {
-		require.Error(t, validHost("Name", "a"+string(r)), string(r))
+		require.Error(t, validateHostName("Name", "a"+string(r)), string(r))
 	}
 }
 
@@ -52,13 +52,13 @@ func TestQueriesShareAView(t *testing.T) {
 	s, now := server(t, Config{Table: board(t, 1, nil)}), time.Now()
 	s.refresh.Lock()
 	go s.refresh.Unlock()
-	first := s.current(now)
+	first := s.currentView(now)
 	require.NotNil(t, first, "queries wait for the first one")
-	require.Same(t, first, s.current(now.Add(viewAge-1)))
+	require.Same(t, first, s.currentView(now.Add(maxViewAge-1)))
 	s.refresh.Lock()
-	require.Same(t, first, s.current(now.Add(viewAge)), "no query waits for a new one")
+	require.Same(t, first, s.currentView(now.Add(maxViewAge)), "no query waits for a new one")
 	s.refresh.Unlock()
-	require.NotSame(t, first, s.current(now.Add(viewAge)))
+	require.NotSame(t, first, s.currentView(now.Add(maxViewAge)))
 }
 
 // A host that cannot be named does not hide those in a worse state.

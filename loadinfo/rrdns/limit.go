@@ -11,17 +11,17 @@ import (
 // cells by a secret hash. A cell holds the time at which its next answer would be due if
 // they were evenly spaced (the generic cell rate algorithm, ITU-T I.371).
 type limiter struct {
-	seed   maphash.Seed
-	origin time.Time
-	each   time.Duration // time for one answer
-	burst  time.Duration // how early an answer may be
-	cells  [4096]atomic.Int64
-	parity atomic.Uint32
+	seed     maphash.Seed
+	origin   time.Time
+	interval time.Duration // time for one answer
+	burst    time.Duration // how early an answer may be
+	cells    [4096]atomic.Int64
+	parity   atomic.Uint32
 }
 
 func newLimiter(perSecond int) *limiter {
 	each := time.Second / time.Duration(perSecond)
-	return &limiter{seed: maphash.MakeSeed(), origin: time.Now(), each: each, burst: 2 * time.Second}
+	return &limiter{seed: maphash.MakeSeed(), origin: time.Now(), interval: each, burst: 2 * time.Second}
 }
 
 // allow counts an answer to a client and reports whether it is within the rate.
@@ -38,11 +38,11 @@ func (l *limiter) allow(client netip.Addr, now time.Time) bool {
 		if due-at > int64(l.burst) {
 			return false
 		}
-		if cell.CompareAndSwap(due, max(due, at)+int64(l.each)) {
+		if cell.CompareAndSwap(due, max(due, at)+int64(l.interval)) {
 			return true
 		}
 	}
 }
 
-// slips is true for every second call: then a limited client gets a short answer after all.
-func (l *limiter) slips() bool { return l.parity.Add(1)%2 == 0 }
+// shouldSlip is true for every second call: then a limited client gets a short answer after all.
+func (l *limiter) shouldSlip() bool { return l.parity.Add(1)%2 == 0 }

@@ -11,26 +11,26 @@ import (
 // final dot.
 const maxDomain = 254
 
-// validNames returns an error for names that cannot be queried, or cannot be put into an
+// validateNames returns an error for names that cannot be queried, or cannot be put into an
 // answer.
-func (c *Config) validNames() error {
-	if err := validHost("Name", c.Name); err != nil {
+func (c *Config) validateNames() error {
+	if err := validateHostName("Name", c.Name); err != nil {
 		return err
 	}
-	if longest := len(hostmasterOf + dns.Fqdn(c.Name)); longest > maxDomain {
+	if longest := len(hostmasterPrefix + dns.Fqdn(c.Name)); longest > maxDomain {
 		return invalid("Name", "%.20q... is %d bytes too long: it must leave room for names under it", c.Name, longest-maxDomain)
 	}
 	zone, seen := dns.CanonicalName(c.Name), map[string]bool{}
 	for _, name := range c.NameServers {
-		if err := validHost("NameServers", name); err != nil {
+		if err := validateHostName("NameServers", name); err != nil {
 			return err
 		}
 		name = dns.CanonicalName(name)
 		switch {
 		case seen[name]:
 			return invalid("NameServers", "%q appears twice", name)
-		case dns.IsSubDomain(zone, name) && name != zone && name != serverOf+zone:
-			return invalid("NameServers", "%q is under the name itself, where only %q has an address", name, serverOf+zone)
+		case dns.IsSubDomain(zone, name) && name != zone && name != serverPrefix+zone:
+			return invalid("NameServers", "%q is under the name itself, where only %q has an address", name, serverPrefix+zone)
 		}
 		seen[name] = true
 	}
@@ -44,18 +44,18 @@ func (c *Config) validNames() error {
 	return nil
 }
 
-// validHost returns what is wrong with the name of one or several hosts: RFC 1123, section
+// validateHostName returns what is wrong with the name of one or several hosts: RFC 1123, section
 // 2.1, and also underscores, which some people use.
-func validHost(field, name string) error {
+func validateHostName(field, name string) error {
 	if _, err := netip.ParseAddr(name); err == nil {
 		return invalid(field, "%q is an address: give a name", name)
 	}
-	if _, ok := dns.IsDomainName(name); !ok || strings.Trim(name, ".") == "" || strings.ContainsFunc(name, notInHosts) {
+	if _, ok := dns.IsDomainName(name); !ok || strings.Trim(name, ".") == "" || strings.ContainsFunc(name, isInvalidInHostName) {
 		return invalid(field, "%q is not the name of a domain: letters, digits and hyphens between dots", name)
 	}
 	return nil
 }
 
-func notInHosts(r rune) bool {
+func isInvalidInHostName(r rune) bool {
 	return r != '.' && r != '-' && r != '_' && (r < '0' || r > '9') && (r < 'a' || r > 'z') && (r < 'A' || r > 'Z')
 }

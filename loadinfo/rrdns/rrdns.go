@@ -49,7 +49,7 @@ const (
 	defaultMax  = 8
 	defaultRate = 200
 	// Default names of this server and its mailbox, before the cluster's name.
-	serverOf, hostmasterOf = "ns.", "hostmaster."
+	serverPrefix, hostmasterPrefix = "ns.", "hostmaster."
 	// ednsSize is the largest UDP payload to send or accept, in bytes: it fits any path
 	// (DNS flag day 2020).
 	ednsSize = 1232
@@ -113,7 +113,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	hostmaster := cfg.Hostmaster
 	if hostmaster == "" {
-		hostmaster = hostmasterOf + s.zone
+		hostmaster = hostmasterPrefix + s.zone
 	}
 	s.soa = &dns.SOA{
 		Hdr: s.header(dns.TypeSOA), Ns: dns.CanonicalName(names[0]), Mbox: dns.CanonicalName(hostmaster),
@@ -134,7 +134,7 @@ func (c *Config) validate() error {
 	case c.Rate < 0:
 		return invalid("Rate", "%d is negative", c.Rate)
 	}
-	return c.validNames()
+	return c.validateNames()
 }
 
 func invalid(field, format string, args ...any) error {
@@ -142,7 +142,7 @@ func invalid(field, format string, args ...any) error {
 }
 
 func (s *Server) ttl() uint32       { return uint32(s.cfg.TTL / time.Second) }
-func (s *Server) ownServer() string { return serverOf + s.zone }
+func (s *Server) ownServer() string { return serverPrefix + s.zone }
 
 func (s *Server) header(kind uint16) dns.RR_Header {
 	return dns.RR_Header{Name: s.zone, Rrtype: kind, Class: dns.ClassINET, Ttl: s.ttl()}
@@ -163,12 +163,12 @@ func Listen(local netip.AddrPort) (net.PacketConn, net.Listener, error) {
 }
 
 const (
-	// idleTime is how long a TCP connection may wait for a query.
-	idleTime = 5 * time.Second
+	// idleTimeout is how long a TCP connection may wait for a query.
+	idleTimeout = 5 * time.Second
 	// maxConns limits the number of TCP connections; see connlimit for what happens beyond.
 	maxConns = 256
-	// closeTime limits the wait for queries in progress at the end.
-	closeTime = time.Second
+	// shutdownTimeout limits the wait for queries in progress at the end.
+	shutdownTimeout = time.Second
 )
 
 // Run answers queries until the context is done, and then returns nil. If a socket breaks,
@@ -177,7 +177,7 @@ func (s *Server) Run(ctx context.Context, conn net.PacketConn, listener net.List
 	servers := []*dns.Server{
 		{PacketConn: conn, UDPSize: ednsSize},
 		{
-			Listener: connlimit.Listener(listener, maxConns), IdleTimeout: func() time.Duration { return idleTime }, ReadTimeout: idleTime,
+			Listener: connlimit.Listener(listener, maxConns), IdleTimeout: func() time.Duration { return idleTimeout }, ReadTimeout: idleTimeout,
 			MaxTCPQueries: -1, // closing while the client has sent more would reset the connection, and lose answers
 		},
 	}
@@ -188,7 +188,7 @@ func (s *Server) Run(ctx context.Context, conn net.PacketConn, listener net.List
 		started.Add(1)
 		once := sync.OnceFunc(started.Done)
 		server.NotifyStartedFunc = once
-		server.Handler, server.MsgAcceptFunc = s, accept
+		server.Handler, server.MsgAcceptFunc = s, acceptQueries
 		server.MsgInvalidFunc = func([]byte, error) { s.stats.invalid.Add(1) }
 		serving.Go(func() {
 			defer once()
@@ -200,7 +200,7 @@ func (s *Server) Run(ctx context.Context, conn net.PacketConn, listener net.List
 	<-working.Done()
 	started.Wait()
 	for _, server := range servers {
-		closing, done := context.WithTimeout(context.Background(), closeTime)
+		closing, done := context.WithTimeout(context.Background(), shutdownTimeout)
 		_ = server.ShutdownContext(closing) // an error means that it has stopped already
 		done()
 	}

@@ -311,7 +311,7 @@ func TestGoneWithinDetection(t *testing.T) {
 		}
 		require.Equal(t, "198.51.100.0 198.51.100.1", names())
 		b.SetState(loadinfo.Draining)
-		<-time.After(viewAge)
+		<-time.After(maxViewAge)
 		require.Equal(t, "198.51.100.1", names())
 	})
 }
@@ -376,8 +376,8 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 					}
 					<-time.After(step)
 				}
-				require.LessOrEqual(t, last, tt.detected+viewAge+ttl)
-				require.Greater(t, last, tt.detected+ttl*9/10-viewAge, "some resolver asked just before it was known")
+				require.LessOrEqual(t, last, tt.detected+maxViewAge+ttl)
+				require.Greater(t, last, tt.detected+ttl*9/10-maxViewAge, "some resolver asked just before it was known")
 			})
 		})
 	}

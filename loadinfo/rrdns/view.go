@@ -18,7 +18,7 @@ import (
 type view struct {
 	made   time.Time
 	v4, v6 []address
-	at     map[netip.Addr]int // index in v4 or v6
+	index  map[netip.Addr]int // index in v4 or v6
 	local  []netip.Addr       // this host's own
 	ttl    uint32
 }
@@ -29,14 +29,14 @@ type address struct {
 	weight float64
 }
 
-// viewAge is how old a view may be. It limits what a flood of queries costs.
-const viewAge = 100 * time.Millisecond
+// maxViewAge is how old a view may be. It limits what a flood of queries costs.
+const maxViewAge = 100 * time.Millisecond
 
-// current returns a recent view of the board. If it is too old, one query makes a new one,
+// currentView returns a recent view of the board. If it is too old, one query makes a new one,
 // and others use the old one meanwhile.
-func (s *Server) current(now time.Time) *view {
+func (s *Server) currentView(now time.Time) *view {
 	v := s.view.Load()
-	if v != nil && now.Sub(v.made) < viewAge {
+	if v != nil && now.Sub(v.made) < maxViewAge {
 		return v
 	}
 	if v == nil {
@@ -45,32 +45,32 @@ func (s *Server) current(now time.Time) *view {
 		return v
 	}
 	defer s.refresh.Unlock()
-	v = s.build(now)
+	v = s.buildView(now)
 	s.view.Store(v)
 	return v
 }
 
-func (s *Server) build(now time.Time) *view {
-	v := &view{made: now, at: map[netip.Addr]int{}, ttl: s.ttl()}
+func (s *Server) buildView(now time.Time) *view {
+	v := &view{made: now, index: map[netip.Addr]int{}, ttl: s.ttl()}
 	members := s.cfg.Table.Members(now)
 	best := loadinfo.Draining // the best state of any host; hosts in worse states are left out
 	for _, m := range members {
-		if named(m) && rank(m.State) < rank(best) {
+		if isListable(m) && rank(m.State) < rank(best) {
 			best = m.State
 		}
 		if m.Local {
-			v.local = once(m.Frontends)
+			v.local = uniqueAddrs(m.Frontends)
 		}
 	}
 	for _, m := range members {
-		if named(m) && m.State == best && best != loadinfo.Draining {
+		if isListable(m) && m.State == best && best != loadinfo.Draining {
 			v.add(m, s.zone)
 		}
 	}
 	return v
 }
 
-func named(m loadinfo.Member) bool { return m.Weight > 0 && len(m.Frontends) > 0 }
+func isListable(m loadinfo.Member) bool { return m.Weight > 0 && len(m.Frontends) > 0 }
 
 // rank orders the states in which answers may include a host. Draining stands for all other
 // states.
@@ -89,24 +89,24 @@ func rank(s loadinfo.State) int {
 // add adds a host. If several hosts are dialled at one address, it has the weight of all,
 // since a set of records must not contain one twice (RFC 2181, section 5).
 func (v *view) add(m loadinfo.Member, zone string) {
-	for _, a := range once(m.Frontends) {
+	for _, a := range uniqueAddrs(m.Frontends) {
 		list := &v.v6
 		if a.Is4() {
 			list = &v.v4
 		}
-		at, known := v.at[a]
+		at, known := v.index[a]
 		if !known {
 			at = len(*list)
-			v.at[a] = at
+			v.index[a] = at
 			*list = append(*list, address{rr: record(zone, a, v.ttl)})
 		}
 		(*list)[at].weight += float64(m.Weight)
 	}
 }
 
-// once returns the addresses in their shortest form, without duplicates. It leaves out
+// uniqueAddrs returns the addresses in their shortest form, without duplicates. It leaves out
 // those that stand for a whole prefix, since addresses in it have names of their own.
-func once(addrs []netip.Addr) (list []netip.Addr) {
+func uniqueAddrs(addrs []netip.Addr) (list []netip.Addr) {
 	for _, a := range addrs {
 		if a = a.Unmap(); !subnet.Is(a) && !slices.Contains(list, a) {
 			list = append(list, a)
@@ -125,8 +125,8 @@ func record(name string, a netip.Addr, ttl uint32) dns.RR {
 	return &dns.AAAA{Hdr: h, AAAA: a.AsSlice()}
 }
 
-// own answers for this host's own name.
-func (v *view) own(q dns.Question) (list []dns.RR) {
+// localRecords answers for this host's own name.
+func (v *view) localRecords(q dns.Question) (list []dns.RR) {
 	for _, a := range v.local {
 		if rr := record(q.Name, a, v.ttl); rr.Header().Rrtype == q.Qtype {
 			list = append(list, rr)
@@ -141,7 +141,7 @@ func pick(from []address, n int, weighted bool) []dns.RR {
 	n = min(n, len(from))
 	out := make([]dns.RR, n)
 	if weighted {
-		for i, x := range lightest(from, n) {
+		for i, x := range weightedSample(from, n) {
 			out[i] = x.rr
 		}
 		return out
@@ -163,9 +163,9 @@ func pick(from []address, n int, weighted bool) []dns.RR {
 	return out
 }
 
-// lightest draws by weight without replacement: it draws an exponential variable with rate
+// weightedSample draws by weight without replacement: it draws an exponential variable with rate
 // w for each, and takes the n smallest in order (Efraimidis and Spirakis, 2006).
-func lightest(from []address, n int) []address {
+func weightedSample(from []address, n int) []address {
 	type drawn struct {
 		address
 		key float64
