@@ -97,7 +97,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 		}
 		require.EqualValues(t, tunnelMTU, binary.BigEndian.Uint32(mtu))
 
-		super := packet(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 20_000), DF: true, Checksum: dprtest.Partial}))
+		super := packet(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 20_000), DF: true, Checksum: dprtest.ChecksumPartial}))
 		super.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, Size: 1300}
 		pkts := []dpr.Packet{super}
 		b.Process(pkts, b.now)
@@ -307,7 +307,7 @@ func TestSegmentSizes(t *testing.T) {
 			"500":            {mss(500), mss(500)},
 			"at an odd byte": {append([]byte{nop}, mss(1460)...), append([]byte{nop}, mss(most)...)},
 		} {
-			for _, checksum := range []dprtest.Checksum{dprtest.Right, dprtest.Wrong} {
+			for _, checksum := range []dprtest.Checksum{dprtest.ChecksumValid, dprtest.ChecksumWrong} {
 				build := func(from, to netip.AddrPort, flags dprtest.Flags, ttl byte, options []byte) []byte {
 					return dprtest.TCP(from, to, dprtest.Options{Flags: flags, Seq: 7, TCPOptions: options, Checksum: checksum, TTL: ttl})
 				}

@@ -42,7 +42,7 @@ func TestKindsOfConnections(t *testing.T) {
 		"explicit congestion": {[][]byte{
 			with(dprtest.Options{Flags: syn | dprtest.ECE | dprtest.CWR, Seq: 1}), with(dprtest.Options{Flags: ack | dprtest.ECE, Seq: 2, TOS: 2}),
 		}, dpr.Established},
-		"checksum left to the card": {[][]byte{with(dprtest.Options{Flags: syn, Checksum: dprtest.Partial})}, dpr.Embryonic},
+		"checksum left to the card": {[][]byte{with(dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumPartial})}, dpr.Embryonic},
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := newBench(t, dpr.Config{})
@@ -163,24 +163,24 @@ func TestTunnelsOfOthersPass(t *testing.T) {
 
 func TestNoChecksumStaysNone(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	p := b.from(datagram(client, 50, dprtest.Options{Checksum: dprtest.None}))
+	p := b.from(datagram(client, 50, dprtest.Options{Checksum: dprtest.ChecksumZero}))
 	b.requireForward(p, "h2")
 	require.Zero(t, binary.BigEndian.Uint16(p.Bytes()[26:]))
-	p = b.from(datagram(client, 2000, dprtest.Options{Checksum: dprtest.None})) // in two fragments
+	p = b.from(datagram(client, 2000, dprtest.Options{Checksum: dprtest.ChecksumZero})) // in two fragments
 	b.requireForward(p, "h2")
 	require.Zero(t, binary.BigEndian.Uint16(p.Bytes()[26:]))
 }
 
 func TestNoChecksumOverIPv6IsDropped(t *testing.T) {
-	whole := datagram(client6, 50, dprtest.Options{Checksum: dprtest.None})
-	first := dprtest.Fragment(datagram(client6, 2000, dprtest.Options{Checksum: dprtest.None}), 1300)[0]
+	whole := datagram(client6, 50, dprtest.Options{Checksum: dprtest.ChecksumZero})
+	first := dprtest.Fragment(datagram(client6, 2000, dprtest.Options{Checksum: dprtest.ChecksumZero}), 1300)[0]
 	b := newBench(t, dpr.Config{})
 	require.Equal(t, dpr.Drop, b.from(whole).Verdict)
 	require.Equal(t, dpr.Drop, b.from(first).Verdict)
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", whole).Verdict)
 	require.Equal(t, uint64(3), b.Stats().Drops[dpr.NoChecksum])
 	require.Zero(t, b.flows())
-	other := dprtest.UDP(client6, netip.AddrPortFrom(vip6.Addr(), 4789), dprtest.Options{Checksum: dprtest.None})
+	other := dprtest.UDP(client6, netip.AddrPortFrom(vip6.Addr(), 4789), dprtest.Options{Checksum: dprtest.ChecksumZero})
 	require.Equal(t, dpr.Pass, b.from(other).Verdict, "some tunnels may (RFC 6935)")
 }
 
@@ -188,7 +188,7 @@ func TestNoChecksumOverIPv6IsDropped(t *testing.T) {
 // otherwise.
 func TestPartialChecksums(t *testing.T) {
 	whole := datagram(client, 2000, dprtest.Options{ID: 3})
-	partial := packet(datagram(client, 2000, dprtest.Options{ID: 3, Checksum: dprtest.Partial}))
+	partial := packet(datagram(client, 2000, dprtest.Options{ID: 3, Checksum: dprtest.ChecksumPartial}))
 	partial.GSO = dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 6}
 	b := newBench(t, dpr.Config{})
 	pkts := []dpr.Packet{partial}
@@ -197,7 +197,7 @@ func TestPartialChecksums(t *testing.T) {
 	require.Equal(t, dpr.GSO{}, pkts[0].GSO)
 	require.Equal(t, whole[20:], reassemble(t, append(pkts, b.extra()...)))
 
-	in := datagram(client, 100, dprtest.Options{Checksum: dprtest.Partial})
+	in := datagram(client, 100, dprtest.Options{Checksum: dprtest.ChecksumPartial})
 	pkts[0] = packet(in)
 	pkts[0].GSO = partial.GSO
 	b.Process(pkts, b.now)

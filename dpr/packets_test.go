@@ -346,7 +346,7 @@ func TestExtensionHeaders(t *testing.T) {
 
 func TestWrongChecksumsStayWrong(t *testing.T) {
 	b := newBench(t, dpr.Config{})
-	in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, Checksum: dprtest.Wrong})
+	in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumWrong})
 	p := b.from(in)
 	require.Equal(t, dpr.Forward, p.Verdict)
 	require.Equal(t, in[20:], p.Bytes()[20:])

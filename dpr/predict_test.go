@@ -288,7 +288,7 @@ func TestPredictionOfTranslatedFlows(t *testing.T) {
 				o.Seq, o.Ack = c.seq, c.seq
 				run := func(o dprtest.Options) dpr.Packet {
 					p := wrap(dprtest.TCP(in.Client, in.Frontend, o))
-					p.GSO.NeedsCsum = o.Checksum == dprtest.Partial
+					p.GSO.NeedsCsum = o.Checksum == dprtest.ChecksumPartial
 					if p = c.process(p); endsIn(p) == out {
 						o.TTL = hopLimit(p.Bytes())
 						require.Empty(t, dprtest.Diff(dprtest.TCP(out.Client, out.Frontend, o), p.Bytes()))
@@ -311,7 +311,7 @@ func TestPredictionOfTranslatedFlows(t *testing.T) {
 func variousSegments(fits int) (all []dprtest.Options) {
 	for _, ttl := range []uint8{1, 2, 64} {
 		for _, payload := range []int{0, 9, fits, fits + 1} {
-			for _, sum := range []dprtest.Checksum{dprtest.Right, dprtest.Partial} {
+			for _, sum := range []dprtest.Checksum{dprtest.ChecksumValid, dprtest.ChecksumPartial} {
 				all = append(all, dprtest.Options{Flags: ack, TTL: ttl, DF: true, Payload: make([]byte, payload), Checksum: sum})
 			}
 		}

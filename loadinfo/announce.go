@@ -90,7 +90,7 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 // isSmallChange reports whether a service has changed so little between two looks that the next is unlikely to find a
 // large change.
 func isSmallChange(next, prev ServiceReport) bool {
-	return next.equalExceptLoad(&prev) && !cadence.HalfLargeMove(next.Conns, prev.Conns)
+	return next.equalExceptLoad(&prev) && !cadence.IsHalfLargeChange(next.Conns, prev.Conns)
 }
 
 // sendFinalReport tells peers to send no new connections here.
@@ -110,7 +110,7 @@ func isLargeChange(prev *Report, next Report) bool {
 	}
 	for i, s := range next.Services {
 		old := prev.Services[i]
-		if !s.equalExceptLoad(&old) || cadence.LargeMove(s.Conns, old.Conns) {
+		if !s.equalExceptLoad(&old) || cadence.IsLargeChange(s.Conns, old.Conns) {
 			return true
 		}
 	}

@@ -69,7 +69,7 @@ type Broadcaster struct {
 	keys      atomic.Pointer[Keyring]
 	targets   atomic.Pointer[[]netip.AddrPort]
 	reportLen int         // of the last report, in bytes
-	warned    once.Memory // which senders were logged
+	warned    once.Filter // which senders were logged
 	started   atomic.Bool
 
 	mu    sync.Mutex
@@ -233,7 +233,7 @@ func (b *Broadcaster) handleDatagram(msg []byte, from netip.AddrPort, now time.T
 	}
 	var actionable bool
 	b.updateStats(func(s *Stats) { actionable = s.Count(err) })
-	if actionable && b.warned.New(from.Addr().String()+err.Error(), now) {
+	if actionable && b.warned.IsNew(from.Addr().String()+err.Error(), now) {
 		switch {
 		case errors.Is(err, ErrCluster):
 			err = fmt.Errorf("%w: give all hosts the same cluster name, or do not list that host", err)

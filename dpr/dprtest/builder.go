@@ -52,15 +52,15 @@ func (f Flags) String() string {
 type Checksum uint8
 
 const (
-	// Right is the correct checksum.
-	Right Checksum = iota
-	// Wrong is the correct checksum plus one, modulo 0xFFFF.
-	Wrong
-	// Partial is the sum of the pseudo-header only, as a stack leaves it to a device that
+	// ChecksumValid is the correct checksum.
+	ChecksumValid Checksum = iota
+	// ChecksumWrong is the correct checksum plus one, modulo 0xFFFF.
+	ChecksumWrong
+	// ChecksumPartial is the sum of the pseudo-header only, as a stack leaves it to a device that
 	// completes checksums.
-	Partial
-	// None is 0. Over IPv4 it says that a UDP datagram has no checksum.
-	None
+	ChecksumPartial
+	// ChecksumZero is 0. Over IPv4 it says that a UDP datagram has no checksum.
+	ChecksumZero
 )
 
 // Options describes how a packet differs from an ordinary one. The zero Options stand for
@@ -110,14 +110,14 @@ func TCP(src, dst netip.AddrPort, o Options) []byte {
 	l4 := make([]byte, header.TCPLen+len(f.Options)+3+len(o.Payload))
 	n := header.PutTCP(l4, &f)
 	n += copy(l4[n:], o.Payload)
-	return packet(src.Addr(), dst.Addr(), header.ProtoTCP, l4[:n], o)
+	return buildPacket(src.Addr(), dst.Addr(), header.ProtoTCP, l4[:n], o)
 }
 
 // UDP returns a UDP datagram from src to dst.
 func UDP(src, dst netip.AddrPort, o Options) []byte {
 	l4 := make([]byte, header.UDPLen, header.UDPLen+len(o.Payload))
 	header.PutUDP(l4, &header.UDPFields{SrcPort: src.Port(), DstPort: dst.Port(), Length: header.UDPLen + len(o.Payload)})
-	return packet(src.Addr(), dst.Addr(), header.ProtoUDP, append(l4, o.Payload...), o)
+	return buildPacket(src.Addr(), dst.Addr(), header.ProtoUDP, append(l4, o.Payload...), o)
 }
 
 // ICMP returns an ICMP message, or an ICMPv6 one between IPv6 addresses. rest is its bytes
@@ -129,18 +129,18 @@ func ICMP(src, dst netip.Addr, kind, code uint8, rest uint32, o Options) []byte 
 	if src.Unmap().Is6() {
 		proto = header.ProtoICMPv6
 	}
-	return packet(src, dst, proto, append(l4, o.Payload...), o)
+	return buildPacket(src, dst, proto, append(l4, o.Payload...), o)
 }
 
 // IP returns a packet of any other protocol, such as 4 for IPv4 in IP, whose
 // payload is o.Payload.
 func IP(src, dst netip.Addr, proto uint8, o Options) []byte {
-	return packet(src, dst, proto, o.Payload, o)
+	return buildPacket(src, dst, proto, o.Payload, o)
 }
 
-// packet stores the checksum that the options ask for in l4 and puts an IP header
+// buildPacket stores the checksum that the options ask for in l4 and puts an IP header
 // before it.
-func packet(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
+func buildPacket(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
 	src, dst = src.Unmap(), dst.Unmap()
 	if !src.IsValid() || src.Is4() != dst.Is4() {
 		panic("dprtest: addresses " + src.String() + " and " + dst.String() + " are not of one version")
@@ -150,13 +150,13 @@ func packet(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
 	}
 	if src.Is4() {
 		storeChecksum(l4, proto, src.As16(), dst.As16(), o.Checksum)
-		return packet4(src, dst, proto, l4, o)
+		return buildIPv4(src, dst, proto, l4, o)
 	}
-	storeChecksum(l4, proto, src.As16(), lastStop(dst, o.Extensions), o.Checksum)
-	return packet6(src, dst, proto, l4, o)
+	storeChecksum(l4, proto, src.As16(), finalDestination(dst, o.Extensions), o.Checksum)
+	return buildIPv6(src, dst, proto, l4, o)
 }
 
-func packet4(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
+func buildIPv4(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
 	headerLen := header.IPv4Len + (len(o.IPOptions)+3)/4*4
 	if headerLen > header.IPv4MaxLen || headerLen+len(l4) > 65535 {
 		panic("dprtest: the IPv4 packet is too long")
@@ -172,7 +172,7 @@ func packet4(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
 	return append(b, l4...)
 }
 
-func packet6(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
+func buildIPv6(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
 	b := make([]byte, header.IPv6Len)
 	next := 6 // offset of the field for the next header's number
 	for _, e := range o.Extensions {
@@ -201,12 +201,12 @@ func storeChecksum(l4 []byte, proto uint8, src, dst header.Addr, c Checksum) {
 	header.PutChecksum(l4, proto, &src, &dst)
 	field := l4[offset : offset+2]
 	switch c {
-	case Wrong:
+	case ChecksumWrong:
 		binary.BigEndian.PutUint16(field, checksum.Fold(uint32(binary.BigEndian.Uint16(field))+1))
-	case Partial:
+	case ChecksumPartial:
 		sum := checksum.Pseudo(src[:], dst[:], proto, uint32(len(l4)))
 		binary.BigEndian.PutUint16(field, checksum.Fold(sum))
-	case None:
+	case ChecksumZero:
 		clear(field)
 	}
 }
@@ -237,9 +237,9 @@ func DestOpts(n int) Extension {
 // Routing returns a routing header of type 0 with the given stops, of which the last left
 // are still ahead. RFC 5095 deprecates the type, but checksums after it must still be
 // right.
-func Routing(left int, stops ...netip.Addr) Extension {
-	b := []byte{0, byte(2 * len(stops)), 0, byte(left), 0, 0, 0, 0}
-	for _, stop := range stops {
+func Routing(left int, hops ...netip.Addr) Extension {
+	b := []byte{0, byte(2 * len(hops)), 0, byte(left), 0, 0, 0, 0}
+	for _, stop := range hops {
 		b = append(b, stop.AsSlice()...)
 	}
 	return Extension{header.ProtoRouting, b}
@@ -261,9 +261,9 @@ func Auth(spi, seq uint32) Extension {
 	return Extension{header.ProtoAH, b}
 }
 
-// lastStop returns the address that the transport checksum covers: the final destination in
+// finalDestination returns the address that the transport checksum covers: the final destination in
 // a routing header (RFC 8200, section 8.1).
-func lastStop(dst netip.Addr, extensions []Extension) header.Addr {
+func finalDestination(dst netip.Addr, extensions []Extension) header.Addr {
 	for _, e := range extensions {
 		if n := len(e.Header); e.Proto == header.ProtoRouting && e.Header[3] > 0 && n >= 24 {
 			return header.Addr(e.Header[n-16:])
@@ -333,7 +333,7 @@ func Fragment(pkt []byte, mtu int) [][]byte {
 
 func fragment4(pkt header.IPv4, mtu int) (frags [][]byte) {
 	head, body := pkt[:pkt.HeaderLen()], pkt.Payload()
-	for _, c := range cut(len(body), mtu-len(head)) {
+	for _, c := range splitPayload(len(body), mtu-len(head)) {
 		f := header.IPv4(append(slices.Clone(head), body[c.from:c.to]...))
 		f.SetTotalLen(len(f))
 		f.SetFragment(false, c.to < len(body), c.from)
@@ -348,7 +348,7 @@ func fragment6(pkt []byte, mtu int) (frags [][]byte) {
 	proto := pkt[next]
 	body := pkt[head:]
 	id := crc32.ChecksumIEEE(pkt)
-	for _, c := range cut(len(body), mtu-head-header.IPv6FragmentLen) {
+	for _, c := range splitPayload(len(body), mtu-head-header.IPv6FragmentLen) {
 		f := append(slices.Clone(pkt[:head]), make([]byte, header.IPv6FragmentLen)...)
 		f[next] = header.ProtoFragment
 		header.PutIPv6Fragment(f[head:], proto, c.from, c.to < len(body), id)
@@ -381,9 +381,9 @@ func unfragmentable(pkt []byte) (next, length int) {
 // A piece is a part of a payload, from one offset up to another.
 type piece struct{ from, to int }
 
-// cut divides n bytes into pieces of at most size bytes, all but the last of which
+// splitPayload divides n bytes into pieces of at most size bytes, all but the last of which
 // are a multiple of eight long.
-func cut(n, size int) (pieces []piece) {
+func splitPayload(n, size int) (pieces []piece) {
 	size &^= 7
 	if size <= 0 {
 		panic("dprtest: the MTU leaves no room for eight bytes of payload")

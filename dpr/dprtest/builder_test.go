@@ -35,7 +35,7 @@ func TestTCPBytes(t *testing.T) {
 	require.Equal(t, strings.ReplaceAll(want, " ", ""), hex.EncodeToString(got))
 }
 
-func TestBuiltPacketsAreRight(t *testing.T) {
+func TestBuiltPacketsAreValid(t *testing.T) {
 	payload := []byte("an odd number of bytes.")
 	stop := netip.MustParseAddr("2001:db8:f::99")
 	for name, pkt := range map[string][]byte{
@@ -43,7 +43,7 @@ func TestBuiltPacketsAreRight(t *testing.T) {
 		"tcp6":         dprtest.TCP(client6, vip6, dprtest.Options{Flags: dprtest.SYN, MSS: 1440, TCPOptions: []byte{4, 2, 1}}),
 		"udp4":         dprtest.UDP(client4, vip4, dprtest.Options{Payload: payload, IPOptions: []byte{1, 1, 148, 4, 0, 0}}),
 		"udp6":         dprtest.UDP(client6, vip6, dprtest.Options{Payload: payload, TOS: 0xba}),
-		"udp4 without": dprtest.UDP(client4, vip4, dprtest.Options{Payload: payload, Checksum: dprtest.None}),
+		"udp4 without": dprtest.UDP(client4, vip4, dprtest.Options{Payload: payload, Checksum: dprtest.ChecksumZero}),
 		"echo4":        dprtest.ICMP(client4.Addr(), vip4.Addr(), 8, 0, 7<<16|1, dprtest.Options{Payload: payload}),
 		"echo6":        dprtest.ICMP(client6.Addr(), vip6.Addr(), 128, 0, 7<<16|1, dprtest.Options{Payload: payload}),
 		"mapped":       dprtest.ICMP(netip.AddrFrom16(client4.Addr().As16()), vip4.Addr(), 8, 0, 0, dprtest.Options{}),
@@ -71,12 +71,12 @@ func TestChecksumsOnRequest(t *testing.T) {
 		"icmp": func(o dprtest.Options) []byte { return dprtest.ICMP(client4.Addr(), vip4.Addr(), 8, 0, 0, o) },
 	}
 	for name, build := range ports {
-		for _, c := range []dprtest.Checksum{dprtest.Wrong, dprtest.Partial, dprtest.None} {
+		for _, c := range []dprtest.Checksum{dprtest.ChecksumWrong, dprtest.ChecksumPartial, dprtest.ChecksumZero} {
 			pkt := build(dprtest.Options{Payload: []byte("data"), Checksum: c})
 			require.ErrorContains(t, dprtest.Check(pkt), "checksum", "%s with checksum %d", name, c)
 		}
 	}
-	require.ErrorContains(t, dprtest.Check(ports["tcp4"](dprtest.Options{Checksum: dprtest.Wrong})), "wrong by 0x0001")
+	require.ErrorContains(t, dprtest.Check(ports["tcp4"](dprtest.Options{Checksum: dprtest.ChecksumWrong})), "wrong by 0x0001")
 }
 
 // A device can complete a partial checksum: the sum over the segment, including the field,
@@ -84,7 +84,7 @@ func TestChecksumsOnRequest(t *testing.T) {
 func TestPartialChecksumCanBeFinished(t *testing.T) {
 	o := dprtest.Options{Flags: dprtest.ACK, Payload: []byte("segment")}
 	right := dprtest.TCP(client6, vip6, o)
-	o.Checksum = dprtest.Partial
+	o.Checksum = dprtest.ChecksumPartial
 	partial := dprtest.TCP(client6, vip6, o)
 	var sum uint32
 	for i, c := range partial[40:] {

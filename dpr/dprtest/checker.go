@@ -23,7 +23,7 @@ func Check(pkt []byte) error {
 		return err
 	}
 	c := checker{pkt: pkt}
-	return c.from(firstLayer(pkt))
+	return c.checkFrom(firstLayer(pkt))
 }
 
 // checkLengths compares the lengths in the IP header with the number of bytes.
@@ -62,11 +62,11 @@ type checker struct {
 	done     bool              // the rest is not checked
 }
 
-// from decodes the rest of the packet, starting with the given kind of layer.
-func (c *checker) from(first gopacket.LayerType) error {
+// checkFrom decodes the rest of the packet, starting with the given kind of layer.
+func (c *checker) checkFrom(first gopacket.LayerType) error {
 	decoded := gopacket.NewPacket(c.pkt[c.at:], first, gopacket.NoCopy)
 	for _, layer := range decoded.Layers() {
-		if err := c.layer(layer); err != nil || c.done {
+		if err := c.checkLayer(layer); err != nil || c.done {
 			return err
 		}
 		c.at += len(layer.LayerContents())
@@ -74,12 +74,12 @@ func (c *checker) from(first gopacket.LayerType) error {
 	return nil
 }
 
-func (c *checker) layer(layer gopacket.Layer) error {
+func (c *checker) checkLayer(layer gopacket.Layer) error {
 	switch l := layer.(type) {
 	case *layers.IPv4:
-		return c.ipv4(l)
+		return c.checkIPv4(l)
 	case *layers.IPv6:
-		return c.ipv6(l)
+		return c.checkIPv6(l)
 	case *layers.IPv6HopByHop:
 		c.next = l.NextHeader
 	case *layers.IPv6Destination:
@@ -92,26 +92,26 @@ func (c *checker) layer(layer gopacket.Layer) error {
 			c.dst = l.SourceRoutingIPs[n-1]
 		}
 	case *layers.IPv6Fragment:
-		return c.fragment(l)
+		return c.checkFragment(l)
 	default:
 		c.done = true
-		return c.upper(layer)
+		return c.checkUpperLayer(layer)
 	}
 	return nil
 }
 
-// upper checks the first layer that is not an IP header. It does not check the payload,
+// checkUpperLayer checks the first layer that is not an IP header. It does not check the payload,
 // since gopacket takes anything on port 53 for DNS.
-func (c *checker) upper(layer gopacket.Layer) error {
+func (c *checker) checkUpperLayer(layer gopacket.Layer) error {
 	switch l := layer.(type) {
 	case *layers.TCP:
-		return c.tcp()
+		return c.checkTCP()
 	case *layers.UDP:
-		return c.udp(l)
+		return c.checkUDP(l)
 	case *layers.ICMPv4:
-		return errors.Join(c.transport("ICMP", 1), c.quote(l.TypeCode.Type()))
+		return errors.Join(c.checkChecksum("ICMP", 1), c.checkQuote(l.TypeCode.Type()))
 	case *layers.ICMPv6:
-		return c.transport("ICMPv6", 58)
+		return c.checkChecksum("ICMPv6", 58)
 	case *gopacket.DecodeFailure:
 		if c.mustDecode() {
 			return fmt.Errorf("at byte %d: %w", c.at, l.Error())
@@ -132,9 +132,9 @@ func (c *checker) mustDecode() bool {
 	return c.at == 0
 }
 
-func (c *checker) ipv4(ip *layers.IPv4) error {
+func (c *checker) checkIPv4(ip *layers.IPv4) error {
 	if c.at > 0 {
-		return c.tunnelled()
+		return c.checkInner()
 	}
 	c.src, c.dst, c.next = ip.SrcIP, ip.DstIP, ip.Protocol
 	last := ip.Flags&layers.IPv4MoreFragments == 0
@@ -145,12 +145,12 @@ func (c *checker) ipv4(ip *layers.IPv4) error {
 	case sum(ip.Contents) != 0xffff:
 		return fmt.Errorf("IPv4 header checksum %#04x is wrong by %#04x", ip.Checksum, sum(ip.Contents))
 	}
-	return fragmentLength(len(ip.Payload), int(ip.FragOffset), last)
+	return checkFragmentLength(len(ip.Payload), int(ip.FragOffset), last)
 }
 
-func (c *checker) ipv6(ip *layers.IPv6) error {
+func (c *checker) checkIPv6(ip *layers.IPv6) error {
 	if c.at > 0 {
-		return c.tunnelled()
+		return c.checkInner()
 	}
 	c.src, c.dst, c.next = ip.SrcIP, ip.DstIP, ip.NextHeader
 	if ip.HopLimit == 0 {
@@ -159,7 +159,7 @@ func (c *checker) ipv6(ip *layers.IPv6) error {
 	return nil
 }
 
-func (c *checker) tunnelled() error {
+func (c *checker) checkInner() error {
 	c.done = true
 	if err := Check(c.pkt[c.at:]); err != nil {
 		return fmt.Errorf("in the tunnel: %w", err)
@@ -167,23 +167,23 @@ func (c *checker) tunnelled() error {
 	return nil
 }
 
-// fragment checks a fragment header. gopacket does not decode the rest, even if the packet
+// checkFragment checks a fragment header. gopacket does not decode the rest, even if the packet
 // is not really fragmented.
-func (c *checker) fragment(f *layers.IPv6Fragment) error {
+func (c *checker) checkFragment(f *layers.IPv6Fragment) error {
 	c.done = true
 	if f.MoreFragments || f.FragmentOffset > 0 {
-		return fragmentLength(len(f.Payload), int(f.FragmentOffset), !f.MoreFragments)
+		return checkFragmentLength(len(f.Payload), int(f.FragmentOffset), !f.MoreFragments)
 	}
 	c.done, c.next = false, f.NextHeader
 	c.at += len(f.Contents)
-	err := c.from(f.NextHeader.LayerType())
+	err := c.checkFrom(f.NextHeader.LayerType())
 	c.done = true
 	return err
 }
 
-// fragmentLength checks the number of payload bytes of a packet that may be a
+// checkFragmentLength checks the number of payload bytes of a packet that may be a
 // fragment; the offset is in units of eight bytes.
-func fragmentLength(n, offset int, last bool) error {
+func checkFragmentLength(n, offset int, last bool) error {
 	switch {
 	case !last && n%8 != 0:
 		return fmt.Errorf("fragment of %d bytes is not the last one, and not a multiple of eight", n)
@@ -195,7 +195,7 @@ func fragmentLength(n, offset int, last bool) error {
 	return nil
 }
 
-func (c *checker) tcp() error {
+func (c *checker) checkTCP() error {
 	l4 := c.pkt[c.at:]
 	if len(l4) < 20 {
 		return fmt.Errorf("TCP header has %d bytes", len(l4))
@@ -203,10 +203,10 @@ func (c *checker) tcp() error {
 	if n := int(l4[12]>>4) * 4; n < 20 || n > len(l4) {
 		return fmt.Errorf("TCP header length is %d of %d bytes", n, len(l4))
 	}
-	return c.transport("TCP", 6)
+	return c.checkChecksum("TCP", 6)
 }
 
-func (c *checker) udp(u *layers.UDP) error {
+func (c *checker) checkUDP(u *layers.UDP) error {
 	switch {
 	case int(u.Length) != len(c.pkt)-c.at:
 		return fmt.Errorf("UDP length is %d of %d bytes", u.Length, len(c.pkt)-c.at)
@@ -215,11 +215,11 @@ func (c *checker) udp(u *layers.UDP) error {
 	case u.Checksum == 0:
 		return errors.New("UDP checksum is missing, which IPv6 does not allow")
 	}
-	return c.transport("UDP", 17)
+	return c.checkChecksum("UDP", 17)
 }
 
-// transport checks the checksum over the rest of the packet.
-func (c *checker) transport(name string, proto byte) error {
+// checkChecksum checks the checksum over the rest of the packet.
+func (c *checker) checkChecksum(name string, proto byte) error {
 	l4 := c.pkt[c.at:]
 	var pseudo []byte
 	if proto != 1 {
@@ -233,8 +233,8 @@ func (c *checker) transport(name string, proto byte) error {
 	return nil
 }
 
-// quote checks the header of the IPv4 packet that an ICMP error quotes.
-func (c *checker) quote(kind uint8) error {
+// checkQuote checks the header of the IPv4 packet that an ICMP error quotes.
+func (c *checker) checkQuote(kind uint8) error {
 	quoted := c.pkt[min(c.at+8, len(c.pkt)):]
 	switch kind {
 	case layers.ICMPv4TypeDestinationUnreachable, layers.ICMPv4TypeTimeExceeded,
@@ -270,14 +270,14 @@ func Describe(pkt []byte) string {
 	}
 	var words []string
 	for _, layer := range decoded.Layers() {
-		if w := describe(layer); w != "" {
+		if w := describeLayer(layer); w != "" {
 			words = append(words, w)
 		}
 	}
 	return fmt.Sprintf("%s, %d bytes", strings.Join(words, ", "), len(pkt))
 }
 
-func describe(layer gopacket.Layer) string {
+func describeLayer(layer gopacket.Layer) string {
 	switch l := layer.(type) {
 	case *layers.IPv4:
 		s := fmt.Sprintf("%v > %v ttl %d id %#x", l.SrcIP, l.DstIP, l.TTL, l.Id)
@@ -318,8 +318,8 @@ func Diff(want, got []byte) string {
 	fmt.Fprintf(&b, "want %s\n got %s\n", Describe(want), Describe(got))
 	w, g := layerStrings(want), layerStrings(got)
 	for i := range max(len(w), len(g)) {
-		if at(w, i) != at(g, i) {
-			fmt.Fprintf(&b, "- %s\n+ %s\n", at(w, i), at(g, i))
+		if layerAt(w, i) != layerAt(g, i) {
+			fmt.Fprintf(&b, "- %s\n+ %s\n", layerAt(w, i), layerAt(g, i))
 		}
 	}
 	for i := 0; i < min(len(want), len(got)); i++ {
@@ -343,7 +343,7 @@ func layerStrings(pkt []byte) (s []string) {
 	return s
 }
 
-func at(s []string, i int) string {
+func layerAt(s []string, i int) string {
 	if i < len(s) {
 		return s[i]
 	}

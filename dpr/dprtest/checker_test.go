@@ -23,7 +23,7 @@ func TestCheckFindsFaults(t *testing.T) {
 	frag := dprtest.Fragment(dprtest.UDP(client6, vip6, dprtest.Options{Payload: make([]byte, 200)}), 128)[0]
 	tunnelled := dprtest.IP(client4.Addr(), vip4.Addr(), 4, dprtest.Options{Payload: replaced(tcp4, 40, 'D')})
 	atomic := dprtest.TCP(client6, vip6, dprtest.Options{
-		Checksum: dprtest.Wrong, Extensions: []dprtest.Extension{dprtest.AtomicFragment(1)}})
+		Checksum: dprtest.ChecksumWrong, Extensions: []dprtest.Extension{dprtest.AtomicFragment(1)}})
 	quote := dprtest.ICMP(router4, client4.Addr(), 3, 4, 1400, dprtest.Options{Payload: replaced(tcp4, 8, 9)})
 	for name, tt := range map[string]struct {
 		pkt  []byte

@@ -39,23 +39,23 @@ type Endpoint struct {
 	net  *Network
 	link atomic.Pointer[Link]
 
-	send sync.Mutex // guards dice: packets draw one after another
-	dice *rand.Rand
+	sendMu sync.Mutex // guards dice: packets draw one after another
+	rng    *rand.Rand
 
-	mu      sync.Mutex
-	arrived sync.Cond // there is a packet to read, or the endpoint is closed
-	ready   fifo
-	coming  []flight // sorted by time of arrival, then by order of sending
-	timer   *time.Timer
-	free    [][]byte // buffers to reuse
-	stats   Stats
-	closed  bool
+	mu       sync.Mutex
+	arrived  sync.Cond // there is a packet to read, or the endpoint is closed
+	ready    fifo
+	inFlight []delayedPacket // sorted by time of arrival, then by order of sending
+	timer    *time.Timer
+	free     [][]byte // buffers to reuse
+	stats    Stats
+	closed   bool
 }
 
 var _ dpr.Device = (*Endpoint)(nil)
 
-// A flight is a packet that has not arrived yet.
-type flight struct {
+// A delayedPacket is a packet that has not arrived yet.
+type delayedPacket struct {
 	due time.Time
 	pkt []byte
 }
@@ -82,7 +82,7 @@ func (e *Endpoint) Add(addrs ...netip.Addr) error {
 	if e.isClosed() {
 		return fmt.Errorf("dprtest: add addresses to an endpoint: %w", os.ErrClosed)
 	}
-	return e.net.own(e, addrs)
+	return e.net.assignAddrs(e, addrs)
 }
 
 // Remove takes addresses from the endpoint; those it does not own are ignored.
@@ -119,8 +119,8 @@ func (e *Endpoint) Stats() Stats {
 // link; see [Stats] for the others. It never blocks. After Close it returns an
 // error that matches os.ErrClosed.
 func (e *Endpoint) Write(pkts []dpr.Packet) (int, error) {
-	e.send.Lock()
-	defer e.send.Unlock()
+	e.sendMu.Lock()
+	defer e.sendMu.Unlock()
 	if e.isClosed() {
 		return 0, fmt.Errorf("dprtest: write to an endpoint: %w", os.ErrClosed)
 	}
@@ -181,13 +181,13 @@ func (e *Endpoint) transmit(p *dpr.Packet, out *Stats) bool {
 	case pass != nil && !pass(e, to, pkt):
 		out.Filtered++
 		return false
-	case e.draw(near.Loss) || e.draw(far.Loss):
+	case e.chance(near.Loss) || e.chance(far.Loss):
 		out.Lost++
 		return true
 	}
 	copies := 1
 	for _, l := range [...]*Link{near, far} {
-		if e.draw(l.Duplicate) {
+		if e.chance(l.Duplicate) {
 			copies++
 			out.Duplicated++
 		}
@@ -209,14 +209,14 @@ func destination(pkt []byte) (netip.Addr, bool) {
 	return netip.Addr{}, false
 }
 
-// draw returns true with the given probability.
-func (e *Endpoint) draw(p float64) bool { return p > 0 && e.dice.Float64() < p }
+// chance returns true with the given probability.
+func (e *Endpoint) chance(p float64) bool { return p > 0 && e.rng.Float64() < p }
 
 func (e *Endpoint) jitter(l *Link) time.Duration {
 	if l.Jitter == 0 {
 		return 0
 	}
-	return time.Duration(e.dice.Int64N(int64(l.Jitter) + 1))
+	return time.Duration(e.rng.Int64N(int64(l.Jitter) + 1))
 }
 
 // deliver copies a packet that will arrive after a delay.
@@ -227,7 +227,7 @@ func (e *Endpoint) deliver(pkt []byte, delay time.Duration, queue int) {
 	case e.closed:
 		e.stats.Discarded++
 		return
-	case e.ready.n+len(e.coming) >= queue:
+	case e.ready.n+len(e.inFlight) >= queue:
 		e.stats.QueueFull++
 		return
 	}
@@ -241,39 +241,39 @@ func (e *Endpoint) deliver(pkt []byte, delay time.Duration, queue int) {
 		e.arrived.Signal()
 		return
 	}
-	e.launch(flight{time.Now().Add(delay), buf})
+	e.schedule(delayedPacket{time.Now().Add(delay), buf})
 }
 
-// launch records a packet that is on its way. The caller holds e.mu.
-func (e *Endpoint) launch(f flight) {
-	at := len(e.coming)
-	for at > 0 && e.coming[at-1].due.After(f.due) {
+// schedule records a packet that is on its way. The caller holds e.mu.
+func (e *Endpoint) schedule(f delayedPacket) {
+	at := len(e.inFlight)
+	for at > 0 && e.inFlight[at-1].due.After(f.due) {
 		at--
 	}
-	e.coming = slices.Insert(e.coming, at, f)
+	e.inFlight = slices.Insert(e.inFlight, at, f)
 	switch {
 	case e.timer == nil:
-		e.timer = time.AfterFunc(time.Until(f.due), e.land)
+		e.timer = time.AfterFunc(time.Until(f.due), e.deliverDue)
 	case at == 0:
 		e.timer.Reset(time.Until(f.due))
 	}
 }
 
-// land moves packets that are due to the queue.
-func (e *Endpoint) land() {
+// deliverDue moves packets that are due to the queue.
+func (e *Endpoint) deliverDue() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.closed {
 		return
 	}
 	now, n := time.Now(), 0
-	for n < len(e.coming) && !e.coming[n].due.After(now) {
-		e.ready.push(e.coming[n].pkt)
+	for n < len(e.inFlight) && !e.inFlight[n].due.After(now) {
+		e.ready.push(e.inFlight[n].pkt)
 		n++
 	}
-	e.coming = slices.Delete(e.coming, 0, n)
-	if len(e.coming) > 0 {
-		e.timer.Reset(time.Until(e.coming[0].due))
+	e.inFlight = slices.Delete(e.inFlight, 0, n)
+	if len(e.inFlight) > 0 {
+		e.timer.Reset(time.Until(e.inFlight[0].due))
 	}
 	if n > 0 {
 		e.arrived.Broadcast()
@@ -294,7 +294,7 @@ func (e *Endpoint) Read(pkts []dpr.Packet) (int, error) {
 		}
 		for n < len(pkts) && e.ready.n > 0 {
 			buf := e.ready.pop()
-			if receive(&pkts[n], buf) {
+			if copyInto(&pkts[n], buf) {
 				n++
 			} else {
 				e.stats.Discarded++
@@ -306,8 +306,8 @@ func (e *Endpoint) Read(pkts []dpr.Packet) (int, error) {
 	return n, nil
 }
 
-// receive copies bytes into p after the headroom, if there is room.
-func receive(p *dpr.Packet, b []byte) bool {
+// copyInto copies bytes into p after the headroom, if there is room.
+func copyInto(p *dpr.Packet, b []byte) bool {
 	if len(p.Buf) < dpr.Headroom+len(b) {
 		return false
 	}
@@ -318,20 +318,20 @@ func receive(p *dpr.Packet, b []byte) bool {
 // Close removes the endpoint from the network, unblocks all Reads and discards packets on
 // their way to it.
 func (e *Endpoint) Close() error {
-	e.shut()
-	e.net.leave(e)
+	e.closeQueue()
+	e.net.removeEndpoint(e)
 	return nil
 }
 
-func (e *Endpoint) shut() {
+func (e *Endpoint) closeQueue() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.closed = true
 	if e.timer != nil {
 		e.timer.Stop()
 	}
-	e.stats.Discarded += uint64(e.ready.n + len(e.coming))
-	e.ready, e.coming, e.free = fifo{}, nil, nil
+	e.stats.Discarded += uint64(e.ready.n + len(e.inFlight))
+	e.ready, e.inFlight, e.free = fifo{}, nil, nil
 	e.arrived.Broadcast()
 }
 

@@ -14,7 +14,7 @@ func Example() {
 	fmt.Println(dprtest.Describe(syn))
 	fmt.Println("valid:", dprtest.Check(syn) == nil)
 
-	broken := dprtest.TCP(client, server, dprtest.Options{Flags: dprtest.SYN, Checksum: dprtest.Wrong})
+	broken := dprtest.TCP(client, server, dprtest.Options{Flags: dprtest.SYN, Checksum: dprtest.ChecksumWrong})
 	fmt.Println("valid:", dprtest.Check(broken) == nil)
 	// Output:
 	// 203.0.113.7 > 192.0.2.1 ttl 64 id 0x0, TCP 40000 > 80 S seq 0 ack 0 win 65535 payload 0, 44 bytes

@@ -84,18 +84,18 @@ func (n *Network) Join(link Link, addrs ...netip.Addr) (*Endpoint, error) {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	e := &Endpoint{net: n, dice: rand.New(rand.NewPCG(n.seed, uint64(len(n.endpoints))))}
+	e := &Endpoint{net: n, rng: rand.New(rand.NewPCG(n.seed, uint64(len(n.endpoints))))}
 	e.arrived.L = &e.mu
 	e.link.Store(&link)
-	if err := n.own(e, addrs); err != nil {
+	if err := n.assignAddrs(e, addrs); err != nil {
 		return nil, err
 	}
 	n.endpoints = append(n.endpoints, e)
 	return e, nil
 }
 
-// own gives all of the addresses to an endpoint, or none. The caller holds n.mu.
-func (n *Network) own(e *Endpoint, addrs []netip.Addr) error {
+// assignAddrs gives all of the addresses to an endpoint, or none. The caller holds n.mu.
+func (n *Network) assignAddrs(e *Endpoint, addrs []netip.Addr) error {
 	for _, a := range addrs {
 		if !a.IsValid() {
 			return errors.New("dprtest: an endpoint's address is the zero Addr")
@@ -150,8 +150,8 @@ func (n *Network) route(dst netip.Addr) (*Endpoint, func(from, to *Endpoint, pkt
 	return n.fallback, n.filter
 }
 
-// leave removes an endpoint's addresses.
-func (n *Network) leave(e *Endpoint) {
+// removeEndpoint removes an endpoint's addresses.
+func (n *Network) removeEndpoint(e *Endpoint) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for a, owner := range n.owners {

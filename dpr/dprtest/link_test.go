@@ -67,11 +67,11 @@ func TestPacketsGoWhereTheyAreAddressed(t *testing.T) {
 	_, client, server := pair(t, dprtest.Link{})
 	request4 := dprtest.TCP(client4, vip4, dprtest.Options{Flags: dprtest.SYN})
 	request6 := dprtest.TCP(client6, vip6, dprtest.Options{Flags: dprtest.SYN})
-	answer := dprtest.TCP(vip6, client6, dprtest.Options{Flags: dprtest.RST})
+	reply := dprtest.TCP(vip6, client6, dprtest.Options{Flags: dprtest.RST})
 	require.Equal(t, 2, write(t, client, request4, request6))
 	require.Equal(t, [][]byte{request4, request6}, read(t, server))
-	require.Equal(t, 1, write(t, server, answer))
-	require.Equal(t, [][]byte{answer}, read(t, client))
+	require.Equal(t, 1, write(t, server, reply))
+	require.Equal(t, [][]byte{reply}, read(t, client))
 	require.Equal(t, dprtest.Stats{Sent: 2, Received: 1}, client.Stats())
 	require.Equal(t, dprtest.Stats{Sent: 1, Received: 2}, server.Stats())
 }
@@ -271,26 +271,26 @@ func TestFilter(t *testing.T) {
 
 func TestAddressesMove(t *testing.T) {
 	n, client, server := pair(t, dprtest.Link{})
-	heir := join(t, n, dprtest.Link{})
-	require.Empty(t, heir.Addrs())
-	require.ErrorContains(t, heir.Add(router4, vip4.Addr()), "198.51.100.1 belongs to another endpoint")
-	require.Empty(t, heir.Addrs(), "all or none")
-	require.ErrorContains(t, heir.Add(netip.Addr{}), "zero Addr")
+	standby := join(t, n, dprtest.Link{})
+	require.Empty(t, standby.Addrs())
+	require.ErrorContains(t, standby.Add(router4, vip4.Addr()), "198.51.100.1 belongs to another endpoint")
+	require.Empty(t, standby.Addrs(), "all or none")
+	require.ErrorContains(t, standby.Add(netip.Addr{}), "zero Addr")
 
-	heir.Remove(vip4.Addr()) // not its own address
+	standby.Remove(vip4.Addr()) // not its own address
 	require.Equal(t, 1, write(t, client, numbered(1)))
 	require.Equal(t, []netip.Addr{vip4.Addr(), vip6.Addr()}, server.Addrs())
 
 	server.Remove(netip.AddrFrom16(vip4.Addr().As16()))
 	require.Zero(t, write(t, client, numbered(2)))
-	require.NoError(t, heir.Add(vip4.Addr()))
-	require.NoError(t, heir.Add(vip4.Addr()), "again is no mistake")
+	require.NoError(t, standby.Add(vip4.Addr()))
+	require.NoError(t, standby.Add(vip4.Addr()), "again is no mistake")
 	require.Equal(t, 1, write(t, client, numbered(3)))
-	require.Equal(t, 3, number(read(t, heir)[0]))
+	require.Equal(t, 3, number(read(t, standby)[0]))
 
-	heir.Close()
+	standby.Close()
 	require.NoError(t, server.Add(vip4.Addr()), "a closed endpoint owns nothing")
-	require.ErrorIs(t, heir.Add(router4), os.ErrClosed)
+	require.ErrorIs(t, standby.Add(router4), os.ErrClosed)
 	_, err := n.Join(dprtest.Link{}, vip4.Addr())
 	require.ErrorContains(t, err, "belongs to another endpoint")
 }
@@ -403,7 +403,7 @@ func TestEveryPacketIsCounted(t *testing.T) {
 	require.Equal(t, in, out)
 }
 
-func TestCarriesWithoutAllocation(t *testing.T) {
+func TestForwardsWithoutAllocation(t *testing.T) {
 	_, client, server := pair(t, dprtest.Link{})
 	pkt := numbered(1)
 	out, in := []dpr.Packet{{Buf: pkt, Len: len(pkt)}}, dpr.NewPackets(4, 100)

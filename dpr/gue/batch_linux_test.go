@@ -20,7 +20,7 @@ func gsoPacket(payload, size int) dpr.Packet {
 	for i := range data {
 		data[i] = byte(i % 251)
 	}
-	p := packet(dprtest.TCP(client4, server4, dprtest.Options{Flags: dprtest.ACK, DF: true, Payload: data, Checksum: dprtest.Partial}), peerB)
+	p := packet(dprtest.TCP(client4, server4, dprtest.Options{Flags: dprtest.ACK, DF: true, Payload: data, Checksum: dprtest.ChecksumPartial}), peerB)
 	p.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 40, Size: uint16(size)}
 	return p
 }

@@ -81,7 +81,7 @@ func TestUplink(t *testing.T) {
 func TestGSOPacket(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{})
 	p := packet(dprtest.TCP(client4, server4, dprtest.Options{
-		Flags: dprtest.ACK, Seq: 1000, Payload: make([]byte, 2500), Checksum: dprtest.Partial,
+		Flags: dprtest.ACK, Seq: 1000, Payload: make([]byte, 2500), Checksum: dprtest.ChecksumPartial,
 	}), peerB)
 	p.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 40, Size: 1000}
 	n, err := a.Write([]dpr.Packet{p})

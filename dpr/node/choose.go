@@ -56,7 +56,7 @@ func (n *Node) choose(now time.Time) {
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		told := n.applyVerdicts(snap, verdicts)
 		n.addStandings(&told, &s, evidence, verdicts, now)
-		if err := tracking.Of(n.engine).SetConstraints(s.Name, told); err != nil && n.faults.New(err.Error(), now) {
+		if err := tracking.Of(n.engine).SetConstraints(s.Name, told); err != nil && n.faults.IsNew(err.Error(), now) {
 			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
 		n.notifier.attach(s.Name, snap, verdicts)
@@ -66,7 +66,7 @@ func (n *Node) choose(now time.Time) {
 				policy = tracking.StayWithoutQuota{} // so that it shows whether the router keeps up again
 			}
 		}
-		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.New(err.Error(), now) {
+		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.IsNew(err.Error(), now) {
 			n.cfg.Logger.Error("a policy has failed", "service", s.Name, "err", err)
 		}
 	}

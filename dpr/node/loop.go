@@ -136,7 +136,7 @@ func (l *loop) makeRound() (earliest, latest time.Time) {
 	}
 	queries := l.collectQueries(now)
 	out := l.step(l.receiveEvents(), queries)
-	if err := l.wire(l.current.Load()); err != nil && l.faults.New(err.Error(), now) {
+	if err := l.wire(l.current.Load()); err != nil && l.faults.IsNew(err.Error(), now) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
 	}
 	l.carryOut(out)

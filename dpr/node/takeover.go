@@ -70,7 +70,7 @@ func (l *loop) attract(before, out *cluster.Output) {
 			taken = append(taken, t.Addrs...)
 		}
 	}
-	if err := l.host.Network.SetProxied(taken); err != nil && l.faults.New(err.Error(), out.Now) {
+	if err := l.host.Network.SetProxied(taken); err != nil && l.faults.IsNew(err.Error(), out.Now) {
 		l.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	if ended := listEndedInheritances(before, out); len(ended) > 0 {

@@ -67,7 +67,7 @@ func (n *Node) followNames(ctx context.Context) (err error) {
 		n.current.Load().resolve(ctx, resolveEvery)
 		n.mu.Lock()
 		s := n.current.Load()
-		s.names.Keep(s.PeerNames)
+		s.names.Retain(s.PeerNames)
 		err = n.setTargets(s)
 		n.mu.Unlock()
 	}

@@ -56,7 +56,7 @@ func (k *templateKeeper) save() {
 			err = os.Rename(file+".new", file)
 		}
 	}
-	if err != nil && k.faults.New(err.Error(), now) {
+	if err != nil && k.faults.IsNew(err.Error(), now) {
 		k.cfg.Logger.Warn("cannot save to which hosts clients are bound, so the next router depends on its peers for that", "err", err)
 	}
 }

@@ -82,7 +82,7 @@ var cable = dprtest.Link{Delay: 50 * time.Microsecond}
 func (c *testbed) join(name string, capture netstack.Capture, own ...netip.Addr) (*dprtest.Endpoint, *netstack.Host) {
 	wire, err := c.network.Join(cable)
 	must(err)
-	cfg := netstack.Config{Name: name, Wire: wire, Capture: capture, Bubble: true}
+	cfg := netstack.Config{Name: name, Wire: wire, Capture: capture, Synctest: true}
 	for _, a := range own {
 		cfg.Addrs = append(cfg.Addrs, netip.PrefixFrom(a, 16))
 	}

@@ -149,7 +149,7 @@ func udp(src, dst netip.Addr, payload int) dpr.Packet {
 // gsoPacket stands for five TCP segments.
 func gsoPacket(src, dst netip.Addr) dpr.Packet {
 	b := dprtest.TCP(netip.AddrPortFrom(src, 1000), netip.AddrPortFrom(dst, 2000), dprtest.Options{
-		Flags: dprtest.ACK, ID: 7, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.Partial,
+		Flags: dprtest.ACK, ID: 7, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.ChecksumPartial,
 	})
 	hdr := uint16(len(b) - 5000)
 	gso := dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: hdr - 20, CsumOffset: 16, HdrLen: hdr, Size: 1000}

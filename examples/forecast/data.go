@@ -20,8 +20,8 @@ var layouts = []string{
 	time.RFC3339, "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateTime, "2006-01-02 15:04", time.DateOnly,
 }
 
-// read returns the observations of a CSV file in chronological order.
-func read(r io.Reader) (seen []observation, err error) {
+// readObservations returns the observations of a CSV file in chronological order.
+func readObservations(r io.Reader) (seen []observation, err error) {
 	records := csv.NewReader(r)
 	for line := 1; ; line++ {
 		fields, err := records.Read()
@@ -30,7 +30,7 @@ func read(r io.Reader) (seen []observation, err error) {
 		} else if err != nil {
 			return nil, err
 		}
-		o, err := parse(fields)
+		o, err := parseObservation(fields)
 		if err != nil && line > 1 { // the first may be a header
 			return nil, fmt.Errorf("line %d: %w", line, err)
 		} else if err == nil {
@@ -41,7 +41,7 @@ func read(r io.Reader) (seen []observation, err error) {
 	return seen, nil
 }
 
-func parse(fields []string) (o observation, err error) {
+func parseObservation(fields []string) (o observation, err error) {
 	if len(fields) < 2 {
 		return o, errors.New("a time and a value are needed, with a comma between them")
 	}

@@ -18,14 +18,14 @@ import (
 // lastDays returns the first step of what is drawn.
 func (r *replay) lastDays() int { return len(r.means) - min(4*r.perDay, len(r.means)) }
 
-// plot draws the last days into a file.
-func (r *replay) plot(file string) error {
+// savePlot draws the last days into a file.
+func (r *replay) savePlot(file string) error {
 	p := chart.Axes("A web server's requests a minute, a day ahead", "days", "", false, false)
-	var came, expected, upper, lower plotter.XYs
+	var actual, expected, upper, lower plotter.XYs
 	for i := r.lastDays(); i < len(r.means); i++ {
 		x := float64(i-r.lastDays()) / float64(r.perDay)
 		if v := r.means[i]; !math.IsNaN(v) {
-			came = append(came, plotter.XY{X: x, Y: v})
+			actual = append(actual, plotter.XY{X: x, Y: v})
 		}
 		if f, ok := r.forecasts[i]; ok {
 			expected = append(expected, plotter.XY{X: x, Y: f.Mean})
@@ -43,7 +43,7 @@ func (r *replay) plot(file string) error {
 	for i, l := range []struct {
 		name string
 		line plotter.XYs
-	}{{"forecast", expected}, {"actual", came}} {
+	}{{"forecast", expected}, {"actual", actual}} {
 		line, err := plotter.NewLine(l.line)
 		if err != nil {
 			return fmt.Errorf("-plot: %w", err)
@@ -56,9 +56,9 @@ func (r *replay) plot(file string) error {
 	return chart.Save(file, []*plot.Plot{p})
 }
 
-// draw shows the last days with a column for each step: actual values (o), the forecast
+// printChart shows the last days with a column for each step: actual values (o), the forecast
 // (-) and the band of 95 % (.).
-func (r *replay) draw(out io.Writer) {
+func (r *replay) printChart(out io.Writer) {
 	const rows = 20
 	from, top := r.lastDays(), math.SmallestNonzeroFloat32
 	columns := len(r.means) - from

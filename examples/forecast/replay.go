@@ -14,8 +14,8 @@ import (
 
 const (
 	day = 24 * time.Hour
-	// memory is the number of past days that a forecast uses.
-	memory = 56
+	// historyDays is the number of past days that a forecast uses.
+	historyDays = 56
 )
 
 // A replay goes through observations day by day.
@@ -52,13 +52,13 @@ func newReplay(seen []observation) (*replay, error) {
 	for i, n := range count {
 		r.means[i] /= n // 0/0 is NaN
 	}
-	r.series, err = forecast.NewSeries(r.start, step, memory*r.perDay)
+	r.series, err = forecast.NewSeries(r.start, step, historyDays*r.perDay)
 	return r, err
 }
 
-// play forecasts each day after the first four weeks, or after the first half if there are fewer than
+// run forecasts each day after the first four weeks, or after the first half if there are fewer than
 // eight weeks. It trains the model once a week.
-func (r *replay) play(ctx context.Context) error {
+func (r *replay) run(ctx context.Context) error {
 	days, next := len(r.means)/r.perDay, 0
 	var m *forecast.Model
 	learned := 0
@@ -102,7 +102,7 @@ func (r *replay) forecast(m *forecast.Model, from int) error {
 
 // smooth does the same with exponential smoothing of logarithms, trained again each day.
 func (r *replay) smooth(from int) []float64 {
-	past := r.means[max(0, from-memory*r.perDay):from]
+	past := r.means[max(0, from-historyDays*r.perDay):from]
 	sum, n := 0.0, 0.0
 	for _, v := range past {
 		if !math.IsNaN(v) {

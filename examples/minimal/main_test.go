@@ -28,8 +28,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// limit ends a test that hangs; no result depends on it.
-const limit = time.Minute
+// waitLimit ends a test that hangs; no result depends on it.
+const waitLimit = time.Minute
 
 func TestFiftyLines(t *testing.T) {
 	program, err := os.ReadFile("main.go")
@@ -51,12 +51,12 @@ func TestThreeHostsShareConnections(t *testing.T) {
 	client := add("client", "10.0.0.101/24")
 	for _, h := range []*lab.Host{add("a", "10.0.0.1/24"), add("b", "10.0.0.2/24"), add("c", "10.0.0.3/24")} {
 		start(t, h, "10.0.0.1")
-		require.Eventually(t, func() bool { return listens(t, client, h) }, limit, 20*time.Millisecond, "the program serves")
+		require.Eventually(t, func() bool { return listens(t, client, h) }, waitLimit, 20*time.Millisecond, "the program serves")
 	}
 	served := make(map[string]int)
-	for deadline := time.Now().Add(limit); len(served) < 3; time.Sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(waitLimit); len(served) < 3; time.Sleep(50 * time.Millisecond) {
 		require.True(t, time.Now().Before(deadline), "only these served: %v", served)
-		served[ask(t, client)]++
+		served[get(t, client)]++
 	}
 }
 
@@ -81,19 +81,19 @@ func listens(t *testing.T, client, h *lab.Host) bool {
 	return err == nil
 }
 
-var answer = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked 10\.0\.0\.1, (10\.0\.0\.[123]) answers\n$`)
+var bodyPattern = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked 10\.0\.0\.1, (10\.0\.0\.[123]) answers\n$`)
 
-// ask sends a request to the first host, and returns who answered. The connection stays open as load.
-func ask(t *testing.T, client *lab.Host) (served string) {
+// get sends a request to the first host, and returns who answered. The connection stays open as load.
+func get(t *testing.T, client *lab.Host) (served string) {
 	t.Helper()
-	c := &http.Client{Timeout: limit, Transport: &http.Transport{DialContext: client.DialContext}}
+	c := &http.Client{Timeout: waitLimit, Transport: &http.Transport{DialContext: client.DialContext}}
 	t.Cleanup(c.CloseIdleConnections)
 	r, err := c.Get("http://10.0.0.1/")
 	require.NoError(t, err)
 	defer r.Body.Close()
 	body, err := io.ReadAll(r.Body)
 	require.NoError(t, err)
-	m := answer.FindSubmatch(body)
+	m := bodyPattern.FindSubmatch(body)
 	require.NotNil(t, m, "%q", body)
 	return string(m[1])
 }

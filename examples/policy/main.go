@@ -54,12 +54,12 @@ func main() {
 		fmt.Fprintf(os.Stderr, "policy: %q: this program takes no arguments\n", flag.Arg(0))
 		os.Exit(2)
 	}
-	day(os.Stdout, Pack{Full: 20, Then: policies.PowerOfD{}})
+	simulateDay(os.Stdout, Pack{Full: 20, Then: policies.PowerOfD{}})
 }
 
-// day prints how many connections each of four hosts has during a day. Clients always dial the
+// simulateDay prints how many connections each of four hosts has during a day. Clients always dial the
 // second host.
-func day(w io.Writer, policy lb.Policy) {
+func simulateDay(w io.Writer, policy lb.Policy) {
 	fmt.Fprintln(w, "hour     a    b    c    d")
 	hosts, conns := make([]lb.Host, 4), make([]atomic.Int32, 4)
 	for i := range hosts {

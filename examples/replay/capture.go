@@ -33,16 +33,16 @@ func openCapture(r io.Reader) (capture, error) {
 	return pcapgo.NewReader(in)
 }
 
-// next returns the next IP packet and its time. It skips frames of other protocols, but counts them,
+// nextPacket returns the next IP packet and its time. It skips frames of other protocols, but counts them,
 // so that the numbers match those of other tools. At the end it returns io.EOF.
-func next(c capture, frames *int) (pkt []byte, at time.Time, err error) {
+func nextPacket(c capture, frames *int) (pkt []byte, at time.Time, err error) {
 	for {
 		frame, info, err := c.ReadPacketData()
 		if err != nil {
 			return nil, at, err
 		}
 		*frames++
-		pkt, err := network(frame, c.LinkType())
+		pkt, err := stripLinkHeader(frame, c.LinkType())
 		if err != nil {
 			return nil, at, err
 		}
@@ -52,8 +52,8 @@ func next(c capture, frames *int) (pkt []byte, at time.Time, err error) {
 	}
 }
 
-// network removes the link header of a frame. It returns nil if the frame has no IP packet.
-func network(frame []byte, link layers.LinkType) ([]byte, error) {
+// stripLinkHeader removes the link header of a frame. It returns nil if the frame has no IP packet.
+func stripLinkHeader(frame []byte, link layers.LinkType) ([]byte, error) {
 	switch link {
 	case layers.LinkTypeRaw, layers.LinkTypeIPv4, layers.LinkTypeIPv6:
 		return frame, nil

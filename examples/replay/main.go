@@ -64,7 +64,7 @@ func replayFile(o *options, out io.Writer) (err error) {
 	}
 	defer func() { err = errors.Join(err, r.engine.Close()) }()
 	if o.write != "" {
-		if same(in, o.write) {
+		if isSameFile(in, o.write) {
 			return fmt.Errorf("-w %s is the capture itself: write to another file", o.write)
 		}
 		f, err := os.Create(o.write)
@@ -72,7 +72,7 @@ func replayFile(o *options, out io.Writer) (err error) {
 			return err
 		}
 		defer f.Close()
-		if r.leaving, err = newNgWriter(f); err != nil {
+		if r.pcapOut, err = newNgWriter(f); err != nil {
 			return err
 		}
 	}
@@ -82,8 +82,8 @@ func replayFile(o *options, out io.Writer) (err error) {
 	return r.finish()
 }
 
-// same reports whether the path is that of the open file.
-func same(f *os.File, path string) bool {
+// isSameFile reports whether the path is that of the open file.
+func isSameFile(f *os.File, path string) bool {
 	a, errA := f.Stat()
 	b, errB := os.Stat(path)
 	return errA == nil && errB == nil && os.SameFile(a, b)

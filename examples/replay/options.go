@@ -62,9 +62,9 @@ func (o *options) check(policy string) (err error) {
 	switch {
 	case len(o.config.Services) == 0:
 		return errors.New("no -service: say what clients dial, for example -service web=tcp:80@198.51.100.1")
-	case o.known(o.self.ID):
+	case o.hasPeer(o.self.ID):
 		return fmt.Errorf("%q is both this host and a peer: give it another ID with -self", o.self.ID)
-	case o.uplink != "" && !o.known(o.uplink):
+	case o.uplink != "" && !o.hasPeer(o.uplink):
 		return fmt.Errorf("-uplink %s: add -peer %s", o.uplink, o.uplink)
 	case o.gso < 0 || o.gso > dpr.MaxPacket:
 		return fmt.Errorf("-gso %d: must be between 0 and %d", o.gso, dpr.MaxPacket)
@@ -73,7 +73,7 @@ func (o *options) check(policy string) (err error) {
 	return err
 }
 
-func (o *options) known(id string) bool {
+func (o *options) hasPeer(id string) bool {
 	for i := range o.peers {
 		if o.peers[i].Name == id {
 			return true
@@ -183,7 +183,7 @@ func parseHost(arg string) (h lb.Host, mtu int, err error) {
 // parsePolicy parses the policies of package lb, and two that always give the same answer.
 func (o *options) parsePolicy(spec string) (lb.Policy, error) {
 	if id, ok := strings.CutPrefix(spec, "send-to "); ok {
-		if !o.known(id) {
+		if !o.hasPeer(id) {
 			return nil, fmt.Errorf("-policy %q: add -peer %s", spec, id)
 		}
 		return always{do: lb.Redirect, id: id}, nil

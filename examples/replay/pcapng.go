@@ -46,7 +46,7 @@ func newNgWriter(w io.Writer) (*ngWriter, error) {
 	return n, n.end()
 }
 
-func (n *ngWriter) packet(at time.Time, pkt []byte, comment string) error {
+func (n *ngWriter) writePacket(at time.Time, pkt []byte, comment string) error {
 	ns := uint64(at.UnixNano())
 	n.begin(blockPacket)
 	n.u32(0) // the interface

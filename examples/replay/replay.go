@@ -22,7 +22,7 @@ type replay struct {
 	*options
 	engine  *dpr.Engine
 	out     io.Writer
-	leaving *ngWriter // nil without -w
+	pcapOut *ngWriter // nil without -w
 	before  dpr.Stats // before the packet
 	origin  time.Time // of the capture
 	start   time.Time // of the engine's clock
@@ -66,21 +66,21 @@ func (r *replay) configure() error {
 
 func (r *replay) run(c capture) error {
 	for {
-		data, at, err := next(c, &r.frames)
+		data, at, err := nextPacket(c, &r.frames)
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		if err := r.packet(data, at); err != nil {
+		if err := r.processPacket(data, at); err != nil {
 			return err
 		}
 	}
 }
 
-// packet processes a packet, and those that it releases.
-func (r *replay) packet(data []byte, at time.Time) error {
+// processPacket processes a packet, and those that it releases.
+func (r *replay) processPacket(data []byte, at time.Time) error {
 	if r.origin.IsZero() {
 		r.origin = at
 	}
@@ -88,41 +88,41 @@ func (r *replay) packet(data []byte, at time.Time) error {
 		r.now = now
 	}
 	r.engine.Tick(r.now)
-	if notes := r.notes(); notes != "" {
+	if notes := r.takeNotes(); notes != "" {
 		fmt.Fprintf(r.out, "------ %s\n", notes)
 	}
 	p := dpr.NewPackets(1, max(len(data), headerRoom))[0]
 	p.Len = copy(p.Buf[p.Off:], data)
-	p.GSO = r.superFrame(data)
+	p.GSO = r.gsoOf(data)
 	if i := slices.IndexFunc(r.peers, func(p dpr.Peer) bool { return p.Name == r.uplink }); i >= 0 {
 		p.Peer = r.peers[i].ID
 	}
 	pkts := []dpr.Packet{p}
 	r.engine.Process(pkts, r.now)
-	if err := r.tell(fmt.Sprintf("%6d", r.frames), at, data, &pkts[0]); err != nil {
+	if err := r.printPacket(fmt.Sprintf("%6d", r.frames), at, data, &pkts[0]); err != nil {
 		return err
 	}
-	return r.released(at)
+	return r.printReleased(at)
 }
 
 // headerRoom is enough for answers to a short packet, such as a reset.
 const headerRoom = 128
 
-// released prints packets that waited for this one, or that this one was split into.
-func (r *replay) released(at time.Time) error {
+// printReleased prints packets that waited for this one, or that this one was split into.
+func (r *replay) printReleased(at time.Time) error {
 	for {
 		p := dpr.NewPackets(1, dpr.MaxPacket)
 		if r.engine.TakeDeferred(p, r.now) == 0 {
 			return nil
 		}
-		if err := r.tell("     +", at, p[0].Bytes(), &p[0]); err != nil {
+		if err := r.printPacket("     +", at, p[0].Bytes(), &p[0]); err != nil {
 			return err
 		}
 	}
 }
 
-// superFrame returns what a device would report for a packet that contains several segments.
-func (r *replay) superFrame(data []byte) dpr.GSO {
+// gsoOf returns what a device would report for a packet that contains several segments.
+func (r *replay) gsoOf(data []byte) dpr.GSO {
 	var h header.Packet
 	if r.gso == 0 || h.Parse(data) != header.OK || h.Proto != header.ProtoTCP || h.PayloadLen <= r.gso {
 		return dpr.GSO{}
@@ -134,32 +134,32 @@ func (r *replay) superFrame(data []byte) dpr.GSO {
 	return g
 }
 
-// tell prints the line for a packet, and writes the packet if it leaves the engine.
-func (r *replay) tell(number string, at time.Time, in []byte, p *dpr.Packet) error {
+// printPacket prints the line for a packet, and writes the packet if it leaves the engine.
+func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Packet) error {
 	verdict := p.Verdict.String()
 	if p.Verdict == dpr.Forward {
 		verdict += " " + r.peerName(p.Peer)
 	}
-	state, known := r.state(in)
+	state, known := r.flowState(in)
 	if !known {
 		state = "-"
 	}
-	what := joined(r.notes(), changes(in, p))
+	what := joinNonEmpty(r.takeNotes(), describeChanges(in, p))
 	seconds := at.Sub(r.origin).Seconds()
 	fmt.Fprintf(r.out, "%s %12.6f  %-12s %-12s %s", number, seconds, verdict, state, dprtest.Describe(in))
 	if what != "" {
 		fmt.Fprintf(r.out, " | %s", what)
 	}
 	fmt.Fprintln(r.out)
-	return r.write(at, p, joined(strings.TrimSpace(number)+": "+verdict, "flow "+state, what))
+	return r.write(at, p, joinNonEmpty(strings.TrimSpace(number)+": "+verdict, "flow "+state, what))
 }
 
 // write writes a packet that leaves the engine to the file.
 func (r *replay) write(at time.Time, p *dpr.Packet, comment string) error {
-	if r.leaving == nil || p.Verdict == dpr.Drop || p.Verdict == dpr.Hold {
+	if r.pcapOut == nil || p.Verdict == dpr.Drop || p.Verdict == dpr.Hold {
 		return nil
 	}
-	return r.leaving.packet(at, p.Bytes(), comment)
+	return r.pcapOut.writePacket(at, p.Bytes(), comment)
 }
 
 func (r *replay) peerName(id dpr.PeerID) string {
@@ -171,9 +171,9 @@ func (r *replay) peerName(id dpr.PeerID) string {
 	return "?"
 }
 
-// notes returns which of the engine's counters have changed since the last call. With one packet at a
+// takeNotes returns which of the engine's counters have changed since the last call. With one packet at a
 // time, they explain its verdict.
-func (r *replay) notes() string {
+func (r *replay) takeNotes() string {
 	after := r.engine.Stats()
 	var notes []string
 	for _, reason := range dpr.Reasons() {
@@ -207,19 +207,19 @@ func sum[K comparable](counts map[K]int) (n int) {
 	return n
 }
 
-// state returns the state of the flow that the packet belongs to, or that it quotes. It searches the
+// flowState returns the state of the flow that the packet belongs to, or that it quotes. It searches the
 // whole table, which is fast enough here.
-func (r *replay) state(data []byte) (state string, known bool) {
+func (r *replay) flowState(data []byte) (state string, known bool) {
 	var h, quote header.Packet
 	if h.Parse(data) != header.OK {
 		return "", false
 	}
-	client, dialled := h.Source(), h.Destination()
+	client, frontend := h.Source(), h.Destination()
 	if h.IsICMPError() && quote.ParseQuote(header.ICMP(data[h.L4:h.Len]).Body()) == header.OK {
-		h, client, dialled = quote, quote.Destination(), quote.Source()
+		h, client, frontend = quote, quote.Destination(), quote.Source()
 	}
 	for f := range r.engine.Flows(r.now) {
-		if f.Client == client && f.Frontend == dialled && r.proto(f.Service) == dpr.Proto(h.Proto) {
+		if f.Client == client && f.Frontend == frontend && r.proto(f.Service) == dpr.Proto(h.Proto) {
 			return f.State.String(), true
 		}
 	}
@@ -254,10 +254,10 @@ func (r *replay) finish() error {
 			fmt.Fprintf(r.out, "%8d in the table: %v\n", n, state)
 		}
 	}
-	if r.leaving == nil {
+	if r.pcapOut == nil {
 		return nil
 	}
-	return r.leaving.flush()
+	return r.pcapOut.flush()
 }
 
 // A field is a part of an IP header that may be rewritten.
@@ -274,12 +274,12 @@ var (
 	fields6 = []field{{"length", 4, 2}, {"hop limit", 7, 1}, {"source", 8, 16}, {"destination", 24, 16}}
 )
 
-// changes returns which fields of a packet were rewritten.
-func changes(in []byte, p *dpr.Packet) string {
+// describeChanges returns which fields of a packet were rewritten.
+func describeChanges(in []byte, p *dpr.Packet) string {
 	out := p.Bytes()
 	switch {
 	case p.Verdict == dpr.Reply:
-		return "answered: " + answer(out)
+		return "answered: " + describeReply(out)
 	case p.Verdict == dpr.Drop || p.Verdict == dpr.Hold:
 		return ""
 	}
@@ -290,7 +290,7 @@ func changes(in []byte, p *dpr.Packet) string {
 	}
 	for _, f := range fields {
 		if was, is := in[f.at:f.at+f.size], out[f.at:f.at+f.size]; !bytes.Equal(was, is) {
-			list = append(list, fmt.Sprintf("%s %s to %s", f.name, number(was), number(is)))
+			list = append(list, fmt.Sprintf("%s %s to %s", f.name, formatField(was), formatField(is)))
 		}
 	}
 	switch {
@@ -302,8 +302,8 @@ func changes(in []byte, p *dpr.Packet) string {
 	return strings.Join(list, ", ")
 }
 
-// answer describes a packet that the engine has created.
-func answer(out []byte) string {
+// describeReply describes a packet that the engine has created.
+func describeReply(out []byte) string {
 	s := dprtest.Describe(out)
 	var h header.Packet
 	if h.Parse(out) == header.OK && h.IsICMPError() {
@@ -314,7 +314,7 @@ func answer(out []byte) string {
 	return s
 }
 
-func number(b []byte) string {
+func formatField(b []byte) string {
 	switch len(b) {
 	case 1:
 		return fmt.Sprint(b[0])
@@ -324,8 +324,8 @@ func number(b []byte) string {
 	return fmt.Sprintf("%x", b)
 }
 
-// joined joins the parts that are not empty.
-func joined(parts ...string) string {
+// joinNonEmpty joins the parts that are not empty.
+func joinNonEmpty(parts ...string) string {
 	parts = slices.DeleteFunc(parts, func(s string) bool { return s == "" })
 	return strings.Join(parts, "; ")
 }

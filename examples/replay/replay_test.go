@@ -60,8 +60,8 @@ func pcap(t *testing.T, link layers.LinkType, frames ...frame) string {
 	return name
 }
 
-// replayed runs the command and returns its lines.
-func replayed(t *testing.T, args ...string) []string {
+// runReplay runs the command and returns its lines.
+func runReplay(t *testing.T, args ...string) []string {
 	t.Helper()
 	var out, problems strings.Builder
 	args = append([]string{"-service", "web=tcp:80@198.51.100.1", "-service", "dns=udp:53@198.51.100.1", "-peer", "h2", "-peer", "h3,mtu=1280"}, args...)
@@ -82,19 +82,19 @@ func requireWords(t *testing.T, line string, words ...string) {
 
 func TestConnection(t *testing.T) {
 	arp := append(make([]byte, 12), 8, 6, 0, 1)
-	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: dprtest.ACK, Payload: make([]byte, 1400), DF: true})
+	reply := dprtest.TCP(vip, client, dprtest.Options{Flags: dprtest.ACK, Payload: make([]byte, 1400), DF: true})
 	name := pcap(t, layers.LinkTypeEthernet,
 		frame{0, ethernet(0, tcp(dprtest.SYN, 1000, 0))},
 		frame{time.Millisecond, arp},
 		frame{time.Second, ethernet(2, append(tcp(dprtest.ACK, 1001, 0), make([]byte, 6)...))},
 		frame{time.Second, ethernet(1, tcp(dprtest.ACK, 1001, 1460))},
-		frame{time.Second, ethernet(0, dprtest.TooBig(netip.MustParseAddr("192.0.2.254"), answer, 1400, 8))},
-		frame{2 * time.Second, ethernet(0, answer)},
+		frame{time.Second, ethernet(0, dprtest.TooBig(netip.MustParseAddr("192.0.2.254"), reply, 1400, 8))},
+		frame{2 * time.Second, ethernet(0, reply)},
 		frame{2 * time.Second, ethernet(0, tcp(dprtest.ACK, 1001, 5)[:30])},
 		frame{2 * time.Second, ethernet(0, tcp(dprtest.FIN|dprtest.ACK, 2461, 0))},
 		frame{time.Hour, ethernet(0, tcp(dprtest.ACK, 2462, 0))},
 	)
-	lines := replayed(t, "-policy", "send-to h2", name)
+	lines := runReplay(t, "-policy", "send-to h2", name)
 	requireWords(t, lines[0], "1 ", "0.000000", "forward h2", "embryonic", "192.0.2.10 > 198.51.100.1", "80 S ", "| ttl 64 to 63, checksum")
 	requireWords(t, lines[1], "3 ", "1.000000", "forward h2", "established", "| ttl", "last 6 bytes cut off")
 	requireWords(t, lines[2], "4 ", "reply", "established", "| answered: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1452")
@@ -110,20 +110,20 @@ func TestConnection(t *testing.T) {
 
 func TestClockStandsStill(t *testing.T) {
 	name := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{time.Hour, tcp(dprtest.ACK, 2, 0)})
-	requireWords(t, replayed(t, "-policy", "send-to h2", "-still", name)[1], "3600.000000", "forward h2", "established")
-	requireWords(t, replayed(t, "-policy", "send-to h2", name)[2], "3600.000000", "local", "unknown flow")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-still", name)[1], "3600.000000", "forward h2", "established")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", name)[2], "3600.000000", "local", "unknown flow")
 }
 
 func TestFragments(t *testing.T) {
 	frags := dprtest.Fragment(dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{ID: 7, Payload: make([]byte, 3000)}), 1300)
 	name := pcap(t, layers.LinkTypeRaw, frame{0, frags[1]}, frame{0, frags[0]}, frame{0, frags[2]})
-	lines := replayed(t, "-policy", "send-to h2", name)
+	lines := runReplay(t, "-policy", "send-to h2", name)
 	requireWords(t, lines[0], "1 ", "hold", "fragment at 1280")
 	requireWords(t, lines[1], "2 ", "forward h2", "udp-new", "| ttl")
 	requireWords(t, lines[2], "+", "forward h2", "fragment at 1280")
 	requireWords(t, lines[3], "3 ", "forward h2", "fragment at 2560")
 	// Towards a peer with a small MTU the first one is cut in two.
-	lines = replayed(t, "-policy", "send-to h3", pcap(t, layers.LinkTypeRaw, frame{0, frags[0]}))
+	lines = runReplay(t, "-policy", "send-to h3", pcap(t, layers.LinkTypeRaw, frame{0, frags[0]}))
 	requireWords(t, lines[0], "forward h3", "| length", "ttl", "last")
 	requireWords(t, lines[1], "+", "forward h3")
 }
@@ -140,12 +140,12 @@ func TestPoliciesAndUplink(t *testing.T) {
 		{[]string{"-policy", "least-connections", "-self", "h1,conns=9", "-peer", "h4,conns=5"}, "forward h"},
 		{[]string{"-policy", "send-to h2", "-uplink", "h3"}, "local"},
 	} {
-		requireWords(t, replayed(t, append(tt.args, syn)...)[0], "1 ", tt.want)
+		requireWords(t, runReplay(t, append(tt.args, syn)...)[0], "1 ", tt.want)
 	}
 	big := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{0, tcp(dprtest.ACK, 2, 20000)})
-	requireWords(t, replayed(t, "-policy", "send-to h2", big)[1], "reply", "MTU 1452")
-	requireWords(t, replayed(t, "-policy", "send-to h2", "-gso", "1400", big)[1], "forward h2")
-	requireWords(t, replayed(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "reply", "MTU 1452")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", big)[1], "reply", "MTU 1452")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1400", big)[1], "forward h2")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "reply", "MTU 1452")
 }
 
 func TestWhatLeavesIsWritten(t *testing.T) {
@@ -155,7 +155,7 @@ func TestWhatLeavesIsWritten(t *testing.T) {
 		frames = append(frames, frame{time.Duration(i) * time.Millisecond, pkt})
 	}
 	file := filepath.Join(t.TempDir(), "out.pcapng")
-	lines := replayed(t, "-policy", "send-to h2", "-w", file, pcap(t, layers.LinkTypeRaw, frames...))
+	lines := runReplay(t, "-policy", "send-to h2", "-w", file, pcap(t, layers.LinkTypeRaw, frames...))
 	written, err := os.ReadFile(file)
 	require.NoError(t, err)
 	r, err := pcapgo.NewNgReader(bytes.NewReader(written), pcapgo.DefaultNgReaderOptions)
@@ -179,7 +179,7 @@ func TestWhatLeavesIsWritten(t *testing.T) {
 	_, _, err = r.ReadPacketData()
 	require.ErrorIs(t, err, io.EOF)
 	// And what was written can be replayed.
-	require.Len(t, replayed(t, "-policy", "send-to h2", file), 3+1+1+2+1)
+	require.Len(t, runReplay(t, "-policy", "send-to h2", file), 3+1+1+2+1)
 }
 
 // packetComments reads the comments of a little-endian pcapng file's packets.

@@ -16,10 +16,10 @@ import (
 	"github.com/carom-dpr/carom/internal/sim/chart"
 )
 
-// playCatalogue compares strategies for hosts that can each hold only some of the titles.
-func (s *study) playCatalogue(ctx context.Context, out, log io.Writer) error {
+// runCatalogue compares strategies for hosts that can each hold only some of the titles.
+func (s *study) runCatalogue(ctx context.Context, out, log io.Writer) error {
 	p, mu := newProgress(log), sync.Mutex{}
-	rows, err := s.Catalogue.Play(ctx, func(done float64) {
+	rows, err := s.Catalogue.Run(ctx, func(done float64) {
 		mu.Lock()
 		defer mu.Unlock()
 		p.set(done)

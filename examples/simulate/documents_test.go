@@ -94,6 +94,6 @@ func shrink(sc sim.Scenario) sim.Scenario {
 
 func startCatalogue(t *testing.T, s *catalogue.Study) {
 	s.Scenario.Days, s.Scenario.Warm = 0.001, 0
-	_, err := s.Play(t.Context(), func(float64) {})
+	_, err := s.Run(t.Context(), func(float64) {})
 	require.NoError(t, err)
 }

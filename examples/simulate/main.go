@@ -41,13 +41,13 @@ func main() {
 	// limit.
 	if os.Getenv("GOGC") == "" && os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetGCPercent(400)
-		debug.SetMemoryLimit(memory)
+		debug.SetMemoryLimit(memoryLimit)
 	}
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// memory is the memory use, in bytes, above which garbage is collected more often.
-const memory = 6 << 30
+// memoryLimit is the memory use, in bytes, above which garbage is collected more often.
+const memoryLimit = 6 << 30
 
 func run(ctx context.Context, args []string, out, log io.Writer) int {
 	o, err := parseOptions(args, log)
@@ -58,7 +58,7 @@ func run(ctx context.Context, args []string, out, log io.Writer) int {
 		fmt.Fprintln(log, "simulate:", err)
 		return 2
 	}
-	stop, err := o.profile()
+	stop, err := o.startProfile()
 	if err == nil {
 		err = o.run(ctx, out, log)
 		stop()
@@ -73,20 +73,20 @@ func run(ctx context.Context, args []string, out, log io.Writer) int {
 func (o *options) run(ctx context.Context, out, log io.Writer) error {
 	switch {
 	case o.check:
-		return check(ctx, o.seeds, o.only, out, log)
+		return runCheck(ctx, o.seeds, o.only, out, log)
 	case o.scaling != "":
-		return scaling(ctx, o.scaling, out, log)
+		return runScaling(ctx, o.scaling, out, log)
 	}
 	for _, s := range o.studies {
-		if err := s.play(ctx, out, log); err != nil {
+		if err := s.run(ctx, out, log); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// check compares the simulator with known results.
-func check(ctx context.Context, seeds int, only *regexp.Regexp, out, log io.Writer) error {
+// runCheck compares the simulator with known results.
+func runCheck(ctx context.Context, seeds int, only *regexp.Regexp, out, log io.Writer) error {
 	began := time.Now()
 	p := newProgress(log)
 	lines, wrong, err := figures.Check(ctx, out, seeds, only, p.set)
@@ -100,7 +100,7 @@ func check(ctx context.Context, seeds int, only *regexp.Regexp, out, log io.Writ
 	fmt.Fprintf(out, "\n%d of %d figures within tolerance, %d seeds, %v\n",
 		lines-wrong, lines, seeds, time.Since(began).Round(time.Second))
 	if only == nil {
-		if err := shipped(ctx, out, log); err != nil {
+		if err := compareCorrections(ctx, out, log); err != nil {
 			return err
 		}
 	}
@@ -110,11 +110,11 @@ func check(ctx context.Context, seeds int, only *regexp.Regexp, out, log io.Writ
 	return nil
 }
 
-// shipped compares the estimate of package lb with the simpler one in the figures.
-func shipped(ctx context.Context, out, log io.Writer) error {
+// compareCorrections compares the estimate of package lb with the simpler one in the figures.
+func compareCorrections(ctx context.Context, out, log io.Writer) error {
 	fmt.Fprint(out, "\nMean response times if routers count what they sent, as in the figures, and with the estimate of package lb:\n")
 	p := newProgress(log)
-	rows, err := figures.Shipped(ctx, 1, p.set)
+	rows, err := figures.CompareCorrections(ctx, 1, p.set)
 	p.end()
 	if err != nil {
 		return err
@@ -125,10 +125,10 @@ func shipped(ctx context.Context, out, log io.Writer) error {
 	return nil
 }
 
-// play runs a study and writes its results.
-func (s *study) play(ctx context.Context, out, log io.Writer) error {
+// run runs a study and writes its results.
+func (s *study) run(ctx context.Context, out, log io.Writer) error {
 	if s.Catalogue != nil {
-		return s.playCatalogue(ctx, out, log)
+		return s.runCatalogue(ctx, out, log)
 	}
 	scenarios, err := s.Scenarios()
 	if err != nil {

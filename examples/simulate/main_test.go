@@ -146,8 +146,8 @@ func TestUsage(t *testing.T) {
 	require.Len(t, usage, reflect.TypeFor[sim.Scenario]().NumField())
 }
 
-func TestBelow(t *testing.T) {
-	got := below(plotter.XYs{{X: 1, Y: 1}, {X: 4, Y: 100}, {X: 8, Y: 2}}, 10)
+func TestClipAt(t *testing.T) {
+	got := clipAt(plotter.XYs{{X: 1, Y: 1}, {X: 4, Y: 100}, {X: 8, Y: 2}}, 10)
 	require.Len(t, got, 2)
 	require.InDelta(t, 2, got[1].X, 1e-9, "half way on logarithmic axes")
 	require.InDelta(t, 10, got[1].Y, 1e-9)

@@ -24,11 +24,11 @@ type options struct {
 	studies []study
 }
 
-// lists collects the values of a flag that may be given several times.
-type lists []string
+// repeatedFlag collects the values of a flag that may be given several times.
+type repeatedFlag []string
 
-func (l *lists) String() string { return strings.Join(*l, "; ") }
-func (l *lists) Set(s string) error {
+func (l *repeatedFlag) String() string { return strings.Join(*l, "; ") }
+func (l *repeatedFlag) Set(s string) error {
 	*l = append(*l, s)
 	return nil
 }
@@ -46,7 +46,7 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	fs.StringVar(&o.scaling, "scaling", "", "measure how the maximum load on a ring and a torus grows, and plot it to this `FILE`")
 	fs.StringVar(&o.cpu, "cpuprofile", "", "write a CPU profile to this `FILE`")
 	var extra study
-	var sweeps lists
+	var sweeps repeatedFlag
 	fs.Var(&sweeps, "sweep", "run once for each value of a field, as in `\"FIELD=VALUE VALUE ...\"`; may be repeated")
 	fs.Float64Var(&extra.Conns, "conns", 0, "simulate this `NUMBER` of connections, instead of -length")
 	fs.StringVar(&extra.CSV, "csv", "", "write results to this `FILE`; - for standard output")
@@ -56,7 +56,7 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	if err := fs.Parse(args); err != nil {
 		return nil, err
 	}
-	if err := positive(fs, "seeds", "conns"); err != nil {
+	if err := checkPositive(fs, "seeds", "conns"); err != nil {
 		return nil, err
 	}
 	for _, text := range sweeps {
@@ -72,12 +72,12 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	if err := o.read(fs.Args(), extra, *given); err != nil {
 		return nil, err
 	}
-	return o, o.writable()
+	return o, o.checkOutputs()
 }
 
-// positive returns an error if one of these flags is given but not above 0. Elsewhere 0 means that it
+// checkPositive returns an error if one of these flags is given but not above 0. Elsewhere 0 means that it
 // was not given.
-func positive(fs *flag.FlagSet, names ...string) (err error) {
+func checkPositive(fs *flag.FlagSet, names ...string) (err error) {
 	fs.Visit(func(f *flag.Flag) {
 		if x, _ := strconv.ParseFloat(f.Value.String(), 64); slices.Contains(names, f.Name) && !(x > 0) {
 			err = fmt.Errorf("-%s=%s: it must be above 0", f.Name, f.Value)
@@ -86,11 +86,11 @@ func positive(fs *flag.FlagSet, names ...string) (err error) {
 	return err
 }
 
-// writable checks before the run that all results can be written.
-func (o *options) writable() error {
+// checkOutputs checks before the run that all results can be written.
+func (o *options) checkOutputs() error {
 	files := []string{o.cpu, o.scaling}
 	if o.scaling != "" {
-		if err := drawable(o.scaling); err != nil {
+		if err := checkPlotName(o.scaling); err != nil {
 			return err
 		}
 	}
@@ -101,7 +101,7 @@ func (o *options) writable() error {
 				return err
 			}
 			if c.Plot != "" {
-				if err := drawable(c.Plot); err != nil {
+				if err := checkPlotName(c.Plot); err != nil {
 					return err
 				}
 			}
@@ -116,15 +116,15 @@ func (o *options) writable() error {
 		}
 	}
 	for _, name := range files {
-		if err := writable(name); err != nil {
+		if err := checkWritable(name); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// writable returns an error if a file cannot be written. It does not change the file.
-func writable(name string) error {
+// checkWritable returns an error if a file cannot be written. It does not change the file.
+func checkWritable(name string) error {
 	if name == "" || name == "-" {
 		return nil
 	}
@@ -200,8 +200,8 @@ func fieldName(f reflect.StructField) string {
 	return name
 }
 
-// profile starts a CPU profile, if the flags ask for one.
-func (o *options) profile() (stop func(), err error) {
+// startProfile starts a CPU profile, if the flags ask for one.
+func (o *options) startProfile() (stop func(), err error) {
 	if o.cpu == "" {
 		return func() {}, nil
 	}

@@ -75,7 +75,7 @@ func (s *study) writeTable(w io.Writer, results []sim.Result) error {
 		row := s.labels(results[i].Scenario)
 		for _, c := range columns {
 			if strings.HasPrefix(c.name, "*") {
-				row = append(row, short(c.of(&results[i])))
+				row = append(row, formatNumber(c.of(&results[i])))
 			}
 		}
 		fmt.Fprintln(t, strings.Join(row, "\t")+"\t")
@@ -83,8 +83,8 @@ func (s *study) writeTable(w io.Writer, results []sim.Result) error {
 	return t.Flush()
 }
 
-// short formats a number with about three digits, and counts as integers.
-func short(x float64) string {
+// formatNumber formats a number with about three digits, and counts as integers.
+func formatNumber(x float64) string {
 	if x == float64(int64(x)) {
 		return strconv.FormatInt(int64(x), 10)
 	}

@@ -50,7 +50,7 @@ type panel struct {
 
 // check returns an error if the study's results cannot be plotted.
 func (f *figure) check(s *study) error {
-	if err := drawable(f.File); err != nil {
+	if err := checkPlotName(f.File); err != nil {
 		return err
 	}
 	list, err := s.Scenarios()
@@ -66,8 +66,8 @@ func (f *figure) check(s *study) error {
 	return nil
 }
 
-// drawable returns an error unless the file is an SVG or PNG file.
-func drawable(file string) error {
+// checkPlotName returns an error unless the file is an SVG or PNG file.
+func checkPlotName(file string) error {
 	if ext := filepath.Ext(file); ext != ".svg" && ext != ".png" {
 		return fmt.Errorf("plot %s: the name must end in .svg or .png", file)
 	}
@@ -81,7 +81,7 @@ func (f *figure) draw(s *study, results []sim.Result) error {
 	}
 	var plots []*plot.Plot
 	for _, p := range panels {
-		drawn, err := f.panel(p)
+		drawn, err := f.drawPanel(p)
 		if err != nil {
 			return fmt.Errorf("plot %s: %w", f.File, err)
 		}
@@ -110,13 +110,13 @@ func (f *figure) panels(s *study, results []sim.Result) (panels []panel, err err
 		if err != nil {
 			return nil, err
 		}
-		panels = place(panels, title, strings.TrimSpace(name), points)
+		panels = addPoints(panels, title, strings.TrimSpace(name), points)
 	}
 	return panels, nil
 }
 
-// place appends points to the named curve in the panel with this title.
-func place(panels []panel, title, name string, points plotter.XYs) []panel {
+// addPoints appends points to the named curve in the panel with this title.
+func addPoints(panels []panel, title, name string, points plotter.XYs) []panel {
 	at := slices.IndexFunc(panels, func(p panel) bool { return p.title == title })
 	if at < 0 {
 		at, panels = len(panels), append(panels, panel{title: title})
@@ -163,14 +163,14 @@ func (f *figure) y() string {
 	return f.Y
 }
 
-func (f *figure) panel(p panel) (*plot.Plot, error) {
+func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
 	out := chart.Axes(p.title, f.X, f.y(), f.Log || f.LogX, f.Log)
 	if f.X == "period" {
 		out.X.Label.Text = "report period / mean connection lifetime"
 	}
 	for i, c := range p.curves {
 		if f.Top > 0 {
-			c.points = below(c.points, f.Top)
+			c.points = clipAt(c.points, f.Top)
 		}
 		line, err := plotter.NewLine(c.points)
 		if err != nil {
@@ -184,13 +184,13 @@ func (f *figure) panel(p panel) (*plot.Plot, error) {
 		out.Legend.Add(c.name, line)
 	}
 	if f.Best {
-		return out, f.best(out, p)
+		return out, f.markBest(out, p)
 	}
 	return out, nil
 }
 
-// below cuts a line where it leaves the plot.
-func below(points plotter.XYs, top float64) plotter.XYs {
+// clipAt cuts a line where it leaves the plot.
+func clipAt(points plotter.XYs, top float64) plotter.XYs {
 	var kept plotter.XYs
 	for i, p := range points {
 		if p.Y <= top {
@@ -207,8 +207,8 @@ func below(points plotter.XYs, top float64) plotter.XYs {
 	return kept
 }
 
-// best marks the lowest line at each X.
-func (f *figure) best(out *plot.Plot, p panel) error {
+// markBest marks the lowest line at each X.
+func (f *figure) markBest(out *plot.Plot, p panel) error {
 	for i, c := range p.curves {
 		var points plotter.XYs
 		for _, q := range c.points {

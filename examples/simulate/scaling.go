@@ -19,35 +19,35 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// The range of the scaling experiment: 2^leastBits to 2^mostBits hosts, with as many
-// connections, and 1 to mostChoices choices.
+// The range of the scaling experiment: 2^minBits to 2^maxBits hosts, with as many
+// connections, and 1 to maxChoices choices.
 const (
-	leastBits   = 8
-	mostBits    = 20
-	mostChoices = 4
+	minBits    = 8
+	maxBits    = 20
+	maxChoices = 4
 )
 
-// A mean is the mean of maximum loads.
-type mean struct {
-	space      policies.Space
-	bits, d    int
-	load, diff float64 // diff: the standard error
+// A scalingPoint is the mean of maximum loads.
+type scalingPoint struct {
+	space        policies.Space
+	bits, d      int
+	load, stdErr float64 // stdErr: the standard error
 }
 
-func (m mean) hosts() float64 { return float64(int(1) << m.bits) }
+func (m scalingPoint) hosts() float64 { return float64(int(1) << m.bits) }
 
 // x returns the term with which the load grows in theory.
-func (m mean) x() float64 { return math.Log(math.Log(m.hosts())) / math.Log(float64(m.d)) }
+func (m scalingPoint) x() float64 { return math.Log(math.Log(m.hosts())) / math.Log(float64(m.d)) }
 
 var spaceNames = []string{"ring", "torus"}
 
-// scaling measures the maximum load on a ring and a torus, and prints and plots it.
-func scaling(ctx context.Context, file string, out, log io.Writer) error {
-	var means []mean
-	for bits := mostBits; bits >= leastBits; bits -= 2 { // the longest first
-		for d := 1; d <= mostChoices; d++ {
+// runScaling measures the maximum load on a ring and a torus, and prints and plots it.
+func runScaling(ctx context.Context, file string, out, log io.Writer) error {
+	var means []scalingPoint
+	for bits := maxBits; bits >= minBits; bits -= 2 { // the longest first
+		for d := 1; d <= maxChoices; d++ {
 			for _, space := range []policies.Space{policies.OnRing, policies.OnTorus} {
-				means = append(means, mean{space: space, bits: bits, d: d})
+				means = append(means, scalingPoint{space: space, bits: bits, d: d})
 			}
 		}
 	}
@@ -69,7 +69,7 @@ func scaling(ctx context.Context, file string, out, log io.Writer) error {
 }
 
 // measure runs trials with two million connections in total, but at least two trials.
-func (m *mean) measure() {
+func (m *scalingPoint) measure() {
 	n := 1 << m.bits
 	j := sim.Jobs{Hosts: n, Conns: n, Moving: true, Policy: func() lb.Policy {
 		return &policies.Geometric{Space: m.space, D: m.d, Ties: policies.ToAny}
@@ -79,36 +79,36 @@ func (m *mean) measure() {
 		loads = append(loads, float64(load))
 	}
 	mean, sd := stat.MeanStdDev(loads, nil)
-	m.load, m.diff = mean, stat.StdErr(sd, float64(len(loads)))
+	m.load, m.stdErr = mean, stat.StdErr(sd, float64(len(loads)))
 }
 
-func printMeans(out io.Writer, means []mean) {
+func printMeans(out io.Writer, means []scalingPoint) {
 	fmt.Fprintf(out, "Mean maximum load of n connections on n hosts, ties at random (standard error)\n\n")
 	fmt.Fprintf(out, "%-6s %5s %14s %14s %14s %14s %18s\n", "space", "n", "d=1", "d=2", "d=3", "d=4", "lnln n/ln 2")
 	for s, name := range spaceNames {
-		for bits := leastBits; bits <= mostBits; bits += 2 {
+		for bits := minBits; bits <= maxBits; bits += 2 {
 			fmt.Fprintf(out, "%-6s 2^%-3d", name, bits)
-			for d := 1; d <= mostChoices; d++ {
+			for d := 1; d <= maxChoices; d++ {
 				for _, m := range means {
 					if m.space == policies.Space(s) && m.bits == bits && m.d == d {
-						fmt.Fprintf(out, " %7.2f (%.2f)", m.load, m.diff)
+						fmt.Fprintf(out, " %7.2f (%.2f)", m.load, m.stdErr)
 					}
 				}
 			}
-			fmt.Fprintf(out, " %18.2f\n", mean{bits: bits, d: 2}.x())
+			fmt.Fprintf(out, " %18.2f\n", scalingPoint{bits: bits, d: 2}.x())
 		}
 	}
 }
 
 // plotMeans draws a panel over ln ln n / ln d for each space, and one over n for a single choice, for
 // which that term does not exist.
-func plotMeans(file string, means []mean) error {
+func plotMeans(file string, means []scalingPoint) error {
 	var plots []*plot.Plot
 	for s, name := range spaceNames {
 		p := chart.Axes(name+": maximum load, n connections on n hosts", "ln ln n / ln d", "mean maximum load", false, false)
 		p.Y.Min = 0
-		for d := 2; d <= mostChoices; d++ {
-			err := addMeans(p, fmt.Sprintf("d = %d", d), d-2, means, func(m mean) (x float64, ok bool) {
+		for d := 2; d <= maxChoices; d++ {
+			err := addMeans(p, fmt.Sprintf("d = %d", d), d-2, means, func(m scalingPoint) (x float64, ok bool) {
 				return m.x(), m.space == policies.Space(s) && m.d == d
 			})
 			if err != nil {
@@ -120,7 +120,7 @@ func plotMeans(file string, means []mean) error {
 	p := chart.Axes("one choice", "n", "mean maximum load", true, false)
 	p.Y.Min = 0
 	for s, name := range spaceNames {
-		err := addMeans(p, name, s, means, func(m mean) (x float64, ok bool) {
+		err := addMeans(p, name, s, means, func(m scalingPoint) (x float64, ok bool) {
 			return m.hosts(), m.space == policies.Space(s) && m.d == 1
 		})
 		if err != nil {
@@ -130,7 +130,7 @@ func plotMeans(file string, means []mean) error {
 	return chart.Save(file, append(plots, p))
 }
 
-func addMeans(p *plot.Plot, name string, colour int, means []mean, x func(mean) (float64, bool)) error {
+func addMeans(p *plot.Plot, name string, colour int, means []scalingPoint, x func(scalingPoint) (float64, bool)) error {
 	var points plotter.XYs
 	for _, m := range means {
 		if at, ok := x(m); ok {

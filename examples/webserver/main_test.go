@@ -36,14 +36,14 @@ func TestMain(m *testing.M) {
 }
 
 const (
-	// limit ends a test that hangs; no result depends on it.
-	limit = time.Minute
-	poll  = 20 * time.Millisecond
+	// waitLimit ends a test that hangs; no result depends on it.
+	waitLimit = time.Minute
+	poll      = 20 * time.Millisecond
 )
 
 // Two web servers share the requests that clients send to one of them. When one is stopped, no
 // request fails, and the other serves all of them.
-func TestSiblings(t *testing.T) {
+func TestTwoServersShareRequests(t *testing.T) {
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
@@ -56,22 +56,22 @@ func TestSiblings(t *testing.T) {
 	client, a, b := add("client", "10.0.0.101/24"), add("a", "10.0.0.1/24"), add("b", "10.0.0.2/24")
 	first, second := start(t, a, b), start(t, b, a)
 	for _, h := range []*lab.Host{a, b} {
-		require.Eventually(t, func() bool { return listens(t, client, h) }, limit, poll, "the program serves")
+		require.Eventually(t, func() bool { return listens(t, client, h) }, waitLimit, poll, "the program serves")
 	}
 
 	// Open connections fill a until it hands some to b.
-	require.Eventually(t, func() bool { return ask(t, client, a, true) == "b" }, limit, poll, "a redirects")
-	require.Eventually(t, func() bool { return ask(t, client, b, true) == "b" }, limit, poll, "b serves")
+	require.Eventually(t, func() bool { return get(t, client, a, true) == "b" }, waitLimit, poll, "a redirects")
+	require.Eventually(t, func() bool { return get(t, client, b, true) == "b" }, waitLimit, poll, "b serves")
 
 	require.NoError(t, second.Process.Signal(syscall.SIGTERM))
 	ended := make(chan error, 1)
 	go func() { ended <- second.Wait() }()
-	for deadline := time.After(limit); ; {
-		ask(t, client, a, false)
+	for deadline := time.After(waitLimit); ; {
+		get(t, client, a, false)
 		select {
 		case err := <-ended:
 			require.NoError(t, err, "exit status")
-			require.Equal(t, "a", ask(t, client, a, false))
+			require.Equal(t, "a", get(t, client, a, false))
 			require.NoError(t, first.Process.Signal(syscall.SIGTERM))
 			require.NoError(t, first.Wait())
 			return
@@ -101,24 +101,24 @@ func listens(t *testing.T, client, h *lab.Host) bool {
 	return err == nil
 }
 
-var answer = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked ([\d.]+), ([ab]) answers\n$`)
+var bodyPattern = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked ([\d.]+), ([ab]) answers\n$`)
 
-// ask sends a request to a host on a new connection, and returns which host answered. The connection
+// get sends a request to a host on a new connection, and returns which host answered. The connection
 // may stay open until the test ends.
-func ask(t *testing.T, client, dialled *lab.Host, open bool) (served string) {
+func get(t *testing.T, client, entry *lab.Host, open bool) (served string) {
 	t.Helper()
 	c := &http.Client{
-		Timeout:   limit,
+		Timeout:   waitLimit,
 		Transport: &http.Transport{DialContext: client.DialContext, DisableKeepAlives: !open},
 	}
 	t.Cleanup(c.CloseIdleConnections)
-	r, err := c.Get("http://" + dialled.Addr4().String())
+	r, err := c.Get("http://" + entry.Addr4().String())
 	require.NoError(t, err)
 	defer r.Body.Close()
 	body, err := io.ReadAll(r.Body)
 	require.NoError(t, err)
-	m := answer.FindSubmatch(body)
+	m := bodyPattern.FindSubmatch(body)
 	require.NotNil(t, m, "%q", body)
-	require.Equal(t, dialled.Addr4().String(), string(m[1]), "the address that was dialled")
+	require.Equal(t, entry.Addr4().String(), string(m[1]), "the address that was dialled")
 	return string(m[2])
 }

@@ -9,14 +9,16 @@ const (
 	largeShare = 4 // a quarter
 )
 
-// LargeMove reports whether a number of connections has changed so much since the last
+// IsLargeChange reports whether a number of connections has changed so much since the last
 // report that peers are told before the next regular one.
-func LargeMove(is, was uint32) bool { return max(is, was)-min(is, was) >= largeMoveFrom(was) }
+func IsLargeChange(is, was uint32) bool { return max(is, was)-min(is, was) >= largeChangeFrom(was) }
 
-// HalfLargeMove reports whether two such changes would make a large one.
-func HalfLargeMove(is, was uint32) bool { return max(is, was)-min(is, was) >= largeMoveFrom(was)/2 }
+// IsHalfLargeChange reports whether two such changes would make a large one.
+func IsHalfLargeChange(is, was uint32) bool {
+	return max(is, was)-min(is, was) >= largeChangeFrom(was)/2
+}
 
-func largeMoveFrom(was uint32) uint32 { return max(largeCount, was/largeShare) }
+func largeChangeFrom(was uint32) uint32 { return max(largeCount, was/largeShare) }
 
 // LateAfter returns the time after which a host's next report is late, if the host sends
 // one each period: it was lost, or never sent.

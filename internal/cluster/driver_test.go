@@ -16,8 +16,8 @@ import (
 const (
 	joinTime    = 2 * period
 	syncTimeout = 2 * period
-	// lookEvery is how often a standby checks that no other machine answers for its addresses.
-	lookEvery = 5 * period
+	// probeInterval is how often a standby checks that no other machine answers for its addresses.
+	probeInterval = 5 * period
 )
 
 type router struct {
@@ -28,19 +28,19 @@ type router struct {
 	started int
 	frozen  bool
 
-	report     *loadinfo.Report
-	claimed    int // when its Takeovers last changed
-	nextReport int
-	board      [maxHosts]boardEntry
-	unread     [maxHosts]boardEntry // the reports that wait in its socket while it is frozen
-	failing    [maxHosts]int        // since when syncs with each host fail; 0 if they do not
+	report           *loadinfo.Report
+	takeoversChanged int // when its Takeovers last changed
+	nextReport       int
+	table            [maxHosts]tableEntry
+	unread           [maxHosts]tableEntry // the reports that wait in its socket while it is frozen
+	failing          [maxHosts]int        // since when syncs with each host fail; 0 if they do not
 
-	held, attracted, yielded set
+	held, announced, yielded set
 }
 
-type boardEntry struct {
-	report              *loadinfo.Report
-	sent, heard, steady int
+type tableEntry struct {
+	report                 *loadinfo.Report
+	sent, received, steady int
 }
 
 func (r *router) post(e cluster.Event) { r.events, r.next = append(r.events, e), 0 }
@@ -48,15 +48,15 @@ func (r *router) post(e cluster.Event) { r.events, r.next = append(r.events, e),
 func (w *world) startRouter(h *host) {
 	w.powerOn(h)
 	w.logf("%s's router starts (pinned %t, takes over %t)", h.id, h.pinned, !h.noTakeover)
-	h.boots++
+	h.incarnation++
 	r := &router{
 		machine: cluster.New(cluster.Config{
-			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), GracePeriod: w.duration(w.patience),
+			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), GracePeriod: w.duration(w.gracePeriod),
 			TakeoverLimit: w.duration(w.takeoverLimit), NoTakeover: h.noTakeover, MaxPeers: maxHosts,
 			SameLink: func(_, _ *loadinfo.Member) bool { return true },
 		}),
 		out: new(cluster.Output), started: w.now, nextReport: w.now + 1,
-		report: &loadinfo.Report{ID: h.id, Incarnation: h.boots, Node: h.node, Frontends: h.own},
+		report: &loadinfo.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends},
 	}
 	if saved := h.kernel.saved; saved != nil {
 		records := saved.Records(saved.Now)
@@ -84,9 +84,9 @@ func (w *world) runTimers(h *host) {
 	if w.now == r.started+joinTime {
 		r.next = 0
 	}
-	if (w.now+h.n)%lookEvery == 0 {
-		for i := range (r.attracted &^ r.yielded).all() {
-			if w.isAnswered(h, w.hosts[i]) {
+	if (w.now+h.n)%probeInterval == 0 {
+		for i := range (r.announced &^ r.yielded).all() {
+			if w.isAddrInUse(h, w.hosts[i]) {
 				w.yield(h, w.hosts[i])
 			}
 		}
@@ -103,11 +103,11 @@ func (w *world) sendReports(from *host) {
 	report, sent := from.router.report, w.now
 	from.lastRan = w.now
 	for _, h := range w.hosts {
-		h.kernel.told, h.kernel.mourned = h.kernel.told&^only(from.n), h.kernel.mourned&^only(from.n)
+		h.kernel.knownLeft, h.kernel.confirmedDead = h.kernel.knownLeft&^only(from.n), h.kernel.confirmedDead&^only(from.n)
 	}
 	for _, to := range w.hosts {
 		switch {
-		case to == from, from.mute, to.deaf, !reaches(from, to), w.chance(w.loss):
+		case to == from, from.dropsOutbound, to.dropsInbound, !reaches(from, to), w.chance(w.loss):
 		case w.delay > 0:
 			w.after(w.rng.IntN(w.delay+1), func() { w.receiveReport(to, report, sent) })
 		default:
@@ -121,10 +121,10 @@ func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
 		return
 	}
 	if h.router.frozen {
-		h.router.unread[numberOf(report.ID)] = boardEntry{report: report, sent: sent}
+		h.router.unread[numberOf(report.ID)] = tableEntry{report: report, sent: sent}
 		return
 	}
-	switch e := &h.router.board[numberOf(report.ID)]; {
+	switch e := &h.router.table[numberOf(report.ID)]; {
 	case e.report == nil || e.report.Incarnation != report.Incarnation:
 		h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: report, Sent: w.timeAt(w.now)}})
 	case sent > e.sent:
@@ -136,32 +136,32 @@ func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
 // the cost, and shows that Output.Next is enough.
 func (h *host) acceptReport(report *loadinfo.Report, sent, heard int) {
 	n := numberOf(report.ID)
-	e := &h.router.board[n]
-	if e.report == nil || heard-e.heard > lateAfter {
+	e := &h.router.table[n]
+	if e.report == nil || heard-e.received > lateAfter {
 		e.steady, h.router.next = heard, 0
 	} else if e.report != report {
 		h.router.next = 0
 	}
-	e.report, e.sent, e.heard = report, sent, heard
-	h.kernel.met |= only(n)
+	e.report, e.sent, e.received = report, sent, heard
+	h.kernel.verified |= only(n)
 }
 
 func (w *world) step(h *host) {
 	r := h.router
 	in := cluster.Input{
-		Now: w.timeAt(w.now), Events: r.events, Frontends: h.own, Joining: w.now < r.started+joinTime,
+		Now: w.timeAt(w.now), Events: r.events, Frontends: h.frontends, Joining: w.now < r.started+joinTime,
 		Members: make([]loadinfo.Member, 0, len(w.hosts)-1),
 	}
 	for i := range w.hosts {
-		if e := &r.board[i]; e.report != nil && w.duration(w.now-e.heard) < time.Hour {
+		if e := &r.table[i]; e.report != nil && w.duration(w.now-e.received) < time.Hour {
 			in.Members = in.Members[:len(in.Members)+1]
 			m := &in.Members[len(in.Members)-1]
 			m.ID, m.Incarnation, m.Node, m.Frontends, m.Takeovers = e.report.ID, e.report.Incarnation, e.report.Node, e.report.Frontends, e.report.Takeovers
-			m.Age, m.OnTimeFor = w.duration(w.now-e.heard), w.duration(w.now-e.steady)
+			m.Age, m.OnTimeFor = w.duration(w.now-e.received), w.duration(w.now-e.steady)
 		}
 	}
 	if h.addrless {
-		in.LostAddrs = h.own
+		in.LostAddrs = h.frontends
 	}
 	for i := range r.yielded.all() {
 		in.Yielded = append(in.Yielded, addrOf(i))
@@ -170,17 +170,17 @@ func (w *world) step(h *host) {
 	r.out = r.machine.Step(in)
 	r.events, r.next = r.events[:0], w.now+int((r.out.Next.Sub(in.Now)+w.tick-1)/w.tick)
 	w.counts[steps]++
-	if w.trace != nil && describe(before) != describe(r.out) {
-		w.logf("    %s: %s", h.id, describe(r.out))
+	if w.trace != nil && formatOutput(before) != formatOutput(r.out) {
+		w.logf("    %s: %s", h.id, formatOutput(r.out))
 	}
-	w.checkVerdicts(h, before)
+	w.checkPeerStates(h, before)
 	w.applyOutput(h)
 	for i := range r.out.Requests {
 		w.startRequest(h, &r.out.Requests[i])
 	}
 }
 
-func describe(out *cluster.Output) string {
+func formatOutput(out *cluster.Output) string {
 	var b strings.Builder
 	for _, p := range out.Peers {
 		fmt.Fprintf(&b, "%s %v%s", p.ID, p.State, [...]string{"", " INHERITED", " SYNCING", " ACTIVE", " FINAL"}[p.Takeover.Phase])
@@ -213,22 +213,22 @@ func (w *world) applyOutput(h *host) {
 		}
 	}
 	for i := range (k.captured &^ captured).all() {
-		k.known &^= w.hosts[i].dialled
+		k.known &^= w.hosts[i].frontendFlows
 	}
 	if captured != k.captured || captured.size() != len(r.report.Takeovers) {
 		report := *r.report
 		report.Takeovers = hashesOf(captured)
-		r.report, r.claimed = &report, w.now
+		r.report, r.takeoversChanged = &report, w.now
 	}
-	fresh := attracted &^ r.attracted
-	k.captured, r.attracted, r.yielded, r.held = captured, attracted, r.yielded&attracted, setOf(r.out.Hold)
+	fresh := attracted &^ r.announced
+	k.captured, r.announced, r.yielded, r.held = captured, attracted, r.yielded&attracted, setOf(r.out.Hold)
 	w.counts[takeovers] += fresh.size()
 	if r.out.Announce {
 		fresh = attracted &^ r.yielded
 		w.announce(h, h)
 	}
 	for i := range fresh.all() {
-		if owner := w.hosts[i]; w.isAnswered(h, owner) {
+		if owner := w.hosts[i]; w.isAddrInUse(h, owner) {
 			w.yield(h, owner)
 		} else {
 			w.announce(h, owner)
@@ -242,7 +242,7 @@ func (w *world) applyOutput(h *host) {
 // respond gives a router the result of a request after some ticks.
 func (w *world) respond(r *router, ticks int, e cluster.Event) {
 	post := func() { r.post(e) }
-	if w.chance(w.sloppy) {
+	if w.chance(w.mangled) {
 		w.counts[eventsMangled]++
 		switch w.rng.IntN(3) {
 		case 0:
@@ -273,7 +273,7 @@ func (w *world) startRequest(h *host, q *cluster.Request) {
 			w.respond(r, period/2, e)
 		}
 	case cluster.ProbeAddrs:
-		if e.OK = len(q.Addrs) > 0 && w.isAnswered(h, peer); !e.OK {
+		if e.OK = len(q.Addrs) > 0 && w.isAddrInUse(h, peer); !e.OK {
 			e.FreeAddrs = q.Addrs
 		}
 		w.respond(r, period/2, e)
@@ -286,7 +286,7 @@ func (w *world) startRequest(h *host, q *cluster.Request) {
 
 // admits reports whether a host's router responds to a request from another.
 func (w *world) admits(h, from *host) bool {
-	if !h.runs() || h.closed || !reaches(from, h) || w.chance(w.loss) {
+	if !h.runs() || h.portClosed || !reaches(from, h) || w.chance(w.loss) {
 		return false
 	}
 	return h.router.out.Peer(from.id) != nil || slices.Contains(h.router.out.Verifying, from.node)
@@ -299,15 +299,15 @@ func (w *world) verify(h *host, r *router, peer *host, q *cluster.Request, deadl
 		case h.router != r:
 			return
 		case h.runs() && w.admits(peer, h):
-			e.OK, e.Refused, e.Pinned = peer.boots == q.Report.Incarnation, peer.boots != q.Report.Incarnation, peer.pinned
+			e.OK, e.Refused, e.Pinned = peer.incarnation == q.Report.Incarnation, peer.incarnation != q.Report.Incarnation, peer.pinned
 		case w.now < deadline:
 			w.verify(h, r, peer, q, deadline)
 			return
 		}
-		if came := int(q.Sent.Sub(epoch) / w.tick); e.OK && came >= r.board[peer.n].heard {
+		if came := int(q.Sent.Sub(epoch) / w.tick); e.OK && came >= r.table[peer.n].received {
 			h.acceptReport(q.Report, came, came)
 		}
-		if w.sloppy > 0 {
+		if w.mangled > 0 {
 			w.respond(r, 0, e)
 		} else {
 			r.post(e)
@@ -329,8 +329,8 @@ func (w *world) sync(h *host, r *router, peer *host, q *cluster.Request) {
 	if records := r.out.SyncRecords(now); len(records) > 0 {
 		peer.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Peer: h.id}, Records: records})
 	}
-	h.kernel.known |= w.flowsAt(q.Addrs) & peer.served &^ w.young
-	if w.sloppy == 0 { // otherwise the Machine may not learn of the success
+	h.kernel.known |= w.flowsAt(q.Addrs) & peer.served &^ w.handshaking
+	if w.mangled == 0 { // otherwise the Machine may not learn of the success
 		r.failing[peer.n] = 0
 	}
 	w.respond(r, w.rng.IntN(w.delay+1), e)
@@ -338,7 +338,7 @@ func (w *world) sync(h *host, r *router, peer *host, q *cluster.Request) {
 
 func (w *world) flowsAt(addrs []netip.Addr) (flows set) {
 	for i := range setOf(addrs).all() {
-		flows |= w.hosts[i].dialled
+		flows |= w.hosts[i].frontendFlows
 	}
 	return flows
 }

@@ -18,8 +18,8 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 	w.counts[flowsReset] += flows.size()
 	var astray set // nothing tells the entry host that a rival for the address has opened these
 	for _, rival := range w.hosts {
-		if rival.astray&flows != 0 && rival != entry && w.mayReset(entry, rival) {
-			astray |= rival.astray
+		if rival.splitFlows&flows != 0 && rival != entry && w.mayReset(entry, rival) {
+			astray |= rival.splitFlows
 		}
 	}
 	for _, server := range w.hosts {
@@ -38,27 +38,27 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 func (w *world) mayReset(entry, server *host) bool {
 	r := entry.router
 	// It could not be reached for DeadAfter, or was retired, and no report has said since that it is back.
-	givenUp := server.givenUp != never && (r.board[server.n].report == nil || r.board[server.n].heard <= server.givenUp+lateAfter)
+	givenUp := server.declaredDead != never && (r.table[server.n].report == nil || r.table[server.n].received <= server.declaredDead+lateAfter)
 	// A router that starts without pinned state knows only the hosts whose reports get through.
-	unknown := !entry.kernel.met.has(server.n) && r.out.Peer(server.id) == nil && max(entry.troubled, server.troubled) >= r.started
+	unknown := !entry.kernel.verified.has(server.n) && r.out.Peer(server.id) == nil && max(entry.lastFault, server.lastFault) >= r.started
 	// It reports, but has not synced for Patience, or has not reported for an hour.
-	failed := r.failing[server.n] != 0 && w.now-r.failing[server.n] > w.patience
-	return givenUp || unknown || failed || w.duration(w.now-r.board[server.n].heard) >= time.Hour
+	failed := r.failing[server.n] != 0 && w.now-r.failing[server.n] > w.gracePeriod
+	return givenUp || unknown || failed || w.duration(w.now-r.table[server.n].received) >= time.Hour
 }
 
 // abortFlows ends the flows that a host serves at the address of an owner that is gone. No host that it has been
 // able to hear may be forwarding them.
 func (w *world) abortFlows(server, owner *host) {
-	flows := server.served & owner.dialled
+	flows := server.served & owner.frontendFlows
 	if flows == 0 {
 		return
 	}
 	w.counts[flowsAborted] += flows.size()
 	entry := w.entryOf(owner)
-	if entry != nil && entry.answers(owner) && entry.kernel.known&flows != 0 && owner.retired == never {
-		heardFor := w.now - max(entry.troubled, server.troubled)
+	if entry != nil && entry.repliesFor(owner) && entry.kernel.known&flows != 0 && owner.retired == never {
+		heardFor := w.now - max(entry.lastFault, server.lastFault)
 		if entry != owner { // a report must have had the time to name the takeover
-			heardFor = min(heardFor, w.now-entry.router.claimed+period)
+			heardFor = min(heardFor, w.now-entry.router.takeoversChanged+period)
 		}
 		if p := server.router.out.Peer(owner.id); heardFor > 3*period && p.State != cluster.Left {
 			w.failf("%s aborts the flows %#x at %s's address, but %s forwards them", server.id, uint64(flows), owner.id, entry.id)
@@ -67,8 +67,8 @@ func (w *world) abortFlows(server, owner *host) {
 	w.closeFlows(flows)
 }
 
-// checkVerdicts requires a reason for each host that a router's last step has given up.
-func (w *world) checkVerdicts(h *host, before *cluster.Output) {
+// checkPeerStates requires a reason for each host that a router's last step has given up.
+func (w *world) checkPeerStates(h *host, before *cluster.Output) {
 	for i := range h.router.out.Peers {
 		p := &h.router.out.Peers[i]
 		if p.State < cluster.Dead && p.Takeover.Phase != cluster.Inherited {
@@ -76,7 +76,7 @@ func (w *world) checkVerdicts(h *host, before *cluster.Output) {
 		}
 		peer, was := w.hosts[numberOf(p.ID)], before.Peer(p.ID)
 		// A router without pinned state may have come and gone while the judge was frozen. Its flows are gone, too.
-		missedRun := peer.router == nil && !peer.pinned && peer.lastRan <= h.troubled && h.troubled >= w.now-3*period
+		missedRun := peer.router == nil && !peer.pinned && peer.lastRan <= h.lastFault && h.lastFault >= w.now-3*period
 		switch {
 		case p.Takeover.Phase == cluster.Inherited && was == nil:
 			w.counts[takeoversInherited]++
@@ -84,60 +84,60 @@ func (w *world) checkVerdicts(h *host, before *cluster.Output) {
 			continue
 		case p.State == cluster.Left && peer.retired != never:
 			w.counts[retirements]++
-		case p.State == cluster.Left && (peer.givenUp == never && was != nil && peer.longApart == never || w.now < w.takeoverLimit):
+		case p.State == cluster.Left && (peer.declaredDead == never && was != nil && peer.lastLongGap == never || w.now < w.takeoverLimit):
 			w.failf("%s says that %s has left", h.id, p.ID)
 		case p.State == cluster.Left:
 			w.counts[expiries]++
-		case !missedRun && (peer.longApart == never || peer.longApart < w.now-3*period && peer.givenUp == never):
+		case !missedRun && (peer.lastLongGap == never || peer.lastLongGap < w.now-3*period && peer.declaredDead == never):
 			w.failf("%s says that %s is dead, but that was not out of reach for long", h.id, p.ID)
-		case was != nil && !w.mayJudge(h, peer):
+		case was != nil && !w.mayDeclareDead(h, peer):
 			w.failf("%s says that %s is dead, but has no quorum", h.id, p.ID)
 		default:
 			w.counts[deaths]++
 			if was != nil && w.now-peer.lastRan > w.deadAfter*3/4 {
-				h.kernel.mourned |= only(peer.n)
+				h.kernel.confirmedDead |= only(peer.n)
 			}
 		}
 		if p.State >= cluster.Dead {
-			peer.givenUp = w.now
+			peer.declaredDead = w.now
 		}
 	}
 }
 
-// mayJudge reports whether a host has lately reached most of the hosts that have a vote.
-func (w *world) mayJudge(h, judged *host) bool {
+// mayDeclareDead reports whether a host has lately reached most of the hosts that have a vote.
+func (w *world) mayDeclareDead(h, judged *host) bool {
 	present, absent := 1, 0
 	for _, p := range h.router.out.Peers {
 		switch o := w.hosts[numberOf(p.ID)]; {
-		case o.stranger, w.now-o.reached[h.n] <= 4*period, w.sloppy > 0:
+		case o.stranger, w.now-o.reached[h.n] <= 4*period, w.mangled > 0:
 			present++
-		case o.givenUp == never && w.duration(w.now) < time.Hour:
+		case o.declaredDead == never && w.duration(w.now) < time.Hour:
 			absent++
 		}
 	}
-	return judged.givenUp != never || present > absent || absent == 1 && w.now-h.lastPlugged <= 10*period
+	return judged.declaredDead != never || present > absent || absent == 1 && w.now-h.lastPlugged <= 10*period
 }
 
-// A fate is what has become of a host when the faults have ended.
-type fate int
+// A finalState is what has become of a host when the faults have ended.
+type finalState int
 
 const (
-	lives fate = iota
+	running finalState = iota
 	dead
 	retired   // or dead for more than the TakeoverLimit, or forgotten by all
 	displaced // dead, and a stranger has its address
 )
 
-func (w *world) fateOf(h *host) fate {
+func (w *world) finalStateOf(h *host) finalState {
 	known := func(is func(*cluster.Peer) bool) bool {
 		return slices.ContainsFunc(w.hosts, func(o *host) bool {
 			return o.runs() && o.router.out.Peer(h.id) != nil && is(o.router.out.Peer(h.id))
 		})
 	}
-	met := slices.ContainsFunc(w.hosts, func(o *host) bool { return o.runs() && o.kernel.met.has(h.n) })
+	met := slices.ContainsFunc(w.hosts, func(o *host) bool { return o.runs() && o.kernel.verified.has(h.n) })
 	switch {
 	case h.runs():
-		return lives
+		return running
 	case h.retired >= h.lastRan, !met && !known(func(*cluster.Peer) bool { return true }):
 		return retired
 	case h.stranger:
@@ -171,20 +171,20 @@ func (w *world) hasQuorum() bool {
 	return w.waited || present.size() > absent.size() || absent.size() == 1
 }
 
-// A flaw says why the cluster is not as good as new. Most are never read, so they are formatted late.
-type flaw struct {
+// A violation says why the cluster is not as good as new. Most are never read, so they are formatted late.
+type violation struct {
 	format   string
 	who, how set
 }
 
-func (f flaw) String() string { return fmt.Sprintf(f.format, f.who, f.how) }
+func (f violation) String() string { return fmt.Sprintf(f.format, f.who, f.how) }
 
-// findFlaw returns the zero flaw if the cluster is as it must be after the faults. Without a quorum, hosts may wait
+// findViolation returns the zero flaw if the cluster is as it must be after the faults. Without a quorum, hosts may wait
 // for those that are gone, and need not take them over.
-func (w *world) findFlaw(quorum bool) flaw {
+func (w *world) findViolation(quorum bool) violation {
 	willing := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && !h.noTakeover })
 	for _, owner := range w.hosts {
-		fate := w.fateOf(owner)
+		fate := w.finalStateOf(owner)
 		var standbys, answering, dissenting set
 		for _, h := range w.hosts {
 			if h == owner || !h.runs() {
@@ -193,7 +193,7 @@ func (w *world) findFlaw(quorum bool) flaw {
 			if h.kernel.captured.has(owner.n) {
 				standbys |= only(h.n)
 			}
-			if h.answers(owner) {
+			if h.repliesFor(owner) {
 				answering |= only(h.n)
 			}
 			if !agrees(h.router.out.Peer(owner.id), fate, willing) {
@@ -203,29 +203,29 @@ func (w *world) findFlaw(quorum bool) flaw {
 		who, taken := only(owner.n), fate == dead && willing
 		switch {
 		case standbys.size() > 1, standbys != 0 && !taken, standbys == 0 && taken && quorum:
-			return flaw{"the address of %v is taken over by %v", who, standbys}
-		case dissenting != 0 && (quorum || fate == lives || owner.retired >= owner.lastRan):
-			return flaw{"what has become of %v is not known to %v", who, dissenting}
+			return violation{"the address of %v is taken over by %v", who, standbys}
+		case dissenting != 0 && (quorum || fate == running || owner.retired >= owner.lastRan):
+			return violation{"what has become of %v is not known to %v", who, dissenting}
 		case !quorum:
 		case standbys != answering:
-			return flaw{"the address of %v is not answered by %v", who, standbys}
-		case fate == lives && owner.router.held != 0:
-			return flaw{"%v holds packets for %v", who, owner.router.held}
-		case fate == lives || taken:
-			if entry := w.entryOf(owner); entry == nil || !entry.answers(owner) {
-				return flaw{"packets for %v do not get to it, or to %v", who, standbys}
-			} else if owner.dialled&^w.young&^entry.kernel.known&^entry.served != 0 {
-				return flaw{"flows at %v are unknown to %v", who, only(entry.n)}
+			return violation{"the address of %v is not answered by %v", who, standbys}
+		case fate == running && owner.router.held != 0:
+			return violation{"%v holds packets for %v", who, owner.router.held}
+		case fate == running || taken:
+			if entry := w.entryOf(owner); entry == nil || !entry.repliesFor(owner) {
+				return violation{"packets for %v do not get to it, or to %v", who, standbys}
+			} else if owner.frontendFlows&^w.handshaking&^entry.kernel.known&^entry.served != 0 {
+				return violation{"flows at %v are unknown to %v", who, only(entry.n)}
 			}
 		}
 	}
-	return flaw{}
+	return violation{}
 }
 
 // agrees reports whether a router's view of a host, which may be nil, matches that host's fate.
-func agrees(p *cluster.Peer, f fate, covered bool) bool {
+func agrees(p *cluster.Peer, f finalState, covered bool) bool {
 	switch f {
-	case lives:
+	case running:
 		return p != nil && p.State == cluster.Alive && !p.SyncFailed
 	case dead:
 		return p != nil && p.State == cluster.Dead && p.HasStandby == covered

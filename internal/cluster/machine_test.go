@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A bench runs host a's Machine alone. The test plays all others.
-type bench struct {
+// A harness runs host a's Machine alone. The test plays all others.
+type harness struct {
 	*cluster.Machine
 	cfg      cluster.Config
 	in       cluster.Input
@@ -32,10 +32,10 @@ func memberOf(i int) loadinfo.Member {
 	return loadinfo.Member{ID: nameOf(i), Incarnation: 1, Node: netip.AddrPortFrom(addrOf(i), 7000), Frontends: []netip.Addr{addrOf(i)}}
 }
 
-// newBench returns a machine that has yet to hear of b and c.
-func newBench(period time.Duration, options ...func(*cluster.Config)) *bench {
+// newHarness returns a machine that has yet to hear of b and c.
+func newHarness(period time.Duration, options ...func(*cluster.Config)) *harness {
 	self := memberOf(0)
-	b := &bench{
+	b := &harness{
 		cfg: cluster.Config{
 			ID: self.ID, Node: self.Node, Period: period, DeadAfter: 54 * period, GracePeriod: 20 * period, TakeoverLimit: 200 * period,
 			MaxPeers: maxHosts, SameLink: func(_, _ *loadinfo.Member) bool { return true },
@@ -52,7 +52,7 @@ func newBench(period time.Duration, options ...func(*cluster.Config)) *bench {
 }
 
 // step lets some time pass, and gives the machine the responses to its last requests, and more events.
-func (b *bench) step(d time.Duration, events ...cluster.Event) {
+func (b *harness) step(d time.Duration, events ...cluster.Event) {
 	b.in.Now, b.in.Events = b.in.Now.Add(d), append(b.in.Events, events...)
 	for i := range b.members {
 		switch m := &b.members[i]; {
@@ -80,14 +80,14 @@ func (b *bench) step(d time.Duration, events ...cluster.Event) {
 	}
 }
 
-func (b *bench) run(periods int) {
+func (b *harness) run(periods int) {
 	for range periods * period {
 		b.step(b.cfg.Period / period)
 	}
 }
 
 // sentAt returns when requests were sent to a peer, as times since the first, and forgets all requests.
-func (b *bench) sentAt(kind cluster.Kind, peer string) (times []time.Duration) {
+func (b *harness) sentAt(kind cluster.Kind, peer string) (times []time.Duration) {
 	sent := slices.DeleteFunc(b.requests, func(q cluster.Request) bool { return q.Kind != kind || q.Peer != peer })
 	for _, q := range sent {
 		times = append(times, q.Sent.Sub(sent[0].Sent))
@@ -96,11 +96,11 @@ func (b *bench) sentAt(kind cluster.Kind, peer string) (times []time.Duration) {
 	return times
 }
 
-func (b *bench) failSyncsWith(peer string) {
+func (b *harness) failSyncsWith(peer string) {
 	b.respond = func(e *cluster.Event) { e.OK = e.OK && (e.Kind != cluster.Sync || e.Peer != peer) }
 }
 
-func hearsay(records ...cluster.Record) cluster.Event {
+func recordsEvent(records ...cluster.Record) cluster.Event {
 	return cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Peer: "c"}, Records: records}
 }
 
@@ -111,7 +111,7 @@ func recordOf(i int, state cluster.State, silence time.Duration) cluster.Record 
 
 // Flows whose handshakes were under way during the first sync are found only by the second.
 func TestHoldEndsAfterTheSecondSync(t *testing.T) {
-	b := newBench(time.Second)
+	b := newHarness(time.Second)
 	b.run(2)
 	require.Equal(t, b.in.Frontends, b.out.Hold)
 	b.run(1)
@@ -120,8 +120,8 @@ func TestHoldEndsAfterTheSecondSync(t *testing.T) {
 	require.Equal(t, []time.Duration{0, 2 * time.Second}, b.sentAt(cluster.Sync, "b"))
 }
 
-func TestHostThatIsAloneHoldsForItsPatience(t *testing.T) {
-	b := newBench(time.Second)
+func TestHostThatIsAloneHoldsForTheGracePeriod(t *testing.T) {
+	b := newHarness(time.Second)
 	b.members = nil
 	b.run(19)
 	require.Equal(t, b.in.Frontends, b.out.Hold)
@@ -132,7 +132,7 @@ func TestHostThatIsAloneHoldsForItsPatience(t *testing.T) {
 // A host that comes back may take an address too briefly for its reports to show it. If its announcement was the
 // last, the address would lead nowhere.
 func TestAddressesAreAnnouncedAgainAfterAPeerReturns(t *testing.T) {
-	b := newBench(time.Second, func(c *cluster.Config) { c.NoTakeover = true })
+	b := newHarness(time.Second, func(c *cluster.Config) { c.NoTakeover = true })
 	b.run(10)
 	b.silent, b.announced = only(1), nil
 	b.run(10)
@@ -144,7 +144,7 @@ func TestAddressesAreAnnouncedAgainAfterAPeerReturns(t *testing.T) {
 }
 
 func TestContestedAddressesAreHeldAndAnnounced(t *testing.T) {
-	b := newBench(time.Second)
+	b := newHarness(time.Second)
 	b.run(10)
 	b.members[0].Takeovers, b.announced = hashesOf(only(0)), nil
 	b.run(10)
@@ -157,7 +157,7 @@ func TestContestedAddressesAreHeldAndAnnounced(t *testing.T) {
 }
 
 func TestFailingSyncsBackOff(t *testing.T) {
-	b := newBench(time.Second)
+	b := newHarness(time.Second)
 	b.failSyncsWith("b")
 	b.run(19)
 	require.Equal(t, b.in.Frontends, b.out.Hold)
@@ -176,7 +176,7 @@ func TestFailingSyncsBackOff(t *testing.T) {
 }
 
 func TestFailingQueriesBackOffAndRevealAClosedPort(t *testing.T) {
-	b := newBench(time.Second)
+	b := newHarness(time.Second)
 	b.run(10)
 	b.in.Wanted = []cluster.Request{{Kind: cluster.QueryFlows, Peer: "b"}, {Kind: cluster.QueryFlows, Peer: "unknown"}}
 	b.respond = func(e *cluster.Event) { e.OK = e.Peer != "b" }
@@ -187,7 +187,7 @@ func TestFailingQueriesBackOffAndRevealAClosedPort(t *testing.T) {
 
 // A host's death does not show that an unknown flow was its own, until all others have synced.
 func TestDeathWaitsForSyncs(t *testing.T) {
-	b := newBench(time.Second, func(c *cluster.Config) { c.GracePeriod = 100 * time.Second })
+	b := newHarness(time.Second, func(c *cluster.Config) { c.GracePeriod = 100 * time.Second })
 	b.run(10)
 	b.silent = only(1)
 	b.failSyncsWith("c")
@@ -201,8 +201,8 @@ func TestDeathWaitsForSyncs(t *testing.T) {
 	require.Empty(t, b.out.Hold)
 }
 
-func TestSlowStepsPutOffNoDeathForEver(t *testing.T) {
-	b := newBench(time.Second)
+func TestSlowStepsStillDetectADeath(t *testing.T) {
+	b := newHarness(time.Second)
 	b.run(10)
 	b.silent = only(1)
 	for range 20 {
@@ -212,8 +212,8 @@ func TestSlowStepsPutOffNoDeathForEver(t *testing.T) {
 }
 
 func TestWhoseAddressesAreTaken(t *testing.T) {
-	probe := func(change func(*cluster.Event)) func(*bench) {
-		return func(b *bench) {
+	probe := func(change func(*cluster.Event)) func(*harness) {
+		return func(b *harness) {
 			b.respond = func(e *cluster.Event) {
 				if e.Kind == cluster.ProbeAddrs {
 					change(e)
@@ -223,23 +223,23 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 	}
 	node, other := addrOf(1), addrOf(8)
 	for name, tt := range map[string]struct {
-		change func(*bench)
+		change func(*harness)
 		want   []netip.Addr
 	}{
-		"all":                   {func(*bench) {}, []netip.Addr{node, other}},
-		"not one of a peer":     {func(b *bench) { b.members[1].Frontends = []netip.Addr{other} }, []netip.Addr{node}},
-		"not one of this host":  {func(b *bench) { b.in.Frontends = []netip.Addr{other} }, []netip.Addr{node}},
+		"all":                   {func(*harness) {}, []netip.Addr{node, other}},
+		"not one of a peer":     {func(b *harness) { b.members[1].Frontends = []netip.Addr{other} }, []netip.Addr{node}},
+		"not one of this host":  {func(b *harness) { b.in.Frontends = []netip.Addr{other} }, []netip.Addr{node}},
 		"only those vacant":     {probe(func(e *cluster.Event) { e.FreeAddrs = e.FreeAddrs[:1] }), []netip.Addr{node}},
 		"none if it is there":   {probe(func(e *cluster.Event) { e.OK = true }), nil},
 		"none that it has not":  {probe(func(e *cluster.Event) { e.FreeAddrs = []netip.Addr{addrOf(7)} }), nil},
-		"none if a peer has it": {func(b *bench) { b.members[1].Takeovers = hashesOf(only(1)) }, nil},
-		"none if not admitted": {func(b *bench) {
+		"none if a peer has it": {func(b *harness) { b.members[1].Takeovers = hashesOf(only(1)) }, nil},
+		"none if not admitted": {func(b *harness) {
 			b.cfg.Admits = func(at netip.AddrPort) bool { return at.Addr() != node }
 			b.Machine = cluster.New(b.cfg)
 		}, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(time.Second)
+			b := newHarness(time.Second)
 			b.members[0].Frontends = []netip.Addr{node, other}
 			tt.change(b)
 			b.run(10)
@@ -251,23 +251,23 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 }
 
 func TestHostComesBackWithAnotherID(t *testing.T) {
-	b := newBench(time.Second)
+	b := newHarness(time.Second)
 	b.run(10)
 	b.silent = only(1)
 	b.run(15)
 	require.True(t, b.out.Peer("b").Takeover.IsAnnounced())
 	b.members[0].ID = "d"
 	b.run(5)
-	b.step(0, hearsay(recordOf(1, cluster.Dead, time.Minute)))
+	b.step(0, recordsEvent(recordOf(1, cluster.Dead, time.Minute)))
 	require.Nil(t, b.out.Peer("b"))
 	require.Empty(t, b.out.Hold)
 }
 
 // It serves flows until it is dead, however old its last report is.
-func TestHostKnownByHearsayGetsItsFullTime(t *testing.T) {
-	b := newBench(time.Second)
+func TestHostKnownByRecordGetsItsFullTime(t *testing.T) {
+	b := newHarness(time.Second)
 	b.run(10)
-	b.step(0, hearsay(recordOf(3, cluster.Unreachable, time.Minute)))
+	b.step(0, recordsEvent(recordOf(3, cluster.Unreachable, time.Minute)))
 	b.run(53)
 	require.Equal(t, cluster.Unreachable, b.out.Peer("d").State)
 	require.Contains(t, b.out.Hold, addrOf(0))
@@ -275,12 +275,12 @@ func TestHostKnownByHearsayGetsItsFullTime(t *testing.T) {
 	require.Equal(t, cluster.Dead, b.out.Peer("d").State)
 }
 
-func TestHearsayKillsNoHostThatReports(t *testing.T) {
-	b := newBench(time.Second)
+func TestRecordsKillNoHostThatReports(t *testing.T) {
+	b := newHarness(time.Second)
 	b.run(10)
 	dead, left := recordOf(1, cluster.Dead, time.Hour), recordOf(2, cluster.Left, time.Hour)
 	dead.DeclaredDead = true
-	b.step(0, hearsay(dead, left))
+	b.step(0, recordsEvent(dead, left))
 	b.run(3)
 	b.silent = only(1) | only(2)
 	b.run(3)
@@ -290,7 +290,7 @@ func TestHearsayKillsNoHostThatReports(t *testing.T) {
 
 // Its peers have given up its flows by then, and no sync can tell it more.
 func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
-	b := newBench(time.Second)
+	b := newHarness(time.Second)
 	b.in.Frontends = []netip.Addr{addrOf(0), addrOf(8)}
 	b.run(10)
 	b.in.LostAddrs, b.silent = b.in.Frontends[:1], only(1)|only(2)
@@ -300,19 +300,19 @@ func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
 	require.Equal(t, b.in.LostAddrs, b.out.Hold)
 }
 
-func claimFrom(id string, boot uint64) cluster.Event {
+func reportFrom(id string, boot uint64) cluster.Event {
 	return cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: id, Incarnation: boot, Node: memberOf(3).Node}}}
 }
 
-func TestClaimsAreVerifiedOnceAndBounded(t *testing.T) {
-	b := newBench(time.Second)
+func TestVerificationsAreUniqueAndBounded(t *testing.T) {
+	b := newHarness(time.Second)
 	b.members = nil
-	b.step(0, claimFrom("d", 1), claimFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: "e"}}})
+	b.step(0, reportFrom("d", 1), reportFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: "e"}}})
 	require.Len(t, b.out.Requests, 1)
 	require.Equal(t, []netip.AddrPort{memberOf(3).Node}, b.out.Verifying)
 	require.Empty(t, b.out.Peers)
 	for i := range 2 * cluster.MaxVerifications {
-		b.in.Events = append(b.in.Events, claimFrom(fmt.Sprint(i), 1))
+		b.in.Events = append(b.in.Events, reportFrom(fmt.Sprint(i), 1))
 	}
 	b.step(0)
 	require.Len(t, b.out.Requests, cluster.MaxVerifications)
@@ -322,10 +322,10 @@ func TestClaimsAreVerifiedOnceAndBounded(t *testing.T) {
 }
 
 // A router that has restarted may hear a second host with a peer's ID before the peer.
-func TestTwinDoesNotDisplaceAnInheritedPeer(t *testing.T) {
-	b := newBench(time.Second)
+func TestDuplicateIDDoesNotDisplaceAnInheritedPeer(t *testing.T) {
+	b := newHarness(time.Second)
 	b.members = nil
-	twin := claimFrom("d", 2)
+	twin := reportFrom("d", 2)
 	first := cluster.Record{ID: "d", Incarnation: 1, Node: memberOf(2).Node}
 	require.NotEqual(t, first.Node, twin.Report.Node)
 	b.step(0, cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: []cluster.Record{first}}, twin)
@@ -337,12 +337,12 @@ func TestTwinDoesNotDisplaceAnInheritedPeer(t *testing.T) {
 
 func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
 	for _, replayed := range []bool{false, true} {
-		b := newBench(time.Second)
+		b := newHarness(time.Second)
 		b.respond = func(e *cluster.Event) { e.Refused = replayed }
 		b.run(1)
 		for range 3 {
 			require.Empty(t, b.out.Unverified)
-			b.step(0, claimFrom("d", 1))
+			b.step(0, reportFrom("d", 1))
 			b.run(1)
 		}
 		require.Equal(t, !replayed, len(b.out.Unverified) == 1 && b.out.Unverified["d"].IsValid())
@@ -385,12 +385,12 @@ func (s *script) record() cluster.Record {
 }
 
 // event returns one that belongs to an earlier request, or to none.
-func (s *script) event(b *bench) cluster.Event {
+func (s *script) event(b *harness) cluster.Event {
 	var e cluster.Event
 	if len(b.requests) > 0 && s.flag() {
 		e.Request = b.requests[len(b.requests)-1-s.next()%len(b.requests)]
 	} else {
-		e.Request = claimFrom(choose(s, "b", "d", ""), uint64(s.next()%3)).Request
+		e.Request = reportFrom(choose(s, "b", "d", ""), uint64(s.next()%3)).Request
 		e.Kind, e.Peer, e.Sent = cluster.Kind(s.next()%int(cluster.Inherit+2)), choose(s, "a", "b", "c", "d", ""), b.in.Now.Add(s.duration())
 		e.Report = choose(s, e.Report, nil)
 	}
@@ -412,7 +412,7 @@ func FuzzStep(f *testing.F) {
 		f.Add(data)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		b := newBench(5 * time.Second) // so that hours take few steps
+		b := newHarness(5 * time.Second) // so that hours take few steps
 		for s := script(data); len(s) > 0; {
 			switch s.next() % 8 {
 			case 0:
@@ -442,7 +442,7 @@ func FuzzStep(f *testing.F) {
 			b.step(b.cfg.Period)
 		}
 		b.run(30)
-		require.Equal(t, "b alive, c alive, holds []", describe(b.out))
+		require.Equal(t, "b alive, c alive, holds []", formatOutput(b.out))
 		require.Empty(t, b.out.Verifying)
 		require.Empty(t, b.out.SyncRecords(b.in.Now))
 		b.requests = nil

@@ -158,7 +158,7 @@ func (w *world) run(ticks int) {
 
 // randomSpan returns a time that is often about as long as one of those that a Machine waits.
 func (w *world) randomSpan() int {
-	return 1 + w.rng.IntN([...]int{period, 4 * period, w.patience + 2*period, w.deadAfter + 10*period}[w.rng.IntN(4)])
+	return 1 + w.rng.IntN([...]int{period, 4 * period, w.gracePeriod + 2*period, w.deadAfter + 10*period}[w.rng.IntN(4)])
 }
 
 // A repair ends a fault.
@@ -239,13 +239,13 @@ func (w *world) injectFault() {
 		w.split(w.chance(25))
 	case kind < 17:
 		i := w.rng.IntN(3)
-		setFor(w, h.id+[]string{" deaf", " mute", " closed"}[i], []*bool{&h.deaf, &h.mute, &h.closed}[i], true)
+		setFor(w, h.id+[]string{" deaf", " mute", " closed"}[i], []*bool{&h.dropsInbound, &h.dropsOutbound, &h.portClosed}[i], true)
 	case kind < 18:
 		setFor(w, "loss", &w.loss, 1+w.rng.IntN(40))
 	case kind < 19:
 		setFor(w, "delay", &w.delay, 1+w.rng.IntN(period))
 	default:
-		setFor(w, "mangled events", &w.sloppy, 1+w.rng.IntN(30))
+		setFor(w, "mangled events", &w.mangled, 1+w.rng.IntN(30))
 	}
 }
 
@@ -284,12 +284,12 @@ func (w *world) endFaults() {
 	w.logf("the faults end")
 }
 
-// remind does what is left to an operator. A host must be forgotten again if all that were told have lost their
+// repeatForget does what is left to an operator. A host must be forgotten again if all that were told have lost their
 // state. And a stranger that comes before a host is dead cannot be told from that host without its router.
-func (w *world) remind() {
+func (w *world) repeatForget() {
 	for _, gone := range w.hosts {
-		told := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.told.has(gone.n) })
-		mourned := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.mourned.has(gone.n) })
+		told := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.knownLeft.has(gone.n) })
+		mourned := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.confirmedDead.has(gone.n) })
 		if !gone.runs() && !told && (gone.retired >= gone.lastRan || gone.stranger && !mourned) {
 			_ = slices.ContainsFunc(w.hosts, func(h *host) bool { return w.forget(h, gone) })
 		}
@@ -299,19 +299,19 @@ func (w *world) remind() {
 // settle requires that the cluster becomes as good as new, and stays so.
 func (w *world) settle() {
 	// Each host in turn may have the rank to take over but not the permission, and a lost event takes time.
-	limit := w.now + w.deadAfter + 2*w.patience + (4*len(w.hosts)+30)*period
+	limit := w.now + w.deadAfter + 2*w.gracePeriod + (4*len(w.hosts)+30)*period
 	stay, patient := 4*period, w.seed%32 == 0
 	if w.chance(3) || w.takeoverLimit == shortLimit {
 		stay, limit = shortLimit+6*period, limit+shortLimit
 	}
 	for good := w.now; w.failure == ""; {
-		w.remind()
+		w.repeatForget()
 		w.run(period)
 		quorum := w.hasQuorum()
-		switch f := w.findFlaw(quorum); {
-		case f != flaw{} && w.now > limit:
+		switch f := w.findViolation(quorum); {
+		case f != violation{} && w.now > limit:
 			w.failf("%v", f)
-		case f != flaw{}:
+		case f != violation{}:
 			good = w.now
 		case w.now-good < stay:
 		case quorum:

@@ -39,12 +39,12 @@ func newStory(t *testing.T, hosts int, options ...func(*world)) story {
 			t.Errorf("%s\n%s", w.failure, w.trace)
 		}
 	})
-	s.pass(10 * time.Second)
-	require.Zero(t, w.findFlaw(true))
+	s.runFor(10 * time.Second)
+	require.Zero(t, w.findViolation(true))
 	return s
 }
 
-func (s story) pass(d time.Duration) { s.run(int(d / s.tick)) }
+func (s story) runFor(d time.Duration) { s.run(int(d / s.tick)) }
 
 // timeUntil returns how long it takes until a condition holds, or the limit.
 func (s story) timeUntil(limit time.Duration, holds func() bool) time.Duration {
@@ -57,7 +57,7 @@ func (s story) timeUntil(limit time.Duration, holds func() bool) time.Duration {
 
 // standbyOf returns the host that answers for an owner, or nil.
 func (s story) standbyOf(owner *host) *host {
-	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != owner && h.answers(owner) }); i >= 0 {
+	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != owner && h.repliesFor(owner) }); i >= 0 {
 		return s.hosts[i]
 	}
 	return nil
@@ -69,7 +69,7 @@ func (s story) isTaken(owner *host) func() bool {
 
 func (h *host) stateOf(o *host) cluster.State { return h.router.out.Peer(o.id).State }
 
-func (h *host) holdsDead(o *host) func() bool {
+func (h *host) seesDead(o *host) func() bool {
 	return func() bool { return h.stateOf(o) == cluster.Dead }
 }
 
@@ -82,15 +82,15 @@ func TestTimesOfTakeoverAndDeath(t *testing.T) {
 	for phase := range period {
 		s := newStory(t, 4)
 		a, b := s.hosts[0], s.hosts[1]
-		s.pass(time.Minute + s.duration(phase))
-		doomed := a.served & a.dialled
+		s.runFor(time.Minute + s.duration(phase))
+		doomed := a.served & a.frontendFlows
 		require.NotZero(t, doomed)
 		s.powerOff(a)
 		taken := s.timeUntil(time.Minute, s.isTaken(a))
 		require.LessOrEqual(t, taken, 2*time.Second)
 		standby := s.standbyOf(a)
 		require.True(t, standby.router.held.has(a.n), "its own flows wait for it")
-		died := taken + s.timeUntil(time.Minute, b.holdsDead(a))
+		died := taken + s.timeUntil(time.Minute, b.seesDead(a))
 		require.InDelta(t, 27.25, died.Seconds(), 0.75)
 		require.Less(t, died+s.timeUntil(time.Minute, func() bool { return standby.router.held == 0 }), 30*time.Second)
 		require.Equal(t, cluster.Final, standby.router.out.Peer(a.id).Takeover.Phase)
@@ -109,7 +109,7 @@ func TestStandbysTakeTurns(t *testing.T) {
 		s.powerOff(s.hosts[0])
 		times = append(times, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])))
 		unwilling |= only(s.standbyOf(s.hosts[0]).n)
-		s.pass(time.Minute)
+		s.runFor(time.Minute)
 		require.Equal(t, 1, s.counts[takeovers])
 	}
 	require.Greater(t, times[1]-times[0], time.Second)
@@ -132,8 +132,8 @@ func TestWhoIsDead(t *testing.T) {
 				s.powerOff(h)
 			}
 			judge.unplugged = tt.unplugged
-			s.pass(time.Minute)
-			require.Equal(t, tt.dead, judge.holdsDead(s.hosts[0])())
+			s.runFor(time.Minute)
+			require.Equal(t, tt.dead, judge.seesDead(s.hosts[0])())
 			require.Equal(t, tt.dead, s.isTaken(s.hosts[0])())
 			judge.unplugged = false
 		})
@@ -143,14 +143,14 @@ func TestWhoIsDead(t *testing.T) {
 func TestHostsThatAreGoneLoseTheirVote(t *testing.T) {
 	for name, leave := range map[string]func(story, *host){
 		"removed": func(s story, h *host) { s.remove(h); s.powerOff(h) },
-		"dead":    func(s story, h *host) { s.powerOff(h); s.pass(30 * time.Second) },
+		"dead":    func(s story, h *host) { s.powerOff(h); s.runFor(30 * time.Second) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newStory(t, 6)
 			for _, h := range s.hosts[3:] {
 				leave(s, h)
 			}
-			s.pass(10 * time.Second)
+			s.runFor(10 * time.Second)
 			require.Equal(t, name == "dead", s.isTaken(s.hosts[5])())
 			s.powerOff(s.hosts[0])
 			require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])), 2*time.Second)
@@ -158,7 +158,7 @@ func TestHostsThatAreGoneLoseTheirVote(t *testing.T) {
 	}
 }
 
-func TestHalfOfTheHostsAreGivenUpAfterAnHour(t *testing.T) {
+func TestHalfOfTheHostsLoseTheirVoteAfterAnHour(t *testing.T) {
 	s := newStory(t, 4)
 	s.powerOff(s.hosts[0])
 	s.powerOff(s.hosts[1])
@@ -166,41 +166,41 @@ func TestHalfOfTheHostsAreGivenUpAfterAnHour(t *testing.T) {
 }
 
 // With two of five hosts gone, one late report of a third ends the quorum for a moment.
-func TestOnlyALongLossOfQuorumPutsOffADeath(t *testing.T) {
+func TestOnlyALongLossOfQuorumDelaysADeath(t *testing.T) {
 	for outage, death := range map[time.Duration]time.Duration{time.Second: 16 * time.Second, 5 * time.Second: 27 * time.Second} {
 		s := newStory(t, 5)
 		s.powerOff(s.hosts[0])
 		s.powerOff(s.hosts[1])
-		s.pass(10 * time.Second)
+		s.runFor(10 * time.Second)
 		s.hosts[2].unplugged = true
-		s.pass(outage)
+		s.runFor(outage)
 		require.Equal(t, cluster.Suspect, s.hosts[4].stateOf(s.hosts[2]))
 		s.hosts[2].unplugged = false
-		requireAbout(t, death, s.timeUntil(time.Minute, s.hosts[4].holdsDead(s.hosts[0])))
+		requireAbout(t, death, s.timeUntil(time.Minute, s.hosts[4].seesDead(s.hosts[0])))
 	}
 }
 
-func TestSilenceDuringASuspensionProvesNothing(t *testing.T) {
+func TestSilenceDuringASuspensionDoesNotCount(t *testing.T) {
 	s := newStory(t, 2)
 	a, b := s.hosts[0], s.hosts[1]
 	s.powerOff(a)
-	s.pass(2 * time.Second)
+	s.runFor(2 * time.Second)
 	b.router.frozen = true
-	s.pass(time.Minute)
+	s.runFor(time.Minute)
 	b.router.frozen = false
-	require.Greater(t, s.timeUntil(time.Minute, b.holdsDead(a)), 20*time.Second)
+	require.Greater(t, s.timeUntil(time.Minute, b.seesDead(a)), 20*time.Second)
 }
 
-func TestPingsFromBeforeASuspensionProveNothing(t *testing.T) {
+func TestPingsFromBeforeASuspensionDoNotCount(t *testing.T) {
 	s := newStory(t, 3)
 	a, b := s.hosts[0], s.hosts[1]
 	s.powerOff(a)
-	s.pass(26 * time.Second)
+	s.runFor(26 * time.Second)
 	b.router.frozen = true
 	s.startRouter(a)
-	s.pass(time.Minute)
+	s.runFor(time.Minute)
 	b.router.frozen = false
-	s.pass(10 * time.Second)
+	s.runFor(10 * time.Second)
 	require.Zero(t, s.counts[deaths])
 }
 
@@ -209,12 +209,12 @@ func TestOldReportRevivesNoRetiredHost(t *testing.T) {
 	s := newStory(t, 3)
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
 	c.router.frozen = true
-	s.pass(time.Second)
+	s.runFor(time.Second)
 	s.remove(a)
 	s.powerOff(a)
-	s.pass(10 * time.Second)
+	s.runFor(10 * time.Second)
 	c.router.frozen = false
-	s.pass(time.Minute)
+	s.runFor(time.Minute)
 	require.Equal(t, []cluster.State{cluster.Left, cluster.Left}, []cluster.State{b.stateOf(a), c.stateOf(a)})
 	require.Zero(t, s.counts[takeovers])
 }
@@ -224,9 +224,9 @@ func TestHostWithoutRouter(t *testing.T) {
 		s := newStory(t, 3, func(w *world) { w.hosts[0].pinned = pinned })
 		a, b := s.hosts[0], s.hosts[1]
 		s.stopRouter(a)
-		s.pass(25 * time.Second)
+		s.runFor(25 * time.Second)
 		require.Equal(t, cluster.Silent, b.stateOf(a))
-		s.pass(time.Minute)
+		s.runFor(time.Minute)
 		require.Equal(t, want, b.stateOf(a), "only pinned flows outlive their router")
 		require.Equal(t, pinned, b.router.held != 0)
 		require.Zero(t, s.counts[takeovers])
@@ -239,9 +239,9 @@ func TestFlappingHostIsTakenOverTwice(t *testing.T) {
 	flap := func(times int) {
 		for range times {
 			a.unplugged = true
-			s.pass(4 * time.Second)
+			s.runFor(4 * time.Second)
 			a.unplugged = false
-			s.pass(4 * time.Second)
+			s.runFor(4 * time.Second)
 		}
 	}
 	flap(6)
@@ -249,7 +249,7 @@ func TestFlappingHostIsTakenOverTwice(t *testing.T) {
 	a.unplugged = true
 	require.Less(t, s.timeUntil(time.Minute, s.isTaken(a)), 11*time.Second, "one that stays away must be taken over")
 	a.unplugged = false
-	s.pass(3 * time.Minute)
+	s.runFor(3 * time.Minute)
 	flap(1)
 	require.Equal(t, 4, s.counts[takeovers])
 }
@@ -259,10 +259,10 @@ func TestHostComesBackWithoutRouter(t *testing.T) {
 	s := newStory(t, 3, func(w *world) { w.routed = true })
 	a := s.hosts[0]
 	s.powerOff(a)
-	s.pass(5 * time.Second)
+	s.runFor(5 * time.Second)
 	s.powerOn(a)
 	requireAbout(t, 10*time.Second, s.timeUntil(time.Minute, func() bool { return !s.isTaken(a)() }))
-	s.pass(time.Minute)
+	s.runFor(time.Minute)
 	require.Equal(t, 1, s.counts[takeovers])
 }
 
@@ -280,7 +280,7 @@ func TestTakeoverEnds(t *testing.T) {
 			s := newStory(t, 5, func(w *world) { w.takeoverLimit = int(5 * time.Minute / w.tick) })
 			a := s.hosts[0]
 			s.powerOff(a)
-			s.pass(time.Minute)
+			s.runFor(time.Minute)
 			standby := s.standbyOf(a)
 			require.NotEqual(t, 2, standby.n, "the news must travel")
 			s.stopRouter(standby) // which must not make it last longer
@@ -290,7 +290,7 @@ func TestTakeoverEnds(t *testing.T) {
 			tt.end(s, a)
 			ended := s.timeUntil(time.Hour, func() bool { return standby.kernel.captured == 0 })
 			require.InDelta(t, tt.after.Seconds(), ended.Seconds(), 2)
-			s.pass(time.Minute)
+			s.runFor(time.Minute)
 			require.Equal(t, 2, s.counts[takeovers])
 		})
 	}
@@ -301,11 +301,11 @@ func TestOwnerFindsFlowsThatBeganOutOfItsSight(t *testing.T) {
 	s := newStory(t, 3)
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
 	a.cut = only(b.n)
-	begun := func() bool { return b.kernel.known&a.dialled&c.served&^a.kernel.known != 0 }
+	begun := func() bool { return b.kernel.known&a.frontendFlows&c.served&^a.kernel.known != 0 }
 	require.Less(t, s.timeUntil(20*time.Second, begun), 20*time.Second)
-	s.pass(time.Second)
+	s.runFor(time.Second)
 	a.cut = 0
-	s.pass(10 * time.Second)
+	s.runFor(10 * time.Second)
 	require.Zero(t, s.counts[flowsReset])
 }
 
@@ -313,7 +313,7 @@ func TestHostThatWasForgottenByMistake(t *testing.T) {
 	s := newStory(t, 3)
 	a, b := s.hosts[0], s.hosts[1]
 	s.forget(b, a)
-	s.pass(5 * time.Second)
+	s.runFor(5 * time.Second)
 	s.stopRouter(b)
 	s.startRouter(b)
 	require.Equal(t, cluster.Suspect, b.stateOf(a))

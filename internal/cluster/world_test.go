@@ -64,8 +64,8 @@ func setOf(addrs []netip.Addr) (s set) {
 
 // timing is the part of a cluster.Config that all hosts share. All but tick is in ticks.
 type timing struct {
-	tick                               time.Duration
-	deadAfter, patience, takeoverLimit int
+	tick                                  time.Duration
+	deadAfter, gracePeriod, takeoverLimit int
 }
 
 // A host is a machine with one address, at which both peers and clients reach it.
@@ -73,23 +73,23 @@ type host struct {
 	n          int
 	id         string
 	node       netip.AddrPort
-	own        []netip.Addr
+	frontends  []netip.Addr
 	pinned     bool
 	noTakeover bool
 
-	on     bool
-	kernel kernel
-	router *router // nil if none runs
-	boots  uint64
+	on          bool
+	kernel      kernel
+	router      *router // nil if none runs
+	incarnation uint64
 
-	side      int // hosts on different sides reach the gateway, but not each other
-	cut       set // hosts that it cannot reach, although others can
-	wasCut    bool
-	unplugged bool
-	addrless  bool // it has lost its address, and knows that
-	deaf      bool // reports to it are lost
-	mute      bool // its reports are lost
-	closed    bool // requests to its router fail
+	side          int // hosts on different sides reach the gateway, but not each other
+	cut           set // hosts that it cannot reach, although others can
+	wasCut        bool
+	unplugged     bool
+	addrless      bool // it has lost its address, and knows that
+	dropsInbound  bool // reports to it are lost
+	dropsOutbound bool // its reports are lost
+	portClosed    bool // requests to its router fail
 
 	stranger   bool // another machine has its address now
 	firewalled bool // which ignores pings
@@ -97,17 +97,17 @@ type host struct {
 	route      int // where the gateway sends the packets for its address
 	routeValid int // when that host last answered for it
 
-	astray          set // flows that began here while this host and just one other could not reach each other
-	dialled, served set // the flows at its address, and those that it serves
+	splitFlows            set // flows that began here while this host and just one other could not reach each other
+	frontendFlows, served set // the flows at its address, and those that it serves
 
 	lastOn, lastRan, lastPlugged int
 
-	troubled  int           // when its reports last could not flow freely
-	retired   int           // when it was last removed or forgotten
-	givenUp   int           // when a peer last had the right to reset its flows, and used it
-	longApart int           // when it had last been out of some host's reach for DeadAfter
-	contacts  [maxHosts]gap // with each other host
-	reached   [maxHosts]int // when each other host last could reach it
+	lastFault    int           // when its reports last could not flow freely
+	retired      int           // when it was last removed or forgotten
+	declaredDead int           // when a peer last had the right to reset its flows, and used it
+	lastLongGap  int           // when it had last been out of some host's reach for DeadAfter
+	contacts     [maxHosts]gap // with each other host
+	reached      [maxHosts]int // when each other host last could reach it
 }
 
 // A gap is the last time in which a host showed no sign of its flows to another.
@@ -115,12 +115,12 @@ type gap struct{ began, ended int }
 
 // A kernel holds what outlives a pinned router.
 type kernel struct {
-	captured set // addresses of other hosts
-	known    set // flows that it forwards
-	saved    *cluster.Output
-	met      set // hosts whose reports its routers have accepted
-	mourned  set // hosts that they have declared dead, and that had indeed not reported to anybody
-	told     set // hosts of which they were told that they have left
+	captured      set // addresses of other hosts
+	known         set // flows that it forwards
+	saved         *cluster.Output
+	verified      set // hosts whose reports its routers have accepted
+	confirmedDead set // hosts that they have declared dead, and that had indeed not reported to anybody
+	knownLeft     set // hosts of which they were told that they have left
 }
 
 func (h *host) runs() bool { return h.router != nil && !h.router.frozen }
@@ -138,12 +138,12 @@ type world struct {
 	// routed says that addresses move by routes, so that hosts cannot hear who else has one.
 	routed bool
 
-	loss   int // the share of messages that are lost, in percent
-	delay  int // the longest delay of a message
-	sloppy int // the share of events that the drivers lose, delay or repeat, in percent
+	loss    int // the share of messages that are lost, in percent
+	delay   int // the longest delay of a message
+	mangled int // the share of events that the drivers lose, delay or repeat, in percent
 
-	flows set // those that are open
-	young set // those whose handshake is under way, so that no sync finds them
+	flows       set // those that are open
+	handshaking set // those whose handshake is under way, so that no sync finds them
 
 	counts  counts
 	failure string
@@ -154,8 +154,8 @@ func newWorld(seed uint64, hosts int, t timing) *world {
 	w := &world{timing: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0))}
 	for i := range hosts {
 		h := &host{
-			n: i, id: nameOf(i), node: netip.AddrPortFrom(addrOf(i), 7000), own: []netip.Addr{addrOf(i)}, pinned: true,
-			route: nobody, lastOn: never, lastRan: never + 1, retired: never, givenUp: never, longApart: never,
+			n: i, id: nameOf(i), node: netip.AddrPortFrom(addrOf(i), 7000), frontends: []netip.Addr{addrOf(i)}, pinned: true,
+			route: nobody, lastOn: never, lastRan: never + 1, retired: never, declaredDead: never, lastLongGap: never,
 		}
 		w.hosts = append(w.hosts, h)
 	}
@@ -195,15 +195,15 @@ func (h *host) isOffline() bool { return h.unplugged || h.addrless }
 // reaches reports whether a's packets get to b's kernel.
 func reaches(a, b *host) bool { return a == b || b.on && linked(a, b) }
 
-// answers reports whether a host answers ARP for an owner's address.
-func (h *host) answers(owner *host) bool {
-	return h.on && h == owner || h.runs() && (h.router.attracted&^h.router.yielded).has(owner.n)
+// repliesFor reports whether a host answers ARP for an owner's address.
+func (h *host) repliesFor(owner *host) bool {
+	return h.on && h == owner || h.runs() && (h.router.announced&^h.router.yielded).has(owner.n)
 }
 
-// isAnswered reports whether a host that asks for an owner's address gets an answer from another machine.
-func (w *world) isAnswered(asker, owner *host) bool {
+// isAddrInUse reports whether a host that asks for an owner's address gets an answer from another machine.
+func (w *world) isAddrInUse(asker, owner *host) bool {
 	answered := owner.stranger && linked(asker, owner) ||
-		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != asker && o.answers(owner) && linked(asker, o) })
+		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != asker && o.repliesFor(owner) && linked(asker, o) })
 	if !answered || w.routed {
 		return false
 	}
@@ -218,7 +218,7 @@ func (w *world) announce(h, owner *host) {
 	}
 	owner.route, owner.routeValid = h.n, w.now
 	for _, o := range w.hosts {
-		if o != h && o != owner && o.answers(owner) && linked(h, o) && !w.routed && !w.chance(w.loss) {
+		if o != h && o != owner && o.repliesFor(owner) && linked(h, o) && !w.routed && !w.chance(w.loss) {
 			w.yield(o, owner)
 		}
 	}
@@ -234,7 +234,7 @@ func (w *world) advance() {
 	}
 	*slot = (*slot)[:0]
 	for _, h := range w.hosts {
-		w.noteContacts(h)
+		w.recordContacts(h)
 		if h.runs() {
 			w.runTimers(h)
 		}
@@ -245,7 +245,7 @@ func (w *world) advance() {
 		}
 	}
 	if w.now%period == 0 {
-		w.young = 0
+		w.handshaking = 0
 		w.openFlow(w.hosts[w.rng.IntN(len(w.hosts))])
 	}
 	for _, h := range w.hosts {
@@ -257,16 +257,16 @@ func (w *world) advance() {
 	}
 }
 
-// noteContacts records from whom a host is hidden.
-func (w *world) noteContacts(h *host) {
+// recordContacts records from whom a host is hidden.
+func (w *world) recordContacts(h *host) {
 	if h.on {
 		h.lastOn = w.now
 	}
 	if !h.isOffline() {
 		h.lastPlugged = w.now
 	}
-	if !h.runs() || h.isOffline() || h.cut != 0 || h.side != 0 || h.deaf || h.mute || h.closed || w.loss+w.delay+w.sloppy > 0 {
-		h.troubled = w.now
+	if !h.runs() || h.isOffline() || h.cut != 0 || h.side != 0 || h.dropsInbound || h.dropsOutbound || h.portClosed || w.loss+w.delay+w.mangled > 0 {
+		h.lastFault = w.now
 	}
 	for _, o := range w.hosts {
 		if reaches(o, h) {
@@ -275,7 +275,7 @@ func (w *world) noteContacts(h *host) {
 		g := &h.contacts[o.n]
 		// A short or noisy contact may go unnoticed.
 		recent := g.ended > 0 && w.now-g.ended <= 3*period
-		if !reaches(o, h) || h.router == nil && !h.pinned || recent && w.loss+w.sloppy > 0 {
+		if !reaches(o, h) || h.router == nil && !h.pinned || recent && w.loss+w.mangled > 0 {
 			if !recent {
 				g.began = w.now
 			}
@@ -283,14 +283,14 @@ func (w *world) noteContacts(h *host) {
 		}
 		// Silence counts from the last report, and a short freeze of the judge counts too.
 		if recent && w.now-g.began >= w.deadAfter-lateAfter-5*period {
-			h.longApart = w.now
+			h.lastLongGap = w.now
 		}
 	}
 }
 
 // resolve is the gateway's neighbour cache, which asks again when an entry has been wrong for a while.
 func (w *world) resolve(owner *host) {
-	answers := func(h *host) bool { return h.answers(owner) && !h.isOffline() }
+	answers := func(h *host) bool { return h.repliesFor(owner) && !h.isOffline() }
 	if owner.route != nobody && answers(w.hosts[owner.route]) {
 		owner.routeValid = w.now
 	} else if owner.route == nobody || w.now-owner.routeValid > 6*period {
@@ -322,10 +322,10 @@ func (w *world) openFlow(owner *host) {
 	}
 	flow := only(w.rng.IntN(64))
 	w.closeFlows(flow)
-	w.flows, w.young, owner.dialled, server.served = w.flows|flow, w.young|flow, owner.dialled|flow, server.served|flow
+	w.flows, w.handshaking, owner.frontendFlows, server.served = w.flows|flow, w.handshaking|flow, owner.frontendFlows|flow, server.served|flow
 	unknown := entry != owner && owner.router != nil && owner.router.out.Peer(entry.id) == nil // the cut has just ended
 	if entry.cut != 0 || unknown && entry.wasCut || slices.ContainsFunc(w.hosts, func(h *host) bool { return h.cut.has(entry.n) }) {
-		entry.astray |= flow
+		entry.splitFlows |= flow
 	}
 	if server != entry {
 		entry.kernel.known |= flow
@@ -345,8 +345,8 @@ func (h *host) acceptsFrom(o *host) bool {
 func (w *world) closeFlows(flows set) {
 	w.flows &^= flows
 	for _, h := range w.hosts {
-		h.astray &^= flows
-		h.dialled, h.served, h.kernel.known = h.dialled&^flows, h.served&^flows, h.kernel.known&^flows
+		h.splitFlows &^= flows
+		h.frontendFlows, h.served, h.kernel.known = h.frontendFlows&^flows, h.served&^flows, h.kernel.known&^flows
 	}
 }
 
@@ -356,7 +356,7 @@ func (w *world) sendPackets(owner *host) {
 	if entry == nil {
 		return
 	}
-	switch unknown := owner.dialled &^ w.young &^ entry.kernel.known &^ entry.served; {
+	switch unknown := owner.frontendFlows &^ w.handshaking &^ entry.kernel.known &^ entry.served; {
 	case unknown == 0:
 	case !entry.runs():
 		if w.chance(5) { // most clients are idle, and their flows must be found again
@@ -386,7 +386,7 @@ func (w *world) powerOff(h *host) {
 func (w *world) stopRouter(h *host) {
 	w.logf("%s's router stops", h.id)
 	if h.router = nil; !h.pinned {
-		h.kernel, h.served = kernel{}, h.served&h.dialled
+		h.kernel, h.served = kernel{}, h.served&h.frontendFlows
 	}
 }
 
@@ -395,13 +395,13 @@ func (w *world) remove(h *host) bool {
 	w.stopRouter(h)
 	var told set
 	for _, o := range w.hosts {
-		if o != h && h.kernel.met.has(o.n) && reaches(h, o) && !w.chance(w.loss) && w.forget(o, h) {
+		if o != h && h.kernel.verified.has(o.n) && reaches(h, o) && !w.chance(w.loss) && w.forget(o, h) {
 			told |= only(o.n)
 		}
 	}
 	if told != 0 {
 		w.logf("%s is removed", h.id)
-		h.kernel, h.served = kernel{}, h.served&h.dialled
+		h.kernel, h.served = kernel{}, h.served&h.frontendFlows
 	}
 	return told != 0
 }
@@ -412,10 +412,10 @@ func (w *world) forget(h, gone *host) bool {
 		return false
 	}
 	w.logf("%s is told that %s has left", h.id, gone.id)
-	gone.retired, gone.givenUp = w.now, w.now
+	gone.retired, gone.declaredDead = w.now, w.now
 	h.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: gone.id}})
 	w.step(h)
-	h.kernel.told |= only(gone.n)
+	h.kernel.knownLeft |= only(gone.n)
 	return true
 }
 

@@ -252,7 +252,7 @@ var causes = []cause{
 	{"carom_packets_total transmit", func(s *testNode) { s.fromPeer(s.reply(s.redirect(s.from(client)))) }},
 	{"carom_packets_dropped_total unsolicited", func(s *testNode) { s.fromPeer(s.reply(s.from(client))) }},
 	{"carom_packets_dropped_total no-checksum", func(s *testNode) {
-		s.fromKernel(dprtest.UDP(s.from(client6), game6, dprtest.Options{Checksum: dprtest.None}))
+		s.fromKernel(dprtest.UDP(s.from(client6), game6, dprtest.Options{Checksum: dprtest.ChecksumZero}))
 	}},
 	{"carom_packets_dropped_total short", func(s *testNode) { s.fromKernel(s.syn(s.from(client))[:30]) }},
 	{"carom_packets_dropped_total bad-version", func(s *testNode) { s.fromKernel(changed(s.syn(s.from(client)), 0, 0x55)) }},

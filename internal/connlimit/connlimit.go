@@ -14,16 +14,16 @@ import (
 // connections takes no places from clients with fewer, and new clients always get one.
 // Connections are as safe for concurrent use as those of l.
 func Listener(l net.Listener, max int) net.Listener {
-	return &listener{Listener: l, max: max, of: make(map[netip.Prefix]int)}
+	return &listener{Listener: l, max: max, perClient: make(map[netip.Prefix]int)}
 }
 
 type listener struct {
 	net.Listener
 	max int
 
-	mu   sync.Mutex
-	open []*conn              // the oldest first
-	of   map[netip.Prefix]int // how many a client has
+	mu        sync.Mutex
+	open      []*conn              // the oldest first
+	perClient map[netip.Prefix]int // how many a client has
 }
 
 type conn struct {
@@ -41,18 +41,18 @@ func (l *listener) Accept() (net.Conn, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.open = append(l.open, c)
-	l.of[c.client]++
+	l.perClient[c.client]++
 	if len(l.open) > l.max {
-		last := l.greediest()
+		last := l.pickVictim()
 		l.remove(last)
 		_ = last.Conn.Close() // its handler notices
 	}
 	return c, nil
 }
 
-// greediest returns the oldest connection of the clients that have the most.
-func (l *listener) greediest() *conn {
-	return slices.MaxFunc(l.open, func(a, b *conn) int { return l.of[a.client] - l.of[b.client] })
+// pickVictim returns the oldest connection of the clients that have the most.
+func (l *listener) pickVictim() *conn {
+	return slices.MaxFunc(l.open, func(a, b *conn) int { return l.perClient[a.client] - l.perClient[b.client] })
 }
 
 func (l *listener) remove(c *conn) {
@@ -61,8 +61,8 @@ func (l *listener) remove(c *conn) {
 		return
 	}
 	l.open = slices.Delete(l.open, i, i+1)
-	if l.of[c.client]--; l.of[c.client] == 0 {
-		delete(l.of, c.client)
+	if l.perClient[c.client]--; l.perClient[c.client] == 0 {
+		delete(l.perClient, c.client)
 	}
 }
 

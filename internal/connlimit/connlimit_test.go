@@ -8,21 +8,21 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// calls is a listener for connections that come from given addresses.
-type calls chan net.Conn
+// fakeListener is a listener for connections that come from given addresses.
+type fakeListener chan net.Conn
 
-func (c calls) Accept() (net.Conn, error) { return <-c, nil }
-func (c calls) Close() error              { return nil }
-func (c calls) Addr() net.Addr            { return &net.TCPAddr{} }
+func (c fakeListener) Accept() (net.Conn, error) { return <-c, nil }
+func (c fakeListener) Close() error              { return nil }
+func (c fakeListener) Addr() net.Addr            { return &net.TCPAddr{} }
 
-type call struct {
+type fakeConn struct {
 	net.Conn
 	from   string
 	closed bool
 }
 
-func (c *call) Close() error { c.closed = true; return nil }
-func (c *call) RemoteAddr() net.Addr {
+func (c *fakeConn) Close() error { c.closed = true; return nil }
+func (c *fakeConn) RemoteAddr() net.Addr {
 	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(c.from), 1))
 }
 
@@ -40,12 +40,12 @@ func TestListener(t *testing.T) {
 		"different IPv4 mapped": {[]string{"::ffff:192.0.2.1", "::ffff:192.0.2.2", "192.0.2.3", "192.0.2.3", "192.0.2.4"}, []int{2}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			in := make(calls, len(tt.from))
+			in := make(fakeListener, len(tt.from))
 			l := Listener(in, 4).(*listener)
-			var came []*call
+			var came []*fakeConn
 			var taken []net.Conn
 			for _, from := range tt.from {
-				came = append(came, &call{from: from})
+				came = append(came, &fakeConn{from: from})
 				in <- came[len(came)-1]
 				c, err := l.Accept()
 				require.NoError(t, err)
@@ -63,7 +63,7 @@ func TestListener(t *testing.T) {
 				require.NoError(t, c.Close())
 			}
 			require.Empty(t, l.open)
-			require.Empty(t, l.of)
+			require.Empty(t, l.perClient)
 		})
 	}
 }

@@ -38,20 +38,20 @@ func (t Target) expectID(cs tls.ConnectionState) string {
 //
 // A question may arrive twice, if a kept connection turns out to be dead. So it must do no
 // harm to ask twice.
-func (c *Channel) Call(ctx context.Context, to Target, path string, question, answer any) error {
-	body, err := json.Marshal(question)
+func (c *Channel) Call(ctx context.Context, to Target, path string, request, response any) error {
+	body, err := json.Marshal(request)
 	if err != nil {
 		return fmt.Errorf("control: the question %s for host %s: %w", path, to.ID, err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	status, said, err := c.exchange(ctx, to, path, body)
+	status, payload, err := c.exchange(ctx, to, path, body)
 	switch {
 	case err != nil:
 	case status != http.StatusOK:
-		err = fmt.Errorf("%s: %s", path, strings.TrimSpace(string(said[:min(len(said), maxHeader)])))
-	case answer != nil:
-		err = json.Unmarshal(said, answer)
+		err = fmt.Errorf("%s: %s", path, strings.TrimSpace(string(payload[:min(len(payload), maxHeader)])))
+	case response != nil:
+		err = json.Unmarshal(payload, response)
 	}
 	if err == nil {
 		return nil
@@ -68,7 +68,7 @@ func (c *Channel) CloseIdleConnections() {
 }
 
 // exchange returns the peer's answer.
-func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte) (status int, said []byte, err error) {
+func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte) (status int, payload []byte, err error) {
 	k := c.keys.Load()
 	if k.client == nil {
 		return 0, nil, net.ErrClosed
@@ -83,11 +83,11 @@ func (c *Channel) exchange(ctx context.Context, to Target, path string, body []b
 		return 0, nil, err
 	}
 	defer res.Body.Close()
-	said, err = io.ReadAll(io.LimitReader(res.Body, maxBody+1))
-	if len(said) > maxBody {
+	payload, err = io.ReadAll(io.LimitReader(res.Body, maxBody+1))
+	if len(payload) > maxBody {
 		err = fmt.Errorf("%s: the answer has more than %d bytes", path, maxBody)
 	}
-	return res.StatusCode, said, err
+	return res.StatusCode, payload, err
 }
 
 // connectKey finds the function in a request's context that opens a connection for it. So
@@ -98,18 +98,18 @@ type connectKey struct{}
 // turn out to be dead. The HTTP transport would do so, too, but not after part of a long
 // question has been written.
 func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, body []byte) (*http.Response, error) {
-	kept := false
-	asking := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) { kept = i.Reused }})
-	asking = context.WithValue(asking, connectKey{}, func() (net.Conn, error) { return c.connect(ctx, k, to) })
+	reused := false
+	callCtx := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) { reused = i.Reused }})
+	callCtx = context.WithValue(callCtx, connectKey{}, func() (net.Conn, error) { return c.connect(ctx, k, to) })
 	host := hex.EncodeToString(fmt.Append(nil, to)) // the transport keeps connections by this name
 	for {
-		r, err := http.NewRequestWithContext(asking, http.MethodPost, "https://"+host+path, bytes.NewReader(body))
+		r, err := http.NewRequestWithContext(callCtx, http.MethodPost, "https://"+host+path, bytes.NewReader(body))
 		if err != nil {
 			return nil, err
 		}
-		kept = false
+		reused = false
 		res, err := k.client.RoundTrip(r)
-		if err == nil || !kept || ctx.Err() != nil {
+		if err == nil || !reused || ctx.Err() != nil {
 			return res, err
 		}
 	}

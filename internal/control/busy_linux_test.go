@@ -9,7 +9,7 @@ import (
 )
 
 // Only work counts, not the time spent waiting for an answer.
-func TestBusy(t *testing.T) {
+func TestMeasureCPU(t *testing.T) {
 	work := func() {
 		for began := threadTime(); threadTime()-began < 2*time.Millisecond; {
 		}
@@ -19,7 +19,7 @@ func TestBusy(t *testing.T) {
 }
 
 // Otherwise the work of other goroutines would count.
-func TestBusyHasItsThreadToItself(t *testing.T) {
+func TestMeasureCPULocksItsThread(t *testing.T) {
 	measureCPU(func() {
 		own, other := unix.Gettid(), make(chan int)
 		for range 10 {

@@ -163,12 +163,12 @@ func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 	}()
 	ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 	defer cancel()
-	question, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody)) // so that the handler does not wait for the network
+	request, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody)) // so that the handler does not wait for the network
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusRequestEntityTooLarge)
 		return
 	}
-	r.Body = io.NopCloser(bytes.NewReader(question))
+	r.Body = io.NopCloser(bytes.NewReader(request))
 	from := addrOf(r.RemoteAddr)
 	if c.limiter.wait(ctx, from) != nil {
 		http.Error(w, "this address asks too many questions", http.StatusTooManyRequests)

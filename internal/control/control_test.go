@@ -19,21 +19,21 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-func TestAsk(t *testing.T) {
+func TestCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		a, _ := run(t, n.config("a", 1, ring(t, 1)))
 		run(t, n.config("b", 2, ring(t, 1)))
 		for range 3 {
-			var answer []any
-			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", "hello", &answer))
-			require.Equal(t, []any{"a", "/greet", "hello"}, answer)
+			var response []any
+			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", "hello", &response))
+			require.Equal(t, []any{"a", "/greet", "hello"}, response)
 		}
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
-		require.Equal(t, 1, n.dialled(), "the connection is kept")
+		require.Equal(t, 1, n.countDials(), "the connection is kept")
 		<-time.After(2 * idleTimeout)
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
-		require.Equal(t, 2, n.dialled(), "but not for long")
+		require.Equal(t, 2, n.countDials(), "but not for long")
 	})
 }
 
@@ -44,19 +44,19 @@ func TestTCP(t *testing.T) {
 		l, err := net.Listen("tcp", at)
 		require.NoError(t, err)
 		c, stop := run(t, Config{
-			ID: id, Listener: l, Known: netip.Addr.IsLoopback, Handler: http.HandlerFunc(greet), Log: slog.New(slog.DiscardHandler),
+			ID: id, Listener: l, Known: netip.Addr.IsLoopback, Handler: http.HandlerFunc(echo), Log: slog.New(slog.DiscardHandler),
 		})
 		return c, Target{ID: id, Addr: netip.MustParseAddrPort(l.Addr().String())}, stop
 	}
 	a, _, _ := start("a", "127.0.0.1:0")
 	_, b, stop := start("b", "127.0.0.1:0")
-	for _, question := range []string{"short", strings.Repeat("long", maxBody/64)} {
-		var answer []any
-		require.NoError(t, a.Call(t.Context(), b, "/", question, &answer))
-		require.Equal(t, []any{"a", "/", question}, answer)
+	for _, request := range []string{"short", strings.Repeat("long", maxBody/64)} {
+		var response []any
+		require.NoError(t, a.Call(t.Context(), b, "/", request, &response))
+		require.Equal(t, []any{"a", "/", request}, response)
 		stop()
 		_, _, stop = start("b", b.Addr.String())
-		require.NoError(t, a.Call(t.Context(), b, "/", question, nil))
+		require.NoError(t, a.Call(t.Context(), b, "/", request, nil))
 	}
 	stop()
 	err := a.Call(t.Context(), b, "/", nil, nil)
@@ -90,9 +90,9 @@ func TestHandlerErrors(t *testing.T) {
 		})
 		run(t, cfg)
 		for _, tt := range []struct {
-			path     string
-			question any
-			want     string
+			path    string
+			request any
+			want    string
 		}{
 			{"/explain", nil, "control: host b at 203.0.113.2:6081: /explain: no such service: www"},
 			{"/panic", nil, "control: host b at 203.0.113.2:6081: /panic: the handler panicked: see the log of that host"},
@@ -101,7 +101,7 @@ func TestHandlerErrors(t *testing.T) {
 			{"/text", nil, "control: host b at 203.0.113.2:6081: invalid character 'h' looking for beginning of value"},
 			{"/read", strings.Repeat("x", maxBody+1-len(`""`)), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
 		} {
-			err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, tt.path, tt.question, new(any))
+			err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, tt.path, tt.request, new(any))
 			require.EqualError(t, err, tt.want)
 			// If both ends of a pipe hang up at once, TLS holds a lock for 5 s. Waiting for that lock
 			// would stop the bubble's clock for good.
@@ -147,7 +147,7 @@ func TestConfig(t *testing.T) {
 }
 
 // The error says what state the peer is in.
-func TestPeerThatDoesNotAnswer(t *testing.T) {
+func TestPeerThatDoesNotRespond(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
 		there  func(t *testing.T, n *network)
@@ -185,7 +185,7 @@ func TestRestart(t *testing.T) {
 	})
 }
 
-func TestAskAfterRun(t *testing.T) {
+func TestCallAfterRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		run(t, n.config("b", 2, nil))
@@ -220,20 +220,20 @@ func TestSilentConnections(t *testing.T) {
 					defer c.Close()
 				}
 				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
-				for from, n := range b.countGuests() {
+				for from, n := range b.countInbound() {
 					require.LessOrEqual(t, n, maxConns, from)
 				}
 				<-time.After(handshakeTimeout)
 				synctest.Wait()
-				require.Equal(t, 1, b.countGuests()[addr(1).Addr()])
-				require.Zero(t, b.countGuests()[addr(3).Addr()], "only who has asked is still there")
+				require.Equal(t, 1, b.countInbound()[addr(1).Addr()])
+				require.Zero(t, b.countInbound()[addr(3).Addr()], "only who has asked is still there")
 			})
 		})
 	}
 }
 
 // If a host is asked more than it can handle at once, callers wait, and all get answers.
-func TestManyQuestions(t *testing.T) {
+func TestManyCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		a, _ := run(t, n.config("a", 1, nil))
@@ -243,7 +243,7 @@ func TestManyQuestions(t *testing.T) {
 			most.Store(max(most.Load(), now.Add(1)))
 			<-time.After(time.Second)
 			now.Add(-1)
-			greet(w, r)
+			echo(w, r)
 		})
 		run(t, cfg)
 		errs := make(chan error)
@@ -267,8 +267,8 @@ func TestLongHeader(t *testing.T) {
 	})
 }
 
-// countGuests returns the number of connections from each address.
-func (c *Channel) countGuests() map[netip.Addr]int {
+// countInbound returns the number of connections from each address.
+func (c *Channel) countInbound() map[netip.Addr]int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	counts := map[netip.Addr]int{}

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestWhoMakesRoom(t *testing.T) {
+func TestEvictionOrder(t *testing.T) {
 	b, err := New(newNetwork().config("b", 2, nil))
 	require.NoError(t, err)
 	call := func(from int) *inboundConn {
@@ -31,7 +31,7 @@ func TestWhoMakesRoom(t *testing.T) {
 	require.Nil(t, call(1), "both connections are in use")
 }
 
-func TestStrangersAreHungUpOn(t *testing.T) {
+func TestUnknownAddressesAreDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		cfg := n.config("b", 2, nil)
@@ -44,7 +44,7 @@ func TestStrangersAreHungUpOn(t *testing.T) {
 	})
 }
 
-func TestEveryQuestionCosts(t *testing.T) {
+func TestEveryCallIsCharged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, err := New(newNetwork().config("b", 2, nil))
 		require.NoError(t, err)
@@ -60,14 +60,14 @@ func TestEveryQuestionCosts(t *testing.T) {
 	})
 }
 
-func TestRenewAndBadQuestions(t *testing.T) {
+func TestCloseIdleConnectionsAndBadCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n, b := newNetwork(), Target{ID: "b", Addr: addr(2)}
 		a, stop := run(t, n.config("a", 1, nil))
 		run(t, n.config("b", 2, nil))
 		for i := range 2 {
 			require.NoError(t, a.Call(t.Context(), b, "/", nil, nil))
-			require.Equal(t, i+1, n.dialled())
+			require.Equal(t, i+1, n.countDials())
 			a.CloseIdleConnections()
 		}
 		require.ErrorContains(t, a.Call(t.Context(), b, "/", func() {}, nil), "unsupported type")

@@ -33,13 +33,13 @@ func TestRelay(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				var asked atomic.Int32
+				var calls atomic.Int32
 				hosts := map[string]*Channel{}
 				for id, i := range map[string]int{"a": 1, "c": 3, "b": 4} {
 					cfg := n.config(id, i, ring(t, 1))
 					cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-						asked.Add(1)
-						greet(w, r)
+						calls.Add(1)
+						echo(w, r)
 					})
 					hosts[id], _ = run(t, cfg)
 				}
@@ -50,7 +50,7 @@ func TestRelay(t *testing.T) {
 					return
 				}
 				require.ErrorContains(t, err, tt.want)
-				require.Zero(t, asked.Load(), "the question stays with the caller")
+				require.Zero(t, calls.Load(), "the question stays with the caller")
 			})
 		})
 	}
@@ -119,19 +119,19 @@ func TestRotation(t *testing.T) {
 		b, _ := run(t, n.config("b", 2, steps[0]))
 		ask := func() {
 			t.Helper()
-			before := n.dialled()
+			before := n.countDials()
 			for range 2 {
 				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 				require.NoError(t, b.Call(t.Context(), Target{ID: "a", Addr: addr(1)}, "/", nil, nil))
 			}
-			require.Equal(t, 2, n.dialled()-before, "connections under the former keys have ended")
+			require.Equal(t, 2, n.countDials()-before, "connections under the former keys have ended")
 		}
 		ask()
 		for _, step := range steps[1:] {
 			require.NoError(t, a.SetKeys(step))
 			synctest.Wait()
-			require.Zero(t, a.countGuests()[addr(2).Addr()], "not one more question is answered under the former keys")
-			require.Zero(t, b.countGuests()[addr(1).Addr()])
+			require.Zero(t, a.countInbound()[addr(2).Addr()], "not one more question is answered under the former keys")
+			require.Zero(t, b.countInbound()[addr(1).Addr()])
 			ask()
 			require.NoError(t, b.SetKeys(step))
 			ask()
@@ -155,19 +155,19 @@ func TestRotationMeanwhile(t *testing.T) {
 					if r.URL.Path == "/rotate" {
 						_ = hosts[side].SetKeys(ring(t, 1, 2))
 					}
-					greet(w, r)
+					echo(w, r)
 				})
 				hosts["asked"], _ = run(t, cfg)
 				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/rotate", nil, nil))
 				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
-				require.Equal(t, 2, n.dialled())
+				require.Equal(t, 2, n.countDials())
 			})
 		})
 	}
 }
 
 // SetKeys cannot close the connection of a question that has only just chosen its keys.
-func TestQuestionClosesItsOutdatedConnection(t *testing.T) {
+func TestCallClosesItsOutdatedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		a, _ := run(t, n.config("a", 1, nil))
@@ -178,7 +178,7 @@ func TestQuestionClosesItsOutdatedConnection(t *testing.T) {
 		b, _ := run(t, cfg)
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		synctest.Wait()
-		require.Zero(t, b.countGuests()[addr(1).Addr()])
+		require.Zero(t, b.countInbound()[addr(1).Addr()])
 	})
 }
 

@@ -102,7 +102,7 @@ func (n *network) dial(i int) func(context.Context, netip.AddrPort) (net.Conn, e
 	}
 }
 
-func (n *network) dialled() int {
+func (n *network) countDials() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.dials
@@ -114,19 +114,19 @@ func (n *network) config(id string, i int, ring *loadinfo.Keyring) Config {
 	return Config{
 		ID: id, Keys: ring, Listener: n.listen(i), Dial: n.dial(i),
 		Known:   func(a netip.Addr) bool { return a.As4()[3] < 100 },
-		Handler: http.HandlerFunc(greet),
+		Handler: http.HandlerFunc(echo),
 		Log:     slog.New(slog.DiscardHandler),
 	}
 }
 
-// greet answers with the name of the caller and its question.
-func greet(w http.ResponseWriter, r *http.Request) {
-	var question any
-	if err := json.NewDecoder(r.Body).Decode(&question); err != nil {
+// echo answers with the name of the caller and its question.
+func echo(w http.ResponseWriter, r *http.Request) {
+	var request any
+	if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	_ = json.NewEncoder(w).Encode([]any{CallerID(r), r.URL.Path, question})
+	_ = json.NewEncoder(w).Encode([]any{CallerID(r), r.URL.Path, request})
 }
 
 // run runs a channel until the test ends or stop is called. stop waits for its end.

@@ -22,21 +22,21 @@ func TestBusyCaller(t *testing.T) {
 		busy, _ := run(t, n.config("a", 1, nil))
 		other, _ := run(t, n.config("c", 3, nil))
 		cfg := n.config("b", 2, nil)
-		var answered atomic.Int32
+		var handled atomic.Int32
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if CallerID(r) == "a" {
-				answered.Add(1)
+				handled.Add(1)
 			}
-			greet(w, r)
+			echo(w, r)
 		})
 		b, _ := run(t, cfg)
 		b.measureCPU = func(f func()) time.Duration { f(); return 100 * time.Millisecond }
 		const long = 20 * time.Second
 		ctx, cancel := context.WithTimeout(t.Context(), long)
 		defer cancel()
-		var asking sync.WaitGroup
+		var callCtx sync.WaitGroup
 		for range 4 {
-			asking.Go(func() {
+			callCtx.Go(func() {
 				for ctx.Err() == nil {
 					_ = busy.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
 					<-time.After(time.Millisecond)
@@ -47,8 +47,8 @@ func TestBusyCaller(t *testing.T) {
 		began := time.Now()
 		require.NoError(t, other.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		require.Equal(t, began, time.Now())
-		asking.Wait()
-		require.InDelta(t, (maxBurst+long/costFactor)/(100*time.Millisecond), answered.Load(), 5)
+		callCtx.Wait()
+		require.InDelta(t, (maxBurst+long/costFactor)/(100*time.Millisecond), handled.Load(), 5)
 	})
 }
 
@@ -74,7 +74,7 @@ func TestBusyHandshakes(t *testing.T) {
 }
 
 // Addresses that owe nothing are forgotten.
-func TestWorkForgets(t *testing.T) {
+func TestLimiterForgetsIdleAddresses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := cpuLimiter{paidOffAt: make(map[netip.Addr]time.Time)}
 		a := netip.MustParseAddr("2001:db8::1")
@@ -89,7 +89,7 @@ func TestWorkForgets(t *testing.T) {
 	})
 }
 
-func TestOneLongQuestionCausesNoPause(t *testing.T) {
+func TestOneLongCallCausesNoDelay(t *testing.T) {
 	w := cpuLimiter{paidOffAt: map[netip.Addr]time.Time{}}
 	w.charge(addr(1).Addr(), time.Hour)
 	require.Zero(t, w.delay(addr(1).Addr()))

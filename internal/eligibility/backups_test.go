@@ -9,7 +9,7 @@ import (
 func TestBackups(t *testing.T) {
 	// The last host is the first backup, and the one before it the second.
 	withBackups := func(checks string) []Host {
-		hosts := checked(checks)
+		hosts := hostsWithChecks(checks)
 		hosts[2].Backup, hosts[3].Backup = 2, 1
 		return hosts
 	}
@@ -36,9 +36,9 @@ func TestBackups(t *testing.T) {
 	require.Equal(t, Cause{Backup, "it is a backup, and b can serve"}, verdicts[3].Cause, "not even for a trial")
 }
 
-func TestStrictHostsAreBarredWhileUnhealthy(t *testing.T) {
+func TestStrictHostsAreNoFallbackWhileUnhealthy(t *testing.T) {
 	for checks, barred := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "xx", "ll": "..", "df": ".x"} {
-		hosts := checked(checks)
+		hosts := hostsWithChecks(checks)
 		require.NotContains(t, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback }), "x", checks)
 		hosts[0].Strict, hosts[1].Strict = true, true
 		require.Equal(t, barred, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback && v.Failing }), checks)

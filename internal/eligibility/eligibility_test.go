@@ -39,9 +39,9 @@ func TestOneHost(t *testing.T) {
 	require.Equal(t, NoWeight, Evaluate([]Host{{}}, false)[0].Reason)
 }
 
-// checked returns a host for each letter: its check passes, lags, times out or fails, or it drains. The first is
+// hostsWithChecks returns a host for each letter: its check passes, lags, times out or fails, or it drains. The first is
 // this one.
-func checked(letters string) (hosts []Host) {
+func hostsWithChecks(letters string) (hosts []Host) {
 	for i, c := range letters {
 		check := map[rune]Check{'l': CheckSlow, 't': CheckTimesOut, 'f': CheckFails}[c]
 		hosts = append(hosts, Host{ID: string(rune('a' + i)), Local: i == 0, Weight: 1, Check: check, Draining: c == 'd'})
@@ -74,15 +74,15 @@ func TestPanicThreshold(t *testing.T) {
 		"tffp":  "xxx.",
 		"ttpdd": "...xx",
 	} {
-		require.Equal(t, excluded, marks(Evaluate(checked(checks), false), isExcluded), checks)
+		require.Equal(t, excluded, marks(Evaluate(hostsWithChecks(checks), false), isExcluded), checks)
 	}
 }
 
 func TestWhoseFlowsMove(t *testing.T) {
 	isFailing := func(v *Verdict) bool { return v.Failing }
 	for checks, failing := range map[string]string{"ffp": "xx.", "ff": ".x", "ptd": ".x.", "ttp": "..."} {
-		require.Equal(t, failing, marks(Evaluate(checked(checks), true), isFailing), checks)
-		require.NotContains(t, marks(Evaluate(checked(checks), false), isFailing), "x", "a TCP client is reset")
+		require.Equal(t, failing, marks(Evaluate(hostsWithChecks(checks), true), isFailing), checks)
+		require.NotContains(t, marks(Evaluate(hostsWithChecks(checks), false), isFailing), "x", "a TCP client is reset")
 	}
 	require.False(t, Evaluate([]Host{{Weight: 1, Stale: true}, {Weight: 1, Joining: true}}, true)[1].Failing, "only its router restarts")
 }

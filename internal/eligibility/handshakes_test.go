@@ -10,20 +10,20 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A story feeds one path's handshakes to a judge.
-type story struct {
+// A pathTest feeds one path's handshakes to a judge.
+type pathTest struct {
 	Handshakes
 	now       time.Time
 	completed uint32
 }
 
-var storyPath = PathKey{"b", "web", netip.MustParseAddr("192.0.2.1")}
+var testPath = PathKey{"b", "web", netip.MustParseAddr("192.0.2.1")}
 
 // rescue adds handshakes, each a time after the last, and returns the changes.
-func (s *story) rescue(n int, how tracking.RescueKind, gap time.Duration) (changes []Change) {
+func (s *pathTest) rescue(n int, how tracking.RescueKind, gap time.Duration) (changes []Change) {
 	for range n {
 		s.now = s.now.Add(gap)
-		r := tracking.Rescue{Host: "b", Service: "web", Frontend: storyPath.Frontend, Kind: how, CompletedBefore: s.completed, CompletedAfter: s.completed}
+		r := tracking.Rescue{Host: "b", Service: "web", Frontend: testPath.Frontend, Kind: how, CompletedBefore: s.completed, CompletedAfter: s.completed}
 		if c := s.Add(&r, s.now); c != Unchanged {
 			changes = append(changes, c)
 		}
@@ -31,25 +31,25 @@ func (s *story) rescue(n int, how tracking.RescueKind, gap time.Duration) (chang
 	return changes
 }
 
-func (s *story) review() []PathKey {
+func (s *pathTest) sweep() []PathKey {
 	return s.Sweep(func(PathKey) (uint32, bool) { return s.completed, true }, s.now)
 }
 
 func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {
-	s := story{now: time.Unix(0, 0)}
+	s := pathTest{now: time.Unix(0, 0)}
 	for _, span := range []time.Duration{10 * time.Minute, 20 * time.Minute} {
 		require.Equal(t, []Change{Rerouted}, s.rescue(4, tracking.RescuedByRelay, time.Second))
 		require.True(t, s.NeedsRelay("b", s.now.Add(span-time.Second)))
 		s.now = s.now.Add(span)
-		require.Empty(t, s.review())
+		require.Empty(t, s.sweep())
 		require.False(t, s.NeedsRelay("b", s.now))
 	}
-	require.False(t, s.IsEjected(storyPath))
+	require.False(t, s.IsEjected(testPath))
 }
 
 func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
 	for _, how := range []tracking.RescueKind{tracking.RescuedByRelay, tracking.RescuedByRedispatch} {
-		s := story{now: time.Unix(0, 0)}
+		s := pathTest{now: time.Unix(0, 0)}
 		require.Empty(t, s.rescue(100, how, time.Millisecond), "all at once")
 		for range 10 {
 			s.completed++
@@ -59,16 +59,16 @@ func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
 }
 
 func TestSilentPeerIsEjectedUntilItServesAClient(t *testing.T) {
-	s := story{now: time.Unix(0, 0)}
+	s := pathTest{now: time.Unix(0, 0)}
 	require.Equal(t, []Change{Ejected}, s.rescue(20, tracking.RescuedByRedispatch, time.Second))
 	s.now = s.now.Add(time.Hour)
-	require.Empty(t, s.review())
-	require.True(t, s.IsEjected(storyPath))
+	require.Empty(t, s.sweep())
+	require.True(t, s.IsEjected(testPath))
 	require.False(t, s.IsEjected(PathKey{"b", "web", netip.MustParseAddr("2001:db8::1")}))
 	require.Equal(t, []Change{Reinstated}, s.rescue(20, tracking.TrialPassed, time.Second))
 
 	require.Equal(t, []Change{Ejected}, s.rescue(4, tracking.RescuedByRedispatch, time.Second))
 	s.completed++
-	require.Equal(t, []PathKey{storyPath}, s.review())
-	require.False(t, s.IsEjected(storyPath))
+	require.Equal(t, []PathKey{testPath}, s.sweep())
+	require.False(t, s.IsEjected(testPath))
 }

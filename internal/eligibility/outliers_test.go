@@ -18,7 +18,7 @@ const ms = time.Millisecond
 // A server says how an honest client's connection ends.
 type server func(*rand.Rand) tracking.Sample
 
-func answersAfter(mean time.Duration) server {
+func repliesAfter(mean time.Duration) server {
 	return func(r *rand.Rand) tracking.Sample {
 		return tracking.Sample{Duration: time.Duration(r.ExpFloat64() * float64(mean)), Bytes: 500, ByServer: true}
 	}
@@ -36,11 +36,11 @@ func either(percent int, a, b server) server {
 }
 
 var (
-	well     = answersAfter(100 * ms)
-	slams    = always(tracking.Sample{Duration: ms / 5, ByServer: true})
-	errs     = always(tracking.Sample{Duration: ms / 2, Bytes: 60, ByServer: true})
-	hangs    = always(tracking.Sample{Duration: 3 * time.Second})
-	uploaded = always(tracking.Sample{Duration: time.Second})
+	healthy      = repliesAfter(100 * ms)
+	closesAtOnce = always(tracking.Sample{Duration: ms / 5, ByServer: true})
+	sendsError   = always(tracking.Sample{Duration: ms / 2, Bytes: 60, ByServer: true})
+	hangs        = always(tracking.Sample{Duration: 3 * time.Second})
+	onlyReads    = always(tracking.Sample{Duration: time.Second})
 )
 
 // A world is a cluster in which honest clients go to random eligible hosts. The first host's server may be odd.
@@ -58,14 +58,14 @@ type outcome struct {
 	othersOut  int
 }
 
-func (w world) play(length time.Duration) outcome {
+func (w world) simulate(length time.Duration) outcome {
 	const round = 500 * ms
 	type pending struct {
 		tracking.Sample
 		at time.Time
 	}
 	r, n := rand.New(rand.NewPCG(1, 2)), len(w.servers)
-	hosts, watches, due := checked("pppppppp"[:n]), make([]OutlierDetector, n), make([][]pending, n)
+	hosts, watches, due := hostsWithChecks("pppppppp"[:n]), make([]OutlierDetector, n), make([][]pending, n)
 	o, start := outcome{rounds: map[Reason]int{}}, time.Unix(1e9, 0)
 	for now := start; now.Sub(start) < length; now = now.Add(round) {
 		var eligible []int
@@ -121,10 +121,10 @@ func TestFailingServerIsEjected(t *testing.T) {
 	for name, tt := range map[string]struct {
 		server server
 		want   Reason
-	}{"slams": {slams, NoReplies}, "hangs": {hangs, NoReplies}, "errs": {errs, TooQuick}} {
+	}{"slams": {closesAtOnce, NoReplies}, "hangs": {hangs, NoReplies}, "errs": {sendsError, TooQuick}} {
 		for _, hosts := range skip.Size([]int{2}, []int{2, 3, 8}) {
 			for _, rate := range []int{4 * hosts, 50 * hosts} {
-				o := world{servers: oneOf(hosts, tt.server, well), rate: rate}.play(5 * time.Minute)
+				o := world{servers: oneOf(hosts, tt.server, healthy), rate: rate}.simulate(5 * time.Minute)
 				require.Greater(t, o.rounds[tt.want], 400, "%s, %d hosts, %d a second: %+v", name, hosts, rate, o)
 				require.Less(t, o.first, o.all/hosts/4, "%s, %d hosts, %d a second", name, hosts, rate)
 				require.Zero(t, o.othersOut, name)
@@ -134,30 +134,30 @@ func TestFailingServerIsEjected(t *testing.T) {
 }
 
 func TestHealthyServersStay(t *testing.T) {
-	both := either(40, errs, answersAfter(5*time.Second))
+	both := either(40, sendsError, repliesAfter(5*time.Second))
 	for name, servers := range map[string][]server{
-		"alike":                  oneOf(3, well, well),
-		"a hundred times faster": oneOf(2, answersAfter(2*ms), answersAfter(200*ms)),
-		"much slower":            oneOf(3, answersAfter(2*time.Second), answersAfter(2*ms)),
+		"alike":                  oneOf(3, healthy, healthy),
+		"a hundred times faster": oneOf(2, repliesAfter(2*ms), repliesAfter(200*ms)),
+		"much slower":            oneOf(3, repliesAfter(2*time.Second), repliesAfter(2*ms)),
 		"short and long":         oneOf(2, both, both),
-		"scanned":                oneOf(2, either(50, slams, well), either(50, slams, well)),
-		"nobody answers":         oneOf(3, uploaded, uploaded),
-		"all fail":               oneOf(3, slams, slams),
+		"scanned":                oneOf(2, either(50, closesAtOnce, healthy), either(50, closesAtOnce, healthy)),
+		"nobody answers":         oneOf(3, onlyReads, onlyReads),
+		"all fail":               oneOf(3, closesAtOnce, closesAtOnce),
 	} {
-		o := world{servers: servers, rate: 40}.play(skip.Size(4, time.Duration(20)) * time.Minute)
+		o := world{servers: servers, rate: 40}.simulate(skip.Size(4, time.Duration(20)) * time.Minute)
 		require.Zero(t, o.rounds[NoReplies]+o.rounds[TooQuick], name)
 		require.LessOrEqual(t, o.rounds[Suspect]+o.othersOut, 8, name)
 	}
 }
 
 func TestMaliciousClientEjectsNobody(t *testing.T) {
-	for name, attack := range map[string]server{"closed": slams, "bad request": errs, "waits": hangs} {
+	for name, attack := range map[string]server{"closed": closesAtOnce, "bad request": sendsError, "waits": hangs} {
 		for _, aimed := range []bool{false, true} {
-			o := world{servers: oneOf(2, well, well), rate: 20, attack: attack, aimed: aimed}.play(5 * time.Minute)
+			o := world{servers: oneOf(2, healthy, healthy), rate: 20, attack: attack, aimed: aimed}.simulate(5 * time.Minute)
 			require.Greater(t, o.first, o.all/3, "%s, aimed: %v: %+v", name, aimed, o)
 		}
 	}
-	o := world{servers: oneOf(2, well, well), rate: 2, attack: errs}.play(5 * time.Minute)
+	o := world{servers: oneOf(2, healthy, healthy), rate: 2, attack: sendsError}.simulate(5 * time.Minute)
 	require.Positive(t, o.rounds[Suspect], "the attack is strong enough")
 	require.Less(t, o.rounds[Suspect], 60)
 	require.Zero(t, o.rounds[TooQuick], "the others have seen the same clients")
@@ -167,17 +167,17 @@ func TestRepairedServerComesBack(t *testing.T) {
 	failures := 0
 	o := world{rate: 40, servers: oneOf(2, func(r *rand.Rand) tracking.Sample {
 		if failures++; failures < 60 {
-			return slams(r)
+			return closesAtOnce(r)
 		}
-		return well(r)
-	}, well)}.play(10 * time.Minute)
+		return healthy(r)
+	}, healthy)}.simulate(10 * time.Minute)
 	require.Positive(t, o.rounds[NoReplies])
 	require.Greater(t, o.first, o.all/3)
 }
 
-func TestMostAreNeverEjected(t *testing.T) {
+func TestAtMostHalfAreEjected(t *testing.T) {
 	for checks, excluded := range map[string]string{"p": ".", "pp": "x.", "ppp": "x..", "pppp": "xx..", "pf": ".x", "lll": "..."} {
-		hosts := checked(checks)
+		hosts := hostsWithChecks(checks)
 		for i := range hosts {
 			hosts[i].Ejection = EjectedNoReplies
 		}
@@ -186,15 +186,15 @@ func TestMostAreNeverEjected(t *testing.T) {
 }
 
 // A server that attracts all connections leaves nothing to compare it with.
-func TestLoadsAreLevelled(t *testing.T) {
-	hosts := checked("ppp")
+func TestMinConns(t *testing.T) {
+	hosts := hostsWithChecks("ppp")
 	hosts[0].Conns, hosts[2].Conns, hosts[1].Stats = 30, 20, Stats{Duration: ms}
 	require.EqualValues(t, 20, Evaluate(hosts, false)[1].MinConns)
 	hosts[0].Stats = Stats{Duration: ms}
 	require.Zero(t, Evaluate(hosts, false)[1].MinConns)
 }
 
-func TestUDPServerThatNobodyHears(t *testing.T) {
+func TestUDPServerThatDoesNotReply(t *testing.T) {
 	request, reply := tracking.Sample{Redirected: true}, tracking.Sample{Ended: true}
 	junk := slices.Repeat([]tracking.Sample{request}, 25)
 	for name, tt := range map[string]struct {
@@ -207,7 +207,7 @@ func TestUDPServerThatNobodyHears(t *testing.T) {
 		"a rare reply amid junk":         {19, true, None, false},
 		"no server of this kind replies": {0, false, None, false},
 	} {
-		hosts, watches, start := checked("pp"), make([]OutlierDetector, 2), time.Unix(1e9, 0)
+		hosts, watches, start := hostsWithChecks("pp"), make([]OutlierDetector, 2), time.Unix(1e9, 0)
 		var reason Reason
 		var moved bool
 		for round := range 60 {

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestStandings(t *testing.T) {
+func TestPersistenceVerdicts(t *testing.T) {
 	var (
 		well     = Host{}
 		stale    = Host{Stale: true}

@@ -21,7 +21,7 @@ func Learn(values []float64, day int) (best Smoothing) {
 			for _, weekly := range []float64{0.02, 0.05, 0.1, 0.2, 0.3, 0.5} {
 				for _, err := range []float64{0, 0.4, 0.6, 0.8, 0.9} {
 					s := Smoothing{level, daily, weekly, err}
-					if e := s.errors(values, day); e < least {
+					if e := s.sumErrors(values, day); e < least {
 						least, best = e, s
 					}
 				}
@@ -37,18 +37,18 @@ func (s Smoothing) Forecast(values []float64, day, next int) []float64 {
 	for range 2 { // the first pass finds the seasons
 		st.err = 0
 		for i, v := range values {
-			st.see(s, i, v)
+			st.update(s, i, v)
 		}
 	}
 	out := make([]float64, next)
 	for i := range out {
-		out[i] = st.ahead(s, len(values), i)
+		out[i] = st.predict(s, len(values), i)
 	}
 	return out
 }
 
-// errors returns the sum of absolute errors of forecasts that are made once a day.
-func (s Smoothing) errors(values []float64, day int) (sum float64) {
+// sumErrors returns the sum of absolute errors of forecasts that are made once a day.
+func (s Smoothing) sumErrors(values []float64, day int) (sum float64) {
 	st := newState(values, day)
 	for pass := range 2 {
 		st.err = 0
@@ -56,11 +56,11 @@ func (s Smoothing) errors(values []float64, day int) (sum float64) {
 			if left := len(values) - i; pass == 1 && left <= 14*day && left%day == 0 {
 				for k, v := range values[i : i+day] {
 					if !math.IsNaN(v) {
-						sum += math.Abs(v - st.ahead(s, i, k))
+						sum += math.Abs(v - st.predict(s, i, k))
 					}
 				}
 			}
-			st.see(s, i, v)
+			st.update(s, i, v)
 		}
 	}
 	return sum
@@ -82,8 +82,8 @@ func newState(values []float64, day int) *state {
 	return &state{level: sum / max(n, 1), day: make([]float64, day), week: make([]float64, 7*day)}
 }
 
-// see adds value number i.
-func (st *state) see(s Smoothing, i int, value float64) {
+// update adds value number i.
+func (st *state) update(s Smoothing, i int, value float64) {
 	day, week := &st.day[i%len(st.day)], &st.week[i%len(st.week)]
 	expected := st.err * s.Error
 	if math.IsNaN(value) {
@@ -91,13 +91,13 @@ func (st *state) see(s Smoothing, i int, value float64) {
 		return
 	}
 	st.err = value - st.level - *day - *week
-	surprise := st.err - expected
-	st.level += s.Level * surprise
-	*day += s.Day * surprise
-	*week += s.Week * surprise
+	innovation := st.err - expected
+	st.level += s.Level * innovation
+	*day += s.Day * innovation
+	*week += s.Week * innovation
 }
 
-// ahead returns the forecast of value number i+k before value number i is added.
-func (st *state) ahead(s Smoothing, i, k int) float64 {
+// predict returns the forecast of value number i+k before value number i is added.
+func (st *state) predict(s Smoothing, i, k int) float64 {
 	return st.level + st.day[(i+k)%len(st.day)] + st.week[(i+k)%len(st.week)] + st.err*math.Pow(s.Error, float64(k+1))
 }

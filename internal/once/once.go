@@ -8,21 +8,21 @@ import (
 )
 
 const (
-	// quiet is how long an event must be absent before it counts as new again.
-	quiet = time.Minute
+	// quietTime is how long an event must be absent before it counts as new again.
+	quietTime = time.Minute
 	// maxKinds limits the memory, since others determine how many kinds there are.
 	maxKinds = 256
 )
 
-// A Memory remembers recent events. It is safe for concurrent use, and its zero value is
+// A Filter remembers recent events. It is safe for concurrent use, and its zero value is
 // ready.
-type Memory struct {
+type Filter struct {
 	mu   sync.Mutex
 	last map[string]time.Time
 }
 
-// New records an event at now, and reports whether it had not happened for a minute.
-func (m *Memory) New(what string, now time.Time) bool {
+// IsNew records an event at now, and reports whether it had not happened for a minute.
+func (m *Filter) IsNew(what string, now time.Time) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	last, before := m.last[what]
@@ -30,5 +30,5 @@ func (m *Memory) New(what string, now time.Time) bool {
 		m.last = make(map[string]time.Time)
 	}
 	m.last[what] = now
-	return !before || now.Sub(last) >= quiet
+	return !before || now.Sub(last) >= quietTime
 }

@@ -37,11 +37,11 @@ func (c *Cache) Refresh(ctx context.Context, network string, names []string, log
 	if lookup == nil {
 		lookup = net.DefaultResolver.LookupNetIP
 	}
-	var asking sync.WaitGroup
+	var lookups sync.WaitGroup
 	slots := make(chan struct{}, maxLookups)
 	for _, name := range names {
 		slots <- struct{}{}
-		asking.Go(func() {
+		lookups.Go(func() {
 			defer func() { <-slots }()
 			addrs, err := lookup(ctx, network, name)
 			if ctx.Err() == context.Canceled {
@@ -56,7 +56,7 @@ func (c *Cache) Refresh(ctx context.Context, network string, names []string, log
 			}
 		})
 	}
-	asking.Wait()
+	lookups.Wait()
 }
 
 // store records the result of a lookup, and returns the one before.
@@ -87,8 +87,8 @@ func (c *Cache) Addrs(name string) []netip.Addr {
 	return c.names[name].addrs
 }
 
-// Keep forgets all other names.
-func (c *Cache) Keep(names []string) {
+// Retain forgets all other names.
+func (c *Cache) Retain(names []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.names, func(name string, _ entry) bool { return !slices.Contains(names, name) })
@@ -99,8 +99,8 @@ func (c *Cache) Keep(names []string) {
 func IsName(name string) bool {
 	const digits, others = "0123456789", "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ-_"
 	labels := strings.Split(strings.TrimSuffix(name, "."), ".")
-	isOdd := func(label string) bool {
+	isInvalid := func(label string) bool {
 		return label == "" || len(label) > 63 || strings.Trim(label, digits+others) != ""
 	}
-	return len(name) <= 254 && !slices.ContainsFunc(labels, isOdd) && strings.Trim(labels[len(labels)-1], digits) != ""
+	return len(name) <= 254 && !slices.ContainsFunc(labels, isInvalid) && strings.Trim(labels[len(labels)-1], digits) != ""
 }

@@ -33,7 +33,7 @@ func TestANameKeepsItsLastAddresses(t *testing.T) {
 	require.Equal(t, 1, strings.Count(log.String(), `name=www addrs="[192.0.2.1 192.0.2.2]" err="no such host"`))
 	require.Equal(t, []netip.Addr{two}, refresh(two))
 	require.Contains(t, log.String(), "name-resolved")
-	c.Keep([]string{"other"})
+	c.Retain([]string{"other"})
 	require.Empty(t, c.Addrs("www"))
 }
 

@@ -8,91 +8,91 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// boards is the view of hosts that each have their own board, as in a real cluster.
-type boards struct {
+// tablesView is the view of hosts that each have their own board, as in a real cluster.
+type tablesView struct {
 	*simulation
-	audience
+	subscriptions
 }
 
-func newBoards(s *simulation) *boards {
-	v := &boards{s, newAudience(s)}
+func newTablesView(s *simulation) *tablesView {
+	v := &tablesView{s, newSubscriptions(s)}
 	for i := range s.hosts {
-		v.moved(int32(i), s.hosts[i].state)
+		v.setHostState(int32(i), s.hosts[i].state)
 	}
 	if s.sc.Routers > 0 {
-		for i := range s.choosers {
-			c := &s.choosers[i]
-			v.open(c, loadinfo.NewTable(v.config(c)))
+		for i := range s.balancers {
+			c := &s.balancers[i]
+			v.resetTable(c, loadinfo.NewTable(v.config(c)))
 		}
 	}
 	return v
 }
 
-func (v *boards) config(c *chooser) loadinfo.TableConfig {
+func (v *tablesView) config(c *balancer) loadinfo.TableConfig {
 	return loadinfo.TableConfig{
 		Period: v.period(), MaxHosts: len(v.hosts),
-		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(v.count(c, number(host))) },
+		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(v.counterOf(c, hostIndex(host))) },
 	}
 }
 
-// count returns a chooser's counter of its connections at a host.
-func (v *boards) count(c *chooser, host int32) *atomic.Int32 {
-	if c.sight.peers == nil {
-		return &c.sight.counts[host]
+// counterOf returns a chooser's counter of its connections at a host.
+func (v *tablesView) counterOf(c *balancer, host int32) *atomic.Int32 {
+	if c.state.peers == nil {
+		return &c.state.counts[host]
 	}
-	at, _ := slices.BinarySearch(c.sight.peers, host)
-	return &c.sight.counts[at]
+	at, _ := slices.BinarySearch(c.state.peers, host)
+	return &c.state.counts[at]
 }
 
-// open gives a chooser an empty board.
-func (v *boards) open(c *chooser, b *loadinfo.Table) {
-	n := len(c.sight.peers)
-	if c.sight.peers == nil {
+// resetTable gives a chooser an empty board.
+func (v *tablesView) resetTable(c *balancer, b *loadinfo.Table) {
+	n := len(c.state.peers)
+	if c.state.peers == nil {
 		n = len(v.hosts)
 	}
-	c.sight.board, c.sight.counts, c.sight.redirected, c.sight.news = b, make([]atomic.Int32, n), 0, true
+	c.state.table, c.state.counts, c.state.redirected, c.state.dirty = b, make([]atomic.Int32, n), 0, true
 	b.Snapshot(serviceName, clock(v.now)) // so that the board asks for the counters from now on
 }
 
-func (v *boards) moved(n int32, to state) {
+func (v *tablesView) setHostState(n int32, to state) {
 	h := &v.hosts[n]
 	if v.sc.Routers > 0 {
 		if to != draining {
-			h.board = v.newBoard(n, loadinfo.TableConfig{})
+			h.table = v.newTable(n, loadinfo.TableConfig{})
 		}
 		return
 	}
-	c := &v.choosers[n]
+	c := &v.balancers[n]
 	if to != draining {
-		h.board = v.newBoard(n, v.config(c))
+		h.table = v.newTable(n, v.config(c))
 		h.notices = v.newNotices(n)
-		v.open(c, h.board)
+		v.resetTable(c, h.table)
 	}
-	c.sight.news = true
+	c.state.dirty = true
 }
 
-func (v *boards) pick(c *chooser, f lb.Flow) (int32, bool) {
-	own := &c.sight
-	if c.picker == nil || own.news && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
-		c.snapshot = own.board.Snapshot(serviceName, clock(v.now))
+func (v *tablesView) pick(c *balancer, f lb.Flow) (int32, bool) {
+	own := &c.state
+	if c.picker == nil || own.dirty && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
+		c.snapshot = own.table.Snapshot(serviceName, clock(v.now))
 		c.snapshot.Taken = origin + v.now
-		if c.home != none && v.hosts[c.home].notices != nil {
-			v.hosts[c.home].notices.Attach(serviceName, c.snapshot, own.redirected)
+		if c.ownHost != none && v.hosts[c.ownHost].notices != nil {
+			v.hosts[c.ownHost].notices.Attach(serviceName, c.snapshot, own.redirected)
 		}
 		c.picker = c.policy.Build(c.snapshot)
-		own.news, own.taken = false, v.now
+		own.dirty, own.taken = false, v.now
 	}
 	return v.choose(c, f)
 }
 
-func (v *boards) change(c *chooser, host int32, by int32) {
-	v.count(c, host).Add(by)
-	c.sight.redirected += int(by)
+func (v *tablesView) addConns(c *balancer, host int32, by int32) {
+	v.counterOf(c, host).Add(by)
+	c.state.redirected += int(by)
 }
 
-func (v *boards) receive(hearer int32, r *loadinfo.Report) {
-	c := &v.choosers[hearer]
-	if !v.deaf(c, r) && c.sight.board.Receive(*r, clock(v.now)) == nil {
-		c.sight.news = true
+func (v *tablesView) receive(receiver int32, r *loadinfo.Report) {
+	c := &v.balancers[receiver]
+	if !v.ignoresReport(c, r) && c.state.table.Receive(*r, clock(v.now)) == nil {
+		c.state.dirty = true
 	}
 }

@@ -9,14 +9,14 @@ import (
 
 // A conn is a connection from its arrival to its end.
 type conn struct {
-	arrived time.Duration
-	work    time.Duration // the service time that is needed at speed 1
-	server  int32
-	chooser int32
-	next    int32 // the next one in a queue, or the next free one
+	arrived  time.Duration
+	work     time.Duration // the service time that is needed at speed 1
+	server   int32
+	balancer int32
+	next     int32 // the next one in a queue, or the next free one
 
 	// The lives of both hosts when it began. Later lives do not know it.
-	serverLife, chooserLife uint32
+	serverIncarnation, balancerIncarnation uint32
 }
 
 // none ends a list of connections.
@@ -54,18 +54,18 @@ const (
 
 // A host is a server, and an entry unless the scenario has routers.
 type host struct {
-	id      string
-	speed   float64
-	state   state
-	life    uint32 // counts its lives, to recognize events of a former one
-	conns   atomic.Int32
-	board   *loadinfo.Table   // makes its reports; in some views it hears others too
-	notices *loadinfo.Notices // nil if the scenario has none
-	said    uint32            // the count in its last report
-	saidAt  time.Duration     // when that was
-	served  int32             // how many connections are being served
-	first   int32             // the queue of waiting connections
-	last    int32
+	id          string
+	speed       float64
+	state       state
+	incarnation uint32 // counts its lives, to recognize events of a former one
+	conns       atomic.Int32
+	table       *loadinfo.Table   // makes its reports; in some views it hears others too
+	notices     *loadinfo.Notices // nil if the scenario has none
+	lastCount   uint32            // the count in its last report
+	lastReport  time.Duration     // when that was
+	served      int32             // how many connections are being served
+	first       int32             // the queue of waiting connections
+	last        int32
 
 	watched   bool // its notices listen for changes of conns
 	notifyDue bool // an event will call them
@@ -78,8 +78,8 @@ type host struct {
 	share sharing
 }
 
-// line appends a connection to the queue.
-func (h *host) line(c *conns, i int32) {
+// enqueue appends a connection to the queue.
+func (h *host) enqueue(c *conns, i int32) {
 	c.slab[i].next = none
 	if h.first == none {
 		h.first = i
@@ -89,15 +89,15 @@ func (h *host) line(c *conns, i int32) {
 	h.last = i
 }
 
-// serving records that the number of connections being served changes at now.
-func (h *host) serving(change int32, now time.Duration) {
+// addServed records that the number of connections being served changes at now.
+func (h *host) addServed(change int32, now time.Duration) {
 	h.work += time.Duration(h.served) * (now - h.changed)
 	h.served, h.changed = h.served+change, now
 }
 
-// busy returns the share of slots that was busy since the last report.
-func (h *host) busy(slots int, now time.Duration) float64 {
-	h.serving(0, now)
+// takeUtilization returns the share of slots that was busy since the last report.
+func (h *host) takeUtilization(slots int, now time.Duration) float64 {
+	h.addServed(0, now)
 	span := max(now-h.reported, 1)
 	share := float64(h.work) / float64(span) / float64(slots)
 	h.work, h.reported = 0, now
@@ -120,8 +120,8 @@ type end struct {
 	conn int32
 }
 
-// run advances the clock to now.
-func (s *sharing) run(now time.Duration, speed float64) {
+// advance advances the clock to now.
+func (s *sharing) advance(now time.Duration, speed float64) {
 	if n := len(s.ends); n > 0 {
 		s.done += (now - s.at).Seconds() * speed / float64(n)
 	}

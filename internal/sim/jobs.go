@@ -23,10 +23,10 @@ type Jobs struct {
 // MaxLoad returns the count of the fullest host for each trial.
 func MaxLoad(j Jobs, trials int, seed uint64) []int {
 	flows, most := rand.New(rand.NewPCG(seed, 5)), make([]int, 0, trials)
-	c := newCrew(j.Hosts, seed, 0)
+	c := newHostSet(j.Hosts, seed, 0)
 	for trial := range trials {
 		if j.Moving && trial > 0 {
-			c = newCrew(j.Hosts, seed, trial)
+			c = newHostSet(j.Hosts, seed, trial)
 		}
 		clear(c.counts)
 		p := j.Policy().Build(&c.snapshot)
@@ -41,14 +41,14 @@ func MaxLoad(j Jobs, trials int, seed uint64) []int {
 	return most
 }
 
-// A crew is a set of hosts with exact counts.
-type crew struct {
+// A hostSet is a set of hosts with exact counts.
+type hostSet struct {
 	snapshot lb.Snapshot
 	counts   []atomic.Int32
 }
 
-func newCrew(n int, seed uint64, trial int) *crew {
-	c := &crew{snapshot: lb.Snapshot{Hosts: make([]lb.Host, n)}, counts: make([]atomic.Int32, n)}
+func newHostSet(n int, seed uint64, trial int) *hostSet {
+	c := &hostSet{snapshot: lb.Snapshot{Hosts: make([]lb.Host, n)}, counts: make([]atomic.Int32, n)}
 	prefix := strconv.FormatUint(hash(uint64(trial), seed), 36) + "-"
 	id := []byte(prefix)
 	for i := range c.snapshot.Hosts {
@@ -59,7 +59,7 @@ func newCrew(n int, seed uint64, trial int) *crew {
 	return c
 }
 
-func (c *crew) fullest() int {
+func (c *hostSet) fullest() int {
 	most := int32(0)
 	for i := range c.counts {
 		most = max(most, c.counts[i].Load())
@@ -78,9 +78,9 @@ func LargestShare(p lb.Policy, n, keys int, seed uint64) float64 {
 // host changes, and the share of those that change although their host is still there.
 func Disruption(p lb.Policy, n, removed, keys int, seed uint64) (moved, needless float64) {
 	r := rand.New(rand.NewPCG(seed, 6))
-	c := newCrew(n, seed, 0)
+	c := newHostSet(n, seed, 0)
 	left := lb.Snapshot{Hosts: append([]lb.Host(nil), c.snapshot.Hosts...)}
-	for _, i := range distinct(r, removed, n, none) {
+	for _, i := range drawDistinct(r, removed, n, none) {
 		left.Hosts[i].Flags = lb.Unhealthy
 	}
 	before, after := p.Build(&c.snapshot), p.Build(&left)

@@ -21,7 +21,7 @@ func (s *simulation) newNotices(n int32) *loadinfo.Notices {
 	}
 	h := &s.hosts[n]
 	notices, err := loadinfo.NewNotices(loadinfo.NoticesConfig{
-		ID: h.id, Incarnation: uint64(h.life) + 1, Period: s.period(),
+		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Period: s.period(),
 		Send:      func(list []loadinfo.Message) { s.sendNotices(n, list) },
 		ArmNotify: func(on bool) { h.watched = on },
 		Now:       func() time.Time { return clock(s.now) },
@@ -39,7 +39,7 @@ func (s *simulation) sendNotices(from int32, list []loadinfo.Message) {
 		if s.sc.NoticeLoss > 0 && s.random.notices.Float64() < s.sc.NoticeLoss {
 			continue
 		}
-		x := noticeInFlight{from: from, to: number(m.To)}
+		x := noticeInFlight{from: from, to: hostIndex(m.To)}
 		x.length = copy(x.data[:], m.Data)
 		s.events.push(event{s.now + lifetimes(s.sc.Hop), notice, s.notices.add(x)})
 	}

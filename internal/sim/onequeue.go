@@ -43,7 +43,7 @@ func (s *Summary) Add(came, ended time.Duration) {
 		s.tally.arrived++
 	}
 	if ended <= s.length {
-		s.tally.done(ended, ended-came)
+		s.tally.addFinished(ended, ended-came)
 	}
 }
 

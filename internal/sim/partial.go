@@ -9,48 +9,48 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// partial is the view of choosers that keep the latest reports of the few hosts that they
+// partialView is the view of choosers that keep the latest reports of the few hosts that they
 // know, in a snapshot that is updated in place. It is a reduced board, for a hundred
 // thousand hosts: silence makes hosts stale, but none is ever removed, and a new one counts
 // at once.
-type partial struct {
+type partialView struct {
 	*simulation
-	audience
+	subscriptions
 }
 
 // never is the time for a host that was never heard.
 const never = -1
 
-// silence is the number of periods without a report after which a host is stale, as on a
+// stalePeriods is the number of periods without a report after which a host is stale, as on a
 // board.
-const silence = 3
+const stalePeriods = 3
 
-func newPartial(s *simulation) *partial {
-	v := &partial{s, newAudience(s)}
-	for i := range s.choosers {
-		v.open(&s.choosers[i])
+func newPartialView(s *simulation) *partialView {
+	v := &partialView{s, newSubscriptions(s)}
+	for i := range s.balancers {
+		v.resetSnapshot(&s.balancers[i])
 	}
 	for i := range s.hosts {
-		s.hosts[i].board = s.newBoard(int32(i), loadinfo.TableConfig{})
+		s.hosts[i].table = s.newTable(int32(i), loadinfo.TableConfig{})
 	}
 	return v
 }
 
-// open makes a chooser's snapshot, with nobody heard.
-func (v *partial) open(c *chooser) {
-	members := slices.Clone(c.sight.peers)
-	own := &c.sight.own
+// resetSnapshot makes a chooser's snapshot, with nobody heard.
+func (v *partialView) resetSnapshot(c *balancer) {
+	members := slices.Clone(c.state.peers)
+	own := &c.state.snapshot
 	*own = lb.Snapshot{}
-	if c.home != none {
-		at, _ := slices.BinarySearch(members, c.home)
-		members = slices.Insert(members, at, c.home)
+	if c.ownHost != none {
+		at, _ := slices.BinarySearch(members, c.ownHost)
+		members = slices.Insert(members, at, c.ownHost)
 	}
 	own.Hosts = make([]lb.Host, len(members))
-	c.sight.counts, c.sight.heard = make([]atomic.Int32, len(members)), make([]time.Duration, len(members))
+	c.state.counts, c.state.lastReport = make([]atomic.Int32, len(members)), make([]time.Duration, len(members))
 	for i, n := range members {
 		h := &v.hosts[n]
-		own.Hosts[i] = lb.Host{ID: h.id, Live: lb.GaugeOf(&c.sight.counts[i]), Age: 1, Flags: lb.Unhealthy}
-		if c.sight.heard[i] = never; n == c.home {
+		own.Hosts[i] = lb.Host{ID: h.id, Live: lb.GaugeOf(&c.state.counts[i]), Age: 1, Flags: lb.Unhealthy}
+		if c.state.lastReport[i] = never; n == c.ownHost {
 			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: lb.GaugeOf(&h.conns), Flags: lb.Local}
 		}
 	}
@@ -58,73 +58,73 @@ func (v *partial) open(c *chooser) {
 	c.snapshot, c.picker = own, nil
 }
 
-// place returns the index of a host in a chooser's snapshot.
-func (v *partial) place(c *chooser, host int32) int {
-	at, _ := slices.BinarySearch(c.sight.peers, host)
-	if c.home != none && host > c.home {
+// indexOf returns the index of a host in a chooser's snapshot.
+func (v *partialView) indexOf(c *balancer, host int32) int {
+	at, _ := slices.BinarySearch(c.state.peers, host)
+	if c.ownHost != none && host > c.ownHost {
 		at++
 	}
 	return at
 }
 
-func (v *partial) moved(n int32, to state) {
+func (v *partialView) setHostState(n int32, to state) {
 	h := &v.hosts[n]
 	if to != draining {
-		h.board = v.newBoard(n, loadinfo.TableConfig{})
+		h.table = v.newTable(n, loadinfo.TableConfig{})
 	}
 	if v.sc.Routers > 0 {
 		return
 	}
-	c := &v.choosers[n]
+	c := &v.balancers[n]
 	if to != draining {
-		v.open(c)
+		v.resetSnapshot(c)
 		return
 	}
-	c.sight.own.Hosts[v.place(c, n)].Flags |= lb.Draining
-	c.sight.news = true
+	c.state.snapshot.Hosts[v.indexOf(c, n)].Flags |= lb.Draining
+	c.state.dirty = true
 }
 
-func (v *partial) receive(hearer int32, r *loadinfo.Report) {
-	c := &v.choosers[hearer]
-	if v.deaf(c, r) {
+func (v *partialView) receive(receiver int32, r *loadinfo.Report) {
+	c := &v.balancers[receiver]
+	if v.ignoresReport(c, r) {
 		return
 	}
-	at, said := v.place(c, number(r.ID)), &r.Services[0]
-	h := &c.sight.own.Hosts[at]
+	at, said := v.indexOf(c, hostIndex(r.ID)), &r.Services[0]
+	h := &c.state.snapshot.Hosts[at]
 	h.Weight, h.Conns, h.LiveAtReport, h.Load = said.Weight, said.Conns, h.Live.Load(), r.Resources
 	h.Uptime = said.Uptime
 	h.Flags = 0
 	if r.State == loadinfo.Draining {
 		h.Flags = lb.Draining
 	}
-	c.sight.heard[at], c.sight.news = v.now, true
+	c.state.lastReport[at], c.state.dirty = v.now, true
 }
 
-func (v *partial) pick(c *chooser, f lb.Flow) (int32, bool) {
-	own := &c.sight
-	if c.picker == nil || own.news && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
-		v.judge(c)
-		own.own.Taken = origin + v.now
-		c.picker = c.policy.Build(&own.own)
-		own.news, own.taken = false, v.now
+func (v *partialView) pick(c *balancer, f lb.Flow) (int32, bool) {
+	own := &c.state
+	if c.picker == nil || own.dirty && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
+		v.updateAges(c)
+		own.snapshot.Taken = origin + v.now
+		c.picker = c.policy.Build(&own.snapshot)
+		own.dirty, own.taken = false, v.now
 	}
 	return v.choose(c, f)
 }
 
-// judge records how old reports are, and which hosts have fallen silent.
-func (v *partial) judge(c *chooser) {
-	for i, heard := range c.sight.heard {
+// updateAges records how old reports are, and which hosts have fallen silent.
+func (v *partialView) updateAges(c *balancer) {
+	for i, heard := range c.state.lastReport {
 		if heard == never {
 			continue
 		}
-		h := &c.sight.own.Hosts[i]
+		h := &c.state.snapshot.Hosts[i]
 		h.Age = max(v.now-heard, 1)
-		if h.Age >= silence*v.period() {
+		if h.Age >= stalePeriods*v.period() {
 			h.Flags |= lb.Stale
 		}
 	}
 }
 
-func (v *partial) change(c *chooser, host int32, by int32) {
-	c.sight.counts[v.place(c, host)].Add(by)
+func (v *partialView) addConns(c *balancer, host int32, by int32) {
+	c.state.counts[v.indexOf(c, host)].Add(by)
 }

@@ -25,8 +25,8 @@ const (
 	sample              // a point of the series
 )
 
-// everybody is the arg of a report event for all hosts.
-const everybody = -1
+// allHosts is the arg of a report event for all hosts.
+const allHosts = -1
 
 // queue is a heap of events with four children per node. It is half as deep as a binary
 // heap, and each level is within a cache line. The order of simultaneous events depends

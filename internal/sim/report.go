@@ -35,43 +35,43 @@ func (s *slab[T]) take(i int32) (x T) {
 
 // A message is a report on its way.
 type message struct {
-	report *loadinfo.Report
-	hearer int32
+	report   *loadinfo.Report
+	receiver int32
 }
 
 // report makes a host, or all hosts, report, and schedules the next time.
 func (s *simulation) report(n int32) {
-	if s.sc.Least > 0 && n != everybody {
-		if due := s.hosts[n].saidAt + s.period(); s.hosts[n].saidAt > 0 && s.now < due {
+	if s.sc.Least > 0 && n != allHosts {
+		if due := s.hosts[n].lastReport + s.period(); s.hosts[n].lastReport > 0 && s.now < due {
 			s.events.push(event{due, report, n}) // it has reported early, so this is no longer due
 			return
 		}
 	}
 	s.events.push(event{s.now + s.period(), report, n})
-	if n != everybody {
-		s.send(n)
+	if n != allHosts {
+		s.sendReport(n)
 		return
 	}
 	for i := range s.hosts {
-		s.send(int32(i))
+		s.sendReport(int32(i))
 	}
 }
 
-// send sends a host's report to all who hear the host. It encodes the report only to get
+// sendReport sends a host's report to all who hear the host. It encodes the report only to get
 // its length; loadinfo's own tests check that decoding returns the same report.
-func (s *simulation) send(n int32) {
+func (s *simulation) sendReport(n int32) {
 	h := &s.hosts[n]
 	if h.state == gone {
 		return
 	}
-	h.said, h.saidAt = uint32(h.conns.Load()), s.now
-	h.board.SetResources(s.resources(h))
-	said, _ := h.board.Report(clock(s.now))
+	h.lastCount, h.lastReport = uint32(h.conns.Load()), s.now
+	h.table.SetResources(s.resources(h))
+	said, _ := h.table.Report(clock(s.now))
 	var err error
 	if s.wire, err = said.Append(s.wire[:0], nil); err != nil {
 		panic(err) // cannot happen, since we made it
 	}
-	hearers, broadcast := s.view.hearers(n)
+	hearers, broadcast := s.view.receivers(n)
 	copies := uint64(len(hearers))
 	if broadcast {
 		copies = 1
@@ -79,18 +79,18 @@ func (s *simulation) send(n int32) {
 	s.tally.reports += copies
 	s.tally.bytes += copies * uint64(len(s.wire)+headers)
 	for _, to := range hearers {
-		s.carry(&said, to)
+		s.transmit(&said, to)
 	}
 }
 
-// counted lets a host report early if its count has changed a lot, and tell its watchers.
-func (s *simulation) counted(n int32) {
+// onCountChange lets a host report early if its count has changed a lot, and tell its watchers.
+func (s *simulation) onCountChange(n int32) {
 	h := &s.hosts[n]
 	if h.watched {
 		s.notify(n)
 	}
-	if s.sc.Least > 0 && s.now-h.saidAt >= lifetimes(s.sc.Least) && cadence.LargeMove(uint32(h.conns.Load()), h.said) {
-		s.send(n)
+	if s.sc.Least > 0 && s.now-h.lastReport >= lifetimes(s.sc.Least) && cadence.IsLargeChange(uint32(h.conns.Load()), h.lastCount) {
+		s.sendReport(n)
 	}
 }
 
@@ -98,15 +98,15 @@ func (s *simulation) counted(n int32) {
 // the share of its connection limit in use.
 func (s *simulation) resources(h *host) lb.Resources {
 	r := loadinfo.UnknownResources
-	r.CPU = float32(min(h.busy(s.slots, s.now), 1))
+	r.CPU = float32(min(h.takeUtilization(s.slots, s.now), 1))
 	if s.sc.Limit > 0 {
 		r.Memory = float32(h.conns.Load()) / float32(s.sc.Limit)
 	}
 	return r
 }
 
-// carry delivers a report to one hearer, unless it is lost.
-func (s *simulation) carry(r *loadinfo.Report, to int32) {
+// transmit delivers a report to one hearer, unless it is lost.
+func (s *simulation) transmit(r *loadinfo.Report, to int32) {
 	if s.sc.Loss > 0 && s.random.network.Float64() < s.sc.Loss {
 		return
 	}
@@ -123,16 +123,16 @@ func (s *simulation) carry(r *loadinfo.Report, to int32) {
 
 func (s *simulation) deliver(i int32) {
 	m := s.messages.take(i)
-	s.view.receive(m.hearer, m.report)
+	s.view.receive(m.receiver, m.report)
 }
 
-// newBoard makes a board for one life of a host. It knows no other hosts.
-func (s *simulation) newBoard(n int32, cfg loadinfo.TableConfig) *loadinfo.Table {
+// newTable makes a board for one life of a host. It knows no other hosts.
+func (s *simulation) newTable(n int32, cfg loadinfo.TableConfig) *loadinfo.Table {
 	h := &s.hosts[n]
 	cfg.Period = s.period()
 	b := loadinfo.NewTable(cfg)
 	err := b.SetSelf(loadinfo.Self{
-		ID: h.id, Incarnation: uint64(h.life) + 1, Weight: new(s.sc.WeightOf(int(n))),
+		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Weight: new(s.sc.WeightOf(int(n))),
 		Services: []loadinfo.LocalService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
 	})
 	if err != nil {

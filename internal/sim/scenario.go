@@ -144,16 +144,16 @@ type Event struct {
 
 // The values of Scenario.View.
 const (
-	viewBoards  = "boards"
+	viewTables  = "boards"
 	viewShared  = "shared"
 	viewPartial = "partial"
 )
 
-// maxBoards is the largest number of hosts that each have a board with all others, which
+// maxTables is the largest number of hosts that each have a board with all others, which
 // takes a gigabyte. maxShared is the largest number for which a snapshot includes all
 // hosts.
 const (
-	maxBoards = 1000
+	maxTables = 1000
 	maxShared = 10_000
 )
 
@@ -190,10 +190,10 @@ func (sc *Scenario) viewFor() string {
 	switch {
 	case sc.Hosts > maxShared:
 		return viewPartial
-	case sc.Hosts > maxBoards && sc.Known == 0:
+	case sc.Hosts > maxTables && sc.Known == 0:
 		return viewShared
 	}
-	return viewBoards
+	return viewTables
 }
 
 func orInt(n, def int) int {
@@ -226,10 +226,10 @@ func (sc Scenario) Validate() error {
 	_, policy := sc.policy()
 	_, service := parseService(sc.Service)
 	_, entry := parseEntry(sc.Entry, sc.Hosts)
-	return errors.Join(policy, service, entry, sc.validCluster(), sc.validReports(), sc.validEvents())
+	return errors.Join(policy, service, entry, sc.validateCluster(), sc.validateReports(), sc.validateEvents())
 }
 
-func (sc *Scenario) validCluster() error {
+func (sc *Scenario) validateCluster() error {
 	for _, s := range sc.Speeds {
 		if !(s > 0 && s <= maxSpeed) {
 			return fmt.Errorf("sim: speeds: %g is not above 0 and at most %d", s, maxSpeed)
@@ -241,34 +241,34 @@ func (sc *Scenario) validCluster() error {
 		}
 	}
 	return errors.Join(
-		within("hosts", float64(sc.Hosts), 1, maxHosts), within("routers", float64(sc.Routers), 0, maxHosts),
-		within("length", sc.Length, 0, maxTime), within("warm", sc.Warm, 0, sc.Length),
-		within("load", sc.Load, 0, 100), within("clients", float64(sc.Clients), 0, math.MaxInt32),
-		within("slots", float64(sc.Slots), 0, maxHosts), within("limit", float64(sc.Limit), 0, maxHosts),
-		within("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
-		within("crowd.at", sc.Crowd.At, 0, maxTime), within("crowd.for", sc.Crowd.For, 0, maxTime),
-		within("crowd.times", sc.Crowd.Times, 1, 1000), within("samples", float64(sc.Samples), 1, 1e6),
+		checkRange("hosts", float64(sc.Hosts), 1, maxHosts), checkRange("routers", float64(sc.Routers), 0, maxHosts),
+		checkRange("length", sc.Length, 0, maxTime), checkRange("warm", sc.Warm, 0, sc.Length),
+		checkRange("load", sc.Load, 0, 100), checkRange("clients", float64(sc.Clients), 0, math.MaxInt32),
+		checkRange("slots", float64(sc.Slots), 0, maxHosts), checkRange("limit", float64(sc.Limit), 0, maxHosts),
+		checkRange("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
+		checkRange("crowd.at", sc.Crowd.At, 0, maxTime), checkRange("crowd.for", sc.Crowd.For, 0, maxTime),
+		checkRange("crowd.times", sc.Crowd.Times, 1, 1000), checkRange("samples", float64(sc.Samples), 1, 1e6),
 	)
 }
 
-func (sc *Scenario) validReports() error {
+func (sc *Scenario) validateReports() error {
 	return errors.Join(
-		oneOf("view", sc.View, viewBoards, viewShared, viewPartial), oneOf("correction", sc.Correction, "live", "sent", "none"),
-		within("known", float64(sc.Known), 0, float64(sc.Hosts)), within("period", sc.Period, 0, maxTime),
-		within("least", sc.Least, 0, max(sc.Period, 0)),
-		within("rebuild", sc.Rebuild, 0, maxTime), within("loss", sc.Loss, 0, 1),
-		within("delay", sc.Delay, 0, maxTime), within("jitter", sc.Jitter, 0, maxTime),
-		within("unseen", sc.Unseen, 0, 1), within("hop", sc.Hop, 0, maxTime),
-		within("notice_loss", sc.NoticeLoss, 0, 1), within("distance", sc.Distance, 0, maxTime),
+		checkOneOf("view", sc.View, viewTables, viewShared, viewPartial), checkOneOf("correction", sc.Correction, "live", "sent", "none"),
+		checkRange("known", float64(sc.Known), 0, float64(sc.Hosts)), checkRange("period", sc.Period, 0, maxTime),
+		checkRange("least", sc.Least, 0, max(sc.Period, 0)),
+		checkRange("rebuild", sc.Rebuild, 0, maxTime), checkRange("loss", sc.Loss, 0, 1),
+		checkRange("delay", sc.Delay, 0, maxTime), checkRange("jitter", sc.Jitter, 0, maxTime),
+		checkRange("unseen", sc.Unseen, 0, 1), checkRange("hop", sc.Hop, 0, maxTime),
+		checkRange("notice_loss", sc.NoticeLoss, 0, 1), checkRange("distance", sc.Distance, 0, maxTime),
 	)
 }
 
-func (sc *Scenario) validEvents() (err error) {
+func (sc *Scenario) validateEvents() (err error) {
 	for _, e := range sc.Events {
 		err = errors.Join(err,
-			oneOf("events: what", e.What, "join", "drain", "die", "return", "speed"), within("events: at", e.At, 0, maxTime),
-			within("events: host", float64(e.Host), 0, float64(sc.Hosts-1)),
-			within("events: count", float64(e.Count), 0, float64(sc.Hosts-e.Host)))
+			checkOneOf("events: what", e.What, "join", "drain", "die", "return", "speed"), checkRange("events: at", e.At, 0, maxTime),
+			checkRange("events: host", float64(e.Host), 0, float64(sc.Hosts-1)),
+			checkRange("events: count", float64(e.Count), 0, float64(sc.Hosts-e.Host)))
 		if e.What == "speed" && !(e.Speed > 0 && e.Speed <= maxSpeed) {
 			err = errors.Join(err, fmt.Errorf("sim: events: speed: %g is not above 0 and at most %d", e.Speed, maxSpeed))
 		}
@@ -283,14 +283,14 @@ const (
 	maxSpeed = 600 // a weight of 100 each fits 16 bits
 )
 
-func within(field string, x, lo, hi float64) error {
+func checkRange(field string, x, lo, hi float64) error {
 	if x >= lo && x <= hi {
 		return nil
 	}
 	return fmt.Errorf("sim: %s: %g is not from %g to %g", field, x, lo, hi)
 }
 
-func oneOf(field, value string, words ...string) error {
+func checkOneOf(field, value string, words ...string) error {
 	for _, w := range words {
 		if value == w {
 			return nil

@@ -9,17 +9,17 @@ func (s *simulation) enter(i int32) {
 	switch n := h.conns.Load(); {
 	case h.state == gone:
 		s.count(&s.tally.lost, 1)
-		s.leave(i)
+		s.removeConn(i)
 		return
 	case s.sc.Limit > 0 && int(n) >= s.sc.Limit, s.sc.Fails(int(c.server)):
 		s.count(&s.tally.refused, 1)
-		s.leave(i)
+		s.removeConn(i)
 		return
 	}
 	h.conns.Add(1)
-	s.counted(c.server)
-	s.inSystem(+1)
-	c.serverLife = h.life
+	s.onCountChange(c.server)
+	s.addInSystem(+1)
+	c.serverIncarnation = h.incarnation
 	if s.sc.Distance > 0 && s.sc.Routers == 0 {
 		c.arrived += lifetimes(s.sc.Distance)
 		s.events.push(event{s.now + lifetimes(s.sc.Distance), request, i})
@@ -32,12 +32,12 @@ func (s *simulation) enter(i int32) {
 func (s *simulation) admit(i int32) {
 	c := &s.conns.slab[i]
 	h := &s.hosts[c.server]
-	if c.serverLife != h.life {
-		s.leave(i) // its host died
+	if c.serverIncarnation != h.incarnation {
+		s.removeConn(i) // its host died
 		return
 	}
 	if s.sc.Slots > 0 && int(h.served) >= s.sc.Slots {
-		h.line(&s.conns, i)
+		h.enqueue(&s.conns, i)
 		return
 	}
 	s.serve(h, i)
@@ -45,13 +45,13 @@ func (s *simulation) admit(i int32) {
 
 // serve begins to serve a connection.
 func (s *simulation) serve(h *host, i int32) {
-	h.serving(+1, s.now)
+	h.addServed(+1, s.now)
 	work := s.conns.slab[i].work
 	if !s.sc.Sharing {
 		s.events.push(event{s.now + time.Duration(float64(work)/h.speed), finish, i})
 		return
 	}
-	h.share.run(s.now, h.speed)
+	h.share.advance(s.now, h.speed)
 	h.share.push(end{h.share.done + work.Seconds(), i})
 	s.events.push(event{h.share.next(h.speed), share, s.conns.slab[i].server})
 }
@@ -60,16 +60,16 @@ func (s *simulation) serve(h *host, i int32) {
 func (s *simulation) finish(i int32) {
 	c := &s.conns.slab[i]
 	h := &s.hosts[c.server]
-	if c.serverLife != h.life {
-		s.leave(i) // its host died
+	if c.serverIncarnation != h.incarnation {
+		s.removeConn(i) // its host died
 		return
 	}
-	h.serving(-1, s.now)
+	h.addServed(-1, s.now)
 	h.conns.Add(-1)
-	s.counted(c.server)
-	s.inSystem(-1)
-	s.tally.done(s.now, s.now-c.arrived)
-	s.leave(i)
+	s.onCountChange(c.server)
+	s.addInSystem(-1)
+	s.tally.addFinished(s.now, s.now-c.arrived)
+	s.removeConn(i)
 	if next := h.first; next != none {
 		h.first = s.conns.slab[next].next
 		s.serve(h, next)
@@ -82,7 +82,7 @@ func (s *simulation) finishShare(n int32) {
 	if s.now != h.share.due {
 		return // another one has come or gone since this event was scheduled
 	}
-	h.share.run(s.now, h.speed)
+	h.share.advance(s.now, h.speed)
 	for len(h.share.ends) > 0 && h.share.ends[0].done <= h.share.done {
 		s.finish(h.share.pop())
 	}
@@ -94,48 +94,48 @@ func (s *simulation) finishShare(n int32) {
 // setSpeed changes a host's speed. Connections already in slots end at their old time.
 func (s *simulation) setSpeed(n int32, speed float64) {
 	h := &s.hosts[n]
-	h.share.run(s.now, h.speed)
+	h.share.advance(s.now, h.speed)
 	h.speed = speed
 	if len(h.share.ends) > 0 {
 		s.events.push(event{h.share.next(h.speed), share, n})
 	}
 }
 
-// leave removes a connection. Its chooser may notice.
-func (s *simulation) leave(i int32) {
+// removeConn removes a connection. Its chooser may notice.
+func (s *simulation) removeConn(i int32) {
 	c := &s.conns.slab[i]
-	if s.sc.Correction == "live" && c.server != s.choosers[c.chooser].home && c.chooserLife == s.life(c.chooser) {
+	if s.sc.Correction == "live" && c.server != s.balancers[c.balancer].ownHost && c.balancerIncarnation == s.incarnationOf(c.balancer) {
 		if s.sc.Unseen == 0 || s.random.network.Float64() >= s.sc.Unseen {
-			s.view.change(&s.choosers[c.chooser], c.server, -1)
+			s.view.addConns(&s.balancers[c.balancer], c.server, -1)
 		}
 	}
 	s.conns.drop(i)
 }
 
-// life returns the number of a chooser's current life; routers do not die.
-func (s *simulation) life(chooser int32) uint32 {
-	if home := s.choosers[chooser].home; home != none {
-		return s.hosts[home].life
+// incarnationOf returns the number of a chooser's current life; routers do not die.
+func (s *simulation) incarnationOf(chooser int32) uint32 {
+	if home := s.balancers[chooser].ownHost; home != none {
+		return s.hosts[home].incarnation
 	}
 	return 0
 }
 
-// die removes a host with all its connections. Those being served are removed only at their
+// killHost removes a host with all its connections. Those being served are removed only at their
 // scheduled end, since events cannot be withdrawn.
-func (s *simulation) die(h *host) {
+func (s *simulation) killHost(h *host) {
 	n := h.conns.Swap(0)
 	s.count(&s.tally.lost, uint64(n))
-	s.inSystem(-n)
-	h.serving(-h.served, s.now)
-	h.state, h.life = gone, h.life+1
+	s.addInSystem(-n)
+	h.addServed(-h.served, s.now)
+	h.state, h.incarnation = gone, h.incarnation+1
 	for i := h.first; i != none; {
 		next := s.conns.slab[i].next
-		s.leave(i)
+		s.removeConn(i)
 		i = next
 	}
 	h.first = none
 	for len(h.share.ends) > 0 {
-		s.leave(h.share.pop())
+		s.removeConn(h.share.pop())
 	}
 	h.share = sharing{}
 }

@@ -8,21 +8,21 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// shared is the view of hosts that share one board. A chooser knows two things better than
+// sharedView is the view of hosts that share one board. A chooser knows two things better than
 // the board: its own count and its own redirects. They are added before it picks and
 // removed afterwards: the hosts of the only snapshot point to counters that hold these
 // differences, and its own host has the flag lb.Local meanwhile. So the memory
 // for a chooser is only what it knows itself.
-type shared struct {
+type sharedView struct {
 	*simulation
-	board    *loadinfo.Table
-	snapshot *lb.Snapshot
-	news     bool
-	taken    time.Duration
-	place    []int32         // index of a host in the snapshot, or none
-	heard    []time.Duration // by host: the time of its latest report
-	worn     *chooser        // the chooser whose knowledge is added now
-	better   []atomic.Int32  // by host: what that chooser knows better
+	table      *loadinfo.Table
+	snapshot   *lb.Snapshot
+	dirty      bool
+	taken      time.Duration
+	index      []int32         // index of a host in the snapshot, or none
+	lastReport []time.Duration // by host: the time of its latest report
+	active     *balancer       // the chooser whose knowledge is added now
+	deltas     []atomic.Int32  // by host: what that chooser knows better
 }
 
 // A correction is the change of a chooser's connections at a host since a report.
@@ -31,56 +31,56 @@ type correction struct {
 	since time.Duration // the report's time
 }
 
-// watcher is the only hearer of a shared view.
-var watcher = []int32{0}
+// soleReceiver is the only hearer of a shared view.
+var soleReceiver = []int32{0}
 
-func newShared(s *simulation) *shared {
-	v := &shared{
-		simulation: s, news: true, place: make([]int32, s.sc.Hosts),
-		heard: make([]time.Duration, s.sc.Hosts), better: make([]atomic.Int32, s.sc.Hosts),
+func newSharedView(s *simulation) *sharedView {
+	v := &sharedView{
+		simulation: s, dirty: true, index: make([]int32, s.sc.Hosts),
+		lastReport: make([]time.Duration, s.sc.Hosts), deltas: make([]atomic.Int32, s.sc.Hosts),
 	}
-	v.board = loadinfo.NewTable(loadinfo.TableConfig{
+	v.table = loadinfo.NewTable(loadinfo.TableConfig{
 		Period: s.period(), MaxHosts: s.sc.Hosts,
-		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(&v.better[number(host)]) },
+		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(&v.deltas[hostIndex(host)]) },
 	})
-	v.board.Snapshot(serviceName, clock(0)) // from now on it asks for the counters
-	for i := range s.choosers {
-		s.choosers[i].sight.changes = map[int32]correction{}
+	v.table.Snapshot(serviceName, clock(0)) // from now on it asks for the counters
+	for i := range s.balancers {
+		s.balancers[i].state.changes = map[int32]correction{}
 	}
 	for i := range s.hosts {
-		v.moved(int32(i), s.hosts[i].state)
+		v.setHostState(int32(i), s.hosts[i].state)
 	}
 	return v
 }
 
-func (v *shared) moved(n int32, to state) {
+func (v *sharedView) setHostState(n int32, to state) {
 	if to != draining {
-		v.hosts[n].board = v.newBoard(n, loadinfo.TableConfig{})
+		v.hosts[n].table = v.newTable(n, loadinfo.TableConfig{})
 	}
 	if v.sc.Routers == 0 && to == gone {
-		v.wear(nil)
-		clear(v.choosers[n].sight.changes)
+		v.activate(nil)
+		clear(v.balancers[n].state.changes)
 	}
 }
 
-func (v *shared) hearers(int32) ([]int32, bool) { return watcher, true }
+func (v *sharedView) receivers(int32) ([]int32, bool) { return soleReceiver, true }
 
-func (v *shared) receive(_ int32, r *loadinfo.Report) {
-	v.wear(nil) // the board reads the counters with each report, so they must be 0
-	if v.board.Receive(*r, clock(v.now)) == nil {
-		v.news = true
-		v.heard[number(r.ID)] = v.now
+func (v *sharedView) receive(_ int32, r *loadinfo.Report) {
+	v.activate(nil) // the board reads the counters with each report, so they must be 0
+	if v.table.Receive(*r, clock(v.now)) == nil {
+		v.dirty = true
+		v.lastReport[hostIndex(r.ID)] = v.now
 	}
 }
 
-func (v *shared) pick(c *chooser, f lb.Flow) (int32, bool) {
-	if v.news && (v.snapshot == nil || v.now-v.taken >= lifetimes(v.sc.Rebuild)) {
-		v.look()
+func (v *sharedView) pick(c *balancer, f lb.Flow) (int32, bool) {
+	if v.dirty && (v.snapshot == nil || v.now-v.taken >= lifetimes(v.sc.Rebuild)) {
+		v.takeSnapshot()
 	}
-	if c.home != none && v.place[c.home] == none {
-		return c.home, true // no report has come yet, so it is not in the snapshot
+	if c.ownHost != none && v.index[c.ownHost] == none {
+		return c.ownHost, true // no report has come yet, so it is not in the snapshot
 	}
-	v.wear(c)
+	v.activate(c)
 	if c.picker == nil {
 		c.snapshot = v.snapshot
 		c.picker = c.policy.Build(c.snapshot)
@@ -88,83 +88,83 @@ func (v *shared) pick(c *chooser, f lb.Flow) (int32, bool) {
 	return v.choose(c, f)
 }
 
-func (v *shared) placeOf(host int32) int32 {
+func (v *sharedView) indexOf(host int32) int32 {
 	if host == none {
 		return none
 	}
-	return v.place[host]
+	return v.index[host]
 }
 
-// look takes a snapshot, and drops the pickers of the previous one at once: for ten
+// takeSnapshot takes a snapshot, and drops the pickers of the previous one at once: for ten
 // thousand choosers and as many hosts they take gigabytes.
-func (v *shared) look() {
-	v.wear(nil)
-	v.snapshot = v.board.Snapshot(serviceName, clock(v.now))
+func (v *sharedView) takeSnapshot() {
+	v.activate(nil)
+	v.snapshot = v.table.Snapshot(serviceName, clock(v.now))
 	v.snapshot.Taken = origin + v.now
-	v.news, v.taken = false, v.now
-	for i := range v.choosers {
-		v.choosers[i].picker = nil
+	v.dirty, v.taken = false, v.now
+	for i := range v.balancers {
+		v.balancers[i].picker = nil
 	}
-	for i := range v.place {
-		v.place[i] = none
+	for i := range v.index {
+		v.index[i] = none
 	}
 	for i := range v.snapshot.Hosts {
-		v.place[number(v.snapshot.Hosts[i].ID)] = int32(i)
+		v.index[hostIndex(v.snapshot.Hosts[i].ID)] = int32(i)
 	}
 }
 
-// wear adds what a chooser knows better. Nil means nothing.
-func (v *shared) wear(c *chooser) {
-	if v.worn != c {
-		v.undress()
-		if v.worn = c; c != nil {
-			v.dress(c)
+// activate adds what a chooser knows better. Nil means nothing.
+func (v *sharedView) activate(c *balancer) {
+	if v.active != c {
+		v.clearDeltas()
+		if v.active = c; c != nil {
+			v.applyDeltas(c)
 		}
 	}
 	if c == nil {
 		return
 	}
-	if at := v.placeOf(c.home); at != none { // its own count changes at any time
-		v.better[c.home].Store(v.hosts[c.home].conns.Load() - int32(v.snapshot.Hosts[at].Conns))
+	if at := v.indexOf(c.ownHost); at != none { // its own count changes at any time
+		v.deltas[c.ownHost].Store(v.hosts[c.ownHost].conns.Load() - int32(v.snapshot.Hosts[at].Conns))
 	}
 }
 
-func (v *shared) undress() {
-	if v.worn == nil {
+func (v *sharedView) clearDeltas() {
+	if v.active == nil {
 		return
 	}
-	for host := range v.worn.sight.changes {
-		v.better[host].Store(0)
+	for host := range v.active.state.changes {
+		v.deltas[host].Store(0)
 	}
-	if v.worn.home != none {
-		v.better[v.worn.home].Store(0)
+	if v.active.ownHost != none {
+		v.deltas[v.active.ownHost].Store(0)
 	}
-	if at := v.placeOf(v.worn.home); at != none {
+	if at := v.indexOf(v.active.ownHost); at != none {
 		v.snapshot.Hosts[at].Flags &^= lb.Local
 	}
 }
 
-func (v *shared) dress(c *chooser) {
-	if at := v.placeOf(c.home); at != none {
+func (v *sharedView) applyDeltas(c *balancer) {
+	if at := v.indexOf(c.ownHost); at != none {
 		v.snapshot.Hosts[at].Flags |= lb.Local
 	}
-	for host, x := range c.sight.changes {
-		if x.since != v.heard[host] {
-			delete(c.sight.changes, host) // the latest report includes it
+	for host, x := range c.state.changes {
+		if x.since != v.lastReport[host] {
+			delete(c.state.changes, host) // the latest report includes it
 			continue
 		}
-		v.better[host].Store(x.by)
+		v.deltas[host].Store(x.by)
 	}
 }
 
-func (v *shared) change(c *chooser, host int32, by int32) {
-	x := c.sight.changes[host]
-	if x.since != v.heard[host] {
-		x = correction{since: v.heard[host]}
+func (v *sharedView) addConns(c *balancer, host int32, by int32) {
+	x := c.state.changes[host]
+	if x.since != v.lastReport[host] {
+		x = correction{since: v.lastReport[host]}
 	}
 	x.by += by
-	c.sight.changes[host] = x
-	if v.worn == c {
-		v.better[host].Store(x.by)
+	c.state.changes[host] = x
+	if v.active == c {
+		v.deltas[host].Store(x.by)
 	}
 }

@@ -17,31 +17,31 @@ const serviceName = "www"
 
 // simulation is a scenario in progress.
 type simulation struct {
-	sc       Scenario
-	now      time.Duration
-	length   time.Duration
-	events   queue
-	hosts    []host
-	choosers []chooser
-	conns    conns
-	messages slab[message]
-	notices  slab[noticeInFlight]
-	wire     []byte // the last report
-	view     view
-	tally    tally
-	random   streams
-	clients  *clients
-	slots    int // slots in use, to compute a host's load
+	sc        Scenario
+	now       time.Duration
+	length    time.Duration
+	events    queue
+	hosts     []host
+	balancers []balancer
+	conns     conns
+	messages  slab[message]
+	notices   slab[noticeInFlight]
+	wire      []byte // the last report
+	view      view
+	tally     tally
+	random    streams
+	clients   *clients
+	slots     int // slots in use, to compute a host's load
 }
 
-// A chooser is a host, or a router, that decides where connections go.
-type chooser struct {
+// A balancer is a host, or a router, that decides where connections go.
+type balancer struct {
 	number   int32
-	home     int32 // its own host, or none for a router
+	ownHost  int32 // its own host, or none for a router
 	policy   lb.Policy
 	picker   lb.Picker
 	snapshot *lb.Snapshot
-	sight    sight
+	state    viewState
 }
 
 // streams are random numbers, with a separate sequence for each use. So a policy that draws
@@ -105,9 +105,9 @@ func newSimulation(sc Scenario) (*simulation, error) {
 		s.slots = 1
 	}
 	s.makeHosts()
-	s.makeChoosers()
+	s.makeBalancers()
 	s.view = s.newView()
-	s.begin()
+	s.scheduleFirstEvents()
 	return s, nil
 }
 
@@ -129,34 +129,34 @@ func (s *simulation) makeHosts() {
 // pad formats numbers so that they sort as text.
 func pad(i int) string { return fmt.Sprintf("%08d", i) }
 
-// number returns the index of the host with an ID.
-func number(id string) int32 {
+// hostIndex returns the index of the host with an ID.
+func hostIndex(id string) int32 {
 	n, _ := strconv.Atoi(id[1:])
 	return int32(n)
 }
 
-func (s *simulation) makeChoosers() {
-	s.choosers = make([]chooser, max(s.sc.Routers, 0))
+func (s *simulation) makeBalancers() {
+	s.balancers = make([]balancer, max(s.sc.Routers, 0))
 	if s.sc.Routers == 0 {
-		s.choosers = make([]chooser, s.sc.Hosts)
+		s.balancers = make([]balancer, s.sc.Hosts)
 	}
 	common, _ := s.sc.policy()
-	for i := range s.choosers {
-		c := &s.choosers[i]
-		c.number, c.home, c.policy = int32(i), int32(i), common
+	for i := range s.balancers {
+		c := &s.balancers[i]
+		c.number, c.ownHost, c.policy = int32(i), int32(i), common
 		if s.sc.Routers > 0 {
-			c.home = none
+			c.ownHost = none
 		}
-		if s.sc.Known > 0 || !onlyTable(common) {
+		if s.sc.Known > 0 || !isShareable(common) {
 			c.policy, _ = s.sc.policy()
 		}
 	}
 }
 
-// onlyTable reports whether all that a policy remembers is a large table that depends on the
+// isShareable reports whether all that a policy remembers is a large table that depends on the
 // hosts alone. Choosers share such a policy, to save memory and time. A policy that is
 // missing here is still simulated correctly, since each chooser gets its own.
-func onlyTable(p lb.Policy) bool {
+func isShareable(p lb.Policy) bool {
 	switch p.(type) {
 	case *policies.Geometric, *policies.Maglev:
 		return true
@@ -164,8 +164,8 @@ func onlyTable(p lb.Policy) bool {
 	return false
 }
 
-// begin schedules the events that recur by themselves.
-func (s *simulation) begin() {
+// scheduleFirstEvents schedules the events that recur by themselves.
+func (s *simulation) scheduleFirstEvents() {
 	s.events.push(event{s.clients.next(s.now), arrive, 0})
 	for i := range s.sc.Samples {
 		at := s.length * time.Duration(i+1) / time.Duration(s.sc.Samples)
@@ -177,15 +177,15 @@ func (s *simulation) begin() {
 	if s.sc.Period == 0 {
 		return
 	}
-	if s.sc.View == viewBoards { // a board trusts a host only after it has heard it for two periods
+	if s.sc.View == viewTables { // a board trusts a host only after it has heard it for two periods
 		for _, s.now = range []time.Duration{-2 * s.period(), -s.period()} {
-			s.introduce()
+			s.exchangeFirstReports()
 		}
 		s.now = 0
 	}
-	s.introduce()
+	s.exchangeFirstReports()
 	if s.sc.Sync {
-		s.events.push(event{0, report, everybody})
+		s.events.push(event{0, report, allHosts})
 		return
 	}
 	period := s.period()
@@ -194,17 +194,17 @@ func (s *simulation) begin() {
 	}
 }
 
-// introduce makes all hosts known to each other at the start. Otherwise the simulation
+// exchangeFirstReports makes all hosts known to each other at the start. Otherwise the simulation
 // would show a cluster in which everybody knows only the same few hosts that reported
 // first.
-func (s *simulation) introduce() {
+func (s *simulation) exchangeFirstReports() {
 	for i := range s.hosts {
 		h := &s.hosts[i]
 		if h.state == gone {
 			continue
 		}
-		said, _ := h.board.Report(clock(s.now))
-		hearers, _ := s.view.hearers(int32(i))
+		said, _ := h.table.Report(clock(s.now))
+		hearers, _ := s.view.receivers(int32(i))
 		for _, to := range hearers {
 			s.view.receive(to, &said)
 		}
@@ -236,7 +236,7 @@ func (s *simulation) handle(e event) {
 	case deliver:
 		s.deliver(e.arg)
 	case script:
-		s.play(s.sc.Events[e.arg])
+		s.applyEvent(s.sc.Events[e.arg])
 	case sample:
 		s.sample()
 	}
@@ -245,15 +245,15 @@ func (s *simulation) handle(e event) {
 // arrive lets a client dial, and lets its host or router choose.
 func (s *simulation) arrive() {
 	n, work, come := s.clients.dial(s.now)
-	flow := s.flow()
+	flow := s.drawFlow()
 	if !come {
 		return
 	}
-	dialled, there := s.dialled(n)
+	entryHost, there := s.entryFor(n)
 	if !there {
 		return
 	}
-	c := &s.choosers[dialled]
+	c := &s.balancers[entryHost]
 	s.count(&s.tally.arrived, 1)
 	server, ok := s.view.pick(c, flow)
 	if !ok {
@@ -261,15 +261,15 @@ func (s *simulation) arrive() {
 		return
 	}
 	i := s.conns.add(conn{
-		arrived: s.now, work: work, server: server, chooser: c.number, chooserLife: s.life(c.number),
+		arrived: s.now, work: work, server: server, balancer: c.number, balancerIncarnation: s.incarnationOf(c.number),
 	})
-	if server == c.home {
+	if server == c.ownHost {
 		s.enter(i)
 		return
 	}
 	s.count(&s.tally.redirected, 1)
 	if s.sc.Correction != "none" {
-		s.view.change(c, server, +1)
+		s.view.addConns(c, server, +1)
 	}
 	if s.sc.Hop > 0 {
 		s.events.push(event{s.now + lifetimes(s.sc.Hop), reach, i})
@@ -278,9 +278,9 @@ func (s *simulation) arrive() {
 	s.enter(i)
 }
 
-// dialled returns the chooser for a client that dials the n-th host. If that host is gone,
+// entryFor returns the chooser for a client that dials the n-th host. If that host is gone,
 // the client tries the next one.
-func (s *simulation) dialled(n int) (chooser int32, there bool) {
+func (s *simulation) entryFor(n int) (chooser int32, there bool) {
 	if s.sc.Routers > 0 {
 		return int32(n % s.sc.Routers), true
 	}
@@ -293,8 +293,8 @@ func (s *simulation) dialled(n int) (chooser int32, there bool) {
 	return 0, false
 }
 
-// flow draws the hashes of a connection.
-func (s *simulation) flow() lb.Flow {
+// drawFlow draws the hashes of a connection.
+func (s *simulation) drawFlow() lb.Flow {
 	f := lb.Flow{Conn: s.random.flows.Uint64()}
 	f.Client = ^f.Conn
 	if s.sc.Clients > 0 {
@@ -314,21 +314,21 @@ func hash(x, y uint64) uint64 {
 	return x
 }
 
-// play applies an event of the scenario.
-func (s *simulation) play(e Event) {
+// applyEvent applies an event of the scenario.
+func (s *simulation) applyEvent(e Event) {
 	for i := range max(e.Count, 1) {
 		h := &s.hosts[e.Host+i]
 		switch {
 		case e.What == "drain" && h.state == up:
 			h.state = draining
-			h.board.SetState(loadinfo.Draining)
-			s.view.moved(int32(e.Host+i), h.state)
+			h.table.SetState(loadinfo.Draining)
+			s.view.setHostState(int32(e.Host+i), h.state)
 		case e.What == "die" && h.state != gone:
-			s.die(h)
-			s.view.moved(int32(e.Host+i), h.state)
+			s.killHost(h)
+			s.view.setHostState(int32(e.Host+i), h.state)
 		case (e.What == "join" || e.What == "return") && h.state != up:
 			h.state = up
-			s.view.moved(int32(e.Host+i), h.state)
+			s.view.setHostState(int32(e.Host+i), h.state)
 		case e.What == "speed":
 			s.setSpeed(int32(e.Host+i), e.Speed)
 			continue
@@ -336,7 +336,7 @@ func (s *simulation) play(e Event) {
 			continue
 		}
 		if s.sc.Period > 0 && h.state != gone {
-			s.send(int32(e.Host + i)) // changes are reported at once
+			s.sendReport(int32(e.Host + i)) // changes are reported at once
 		}
 	}
 }

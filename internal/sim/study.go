@@ -46,7 +46,7 @@ type Axis struct {
 func ReadStudy(file string, into any) error {
 	text, err := os.ReadFile(file)
 	if err == nil {
-		err = strict(text, into)
+		err = decodeStrict(text, into)
 	}
 	var given struct{ Scenario map[string]json.RawMessage }
 	if err == nil {
@@ -109,7 +109,7 @@ func (sc *Scenario) parse(field, value string) error {
 			continue
 		}
 		text := fmt.Sprintf("{%s: %s}", quote(field), value)
-		if last = strict([]byte(text), sc); last == nil {
+		if last = decodeStrict([]byte(text), sc); last == nil {
 			return nil
 		}
 	}
@@ -136,7 +136,7 @@ func quote(s string) string {
 	return string(b)
 }
 
-func strict(text []byte, into any) error {
+func decodeStrict(text []byte, into any) error {
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.DisallowUnknownFields()
 	return d.Decode(into)

@@ -11,7 +11,7 @@ import (
 // order. It calls progress, if not nil, with the part of the work that is done, from
 // several goroutines but never two at once. The first error ends it.
 func Sweep(ctx context.Context, scenarios []Scenario, progress func(done float64)) ([]Result, error) {
-	results, part := make([]Result, len(scenarios)), newParts(scenarios, progress)
+	results, part := make([]Result, len(scenarios)), newProgressSum(scenarios, progress)
 	err := Each(ctx, len(scenarios), func(ctx context.Context, i int) (err error) {
 		results[i], err = Run(ctx, scenarios[i], func(done float64) { part.set(i, done) })
 		part.set(i, 1)
@@ -41,8 +41,8 @@ func Each(ctx context.Context, n int, f func(ctx context.Context, i int) error) 
 	return context.Cause(ctx)
 }
 
-// parts adds up the progress of scenarios, weighted by their number of connections.
-type parts struct {
+// progressSum adds up the progress of scenarios, weighted by their number of connections.
+type progressSum struct {
 	mu       sync.Mutex
 	progress func(float64)
 	weight   []float64
@@ -50,8 +50,8 @@ type parts struct {
 	sum, all float64
 }
 
-func newParts(scenarios []Scenario, progress func(float64)) *parts {
-	p := &parts{progress: progress, done: make([]float64, len(scenarios))}
+func newProgressSum(scenarios []Scenario, progress func(float64)) *progressSum {
+	p := &progressSum{progress: progress, done: make([]float64, len(scenarios))}
 	for _, sc := range scenarios {
 		p.weight = append(p.weight, sc.Conns())
 		p.all += sc.Conns()
@@ -59,7 +59,7 @@ func newParts(scenarios []Scenario, progress func(float64)) *parts {
 	return p
 }
 
-func (p *parts) set(i int, done float64) {
+func (p *progressSum) set(i int, done float64) {
 	if p.progress == nil {
 		return
 	}

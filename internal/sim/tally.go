@@ -78,8 +78,8 @@ func (s *simulation) count(counter *uint64, n uint64) {
 	}
 }
 
-// done counts a connection that ended.
-func (t *tally) done(now, took time.Duration) {
+// addFinished counts a connection that ended.
+func (t *tally) addFinished(now, took time.Duration) {
 	if now < t.warm {
 		return
 	}
@@ -88,8 +88,8 @@ func (t *tally) done(now, took time.Duration) {
 	t.times.add(took.Seconds())
 }
 
-// inSystem records that connections came to hosts or left.
-func (s *simulation) inSystem(change int32) {
+// addInSystem records that connections came to hosts or left.
+func (s *simulation) addInSystem(change int32) {
 	t := &s.tally
 	if from := max(t.changed, t.warm); s.now > from {
 		t.area += float64(t.conns) * (s.now - from).Seconds()
@@ -109,7 +109,7 @@ func (s *simulation) sample() {
 		x := float64(conns) / h.speed
 		sum, squares, most, n = sum+x, squares+x*x, max(most, x), n+1
 		if s.now >= s.tally.warm {
-			s.tally.host(int(conns))
+			s.tally.addHostSample(int(conns))
 		}
 	}
 	mean := sum / max(n, 1)
@@ -122,8 +122,8 @@ func (s *simulation) sample() {
 // longTail is where the distribution of connections is truncated.
 const longTail = 1000
 
-// host counts a host with so many connections.
-func (t *tally) host(conns int) {
+// addHostSample counts a host with so many connections.
+func (t *tally) addHostSample(conns int) {
 	conns = min(conns, longTail)
 	for len(t.tail) <= conns {
 		t.tail = append(t.tail, 0)
@@ -133,7 +133,7 @@ func (t *tally) host(conns int) {
 
 // result computes the Result.
 func (s *simulation) result() Result {
-	s.inSystem(0)
+	s.addInSystem(0)
 	t := &s.tally
 	counted := (s.now - t.warm).Seconds()
 	r := Result{
@@ -179,12 +179,12 @@ type histogram struct {
 // The mantissa bits that a bucket does not tell apart, and the first bucket, of
 // times from 2^-32 on.
 const (
-	unseenBits  = 52 - 8
+	droppedBits = 52 - 8
 	firstBucket = (1023 - 32) << 8
 )
 
 func (h *histogram) add(x float64) {
-	i := max(int(math.Float64bits(x)>>unseenBits)-firstBucket, 0)
+	i := max(int(math.Float64bits(x)>>droppedBits)-firstBucket, 0)
 	for len(h.buckets) <= i {
 		h.buckets = append(h.buckets, make([]uint64, 256)...)
 	}
@@ -197,8 +197,8 @@ func (h *histogram) quantile(q float64) float64 {
 	rank, seen := uint64(q*float64(h.n)), uint64(0)
 	for i, n := range h.buckets {
 		if seen += n; seen > rank {
-			low := math.Float64frombits(uint64(i+firstBucket) << unseenBits)
-			high := math.Float64frombits(uint64(i+firstBucket+1) << unseenBits)
+			low := math.Float64frombits(uint64(i+firstBucket) << droppedBits)
+			high := math.Float64frombits(uint64(i+firstBucket+1) << droppedBits)
 			return (low + high) / 2
 		}
 	}

@@ -13,33 +13,33 @@ import (
 // A view is what choosers know about hosts.
 type view interface {
 	// pick returns the host for a connection; ok is false if it is refused.
-	pick(c *chooser, f lb.Flow) (server int32, ok bool)
-	// change records that a chooser has one connection more or less at a host, as far as it
+	pick(c *balancer, f lb.Flow) (server int32, ok bool)
+	// addConns records that a chooser has one connection more or less at a host, as far as it
 	// knows.
-	change(c *chooser, host int32, by int32)
-	// hearers returns who gets a host's reports, in the view's own numbering, and whether a
+	addConns(c *balancer, host int32, by int32)
+	// receivers returns who gets a host's reports, in the view's own numbering, and whether a
 	// broadcast reaches them.
-	hearers(host int32) (list []int32, broadcast bool)
+	receivers(host int32) (list []int32, broadcast bool)
 	// receive delivers a report to one of the hearers, which may keep it.
-	receive(hearer int32, r *loadinfo.Report)
-	// moved records that a host has joined, drains or is gone.
-	moved(host int32, to state)
+	receive(receiver int32, r *loadinfo.Report)
+	// setHostState records that a host has joined, drains or is gone.
+	setHostState(host int32, to state)
 }
 
-// A sight is what a view keeps for a chooser. Each kind of view uses its own part.
-type sight struct {
-	peers []int32     // the hosts that it hears, sorted; nil means all
-	own   lb.Snapshot // its own snapshot, if it has one
-	news  bool        // something has changed since the snapshot
+// A viewState is what a view keeps for a chooser. Each kind of view uses its own part.
+type viewState struct {
+	peers    []int32     // the hosts that it hears, sorted; nil means all
+	snapshot lb.Snapshot // its own snapshot, if it has one
+	dirty    bool        // something has changed since the snapshot
 
 	// For a view with boards:
-	board      *loadinfo.Table
+	table      *loadinfo.Table
 	taken      time.Duration
 	counts     []atomic.Int32 // its connections, by peer
 	redirected int            // their sum
 
 	// For a partial view:
-	heard []time.Duration // by peer; may be never
+	lastReport []time.Duration // by peer; may be never
 
 	// For an exact view: the version from which its picker was built.
 	built uint64
@@ -51,56 +51,56 @@ type sight struct {
 func (s *simulation) newView() view {
 	switch {
 	case s.sc.Period == 0:
-		return newExact(s)
+		return newExactView(s)
 	case s.sc.View == viewShared:
-		return newShared(s)
+		return newSharedView(s)
 	case s.sc.View == viewPartial:
-		return newPartial(s)
+		return newPartialView(s)
 	}
-	return newBoards(s)
+	return newTablesView(s)
 }
 
 // choose asks a chooser's picker. If no host may serve, a host serves the connection
 // itself, and a router refuses it.
-func (s *simulation) choose(c *chooser, f lb.Flow) (server int32, ok bool) {
+func (s *simulation) choose(c *balancer, f lb.Flow) (server int32, ok bool) {
 	choice := c.picker.Pick(f, origin+s.now)
 	switch {
 	case choice.Action == lb.Redirect:
-		return number(c.snapshot.Hosts[choice.Host].ID), true
-	case choice.Action == lb.Refuse || c.home == none:
+		return hostIndex(c.snapshot.Hosts[choice.Host].ID), true
+	case choice.Action == lb.Refuse || c.ownHost == none:
 		return 0, false
 	}
-	return c.home, true
+	return c.ownHost, true
 }
 
-// An audience says who hears whom.
-type audience struct {
-	hear [][]int32 // by host: the choosers that hear it; nil means all
-	all  []int32
+// An subscriptions says who hears whom.
+type subscriptions struct {
+	byHost [][]int32 // by host: the choosers that hear it; nil means all
+	all    []int32
 }
 
-// newAudience draws the hosts that each chooser hears.
-func newAudience(s *simulation) audience {
-	var a audience
+// newSubscriptions draws the hosts that each chooser hears.
+func newSubscriptions(s *simulation) subscriptions {
+	var a subscriptions
 	if s.sc.Known > 0 {
-		a.hear = make([][]int32, len(s.hosts))
+		a.byHost = make([][]int32, len(s.hosts))
 	}
-	for i := range s.choosers {
-		c := &s.choosers[i]
+	for i := range s.balancers {
+		c := &s.balancers[i]
 		a.all = append(a.all, c.number)
 		if s.sc.Known == 0 {
 			continue
 		}
-		c.sight.peers = distinct(s.random.network, s.sc.Known, len(s.hosts), c.home)
-		for _, p := range c.sight.peers {
-			a.hear[p] = append(a.hear[p], c.number)
+		c.state.peers = drawDistinct(s.random.network, s.sc.Known, len(s.hosts), c.ownHost)
+		for _, p := range c.state.peers {
+			a.byHost[p] = append(a.byHost[p], c.number)
 		}
 	}
 	return a
 }
 
-// distinct draws up to k numbers below n, sorted, without one given number.
-func distinct(r *rand.Rand, k, n int, without int32) []int32 {
+// drawDistinct draws up to k numbers below n, sorted, without one given number.
+func drawDistinct(r *rand.Rand, k, n int, without int32) []int32 {
 	drawn := make([]int32, 0, k)
 	for room := n - 1; len(drawn) < min(k, room); {
 		x := int32(r.IntN(n))
@@ -111,14 +111,14 @@ func distinct(r *rand.Rand, k, n int, without int32) []int32 {
 	return drawn
 }
 
-func (a *audience) hearers(host int32) ([]int32, bool) {
-	if a.hear == nil {
+func (a *subscriptions) receivers(host int32) ([]int32, bool) {
+	if a.byHost == nil {
 		return a.all, true
 	}
-	return a.hear[host], false
+	return a.byHost[host], false
 }
 
-// deaf reports whether a chooser gets no report, because its own host is gone or made it.
-func (s *simulation) deaf(c *chooser, r *loadinfo.Report) bool {
-	return c.home != none && (s.hosts[c.home].state == gone || s.hosts[c.home].id == r.ID)
+// ignoresReport reports whether a chooser gets no report, because its own host is gone or made it.
+func (s *simulation) ignoresReport(c *balancer, r *loadinfo.Report) bool {
+	return c.ownHost != none && (s.hosts[c.ownHost].state == gone || s.hosts[c.ownHost].id == r.ID)
 }

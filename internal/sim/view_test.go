@@ -21,12 +21,12 @@ type spy struct {
 	looked int
 }
 
-func (p *spy) look(c *chooser) {
+func (p *spy) checkEstimates(c *balancer) {
 	for i := range c.snapshot.Hosts {
 		h := &c.snapshot.Hosts[i]
-		n := number(h.ID)
+		n := hostIndex(h.ID)
 		want := p.posted[n] + p.mine[[2]int32{c.number, n}] - p.then[[2]int32{c.number, n}]
-		if n == c.home {
+		if n == c.ownHost {
 			want = int64(p.s.hosts[n].conns.Load())
 			require.Equal(p.t, i, c.snapshot.Self())
 		}
@@ -53,7 +53,7 @@ func TestEstimates(t *testing.T) {
 		s, err := newSimulation(sc)
 		require.NoError(t, err)
 		p := &spy{t: t, s: s, mine: map[[2]int32]int64{}, then: map[[2]int32]int64{}, posted: map[int32]int64{}}
-		s.view = &watched{s.view, p}
+		s.view = &spiedView{s.view, p}
 		for s.now < s.length {
 			e := s.events.pop()
 			s.now = e.at
@@ -63,31 +63,31 @@ func TestEstimates(t *testing.T) {
 	}
 }
 
-// watched keeps the spy's books.
-type watched struct {
+// spiedView keeps the spy's books.
+type spiedView struct {
 	view
 	spy *spy
 }
 
-func (w *watched) pick(c *chooser, f lb.Flow) (int32, bool) {
+func (w *spiedView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	server, ok := w.view.pick(c, f)
 	if w.spy.s.now > lifetimes(10) { // by then all are known
-		w.spy.look(c)
+		w.spy.checkEstimates(c)
 	}
 	return server, ok
 }
 
-func (w *watched) change(c *chooser, host, by int32) {
+func (w *spiedView) addConns(c *balancer, host, by int32) {
 	w.spy.mine[[2]int32{c.number, host}] += int64(by)
-	w.view.change(c, host, by)
+	w.view.addConns(c, host, by)
 }
 
-func (w *watched) receive(hearer int32, r *loadinfo.Report) {
-	n := number(r.ID)
+func (w *spiedView) receive(receiver int32, r *loadinfo.Report) {
+	n := hostIndex(r.ID)
 	w.spy.posted[n] = int64(r.Services[0].Conns)
-	for i := range w.spy.s.choosers {
+	for i := range w.spy.s.balancers {
 		key := [2]int32{int32(i), n}
 		w.spy.then[key] = w.spy.mine[key]
 	}
-	w.view.receive(hearer, r)
+	w.view.receive(receiver, r)
 }

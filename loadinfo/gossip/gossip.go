@@ -38,7 +38,7 @@ type Gossip struct {
 
 	mu     sync.Mutex
 	stats  loadinfo.Stats
-	warned once.Memory
+	warned once.Filter
 }
 
 var _ loadinfo.Transport = (*Gossip)(nil)
@@ -278,7 +278,7 @@ func parseAge(msg []byte, now time.Time) (report []byte, made time.Time, err err
 
 // warnOnce logs a message, unless the same problem was logged and has persisted since.
 func (g *Gossip) warnOnce(kind, msg string, args ...any) {
-	if g.warned.New(kind, time.Now()) {
+	if g.warned.IsNew(kind, time.Now()) {
 		g.cfg.Logger.Warn(msg, args...)
 	}
 }

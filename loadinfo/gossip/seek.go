@@ -166,7 +166,7 @@ func (g *Gossip) resolveSeeds(ctx context.Context, seeds []string) (addrs []neti
 		host, _, _ := net.SplitHostPort(seed) // cannot fail, since validateSeeds has checked it
 		names = append(names, host)
 	}
-	g.names.Keep(names)
+	g.names.Retain(names)
 	g.names.Refresh(ctx, "ip", names, g.cfg.Logger) // an address resolves to itself
 	for _, seed := range seeds {
 		host, service, _ := net.SplitHostPort(seed)

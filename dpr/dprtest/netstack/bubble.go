@@ -6,10 +6,10 @@ import "time"
 // testing/synctest takes for running. But between Pause and Resume they wait at a channel,
 // which it recognizes.
 
-// work lets the stack do all pending work.
-func (h *Host) work() {
-	h.turn.Lock()
-	defer h.turn.Unlock()
+// runStack lets the stack do all pending work.
+func (h *Host) runStack() {
+	h.stackMu.Lock()
+	defer h.stackMu.Unlock()
 	select {
 	case <-h.closing:
 	default:
@@ -18,20 +18,20 @@ func (h *Host) work() {
 	}
 }
 
-// turnEvery is how often to look for work that no packet announces: packets that came while
+// pollInterval is how often to look for work that no packet announces: packets that came while
 // a socket was in use.
-const turnEvery = 20 * time.Millisecond
+const pollInterval = 20 * time.Millisecond
 
-// turns lets the stack work until the host closes.
-func (h *Host) turns() {
-	tick := time.NewTicker(turnEvery)
+// pollStack lets the stack work until the host closes.
+func (h *Host) pollStack() {
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-h.closing:
 			return
 		case <-tick.C:
-			h.work()
+			h.runStack()
 		}
 	}
 }

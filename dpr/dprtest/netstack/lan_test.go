@@ -16,8 +16,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience limits the wait for what must happen.
-const patience = time.Minute
+// waitLimit limits the wait for what must happen.
+const waitLimit = time.Minute
 
 // A lan carries packets between its ports by destination address.
 type lan struct {
@@ -101,8 +101,8 @@ func start(t testing.TB, l *lan, c Config) *Host {
 	return h
 }
 
-// patch replaces the router: it lets all captured packets pass.
-func patch(t testing.TB, h *Host) {
+// startPassThrough replaces the router: it lets all captured packets pass.
+func startPassThrough(t testing.TB, h *Host) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

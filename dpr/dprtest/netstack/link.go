@@ -42,8 +42,8 @@ func (n *nic) inject(pkt []byte) {
 	pb := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(pkt)})
 	d.DeliverNetworkPacket(proto, pb)
 	pb.DecRef()
-	if n.host.cfg.Bubble {
-		n.host.work()
+	if n.host.cfg.Synctest {
+		n.host.runStack()
 	}
 }
 
@@ -96,13 +96,13 @@ func (*nic) SetOnCloseAction(func())                      {}
 func (*nic) GSOMaxSize() uint32                           { return stack.GVisorGSOMaxSize }
 func (*nic) SupportedGSO() stack.SupportedGSO             { return stack.GVisorGSOSupported }
 
-// receive moves packets from the wire to the TUN or into the stack.
-func (h *Host) receive() error {
+// receiveLoop moves packets from the wire to the TUN or into the stack.
+func (h *Host) receiveLoop() error {
 	pkts := dpr.NewPackets(batch, max(h.cfg.MTU, readLen))
 	for {
 		n, err := h.cfg.Wire.Read(pkts)
 		for i := range pkts[:n] {
-			h.arrived(&pkts[i])
+			h.handleInbound(&pkts[i])
 		}
 		if err != nil {
 			return err
@@ -110,10 +110,10 @@ func (h *Host) receive() error {
 	}
 }
 
-// arrived handles one packet from the wire.
-func (h *Host) arrived(p *dpr.Packet) {
+// handleInbound handles one packet from the wire.
+func (h *Host) handleInbound(p *dpr.Packet) {
 	if !h.capture(p, false) {
-		complete(p)
+		completeChecksum(p)
 		h.wire.inject(p.Bytes())
 	}
 }
@@ -123,8 +123,8 @@ func (h *Host) capture(p *dpr.Packet, leaving bool) bool {
 	return h.cfg.Capture != nil && h.cfg.Capture(p.Bytes(), leaving) && h.tun.put(p)
 }
 
-// send moves packets from the stack to the wire, in batches.
-func (h *Host) send() error {
+// sendLoop moves packets from the stack to the wire, in batches.
+func (h *Host) sendLoop() error {
 	defer h.drain()
 	pkts := dpr.NewPackets(batch, h.cfg.MTU)
 	for {
@@ -132,9 +132,9 @@ func (h *Host) send() error {
 		case <-h.closing:
 			return nil
 		case p := <-h.out:
-			n := h.fill(pkts, 0, p)
+			n := h.handleOutbound(pkts, 0, p)
 			for more := len(h.out); more > 0 && n < len(pkts); more-- {
-				n = h.fill(pkts, n, <-h.out)
+				n = h.handleOutbound(pkts, n, <-h.out)
 			}
 			if n == 0 {
 				continue
@@ -146,9 +146,9 @@ func (h *Host) send() error {
 	}
 }
 
-// fill puts a packet from the stack into pkts[n] and returns the new number of packets.
+// handleOutbound puts a packet from the stack into pkts[n] and returns the new number of packets.
 // Packets to the host itself turn back here.
-func (h *Host) fill(pkts []dpr.Packet, n int, pb *stack.PacketBuffer) int {
+func (h *Host) handleOutbound(pkts []dpr.Packet, n int, pb *stack.PacketBuffer) int {
 	defer pb.DecRef()
 	p := &pkts[n]
 	p.Off, p.Len, p.GSO = dpr.Headroom, pb.Size(), dpr.GSO{}
@@ -192,7 +192,7 @@ func (s sender) Write(pkts []dpr.Packet) (n int, err error) {
 			continue // not a packet
 		}
 		for split.Left() > 0 {
-			if err := s.send(&split); err != nil {
+			if err := s.sendSegment(&split); err != nil {
 				return n, err
 			}
 		}
@@ -201,8 +201,8 @@ func (s sender) Write(pkts []dpr.Packet) (n int, err error) {
 	return n, nil
 }
 
-// send sends the next segment.
-func (s sender) send(split *segment.Splitter) error {
+// sendSegment sends the next segment.
+func (s sender) sendSegment(split *segment.Splitter) error {
 	p := dpr.NewPackets(1, split.MaxLen())
 	split.Next(p)
 	if b := p[0].Bytes(); s.h.own[destination(b)] {

@@ -44,10 +44,10 @@ type Config struct {
 	// TimeWait is how long a closed connection holds its port. The default is one second:
 	// in memory no packet is delayed for longer, and a test opens thousands of connections.
 	TimeWait time.Duration
-	// Bubble is for hosts in a bubble of testing/synctest. There, time stands still while
+	// Synctest is for hosts in a bubble of testing/synctest. There, time stands still while
 	// the stack's own goroutines wait for work. With Bubble they run only as long as there
 	// is work.
-	Bubble bool
+	Synctest bool
 }
 
 // A Capture reports whether a packet goes to the TUN: one that arrives from the wire or, if
@@ -132,7 +132,7 @@ type Host struct {
 
 	mu sync.Mutex // held while the devices are closed
 
-	turn sync.Mutex // held while the stack works; see turns
+	stackMu sync.Mutex // held while the stack works; see turns
 
 	closing   chan struct{}
 	closeOnce sync.Once
@@ -159,7 +159,7 @@ func New(c Config) (*Host, error) {
 	for _, a := range c.Addrs {
 		h.own[a.Addr()] = true
 	}
-	if c.Bubble {
+	if c.Synctest {
 		h.stack.Pause()
 	}
 	return h, nil
@@ -188,14 +188,14 @@ func (h *Host) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	var sendErr error
 	wg.Go(func() {
-		if sendErr = h.send(); sendErr != nil {
+		if sendErr = h.sendLoop(); sendErr != nil {
 			h.closeDevices()
 		}
 	})
-	if h.cfg.Bubble {
-		wg.Go(h.turns)
+	if h.cfg.Synctest {
+		wg.Go(h.pollStack)
 	}
-	recvErr := h.receive()
+	recvErr := h.receiveLoop()
 	h.Close()
 	wg.Wait()
 	return errors.Join(ignoreClosed(recvErr), ignoreClosed(sendErr))
@@ -214,9 +214,9 @@ func ignoreClosed(err error) error {
 func (h *Host) Close() error {
 	h.closeDevices()
 	h.closeOnce.Do(func() {
-		h.turn.Lock()
-		defer h.turn.Unlock()
-		if h.cfg.Bubble {
+		h.stackMu.Lock()
+		defer h.stackMu.Unlock()
+		if h.cfg.Synctest {
 			h.stack.Resume()
 		}
 		h.stack.Close()

@@ -46,7 +46,7 @@ func serve(t testing.TB, h *Host, port uint16, blob []byte) {
 func browser(t testing.TB, h *Host, keepAlive bool) *http.Client {
 	tr := &http.Transport{DialContext: h.DialContext, DisableKeepAlives: !keepAlive, DisableCompression: true}
 	t.Cleanup(tr.CloseIdleConnections)
-	return &http.Client{Transport: tr, Timeout: patience}
+	return &http.Client{Transport: tr, Timeout: waitLimit}
 }
 
 func url(a netip.Prefix, port uint16, path string) string {
@@ -117,7 +117,7 @@ func TestCapture(t *testing.T) {
 			l := newLAN()
 			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.TCP, 79, 80)})
 			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			patch(t, a)
+			startPassThrough(t, a)
 			blob := noise(256 << 10)
 			serve(t, a, 80, blob)
 			serve(t, a, 81, nil)
@@ -148,7 +148,7 @@ func TestUDP(t *testing.T) {
 			l := newLAN()
 			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.UDP, 53, 53)})
 			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			patch(t, a)
+			startPassThrough(t, a)
 			any := netip.IPv4Unspecified()
 			if f.a.Addr().Is6() {
 				any = netip.IPv6Unspecified()
@@ -272,7 +272,7 @@ func TestUnevenAcknowledgements(t *testing.T) {
 			}
 		}
 		send(header.TCPFlagSyn, 0, 0, math.MaxUint16)
-		synAck, ok := receive(patience)
+		synAck, ok := receive(waitLimit)
 		require.True(t, ok)
 		first := synAck.SequenceNumber() + 1
 		send(header.TCPFlagAck, 1, first, math.MaxUint16)
@@ -299,7 +299,7 @@ func TestUnevenAcknowledgements(t *testing.T) {
 		}
 		for acks := 0; acked < len(blob); acks++ {
 			for got == acked {
-				require.True(t, take(patience), "the host sends no more after %d bytes", got)
+				require.True(t, take(waitLimit), "the host sends no more after %d bytes", got)
 			}
 			wait, window := 5*time.Millisecond, uint16(math.MaxUint16)
 			switch {
@@ -431,7 +431,7 @@ func TestConfig(t *testing.T) {
 	}
 }
 
-func FuzzArrived(f *testing.F) {
+func FuzzHandleInbound(f *testing.F) {
 	l := newLAN()
 	h, err := New(Config{Addrs: []netip.Prefix{families[0].a, families[1].a}, Wire: l.port(), Capture: func(b []byte, _ bool) bool { return len(b)%2 == 0 }})
 	require.NoError(f, err)
@@ -449,7 +449,7 @@ func FuzzArrived(f *testing.F) {
 		copy(pkts[0].Buf[pkts[0].Off:], b)
 		pkts[0].Len = len(b)
 		pkts[0].GSO = dpr.GSO{NeedsCsum: true, CsumStart: start, CsumOffset: offset}
-		h.arrived(&pkts[0])
+		h.handleInbound(&pkts[0])
 		_, _ = h.TUN().Write(pkts)
 		h.drain()
 	})
@@ -462,7 +462,7 @@ func BenchmarkShortConnections(b *testing.B) {
 	l := newLAN()
 	a := start(b, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.TCP, 80, 80)})
 	c := start(b, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-	patch(b, a)
+	startPassThrough(b, a)
 	serve(b, a, 80, nil)
 	client := browser(b, c, false)
 	b.SetParallelism(8)

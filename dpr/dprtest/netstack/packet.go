@@ -36,8 +36,8 @@ func source(b []byte) netip.Addr {
 // udpChecksum is the offset of the checksum in a UDP header, in bytes.
 const udpChecksum = 6
 
-// complete stores a transport checksum that was left to the device.
-func complete(p *dpr.Packet) {
+// completeChecksum stores a transport checksum that was left to the device.
+func completeChecksum(p *dpr.Packet) {
 	if !p.GSO.NeedsCsum {
 		return
 	}

@@ -52,12 +52,12 @@ func (t *tun) Read(pkts []dpr.Packet) (n int, err error) {
 	case <-t.closed:
 		return 0, errTUNClosed
 	case p := <-t.queue:
-		take(&pkts[0], p)
+		copyPacket(&pkts[0], p)
 	}
 	for n = 1; n < len(pkts); n++ {
 		select {
 		case p := <-t.queue:
-			take(&pkts[n], p)
+			copyPacket(&pkts[n], p)
 		default:
 			return n, nil
 		}
@@ -65,8 +65,8 @@ func (t *tun) Read(pkts []dpr.Packet) (n int, err error) {
 	return n, nil
 }
 
-// take copies p into the buffer of dst. If that is too small, dst gets p's buffer.
-func take(dst *dpr.Packet, p dpr.Packet) {
+// copyPacket copies p into the buffer of dst. If that is too small, dst gets p's buffer.
+func copyPacket(dst *dpr.Packet, p dpr.Packet) {
 	buf := dst.Buf
 	*dst = p
 	if copyLen := p.Off + p.Len; copyLen <= len(buf) {
@@ -85,7 +85,7 @@ func (t *tun) Write(pkts []dpr.Packet) (n int, err error) {
 		}
 		h, p := t.host, &pkts[i]
 		if !h.own[source(p.Bytes())] {
-			complete(p)
+			completeChecksum(p)
 			h.wire.inject(p.Bytes())
 		} else if _, err := h.Sender().Write(pkts[i : i+1]); err != nil {
 			return i, err

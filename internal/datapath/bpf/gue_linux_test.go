@@ -60,7 +60,7 @@ func TestTunnelToASocket(t *testing.T) {
 			require.NoError(t, dprtest.Check(syn.Bytes()))
 			require.Zero(t, syn.GSO)
 
-			data := dprtest.Options{Flags: dprtest.ACK, Seq: 1, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.Partial}
+			data := dprtest.Options{Flags: dprtest.ACK, Seq: 1, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.ChecksumPartial}
 			long := dprtest.TCP(from, at(addrs(w.a), port), data)
 			gso := dpr.GSO{Type: dpr.GSOTCP4 + dpr.GSOType(i), NeedsCsum: true, CsumStart: l4, CsumOffset: 16, HdrLen: l4 + 20, Size: 1000}
 			for client.Stats().Routed == client.Stats().Sent { // until the client knows a's MAC address

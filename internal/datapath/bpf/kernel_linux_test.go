@@ -224,6 +224,6 @@ func gueHead(from, to netip.AddrPort, inner []byte, back bool) []byte {
 // encapsulated returns a packet inside UDP, without a UDP checksum, even over IPv6 (RFC 6935).
 func encapsulated(from, to netip.AddrPort, inner []byte, back bool) []byte {
 	return dprtest.UDP(from, to, dprtest.Options{
-		DF: true, Checksum: dprtest.None, Payload: append(gueHead(from, to, inner, back), inner...),
+		DF: true, Checksum: dprtest.ChecksumZero, Payload: append(gueHead(from, to, inner, back), inner...),
 	})
 }

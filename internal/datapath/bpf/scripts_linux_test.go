@@ -125,10 +125,10 @@ func (d *dialogue) begin() {
 func (d *dialogue) proceed() {
 	d.exchange(data)
 	d.exchange(withOptions(testAddrs{}, data))
-	d.exchange(dprtest.Options{TOS: 0xb9, Checksum: dprtest.Wrong})
+	d.exchange(dprtest.Options{TOS: 0xb9, Checksum: dprtest.ChecksumWrong})
 	d.exchange(dprtest.Options{TTL: 2})
 	if d.client.Addr().Is4() {
-		d.exchange(dprtest.Options{Checksum: dprtest.None})
+		d.exchange(dprtest.Options{Checksum: dprtest.ChecksumZero})
 	}
 	for i, order := range [][]int{{0, 1, 2}, {0, 2, 1}} {
 		long := dprtest.Options{ID: uint16(i + 7), Payload: make([]byte, 3000+i)}
@@ -188,7 +188,7 @@ func (d *dialogue) reachLimits() {
 		d.exchange(dprtest.Options{DF: true, Payload: make([]byte, fits+1)})
 		d.exchange(dprtest.Options{ID: uint16(mtu), Payload: make([]byte, fits+20)})
 	}
-	d.exchange(dprtest.Options{Checksum: dprtest.None})
+	d.exchange(dprtest.Options{Checksum: dprtest.ChecksumZero})
 	late := dprtest.Fragment(dprtest.UDP(d.client, d.game, dprtest.Options{ID: 9, Payload: make([]byte, 2000)}), 1280)
 	d.addRequests(late[1], late[0])
 }

@@ -61,7 +61,7 @@ func requests(client, udpClient, web netip.AddrPort) [][]byte {
 	game, router := withPort(web, 1000), client.Addr().Next()
 	return append(exchange(client, web, udpClient, game, syn),
 		dprtest.TooBig(router, dprtest.TCP(web, client, data), 1280, dprtest.ShortQuote),
-		dprtest.PortUnreachable(router, dprtest.UDP(game, udpClient, dprtest.Options{Checksum: dprtest.None}), dprtest.ShortQuote))
+		dprtest.PortUnreachable(router, dprtest.UDP(game, udpClient, dprtest.Options{Checksum: dprtest.ChecksumZero}), dprtest.ShortQuote))
 }
 
 // replies returns packets of all kinds that both services at an address send to a client.
@@ -69,7 +69,7 @@ func replies(web, client, udpClient netip.AddrPort) [][]byte {
 	game := withPort(web, 1000)
 	return append(exchange(web, client, game, udpClient, dprtest.Options{Flags: synFlag | ackFlag, MSS: 1000}),
 		dprtest.PortUnreachable(web.Addr(), dprtest.TCP(client, web, data), dprtest.ShortQuote),
-		dprtest.PortUnreachable(web.Addr(), dprtest.UDP(udpClient, game, dprtest.Options{Checksum: dprtest.None}), dprtest.ShortQuote))
+		dprtest.PortUnreachable(web.Addr(), dprtest.UDP(udpClient, game, dprtest.Options{Checksum: dprtest.ChecksumZero}), dprtest.ShortQuote))
 }
 
 // exchange returns segments, datagrams and fragments of one direction.
@@ -78,7 +78,7 @@ func exchange(from, to, udpFrom, udpTo netip.AddrPort, first dprtest.Options) []
 		dprtest.TCP(from, to, first), dprtest.TCP(from, to, data), dprtest.TCP(from, to, withOptions(testAddrs{}, data)), dprtest.UDP(udpFrom, udpTo, data),
 	}
 	if from.Addr().Is4() {
-		all = append(all, dprtest.UDP(udpFrom, udpTo, dprtest.Options{Checksum: dprtest.None}))
+		all = append(all, dprtest.UDP(udpFrom, udpTo, dprtest.Options{Checksum: dprtest.ChecksumZero}))
 	}
 	for _, b := range fragments(testAddrs{client: udpFrom, game: udpTo}) {
 		if from.Addr().Is6() {

@@ -29,7 +29,7 @@ func translatedPackets(t *testing.T, k *runner, s testAddrs) {
 	ownGame := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.UDP, s.client, s.game))
 	require.GreaterOrEqual(t, own.Port(), uint16(61000))
 	unsummed, last := data, data
-	unsummed.Checksum, last.TTL = dprtest.None, 1
+	unsummed.Checksum, last.TTL = dprtest.ChecksumZero, 1
 	inner := k.segmentSize(s, dpr.L2)
 	clamped := syn
 	clamped.MSS = min(syn.MSS, inner)

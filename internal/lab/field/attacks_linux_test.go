@@ -25,13 +25,13 @@ import (
 
 // In these situations handshakes are not what they seem.
 var attackSituations = []situation{
-	{name: "malicious", noNAT: true, arrange: admitAttacker, play: makeUpEvidence},
-	{name: "forged", noNAT: true, arrange: func(s *site) { s.configureAll("services", webInTurn) }, play: forgeHandshakes},
+	{name: "malicious", noNAT: true, arrange: admitAttacker, play: fakePeerFailures},
+	{name: "forged", noNAT: true, arrange: func(s *site) { s.configureAll("services", webRoundRobin) }, play: forgeHandshakes},
 	{
 		// Each SYN has a request, which servers take without a cookie. No SYN-ACK leaves h2.
 		name: "fast-open", manual: true,
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.shellOnAll("echo $((0x603)) >/proc/sys/net/ipv4/tcp_fastopen")
 			s.client.shell("echo 5 >/proc/sys/net/ipv4/tcp_fastopen")
 			s.host(2).shell("nft 'table ip mute { chain out { type filter hook output priority filter; tcp sport 80 tcp flags syn counter drop; }; }'")
@@ -43,8 +43,8 @@ var attackSituations = []situation{
 	},
 }
 
-// verdicts is what a router's status says about the hosts that it chooses among.
-type verdicts struct {
+// hostStatus is what a router's status says about the hosts that it chooses among.
+type hostStatus struct {
 	ID         string
 	Paths      map[string][]struct{ Way string }
 	Exclusions []struct {
@@ -53,19 +53,19 @@ type verdicts struct {
 	}
 }
 
-func (h *host) readVerdicts() verdicts {
+func (h *host) readStatus() hostStatus {
 	h.t.Helper()
 	out, status := h.carom("status", "--json")
 	require.Zero(h.t, status, out)
-	var cluster struct{ Hosts []verdicts }
+	var cluster struct{ Hosts []hostStatus }
 	require.NoError(h.t, json.Unmarshal([]byte(out), &cluster), out)
-	i := slices.IndexFunc(cluster.Hosts, func(v verdicts) bool { return v.ID == h.Name() })
+	i := slices.IndexFunc(cluster.Hosts, func(v hostStatus) bool { return v.ID == h.Name() })
 	require.GreaterOrEqual(h.t, i, 0, out)
 	return cluster.Hosts[i]
 }
 
 // listExcluded returns the hosts that get no connections for one of the reasons.
-func (v verdicts) listExcluded(reasons ...eligibility.Reason) (hosts []string) {
+func (v hostStatus) listExcluded(reasons ...eligibility.Reason) (hosts []string) {
 	for _, x := range v.Exclusions {
 		if slices.Contains(reasons, x.Reason) {
 			hosts = append(hosts, x.Host)
@@ -75,9 +75,9 @@ func (v verdicts) listExcluded(reasons ...eligibility.Reason) (hosts []string) {
 	return slices.Compact(hosts)
 }
 
-// judgingTime is more than a router takes to judge the handshakes that it has seen. It is a wait for something that
+// evaluationTime is more than a router takes to judge the handshakes that it has seen. It is a wait for something that
 // must not happen, so a busy machine fails no test by it.
-const judgingTime = time.Second
+const evaluationTime = time.Second
 
 // forgeHandshakes sends blind SYNs, FINs and resets on the ports of open connections, and then handshakes from addresses
 // that do not exist. Nothing may break, and no verdict may follow.
@@ -112,8 +112,8 @@ func forgeHandshakes(s *site) {
 		}
 	}
 	if !s.control {
-		time.Sleep(judgingTime)
-		v := h1.readVerdicts()
+		time.Sleep(evaluationTime)
+		v := h1.readStatus()
 		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake, eligibility.NoReplies, eligibility.TooQuick))
 		for _, peer := range []string{"h2", "h3"} {
 			require.Equal(s.t, "by link", v.Paths[peer][0].Way, peer)
@@ -134,11 +134,11 @@ func admitAttacker(s *site) {
 	s.nat.shell(fmt.Sprintf("nft 'table ip attack { chain out { type filter hook output priority filter; ip saddr %v tcp window 0 drop; }; }'", attackers))
 }
 
-// makeUpEvidence lets a real client make the peers look bad while the cluster is idle, and go on with that. They must
+// fakePeerFailures lets a real client make the peers look bad while the cluster is idle, and go on with that. They must
 // still serve a third of an honest client's connections.
-func makeUpEvidence(s *site) {
+func fakePeerFailures(s *site) {
 	h1 := s.host(1)
-	listEjected := func() []string { return h1.readVerdicts().listExcluded(eligibility.NoHandshake) }
+	listEjected := func() []string { return h1.readStatus().listExcluded(eligibility.NoHandshake) }
 	s.awaitRedirect(h1)
 	stop := s.attack(h1)
 	if s.control {
@@ -147,7 +147,7 @@ func makeUpEvidence(s *site) {
 		return
 	}
 	await(s.t, "the attacker has changed the paths", func() (string, bool) {
-		v := h1.readVerdicts()
+		v := h1.readStatus()
 		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake), "the peers have answered it")
 		return fmt.Sprint(v), v.Paths["h2"][0].Way != "by link" && v.Paths["h3"][0].Way != "by link"
 	})
@@ -183,7 +183,7 @@ func (s *site) requireShareOfPeers(to *host) {
 // every other first SYN has a wrong checksum. Then it completes the handshake with whoever answers, and has the
 // server end the connection.
 func (s *site) attack(to *host) (stop func()) {
-	answers, err := s.nat.ListenPacket("ip4:tcp", "0.0.0.0")
+	replies, err := s.nat.ListenPacket("ip4:tcp", "0.0.0.0")
 	require.NoError(s.t, err)
 	ctx, cancel := context.WithCancel(s.t.Context())
 	frontend := netip.AddrPortFrom(to.frontend, 80)
@@ -199,7 +199,7 @@ func (s *site) attack(to *host) (stop func()) {
 			syn := dprtest.Options{Flags: dprtest.SYN, Seq: rand.Uint32()}
 			first := syn
 			if port%2 == 0 {
-				first.Checksum = dprtest.Wrong
+				first.Checksum = dprtest.ChecksumWrong
 			}
 			for _, o := range []dprtest.Options{first, syn} {
 				errs[0] = errors.Join(errs[0], s.nat.Send(dprtest.TCP(sourceOf(port), frontend, o)))
@@ -210,24 +210,24 @@ func (s *site) attack(to *host) (stop func()) {
 	running.Go(func() {
 		seen, b := map[uint16]bool{}, make([]byte, 1500)
 		for errs[1] == nil {
-			if _, _, err := answers.ReadFrom(b); err != nil {
+			if _, _, err := replies.ReadFrom(b); err != nil {
 				return
 			}
 			h := header.TCP(b)
 			port := h.DstPort()
-			answer := func(o dprtest.Options) { errs[1] = s.nat.Send(dprtest.TCP(sourceOf(port), frontend, o)) }
-			switch isDeaf := port%2 == 1 && !seen[port]; {
-			case h.Flags() == header.SYN|header.ACK && !isDeaf:
-				answer(dprtest.Options{Flags: dprtest.ACK, Seq: h.Ack(), Ack: h.Seq() + 1, Payload: []byte{quit}})
+			reply := func(o dprtest.Options) { errs[1] = s.nat.Send(dprtest.TCP(sourceOf(port), frontend, o)) }
+			switch ignore := port%2 == 1 && !seen[port]; {
+			case h.Flags() == header.SYN|header.ACK && !ignore:
+				reply(dprtest.Options{Flags: dprtest.ACK, Seq: h.Ack(), Ack: h.Seq() + 1, Payload: []byte{quit}})
 			case h.Flags()&header.FIN != 0:
-				answer(dprtest.Options{Flags: dprtest.RST, Seq: h.Ack()})
+				reply(dprtest.Options{Flags: dprtest.RST, Seq: h.Ack()})
 			}
 			seen[port] = true
 		}
 	})
 	end := sync.OnceFunc(func() {
 		cancel()
-		answers.Close()
+		replies.Close()
 		running.Wait()
 	})
 	s.t.Cleanup(end)

@@ -15,17 +15,17 @@ var balanceSituations = []situation{
 				holdConnections(s)
 				return
 			}
-			pushCounts(s, func() { s.dialBurst(3, s.hosts[:1], inTurn) })
+			requireNotices(s, func() { s.dialBurst(3, s.hosts[:1], inSequence) })
 			await(s.t, "a burst at one host is spread", func() (string, bool) {
-				redirected := s.dialBurst(30, s.hosts[:1], inTurn)
+				redirected := s.dialBurst(30, s.hosts[:1], inSequence)
 				return fmt.Sprint(redirected, " of 30 connections were redirected"), redirected >= 15
 			})
 			// A router that does not get the processor in time cannot tell its peers, so any one burst may fail.
 			await(s.t, "an even burst is not shuffled", func() (string, bool) {
-				redirected := s.dialBurst(120, s.hosts, inTurn)
+				redirected := s.dialBurst(120, s.hosts, inSequence)
 				return fmt.Sprint(redirected, " of 120 connections were redirected"), redirected <= 20
 			})
-			s.t.Logf("redirected of 120: %d one after the other, %d all at once", s.dialBurst(120, s.hosts, inTurn), s.dialBurst(120, s.hosts, inParallel))
+			s.t.Logf("redirected of 120: %d one after the other, %d all at once", s.dialBurst(120, s.hosts, inSequence), s.dialBurst(120, s.hosts, inParallel))
 		},
 	},
 	{
@@ -45,14 +45,14 @@ var balanceSituations = []situation{
 				require.NoError(s.t, c.Close())
 			}
 			if dial(); !s.control {
-				pushCounts(s, dial)
+				requireNotices(s, dial)
 			}
 		},
 	},
 }
 
-// pushCounts requires that a peer sends notices because its count moves, and not only to answer watches.
-func pushCounts(s *site, dial func()) {
+// requireNotices requires that a peer sends notices because its count moves, and not only to answer watches.
+func requireNotices(s *site, dial func()) {
 	h1 := s.host(1)
 	await(s.t, "h1 gets many more notices than it asks for", func() (string, bool) {
 		for range 4 {
@@ -81,8 +81,8 @@ func (s *site) dialBurst(n int, to []*host, each func(n int, dial func(int) erro
 	return redirected
 }
 
-// inTurn is inParallel for calls that follow each other.
-func inTurn(n int, f func(i int) error) (err error) {
+// inSequence is inParallel for calls that follow each other.
+func inSequence(n int, f func(i int) error) (err error) {
 	for i := 0; i < n && err == nil; i++ {
 		err = f(i)
 	}

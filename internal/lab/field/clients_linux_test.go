@@ -22,13 +22,13 @@ import (
 // A connection is the client's end of one.
 type connection struct {
 	net.Conn
-	dialled, server string         // the names of hosts
-	seen            netip.AddrPort // the client, as the server sees it
+	entry, server string         // the names of hosts
+	seen          netip.AddrPort // the client, as the server sees it
 }
 
-// patience is how long a client waits before its connection counts as hung. It is far longer than any
+// clientTimeout is how long a client waits before its connection counts as hung. It is far longer than any
 // pause that carom may cause, and shorter than TIME_WAIT.
-const patience = 25 * time.Second
+const clientTimeout = 25 * time.Second
 
 // dial connects the client to a host by TCP.
 func (s *site) dial(to *host) (*connection, error) { return s.dialFrom("tcp", 0, to) }
@@ -36,12 +36,12 @@ func (s *site) dial(to *host) (*connection, error) { return s.dialFrom("tcp", 0,
 // dialFrom connects a port of the client to a host. Other connections may have that port too. With 0 the
 // kernel chooses one.
 func (s *site) dialFrom(network string, port int, to *host) (*connection, error) {
-	dialer := net.Dialer{Timeout: patience}
+	dialer := net.Dialer{Timeout: clientTimeout}
 	if port != 0 {
 		dialer.LocalAddr = map[string]net.Addr{"tcp": &net.TCPAddr{Port: port}, "udp": &net.UDPAddr{Port: port}}[network]
 		dialer.Control = sharePort
 	}
-	c := &connection{dialled: to.Name()}
+	c := &connection{entry: to.Name()}
 	if err := s.client.Do(func() (err error) {
 		c.Conn, err = dialer.Dial(network, netip.AddrPortFrom(to.frontend, 80).String())
 		return err
@@ -61,7 +61,7 @@ func sharePort(_, _ string, socket syscall.RawConn) (err error) {
 
 // readGreeting learns who serves a new connection. A UDP server must be asked first.
 func (c *connection) readGreeting(request string) error {
-	_ = c.SetDeadline(time.Now().Add(patience))
+	_ = c.SetDeadline(time.Now().Add(clientTimeout))
 	if c.isUDP() {
 		request = "hello"
 	}
@@ -84,7 +84,7 @@ func (c *connection) readGreeting(request string) error {
 
 func (c *connection) isUDP() bool { return c.LocalAddr().Network() == "udp" }
 
-func (c *connection) isRedirected() bool { return c.server != c.dialled }
+func (c *connection) isRedirected() bool { return c.server != c.entry }
 
 // hasOtherPort reports whether the server sees another port than the client's.
 func (c *connection) hasOtherPort() bool {
@@ -101,7 +101,7 @@ func (c *connection) exchange() error {
 	sent, got := make([]byte, size), make([]byte, len(prefix)+size)
 	rand.Read(sent)
 	sent[0] = quit + 1
-	_ = c.SetDeadline(time.Now().Add(patience))
+	_ = c.SetDeadline(time.Now().Add(clientTimeout))
 	_, err := c.Write(sent)
 	if err == nil {
 		_, err = io.ReadFull(c, got)
@@ -110,7 +110,7 @@ func (c *connection) exchange() error {
 		err = errors.New("the data has changed on its way")
 	}
 	if err != nil {
-		return fmt.Errorf("dialled at %s and served by %s, which sees %v: %w", c.dialled, c.server, c.seen, err)
+		return fmt.Errorf("dialled at %s and served by %s, which sees %v: %w", c.entry, c.server, c.seen, err)
 	}
 	return nil
 }
@@ -181,8 +181,8 @@ func (s *site) hold(c *connection) error {
 	return c.exchange()
 }
 
-// forget closes the held connections that need not work any longer.
-func (s *site) forget(which func(*connection) bool) {
+// closeHeld closes the held connections that need not work any longer.
+func (s *site) closeHeld(which func(*connection) bool) {
 	for _, c := range s.held {
 		if which(c) {
 			c.Close()

@@ -106,7 +106,7 @@ func (v collisions) play(s *site) {
 	p.dialInAllOrders("udp", 23000)
 	s.exchangeOnAll()
 	s.requireExplainedPorts()
-	s.forget((*connection).isUDP) // a datagram may get lost in a fault
+	s.closeHeld((*connection).isUDP) // a datagram may get lost in a fault
 	if v.flood {
 		flooded := make(chan error, 1)
 		go func() {
@@ -164,7 +164,7 @@ func (p *portLedger) dialPort(network string, port int, to *host) (c *connection
 	})
 	p.t.Cleanup(func() { c.Close() })
 	if open, used := p.open[serverPort{network, c.server, uint16(port)}]; open || !used {
-		require.Equal(p.t, open, c.hasOtherPort(), "%s from port %d to %s: %s sees %v", network, port, c.dialled, c.server, c.seen)
+		require.Equal(p.t, open, c.hasOtherPort(), "%s from port %d to %s: %s sees %v", network, port, c.entry, c.server, c.seen)
 	}
 	p.open[serverPort{network, c.server, c.seen.Port()}] = true
 	p.flows++
@@ -223,7 +223,7 @@ func (s *site) requireExplainedPorts() {
 	require.Contains(s.t, examples, kind{udp: true, redirected: true})
 	for _, c := range examples {
 		out, _ := s.host(1).carom("explain", c.LocalAddr().String())
-		require.Contains(s.t, out, "the server sees "+c.seen.String(), "dialled at %s", c.dialled)
+		require.Contains(s.t, out, "the server sees "+c.seen.String(), "dialled at %s", c.entry)
 	}
 }
 

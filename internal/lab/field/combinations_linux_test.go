@@ -25,32 +25,32 @@ var (
 	firstSeed    = flag.Uint64("seed", 1, "the seed of the first one")
 )
 
-// A recipe is a site that ingredients are being added to.
-type recipe struct {
+// A combination is a site that ingredients are being added to.
+type combination struct {
 	*site
 	is6 bool
 	// causes are the words by which doctor names what the ingredients do that may prevent all redirects.
 	causes *[]string
 }
 
-func (r recipe) mayPrevent(cause string) { *r.causes = append(*r.causes, cause) }
+func (r combination) mayPrevent(cause string) { *r.causes = append(*r.causes, cause) }
 
 // family returns the one of two texts that is for the family that clients dial.
-func (r recipe) family(v4, v6 string) string { return map[bool]string{false: v4, true: v6}[r.is6] }
+func (r combination) family(v4, v6 string) string { return map[bool]string{false: v4, true: v6}[r.is6] }
 
 // onAll runs a script on each host, with IP for nft's name of the family, and FRONTEND for the host's address.
-func (r recipe) onAll(hosts []*host, script string) {
+func (r combination) onAll(hosts []*host, script string) {
 	for _, h := range hosts {
 		h.shell(strings.NewReplacer("IP", r.family("ip", "ip6"), "FRONTEND", h.frontend.String()).Replace(h.fillIn(script)))
 	}
 }
 
-func (r recipe) filter(hosts []*host, policy, rules string) {
+func (r combination) filter(hosts []*host, policy, rules string) {
 	r.onAll(hosts, "nft 'table inet filter { chain input { type filter hook input priority filter; policy "+policy+"; "+rules+"; }; }'")
 }
 
 // routeTo gives each host an address from another network on a device, to which the gateway has a route.
-func (r recipe) routeTo(device string) {
+func (r combination) routeTo(device string) {
 	for _, h := range r.hosts {
 		next := h.frontend
 		h.frontend = netip.MustParseAddr(h.fillIn(r.family("192.0.2.@", "2001:db8:9::@")))
@@ -61,9 +61,9 @@ func (r recipe) routeTo(device string) {
 	r.configureAll("alias_prefixes", `[192.0.2.0/24, "2001:db8:9::/64"]`)
 }
 
-type ingredient struct {
+type factor struct {
 	name string
-	add  func(recipe) // nil for the usual case
+	add  func(combination) // nil for the usual case
 }
 
 const (
@@ -72,71 +72,73 @@ const (
 	fromClients = "ip saddr { 203.0.113.0/24, 192.168.1.0/24 } drop; ip6 saddr 2001:db8:3::/64 drop"
 )
 
-// ingredients has the choices for each aspect of a site, in the order in which they are added.
-var ingredients = [][]ingredient{
-	{{"bpf", nil}, {"userspace", func(r recipe) {
+// factors has the choices for each aspect of a site, in the order in which they are added.
+var factors = [][]factor{
+	{{"bpf", nil}, {"userspace", func(r combination) {
 		for _, h := range r.hosts {
 			h.useDatapath(userspace)
 		}
-	}}, {"mixed", func(r recipe) { r.host(2).useDatapath(userspace) }}},
+	}}, {"mixed", func(r combination) { r.host(2).useDatapath(userspace) }}},
 	{
 		{"one-network", nil},
-		{"private-network", func(r recipe) {
+		{"private-network", func(r combination) {
 			r.addPrivateNetwork()
 			r.configureAll("addr", "10.0.0.@")
 		}},
-		{"address-on-lo", func(r recipe) { r.routeTo("lo") }},
-		{"floating-address", func(r recipe) { r.routeTo("eth0") }},
-		{"asymmetric-routes", func(r recipe) {
+		{"address-on-lo", func(r combination) { r.routeTo("lo") }},
+		{"floating-address", func(r combination) { r.routeTo("eth0") }},
+		{"asymmetric-routes", func(r combination) {
 			r.addPrivateNetwork()
 			require.NoError(r.t, r.lab.AddPort(r.gateway.Host, 2, port("private", "10.0.0.254/24")))
 			r.shellOnAll("ip route add 203.0.113.0/24 via 10.0.0.254")
 		}},
 	},
-	{{"loose", nil}, {"rp-filter", func(r recipe) { r.shellOnAll("echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter") }}},
+	{{"loose", nil}, {"rp-filter", func(r combination) { r.shellOnAll("echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter") }}},
 	{
 		{"open-network", nil},
-		{"gateway-filters", func(r recipe) { r.dropAtGateway(r.family("ip", "ip6"), r.host(1).frontend.String()) }},
-		{"source-guard", func(r recipe) {
+		{"gateway-filters", func(r combination) { r.dropAtGateway(r.family("ip", "ip6"), r.host(1).frontend.String()) }},
+		{"source-guard", func(r combination) {
 			for _, h := range r.hosts {
 				require.NoError(r.t, r.lab.DropSpoofed(h.Host))
 			}
 		}},
-		{"no-tunnel", func(r recipe) {
+		{"no-tunnel", func(r combination) {
 			r.shellOnAll("nft 'table netdev guard { chain out { type filter hook egress device eth0 priority 0; udp dport 6080 drop; }; }'")
 			r.mayPrevent("the path is blocked")
 		}},
-		{"egress-filter", func(r recipe) {
+		{"egress-filter", func(r combination) {
 			r.shellOnAll(guardEgress)
 			r.mayPrevent("hook egress")
 		}},
 	},
 	{
 		{"no-firewall", nil},
-		{"firewall", func(r recipe) { r.filter(r.hosts, "drop", stateful+"; "+routerPorts+"; tcp dport { 80, 8080 } accept") }},
-		{"firewall-own-address", func(r recipe) {
+		{"firewall", func(r combination) {
+			r.filter(r.hosts, "drop", stateful+"; "+routerPorts+"; tcp dport { 80, 8080 } accept")
+		}},
+		{"firewall-own-address", func(r combination) {
 			r.filter(r.hosts, "drop", stateful+"; "+routerPorts+"; iifname eth0 IP daddr FRONTEND tcp dport { 80, 8080 } accept")
 		}},
-		{"one-peer-drops-clients", func(r recipe) { r.filter(r.hosts[1:2], "accept", fromClients) }},
-		{"one-peer-rejects", func(r recipe) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject") }},
-		{"one-peer-resets", func(r recipe) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
-		{"all-peers-drop-clients", func(r recipe) {
+		{"one-peer-drops-clients", func(r combination) { r.filter(r.hosts[1:2], "accept", fromClients) }},
+		{"one-peer-rejects", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject") }},
+		{"one-peer-resets", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
+		{"all-peers-drop-clients", func(r combination) {
 			r.filter(r.hosts[1:], "accept", fromClients)
 			r.mayPrevent("its firewall may drop or reject them")
 		}},
 	},
-	{{"no-nat", nil}, {"nat", func(r recipe) {
+	{{"no-nat", nil}, {"nat", func(r combination) {
 		r.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
 	}}},
 	{
 		{"wildcard", nil},
-		{"bound", func(r recipe) {
+		{"bound", func(r combination) {
 			for _, h := range r.hosts {
 				h.listen = netip.AddrPortFrom(h.frontend, 80).String()
 			}
 		}},
-		{"container", func(r recipe) { r.useContainers() }},
-		{"redirect-port", func(r recipe) {
+		{"container", func(r combination) { r.useContainers() }},
+		{"redirect-port", func(r combination) {
 			r.onAll(r.hosts, "nft 'table IP ports { chain in { type nat hook prerouting priority dstnat; tcp dport 80 redirect to :8080; }; }'")
 			for _, h := range r.hosts {
 				h.listen = ":8080"
@@ -154,16 +156,16 @@ func TestCombinations(t *testing.T) {
 	for range 4 {
 		running.Go(func() {
 			for i := next.Add(1) - 1; i < *combinations; i = next.Add(1) - 1 {
-				lots := rand.New(rand.NewPCG(*firstSeed+i, 0))
-				is6 := lots.IntN(2) == 0
-				names, chosen := []string{fmt.Sprint(*firstSeed + i), map[bool]string{false: "IPv4", true: "IPv6"}[is6]}, []ingredient(nil)
-				for _, choices := range ingredients {
-					c := choices[lots.IntN(len(choices))]
+				rng := rand.New(rand.NewPCG(*firstSeed+i, 0))
+				is6 := rng.IntN(2) == 0
+				names, chosen := []string{fmt.Sprint(*firstSeed + i), map[bool]string{false: "IPv4", true: "IPv6"}[is6]}, []factor(nil)
+				for _, choices := range factors {
+					c := choices[rng.IntN(len(choices))]
 					names, chosen = append(names, c.name), append(chosen, c)
 				}
 				t.Run(strings.Join(names, ","), func(t *testing.T) {
 					s := prepare(t, is6, chosen)
-					if !s.isSound() {
+					if !s.worksWithoutRouters() {
 						t.Log("the client is not served without routers either")
 						return
 					}
@@ -180,8 +182,8 @@ func TestCombinations(t *testing.T) {
 	require.True(t, *combinations < 4 || balanced.Load() > 0, "nothing was redirected")
 }
 
-func prepare(t *testing.T, is6 bool, chosen []ingredient) recipe {
-	r := recipe{newSite(t, 3, bpf), is6, new([]string)}
+func prepare(t *testing.T, is6 bool, chosen []factor) combination {
+	r := combination{newSite(t, 3, bpf), is6, new([]string)}
 	for _, h := range r.hosts {
 		if is6 {
 			h.frontend = h.Addr6()
@@ -199,8 +201,8 @@ func prepare(t *testing.T, is6 bool, chosen []ingredient) recipe {
 	return r
 }
 
-// isSound reports whether h1 serves the client while no router runs.
-func (s *site) isSound() bool {
+// worksWithoutRouters reports whether h1 serves the client while no router runs.
+func (s *site) worksWithoutRouters() bool {
 	ctx, cancel := context.WithTimeout(s.t.Context(), 4*time.Second)
 	defer cancel()
 	c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(s.host(1).frontend, 80).String())
@@ -213,7 +215,7 @@ func (s *site) isSound() bool {
 }
 
 // servesAll starts the routers, and requires that all connections work. It reports whether some were redirected.
-func (r recipe) servesAll() (balanced bool) {
+func (r combination) servesAll() (balanced bool) {
 	const rounds = 12 // of a second or so, for the routers to join and to find out what is wrong
 	r.launchRouters()
 	defer r.stopRouters(unix.SIGTERM)
@@ -223,15 +225,15 @@ func (r recipe) servesAll() (balanced bool) {
 		if round++; balanced || round < rounds {
 			return "", balanced
 		}
-		said, status := r.host(1).carom("doctor", "--json")
-		return said, status != 0 && r.explains(said, "h2") && r.explains(said, "h3")
+		output, status := r.host(1).carom("doctor", "--json")
+		return output, status != 0 && r.explains(output, "h2") && r.explains(output, "h3")
 	})
 	return r.dialAtOnce(r.host(1), 12) > 0 || balanced
 }
 
 // explains reports whether doctor's findings name a true cause for which h1 redirects nothing to a peer: in one of the
 // two hosts, or between them.
-func (r recipe) explains(findings, peer string) bool {
+func (r combination) explains(findings, peer string) bool {
 	for line := range strings.Lines(findings) {
 		var f struct{ Host, Peer, Level, Text string }
 		if json.Unmarshal([]byte(line), &f) != nil || f.Level != "bad" {

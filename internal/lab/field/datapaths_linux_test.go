@@ -38,7 +38,7 @@ var datapathSituations = []situation{
 			}
 		},
 	},
-	{name: "truthful-commands", hosts: 2, play: askAllCommands},
+	{name: "truthful-commands", hosts: 2, play: checkAllCommands},
 	{
 		// The routers are root only in user namespaces, as in rootless containers. They seem to have all capabilities.
 		name: "user-namespace", hosts: 2, only: userspace,
@@ -60,7 +60,7 @@ var datapathSituations = []situation{
 		// h2's firewall lets packets leave only by the interfaces that it knows. BPF does not pass that chain.
 		name: "firewall-blocks-tun", hosts: 2, only: userspace, manual: true,
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.host(2).shell(`nft 'table inet filter { chain output { type filter hook output priority filter; policy drop; oifname { lo, eth0 } accept; }; }'`)
 		},
 		play: blockAndAdmitTUN,
@@ -90,8 +90,8 @@ func (h *host) requireOneWarning(text string, words ...string) {
 	}
 }
 
-// askAllCommands requires that flows, doctor and the metrics describe the held connections and the datapath.
-func askAllCommands(s *site) {
+// checkAllCommands requires that flows, doctor and the metrics describe the held connections and the datapath.
+func checkAllCommands(s *site) {
 	holdConnections(s)
 	if s.control {
 		return
@@ -185,7 +185,7 @@ func blockAndAdmitTUN(s *site) {
 	}
 	s.exchangeOnAll()
 
-	s.forget((*connection).isRedirected) // they need the TUN
+	s.closeHeld((*connection).isRedirected) // they need the TUN
 	h2.shell("nft 'flush chain inet filter output; add rule inet filter output oifname { lo, eth0 } accept'")
 	requireEachAlone()
 }
@@ -227,7 +227,7 @@ func switchDatapath(s *site) {
 	h1.stopRouter(unix.SIGKILL)
 	h1.useDatapath(other)
 	s.startRouters()
-	s.forget((*connection).isRedirected)
+	s.closeHeld((*connection).isRedirected)
 	if !s.control {
 		h1.requireOneWarning("cannot move to another datapath")
 		require.Equal(s.t, other == bpf, h1.listPins() != "")
@@ -238,7 +238,7 @@ func switchDatapath(s *site) {
 		s.dialMany(h, 30, s.hold)
 	}
 	s.exchangeOnAll()
-	s.forget((*connection).isRedirected)
+	s.closeHeld((*connection).isRedirected)
 	s.stopRouters(unix.SIGTERM)
 	out, status := h1.carom("remove", "--force")
 	require.Zero(s.t, status, out)

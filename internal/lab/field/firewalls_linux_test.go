@@ -52,8 +52,8 @@ var firewallSituations = []situation{
 			}
 		},
 	},
-	{name: "peer-drops-udp", hosts: 2, arrange: closeToDatagrams("drop", "198.51.100.@"), play: leaveClosedPeer},
-	{name: "peer-rejects-udp-ipv6", hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: leaveClosedPeer},
+	{name: "peer-drops-udp", hosts: 2, arrange: closeToDatagrams("drop", "198.51.100.@"), play: ejectClosedPeer},
+	{name: "peer-rejects-udp-ipv6", hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: ejectClosedPeer},
 	{
 		// h1 lets no packet leave that has another's address. In user space, those for its own servers pass that rule.
 		name: "egress-filter", hosts: 2, manual: true,
@@ -144,7 +144,7 @@ var firewallSituations = []situation{
 			holdConnections(s)
 			neighbour := s.addNeighbour()
 			neighbour.shell("ip route add 10.0.0.0/24 via 198.51.100.2")
-			neighbour.requireNoEntry("10.0.0.1:5432", "10.0.0.2:5432")
+			neighbour.requireUnreachable("10.0.0.1:5432", "10.0.0.2:5432")
 		},
 	},
 	{
@@ -170,7 +170,7 @@ var firewallSituations = []situation{
 		// h1's address to h2 gets round them, or reaches what is no service.
 		name: "shadow-passes-firewall", noNAT: true,
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.filterInput("accept", "ip daddr 198.51.100.0/24 tcp dport 6379 drop", "ip saddr 203.0.113.10 ip daddr 198.51.100.0/24 drop")
 			for _, address := range []string{":6379", "127.0.0.1:6380", "198.51.100.2:6381"} {
 				s.host(2).occupy("tcp", address)
@@ -180,7 +180,7 @@ var firewallSituations = []situation{
 			admitOnlyTheClient(s)
 			neighbour := s.addNeighbour()
 			neighbour.shell("ip route add 198.51.100.1 via 198.51.100.2")
-			neighbour.requireNoEntry("198.51.100.2:6379", "198.51.100.1:6379", "198.51.100.1:6380", "198.51.100.1:6381", "198.51.100.1:6090")
+			neighbour.requireUnreachable("198.51.100.2:6379", "198.51.100.1:6379", "198.51.100.1:6380", "198.51.100.1:6381", "198.51.100.1:6090")
 		},
 	},
 	{
@@ -196,14 +196,14 @@ var firewallSituations = []situation{
 		},
 		play: func(s *site) {
 			holdConnections(s)
-			s.client.requireNoEntry("198.51.100.1:5432")
+			s.client.requireUnreachable("198.51.100.1:5432")
 			neighbour := s.addNeighbour()
 			neighbour.shell("ip route add 198.51.100.3 via 198.51.100.2")
-			neighbour.requireNoEntry("198.51.100.3:5432")
+			neighbour.requireUnreachable("198.51.100.3:5432")
 			if !s.control {
 				s.failHost(s.host(1))
 				holdConnections(s) // so the address does lead to a peer
-				s.client.requireNoEntry("198.51.100.1:5432")
+				s.client.requireUnreachable("198.51.100.1:5432")
 			}
 		},
 	},
@@ -222,14 +222,14 @@ func closeToDatagrams(verdict, frontend string) func(*site) {
 	}
 }
 
-// leaveClosedPeer requires that clients are served which repeat their requests from the same port, and that h2 is
+// ejectClosedPeer requires that clients are served which repeat their requests from the same port, and that h2 is
 // ejected until its firewall is open.
-func leaveClosedPeer(s *site) {
+func ejectClosedPeer(s *site) {
 	h1 := s.host(1)
 	var clients []net.Conn
 	var servers []string
 	// ask adds some clients, and lets all that have had no reply send a request. It returns their number.
-	ask := func(more int) (unserved int) {
+	sendRequests := func(more int) (unserved int) {
 		for range more {
 			c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(h1.frontend, 80).String())
 			require.NoError(s.t, err)
@@ -248,17 +248,17 @@ func leaveClosedPeer(s *site) {
 		return unserved
 	}
 	await(s.t, "h2 is ejected", func() (string, bool) {
-		ask(4)
-		return fmt.Sprint(servers), s.control || slices.Contains(h1.readVerdicts().listExcluded(eligibility.NoReplies), "h2")
+		sendRequests(4)
+		return fmt.Sprint(servers), s.control || slices.Contains(h1.readStatus().listExcluded(eligibility.NoReplies), "h2")
 	})
-	await(s.t, "all clients are served", func() (string, bool) { return fmt.Sprint(servers), ask(0) == 0 })
+	await(s.t, "all clients are served", func() (string, bool) { return fmt.Sprint(servers), sendRequests(0) == 0 })
 	if s.control {
 		return
 	}
 	h1.awaitLine("doctor", "h2 gets no new connections", "firewall")
 	s.host(2).shell("nft delete table inet filter")
 	await(s.t, "h2 serves", func() (string, bool) {
-		ask(2)
+		sendRequests(2)
 		return fmt.Sprint(servers), slices.Contains(servers, "h2 ")
 	})
 }
@@ -303,14 +303,14 @@ func admitOnlyTheClient(s *site) {
 	peer := s.host(2)
 	peer.shell("nft 'table ip watch { chain input { type filter hook input priority filter - 1; ip saddr 203.0.113.10 counter; }; }'")
 	await(s.t, "the stranger has met the firewall of a peer", func() (string, bool) {
-		s.nat.requireNoEntry(netip.AddrPortFrom(s.host(1).frontend, 80).String())
+		s.nat.requireUnreachable(netip.AddrPortFrom(s.host(1).frontend, 80).String())
 		counter := peer.shell("nft list table ip watch")
 		return counter, s.control || !strings.Contains(counter, "packets 0 ")
 	})
 }
 
-// requireNoEntry dials each address many times. No handshake may succeed.
-func (m machine) requireNoEntry(addresses ...string) {
+// requireUnreachable dials each address many times. No handshake may succeed.
+func (m machine) requireUnreachable(addresses ...string) {
 	m.t.Helper()
 	ctx, cancel := context.WithTimeout(m.t.Context(), 1500*time.Millisecond) // each SYN is repeated once
 	defer cancel()

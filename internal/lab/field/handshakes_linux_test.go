@@ -51,7 +51,7 @@ var handshakeSituations = []situation{
 		// A proxy reuses a few source ports, while the host that has served them is drained.
 		name: "port-reuse-pins", hosts: 2,
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.host(1).config["weight"] = "1"
 		},
 		play: reusePortsDuringDrain,
@@ -60,7 +60,7 @@ var handshakeSituations = []situation{
 		// A tenth of the SYNs and SYN-ACKs is lost between the client's NAT and the gateway.
 		name: "lossy-nat",
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.gateway.shell("nft 'table inet loss { chain forward { type filter hook forward priority filter; tcp flags syn numgen random mod 10 0 drop; }; }'")
 		},
 		play: func(s *site) {
@@ -237,7 +237,7 @@ func reusePortsDuringDrain(s *site) {
 	// The ports are never idle for long enough to be forgotten.
 	drain := h1.command("drain", "h2")
 	require.NoError(s.t, h1.Start(drain))
-	for deadline := time.Now().Add(limit); s.dialAtOnce(h1, 4) > 0; dialEachPort() {
+	for deadline := time.Now().Add(waitLimit); s.dialAtOnce(h1, 4) > 0; dialEachPort() {
 		require.True(s.t, time.Now().Before(deadline), "h2 still gets connections from fresh ports")
 	}
 	require.Zero(s.t, min(dialEachPort(), dialEachPort(), dialEachPort()), "h2 gets connections from reused ports")

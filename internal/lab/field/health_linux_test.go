@@ -24,7 +24,7 @@ import (
 var healthSituations = []situation{
 	{name: "overload", arrange: checkByScript, play: overloadServers},
 	{name: "primary-only", arrange: checkByScript, play: serveOnlyPrimary},
-	{name: "server-fails-fast", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(slam, "no-answers")},
+	{name: "server-fails-fast", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, "no-answers")},
 	{
 		name: "server-fails-fast-ipv6", hosts: 2, manual: true,
 		arrange: func(s *site) {
@@ -34,9 +34,9 @@ var healthSituations = []situation{
 				h.frontend = h.Addr6()
 			}
 		},
-		play: ejectServer(slam, "no-answers"),
+		play: ejectServer(closeAtOnce, "no-answers"),
 	},
-	{name: "server-says-503", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(sayBusy, "too-quick")},
+	{name: "server-says-503", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, "too-quick")},
 	{name: "server-hangs", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
 	{
 		// h2 runs no router, and is reached by NAT.
@@ -45,13 +45,13 @@ var healthSituations = []situation{
 			failAtSecondHost(s)
 			s.host(1).config["servers"] = "[{id: h2, services: [{name: web, at: ['198.51.100.2:80']}]}]"
 		},
-		play: ejectServer(slam, "no-answers"),
+		play: ejectServer(closeAtOnce, "no-answers"),
 	},
 	{
 		// No socket has port 80: NAT leads to another port at h1 and h2, and to a container at h3.
 		name: "redirect-port",
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			container, err := s.lab.AddContainer(s.host(3).Host, "container", lab.PublishedPort{Network: "tcp", Port: 8080, To: 8080})
 			require.NoError(s.t, err)
 			s.host(3).backend = machine{container, s.t}
@@ -156,22 +156,22 @@ func serveOnlyPrimary(s *site) {
 
 // failAtSecondHost leaves it to ejectServer to start the servers.
 func failAtSecondHost(s *site) {
-	s.configureAll("services", webInTurn)
+	s.configureAll("services", webRoundRobin)
 	for _, h := range s.hosts {
 		h.listen = ""
 	}
 }
 
 // The ways in which a server fails that accepts connections.
-func slam(net.Conn)      {}
-func sayBusy(c net.Conn) { _, _ = io.WriteString(c, "503\n") }
-func hang(c net.Conn)    { _, _ = io.Copy(io.Discard, c) }
+func closeAtOnce(net.Conn) {}
+func send503(c net.Conn)   { _, _ = io.WriteString(c, "503\n") }
+func hang(c net.Conn)      { _, _ = io.Copy(io.Discard, c) }
 
 const (
-	// work is how long a healthy server takes: far longer than a failing one does on a busy machine.
-	work = 400 * time.Millisecond
-	// giveUp is how long clients wait while a server fails. Those of healthy servers may give up, too.
-	giveUp = 2 * time.Second
+	// serviceTime is how long a healthy server takes: far longer than a failing one does on a busy machine.
+	serviceTime = 400 * time.Millisecond
+	// shortTimeout is how long clients wait while a server fails. Those of healthy servers may give up, too.
+	shortTimeout = 2 * time.Second
 )
 
 // ejectServer returns a play in which h2's server fails in a way, until it is ejected for a reason. If h2 has a
@@ -186,7 +186,7 @@ func ejectServer(fail func(net.Conn), reason string) func(*site) {
 					fail(c)
 					return
 				}
-				time.Sleep(work)
+				time.Sleep(serviceTime)
 				_, _ = io.WriteString(c, greeting(h.Name(), c.RemoteAddr().String()))
 			})
 		}
@@ -194,7 +194,7 @@ func ejectServer(fail func(net.Conn), reason string) func(*site) {
 		switch {
 		case s.control:
 			failing.Store(true)
-			require.Equal(s.t, []string{"h1", ""}, []string{s.askName(h1, patience), s.askName(h2, giveUp)})
+			require.Equal(s.t, []string{"h1", ""}, []string{s.dialForName(h1, clientTimeout), s.dialForName(h2, shortTimeout)})
 			return
 		case isBackend:
 			h1.router = h1.spawnRouter()
@@ -212,7 +212,7 @@ func ejectServer(fail func(net.Conn), reason string) func(*site) {
 			}
 			to := map[bool]*host{false: h2, true: h1}[isBackend]
 			return "clients fail", inParallel(6, func(int) error {
-				return map[bool]error{false: io.EOF}[s.askName(to, giveUp) == "h1"]
+				return map[bool]error{false: io.EOF}[s.dialForName(to, shortTimeout) == "h1"]
 			}) == nil
 		})
 		h1.awaitLine("doctor", "h2 gets no new connections", "look at that server")
@@ -236,8 +236,8 @@ func (h *host) serveWith(serve func(net.Conn)) {
 	})
 }
 
-// askName dials a host, and returns the name of the server, or "" if none greets in time.
-func (s *site) askName(to *host, within time.Duration) string {
+// dialForName dials a host, and returns the name of the server, or "" if none greets in time.
+func (s *site) dialForName(to *host, within time.Duration) string {
 	ctx, cancel := context.WithTimeout(s.t.Context(), within)
 	defer cancel()
 	c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(to.frontend, 80).String())
@@ -263,7 +263,7 @@ func (s *site) keepDialling(to *host) (stop func()) {
 			case <-done:
 				return
 			case <-time.After(40 * time.Millisecond):
-				clients.Go(func() { s.askName(to, giveUp) })
+				clients.Go(func() { s.dialForName(to, shortTimeout) })
 			}
 		}
 	})

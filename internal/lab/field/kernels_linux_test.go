@@ -100,7 +100,7 @@ func TestGuestWireGuard(t *testing.T) {
 		name: "wireguard", hosts: 2, noNAT: true,
 		arrange: func(s *site) {
 			s.configureAll("datapath", "auto")
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.configureAll("addr", "10.9.0.@")
 			s.configureAll("peers", "[10.9.0.1, 10.9.0.2]")
 			joinByWireGuard(s.gateway, s.host(1).machine, s.host(2).machine)

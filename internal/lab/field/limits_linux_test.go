@@ -84,7 +84,7 @@ var limitSituations = []situation{
 		name: "limits-full", hosts: 2,
 		arrange: func(s *site) {
 			s.configureAll("max_flows", "256")
-			s.host(1).config["services"] = webInTurn
+			s.host(1).config["services"] = webRoundRobin
 			s.host(2).config["services"] = "[{name: web, port: 80, policy: stay}]"
 		},
 		play: func(s *site) {
@@ -104,7 +104,7 @@ var limitSituations = []situation{
 			}
 			require.Zero(s.t, s.countRedirects(s.host(1), 30, s.hold))
 			s.exchangeOnAll()
-			s.forget(func(c *connection) bool { return c.dialled == "h2" })
+			s.closeHeld(func(c *connection) bool { return c.entry == "h2" })
 			s.awaitRedirect(s.host(1))
 		},
 	},
@@ -118,7 +118,7 @@ var limitSituations = []situation{
 		},
 		play: func(s *site) {
 			holdConnections(s)
-			s.forget((*connection).isRedirected) // they need the address
+			s.closeHeld((*connection).isRedirected) // they need the address
 			s.host(2).shell("ip addr del 198.51.100.12/24 dev eth0")
 			if !s.control {
 				s.host(1).awaitLine("status", "h2", "198.51.100.11")

@@ -61,8 +61,8 @@ type kind struct {
 func (s *site) dialAs(client int, k kind, port uint16) *connection {
 	s.t.Helper()
 	from := net.ParseIP(fmt.Sprint(map[bool]string{false: "192.168.1.", true: "2001:db8:3::"}[k.to.Is6()], 100+client))
-	dialer := net.Dialer{Timeout: patience, LocalAddr: map[string]net.Addr{"tcp": &net.TCPAddr{IP: from}, "udp": &net.UDPAddr{IP: from}}[k.network]}
-	c := &connection{dialled: "h1"}
+	dialer := net.Dialer{Timeout: clientTimeout, LocalAddr: map[string]net.Addr{"tcp": &net.TCPAddr{IP: from}, "udp": &net.UDPAddr{IP: from}}[k.network]}
+	c := &connection{entry: "h1"}
 	require.NoError(s.t, s.client.Do(func() (err error) {
 		c.Conn, err = dialer.Dial(k.network, netip.AddrPortFrom(k.to, port).String())
 		return err

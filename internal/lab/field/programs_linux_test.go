@@ -170,7 +170,7 @@ func (d database) cancelQueries(port, how string) map[string]int {
 	const query = `do $$ begin
 		raise notice 'at the %', case when pg_is_in_recovery() then 'replica' else 'primary' end; perform pg_sleep(10); end $$`
 	d.awaitChoice("read")
-	var said strings.Builder
+	var messages strings.Builder
 	var outputs []io.Reader
 	for client := range clients {
 		d.client.shell(fmt.Sprint("ip route replace default via 192.168.1.1 src 192.168.1.", 100+client))
@@ -182,20 +182,20 @@ func (d database) cancelQueries(port, how string) map[string]int {
 		output := bufio.NewReader(pipe)
 		for range 2 { // the notice, and that the request to cancel was sent
 			line, _ := output.ReadString('\n')
-			said.WriteString(line)
+			messages.WriteString(line)
 			if strings.Contains(line, "NOTICE") {
 				require.NoError(d.t, psql.Process.Signal(unix.SIGINT))
 			}
 		}
 		outputs = append(outputs, output)
 	}
-	_, err := io.Copy(&said, io.MultiReader(outputs...))
+	_, err := io.Copy(&messages, io.MultiReader(outputs...))
 	require.NoError(d.t, err)
 	counts := make(map[string]int)
 	for what, text := range map[string]string{
 		"primary": "at the primary", "replica": "at the replica", "cancelled": "due to user request", "refused": "Connection refused",
 	} {
-		if n := strings.Count(said.String(), text); n > 0 {
+		if n := strings.Count(messages.String(), text); n > 0 {
 			counts[what] = n
 		}
 	}

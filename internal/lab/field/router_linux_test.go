@@ -209,7 +209,7 @@ func (s *site) failHost(h *host) {
 	s.t.Helper()
 	h.shell("ip link set group default down")
 	h.stopRouter(unix.SIGKILL)
-	s.forget(func(c *connection) bool { return c.server == h.Name() })
+	s.closeHeld(func(c *connection) bool { return c.server == h.Name() })
 	s.awaitLog("address-taken")
 }
 
@@ -222,7 +222,7 @@ func (h *host) countConnections(service string) int {
 // scrape returns the router's metrics.
 func (h *host) scrape() string {
 	h.t.Helper()
-	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: limit}
+	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: waitLimit}
 	response, err := client.Get("http://127.0.0.1:6090/metrics")
 	require.NoError(h.t, err)
 	defer response.Body.Close()

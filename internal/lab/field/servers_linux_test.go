@@ -25,7 +25,7 @@ var serverSituations = []situation{
 		name: "nginx-listen-ip",
 		arrange: func(s *site) {
 			s.request = "GET /\r\n"
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			for _, h := range s.hosts {
 				h.startNginx(`server { listen 80 default_server; return 200 "default-site\n"; }
 					server { listen 198.51.100.@:80; return 200 "h@ $remote_addr:$remote_port\n"; }`)
@@ -59,7 +59,7 @@ var serverSituations = []situation{
 		// h1 has two addresses for a service, and h2 has one. So h1's second address has no counterpart.
 		name: "addrs-do-not-correspond", hosts: 2, manual: true,
 		arrange: func(s *site) {
-			s.configureAll("services", webInTurn)
+			s.configureAll("services", webRoundRobin)
 			s.host(1).shell("ip addr add 198.51.100.11/24 dev eth0")
 			s.host(1).config["services"] = "[{name: web, port: 80, policy: rr, addrs: [198.51.100.1, 198.51.100.11]}]"
 		},

@@ -56,8 +56,8 @@ type host struct {
 	listen   string     // the server's address; empty if the situation starts its own
 }
 
-// limit ends a wait that hangs; no result depends on it.
-const limit = time.Minute
+// waitLimit ends a wait that hangs; no result depends on it.
+const waitLimit = time.Minute
 
 func newSite(t *testing.T, hosts int, datapath string) *site {
 	t.Helper()
@@ -219,13 +219,13 @@ func (m machine) execute(cmd *exec.Cmd) (output string, status int) {
 }
 
 // await waits until a function reports success. What it said last goes into the failure.
-func await(t *testing.T, what string, try func() (said string, ok bool)) {
+func await(t *testing.T, what string, try func() (output string, ok bool)) {
 	t.Helper()
-	for deadline := time.Now().Add(limit); ; time.Sleep(400 * time.Millisecond) {
-		said, ok := try()
+	for deadline := time.Now().Add(waitLimit); ; time.Sleep(400 * time.Millisecond) {
+		output, ok := try()
 		if ok {
 			return
 		}
-		require.True(t, time.Now().Before(deadline), "waiting until %s:\n%s", what, said)
+		require.True(t, time.Now().Before(deadline), "waiting until %s:\n%s", what, output)
 	}
 }

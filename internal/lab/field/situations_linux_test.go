@@ -200,8 +200,8 @@ func (row situation) runAs(t *testing.T, name string) bool {
 // Services for situations that need more than the default. With the policy rr peers get their share
 // whatever the counts are.
 const (
-	webInTurn  = "[{name: web, port: 80, policy: rr}]"
-	webAndGame = "[{name: web, port: 80}, {name: game, protocol: udp, port: 80}]"
+	webRoundRobin = "[{name: web, port: 80, policy: rr}]"
+	webAndGame    = "[{name: web, port: 80}, {name: game, protocol: udp, port: 80}]"
 )
 
 func holdConnections(s *site) { s.dialMany(s.host(1), 30, s.hold) }

@@ -35,7 +35,7 @@ var stateSituations = []situation{
 			before := s.describeKernels()
 			s.startRouters()
 			holdConnections(s)
-			s.forget(func(*connection) bool { return true })
+			s.closeHeld(func(*connection) bool { return true })
 			s.awaitCounts()
 			s.host(1).awaitNoFlows()
 			s.stopRouters(unix.SIGTERM)
@@ -50,7 +50,7 @@ var stateSituations = []situation{
 			holdConnections(s)
 			s.stopRouters(unix.SIGKILL)
 			require.Equal(s.t, s.control, before == s.describeKernels(), "whether nothing is left")
-			s.forget((*connection).isRedirected)
+			s.closeHeld((*connection).isRedirected)
 			if s.datapath == userspace { // only pins cannot be found without the configuration
 				s.host(2).config["weight"] = "unreadable"
 			}
@@ -84,7 +84,7 @@ var stateSituations = []situation{
 			s.startRouters()
 			s.exchangeOnAll()
 			s.stopRouters(unix.SIGTERM)
-			s.forget((*connection).isRedirected)
+			s.closeHeld((*connection).isRedirected)
 			for _, h := range s.hosts {
 				out, status := h.carom("remove", "--force")
 				require.Zero(s.t, status, out)
@@ -105,7 +105,7 @@ func countAcrossRestarts(s *site) {
 		s.awaitCounts()
 	}
 	s.exchangeOnAll()
-	s.forget(func(*connection) bool { return true })
+	s.closeHeld(func(*connection) bool { return true })
 	s.awaitCounts()
 }
 

@@ -208,7 +208,7 @@ func TestCutPayload(t *testing.T) {
 		for _, partial := range []bool{false, true} {
 			o := dprtest.Options{Flags: dprtest.SYN, MSS: 1460}
 			if partial {
-				o.Checksum = dprtest.Partial
+				o.Checksum = dprtest.ChecksumPartial
 			}
 			want := dprtest.TCP(from, to, o)
 			o.Payload = []byte("an odd request!")

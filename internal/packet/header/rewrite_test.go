@@ -36,14 +36,14 @@ func TestRewrite(t *testing.T) {
 		a, b, c, d, router := ends[0], ends[1], ends[2], ends[3], ends[4].Addr()
 		o := dprtest.Options{Payload: rapid.SliceOfN(extremes, 0, 9).Draw(t, "payload"), ID: rapid.Uint16().Draw(t, "ID")}
 		same := func(name string, in, want []byte, from, to netip.AddrPort) {
-			got, ok := rewritten(t, in, from, to, o.Checksum == dprtest.Partial)
+			got, ok := rewritten(t, in, from, to, o.Checksum == dprtest.ChecksumPartial)
 			require.True(t, ok, name)
 			require.Empty(t, dprtest.Diff(want, got), name)
 		}
 
 		// The quoted checksum would stay, so there is none.
 		quoted := func(from, to netip.AddrPort) []byte {
-			return dprtest.UDP(from, to, dprtest.Options{Checksum: dprtest.None})
+			return dprtest.UDP(from, to, dprtest.Options{Checksum: dprtest.ChecksumZero})
 		}
 		about := func(sender netip.Addr, b []byte) []byte {
 			return dprtest.PortUnreachable(sender, b, dprtest.ShortQuote)
@@ -63,11 +63,11 @@ func TestRewrite(t *testing.T) {
 		if rapid.Bool().Draw(t, "options") {
 			o.IPOptions, o.Extensions = []byte{1, 1}, []dprtest.Extension{dprtest.DestOpts(16)}
 		}
-		for _, o.Checksum = range []dprtest.Checksum{dprtest.Right, dprtest.Partial} {
+		for _, o.Checksum = range []dprtest.Checksum{dprtest.ChecksumValid, dprtest.ChecksumPartial} {
 			same("TCP", dprtest.TCP(a, b, o), dprtest.TCP(c, d, o), c, d)
 			same("UDP", dprtest.UDP(a, b, o), dprtest.UDP(c, d, o), c, d)
 		}
-		o.Checksum = dprtest.None
+		o.Checksum = dprtest.ChecksumZero
 		same("UDP without a checksum", dprtest.UDP(a, b, o), dprtest.UDP(c, d, o), c, d)
 	})
 }

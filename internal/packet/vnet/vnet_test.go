@@ -105,7 +105,7 @@ func TestFramesOfLROBecomePartial(t *testing.T) {
 		require.True(t, ok)
 		hdr := uint16(len(b) - 3000)
 		require.Equal(t, dpr.GSO{Type: kind, NeedsCsum: true, CsumStart: hdr - 20, CsumOffset: 16, HdrLen: hdr, Size: 1000}, g)
-		o.Checksum = dprtest.Partial
+		o.Checksum = dprtest.ChecksumPartial
 		require.Equal(t, dprtest.TCP(at, at, o), b)
 	}
 }

@@ -21,7 +21,7 @@ func newGreedy(w *world) *greedy { return &greedy{world: w, rate: make([]float64
 const bonus = 1.3
 
 func (g *greedy) plan() {
-	g.learn(g.rate, hour, 0.5)
+	g.updateRates(g.rate, hour, 0.5)
 	gain := g.matrix()
 	for i := range g.hosts {
 		h := &g.hosts[i]
@@ -29,20 +29,20 @@ func (g *greedy) plan() {
 		for v := range h.titles {
 			t, planned := &h.titles[v], gain[i][v] >= 0
 			switch {
-			case t.there && !planned && t.viewers == 0 && !g.lazy:
-				*t = held{}
+			case t.present && !planned && t.viewers == 0 && !g.lazy:
+				*t = titleState{}
 				h.held--
-			case t.there && !planned:
+			case t.present && !planned:
 				t.worth = g.rate[v] - math.MaxInt32 // before all others
-			case t.there:
+			case t.present:
 				t.worth = g.rate[v]
 			case planned && (g.all || gain[i][v] >= 1):
 				want = append(want, v)
 			}
 		}
-		h.tell(g.now + g.sc.Notice)
+		h.announceTitles(g.now + g.sc.Notice)
 		slices.SortStableFunc(want, func(a, b int) int { return cmp.Compare(g.rate[b], g.rate[a]) })
-		g.order(i, want)
+		g.setCopyQueue(i, want)
 	}
 }
 
@@ -66,7 +66,7 @@ func (g *greedy) matrix() (gain [][]float64) {
 					continue
 				}
 				serves := min(n, streams[i])
-				if g.hosts[i].titles[v].there {
+				if g.hosts[i].titles[v].present {
 					serves *= bonus
 				}
 				if serves > most {
@@ -85,15 +85,15 @@ func (g *greedy) matrix() (gain [][]float64) {
 	}
 }
 
-// eager copies a title to an idle host before its holders are full.
-func (g *greedy) eager(_ *host, title int) {
+// prefetch copies a title to an idle host before its holders are full.
+func (g *greedy) prefetch(_ *host, title int) {
 	free, best := 0, none
 	for i := range g.hosts {
 		h := &g.hosts[i]
 		switch {
-		case h.coming(title):
+		case h.isFetching(title):
 			return
-		case h.titles[title].there:
+		case h.titles[title].present:
 			free += h.free()
 		case h.copying == none && (best == none || h.free() > g.hosts[best].free()):
 			best = i

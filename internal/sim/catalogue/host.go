@@ -13,10 +13,10 @@ type host struct {
 	Host
 	number  int
 	busy    int
-	held    int    // number of titles
-	titles  []held // by title
-	copying int    // a title, or none
-	queue   []int  // titles to copy after that
+	held    int          // number of titles
+	titles  []titleState // by title
+	copying int          // a title, or none
+	queue   []int        // titles to copy after that
 
 	reportAt float64  // time of its first report
 	reported int      // viewers, as of its last report
@@ -27,9 +27,9 @@ type host struct {
 
 const none = -1
 
-// held is what a host stores about one title.
-type held struct {
-	there   bool
+// titleState is what a host stores about one title.
+type titleState struct {
+	present bool
 	viewers int
 	used    float64 // when its last viewer came
 	worth   float64 // of those that may be deleted, the least worthy goes first
@@ -37,9 +37,9 @@ type held struct {
 
 // A change is a viewer that came or went, and the host that sent it.
 type change struct {
-	at      float64
-	chooser int
-	by      int
+	at    float64
+	entry int
+	by    int
 }
 
 // A notice is what a host holds from some time on.
@@ -51,13 +51,13 @@ type notice struct {
 func (h *host) free() int { return h.Streams - h.busy }
 
 // count records a viewer that comes or goes.
-func (h *host) count(now float64, chooser, by int) {
+func (h *host) count(now float64, entry, by int) {
 	h.busy += by
-	h.changes = append(h.changes, change{now, chooser, by})
+	h.changes = append(h.changes, change{now, entry, by})
 }
 
-// settle updates what others know.
-func (h *host) settle(now, every float64) {
+// applyReports updates what others know.
+func (h *host) applyReports(now, every float64) {
 	last := h.reportAt + math.Floor((now-h.reportAt)/every)*every
 	n := 0
 	for ; n < len(h.changes) && h.changes[n].at <= last; n++ {
@@ -70,42 +70,44 @@ func (h *host) settle(now, every float64) {
 	h.notices = append(h.notices[:0], h.notices[n:]...)
 }
 
-// seen returns the host as a chooser sees it.
-func (h *host) seen(chooser int, live *atomic.Int32) lb.Host {
+// viewFrom returns the host as a chooser sees it.
+func (h *host) viewFrom(entry int, live *atomic.Int32) lb.Host {
 	conns, since := h.reported, 0
 	for _, c := range h.changes {
-		if c.chooser == chooser || h.number == chooser {
+		if c.entry == entry || h.number == entry {
 			since += c.by
 		}
 	}
-	if h.number == chooser {
+	if h.number == entry {
 		conns, since = conns+since, 0
 	}
 	live.Store(int32(since))
 	return lb.Host{
 		ID: string(rune('a' + h.number)), Weight: uint16(h.Streams), Conns: uint32(conns), Objects: h.holds, Live: lb.GaugeOf(live),
-		Load: lb.Resources{Network: float32(conns) / float32(h.Streams), CPU: -1, Memory: -1, Disk: h.stuck()},
+		Load: lb.Resources{Network: float32(conns) / float32(h.Streams), CPU: -1, Memory: -1, Disk: h.diskLoad()},
 	}
 }
 
-// tell lets others know, after some time, what the host holds.
-func (h *host) tell(at float64) {
-	h.notices = append(h.notices, notice{at, h.list()})
+// announceTitles lets others know, after some time, what the host holds.
+func (h *host) announceTitles(at float64) {
+	h.notices = append(h.notices, notice{at, h.listTitles()})
 }
 
-// list returns the titles that the host holds.
-func (h *host) list() []uint64 {
+// listTitles returns the titles that the host holds.
+func (h *host) listTitles() []uint64 {
 	list := make([]uint64, 0, h.held) // not nil, which would mean all
 	for v := range h.titles {
-		if h.titles[v].there {
+		if h.titles[v].present {
 			list = append(list, uint64(v))
 		}
 	}
 	return list
 }
 
-// coming reports whether a title is being copied, or will be.
-func (h *host) coming(title int) bool { return h.copying == title || slices.Contains(h.queue, title) }
+// isFetching reports whether a title is being copied, or will be.
+func (h *host) isFetching(title int) bool {
+	return h.copying == title || slices.Contains(h.queue, title)
+}
 
 // makeRoom makes room for one more title, if it can.
 func (h *host) makeRoom() bool {
@@ -115,26 +117,26 @@ func (h *host) makeRoom() bool {
 	victim := none
 	for v := range h.titles {
 		t := &h.titles[v]
-		if t.there && t.viewers == 0 && (victim == none || t.worth < h.titles[victim].worth) {
+		if t.present && t.viewers == 0 && (victim == none || t.worth < h.titles[victim].worth) {
 			victim = v
 		}
 	}
 	if victim == none {
 		return false
 	}
-	h.titles[victim] = held{}
+	h.titles[victim] = titleState{}
 	h.held--
 	return true
 }
 
-// stuck returns the share of the host's room that is not available for another title now.
-func (h *host) stuck() float32 {
+// diskLoad returns the share of the host's room that is not available for another title now.
+func (h *host) diskLoad() float32 {
 	n := len(h.queue)
 	if h.copying != none {
 		n++
 	}
 	for v := range h.titles {
-		if t := &h.titles[v]; t.there && t.viewers > 0 {
+		if t := &h.titles[v]; t.present && t.viewers > 0 {
 			n++
 		}
 	}

@@ -20,7 +20,7 @@ const (
 )
 
 func (p *planner) plan() {
-	p.learn(p.rate, planPeriod, learning)
+	p.updateRates(p.rate, planPeriod, learning)
 	objects, sum := make([]placement.Object, len(p.rate)), 0.0
 	for _, r := range p.rate {
 		sum += r
@@ -32,7 +32,7 @@ func (p *planner) plan() {
 	hosts := make([]placement.Host, len(p.hosts))
 	for i := range p.hosts {
 		h := &p.hosts[i]
-		hosts[i] = placement.Host{MaxObjects: h.Room, MaxConns: float64(h.Streams), Objects: h.list()}
+		hosts[i] = placement.Host{MaxObjects: h.Room, MaxConns: float64(h.Streams), Objects: h.listTitles()}
 	}
 	steps, err := placement.Plan(objects, hosts, placement.Options{HasOrigin: true})
 	if err != nil {
@@ -46,6 +46,6 @@ func (p *planner) plan() {
 		want[c.Host] = append(want[c.Host], int(c.Object))
 	}
 	for i := range want {
-		p.order(i, want[i])
+		p.setCopyQueue(i, want[i])
 	}
 }

@@ -43,7 +43,7 @@ var strategies = map[string]func(*world) strategy{
 	"P4": func(w *world) strategy {
 		g := newGreedy(w)
 		g.lazy = true
-		return strategy{policy: onDemand, plan: g.plan, every: hour, used: g.eager}
+		return strategy{policy: onDemand, plan: g.plan, every: hour, used: g.prefetch}
 	},
 	// hash sends titles to hosts by consistent hashing, and these keep the titles that were watched last.
 	"hash": func(*world) strategy {
@@ -77,17 +77,17 @@ func (refuse) Build(*lb.Snapshot) lb.Picker          { return refuse{} }
 func (refuse) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Action: lb.Refuse} }
 
 // choose returns the host to which the dialled one sends a viewer, or none if it refuses.
-func (w *world) choose(dialled, title int) int {
+func (w *world) choose(entry, title int) int {
 	live := make([]atomic.Int32, len(w.hosts))
 	s := &lb.Snapshot{}
 	for i := range w.hosts {
-		h := w.hosts[i].seen(dialled, &live[i])
-		if w.strategy.skipFull && w.full(&h, title) {
+		h := w.hosts[i].viewFrom(entry, &live[i])
+		if w.strategy.skipFull && w.isFull(&h, title) {
 			h.Flags |= lb.Draining
 		}
 		s.Hosts = append(s.Hosts, h)
 	}
-	s.Hosts[dialled].Flags |= lb.Local
+	s.Hosts[entry].Flags |= lb.Local
 	now := time.Duration(w.now * float64(time.Minute))
 	c := w.strategy.policy.Build(s).Pick(lb.Flow{Conn: w.flows.Uint64(), Object: uint64(title)}, now)
 	switch c.Action {
@@ -96,11 +96,11 @@ func (w *world) choose(dialled, title int) int {
 	case lb.Redirect:
 		return c.Host
 	}
-	return dialled
+	return entry
 }
 
-// full reports whether a host cannot serve a title, or has no room for it, as far as the chooser knows.
-func (w *world) full(h *lb.Host, title int) bool {
+// isFull reports whether a host cannot serve a title, or has no room for it, as far as the chooser knows.
+func (w *world) isFull(h *lb.Host, title int) bool {
 	_, holds := slices.BinarySearch(h.Objects, uint64(title))
 	return h.Estimate() >= int64(h.Weight) || !holds && h.Load.Disk >= 1
 }
@@ -108,11 +108,11 @@ func (w *world) full(h *lb.Host, title int) bool {
 // lru deletes the least recently requested title first.
 func lru(h *host, title int) { h.titles[title].worth = h.titles[title].used }
 
-// learn moves the estimated rates of viewers per minute towards those seen since the last
+// updateRates moves the estimated rates of viewers per minute towards those seen since the last
 // call.
-func (w *world) learn(rate []float64, every, part float64) {
-	for v, n := range w.asked {
+func (w *world) updateRates(rate []float64, every, part float64) {
+	for v, n := range w.requests {
 		rate[v] += part * (float64(n)/every - rate[v])
-		w.asked[v] = 0
+		w.requests[v] = 0
 	}
 }

@@ -55,10 +55,10 @@ func (s *Study) Scenarios() (list []Scenario, err error) {
 	return list, nil
 }
 
-// Play simulates all runs, in parallel on all processors, and returns the means over the
+// Run simulates all runs, in parallel on all processors, and returns the means over the
 // seeds: a row for each strategy, with a column for each case. Several goroutines call
 // progress with the share of runs that are done.
-func (s *Study) Play(ctx context.Context, progress func(float64)) ([][]Result, error) {
+func (s *Study) Run(ctx context.Context, progress func(float64)) ([][]Result, error) {
 	runs, err := s.Scenarios()
 	if err != nil {
 		return nil, err

@@ -17,10 +17,10 @@ type world struct {
 	strategy strategy
 	demand   []float64 // of each title, relative to the others
 	sums     []float64 // of demand
-	asked    []int     // for each title, since the last plan
+	requests []int     // for each title, since the last plan
 	waiting  map[place][]*viewer
 
-	viewers, drift, dialled, flows *rand.Rand // one for each use, so that all strategies get the same viewers
+	viewers, drift, entries, flows *rand.Rand // one for each use, so that all strategies get the same viewers
 
 	result Result
 	wait   float64
@@ -33,10 +33,10 @@ type place struct{ host, title int }
 
 // A viewer waits for a copy.
 type viewer struct {
-	came    float64
-	stays   float64
-	chooser int
-	done    bool // served, or gone
+	came  float64
+	stays float64
+	entry int
+	done  bool // served, or gone
 }
 
 const (
@@ -61,19 +61,19 @@ func Run(ctx context.Context, sc Scenario) (Result, error) {
 		w.now = e.at
 		e.what()
 	}
-	return w.sum(), nil
+	return w.summarize(), nil
 }
 
 func newWorld(sc Scenario) *world {
 	random := func(use uint64) *rand.Rand { return rand.New(rand.NewPCG(sc.Seed, use)) }
 	w := &world{
-		sc: sc, demand: make([]float64, sc.Titles), sums: make([]float64, sc.Titles), asked: make([]int, sc.Titles),
-		waiting: map[place][]*viewer{}, viewers: random(1), drift: random(2), dialled: random(3), flows: random(4),
+		sc: sc, demand: make([]float64, sc.Titles), sums: make([]float64, sc.Titles), requests: make([]int, sc.Titles),
+		waiting: map[place][]*viewer{}, viewers: random(1), drift: random(2), entries: random(3), flows: random(4),
 	}
 	for _, h := range sc.Hosts {
 		for range h.Count {
 			w.hosts = append(w.hosts, host{
-				Host: h, number: len(w.hosts), titles: make([]held, sc.Titles), copying: none, reportAt: -w.dialled.Float64() * sc.Report,
+				Host: h, number: len(w.hosts), titles: make([]titleState, sc.Titles), copying: none, reportAt: -w.entries.Float64() * sc.Report,
 			})
 		}
 	}
@@ -81,11 +81,11 @@ func newWorld(sc Scenario) *world {
 		w.demand[v] = math.Pow(float64(v+1), -sc.Zipf)
 	}
 	w.drift.Shuffle(sc.Titles, func(a, b int) { w.demand[a], w.demand[b] = w.demand[b], w.demand[a] })
-	w.add()
+	w.sumDemand()
 	w.fill()
 	w.strategy = strategies[sc.Strategy](w)
 	w.after(0, w.arrive)
-	w.every(hour, w.change)
+	w.every(hour, w.driftDemand)
 	if w.strategy.plan != nil {
 		w.every(w.strategy.every, w.strategy.plan)
 	}
@@ -97,14 +97,14 @@ func (w *world) fill() {
 	for v := range w.demand {
 		for k := range w.hosts {
 			if h := &w.hosts[(v+k)%len(w.hosts)]; h.held < h.Room {
-				h.titles[v].there = true
+				h.titles[v].present = true
 				h.held++
 				break
 			}
 		}
 	}
 	for i := range w.hosts {
-		w.hosts[i].tell(0)
+		w.hosts[i].announceTitles(0)
 	}
 }
 
@@ -114,7 +114,7 @@ func (w *world) every(d float64, what func()) {
 	w.after(d, func() { what(); w.every(d, what) })
 }
 
-func (w *world) add() {
+func (w *world) sumDemand() {
 	sum := 0.0
 	for v, d := range w.demand {
 		sum += d
@@ -122,8 +122,8 @@ func (w *world) add() {
 	}
 }
 
-// change makes titles more or less popular.
-func (w *world) change() {
+// driftDemand makes titles more or less popular.
+func (w *world) driftDemand() {
 	swap := func(a, b int) { w.demand[a], w.demand[b] = w.demand[b], w.demand[a] }
 	for range int(w.sc.Drift * float64(w.sc.Titles)) {
 		swap(w.drift.IntN(w.sc.Titles), w.drift.IntN(w.sc.Titles))
@@ -131,7 +131,7 @@ func (w *world) change() {
 	if w.drift.Float64() < w.sc.Hits/24 {
 		swap(w.drift.IntN(w.sc.Titles), slices.Index(w.demand, slices.Max(w.demand)))
 	}
-	w.add()
+	w.sumDemand()
 }
 
 // streams returns how many viewers all hosts can serve.
@@ -147,25 +147,25 @@ func (w *world) arrive() {
 	title, _ := slices.BinarySearch(w.sums, w.viewers.Float64()*w.sums[len(w.sums)-1])
 	length := w.viewers.ExpFloat64() * w.sc.Session
 	gap := w.viewers.ExpFloat64()
-	dialled := w.dialled.IntN(len(w.hosts))
+	entry := w.entries.IntN(len(w.hosts))
 	rhythm := (1 + 0.5*math.Sin(2*math.Pi*w.now/day)) / 1.5
 	w.after(gap*w.sc.Session/(w.sc.Load*float64(w.streams())*rhythm), w.arrive)
 
-	w.asked[title]++
-	if w.counts() {
+	w.requests[title]++
+	if w.isMeasuring() {
 		w.result.Viewers++
 	}
 	for i := range w.hosts {
-		w.hosts[i].settle(w.now, w.sc.Report)
+		w.hosts[i].applyReports(w.now, w.sc.Report)
 	}
-	i := w.choose(dialled, title)
+	i := w.choose(entry, title)
 	if i == none || w.hosts[i].free() <= 0 {
-		w.lose()
+		w.countLost()
 		return
 	}
-	h, v := &w.hosts[i], &viewer{came: w.now, stays: length, chooser: dialled}
-	h.count(w.now, dialled, 1)
-	if h.titles[title].there {
+	h, v := &w.hosts[i], &viewer{came: w.now, stays: length, entry: entry}
+	h.count(w.now, entry, 1)
+	if h.titles[title].present {
 		w.serve(h, title, v)
 		return
 	}
@@ -181,14 +181,14 @@ func (w *world) arrive() {
 // leave removes a viewer who was not served.
 func (w *world) leave(h *host, v *viewer) {
 	v.done = true
-	h.count(w.now, v.chooser, -1)
-	w.lose()
+	h.count(w.now, v.entry, -1)
+	w.countLost()
 }
 
-func (w *world) counts() bool { return w.now >= w.sc.Warm*day }
+func (w *world) isMeasuring() bool { return w.now >= w.sc.Warm*day }
 
-func (w *world) lose() {
-	if w.counts() {
+func (w *world) countLost() {
+	if w.isMeasuring() {
 		w.result.Lost++
 	}
 }
@@ -202,7 +202,7 @@ func (w *world) serve(h *host, title int, v *viewer) {
 	if w.strategy.used != nil {
 		w.strategy.used(h, title)
 	}
-	if w.counts() {
+	if w.isMeasuring() {
 		w.served++
 		if waited := w.now - v.came; waited > 0 {
 			w.waited++
@@ -211,13 +211,13 @@ func (w *world) serve(h *host, title int, v *viewer) {
 	}
 	w.after(v.stays, func() {
 		t.viewers--
-		h.count(w.now, v.chooser, -1)
+		h.count(w.now, v.entry, -1)
 	})
 }
 
 // fetch makes a host copy a title, before others if somebody waits for it.
 func (w *world) fetch(h *host, title int, first bool) {
-	if h.titles[title].there || h.coming(title) {
+	if h.titles[title].present || h.isFetching(title) {
 		return
 	}
 	if first {
@@ -225,12 +225,12 @@ func (w *world) fetch(h *host, title int, first bool) {
 	} else {
 		h.queue = append(h.queue, title)
 	}
-	w.next(h)
+	w.startNextCopy(h)
 }
 
-// order makes a host copy titles one after another. It replaces earlier orders, except
+// setCopyQueue makes a host copy titles one after another. It replaces earlier orders, except
 // copies that viewers wait for.
-func (w *world) order(i int, titles []int) {
+func (w *world) setCopyQueue(i int, titles []int) {
 	h := &w.hosts[i]
 	h.queue = slices.DeleteFunc(h.queue, func(v int) bool { return len(w.waiting[place{i, v}]) == 0 })
 	for _, v := range titles {
@@ -238,27 +238,27 @@ func (w *world) order(i int, titles []int) {
 	}
 }
 
-// next begins the next copy of a host.
-func (w *world) next(h *host) {
+// startNextCopy begins the next copy of a host.
+func (w *world) startNextCopy(h *host) {
 	if h.copying != none || len(h.queue) == 0 {
 		return
 	}
 	h.copying, h.queue = h.queue[0], h.queue[1:]
-	if w.counts() {
+	if w.isMeasuring() {
 		w.result.Copies++
 	}
-	w.after(w.sc.Copy, func() { w.copied(h) })
+	w.after(w.sc.Copy, func() { w.finishCopy(h) })
 }
 
-// copied stores a title after its copy is complete, and serves viewers who waited for it.
-func (w *world) copied(h *host) {
+// finishCopy stores a title after its copy is complete, and serves viewers who waited for it.
+func (w *world) finishCopy(h *host) {
 	title := h.copying
 	h.copying = none
 	there := h.makeRoom()
 	if there {
-		h.titles[title] = held{there: true, used: w.now, worth: w.now}
+		h.titles[title] = titleState{present: true, used: w.now, worth: w.now}
 		h.held++
-		h.tell(w.now + w.sc.Notice)
+		h.announceTitles(w.now + w.sc.Notice)
 	}
 	at := place{h.number, title}
 	for _, v := range w.waiting[at] {
@@ -271,10 +271,10 @@ func (w *world) copied(h *host) {
 		}
 	}
 	delete(w.waiting, at)
-	w.next(h)
+	w.startNextCopy(h)
 }
 
-func (w *world) sum() Result {
+func (w *world) summarize() Result {
 	r := w.result
 	r.Scenario = w.sc
 	r.Copies /= (w.sc.Days - w.sc.Warm) * 24

@@ -26,14 +26,14 @@ type queueRow struct {
 	cells  string
 }
 
-var boardOnly = []string{"random", "d=2", "d=3", "shortest", "Basic LI", "Aggressive LI", "record-insert"}
+var reportsOnly = []string{"random", "d=2", "d=3", "shortest", "Basic LI", "Aggressive LI", "record-insert"}
 var dispatchers = []string{"no redirect", "low", "low+inc", "p2", "p3"}
 var thresholds = []string{"θ=0", "θ=1", "θ=2", "θ=3", "θ=5"}
 
 // queueTables are from an independent simulation. Values that do not depend on the period
 // appear only once.
 var queueTables = []queueTable{
-	{source: "§6.3", hosts: 100, load: 0.9, columns: boardOnly, rows: []queueRow{
+	{source: "§6.3", hosts: 100, load: 0.9, columns: reportsOnly, rows: []queueRow{
 		{0, "", "10.05[46] 2.64[8.9] 2.06[7.5] 1.066[4.9] - - -"},
 		{0.1, "", "- 2.68 2.12 1.56 1.49 1.48 1.19"},
 		{0.5, "", "- 2.81 2.34 2.83 2.11 2.04 1.59"},
@@ -55,13 +55,13 @@ var queueTables = []queueTable{
 			{5, "", "4.94 5.68 24.3"},
 			{10, "", "6.74 8.74 -"},
 		}},
-	{source: "§6.3", hosts: 100, load: 0.5, columns: boardOnly[:6], rows: []queueRow{
+	{source: "§6.3", hosts: 100, load: 0.5, columns: reportsOnly[:6], rows: []queueRow{
 		{1, "", "2.00 1.44 1.38 1.38 1.38 -"},
 		{5, "", "- 1.81 1.94 2.10 1.77 1.72"},
 		{10, "", "- 2.07 2.35 2.64 1.89 1.84"},
 		{20, "", "- 2.39 2.91 3.45 1.97 1.92"},
 	}},
-	{source: "§6.3", hosts: 10, load: 0.9, columns: boardOnly[:6], rows: []queueRow{
+	{source: "§6.3", hosts: 10, load: 0.9, columns: reportsOnly[:6], rows: []queueRow{
 		{0, "", "10.07 2.99 2.45 1.92 - -"},
 		{1, "", "- 3.32 3.00 4.14 2.91 2.82"},
 		{5, "", "- 4.41 4.91 14.0 4.30 4.02"},
@@ -136,7 +136,7 @@ type jobTable struct {
 	hosts, conns int
 	moving       bool
 	trials       int     // in our runs, for each seed
-	theirs       int     // in the source of the figures
+	refTrials    int     // in the source of the figures
 	shares       string  // "load:percent ..."; "" if only the mean is known
 	mean         float64 // if shares are not known
 	tolerance    float64 // of the mean

@@ -100,11 +100,11 @@ func maglevMoves(seed uint64) []float64 {
 	return []float64{one, needless, ten}
 }
 
-// Shipped compares the two corrections of old reports, as a table: the number of
+// CompareCorrections compares the two corrections of old reports, as a table: the number of
 // connections sent since the report, which the figures use, and the change of a live count,
 // which package lb uses.
-func Shipped(ctx context.Context, seed uint64, progress func(float64)) (rows []Difference, err error) {
-	results, err := sim.Sweep(ctx, shippedScenarios(seed), progress)
+func CompareCorrections(ctx context.Context, seed uint64, progress func(float64)) (rows []Difference, err error) {
+	results, err := sim.Sweep(ctx, correctionScenarios(seed), progress)
 	if err != nil {
 		return nil, err
 	}
@@ -118,8 +118,8 @@ func Shipped(ctx context.Context, seed uint64, progress func(float64)) (rows []D
 	return rows, nil
 }
 
-// shippedScenarios returns pairs of scenarios that differ only in their correction.
-func shippedScenarios(seed uint64) (list []sim.Scenario) {
+// correctionScenarios returns pairs of scenarios that differ only in their correction.
+func correctionScenarios(seed uint64) (list []sim.Scenario) {
 	for _, hosts := range []int{10, 100} {
 		for _, m := range []string{"low+inc", "p2", "p3"} {
 			for _, period := range []float64{1, 5, 10, 50} {

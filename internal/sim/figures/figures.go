@@ -4,7 +4,7 @@
 //
 // Some figures are for choosers that correct reports by what they have sent since. The
 // simulated choosers then do the same. Package lb uses a better correction, the change of a
-// live count; [Shipped] shows both side by side.
+// live count; [CompareCorrections] shows both side by side.
 package figures
 
 import (
@@ -48,10 +48,10 @@ type check interface {
 	// scenarios returns all scenarios that run simulates.
 	scenarios() []sim.Scenario
 	// run runs the experiment for one seed, or reuses the result from another check.
-	run(ctx context.Context, of *runs, seed uint64) (measured, error)
-	// judge compares the results with what is expected. There is one measured for each
+	run(ctx context.Context, of *runCache, seed uint64) (measured, error)
+	// compare compares the results with what is expected. There is one measured for each
 	// seed.
-	judge(all []measured) []Line
+	compare(all []measured) []Line
 }
 
 // measured is the result of an experiment.
@@ -66,7 +66,7 @@ type measured struct {
 // as soon as it is known, and returns the number of lines and how many were wrong. It
 // reports progress like sim.Sweep. If a scenario is invalid, it runs nothing.
 func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, progress func(done float64)) (lines, wrong int, err error) {
-	j := &judge{w: w, checks: checks(only), seeds: seeds, progress: progress}
+	j := &collector{w: w, checks: checks(only), seeds: seeds, progress: progress}
 	if err := validate(j.checks); err != nil {
 		return 0, 0, err
 	}
@@ -75,7 +75,7 @@ func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, pro
 	for i := range j.checks {
 		j.all[i], j.left[i] = make([]measured, seeds), seeds
 	}
-	made := new(runs)
+	made := new(runCache)
 	err = sim.Each(ctx, len(j.checks)*seeds, func(ctx context.Context, n int) error {
 		m, err := j.checks[n/seeds].run(ctx, made, uint64(n%seeds+1))
 		if err == nil {
@@ -118,16 +118,16 @@ func all() (list []check) {
 // whichever is larger.
 func near(source, what string, want, share, least float64, got []float64) Line {
 	tolerance := max(math.Abs(want)*share, least)
-	l := Line{Source: source, What: what, Want: figure(want), Tolerance: figure(tolerance), OK: true}
+	l := Line{Source: source, What: what, Want: formatFigure(want), Tolerance: formatFigure(tolerance), OK: true}
 	for _, x := range got {
-		l.Got = append(l.Got, figure(x))
+		l.Got = append(l.Got, formatFigure(x))
 		l.OK = l.OK && math.Abs(x-want) <= tolerance
 	}
 	return l
 }
 
-// figure formats a number for people.
-func figure(x float64) string {
+// formatFigure formats a number for people.
+func formatFigure(x float64) string {
 	switch {
 	case math.Abs(x) >= 10:
 		return fmt.Sprintf("%.1f", x)

@@ -56,12 +56,12 @@ func TestEveryScenarioRuns(t *testing.T) {
 			require.Len(t, c.of.values(results), len(c.values), c.label())
 		case jobTable:
 			c.hosts, c.conns, c.trials = 8, 8, 1
-			m, err := c.run(t.Context(), new(runs), 1)
+			m, err := c.run(t.Context(), new(runCache), 1)
 			require.NoError(t, err, c.label())
 			require.Positive(t, m.maxLoads[0], c.label())
 		}
 	}
-	start("shipped", shippedScenarios(1))
+	start("shipped", correctionScenarios(1))
 }
 
 func TestInvalidScenarioIsNamed(t *testing.T) {
@@ -90,9 +90,9 @@ func TestNear(t *testing.T) {
 // TestSmallChecks runs the quick experiments, with right and with wrong expectations.
 func TestSmallChecks(t *testing.T) {
 	judge := func(c check) Line {
-		m, err := c.run(context.Background(), new(runs), 1)
+		m, err := c.run(context.Background(), new(runCache), 1)
 		require.NoError(t, err)
-		return c.judge([]measured{m})[0]
+		return c.compare([]measured{m})[0]
 	}
 	p2 := methods["p2"].scenario(10, 0.9, 5)
 	p2.Length = 5000
@@ -119,7 +119,7 @@ func TestOnly(t *testing.T) {
 func TestOrder(t *testing.T) {
 	var out bytes.Buffer
 	value := func(name string) check { return hashCheck{expected: expected{"", []value{{name, 1, 0.1, 0}}}} }
-	j := &judge{w: &out, checks: []check{value("first"), value("second")}, seeds: 1}
+	j := &collector{w: &out, checks: []check{value("first"), value("second")}, seeds: 1}
 	j.all, j.left = [][]measured{make([]measured, 1), make([]measured, 1)}, []int{1, 1}
 	require.NoError(t, j.done(1, 0, measured{values: []float64{2}}))
 	require.Zero(t, out.Len())
@@ -130,9 +130,9 @@ func TestOrder(t *testing.T) {
 
 // TestRuns checks that figures of one experiment share it, and others do not.
 func TestRuns(t *testing.T) {
-	r, made := new(runs), 0
+	r, made := new(runCache), 0
 	get := func(name string) float64 {
-		m, err := r.of(name, func() (measured, error) {
+		m, err := r.get(name, func() (measured, error) {
 			made++
 			return measured{values: []float64{float64(made)}}, nil
 		})

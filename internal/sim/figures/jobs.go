@@ -60,7 +60,7 @@ func jobRow(space string, n, trials, theirs int, moving bool, policy func(d int)
 		}
 		list = append(list, jobTable{
 			source: "§2.2", what: fmt.Sprintf("%s n=2^%d d=%d", space, bits.Len(uint(n))-1, i+1),
-			policy: policy(i + 1), hosts: n, conns: n, moving: moving, trials: trials, theirs: theirs, shares: s,
+			policy: policy(i + 1), hosts: n, conns: n, moving: moving, trials: trials, refTrials: theirs, shares: s,
 		})
 	}
 	return list
@@ -78,12 +78,12 @@ func (t jobTable) label() string { return t.source + " " + t.what }
 
 func (jobTable) scenarios() []sim.Scenario { return nil }
 
-func (t jobTable) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
+func (t jobTable) run(ctx context.Context, of *runCache, seed uint64) (measured, error) {
 	j := sim.Jobs{Policy: t.policy, Hosts: t.hosts, Conns: t.conns, Moving: t.moving}
 	return of.jobs(ctx, j, t.trials, seed)
 }
 
-func (t jobTable) judge(all []measured) []Line {
+func (t jobTable) compare(all []measured) []Line {
 	if t.shares == "" {
 		var got []float64
 		for _, m := range all {
@@ -96,18 +96,18 @@ func (t jobTable) judge(all []measured) []Line {
 	for _, m := range all {
 		got := sharesOf(m.maxLoads, slices.Max(slices.Collect(maps.Keys(want))))
 		l.Got = append(l.Got, writeShares(got))
-		l.OK = l.OK && t.alike(want, got)
+		l.OK = l.OK && t.matches(want, got)
 	}
 	return []Line{l}
 }
 
-// alike compares shares of trials, in percent. They may differ by four standard errors plus
+// matches compares shares of trials, in percent. They may differ by four standard errors plus
 // half a point, since the figures are rounded or truncated.
-func (t jobTable) alike(want, got map[int]float64) bool {
+func (t jobTable) matches(want, got map[int]float64) bool {
 	loads := maps.Clone(want)
 	maps.Copy(loads, got)
 	for load := range loads {
-		ours, theirs := float64(t.trials), float64(t.theirs)
+		ours, theirs := float64(t.trials), float64(t.refTrials)
 		p := (want[load]*theirs + got[load]*ours) / (ours + theirs) / 100
 		sigma := 100 * math.Sqrt(p*(1-p)*(1/ours+1/theirs))
 		if math.Abs(want[load]-got[load]) > 4*sigma+0.5 {

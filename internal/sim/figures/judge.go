@@ -6,8 +6,8 @@ import (
 	"sync"
 )
 
-// judge collects the results of experiments and writes their lines in order.
-type judge struct {
+// collector collects the results of experiments and writes their lines in order.
+type collector struct {
 	w        io.Writer
 	checks   []check
 	seeds    int
@@ -22,7 +22,7 @@ type judge struct {
 }
 
 // done adds the result of one experiment.
-func (j *judge) done(check, seed int, m measured) error {
+func (j *collector) done(check, seed int, m measured) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.all[check][seed] = m
@@ -31,7 +31,7 @@ func (j *judge) done(check, seed int, m measured) error {
 		j.progress(float64(j.finished) / float64(len(j.checks)*j.seeds))
 	}
 	for ; j.next < len(j.checks) && j.left[j.next] == 0; j.next++ {
-		for _, l := range j.checks[j.next].judge(j.all[j.next]) {
+		for _, l := range j.checks[j.next].compare(j.all[j.next]) {
 			j.lines++
 			if !l.OK {
 				j.wrong++

@@ -157,14 +157,14 @@ func (q *queueCheck) label() string { return q.source + " " + q.what }
 
 func (q *queueCheck) scenarios() []sim.Scenario { return []sim.Scenario{q.scenario} }
 
-func (q *queueCheck) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
+func (q *queueCheck) run(ctx context.Context, of *runCache, seed uint64) (measured, error) {
 	sc := q.scenario
 	sc.Seed = seed
 	r, err := of.queues(ctx, sc)
 	return measured{result: r}, err
 }
 
-func (q *queueCheck) judge(all []measured) (lines []Line) {
+func (q *queueCheck) compare(all []measured) (lines []Line) {
 	line := func(what string, want, share, least float64, of func(sim.Result) float64) {
 		if math.IsNaN(want) {
 			return
@@ -194,7 +194,7 @@ type value struct {
 
 func (v expected) label() string { return v.source + " " + v.values[0].what }
 
-func (v expected) judge(all []measured) (lines []Line) {
+func (v expected) compare(all []measured) (lines []Line) {
 	for i, e := range v.values {
 		var got []float64
 		for _, m := range all {
@@ -213,7 +213,7 @@ type derivedCheck struct {
 
 func (d derivedCheck) scenarios() []sim.Scenario { return d.of.scenarios }
 
-func (d derivedCheck) run(ctx context.Context, of *runs, seed uint64) (measured, error) {
+func (d derivedCheck) run(ctx context.Context, of *runCache, seed uint64) (measured, error) {
 	var results []sim.Result
 	for _, sc := range d.of.scenarios {
 		sc.Seed += seed
@@ -234,7 +234,7 @@ type hashCheck struct {
 
 func (hashCheck) scenarios() []sim.Scenario { return nil }
 
-func (h hashCheck) run(ctx context.Context, _ *runs, seed uint64) (measured, error) {
+func (h hashCheck) run(ctx context.Context, _ *runCache, seed uint64) (measured, error) {
 	x, err := h.of(ctx, seed)
 	return measured{values: x}, err
 }

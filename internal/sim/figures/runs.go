@@ -9,9 +9,9 @@ import (
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-// runs performs each experiment once: several figures in different tables may come from the
+// runCache performs each experiment once: several figures in different tables may come from the
 // same one.
-type runs struct {
+type runCache struct {
 	mu   sync.Mutex
 	made map[string]*outcome
 }
@@ -22,9 +22,9 @@ type outcome struct {
 	err error
 }
 
-// of returns the result of the experiment with that name, and runs it if necessary. Others
+// get returns the result of the experiment with that name, and runs it if necessary. Others
 // who ask for it meanwhile wait.
-func (r *runs) of(name string, make func() (measured, error)) (measured, error) {
+func (r *runCache) get(name string, make func() (measured, error)) (measured, error) {
 	r.mu.Lock()
 	if r.made == nil {
 		r.made = map[string]*outcome{}
@@ -40,12 +40,12 @@ func (r *runs) of(name string, make func() (measured, error)) (measured, error) 
 }
 
 // queues simulates a scenario.
-func (r *runs) queues(ctx context.Context, sc sim.Scenario) (sim.Result, error) {
+func (r *runCache) queues(ctx context.Context, sc sim.Scenario) (sim.Result, error) {
 	name, err := json.Marshal(sc)
 	if err != nil {
 		return sim.Result{}, err
 	}
-	m, err := r.of(string(name), func() (m measured, err error) {
+	m, err := r.get(string(name), func() (m measured, err error) {
 		m.result, err = sim.Run(ctx, sc, nil)
 		m.result.Series = nil
 		return m, err
@@ -54,10 +54,10 @@ func (r *runs) queues(ctx context.Context, sc sim.Scenario) (sim.Result, error) 
 }
 
 // jobs returns the loads of the fullest hosts.
-func (r *runs) jobs(ctx context.Context, j sim.Jobs, trials int, seed uint64) (measured, error) {
+func (r *runCache) jobs(ctx context.Context, j sim.Jobs, trials int, seed uint64) (measured, error) {
 	p := j.Policy()
 	name := fmt.Sprintf("%T%+v %d %d %v %d %d", p, p, j.Hosts, j.Conns, j.Moving, trials, seed)
-	return r.of(name, func() (measured, error) {
+	return r.get(name, func() (measured, error) {
 		return measured{maxLoads: sim.MaxLoad(j, trials, seed)}, ctx.Err()
 	})
 }
