@@ -23,20 +23,20 @@ import (
 func TestBroadcast(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		var hosts []*station
+		var hosts []*testHost
 		for i := range 3 {
-			hosts = append(hosts, run(t, n, i, nil))
+			hosts = append(hosts, startHost(t, n, i, nil))
 		}
 		hosts[2].conns.Store(42)
-		pass(600 * time.Millisecond)
+		advance(600 * time.Millisecond)
 		require.Equal(t, "h0:joining h1:joining h2:up", hosts[2].states(), "not heard for long enough")
-		pass(3 * time.Second)
+		advance(3 * time.Second)
 		for _, h := range hosts {
 			require.Equal(t, "h0:up h1:up h2:up", h.states())
-			s := h.board.Snapshot("www", time.Now())
+			s := h.table.Snapshot("www", time.Now())
 			require.Equal(t, int64(42), s.Hosts[2].Estimate())
 		}
-		st := hosts[0].cast.Stats()
+		st := hosts[0].broadcaster.Stats()
 		require.Positive(t, st.Own)
 		require.Equal(t, st.Received, st.Own+st.Accepted)
 		require.Equal(t, st.Sent, st.Own)
@@ -44,15 +44,15 @@ func TestBroadcast(t *testing.T) {
 		hosts[1].stop()
 		synctest.Wait()
 		require.Equal(t, "h0:up h1:draining h2:up", hosts[0].states(), "it says goodbye")
-		pass(3 * time.Second)
+		advance(3 * time.Second)
 		require.Equal(t, "h0:up h1:stale h2:up", hosts[0].states())
-		pass(4 * time.Second)
+		advance(4 * time.Second)
 		require.Equal(t, "h0:up h1:down h2:up", hosts[0].states())
 
-		hosts[1] = run(t, n, 1, nil) // a new life, whose numbers start over
+		hosts[1] = startHost(t, n, 1, nil) // a new life, whose numbers start over
 		synctest.Wait()
 		require.Equal(t, "h0:up h1:joining h2:up", hosts[0].states(), "heard with its first report")
-		pass(3 * time.Second)
+		advance(3 * time.Second)
 		require.Equal(t, "h0:up h1:up h2:up", hosts[0].states())
 		for _, h := range hosts {
 			h.stop()
@@ -60,11 +60,11 @@ func TestBroadcast(t *testing.T) {
 	})
 }
 
-// sent records when reports go out.
-func sent(n *network) func() []time.Time {
+// recordSendTimes records when reports go out.
+func recordSendTimes(n *network) func() []time.Time {
 	var mu sync.Mutex
 	var times []time.Time
-	n.heard = func(netip.AddrPort, []byte) {
+	n.onSend = func(netip.AddrPort, []byte) {
 		mu.Lock()
 		defer mu.Unlock()
 		times = append(times, time.Now())
@@ -80,9 +80,9 @@ func TestPeriodIsKeptWithinATenth(t *testing.T) {
 	for _, period := range []time.Duration{100 * time.Millisecond, 400 * time.Millisecond, DefaultPeriod, 3 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork()
-			times := sent(n)
-			h := run(t, n, 1, func(c *BroadcasterConfig) { c.Period = period })
-			pass(10 * time.Minute)
+			times := recordSendTimes(n)
+			h := startHost(t, n, 1, func(c *BroadcasterConfig) { c.Period = period })
+			advance(10 * time.Minute)
 			list := times()
 			for i := 1; i < len(list); i++ {
 				require.InDelta(t, period, list[i].Sub(list[i-1]), float64(period/10))
@@ -97,7 +97,7 @@ func TestPeriodIsKeptWithinATenth(t *testing.T) {
 // anyway.
 func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := withSelf(t, TableConfig{}, Self{ID: "h1", Node: node(1), Services: []LocalService{{Name: "www"}}})
+		table := newTableFor(t, TableConfig{}, Self{ID: "h1", Node: node(1), Services: []LocalService{{Name: "www"}}})
 		ctx, cancel := context.WithCancel(t.Context())
 		var woke, sent []time.Time
 		var wg sync.WaitGroup
@@ -106,9 +106,9 @@ func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 				woke = append(woke, time.Now())
 				return DefaultPeriod, DefaultMinInterval
 			}
-			board.Announce(ctx, pace, func(*Report) { sent = append(sent, time.Now()) })
+			table.Announce(ctx, pace, func(*Report) { sent = append(sent, time.Now()) })
 		})
-		pass(time.Minute)
+		advance(time.Minute)
 		cancel()
 		wg.Wait()
 		quiet := sent[0].Add(5 * time.Second)
@@ -140,16 +140,16 @@ func TestLargeChangeIsSentEarly(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				times := sent(n)
-				h := run(t, n, 1, nil)
+				times := recordSendTimes(n)
+				h := startHost(t, n, 1, nil)
 				h.conns.Store(tt.was)
-				pass(3 * time.Second)
+				advance(3 * time.Second)
 				for was := len(times()); was == len(times()); {
-					pass(time.Millisecond) // until the next regular one
+					advance(time.Millisecond) // until the next regular one
 				}
 				was := len(times())
 				h.conns.Store(tt.becomes)
-				pass(DefaultPeriod / 2)
+				advance(DefaultPeriod / 2)
 				require.Equal(t, tt.early, len(times()) > was)
 				h.stop()
 			})
@@ -169,15 +169,15 @@ func TestOwnStateIsSentEarly(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				a, b := run(t, n, 1, nil), run(t, n, 2, nil)
-				pass(3 * time.Second)
+				a, b := startHost(t, n, 1, nil), startHost(t, n, 2, nil)
+				advance(3 * time.Second)
 				eligible := func() bool {
-					s := b.board.Snapshot("www", time.Now())
+					s := b.table.Snapshot("www", time.Now())
 					return s.Hosts[0].ID == "h1" && s.Hosts[0].Eligible()
 				}
 				require.True(t, eligible())
-				change(a.board)
-				pass(DefaultPeriod / 2)
+				change(a.table)
+				advance(DefaultPeriod / 2)
 				require.False(t, eligible())
 				a.stop()
 				b.stop()
@@ -189,11 +189,11 @@ func TestOwnStateIsSentEarly(t *testing.T) {
 func TestManyChangesAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		times := sent(n)
-		h := run(t, n, 1, nil)
+		times := recordSendTimes(n)
+		h := startHost(t, n, 1, nil)
 		for range 1000 {
 			h.conns.Add(100)
-			pass(time.Millisecond)
+			advance(time.Millisecond)
 		}
 		list := times()
 		require.LessOrEqual(t, len(list), 21)
@@ -209,22 +209,22 @@ func TestMaxRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		const peers, rate = 200, 8 << 10
-		h := run(t, n, 1, func(c *BroadcasterConfig) {
+		h := startHost(t, n, 1, func(c *BroadcasterConfig) {
 			c.maxRate, c.To = rate, nil
 			for i := range peers {
 				c.To = append(c.To, netip.AddrPortFrom(node(i).Addr(), DefaultPort))
 			}
 		})
-		far := run(t, n, 2, nil)
-		pass(5 * time.Second)
-		before := h.cast.Stats()
+		far := startHost(t, n, 2, nil)
+		advance(5 * time.Second)
+		before := h.broadcaster.Stats()
 		for range 600 {
 			h.conns.Add(100)
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 			require.NotContains(t, far.states(), "h1:down")
 		}
 		require.Contains(t, far.states(), "h1:up")
-		after := h.cast.Stats()
+		after := h.broadcaster.Stats()
 		datagrams := (after.Sent + after.SendErrors - before.Sent - before.SendErrors)
 		perDatagram := after.SentBytes/after.Sent + udpOverhead
 		require.InDelta(t, rate*60, datagrams*perDatagram, rate*60/10)
@@ -236,22 +236,22 @@ func TestMaxRate(t *testing.T) {
 func TestPartitionHeals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		var hosts []*station
+		var hosts []*testHost
 		for i := range 5 {
-			hosts = append(hosts, run(t, n, i, nil))
+			hosts = append(hosts, startHost(t, n, i, nil))
 		}
-		pass(3 * time.Second)
+		advance(3 * time.Second)
 		left := func(a netip.AddrPort) bool { return a.Addr().As4()[3] < 2 }
 		n.mu.Lock()
 		n.drop = func(from, to netip.AddrPort) bool { return left(from) != left(to) }
 		n.mu.Unlock()
-		pass(61 * time.Minute) // longer than every timeout
+		advance(61 * time.Minute) // longer than every timeout
 		require.Equal(t, "h0:up h1:up", hosts[0].states())
 		require.Equal(t, "h2:up h3:up h4:up", hosts[4].states())
 		n.mu.Lock()
 		n.drop = nil
 		n.mu.Unlock()
-		pass(3 * time.Second)
+		advance(3 * time.Second)
 		for _, h := range hosts {
 			require.Equal(t, "h0:up h1:up h2:up h3:up h4:up", h.states())
 		}
@@ -265,14 +265,14 @@ func TestOneWayLossDoesNotFlap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		n.drop = func(from, to netip.AddrPort) bool { return from.Addr() == node(3).Addr() && from != to }
-		a, deaf := run(t, n, 1, nil), run(t, n, 3, nil)
+		a, unheard := startHost(t, n, 1, nil), startHost(t, n, 3, nil)
 		for range 600 {
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 			require.Equal(t, "h1:up", a.states(), "who was never heard is not there")
 		}
-		require.Equal(t, "h1:up h3:up", deaf.states())
+		require.Equal(t, "h1:up h3:up", unheard.states())
 		a.stop()
-		deaf.stop()
+		unheard.stop()
 	})
 }
 
@@ -287,11 +287,11 @@ func TestPeersOneByOne(t *testing.T) {
 				}
 			}
 		}
-		a, b := run(t, n, 1, to(2, 9)), run(t, n, 2, to(1))
-		pass(3 * time.Second)
+		a, b := startHost(t, n, 1, to(2, 9)), startHost(t, n, 2, to(1))
+		advance(3 * time.Second)
 		require.Equal(t, "h1:up h2:up", a.states())
 		require.Equal(t, "h1:up h2:up", b.states())
-		st := a.cast.Stats()
+		st := a.broadcaster.Stats()
 		require.Positive(t, st.SendErrors, "peer 9 is not there")
 		require.Positive(t, st.Sent, "peer 2 is told all the same")
 		require.Zero(t, st.Own)
@@ -306,20 +306,20 @@ func TestWrongTagInTheLog(t *testing.T) {
 	for name, tt := range map[string]struct {
 		ours *Keyring
 		want bool // whether keys are blamed
-	}{"with keys": {ring(t, 1), true}, "without": {nil, false}} {
+	}{"with keys": {keyring(t, 1), true}, "without": {nil, false}} {
 		t.Run(name, func(t *testing.T) {
 			var log bytes.Buffer
 			b := &Broadcaster{cfg: BroadcasterConfig{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
 			require.NoError(t, b.SetTargets([]netip.AddrPort{from}))
 			b.SetKeys(tt.ours)
-			msg := encode(t, small(), tt.ours)
+			msg := encode(t, smallReport(), tt.ours)
 			msg[len(msg)-1] ^= 1 // in the tag
 			b.handleDatagram(msg, from, time.Now())
 			require.Contains(t, log.String(), "from=203.0.113.3:6082 ")
 			require.Contains(t, log.String(), "wrong tag")
 			require.Equal(t, tt.want, strings.Contains(log.String(), "differ: give all hosts the same"), &log)
 			log.Reset()
-			b.handleDatagram(encode(t, small(), ring(t, 99)), from, time.Now())
+			b.handleDatagram(encode(t, smallReport(), keyring(t, 99)), from, time.Now())
 			require.Contains(t, log.String(), "unknown key")
 			require.NotContains(t, log.String(), "differ")
 		})
@@ -330,30 +330,30 @@ func TestRotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		var log bytes.Buffer
-		old := func(c *BroadcasterConfig) { c.Keys = ring(t, 1) }
-		a, b := run(t, n, 1, func(c *BroadcasterConfig) {
-			c.Keys, c.Logger = ring(t, 1), slog.New(slog.NewTextHandler(&log, nil))
-		}), run(t, n, 2, old)
-		pass(3 * time.Second)
+		old := func(c *BroadcasterConfig) { c.Keys = keyring(t, 1) }
+		a, b := startHost(t, n, 1, func(c *BroadcasterConfig) {
+			c.Keys, c.Logger = keyring(t, 1), slog.New(slog.NewTextHandler(&log, nil))
+		}), startHost(t, n, 2, old)
+		advance(3 * time.Second)
 		for _, step := range [][]uint8{{1, 2}, {2, 1}, {2}} {
-			for _, h := range []*station{a, b} {
-				h.cast.SetKeys(ring(t, step...))
-				pass(3 * time.Second)
+			for _, h := range []*testHost{a, b} {
+				h.broadcaster.SetKeys(keyring(t, step...))
+				advance(3 * time.Second)
 				require.Equal(t, "h1:up h2:up", a.states())
 				require.Equal(t, "h1:up h2:up", b.states())
 			}
 		}
-		require.Zero(t, a.cast.Stats().UnknownKey)
+		require.Zero(t, a.broadcaster.Stats().UnknownKey)
 		require.Empty(t, log.String())
 
-		late := run(t, n, 3, old) // it was off during the change
-		pass(3 * time.Minute)
+		late := startHost(t, n, 3, old) // it was off during the change
+		advance(3 * time.Minute)
 		require.Equal(t, "h1:up h2:up", a.states())
 		require.Equal(t, "h3:up", late.states())
-		require.Greater(t, a.cast.Stats().Foreign, uint64(300))
+		require.Greater(t, a.broadcaster.Stats().Foreign, uint64(300))
 		require.Equal(t, 1, strings.Count(log.String(), "from=203.0.113.3 "), &log)
 		require.Equal(t, 1, strings.Count(log.String(), "unknown key: the sender uses key 1"))
-		for _, h := range []*station{a, b, late} {
+		for _, h := range []*testHost{a, b, late} {
 			h.stop()
 		}
 	})
@@ -364,36 +364,36 @@ func TestForeignDatagrams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		var recorded []byte
-		n.heard = func(from netip.AddrPort, msg []byte) {
+		n.onSend = func(from netip.AddrPort, msg []byte) {
 			if recorded == nil && from.Addr() == node(2).Addr() {
 				recorded = bytes.Clone(msg)
 			}
 		}
-		key := func(c *BroadcasterConfig) { c.Keys = ring(t, 7) }
-		a, b := run(t, n, 1, key), run(t, n, 2, key)
-		pass(3 * time.Second)
-		before, view := a.cast.Stats(), a.states()
+		key := func(c *BroadcasterConfig) { c.Keys = keyring(t, 7) }
+		a, b := startHost(t, n, 1, key), startHost(t, n, 2, key)
+		advance(3 * time.Second)
+		before, view := a.broadcaster.Stats(), a.states()
 		require.Equal(t, "h1:up h2:up", view)
 
 		flipped := bytes.Clone(recorded)
 		flipped[20] ^= 4
-		twin := says("h1", 1<<63, 1, 4, 0)
-		foul := bytes.Clone(header)
-		foul[2] = 7
-		foul = append(foul, 200, 9)
-		foul[5] = byte(len(foul) + tagLen)
+		duplicate := reportOf("h1", 1<<63, 1, 4, 0)
+		malformed := bytes.Clone(header)
+		malformed[2] = 7
+		malformed = append(malformed, 200, 9)
+		malformed[5] = byte(len(malformed) + tagLen)
 		from := n.listen(9)
-		require.NoError(t, a.cast.SetTargets([]netip.AddrPort{all, from.addr})) // or it would only be foreign
+		require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{broadcastAddr, from.addr})) // or it would only be foreign
 		for _, msg := range [][]byte{
 			recorded, flipped, recorded[:len(recorded)-1], nil, make([]byte, 1400), []byte("GET / HTTP/1.1\r\n\r\n"),
-			encode(t, small(), nil), encode(t, twin, ring(t, 7)), ring(t, 7).appendTag(foul, 7, foul),
+			encode(t, smallReport(), nil), encode(t, duplicate, keyring(t, 7)), keyring(t, 7).appendTag(malformed, 7, malformed),
 			bytes.Repeat(recorded, 20),
 		} {
 			_, err := from.WriteToUDPAddrPort(msg, netip.AddrPortFrom(node(1).Addr(), DefaultPort))
 			require.NoError(t, err)
 		}
 		synctest.Wait()
-		after := a.cast.Stats()
+		after := a.broadcaster.Stats()
 		got := Stats{
 			Received: after.Received - before.Received, Accepted: after.Accepted - before.Accepted,
 			Replayed: after.Replayed, BadTag: after.BadTag, Truncated: after.Truncated, BadVersion: after.BadVersion,
@@ -411,15 +411,15 @@ func TestForeignDatagrams(t *testing.T) {
 func TestReadErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		a, b := run(t, n, 1, nil), run(t, n, 2, nil)
+		a, b := startHost(t, n, 1, nil), startHost(t, n, 2, nil)
 		s := n.socks[netip.AddrPortFrom(node(1).Addr(), DefaultPort)]
 		for round := range uint64(3) {
 			for range maxReadErrors {
 				s.fail <- errors.New("connection refused")
 			}
-			pass(3 * time.Second)
+			advance(3 * time.Second)
 			require.Equal(t, "h1:up h2:up", a.states(), "single failures are nothing")
-			require.Equal(t, maxReadErrors*(round+1), a.cast.Stats().ReadErrors)
+			require.Equal(t, maxReadErrors*(round+1), a.broadcaster.Stats().ReadErrors)
 		}
 		a.stop()
 		b.stop()
@@ -438,10 +438,10 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newNetwork().listen(1)
-				cast, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{all}})
+				broadcaster, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
 				require.NoError(t, err)
 				breakIt(s)
-				require.ErrorIs(t, cast.Run(t.Context()), errSocket)
+				require.ErrorIs(t, broadcaster.Run(t.Context()), errSocket)
 				<-s.closed
 			})
 		})
@@ -452,12 +452,12 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 func TestSocketThatGoesAtTheStop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newNetwork().listen(1)
-		cast, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{all}})
+		broadcaster, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
 		require.NoError(t, err)
 		ctx, stop := context.WithCancel(t.Context())
 		late := &lateContext{ctx, make(chan struct{})}
 		result := make(chan error)
-		go func() { result <- cast.Run(late) }()
+		go func() { result <- broadcaster.Run(late) }()
 		synctest.Wait()
 		stop()
 		for range maxReadErrors + 1 {
@@ -479,7 +479,7 @@ func (c *lateContext) Done() <-chan struct{} { return c.done }
 
 func TestBroadcasterConfigErrors(t *testing.T) {
 	good := func() BroadcasterConfig {
-		return BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all}}
+		return BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}}
 	}
 	_, err := NewBroadcaster(good())
 	require.NoError(t, err)
@@ -501,7 +501,7 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 // A Broadcaster's socket lasts for one Run.
 func TestBroadcasterRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all}})
+		b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}})
 		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
@@ -526,17 +526,17 @@ func TestUDP(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var running sync.WaitGroup
-	var heard []<-chan struct{}
+	var received []<-chan struct{}
 	for i, c := range conns {
-		b := withSelf(t, TableConfig{}, Self{ID: fmt.Sprint("h", i), Services: []LocalService{{Name: "www"}}})
+		b := newTableFor(t, TableConfig{}, Self{ID: fmt.Sprint("h", i), Services: []LocalService{{Name: "www"}}})
 		changes, _ := b.Subscribe()
-		heard = append(heard, changes)
+		received = append(received, changes)
 		peer := conns[1-i].LocalAddr().(*net.UDPAddr).AddrPort()
-		cast, err := NewBroadcaster(BroadcasterConfig{Table: b, Conn: c, To: []netip.AddrPort{peer}, Keys: ring(t, 1)})
+		broadcaster, err := NewBroadcaster(BroadcasterConfig{Table: b, Conn: c, To: []netip.AddrPort{peer}, Keys: keyring(t, 1)})
 		require.NoError(t, err)
-		running.Go(func() { _ = cast.Run(ctx) })
+		running.Go(func() { _ = broadcaster.Run(ctx) })
 	}
-	for _, changes := range heard {
+	for _, changes := range received {
 		<-changes // bounded by the test's own deadline
 	}
 	cancel()
@@ -553,18 +553,18 @@ func TestSlowSendingDoesNotStretchThePeriod(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		last, pace := time.Now(), func() (period, least time.Duration) { return time.Second, time.Second }
-		withSelf(t, TableConfig{}, servesWWW).Announce(ctx, pace, func(*Report) {
+		newTableFor(t, TableConfig{}, servesWWW).Announce(ctx, pace, func(*Report) {
 			require.LessOrEqual(t, time.Since(last), 1100*time.Millisecond)
 			last = time.Now()
-			pass(time.Second / 2)
+			advance(time.Second / 2)
 		})
 	})
 }
 
-// A sluggish socket takes a minute for each read, even if it is closed.
-type sluggish struct{ PacketConn }
+// A slowConn socket takes a minute for each read, even if it is closed.
+type slowConn struct{ PacketConn }
 
-func (sluggish) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+func (slowConn) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 	<-time.After(time.Minute)
 	return 0, netip.AddrPort{}, net.ErrClosed
 }
@@ -572,7 +572,7 @@ func (sluggish) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 func TestRunWaitsForItsReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		run(t, newNetwork(), 1, func(c *BroadcasterConfig) { c.Conn = sluggish{c.Conn} }).stop()
+		startHost(t, newNetwork(), 1, func(c *BroadcasterConfig) { c.Conn = slowConn{c.Conn} }).stop()
 		require.Equal(t, time.Minute, time.Since(began))
 	})
 }
@@ -580,7 +580,7 @@ func TestRunWaitsForItsReader(t *testing.T) {
 func TestOnlyValidReportsAreSentAndPaidFor(t *testing.T) {
 	var log bytes.Buffer
 	b, err := NewBroadcaster(BroadcasterConfig{
-		Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{all},
+		Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), maxRate: 1,
 	})
 	require.NoError(t, err)

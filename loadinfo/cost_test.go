@@ -37,7 +37,7 @@ func TestCost(t *testing.T) {
 			t.Run(fmt.Sprint(name, "/", n), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					var measured rates
-					measured, length = cost(t, n, oneByOne)
+					measured, length = measureCost(t, n, oneByOne)
 					computed := expectedCost(n, length, oneByOne)
 					require.InEpsilon(t, computed.packets, measured.packets, 0.1)
 					require.LessOrEqual(t, measured.bytes, DefaultMaxRate*1.1)
@@ -56,29 +56,29 @@ func TestCost(t *testing.T) {
 type rates struct {
 	packets, bytes float64
 	period         time.Duration
-	heard          float64 // hosts that get each packet
+	receivers      float64 // hosts that get each packet
 }
 
 func (r rates) print(w io.Writer, name string, hosts int) {
 	fmt.Fprintf(w, "%s\t%d\t%.1f\t%.0f\t%.1f\t%.0f\t%v\t\n", name, hosts,
-		r.packets, r.bytes, r.packets*r.heard, r.bytes*r.heard, r.period.Round(time.Millisecond))
+		r.packets, r.bytes, r.packets*r.receivers, r.bytes*r.receivers, r.period.Round(time.Millisecond))
 }
 
 func expectedCost(n, length int, oneByOne bool) rates {
-	copies, heard := 1, n-1
+	copies, receivers := 1, n-1
 	if oneByOne {
-		copies, heard = n-1, 1
+		copies, receivers = n-1, 1
 	}
 	size := length + udpOverhead
 	period := max(DefaultPeriod, time.Duration(copies*size)*time.Second/DefaultMaxRate)
 	packets := float64(copies) / period.Seconds()
-	return rates{packets, packets * float64(size), period, float64(heard)}
+	return rates{packets, packets * float64(size), period, float64(receivers)}
 }
 
-// cost measures what a host with n-1 peers sends, and the length of its reports.
-func cost(t *testing.T, n int, oneByOne bool) (rates, int) {
+// measureCost measures what a host with n-1 peers sends, and the length of its reports.
+func measureCost(t *testing.T, n int, oneByOne bool) (rates, int) {
 	net := newNetwork()
-	to := []netip.AddrPort{all}
+	to := []netip.AddrPort{broadcastAddr}
 	addr := func(i int) netip.AddrPort {
 		return netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), DefaultPort)
 	}
@@ -89,19 +89,19 @@ func cost(t *testing.T, n int, oneByOne bool) (rates, int) {
 		}
 	}
 	var datagrams, bytes, length atomic.Int64
-	net.heard = func(_ netip.AddrPort, b []byte) {
+	net.onSend = func(_ netip.AddrPort, b []byte) {
 		datagrams.Add(1)
 		bytes.Add(int64(len(b) + udpOverhead))
 		length.Store(int64(len(b)))
 	}
-	sender := run(t, net, 1, func(c *BroadcasterConfig) { c.To = to })
-	pass(2 * DefaultPeriod) // after the first, the length of a report is known
+	sender := startHost(t, net, 1, func(c *BroadcasterConfig) { c.To = to })
+	advance(2 * DefaultPeriod) // after the first, the length of a report is known
 	r := expectedCost(n, int(length.Load()), oneByOne)
-	pass(2 * r.period)
+	advance(2 * r.period)
 	datagrams.Store(0)
 	bytes.Store(0)
 	window := 100 * r.period
-	pass(window)
+	advance(window)
 	sender.stop()
 	r.packets, r.bytes = float64(datagrams.Load())/window.Seconds(), float64(bytes.Load())/window.Seconds()
 	return r, int(length.Load())

@@ -47,11 +47,11 @@ func Example() {
 	if err != nil {
 		panic(err)
 	}
-	heard, err := loadinfo.ParseReport(msg, keys)
+	received, err := loadinfo.ParseReport(msg, keys)
 	if err != nil {
 		panic(err)
 	}
-	if err := b.Receive(heard, now); err != nil {
+	if err := b.Receive(received, now); err != nil {
 		panic(err)
 	}
 
@@ -61,7 +61,7 @@ func Example() {
 	}
 	c := policies.PowerOfD{}.Build(s).Pick(lb.Flow{Conn: 1}, 0)
 	fmt.Println("the next connection goes to", s.Hosts[c.Host].ID)
-	fmt.Println(b.Receive(heard, now))
+	fmt.Println(b.Receive(received, now))
 	// Output:
 	// web-1 3
 	// web-2 9

@@ -36,7 +36,7 @@ func TestCounterpart(t *testing.T) {
 }
 
 func TestFrontendsKeepTheirOrder(t *testing.T) {
-	r := small()
+	r := smallReport()
 	r.Frontends = parseAddrs("2001:db8::1 192.0.2.1 10.0.0.1")
 	r.Services = []ServiceReport{
 		{ID: 1, Frontends: parseAddrs("10.0.0.1 :: 2001:db8::1 0.0.0.0 192.0.2.1"), Full: true},
@@ -57,12 +57,12 @@ func TestFrontendsFitOrAreRefused(t *testing.T) {
 	accepted := 0
 	for services := 1; services <= MaxServices; services++ {
 		for addrs := 1; addrs <= MaxFrontends; addrs++ {
-			r := large()
+			r := largeReport()
 			r.Services, r.Frontends = r.Services[:services], r.Frontends[:addrs]
 			for i := range r.Services {
 				r.Services[i].Frontends = r.Frontends
 			}
-			b, err := r.Append(nil, ring(t, 1))
+			b, err := r.Append(nil, keyring(t, 1))
 			if err != nil {
 				require.ErrorContains(t, err, "use fewer")
 				require.Greater(t, services*addrs, 100, "%d services at %d addresses", services, addrs)

@@ -10,12 +10,12 @@ import (
 
 // Others learn that a host's holdings have changed from their version, and ask for them.
 func TestHolds(t *testing.T) {
-	now, boards := time.Now(), map[string]*Table{}
+	now, tables := time.Now(), map[string]*Table{}
 	for _, id := range []string{"a", "b"} {
-		boards[id] = NewTable(TableConfig{HoldDown: NoHoldDown})
-		require.NoError(t, boards[id].SetSelf(Self{ID: id, Services: []LocalService{{Name: "films"}, {Name: "music"}}}))
+		tables[id] = NewTable(TableConfig{HoldDown: NoHoldDown})
+		require.NoError(t, tables[id].SetSelf(Self{ID: id, Services: []LocalService{{Name: "films"}, {Name: "music"}}}))
 	}
-	a, b := boards["a"], boards["b"]
+	a, b := tables["a"], tables["b"]
 	report := func() {
 		r, ok := a.Report(now)
 		require.True(t, ok)
@@ -23,20 +23,20 @@ func TestHolds(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, b.Receive(r, now))
 	}
-	holds := func(board *Table, service string) []uint64 { return board.Snapshot(service, now).Hosts[0].Objects }
+	objects := func(table *Table, service string) []uint64 { return table.Snapshot(service, now).Hosts[0].Objects }
 	report()
-	require.Nil(t, holds(b, "films"), "everything")
+	require.Nil(t, objects(b, "films"), "everything")
 	require.False(t, b.NeedsHoldings("a"))
 
 	list := []uint64{3, 1, 2}
 	a.SetObjects("films", list)
 	list[0] = 9
-	require.Equal(t, []uint64{1, 2, 3}, holds(a, "films"), "sorted, and a copy")
+	require.Equal(t, []uint64{1, 2, 3}, objects(a, "films"), "sorted, and a copy")
 	report()
 	require.True(t, b.NeedsHoldings("a"))
-	require.Equal(t, []uint64{}, holds(b, "films"), "nothing that is known")
+	require.Equal(t, []uint64{}, objects(b, "films"), "nothing that is known")
 
-	ask := func() {
+	fetch := func() {
 		text, err := json.Marshal(a.Holdings())
 		require.NoError(t, err)
 		var h Holdings
@@ -45,24 +45,24 @@ func TestHolds(t *testing.T) {
 	}
 	changes, cancel := b.Subscribe()
 	defer cancel()
-	ask()
+	fetch()
 	<-changes
 	require.False(t, b.NeedsHoldings("a"))
-	require.Equal(t, []uint64{1, 2, 3}, holds(b, "films"))
-	require.Nil(t, holds(b, "music"))
+	require.Equal(t, []uint64{1, 2, 3}, objects(b, "films"))
+	require.Nil(t, objects(b, "music"))
 
 	a.SetObjects("films", []uint64{})
 	require.NoError(t, a.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "films"}}}), "it goes on holding that")
 	report()
 	require.True(t, b.NeedsHoldings("a"))
-	require.Equal(t, []uint64{1, 2, 3}, holds(b, "films"), "until it is asked again")
-	ask()
-	require.Equal(t, []uint64{}, holds(b, "films"))
+	require.Equal(t, []uint64{1, 2, 3}, objects(b, "films"), "until it is asked again")
+	fetch()
+	require.Equal(t, []uint64{}, objects(b, "films"))
 
 	a.SetObjects("films", nil)
 	report()
 	require.False(t, b.NeedsHoldings("a"))
-	require.Nil(t, holds(b, "films"))
+	require.Nil(t, objects(b, "films"))
 	require.False(t, b.NeedsHoldings("nobody"))
 	b.SetHoldings("nobody", Holdings{})
 }

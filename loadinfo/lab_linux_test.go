@@ -30,27 +30,27 @@ func TestOnEthernet(t *testing.T) {
 			defer l.Close()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			var running, heard sync.WaitGroup
+			var running, formed sync.WaitGroup
 			for _, end := range []string{"1", "2", "3"} {
 				h, err := l.AddHost("h"+end, netip.MustParsePrefix("10.7.0."+end+"/24"),
 					netip.MustParsePrefix("fd00:7::"+end+"/64"))
 				require.NoError(t, err)
 				require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.7.0.254")))
-				board := loadinfo.NewTable(loadinfo.TableConfig{})
-				require.NoError(t, board.SetSelf(loadinfo.Self{ID: h.Name()}))
+				table := loadinfo.NewTable(loadinfo.TableConfig{})
+				require.NoError(t, table.SetSelf(loadinfo.Self{ID: h.Name()}))
 				to, conn := netip.MustParseAddrPort(tt.to), (*net.UDPConn)(nil)
 				require.NoError(t, h.Do(func() (err error) {
 					conn, err = loadinfo.Listen(netip.AddrPortFrom(netip.IPv4Unspecified(), to.Port()))
 					return err
 				}))
-				cast, err := loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
-					Table: board, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,
+				broadcaster, err := loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
+					Table: table, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,
 				})
 				require.NoError(t, err)
-				running.Go(func() { _ = cast.Run(ctx) })
-				heard.Go(func() { waitFor(ctx, board, 3) })
+				running.Go(func() { _ = broadcaster.Run(ctx) })
+				formed.Go(func() { waitFor(ctx, table, 3) })
 			}
-			heard.Wait()
+			formed.Wait()
 			require.NoError(t, ctx.Err(), "not all hosts were heard")
 			cancel()
 			running.Wait()

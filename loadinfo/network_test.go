@@ -22,13 +22,13 @@ import (
 // network is a broadcast domain in memory: datagrams to the address all go to every socket,
 // including the sender's.
 type network struct {
-	mu    sync.Mutex
-	socks map[netip.AddrPort]*sock
-	drop  func(from, to netip.AddrPort) bool
-	heard func(from netip.AddrPort, msg []byte) // sees each datagram sent
+	mu     sync.Mutex
+	socks  map[netip.AddrPort]*sock
+	drop   func(from, to netip.AddrPort) bool
+	onSend func(from netip.AddrPort, msg []byte) // sees each datagram sent
 }
 
-var all = netip.MustParseAddrPort("203.0.113.255:6082")
+var broadcastAddr = netip.MustParseAddrPort("203.0.113.255:6082")
 
 type datagram struct {
 	from netip.AddrPort
@@ -70,12 +70,12 @@ func (s *sock) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 	s.net.mu.Lock()
 	defer s.net.mu.Unlock()
-	if s.net.heard != nil {
-		s.net.heard(s.addr, b)
+	if s.net.onSend != nil {
+		s.net.onSend(s.addr, b)
 	}
 	reached := false
 	for addr, peer := range s.net.socks {
-		if to != all && to != addr {
+		if to != broadcastAddr && to != addr {
 			continue
 		}
 		reached = true
@@ -103,40 +103,40 @@ func (s *sock) Close() error {
 	return nil
 }
 
-// station is a running host.
-type station struct {
-	board *Table
-	cast  *Broadcaster
-	conns *atomic.Int32
-	stop  func()
+// testHost is a running host.
+type testHost struct {
+	table       *Table
+	broadcaster *Broadcaster
+	conns       *atomic.Int32
+	stop        func()
 }
 
-// run starts host i of the network, which is named h<i> and serves www.
-func run(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *station {
+// startHost starts host i of the network, which is named h<i> and serves www.
+func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *testHost {
 	t.Helper()
 	conns := new(atomic.Int32)
-	board := withSelf(t, TableConfig{}, Self{
+	table := newTableFor(t, TableConfig{}, Self{
 		ID: fmt.Sprint("h", i), Node: node(i), Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	})
-	cfg := BroadcasterConfig{Table: board, Conn: n.listen(i), To: []netip.AddrPort{all}, Logger: slog.New(slog.DiscardHandler)}
+	cfg := BroadcasterConfig{Table: table, Conn: n.listen(i), To: []netip.AddrPort{broadcastAddr}, Logger: slog.New(slog.DiscardHandler)}
 	if change != nil {
 		change(&cfg)
 	}
-	cast, err := NewBroadcaster(cfg)
+	broadcaster, err := NewBroadcaster(cfg)
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
-	go func() { done <- cast.Run(ctx) }()
-	return &station{board, cast, conns, func() {
+	go func() { done <- broadcaster.Run(ctx) }()
+	return &testHost{table, broadcaster, conns, func() {
 		cancel()
 		require.NoError(t, <-done)
 	}}
 }
 
-func (s *station) states() string { return states(s.board, time.Now()) }
+func (s *testHost) states() string { return states(s.table, time.Now()) }
 
-// pass lets d of the bubble's time go by.
-func pass(d time.Duration) {
+// advance lets d of the bubble's time go by.
+func advance(d time.Duration) {
 	<-time.After(d)
 	synctest.Wait()
 }

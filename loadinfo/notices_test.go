@@ -17,39 +17,39 @@ type noticeNet struct {
 	t     testing.TB
 	now   time.Time
 	hosts map[string]*noticeHost
-	sent  []parcel
+	sent  []message
 }
 
 type noticeHost struct {
 	*Notices
 	conns      atomic.Int32
-	listening  bool
+	armed      bool
 	overflowed bool
 }
 
-type parcel struct {
+type message struct {
 	from, to string
 	data     []byte
 }
 
-func newNoticeNet(t testing.TB, hosts int) *noticeNet {
+func newNoticeNet(t testing.TB, count int) *noticeNet {
 	n := &noticeNet{t: t, now: time.Now(), hosts: map[string]*noticeHost{}}
-	for i := range hosts {
-		n.boot(fmt.Sprint("h", i), 1, "the cluster's secret")
+	for i := range count {
+		n.start(fmt.Sprint("h", i), 1, "the cluster's secret")
 	}
 	return n
 }
 
-func (n *noticeNet) boot(id string, boot uint64, secret string) {
+func (n *noticeNet) start(id string, incarnation uint64, secret string) {
 	keys, err := NewKeyring(Key{ID: 1, Secret: []byte(secret)})
 	require.NoError(n.t, err)
 	h := new(noticeHost)
 	h.Notices, err = NewNotices(NoticesConfig{
-		ID: id, Incarnation: boot, Keys: keys, Now: func() time.Time { return n.now },
-		ArmNotify: func(on bool) { h.listening = on }, Poll: func() bool { return !h.overflowed },
+		ID: id, Incarnation: incarnation, Keys: keys, Now: func() time.Time { return n.now },
+		ArmNotify: func(on bool) { h.armed = on }, Poll: func() bool { return !h.overflowed },
 		Send: func(list []Message) {
 			for _, m := range list {
-				n.sent = append(n.sent, parcel{id, m.To, slices.Clone(m.Data)})
+				n.sent = append(n.sent, message{id, m.To, slices.Clone(m.Data)})
 			}
 		},
 	})
@@ -69,13 +69,13 @@ func (n *noticeNet) snapshot(redirected int) *lb.Snapshot {
 }
 
 // take returns the waiting messages, which are then no longer delivered.
-func (n *noticeNet) take() (list []parcel) {
+func (n *noticeNet) take() (list []message) {
 	list, n.sent = n.sent, nil
 	return list
 }
 
 // deliver delivers messages, and those that they cause. It returns their number.
-func (n *noticeNet) deliver(list ...parcel) (count int) {
+func (n *noticeNet) deliver(list ...message) (count int) {
 	for ; len(list) > 0; list = n.take() {
 		for _, d := range list {
 			if count++; n.hosts[d.to].Receive(d.from, d.data) {
@@ -93,17 +93,17 @@ func (n *noticeNet) dial(s *lb.Snapshot) int {
 	return n.deliver(n.take()...)
 }
 
-// move changes h1's count, and returns what it sends.
-func (n *noticeNet) move(conns int32) []parcel {
+// setConns changes h1's count, and returns what it sends.
+func (n *noticeNet) setConns(conns int32) []message {
 	h := n.hosts["h1"]
-	if h.conns.Store(conns); h.listening {
+	if h.conns.Store(conns); h.armed {
 		h.Notify()
 	}
 	return n.take()
 }
 
-// fresh returns h1's fresh count, or -1.
-func fresh(s *lb.Snapshot) int {
+// freshConns returns h1's fresh count, or -1.
+func freshConns(s *lb.Snapshot) int {
 	if conns, ok := s.Hosts[1].FreshConns(); ok {
 		return int(conns)
 	}
@@ -113,27 +113,27 @@ func fresh(s *lb.Snapshot) int {
 func TestNoticesFollowTheCountWhileClientsDial(t *testing.T) {
 	n := newNoticeNet(t, 2)
 	s := n.snapshot(0)
-	require.Empty(t, n.move(3), "nobody watches")
-	require.Equal(t, -1, fresh(s))
+	require.Empty(t, n.setConns(3), "nobody watches")
+	require.Equal(t, -1, freshConns(s))
 
 	require.Equal(t, 2, n.dial(s), "a watch and its answer")
-	require.Equal(t, 3, fresh(s))
+	require.Equal(t, 3, freshConns(s))
 	require.Zero(t, n.dial(s))
 	for _, step := range []struct{ conns, seen int }{{4, 4}, {0, 0}, {400, 400}, {409, 400}, {410, 410}} {
-		n.deliver(n.move(int32(step.conns))...)
-		require.Equal(t, step.seen, fresh(s))
+		n.deliver(n.setConns(int32(step.conns))...)
+		require.Equal(t, step.seen, freshConns(s))
 	}
 
-	n.move(7) // this notice is lost
+	n.setConns(7) // this notice is lost
 	n.now = n.now.Add(2 * DefaultPeriod)
 	require.Equal(t, 2, n.dial(s), "the watch is renewed")
-	require.Equal(t, 7, fresh(s))
+	require.Equal(t, 7, freshConns(s))
 
 	n.now = n.now.Add(5 * DefaultPeriod)
-	require.Empty(t, n.move(1), "the watch has lapsed")
-	require.False(t, n.hosts["h1"].listening)
+	require.Empty(t, n.setConns(1), "the watch has lapsed")
+	require.False(t, n.hosts["h1"].armed)
 	s.Watch()
-	require.Equal(t, -1, fresh(s))
+	require.Equal(t, -1, freshConns(s))
 }
 
 func TestNoticesHaveABoundedRate(t *testing.T) {
@@ -143,16 +143,16 @@ func TestNoticesHaveABoundedRate(t *testing.T) {
 	sent := 0
 	for i := range 10_000 {
 		n.now = n.now.Add(100 * time.Microsecond)
-		sent += n.deliver(n.move(int32(i % 7))...)
+		sent += n.deliver(n.setConns(int32(i % 7))...)
 	}
 	require.InDelta(t, 500, sent, 70, "in a second")
 
-	n.move(50)
-	require.Empty(t, n.move(60))
+	n.setConns(50)
+	require.Empty(t, n.setConns(60))
 	n.now = n.now.Add(n.hosts["h1"].Notify())
 	require.Zero(t, n.hosts["h1"].Notify())
 	n.deliver(n.take()...)
-	require.Equal(t, 60, fresh(s), "the last change is told late, and not lost")
+	require.Equal(t, 60, freshConns(s), "the last change is told late, and not lost")
 }
 
 func TestWatchedPeersGrowWithDemand(t *testing.T) {
@@ -171,26 +171,26 @@ func TestWatchedPeersGrowWithDemand(t *testing.T) {
 
 func TestBadNoticesAreDroppedAndCounted(t *testing.T) {
 	for name, tt := range map[string]struct {
-		attack func(n *noticeNet, watch, older, latest parcel)
+		attack func(n *noticeNet, watch, older, latest message)
 		at     string
 		want   NoticeStats
 	}{
-		"replayed":  {func(n *noticeNet, _, _, latest parcel) { n.deliver(latest) }, "h0", NoticeStats{Replayed: 1}},
-		"reordered": {func(n *noticeNet, _, older, _ parcel) { n.deliver(older) }, "h0", NoticeStats{Replayed: 1}},
-		"changed": {func(n *noticeNet, _, _, latest parcel) {
+		"replayed":  {func(n *noticeNet, _, _, latest message) { n.deliver(latest) }, "h0", NoticeStats{Replayed: 1}},
+		"reordered": {func(n *noticeNet, _, older, _ message) { n.deliver(older) }, "h0", NoticeStats{Replayed: 1}},
+		"changed": {func(n *noticeNet, _, _, latest message) {
 			latest.data[39]++
 			n.deliver(latest)
 		}, "h0", NoticeStats{Invalid: 1}},
-		"cut": {func(n *noticeNet, _, _, latest parcel) {
-			n.deliver(parcel{"h1", "h0", latest.data[:50]}, parcel{"h1", "h0", latest.data[:9]})
+		"cut": {func(n *noticeNet, _, _, latest message) {
+			n.deliver(message{"h1", "h0", latest.data[:50]}, message{"h1", "h0", latest.data[:9]})
 		}, "h0", NoticeStats{Invalid: 2}},
-		"in another's name": {func(n *noticeNet, _, older, _ parcel) { n.deliver(parcel{"h2", "h0", older.data}) }, "h0", NoticeStats{Invalid: 1}},
-		"to another host":   {func(n *noticeNet, watch, _, _ parcel) { n.deliver(parcel{"h0", "h2", watch.data}) }, "h2", NoticeStats{Invalid: 1}},
-		"with another key": {func(n *noticeNet, watch, _, _ parcel) {
-			n.boot("h1", 2, "the secret of a stranger")
+		"in another's name": {func(n *noticeNet, _, older, _ message) { n.deliver(message{"h2", "h0", older.data}) }, "h0", NoticeStats{Invalid: 1}},
+		"to another host":   {func(n *noticeNet, watch, _, _ message) { n.deliver(message{"h0", "h2", watch.data}) }, "h2", NoticeStats{Invalid: 1}},
+		"with another key": {func(n *noticeNet, watch, _, _ message) {
+			n.start("h1", 2, "the secret of a stranger")
 			n.deliver(watch)
 		}, "h1", NoticeStats{Invalid: 1}},
-		"a replayed watch": {func(n *noticeNet, watch, _, _ parcel) { n.deliver(watch) }, "h1", NoticeStats{Replayed: 1}},
+		"a replayed watch": {func(n *noticeNet, watch, _, _ message) { n.deliver(watch) }, "h1", NoticeStats{Replayed: 1}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNoticeNet(t, 3)
@@ -198,11 +198,11 @@ func TestBadNoticesAreDroppedAndCounted(t *testing.T) {
 			s.Watch()
 			watches := n.take()
 			n.deliver(watches...)
-			older, latest := n.move(1)[0], n.move(2)[0]
+			older, latest := n.setConns(1)[0], n.setConns(2)[0]
 			n.deliver(latest)
 
-			tt.attack(n, watches[slices.IndexFunc(watches, func(d parcel) bool { return d.to == "h1" })], older, latest)
-			require.Equal(t, 2, fresh(s))
+			tt.attack(n, watches[slices.IndexFunc(watches, func(d message) bool { return d.to == "h1" })], older, latest)
+			require.Equal(t, 2, freshConns(s))
 			got := n.hosts[tt.at].Stats()
 			require.Equal(t, tt.want, NoticeStats{Invalid: got.Invalid, Replayed: got.Replayed, Unwanted: got.Unwanted})
 		})
@@ -212,19 +212,19 @@ func TestBadNoticesAreDroppedAndCounted(t *testing.T) {
 func TestNoticesThatHaveWaitedAreNotFresh(t *testing.T) {
 	for name, meanwhile := range map[string]func(n *noticeNet){
 		"longer than the watch": func(n *noticeNet) { n.now = n.now.Add(5 * DefaultPeriod) },
-		"across a restart":      func(n *noticeNet) { n.boot("h0", 2, "the cluster's secret") },
+		"across a restart":      func(n *noticeNet) { n.start("h0", 2, "the cluster's secret") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNoticeNet(t, 2)
 			n.dial(n.snapshot(0))
-			held := n.move(1)
+			held := n.setConns(1)
 			meanwhile(n)
 			s := n.snapshot(0)
 			n.now = n.now.Add(time.Millisecond)
 			s.Watch()
 			n.take()
 			n.deliver(held...)
-			require.Equal(t, -1, fresh(s))
+			require.Equal(t, -1, freshConns(s))
 			require.EqualValues(t, 1, n.hosts["h0"].Stats().Unwanted)
 		})
 	}
@@ -232,17 +232,17 @@ func TestNoticesThatHaveWaitedAreNotFresh(t *testing.T) {
 
 func TestNoticesGoOnAfterARestart(t *testing.T) {
 	for _, id := range []string{"h0", "h1"} {
-		for _, boot := range []uint64{1, 9} { // the clock may have gone back
+		for _, incarnation := range []uint64{1, 9} { // the clock may have gone back
 			n := newNoticeNet(t, 2)
-			n.boot(id, 5, "the cluster's secret")
+			n.start(id, 5, "the cluster's secret")
 			n.dial(n.snapshot(0))
-			n.deliver(n.move(1)...)
-			n.boot(id, boot, "the cluster's secret")
+			n.deliver(n.setConns(1)...)
+			n.start(id, incarnation, "the cluster's secret")
 			n.hosts["h1"].conns.Store(4)
 			n.now = n.now.Add(5 * DefaultPeriod)
 			s := n.snapshot(0)
 			n.dial(s)
-			require.Equal(t, 4, fresh(s), "%s with boot %d", id, boot)
+			require.Equal(t, 4, freshConns(s), "%s with boot %d", id, incarnation)
 		}
 	}
 }
@@ -252,13 +252,13 @@ func TestOverflowAsksAgain(t *testing.T) {
 	n := newNoticeNet(t, 2)
 	s := n.snapshot(0)
 	n.dial(s)
-	n.move(5)
+	n.setConns(5)
 	n.hosts["h0"].overflowed = true
 	n.now = n.now.Add(time.Millisecond)
 	s.Watch()
-	require.Equal(t, -1, fresh(s))
+	require.Equal(t, -1, freshConns(s))
 	n.deliver(n.take()...)
-	require.Equal(t, 5, fresh(s))
+	require.Equal(t, 5, freshConns(s))
 }
 
 func FuzzNotice(f *testing.F) {

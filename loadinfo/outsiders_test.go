@@ -21,41 +21,41 @@ func TestClustersDoNotMix(t *testing.T) {
 		theirName    string
 		want         error
 	}{
-		"another name":         {ring(t, 1), ring(t, 1), "green", ErrCluster},
-		"no name":              {ring(t, 1), ring(t, 1), "", ErrCluster},
+		"another name":         {keyring(t, 1), keyring(t, 1), "green", ErrCluster},
+		"no name":              {keyring(t, 1), keyring(t, 1), "", ErrCluster},
 		"another name, no key": {nil, nil, "green", ErrCluster},
-		"another key":          {ring(t, 1), ring(t, 2), "blue", ErrKey},
-		"another secret":       {ring(t, 1), otherSecret, "blue", ErrTag},
-		"they have no key":     {ring(t, 1), nil, "blue", ErrKey},
-		"we have no key":       {nil, ring(t, 1), "blue", ErrKey},
+		"another key":          {keyring(t, 1), keyring(t, 2), "blue", ErrKey},
+		"another secret":       {keyring(t, 1), otherSecret, "blue", ErrTag},
+		"they have no key":     {keyring(t, 1), nil, "blue", ErrKey},
+		"we have no key":       {nil, keyring(t, 1), "blue", ErrKey},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
 				var log bytes.Buffer
-				a := run(t, n, 1, func(c *BroadcasterConfig) {
+				a := startHost(t, n, 1, func(c *BroadcasterConfig) {
 					c.Keys, c.Logger = tt.ours, slog.New(slog.NewTextHandler(&log, nil))
 					require.NoError(t, c.Table.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
 				})
 				defer a.stop()
-				b := run(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
+				b := startHost(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
 					c.Keys = tt.theirs
 					require.NoError(t, c.Table.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
 				})
 				defer b.stop()
-				pass(3 * time.Minute)
-				stats := a.cast.Stats()
+				advance(3 * time.Minute)
+				stats := a.broadcaster.Stats()
 				require.Positive(t, stats.Foreign)
 				require.Equal(t, stats.Received, stats.Own+stats.Foreign)
 				require.Regexp(t, `^.*INFO.*host-foreign from=203.0.113.7 .*\n$`, log.String())
-				require.ErrorIs(t, a.board.IgnoredHosts(time.Now())[0].Reason, tt.want)
+				require.ErrorIs(t, a.table.IgnoredHosts(time.Now())[0].Reason, tt.want)
 
 				log.Reset()
-				require.NoError(t, a.cast.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
-				pass(3 * time.Minute)
-				require.Equal(t, stats.Foreign, a.cast.Stats().Foreign, "a listed peer is not foreign")
+				require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
+				advance(3 * time.Minute)
+				require.Equal(t, stats.Foreign, a.broadcaster.Stats().Foreign, "a listed peer is not foreign")
 				require.Regexp(t, `^.*WARN.*report-refused.*`+tt.want.Error()+`.*\n$`, log.String())
-				require.Empty(t, a.board.IgnoredHosts(time.Now()))
+				require.Empty(t, a.table.IgnoredHosts(time.Now()))
 				require.Equal(t, "h1:up", a.states())
 				require.Equal(t, "h1:up", b.states())
 			})
@@ -64,12 +64,12 @@ func TestClustersDoNotMix(t *testing.T) {
 }
 
 func TestUnlistedHostsAreRefusedFirst(t *testing.T) {
-	b := withSelf(t, TableConfig{Admits: func(a netip.Addr) bool { return a == node(2).Addr() }}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
-	require.ErrorIs(t, b.Receive(says("h1", 5, 1, 1, 0), at(0)), ErrOwn)
-	require.NoError(t, b.Receive(says("h2", 5, 1, 2, 0), at(0)))
+	b := newTableFor(t, TableConfig{Admits: func(a netip.Addr) bool { return a == node(2).Addr() }}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
+	require.ErrorIs(t, b.Receive(reportOf("h1", 5, 1, 1, 0), at(0)), ErrOwn)
+	require.NoError(t, b.Receive(reportOf("h2", 5, 1, 2, 0), at(0)))
 	for _, id := range []string{"h1", "h2", "h3"} {
-		require.ErrorIs(t, b.Receive(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
-		require.ErrorIs(t, b.ReceiveVerified(says(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
+		require.ErrorIs(t, b.Receive(reportOf(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
+		require.ErrorIs(t, b.ReceiveVerified(reportOf(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
 	}
 }
 
@@ -83,7 +83,7 @@ func TestOutsidersAreBounded(t *testing.T) {
 	}
 	require.Len(t, b.IgnoredHosts(at(100*time.Second)), maxIgnored)
 	require.Equal(t, maxIgnored, strings.Count(log.String(), "\n"))
-	require.NoError(t, b.Receive(says("h0", 1, 1, 0, 0), at(100*time.Second)))
+	require.NoError(t, b.Receive(reportOf("h0", 1, 1, 0, 0), at(100*time.Second)))
 	require.Equal(t, node(1).Addr(), b.IgnoredHosts(at(100 * time.Second))[0].Addr, "the first has joined")
 	require.Empty(t, b.IgnoredHosts(at(time.Hour)))
 }

@@ -16,8 +16,8 @@ import (
 var servesWWW = Self{ID: "me", Incarnation: 5, Node: node(9), Services: []LocalService{{Name: "www"}}}
 
 func TestChangesThatAreReportedEarly(t *testing.T) {
-	was := says("a", 1, 1, 1, 0)
-	require.False(t, isLargeChange(&was, says("a", 1, 2, 1, 7)))
+	prev := reportOf("a", 1, 1, 1, 0)
+	require.False(t, isLargeChange(&prev, reportOf("a", 1, 2, 1, 7)))
 	for name, change := range map[string]func(*Report){
 		"ID":               func(r *Report) { r.ID = "b" },
 		"boot":             func(r *Report) { r.Incarnation++ },
@@ -30,9 +30,9 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 		"service's weight": func(r *Report) { r.Services[0].Weight++ },
 		"health":           func(r *Report) { r.Services[0].Healthy = false },
 	} {
-		is := says("a", 1, 1, 1, 0)
-		change(&is)
-		require.True(t, isLargeChange(&was, is), name)
+		next := reportOf("a", 1, 1, 1, 0)
+		change(&next)
+		require.True(t, isLargeChange(&prev, next), name)
 	}
 }
 
@@ -40,23 +40,23 @@ func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
 	for step, isClose := range map[int32]bool{1: false, 4: true} {
 		synctest.Test(t, func(t *testing.T) {
 			var conns atomic.Int32
-			looks := int32(0)
+			polls := int32(0)
 			count := func(time.Time) {
-				looks++
-				conns.Store(looks % 2 * step)
+				polls++
+				conns.Store(polls % 2 * step)
 			}
-			b := withSelf(t, TableConfig{UpdateCounts: count}, Self{ID: "me", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
+			b := newTableFor(t, TableConfig{UpdateCounts: count}, Self{ID: "me", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&conns)}}})
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			b.Announce(ctx, func() (period, least time.Duration) { return time.Second, DefaultMinInterval }, func(*Report) {})
-			require.Equal(t, isClose, looks >= int32(time.Second/DefaultMinInterval))
+			require.Equal(t, isClose, polls >= int32(time.Second/DefaultMinInterval))
 		})
 	}
 }
 
 func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
-	b := withSelf(t, TableConfig{}, servesWWW)
-	named := large().NamedResources
+	b := newTableFor(t, TableConfig{}, servesWWW)
+	named := largeReport().NamedResources
 	require.NoError(t, b.SetNamedResources(named, at(0)))
 	require.ErrorContains(t, b.SetNamedResources(append(named, NamedResource{Name: "z"}), at(0)), "at most 8")
 	require.ErrorContains(t, b.SetNamedResources([]NamedResource{{}}, at(0)), "UTF-8")
@@ -74,9 +74,9 @@ func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 }
 
 func TestTickReportsEachChangeOnce(t *testing.T) {
-	b := withSelf(t, TableConfig{}, servesWWW)
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("b", 1, 1, 2, 0), at(time.Second)))
+	b := newTableFor(t, TableConfig{}, servesWWW)
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(reportOf("b", 1, 1, 2, 0), at(time.Second)))
 	changes, cancel := b.Subscribe()
 	defer cancel()
 	b.Tick(at(time.Second))
@@ -101,9 +101,9 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 		"this host":           {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = new(1), Draining }, "dead:down other:draining"},
 	} {
 		self := Self{ID: "self", Services: []LocalService{{Name: "www", Weight: new(0)}, {Name: "mail"}}}
-		dead, other, now := says("dead", 1, 1, 1, 0), says("other", 1, 1, 2, 0), at(time.Minute)
+		dead, other, now := reportOf("dead", 1, 1, 1, 0), reportOf("other", 1, 1, 2, 0), at(time.Minute)
 		tt.change(&self, &dead, &other)
-		b := withSelf(t, TableConfig{}, self)
+		b := newTableFor(t, TableConfig{}, self)
 		require.NoError(t, b.Receive(dead, at(0)))
 		require.NoError(t, b.Receive(other, now))
 		require.Equal(t, tt.want+" self:up", states(b, now), name)
@@ -111,12 +111,12 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 	}
 }
 
-// hear gives the board reports from the host a, at times in milliseconds.
-func hear(t *testing.T, b *Table, since time.Duration, times ...int) (last time.Time) {
+// receiveAt gives the board reports from the host a, at times in milliseconds.
+func receiveAt(t *testing.T, b *Table, uptime time.Duration, times ...int) (last time.Time) {
 	t.Helper()
 	for _, ms := range times {
-		r := says("a", 1, uint64(1+ms), 1, 0)
-		r.Services[0].Uptime, last = since, at(time.Duration(ms)*time.Millisecond)
+		r := reportOf("a", 1, uint64(1+ms), 1, 0)
+		r.Services[0].Uptime, last = uptime, at(time.Duration(ms)*time.Millisecond)
 		require.NoError(t, b.Receive(r, last))
 	}
 	return last
@@ -127,13 +127,13 @@ func TestBlackoutNeedsTimeWithoutGaps(t *testing.T) {
 		times []int
 		want  string
 	}{{[]int{0, 500, 1000}, "a:up"}, {[]int{0, 1, 2}, "a:joining"}, {[]int{0, 500, 2000}, "a:joining"}} {
-		b := withSelf(t, TableConfig{}, servesWWW)
-		require.Equal(t, tt.want+" me:up", states(b, hear(t, b, 0, tt.times...)), tt.times)
+		b := newTableFor(t, TableConfig{}, servesWWW)
+		require.Equal(t, tt.want+" me:up", states(b, receiveAt(t, b, 0, tt.times...)), tt.times)
 	}
 }
 
 func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
-	b, r := NewTable(TableConfig{HoldDown: NoHoldDown}), says("a", 1, 1, 1, 0)
+	b, r := NewTable(TableConfig{HoldDown: NoHoldDown}), reportOf("a", 1, 1, 1, 0)
 	r.State = Joining
 	require.NoError(t, b.Receive(r, at(0)))
 	require.Equal(t, "a:stale", states(b, at(2*time.Second)))
@@ -141,27 +141,27 @@ func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
 
 func TestLateReportEndsSteadiness(t *testing.T) {
 	b := NewTable(TableConfig{})
-	require.Equal(t, 750*time.Millisecond, b.Member("a", hear(t, b, 0, 0, 750)).OnTimeFor)
-	require.Zero(t, b.Member("a", hear(t, b, 0, 1501)).OnTimeFor)
+	require.Equal(t, 750*time.Millisecond, b.Member("a", receiveAt(t, b, 0, 0, 750)).OnTimeFor)
+	require.Zero(t, b.Member("a", receiveAt(t, b, 0, 1501)).OnTimeFor)
 }
 
 func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
-	for says, want := range map[time.Duration]time.Duration{0: time.Second, time.Hour: time.Second, time.Millisecond: time.Millisecond} {
-		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
-		b.MarkDown("a", 1, hear(t, b, says, 0))
-		s := b.Snapshot("www", hear(t, b, says, 100, 1100))
+	for uptime, want := range map[time.Duration]time.Duration{0: time.Second, time.Hour: time.Second, time.Millisecond: time.Millisecond} {
+		b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
+		b.MarkDown("a", 1, receiveAt(t, b, uptime, 0))
+		s := b.Snapshot("www", receiveAt(t, b, uptime, 100, 1100))
 		require.Equal(t, "a me", ids(s))
 		require.Equal(t, want, s.Hosts[0].Uptime)
 	}
 }
 
 func TestOnlyPlausibleNewsNeedsProof(t *testing.T) {
-	b := withSelf(t, TableConfig{Verify: func(Report, time.Time) (room bool) { return false }}, servesWWW)
-	require.NoError(t, b.ReceiveVerified(says("a", 1, 5, 1, 0), at(0)))
-	require.ErrorIs(t, b.Receive(says("a", 1, 6, 2, 0), at(0)), ErrFull, "a move")
-	require.ErrorIs(t, b.Receive(says("a", 1, 5, 2, 0), at(0)), ErrReplayed, "an old address")
-	require.ErrorIs(t, b.Receive(says("a", 2, 1, 2, 0), at(0)), ErrConflict, "a twin")
-	require.ErrorIs(t, b.Receive(says("me", 6, 1, 9, 0), at(0)), ErrConflict, "a twin of this host")
+	b := newTableFor(t, TableConfig{Verify: func(Report, time.Time) (room bool) { return false }}, servesWWW)
+	require.NoError(t, b.ReceiveVerified(reportOf("a", 1, 5, 1, 0), at(0)))
+	require.ErrorIs(t, b.Receive(reportOf("a", 1, 6, 2, 0), at(0)), ErrFull, "a move")
+	require.ErrorIs(t, b.Receive(reportOf("a", 1, 5, 2, 0), at(0)), ErrReplayed, "an old address")
+	require.ErrorIs(t, b.Receive(reportOf("a", 2, 1, 2, 0), at(0)), ErrConflict, "a twin")
+	require.ErrorIs(t, b.Receive(reportOf("me", 6, 1, 9, 0), at(0)), ErrConflict, "a twin of this host")
 }
 
 func TestOtherHoldingsHaveAnotherVersion(t *testing.T) {
@@ -171,7 +171,7 @@ func TestOtherHoldingsHaveAnotherVersion(t *testing.T) {
 }
 
 func TestHoldingsOfPeersAreSorted(t *testing.T) {
-	b, r := NewTable(TableConfig{}), says("a", 1, 1, 1, 0)
+	b, r := NewTable(TableConfig{}), reportOf("a", 1, 1, 1, 0)
 	r.HoldingsVersion = 1
 	require.NoError(t, b.Receive(r, at(0)))
 	b.SetHoldings("a", Holdings{1, map[ServiceID][]uint64{HashService("www"): {9, 7}}})
@@ -180,7 +180,7 @@ func TestHoldingsOfPeersAreSorted(t *testing.T) {
 
 func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	n := newNetwork()
-	to := []netip.AddrPort{netip.AddrPortFrom(netip.AddrFrom16(all.Addr().As16()), all.Port())}
+	to := []netip.AddrPort{netip.AddrPortFrom(netip.AddrFrom16(broadcastAddr.Addr().As16()), broadcastAddr.Port())}
 	b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: n.listen(1), To: to, Period: DefaultMinInterval})
 	require.NoError(t, err)
 	require.NotNil(t, b.cfg.Logger)
@@ -194,17 +194,17 @@ func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 }
 
 func TestFlowsOfOwnServicesCountBeforeTheFirstSnapshot(t *testing.T) {
-	var handed atomic.Int32
-	b := withSelf(t, TableConfig{Live: func(_, _ string) lb.Gauge { return lb.GaugeOf(&handed) }}, servesWWW)
-	now := hear(t, b, 0, 0)
-	handed.Add(3)
+	var redirected atomic.Int32
+	b := newTableFor(t, TableConfig{Live: func(_, _ string) lb.Gauge { return lb.GaugeOf(&redirected) }}, servesWWW)
+	now := receiveAt(t, b, 0, 0)
+	redirected.Add(3)
 	require.EqualValues(t, 3, b.Snapshot("www", now).Hosts[0].Estimate())
 }
 
 func TestWhichChangesAreMajor(t *testing.T) {
 	receive := func(after time.Duration, change func(*Report)) func(*Table) {
 		return func(b *Table) {
-			r := says("a", 1, 2, 1, 0)
+			r := reportOf("a", 1, 2, 1, 0)
 			change(&r)
 			require.NoError(t, b.Receive(r, at(after)))
 		}
@@ -222,8 +222,8 @@ func TestWhichChangesAreMajor(t *testing.T) {
 		"own resources":     {func(b *Table) { b.SetResources(UnknownResources) }, false},
 		"own state":         {func(b *Table) { b.SetState(Draining) }, true},
 	} {
-		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
-		require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
+		b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
+		require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
 		all, _ := b.Subscribe()
 		major, _ := b.SubscribeMajor()
 		tt.change(b)
@@ -234,7 +234,7 @@ func TestWhichChangesAreMajor(t *testing.T) {
 
 func TestCountsAreNeverNegative(t *testing.T) {
 	var count atomic.Int32
-	b := withSelf(t, TableConfig{}, Self{ID: "self", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
+	b := newTableFor(t, TableConfig{}, Self{ID: "self", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(&count)}}})
 	for _, by := range []int32{-1, 1, -1, -1, 1, 1} { // some end out of order, or twice
 		count.Add(by)
 		r, _ := b.Report(at(0))
@@ -246,12 +246,12 @@ func TestCountsAreNeverNegative(t *testing.T) {
 }
 
 func TestUptimeReachesPeers(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
+	b := newTableFor(t, TableConfig{}, serving)
 	own, _ := b.Report(at(time.Second))
-	heard, err := ParseReport(encode(t, own, nil), nil)
+	received, err := ParseReport(encode(t, own, nil), nil)
 	require.NoError(t, err)
 	peer := NewTable(TableConfig{})
-	require.NoError(t, peer.Receive(heard, at(0)))
+	require.NoError(t, peer.Receive(received, at(0)))
 	require.Equal(t, time.Millisecond+time.Second, peer.Snapshot("www", at(time.Second)).Hosts[0].Uptime)
 	require.Equal(t, time.Duration(1), b.Snapshot("www", at(time.Second)).Hosts[0].Uptime, "it was not asked before")
 }

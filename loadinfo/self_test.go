@@ -51,7 +51,7 @@ func TestOwnReport(t *testing.T) {
 }
 
 func TestBootFromClock(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1"})
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1"})
 	first, _ := b.Report(at(0))
 	require.NoError(t, b.SetSelf(Self{ID: "h1"}))
 	second, _ := b.Report(at(0))
@@ -77,7 +77,7 @@ func TestWeights(t *testing.T) {
 		{new(0), new(3), 0},
 		{new(65535), new(65535), 65535},
 	} {
-		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
+		b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{
 			ID: "a", Weight: tt.host, Services: []LocalService{{Name: "www", Weight: tt.service}},
 		})
 		require.Equal(t, tt.want, b.Snapshot("www", at(0)).Hosts[0].Weight, "%+v", tt)
@@ -105,20 +105,20 @@ func TestSetSelfErrors(t *testing.T) {
 func TestReportsAreCountedFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, counted := new(atomic.Int32), uint32(0)
-		b := withSelf(t, TableConfig{UpdateCounts: func(time.Time) { counted++; conns.Store(int32(counted)) }},
+		b := newTableFor(t, TableConfig{UpdateCounts: func(time.Time) { counted++; conns.Store(int32(counted)) }},
 			Self{ID: "a", Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}}})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*DefaultPeriod)
 		defer cancel()
 		pace := func() (period, least time.Duration) { return DefaultPeriod, DefaultMinInterval }
-		var said, right []uint32
-		b.Announce(ctx, pace, func(r *Report) { said, right = append(said, r.Services[0].Conns), append(right, counted) })
-		require.Greater(t, len(said), 5)
-		require.Equal(t, right, said)
+		var reported, right []uint32
+		b.Announce(ctx, pace, func(r *Report) { reported, right = append(reported, r.Services[0].Conns), append(right, counted) })
+		require.Greater(t, len(reported), 5)
+		require.Equal(t, right, reported)
 	})
 }
 
 func TestSettersKeepTheReportValid(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
+	b := newTableFor(t, TableConfig{}, serving)
 	b.SetState(Down)
 	b.SetTakeovers(make([]string, maxTakeovers+1))
 	r, _ := b.Report(at(0))

@@ -28,54 +28,54 @@ func eligible(b *Table, now time.Time) (list string) {
 var serving = Self{ID: "self", Incarnation: 1, Services: []LocalService{{Name: "www"}}}
 
 func TestBlackout(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
-	hear := func(boot, seq uint64, after time.Duration) {
-		require.NoError(t, b.Receive(says("a", boot, seq, 1, 0), at(after)))
+	b := newTableFor(t, TableConfig{}, serving)
+	receive := func(incarnation, seq uint64, after time.Duration) {
+		require.NoError(t, b.Receive(reportOf("a", incarnation, seq, 1, 0), at(after)))
 	}
-	hear(1, 1, 0)
+	receive(1, 1, 0)
 	require.Equal(t, "a:joining self:up", states(b, at(0)))
 	require.Equal(t, "self ", eligible(b, at(0)))
-	hear(1, 2, 500*time.Millisecond)
+	receive(1, 2, 500*time.Millisecond)
 	require.Equal(t, "a:joining self:up", states(b, at(1100*time.Millisecond)), "time alone does not help")
-	hear(1, 3, 1200*time.Millisecond)
+	receive(1, 3, 1200*time.Millisecond)
 	require.Equal(t, "a:up self:up", states(b, at(1200*time.Millisecond)), "heard for two periods")
 	require.Equal(t, "a self ", eligible(b, at(1200*time.Millisecond)))
 
 	const back = 30 * time.Second
 	require.Equal(t, "a:down self:up", states(b, at(back)))
-	hear(1, 4, back)
+	receive(1, 4, back)
 	require.Equal(t, "a:down self:up", states(b, at(back)), "one report does not bring it back")
-	hear(1, 5, back+time.Second)
+	receive(1, 5, back+time.Second)
 	require.Equal(t, "a:down self:up", states(b, at(back+time.Second)), "nor do two")
-	hear(1, 6, back+1100*time.Millisecond)
+	receive(1, 6, back+1100*time.Millisecond)
 	require.Equal(t, "a:up self:up", states(b, at(back+1100*time.Millisecond)))
 
-	hear(2, 1, back+3*time.Second)
+	receive(2, 1, back+3*time.Second)
 	require.Equal(t, "a:up self:up", states(b, at(back+3*time.Second)), "a quick restart has a history")
-	hear(3, 1, 3*back)
+	receive(3, 1, 3*back)
 	require.Equal(t, "a:joining self:up", states(b, at(3*back)), "a slow one has none")
 }
 
 // A single recorded datagram brings no host back, neither on a board without history, nor
 // relayed over a network that works only one way.
 func TestReplayWithoutHistory(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
-	recorded := says("a", 1, 9, 1, 0)
+	b := newTableFor(t, TableConfig{}, serving)
+	recorded := reportOf("a", 1, 9, 1, 0)
 	require.NoError(t, b.Receive(recorded, at(0)))
 	for i := range 100 {
 		now := at(time.Duration(i+1) * 100 * time.Millisecond)
 		require.ErrorIs(t, b.Receive(recorded, now), ErrReplayed)
 		require.Equal(t, "self ", eligible(b, now))
 	}
-	require.NoError(t, b.Receive(says("a", 2, 1, 1, 0), at(time.Minute)), "the true host is heard")
+	require.NoError(t, b.Receive(reportOf("a", 2, 1, 1, 0), at(time.Minute)), "the true host is heard")
 }
 
 func TestDetoursDoNotFlap(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
+	b := newTableFor(t, TableConfig{}, serving)
 	for i := range 40 { // two reports in 15 s come through
 		begin := time.Duration(i) * 15 * time.Second
-		require.NoError(t, b.Receive(says("h3", 1, uint64(2*i+1), 3, 0), at(begin-1200*time.Millisecond)))
-		require.NoError(t, b.Receive(says("h3", 1, uint64(2*i+2), 3, 0), at(begin)))
+		require.NoError(t, b.Receive(reportOf("h3", 1, uint64(2*i+1), 3, 0), at(begin-1200*time.Millisecond)))
+		require.NoError(t, b.Receive(reportOf("h3", 1, uint64(2*i+2), 3, 0), at(begin)))
 		for d := time.Duration(0); d < 15*time.Second; d += 100 * time.Millisecond {
 			require.Equal(t, "self ", eligible(b, at(begin+d)))
 			if i > 0 {
@@ -109,15 +109,15 @@ func TestPoolIsNotEmptied(t *testing.T) {
 			if !tt.self {
 				self.Services = nil
 			}
-			b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, self)
-			hear := func(i int, seq uint64, now time.Time) {
-				require.NoError(t, b.Receive(says(fmt.Sprint("h", i), 1, seq, i, 0), now))
+			b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, self)
+			receive := func(i int, seq uint64, now time.Time) {
+				require.NoError(t, b.Receive(reportOf(fmt.Sprint("h", i), 1, seq, i, 0), now))
 			}
 			for i := range tt.peers {
-				hear(i, 1, at(0))
+				receive(i, 1, at(0))
 			}
 			for i := tt.silent; i < tt.peers; i++ {
-				hear(i, 2, at(tt.after))
+				receive(i, 2, at(tt.after))
 			}
 			require.Equal(t, tt.want, eligible(b, at(tt.after)))
 		})
@@ -125,7 +125,7 @@ func TestPoolIsNotEmptied(t *testing.T) {
 }
 
 func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "router"})
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "router"})
 	for i, change := range []func(r *Report){
 		func(*Report) {},
 		func(r *Report) { r.State = Draining },
@@ -133,7 +133,7 @@ func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
 		func(r *Report) { r.Services[0].Healthy = false },
 		func(r *Report) { r.Services[0].Weight = 0 },
 	} {
-		r := says(fmt.Sprint("h", i), 1, 1, i, 0)
+		r := reportOf(fmt.Sprint("h", i), 1, 1, i, 0)
 		change(&r)
 		require.NoError(t, b.Receive(r, at(0)))
 	}
@@ -143,28 +143,28 @@ func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
 }
 
 func TestRouterTakesWhoIsThereAtOnce(t *testing.T) {
-	b := withSelf(t, TableConfig{}, Self{ID: "router"})
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
+	b := newTableFor(t, TableConfig{}, Self{ID: "router"})
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
 	require.Equal(t, "a ", eligible(b, at(0)), "a blackout would leave nobody")
 }
 
 func TestSilentAndNewHosts(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
+	b := newTableFor(t, TableConfig{}, serving)
 	for i := range uint64(4) {
 		now := at(time.Duration(i) * DefaultPeriod)
-		require.NoError(t, b.Receive(says("h3", 1, i+1, 3, 0), now))
-		require.NoError(t, b.Receive(says("h5", 1, i+1, 5, 0), now))
+		require.NoError(t, b.Receive(reportOf("h3", 1, i+1, 3, 0), now))
+		require.NoError(t, b.Receive(reportOf("h5", 1, i+1, 5, 0), now))
 	}
 	now := at(5 * time.Second)
-	require.NoError(t, b.Receive(says("h5", 1, 9, 5, 0), now))
-	require.NoError(t, b.Receive(says("h4", 1, 1, 4, 0), now))
+	require.NoError(t, b.Receive(reportOf("h5", 1, 9, 5, 0), now))
+	require.NoError(t, b.Receive(reportOf("h4", 1, 1, 4, 0), now))
 	require.Equal(t, "h5 self ", eligible(b, now), "h3's 0 is old, h4's comes too early")
 }
 
 // A host with a long period is not silent just because its reports are rare.
 func TestPeriodOfTheSender(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, serving)
-	r := says("a", 1, 1, 1, 0)
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, serving)
+	r := reportOf("a", 1, 1, 1, 0)
 	r.Period = 5 * time.Second
 	require.NoError(t, b.Receive(r, at(0)))
 	require.Equal(t, "a:up self:up", states(b, at(14*time.Second)))
@@ -177,9 +177,9 @@ func TestPeriodOfTheSender(t *testing.T) {
 }
 
 func TestFail(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
+	b := newTableFor(t, TableConfig{}, serving)
 	for i := range uint64(4) {
-		require.NoError(t, b.Receive(says("a", 5, i+1, 1, 0), at(time.Duration(i)*DefaultPeriod)))
+		require.NoError(t, b.Receive(reportOf("a", 5, i+1, 1, 0), at(time.Duration(i)*DefaultPeriod)))
 	}
 	now := at(1600 * time.Millisecond)
 	b.MarkDown("a", 4, now)
@@ -190,16 +190,16 @@ func TestFail(t *testing.T) {
 	b.MarkDown("a", 5, now)
 	require.Len(t, changes, 1)
 	require.Equal(t, "a:down self:up", states(b, now))
-	require.NoError(t, b.Receive(says("a", 5, 5, 1, 0), now.Add(-50*time.Millisecond)))
+	require.NoError(t, b.Receive(reportOf("a", 5, 5, 1, 0), now.Add(-50*time.Millisecond)))
 	require.Equal(t, "a:down self:up", states(b, now), "a report that was under way")
-	require.NoError(t, b.Receive(says("a", 5, 6, 1, 0), now.Add(time.Second)))
-	require.NoError(t, b.Receive(says("a", 5, 7, 1, 0), now.Add(1500*time.Millisecond)))
-	require.NoError(t, b.Receive(says("a", 5, 8, 1, 0), now.Add(2*time.Second)))
+	require.NoError(t, b.Receive(reportOf("a", 5, 6, 1, 0), now.Add(time.Second)))
+	require.NoError(t, b.Receive(reportOf("a", 5, 7, 1, 0), now.Add(1500*time.Millisecond)))
+	require.NoError(t, b.Receive(reportOf("a", 5, 8, 1, 0), now.Add(2*time.Second)))
 	require.Equal(t, "a:up self:up", states(b, now.Add(2*time.Second)), "it was not dead")
 }
 
 func TestSince(t *testing.T) {
-	b := withSelf(t, TableConfig{}, serving)
+	b := newTableFor(t, TableConfig{}, serving)
 	own := func(now time.Duration) time.Duration {
 		s := b.Snapshot("www", at(now))
 		return s.Hosts[s.Self()].Uptime
@@ -215,22 +215,22 @@ func TestSince(t *testing.T) {
 	require.Equal(t, 2*time.Minute, own(4*time.Minute), "a new description is no new start")
 
 	peer := func(now time.Duration) time.Duration { return b.Snapshot("www", at(now)).Hosts[0].Uptime }
-	r := says("a", 1, 1, 1, 0)
-	hear := func(d time.Duration) {
+	r := reportOf("a", 1, 1, 1, 0)
+	receive := func(d time.Duration) {
 		r.Seq++
 		require.NoError(t, b.Receive(r, at(d)))
 	}
-	hear(0)
-	hear(500 * time.Millisecond)
-	hear(time.Second)
+	receive(0)
+	receive(500 * time.Millisecond)
+	receive(time.Second)
 	require.Zero(t, peer(time.Second), "it does not say")
 	r.Services[0].Uptime = time.Hour
 	r.Seq++
 	require.NoError(t, b.Receive(r, at(time.Second)))
 	require.Equal(t, time.Hour+time.Second, peer(2*time.Second), "by its own word")
-	hear(time.Minute)
-	hear(time.Minute + 500*time.Millisecond)
-	hear(time.Minute + time.Second)
+	receive(time.Minute)
+	receive(time.Minute + 500*time.Millisecond)
+	receive(time.Minute + time.Second)
 	require.Equal(t, time.Second, peer(time.Minute+time.Second), "out of sight, it starts anew")
 }
 
@@ -242,7 +242,7 @@ func TestSorted(t *testing.T) {
 	seen := map[int]bool{}
 	for i := range 3000 {
 		now := at(time.Duration(i) * 300 * time.Millisecond)
-		r := says(fmt.Sprint("h", rng.IntN(60)), uint64(i+1), 1, rng.IntN(200), 0)
+		r := reportOf(fmt.Sprint("h", rng.IntN(60)), uint64(i+1), 1, rng.IntN(200), 0)
 		_ = b.Receive(r, now) // some are refused
 		if rng.IntN(100) == 0 {
 			self := Self{ID: fmt.Sprint("h", rng.IntN(60)), Services: []LocalService{{Name: "www"}}}

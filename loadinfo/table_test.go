@@ -25,10 +25,10 @@ func node(n int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, 113, byte(n)}), 6080)
 }
 
-// says makes a report from a host that serves www.
-func says(id string, boot, seq uint64, at int, conns uint32) Report {
+// reportOf makes a report from a host that serves www.
+func reportOf(id string, incarnation, seq uint64, at int, conns uint32) Report {
 	return Report{
-		ID: id, Incarnation: boot, Seq: seq, Weight: 100, Node: node(at), Resources: UnknownResources,
+		ID: id, Incarnation: incarnation, Seq: seq, Weight: 100, Node: node(at), Resources: UnknownResources,
 		Services: []ServiceReport{{ID: HashService("www"), Conns: conns, Weight: 100, Healthy: true}},
 	}
 }
@@ -50,7 +50,7 @@ func states(b *Table, now time.Time) string {
 	return strings.Join(list, " ")
 }
 
-func withSelf(t *testing.T, cfg TableConfig, s Self) *Table {
+func newTableFor(t *testing.T, cfg TableConfig, s Self) *Table {
 	t.Helper()
 	b := NewTable(cfg)
 	require.NoError(t, b.SetSelf(s))
@@ -59,14 +59,14 @@ func withSelf(t *testing.T, cfg TableConfig, s Self) *Table {
 
 func TestSnapshot(t *testing.T) {
 	mine := new(atomic.Int32)
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{
 		ID: "b", Incarnation: 5, Node: node(2), Weight: new(30),
 		Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(mine)}, {Name: "mail", Weight: new(7)}},
 	})
-	c := says("c", 1, 1, 3, 44)
+	c := reportOf("c", 1, 1, 3, 44)
 	c.Resources = lb.Resources{CPU: 0.25, Memory: -1, Disk: -1, Network: 1}
 	require.NoError(t, b.Receive(c, at(0)))
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 11), at(time.Second)))
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 11), at(time.Second)))
 	mine.Store(9)
 
 	s := b.Snapshot("www", at(time.Second))
@@ -90,10 +90,10 @@ func TestSnapshot(t *testing.T) {
 func TestSnapshotOfRouter(t *testing.T) {
 	for name, b := range map[string]*Table{
 		"without SetSelf":  NewTable(TableConfig{HoldDown: NoHoldDown}),
-		"without services": withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "r", Node: node(9)}),
+		"without services": newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "r", Node: node(9)}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			require.NoError(t, b.Receive(says("a", 1, 1, 1, 11), at(0)))
+			require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 11), at(0)))
 			s := b.Snapshot("www", at(0))
 			require.Equal(t, "a", ids(s))
 			require.Equal(t, -1, s.Self())
@@ -104,10 +104,10 @@ func TestSnapshotOfRouter(t *testing.T) {
 func TestHostsAgreeOnIndexes(t *testing.T) {
 	var want *lb.Snapshot
 	for _, self := range []string{"a", "b", "c"} {
-		b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: self, Services: []LocalService{{Name: "www"}}})
+		b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: self, Services: []LocalService{{Name: "www"}}})
 		for i, id := range []string{"c", "a", "b"} {
 			if id != self {
-				require.NoError(t, b.Receive(says(id, 1, 1, 10+i, 0), at(0)))
+				require.NoError(t, b.Receive(reportOf(id, 1, 1, 10+i, 0), at(0)))
 			}
 		}
 		s := b.Snapshot("www", at(0))
@@ -121,8 +121,8 @@ func TestHostsAgreeOnIndexes(t *testing.T) {
 }
 
 func TestSilence(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "self", Services: []LocalService{{Name: "www"}}})
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 3), at(0)))
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "self", Services: []LocalService{{Name: "www"}}})
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 3), at(0)))
 	for _, tt := range []struct {
 		after time.Duration
 		state string
@@ -141,7 +141,7 @@ func TestSilence(t *testing.T) {
 
 	b.Tick(at(time.Hour - 1))
 	require.Equal(t, "a:down self:up", states(b, at(time.Hour-1)))
-	require.NoError(t, b.Receive(says("a", 1, 2, 1, 3), at(time.Hour-1)), "one report and it is back, without a blackout")
+	require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 3), at(time.Hour-1)), "one report and it is back, without a blackout")
 	require.Equal(t, "a:up self:up", states(b, at(time.Hour-1)))
 	b.Tick(at(2*time.Hour - 1))
 	require.Equal(t, "self:up", states(b, at(2*time.Hour-1)), "forgotten")
@@ -160,9 +160,9 @@ func TestStatesInSnapshot(t *testing.T) {
 		{Draining, false, lb.Draining | lb.Unhealthy},
 	} {
 		t.Run(fmt.Sprint(tt.state, tt.healthy), func(t *testing.T) {
-			r := says("p", 1, 1, 1, 0)
+			r := reportOf("p", 1, 1, 1, 0)
 			r.State, r.Services[0].Healthy = tt.state, tt.healthy
-			b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{
+			b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{
 				ID: "q", State: tt.state, Services: []LocalService{{Name: "www", Unhealthy: !tt.healthy}},
 			})
 			require.NoError(t, b.Receive(r, at(0)))
@@ -177,11 +177,11 @@ func TestStatesInSnapshot(t *testing.T) {
 func TestOrder(t *testing.T) {
 	const live, dead = time.Second, 5 * time.Second
 	for _, tt := range []struct {
-		name      string
-		boot, seq uint64
-		node      int
-		after     time.Duration
-		want      error
+		name             string
+		incarnation, seq uint64
+		node             int
+		after            time.Duration
+		want             error
 	}{
 		{"the next", 5, 11, 1, live, nil},
 		{"a gap", 5, 99, 1, live, nil},
@@ -202,8 +202,8 @@ func TestOrder(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			b := NewTable(TableConfig{HoldDown: NoHoldDown})
-			require.NoError(t, b.Receive(says("h2", 5, 10, 1, 7), at(0)))
-			err := b.Receive(says("h2", tt.boot, tt.seq, tt.node, 8), at(tt.after))
+			require.NoError(t, b.Receive(reportOf("h2", 5, 10, 1, 7), at(0)))
+			err := b.Receive(reportOf("h2", tt.incarnation, tt.seq, tt.node, 8), at(tt.after))
 			m := b.Members(at(tt.after))
 			require.Len(t, m, 1)
 			if tt.want != nil {
@@ -224,52 +224,52 @@ func TestOrder(t *testing.T) {
 // A host crashes, its clock goes back, and it is accepted under its lower boot. Then other
 // hosts relay reports from its former life, even some that this board had not seen.
 func TestFormerLifeByADetour(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []LocalService{{Name: "www"}}})
-	require.NoError(t, b.Receive(says("b", 5, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("b", 1, 1, 1, 0), at(6*time.Second)), "its former life is down")
-	require.ErrorIs(t, b.Receive(says("b", 5, 2, 1, 0), at(time.Second)), ErrReplayed)
-	require.ErrorIs(t, b.Receive(says("b", 4, 9, 1, 0), at(time.Second)), ErrReplayed)
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []LocalService{{Name: "www"}}})
+	require.NoError(t, b.Receive(reportOf("b", 5, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(reportOf("b", 1, 1, 1, 0), at(6*time.Second)), "its former life is down")
+	require.ErrorIs(t, b.Receive(reportOf("b", 5, 2, 1, 0), at(time.Second)), ErrReplayed)
+	require.ErrorIs(t, b.Receive(reportOf("b", 4, 9, 1, 0), at(time.Second)), ErrReplayed)
 	require.Equal(t, "a:up b:up", states(b, at(6*time.Second)))
-	require.NoError(t, b.Receive(says("b", 6, 1, 1, 0), at(7*time.Second)), "a later one that was made later")
+	require.NoError(t, b.Receive(reportOf("b", 6, 1, 1, 0), at(7*time.Second)), "a later one that was made later")
 }
 
 func TestSameAddressNewName(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown})
-	require.NoError(t, b.Receive(says("h2", 5, 1, 2, 100), at(0)))
-	require.NoError(t, b.Receive(says("h9", 6, 1, 2, 3), at(time.Second)))
+	require.NoError(t, b.Receive(reportOf("h2", 5, 1, 2, 100), at(0)))
+	require.NoError(t, b.Receive(reportOf("h9", 6, 1, 2, 3), at(time.Second)))
 	s := b.Snapshot("www", at(time.Second))
 	require.Equal(t, "h9", ids(s), "one record, and the load counts once")
 
-	require.ErrorIs(t, b.Receive(says("h2", 5, 2, 2, 100), at(time.Second)), ErrConflict)
-	require.ErrorIs(t, b.Receive(says("h0", 6, 1, 2, 100), at(time.Second)), ErrConflict, "neither is later")
-	require.Regexp(t, `^"h\d" at \S+ and "h0" at `, b.Receive(says("h0", 6, 1, 2, 100), at(time.Second)).Error())
+	require.ErrorIs(t, b.Receive(reportOf("h2", 5, 2, 2, 100), at(time.Second)), ErrConflict)
+	require.ErrorIs(t, b.Receive(reportOf("h0", 6, 1, 2, 100), at(time.Second)), ErrConflict, "neither is later")
+	require.Regexp(t, `^"h\d" at \S+ and "h0" at `, b.Receive(reportOf("h0", 6, 1, 2, 100), at(time.Second)).Error())
 	require.Equal(t, "h9", ids(b.Snapshot("www", at(time.Second))), "deterministic: the later boot wins")
-	require.NoError(t, b.Receive(says("h2", 5, 3, 2, 100), at(6*time.Second)), "once h9 is down")
+	require.NoError(t, b.Receive(reportOf("h2", 5, 3, 2, 100), at(6*time.Second)), "once h9 is down")
 	require.Equal(t, "h2:up", states(b, at(6*time.Second)))
 }
 
 func TestAddressIsFreeAfterMove(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown})
-	require.NoError(t, b.Receive(says("a", 9, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("a", 9, 2, 2, 0), at(1)))
-	require.NoError(t, b.Receive(says("b", 1, 1, 1, 0), at(2)), "a has left it")
+	require.NoError(t, b.Receive(reportOf("a", 9, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(reportOf("a", 9, 2, 2, 0), at(1)))
+	require.NoError(t, b.Receive(reportOf("b", 1, 1, 1, 0), at(2)), "a has left it")
 	require.Equal(t, "a:up b:up", states(b, at(2)))
 }
 
 func TestOwnName(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
-	require.ErrorIs(t, b.Receive(says("h1", 5, 1, 1, 0), at(0)), ErrOwn)
-	require.ErrorIs(t, b.Receive(says("h1", 4, 1, 1, 0), at(0)), ErrReplayed)
-	require.ErrorIs(t, b.Receive(says("h1", 4, 1, 2, 0), at(0)), ErrConflict, "this host has started later")
-	require.ErrorIs(t, b.Receive(says("h1", 4, 1, 2, 0), time.Unix(0, 4)), ErrReplayed, "where it was before")
-	require.ErrorIs(t, b.Receive(says("h1", 6, 1, 2, 0), at(0)), ErrConflict)
-	require.ErrorIs(t, b.Receive(says("h3", 6, 1, 1, 0), at(0)), ErrConflict, "our address")
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
+	require.ErrorIs(t, b.Receive(reportOf("h1", 5, 1, 1, 0), at(0)), ErrOwn)
+	require.ErrorIs(t, b.Receive(reportOf("h1", 4, 1, 1, 0), at(0)), ErrReplayed)
+	require.ErrorIs(t, b.Receive(reportOf("h1", 4, 1, 2, 0), at(0)), ErrConflict, "this host has started later")
+	require.ErrorIs(t, b.Receive(reportOf("h1", 4, 1, 2, 0), time.Unix(0, 4)), ErrReplayed, "where it was before")
+	require.ErrorIs(t, b.Receive(reportOf("h1", 6, 1, 2, 0), at(0)), ErrConflict)
+	require.ErrorIs(t, b.Receive(reportOf("h3", 6, 1, 1, 0), at(0)), ErrConflict, "our address")
 	require.Equal(t, "h1:up", states(b, at(0)))
 }
 
 func TestSelfReplacesItsFormerLife(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown})
-	require.NoError(t, b.Receive(says("h1", 1, 1, 1, 50), at(0)), "heard from a relay before SetSelf")
+	require.NoError(t, b.Receive(reportOf("h1", 1, 1, 1, 50), at(0)), "heard from a relay before SetSelf")
 	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 2, Services: []LocalService{{Name: "www"}}}))
 	require.Equal(t, "h1", ids(b.Snapshot("www", at(0))))
 }
@@ -287,7 +287,7 @@ func TestLive(t *testing.T) {
 		}
 		return lb.GaugeOf(counters[key])
 	}})
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 10), at(0)))
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 10), at(0)))
 	require.Zero(t, asked, "the name of the service is not known yet")
 	s := b.Snapshot("www", at(0))
 	live := counters["a/www"]
@@ -295,7 +295,7 @@ func TestLive(t *testing.T) {
 
 	live.Store(4)
 	require.Equal(t, int64(14), s.Hosts[0].Estimate(), "four handed over since the report")
-	require.NoError(t, b.Receive(says("a", 1, 2, 1, 13), at(1)))
+	require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 13), at(1)))
 	s = b.Snapshot("www", at(1))
 	require.Equal(t, int32(4), s.Hosts[0].LiveAtReport)
 	require.Equal(t, int64(13), s.Hosts[0].Estimate(), "the report has them")
@@ -303,7 +303,7 @@ func TestLive(t *testing.T) {
 	require.Equal(t, int64(10), s.Hosts[0].Estimate(), "three ended")
 	require.Equal(t, 1, asked, "a host's counter is asked for once")
 
-	require.NoError(t, b.Receive(says("n", 1, 1, 2, 5), at(1)))
+	require.NoError(t, b.Receive(reportOf("n", 1, 1, 2, 5), at(1)))
 	n := b.Snapshot("www", at(1)).Hosts[1]
 	require.True(t, n.Live.IsZero())
 	require.Equal(t, int64(5), n.Estimate())
@@ -312,18 +312,18 @@ func TestLive(t *testing.T) {
 func TestFull(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown, MaxHosts: 3})
 	for i := range 3 {
-		require.NoError(t, b.Receive(says(fmt.Sprint(i), 1, 1, i, 0), at(time.Duration(i))))
+		require.NoError(t, b.Receive(reportOf(fmt.Sprint(i), 1, 1, i, 0), at(time.Duration(i))))
 	}
-	require.ErrorIs(t, b.Receive(says("x", 1, 1, 9, 0), at(3)), ErrFull)
-	require.NoError(t, b.Receive(says("0", 1, 2, 0, 0), at(3)), "who is known is heard")
-	require.NoError(t, b.Receive(says("y", 1, 1, 9, 0), at(5*time.Second+2)), "1 and 2 are down, 1 the longest")
+	require.ErrorIs(t, b.Receive(reportOf("x", 1, 1, 9, 0), at(3)), ErrFull)
+	require.NoError(t, b.Receive(reportOf("0", 1, 2, 0, 0), at(3)), "who is known is heard")
+	require.NoError(t, b.Receive(reportOf("y", 1, 1, 9, 0), at(5*time.Second+2)), "1 and 2 are down, 1 the longest")
 	require.Equal(t, "0:stale 2:down y:up", states(b, at(5*time.Second+2)))
 }
 
 func TestJoinsAndLeavesAreBounded(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown, MaxHosts: 100})
 	for i := range 20_000 {
-		_ = b.Receive(says(fmt.Sprint("u", i), 1, 1, i%256, 0), at(time.Duration(i)*time.Second))
+		_ = b.Receive(reportOf(fmt.Sprint("u", i), 1, 1, i%256, 0), at(time.Duration(i)*time.Second))
 		require.LessOrEqual(t, len(b.hosts), 100)
 		require.LessOrEqual(t, len(b.nodes), 100)
 	}
@@ -338,24 +338,24 @@ func TestClockSteps(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := NewTable(TableConfig{HoldDown: NoHoldDown})
-			require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
+			require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
 			b.Tick(at(step))
 			if step < 0 {
 				require.Equal(t, "a:up", states(b, at(step)), "a step back expires nobody")
 				require.EqualValues(t, 1, b.Snapshot("www", at(step)).Hosts[0].Age, "nor is an age negative")
 			}
-			require.NoError(t, b.Receive(says("a", 1, 2, 1, 0), at(step)))
+			require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 0), at(step)))
 			require.Equal(t, "a:up", states(b, at(step+time.Second)))
 			require.Equal(t, "a:stale", states(b, at(step+2*time.Second)))
-			require.ErrorIs(t, b.Receive(says("a", 1, 2, 1, 0), at(step)), ErrReplayed)
+			require.ErrorIs(t, b.Receive(reportOf("a", 1, 2, 1, 0), at(step)), ErrReplayed)
 		})
 	}
 }
 
 func TestSubscribe(t *testing.T) {
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "s", Services: []LocalService{{Name: "www"}}})
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "s", Services: []LocalService{{Name: "www"}}})
 	changes, cancel := b.Subscribe()
-	told := func() bool {
+	notified := func() bool {
 		select {
 		case <-changes:
 			return true
@@ -363,13 +363,13 @@ func TestSubscribe(t *testing.T) {
 			return false
 		}
 	}
-	require.False(t, told())
-	require.NoError(t, b.Receive(says("a", 1, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("a", 1, 2, 1, 0), at(0)))
-	require.True(t, told())
-	require.False(t, told(), "two changes that were not fetched are one")
-	require.Error(t, b.Receive(says("a", 1, 2, 1, 0), at(0)))
-	require.False(t, told(), "a refused report is no change")
+	require.False(t, notified())
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 0), at(0)))
+	require.True(t, notified())
+	require.False(t, notified(), "two changes that were not fetched are one")
+	require.Error(t, b.Receive(reportOf("a", 1, 2, 1, 0), at(0)))
+	require.False(t, notified(), "a refused report is no change")
 	for _, step := range []struct {
 		what string
 		at   time.Duration
@@ -384,26 +384,26 @@ func TestSubscribe(t *testing.T) {
 		{"still forgotten", 2 * time.Hour, false},
 	} {
 		b.Tick(at(step.at))
-		require.Equal(t, step.want, told(), step.what)
+		require.Equal(t, step.want, notified(), step.what)
 	}
 	b.SetState(Draining)
-	require.True(t, told())
+	require.True(t, notified())
 	cancel()
 	b.SetState(Up)
-	require.False(t, told())
+	require.False(t, notified())
 	require.Empty(t, b.subscribers)
 }
 
 func TestBoardIsConcurrent(t *testing.T) {
 	live := new(atomic.Int32)
-	b := withSelf(t, TableConfig{HoldDown: NoHoldDown, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
+	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
 		Self{ID: "s", Services: []LocalService{{Name: "www"}}})
 	var wg sync.WaitGroup
 	for g := range 4 {
 		wg.Go(func() {
 			for i := range 200 {
 				now := at(time.Duration(i) * 100 * time.Millisecond)
-				_ = b.Receive(says(fmt.Sprint(g), 1, uint64(i), g, 1), now)
+				_ = b.Receive(reportOf(fmt.Sprint(g), 1, uint64(i), g, 1), now)
 				live.Add(1)
 				s := b.Snapshot("www", now)
 				policies.PowerOfD{}.Build(s).Pick(lb.Flow{Conn: uint64(i)}, 0)
@@ -422,15 +422,15 @@ func TestBoardIsConcurrent(t *testing.T) {
 
 func BenchmarkSnapshot(b *testing.B) {
 	for _, n := range []int{10, 1000} {
-		board := NewTable(TableConfig{HoldDown: NoHoldDown})
+		table := NewTable(TableConfig{HoldDown: NoHoldDown})
 		for i := range n {
-			r := says(fmt.Sprintf("host-%04d", i), 1, 1, 0, 5)
+			r := reportOf(fmt.Sprintf("host-%04d", i), 1, 1, 0, 5)
 			r.Node = netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 6080)
-			require.NoError(b, board.Receive(r, at(0)))
+			require.NoError(b, table.Receive(r, at(0)))
 		}
 		b.Run(fmt.Sprint("n=", n), func(b *testing.B) {
 			for b.Loop() {
-				board.Snapshot("www", at(0))
+				table.Snapshot("www", at(0))
 			}
 		})
 	}
@@ -462,19 +462,19 @@ func TestProof(t *testing.T) {
 		require.ErrorIs(t, b.Receive(r, at(0)), ErrReplayed)
 		require.Equal(t, []Report{r}, asked[was:])
 	}
-	refused(says("h2", 5, 1, 1, 0))
+	refused(reportOf("h2", 5, 1, 1, 0))
 	require.Empty(t, b.Members(at(0)))
-	require.NoError(t, b.ReceiveVerified(says("h2", 5, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(says("h2", 5, 2, 1, 0), at(0)), "it goes on")
-	refused(says("h2", 9, 1, 1, 0))
-	refused(says("h2", 4, 9, 1, 0))
-	refused(says("h2", 5, 9, 2, 0))
-	refused(says("h9", 9, 1, 1, 0))
+	require.NoError(t, b.ReceiveVerified(reportOf("h2", 5, 1, 1, 0), at(0)))
+	require.NoError(t, b.Receive(reportOf("h2", 5, 2, 1, 0), at(0)), "it goes on")
+	refused(reportOf("h2", 9, 1, 1, 0))
+	refused(reportOf("h2", 4, 9, 1, 0))
+	refused(reportOf("h2", 5, 9, 2, 0))
+	refused(reportOf("h9", 9, 1, 1, 0))
 	was := len(asked)
-	require.ErrorIs(t, b.Receive(says("h2", 5, 2, 1, 0), at(0)), ErrReplayed)
+	require.ErrorIs(t, b.Receive(reportOf("h2", 5, 2, 1, 0), at(0)), ErrReplayed)
 	require.Len(t, asked, was, "nothing new is asked about")
 	require.Equal(t, uint64(5), b.Members(at(0))[0].Incarnation)
-	require.NoError(t, b.ReceiveVerified(says("h2", 4, 1, 1, 0), at(0)), "its clock is right again")
-	require.NoError(t, b.ReceiveVerified(says("h9", 3, 1, 1, 0), at(0)), "it has another name now")
+	require.NoError(t, b.ReceiveVerified(reportOf("h2", 4, 1, 1, 0), at(0)), "its clock is right again")
+	require.NoError(t, b.ReceiveVerified(reportOf("h9", 3, 1, 1, 0), at(0)), "it has another name now")
 	require.Equal(t, "h9:up", states(b, at(0)))
 }

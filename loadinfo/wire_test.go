@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-func ring(t testing.TB, ids ...uint8) *Keyring {
+func keyring(t testing.TB, ids ...uint8) *Keyring {
 	t.Helper()
 	var keys []Key
 	for _, id := range ids {
@@ -34,8 +34,8 @@ func encode(t testing.TB, r Report, k *Keyring) []byte {
 	return b
 }
 
-// small returns an ordinary report: one service, four resources.
-func small() Report {
+// smallReport returns an ordinary report: one service, four resources.
+func smallReport() Report {
 	return Report{
 		ID: "www-berlin-01.eu", Incarnation: 1 << 60, Seq: 1_000_000, Weight: 100,
 		Resources: lb.Resources{CPU: 1, Memory: 0.5, Disk: 0, Network: -1},
@@ -43,8 +43,8 @@ func small() Report {
 	}
 }
 
-// large returns a report with as much of everything as is allowed.
-func large() Report {
+// largeReport returns a report with as much of everything as is allowed.
+func largeReport() Report {
 	r := Report{
 		ID: strings.Repeat("x", MaxIDLen), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
 		Cluster: math.MaxUint64, State: Draining, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
@@ -70,25 +70,25 @@ func large() Report {
 }
 
 func reports() map[string]Report {
-	two := small()
+	two := smallReport()
 	two.Node = netip.MustParseAddrPort("10.0.0.1:6080")
 	two.State = Joining
 	two.Frontends = []netip.Addr{netip.MustParseAddr("198.51.100.1"), netip.MustParseAddr("2001:db8::2")}
 	two.Services = append(two.Services, ServiceReport{ID: 7})
-	busy := small()
+	busy := smallReport()
 	busy.ID, busy.Period = "web-0001", DefaultPeriod
 	busy.Services[0].Uptime = time.Second
 	named := two
 	named.NamedResources = []NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
 	return map[string]Report{
-		"small": small(), "large": large(), "two services": two, "busy": busy, "named": named,
+		"small": smallReport(), "large": largeReport(), "two services": two, "busy": busy, "named": named,
 		"least": {ID: "a", Resources: UnknownResources}, "one named": {ID: "a", NamedResources: named.NamedResources[:1]},
 	}
 }
 
 func TestRoundTrip(t *testing.T) {
 	for name, r := range reports() {
-		for _, keys := range []*Keyring{nil, ring(t, 3)} {
+		for _, keys := range []*Keyring{nil, keyring(t, 3)} {
 			t.Run(fmt.Sprintf("%s/key %d", name, keys.sendID()), func(t *testing.T) {
 				b := encode(t, r, keys)
 				require.LessOrEqual(t, len(b), MaxReportLen)
@@ -103,7 +103,7 @@ func TestRoundTrip(t *testing.T) {
 }
 
 func TestSmallReportIsSmall(t *testing.T) {
-	require.LessOrEqual(t, len(encode(t, small(), nil))-crcLen, 64)
+	require.LessOrEqual(t, len(encode(t, smallReport(), nil))-crcLen, 64)
 	require.LessOrEqual(t, len(encode(t, reports()["busy"], nil))-crcLen, 64, "as a board makes it")
 }
 
@@ -130,7 +130,7 @@ func TestGolden(t *testing.T) {
 }
 
 func TestAppendKeepsWhatIsThere(t *testing.T) {
-	r := small()
+	r := smallReport()
 	b, err := r.Append([]byte("before"), nil)
 	require.NoError(t, err)
 	require.Equal(t, "before", string(b[:6]))
@@ -141,7 +141,7 @@ func TestAppendKeepsWhatIsThere(t *testing.T) {
 // Damage to a single bit or to the end of a report is always detected.
 func TestDamageIsRefused(t *testing.T) {
 	for name, r := range reports() {
-		for _, keys := range []*Keyring{nil, ring(t, 1, 2)} {
+		for _, keys := range []*Keyring{nil, keyring(t, 1, 2)} {
 			t.Run(fmt.Sprintf("%s/key %d", name, keys.sendID()), func(t *testing.T) {
 				b := encode(t, r, keys)
 				for n := range b {
@@ -169,17 +169,17 @@ func TestKeys(t *testing.T) {
 		sends, reads *Keyring
 		want         error
 	}{
-		{"the same", ring(t, 1), ring(t, 1), nil},
-		{"rotation: the reader has both, the sender the old", ring(t, 1), ring(t, 2, 1), nil},
-		{"rotation: the reader has both, the sender the new", ring(t, 2), ring(t, 1, 2), nil},
-		{"rotation missed", ring(t, 2, 1), ring(t, 1), ErrKey},
-		{"another secret under the same ID", stranger, ring(t, 1), ErrTag},
-		{"a tag where none is expected", ring(t, 1), nil, ErrKey},
-		{"no tag where one is expected", nil, ring(t, 1), ErrKey},
+		{"the same", keyring(t, 1), keyring(t, 1), nil},
+		{"rotation: the reader has both, the sender the old", keyring(t, 1), keyring(t, 2, 1), nil},
+		{"rotation: the reader has both, the sender the new", keyring(t, 2), keyring(t, 1, 2), nil},
+		{"rotation missed", keyring(t, 2, 1), keyring(t, 1), ErrKey},
+		{"another secret under the same ID", stranger, keyring(t, 1), ErrTag},
+		{"a tag where none is expected", keyring(t, 1), nil, ErrKey},
+		{"no tag where one is expected", nil, keyring(t, 1), ErrKey},
 		{"no keys", nil, nil, nil},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			_, err := ParseReport(encode(t, small(), tt.sends), tt.reads)
+			_, err := ParseReport(encode(t, smallReport(), tt.sends), tt.reads)
 			if tt.want == nil {
 				require.NoError(t, err)
 			} else {
@@ -208,7 +208,7 @@ func TestKeyringKeepsItsOwnSecret(t *testing.T) {
 	secret := []byte("sixteen bytes ok")
 	k, err := NewKeyring(Key{ID: 1, Secret: secret})
 	require.NoError(t, err)
-	b := encode(t, small(), k)
+	b := encode(t, smallReport(), k)
 	clear(secret)
 	_, err = ParseReport(b, k)
 	require.NoError(t, err)
@@ -218,7 +218,7 @@ func TestKeyringKeepsItsOwnSecret(t *testing.T) {
 // implementation of HKDF.
 func TestDerivedSecrets(t *testing.T) {
 	require.Equal(t, "[464047934f6ead87c462e255420dba796d0a02876ab7e577b3f6d303f17d7506 "+
-		"2d2ba492417c5dd11574af3cf7bec34be15fce0619a8e9d3c956afac91b57316]", fmt.Sprintf("%x", ring(t, 2, 1).Derive("test")))
+		"2d2ba492417c5dd11574af3cf7bec34be15fce0619a8e9d3c956afac91b57316]", fmt.Sprintf("%x", keyring(t, 2, 1).Derive("test")))
 	require.Empty(t, (*Keyring)(nil).Derive("test"))
 }
 
@@ -376,7 +376,7 @@ func TestValidate(t *testing.T) {
 		"16 bytes":               func(r *Report) { r.NamedResources = []NamedResource{{Name: strings.Repeat("x", MaxResourceNameLen+1)}} },
 		"twice":                  func(r *Report) { r.Services = make([]ServiceReport, 2) },
 	} {
-		r := small()
+		r := smallReport()
 		change(&r)
 		b, err := r.Append([]byte{1}, nil)
 		require.ErrorContains(t, err, want)
@@ -429,7 +429,7 @@ func FuzzParseReport(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		claimedNode(b) // must not panic
 		_, _ = ParseReport(b, nil)
-		_, _ = ParseReport(b, ring(t, 1))
+		_, _ = ParseReport(b, keyring(t, 1))
 		r, err := ParseReport(retag(b, nil), nil)
 		if err != nil {
 			return
@@ -445,8 +445,8 @@ func FuzzParseReport(f *testing.F) {
 func byFamily(a, b netip.Addr) int { return a.BitLen() - b.BitLen() }
 
 func BenchmarkParseReport(b *testing.B) {
-	for _, keys := range []*Keyring{nil, ring(b, 1)} {
-		msg := encode(b, small(), keys)
+	for _, keys := range []*Keyring{nil, keyring(b, 1)} {
+		msg := encode(b, smallReport(), keys)
 		b.Run(fmt.Sprintf("key %d", keys.sendID()), func(b *testing.B) {
 			for b.Loop() {
 				if _, err := ParseReport(msg, keys); err != nil {

@@ -46,7 +46,7 @@ func TestPlanKeepsAll(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	copies := 0
 	for range 300 {
-		objects, hosts := somewhere(r)
+		objects, hosts := randomInput(r)
 		o := Options{MaxCopies: r.IntN(20), HasOrigin: r.IntN(4) == 0}
 		s, err := Plan(objects, hosts, o)
 		require.NoError(t, err)
@@ -81,7 +81,7 @@ func TestPlanKeepsAll(t *testing.T) {
 	require.Greater(t, copies, 300)
 }
 
-func somewhere(r *rand.Rand) (objects []Object, hosts []Host) {
+func randomInput(r *rand.Rand) (objects []Object, hosts []Host) {
 	for v := range 1 + r.IntN(30) {
 		objects = append(objects, Object{ID: uint64(v * 3), Demand: 20 * math.Pow(r.Float64(), 4)})
 	}

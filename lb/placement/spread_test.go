@@ -39,7 +39,7 @@ func TestWorthOfCopies(t *testing.T) {
 func TestDemandGoesToTheLeastUsedHolders(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
 	for range 100 {
-		objects, hosts := somewhere(r)
+		objects, hosts := randomInput(r)
 		p, err := newPlan(objects, hosts, Options{})
 		require.NoError(t, err)
 		last := len(objects) - 1 // nothing has moved since it was spread

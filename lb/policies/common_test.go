@@ -17,8 +17,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// table returns a snapshot of hosts with weight 10 and the given numbers of connections.
-func table(self int, conns ...uint32) *lb.Snapshot {
+// snapshotOf returns a snapshot of hosts with weight 10 and the given numbers of connections.
+func snapshotOf(self int, conns ...uint32) *lb.Snapshot {
 	s := &lb.Snapshot{}
 	for i, n := range conns {
 		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprintf("h%03d", i), Weight: 10, Conns: n})
@@ -45,8 +45,8 @@ func counter(g lb.Gauge) *atomic.Int32 {
 	return c.(*atomic.Int32)
 }
 
-// saying makes the use of the CPU proportional to the number of connections.
-func saying(s *lb.Snapshot) *lb.Snapshot {
+// withCPULoad makes the use of the CPU proportional to the number of connections.
+func withCPULoad(s *lb.Snapshot) *lb.Snapshot {
 	for i := range s.Hosts {
 		h := &s.Hosts[i]
 		h.Load.CPU = float32(h.Conns) / 101
@@ -58,8 +58,8 @@ func flow(rnd *rand.Rand) lb.Flow { return lb.Flow{Conn: rnd.Uint64(), Client: r
 
 func seeded(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 1)) }
 
-// served returns the index of the host that gets the connection.
-func served(t *testing.T, s *lb.Snapshot, c lb.Choice) int {
+// servingHost returns the index of the host that gets the connection.
+func servingHost(t *testing.T, s *lb.Snapshot, c lb.Choice) int {
 	t.Helper()
 	switch {
 	case c == lb.Choice{}:
@@ -75,7 +75,7 @@ func shares(t *testing.T, p lb.Policy, s *lb.Snapshot, n int, seed uint64) []int
 	t.Helper()
 	picker, rnd, got := p.Build(s), seeded(seed), make([]int, len(s.Hosts))
 	for range n {
-		got[served(t, s, picker.Pick(flow(rnd), 0))]++
+		got[servingHost(t, s, picker.Pick(flow(rnd), 0))]++
 	}
 	return got
 }
@@ -148,8 +148,8 @@ func hashing() map[string]lb.Policy {
 	}
 }
 
-// choosing returns an instance of each policy that hashes, and then compares counts.
-func choosing() map[string]lb.Policy {
+// geometrics returns an instance of each policy that hashes, and then compares counts.
+func geometrics() map[string]lb.Policy {
 	return map[string]lb.Policy{
 		"ring, smaller": &Geometric{},
 		"ring, left":    &Geometric{Ties: ToLeft},
@@ -158,8 +158,8 @@ func choosing() map[string]lb.Policy {
 	}
 }
 
-// rating returns an instance of each policy that uses more than counts.
-func rating() map[string]lb.Policy {
+// scoring returns an instance of each policy that uses more than counts.
+func scoring() map[string]lb.Policy {
 	return map[string]lb.Policy{
 		"resource":                ResourceLoad{},
 		"resources":               ResourceLoad{D: AllHosts},
@@ -169,18 +169,18 @@ func rating() map[string]lb.Policy {
 	}
 }
 
-// every returns an instance of each policy except Stay.
-func every() map[string]lb.Policy {
+// allPolicies returns an instance of each policy except Stay.
+func allPolicies() map[string]lb.Policy {
 	all := spreading()
-	maps.Copy(all, rating())
+	maps.Copy(all, scoring())
 	maps.Copy(all, hashing())
-	maps.Copy(all, choosing())
+	maps.Copy(all, geometrics())
 	return all
 }
 
 func TestNobodyEligible(t *testing.T) {
 	away := func(f func(h *lb.Host)) *lb.Snapshot {
-		s := table(0, 5, 5, 5)
+		s := snapshotOf(0, 5, 5, 5)
 		for i := range s.Hosts {
 			f(&s.Hosts[i])
 		}
@@ -193,10 +193,10 @@ func TestNobodyEligible(t *testing.T) {
 		"unhealthy":      away(func(h *lb.Host) { h.Flags |= lb.Unhealthy }),
 		"empty":          {},
 		"router, all 0":  {Hosts: []lb.Host{{ID: "a"}, {ID: "b"}}},
-		"alone":          table(0, 1000),
+		"alone":          snapshotOf(0, 1000),
 		"alone, weight0": {Hosts: []lb.Host{{ID: "a", Flags: lb.Local}}},
 	} {
-		for policy, p := range every() {
+		for policy, p := range allPolicies() {
 			t.Run(name+"/"+policy, func(t *testing.T) {
 				picker, rnd := p.Build(s), seeded(1)
 				for range 100 {
@@ -208,10 +208,10 @@ func TestNobodyEligible(t *testing.T) {
 }
 
 func TestOneEligible(t *testing.T) {
-	for policy, p := range every() {
+	for policy, p := range allPolicies() {
 		t.Run(policy, func(t *testing.T) {
 			for self := -1; self < 3; self++ {
-				s := table(self, 0, 9000, 0)
+				s := snapshotOf(self, 0, 9000, 0)
 				s.Hosts[0].Flags |= lb.Draining
 				s.Hosts[2].Weight = 0
 				if self == 1 {
@@ -227,15 +227,15 @@ func TestOneEligible(t *testing.T) {
 }
 
 func TestTiesAreSpread(t *testing.T) {
-	knowing := spreading()
-	maps.Copy(knowing, rating())
-	for policy, p := range knowing {
+	policies := spreading()
+	maps.Copy(policies, scoring())
+	for policy, p := range policies {
 		t.Run(policy+"/router", func(t *testing.T) {
-			got := shares(t, p, table(-1, 0, 0, 0), 3000, 3)
+			got := shares(t, p, snapshotOf(-1, 0, 0, 0), 3000, 3)
 			require.Less(t, chiSquare(got, uniform(3)), limit(2), "shares %v", got)
 		})
 		t.Run(policy+"/own host drains", func(t *testing.T) {
-			s := table(1, 0, 0, 0, 0)
+			s := snapshotOf(1, 0, 0, 0, 0)
 			s.Hosts[1].Flags |= lb.Draining
 			got := shares(t, p, s, 3000, 4)
 			third := []float64{1. / 3, 0, 1. / 3, 1. / 3}
@@ -244,33 +244,33 @@ func TestTiesAreSpread(t *testing.T) {
 	}
 	t.Run("a tie stays at home", func(t *testing.T) {
 		for policy, p := range comparing() {
-			require.Equal(t, []int{0, 500, 0}, shares(t, p, table(1, 4, 4, 4), 500, 5), policy)
+			require.Equal(t, []int{0, 500, 0}, shares(t, p, snapshotOf(1, 4, 4, 4), 500, 5), policy)
 		}
 	})
 }
 
 // Without Geometric, whose points may all belong to one host, as in its paper.
 func TestTwoHosts(t *testing.T) {
-	knowing := comparing()
-	maps.Copy(knowing, rating())
-	delete(knowing, "rendezvous, slow") // it does not look at load
-	for policy, p := range knowing {
+	policies := comparing()
+	maps.Copy(policies, scoring())
+	delete(policies, "rendezvous, slow") // it does not look at load
+	for policy, p := range policies {
 		t.Run(policy, func(t *testing.T) {
 			for self := -1; self < 2; self++ {
-				require.Equal(t, []int{1000, 0}, shares(t, p, saying(table(self, 0, 100)), 1000, 6), "self %d", self)
-				require.Equal(t, []int{0, 1000}, shares(t, p, saying(table(self, 100, 0)), 1000, 7), "self %d", self)
+				require.Equal(t, []int{1000, 0}, shares(t, p, withCPULoad(snapshotOf(self, 0, 100)), 1000, 6), "self %d", self)
+				require.Equal(t, []int{0, 1000}, shares(t, p, withCPULoad(snapshotOf(self, 100, 0)), 1000, 7), "self %d", self)
 			}
-			require.Equal(t, []int{1000}, shares(t, p, table(-1, 5), 1000, 8), "one host, no loop")
+			require.Equal(t, []int{1000}, shares(t, p, snapshotOf(-1, 5), 1000, 8), "one host, no loop")
 		})
 	}
 }
 
 func TestWeightsChangeWhileChoosing(t *testing.T) {
-	for policy, p := range every() {
+	for policy, p := range allPolicies() {
 		t.Run(policy, func(t *testing.T) {
 			var current atomic.Pointer[lb.Picker]
 			set := func(weights ...uint16) {
-				s := table(0, make([]uint32, len(weights))...)
+				s := snapshotOf(0, make([]uint32, len(weights))...)
 				for i := range weights {
 					s.Hosts[i].Weight = weights[i]
 				}
@@ -302,10 +302,10 @@ func TestWeightsChangeWhileChoosing(t *testing.T) {
 }
 
 func TestWeightZeroGetsNothing(t *testing.T) {
-	for policy, p := range every() {
+	for policy, p := range allPolicies() {
 		t.Run(policy, func(t *testing.T) {
-			s := table(0, 50, 0, 50, 50)
-			saying(s).Hosts[1].Weight = 0 // idle, and still not chosen
+			s := snapshotOf(0, 50, 0, 50, 50)
+			withCPULoad(s).Hosts[1].Weight = 0 // idle, and still not chosen
 			require.Zero(t, shares(t, p, s, 2000, 9)[1])
 			s.Hosts[1].Weight = 1 // weight 1 is not weight 0
 			require.NotZero(t, shares(t, p, s, 2000, 9)[1])
@@ -335,7 +335,7 @@ func TestNoStampede(t *testing.T) {
 			var pickers []lb.Picker
 			var tables []*lb.Snapshot
 			for self := range hosts {
-				s := table(self, 100, 100, 100, 0, 100, 100, 100, 100, 100, 100)
+				s := snapshotOf(self, 100, 100, 100, 0, 100, 100, 100, 100, 100, 100)
 				for i := range s.Hosts {
 					s.Hosts[i].Live = newGauge()
 				}
@@ -343,7 +343,7 @@ func TestNoStampede(t *testing.T) {
 			}
 			for range flows {
 				entry := rnd.IntN(hosts)
-				to := served(t, tables[entry], pickers[entry].Pick(flow(rnd), 0))
+				to := servingHost(t, tables[entry], pickers[entry].Pick(flow(rnd), 0))
 				counter(tables[entry].Hosts[to].Live).Add(1)
 				got[to]++
 			}
@@ -355,8 +355,8 @@ func TestNoStampede(t *testing.T) {
 // H3 reported that it was idle and has been silent since, and H4 has joined but not
 // reported yet. The maker of the snapshot marks both, and neither may be chosen.
 func TestSilentAndUnknownHosts(t *testing.T) {
-	for policy, p := range every() {
-		s := saying(table(0, 50, 50, 0, 0))
+	for policy, p := range allPolicies() {
+		s := withCPULoad(snapshotOf(0, 50, 50, 0, 0))
 		s.Hosts[2].Flags, s.Hosts[2].Age = lb.Stale, 30*time.Second
 		s.Hosts[3].Flags = lb.Unhealthy
 		got := shares(t, p, s, 1000, 12)
@@ -365,14 +365,14 @@ func TestSilentAndUnknownHosts(t *testing.T) {
 }
 
 func TestOwnRedirectsCountAtOnce(t *testing.T) {
-	s := table(0, 0, 3, 4)
+	s := snapshotOf(0, 0, 3, 4)
 	own := new(atomic.Int32)
 	own.Store(6)
 	s.Hosts[0].Live = gaugeOf(own)
 	s.Hosts[1].Live, s.Hosts[2].Live = newGauge(), newGauge()
 	picker, got := LeastConnections{}.Build(s), []int{0, 0, 0}
 	for i := range 20 {
-		to := served(t, s, picker.Pick(lb.Flow{Conn: uint64(i)}, 0))
+		to := servingHost(t, s, picker.Pick(lb.Flow{Conn: uint64(i)}, 0))
 		counter(s.Hosts[to].Live).Add(1)
 		got[to]++
 	}
@@ -380,9 +380,9 @@ func TestOwnRedirectsCountAtOnce(t *testing.T) {
 }
 
 func TestPickDoesNotAllocate(t *testing.T) {
-	s := saying(table(3, 9, 9, 9, 20, 1, 9, 0, 0, 0, 9))
+	s := withCPULoad(snapshotOf(3, 9, 9, 9, 20, 1, 9, 0, 0, 0, 9))
 	s.Hosts[4].Uptime, s.Taken = time.Second, time.Second
-	for policy, p := range every() {
+	for policy, p := range allPolicies() {
 		picker, n := p.Build(s), uint64(0)
 		require.Zero(t, testing.AllocsPerRun(1000, func() {
 			n++
@@ -397,7 +397,7 @@ func BenchmarkPick(b *testing.B) {
 	specs := append(Names(), "power-of-d:d=8", "geometric:space=torus", "geometric:points=100",
 		"resource:d=-1", "power-of-d:slow-start=1m")
 	for _, n := range []int{10, 100, 1000, 10_000} {
-		s, rnd := table(0, make([]uint32, n)...), seeded(11)
+		s, rnd := snapshotOf(0, make([]uint32, n)...), seeded(11)
 		s.Taken = time.Hour
 		for i := range s.Hosts {
 			h := &s.Hosts[i]
@@ -425,7 +425,7 @@ func BenchmarkPick(b *testing.B) {
 // one with changed members.
 func BenchmarkBuild(b *testing.B) {
 	for _, n := range []int{10, 1000, 10_000} {
-		s := crowd(n)
+		s := equalHosts(n)
 		for _, spec := range append(Names(), "geometric:space=torus") {
 			for _, what := range []string{"loads", "members"} {
 				b.Run(fmt.Sprintf("%s/%s/n=%d", spec, what, n), func(b *testing.B) {

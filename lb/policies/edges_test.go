@@ -11,7 +11,7 @@ import (
 )
 
 func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
-	s := table(0, 0, 0)
+	s := snapshotOf(0, 0, 0)
 	s.Hosts[0].Live = newGauge()
 	counter(s.Hosts[0].Live).Store(7)
 	ResourceLoad{}.Build(s)
@@ -20,13 +20,13 @@ func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 }
 
 func TestUnusableNumbersAreReplaced(t *testing.T) {
-	s := saying(table(0, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10))
+	s := withCPULoad(snapshotOf(0, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10))
 	require.Equal(t, (&Geometric{D: MaxD}).Build(s), (&Geometric{D: 99}).Build(s))
-	require.Len(t, (&Geometric{Points: maxPoints + 1}).Build(crowd(1)).(*geometric).owner, maxPoints)
+	require.Len(t, (&Geometric{Points: maxPoints + 1}).Build(equalHosts(1)).(*geometric).owner, maxPoints)
 }
 
 func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
-	s := saying(table(0, 9, 1, 2, 3, 4))
+	s := withCPULoad(snapshotOf(0, 9, 1, 2, 3, 4))
 	for name, zero := range map[string]lb.Policy{
 		"power-of-d": PowerOfD{}, "least-connections": LeastConnections{}, "geometric": new(Geometric), "resource": ResourceLoad{},
 	} {
@@ -44,7 +44,7 @@ func TestZeroFieldsMeanTheDefaultsOfParse(t *testing.T) {
 
 // Hosts of different versions must agree on where a key belongs.
 func TestPlacesOfKeysDoNotChange(t *testing.T) {
-	s := table(-1, 0, 0, 0, 0, 0)
+	s := snapshotOf(-1, 0, 0, 0, 0, 0)
 	for spec, want := range map[string][]int{
 		"rendezvous":                        {34, 51, 31, 38, 46},
 		"geometric":                         {37, 47, 54, 25, 37},
@@ -69,7 +69,7 @@ func TestAliasTableHasExactShares(t *testing.T) {
 
 // Hosts of different versions must agree on the table.
 func TestMaglevTableDoesNotChange(t *testing.T) {
-	s := table(-1, 0, 0, 0)
+	s := snapshotOf(-1, 0, 0, 0)
 	s.Hosts[0].Weight = 5
 	require.Equal(t, "[2 2 1 2 0 1 2 0 1 1 2 1 0 0 1 1 2 1 0 2 2 1 2]", fmt.Sprint(newMaglev(membersOf(s), 23)))
 	inOrder := []permutation{{skip: 1, weight: 2}, {skip: 1, weight: 3}}
@@ -77,7 +77,7 @@ func TestMaglevTableDoesNotChange(t *testing.T) {
 }
 
 func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {
-	s, hashed, geo := table(-1, 0, 0, 0), new(Maglev), new(Geometric)
+	s, hashed, geo := snapshotOf(-1, 0, 0, 0), new(Maglev), new(Geometric)
 	hashed.Build(s)
 	before := geo.Build(s).(*geometric)
 	s.Hosts[0].Weight = 100
@@ -86,9 +86,9 @@ func TestTablesFollowTheWeightsThatTheyDependOn(t *testing.T) {
 }
 
 func TestFullHostLooksAtAllOthers(t *testing.T) {
-	s := library(0, [3]float32{1, 1, 0}, nil, nil, nil)
+	s := holdersSnapshot(0, [3]float32{1, 1, 0}, nil, nil, nil)
 	require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 2}, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0))
-	s = library(0, [3]float32{0.5, 1, 0}, nil, nil, nil)
+	s = holdersSnapshot(0, [3]float32{0.5, 1, 0}, nil, nil, nil)
 	require.Zero(t, ResourceLoad{D: 1}.Build(s).Pick(lb.Flow{}, 0), "one with room does not")
 }
 
@@ -98,7 +98,7 @@ func TestSlowStartChecksBothPolicies(t *testing.T) {
 }
 
 func TestNewHostKeepsItsOwnKeys(t *testing.T) {
-	s := table(0, 0, 0, 0)
+	s := snapshotOf(0, 0, 0, 0)
 	s.Hosts[0].Uptime = 1
 	require.Equal(t, shares(t, Rendezvous{}, s, 100, 1), shares(t, &SlowStart{Policy: Rendezvous{}}, s, 100, 1))
 	s.Hosts[1].Uptime = 1
@@ -111,7 +111,7 @@ func TestBisectorThroughCorners(t *testing.T) {
 }
 
 func TestSitesAroundACell(t *testing.T) {
-	space := newTorus(membersOf(table(-1, 0)), 200, false).space.(*torus)
+	space := newTorus(membersOf(snapshotOf(-1, 0)), 200, false).space.(*torus)
 	for _, r := range []int{5, space.m / 2} {
 		near := func(a, b uint32) bool {
 			d := (space.column(a) - space.column(b) + space.m) % space.m
@@ -133,14 +133,14 @@ func TestSitesAroundACell(t *testing.T) {
 }
 
 func TestAveragesOfOneReport(t *testing.T) {
-	s := table(-1, 0)
+	s := snapshotOf(-1, 0)
 	h := &s.Hosts[0]
 	h.Load.CPU = 0.5
 	require.Equal(t, 0.5, averageUse(s)[0])
 }
 
 func TestLoneHostRefusesOnlyWhenFull(t *testing.T) {
-	s, p := table(0, 0), ResourceLoad{Demand: lb.Resources{CPU: 0.25}, WhenFull: lb.Refuse}
+	s, p := snapshotOf(0, 0), ResourceLoad{Demand: lb.Resources{CPU: 0.25}, WhenFull: lb.Refuse}
 	for used, want := range map[float32]lb.Choice{0.625: {}, 0.875: {Action: lb.Refuse}} {
 		s.Hosts[0].Load.CPU = used
 		require.Equal(t, want, p.Build(s).Pick(lb.Flow{}, 0), used)

@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// named returns n hosts whose places depend on trial.
-func named(n, trial int) *lb.Snapshot {
+// trialSnapshot returns n hosts whose places depend on trial.
+func trialSnapshot(n, trial int) *lb.Snapshot {
 	s := &lb.Snapshot{}
 	live := make([]atomic.Int32, n)
 	for i := range n {
@@ -71,7 +71,7 @@ func TestNearestAgainstOracle(t *testing.T) {
 	for _, space := range []Space{OnRing, OnTorus} {
 		for _, n := range []int{1, 2, 3, 4, 5, 9, 17, 100, 1000} {
 			for _, points := range []int{1, 3} {
-				s := named(n, int(space))
+				s := trialSnapshot(n, int(space))
 				g := (&Geometric{Space: space, Points: points}).regions(membersOf(s))
 				rnd := seeded(50)
 				for range skip.Size(30, 300) {
@@ -89,7 +89,7 @@ func TestRegionSizes(t *testing.T) {
 	for _, space := range []Space{OnRing, OnTorus} {
 		for _, n := range []int{2, 3, 5, 30, 300} {
 			for trial := range 5 {
-				g := (&Geometric{Space: space}).regions(membersOf(named(n, trial)))
+				g := (&Geometric{Space: space}).regions(membersOf(trialSnapshot(n, trial)))
 				want, sum := make([]float64, n), 0.0
 				for i, size := range g.size {
 					want[i] = float64(size) / (1 << 64)
@@ -150,7 +150,7 @@ func TestGeometricAgainstOracle(t *testing.T) {
 			t.Run(fmt.Sprint(space, ties), func(t *testing.T) {
 				rnd := seeded(52)
 				for range 100 {
-					s := somewhere(rnd)
+					s := randomSnapshot(rnd)
 					p := &Geometric{Space: space, Ties: ties, D: 1 + rnd.IntN(4), By: Key(rnd.IntN(2))}
 					picker := p.Build(s)
 					for range 10 {
@@ -159,7 +159,7 @@ func TestGeometricAgainstOracle(t *testing.T) {
 							require.Zero(t, picker.Pick(f, 0))
 							continue
 						}
-						require.Contains(t, slowGeometric(p, s, f), served(t, s, picker.Pick(f, 0)))
+						require.Contains(t, slowGeometric(p, s, f), servingHost(t, s, picker.Pick(f, 0)))
 					}
 				}
 			})
@@ -170,7 +170,7 @@ func TestGeometricAgainstOracle(t *testing.T) {
 // One host owns two of three points. It is still one host, and wins a tie half of the time,
 // not two times in three.
 func TestGeometricTiesAreBetweenHosts(t *testing.T) {
-	s := named(2, 3)
+	s := trialSnapshot(2, 3)
 	p, rnd := &Geometric{D: 4, Ties: ToAny}, seeded(53)
 	picker, got := p.Build(s), []int{0, 0}
 	for range 20_000 {
@@ -190,7 +190,7 @@ func TestGeometricTieRules(t *testing.T) {
 	for ties, want := range map[Ties]float64{ToSmaller: 0.75, ToLeft: 0.53, ToAny: 0.26, ToLarger: 0.05} {
 		three, rnd := 0, seeded(54)
 		for trial := range trials {
-			if fill(&Geometric{Ties: ties}, named(256, trial), 256, rnd) == 3 {
+			if fill(&Geometric{Ties: ties}, trialSnapshot(256, trial), 256, rnd) == 3 {
 				three++
 			}
 		}
@@ -216,7 +216,7 @@ func TestGeometricMaximum(t *testing.T) {
 	} {
 		sum, rnd := 0, seeded(55)
 		for trial := range tt.trials {
-			sum += fill(&Geometric{Space: tt.space, D: tt.d, Ties: ToAny}, named(tt.n, trial), tt.n, rnd)
+			sum += fill(&Geometric{Space: tt.space, D: tt.d, Ties: ToAny}, trialSnapshot(tt.n, trial), tt.n, rnd)
 		}
 		require.InDelta(t, tt.mean, float64(sum)/float64(tt.trials), tt.by, "%+v", tt)
 	}
@@ -227,7 +227,7 @@ func TestLongestArc(t *testing.T) {
 	const n, rings = 256, 400
 	sum := 0.0
 	for trial := range rings {
-		g := newRing(membersOf(named(n, trial)), 1).regions()
+		g := newRing(membersOf(trialSnapshot(n, trial)), 1).regions()
 		sum += n * float64(slices.Max(g.size)) / (1 << 64)
 	}
 	require.InDelta(t, 6.12, sum/rings, 0.25)
@@ -238,7 +238,7 @@ func TestGeometricFewHosts(t *testing.T) {
 	for points, want := range map[int][2]float64{1: {130, 185}, 100: {100, 106}} {
 		sum, rnd := 0, seeded(56)
 		for trial := range 100 {
-			sum += fill(&Geometric{Points: points}, named(10, trial), 1000, rnd)
+			sum += fill(&Geometric{Points: points}, trialSnapshot(10, trial), 1000, rnd)
 		}
 		mean := float64(sum) / 100
 		require.True(t, mean > want[0] && mean < want[1], "%d points: %.1f", points, mean)

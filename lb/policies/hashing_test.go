@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// crowd returns hosts of equal weight, without load.
-func crowd(n int) *lb.Snapshot { return table(-1, make([]uint32, n)...) }
+// equalHosts returns hosts of equal weight, without load.
+func equalHosts(n int) *lb.Snapshot { return snapshotOf(-1, make([]uint32, n)...) }
 
 // owners lists the host IDs for n random keys.
 func owners(p lb.Policy, s *lb.Snapshot, n int) []string {
@@ -42,8 +42,8 @@ func without(s *lb.Snapshot, host int) *lb.Snapshot {
 	return &lb.Snapshot{Hosts: slices.Delete(slices.Clone(s.Hosts), host, host+1)}
 }
 
-// away returns the snapshot with flags set for a host.
-func away(s *lb.Snapshot, host int, f lb.Flags) *lb.Snapshot {
+// withFlags returns the snapshot with flags set for a host.
+func withFlags(s *lb.Snapshot, host int, f lb.Flags) *lb.Snapshot {
 	t := &lb.Snapshot{Hosts: slices.Clone(s.Hosts)}
 	t.Hosts[host].Flags |= f
 	return t
@@ -55,9 +55,9 @@ func TestMembershipChange(t *testing.T) {
 	const keys = 100_000
 	for policy, p := range hashing() {
 		t.Run(policy, func(t *testing.T) {
-			s := crowd(10)
+			s := equalHosts(10)
 			before := owners(p, s, keys)
-			changes := map[string]*lb.Snapshot{"drains": away(s, 4, lb.Draining), "last leaves": without(s, 9), "leaves": without(s, 4)}
+			changes := map[string]*lb.Snapshot{"drains": withFlags(s, 4, lb.Draining), "last leaves": without(s, 9), "leaves": without(s, 4)}
 			for change, after := range changes {
 				gone := s.Hosts[4].ID
 				if change == "last leaves" {
@@ -81,13 +81,13 @@ func TestAllHostsAgree(t *testing.T) {
 	for policy := range hashing() {
 		t.Run(policy, func(t *testing.T) {
 			old := hashing()[policy]
-			old.Build(crowd(7))
-			s := crowd(10)
+			old.Build(equalHosts(7))
+			s := equalHosts(10)
 			s.Hosts[3].Weight = 25
 			a, rnd := hashing()[policy].Build(s), seeded(31)
 			var others []lb.Picker
 			for self := range s.Hosts {
-				others = append(others, old.Build(away(s, self, lb.Local)))
+				others = append(others, old.Build(withFlags(s, self, lb.Local)))
 			}
 			for range 1000 {
 				f := flow(rnd)
@@ -104,15 +104,15 @@ func TestAllHostsAgree(t *testing.T) {
 // which, and it returns when the candidates do.
 func TestBothCandidatesDown(t *testing.T) {
 	all := hashing()
-	for name, p := range choosing() {
+	for name, p := range geometrics() {
 		all[name] = p
 	}
 	for policy, p := range all {
 		t.Run(policy, func(t *testing.T) {
-			s, rnd := crowd(4), seeded(32)
+			s, rnd := equalHosts(4), seeded(32)
 			up := p.Build(s)
-			down := p.Build(away(away(s, 1, lb.Unhealthy), 2, lb.Stale))
-			none := p.Build(away(away(away(away(s, 0, lb.Draining), 1, lb.Unhealthy), 2, lb.Stale), 3, lb.Stale))
+			down := p.Build(withFlags(withFlags(s, 1, lb.Unhealthy), 2, lb.Stale))
+			none := p.Build(withFlags(withFlags(withFlags(withFlags(s, 0, lb.Draining), 1, lb.Unhealthy), 2, lb.Stale), 3, lb.Stale))
 			again := p.Build(s)
 			for range 1000 {
 				f := flow(rnd)
@@ -130,7 +130,7 @@ func TestKeysAreByConnectionOrClient(t *testing.T) {
 			for by, together := range map[string]bool{"conn": false, "client": true} {
 				p, err := Parse(spec + ":by=" + by)
 				require.NoError(t, err)
-				picker, hosts := p.Build(crowd(20)), map[int]bool{}
+				picker, hosts := p.Build(equalHosts(20)), map[int]bool{}
 				for conn := range uint64(100) {
 					hosts[picker.Pick(lb.Flow{Conn: conn, Client: 7}, 0).Host] = true
 				}
@@ -157,7 +157,7 @@ func slowRendezvous(s *lb.Snapshot, key uint64) int {
 func TestRendezvousAgainstOracle(t *testing.T) {
 	rnd := seeded(34)
 	for range 200 {
-		s := somewhere(rnd)
+		s := randomSnapshot(rnd)
 		picker := Rendezvous{}.Build(s)
 		for range 50 {
 			f := flow(rnd)
@@ -171,13 +171,13 @@ func TestHashingSharesByWeight(t *testing.T) {
 		"rendezvous": Rendezvous{}, "maglev": &Maglev{},
 	} {
 		t.Run(policy, func(t *testing.T) {
-			s, want := crowd(4), []float64{0.1, 0.2, 0.3, 0.4}
+			s, want := equalHosts(4), []float64{0.1, 0.2, 0.3, 0.4}
 			for i := range s.Hosts {
 				s.Hosts[i].Weight = uint16(1 + i)
 			}
 			got := shares(t, p, s, 100_000, 35)
 			require.Less(t, chiSquare(got, want), limit(3), "%v", got)
-			require.Less(t, chiSquare(shares(t, p, crowd(9), 90_000, 36), uniform(9)), limit(8))
+			require.Less(t, chiSquare(shares(t, p, equalHosts(9), 90_000, 36), uniform(9)), limit(8))
 		})
 	}
 }
@@ -196,7 +196,7 @@ func TestHashingBalance(t *testing.T) {
 		{&Geometric{D: 1, Points: 100}, 655_373, 1.3, 1.55},
 		{&Geometric{D: 1, Points: 1000}, 655_373, 1.08, 1.2},
 	} {
-		got := slices.Max(shares(t, tt.policy, crowd(1000), tt.keys, 37))
+		got := slices.Max(shares(t, tt.policy, equalHosts(1000), tt.keys, 37))
 		ratio := float64(got) * 1000 / float64(tt.keys)
 		require.True(t, ratio > tt.low && ratio < tt.top, "%+v: %.2f", tt.policy, ratio)
 	}
@@ -262,11 +262,11 @@ func TestMaglevBalance(t *testing.T) {
 	}
 	for _, n := range []int{1, 2, 3, 10, 100, 1000} {
 		for _, size := range []int{0, 1009, 10_000} {
-			count := entries(crowd(n), size)
+			count := entries(equalHosts(n), size)
 			require.LessOrEqual(t, slices.Max(count)-slices.Min(count), 1, "%d hosts", n)
 		}
 	}
-	s := crowd(2)
+	s := equalHosts(2)
 	s.Hosts[1].Weight = 20
 	require.Equal(t, []int{21846, 43691}, entries(s, 0), "weights 1 and 2 as Envoy documents it")
 }
@@ -282,13 +282,13 @@ func TestMaglevDisruption(t *testing.T) {
 		{n: 100, k: 1, all: 0.0155, needless: 0.0055, trials: 40, margin: 0.15},
 		{n: 1000, k: 10, all: 0.0337, needless: 0.0237, trials: 8, margin: 0.15},
 	} {
-		rnd, s := seeded(39), crowd(tt.n)
+		rnd, s := seeded(39), equalHosts(tt.n)
 		before := newMaglev(membersOf(s), 0)
 		changed, needless := 0.0, 0.0
 		for range int(tt.trials) {
 			after := s
 			for _, i := range rnd.Perm(tt.n)[:tt.k] {
-				after = away(after, i, lb.Stale)
+				after = withFlags(after, i, lb.Stale)
 			}
 			for slot, i := range newMaglev(membersOf(after), 0) {
 				if i != before[slot] {
@@ -305,7 +305,7 @@ func TestMaglevDisruption(t *testing.T) {
 }
 
 func TestMaglevKeepsItsTable(t *testing.T) {
-	p, s := new(Maglev), crowd(3)
+	p, s := new(Maglev), equalHosts(3)
 	table := func() *int32 { return &p.Build(s).(*hashPicker).table.(maglev)[0] }
 	first := table()
 	s.Hosts[0].Conns = 50

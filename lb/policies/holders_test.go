@@ -8,8 +8,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// library returns three hosts with ten connections each.
-func library(self int, used [3]float32, holds ...[]uint64) *lb.Snapshot {
+// holdersSnapshot returns three hosts with ten connections each.
+func holdersSnapshot(self int, used [3]float32, holds ...[]uint64) *lb.Snapshot {
 	s := &lb.Snapshot{}
 	for i, id := range []string{"a", "b", "c"} {
 		s.Hosts = append(s.Hosts, lb.Host{
@@ -33,15 +33,15 @@ func TestHolders(t *testing.T) {
 		want  lb.Choice
 		title uint64
 	}{
-		{"the only holder", library(0, [3]float32{0, .5, .1}, []uint64{1}, []uint64{1, 7}, []uint64{2}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
-		{"the holder with most room", library(0, [3]float32{0, .5, .4}, []uint64{}, []uint64{7}, []uint64{5, 7, 9}), lb.Choice{Action: lb.Redirect, Host: 2}, 7},
-		{"here", library(0, [3]float32{.2, .2, .2}, nil, nil, nil), lb.Choice{}, 7},
-		{"holders are full: fetch elsewhere", library(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 2, Fetch: true}, 7},
-		{"nobody holds it: fetch here", library(0, [3]float32{.1, .5, .5}, []uint64{}, []uint64{}, []uint64{}), lb.Choice{Fetch: true}, 7},
-		{"all are full", library(0, [3]float32{1, 1, 1}, []uint64{7}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Refuse}, 7},
-		{"only this host holds it, and is full", library(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 1, Fetch: true}, 7},
-		{"what is refused is not fetched", library(0, [3]float32{1, 1, 1}, []uint64{}, nil, nil), lb.Choice{Action: lb.Refuse}, 7},
-		{"a router that serves nothing", library(-1, [3]float32{.1, .5, .5}, []uint64{1}, []uint64{7}, []uint64{1}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
+		{"the only holder", holdersSnapshot(0, [3]float32{0, .5, .1}, []uint64{1}, []uint64{1, 7}, []uint64{2}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
+		{"the holder with most room", holdersSnapshot(0, [3]float32{0, .5, .4}, []uint64{}, []uint64{7}, []uint64{5, 7, 9}), lb.Choice{Action: lb.Redirect, Host: 2}, 7},
+		{"here", holdersSnapshot(0, [3]float32{.2, .2, .2}, nil, nil, nil), lb.Choice{}, 7},
+		{"holders are full: fetch elsewhere", holdersSnapshot(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 2, Fetch: true}, 7},
+		{"nobody holds it: fetch here", holdersSnapshot(0, [3]float32{.1, .5, .5}, []uint64{}, []uint64{}, []uint64{}), lb.Choice{Fetch: true}, 7},
+		{"all are full", holdersSnapshot(0, [3]float32{1, 1, 1}, []uint64{7}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Refuse}, 7},
+		{"only this host holds it, and is full", holdersSnapshot(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 1, Fetch: true}, 7},
+		{"what is refused is not fetched", holdersSnapshot(0, [3]float32{1, 1, 1}, []uint64{}, nil, nil), lb.Choice{Action: lb.Refuse}, 7},
+		{"a router that serves nothing", holdersSnapshot(-1, [3]float32{.1, .5, .5}, []uint64{1}, []uint64{7}, []uint64{1}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -52,7 +52,7 @@ func TestHolders(t *testing.T) {
 
 // Connections handed over since the report fill a holder, too.
 func TestHoldersCount(t *testing.T) {
-	s := library(0, [3]float32{0, .5, 0}, []uint64{}, []uint64{7}, []uint64{})
+	s := holdersSnapshot(0, [3]float32{0, .5, 0}, []uint64{}, []uint64{7}, []uint64{})
 	policy := Holders{Load: ResourceLoad{Demand: lb.Resources{Network: 0.125}}, Fallback: Stay{}}
 	p := policy.Build(s)
 	for range 3 { // one more would leave no room
@@ -69,7 +69,7 @@ func TestHoldersNeedAPolicy(t *testing.T) {
 
 // Connections for one object stay together, whichever client opens them.
 func TestByObject(t *testing.T) {
-	s := library(-1, [3]float32{}, nil, nil, nil)
+	s := holdersSnapshot(-1, [3]float32{}, nil, nil, nil)
 	for _, p := range []lb.Policy{Rendezvous{By: ByObject}, &Geometric{Points: 100, D: 1, By: ByObject}, &Maglev{By: ByObject}} {
 		picker, used := p.Build(s), map[int]bool{}
 		for object := range uint64(100) {

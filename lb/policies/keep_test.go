@@ -20,7 +20,7 @@ func TestKeep(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			rnd, bounded := seeded(7), 0
 			for range 3000 {
-				s := somewhere(rnd)
+				s := randomSnapshot(rnd)
 				own := new(atomic.Int32)
 				if s.Self() >= 0 {
 					h := &s.Hosts[s.Self()]
@@ -51,7 +51,7 @@ func TestKeep(t *testing.T) {
 
 // A host that may get no connections keeps none, unless there are no others.
 func TestKeepOfADrainingHost(t *testing.T) {
-	s := table(0, 1, 90)
+	s := snapshotOf(0, 1, 90)
 	s.Hosts[0].Flags |= lb.Draining
 	require.Zero(t, PowerOfD{}.Build(s).(lb.QuotaPicker).LocalQuota())
 	s.Hosts[1].Flags |= lb.Stale

@@ -13,9 +13,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// watching returns a snapshot of hosts with weight 1, of which the first is this one. The others have old reports of
+// withNotices returns a snapshot of hosts with weight 1, of which the first is this one. The others have old reports of
 // 5 connections, and have pushed the given counts; a negative one has pushed none.
-func watching(own uint32, pushed ...int) *lb.Snapshot {
+func withNotices(own uint32, pushed ...int) *lb.Snapshot {
 	s := &lb.Snapshot{Hosts: []lb.Host{{ID: "0", Weight: 1, Conns: own, Flags: lb.Local}}}
 	for i, conns := range pushed {
 		h := lb.Host{ID: fmt.Sprint(i + 1), Weight: 1, Conns: 5, Age: time.Second, Notice: new(lb.Notice)}
@@ -28,8 +28,8 @@ func watching(own uint32, pushed ...int) *lb.Snapshot {
 }
 
 func TestLeastConnectionsWithPushedCounts(t *testing.T) {
-	heavyHome := watching(1, 0, 3)
-	heavyHome.Hosts[0].Weight = 100
+	heavyLocal := withNotices(1, 0, 3)
+	heavyLocal.Hosts[0].Weight = 100
 	unwatched := func(s *lb.Snapshot) *lb.Snapshot {
 		s.Hosts[2].Notice = nil
 		return s
@@ -39,17 +39,17 @@ func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 		burst bool
 		want  []int
 	}{
-		"the fewest":                            {snap: watching(7, 8, 6, 7), want: []int{2}},
-		"a tie stays":                           {snap: watching(6, 8, 6, 7), want: []int{0}},
-		"equal peers share":                     {snap: watching(7, 6, 9, 6), want: []int{1, 3}},
-		"an idle peer, whatever the weights":    {snap: heavyHome, want: []int{1}},
-		"an old count is no reason":             {snap: unwatched(watching(12, 11, -1)), want: []int{1}},
-		"unless it is less than half":           {snap: unwatched(watching(30, 20, -1)), want: []int{1, 2}},
-		"or that peer's notices are lost":       {snap: watching(12, 11, -1), want: []int{1, 2}},
-		"a large count may be wrong by a step":  {snap: watching(100, 96), want: []int{0}},
-		"but not by more":                       {snap: watching(100, 95), want: []int{1}},
-		"in a burst a notice may be on its way": {snap: watching(7, 6), burst: true, want: []int{0}},
-		"but not two":                           {snap: watching(7, 5), burst: true, want: []int{1}},
+		"the fewest":                            {snap: withNotices(7, 8, 6, 7), want: []int{2}},
+		"a tie stays":                           {snap: withNotices(6, 8, 6, 7), want: []int{0}},
+		"equal peers share":                     {snap: withNotices(7, 6, 9, 6), want: []int{1, 3}},
+		"an idle peer, whatever the weights":    {snap: heavyLocal, want: []int{1}},
+		"an old count is no reason":             {snap: unwatched(withNotices(12, 11, -1)), want: []int{1}},
+		"unless it is less than half":           {snap: unwatched(withNotices(30, 20, -1)), want: []int{1, 2}},
+		"or that peer's notices are lost":       {snap: withNotices(12, 11, -1), want: []int{1, 2}},
+		"a large count may be wrong by a step":  {snap: withNotices(100, 96), want: []int{0}},
+		"but not by more":                       {snap: withNotices(100, 95), want: []int{1}},
+		"in a burst a notice may be on its way": {snap: withNotices(7, 6), burst: true, want: []int{0}},
+		"but not two":                           {snap: withNotices(7, 5), burst: true, want: []int{1}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			picker, rnd, got := LeastConnections{}.Build(tt.snap), seeded(3), map[int]bool{}
@@ -60,7 +60,7 @@ func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 			}
 			for range 100 {
 				now += gap
-				got[served(t, tt.snap, picker.Pick(flow(rnd), now))] = true
+				got[servingHost(t, tt.snap, picker.Pick(flow(rnd), now))] = true
 			}
 			require.Equal(t, tt.want, slices.Sorted(maps.Keys(got)))
 		})
@@ -68,7 +68,7 @@ func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 }
 
 func TestLeastConnectionsWithOldCountsIsPowerOfD(t *testing.T) {
-	s, rnd := watching(6, -1, -1, -1), seeded(4)
+	s, rnd := withNotices(6, -1, -1, -1), seeded(4)
 	s.Hosts[1].Conns, s.Hosts[2].Conns = 0, 3
 	least, power := LeastConnections{}.Build(s), PowerOfD{}.Build(s)
 	for range 100 {
@@ -80,7 +80,7 @@ func TestLeastConnectionsWithOldCountsIsPowerOfD(t *testing.T) {
 
 // A picker sees the notices that come after it was built, and its own redirects.
 func TestLeastConnectionsNeedsNoNewSnapshot(t *testing.T) {
-	s, live := watching(4, -1), new(atomic.Int32)
+	s, live := withNotices(4, -1), new(atomic.Int32)
 	s.Hosts[1].Live = lb.GaugeOf(live)
 	s.Watch = sync.OnceFunc(func() { s.Hosts[1].Notice.Store(2, live.Load()) })
 	picker := LeastConnections{}.Build(s)

@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// oddities returns values that make no sense for a field of this kind.
-func oddities(v reflect.Value) (list []any) {
+// extremeValues returns values that make no sense for a field of this kind.
+func extremeValues(v reflect.Value) (list []any) {
 	switch {
 	case v.CanFloat():
 		for _, x := range []float64{math.NaN(), math.Inf(1), math.Inf(-1), -1, math.MaxFloat64, math.SmallestNonzeroFloat64} {
@@ -62,12 +62,12 @@ func TestOddParameters(t *testing.T) {
 			requireChooses(t, p.Interface().(lb.Policy))
 		}
 		eachField(reflect.New(of).Elem(), of.Name(), func(label string, field reflect.Value) {
-			for _, odd := range oddities(field) {
+			for _, extreme := range extremeValues(field) {
 				t.Run(label, func(t *testing.T) {
 					try(func(v reflect.Value) {
 						eachField(v, of.Name(), func(l string, f reflect.Value) {
 							if l == label {
-								f.Set(reflect.ValueOf(odd))
+								f.Set(reflect.ValueOf(extreme))
 							}
 						})
 					})

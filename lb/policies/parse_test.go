@@ -47,16 +47,16 @@ func TestParseErrors(t *testing.T) {
 	const names = "least-connections, power-of-d, random, rr, rendezvous, maglev, geometric, resource, stay"
 	const slow = "slow-start (0s to 24h0m0s, default 0s)"
 	const gain = "gain (1 to 2147483647, default 1), max-age (0s to 24h0m0s, default 0s), " + slow
-	const home = "d (1 to 8, default 2), gain (1 to 2147483647, default 2), " + slow
+	const powerOfD = "d (1 to 8, default 2), gain (1 to 2147483647, default 2), " + slow
 	for spec, want := range map[string]string{
 		"":                                     `no policy "": there are ` + names,
 		"lest":                                 `no policy "lest": there are ` + names,
 		"Least":                                `no policy "Least": there are ` + names,
 		"stay:x=1":                             `policy stay: no parameter "x": it takes ` + slow,
-		"power-of-d:d=9":                       "policy power-of-d: d=9 is not a number from 1 to 8: it takes " + home,
-		"power-of-d:d=two":                     "policy power-of-d: d=two is not a number from 1 to 8: it takes " + home,
-		"power-of-d:gain=0":                    "policy power-of-d: gain=0 is not a number from 1 to 2147483647: it takes " + home,
-		"power-of-d:gain":                      `policy power-of-d: "gain" is not of the form name=value: it takes ` + home,
+		"power-of-d:d=9":                       "policy power-of-d: d=9 is not a number from 1 to 8: it takes " + powerOfD,
+		"power-of-d:d=two":                     "policy power-of-d: d=two is not a number from 1 to 8: it takes " + powerOfD,
+		"power-of-d:gain=0":                    "policy power-of-d: gain=0 is not a number from 1 to 2147483647: it takes " + powerOfD,
+		"power-of-d:gain":                      `policy power-of-d: "gain" is not of the form name=value: it takes ` + powerOfD,
 		"least-connections:slow-start=30s,x=1": `policy least-connections: no parameter "x": it takes ` + gain,
 		"least-connections:gain=2,":            `policy least-connections: "" is not of the form name=value: it takes ` + gain,
 		"least-connections:gain=2,b=,a=":       `policy least-connections: no parameter "a": it takes ` + gain,

@@ -16,9 +16,9 @@ import (
 // the connection.
 type odds []*big.Rat
 
-// among is the reference for policies that compare, in exact fractions: of the candidate
+// oddsAmong is the reference for policies that compare, in exact fractions: of the candidate
 // peers the lightest share the connection, unless this host has at most margin more.
-func among(s *lb.Snapshot, peers []int, margin int64) odds {
+func oddsAmong(s *lb.Snapshot, peers []int, margin int64) odds {
 	out := make(odds, len(s.Hosts)+1) // the last is for a router that serves the connection itself
 	for i := range out {
 		out[i] = new(big.Rat)
@@ -72,9 +72,9 @@ func combinations(of []int, k int) (all [][]int) {
 	return all
 }
 
-// drawn averages among over all equally likely draws of d hosts. This host is always drawn,
+// oddsOfDraws averages among over all equally likely draws of d hosts. This host is always drawn,
 // if it may serve.
-func drawn(s *lb.Snapshot, d int, margin int64) odds {
+func oddsOfDraws(s *lb.Snapshot, d int, margin int64) odds {
 	peers := eligiblePeers(s)
 	if s.Self() >= 0 && s.Hosts[s.Self()].Eligible() {
 		d--
@@ -85,7 +85,7 @@ func drawn(s *lb.Snapshot, d int, margin int64) odds {
 		total[i] = new(big.Rat)
 	}
 	for _, set := range sets {
-		for i, p := range among(s, set, margin) {
+		for i, p := range oddsAmong(s, set, margin) {
 			total[i].Add(total[i], p.Mul(p, big.NewRat(1, int64(len(sets)))))
 		}
 	}
@@ -95,26 +95,26 @@ func drawn(s *lb.Snapshot, d int, margin int64) odds {
 // idleFirst is among for all hosts, or for the idle ones if there are any.
 func idleFirst(s *lb.Snapshot, margin int64) odds {
 	idle := slices.DeleteFunc(eligiblePeers(s), func(i int) bool { return s.Hosts[i].Conns > 0 })
-	home := lb.Host{}
+	local := lb.Host{}
 	if s.Self() >= 0 {
-		home = s.Hosts[s.Self()]
+		local = s.Hosts[s.Self()]
 	}
 	switch {
-	case len(idle) == 0 && home.Eligible() && home.Conns == 0:
-		return among(s, nil, 0)
+	case len(idle) == 0 && local.Eligible() && local.Conns == 0:
+		return oddsAmong(s, nil, 0)
 	case len(idle) == 0:
-		return among(s, eligiblePeers(s), margin)
-	case int64(home.Conns) > margin:
+		return oddsAmong(s, eligiblePeers(s), margin)
+	case int64(local.Conns) > margin:
 		without := &lb.Snapshot{Hosts: slices.Clone(s.Hosts)}
 		without.Hosts[s.Self()].Weight = 0
-		return among(without, idle, 0)
+		return oddsAmong(without, idle, 0)
 	}
-	return among(s, idle, margin)
+	return oddsAmong(s, idle, margin)
 }
 
 // weighted gives each eligible host a share in proportion to its weight.
 func weighted(s *lb.Snapshot) odds {
-	out, sum := among(s, nil, 0), int64(0)
+	out, sum := oddsAmong(s, nil, 0), int64(0)
 	all := eligiblePeers(s)
 	if s.Self() >= 0 && s.Hosts[s.Self()].Eligible() {
 		all = append(all, s.Self())
@@ -133,8 +133,8 @@ func weighted(s *lb.Snapshot) odds {
 	return out
 }
 
-// somewhere returns a small random snapshot in which anything may happen.
-func somewhere(rnd *rand.Rand) *lb.Snapshot {
+// randomSnapshot returns a small random snapshot in which anything may happen.
+func randomSnapshot(rnd *rand.Rand) *lb.Snapshot {
 	s := &lb.Snapshot{}
 	for i := range rnd.IntN(7) {
 		h := lb.Host{ID: fmt.Sprint(i), Weight: uint16(1 + rnd.IntN(3)), Conns: uint32(rnd.IntN(6))}
@@ -162,27 +162,27 @@ func TestAgainstOracle(t *testing.T) {
 		policy lb.Policy
 		oracle func(s *lb.Snapshot) odds
 	}{
-		{"power-of-d", PowerOfD{}, func(s *lb.Snapshot) odds { return drawn(s, 2, 1) }},
-		{"power-of-d any", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 2, 0) }},
-		{"power-of-d 3", PowerOfD{Gain: 4}, func(s *lb.Snapshot) odds { return drawn(s, 2, 3) }},
-		{"power of 1", PowerOfD{D: 1, Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 1, 0) }},
-		{"power of 2", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return drawn(s, 2, 0) }},
-		{"power of 3", PowerOfD{D: 3, Gain: 2}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
-		{"power of all", PowerOfD{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return among(s, eligiblePeers(s), 0) }},
-		{"home or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return drawn(s, 3, 1) }},
+		{"power-of-d", PowerOfD{}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 1) }},
+		{"power-of-d any", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 0) }},
+		{"power-of-d 3", PowerOfD{Gain: 4}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 3) }},
+		{"power of 1", PowerOfD{D: 1, Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 1, 0) }},
+		{"power of 2", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 0) }},
+		{"power of 3", PowerOfD{D: 3, Gain: 2}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},
+		{"power of all", PowerOfD{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return oddsAmong(s, eligiblePeers(s), 0) }},
+		{"home or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},
 		{"random", Random{}, weighted},
 		{"least-connections", LeastConnections{}, func(s *lb.Snapshot) odds { return idleFirst(s, 0) }},
 		{"least 2", LeastConnections{Gain: 3}, func(s *lb.Snapshot) odds { return idleFirst(s, 2) }},
-		{"stay", Stay{}, func(s *lb.Snapshot) odds { return among(s, nil, 0) }},
+		{"stay", Stay{}, func(s *lb.Snapshot) odds { return oddsAmong(s, nil, 0) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			rnd := seeded(20)
 			for range 100 {
-				s := somewhere(rnd)
+				s := randomSnapshot(rnd)
 				want := tt.oracle(s)
 				picker, got := tt.policy.Build(s), make([]int, len(want))
 				for range 600 {
-					i := served(t, s, picker.Pick(flow(rnd), 0))
+					i := servingHost(t, s, picker.Pick(flow(rnd), 0))
 					if i < 0 {
 						i = len(s.Hosts)
 					}
@@ -212,12 +212,12 @@ func checkOdds(t *testing.T, s *lb.Snapshot, want odds, got []int) {
 }
 
 func TestPickDependsOnFlowAlone(t *testing.T) {
-	s := table(-1, 1, 1, 1, 1, 1, 1)
-	for policy, p := range every() {
+	s := snapshotOf(-1, 1, 1, 1, 1, 1, 1)
+	for policy, p := range allPolicies() {
 		if policy == "rr" {
 			continue
 		}
-		a, b := p.Build(s), p.Build(table(-1, 1, 1, 1, 1, 1, 1))
+		a, b := p.Build(s), p.Build(snapshotOf(-1, 1, 1, 1, 1, 1, 1))
 		rnd := seeded(21)
 		for range 200 {
 			f := flow(rnd)
@@ -229,7 +229,7 @@ func TestPickDependsOnFlowAlone(t *testing.T) {
 func TestWeightsShareInProportion(t *testing.T) {
 	for policy, p := range map[string]lb.Policy{"least-connections": LeastConnections{}, "d=3": PowerOfD{D: 3, Gain: 1}} {
 		t.Run(policy, func(t *testing.T) {
-			s, rnd := table(-1, 0, 0, 0), seeded(22)
+			s, rnd := snapshotOf(-1, 0, 0, 0), seeded(22)
 			s.Hosts[0].Weight, s.Hosts[1].Weight, s.Hosts[2].Weight = 1, 2, 3
 			for range 600 {
 				s.Hosts[p.Build(s).Pick(flow(rnd), 0).Host].Conns++
@@ -290,13 +290,13 @@ func TestRoundRobinOrder(t *testing.T) {
 		{"one", 0, []uint16{9}, "000"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			s := table(tt.self, make([]uint32, len(tt.weights))...)
+			s := snapshotOf(tt.self, make([]uint32, len(tt.weights))...)
 			for i, w := range tt.weights {
 				s.Hosts[i].Weight = w
 			}
 			picker, got := new(RoundRobin).Build(s), ""
 			for range tt.want {
-				got += fmt.Sprint(served(t, s, picker.Pick(lb.Flow{}, 0)))
+				got += fmt.Sprint(servingHost(t, s, picker.Pick(lb.Flow{}, 0)))
 			}
 			require.Equal(t, tt.want, got)
 		})
@@ -308,7 +308,7 @@ func TestRoundRobinOrder(t *testing.T) {
 func TestRoundRobinIsSmooth(t *testing.T) {
 	rnd := seeded(24)
 	for range 50 {
-		s, sum := table(-1, make([]uint32, 1+rnd.IntN(6))...), 0
+		s, sum := snapshotOf(-1, make([]uint32, 1+rnd.IntN(6))...), 0
 		for i := range s.Hosts {
 			s.Hosts[i].Weight = uint16(1 + rnd.IntN(9))
 			sum += int(s.Hosts[i].Weight)
@@ -328,10 +328,10 @@ func TestRoundRobinIsSmooth(t *testing.T) {
 }
 
 func TestRoundRobinIsMadeAgainOnChange(t *testing.T) {
-	p, s := new(RoundRobin), table(-1, 0, 0)
+	p, s := new(RoundRobin), snapshotOf(-1, 0, 0)
 	a := p.Build(s).(*roundRobin)
 	require.Equal(t, []int32{0, 1}, a.order)
-	s = table(-1, 0, 0, 0)
+	s = snapshotOf(-1, 0, 0, 0)
 	s.Hosts[0].Flags = lb.Draining
 	require.Equal(t, []int32{1, 2}, p.Build(s).(*roundRobin).order, "same turns, other hosts")
 	s.Hosts[1].Weight = 20
@@ -341,14 +341,14 @@ func TestRoundRobinIsMadeAgainOnChange(t *testing.T) {
 func TestRoundRobinKeepsItsTurn(t *testing.T) {
 	p, got := new(RoundRobin), make([]int, 3)
 	for range 300 {
-		s := table(-1, 0, 0, 0)
+		s := snapshotOf(-1, 0, 0, 0)
 		got[p.Build(s).Pick(lb.Flow{}, 0).Host]++
 	}
 	require.Equal(t, []int{100, 100, 100}, got, "a new snapshot does not start over")
 }
 
 func TestRoundRobinBoundsItsSchedule(t *testing.T) {
-	s := table(-1, make([]uint32, 50)...)
+	s := snapshotOf(-1, make([]uint32, 50)...)
 	for i := range s.Hosts {
 		s.Hosts[i].Weight = uint16(65535 - i)
 	}

@@ -12,11 +12,11 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// rated is the reference for policies that rate hosts: for each equally likely draw, the
+// oddsByScore is the reference for policies that rate hosts: for each equally likely draw, the
 // peers with the lowest score share the connection, unless this host scores no higher. An
 // infinite score excludes a host. If none is left, the index full gets the connection or,
 // if that is negative, this host.
-func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
+func oddsByScore(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 	peers := eligiblePeers(s)
 	if full < 0 {
 		full = len(s.Hosts)
@@ -24,8 +24,8 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 			full = s.Self()
 		}
 	}
-	home := s.Self() >= 0 && s.Hosts[s.Self()].Eligible()
-	if draw = min(draw, len(peers)+1); home || draw > len(peers) {
+	local := s.Self() >= 0 && s.Hosts[s.Self()].Eligible()
+	if draw = min(draw, len(peers)+1); local || draw > len(peers) {
 		draw--
 	}
 	sets := combinations(peers, draw)
@@ -35,13 +35,13 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 	}
 	for _, set := range sets {
 		best := slices.Clone(set)
-		if home {
+		if local {
 			best = append(best, s.Self())
 		}
 		best = slices.DeleteFunc(best, func(i int) bool { return math.IsInf(score(i), 1) })
 		if len(best) == 0 {
 			best = peers
-			if home {
+			if local {
 				best = append(slices.Clone(peers), s.Self())
 			}
 			best = slices.DeleteFunc(slices.Clone(best), func(i int) bool { return math.IsInf(score(i), 1) })
@@ -64,8 +64,8 @@ func rated(s *lb.Snapshot, draw int, full int, score func(i int) float64) odds {
 	return total
 }
 
-// reporting fills in what hosts report besides numbers of connections.
-func reporting(s *lb.Snapshot, rnd *rand.Rand) {
+// addRandomLoad fills in what hosts report besides numbers of connections.
+func addRandomLoad(s *lb.Snapshot, rnd *rand.Rand) {
 	for i := range s.Hosts {
 		h := &s.Hosts[i]
 		h.Load = lb.Resources{CPU: 0.25 * float32(rnd.IntN(5)), Memory: 0.25 * float32(rnd.IntN(6)-1), Disk: -1}
@@ -88,9 +88,9 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 		full = len(s.Hosts)
 	}
 	if len(eligiblePeers(s)) == 0 && (s.Self() < 0 || !s.Hosts[s.Self()].Eligible()) {
-		return among(s, nil, 0)
+		return oddsAmong(s, nil, 0)
 	}
-	return rated(s, p.D, full, func(i int) float64 {
+	return oddsByScore(s, p.D, full, func(i int) float64 {
 		h, sent := &s.Hosts[i], 0.0
 		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
 			sent = float64(h.Live.Load() - h.LiveAtReport)
@@ -122,15 +122,15 @@ func TestRatingAgainstOracle(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			rnd := seeded(90)
 			for range 200 {
-				s := somewhere(rnd)
-				reporting(s, rnd)
+				s := randomSnapshot(rnd)
+				addRandomLoad(s, rnd)
 				want := tt.oracle(s)
 				picker, got := tt.policy.Build(s), make([]int, len(want))
 				for range 600 {
 					c := picker.Pick(flow(rnd), 0)
 					if c.Action == lb.Refuse {
 						got[len(s.Hosts)]++
-					} else if i := served(t, s, c); i < 0 {
+					} else if i := servingHost(t, s, c); i < 0 {
 						got[len(s.Hosts)]++
 					} else {
 						got[i]++
@@ -182,7 +182,7 @@ func TestResourceAdmission(t *testing.T) {
 		{"twice the host", ResourceLoad{DemandAt: 100, WhenFull: lb.Refuse}, 200, 9, lb.Choice{Action: lb.Refuse}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			s := table(-1, 0)
+			s := snapshotOf(-1, 0)
 			s.Hosts[0].Weight, s.Hosts[0].Load.CPU, s.Hosts[0].Live = tt.weight, 0.5, newGauge()
 			tt.policy.Demand = lb.Resources{CPU: 0.1}
 			picker := tt.policy.Build(s)

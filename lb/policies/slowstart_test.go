@@ -138,7 +138,7 @@ func sum(of []int) (total int) {
 
 // The limit also holds if several goroutines pick at high rates.
 func TestSlowStartBoundHoldsConcurrently(t *testing.T) {
-	s := table(-1, 1000, 1000, 1000, 1000, 0)
+	s := snapshotOf(-1, 1000, 1000, 1000, 1000, 0)
 	s.Hosts[4].Uptime = 30 * time.Second // factor 0.5, relative to an average of 0.9
 	picker := (&SlowStart{Policy: LeastConnections{}}).Build(s)
 	var got atomic.Int32
@@ -164,8 +164,8 @@ func TestSlowStartBoundHoldsConcurrently(t *testing.T) {
 // If a whole cluster starts, or a host is alone, there is no slow start, since no other
 // host is warm. And this host serves clients that dial it.
 func TestSlowStartIsRelative(t *testing.T) {
-	inner := PowerOfD{Gain: 1}.Build(table(0, 0, 0))
-	for name, s := range map[string]*lb.Snapshot{"all young": table(-1, 1, 2, 3), "alone": table(-1, 5), "own": table(0, 0, 0)} {
+	inner := PowerOfD{Gain: 1}.Build(snapshotOf(0, 0, 0))
+	for name, s := range map[string]*lb.Snapshot{"all young": snapshotOf(-1, 1, 2, 3), "alone": snapshotOf(-1, 5), "own": snapshotOf(0, 0, 0)} {
 		for i := range s.Hosts {
 			s.Hosts[i].Uptime = 10*time.Second + time.Duration(i)*100*time.Millisecond
 		}
@@ -183,8 +183,8 @@ func TestSlowStartOfKeys(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			const keys = 20_000
 			p := &SlowStart{Policy: hashing()[name], WarmPolicy: hashing()[name]}
-			s := crowd(10)
-			alone := owners(hashing()[name], away(s, 3, lb.Stale), keys)
+			s := equalHosts(10)
+			alone := owners(hashing()[name], withFlags(s, 3, lb.Stale), keys)
 			whole := owners(hashing()[name], s, keys)
 			there := map[int]bool{}
 			for _, since := range []time.Duration{1, 20 * time.Second, 40 * time.Second, time.Minute} {
@@ -221,7 +221,7 @@ func TestSlowStartOfKeys(t *testing.T) {
 func TestSlowStartSpreadsTheRest(t *testing.T) {
 	for name, inner := range spreading() {
 		t.Run(name, func(t *testing.T) {
-			s := crowd(5)
+			s := equalHosts(5)
 			s.Hosts[2].Uptime = time.Second
 			got := shares(t, &SlowStart{Policy: inner, WarmPolicy: spreading()[name]}, s, 10_000, 102)
 			require.InDelta(t, 10_000*2*0.2*0.1/0.82, got[2], 10)
@@ -233,7 +233,7 @@ func TestSlowStartSpreadsTheRest(t *testing.T) {
 
 func TestSlowStartForgets(t *testing.T) {
 	p := &SlowStart{Policy: PowerOfD{Gain: 1}}
-	s := table(-1, 9, 9, 0)
+	s := snapshotOf(-1, 9, 9, 0)
 	s.Hosts[2].Uptime = 1
 	p.Build(s)
 	require.Len(t, p.pacers, 1)
@@ -249,7 +249,7 @@ func TestSlowStartForgets(t *testing.T) {
 }
 
 func TestSlowStartNeedsASettledHost(t *testing.T) {
-	p, s := &SlowStart{Policy: new(RoundRobin)}, table(-1, 0, 9)
+	p, s := &SlowStart{Policy: new(RoundRobin)}, snapshotOf(-1, 0, 9)
 	s.Hosts[0].Uptime = 1
 	p.Build(s)
 	s.Hosts[0].Uptime, s.Hosts[1].Uptime = time.Hour, 1 // the first has not caught up yet

@@ -17,10 +17,10 @@ import (
 
 func TestConfigErrors(t *testing.T) {
 	good := func() Config {
-		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "h1"}))
+		table := loadinfo.NewTable(loadinfo.TableConfig{})
+		require.NoError(t, table.SetSelf(loadinfo.Self{ID: "h1"}))
 		s := newNetwork().listen(addrOf(1))
-		return Config{Table: board, Conn: s, Listener: s, Keys: ring(t, 1)}
+		return Config{Table: table, Conn: s, Listener: s, Keys: keyring(t, 1)}
 	}
 	_, err := New(good())
 	require.NoError(t, err)
@@ -70,8 +70,8 @@ func TestConfigErrors(t *testing.T) {
 // A Gossip's sockets last for one Run.
 func TestRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := run(t, newNetwork(), 1, host{})
-		pass(time.Second)
+		h := startHost(t, newNetwork(), 1, hostConfig{})
+		advance(time.Second)
 		var calls sync.WaitGroup
 		for range 4 {
 			calls.Go(func() { require.ErrorContains(t, h.g.Run(context.Background()), "Run was called already") })
@@ -95,13 +95,13 @@ func TestStopsSoon(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				a, b := run(t, n, 1, host{change: change}), run(t, n, 2, host{change: change})
-				pass(20*time.Second + 123*time.Millisecond)
+				a, b := startHost(t, n, 1, hostConfig{change: change}), startHost(t, n, 2, hostConfig{change: change})
+				advance(20*time.Second + 123*time.Millisecond)
 				began := time.Now()
 				b.stop()
 				require.LessOrEqual(t, time.Since(began), 5*time.Second)
 				a.stop()
-				pass(time.Minute)
+				advance(time.Minute)
 			})
 		})
 	}
@@ -109,19 +109,19 @@ func TestStopsSoon(t *testing.T) {
 
 // A host of another cluster has this cluster's first host as its seed. That is its fault alone.
 func TestClustersDoNotMix(t *testing.T) {
-	for name, other := range map[string]host{
+	for name, other := range map[string]hostConfig{
 		"another name":   {cluster: "green"},
 		"no name":        {},
-		"another key":    {cluster: "blue", keys: ring(t, 2)},
+		"another key":    {cluster: "blue", keys: keyring(t, 2)},
 		"a copy of ours": {cluster: "green", id: "h2"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				a, b := run(t, n, 1, host{cluster: "blue"}), run(t, n, 2, host{cluster: "blue"})
-				c := run(t, n, 3, other)
+				a, b := startHost(t, n, 1, hostConfig{cluster: "blue"}), startHost(t, n, 2, hostConfig{cluster: "blue"})
+				c := startHost(t, n, 3, other)
 				defer stopAll(a, b, c)
-				pass(3 * time.Minute)
+				advance(3 * time.Minute)
 				require.Equal(t, allUp(1, 2), a.states())
 				require.NotContains(t, c.states(), " ", "nobody but itself")
 				require.Positive(t, a.g.Stats().Foreign)

@@ -66,13 +66,13 @@ func (r rates) print(w *tabwriter.Writer, name string, hosts int) {
 // in less time, exchanges by streams are too rare for a fair sample.
 func measureCost(t *testing.T, n int) (rates, int) {
 	net, tap := newNetwork(), &tap{}
-	net.heard = tap.take
-	var hosts []*station
+	net.onSend = tap.record
+	var hosts []*testHost
 	for i := 1; i <= n; i++ {
-		hosts = append(hosts, run(t, net, i, host{change: func(c *Config) { c.Logger = slog.New(slog.DiscardHandler) }}))
+		hosts = append(hosts, startHost(t, net, i, hostConfig{change: func(c *Config) { c.Logger = slog.New(slog.DiscardHandler) }}))
 	}
-	settle(t, hosts)
-	pass(20 * time.Second) // until everything is known everywhere
+	waitUntilAllUp(t, hosts)
+	advance(20 * time.Second) // until everything is known everywhere
 	window := min(3*time.Minute, 10_000*time.Second/time.Duration(n))
 	net.streamed.Store(0)
 	c := tap.during(window, n)
@@ -100,10 +100,10 @@ func expectedCost(n, length int) rates {
 	packets := defaultFanout/defaultInterval.Seconds() + 2
 	message := float64(length + messageOverhead)
 	fits := packets * (defaultMaxDatagram - roundOverhead)
-	told := min(fits, float64(n*g.retransmitLimit())/period.Seconds()*message)
+	relayed := min(fits, float64(n*g.retransmitLimit())/period.Seconds()*message)
 	const around = udpOverhead + 29 + crcLen + 2 // encryption; type and number of parts of a compound message
 	exchange := 30 * time.Second * time.Duration(1+math.Ceil(max(0, math.Log2(float64(n)/32))))
 	const member = 110 // for a name of usual length
 	streamed := 2 * float64(n) * (message + member) / exchange.Seconds()
-	return rates{packets, told + packets*around + streamed, streamed, period}
+	return rates{packets, relayed + packets*around + streamed, streamed, period}
 }

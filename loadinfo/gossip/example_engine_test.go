@@ -20,16 +20,16 @@ var www = netip.MustParseAddrPort("192.0.2.1:80")
 // it gossips. The engine counts connections, the board and gossip exchange the counts, and the
 // policy chooses by them.
 func join(ctx context.Context, running *sync.WaitGroup, engine *dpr.Engine, id string, seeds ...string) string {
-	board := loadinfo.NewTable(loadinfo.TableConfig{Live: engine.Live, HoldDown: loadinfo.NoHoldDown})
-	check(board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: engine.Live("", "www")}}}))
+	table := loadinfo.NewTable(loadinfo.TableConfig{Live: engine.Live, HoldDown: loadinfo.NoHoldDown})
+	check(table.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: engine.Live("", "www")}}}))
 	keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
 	check(err)
 	conn, listener, err := gossip.Listen(netip.MustParseAddrPort("127.0.0.1:0"))
 	check(err)
-	g, err := gossip.New(gossip.Config{Table: board, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
+	g, err := gossip.New(gossip.Config{Table: table, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
 	check(err)
 
-	changes, unsubscribe := board.Subscribe()
+	changes, unsubscribe := table.Subscribe()
 	running.Go(func() { check(g.Run(ctx)) })
 	running.Go(func() {
 		defer unsubscribe()
@@ -41,13 +41,13 @@ func join(ctx context.Context, running *sync.WaitGroup, engine *dpr.Engine, id s
 			}
 			now := time.Now()
 			var peers []dpr.Peer
-			for _, m := range board.Members(now) {
+			for _, m := range table.Members(now) {
 				if !m.Local && m.State != loadinfo.Down {
 					peers = append(peers, dpr.Peer{Name: m.ID, Node: m.Node})
 				}
 			}
 			check(engine.SetPeers(peers)) // they have their IDs now, as an uplink's SetPeers wants them
-			check(engine.SetSnapshot("www", policies.LeastConnections{}, board.Snapshot("www", now), now))
+			check(engine.SetSnapshot("www", policies.LeastConnections{}, table.Snapshot("www", now), now))
 		}
 	})
 	return conn.LocalAddr().String()

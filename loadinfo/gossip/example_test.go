@@ -21,11 +21,11 @@ func Example() {
 		panic(err)
 	}
 	var seeds []string
-	var boards []*loadinfo.Table
+	var tables []*loadinfo.Table
 	var conns [2]atomic.Int32
 	for i, id := range []string{"web-1", "web-2"} {
-		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		err := board.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
+		table := loadinfo.NewTable(loadinfo.TableConfig{})
+		err := table.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
 		if err != nil {
 			panic(err)
 		}
@@ -33,7 +33,7 @@ func Example() {
 		if err != nil {
 			panic(err)
 		}
-		g, err := gossip.New(gossip.Config{Table: board, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
+		g, err := gossip.New(gossip.Config{Table: table, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
 		if err != nil {
 			panic(err)
 		}
@@ -46,14 +46,14 @@ func Example() {
 				panic(err)
 			}
 		})
-		seeds, boards = append(seeds, conn.LocalAddr().String()), append(boards, board)
+		seeds, tables = append(seeds, conn.LocalAddr().String()), append(tables, table)
 	}
 	conns[0].Add(3)
 
-	changes, unsubscribe := boards[1].Subscribe()
+	changes, unsubscribe := tables[1].Subscribe()
 	defer unsubscribe()
 	for range changes {
-		s := boards[1].Snapshot("www", time.Now())
+		s := tables[1].Snapshot("www", time.Now())
 		if len(s.Hosts) == 2 && s.Hosts[0].Estimate() == 3 {
 			fmt.Println(s.Hosts[0].ID, "has", s.Hosts[0].Estimate(), "connections")
 			break

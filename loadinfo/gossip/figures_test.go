@@ -54,24 +54,24 @@ var expected = map[int]struct{ ticks, age float64 }{
 func TestDissemination(t *testing.T) {
 	skip.Long(t, "measures figures of whole clusters")
 	for _, n := range []int{10, 30} {
-		published, own := spread(n, 1000, true), spread(n, 1000, false)
+		published, own := simulateRounds(n, 1000, true), simulateRounds(n, 1000, false)
 		if want, known := expected[n]; known {
 			require.InDelta(t, want.ticks, published, 0.5, "the model of rounds at once")
 		}
 		synctest.Test(t, func(t *testing.T) {
 			net := newNetwork()
-			var hosts []*station
+			var hosts []*testHost
 			for i := 1; i <= n; i++ {
-				hosts = append(hosts, run(t, net, i, host{change: func(c *Config) {
+				hosts = append(hosts, startHost(t, net, i, hostConfig{change: func(c *Config) {
 					c.MaxDatagram, c.MaxRate = 60_000, 1<<30
 					c.Interval, c.Period = time.Second, 5*time.Second // so that the network's delay does not matter
 					c.ProbeInterval = time.Hour                       // probes carry reports, too
 				}}))
 			}
-			settle(t, hosts)
+			waitUntilAllUp(t, hosts)
 			var ticks []float64
 			for range 5 {
-				ticks = append(ticks, dissemination(t, hosts)...)
+				ticks = append(ticks, measureDissemination(t, hosts)...)
 			}
 			t.Logf("%d hosts: one change until all know: %.2f ticks; %.2f expected, %.2f of rounds at once", n, mean(ticks), own, published)
 			// The phases of a cluster's rounds are drawn once, so its mean varies by more
@@ -83,10 +83,10 @@ func TestDissemination(t *testing.T) {
 	}
 }
 
-// spread simulates how a change spreads over n hosts, each of which tells three others in
+// simulateRounds simulates how a change spreads over n hosts, each of which tells three others in
 // each of its rounds. It returns the mean number of rounds until all know. All hosts begin
 // their rounds together, or each at its own time.
-func spread(n, trials int, together bool) (mean float64) {
+func simulateRounds(n, trials int, together bool) (mean float64) {
 	rng := rand.New(rand.NewPCG(1, uint64(n)))
 	for range trials {
 		rounds := make([]float64, n) // when the next round of each host begins
@@ -121,12 +121,12 @@ func measure(t *testing.T, n int) {
 	var first suspicion
 	net := newNetwork()
 	tap := &tap{}
-	net.heard = tap.take
-	var hosts []*station
+	net.onSend = tap.record
+	var hosts []*testHost
 	for i := 1; i <= n; i++ {
-		hosts = append(hosts, run(t, net, i, host{change: func(c *Config) { c.Logger = slog.New(&first) }}))
+		hosts = append(hosts, startHost(t, net, i, hostConfig{change: func(c *Config) { c.Logger = slog.New(&first) }}))
 	}
-	settle(t, hosts)
+	waitUntilAllUp(t, hosts)
 	period, _ := hosts[0].g.pace()
 	want, known := expected[n]
 	t.Logf("%d hosts, told 3 at a time every %v; a report every %v", n, hosts[0].g.cfg.Interval, period)
@@ -141,30 +141,30 @@ func measure(t *testing.T, n int) {
 		ages.mean.Round(time.Millisecond), ages.p99.Round(time.Millisecond),
 		float64(ages.mean-period/2)/float64(hosts[0].g.cfg.Interval), want.age)
 
-	ticks := dissemination(t, hosts)
+	ticks := measureDissemination(t, hosts)
 	t.Logf("one change until all know: mean %.1f ticks, at most %.1f (%.1f expected of rounds at once; see TestDissemination)",
 		mean(ticks), slices.Max(ticks), want.ticks)
 	if known { // if room is short, one host in 55 misses a version, and gets the next one or the one after
 		require.Less(t, slices.Max(ticks), 4*want.ticks+10+2*float64(period)/float64(hosts[0].g.cfg.Interval))
 	}
 
-	detection(t, hosts, &first)
+	measureDetection(t, hosts, &first)
 }
 
-// settle waits until all hosts are up everywhere.
-func settle(t *testing.T, hosts []*station) {
+// waitUntilAllUp waits until all hosts are up everywhere.
+func waitUntilAllUp(t *testing.T, hosts []*testHost) {
 	begin := time.Now()
 	for _, h := range hosts {
 		for h.up() < len(hosts) {
 			require.Less(t, time.Since(begin), 5*time.Minute, "a cluster that does not form")
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 		}
 	}
 	t.Logf("all up everywhere %v after their start at once", time.Since(begin))
 }
 
-func (s *station) up() (n int) {
-	for _, m := range s.board.Members(time.Now()) {
+func (s *testHost) up() (n int) {
+	for _, m := range s.table.Members(time.Now()) {
 		if m.State == loadinfo.Up {
 			n++
 		}
@@ -178,7 +178,7 @@ type tap struct {
 	datagrams, bytes, probes int
 }
 
-func (p *tap) take(_, _ netip.AddrPort, b []byte) {
+func (p *tap) record(_, _ netip.AddrPort, b []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.datagrams++
@@ -207,7 +207,7 @@ func (p *tap) during(d time.Duration, hosts int) cost {
 	p.mu.Lock()
 	p.datagrams, p.bytes, p.probes = 0, 0, 0
 	p.mu.Unlock()
-	pass(d)
+	advance(d)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	per := d.Seconds() * float64(hosts)
@@ -218,17 +218,17 @@ type ages struct{ mean, p99 time.Duration }
 
 // tableAges looks at the tables of ten hosts at irregular moments, until it has some ten
 // thousand ages.
-func tableAges(hosts []*station, period time.Duration) ages {
+func tableAges(hosts []*testHost, period time.Duration) ages {
 	var list []time.Duration
 	var sum time.Duration
 	for range min(10, max(2, 1000/len(hosts))) {
-		pass(period*7/10 + 13*time.Millisecond)
+		advance(period*7/10 + 13*time.Millisecond)
 		now := time.Now()
 		for i, h := range hosts {
 			if i%(len(hosts)/10) != 0 {
 				continue
 			}
-			for _, m := range h.board.Members(now) {
+			for _, m := range h.table.Members(now) {
 				if !m.Local {
 					list, sum = append(list, m.Age), sum+m.Age
 				}
@@ -239,36 +239,36 @@ func tableAges(hosts []*station, period time.Duration) ages {
 	return ages{sum / time.Duration(len(list)), list[len(list)*99/100]}
 }
 
-// dissemination makes the servers of ten hosts fail, one after another or, in a large
+// measureDissemination makes the servers of ten hosts fail, one after another or, in a large
 // cluster, one in each hundred hosts at a time. For each it returns the number of rounds
 // until all tables have the change.
-func dissemination(t *testing.T, hosts []*station) (ticks []float64) {
+func measureDissemination(t *testing.T, hosts []*testHost) (ticks []float64) {
 	together := max(1, len(hosts)/100)
 	for begin := 0; begin < 10; begin += together {
 		var changes []*change
 		for i := begin; i < min(begin+together, 10); i++ {
 			h := hosts[i*len(hosts)/10]
 			changes = append(changes, &change{of: h, id: h.id(), before: h.g.queue.entry(h.id()).made})
-			h.board.SetHealthy("www", false)
+			h.table.SetHealthy("www", false)
 		}
 		within(t, time.Minute, func() bool {
 			for _, c := range changes {
-				c.look(hosts)
+				c.poll(hosts)
 			}
 			return !slices.ContainsFunc(changes, func(c *change) bool { return !c.known })
 		})
 		for _, c := range changes {
 			ticks = append(ticks, float64(c.took)/float64(c.of.g.cfg.Interval))
-			c.of.board.SetHealthy("www", true)
+			c.of.table.SetHealthy("www", true)
 		}
-		pass(777 * time.Millisecond)
+		advance(777 * time.Millisecond)
 	}
 	return ticks
 }
 
 // change is a change on one host that spreads to all others.
 type change struct {
-	of     *station
+	of     *testHost
 	id     string
 	before time.Time // when its previous report was made
 	made   time.Time // when the report with the change was made; zero until then
@@ -276,8 +276,8 @@ type change struct {
 	took   time.Duration
 }
 
-// look checks whether all hosts know of the change.
-func (c *change) look(hosts []*station) {
+// poll checks whether all hosts know of the change.
+func (c *change) poll(hosts []*testHost) {
 	if c.made.IsZero() {
 		if made := c.of.g.queue.entry(c.id).made; made.After(c.before) {
 			c.made = made
@@ -287,14 +287,14 @@ func (c *change) look(hosts []*station) {
 		return
 	}
 	c.took = time.Since(c.made)
-	c.known = !slices.ContainsFunc(hosts, func(o *station) bool {
+	c.known = !slices.ContainsFunc(hosts, func(o *testHost) bool {
 		return o.g.queue.entry(c.id).made.Before(c.made.Add(-20 * time.Millisecond))
 	})
 }
 
 // id is the name of the station's host.
-func (s *station) id() string {
-	members := s.board.Members(time.Now())
+func (s *testHost) id() string {
+	members := s.table.Members(time.Now())
 	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].ID
 }
 
@@ -322,10 +322,10 @@ func (s *suspicion) Handle(_ context.Context, r slog.Record) error {
 	return nil
 }
 
-// detection kills three hosts at once, and finally stops the rest.
-func detection(t *testing.T, hosts []*station, first *suspicion) {
+// measureDetection kills three hosts at once, and finally stops the rest.
+func measureDetection(t *testing.T, hosts []*testHost, first *suspicion) {
 	n := len(hosts)
-	var victims []*station
+	var victims []*testHost
 	alive := slices.Clone(hosts)
 	for range 3 {
 		victims = append(victims, alive[len(alive)/2])
@@ -338,14 +338,14 @@ func detection(t *testing.T, hosts []*station, first *suspicion) {
 	for _, v := range victims {
 		v.kill()
 	}
-	all := func(what string, ok func(h *station, victim string, addr netip.AddrPort) bool) float64 {
-		return until(t, what, begin, alive, func(h *station) bool {
-			return !slices.ContainsFunc(victims, func(v *station) bool { return !ok(h, "h"+strconv.Itoa(v.i), addrOf(v.i)) })
+	all := func(what string, ok func(h *testHost, victim string, addr netip.AddrPort) bool) float64 {
+		return until(t, what, begin, alive, func(h *testHost) bool {
+			return !slices.ContainsFunc(victims, func(v *testHost) bool { return !ok(h, "h"+strconv.Itoa(v.i), addrOf(v.i)) })
 		})
 	}
-	stale := all("stale", func(h *station, victim string, _ netip.AddrPort) bool { return h.state(victim) >= loadinfo.Stale })
-	down := all("down", func(h *station, victim string, _ netip.AddrPort) bool { return h.state(victim) == loadinfo.Down })
-	dead := all("dead", func(h *station, _ string, addr netip.AddrPort) bool { return h.g.lost.has(addr) })
+	stale := all("stale", func(h *testHost, victim string, _ netip.AddrPort) bool { return h.state(victim) >= loadinfo.Stale })
+	down := all("down", func(h *testHost, victim string, _ netip.AddrPort) bool { return h.state(victim) == loadinfo.Down })
+	dead := all("dead", func(h *testHost, _ string, addr netip.AddrPort) bool { return h.g.lost.has(addr) })
 	var suspected []float64
 	first.mu.Lock()
 	for _, v := range victims {
@@ -360,7 +360,7 @@ func detection(t *testing.T, hosts []*station, first *suspicion) {
 
 // until lets time pass until ok is true for all hosts, and returns the seconds since begin.
 // It does not call ok again for a host once it was true.
-func until(t *testing.T, what string, begin time.Time, hosts []*station, ok func(*station) bool) float64 {
+func until(t *testing.T, what string, begin time.Time, hosts []*testHost, ok func(*testHost) bool) float64 {
 	t.Helper()
 	for _, h := range hosts {
 		for !ok(h) {
@@ -368,14 +368,14 @@ func until(t *testing.T, what string, begin time.Time, hosts []*station, ok func
 				t.Errorf("host %d: not %s", h.i, what)
 				break
 			}
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 		}
 	}
 	return time.Since(begin).Seconds()
 }
 
-func (s *station) state(id string) loadinfo.State {
-	for _, m := range s.board.Members(time.Now()) {
+func (s *testHost) state(id string) loadinfo.State {
+	for _, m := range s.table.Members(time.Now()) {
 		if m.ID == id {
 			return m.State
 		}

@@ -16,7 +16,7 @@ import (
 )
 
 // inject sends datagrams to a host, and lets it process them before time goes on.
-func (s *station) inject(list ...[]byte) {
+func (s *testHost) inject(list ...[]byte) {
 	for _, b := range list {
 		s.sock.queue <- datagram{addrOf(99), bytes.Clone(b)}
 		synctest.Wait()
@@ -27,18 +27,18 @@ func (s *station) inject(list ...[]byte) {
 func TestDamage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		hosts := startFiveHosts(t, n, hostConfig{})
 		n.setCut(func(_ bool, _, to netip.AddrPort) bool { return to == addrOf(1) })
-		pass(time.Second) // everything sent from now on is news to host 1
+		advance(time.Second) // everything sent from now on is news to host 1
 		var sent [][]byte
 		n.mu.Lock()
-		n.heard = func(_, to netip.AddrPort, b []byte) {
+		n.onSend = func(_, to netip.AddrPort, b []byte) {
 			if to == addrOf(1) {
 				sent = append(sent, bytes.Clone(b))
 			}
 		}
 		n.mu.Unlock()
-		pass(700 * time.Millisecond)
+		advance(700 * time.Millisecond)
 		one, view := hosts[0], hosts[0].states()
 		accepted := one.g.Stats().Accepted
 		for _, b := range sent {
@@ -62,13 +62,13 @@ func TestDamage(t *testing.T) {
 // Nothing is decoded that was not encrypted with the key.
 func TestPlainDatagrams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hosts := five(t, newNetwork(), host{})
+		hosts := startFiveHosts(t, newNetwork(), hostConfig{})
 		one, before := hosts[0], hosts[0].g.Stats()
 		member := alive("stranger@1", addrOf(50), 1, 5, 5, 0, 0, 0)
 		hugeField := []byte{encryptionVersion, 0x81, 0xa1, 'x', 0xc9, 255, 255, 255, 255, 5}
 		one.inject(member, hugeField, []byte("GET / HTTP/1.1\r\n\r\n"))
 		require.Equal(t, before.Foreign+3, one.g.Stats().Foreign)
-		pass(time.Minute)
+		advance(time.Minute)
 		require.False(t, one.g.lost.has(addrOf(50)), "it never was a member")
 		stopAll(hosts...)
 	})
@@ -90,7 +90,7 @@ func alive(name string, at netip.AddrPort, versions ...byte) []byte {
 func TestPoisonedVersions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		hosts := startFiveHosts(t, n, hostConfig{})
 		good := encrypt(alive("good@1", addrOf(50), 1, 5, 5, 0, 0, 0))
 		hosts[0].inject(good)
 		within(t, time.Minute, func() bool { return hosts[0].g.lost.has(addrOf(50)) }) // it was a member, and died
@@ -103,10 +103,10 @@ func TestPoisonedVersions(t *testing.T) {
 			}
 		}
 		require.Contains(t, hosts[0].log.String(), "poison0@1", "named in the log")
-		late := run(t, n, 6, host{})
+		late := startHost(t, n, 6, hostConfig{})
 		hosts = append(hosts, late)
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
-		pass(2 * time.Minute)
+		advance(2 * time.Minute)
 		for i := range 10 {
 			require.False(t, hosts[0].g.lost.has(addrOf(60+i)), "poison%d never was a member", i)
 		}
@@ -118,11 +118,11 @@ func TestPoisonedVersions(t *testing.T) {
 func TestAgesAddUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		hosts := startFiveHosts(t, n, hostConfig{})
 		n.setCut(func(_ bool, from, to netip.AddrPort) bool { return from == addrOf(1) && to == addrOf(5) })
 		compared := 0
 		for range 100 {
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 			origin, far := hosts[0].g.queue.entry("h1"), hosts[4].g.queue.entry("h1")
 			if origin.msg == far.msg {
 				compared++
@@ -154,10 +154,10 @@ func FuzzDatagram(f *testing.F) {
 	recorded := encrypt(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0))
 	f.Add(recorded)
 	f.Add(append([]byte{0}, recorded[1:]...)) // see gcm
-	board := loadinfo.NewTable(loadinfo.TableConfig{})
-	require.NoError(f, board.SetSelf(loadinfo.Self{ID: "self", Incarnation: 1}))
+	table := loadinfo.NewTable(loadinfo.TableConfig{})
+	require.NoError(f, table.SetSelf(loadinfo.Self{ID: "self", Incarnation: 1}))
 	s := newNetwork().listen(addrOf(1))
-	g, err := New(Config{Table: board, Conn: s, Listener: s, Dial: s.dial, Keys: ring(f, 1), Logger: slog.New(slog.DiscardHandler)})
+	g, err := New(Config{Table: table, Conn: s, Listener: s, Dial: s.dial, Keys: keyring(f, 1), Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(f, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -181,16 +181,16 @@ func FuzzReceive(f *testing.F) {
 	f.Add(msg)
 	f.Add(append([]byte{0, byte(len(msg))}, msg...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self"}))
+		table := loadinfo.NewTable(loadinfo.TableConfig{})
+		require.NoError(t, table.SetSelf(loadinfo.Self{ID: "self"}))
 		s := newNetwork().listen(addrOf(1))
-		g, err := New(Config{Table: board, Conn: s, Listener: s, Keys: ring(t, 1), Logger: slog.New(slog.DiscardHandler)})
+		g, err := New(Config{Table: table, Conn: s, Listener: s, Keys: keyring(t, 1), Logger: slog.New(slog.DiscardHandler)})
 		require.NoError(t, err)
 		d := &delegate{g}
 		d.NotifyMsg(b)
 		d.MergeRemoteState(b, true)
 		hosts, _ := g.queue.size()
-		require.Equal(t, len(board.Members(time.Now()))-1, hosts, "what is believed is sent on, and nothing else")
+		require.Equal(t, len(table.Members(time.Now()))-1, hosts, "what is believed is sent on, and nothing else")
 		nothing := d.LocalState(false) == nil // a report that is too old to be sent on is forgotten
 		hosts, _ = g.queue.size()
 		require.Equal(t, nothing, hosts == 0)

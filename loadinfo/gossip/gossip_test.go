@@ -17,24 +17,24 @@ import (
 )
 
 func TestCluster(t *testing.T) {
-	for name, h := range map[string]host{"without a name": {}, "with a name": {cluster: "blue"}} {
+	for name, h := range map[string]hostConfig{"without a name": {}, "with a name": {cluster: "blue"}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				var hosts []*station
+				var hosts []*testHost
 				for i := 1; i <= 5; i++ {
-					hosts = append(hosts, run(t, n, i, h))
+					hosts = append(hosts, startHost(t, n, i, h))
 				}
-				pass(4 * time.Second)
+				advance(4 * time.Second)
 				hosts[2].conns.Store(42)
 				for _, h := range hosts {
 					require.Equal(t, allUp(1, 5), h.states())
-					seen := func() *lb.Host { return &h.board.Snapshot("www", time.Now()).Hosts[2] }
+					seen := func() *lb.Host { return &h.table.Snapshot("www", time.Now()).Hosts[2] }
 					within(t, 5*time.Second, func() bool { return seen().Estimate() == 42 })
 					require.Less(t, seen().Age, 5*time.Second)
 					require.Empty(t, h.log.String())
 				}
-				pass(time.Minute) // only hosts that know it as a member notice its leave
+				advance(time.Minute) // only hosts that know it as a member notice its leave
 				hosts[1].stop()
 				synctest.Wait()
 				require.Equal(t, "h1:up h2:down h3:up h4:up h5:up", hosts[4].states(), "it took leave")
@@ -44,17 +44,17 @@ func TestCluster(t *testing.T) {
 	}
 }
 
-// five starts hosts 1 to 5 and waits until all are up everywhere.
-func five(t *testing.T, n *network, h host) (hosts []*station) {
+// startFiveHosts starts hosts 1 to 5 and waits until all are up everywhere.
+func startFiveHosts(t *testing.T, n *network, h hostConfig) (hosts []*testHost) {
 	t.Helper()
 	for i := 1; i <= 5; i++ {
-		hosts = append(hosts, run(t, n, i, h))
+		hosts = append(hosts, startHost(t, n, i, h))
 	}
 	within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
 	return hosts
 }
 
-func agree(hosts []*station, states string) bool {
+func agree(hosts []*testHost, states string) bool {
 	for _, h := range hosts {
 		if h.states() != states {
 			return false
@@ -64,19 +64,19 @@ func agree(hosts []*station, states string) bool {
 }
 
 func TestSameNameNewAddress(t *testing.T) {
-	for name, end := range map[string]func(s *station){"leaves": func(s *station) { s.stop() }, "crashes": (*station).kill} {
+	for name, end := range map[string]func(s *testHost){"leaves": func(s *testHost) { s.stop() }, "crashes": (*testHost).kill} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				hosts := five(t, n, host{})
+				hosts := startFiveHosts(t, n, hostConfig{})
 				end(hosts[1])
-				pass(time.Second)
-				again := run(t, n, 2, host{addr: 9})
-				rest := []*station{hosts[0], hosts[2], hosts[3], hosts[4], again}
-				hasOldAddress := func(h *station) bool { return h.board.Members(time.Now())[1].Node.Addr() != addrOf(9).Addr() }
+				advance(time.Second)
+				again := startHost(t, n, 2, hostConfig{addr: 9})
+				rest := []*testHost{hosts[0], hosts[2], hosts[3], hosts[4], again}
+				hasOldAddress := func(h *testHost) bool { return h.table.Members(time.Now())[1].Node.Addr() != addrOf(9).Addr() }
 				took := within(t, 10*time.Second, func() bool { return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, hasOldAddress) })
 				t.Log("up at its new address after", took)
-				pass(2 * time.Minute) // meanwhile SWIM finds its former life dead
+				advance(2 * time.Minute) // meanwhile SWIM finds its former life dead
 				require.True(t, agree(rest, allUp(1, 5)))
 				if name == "crashes" {
 					rest = append(rest, hosts[1])
@@ -92,22 +92,22 @@ func TestSameNameNewAddress(t *testing.T) {
 func TestLiveConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
-		pass(time.Second)
-		twin := run(t, n, 6, host{id: "h2"})
-		pass(10 * time.Second)
+		hosts := startFiveHosts(t, n, hostConfig{})
+		advance(time.Second)
+		duplicate := startHost(t, n, 6, hostConfig{id: "h2"})
+		advance(10 * time.Second)
 		for range 100 {
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 			for _, i := range []int{0, 2, 3, 4} {
 				require.Equal(t, allUp(1, 5), hosts[i].states())
-				require.Equal(t, addrOf(2).Addr(), hosts[i].board.Members(time.Now())[1].Node.Addr())
+				require.Equal(t, addrOf(2).Addr(), hosts[i].table.Members(time.Now())[1].Node.Addr())
 			}
 		}
-		for _, h := range []*station{hosts[1], twin} {
+		for _, h := range []*testHost{hosts[1], duplicate} {
 			require.Positive(t, h.g.Stats().Conflicts)
 			require.Contains(t, h.log.String(), "two hosts claim one ID")
 		}
-		stopAll(append(hosts, twin)...)
+		stopAll(append(hosts, duplicate)...)
 	})
 }
 
@@ -115,13 +115,13 @@ func TestLiveConflict(t *testing.T) {
 func TestFirstTwinOutlastsItsSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
-		pass(time.Minute)
-		twin := run(t, n, 6, host{id: "h2"})
+		hosts := startFiveHosts(t, n, hostConfig{})
+		advance(time.Minute)
+		duplicate := startHost(t, n, 6, hostConfig{id: "h2"})
 		requireFirst := func(why string) {
-			pass(10 * time.Second)
+			advance(10 * time.Second)
 			for _, h := range hosts {
-				require.Equal(t, addrOf(2).Addr(), h.board.Members(time.Now())[1].Node.Addr(), "host %d, %s", h.i, why)
+				require.Equal(t, addrOf(2).Addr(), h.table.Members(time.Now())[1].Node.Addr(), "host %d, %s", h.i, why)
 			}
 		}
 		requireFirst("at first")
@@ -131,26 +131,26 @@ func TestFirstTwinOutlastsItsSilence(t *testing.T) {
 		within(t, 15*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
 		requireFirst("afterwards")
 		hosts[1].stop()
-		pass(2 * time.Second)
-		hosts[1] = run(t, n, 2, host{})
+		advance(2 * time.Second)
+		hosts[1] = startHost(t, n, 2, hostConfig{})
 		requireFirst("after a restart")
-		stopAll(append(hosts, twin)...)
+		stopAll(append(hosts, duplicate)...)
 	})
 }
 
 func TestSameAddressNewName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		hosts := startFiveHosts(t, n, hostConfig{})
 		hosts[1].kill()
-		pass(time.Second)
-		renamed := run(t, n, 2, host{id: "h9"})
-		rest := []*station{hosts[0], hosts[2], hosts[3], hosts[4], renamed}
+		advance(time.Second)
+		renamed := startHost(t, n, 2, hostConfig{id: "h9"})
+		rest := []*testHost{hosts[0], hosts[2], hosts[3], hosts[4], renamed}
 		const want = "h1:up h3:up h4:up h5:up h9:up"
 		took := within(t, 5*time.Second, func() bool { return agree(rest, want) })
 		t.Log("one record after", took)
 		for range 600 {
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 			require.True(t, agree(rest, want), "and one only")
 		}
 		stopAll(append(rest, hosts[1])...)
@@ -165,11 +165,11 @@ func TestPartitionHeals(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				hosts := five(t, n, host{})
+				hosts := startFiveHosts(t, n, hostConfig{})
 				n.setCut(func(_ bool, from, to netip.AddrPort) bool {
 					return side[from.Addr().As4()[3]] != side[to.Addr().As4()[3]]
 				})
-				pass(skip.Size(2*time.Minute, 10*time.Minute))
+				advance(skip.Size(2*time.Minute, 10*time.Minute))
 				require.Contains(t, hosts[0].states(), "down")
 				n.setCut(nil)
 				took := within(t, time.Minute, func() bool { return agree(hosts, allUp(1, 5)) })
@@ -184,18 +184,18 @@ func TestPartitionHeals(t *testing.T) {
 func TestPartitionHealsWithoutSeed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		seed := host{change: func(c *Config) { c.Seeds = []string{addrOf(6).String()} }}
-		hosts, sixth := []*station(nil), run(t, n, 6, seed)
+		seed := hostConfig{change: func(c *Config) { c.Seeds = []string{addrOf(6).String()} }}
+		hosts, sixth := []*testHost(nil), startHost(t, n, 6, seed)
 		for i := 1; i <= 5; i++ {
-			hosts = append(hosts, run(t, n, i, seed))
+			hosts = append(hosts, startHost(t, n, i, seed))
 		}
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
 		sixth.kill()
-		pass(time.Minute)
+		advance(time.Minute)
 		n.setCut(func(_ bool, from, to netip.AddrPort) bool {
 			return (from.Addr().As4()[3] < 3) != (to.Addr().As4()[3] < 3)
 		})
-		pass(skip.Size(2*time.Minute, 10*time.Minute))
+		advance(skip.Size(2*time.Minute, 10*time.Minute))
 		require.Equal(t, "h1:down h2:down h3:up h4:up h5:up h6:down", hosts[4].states())
 		n.setCut(nil)
 		took := within(t, time.Minute, func() bool { return agree(hosts, allUp(1, 5)+" h6:down") })
@@ -208,11 +208,11 @@ func TestPartitionHealsWithoutSeed(t *testing.T) {
 func TestLeaveIsNoLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
-		pass(time.Minute) // five waits for reports; after this, all know each other as members too
+		hosts := startFiveHosts(t, n, hostConfig{})
+		advance(time.Minute) // five waits for reports; after this, all know each other as members too
 		hosts[1].stop()
 		hosts[2].kill()
-		pass(time.Minute)
+		advance(time.Minute)
 		for _, i := range []int{0, 3, 4} {
 			require.False(t, hosts[i].g.lost.has(addrOf(2)))
 			require.True(t, hosts[i].g.lost.has(addrOf(3)))
@@ -231,14 +231,14 @@ func TestOneWayLossOfDatagrams(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				hosts := five(t, n, host{})
+				hosts := startFiveHosts(t, n, hostConfig{})
 				n.setCut(func(udp bool, from, to netip.AddrPort) bool {
 					return udp && lost(from.Addr().As4()[3], to.Addr().As4()[3])
 				})
-				pass(30 * time.Second)
+				advance(30 * time.Second)
 				was, changes := map[string]string{}, map[string]int{}
 				for range skip.Size(600, 1800) { // one minute, or three
-					pass(100 * time.Millisecond)
+					advance(100 * time.Millisecond)
 					for i, h := range hosts {
 						for _, verdict := range strings.Fields(h.states()) {
 							id, state, _ := strings.Cut(verdict, ":")
@@ -263,24 +263,24 @@ func TestOneWayLossOfDatagrams(t *testing.T) {
 func TestRotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		old := host{keys: ring(t, 1)}
-		hosts := five(t, n, old)
+		old := hostConfig{keys: keyring(t, 1)}
+		hosts := startFiveHosts(t, n, old)
 		var recorded []byte
 		n.mu.Lock()
-		n.heard = func(from, _ netip.AddrPort, b []byte) {
+		n.onSend = func(from, _ netip.AddrPort, b []byte) {
 			if from == addrOf(4) && recorded == nil && len(b) > 200 {
 				recorded = bytes.Clone(b)
 			}
 		}
 		n.mu.Unlock()
 		hosts[2].stop() // it is off during the change
-		rest := []*station{hosts[0], hosts[1], hosts[3], hosts[4]}
+		rest := []*testHost{hosts[0], hosts[1], hosts[3], hosts[4]}
 		// Now and then a host misses the news of the leave, and needs the silence to notice it.
 		within(t, time.Minute, func() bool { return agree(rest, "h1:up h2:up h3:down h4:up h5:up") })
 		for _, step := range [][]uint8{{1, 2}, {2, 1}, {2}} {
 			for _, h := range rest {
-				h.g.SetKeys(ring(t, step...))
-				pass(3 * time.Second)
+				h.g.SetKeys(keyring(t, step...))
+				advance(3 * time.Second)
 				require.True(t, agree(rest, "h1:up h2:up h3:down h4:up h5:up"), h.states())
 			}
 		}
@@ -288,8 +288,8 @@ func TestRotation(t *testing.T) {
 			require.Zero(t, h.g.Stats().UnknownKey)
 			require.Empty(t, h.log.String())
 		}
-		late := run(t, n, 3, old)
-		pass(2 * time.Minute)
+		late := startHost(t, n, 3, old)
+		advance(2 * time.Minute)
 		require.True(t, agree(rest, "h1:up h2:up h3:down h4:up h5:up"))
 		require.Equal(t, "h3:up", late.states())
 		require.Positive(t, hosts[0].g.Stats().Foreign)
@@ -301,9 +301,9 @@ func TestRotation(t *testing.T) {
 		for range 20 { // with a key that is gone
 			hosts[0].sock.queue <- datagram{addrOf(4), bytes.Clone(recorded)}
 		}
-		pass(time.Second)
+		advance(time.Second)
 		require.Equal(t, view, hosts[0].states())
-		late.g.SetKeys(ring(t, 2))
+		late.g.SetKeys(keyring(t, 2))
 		within(t, time.Minute, func() bool { return agree(append(rest, late), allUp(1, 5)) })
 		stopAll(append(rest, late)...)
 	})
@@ -314,14 +314,14 @@ func TestReplay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		var recorded [][]byte
-		n.heard = func(_, to netip.AddrPort, b []byte) {
+		n.onSend = func(_, to netip.AddrPort, b []byte) {
 			if to == addrOf(1) && len(recorded) < 1000 {
 				recorded = append(recorded, bytes.Clone(b))
 			}
 		}
-		hosts := five(t, n, host{keys: ring(t, 1)})
+		hosts := startFiveHosts(t, n, hostConfig{keys: keyring(t, 1)})
 		hosts[4].stop()
-		pass(30 * time.Second)
+		advance(30 * time.Second)
 		before := hosts[0].g.Stats().Accepted
 		require.Equal(t, "h1:up h2:up h3:up h4:up h5:down", hosts[0].states())
 		for _, b := range recorded {

@@ -13,11 +13,11 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// booted makes a host report a boot time that differs from its clock's.
-func booted(boot uint64, id string, addr int) func(c *Config) {
+// withIncarnation makes a host report a boot time that differs from its clock's.
+func withIncarnation(incarnation uint64, id string, addr int) func(c *Config) {
 	return func(c *Config) {
 		_ = c.Table.SetSelf(loadinfo.Self{
-			ID: id, Incarnation: boot, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []loadinfo.LocalService{{Name: "www"}},
+			ID: id, Incarnation: incarnation, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []loadinfo.LocalService{{Name: "www"}},
 		})
 	}
 }
@@ -29,20 +29,20 @@ func TestRestartWithAnEarlierClock(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				hosts := five(t, n, host{})
+				hosts := startFiveHosts(t, n, hostConfig{})
 				hosts[1].kill()
-				pass(time.Second)
-				again := run(t, n, 2, host{addr: addr, change: booted(1, "h2", addr)})
-				rest := []*station{hosts[0], hosts[2], hosts[3], hosts[4], again}
+				advance(time.Second)
+				again := startHost(t, n, 2, hostConfig{addr: addr, change: withIncarnation(1, "h2", addr)})
+				rest := []*testHost{hosts[0], hosts[2], hosts[3], hosts[4], again}
 				took := within(t, 30*time.Second, func() bool {
-					return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, func(h *station) bool {
-						return h.board.Members(time.Now())[1].Incarnation != 1
+					return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, func(h *testHost) bool {
+						return h.table.Members(time.Now())[1].Incarnation != 1
 					})
 				})
 				t.Log("up again after", took)
 				began := time.Now()
 				for range skip.Size(300, 1200) {
-					pass(100 * time.Millisecond)
+					advance(100 * time.Millisecond)
 					for _, h := range rest {
 						require.Equal(t, allUp(1, 5), h.states(), "host %d, %v later", h.i, time.Since(began))
 					}
@@ -58,8 +58,8 @@ func TestRestartWithAnEarlierClock(t *testing.T) {
 func TestRestartsInARow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
-		var killed []*station
+		hosts := startFiveHosts(t, n, hostConfig{})
+		var killed []*testHost
 		for i := range 10 {
 			if i%2 == 0 {
 				hosts[1].kill()
@@ -67,13 +67,13 @@ func TestRestartsInARow(t *testing.T) {
 			} else {
 				hosts[1].stop()
 			}
-			hosts[1] = run(t, n, 2, host{addr: 20 + i})
-			pass(time.Duration(i) * 100 * time.Millisecond)
+			hosts[1] = startHost(t, n, 2, hostConfig{addr: 20 + i})
+			advance(time.Duration(i) * 100 * time.Millisecond)
 		}
 		took := within(t, 30*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
 		t.Log("up after", took)
 		for range 1200 {
-			pass(100 * time.Millisecond)
+			advance(100 * time.Millisecond)
 			require.True(t, agree(hosts, allUp(1, 5)))
 		}
 		stopAll(append(hosts, killed...)...)

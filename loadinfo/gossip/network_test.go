@@ -29,8 +29,8 @@ type network struct {
 	mu    sync.Mutex
 	socks map[netip.AddrPort]*sock
 	// cut reports whether traffic between two addresses is lost.
-	cut   func(udp bool, from, to netip.AddrPort) bool
-	heard func(from, to netip.AddrPort, b []byte) // sees everything sent
+	cut    func(udp bool, from, to netip.AddrPort) bool
+	onSend func(from, to netip.AddrPort, b []byte) // sees everything sent
 
 	streamed atomic.Int64 // bytes, of all streams
 }
@@ -84,8 +84,8 @@ func (s *sock) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 	s.net.mu.Lock()
 	defer s.net.mu.Unlock()
-	if s.net.heard != nil {
-		s.net.heard(s.addr, to, b)
+	if s.net.onSend != nil {
+		s.net.onSend(s.addr, to, b)
 	}
 	peer := s.net.socks[to]
 	if peer == nil || s.net.socks[s.addr] != s || s.net.cut != nil && s.net.cut(true, s.addr, to) {
@@ -138,32 +138,32 @@ func (s *sock) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	}
 	near, far := net.Pipe()
 	select {
-	case peer.conns <- named{far, s.addr, s.net}:
-		return named{near, to, s.net}, nil
+	case peer.conns <- streamConn{far, s.addr, s.net}:
+		return streamConn{near, to, s.net}, nil
 	case <-peer.closed:
 		return nil, errors.New("connection refused")
 	}
 }
 
-type named struct {
+type streamConn struct {
 	net.Conn
 	peer netip.AddrPort
 	net  *network
 }
 
-func (n named) Write(b []byte) (int, error) {
+func (n streamConn) Write(b []byte) (int, error) {
 	n.net.streamed.Add(int64(len(b)))
 	return n.Conn.Write(b)
 }
 
-func (n named) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(n.peer) }
+func (n streamConn) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(n.peer) }
 
-// station is a running host.
-type station struct {
+// testHost is a running host.
+type testHost struct {
 	conns *atomic.Int32
 	i     int
 	sock  *sock
-	board *loadinfo.Table
+	table *loadinfo.Table
 	g     *Gossip
 	log   *safeBuffer
 	stop  func()
@@ -186,7 +186,7 @@ func (s *safeBuffer) String() string {
 	return s.b.String()
 }
 
-type host struct {
+type hostConfig struct {
 	id      string            // h<i> if empty
 	addr    int               // i if 0
 	keys    *loadinfo.Keyring // key 1 if nil
@@ -194,8 +194,8 @@ type host struct {
 	change  func(*Config)
 }
 
-// run starts host i, which serves www and has the host at address 1 as its seed.
-func run(t *testing.T, n *network, i int, h host) *station {
+// startHost starts host i, which serves www and has the host at address 1 as its seed.
+func startHost(t *testing.T, n *network, i int, h hostConfig) *testHost {
 	t.Helper()
 	if h.id == "" {
 		h.id = fmt.Sprint("h", i)
@@ -204,16 +204,16 @@ func run(t *testing.T, n *network, i int, h host) *station {
 		h.addr = i
 	}
 	if h.keys == nil {
-		h.keys = ring(t, 1)
+		h.keys = keyring(t, 1)
 	}
-	board, conns := loadinfo.NewTable(loadinfo.TableConfig{}), new(atomic.Int32)
-	require.NoError(t, board.SetSelf(loadinfo.Self{
+	table, conns := loadinfo.NewTable(loadinfo.TableConfig{}), new(atomic.Int32)
+	require.NoError(t, table.SetSelf(loadinfo.Self{
 		Cluster: h.cluster, ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
 		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	}))
-	s := &station{i: i, sock: n.listen(addrOf(h.addr)), board: board, conns: conns, log: new(safeBuffer)}
+	s := &testHost{i: i, sock: n.listen(addrOf(h.addr)), table: table, conns: conns, log: new(safeBuffer)}
 	cfg := Config{
-		Table: board, Conn: s.sock, Listener: s.sock, Dial: s.sock.dial, Keys: h.keys,
+		Table: table, Conn: s.sock, Listener: s.sock, Dial: s.sock.dial, Keys: h.keys,
 		Seeds: []string{addrOf(1).String()}, Logger: slog.New(slog.NewTextHandler(s.log, nil)),
 	}
 	if h.change != nil {
@@ -233,7 +233,7 @@ func run(t *testing.T, n *network, i int, h host) *station {
 }
 
 // kill removes a host from the network without notice; stop ends it later.
-func (s *station) kill() {
+func (s *testHost) kill() {
 	s.sock.net.mu.Lock()
 	defer s.sock.net.mu.Unlock()
 	delete(s.sock.net.socks, s.sock.addr)
@@ -242,9 +242,9 @@ func (s *station) kill() {
 // states returns the members' states as this host sees them. A host whose report is late is
 // stale until the next one. With gossip that happens to some host every quarter of an hour,
 // so it counts as up.
-func (s *station) states() string {
+func (s *testHost) states() string {
 	var list []string
-	for _, m := range s.board.Members(time.Now()) {
+	for _, m := range s.table.Members(time.Now()) {
 		state := m.State
 		if state == loadinfo.Stale {
 			state = loadinfo.Up
@@ -254,17 +254,17 @@ func (s *station) states() string {
 	return strings.Join(list, " ")
 }
 
-func stopAll(hosts ...*station) {
+func stopAll(hosts ...*testHost) {
 	var stopping sync.WaitGroup
 	for _, h := range hosts {
 		stopping.Go(h.stop)
 	}
 	stopping.Wait()
-	pass(time.Minute) // memberlist may still be waiting for a peer
+	advance(time.Minute) // memberlist may still be waiting for a peer
 }
 
-// pass lets d of the bubble's time go by.
-func pass(d time.Duration) {
+// advance lets d of the bubble's time go by.
+func advance(d time.Duration) {
 	<-time.After(d)
 	synctest.Wait()
 }
@@ -275,12 +275,12 @@ func within(t *testing.T, d time.Duration, ok func() bool) time.Duration {
 	begin := time.Now()
 	for !ok() {
 		require.LessOrEqual(t, time.Since(begin), d, "too late")
-		pass(10 * time.Millisecond)
+		advance(10 * time.Millisecond)
 	}
 	return time.Since(begin)
 }
 
-func ring(t testing.TB, ids ...uint8) *loadinfo.Keyring {
+func keyring(t testing.TB, ids ...uint8) *loadinfo.Keyring {
 	t.Helper()
 	var keys []loadinfo.Key
 	for _, id := range ids {

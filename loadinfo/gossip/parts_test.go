@@ -20,11 +20,11 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// idle returns a Gossip that does not run, and its log. The test calls its parts.
-func idle(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
+// newIdleGossip returns a Gossip that does not run, and its log. The test calls its parts.
+func newIdleGossip(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
 	s, log := newNetwork().listen(addrOf(1)), new(safeBuffer)
 	cfg.Table, cfg.Conn, cfg.Listener = loadinfo.NewTable(loadinfo.TableConfig{}), s, s
-	cfg.Keys = ring(t, 1)
+	cfg.Keys = keyring(t, 1)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	require.NoError(t, cfg.Table.SetSelf(loadinfo.Self{ID: "h1"}))
 	g, err := New(cfg)
@@ -38,21 +38,21 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		"2s 1 3s 3s 645 15s":       {Fanout: 1, MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second, ProbeTimeout: 3 * time.Second},
 		"1m0s 3 1s 500ms 32495 1s": {Interval: time.Minute, MaxDatagram: 65000, SeedInterval: time.Second, Period: loadinfo.DefaultMinInterval},
 	} {
-		g, _ := idle(t, cfg)
+		g, _ := newIdleGossip(t, cfg)
 		c := g.memberlistConfig(nil)
 		require.Equal(t, want, fmt.Sprint(c.GossipInterval, c.GossipNodes, c.ProbeInterval, c.ProbeTimeout, c.UDPBufferSize, g.cfg.SeedInterval))
 		require.Equal(t, loadinfo.DefaultMinInterval, g.cfg.MinInterval)
 		require.EqualValues(t, DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
-	g, log := idle(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
+	g, log := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
 	g.SetKeys(nil)
 	require.Contains(t, log.String(), "the keys stay")
-	require.Equal(t, ring(t, 1).Derive(testPurpose), g.keyring.GetKeys())
-	g.SetKeys(ring(t, 1, 2))
-	g.SetKeys(ring(t, 2))
-	require.Equal(t, ring(t, 2).Derive(testPurpose), g.keyring.GetKeys())
+	require.Equal(t, keyring(t, 1).Derive(testPurpose), g.keyring.GetKeys())
+	g.SetKeys(keyring(t, 1, 2))
+	g.SetKeys(keyring(t, 2))
+	require.Equal(t, keyring(t, 2).Derive(testPurpose), g.keyring.GetKeys())
 	seeds := []string{"a:1"}
 	require.NoError(t, g.SetSeeds(seeds))
 	seeds[0] = "a:"
@@ -76,7 +76,7 @@ func TestWhoMayBeAMember(t *testing.T) {
 }
 
 func TestWhoIsLookedFor(t *testing.T) {
-	g, _ := idle(t, Config{})
+	g, _ := newIdleGossip(t, Config{})
 	d := delegate{g}
 	drains := func(id string) {
 		msg, err := (&loadinfo.Report{ID: id, Incarnation: 1, Seq: 1, State: loadinfo.Draining}).Append([]byte{0}, nil)
@@ -103,7 +103,7 @@ func TestLogOfMemberlist(t *testing.T) {
 		"no installed keys could decrypt": "undecryptable", "Decrypt packet failed": "undecryptable",
 		"Ignoring an alive message": "was refused", "ignoring alive message": "was refused",
 	} {
-		g, log := idle(t, Config{Seeds: []string{addrOf(2).String()}})
+		g, log := newIdleGossip(t, Config{Seeds: []string{addrOf(2).String()}})
 		for port := range 2 {
 			fmt.Fprintf(&logWriter{g}, "%s from=10.0.0.2:%d and more", line, port)
 		}
@@ -113,30 +113,30 @@ func TestLogOfMemberlist(t *testing.T) {
 	}
 }
 
-// A flaky socket works every so often, three times.
-type flaky struct {
+// A failingSock socket works every so often, three times.
+type failingSock struct {
 	*sock
 	every, calls int
 }
 
-func (f *flaky) err() error {
+func (f *failingSock) err() error {
 	if f.calls++; f.calls%f.every == 0 && f.calls <= 3*f.every {
 		return nil
 	}
 	return io.ErrNoProgress
 }
 
-func (f *flaky) Accept() (net.Conn, error) { return nil, f.err() }
-func (f *flaky) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+func (f *failingSock) Accept() (net.Conn, error) { return nil, f.err() }
+func (f *failingSock) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 	return 0, addrOf(2), f.err()
 }
-func (f *flaky) WriteToUDPAddrPort([]byte, netip.AddrPort) (int, error) { return 0, f.err() }
+func (f *failingSock) WriteToUDPAddrPort([]byte, netip.AddrPort) (int, error) { return 0, f.err() }
 
 func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
 	for _, loop := range []func(*transport){(*transport).receiveLoop, (*transport).acceptLoop} {
 		synctest.Test(t, func(t *testing.T) {
-			g, _ := idle(t, Config{})
-			s, broken := &flaky{every: maxReadErrors + 1}, error(nil)
+			g, _ := newIdleGossip(t, Config{})
+			s, broken := &failingSock{every: maxReadErrors + 1}, error(nil)
 			loop(&transport{
 				cfg: &Config{Conn: s}, listener: s, ctx: t.Context(), streams: make(chan net.Conn, 3),
 				updateStats: g.updateStats, recordRefusal: g.recordRefusal, onBroken: func(err error) { broken = err },
@@ -150,8 +150,8 @@ func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
 func TestSendingIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1
-		g, _ := idle(t, Config{MaxRate: 3 * (size + udpOverhead)})
-		tr := &transport{cfg: &Config{Conn: &flaky{every: 2}}, budget: g.budget, updateStats: g.updateStats}
+		g, _ := newIdleGossip(t, Config{MaxRate: 3 * (size + udpOverhead)})
+		tr := &transport{cfg: &Config{Conn: &failingSock{every: 2}}, budget: g.budget, updateStats: g.updateStats}
 		g.queueOwnReport(&loadinfo.Report{ID: "h1", Incarnation: 1})
 		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
 			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
@@ -170,7 +170,7 @@ func TestSendingIsCounted(t *testing.T) {
 func TestSeedsAreTriedLessOften(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all, second atomic.Int32
-		h := run(t, newNetwork(), 1, host{change: func(c *Config) {
+		h := startHost(t, newNetwork(), 1, hostConfig{change: func(c *Config) {
 			for i := range 4 * maxSeeds {
 				c.Seeds = append(c.Seeds, addrOf(2+i/2).String())
 			}
@@ -181,7 +181,7 @@ func TestSeedsAreTriedLessOften(t *testing.T) {
 				return nil, io.EOF
 			}
 		}})
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		got := []int32{all.Load(), second.Load()}
 		stopAll(h)
 		require.Equal(t, []int32{4 * maxSeeds, 4}, got)
@@ -189,7 +189,7 @@ func TestSeedsAreTriedLessOften(t *testing.T) {
 }
 
 func TestSeedsWithNames(t *testing.T) {
-	g, log := idle(t, Config{})
+	g, log := newIdleGossip(t, Config{})
 	require.Equal(t, []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:80")}, g.resolveSeeds(t.Context(), []string{"10.0.0.2:http"}))
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -218,8 +218,8 @@ func TestListenNeedsBothPorts(t *testing.T) {
 }
 
 func TestStateIsExchanged(t *testing.T) {
-	from, _ := idle(t, Config{})
-	to, _ := idle(t, Config{})
+	from, _ := newIdleGossip(t, Config{})
+	to, _ := newIdleGossip(t, Config{})
 	from.queueOwnReport(&loadinfo.Report{ID: "b", Incarnation: 1, Seq: 1})
 	state := (&delegate{from}).LocalState(false)
 	(&delegate{to}).MergeRemoteState(slices.Concat(state, state, []byte{0, 1, 0x80}, state[:3]), false)
@@ -236,10 +236,10 @@ func TestStateIsExchanged(t *testing.T) {
 func TestHostWithCompany(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		other, s := run(t, n, 2, host{change: func(c *Config) { c.Seeds = nil }}), n.listen(addrOf(1))
+		other, s := startHost(t, n, 2, hostConfig{change: func(c *Config) { c.Seeds = nil }}), n.listen(addrOf(1))
 		synctest.Wait() // memberlist answers before it is its own member, and then it is no company
 		var missing atomic.Int32
-		g, log := idle(t, Config{Seeds: []string{addrOf(2).String(), addrOf(9).String()}, Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+		g, log := newIdleGossip(t, Config{Seeds: []string{addrOf(2).String(), addrOf(9).String()}, Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if to == addrOf(9) {
 				missing.Add(1)
 				return nil, io.EOF
@@ -267,7 +267,7 @@ func TestAnyAddressMayComeFirst(t *testing.T) {
 }
 
 func TestInvalidOwnReportIsLogged(t *testing.T) {
-	g, log := idle(t, Config{})
+	g, log := newIdleGossip(t, Config{})
 	g.queueOwnReport(&loadinfo.Report{})
 	require.Contains(t, log.String(), "cannot be sent")
 	require.Empty(t, g.queue.hosts)
@@ -275,24 +275,24 @@ func TestInvalidOwnReportIsLogged(t *testing.T) {
 
 func TestPeriodGrowsUntilAllReportsFit(t *testing.T) {
 	for room, fit := range map[int]time.Duration{1399: 13, 1400: 14} {
-		g, _ := idle(t, Config{Fanout: 1, MaxDatagram: room + roundOverhead})
-		g.queue = filled(13*14, 100-messageOverhead)
+		g, _ := newIdleGossip(t, Config{Fanout: 1, MaxDatagram: room + roundOverhead})
+		g.queue = filledQueue(13*14, 100-messageOverhead)
 		period, _ := g.pace()
 		require.Equal(t, 13*14/fit*redundancy*defaultInterval, period)
 	}
 }
 
-// A sluggish socket takes a minute for each read, even if it is closed.
-type sluggish struct{ loadinfo.PacketConn }
+// A slowConn socket takes a minute for each read, even if it is closed.
+type slowConn struct{ loadinfo.PacketConn }
 
-func (sluggish) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+func (slowConn) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 	<-time.After(time.Minute)
 	return 0, netip.AddrPort{}, io.EOF
 }
 
 func TestRunWaitsForItsGoroutinesWithoutComplaint(t *testing.T) {
 	for _, change := range []func(*Config){
-		func(c *Config) { c.Conn = sluggish{c.Conn} },
+		func(c *Config) { c.Conn = slowConn{c.Conn} },
 		func(c *Config) {
 			c.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) {
 				<-time.After(time.Minute)
@@ -301,7 +301,7 @@ func TestRunWaitsForItsGoroutinesWithoutComplaint(t *testing.T) {
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			h, began := run(t, newNetwork(), 2, host{change: change}), time.Now()
+			h, began := startHost(t, newNetwork(), 2, hostConfig{change: change}), time.Now()
 			synctest.Wait()
 			h.stop()
 			require.Equal(t, time.Minute, time.Since(began))
@@ -313,7 +313,7 @@ func TestRunWaitsForItsGoroutinesWithoutComplaint(t *testing.T) {
 
 func TestLastReportGetsTwoRoundsAndASilentSeedNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h, began := run(t, newNetwork(), 2, host{}), time.Now()
+		h, began := startHost(t, newNetwork(), 2, hostConfig{}), time.Now()
 		synctest.Wait()
 		h.stop()
 		require.Equal(t, 2*defaultInterval, time.Since(began))
@@ -323,7 +323,7 @@ func TestLastReportGetsTwoRoundsAndASilentSeedNothing(t *testing.T) {
 func TestTransportLeavesNothingOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var dialling context.Context
-		g, _ := idle(t, Config{Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+		g, _ := newIdleGossip(t, Config{Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
 			dialling = ctx
 			return nil, io.EOF
 		}})

@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// stated returns the beginning of an encrypted message of that length.
-func stated(length uint32) []byte {
+// streamHeader returns the beginning of an encrypted message of that length.
+func streamHeader(length uint32) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte{encryptMsg}, length), encryptionVersion)
 }
 
@@ -28,11 +28,11 @@ func TestReadMessage(t *testing.T) {
 		in   []byte
 		want error
 	}{
-		"short":         {append(stated(3), 7, 7), nil},
-		"the longest":   {append(stated(most), make([]byte, most-1)...), nil},
-		"too long":      {stated(most + 1), errTooLong},
-		"only stated":   {stated(most), loadinfo.ErrTruncated},
-		"empty":         {stated(0), loadinfo.ErrMalformed},
+		"short":         {append(streamHeader(3), 7, 7), nil},
+		"the longest":   {append(streamHeader(most), make([]byte, most-1)...), nil},
+		"too long":      {streamHeader(most + 1), errTooLong},
+		"only stated":   {streamHeader(most), loadinfo.ErrTruncated},
+		"empty":         {streamHeader(0), loadinfo.ErrMalformed},
 		"with padding":  {[]byte{encryptMsg, 0, 0, 0, 3, 0, 7, 7}, loadinfo.ErrKey},
 		"not encrypted": {[]byte{6, 0, 0, 0, 3, encryptionVersion, 7, 7}, loadinfo.ErrKey},
 		"HTTP":          {[]byte("GET / HTTP/1.1\r\n\r\n"), loadinfo.ErrKey},
@@ -54,11 +54,11 @@ func TestReadMessage(t *testing.T) {
 func TestStatedLengthsOfStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		hosts := startFiveHosts(t, n, hostConfig{})
 		one, view, before := hosts[0], hosts[0].states(), hosts[0].g.Stats()
 		var memory, after runtime.MemStats
 		runtime.ReadMemStats(&memory)
-		for i, b := range [][]byte{stated(20 << 20), stated(3_400_000_000), []byte("\x06\x81\xa5Nodes\xce\x00\x10\x00\x00")} {
+		for i, b := range [][]byte{streamHeader(20 << 20), streamHeader(3_400_000_000), []byte("\x06\x81\xa5Nodes\xce\x00\x10\x00\x00")} {
 			conn, err := n.listen(addrOf(90+i)).dial(t.Context(), addrOf(1))
 			require.NoError(t, err)
 			_, _ = conn.Write(b)             // the host need not read all of it
@@ -78,7 +78,7 @@ func TestStatedLengthsOfStreams(t *testing.T) {
 func TestSilentStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		hosts := five(t, n, host{})
+		hosts := startFiveHosts(t, n, hostConfig{})
 		calling, hangUp := context.WithCancel(t.Context())
 		call := func(from, times int) {
 			s := n.listen(addrOf(from))
@@ -96,7 +96,7 @@ func TestSilentStreams(t *testing.T) {
 			call(101+i, 1)
 		}
 		synctest.Wait()
-		hosts = append(hosts, run(t, n, 6, host{}))
+		hosts = append(hosts, startHost(t, n, 6, hostConfig{}))
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
 		hangUp()
 		stopAll(hosts...)

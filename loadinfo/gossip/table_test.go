@@ -15,30 +15,30 @@ import (
 
 var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
-func filled(hosts, length int) *relayQueue {
-	t := newRelayQueue()
+func filledQueue(hosts, length int) *relayQueue {
+	q := newRelayQueue()
 	for i := range hosts {
-		t.put(&loadinfo.Report{ID: fmt.Sprint(i), Incarnation: 1}, make([]byte, length), start.Add(time.Duration(i)), false)
+		q.put(&loadinfo.Report{ID: fmt.Sprint(i), Incarnation: 1}, make([]byte, length), start.Add(time.Duration(i)), false)
 	}
-	return t
+	return q
 }
 
 // However much news of members there is, reports have their half of a datagram, and take
 // turns: a thousand reports of 40 bytes take as many datagrams as it takes to fit them.
 func TestReportsHaveTheirShare(t *testing.T) {
 	const hosts, length, reserved, overhead = 1000, 40, defaultMaxDatagram / 2, 3
-	table := filled(hosts, length)
+	queue := filledQueue(hosts, length)
 	perDatagram := reserved / (length + maxAgeLen + overhead)
 	seen := map[string]int{}
 	for range (hosts + perDatagram - 1) / perDatagram {
-		msgs := table.take(start, overhead, reserved, 16)
+		msgs := queue.take(start, overhead, reserved, 16)
 		bytes := 0
 		for _, m := range msgs {
 			bytes += len(m) + overhead
 		}
 		require.LessOrEqual(t, bytes, reserved)
 		require.GreaterOrEqual(t, len(msgs), min(perDatagram, hosts-len(seen)))
-		for id, e := range table.hosts {
+		for id, e := range queue.hosts {
 			if e.transmits > 0 {
 				seen[id] = e.transmits
 			}
@@ -51,16 +51,16 @@ func TestReportsHaveTheirShare(t *testing.T) {
 }
 
 func TestTableOrder(t *testing.T) {
-	table := filled(3, 10)
+	queue := filledQueue(3, 10)
 	room := 10 + maxAgeLen
-	table.put(&loadinfo.Report{ID: "large"}, make([]byte, 500), start.Add(time.Hour), false)
+	queue.put(&loadinfo.Report{ID: "large"}, make([]byte, 500), start.Add(time.Hour), false)
 	taken := func() (id string) {
 		before := map[string]int{}
-		for id, e := range table.hosts {
+		for id, e := range queue.hosts {
 			before[id] = e.transmits
 		}
-		require.Len(t, table.take(start, 0, room, 2), 1)
-		for i, e := range table.hosts {
+		require.Len(t, queue.take(start, 0, room, 2), 1)
+		for i, e := range queue.hosts {
 			if e.transmits > before[i] {
 				id = i
 			}
@@ -69,22 +69,22 @@ func TestTableOrder(t *testing.T) {
 	}
 	require.Equal(t, "2", taken(), "the youngest that fits")
 	require.Equal(t, "1", taken())
-	table.put(&loadinfo.Report{ID: "1"}, make([]byte, 10), start.Add(-1), false)
+	queue.put(&loadinfo.Report{ID: "1"}, make([]byte, 10), start.Add(-1), false)
 	require.Equal(t, "0", taken())
 	require.Equal(t, "1", taken(), "a new version is news")
 	require.Equal(t, "2", taken())
 	require.Equal(t, "0", taken())
 	require.Equal(t, "1", taken())
-	require.Empty(t, table.take(start, 0, room, 2), "all have been sent twice")
+	require.Empty(t, queue.take(start, 0, room, 2), "all have been sent twice")
 }
 
 // A report that says that its host drains goes first, and more often: it may be the host's
 // last.
 func TestTableLastWord(t *testing.T) {
-	table, sent := filled(3, 10), []string(nil)
-	table.put(&loadinfo.Report{ID: "1", State: loadinfo.Draining}, []byte("last word "), start, false)
+	queue, sent := filledQueue(3, 10), []string(nil)
+	queue.put(&loadinfo.Report{ID: "1", State: loadinfo.Draining}, []byte("last word "), start, false)
 	for range 3*2 + extraDrainTransmits {
-		msgs := table.take(start, 0, 10+maxAgeLen, 2)
+		msgs := queue.take(start, 0, 10+maxAgeLen, 2)
 		require.Len(t, msgs, 1)
 		sent = append(sent, string(msgs[0][len(msgs[0])-10:]))
 	}
@@ -92,32 +92,32 @@ func TestTableLastWord(t *testing.T) {
 		require.Equal(t, "last word ", sent[i])
 	}
 	require.Equal(t, 2, strings.Count(strings.Join(sent[extraDrainTransmits:], ""), "last word "))
-	require.Empty(t, table.take(start, 0, 10+maxAgeLen, 2))
+	require.Empty(t, queue.take(start, 0, 10+maxAgeLen, 2))
 }
 
 func TestNothingIsKept(t *testing.T) {
-	table, now := newRelayQueue(), start
+	queue, now := newRelayQueue(), start
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
 	for i := range skip.Size(20_000, 100_000) {
 		r := loadinfo.Report{ID: fmt.Sprint("u", i), Incarnation: uint64(i)}
-		table.put(&r, make([]byte, 60), now, false)
+		queue.put(&r, make([]byte, 60), now, false)
 		if i%1000 == 0 { // exchanges of everything happen all the time
 			now = now.Add(time.Second)
-			table.appendAll(now, nil)
+			queue.appendAll(now, nil)
 		}
-		require.LessOrEqual(t, len(table.hosts), 12_000)
+		require.LessOrEqual(t, len(queue.hosts), 12_000)
 	}
-	require.Empty(t, table.appendAll(now.Add(time.Minute), nil))
-	hosts, length := table.size()
+	require.Empty(t, queue.appendAll(now.Add(time.Minute), nil))
+	hosts, length := queue.size()
 	require.Zero(t, hosts)
 	require.Zero(t, length)
-	require.Empty(t, table.heap)
+	require.Empty(t, queue.heap)
 	runtime.GC()
 	runtime.ReadMemStats(&after)
 	require.Less(t, int64(after.HeapAlloc)-int64(before.HeapAlloc), int64(8<<20))
-	runtime.KeepAlive(table)
+	runtime.KeepAlive(queue)
 
 	var l lostHosts
 	for i := range 10_000 {
@@ -129,9 +129,9 @@ func TestNothingIsKept(t *testing.T) {
 func BenchmarkTake(b *testing.B) {
 	for _, n := range []int{10, 1000, 10_000} {
 		b.Run(fmt.Sprint("n=", n), func(b *testing.B) {
-			table := filled(n, 60)
+			queue := filledQueue(n, 60)
 			for i := 0; b.Loop(); i++ {
-				table.take(start, 3, 1350, 1<<30)
+				queue.take(start, 3, 1350, 1<<30)
 			}
 		})
 	}
@@ -140,52 +140,52 @@ func BenchmarkTake(b *testing.B) {
 // A report is recognized by its content until another report of its host arrives, or it is
 // too old to be relayed. This host's own reports are left to the board.
 func TestTableHas(t *testing.T) {
-	table, first, second, own := newRelayQueue(), []byte("first"), []byte("second"), []byte("own")
-	table.put(&loadinfo.Report{ID: "1"}, first, start, false)
-	table.put(&loadinfo.Report{ID: "2"}, own, start, true)
-	require.True(t, table.has(first))
-	require.False(t, table.has(second))
-	require.False(t, table.has(own))
-	table.put(&loadinfo.Report{ID: "1"}, second, start, false)
-	require.False(t, table.has(first))
-	require.True(t, table.has(second))
-	table.appendAll(start.Add(time.Hour), nil)
-	require.False(t, table.has(second))
-	require.Empty(t, table.byContent)
-	table.put(&loadinfo.Report{ID: "1"}, first, start, false)
-	table.take(start.Add(time.Hour), 0, 1000, 1)
-	require.Empty(t, table.byContent)
+	queue, first, second, own := newRelayQueue(), []byte("first"), []byte("second"), []byte("own")
+	queue.put(&loadinfo.Report{ID: "1"}, first, start, false)
+	queue.put(&loadinfo.Report{ID: "2"}, own, start, true)
+	require.True(t, queue.has(first))
+	require.False(t, queue.has(second))
+	require.False(t, queue.has(own))
+	queue.put(&loadinfo.Report{ID: "1"}, second, start, false)
+	require.False(t, queue.has(first))
+	require.True(t, queue.has(second))
+	queue.appendAll(start.Add(time.Hour), nil)
+	require.False(t, queue.has(second))
+	require.Empty(t, queue.byContent)
+	queue.put(&loadinfo.Report{ID: "1"}, first, start, false)
+	queue.take(start.Add(time.Hour), 0, 1000, 1)
+	require.Empty(t, queue.byContent)
 }
 
 // Reports that do not fit next to a storm of news wait until it is over, and hold up no
 // others.
 func TestLargeReportsDelayThemselves(t *testing.T) {
-	table := filled(100, 60)
+	queue := filledQueue(100, 60)
 	for i := range 20 {
-		table.put(&loadinfo.Report{ID: string(rune('a' + i))}, make([]byte, 1000), start.Add(time.Second), false)
+		queue.put(&loadinfo.Report{ID: string(rune('a' + i))}, make([]byte, 1000), start.Add(time.Second), false)
 	}
 	sent := 0
 	for range 100 {
-		sent += len(table.take(start.Add(time.Second), 3, defaultMaxDatagram/2, 8))
+		sent += len(queue.take(start.Add(time.Second), 3, defaultMaxDatagram/2, 8))
 	}
 	require.Equal(t, 100*8, sent, "all that fit, as often as any report")
-	require.Len(t, table.take(start.Add(time.Second), 3, defaultMaxDatagram, 8), 1, "and then the large ones")
+	require.Len(t, queue.take(start.Add(time.Second), 3, defaultMaxDatagram, 8), 1, "and then the large ones")
 }
 
 func TestSearchForASmallerReportIsLimited(t *testing.T) {
 	for large, want := range map[int]int{maxMisses - 1: 2, maxMisses: 1} {
-		table := filled(large, 100)
-		table.put(&loadinfo.Report{ID: "first"}, []byte("a"), start.Add(time.Second), false)
-		table.put(&loadinfo.Report{ID: "last"}, []byte("z"), start.Add(-time.Second), false)
-		require.Len(t, table.take(start, 0, 100+maxAgeLen, 1), want)
+		queue := filledQueue(large, 100)
+		queue.put(&loadinfo.Report{ID: "first"}, []byte("a"), start.Add(time.Second), false)
+		queue.put(&loadinfo.Report{ID: "last"}, []byte("z"), start.Add(-time.Second), false)
+		require.Len(t, queue.take(start, 0, 100+maxAgeLen, 1), want)
 	}
 }
 
 func TestEachReportIsKeptForItsOwnTime(t *testing.T) {
-	table, end := filled(1, 10), start.Add(ttlPeriods*loadinfo.DefaultPeriod)
-	table.put(&loadinfo.Report{ID: "older"}, []byte("x"), start.Add(-1), false)
-	require.NotEmpty(t, table.appendAll(end, nil))
-	require.Equal(t, entryHeap{table.hosts["0"], nil}, table.heap[:2], "nothing refers to the older one")
-	require.Equal(t, 10, table.bytes)
-	require.Len(t, table.take(end, 0, 100, 1), 1)
+	queue, end := filledQueue(1, 10), start.Add(ttlPeriods*loadinfo.DefaultPeriod)
+	queue.put(&loadinfo.Report{ID: "older"}, []byte("x"), start.Add(-1), false)
+	require.NotEmpty(t, queue.appendAll(end, nil))
+	require.Equal(t, entryHeap{queue.hosts["0"], nil}, queue.heap[:2], "nothing refers to the older one")
+	require.Equal(t, 10, queue.bytes)
+	require.Len(t, queue.take(end, 0, 100, 1), 1)
 }

@@ -21,7 +21,7 @@ func TestVia(t *testing.T) {
 
 	_, err = Via()(host)
 	require.ErrorContains(t, err, "gossip needs a key")
-	host.Keys = ring(t, 1)
+	host.Keys = keyring(t, 1)
 	_, err = Via("two words")(host)
 	require.ErrorContains(t, err, "Seeds")
 

@@ -71,16 +71,16 @@ func quiet() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
 func TestChecker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "a", Services: []loadinfo.LocalService{{Name: "www", Unhealthy: true}}}))
+		table := loadinfo.NewTable(loadinfo.TableConfig{})
+		require.NoError(t, table.SetSelf(loadinfo.Self{ID: "a", Services: []loadinfo.LocalService{{Name: "www", Unhealthy: true}}}))
 		healthy := func() bool {
-			s := board.Snapshot("www", time.Now())
+			s := table.Snapshot("www", time.Now())
 			return s.Hosts[0].Eligible()
 		}
 		var down, hang atomic.Bool
 		var mu sync.Mutex
 		var times []time.Time
-		c := Checker{Report: board.SetHealthy, Logger: quiet(), Services: []Target{{Name: "www", Check: func(ctx context.Context) error {
+		c := Checker{Report: table.SetHealthy, Logger: quiet(), Services: []Target{{Name: "www", Check: func(ctx context.Context) error {
 			mu.Lock()
 			times = append(times, time.Now())
 			mu.Unlock()

@@ -149,24 +149,24 @@ func TestErrors(t *testing.T) {
 
 func TestPublish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self", Services: []loadinfo.LocalService{{Name: "www"}}}))
+		table := loadinfo.NewTable(loadinfo.TableConfig{})
+		require.NoError(t, table.SetSelf(loadinfo.Self{ID: "self", Services: []loadinfo.LocalService{{Name: "www"}}}))
 		r := registry(t, map[string]*gauge{CPU: {Use: Use{1, 4}}, "queue": {Use: Use{8, 16}}})
 		meter := new(flag)
 		require.NoError(t, r.Add(Resource{Name: Memory, Meter: meter}))
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error)
-		go func() { done <- r.Run(ctx, board, time.Second) }()
+		go func() { done <- r.Run(ctx, table, time.Second) }()
 		synctest.Wait()
-		said, _ := board.Report(time.Now())
-		require.Equal(t, lb.Resources{CPU: 0.25, Memory: 0.75, Disk: -1, Network: -1}, said.Resources)
-		require.Equal(t, []loadinfo.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, said.NamedResources)
-		later, _ := board.Report(time.Now().Add(time.Second))
+		report, _ := table.Report(time.Now())
+		require.Equal(t, lb.Resources{CPU: 0.25, Memory: 0.75, Disk: -1, Network: -1}, report.Resources)
+		require.Equal(t, []loadinfo.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, report.NamedResources)
+		later, _ := table.Report(time.Now().Add(time.Second))
 		require.Equal(t, time.Second, later.NamedResources[0].Age, "ages go on")
 		meter.failing.Store(true)
 		<-time.After(1200 * time.Millisecond)
 		synctest.Wait()
-		require.InDelta(t, -1, board.Snapshot("www", time.Now()).Hosts[0].Load.Memory, 0, "unknown, never 0")
+		require.InDelta(t, -1, table.Snapshot("www", time.Now()).Hosts[0].Load.Memory, 0, "unknown, never 0")
 		cancel()
 		require.NoError(t, <-done)
 	})
@@ -179,7 +179,7 @@ func TestUnknownShares(t *testing.T) {
 }
 
 func TestFullRegistry(t *testing.T) {
-	r, board := NewRegistry(), loadinfo.NewTable(loadinfo.TableConfig{})
+	r, table := NewRegistry(), loadinfo.NewTable(loadinfo.TableConfig{})
 	require.Error(t, r.Add(Resource{Name: "\xff", Meter: new(gauge)}))
 	for i := range loadinfo.MaxNamedResources {
 		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", loadinfo.MaxResourceNameLen, i), Meter: new(gauge)}))
@@ -189,10 +189,10 @@ func TestFullRegistry(t *testing.T) {
 	}
 	r.Sample(at(0))
 	require.Zero(t, r.Readings(at(1))[0].Age, "it has no valid sample")
-	require.NoError(t, board.SetSelf(loadinfo.Self{ID: "self"}))
-	require.NoError(t, r.Publish(board, at(0)))
-	said, _ := board.Report(at(0))
-	require.Equal(t, lb.Resources{CPU: 0, Memory: 0.5, Disk: 1, Network: 1.5}, said.Resources)
+	require.NoError(t, table.SetSelf(loadinfo.Self{ID: "self"}))
+	require.NoError(t, r.Publish(table, at(0)))
+	report, _ := table.Report(at(0))
+	require.Equal(t, lb.Resources{CPU: 0, Memory: 0.5, Disk: 1, Network: 1.5}, report.Resources)
 
 	demand := map[string]float64{Network: 1}
 	require.NoError(t, r.SetService(Service{Name: "www", Demand: demand}))

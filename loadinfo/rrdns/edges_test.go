@@ -14,10 +14,10 @@ import (
 
 func TestConfiguredNames(t *testing.T) {
 	s := server(t, Config{
-		Table: board(t, 1, nil), TTL: 24 * time.Hour, Hostmaster: "me.example.net", NameServers: []string{"az-AZ_09.example.net", zone, "ns." + zone},
+		Table: newTable(t, 1, nil), TTL: 24 * time.Hour, Hostmaster: "me.example.net", NameServers: []string{"az-AZ_09.example.net", zone, "ns." + zone},
 	})
-	require.Contains(t, ask(t, s, question(zone, dns.TypeSOA), byTCP).Answer[0].String(), "az-az_09.example.net. me.example.net.")
-	m := ask(t, s, question(zone, dns.TypeNS), byTCP)
+	require.Contains(t, exchange(t, s, newQuery(zone, dns.TypeSOA), byTCP).Answer[0].String(), "az-az_09.example.net. me.example.net.")
+	m := exchange(t, s, newQuery(zone, dns.TypeNS), byTCP)
 	require.Len(t, m.Answer, 3)
 	require.Empty(t, m.Extra)
 	for ttl, ok := range map[time.Duration]bool{time.Second: true, 24*time.Hour + 1: false} {
@@ -44,12 +44,12 @@ func TestNetworksShareALimit(t *testing.T) {
 }
 
 func TestLightestHostIsNamed(t *testing.T) {
-	b := boardOf(t, time.Hour, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
-	require.Contains(t, addrs(ask(t, server(t, Config{Table: b}), question(zone, dns.TypeA), byTCP)), v4(1).String())
+	b := newTableWithPeriod(t, time.Hour, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
+	require.Contains(t, addrs(exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeA), byTCP)), v4(1).String())
 }
 
 func TestQueriesShareAView(t *testing.T) {
-	s, now := server(t, Config{Table: board(t, 1, nil)}), time.Now()
+	s, now := server(t, Config{Table: newTable(t, 1, nil)}), time.Now()
 	s.refresh.Lock()
 	go s.refresh.Unlock()
 	first := s.currentView(now)
@@ -66,9 +66,9 @@ func TestUselessHostsDoNotCount(t *testing.T) {
 	for _, change := range []func(int, *loadinfo.Report){
 		func(_ int, r *loadinfo.Report) { r.Weight = 0 }, func(_ int, r *loadinfo.Report) { r.Frontends = nil },
 	} {
-		b := boardOf(t, time.Hour, 2, change)
+		b := newTableWithPeriod(t, time.Hour, 2, change)
 		b.SetState(loadinfo.Joining)
-		require.Equal(t, []string{v4(0).String()}, addrs(ask(t, server(t, Config{Table: b}), question(zone, dns.TypeA), byTCP)))
+		require.Equal(t, []string{v4(0).String()}, addrs(exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeA), byTCP)))
 	}
 }
 

@@ -15,13 +15,13 @@ import (
 func Example() {
 	// No host reports twice in this example, so the board expects reports only once an
 	// hour.
-	board := loadinfo.NewTable(loadinfo.TableConfig{Period: time.Hour, HoldDown: loadinfo.NoHoldDown})
-	err := board.SetSelf(loadinfo.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
+	table := loadinfo.NewTable(loadinfo.TableConfig{Period: time.Hour, HoldDown: loadinfo.NoHoldDown})
+	err := table.SetSelf(loadinfo.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
 	if err != nil {
 		panic(err)
 	}
 	for i, state := range []loadinfo.State{loadinfo.Up, loadinfo.Draining} { // normally a Transport receives these
-		err := board.Receive(loadinfo.Report{
+		err := table.Receive(loadinfo.Report{
 			ID: fmt.Sprint("web-", i+2), Seq: 1, Weight: 100, State: state,
 			Frontends: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 2)})},
 		}, time.Now())
@@ -30,7 +30,7 @@ func Example() {
 		}
 	}
 
-	s, err := rrdns.New(rrdns.Config{Table: board, Name: "www.example.org"})
+	s, err := rrdns.New(rrdns.Config{Table: table, Name: "www.example.org"})
 	if err != nil {
 		panic(err)
 	}

@@ -23,24 +23,24 @@ func v6(i int) netip.Addr {
 	return netip.AddrFrom16([16]byte{0: 0x20, 1: 1, 2: 0xd, 3: 0xb8, 13: 1, 15: byte(i)})
 }
 
-// board returns a board with n hosts. h0 is this host, the others its peers. Each has an
+// newTable returns a board with n hosts. h0 is this host, the others its peers. Each has an
 // address of both families.
-func board(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
+func newTable(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
-	return boardOf(t, loadinfo.DefaultPeriod, n, change)
+	return newTableWithPeriod(t, loadinfo.DefaultPeriod, n, change)
 }
 
-// boardOf is board with another reporting period, such as an hour for tests in real time.
-func boardOf(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
+// newTableWithPeriod is board with another reporting period, such as an hour for tests in real time.
+func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
 	b := loadinfo.NewTable(loadinfo.TableConfig{Period: period, HoldDown: loadinfo.NoHoldDown})
 	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v6(0)}}))
-	hear(t, b, n, 1, change)
+	receiveReports(t, b, n, 1, change)
 	return b
 }
 
-// hear adds a report of each peer to the board.
-func hear(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int, r *loadinfo.Report)) {
+// receiveReports adds a report of each peer to the board.
+func receiveReports(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int, r *loadinfo.Report)) {
 	t.Helper()
 	for i := 1; i < n; i++ {
 		r := loadinfo.Report{
@@ -69,7 +69,7 @@ var (
 	byTCP = &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 5300}
 )
 
-func ask(t testing.TB, s *Server, q *dns.Msg, from net.Addr) *dns.Msg {
+func exchange(t testing.TB, s *Server, q *dns.Msg, from net.Addr) *dns.Msg {
 	t.Helper()
 	w := &writer{from: from}
 	s.ServeDNS(w, q)
@@ -80,7 +80,7 @@ func ask(t testing.TB, s *Server, q *dns.Msg, from net.Addr) *dns.Msg {
 	return w.got
 }
 
-func question(name string, kind uint16) *dns.Msg {
+func newQuery(name string, kind uint16) *dns.Msg {
 	return new(dns.Msg).SetQuestion(name, kind)
 }
 
@@ -108,7 +108,7 @@ func server(t testing.TB, cfg Config) *Server {
 }
 
 func TestAnswers(t *testing.T) {
-	s := server(t, Config{Table: board(t, 3, nil)})
+	s := server(t, Config{Table: newTable(t, 3, nil)})
 	for _, tt := range []struct {
 		name   string
 		kind   uint16
@@ -133,7 +133,7 @@ func TestAnswers(t *testing.T) {
 		{zone, dns.TypeAXFR, dns.RcodeRefused, ""},
 	} {
 		t.Run(fmt.Sprint(tt.name, dns.TypeToString[tt.kind]), func(t *testing.T) {
-			m := ask(t, s, question(tt.name, tt.kind), byUDP)
+			m := exchange(t, s, newQuery(tt.name, tt.kind), byUDP)
 			require.Equal(t, tt.rcode, m.Rcode)
 			var got []string
 			for _, rr := range m.Answer {
@@ -150,41 +150,41 @@ func TestAnswers(t *testing.T) {
 			require.Equal(t, tt.name, m.Question[0].Name, "as it was spelled")
 		})
 	}
-	ns := ask(t, s, question(zone, dns.TypeNS), byUDP)
+	ns := exchange(t, s, newQuery(zone, dns.TypeNS), byUDP)
 	require.Len(t, ns.Extra, 2, "with its addresses")
 	require.Equal(t, Stats{Answered: 9, Empty: 3, Refused: 5}, s.Stats())
 }
 
 func TestOddQueries(t *testing.T) {
-	s := server(t, Config{Table: board(t, 3, nil)})
+	s := server(t, Config{Table: newTable(t, 3, nil)})
 	update := new(dns.Msg)
 	update.SetUpdate(zone)
-	two := question(zone, dns.TypeA)
+	two := newQuery(zone, dns.TypeA)
 	two.Question = append(two.Question, two.Question[0])
 	none := new(dns.Msg)
-	chaos := question(zone, dns.TypeA)
+	chaos := newQuery(zone, dns.TypeA)
 	chaos.Question[0].Qclass = dns.ClassCHAOS
-	badVersion := question(zone, dns.TypeA)
+	badVersion := newQuery(zone, dns.TypeA)
 	badVersion.SetEdns0(4096, false)
 	badVersion.IsEdns0().SetVersion(1)
 	for want, q := range map[int]*dns.Msg{
 		dns.RcodeNotImplemented: update, dns.RcodeFormatError: two, dns.RcodeRefused: chaos, dns.RcodeBadVers: badVersion,
 	} {
-		m := ask(t, s, q, byUDP)
+		m := exchange(t, s, q, byUDP)
 		require.Equal(t, want, m.Rcode)
 		require.Empty(t, m.Answer)
 	}
-	require.Equal(t, dns.RcodeFormatError, ask(t, s, none, byUDP).Rcode)
-	twoOptions := question(zone, dns.TypeA)
+	require.Equal(t, dns.RcodeFormatError, exchange(t, s, none, byUDP).Rcode)
+	twoOptions := newQuery(zone, dns.TypeA)
 	twoOptions.SetEdns0(1232, false)
 	twoOptions.Extra = append(twoOptions.Extra, twoOptions.Extra[0])
-	require.Equal(t, dns.RcodeFormatError, ask(t, s, twoOptions, byUDP).Rcode)
+	require.Equal(t, dns.RcodeFormatError, exchange(t, s, twoOptions, byUDP).Rcode)
 	require.Equal(t, Stats{Refused: 1, Invalid: 5}, s.Stats())
 }
 
 // No record appears twice, however many hosts are dialled at an address.
 func TestNoRecordTwice(t *testing.T) {
-	b := board(t, 4, func(i int, r *loadinfo.Report) {
+	b := newTable(t, 4, func(i int, r *loadinfo.Report) {
 		r.Frontends = []netip.Addr{v4(1), v4(1), v6(1), netip.MustParseAddr("2001:db8:1::")}
 	})
 	require.NoError(t, b.SetSelf(loadinfo.Self{
@@ -193,53 +193,53 @@ func TestNoRecordTwice(t *testing.T) {
 	s := server(t, Config{Table: b, Weighted: true})
 	var first [2]int
 	for range 2000 {
-		m := ask(t, s, question(zone, dns.TypeA), byTCP)
+		m := exchange(t, s, newQuery(zone, dns.TypeA), byTCP)
 		require.Len(t, m.Answer, 2)
 		first[m.Answer[0].(*dns.A).A[3]]++
 	}
 	require.InDelta(t, 1500, first[1], 150, "three hosts of four, eight deviations")
-	require.Len(t, ask(t, s, question(zone, dns.TypeAAAA), byTCP).Answer, 2)
-	require.Len(t, ask(t, s, question("ns."+zone, dns.TypeA), byTCP).Answer, 1)
-	require.Len(t, ask(t, s, question(zone, dns.TypeNS), byTCP).Extra, 2)
+	require.Len(t, exchange(t, s, newQuery(zone, dns.TypeAAAA), byTCP).Answer, 2)
+	require.Len(t, exchange(t, s, newQuery("ns."+zone, dns.TypeA), byTCP).Answer, 1)
+	require.Len(t, exchange(t, s, newQuery(zone, dns.TypeNS), byTCP).Extra, 2)
 }
 
 // The longest allowed name leaves room for names under it: all answers can be packed.
 func TestLongestName(t *testing.T) {
 	label := strings.Repeat("a", 63) + "."
 	longest := label + label + label + strings.Repeat("b", 254-len("hostmaster.")-3*64-1) + "."
-	s, err := New(Config{Table: board(t, 3, nil), Name: longest})
+	s, err := New(Config{Table: newTable(t, 3, nil), Name: longest})
 	require.NoError(t, err)
 	for _, kind := range []uint16{dns.TypeA, dns.TypeAAAA, dns.TypeNS, dns.TypeSOA, dns.TypeMX, dns.TypeANY} {
-		require.Zero(t, ask(t, s, question(longest, kind), byUDP).Rcode)
+		require.Zero(t, exchange(t, s, newQuery(longest, kind), byUDP).Rcode)
 	}
-	_, err = New(Config{Table: board(t, 3, nil), Name: "b" + longest[:63] + "." + longest[64:]})
+	_, err = New(Config{Table: newTable(t, 3, nil), Name: "b" + longest[:63] + "." + longest[64:]})
 	require.Error(t, err)
-	_, err = New(Config{Table: board(t, 3, nil), Name: longest[:len(longest)-1] + "b"})
+	_, err = New(Config{Table: newTable(t, 3, nil), Name: longest[:len(longest)-1] + "b"})
 	require.ErrorContains(t, err, "is 1 bytes too long")
 }
 
 func TestSizes(t *testing.T) {
-	s := server(t, Config{Table: board(t, 200, nil), Max: 200})
-	q := question(zone, dns.TypeA)
-	m := ask(t, s, q, byUDP)
+	s := server(t, Config{Table: newTable(t, 200, nil), Max: 200})
+	q := newQuery(zone, dns.TypeA)
+	m := exchange(t, s, q, byUDP)
 	require.True(t, m.Truncated)
 	require.LessOrEqual(t, m.Len(), dns.MinMsgSize)
 	require.Nil(t, m.IsEdns0())
-	m = ask(t, s, q, byTCP)
+	m = exchange(t, s, q, byTCP)
 	require.False(t, m.Truncated)
 	require.Len(t, m.Answer, 200)
 	for asked, want := range map[uint16]int{0: 512, 100: 512, 600: 600, 65535: ednsSize} {
-		q := question(zone, dns.TypeA)
+		q := newQuery(zone, dns.TypeA)
 		q.SetEdns0(asked, false)
-		m := ask(t, s, q, byUDP)
+		m := exchange(t, s, q, byUDP)
 		require.True(t, m.Truncated)
 		require.LessOrEqual(t, m.Len(), want)
 		require.Greater(t, m.Len(), want-40)
 		require.Equal(t, uint16(ednsSize), m.IsEdns0().UDPSize())
 	}
-	small := server(t, Config{Table: board(t, 200, nil)})
+	small := server(t, Config{Table: newTable(t, 200, nil)})
 	for _, kind := range []uint16{dns.TypeA, dns.TypeAAAA} {
-		m := ask(t, small, question(zone, kind), byUDP)
+		m := exchange(t, small, newQuery(zone, kind), byUDP)
 		require.Len(t, m.Answer, 8)
 		require.False(t, m.Truncated, "eight fit")
 		require.Len(t, slices.Compact(addrs(m)), 8, "and differ")
@@ -274,11 +274,11 @@ func TestWhoIsNamed(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := board(t, 4, tt.change)
+				b := newTable(t, 4, tt.change)
 				b.SetState(tt.self)
 				s := server(t, Config{Table: b})
 				<-time.After(tt.after)
-				m := ask(t, s, question(zone, dns.TypeA), byUDP)
+				m := exchange(t, s, newQuery(zone, dns.TypeA), byUDP)
 				var want []string
 				for _, i := range strings.Fields(tt.want) {
 					want = append(want, "198.51.100."+i)
@@ -299,14 +299,14 @@ func TestWhoIsNamed(t *testing.T) {
 // resolvers one TTL later.
 func TestGoneWithinDetection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := board(t, 3, nil)
+		b := newTable(t, 3, nil)
 		s := server(t, Config{Table: b})
-		names := func() string { return strings.Join(addrs(ask(t, s, question(zone, dns.TypeA), byTCP)), " ") }
+		names := func() string { return strings.Join(addrs(exchange(t, s, newQuery(zone, dns.TypeA), byTCP)), " ") }
 		require.Equal(t, "198.51.100.0 198.51.100.1 198.51.100.2", names())
-		hear(t, b, 2, 2, nil)
+		receiveReports(t, b, 2, 2, nil)
 		for seq := uint64(3); strings.Contains(names(), "100.2"); seq++ {
 			<-time.After(100 * time.Millisecond)
-			hear(t, b, 2, seq, nil)
+			receiveReports(t, b, 2, seq, nil)
 			require.Less(t, seq, uint64(3+17), "three periods and a tenth of a second")
 		}
 		require.Equal(t, "198.51.100.0 198.51.100.1", names())
@@ -322,10 +322,10 @@ type cache struct {
 	until  time.Time
 }
 
-func (c *cache) ask(t *testing.T, s *Server) []string {
+func (c *cache) lookup(t *testing.T, s *Server) []string {
 	t.Helper()
 	if now := time.Now(); !now.Before(c.until) {
-		m := ask(t, s, question(zone, dns.TypeA), byTCP)
+		m := exchange(t, s, newQuery(zone, dns.TypeA), byTCP)
 		require.NotEmpty(t, m.Answer)
 		c.answer = addrs(m)
 		for i, rr := range m.Answer {
@@ -351,15 +351,15 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := board(t, 3, nil)
+				b := newTable(t, 3, nil)
 				s := server(t, Config{Table: b, TTL: ttl})
 				resolvers := make([]cache, caches)
 				for i := range resolvers { // they ask one after another, spread over a TTL
-					require.Contains(t, resolvers[i].ask(t, s), v4(2).String())
+					require.Contains(t, resolvers[i].lookup(t, s), v4(2).String())
 					<-time.After(ttl / caches)
-					hear(t, b, 3, uint64(2+i), nil)
+					receiveReports(t, b, 3, uint64(2+i), nil)
 				}
-				hear(t, b, 3, 100, func(i int, r *loadinfo.Report) {
+				receiveReports(t, b, 3, 100, func(i int, r *loadinfo.Report) {
 					if i == 2 {
 						r.State = tt.state
 					}
@@ -367,10 +367,10 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 				began, last := time.Now(), time.Duration(0)
 				for n := range 1000 {
 					if n%20 == 0 {
-						hear(t, b, 2, uint64(101+n), nil) // of the other hosts
+						receiveReports(t, b, 2, uint64(101+n), nil) // of the other hosts
 					}
 					for i := range resolvers {
-						if slices.Contains(resolvers[i].ask(t, s), v4(2).String()) {
+						if slices.Contains(resolvers[i].lookup(t, s), v4(2).String()) {
 							last = time.Since(began)
 						}
 					}
@@ -386,7 +386,7 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 func TestNoAddressOfTheFamily(t *testing.T) {
 	b := loadinfo.NewTable(loadinfo.TableConfig{})
 	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Frontends: []netip.Addr{v4(1)}}))
-	m := ask(t, server(t, Config{Table: b}), question(zone, dns.TypeAAAA), byUDP)
+	m := exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeAAAA), byUDP)
 	require.Equal(t, dns.RcodeSuccess, m.Rcode)
 	require.Empty(t, m.Answer)
 	require.Len(t, m.Ns, 1)
@@ -423,11 +423,11 @@ func TestSpread(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			tt.cfg.Table, tt.cfg.Rate = board(t, hosts, weight), 1_000_000
+			tt.cfg.Table, tt.cfg.Rate = newTable(t, hosts, weight), 1_000_000
 			s := server(t, tt.cfg)
 			firsts := map[string]int{}
 			for range queries {
-				m := ask(t, s, question(zone, dns.TypeA), byUDP)
+				m := exchange(t, s, newQuery(zone, dns.TypeA), byUDP)
 				firsts[m.Answer[0].(*dns.A).A.String()]++
 			}
 			require.Len(t, firsts, hosts)
@@ -439,10 +439,10 @@ func TestSpread(t *testing.T) {
 
 func TestLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := server(t, Config{Table: board(t, 3, nil), Rate: 10})
+		s := server(t, Config{Table: newTable(t, 3, nil), Rate: 10})
 		count := func(n int, from net.Addr) (answered, short, silent int) {
 			for range n {
-				switch m := ask(t, s, question(zone, dns.TypeA), from); {
+				switch m := exchange(t, s, newQuery(zone, dns.TypeA), from); {
 				case m == nil:
 					silent++
 				case m.Truncated:
@@ -503,19 +503,19 @@ func TestConfigErrors(t *testing.T) {
 
 // FuzzServe sends arbitrary datagrams to the server.
 func FuzzServe(f *testing.F) {
-	for _, q := range []*dns.Msg{question(zone, dns.TypeA), question(".", dns.TypeNS), question("ns."+zone, dns.TypeANY)} {
+	for _, q := range []*dns.Msg{newQuery(zone, dns.TypeA), newQuery(".", dns.TypeNS), newQuery("ns."+zone, dns.TypeANY)} {
 		q.SetEdns0(1232, true)
 		b, err := q.Pack()
 		require.NoError(f, err)
 		f.Add(b)
 	}
-	s := server(f, Config{Table: boardOf(f, time.Hour, 50, nil), Rate: 1_000_000})
+	s := server(f, Config{Table: newTableWithPeriod(f, time.Hour, 50, nil), Rate: 1_000_000})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		q := new(dns.Msg)
 		if q.Unpack(b) != nil {
 			return
 		}
-		if m := ask(t, s, q, byUDP); m != nil {
+		if m := exchange(t, s, q, byUDP); m != nil {
 			require.LessOrEqual(t, m.Len(), ednsSize)
 			require.True(t, m.Response)
 			require.Equal(t, q.Id, m.Id)
@@ -526,9 +526,9 @@ func FuzzServe(f *testing.F) {
 func BenchmarkServeDNS(b *testing.B) {
 	for _, cfg := range []Config{{}, {Weighted: true}} {
 		b.Run(fmt.Sprintf("hosts=100/weighted=%v", cfg.Weighted), func(b *testing.B) {
-			cfg.Table, cfg.Rate = boardOf(b, time.Hour, 100, nil), 1_000_000_000
+			cfg.Table, cfg.Rate = newTableWithPeriod(b, time.Hour, 100, nil), 1_000_000_000
 			s := server(b, cfg)
-			q := question(zone, dns.TypeA)
+			q := newQuery(zone, dns.TypeA)
 			b.ReportAllocs()
 			for b.Loop() {
 				w := &writer{from: byUDP}

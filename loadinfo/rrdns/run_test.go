@@ -40,7 +40,7 @@ func serve(t testing.TB, s *Server) (addr string, stop func()) {
 
 func TestGoResolver(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	addr, stop := start(t, Config{Table: boardOf(t, time.Hour, 100, nil), Max: 100})
+	addr, stop := start(t, Config{Table: newTableWithPeriod(t, time.Hour, 100, nil), Max: 100})
 	defer stop()
 	r := &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, network, addr)
@@ -59,7 +59,7 @@ func TestGoResolver(t *testing.T) {
 
 func TestDig(t *testing.T) {
 	dig := skip.Without(t, "dig")
-	addr, stop := start(t, Config{Table: boardOf(t, time.Hour, 3, nil)})
+	addr, stop := start(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)})
 	defer stop()
 	host, port, _ := strings.Cut(addr, ":")
 	for args, want := range map[string]string{
@@ -83,13 +83,13 @@ func TestDig(t *testing.T) {
 // Datagrams that are not queries are counted, too, and answered if possible. But answers
 // are not answered, or two servers would go on for ever.
 func TestForeignDatagrams(t *testing.T) {
-	s := server(t, Config{Table: boardOf(t, time.Hour, 3, nil)})
+	s := server(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)})
 	addr, stop := serve(t, s)
 	defer stop()
 	c, err := net.Dial("udp", addr)
 	require.NoError(t, err)
 	defer c.Close()
-	query, err := question(zone, dns.TypeA).Pack()
+	query, err := newQuery(zone, dns.TypeA).Pack()
 	require.NoError(t, err)
 	response, update := slices.Clone(query), slices.Clone(query)
 	response[2] |= 0x80
@@ -126,7 +126,7 @@ func TestForeignDatagrams(t *testing.T) {
 // A client may send many queries over one connection without waiting for answers (RFC 7766,
 // section 6.2.1.1), and gets all answers.
 func TestPipelining(t *testing.T) {
-	addr, stop := start(t, Config{Table: boardOf(t, time.Hour, 3, nil)})
+	addr, stop := start(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)})
 	defer stop()
 	c, err := dns.Dial("tcp", addr)
 	require.NoError(t, err)
@@ -135,7 +135,7 @@ func TestPipelining(t *testing.T) {
 	const n = 500
 	go func() {
 		for id := range uint16(n) {
-			q := question(zone, dns.TypeA)
+			q := newQuery(zone, dns.TypeA)
 			q.Id = id
 			_ = c.WriteMsg(q)
 		}
@@ -149,7 +149,7 @@ func TestPipelining(t *testing.T) {
 
 func TestRunEnds(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	s := server(t, Config{Table: board(t, 1, nil)})
+	s := server(t, Config{Table: newTable(t, 1, nil)})
 	conn, listener, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
 	require.NoError(t, err)
 	conn.Close()
@@ -164,33 +164,36 @@ func TestRunEnds(t *testing.T) {
 	require.NoError(t, s.Run(ctx, conn, listener), "done before it began")
 }
 
-// calls is a listener in memory.
-type calls chan net.Conn
+// chanListener is a listener in memory.
+type chanListener chan net.Conn
 
-func (c calls) Accept() (net.Conn, error) {
+func (c chanListener) Accept() (net.Conn, error) {
 	if conn, open := <-c; open {
 		return conn, nil
 	}
 	return nil, net.ErrClosed
 }
 
-func (c calls) Close() error   { return nil }
-func (c calls) Addr() net.Addr { return nil }
+func (c chanListener) Close() error   { return nil }
+func (c chanListener) Addr() net.Addr { return nil }
 
-// deaf is a UDP socket that receives nothing.
-type deaf struct{ net.Conn }
+// idlePacketConn is a UDP socket that receives nothing.
+type idlePacketConn struct{ net.Conn }
 
-func (d deaf) ReadFrom(b []byte) (int, net.Addr, error)  { n, err := d.Read(b); return n, nil, err }
-func (d deaf) WriteTo(b []byte, _ net.Addr) (int, error) { return len(b), nil }
+func (d idlePacketConn) ReadFrom(b []byte) (int, net.Addr, error) {
+	n, err := d.Read(b)
+	return n, nil, err
+}
+func (d idlePacketConn) WriteTo(b []byte, _ net.Addr) (int, error) { return len(b), nil }
 
 // Idle connections do not keep clients waiting.
 func TestSilentConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, in := server(t, Config{Table: boardOf(t, time.Hour, 3, nil)}), make(calls)
+		s, in := server(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)}), make(chanListener)
 		here, _ := net.Pipe()
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
-		go func() { done <- s.Run(ctx, deaf{here}, in) }()
+		go func() { done <- s.Run(ctx, idlePacketConn{here}, in) }()
 		began := time.Now()
 		var client dns.Conn
 		for range 2 * maxConns {
@@ -198,7 +201,7 @@ func TestSilentConnections(t *testing.T) {
 			client.Conn, there = net.Pipe()
 			in <- there
 		}
-		require.NoError(t, client.WriteMsg(question(zone, dns.TypeA)))
+		require.NoError(t, client.WriteMsg(newQuery(zone, dns.TypeA)))
 		m, err := client.ReadMsg()
 		require.NoError(t, err)
 		require.Len(t, m.Answer, 3)
@@ -218,9 +221,9 @@ func TestSilentConnections(t *testing.T) {
 // BenchmarkLoopback counts queries over UDP on the loopback interface, client and
 // server together.
 func BenchmarkLoopback(b *testing.B) {
-	addr, stop := start(b, Config{Table: boardOf(b, time.Hour, 100, nil), Rate: 1_000_000_000})
+	addr, stop := start(b, Config{Table: newTableWithPeriod(b, time.Hour, 100, nil), Rate: 1_000_000_000})
 	defer stop()
-	q, err := question(zone, dns.TypeA).Pack()
+	q, err := newQuery(zone, dns.TypeA).Pack()
 	require.NoError(b, err)
 	b.SetParallelism(16)
 	b.RunParallel(func(pb *testing.PB) {
