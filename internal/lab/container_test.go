@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// serveClientAddress serves TCP and UDP on a port of the host. It answers with the address that it
-// sees the client at.
+// serveClientAddress serves TCP and UDP on a port of the host. It responds with the client's
+// address as it sees it.
 func serveClientAddress(t *testing.T, h *Host, address string) {
 	t.Helper()
 	ln, err := h.Listen("tcp", address)
@@ -43,7 +43,7 @@ func serveClientAddress(t *testing.T, h *Host, address string) {
 	}()
 }
 
-// clientAddresses asks a server of serveClientAddress and returns the client's own address and the one
+// clientAddresses dials a server of serveClientAddress and returns the client's own address and the one
 // that the server saw.
 func clientAddresses(t *testing.T, client *Host, network string, server netip.AddrPort) (own, seen string) {
 	t.Helper()
@@ -66,7 +66,7 @@ func clientAddresses(t *testing.T, client *Host, network string, server netip.Ad
 }
 
 func TestContainers(t *testing.T) {
-	l := newLab(t, Config{})
+	l := NewForTest(t)
 	client, err := l.AddHost("client", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64"))
 	require.NoError(t, err)
 	host, err := l.AddHost("host", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
@@ -88,7 +88,7 @@ func TestContainers(t *testing.T) {
 			server := netip.AddrPortFrom(family(host), to.port)
 			for _, from := range []*Host{client, host} {
 				own, seen := clientAddresses(t, from, to.network, server)
-				require.Equal(t, own, seen, "%s asks %s port %d", from.Name(), to.network, to.port)
+				require.Equal(t, own, seen, "%s dials %s port %d", from.Name(), to.network, to.port)
 			}
 			_, seen := clientAddresses(t, second, to.network, netip.AddrPortFrom(family(client), 8080))
 			require.Equal(t, family(host), netip.MustParseAddrPort(seen).Addr(), "a container goes out by its host's address")

@@ -7,8 +7,11 @@
 // namespace has a name in /run/netns, so `ip netns exec NAME` and `nsenter --net=PATH` can
 // enter it while the lab exists.
 //
-// Interfaces keep their default offloads. So super-frames cross a segment whole and
+// Interfaces keep their default offloads. So GSO packets cross a segment whole and
 // checksums stay partial, as between virtual machines.
+//
+// Package launch, below this one, starts whole clusters of routers in a lab, and package inmem
+// does so without namespaces.
 //
 // The package works on Linux only, with CAP_SYS_ADMIN and CAP_NET_ADMIN; see
 // [Require].

@@ -53,11 +53,11 @@ type Loss struct {
 	From, To []*Host // only frames from one of these and to one of those; none means all
 	UDPPort  uint16  // only datagrams to this port, unless it is 0
 	TCPPort  uint16  // the same for TCP; give at most one of the two
-	OneIn    uint32  // only one in so many, at random, unless it is 0
+	OneIn    uint32  // only one of this many, at random, unless it is 0
 }
 
 // SetLosses makes the switch drop what any of the losses describes, and replaces those of an
-// earlier call. Without arguments everything is forwarded again. Super-frames are lost
+// earlier call. Without arguments everything is forwarded again. GSO packets are lost
 // whole.
 func (l *Lab) SetLosses(losses ...Loss) error {
 	conn, err := nftables.New(nftables.WithNetNSFd(int(l.segments.ns)))

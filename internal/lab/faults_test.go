@@ -46,7 +46,7 @@ func (i inbox) next() string {
 }
 
 func threeHosts(t *testing.T) (l *Lab, a, b, c *Host) {
-	l = newLab(t, Config{})
+	l = NewForTest(t)
 	for i, h := range []**Host{&a, &b, &c} {
 		var err error
 		*h, err = l.AddHost(string('a'+rune(i)), netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 1, 0, byte(i + 1)}), 24))
@@ -74,12 +74,12 @@ func TestSetLosses(t *testing.T) {
 	}
 	require.NoError(t, l.SetLosses())
 	in.send(a, "end")
-	came := 0
+	received := 0
 	for in.next() == "perhaps" {
-		came++
+		received++
 	}
-	require.Greater(t, came, 0)
-	require.Less(t, came, sent)
+	require.Greater(t, received, 0)
+	require.Less(t, received, sent)
 }
 
 func TestSetLink(t *testing.T) {

@@ -11,9 +11,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"sync"
 	"time"
@@ -103,53 +101,6 @@ func (h *Host) DialContext(ctx context.Context, network, address string) (c net.
 	return c, err
 }
 
-// Start starts a command inside the host; the caller waits for it with cmd.Wait. The
-// process is killed when the lab is closed or when this process dies. Start sets Pdeathsig
-// in cmd.SysProcAttr.
-func (h *Host) Start(cmd *exec.Cmd) error {
-	if cmd.SysProcAttr == nil {
-		cmd.SysProcAttr = &unix.SysProcAttr{}
-	}
-	cmd.SysProcAttr.Pdeathsig = unix.SIGKILL
-	started := make(chan error)
-	h.waiters.Go(func() {
-		// For Pdeathsig the parent is the thread, so this one must stay until the child has
-		// ended. It does not reap the child, since cmd.Wait does.
-		runtime.LockOSThread()
-		defer runtime.UnlockOSThread()
-		pidfd := -1
-		err := h.Do(func() (err error) {
-			if err = cmd.Start(); err == nil {
-				pidfd, err = unix.PidfdOpen(cmd.Process.Pid, 0)
-			}
-			return err
-		})
-		started <- err
-		if err == nil {
-			awaitExit(pidfd)
-		}
-	})
-	err := <-started
-	if err != nil {
-		return fmt.Errorf("lab: host %s: start %s: %w", h.name, cmd.Path, err)
-	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.children = append(h.children, cmd.Process)
-	return nil
-}
-
-// awaitExit waits until the process has ended, and does not reap it.
-func awaitExit(pidfd int) {
-	defer unix.Close(pidfd)
-	for {
-		err := unix.Waitid(unix.P_PIDFD, pidfd, nil, unix.WEXITED|unix.WNOWAIT, nil)
-		if err != unix.EINTR {
-			return
-		}
-	}
-}
-
 // AddRoute adds a route through the gateway via, which must be on one of the host's
 // networks. The prefix 0.0.0.0/0 or ::/0 makes it the default route.
 func (h *Host) AddRoute(dst netip.Prefix, via netip.Addr) error {
@@ -194,23 +145,10 @@ func (h *Host) SetSysctl(key, value string) error {
 	return nil
 }
 
-// Sysctl returns a kernel parameter of the namespace.
-func (h *Host) Sysctl(key string) (value string, err error) {
-	err = h.Do(func() error {
-		b, err := os.ReadFile(sysctlPath(key))
-		value = strings.TrimSpace(string(b))
-		return err
-	})
-	if err != nil {
-		return "", fmt.Errorf("lab: host %s: %s: %w", h.name, key, err)
-	}
-	return value, nil
-}
-
 func sysctlPath(key string) string { return "/proc/sys/" + strings.ReplaceAll(key, ".", "/") }
 
 // resetSysctls gives a new namespace the same settings on every machine, since namespaces
-// inherit much from the machine's own settings.
+// inherit much from the machine's own settings. It also brings lo up.
 func (h *Host) resetSysctls() error {
 	for _, s := range [][2]string{
 		{"net.ipv4.ip_forward", "0"},
@@ -357,17 +295,6 @@ func (h *Host) awaitCarrier(iface string) error {
 
 func ipNet(p netip.Prefix) *net.IPNet {
 	return &net.IPNet{IP: p.Masked().Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
-}
-
-// killProcesses ends the host's processes and waits for them to exit. It leaves alone those that
-// have already been waited for.
-func (h *Host) killProcesses() {
-	h.mu.Lock()
-	for _, p := range h.children {
-		_ = p.Kill() // fails only if it has already ended
-	}
-	h.mu.Unlock()
-	h.waiters.Wait()
 }
 
 // release closes everything in this process that keeps the namespace open.

@@ -84,9 +84,10 @@ func (in Injection) Do(f func() error) (err error) {
 	go onDisposableThread(func() {
 		defer close(done)
 		goroutine, _, _ = strings.Cut(string(debug.Stack()), "[")
-		var failed error
-		listener, failed = interceptSyscalls()
-		if ready <- failed; failed == nil {
+		var setupErr error
+		listener, setupErr = interceptSyscalls()
+		ready <- setupErr
+		if setupErr == nil {
 			err = f()
 		}
 	})
@@ -96,10 +97,14 @@ func (in Injection) Do(f func() error) (err error) {
 		_, stack, _ := strings.Cut(string(stacks[:runtime.Stack(stacks, true)]), "\n"+goroutine)
 		stack, _, _ = strings.Cut(stack, "\ncreated by")
 		names, lines := callSite(stack)
-		if in.seen != nil && lines != "" && !slices.ContainsFunc(*in.seen, func(s Injection) bool { return s.lines == lines }) {
+		if lines == "" {
+			return false
+		}
+		isFirstRun := in.seen != nil
+		if isFirstRun && !slices.ContainsFunc(*in.seen, func(s Injection) bool { return s.lines == lines }) {
 			*in.seen = append(*in.seen, Injection{Site: names, t: in.t, lines: lines})
 		}
-		return lines != "" && lines == in.lines
+		return lines == in.lines
 	})
 	<-done
 	return err

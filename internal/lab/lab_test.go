@@ -26,15 +26,6 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func newLab(t *testing.T, cfg Config) *Lab {
-	t.Helper()
-	Require(t)
-	l, err := New(cfg)
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	return l
-}
-
 // echoOnce serves one connection and sends back what it reads.
 func echoOnce(t *testing.T, h *Host, address string) {
 	t.Helper()
@@ -72,7 +63,7 @@ func echo(t *testing.T, h *Host, address string, size int) int {
 }
 
 func TestHostsReachEachOther(t *testing.T) {
-	l := newLab(t, Config{})
+	l := NewForTest(t)
 	a, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64"))
 	require.NoError(t, err)
 	b, err := l.AddHost("b", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
@@ -89,7 +80,7 @@ func TestHostsReachEachOther(t *testing.T) {
 // Both ends of the narrow link are routers. A host with a larger MTU on that link would lose
 // its long frames, and nobody would tell it.
 func TestRouterWithSmallerMTU(t *testing.T) {
-	l := newLab(t, Config{})
+	l := NewForTest(t)
 	prefix := netip.MustParsePrefix
 	client, err := l.AddHostWithPorts("client", Port{Segment: "out", Addrs: []netip.Prefix{prefix("10.2.0.1/24"), prefix("fd02::1/64")}})
 	require.NoError(t, err)
@@ -125,7 +116,7 @@ func TestRouterWithSmallerMTU(t *testing.T) {
 }
 
 func TestStartInNamespace(t *testing.T) {
-	l := newLab(t, Config{})
+	l := NewForTest(t)
 	h, err := l.AddHost("h", netip.MustParsePrefix("10.1.0.1/24"))
 	require.NoError(t, err)
 	want, err := os.Stat(h.Path())
@@ -145,12 +136,42 @@ func TestStartInNamespace(t *testing.T) {
 	require.ErrorContains(t, h.Start(exec.Command("/nonexistent")), "/nonexistent")
 }
 
+func TestProcess(t *testing.T) {
+	h, err := NewForTest(t).AddHost("h")
+	require.NoError(t, err)
+	out, err := h.Run(exec.Command("sh", "-c", "echo out; echo err >&2; exit 3"))
+	require.Equal(t, "out\nerr\n", out)
+	require.EqualError(t, err, "sh on h: exit status 3: out\nerr")
+
+	for name, c := range map[string]struct {
+		trap  string
+		grace time.Duration
+		want  string
+	}{
+		"ends by the signal": {"-", time.Minute, ""},
+		"fails to stop":      {"exit 4", time.Minute, "exit status 4"},
+		"ignores the signal": {"", time.Millisecond, ""},
+	} {
+		p, err := h.Spawn(exec.Command("sh", "-c", "trap '"+c.trap+"' TERM; echo ready; while :; do sleep 0.01; done"))
+		require.NoError(t, err)
+		require.Eventually(t, func() bool { return p.Output() != "" }, time.Minute, time.Millisecond)
+		require.False(t, p.HasEnded(), name)
+		err = p.Stop(unix.SIGTERM, c.grace)
+		require.True(t, p.HasEnded(), name)
+		if c.want == "" {
+			require.NoError(t, err, name)
+		} else {
+			require.ErrorContains(t, err, c.want, name)
+		}
+	}
+}
+
 func inode(fi os.FileInfo) string {
 	return strconv.FormatUint(fi.Sys().(*syscall.Stat_t).Ino, 10)
 }
 
 func TestDoRestoresNamespace(t *testing.T) {
-	l := newLab(t, Config{})
+	l := NewForTest(t)
 	h, err := l.AddHost("h")
 	require.NoError(t, err)
 	home := currentNamespace(t)

@@ -45,7 +45,7 @@ func Without(t TB, command string) string {
 	return path
 }
 
-// BeforeLinux skips a test on kernels that are older than the one that brought a feature. On later ones
+// BeforeLinux skips a test on kernels that are older than the one that introduced a feature. On later ones
 // the test runs, and so fails if the feature does not work.
 func BeforeLinux(t TB, major, minor int, feature string) {
 	t.Helper()
@@ -54,7 +54,7 @@ func BeforeLinux(t TB, major, minor int, feature string) {
 	}
 }
 
-// HasLinux reports whether the kernel is Linux of at least a version.
+// HasLinux reports whether the kernel is Linux, of this version or a later one.
 func HasLinux(major, minor int) bool {
 	release, _ := os.ReadFile("/proc/sys/kernel/osrelease") // other systems have none
 	var have [2]int

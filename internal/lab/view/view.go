@@ -1,9 +1,10 @@
-// Package view sums up what a router says about itself and its cluster. Tests and the fault table check with it
-// that a cluster has recovered.
+// Package view summarizes what a router knows about itself and its cluster. Tests and the fault table use it to
+// check that a cluster has recovered.
 package view
 
 import (
 	"slices"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
@@ -12,7 +13,7 @@ import (
 
 // A View is such a summary, in a form that a child process can print.
 type View struct {
-	Up             []string // the hosts that are up, and about which it has no doubt
+	Up             []string // the hosts that are up, reachable and synced
 	L2Peers        []string // the peers that it reaches by their MAC addresses
 	Conns          int      // those that it serves, and those that it has redirected
 	Unconfirmed    int      // redirected connections that their serving host has not confirmed yet
@@ -28,18 +29,28 @@ func Of(n *node.Node, service string) View {
 	for _, open := range s.Engine.Open {
 		v.Conns += open[service]
 	}
-	doubted := slices.Concat(s.Unreachable, s.Dead, s.SyncFailed)
+	impaired := slices.Concat(s.Unreachable, s.Dead, s.SyncFailed)
 	for _, t := range s.Takeovers {
-		doubted = append(doubted, t.Host)
+		impaired = append(impaired, t.Host)
 	}
 	for _, m := range s.Members {
 		if slices.ContainsFunc(s.Paths[m.ID], func(p node.PathStatus) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
 			v.L2Peers = append(v.L2Peers, m.ID)
 		}
-		if m.State == loadinfo.Up && !slices.Contains(doubted, m.ID) {
+		if m.State == loadinfo.Up && !slices.Contains(impaired, m.ID) {
 			v.Up = append(v.Up, m.ID)
 		}
 	}
 	slices.Sort(v.Up)
 	return v
+}
+
+// CountUp returns how many hosts a router considers up, including its own.
+func CountUp(n *node.Node) (up int) {
+	for _, m := range n.Table().Members(time.Now()) {
+		if m.State == loadinfo.Up {
+			up++
+		}
+	}
+	return up
 }

@@ -14,8 +14,8 @@ import (
 )
 
 // AwaitReset sends a byte on a TCP connection that only this host knows, and returns nil when it is reset. The
-// kernel repeats the byte, as for any connection, so an error means that it was dropped for the whole limit.
-func (h *Host) AwaitReset(to netip.AddrPort, limit time.Duration) error {
+// kernel retransmits the byte, so an error means that it was dropped until the timeout.
+func (h *Host) AwaitReset(to netip.AddrPort, timeout time.Duration) error {
 	// In repair mode a socket connects without a handshake.
 	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) error { return setRepair(c, unix.TCP_REPAIR_ON) }}
 	var c net.Conn
@@ -24,12 +24,12 @@ func (h *Host) AwaitReset(to netip.AddrPort, limit time.Duration) error {
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("lab: make up a connection from %s: %w", h.name, err)
+		return fmt.Errorf("lab: forge a connection from %s: %w", h.name, err)
 	}
 	defer c.Close()
 	raw, err := c.(*net.TCPConn).SyscallConn()
 	if err == nil {
-		err = errors.Join(setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP), c.SetDeadline(time.Now().Add(limit)))
+		err = errors.Join(setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP), c.SetDeadline(time.Now().Add(timeout)))
 	}
 	if err == nil {
 		_, err = c.Write([]byte{0})

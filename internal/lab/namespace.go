@@ -31,7 +31,7 @@ const (
 )
 
 // Available reports whether this process can create labs: it returns nil, or an error that
-// says what is missing. It tries once, for real.
+// says what is missing. The first call creates a namespace to find out.
 func Available() error { return available() }
 
 var available = sync.OnceValue(func() error {

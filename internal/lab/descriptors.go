@@ -11,9 +11,10 @@ import (
 	"syscall"
 )
 
-// ExhaustDescriptors calls open with room for no file descriptor, then for one more each time, until it succeeds.
-// So each of its steps fails once. Starve returns an error if open hides the cause, or if open or Close
-// leaves a descriptor behind. The limit applies to the whole process: do not use it in parallel tests.
+// ExhaustDescriptors calls open with a limit of no file descriptors, then of one more each time, until it
+// succeeds. So each step of open fails once.
+// Starve returns an error if that of open does not wrap EMFILE, or if open or Close leaks a
+// descriptor. The limit applies to the whole process: do not use it in parallel tests.
 func ExhaustDescriptors[T io.Closer](open func() (T, error)) error {
 	cycle := func() error {
 		c, err := open()
@@ -33,9 +34,9 @@ func ExhaustDescriptors[T io.Closer](open func() (T, error)) error {
 			cycle(), syscall.Setrlimit(syscall.RLIMIT_NOFILE, &usual))
 		switch left := countNew(openDescriptors(), before); {
 		case left > 0:
-			return fmt.Errorf("lab: %d descriptors are left after the result %v", left, err)
+			return fmt.Errorf("lab: %d descriptors leaked; the result was %v", left, err)
 		case err == nil && limit == 0:
-			return errors.New("lab: it succeeds without any descriptor")
+			return errors.New("lab: open succeeds without any descriptor")
 		case !errors.Is(err, syscall.EMFILE):
 			return err
 		}

@@ -1,0 +1,55 @@
+//go:build linux
+
+package lab
+
+import (
+	"fmt"
+	"path/filepath"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// TB is the part of testing.TB that this package needs. Programs import it too, and should not link
+// package testing.
+type TB interface {
+	skip.TB
+	Cleanup(func())
+	TempDir() string
+}
+
+// NewForTest returns an empty lab that is closed when the test ends. It skips the test like [Require].
+func NewForTest(t TB) *Lab {
+	t.Helper()
+	Require(t)
+	l, err := New(Config{})
+	failOn(t, err)
+	t.Cleanup(func() { failOn(t, l.Close()) })
+	return l
+}
+
+// PinDir returns a path for a router's pinned state, in a BPF file system that is removed when the test
+// ends. Nothing exists at the path yet.
+func PinDir(t TB) string {
+	t.Helper()
+	dir := t.TempDir()
+	failOn(t, MountBPF(dir))
+	t.Cleanup(func() { failOn(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+	return filepath.Join(dir, "carom")
+}
+
+// MountBPF mounts a new BPF file system on a folder.
+func MountBPF(dir string) error {
+	if err := unix.Mount("bpf", dir, "bpf", 0, ""); err != nil {
+		return fmt.Errorf("lab: mount a BPF file system on %s: %w", dir, err)
+	}
+	return nil
+}
+
+func failOn(t TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
